@@ -12,6 +12,7 @@ import argparse
 import statistics
 import sys
 import tempfile
+import time
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
@@ -22,8 +23,15 @@ sys.path.insert(0, str(Path(__file__).parents[1] / "tests"))
 from nodes import NodeProcess
 from vllm_engine import Engine
 
-LENGTHS = (1500, 4000, 8000)
-KV_BYTES = 2 << 30
+# Of a prompt of whole blocks vLLM's own cache computes the last block again: 4,000 and 8,000.
+LENGTHS = (1500, 4000, 8000, 8016)
+KV_BYTES = 512 << 20
+COMPUTED_ROUNDS = 5
+OURS = {
+    "shm": {"transport": "shm"},
+    "shm, sync": {"transport": "shm", "load": "sync"},
+    "tcp": {"transport": "tcp"},
+}
 
 
 def first_token(engine: Engine, prompt: list[int], **more: Any) -> tuple[float, int, list[int]]:
@@ -31,26 +39,27 @@ def first_token(engine: Engine, prompt: list[int], **more: Any) -> tuple[float, 
     return answer["seconds"], answer["cached"][0], answer["tokens"][0]
 
 
-def measure(engine: Engine, alone: Engine, length: int, rounds: int) -> dict[str, float]:
+def measure(engines: dict[str, Engine], length: int, rounds: int) -> dict[str, float]:
     random = np.random.default_rng(length)
-    times: dict[str, list[float]] = {"computed": [], "own cache": [], "held": []}
-    for _ in range(rounds):
+    times: dict[str, list[float]] = {name: [] for name in ("computed", *engines)}
+    for _ in range(COMPUTED_ROUNDS):
         prompt = random.integers(10, 2000, length).tolist()
-        seconds, cached, token = first_token(engine, prompt, reset=True)
+        seconds, cached, token = first_token(engines["own cache"], prompt, reset=True)
         assert cached == 0
         times["computed"].append(seconds)
-        first_token(alone, prompt)
-        first_token(engine, prompt, reset=True)  # what was saved has arrived, and is mapped
-        for name, one in (("held", engine), ("own cache", alone)) * 2:
-            seconds, cached, again = first_token(one, prompt, reset=one is engine)
-            assert cached >= (length - 1) // 32 * 32, (name, cached)
+    for number in range(-2, rounds):  # twice before: it is saved, then its memory is mapped
+        for name, engine in engines.items():
+            time.sleep(0.1)  # the threads of the engine before have gone to sleep
+            seconds, cached, again = first_token(engine, prompt, reset=name != "own cache")
             assert again == token
-            times[name].append(seconds)
+            if number >= 0:
+                assert cached >= (length - 1) // 32 * 32, (name, cached)
+                times[name].append(seconds)
     return {name: statistics.median(all_of) for name, all_of in times.items()}
 
 
-def open_engine(stack: ExitStack, folder: Path, holder: str, longest: int) -> Engine:
-    """`holder`: who keeps the KV that vLLM's own cache has forgotten, or "nobody"."""
+def open_engine(stack: ExitStack, folder: Path, address: str, holder: str, longest: int) -> Engine:
+    """`holder`: who keeps the KV."""
     options: dict[str, Any] = {
         "model": "large",
         "max_model_len": longest,
@@ -70,10 +79,8 @@ def open_engine(stack: ExitStack, folder: Path, holder: str, longest: int) -> En
                 "cpu_bytes_to_use": 2 * KV_BYTES,
             },
         }
-    if holder in ("shm", "tcp"):
-        node = NodeProcess(folder, dram=2 * KV_BYTES)
-        stack.callback(node.kill)
-        engine = Engine(folder, node.address, extra={"transport": holder}, **options)
+    if holder in OURS:
+        engine = Engine(folder, address, extra=OURS[holder], **options)
     else:
         engine = Engine(folder, **options)
     stack.callback(engine.close)
@@ -82,24 +89,23 @@ def open_engine(stack: ExitStack, folder: Path, holder: str, longest: int) -> En
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
-    parser.add_argument("--rounds", type=int, default=5, help="prompts of each length")
+    parser.add_argument("--rounds", type=int, default=11, help="hits of each length")
     parser.add_argument("--lengths", type=int, nargs="+", default=LENGTHS, help="of prompts")
     given = parser.parse_args()
-    print("tokens  held by       computed  own cache     held  held / own cache")
     longest = max(given.lengths) + 64
-    with tempfile.TemporaryDirectory() as folder, ExitStack() as stack:
-        alone = open_engine(stack, Path(folder), "nobody", longest)
-        for holder in ("shm", "tcp", "CPU tier"):
-            with ExitStack() as one:
-                engine = open_engine(one, Path(folder), holder, longest)
-                for length in given.lengths:
-                    found = measure(engine, alone, length, given.rounds)
-                    print(
-                        f"{length:6}  {holder:10}  {found['computed']:8.2f} s  "
-                        f"{found['own cache']:7.3f} s  {found['held']:5.3f} s  "
-                        f"{found['held'] / found['own cache']:.2f}",
-                        flush=True,
-                    )
+    with ExitStack() as stack:
+        folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        node = stack.enter_context(NodeProcess(folder, dram=2 * KV_BYTES))
+        engines = {
+            holder: open_engine(stack, folder, node.address, holder, longest)
+            for holder in ("own cache", *OURS, "CPU tier")
+        }
+        print("tokens  held by     seconds  / own cache")
+        for length in given.lengths:
+            found = measure(engines, length, given.rounds)
+            for name, seconds in found.items():
+                ratio = seconds / found["own cache"]
+                print(f"{length:6}  {name:10} {seconds:8.3f} {ratio:8.2f}", flush=True)
 
 
 if __name__ == "__main__":

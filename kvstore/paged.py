@@ -38,11 +38,13 @@ class Drained:
 
     saved, loaded: tags whose saves, or loads, have all ended, well or not.
     failed_pages: pages of these loads whose block did not come; their KV must be computed.
+    failed_saves: tags of these saves of which not every block is in the store.
     """
 
     saved: set[Hashable]
     loaded: set[Hashable]
     failed_pages: set[int]
+    failed_saves: set[Hashable]
 
 
 @dataclass(frozen=True, slots=True)
@@ -196,7 +198,7 @@ class PagedCache:
             unfinished = {(t.loads, t.tag) for t in self._under_way if not t.transfer.done()}
             ended = [t for t in self._under_way if (t.loads, t.tag) not in unfinished]
             self._under_way = [t for t in self._under_way if (t.loads, t.tag) in unfinished]
-        drained = Drained(set(), set(), set())
+        drained = Drained(set(), set(), set(), set())
         for transfer in ended:
             failed = transfer.failed_pages()
             if transfer.loads:
@@ -204,6 +206,8 @@ class PagedCache:
                 drained.failed_pages.update(failed.tolist())
             else:
                 drained.saved.add(transfer.tag)
+                if len(failed):
+                    drained.failed_saves.add(transfer.tag)
         return drained
 
     def fence(self, pages: Any = None) -> None:

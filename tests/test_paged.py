@@ -10,7 +10,7 @@ import numpy.typing as npt
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from nodes import until
+from nodes import NodeProcess, until
 from ways import PLAIN, Nodes, Way
 
 import kvstore
@@ -251,7 +251,7 @@ def drained(cache: kvstore.PagedCache, saved: set[str], loaded: set[str]) -> set
         return not saved | loaded
 
     until(done)
-    assert cache.drain() == kvstore.Drained(set(), set(), set())
+    assert cache.drain() == kvstore.Drained(set(), set(), set(), set())
     return failed
 
 
@@ -265,6 +265,20 @@ def test_a_tag_is_named_once_when_all_under_it_has_ended(store: kvstore.Store) -
     engine.cache.load(engine.keys, range(PAGES), tag="a")  # a prefix of 4 is held
     assert drained(engine.cache, set(), {"a"}) == {4, 5, 6}
     assert all(engine.holds(page, page) for page in range(4))
+
+
+def test_a_save_that_did_not_arrive_is_named(tmp_path: Any) -> None:
+    with (
+        NodeProcess(tmp_path) as node,
+        kvstore.connect(node.address, spec_of(), timeout_s=10) as store,
+    ):
+        engine = Engine(store)
+        engine.cache.save(engine.keys[:2], [0, 1], tag="arrives")
+        engine.cache.fence()
+        node.kill()
+        engine.cache.save(engine.keys, range(PAGES), tag="lost", timeout=0.2)
+        engine.cache.fence()
+        assert engine.cache.drain() == kvstore.Drained({"arrives", "lost"}, set(), set(), {"lost"})
 
 
 def test_pages_under_way_are_fenced_and_lent(nodes: Nodes, tmp_path: Any) -> None:

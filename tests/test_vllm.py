@@ -13,6 +13,7 @@ import socket
 import subprocess
 import sys
 import threading
+import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
@@ -35,6 +36,7 @@ pytestmark = [
 ]
 MIB = 1 << 20
 BLOCK = 32  # tokens
+LOADS = ("async", "sync")
 LENGTHS = (200, 256, 280)  # one of full blocks alone
 HELD = [length // BLOCK * BLOCK for length in LENGTHS]
 
@@ -45,12 +47,13 @@ def prompts(*lengths: int, seed: int = 0) -> list[list[int]]:
 
 
 def spoil(pid: int) -> None:
-    """Changes a byte of each block in a node's memory, as failing memory would."""
+    """Changes a byte of one block in a node's memory, as failing memory would."""
     for entry in Path(f"/proc/{pid}/fd").iterdir():
         if "kvstore-data" in os.readlink(entry):
             with entry.open("r+b") as file, mmap.mmap(file.fileno(), 0) as memory:
-                for at in range(50_000, len(memory), 100_000):
-                    memory[at] ^= 1
+                memory[int(np.frombuffer(memory, np.uint8).astype(bool).argmax())] ^= 1
+                return
+    raise AssertionError("the node has no memory for blocks")
 
 
 @pytest.fixture
@@ -96,29 +99,78 @@ def test_what_one_engine_computed_the_next_one_reads(tmp_path: Path, node: NodeP
 
 @pytest.mark.long
 @pytest.mark.parametrize("ranks", [1, 2])
-def test_over_ranks_and_apart_by_salt(tmp_path: Path, node: NodeProcess, ranks: int) -> None:
-    asked = prompts(*LENGTHS)
-    first = Engine(tmp_path, node.address, tensor_parallel_size=ranks)
+def test_fresh_engines_read_it_over_all_ranks(
+    tmp_path: Path, node: NodeProcess, ranks: int
+) -> None:
+    asked = prompts(1500, 256)
+    options = {"model": "large", "tensor_parallel_size": ranks}
+    first = Engine(tmp_path, node.address, **options)
     cold = first.generate(asked, logprobs=True)
+    wait_for_blocks(node, (1472 + 256) // BLOCK * ranks)
     first.close()
-    second = Engine(tmp_path, node.address, tensor_parallel_size=ranks)
-    fresh = second.generate(asked, logprobs=True)
-    assert (fresh["tokens"], fresh["cached"]) == (cold["tokens"], HELD)
-    assert np.allclose(fresh["logprobs"], cold["logprobs"], atol=1e-4)
-    # A salt keeps users apart, in the store as in the engine.
-    assert second.generate(asked[:1], reset=True, **{"with": {"cache_salt": "b"}})["cached"] == [0]
-    assert second.generate(asked[:1], reset=True, **{"with": {"cache_salt": "b"}})["cached"] != [0]
-    second.close()
+    for load, held in {"async": [1472, 256], "sync": [1472, 256 - BLOCK]}.items():
+        second = Engine(tmp_path, node.address, extra={"load": load}, **options)
+        fresh = second.generate(asked, logprobs=True)
+        second.close()
+        assert (fresh["tokens"], fresh["cached"]) == (cold["tokens"], held)
+        assert np.allclose(fresh["logprobs"], cold["logprobs"], rtol=0, atol=1e-4)
 
 
 @pytest.mark.long
-def test_whatever_breaks_the_tokens_are_the_same(tmp_path: Path) -> None:
+def test_salts_adapters_and_embeddings_are_kept_apart(tmp_path: Path, node: NodeProcess) -> None:
+    engine = Engine(tmp_path, node.address, enable_lora=True, enable_prompt_embeds=True)
+    asked = prompts(200)
+    kinds: list[dict[str, Any]] = [{}, {"salt": "a"}, {"salt": "b"}]
+    kinds += [{kind: seed} for kind in ("adapter", "embeddings") for seed in (1, 2)]
+    answers = set()
+    for number, kind in enumerate(kinds, 1):
+        cold = engine.generate(asked, reset=True, **kind)
+        wait_for_blocks(node, number * 6)
+        warm = engine.generate(asked, reset=True, **kind)
+        assert (cold["cached"], warm["cached"], warm["tokens"]) == ([0], [192], cold["tokens"])
+        answers.add(tuple(cold["tokens"][0]))
+    assert len(answers) == 5  # only a salt changes nothing
+    engine.close()
+
+
+@pytest.mark.long
+def test_events_and_metrics_tell_what_reached_the_store(tmp_path: Path, node: NodeProcess) -> None:
+    publisher = {"enable_kv_cache_events": True, "endpoint": f"ipc://{tmp_path}/events"}
+    options = {"tensor_parallel_size": 2, "disable_log_stats": False}
+    engine = Engine(tmp_path, node.address, kv_events_config=publisher, **options)
+    stored: dict[str, list[Any]] = {"GPU": [], "STORAGE": []}
+
+    def ask(asked: list[list[int]], **more: Any) -> dict[str, int]:
+        answer = engine.generate(asked, **more)
+        for event in answer["events"]:
+            if event["type"] == "BlockStored":
+                told = [event[name] for name in ("parent_block_hash", "block_hashes", "token_ids")]
+                stored[event["medium"]].append(told)
+        return {name.removeprefix("vllm:kvstore_"): n for name, n in answer["metrics"].items()}
+
+    (long,) = prompts(300)
+    ask([long[:200]], tokens=1)
+    ask([long], tokens=1)
+    until(lambda: bool(ask([])) and len(stored["STORAGE"]) == 2, 60)  # though the engine is idle
+    assert stored["STORAGE"] == stored["GPU"]  # as vLLM tells of its own
+    counts = {"blocks_to_save": 18, "blocks_asked_for": 18, "blocks_lost": 0, "saves_failed": 0}
+    assert ask([long], reset=True) == counts
+    node.kill()
+    ask(prompts(200, seed=1))
+    until(lambda: ask(prompts(5))["saves_failed"] == 2, 60)
+    assert len(stored["STORAGE"]) == 2
+    engine.close()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("load", LOADS)
+def test_whatever_breaks_the_tokens_are_the_same(tmp_path: Path, load: str) -> None:
     node = NodeProcess(tmp_path, dram=256 * MIB)
     address = node.address
     node.kill()
     asked = prompts(900, 700, 200, seed=2)
     held = [length // BLOCK * BLOCK for length in (900, 700, 200)]
-    engine = Engine(tmp_path, address)
+    engine = Engine(tmp_path, address, extra={"load": load})
     cold = engine.generate(asked)  # nobody is there yet
     node.start()
 
@@ -136,25 +188,44 @@ def test_whatever_breaks_the_tokens_are_the_same(tmp_path: Path) -> None:
         node.start()  # with nothing
         until(lambda: again()["cached"] == held, 60)
     with node.paused():
-        slow = again()  # computes everything, and has waited for a match once
-        assert slow["cached"] == [0, 0, 0]
-        assert again()["seconds"] < cold["seconds"] + 1.0
+        answers, end = [], time.monotonic() + 10
+        while time.monotonic() < end:
+            answers.append(again())
+    assert all(answer["cached"] == [0, 0, 0] for answer in answers)
+    step_s = max(answer["longest_step_s"] for answer in answers)
+    seconds = [round(answer["seconds"], 2) for answer in (cold, *answers)]
+    print(f"frozen: the scheduler's longest step {step_s * 1e3:.1f} ms; requests {seconds} s")
+    assert step_s < 0.1  # what waiting for one match would take
     until(lambda: again()["cached"] == held, 60)
     engine.close()
     node.kill()
 
 
 @pytest.mark.long
-def test_what_was_computed_from_bad_blocks_is_not_kept(tmp_path: Path, node: NodeProcess) -> None:
-    engine = Engine(tmp_path, node.address)
-    (long,) = prompts(900, seed=4)
-    with node.paused():
-        wanted = engine.generate([long])["tokens"]
-    until(lambda: engine.generate([long[:460]], reset=True)["cached"] == [448], 60)
-    spoil(node.pid)
-    for _ in range(3):  # the second and third read what the first has saved
-        assert engine.generate([long], reset=True)["tokens"] == wanted
-    assert engine.generate([long], reset=True)["cached"] == [896]
+@pytest.mark.parametrize(("load", "ranks"), [("async", 1), ("sync", 1), ("sync", 2)])
+def test_what_was_computed_from_bad_blocks_is_not_kept(
+    tmp_path: Path, node: NodeProcess, load: str, ranks: int
+) -> None:
+    """Two requests begin alike; one block of that beginning is damaged, of one rank."""
+    options = {"tensor_parallel_size": ranks, "disable_log_stats": False}
+    engine = Engine(tmp_path, node.address, extra={"load": load}, **options)
+    common, *ends = prompts(460, 440, 440, seed=4)
+    asked = [common + end for end in ends]
+    for _ in range(10):
+        until(lambda: engine.generate([common], reset=True)["cached"] == [448], 60)
+        spoil(node.pid)
+        # The first request keeps the engine busy, so that the two begin in one step.
+        first = engine.generate([*prompts(BLOCK - 1), *asked], reset=True)
+        if first["metrics"]["vllm:kvstore_blocks_lost"]:
+            break
+        node.restart()  # it has found the damage before the engine asked
+    else:
+        pytest.fail("no load failed")
+    until(lambda: engine.generate(asked, reset=True)["cached"] == [896, 896], 60)
+    read = engine.generate(asked, reset=True, logprobs=True)
+    wanted = engine.generate(asked, salt="computed anew", logprobs=True)
+    assert first["tokens"][1:] == read["tokens"] == wanted["tokens"]
+    assert np.allclose(read["logprobs"], wanted["logprobs"], atol=1e-3)
     engine.close()
 
 

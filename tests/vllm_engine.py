@@ -6,6 +6,8 @@ Makes the model's folder first, if it is not there: a Llama of random numbers, t
 Then reads a line of JSON from stdin, answers with one on stdout, and so on.
     {"prompts": [[1, 2]], "tokens": 8, "reset": true}   reset: vLLM forgets its own prefix cache
     → {"tokens": [[3, ...]], "logprobs": [[-0.1, ...]], "cached": [0], "seconds": 0.2}
+A line may also have "salt", and the seed of an "adapter" or of "embeddings" in the tokens' place.
+An answer also has what `Watch` has seen.
 """
 
 from __future__ import annotations
@@ -16,6 +18,7 @@ import subprocess
 import sys
 import tempfile
 import time
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -126,16 +129,76 @@ def make_model(folder: Path) -> None:
     LlamaForCausalLM(config).float().save_pretrained(folder)
 
 
+def make_adapter(seed: int) -> Any:
+    """LoRA for the small model, which changes its values."""
+    import torch
+    from safetensors.torch import save_file
+    from vllm.lora.request import LoRARequest
+
+    folder = MODELS / f"adapter{seed}"
+    if not (folder / "adapter_config.json").exists():
+        folder.mkdir(exist_ok=True)
+        torch.manual_seed(seed)
+        name = "base_model.model.model.layers.0.self_attn.v_proj.lora_{}.weight"
+        weights = {name.format("A"): torch.randn(8, 256), name.format("B"): torch.randn(128, 8)}
+        save_file(weights, folder / "adapter_model.safetensors")
+        config = {"r": 8, "lora_alpha": 1, "target_modules": ["v_proj"]}
+        (folder / "adapter_config.json").write_text(json.dumps(config))
+    return LoRARequest(folder.name, seed, str(folder))
+
+
+def make_prompt(tokens: list[int], asked: dict[str, Any]) -> dict[str, Any]:
+    import torch
+
+    salt = {"cache_salt": asked["salt"]} if "salt" in asked else {}
+    if "embeddings" not in asked:
+        return {"prompt_token_ids": tokens, **salt}
+    torch.manual_seed(asked["embeddings"])
+    return {"prompt_embeds": torch.randn(len(tokens), 256), **salt}
+
+
+class Watch:
+    """The scheduler's longest step, and KV events and metrics where the options turn them on."""
+
+    def __init__(self, llm: Any, options: dict[str, Any]) -> None:
+        import zmq
+
+        self._llm, self._longest_s, self._events = llm, 0.0, None
+        if "kv_events_config" in options:
+            self._events = zmq.Context.instance().socket(zmq.SUB)
+            self._events.subscribe("")
+            self._events.connect(options["kv_events_config"].endpoint)
+        if options.get("tensor_parallel_size", 1) == 1:  # else it is in another process
+            scheduler = llm.llm_engine.engine_core.engine_core.scheduler
+            for name in ("add_request", "schedule", "update_from_output"):
+                setattr(scheduler, name, partial(self._timed, getattr(scheduler, name)))
+
+    def _timed(self, call: Any, *given: Any, **named: Any) -> Any:
+        began = time.monotonic()
+        result = call(*given, **named)
+        self._longest_s = max(self._longest_s, time.monotonic() - began)
+        return result
+
+    def take(self) -> dict[str, Any]:
+        import msgspec
+
+        seen: dict[str, Any] = {"longest_step_s": self._longest_s, "events": []}
+        self._longest_s = 0.0
+        while self._events is not None and self._events.poll(100):
+            seen["events"] += msgspec.msgpack.decode(self._events.recv_multipart()[-1])[1]
+        if self._llm.llm_engine.log_stats:
+            ours = [each for each in self._llm.get_metrics() if "kvstore" in each.name]
+            seen["metrics"] = {each.name: each.value for each in ours}
+        return seen
+
+
 def generate(llm: Any, asked: dict[str, Any]) -> dict[str, Any]:
     from vllm import SamplingParams
-    from vllm.inputs import TokensPrompt
 
     if asked.get("reset"):
         assert llm.reset_prefix_cache()
-    prompts = [
-        TokensPrompt(prompt_token_ids=prompt, **asked.get("with", {}))
-        for prompt in asked["prompts"]
-    ]
+    prompts = [make_prompt(tokens, asked) for tokens in asked["prompts"]]
+    adapter = make_adapter(asked["adapter"]) if "adapter" in asked else None
     wanted = SamplingParams(
         temperature=0.0,
         max_tokens=asked.get("tokens", 8),
@@ -143,7 +206,7 @@ def generate(llm: Any, asked: dict[str, Any]) -> dict[str, Any]:
         logprobs=1 if asked.get("logprobs") else None,
     )
     began = time.monotonic()
-    outputs = llm.generate(prompts, wanted, use_tqdm=False)
+    outputs = llm.generate(prompts, wanted, lora_request=adapter, use_tqdm=False)
     seconds = time.monotonic() - began
     return {
         "tokens": [list(each.outputs[0].token_ids) for each in outputs],
@@ -163,6 +226,7 @@ def main() -> None:
     if not (folder / "config.json").exists():
         make_model(folder)
     from vllm import LLM
+    from vllm.config import KVEventsConfig
 
     options = {
         "enforce_eager": True,
@@ -171,10 +235,15 @@ def main() -> None:
         "max_num_seqs": 4,
         "block_size": 32,
     }
-    llm = LLM(model=str(folder), **(options | json.loads(sys.argv[2])))
+    options |= json.loads(sys.argv[2])
+    if "kv_events_config" in options:
+        options["kv_events_config"] = KVEventsConfig(**options["kv_events_config"])
+    llm = LLM(model=str(folder), **options)
+    watch = Watch(llm, options)
     print("ready", file=answers, flush=True)
     for line in sys.stdin:
-        print(json.dumps(generate(llm, json.loads(line))), file=answers, flush=True)
+        answer = generate(llm, json.loads(line)) | watch.take()
+        print(json.dumps(answer, default=bytes.hex), file=answers, flush=True)
 
 
 if __name__ == "__main__":

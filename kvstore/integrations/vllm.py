@@ -6,13 +6,15 @@
 
 vLLM makes one `KvstoreConnector` in its scheduler and one in each worker. They share nothing but
 the plans. Everything goes on in the background: a match that is not done yet defers its request,
-and so does a load. Nothing is ever computed from blocks that may not come: it would be saved. Pages
-are fenced before they are written anew.
+and so does a load. Pages are fenced before they are written anew.
+
+With `"load": "sync"` a step loads and computes at once, so it may compute from blocks that did not
+come. Nobody else may see that: the pages are kept out of vLLM's prefix cache, and are not saved.
 """
 
 from __future__ import annotations
 
-import json
+import itertools
 import time
 from collections.abc import Iterable
 from dataclasses import dataclass, field
@@ -27,21 +29,19 @@ from vllm.distributed.kv_transfer.kv_connector.v1.base import (
     KVConnectorRole,
     SupportsHMA,
 )
-from vllm.distributed.kv_transfer.kv_connector.v1.metrics import KVConnectorStats
+from vllm.distributed.parallel_state import get_tp_group
 from vllm.logger import init_logger
-from vllm.v1.core.kv_cache_utils import generate_block_hash_extra_keys
-from vllm.v1.kv_cache_interface import FullAttentionSpec
 
 import kvstore
 from kvstore.errors import InvalidArgument
-from kvstore.integrations.weights import fingerprint, model_name
+from kvstore.integrations.vllm_blocks import extra_keys, layer_view, of_this_rank, spec_of
+from kvstore.integrations.vllm_reports import EndedSaves, Events, Metrics, Stats
 from kvstore.keys import make_keys
 
 _log = init_logger("vllm.kvstore")  # below "vllm", whose lines are shown
 _OPTIONS: Final = (
-    *("address", "token_file", "timeout_s", "transport", "replicas", "model", "weights"),
+    *("address", "token_file", "timeout_s", "transport", "replicas", "load", "model", "weights"),
 )
-_VOLATILE: Final = ("transformers_version", "_name_or_path")  # of a model's config
 _STALE_S: Final = 1.0  # a match that old is made again
 _TELL_S: Final = 60.0  # between two warnings of the same
 
@@ -62,7 +62,7 @@ class Plan(KVConnectorMetadata):
 
     fresh: list[int] = field(default_factory=list)  # pages that get another content
     loads: list[Move] = field(default_factory=list)
-    saves: list[Move] = field(default_factory=list)
+    saves: dict[int, Move] = field(default_factory=dict)  # by their numbers
 
 
 class KvstoreConnector(KVConnectorBase_V1, SupportsHMA):
@@ -71,15 +71,7 @@ class KvstoreConnector(KVConnectorBase_V1, SupportsHMA):
     def __init__(self, vllm_config: Any, role: KVConnectorRole, kv_cache_config: Any) -> None:
         super().__init__(vllm_config, role, kv_cache_config)
         given = vllm_config.kv_transfer_config
-        options = dict(given.kv_connector_extra_config)
-        if unknown := sorted(options.keys() - set(_OPTIONS)):
-            raise InvalidArgument(
-                f"kv_connector_extra_config has {', '.join(unknown)}; known: {', '.join(_OPTIONS)}"
-            )
-        if "address" not in options:
-            raise InvalidArgument(
-                'kv_connector_extra_config has no "address": HOST:PORT of a kvstore node or master'
-            )
+        options = _options(vllm_config)
         if given.kv_load_failure_policy != "recompute" and role == KVConnectorRole.SCHEDULER:
             _log.warning(
                 "a request whose blocks are lost on the way will fail; "
@@ -88,7 +80,7 @@ class KvstoreConnector(KVConnectorBase_V1, SupportsHMA):
         spec = spec_of(vllm_config, kv_cache_config, options)
         store = kvstore.connect(
             options["address"],
-            spec if role == KVConnectorRole.SCHEDULER else _of_this_rank(spec),
+            spec if role == KVConnectorRole.SCHEDULER else of_this_rank(spec),
             token=Path(options["token_file"]) if "token_file" in options else None,
             timeout_s=float(options.get("timeout_s", 5.0)),
             transport=options.get("transport", "auto"),
@@ -96,8 +88,19 @@ class KvstoreConnector(KVConnectorBase_V1, SupportsHMA):
             wait=False,
         )
         self._layers = kv_cache_config.kv_cache_groups[0].layer_names
-        self._worker = _Worker(store)
-        self._scheduler = _Scheduler(store, reads=given.is_kv_consumer, writes=given.is_kv_producer)
+        self._events = None
+        if vllm_config.kv_events_config and vllm_config.kv_events_config.enable_kv_cache_events:
+            hash_tokens = kv_cache_config.hash_block_size or spec.block_tokens
+            self._events = Events(spec.world_size, spec.block_tokens, hash_tokens)
+        self._sync = options["load"] == "sync"
+        self._worker = _Worker(store, sync=self._sync)
+        self._scheduler = _Scheduler(
+            store,
+            self._events,
+            reads=given.is_kv_consumer,
+            writes=given.is_kv_producer,
+            sync=self._sync,
+        )
 
     @property
     def requires_kv_delivery(self) -> bool:
@@ -116,10 +119,24 @@ class KvstoreConnector(KVConnectorBase_V1, SupportsHMA):
 
     def update_state_after_alloc(self, request: Any, blocks: Any, num_external_tokens: int) -> None:
         if num_external_tokens:
-            self._scheduler.allocated(request, blocks.get_block_ids()[0], num_external_tokens)
+            pages = blocks.get_block_ids()[0]
+            load = self._scheduler.allocated(request, pages, num_external_tokens)
+            if self._sync:  # vLLM offers them to other requests already, also if the load fails
+                self._kv_cache_manager.evict_blocks(set(pages[load.skip :]))
 
     def build_connector_meta(self, scheduler_output: Any) -> Plan:
         return self._scheduler.plan(scheduler_output)
+
+    def update_connector_output(self, connector_output: Any) -> None:
+        if self._events and connector_output.kv_connector_worker_meta:
+            self._events.hear(connector_output.kv_connector_worker_meta)
+
+    def take_events(self) -> Iterable[Any]:
+        return self._events.take() if self._events else ()
+
+    def has_pending_push_work(self) -> bool:
+        """An idle engine makes further steps until its last saves are announced."""
+        return self._events is not None and self._events.pending()
 
     def request_finished(self, request: Any, block_ids: Any) -> tuple[bool, None]:
         return self.request_finished_all_groups(request, (block_ids,))
@@ -154,15 +171,43 @@ class KvstoreConnector(KVConnectorBase_V1, SupportsHMA):
     def get_block_ids_with_load_errors(self) -> set[int]:
         return self._worker.take_failed()
 
-    def get_kv_connector_stats(self) -> KVConnectorStats | None:
+    def build_connector_worker_meta(self) -> EndedSaves | None:
+        ended = self._worker.take_ended_saves()
+        return EndedSaves(ended) if ended and self._events else None
+
+    def get_kv_connector_stats(self) -> Stats | None:
         return self._worker.take_stats()
 
     @classmethod
-    def build_kv_connector_stats(cls, data: dict[str, Any] | None = None) -> KVConnectorStats:
+    def build_kv_connector_stats(cls, data: dict[str, Any] | None = None) -> Stats:
         return Stats(data=data or {})
+
+    @classmethod
+    def build_prom_metrics(cls, *given: Any) -> Metrics:
+        return Metrics(*given)
 
     def shutdown(self) -> None:
         self._worker.close()
+
+
+def _options(vllm_config: Any) -> dict[str, Any]:
+    options = dict(vllm_config.kv_transfer_config.kv_connector_extra_config)
+    if unknown := sorted(options.keys() - set(_OPTIONS)):
+        raise InvalidArgument(
+            f"kv_connector_extra_config has {', '.join(unknown)}; known: {', '.join(_OPTIONS)}"
+        )
+    if "address" not in options:
+        raise InvalidArgument(
+            'kv_connector_extra_config has no "address": HOST:PORT of a kvstore node or master'
+        )
+    if options.setdefault("load", "async") not in ("async", "sync"):
+        raise InvalidArgument(f'"load" is {options["load"]!r}; it is "async" or "sync"')
+    if options["load"] == "sync" and vllm_config.scheduler_config.async_scheduling:
+        raise InvalidArgument(
+            '"load": "sync" needs --no-async-scheduling: else vLLM plans the next step before it '
+            "knows that a load has failed"
+        )
+    return options
 
 
 # ---- the scheduler's side ------------------------------------------------------------------------
@@ -185,8 +230,12 @@ class _Tracked:
 class _Scheduler:
     """Which tokens need no computing, and which pages go where. One thread."""
 
-    def __init__(self, store: kvstore.Store, *, reads: bool, writes: bool) -> None:
-        self._store, self._reads, self._writes = store, reads, writes
+    def __init__(
+        self, store: kvstore.Store, events: Events | None, *, reads: bool, writes: bool, sync: bool
+    ) -> None:
+        self._store, self._events = store, events
+        self._reads, self._writes, self._sync = reads, writes, sync
+        self._save_numbers = itertools.count()
         self._told_s = -_TELL_S
         self._way = "none yet"
         self._block_tokens = store.spec.block_tokens
@@ -215,18 +264,21 @@ class _Scheduler:
         if tracked.num_loads > request.num_preemptions:  # the last one failed: compute it
             tracked.held = 0
         tracked.first = num_computed // self._block_tokens
-        # Of a prompt that is held whole vLLM computes the last token again.
-        blocks = min(tracked.held, request.num_tokens // self._block_tokens) - tracked.first
+        # Of a prompt that is held whole vLLM computes the last token again; a step that loads
+        # must be left something to compute.
+        tokens = request.num_tokens - 1 if self._sync else request.num_tokens
+        blocks = min(tracked.held, tokens // self._block_tokens) - tracked.first
         if blocks <= 0 or not self._reads:
             return 0, False
-        return blocks * self._block_tokens, True
+        return blocks * self._block_tokens, not self._sync
 
-    def allocated(self, request: Any, pages: list[int], num_tokens: int) -> None:
+    def allocated(self, request: Any, pages: list[int], num_tokens: int) -> Move:
         tracked = self._tracked[request.request_id]
         end = tracked.first + num_tokens // self._block_tokens
         tracked.num_loads += 1
         keys, name = tracked.keys[:end], request.request_id
         self._loads.append(Move(name, keys, tracked.first, pages[tracked.first : end]))
+        return self._loads[-1]
 
     def plan(self, step: Any) -> Plan:
         self._store.drain()  # of matches nobody has asked for
@@ -262,7 +314,10 @@ class _Scheduler:
         if full <= tracked.held:
             return
         pages = step.kv_connector_block_state.get_block_ids(name)[0][tracked.held : full]
-        plan.saves.append(Move(name, tracked.keys[:full], tracked.held, pages))
+        number = next(self._save_numbers)
+        plan.saves[number] = Move(name, tracked.keys[:full], tracked.held, pages)
+        if self._events:
+            self._events.expect(number, tracked.request, range(tracked.held, full))
         tracked.held = full
 
     def _tell(self) -> None:
@@ -283,7 +338,8 @@ class _Scheduler:
         size = self._block_tokens
         first = 0 if known is None else len(known)
         tokens = request.all_token_ids[first * size :]
-        extra = _extra_keys(request, first, len(tokens) // size, size)
+        named = extra_keys(request, range(first, first + len(tokens) // size), size)
+        extra = [repr(keys).encode() if keys else None for keys in named] if named else None
         if known is None or first == 0:
             return self._store.keys(tokens, extra=extra)
         parent = known[first - 1]
@@ -293,49 +349,16 @@ class _Scheduler:
         )
 
 
-def _extra_keys(request: Any, first: int, count: int, size: int) -> list[bytes | None] | None:
-    """By vLLM's own rule: salt, adapter, images and embeddings, a text per block."""
-    if (
-        not (request.mm_features or request.lora_request or request.cache_salt)
-        and request.prompt_embeds is None
-    ):
-        return None
-    extra: list[bytes | None] = []
-    media = 0
-    for block in range(first, first + count):
-        keys, media = generate_block_hash_extra_keys(
-            request, block * size, (block + 1) * size, media
-        )
-        extra.append(repr(keys).encode() if keys else None)
-    return extra
-
-
 # ---- a worker's side -----------------------------------------------------------------------------
-
-
-class Stats(KVConnectorStats):
-    """Counts since the last report: what vLLM logs every ten seconds."""
-
-    def is_empty(self) -> bool:
-        return not any(self.data.values())
-
-    def reset(self) -> None:
-        self.data.clear()
-
-    def aggregate(self, other: KVConnectorStats) -> KVConnectorStats:
-        for name, value in other.data.items():
-            self.data[name] = self.data.get(name, 0) + value
-        return self
-
-    def reduce(self) -> dict[str, int | float]:
-        return dict(self.data)
 
 
 class _Worker:
     """Moves pages. One thread."""
 
-    def __init__(self, store: kvstore.Store) -> None:
-        self._store = store
+    def __init__(self, store: kvstore.Store, *, sync: bool) -> None:
+        self._store, self._sync = store, sync
+        self._spoiled: set[str] = set()  # requests that this step computes from lost blocks
+        self._ended_saves: list[tuple[int, bool]] = []
         self._cache: kvstore.PagedCache | None = None
         self._failed: set[int] = set()
         self._stats: dict[str, int] = {}
@@ -354,15 +377,30 @@ class _Worker:
         if pages:
             self.cache.fence(pages)
 
-    def load(self, loads: Iterable[Move]) -> None:
+    def load(self, loads: list[Move]) -> None:
         for move in loads:
             self._count("blocks_asked_for", len(move.pages))
             self.cache.load(self._own(move), move.pages, skip_blocks=move.skip, tag=move.request)
+        self._spoiled = self._wait_for(loads) if self._sync and loads else set()
 
-    def save(self, saves: Iterable[Move]) -> None:
-        for move in saves:
-            self._count("blocks_to_save", len(move.pages))
-            self.cache.save(self._own(move), move.pages, skip_blocks=move.skip, tag=move.request)
+    def _wait_for(self, loads: list[Move]) -> set[str]:
+        """Requests that have lost a block on any rank: each rank computes from what all have."""
+        self.cache.fence([page for move in loads for page in move.pages])
+        self.finished()
+        lost = torch.tensor(
+            [len(self._failed.intersection(move.pages)) for move in loads], device="cpu"
+        )
+        if self._store.spec.world_size > 1:
+            torch.distributed.all_reduce(lost, group=get_tp_group().cpu_group)
+        return {move.request for move, count in zip(loads, lost, strict=True) if count}
+
+    def save(self, saves: dict[int, Move]) -> None:
+        for number, move in saves.items():
+            if move.request in self._spoiled:
+                self._ended_saves.append((number, False))
+            else:
+                self._count("blocks_to_save", len(move.pages))
+                self.cache.save(self._own(move), move.pages, skip_blocks=move.skip, tag=number)
 
     def _own(self, move: Move) -> kvstore.Keys:
         return move.keys.with_rank(self._store.spec.rank, self._store.spec.world_size)
@@ -373,6 +411,10 @@ class _Worker:
             return set()
         drained = self._cache.drain()
         self._fail(drained.failed_pages)
+        self._count("saves_failed", len(drained.failed_saves))
+        for number in drained.saved:
+            assert isinstance(number, int)
+            self._ended_saves.append((number, number not in drained.failed_saves))
         return {str(name) for name in drained.loaded}
 
     def _fail(self, pages: set[int]) -> None:
@@ -383,97 +425,16 @@ class _Worker:
         failed, self._failed = self._failed, set()
         return failed
 
+    def take_ended_saves(self) -> list[tuple[int, bool]]:
+        ended, self._ended_saves = self._ended_saves, []
+        return ended
+
     def _count(self, name: str, blocks: int) -> None:
         self._stats[name] = self._stats.get(name, 0) + blocks
 
-    def take_stats(self) -> KVConnectorStats | None:
+    def take_stats(self) -> Stats | None:
         data, self._stats = self._stats, {}
         return Stats(data=data) if any(data.values()) else None
 
     def close(self) -> None:
         self._store.close()
-
-
-def layer_view(layer: torch.Tensor, layout: str) -> Any:
-    """vLLM's memory of one layer, (page, head, token, K and V), as `register_paged` takes it."""
-    if layout:
-        return layer  # as it lies
-    pages, heads, tokens, content = layer.shape
-    if layer.device.type != "cpu":
-        return layer.unflatten(-1, (2, content // 2)).permute(0, 3, 1, 2, 4)
-    # Per head all of K, its tokens as columns; then all of V.
-    halves = layer.view(pages, heads, 2, tokens * content // 2)
-    keys = halves[:, :, 0].unflatten(-1, (content // 2, tokens)).transpose(-1, -2)
-    return keys, halves[:, :, 1].unflatten(-1, (tokens, content // 2))
-
-
-# ---- whose blocks they are -----------------------------------------------------------------------
-
-
-def spec_of(vllm_config: Any, kv_cache_config: Any, options: dict[str, Any]) -> kvstore.BlockSpec:
-    """All that the bytes of a block depend on, as rank 0 sees it. Refuses what is not supported."""
-    model, parallel = vllm_config.model_config, vllm_config.parallel_config
-    groups = kv_cache_config.kv_cache_groups
-    kinds = sorted({type(group.kv_cache_spec).__name__ for group in groups})
-    if len(groups) != 1 or type(groups[0].kv_cache_spec) is not FullAttentionSpec:
-        raise InvalidArgument(
-            f"{model.model} keeps KV of the kinds {', '.join(kinds)}; only plain full attention "
-            "is supported yet, not hybrid, sliding-window or latent attention"
-        )
-    for name in (
-        *("pipeline_parallel_size", "decode_context_parallel_size"),
-        "prefill_context_parallel_size",
-    ):
-        if getattr(parallel, name, 1) != 1:
-            raise InvalidArgument(f"{name} is {getattr(parallel, name)}; only 1 is supported yet")
-    kv = groups[0].kv_cache_spec
-    return kvstore.BlockSpec(
-        model=options.get("model", model_name(model.model)),
-        weights=_weights(vllm_config, options.get("weights", "")),
-        dtype=str(kv.dtype).removeprefix("torch."),
-        layout=_layout(kv, vllm_config.cache_config.cache_dtype),
-        layers=len(groups[0].layer_names),
-        kv_heads=model.get_total_num_kv_heads(),
-        head_dim=kv.head_size,
-        block_tokens=kv.block_size,
-        world_size=parallel.tensor_parallel_size,
-    )
-
-
-def _of_this_rank(spec: kvstore.BlockSpec) -> kvstore.BlockSpec:
-    from vllm.distributed.parallel_state import get_tensor_model_parallel_rank
-
-    return spec.with_rank(get_tensor_model_parallel_rank(), spec.world_size)
-
-
-def _layout(kv: Any, cache_dtype: str) -> str:
-    """Empty where the order of the bytes is known, and shared with all engines."""
-    from vllm.platforms import current_platform
-
-    if not current_platform.is_cpu():
-        return ""
-    from vllm.v1.attention.backends.cpu_attn import _get_attn_isa
-
-    isa = _get_attn_isa(kv.dtype, kv.block_size, kv.head_size, cache_dtype)
-    return "" if isa == "vec" else f"vllm-cpu-{isa}"
-
-
-def _weights(vllm_config: Any, named: str) -> str:
-    """A fingerprint of the weights, and of what else the numbers depend on."""
-    model, load = vllm_config.model_config, vllm_config.load_config
-    about = {
-        name: value for name, value in model.hf_config.to_dict().items() if name not in _VOLATILE
-    }
-    config = json.dumps(about, sort_keys=True, default=str)
-    more = [config, str(model.quantization), str(vllm_config.cache_config.cache_dtype)]
-    if "longrope" in config:  # it chooses its factors by this
-        more.append(str(model.max_model_len))
-    if named or load.load_format == "dummy":
-        return fingerprint(None, named or f"dummy {model.seed}", *more)
-    folder = Path(model.model)
-    if not folder.is_dir():
-        from huggingface_hub import snapshot_download
-
-        local = snapshot_download(model.model, revision=model.revision, local_files_only=True)
-        folder = Path(local)
-    return fingerprint(folder, *more)
