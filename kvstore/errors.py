@@ -85,7 +85,9 @@ class CannotListen(KvstoreError):
 
 
 class DiskUnavailable(KvstoreError):
-    """The SSD tier cannot have that folder: no room, no permission, or another store has it."""
+    """The SSD tier cannot have that folder: no room, no permission, or another store has it.
+    From `remove` and `clear`: its journal cannot be written, and a restart may undo the call.
+    """
 
 
 class DeviceFailed(KvstoreError):

@@ -4,7 +4,7 @@
 
 The core says what to write (docs/storage.md): keys and values, and with no value what begins with
 the key goes. Nothing waits for this but `remove`, `clear` and the reuse of a disk's last regions.
-Threads: one of its own writes.
+Threads: one of its own writes; another tells what befalls the disks, also while the first hangs.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Final, TypeAlias
 
 import lmdb
+import xxhash
 
 from kvstore import _core
 from kvstore.errors import DiskUnavailable
@@ -26,6 +27,7 @@ PAUSE_S: Final = 1.0  # between attempts to write, and looks at whether it is ov
 ROOM_BYTES: Final = 16 << 20
 CLOSE_S: Final = 5.0  # for what is in memory still; a restart finds what was written by then
 _MAP_BYTES: Final = 64 << 20  # grown when it is full
+_SUM: Final = b"sum"
 
 _META_END: Final = 152  # of the description at the beginning of LMDB's first two pages
 _LMDB_MAGIC: Final = b"\xde\xc0\xef\xbe"
@@ -45,16 +47,19 @@ class Journal:
         self._over = False
         path = folder / "journal"
         self._table, found = _open(path)
-        if not node.ssd_restore(found) and found:
-            say(
-                "ssd: begins empty: its capacity or folders have changed, or the journal is older "
-                "than the files"
-            )
+        whole = _is_whole(found)
+        if not node.ssd_restore(found if whole else {}) and found:
+            why = "its capacity or folders have changed, or the journal is older than the files"
+            say(f"ssd: begins empty: {why if whole else 'the journal is damaged'}")
             self._table.close()
             shutil.rmtree(path)
             self._table, _ = _open(path)
-        self._thread = threading.Thread(target=self._keep, name="kvstore-journal", daemon=True)
-        self._thread.start()
+        self._threads = [
+            threading.Thread(target=work, name="kvstore-journal", daemon=True)
+            for work in (self._keep, self._tell)
+        ]
+        for thread in self._threads:
+            thread.start()
 
     def join(self) -> Journal:
         """One more user."""
@@ -68,7 +73,7 @@ class Journal:
             self._users -= 1
             if self._users > 0:
                 return
-        if threading.current_thread() is self._thread:  # it has collected the last store
+        if threading.current_thread() in self._threads:  # it has collected the last store
             threading.Thread(target=self.close, name="kvstore-close").start()
         else:
             self.close()
@@ -78,17 +83,22 @@ class Journal:
         self._node.ssd_save(int(max(CLOSE_S, patience_s) * 1e9))
         self._over = True
         self._node.ssd_wake()
-        self._thread.join(CLOSE_S)
-        if not self._thread.is_alive():  # else a disk hangs, and what it has must stay
+        for thread in self._threads:
+            thread.join(CLOSE_S)
+        # Where a disk hangs, what it has must stay.
+        if not any(thread.is_alive() for thread in self._threads):
             self._table.close()
             self._node.ssd_close()
             del self._node  # and with it the memory
 
+    def _tell(self) -> None:
+        while not self._over:
+            for line in self._node.ssd_words(int(PAUSE_S * 1e9)):
+                self._say(line)
+
     def _keep(self) -> None:
         while not self._over:
-            number, changes, words = self._node.ssd_news(int(PAUSE_S * 1e9))
-            for line in words:
-                self._say(line)
+            number, changes = self._node.ssd_news(int(PAUSE_S * 1e9))
             if changes and self._write_in_the_end(changes):
                 self._node.ssd_journaled(number)
 
@@ -107,11 +117,7 @@ class Journal:
         try:
             try:
                 with self._table.begin(write=True) as writing:
-                    for key, value in changes:
-                        if value is None:
-                            _delete_all(writing, key)
-                        else:
-                            writing.put(key, value)
+                    _apply(writing, changes)
             except lmdb.MapFullError:
                 self._table.set_mapsize(2 * self._table.info()["map_size"])
                 return self._write(changes)
@@ -131,13 +137,17 @@ def _open(path: Path) -> tuple[lmdb.Environment, dict[bytes, bytes]]:
                 f"{path}: less than {ROOM_BYTES >> 20} MiB are free beside the blocks; "
                 "give a smaller capacity"
             )
-        if _is_cut(path / "data.mdb"):
-            raise DiskUnavailable(f"{path}: its end is missing; remove it to begin anew")
+        _refuse_if_cut(path)
         table = lmdb.open(str(path), map_size=_MAP_BYTES, mode=0o600)
         with table.begin() as reading:
             return table, {bytes(key): bytes(value) for key, value in reading.cursor()}
     except (lmdb.Error, OSError) as error:
         raise DiskUnavailable(f"{path}: {error}; remove it to begin anew") from None
+
+
+def _refuse_if_cut(path: Path) -> None:
+    if _is_cut(path / "data.mdb"):
+        raise DiskUnavailable(f"{path}: its end is missing; remove it to begin anew")
 
 
 def _is_cut(file: Path) -> bool:
@@ -157,18 +167,40 @@ def _is_cut(file: Path) -> bool:
     return file.stat().st_size < (last + 1) * page_bytes
 
 
-def _delete_all(writing: lmdb.Transaction, prefix: bytes) -> None:
+def _hash(key: bytes, value: bytes) -> int:
+    """A line's share of the sum. A region's table has a checksum of its own, and fails alone."""
+    return xxhash.xxh3_64_intdigest(key if key[:1] == b"r" else key + b"=" + value)
+
+
+def _is_whole(table: dict[bytes, bytes]) -> bool:
+    """LMDB checks nothing, and a line that is damaged or lost could bring back what was removed."""
+    total = 0
+    for key, value in table.items():
+        total ^= int.from_bytes(value, "big") if key == _SUM else _hash(key, value)
+    return total == 0
+
+
+def _apply(writing: lmdb.Transaction, changes: list[Change]) -> None:
+    total = int.from_bytes(writing.get(_SUM) or b"", "big")
     with writing.cursor() as cursor:
-        found = cursor.set_range(prefix)
-        while found and bytes(cursor.key()).startswith(prefix):
-            found = cursor.delete()
+        for key, value in changes:
+            found = cursor.set_range(key)
+            while found and bytes(cursor.key()).startswith(key):  # no key begins with another
+                total ^= _hash(bytes(cursor.key()), bytes(cursor.value()))
+                found = cursor.delete()
+            if value is not None:
+                cursor.put(key, value)
+                total ^= _hash(key, value)
+    writing.put(_SUM, total.to_bytes(8, "big"))
 
 
 def read_journal(folder: Path) -> dict[bytes, bytes]:
     """All of a journal, also while a node writes it. Raises DiskUnavailable."""
     path = folder / "journal"
     try:
+        _refuse_if_cut(path)
         table = lmdb.open(str(path), readonly=True, create=False)
+        table.reader_check()  # readers that were killed give their places back
         with contextlib.closing(table), table.begin() as reading:
             return {bytes(key): bytes(value) for key, value in reading.cursor()}
     except (lmdb.Error, OSError) as error:

@@ -66,8 +66,8 @@ def honest(name: str, said: SimpleNamespace) -> Answer | None:
         "Usage": ("UsageIs", {"counts": [{"name": b"blocks", "value": 1}], "pages": b"4 KiB"}, b""),
         "Audit": ("AuditIs", {"problem": b""}, b""),
         "List": ("Listed", {"blocks": [listed], "all": True}, b""),
-        "Clear": ("Cleared", {"namespace_version": 2}, b""),
-        "Apply": ("Applied", {"count": keys}, b""),
+        "Clear": ("Cleared", {"namespace_version": 2, "lasts": 1}, b""),
+        "Apply": ("Applied", {"count": keys, "lasts": 1}, b""),
         "Settle": ("Settled", {"settled": True}, b""),
         "Leave": ("Left", {}, b""),
     }

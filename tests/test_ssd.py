@@ -322,7 +322,7 @@ KILLED = """
 """
 
 
-def killed_and_opened(folder: Path, seed: int) -> None:
+def killed_and_opened(folder: Path, seed: int) -> int:
     """Whatever a process was at when it was killed: right bytes or a miss, and gone is gone."""
     script = textwrap.dedent(KILLED)
     with subprocess.Popen(
@@ -350,17 +350,16 @@ def killed_and_opened(folder: Path, seed: int) -> None:
         found = held(store, [str(number) for number in range(1500)])
         assert not gone & set(found), f"seed {seed}: came back"
         store.audit()
+    return len(found)
 
 
 def test_killed_at_any_moment(tmp_path: Path) -> None:
-    for seed in range(20):
-        killed_and_opened(tmp_path / "ssd", seed)
+    assert sum(killed_and_opened(tmp_path / "ssd", seed) for seed in range(20)) > 0
 
 
 @pytest.mark.long
 def test_killed_at_two_hundred_moments(tmp_path: Path) -> None:
-    for seed in range(100, 300):
-        killed_and_opened(tmp_path / "ssd", seed)
+    assert sum(killed_and_opened(tmp_path / "ssd", seed) for seed in range(100, 300)) > 0
 
 
 def test_a_restart_keeps_the_youngest_of_a_memory_larger_than_the_disk(reopen: Open) -> None:
@@ -465,9 +464,11 @@ def test_options_that_mean_nothing(options: dict[str, object], words: str) -> No
 def test_several_devices(tmp_path: Path) -> None:
     folders = [tmp_path / "one", tmp_path / "two"]
     wanted = names(1500)
-    for _ in range(2):
-        with kvstore.open(SPEC, dram="16MiB", ssd=folders, ssd_capacity="64MiB") as store:
-            put(store, wanted)
+    for new in (wanted, []):
+        with kvstore.open(
+            SPEC, dram="16MiB", ssd=folders, ssd_capacity="64MiB", timeout_s=30
+        ) as store:
+            put(store, new)
             assert held(store, wanted) == wanted
     assert all((folder / "blocks").stat().st_size == 64 * MIB for folder in folders)
 

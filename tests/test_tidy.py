@@ -48,7 +48,7 @@ PYTHON_FLOORS = [
 # Who includes what of the outside world. C++'s own headers have no ".h"; every other one is here.
 VENDOR_HEADERS = {
     r"pybind11/\w+\.h|Python\.h|cxxabi\.h": r"bindings\w*\.(h|cc)",
-    r"sys/(mman|resource|syscall|stat)\.h|fcntl\.h": r"(segment|mapping|sockets|disk_files)\.cc",
+    r"sys/(mman|resource|syscall|stat)\.h|fcntl\.h": r"(segment|mapping|sockets|disk_\w+)\.cc",
     r"linux/capability\.h": r"segment\.cc",
     r"(sys/(socket|un)|netinet/\w+|arpa/inet|netdb)\.h": r"(sockets|socket_io)\.cc",
     r"sys/(types|uio)\.h": r"sockets\.h",
@@ -69,11 +69,11 @@ VENDOR_MODULES = {
     "numpy": r"types|keys|arguments|store|hit|transfer|paged|"
     r"(conductor|replay|integrations)\.\w+|sim\.live_engine",
     "aiohttp": r"conductor\.(serve|endpoint|process)",
-    "xxhash": r"keys",
+    "xxhash": r"keys|journal",
     "lmdb": r"journal",
     "torch": r"integrations\.\w+",
-    "vllm": r"integrations\.vllm",
-    "huggingface_hub": r"integrations\.vllm",
+    "vllm": r"integrations\.vllm\w*",
+    "huggingface_hub": r"integrations\.vllm_blocks",
     "typer": r"cli\.\w+",
     "prometheus_client": r"metrics",
     "rich": r"cli\.\w+",
@@ -200,9 +200,9 @@ def test_vendor_modules_stand_in_the_modules_named_for_them():
 
 
 def test_exceptions_stay_in_the_bindings():
-    """Below them only for memory, threads or descriptors that the system has not got."""
-    ends = "bad_alloc|system_error|length_error"
-    allowed = re.compile(rf"\bthrow std::({ends})\(|\bcatch \((const std::({ends})&|\.\.\.)")
+    """Below them only for memory, threads, descriptors or disks that the system has not got."""
+    ends = "std::(bad_alloc|system_error|length_error)|NotJournaled"
+    allowed = re.compile(rf"\bthrow ({ends})\(|\bcatch \((const ({ends})&|\.\.\.)")
     pattern = re.compile(r"^[^/\"]*\b(throw|catch)\b(?!;)[^;{]*", re.MULTILINE)
     below = [path for path in CPP if path.parent.name != "python"]
     found = [(name(path), use[0]) for path in below for use in pattern.finditer(path.read_text())]

@@ -110,11 +110,15 @@ std::unique_ptr<Link> Reporter::join(uint32_t* number, std::string* error) const
   return link;
 }
 
-// So that nobody asks for it any more.
+// So that nobody asks for it any more. A node with a disk stays on the map, holding nothing: who
+// removes blocks must know that it may bring them back.
 void Reporter::leave(Link& link, uint32_t number) {
   wire::Report last;
   last.node = number;
-  last.leaves = true;
+  last.counts = counts_;
+  last.leaves = node_->below() == nullptr;
+  for (uint32_t stripe = 0; !last.leaves && stripe < kStripes; ++stripe)
+    last.stripes.push_back({stripe, true, true, {}, {}});
   wire::Reported reported;
   link.ask(last, &reported, {monotonic_now() + kToLeave});
 }
@@ -122,9 +126,12 @@ void Reporter::leave(Link& link, uint32_t number) {
 void Reporter::count() {
   const PoolUsage usage = node_->pool().usage();
   const BlockCounters& counters = node_->blocks().counters();
-  const uint64_t disk_bytes = node_->below() == nullptr ? 0 : node_->below()->usage().bytes;
-  counts_ = {usage.taken_bytes, usage.slots, counters.requested.load(), counters.hits.load(),
-             disk_bytes};
+  counts_ = {usage.taken_bytes, usage.slots, counters.requested.load(), counters.hits.load()};
+  if (const Regions* const below = node_->below()) {
+    counts_.disk_bytes = below->usage().bytes;
+    counts_.disk_id = below->id();
+    counts_.disk_on = below->on();
+  }
   counted_ = monotonic_now();
 }
 

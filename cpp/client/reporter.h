@@ -41,7 +41,7 @@ class Reporter {
   // One round, or nothing if there is nothing to tell. False, with why: it is over.
   bool report(Link& link, uint32_t number, std::string* error);
   void count();
-  static void leave(Link& link, uint32_t number);
+  void leave(Link& link, uint32_t number);
   Patience patience(Nanos most) const { return {monotonic_now() + most, &ending_}; }
 
   const std::shared_ptr<Node> node_;

@@ -271,7 +271,7 @@ void ClusterTransport::at_every(const char* otherwise,
   refresh();
   const auto all = members();
   const Nanos until = monotonic_now() + options_.timeout;
-  enum class Answer : uint8_t { kNone, kYes, kDead };
+  enum class Answer : uint8_t { kNone, kYes, kDead, kNotJournaled };
   std::vector<Answer> answers(all->size());
   const auto ask = [&](size_t i) {
     try {
@@ -281,6 +281,8 @@ void ClusterTransport::at_every(const char* otherwise,
         std::this_thread::sleep_for(std::chrono::milliseconds(10));
       if (store != nullptr) call(*store);
       if (store != nullptr) answers[i] = Answer::kYes;
+    } catch (const NotJournaled&) {
+      answers[i] = Answer::kNotJournaled;
     } catch (const std::system_error&) {
       answers[i] = Answer::kNone;  // told below
     }
@@ -297,16 +299,22 @@ void ClusterTransport::at_every(const char* otherwise,
   for (std::thread& each : asking) each.join();
   // What the dead had in memory is gone; what they had on a disk comes back with them.
   wire::NodesAre nodes;
-  if (std::ranges::count(answers, Answer::kDead) > 0)
-    master_->ask(wire::Nodes{}, &nodes, {monotonic_now() + options_.locate}, true);
+  const bool known = std::ranges::count(answers, Answer::kDead) > 0 &&
+                     master_->ask(wire::Nodes{}, &nodes, master_->patience(), true) == Io::kDone;
+  std::map<std::string, uint64_t> disks;
+  for (const wire::ClusterNode& node : nodes.nodes) disks[node.address] = node.counts.disk_id;
+  std::set<uint64_t> reached{0};  // a disk may be back under another address
+  for (size_t i = 0; i < all->size(); ++i) {
+    if (answers[i] == Answer::kYes) reached.insert(disks[(*all)[i]->node.address]);
+  }
   std::string silent;
   for (size_t i = 0; i < all->size(); ++i) {
-    const bool keeps = std::ranges::any_of(nodes.nodes, [&](const wire::ClusterNode& node) {
-      return node.address == (*all)[i]->node.address && node.counts.disk_bytes > 0;
-    });
+    const bool keeps = !known || !reached.contains(disks[(*all)[i]->node.address]);
     if (answers[i] == Answer::kNone || (answers[i] == Answer::kDead && keeps))
       silent += (silent.empty() ? "" : ", ") + (*all)[i]->node.address;
   }
+  if (silent.empty() && std::ranges::count(answers, Answer::kNotJournaled) > 0)
+    throw NotJournaled();
   if (silent.empty()) return;
   throw std::system_error(std::make_error_code(std::errc::not_connected),
                           "no answer from " + silent + "; " + otherwise);

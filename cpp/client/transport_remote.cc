@@ -351,7 +351,9 @@ size_t RemoteTransport::apply(KeyOperation operation, std::span<const BlockKey> 
   const bool again = operation == KeyOperation::kTouch;
   const wire::Apply message{static_cast<uint8_t>(operation), {keys.begin(), keys.end()}};
   const bool reads_disk = operation == KeyOperation::kPrefetch;
-  return asked<wire::Applied>(message, again, nullptr, reads_disk ? long_wait() : 0).count;
+  const auto applied = asked<wire::Applied>(message, again, nullptr, reads_disk ? long_wait() : 0);
+  if (!applied.lasts) throw NotJournaled();
+  return applied.count;
 }
 
 uint32_t RemoteTransport::clear(uint32_t to) {
@@ -359,6 +361,7 @@ uint32_t RemoteTransport::clear(uint32_t to) {
   const auto cleared = asked<wire::Cleared>(wire::Clear{to}, false, &incarnation, long_wait());
   const uint32_t version = cleared.namespace_version;
   remote_->saw_version(version, incarnation);
+  if (!cleared.lasts) throw NotJournaled();
   return version;
 }
 

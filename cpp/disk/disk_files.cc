@@ -130,10 +130,9 @@ bool DiskFiles::open_file(const std::string& folder, uint64_t bytes, std::string
       fstatvfs(file.descriptor, &disk) != 0 || disk.f_bavail * disk.f_frsize + had >= bytes;
   const int failed = fits ? posix_fallocate(file.descriptor, 0, static_cast<off_t>(bytes)) : ENOSPC;
   if (failed == 0) return true;
-  // What it got before it failed is given back.
-  if (ftruncate(file.descriptor, found.st_size) != 0) *error = file.path + ": " + words(errno);
   *error = file.path + ": no room for " + mib(bytes) + ": " + words(failed) +
            "; give a smaller capacity, or another disk";
+  if (ftruncate(file.descriptor, found.st_size) != 0) *error += "; the file keeps what it got";
   return false;
 }
 

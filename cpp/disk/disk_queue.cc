@@ -1,5 +1,6 @@
 #include "disk/disk_queue.h"
 
+#include <sys/mman.h>
 #include <unistd.h>
 
 #include <algorithm>
@@ -104,11 +105,12 @@ class ThreadQueue final : public DiskQueue {
 
 DiskMemory::DiskMemory(size_t bytes)
     : size_(bytes),
-      memory_(static_cast<uint8_t*>(operator new(bytes, std::align_val_t{kDiskAlign}))) {}
-
-void DiskMemory::Free::operator()(uint8_t* memory) const {
-  operator delete(memory, std::align_val_t{kDiskAlign});
+      memory_(nullptr, Free{std::align_val_t{bytes < kDiskPage ? kDiskAlign : kDiskPage}}) {
+  memory_.reset(static_cast<uint8_t*>(operator new(bytes, memory_.get_deleter().alignment)));
+  if (bytes >= kDiskPage) madvise(memory_.get(), bytes, MADV_HUGEPAGE);  // refused: only slower
 }
+
+void DiskMemory::Free::operator()(uint8_t* memory) const { operator delete(memory, alignment); }
 
 std::shared_ptr<DiskMemory> DiskMemories::take(size_t bytes) {
   const size_t wanted = std::bit_ceil(std::max(bytes, kDiskAlign));

@@ -10,12 +10,16 @@
 #include <functional>
 #include <memory>
 #include <mutex>
+#include <new>
 #include <span>
 #include <vector>
 
 namespace kvstore {
 
 inline constexpr size_t kDiskAlign = 4096;  // of offsets, sizes and addresses
+// Memory of this size and more is made of huge pages: the kernel pins each page of a request, which
+// took an eighth of a get's processor time with small ones.
+inline constexpr uint64_t kDiskPage = uint64_t{2} << 20;
 inline constexpr uint64_t disk_aligned(uint64_t bytes) {
   return (bytes + kDiskAlign - 1) / kDiskAlign * kDiskAlign;
 }
@@ -29,6 +33,7 @@ class DiskMemory {
  private:
   struct Free {
     void operator()(uint8_t* memory) const;
+    std::align_val_t alignment;
   };
   size_t size_;
   std::unique_ptr<uint8_t, Free> memory_;

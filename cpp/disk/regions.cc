@@ -17,8 +17,6 @@ constexpr uint64_t kWritePiece = uint64_t{4} << 20;
 constexpr unsigned kPiecesAtOnce = 2;
 constexpr uint64_t kKeptMemory = uint64_t{256} << 20;
 
-std::string error_words(int error) { return std::generic_category().message(error); }
-
 }  // namespace
 
 // ---- open and close ----------------------------------------------------------------------------
@@ -205,14 +203,16 @@ void Regions::written(uint32_t number, int error) {
   if (error != 0) {
     region.state = State::kLost;
     told_.notify_all();
-    turn_off("a write failed: " + error_words(error));
+    turn_off("a write failed", error);
     return;
   }
   usage_.written_bytes += region.taken;
   region.state = State::kKept;
   region.memory.reset();
   --num_in_memory_;
+  ++catch_ups_;
   note_region(number);
+  if (region.live == 0) begin_leaving(number);
   told_.notify_all();
   work_wanted_ = true;
   work_.notify_all();
@@ -232,12 +232,26 @@ void Regions::finish(Nanos deadline) {
           regions_, [](const Region& region) { return region.state == State::kWriting; });
     });
   }
-  if (journal_) wait_journaled(deadline);
+  wait_journaled(deadline, true);
 }
 
 bool Regions::roomy() const {
   const std::lock_guard lock(mutex_);
-  return num_unused_ > 0;
+  return num_unused_ > 0 || free_.size() + num_leaving_ > kFreeAhead;
+}
+
+uint64_t Regions::lives() const {
+  const std::lock_guard lock(mutex_);
+  return lives_;
+}
+
+uint64_t Regions::life_at_risk(uint64_t regions) const {
+  const std::lock_guard lock(mutex_);
+  std::vector<uint64_t> lives;  // in the order of reuse; the empty ones first
+  lives.reserve(regions_.size());
+  for (const Region& region : regions_) lives.push_back(region.live == 0 ? 0 : region.life);
+  std::ranges::sort(lives);
+  return lives[std::min(regions + kFreeAhead, lives.size() - 1)];
 }
 
 bool Regions::behind() const {
@@ -270,14 +284,19 @@ void Regions::erase(DiskRef ref, bool told) {
   usage_.bytes -= gone.record.length;
   gone.live = false;
   gone.record = {};
-  if (region.state == State::kKept && !told) note_removal(ref);
+  if (region.state != State::kKept) return;
+  if (region.live == 0) {
+    begin_leaving(ref.region);
+  } else if (!told) {
+    note_removal(ref);
+  }
 }
 
 std::optional<Regions::Leaving> Regions::leaving() {
   const std::lock_guard lock(mutex_);
   uint32_t next = kNoRegion;
   uint32_t oldest = kNoRegion;
-  for (uint32_t number = 0; number < regions_.size(); ++number) {
+  for (uint32_t number = 0; number < regions_.size() && next == kNoRegion; ++number) {
     const Region& region = regions_[number];
     const bool forgotten = region.state == State::kLeaving && region.forgotten_by <= journaled_;
     if (region.state == State::kLost || forgotten) next = number;
@@ -285,14 +304,8 @@ std::optional<Regions::Leaving> Regions::leaving() {
         (oldest == kNoRegion || region.life < regions_[oldest].life))
       oldest = number;
   }
-  if (next == kNoRegion && oldest != kNoRegion && free_.size() + num_leaving_ < kFreeAhead) {
-    // The journal goes first: what has left must not come back with a restart.
-    regions_[oldest].state = State::kLeaving;
-    ++num_leaving_;
-    note_forgotten(oldest);
-    regions_[oldest].forgotten_by = journal_ ? going_ : 0;
-    if (!journal_) next = oldest;
-  }
+  if (next == kNoRegion && oldest != kNoRegion && free_.size() + num_leaving_ < kFreeAhead)
+    begin_leaving(oldest);
   if (next == kNoRegion) return std::nullopt;
   const Region& region = regions_[next];
   Leaving leaving{next, {}, {}};
@@ -317,16 +330,18 @@ void Regions::free_region(uint32_t number) {
   region.state = State::kFree;
   region.memory.reset();
   region.places = {};
+  ++catch_ups_;
   free_.push_back(number);
 }
 
 // ---- the rest ----------------------------------------------------------------------------------
 
-void Regions::turn_off(const std::string& why) {
+void Regions::turn_off(const std::string& why, int error) {
   ++usage_.errors;
   if (!on_.exchange(false)) return;
   ++switches_;
   words_.push_back("ssd off: " + why);
+  if (error != 0) words_.back() += ": " + std::generic_category().message(error);
   work_wanted_ = true;
   work_.notify_all();
   news_.notify_all();
@@ -355,16 +370,11 @@ Nanos Regions::silent_since() const {
 
 void Regions::look_after() {
   const bool disk_hangs = silent_since() < monotonic_now() - kSilence;
-  uint64_t owed = 0;
   {
     const std::lock_guard lock(mutex_);
     if (on() && disk_hangs) turn_off("a disk does not answer");
-    if (!disk_hangs && !closed_) owed = std::exchange(owed_, 0);
-  }
-  if (owed > 0) tell_files(owed);
-  {
-    const std::lock_guard lock(mutex_);
-    if (on() || held_back_ || disk_hangs || probing_) return;
+    if (on() && journal_hangs()) turn_off("the journal has not been written in time");
+    if (on() || held_back_ || disk_hangs || journal_hangs() || probing_) return;
   }
   Requests probes;
   struct Probe {
@@ -403,6 +413,7 @@ void Regions::probed(int error) {
 
 void Regions::turn_on() {
   on_ = true;
+  failed_reads_ = 0;
   ++switches_;
   work_wanted_ = true;
   work_.notify_all();

@@ -34,6 +34,9 @@
 
 namespace kvstore {
 
+// A transaction that takes longer hangs: nobody waits for it, and the tier is off until it ends.
+inline constexpr Nanos kJournalPatience = 8'000 * kMillisecond;
+
 struct DiskOptions {
   std::vector<std::string> folders;  // one a device
   uint64_t bytes = 0;                // of each
@@ -93,8 +96,12 @@ class Regions {
   std::optional<Room> reserve(uint64_t length, bool* later);
   void commit(DiskRef ref, DiskRecord record, bool again = false);  // it was here already
   void abort(DiskRef ref);
-  bool roomy() const;           // there are regions that never held anything
-  bool behind() const;          // who asks for room is told `later`
+  bool roomy() const;   // what is written now drives nothing out
+  bool behind() const;  // who asks for room is told `later`
+  uint64_t catch_ups() const { return catch_ups_.load(); }  // how often that may have ended
+  uint64_t lives() const;                                   // regions begun so far
+  uint64_t life_at_risk(
+      uint64_t regions) const;  // the youngest that goes if so many more are begun
   void finish(Nanos deadline);  // what is filling is written as it is, and all of it journaled
   void passed_over();           // a block that went without
 
@@ -109,10 +116,11 @@ class Regions {
   std::optional<DiskFound> find(DiskRef ref) const;
   void use(DiskRef ref);  // it was asked for: worth writing again
   // Many at once: take(i, bytes, bad) is called on this thread as they come, in any order; without
-  // bytes where the disk has lost them (`bad`), or they have not come in time.
+  // bytes where the disk has lost them (`bad`), or they have not come in time. prepare() runs
+  // before that, while the disk works already, and says how many of the first are still wanted.
   using TakeBytes = std::function<void(size_t, std::span<const uint8_t>, bool bad)>;
   void read(std::span<const DiskFound> wanted, Nanos deadline, const TakeBytes& take,
-            const std::function<bool()>& stopped = {});
+            const std::function<bool()>& stopped = {}, const std::function<size_t()>& prepare = {});
 
   // ---- out
   // `told`: the journal knows by other words.
@@ -129,19 +137,19 @@ class Regions {
   void forget(uint32_t region);  // REQUIRES: all its blocks are erased
 
   // ---- the journal
-  // Waits for something to journal, or to tell an operator, until then or a call of wake().
+  // Waits for something to journal, until then; after wake() not at all.
   struct News {
     uint64_t number = 0;  // for journaled(), when the changes are on the disk
     std::vector<JournalChange> changes;
-    std::vector<std::string> words;
   };
   News news(Nanos until);
+  std::vector<std::string> words(Nanos until);  // the same, for what an operator should hear
   void journaled(uint64_t number);
   // The namespace has this version, or a newer one: older blocks are gone.
   void note_version(const std::string& digest, const std::atomic<uint32_t>& version);
-  // Until all changes so far are journaled. False at the deadline: then a journal without them is
-  // refused, as soon as the disk takes a number that says so.
-  bool wait_journaled(Nanos deadline);
+  // Until the journal knows of everything that went so far, or of `all` changes. False at the
+  // deadline, and at once while the journal hangs.
+  bool wait_journaled(Nanos deadline, bool all = false);
   // What the journal's table says is here; false, and nothing, if it is older than the files or not
   // theirs. `space` names a namespace that had this version, or any (0); `know` may refuse a block.
   using Space = std::function<const std::string*(const std::string& digest, uint32_t version)>;
@@ -155,7 +163,8 @@ class Regions {
   void wake();
   void look_after();  // off, if a disk does not answer; on again, if it does
   DiskUsage usage() const;
-  std::string name() const;  // of the way to the disks
+  std::string name() const;                             // of the way to the disks
+  uint64_t id() const { return files_->id().low | 1; }  // the same after a restart; never 0
   uint64_t region_bytes() const { return files_->region_bytes(); }
   std::string audit(uint64_t known) const;  // blocks by the table
 
@@ -219,19 +228,20 @@ class Regions {
   void start(Requests requests);
   const Place* place(DiskRef ref) const;
   void free_region(uint32_t number);
-  void turn_off(const std::string& why);
+  void turn_off(const std::string& why, int error = 0);
   void turn_on();
   // regions_journal.cc; these too.
   void note_region(uint32_t number);
   void note_removal(DiskRef ref);
-  void note_forgotten(uint32_t number);
+  void begin_leaving(uint32_t number);
+  bool journal_hangs() const;
   void note_change(std::string key, std::optional<std::string> value, bool going);
 
-  void tell_files(uint64_t number);  // that an older journal is none
   void piece_written(const std::shared_ptr<Writing>& writing, int error);
+  void count_read(uint64_t bytes, int error);
   void probed(int error);
   Nanos silent_since() const;  // the disk that has not answered for longest; kNever: none owes it
-  // The bytes if they are in memory; else where a request for them begins; neither: another life.
+  // A block's region if it is in memory; else where it begins on the disk; neither: another life.
   struct Source;
   Source source_of(const DiskFound& found) const;
   void restore_region(uint32_t number, const RegionTable& table);
@@ -242,6 +252,7 @@ class Regions {
   const bool journal_;
   std::atomic<bool> on_{true};
   std::atomic<uint64_t> switches_{0};
+  std::atomic<uint64_t> catch_ups_{0};
 
   mutable std::mutex mutex_;
   // Guarded by mutex_.
@@ -258,7 +269,7 @@ class Regions {
   Nanos taken_at_ = 0;
   uint64_t going_ = 0;  // of the last one, given or to come, that makes something go
   uint64_t journaled_ = 0;
-  uint64_t owed_ = 0;  // a number that the files should know, and a disk did not take
+  unsigned failed_reads_ = 0;
   bool probing_ = false;
   bool closed_ = false;
   bool held_back_ = false;

@@ -2,7 +2,6 @@
 // how it is read again. docs/storage.md lists the keys.
 #include <algorithm>
 #include <cstdio>
-#include <system_error>
 #include <utility>
 
 #include "disk/regions.h"
@@ -11,8 +10,6 @@ namespace kvstore {
 namespace {
 
 constexpr std::chrono::milliseconds kLookAtJournal{20};
-constexpr Nanos kDiskHangs = 1'000 * kMillisecond;
-constexpr Nanos kJournalHangs = 5'000 * kMillisecond;  // then nobody waits for it
 
 // Keys of the journal's table: a letter, then numbers whose order is that of their bytes.
 std::string journal_key(char letter, uint32_t region) {
@@ -54,9 +51,15 @@ void Regions::note_removal(DiskRef ref) {
   note_change(journal_key('x', ref), text_of(regions_[ref.region].life), true);
 }
 
-void Regions::note_forgotten(uint32_t number) {
+// The journal goes first: what has left must not come back with a restart.
+void Regions::begin_leaving(uint32_t number) {
   note_change(journal_key('r', number), std::nullopt, true);
   note_change(journal_key('x', number), std::nullopt, true);
+  regions_[number].state = State::kLeaving;
+  regions_[number].forgotten_by = going_;
+  ++num_leaving_;
+  work_wanted_ = true;
+  work_.notify_all();
 }
 
 void Regions::note_change(std::string key, std::optional<std::string> value, bool going) {
@@ -73,11 +76,8 @@ void Regions::note_version(const std::string& digest, const std::atomic<uint32_t
 
 Regions::News Regions::news(Nanos until) {
   std::unique_lock lock(mutex_);
-  news_.wait_until(lock, to_time_point(until),
-                   [this] { return woken_ || !changes_.empty() || !words_.empty(); });
-  woken_ = false;
+  news_.wait_until(lock, to_time_point(until), [this] { return woken_ || !changes_.empty(); });
   News news;
-  news.words = std::exchange(words_, {});
   if (changes_.empty()) return news;
   news.changes = std::exchange(changes_, {});
   news.number = ++taken_;
@@ -85,6 +85,12 @@ Regions::News Regions::news(Nanos until) {
   news.changes.push_back({"id", text_of(files_->id().high) + text_of(files_->id().low)});
   news.changes.push_back({"number", text_of(news.number)});
   return news;
+}
+
+std::vector<std::string> Regions::words(Nanos until) {
+  std::unique_lock lock(mutex_);
+  news_.wait_until(lock, to_time_point(until), [this] { return woken_ || !words_.empty(); });
+  return std::exchange(words_, {});
 }
 
 void Regions::journaled(uint64_t number) {
@@ -96,43 +102,23 @@ void Regions::journaled(uint64_t number) {
   // An older journal would bring back what went: the files know a newer number.
   const int error = going ? files_->write_number(number) : 0;
   const std::lock_guard lock(mutex_);
-  if (error != 0)
-    turn_off("the number of the journal cannot be written: " +
-             std::generic_category().message(error));
+  if (error != 0) turn_off("the number of the journal cannot be written", error);
   journaled_ = number;
   told_.notify_all();
   work_wanted_ = true;  // regions may leave now
   work_.notify_all();
 }
 
-bool Regions::wait_journaled(Nanos deadline) {
-  if (!journal_) return true;
-  uint64_t wanted = 0;
-  {
-    std::unique_lock lock(mutex_);
-    wanted = changes_.empty() ? taken_ : taken_ + 1;
-    const auto over = [&] {
-      const Nanos now = monotonic_now();
-      const bool hangs = journaled_ < taken_ && taken_at_ < now - kJournalHangs;
-      return journaled_ >= wanted || hangs || now >= deadline;
-    };
-    while (!over()) told_.wait_for(lock, kLookAtJournal);
-    if (journaled_ >= wanted) return true;
-  }
-  // A journal without these changes is refused from now on, and so nothing comes back.
-  if (silent_since() > monotonic_now() - kDiskHangs) {
-    tell_files(wanted);
-  } else {
-    const std::lock_guard lock(mutex_);
-    owed_ = std::max(owed_, wanted);
-  }
-  return false;
+bool Regions::journal_hangs() const {
+  return journaled_ < taken_ && taken_at_ < monotonic_now() - kJournalPatience;
 }
 
-void Regions::tell_files(uint64_t number) {
-  if (files_->write_number(number) == 0) return;
-  const std::lock_guard lock(mutex_);
-  owed_ = std::max(owed_, number);
+bool Regions::wait_journaled(Nanos deadline, bool all) {
+  std::unique_lock lock(mutex_);
+  const uint64_t wanted = all ? taken_ + (changes_.empty() ? 0 : 1) : going_;
+  while (journaled_ < wanted && !journal_hangs() && monotonic_now() < deadline)
+    told_.wait_for(lock, kLookAtJournal);
+  return journaled_ >= wanted;
 }
 
 namespace {
@@ -193,6 +179,7 @@ void Regions::restore_region(uint32_t number, const RegionTable& table) {
     ++usage_.blocks;
     usage_.bytes += line.record.length;
   }
+  if (region.live == 0) begin_leaving(number);
 }
 
 }  // namespace kvstore

@@ -9,12 +9,87 @@ namespace kvstore {
 namespace {
 
 constexpr uint64_t kReadWindow = uint64_t{32} << 20;  // in flight for one call
+constexpr unsigned kFailedReadsMax = 4;               // in a row
 constexpr Nanos kLook = 50 * kMillisecond;            // whether the call was stopped
 
-struct Arrivals {
-  std::mutex mutex;
-  std::condition_variable any;
-  std::vector<std::pair<size_t, int>> items;  // and how they ended; guarded by mutex
+// Neighbours on the disk, as a chain's blocks are, come by one request of up to so many bytes.
+constexpr uint64_t kJoinedMax = uint64_t{512} << 10;
+
+// Blocks [first, end) of a call, which lie side by side in one region.
+struct Stretch {
+  size_t first = 0;
+  size_t end = 0;
+  uint64_t offset = 0;  // in the region
+  uint64_t length = 0;
+  std::shared_ptr<DiskMemory> owner;
+  std::span<uint8_t> bytes;  // none: the region is gone, or there was no memory
+  bool from_disk = false;
+  int error = 0;
+};
+
+// A chain is evicted from its tail: the next block may lie before this one.
+Stretch stretch_at(std::span<const DiskFound> wanted, size_t first) {
+  Stretch stretch;
+  stretch.first = first;
+  stretch.offset = wanted[first].offset;
+  for (stretch.end = first; stretch.end < wanted.size(); ++stretch.end) {
+    const DiskFound& next = wanted[stretch.end];
+    const uint64_t length = disk_aligned(next.record.length);
+    const bool beside =
+        next.ref.life == wanted[first].ref.life && next.ref.region == wanted[first].ref.region &&
+        (next.offset == stretch.offset + stretch.length || next.offset + length == stretch.offset);
+    if (stretch.end > first && (!beside || stretch.length + length > kJoinedMax)) break;
+    stretch.offset = std::min<uint64_t>(stretch.offset, next.offset);
+    stretch.length += length;
+  }
+  return stretch;
+}
+
+// Outlives its call where a disk is late.
+class Arrivals {
+ public:
+  void add(Stretch stretch) {
+    {
+      const std::lock_guard lock(mutex_);
+      stretches_.push_back(std::move(stretch));
+    }
+    any_.notify_one();
+  }
+  std::vector<Stretch> wait(Nanos until) {
+    std::unique_lock lock(mutex_);
+    any_.wait_until(lock, to_time_point(until), [this] { return !stretches_.empty(); });
+    return std::exchange(stretches_, {});
+  }
+
+ private:
+  std::mutex mutex_;
+  std::condition_variable any_;
+  std::vector<Stretch> stretches_;  // guarded by mutex_
+};
+
+// Short reads share a huge page.
+class Landing {
+ public:
+  explicit Landing(DiskMemories& memories) : memories_(memories) {}
+  bool give_memory(Stretch* stretch) {
+    if (left_.size() < stretch->length) {
+      try {
+        memory_ = memories_.take(std::max(stretch->length, kDiskPage));
+      } catch (const std::bad_alloc&) {
+        return false;
+      }
+      left_ = memory_->bytes();
+    }
+    stretch->owner = memory_;
+    stretch->bytes = left_.first(stretch->length);
+    left_ = left_.subspan(stretch->length);
+    return true;
+  }
+
+ private:
+  DiskMemories& memories_;
+  std::shared_ptr<DiskMemory> memory_;
+  std::span<uint8_t> left_;
 };
 
 }  // namespace
@@ -55,73 +130,70 @@ Regions::Source Regions::source_of(const DiskFound& found) const {
   const Region& region = regions_[found.ref.region];
   if (region.life != found.ref.life) return {};
   if (region.memory != nullptr) return {region.memory, std::nullopt};
-  DiskFiles::Place place = files_->region(found.ref.region);
-  place.offset += found.offset;
-  return {nullptr, place};
+  return {nullptr, files_->region(found.ref.region)};
+}
+
+// One failure is a bad spot, whose blocks are forgotten. Many are the disk's, which may come back.
+void Regions::count_read(uint64_t bytes, int error) {
+  const std::lock_guard lock(mutex_);
+  if (error == 0) {
+    usage_.read_bytes += bytes;
+    failed_reads_ = 0;
+  } else if (++failed_reads_ < kFailedReadsMax) {
+    ++usage_.errors;
+  } else {
+    turn_off("reads fail", error);
+  }
 }
 
 void Regions::read(std::span<const DiskFound> wanted, Nanos deadline, const TakeBytes& take,
-                   const std::function<bool()>& stopped) {
+                   const std::function<bool()>& stopped, const std::function<size_t()>& prepare) {
   const auto arrivals = std::make_shared<Arrivals>();
-  std::vector<std::shared_ptr<DiskMemory>> memories(wanted.size());  // of what is in flight
+  Landing landing(*memories_);
+  std::vector<bool> taken(wanted.size());
   uint64_t in_flight = 0;
   size_t next = 0;
-  while (true) {
+  const auto start_more = [&] {
     Requests out;
-    for (; next < wanted.size() && in_flight < kReadWindow; ++next) {
-      const DiskFound& found = wanted[next];
-      const uint64_t length = found.record.length;
-      const Source source = source_of(found);
-      if (!source.disk) {
-        if (source.memory == nullptr) {
-          take(next, {}, false);
-        } else {
-          take(next, source.memory->bytes().subspan(found.offset, length), false);
-        }
+    while (next < wanted.size() && in_flight < kReadWindow) {
+      Stretch stretch = stretch_at(wanted, next);
+      const Source source = source_of(wanted[next]);
+      next = stretch.end;
+      in_flight += stretch.length;
+      if (source.disk && landing.give_memory(&stretch)) {
+        stretch.from_disk = true;
+        out.push_back({source.disk->file, false, source.disk->offset + stretch.offset,
+                       stretch.bytes, [arrivals, stretch, files = files_](int error) mutable {
+                         stretch.error = error;
+                         arrivals->add(std::move(stretch));
+                       }});
         continue;
       }
-      try {
-        memories[next] = memories_->take(disk_aligned(length));
-      } catch (const std::bad_alloc&) {
-        take(next, {}, false);
-        continue;
-      }
-      in_flight += length;
-      out.push_back({source.disk->file, false, source.disk->offset,
-                     memories[next]->bytes().first(disk_aligned(length)),
-                     [arrivals, next, memory = memories[next], files = files_](int error) {
-                       const std::lock_guard lock(arrivals->mutex);
-                       arrivals->items.emplace_back(next, error);
-                       arrivals->any.notify_one();
-                     }});
+      stretch.owner = source.memory;
+      if (source.memory != nullptr)
+        stretch.bytes = source.memory->bytes().subspan(stretch.offset, stretch.length);
+      arrivals->add(std::move(stretch));
     }
     start(std::move(out));
-    if (in_flight == 0) return;
-    std::vector<std::pair<size_t, int>> arrived;
-    const Nanos look = monotonic_now() + kLook;
-    {
-      std::unique_lock lock(arrivals->mutex);
-      arrivals->any.wait_until(lock, to_time_point(std::min(deadline, look)),
-                               [&] { return !arrivals->items.empty(); });
-      arrived = std::exchange(arrivals->items, {});
-    }
-    for (const auto& [i, error] : arrived) {
-      const auto memory = std::exchange(memories[i], nullptr);
-      const uint64_t length = wanted[i].record.length;
-      in_flight -= length;
-      take(i, error == 0 ? memory->bytes().first(length) : std::span<uint8_t>(), error != 0);
-      const std::lock_guard lock(mutex_);
-      if (error == 0) {
-        usage_.read_bytes += length;
-      } else {
-        ++usage_.errors;  // of one block; a disk that has gone will say so when it is written to
+  };
+  start_more();
+  if (prepare) wanted = wanted.first(prepare());
+  for (size_t left = wanted.size(); left > 0; start_more()) {
+    for (const Stretch& stretch : arrivals->wait(std::min(deadline, monotonic_now() + kLook))) {
+      in_flight -= stretch.length;
+      if (stretch.from_disk) count_read(stretch.length, stretch.error);
+      const bool came = stretch.error == 0 && !stretch.bytes.empty();
+      for (size_t i = stretch.first; i < std::min(stretch.end, wanted.size()); ++i, --left) {
+        taken[i] = true;
+        const uint64_t at = wanted[i].offset - stretch.offset;
+        take(i, came ? stretch.bytes.subspan(at, wanted[i].record.length) : std::span<uint8_t>(),
+             stretch.error != 0 && on());
       }
     }
-    if (monotonic_now() < deadline && on() && !(stopped && stopped())) continue;
-    for (size_t i = 0; i < wanted.size(); ++i) {
-      if (i >= next || memories[i] != nullptr) take(i, {}, false);
-    }
-    return;
+    if (monotonic_now() >= deadline || !on() || (stopped && stopped())) break;
+  }
+  for (size_t i = 0; i < wanted.size(); ++i) {
+    if (!taken[i]) take(i, {}, false);
   }
 }
 

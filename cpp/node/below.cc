@@ -82,7 +82,7 @@ bool Blocks::commit_from_below(const DiskFound& found, SlotId slot, const Namesp
 
 // ---- down: choose → write → drop ---------------------------------------------------------------
 
-// Seen twice; or all, while there is room that never held anything.
+// Seen twice; or all, while that drives nothing out.
 bool Blocks::worth_writing(const Entry& entry) const {
   return entry.has(Entry::kUsedAgain) || below_->roomy();
 }
@@ -100,11 +100,12 @@ Blocks::Going Blocks::let_go(std::unique_lock<std::mutex>& lock, Stripe& stripe,
 }
 
 Blocks::Going Blocks::write_below(std::unique_lock<std::mutex>& lock, Stripe& stripe, uint32_t id,
-                                  const EvictionLimits& limits) {
+                                  const EvictionLimits& limits, uint64_t life_at_risk) {
   Entry& entry = stripe.entry(id);
   const Namespace& space = namespace_of(entry);
   const uint64_t hashed = hash(entry.key);
-  if (ref_below(stripe, hashed, entry.key, space) || !worth_writing(entry)) return Going::kWritten;
+  const auto copy = ref_below(stripe, hashed, entry.key, space);
+  if (copy ? copy->life > life_at_risk : !worth_writing(entry)) return Going::kWritten;
   const uint64_t length = segment_.header(entry.slot).length;
   // Before anything is held: they take memory.
   DiskRecord record = record_of(stripe, id, space);
@@ -125,7 +126,7 @@ Blocks::Going Blocks::write_below(std::unique_lock<std::mutex>& lock, Stripe& st
   lock.lock();
   const bool here = entry.live() && entry.version == space.version.load();
   if (here) {
-    enter_below(stripe, hashed, space, room->ref, std::move(record));
+    enter_below(stripe, hashed, space, room->ref, std::move(record), copy.has_value());
   } else {  // removed meanwhile, or cleared
     below_->abort(room->ref);
   }
@@ -176,11 +177,12 @@ std::vector<EntryRef> Blocks::by_age() const {
   return refs;
 }
 
-bool Blocks::save_below(EntryRef ref) {
+bool Blocks::save_below(EntryRef ref, uint64_t life_at_risk) {
   Stripe& stripe = stripes_[ref >> kEntryBits];
   std::unique_lock lock(stripe.mutex);
   const uint32_t id = ref & kEntryMask;
-  return !stripe.entry(id).live() || write_below(lock, stripe, id, {}) != Going::kLater;
+  return !stripe.entry(id).live() ||
+         write_below(lock, stripe, id, {}, life_at_risk) != Going::kLater;
 }
 
 // ---- out ---------------------------------------------------------------------------------------

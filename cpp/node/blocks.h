@@ -207,7 +207,8 @@ class Blocks {
   // What is in memory, the youngest first; and one of them is written below, and stays. False: the
   // disk is behind.
   std::vector<EntryRef> by_age() const;
-  bool save_below(EntryRef ref);
+  // A copy in a region no younger than `life_at_risk` does not count: it is about to go.
+  bool save_below(EntryRef ref, uint64_t life_at_risk);
   // What a journal says was there before; false if it does not belong to the files.
   bool restore_below(const std::map<std::string, std::string>& journal);
 
@@ -275,6 +276,9 @@ class Blocks {
   // room (evict.cc)
   bool evict_for(const Shape& shape, const EvictionLimits& limits);
   bool evict_one(SizeClass size_class, const EvictionLimits& limits);
+  using AgedFrame = std::pair<Stamp, uint32_t>;  // by its youngest block
+  std::optional<AgedFrame> oldest_frame(SizeClass own, Stamp limit,
+                                        std::span<const uint32_t> passed);
   bool evict_beside(SizeClass own, const EvictionLimits& limits);
   bool evict_frame(uint32_t frame, const EvictionLimits& limits);
   void note_use(const Entry& entry, Stamp stamp);
@@ -298,7 +302,7 @@ class Blocks {
   Going let_go(std::unique_lock<std::mutex>& lock, Stripe& stripe, uint32_t id,
                const EvictionLimits& limits);
   Going write_below(std::unique_lock<std::mutex>& lock, Stripe& stripe, uint32_t id,
-                    const EvictionLimits& limits);
+                    const EvictionLimits& limits, uint64_t life_at_risk = 0);
   bool worth_writing(const Entry& entry) const;
   std::optional<DiskRef> ref_below(const Stripe& stripe, uint64_t hashed, const BlockKey& key,
                                    const Namespace& space, bool off = false) const;
@@ -359,6 +363,9 @@ class Blocks {
   std::map<std::string, NamespaceId> namespace_ids_;
   std::atomic<uint64_t> namespace_changes_{0};
 
+  std::mutex old_frames_mutex_;
+  // Guarded by it. For each class the oldest frames of the others, the very oldest last.
+  std::array<std::vector<AgedFrame>, kLargeClass + 1> old_frames_;
   mutable std::mutex shapes_mutex_;
   std::map<Shape, int64_t> large_shapes_;  // committed blocks per large shape
 

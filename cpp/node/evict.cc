@@ -98,6 +98,36 @@ bool Blocks::evict_one(SizeClass size_class, const EvictionLimits& limits) {
   }
 }
 
+// A look at all frames notes the oldest sixteenth. Frames only become younger, so the next of those
+// that has not changed is still the oldest: a frame costs the same in a pool of any size.
+std::optional<Blocks::AgedFrame> Blocks::oldest_frame(SizeClass own, Stamp limit,
+                                                      std::span<const uint32_t> passed) {
+  constexpr size_t kNotedShare = 16;
+  const auto stamp_of = [&](uint32_t frame) -> Stamp {  // 0: it cannot go
+    const FrameUse& use = frames_[frame];
+    const Stamp youngest = use.youngest.load(std::memory_order_relaxed);
+    const bool stays = youngest >= limit || use.held.load(std::memory_order_relaxed) > 0 ||
+                       use.size_class.load(std::memory_order_relaxed) == own ||
+                       std::ranges::count(passed, frame) > 0;
+    return stays ? 0 : youngest;
+  };
+  const std::lock_guard lock(old_frames_mutex_);
+  std::vector<AgedFrame>& noted = old_frames_[own];
+  while (!noted.empty() && stamp_of(noted.back().second) != noted.back().first) noted.pop_back();
+  if (noted.empty()) {
+    std::vector<AgedFrame> all;
+    for (uint32_t frame = 0; frame < segment_.num_frames(); ++frame) {
+      if (const Stamp stamp = stamp_of(frame)) all.emplace_back(stamp, frame);
+    }
+    if (all.empty()) return std::nullopt;
+    noted.resize(std::min(all.size(), segment_.num_frames() / kNotedShare + 1));
+    std::partial_sort_copy(all.begin(), all.end(), noted.rbegin(), noted.rend());
+  }
+  const AgedFrame oldest = noted.back();
+  noted.pop_back();
+  return oldest;
+}
+
 // A frame of another class than `own` goes, with all it holds: the one whose youngest block has
 // been unused for longest. (Not the one with the oldest block: the slots of the oldest are filled
 // next, so beside them stand the newest.)
@@ -105,19 +135,9 @@ bool Blocks::evict_beside(SizeClass own, const EvictionLimits& limits) {
   constexpr size_t kTries = 16;  // at frames with something held, or used since
   std::vector<uint32_t> passed;
   while (passed.size() < kTries) {
-    Stamp oldest = limits.stamp;
-    uint32_t best = 0;
-    for (uint32_t frame = 0; frame < segment_.num_frames(); ++frame) {
-      const FrameUse& use = frames_[frame];
-      const Stamp youngest = use.youngest.load(std::memory_order_relaxed);
-      if (youngest == 0 || youngest >= oldest || use.held.load(std::memory_order_relaxed) > 0 ||
-          use.size_class.load(std::memory_order_relaxed) == own ||
-          std::ranges::count(passed, frame) > 0)
-        continue;
-      oldest = youngest;
-      best = frame;
-    }
-    if (oldest == limits.stamp) break;
+    const auto found = oldest_frame(own, limits.stamp, passed);
+    if (!found) break;
+    const auto [oldest, best] = *found;
     // Not if a part of a younger block stands there, which begins in another frame.
     if (evict_frame(best, {oldest + 1, limits.unwritten})) return true;
     passed.push_back(best);

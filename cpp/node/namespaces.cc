@@ -78,7 +78,7 @@ std::vector<Listed> Blocks::list(const Namespace& space) const {
     }
     for (const auto& [name, ref] : stripe.below) {
       const auto found = below_->is_of(ref, &space.digest) ? below_->find(ref) : std::nullopt;
-      if (found && found->record.version == version &&
+      if (found && below_->on() && found->record.version == version &&
           find(stripe, hash(found->record.key), found->record.key, space) == kNotHere)
         listed.push_back(
             {found->record.key, found->record.length, found->record.text, false, false});

@@ -200,10 +200,12 @@ void Node::evict_in_background() {
     if (stopping_) return;
     const uint64_t wanted = refills_wanted_;
     lock.unlock();
-    {
+    try {
       const RoomChange change(*this);
       blocks_.refill_reserves();
       room_freed();
+    } catch (const std::bad_alloc&) {
+      room_freed();  // without a reserve puts evict for themselves, and hear of it
     }
     lock.lock();
     refills_done_ = wanted;

@@ -65,7 +65,7 @@ class Node {
   // run no more than the leading ones. As many as there is room for until the deadline. `hand_on`
   // gets a block's bytes as soon as it is there, while the disk reads the next.
   class Raised;
-  using HandOn = std::function<void(size_t item, std::span<const uint8_t>)>;
+  using HandOn = std::function<void(size_t item, const DiskRecord&, std::span<const uint8_t>)>;
   Raised raise(std::span<const BlockKey> keys, const Namespace& space, bool run,
                const CallLimits& limits, const HandOn& hand_on = {});
   Regions* below() { return below_.get(); }  // null: nothing
@@ -104,7 +104,10 @@ class Node {
   };
   Outlook look_for_room(Nanos now);
   // How often room was made, by whatever means.
-  uint64_t frees() const { return frees_.load() + blocks_.counters().evictions.load(); }
+  uint64_t frees() const {
+    return frees_.load() + blocks_.counters().evictions.load() +
+           (below_ == nullptr ? 0 : below_->catch_ups());
+  }
   void stop();
   void populate();
   bool wait_for_need();
@@ -116,7 +119,8 @@ class Node {
   struct Claims;
   void bring_up(std::vector<Rising>& rising, const Namespace& space, const CallLimits& limits,
                 const HandOn& hand_on, std::vector<EntryRef>* raised);
-  bool take_room(Rising* rising, const RoomWait& room, const CallLimits& limits);
+  bool take_room(Rising* rising, const RoomWait& room, const CallLimits& limits,
+                 std::vector<EntryRef>* held);
   bool claim(uint64_t name);
   void wait_for_claim(uint64_t name, const CallLimits& limits);
   std::vector<std::shared_ptr<Session>> sessions();

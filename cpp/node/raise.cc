@@ -1,6 +1,6 @@
 // Blocks of the SSD tier come up to memory (node.h, "raise"), where all readers find them.
 //
-//   claim → take a slot → read → check → commit → lease
+//   claim → read, and take a slot meanwhile → check → commit → lease
 #include <algorithm>
 #include <utility>
 
@@ -13,6 +13,7 @@ namespace {
 constexpr std::chrono::milliseconds kRoomPause{1};
 constexpr uint64_t kSpareRegions = 5;  // filling, being written, free ahead
 constexpr std::chrono::milliseconds kClaimPause{20};
+constexpr Nanos kToFinish = 1'000 * kMillisecond;  // the regions that a save has begun
 constexpr Nanos kDiskTending = 1'000 * kMillisecond;
 
 // Copies a block into its slot; false if its bytes are not those that were put.
@@ -36,6 +37,7 @@ bool fill_slot(uint8_t* segment, const Pool::Taken& slot, const DiskRecord& reco
 
 struct Node::Rising {
   size_t item;
+  size_t held_before;  // blocks of the batch before it that are in memory
   DiskFound found;
   Stamp stamp = 0;
   Pool::Taken slot;
@@ -69,10 +71,12 @@ Node::Raised Node::raise(std::span<const BlockKey> keys, const Namespace& space,
       raised.entries_.push_back(here->entry);
     } else if (auto found = blocks_.find_below(keys[i], space)) {
       if (claim(blocks_.name_below(blocks_.hash(keys[i]), space))) {
-        rising.push_back({i, std::move(*found), stamp, {}});
+        rising.push_back({i, raised.entries_.size(), std::move(*found), stamp, {}});
       } else {
         elsewhere.push_back(i);
       }
+    } else if (blocks_.holds(keys[i], space)) {  // it came up between the two looks
+      elsewhere.push_back(i);
     } else if (run) {
       break;
     }
@@ -89,12 +93,15 @@ Node::Raised Node::raise(std::span<const BlockKey> keys, const Namespace& space,
 void Node::bring_up(std::vector<Rising>& rising, const Namespace& space, const CallLimits& limits,
                     const HandOn& hand_on, std::vector<EntryRef>* raised) {
   const Claims claims{*this, rising, space};
-  size_t count = 0;
-  const RoomWait room(*this);
-  while (count < rising.size() && take_room(&rising[count], room, limits)) ++count;
   std::vector<DiskFound> wanted;
-  wanted.reserve(count);
-  for (size_t i = 0; i < count; ++i) wanted.push_back(rising[i].found);
+  wanted.reserve(rising.size());
+  for (const Rising& one : rising) wanted.push_back(one.found);
+  const RoomWait room(*this);
+  const auto take_slots = [&] {
+    size_t count = 0;
+    while (count < rising.size() && take_room(&rising[count], room, limits, raised)) ++count;
+    return count;
+  };
   const auto take = [&](size_t i, std::span<const uint8_t> bytes, bool bad) {
     const DiskFound& found = rising[i].found;
     const Pool::Taken& slot = rising[i].slot;
@@ -103,7 +110,7 @@ void Node::bring_up(std::vector<Rising>& rising, const Namespace& space, const C
         below_->use(found.ref);
         if (const auto here = blocks_.lease(found.record.key, space, rising[i].stamp, false)) {
           raised->push_back(here->entry);
-          if (hand_on) hand_on(rising[i].item, bytes);
+          if (hand_on) hand_on(rising[i].item, found.record, bytes);
         }
       }
     } else {
@@ -111,19 +118,28 @@ void Node::bring_up(std::vector<Rising>& rising, const Namespace& space, const C
       if (bad || !bytes.empty()) blocks_.drop_below(found);
     }
   };
-  below_->read(wanted, limits.deadline, take, [&] { return limits.stopped(); });
+  below_->read(wanted, limits.deadline, take, [&] { return limits.stopped(); }, take_slots);
 }
 
 // Waits only for what ends by itself: memory still to be populated, and a disk that is behind.
-bool Node::take_room(Rising* rising, const RoomWait& room, const CallLimits& limits) {
-  const Stamp batch = rising->stamp >> kDepthBits << kDepthBits;
+// Where that is not in the way, later blocks of the batch go: they are of no use without this one.
+bool Node::take_room(Rising* rising, const RoomWait& room, const CallLimits& limits,
+                     std::vector<EntryRef>* held) {
   while (true) {
     const bool over = limits.passed() || limits.stopped();
-    auto slot =
-        blocks_.take_slot(rising->found.record.length, {batch, room.overdue(limits.deadline)});
+    const bool overdue = room.overdue(limits.deadline);
+    const uint64_t catch_ups = below_->catch_ups();
+    auto slot = blocks_.take_slot(rising->found.record.length, {rising->stamp, overdue});
     if (slot) rising->slot = std::move(*slot);
-    if (slot || over || !(populating() || below_->behind())) return slot.has_value();
-    std::this_thread::sleep_for(kRoomPause);
+    if (slot || over) return slot.has_value();
+    if (populating() || (!overdue && (below_->behind() || below_->catch_ups() != catch_ups))) {
+      std::this_thread::sleep_for(kRoomPause);
+    } else if (held->size() > rising->held_before) {
+      blocks_.release(held->back());
+      held->pop_back();
+    } else {
+      return false;
+    }
   }
 }
 
@@ -142,16 +158,19 @@ void Node::wait_for_claim(uint64_t name, const CallLimits& limits) {
 
 void Node::save_below(Nanos deadline) {
   // No more than the tier has room for: the youngest must not make room for the oldest.
-  const DiskUsage before = below_->usage();
-  const uint64_t most = before.capacity_bytes -
-                        std::min(before.capacity_bytes, kSpareRegions * below_->region_bytes());
+  const uint64_t region_bytes = below_->region_bytes();
+  const uint64_t most = below_->usage().capacity_bytes / region_bytes - kSpareRegions;
+  const uint64_t last_life = below_->lives() + most;
+  const PoolUsage pool = pool_.usage();  // at worst, blocks fill half of each region
+  const uint64_t needed = 2 * (pool.taken_bytes + pool.slots * kDiskAlign) / region_bytes + 1;
+  const uint64_t at_risk = below_->life_at_risk(std::min(most, needed) + 1);
   for (const EntryRef ref : blocks_.by_age()) {
-    if (below_->usage().admitted_bytes - before.admitted_bytes >= most) break;
-    while (monotonic_now() < deadline && below_->on() && !blocks_.save_below(ref))
+    if (below_->lives() > last_life) break;
+    while (monotonic_now() < deadline && below_->on() && !blocks_.save_below(ref, at_risk))
       std::this_thread::sleep_for(kRoomPause);
     if (monotonic_now() >= deadline) break;
   }
-  below_->finish(deadline);
+  below_->finish(std::max(deadline, monotonic_now() + kToFinish));
 }
 
 // ---- in the background -------------------------------------------------------------------------

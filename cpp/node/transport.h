@@ -14,6 +14,7 @@
 #include <optional>
 #include <span>
 #include <string>
+#include <system_error>
 #include <utility>
 #include <vector>
 
@@ -170,6 +171,15 @@ class Transport {
 
   virtual void wake() = 0;  // calls that wait look at `cancelled` again
   virtual void end() = 0;
+};
+
+// Thrown by a removal or a clear that a restart of the node would undo.
+struct NotJournaled : std::system_error {
+  NotJournaled()
+      : std::system_error(
+            std::make_error_code(std::errc::io_error),
+            "the blocks are gone for now, but the SSD tier's journal cannot be "
+            "written and a restart may bring them back; call again when the disk works") {}
 };
 
 }  // namespace kvstore

@@ -11,7 +11,6 @@ namespace {
 
 constexpr Nanos kDiskPatience = 750 * kMillisecond;  // of a look-up, whose caller names no end
 constexpr Nanos kCopyShare = 4;
-constexpr Nanos kJournalPatience = 5'000 * kMillisecond;
 
 }  // namespace
 
@@ -111,13 +110,20 @@ GetOutcome LocalTransport::get(std::span<const BlockKey> keys,
   CallLimits for_disk = limits;  // what is there in time must still be copied
   if (limits.deadline != kNever)
     for_disk.deadline -= (limits.deadline - monotonic_now()) / kCopyShare;
-  std::vector<bool> done(keys.size());  // copied while the disk read the next
-  const auto hand_on = [&](size_t item, std::span<const uint8_t> bytes) {
+  std::vector<std::pair<size_t, DiskRecord>> copied;  // while the disk read the next
+  const auto hand_on = [&](size_t item, const DiskRecord& record, std::span<const uint8_t> bytes) {
     if (bytes.size() > blocks[item].bytes()) return;  // read() says so
     MemoryCursor(blocks[item], 0).scatter(bytes.data(), bytes.size());
-    done[item] = true;
+    copied.emplace_back(item, record);
   };
   const auto leases = lookup_to_read(keys, for_disk, hand_on);
+  std::vector<bool> done(keys.size());
+  for (const auto& [item, record] : copied) {  // it may have been removed, and another one put
+    const std::optional<Found>& found = leases->items[item];
+    done[item] =
+        found && found->length == record.length && std::ranges::equal(found->parts, record.parts);
+    if (!done[item]) zero(blocks[item]);
+  }
   GetOutcome outcome = read(*leases, 0, blocks, {}, limits, done);
   end_read(*leases);
   release(*leases);
@@ -275,22 +281,24 @@ size_t LocalTransport::apply(KeyOperation operation, std::span<const BlockKey> k
     }
     held += done ? 1 : 0;
   }
-  if (operation == KeyOperation::kRemove) wait_journaled();
   if (held > 0) node_->room_freed();
+  if (operation == KeyOperation::kRemove) wait_journaled();
   return held;
 }
 
 uint32_t LocalTransport::clear(uint32_t to) {
   const RoomChange change(*node_);
   const uint32_t version = node_->blocks().clear(session_->space(), to);
-  wait_journaled();
   node_->room_freed();
+  wait_journaled();
   return version;
 }
 
 // What went must not come back with a restart.
 void LocalTransport::wait_journaled() {
-  if (node_->below() != nullptr) node_->below()->wait_journaled(monotonic_now() + kJournalPatience);
+  if (node_->below() != nullptr &&
+      !node_->below()->wait_journaled(monotonic_now() + kJournalPatience))
+    throw NotJournaled();
 }
 
 std::vector<Listed> LocalTransport::list() { return node_->blocks().list(session_->space()); }

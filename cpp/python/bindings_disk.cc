@@ -19,7 +19,7 @@ Regions& below_of(Node& node) {
 
 Nanos until(int64_t timeout_ns) { return later(monotonic_now(), timeout_ns); }
 
-// (number, changes as (key, value or None), words for an operator)
+// (number, changes as (key, value or None))
 py::tuple news(Node& node, int64_t timeout_ns) {
   Regions& below = below_of(node);
   const Regions::News told = without_gil_if(true, [&] { return below.news(until(timeout_ns)); });
@@ -29,7 +29,7 @@ py::tuple news(Node& node, int64_t timeout_ns) {
     if (change.value) value = py::bytes(*change.value);
     changes.append(py::make_tuple(py::bytes(change.key), value));
   }
-  return py::make_tuple(told.number, changes, told.words);
+  return py::make_tuple(told.number, changes);
 }
 
 // (life, [(position, offset, key, namespace, version, length, text)]); None: damaged, or of another
@@ -53,6 +53,10 @@ py::object read_region(const std::string& bytes) {
 void bind_disk(py::module_& m, NodeClass& node) {
   m.def("read_region", &read_region);
   node.def("ssd_news", &news)
+      .def("ssd_words",
+           [](Node& self, int64_t timeout_ns) {
+             return without_gil_if(true, [&] { return below_of(self).words(until(timeout_ns)); });
+           })
       .def("ssd_journaled",
            [](Node& self, uint64_t number) {
              without_gil_if(true, [&] { below_of(self).journaled(number); });

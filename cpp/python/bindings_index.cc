@@ -53,6 +53,8 @@ void take_node(const std::string& address, const wire::UsageIs& usage, wire::Nod
   node.capacity_bytes = count("pool_bytes");
   node.counts = {count("taken_bytes"), count("slots"), count("requested"), count("hits"),
                  count("ssd_bytes")};
+  node.counts.disk_id = count("ssd_capacity_bytes") > 0 ? 1 : 0;
+  node.counts.disk_on = count("ssd_on") > 0;
   answer->keys = node.counts.blocks;
   answer->requested = node.counts.requested;
   answer->hits = node.counts.hits;
@@ -94,6 +96,7 @@ py::tuple nodes_at(const std::string& master, const std::string& token, int64_t 
     fields["requested"] = node.counts.requested;
     fields["hits"] = node.counts.hits;
     fields["disk_bytes"] = node.counts.disk_bytes;
+    fields["disk"] = node.counts.disk_id == 0 ? "none" : node.counts.disk_on ? "on" : "off";
     fields["suspect"] = node.suspect;
     nodes.append(fields);
   }

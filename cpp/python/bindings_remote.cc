@@ -178,6 +178,7 @@ void translate_lost_node(std::exception_ptr error) {
     if (error) std::rethrow_exception(error);
   } catch (const std::system_error& lost) {
     const char* const name = lost.code() == std::errc::permission_denied ? "NodeRefused"
+                             : lost.code() == std::errc::io_error        ? "DiskUnavailable"
                              : lost.code() == std::errc::operation_not_supported
                                  ? "InvalidArgument"
                                  : "NodeUnavailable";

@@ -217,9 +217,13 @@ Outcome apply(const RequestContext& context, const wire::Apply& message) {
   if (message.operation > static_cast<uint8_t>(KeyOperation::kPrefetch))
     return refused("an operation that is none");
   auto work = [context, message] {
-    const size_t held =
-        context.store->apply(static_cast<KeyOperation>(message.operation), message.keys);
-    return answer_with(wire::Applied{static_cast<uint32_t>(held)});
+    try {
+      const size_t held =
+          context.store->apply(static_cast<KeyOperation>(message.operation), message.keys);
+      return answer_with(wire::Applied{static_cast<uint32_t>(held)});
+    } catch (const NotJournaled&) {
+      return answer_with(wire::Applied{0, false});
+    }
   };
   const auto operation = static_cast<KeyOperation>(message.operation);
   const bool waits = operation != KeyOperation::kTouch && operation != KeyOperation::kUnpin &&
@@ -276,8 +280,13 @@ Outcome verify(const RequestContext& context, const wire::Verify& message) {
 }
 
 Outcome clear(const RequestContext& context, const wire::Clear& message) {
-  return on_another_thread(
-      [context, to = message.to] { return answer_with(wire::Cleared{context.store->clear(to)}); });
+  return on_another_thread([context, to = message.to] {
+    try {
+      return answer_with(wire::Cleared{context.store->clear(to)});
+    } catch (const NotJournaled&) {
+      return answer_with(wire::Cleared{context.store->version(), false});
+    }
+  });
 }
 
 Outcome list(const RequestContext& context, const wire::List&) {

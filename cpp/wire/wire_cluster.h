@@ -21,7 +21,9 @@ struct NodeCounts {
   uint64_t requested = 0;  // blocks, since its start
   uint64_t hits = 0;
   uint64_t disk_bytes = 0;  // of blocks in its SSD tier
-  void fields(auto& c) { c(used_bytes)(blocks)(requested)(hits)(disk_bytes); }
+  uint64_t disk_id = 0;     // of that tier, the same after a restart; 0: it has none
+  bool disk_on = false;
+  void fields(auto& c) { c(used_bytes)(blocks)(requested)(hits)(disk_bytes)(disk_id)(disk_on); }
 };
 
 struct ClusterNode {
@@ -62,7 +64,7 @@ struct Located {
   std::vector<ClusterNode> nodes;
   bool settled = true;
   void fields(auto& c) {
-    c.list(runs, kBatchBlocksMax, 12)(map_version).list(nodes, kNodesMax, 69)(settled);
+    c.list(runs, kBatchBlocksMax, 12)(map_version).list(nodes, kNodesMax, 78)(settled);
   }
 };
 
@@ -74,7 +76,7 @@ struct NodesAre {
   uint64_t index_bytes = 0;
   uint64_t requested = 0;  // blocks, by matches through this master
   uint64_t hits = 0;
-  void fields(auto& c) { c.list(nodes, kNodesMax, 69)(keys)(index_bytes)(requested)(hits); }
+  void fields(auto& c) { c.list(nodes, kNodesMax, 78)(keys)(index_bytes)(requested)(hits); }
 };
 
 // ---- namespaces --------------------------------------------------------------------------------

@@ -320,7 +320,8 @@ struct Apply {
 struct Applied {
   static constexpr Type kType = Type::kApplied;
   uint32_t count = 0;
-  void fields(auto& c) { c(count); }
+  bool lasts = true;  // else a restart may undo it: the disk has failed
+  void fields(auto& c) { c(count)(lasts); }
 };
 // Zero: the next version; a master takes it as the least. Else this one, if it is newer.
 struct Clear {
@@ -331,7 +332,8 @@ struct Clear {
 struct Cleared {
   static constexpr Type kType = Type::kCleared;
   uint32_t namespace_version = 0;
-  void fields(auto& c) { c(namespace_version); }
+  bool lasts = true;  // as in Applied
+  void fields(auto& c) { c(namespace_version)(lasts); }
 };
 struct ListedBlock {
   BlockKey key;

@@ -147,7 +147,7 @@ def _nodes_table(
             node["address"],
             size_text(node["used_bytes"]),
             size_text(node["capacity_bytes"]),
-            size_text(node["disk_bytes"]) if node["disk_bytes"] else "",
+            {"none": "", "off": "off", "on": size_text(node["disk_bytes"])}[node["disk"]],
             f"{node['blocks']:,}",
             f"{node['hits'] / asked:.1%}" if asked else "",
             f"{asked - before.get(node['number'], asked):,}" if before else "",

@@ -54,7 +54,7 @@ def inspect(
 
 
 def _count(journal: dict[bytes, bytes]) -> dict[str, Any]:
-    """Blocks that a restart would find."""
+    """Blocks that a restart would find, if it accepts the journal."""
     blocks: Counter[str] = Counter()
     payload: Counter[str] = Counter()
     versions = {key[1:]: int(value, 16) for key, value in journal.items() if key[:1] == b"v"}

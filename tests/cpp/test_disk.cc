@@ -34,11 +34,11 @@ struct Tiers {
     REQUIRE_MESSAGE(node != nullptr, error);
     store = std::make_unique<LocalTransport>(node, "space", kOpaquePartBytes);
   }
-  Status put(uint32_t number) {
+  Status put(uint32_t number, Nanos timeout = 10'000 * kMillisecond) {
     std::vector<uint8_t> bytes = payload(number, 1, kLength);
     const auto keys = keys_of(number, 1);
     const std::vector<uint64_t> lengths{kLength};
-    const CallLimits limits{monotonic_now() + 10'000 * kMillisecond};
+    const CallLimits limits{monotonic_now() + timeout};
     return store->put({keys, 0, lengths, {}, store->version(), true}, memory(bytes), limits)
         .statuses[0];
   }
@@ -175,6 +175,36 @@ TEST_CASE("a block that cannot be read is a miss, and forgotten") {
   CHECK(tiers.get(1) == Status::kOk);
   CHECK(tiers.node->below()->on());
   CHECK(tiers.node->audit() == "");
+}
+
+TEST_CASE("a disk whose reads all fail goes off, and keeps its blocks for later") {
+  const DiskFolder folder;
+  const auto faults = std::make_shared<DiskFaults>();
+  Tiers tiers(open_regions(folder, kDiskBytes, false, std::make_unique<FaultyQueue>(faults)));
+  Regions& below = *tiers.node->below();
+  for (uint32_t number = 0; number < 150; ++number) REQUIRE(tiers.put(number) == Status::kOk);
+  tiers.node->save_below(monotonic_now() + 10'000 * kMillisecond);
+  faults->reads_fail = faults->writes_fail = true;
+  CHECK(tiers.count(0, 50) == 0);
+  CHECK(below.words(0) == std::vector<std::string>{"ssd off: reads fail: Input/output error"});
+  faults->reads_fail = faults->writes_fail = false;
+  REQUIRE(wait_until([&] { return below.on(); }));
+  CHECK(tiers.count(0, 50) == 47);
+  CHECK(tiers.node->audit() == "");
+}
+
+TEST_CASE("a disk that is behind holds up no put: blocks go unwritten") {
+  const DiskFolder folder;
+  const auto faults = std::make_shared<DiskFaults>();
+  auto queue = std::make_unique<FaultyQueue>(faults);
+  FaultyQueue& disk = *queue;
+  Tiers tiers(open_regions(folder, kDiskBytes, false, std::move(queue)));
+  REQUIRE(tiers.node->settle(kNever));
+  faults->hangs = true;
+  for (uint32_t number = 0; number < 125; ++number)  // more than memory and three regions hold
+    CHECK(tiers.put(number, 2'000 * kMillisecond) == Status::kOk);
+  CHECK(tiers.node->below()->usage().passed_over > 0);
+  disk.go_on();
 }
 
 TEST_CASE("a disk that hangs costs a call its time, then nothing") {

@@ -1,0 +1,184 @@
+"""The SSD tier at its limits: too little memory, a full disk, a disk that fails, a node away."""
+
+from __future__ import annotations
+
+import json
+import os
+import resource
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from pathlib import Path
+
+import lmdb
+import pytest
+from nodes import MasterProcess, NodeProcess, until
+from test_ssd import BLOCK, MIB, SPEC, Open, block, held, names, put
+from typer.testing import CliRunner
+
+import kvstore
+from kvstore import DiskUnavailable, NodeUnavailable, _core
+from kvstore.cli.main import app
+
+
+@pytest.fixture
+def opened(tmp_path: Path) -> Open:
+    tier = {"ssd": tmp_path / "ssd", "ssd_capacity": "32MiB"}
+    return partial(kvstore.open, SPEC, dram="4MiB", timeout_s=30, **tier)
+
+
+def works(call: Callable[[], object]) -> bool:
+    try:
+        call()
+    except (DiskUnavailable, NodeUnavailable):
+        return False
+    return True
+
+
+@pytest.mark.parametrize("step", [1, -1, 3])
+def test_neighbours_on_the_disk_are_read_together_in_any_order(opened: Open, step: int) -> None:
+    blocks = {name: block(name, 4100 + i) for i, name in enumerate(names(300))}
+    with opened() as store:
+        assert store.put(list(blocks), list(blocks.values())).ok
+        wanted = list(blocks)[::step]
+    with opened() as store:
+        targets = [bytearray(len(blocks[name])) for name in wanted]
+        assert store.get(wanted, targets).ok
+        assert targets == [blocks[name] for name in wanted]
+
+
+def test_a_block_is_read_once_for_many_readers(opened: Open) -> None:
+    with opened() as store:
+        put(store, names(40))
+    with opened() as store, ThreadPoolExecutor(8) as pool:
+        assert store.settle(60)
+        assert list(pool.map(partial(held, store), [names(40)] * 8)) == [names(40)] * 8
+        assert store.usage().ssd_read_bytes == 40 * BLOCK
+
+
+def test_inspect_counts_what_a_restart_finds(opened: Open, tmp_path: Path) -> None:
+    with opened() as store:
+        put(store, names(40))
+    with opened() as store:
+        store.remove(names(3))
+    found = json.loads(
+        CliRunner().invoke(app, ["ssd", "inspect", f"{tmp_path}/ssd", "--json"]).stdout
+    )
+    assert (found["blocks"], found["bytes"]) == (37, 37 * BLOCK)
+
+
+@pytest.mark.parametrize(("damage", "left"), [("torn", 31), ("header", 0), ("cut", 16)])
+def test_a_damaged_file_costs_misses(opened: Open, tmp_path: Path, damage: str, left: int) -> None:
+    """`torn`: half of a region and half a block never arrived. `cut`: under a store that runs."""
+    with opened() as store:
+        put(store, names(40))
+    path = tmp_path / "ssd" / "blocks"
+    with path.open("r+b") as file:
+        if damage == "torn":
+            os.pwrite(file.fileno(), bytes(MIB // 2 + BLOCK // 2), MIB)
+        elif damage == "header":
+            os.pwrite(file.fileno(), b"\x80", 70)
+    with opened() as store:
+        if damage == "cut":
+            os.truncate(path, 2 * MIB)
+        assert len(held(store, names(40)[::-1])) == left
+        store.audit()
+
+
+def test_of_a_chain_larger_than_memory_the_head_comes_up(opened: Open) -> None:
+    with opened() as store:
+        chain = names(200)
+        put(store, chain)  # memory has its tail
+        with store.match_prefix(chain) as hit:
+            assert hit.blocks == 4 * MIB // BLOCK
+        assert held(store, chain) == chain
+        assert store.get(chain, [bytearray(BLOCK) for _ in chain]).blocks == 4 * MIB // BLOCK
+        store.audit()
+
+
+def test_a_disk_that_was_cleared_has_room_for_everything_again(opened: Open) -> None:
+    with opened() as store:
+        put(store, names(700))
+        store.clear()
+        put(store, names(300))
+    with opened() as store:
+        assert held(store, names(300)) == names(300)
+        store.audit()
+
+
+def test_a_stop_keeps_hot_blocks_whose_copies_are_the_oldest(opened: Open) -> None:
+    hot = names(16, 9000)
+    with opened() as store:
+        put(store, hot)
+    with opened() as store:
+        for first in range(0, 464, 16):  # until the disk is all but full
+            put(store, names(16, first))
+            assert len(held(store, [*names(16, first), *hot])) == 32
+    with opened() as store:
+        assert held(store, hot) == hot
+        store.audit()
+
+
+@pytest.mark.parametrize("letter", [b"v", b"x"])
+@pytest.mark.parametrize("damage", ["flipped", "lost"])
+def test_a_damaged_journal_brings_nothing_back(
+    opened: Open, tmp_path: Path, caplog: pytest.LogCaptureFixture, letter: bytes, damage: str
+) -> None:
+    with opened() as store, store.attach(kvstore.BlockSpec("other", block_bytes=None)) as other:
+        put(store, names(5))
+        put(other, names(5))  # in the same region, which therefore stays
+    with opened() as store:
+        assert store.clear() if letter == b"v" else store.remove(names(1))
+    with lmdb.open(str(tmp_path / "ssd" / "journal")) as table, table.begin(write=True) as writing:
+        key, value = next(line for line in writing.cursor() if line[0][:1] == letter)
+        writing.delete(key)
+        if damage == "flipped":
+            writing.put(key, value[:-1] + bytes([value[-1] ^ 2]))
+    with opened() as store:
+        assert held(store, names(1)) == []
+    assert "the journal is damaged" in caplog.text
+
+
+def test_a_journal_that_cannot_be_written_is_told_and_turns_the_tier_off(
+    opened: Open, tmp_path: Path
+) -> None:
+    with opened() as store:
+        put(store, names(100))
+    with (
+        NodeProcess(tmp_path, ssd=tmp_path / "ssd", ssd_capacity="32MiB") as node,
+        kvstore.connect(node.address, SPEC, timeout_s=30) as store,
+        store.attach(kvstore.BlockSpec("other", block_bytes=None)) as other,
+    ):
+        limits = resource.prlimit(node.pid, resource.RLIMIT_FSIZE)
+        resource.prlimit(node.pid, resource.RLIMIT_FSIZE, (8192, limits[1]))  # the log fits
+        remove = partial(store.remove, names(10))
+        for call in (remove, remove, other.clear):
+            with pytest.raises(DiskUnavailable, match="a restart may bring them back"):
+                call()
+        until(lambda: "ssd off: the journal" in node.log())
+        assert not store.usage().ssd_on
+        assert _core.nodes_at(node.address, b"", 10**10)[0][0]["disk"] == "off"
+        put(store, names(200, 1000))  # memory goes on
+        resource.prlimit(node.pid, resource.RLIMIT_FSIZE, limits)
+        until(lambda: store.usage().ssd_on and works(remove), 30)
+        node.kill()
+    with opened() as store:
+        assert held(store, names(100)) == names(90, 10)
+
+
+@pytest.mark.parametrize("end", ["stop", "kill"])
+def test_nothing_is_called_removed_until_a_disk_is_back_wherever(tmp_path: Path, end: str) -> None:
+    master = MasterProcess(tmp_path)
+    tier = {"ssd": tmp_path / "ssd", "ssd_capacity": "32MiB"}
+    start = partial(NodeProcess, tmp_path, master=master.address, dram=4 * MIB, **tier)
+    with start() as node, kvstore.connect(master.address, SPEC, timeout_s=10) as store:
+        until(lambda: store.put(["first"], [b"block"]).ok and store.usage().ssd_on)
+        put(store, names(200))
+        getattr(node, end)()
+        remove = partial(store.remove, names(200))
+        with pytest.raises(NodeUnavailable, match=f"{node.address}; blocks there were not"):
+            remove()
+        with start() as again, kvstore.connect(again.address, SPEC, timeout_s=10) as direct:
+            until(lambda: direct.usage().ssd_on and works(remove), 30)  # on another port
+            assert not direct.exists(names(200)).any()
+    master.kill()
