@@ -14,13 +14,23 @@ from typing import Any
 
 import pytest
 
+WORKERS_MAX = 4  # each may take some GiB
 TIMEOUT_LONG_S = 3600
 STUCK_AFTER_TIMEOUT_S = 60  # pytest-timeout has had its chance by then
 
 STDERR = pytest.StashKey[int]()
 
 
+def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
+    """The whole suite runs side by side; chosen tests and long ones have the machine alone."""
+    chosen = config.option.file_or_dir or config.option.keyword
+    if chosen or config.option.markexpr != "not long":
+        return 0
+    return min(len(os.sched_getaffinity(0)) + 1, WORKERS_MAX)  # one of them mostly waits
+
+
 def pytest_configure(config: pytest.Config) -> None:
+    os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")  # else they spin in each new process
     config.stash[STDERR] = os.dup(2)  # while a test runs, 2 itself is captured
 
 

@@ -12,7 +12,7 @@ import sys
 import time
 import weakref
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -260,6 +260,15 @@ def assert_node_idle(store: kvstore.Store, timeout_s: float = 10.0) -> None:
     store.audit()
 
 
+def connect_patiently(address: str, spec: kvstore.BlockSpec, **options: Any) -> kvstore.Store:
+    """A short `timeout_s` is meant for a test's calls: on a busy machine connecting takes more."""
+    deadline = time.monotonic() + CALL_TIMEOUT_S
+    while options["timeout_s"] < 1 and time.monotonic() < deadline:
+        with suppress(kvstore.NodeUnavailable):
+            return kvstore.connect(address, spec, **options)
+    return kvstore.connect(address, spec, **options)
+
+
 @contextmanager
 def connected(
     node: NodeProcess,
@@ -275,7 +284,9 @@ def connected(
     """
     place = address or node.address
     options.setdefault("match_timeout_s", timeout_s)
-    with kvstore.connect(place, spec, transport=transport, timeout_s=timeout_s, **options) as store:
+    with connect_patiently(
+        place, spec, transport=transport, timeout_s=timeout_s, **options
+    ) as store:
         yield store
         assert_node_idle(store)
     with kvstore.connect(node.address, spec, transport="tcp", timeout_s=CALL_TIMEOUT_S) as other:

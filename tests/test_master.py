@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -62,11 +63,11 @@ def joined(folder: Path, master: Master, **options: Any) -> NodeProcess:
     return node
 
 
-@pytest.mark.parametrize("rounds", [9, pytest.param(600, marks=pytest.mark.long)])
+@pytest.mark.parametrize("seconds", [60, pytest.param(300, marks=pytest.mark.long)])
 def test_the_index_is_what_the_nodes_hold_whoever_dies(
-    tmp_path: Path, master: Master, rounds: int
+    tmp_path: Path, master: Master, seconds: int
 ) -> None:
-    """`long`: some five minutes of puts, evictions, removals, clears, kills, freezes and births."""
+    """Under puts, evictions, removals, clears, kills, freezes and births."""
     random = np.random.default_rng(5)
     names = [f"block {number}" for number in range(400)]
     named = kvstore.arguments.resolve_keys(ANY, names)[0].tobytes()
@@ -81,7 +82,8 @@ def test_the_index_is_what_the_nodes_hold_whoever_dies(
         ]
         return master.holders(named) == wanted
 
-    for number in range(rounds):
+    end = time.monotonic() + seconds
+    for number in itertools.takewhile(lambda _: time.monotonic() < end, itertools.count()):
         for store in stores:
             chosen = [names[i] for i in random.choice(len(names), 100, replace=False)]
             blocks = [bytes(60 * KIB)] * len(chosen)  # 8 MiB hold some 130 of them

@@ -23,7 +23,7 @@ binary := $(build)/kvstore_tests
 # Assertions stay on: there is no -DNDEBUG here.
 override CXXFLAGS += -std=c++20 $(OPTIMIZE) -g1 -fno-omit-frame-pointer -pthread -Wall -Wextra -Wshadow \
   $(if $(WHOLE),-Wno-subobject-linkage) $(if $(uring),-DKVSTORE_IO_URING) $(if $(WERROR),-Werror) $(if $(SANITIZE),-fsanitize=$(SANITIZE) -fno-sanitize-recover=all)
-override CPPFLAGS += -I$(root)/cpp -MMD -MP
+override CPPFLAGS += -DDOCTEST_CONFIG_SUPER_FAST_ASSERTS -I$(root)/cpp -MMD -MP
 
 sources := $(filter-out $(root)/cpp/python/%,$(wildcard $(root)/cpp/*/*.cc))
 tests := $(filter-out fake_%.cc,$(wildcard *.cc))
@@ -55,9 +55,9 @@ CLANGXX ?= clang++
 FUZZ_FLAGS := -std=c++20 -O1 -g -fno-omit-frame-pointer -pthread -DKVSTORE_FUZZ -I$(root)/cpp -MMD -MP
 
 .PHONY: all check fuzz clean
-all: $(binary)
+all: $(binary) $(gpu) $(card)
 
-check: $(binary) $(gpu) $(card)
+check: all
 	$(binary) $(TESTS)
 	$(gpu) 4 >/dev/null
 	KVSTORE_GPUDIRECT=1 KVSTORE_UCX_LIBRARY=$(CURDIR)/$(card) $(binary) -sf='*test_serving*,*test_direct*'
