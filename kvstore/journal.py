@@ -10,6 +10,7 @@ Threads: one of its own writes; another tells what befalls the disks, also while
 from __future__ import annotations
 
 import contextlib
+import os
 import shutil
 import threading
 import time
@@ -26,7 +27,7 @@ from kvstore.errors import DiskUnavailable
 PAUSE_S: Final = 1.0  # between attempts to write, and looks at whether it is over
 ROOM_BYTES: Final = 16 << 20
 CLOSE_S: Final = 5.0  # for what is in memory still; a restart finds what was written by then
-_MAP_BYTES: Final = 64 << 20  # grown when it is full
+_MAP_BYTES: Final = 1 << 20  # grown when it is full
 _SUM: Final = b"sum"
 
 _META_END: Final = 152  # of the description at the beginning of LMDB's first two pages
@@ -45,7 +46,7 @@ class Journal:
         self._users = 0
         self._lock = threading.RLock()  # of the number of users; a store may end in any call
         self._over = False
-        path = folder / "journal"
+        path = folder.absolute() / "journal"
         self._table, found = _open(path)
         whole = _is_whole(found)
         if not node.ssd_restore(found if whole else {}) and found:
@@ -104,26 +105,28 @@ class Journal:
 
     def _write_in_the_end(self, changes: list[Change]) -> bool:
         """Tries again and again; False: it is over."""
-        why = self._write(changes)
+        why = _write(self._table, changes)
         if why:
             self._say(f"ssd: the journal cannot be written: {why}")
         while why and not self._over:
             time.sleep(PAUSE_S)
-            why = self._write(changes)
+            why = _write(self._table, changes)
         return not why
 
-    def _write(self, changes: list[Change]) -> str:
-        """All of them or none; why not."""
+
+def _write(table: lmdb.Environment, changes: list[Change]) -> str:
+    """All of them or none; why not."""
+    try:
         try:
-            try:
-                with self._table.begin(write=True) as writing:
-                    _apply(writing, changes)
-            except lmdb.MapFullError:
-                self._table.set_mapsize(2 * self._table.info()["map_size"])
-                return self._write(changes)
-        except lmdb.Error as error:
-            return str(error)
-        return ""
+            _lengthen(table)
+            with table.begin(write=True) as writing:
+                _apply(writing, changes)
+        except lmdb.MapFullError:
+            table.set_mapsize(2 * table.info()["map_size"])
+            return _write(table, changes)
+    except (lmdb.Error, OSError) as error:
+        return str(error)
+    return ""
 
 
 def _open(path: Path) -> tuple[lmdb.Environment, dict[bytes, bytes]]:
@@ -143,6 +146,13 @@ def _open(path: Path) -> tuple[lmdb.Environment, dict[bytes, bytes]]:
             return table, {bytes(key): bytes(value) for key, value in reading.cursor()}
     except (lmdb.Error, OSError) as error:
         raise DiskUnavailable(f"{path}: {error}; remove it to begin anew") from None
+
+
+def _lengthen(table: lmdb.Environment) -> None:
+    """To all that is mapped. LMDB counts pages it has freed unwritten: the file would seem cut."""
+    file, size = Path(table.path(), "data.mdb"), table.info()["map_size"]
+    if file.stat().st_size < size:
+        os.truncate(file, size)
 
 
 def _refuse_if_cut(path: Path) -> None:

@@ -191,6 +191,7 @@ class Usage:
     ssd_written_bytes: int  # with what is written again, and rounding
     ssd_read_bytes: int
     ssd_passed_over: int  # blocks evicted unwritten, since the disk was behind
+    ssd_refused: int  # blocks evicted unwritten: seen once by a full tier, or larger than a region
     ssd_errors: int
     ssd_on: bool  # else it has failed, and is tried again
     pages: str  # "hugetlb", "transparent huge" or "4 KiB"

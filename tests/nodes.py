@@ -4,6 +4,7 @@ A `NodeProcess` never outlives its test: it stops with the pipe this process hol
 where the test ends without stopping it.
 """
 
+import json
 import os
 import selectors
 import signal
@@ -86,7 +87,8 @@ class NodeProcess(Server):
     """A `kvstore node` on loopback and on a unix socket in `folder`; its log is a file there.
 
     `options` are flags of the command, as in lease_s=0.1; `environment` is added to this one's;
-    `host` are the words that make a command run on another, if any.
+    `host` are the words that make a command run on another, if any. Without `environment` or
+    `by_command` it starts by run_node.py.
     """
 
     def __init__(
@@ -97,12 +99,12 @@ class NodeProcess(Server):
         listen: Sequence[str] = ("127.0.0.1:0",),
         environment: dict[str, str] | None = None,
         host: Sequence[str] = (),
+        by_command: bool = False,
         **options: Any,
     ) -> None:
         self._host = host
-        self._arguments = ["--dram", str(dram), "--stop-on-eof"]
-        for name, value in options.items():
-            self._arguments += [f"--{name.replace('_', '-')}", str(value)]
+        self._options = {"dram": dram, **options}
+        self._by_command = by_command or environment is not None
         ours = {name: value for name, value in os.environ.items() if "KVSTORE_" not in name}
         ucx = {"KVSTORE_UCX": "1"} if offers_ucx() else {}
         self._environment = same_package({**ours, **ucx, **(environment or {})})
@@ -115,13 +117,9 @@ class NodeProcess(Server):
 
     def start(self) -> None:
         """Starts it; at the address it had, if it ran before."""
-        listen = [word for address in self.addresses for word in ("--listen", address)]
         with self._log.open("ab") as log:
             self.process = subprocess.Popen(
-                [
-                    *(*self._host, sys.executable, "-m", "kvstore", "node", *self._arguments),
-                    *(*listen, "--socket", self.path),
-                ],
+                [*self._host, sys.executable, *self._words()],
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 stderr=log,
@@ -133,6 +131,15 @@ class NodeProcess(Server):
         except BaseException:
             self.kill()
             raise
+
+    def _words(self) -> list[str]:
+        options = {**self._options, "socket": self.path}
+        if not self._by_command:
+            options |= {"listen": self.addresses, "ucx": "KVSTORE_UCX" in self._environment}
+            return ["-m", "run_node", json.dumps(options, default=str)]
+        flags = [*options.items(), *(("listen", address) for address in self.addresses)]
+        words = [f"--{name.replace('_', '-')}={value}" for name, value in flags]
+        return ["-m", "kvstore", "node", "--stop-on-eof", *words]
 
     def _read_addresses(self, count: int) -> list[str]:
         assert self.process.stdout is not None

@@ -32,7 +32,7 @@ def figures(log: str) -> dict[str, float]:
 
 def test_a_cluster_tells_its_figures(tmp_path: Path) -> None:
     master = MasterProcess(tmp_path, "--metrics", "127.0.0.1:0")
-    node = NodeProcess(tmp_path, master=master.address, metrics="127.0.0.1:0")
+    node = NodeProcess(tmp_path, by_command=True, master=master.address, metrics="127.0.0.1:0")
     spec = kvstore.BlockSpec("any", block_bytes=4096)
     try:
         with kvstore.connect(master.address, spec, timeout_s=10) as store:
@@ -53,7 +53,7 @@ def test_a_cluster_tells_its_figures(tmp_path: Path) -> None:
 
 
 def test_a_single_node_is_looked_at_as_a_cluster_is(tmp_path: Path) -> None:
-    node = NodeProcess(tmp_path, dram=8 << 20)
+    node = NodeProcess(tmp_path, by_command=True, dram=8 << 20)
     with kvstore.connect(node.address, kvstore.BlockSpec("any", block_bytes=None)) as store:
         assert store.put(["a", "b"], [b"x", b"y"]).ok
         result = CliRunner().invoke(app, ["stat", node.address, "--json"])

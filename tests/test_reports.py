@@ -177,7 +177,7 @@ def test_a_node_that_hangs_costs_its_first_callers_their_timeout(tmp_path: Path)
             kvstore.connect(node.address, ANY, transport=each, timeout_s=SHORT_S) for each in REMOTE
         ]
         for number, store in enumerate(stores):
-            assert store.put([f"{number}"], [b"x"]).ok
+            assert store.put([f"{number}"], [b"x"], timeout=10).ok
         with node.paused():
             for store in stores:
                 in_time(lambda s=store: s.get(["0"], [bytearray(1)]))  # it finds out

@@ -396,7 +396,7 @@ def test_a_journal_that_was_cut_short_is_refused(reopen: Open, tmp_path: Path) -
     put(reopen(), names(1500), 4096)
     reopen(ssd=(), ssd_capacity=None)
     journal = tmp_path / "ssd" / "journal" / "data.mdb"
-    for size in (journal.stat().st_size - 4096, 5000, 100):
+    for size in (20_480, 5000, 100):
         os.truncate(journal, size)
         with pytest.raises(DiskUnavailable, match="journal"):
             reopen()
@@ -409,7 +409,9 @@ def test_a_journal_that_was_cut_short_is_refused(reopen: Open, tmp_path: Path) -
 def test_clients_of_a_node_read_its_disk(tmp_path: Path, transport: str) -> None:
     """A node that was killed, too, serves what its disk had."""
     wanted = names(1000)
-    with NodeProcess(tmp_path, dram=16 * MIB, ssd=tmp_path / "ssd", ssd_capacity="128MiB") as node:
+    with NodeProcess(
+        tmp_path, by_command=True, dram=16 * MIB, ssd=tmp_path / "ssd", ssd_capacity="128MiB"
+    ) as node:
         address = node.address if transport == "tcp" else node.path
         with kvstore.connect(address, SPEC, transport=transport, timeout_s=CALL_TIMEOUT_S) as store:
             put(store, wanted)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import random
 import resource
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -17,7 +18,7 @@ from test_ssd import BLOCK, MIB, SPEC, Open, block, held, names, put
 from typer.testing import CliRunner
 
 import kvstore
-from kvstore import DiskUnavailable, NodeUnavailable, _core
+from kvstore import DiskUnavailable, NodeUnavailable, _core, journal
 from kvstore.cli.main import app
 
 
@@ -106,6 +107,40 @@ def test_a_disk_that_was_cleared_has_room_for_everything_again(opened: Open) -> 
         store.audit()
 
 
+def test_a_full_disk_admits_what_is_put_a_second_time(opened: Open) -> None:
+    with opened() as store:
+        put(store, names(700))
+        again = names(200, 1000)  # three times what memory holds
+        put(store, again)
+        assert not store.exists(again[:100]).any()
+        assert store.usage().ssd_refused > 100
+        put(store, again)
+        assert store.exists(again[:100]).sum() > 85  # a few refusals displace one another
+
+
+def test_blocks_too_large_for_the_disk_are_told(
+    opened: Open, caplog: pytest.LogCaptureFixture
+) -> None:
+    with opened() as store:
+        put(store, names(4), 2 * MIB)
+        assert store.usage().ssd_refused >= 2
+        until(lambda: "blocks over 1 MiB are not kept" in caplog.text)
+
+
+def test_a_mistake_in_the_folders_destroys_nothing(opened: Open, tmp_path: Path) -> None:
+    (tmp_path / "blocks").write_text("precious")
+    with pytest.raises(DiskUnavailable, match="not a store's file"):
+        opened(ssd=tmp_path)
+    assert (tmp_path / "blocks").read_text() == "precious"
+    folders = [tmp_path / "one", tmp_path / "two"]
+    with opened(ssd=folders) as store:
+        put(store, names(5))
+    with pytest.raises(DiskUnavailable, match="in the order they had"):
+        opened(ssd=folders[::-1])
+    with opened(ssd=folders) as store:
+        assert held(store, names(5)) == names(5)
+
+
 def test_a_stop_keeps_hot_blocks_whose_copies_are_the_oldest(opened: Open) -> None:
     hot = names(16, 9000)
     with opened() as store:
@@ -137,6 +172,17 @@ def test_a_damaged_journal_brings_nothing_back(
     with opened() as store:
         assert held(store, names(1)) == []
     assert "the journal is damaged" in caplog.text
+
+
+def test_a_journal_that_grows_and_shrinks_never_seems_cut(tmp_path: Path) -> None:
+    """Lines come and go within one transaction."""
+    for seed in range(10):
+        chooser, path = random.Random(seed), tmp_path / f"{seed}"
+        for _ in range(8):
+            table, _ = journal._open(path)
+            lines = [(b"r%04d" % i, bytes(1500)) for i in range(chooser.randrange(40))]
+            with table:
+                assert journal._write(table, [*lines, (b"r", None)]) == ""
 
 
 def test_a_journal_that_cannot_be_written_is_told_and_turns_the_tier_off(

@@ -18,7 +18,15 @@ from typing import Any
 import numpy as np
 import pytest
 from builders import ANY, MIB, block, blocks, fill, is_block, names
-from nodes import SHORT_S, NodeProcess, assert_node_idle, connected, in_time, until
+from nodes import (
+    SHORT_S,
+    NodeProcess,
+    assert_node_idle,
+    connect_patiently,
+    connected,
+    in_time,
+    until,
+)
 from relay import Relay
 from ways import PLAIN, REMOTE, Nodes, Way
 
@@ -87,7 +95,7 @@ def test_calls_to_a_frozen_node_end_in_time(way: Way, nodes: Nodes) -> None:
     size = 70_000
     with way.connect(node, timeout_s=SHORT_S) as store:
         until(lambda: store.settle(1))
-        assert store.put(names(2), blocks(range(2), size)).ok
+        assert store.put(names(2), blocks(range(2), size), timeout=10).ok
         with store.match_prefix(names(2)) as hit:
             writing = store.writing(["w"], block_bytes=size)
             with node.paused():
@@ -211,7 +219,7 @@ def test_connecting_to_and_closing_at_a_frozen_node_ends_in_time(way: Way, nodes
         with pytest.raises(kvstore.NodeUnavailable, match=r"no answer in time|timed out"):
             kvstore.connect(node.address, ANY, transport=transport, timeout_s=SHORT_S)
 
-    store = kvstore.connect(node.address, ANY, transport=transport, timeout_s=SHORT_S)
+    store = connect_patiently(node.address, ANY, transport=transport, timeout_s=SHORT_S)
     hit = store.match_prefix(["a"]).__enter__()
     writing = store.writing(["w"], block_bytes=MIB, timeout=10)
     with node.paused():
@@ -233,7 +241,7 @@ def test_answers_that_are_lost_leave_the_outcome_unknown_in_time(way: Way, nodes
         Relay(node.address) as relay,
         connected(node, ANY, address=relay.address, timeout_s=SHORT_S) as store,
     ):
-        assert store.put(["a"], [block(1, 1000)]).ok
+        assert store.put(["a"], [block(1, 1000)], timeout=10).ok
         relay.drop("down")
         for size in (1000, 200_000):
             result = in_time(lambda n=size: store.put([f"{n}"], [block(2, n)], timeout=SHORT_S))
@@ -320,7 +328,7 @@ def test_a_put_given_up_as_its_store_is_closed_leaves_nothing(nodes: Nodes) -> N
 @transports
 def test_a_node_killed_while_idle_is_unavailable_in_time(transport: str, tmp_path: Path) -> None:
     with NodeProcess(tmp_path) as node:
-        store = kvstore.connect(node.address, ANY, transport=transport, timeout_s=SHORT_S)
+        store = connect_patiently(node.address, ANY, transport=transport, timeout_s=SHORT_S)
         assert store.put(names(2), blocks(range(2), 1000), timeout=10).ok
         node.kill()
         assert_calls_fail(store, names(2), 1000)

@@ -47,6 +47,15 @@ std::string words(int error) { return std::generic_category().message(error); }
 
 std::string mib(uint64_t bytes) { return std::to_string(bytes >> 20) + " MiB"; }
 
+// It begins neither as ours do, nor with the zeros of one whose header was never written.
+bool is_foreign(int descriptor) {
+  const DiskMemory memory(kDiskAlign);
+  const std::span<uint8_t> page = memory.bytes();
+  std::ranges::fill(page, uint8_t{0});
+  return pread(descriptor, page.data(), kDiskAlign, 0) > 0 &&
+         memcmp(page.data(), kMagic, sizeof kMagic) != 0 && std::ranges::max(page) != 0;
+}
+
 uint64_t region_bytes_of(uint64_t file_bytes) {
   return std::clamp(std::bit_floor(file_bytes / kRegionsWanted), kRegionBytesMin, kRegionBytesMax);
 }
@@ -67,7 +76,9 @@ std::unique_ptr<DiskFiles> DiskFiles::open(const std::vector<std::string>& folde
   for (const std::string& folder : folders) {
     if (!files->open_file(folder, bytes, error)) return nullptr;
   }
-  if (files->read_headers()) return files;
+  error->clear();
+  if (files->read_headers(error)) return files;
+  if (!error->empty()) return nullptr;
   if (getrandom(&files->id_, sizeof files->id_, 0) != sizeof files->id_) {
     *error = "no random numbers: " + words(errno);
     return nullptr;
@@ -118,7 +129,12 @@ bool DiskFiles::open_file(const std::string& folder, uint64_t bytes, std::string
     return false;
   }
   struct stat found {};
-  if (fstat(file.descriptor, &found) == 0 && static_cast<uint64_t>(found.st_size) > bytes &&
+  if (fstat(file.descriptor, &found) == 0 && static_cast<uint64_t>(found.st_size) != bytes &&
+      is_foreign(file.descriptor)) {
+    *error = file.path + " is not a store's file; move it away, or name another folder";
+    return false;
+  }
+  if (static_cast<uint64_t>(found.st_size) > bytes &&
       ftruncate(file.descriptor, static_cast<off_t>(bytes)) != 0) {
     *error = file.path + ": cannot be made shorter: " + words(errno);
     return false;
@@ -136,9 +152,11 @@ bool DiskFiles::open_file(const std::string& folder, uint64_t bytes, std::string
   return false;
 }
 
-// False: at least one does not belong to the others, or is cut otherwise.
-bool DiskFiles::read_headers() {
+// False: at least one does not belong to the others, or is cut otherwise; with an `error`, they
+// are not to begin anew.
+bool DiskFiles::read_headers(std::string* error) {
   const DiskMemory memory(kDiskAlign);
+  std::string moved;
   for (size_t file = 0; file < files_.size(); ++file) {
     Header header;
     if (pread(files_[file].descriptor, memory.bytes().data(), kDiskAlign, 0) != kDiskAlign)
@@ -146,13 +164,17 @@ bool DiskFiles::read_headers() {
     memcpy(&header, memory.bytes().data(), sizeof header);
     const bool ours = memcmp(header.magic, kMagic, sizeof kMagic) == 0 &&
                       header.format == kFormat && header.checksum == checksum_of(header) &&
-                      header.file == file && header.num_files == files_.size() &&
-                      header.region_bytes == region_bytes_ && header.num_regions == num_regions_;
+                      header.num_files == files_.size() && header.region_bytes == region_bytes_ &&
+                      header.num_regions == num_regions_;
     if (!ours || (file > 0 && header.id != id_)) return false;
     id_ = header.id;
     if (file == 0) number_ = header.number;
+    if (header.file != file && moved.empty())
+      moved = files_[file].path + " was of folder number " + std::to_string(header.file + 1) +
+              "; name the folders in the order they had, or empty them";
   }
-  return true;
+  *error = moved;
+  return moved.empty();
 }
 
 int DiskFiles::write_header(size_t file, uint64_t number) {

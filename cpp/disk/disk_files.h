@@ -52,7 +52,7 @@ class DiskFiles {
   };
   DiskFiles() = default;
   bool open_file(const std::string& folder, uint64_t bytes, std::string* error);
-  bool read_headers();
+  bool read_headers(std::string* error);
   int write_header(size_t file, uint64_t number);
 
   std::vector<File> files_;

@@ -2,19 +2,18 @@
 
 #include <algorithm>
 #include <new>
-#include <system_error>
 #include <utility>
 
 namespace kvstore {
 namespace {
 
 constexpr uint32_t kNoRegion = UINT32_MAX;
-constexpr uint32_t kInMemoryMax = 3;              // regions filling, or on their way to the disk
-constexpr Nanos kSilence = 5'000 * kMillisecond;  // then a disk hangs
-constexpr size_t kFreeAhead = 2;                  // regions forgotten before they are needed
+constexpr uint32_t kInMemoryMax = 3;  // regions filling, or on their way to the disk
+constexpr size_t kFreeAhead = 2;      // regions forgotten before they are needed
 // Of a region that is written: who reads, and the journal, would stand behind all of it.
 constexpr uint64_t kWritePiece = uint64_t{4} << 20;
 constexpr unsigned kPiecesAtOnce = 2;
+constexpr uint64_t kBytesPerMark = 64 << 10;  // of capacity, for each refusal that is remembered
 constexpr uint64_t kKeptMemory = uint64_t{256} << 20;
 
 }  // namespace
@@ -41,6 +40,7 @@ Regions::Regions(std::unique_ptr<DiskFiles> files, std::unique_ptr<DiskQueue> qu
   alive_->regions = this;
   for (uint32_t number = 0; number < regions_.size(); ++number) free_.push_back(number);
   usage_.capacity_bytes = files_->num_regions() * files_->region_bytes();
+  refused_.resize(std::clamp<uint64_t>(usage_.capacity_bytes / kBytesPerMark, 1 << 14, 1 << 24));
 }
 
 Regions::~Regions() {
@@ -53,7 +53,7 @@ Regions::~Regions() {
 std::optional<Regions::Room> Regions::reserve(uint64_t length, bool* later) {
   *later = false;
   const uint64_t bytes = disk_aligned(length);
-  if (!on() || bytes > files_->region_bytes()) return std::nullopt;
+  if (!on() || !fits(bytes)) return std::nullopt;
   Requests out;
   std::optional<Room> room;
   {
@@ -74,6 +74,18 @@ std::optional<Regions::Room> Regions::reserve(uint64_t length, bool* later) {
   }
   start(std::move(out));
   return room;
+}
+
+bool Regions::fits(uint64_t bytes) {
+  if (bytes <= region_bytes()) return true;
+  const std::lock_guard lock(mutex_);
+  ++usage_.refused;
+  if (!std::exchange(told_too_large_, true)) {
+    words_.push_back("ssd: blocks over " + std::to_string(region_bytes() >> 20) +
+                     " MiB are not kept; a larger capacity raises this limit, up to 64 MiB");
+    news_.notify_all();
+  }
+  return false;
 }
 
 bool Regions::begin_region() {
@@ -235,9 +247,13 @@ void Regions::finish(Nanos deadline) {
   wait_journaled(deadline, true);
 }
 
-bool Regions::roomy() const {
+bool Regions::admits(uint64_t name) {
   const std::lock_guard lock(mutex_);
-  return num_unused_ > 0 || free_.size() + num_leaving_ > kFreeAhead;
+  if (num_unused_ > 0 || free_.size() + num_leaving_ > kFreeAhead) return true;
+  const auto mark = static_cast<uint16_t>(name >> 48 | 1);
+  if (std::exchange(refused_[(name >> 16) % refused_.size()], mark) == mark) return true;
+  ++usage_.refused;
+  return false;
 }
 
 uint64_t Regions::lives() const {
@@ -336,17 +352,6 @@ void Regions::free_region(uint32_t number) {
 
 // ---- the rest ----------------------------------------------------------------------------------
 
-void Regions::turn_off(const std::string& why, int error) {
-  ++usage_.errors;
-  if (!on_.exchange(false)) return;
-  ++switches_;
-  words_.push_back("ssd off: " + why);
-  if (error != 0) words_.back() += ": " + std::generic_category().message(error);
-  work_wanted_ = true;
-  work_.notify_all();
-  news_.notify_all();
-}
-
 void Regions::wait_for_work(Nanos until) {
   std::unique_lock lock(mutex_);
   work_.wait_until(lock, to_time_point(until), [this] { return work_wanted_; });
@@ -358,89 +363,6 @@ void Regions::wake() {
   work_wanted_ = woken_ = true;
   work_.notify_all();
   news_.notify_all();
-}
-
-Nanos Regions::silent_since() const {
-  const std::lock_guard lock(alive_->in_flight_mutex);
-  Nanos longest = kNever;
-  for (const auto& [number, waiting] : alive_->in_flight)
-    longest = std::min(longest, std::max(waiting.since, alive_->answered[waiting.file]));
-  return longest;
-}
-
-void Regions::look_after() {
-  const bool disk_hangs = silent_since() < monotonic_now() - kSilence;
-  {
-    const std::lock_guard lock(mutex_);
-    if (on() && disk_hangs) turn_off("a disk does not answer");
-    if (on() && journal_hangs()) turn_off("the journal has not been written in time");
-    if (on() || held_back_ || disk_hangs || journal_hangs() || probing_) return;
-  }
-  Requests probes;
-  struct Probe {
-    std::atomic<size_t> left;
-    std::atomic<int> error{0};
-  };
-  const auto pages = files_->spare_pages();
-  const auto probe = std::make_shared<Probe>();
-  probe->left = pages.size();
-  for (const DiskFiles::Place& page : pages) {  // nothing stands there
-    auto memory = memories_->take(kDiskAlign);
-    const auto bytes = memory->bytes().first(kDiskAlign);
-    std::ranges::fill(bytes, uint8_t{0});
-    probes.push_back({page.file, true, page.offset, bytes,
-                      [probe, memory, alive = alive_, files = files_](int error) {
-                        if (error != 0) probe->error = error;
-                        if (probe->left.fetch_sub(1) > 1) return;
-                        const std::lock_guard lock(alive->mutex);
-                        if (alive->regions != nullptr) alive->regions->probed(probe->error);
-                      }});
-  }
-  {
-    const std::lock_guard lock(mutex_);
-    probing_ = true;
-  }
-  start(std::move(probes));
-}
-
-void Regions::probed(int error) {
-  const std::lock_guard lock(mutex_);
-  probing_ = false;
-  if (error != 0 || on() || held_back_) return;
-  turn_on();
-  words_.emplace_back("ssd on again");
-}
-
-void Regions::turn_on() {
-  on_ = true;
-  failed_reads_ = 0;
-  ++switches_;
-  work_wanted_ = true;
-  work_.notify_all();
-  news_.notify_all();
-}
-
-void Regions::close() {
-  hold_back();
-  {
-    const std::lock_guard lock(mutex_);
-    closed_ = true;  // from now on nothing begins to be written
-    const auto writes = [](const Region& region) { return region.state == State::kWriting; };
-    if (std::ranges::any_of(regions_, writes)) return;  // a disk hangs, and may still write
-  }
-  if (silent_since() == kNever) files_->unlock();
-}
-
-void Regions::hold_back() {
-  const std::lock_guard lock(mutex_);
-  held_back_ = true;
-  on_ = false;
-}
-
-void Regions::go_on() {
-  if (on()) return;
-  const std::lock_guard lock(mutex_);
-  if (std::exchange(held_back_, false)) turn_on();
 }
 
 DiskUsage Regions::usage() const {

@@ -72,6 +72,7 @@ struct DiskUsage {
   uint64_t written_bytes = 0;
   uint64_t read_bytes = 0;
   uint64_t passed_over = 0;  // blocks let go unwritten: the disk was behind
+  uint64_t refused = 0;      // blocks not admitted, or larger than a region
   uint64_t errors = 0;
   bool on = true;
 };
@@ -96,8 +97,10 @@ class Regions {
   std::optional<Room> reserve(uint64_t length, bool* later);
   void commit(DiskRef ref, DiskRecord record, bool again = false);  // it was here already
   void abort(DiskRef ref);
-  bool roomy() const;   // what is written now drives nothing out
-  bool behind() const;  // who asks for room is told `later`
+  // Whether a block of this name, unused in memory, is to be written: if that drives nothing out,
+  // or if it was refused before, and so comes again after a longer time than memory keeps it.
+  bool admits(uint64_t name);
+  bool behind() const;                                      // who asks for room is told `later`
   uint64_t catch_ups() const { return catch_ups_.load(); }  // how often that may have ended
   uint64_t lives() const;                                   // regions begun so far
   uint64_t life_at_risk(
@@ -238,6 +241,7 @@ class Regions {
   void note_change(std::string key, std::optional<std::string> value, bool going);
 
   void piece_written(const std::shared_ptr<Writing>& writing, int error);
+  bool fits(uint64_t bytes);
   void count_read(uint64_t bytes, int error);
   void probed(int error);
   Nanos silent_since() const;  // the disk that has not answered for longest; kNever: none owes it
@@ -270,6 +274,8 @@ class Regions {
   uint64_t going_ = 0;  // of the last one, given or to come, that makes something go
   uint64_t journaled_ = 0;
   unsigned failed_reads_ = 0;
+  std::vector<uint16_t> refused_;  // marks of names, each in one place; a later one takes it
+  bool told_too_large_ = false;
   bool probing_ = false;
   bool closed_ = false;
   bool held_back_ = false;

@@ -9,7 +9,6 @@ namespace kvstore {
 namespace {
 
 constexpr uint64_t kReadWindow = uint64_t{32} << 20;  // in flight for one call
-constexpr unsigned kFailedReadsMax = 4;               // in a row
 constexpr Nanos kLook = 50 * kMillisecond;            // whether the call was stopped
 
 // Neighbours on the disk, as a chain's blocks are, come by one request of up to so many bytes.
@@ -131,19 +130,6 @@ Regions::Source Regions::source_of(const DiskFound& found) const {
   if (region.life != found.ref.life) return {};
   if (region.memory != nullptr) return {region.memory, std::nullopt};
   return {nullptr, files_->region(found.ref.region)};
-}
-
-// One failure is a bad spot, whose blocks are forgotten. Many are the disk's, which may come back.
-void Regions::count_read(uint64_t bytes, int error) {
-  const std::lock_guard lock(mutex_);
-  if (error == 0) {
-    usage_.read_bytes += bytes;
-    failed_reads_ = 0;
-  } else if (++failed_reads_ < kFailedReadsMax) {
-    ++usage_.errors;
-  } else {
-    turn_off("reads fail", error);
-  }
 }
 
 void Regions::read(std::span<const DiskFound> wanted, Nanos deadline, const TakeBytes& take,

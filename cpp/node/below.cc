@@ -82,11 +82,6 @@ bool Blocks::commit_from_below(const DiskFound& found, SlotId slot, const Namesp
 
 // ---- down: choose → write → drop ---------------------------------------------------------------
 
-// Seen twice; or all, while that drives nothing out.
-bool Blocks::worth_writing(const Entry& entry) const {
-  return entry.has(Entry::kUsedAgain) || below_->roomy();
-}
-
 // The block at `id`, which nobody holds, leaves memory; what is worth it is written below first,
 // and the lock given back meanwhile.
 Blocks::Going Blocks::let_go(std::unique_lock<std::mutex>& lock, Stripe& stripe, uint32_t id,
@@ -105,7 +100,10 @@ Blocks::Going Blocks::write_below(std::unique_lock<std::mutex>& lock, Stripe& st
   const Namespace& space = namespace_of(entry);
   const uint64_t hashed = hash(entry.key);
   const auto copy = ref_below(stripe, hashed, entry.key, space);
-  if (copy ? copy->life > life_at_risk : !worth_writing(entry)) return Going::kWritten;
+  const bool worth =
+      copy ? copy->life <= life_at_risk
+           : entry.has(Entry::kUsedAgain) || below_->admits(name_below(hashed, space));
+  if (!worth) return Going::kWritten;
   const uint64_t length = segment_.header(entry.slot).length;
   // Before anything is held: they take memory.
   DiskRecord record = record_of(stripe, id, space);

@@ -303,7 +303,6 @@ class Blocks {
                const EvictionLimits& limits);
   Going write_below(std::unique_lock<std::mutex>& lock, Stripe& stripe, uint32_t id,
                     const EvictionLimits& limits, uint64_t life_at_risk = 0);
-  bool worth_writing(const Entry& entry) const;
   std::optional<DiskRef> ref_below(const Stripe& stripe, uint64_t hashed, const BlockKey& key,
                                    const Namespace& space, bool off = false) const;
   DiskRecord record_of(const Stripe& stripe, uint32_t id, const Namespace& space) const;

@@ -121,7 +121,7 @@ class Node {
                 const HandOn& hand_on, std::vector<EntryRef>* raised);
   bool take_room(Rising* rising, const RoomWait& room, const CallLimits& limits,
                  std::vector<EntryRef>* held);
-  bool claim(uint64_t name);
+  bool claim(const BlockKey& key, const Namespace& space);
   void wait_for_claim(uint64_t name, const CallLimits& limits);
   std::vector<std::shared_ptr<Session>> sessions();
 

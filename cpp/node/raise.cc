@@ -70,7 +70,7 @@ Node::Raised Node::raise(std::span<const BlockKey> keys, const Namespace& space,
     if (const auto here = blocks_.lease(keys[i], space, stamp, false)) {
       raised.entries_.push_back(here->entry);
     } else if (auto found = blocks_.find_below(keys[i], space)) {
-      if (claim(blocks_.name_below(blocks_.hash(keys[i]), space))) {
+      if (claim(keys[i], space)) {
         rising.push_back({i, raised.entries_.size(), std::move(*found), stamp, {}});
       } else {
         elsewhere.push_back(i);
@@ -143,9 +143,12 @@ bool Node::take_room(Rising* rising, const RoomWait& room, const CallLimits& lim
   }
 }
 
-bool Node::claim(uint64_t name) {
+// False: another call is bringing it up, or has just done so.
+bool Node::claim(const BlockKey& key, const Namespace& space) {
+  const uint64_t hashed = blocks_.hash(key);
   const std::lock_guard lock(raising_mutex_);
-  return raising_.insert(name).second;
+  return blocks_.tier_of(key, hashed, space) == Tier::kDisk &&
+         raising_.insert(blocks_.name_below(hashed, space)).second;
 }
 
 void Node::wait_for_claim(uint64_t name, const CallLimits& limits) {

@@ -314,6 +314,7 @@ void add_below(const DiskUsage& disk, UsageReport* report) {
       {"ssd_written_bytes", disk.written_bytes},
       {"ssd_read_bytes", disk.read_bytes},
       {"ssd_passed_over", disk.passed_over},
+      {"ssd_refused", disk.refused},
       {"ssd_errors", disk.errors},
       {"ssd_on", disk.on ? 1 : 0},
   };

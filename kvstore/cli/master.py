@@ -137,7 +137,7 @@ def _nodes_table(
     table = Table(box=None, caption=caption, caption_justify="left")
     table.add_column("node")
     table.add_column("address", min_width=max((len(node["address"]) for node in nodes), default=0))
-    for title in ("used", "of", "on disk", "in memory", "found", "asked/s"):
+    for title in ("used", "of", "blocks", "SSD", "found", "asked/s"):
         table.add_column(title, justify="right")
     table.add_column("")
     for node in nodes:
@@ -147,8 +147,8 @@ def _nodes_table(
             node["address"],
             size_text(node["used_bytes"]),
             size_text(node["capacity_bytes"]),
-            {"none": "", "off": "off", "on": size_text(node["disk_bytes"])}[node["disk"]],
             f"{node['blocks']:,}",
+            {"none": "", "off": "off", "on": size_text(node["disk_bytes"])}[node["disk"]],
             f"{node['hits'] / asked:.1%}" if asked else "",
             f"{asked - before.get(node['number'], asked):,}" if before else "",
             "suspect" if node["suspect"] else "",

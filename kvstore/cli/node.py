@@ -100,7 +100,7 @@ Ssd = Annotated[
     ),
 ]
 SsdCapacity = Annotated[
-    str | None, typer.Option(metavar="SIZE", help="To take of each --ssd, at once and whole.")
+    str | None, typer.Option(metavar="SIZE", help="Preallocated in each --ssd folder.")
 ]
 IoThreads = Annotated[int, typer.Option(help="That serve connections; 0 chooses by the CPUs.")]
 ConnectionsMax = Annotated[int, typer.Option(help="Beyond, clients are refused.")]
@@ -127,7 +127,13 @@ Ucx = Annotated[
         "your own.",
     ),
 ]
-StopS = Annotated[float, typer.Option(help="Seconds for requests under way when it stops.")]
+StopS = Annotated[
+    float,
+    typer.Option(
+        help="When it stops: seconds for requests under way, and as many again (at least 5) "
+        "to write memory to the SSD tier."
+    ),
+]
 LogFormat = Annotated[str, typer.Option(metavar="text|json", help="Of the log.")]
 Config = Annotated[
     Path | None,

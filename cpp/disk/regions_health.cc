@@ -1,0 +1,123 @@
+// The tier goes off when a disk fails or hangs, and on again when it answers (regions.h).
+#include <algorithm>
+#include <system_error>
+#include <utility>
+
+#include "disk/regions.h"
+
+namespace kvstore {
+namespace {
+
+constexpr Nanos kSilence = 5'000 * kMillisecond;  // then a disk hangs
+constexpr unsigned kFailedReadsMax = 4;           // in a row
+
+}  // namespace
+
+void Regions::turn_off(const std::string& why, int error) {
+  ++usage_.errors;
+  if (!on_.exchange(false)) return;
+  ++switches_;
+  words_.push_back("ssd off: " + why);
+  if (error != 0) words_.back() += ": " + std::generic_category().message(error);
+  work_wanted_ = true;
+  work_.notify_all();
+  news_.notify_all();
+}
+
+// One failure is a bad spot, whose blocks are forgotten. Many are the disk's, which may come back.
+void Regions::count_read(uint64_t bytes, int error) {
+  const std::lock_guard lock(mutex_);
+  if (error == 0) {
+    usage_.read_bytes += bytes;
+    failed_reads_ = 0;
+  } else if (++failed_reads_ < kFailedReadsMax) {
+    ++usage_.errors;
+  } else {
+    turn_off("reads fail", error);
+  }
+}
+
+Nanos Regions::silent_since() const {
+  const std::lock_guard lock(alive_->in_flight_mutex);
+  Nanos longest = kNever;
+  for (const auto& [number, waiting] : alive_->in_flight)
+    longest = std::min(longest, std::max(waiting.since, alive_->answered[waiting.file]));
+  return longest;
+}
+
+void Regions::look_after() {
+  const bool disk_hangs = silent_since() < monotonic_now() - kSilence;
+  {
+    const std::lock_guard lock(mutex_);
+    if (on() && disk_hangs) turn_off("a disk does not answer");
+    if (on() && journal_hangs()) turn_off("the journal has not been written in time");
+    if (on() || held_back_ || disk_hangs || journal_hangs() || probing_) return;
+  }
+  Requests probes;
+  struct Probe {
+    std::atomic<size_t> left;
+    std::atomic<int> error{0};
+  };
+  const auto pages = files_->spare_pages();
+  const auto probe = std::make_shared<Probe>();
+  probe->left = pages.size();
+  for (const DiskFiles::Place& page : pages) {  // nothing stands there
+    auto memory = memories_->take(kDiskAlign);
+    const auto bytes = memory->bytes().first(kDiskAlign);
+    std::ranges::fill(bytes, uint8_t{0});
+    probes.push_back({page.file, true, page.offset, bytes,
+                      [probe, memory, alive = alive_, files = files_](int error) {
+                        if (error != 0) probe->error = error;
+                        if (probe->left.fetch_sub(1) > 1) return;
+                        const std::lock_guard lock(alive->mutex);
+                        if (alive->regions != nullptr) alive->regions->probed(probe->error);
+                      }});
+  }
+  {
+    const std::lock_guard lock(mutex_);
+    probing_ = true;
+  }
+  start(std::move(probes));
+}
+
+void Regions::probed(int error) {
+  const std::lock_guard lock(mutex_);
+  probing_ = false;
+  if (error != 0 || on() || held_back_) return;
+  turn_on();
+  words_.emplace_back("ssd on again");
+}
+
+void Regions::turn_on() {
+  on_ = true;
+  failed_reads_ = 0;
+  ++switches_;
+  work_wanted_ = true;
+  work_.notify_all();
+  news_.notify_all();
+}
+
+void Regions::close() {
+  hold_back();
+  {
+    const std::lock_guard lock(mutex_);
+    closed_ = true;  // from now on nothing begins to be written
+    const auto writes = [](const Region& region) { return region.state == State::kWriting; };
+    if (std::ranges::any_of(regions_, writes)) return;  // a disk hangs, and may still write
+  }
+  if (silent_since() == kNever) files_->unlock();
+}
+
+void Regions::hold_back() {
+  const std::lock_guard lock(mutex_);
+  held_back_ = true;
+  on_ = false;
+}
+
+void Regions::go_on() {
+  if (on()) return;
+  const std::lock_guard lock(mutex_);
+  if (std::exchange(held_back_, false)) turn_on();
+}
+
+}  // namespace kvstore

@@ -1,0 +1,15 @@
+"""`kvstore node` with its options as JSON: reading a command line is half of what a start costs."""
+
+import json
+import os
+import sys
+from dataclasses import fields
+
+from kvstore.config import StoreOptions
+from kvstore.node.options import NodeOptions
+from kvstore.node.process import run_node
+
+given = json.loads(sys.argv[1])
+memory = {each.name: given.pop(each.name) for each in fields(StoreOptions) if each.name in given}
+options = NodeOptions(memory=StoreOptions(**memory), **given)
+sys.exit(run_node(options, environment=os.environ, out=sys.stdout, err=sys.stderr, until_eof=True))
