@@ -36,23 +36,18 @@ from kvstore.replay.workload import make_trace, summarize
 
 MIB = 1 << 20
 SIZES = ((MIB, 32), (64 << 10, 64))  # bytes of a block, blocks in a batch
-ON_DISK = 1536 * MIB
-NEW = 1024 * MIB  # written in a turn
-SECONDS = 3  # of a turn
+ON_DISK = 2560 * MIB
+NEW = 768 * MIB  # written in a turn
 ROUNDS = 5
 
 
-def fio(folder: Path, kind: str, block_bytes: int, depth: int, size: int) -> float:
-    """Bytes a second. Writes go to a new file, as a new tier's do."""
-    new = folder / "fio-new"
-    new.unlink(missing_ok=True)
-    timed = (f"--runtime={SECONDS}", "--time_based") if kind != "write" else ()
-    name = new if kind == "write" else folder / "fio"
+def fio(name: Path, kind: str, block_bytes: int, depth: int, size: int, offset: int = 0) -> float:
+    """Bytes a second, each moved once: a virtual disk has a cache of its own."""
     said = subprocess.run(
         [
             *("fio", "--name=beside", f"--filename={name}", f"--size={size}", "--direct=1"),
             *("--ioengine=io_uring", f"--iodepth={depth}", f"--rw={kind}", f"--bs={block_bytes}"),
-            *(*timed, "--output-format=json"),
+            *(f"--offset={offset}", "--output-format=json"),
         ],
         check=True,
         capture_output=True,
@@ -77,21 +72,27 @@ def beside_fio(folder: Path, block_bytes: int, batch: int) -> dict[str, float]:
     count = ON_DISK // block_bytes
     reads, writes = [], []
     with kvstore.open(
-        spec, dram="128MiB", ssd=folder / "tier", ssd_capacity=8 * ON_DISK, timeout_s=60
+        spec, dram="128MiB", ssd=folder / "tier", ssd_capacity=3 * ON_DISK, timeout_s=60
     ) as store:
-        put_blocks(store, np.arange(count), block_bytes, batch)
+        fio(folder / "fio", "write", 4 * MIB, 8, ON_DISK)
+        spare = 256 * MIB // block_bytes
+        put_blocks(store, np.arange(-spare, count + spare), block_bytes, batch)
+        get_blocks(store, np.arange(-spare, 0), block_bytes, batch)  # nothing is left to write
+        time.sleep(1)
         order = np.random.default_rng(1).permutation(count)
-        share = len(order) // ROUNDS  # each is read once: cold
+        share = ON_DISK // ROUNDS
+        for turn, mine in enumerate(np.split(order, ROUNDS)):  # each is read once: cold
+            disk = fio(folder / "fio", "randread", block_bytes, batch, share, turn * share)
+            reads.append((get_blocks(store, mine, block_bytes, batch), disk))
         for turn in range(ROUNDS):
-            disk = fio(folder, "randread", block_bytes, batch, ON_DISK)
-            mine = order[turn * share : (turn + 1) * share]
-            reads.append(get_blocks(store, mine, block_bytes, batch) / disk)
-            disk = fio(folder, "write", 4 * MIB, 8, NEW)
-            new = count + np.arange(NEW // block_bytes) + turn * (NEW // block_bytes)
-            writes.append(written_by_puts(store, new, block_bytes, batch) / disk)
+            disk = fio(folder / f"fio{turn}", "write", 4 * MIB, 8, NEW)  # new, as the tier's file
+            new = 2 * count + np.arange(NEW // block_bytes) + turn * (NEW // block_bytes)
+            writes.append((written_by_puts(store, new, block_bytes, batch), disk))
     return {
-        "get / random read": statistics.median(reads),
-        "demotion / write": statistics.median(writes),
+        "get / random read": statistics.median(ours / disk for ours, disk in reads),
+        "demotion / write": statistics.median(ours / disk for ours, disk in writes),
+        "fio's slowest read, GB/s": min(disk for _, disk in reads) / 1e9,
+        "fio's fastest read, GB/s": max(disk for _, disk in reads) / 1e9,
     }
 
 
@@ -101,7 +102,7 @@ def beside_mooncake(folder: Path, block_bytes: int, batch: int) -> dict[str, flo
     """
     spec = kvstore.BlockSpec(model="bench", block_bytes=block_bytes)
     source, target = (np.zeros((batch, block_bytes), np.uint8) for _ in range(2))
-    count = ON_DISK // 2 // block_bytes // batch * batch
+    count = 768 * MIB // block_bytes // batch * batch
     os.environ |= {
         "MOONCAKE_OFFLOAD_STORAGE_BACKEND_DESCRIPTOR": "bucket_storage_backend",
         "MOONCAKE_OFFLOAD_HEARTBEAT_INTERVAL_SECONDS": "1",
@@ -110,7 +111,7 @@ def beside_mooncake(folder: Path, block_bytes: int, batch: int) -> dict[str, flo
         "MOONCAKE_OFFLOAD_LOCAL_BUFFER_SIZE_BYTES": str(256 * MIB),
     }
     flags = ("--enable_offload=true", "--default_kv_lease_ttl=0")
-    pool, disk = ON_DISK // 6, folder / "mooncake"
+    pool, disk = 256 * MIB, folder / "mooncake"
     disk.mkdir()
     with (
         mooncake_master(folder, *flags) as where,

@@ -176,13 +176,12 @@ def test_a_damaged_journal_brings_nothing_back(
 
 def test_a_journal_that_grows_and_shrinks_never_seems_cut(tmp_path: Path) -> None:
     """Lines come and go within one transaction."""
-    for seed in range(10):
-        chooser, path = random.Random(seed), tmp_path / f"{seed}"
-        for _ in range(8):
-            table, _ = journal._open(path)
-            lines = [(b"r%04d" % i, bytes(1500)) for i in range(chooser.randrange(40))]
-            with table:
-                assert journal._write(table, [*lines, (b"r", None)]) == ""
+    chooser, values = random.Random(0), [None, bytes(1500), bytes(5000)]
+    for _ in range(30):
+        count = chooser.randrange(1, 30)
+        changes = [(b"r%02d" % chooser.randrange(20), chooser.choice(values)) for _ in range(count)]
+        with journal._open(tmp_path)[0] as table:
+            assert journal._write(table, changes) == ""
 
 
 def test_a_journal_that_cannot_be_written_is_told_and_turns_the_tier_off(
