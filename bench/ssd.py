@@ -146,7 +146,8 @@ def beside_mooncake(folder: Path, block_bytes: int, batch: int) -> dict[str, flo
         for turn in np.array_split(old.reshape(-1, batch), ROUNDS):
             speed, held = read(turn.ravel())
             had += held
-            shares.append(get_blocks(ours, turn.ravel(), block_bytes, batch) / speed)
+            if held:  # it drops what it evicts before its offload has come to it
+                shares.append(get_blocks(ours, turn.ravel(), block_bytes, batch) / speed)
         theirs.close()
     return {"get / Mooncake's": statistics.median(shares), "right from Mooncake": had / len(old)}
 

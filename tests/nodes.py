@@ -136,7 +136,7 @@ class NodeProcess(Server):
         options = {**self._options, "socket": self.path}
         if not self._by_command:
             options |= {"listen": self.addresses, "ucx": "KVSTORE_UCX" in self._environment}
-            return ["-m", "run_node", json.dumps(options, default=str)]
+            return [str(Path(__file__).with_name("run_node.py")), json.dumps(options, default=str)]
         flags = [*options.items(), *(("listen", address) for address in self.addresses)]
         words = [f"--{name.replace('_', '-')}={value}" for name, value in flags]
         return ["-m", "kvstore", "node", "--stop-on-eof", *words]
