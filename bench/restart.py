@@ -10,7 +10,7 @@ import time
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).parents[1] / "tests"))
-from nodes import NodeProcess
+from nodes import NodeProcess, until
 
 import kvstore
 
@@ -24,6 +24,7 @@ def main() -> None:
         kvstore.connect(node.address, spec, transport="shm", timeout_s=30) as store,
     ):
         for _ in range(5):
+            until(lambda: bool(store.match_prefix(["a"]).by_node))  # it pauses after a refusal
             assert store.settle(60)
             time.sleep(1)  # the client enters the pages in the background
             node.restart()
