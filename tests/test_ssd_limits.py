@@ -87,11 +87,16 @@ def test_a_damaged_file_costs_misses(opened: Open, tmp_path: Path, damage: str, 
 
 
 def test_of_a_chain_larger_than_memory_the_head_comes_up(opened: Open) -> None:
-    with opened() as store:
-        chain = names(200)
-        put(store, chain)  # memory has its tail
+    def hit_blocks() -> int:
         with store.match_prefix(chain) as hit:
-            assert hit.blocks == 4 * MIB // BLOCK
+            return hit.blocks
+
+    chain = names(200)
+    with opened() as store:
+        put(store, chain)
+    with opened() as store:
+        assert held(store, chain) == chain  # memory has its tail
+        until(lambda: hit_blocks() == 4 * MIB // BLOCK)  # a hit waits only briefly for the disk
         assert held(store, chain) == chain
         assert store.get(chain, [bytearray(BLOCK) for _ in chain]).blocks == 4 * MIB // BLOCK
         store.audit()

@@ -149,9 +149,9 @@ def test_events_and_metrics_tell_what_reached_the_store(tmp_path: Path, node: No
         return {name.removeprefix("vllm:kvstore_"): n for name, n in answer["metrics"].items()}
 
     (long,) = prompts(300)
-    ask([long[:200]], tokens=1)
-    ask([long], tokens=1)
-    until(lambda: bool(ask([])) and len(stored["STORAGE"]) == 2, 60)  # though the engine is idle
+    for count, prompt in enumerate((long[:200], long), 1):  # told though the engine is idle
+        ask([prompt], tokens=1)
+        until(lambda count=count: bool(ask([])) and len(stored["STORAGE"]) == count, 60)
     assert stored["STORAGE"] == stored["GPU"]  # as vLLM tells of its own
     counts = {"blocks_to_save": 18, "blocks_asked_for": 18, "blocks_lost": 0, "saves_failed": 0}
     assert ask([long], reset=True) == counts

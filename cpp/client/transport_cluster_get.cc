@@ -301,15 +301,12 @@ void ClusterTransport::at_every(const char* otherwise,
   wire::NodesAre nodes;
   const bool known = std::ranges::count(answers, Answer::kDead) > 0 &&
                      master_->ask(wire::Nodes{}, &nodes, master_->patience(), true) == Io::kDone;
-  std::map<std::string, uint64_t> disks;
-  for (const wire::ClusterNode& node : nodes.nodes) disks[node.address] = node.counts.disk_id;
-  std::set<uint64_t> reached{0};  // a disk may be back under another address
-  for (size_t i = 0; i < all->size(); ++i) {
-    if (answers[i] == Answer::kYes) reached.insert(disks[(*all)[i]->node.address]);
-  }
   std::string silent;
   for (size_t i = 0; i < all->size(); ++i) {
-    const bool keeps = !known || !reached.contains(disks[(*all)[i]->node.address]);
+    const bool keeps =
+        !known || std::ranges::any_of(nodes.nodes, [&](const wire::ClusterNode& node) {
+          return node.address == (*all)[i]->node.address && node.counts.disk_id != 0;
+        });
     if (answers[i] == Answer::kNone || (answers[i] == Answer::kDead && keeps))
       silent += (silent.empty() ? "" : ", ") + (*all)[i]->node.address;
   }

@@ -261,13 +261,18 @@ uint64_t Regions::lives() const {
   return lives_;
 }
 
-uint64_t Regions::life_at_risk(uint64_t regions) const {
+uint64_t Regions::life_at_risk(std::map<uint64_t, uint64_t> bytes_by_life) const {
   const std::lock_guard lock(mutex_);
   std::vector<uint64_t> lives;  // in the order of reuse; the empty ones first
   lives.reserve(regions_.size());
   for (const Region& region : regions_) lives.push_back(region.live == 0 ? 0 : region.life);
   std::ranges::sort(lives);
-  return lives[std::min(regions + kFreeAhead, lives.size() - 1)];
+  uint64_t bytes = std::exchange(bytes_by_life[0], 0);
+  size_t going = 0;
+  // One more for the region that is begun and not filled, and one for the gaps of mixed sizes.
+  while (going < std::min(lives.size(), bytes / region_bytes() + kFreeAhead + 2))
+    bytes += bytes_by_life[lives[going++]];
+  return lives[going - 1];
 }
 
 bool Regions::behind() const {

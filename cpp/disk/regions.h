@@ -103,8 +103,8 @@ class Regions {
   bool behind() const;                                      // who asks for room is told `later`
   uint64_t catch_ups() const { return catch_ups_.load(); }  // how often that may have ended
   uint64_t lives() const;                                   // regions begun so far
-  uint64_t life_at_risk(
-      uint64_t regions) const;  // the youngest that goes if so many more are begun
+  // The youngest region that goes if the bytes of life 0 are written, and those of each that goes.
+  uint64_t life_at_risk(std::map<uint64_t, uint64_t> bytes_by_life) const;
   void finish(Nanos deadline);  // what is filling is written as it is, and all of it journaled
   void passed_over();           // a block that went without
 

@@ -121,6 +121,12 @@ bool Directory::hear(NodeNumber number, const wire::NodeCounts& counts, Nanos no
   if (at == members_.end()) return false;
   at->second.counts = counts;
   at->second.heard = now;
+  if (counts.disk_id == 0) return true;
+  for (const auto& [other, member] : members_) {  // its earlier life, under another address
+    if (other >= number || !member.suspect || member.counts.disk_id != counts.disk_id) continue;
+    leaving_.push_back(other);
+    asked_.signal();
+  }
   return true;
 }
 

@@ -175,6 +175,23 @@ std::vector<EntryRef> Blocks::by_age() const {
   return refs;
 }
 
+std::map<uint64_t, uint64_t> Blocks::bytes_by_life() const {
+  std::map<uint64_t, uint64_t> bytes;
+  const uint64_t region_bytes = below_->region_bytes();
+  for (uint32_t number = 0; number < kStripes; ++number) {
+    const Stripe& stripe = stripes_[number];
+    const std::lock_guard lock(stripe.mutex);
+    for (uint32_t id = 0; id < stripe.num_entries; ++id) {
+      const Entry& entry = stripe.entry(id);
+      const uint64_t length = entry.live() ? disk_aligned(segment_.header(entry.slot).length) : 0;
+      if (length == 0 || length > region_bytes) continue;
+      const auto copy = ref_below(stripe, hash(entry.key), entry.key, namespace_of(entry));
+      bytes[copy ? copy->life : 0] += region_bytes / (region_bytes / length);
+    }
+  }
+  return bytes;
+}
+
 bool Blocks::save_below(EntryRef ref, uint64_t life_at_risk) {
   Stripe& stripe = stripes_[ref >> kEntryBits];
   std::unique_lock lock(stripe.mutex);

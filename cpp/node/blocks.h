@@ -209,6 +209,8 @@ class Blocks {
   std::vector<EntryRef> by_age() const;
   // A copy in a region no younger than `life_at_risk` does not count: it is about to go.
   bool save_below(EntryRef ref, uint64_t life_at_risk);
+  // The room that the blocks in memory take in regions, by the life of their copy; 0: without one.
+  std::map<uint64_t, uint64_t> bytes_by_life() const;
   // What a journal says was there before; false if it does not belong to the files.
   bool restore_below(const std::map<std::string, std::string>& journal);
 

@@ -164,9 +164,7 @@ void Node::save_below(Nanos deadline) {
   const uint64_t region_bytes = below_->region_bytes();
   const uint64_t most = below_->usage().capacity_bytes / region_bytes - kSpareRegions;
   const uint64_t last_life = below_->lives() + most;
-  const PoolUsage pool = pool_.usage();  // at worst, blocks fill half of each region
-  const uint64_t needed = 2 * (pool.taken_bytes + pool.slots * kDiskAlign) / region_bytes + 1;
-  const uint64_t at_risk = below_->life_at_risk(std::min(most, needed) + 1);
+  const uint64_t at_risk = below_->life_at_risk(blocks_.bytes_by_life());
   for (const EntryRef ref : blocks_.by_age()) {
     if (below_->lives() > last_life) break;
     while (monotonic_now() < deadline && below_->on() && !blocks_.save_below(ref, at_risk))

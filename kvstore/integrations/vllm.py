@@ -202,10 +202,11 @@ def _options(vllm_config: Any) -> dict[str, Any]:
         )
     if options.setdefault("load", "async") not in ("async", "sync"):
         raise InvalidArgument(f'"load" is {options["load"]!r}; it is "async" or "sync"')
-    if options["load"] == "sync" and vllm_config.scheduler_config.async_scheduling:
+    runs_ahead = vllm_config.scheduler_config.async_scheduling or vllm_config.use_v2_model_runner
+    if options["load"] == "sync" and runs_ahead:
         raise InvalidArgument(
-            '"load": "sync" needs --no-async-scheduling: else vLLM plans the next step before it '
-            "knows that a load has failed"
+            '"load": "sync" needs --no-async-scheduling and VLLM_USE_V2_MODEL_RUNNER=0: else vLLM '
+            "goes on computing from blocks whose load has failed"
         )
     return options
 
