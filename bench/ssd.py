@@ -16,6 +16,7 @@ from __future__ import annotations
 import argparse
 import json
 import os
+import re
 import shutil
 import statistics
 import subprocess
@@ -140,6 +141,8 @@ def beside_mooncake(folder: Path, block_bytes: int, batch: int) -> dict[str, flo
             assert ours.put(names(some), source).ok
             while any(theirs.batch_put_from(names(some), places[0], sizes)):
                 time.sleep(0.1)  # no room: until its next heartbeat
+            if some[0] * block_bytes % (pool // 4) == 0:
+                time.sleep(1.1)  # it offloads once a second
         time.sleep(3)
         old = numbers[: count // 2 // batch * batch]  # memory has the newest
         shares, had = [], 0
@@ -149,7 +152,8 @@ def beside_mooncake(folder: Path, block_bytes: int, batch: int) -> dict[str, flo
             if held:  # it drops what it evicts before its offload has come to it
                 shares.append(get_blocks(ours, turn.ravel(), block_bytes, batch) / speed)
         theirs.close()
-    return {"get / Mooncake's": statistics.median(shares), "right from Mooncake": had / len(old)}
+    share = statistics.median(shares or [float("nan")])
+    return {"get / Mooncake's": share, "right from Mooncake": had / len(old)}
 
 
 def written_by_puts(
@@ -263,6 +267,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("folder", type=Path)
     parser.add_argument("--json", action="store_true")
+    parser.add_argument("--only", default="", help="a pattern of the rows' first column")
     arguments = parser.parse_args()
     if shutil.which("fio") is None:
         sys.exit("fio is not installed; Debian, Ubuntu: apt-get install fio")
@@ -282,6 +287,8 @@ def main() -> None:
         "start": start,
     }
     for name, measure in parts.items():
+        if not re.search(arguments.only, name):
+            continue
         with tempfile.TemporaryDirectory(dir=arguments.folder) as folder:
             figures[name] = measure(Path(folder))
         if not arguments.json:
