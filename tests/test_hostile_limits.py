@@ -2,6 +2,7 @@
 clock that goes backwards: a node refuses, recovers, and depends on none of it.
 """
 
+import itertools
 import os
 import resource
 import shutil
@@ -228,8 +229,9 @@ def test_descriptors_that_are_out_are_no_end(tmp_path: Path) -> None:
             with ExitStack() as stack:
                 lines = [stack.enter_context(Line(node.tcp)) for _ in range(60)]
                 wait_for(lambda: node.ask("counts")["refused"] >= 60 - 48 + descriptors)
-                at_once = sum(refuses_at_once(line) for line in lines)
-                assert at_once >= 60 - 48 + descriptors
+                count = 60 - 48 + descriptors
+                refused = filter(refuses_at_once, reversed(lines))  # the first ones got in
+                assert len(list(itertools.islice(refused, count))) == count
                 assert node.descriptors() <= 48
             wait_for(lambda: node.descriptors() <= descriptors)
             with kvstore.connect(node.unix, ANY, token=TOKEN) as late:  # passes descriptors
