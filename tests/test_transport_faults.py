@@ -353,9 +353,9 @@ LATE = {Status.TIMED_OUT, Status.OUTCOME_UNKNOWN}  # the second where the answer
 @pytest.mark.parametrize("way", PLAIN, indirect=True)
 def test_a_put_keeps_what_was_whole_at_its_deadline(way: Way) -> None:
     size, count = MIB, 48
-    kept, timeout = set(), 0.001
+    timeout = 0.001
     with way.opened(dram=64 * MIB) as store:
-        while count not in kept:
+        for _ in range(300):  # until a deadline falls into the copy
             # What is not populated yet, or was granted to the last put, is no room.
             assert store.settle()
             assert_node_idle(store)
@@ -364,10 +364,11 @@ def test_a_put_keeps_what_was_whole_at_its_deadline(way: Way) -> None:
             assert result.count(Status.OK) == result.blocks
             assert set(result) <= {Status.OK, *LATE}
             assert store.match_prefix(keys).blocks >= result.blocks
-            kept.add(result.blocks)
             store.clear()
-            timeout *= 1.3
-    assert len(kept - {0, count}) > 0
+            if 0 < result.blocks < count:
+                return
+            timeout = 0.001 if result.ok else timeout * 1.3
+    pytest.fail("every put kept all or nothing")
 
 
 def test_a_put_over_a_slow_network_ends_at_its_deadline_and_keeps_its_start(nodes: Nodes) -> None:
