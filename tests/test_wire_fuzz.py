@@ -6,7 +6,6 @@ import multiprocessing
 import os
 import random
 import socket
-import time
 from collections.abc import Iterator
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import suppress
@@ -21,7 +20,6 @@ from small_node import TOKEN, SmallNode, small_node
 
 import kvstore
 
-BOUND_S = 13.0  # no new round after that
 EXAMPLES, ROUNDS = 75, 8
 SEED = int(os.environ.get("FUZZ_SEED", "7"))
 NAMES = [name for name in raw.tables()[0] if name not in ("Hello", "Proof")]
@@ -161,7 +159,6 @@ def serves(store: kvstore.Store, number: int) -> None:
 
 
 def test_damaged_messages_harm_nobody(node: SmallNode) -> None:
-    deadline = time.monotonic() + BOUND_S
     tried = 0
     # In a process of its own: a view that a message happens to ask for lives as long as its client.
     spawn = multiprocessing.get_context("spawn")
@@ -171,8 +168,6 @@ def test_damaged_messages_harm_nobody(node: SmallNode) -> None:
             tried += sender.submit(send_damaged, round_seed, [node.tcp, node.unix]).result()
             serves(good, tried)
             assert node.ask("audit") == ""
-            if time.monotonic() > deadline:
-                break
     print(f"{tried} batches of messages")
     usage = node.assert_idle()
     assert usage["commits"] > 50
