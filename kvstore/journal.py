@@ -4,7 +4,7 @@
 
 The core says what to write (docs/storage.md): keys and values, and with no value what begins with
 the key goes. Nothing waits for this but `remove`, `clear` and the reuse of a disk's last regions.
-Threads: one of its own writes; another tells what befalls the disks, also while the first hangs.
+Threads: two of its own. One writes; the other logs disk failures, also while the first hangs.
 """
 
 from __future__ import annotations
@@ -149,7 +149,9 @@ def _open(path: Path) -> tuple[lmdb.Environment, dict[bytes, bytes]]:
 
 
 def _lengthen(table: lmdb.Environment) -> None:
-    """To all that is mapped. LMDB counts pages it has freed unwritten: the file would seem cut."""
+    """Extends the file to the size of the map. LMDB does not write pages that a transaction has
+    freed again, so a sound file could look cut short.
+    """
     file, size = Path(table.path(), "data.mdb"), table.info()["map_size"]
     if file.stat().st_size < size:
         os.truncate(file, size)

@@ -34,7 +34,7 @@
 
 namespace kvstore {
 
-// A transaction that takes longer hangs: nobody waits for it, and the tier is off until it ends.
+// After so long a transaction counts as hung: nobody waits, and the tier is off until it ends.
 inline constexpr Nanos kJournalPatience = 8'000 * kMillisecond;
 
 struct DiskOptions {
@@ -97,13 +97,14 @@ class Regions {
   std::optional<Room> reserve(uint64_t length, bool* later);
   void commit(DiskRef ref, DiskRecord record, bool again = false);  // it was here already
   void abort(DiskRef ref);
-  // Whether a block of this name, unused in memory, is to be written: if that drives nothing out,
-  // or if it was refused before, and so comes again after a longer time than memory keeps it.
+  // For a block that was never used in memory. True while regions are free, or if the same name
+  // was refused before.
   bool admits(uint64_t name);
   bool behind() const;                                      // who asks for room is told `later`
-  uint64_t catch_ups() const { return catch_ups_.load(); }  // how often that may have ended
+  uint64_t catch_ups() const { return catch_ups_.load(); }  // grows when behind() may have ended
   uint64_t lives() const;                                   // regions begun so far
-  // The youngest region that goes if the bytes of life 0 are written, and those of each that goes.
+  // Saving memory reuses old regions, and blocks whose copies lay there must be saved too. Returns
+  // the life of the youngest region reused. Takes what Blocks::bytes_by_life() returns.
   uint64_t life_at_risk(std::map<uint64_t, uint64_t> bytes_by_life) const;
   void finish(Nanos deadline);  // what is filling is written as it is, and all of it journaled
   void passed_over();           // a block that went without
@@ -274,7 +275,7 @@ class Regions {
   uint64_t going_ = 0;  // of the last one, given or to come, that makes something go
   uint64_t journaled_ = 0;
   unsigned failed_reads_ = 0;
-  std::vector<uint16_t> refused_;  // marks of names, each in one place; a later one takes it
+  std::vector<uint16_t> refused_;  // hashes of refused names; a collision overwrites
   bool told_too_large_ = false;
   bool probing_ = false;
   bool closed_ = false;

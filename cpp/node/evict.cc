@@ -98,8 +98,8 @@ bool Blocks::evict_one(SizeClass size_class, const EvictionLimits& limits) {
   }
 }
 
-// A look at all frames notes the oldest sixteenth. Frames only become younger, so the next of those
-// that has not changed is still the oldest: a frame costs the same in a pool of any size.
+// One scan notes the oldest sixteenth of the frames, and later calls take from that list. Use only
+// makes a frame younger, so the first unchanged one on the list is still the oldest.
 std::optional<Blocks::AgedFrame> Blocks::oldest_frame(SizeClass own, Stamp limit,
                                                       std::span<const uint32_t> passed) {
   constexpr size_t kNotedShare = 16;

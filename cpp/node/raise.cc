@@ -13,7 +13,7 @@ namespace {
 constexpr std::chrono::milliseconds kRoomPause{1};
 constexpr uint64_t kSpareRegions = 5;  // filling, being written, free ahead
 constexpr std::chrono::milliseconds kClaimPause{20};
-constexpr Nanos kToFinish = 1'000 * kMillisecond;  // the regions that a save has begun
+constexpr Nanos kToFinish = 1'000 * kMillisecond;  // to write the last regions of a save
 constexpr Nanos kDiskTending = 1'000 * kMillisecond;
 
 // Copies a block into its slot; false if its bytes are not those that were put.
@@ -122,7 +122,7 @@ void Node::bring_up(std::vector<Rising>& rising, const Namespace& space, const C
 }
 
 // Waits only for what ends by itself: memory still to be populated, and a disk that is behind.
-// Where that is not in the way, later blocks of the batch go: they are of no use without this one.
+// Otherwise it gives up later blocks of the batch, which are of no use without this one.
 bool Node::take_room(Rising* rising, const RoomWait& room, const CallLimits& limits,
                      std::vector<EntryRef>* held) {
   while (true) {
