@@ -80,7 +80,10 @@ Node::Node(std::unique_ptr<Segment> segment, std::unique_ptr<Regions> below,
   }
 }
 
-Node::~Node() { stop(); }
+Node::~Node() {
+  stop();
+  below_.reset();  // before the table: a write that ends late reads the names of its namespaces
+}
 
 void Node::stop() {
   {
