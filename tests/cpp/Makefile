@@ -42,7 +42,8 @@ gpu := $(build)/gpu
 
 export ASAN_OPTIONS ?= detect_stack_use_after_return=1:strict_string_checks=1
 export UBSAN_OPTIONS ?= print_stacktrace=1
-export TSAN_OPTIONS ?= halt_on_error=1:second_deadlock_stack=1:suppressions=$(CURDIR)/thread.supp
+# The threshold: mapping the shadow of each large buffer anew costs more than clearing it.
+export TSAN_OPTIONS ?= halt_on_error=1:second_deadlock_stack=1:clear_shadow_mmap_threshold=33554432:suppressions=$(CURDIR)/thread.supp
 # UCX would put hooks into the allocator, which is the sanitizer's own.
 export UCX_MEM_EVENTS ?= n
 
@@ -85,6 +86,8 @@ $(build)/cpp/%.o: $(root)/cpp/%.cc Makefile
 	@mkdir -p $(@D)
 	$(CXX) $(CPPFLAGS) $(CXXFLAGS) -c $< -o $@
 
+# Optimising the tests themselves takes longer than it saves.
+$(build)/tests/%.o: OPTIMIZE = -Og
 $(build)/tests/%.o: %.cc Makefile | $(build)/tests
 	$(CXX) $(CPPFLAGS) $(CXXFLAGS) -c $< -o $@
 

@@ -12,25 +12,25 @@
 
 namespace kvstore {
 
-inline uint64_t payload_word(uint32_t block, uint32_t attempt, uint64_t place) {
-  return place << 40 | uint64_t{block} << 24 | attempt;
+constexpr size_t kRunWords = 512;
+
+// The words from `place` on. Sanitizers see them when they are copied or compared, a run at once.
+[[gnu::no_sanitize("address", "thread", "undefined")]] inline void payload_run(
+    uint64_t (&words)[kRunWords], uint32_t block, uint32_t attempt, uint64_t place) {
+  for (uint64_t& word : words) word = place++ << 40 | uint64_t{block} << 24 | attempt;
 }
 
 // Bytes [first, first + out.size()) of what put `attempt` of `block` stores.
 inline void fill_payload(std::span<uint8_t> out, uint32_t block, uint32_t attempt,
                          uint64_t first = 0) {
-  size_t at = 0;
-  const auto piece = [&](size_t bytes) {
-    const uint64_t word = payload_word(block, attempt, (first + at) / 8);
-    memcpy(out.data() + at, reinterpret_cast<const uint8_t*>(&word) + (first + at) % 8, bytes);
-    at += bytes;
-  };
-  if (first % 8 != 0) piece(std::min<size_t>(8 - first % 8, out.size()));
-  for (uint64_t place = (first + at) / 8; at + 8 <= out.size(); at += 8, ++place) {
-    const uint64_t word = payload_word(block, attempt, place);
-    memcpy(out.data() + at, &word, 8);
+  uint64_t words[kRunWords];
+  while (!out.empty()) {
+    payload_run(words, block, attempt, first / 8);
+    const size_t bytes = std::min<size_t>(sizeof(words) - first % 8, out.size());
+    memcpy(out.data(), reinterpret_cast<const uint8_t*>(words) + first % 8, bytes);
+    out = out.subspan(bytes);
+    first += bytes;
   }
-  if (at < out.size()) piece(out.size() - at);
 }
 
 inline std::vector<uint8_t> payload(uint32_t block, uint32_t attempt, uint64_t length) {
@@ -41,21 +41,19 @@ inline std::vector<uint8_t> payload(uint32_t block, uint32_t attempt, uint64_t l
 
 // Empty, or the first word that is not what put `attempt` of `block` stores.
 inline std::string payload_fault(std::span<const uint8_t> bytes, uint32_t block, uint32_t attempt) {
-  size_t at = 0;
-  uint64_t found = 0;
-  for (; at + 8 <= bytes.size(); at += 8) {
-    memcpy(&found, bytes.data() + at, 8);
-    if (found != payload_word(block, attempt, at / 8)) break;
+  uint64_t words[kRunWords];
+  for (size_t at = 0; at < bytes.size(); at += sizeof(words)) {
+    payload_run(words, block, attempt, at / 8);
+    if (memcmp(&bytes[at], words, std::min(sizeof(words), bytes.size() - at)) == 0) continue;
+    while (bytes[at] == reinterpret_cast<const uint8_t*>(words)[at % sizeof(words)]) ++at;
+    at -= at % 8;
+    uint64_t found = 0;
+    memcpy(&found, &bytes[at], std::min<size_t>(8, bytes.size() - at));
+    return "word " + std::to_string(at / 8) + " of block " + std::to_string(block) + ", put " +
+           std::to_string(attempt) + ", holds word " + std::to_string(found >> 40) + " of block " +
+           std::to_string(found >> 24 & 0xFFFF) + ", put " + std::to_string(found & 0xFFFFFF);
   }
-  if (at + 8 > bytes.size()) {
-    const uint64_t wanted = payload_word(block, attempt, at / 8);
-    if (memcmp(bytes.data() + at, &wanted, bytes.size() - at) == 0) return {};
-    found = 0;
-    memcpy(&found, bytes.data() + at, bytes.size() - at);
-  }
-  return "word " + std::to_string(at / 8) + " of block " + std::to_string(block) + ", put " +
-         std::to_string(attempt) + ", holds word " + std::to_string(found >> 40) + " of block " +
-         std::to_string(found >> 24 & 0xFFFF) + ", put " + std::to_string(found & 0xFFFFFF);
+  return {};
 }
 
 // The put the bytes say they are from. REQUIRES: at least 3 bytes.

@@ -64,9 +64,7 @@ struct Engine {
   bool holds(uint32_t page, uint32_t block) const {
     return payload_fault(read(page), block, 1).empty();
   }
-  bool empty(uint32_t page) const {
-    return std::ranges::count(read(page), 0) == static_cast<int64_t>(kPageBytes);
-  }
+  bool empty(uint32_t page) const { return read(page) == std::vector<uint8_t>(kPageBytes); }
 
   DeviceUse use() const {
     DeviceUse use{device, {}};

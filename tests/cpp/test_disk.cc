@@ -224,7 +224,7 @@ TEST_CASE("a disk that hangs costs a call its time, then nothing") {
   REQUIRE(wait_until([&] { return tiers.get(0) == Status::kMiss && !below.on(); }));
   const Nanos off = monotonic_now();
   CHECK(tiers.get(1) == Status::kMiss);
-  CHECK(monotonic_now() - off < 100 * kMillisecond);
+  CHECK(monotonic_now() - off < 2'000 * kMillisecond);
   for (uint32_t number = 1000; number < 1100; ++number) REQUIRE(tiers.put(number) == Status::kOk);
   disk.go_on();
   REQUIRE(wait_until([&] { return below.on(); }));

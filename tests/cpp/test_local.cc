@@ -98,8 +98,9 @@ TEST_CASE("puts that wait never miss the room that comes while they look for it"
   for (uint32_t number = 1; number <= 3; ++number) {
     others.emplace_back([&, number] {
       LocalTransport store(node, "space", kFrameBytes);
+      const Chain chains[] = {{10 * number, 1}, {10 * number + 1, 1}};
       for (int round = 0; round < 300; ++round) {
-        const Chain chain(10 * number + round % 2, 1);
+        const Chain& chain = chains[round % 2];
         for (const Status status : store.put(chain.request(store), chain.blocks, limits).statuses)
           refused.fetch_add(status == Status::kOutOfSpace ? 1 : 0);
       }

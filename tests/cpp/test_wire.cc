@@ -2,6 +2,7 @@
 #include <doctest/doctest.h>
 
 #include <random>
+#include <set>
 #include <string>
 #include <tuple>
 #include <vector>
@@ -164,20 +165,15 @@ TEST_CASE("batches and texts have bounds") {
   CHECK_FALSE(decode<Refusal>(encode(refusal)).has_value());
 }
 
-// The quickest of several, so that a busy machine does not count.
-TEST_CASE("eight times as many names cost about eight times as much") {
-  const auto quickest = [](size_t names) {
-    Reserve put;
-    put.texts.assign(names, std::string(20, 'n'));
-    Nanos best = kNever;
-    for (int round = 0; round < 9; ++round) {
-      const Nanos began = monotonic_now();
-      REQUIRE(encode(put).size() > 20 * names);
-      best = std::min(best, monotonic_now() - began);
-    }
-    return best;
-  };
-  CHECK(quickest(32'768) < 24 * quickest(4096));
+// Each time it grows, all that was written is copied.
+TEST_CASE("a message of many names grows its buffer only a few times") {
+  Reserve put;
+  std::set<size_t> capacities;
+  for (int names = 0; names < 500; ++names) {
+    put.texts.emplace_back(20, 'n');
+    capacities.insert(encode(put).capacity());
+  }
+  CHECK(capacities.size() < 16);
 }
 
 TEST_CASE("frame headers come back, and others are refused") {
