@@ -12,29 +12,9 @@
 
 `kvstore.connect(address, spec)` is the same store in a process of its own, a `kvstore node`.
 
-How it is built, from the top down. Imports point down only.
-
-    cli, sim                 the command line; traces and their replay; measurements
-    node                     a node's process: options, signals, log
-    store, hit, transfer     put / get / match_prefix; leases and views; background calls
-    paged                    an engine's own pages
-    arguments                what callers pass → keys, block memories
-    spec, keys               BlockSpec → namespace → keys of token blocks
-    types, errors, config    values, exceptions, options
-    _core (C++, cpp/)
-      bindings*              arguments and results, nothing else
-      transfers              background workers
-      transport_local        put: reserve → write → commit; get: lookup → read → release
-      node                   the clock, the threads, the waits
-      session                grants and leases of one user of the node
-      blocks, evict, policy  the table: what is held; room; who goes first
-      pool, segment          slots in frames of 2 MiB; the memory itself
-      copier, memory, crc32c, chain, sha256   copies with checksum; callers' memory; digests
-      device                 a GPU's memory, by CUDA's driver, where there is one
-
 What holds, always: a read returns exactly what was put under the key, or says why not. A key enters
-the table by commit only. Memory under a lease is not reused. A parent is never evicted before its
-child. Every wait has a deadline. `store.audit()` checks the accounts.
+the table by commit only. Memory under a lease is not reused. Every wait has a deadline.
+`store.audit()` checks the accounts. The README has a map of the code.
 """
 
 import importlib.util

@@ -309,7 +309,7 @@ class Store:
     def match_async(
         self, keys: KeysLike, *, skip_blocks: int = 0, ranks: int = 1
     ) -> Transfer[Match]:
-        """`match_prefix` as a transfer."""
+        """`match_prefix` as a transfer: it takes its turn behind those submitted before."""
         array, _, _ = self._resolve(keys)
         check_skip(skip_blocks, len(array))
         checked_ranks = self._ranks(ranks)
@@ -356,8 +356,8 @@ class Store:
 
     def pin(self, keys: KeysLike, *, keep: bool = False) -> int:
         """Protects blocks from eviction until as many `unpin` (65,535 at most) or until this store
-        is closed or its process dies; the number held. With `keep` until any store's `unpin`.
-        """
+        is closed, its process dies or its TCP connection breaks; the number held. With `keep` until
+        any store's `unpin`."""
         return self._native.pin(self._resolve(keys)[0], keep)
 
     def unpin(self, keys: KeysLike) -> int:

@@ -33,6 +33,7 @@ class Running:
         return NodeProcess(self._folder, master=self.master.address, dram=16 * MIB)
 
     def store(self, **options: Any) -> kvstore.Store:
+        options.setdefault("match_timeout_s", 1.0)  # a stall of the machine is no miss
         store = kvstore.connect(self.master.address, SPEC, timeout_s=WAIT_S, **options)
         return self._stack.enter_context(store)
 

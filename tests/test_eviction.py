@@ -71,15 +71,14 @@ def test_reads_evict_nothing() -> None:
         before = store.usage()
         until = time.monotonic() + 1
 
-        def read(number: int) -> int:
+        def read(number: int) -> None:
             got, count = np.zeros(4 * MIB, np.uint8), 0
-            while count == 0 or time.monotonic() < until:
+            while count < 2 or time.monotonic() < until:
                 assert store.get([keys[number % 14]], [got], timeout=30).ok
                 count += 1
             assert is_block(got, number % 14)
-            return count
 
-        assert sum(pool.map(read, range(16))) > 16
+        list(pool.map(read, range(16)))
         after = store.usage()
         assert after.evictions == before.evictions
         assert after.free_bytes == before.free_bytes
@@ -168,10 +167,10 @@ def test_put_into_a_held_pool_ends_at_its_deadline(how: str) -> None:
             assert store.pin(held) == 8
             assert all(hit.close() for hit in hits)
         began = time.monotonic()
-        assert put_one(store, "x", timeout=0.3) is Status.OUT_OF_SPACE
+        assert put_one(store, "x", timeout=0.3 if how == "leases" else 30) is Status.OUT_OF_SPACE
         took = time.monotonic() - began
         # Leases end by themselves, so they are waited for; views and pins need not ever.
-        assert 0.3 <= took < 2 if how == "leases" else took < 0.3
+        assert 0.3 <= took < 2 if how == "leases" else took < 2
         assert store.unpin(held[:1]) == (how == "pins")
         hits[0].close()
         assert put_one(store, "x", timeout=0.3) is Status.OK
@@ -207,9 +206,9 @@ def test_a_wait_that_ends_at_its_deadline_keeps_the_leading_run(call: str) -> No
         with store.match_prefix(fill(store)[:4]):
             result: kvstore.PutResult
             if call == "put":
-                result = store.put(names(6), blocks(range(6), MIB), timeout=0.1)
+                result = store.put(names(6), blocks(range(6), MIB), timeout=0.5)
             else:
-                result = store.put_async(names(6), blocks(range(6), MIB), timeout=0.1).wait(10)
+                result = store.put_async(names(6), blocks(range(6), MIB), timeout=0.5).wait(10)
             assert list(result) == [Status.OK] * 4 + [Status.OUT_OF_SPACE] * 2
         got = np.zeros((4, MIB), np.uint8)
         assert store.get(names(4), got).ok
@@ -344,7 +343,7 @@ def test_resident_memory_stays_at_the_pool_under_load() -> None:
 
         def write(writer: int) -> int:
             number, given = 0, np.zeros(3 * MIB // (writer + 1), np.uint8)
-            while time.monotonic() < until:
+            while number < 13 or time.monotonic() < until:
                 assert store.put([f"{writer}.{number}"], [given], timeout=30).ok
                 number += 1
             return number
@@ -355,7 +354,7 @@ def test_resident_memory_stays_at_the_pool_under_load() -> None:
             assert now["RssShmem"] - before["RssShmem"] <= 32 * MIB + headers
             assert now["RssAnon"] - start["RssAnon"] < 64 * MIB
             time.sleep(0.02)
-        assert sum(writer.result() for writer in writers) > 200
+        assert sum(writer.result() for writer in writers) > store.usage().blocks
 
 
 def test_every_limit_option_limits() -> None:

@@ -224,7 +224,8 @@ def test_requests_behind_a_large_answer_are_answered(tmp_path: Path) -> None:
 
 def test_descriptors_that_are_out_are_no_end(tmp_path: Path) -> None:
     with small_node(tmp_path, limits={"RLIMIT_NOFILE": 48}) as node:
-        with node.connect("tcp") as good, working(good):
+        with node.connect("tcp") as good, working(good) as took:
+            wait_for(lambda: len(took) > 1)  # its connections are open
             descriptors = node.descriptors()
             with ExitStack() as stack:
                 lines = [stack.enter_context(Line(node.tcp)) for _ in range(60)]

@@ -44,6 +44,20 @@ def test_look_ups_of_absent_keys_cost_no_memory_and_are_counted(tmp_path: Path) 
             client.line.ask("Lookup", "Leased", **fields)
 
 
+def test_tickets_and_empty_leases_count_against_the_same_bound(tmp_path: Path) -> None:
+    keys = [raw.key(number) for number in range(4096)]
+    with small_node(tmp_path) as node, raw.Client(node.tcp, TOKEN) as client:
+        ask = client.line.ask
+        leased = ask("Lookup", "Leased", keys=keys, skip=0, run=False, view=False, wait_ns=0)
+        ticket = ask("Ticket", "TicketIs", lease=leased.lease).ticket
+        assert client.lookup(keys).blocks == []  # without this one, one more would fit
+        for _ in range((1 << 20) // len(keys) - 2):
+            client.line.send("Redeem", ticket=ticket)
+            client.line.read(raw.HEADER.unpack(client.line.read(raw.HEADER.size))[3])
+        with pytest.raises(Refused, match="more blocks than it may"):
+            ask("Redeem", "Leased", ticket=ticket)
+
+
 @pytest.mark.parametrize("transport", ["shm", "tcp"])
 def test_pins_end_with_their_client_unless_they_are_to_be_kept(
     tmp_path: Path, transport: str

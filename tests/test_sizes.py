@@ -48,6 +48,28 @@ def test_a_fresh_chain_stays_whole_while_older_blocks_are_there(
         assert store.exists(before[-20:]).sum() >= 15, "the youngest of the others"
 
 
+def test_an_old_block_beside_a_pinned_one_costs_no_new_block() -> None:
+    with opened(dram=64 * MIB, timeout_s=30) as store:
+        assert store.settle()
+        assert store.put(["pinned", "old"], [bytes(4096)] * 2).ok
+        assert store.pin(["pinned"]) == 1
+        for turn in range(40):
+            small = names(8, f"small {turn}.")
+            assert store.put(small, [bytes(KIB64)] * 8).ok
+            assert store.put(names(8, f"large {turn}."), [bytes(MIB)] * 8).ok
+            assert store.match_prefix(small).blocks == 8
+        store.unpin(["pinned"])
+
+
+def test_blocks_in_use_do_not_go_with_their_unused_neighbours() -> None:
+    with opened(dram=64 * MIB, timeout_s=30) as store:
+        assert store.settle()
+        assert store.put(names(250), [bytes(KIB64)] * 250, chain=False).ok
+        for turn in range(40):
+            assert store.touch(names(250)[::2]) == 125
+            assert store.put(names(8, f"large {turn}."), [bytes(MIB)] * 8).ok
+
+
 def test_a_block_that_cannot_come_drives_nobody_out() -> None:
     with opened(dram=64 * MIB) as store:
         pinned, others = names(25, "pinned"), names(300)

@@ -279,6 +279,16 @@ def test_no_wall_clock_in_the_product():
     assert [name(path) for path in product if re.search(pattern, path.read_text())] == []
 
 
+def test_no_name_is_two_types():
+    """The linker would take one's methods for the other's, wherever they are not inlined."""
+    seen = {}
+    for path in [*ROOT.glob("cpp/*/*.h"), *ROOT.glob("tests/cpp/*.h")]:
+        text = path.read_text()
+        space = re.findall(r"^namespace ([\w:]+)", text, re.MULTILINE)[:1]
+        for kind in re.findall(r"^(?:class|struct) ([\w:]+) [^;\n]*\{", text, re.MULTILINE):
+            assert seen.setdefault((*space, kind), path) == path, kind
+
+
 def test_readme_maps_every_folder():
     """A line each, with what to read first there."""
     readme = (ROOT / "README.md").read_text()

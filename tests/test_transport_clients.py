@@ -36,12 +36,13 @@ def test_a_node_may_come_after_its_clients(transport: str, tmp_path: Path) -> No
         node.kill()
         with pytest.raises(kvstore.NodeUnavailable):
             kvstore.connect(node.address, ANY, transport=transport)
-        store = kvstore.connect(node.address, ANY, transport=transport, wait=False)
+        patient: Any = {"timeout_s": CALL_TIMEOUT_S, "match_timeout_s": CALL_TIMEOUT_S}
+        store = kvstore.connect(node.address, ANY, transport=transport, wait=False, **patient)
         assert store.transport == "none yet"
         keys = store.keys(range(64))
         for _ in range(3):
             with store.match_prefix(keys) as hit:
-                assert hit.blocks == 0
+                assert (hit.blocks, hit.views()) == (0, [])
             result = store.put(keys, blocks(range(4), size))
             assert result.count(Status.UNAVAILABLE) == 4
             assert "refused" in result.message  # by the system: nobody listens
@@ -101,6 +102,15 @@ def test_a_store_says_why_it_shares_no_memory(
         (tmp_path / "elsewhere").rename(node.path)
     with FakeNode(tmp_path / "fake.sock") as fake:  # it passes no memory to whom it cannot name
         assert "container" in reason(fake.address, token=TOKEN)
+
+
+def test_the_reason_for_tcp_outlasts_a_restart(tmp_path: Path) -> None:
+    with NodeProcess(tmp_path) as node:
+        Path(node.path).unlink()
+        with connected(node, ANY, transport="auto") as store:
+            node.restart()
+            until(lambda: store.put(["a"], [b"x"]).ok)
+            assert "No such file" in store.transport_reason
 
 
 # ---- reborn --------------------------------------------------------------------------------------
@@ -177,7 +187,7 @@ def work(place: str, transport: str, worker: int, stop: threading.Event) -> int:
     """Puts, gets, reads and views until told to stop, whatever the node does; how often it hit."""
     size, hits = 150_000, 0
     got = np.zeros((2, size), np.uint8)
-    store = kvstore.connect(place, ANY, transport=transport, timeout_s=0.5)
+    store = kvstore.connect(place, ANY, transport=transport, timeout_s=0.5, wait=False)
     for number in itertools.count():
         if stop.is_set():
             store.close()

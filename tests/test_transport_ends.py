@@ -7,6 +7,7 @@ what a client held at a node that died never turns into other bytes.
 import asyncio
 import os
 import signal
+import statistics
 import threading
 import time
 from collections.abc import Callable
@@ -208,6 +209,7 @@ def test_ctrl_c_ends_every_call_at_once(way: Way, nodes: Nodes) -> None:
         store.clear()
     print(took)  # 0.05 s, where nobody else works
     assert max(took.values()) < 2
+    assert statistics.median(took.values()) < 0.2
 
 
 @remote_ways

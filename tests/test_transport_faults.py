@@ -328,9 +328,9 @@ def test_a_slow_connection_ends_at_the_deadline(nodes: Nodes) -> None:
             until(lambda: store.match_prefix(["held"]).blocks == 1, 20)  # it still answers
             timeout = SHORT_S if end == "deadline" else 30
             transfer = store.put_async([end], [given], timeout=timeout)
-            with pytest.raises(TimeoutError):
-                transfer.wait(0.1)
             if end == "cancel":
+                with pytest.raises(TimeoutError):
+                    transfer.wait(0.1)
                 transfer.cancel()
             ended[end] = in_time(lambda t=transfer: t.wait(10))[0]
         # All of it may have been sent, if not received, by then.

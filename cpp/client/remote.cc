@@ -12,7 +12,6 @@ constexpr Nanos kFirstPause = 10 * kMillisecond;  // after a failed try, then tw
 constexpr unsigned kPauseDoublings = 7;           // up to 1.28 s
 constexpr Nanos kLastWords = 100 * kMillisecond;
 constexpr Nanos kSilence = 100 * kMillisecond;  // given to a node that may only have been busy
-constexpr std::chrono::milliseconds kKeeperPause{100}, kQuietPause{1000};
 
 bool over(const Patience& patience, std::unique_lock<std::mutex>& lock, Io* failed) {
   lock.unlock();
@@ -47,13 +46,15 @@ std::shared_ptr<Remote> Remote::connect(const RemoteOptions& options, Io* failed
 Remote::~Remote() { end(); }
 
 void Remote::leave() {
+  const Nanos deadline = patience_to_give_back().deadline;
   std::unique_lock lock(mutex_);
   if (control_ == nullptr) return;
   auto control = std::move(control_);
   connecting_ = true;  // nobody misses it meanwhile
+  say_releases(*control);
   lock.unlock();
   wire::Left left;
-  const Io io = control->ask(wire::Leave{}, &left, {monotonic_now() + options_.timeout});
+  const Io io = control->ask(wire::Leave{}, &left, {deadline});
   lock.lock();
   connecting_ = false;
   // A node that does not answer finds out by the connection's end.
@@ -78,6 +79,7 @@ void Remote::end_once() {
     pay_debts({monotonic_now() + std::min(options_.timeout, kLastWords)});
     lock.lock();
   }
+  if (control_ != nullptr) say_releases(*control_);
   idle_.clear();
   control_.reset();
 }
@@ -114,7 +116,7 @@ Remote::Opened Remote::open_control(const Patience& patience, Io* failed, std::s
   }
   opened.reason = "the node cannot tell which process this is: another container?";
   if (!may_share) {
-    opened.reason = "transport=\"tcp\" was asked for";
+    opened.reason = by_socket ? "transport=\"tcp\" was asked for" : reason();
   } else if (!options_.address.local() && opened.control->welcome().socket.empty()) {
     opened.reason = "the node has no unix socket";
   } else if (!options_.address.local()) {
@@ -164,8 +166,8 @@ Io Remote::open_window(Opened* opened, const Patience& patience, std::string* er
 
 bool Remote::install(Opened opened, std::string* error) {
   const wire::Welcome& welcome = opened.control->welcome();
-  std::shared_ptr<Mapping> mapping;
-  if (opened.shares_memory && !welcome.taken_over) {
+  auto mapping = welcome.taken_over ? this->mapping(incarnation()) : nullptr;
+  if (opened.shares_memory && mapping == nullptr) {
     auto& passed = opened.control->descriptors();
     if (passed.size() != 2) {
       *error = "the node passed " + std::to_string(passed.size()) + " descriptors, not 2";
@@ -183,10 +185,10 @@ bool Remote::install(Opened opened, std::string* error) {
     incarnation_.fetch_add(1);
     version_.store(welcome.namespace_version);
     if (mapping_ != nullptr) retired_.push_back(std::move(mapping_));
-    mapping_ = std::move(mapping);
     window_ = std::move(opened.window);
     idle_.clear();
   }
+  mapping_ = std::move(mapping);
   session_ = welcome.session;
   epoch_ = welcome.epoch;
   address_ = opened.address;
@@ -232,6 +234,9 @@ bool Remote::ensure_session(const Patience& patience, Io* failed) {
   } else {
     silent_since_ = 0;  // it answers, or is known to be gone
   }
+  // A dead node's memory stays as long as anybody maps it, and the next node needs it to start.
+  const bool gone = !connected && (*failed == Io::kLost || *failed == Io::kRefused);
+  if (gone && mapping_ != nullptr) retired_.push_back(std::move(mapping_));
   given_.notify_all();
   return connected;
 }
@@ -398,6 +403,13 @@ void Remote::give(Line line, bool whole) {
 
 // ---- what is owed ------------------------------------------------------------------------------
 
+Patience Remote::patience_to_give_back() const {
+  Patience most = patience();
+  const std::lock_guard lock(mutex_);
+  if (silent_since_ != 0) most.deadline = std::min(most.deadline, silent_since_ + options_.locate);
+  return most;
+}
+
 void Remote::tell_release(uint64_t lease, uint64_t incarnation) {
   if (incarnation != incarnation_.load()) return;  // gone with the node it was leased of
   Io io = Io::kDone;
@@ -407,7 +419,10 @@ void Remote::tell_release(uint64_t lease, uint64_t incarnation) {
   const bool told = line && line.incarnation == incarnation &&
                     line.link->say(wire::Release{lease, true}, patience) == Io::kDone;
   give(std::move(line), told);
-  if (told) return;
+  if (!told) owe_release(lease, incarnation);
+}
+
+void Remote::owe_release(uint64_t lease, uint64_t incarnation) {
   const std::lock_guard lock(mutex_);
   debts_.push_back({{}, lease, incarnation});
 }
@@ -418,6 +433,15 @@ void Remote::owe_abort(const Id& attempt, uint64_t incarnation) {
     debts_.push_back({attempt, 0, incarnation});
   }
   wake_keeper();
+}
+
+// Into the socket, without waiting: a frozen node reads them later. Else it would keep the views
+// of a closed store as long as the process lives.
+void Remote::say_releases(Link& control) const {
+  for (const Debt& debt : debts_) {
+    if (debt.lease == 0 || debt.incarnation != incarnation_.load()) continue;
+    if (control.say(wire::Release{debt.lease, true}, {0, nullptr, nullptr}) != Io::kDone) return;
+  }
 }
 
 // False: some are left.
@@ -444,57 +468,6 @@ bool Remote::pay_debts(const Patience& patience) {
   const std::lock_guard lock(mutex_);
   debts_.insert(debts_.end(), debts.begin(), debts.end());
   return debts_.empty();
-}
-
-// ---- the keeper --------------------------------------------------------------------------------
-
-void Remote::keep() {
-  bool quiet = false;
-  while (!ending_.load()) {
-    {
-      std::unique_lock lock(mutex_);
-      keeper_wakes_.wait_for(lock, quiet ? kQuietPause : kKeeperPause, [this] { return woken_; });
-      woken_ = false;
-    }
-    if (ending_.load()) return;
-    Io failed = Io::kDone;
-    probe();
-    const bool connected = ensure_session(patience(), &failed);
-    unmap_retired();
-    quiet = connected && pay_debts(patience()) && populate();
-  }
-}
-
-// Gigabytes take a second: no caller waits for that.
-void Remote::unmap_retired() {
-  std::vector<std::shared_ptr<Mapping>> unused;
-  const std::lock_guard lock(mutex_);
-  const auto used = [](const auto& mapping) { return mapping.use_count() > 1; };
-  const auto first = std::partition(retired_.begin(), retired_.end(), used);
-  unused.assign(std::move_iterator(first), std::move_iterator(retired_.end()));
-  retired_.erase(first, retired_.end());
-}
-
-void Remote::wake_keeper() {
-  {
-    const std::lock_guard lock(mutex_);
-    woken_ = true;
-  }
-  keeper_wakes_.notify_all();
-}
-
-// True: all of the mapped memory is in the page tables.
-bool Remote::populate() {
-  const uint64_t incarnation = incarnation_.load();
-  const std::shared_ptr<Mapping> mapped = mapping(incarnation);
-  if (mapped == nullptr || mapped->populated()) return true;
-  wire::UsageIs usage;
-  if (ask(wire::Usage{}, &usage, patience(), true) != Io::kDone) return false;
-  uint64_t backed = 0;  // the node backs its memory from the front
-  for (const wire::Count& count : usage.counts) {
-    if (count.name == "capacity_bytes") backed = std::min(count.value, mapped->bytes());
-  }
-  return incarnation == incarnation_.load() && mapped->populate(backed, ending_);
 }
 
 }  // namespace kvstore

@@ -89,8 +89,11 @@ class Remote {
       again = false;
     }
   }
+  // For a release, an abort or leaving: a node that is silent already is not waited for again.
+  Patience patience_to_give_back() const;
   // Without an answer; on failure it stays owed.
   void tell_release(uint64_t lease, uint64_t incarnation);
+  void owe_release(uint64_t lease, uint64_t incarnation);
   void owe_abort(const Id& attempt, uint64_t incarnation);
 
   uint64_t incarnation() const { return incarnation_.load(); }
@@ -125,7 +128,8 @@ class Remote {
   bool ensure_session(const Patience& patience, Io* failed);
   std::unique_ptr<Link> open_link(const Patience& patience, Io* failed, wire::Why* why,
                                   uint64_t* incarnation);
-  void suspect(Nanos since);  // REQUIRES: mutex_
+  void say_releases(Link& control) const;  // REQUIRES: mutex_
+  void suspect(Nanos since);               // REQUIRES: mutex_
   void probe();
   Opened open_control(const Patience& patience, Io* failed, std::string* error);
   bool install(Opened opened, std::string* error);

@@ -189,12 +189,19 @@ wire::Commit RemoteTransport::commit_message(const GrantBatch& grants, size_t en
   return message;
 }
 
-// A commit is asked once: without an answer nobody knows.
 PutOutcome RemoteTransport::commit(GrantBatch& grants, size_t end, Status otherwise) {
-  wire::PutDone done;
+  return commit_by(kNever, grants, end, otherwise);
+}
+
+// A commit is asked once: without an answer nobody knows.
+PutOutcome RemoteTransport::commit_by(Nanos deadline, GrantBatch& grants, size_t end,
+                                      Status otherwise) {
   if (grants.given_up) return finish_put(grants, 0, Io::kDone, {});
-  const Io io =
-      remote_->ask(commit_message(grants, end, otherwise), &done, remote_->patience(), false);
+  Patience patience = end == 0 ? remote_->patience_to_give_back() : remote_->patience();
+  if (deadline < patience.deadline)
+    patience.deadline = std::max(deadline, monotonic_now()) + CallLimits::kLate;
+  wire::PutDone done;
+  const Io io = remote_->ask(commit_message(grants, end, otherwise), &done, patience, false);
   return finish_put(grants, end, io, std::move(done));
 }
 

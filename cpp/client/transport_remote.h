@@ -118,11 +118,11 @@ class RemoteTransport final : public Transport,
   [[noreturn]] void fail(Io io) const;
   // A call told not to wait, or whose time is over, still moves what it was granted; not for ever.
   Patience patience_of(const CallLimits& limits) const;
-  // For what moves few bytes, or none: without a deadline as long as any call.
   // What the node may take of it for a disk: the answer needs the rest.
   static Nanos for_disk(const Patience& patience) {
     return std::max<Nanos>(0, patience.deadline - monotonic_now()) / 4 * 3;
   }
+  // For what moves few bytes, or none: without a deadline as long as any call.
   Patience patience_to_ask(const CallLimits& limits) const {
     return limits.deadline == kNever ? remote_->patience() : patience_of(limits);
   }
@@ -141,6 +141,7 @@ class RemoteTransport final : public Transport,
                         const CallLimits& limits);
   PutOutcome write_and_commit(GrantBatch& grants, const std::vector<BlockMemory>& blocks,
                               const CallLimits& limits);
+  PutOutcome commit_by(Nanos deadline, GrantBatch& grants, size_t end, Status otherwise);
   wire::Commit commit_message(const GrantBatch& grants, size_t end, Status otherwise) const;
   PutOutcome finish_put(GrantBatch& grants, size_t end, Io io, wire::PutDone done);
   PutOutcome outcome_of(wire::PutDone done, uint64_t incarnation);

@@ -113,11 +113,12 @@ Released RemoteTransport::release(LeaseBatch& batch) {
     });
     if (leases.id != 0) remote_->tell_release(leases.id, leases.incarnation);
   } else if (leases.id != 0) {
-    wire::Released answer;
-    leases.revoked = leases.incarnation != remote_->incarnation() ||
-                     remote_->ask(wire::Release{leases.id, false}, &answer, remote_->patience(),
-                                  true) != Io::kDone ||
-                     !answer.held;
+    wire::Released answer{false};
+    if (leases.incarnation == remote_->incarnation() &&
+        remote_->ask(wire::Release{leases.id, false}, &answer, remote_->patience_to_give_back(),
+                     true) != Io::kDone)
+      remote_->owe_release(leases.id, leases.incarnation);
+    leases.revoked = !answer.held;
   }
   if (leases.kind == LeaseKind::kView) {
     if (!leases.looked_at) views_likely_.store(false);

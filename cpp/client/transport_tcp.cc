@@ -305,7 +305,7 @@ PutOutcome RemoteTransport::write_and_commit(GrantBatch& grants,
     const Status written = write(grants, blocks, {}, limits);
     const size_t kept = grants.num_kept(written);
     if (kept == 0 && written == Status::kTimedOut) return finish_put(grants, 0, Io::kTimedOut, {});
-    return commit(grants, kept, written);
+    return commit_by(limits.deadline, grants, kept, written);
   }
   const Patience patience = patience_of(limits);
   const Patience late{patience.deadline + CallLimits::kLate, limits.cancelled};

@@ -2,7 +2,6 @@
 
 #include <fcntl.h>
 #include <sys/file.h>
-#include <sys/random.h>
 #include <sys/stat.h>
 #include <sys/statvfs.h>
 #include <unistd.h>
@@ -11,11 +10,11 @@
 #include <bit>
 #include <cerrno>
 #include <cstring>
-#include <system_error>
 #include <thread>
 
 #include "disk/disk_queue.h"
 #include "values/crc32c.h"
+#include "values/system.h"
 
 namespace kvstore {
 namespace {
@@ -42,8 +41,6 @@ uint32_t checksum_of(Header header) {
   header.checksum = 0;
   return crc32c(0, &header, sizeof header);
 }
-
-std::string words(int error) { return std::generic_category().message(error); }
 
 std::string mib(uint64_t bytes) { return std::to_string(bytes >> 20) + " MiB"; }
 
@@ -79,15 +76,12 @@ std::unique_ptr<DiskFiles> DiskFiles::open(const std::vector<std::string>& folde
   error->clear();
   if (files->read_headers(error)) return files;
   if (!error->empty()) return nullptr;
-  if (getrandom(&files->id_, sizeof files->id_, 0) != sizeof files->id_) {
-    *error = "no random numbers: " + words(errno);
-    return nullptr;
-  }
+  files->id_ = random_id();
   files->number_ = 0;
   for (size_t file = 0; file < files->files_.size(); ++file) {
     const int failed = files->write_header(file, 0);
     if (failed == 0) continue;
-    *error = files->files_[file].path + ": cannot be written: " + words(failed);
+    *error = files->files_[file].path + ": cannot be written: " + errno_text(failed);
     return nullptr;
   }
   return files;
@@ -105,7 +99,7 @@ void DiskFiles::unlock() {
 
 bool DiskFiles::open_file(const std::string& folder, uint64_t bytes, std::string* error) {
   if (mkdir(folder.c_str(), 0700) != 0 && errno != EEXIST) {
-    *error = folder + ": cannot be made: " + words(errno);
+    *error = folder + ": cannot be made: " + errno_text(errno);
     return false;
   }
   File& file = files_.emplace_back();
@@ -117,7 +111,7 @@ bool DiskFiles::open_file(const std::string& folder, uint64_t bytes, std::string
     file.descriptor = ::open(file.path.c_str(), kFlags, 0600);
   }
   if (file.descriptor < 0) {
-    *error = file.path + ": cannot be opened: " + words(errno);
+    *error = file.path + ": cannot be opened: " + errno_text(errno);
     return false;
   }
   // The kernel may still be closing what a killed owner had in flight.
@@ -136,7 +130,7 @@ bool DiskFiles::open_file(const std::string& folder, uint64_t bytes, std::string
   }
   if (static_cast<uint64_t>(found.st_size) > bytes &&
       ftruncate(file.descriptor, static_cast<off_t>(bytes)) != 0) {
-    *error = file.path + ": cannot be made shorter: " + words(errno);
+    *error = file.path + ": cannot be made shorter: " + errno_text(errno);
     return false;
   }
   // Asked first: some file systems give all they have before they find that it does not suffice.
@@ -146,7 +140,7 @@ bool DiskFiles::open_file(const std::string& folder, uint64_t bytes, std::string
       fstatvfs(file.descriptor, &disk) != 0 || disk.f_bavail * disk.f_frsize + had >= bytes;
   const int failed = fits ? posix_fallocate(file.descriptor, 0, static_cast<off_t>(bytes)) : ENOSPC;
   if (failed == 0) return true;
-  *error = file.path + ": no room for " + mib(bytes) + ": " + words(failed) +
+  *error = file.path + ": no room for " + mib(bytes) + ": " + errno_text(failed) +
            "; give a smaller capacity, or another disk";
   if (ftruncate(file.descriptor, found.st_size) != 0) *error += "; the file keeps what it got";
   return false;

@@ -1,9 +1,9 @@
 // The tier goes off when a disk fails or hangs, and on again when it answers (regions.h).
 #include <algorithm>
-#include <system_error>
 #include <utility>
 
 #include "disk/regions.h"
+#include "values/system.h"
 
 namespace kvstore {
 namespace {
@@ -18,7 +18,7 @@ void Regions::turn_off(const std::string& why, int error) {
   if (!on_.exchange(false)) return;
   ++switches_;
   words_.push_back("ssd off: " + why);
-  if (error != 0) words_.back() += ": " + std::generic_category().message(error);
+  if (error != 0) words_.back() += ": " + errno_text(error);
   work_wanted_ = true;
   work_.notify_all();
   news_.notify_all();

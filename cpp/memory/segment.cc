@@ -12,7 +12,6 @@
 #include <cstdio>
 #include <cstdlib>
 #include <fstream>
-#include <system_error>
 
 #include "memory/pool.h"
 
@@ -22,6 +21,7 @@
 #ifndef F_SEAL_FUTURE_WRITE
 #define F_SEAL_FUTURE_WRITE 0x0010  // Linux 5.1
 #endif
+#include "values/system.h"
 
 namespace kvstore {
 namespace {
@@ -29,9 +29,7 @@ namespace {
 // Memory the machine keeps for everything else, whatever the pool's size.
 constexpr uint64_t kSpareBytes = uint64_t{64} << 20;
 
-std::string errno_text(const std::string& what) {
-  return what + ": " + std::generic_category().message(errno);
-}
+std::string with_errno(const std::string& what) { return what + ": " + errno_text(errno); }
 
 std::string mib(uint64_t bytes) { return std::to_string(bytes >> 20) + " MiB"; }
 
@@ -177,7 +175,7 @@ bool Segment::map_data(uint64_t bytes, std::string* error) {
   if (data_fd_ < 0) data_fd_ = memfd_create("kvstore-data", MFD_CLOEXEC | MFD_ALLOW_SEALING);
   if (data_fd_ < 0 || ftruncate(data_fd_, static_cast<off_t>(bytes)) != 0 ||
       fcntl(data_fd_, F_ADD_SEALS, F_SEAL_SHRINK | F_SEAL_GROW | F_SEAL_SEAL) != 0) {
-    *error = errno_text("cannot make the pool's memory file");
+    *error = with_errno("cannot make the pool's memory file");
     return false;
   }
   // Addresses first, one frame too many, so that frames can be aligned to huge pages.
@@ -186,7 +184,7 @@ bool Segment::map_data(uint64_t bytes, std::string* error) {
                       MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE, -1, 0);
   if (reservation_ == MAP_FAILED) {
     reservation_ = nullptr;
-    *error = errno_text("cannot reserve " + mib(bytes) + " of addresses");
+    *error = with_errno("cannot reserve " + mib(bytes) + " of addresses");
     return false;
   }
   const uintptr_t start = reinterpret_cast<uintptr_t>(reservation_);
@@ -194,7 +192,7 @@ bool Segment::map_data(uint64_t bytes, std::string* error) {
       reinterpret_cast<uint8_t*>((start + kFrameBytes - 1) / kFrameBytes * kFrameBytes);
   void* mapped = mmap(aligned, bytes, PROT_READ | PROT_WRITE, MAP_SHARED | MAP_FIXED, data_fd_, 0);
   if (mapped == MAP_FAILED) {
-    *error = errno_text("cannot map the pool's memory");
+    *error = with_errno("cannot map the pool's memory");
     return false;
   }
   data_ = aligned;
@@ -213,13 +211,13 @@ bool Segment::map_headers(std::string* error) {
   header_bytes_ = uint64_t{slots_max_} * sizeof(SlotHeader);
   header_fd_ = memfd_create("kvstore-headers", MFD_CLOEXEC | MFD_ALLOW_SEALING);
   if (header_fd_ < 0 || ftruncate(header_fd_, static_cast<off_t>(header_bytes_)) != 0) {
-    *error = errno_text("cannot make the header file");
+    *error = with_errno("cannot make the header file");
     return false;
   }
   void* mapped = mmap(nullptr, header_bytes_, PROT_READ | PROT_WRITE, MAP_SHARED | MAP_NORESERVE,
                       header_fd_, 0);
   if (mapped == MAP_FAILED) {
-    *error = errno_text("cannot map the headers");
+    *error = with_errno("cannot map the headers");
     return false;
   }
   headers_ = static_cast<SlotHeader*>(mapped);
@@ -227,7 +225,7 @@ bool Segment::map_headers(std::string* error) {
   // From here on nobody, this process included, can map the headers writable again.
   if (fcntl(header_fd_, F_ADD_SEALS,
             F_SEAL_FUTURE_WRITE | F_SEAL_SHRINK | F_SEAL_GROW | F_SEAL_SEAL) != 0) {
-    *error = errno_text("cannot seal the headers");
+    *error = with_errno("cannot seal the headers");
     return false;
   }
   return true;
@@ -256,11 +254,11 @@ bool Segment::populate(uint32_t first, uint32_t count, std::string* error) {
     } while (done != 0 && errno == EINTR);
   }
   if (done != 0) {
-    *error = errno_text("cannot back " + mib(bytes) + " of the pool with memory");
+    *error = with_errno("cannot back " + mib(bytes) + " of the pool with memory");
     return false;
   }
   if (lock_memory_ && mlock(start, bytes) != 0) {
-    *error = errno_text("cannot lock " + mib(bytes) + " of the pool in memory");
+    *error = with_errno("cannot lock " + mib(bytes) + " of the pool in memory");
     return false;
   }
   return true;

@@ -17,12 +17,6 @@ void require(bool holds, const char* rule) {
   abort();
 }
 
-uint64_t load_word(const BlockKey& key, size_t word) {
-  uint64_t value;
-  memcpy(&value, key.bytes.data() + word * 8, 8);
-  return value;
-}
-
 }  // namespace
 
 // ---- stripe ------------------------------------------------------------------------------------
@@ -98,14 +92,7 @@ Blocks::~Blocks() {
 
 // Keys are digests, but a caller may choose them: seeded, and over all words, since keys of sibling
 // ranks differ in the last four bytes only.
-uint64_t Blocks::hash(const BlockKey& key) const {
-  uint64_t mixed = options_.seed;
-  for (size_t word = 0; word < kKeyBytes / 8; ++word) {
-    mixed = (mixed ^ load_word(key, word)) * 0x9E3779B97F4A7C15ULL;
-    mixed ^= mixed >> 32;
-  }
-  return mixed;
-}
+uint64_t Blocks::hash(const BlockKey& key) const { return hash_key(key, options_.seed); }
 
 Blocks::Stripe& Blocks::stripe_of(uint64_t hash) const {
   return stripes_[hash >> 32 & (kStripes - 1)];

@@ -100,6 +100,7 @@ struct BlockCounters {
   std::atomic<uint64_t> commits{0}, evictions{0}, removals{0}, corrupt{0};
   std::atomic<uint64_t> requested{0}, hits{0};  // blocks asked for by match and get, and found
   std::atomic<uint64_t> scrubbed{0};            // blocks whose bytes were checked in the background
+  std::atomic<uint64_t> frame_scans{0};         // looks at all frames for the oldest
 };
 
 class Blocks {
@@ -364,9 +365,13 @@ class Blocks {
   std::map<std::string, NamespaceId> namespace_ids_;
   std::atomic<uint64_t> namespace_changes_{0};
 
+  // What a class knows of the frames of the others.
+  struct OldFrames {
+    std::vector<AgedFrame> noted;  // the oldest, the very oldest last
+    Stamp none_before = 0;         // a search found none older than this
+  };
   std::mutex old_frames_mutex_;
-  // Guarded by it. For each class the oldest frames of the others, the very oldest last.
-  std::array<std::vector<AgedFrame>, kLargeClass + 1> old_frames_;
+  std::array<OldFrames, kLargeClass + 1> old_frames_;  // guarded by it
   mutable std::mutex shapes_mutex_;
   std::map<Shape, int64_t> large_shapes_;  // committed blocks per large shape
 

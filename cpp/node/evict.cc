@@ -51,11 +51,14 @@ bool Blocks::evict_for(const Shape& shape, const EvictionLimits& limits) {
   const bool steal =
       other_oldest != kNoStamp &&
       (own_oldest == kNoStamp || age(other_oldest) > kStealAgeRatio * age(own_oldest));
-  if (steal && evict_beside(own, limits)) return true;
+  // That block's own frame may be held or in use: no frame goes for it that has anything younger
+  // than our own oldest.
+  if (steal && evict_beside(own, {std::min(limits.stamp, own_oldest), limits.unwritten}))
+    return true;
   if (evict_one(own, limits)) return true;
   // Nothing younger goes instead of what waits for the disk.
   if (below_ != nullptr && !limits.unwritten && below_->behind()) return false;
-  if (!steal && other_oldest != kNoStamp && evict_beside(own, limits)) return true;
+  if (other_oldest != kNoStamp && evict_beside(own, limits)) return true;
   // The oldest stand in frames with something held: any frame that can go whole will do.
   for (uint32_t frame = 0; frame < pool_.num_frames(); ++frame) {
     if (evict_frame(frame, limits)) return true;
@@ -106,22 +109,27 @@ std::optional<Blocks::AgedFrame> Blocks::oldest_frame(SizeClass own, Stamp limit
   const auto stamp_of = [&](uint32_t frame) -> Stamp {  // 0: it cannot go
     const FrameUse& use = frames_[frame];
     const Stamp youngest = use.youngest.load(std::memory_order_relaxed);
-    const bool stays = youngest >= limit || use.held.load(std::memory_order_relaxed) > 0 ||
+    const bool stays = use.held.load(std::memory_order_relaxed) > 0 ||
                        use.size_class.load(std::memory_order_relaxed) == own ||
                        std::ranges::count(passed, frame) > 0;
     return stays ? 0 : youngest;
   };
   const std::lock_guard lock(old_frames_mutex_);
-  std::vector<AgedFrame>& noted = old_frames_[own];
+  auto& [noted, none_before] = old_frames_[own];
+  if (limit <= none_before) return std::nullopt;
   while (!noted.empty() && stamp_of(noted.back().second) != noted.back().first) noted.pop_back();
   if (noted.empty()) {
+    counters_.frame_scans.fetch_add(1, std::memory_order_relaxed);
     std::vector<AgedFrame> all;
     for (uint32_t frame = 0; frame < segment_.num_frames(); ++frame) {
       if (const Stamp stamp = stamp_of(frame)) all.emplace_back(stamp, frame);
     }
-    if (all.empty()) return std::nullopt;
     noted.resize(std::min(all.size(), segment_.num_frames() / kNotedShare + 1));
     std::partial_sort_copy(all.begin(), all.end(), noted.rbegin(), noted.rend());
+  }
+  if (noted.empty() || noted.back().first >= limit) {
+    none_before = noted.empty() ? batch_.load() << kDepthBits : noted.back().first;
+    return std::nullopt;
   }
   const AgedFrame oldest = noted.back();
   noted.pop_back();

@@ -1,11 +1,11 @@
 #include "node/node.h"
 
-#include <sys/random.h>
 #include <unistd.h>
 
 #include <algorithm>
 #include <random>
 #include <utility>
+#include "values/system.h"
 
 namespace kvstore {
 namespace {
@@ -22,17 +22,10 @@ constexpr uint32_t kScrubBlocks = 1000;
 constexpr int kAudits = 10;
 constexpr Nanos kLookAgain = 10 * kMillisecond;  // while waiting for a lapsed lease's reader
 
-uint64_t random_word() {
-  uint64_t word = 0;
-  while (getrandom(&word, sizeof word, 0) != static_cast<ssize_t>(sizeof word)) {
-  }
-  return word;
-}
-
 // Names of grants, leases and tickets. One generator a thread, seeded by the kernel: a system call
 // per batch would cost as much as the batch.
 uint64_t next_random() {
-  thread_local std::mt19937_64 generator(random_word());
+  thread_local std::mt19937_64 generator(random_id().high);
   return generator();
 }
 
@@ -56,7 +49,7 @@ Node::Node(std::unique_ptr<Segment> segment, std::unique_ptr<Regions> below,
       below_(std::move(below)),
       pool_(*segment_),
       blocks_(*segment_, pool_,
-              {random_word(), options.reserve_blocks, options.log_evictions, options.policy},
+              {random_id().high, options.reserve_blocks, options.log_evictions, options.policy},
               below_.get()),
       copier_(options.copy_threads),
       grows_(options.grow) {

@@ -219,6 +219,7 @@ void Session::keep(const std::shared_ptr<LeaseBatch>& batch, Nanos now) {
   for (const auto& item : batch->items) batch->bytes += item ? item->length : 0;
   const std::lock_guard lock(mutex_);
   leases_.emplace(batch->id, batch);
+  num_asked_ += batch->weight();
   if (!over_) return;
   batch->release_asked = true;
   if (batch->reading == 0) let_go(*batch, true);
@@ -290,6 +291,7 @@ void Session::let_go(LeaseBatch& batch, bool revoked) {
   for (const auto& item : batch.items) {
     if (item) blocks_.release(item->entry);
   }
+  num_asked_ -= batch.weight();
   leases_.erase(batch.id);
 }
 
@@ -468,9 +470,7 @@ Nanos Session::first_lapse() const {
 
 uint64_t Session::num_asked() const {
   const std::lock_guard lock(mutex_);
-  uint64_t count = 0;
-  for (const auto& [id, batch] : leases_) count += batch->items.size();
-  return count;
+  return num_asked_;
 }
 
 uint64_t Session::num_leased() const {

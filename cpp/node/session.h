@@ -100,6 +100,9 @@ struct LeaseBatch {
   bool release_asked = false;
   bool revoked = false;
   bool ended = false;
+
+  // Against a session's bound: a batch without items takes memory, too.
+  uint64_t weight() const { return std::max<uint64_t>(1, items.size()); }
 };
 
 class Session {
@@ -209,6 +212,7 @@ class Session {
   std::unordered_set<uint64_t> reserving_;  // names of puts that are being reserved
   std::deque<Id> given_up_;                 // names nobody will put under
   std::unordered_map<uint64_t, std::shared_ptr<LeaseBatch>> leases_;
+  uint64_t num_asked_ = 0;  // their weight
   std::unordered_map<BlockKey, Pins, HashKey> pins_;
   size_t pins_max_ = kPinsKept;
   bool over_ = false;  // what is reserved or leased beside the end is given back at once

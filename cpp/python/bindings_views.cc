@@ -148,6 +148,7 @@ class Leases {
   py::list views() {
     const Store::Call call(*store_);
     check_open();
+    if (batch_->items.empty()) return py::list();
     if (hold_ == nullptr) {
       const bool view_granted =
           without_gil_if(store_->gives_up_lock(0), [&] { return call->make_view(*batch_); });
@@ -159,7 +160,7 @@ class Leases {
       }
       if (!view_granted) {
         raise_error("ViewsRefused",
-                    "views would hold " + std::to_string(batch_->bytes) +
+                    "the lease has ended, or views would hold " + std::to_string(batch_->bytes) +
                         " more bytes, the limit is " + std::to_string(call->view_bytes_max()) +
                         " in all; use read(), close other views, or open with a larger "
                         "view_fraction");

@@ -52,19 +52,24 @@ Reply leased(const RequestContext& context, const LeaseBatch& leases) {
   return reply;
 }
 
-Outcome lookup_until(const RequestContext& context, const wire::Lookup& message, Nanos deadline) {
+// New leases go to the client, or back if they are beyond a bound.
+Outcome hand_over(const RequestContext& context, LeaseBatch& leases, bool view) {
   LocalTransport& store = *context.store;
-  const auto leases = store.lookup(message.keys, message.skip, message.run, {deadline});
   if (store.session().num_asked() > context.leases_max) {
-    store.release(*leases);
+    store.release(leases);
     return answer(refuse(wire::Why::kTooMany, "this session leases more blocks than it may"));
   }
-  if (!answerable(*leases)) {
-    store.release(*leases);
+  if (!answerable(leases)) {
+    store.release(leases);
     return too_many_parts();
   }
-  if (message.view && context.maps_memory) store.session().make_view(*leases, true);
-  return answer(leased(context, *leases));
+  if (view && context.maps_memory) store.session().make_view(leases, true);
+  return answer(leased(context, leases));
+}
+
+Outcome lookup_until(const RequestContext& context, const wire::Lookup& message, Nanos deadline) {
+  const auto leases = context.store->lookup(message.keys, message.skip, message.run, {deadline});
+  return hand_over(context, *leases, message.view);
 }
 
 Outcome lookup(const RequestContext& context, wire::Lookup message, const Arrival& arrival) {
@@ -81,7 +86,7 @@ Outcome lookup(const RequestContext& context, wire::Lookup message, const Arriva
 Outcome redeem(const RequestContext& context, const wire::Redeem& message) {
   const auto leases = context.store->redeem(message.ticket);
   if (leases == nullptr) return answer_with(wire::Leased{});
-  return answer(leased(context, *leases));
+  return hand_over(context, *leases, false);
 }
 
 // Of items [first_item, first_item + room.size()) of what is leased and being read, the range.

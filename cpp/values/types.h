@@ -42,13 +42,20 @@ struct BlockKey {
 };
 static_assert(sizeof(BlockKey) == kKeyBytes);
 
-// For maps: keys are digests.
-struct HashKey {
-  size_t operator()(const BlockKey& key) const {
-    size_t word;
-    memcpy(&word, key.bytes.data(), sizeof word);
-    return word;
+// Of all its words: the keys that a caller makes need not be digests.
+inline uint64_t hash_key(const BlockKey& key, uint64_t seed) {
+  uint64_t mixed = seed;
+  for (size_t at = 0; at < kKeyBytes; at += 8) {
+    uint64_t word;
+    memcpy(&word, key.bytes.data() + at, 8);
+    mixed = (mixed ^ word) * 0x9E3779B97F4A7C15ULL;
+    mixed ^= mixed >> 32;
   }
+  return mixed;
+}
+
+struct HashKey {
+  size_t operator()(const BlockKey& key) const { return hash_key(key, 0); }
 };
 
 // How many keys ahead a batch fetches what it will read: index lines twice as far as entries. More

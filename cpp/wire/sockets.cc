@@ -8,7 +8,6 @@
 #include <poll.h>
 #include <pthread.h>
 #include <sys/eventfd.h>
-#include <sys/random.h>
 #include <sys/socket.h>
 #include <sys/stat.h>
 #include <sys/syscall.h>
@@ -124,21 +123,6 @@ Io patience_over(const Patience& patience) {
   if (patience.interrupt != nullptr && patience.interrupt->seen()) return Io::kCancelled;
   if (patience.deadline != kNever && monotonic_now() >= patience.deadline) return Io::kTimedOut;
   return Io::kDone;
-}
-
-std::string errno_text(int error) { return std::generic_category().message(error); }
-
-void random_bytes(std::span<uint8_t> out) {
-  while (!out.empty()) {
-    const ssize_t got = getrandom(out.data(), out.size(), 0);
-    if (got > 0) out = out.subspan(static_cast<size_t>(got));
-  }
-}
-
-Id random_id() {
-  Id id;
-  random_bytes({reinterpret_cast<uint8_t*>(&id), sizeof id});
-  return id;
 }
 
 // ---- Descriptor --------------------------------------------------------------------------------

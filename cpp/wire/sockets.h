@@ -16,6 +16,7 @@
 #include <vector>
 
 #include "values/interrupt.h"
+#include "values/system.h"
 #include "values/types.h"
 
 namespace kvstore {
@@ -119,9 +120,6 @@ PeerProcess peer_process(int fd);
 
 // What is left of `pieces` once that many bytes have moved.
 std::span<iovec> skip_front(std::span<iovec> pieces, size_t bytes);
-std::string errno_text(int error);
-void random_bytes(std::span<uint8_t> out);  // from the kernel: names and nonces nobody guesses
-Id random_id();
 std::string machine_name();  // the same in each of its containers
 
 }  // namespace kvstore

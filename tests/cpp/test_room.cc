@@ -256,4 +256,28 @@ TEST_CASE("churn of mixed sizes never runs out of space while evictable frames s
   CHECK(churn.core.blocks.audit(0, 0) == "");
 }
 
+TEST_CASE("background eviction seldom looks at all frames") {
+  for (const bool pinned_frame : {false, true}) {
+    Core core(4, {1, 3, false});
+    if (pinned_frame) {
+      for (const uint32_t block : {10'000, 10'001}) put_block(core, block, 100);
+      REQUIRE(core.blocks.pin(key_of(10'000), core.space));
+    }
+    for (uint32_t block = 0; block < 2000; ++block) {
+      REQUIRE(put_block(core, block, 16 << 10) == Status::kOk);
+      REQUIRE(core.blocks.refill_reserves());
+    }
+    CHECK(core.blocks.counters().evictions > 1000);
+    CHECK(core.blocks.counters().frame_scans < 10);
+  }
+}
+
+TEST_CASE("keys that differ in any one byte differ in their hash") {
+  for (size_t at = 0; at < kKeyBytes; ++at) {
+    BlockKey key{};
+    key.bytes[at] = 1;
+    CHECK(HashKey{}(key) != HashKey{}(BlockKey{}));
+  }
+}
+
 }  // namespace

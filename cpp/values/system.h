@@ -1,0 +1,30 @@
+// What every layer asks of the system: random numbers, and the words for an error.
+#pragma once
+
+#include <sys/random.h>
+
+#include <span>
+#include <string>
+#include <system_error>
+
+#include "values/types.h"
+
+namespace kvstore {
+
+inline std::string errno_text(int error) { return std::generic_category().message(error); }
+
+// From the kernel: names and nonces nobody guesses.
+inline void random_bytes(std::span<uint8_t> out) {
+  while (!out.empty()) {
+    const ssize_t got = getrandom(out.data(), out.size(), 0);
+    if (got > 0) out = out.subspan(static_cast<size_t>(got));
+  }
+}
+
+inline Id random_id() {
+  Id id;
+  random_bytes({reinterpret_cast<uint8_t*>(&id), sizeof id});
+  return id;
+}
+
+}  // namespace kvstore

@@ -1,0 +1,82 @@
+"""A node freezes or dies: what a client holds goes back, and nobody waits long for that."""
+
+import contextlib
+import os
+from pathlib import Path
+
+import pytest
+from builders import ANY, MIB, names
+from nodes import CALL_TIMEOUT_S, SHORT_S, NodeProcess, assert_node_idle, connected, in_time, until
+from ways import REMOTE
+
+import kvstore
+
+
+def connect(node: NodeProcess, transport: str) -> kvstore.Store:
+    """It holds "a". Its matches have their usual short time, other calls a long one."""
+    store = kvstore.connect(node.address, ANY, transport=transport, timeout_s=CALL_TIMEOUT_S)
+    assert store.put(["a"], [b"x"]).ok
+    return store
+
+
+def lease(store: kvstore.Store) -> kvstore.Hit:
+    matches = (store.match_prefix(["a"]) for _ in range(1_000_000))
+    return next(match for match in matches if match.blocks).__enter__()
+
+
+@pytest.mark.parametrize("transport", REMOTE)
+@pytest.mark.parametrize("closes", [False, True])
+def test_a_silent_node_gets_everything_back_and_is_not_waited_for(
+    transport: str, closes: bool, tmp_path: Path
+) -> None:
+    with NodeProcess(tmp_path) as node, connect(node, transport) as store:
+        hit, writing = lease(store), store.writing(["b"], block_bytes=MIB)
+        if transport == "shm":
+            hit.views()
+        with node.paused():
+            assert store.match_prefix(["a"]).blocks == 0
+            assert in_time(hit.close) == (transport == "shm"), "over TCP nobody knows if it held"
+            in_time(writing.abort)
+            if closes:
+                in_time(store.close)
+        with connected(node, ANY) as other:
+            assert_node_idle(other)
+
+
+def memory_files() -> set[int]:
+    """Those that this process has open, by inode."""
+    found = set()
+    for link in Path("/proc/self/fd").iterdir():
+        with contextlib.suppress(FileNotFoundError):  # closed meanwhile
+            if "memfd:" in os.readlink(link):
+                found.add(link.stat().st_ino)
+    return found
+
+
+def test_the_memory_of_a_dead_node_is_free_before_the_next_one_starts(tmp_path: Path) -> None:
+    before = memory_files()
+    with NodeProcess(tmp_path) as node, connect(node, "shm") as store:
+        assert memory_files() - before
+        node.kill()
+        until(lambda: memory_files() <= before)
+        node.start()
+        until(lambda: store.put(["b"], [bytes(MIB)]).ok)
+
+
+def test_a_put_ends_at_its_deadline_if_the_node_freezes_before_the_commit(tmp_path: Path) -> None:
+    with (
+        NodeProcess(tmp_path, dram=256 * MIB) as node,
+        connected(node, ANY, transport="shm") as store,
+    ):
+        assert store.settle(30)
+        for _ in range(50):  # until the freeze falls into the copy
+            put = store.put_async(names(200), [bytes(MIB)] * 200, timeout=SHORT_S)
+            while not put.done() and store.usage().granted_blocks == 0:
+                pass
+            with node.paused():
+                result = in_time(put.wait)
+            assert_node_idle(store)
+            store.clear()
+            if kvstore.Status.OUTCOME_UNKNOWN in list(result):
+                return
+    pytest.fail("no commit met the frozen node")
