@@ -309,7 +309,7 @@ class Store:
     def match_async(
         self, keys: KeysLike, *, skip_blocks: int = 0, ranks: int = 1
     ) -> Transfer[Match]:
-        """`match_prefix` as a transfer: it takes its turn behind those submitted before."""
+        """`match_prefix` as a transfer: it does not wait behind puts and gets."""
         array, _, _ = self._resolve(keys)
         check_skip(skip_blocks, len(array))
         checked_ranks = self._ranks(ranks)

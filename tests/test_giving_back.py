@@ -43,6 +43,14 @@ def test_a_silent_node_gets_everything_back_and_is_not_waited_for(
             assert_node_idle(other)
 
 
+@pytest.mark.parametrize("transport", REMOTE)
+def test_a_match_does_not_wait_behind_puts_that_hang(transport: str, tmp_path: Path) -> None:
+    with NodeProcess(tmp_path) as node, connect(node, transport) as store, node.paused():
+        puts = [store.put_async([name], [bytes(MIB)]) for name in names(4)]
+        assert in_time(store.match_async(["a"]).wait).blocks == 0
+        assert not any(put.done() for put in puts)
+
+
 def memory_files() -> set[int]:
     """Those that this process has open, by inode."""
     found = set()

@@ -60,7 +60,7 @@ VENDOR_HEADERS = {
     r"liburing\.h": r"disk_queue_uring\.cc",
     r"dlfcn\.h": r"(device|ucx_library)\.cc",
     r"sys/eventfd\.h": r"sockets\.cc",
-    r"sys/random\.h": r"(node|sockets|disk_files)\.cc",
+    r"sys/random\.h": r"system\.h",
     r"(immintrin|cpuid|arm_acle|arm_neon|sys/auxv)\.h": r"(crc32c|sha256|piece_matrix)\.cc",
 }
 

@@ -129,6 +129,8 @@ def test_a_call_told_not_to_wait_does_not_wait_for_a_frozen_node(way: Way, nodes
         assert store.put(["a"], [b"x"], timeout=10).ok
         with node.paused():
             assert in_time(lambda: store.put(["new"], [b"x"], timeout=0))[0] in LOST
+        until(lambda: store.match_prefix(["a"]).blocks == 1)
+        with node.paused():  # anew: a node that is known to be silent is not even asked
             assert in_time(lambda: store.get(["a"], [bytearray(1)], timeout=0))[0] in LOST
         until(lambda: store.match_prefix(["a"]).blocks == 1)
         store.clear()

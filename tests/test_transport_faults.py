@@ -385,6 +385,15 @@ def test_a_put_over_a_slow_network_ends_at_its_deadline_and_keeps_its_start(node
         until(lambda: store.put(names(40), given).ok)  # the next one goes on from there
 
 
+def test_a_put_passes_quickly_over_what_is_held(nodes: Nodes) -> None:
+    node = nodes.take(dram=64 * MIB)
+    keys, given = names(3000), [bytes(16 << 10)] * 3000
+    with relayed(node, timeout_s=CALL_TIMEOUT_S) as (relay, store), connected(node, ANY) as other:
+        assert other.put(keys[:-1], given[:-1]).ok
+        assert list(store.put(keys, given)) == [Status.EXISTS] * 2999 + [Status.OK]
+        assert relay.total < 200 * len(keys)  # every step names the chain again
+
+
 def test_a_delayed_connection_serves_and_ends_in_order(nodes: Nodes) -> None:
     node = nodes.take(dram=8 * MIB)
     with (

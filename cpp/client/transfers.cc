@@ -11,11 +11,14 @@ Transfers::~Transfers() {
     const std::lock_guard lock(mutex_);
     stopping_ = true;
   }
-  submitted_.notify_all();
-  for (std::thread& worker : workers_) worker.join();  // they run the queue empty first
+  for (Queue* queue : {&copies_, &matches_}) {
+    queue->submitted.notify_all();
+    for (std::thread& worker : queue->workers) worker.join();  // they run it empty first
+  }
 }
 
-std::shared_ptr<Transfer> Transfers::submit(std::function<void(Transfer&)> work, bool here) {
+std::shared_ptr<Transfer> Transfers::submit(std::function<void(Transfer&)> work, bool here,
+                                            bool copies) {
   auto transfer = std::make_shared<Transfer>();
   transfer->work = std::move(work);
   std::unique_lock lock(mutex_);
@@ -27,27 +30,28 @@ std::shared_ptr<Transfer> Transfers::submit(std::function<void(Transfer&)> work,
     finish(transfer);
     return transfer;
   }
-  while (workers_.size() < kWorkers) {
+  Queue& queue = copies ? copies_ : matches_;
+  while (queue.workers.size() < kWorkers) {
     try {
-      workers_.emplace_back([this] { this->work(); });
+      queue.workers.emplace_back([this, &queue] { this->work(queue); });
     } catch (const std::system_error&) {
-      if (workers_.empty()) throw;
+      if (queue.workers.empty()) throw;
       break;  // one will do
     }
   }
-  queued_.push_back(transfer);
+  queue.waiting.push_back(transfer);
   lock.unlock();
-  submitted_.notify_one();
+  queue.submitted.notify_one();
   return transfer;
 }
 
-void Transfers::work() {
+void Transfers::work(Queue& queue) {
   std::unique_lock lock(mutex_);
   while (true) {
-    submitted_.wait(lock, [this] { return stopping_ || !queued_.empty(); });
-    if (queued_.empty()) return;
-    const std::shared_ptr<Transfer> transfer = queued_.front();
-    queued_.pop_front();
+    queue.submitted.wait(lock, [&] { return stopping_ || !queue.waiting.empty(); });
+    if (queue.waiting.empty()) return;
+    const std::shared_ptr<Transfer> transfer = queue.waiting.front();
+    queue.waiting.pop_front();
     running_.push_back(transfer);
     lock.unlock();
     transfer->work(*transfer);
@@ -97,13 +101,15 @@ int Transfers::event_fd() {
 
 void Transfers::cancel_all() {
   const std::lock_guard lock(mutex_);
-  for (const auto& transfer : queued_) transfer->cancelled.store(true);
+  for (const Queue* queue : {&copies_, &matches_}) {
+    for (const auto& transfer : queue->waiting) transfer->cancelled.store(true);
+  }
   for (const auto& transfer : running_) transfer->cancelled.store(true);
 }
 
 size_t Transfers::num_unfinished() const {
   const std::lock_guard lock(mutex_);
-  return queued_.size() + running_.size();
+  return copies_.waiting.size() + matches_.waiting.size() + running_.size();
 }
 
 }  // namespace kvstore

@@ -47,8 +47,10 @@ class Transfers {
   Transfers& operator=(const Transfers&) = delete;
 
   // With `here` the work is done before this returns: it is shorter than handing it over. Null if
-  // kFinishedMax transfers have finished and nobody has collected them.
-  std::shared_ptr<Transfer> submit(std::function<void(Transfer&)> work, bool here);
+  // kFinishedMax transfers have finished and nobody has collected them. Work that `copies` no
+  // blocks never waits behind work that does.
+  std::shared_ptr<Transfer> submit(std::function<void(Transfer&)> work, bool here,
+                                   bool copies = true);
   // True once done; false at the deadline. Collects it: drain() will not name it any more.
   bool wait(Transfer& transfer, Nanos deadline);
   // Finished and not collected, in order of finishing.
@@ -63,8 +65,13 @@ class Transfers {
   void set_awaiting(bool awaiting) { awaiting_.store(awaiting); }
 
  private:
-  static constexpr unsigned kWorkers = 2;
-  void work();
+  static constexpr unsigned kWorkers = 2;  // of a queue
+  struct Queue {
+    std::deque<std::shared_ptr<Transfer>> waiting;
+    std::condition_variable submitted;
+    std::vector<std::thread> workers;
+  };
+  void work(Queue& queue);
   void finish(const std::shared_ptr<Transfer>& transfer);
 
   Event finished_event_;
@@ -74,13 +81,12 @@ class Transfers {
   mutable std::mutex mutex_;
   // Guarded by mutex_.
   uint64_t next_id_ = 1;
-  std::deque<std::shared_ptr<Transfer>> queued_;
+  Queue copies_;
+  Queue matches_;
   std::list<std::shared_ptr<Transfer>> running_;
   std::list<std::shared_ptr<Transfer>> finished_;
   bool stopping_ = false;
-  std::condition_variable submitted_;
   std::condition_variable finished_one_;
-  std::vector<std::thread> workers_;
 };
 
 }  // namespace kvstore

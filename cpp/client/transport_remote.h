@@ -124,7 +124,9 @@ class RemoteTransport final : public Transport,
   }
   // For what moves few bytes, or none: without a deadline as long as any call.
   Patience patience_to_ask(const CallLimits& limits) const {
-    return limits.deadline == kNever ? remote_->patience() : patience_of(limits);
+    Patience patience = patience_of(limits);
+    if (limits.deadline == kNever) patience.deadline = remote_->patience().deadline;
+    return patience;
   }
 
   // ---- memory on a GPU
@@ -133,6 +135,8 @@ class RemoteTransport final : public Transport,
 
   // ---- put
   uint64_t put_step(const CallLimits& limits) const;
+  void zero_held(std::span<const BlockKey> keys, std::span<uint64_t> to_send,
+                 const CallLimits& limits);
   PutOutcome put_at_once(const PutRequest& request, const std::vector<BlockMemory>& blocks,
                          const CallLimits& limits);
   PutOutcome put_in_steps(const PutRequest& request, const std::vector<BlockMemory>& blocks,
@@ -182,8 +186,8 @@ class RemoteTransport final : public Transport,
   // Asks for blocks [first, first + count) of the caller's, by `message`, and fills their memory.
   template <class Message>
   void fetch(const Message& message, size_t first, size_t count,
-             const std::vector<BlockMemory>& blocks, ByteRange range, const Patience& patience,
-             GetOutcome* outcome, TooSmall* too_small);
+             const std::vector<BlockMemory>& blocks, ByteRange range, const Patience& to_ask,
+             const Patience& patience, GetOutcome* outcome, TooSmall* too_small);
   template <class Work>
   GetOutcome in_lanes(const std::vector<BlockMemory>& blocks, Work&& work);
   // How many connections share so much work, each of at least a few MiB.

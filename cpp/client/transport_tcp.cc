@@ -159,6 +159,19 @@ uint64_t RemoteTransport::put_step(const CallLimits& limits) const {
   return static_cast<uint64_t>(std::clamp<double>(bytes, kStepBytes, kStepBytesMax));
 }
 
+// Blocks that the node holds take no time: any number of them fit into one step. Without an answer
+// the steps stay small, and the next one says what is wrong.
+void RemoteTransport::zero_held(std::span<const BlockKey> keys, std::span<uint64_t> to_send,
+                                const CallLimits& limits) {
+  wire::Held answer;
+  const Io io = remote_->ask(wire::Exists{{keys.begin(), keys.end()}}, &answer,
+                             patience_to_ask(limits), true);
+  if (io != Io::kDone || answer.held.size() != to_send.size()) return;
+  for (size_t i = 0; i < to_send.size(); ++i) {
+    if (answer.held[i] != 0) to_send[i] = 0;
+  }
+}
+
 // A large put goes in steps, each a put of its own behind the ones before: what the deadline cuts
 // off is only the last.
 PutOutcome RemoteTransport::put(const PutRequest& request, const std::vector<BlockMemory>& blocks,
@@ -166,13 +179,15 @@ PutOutcome RemoteTransport::put(const PutRequest& request, const std::vector<Blo
   if (shares() || reads_memory()) return put_at_once(request, blocks, limits);
   PutOutcome all;
   CallLimits left = limits;
+  std::vector<uint64_t> to_send(request.lengths.begin(), request.lengths.end());
+  bool asked = false;
   for (size_t at = 0; at < blocks.size();) {
     const uint64_t step = put_step(left);
     size_t end = at;
     uint64_t bytes = 0;
     do {
-      bytes += blocks[end++].bytes();
-    } while (end < blocks.size() && bytes + blocks[end].bytes() <= step);
+      bytes += to_send[end++];
+    } while (end < blocks.size() && bytes + to_send[end] <= step);
     if (end - at == blocks.size() && bytes < kStepBytes)
       return put_at_once(request, blocks, limits);
     PutRequest part = request;
@@ -208,6 +223,9 @@ PutOutcome RemoteTransport::put(const PutRequest& request, const std::vector<Blo
       all.statuses.resize(blocks.size(), last);
       break;
     }
+    if (done.statuses.back() == Status::kExists && at < blocks.size() &&
+        !std::exchange(asked, true))
+      zero_held(request.keys.subspan(request.skip), to_send, left);
   }
   return all;
 }
@@ -334,12 +352,13 @@ PutOutcome RemoteTransport::write_and_commit(GrantBatch& grants,
 template <class Message>
 void RemoteTransport::fetch(const Message& message, size_t first, size_t count,
                             const std::vector<BlockMemory>& blocks, ByteRange range,
-                            const Patience& patience, GetOutcome* outcome, TooSmall* too_small) {
+                            const Patience& to_ask, const Patience& patience, GetOutcome* outcome,
+                            TooSmall* too_small) {
   const std::span<Status> statuses = std::span(outcome->statuses).subspan(first, count);
   Io io = Io::kDone;
   wire::Blocks answer;
-  Remote::Line line = remote_->take(patience, &io);
-  if (line) io = line.link->ask(message, &answer, patience);
+  Remote::Line line = remote_->take(to_ask, &io);
+  if (line) io = line.link->ask(message, &answer, to_ask);
   std::vector<Stream::Block> coming;
   std::vector<size_t> whose;
   uint64_t bytes = 0;
@@ -411,13 +430,14 @@ GetOutcome RemoteTransport::fetch_keys(std::span<const BlockKey> keys,
                                        const std::vector<BlockMemory>& blocks,
                                        const CallLimits& limits) {
   const Patience patience = patience_of(limits);
+  const Patience to_ask = patience_to_ask(limits);
   GetOutcome outcome = in_lanes(blocks, [&](size_t first, size_t count, auto* out, auto* small) {
     wire::Get message;
     const auto asked_for = keys.subspan(first, count);
     message.keys.assign(asked_for.begin(), asked_for.end());
     for (size_t i = 0; i < count; ++i) message.room.push_back(blocks[first + i].bytes());
-    message.wait_ns = for_disk(patience);
-    fetch(message, first, count, blocks, {}, patience, out, small);
+    message.wait_ns = for_disk(to_ask);
+    fetch(message, first, count, blocks, {}, to_ask, patience, out, small);
   });
   // The owner looks for itself whether it was the wire or the block.
   for (size_t i = 0; i < keys.size(); ++i) {
@@ -435,6 +455,7 @@ GetOutcome RemoteTransport::fetch_leased(const RemoteLeases& leases, size_t firs
                                          const std::vector<BlockMemory>& blocks, ByteRange range,
                                          const CallLimits& limits) {
   const Patience patience = patience_of(limits);
+  const Patience to_ask = patience_to_ask(limits);
   GetOutcome outcome = in_lanes(blocks, [&](size_t from, size_t count, auto* out, auto* small) {
     if (leases.ended || leases.incarnation != remote_->incarnation()) {
       mark_revoked(out);
@@ -443,7 +464,7 @@ GetOutcome RemoteTransport::fetch_leased(const RemoteLeases& leases, size_t firs
     wire::Read message{
         leases.id, static_cast<uint32_t>(first + from), {}, range.first, range.bytes};
     for (size_t i = 0; i < count; ++i) message.room.push_back(blocks[from + i].bytes());
-    fetch(message, from, count, blocks, range, patience, out, small);
+    fetch(message, from, count, blocks, range, to_ask, patience, out, small);
   });
   for (size_t i = 0; i < blocks.size(); ++i) {
     if (outcome.statuses[i] == Status::kCorrupt) complain(leases, first + i);

@@ -34,7 +34,7 @@ std::shared_ptr<Transfer> Store::submit(std::function<void(Transfer&)> work, boo
   const std::vector<Held> gone = take_back_abandoned();
   std::shared_ptr<Transfer> transfer;
   try {
-    transfer = transfers_->submit(std::move(work), here);
+    transfer = transfers_->submit(std::move(work), here, buffers != nullptr);
   } catch (const std::system_error& error) {
     raise_error("NotEnoughMemory", std::string("no thread for background calls: ") + error.what());
   }
