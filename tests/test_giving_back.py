@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+import threading
 from pathlib import Path
 
 import pytest
@@ -39,6 +40,21 @@ def test_a_silent_node_gets_everything_back_and_is_not_waited_for(
             in_time(writing.abort)
             if closes:
                 in_time(store.close)
+        with connected(node, ANY) as other:
+            assert_node_idle(other)
+
+
+def test_a_view_that_outlives_its_store_goes_back_after_a_stall(tmp_path: Path) -> None:
+    with NodeProcess(tmp_path) as node, connect(node, "shm") as store:
+        hit = lease(store)
+        hit.views()
+        node.pause()
+        assert store.match_prefix(["a"]).blocks == 0
+        thaw = threading.Timer(0.3, node.resume)
+        thaw.start()
+        store.close()
+        hit.close()
+        thaw.join()
         with connected(node, ANY) as other:
             assert_node_idle(other)
 

@@ -11,6 +11,7 @@ constexpr unsigned kLinksMax = 32;
 constexpr Nanos kFirstPause = 10 * kMillisecond;  // after a failed try, then twice as long
 constexpr unsigned kPauseDoublings = 7;           // up to 1.28 s
 constexpr Nanos kLastWords = 100 * kMillisecond;
+constexpr size_t kLastReleasesMax = 64;         // so many fit into a socket that nobody reads
 constexpr Nanos kSilence = 100 * kMillisecond;  // given to a node that may only have been busy
 
 bool over(const Patience& patience, std::unique_lock<std::mutex>& lock, Io* failed) {
@@ -45,9 +46,11 @@ std::shared_ptr<Remote> Remote::connect(const RemoteOptions& options, Io* failed
 
 Remote::~Remote() { end(); }
 
-void Remote::leave() {
-  const Nanos deadline = patience_to_give_back().deadline;
+void Remote::leave(bool views_open) {
+  Nanos deadline = patience_to_give_back().deadline;
   std::unique_lock lock(mutex_);
+  // What cannot be said now needs the connection later.
+  if (views_open || debts_.size() > kLastReleasesMax) deadline = patience().deadline;
   if (control_ == nullptr) return;
   auto control = std::move(control_);
   connecting_ = true;  // nobody misses it meanwhile
@@ -438,21 +441,19 @@ void Remote::owe_abort(const Id& attempt, uint64_t incarnation) {
 // Into the socket, without waiting: a frozen node reads them later. Else it would keep the views
 // of a closed store as long as the process lives.
 void Remote::say_releases(Link& control) const {
-  for (const Debt& debt : debts_) {
+  for (const Debt& debt : std::span(debts_).first(std::min(debts_.size(), kLastReleasesMax))) {
     if (debt.lease == 0 || debt.incarnation != incarnation_.load()) continue;
     if (control.say(wire::Release{debt.lease, true}, {0, nullptr, nullptr}) != Io::kDone) return;
   }
 }
 
-// False: some are left.
+// False: some are left. Each stays on the list until it is paid. REQUIRES: one thread at a time.
 bool Remote::pay_debts(const Patience& patience) {
-  std::vector<Debt> debts;
-  {
-    const std::lock_guard lock(mutex_);
-    debts.swap(debts_);
-  }
-  while (!debts.empty()) {
-    const Debt& debt = debts.back();
+  std::unique_lock lock(mutex_);
+  while (!debts_.empty()) {
+    const auto last = std::ssize(debts_) - 1;  // others only append
+    const Debt debt = debts_.back();
+    lock.unlock();
     Io io = Io::kDone;
     if (debt.incarnation == incarnation_.load()) {
       wire::Released released;
@@ -462,12 +463,11 @@ bool Remote::pay_debts(const Patience& patience) {
       io = debt.lease != 0 ? ask(wire::Release{debt.lease, false}, &released, patience, true)
                            : ask(abort, &done, patience, true);
     }
-    if (io != Io::kDone) break;
-    debts.pop_back();
+    if (io != Io::kDone) return false;
+    lock.lock();
+    debts_.erase(debts_.begin() + last);
   }
-  const std::lock_guard lock(mutex_);
-  debts_.insert(debts_.end(), debts.begin(), debts.end());
-  return debts_.empty();
+  return true;
 }
 
 }  // namespace kvstore

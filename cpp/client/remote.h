@@ -106,8 +106,8 @@ class Remote {
   void saw_version(uint32_t version, uint64_t incarnation);
   std::string last_error() const;
 
-  void leave();  // gives up every grant and copying lease; views stay
-  void end();    // from any threads at once
+  void leave(bool views_open);  // gives up every grant and copying lease; views stay
+  void end();                   // from any threads at once
 
  private:
   void end_once();

@@ -50,7 +50,7 @@ RemoteTransport::~RemoteTransport() { remote_->end(); }
 
 void RemoteTransport::end() {
   if (ended_.exchange(true)) return;
-  remote_->leave();
+  remote_->leave(views_.load() > 0);
   if (views_.load() == 0) remote_->end();  // else the last view's end does
 }
 

@@ -186,7 +186,7 @@ class RemoteTransport final : public Transport,
   // Asks for blocks [first, first + count) of the caller's, by `message`, and fills their memory.
   template <class Message>
   void fetch(const Message& message, size_t first, size_t count,
-             const std::vector<BlockMemory>& blocks, ByteRange range, const Patience& to_ask,
+             const std::vector<BlockMemory>& blocks, ByteRange range, const CallLimits& limits,
              const Patience& patience, GetOutcome* outcome, TooSmall* too_small);
   template <class Work>
   GetOutcome in_lanes(const std::vector<BlockMemory>& blocks, Work&& work);

@@ -352,11 +352,13 @@ PutOutcome RemoteTransport::write_and_commit(GrantBatch& grants,
 template <class Message>
 void RemoteTransport::fetch(const Message& message, size_t first, size_t count,
                             const std::vector<BlockMemory>& blocks, ByteRange range,
-                            const Patience& to_ask, const Patience& patience, GetOutcome* outcome,
+                            const CallLimits& limits, const Patience& patience, GetOutcome* outcome,
                             TooSmall* too_small) {
   const std::span<Status> statuses = std::span(outcome->statuses).subspan(first, count);
   Io io = Io::kDone;
   wire::Blocks answer;
+  Patience to_ask = patience;  // from now: a lane may have waited for a thread
+  to_ask.deadline = std::min(patience.deadline, patience_to_ask(limits).deadline);
   Remote::Line line = remote_->take(to_ask, &io);
   if (line) io = line.link->ask(message, &answer, to_ask);
   std::vector<Stream::Block> coming;
@@ -430,14 +432,13 @@ GetOutcome RemoteTransport::fetch_keys(std::span<const BlockKey> keys,
                                        const std::vector<BlockMemory>& blocks,
                                        const CallLimits& limits) {
   const Patience patience = patience_of(limits);
-  const Patience to_ask = patience_to_ask(limits);
   GetOutcome outcome = in_lanes(blocks, [&](size_t first, size_t count, auto* out, auto* small) {
     wire::Get message;
     const auto asked_for = keys.subspan(first, count);
     message.keys.assign(asked_for.begin(), asked_for.end());
     for (size_t i = 0; i < count; ++i) message.room.push_back(blocks[first + i].bytes());
-    message.wait_ns = for_disk(to_ask);
-    fetch(message, first, count, blocks, {}, to_ask, patience, out, small);
+    message.wait_ns = for_disk(patience_to_ask(limits));
+    fetch(message, first, count, blocks, {}, limits, patience, out, small);
   });
   // The owner looks for itself whether it was the wire or the block.
   for (size_t i = 0; i < keys.size(); ++i) {
@@ -455,7 +456,6 @@ GetOutcome RemoteTransport::fetch_leased(const RemoteLeases& leases, size_t firs
                                          const std::vector<BlockMemory>& blocks, ByteRange range,
                                          const CallLimits& limits) {
   const Patience patience = patience_of(limits);
-  const Patience to_ask = patience_to_ask(limits);
   GetOutcome outcome = in_lanes(blocks, [&](size_t from, size_t count, auto* out, auto* small) {
     if (leases.ended || leases.incarnation != remote_->incarnation()) {
       mark_revoked(out);
@@ -464,7 +464,7 @@ GetOutcome RemoteTransport::fetch_leased(const RemoteLeases& leases, size_t firs
     wire::Read message{
         leases.id, static_cast<uint32_t>(first + from), {}, range.first, range.bytes};
     for (size_t i = 0; i < count; ++i) message.room.push_back(blocks[from + i].bytes());
-    fetch(message, from, count, blocks, range, to_ask, patience, out, small);
+    fetch(message, from, count, blocks, range, limits, patience, out, small);
   });
   for (size_t i = 0; i < blocks.size(); ++i) {
     if (outcome.statuses[i] == Status::kCorrupt) complain(leases, first + i);

@@ -106,6 +106,7 @@ bool Blocks::evict_one(SizeClass size_class, const EvictionLimits& limits) {
 std::optional<Blocks::AgedFrame> Blocks::oldest_frame(SizeClass own, Stamp limit,
                                                       std::span<const uint32_t> passed) {
   constexpr size_t kNotedShare = 16;
+  constexpr uint32_t kSkipsMin = 16, kFramesPerSkip = 64;
   const auto stamp_of = [&](uint32_t frame) -> Stamp {  // 0: it cannot go
     const FrameUse& use = frames_[frame];
     const Stamp youngest = use.youngest.load(std::memory_order_relaxed);
@@ -115,8 +116,11 @@ std::optional<Blocks::AgedFrame> Blocks::oldest_frame(SizeClass own, Stamp limit
     return stays ? 0 : youngest;
   };
   const std::lock_guard lock(old_frames_mutex_);
-  auto& [noted, none_before] = old_frames_[own];
-  if (limit <= none_before) return std::nullopt;
+  auto& [noted, none_before, skips] = old_frames_[own];
+  if (limit <= none_before && skips > 0) {
+    --skips;
+    return std::nullopt;
+  }
   while (!noted.empty() && stamp_of(noted.back().second) != noted.back().first) noted.pop_back();
   if (noted.empty()) {
     counters_.frame_scans.fetch_add(1, std::memory_order_relaxed);
@@ -129,6 +133,8 @@ std::optional<Blocks::AgedFrame> Blocks::oldest_frame(SizeClass own, Stamp limit
   }
   if (noted.empty() || noted.back().first >= limit) {
     none_before = noted.empty() ? batch_.load() << kDepthBits : noted.back().first;
+    skips = passed.empty() ? std::max(kSkipsMin, segment_.num_frames() / kFramesPerSkip) : 0;
+    noted.clear();
     return std::nullopt;
   }
   const AgedFrame oldest = noted.back();

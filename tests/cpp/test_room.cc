@@ -268,7 +268,14 @@ TEST_CASE("background eviction seldom looks at all frames") {
       REQUIRE(core.blocks.refill_reserves());
     }
     CHECK(core.blocks.counters().evictions > 1000);
-    CHECK(core.blocks.counters().frame_scans < 10);
+    CHECK(core.blocks.counters().frame_scans < core.blocks.counters().evictions / 10);
+    if (!pinned_frame) continue;
+    REQUIRE(core.blocks.unpin(key_of(10'000), core.space));
+    for (uint32_t block = 2000; block < 2020; ++block) {
+      REQUIRE(put_block(core, block, 16 << 10) == Status::kOk);
+      REQUIRE(core.blocks.refill_reserves());
+    }
+    CHECK(!core.blocks.holds(key_of(10'001), core.space));  // but often enough
   }
 }
 
