@@ -6,6 +6,7 @@ import signal
 import socket
 import subprocess
 import sys
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -262,10 +263,27 @@ def test_a_second_signal_ends_it_at_once() -> None:
         assert process.stdout.readline() == "there:1\n"
         process.send_signal(signal.SIGTERM)
         assert process.stdout.readline() == "stopping 2000000000\n"
-        process.send_signal(signal.SIGTERM)
+        while process.poll() is None:  # at first it is taken for an echo
+            process.send_signal(signal.SIGTERM)
+            time.sleep(0.1)
         _, stderr = process.communicate(timeout=30)
     assert process.returncode == 1
     assert stderr.splitlines()[-1] == 'kvstore node: warning: ended at once reason="second signal"'
+
+
+def test_a_signal_that_comes_twice_at_once_is_one() -> None:
+    code = SLOW_TO_STOP.replace("time.sleep(60)", "os.kill(os.getpid(), 15); return True")
+    with subprocess.Popen(
+        [sys.executable, "-c", f"import os\n{code}"],
+        stdout=subprocess.PIPE,
+        stderr=subprocess.PIPE,
+        text=True,
+    ) as process:
+        assert process.stdout is not None
+        assert process.stdout.readline() == "there:1\n"
+        process.send_signal(signal.SIGTERM)
+        _, stderr = process.communicate(timeout=30)
+    assert process.returncode == 0, stderr
 
 
 def test_a_stop_that_fails_is_no_success() -> None:

@@ -50,6 +50,13 @@ def test_flags_go_before_environment_before_file_before_defaults(
     assert told(monkeypatch) == NodeOptions()
 
 
+def test_one_address_in_the_file_needs_no_list(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    config = write_private(tmp_path / "a.toml", '[node]\nlisten = "localhost:2"\n')
+    assert told(monkeypatch, "--config", str(config)) == NodeOptions(listen=("localhost:2",))
+
+
 VALUES: dict[str, tuple[str, str, Any]] = {  # as a variable, as TOML, and what it is
     "listen": ("[::1]:1 localhost:2", '["[::1]:1", "localhost:2"]', ("[::1]:1", "localhost:2")),
     "socket": ("a b", '"a b"', "a b"),

@@ -33,7 +33,11 @@ def read_config(context: typer.Context, path: Path | None) -> Path | None:
     if path is not None:
         with exits():
             known = {str(each.name) for each in context.command.params} - {"config"}
-            context.default_map = _options_in(path, known)
+            lists = {each.name for each in context.command.params if each.multiple}
+            context.default_map = {
+                name: [value] if name in lists and isinstance(value, str) else value
+                for name, value in _options_in(path, known).items()
+            }
     return path
 
 

@@ -37,6 +37,7 @@ if TYPE_CHECKING:
 LOCK_TIMEOUT_S: Final = 5.0
 SOCKET_TIMEOUT_S: Final = 1.0
 EXIT_STOPPED: Final = 0
+ECHO_S = 0.5  # `timeout` signals a process and then its group: so soon, that is no second signal
 EXIT_CUT_SHORT: Final = 1
 STDIN: Final = 0
 
@@ -210,11 +211,14 @@ def _stop(
     for descriptor in (done, signals, server.event_fd()):
         poller.register(descriptor, select.POLLIN)
     threading.Thread(target=stop, daemon=True).start()
+    echo_until = time.monotonic() + ECHO_S
     ready: set[int] = set()
     while done not in ready:
         ready = {descriptor for descriptor, _ in poller.poll()}
         _log_events(server, log)
-        if signals in ready:
+        if signals in ready and time.monotonic() < echo_until:
+            os.read(signals, 64)
+        elif signals in ready:
             log.write("warning", "ended at once", {"reason": "second signal"})
             if path:
                 Path(path).unlink(missing_ok=True)
