@@ -38,8 +38,10 @@ def test_an_engine_that_does_not_tokenise_in_time_gets_no_request(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     tokenize = endpoint.Endpoint.tokenize
+    tried: list[str] = []  # counted here: the limit may pass before the engine hears of it
 
     async def impatient(self: endpoint.Endpoint, asked: Any, _: float) -> list[int] | None:
+        tried.append(self._url)
         return await tokenize(self, asked, 0.01 if HOSTS[0] in self._url else 3600.0)
 
     async def never(_: endpoint.Endpoint) -> str:
@@ -54,7 +56,9 @@ def test_an_engine_that_does_not_tokenise_in_time_gets_no_request(
         engines[0].broken = "hangs"
         for number in range(4):
             assert (await ask(client, url, f"{number} " * 100))[0] == 200
-        assert [engine.asked for engine in engines] == [1, 8]
+        assert sum(HOSTS[0] in each for each in tried) == 1
+        assert engines[0].asked <= 1
+        assert engines[1].asked == 8
 
     run(test, said)
     assert sum("100 tokens" in line for line in said) == 4
