@@ -49,7 +49,7 @@ Remote::~Remote() { end(); }
 void Remote::leave(bool views_open) {
   Nanos deadline = patience_to_give_back().deadline;
   std::unique_lock lock(mutex_);
-  // What cannot be said now needs the connection later.
+  // A timeout drops the connection. Wait the full time if releases must still go over it.
   if (views_open || debts_.size() > kLastReleasesMax) deadline = patience().deadline;
   if (control_ == nullptr) return;
   auto control = std::move(control_);

@@ -357,7 +357,7 @@ void RemoteTransport::fetch(const Message& message, size_t first, size_t count,
   const std::span<Status> statuses = std::span(outcome->statuses).subspan(first, count);
   Io io = Io::kDone;
   wire::Blocks answer;
-  Patience to_ask = patience;  // from now: a lane may have waited for a thread
+  Patience to_ask = patience;  // its time starts here: the lane may have waited for a thread
   to_ask.deadline = std::min(patience.deadline, patience_to_ask(limits).deadline);
   Remote::Line line = remote_->take(to_ask, &io);
   if (line) io = line.link->ask(message, &answer, to_ask);

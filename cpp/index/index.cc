@@ -62,16 +62,7 @@ void Index::strike_off(NodeNumber node) {
 
 // ---- one of the tables -------------------------------------------------------------------------
 
-uint64_t Index::hash(const BlockKey& key) const {
-  uint64_t mixed = seed_;
-  for (size_t at = 0; at < kKeyBytes; at += 8) {
-    uint64_t word;
-    memcpy(&word, key.bytes.data() + at, 8);
-    mixed = (mixed ^ word) * 0x9E3779B97F4A7C15ULL;
-    mixed ^= mixed >> 32;
-  }
-  return mixed;
-}
+uint64_t Index::hash(const BlockKey& key) const { return hash_key(key, seed_); }
 
 uint32_t Index::home(uint64_t hash, uint32_t capacity) {
   return static_cast<uint32_t>((hash >> 16 & UINT32_MAX) * capacity >> 32);

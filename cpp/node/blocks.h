@@ -369,7 +369,7 @@ class Blocks {
   struct OldFrames {
     std::vector<AgedFrame> noted;  // the oldest, the very oldest last
     Stamp none_before = 0;         // a search found none older than this
-    uint32_t skips = 0;            // searches left that believe it: held frames may have come free
+    uint32_t skips = 0;            // calls until the next scan; held frames may be free by then
   };
   std::mutex old_frames_mutex_;
   std::array<OldFrames, kLargeClass + 1> old_frames_;  // guarded by it

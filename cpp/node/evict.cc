@@ -51,8 +51,7 @@ bool Blocks::evict_for(const Shape& shape, const EvictionLimits& limits) {
   const bool steal =
       other_oldest != kNoStamp &&
       (own_oldest == kNoStamp || age(other_oldest) > kStealAgeRatio * age(own_oldest));
-  // That block's own frame may be held or in use: no frame goes for it that has anything younger
-  // than our own oldest.
+  // Take a frame only if every block in it is older than our own oldest.
   if (steal && evict_beside(own, {std::min(limits.stamp, own_oldest), limits.unwritten}))
     return true;
   if (evict_one(own, limits)) return true;
