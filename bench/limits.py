@@ -19,6 +19,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
+from pathlib import Path
 
 import numpy as np
 import numpy.typing as npt
@@ -271,7 +272,8 @@ print((anonymous() + shared() - before) / count)
 def memory_beside_payload(count: int, size: int) -> float:
     """Bytes a block of private and header memory, in a fresh process (the pool is populated)."""
     command = [sys.executable, "-c", MEMORY_PROGRAM, str(count), str(size)]
-    return float(subprocess.run(command, capture_output=True, text=True, check=True).stdout)
+    # Not in the project's root: the sources there would hide the installed package.
+    return float(subprocess.check_output(command, text=True, cwd=Path(__file__).parent))
 
 
 def open_seconds(dram: int) -> float:

@@ -102,6 +102,12 @@ def test_help_teaches_by_example_in_80_columns(
     assert max(map(len, done.stdout.splitlines())) <= 80
 
 
+def test_help_has_its_short_flag(run: Run) -> None:
+    done = run("sim", "cache", "-h")
+    assert done.returncode == 0
+    assert "--capacity-blocks" in done.stdout
+
+
 def test_replay_says_first_how_much_memory_it_takes(run: Run, trace: Path) -> None:
     done = run("replay", trace, "--block-bytes", "64KiB", "--capacity-blocks", 64, "--json")
     assert done.returncode == 0, done.stderr

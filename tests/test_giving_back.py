@@ -3,6 +3,7 @@
 import contextlib
 import os
 import threading
+import time
 from pathlib import Path
 
 import pytest
@@ -77,12 +78,25 @@ def memory_files() -> set[int]:
     return found
 
 
+def mapped_ranges(inode: int) -> set[str]:
+    lines = Path("/proc/self/maps").read_text().splitlines()
+    rows = [line.split() for line in lines if "memfd:" in line]
+    return {row[0] for row in rows if int(row[4]) == inode}
+
+
 def test_the_memory_of_a_dead_node_is_free_before_the_next_one_starts(tmp_path: Path) -> None:
     before = memory_files()
-    with NodeProcess(tmp_path) as node, connect(node, "shm") as store:
-        assert memory_files() - before
+    with NodeProcess(tmp_path, dram=256 * MIB) as node, connect(node, "shm") as store:
+        assert store.settle(30)
+        (pool,) = memory_files() - before
+        whole = mapped_ranges(pool)
+        assert whole
         node.kill()
-        until(lambda: memory_files() <= before)
+        deadline = time.monotonic() + 30
+        while left := mapped_ranges(pool):
+            assert left == whole or pool not in memory_files(), "a last close holds up all sockets"
+            assert time.monotonic() < deadline
+        assert pool not in memory_files()
         node.start()
         until(lambda: store.put(["b"], [bytes(MIB)]).ok)
 

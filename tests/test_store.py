@@ -8,6 +8,7 @@ import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -25,7 +26,7 @@ from builders import (
 )
 
 import kvstore
-from kvstore import BlockSpec, Status
+from kvstore import BlockSpec, Status, _core
 
 GEOMETRY: dict[str, Any] = {"layers": 2, "kv_heads": 2, "head_dim": 32}
 TOKENS = list(range(100, 260))  # ten blocks of 16
@@ -361,6 +362,12 @@ def test_hits_after_clear_are_never_older_than_the_clear() -> None:
         assert all(future.result() for future in [pool.submit(write, i) for i in range(writers)])
         assert sum(reader.result() for reader in readers) > 10
         assert cleared.result() > 5
+
+
+def test_the_names_of_a_put_are_hashed_in_one_call() -> None:
+    with opened() as store, mock.patch.object(_core, "text_keys", wraps=_core.text_keys) as hashed:
+        assert store.put(names(100), [b"x"] * 100).ok
+    assert hashed.call_count == 1
 
 
 def use_a_store(barrier: Any) -> None:

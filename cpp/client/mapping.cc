@@ -67,6 +67,9 @@ Mapping::Mapping() : owner_(getpid()) {}
 
 Mapping::~Mapping() {
   if (getpid() != owner_) return;
+  // The last reference to a dead node's memory frees it, which is slow. That must not be the
+  // descriptor: while one closes, no thread can open or close a socket.
+  data_.reset();
   unmap(readable_, bytes_);
   unmap(writable_.load(), bytes_);
   unmap(const_cast<SlotHeader*>(headers_), header_bytes_);

@@ -21,7 +21,12 @@ from kvstore.cli.replay import demo_command, replay_command, trace_app
 from kvstore.cli.sim import sim_app
 from kvstore.cli.ssd import ssd_app
 
-app = typer.Typer(no_args_is_help=True, add_completion=False, rich_markup_mode=None)
+app = typer.Typer(
+    no_args_is_help=True,
+    add_completion=False,
+    rich_markup_mode=None,
+    context_settings={"help_option_names": ["-h", "--help"]},
+)
 app.add_typer(trace_app, name="trace")
 app.add_typer(bench_app, name="bench")
 app.add_typer(sim_app, name="sim")

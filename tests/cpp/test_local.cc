@@ -184,4 +184,20 @@ TEST_CASE("what is held all the time is never missed while the index grows and s
   CHECK(invented == 0);
 }
 
+TEST_CASE("an audit reports a slot that is lost but not one that is on its way") {
+  const auto node = open_node();
+  bool agreed = false;
+  for (int attempt = 0; attempt < 100 && !agreed; ++attempt) {  // the worker may be too late
+    const auto taken = node->pool().take(4096);
+    REQUIRE(taken.has_value());
+    CHECK(node->audit() != "");
+    const std::jthread worker([&] {
+      std::this_thread::sleep_for(std::chrono::milliseconds(20));
+      node->blocks().abort(taken->slot);
+    });
+    agreed = node->audit().empty();
+  }
+  CHECK(agreed);
+}
+
 }  // namespace kvstore
