@@ -191,13 +191,8 @@ def test_subprocesses_between_gets_disturb_nothing() -> None:
             assert reads_back(store)
 
 
-def shared_memory() -> tuple[list[str], int]:
-    """What stands in /dev/shm, and the machine's shared memory in bytes."""
-    meminfo = Path("/proc/meminfo").read_text().split()
-    return sorted(os.listdir("/dev/shm")), int(meminfo[meminfo.index("Shmem:") + 1]) << 10
-
-
 def test_killed_process_leaves_no_shared_memory() -> None:
+    """The kernel frees memory that has no name, unless another process holds it."""
     code = """
 import kvstore, time
 from builders import ANY, MIB
@@ -207,21 +202,18 @@ hit = store.match_prefix(["k"]).__enter__()
 print("ready", flush=True)
 time.sleep(60)
 """
-    names_before, bytes_before = shared_memory()
-    for _ in range(5):
-        with subprocess.Popen(
-            [sys.executable, "-c", code],
-            stdout=subprocess.PIPE,
-            env=same_package(),
-        ) as child:
-            assert child.stdout is not None
-            assert child.stdout.readline() == b"ready\n"
-            child.kill()
-    deadline = time.monotonic() + 10
-    while shared_memory()[1] > bytes_before + 160 * MIB:  # five pools would be 320 MiB
-        assert time.monotonic() < deadline
-        time.sleep(0.1)
-    assert shared_memory()[0] == names_before
+    command = [sys.executable, "-c", code]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, env=same_package()) as child:
+        assert child.stdout is not None
+        assert child.stdout.readline() == b"ready\n"
+        folder = Path(f"/proc/{child.pid}")
+        rows = [line.split() for line in (folder / "maps").read_text().splitlines()]
+        files = [os.readlink(link) for link in (folder / "fd").iterdir()]
+        children = (folder / f"task/{child.pid}/children").read_text()
+        child.kill()
+    assert {row[5].split(":")[0] for row in rows if row[1] == "rw-s"} == {"/memfd"}
+    assert not [file for file in files if file.startswith("/dev/shm/")]
+    assert not children
 
 
 @pytest.mark.parametrize("how", ["fork", "subprocess"])
