@@ -67,8 +67,8 @@ Mapping::Mapping() : owner_(getpid()) {}
 
 Mapping::~Mapping() {
   if (getpid() != owner_) return;
-  // The last reference to a dead node's memory frees it, which is slow. That must not be the
-  // descriptor: while one closes, no thread can open or close a socket.
+  // Close first, so that unmapping frees a dead node's memory. Freeing is slow, and closing holds a
+  // lock that every thread needs to open or close a socket.
   data_.reset();
   unmap(readable_, bytes_);
   unmap(writable_.load(), bytes_);
