@@ -40,7 +40,9 @@ card := $(build)/libcard.so
 # bench/gpu.cc: that it works is seen here, not on the day there is a GPU.
 gpu := $(build)/gpu
 
-export ASAN_OPTIONS ?= detect_stack_use_after_return=1:strict_string_checks=1
+# intercept_tls_get_addr: when UCX's thread-local block happens to begin 16 bytes into a page, GCC 12's
+# runtime takes those bytes for its bounds, and the leak check crashes at exit. Leaks are still found.
+export ASAN_OPTIONS ?= detect_stack_use_after_return=1:strict_string_checks=1:intercept_tls_get_addr=0
 export UBSAN_OPTIONS ?= print_stacktrace=1
 # The threshold: mapping the shadow of each large buffer anew costs more than clearing it.
 export TSAN_OPTIONS ?= halt_on_error=1:second_deadlock_stack=1:clear_shadow_mmap_threshold=33554432:suppressions=$(CURDIR)/thread.supp
