@@ -33,7 +33,8 @@ struct Transfer {
   // Results; constant once done.
   PutOutcome put;
   GetOutcome get;
-  std::optional<Matched> matched;  // none: the node could not be asked
+  std::optional<Matched> matched;         // none: the node could not be asked
+  std::optional<std::vector<bool>> held;  // none: nobody could be asked
 };
 
 class Transfers {

@@ -299,6 +299,17 @@ std::vector<bool> ClusterTransport::exists(std::span<const BlockKey> keys) {
   return held;
 }
 
+std::vector<bool> ClusterTransport::match_each(std::span<const BlockKey> keys) {
+  std::vector<bool> held;
+  for (const Run& run : locate(keys, false, true))
+    held.insert(held.end(), run.blocks, !run.holders.empty());
+  held.resize(keys.size());
+  const auto answers = [&](const MemberPtr& member) { return store_of(*member, 0) != nullptr; };
+  if (!master_->answers() && std::ranges::none_of(*members(), answers))
+    throw std::system_error(std::make_error_code(std::errc::not_connected), kNoNode);
+  return held;
+}
+
 // ---- put ---------------------------------------------------------------------------------------
 
 // Where a new chain goes, in order: replicas stand on different machines if there are any.

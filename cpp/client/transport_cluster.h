@@ -51,6 +51,7 @@ class ClusterTransport final : public Transport {
                  const CallLimits& limits) override;
   Matched match(std::span<const BlockKey> keys, size_t skip, uint16_t ranks) override;
   std::vector<bool> exists(std::span<const BlockKey> keys) override;
+  std::vector<bool> match_each(std::span<const BlockKey> keys) override;
   // REQUIRES: run. The leases are of as many nodes as the run is spread over.
   std::shared_ptr<LeaseBatch> lookup(std::span<const BlockKey> keys, size_t skip,
                                      bool run) override;

@@ -260,6 +260,26 @@ std::vector<bool> RemoteTransport::exists(std::span<const BlockKey> keys) {
   return {held.begin(), held.end()};
 }
 
+// The reply to Exists carries no version, so an empty Match follows it in the same round trip.
+std::vector<bool> RemoteTransport::match_each(std::span<const BlockKey> keys) {
+  if (remote_->silent()) fail(Io::kLost);
+  Patience patience = remote_->patience();
+  patience.deadline = monotonic_now() + remote_->options().locate;
+  wire::Held held;
+  wire::Matched matched;
+  Io io = Io::kDone;
+  Remote::Line line = remote_->take(patience, &io);
+  if (line) io = line.link->say(wire::Exists{{keys.begin(), keys.end()}}, patience);
+  if (io == Io::kDone) io = line.link->say(wire::Match{}, patience);
+  if (io == Io::kDone) io = line.link->hear(&held, patience);
+  if (io == Io::kDone) io = line.link->hear(&matched, patience);
+  const uint64_t incarnation = line.incarnation;
+  remote_->give(std::move(line), io == Io::kDone);
+  if (io != Io::kDone || held.held.size() != keys.size()) fail(io);
+  remote_->saw_version(matched.namespace_version, incarnation);
+  return {held.held.begin(), held.held.end()};
+}
+
 namespace {
 
 // What follows counts on parts of some bytes each.

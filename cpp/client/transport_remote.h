@@ -69,6 +69,7 @@ class RemoteTransport final : public Transport,
                  const CallLimits& limits) override;
   Matched match(std::span<const BlockKey> keys, size_t skip, uint16_t ranks) override;
   std::vector<bool> exists(std::span<const BlockKey> keys) override;
+  std::vector<bool> match_each(std::span<const BlockKey> keys) override;
   std::shared_ptr<LeaseBatch> lookup(std::span<const BlockKey> keys, size_t skip,
                                      bool run) override;
   GetOutcome read(LeaseBatch& leases, size_t first, const std::vector<BlockMemory>& blocks,

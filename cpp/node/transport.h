@@ -144,6 +144,9 @@ class Transport {
   // the sibling shards.
   virtual Matched match(std::span<const BlockKey> keys, size_t skip, uint16_t ranks) = 0;
   virtual std::vector<bool> exists(std::span<const BlockKey> keys) = 0;
+  // Answers as `exists` does, for a scheduler that uses it in place of `match`: it also refreshes
+  // version(), a master counts it, and it throws system_error if nobody could be asked.
+  virtual std::vector<bool> match_each(std::span<const BlockKey> keys) { return exists(keys); }
   virtual std::shared_ptr<LeaseBatch> lookup(std::span<const BlockKey> keys, size_t skip,
                                              bool run) = 0;
   // Fills items [first, first + blocks.size()).

@@ -224,6 +224,8 @@ class Store {
                                       const pybind11::object& owner);
   std::shared_ptr<Transfer> match_async(const pybind11::buffer& keys, size_t skip, uint16_t ranks,
                                         const pybind11::object& owner);
+  std::shared_ptr<Transfer> exists_async(const pybind11::buffer& keys,
+                                         const pybind11::object& owner);
   pybind11::list drain();  // owners
   bool wait(const std::shared_ptr<Transfer>& transfer, int64_t timeout_ns);
   void cancel(Transfer& transfer);

@@ -121,6 +121,19 @@ std::shared_ptr<Transfer> Store::match_async(const py::buffer& keys, size_t skip
       transport_->local(), nullptr, owner);
 }
 
+std::shared_ptr<Transfer> Store::exists_async(const py::buffer& keys, const py::object& owner) {
+  const Call call(*this);
+  return submit(
+      [store = transport_, wanted = to_keys(keys)](Transfer& transfer) {
+        try {
+          transfer.held = store->match_each(wanted);
+        } catch (const std::system_error&) {
+          transfer.held = std::nullopt;
+        }
+      },
+      transport_->local(), nullptr, owner);
+}
+
 py::list Store::drain() {
   const Call call(*this);
   std::vector<Held> collected = take_back_abandoned();
@@ -176,6 +189,7 @@ void bind_async(py::module_& m, StoreClass& store) {
   store.def("put_async", &Store::put_async)
       .def("get_async", &Store::get_async)
       .def("match_async", &Store::match_async)
+      .def("exists_async", &Store::exists_async)
       .def("drain", &Store::drain)
       .def("wait", &Store::wait)
       .def("cancel", &Store::cancel)
@@ -191,6 +205,11 @@ void bind_async(py::module_& m, StoreClass& store) {
            [](const Transfer& self, const Buffers& buffers) {
              return to_python(self.get, buffers.blocks());
            })
+      .def_property_readonly("held",
+                             [](const Transfer& self) -> py::object {
+                               if (!self.held) return py::none();
+                               return py::bytes(std::string(self.held->begin(), self.held->end()));
+                             })
       .def_property_readonly("matched",
                              [](const Transfer& self) { return to_python(self.matched); });
 }
