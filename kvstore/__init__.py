@@ -49,6 +49,9 @@ from kvstore.errors import (
     StoreClosed,
     ViewsRefused,
 )
+from kvstore.group_cache import GroupCache
+from kvstore.group_match import GroupMatch, PendingMatch
+from kvstore.groups import GroupSpec, KVGroup, Span
 from kvstore.hit import Hit, Match, Writing
 from kvstore.keys import Keys
 from kvstore.paged import Drained, PagedCache
@@ -72,8 +75,12 @@ __all__ = [
     "Drained",
     "ForkedStore",
     "GetResult",
+    "GroupCache",
+    "GroupMatch",
+    "GroupSpec",
     "Hit",
     "InvalidArgument",
+    "KVGroup",
     "Keys",
     "KvstoreError",
     "LeaseRevoked",
@@ -83,7 +90,9 @@ __all__ = [
     "NodeUnavailable",
     "NotEnoughMemory",
     "PagedCache",
+    "PendingMatch",
     "PutResult",
+    "Span",
     "SpecMismatch",
     "StaleKeys",
     "Status",

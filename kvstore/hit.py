@@ -22,13 +22,13 @@ class Match:
 
     `blocks` and `tokens` count what follows the skipped blocks. `by_node`: how far each node holds
     the run, by its address ("local" in process), the longest first. A run may go on from node to
-    node, and be longer than any of these. Empty if nobody could be asked: that too is
-    a miss. `on_disk`: of the blocks, those that a hit reads from an SSD first.
+    node, and be longer than any of these. `answered` is false if nobody could be asked, which is
+    a miss too. `on_disk`: of the blocks, those that a hit reads from an SSD first.
     """
 
     __slots__ = (
         *("_array", "_hit", "_native", "_skip_blocks", "_spec", "_timeout_ns"),
-        *("blocks", "by_node", "on_disk"),
+        *("answered", "blocks", "by_node", "on_disk"),
     )
 
     def __init__(
@@ -41,6 +41,7 @@ class Match:
         by_node: dict[str, int],
         on_disk: int,
         timeout_ns: int,
+        answered: bool = True,
     ) -> None:
         self._spec = spec
         self._native = native
@@ -51,6 +52,7 @@ class Match:
         self.blocks = blocks
         self.by_node = by_node
         self.on_disk = on_disk
+        self.answered = answered
 
     @property
     def tokens(self) -> int:

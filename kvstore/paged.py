@@ -13,7 +13,7 @@ import contextlib
 import logging
 import threading
 from collections.abc import Hashable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, overload
 
 import numpy as np
@@ -39,25 +39,32 @@ class Drained:
     saved, loaded: tags whose saves, or loads, have all ended, well or not.
     failed_pages: pages of these loads whose block did not come; their KV must be computed.
     failed_saves: tags of these saves of which not every block is in the store.
+    failed_loads: tags of these loads of which not every block came.
     """
 
     saved: set[Hashable]
     loaded: set[Hashable]
     failed_pages: set[int]
     failed_saves: set[Hashable]
+    failed_loads: set[Hashable] = field(default_factory=set, compare=False)
 
 
 @dataclass(frozen=True, slots=True)
 class _UnderWay:
-    """A transfer in the background."""
+    """A transfer in the background; without one, a call that had nothing to move."""
 
     tag: Hashable
     loads: bool
     pages: npt.NDArray[np.int64]
-    transfer: Transfer[PutResult] | Transfer[GetResult]
+    transfer: Transfer[PutResult] | Transfer[GetResult] | None
+
+    def done(self) -> bool:
+        return self.transfer is None or self.transfer.done()
 
     def failed_pages(self) -> npt.NDArray[np.int64]:
         """Once it is done."""
+        if self.transfer is None:
+            return self.pages
         try:
             return self.pages[self.transfer.wait().codes > Status.EXISTS]
         except Exception as error:  # of whatever kind: an engine's loop goes on
@@ -66,7 +73,97 @@ class _UnderWay:
             return self.pages
 
 
-class PagedCache:
+class PageTransfers:
+    """The background transfers of one pool of pages: which have ended, and which touch a page."""
+
+    def __init__(self, native: _core.Store, transfers: Transfers, timeout_s: float) -> None:
+        self._native = native
+        self._transfers = transfers
+        self._timeout_s = timeout_s
+        self._lock = threading.Lock()
+        self._under_way: list[_UnderWay] = []  # guarded by _lock; drained or not
+
+    def _start_save(
+        self,
+        tag: Hashable,
+        pages: npt.NDArray[np.int64],
+        buffers: _core.Buffers,
+        keys: tuple[npt.NDArray[np.uint8], int, list[str | bytes]],
+        timeout_ns: int,
+    ) -> None:
+        """The pages are those of the last of `keys`, which are as `resolve_keys` returns them."""
+        array, version, texts = keys
+        transfer = Transfer(self._transfers, buffers, lambda done: PutResult(*done.put_result()))
+        skip = len(array) - len(pages)
+        self._native.put_async(array, buffers, skip, True, version, texts, timeout_ns, transfer)
+        self._follow(_UnderWay(tag, False, pages, transfer))
+
+    def _start_load(
+        self,
+        tag: Hashable,
+        pages: npt.NDArray[np.int64],
+        buffers: _core.Buffers,
+        array: npt.NDArray[np.uint8],
+        timeout_ns: int,
+        strided: tuple[int, int, int] | None = None,
+    ) -> None:
+        transfer = Transfer(
+            self._transfers, buffers, lambda done: GetResult(*done.get_result(buffers))
+        )
+        self._native.get_async(
+            array, buffers, timeout_ns, transfer, *([strided] if strided else [])
+        )
+        self._follow(_UnderWay(tag, True, pages, transfer))
+
+    def _nothing_to_move(self, tag: Hashable, *, loads: bool) -> None:
+        self._follow(_UnderWay(tag, loads, np.zeros(0, np.int64), None))
+
+    def _follow(self, transfer: _UnderWay) -> None:
+        with self._lock:
+            self._under_way.append(transfer)
+
+    def drain(self) -> Drained:
+        """What has ended since the last call. Never waits."""
+        with self._lock:
+            unfinished = {(t.loads, t.tag) for t in self._under_way if not t.done()}
+            ended = [t for t in self._under_way if (t.loads, t.tag) not in unfinished]
+            self._under_way = [t for t in self._under_way if (t.loads, t.tag) in unfinished]
+        drained = Drained(set(), set(), set(), set())
+        for transfer in ended:
+            failed = transfer.failed_pages()
+            if transfer.loads:
+                drained.loaded.add(transfer.tag)
+                drained.failed_pages.update(failed.tolist())
+                if len(failed):
+                    drained.failed_loads.add(transfer.tag)
+            else:
+                drained.saved.add(transfer.tag)
+                if len(failed):
+                    drained.failed_saves.add(transfer.tag)
+        return drained
+
+    def fence(self, pages: Any = None) -> None:
+        """Returns once no background transfer touches these pages (None: any page). Each ends by
+        its own timeout, so this does too. The engine calls it before it writes them.
+        """
+        with self._lock:
+            under_way = [t for t in self._under_way if not t.done()]
+        if pages is not None and under_way:
+            wanted = page_numbers(pages, None)
+            under_way = [t for t in under_way if np.isin(t.pages, wanted).any()]
+        for one in under_way:
+            assert one.transfer is not None  # it was not done
+            with contextlib.suppress(Exception):  # `drain` tells of it
+                one.transfer.wait()
+
+    def _timeout_ns(self, timeout: float | None) -> int:
+        seconds = self._timeout_s
+        if timeout is not None:
+            seconds = parse_seconds(timeout, "timeout", zero=True)
+        return int(seconds * 1e9)
+
+
+class PagedCache(PageTransfers):
     """The KV memory of one engine, in pages of `block_tokens` tokens. Made by
     `Store.register_paged`; it ends with the store.
 
@@ -85,16 +182,9 @@ class PagedCache:
         timeout_s: float,
         layers: Any,
     ) -> None:
+        super().__init__(native, transfers, timeout_s)
         self._spec = spec
-        self._native = native
-        self._transfers = transfers
-        self._timeout_s = timeout_s
-        views = _views(spec, layers)
-        assert spec.block_bytes is not None  # as _views has checked
-        dtype = None if spec.opaque else spec.dtype
-        self._pages = _core.Pages(views, spec.block_bytes, dtype)
-        self._lock = threading.Lock()
-        self._under_way: list[_UnderWay] = []  # guarded by _lock; drained or not
+        self._pages = describe_pages(spec, layer_views(spec, layers))
 
     @property
     def num_pages(self) -> int:
@@ -131,18 +221,14 @@ class PagedCache:
         this cache.
         """
         array, version, texts = resolve_keys(self._spec, keys)
-        numbers = _numbers(pages, len(array) - check_skip(skip_blocks, len(array)))
+        numbers = page_numbers(pages, len(array) - check_skip(skip_blocks, len(array)))
         timeout_ns = self._timeout_ns(timeout)
         buffers = self._pages.buffers(numbers, False)
         if tag is None:
             return PutResult(
                 *self._native.put(array, buffers, skip_blocks, True, version, texts, timeout_ns)
             )
-        transfer = Transfer(self._transfers, buffers, lambda done: PutResult(*done.put_result()))
-        self._native.put_async(
-            array, buffers, skip_blocks, True, version, texts, timeout_ns, transfer
-        )
-        self._follow(_UnderWay(tag, False, numbers, transfer))
+        self._start_save(tag, numbers, buffers, (array, version, texts), timeout_ns)
         return None
 
     @overload
@@ -176,64 +262,19 @@ class PagedCache:
         """
         array, _, _ = resolve_keys(self._spec, keys)
         array = array[check_skip(skip_blocks, len(array)) :]
-        numbers = _numbers(pages, len(array))
+        numbers = page_numbers(pages, len(array))
         timeout_ns = self._timeout_ns(timeout)
         buffers = self._pages.buffers(numbers, True)
         if tag is None:
             return GetResult(*self._native.get(array, buffers, timeout_ns))
-        transfer = Transfer(
-            self._transfers, buffers, lambda done: GetResult(*done.get_result(buffers))
-        )
-        self._native.get_async(array, buffers, timeout_ns, transfer)
-        self._follow(_UnderWay(tag, True, numbers, transfer))
+        self._start_load(tag, numbers, buffers, array, timeout_ns)
         return None
-
-    def _follow(self, transfer: _UnderWay) -> None:
-        with self._lock:
-            self._under_way.append(transfer)
-
-    def drain(self) -> Drained:
-        """What has ended since the last call. Never waits."""
-        with self._lock:
-            unfinished = {(t.loads, t.tag) for t in self._under_way if not t.transfer.done()}
-            ended = [t for t in self._under_way if (t.loads, t.tag) not in unfinished]
-            self._under_way = [t for t in self._under_way if (t.loads, t.tag) in unfinished]
-        drained = Drained(set(), set(), set(), set())
-        for transfer in ended:
-            failed = transfer.failed_pages()
-            if transfer.loads:
-                drained.loaded.add(transfer.tag)
-                drained.failed_pages.update(failed.tolist())
-            else:
-                drained.saved.add(transfer.tag)
-                if len(failed):
-                    drained.failed_saves.add(transfer.tag)
-        return drained
-
-    def fence(self, pages: Any = None) -> None:
-        """Returns once no background transfer touches these pages (None: any page). Each ends by
-        its own timeout, so this does too. The engine calls it before it writes them.
-        """
-        with self._lock:
-            under_way = [t for t in self._under_way if not t.transfer.done()]
-        if pages is not None and under_way:
-            wanted = _numbers(pages, None)
-            under_way = [t for t in under_way if np.isin(t.pages, wanted).any()]
-        for one in under_way:
-            with contextlib.suppress(Exception):  # `drain` tells of it
-                one.transfer.wait()
-
-    def _timeout_ns(self, timeout: float | None) -> int:
-        seconds = self._timeout_s
-        if timeout is not None:
-            seconds = parse_seconds(timeout, "timeout", zero=True)
-        return int(seconds * 1e9)
 
     def __repr__(self) -> str:
         return f"PagedCache({self._spec.model!r}, {self.num_pages} pages)"
 
 
-def _numbers(pages: Any, count: int | None) -> npt.NDArray[np.int64]:
+def page_numbers(pages: Any, count: int | None) -> npt.NDArray[np.int64]:
     """Page numbers as an array of ours; `count` of them."""
     numbers = np.array(pages)
     if numbers.size == 0:
@@ -252,7 +293,13 @@ def _numbers(pages: Any, count: int | None) -> npt.NDArray[np.int64]:
 # ---- layers --------------------------------------------------------------------------------------
 
 
-def _views(spec: BlockSpec, layers: Any) -> list[list[Any]]:
+def describe_pages(spec: BlockSpec, views: list[list[Any]]) -> _core.Pages:
+    """The core's description of the pages in these `layer_views`."""
+    assert spec.block_bytes is not None  # as `layer_views` has checked
+    return _core.Pages(views, spec.block_bytes, None if spec.opaque else spec.dtype)
+
+
+def layer_views(spec: BlockSpec, layers: Any) -> list[list[Any]]:
     """Each layer's arrays in the order of a block's bytes, checked as far as shapes tell."""
     if spec.block_bytes is None:
         raise InvalidArgument("the spec leaves the block size open; give it, BlockSpec.block_bytes")
@@ -283,6 +330,8 @@ def _check_shapes(spec: BlockSpec, layer: int, arrays: Sequence[Any]) -> None:
         raise InvalidArgument(f"layer {layer} has {len(arrays)} arrays; pass one, or a pair (K, V)")
     for array in arrays:
         shape = tuple(getattr(array, "shape", ()))
+        if len(shape) == len(expected) + 2:  # a page made of several kernel blocks
+            shape = (*shape[:-3], shape[-3] * shape[-2], shape[-1])
         in_bytes = (*expected[:-1], expected[-1] * DTYPE_BYTES[spec.dtype])
         if shape[1:] in (expected, in_bytes):
             continue

@@ -8,11 +8,12 @@ the bytes without the interpreter. Threads: any; a store may be used from many a
 
 from __future__ import annotations
 
+import functools
 import logging
 import os
 import time
 import weakref
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import fields
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -24,6 +25,9 @@ from kvstore import _core
 from kvstore.arguments import KeysLike, buffers_of, check_skip, fixed_length, resolve_keys, sources
 from kvstore.config import ConnectOptions, StoreOptions, parse_seconds, parse_token, show
 from kvstore.errors import AuditFailed, InvalidArgument, NodeUnavailable
+from kvstore.group_cache import GroupCache
+from kvstore.group_match import GroupMatch, GroupMatcher, PendingMatch
+from kvstore.groups import GroupKeys
 from kvstore.hit import Hit, Match, Writing
 from kvstore.keys import Extra, Keys, TokenIds, make_keys
 from kvstore.local import look_for_ucx, make_node
@@ -248,9 +252,9 @@ class Store:
         blocks, by_node, on_disk = found or (0, {}, 0)
         if found and self.transport != "cluster":
             by_node = {self._place: blocks}
-        timeout_ns = self._timeout_ns(None)
+        timeout_ns, native = self._timeout_ns(None), self._native
         return Match(
-            self.spec, self._native, array, skip_blocks, blocks, by_node, on_disk, timeout_ns
+            self.spec, native, array, skip_blocks, blocks, by_node, on_disk, timeout_ns, bool(found)
         )
 
     def redeem(self, ticket: bytes) -> Hit | None:
@@ -319,6 +323,15 @@ class Store:
         self._native.match_async(array, skip_blocks, checked_ranks, transfer)
         return transfer
 
+    def exists_async(self, keys: KeysLike) -> Transfer[npt.NDArray[np.bool_]]:
+        """`exists` as a transfer, with a match's deadline: it does not wait behind puts and gets.
+        Its `wait` raises NodeUnavailable if nobody could be asked.
+        """
+        array, _, _ = self._resolve(keys)
+        transfer = Transfer(self._transfers, None, _held)
+        self._native.exists_async(array, transfer)
+        return transfer
+
     def event_fd(self) -> int:
         """A descriptor that becomes readable when a transfer has finished; `drain` quiets it."""
         return self._native.event_fd()
@@ -334,10 +347,36 @@ class Store:
         """An engine's own paged KV memory, to save and load by page numbers.
 
         A layer is a view with the axes page, K | V, head, token, element, or a pair (K, V) without
-        the second; opaque specs: page, then any. Raises InvalidArgument, SpecMismatch.
+        the second; the token axis may be two (kernel block, token). Opaque specs: page, then any.
+        Raises InvalidArgument, SpecMismatch.
         """
         timeout_s = self.options.timeout_s
         return PagedCache(self.spec, self._native, self._transfers, timeout_s, layers)
+
+    # ---- KV groups
+
+    def match_groups(self, keys: Keys) -> GroupMatch:
+        """Which lengths of a prompt all groups, ranks and stages of a `GroupSpec` can serve,
+        whatever the tensor-parallel size of who stored them. `keys` is the prompt's whole chain.
+        """
+        return self.match_groups_async(keys).wait()
+
+    def match_groups_async(self, keys: Keys) -> PendingMatch:
+        """`match_groups` in the background."""
+        return PendingMatch(self._matcher, self._resolve(keys)[0], self)
+
+    @functools.cached_property
+    def _matcher(self) -> GroupMatcher:
+        return GroupMatcher(GroupKeys(self.spec))
+
+    def register_groups(self, layers: Mapping[int, Any]) -> GroupCache:
+        """An engine's paged KV memory with several groups over one pool of pages.
+
+        layers: by the number of each group that this worker holds, its layers as `register_paged`
+        takes them. Raises InvalidArgument, SpecMismatch.
+        """
+        timeout_s = self.options.timeout_s
+        return GroupCache(GroupKeys(self.spec), self._native, self._transfers, timeout_s, layers)
 
     # ---- one by one
 
@@ -462,6 +501,12 @@ class Store:
                 f"ranks={ranks!r}; use 1, or the spec's world_size ({self.spec.world_size})"
             )
         return ranks
+
+
+def _held(done: _core.Transfer) -> npt.NDArray[np.bool_]:
+    if done.held is None:
+        raise NodeUnavailable("nobody answered within match_timeout_s")
+    return np.frombuffer(done.held, np.bool_)
 
 
 def _attach(node: _core.Node, spec: BlockSpec) -> _core.Store:

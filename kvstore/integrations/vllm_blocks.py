@@ -1,115 +1,220 @@
-"""vLLM's blocks in the store's terms: what their bytes depend on, and how they lie in memory."""
+"""vLLM's KV cache groups in the store's terms: their kinds, and how their pages lie in memory."""
 
 from __future__ import annotations
 
-import json
-from pathlib import Path
-from typing import Any, Final
+import hashlib
+from dataclasses import dataclass
+from typing import Any, Final, NoReturn
 
 import torch
-from vllm.distributed.parallel_state import get_tensor_model_parallel_rank
-from vllm.v1.core.kv_cache_utils import generate_block_hash_extra_keys
-from vllm.v1.kv_cache_interface import FullAttentionSpec
+from vllm.platforms import current_platform
+from vllm.v1.kv_cache_interface import (
+    ChunkedLocalAttentionSpec,
+    FullAttentionSpec,
+    KVQuantMode,
+    MambaSpec,
+    MLAAttentionSpec,
+    SlidingWindowSpec,
+    group_kernel_blocks,
+    iter_layer_specs,
+)
 
-import kvstore
+from kvstore import KVGroup
 from kvstore.errors import InvalidArgument
-from kvstore.integrations.weights import fingerprint, model_name
 
-_VOLATILE: Final = ("transformers_version", "_name_or_path")  # of a model's config
+# By exact type: a subclass has rules of its own about what a hit needs.
+_KINDS: Final = {
+    FullAttentionSpec: "full",
+    MLAAttentionSpec: "latent",
+    SlidingWindowSpec: "window",
+    ChunkedLocalAttentionSpec: "chunk",
+    MambaSpec: "state",
+}
+_WITHOUT: Final = "start this engine without --kv-transfer-config"
 
 
-def spec_of(vllm_config: Any, kv_cache_config: Any, options: dict[str, Any]) -> kvstore.BlockSpec:
-    """All that the bytes of a block depend on, as rank 0 sees it. Refuses what is not supported."""
+@dataclass(frozen=True, slots=True)
+class HeldGroup:
+    """A group of the store that a worker holds, and the number of vLLM's page table for it."""
+
+    table: int
+    group: KVGroup
+
+
+# ---- what cannot be cached -----------------------------------------------------------------------
+
+
+def check_cacheable(vllm_config: Any, kv_cache_config: Any, *, sync: bool) -> None:
+    """Raises InvalidArgument that names what cannot be cached, and what the user can do."""
     model, parallel = vllm_config.model_config, vllm_config.parallel_config
-    groups = kv_cache_config.kv_cache_groups
-    kinds = sorted({type(group.kv_cache_spec).__name__ for group in groups})
-    if len(groups) != 1 or type(groups[0].kv_cache_spec) is not FullAttentionSpec:
-        raise InvalidArgument(
-            f"{model.model} keeps KV of the kinds {', '.join(kinds)}; only plain full attention "
-            "is supported yet, not hybrid, sliding-window or latent attention"
+
+    def refuse(why: str, advice: str = _WITHOUT) -> NoReturn:
+        raise InvalidArgument(f"kvstore cannot cache {model.model}: {why}; {advice}")
+
+    if model.pooler_config and not model.is_prefix_caching_supported:
+        pooler = model.pooler_config
+        refuse(
+            f"its pooling ({pooler.seq_pooling_type}, {pooler.tok_pooling_type}) over "
+            f"{model.attn_type} attention needs every token to be computed"
         )
-    for name in (
-        *("pipeline_parallel_size", "decode_context_parallel_size"),
-        "prefill_context_parallel_size",
-    ):
-        if getattr(parallel, name, 1) != 1:
-            raise InvalidArgument(f"{name} is {getattr(parallel, name)}; only 1 is supported yet")
-    kv = groups[0].kv_cache_spec
-    return kvstore.BlockSpec(
-        model=options.get("model", model_name(model.model)),
-        weights=_weights(vllm_config, options.get("weights", "")),
-        dtype=str(kv.dtype).removeprefix("torch."),
-        layout=_layout(kv, vllm_config.cache_config.cache_dtype),
-        layers=len(groups[0].layer_names),
-        kv_heads=model.get_total_num_kv_heads(),
-        head_dim=kv.head_size,
-        block_tokens=kv.block_size,
-        world_size=parallel.tensor_parallel_size,
+    specs = _specs(kv_cache_config)
+    if not specs:
+        refuse("it keeps no KV")
+    if model.is_diffusion or any(getattr(spec, "non_causal", False) for spec in specs):
+        refuse("its attention is non-causal, so a prefix's KV depends on the tokens after it")
+    for spec in specs:
+        if type(spec) not in _KINDS:
+            refuse(f"it keeps KV of the kind {type(spec).__name__}")
+        if isinstance(spec, MambaSpec) and spec.mamba_cache_mode != "align":
+            refuse("vLLM keeps no snapshots of its recurrent state", "add --enable-prefix-caching")
+    if any(g.host_resident or not g.enable_kv_transfer for g in kv_cache_config.kv_cache_groups):
+        refuse("a part of its KV is kept outside the paged cache (HiSparse)")
+    for name in ("decode_context_parallel_size", "prefill_context_parallel_size"):
+        if (size := getattr(parallel, name)) != 1:
+            refuse(f"{name} is {size}", f"leave out --{name.replace('_', '-')}")
+    workers = parallel.tensor_parallel_size * parallel.pipeline_parallel_size
+    if parallel.distributed_executor_backend == "external_launcher" and workers > 1:
+        refuse(
+            "under external_launcher each rank has a scheduler, and they would see different hits",
+            "use --distributed-executor-backend mp or ray",
+        )
+    if sync and not (fails_by_page(kv_cache_config) and parallel.pipeline_parallel_size == 1):
+        refuse(
+            'with windows, recurrent state or pipeline stages vLLM cannot recover when a "sync" '
+            "load fails",
+            'leave out "load"',
+        )
+
+
+def fails_by_page(kv_cache_config: Any) -> bool:
+    """Whether vLLM can go on from the first page that did not come. Else it must start again."""
+    return len(kv_cache_config.kv_cache_groups) == 1 and all(
+        isinstance(spec, FullAttentionSpec) for spec in _specs(kv_cache_config)
     )
 
 
-def of_this_rank(spec: kvstore.BlockSpec) -> kvstore.BlockSpec:
-    """In a worker: the spec of its share of the heads."""
-    return spec.with_rank(get_tensor_model_parallel_rank(), spec.world_size)
+def _specs(kv_cache_config: Any) -> list[Any]:
+    groups = kv_cache_config.kv_cache_groups
+    return [spec for group in groups for spec in iter_layer_specs(group.kv_cache_spec)]
 
 
-def _layout(kv: Any, cache_dtype: str) -> str:
+# ---- a worker's groups ---------------------------------------------------------------------------
+
+
+def layers_by_spec(kv_cache_config: Any) -> list[tuple[int, Any, list[str]]]:
+    """Page table, spec and layer names. Layers of one table but of other shapes are set apart."""
+    found = []
+    for table, group in enumerate(kv_cache_config.kv_cache_groups):
+        of_layer = getattr(group.kv_cache_spec, "kv_cache_specs", {})
+        names: dict[Any, list[str]] = {}
+        for name in group.layer_names:
+            names.setdefault(of_layer.get(name, group.kv_cache_spec), []).append(name)
+        found += [(table, spec, layers) for spec, layers in names.items()]
+    return found
+
+
+def describe(
+    vllm_config: Any, spec: Any, layers: dict[str, torch.Tensor], num_pages: int
+) -> tuple[KVGroup, list[Any]]:
+    """The store's group for these layers, and their memory as `register_groups` takes it."""
+    kind = _KINDS[type(spec)]
+    if kind == "latent" and spec.max_tp_shards != 1:
+        kind = "full"  # vLLM does not promise that all ranks hold the same
+    window = 0
+    if kind == "window":
+        window = spec.sliding_window + spec.extra_retained_tokens
+    elif kind == "chunk":
+        window = spec.attention_chunk_size
+    views = [group_kernel_blocks(layer, num_pages) for layer in layers.values()]
+    form: dict[str, Any]
+    if _has_plain_heads(spec, views[0]):
+        form = {
+            "layers": len(views),
+            "kv_heads": _total_heads(vllm_config, spec),
+            "head_dim": spec.head_size,
+            "dtype": str(spec.dtype).removeprefix("torch."),
+            "layout": _cpu_layout(vllm_config, spec, views[0]),
+        }
+        if not form["layout"]:
+            views = [layer_view(view) for view in views]
+    else:
+        form = {
+            "block_bytes": sum(view[0].nbytes for view in views),
+            "dtype": "uint8",
+            "layout": _opaque_layout(vllm_config, spec, next(iter(layers)), views[0]),
+        }
+        views = [view.view(torch.uint8) for view in views]
+    name = _digest(*layers)
+    return KVGroup(
+        kind, block_tokens=spec.block_size, window_tokens=window, name=name, **form
+    ), views
+
+
+def _has_plain_heads(spec: Any, view: torch.Tensor) -> bool:
+    """Whether a page is K and V of equal size for each head and token, without scales."""
+    return bool(
+        not isinstance(spec, MambaSpec | MLAAttentionSpec)
+        and spec.kv_quant_mode in (KVQuantMode.NONE, KVQuantMode.FP8_PER_TENSOR)
+        and spec.head_size_v == spec.head_size
+        and spec.tokens_per_state == 1
+        and (view.shape[-3], view.shape[-1]) == (spec.num_kv_heads, 2 * spec.head_size)
+    )
+
+
+def _total_heads(vllm_config: Any, spec: Any) -> int:
+    """A spec counts one rank's heads. Some layers (a draft's) have others than the model."""
+    total: int = vllm_config.model_config.get_total_num_kv_heads()
+    ranks: int = vllm_config.parallel_config.tensor_parallel_size
+    return total if max(1, total // ranks) == spec.num_kv_heads else spec.num_kv_heads * ranks
+
+
+def _cpu_layout(vllm_config: Any, spec: Any, view: torch.Tensor) -> str:
     """Empty where the order of the bytes is known, and shared with all engines."""
-    from vllm.platforms import current_platform
-
     if not current_platform.is_cpu():
         return ""
     from vllm.v1.attention.backends.cpu_attn import _get_attn_isa
 
-    isa = _get_attn_isa(kv.dtype, kv.block_size, kv.head_size, cache_dtype)
-    return "" if isa == "vec" else f"vllm-cpu-{isa}"
+    cache_dtype = vllm_config.cache_config.cache_dtype
+    isa = _get_attn_isa(spec.dtype, spec.block_size, spec.head_size, cache_dtype)
+    if isa == "vec":
+        return ""
+    return f"vllm-cpu-{isa}" + (f"-{view.shape[-2]}" if view.dim() == 5 else "")
 
 
-def _weights(vllm_config: Any, named: str) -> str:
-    """A fingerprint of the weights, and of what else the numbers depend on."""
-    model, load = vllm_config.model_config, vllm_config.load_config
-    about = {
-        name: value for name, value in model.hf_config.to_dict().items() if name not in _VOLATILE
-    }
-    config = json.dumps(about, sort_keys=True, default=str)
-    more = [config, str(model.quantization), str(vllm_config.cache_config.cache_dtype)]
-    if "longrope" in config:  # it chooses its factors by this
-        more.append(str(model.max_model_len))
-    if named or load.load_format == "dummy":
-        return fingerprint(None, named or f"dummy {model.seed}", *more)
-    folder = Path(model.model)
-    if not folder.is_dir():
-        from huggingface_hub import snapshot_download
+def _opaque_layout(vllm_config: Any, spec: Any, layer: str, view: torch.Tensor) -> str:
+    """A name for everything that decides the order of the bytes in a page that is kept as it is."""
+    device = current_platform.device_type
+    facts: list[object] = [device]
+    if current_platform.is_cpu():
+        facts += [torch.backends.cpu.get_cpu_capability(), torch.cpu._is_amx_tile_supported()]
+    if isinstance(spec, MambaSpec):
+        from vllm.model_executor.layers.mamba.mamba_utils import get_conv_state_layout
 
-        local = snapshot_download(model.model, revision=model.revision, local_files_only=True)
-        folder = Path(local)
-    return fingerprint(folder, *more)
-
-
-def extra_keys(request: Any, blocks: range, size: int) -> list[tuple[Any, ...] | None] | None:
-    """By vLLM's own rule: salt, adapter, images and embeddings of each block of `size` tokens."""
-    if (
-        not (request.mm_features or request.lora_request or request.cache_salt)
-        and request.prompt_embeds is None
-    ):
-        return None
-    extra, media = [], 0
-    for block in blocks:
-        keys, media = generate_block_hash_extra_keys(
-            request, block * size, (block + 1) * size, media
-        )
-        extra.append(keys)
-    return extra
+        facts += [spec.mamba_type.name, spec.shapes, spec.dtypes, get_conv_state_layout()]
+    elif isinstance(spec, MLAAttentionSpec) and spec.dtype.itemsize > 1:
+        facts += [spec.dtype, view.shape[-1]]  # one vector a token, whatever the backend
+    else:
+        module = vllm_config.compilation_config.static_forward_context[layer]
+        cache = vllm_config.cache_config
+        facts += [module.get_attn_backend().get_name(), cache.cache_dtype, cache.kv_cache_layout]
+        facts += [spec.kv_quant_mode.name, spec.dtype, tuple(view.shape[1:])]
+    return f"vllm-{device}-{_digest(*facts)}"
 
 
-def layer_view(layer: torch.Tensor, layout: str) -> Any:
-    """vLLM's memory of one layer, (page, head, token, K and V), as `register_paged` takes it."""
-    if layout:
-        return layer  # as it lies
-    pages, heads, tokens, content = layer.shape
-    if layer.device.type != "cpu":
-        return layer.unflatten(-1, (2, content // 2)).permute(0, 3, 1, 2, 4)
+def _digest(*facts: object) -> str:
+    return hashlib.sha256("\n".join(map(str, facts)).encode()).hexdigest()[:16]
+
+
+def layer_view(layer: torch.Tensor) -> Any:
+    """A layer's memory, (page, [kernel block,] head, token, K and V), in the store's order."""
+    if layer.dim() == 5:
+        layer = layer.transpose(1, 2)
+    tokens, content = layer.shape[-2:]
+    if not current_platform.is_cpu():
+        return layer.unflatten(-1, (2, content // 2)).movedim(-2, 1)
     # Per head all of K, its tokens as columns; then all of V.
-    halves = layer.view(pages, heads, 2, tokens * content // 2)
-    keys = halves[:, :, 0].unflatten(-1, (content // 2, tokens)).transpose(-1, -2)
-    return keys, halves[:, :, 1].unflatten(-1, (tokens, content // 2))
+    keys, values = layer.view(*layer.shape[:-2], 2, tokens * content // 2).unbind(-2)
+    return (
+        keys.unflatten(-1, (content // 2, tokens)).transpose(-1, -2),
+        values.unflatten(-1, (tokens, content // 2)),
+    )

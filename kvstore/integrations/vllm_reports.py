@@ -2,18 +2,18 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+import time
 from typing import Any, Final
 
 from vllm.distributed.kv_events import MEDIUM_STORAGE, BlockStored
-from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorWorkerMetadata
 from vllm.distributed.kv_transfer.kv_connector.v1.metrics import (
     KVConnectorPromMetrics,
     KVConnectorStats,
 )
 from vllm.v1.core.kv_cache_utils import maybe_convert_block_hash, to_event_extra_keys
+from vllm.v1.kv_cache_interface import get_kv_cache_spec_kind, get_kv_cache_spec_sliding_window
 
-from kvstore.integrations.vllm_blocks import extra_keys
+from kvstore.integrations.vllm_keys import extra_keys
 
 _COUNTS: Final = {
     "blocks_asked_for": "Blocks whose load from the store was begun, over all ranks.",
@@ -59,34 +59,44 @@ class Metrics(KVConnectorPromMetrics):
             self._counters[name, engine_idx].inc(count)
 
 
-@dataclass
-class EndedSaves(KVConnectorWorkerMetadata):
-    """From the workers to the scheduler: each save's number and whether it went well, per rank."""
+class Throttle:
+    """Lets each kind of message through once in so many seconds."""
 
-    saves: list[tuple[int, bool]]
+    def __init__(self, seconds: float = 60.0) -> None:
+        self._seconds = seconds
+        self._next_s: dict[str, float] = {}
 
-    def aggregate(self, other: EndedSaves) -> EndedSaves:
-        return EndedSaves(self.saves + other.saves)
+    def due(self, kind: str) -> bool:
+        now = time.monotonic()
+        if now < self._next_s.get(kind, now):
+            return False
+        self._next_s[kind] = now + self._seconds
+        return True
 
 
 class Events:
-    """Blocks are announced once every rank has saved them. The scheduler's thread."""
+    """Blocks are announced once every worker has saved them. The scheduler's thread."""
 
-    def __init__(self, ranks: int, block_tokens: int, hash_tokens: int) -> None:
-        self._ranks, self._block_tokens = ranks, block_tokens
-        self._hashes_per_block = block_tokens // hash_tokens
-        self._expected: dict[int, tuple[BlockStored, list[bool]]] = {}
+    def __init__(self, kv_cache_config: Any) -> None:
+        self._specs = [group.kv_cache_spec for group in kv_cache_config.kv_cache_groups]
+        self._hash_tokens = kv_cache_config.hash_block_size or self._specs[0].block_size
+        self._expected: dict[int, list[BlockStored]] = {}
         self._ready: list[BlockStored] = []
 
-    def expect(self, save: int, request: Any, blocks: range) -> None:
+    def expect(self, save: int, request: Any, blocks: list[tuple[int, range]]) -> None:
+        """`blocks`: the number of one of vLLM's groups, and its blocks that are being saved."""
+        self._expected[save] = [self._event(request, *each) for each in dict.fromkeys(blocks)]
+
+    def _event(self, request: Any, group: int, blocks: range) -> BlockStored:
         """Routers know blocks by vLLM's own hashes, not by the store's keys."""
-        size, adapter = self._block_tokens, request.lora_request
+        spec, adapter = self._specs[group], request.lora_request
+        size = spec.block_size
 
         def hash_of(block: int) -> Any:
-            last = (block + 1) * self._hashes_per_block - 1
+            last = (block + 1) * size // self._hash_tokens - 1
             return maybe_convert_block_hash(request.block_hashes[last])
 
-        event = BlockStored(
+        return BlockStored(
             block_hashes=[hash_of(block) for block in blocks],
             parent_block_hash=hash_of(blocks.start - 1) if blocks.start else None,
             token_ids=request.all_token_ids[blocks.start * size : blocks.stop * size],
@@ -95,21 +105,15 @@ class Events:
             lora_name=adapter.name if adapter else None,
             medium=MEDIUM_STORAGE,
             extra_keys=to_event_extra_keys(extra_keys(request, blocks, size)),
-            group_idx=0,
+            group_idx=group,
+            kv_cache_spec_kind=get_kv_cache_spec_kind(spec).value,
+            kv_cache_spec_sliding_window=get_kv_cache_spec_sliding_window(spec),
         )
-        self._expected[save] = event, []
 
-    def hear(self, ended: EndedSaves) -> None:
-        for save, well in ended.saves:
-            event, answers = self._expected[save]
-            answers.append(well)
-            if len(answers) == self._ranks:
-                del self._expected[save]
-                if all(answers):
-                    self._ready.append(event)
-
-    def pending(self) -> bool:
-        return bool(self._expected)
+    def ended(self, save: int, *, stored: bool) -> None:
+        events = self._expected.pop(save)
+        if stored:
+            self._ready += events
 
     def take(self) -> list[BlockStored]:
         ready, self._ready = self._ready, []

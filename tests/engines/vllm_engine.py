@@ -1,250 +1,189 @@
-"""A real vLLM engine in a process of its own; `Engine` starts it by the Python that has vLLM.
+"""A real vLLM engine in a process of its own, run by the Python that `KVSTORE_VLLM_PYTHON` names.
 
-    python vllm_engine.py MODEL '{"block_size": 32, ...}'      options of vllm.LLM
-
-Makes the model's folder first, if it is not there: a Llama of random numbers, the same each time.
-Then reads a line of JSON from stdin, answers with one on stdout, and so on.
-    {"prompts": [[1, 2]], "tokens": 8, "reset": true}   reset: vLLM forgets its own prefix cache
-    → {"tokens": [[3, ...]], "logprobs": [[-0.1, ...]], "cached": [0], "seconds": 0.2}
-A line may also have "salt", and the seed of an "adapter" or of "embeddings" in the tokens' place.
-An answer also has what `Watch` has seen.
+vLLM takes long to import, so one process imports it and forks each engine (vllm_process.py). An
+engine's methods are those of `vllm_process.Calls`; they go over a socket as lines of JSON.
 """
 
-from __future__ import annotations
-
+import atexit
+import functools
+import importlib.metadata
 import json
 import os
+import signal
+import socket
 import subprocess
-import sys
 import tempfile
-import time
-from functools import partial
+from contextlib import suppress
 from pathlib import Path
-from typing import Any
 
-MODELS = Path(tempfile.gettempdir(), "kvstore-vllm-models")  # kept between runs
+import numpy as np
+from vllm_models import OPTIONS
+
+import kvstore
+
+PYTHON = os.environ.get("KVSTORE_VLLM_PYTHON", "")
 MIB = 1 << 20
+QUIET = {"VLLM_NO_USAGE_STATS": "1", "VLLM_HOST_IP": "127.0.0.1", "GLOO_SOCKET_IFNAME": "lo"}
+ONE_THREAD = {"OMP_NUM_THREADS": "1", "VLLM_CPU_OMP_THREADS_BIND": "nobind"}
+
+
+class EngineFailed(Exception):
+    """What vLLM raised, and the end of its log."""
+
+
+def packages_in(folder):
+    """A folder for vLLM's path with this package alone, and with its entry points."""
+    packages = folder / "packages"
+    if not (packages / "kvstore").exists():
+        about = packages / "llm_kvstore-0.dist-info"
+        about.mkdir(parents=True)
+        (about / "METADATA").write_text("Metadata-Version: 2.1\nName: llm-kvstore\nVersion: 0\n")
+        entry_points = importlib.metadata.distribution("llm-kvstore").read_text("entry_points.txt")
+        (about / "entry_points.txt").write_text(entry_points)
+        (packages / "kvstore").symlink_to(Path(kvstore.__file__).parent)
+    return packages
+
+
+def vllm_environment():
+    """vLLM has packages of its own, and no store but the one that a test names."""
+    ours = ("PYTHONPATH", "KVSTORE_")
+    return {name: value for name, value in os.environ.items() if not name.startswith(ours)} | QUIET
+
+
+@functools.cache
+def _forker(one_thread):
+    """Where the process listens that has imported vLLM. It ends with this one."""
+    folder = tempfile.TemporaryDirectory()
+    path = f"{folder.name}/socket"
+    environment = vllm_environment() | {
+        "VLLM_ENABLE_V1_MULTIPROCESSING": "0",
+        "TORCHDYNAMO_DISABLE": "1",
+        **(ONE_THREAD if one_thread else {}),
+    }
+    process = subprocess.Popen(
+        [PYTHON, str(Path(__file__).with_name("vllm_process.py")), path],
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        env=environment,
+        cwd=folder.name,
+    )
+    atexit.register(lambda: (process.communicate(timeout=60), folder.cleanup()))
+    assert process.stdout.readline() == b"ready\n"
+    return path
+
+
+def connector(address="", *, role="kv_both", **extra):
+    """The configuration as the manual has it."""
+    return {
+        "kv_connector": "KvstoreConnector",
+        "kv_role": role,
+        "kv_load_failure_policy": "recompute",
+        "kv_connector_extra_config": ({"address": address} if address else {}) | extra,
+    }
 
 
 class Engine:
-    """A vLLM engine in a process of its own."""
+    """`model` is one of vllm_models.py, or what vLLM takes; `options` are those of `vllm.LLM`.
+    Without `address` or `kv_transfer_config` it has no store.
+    """
 
     def __init__(
         self,
-        folder: Path,
-        address: str = "",
+        folder,
+        address="",
         *,
-        role: str = "kv_both",
-        model: str = "small",
-        **options: Any,
-    ) -> None:
-        import kvstore
-
-        packages = folder / "packages"  # this one alone: the others are vLLM's own
-        packages.mkdir(exist_ok=True)
-        if not (packages / "kvstore").exists():
-            (packages / "kvstore").symlink_to(Path(kvstore.__file__).parent)
-        ranks = options.get("tensor_parallel_size", 1)
-        extra = {"address": address, "timeout_s": 5, **options.pop("extra", {})}
+        model="llama",
+        role="kv_both",
+        extra=None,
+        environment=None,
+        packages=None,
+        one_thread=True,
+        **options,
+    ):
         if address:
-            options["kv_transfer_config"] = {
-                "kv_connector": "KvstoreConnector",
-                "kv_connector_module_path": "kvstore.integrations.vllm",
-                "kv_role": role,
-                "kv_load_failure_policy": "recompute",
-                "kv_connector_extra_config": extra,
-            }
-        environment = os.environ | {
-            "PYTHONPATH": str(packages),
-            "HF_HUB_OFFLINE": "1",
-            "VLLM_NO_USAGE_STATS": "1",
-            "VLLM_LOGGING_LEVEL": "WARNING",
-            "VLLM_ENABLE_V1_MULTIPROCESSING": str(int(ranks > 1)),
+            options["kv_transfer_config"] = connector(address, role=role, **(extra or {}))
+        usual = {
+            "enforce_eager": True,
+            "dtype": "float32",
+            "skip_tokenizer_init": True,
+            "block_size": 32,
+            "max_num_seqs": 4,
+            "max_model_len": 2048,
+            "kv_cache_memory_bytes": 64 * MIB,
+            "enable_prefix_caching": True,
+            "logprobs_mode": "raw_logits",
+            "max_logprobs": -1,
         }
-        if ranks > 1:
-            environment |= {"VLLM_CPU_OMP_THREADS_BIND": "0|1", "VLLM_CPU_NUM_OF_RESERVED_CPU": "0"}
-        options = {"kv_cache_memory_bytes": 64 * MIB, "max_model_len": 2048} | options
-        python = os.environ["KVSTORE_VLLM_PYTHON"]
-        self.log = folder / f"engine{len(list(folder.glob('engine*')))}.log"
-        with self.log.open("w") as log:
-            self.process = subprocess.Popen(
-                [
-                    python,
-                    __file__,
-                    str(MODELS / model),
-                    json.dumps(options),
-                ],
-                stdin=subprocess.PIPE,
-                stdout=subprocess.PIPE,
-                stderr=log,
-                text=True,
-                env=environment,
-            )
-        self._answer("ready")
+        self._log = folder / f"engine{len(list(folder.glob('engine*.log')))}.log"
+        self._log.touch()
+        self._socket = socket.socket(socket.AF_UNIX)
+        self._socket.connect(_forker(one_thread))
+        self._lines = self._socket.makefile("rw")
+        self.pid = self._call(
+            "begin",
+            log=str(self._log),
+            packages=str(packages or packages_in(folder)),
+            environment=environment or {},
+        )
+        try:
+            self.start(model=model, options=usual | OPTIONS.get(model, {}) | options)
+        except BaseException:
+            self.close(kill=True)
+            raise
 
-    def _answer(self, expected: str = "") -> str:
-        assert self.process.stdout is not None
-        line = self.process.stdout.readline()
-        assert line, self.log.read_text()[-3000:]
-        assert line.startswith(expected)
-        return line
+    def __getattr__(self, name):
+        return functools.partial(self._call, name)
 
-    def generate(self, asked: list[list[int]], **more: Any) -> dict[str, Any]:
-        assert self.process.stdin is not None
-        self.process.stdin.write(json.dumps({"prompts": asked, **more}) + "\n")
-        self.process.stdin.flush()
-        return json.loads(self._answer())  # type: ignore[no-any-return]
+    def _call(self, name, /, **arguments):
+        print(json.dumps([name, arguments]), file=self._lines, flush=True)
+        answer = json.loads(self._lines.readline() or '{"error": "the engine has ended"}')
+        if "error" in answer:
+            raise EngineFailed(f"{answer['error']}\n---- its log\n{self.log()[-6000:]}")
+        return answer["result"]
 
-    def close(self, kill: bool = False) -> None:
-        if kill:
-            self.process.kill()
-        assert self.process.stdin is not None
-        assert self.process.stdout is not None
-        self.process.stdin.close()
-        self.process.wait(60)
-        self.process.stdout.close()
+    def generate(self, prompts, **more):
+        return self._call("generate", prompts=prompts, **more)
 
+    def log(self):
+        return self._log.read_text(errors="replace")
 
-# ---- in that process -----------------------------------------------------------------------------
+    def close(self, kill=False):
+        """Ends the engine and its workers."""
+        if self._lines.closed:
+            return
+        if not kill:
+            self._socket.shutdown(socket.SHUT_WR)
+            self._socket.settimeout(60)
+            self._lines.read()
+        with suppress(ProcessLookupError):
+            os.killpg(self.pid, signal.SIGKILL)
+        self._lines.close()
+        self._socket.close()
 
+    def __enter__(self):
+        return self
 
-def make_model(folder: Path) -> None:
-    import torch
-    from transformers import LlamaConfig, LlamaForCausalLM
-
-    torch.manual_seed(7)
-    sizes = {"small": (256, 4, 4, 2, 512), "large": (768, 12, 12, 4, 2048)}
-    hidden, layers, heads, kv_heads, between = sizes[folder.name]
-    config = LlamaConfig(
-        vocab_size=2048,
-        hidden_size=hidden,
-        num_hidden_layers=layers,
-        num_attention_heads=heads,
-        num_key_value_heads=kv_heads,
-        head_dim=64,
-        intermediate_size=between,
-        max_position_embeddings=16384,
-        initializer_range=0.15 if folder.name == "small" else 0.08,  # depends on the whole prompt
-    )
-    LlamaForCausalLM(config).float().save_pretrained(folder)
+    def __exit__(self, kind, *_):
+        self.close(kill=kind is not None)
 
 
-def make_adapter(seed: int) -> Any:
-    """LoRA for the small model, which changes its values."""
-    import torch
-    from safetensors.torch import save_file
-    from vllm.lora.request import LoRARequest
-
-    folder = MODELS / f"adapter{seed}"
-    if not (folder / "adapter_config.json").exists():
-        folder.mkdir(exist_ok=True)
-        torch.manual_seed(seed)
-        name = "base_model.model.model.layers.0.self_attn.v_proj.lora_{}.weight"
-        weights = {name.format("A"): torch.randn(8, 256), name.format("B"): torch.randn(128, 8)}
-        save_file(weights, folder / "adapter_model.safetensors")
-        config = {"r": 8, "lora_alpha": 1, "target_modules": ["v_proj"]}
-        (folder / "adapter_config.json").write_text(json.dumps(config))
-    return LoRARequest(folder.name, seed, str(folder))
+def prompts(*lengths, seed=0):
+    random = np.random.default_rng(seed)
+    return [random.integers(10, 2000, length).tolist() for length in lengths]
 
 
-def make_prompt(tokens: list[int], asked: dict[str, Any]) -> dict[str, Any]:
-    import torch
-
-    salt = {"cache_salt": asked["salt"]} if "salt" in asked else {}
-    if "embeddings" not in asked:
-        return {"prompt_token_ids": tokens, **salt}
-    torch.manual_seed(asked["embeddings"])
-    return {"prompt_embeds": torch.randn(len(tokens), 256), **salt}
-
-
-class Watch:
-    """The scheduler's longest step, and KV events and metrics where the options turn them on."""
-
-    def __init__(self, llm: Any, options: dict[str, Any]) -> None:
-        import zmq
-
-        self._llm, self._longest_s, self._events = llm, 0.0, None
-        if "kv_events_config" in options:
-            self._events = zmq.Context.instance().socket(zmq.SUB)
-            self._events.subscribe("")
-            self._events.connect(options["kv_events_config"].endpoint)
-        if options.get("tensor_parallel_size", 1) == 1:  # else it is in another process
-            scheduler = llm.llm_engine.engine_core.engine_core.scheduler
-            for name in ("add_request", "schedule", "update_from_output"):
-                setattr(scheduler, name, partial(self._timed, getattr(scheduler, name)))
-
-    def _timed(self, call: Any, *given: Any, **named: Any) -> Any:
-        began = time.monotonic()
-        result = call(*given, **named)
-        self._longest_s = max(self._longest_s, time.monotonic() - began)
-        return result
-
-    def take(self) -> dict[str, Any]:
-        import msgspec
-
-        seen: dict[str, Any] = {"longest_step_s": self._longest_s, "events": []}
-        self._longest_s = 0.0
-        while self._events is not None and self._events.poll(100):
-            seen["events"] += msgspec.msgpack.decode(self._events.recv_multipart()[-1])[1]
-        if self._llm.llm_engine.log_stats:
-            ours = [each for each in self._llm.get_metrics() if "kvstore" in each.name]
-            seen["metrics"] = {each.name: each.value for each in ours}
-        return seen
+def logits_differ_by(first, second):
+    """Over all requests of two answers, up to and including the first token that differs."""
+    worst = 0.0
+    for number, (ours, theirs) in enumerate(zip(first["tokens"], second["tokens"], strict=True)):
+        steps = next((i + 1 for i, token in enumerate(ours) if token != theirs[i]), len(ours))
+        rows = np.array([answer["logits"][number][:steps] for answer in (first, second)])
+        assert rows.size
+        assert np.isfinite(rows).all()
+        worst = max(worst, float(np.abs(rows[0] - rows[1]).max()))
+    return worst
 
 
-def generate(llm: Any, asked: dict[str, Any]) -> dict[str, Any]:
-    from vllm import SamplingParams
-
-    if asked.get("reset"):
-        assert llm.reset_prefix_cache()
-    prompts = [make_prompt(tokens, asked) for tokens in asked["prompts"]]
-    adapter = make_adapter(asked["adapter"]) if "adapter" in asked else None
-    wanted = SamplingParams(
-        temperature=0.0,
-        max_tokens=asked.get("tokens", 8),
-        ignore_eos=True,
-        logprobs=1 if asked.get("logprobs") else None,
-    )
-    began = time.monotonic()
-    outputs = llm.generate(prompts, wanted, lora_request=adapter, use_tqdm=False)
-    seconds = time.monotonic() - began
-    return {
-        "tokens": [list(each.outputs[0].token_ids) for each in outputs],
-        "logprobs": [
-            [next(iter(token.values())).logprob for token in each.outputs[0].logprobs or []]
-            for each in outputs
-        ],
-        "cached": [each.num_cached_tokens for each in outputs],
-        "seconds": seconds,
-    }
-
-
-def main() -> None:
-    answers = os.fdopen(os.dup(1), "w")
-    os.dup2(2, 1)  # vLLM and its libraries print what they like
-    folder = Path(sys.argv[1])
-    if not (folder / "config.json").exists():
-        make_model(folder)
-    from vllm import LLM
-    from vllm.config import KVEventsConfig
-
-    options = {
-        "enforce_eager": True,
-        "dtype": "float32",
-        "skip_tokenizer_init": True,
-        "max_num_seqs": 4,
-        "block_size": 32,
-    }
-    options |= json.loads(sys.argv[2])
-    if "kv_events_config" in options:
-        options["kv_events_config"] = KVEventsConfig(**options["kv_events_config"])
-    llm = LLM(model=str(folder), **options)
-    watch = Watch(llm, options)
-    print("ready", file=answers, flush=True)
-    for line in sys.stdin:
-        answer = generate(llm, json.loads(line)) | watch.take()
-        print(json.dumps(answer, default=bytes.hex), file=answers, flush=True)
-
-
-if __name__ == "__main__":
-    main()
+def assert_same(warm, cold, atol=1e-4):
+    assert logits_differ_by(warm, cold) <= atol
+    assert warm["tokens"] == cold["tokens"]

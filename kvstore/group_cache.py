@@ -1,0 +1,198 @@
+"""An engine's paged KV memory with several groups: saved and loaded by spans, under one fence.
+
+    register_groups(layers) → GroupCache → save(keys, spans) | load(keys, spans) | fence(pages)
+
+The groups may lie in the same memory and draw on one pool of page numbers: a page of one group can
+next belong to another. Threads: any.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+
+from kvstore import _core
+from kvstore.arguments import resolve_keys
+from kvstore.errors import InvalidArgument
+from kvstore.groups import GroupKeys, KVGroup, Span
+from kvstore.keys import Keys
+from kvstore.paged import PageTransfers, describe_pages, layer_views, page_numbers
+from kvstore.spec import check_int
+from kvstore.transfer import Transfers
+
+Numbers = npt.NDArray[np.int64]
+_Put = tuple[Numbers, _core.Buffers, npt.NDArray[np.uint8]]  # pages, their memory, and the chain
+
+
+@dataclass(frozen=True, slots=True)
+class _Share:
+    """What a reader takes from the block of one rank of a writer."""
+
+    rank: int  # of the writer
+    pages: _core.Pages  # the reader's memory for these heads
+    strided: tuple[int, int, int] | None  # first, bytes and stride in the block; None: all of it
+
+
+class _GroupPages:
+    """One group's memory on this rank, and where each writer's shards go in it."""
+
+    def __init__(self, group: KVGroup, layers: Any, rank: int, size: int) -> None:
+        self._group, self._rank, self._size = group, rank, size
+        self._form = group.block_spec(size)
+        self._views = layer_views(self._form, layers)
+        self.pages = describe_pages(self._form, self._views)
+        self._shares = {size: [_Share(rank, self.pages, None)]}
+
+    def shares(self, writers: int) -> list[_Share]:
+        """The shards of a writer of that many ranks that contain this rank's heads."""
+        if writers not in self._shares:
+            self._shares[writers] = list(self._cut(writers))
+        return self._shares[writers]
+
+    def _cut(self, writers: int) -> Iterator[_Share]:
+        heads, head_bytes = self._group.kv_heads, self._group.head_bytes
+        if not head_bytes:
+            raise InvalidArgument(
+                f"a writer of {writers} ranks is named, but this group's blocks are opaque and can "
+                f"only be read by as many ranks as stored them ({self._size})"
+            )
+        theirs = self._group.block_spec(writers).heads_per_rank
+        copies = max(1, writers // heads)  # ranks of the writer that hold the same head
+        begin = self._rank * heads // self._size
+        end = begin + self._form.heads_per_rank
+        for shard in range(begin // theirs, (end - 1) // theirs + 1):
+            low, high = max(begin, shard * theirs), min(end, (shard + 1) * theirs)
+            wanted = slice(low - begin, high - begin)
+            views = [
+                [array[:, wanted] if len(arrays) > 1 else array[:, :, wanted] for array in arrays]
+                for arrays in self._views
+            ]
+            pages = describe_pages(replace(self._group, kv_heads=high - low).block_spec(1), views)
+            first, count = low - shard * theirs, high - low
+            strided = (first * head_bytes, count * head_bytes, theirs * head_bytes)
+            rank = shard * copies + self._rank % copies
+            yield _Share(rank, pages, strided if count < theirs else None)
+
+
+class GroupCache(PageTransfers):
+    """The KV memory of one worker. Made by `Store.register_groups`; it ends with the store.
+
+    Saves and loads go on in the background, and `drain` names their tag when all under it has
+    ended. Until then the engine neither writes pages that are saved nor uses pages that are loaded:
+    `fence` waits for them, in whichever group. Spans of groups that this worker does not hold are
+    passed over, so that all stages can be given the same spans.
+    """
+
+    def __init__(
+        self,
+        keys: GroupKeys,
+        native: _core.Store,
+        transfers: Transfers,
+        timeout_s: float,
+        layers: Mapping[int, Any],
+    ) -> None:
+        super().__init__(native, transfers, timeout_s)
+        if not isinstance(layers, Mapping):
+            raise InvalidArgument(
+                f"layers are {type(layers).__name__}; pass a dict: group number to its layers"
+            )
+        self._keys = keys
+        self._held: dict[int, _GroupPages] = {}
+        for number, views in layers.items():
+            size = keys.own_size(self._checked(number))
+            self._held[number] = _GroupPages(
+                keys.groups[number], views, keys.spec.rank % size, size
+            )
+
+    def save(
+        self, keys: Keys, spans: Sequence[Span], *, tag: Hashable, timeout: float | None = None
+    ) -> int:
+        """Stores the spans' pages; `keys` is the request's chain from its first block on.
+
+        A save marks as used only the blocks that a hit at its end needs. Rank 0 alone stores
+        latent groups. Returns the number of blocks that this worker saves. Raises InvalidArgument
+        and BufferBusy as `PagedCache.save` does.
+        """
+        spec, timeout_ns = self._keys.spec, self._timeout_ns(timeout)
+        chain, version, _ = resolve_keys(spec, keys)
+        # What is put later is younger, so blocks that a window has passed are the first to go.
+        passed: list[_Put] = []
+        prefixes: list[_Put] = []
+        recent: list[_Put] = []
+        for span, numbers in self._own(spans, len(chain)):
+            group, size = self._keys.groups[span.group], self._keys.own_size(span.group)
+            if spec.rank >= size:
+                continue
+            (row,) = self._keys.of(chain, span.group, [spec.rank], size)
+            pages = self._held[span.group].pages
+            # The same prompt again hits one block earlier, since its last token must be computed.
+            back = 0 if group.kind == "state" else self._keys.unit
+            start = int(group.first_needed(max(0, span.end * group.block_tokens - back)))
+            if count := max(0, start - span.first):
+                # The head of a chain is its youngest block. In reverse, the farthest goes first.
+                old = numbers[:count][::-1]
+                passed.append(
+                    (old, pages.buffers(old, False), row[span.first : start][::-1].copy())
+                )
+            needed = (numbers[count:], pages.buffers(numbers[count:], False), row[start : span.end])
+            (prefixes if group.whole_prefix else recent).append(needed)
+        puts = passed + prefixes + recent
+        for numbers, buffers, row in puts:
+            self._start_save(tag, numbers, buffers, (row, version, []), timeout_ns)
+        if not puts:
+            self._nothing_to_move(tag, loads=False)
+        return sum(len(numbers) for numbers, _, _ in puts)
+
+    def load(
+        self, keys: Keys, spans: Sequence[Span], *, tag: Hashable, timeout: float | None = None
+    ) -> int:
+        """Fills the spans' pages, as `GroupMatch.spans` gives them; every block is checked.
+
+        Returns the number of blocks that this worker loads. If one does not come, `drain` names
+        the tag in `failed_loads`. Raises InvalidArgument and BufferBusy as `PagedCache.load` does.
+        """
+        timeout_ns = self._timeout_ns(timeout)
+        chain, _, _ = resolve_keys(self._keys.spec, keys)
+        gets, blocks = [], 0
+        for span, numbers in self._own(spans, len(chain)):
+            writers = np.full(len(numbers), self._keys.own_size(span.group))
+            if len(span.writers):
+                writers = page_numbers(span.writers, len(numbers))
+            blocks += len(numbers)
+            for size in sorted(set(writers.tolist())):
+                chosen = np.flatnonzero(writers == size)
+                for share in self._held[span.group].shares(size):
+                    (row,) = self._keys.of(chain, span.group, [share.rank], size)
+                    buffers = share.pages.buffers(numbers[chosen], True)
+                    gets.append((numbers[chosen], buffers, row[span.first + chosen], share.strided))
+        for numbers, buffers, row, strided in gets:
+            self._start_load(tag, numbers, buffers, row, timeout_ns, strided)
+        if not gets:
+            self._nothing_to_move(tag, loads=True)
+        return blocks
+
+    def _own(self, spans: Sequence[Span], chain_blocks: int) -> Iterator[tuple[Span, Numbers]]:
+        """The spans of this worker's groups that have pages, checked against the chain."""
+        tokens = chain_blocks * self._keys.spec.block_tokens
+        for span in spans:
+            if not isinstance(span, Span):
+                raise InvalidArgument(f"a span is {span!r}; pass kvstore.Span")
+            blocks = tokens // self._keys.groups[self._checked(span.group)].block_tokens
+            numbers = page_numbers(span.pages, None)
+            if check_int("first", span.first, 0, blocks) + len(numbers) > blocks:
+                raise InvalidArgument(
+                    f"a span of group {span.group} ends at block {span.end}, but "
+                    f"the keys cover {blocks}; pass the chain from its first block on"
+                )
+            if span.group in self._held and len(numbers):
+                yield span, numbers
+
+    def _checked(self, group: int) -> int:
+        return check_int("a group's number", group, 0, len(self._keys.groups) - 1)
+
+    def __repr__(self) -> str:
+        return f"GroupCache({self._keys.spec.model!r}, groups {sorted(self._held)})"

@@ -1,0 +1,244 @@
+"""Models that keep several kinds of KV: their groups, their namespace, and what a hit needs.
+
+A group is a set of layers with one kind of KV and one page table. A hit of T tokens needs:
+
+    full, latent   every block below T
+    window         the blocks that cover the last `window_tokens` - 1 tokens
+    chunk          the blocks since the last multiple of `window_tokens`
+    state          the one snapshot that ends at T
+
+All groups of a model share one namespace and one chain of keys, so that one connection serves them
+and one message asks about them. `docs/block-format.md` has the layouts. Pure values: any thread.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Sequence
+from dataclasses import KW_ONLY, astuple, dataclass, field, replace
+from typing import Any, Final
+
+import numpy as np
+import numpy.typing as npt
+
+from kvstore import _core
+from kvstore.errors import InvalidArgument
+from kvstore.spec import (
+    CHAIN_BYTES,
+    DTYPE_BYTES,
+    OPAQUE_PART_BYTES,
+    PART_BYTES_MIN,
+    BlockSpec,
+    PartLayout,
+    check_int,
+)
+
+KINDS: Final = ("full", "latent", "window", "chunk", "state")
+GROUPS_MAX: Final = 1024
+_GROUP_TAG: Final = b"kvstore.group.v1"
+
+
+@dataclass(frozen=True, slots=True)
+class KVGroup:
+    """Layers with one kind of KV and one page table. Each pipeline stage has groups of its own.
+
+    kind: "full" attention; "latent" (MLA), which is the same on all ranks and stored once; a
+        sliding "window"; attention within a "chunk"; or a recurrent "state".
+    window_tokens: the size of the window or chunk, the current token included.
+    layers, kv_heads, head_dim, dtype, layout: as in `BlockSpec`, of these layers and all ranks.
+        Engines of other tensor-parallel sizes can read groups with a geometry and no `layout`.
+    block_bytes: in place of a geometry, the bytes of one rank's block, which is then opaque.
+        Latent and state groups are always opaque.
+    name: tells apart groups that are otherwise equal, by their layers' names for example.
+
+    Raises InvalidArgument naming field, value and remedy.
+    """
+
+    kind: str = "full"
+    _: KW_ONLY
+    block_tokens: int = 16
+    window_tokens: int = 0
+    layers: int = 0
+    kv_heads: int = 0
+    head_dim: int = 0
+    dtype: str = "bfloat16"
+    layout: str = ""
+    block_bytes: int = 0
+    name: str = ""
+
+    def __post_init__(self) -> None:
+        if self.kind not in KINDS:
+            raise InvalidArgument(f"kind is {self.kind!r}; use one of {', '.join(KINDS)}")
+        if self.kind in ("window", "chunk"):
+            check_int("window_tokens", self.window_tokens, 1, 1 << 40)
+        elif self.window_tokens != 0:
+            raise InvalidArgument(f"a {self.kind} group has no window; leave window_tokens out")
+        if not isinstance(self.name, str):
+            raise InvalidArgument(f"name is {self.name!r}; pass a str")
+        has_geometry = bool(self.layers or self.kv_heads or self.head_dim)
+        if has_geometry and self.kind in ("latent", "state"):
+            raise InvalidArgument(f"a {self.kind} group has no heads; give block_bytes alone")
+        if has_geometry == bool(self.block_bytes):
+            raise InvalidArgument("give either layers, kv_heads and head_dim, or block_bytes")
+        self.block_spec(1)
+
+    def block_spec(self, world_size: int) -> BlockSpec:
+        """The form of one rank's blocks. Its namespace plays no part."""
+        size: dict[str, Any] = {"block_bytes": self.block_bytes} if self.block_bytes else {}
+        return BlockSpec(
+            "group",
+            dtype=self.dtype,
+            layout=self.layout,
+            layers=self.layers,
+            kv_heads=self.kv_heads,
+            head_dim=self.head_dim,
+            block_tokens=self.block_tokens,
+            world_size=world_size,
+            **size,
+        )
+
+    @property
+    def whole_prefix(self) -> bool:
+        """Whether a hit needs every block from the first on."""
+        return self.kind in ("full", "latent")
+
+    @property
+    def head_bytes(self) -> int:
+        """Bytes of one head's K or V in a block; 0 where the order of the bytes is not known."""
+        return 0 if self.layout else self.block_tokens * self.head_dim * DTYPE_BYTES[self.dtype]
+
+    def first_needed(self, tokens: Any) -> Any:
+        """The first block that a hit of `tokens` needs; it takes an int or an array of them."""
+        if self.kind == "window":
+            return np.maximum(tokens - self.window_tokens + 1, 0) // self.block_tokens
+        if self.kind == "chunk":
+            return (tokens - tokens % self.window_tokens) // self.block_tokens
+        if self.kind == "state":
+            return np.maximum(tokens - 1, 0) // self.block_tokens
+        return tokens * 0
+
+
+@dataclass(frozen=True, slots=True)
+class GroupSpec(BlockSpec):
+    """The `BlockSpec` of a model with KV groups: `GroupSpec("gemma-3", groups=[...])`.
+
+    It takes `weights`, `adapter`, `rank`, `world_size`, `tenant`, `salt` and `hash` as `BlockSpec`
+    does; the other fields follow from the groups. One group of full attention has the namespace
+    and the keys of the plain `BlockSpec` of its geometry.
+    """
+
+    _: KW_ONLY
+    groups: Sequence[KVGroup]
+    dtype: str = field(init=False)
+    layout: str = field(init=False)
+    layers: int = field(init=False)
+    kv_heads: int = field(init=False)
+    head_dim: int = field(init=False)
+    block_tokens: int = field(init=False)  # of the chain of keys: it divides every group's
+    block_bytes: int | None = field(init=False)
+
+    def __post_init__(self) -> None:
+        given: object = self.groups
+        if not isinstance(given, list | tuple) or not all(isinstance(g, KVGroup) for g in given):
+            raise InvalidArgument(f"groups is {given!r}; pass a list of kvstore.KVGroup")
+        check_int("the number of groups", len(given), 1, GROUPS_MAX)
+        object.__setattr__(self, "groups", tuple(given))
+        forms = [group.block_spec(self.world_size) for group in given]
+        form = forms[0]
+        if len(given) > 1 or given[0].kind != "full" or form.opaque:
+            record = json.dumps([astuple(group) for group in given], separators=(",", ":"))
+            form = BlockSpec(
+                "groups",
+                dtype="uint8",
+                layout="groups-" + _core.sha256(record.encode())[:16].hex(),
+                block_tokens=math.gcd(*(group.block_tokens for group in given)),
+                block_bytes=None,
+            )
+        for name in ("dtype", "layout", "layers", "kv_heads", "head_dim", "block_tokens"):
+            object.__setattr__(self, name, getattr(form, name))
+        object.__setattr__(self, "block_bytes", form.block_bytes)
+        BlockSpec.__post_init__(self)
+
+    @property
+    def parts(self) -> PartLayout:
+        """Parts end where heads end if a reader of another size may want only some of the heads."""
+        if not self.opaque:
+            return self.groups[0].block_spec(self.world_size).parts
+        common = math.gcd(*(group.head_bytes for group in self.groups))
+        if not common or not all(g.head_bytes or g.kind == "latent" for g in self.groups):
+            return PartLayout(OPAQUE_PART_BYTES, heads=0)
+        return PartLayout(-(-PART_BYTES_MIN // common) * common, heads=0)
+
+    def with_rank(self, rank: int, world_size: int) -> GroupSpec:
+        """The same namespace as another rank sees it, or under another world size."""
+        return replace(self, rank=rank, world_size=world_size)
+
+
+@dataclass(frozen=True, slots=True)
+class Span:
+    """Neighbouring blocks of one group and their pages: `pages[i]` holds block `first + i`.
+
+    writers: for a load, the tensor-parallel size whose shards of each block are read, as
+        `GroupMatch.spans` fills it in. Left empty, it is the reader's own.
+    """
+
+    group: int
+    first: int
+    pages: Sequence[int]
+    writers: Sequence[int] = ()
+
+    @property
+    def end(self) -> int:
+        """The number of the block after its last."""
+        return self.first + len(self.pages)
+
+
+class GroupKeys:
+    """Derives each group's keys from a spec's chain. A plain spec is one full group."""
+
+    def __init__(self, spec: BlockSpec) -> None:
+        self.spec = spec
+        self.groups = tuple(spec.groups) if isinstance(spec, GroupSpec) else (_only_group(spec),)
+        # A hit ends where a block of every group ends.
+        self.unit = math.lcm(*(group.block_tokens for group in self.groups))
+        # This group has the chain's own keys, so a plain prefix match (the conductor's) sees it.
+        self.primary = next((i for i, g in enumerate(self.groups) if g.whole_prefix), 0)
+        self._masks = [
+            bytes(CHAIN_BYTES)
+            if number == self.primary
+            else _core.sha256(_GROUP_TAG + number.to_bytes(4, "little"))[:CHAIN_BYTES]
+            for number in range(len(self.groups))
+        ]
+
+    def own_size(self, group: int) -> int:
+        """The number of shards in which this spec's ranks store a block of the group."""
+        return 1 if self.groups[group].kind == "latent" else self.spec.world_size
+
+    def of(
+        self, chain: npt.NDArray[np.uint8], group: int, ranks: Sequence[int], size: int
+    ) -> npt.NDArray[np.uint8]:
+        """(rank, block, 32): the keys of the group's blocks at these ranks of `size`."""
+        step = self.groups[group].block_tokens // self.spec.block_tokens
+        words = chain[step - 1 :: step].copy()
+        words.view(np.uint32)[:, -1] = 0
+        shards = (rank.to_bytes(2, "big") + size.to_bytes(2, "big") for rank in ranks)
+        masks = np.frombuffer(b"".join(self._masks[group] + shard for shard in shards), np.uint64)
+        keys: npt.NDArray[np.uint64] = words.view(np.uint64)[None] ^ masks.reshape(-1, 1, 4)
+        return keys.view(np.uint8)
+
+
+def _only_group(spec: BlockSpec) -> KVGroup:
+    if spec.block_bytes is None:
+        raise InvalidArgument(
+            "the spec has no groups and no block size; open the store with a kvstore.GroupSpec"
+        )
+    return KVGroup(
+        block_tokens=spec.block_tokens,
+        layers=spec.layers,
+        kv_heads=spec.kv_heads,
+        head_dim=spec.head_dim,
+        dtype=spec.dtype,
+        layout=spec.layout,
+        block_bytes=spec.block_bytes if spec.opaque else 0,
+    )

@@ -1,0 +1,86 @@
+"""Three moments that vLLM's connector interface does not report, and that correctness depends on.
+
+Each hook wraps one method of vLLM, once in a process that has a connector, and runs before it.
+"""
+
+from __future__ import annotations
+
+import functools
+import importlib
+import weakref
+from collections.abc import Callable
+from typing import Any, Final
+
+from vllm.logger import init_logger
+
+from kvstore.integrations.vllm_plan import Plan
+from kvstore.integrations.vllm_scheduler import Scheduler
+from kvstore.integrations.vllm_worker import Worker
+
+_log = init_logger("vllm.kvstore")
+_LEAVE_WEIGHTS_ALONE: Final = (
+    "compute_weight_checksums",
+    "init_weight_transfer_engine",
+    "shutdown_weight_transfer_engine",
+    "supports_draft_weight_updates",
+)
+_schedulers: weakref.WeakSet[Scheduler] = weakref.WeakSet()
+_workers: weakref.WeakSet[Worker] = weakref.WeakSet()
+
+
+def watch_weights(scheduler: Scheduler) -> None:
+    """Tells the scheduler of calls to the workers that may replace weights."""
+    _schedulers.add(scheduler)
+    _hook("vllm.v1.engine.core", "EngineCore", "collective_rpc", _before_rpc)
+
+
+def guard_pages(worker: Worker, *, runner_v2: bool) -> None:
+    """Makes the worker fence its pages wherever vLLM changes them without `handle_preemptions`."""
+    _workers.add(worker)
+    _hook("vllm.v1.worker.worker_base", "WorkerBase", "synchronize_device", _before_pause)
+    if runner_v2:
+        _hook("vllm.v1.worker.gpu.model_runner", "GPUModelRunner", "update_requests", _before_step)
+
+
+def _before_rpc(method: object, *_: Any, **__: Any) -> None:
+    """Trainers add their own methods to the workers, so any name with `weight` in it counts."""
+    name = method if isinstance(method, str) else getattr(method, "__name__", "")
+    if "weight" in name.lower() and name not in _LEAVE_WEIGHTS_ALONE:
+        for scheduler in _schedulers:
+            scheduler.forget_weights(f"the workers were told to {name}")
+
+
+def _before_pause() -> None:
+    """Sleep unmaps the pages next, and an engine in the caller's process makes no step before."""
+    for worker in _workers:
+        worker.fence(None)
+
+
+def _before_step(scheduler_output: Any) -> None:
+    """The V2 runner zeroes and copies pages before it calls `handle_preemptions`."""
+    given = scheduler_output.kv_connector_metadata
+    for plan in getattr(given, "metadata", (given,)):  # a MultiConnector has several
+        if isinstance(plan, Plan):
+            for worker in _workers:
+                worker.fence(plan.fresh)
+
+
+@functools.cache
+def _hook(module: str, owner: str, method: str, before: Callable[..., None]) -> None:
+    try:
+        kind = getattr(importlib.import_module(module), owner)
+        plain = getattr(kind, method)
+    except (ImportError, AttributeError):
+        _log.warning(
+            "this vLLM has no %s.%s.%s, which the connector relies on (see docs/vllm.md, "
+            '"Weight updates and sleep"); vLLM 0.32 is the tested version',
+            *(module, owner, method),
+        )
+        return
+
+    @functools.wraps(plain)
+    def hooked(self: object, *given: Any, **named: Any) -> Any:
+        before(*given, **named)
+        return plain(self, *given, **named)
+
+    setattr(kind, method, hooked)

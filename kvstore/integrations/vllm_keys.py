@@ -1,0 +1,89 @@
+"""What a vLLM block's keys depend on beside its tokens: the weights, and a request's extras."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Any, Final
+
+from vllm import envs
+from vllm.v1.core.kv_cache_utils import generate_block_hash_extra_keys
+
+from kvstore.errors import InvalidArgument
+from kvstore.integrations.weights import fingerprint, model_name
+
+_VOLATILE: Final = ("transformers_version", "_name_or_path")  # of a model's config
+
+
+def weights_of(vllm_config: Any, named: str) -> str:
+    """A fingerprint of the weights, and of what else the numbers depend on.
+
+    Only the scheduler calls it: building a model changes the configuration in the workers.
+    """
+    model, load = vllm_config.model_config, vllm_config.load_config
+    config = _config_text(model)
+    more = [config, str(model.quantization), str(vllm_config.cache_config.cache_dtype)]
+    if "longrope" in config:  # it chooses its factors by this
+        more.append(str(model.max_model_len))
+    speculation = vllm_config.speculative_config
+    if speculation is not None and speculation.uses_draft_kv_cache():
+        draft = speculation.draft_model_config  # its layers' KV is stored with the model's
+        more += [speculation.method, model_name(draft.model), _config_text(draft)]
+        if not named and load.load_format != "dummy" and draft.model != model.model:
+            more.append(fingerprint(_folder(draft, load)))
+    if named or load.load_format == "dummy":
+        return fingerprint(None, named or f"dummy {model.seed}", *more)
+    return fingerprint(_folder(model, load), *more)
+
+
+def _config_text(model: Any) -> str:
+    fields = model.hf_config.to_dict()
+    about = {name: value for name, value in fields.items() if name not in _VOLATILE}
+    return json.dumps(about, sort_keys=True, default=str)
+
+
+def _folder(model: Any, load: Any) -> Path:
+    """Where vLLM has the weight files. Nothing is downloaded."""
+    if Path(model.model).is_dir():
+        return Path(model.model)
+    where = {"revision": model.revision, "cache_dir": load.download_dir, "local_files_only": True}
+    try:
+        if envs.VLLM_USE_MODELSCOPE:
+            from modelscope.hub.snapshot_download import snapshot_download as in_modelscope
+
+            return Path(in_modelscope(model.model, **where))
+        from huggingface_hub import snapshot_download
+
+        # The hub lists files that vLLM leaves out, and would call the snapshot incomplete.
+        return Path(snapshot_download(model.model, ignore_patterns="*", **where))
+    except Exception as error:  # each hub has errors of its own
+        raise InvalidArgument(
+            f"the weight files of {model.model} are not found on the scheduler's host ({error}); "
+            'name the weights yourself, by "weights" in kv_connector_extra_config'
+        ) from error
+
+
+def media_are_counted(vllm_config: Any) -> bool:
+    """Whether vLLM names images and other media by a counter that starts again in each process."""
+    media = vllm_config.model_config.multimodal_config
+    return bool(
+        media
+        and media.mm_processor_cache_gb == 0
+        and not vllm_config.cache_config.enable_prefix_caching
+    )
+
+
+def extra_keys(request: Any, blocks: range, size: int) -> list[tuple[Any, ...] | None] | None:
+    """By vLLM's own rule: salt, adapter, images and embeddings of each block of `size` tokens."""
+    if (
+        not (request.mm_features or request.lora_request or request.cache_salt)
+        and request.prompt_embeds is None
+    ):
+        return None
+    extra, media = [], 0
+    for block in blocks:
+        keys, media = generate_block_hash_extra_keys(
+            request, block * size, (block + 1) * size, media
+        )
+        extra.append(keys)
+    return extra

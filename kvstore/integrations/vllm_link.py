@@ -1,0 +1,156 @@
+"""How the connector's scheduler comes by its store, and what it tells the operator about it.
+
+    start: fingerprint, private node → first step: workers describe their groups → Setup → store
+
+The workers know the layers and their memory, the scheduler knows the weights. So the scheduler
+alone puts the namespace together, and all processes use that one.
+"""
+
+from __future__ import annotations
+
+import socket
+from collections import Counter
+from typing import Any
+
+from vllm.logger import init_logger
+
+import kvstore
+from kvstore.errors import InvalidArgument
+from kvstore.integrations.private_node import PrivateNode
+from kvstore.integrations.vllm_keys import media_are_counted, weights_of
+from kvstore.integrations.vllm_options import Options
+from kvstore.integrations.vllm_plan import Setup, WorkerGroups
+from kvstore.integrations.vllm_reports import Throttle
+from kvstore.integrations.weights import model_name
+
+_log = init_logger("vllm.kvstore")  # below "vllm", whose lines are shown
+
+
+class Link:
+    """The scheduler's store, once all workers have described their groups. One thread."""
+
+    def __init__(self, vllm_config: Any, options: Options) -> None:
+        self._config, self._options = vllm_config, options
+        parallel = vllm_config.parallel_config
+        self._ranks, self._stages = parallel.tensor_parallel_size, parallel.pipeline_parallel_size
+        self.num_workers: int = self._ranks * self._stages
+        self._weights = weights_of(vllm_config, options.weights)
+        self._node = PrivateNode(options.private) if options.private else None
+        self._workers: dict[tuple[int, int], WorkerGroups] = {}
+        self._setup: Setup | None = None
+        self._warnings = Throttle()
+        self._node_checks = Throttle(1.0)
+        self._answers = True
+        self.store: kvstore.Store | None = None
+        self.groups: list[tuple[int, kvstore.KVGroup]] = []  # each with vLLM's page table
+
+    @property
+    def ready(self) -> bool:
+        """Whether the workers have been told, or are told in the step that is being planned."""
+        return self.store is not None and self._setup is None
+
+    def hear(self, workers: list[WorkerGroups]) -> None:
+        """Opens the store with the last description. Raises InvalidArgument and NodeRefused."""
+        self._workers |= {(worker.stage, worker.rank): worker for worker in workers}
+        if self.store is not None or len(self._workers) < self.num_workers:
+            return
+        first_groups = []
+        for stage in range(self._stages):
+            first_groups.append(len(self.groups))
+            self.groups += [(held.table, held.group) for held in self._workers[stage, 0].groups]
+        self._check_workers()
+        spec = kvstore.GroupSpec(
+            self._options.model or model_name(self._config.model_config.model),
+            weights=self._weights,
+            groups=[group for _, group in self.groups],
+            world_size=self._ranks,
+        )
+        address = self._node.address if self._node else self._options.address
+        self.store = self._options.connect(address, spec)
+        self._setup = Setup(address, spec, first_groups)
+        self._announce(self.store)
+
+    def _check_workers(self) -> None:
+        for (stage, rank), worker in self._workers.items():
+            if worker.groups != self._workers[stage, 0].groups:
+                raise InvalidArgument(
+                    f"rank {rank} of stage {stage} keeps its KV in another form than rank 0; "
+                    "kvstore needs ranks with the same hardware and an equal share of the heads"
+                )
+            if self._node and worker.host != socket.gethostname():
+                raise InvalidArgument(
+                    f"a worker runs on {worker.host}, where the engine's private node cannot be "
+                    'reached; start `kvstore node` or a cluster, and name it by "address"'
+                )
+
+    def take_setup(self) -> Setup | None:
+        """What the workers must be told, once."""
+        setup, self._setup = self._setup, None
+        return setup
+
+    def _announce(self, store: kvstore.Store) -> None:
+        kinds = Counter(
+            f"{group.kind}{f' of {group.window_tokens} tokens' if group.window_tokens else ''}"
+            for _, group in self.groups
+        )
+        if memory := self._options.private:
+            where = f"a private node with up to {memory.dram} of DRAM"
+            if memory.ssd_folders:
+                where += f" and {memory.ssd_capacity} in {', '.join(map(str, memory.ssd_folders))}"
+        else:
+            where = self._options.address
+        self._answers = store.transport != "none yet"
+        _log.info(
+            "kvstore caches %s (KV groups: %s; blocks of %d tokens; namespace %s) in %s (%s)",
+            store.spec.model,
+            ", ".join(f"{count} {kind}" for kind, count in kinds.items()),
+            max(group.block_tokens for _, group in self.groups),
+            store.spec.namespace_id[:4].hex(),
+            where,
+            f"transport {store.transport}" if self._answers else "not reached yet",
+        )
+        if self._answers and store.transport_reason:
+            _log.info("the transport is %s: %s", store.transport, store.transport_reason)
+        if self._config.kv_transfer_config.kv_load_failure_policy != "recompute":
+            _log.warning(
+                "a request whose blocks are lost on the way will fail; "
+                'set "kv_load_failure_policy": "recompute"'
+            )
+        if media_are_counted(self._config):
+            _log.warning(
+                "nothing is cached from a request's first image on, since vLLM does not hash media "
+                "with --no-enable-prefix-caching and --mm-processor-cache-gb 0; drop one of the two"
+            )
+
+    def note_match(self, *, answered: bool, why: str = "") -> None:
+        """An operator should hear when the store stops answering, and when it is back."""
+        assert self.store is not None
+        if answered and not self._answers:
+            _log.info("the store answers, by transport %s", self.store.transport)
+            self._answers = True
+        elif not answered and self._warnings.due("silent"):
+            if self.store.transport == "none yet":
+                why = why or self.store.transport_reason
+            _log.warning(
+                "no answer from the store at %s, so the request is computed%s",
+                self._node.address if self._node else self._options.address,
+                f": {why}" if why else "",
+            )
+            self._answers = False
+
+    def tend(self) -> None:
+        """Once a step: collects matches that nobody waits for, and relays the node's log."""
+        if self.store is not None:
+            self.store.drain()
+        if self._node is not None and self._node_checks.due("log"):
+            for line in self._node.warnings():
+                _log.warning("the private node says: %s", line)
+            if (code := self._node.exit_code) is not None and self._warnings.due("ended"):
+                _log.warning("the private node has ended (%d); nothing is cached any more", code)
+
+    def close(self) -> None:
+        """Ends the private node too."""
+        if self.store is not None:
+            self.store.close()
+        if self._node is not None:
+            self._node.close()

@@ -1,0 +1,126 @@
+"""The connector's options: `kv_connector_extra_config`, checked once at the start."""
+
+from __future__ import annotations
+
+import os
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Final
+
+import kvstore
+from kvstore.config import ConnectOptions, StoreOptions, parse_token
+from kvstore.errors import InvalidArgument
+
+_OF_PRIVATE_NODE: Final = ("dram", "ssd", "ssd_capacity")
+NAMES: Final = (
+    "address",
+    "token_file",
+    "timeout_s",
+    "transport",
+    "replicas",
+    "load",
+    "model",
+    "weights",
+    "fixed_weights",
+    *_OF_PRIVATE_NODE,
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Options:
+    """docs/vllm.md describes each. Either `address` or `private` is set."""
+
+    address: str
+    private: StoreOptions | None
+    connection: ConnectOptions
+    sync: bool
+    model: str
+    weights: str
+    fixed_weights: bool
+
+    def connect(self, address: str, spec: kvstore.BlockSpec) -> kvstore.Store:
+        """The node may come later; until then everything is a miss."""
+        given = self.connection
+        return kvstore.connect(
+            address,
+            spec,
+            token=given.token,
+            timeout_s=given.timeout_s,
+            transport=given.transport,
+            replicas=given.replicas,
+            wait=False,
+        )
+
+
+def read_options(vllm_config: Any) -> Options:
+    """Raises InvalidArgument naming the option and what to do."""
+    given = dict(vllm_config.kv_transfer_config.kv_connector_extra_config)
+    if unknown := sorted(given.keys() - set(NAMES)):
+        raise InvalidArgument(
+            f"kv_connector_extra_config has {', '.join(unknown)}; known: {', '.join(NAMES)}"
+        )
+    for name in ("address", "token_file", "transport", "load", "model", "weights"):
+        if not isinstance(given.get(name, ""), str | Path):
+            raise InvalidArgument(f'"{name}" is {given[name]!r}; pass text')
+    if not isinstance(given.get("fixed_weights", False), bool):
+        raise InvalidArgument(f'"fixed_weights" is {given["fixed_weights"]!r}; pass true or false')
+    address, token_file = str(given.get("address", "")), given.get("token_file")
+    if "address" in given and not address:
+        raise InvalidArgument('"address" is empty; give HOST:PORT, or leave it out')
+    if not address and (address := os.environ.get("KVSTORE_ADDRESS", "").strip()):
+        token_file = token_file or os.environ.get("KVSTORE_TOKEN_FILE")
+    return Options(
+        address=address,
+        private=_private_node(vllm_config, given, address),
+        connection=ConnectOptions(
+            token=parse_token(Path(token_file)) if token_file else None,
+            timeout_s=_number(given, "timeout_s", float, 5.0),
+            transport=given.get("transport", "auto"),
+            replicas=_number(given, "replicas", int, 1),
+        ),
+        sync=_loads_in_step(vllm_config, given.get("load", "async")),
+        model=str(given.get("model", "")),
+        weights=str(given.get("weights", "")),
+        fixed_weights=given.get("fixed_weights", False),
+    )
+
+
+def _number(given: dict[str, Any], name: str, kind: type, default: float) -> Any:
+    try:
+        return kind(given.get(name, default))
+    except (TypeError, ValueError):
+        raise InvalidArgument(f'"{name}" is {given[name]!r}; pass a number') from None
+
+
+def _private_node(vllm_config: Any, given: dict[str, Any], address: str) -> StoreOptions | None:
+    if address:
+        if unused := [name for name in _OF_PRIVATE_NODE if name in given]:
+            source = '"address"' if "address" in given else "KVSTORE_ADDRESS"
+            raise InvalidArgument(
+                f'"{unused[0]}" is an option of the engine\'s private node, but {source} names '
+                f"another one ({address}); leave out one of the two"
+            )
+        return None
+    if for_others := sorted(given.keys() & {"token_file", "replicas"}):
+        raise InvalidArgument(
+            f'"{for_others[0]}" is given without "address" or KVSTORE_ADDRESS; name the node or master'
+        )
+    memory: dict[str, Any] = {"dram": "4GiB"}
+    memory |= {name: given[name] for name in _OF_PRIVATE_NODE if name in given}
+    options = StoreOptions(**memory)
+    if rank := vllm_config.parallel_config.data_parallel_index:  # each has its own node
+        memory["ssd"] = [folder / f"dp{rank}" for folder in options.ssd_folders]
+        options = StoreOptions(**memory)
+    return options
+
+
+def _loads_in_step(vllm_config: Any, load: str) -> bool:
+    if load not in ("async", "sync"):
+        raise InvalidArgument(f'"load" is {load!r}; it is "async" or "sync"')
+    runs_ahead = vllm_config.scheduler_config.async_scheduling or vllm_config.use_v2_model_runner
+    if load == "sync" and runs_ahead:
+        raise InvalidArgument(
+            '"load": "sync" needs --no-async-scheduling and VLLM_USE_V2_MODEL_RUNNER=0: else vLLM '
+            "goes on computing from blocks whose load has failed"
+        )
+    return load == "sync"

@@ -1,0 +1,305 @@
+"""The scheduler's side of the connector: which tokens need no computing, and which pages go where.
+
+    a request comes → match in the background → so many tokens are offered → vLLM gives pages → load
+    a step is planned → blocks that it fills, and state snapshots that vLLM keeps → save
+
+Page 0 is vLLM's null page. It stands in a table for a block that has been given back. One thread.
+"""
+
+from __future__ import annotations
+
+import itertools
+import math
+import os
+import time
+from dataclasses import dataclass
+from typing import Any, Final
+
+import numpy as np
+from vllm.logger import init_logger
+
+import kvstore
+from kvstore.integrations.vllm_keys import extra_keys, media_are_counted
+from kvstore.integrations.vllm_link import Link
+from kvstore.integrations.vllm_options import Options
+from kvstore.integrations.vllm_plan import Move, Plan, Report
+from kvstore.integrations.vllm_reports import Events
+from kvstore.keys import make_keys
+
+_log = init_logger("vllm.kvstore")
+_STALE_S: Final = 1.0  # a match that old is made again
+
+
+@dataclass(slots=True)
+class _Tracked:
+    """A request between its arrival and its end. All counts are of tokens."""
+
+    request: Any
+    keys: kvstore.Keys | None = None  # of its full blocks so far
+    pending: kvstore.PendingMatch | None = None
+    match: kvstore.GroupMatch | None = None
+    asked_s: float = 0.0
+    asked_at: int = 0  # the request's number of preemptions when the match began
+    loaded_at: int = -1  # and when its last load began
+    renewed: bool = False  # the match is a second one, and no third is made before its answer
+    local: int = 0  # found in vLLM's own cache
+    loaded: int = 0  # where the last load ended
+    saved: int = 0  # in the store, or on their way
+    outdated: bool = False  # its pages may hold KV of weights that were replaced
+
+
+class Scheduler:
+    """Plans loads and saves for all workers."""
+
+    def __init__(self, vllm_config: Any, kv_cache_config: Any, options: Options) -> None:
+        self._options = options
+        self._reads = vllm_config.kv_transfer_config.is_kv_consumer
+        self._writes = vllm_config.kv_transfer_config.is_kv_producer
+        self._media_counted = media_are_counted(vllm_config)
+        self._speculation = vllm_config.speculative_config
+        self._table_tokens = [g.kv_cache_spec.block_size for g in kv_cache_config.kv_cache_groups]
+        self._unit = math.lcm(*self._table_tokens)
+        self._link = Link(vllm_config, options)
+        self.events: Events | None = None
+        if vllm_config.kv_events_config and vllm_config.kv_events_config.enable_kv_cache_events:
+            self.events = Events(kv_cache_config)
+        self.block_pool: Any = None  # vLLM's, once it is bound
+        self._salt = b""  # of this engine alone, once its weights may have changed
+        self._cache_outdated = False  # vLLM's own cache may hold KV of replaced weights
+        self._tracked: dict[str, _Tracked] = {}
+        self._loads: list[Move] = []
+        self._save_numbers = itertools.count()
+        self._saves: dict[int, list[bool]] = {}  # under way, with the workers' answers so far
+
+    # ---- match → load
+
+    def begin(self, request: Any) -> _Tracked:
+        """Starts the match, so that it is done when vLLM asks."""
+        tracked = self._tracked[request.request_id] = _Tracked(request)
+        if self._link.store is not None:
+            self._ask(tracked)
+        return tracked
+
+    def _ask(self, tracked: _Tracked) -> None:
+        assert self._link.store is not None
+        tracked.keys = self._more_keys(tracked.request, None)
+        tracked.pending, tracked.match = self._link.store.match_groups_async(tracked.keys), None
+        tracked.asked_s, tracked.asked_at = time.monotonic(), tracked.request.num_preemptions
+
+    def matched(self, request: Any, num_computed: int) -> tuple[int | None, bool]:
+        """Further tokens that the store has, and whether they come in the background. None: vLLM
+        shall ask again in the next step.
+        """
+        if self._link.store is None:
+            return None, False
+        tracked = self._tracked.get(request.request_id) or self.begin(request)
+        failed = tracked.loaded_at == request.num_preemptions  # vLLM asks again after a failure
+        if not self._answered(tracked):
+            return None, False
+        self._cache_outdated = self._cache_outdated and not self._cache_is_empty()
+        tracked.outdated = self._cache_outdated and num_computed > 0
+        tracked.local, tracked.saved, tracked.loaded = num_computed, 0, 0
+        if failed or tracked.match is None:
+            return 0, False
+        tracked.saved = tracked.match.longest()
+        if not self._reads:
+            return 0, False
+        # vLLM computes the last token of a prompt that is held whole again. A state would count it
+        # twice, a window may have lost what it needs, and a step that loads needs work to do.
+        whole = not self._options.sync and all(g.whole_prefix for _, g in self._link.groups)
+        limit = request.num_tokens - (not whole)
+        drafts = self._speculation is not None and self._speculation.use_eagle_block_drop()
+        tokens = tracked.saved
+        if num_computed or drafts or tokens > limit:
+            tokens = tracked.match.longest(
+                computed=num_computed, limit=limit, lookahead=int(drafts)
+            )
+        return (tokens - num_computed, not self._options.sync) if tokens else (0, False)
+
+    def _answered(self, tracked: _Tracked) -> bool:
+        """Whether a recent match has ended. `tracked.match` is None if it raised."""
+        if tracked.keys is None or tracked.asked_at != tracked.request.num_preemptions:
+            self._ask(tracked)
+        try:
+            if tracked.pending is not None:
+                if not tracked.pending.done():
+                    return False
+                tracked.match = tracked.pending.wait()
+                if tracked.keys:
+                    self._link.note_match(answered=tracked.match.answered)
+        except kvstore.KvstoreError as error:  # a node that came later refuses us, for example
+            self._link.note_match(answered=False, why=str(error))
+        tracked.pending = None
+        tracked.renewed = time.monotonic() - tracked.asked_s > _STALE_S and not tracked.renewed
+        if tracked.renewed:
+            self._ask(tracked)
+        return not tracked.renewed
+
+    def allocated(self, request: Any, tables: tuple[list[int], ...], num_tokens: int) -> Move:
+        """Plans the load of the tokens that `matched` has offered."""
+        tracked = self._tracked[request.request_id]
+        assert tracked.match is not None
+        tracked.loaded, tracked.loaded_at = tracked.local + num_tokens, request.num_preemptions
+        of_groups = [tables[table] for table, _ in self._link.groups]
+        spans = tracked.match.spans(tracked.loaded, of_groups, computed=tracked.local)
+        self._loads.append(self._move(tracked, tracked.loaded, spans))
+        return self._loads[-1]
+
+    def end(self, request: Any) -> None:
+        """Its saves go on: the workers fence pages that others get."""
+        self._tracked.pop(request.request_id, None)
+
+    # ---- a step
+
+    def plan(self, step: Any) -> Plan:
+        """What the workers do in this step."""
+        self._link.tend()
+        plan = Plan(self._link.store is None, self._link.take_setup(), loads=self._loads)
+        self._loads = []
+        for load in plan.loads:
+            plan.fresh += load.pages()
+        plan.fresh += step.new_block_ids_to_zero or []
+        plan.fresh += [copy.dst_block_id for copy in step.kv_cache_block_copies or []]
+        computed = {}
+        for new in step.scheduled_new_reqs:
+            computed[new.req_id] = new.num_computed_tokens
+            for pages, size in zip(new.block_ids, self._table_tokens, strict=True):
+                plan.fresh += pages[new.num_computed_tokens // size :]
+        cached = step.scheduled_cached_reqs
+        for name, tables, tokens in zip(
+            cached.req_ids, cached.new_block_ids, cached.num_computed_tokens, strict=True
+        ):
+            computed[name] = tokens
+            for pages in tables or ():
+                plan.fresh += pages
+        if self._writes:
+            state = step.kv_connector_block_state
+            for name in step.num_scheduled_tokens | state.boundary_state_offloads:
+                tracked = self._tracked.get(name)
+                if tracked is not None and tracked.keys is not None and not tracked.outdated:
+                    first = computed.get(name, tracked.saved)
+                    end = first + step.num_scheduled_tokens.get(name, 0)
+                    self._plan_save(plan, state, tracked, first, end)
+        return plan
+
+    def _plan_save(self, plan: Plan, state: Any, tracked: _Tracked, first: int, end: int) -> None:
+        """Saves what is complete when tokens [first, end) are computed."""
+        name, unit = tracked.request.request_id, self._unit
+        # What is computed again was lost, but for a prompt's last token (`matched`).
+        start = tracked.saved = min(tracked.saved, (first + 1) // unit * unit)
+        offers = state.boundary_state_offloads.get(name, [])
+        if end // unit * unit <= start and not offers:
+            return
+        # The number of a token that was just drawn may be unknown, so its block has no key yet.
+        keyed = self._extend_keys(tracked, max(end, *(tokens for _, _, tokens in offers), 0))
+        tracked.saved = max(start, min(end, keyed) // unit * unit)
+        tables, spans, last = state.get_block_ids(name), [], tracked.saved
+        for number, (table, group) in enumerate(self._link.groups):
+            size, pages = group.block_tokens, tables[table]
+            if group.kind != "state":
+                begin, stop = start // size, tracked.saved // size
+                begin += pages[begin:stop].count(0)  # a window's null pages come first
+                spans.append(kvstore.Span(number, begin, pages[begin:stop]))
+                continue
+            snapshots = [(page, tokens) for of, page, tokens in offers if of == table]
+            if start < first == tracked.local:  # vLLM's own cache had what the store has not
+                snapshots.append((pages[first // size - 1], first))
+            for page, tokens in snapshots:
+                if tokens <= keyed and self._is_snapshot(tracked, pages, page, tokens, size):
+                    spans.append(kvstore.Span(number, tokens // size - 1, [page]))
+                    last = max(last, tokens)
+        if spans := [span for span in spans if span.pages]:
+            number = next(self._save_numbers)
+            plan.saves[number] = self._move(tracked, last, spans)
+            self._saves[number] = []
+            if self.events:
+                blocks = [
+                    (self._link.groups[each.group][0], range(each.first, each.end))
+                    for each in spans
+                ]
+                self.events.expect(number, tracked.request, blocks)
+
+    def _is_snapshot(
+        self, tracked: _Tracked, pages: list[int], page: int, tokens: int, size: int
+    ) -> bool:
+        """Whether the page has the state at `tokens` after this step, and a hit can use it."""
+        if tokens % self._unit or tokens == tracked.loaded or not page:
+            return False
+        if self._speculation is not None and tokens >= tracked.request.num_prompt_tokens:
+            return False  # among drafted tokens a snapshot is put right only after sampling
+        # A page that the request has given back may be another's in this very step.
+        return pages[tokens // size - 1 : tokens // size] == [page]
+
+    def _move(self, tracked: _Tracked, tokens: int, spans: list[kvstore.Span]) -> Move:
+        assert self._link.store is not None
+        assert tracked.keys is not None
+        keys = tracked.keys[: tokens // self._link.store.spec.block_tokens]
+        return Move(tracked.request.request_id, keys, spans)
+
+    def hear(self, report: Report) -> None:
+        """Takes what the workers say after a step."""
+        if report.workers:
+            self._link.hear(report.workers)
+        for number, stored in report.saves:
+            answers = self._saves[number]
+            answers.append(stored)
+            if len(answers) == self._link.num_workers:
+                del self._saves[number]
+                if self.events:
+                    self.events.ended(number, stored=all(answers))
+
+    def busy(self) -> bool:
+        """Whether the engine shall make further steps though it has no request."""
+        return bool(self._saves) or not self._link.ready
+
+    # ---- keys
+
+    def forget_weights(self, why: str) -> None:
+        """From now on this engine has keys of its own, since its weights may be others."""
+        if self._options.fixed_weights:
+            return
+        if not self._salt:
+            _log.warning(
+                "%s, so the weights may have changed: until it is restarted, this engine shares no "
+                'KV with others. If they never change, set "fixed_weights": true',
+                why,
+            )
+        self._salt = os.urandom(16)
+        self._cache_outdated = True
+        for tracked in self._tracked.values():
+            tracked.keys = tracked.pending = tracked.match = None  # so running ones save nothing
+
+    def _cache_is_empty(self) -> bool:
+        pool = self.block_pool
+        unused = pool.get_num_free_blocks() == pool.num_gpu_blocks - 1  # but for the null page
+        return bool(unused and not len(pool.cached_block_hash_to_block))
+
+    def _extend_keys(self, tracked: _Tracked, tokens: int) -> int:
+        """Makes keys for that many tokens as far as it can; returns the tokens that have keys."""
+        assert self._link.store is not None
+        assert tracked.keys is not None
+        size = self._link.store.spec.block_tokens
+        if tokens // size > len(tracked.keys):
+            tracked.keys = self._more_keys(tracked.request, tracked.keys)
+        return len(tracked.keys) * size
+
+    def _more_keys(self, request: Any, known: kvstore.Keys | None) -> kvstore.Keys:
+        """Keys of all full blocks of a request, of which some are known."""
+        store = self._link.store
+        assert store is not None
+        size, first, end = store.spec.block_tokens, len(known or ()), None
+        if self._media_counted and request.mm_features:
+            end = min(feature.mm_position.offset for feature in request.mm_features)
+        tokens = request.all_token_ids[first * size : end]
+        named = extra_keys(request, range(first, first + len(tokens) // size), size)
+        extra = [repr(keys).encode() if keys else None for keys in named] if named else None
+        if not known:
+            return store.keys(tokens, salt=self._salt, extra=extra)
+        more = make_keys(store.spec, tokens, extra=extra, parent=bytes(known[first - 1]))
+        return kvstore.Keys(
+            np.concatenate([known.array, more.array]), known.version, known.namespace_id
+        )
+
+    def close(self) -> None:
+        """Ends the store, and the private node."""
+        self._link.close()

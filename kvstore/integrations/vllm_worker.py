@@ -1,0 +1,161 @@
+"""A worker's side of the connector: it moves pages between vLLM's memory and the store.
+
+No failure of a save or a load leaves this file as an exception: it becomes a miss. One thread.
+"""
+
+from __future__ import annotations
+
+import socket
+from collections import Counter
+from typing import Any
+
+import torch
+from vllm.distributed.parallel_state import get_pp_group, get_tp_group
+from vllm.logger import init_logger
+
+import kvstore
+from kvstore.integrations.vllm_blocks import HeldGroup, describe, layers_by_spec
+from kvstore.integrations.vllm_options import Options
+from kvstore.integrations.vllm_plan import Move, Plan, Report, Setup, WorkerGroups
+from kvstore.integrations.vllm_reports import Stats, Throttle
+
+_log = init_logger("vllm.kvstore")
+
+
+class Worker:
+    """The pages of one rank of one stage."""
+
+    def __init__(self, vllm_config: Any, kv_cache_config: Any, options: Options) -> None:
+        self._config, self._options = vllm_config, options
+        self._num_pages = kv_cache_config.num_blocks
+        self._layers = layers_by_spec(kv_cache_config)  # before vLLM adds those that share KV
+        self._groups: list[HeldGroup] = []
+        self._views: list[list[Any]] = []
+        self._store: kvstore.Store | None = None
+        self._cache: kvstore.GroupCache | None = None
+        self._report = Report([], [])
+        self._loaded: set[str] = set()  # requests whose load has ended, well or not
+        self._failed_loads: set[str] = set()
+        self._failed_pages: set[int] = set()
+        self._spoiled: set[str] = set()  # requests that this step computes from lost blocks
+        self._stats: Counter[str] = Counter()
+        self._warnings = Throttle()
+
+    def register(self, kv_caches: dict[str, torch.Tensor]) -> None:
+        """Describes vLLM's memory. The store is opened when the scheduler has named it."""
+        for table, spec, names in self._layers:
+            layers = {name: kv_caches[name] for name in names}
+            group, views = describe(self._config, spec, layers, self._num_pages)
+            self._groups.append(HeldGroup(table, group))
+            self._views.append(views)
+
+    def begin_step(self, plan: Plan) -> None:
+        """Before vLLM writes any page in this step."""
+        if plan.describe:
+            stage, rank = get_pp_group().rank_in_group, get_tp_group().rank_in_group
+            self._report.workers = [WorkerGroups(stage, rank, socket.gethostname(), self._groups)]
+        if plan.setup is not None:
+            self._open(plan.setup)
+        self.fence(plan.fresh)
+
+    def _open(self, setup: Setup) -> None:
+        spec = setup.spec.with_rank(get_tp_group().rank_in_group, setup.spec.world_size)
+        first = setup.first_groups[get_pp_group().rank_in_group]
+        self._store = self._options.connect(setup.address, spec)
+        self._cache = self._store.register_groups(dict(enumerate(self._views, first)))
+
+    def fence(self, pages: list[int] | None) -> None:
+        """Waits until no transfer touches these pages; None stands for all."""
+        if self._cache is not None and pages != []:
+            self._cache.fence(pages)
+
+    def load(self, loads: list[Move]) -> None:
+        """Starts the loads, and with `"load": "sync"` waits for them."""
+        for move in loads:
+            assert self._cache is not None  # the scheduler plans nothing before its Setup
+            try:
+                blocks = self._cache.load(move.keys, move.spans, tag=move.request)
+                self._stats["blocks_asked_for"] += blocks
+            except Exception as error:  # of whatever kind: vLLM computes instead
+                self._give_up("load", move, error)
+                self._cache.load(move.keys, [], tag=move.request)
+                self._failed_loads.add(move.request)
+                self._fail(set(move.pages()))
+        self._spoiled = self._wait_for(loads) if self._options.sync and loads else set()
+
+    def _wait_for(self, loads: list[Move]) -> set[str]:
+        """Requests that have lost a block on any rank: each rank computes from what all have."""
+        self.fence([page for move in loads for page in move.pages()])
+        self._drain()
+        lost = torch.tensor([move.request in self._failed_loads for move in loads], device="cpu")
+        lost = lost.int()
+        if get_tp_group().world_size > 1:
+            torch.distributed.all_reduce(lost, group=get_tp_group().cpu_group)
+        self._loaded.clear()  # vLLM does not wait for these
+        self._failed_loads.clear()
+        return {move.request for move, count in zip(loads, lost, strict=True) if count}
+
+    def save(self, saves: dict[int, Move]) -> None:
+        """Starts the saves. Each is reported once, also if it never began."""
+        for number, move in saves.items():
+            assert self._cache is not None
+            if move.request in self._spoiled:
+                self._report.saves.append((number, False))
+                continue
+            try:
+                self._stats["blocks_to_save"] += self._cache.save(move.keys, move.spans, tag=number)
+            except Exception as error:  # of whatever kind: it is a later miss
+                self._give_up("save", move, error)
+                self.fence(move.pages())  # some of its groups may have begun
+                self._drain(but=number)
+                self._stats["saves_failed"] += 1
+                self._report.saves.append((number, False))
+
+    def _give_up(self, verb: str, move: Move, error: Exception) -> None:
+        if self._warnings.due(verb):
+            _log.warning("a %s for request %s could not begin: %r", verb, move.request, error)
+
+    def _drain(self, but: int | None = None) -> None:
+        if self._cache is None:
+            return
+        drained = self._cache.drain()
+        self._loaded |= {str(name) for name in drained.loaded}
+        self._failed_loads |= {str(name) for name in drained.failed_loads}
+        self._fail(drained.failed_pages)
+        for number in drained.saved - {but}:
+            assert isinstance(number, int)
+            self._stats["saves_failed"] += number in drained.failed_saves
+            self._report.saves.append((number, number not in drained.failed_saves))
+
+    def _fail(self, pages: set[int]) -> None:
+        self._failed_pages |= pages
+        self._stats["blocks_lost"] += len(pages)
+
+    def take_loads(self) -> tuple[set[str], set[str]]:
+        """Requests whose background load has ended, and those of them that lost a block."""
+        self._drain()
+        loaded, self._loaded = self._loaded, set()
+        failed = self._failed_loads & loaded
+        self._failed_loads -= failed
+        return loaded, failed
+
+    def take_failed_pages(self) -> set[int]:
+        """Pages whose block did not come."""
+        failed, self._failed_pages = self._failed_pages, set()
+        return failed
+
+    def take_report(self) -> Report | None:
+        """What the scheduler has not heard yet."""
+        report, self._report = self._report, Report([], [])
+        return report if report.workers or report.saves else None
+
+    def take_stats(self) -> Stats | None:
+        """Counts since the last call."""
+        data, self._stats = dict(self._stats), Counter()
+        return Stats(data=data) if any(data.values()) else None
+
+    def close(self) -> None:
+        """The last saves may end first; each has its deadline."""
+        if self._store is not None:
+            self.fence(None)
+            self._store.close()

@@ -1,0 +1,145 @@
+"""Each kind of KV on a real vLLM: a fresh engine hits the store, and computes as a cold one does."""
+
+from dataclasses import dataclass, field
+
+import pytest
+from nodes import NodeProcess, until
+from vllm_engine import MIB, PYTHON, Engine, assert_same, logits_differ_by, prompts
+
+import kvstore
+
+pytestmark = [
+    pytest.mark.skipif(not PYTHON, reason="KVSTORE_VLLM_PYTHON names no Python with vLLM"),
+    pytest.mark.timeout(900),
+]
+# Rounding in bfloat16 depends on the batch, and moves logits by tenths. Wrong KV moves them by 4.
+BFLOAT16_ATOL = 1.0
+
+
+@dataclass
+class Kind:
+    """Cached tokens in each situation, and pages that hold three of the crowd's requests."""
+
+    model: str
+    same: int = 288  # of 300
+    whole: int = 224  # the first 256 of these
+    fork: int = 192  # the first 200, then others
+    second_turn: int = 256  # after 200 and an answer of 70
+    pages: int = 0
+    bfloat16: bool = False
+    options: dict = field(default_factory=dict)
+
+
+# A prompt leaves one snapshot of a state, at its last block boundary. A block has 64 tokens there.
+STATE = {"same": 256, "whole": 0, "fork": 0, "second_turn": 192}
+KINDS = {
+    "llama": Kind("llama", whole=256, pages=31),
+    "mistral": Kind("mistral", pages=20),
+    "gemma3": Kind("gemma3", pages=49),
+    "gpt-oss": Kind("gpt-oss", pages=40, bfloat16=True),
+    "llama4": Kind("llama4", pages=60),
+    "deepseek3": Kind("deepseek3", whole=256, pages=61),
+    "qwen3-next": Kind("qwen3-next", **STATE, pages=31, bfloat16=True),
+    "granite": Kind("granite", **STATE, pages=22),
+    "gemma3-two-stages": Kind("gemma3", pages=49, options={"pipeline_parallel_size": 2}),
+}
+
+
+@pytest.fixture
+def node(tmp_path):
+    running = NodeProcess(tmp_path, dram=256 * MIB)
+    yield running
+    running.kill()
+
+
+def usage(node):
+    with kvstore.connect(node.address, kvstore.BlockSpec("look", block_bytes=None)) as store:
+        return store.usage()
+
+
+@pytest.mark.parametrize("name", KINDS)
+def test_a_fresh_engine_hits_and_computes_as_a_cold_one(tmp_path, node, name):
+    kind = KINDS[name]
+    options = {"model": kind.model, "max_num_seqs": 8, "max_model_len": 384, **kind.options}
+    base, other, turn, reply = prompts(300, 100, 200, 40)
+    crowd = prompts(*range(230, 310, 10), seed=1)
+    with Engine(tmp_path, node.address, **options) as writer:
+        first = writer.generate([base], logits=True)
+        (answer,) = writer.generate([turn], tokens=70)["tokens"]
+        asked = {
+            "whole": base[:256],
+            "fork": base[:200] + other,
+            "second_turn": turn + answer + reply,
+        }
+        cold = {case: writer.generate([asked[case]], logits=True, salt=case) for case in asked}
+        asked["same"], cold["same"] = base, first
+        cold_crowd = writer.generate(crowd, tokens=72, logits=True)
+        writer.settle()
+    assert not any(tokens for each in (*cold.values(), cold_crowd) for tokens in each["cached"])
+
+    def check(warm, wanted, *, batched=False):
+        if kind.bfloat16 and batched:
+            assert logits_differ_by(warm, wanted) < BFLOAT16_ATOL
+        else:
+            assert_same(warm, wanted, BFLOAT16_ATOL if kind.bfloat16 else 1e-4)
+
+    little = {"num_gpu_blocks_override": kind.pages, "disable_log_stats": False}
+    with Engine(tmp_path, node.address, **options, **little) as reader:
+        for case in ("same", "whole", "fork", "second_turn"):
+            warm = reader.generate([asked[case]], logits=True, reset=True)
+            assert (case, warm["cached"]) == (case, [getattr(kind, case)])
+            check(warm, cold[case], batched=case == "second_turn")
+
+        # The whole-block prompt has now been computed once, so every kind has a hit for it.
+        warm = reader.generate([asked["whole"]], logits=True, reset=True)
+        assert warm["cached"] == [kind.whole or 192]
+        check(warm, cold["whole"])
+
+        # Eight requests at once in memory for three: vLLM takes pages from some for the others.
+        warm = reader.generate(crowd, tokens=72, logits=True, reset=True)
+        assert warm["preemptions"] > 0
+        assert min(warm["cached"]) >= 192
+        check(warm, cold_crowd, batched=True)
+        assert reader.metrics()["blocks_lost"] == 0
+
+        reader.tamper(fault="kill_node", target=node.pid)
+        check(reader.generate([base], logits=True, reset=True), first)
+        assert not node.running()
+        assert reader.metrics()["blocks_lost"] > 0
+
+        # This comparison can fail: without one group's blocks the logits are far off.
+        node.kill()
+        node.start()
+        until(lambda: reader.generate([base], reset=True)["cached"] == [kind.same], 60)
+        reader.tamper(fault="leave_out_group", target=0)
+        assert logits_differ_by(reader.generate([base], logits=True, reset=True), first) > 2
+
+
+@pytest.mark.parametrize("model", ["llama", "gemma3", "deepseek3"])
+def test_an_engine_of_another_tensor_parallel_size_reads_it(tmp_path, node, model):
+    by_one, by_two = prompts(300, 300)
+    with (
+        Engine(tmp_path, node.address, model=model) as one,
+        Engine(tmp_path, node.address, model=model, tensor_parallel_size=2) as two,
+    ):
+        stored = []
+        for writer, reader, prompt in ((one, two, by_one), (two, one, by_two)):
+            cold = writer.generate([prompt], logits=True, tokens=2)
+            writer.settle()
+            stored.append(usage(node).used_bytes)
+            warm = reader.generate([prompt], logits=True, tokens=2, reset=True)
+            reader.settle()
+            assert (cold["cached"], warm["cached"]) == ([0], [288])
+            assert_same(warm, cold)
+            assert usage(node).used_bytes == stored[-1]  # a reader stores no copy of its own
+        assert stored[1] == 2 * stored[0]  # two ranks store as many bytes as one
+
+        # A chat that went back and forth: each engine reads blocks of both sizes in one hit.
+        longer = by_two + prompts(100, seed=1)[0]
+        cold = one.generate([longer], logits=True, salt="cold")
+        assert one.generate([longer], reset=True)["cached"] == [288]
+        one.settle()
+        for reader in (one, two):
+            warm = reader.generate([longer], logits=True, reset=True)
+            assert warm["cached"] == [400 if model == "deepseek3" else 384]
+            assert_same(warm, cold)

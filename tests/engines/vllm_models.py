@@ -1,0 +1,139 @@
+"""Tiny models of each kind of KV, with seeded random weights, and what vLLM needs to run them on a
+CPU. Only `make_model` needs torch.
+"""
+
+import hashlib
+import os
+import tempfile
+from pathlib import Path
+
+COMMON = {
+    "vocab_size": 2048,
+    "hidden_size": 256,
+    "intermediate_size": 512,
+    "num_hidden_layers": 4,
+    "num_attention_heads": 4,
+    "num_key_value_heads": 2,
+    "max_position_embeddings": 16384,
+    "initializer_range": 0.1,  # so large that an answer depends on the whole prompt
+    "tie_word_embeddings": False,
+    "bos_token_id": 1,
+    "eos_token_id": 2,
+    "pad_token_id": 0,
+}
+LARGE = {
+    "hidden_size": 768,
+    "intermediate_size": 2048,
+    "num_hidden_layers": 12,
+    "num_attention_heads": 12,
+    "num_key_value_heads": 4,
+    "initializer_range": 0.08,
+}
+WINDOW, FULL = "sliding_attention", "full_attention"
+GEMMA = {"model_type": "gemma3_text", "head_dim": 64, "query_pre_attn_scalar": 64}
+EXPERTS = {"num_local_experts": 4, "num_experts_per_tok": 2, "intermediate_size": 256}
+CONFIGS = {
+    "llama": {"model_type": "llama", "head_dim": 64},
+    "llama-tuned": {"model_type": "llama", "head_dim": 64, "seed": 8},
+    "llama-large": {"model_type": "llama", "head_dim": 64, **LARGE},
+    "mistral": {"model_type": "mistral", "head_dim": 64, "sliding_window": 64},
+    "gemma3": {
+        **GEMMA,
+        "sliding_window": 64,
+        "num_hidden_layers": 6,
+        "layer_types": [WINDOW, WINDOW, FULL] * 2,
+    },
+    "gemma3-large": {
+        **GEMMA,
+        **LARGE,
+        "sliding_window": 512,
+        "layer_types": [WINDOW, WINDOW, WINDOW, FULL] * 3,
+    },
+    "gpt-oss": {
+        "model_type": "gpt_oss",
+        "head_dim": 64,
+        "sliding_window": 64,
+        "layer_types": [WINDOW, FULL] * 2,
+        "max_position_embeddings": 131072,
+        **EXPERTS,
+    },
+    "llama4": {
+        "model_type": "llama4_text",
+        "head_dim": 64,
+        "attention_chunk_size": 128,
+        "intermediate_size_mlp": 512,
+        "interleave_moe_layer_step": 8,  # no layer has experts
+        **EXPERTS,
+    },
+    "minimax-m2": {"model_type": "minimax_m2", "head_dim": 64, "rotary_dim": 32, **EXPERTS},
+    "deepseek3": {  # vLLM's CPU kernel knows one latent size; no layer has experts
+        "model_type": "deepseek_v3",
+        "num_hidden_layers": 2,
+        "num_key_value_heads": 4,
+        "q_lora_rank": 128,
+        "kv_lora_rank": 512,
+        "qk_rope_head_dim": 64,
+        "qk_nope_head_dim": 128,
+        "v_head_dim": 128,
+        "first_k_dense_replace": 2,
+        "n_routed_experts": 4,
+        "num_experts_per_tok": 2,
+        "moe_intermediate_size": 64,
+        "n_group": 1,
+        "topk_group": 1,
+    },
+    "qwen3-next": {
+        "model_type": "qwen3_next",
+        "head_dim": 64,
+        "layer_types": ["linear_attention"] * 3 + [FULL],
+        "linear_num_key_heads": 2,
+        "linear_num_value_heads": 2,
+        "linear_key_head_dim": 64,
+        "linear_value_head_dim": 64,
+        "num_experts": 4,
+        "num_experts_per_tok": 2,
+        "moe_intermediate_size": 64,
+        "shared_expert_intermediate_size": 64,
+    },
+    "granite": {
+        "model_type": "granitemoehybrid",
+        "layer_types": ["mamba", "attention"] * 2,
+        "mamba_n_heads": 8,
+        "mamba_d_head": 64,
+        "mamba_d_state": 16,
+        "mamba_chunk_size": 1024,
+        "num_local_experts": 0,
+        "num_experts_per_tok": 0,
+        "shared_intermediate_size": 512,
+    },
+}
+OPTIONS = {
+    "gpt-oss": {"dtype": "bfloat16"},
+    "minimax-m2": {"dtype": "bfloat16"},
+    "qwen3-next": {"dtype": "bfloat16"},
+    # The CPU build's rotary kernel computes wrong numbers for MLA, with or without a connector.
+    "deepseek3": {"compilation_config": {"custom_ops": ["none"]}},
+    # The CPU build's Mamba-2 takes one chunk of a prompt in a step.
+    "granite": {"max_num_batched_tokens": 64},
+}
+
+
+def folder_of(name):
+    """Models are kept between runs, each under the digest of what it is made from."""
+    digest = hashlib.sha256(repr(COMMON | CONFIGS[name]).encode()).hexdigest()[:8]
+    return Path(tempfile.gettempdir(), "kvstore-vllm-models", digest, name)
+
+
+def make_model(name):
+    import torch
+    from transformers import AutoConfig, AutoModelForCausalLM
+
+    fields = COMMON | CONFIGS[name]
+    torch.manual_seed(fields.pop("seed", 7))
+    model = AutoModelForCausalLM.from_config(AutoConfig.for_model(**fields)).float()
+    for key, weight in model.named_parameters():
+        if key.endswith("A_log"):  # a state that forgets slowly, so that a wrong one shows
+            weight.data.fill_(-6.0)
+    unfinished = folder_of(name).with_name(f"unfinished-{os.getpid()}")
+    model.save_pretrained(unfinished)
+    unfinished.rename(folder_of(name))

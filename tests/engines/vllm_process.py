@@ -1,0 +1,249 @@
+"""Imports vLLM once, and forks an engine for each connection: `python vllm_process.py SOCKET`.
+
+It ends with its standard input. vllm_engine.py is its client.
+"""
+
+import json
+import multiprocessing
+import os
+import select
+import signal
+import socket
+import sys
+import time
+import traceback
+from functools import partial
+
+import msgspec
+import torch
+import vllm.v1.worker.cpu_worker  # noqa: F401 - imported once for all engines
+import zmq
+from safetensors.torch import save_file
+from vllm import LLM, SamplingParams
+from vllm.config import KVEventsConfig
+from vllm.distributed.kv_transfer import get_kv_transfer_group
+from vllm.lora.request import LoRARequest
+from vllm.model_executor.models import registry
+from vllm.v1.engine import utils as engine_utils
+from vllm.v1.executor import multiproc_executor
+from vllm_models import CONFIGS, folder_of, make_model
+
+# ---- in each worker ------------------------------------------------------------------------------
+
+
+def erase_pages(worker):
+    """Nothing of earlier requests may help a load that leaves a page out."""
+    worker.synchronize_device()  # the connector's saves end first
+    with torch.inference_mode():
+        for cache in worker.model_runner.kv_caches:
+            for tensor in cache if isinstance(cache, list | tuple) else [cache]:
+                tensor.zero_()
+
+
+def tamper(worker, fault, target):
+    """Changes how this worker's next load, or its saves, begin."""
+    cache = get_kv_transfer_group()._worker._cache
+    load, save = cache.load, cache.save
+
+    def kill_node(keys, spans, **named):
+        del cache.load
+        os.kill(target, signal.SIGSTOP)
+        blocks = load(keys, spans, **named)
+        time.sleep(0.2)  # every stage's load is under way, and waits for the node
+        os.kill(target, signal.SIGKILL)
+        return blocks
+
+    def leave_out_group(keys, spans, **named):
+        del cache.load
+        return load(keys, [span for span in spans if span.group != target], **named)
+
+    def load_raises(keys, spans, **named):
+        del cache.load
+        load(keys, spans[:1], **named)
+        raise RuntimeError("a fault in the middle of a load")
+
+    def save_raises(keys, spans, **named):
+        del cache.save
+        save(keys, spans[:1], **named)
+        raise RuntimeError("a fault in the middle of a save")
+
+    faults = (kill_node, leave_out_group, load_raises, save_raises)
+    (chosen,) = (each for each in faults if each.__name__ == fault)
+    setattr(cache, "save" if chosen is save_raises else "load", chosen)
+
+
+def transfers_under_way(worker):
+    return sum(not each.done() for each in get_kv_transfer_group()._worker._cache._under_way)
+
+
+# ---- in each engine ------------------------------------------------------------------------------
+
+
+class Calls:
+    """What a test can ask of its engine."""
+
+    def begin(self, log, packages, environment):
+        file = os.open(log, os.O_WRONLY | os.O_APPEND)
+        os.dup2(file, 1)
+        os.dup2(file, 2)
+        sys.path.insert(0, packages)
+        os.environ.update(environment)
+        return os.getpid()
+
+    def start(self, model, options):
+        if model in CONFIGS:
+            if not folder_of(model).exists():
+                maker = multiprocessing.get_context("fork").Process(target=make_model, args=[model])
+                maker.start()
+                maker.join()
+            model = str(folder_of(model))
+        self._events = None
+        if "kv_events_config" in options:
+            options["kv_events_config"] = KVEventsConfig(**options["kv_events_config"])
+            self._events = zmq.Context.instance().socket(zmq.SUB)
+            self._events.subscribe("")
+            self._events.connect(options["kv_events_config"].endpoint)
+        self._llm = LLM(model=model, **options)
+        if options.get("pipeline_parallel_size", 1) > 1:  # the CPU build skips this warm-up
+            self._llm.collective_rpc("execute_dummy_batch")
+        self._steps_s, self._preemptions = [], 0
+        self._core = getattr(self._llm.llm_engine.engine_core, "engine_core", None)
+        if self._core is not None:  # else it is in another process
+            scheduler = self._core.scheduler
+            for name in ("add_request", "schedule", "update_from_output"):
+                setattr(scheduler, name, partial(self._timed, getattr(scheduler, name)))
+            scheduler._preempt_request = partial(self._counted, scheduler._preempt_request)
+
+    def _timed(self, call, *given, **named):
+        began = time.perf_counter()
+        result = call(*given, **named)
+        self._steps_s.append(time.perf_counter() - began)
+        return result
+
+    def _counted(self, call, *given, **named):
+        self._preemptions += 1
+        return call(*given, **named)
+
+    def generate(self, prompts, tokens=8, reset=False, logits=False, adapter=None, **kind):
+        """`reset`: vLLM forgets its own cache first. `kind`: see `make_prompt`."""
+        if reset:
+            assert self._llm.reset_prefix_cache()
+            if self._core is not None:
+                self._llm.collective_rpc(erase_pages)
+        how = SamplingParams(
+            temperature=0.0, max_tokens=tokens, ignore_eos=True, logprobs=-1 if logits else None
+        )
+        given = [make_prompt(prompt, **kind) for prompt in prompts]
+        lora = None if adapter is None else make_adapter(adapter)
+        self._steps_s, self._preemptions = [], 0
+        began = time.monotonic()
+        outputs = self._llm.generate(given, how, lora_request=lora, use_tqdm=False)
+        seconds = time.monotonic() - began
+        return {
+            "tokens": [list(each.outputs[0].token_ids) for each in outputs],
+            "text": [each.outputs[0].text for each in outputs],
+            "logits": [
+                [[step[t].logprob for t in sorted(step)] for step in each.outputs[0].logprobs or []]
+                for each in outputs
+            ],
+            "cached": [each.num_cached_tokens for each in outputs],
+            "seconds": seconds,
+            "steps_s": self._steps_s,
+            "preemptions": self._preemptions,
+        }
+
+    def settle(self):
+        """Makes the steps that a server would make while it is idle."""
+        deadline = time.monotonic() + 60
+        while self._core.scheduler.has_requests() or self._core.batch_queue:
+            assert time.monotonic() < deadline
+            self._llm.llm_engine.step()
+            time.sleep(0.001)
+
+    def events(self):
+        heard = []
+        while self._events.poll(200):
+            heard += msgspec.msgpack.decode(self._events.recv_multipart()[-1])[1]
+        return heard
+
+    def metrics(self):
+        ours = [each for each in self._llm.get_metrics() if "kvstore" in each.name]
+        return {each.name.removeprefix("vllm:kvstore_"): each.value for each in ours}
+
+    def tamper(self, fault, target=0):
+        self.settle()
+        self._llm.collective_rpc(tamper, args=(fault, target))
+
+    def transfers_under_way(self):
+        return sum(self._llm.collective_rpc(transfers_under_way))
+
+    def llm(self, call, **named):
+        """Calls a method of `vllm.LLM`."""
+        return getattr(self._llm, call)(**named)
+
+    def end(self):
+        if hasattr(self, "_llm"):
+            self._llm.llm_engine.engine_core.shutdown()
+
+
+def make_prompt(tokens, salt=None, embeddings=None):
+    """`embeddings` is a seed for vectors in the tokens' place."""
+    salted = {"cache_salt": salt} if salt else {}
+    if isinstance(tokens, str):
+        return {"prompt": tokens, **salted}
+    if embeddings is None:
+        return {"prompt_token_ids": tokens, **salted}
+    torch.manual_seed(embeddings)
+    return {"prompt_embeds": torch.randn(len(tokens), 256), **salted}
+
+
+def make_adapter(seed):
+    """LoRA for the small Llama, which changes its values."""
+    folder = folder_of("llama").with_name(f"adapter{seed}")
+    if not (folder / "adapter_config.json").exists():
+        folder.mkdir(exist_ok=True)
+        torch.manual_seed(seed)
+        name = "base_model.model.model.layers.0.self_attn.v_proj.lora_{}.weight"
+        weights = {name.format("A"): torch.randn(8, 256), name.format("B"): torch.randn(128, 8)}
+        save_file(weights, folder / "adapter_model.safetensors")
+        config = {"r": 8, "lora_alpha": 1, "target_modules": ["v_proj"]}
+        (folder / "adapter_config.json").write_text(json.dumps(config))
+    return LoRARequest(folder.name, seed, str(folder))
+
+
+def serve(connection):
+    calls, lines = Calls(), connection.makefile("rw")
+    while line := lines.readline():
+        name, arguments = json.loads(line)
+        try:
+            answer = {"result": getattr(calls, name)(**arguments)}
+        except Exception:
+            answer = {"error": traceback.format_exc()}
+        sys.stdout.flush()
+        print(json.dumps(answer, default=bytes.hex), file=lines, flush=True)
+    calls.end()
+
+
+def main():
+    # vLLM would import itself again for each worker, and to look at each model's class.
+    for module in (multiproc_executor, engine_utils):
+        module.get_mp_context = partial(multiprocessing.get_context, "fork")
+    registry._run_in_subprocess = lambda call: call()
+    signal.signal(signal.SIGCHLD, signal.SIG_IGN)
+    with socket.create_server(sys.argv[1], family=socket.AF_UNIX) as server:
+        print("ready", flush=True)
+        while sys.stdin not in select.select([server, sys.stdin], [], [])[0]:
+            with server.accept()[0] as connection:
+                if os.fork() == 0:
+                    try:
+                        os.setsid()
+                        signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+                        serve(connection)
+                    except BaseException:
+                        traceback.print_exc()
+                    finally:
+                        os._exit(0)
+
+
+if __name__ == "__main__":
+    main()
