@@ -1,17 +1,12 @@
-"""Each kind of KV on a real vLLM: a fresh engine hits the store, and computes as a cold one does."""
+"""Each kind of KV on a real vLLM: a fresh engine hits the store, and computes as a cold one."""
 
 from dataclasses import dataclass, field
 
 import pytest
 from nodes import NodeProcess, until
-from vllm_engine import MIB, PYTHON, Engine, assert_same, logits_differ_by, prompts
+from vllm_engine import NEEDS_VLLM, Engine, assert_same, logits_differ_by, prompts, usage
 
-import kvstore
-
-pytestmark = [
-    pytest.mark.skipif(not PYTHON, reason="KVSTORE_VLLM_PYTHON names no Python with vLLM"),
-    pytest.mark.timeout(900),
-]
+pytestmark = NEEDS_VLLM
 # Rounding in bfloat16 depends on the batch, and moves logits by tenths. Wrong KV moves them by 4.
 BFLOAT16_ATOL = 1.0
 
@@ -34,7 +29,7 @@ class Kind:
 STATE = {"same": 256, "whole": 0, "fork": 0, "second_turn": 192}
 KINDS = {
     "llama": Kind("llama", whole=256, pages=31),
-    "mistral": Kind("mistral", pages=20),
+    "mistral": Kind("mistral", pages=15),
     "gemma3": Kind("gemma3", pages=49),
     "gpt-oss": Kind("gpt-oss", pages=40, bfloat16=True),
     "llama4": Kind("llama4", pages=60),
@@ -43,18 +38,6 @@ KINDS = {
     "granite": Kind("granite", **STATE, pages=22),
     "gemma3-two-stages": Kind("gemma3", pages=49, options={"pipeline_parallel_size": 2}),
 }
-
-
-@pytest.fixture
-def node(tmp_path):
-    running = NodeProcess(tmp_path, dram=256 * MIB)
-    yield running
-    running.kill()
-
-
-def usage(node):
-    with kvstore.connect(node.address, kvstore.BlockSpec("look", block_bytes=None)) as store:
-        return store.usage()
 
 
 @pytest.mark.parametrize("name", KINDS)
@@ -73,7 +56,7 @@ def test_a_fresh_engine_hits_and_computes_as_a_cold_one(tmp_path, node, name):
         }
         cold = {case: writer.generate([asked[case]], logits=True, salt=case) for case in asked}
         asked["same"], cold["same"] = base, first
-        cold_crowd = writer.generate(crowd, tokens=72, logits=True)
+        cold_crowd = writer.generate(crowd, tokens=72, logits=16)
         writer.settle()
     assert not any(tokens for each in (*cold.values(), cold_crowd) for tokens in each["cached"])
 
@@ -85,7 +68,7 @@ def test_a_fresh_engine_hits_and_computes_as_a_cold_one(tmp_path, node, name):
 
     little = {"num_gpu_blocks_override": kind.pages, "disable_log_stats": False}
     with Engine(tmp_path, node.address, **options, **little) as reader:
-        for case in ("same", "whole", "fork", "second_turn"):
+        for case in ("same", "fork", "whole", "second_turn"):
             warm = reader.generate([asked[case]], logits=True, reset=True)
             assert (case, warm["cached"]) == (case, [getattr(kind, case)])
             check(warm, cold[case], batched=case == "second_turn")
@@ -96,7 +79,7 @@ def test_a_fresh_engine_hits_and_computes_as_a_cold_one(tmp_path, node, name):
         check(warm, cold["whole"])
 
         # Eight requests at once in memory for three: vLLM takes pages from some for the others.
-        warm = reader.generate(crowd, tokens=72, logits=True, reset=True)
+        warm = reader.generate(crowd, tokens=72, logits=16, reset=True)
         assert warm["preemptions"] > 0
         assert min(warm["cached"]) >= 192
         check(warm, cold_crowd, batched=True)
@@ -126,12 +109,12 @@ def test_an_engine_of_another_tensor_parallel_size_reads_it(tmp_path, node, mode
         for writer, reader, prompt in ((one, two, by_one), (two, one, by_two)):
             cold = writer.generate([prompt], logits=True, tokens=2)
             writer.settle()
-            stored.append(usage(node).used_bytes)
+            stored.append(usage(node).taken_bytes)
             warm = reader.generate([prompt], logits=True, tokens=2, reset=True)
             reader.settle()
             assert (cold["cached"], warm["cached"]) == ([0], [288])
             assert_same(warm, cold)
-            assert usage(node).used_bytes == stored[-1]  # a reader stores no copy of its own
+            assert usage(node).taken_bytes == stored[-1]  # a reader stores no copy of its own
         assert stored[1] == 2 * stored[0]  # two ranks store as many bytes as one
 
         # A chat that went back and forth: each engine reads blocks of both sizes in one hit.
@@ -143,3 +126,34 @@ def test_an_engine_of_another_tensor_parallel_size_reads_it(tmp_path, node, mode
             warm = reader.generate([longer], logits=True, reset=True)
             assert warm["cached"] == [400 if model == "deepseek3" else 384]
             assert_same(warm, cold)
+
+
+def hit_ratio_of_chats(folder, dram, **options):
+    """Ten chats of five turns, taken in turn by an engine that remembers none of them. Returns
+    the share of their tokens that came from the store, and the bytes that it holds at the end.
+    """
+    with (
+        NodeProcess(folder, dram=dram) as node,
+        Engine(folder, node.address, model="gemma3", **options) as engine,
+    ):
+        chats, cached, asked = [[] for _ in range(10)], 0, 0
+        for turn in range(5):
+            for chat, question in zip(chats, prompts(*[250] * 10, seed=turn), strict=True):
+                chat += question
+                answer = engine.generate([chat], tokens=6, reset=True)
+                cached, asked = cached + answer["cached"][0], asked + len(chat)
+                chat += answer["tokens"][0]
+        engine.settle()
+        return cached / asked, usage(node).taken_bytes
+
+
+@pytest.mark.long
+def test_window_groups_get_more_hits_from_a_small_pool_than_one_full_group(tmp_path):
+    best, written = hit_ratio_of_chats(tmp_path, 256 << 20)
+    pool = written * 6 // 10
+    groups, _ = hit_ratio_of_chats(tmp_path, pool)
+    plain, _ = hit_ratio_of_chats(tmp_path, pool, disable_hybrid_kv_cache_manager=True)
+    print(f"token hit ratio in {pool >> 20} MiB: {groups:.3f} with groups, {plain:.3f} without")
+    print(f"in a pool that holds all {written >> 20} MiB: {best:.3f}")
+    assert groups > plain
+    assert groups > 0.9 * best

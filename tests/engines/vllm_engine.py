@@ -17,11 +17,16 @@ from contextlib import suppress
 from pathlib import Path
 
 import numpy as np
+import pytest
 from vllm_models import OPTIONS
 
 import kvstore
 
 PYTHON = os.environ.get("KVSTORE_VLLM_PYTHON", "")
+NEEDS_VLLM = [
+    pytest.mark.skipif(not PYTHON, reason="KVSTORE_VLLM_PYTHON names no Python with vLLM"),
+    pytest.mark.timeout(900),
+]
 MIB = 1 << 20
 QUIET = {"VLLM_NO_USAGE_STATS": "1", "VLLM_HOST_IP": "127.0.0.1", "GLOO_SOCKET_IFNAME": "lo"}
 ONE_THREAD = {"OMP_NUM_THREADS": "1", "VLLM_CPU_OMP_THREADS_BIND": "nobind"}
@@ -84,7 +89,8 @@ def connector(address="", *, role="kv_both", **extra):
 
 class Engine:
     """`model` is one of vllm_models.py, or what vLLM takes; `options` are those of `vllm.LLM`.
-    Without `address` or `kv_transfer_config` it has no store.
+    Without `address` or `kv_transfer_config` it has no store. With `model=None` the process
+    starts no engine, and serves `check` and `make`.
     """
 
     def __init__(
@@ -98,6 +104,7 @@ class Engine:
         environment=None,
         packages=None,
         one_thread=True,
+        kernel_block=None,
         **options,
     ):
         if address:
@@ -126,7 +133,9 @@ class Engine:
             environment=environment or {},
         )
         try:
-            self.start(model=model, options=usual | OPTIONS.get(model, {}) | options)
+            if model is not None:
+                options = usual | OPTIONS.get(model, {}) | options
+                self.start(model=model, options=options, kernel_block=kernel_block)
         except BaseException:
             self.close(kill=True)
             raise
@@ -165,6 +174,12 @@ class Engine:
 
     def __exit__(self, kind, *_):
         self.close(kill=kind is not None)
+
+
+def usage(node):
+    look = kvstore.BlockSpec("look", block_bytes=None)
+    with kvstore.connect(node.address, look, timeout_s=10) as store:
+        return store.usage()
 
 
 def prompts(*lengths, seed=0):

@@ -1,5 +1,5 @@
 """Tiny models of each kind of KV, with seeded random weights, and what vLLM needs to run them on a
-CPU. Only `make_model` needs torch.
+CPU. Only the functions that make them need torch.
 """
 
 import hashlib
@@ -29,6 +29,7 @@ LARGE = {
     "num_key_value_heads": 4,
     "initializer_range": 0.08,
 }
+IMAGE = 5
 WINDOW, FULL = "sliding_attention", "full_attention"
 GEMMA = {"model_type": "gemma3_text", "head_dim": 64, "query_pre_attn_scalar": 64}
 EXPERTS = {"num_local_experts": 4, "num_experts_per_tok": 2, "intermediate_size": 256}
@@ -36,6 +37,7 @@ CONFIGS = {
     "llama": {"model_type": "llama", "head_dim": 64},
     "llama-tuned": {"model_type": "llama", "head_dim": 64, "seed": 8},
     "llama-large": {"model_type": "llama", "head_dim": 64, **LARGE},
+    "llava": {"model_type": "llama", "head_dim": 64, "sees": True},
     "mistral": {"model_type": "mistral", "head_dim": 64, "sliding_window": 64},
     "gemma3": {
         **GEMMA,
@@ -65,7 +67,14 @@ CONFIGS = {
         "interleave_moe_layer_step": 8,  # no layer has experts
         **EXPERTS,
     },
-    "minimax-m2": {"model_type": "minimax_m2", "head_dim": 64, "rotary_dim": 32, **EXPERTS},
+    "minimax-m2": {
+        "model_type": "minimax_m2",
+        "head_dim": 64,
+        "rotary_dim": 32,
+        "scoring_func": "sigmoid",
+        "use_routing_bias": True,
+        **EXPERTS,
+    },
     "deepseek3": {  # vLLM's CPU kernel knows one latent size; no layer has experts
         "model_type": "deepseek_v3",
         "num_hidden_layers": 2,
@@ -124,16 +133,52 @@ def folder_of(name):
     return Path(tempfile.gettempdir(), "kvstore-vllm-models", digest, name)
 
 
+def make_llava(text_config, folder):
+    """A model that sees: token IMAGE stands for a picture, which becomes 64 tokens."""
+    import transformers
+    from tokenizers import Tokenizer, models, pre_tokenizers
+
+    words = {"<image>" if number == IMAGE else f"w{number}": number for number in range(2048)}
+    plain = Tokenizer(models.WordLevel(words, unk_token="w0"))
+    plain.pre_tokenizer = pre_tokenizers.WhitespaceSplit()
+    tokenizer = transformers.PreTrainedTokenizerFast(
+        tokenizer_object=plain, eos_token="w2", extra_special_tokens={"image_token": "<image>"}
+    )
+    pictures = transformers.CLIPImageProcessorPil(size={"shortest_edge": 64}, crop_size=64)
+    transformers.LlavaProcessor(
+        pictures,
+        tokenizer,
+        patch_size=8,
+        vision_feature_select_strategy="default",
+        num_additional_image_tokens=1,
+    ).save_pretrained(folder)
+    vision = transformers.CLIPVisionConfig(
+        hidden_size=64,
+        intermediate_size=64,
+        num_hidden_layers=2,
+        num_attention_heads=1,
+        image_size=64,
+        patch_size=8,
+    )
+    config = transformers.LlavaConfig(
+        vision_config=vision, text_config=text_config, image_token_index=IMAGE, image_seq_length=64
+    )
+    return transformers.LlavaForConditionalGeneration(config).float()
+
+
 def make_model(name):
     import torch
     from transformers import AutoConfig, AutoModelForCausalLM
 
     fields = COMMON | CONFIGS[name]
     torch.manual_seed(fields.pop("seed", 7))
-    model = AutoModelForCausalLM.from_config(AutoConfig.for_model(**fields)).float()
+    unfinished = folder_of(name).with_name(f"unfinished-{os.getpid()}")
+    if fields.pop("sees", False):
+        model = make_llava(AutoConfig.for_model(**fields), unfinished)
+    else:
+        model = AutoModelForCausalLM.from_config(AutoConfig.for_model(**fields)).float()
     for key, weight in model.named_parameters():
         if key.endswith("A_log"):  # a state that forgets slowly, so that a wrong one shows
             weight.data.fill_(-6.0)
-    unfinished = folder_of(name).with_name(f"unfinished-{os.getpid()}")
     model.save_pretrained(unfinished)
     unfinished.rename(folder_of(name))

@@ -3,6 +3,7 @@
 It ends with its standard input. vllm_engine.py is its client.
 """
 
+import importlib
 import json
 import multiprocessing
 import os
@@ -13,20 +14,26 @@ import sys
 import time
 import traceback
 from functools import partial
+from unittest import mock
 
 import msgspec
+import numpy as np
 import torch
 import vllm.v1.worker.cpu_worker  # noqa: F401 - imported once for all engines
 import zmq
+from PIL import Image
 from safetensors.torch import save_file
 from vllm import LLM, SamplingParams
-from vllm.config import KVEventsConfig
+from vllm.config import KVEventsConfig, PoolerConfig
 from vllm.distributed.kv_transfer import get_kv_transfer_group
 from vllm.lora.request import LoRARequest
 from vllm.model_executor.models import registry
+from vllm.v1.attention.backends.cpu_attn import CPUAttentionBackend
 from vllm.v1.engine import utils as engine_utils
 from vllm.v1.executor import multiproc_executor
 from vllm_models import CONFIGS, folder_of, make_model
+
+MATCHING = ("on_new_request", "get_num_new_matched_tokens", "update_state_after_alloc")
 
 # ---- in each worker ------------------------------------------------------------------------------
 
@@ -67,9 +74,15 @@ def tamper(worker, fault, target):
         save(keys, spans[:1], **named)
         raise RuntimeError("a fault in the middle of a save")
 
-    faults = (kill_node, leave_out_group, load_raises, save_raises)
-    (chosen,) = (each for each in faults if each.__name__ == fault)
-    setattr(cache, "save" if chosen is save_raises else "load", chosen)
+    def freeze_node(keys, spans, **named):
+        del cache.save
+        os.kill(target, signal.SIGSTOP)
+        time.sleep(0.1)
+        return save(keys, spans, **named)
+
+    faults = {"load": (kill_node, leave_out_group, load_raises), "save": (save_raises, freeze_node)}
+    ((verb, chosen),) = ((v, f) for v in faults for f in faults[v] if f.__name__ == fault)
+    setattr(cache, verb, chosen)
 
 
 def transfers_under_way(worker):
@@ -90,28 +103,43 @@ class Calls:
         os.environ.update(environment)
         return os.getpid()
 
-    def start(self, model, options):
+    def make(self, model):
+        if not folder_of(model).exists():
+            maker = multiprocessing.get_context("fork").Process(target=make_model, args=[model])
+            maker.start()
+            maker.join()
+        return str(folder_of(model))
+
+    def check(self, function, **named):
+        """Runs a function of vllm_checks.py, which imports the package under test."""
+        return getattr(importlib.import_module("vllm_checks"), function)(**named)
+
+    def start(self, model, options, kernel_block):
         if model in CONFIGS:
-            if not folder_of(model).exists():
-                maker = multiprocessing.get_context("fork").Process(target=make_model, args=[model])
-                maker.start()
-                maker.join()
-            model = str(folder_of(model))
+            model = self.make(model)
+        if kernel_block:  # as GPU backends have it whose kernels take one size only
+            CPUAttentionBackend.get_supported_kernel_block_sizes = lambda *_, **__: [kernel_block]
         self._events = None
         if "kv_events_config" in options:
             options["kv_events_config"] = KVEventsConfig(**options["kv_events_config"])
             self._events = zmq.Context.instance().socket(zmq.SUB)
             self._events.subscribe("")
             self._events.connect(options["kv_events_config"].endpoint)
+        if "pooler_config" in options:
+            options["pooler_config"] = PoolerConfig(**options["pooler_config"])
         self._llm = LLM(model=model, **options)
         if options.get("pipeline_parallel_size", 1) > 1:  # the CPU build skips this warm-up
             self._llm.collective_rpc("execute_dummy_batch")
-        self._steps_s, self._preemptions = [], 0
+        self._steps_s, self._matching_s, self._preemptions = [], 0.0, 0
         self._core = getattr(self._llm.llm_engine.engine_core, "engine_core", None)
         if self._core is not None:  # else it is in another process
             scheduler = self._core.scheduler
             for name in ("add_request", "schedule", "update_from_output"):
                 setattr(scheduler, name, partial(self._timed, getattr(scheduler, name)))
+            if scheduler.connector is not None:
+                for name in MATCHING:
+                    call = getattr(scheduler.connector, name)
+                    setattr(scheduler.connector, name, partial(self._matching, call))
             scheduler._preempt_request = partial(self._counted, scheduler._preempt_request)
 
     def _timed(self, call, *given, **named):
@@ -120,22 +148,35 @@ class Calls:
         self._steps_s.append(time.perf_counter() - began)
         return result
 
+    def _matching(self, call, *given):
+        began = time.perf_counter()
+        result = call(*given)
+        self._matching_s += time.perf_counter() - began
+        return result
+
     def _counted(self, call, *given, **named):
         self._preemptions += 1
         return call(*given, **named)
 
-    def generate(self, prompts, tokens=8, reset=False, logits=False, adapter=None, **kind):
-        """`reset`: vLLM forgets its own cache first. `kind`: see `make_prompt`."""
+    def generate(
+        self, prompts, tokens=8, reset=False, erase=True, logits=False, adapter=None, **kind
+    ):
+        """`reset`: vLLM forgets its own cache first, and with `erase` its pages' bytes.
+        `logits`: True for all, or how many of each
+        step's. `kind`: see `make_prompt`.
+        """
         if reset:
             assert self._llm.reset_prefix_cache()
-            if self._core is not None:
+            if self._core is not None and erase:
                 self._llm.collective_rpc(erase_pages)
-        how = SamplingParams(
-            temperature=0.0, max_tokens=tokens, ignore_eos=True, logprobs=-1 if logits else None
-        )
+        wanted = {"logprobs": -1} if logits else {}
+        if logits > 1:
+            wanted = {"logprob_token_ids": list(range(logits))}
+        how = SamplingParams(temperature=0.0, max_tokens=tokens, ignore_eos=True, **wanted)
+        seen = range(2048 if logits is True else logits)
         given = [make_prompt(prompt, **kind) for prompt in prompts]
         lora = None if adapter is None else make_adapter(adapter)
-        self._steps_s, self._preemptions = [], 0
+        self._steps_s, self._matching_s, self._preemptions = [], 0.0, 0
         began = time.monotonic()
         outputs = self._llm.generate(given, how, lora_request=lora, use_tqdm=False)
         seconds = time.monotonic() - began
@@ -143,12 +184,13 @@ class Calls:
             "tokens": [list(each.outputs[0].token_ids) for each in outputs],
             "text": [each.outputs[0].text for each in outputs],
             "logits": [
-                [[step[t].logprob for t in sorted(step)] for step in each.outputs[0].logprobs or []]
+                [[step[t].logprob for t in seen] for step in each.outputs[0].logprobs or []]
                 for each in outputs
             ],
             "cached": [each.num_cached_tokens for each in outputs],
             "seconds": seconds,
             "steps_s": self._steps_s,
+            "matching_s": self._matching_s,
             "preemptions": self._preemptions,
         }
 
@@ -159,6 +201,10 @@ class Calls:
             assert time.monotonic() < deadline
             self._llm.llm_engine.step()
             time.sleep(0.001)
+
+    def has_work(self):
+        self._llm.llm_engine.step()  # tells the workers of finished requests
+        return self._core.scheduler.has_requests()
 
     def events(self):
         heard = []
@@ -174,6 +220,9 @@ class Calls:
         self.settle()
         self._llm.collective_rpc(tamper, args=(fault, target))
 
+    def page_shape(self):
+        return self._llm.collective_rpc(lambda worker: worker.model_runner.kv_caches[0].shape)[0]
+
     def transfers_under_way(self):
         return sum(self._llm.collective_rpc(transfers_under_way))
 
@@ -186,9 +235,12 @@ class Calls:
             self._llm.llm_engine.engine_core.shutdown()
 
 
-def make_prompt(tokens, salt=None, embeddings=None):
-    """`embeddings` is a seed for vectors in the tokens' place."""
+def make_prompt(tokens, salt=None, embeddings=None, image=None):
+    """`embeddings` is a seed for vectors in the tokens' place, `image` one for a picture."""
     salted = {"cache_salt": salt} if salt else {}
+    if image is not None:
+        pixels = np.random.default_rng(image).integers(0, 256, (64, 64, 3), np.uint8)
+        salted["multi_modal_data"] = {"image": Image.fromarray(pixels)}
     if isinstance(tokens, str):
         return {"prompt": tokens, **salted}
     if embeddings is None:
@@ -229,6 +281,8 @@ def main():
     for module in (multiproc_executor, engine_utils):
         module.get_mp_context = partial(multiprocessing.get_context, "fork")
     registry._run_in_subprocess = lambda call: call()
+    # Llava's module imports this one, which needs torchvision and which Llava does not call.
+    sys.modules["transformers.models.pixtral.image_processing_pixtral"] = mock.Mock()
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)
     with socket.create_server(sys.argv[1], family=socket.AF_UNIX) as server:
         print("ready", flush=True)

@@ -1,0 +1,174 @@
+"""No wrong answer and no dead engine in ordinary use: weights that change, images, unusual forms of
+KV, and models that cannot be cached.
+"""
+
+import threading
+
+import pytest
+from vllm_engine import (
+    NEEDS_VLLM,
+    Engine,
+    EngineFailed,
+    assert_same,
+    connector,
+    logits_differ_by,
+    prompts,
+    usage,
+)
+from vllm_models import IMAGE
+
+pytestmark = NEEDS_VLLM
+
+
+def test_workers_that_change_their_configuration_keep_the_schedulers_namespace(tmp_path, node):
+    """Building MiniMax-M2 adds a field to the model's configuration, in the workers only."""
+    asked = prompts(300)
+    with Engine(tmp_path, node.address, model="minimax-m2", tensor_parallel_size=2) as engine:
+        cold = engine.generate(asked)
+        warm = engine.generate(asked, reset=True)
+    assert (cold["cached"], warm["cached"], warm["tokens"]) == ([0], [288], cold["tokens"])
+
+
+# ---- weights that change -------------------------------------------------------------------------
+
+
+def test_new_weights_get_neither_the_old_kv_nor_the_old_keys(tmp_path, node):
+    known, later = prompts(300, 300)
+    with Engine(tmp_path, model="llama-tuned") as tuned:
+        wanted, folder = tuned.generate([known], logits=True), tuned.make(model="llama-tuned")
+    with Engine(tmp_path, node.address) as engine:
+        old = engine.generate([known], logits=True)
+        assert logits_differ_by(old, wanted) > 2
+        engine.llm(call="collective_rpc", method="reload_weights", kwargs={"weights_path": folder})
+        # Until it is reset, vLLM answers from its own cache. That KV must not reach the store.
+        assert engine.generate([known])["cached"] == [288]
+        for cached in (0, 288):  # this reset does not reach the connector
+            new = engine.generate([known], logits=True, reset=True)
+            assert new["cached"] == [cached]
+            assert_same(new, wanted)
+        engine.generate([later])
+    with Engine(tmp_path, node.address) as unchanged:
+        assert unchanged.generate([later])["cached"] == [0]
+        warm = unchanged.generate([known], logits=True)
+    assert warm["cached"] == [288]
+    assert_same(warm, old)
+
+
+@pytest.mark.parametrize("fixed_weights", [False, True])
+def test_a_reset_or_a_sleep_forgets_the_store_unless_the_weights_are_fixed(
+    tmp_path, node, fixed_weights
+):
+    asked = prompts(300)
+    with Engine(tmp_path, node.address, extra={"fixed_weights": fixed_weights}) as engine:
+        engine.generate(asked)
+        engine.settle()
+        assert engine.llm(call="reset_prefix_cache", reset_connector=True)
+        assert engine.generate(asked)["cached"] == [288 * fixed_weights]
+        assert engine.generate(asked, reset=True)["cached"] == [288]
+        engine.llm(call="sleep")
+        engine.llm(call="wake_up")
+        assert engine.generate(asked)["cached"] == [288 * fixed_weights]
+
+
+def test_an_engine_sleeps_only_after_its_saves(tmp_path, node):
+    """On a GPU, sleep unmaps the pages. A frozen node keeps a save open here."""
+    first, second = prompts(300, 300)
+    options = {"tensor_parallel_size": 2, "extra": {"timeout_s": 120}}
+    with Engine(tmp_path, node.address, **options) as engine:
+        engine.generate([first])
+        engine.tamper(fault="freeze_node", target=node.pid)
+        engine.generate([second], tokens=1)
+        assert engine.transfers_under_way() == 2
+        assert engine.has_work()  # so a server, which steps until it has none, does not sleep yet
+        thaw = threading.Timer(1, node.resume)
+        thaw.start()
+        engine.llm(call="sleep")
+        assert engine.transfers_under_way() == 0
+        thaw.join()
+    assert usage(node).commits == 2 * 2 * 9
+
+
+def test_the_v2_runner_zeroes_a_page_only_after_its_fence(tmp_path):
+    with Engine(tmp_path, model=None) as python:
+        assert python.check(function="order_in_runner_v2") == [["fence", [7]], ["zero", [7]]]
+
+
+# ---- images --------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("hashed", [True, False], ids=["hashed", "counted"])
+def test_another_requests_image_is_never_served(tmp_path, node, hashed):
+    before, after = prompts(70, 100)
+    asked = [[*before, IMAGE, *after]]  # 234 tokens
+    options = {"model": "llava", "skip_tokenizer_init": False}
+    if not hashed:  # each process then calls its first image by the same name
+        options |= {"enable_prefix_caching": False, "mm_processor_cache_gb": 0}
+    with Engine(tmp_path, node.address, **options) as first:
+        one = first.generate(asked, image=1, logits=True)
+        two = first.generate(asked, image=2, logits=True, salt="cold")
+    assert logits_differ_by(one, two) > 0.01
+    with Engine(tmp_path, node.address, **options) as second:
+        for image, cold, cached in ((2, two, 64), (1, one, 224 if hashed else 64)):
+            warm = second.generate(asked, image=image, logits=True, reset=True)
+            assert warm["cached"] == [cached]
+            assert_same(warm, cold)
+        assert ("from a request's first image on" in second.log()) != hashed
+
+
+# ---- forms of KV ---------------------------------------------------------------------------------
+
+
+def test_blocks_made_of_smaller_kernel_blocks_are_shared_with_whole_ones(tmp_path, node):
+    by_whole, by_split = prompts(300, 300)
+    with (
+        Engine(tmp_path, node.address, block_size=64) as whole,
+        Engine(tmp_path, node.address, block_size=64, kernel_block=32) as split,
+    ):
+        assert (whole.page_shape()[2], split.page_shape()[2]) == (64, 32)
+        for writer, reader, prompt in ((whole, split, by_whole), (split, whole, by_split)):
+            cold = writer.generate([prompt], logits=True)
+            writer.settle()
+            warm = reader.generate([prompt], logits=True, reset=True)
+            assert warm["cached"] == [256]
+            assert_same(warm, cold)
+
+
+@pytest.mark.parametrize("form", ["bfloat16", "fp8", "per-token-head", "nvfp4", "fp8-mla"])
+def test_the_layouts_of_a_gpu_share_plain_blocks_and_keep_packed_ones_apart(tmp_path, form):
+    layouts = [[name, None] for name in ("LBNHC", "LBHNC", "LHBNC", "BLHNC", "BLNHC", "BHLNC")]
+    layouts += [["LBNHC", 16], ["LBHNC", 8]]  # with kernel blocks
+    with Engine(tmp_path, model=None) as python:
+        for layout in layouts:
+            assert python.check(function="crosses", form=form, writer=layout, reader=layout)
+        for layout in layouts[1:]:
+            shared = python.check(function="crosses", form=form, writer=layouts[0], reader=layout)
+            assert shared == (form in ("bfloat16", "fp8"))
+
+
+# ---- refusals ------------------------------------------------------------------------------------
+
+MEAN = {"runner": "pooling", "convert": "embed", "pooler_config": {"pooling_type": "MEAN"}}
+
+
+@pytest.mark.parametrize(
+    ("options", "extra", "words"),
+    [
+        (MEAN, {}, "its pooling .MEAN.*start this engine without --kv-transfer-config"),
+        ({"model": "granite", "enable_prefix_caching": False}, {}, "add --enable-prefix-caching"),
+        ({"model": "mistral"}, {"load": "sync"}, 'leave out "load"'),
+        ({}, {"adress": "127.0.0.1:1"}, "has adress; known: address"),
+        ({}, {"address": "127.0.0.1:1", "dram": "1GiB"}, "leave out one of the two"),
+        ({}, {"dram": "much"}, "dram='much'"),
+        ({}, {"ssd": "/dev/null/ssd", "ssd_capacity": "1GiB"}, "did not start.*/dev/null/ssd"),
+    ],
+    ids=["pooling", "state", "sync", "misspelt", "two nodes", "size", "folder"],
+)
+def test_what_cannot_work_is_refused_at_the_start_with_advice(tmp_path, options, extra, words):
+    with pytest.raises(EngineFailed, match=f"kvstore.errors.*{words}"):
+        Engine(tmp_path, kv_transfer_config=connector(**extra), **options)
+
+
+def test_non_causal_and_unknown_kinds_of_kv_are_refused_by_name(tmp_path):
+    with Engine(tmp_path, model=None) as python:
+        assert "non-causal" in python.check(function="refusal", spec="non-causal")
+        assert "SinkFullAttentionSpec" in python.check(function="refusal", spec="unknown")

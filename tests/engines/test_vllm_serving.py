@@ -1,0 +1,245 @@
+"""vLLM as the manual starts it: by the shortest configuration, as a server, from a hub."""
+
+import hashlib
+import json
+import os
+import signal
+import socket
+import subprocess
+import sys
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager, suppress
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+from urllib.parse import urlsplit
+from urllib.request import Request, urlopen
+
+import pytest
+from builders import same_package
+from nodes import until
+from vllm_engine import (
+    MIB,
+    NEEDS_VLLM,
+    PYTHON,
+    Engine,
+    assert_same,
+    connector,
+    packages_in,
+    prompts,
+    usage,
+    vllm_environment,
+)
+
+pytestmark = NEEDS_VLLM
+SERVER = [PYTHON, "-m", "vllm.entrypoints.openai.api_server", "--port", "PORT", "--enforce-eager"]
+SERVER += [
+    "--host",
+    "127.0.0.1",
+    "--max-model-len",
+    "512",
+    "--kv-cache-memory-bytes",
+    str(64 * MIB),
+]
+MODEL = "distilbert/distilgpt2"  # from a model hub: 350 MB
+
+
+def private_nodes(folder):
+    """The processes of nodes whose socket is in this folder."""
+    return [int(path.stem.removeprefix("pid-")) for path in folder.glob("kvstore/pid-*.sock")]
+
+
+def ended(pid):
+    with suppress(FileNotFoundError, ProcessLookupError):
+        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] == "Z"
+    return True
+
+
+@pytest.fixture
+def sockets(tmp_path_factory):
+    """A folder with a short name, for the sockets of private nodes."""
+    return tmp_path_factory.mktemp("run")
+
+
+def test_all_ranks_share_a_private_node_whose_ssd_outlives_a_killed_engine(tmp_path, sockets):
+    config = connector(dram="64MiB", ssd=str(tmp_path / "ssd"), ssd_capacity="1GiB")
+    environment = {"XDG_RUNTIME_DIR": str(sockets), "KVSTORE_MASTER": "no such address"}
+    options = {"kv_transfer_config": config, "environment": environment, "model": "gemma3"}
+    asked = prompts(300)
+    with Engine(tmp_path, tensor_parallel_size=2, **options) as first:
+        cold = first.generate(asked, logits=True)
+        assert first.generate(asked, reset=True)["cached"] == [288]
+        (node,) = private_nodes(sockets)
+        first.close(kill=True)
+    until(lambda: ended(node), 60)
+    with Engine(tmp_path, **options) as second:
+        warm = second.generate(asked, logits=True)
+        (node,) = private_nodes(sockets)
+    assert warm["cached"] == [288]
+    assert_same(warm, cold)
+    assert ended(node)
+
+
+def test_without_an_address_the_environment_names_the_store(tmp_path, node):
+    options = {"kv_transfer_config": connector(), "environment": {"KVSTORE_ADDRESS": node.address}}
+    with Engine(tmp_path, model="gemma3", **options) as engine:
+        engine.generate(prompts(300))
+        ours = [line for line in engine.log().splitlines() if "[vllm_" in line]
+    assert usage(node).slots == 27
+    assert "caches gemma3 (KV groups: 2 window of 64 tokens, 1 full; blocks of 32 tokens" in ours[0]
+    assert ours[0].endswith(f"in {node.address} (transport shm)")
+
+
+def test_it_works_beside_another_connector(tmp_path, node):
+    other = {"kv_connector": "ExampleConnector", "kv_role": "kv_both"}
+    other["kv_connector_extra_config"] = {"shared_storage_path": str(tmp_path / "other")}
+    both = connector(connectors=[connector(node.address), other]) | {
+        "kv_connector": "MultiConnector"
+    }
+    asked = prompts(300)
+    with Engine(tmp_path, kv_transfer_config=both) as engine:
+        cold = engine.generate(asked, logits=True)
+        warm = engine.generate(asked, logits=True, reset=True)
+    assert (warm["cached"], usage(node).slots) == ([288], 9)
+    assert_same(warm, cold)
+
+
+@contextmanager
+def mock_hub(files):
+    """The few routes of a model hub by which vLLM downloads one repository; yields its URL."""
+    commit = "1" * 40
+    digests = {name: hashlib.sha1(content).hexdigest() for name, content in files.items()}
+    tree = [{"type": "file", "path": n, "size": len(files[n]), "oid": digests[n]} for n in files]
+    about = {"id": "owner/tiny", "sha": commit, "siblings": [{"rfilename": name} for name in files]}
+
+    class Hub(BaseHTTPRequestHandler):
+        def do_HEAD(self):
+            path = urlsplit(self.path).path
+            name, headers = path.rpartition("/")[2], {"X-Repo-Commit": commit}
+            status, body = 200, json.dumps(tree if "/tree/" in path else about).encode()
+            if "/resolve/" in path and name in files:
+                body, headers["ETag"] = files[name], digests[name]
+            elif "/resolve/" in path or name == "additional_chat_templates":
+                status, body, headers["X-Error-Code"] = 404, b"", "EntryNotFound"
+            self.send_response(status)
+            for header in (headers | {"Content-Length": str(len(body))}).items():
+                self.send_header(*header)
+            self.end_headers()
+            return body
+
+        def do_GET(self):
+            self.wfile.write(self.do_HEAD())
+
+    with ThreadingHTTPServer(("127.0.0.1", 0), Hub) as server:
+        threading.Thread(target=server.serve_forever).start()
+        try:
+            yield f"http://127.0.0.1:{server.server_port}"
+        finally:
+            server.shutdown()
+
+
+@contextmanager
+def served(folder, name, command, environment):
+    """OpenAI's API by processes of its own: its URL once it answers, and a call to signal all."""
+    with socket.socket() as probe:
+        probe.bind(("127.0.0.1", 0))
+        port = str(probe.getsockname()[1])
+    words = [word.replace("PORT", port) for word in command]
+    with (folder / f"{name}.log").open("wb") as log:
+        process = subprocess.Popen(
+            words, stdout=log, stderr=log, env=environment, start_new_session=True
+        )
+
+    def kill(number=signal.SIGKILL):
+        with suppress(ProcessLookupError):
+            os.killpg(process.pid, number)
+
+    try:
+        url = f"http://127.0.0.1:{port}"
+
+        def answers():
+            assert process.poll() is None, (folder / f"{name}.log").read_text()[-6000:]
+            with suppress(OSError), urlopen(f"{url}/v1/models", timeout=5) as answer:
+                return answer.status == 200
+            return False
+
+        until(answers, 300)
+        yield url, kill
+    finally:
+        kill()
+        process.wait()
+
+
+def post(url, body):
+    request = Request(url, json.dumps(body).encode(), {"Content-Type": "application/json"})
+    with urlopen(request, timeout=120) as answer:
+        return answer.read()
+
+
+def test_a_server_of_a_model_named_by_its_repository(tmp_path, sockets):
+    """The hub lists a file that vLLM does not download, and the weights go to --download-dir."""
+    with Engine(tmp_path, model=None) as python:
+        files = {
+            path.name: path.read_bytes() for path in Path(python.make(model="gemma3")).iterdir()
+        }
+    command = [*SERVER, "--model", "owner/tiny", "--download-dir", str(tmp_path / "weights")]
+    command += ["--kv-transfer-config", json.dumps(connector(fixed_weights=True))]
+    command += ["--skip-tokenizer-init", "--enable-prompt-tokens-details", "--dtype", "float32"]
+    body = {"prompt": prompts(300)[0], "temperature": 0, "return_token_ids": True}
+    with mock_hub(files | {"README.md": b"tiny"}) as hub:
+        environment = vllm_environment() | {
+            "PYTHONPATH": str(packages_in(tmp_path)),
+            "HF_ENDPOINT": hub,
+            "HF_HOME": str(tmp_path / "hub"),
+            "XDG_RUNTIME_DIR": str(sockets),
+            "VLLM_SERVER_DEV_MODE": "1",  # for its routes /sleep and /wake_up
+            "TORCHDYNAMO_DISABLE": "1",
+        }
+        with served(tmp_path, "server", command, environment) as (url, kill):
+            log = tmp_path / "server.log"
+            until(lambda: "in a private node with up to 4GiB" in log.read_text(), 60)
+            cold = json.loads(post(f"{url}/v1/completions", body))
+            for route in ("sleep", "wake_up"):  # vLLM forgets its own cache
+                post(f"{url}/{route}", {})
+            warm = json.loads(post(f"{url}/v1/completions", body))
+            (node,) = private_nodes(sockets)
+            kill(signal.SIGINT)
+            until(lambda: ended(node), 60)
+    assert warm["usage"]["prompt_tokens_details"]["cached_tokens"] == 256  # in blocks of 128
+    assert warm["choices"][0]["token_ids"] == cold["choices"][0]["token_ids"]
+
+
+@pytest.mark.long
+def test_a_trained_model_gives_the_same_text_on_a_hit(tmp_path):
+    filler = "The river runs past the mill, and the road follows it to the sea. " * 25
+    prompt = f"The keeper of the lighthouse is called Marigold. {filler}The keeper is called"
+    options = {"skip_tokenizer_init": False, "kv_cache_memory_bytes": 256 * MIB}
+    model = "HuggingFaceTB/SmolLM2-135M-Instruct"
+    with Engine(tmp_path, model=model, kv_transfer_config=connector(), **options) as engine:
+        cold = engine.generate([prompt])
+        warm = engine.generate([prompt], reset=True)
+    assert (cold["cached"], warm["cached"]) == ([0], [384])
+    assert warm["text"] == cold["text"]
+    assert "Marigold" in warm["text"][0]
+
+
+@pytest.mark.long
+def test_the_conductor_loses_no_request_when_an_engine_dies(tmp_path):
+    """It stands before two real engines; one is killed while requests come."""
+    conductor = [sys.executable, "-m", "kvstore", "conductor", "serve", "--explain"]
+    conductor += ["--listen", "127.0.0.1:PORT"]
+
+    def ask(url, number):
+        body = {"model": MODEL, "prompt": f"{number} " * 100, "max_tokens": 4, "stream": True}
+        return post(f"{url}/v1/completions", body).count(b"data: {")
+
+    with ExitStack() as stack:
+        engine = [*SERVER, "--model", MODEL], vllm_environment()
+        started = [stack.enter_context(served(tmp_path, f"engine{i}", *engine)) for i in range(2)]
+        conductor += [word for url, _ in started for word in ("--engine", url)]
+        url, _ = stack.enter_context(served(tmp_path, "conductor", conductor, same_package()))
+        with ThreadPoolExecutor(4) as pool:
+            asked = [pool.submit(ask, url, number) for number in range(40)]
+            until(lambda: sum(each.done() for each in asked) >= 10, 120)
+            started[0][1]()
+            assert all(each.result() > 0 for each in asked)

@@ -1,0 +1,121 @@
+"""Checks that need vLLM's classes but no engine: KV that its CPU build cannot compute with.
+
+They run in vLLM's Python, by `Engine.check`.
+"""
+
+from types import SimpleNamespace
+from unittest import mock
+
+import numpy as np
+import torch
+from vllm.v1 import kv_cache_interface as interface
+from vllm.v1.kv_cache_layout import KVCacheLayout
+
+import kvstore
+from kvstore.integrations import vllm_blocks, vllm_hooks
+from kvstore.integrations.vllm_plan import Plan
+
+PAGES, TOKENS, HEADS, LAYERS = 6, 32, 4, 2
+ATTENTION = {"block_size": TOKENS, "num_kv_heads": HEADS, "head_size": 64}
+PACKED = {**ATTENTION, "dtype": torch.uint8}
+QUANT = interface.KVQuantMode
+SPECS = {
+    "bfloat16": interface.FullAttentionSpec(**ATTENTION, dtype=torch.bfloat16),
+    "fp8": interface.FullAttentionSpec(**PACKED, kv_quant_mode=QUANT.FP8_PER_TENSOR),
+    "per-token-head": interface.FullAttentionSpec(
+        **PACKED, kv_quant_mode=QUANT.FP8_PER_TOKEN_HEAD, state_content_bytes=2 * (64 + 4)
+    ),
+    "nvfp4": interface.FullAttentionSpec(
+        **PACKED, kv_quant_mode=QUANT.NVFP4, num_head_slots=2 * HEADS, state_content_bytes=36
+    ),
+    "fp8-mla": interface.MLAAttentionSpec(
+        **PACKED | {"num_kv_heads": 1}, max_tp_shards=1, state_content_bytes=656
+    ),
+}
+GPU = SimpleNamespace(is_cpu=lambda: False, device_type="cuda")
+
+
+def gpu_pages(spec, layout, kernel_block):
+    """vLLM's own views of random host memory, and what the connector makes of them on a GPU."""
+    layout = KVCacheLayout[layout]
+    names = [f"layer{number}" for number in range(LAYERS)]
+    raw = torch.randint(0, 120, (LAYERS * PAGES * spec.page_size_bytes,), dtype=torch.int8)
+    strides = interface.compute_layout_strides(spec, PAGES, LAYERS, layout)
+    placed = interface.KVCacheTensor(raw.numel(), names, strides[0], strides[1])
+    layers = interface.create_kv_cache_views(raw, spec, PAGES, layout, placed, kernel_block)
+    backend = SimpleNamespace(get_attn_backend=lambda: SimpleNamespace(get_name=lambda: "TEST"))
+    config = SimpleNamespace(
+        model_config=SimpleNamespace(get_total_num_kv_heads=lambda: HEADS),
+        parallel_config=SimpleNamespace(tensor_parallel_size=1),
+        cache_config=SimpleNamespace(cache_dtype="test", kv_cache_layout=layout.name),
+        compilation_config=SimpleNamespace(static_forward_context=dict.fromkeys(names, backend)),
+    )
+    with mock.patch.object(vllm_blocks, "current_platform", GPU):
+        group, views = vllm_blocks.describe(
+            config, spec, dict(zip(names, layers, strict=True)), PAGES
+        )
+    return kvstore.GroupSpec("test", groups=[group]), views, layers
+
+
+def page_of(layers, page):
+    """(layer, head, token, content), with a page's kernel blocks joined."""
+    joined = [
+        layer.unflatten(0, (PAGES, -1))[page].transpose(0, 1).flatten(1, 2) for layer in layers
+    ]
+    return torch.stack(joined)
+
+
+def crosses(form, writer, reader):
+    """Whether the reader finds the writer's blocks. If so, its pages then equal the writer's."""
+    ours, views, written = gpu_pages(SPECS[form], *writer)
+    theirs, targets, read = gpu_pages(SPECS[form], *reader)
+    tokens = range(2 * TOKENS)
+    with kvstore.open(ours, dram="16MiB") as store, store.attach(theirs) as other:
+        cache = store.register_groups({0: views})
+        cache.save(store.keys(tokens), [kvstore.Span(0, 0, [4, 1])], tag=1)
+        cache.fence()
+        match = other.match_groups(other.keys(tokens))
+        if not match.longest():
+            return False
+        untouched = page_of(read, 3).clone()
+        cache = other.register_groups({0: targets})
+        cache.load(other.keys(tokens), match.spans(2 * TOKENS, [[2, 5]]), tag=1)
+        cache.fence()
+        assert not cache.drain().failed_loads
+    assert torch.equal(page_of(read, 2), page_of(written, 4))
+    assert torch.equal(page_of(read, 5), page_of(written, 1))
+    assert torch.equal(page_of(read, 3), untouched)
+    return True
+
+
+def refusal(spec):
+    """What the connector says of a model with this kind of KV."""
+    specs = {
+        "non-causal": interface.FullAttentionSpec(**PACKED, non_causal=True),
+        "unknown": interface.SinkFullAttentionSpec(**PACKED, sink_len=4),
+    }
+    model = SimpleNamespace(model="test", pooler_config=None, is_diffusion=False)
+    config = SimpleNamespace(model_config=model, parallel_config=None)
+    caches = interface.KVCacheConfig(PAGES, [], [interface.KVCacheGroupSpec(["a"], specs[spec])])
+    try:
+        vllm_blocks.check_cacheable(config, caches, sync=False)
+    except kvstore.InvalidArgument as error:
+        return str(error)
+    return ""
+
+
+def order_in_runner_v2():
+    """What happens when the V2 runner, which needs a GPU or Triton, begins a step."""
+    from vllm.v1.worker.gpu.model_runner import GPUModelRunner
+
+    seen = []
+    worker, runner, step = mock.Mock(), mock.MagicMock(), mock.MagicMock()
+    worker.fence = lambda pages: seen.append(["fence", pages])
+    runner.kv_block_zeroer.zero_block_ids = lambda pages: seen.append(["zero", pages])
+    step.kv_connector_metadata, step.new_block_ids_to_zero = Plan(fresh=[7]), [7]
+    step.kv_cache_block_copies = None
+    runner.req_states.num_computed_tokens_np = runner.req_states.prefill_len.np = np.zeros(1)
+    runner.req_states.num_computed_prefill_tokens = np.zeros(1)
+    vllm_hooks.guard_pages(worker, runner_v2=True)
+    GPUModelRunner.update_requests(runner, step)
+    return seen

@@ -1,0 +1,362 @@
+"""KV groups in the library: what a hit needs, who can read whose blocks, and what grows old."""
+
+import hashlib
+import pickle
+import threading
+from contextlib import ExitStack
+from unittest import mock
+
+import numpy as np
+import pytest
+from builders import MIB, opened
+from hypothesis import given, settings
+from hypothesis import strategies as st
+from nodes import NodeProcess
+
+import kvstore
+from kvstore import GroupSpec, KVGroup, Span
+
+B = 16  # tokens in a block
+PAGES = 64
+HEADS = {"layers": 2, "kv_heads": 4, "head_dim": 32, "dtype": "float32"}
+FULL = KVGroup("full", **HEADS)
+WINDOW = KVGroup("window", window_tokens=2 * B, **HEADS)
+LATENT = KVGroup("latent", block_bytes=4096)
+STATE = KVGroup("state", block_bytes=4096)
+
+
+def truth(spec, group, blocks):
+    """The KV of these blocks at the spec's rank: each number names group, block and place."""
+    about = spec.groups[group]
+    if about.block_bytes:
+        shape, heads = (about.block_bytes // 4,), None
+        shift = 0 if about.kind == "latent" else spec.rank * 7
+    else:
+        shape, shift = (about.layers, 2, about.kv_heads, about.block_tokens, about.head_dim), 0
+        first = spec.rank * about.kv_heads // spec.world_size
+        heads = slice(first, first + max(1, about.kv_heads // spec.world_size))
+    places = np.arange(np.prod(shape), dtype=np.uint32).reshape(shape)
+    whole = np.stack([places + (1 + shift + (block << 16) + (group << 26)) for block in blocks])
+    return (whole if heads is None else whole[:, :, :, heads]).view(np.float32)
+
+
+class Worker:
+    """One rank's pages. As in vLLM, all groups lie in the same memory."""
+
+    def __init__(self, store, groups=None):
+        self.store, self.spec = store, store.spec
+        held = range(len(self.spec.groups)) if groups is None else groups
+        blocks = {group: truth(self.spec, group, [0])[0] for group in held}
+        self.memory = np.zeros((PAGES, max(block.size for block in blocks.values())), np.float32)
+        self.pages = {
+            group: self.memory[:, : block.size].reshape(PAGES, *block.shape)
+            for group, block in blocks.items()
+        }
+        self.cache = store.register_groups(
+            {g: [p] if p.ndim == 2 else list(p.swapaxes(0, 1)) for g, p in self.pages.items()}
+        )
+
+    def save(self, keys, blocks):
+        """`blocks`: a range for each group. Returns how many this worker stored."""
+        spans, free = [], 0
+        for group, numbers in blocks.items():
+            spans.append(Span(group, numbers.start, range(free, free + len(numbers))))
+            if group in self.pages and numbers:
+                self.pages[group][free : free + len(numbers)] = truth(self.spec, group, numbers)
+            free += len(numbers)
+        count = self.cache.save(keys, spans, tag="save")
+        self.cache.fence()
+        drained = self.cache.drain()
+        assert (drained.saved, drained.failed_saves) == ({"save"}, set())
+        return count
+
+    def load(self, keys, match, tokens, computed=0):
+        """Loads into pages in falling order, and checks every byte; returns the spans."""
+        free = iter(range(PAGES - 1, -1, -1))
+        tables = [[next(free) for _ in range(tokens // g.block_tokens)] for g in self.spec.groups]
+        spans = pickle.loads(pickle.dumps(match.spans(tokens, tables, computed=computed)))
+        self.memory[:] = 0
+        self.cache.load(keys, spans, tag="load")
+        self.cache.fence()
+        drained = self.cache.drain()
+        assert (drained.loaded, drained.failed_loads) == ({"load"}, set())
+        mine = [span for span in spans if span.group in self.pages]
+        for span in mine:
+            wanted = truth(self.spec, span.group, range(span.first, span.end))
+            assert self.pages[span.group][span.pages].tobytes() == wanted.tobytes()
+        assert self.memory.any(axis=1).sum() == sum(len(span.pages) for span in mine)
+        return spans
+
+
+def ranks_of(stack, store, size):
+    specs = (store.spec.with_rank(rank, size) for rank in range(size))
+    return [Worker(stack.enter_context(store.attach(spec))) for spec in specs]
+
+
+# ---- what a hit needs ----------------------------------------------------------------------------
+
+
+def test_a_hit_loads_of_each_kind_what_it_needs_and_no_more():
+    chunk = KVGroup("chunk", window_tokens=4 * B, **HEADS)
+    with opened(GroupSpec("m", groups=[WINDOW, FULL, LATENT, STATE, chunk])) as store:
+        worker, keys = Worker(store), store.keys(range(8 * B))
+        worker.save(keys, dict.fromkeys([0, 1, 2, 4], range(8)) | {3: range(6, 7)})
+        match = store.match_groups(keys)
+        assert (match.longest(), match.longest(limit=7 * B - 1)) == (7 * B, 0)
+        spans = worker.load(keys, match, 7 * B)
+        assert [(span.first, span.end) for span in spans] == [
+            (5, 7),
+            (0, 7),
+            (0, 7),
+            (6, 7),
+            (4, 7),
+        ]
+        spans = worker.load(keys, match, 7 * B, computed=6 * B)
+        assert {(span.first, span.end) for span in spans} == {(6, 7)}
+        assert store.match_prefix(keys).blocks == 8  # the first full group has the chain's keys
+
+
+def needed(group, tokens, lookahead):
+    """The rule once more, token by token."""
+    if group.kind == "state":
+        return {tokens // group.block_tokens - 1}
+    seen = range(tokens + lookahead)
+    if group.kind == "window":
+        seen = [token for token in seen if tokens - token < group.window_tokens]
+    if group.kind == "chunk":
+        seen = [t for t in seen if t // group.window_tokens >= tokens // group.window_tokens]
+    return {token // group.block_tokens for token in seen}
+
+
+@st.composite
+def any_group(draw):
+    kind = draw(st.sampled_from(["full", "latent", "window", "chunk", "state"]))
+    window = draw(st.integers(1, 20)) if kind in ("window", "chunk") else 0
+    size = draw(st.sampled_from([2, 4, 6]))
+    return KVGroup(kind, block_tokens=size, window_tokens=window, block_bytes=64)
+
+
+@settings(deadline=None, max_examples=150)
+@given(st.lists(any_group(), min_size=1, max_size=3), st.integers(0, 40), st.data())
+def test_the_match_is_the_longest_length_that_every_group_can_serve(groups, length, data):
+    with kvstore.open(GroupSpec("m", groups=groups), dram=2 * MIB) as store:
+        worker, keys, held = Worker(store), store.keys(range(length)), []
+        for number, group in enumerate(groups):
+            lost = data.draw(st.sets(st.integers(0, 20), max_size=4))
+            held.append(set(range(length // group.block_tokens)) - lost)
+            for block in held[-1]:
+                worker.save(keys, {number: range(block, block + 1)})
+        match = store.match_groups(keys)
+    unit = int(np.lcm.reduce([group.block_tokens for group in groups]))
+    computed, limit = unit * data.draw(st.integers(0, 3)), data.draw(st.integers(0, 45))
+    lookahead = data.draw(st.integers(0, 1))
+    usable = [
+        tokens
+        for tokens in range(computed + unit, min(limit, length - lookahead * unit) + 1, unit)
+        if all(
+            needed(group, tokens, lookahead) <= blocks | set(range(computed // group.block_tokens))
+            for group, blocks in zip(groups, held, strict=True)
+        )
+    ]
+    found = match.longest(computed=computed, limit=limit, lookahead=lookahead)
+    assert found == max(usable, default=0)
+
+
+def test_a_hit_needs_every_rank_of_every_stage_and_a_latent_group_is_stored_once():
+    spec = GroupSpec("m", groups=[FULL, LATENT, STATE], world_size=2)
+    with opened(spec) as store, store.attach(spec.with_rank(1, 2)) as other:
+        keys, blocks = store.keys(range(4 * B)), {0: range(4), 1: range(4), 2: range(3, 4)}
+        workers = [Worker(rank, stage) for stage in ([0, 1], [2]) for rank in (store, other)]
+        stored = []
+        for worker in workers:
+            assert store.match_groups(keys).longest() == 0
+            stored.append(worker.save(keys, blocks))
+        assert (stored, store.usage().blocks) == ([8, 4, 1, 1], 14)
+        for worker in workers:
+            worker.load(keys, store.match_groups(keys), 4 * B)
+
+
+def test_a_match_may_have_more_keys_than_one_message_holds():
+    group = KVGroup("state", block_tokens=1, block_bytes=64)
+    with opened(GroupSpec("m", groups=[group, group])) as store:
+        keys = store.keys(range(40_000))
+        Worker(store).save(keys, dict.fromkeys([0, 1], range(39_000, 39_001)))
+        assert store.match_groups(keys).longest() == 39_001
+
+
+# ---- other tensor-parallel sizes -----------------------------------------------------------------
+
+
+@pytest.fixture(scope="module")
+def node(tmp_path_factory):
+    with NodeProcess(tmp_path_factory.mktemp("groups"), dram=128 * MIB) as running:
+        yield running
+
+
+@pytest.mark.parametrize("transport", ["local", "shm", "tcp"])
+@pytest.mark.parametrize(
+    ("heads", "writers", "readers"),
+    [(4, 1, 2), (4, 2, 1), (4, 1, 8), (4, 8, 2), (4, 16, 8), (8, 4, 2), (6, 2, 3), (1, 2, 4)],
+)
+def test_a_reader_of_another_size_gets_exactly_its_heads(node, transport, heads, writers, readers):
+    geometry = HEADS | {"kv_heads": heads}
+    groups = [KVGroup("window", window_tokens=B, **geometry), KVGroup("full", **geometry), LATENT]
+    spec = GroupSpec(f"{transport} {heads} {writers} {readers}", groups=groups)
+    with ExitStack() as stack:
+        if transport == "local":
+            store = stack.enter_context(opened(spec, dram=16 * MIB))
+        else:
+            options = {"transport": transport, "timeout_s": 10, "match_timeout_s": 10}
+            store = stack.enter_context(kvstore.connect(node.address, spec, **options))
+        keys, reading = store.keys(range(3 * B)), ranks_of(stack, store, readers)
+        for writer in ranks_of(stack, store, writers):
+            assert reading[0].store.match_groups(keys).longest() == 0  # a rank is still missing
+            writer.save(keys, dict.fromkeys(range(3), range(3)))
+        match = reading[0].store.match_groups(keys)
+        assert match.longest() == 3 * B
+        for reader in reading:
+            reader.load(keys, match, 3 * B)
+
+
+def test_one_hit_joins_blocks_of_several_writers_and_soon_needs_one_message():
+    with opened(GroupSpec("m", groups=[FULL])) as store, ExitStack() as stack:
+        keys = store.keys(range(6 * B))
+        for size, blocks in ((4, range(2)), (1, range(2, 4)), (2, range(4, 6))):
+            for writer in ranks_of(stack, store, size):
+                writer.save(keys, {0: blocks})
+        for messages in (2, 1):
+            with mock.patch.object(store, "exists_async", wraps=store.exists_async) as asked:
+                match = store.match_groups(keys)
+            assert asked.call_count == messages
+            (span,) = Worker(store).load(keys, match, 6 * B)
+            assert span.writers == [4, 4, 1, 1, 2, 2]
+
+
+def test_opaque_shards_are_not_offered_to_another_size():
+    with opened(GroupSpec("m", groups=[FULL, STATE])) as store, ExitStack() as stack:
+        keys = store.keys(range(B))
+        for writer in ranks_of(stack, store, 2):
+            writer.save(keys, {0: range(1), 1: range(1)})
+        assert writer.store.match_groups(keys).longest() == B
+        assert store.match_groups(keys).longest() == 0
+
+
+# ---- growing old ---------------------------------------------------------------------------------
+
+
+def test_blocks_that_no_hit_needs_are_evicted_first():
+    """An old chat is hit again, and others then push out as much as its window has passed."""
+    big = {"layers": 2, "kv_heads": 4, "head_dim": 256, "dtype": "float32"}  # 256 KiB a block
+    groups = [KVGroup("full", **big), KVGroup("window", window_tokens=2 * B, **big)]
+    with opened(GroupSpec("m", groups=groups), dram=16 * MIB) as store:
+        worker, chat = Worker(store), store.keys(range(20 * B))
+        worker.save(chat, {0: range(20), 1: range(20)})
+        worker.load(chat, store.match_groups(chat), 20 * B)
+        other, blocks = store.keys(range(1, 64 * B)), 0
+        while store.match_groups(chat).longest(limit=12 * B):
+            worker.save(other, {0: range(blocks, blocks + 1)})
+            assert store.settle(60)
+            blocks += 1
+        match = store.match_groups(chat)
+        assert (match.longest(limit=12 * B), match.longest()) == (0, 20 * B)
+
+
+# ---- in the background ---------------------------------------------------------------------------
+
+
+def test_one_fence_covers_all_groups_and_a_frozen_node_is_a_miss(tmp_path):
+    spec = GroupSpec("m", groups=[FULL, WINDOW])
+    with NodeProcess(tmp_path) as node, kvstore.connect(node.address, spec, timeout_s=60) as store:
+        worker, keys = Worker(store), store.keys(range(B))
+        with node.paused():
+            worker.cache.save(keys, [Span(1, 0, [5])], tag="window")
+            worker.cache.fence([4, 6])
+            fence = threading.Thread(target=worker.cache.fence, args=([5],))
+            fence.start()
+            match = store.match_groups_async(keys).wait()
+            assert (match.answered, match.longest(), fence.is_alive()) == (False, 0, True)
+        fence.join()
+        assert worker.cache.drain().saved == {"window"}
+
+
+def test_a_block_that_went_after_the_match_fails_its_load():
+    with opened(GroupSpec("m", groups=[FULL, WINDOW])) as store:
+        worker, keys = Worker(store), store.keys(range(2 * B))
+        worker.save(keys, {0: range(2), 1: range(2)})
+        pending = store.match_groups_async(keys)
+        assert pending.done()
+        store.remove(keys[1:])
+        worker.cache.load(keys, pending.wait().spans(2 * B, [[1, 2], [3, 4]]), tag="request")
+        worker.cache.fence()
+        drained = worker.cache.drain()
+        assert (drained.failed_loads, drained.failed_pages) == ({"request"}, {2})
+
+
+# ---- keys, and bad input -------------------------------------------------------------------------
+
+
+def test_one_full_group_keeps_the_namespace_of_a_plain_spec():
+    plain = kvstore.BlockSpec("m", weights="w", **HEADS, rank=1, world_size=2)
+    named = KVGroup("full", **HEADS, name="all")
+    spec = GroupSpec("m", weights="w", groups=[named]).with_rank(1, 2)
+    assert (spec.canonical(), spec.parts) == (plain.canonical(), plain.parts)
+    with opened(spec) as store, store.attach(plain) as other:
+        Worker(store).save(store.keys(range(2 * B)), {0: range(2)})
+        assert other.exists(other.keys(range(2 * B))).all()
+        assert other.match_groups(other.keys(range(2 * B))).longest() == 0  # rank 0 is missing
+
+
+def test_the_keys_of_groups_are_as_the_block_format_says():
+    spec = GroupSpec("m", groups=[KVGroup("state", block_tokens=32, block_bytes=64), LATENT])
+    record = (
+        b'[["state",32,0,0,0,0,"bfloat16","",64,""],["latent",16,0,0,0,0,"bfloat16","",4096,""]]'
+    )
+    layout = "groups-" + hashlib.sha256(record).hexdigest()[:32]
+    plain = kvstore.BlockSpec("m", dtype="uint8", layout=layout, block_bytes=None)
+    assert spec.namespace_id == plain.namespace_id
+    assert pickle.loads(pickle.dumps(spec)) == spec
+    with opened(spec) as store:
+        keys = store.keys(range(32))
+        Worker(store).save(keys, {0: range(1), 1: range(2)})
+        mask = hashlib.sha256(b"kvstore.group.v1" + bytes(4)).digest()[:28] + bytes(4)
+        state = bytes(a ^ b for a, b in zip(bytes(keys[1]), mask, strict=True))
+        assert {bytes(each.key) for each in store.list()} == {state, *map(bytes, keys)}
+
+
+@pytest.mark.parametrize(
+    ("call", "words"),
+    [
+        (lambda: KVGroup("sliding", **HEADS), "use one of full, latent"),
+        (lambda: KVGroup("window", **HEADS), "window_tokens is 0"),
+        (lambda: KVGroup("full", window_tokens=8, **HEADS), "has no window"),
+        (lambda: KVGroup("state", **HEADS), "give block_bytes alone"),
+        (lambda: KVGroup("full"), "give either"),
+        (lambda: GroupSpec("m", groups=[]), "the number of groups is 0"),
+        (lambda: GroupSpec("m", groups=FULL), "pass a list"),
+        (lambda: GroupSpec("m", groups=[FULL, STATE], world_size=3), "one must divide the other"),
+    ],
+)
+def test_a_group_that_makes_no_sense_is_refused(call, words):
+    with pytest.raises(kvstore.InvalidArgument, match=words):
+        call()
+
+
+def test_a_wrong_call_is_refused_and_moves_nothing():
+    with opened(GroupSpec("m", groups=[FULL, STATE])) as store:
+        cache, keys = Worker(store).cache, store.keys(range(2 * B))
+        good, match = Span(0, 0, [1]), store.match_groups(keys)
+        for words, call in {
+            "a group's number is 2": lambda: cache.save(keys, [good, Span(2, 0, [1])], tag=1),
+            "ends at block 3": lambda: cache.save(keys, [good, Span(0, 1, [1, 2])], tag=1),
+            "has pages 0 to 63": lambda: cache.save(keys, [good, Span(1, 0, [64])], tag=1),
+            "pass kvstore.Span": lambda: cache.load(keys, [(0, 0, [1])], tag=1),
+            "are opaque": lambda: cache.load(keys, [good, Span(1, 0, [2], [2])], tag=1),
+            "has no hit of 16 tokens": lambda: match.spans(B, [[1], [2]]),
+            "1 page tables for 2 groups": lambda: match.spans(B, [[1]]),
+            "a multiple of 16": lambda: match.spans(B + 1, [[1], [2]]),
+            "pass a dict": lambda: store.register_groups([]),
+        }.items():
+            with pytest.raises(kvstore.InvalidArgument, match=words):
+                call()
+        assert cache.drain() == kvstore.Drained(set(), set(), set(), set())
+        assert store.usage().blocks == 0
