@@ -20,8 +20,8 @@
 #include <thread>
 #include <vector>
 
+#include "client/gpu_staging.h"
 #include "memory/device.h"
-#include "node/device_blocks.h"
 #include "node/transport_local.h"
 
 namespace kvstore {
@@ -172,16 +172,15 @@ struct Bench {
     for (size_t i = 0; i < blocks.size(); ++i) keys.push_back(key_of(next_key++));
     const std::vector<uint64_t> lengths(blocks.size(), blocks[0].bytes());
     const PutRequest request{keys, 0, lengths, {}, store->version(), true};
-    const PutOutcome outcome = put_from_device(*store, request, blocks, use(), kPatient);
+    const DeviceUse gpu = use();
+    const PutOutcome outcome = put_blocks(*store, request, blocks, &gpu, kPatient);
     if (!outcome.device_error.empty()) give_up(outcome.device_error);
     if (std::ranges::count(outcome.statuses, Status::kOk) != std::ssize(blocks))
       give_up("blocks were not put");
   }
   void get(const std::vector<BlockMemory>& blocks) {
-    const auto fetch = [&](size_t first, const std::vector<BlockMemory>& here) {
-      return store->get(std::span(keys).subspan(first, here.size()), here, kPatient);
-    };
-    const GetOutcome outcome = get_to_device(*store, blocks, use(), kPatient, fetch);
+    const DeviceUse gpu = use();
+    const GetOutcome outcome = get_blocks(*store, keys, blocks, &gpu, {}, kPatient);
     if (!outcome.device_error.empty()) give_up(outcome.device_error);
     if (std::ranges::count(outcome.statuses, Status::kOk) != std::ssize(blocks))
       give_up("blocks did not come back");
@@ -343,7 +342,7 @@ void measure_beside_product(Bench& bench) {
         bench.keys.clear();
         for (size_t i = 0; i < blocks.size(); ++i) bench.keys.push_back(key_of(bench.next_key++));
         const PutRequest request{bench.keys, 0, lengths, {}, bench.store->version(), true};
-        failure = put_from_device(*bench.store, request, blocks, before, kPatient).device_error;
+        failure = put_blocks(*bench.store, request, blocks, &before, kPatient).device_error;
         if (!failure.empty()) return;
         bench.forget();
       }

@@ -12,6 +12,7 @@ import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -28,6 +29,8 @@ from builders import (
     opened,
     run_python,
 )
+from nodes import NodeProcess, connected
+from relay import Relay
 
 import kvstore
 from kvstore import Status
@@ -58,44 +61,47 @@ def until(condition: Callable[[], bool], timeout_s: float = 10) -> None:
 # ---- memory lent to a transfer -------------------------------------------------------------------
 
 
-def test_get_into_a_buffer_of_an_open_transfer_is_refused() -> None:
-    arena = np.zeros(3 * MIB, np.uint8)
-    with opened() as store:
-        with stalled(store) as held:
-            assert store.pin(held[:2]) == 2
-            transfer = store.get_async(held[:1], [arena[:MIB]])
-            overlapping = [arena[MIB - 1 : 2 * MIB - 1]]
+@contextmanager
+def open_get(folder: Path, target: np.ndarray) -> Iterator[kvstore.Store]:
+    """A store of blocks b0 and b1, with a get of b0 into `target` that stays open until the end."""
+    with (
+        NodeProcess(folder) as node,
+        Relay(node.address) as relay,
+        connected(node, ANY, address=relay.address) as store,
+    ):
+        assert store.put(names(2), blocks(range(2), MIB)).ok
+        with store.match_prefix(["b1"]) as hit:
+            relay.freeze()
+            transfer = store.get_async(["b0"], [target])
             with pytest.raises(kvstore.BufferBusy):
-                store.get(held[1:2], overlapping)
-            with pytest.raises(kvstore.BufferBusy):
-                store.get_async(held[1:2], overlapping)
-            with store.match_prefix(held[1:2]) as hit, pytest.raises(kvstore.BufferBusy):
-                hit.read(overlapping)
-            assert store.get(held[1:2], [arena[MIB : 2 * MIB]]).ok  # right beside it
+                hit.read([target])
+            yield store
             assert not transfer.done()
+            relay.thaw()
         assert transfer.wait(10).ok
-        assert is_block(arena[:MIB], 0)
-        assert is_block(arena[MIB : 2 * MIB], 1)
-        assert store.get(held[1:2], overlapping).ok
-        store.unpin(held[:2])
+        assert is_block(target, 0)
+        assert store.put(["copy"], [target]).ok
+        assert store.get(["b1"], [target]).ok
 
 
-def test_put_from_a_buffer_being_filled_is_refused() -> None:
+def test_get_into_a_buffer_of_an_open_transfer_is_refused(tmp_path: Path) -> None:
+    arena = np.zeros(3 * MIB, np.uint8)
+    with open_get(tmp_path, arena[:MIB]) as store:
+        overlapping = [arena[MIB - 1 : 2 * MIB - 1]]
+        with pytest.raises(kvstore.BufferBusy):
+            store.get(["b1"], overlapping)
+        with pytest.raises(kvstore.BufferBusy):
+            store.get_async(["b1"], overlapping)
+        store.get_async(["b1"], [arena[MIB : 2 * MIB]])  # The memory right beside it is free.
+
+
+def test_put_from_a_buffer_being_filled_is_refused(tmp_path: Path) -> None:
     arena = np.zeros(MIB, np.uint8)
-    with opened() as store:
-        with stalled(store) as held:
-            assert store.pin(held[:1]) == 1
-            transfer = store.get_async(held[:1], [arena])
-            with pytest.raises(kvstore.BufferBusy):
-                store.put(["copy"], [arena[:100]], timeout=0.1)
-            with pytest.raises(kvstore.BufferBusy):
-                store.put_async(["copy"], [arena[-1:]])
-        assert transfer.wait(10).ok
-        assert store.put(["copy"], [arena]).ok
-        got = np.zeros(MIB, np.uint8)
-        assert store.get(["copy"], [got]).ok
-        assert is_block(got, 0)
-        store.unpin(held[:1])
+    with open_get(tmp_path, arena) as store:
+        with pytest.raises(kvstore.BufferBusy):
+            store.put(["copy"], [arena[:100]], timeout=0.1)
+        with pytest.raises(kvstore.BufferBusy):
+            store.put_async(["copy"], [arena[-1:]])
 
 
 def test_get_into_the_source_of_an_open_put_is_refused() -> None:

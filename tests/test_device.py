@@ -19,7 +19,7 @@ BLOCKS = 9
 
 @pytest.fixture(scope="session")
 def driver(tmp_path_factory: pytest.TempPathFactory) -> Any:
-    return stand_in(tmp_path_factory.mktemp("cuda"))
+    return stand_in(tmp_path_factory.getbasetemp())
 
 
 @pytest.fixture

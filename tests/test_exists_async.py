@@ -76,7 +76,7 @@ def test_a_cluster_answers_with_its_master_or_without(tmp_path: Path):
         before = _core.nodes_at(master.address, b"", 10**10)[1]
         assert held(store, keys) == EVERY_OTHER
         after = _core.nodes_at(master.address, b"", 10**10)[1]
-        assert [after[name] - before[name] for name in ("requested", "hits")] == [6, 3]
+        assert after["requested"] == before["requested"]  # It does not spoil the hit ratio.
         master.kill()
         assert held(store, keys) == EVERY_OTHER
         assert store.get(["b"], np.empty((1, 4096), np.uint8)).ok

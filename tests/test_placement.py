@@ -81,8 +81,8 @@ def hit_ratio_over(num_nodes: int, trace: Path) -> tuple[float, float]:
             if run == len(keys):
                 continue
             first = bytes(keys[run])
-            draws = [_core.draw(first, epoch, 1 << 30) for epoch in range(1, num_nodes + 1)]
-            node = nodes[draws.index(max(draws))]
+            described = [(epoch, 1 << 30, "", False) for epoch in range(1, num_nodes + 1)]
+            node = nodes[_core.place(first, described, "")[0]]
             copies.stored(list(keys), run, node.put(keys, blocks[run : len(keys)], skip_blocks=run))
             node.settle()
             copies.evicted(node.evicted())

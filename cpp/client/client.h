@@ -1,23 +1,20 @@
-// Who asks a node in another process. This is the folder's door; behind it:
-//   link.h              one connection: a message out, its answer in
-//   remote.h            a session with the node: connections, reconnects, what is still owed
-//   transport_remote.h  the calls of a store as messages; transport_tcp.cc and transport_shm.cc
-//                       move the blocks
-//   transport_cluster.h  many nodes, found by their master
-//   transfers.h         calls that go on in the background
+// The client of a node or a cluster in other processes. This is the folder's entry point.
+//   node_client.h     the calls of a store as messages to one node, and the seam to the data paths
+//   path_*.cc         how blocks move: over shared memory, TCP or UCX
+//   node_session.h    the handshake, pooled connections (link.h) and reconnects (keeper.h)
+//   cluster_client.cc replication and failover over the nodes of cluster_map.h
+//   gpu_staging.h     puts and gets of any memory, the GPU's included
+//   transfers.h       calls in the background
 #pragma once
 
-#include <memory>
-#include <string>
-
-#include "client/remote.h"
+#include "client/node_session.h"
 #include "node/transport.h"
 
 namespace kvstore {
 
-// A store over the way that was agreed on with the node. Null, with `failed` (kRefused, or another
-// reason) and what a person should know.
-std::unique_ptr<Transport> connect(const RemoteOptions& options, unsigned copy_threads, Io* failed,
+// Returns the client of whoever answers at the address, a node or a master. Returns null, with
+// `failed` (kRefused, or another reason) and a message for the user.
+std::unique_ptr<Transport> connect(const ClientOptions& options, unsigned copy_threads, Io* failed,
                                    std::string* error);
 
 }  // namespace kvstore

@@ -80,7 +80,7 @@ Io Link::greet(const Wanted& wanted, const Patience& patience) {
 }
 
 Io Link::send(wire::Type type, const std::vector<uint8_t>& body, uint64_t payload_bytes,
-              const Patience& patience) {
+              const Patience& patience, std::span<const uint8_t> payload) {
   wire::FrameHeader header;
   header.type = type;
   header.body_bytes = static_cast<uint32_t>(body.size());
@@ -88,7 +88,8 @@ Io Link::send(wire::Type type, const std::vector<uint8_t>& body, uint64_t payloa
   header.request = ++said_;
   std::array<uint8_t, wire::kHeaderBytes> head;
   wire::encode(header, head);
-  iovec pieces[] = {piece_of(head.data(), head.size()), piece_of(body.data(), body.size())};
+  iovec pieces[] = {piece_of(head.data(), head.size()), piece_of(body.data(), body.size()),
+                    piece_of(payload.data(), payload.size())};
   return noted(send_all(socket_.fd(), pieces, patience));
 }
 

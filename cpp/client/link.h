@@ -45,6 +45,10 @@ class Link {
   Io say(const Message& message, const Patience& patience, uint64_t payload_bytes = 0) {
     return send(Message::kType, wire::encode(message), payload_bytes, patience);
   }
+  template <class Message>  // This one sends a short payload in the same system call.
+  Io say(const Message& message, const Patience& patience, std::span<const uint8_t> payload) {
+    return send(Message::kType, wire::encode(message), payload.size(), patience, payload);
+  }
   Io send_payload(std::span<iovec> pieces, const Patience& patience);
   // The reply but for its payload.
   template <class Answer>
@@ -69,7 +73,7 @@ class Link {
   explicit Link(Descriptor socket) : socket_(std::move(socket)) {}
   Io greet(const Wanted& wanted, const Patience& patience);
   Io send(wire::Type type, const std::vector<uint8_t>& body, uint64_t payload_bytes,
-          const Patience& patience);
+          const Patience& patience, std::span<const uint8_t> payload = {});
   Io receive(wire::Type expected, const Patience& patience);
   Io look_ahead(size_t bytes, const Patience& patience);
   Io noted(Io io);

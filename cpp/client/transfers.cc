@@ -11,14 +11,23 @@ Transfers::~Transfers() {
     const std::lock_guard lock(mutex_);
     stopping_ = true;
   }
-  for (Queue* queue : {&copies_, &matches_}) {
-    queue->submitted.notify_all();
-    for (std::thread& worker : queue->workers) worker.join();  // they run it empty first
+  for (Queue& queue : queues_) {
+    queue.submitted.notify_all();
+    for (std::thread& worker : queue.workers) worker.join();  // they run it empty first
   }
 }
 
+CallLimits Transfers::in_background(CallLimits limits, Kind kind, bool idle) {
+  const Nanos now = monotonic_now(), timeout = limits.deadline - now;
+  limits.traffic = &traffic_;
+  if (kind == Kind::kSave && limits.waits)
+    limits.yield_until = now + std::min(timeout / 4, kYieldMax);
+  if (idle && limits.waits) limits.idle_timeout = timeout;
+  return limits;
+}
+
 std::shared_ptr<Transfer> Transfers::submit(std::function<void(Transfer&)> work, bool here,
-                                            bool copies) {
+                                            Kind kind) {
   auto transfer = std::make_shared<Transfer>();
   transfer->work = std::move(work);
   std::unique_lock lock(mutex_);
@@ -30,22 +39,24 @@ std::shared_ptr<Transfer> Transfers::submit(std::function<void(Transfer&)> work,
     finish(transfer);
     return transfer;
   }
-  Queue& queue = copies ? copies_ : matches_;
+  Queue& queue = queues_[static_cast<size_t>(kind)];
   while (queue.workers.size() < kWorkers) {
     try {
-      queue.workers.emplace_back([this, &queue] { this->work(queue); });
+      queue.workers.emplace_back([this, kind] { this->work(kind); });
     } catch (const std::system_error&) {
       if (queue.workers.empty()) throw;
       break;  // one will do
     }
   }
   queue.waiting.push_back(transfer);
+  if (kind == Kind::kLoad) traffic_.loads.fetch_add(1);
   lock.unlock();
   queue.submitted.notify_one();
   return transfer;
 }
 
-void Transfers::work(Queue& queue) {
+void Transfers::work(Kind kind) {
+  Queue& queue = queues_[static_cast<size_t>(kind)];
   std::unique_lock lock(mutex_);
   while (true) {
     queue.submitted.wait(lock, [&] { return stopping_ || !queue.waiting.empty(); });
@@ -56,6 +67,7 @@ void Transfers::work(Queue& queue) {
     lock.unlock();
     transfer->work(*transfer);
     finish(transfer);
+    if (kind == Kind::kLoad) traffic_.loads.fetch_sub(1);
     lock.lock();
   }
 }
@@ -101,15 +113,17 @@ int Transfers::event_fd() {
 
 void Transfers::cancel_all() {
   const std::lock_guard lock(mutex_);
-  for (const Queue* queue : {&copies_, &matches_}) {
-    for (const auto& transfer : queue->waiting) transfer->cancelled.store(true);
+  for (const Queue& queue : queues_) {
+    for (const auto& transfer : queue.waiting) transfer->cancelled.store(true);
   }
   for (const auto& transfer : running_) transfer->cancelled.store(true);
 }
 
 size_t Transfers::num_unfinished() const {
   const std::lock_guard lock(mutex_);
-  return copies_.waiting.size() + matches_.waiting.size() + running_.size();
+  size_t count = running_.size();
+  for (const Queue& queue : queues_) count += queue.waiting.size();
+  return count;
 }
 
 }  // namespace kvstore

@@ -7,6 +7,7 @@
 //   awaiting loops.
 #pragma once
 
+#include <array>
 #include <atomic>
 #include <condition_variable>
 #include <cstdint>
@@ -26,6 +27,10 @@
 namespace kvstore {
 
 struct Transfer {
+  CallLimits bind(CallLimits limits) const {  // Cancelling the transfer ends a call under these.
+    limits.cancelled = &cancelled;
+    return limits;
+  }
   uint64_t id = 0;
   std::function<void(Transfer&)> work;
   std::atomic<bool> cancelled{false};
@@ -41,6 +46,12 @@ class Transfers {
  public:
   static constexpr size_t kFinishedMax = 65536;
 
+  // Each kind has its own queue and workers, so none waits behind another. A running save also
+  // pauses while there are loads, for a quarter of its timeout and at most kYieldMax after it was
+  // submitted; so loads cannot starve it.
+  enum class Kind : uint8_t { kMatch, kLoad, kSave };
+  static constexpr Nanos kYieldMax = 1'000 * kMillisecond;
+
   Transfers() = default;
   // Cancels what is left and waits for it.
   ~Transfers();
@@ -48,10 +59,12 @@ class Transfers {
   Transfers& operator=(const Transfers&) = delete;
 
   // With `here` the work is done before this returns: it is shorter than handing it over. Null if
-  // kFinishedMax transfers have finished and nobody has collected them. Work that `copies` no
-  // blocks never waits behind work that does.
+  // kFinishedMax transfers have finished and nobody has collected them.
   std::shared_ptr<Transfer> submit(std::function<void(Transfer&)> work, bool here,
-                                   bool copies = true);
+                                   Kind kind = Kind::kSave);
+  // Returns a call's limits for a transfer that is submitted now. With `idle` its timeout counts
+  // from the last progress of any transfer here, so neither queueing nor length cuts it off.
+  CallLimits in_background(CallLimits limits, Kind kind, bool idle);
   // True once done; false at the deadline. Collects it: drain() will not name it any more.
   bool wait(Transfer& transfer, Nanos deadline);
   // Finished and not collected, in order of finishing.
@@ -72,9 +85,10 @@ class Transfers {
     std::condition_variable submitted;
     std::vector<std::thread> workers;
   };
-  void work(Queue& queue);
+  void work(Kind kind);
   void finish(const std::shared_ptr<Transfer>& transfer);
 
+  Traffic traffic_;
   Event finished_event_;
   Event await_event_;
   std::atomic<bool> watched_{false};  // event_fd was asked for
@@ -82,8 +96,7 @@ class Transfers {
   mutable std::mutex mutex_;
   // Guarded by mutex_.
   uint64_t next_id_ = 1;
-  Queue copies_;
-  Queue matches_;
+  std::array<Queue, 3> queues_;  // by kind
   std::list<std::shared_ptr<Transfer>> running_;
   std::list<std::shared_ptr<Transfer>> finished_;
   bool stopping_ = false;

@@ -42,16 +42,16 @@ class Window {
     return fabric_->lend(memory, error);
   }
 
-  // Registered memory for one call, which gets it back in the end.
-  class Passage {
+  // Registered memory that one call borrows from the fabric.
+  class StagingBuffer {
    public:
-    Passage(Window& window, uint64_t bytes)
+    StagingBuffer(Window& window, uint64_t bytes)
         : fabric_(*window.fabric_), held_(fabric_.take_passage(bytes, &error_)) {}
-    ~Passage() {
+    ~StagingBuffer() {
       if (held_ != nullptr) fabric_.give_passage(held_);
     }
-    Passage(const Passage&) = delete;
-    Passage& operator=(const Passage&) = delete;
+    StagingBuffer(const StagingBuffer&) = delete;
+    StagingBuffer& operator=(const StagingBuffer&) = delete;
     explicit operator bool() const { return held_ != nullptr; }
     uint8_t* memory() const { return held_->memory.get(); }
     const std::string& key() const { return held_->key; }

@@ -19,18 +19,35 @@ constexpr uint64_t kAloneBytes = uint64_t{512} << 10;
 // What the kernel enters at once, unless told otherwise.
 constexpr size_t kAroundBytes = size_t{64} << 10;
 
+// A strided read that cuts parts passes through this much scratch memory at a time.
+constexpr uint64_t kScratchBytes = uint64_t{4} << 20;
+
+// Bytes [first, end) of a block, and the same bytes of the next `count - 1` strides.
 struct Unit {
   size_t item;
   uint64_t first;
   uint64_t end;
+  uint64_t offset;  // in the caller's memory, from where the range begins there
+  uint64_t count = 1;
+  uint64_t stride = 0;
+  bool done = false;
 };
 
-// Cuts [first, end) of a block into units along part borders.
-void add_units(size_t item, uint64_t first, uint64_t end, uint64_t part_bytes,
+// Cuts the range of a block into units along part borders; short strided ranges share a unit.
+void add_units(size_t item, ByteRange range, uint64_t length, uint64_t part_bytes,
                std::vector<Unit>* units) {
+  const uint64_t ranges = range.num_ranges(length);
+  if (ranges == 0) return;
+  const uint64_t bytes = range.end(length) - range.first;
   const uint64_t step = std::max<uint64_t>(1, kUnitBytes / part_bytes) * part_bytes;
-  for (uint64_t at = first; at < end; at += step)
-    units->push_back({item, at, std::min(end, at + step)});
+  const uint64_t together = std::max<uint64_t>(1, step / std::max<uint64_t>(1, bytes));
+  for (uint64_t k = 0; k < ranges; k += together) {
+    const uint64_t first = range.nth(k).first;
+    for (uint64_t at = 0; at < bytes; at += step) {
+      units->push_back({item, first + at, first + std::min(bytes, at + step), k * bytes + at,
+                        std::min(together, ranges - k), range.stride});
+    }
+  }
 }
 
 enum class Direction { kWrite, kRead };
@@ -116,27 +133,24 @@ void copy_unit(uint8_t* base, std::span<const Extent> extents, const BlockMemory
                uint64_t memory_offset, const Unit& unit, uint64_t part_bytes, PerPart&& per_part) {
   const auto copy = [&](auto&& caller) {
     uint32_t crc = 0;
-    for_each_piece(base, extents, unit.first, unit.end, part_bytes,
-                   [&](uint64_t part, std::span<uint8_t> ours, bool ends_part) {
-                     if (direction == Direction::kWrite) enter_by_reading(ours);
-                     crc = caller.copy(crc, ours);
-                     if (ends_part) per_part(part, std::exchange(crc, 0));
-                   });
+    for (uint64_t k = 0; k < unit.count; ++k) {
+      for_each_piece(base, extents, unit.first + k * unit.stride, unit.end + k * unit.stride,
+                     part_bytes, [&](uint64_t part, std::span<uint8_t> ours, bool ends_part) {
+                       if (direction == Direction::kWrite) enter_by_reading(ours);
+                       crc = caller.copy(crc, ours);
+                       if (ends_part) per_part(part, std::exchange(crc, 0));
+                     });
+    }
     caller.finish();
   };
   if (memory.in_small_pieces()) {
-    copy(Gathered<direction>(memory, memory_offset, unit.end - unit.first));
+    copy(Gathered<direction>(memory, memory_offset, unit.count * (unit.end - unit.first)));
   } else {
     copy(Pieces<direction>(memory, memory_offset));
   }
 }
 
 }  // namespace
-
-Status early_end(const CallLimits& limits) {
-  if (limits.stopped()) return Status::kCancelled;
-  return limits.passed() ? Status::kTimedOut : Status::kOk;
-}
 
 Status write_blocks(uint8_t* segment, Copier& copier, uint64_t part_bytes, GrantBatch& grants,
                     const std::vector<BlockMemory>& blocks, ByteRange range,
@@ -145,23 +159,29 @@ Status write_blocks(uint8_t* segment, Copier& copier, uint64_t part_bytes, Grant
   uint64_t bytes = 0;
   for (size_t i = 0; i < grants.items.size(); ++i) {
     if (grants.statuses[i] != Status::kOk) continue;
-    const uint64_t end = range.end(grants.items[i].length);
-    add_units(i, range.first, end, part_bytes, &units);
-    bytes += end - range.first;
+    add_units(i, range, grants.items[i].length, part_bytes, &units);
+    bytes += range.size(grants.items[i].length);
   }
   std::atomic<Status> ended{Status::kOk};
-  copier.run(units.size(), bytes < kAloneBytes, [&](size_t number) {
+  const auto write_unit = [&](size_t number) {
     if (ended.load(std::memory_order_relaxed) != Status::kOk) return;
     if (const Status early = early_end(limits); early != Status::kOk) {
       ended.store(early);
       return;
     }
-    const Unit& unit = units[number];
+    if (limits.must_yield()) return;  // This frees the copier's threads for the load.
+    Unit& unit = units[number];
     GrantBatch::Item& item = grants.items[unit.item];
-    copy_unit<Direction::kWrite>(segment, item.taken.extents, blocks[unit.item],
-                                 at + unit.first - range.first, unit, part_bytes,
+    copy_unit<Direction::kWrite>(segment, item.taken.extents, blocks[unit.item], at + unit.offset,
+                                 unit, part_bytes,
                                  [&](uint64_t part, uint32_t crc) { item.parts[part] = crc; });
-  });
+    unit.done = true;
+  };
+  while (!units.empty() && ended.load() == Status::kOk) {
+    limits.yield_to_loads();
+    copier.run(units.size(), bytes < kAloneBytes, write_unit);
+    std::erase_if(units, [](const Unit& unit) { return unit.done; });
+  }
   return ended.load();
 }
 
@@ -175,12 +195,11 @@ GetOutcome read_blocks(uint8_t* segment, Copier& copier, const LeaseBatch& lease
     const std::optional<Found>& found = leases.items[first + i];
     if (!found) continue;
     outcome.statuses[i] = Status::kOk;
-    const uint64_t end = range.end(found->length);
-    outcome.bytes[i] = end - range.first;
+    outcome.bytes[i] = range.size(found->length);
     if (at + outcome.bytes[i] > blocks[i].bytes() && !outcome.too_small)
-      outcome.too_small = {i, found->length};
+      outcome.too_small = {i, at + outcome.bytes[i]};
     if (i < done.size() && done[i]) continue;
-    add_units(i, range.first, end, found->part_bytes, &units);
+    add_units(i, range, found->length, found->part_bytes, &units);
     bytes += outcome.bytes[i];
   }
   if (outcome.too_small) return outcome;
@@ -193,9 +212,8 @@ GetOutcome read_blocks(uint8_t* segment, Copier& copier, const LeaseBatch& lease
       return;
     }
     const Found& found = *leases.items[first + unit.item];
-    copy_unit<Direction::kRead>(segment, found.extents, blocks[unit.item],
-                                at + unit.first - range.first, unit, found.part_bytes,
-                                [&](uint64_t part, uint32_t crc) {
+    copy_unit<Direction::kRead>(segment, found.extents, blocks[unit.item], at + unit.offset, unit,
+                                found.part_bytes, [&](uint64_t part, uint32_t crc) {
                                   if (found.parts[part] != crc)
                                     failed[unit.item].store(Status::kCorrupt);
                                 });
@@ -204,8 +222,50 @@ GetOutcome read_blocks(uint8_t* segment, Copier& copier, const LeaseBatch& lease
     const Status status = failed[i].load(std::memory_order_relaxed);
     if (status == Status::kOk) continue;
     zero(blocks[i]);
-    outcome.statuses[i] = status;
-    outcome.bytes[i] = 0;
+    outcome.fail(i, status);
+  }
+  return outcome;
+}
+
+std::optional<std::pair<size_t, uint64_t>> find_too_small(const LeaseBatch& leases, size_t first,
+                                                          const std::vector<BlockMemory>& blocks,
+                                                          ByteRange range) {
+  for (size_t i = 0; i < blocks.size(); ++i) {
+    const std::optional<Found>& found = leases.items[first + i];
+    if (found && range.first < found->length && range.size(found->length) > blocks[i].bytes())
+      return std::pair(i, range.size(found->length));
+  }
+  return std::nullopt;
+}
+
+GetOutcome read_range(const LeaseBatch& leases, const std::vector<BlockMemory>& blocks,
+                      ByteRange range, bool strides, const ReadLeased& read) {
+  const auto cut = [&](const std::optional<Found>& found) {
+    return found && range.cuts_parts(found->length, found->part_bytes);
+  };
+  if (range.stride == 0 || (strides && std::ranges::none_of(leases.items, cut)))
+    return read(0, blocks, range);
+  GetOutcome outcome = GetOutcome::all(blocks.size(), Status::kMiss);
+  outcome.too_small = find_too_small(leases, 0, blocks, range);
+  if (outcome.too_small) return outcome;
+  std::vector<uint64_t> lengths;
+  for (const auto& found : leases.items) lengths.push_back(found ? found->length : 0);
+  const uint64_t room = std::max(kScratchBytes, lengths.empty() ? 0 : std::ranges::max(lengths));
+  const auto scratch = std::make_unique_for_overwrite<uint8_t[]>(room);
+  for (size_t first = 0, end = 0; first < blocks.size(); first = end) {
+    end = chunk_end(lengths, first, kScratchBytes);
+    std::vector<BlockMemory> whole;
+    auto next = reinterpret_cast<uintptr_t>(scratch.get());
+    for (size_t i = first; i < end; next += lengths[i++]) whole.emplace_back(next, lengths[i]);
+    outcome.merge(first, read(first, whole, {}));
+    for (size_t i = first; i < end; ++i) {
+      if (outcome.statuses[i] != Status::kOk) continue;
+      const auto* const block = reinterpret_cast<const uint8_t*>(whole[i - first].origin());
+      MemoryCursor target(blocks[i], 0);
+      for (uint64_t k = 0; k < range.num_ranges(lengths[i]); ++k)
+        target.scatter(block + range.nth(k).first, range.bytes);
+      outcome.bytes[i] = range.size(lengths[i]);
+    }
   }
   return outcome;
 }

@@ -18,13 +18,25 @@ Status write_blocks(uint8_t* segment, Copier& copier, uint64_t part_bytes, Grant
 
 // Reads the range of items [first, first + blocks.size()) and checks the parts. A failed item's
 // memory is zeroed; kMiss where nothing is leased. Blocks marked in `done` are there already.
+// REQUIRES: the range is of whole parts.
 // REQUIRES: nothing under the lease moves meanwhile, or the caller finds out afterwards.
 GetOutcome read_blocks(uint8_t* segment, Copier& copier, const LeaseBatch& leases, size_t first,
                        const std::vector<BlockMemory>& blocks, ByteRange range,
                        const CallLimits& limits, uint64_t at = 0,
                        const std::vector<bool>& done = {});
 
-// kCancelled or kTimedOut if the call is over, else kOk.
-Status early_end(const CallLimits& limits);
+// Reads a range of all leased items by `read`, which fills the items from `first` on. `strides`
+// says that `read` takes a strided range of whole parts. For any other strided range, whole blocks
+// are read and checked in scratch memory, and the ranges are copied out.
+using ReadLeased =
+    std::function<GetOutcome(size_t first, const std::vector<BlockMemory>& blocks, ByteRange)>;
+GetOutcome read_range(const LeaseBatch& leases, const std::vector<BlockMemory>& blocks,
+                      ByteRange range, bool strides, const ReadLeased& read);
+
+// Returns the first of the items from `first` on whose range does not fit its memory, and the size
+// of that range.
+std::optional<std::pair<size_t, uint64_t>> find_too_small(const LeaseBatch& leases, size_t first,
+                                                          const std::vector<BlockMemory>& blocks,
+                                                          ByteRange range);
 
 }  // namespace kvstore

@@ -10,6 +10,7 @@
 #include <algorithm>
 #include <atomic>
 #include <cstdint>
+#include <functional>
 #include <memory>
 #include <optional>
 #include <span>
@@ -28,14 +29,31 @@
 
 namespace kvstore {
 
+// What the background transfers of one store know of each other.
+struct Traffic {
+  std::atomic<uint32_t> loads{0};       // queued or running
+  std::atomic<Nanos> last_progress{0};  // when any transfer last finished a chunk
+};
+
 // How one call ends early.
 struct CallLimits {
   static constexpr Nanos kLate = 200 * kMillisecond;
   Nanos deadline = kNever;
   const std::atomic<bool>* cancelled = nullptr;
-  bool waits = true;  // for room, up to the deadline
+  bool waits = true;           // for room, up to the deadline
+  Traffic* traffic = nullptr;  // REQUIRES: it is set if one of the next two is.
+  Nanos yield_until = 0;       // A save pauses for loads until then.
+  Nanos idle_timeout = 0;      // If set, the deadline is this long after the last progress.
+
   // What was granted by the deadline has a little longer to be copied.
-  CallLimits for_copy() const { return {passed() ? deadline + kLate : deadline, cancelled, waits}; }
+  CallLimits for_copy() const;
+  // Returns the limits of a chunk that begins now. Its own deadline is fixed.
+  CallLimits for_chunk() const;
+  bool must_yield() const {
+    return yield_until != 0 && traffic->loads.load(std::memory_order_relaxed) > 0 &&
+           monotonic_now() < yield_until;
+  }
+  void yield_to_loads() const;
   bool passed() const { return deadline != kNever && monotonic_now() > deadline; }
   bool stopped() const {
     return (cancelled != nullptr && cancelled->load(std::memory_order_relaxed)) ||
@@ -43,25 +61,45 @@ struct CallLimits {
   }
 };
 
+// Returns kCancelled or kTimedOut if the call is over, else kOk.
+inline Status early_end(const CallLimits& limits) {
+  if (limits.stopped()) return Status::kCancelled;
+  return limits.passed() ? Status::kTimedOut : Status::kOk;
+}
+
 // A put gives a quarter of its time to a disk that is behind; then what it has not written goes.
 inline bool disk_is_late(Nanos began, Nanos deadline) {
   return monotonic_now() >= began + (std::max(deadline, began) - began) / 4;
 }
 
-// Bytes [first, first + bytes) of each block: all of it, or some parts.
+// Bytes [first, first + bytes) of each block: all of it, or some parts. With a stride, it is those
+// bytes of every whole stride of the block, one range after the other; only reads take a stride.
 struct ByteRange {
   uint64_t first = 0;
   uint64_t bytes = UINT64_MAX;  // to the end of the block
+  uint64_t stride = 0;          // REQUIRES: it is zero, or at least first + bytes.
   // REQUIRES: the block is longer than `first`.
   uint64_t end(uint64_t length) const { return bytes >= length - first ? length : first + bytes; }
+  uint64_t num_ranges(uint64_t length) const { return stride == 0 ? 1 : length / stride; }
+  ByteRange nth(uint64_t range) const { return {first + range * stride, bytes}; }
+  // Returns how many bytes of a block of this length it names.
+  uint64_t size(uint64_t length) const {
+    return stride == 0 ? end(length) - first : length / stride * bytes;
+  }
   // Checksums are of whole parts.
   bool cuts_parts(uint64_t length, uint64_t part_bytes) const {
-    return first % part_bytes != 0 ||
+    return first % part_bytes != 0 || stride % part_bytes != 0 ||
            (first < length && end(length) != length && bytes % part_bytes != 0);
   }
 };
 
+inline constexpr const char* kPutTimedOut =
+    "not all bytes had gone to the node in time; a longer timeout= helps where the network is slow";
+
 struct PutOutcome {
+  static PutOutcome all(size_t blocks, Status status, std::string message = {}) {
+    return {std::vector(blocks, status), true, false, std::move(message)};
+  }
   std::vector<Status> statuses;
   bool parent_held = true;
   bool stale = false;
@@ -69,6 +107,7 @@ struct PutOutcome {
   bool visible = true;         // a match anywhere finds the blocks now
   uint32_t replicas = 1;       // nodes that hold each of them, at least
   std::string device_error{};  // the GPU that has the blocks' memory failed
+  std::string node{};          // in a cluster: the address of the node that took the first copy
   // What was not done was cancelled, whatever it was waiting for.
   void cancel_rest() {
     std::ranges::replace(statuses, Status::kOutOfSpace, Status::kCancelled);
@@ -87,6 +126,12 @@ struct GetOutcome {
   std::optional<std::pair<size_t, uint64_t>> too_small;
   bool revoked = false;  // a read whose lease no longer held: not a word on who can be asked
   std::string device_error{};
+  void fail(size_t block, Status status) {
+    statuses[block] = status;
+    bytes[block] = 0;
+  }
+  // Takes over the outcome of the blocks from `first` on.
+  void merge(size_t first, const GetOutcome& part);
 };
 
 struct Matched {
@@ -125,31 +170,34 @@ class Transport {
   // A version of 0 is the current one, which a node elsewhere knows best.
   // REQUIRES (all calls): keys.size() <= kBatchBlocksMax; blocks.size() == keys.size() - skip.
   virtual PutOutcome put(const PutRequest& request, const std::vector<BlockMemory>& blocks,
-                         const CallLimits& limits) = 0;
+                         const CallLimits& limits);  // reserve → write → commit
   virtual std::shared_ptr<GrantBatch> reserve(const PutRequest& request,
                                               const CallLimits& limits) = 0;
-  // For items that found no room: waits for some, up to the deadline. True if waiting longer might
-  // help.
-  virtual bool reserve_more(GrantBatch& grants, bool chain, const CallLimits& limits) = 0;
+  // Tries again for items that found no room, until the deadline if the call waits.
+  virtual void reserve_more(GrantBatch& grants, bool chain, const CallLimits& limits) = 0;
   // Writes the range of every granted item; kOk, or why not all of it was. Whole parts only.
   virtual Status write(GrantBatch& grants, const std::vector<BlockMemory>& blocks, ByteRange range,
                        const CallLimits& limits) = 0;
   // Commits the granted items before `end`, gives up the others with `otherwise`.
   virtual PutOutcome commit(GrantBatch& grants, size_t end, Status otherwise) = 0;
+  // Writes whole blocks and commits what was written. A transport may overlap the two steps.
+  virtual PutOutcome write_and_commit(GrantBatch& grants, const std::vector<BlockMemory>& blocks,
+                                      const CallLimits& limits);
 
   // ---- get
+  // REQUIRES: the range is the whole block, or has a stride.
   virtual GetOutcome get(std::span<const BlockKey> keys, const std::vector<BlockMemory>& blocks,
-                         const CallLimits& limits) = 0;
+                         ByteRange range, const CallLimits& limits) = 0;
   // Blocks of the leading run after `skip`, none of them touched. `ranks` > 1: the shortest over
   // the sibling shards.
   virtual Matched match(std::span<const BlockKey> keys, size_t skip, uint16_t ranks) = 0;
   virtual std::vector<bool> exists(std::span<const BlockKey> keys) = 0;
   // Answers as `exists` does, for a scheduler that uses it in place of `match`: it also refreshes
-  // version(), a master counts it, and it throws system_error if nobody could be asked.
+  // version(), and it throws system_error if nobody could be asked.
   virtual std::vector<bool> match_each(std::span<const BlockKey> keys) { return exists(keys); }
   virtual std::shared_ptr<LeaseBatch> lookup(std::span<const BlockKey> keys, size_t skip,
                                              bool run) = 0;
-  // Fills items [first, first + blocks.size()).
+  // Fills items [first, first + blocks.size()). REQUIRES: the range has no stride.
   virtual GetOutcome read(LeaseBatch& leases, size_t first, const std::vector<BlockMemory>& blocks,
                           ByteRange range, const CallLimits& limits) = 0;
   virtual Released release(LeaseBatch& leases) = 0;
@@ -170,11 +218,40 @@ class Transport {
   virtual UsageReport usage() = 0;
   virtual std::string audit() = 0;
   virtual bool settle(Nanos deadline) = 0;
-  virtual std::vector<BlockKey> take_evicted() = 0;
+  virtual std::vector<BlockKey> take_evicted() { return {}; }
 
-  virtual void wake() = 0;  // calls that wait look at `cancelled` again
+  virtual void wake() {}  // calls that sleep for long look at `cancelled` again
   virtual void end() = 0;
 };
+
+// ---- calls in chunks
+
+// Returns the end of the longest run of blocks from `first` on that has at most `bytes_max`; the
+// run has at least one block.
+size_t chunk_end(std::span<const uint64_t> lengths, size_t first, uint64_t bytes_max);
+std::vector<uint64_t> lengths_of(const std::vector<BlockMemory>& blocks);
+uint64_t total_bytes(const std::vector<BlockMemory>& blocks);
+
+template <class T>
+std::vector<T> slice(const std::vector<T>& all, size_t first, size_t end) {
+  return {all.begin() + static_cast<ptrdiff_t>(first), all.begin() + static_cast<ptrdiff_t>(end)};
+}
+// Returns the put of blocks [first, end); it names all keys before them as skipped.
+PutRequest slice(const PutRequest& request, size_t first, size_t end);
+
+// Puts one chunk after the other, each as a put of its own, so that a deadline cuts off only the
+// last. `end_of` says where the chunk that begins at `first` ends. The blocks behind a chunk that
+// failed are not tried and get its status.
+using ChunkEnd = std::function<size_t(size_t first)>;
+using PutChunk =
+    std::function<PutOutcome(const PutRequest& chunk, size_t first, size_t end, const CallLimits&)>;
+PutOutcome put_in_chunks(const PutRequest& request, const CallLimits& limits,
+                         const ChunkEnd& end_of, const PutChunk& put_chunk);
+
+// Gets one chunk after the other, until the call is over.
+using GetChunk = std::function<GetOutcome(size_t first, size_t end, const CallLimits&)>;
+GetOutcome get_in_chunks(size_t num_blocks, const CallLimits& limits, const ChunkEnd& end_of,
+                         const GetChunk& get_chunk);
 
 // Thrown by a removal or a clear that a restart of the node would undo.
 struct NotJournaled : std::system_error {

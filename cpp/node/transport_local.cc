@@ -11,6 +11,7 @@ namespace {
 
 constexpr Nanos kDiskPatience = 750 * kMillisecond;  // of a look-up, whose caller names no end
 constexpr Nanos kCopyShare = 4;
+constexpr Nanos kInterruptPoll = 100 * kMillisecond;  // Ctrl-C wakes no sleeper.
 
 }  // namespace
 
@@ -31,37 +32,28 @@ void LocalTransport::end() {
 
 // ---- put: reserve → write → commit | abort -----------------------------------------------------
 
-PutOutcome LocalTransport::put(const PutRequest& request, const std::vector<BlockMemory>& blocks,
-                               const CallLimits& limits) {
-  const auto grants = reserve(request, limits);
-  if (limits.waits) {
-    reserve_more(*grants, request.chain, limits);
-  } else if (grants->lacks_room()) {
-    try_more(*grants, request.chain, true);
-  }
-  const Status written = write(*grants, blocks, {}, limits.for_copy());
-  PutOutcome outcome = commit(*grants, grants->num_kept(written), written);
-  if (limits.stopped()) outcome.cancel_rest();
-  return outcome;
-}
-
 std::shared_ptr<GrantBatch> LocalTransport::reserve(const PutRequest& request, const CallLimits&) {
   const RoomChange change(*node_);
   return session_->reserve(request, monotonic_now());
 }
 
-bool LocalTransport::reserve_more(GrantBatch& grants, bool chain, const CallLimits& limits) {
-  RoomWait room(*node_);
-  while (grants.lacks_room()) {
-    // Before the look at `cancelled`, so that a cancel ends the sleep it came too early for.
-    room.attempt();
-    if (limits.stopped() || try_more(grants, chain, room.overdue(limits.deadline)) ||
-        room.useless(grants.num_granted()))
-      return false;
-    if (limits.passed()) return true;
-    room.sleep(limits.deadline);
+void LocalTransport::reserve_more(GrantBatch& grants, bool chain, const CallLimits& limits) {
+  if (!grants.lacks_room()) return;
+  if (!limits.waits) {
+    try_more(grants, chain, true);
+    return;
   }
-  return false;
+  Interrupt::block([&] {
+    RoomWait room(*node_);
+    while (true) {
+      // Before the look at `cancelled`, so that a cancel ends the sleep it came too early for.
+      room.attempt();
+      if (limits.stopped() || try_more(grants, chain, room.overdue(limits.deadline)) ||
+          room.useless(grants.num_granted()) || limits.passed())
+        return;
+      room.sleep(std::min(limits.deadline, monotonic_now() + kInterruptPoll));
+    }
+  });
 }
 
 bool LocalTransport::try_more(GrantBatch& grants, bool chain, bool unwritten) {
@@ -106,13 +98,14 @@ void LocalTransport::end_write(GrantBatch& grants) {
 // ---- get: lookup → read → release --------------------------------------------------------------
 
 GetOutcome LocalTransport::get(std::span<const BlockKey> keys,
-                               const std::vector<BlockMemory>& blocks, const CallLimits& limits) {
+                               const std::vector<BlockMemory>& blocks, ByteRange range,
+                               const CallLimits& limits) {
   CallLimits for_disk = limits;  // what is there in time must still be copied
   if (limits.deadline != kNever)
     for_disk.deadline -= (limits.deadline - monotonic_now()) / kCopyShare;
   std::vector<std::pair<size_t, DiskRecord>> copied;  // while the disk read the next
   const auto hand_on = [&](size_t item, const DiskRecord& record, std::span<const uint8_t> bytes) {
-    if (bytes.size() > blocks[item].bytes()) return;  // read() says so
+    if (range.stride != 0 || bytes.size() > blocks[item].bytes()) return;  // read() deals with it
     MemoryCursor(blocks[item], 0).scatter(bytes.data(), bytes.size());
     copied.emplace_back(item, record);
   };
@@ -124,7 +117,10 @@ GetOutcome LocalTransport::get(std::span<const BlockKey> keys,
         found && found->length == record.length && std::ranges::equal(found->parts, record.parts);
     if (!done[item]) zero(blocks[item]);
   }
-  GetOutcome outcome = read(*leases, 0, blocks, {}, limits, done);
+  const auto read_some = [&](size_t first, const std::vector<BlockMemory>& into, ByteRange some) {
+    return read(*leases, first, into, some, limits, done);
+  };
+  GetOutcome outcome = read_range(*leases, blocks, range, true, read_some);
   end_read(*leases);
   release(*leases);
   return outcome;

@@ -31,10 +31,8 @@ class LocalTransport final : public Transport {
   uint64_t view_bytes_max() override { return node_->limits().view_bytes_max; }
   Loans& loans() override { return node_->loans(); }
 
-  PutOutcome put(const PutRequest& request, const std::vector<BlockMemory>& blocks,
-                 const CallLimits& limits) override;
   std::shared_ptr<GrantBatch> reserve(const PutRequest& request, const CallLimits& limits) override;
-  bool reserve_more(GrantBatch& grants, bool chain, const CallLimits& limits) override;
+  void reserve_more(GrantBatch& grants, bool chain, const CallLimits& limits) override;
   Status write(GrantBatch& grants, const std::vector<BlockMemory>& blocks, ByteRange range,
                const CallLimits& limits) override;
   // One attempt of reserve_more; true if nothing lacks room any more.
@@ -44,7 +42,7 @@ class LocalTransport final : public Transport {
   void end_read(LeaseBatch& leases);
 
   GetOutcome get(std::span<const BlockKey> keys, const std::vector<BlockMemory>& blocks,
-                 const CallLimits& limits) override;
+                 ByteRange range, const CallLimits& limits) override;
   Matched match(std::span<const BlockKey> keys, size_t skip, uint16_t ranks) override;
   std::vector<bool> exists(std::span<const BlockKey> keys) override;
   std::shared_ptr<LeaseBatch> lookup(std::span<const BlockKey> keys, size_t skip,

@@ -102,10 +102,13 @@ py::tuple to_python(const GetOutcome& outcome, const std::vector<BlockMemory>& b
                         py::bytes(bytes, outcome.bytes.size() * sizeof(uint64_t)));
 }
 
-uint64_t total_bytes(const std::vector<BlockMemory>& blocks) {
-  uint64_t bytes = 0;
-  for (const BlockMemory& block : blocks) bytes += block.bytes();
-  return bytes;
+// The core must end its call in order, so what a handler raised waits for check().
+void Interruptible::run_blocking(const std::function<void()>& wait) {
+  try {
+    without_gil_if(state_ == nullptr, wait);
+  } catch (py::error_already_set& raised) {
+    raised.restore();
+  }
 }
 
 void check_fork(pid_t owner) {
@@ -114,27 +117,6 @@ void check_fork(pid_t owner) {
                                    ", this is process " + std::to_string(getpid()) +
                                    "; open a store of its own after fork");
   }
-}
-
-std::vector<uint64_t> lengths_of(const Buffers& buffers) {
-  std::vector<uint64_t> lengths;
-  for (const BlockMemory& block : buffers.blocks()) lengths.push_back(block.bytes());
-  return lengths;
-}
-
-PutOutcome put_blocks(Transport& transport, const PutRequest& request, const Buffers& buffers,
-                      const CallLimits& limits) {
-  if (buffers.device() == nullptr) return transport.put(request, buffers.blocks(), limits);
-  return put_from_device(transport, request, buffers.blocks(), *buffers.device(), limits);
-}
-
-GetOutcome get_blocks(Transport& transport, const std::vector<BlockKey>& keys,
-                      const Buffers& buffers, const CallLimits& limits) {
-  if (buffers.device() == nullptr) return transport.get(keys, buffers.blocks(), limits);
-  const auto fetch = [&](size_t first, const std::vector<BlockMemory>& blocks) {
-    return transport.get(std::span(keys).subspan(first, blocks.size()), blocks, limits);
-  };
-  return get_to_device(transport, buffers.blocks(), *buffers.device(), limits, fetch);
 }
 
 PutArguments::PutArguments(Transport& store, const py::buffer& key_bytes,
@@ -310,50 +292,25 @@ py::tuple Store::put(const py::buffer& keys, const Buffers& buffers, size_t skip
                      uint32_t version, const std::vector<std::string>& texts, int64_t timeout_ns,
                      const std::string& node) {
   const Call call(*this);
-  PutArguments put(*transport_, keys, lengths_of(buffers), skip, chain, version, texts);
+  PutArguments put(*transport_, keys, lengths_of(buffers.blocks()), skip, chain, version, texts);
   put.request.node = node;
   const Lent lent(*transport_, buffers, false);
-  const CallLimits limits = limits_for(timeout_ns);
-  if (!quick_ || buffers.device() != nullptr) {
-    return to_python(without_gil_if(
-        true, [&] { return put_blocks(*transport_, put.request, buffers, limits); }));
-  }
-  // In process the lock is given up only if the put has to wait or the copy is long.
-  const auto grants = transport_->reserve(put.request, limits);
-  reserve_more(*grants, chain, limits);
-  PutOutcome outcome = without_gil_if(total_bytes(buffers.blocks()) >= kShortCopyBytes, [&] {
-    const Status written = transport_->write(*grants, buffers.blocks(), {}, limits.for_copy());
-    return transport_->commit(*grants, grants->num_kept(written), written);
+  const PutOutcome outcome = without_gil_if(gives_up_lock(buffers), [&] {
+    return put_blocks(*transport_, put.request, buffers.blocks(), buffers.device(),
+                      limits_for(timeout_ns));
   });
-  if (limits.stopped()) outcome.cancel_rest();
+  call.check_interrupt();
   return to_python(outcome);
-}
-
-// Waits for room where some is lacking.
-void Store::reserve_more(GrantBatch& grants, bool chain, const CallLimits& limits) {
-  const auto lacking = [&] { return limits.waits && grants.lacks_room(); };
-  bool more = lacking();
-  while (more) {
-    CallLimits slice = limits;
-    slice.deadline = std::min(limits.deadline, monotonic_now() + kSignalPause);
-    try {
-      more = without_gil_if(true, [&] { return transport_->reserve_more(grants, chain, slice); });
-    } catch (const py::error_already_set&) {
-      transport_->commit(grants, 0, Status::kCancelled);
-      throw;
-    }
-    more = more && lacking() && !limits.passed();
-  }
 }
 
 py::tuple Store::get(const py::buffer& keys, const Buffers& buffers, int64_t timeout_ns) {
   const Call call(*this);
   const std::vector<BlockKey> wanted = keys_to_get(keys, buffers);
   const Lent lent(*transport_, buffers, true);
-  const bool long_copy =
-      buffers.device() != nullptr || gives_up_lock(total_bytes(buffers.blocks()));
-  const GetOutcome outcome = without_gil_if(
-      long_copy, [&] { return get_blocks(*transport_, wanted, buffers, limits_for(timeout_ns)); });
+  const GetOutcome outcome = without_gil_if(gives_up_lock(buffers), [&] {
+    return get_blocks(*transport_, wanted, buffers.blocks(), buffers.device(), {},
+                      limits_for(timeout_ns));
+  });
   return to_python(outcome, buffers.blocks());
 }
 

@@ -48,6 +48,10 @@ class Interruptible final : public Interrupt {
   ~Interruptible() { mine = outer_; }
   Interruptible(const Interruptible&) = delete;
   Interruptible& operator=(const Interruptible&) = delete;
+  // Raises what a signal's handler raised while the core blocked in a call that kept the GIL.
+  void check() const {
+    if (raised_.load()) throw pybind11::error_already_set();
+  }
 
  private:
   template <class Work>
@@ -58,8 +62,9 @@ class Interruptible final : public Interrupt {
   }
   void end() {
     state_ = nullptr;
-    if (raised_.load()) throw pybind11::error_already_set();
+    check();
   }
+  void run_blocking(const std::function<void()>& wait) override;
   bool ask() override {
     // Handlers run in the main thread only.
     if (state_ == nullptr || monotonic_now() < next_ || gettid() != getpid()) return false;
@@ -136,13 +141,6 @@ pybind11::bytes to_bytes(const std::vector<Status>& statuses);
 pybind11::tuple to_python(const PutOutcome& outcome);
 pybind11::object to_python(const std::optional<Matched>& matched);
 pybind11::tuple to_python(const GetOutcome& outcome, const std::vector<BlockMemory>& blocks);
-uint64_t total_bytes(const std::vector<BlockMemory>& blocks);
-std::vector<uint64_t> lengths_of(const Buffers& buffers);
-// By way of the host's memory where the blocks are in a GPU's.
-PutOutcome put_blocks(Transport& transport, const PutRequest& request, const Buffers& buffers,
-                      const CallLimits& limits);
-GetOutcome get_blocks(Transport& transport, const std::vector<BlockKey>& keys,
-                      const Buffers& buffers, const CallLimits& limits);
 void check_fork(pid_t owner);
 
 // Memory lent to a call. Raises BufferBusy.
@@ -187,6 +185,7 @@ class Store {
     ~Call();
     Call(const Call&) = delete;
     Call& operator=(const Call&) = delete;
+    void check_interrupt() const { interruptible_.check(); }
     Transport* operator->() const { return store_.transport_.get(); }
     const std::shared_ptr<Transport>& transport() const { return store_.transport_; }
 
@@ -218,10 +217,12 @@ class Store {
                                       const std::shared_ptr<Buffers>& buffers, size_t skip,
                                       bool chain, uint32_t version,
                                       const std::vector<std::string>& texts, int64_t timeout_ns,
-                                      const pybind11::object& owner);
+                                      const pybind11::object& owner, bool idle_timeout);
+  using Strided = std::optional<std::array<uint64_t, 3>>;  // first, bytes, stride
   std::shared_ptr<Transfer> get_async(const pybind11::buffer& keys,
                                       const std::shared_ptr<Buffers>& buffers, int64_t timeout_ns,
-                                      const pybind11::object& owner);
+                                      const pybind11::object& owner, const Strided& strided,
+                                      bool idle_timeout);
   std::shared_ptr<Transfer> match_async(const pybind11::buffer& keys, size_t skip, uint16_t ranks,
                                         const pybind11::object& owner);
   std::shared_ptr<Transfer> exists_async(const pybind11::buffer& keys,
@@ -236,9 +237,11 @@ class Store {
 
   std::shared_ptr<Node> node();                     // embedded stores only
   CallLimits limits_for(int64_t timeout_ns) const;  // zero: wait for nothing
-  void reserve_more(GrantBatch& grants, bool chain, const CallLimits& limits);
   // Whether a call that copies this much lets other Python threads run meanwhile.
   bool gives_up_lock(uint64_t bytes) const { return bytes >= kShortCopyBytes || !quick_; }
+  bool gives_up_lock(const Buffers& buffers) const {
+    return buffers.device() != nullptr || gives_up_lock(total_bytes(buffers.blocks()));
+  }
   pid_t pid() const { return pid_; }
   bool closed() const { return closed_.load(); }
   const std::string& way() {
@@ -254,7 +257,7 @@ class Store {
     std::shared_ptr<Buffers> buffers;
     pybind11::object owner;
   };
-  std::shared_ptr<Transfer> submit(std::function<void(Transfer&)> work, bool here,
+  std::shared_ptr<Transfer> submit(std::function<void(Transfer&)> work, Transfers::Kind kind,
                                    std::shared_ptr<Buffers> buffers, const pybind11::object& owner);
   Held take_back(uint64_t id);
   std::vector<Held> take_back_abandoned();

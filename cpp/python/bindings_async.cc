@@ -11,30 +11,33 @@ namespace py = pybind11;
 namespace kvstore {
 namespace {
 
+using Kind = Transfers::Kind;
+
 // Moved into the worker's closure; ends with it, before the transfer is called done. The buffers
 // are kept longer (Store::Held).
 template <class Arguments>
 struct Job {
   template <class... Given>
-  Job(std::shared_ptr<Transport> at, const Buffers& buffers, bool writable, Given&&... given)
+  Job(std::shared_ptr<Transport> at, const Buffers& memory, bool writable, Given&&... given)
       : store(std::move(at)),
-        blocks(buffers),
+        buffers(memory),
         arguments(std::forward<Given>(given)...),
         lent(*store, buffers, writable) {}
   const std::shared_ptr<Transport> store;
-  const Buffers& blocks;
+  const Buffers& buffers;
   const Arguments arguments;
   const Lent lent;
 };
 
 }  // namespace
 
-std::shared_ptr<Transfer> Store::submit(std::function<void(Transfer&)> work, bool here,
+std::shared_ptr<Transfer> Store::submit(std::function<void(Transfer&)> work, Transfers::Kind kind,
                                         std::shared_ptr<Buffers> buffers, const py::object& owner) {
   const std::vector<Held> gone = take_back_abandoned();
   std::shared_ptr<Transfer> transfer;
   try {
-    transfer = transfers_->submit(std::move(work), here, buffers != nullptr);
+    // In process a match takes a few microseconds, which is less than handing it over.
+    transfer = transfers_->submit(std::move(work), kind == Kind::kMatch && local_, kind);
   } catch (const std::system_error& error) {
     raise_error("NotEnoughMemory", std::string("no thread for background calls: ") + error.what());
   }
@@ -74,51 +77,56 @@ std::shared_ptr<Transfer> Store::put_async(const py::buffer& keys,
                                            const std::shared_ptr<Buffers>& buffers, size_t skip,
                                            bool chain, uint32_t version,
                                            const std::vector<std::string>& texts,
-                                           int64_t timeout_ns, const py::object& owner) {
+                                           int64_t timeout_ns, const py::object& owner,
+                                           bool idle_timeout) {
   const Call call(*this);
-  const auto job =
-      std::make_shared<Job<PutArguments>>(transport_, *buffers, false, *transport_, keys,
-                                          lengths_of(*buffers), skip, chain, version, texts);
-  return submit(
-      [job, limits = limits_for(timeout_ns)](Transfer& transfer) mutable {
-        limits.cancelled = &transfer.cancelled;
-        transfer.put =
-            transfer.cancelled.load()
-                ? PutOutcome{std::vector(job->arguments.lengths.size(), Status::kCancelled),
-                             true,
-                             false,
-                             {}}
-                : put_blocks(*job->store, job->arguments.request, job->blocks, limits);
-      },
-      false, buffers, owner);
+  const auto job = std::make_shared<Job<PutArguments>>(transport_, *buffers, false, *transport_,
+                                                       keys, lengths_of(buffers->blocks()), skip,
+                                                       chain, version, texts);
+  CallLimits limits = transfers_->in_background(limits_for(timeout_ns), Kind::kSave, idle_timeout);
+  const auto work = [job, limits](Transfer& transfer) {
+    const auto& blocks = job->buffers.blocks();
+    transfer.put = transfer.cancelled.load()
+                       ? PutOutcome::all(blocks.size(), Status::kCancelled)
+                       : put_blocks(*job->store, job->arguments.request, blocks,
+                                    job->buffers.device(), transfer.bind(limits));
+  };
+  return submit(work, Kind::kSave, buffers, owner);
 }
 
 std::shared_ptr<Transfer> Store::get_async(const py::buffer& keys,
                                            const std::shared_ptr<Buffers>& buffers,
-                                           int64_t timeout_ns, const py::object& owner) {
+                                           int64_t timeout_ns, const py::object& owner,
+                                           const Strided& strided, bool idle_timeout) {
   const Call call(*this);
+  const ByteRange range =
+      strided ? ByteRange{(*strided)[0], (*strided)[1], (*strided)[2]} : ByteRange{};
+  if (strided &&
+      (range.bytes == 0 || range.bytes > range.stride || range.first > range.stride - range.bytes))
+    raise_error("InvalidArgument",
+                "strided=(first, bytes, stride) needs 0 < bytes <= stride - first");
   const auto job = std::make_shared<Job<std::vector<BlockKey>>>(transport_, *buffers, true,
                                                                 keys_to_get(keys, *buffers));
-  return submit(
-      [job, limits = limits_for(timeout_ns)](Transfer& transfer) mutable {
-        limits.cancelled = &transfer.cancelled;
-        transfer.get = transfer.cancelled.load()
-                           ? GetOutcome::all(job->arguments.size(), Status::kCancelled)
-                           : get_blocks(*job->store, job->arguments, job->blocks, limits);
-      },
-      false, buffers, owner);
+  CallLimits limits = transfers_->in_background(limits_for(timeout_ns), Kind::kLoad, idle_timeout);
+  const auto work = [job, range, limits](Transfer& transfer) {
+    const auto& blocks = job->buffers.blocks();
+    transfer.get = transfer.cancelled.load()
+                       ? GetOutcome::all(blocks.size(), Status::kCancelled)
+                       : get_blocks(*job->store, job->arguments, blocks, job->buffers.device(),
+                                    range, transfer.bind(limits));
+  };
+  return submit(work, Kind::kLoad, buffers, owner);
 }
 
 std::shared_ptr<Transfer> Store::match_async(const py::buffer& keys, size_t skip, uint16_t ranks,
                                              const py::object& owner) {
   const Call call(*this);
-  // In process a match is a few microseconds of table look-ups: done before any hand-over would be.
   return submit(
       [store = transport_, wanted = keys_to_match(keys, skip, ranks), skip,
        ranks](Transfer& transfer) {
         transfer.matched = match_or_not(*store, wanted, skip, ranks, false);
       },
-      transport_->local(), nullptr, owner);
+      Kind::kMatch, nullptr, owner);
 }
 
 std::shared_ptr<Transfer> Store::exists_async(const py::buffer& keys, const py::object& owner) {
@@ -131,7 +139,7 @@ std::shared_ptr<Transfer> Store::exists_async(const py::buffer& keys, const py::
           transfer.held = std::nullopt;
         }
       },
-      transport_->local(), nullptr, owner);
+      Kind::kMatch, nullptr, owner);
 }
 
 py::list Store::drain() {
@@ -186,8 +194,12 @@ void Store::set_awaiting(bool awaiting) {
 }
 
 void bind_async(py::module_& m, StoreClass& store) {
-  store.def("put_async", &Store::put_async)
-      .def("get_async", &Store::get_async)
+  using py::literals::operator""_a;
+  store
+      .def("put_async", &Store::put_async, "keys"_a, "buffers"_a, "skip"_a, "chain"_a, "version"_a,
+           "texts"_a, "timeout_ns"_a, "owner"_a, "idle_timeout"_a = false)
+      .def("get_async", &Store::get_async, "keys"_a, "buffers"_a, "timeout_ns"_a, "owner"_a,
+           "strided"_a = py::none(), "idle_timeout"_a = false)
       .def("match_async", &Store::match_async)
       .def("exists_async", &Store::exists_async)
       .def("drain", &Store::drain)

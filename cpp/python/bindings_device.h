@@ -8,7 +8,7 @@
 #include <string>
 #include <vector>
 
-#include "node/device_blocks.h"
+#include "client/gpu_staging.h"
 
 namespace kvstore {
 

@@ -242,14 +242,17 @@ void bind_blocks(DirectoryClass& directory) {
 
 void bind_index(py::module_& m) {
   m.def("nodes_at", &nodes_at, py::arg("master"), py::arg("token"), py::arg("timeout_ns"));
-  m.def(
-      "draw",
-      [](const py::bytes& key, uint64_t epoch, uint64_t capacity_bytes) {
-        const std::vector<BlockKey> keys = keys_in(key);
-        if (keys.size() != 1) raise_error("InvalidArgument", "a draw is for one key");
-        return draw(keys.front(), epoch, capacity_bytes);
-      },
-      py::arg("key"), py::arg("epoch"), py::arg("capacity_bytes"));
+  using Described = std::tuple<uint64_t, uint64_t, std::string, bool>;
+  m.def("place",
+        [](const py::bytes& key, const std::vector<Described>& nodes, const std::string& host) {
+          const std::vector<BlockKey> keys = keys_in(key);
+          if (keys.size() != 1) raise_error("InvalidArgument", "a placement is for one key");
+          std::vector<Candidate> candidates(nodes.size());
+          std::ranges::transform(nodes, candidates.begin(), [](const auto& node) {
+            return std::make_from_tuple<Candidate>(node);
+          });
+          return place(keys.front(), candidates, host);
+        });
   m.attr("INDEX_TABLES") = Index::kTables;
   bind_follower(m);
   DirectoryClass directory(m, "Directory");

@@ -28,7 +28,7 @@ std::shared_ptr<Store> connect_store(const std::string& address, const std::stri
                                      const std::string& transport, unsigned connections,
                                      unsigned copy_threads, int64_t timeout_ns,
                                      int64_t match_timeout_ns, bool wait, unsigned replicas) {
-  RemoteOptions options;
+  ClientOptions options;
   options.address = to_address(address);
   options.token = token;
   options.record = record;
@@ -39,11 +39,11 @@ std::shared_ptr<Store> connect_store(const std::string& address, const std::stri
   options.wait = wait;
   options.replicas = replicas;
   if (transport == "shm") {
-    options.way = Way::kShm;
+    options.path = PathKind::kShm;
   } else if (transport == "tcp") {
-    options.way = Way::kTcp;
+    options.path = PathKind::kTcp;
   } else if (transport == "ucx") {
-    options.way = Way::kUcx;
+    options.path = PathKind::kUcx;
   } else if (transport != "auto") {
     raise_error("InvalidArgument", "transport=\"" + transport + "\"; use auto, shm, tcp or ucx");
   }

@@ -127,15 +127,12 @@ class Leases {
       if (item) check_parts(range, item->length, item->part_bytes);
     }
     const Lent lent(*call.transport(), buffers, true);
-    const CallLimits limits = store_->limits_for(timeout_ns);
-    const auto fetch = [&](size_t from, const std::vector<BlockMemory>& targets) {
+    const auto fetch = [&](size_t from, const auto& targets, const CallLimits& limits) {
       return call->read(*batch, first + from, targets, range, limits);
     };
-    const DeviceUse* const device = buffers.device();
-    const bool long_copy = device != nullptr || store_->gives_up_lock(total_bytes(blocks));
-    const GetOutcome outcome = without_gil_if(long_copy, [&] {
-      return device == nullptr ? fetch(0, blocks)
-                               : get_to_device(*call.transport(), blocks, *device, limits, fetch);
+    const GetOutcome outcome = without_gil_if(store_->gives_up_lock(buffers), [&] {
+      return fill_blocks(*call.transport(), blocks, buffers.device(), range,
+                         store_->limits_for(timeout_ns), fetch);
     });
     if (outcome.revoked) {
       raise_error("LeaseRevoked",
@@ -265,10 +262,9 @@ class Grants {
     }
     const Lent lent(*call.transport(), buffers, false);
     ++num_writing_;
-    const Status written =
-        without_gil_if(store_->gives_up_lock(total_bytes(buffers.blocks())), [&] {
-          return call->write(*batch_, buffers.blocks(), range, store_->limits_for(timeout_ns));
-        });
+    const Status written = without_gil_if(store_->gives_up_lock(buffers), [&] {
+      return call->write(*batch_, buffers.blocks(), range, store_->limits_for(timeout_ns));
+    });
     --num_writing_;
     return static_cast<int>(written);
   }
@@ -334,10 +330,12 @@ std::shared_ptr<Grants> reserve(const std::shared_ptr<Store>& store, const py::b
   const Store::Call call(*store);
   const PutArguments put(*call.transport(), keys, lengths, skip, chain, version, texts);
   const CallLimits limits = store->limits_for(timeout_ns);
-  auto batch =
+  const auto batch =
       without_gil_if(store->gives_up_lock(0), [&] { return call->reserve(put.request, limits); });
-  store->reserve_more(*batch, chain, limits);
-  return std::make_shared<Grants>(store, std::move(batch));
+  auto grants = std::make_shared<Grants>(store, batch);  // It aborts the put if the wait raises.
+  without_gil_if(store->gives_up_lock(0), [&] { call->reserve_more(*batch, chain, limits); });
+  call.check_interrupt();
+  return grants;
 }
 
 }  // namespace

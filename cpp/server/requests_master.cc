@@ -32,7 +32,7 @@ Outcome locate(Directory& directory, const wire::Locate& message, Nanos now) {
   }
   if (message.counted) {
     uint64_t held = 0;
-    for (const wire::HeldRun& run : located.runs) held += run.nodes.empty() ? 0 : run.blocks;
+    for (const wire::HeldRun& run : located.runs) held += run.blocks;
     directory.count_match(message.keys.size(), held);
   }
   located.map_version = directory.version(now);

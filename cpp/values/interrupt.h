@@ -4,6 +4,7 @@
 #pragma once
 
 #include <atomic>
+#include <functional>
 
 namespace kvstore {
 
@@ -14,6 +15,10 @@ class Interrupt {
 
   // REQUIRES: no lock is held: a signal's handler may call whatever it likes.
   static bool look() { return mine != nullptr && mine->seen(); }
+  // Runs a wait inside a call that is usually short, so that the caller can release its GIL.
+  static void block(const std::function<void()>& wait) {
+    mine == nullptr ? wait() : mine->run_blocking(wait);
+  }
   bool seen() {
     if (mine == this && !raised_.load() && ask()) raised_.store(true);
     return raised_.load();
@@ -22,6 +27,7 @@ class Interrupt {
  protected:
   ~Interrupt() = default;
   virtual bool ask() = 0;
+  virtual void run_blocking(const std::function<void()>& wait) { wait(); }
   std::atomic<bool> raised_{false};
 };
 

@@ -115,18 +115,10 @@ class Cluster:
         """Where a chain with this first new key goes, in order: the caller's machine, then by
         rendezvous hashing weighted by capacity; replicas on different machines if there are any.
         """
-        able = [node for node in self.nodes() if not node.suspect]
-        ranked = sorted(
-            able,
-            key=lambda node: (node.host != host, -_core.draw(key, node.epoch, node.capacity_bytes)),
-        )
-        chosen: list[Node] = []
-        for apart in (True, False):
-            for node in ranked:
-                taken = apart and node.host in {other.host for other in chosen}
-                if len(chosen) < replicas and node not in chosen and not taken:
-                    chosen.append(node)
-        return chosen
+        nodes = self.nodes()
+        described = [(node.epoch, node.capacity_bytes, node.host, node.suspect) for node in nodes]
+        best = [nodes[index] for index in _core.place(key, described, host)[:replicas]]
+        return [node for node in best if not node.suspect]
 
     def _set(self, node: Node, changed: bool) -> None:
         self._nodes[node.number] = node

@@ -19,13 +19,13 @@ inline constexpr uint64_t kPart = 64 << 10;
 inline const std::string kSocket = "/tmp/kvstore-test-" + std::to_string(getpid()) + ".sock";
 
 // UCX too, where KVSTORE_UCX_LIBRARY names it. Here both sides are one fabric, which reads itself.
-inline std::vector<Way> ways() {
-  std::vector<Way> all{Way::kTcp, Way::kShm};
+inline std::vector<PathKind> ways() {
+  std::vector<PathKind> all{PathKind::kTcp, PathKind::kShm};
   const char* const library = getenv("KVSTORE_UCX_LIBRARY");
   if (library == nullptr) return all;
   // Loaded, it is found by its name, before the system's.
   REQUIRE(dlopen(library, RTLD_NOW) != nullptr);
-  all.push_back(Way::kUcx);
+  all.push_back(PathKind::kUcx);
   return all;
 }
 
@@ -48,7 +48,7 @@ struct Served {
     options.token = "token";
     options.io_threads = 2;
     std::shared_ptr<Exposure> exposure;
-    if (std::ranges::count(ways(), Way::kUcx) > 0) {
+    if (std::ranges::count(ways(), PathKind::kUcx) > 0) {
       exposure = expose(node, &error);
       REQUIRE_MESSAGE(exposure != nullptr, error);
     }
@@ -56,13 +56,13 @@ struct Served {
     REQUIRE_MESSAGE(server != nullptr, error);
     port = server->addresses()[0].port;
   }
-  std::unique_ptr<Transport> connect(Way way, const std::string& token = "token") {
-    RemoteOptions options;
+  std::unique_ptr<Transport> connect(PathKind way, const std::string& token = "token") {
+    ClientOptions options;
     options.address = server->addresses()[0];
     options.token = token;
     options.record = "a namespace";
     options.part_bytes = kPart;
-    options.way = way;
+    options.path = way;
     options.timeout = 10'000 * kMillisecond;
     Io failed = Io::kDone;
     return kvstore::connect(options, 2, &failed, &error);

@@ -7,10 +7,10 @@
 #include <string>
 #include <vector>
 
+#include "client/gpu_staging.h"
 #include "core.h"
 #include "fake_cuda.h"
 #include "memory/device.h"
-#include "node/device_blocks.h"
 #include "node/transport_local.h"
 
 namespace kvstore {
@@ -95,23 +95,21 @@ struct Store {
                  const CallLimits& limits) const {
     const auto count = static_cast<uint32_t>(keys.size());
     const std::vector<uint64_t> lengths(count, kPageBytes);
-    return put_from_device(*transport, {keys, 0, lengths, {}, transport->version(), true},
-                           engine.pages(0, count), engine.use(), limits);
+    const DeviceUse use = engine.use();
+    return put_blocks(*transport, {keys, 0, lengths, {}, transport->version(), true},
+                      engine.pages(0, count), &use, limits);
   }
   GetOutcome get(const Engine& engine, const std::vector<BlockKey>& keys,
                  const CallLimits& limits) const {
     const auto count = static_cast<uint32_t>(keys.size());
-    return get_to_device(*transport, engine.pages(0, count), engine.use(), limits,
-                         [&](size_t first, const std::vector<BlockMemory>& blocks) {
-                           const auto wanted = std::span(keys).subspan(first, blocks.size());
-                           return transport->get(wanted, blocks, limits);
-                         });
+    const DeviceUse use = engine.use();
+    return get_blocks(*transport, keys, engine.pages(0, count), &use, {}, limits);
   }
   // Whether the host finds the right bytes under a key, or nothing.
   bool right_or_missing(uint32_t block) const {
     std::vector<uint8_t> bytes(kPageBytes);
     const std::vector<BlockMemory> out{{reinterpret_cast<uintptr_t>(bytes.data()), bytes.size()}};
-    const GetOutcome outcome = transport->get(keys_of(block, 1), out, kPatient);
+    const GetOutcome outcome = transport->get(keys_of(block, 1), out, {}, kPatient);
     return outcome.statuses[0] == Status::kMiss || payload_fault(bytes, block, 1).empty();
   }
 
@@ -172,8 +170,9 @@ TEST_CASE("a put that ends early is no longer at the GPU's pages behind the end"
   const std::vector<uint64_t> lengths(kPages, kPageBytes);
   const uint32_t future = store.transport->version() + 1;
   const PutRequest stale{keys, 0, lengths, {}, future, true};
+  const DeviceUse use = engine.use();
   const PutOutcome outcome =
-      put_from_device(*store.transport, stale, engine.pages(0, kPages), engine.use(), kPatient);
+      put_blocks(*store.transport, stale, engine.pages(0, kPages), &use, kPatient);
   CHECK(all(outcome.statuses, Status::kStale));
   for (uint32_t i = 0; i < kPages; ++i) engine.wipe(i, 0);
   CHECK(std::string(fake_faults()) == "");

@@ -1,7 +1,7 @@
 // Blocks in a GPU's memory that a network card reads and writes by itself (GPUDirect), on stand-ins
 // for both: fake_cuda.cc and fake_ucx.cc. They run where KVSTORE_GPUDIRECT is set (Makefile).
+#include "client/gpu_staging.h"
 #include "fake_cuda.h"
-#include "node/device_blocks.h"
 #include "served.h"
 
 namespace kvstore {
@@ -50,7 +50,7 @@ struct Pages {
 };
 
 struct DirectStore {
-  DirectStore() : store(served.connect(Way::kUcx)) { REQUIRE_MESSAGE(store, served.error); }
+  DirectStore() : store(served.connect(PathKind::kUcx)) { REQUIRE_MESSAGE(store, served.error); }
   ~DirectStore() {
     store->end();
     store.reset();
@@ -58,19 +58,17 @@ struct DirectStore {
     CHECK(std::string(fake_faults()) == "");
   }
   std::vector<Status> put(const Pages& engine, const Batch& batch) const {
-    return put_from_device(*store, batch.request(1), engine.pages, engine.use(), soon()).statuses;
+    const DeviceUse use = engine.use();
+    return put_blocks(*store, batch.request(1), engine.pages, &use, soon()).statuses;
   }
   GetOutcome get(const Pages& engine, const Batch& batch) const {
-    return get_to_device(*store, engine.pages, engine.use(), soon(),
-                         [&](size_t first, const std::vector<BlockMemory>& blocks) {
-                           const auto keys = std::span(batch.keys).subspan(first, blocks.size());
-                           return store->get(keys, blocks, soon());
-                         });
+    const DeviceUse use = engine.use();
+    return get_blocks(*store, batch.keys, engine.pages, &use, {}, soon());
   }
   // What a client sees that has no GPU.
   void check_held(Batch* batch) const {
-    const auto other = served.connect(Way::kTcp);
-    CHECK(other->get(batch->keys, batch->targets, soon()).statuses == kAllOk);
+    const auto other = served.connect(PathKind::kTcp);
+    CHECK(other->get(batch->keys, batch->targets, {}, soon()).statuses == kAllOk);
     CHECK(batch->got == batch->data);
     other->end();
   }
@@ -187,16 +185,17 @@ TEST_CASE("a node that comes back where no card reaches the GPU is not read from
   engine.compute(batch.data);
   REQUIRE(direct.put(engine, batch) == direct.kAllOk);
   engine.compute(other.data);
-  const auto fetch = [&](size_t first, const std::vector<BlockMemory>& blocks) {
+  const auto fetch = [&](size_t first, const std::vector<BlockMemory>& blocks, const CallLimits&) {
     if (first == 0) {  // it goes after memory on the GPU was taken
       direct.served.server.reset();
       setenv("KVSTORE_GPUDIRECT", "0", 1);
       direct.served.serve();
     }
-    return direct.store->get(std::span(batch.keys).subspan(first, blocks.size()), blocks, soon());
+    return direct.store->get(std::span(batch.keys).subspan(first, blocks.size()), blocks, {},
+                             soon());
   };
-  const GetOutcome outcome =
-      get_to_device(*direct.store, engine.pages, engine.use(), soon(), fetch);
+  const DeviceUse use = engine.use();
+  const GetOutcome outcome = fill_blocks(*direct.store, engine.pages, &use, {}, soon(), fetch);
   setenv("KVSTORE_GPUDIRECT", "1", 1);
   CHECK(std::ranges::count(outcome.statuses, Status::kOk) == 0);
   for (uint32_t i = 0; i < kPages; ++i) CHECK(engine.read(i) == other.data[i]);

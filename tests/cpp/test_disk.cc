@@ -45,7 +45,7 @@ struct Tiers {
   Status get(uint32_t number) {
     std::vector<uint8_t> bytes(kLength);
     const CallLimits limits{monotonic_now() + 10'000 * kMillisecond};
-    const Status status = store->get(keys_of(number, 1), memory(bytes), limits).statuses[0];
+    const Status status = store->get(keys_of(number, 1), memory(bytes), {}, limits).statuses[0];
     if (status == Status::kOk) CHECK(bytes == payload(number, 1, kLength));
     return status;
   }
@@ -157,7 +157,7 @@ TEST_CASE("a block that was put again while the disk was off has its new bytes f
   REQUIRE(wait_until([&] { return below.on(); }));
   for (uint32_t number = 2000; number < 2100; ++number) tiers.put(number);
   std::vector<uint8_t> got(kLength);
-  const Status status = tiers.store->get(keys, Tiers::memory(got), limits).statuses[0];
+  const Status status = tiers.store->get(keys, Tiers::memory(got), {}, limits).statuses[0];
   REQUIRE(status == Status::kOk);
   CHECK(got == payload(3, 2, kLength));
   CHECK(tiers.node->audit() == "");
@@ -219,7 +219,8 @@ TEST_CASE("a disk that hangs costs a call its time, then nothing") {
   std::vector<uint8_t> bytes(kLength);
   const Nanos began = monotonic_now();
   const CallLimits soon{began + 200 * kMillisecond};
-  CHECK(tiers.store->get(keys_of(0, 1), Tiers::memory(bytes), soon).statuses[0] == Status::kMiss);
+  CHECK(tiers.store->get(keys_of(0, 1), Tiers::memory(bytes), {}, soon).statuses[0] ==
+        Status::kMiss);
   CHECK(monotonic_now() - began < 2'000 * kMillisecond);
   REQUIRE(wait_until([&] { return tiers.get(0) == Status::kMiss && !below.on(); }));
   const Nanos off = monotonic_now();

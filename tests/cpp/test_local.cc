@@ -136,7 +136,7 @@ TEST_CASE("a get is not cut short by the shortest lease") {
   });
   int cut_short = 0;
   for (int i = 0; i < 50'000; ++i) {
-    cut_short += store.get(keys, blocks, limits).statuses[0] != Status::kOk;
+    cut_short += store.get(keys, blocks, {}, limits).statuses[0] != Status::kOk;
   }
   done.store(true);
   revoker.join();

@@ -13,17 +13,18 @@ namespace kvstore {
 
 TEST_CASE("put, get, lease and view over each way") {
   Served served;
-  for (const Way way : ways()) {
+  for (const PathKind way : ways()) {
     const auto store = served.connect(way);
     REQUIRE_MESSAGE(store != nullptr, served.error);
-    CHECK(store->name() == std::map<Way, std::string>{
-                               {Way::kTcp, "tcp"}, {Way::kShm, "shm"}, {Way::kUcx, "ucx"}}[way]);
+    CHECK(store->name() == std::map<PathKind, std::string>{{PathKind::kTcp, "tcp"},
+                                                           {PathKind::kShm, "shm"},
+                                                           {PathKind::kUcx, "ucx"}}[way]);
     const uint32_t first = 100 * static_cast<uint32_t>(way);
     for (const uint64_t bytes : {uint64_t{1}, kPart, 3 * kPart + 1, kFrameBytes + 5}) {
       Batch batch(first + static_cast<uint32_t>(bytes % 97), {bytes, bytes, bytes, bytes});
       CHECK(store->put(batch.request(1), batch.sources, soon()).statuses == kFourOk);
       CHECK(store->match(batch.keys, 0, 1).blocks == 4);
-      CHECK(store->get(batch.keys, batch.targets, soon()).statuses == kFourOk);
+      CHECK(store->get(batch.keys, batch.targets, {}, soon()).statuses == kFourOk);
       CHECK(batch.got == batch.data);
       const auto leases = store->lookup(batch.keys, 0, true);
       REQUIRE(leases->items.size() == 4);
@@ -33,8 +34,8 @@ TEST_CASE("put, get, lease and view over each way") {
       CHECK(store->verify(*leases) == kFourOk);
       const auto again = store->redeem(store->ticket(*leases));
       REQUIRE(again != nullptr);
-      CHECK(store->make_view(*again) == (way == Way::kShm));
-      if (way == Way::kShm) {
+      CHECK(store->make_view(*again) == (way == PathKind::kShm));
+      if (way == PathKind::kShm) {
         std::vector<uint8_t> seen;
         for (const auto piece : store->view(*again, 2))
           seen.insert(seen.end(), piece.begin(), piece.end());
@@ -50,7 +51,7 @@ TEST_CASE("put, get, lease and view over each way") {
 
 TEST_CASE("a put that was granted and never ended leaves nothing when its store is closed") {
   Served served;
-  for (const Way way : ways()) {
+  for (const PathKind way : ways()) {
     const auto store = served.connect(way);
     const Batch batch(1, {kFrameBytes, kFrameBytes, kFrameBytes, kFrameBytes});
     const auto grants = store->reserve(batch.request(1), soon());
@@ -63,7 +64,7 @@ TEST_CASE("a put that was granted and never ended leaves nothing when its store 
 
 TEST_CASE("a node that went and came back is the next incarnation") {
   Served served;
-  for (const Way way : ways()) {
+  for (const PathKind way : ways()) {
     const auto store = served.connect(way);
     Batch batch(10 * static_cast<uint32_t>(way), {kPart, kPart, kPart, kPart});
     REQUIRE(store->put(batch.request(1), batch.sources, soon()).statuses == kFourOk);
@@ -75,11 +76,11 @@ TEST_CASE("a node that went and came back is the next incarnation") {
     const Nanos patience = monotonic_now() + 10'000 * kMillisecond;
     GetOutcome outcome;
     do {
-      outcome = store->get(batch.keys, batch.targets, soon());
+      outcome = store->get(batch.keys, batch.targets, {}, soon());
     } while (outcome.statuses != kFourOk && monotonic_now() < patience);
     CHECK(outcome.statuses == kFourOk);
     CHECK(batch.got == batch.data);
-    if (way == Way::kTcp) {
+    if (way == PathKind::kTcp) {
       const auto gone = store->read(*leases, 0, batch.targets, {}, soon());
       CHECK(gone.statuses == std::vector<Status>(4, Status::kUnavailable));
       CHECK(store->release(*leases) == Released::kRevoked);
@@ -92,14 +93,14 @@ TEST_CASE("a node that went and came back is the next incarnation") {
 
 TEST_CASE("both sides refuse another token") {
   Served served;
-  CHECK(served.connect(Way::kTcp, "other") == nullptr);
+  CHECK(served.connect(PathKind::kTcp, "other") == nullptr);
   CHECK(served.error.find("token") != std::string::npos);
-  CHECK(served.connect(Way::kShm, "") == nullptr);
+  CHECK(served.connect(PathKind::kShm, "") == nullptr);
 }
 
 TEST_CASE("stopping ends what waits for room") {
   Served served(4);
-  const auto store = served.connect(Way::kTcp);
+  const auto store = served.connect(PathKind::kTcp);
   const Batch all(1, {kFrameBytes, kFrameBytes, kFrameBytes, kFrameBytes});
   REQUIRE(store->put(all.request(1), all.sources, soon()).statuses == kFourOk);
   const auto leases = store->lookup(all.keys, 0, true);  // nothing can be evicted
@@ -117,7 +118,7 @@ TEST_CASE("stopping ends what waits for room") {
 TEST_CASE("many clients, every way, a pool too small, sessions cut") {
   Served served(12, 50 * kMillisecond);
   std::atomic<int> hits{0}, wrong{0};
-  const std::vector<Way> all = ways();
+  const std::vector<PathKind> all = ways();
   std::vector<std::thread> threads;
   for (uint32_t number = 0; number < 6; ++number) {
     threads.emplace_back([&, number] {

@@ -84,7 +84,7 @@ class Actor {
 
   void get(uint32_t number) {
     std::vector<uint8_t> bytes(length_of(number));
-    const GetOutcome outcome = store_.get(keys_of(number, 1), memory(bytes), limits());
+    const GetOutcome outcome = store_.get(keys_of(number, 1), memory(bytes), {}, limits());
     check(outcome.statuses[0], bytes, number);
   }
 
@@ -115,7 +115,7 @@ class Actor {
   void get_in_background(uint32_t number) {
     auto bytes = std::make_shared<std::vector<uint8_t>>(length_of(number));
     finish(*submit([this, bytes, number](Transfer& running) {
-      running.get = store_.get(keys_of(number, 1), memory(*bytes), limits(&running.cancelled));
+      running.get = store_.get(keys_of(number, 1), memory(*bytes), {}, limits(&running.cancelled));
       check(running.get.statuses[0], *bytes, number);
     }));
   }

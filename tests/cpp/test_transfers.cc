@@ -12,7 +12,9 @@
 #include <thread>
 #include <vector>
 
+#include "client/keeper.h"
 #include "core.h"
+#include "node/copy_blocks.h"
 #include "node/transport_local.h"
 
 namespace kvstore {
@@ -110,6 +112,67 @@ TEST_CASE("destruction cancels what is queued and running, and waits for it") {
     }
   }
   CHECK(ended.load() == 20);
+}
+
+TEST_CASE("a load runs while saves occupy their workers, and a save pauses for it") {
+  using Kind = Transfers::Kind;
+  constexpr Nanos kMinute = 60'000 * kMillisecond;
+  Transfers transfers;
+  for (int i = 0; i < 8; ++i) transfers.submit(until_cancelled, false, Kind::kSave);
+  CHECK(transfers.wait(*transfers.submit([](Transfer&) {}, false, Kind::kLoad),
+                       monotonic_now() + kMinute));
+
+  const auto load = transfers.submit(until_cancelled, false, Kind::kLoad);
+  const Nanos began = monotonic_now();
+  CallLimits save = transfers.in_background({began + 400 * kMillisecond}, Kind::kSave, false);
+  Copier copier(2);
+  std::vector<uint8_t> slot(4 << 20), block(4 << 20, 7);
+  GrantBatch grants;
+  grants.statuses = {Status::kOk};
+  grants.items.resize(1);
+  grants.items[0].length = slot.size();
+  grants.items[0].taken.extents = {{0, slot.size()}};
+  grants.items[0].parts.resize(4);
+  save.deadline = kNever;
+  const std::vector<BlockMemory> blocks{{reinterpret_cast<uintptr_t>(block.data()), block.size()}};
+  // The load never ends, so the save goes on after a quarter of its timeout.
+  CHECK(write_blocks(slot.data(), copier, 1 << 20, grants, blocks, {}, save) == Status::kOk);
+  CHECK(monotonic_now() >= began + 100 * kMillisecond);
+  CHECK(slot == block);
+
+  save.yield_until = kNever;
+  CHECK(save.must_yield());
+  load->cancelled.store(true);
+  save.yield_to_loads();
+  CHECK(load->done.load());
+}
+
+TEST_CASE("a frozen node leaves a keeper's thread for the others") {
+  Keeper keeper;
+  std::atomic<bool> thawed{false};
+  std::atomic<int> silent_rounds{0}, healthy_rounds{0};
+  std::array<int, 8> frozen{};  // Each is the number of its rounds.
+  for (int& rounds : frozen) {
+    keeper.add(&rounds, [&, own = &rounds] {
+      if ((*own)++ > 0) {
+        ++silent_rounds;
+        while (!thawed.load()) std::this_thread::sleep_for(std::chrono::milliseconds(1));
+      }
+      return Keeper::State::kSilent;
+    });
+  }
+  keeper.add(&healthy_rounds, [&] {
+    ++healthy_rounds;
+    return Keeper::State::kPending;
+  });
+  const Nanos deadline = monotonic_now() + 20'000 * kMillisecond;
+  while (healthy_rounds.load() < 5 && monotonic_now() < deadline)
+    std::this_thread::sleep_for(std::chrono::milliseconds(1));
+  CHECK(healthy_rounds.load() >= 5);
+  CHECK(silent_rounds.load() == 3);
+  thawed.store(true);
+  for (const int& rounds : frozen) keeper.remove(&rounds);
+  keeper.remove(&healthy_rounds);
 }
 
 TEST_CASE("finished transfers nobody collects are bounded") {

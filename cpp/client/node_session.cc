@@ -1,4 +1,4 @@
-#include "client/remote.h"
+#include "client/node_session.h"
 
 #include <algorithm>
 #include <cerrno>
@@ -7,54 +7,53 @@
 namespace kvstore {
 namespace {
 
-constexpr unsigned kLinksMax = 32;
-constexpr Nanos kFirstPause = 10 * kMillisecond;  // after a failed try, then twice as long
-constexpr unsigned kPauseDoublings = 7;           // up to 1.28 s
-constexpr Nanos kLastWords = 100 * kMillisecond;
-constexpr size_t kLastReleasesMax = 64;         // so many fit into a socket that nobody reads
-constexpr Nanos kSilence = 100 * kMillisecond;  // given to a node that may only have been busy
+constexpr unsigned kConnectionsMax = 32;
+constexpr Nanos kFirstBackoff = 10 * kMillisecond;  // It doubles with each failure.
+constexpr unsigned kBackoffDoublings = 7;           // up to 1.28 s
+constexpr Nanos kGoodbyeTimeout = 100 * kMillisecond;
+constexpr size_t kLastReleasesMax = 64;         // So many fit into a socket that nobody reads.
+constexpr Nanos kSilence = 100 * kMillisecond;  // A node may only have been busy.
 
-bool over(const Patience& patience, std::unique_lock<std::mutex>& lock, Io* failed) {
+bool over(const Patience& wait, std::unique_lock<std::mutex>& lock, Io* failed) {
   lock.unlock();
-  const Io io = patience_over(patience);
+  const Io io = patience_over(wait);
   lock.lock();
   if (io != Io::kDone) *failed = io;
   return io != Io::kDone;
 }
 
-std::chrono::steady_clock::time_point slice_end(const Patience& patience) {
-  return to_time_point(std::min(patience.deadline, monotonic_now() + kIoSlice));
+std::chrono::steady_clock::time_point slice_end(const Patience& wait) {
+  return to_time_point(std::min(wait.deadline, monotonic_now() + kIoSlice));
 }
 
 }  // namespace
 
-std::shared_ptr<Remote> Remote::connect(const RemoteOptions& options, Io* failed,
-                                        std::string* error) {
-  std::shared_ptr<Remote> remote(new Remote(options));
+std::shared_ptr<NodeSession> NodeSession::connect(const ClientOptions& options,
+                                                  std::shared_ptr<Keeper> keeper, Io* failed,
+                                                  std::string* error) {
+  std::shared_ptr<NodeSession> session(new NodeSession(options, std::move(keeper)));
   const Nanos until = monotonic_now() + (options.wait ? options.timeout : options.locate);
-  Opened opened = remote->open_control({until, &remote->ending_}, failed, error);
+  Handshake opened = session->handshake({until, &session->ending_}, failed, error);
   if (opened.control == nullptr && (options.wait || *failed == Io::kRefused)) return nullptr;
   if (opened.control == nullptr) {
-    remote->last_error_ = *error;
+    session->last_error_ = *error;
   } else {
     *failed = Io::kLost;
-    if (!remote->install(std::move(opened), error)) return nullptr;
+    if (!session->install(std::move(opened), error)) return nullptr;
   }
-  remote->keeper_ = std::thread([self = remote.get()] { self->keep(); });
-  return remote;
+  session->keeper_->add(session.get(), [self = session.get()] { return self->upkeep(); });
+  return session;
 }
 
-Remote::~Remote() { end(); }
-
-void Remote::leave(bool views_open) {
-  Nanos deadline = patience_to_give_back().deadline;
+void NodeSession::leave(bool views_open) {
+  Nanos deadline = cleanup_wait().deadline;
   std::unique_lock lock(mutex_);
   // A timeout drops the connection. Wait the full time if releases must still go over it.
-  if (views_open || debts_.size() > kLastReleasesMax) deadline = patience().deadline;
+  if (views_open || debts_.size() > kLastReleasesMax) deadline = default_wait().deadline;
   if (control_ == nullptr) return;
   auto control = std::move(control_);
-  connecting_ = true;  // nobody misses it meanwhile
-  say_releases(*control);
+  connecting_ = true;  // No other thread reconnects meanwhile.
+  send_releases(*control);
   lock.unlock();
   wire::Left left;
   const Io io = control->ask(wire::Leave{}, &left, {deadline});
@@ -64,32 +63,28 @@ void Remote::leave(bool views_open) {
   if (io == Io::kDone) control_ = std::move(control);
 }
 
-// By whoever comes first; who comes meanwhile waits for it.
-void Remote::end() {
-  std::call_once(ended_, [this] { end_once(); });
+void NodeSession::end() {
+  std::call_once(ended_, [this] {
+    ending_.store(true);
+    given_.notify_all();
+    keeper_->remove(this);
+    // A node may come to a reservation after its client has left, and grant it for ever.
+    std::unique_lock lock(mutex_);
+    silent_since_ = 0;  // The keeper, which would have probed the node, is gone.
+    if (control_ != nullptr) {
+      lock.unlock();
+      pay_debts({monotonic_now() + std::min(options_.timeout, kGoodbyeTimeout)});
+      lock.lock();
+    }
+    if (control_ != nullptr) send_releases(*control_);
+    idle_.clear();
+    control_.reset();
+  });
 }
 
-void Remote::end_once() {
-  ending_.store(true);
-  wake_keeper();
-  given_.notify_all();
-  if (keeper_.joinable()) keeper_.join();
-  // A node may come to a reservation after its client has left, and grant it for ever.
-  std::unique_lock lock(mutex_);
-  silent_since_ = 0;  // the keeper would have asked
-  if (control_ != nullptr) {
-    lock.unlock();
-    pay_debts({monotonic_now() + std::min(options_.timeout, kLastWords)});
-    lock.lock();
-  }
-  if (control_ != nullptr) say_releases(*control_);
-  idle_.clear();
-  control_.reset();
-}
+// ---- the handshake -----------------------------------------------------------------------------
 
-// ---- the session -------------------------------------------------------------------------------
-
-Link::Wanted Remote::wanted(const Address& address, bool wants_memory) const {
+Link::Wanted NodeSession::wanted(const Address& address, bool wants_memory) const {
   Link::Wanted wanted;
   wanted.address = address;
   wanted.token = options_.token;
@@ -105,15 +100,16 @@ Link::Wanted Remote::wanted(const Address& address, bool wants_memory) const {
 
 // The node's memory is shared if its unix socket can be reached from here, and the node behind it
 // has the epoch of the one at the address: names and addresses prove nothing.
-Remote::Opened Remote::open_control(const Patience& patience, Io* failed, std::string* error) {
-  Opened opened;
+NodeSession::Handshake NodeSession::handshake(const Patience& wait, Io* failed,
+                                              std::string* error) {
+  Handshake opened;
   opened.address = options_.address;
-  const bool by_socket = options_.way == Way::kTcp || options_.way == Way::kUcx;
-  const bool may_share = !by_socket && (shares_memory() || !met());
-  opened.control = Link::open(wanted(options_.address, may_share), patience, failed, error);
+  const bool by_socket = options_.path == PathKind::kTcp || options_.path == PathKind::kUcx;
+  const bool may_share = !by_socket && (shares_memory() || !handshake_done());
+  opened.control = Link::open(wanted(options_.address, may_share), wait, failed, error);
   if (opened.control == nullptr || opened.control->welcome().master) return opened;
-  if (options_.way == Way::kUcx) {
-    *failed = open_window(&opened, patience, error);
+  if (options_.path == PathKind::kUcx) {
+    *failed = open_window(&opened, wait, error);
     if (*failed != Io::kDone) opened.control.reset();
     return opened;
   }
@@ -127,9 +123,9 @@ Remote::Opened Remote::open_control(const Patience& patience, Io* failed, std::s
     near.path = opened.control->welcome().socket;
     Link::Wanted second = wanted(near, true);
     second.only_epoch = opened.control->welcome().epoch;
-    auto local = Link::open(second, patience, failed, error);
+    auto local = Link::open(second, wait, failed, error);
     if (local == nullptr) opened.reason = "no way to the node's unix socket, " + *error;
-    if (local == nullptr && *failed == Io::kTimedOut && !options_.wait) {  // decided another time
+    if (local == nullptr && *failed == Io::kTimedOut && !options_.wait) {  // A later try decides.
       opened.control.reset();
       return opened;
     }
@@ -139,7 +135,7 @@ Remote::Opened Remote::open_control(const Patience& patience, Io* failed, std::s
     }
   }
   opened.shares_memory = opened.control->welcome().header_bytes > 0;
-  const bool must_share = options_.way == Way::kShm || shares_memory();
+  const bool must_share = options_.path == PathKind::kShm || shares_memory();
   if (!must_share || opened.shares_memory) return opened;
   *failed = Io::kRefused;
   *error = options_.address.text() + ": the node's memory cannot be shared with this process (" +
@@ -148,17 +144,17 @@ Remote::Opened Remote::open_control(const Patience& patience, Io* failed, std::s
   return opened;
 }
 
-// Both sides tell each other how they are reached.
-Io Remote::open_window(Opened* opened, const Patience& patience, std::string* error) {
+// Client and node exchange their UCX addresses.
+Io NodeSession::open_window(Handshake* opened, const Patience& wait, std::string* error) {
   auto fabric = Fabric::open(error);
   wire::Reached node;
   Io failed = Io::kRefused;
   if (fabric != nullptr) {
-    failed = opened->control->ask(Window::greeting(*fabric), &node, patience);
+    failed = opened->control->ask(Window::greeting(*fabric), &node, wait);
     if (failed != Io::kDone) *error = "no answer to how it is reached over UCX";
   }
   if (failed == Io::kDone)
-    opened->window = Window::open(std::move(fabric), std::move(node), patience, &failed, error);
+    opened->window = Window::open(std::move(fabric), std::move(node), wait, &failed, error);
   if (opened->window == nullptr) {
     *error = options_.address.text() + ": " + *error + "; transport=\"tcp\" works";
     return failed;
@@ -167,7 +163,7 @@ Io Remote::open_window(Opened* opened, const Patience& patience, std::string* er
   return Io::kDone;
 }
 
-bool Remote::install(Opened opened, std::string* error) {
+bool NodeSession::install(Handshake opened, std::string* error) {
   const wire::Welcome& welcome = opened.control->welcome();
   auto mapping = welcome.taken_over ? this->mapping(incarnation()) : nullptr;
   if (opened.shares_memory && mapping == nullptr) {
@@ -204,13 +200,13 @@ bool Remote::install(Opened opened, std::string* error) {
 }
 
 // One thread connects, the others wait for what comes of it.
-bool Remote::ensure_session(const Patience& patience, Io* failed) {
+bool NodeSession::ensure_session(const Patience& wait, Io* failed) {
   std::unique_lock lock(mutex_);
   while (true) {
     if (control_ != nullptr && control_->idle_and_alive()) return true;
     if (!connecting_) break;
-    given_.wait_until(lock, slice_end(patience));
-    if (over(patience, lock, failed)) return false;
+    given_.wait_until(lock, slice_end(wait));
+    if (over(wait, lock, failed)) return false;
   }
   *failed = Io::kLost;
   if (monotonic_now() < next_try_) return false;
@@ -218,7 +214,7 @@ bool Remote::ensure_session(const Patience& patience, Io* failed) {
   lock.unlock();
   const Nanos began = monotonic_now();
   std::string error;
-  Opened opened = open_control(patience, failed, &error);
+  Handshake opened = handshake(wait, failed, &error);
   if (opened.control != nullptr && opened.control->welcome().master && !master()) {
     opened.control.reset();
     *failed = Io::kRefused;
@@ -228,14 +224,14 @@ bool Remote::ensure_session(const Patience& patience, Io* failed) {
   lock.lock();
   connecting_ = false;
   next_try_ =
-      connected ? 0 : monotonic_now() + (kFirstPause << std::min(failures_, kPauseDoublings));
+      connected ? 0 : monotonic_now() + (kFirstBackoff << std::min(failures_, kBackoffDoublings));
   failures_ = connected ? 0 : failures_ + 1;
   refused_ = !connected && *failed == Io::kRefused;
   if (!connected) last_error_ = std::move(error);
   if (!connected && *failed == Io::kTimedOut) {
     suspect(began);
   } else {
-    silent_since_ = 0;  // it answers, or is known to be gone
+    silent_since_ = 0;  // It answers, or is known to be gone.
   }
   // A dead node's memory stays as long as anybody maps it, and the next node needs it to start.
   const bool gone = !connected && (*failed == Io::kLost || *failed == Io::kRefused);
@@ -244,10 +240,10 @@ bool Remote::ensure_session(const Patience& patience, Io* failed) {
   return connected;
 }
 
-// For one exchange, or several in a row.
-std::unique_ptr<Link> Remote::open_link(const Patience& patience, Io* failed, wire::Why* why,
-                                        uint64_t* incarnation) {
-  if (!ensure_session(patience, failed)) return nullptr;
+NodeSession::Connection NodeSession::open_connection(const Patience& wait, Io* failed,
+                                                     wire::Why* why) {
+  Connection connection;
+  if (!ensure_session(wait, failed)) return connection;
   Link::Wanted next;
   next.token = options_.token;
   {
@@ -256,30 +252,29 @@ std::unique_ptr<Link> Remote::open_link(const Patience& patience, Io* failed, wi
     next.hello.data = true;
     next.hello.session = session_;
     next.only_epoch = epoch_;
-    *incarnation = incarnation_.load();
+    connection.incarnation = incarnation_.load();
   }
   std::string error;
   const Nanos began = monotonic_now();
-  auto link = Link::open(next, patience, failed, &error, why);
+  connection.link = Link::open(next, wait, failed, &error, why);
   const std::lock_guard lock(mutex_);
-  if (link == nullptr) last_error_ = std::move(error);
-  if (link == nullptr && *failed == Io::kTimedOut) suspect(began);
-  return link;
+  if (!connection) last_error_ = std::move(error);
+  if (!connection && *failed == Io::kTimedOut) suspect(began);
+  return connection;
 }
 
 // ---- a node that does not answer ---------------------------------------------------------------
 
-// By one call, whose own deadline may have been short: the keeper finds out at once.
-void Remote::suspect(Nanos since) {
+// One call has timed out. Its deadline may have been short, so the keeper probes at once.
+void NodeSession::suspect(Nanos since) {
   if (silent_since_ != 0) return;
   silent_since_ = since;
-  hopeless_at_ = std::max(since + options_.timeout, monotonic_now() + kSilence);
+  circuit_opens_at_ = std::max(since + options_.timeout, monotonic_now() + kSilence);
   last_error_ = options_.address.text() + ": no answer in time; nothing is asked until it answers";
-  woken_ = true;
-  keeper_wakes_.notify_all();
+  wake_keeper();
 }
 
-void Remote::probe() {
+void NodeSession::probe() {
   {
     const std::lock_guard lock(mutex_);
     if (silent_since_ == 0) return;
@@ -287,8 +282,7 @@ void Remote::probe() {
   }
   Io failed = Io::kDone;
   wire::Why why{};
-  Line line;
-  line.link = open_link(patience(), &failed, &why, &line.incarnation);
+  Connection connection = open_connection(default_wait(), &failed, &why);
   {
     const std::lock_guard lock(mutex_);
     if (failed == Io::kTimedOut) {
@@ -296,54 +290,54 @@ void Remote::probe() {
       return;
     }
     silent_since_ = 0;
-    if (!line) --num_out_;
+    if (!connection) --num_out_;
   }
-  give(std::move(line), true);
+  give(std::move(connection), true);
   given_.notify_all();
 }
 
-std::string Remote::reason() const {
+std::string NodeSession::reason() const {
   const std::lock_guard lock(mutex_);
-  return met() ? reason_ : last_error_;
+  return handshake_done() ? reason_ : last_error_;
 }
 
-bool Remote::refused() const {
+bool NodeSession::refused() const {
   const std::lock_guard lock(mutex_);
-  return refused_ && !met();
+  return refused_ && !handshake_done();
 }
 
-bool Remote::silent() const {
+bool NodeSession::silent() const {
   const std::lock_guard lock(mutex_);
   return silent_since_ != 0 && monotonic_now() - silent_since_ >= options_.locate;
 }
 
-bool Remote::answers() const {
+bool NodeSession::answers() const {
   const std::lock_guard lock(mutex_);
   return control_ != nullptr && failures_ == 0 && silent_since_ == 0;
 }
 
-bool Remote::nobody_there() const {
+bool NodeSession::nobody_there() const {
   const std::lock_guard lock(mutex_);
   return last_error_.ends_with(errno_text(ECONNREFUSED));
 }
 
-std::string Remote::last_error() const {
+std::string NodeSession::last_error() const {
   const std::lock_guard lock(mutex_);
   return last_error_.empty() ? options_.address.text() + ": the connection was lost" : last_error_;
 }
 
-std::shared_ptr<Mapping> Remote::mapping(uint64_t incarnation) const {
+std::shared_ptr<Mapping> NodeSession::mapping(uint64_t incarnation) const {
   const std::lock_guard lock(mutex_);
   return incarnation == incarnation_.load() ? mapping_ : nullptr;
 }
 
-std::shared_ptr<Window> Remote::window(uint64_t incarnation) const {
+std::shared_ptr<Window> NodeSession::window(uint64_t incarnation) const {
   const std::lock_guard lock(mutex_);
   return incarnation == incarnation_.load() ? window_ : nullptr;
 }
 
-// Versions only grow, within one life of the node.
-void Remote::saw_version(uint32_t version, uint64_t incarnation) {
+// Versions only grow, within one incarnation.
+void NodeSession::saw_version(uint32_t version, uint64_t incarnation) {
   uint32_t known = version_.load();
   while (version > known && incarnation == incarnation_.load() &&
          !version_.compare_exchange_weak(known, version)) {
@@ -352,36 +346,35 @@ void Remote::saw_version(uint32_t version, uint64_t incarnation) {
 
 // ---- connections -------------------------------------------------------------------------------
 
-Remote::Line Remote::take(const Patience& patience, Io* failed, bool check) {
+NodeSession::Connection NodeSession::take(const Patience& wait, Io* failed, bool check) {
   bool tried_again = false;
   wire::Why why{};
   std::unique_lock lock(mutex_);
   while (true) {
-    if (silent_since_ != 0 && monotonic_now() >= hopeless_at_) {
+    if (silent_since_ != 0 && monotonic_now() >= circuit_opens_at_) {
       *failed = Io::kLost;
       return {};
     }
     while (silent_since_ == 0 && !idle_.empty()) {
-      Line line{std::move(idle_.back()), incarnation_.load()};
+      Connection connection{std::move(idle_.back()), incarnation_.load()};
       idle_.pop_back();
-      if (check && !line.link->idle_and_alive()) continue;
+      if (check && !connection.link->idle_and_alive()) continue;
       ++num_out_;
-      return line;
+      return connection;
     }
-    if (over(patience, lock, failed)) return {};
-    if (silent_since_ != 0 || num_out_ >= kLinksMax) {
-      given_.wait_until(lock, slice_end(patience));
+    if (over(wait, lock, failed)) return {};
+    if (silent_since_ != 0 || num_out_ >= kConnectionsMax) {
+      given_.wait_until(lock, slice_end(wait));
       continue;
     }
     ++num_out_;
     lock.unlock();
-    Line line;
-    line.link = open_link(patience, failed, &why, &line.incarnation);
+    Connection connection = open_connection(wait, failed, &why);
     lock.lock();
-    if (line) return line;
+    if (connection) return connection;
     --num_out_;
     given_.notify_all();
-    // The session has ended, or the node is another by now: once more, with a new one.
+    // If the session has ended or the node has restarted, a new session gets one more try.
     const bool ended = *failed == Io::kRefused && why == wire::Why::kSession;
     if (!ended || tried_again) return {};
     tried_again = true;
@@ -389,16 +382,16 @@ Remote::Line Remote::take(const Patience& patience, Io* failed, bool check) {
   }
 }
 
-void Remote::give(Line line, bool whole) {
-  if (!line) return;
+void NodeSession::give(Connection connection, bool reusable) {
+  if (!connection) return;
   {
     const std::lock_guard lock(mutex_);
     --num_out_;
-    if (!whole) {
-      if (!line.link->refusal().empty()) last_error_ = line.link->refusal();
-      if (const Nanos since = line.link->silent_since()) suspect(since);
-    } else if (line.incarnation == incarnation_.load() && !ending_.load()) {
-      idle_.push_back(std::move(line.link));
+    if (!reusable) {
+      if (!connection.link->refusal().empty()) last_error_ = connection.link->refusal();
+      if (const Nanos since = connection.link->silent_since()) suspect(since);
+    } else if (connection.incarnation == incarnation_.load() && !ending_.load()) {
+      idle_.push_back(std::move(connection.link));
     }
   }
   given_.notify_all();
@@ -406,31 +399,29 @@ void Remote::give(Line line, bool whole) {
 
 // ---- what is owed ------------------------------------------------------------------------------
 
-Patience Remote::patience_to_give_back() const {
-  Patience most = patience();
+Patience NodeSession::cleanup_wait() const {
+  Patience most = default_wait();
   const std::lock_guard lock(mutex_);
   if (silent_since_ != 0) most.deadline = std::min(most.deadline, silent_since_ + options_.locate);
   return most;
 }
 
-void Remote::tell_release(uint64_t lease, uint64_t incarnation) {
-  if (incarnation != incarnation_.load()) return;  // gone with the node it was leased of
-  Io io = Io::kDone;
-  // The end of a view waits for nobody: it may come from any of Python's threads, at any time.
-  const Patience patience{monotonic_now() + std::min(options_.timeout, kLastWords), nullptr};
-  Line line = silent() ? Line{} : take(patience, &io);
-  const bool told = line && line.incarnation == incarnation &&
-                    line.link->say(wire::Release{lease, true}, patience) == Io::kDone;
-  give(std::move(line), told);
-  if (!told) owe_release(lease, incarnation);
+void NodeSession::send_release(uint64_t lease, uint64_t incarnation) {
+  if (incarnation != incarnation_.load()) return;  // The lease has ended with its node.
+  if (!silent()) {
+    // A view may end in any Python thread at any time, so this must not wait long.
+    Exchange exchange(*this, {monotonic_now() + std::min(options_.timeout, kGoodbyeTimeout)});
+    if (exchange.incarnation() == incarnation && exchange.send(wire::Release{lease, true})) return;
+  }
+  owe_release(lease, incarnation);
 }
 
-void Remote::owe_release(uint64_t lease, uint64_t incarnation) {
+void NodeSession::owe_release(uint64_t lease, uint64_t incarnation) {
   const std::lock_guard lock(mutex_);
   debts_.push_back({{}, lease, incarnation});
 }
 
-void Remote::owe_abort(const Id& attempt, uint64_t incarnation) {
+void NodeSession::owe_abort(const Id& attempt, uint64_t incarnation) {
   {
     const std::lock_guard lock(mutex_);
     debts_.push_back({attempt, 0, incarnation});
@@ -438,20 +429,20 @@ void Remote::owe_abort(const Id& attempt, uint64_t incarnation) {
   wake_keeper();
 }
 
-// Into the socket, without waiting: a frozen node reads them later. Else it would keep the views
-// of a closed store as long as the process lives.
-void Remote::say_releases(Link& control) const {
+// Writes the owed releases into the socket without waiting; a frozen node reads them later.
+// Otherwise it would keep the views of a closed store as long as the process lives.
+void NodeSession::send_releases(Link& control) const {
   for (const Debt& debt : std::span(debts_).first(std::min(debts_.size(), kLastReleasesMax))) {
     if (debt.lease == 0 || debt.incarnation != incarnation_.load()) continue;
     if (control.say(wire::Release{debt.lease, true}, {0, nullptr, nullptr}) != Io::kDone) return;
   }
 }
 
-// False: some are left. Each stays on the list until it is paid. REQUIRES: one thread at a time.
-bool Remote::pay_debts(const Patience& patience) {
+// Returns false if some debts are left. REQUIRES: one thread at a time.
+bool NodeSession::pay_debts(const Patience& wait) {
   std::unique_lock lock(mutex_);
   while (!debts_.empty()) {
-    const auto last = std::ssize(debts_) - 1;  // others only append
+    const auto last = std::ssize(debts_) - 1;  // Other threads only append.
     const Debt debt = debts_.back();
     lock.unlock();
     Io io = Io::kDone;
@@ -460,14 +451,51 @@ bool Remote::pay_debts(const Patience& patience) {
       wire::PutDone done;
       wire::Commit abort;
       abort.attempt = debt.attempt;
-      io = debt.lease != 0 ? ask(wire::Release{debt.lease, false}, &released, patience, true)
-                           : ask(abort, &done, patience, true);
+      io = debt.lease != 0 ? ask(wire::Release{debt.lease, false}, &released, wait, true)
+                           : ask(abort, &done, wait, true);
     }
     if (io != Io::kDone) return false;
     lock.lock();
     debts_.erase(debts_.begin() + last);
   }
   return true;
+}
+
+// ---- the keeper's round ------------------------------------------------------------------------
+
+Keeper::State NodeSession::upkeep() {
+  if (ending_.load()) return Keeper::State::kIdle;
+  Io failed = Io::kDone;
+  probe();
+  const bool connected = ensure_session(default_wait(), &failed);
+  unmap_retired();
+  if (connected && pay_debts(default_wait()) && populate() && !silent())
+    return Keeper::State::kIdle;
+  return silent() ? Keeper::State::kSilent : Keeper::State::kPending;
+}
+
+// Unmapping gigabytes takes a second, which no caller should wait for.
+void NodeSession::unmap_retired() {
+  std::vector<std::shared_ptr<Mapping>> unused;
+  const std::lock_guard lock(mutex_);
+  const auto used = [](const auto& mapping) { return mapping.use_count() > 1; };
+  const auto first = std::partition(retired_.begin(), retired_.end(), used);
+  unused.assign(std::move_iterator(first), std::move_iterator(retired_.end()));
+  retired_.erase(first, retired_.end());
+}
+
+// Returns true once all of the mapped memory is in the page tables.
+bool NodeSession::populate() {
+  const uint64_t incarnation = incarnation_.load();
+  const std::shared_ptr<Mapping> mapped = mapping(incarnation);
+  if (mapped == nullptr || mapped->populated()) return true;
+  wire::UsageIs usage;
+  if (ask(wire::Usage{}, &usage, default_wait(), true) != Io::kDone) return false;
+  uint64_t backed = 0;  // The node backs its memory from the front.
+  for (const wire::Count& count : usage.counts) {
+    if (count.name == "capacity_bytes") backed = std::min(count.value, mapped->bytes());
+  }
+  return incarnation == incarnation_.load() && mapped->populate(backed, ending_);
 }
 
 }  // namespace kvstore

@@ -1,0 +1,498 @@
+#include "client/node_client.h"
+
+#include <algorithm>
+#include <system_error>
+
+#include "node/copy_blocks.h"
+#include "values/crc32c.h"
+
+namespace kvstore {
+namespace {
+
+constexpr Nanos kWaitSlice = 50 * kMillisecond;  // A wait at the node can be cancelled this often.
+constexpr Nanos kScanTimeout = 10'000 * kMillisecond;
+constexpr Nanos kCopyTimeout = 30'000 * kMillisecond;
+
+wire::Reserve reserve_message(const PutRequest& request) {
+  wire::Reserve message;
+  message.keys.assign(request.keys.begin(), request.keys.end());
+  message.skip = static_cast<uint32_t>(request.skip);
+  message.lengths.assign(request.lengths.begin(), request.lengths.end());
+  message.texts.assign(request.texts.begin(), request.texts.end());
+  message.version = request.version;
+  message.chain = request.chain;
+  return message;
+}
+
+// The data paths rely on one checksum for each part of a block.
+bool has_parts(const wire::LeasedBlock& block) {
+  return !block.held || (block.length > 0 && block.part_bytes > 0 &&
+                         block.parts.size() == (block.length - 1) / block.part_bytes + 1);
+}
+
+}  // namespace
+
+Status status_of(Io io) {
+  if (io == Io::kDone) return Status::kOk;
+  if (io == Io::kTimedOut) return Status::kTimedOut;
+  return io == Io::kCancelled ? Status::kCancelled : Status::kUnavailable;
+}
+
+NodeClient::NodeClient(std::shared_ptr<NodeSession> session, std::shared_ptr<Copier> copier)
+    : session_(std::move(session)),
+      copier_(std::move(copier)),
+      shm_path_(make_shm_path(*this)),
+      network_path_(session_->options().path == PathKind::kUcx ? make_ucx_path(*this)
+                                                               : make_tcp_path(*this)) {}
+
+DataPath::DataPath(NodeClient& client) : client_(client), session_(client.session()) {}
+
+void NodeClient::end() {
+  if (ended_.exchange(true)) return;
+  session_->leave(views_.load() > 0);
+  if (views_.load() == 0) session_->end();  // Otherwise the last view's release does.
+}
+
+void NodeClient::fail(Io io) const {
+  const std::string place = session_->options().address.text();
+  if (io == Io::kTimedOut)
+    throw std::system_error(std::make_error_code(std::errc::timed_out),
+                            place + ": no answer in time");
+  if (io == Io::kCancelled)
+    throw std::system_error(std::make_error_code(std::errc::operation_canceled),
+                            place + ": the store was closed meanwhile");
+  const std::errc why =
+      session_->refused() ? std::errc::permission_denied : std::errc::not_connected;
+  throw std::system_error(std::make_error_code(why), session_->last_error());
+}
+
+// Throws system_error if the node does not answer.
+template <class Answer, class Message>
+Answer NodeClient::request(const Message& message, bool retry, Nanos timeout,
+                           uint64_t* incarnation) {
+  Answer answer;
+  const Io io =
+      session_->ask(message, &answer, session_->default_wait(timeout), retry, incarnation);
+  if (io != Io::kDone) fail(io);
+  return answer;
+}
+
+// A scheduler waits for a match, so a silent node is not asked at all.
+Nanos NodeClient::match_timeout() const {
+  if (session_->silent()) fail(Io::kLost);
+  return session_->options().locate;
+}
+
+// Bounds a request that walks through the node's whole table.
+Nanos NodeClient::scan_timeout() const {
+  return std::max(kScanTimeout, session_->options().timeout);
+}
+
+Patience NodeClient::copy_wait(const CallLimits& limits) const {
+  const Nanos most = monotonic_now() + std::max(kCopyTimeout, session_->options().timeout);
+  return {std::min(limits.deadline, most), limits.cancelled};
+}
+
+Patience NodeClient::reply_wait(const CallLimits& limits) const {
+  if (limits.deadline != kNever) return copy_wait(limits);
+  return {session_->default_wait().deadline, limits.cancelled};
+}
+
+// ---- put: reserve → write → commit | abort -----------------------------------------------------
+
+PutOutcome DataPath::put(const PutRequest& request, const Memories& blocks,
+                         const CallLimits& limits) {
+  return client_.put_chunk(request, blocks, limits);
+}
+
+PutOutcome NodeClient::put_chunk(const PutRequest& request, const Memories& blocks,
+                                 const CallLimits& limits) {
+  if (!path().inlines(blocks)) return Transport::put(request, blocks, limits);
+  PutOutcome outcome = put_inline(request, blocks, limits);
+  const auto left = std::ranges::find(outcome.statuses, Status::kOutOfSpace);
+  if (left == outcome.statuses.end() || !limits.waits) return outcome;
+  // A Put message never waits for room, so the blocks that found none are put again in steps.
+  const auto first = static_cast<size_t>(left - outcome.statuses.begin());
+  const PutOutcome rest = Transport::put(slice(request, first, blocks.size()),
+                                         slice(blocks, first, blocks.size()), limits);
+  for (size_t i = 0; i < rest.statuses.size(); ++i) {
+    Status& status = outcome.statuses[first + i];
+    if (status != Status::kOk || rest.statuses[i] != Status::kExists) status = rest.statuses[i];
+  }
+  outcome.stale |= rest.stale;
+  outcome.message = rest.message;
+  return outcome;
+}
+
+// The message is never sent twice, because nobody knows what became of a lost one.
+PutOutcome NodeClient::put_inline(const PutRequest& request, const Memories& blocks,
+                                  const CallLimits& limits) {
+  wire::Put message{reserve_message(request)};
+  const uint64_t part_bytes = session_->options().part_bytes, bytes = total_bytes(blocks);
+  const auto payload = std::make_unique_for_overwrite<uint8_t[]>(bytes);
+  uint8_t* next = payload.get();
+  for (const BlockMemory& block : blocks) {
+    MemoryCursor(block, 0).gather(next, block.bytes());
+    auto& parts = message.parts.emplace_back();
+    for (uint64_t at = 0; at < block.bytes(); at += part_bytes)
+      parts.push_back(crc32c(0, next + at, std::min(part_bytes, block.bytes() - at)));
+    next += block.bytes();
+  }
+  wire::PutDone done;
+  Exchange exchange(*session_, reply_wait(limits));
+  const bool sent = exchange.send(message, std::span<const uint8_t>(payload.get(), bytes));
+  if (exchange.receive(&done) && done.statuses.size() != blocks.size()) exchange.fail();
+  const Io io = exchange.finish();
+  if (io == Io::kDone) return outcome_of(std::move(done), exchange.incarnation());
+  // The node commits nothing unless it has received the whole message.
+  const Status failed = sent && io != Io::kRefused ? Status::kOutcomeUnknown : status_of(io);
+  return PutOutcome::all(blocks.size(), failed,
+                         failed == Status::kUnavailable ? session_->last_error() : "");
+}
+
+std::shared_ptr<GrantBatch> NodeClient::reserve(const PutRequest& request,
+                                                const CallLimits& limits) {
+  auto grants = std::make_shared<RemoteGrants>();
+  grants->id = random_id();
+  grants->version = request.version;
+  grants->parent_held = request.skip == 0;
+  grants->part_bytes = session_->options().part_bytes;
+  grants->items.resize(request.lengths.size());
+  for (size_t i = 0; i < grants->items.size(); ++i) {
+    grants->items[i].key = request.keys[request.skip + i];
+    grants->items[i].length = request.lengths[i];
+    grants->items[i].parts.resize((request.lengths[i] + grants->part_bytes - 1) /
+                                  grants->part_bytes);
+  }
+  grants->statuses.assign(grants->items.size(), Status::kOutOfSpace);
+  wire::Reserve message = reserve_message(request);
+  message.attempt = grants->id;
+  wire::Granted granted;
+  const Io io = session_->ask(message, &granted, reply_wait(limits), false, &grants->incarnation);
+  take_granted(*grants, io, std::move(granted));
+  return grants;
+}
+
+// Returns false, and ends the put, if it is not known what the node has granted.
+bool NodeClient::take_granted(RemoteGrants& grants, Io io, wire::Granted granted) const {
+  const size_t count = grants.items.size();
+  if (io != Io::kDone || granted.statuses.size() != count || granted.slots.size() != count) {
+    if (grants.incarnation != 0) session_->owe_abort(grants.id, grants.incarnation);
+    const Status failed = io == Io::kDone ? Status::kUnavailable : status_of(io);
+    std::ranges::replace(grants.statuses, Status::kOutOfSpace, failed);
+    std::ranges::replace(grants.statuses, Status::kOk, failed);
+    grants.given_up = true;
+    return false;
+  }
+  grants.parent_held = granted.parent_held;
+  grants.statuses = std::move(granted.statuses);
+  for (size_t i = 0; i < count; ++i) {
+    if (grants.statuses[i] != Status::kOk) continue;
+    wire::Slot& slot = granted.slots[i];
+    grants.items[i].taken = {slot.slot, slot.generation, std::move(slot.extents)};
+  }
+  return true;
+}
+
+void NodeClient::reserve_more(GrantBatch& batch, bool chain, const CallLimits& limits) {
+  auto& grants = static_cast<RemoteGrants&>(batch);
+  const Nanos began = monotonic_now();
+  while (limits.waits && grants.lacks_room() && early_end(limits) == Status::kOk) {
+    wire::ReserveMore message{grants.id, chain, kWaitSlice, disk_is_late(began, limits.deadline)};
+    if (limits.deadline != kNever)
+      message.wait_ns = std::min(kWaitSlice, limits.deadline - monotonic_now());
+    wire::Granted granted;
+    // The node answers after the slice at the latest; the round trip takes a little longer.
+    Nanos until = monotonic_now() + kWaitSlice + session_->options().timeout;
+    if (limits.deadline != kNever) until = std::min(until, limits.deadline + 2 * kWaitSlice);
+    const Io io = session_->ask(message, &granted, {until, limits.cancelled}, true);
+    const bool more = granted.more;
+    if (!take_granted(grants, io, std::move(granted)) || !more) return;
+  }
+}
+
+PutOutcome DataPath::write_and_commit(RemoteGrants& grants, const Memories& blocks,
+                                      const CallLimits& limits) {
+  const Status written = write(grants, blocks, {}, limits);
+  const size_t kept = grants.num_kept(written);
+  if (kept == 0 && written == Status::kTimedOut)
+    return client_.finish_put(grants, 0, Io::kTimedOut, {});
+  return client_.commit_by(limits.deadline, grants, kept, written);
+}
+
+wire::Commit commit_message(const GrantBatch& grants, size_t end, Status otherwise) {
+  wire::Commit message;
+  message.attempt = grants.id;
+  message.end = static_cast<uint32_t>(end);
+  message.otherwise = otherwise;
+  message.parts.resize(end);
+  for (size_t i = 0; i < end; ++i) {
+    if (grants.statuses[i] == Status::kOk) message.parts[i] = grants.items[i].written();
+  }
+  return message;
+}
+
+// A commit is sent once. Without a reply its outcome is unknown.
+PutOutcome NodeClient::commit_by(Nanos deadline, RemoteGrants& grants, size_t end,
+                                 Status otherwise) {
+  if (grants.given_up) return finish_put(grants, 0, Io::kDone, {});
+  Patience wait = end == 0 ? session_->cleanup_wait() : session_->default_wait();
+  if (deadline < wait.deadline)
+    wait.deadline = std::max(deadline, monotonic_now()) + CallLimits::kLate;
+  wire::PutDone done;
+  const Io io = session_->ask(commit_message(grants, end, otherwise), &done, wait, false);
+  return finish_put(grants, end, io, std::move(done));
+}
+
+PutOutcome NodeClient::finish_put(RemoteGrants& grants, size_t end, Io io, wire::PutDone done) {
+  PutOutcome outcome{grants.statuses, grants.parent_held, false, {}};
+  if (std::exchange(grants.given_up, true)) {
+    if (std::ranges::count(grants.statuses, Status::kUnavailable) > 0)
+      outcome.message = session_->last_error();
+    return outcome;
+  }
+  if (io != Io::kDone) {
+    session_->owe_abort(grants.id, grants.incarnation);
+    std::ranges::replace(outcome.statuses, Status::kOk,
+                         end == 0 ? status_of(io) : Status::kOutcomeUnknown);
+    outcome.message = io == Io::kTimedOut ? kPutTimedOut : session_->last_error();
+  } else if (!done.known || done.statuses.size() != grants.items.size()) {
+    std::ranges::replace(outcome.statuses, Status::kOk, Status::kUnavailable);
+    outcome.message = "the node no longer knows this put: it was restarted, or gave it up";
+  } else {
+    for (size_t i = 0; i < done.statuses.size(); ++i) {
+      // A block that was never written is not damaged.
+      if (done.statuses[i] == Status::kCorrupt && grants.items[i].written().empty())
+        done.statuses[i] = Status::kCancelled;
+    }
+    outcome = outcome_of(std::move(done), grants.incarnation);
+  }
+  grants.statuses = outcome.statuses;
+  return outcome;
+}
+
+PutOutcome NodeClient::outcome_of(wire::PutDone done, uint64_t incarnation) {
+  session_->saw_version(done.namespace_version, incarnation);
+  return {std::move(done.statuses), done.parent_held, done.stale, shown(std::move(done.message)),
+          done.visible};
+}
+
+// ---- get: lookup → read → release --------------------------------------------------------------
+
+Matched NodeClient::match(std::span<const BlockKey> keys, size_t skip, uint16_t ranks) {
+  wire::Match message{{keys.begin(), keys.end()}, static_cast<uint32_t>(skip), ranks};
+  uint64_t incarnation = 0;
+  const auto matched = request<wire::Matched>(message, true, match_timeout(), &incarnation);
+  session_->saw_version(matched.namespace_version, incarnation);
+  const size_t blocks = std::min<size_t>(matched.blocks, keys.size() - skip);
+  return {blocks, std::min<size_t>(matched.on_disk, blocks), {}};
+}
+
+std::vector<bool> NodeClient::exists(std::span<const BlockKey> keys) {
+  const wire::Exists message{{keys.begin(), keys.end()}};
+  const auto held = request<wire::Held>(message, true, match_timeout()).held;
+  if (held.size() != keys.size()) fail(Io::kLost);
+  return {held.begin(), held.end()};
+}
+
+// The reply to Exists carries no version, so an empty Match follows it in the same round trip.
+std::vector<bool> NodeClient::match_each(std::span<const BlockKey> keys) {
+  wire::Held held;
+  wire::Matched matched;
+  Exchange exchange(*session_, session_->default_wait(match_timeout()));
+  exchange.send(wire::Exists{{keys.begin(), keys.end()}});
+  exchange.send(wire::Match{});
+  if (exchange.receive(&held) && held.held.size() != keys.size()) exchange.fail();
+  if (!exchange.receive(&matched)) fail(exchange.finish());
+  session_->saw_version(matched.namespace_version, exchange.incarnation());
+  return {held.held.begin(), held.held.end()};
+}
+
+GetOutcome DataPath::get(std::span<const BlockKey> keys, const Memories& blocks, ByteRange range,
+                         const CallLimits& limits) {
+  Io io = Io::kDone;
+  const auto leases = client_.lease(keys, 0, false, client_.reply_wait(limits), &io);
+  if (leases->items.size() != keys.size())
+    return GetOutcome::all(keys.size(), io == Io::kDone ? Status::kUnavailable : status_of(io));
+  const auto read_some = [&](size_t first, const Memories& into, ByteRange some) {
+    return read(*leases, first, into, some, limits);
+  };
+  GetOutcome outcome = read_range(*leases, blocks, range, reads_strides(*leases, range), read_some);
+  if (leases->id != 0) session_.send_release(leases->id, leases->incarnation);
+  return outcome;
+}
+
+std::shared_ptr<RemoteLeases> NodeClient::leases_of(wire::Leased answer, uint64_t incarnation) {
+  if (!std::ranges::all_of(answer.blocks, has_parts)) answer.blocks.clear();
+  auto leases = std::make_shared<RemoteLeases>();
+  leases->id = answer.lease;
+  leases->incarnation = incarnation;
+  leases->mapping = session_->mapping(incarnation);
+  if (answer.view) {
+    leases->kind = LeaseKind::kView;
+    views_.fetch_add(1);
+  }
+  leases->items.resize(answer.blocks.size());
+  leases->parts.resize(answer.blocks.size());
+  for (size_t i = 0; i < answer.blocks.size(); ++i) {
+    wire::LeasedBlock& block = answer.blocks[i];
+    if (!block.held) continue;
+    leases->parts[i] = std::move(block.parts);
+    Found& found = leases->items[i].emplace();
+    found.slot = block.slot.slot;
+    found.generation = block.slot.generation;
+    found.length = block.length;
+    found.part_bytes = block.part_bytes;
+    found.parts = leases->parts[i];
+    found.extents = std::move(block.slot.extents);
+    leases->bytes += block.length;
+  }
+  return leases;
+}
+
+std::shared_ptr<RemoteLeases> NodeClient::lease(std::span<const BlockKey> keys, size_t skip,
+                                                bool run, const Patience& wait, Io* failed,
+                                                bool view) {
+  wire::Lookup message{
+      {keys.begin(), keys.end()}, static_cast<uint32_t>(skip), run, view, ssd_wait(wait)};
+  wire::Leased answer;
+  uint64_t incarnation = 0;
+  *failed = session_->ask(message, &answer, wait, true, &incarnation);
+  const size_t most = keys.size() - skip;
+  if (*failed != Io::kDone || answer.blocks.size() > most || (!run && answer.blocks.size() < most))
+    answer = {};
+  session_->saw_version(answer.namespace_version, incarnation);
+  return leases_of(std::move(answer), incarnation);
+}
+
+std::shared_ptr<LeaseBatch> NodeClient::lookup(std::span<const BlockKey> keys, size_t skip,
+                                               bool run) {
+  if (skip == keys.size()) return leases_of({}, 0);  // after a miss
+  Io failed = Io::kDone;
+  // If the node does not answer, the batch is empty.
+  return lease(keys, skip, run, session_->default_wait(), &failed, run && views_likely_.load());
+}
+
+Released NodeClient::release(LeaseBatch& batch) {
+  auto& leases = static_cast<RemoteLeases&>(batch);
+  if (std::exchange(leases.ended, true))
+    return leases.revoked ? Released::kRevoked : Released::kHeld;
+  if (const std::optional<bool> held = path().still_held(leases)) {
+    leases.revoked = !*held;
+    if (leases.id != 0) session_->send_release(leases.id, leases.incarnation);
+  } else if (leases.id != 0) {
+    const wire::Release message{leases.id, false};
+    wire::Released answer{false};
+    if (leases.incarnation == session_->incarnation() &&
+        session_->ask(message, &answer, session_->cleanup_wait(), true) != Io::kDone)
+      session_->owe_release(leases.id, leases.incarnation);
+    leases.revoked = !answer.held;
+  }
+  if (leases.kind == LeaseKind::kView) {
+    if (!leases.viewed) views_likely_.store(false);
+    if (views_.fetch_sub(1) == 1 && ended_.load()) session_->end();
+  }
+  return leases.revoked ? Released::kRevoked : Released::kHeld;
+}
+
+bool NodeClient::make_view(LeaseBatch& batch) {
+  auto& leases = static_cast<RemoteLeases&>(batch);
+  if (leases.ended || leases.incarnation != session_->incarnation() || !path().can_view(leases))
+    return false;
+  views_likely_.store(true);
+  leases.viewed = true;
+  if (leases.kind == LeaseKind::kView) return true;
+  if (!request<wire::ViewMade>(wire::MakeView{leases.id}, true).made) return false;
+  leases.kind = LeaseKind::kView;
+  views_.fetch_add(1);
+  return true;
+}
+
+std::vector<std::span<uint8_t>> NodeClient::view(const LeaseBatch& leases, size_t item) {
+  if (!leases.items[item]) return {};
+  return leases.items[item]->pieces(static_cast<const RemoteLeases&>(leases).mapping->readable());
+}
+
+std::vector<Status> NodeClient::verify(LeaseBatch& batch) {
+  const auto& leases = static_cast<RemoteLeases&>(batch);
+  std::vector<Status> statuses(leases.items.size(), Status::kUnavailable);
+  if (leases.items.empty() || leases.incarnation != session_->incarnation()) return statuses;
+  auto verified = request<wire::Verified>(wire::Verify{leases.id}, true, scan_timeout());
+  return verified.statuses.size() == statuses.size() ? verified.statuses : statuses;
+}
+
+Id NodeClient::ticket(LeaseBatch& batch) {
+  const auto& leases = static_cast<RemoteLeases&>(batch);
+  if (leases.incarnation != session_->incarnation()) return {};  // The lease has ended.
+  return request<wire::TicketIs>(wire::Ticket{leases.id}, true).ticket;
+}
+
+std::shared_ptr<LeaseBatch> NodeClient::redeem(const Id& ticket) {
+  uint64_t incarnation = 0;
+  auto answer = request<wire::Leased>(wire::Redeem{ticket}, true, 0, &incarnation);
+  return answer.lease == 0 ? nullptr : leases_of(std::move(answer), incarnation);
+}
+
+// If the message is lost, the node's background scrub finds the block.
+void NodeClient::complain(const RemoteLeases& leases, size_t item) {
+  Exchange(*session_, session_->default_wait())
+      .send(wire::Complain{leases.id, static_cast<uint32_t>(item)});
+}
+
+// ---- the rest ----------------------------------------------------------------------------------
+
+size_t NodeClient::apply(KeyOperation operation, std::span<const BlockKey> keys) {
+  // A pin, an unpin or a removal whose answer was lost is not asked again: it may count twice.
+  const bool retry = operation == KeyOperation::kTouch;
+  const wire::Apply message{static_cast<uint8_t>(operation), {keys.begin(), keys.end()}};
+  const bool reads_disk = operation == KeyOperation::kPrefetch;
+  const auto applied = request<wire::Applied>(message, retry, reads_disk ? scan_timeout() : 0);
+  if (!applied.lasts) throw NotJournaled();
+  return applied.count;
+}
+
+uint32_t NodeClient::clear(uint32_t to) {
+  uint64_t incarnation = 0;
+  const auto cleared = request<wire::Cleared>(wire::Clear{to}, false, scan_timeout(), &incarnation);
+  const uint32_t version = cleared.namespace_version;
+  session_->saw_version(version, incarnation);
+  if (!cleared.lasts) throw NotJournaled();
+  return version;
+}
+
+std::vector<Listed> NodeClient::list() {
+  auto answer = request<wire::Listed>(wire::List{}, true, scan_timeout());
+  if (!answer.all) {
+    throw std::system_error(std::make_error_code(std::errc::message_size),
+                            "the namespace has more blocks than one message can list");
+  }
+  std::vector<Listed> blocks;
+  blocks.reserve(answer.blocks.size());
+  for (auto& block : answer.blocks)
+    blocks.push_back({block.key, block.length, std::move(block.text), block.pinned, block.kept});
+  return blocks;
+}
+
+UsageReport NodeClient::usage() {
+  auto answer = request<wire::UsageIs>(wire::Usage{}, true);
+  UsageReport report;
+  for (auto& count : answer.counts)
+    report.counts.emplace_back(shown(std::move(count.name)), count.value);
+  report.pages = shown(std::move(answer.pages));
+  return report;
+}
+
+std::string NodeClient::audit() {
+  return shown(request<wire::AuditIs>(wire::Audit{}, true, scan_timeout()).problem);
+}
+
+bool NodeClient::settle(Nanos deadline) {
+  while (true) {
+    const Nanos left = deadline - monotonic_now();
+    if (request<wire::Settled>(wire::Settle{std::clamp<Nanos>(left, 0, kWaitSlice)}, true).settled)
+      return true;
+    if (left <= kWaitSlice) return false;
+  }
+}
+
+}  // namespace kvstore

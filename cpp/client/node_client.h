@@ -1,0 +1,188 @@
+// The client of one node in another process. It speaks the messages; a DataPath moves the blocks.
+//
+// Calls without limits of their own wait as long as ClientOptions::timeout. Those whose result
+// cannot say "the node did not answer" throw system_error.
+// Threads: any.
+#pragma once
+
+#include <memory>
+#include <optional>
+#include <string>
+#include <vector>
+
+#include "client/node_session.h"
+#include "memory/copier.h"
+#include "node/transport.h"
+
+namespace kvstore {
+
+class NodeClient;
+using Memories = std::vector<BlockMemory>;
+
+// What a node has granted or leased, and in which incarnation.
+struct RemoteGrants : GrantBatch {
+  uint64_t incarnation = 0;
+  std::shared_ptr<Transport> home;  // in a cluster: the node that has granted
+};
+struct RemoteLeases : LeaseBatch {
+  uint64_t incarnation = 0;
+  std::vector<std::vector<uint32_t>> parts;  // The items' `parts` point here.
+  std::shared_ptr<Mapping> mapping;          // It is null unless memory is shared.
+  bool viewed = false;
+};
+
+// How blocks move between the caller's memory and a node. A path implements write and read, and
+// overrides the other verbs where it has a shorter way. The verbs mean what they do in Transport.
+class DataPath {
+ public:
+  explicit DataPath(NodeClient& client);
+  virtual ~DataPath() = default;
+  virtual const char* name() const = 0;
+  virtual std::string reason() const { return session_.reason(); }
+
+  // Returns whether these blocks are few enough bytes to go inside one Put message.
+  virtual bool inlines(const Memories& blocks) const {
+    return total_bytes(blocks) <= wire::kInlineBytesMax;
+  }
+  virtual PutOutcome put(const PutRequest& request, const Memories& blocks,
+                         const CallLimits& limits);
+  virtual PutOutcome write_and_commit(RemoteGrants& grants, const Memories& blocks,
+                                      const CallLimits& limits);
+  virtual Status write(RemoteGrants& grants, const Memories& blocks, ByteRange range,
+                       const CallLimits& limits) = 0;
+
+  virtual GetOutcome get(std::span<const BlockKey> keys, const Memories& blocks, ByteRange range,
+                         const CallLimits& limits);
+  virtual GetOutcome read(const RemoteLeases& leases, size_t first, const Memories& blocks,
+                          ByteRange range, const CallLimits& limits) = 0;
+  // Returns whether read() takes a strided range of whole parts of these blocks.
+  virtual bool reads_strides(const RemoteLeases&, ByteRange) const { return false; }
+  // Returns whether the leases still hold, or nothing if only the node knows.
+  virtual std::optional<bool> still_held(const RemoteLeases&) const { return std::nullopt; }
+  virtual bool can_view(const RemoteLeases&) const { return false; }
+  virtual std::shared_ptr<const DeviceMemory> direct(const Device&) { return nullptr; }
+
+ protected:
+  NodeClient& client_;
+  NodeSession& session_;
+};
+
+std::unique_ptr<DataPath> make_shm_path(NodeClient& client);
+std::unique_ptr<DataPath> make_tcp_path(NodeClient& client);
+std::unique_ptr<DataPath> make_ucx_path(NodeClient& client);
+
+class NodeClient final : public Transport, public std::enable_shared_from_this<NodeClient> {
+ public:
+  NodeClient(std::shared_ptr<NodeSession> session, std::shared_ptr<Copier> copier);
+  ~NodeClient() override { session_->end(); }
+
+  const char* name() const override {
+    return session_->handshake_done() ? path().name() : "none yet";
+  }
+  std::string reason() const override { return path().reason(); }
+  bool local() const override { return false; }
+  uint32_t version() override { return session_->version(); }
+  uint64_t pool_bytes() override { return session_->pool_bytes(); }
+  uint64_t view_bytes_max() override { return session_->view_bytes_max(); }
+  Loans& loans() override { return loans_; }
+  std::shared_ptr<const DeviceMemory> direct(const Device& gpu) override {
+    return path().direct(gpu);
+  }
+
+  PutOutcome put(const PutRequest& request, const Memories& blocks,
+                 const CallLimits& limits) override {
+    return path().put(request, blocks, limits);
+  }
+  std::shared_ptr<GrantBatch> reserve(const PutRequest& request, const CallLimits& limits) override;
+  void reserve_more(GrantBatch& grants, bool chain, const CallLimits& limits) override;
+  Status write(GrantBatch& grants, const Memories& blocks, ByteRange range,
+               const CallLimits& limits) override {
+    return path().write(static_cast<RemoteGrants&>(grants), blocks, range, limits);
+  }
+  PutOutcome commit(GrantBatch& grants, size_t end, Status otherwise) override {
+    return commit_by(kNever, static_cast<RemoteGrants&>(grants), end, otherwise);
+  }
+  PutOutcome write_and_commit(GrantBatch& grants, const Memories& blocks,
+                              const CallLimits& limits) override {
+    return path().write_and_commit(static_cast<RemoteGrants&>(grants), blocks, limits);
+  }
+
+  GetOutcome get(std::span<const BlockKey> keys, const Memories& blocks, ByteRange range,
+                 const CallLimits& limits) override {
+    return path().get(keys, blocks, range, limits);
+  }
+  Matched match(std::span<const BlockKey> keys, size_t skip, uint16_t ranks) override;
+  std::vector<bool> exists(std::span<const BlockKey> keys) override;
+  std::vector<bool> match_each(std::span<const BlockKey> keys) override;
+  std::shared_ptr<LeaseBatch> lookup(std::span<const BlockKey> keys, size_t skip,
+                                     bool run) override;
+  GetOutcome read(LeaseBatch& leases, size_t first, const Memories& blocks, ByteRange range,
+                  const CallLimits& limits) override {
+    return path().read(static_cast<RemoteLeases&>(leases), first, blocks, range, limits);
+  }
+  Released release(LeaseBatch& leases) override;
+  bool make_view(LeaseBatch& leases) override;
+  std::vector<std::span<uint8_t>> view(const LeaseBatch& leases, size_t item) override;
+  std::vector<Status> verify(LeaseBatch& leases) override;
+  Id ticket(LeaseBatch& leases) override;
+  std::shared_ptr<LeaseBatch> redeem(const Id& ticket) override;
+
+  size_t apply(KeyOperation operation, std::span<const BlockKey> keys) override;
+  uint32_t clear(uint32_t to) override;
+  std::vector<Listed> list() override;
+  UsageReport usage() override;
+  std::string audit() override;
+  bool settle(Nanos deadline) override;
+  void end() override;
+
+  // ---- for the data paths
+  NodeSession& session() const { return *session_; }
+  Copier& copier() const { return *copier_; }
+  // Bounds the moving of bytes. A call without a deadline still ends.
+  Patience copy_wait(const CallLimits& limits) const;
+  // Bounds a request that moves few bytes or none.
+  Patience reply_wait(const CallLimits& limits) const;
+  // Puts in one message if the path inlines the blocks, else by reserve → write → commit.
+  PutOutcome put_chunk(const PutRequest& request, const Memories& blocks, const CallLimits& limits);
+  PutOutcome commit_by(Nanos deadline, RemoteGrants& grants, size_t end, Status otherwise);
+  // Ends a put whose commit of `end` items had this result.
+  PutOutcome finish_put(RemoteGrants& grants, size_t end, Io io, wire::PutDone done);
+  std::shared_ptr<RemoteLeases> lease(std::span<const BlockKey> keys, size_t skip, bool run,
+                                      const Patience& wait, Io* failed, bool view = false);
+  // Asks the node to check a block whose checksum did not match here.
+  void complain(const RemoteLeases& leases, size_t item);
+
+ private:
+  // The handshake decides whether memory is shared, once; it may come after the constructor.
+  DataPath& path() const { return session_->shares_memory() ? *shm_path_ : *network_path_; }
+  template <class Answer, class Message>
+  Answer request(const Message& message, bool retry, Nanos timeout = 0,
+                 uint64_t* incarnation = nullptr);
+  Nanos match_timeout() const;
+  Nanos scan_timeout() const;
+  [[noreturn]] void fail(Io io) const;
+  PutOutcome put_inline(const PutRequest& request, const Memories& blocks,
+                        const CallLimits& limits);
+  bool take_granted(RemoteGrants& grants, Io io, wire::Granted granted) const;
+  PutOutcome outcome_of(wire::PutDone done, uint64_t incarnation);
+  std::shared_ptr<RemoteLeases> leases_of(wire::Leased answer, uint64_t incarnation);
+
+  const std::shared_ptr<NodeSession> session_;
+  const std::shared_ptr<Copier> copier_;  // All nodes of a cluster share it.
+  const std::unique_ptr<DataPath> shm_path_;
+  const std::unique_ptr<DataPath> network_path_;
+  Loans loans_;
+  std::atomic<uint64_t> views_{0};  // view leases that are not released
+  // If the last hit was viewed, the next lookup asks for a view at once and saves a round trip.
+  std::atomic<bool> views_likely_{false};
+  std::atomic<bool> ended_{false};
+};
+
+Status status_of(Io io);
+wire::Commit commit_message(const GrantBatch& grants, size_t end, Status otherwise);
+// Returns how long a node may wait for its SSD; the reply needs the rest of the time.
+inline Nanos ssd_wait(const Patience& wait) {
+  return std::max<Nanos>(0, wait.deadline - monotonic_now()) / 4 * 3;
+}
+
+}  // namespace kvstore

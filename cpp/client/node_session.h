@@ -1,0 +1,219 @@
+// A client's session with one node or master: the handshake, a pool of connections, and the
+// releases and aborts that are still owed.
+//
+// Life: connect() → any number of Exchanges → end(). A lost node is tried again with exponential
+//   backoff. A node that comes back under another epoch begins a new *incarnation*; leases and
+//   grants of an older one are gone. A node that misses a deadline is *silent* until the keeper has
+//   had an answer. Meanwhile matches skip it, and other calls wait until it has been silent for a
+//   call's usual timeout; then the circuit opens and they fail at once.
+// Threads: any; the keeper's threads do the upkeep.
+// Owns: its connections, and the mapping, which leases and views hold too.
+#pragma once
+
+#include <atomic>
+#include <condition_variable>
+#include <memory>
+#include <mutex>
+#include <string>
+#include <vector>
+
+#include "client/keeper.h"
+#include "client/link.h"
+#include "client/mapping.h"
+#include "client/window.h"
+
+namespace kvstore {
+
+enum class PathKind : uint8_t { kAuto, kShm, kTcp, kUcx };
+
+struct ClientOptions {
+  Address address;
+  std::string token;
+  std::string record;  // of the namespace
+  uint64_t part_bytes = 0;
+  PathKind path = PathKind::kAuto;
+  unsigned connections = 4;  // for one large batch
+  Nanos timeout = 1'000 * kMillisecond;
+  Nanos locate = 100 * kMillisecond;  // the timeout of a match, which a scheduler waits for
+  bool wait = true;                   // If false, the node may come up after connect().
+  unsigned replicas = 1;              // in a cluster: how many nodes each put goes to
+};
+
+class NodeSession {
+ public:
+  // Returns null, with `failed` (kRefused, or another reason) and a message for the user.
+  static std::shared_ptr<NodeSession> connect(const ClientOptions& options,
+                                              std::shared_ptr<Keeper> keeper, Io* failed,
+                                              std::string* error);
+  ~NodeSession() { end(); }
+
+  const ClientOptions& options() const { return options_; }
+  bool handshake_done() const { return incarnation_.load() > 0; }
+  bool master() const { return master_.load(); }
+  bool shares_memory() const { return shares_memory_.load(); }  // constant after the handshake
+  std::string reason() const;  // why no memory is shared, or the handshake failed; else empty
+  bool refused() const;        // The node has refused every handshake so far.
+  bool silent() const;         // for longer than a match may take
+  bool answers() const;        // as far as is known
+  bool nobody_there() const;   // Nobody listens at its address any more.
+  std::string last_error() const;
+  // Bounds a call that has no deadline of its own.
+  Patience default_wait(Nanos timeout = 0) const {
+    return {monotonic_now() + (timeout > 0 ? timeout : options_.timeout), &ending_};
+  }
+  // Bounds a release or an abort: a node that is silent already is not waited for again.
+  Patience cleanup_wait() const;
+
+  // Sends one request and reads its reply. With `retry` it is sent again if the connection is lost.
+  template <class Message, class Answer>
+  Io ask(const Message& message, Answer* answer, const Patience& wait, bool retry,
+         uint64_t* incarnation = nullptr);
+
+  void send_release(uint64_t lease, uint64_t incarnation);  // It stays owed if it cannot be sent.
+  void owe_release(uint64_t lease, uint64_t incarnation);
+  void owe_abort(const Id& attempt, uint64_t incarnation);
+
+  uint64_t incarnation() const { return incarnation_.load(); }
+  uint64_t pool_bytes() const { return pool_bytes_.load(); }
+  uint64_t view_bytes_max() const { return view_bytes_max_.load(); }
+  // These two return null if that incarnation is over, or uses another path.
+  std::shared_ptr<Mapping> mapping(uint64_t incarnation) const;
+  std::shared_ptr<Window> window(uint64_t incarnation) const;
+  void wake_keeper() { keeper_->wake(this); }
+  uint32_t version() const { return version_.load(); }
+  void saw_version(uint32_t version, uint64_t incarnation);
+
+  void leave(bool views_open);  // Gives up every grant and copying lease; views stay.
+  void end();                   // Several threads may call it at once.
+
+ private:
+  friend class Exchange;
+  struct Connection {
+    std::unique_ptr<Link> link;
+    uint64_t incarnation = 0;
+    explicit operator bool() const { return link != nullptr; }
+  };
+  struct Debt {
+    Id attempt;          // to abort
+    uint64_t lease = 0;  // to release, if not zero
+    uint64_t incarnation = 0;
+  };
+  struct Handshake {
+    std::unique_ptr<Link> control;
+    Address address;  // of the data connections
+    bool shares_memory = false;
+    std::string reason;  // why not
+    std::shared_ptr<Window> window;
+  };
+  NodeSession(const ClientOptions& options, std::shared_ptr<Keeper> keeper)
+      : options_(options), keeper_(std::move(keeper)) {}
+  Link::Wanted wanted(const Address& address, bool wants_memory) const;
+  Handshake handshake(const Patience& wait, Io* failed, std::string* error);
+  Io open_window(Handshake* opened, const Patience& wait, std::string* error);
+  bool install(Handshake opened, std::string* error);
+  bool ensure_session(const Patience& wait, Io* failed);
+  Connection open_connection(const Patience& wait, Io* failed, wire::Why* why);
+  Connection take(const Patience& wait, Io* failed, bool check);
+  void give(Connection connection, bool reusable);
+  void suspect(Nanos since);                // REQUIRES: mutex_
+  void send_releases(Link& control) const;  // REQUIRES: mutex_
+  // The keeper's round, and its steps.
+  Keeper::State upkeep();
+  void probe();
+  void unmap_retired();
+  bool pay_debts(const Patience& wait);
+  bool populate();
+
+  const ClientOptions options_;
+  const std::shared_ptr<Keeper> keeper_;
+  std::atomic<bool> shares_memory_{false};
+  std::atomic<bool> master_{false};
+  std::atomic<bool> ending_{false};
+  std::atomic<uint64_t> incarnation_{0};
+  std::atomic<uint64_t> pool_bytes_{UINT64_MAX};  // until the handshake
+  std::atomic<uint64_t> view_bytes_max_{0};
+  std::atomic<uint32_t> version_{0};
+
+  std::once_flag ended_;
+  mutable std::mutex mutex_;
+  // Guarded by mutex_.
+  std::unique_ptr<Link> control_;
+  bool connecting_ = false;  // One thread is in the handshake.
+  bool refused_ = false;     // The last handshake was refused.
+  unsigned failures_ = 0;    // in a row
+  Nanos next_try_ = 0;
+  Nanos silent_since_ = 0;  // It is zero while the node answers.
+  Nanos circuit_opens_at_ = 0;
+  Id session_;
+  uint64_t epoch_ = 0;
+  Address address_;
+  std::shared_ptr<Mapping> mapping_;
+  std::shared_ptr<Window> window_;
+  std::vector<std::shared_ptr<Mapping>> retired_;  // of nodes that are dead
+  std::vector<std::unique_ptr<Link>> idle_;
+  unsigned num_out_ = 0;
+  std::vector<Debt> debts_;
+  std::string last_error_;
+  std::string reason_;
+  std::condition_variable given_;  // A connection came back, or a handshake ended.
+};
+
+// Requests and their replies on one pooled connection. After the first failure every step does
+// nothing. The connection goes back to the pool only if all steps succeeded.
+// Threads: one.
+class Exchange {
+ public:
+  // `check` passes over connections that the node has closed; who retries need not pay for that.
+  Exchange(NodeSession& session, const Patience& patience, bool check = true)
+      : wait(patience), session_(session), connection_(session.take(wait, &io_, check)) {
+    if (!connection_) fail();
+  }
+  ~Exchange() { finish(); }
+  Exchange(const Exchange&) = delete;
+  Exchange& operator=(const Exchange&) = delete;
+
+  template <class Message, class... Payload>
+  bool send(const Message& message, Payload... payload) {
+    return ok() && step(connection_.link->say(message, wait, payload...));
+  }
+  bool send_payload(std::span<iovec> pieces) {
+    return ok() && step(connection_.link->send_payload(pieces, wait));
+  }
+  template <class Answer>
+  bool receive(Answer* answer) {
+    return ok() && step(connection_.link->hear(answer, wait));
+  }
+  bool receive_payload(std::span<iovec> pieces) {
+    return ok() && step(connection_.link->receive_payload(pieces, wait));
+  }
+  uint64_t payload_bytes() const { return connection_.link->payload_bytes(); }
+  uint64_t incarnation() const { return connection_.incarnation; }
+  bool ok() const { return io_ == Io::kDone; }
+  void fail() { io_ = ok() ? Io::kLost : io_; }  // The reply makes no sense.
+  Io finish() {
+    session_.give({std::move(connection_.link), incarnation()}, ok());
+    return io_;
+  }
+
+  Patience wait;  // It bounds the steps from now on.
+
+ private:
+  bool step(Io io) { return (io_ = io) == Io::kDone; }
+  NodeSession& session_;
+  Io io_ = Io::kDone;
+  NodeSession::Connection connection_;
+};
+
+template <class Message, class Answer>
+Io NodeSession::ask(const Message& message, Answer* answer, const Patience& wait, bool retry,
+                    uint64_t* incarnation) {
+  Exchange exchange(*this, wait, !retry);
+  if (!exchange.ok()) return exchange.finish();
+  if (incarnation != nullptr) *incarnation = exchange.incarnation();
+  exchange.send(message);
+  exchange.receive(answer);
+  const Io io = exchange.finish();
+  return io == Io::kLost && retry ? ask(message, answer, wait, false, incarnation) : io;
+}
+
+}  // namespace kvstore

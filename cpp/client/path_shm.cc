@@ -1,0 +1,100 @@
+// The shared-memory path: the node's memory is mapped here, and the client copies by itself.
+//
+// put: reserve → copy with checksum into the granted slots → commit. A granted slot stays out of
+//   use until commit, abort or this process's death.
+// get: lookup → copy and check → release, without waiting for a reply. A lease that was revoked
+//   during the copy shows in the slot's generation.
+#include <algorithm>
+
+#include "client/node_client.h"
+#include "node/copy_blocks.h"
+
+namespace kvstore {
+namespace {
+
+// So few bytes are quicker inside one message than by two round trips.
+constexpr uint64_t kShmInlineBytes = uint64_t{16} << 10;
+
+// The client trusts no extent that lies outside the mapping.
+bool is_mapped(const Mapping& mapping, const std::vector<Extent>& extents, uint64_t length) {
+  uint64_t bytes = 0;
+  for (const Extent& extent : extents) {
+    if (!mapping.contains(extent) || extent.bytes == 0) return false;
+    bytes += extent.bytes;
+  }
+  return bytes >= length;
+}
+
+bool all_mapped(const RemoteLeases& leases, size_t first, size_t count) {
+  return std::ranges::all_of(std::span(leases.items).subspan(first, count), [&](const auto& item) {
+    return !item || (leases.mapping && is_mapped(*leases.mapping, item->extents, item->length));
+  });
+}
+
+// Returns whether the block's slot has been given to another block since the lookup.
+bool reused(const RemoteLeases& leases, const std::optional<Found>& item) {
+  return item && (!leases.mapping || leases.mapping->generation(item->slot) != item->generation);
+}
+
+class ShmPath final : public DataPath {
+ public:
+  using DataPath::DataPath;
+  const char* name() const override { return "shm"; }
+  bool inlines(const Memories& blocks) const override {
+    return total_bytes(blocks) <= kShmInlineBytes;
+  }
+
+  Status write(RemoteGrants& grants, const Memories& blocks, ByteRange range,
+               const CallLimits& limits) override {
+    if (grants.num_granted() == 0) return Status::kOk;
+    const auto mapping = session_.mapping(grants.incarnation);
+    if (mapping == nullptr) return Status::kUnavailable;  // The node that granted them is gone.
+    const bool first_put = !mapping->has_writable();
+    uint8_t* const memory = mapping->writable();
+    if (memory == nullptr) return Status::kUnavailable;
+    if (first_put) session_.wake_keeper();  // It fills the new mapping's page tables.
+    for (size_t i = 0; i < grants.items.size(); ++i) {
+      const auto& item = grants.items[i];
+      if (grants.statuses[i] == Status::kOk &&
+          !is_mapped(*mapping, item.taken.extents, item.length))
+        return Status::kUnavailable;
+    }
+    return write_blocks(memory, client_.copier(), grants.part_bytes, grants, blocks, range, limits);
+  }
+
+  GetOutcome read(const RemoteLeases& leases, size_t first, const Memories& blocks, ByteRange range,
+                  const CallLimits& limits) override {
+    if (leases.ended || !all_mapped(leases, first, blocks.size()))
+      return GetOutcome::all(blocks.size(), Status::kUnavailable, true);
+    uint8_t* const memory = leases.mapping == nullptr ? nullptr : leases.mapping->readable();
+    GetOutcome outcome =
+        read_blocks(memory, client_.copier(), leases, first, blocks, range, limits);
+    for (size_t i = 0; i < blocks.size() && !outcome.too_small; ++i) {
+      if (reused(leases, leases.items[first + i])) {  // The bytes may be another block's.
+        zero(blocks[i]);
+        outcome.fail(i, Status::kUnavailable);
+        outcome.revoked = true;
+      } else if (outcome.statuses[i] == Status::kCorrupt) {
+        client_.complain(leases, first + i);
+      }
+    }
+    return outcome;
+  }
+
+  bool reads_strides(const RemoteLeases&, ByteRange) const override { return true; }
+  std::optional<bool> still_held(const RemoteLeases& leases) const override {
+    return std::ranges::none_of(leases.items,
+                                [&](const auto& item) { return reused(leases, item); });
+  }
+  bool can_view(const RemoteLeases& leases) const override {
+    return all_mapped(leases, 0, leases.items.size());
+  }
+};
+
+}  // namespace
+
+std::unique_ptr<DataPath> make_shm_path(NodeClient& client) {
+  return std::make_unique<ShmPath>(client);
+}
+
+}  // namespace kvstore

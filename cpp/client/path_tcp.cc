@@ -1,0 +1,415 @@
+// The TCP path: bytes go through sockets, straight between the node's slots and the caller's memory.
+//
+// put: a large put goes in chunks. A chunk is reserve → the granted blocks, with the commit right
+//   behind them.
+// get: one request and its reply. A large batch is spread over several connections.
+#include <algorithm>
+#include <memory>
+#include <thread>
+
+#include "client/node_client.h"
+#include "node/copy_blocks.h"
+#include "values/crc32c.h"
+
+namespace kvstore {
+namespace {
+
+constexpr uint64_t kSliceBytes = uint64_t{1} << 20;          // One system call moves this much.
+constexpr uint64_t kConnectionBytesMin = uint64_t{4} << 20;  // Less is not worth another one.
+constexpr uint64_t kPutChunkBytesMin = uint64_t{2} << 20;
+constexpr uint64_t kPutChunkBytesMax = uint64_t{64} << 20;
+// Requests that are sent ahead must fit the socket's buffer, or both sides would block in sending.
+constexpr uint64_t kPipelineBytes = 4096;
+
+// One payload: the bytes of some blocks in order. It is handed out in slices, and checksummed part
+// by part while a slice is in the cache.
+class Payload {
+ public:
+  // Bytes [first, end) of a block, of which byte `first` is at `offset` in the memory.
+  struct Block {
+    const BlockMemory* memory;
+    uint64_t first;
+    uint64_t end;
+    uint64_t part_bytes;
+    uint64_t offset = 0;
+  };
+  enum class Flow { kOut, kIn };
+  Payload(Flow flow, std::vector<Block> blocks) : flow_(flow), blocks_(std::move(blocks)) {}
+
+  bool finished() const { return at_ == blocks_.size(); }
+  size_t block() const { return at_; }  // The blocks before this one are complete.
+  // Returns the pieces of the next slice, as a span into this object.
+  std::span<iovec> next() {
+    slice_.clear();
+    pieces_.clear();
+    gathered_.clear();
+    uint64_t bytes = 0;
+    while (bytes < kSliceBytes && !finished()) {
+      const Block& block = blocks_[at_];
+      if (!cursor_) {
+        cursor_.emplace(*block.memory, block.offset);
+        position_ = block.first;
+      }
+      if (block.memory->in_small_pieces()) {
+        bytes += add_gathered(block, bytes);
+      } else {
+        bytes += add(block, cursor_->next(std::min(to_part_end(block), kSliceBytes - bytes)));
+      }
+      if (position_ < block.end) continue;
+      cursor_.reset();
+      ++at_;
+    }
+    given_ = pieces_;
+    return given_;
+  }
+  // Calls use(block, part, checksum) for each part that ends in the slice that next() gave.
+  template <class Use>
+  void check(Use&& use) {
+    for (size_t i = 0; i < slice_.size(); ++i) {
+      crc_ = crc32c(crc_, pieces_[i].iov_base, pieces_[i].iov_len);
+      if (!slice_[i].ends_part) continue;
+      use(slice_[i].block, slice_[i].part, crc_);
+      crc_ = 0;
+    }
+    for (Gathered& one : gathered_) one.theirs.scatter(one.ours.data(), one.ours.size());
+  }
+
+ private:
+  struct Piece {
+    size_t block;
+    uint64_t part;
+    bool ends_part;
+  };
+  // These bytes arrive in the bounce buffer and are scattered from there.
+  struct Gathered {
+    MemoryCursor theirs;
+    std::span<const uint8_t> ours;
+  };
+  uint64_t to_part_end(const Block& block) const {
+    return std::min(block.end - position_, block.part_bytes - position_ % block.part_bytes);
+  }
+  uint64_t add(const Block& block, std::span<uint8_t> piece) {
+    const bool ends_part = piece.size() == to_part_end(block);
+    pieces_.push_back({piece.data(), piece.size()});
+    slice_.push_back({at_, position_ / block.part_bytes, ends_part});
+    position_ += piece.size();
+    return piece.size();
+  }
+  // A system call with thousands of tiny pieces is slow, so they go through a bounce buffer.
+  uint64_t add_gathered(const Block& block, uint64_t used) {
+    if (!bounce_) bounce_ = std::make_unique_for_overwrite<uint8_t[]>(kSliceBytes);
+    const uint64_t bytes = std::min(block.end - position_, kSliceBytes - used);
+    std::span<uint8_t> ours(&bounce_[used], bytes);
+    MemoryCursor theirs(*block.memory, block.offset + position_ - block.first);
+    if (flow_ == Flow::kOut) {
+      theirs.gather(ours.data(), bytes);
+    } else {
+      gathered_.push_back({theirs, ours});
+    }
+    while (!ours.empty())
+      ours = ours.subspan(add(block, ours.first(std::min(ours.size(), to_part_end(block)))));
+    return bytes;
+  }
+  const Flow flow_;
+  const std::vector<Block> blocks_;
+  size_t at_ = 0;
+  std::optional<MemoryCursor> cursor_;
+  uint64_t position_ = 0;
+  std::vector<iovec> pieces_, given_;  // The socket calls consume `given_`.
+  std::vector<Piece> slice_;
+  std::vector<Gathered> gathered_;
+  std::unique_ptr<uint8_t[]> bounce_;
+  uint32_t crc_ = 0;
+};
+
+std::vector<uint32_t> granted_items(const GrantBatch& grants) {
+  std::vector<uint32_t> items;
+  for (size_t i = 0; i < grants.items.size(); ++i) {
+    if (grants.statuses[i] == Status::kOk) items.push_back(static_cast<uint32_t>(i));
+  }
+  return items;
+}
+
+uint64_t bytes_of(const GrantBatch& grants, std::span<const uint32_t> items, ByteRange range) {
+  uint64_t bytes = 0;
+  for (const uint32_t item : items) bytes += range.size(grants.items[item].length);
+  return bytes;
+}
+
+// Sends a Write and its payload and notes the checksums; it does not wait for the reply.
+bool send_blocks(Exchange& exchange, GrantBatch& grants, std::span<const uint32_t> items,
+                 const Memories& blocks, ByteRange range, const CallLimits& limits) {
+  std::vector<Payload::Block> sent;
+  sent.reserve(items.size());
+  for (const uint32_t item : items)
+    sent.push_back(
+        {&blocks[item], range.first, range.end(grants.items[item].length), grants.part_bytes});
+  exchange.send(wire::Write{grants.id, {items.begin(), items.end()}, range.first, range.bytes},
+                bytes_of(grants, items, range));
+  for (Payload payload(Payload::Flow::kOut, std::move(sent));
+       exchange.ok() && !payload.finished();) {
+    limits.yield_to_loads();
+    const std::span<iovec> pieces = payload.next();
+    payload.check([&](size_t block, uint64_t part, uint32_t crc) {
+      grants.items[items[block]].parts[part] = crc;
+    });
+    exchange.send_payload(pieces);
+  }
+  return exchange.ok();
+}
+
+// Receives one Blocks reply into `blocks`, at `offset` of each, and adds it to `outcome`, whose
+// statuses begin as kOk. The reply must begin within `exchange.wait`, and end within `copy_wait`.
+void receive_blocks(Exchange& exchange, std::span<const BlockMemory> blocks, ByteRange range,
+                    uint64_t offset, const Patience& copy_wait, GetOutcome* outcome) {
+  wire::Blocks answer;
+  std::vector<Payload::Block> coming;
+  std::vector<size_t> whose;
+  uint64_t bytes = 0;
+  bool valid = exchange.receive(&answer) && answer.blocks.size() == blocks.size();
+  for (size_t i = 0; valid && i < blocks.size(); ++i) {
+    const wire::SentBlock& block = answer.blocks[i];
+    if (block.status != Status::kOk) outcome->statuses[i] = block.status;
+    outcome->revoked |= block.status == Status::kUnavailable;
+    if (block.status != Status::kOk || answer.any_too_small) continue;
+    valid = block.part_bytes > 0 && range.first < block.length;
+    if (!valid) break;
+    const uint64_t end = range.end(block.length);
+    const uint64_t parts = (end - 1) / block.part_bytes - range.first / block.part_bytes + 1;
+    valid = end - range.first <= blocks[i].bytes() - offset && block.parts.size() == parts;
+    coming.push_back({&blocks[i], range.first, end, block.part_bytes, offset});
+    whose.push_back(i);
+    bytes += end - range.first;
+  }
+  if (!valid || exchange.payload_bytes() != bytes) {
+    exchange.fail();
+    std::ranges::fill(outcome->statuses, status_of(exchange.finish()));
+    return;
+  }
+  if (answer.any_too_small && answer.too_small < blocks.size())
+    outcome->too_small = {answer.too_small, answer.blocks[answer.too_small].length};
+  for (const size_t i : whose) outcome->bytes[i] += range.size(answer.blocks[i].length);
+  exchange.wait = copy_wait;
+  for (Payload payload(Payload::Flow::kIn, std::move(coming)); !payload.finished();) {
+    const size_t incomplete = payload.block();
+    if (!exchange.receive_payload(payload.next())) {
+      const Status failed = status_of(exchange.finish());
+      for (const size_t i : std::span(whose).subspan(incomplete)) outcome->statuses[i] = failed;
+      return;
+    }
+    payload.check([&](size_t block, uint64_t part, uint32_t crc) {
+      const wire::SentBlock& sent = answer.blocks[whose[block]];
+      if (sent.parts[part - range.first / sent.part_bytes] != crc)
+        outcome->statuses[whose[block]] = Status::kCorrupt;
+    });
+  }
+}
+
+class TcpPath final : public DataPath {
+ public:
+  using DataPath::DataPath;
+  const char* name() const override { return "tcp"; }
+
+  // ---- put
+
+  PutOutcome put(const PutRequest& request, const Memories& blocks,
+                 const CallLimits& limits) override {
+    if (!blocks.empty() && total_bytes(blocks) < kPutChunkBytesMin)
+      return client_.put_chunk(request, blocks, limits);
+    std::vector<uint64_t> to_send(request.lengths.begin(), request.lengths.end());
+    bool asked = false;
+    const auto end_of = [&](size_t first) {
+      return chunk_end(to_send, first, chunk_bytes(limits));
+    };
+    return put_in_chunks(request, limits, end_of,
+                         [&](auto& chunk, size_t first, size_t end, auto& own) {
+                           const Nanos began = monotonic_now();
+                           const Memories some = slice(blocks, first, end);
+                           PutOutcome done = client_.put_chunk(chunk, some, own);
+                           if (std::ranges::count(done.statuses, Status::kOk) == std::ssize(some))
+                             put_rate_.store(static_cast<double>(total_bytes(some)) /
+                                             static_cast<double>(monotonic_now() - began + 1));
+                           if (own.passed()) {
+                             put_rate_.store(0);
+                           } else if (done.statuses.back() == Status::kExists &&
+                                      end < blocks.size() && !std::exchange(asked, true)) {
+                             zero_held(request.keys.subspan(request.skip), to_send, own);
+                           }
+                           return done;
+                         });
+  }
+
+  // On a single connection the commit follows the bytes without waiting for their reply.
+  PutOutcome write_and_commit(RemoteGrants& grants, const Memories& blocks,
+                              const CallLimits& limits) override {
+    const std::vector<uint32_t> items = granted_items(grants);
+    if (items.empty() || early_end(limits) != Status::kOk ||
+        num_connections(bytes_of(grants, items, {}), items.size()) > 1)
+      return DataPath::write_and_commit(grants, blocks, limits);
+    wire::Written written;
+    wire::PutDone done;
+    Exchange exchange(session_, client_.copy_wait(limits));
+    bool committing = send_blocks(exchange, grants, items, blocks, {}, limits);
+    if (committing) exchange.send(commit_message(grants, blocks.size(), Status::kCancelled));
+    exchange.wait.deadline += CallLimits::kLate;
+    exchange.receive(&written);
+    exchange.receive(&done);
+    const Io io = exchange.finish();
+    if (io == Io::kTimedOut && committing) {  // An abort that overtakes the commit settles it.
+      const Patience brief{monotonic_now() + CallLimits::kLate, limits.cancelled};
+      wire::Commit abort;
+      abort.attempt = grants.id;
+      committing = session_.ask(abort, &done, brief, false) != Io::kDone || !done.known;
+    }
+    return client_.finish_put(grants, committing ? blocks.size() : 0, io, std::move(done));
+  }
+
+  Status write(RemoteGrants& grants, const Memories& blocks, ByteRange range,
+               const CallLimits& limits) override {
+    if (const Status early = early_end(limits); early != Status::kOk) return early;
+    const std::vector<uint32_t> items = granted_items(grants);
+    const Patience wait = client_.copy_wait(limits);
+    std::atomic<Io> failed{Io::kDone};
+    spread(bytes_of(grants, items, range), items.size(), [&](size_t first, size_t count) {
+      wire::Written written;
+      Exchange exchange(session_, wait);
+      send_blocks(exchange, grants, std::span(items).subspan(first, count), blocks, range, limits);
+      if (exchange.receive(&written) && written.status != Status::kOk) exchange.fail();
+      if (!exchange.ok()) failed.store(exchange.finish());
+    });
+    if (failed.load() == Io::kDone) return Status::kOk;
+    // Nobody knows what has arrived, so nothing counts as written.
+    for (const uint32_t item : items) std::ranges::fill(grants.items[item].parts, std::nullopt);
+    return status_of(failed.load());
+  }
+
+  // ---- get
+
+  GetOutcome get(std::span<const BlockKey> keys, const Memories& blocks, ByteRange range,
+                 const CallLimits& limits) override {
+    if (range.stride != 0) return DataPath::get(keys, blocks, range, limits);
+    GetOutcome outcome = fetch(blocks, {}, 1, limits, [&](size_t first, auto room, ByteRange) {
+      const auto some = keys.subspan(first, room.size());
+      return wire::Get{
+          {some.begin(), some.end()}, std::move(room), ssd_wait(client_.reply_wait(limits))};
+    });
+    for (size_t i = 0; i < keys.size(); ++i) {
+      if (outcome.statuses[i] != Status::kCorrupt) continue;
+      Io io = Io::kDone;  // A complaint names a lease, and a Get leaves none.
+      const auto leases = client_.lease(keys.subspan(i, 1), 0, false, session_.default_wait(), &io);
+      if (leases->id == 0) continue;
+      client_.complain(*leases, 0);
+      session_.send_release(leases->id, leases->incarnation);
+    }
+    return outcome;
+  }
+
+  GetOutcome read(const RemoteLeases& leases, size_t first, const Memories& blocks, ByteRange range,
+                  const CallLimits& limits) override {
+    if (leases.ended || leases.incarnation != session_.incarnation())
+      return GetOutcome::all(blocks.size(), Status::kUnavailable, !blocks.empty());
+    const uint64_t ranges = range.stride == 0 ? 1 : range.num_ranges(common_length(leases));
+    GetOutcome outcome = GetOutcome::all(blocks.size(), Status::kMiss);
+    outcome.too_small = find_too_small(leases, first, blocks, range);
+    if (outcome.too_small) return outcome;
+    outcome = fetch(blocks, range, ranges, limits, [&](size_t from, auto room, ByteRange one) {
+      return wire::Read{leases.id, static_cast<uint32_t>(first + from), std::move(room), one.first,
+                        one.bytes};
+    });
+    for (size_t i = 0; i < blocks.size(); ++i) {
+      if (outcome.statuses[i] == Status::kCorrupt) client_.complain(leases, first + i);
+    }
+    return outcome;
+  }
+
+  // A Read names the same range of all blocks, so they need the same number of strides.
+  bool reads_strides(const RemoteLeases& leases, ByteRange range) const override {
+    return common_length(leases) >= range.stride;
+  }
+
+ private:
+  // Returns zero unless all leased blocks have one length.
+  static uint64_t common_length(const RemoteLeases& leases) {
+    uint64_t length = 0;
+    for (const auto& item : leases.items) {
+      if (item && length != 0 && item->length != length) return 0;
+      if (item) length = item->length;
+    }
+    return length;
+  }
+
+  // A chunk takes an eighth of the time that is left, at the rate of the last puts.
+  uint64_t chunk_bytes(const CallLimits& limits) const {
+    const double bytes =
+        static_cast<double>(limits.deadline - monotonic_now()) / 8 * put_rate_.load();
+    return static_cast<uint64_t>(std::clamp<double>(bytes, kPutChunkBytesMin, kPutChunkBytesMax));
+  }
+
+  // Blocks that the node holds take no time, so any number of them fit into one chunk. Without a
+  // reply the chunks stay small, and the next one reports the failure.
+  void zero_held(std::span<const BlockKey> keys, std::span<uint64_t> to_send,
+                 const CallLimits& limits) {
+    wire::Held answer;
+    session_.ask(wire::Exists{{keys.begin(), keys.end()}}, &answer, client_.reply_wait(limits),
+                 true);
+    for (size_t i = 0; answer.held.size() == to_send.size() && i < to_send.size(); ++i) {
+      if (answer.held[i] != 0) to_send[i] = 0;
+    }
+  }
+
+  size_t num_connections(uint64_t bytes, size_t items) const {
+    static const size_t cores = std::max(1U, std::thread::hardware_concurrency() / 2);
+    const size_t most = std::min<size_t>(cores, session_.options().connections);
+    return std::clamp<size_t>(std::min<size_t>(bytes / kConnectionBytesMin, items), 1, most);
+  }
+
+  // Calls work(first, count) for each connection's share of the items, in parallel.
+  void spread(uint64_t bytes, size_t items, const std::function<void(size_t, size_t)>& work) {
+    const size_t shares = num_connections(bytes, items);
+    client_.copier().run(shares, shares == 1, [&](size_t share) {
+      const size_t first = items * share / shares, end = items * (share + 1) / shares;
+      if (first < end) work(first, end - first);
+    });
+  }
+
+  // Fills the blocks by one request for each of the `ranges`; the requests are pipelined.
+  // request(first, room, range) makes the one for the blocks from `first` on.
+  template <class MakeRequest>
+  GetOutcome fetch(const Memories& blocks, ByteRange range, uint64_t ranges,
+                   const CallLimits& limits, MakeRequest&& request) {
+    GetOutcome outcome = GetOutcome::all(blocks.size(), Status::kUnavailable);
+    const Patience copy_wait = client_.copy_wait(limits);
+    const std::vector<uint64_t> room = lengths_of(blocks);
+    std::mutex merging;
+    spread(total_bytes(blocks), blocks.size(), [&](size_t first, size_t count) {
+      const auto own = std::span(blocks).subspan(first, count);
+      GetOutcome part = GetOutcome::all(count, Status::kOk);
+      Patience wait = copy_wait;  // The reply's time starts here: the share may have had to wait.
+      wait.deadline = std::min(wait.deadline, client_.reply_wait(limits).deadline);
+      Exchange exchange(session_, wait);
+      const uint64_t ahead = 1 + kPipelineBytes / (64 + count * sizeof(uint64_t));
+      for (uint64_t k = 0, sent = 0; k < ranges; ++k) {
+        for (; sent < std::min(ranges, k + ahead); ++sent)
+          exchange.send(request(first, slice(room, first, first + count), range.nth(sent)));
+        receive_blocks(exchange, own, range.nth(k), k * range.bytes, copy_wait, &part);
+      }
+      exchange.finish();
+      for (size_t i = 0; i < count; ++i) {  // A block that is not whole is not handed out.
+        if (part.statuses[i] != Status::kOk && std::exchange(part.bytes[i], 0) > 0) zero(own[i]);
+      }
+      const std::lock_guard lock(merging);
+      outcome.merge(first, part);
+    });
+    return outcome;
+  }
+
+  std::atomic<double> put_rate_{0};  // in bytes a nanosecond; it is zero until it is known
+};
+
+}  // namespace
+
+std::unique_ptr<DataPath> make_tcp_path(NodeClient& client) {
+  return std::make_unique<TcpPath>(client);
+}
+
+}  // namespace kvstore

@@ -1,0 +1,156 @@
+#include "node/transport.h"
+
+#include <chrono>
+#include <thread>
+
+namespace kvstore {
+namespace {
+
+constexpr std::chrono::microseconds kYieldPoll{500};
+
+// Moves the deadline of every transfer that has an idle timeout, unless the node did not answer.
+void note_progress(const CallLimits& limits, Status last) {
+  if (limits.traffic != nullptr && last <= Status::kMiss)
+    limits.traffic->last_progress.store(monotonic_now());
+}
+
+void append(PutOutcome chunk, PutOutcome* all) {
+  if (all->statuses.empty()) {
+    *all = std::move(chunk);
+    return;
+  }
+  all->statuses.insert(all->statuses.end(), chunk.statuses.begin(), chunk.statuses.end());
+  all->stale |= chunk.stale;
+  all->visible &= chunk.visible;
+  all->replicas = std::min(all->replicas, chunk.replicas);
+  if (all->message.empty()) all->message = std::move(chunk.message);
+  if (!chunk.node.empty()) all->node = std::move(chunk.node);
+}
+
+}  // namespace
+
+CallLimits CallLimits::for_copy() const {
+  CallLimits limits = *this;
+  if (passed()) limits.deadline += kLate;
+  return limits;
+}
+
+CallLimits CallLimits::for_chunk() const {
+  CallLimits limits = *this;
+  if (std::exchange(limits.idle_timeout, 0) != 0)
+    limits.deadline = std::max(deadline, later(traffic->last_progress.load(), idle_timeout));
+  return limits;
+}
+
+void CallLimits::yield_to_loads() const {
+  while (must_yield() && !stopped()) std::this_thread::sleep_for(kYieldPoll);
+}
+
+void GetOutcome::merge(size_t first, const GetOutcome& part) {
+  std::ranges::copy(part.statuses, statuses.begin() + static_cast<ptrdiff_t>(first));
+  std::ranges::copy(part.bytes, bytes.begin() + static_cast<ptrdiff_t>(first));
+  revoked |= part.revoked;
+  if (part.too_small && !too_small)
+    too_small = {first + part.too_small->first, part.too_small->second};
+}
+
+// ---- put: reserve → write → commit | abort -----------------------------------------------------
+
+PutOutcome Transport::put(const PutRequest& request, const std::vector<BlockMemory>& blocks,
+                          const CallLimits& limits) {
+  const auto grants = reserve(request, limits);
+  reserve_more(*grants, request.chain, limits);
+  PutOutcome outcome = write_and_commit(*grants, blocks, limits.for_copy());
+  if (limits.stopped()) outcome.cancel_rest();
+  return outcome;
+}
+
+PutOutcome Transport::write_and_commit(GrantBatch& grants, const std::vector<BlockMemory>& blocks,
+                                       const CallLimits& limits) {
+  const Status written = write(grants, blocks, {}, limits);
+  return commit(grants, grants.num_kept(written), written);
+}
+
+// ---- calls in chunks ---------------------------------------------------------------------------
+
+size_t chunk_end(std::span<const uint64_t> lengths, size_t first, uint64_t bytes_max) {
+  uint64_t bytes = lengths[first];
+  size_t end = first + 1;
+  while (end < lengths.size() && bytes + lengths[end] <= bytes_max) bytes += lengths[end++];
+  return end;
+}
+
+std::vector<uint64_t> lengths_of(const std::vector<BlockMemory>& blocks) {
+  std::vector<uint64_t> lengths;
+  lengths.reserve(blocks.size());
+  for (const BlockMemory& block : blocks) lengths.push_back(block.bytes());
+  return lengths;
+}
+
+uint64_t total_bytes(const std::vector<BlockMemory>& blocks) {
+  uint64_t bytes = 0;
+  for (const BlockMemory& block : blocks) bytes += block.bytes();
+  return bytes;
+}
+
+PutRequest slice(const PutRequest& request, size_t first, size_t end) {
+  PutRequest part = request;
+  part.keys = request.keys.first(request.skip + end);
+  part.skip = request.skip + first;
+  part.lengths = request.lengths.subspan(first, end - first);
+  if (!request.texts.empty()) part.texts = request.texts.first(part.keys.size());
+  return part;
+}
+
+PutOutcome put_in_chunks(const PutRequest& request, const CallLimits& limits,
+                         const ChunkEnd& end_of, const PutChunk& put_chunk) {
+  const size_t count = request.lengths.size();
+  PutOutcome all;
+  CallLimits left = limits;
+  for (size_t first = 0, end = 0; first < count; first = end) {
+    end = end_of(first);
+    PutRequest chunk = slice(request, first, end);
+    if (chunk.node.empty()) chunk.node = all.node;  // In a cluster the chunks stay together.
+    const CallLimits own = left.for_chunk();
+    PutOutcome done = put_chunk(chunk, first, end, own);
+    Status rest = done.statuses.back();
+    // If the chunk before has been evicted already, the pool cannot hold the whole chain.
+    if (request.chain && first > 0 && !done.parent_held && rest <= Status::kExists)
+      rest = Status::kOutOfSpace;
+    append(std::move(done), &all);
+    note_progress(limits, rest);
+    if (rest == Status::kOutOfSpace && !request.chain) {
+      left.deadline = limits.for_chunk().for_copy().deadline;
+      left.waits = false;  // Later blocks may fit, but they do not wait for room.
+      continue;
+    }
+    if (rest <= Status::kExists || rest == Status::kCorrupt) {
+      rest = early_end(left.for_chunk());
+    } else if (rest == Status::kOutcomeUnknown) {  // The later blocks were never sent.
+      rest = own.passed() ? Status::kTimedOut : Status::kUnavailable;
+    }
+    if (rest == Status::kOk) continue;
+    if (rest == Status::kTimedOut && end < count) all.message = kPutTimedOut;
+    all.statuses.resize(count, rest);
+    break;
+  }
+  return all;
+}
+
+GetOutcome get_in_chunks(size_t num_blocks, const CallLimits& limits, const ChunkEnd& end_of,
+                         const GetChunk& get_chunk) {
+  GetOutcome all = GetOutcome::all(num_blocks, Status::kUnavailable);
+  for (size_t first = 0, end = 0; first < num_blocks && !all.too_small; first = end) {
+    const CallLimits own = limits.for_chunk();
+    if (const Status early = early_end(own); first > 0 && early != Status::kOk) {
+      all.merge(first, GetOutcome::all(num_blocks - first, early));
+      break;
+    }
+    end = end_of(first);
+    all.merge(first, get_chunk(first, end, own));
+    note_progress(limits, all.statuses[end - 1]);
+  }
+  return all;
+}
+
+}  // namespace kvstore
