@@ -11,12 +11,14 @@
 #include <cstring>
 #include <utility>
 
+#include "values/copy_loop.h"
+
 namespace kvstore {
 namespace {
 
 constexpr size_t kLineBytes = 64;
 
-enum class Way { kGather, kScatter };
+enum class Way { kGather, kScatter, kScatterStreaming };
 
 // `streaming`: past the cache, for whole lines that nobody reads soon. A load into pages with the
 // token first ran 1.3 times as fast. REQUIRES: then `to` on 16 bytes.
@@ -44,7 +46,8 @@ void copy_piece(uint8_t* piece, Ours* ours, size_t bytes) {
   if constexpr (way == Way::kGather) {
     std::memcpy(ours, piece, bytes);
   } else {
-    if (bytes % kLineBytes == 0 && reinterpret_cast<uintptr_t>(piece) % kLineBytes == 0) {
+    if (way == Way::kScatterStreaming && bytes % kLineBytes == 0 &&
+        reinterpret_cast<uintptr_t>(piece) % kLineBytes == 0) {
       for (size_t at = 0; at < bytes; at += 16) store16<true>(piece + at, ours + at);
     } else {
       std::memcpy(piece, ours, bytes);
@@ -104,7 +107,8 @@ void transpose(const PieceMatrix& matrix, Ours* ours) {
   const auto ours_stride = static_cast<int64_t>(matrix.columns * sizeof(T));
   const uint64_t whole = length / side * side;
   const uint64_t line_bytes = length * sizeof(T);
-  const bool dense = matrix.column_stride == static_cast<int64_t>(line_bytes) &&
+  const bool dense = way == Way::kScatterStreaming &&
+                     matrix.column_stride == static_cast<int64_t>(line_bytes) &&
                      (line_bytes | reinterpret_cast<uintptr_t>(matrix.base)) % 16 == 0;
   for (uint64_t first = 0; first < matrix.columns; first += side) {
     uint8_t* line = matrix.base + static_cast<int64_t>(first) * matrix.column_stride;
@@ -190,7 +194,8 @@ void copy_matrix(const PieceMatrix& matrix, Ours* ours) {
 void gather(const PieceMatrix& matrix, uint8_t* ours) { copy_matrix<Way::kGather>(matrix, ours); }
 
 void scatter(const PieceMatrix& matrix, const uint8_t* ours) {
-  copy_matrix<Way::kScatter>(matrix, ours);
+  if (copy_loop() == CopyLoop::kCached) return copy_matrix<Way::kScatter>(matrix, ours);
+  copy_matrix<Way::kScatterStreaming>(matrix, ours);
   finish_stores();
 }
 

@@ -16,6 +16,7 @@
 #include "python/bindings.h"
 #include "python/bindings_arrays.h"
 #include "values/chain.h"
+#include "values/copy_loop.h"
 #include "values/crc32c.h"
 #include "values/sha256.h"
 
@@ -222,6 +223,9 @@ void bind_keys(py::module_& m) {
   m.def("crc32c", &crc32c_of, py::arg("data"), py::arg("crc") = 0);
   m.def("sha256_path", &sha256_path);
   m.def("crc32c_path", &crc32c_path);
+  if (copy_loop_name() == nullptr)
+    throw py::import_error("KVSTORE_COPY_LOOP must be streaming or cached");
+  m.def("copy_loop", &copy_loop_name);
 }
 
 }  // namespace kvstore

@@ -5,6 +5,8 @@
 #include <bit>
 #include <cstring>
 
+#include "values/copy_loop.h"
+
 #if defined(__x86_64__)
 #include <immintrin.h>
 #elif defined(__aarch64__)
@@ -181,7 +183,7 @@ KVSTORE_CRC_TARGET uint32_t crc32c_lanes(uint32_t crc, const void* data, size_t 
 
 #if defined(__x86_64__)
 
-// From here on the target is written past the cache. Measured on Zen 3 over 1 GiB against ordinary
+// From here on the streaming loop writes past the cache. Measured on Zen 3 over 1 GiB against plain
 // stores: 2 KiB 1.05x, 4 KiB 1.25x, 64 KiB 1.4x; with a warm source 1.6x from 2 KiB on. Only where
 // source and target are both warm do ordinary stores win (4 KiB 1.7x, 64 KiB 1.1x), and a pool of
 // blocks is larger than a cache.
@@ -232,7 +234,7 @@ inline size_t lane_lines(size_t bytes) {
 // another thread does to the source. Taking the words out of the vector register also measured
 // faster than loading them again (1 MiB, streaming: 1.3x the best of that, which falls to a tenth
 // where lanes are a multiple of 4 KiB apart).
-template <bool streaming>
+template <bool streaming, int locality>
 KVSTORE_COPY_TARGET uint64_t copy_lanes(uint64_t sum, uint8_t* to, const uint8_t* from,
                                         size_t lines) {
   const size_t lane = lines * kLineBytes;
@@ -241,9 +243,9 @@ KVSTORE_COPY_TARGET uint64_t copy_lanes(uint64_t sum, uint8_t* to, const uint8_t
   uint64_t third = 0;
   for (size_t i = 0; i < lane; i += kLineBytes) {
     const uint8_t* at = from + i + ahead;
-    __builtin_prefetch(at, 0, 0);
-    __builtin_prefetch(at + lane, 0, 0);
-    __builtin_prefetch(at + 2 * lane, 0, 0);
+    __builtin_prefetch(at, 0, locality);
+    __builtin_prefetch(at + lane, 0, locality);
+    __builtin_prefetch(at + 2 * lane, 0, locality);
 #pragma GCC unroll 2
     for (size_t j = i; j < i + kLineBytes; j += 32) {
       const __m256i a = load32(from + j);
@@ -276,7 +278,7 @@ KVSTORE_COPY_TARGET uint64_t copy_end(uint64_t sum, uint8_t* to, const uint8_t* 
   return sum;
 }
 
-template <bool streaming>
+template <bool streaming, int locality>
 KVSTORE_COPY_TARGET uint32_t copy_avx(uint32_t crc, uint8_t* to, const uint8_t* from,
                                       size_t bytes) {
   uint64_t sum = ~crc;
@@ -288,7 +290,7 @@ KVSTORE_COPY_TARGET uint32_t copy_avx(uint32_t crc, uint8_t* to, const uint8_t* 
   while (bytes >= 3 * kLineBytes) {
     const size_t lines = lane_lines(bytes);
     const size_t step = 3 * lines * kLineBytes;
-    sum = copy_lanes<streaming>(sum, to, from, lines);
+    sum = copy_lanes<streaming, locality>(sum, to, from, lines);
     to += step, from += step, bytes -= step;
   }
   if constexpr (streaming) {  // an ordinary store would fetch the line it ends in
@@ -306,11 +308,17 @@ KVSTORE_COPY_TARGET uint32_t copy_avx(uint32_t crc, uint8_t* to, const uint8_t* 
   return ~static_cast<uint32_t>(sum);
 }
 
+// These are the localities of __builtin_prefetch.
+constexpr int kPrefetchNta = 0;
+constexpr int kPrefetchT1 = 2;
+
+template <CopyLoop loop>
 uint32_t copy_crc32c_avx(uint32_t crc, void* target, const void* source, size_t bytes) {
   auto* to = static_cast<uint8_t*>(target);
   auto* from = static_cast<const uint8_t*>(source);
-  return bytes >= kStreamBytesMin ? copy_avx<true>(crc, to, from, bytes)
-                                  : copy_avx<false>(crc, to, from, bytes);
+  if (loop == CopyLoop::kCached) return copy_avx<false, kPrefetchT1>(crc, to, from, bytes);
+  return bytes >= kStreamBytesMin ? copy_avx<true, kPrefetchNta>(crc, to, from, bytes)
+                                  : copy_avx<false, kPrefetchNta>(crc, to, from, bytes);
 }
 
 #endif
@@ -326,8 +334,10 @@ struct CrcPath {
 CrcPath choose_crc_path() {
 #if defined(__x86_64__)
   if (__builtin_cpu_supports("sse4.2") && __builtin_cpu_supports("pclmul")) {
+    const auto fused = copy_loop() == CopyLoop::kStreaming ? copy_crc32c_avx<CopyLoop::kStreaming>
+                                                           : copy_crc32c_avx<CopyLoop::kCached>;
     return {"sse4.2", crc32c_lanes,
-            __builtin_cpu_supports("avx") ? copy_crc32c_avx : copy_in_pieces<crc32c_lanes>};
+            __builtin_cpu_supports("avx") ? fused : copy_in_pieces<crc32c_lanes>};
   }
 #elif defined(__aarch64__)
   const unsigned long capabilities = getauxval(AT_HWCAP);

@@ -10,8 +10,8 @@ namespace kvstore {
 // Continues `crc` (0 to start) over `bytes` bytes. crc32c(crc32c(0, a), b) == crc32c(0, a then b).
 uint32_t crc32c(uint32_t crc, const void* data, size_t bytes);
 
-// Copies and continues `crc` over the same bytes in one pass. Large copies use streaming stores, so
-// the target does not enter the cache; the stores are fenced before it returns.
+// Copies and continues `crc` over the same bytes in one pass. copy_loop() says whether large copies
+// use streaming stores; those are fenced before it returns.
 // REQUIRES: the ranges do not overlap. Any alignment.
 uint32_t copy_crc32c(uint32_t crc, void* target, const void* source, size_t bytes);
 

@@ -73,6 +73,7 @@ def versions() -> Finding:
     """What a bug report should name."""
     python = f"Python {platform.python_version()}, Linux {platform.release()}"
     paths = f"checksums by {_core.crc32c_path()}, digests by {_core.sha256_path()}"
+    paths += f", copies by the {_core.copy_loop()} loop"
     return Finding("versions", "ok", f"kvstore {kvstore.__version__}, {python}; {paths}")
 
 

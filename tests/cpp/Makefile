@@ -62,6 +62,7 @@ all: $(binary) $(gpu) $(card)
 
 check: all
 	$(binary) $(TESTS)
+	for loop in streaming cached; do KVSTORE_COPY_LOOP=$$loop $(binary) -tc='copy_crc32c*,gathered and scattered*' || exit 1; done
 	$(gpu) 4 >/dev/null
 	KVSTORE_GPUDIRECT=1 KVSTORE_UCX_LIBRARY=$(CURDIR)/$(card) $(binary) -sf='*test_serving*,*test_direct*'
 

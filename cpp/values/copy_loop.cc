@@ -1,0 +1,41 @@
+#include "values/copy_loop.h"
+
+#include <cstdlib>
+#include <string_view>
+
+namespace kvstore {
+namespace {
+
+struct CopyChoice {
+  CopyLoop loop;
+  const char* name;
+};
+constexpr CopyChoice kCopyChoices[] = {{CopyLoop::kStreaming, "streaming"},
+                                       {CopyLoop::kCached, "cached"}};
+
+CopyChoice choose_copy_loop() {
+  // NOLINTNEXTLINE(concurrency-mt-unsafe): the bindings call this when they are imported.
+  const char* const forced = std::getenv("KVSTORE_COPY_LOOP");
+  if (forced != nullptr && *forced != '\0') {
+    for (const CopyChoice& choice : kCopyChoices) {
+      if (std::string_view(forced) == choice.name) return choice;
+    }
+    return {CopyLoop::kCached, nullptr};
+  }
+#if defined(__x86_64__)
+  if (__builtin_cpu_is("amd")) return kCopyChoices[0];
+#endif
+  return kCopyChoices[1];
+}
+
+const CopyChoice& copy_choice() {
+  static const CopyChoice chosen = choose_copy_loop();
+  return chosen;
+}
+
+}  // namespace
+
+CopyLoop copy_loop() { return copy_choice().loop; }
+const char* copy_loop_name() { return copy_choice().name; }
+
+}  // namespace kvstore
