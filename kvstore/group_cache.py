@@ -117,7 +117,7 @@ class GroupCache(PageTransfers):
         latent groups. Returns the number of blocks that this worker saves. Raises InvalidArgument
         and BufferBusy as `PagedCache.save` does.
         """
-        spec, timeout_ns = self._keys.spec, self._timeout_ns(timeout)
+        spec = self._keys.spec
         chain, version, _ = resolve_keys(spec, keys)
         # What is put later is younger, so blocks that a window has passed are the first to go.
         passed: list[_Put] = []
@@ -142,7 +142,7 @@ class GroupCache(PageTransfers):
             (prefixes if group.whole_prefix else recent).append(needed)
         puts = passed + prefixes + recent
         for numbers, buffers, row in puts:
-            self._start_save(tag, numbers, buffers, (row, version, []), timeout_ns)
+            self._start_save(tag, numbers, buffers, (row, version, []), timeout)
         if not puts:
             self._nothing_to_move(tag, loads=False)
         return sum(len(numbers) for numbers, _, _ in puts)
@@ -155,7 +155,6 @@ class GroupCache(PageTransfers):
         Returns the number of blocks that this worker loads. If one does not come, `drain` names
         the tag in `failed_loads`. Raises InvalidArgument and BufferBusy as `PagedCache.load` does.
         """
-        timeout_ns = self._timeout_ns(timeout)
         chain, _, _ = resolve_keys(self._keys.spec, keys)
         gets, blocks = [], 0
         for span, numbers in self._own(spans, len(chain)):
@@ -170,7 +169,7 @@ class GroupCache(PageTransfers):
                     buffers = share.pages.buffers(numbers[chosen], True)
                     gets.append((numbers[chosen], buffers, row[span.first + chosen], share.strided))
         for numbers, buffers, row, strided in gets:
-            self._start_load(tag, numbers, buffers, row, timeout_ns, strided)
+            self._start_load(tag, numbers, buffers, row, timeout, strided)
         if not gets:
             self._nothing_to_move(tag, loads=True)
         return blocks

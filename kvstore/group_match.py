@@ -58,7 +58,8 @@ class GroupMatch:
         """The most tokens, counted from the first, that every group can serve; 0 if that is no
         more than `computed`. The result is a multiple of every group's block size.
 
-        computed: leading tokens whose KV the engine has, so that their blocks need not be held.
+        computed: leading tokens whose KV the engine has. Their blocks need not be held, but for
+            those of the first full or latent group, which is matched as a prefix.
         limit: the most tokens to offer. With a group that is neither full nor latent, pass less
             than the prompt's length: its last token cannot be computed again from such a hit.
         lookahead: tokens after the hit whose attention blocks must be held too, for a draft model

@@ -74,7 +74,11 @@ class _UnderWay:
 
 
 class PageTransfers:
-    """The background transfers of one pool of pages: which have ended, and which touch a page."""
+    """The background transfers of one pool of pages: which have ended, and which touch a page.
+
+    A transfer with a `timeout` of its own ends by then. Without one it ends when the store's
+    transfers have made no progress for `timeout_s`, however long it is or has queued.
+    """
 
     def __init__(self, native: _core.Store, transfers: Transfers, timeout_s: float) -> None:
         self._native = native
@@ -89,13 +93,15 @@ class PageTransfers:
         pages: npt.NDArray[np.int64],
         buffers: _core.Buffers,
         keys: tuple[npt.NDArray[np.uint8], int, list[str | bytes]],
-        timeout_ns: int,
+        timeout: float | None,
     ) -> None:
         """The pages are those of the last of `keys`, which are as `resolve_keys` returns them."""
         array, version, texts = keys
         transfer = Transfer(self._transfers, buffers, lambda done: PutResult(*done.put_result()))
-        skip = len(array) - len(pages)
-        self._native.put_async(array, buffers, skip, True, version, texts, timeout_ns, transfer)
+        skip, timeout_ns = len(array) - len(pages), self._timeout_ns(timeout)
+        self._native.put_async(
+            array, buffers, skip, True, version, texts, timeout_ns, transfer, timeout is None
+        )
         self._follow(_UnderWay(tag, False, pages, transfer))
 
     def _start_load(
@@ -104,15 +110,14 @@ class PageTransfers:
         pages: npt.NDArray[np.int64],
         buffers: _core.Buffers,
         array: npt.NDArray[np.uint8],
-        timeout_ns: int,
+        timeout: float | None,
         strided: tuple[int, int, int] | None = None,
     ) -> None:
         transfer = Transfer(
             self._transfers, buffers, lambda done: GetResult(*done.get_result(buffers))
         )
-        self._native.get_async(
-            array, buffers, timeout_ns, transfer, *([strided] if strided else [])
-        )
+        timeout_ns = self._timeout_ns(timeout)
+        self._native.get_async(array, buffers, timeout_ns, transfer, strided, timeout is None)
         self._follow(_UnderWay(tag, True, pages, transfer))
 
     def _nothing_to_move(self, tag: Hashable, *, loads: bool) -> None:
@@ -228,7 +233,7 @@ class PagedCache(PageTransfers):
             return PutResult(
                 *self._native.put(array, buffers, skip_blocks, True, version, texts, timeout_ns)
             )
-        self._start_save(tag, numbers, buffers, (array, version, texts), timeout_ns)
+        self._start_save(tag, numbers, buffers, (array, version, texts), timeout)
         return None
 
     @overload
@@ -267,7 +272,7 @@ class PagedCache(PageTransfers):
         buffers = self._pages.buffers(numbers, True)
         if tag is None:
             return GetResult(*self._native.get(array, buffers, timeout_ns))
-        self._start_load(tag, numbers, buffers, array, timeout_ns)
+        self._start_load(tag, numbers, buffers, array, timeout)
         return None
 
     def __repr__(self) -> str:

@@ -139,10 +139,10 @@ def hit_ratio_of_chats(folder, dram, **options):
         chats, cached, asked = [[] for _ in range(10)], 0, 0
         for turn in range(5):
             for chat, question in zip(chats, prompts(*[250] * 10, seed=turn), strict=True):
-                chat += question
+                chat.extend(question)
                 answer = engine.generate([chat], tokens=6, reset=True)
                 cached, asked = cached + answer["cached"][0], asked + len(chat)
-                chat += answer["tokens"][0]
+                chat.extend(answer["tokens"][0])
         engine.settle()
         return cached / asked, usage(node).taken_bytes
 

@@ -147,7 +147,7 @@ class Engine:
         print(json.dumps([name, arguments]), file=self._lines, flush=True)
         answer = json.loads(self._lines.readline() or '{"error": "the engine has ended"}')
         if "error" in answer:
-            raise EngineFailed(f"{answer['error']}\n---- its log\n{self.log()[-6000:]}")
+            raise EngineFailed(f"{answer['error']}\n---- its log\n{self.log()[-9000:]}")
         return answer["result"]
 
     def generate(self, prompts, **more):

@@ -32,7 +32,8 @@ LARGE = {
 IMAGE = 5
 WINDOW, FULL = "sliding_attention", "full_attention"
 GEMMA = {"model_type": "gemma3_text", "head_dim": 64, "query_pre_attn_scalar": 64}
-EXPERTS = {"num_local_experts": 4, "num_experts_per_tok": 2, "intermediate_size": 256}
+# Each token goes to all experts: else rounding could send it to another one.
+EXPERTS = {"num_local_experts": 2, "num_experts_per_tok": 2, "intermediate_size": 256}
 CONFIGS = {
     "llama": {"model_type": "llama", "head_dim": 64},
     "llama-tuned": {"model_type": "llama", "head_dim": 64, "seed": 8},
@@ -71,8 +72,8 @@ CONFIGS = {
         "model_type": "minimax_m2",
         "head_dim": 64,
         "rotary_dim": 32,
-        "scoring_func": "sigmoid",
-        "use_routing_bias": True,
+        "scoring_func": "softmax",
+        "use_routing_bias": False,
         **EXPERTS,
     },
     "deepseek3": {  # vLLM's CPU kernel knows one latent size; no layer has experts
@@ -99,7 +100,7 @@ CONFIGS = {
         "linear_num_value_heads": 2,
         "linear_key_head_dim": 64,
         "linear_value_head_dim": 64,
-        "num_experts": 4,
+        "num_experts": 2,
         "num_experts_per_tok": 2,
         "moe_intermediate_size": 64,
         "shared_expert_intermediate_size": 64,
@@ -180,5 +181,9 @@ def make_model(name):
     for key, weight in model.named_parameters():
         if key.endswith("A_log"):  # a state that forgets slowly, so that a wrong one shows
             weight.data.fill_(-6.0)
-    model.save_pretrained(unfinished)
+    weights = {  # vLLM knows a vision tower's weights by their older names
+        key.replace("vision_tower.", "vision_tower.vision_model."): weight
+        for key, weight in model.state_dict().items()
+    }
+    model.save_pretrained(unfinished, state_dict=weights)
     unfinished.rename(folder_of(name))
