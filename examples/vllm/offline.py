@@ -1,9 +1,9 @@
 """Two questions about one document: the second finds the document's KV in the store.
 
-kvstore node --dram 8GiB &
 python examples/vllm/offline.py MODEL            a folder or a name, as vLLM takes it
 
-On a processor instead of a GPU, set VLLM_CPU_KVCACHE_SPACE=1 (GiB) before.
+The engine runs a private node. With KVSTORE_ADDRESS=HOST:PORT it uses a `kvstore node` instead, and
+a second run finds the document too. On a CPU, set VLLM_CPU_KVCACHE_SPACE=1 (GiB) before.
 """
 
 import sys
@@ -13,10 +13,8 @@ from vllm import LLM, SamplingParams
 
 CONNECTOR = {
     "kv_connector": "KvstoreConnector",
-    "kv_connector_module_path": "kvstore.integrations.vllm",
     "kv_role": "kv_both",
     "kv_load_failure_policy": "recompute",
-    "kv_connector_extra_config": {"address": "127.0.0.1:7400"},
 }
 DOCUMENT = "The store keeps blocks of keys and values. " * 100
 

@@ -3,8 +3,8 @@
 #   bash examples/vllm/serve.sh MODEL                  one server, on port 8000
 #   bash examples/vllm/serve.sh MODEL 8000 8001        two that share all they compute
 #   ROLES="kv_producer kv_consumer" bash examples/vllm/serve.sh MODEL 8000 8001
-#       prefill and decode apart: a router sends each prompt to the first with max_tokens=1, then to the second
-# On processors instead of GPUs: VLLM='python -m vllm.entrypoints.openai.api_server --model'. Ctrl-C ends all.
+#       disaggregated prefill and decode: a router sends each prompt to the first with max_tokens=1, then to the second
+# On CPUs: VLLM='python -m vllm.entrypoints.openai.api_server --model'. Ctrl-C ends all.
 set -euo pipefail
 model=${1:?a model}
 shift
@@ -20,7 +20,6 @@ fi
 for i in "${!ports[@]}"; do
   "${vllm[@]}" "$model" --port "${ports[$i]}" --kv-transfer-config "{
     \"kv_connector\": \"KvstoreConnector\",
-    \"kv_connector_module_path\": \"kvstore.integrations.vllm\",
     \"kv_role\": \"${roles[$i]:-kv_both}\",
     \"kv_load_failure_policy\": \"recompute\",
     \"kv_connector_extra_config\": {\"address\": \"$address\"}}" &
