@@ -1,11 +1,14 @@
 """This store beside others on one machine: `python bench/compare.py [--plot FILE.svg] [--json]`.
 
-Each side has a server process and this one as its client, over loopback: a `kvstore node` over TCP
-and over shared memory, the same node found through a `kvstore master`, Redis, and Mooncake Store
-(TCP). Whoever is not installed is left out: redis-server with the packages redis and hiredis;
+Each side has a server process, and two clients in this process: one writes, the other reads, so no
+reader knows beforehand where a block is. Over loopback TCP: a `kvstore node`, the same through a
+`kvstore master`, Redis, and Mooncake Store with its connection pool. Over shared memory: kvstore
+alone, beside one thread's memcpy of the same arrays.
+
+Whoever is not installed is named and left out: redis-server with the packages redis and hiredis;
 mooncake-transfer-engine-non-cuda, which needs libibverbs1, librdmacm1 and libnuma1.
 The sides take turns in each round, the first of them changing; figures are medians over rounds, and
-every payload is compared. Keys are new in each turn. `match`, where there is one, comes before put.
+every payload is compared. Keys are new in each turn.
 """
 
 from __future__ import annotations
@@ -33,7 +36,11 @@ from kvstore.replay.processes import NodeAddress, running_cluster, running_node
 SIZES = ((4 << 10, 128), (64 << 10, 64), (1 << 20, 32))  # bytes of a block, blocks in a batch
 BATCHES = 8  # in a turn
 POOL = 2 << 30
+MEMCPY_POOL = 512 << 20
+MOONCAKE = "Mooncake, tcp, by master"
 MOONCAKE_MASTER = Path(sys.executable).with_name("mooncake_master")
+# Without it Mooncake opens a connection for each transfer. Its server inherits the variable.
+os.environ.setdefault("MC_TCP_ENABLE_CONNECTION_POOL", "1")
 MOONCAKE_SERVER = """
 import sys
 from mooncake.store import MooncakeDistributedStore
@@ -53,6 +60,21 @@ class Side:
     def get(self, keys: list[str], out: np.ndarray) -> None: ...
 
 
+class Memcpy(Side):
+    """Copies into and out of a pool that is larger than the CPU's caches, as a store must."""
+
+    def __init__(self, shape: tuple[int, ...]) -> None:
+        self.pool = np.ones((MEMCPY_POOL // int(np.prod(shape)), *shape), np.uint8)
+        self.puts = 0
+
+    def put(self, keys: list[str], blocks: np.ndarray) -> None:  # noqa: ARG002
+        self.puts += 1
+        np.copyto(self.pool[self.puts % len(self.pool)], blocks)
+
+    def get(self, keys: list[str], out: np.ndarray) -> None:  # noqa: ARG002
+        np.copyto(out, self.pool[self.puts % len(self.pool)])
+
+
 class Ours(Side):
     def __init__(self, place: NodeAddress, transport: str, block_bytes: int) -> None:
         spec = kvstore.BlockSpec(f"compare {transport}", block_bytes=block_bytes)
@@ -62,7 +84,6 @@ class Ours(Side):
         self.store.settle(60)
 
     def put(self, keys: list[str], blocks: np.ndarray) -> None:
-        assert self.store.match_prefix(keys).blocks == 0
         assert self.store.put(keys, blocks).ok
 
     def get(self, keys: list[str], out: np.ndarray) -> None:
@@ -145,40 +166,45 @@ def mooncake_master(folder: Path, *flags: str) -> Iterator[tuple[str, str]]:
         yield f"http://127.0.0.1:{ports[1]}/metadata", f"127.0.0.1:{ports[0]}"
 
 
-def open_sides(stack: ExitStack, folder: Path, memories: list[np.ndarray]) -> dict[str, Side]:
-    """By name. `memories`: all that blocks are put from and read into."""
+def open_sides(
+    stack: ExitStack, folder: Path, memories: list[np.ndarray]
+) -> dict[str, tuple[Side, Side]]:
+    """A writer and a reader by name. `memories`: all that blocks are put from and read into."""
     block_bytes = memories[0].shape[1]
     dram = ("--dram", str(POOL), "--reserve-blocks", "1")
     node, _ = stack.enter_context(running_node(folder, *dram))
     cluster, _ = stack.enter_context(running_cluster(folder, 1, *dram))
-    sides: dict[str, Side] = {
-        "kvstore, tcp": Ours(node, "tcp", block_bytes),
-        "kvstore, shm": Ours(node, "auto", block_bytes),
-        "kvstore, tcp, by master": Ours(cluster, "tcp", block_bytes),
-        "kvstore, shm, by master": Ours(cluster, "auto", block_bytes),
-    }
+    sides: dict[str, tuple[Side, Side]] = {"memcpy": (Memcpy(memories[0].shape),) * 2}
+    for transport in ("shm", "tcp"):
+        for suffix, place in (("", node), (", by master", cluster)):
+            writer, reader = (Ours(place, transport, block_bytes) for _ in range(2))
+            stack.enter_context(writer.store)
+            stack.enter_context(reader.store)
+            sides[f"kvstore, {transport}{suffix}"] = writer, reader
     if shutil.which("redis-server"):
         port = free_port()
         told = ("--port", str(port), "--save", "", "--dir", str(folder))
         stack.enter_context(process(folder, "redis-server", *told))
-        sides["Redis"] = Redis(port)
+        sides["Redis, tcp"] = Redis(port), Redis(port)
     if MOONCAKE_MASTER.exists():
         where = stack.enter_context(mooncake_master(folder))
         server = (sys.executable, "-c", MOONCAKE_SERVER, f"127.0.0.1:{free_port()}", *where)
         stack.enter_context(process(folder, *server, str(POOL), ready="ready"))
-        sides["Mooncake"] = Mooncake(where, memories)
+        sides[MOONCAKE] = Mooncake(where, memories[:1]), Mooncake(where, memories[1:])
     return sides
 
 
-def turn(side: Side, name: str, source: np.ndarray, target: np.ndarray) -> tuple[float, float]:
+def turn(
+    side: tuple[Side, Side], name: str, source: np.ndarray, target: np.ndarray
+) -> tuple[float, float]:
     """Seconds of put and get of BATCHES batches; what comes back is compared."""
     spent = [0.0, 0.0]
     for batch in range(BATCHES):
         keys = [f"{name}.{batch}.{i}" for i in range(len(source))]
         target.fill(0)
         calls: tuple[Callable[[], Any], ...] = (
-            lambda keys=keys: side.put(keys, source),
-            lambda keys=keys: side.get(keys, target),
+            lambda keys=keys: side[0].put(keys, source),
+            lambda keys=keys: side[1].get(keys, target),
         )
         for place, call in enumerate(calls):
             began = time.perf_counter()
@@ -210,14 +236,14 @@ def measure(block_bytes: int, count: int, rounds: int) -> dict[str, list[float]]
 
 
 def plot(path: Path, results: dict[str, dict[str, list[float]]]) -> None:
-    """Bars: GB/s of each side, a picture for put and one for get."""
+    """Bars: GB/s of each side over TCP, a picture for put and one for get."""
     import matplotlib as mpl
 
     mpl.use("svg")
     import matplotlib.pyplot as plt
 
     figure, axes = plt.subplots(1, 2, figsize=(11, 4), sharey=True, layout="constrained")
-    sides = list(next(iter(results.values())))
+    sides = [side for side in next(iter(results.values())) if "tcp" in side]
     for place, axis in enumerate(axes):
         for number, side in enumerate(sides):
             at = np.arange(len(results)) + (number - len(sides) / 2 + 0.5) * 0.8 / len(sides)
@@ -246,10 +272,16 @@ def main() -> None:
         print(json.dumps(results))
         return
     for title, speeds in results.items():
-        print(f"\n{title:<26}   put   get   GB/s, and times as fast as kvstore over TCP")
-        base = speeds["kvstore, tcp"]
+        print(f"\n{title:<26}   put   get   GB/s, and as a multiple of")
         for name, (put, get) in speeds.items():
-            print(f"  {name:<24} {put:5.2f} {get:5.2f}   {put / base[0]:5.2f} {get / base[1]:5.2f}")
+            # Only like is set beside like: TCP through a master, and memory beside memcpy.
+            base = MOONCAKE if name == "kvstore, tcp, by master" else "memcpy" * ("shm" in name)
+            line = f"  {name:<24} {put:5.2f} {get:5.2f}"
+            if base in speeds:
+                line += f"   {put / speeds[base][0]:5.2f} {get / speeds[base][1]:5.2f}  {base}"
+            print(line)
+    for peer in sorted({"Redis, tcp", MOONCAKE} - set(speeds)):
+        print(f"not installed: {peer}")
 
 
 if __name__ == "__main__":

@@ -116,7 +116,7 @@ void Reporter::leave(Link& link, uint32_t number) {
   wire::Report last;
   last.node = number;
   last.counts = counts_;
-  last.leaves = node_->below() == nullptr;
+  last.leaves = node_->ssd() == nullptr;
   for (uint32_t stripe = 0; !last.leaves && stripe < kStripes; ++stripe)
     last.stripes.push_back({stripe, true, true, {}, {}});
   wire::Reported reported;
@@ -127,10 +127,10 @@ void Reporter::count() {
   const PoolUsage usage = node_->pool().usage();
   const BlockCounters& counters = node_->blocks().counters();
   counts_ = {usage.taken_bytes, usage.slots, counters.requested.load(), counters.hits.load()};
-  if (const Regions* const below = node_->below()) {
-    counts_.disk_bytes = below->usage().bytes;
-    counts_.disk_id = below->id();
-    counts_.disk_on = below->on();
+  if (const Regions* const ssd = node_->ssd()) {
+    counts_.disk_bytes = ssd->usage().bytes;
+    counts_.disk_id = ssd->id();
+    counts_.disk_on = ssd->on();
   }
   counted_ = monotonic_now();
 }
@@ -161,7 +161,7 @@ bool Reporter::report(Link& link, uint32_t number, std::string* error) {
         node_->clear_namespace(each.digest, each.version);
     }
   }
-  if (node_->below() != nullptr) node_->below()->go_on();  // what was cleared elsewhere is known
+  if (node_->ssd() != nullptr) node_->ssd()->go_on();  // what was cleared elsewhere is known
   rounds.set_state(ReportRounds::State::kAnswers);
   if (rounds.end(round)) reported_();
   return true;

@@ -10,7 +10,7 @@
 // values. Nothing waits for it while regions are free, but who removes.
 //
 // Threads: any; one mutex, the innermost lock, and never held while a disk works. Who finds a block
-//   by its key is the table (node/below.cc), under the stripe's lock.
+//   by its key is the table (node/demote.cc), under the stripe's lock.
 // Owns: the files, the memory of what is not on the disk yet, and one record a block.
 #pragma once
 

@@ -1,4 +1,4 @@
-// Blocks come up: from the region's memory, or from the disk, many at once (regions.h).
+// Blocks are read for promotion: from the region's memory, or from the disk, many at once (regions.h).
 #include <algorithm>
 #include <new>
 #include <utility>

@@ -58,10 +58,10 @@ void Blocks::Stripe::free_entry(uint32_t id) {
 
 // ---- construction ------------------------------------------------------------------------------
 
-Blocks::Blocks(Segment& segment, Pool& pool, const Options& options, Regions* below)
+Blocks::Blocks(Segment& segment, Pool& pool, const Options& options, Regions* ssd)
     : segment_(segment),
       pool_(pool),
-      below_(below),
+      ssd_(ssd),
       options_(options),
       rule_(options.policy),
       stripes_(std::make_unique<Stripe[]>(kStripes)),
@@ -121,10 +121,10 @@ Tier Blocks::tier_of(const BlockKey& key, uint64_t hashed, const Namespace& spac
   const uint32_t version = space.version.load();
   const auto seen = stripe.peek(
       hashed, [&](uint32_t id) { return stripe.entry(id).is_named(key, space.id, version); });
-  if (seen && (*seen || below_ == nullptr)) return *seen ? Tier::kMemory : Tier::kNone;
+  if (seen && (*seen || ssd_ == nullptr)) return *seen ? Tier::kMemory : Tier::kNone;
   const std::lock_guard lock(stripe.mutex);
   if (find(stripe, hashed, key, space) != kNotHere) return Tier::kMemory;
-  return ref_below(stripe, hashed, key, space) ? Tier::kDisk : Tier::kNone;
+  return ref_ssd(stripe, hashed, key, space) ? Tier::kDisk : Tier::kNone;
 }
 
 // ---- reserve → commit | abort ------------------------------------------------------------------
@@ -161,13 +161,13 @@ Status Blocks::commit(Committing block) {
     }
     drop(stripe, id, Reason::kCleared);  // of a version the sweep has not reached yet
   }
-  const auto below = ref_below(stripe, hashed, block.key, *block.space);
-  if (below != block.from) {
+  const auto on_ssd = ref_ssd(stripe, hashed, block.key, *block.space);
+  if (on_ssd != block.from) {
     pool_.free(block.slot);
-    return below && !block.from ? Status::kExists : Status::kMiss;
+    return on_ssd && !block.from ? Status::kExists : Status::kMiss;
   }
   // One that cannot be read now may have other bytes: it must not come back.
-  if (!below) erase_below(stripe, hashed, block.key, *block.space);
+  if (!on_ssd) erase_from_ssd(stripe, hashed, block.key, *block.space);
   stripe.make_room(*this, [&](uint32_t other) { return hash(stripe.entry(other).key); });
   const uint32_t id = stripe.new_entry(*this);
   Entry& entry = stripe.entry(id);
@@ -175,7 +175,7 @@ Status Blocks::commit(Committing block) {
   entry.slot = block.slot;
   entry.num_leases = 0;
   entry.num_pins = 0;
-  entry.flags = below ? Entry::kInUse | Entry::kUsedAgain : Entry::kInUse;
+  entry.flags = on_ssd ? Entry::kInUse | Entry::kUsedAgain : Entry::kInUse;
   entry.size_class = shape_of(block.length).size_class;
   entry.set_parts(block.parts);
   if (!block.text.empty()) stripe.texts.emplace(id, std::move(block.text));
@@ -183,7 +183,7 @@ Status Blocks::commit(Committing block) {
   pool_.commit(block.slot, block.key, block.length, content_id, stripe.ref(id));
   stripe.insert(hashed, id);
   stripe.note(block.key, Tier::kMemory);
-  stripe.policy->insert(id, entry.size_class, block.stamp, hashed, below.has_value());
+  stripe.policy->insert(id, entry.size_class, block.stamp, hashed, on_ssd.has_value());
   publish(stripe, entry.size_class);
   note_use(entry, block.stamp);
   count_shape(shape_of(block.length), 1);
@@ -269,9 +269,9 @@ bool Blocks::touch(const BlockKey& key, uint64_t hashed, const Namespace& space,
     touch_entry(stripe, id, stamp, used);
     return true;
   }
-  const auto below = ref_below(stripe, hashed, key, space);
-  if (below) below_->use(*below);
-  return below.has_value();
+  const auto on_ssd = ref_ssd(stripe, hashed, key, space);
+  if (on_ssd) ssd_->use(*on_ssd);
+  return on_ssd.has_value();
 }
 
 void Blocks::touch_entry(Stripe& stripe, uint32_t id, Stamp stamp, bool used) {
@@ -301,15 +301,15 @@ bool Blocks::remove(const BlockKey& key, const Namespace& space) {
   const uint64_t hashed = hash(key);
   Stripe& stripe = stripe_of(hashed);
   const std::lock_guard lock(stripe.mutex);
-  const bool below = erase_below(stripe, hashed, key, space);
+  const bool on_ssd = erase_from_ssd(stripe, hashed, key, space);
   const uint32_t id = find(stripe, hashed, key, space);
   if (id != kNotHere) {
     drop(stripe, id, Reason::kRemoved);
-  } else if (below) {
+  } else if (on_ssd) {
     stripe.note(key, Tier::kNone);
     counters_.removals.fetch_add(1, std::memory_order_relaxed);
   }
-  return id != kNotHere || below;
+  return id != kNotHere || on_ssd;
 }
 
 bool Blocks::pin(const BlockKey& key, const Namespace& space, uint64_t* generation) {
@@ -364,7 +364,7 @@ void Blocks::drop(Stripe& stripe, uint32_t id, Reason reason) {
   require(at >= 0, "an entry leaves the table once");
   stripe.erase(static_cast<uint32_t>(at), hash_of);
   const bool stays =
-      below_ != nullptr && ref_below(stripe, hash(entry.key), entry.key, namespace_of(entry));
+      ssd_ != nullptr && ref_ssd(stripe, hash(entry.key), entry.key, namespace_of(entry));
   stripe.note(entry.key, stays ? Tier::kDisk : Tier::kNone);
   if (!entry.busy()) num_evictable_.fetch_sub(1, std::memory_order_relaxed);
   if (entry.pinned()) num_pinned_.fetch_sub(1, std::memory_order_relaxed);

@@ -12,7 +12,7 @@
 // Threads: any. Every entry belongs to one of kStripes stripes, each under a mutex of its own; the
 //   pool's mutex is taken inside a stripe's. No clock, no thread, no waiting in here: a state
 //   machine over its calls.
-//   A block that memory has no room for may stay in the SSD tier below (below.cc).
+//   A block that memory has no room for may be demoted to the SSD tier (demote.cc).
 // Invariants: a key has at most one committed entry; every removal goes through one function; a
 //   slot is freed when no lease is left and never before; entries of a cleared namespace version
 //   are never answered.
@@ -78,13 +78,13 @@ struct Committing {
   std::vector<uint32_t> parts;
   std::string text;  // of a text key, else empty
   PartSizeId part_size = 0;
-  std::optional<DiskRef> from = std::nullopt;  // it comes up from below, and must still be there
+  std::optional<DiskRef> from = std::nullopt;  // It is promoted from here, if it is still here.
 };
 
 // What eviction may do for a put.
 struct EvictionLimits {
   Stamp stamp = kNoStamp;  // nothing used since goes
-  bool unwritten = false;  // what the disk below has no time for goes all the same
+  bool unwritten = false;  // what the SSD has no time for goes all the same
 };
 
 struct Listed {
@@ -112,7 +112,7 @@ class Blocks {
     bool log_evictions = false;  // keep the keys of evicted blocks for take_evicted()
     PolicyKind policy = PolicyKind::kLru;
   };
-  Blocks(Segment& segment, Pool& pool, const Options& options, Regions* below = nullptr);
+  Blocks(Segment& segment, Pool& pool, const Options& options, Regions* ssd = nullptr);
   ~Blocks();
   Blocks(const Blocks&) = delete;
   Blocks& operator=(const Blocks&) = delete;
@@ -136,7 +136,7 @@ class Blocks {
                  Stamp stamp, const EvictionLimits& limits, Pool::Taken* taken);
   std::optional<Pool::Taken> take_slot(uint64_t length, const EvictionLimits& limits);
   // kOk; else the slot is free again: kExists if another attempt was first, kStale if cleared
-  // meanwhile, kMiss if what comes up has gone below.
+  // meanwhile, kMiss if a promoted block has left the SSD.
   Status commit(Committing block);
   void abort(SlotId slot);
 
@@ -195,25 +195,25 @@ class Blocks {
   // One more pin, which belongs to nobody, set or ended; false: not held, or there was none.
   bool keep(const BlockKey& key, const Namespace& space, bool kept);
 
-  // ---- below: the SSD tier, if there is one (below.cc)
+  // ---- the SSD tier, if there is one (demote.cc)
   // A block that is there, and not in memory.
-  std::optional<DiskFound> find_below(const BlockKey& key, const Namespace& space) const;
-  bool any_below(std::span<const BlockKey> keys, const Namespace& space, bool run) const;
-  // It has come up into the slot; else that is free again.
-  bool commit_from_below(const DiskFound& found, SlotId slot, const Namespace& space, Stamp stamp);
-  void drop_below(const DiskFound& found);  // its bytes are bad
-  uint64_t name_below(uint64_t hashed, const Namespace& space) const;
+  std::optional<DiskFound> find_on_ssd(const BlockKey& key, const Namespace& space) const;
+  bool any_on_ssd(std::span<const BlockKey> keys, const Namespace& space, bool run) const;
+  // Commits a block that was promoted into the slot. If it returns false, the slot is free again.
+  bool commit_promoted(const DiskFound& found, SlotId slot, const Namespace& space, Stamp stamp);
+  void drop_from_ssd(const DiskFound& found);  // its bytes are bad
+  uint64_t name_ssd(uint64_t hashed, const Namespace& space) const;
   // All blocks of a region go; a few that were asked for there are written again.
   void empty_region(const Regions::Leaving& leaving, Nanos deadline);
-  // What is in memory, the youngest first; and one of them is written below, and stays. False: the
+  // What is in memory, the youngest first; and one of them is demoted, and stays. False: the
   // disk is behind.
   std::vector<EntryRef> by_age() const;
   // A copy in a region no younger than `life_at_risk` does not count: it is about to go.
-  bool save_below(EntryRef ref, uint64_t life_at_risk);
+  bool demote_copy(EntryRef ref, uint64_t life_at_risk);
   // The room that the blocks in memory take in regions, by the life of their copy; 0: without one.
   std::map<uint64_t, uint64_t> bytes_by_life() const;
   // What a journal says was there before; false if it does not belong to the files.
-  bool restore_below(const std::map<std::string, std::string>& journal);
+  bool restore_ssd(const std::map<std::string, std::string>& journal);
 
   // ---- report: what a master's index is made of (report.cc)
   // What has changed in a stripe, in its order; `whole`: all it holds, since nothing was told
@@ -299,23 +299,23 @@ class Blocks {
   }
   std::vector<Shape> shapes_in_use() const;
   uint64_t reserve_for(const Shape& shape) const;
-  // below.cc
+  // demote.cc
   // It has left the table; it was used since; the disk is behind; it may be dropped now.
   enum class Going : uint8_t { kGone, kUsed, kLater, kWritten };
-  Going let_go(std::unique_lock<std::mutex>& lock, Stripe& stripe, uint32_t id,
-               const EvictionLimits& limits);
-  Going write_below(std::unique_lock<std::mutex>& lock, Stripe& stripe, uint32_t id,
-                    const EvictionLimits& limits, uint64_t life_at_risk = 0);
-  std::optional<DiskRef> ref_below(const Stripe& stripe, uint64_t hashed, const BlockKey& key,
-                                   const Namespace& space, bool off = false) const;
+  Going evict_block(std::unique_lock<std::mutex>& lock, Stripe& stripe, uint32_t id,
+                    const EvictionLimits& limits);
+  Going demote(std::unique_lock<std::mutex>& lock, Stripe& stripe, uint32_t id,
+               const EvictionLimits& limits, uint64_t life_at_risk = 0);
+  std::optional<DiskRef> ref_ssd(const Stripe& stripe, uint64_t hashed, const BlockKey& key,
+                                 const Namespace& space, bool off = false) const;
   DiskRecord record_of(const Stripe& stripe, uint32_t id, const Namespace& space) const;
-  void enter_below(Stripe& stripe, uint64_t hashed, const Namespace& space, DiskRef ref,
-                   DiskRecord record, bool again = false);
-  bool erase_below(Stripe& stripe, uint64_t hashed, const BlockKey& key, const Namespace& space);
-  bool leave_below(Stripe& stripe, DiskRef ref, const DiskRecord& record, bool told);
-  void clear_below(Stripe& stripe, const Namespace& space);
+  void enter_ssd(Stripe& stripe, uint64_t hashed, const Namespace& space, DiskRef ref,
+                 DiskRecord record, bool again = false);
+  bool erase_from_ssd(Stripe& stripe, uint64_t hashed, const BlockKey& key, const Namespace& space);
+  bool leave_ssd(Stripe& stripe, DiskRef ref, const DiskRecord& record, bool told);
+  void clear_ssd(Stripe& stripe, const Namespace& space);
   void write_again(const std::vector<DiskRef>& used, Nanos deadline);
-  void tell_below(const Stripe& stripe, std::vector<BlockEvent>* events) const;
+  void report_ssd(const Stripe& stripe, std::vector<BlockEvent>* events) const;
   Namespace& namespace_of(const Entry& entry) const;
   Namespace* find_namespace(const std::string& digest) const;  // null: never mentioned
   // scrub.cc
@@ -329,7 +329,7 @@ class Blocks {
 
   Segment& segment_;
   Pool& pool_;
-  Regions* const below_;  // null: nothing
+  Regions* const ssd_;  // null: nothing
   std::mutex slabs_mutex_;
   // The memory of entries and index; guarded by slabs_mutex_.
   std::vector<std::unique_ptr<PrivateSlab>> slabs_;

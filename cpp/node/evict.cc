@@ -56,7 +56,7 @@ bool Blocks::evict_for(const Shape& shape, const EvictionLimits& limits) {
     return true;
   if (evict_one(own, limits)) return true;
   // Nothing younger goes instead of what waits for the disk.
-  if (below_ != nullptr && !limits.unwritten && below_->behind()) return false;
+  if (ssd_ != nullptr && !limits.unwritten && ssd_->behind()) return false;
   if (other_oldest != kNoStamp && evict_beside(own, limits)) return true;
   // The oldest stand in frames with something held: any frame that can go whole will do.
   for (uint32_t frame = 0; frame < pool_.num_frames(); ++frame) {
@@ -95,7 +95,7 @@ bool Blocks::evict_one(SizeClass size_class, const EvictionLimits& limits) {
       continue;
     }
     if (stripe.policy->stamp_of(*victim) >= limits.stamp) return false;  // it only counts as older
-    const Going going = let_go(lock, stripe, *victim, limits);
+    const Going going = evict_block(lock, stripe, *victim, limits);
     if (going != Going::kUsed) return going == Going::kGone;
   }
 }
@@ -180,7 +180,7 @@ bool Blocks::evictable(const Pool::Tenant& tenant, const EvictionLimits& limits,
   if (!entry.live() || entry.slot != tenant.slot || entry.busy() ||
       stripe.policy->stamp_of(id) >= limits.stamp)
     return false;
-  return !evict || let_go(lock, stripe, id, limits) == Going::kGone;
+  return !evict || evict_block(lock, stripe, id, limits) == Going::kGone;
 }
 
 // ---- the reserve -------------------------------------------------------------------------------
@@ -237,7 +237,7 @@ struct Blocks::Census {
   uint64_t pinned = 0;
   int64_t evictable = 0;
   std::vector<uint32_t> held_in;  // by frame
-  uint64_t below = 0;
+  uint64_t on_ssd = 0;
 };
 
 std::string Blocks::audit_stripe(const Stripe& stripe, Census* census) const {
@@ -280,7 +280,7 @@ std::string Blocks::audit_stripe(const Stripe& stripe, Census* census) const {
     }
   }
   if (indexed != stripe.num_indexed) return name + ": index and entries differ in number";
-  census->below += stripe.below.size();
+  census->on_ssd += stripe.on_ssd.size();
   if (vacant != stripe.vacant.size()) return name + ": vacant entries are miscounted";
   if (ordered != stripe.policy->size()) return name + ": policy and entries differ in number";
   return stripe.policy->audit();
@@ -319,8 +319,8 @@ std::string Blocks::audit(uint64_t grants, uint64_t leases) const {
       }
     }
   }
-  const std::string below = below_ == nullptr ? std::string() : below_->audit(census.below);
-  return below.empty() ? pool_.audit() : below;
+  const std::string on_ssd = ssd_ == nullptr ? std::string() : ssd_->audit(census.on_ssd);
+  return on_ssd.empty() ? pool_.audit() : on_ssd;
 }
 
 }  // namespace kvstore

@@ -46,7 +46,7 @@ uint32_t Blocks::clear(Namespace& space, uint32_t to) {
     if (version <= before) return before;
   } while (!space.version.compare_exchange_weak(before, version));
   namespace_changes_.fetch_add(1);
-  if (below_ != nullptr) below_->note_version(space.digest, space.version);
+  if (ssd_ != nullptr) ssd_->note_version(space.digest, space.version);
   // From here on no entry of an older version is answered and no older commit enters; the sweep
   // only frees memory.
   for (uint32_t number = 0; number < kStripes; ++number) {
@@ -57,7 +57,7 @@ uint32_t Blocks::clear(Namespace& space, uint32_t to) {
       if (entry.live() && entry.name_space() == space.id && entry.version < version)
         drop(stripe, id, Reason::kCleared);
     }
-    clear_below(stripe, space);
+    clear_ssd(stripe, space);
   }
   return version;
 }
@@ -76,9 +76,9 @@ std::vector<Listed> Blocks::list(const Namespace& space) const {
                         text == stripe.texts.end() ? std::string() : text->second, entry.pinned(),
                         entry.has(Entry::kKept)});
     }
-    for (const auto& [name, ref] : stripe.below) {
-      const auto found = below_->is_of(ref, &space.digest) ? below_->find(ref) : std::nullopt;
-      if (found && below_->on() && found->record.version == version &&
+    for (const auto& [name, ref] : stripe.on_ssd) {
+      const auto found = ssd_->is_of(ref, &space.digest) ? ssd_->find(ref) : std::nullopt;
+      if (found && ssd_->on() && found->record.version == version &&
           find(stripe, hash(found->record.key), found->record.key, space) == kNotHere)
         listed.push_back(
             {found->record.key, found->record.length, found->record.text, false, false});

@@ -34,23 +34,23 @@ std::string mib(uint64_t bytes) { return std::to_string(bytes >> 20) + " MiB"; }
 }  // namespace
 
 std::shared_ptr<Node> Node::open(const NodeOptions& options, std::string* error,
-                                 std::unique_ptr<Regions> below) {
+                                 std::unique_ptr<Regions> ssd) {
   auto segment = Segment::create({options.dram_bytes, options.lock_memory}, error);
   if (segment == nullptr) return nullptr;
   // In a forked child the threads are gone: what the parent owns is left alone.
-  return {new Node(std::move(segment), std::move(below), options), [owner = getpid()](Node* node) {
+  return {new Node(std::move(segment), std::move(ssd), options), [owner = getpid()](Node* node) {
             if (getpid() == owner) delete node;
           }};
 }
 
-Node::Node(std::unique_ptr<Segment> segment, std::unique_ptr<Regions> below,
+Node::Node(std::unique_ptr<Segment> segment, std::unique_ptr<Regions> ssd,
            const NodeOptions& options)
     : segment_(std::move(segment)),
-      below_(std::move(below)),
+      ssd_(std::move(ssd)),
       pool_(*segment_),
       blocks_(*segment_, pool_,
               {random_id().high, options.reserve_blocks, options.log_evictions, options.policy},
-              below_.get()),
+              ssd_.get()),
       copier_(options.copy_threads),
       grows_(options.grow) {
   limits_.lease = options.lease;
@@ -66,7 +66,7 @@ Node::Node(std::unique_ptr<Segment> segment, std::unique_ptr<Regions> below,
 #ifndef __SANITIZE_THREAD__  // it looks at memory that others may write, and then forgets it
     scrubber_ = std::thread([this] { scrub_in_background(); });
 #endif
-    if (below_ != nullptr) tender_ = std::thread([this] { tend_below(); });
+    if (ssd_ != nullptr) tender_ = std::thread([this] { tend_ssd(); });
   } catch (...) {
     stop();
     throw;
@@ -75,7 +75,7 @@ Node::Node(std::unique_ptr<Segment> segment, std::unique_ptr<Regions> below,
 
 Node::~Node() {
   stop();
-  below_.reset();  // before the table: a write that ends late reads the names of its namespaces
+  ssd_.reset();  // before the table: a write that ends late reads the names of its namespaces
 }
 
 void Node::stop() {
@@ -87,7 +87,7 @@ void Node::stop() {
   room_.notify_all();
   scrub_.notify_all();
   grow_.notify_all();
-  if (below_ != nullptr) below_->wake();
+  if (ssd_ != nullptr) ssd_->wake();
   for (std::thread* thread : {&populator_, &evictor_, &scrubber_, &tender_}) {
     if (thread->joinable()) thread->join();
   }
@@ -235,7 +235,7 @@ bool RoomWait::useless(uint64_t own) {
   const Nanos now = monotonic_now();
   const bool beginning = node_.num_changes_.load() > 0;
   const auto [granted, lapse] = node_.look_for_room(now);
-  const bool writing = node_.below_ != nullptr && node_.below_->behind();
+  const bool writing = node_.ssd_ != nullptr && node_.ssd_->behind();
   const bool changing = beginning || node_.num_changes_.load() > 0 || node_.populating() || writing;
   holds(own);
   const std::lock_guard lock(node_.mutex_);

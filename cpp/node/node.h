@@ -47,9 +47,9 @@ class RoomWait;
 class Node {
  public:
   // Null with a reason. Returns at once: memory is populated in the background.
-  // `below`: the SSD tier, if there is one.
+  // `ssd`: the SSD tier, if there is one.
   static std::shared_ptr<Node> open(const NodeOptions& options, std::string* error,
-                                    std::unique_ptr<Regions> below = nullptr);
+                                    std::unique_ptr<Regions> ssd = nullptr);
   ~Node();
   Node(const Node&) = delete;
   Node& operator=(const Node&) = delete;
@@ -61,17 +61,16 @@ class Node {
   // Leases of a ticket any session of this node has issued, for `session`.
   std::shared_ptr<LeaseBatch> redeem(const Id& ticket, Session& session);
 
-  // Blocks that stand below come up to memory and stay there while what this returns lives. Of a
-  // run no more than the leading ones. As many as there is room for until the deadline. `hand_on`
-  // gets a block's bytes as soon as it is there, while the disk reads the next.
-  class Raised;
+  // Promotes blocks from the SSD tier to memory, where they stay while the result lives. With `run`
+  // it stops at the first miss; it promotes as many as find room by the deadline. `hand_on` gets a
+  // block's bytes as soon as they are there, while the SSD reads the next.
+  class Promoted;
   using HandOn = std::function<void(size_t item, const DiskRecord&, std::span<const uint8_t>)>;
-  Raised raise(std::span<const BlockKey> keys, const Namespace& space, bool run,
-               const CallLimits& limits, const HandOn& hand_on = {});
-  Regions* below() { return below_.get(); }  // null: nothing
-  // What is in memory is written there, the youngest first, as far as the time goes: a restart
-  // finds it.
-  void save_below(Nanos deadline);
+  Promoted promote(std::span<const BlockKey> keys, const Namespace& space, bool run,
+                   const CallLimits& limits, const HandOn& hand_on = {});
+  Regions* ssd() { return ssd_.get(); }  // null: nothing
+  // Demotes what is in memory, the youngest first, until the deadline, so that a restart finds it.
+  void demote_all(Nanos deadline);
 
   Segment& segment() { return *segment_; }
   Pool& pool() { return pool_; }
@@ -96,8 +95,7 @@ class Node {
  private:
   friend class RoomChange;
   friend class RoomWait;
-  Node(std::unique_ptr<Segment> segment, std::unique_ptr<Regions> below,
-       const NodeOptions& options);
+  Node(std::unique_ptr<Segment> segment, std::unique_ptr<Regions> ssd, const NodeOptions& options);
   struct Outlook {
     uint64_t granted = 0;  // blocks of puts under way
     Nanos lapse = kNever;  // when the first copying lease may be revoked
@@ -106,27 +104,28 @@ class Node {
   // How often room was made, by whatever means.
   uint64_t frees() const {
     return frees_.load() + blocks_.counters().evictions.load() +
-           (below_ == nullptr ? 0 : below_->catch_ups());
+           (ssd_ == nullptr ? 0 : ssd_->catch_ups());
   }
   void stop();
   void populate();
   bool wait_for_need();
   void evict_in_background();
   void scrub_in_background();
-  void tend_below();  // raise.cc
-  // raise.cc
-  struct Rising;
+  void tend_ssd();  // promote.cc
+  // promote.cc
+  struct Promotion;
   struct Claims;
-  void bring_up(std::vector<Rising>& rising, const Namespace& space, const CallLimits& limits,
-                const HandOn& hand_on, std::vector<EntryRef>* raised);
-  bool take_room(Rising* rising, const RoomWait& room, const CallLimits& limits,
+  void promote_batch(std::vector<Promotion>& promotions, const Namespace& space,
+                     const CallLimits& limits, const HandOn& hand_on,
+                     std::vector<EntryRef>* promoted);
+  bool take_room(Promotion* promotion, const RoomWait& room, const CallLimits& limits,
                  std::vector<EntryRef>* held);
   bool claim(const BlockKey& key, const Namespace& space);
   void wait_for_claim(uint64_t name, const CallLimits& limits);
   std::vector<std::shared_ptr<Session>> sessions();
 
   std::unique_ptr<Segment> segment_;
-  std::unique_ptr<Regions> below_;
+  std::unique_ptr<Regions> ssd_;
   Pool pool_;
   Blocks blocks_;
   SessionLimits limits_;
@@ -154,22 +153,22 @@ class Node {
   std::thread evictor_;
   std::condition_variable scrub_;  // only to stop
   std::thread scrubber_;
-  std::thread tender_;  // of what is below
+  std::thread tender_;  // of the SSD tier
 
-  std::mutex raising_mutex_;
-  // On their way up, by hash: who wants the same waits for it. Guarded by raising_mutex_.
-  std::unordered_set<uint64_t> raising_;
+  std::mutex promoting_mutex_;
+  // The blocks being promoted, by hash; other readers wait for them. Guarded by promoting_mutex_.
+  std::unordered_set<uint64_t> promoting_;
   std::condition_variable raised_;
 };
 
-class Node::Raised {
+class Node::Promoted {
  public:
-  explicit Raised(Blocks& blocks) : blocks_(blocks) {}
-  ~Raised() {
+  explicit Promoted(Blocks& blocks) : blocks_(blocks) {}
+  ~Promoted() {
     for (const EntryRef entry : entries_) blocks_.release(entry);
   }
-  Raised(Raised&& other) noexcept : blocks_(other.blocks_) { entries_.swap(other.entries_); }
-  Raised& operator=(Raised&&) = delete;
+  Promoted(Promoted&& other) noexcept : blocks_(other.blocks_) { entries_.swap(other.entries_); }
+  Promoted& operator=(Promoted&&) = delete;
 
  private:
   friend class Node;
@@ -204,7 +203,7 @@ class RoomWait {
   // copying lease, memory still to be populated) stood in its way, then or since. Of puts that wait
   // for one another alone, the last to ask is told so. `own` grants are the caller's.
   bool useless(uint64_t own);
-  // Time for the disk below to catch up is over: what it has not written goes all the same.
+  // Time for the SSD to catch up is over: what it has not written goes all the same.
   bool overdue(Nanos deadline) const;
   // Until room was made since the attempt, or may have been, or the deadline.
   void sleep(Nanos deadline);

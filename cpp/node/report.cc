@@ -19,7 +19,7 @@ std::vector<Blocks::StripeReport> Blocks::take_reports() {
     for (uint32_t id = 0; report.whole && id < stripe.num_entries; ++id) {
       if (stripe.entry(id).live()) report.events.push_back({stripe.entry(id).key});
     }
-    if (report.whole) tell_below(stripe, &report.events);
+    if (report.whole) report_ssd(stripe, &report.events);
     stripe.followed = true;
     reports.push_back(std::move(report));
   }

@@ -145,7 +145,7 @@ struct Blocks::Stripe {
   uint32_t num_entries = 0;        // ids handed out so far
   std::vector<uint32_t> vacant;
   std::unordered_map<uint32_t, std::string> texts;
-  std::unordered_map<uint64_t, DiskRef> below;  // blocks of the SSD tier, by a hash (below.cc)
+  std::unordered_map<uint64_t, DiskRef> on_ssd;  // blocks of the SSD tier, by a hash (demote.cc)
   // Open addressing: 8 bits of the hash beside 24 bits of entry id, so that most misses cost one
   // line.
   GrowingArray<uint32_t> index;

@@ -167,7 +167,7 @@ std::shared_ptr<LeaseBatch> LocalTransport::lookup_to_read(std::span<const Block
                                                            const CallLimits& limits,
                                                            const Node::HandOn& hand_on) {
   const RoomChange change(*node_);
-  const auto raised = node_->raise(keys, session_->space(), false, limits, hand_on);
+  const auto promoted = node_->promote(keys, session_->space(), false, limits, hand_on);
   return session_->lookup(keys, 0, false, monotonic_now(), true);
 }
 
@@ -179,12 +179,12 @@ std::shared_ptr<LeaseBatch> LocalTransport::lookup(std::span<const BlockKey> key
 std::shared_ptr<LeaseBatch> LocalTransport::lookup(std::span<const BlockKey> keys, size_t skip,
                                                    bool run, const CallLimits& limits) {
   const RoomChange change(*node_);
-  const auto raised = node_->raise(keys.subspan(skip), session_->space(), run, limits);
+  const auto promoted = node_->promote(keys.subspan(skip), session_->space(), run, limits);
   return session_->lookup(keys, skip, run, monotonic_now());
 }
 
-bool LocalTransport::any_below(std::span<const BlockKey> keys, bool run) const {
-  return node_->blocks().any_below(keys, session_->space(), run);
+bool LocalTransport::any_on_ssd(std::span<const BlockKey> keys, bool run) const {
+  return node_->blocks().any_on_ssd(keys, session_->space(), run);
 }
 
 GetOutcome LocalTransport::read(LeaseBatch& leases, size_t first,
@@ -250,10 +250,10 @@ size_t LocalTransport::apply(KeyOperation operation, std::span<const BlockKey> k
   Blocks& blocks = node_->blocks();
   const Namespace& space = session_->space();
   const uint64_t batch = operation == KeyOperation::kTouch ? blocks.next_batch() : 0;
-  const bool raises = operation == KeyOperation::kPin || operation == KeyOperation::kKeep ||
-                      operation == KeyOperation::kPrefetch;
+  const bool promotes = operation == KeyOperation::kPin || operation == KeyOperation::kKeep ||
+                        operation == KeyOperation::kPrefetch;
   const CallLimits limits{monotonic_now() + kDiskPatience};
-  const auto raised = node_->raise(raises ? keys : keys.first(0), space, false, limits);
+  const auto promoted = node_->promote(promotes ? keys : keys.first(0), space, false, limits);
   size_t held = 0;
   for (size_t depth = 0; depth < keys.size(); ++depth) {
     bool done = false;
@@ -292,8 +292,7 @@ uint32_t LocalTransport::clear(uint32_t to) {
 
 // What went must not come back with a restart.
 void LocalTransport::wait_journaled() {
-  if (node_->below() != nullptr &&
-      !node_->below()->wait_journaled(monotonic_now() + kJournalPatience))
+  if (node_->ssd() != nullptr && !node_->ssd()->wait_journaled(monotonic_now() + kJournalPatience))
     throw NotJournaled();
 }
 
@@ -301,7 +300,7 @@ std::vector<Listed> LocalTransport::list() { return node_->blocks().list(session
 
 namespace {
 
-void add_below(const DiskUsage& disk, UsageReport* report) {
+void add_ssd(const DiskUsage& disk, UsageReport* report) {
   const std::pair<const char*, uint64_t> counts[] = {
       {"ssd_capacity_bytes", disk.capacity_bytes},
       {"ssd_bytes", disk.bytes},
@@ -351,7 +350,7 @@ UsageReport LocalTransport::usage() {
   };
   DiskUsage none;
   none.on = false;
-  add_below(node_->below() == nullptr ? none : node_->below()->usage(), &report);
+  add_ssd(node_->ssd() == nullptr ? none : node_->ssd()->usage(), &report);
   report.pages = node_->segment().pages();
   return report;
 }

@@ -25,7 +25,7 @@ class LocalTransport final : public Transport {
 
   const char* name() const override { return "local"; }
   bool local() const override { return true; }
-  bool quick() const override { return node_->below() == nullptr; }  // else it may wait for a disk
+  bool quick() const override { return node_->ssd() == nullptr; }  // else it may wait for a disk
   uint32_t version() override { return session_->space().version.load(); }
   uint64_t pool_bytes() override { return node_->segment().bytes(); }
   uint64_t view_bytes_max() override { return node_->limits().view_bytes_max; }
@@ -47,7 +47,7 @@ class LocalTransport final : public Transport {
   std::vector<bool> exists(std::span<const BlockKey> keys) override;
   std::shared_ptr<LeaseBatch> lookup(std::span<const BlockKey> keys, size_t skip,
                                      bool run) override;
-  // What stands in the SSD tier comes up first, until the deadline.
+  // Blocks in the SSD tier are promoted first, until the deadline.
   std::shared_ptr<LeaseBatch> lookup(std::span<const BlockKey> keys, size_t skip, bool run,
                                      const CallLimits& limits);
   // Leases every key that is held, a read begun: end it, then release.
@@ -55,7 +55,7 @@ class LocalTransport final : public Transport {
                                              const CallLimits& limits,
                                              const Node::HandOn& hand_on = {});
   // Whether the look-up of these would wait for a disk.
-  bool any_below(std::span<const BlockKey> keys, bool run) const;
+  bool any_on_ssd(std::span<const BlockKey> keys, bool run) const;
   GetOutcome read(LeaseBatch& leases, size_t first, const std::vector<BlockMemory>& blocks,
                   ByteRange range, const CallLimits& limits) override;
   Released release(LeaseBatch& leases) override;

@@ -163,15 +163,15 @@ std::shared_ptr<Node> open_node(uint64_t dram_bytes, bool lock_memory, uint64_t 
   options.policy = policy_named(policy);
   if (grant_ns > 0) options.grant = grant_ns;
   std::string error;
-  std::unique_ptr<Regions> below;
+  std::unique_ptr<Regions> tier;
   if (!ssd.empty()) {
-    below = without_gil_if(
+    tier = without_gil_if(
         true, [&] { return Regions::open({std::move(ssd), ssd_bytes, io_uring, true}, &error); });
-    if (below == nullptr) raise_error("DiskUnavailable", error);
+    if (tier == nullptr) raise_error("DiskUnavailable", error);
   }
   std::shared_ptr<Node> node;
   try {
-    node = Node::open(options, &error, std::move(below));
+    node = Node::open(options, &error, std::move(tier));
   } catch (const std::bad_alloc&) {
     error = "no memory for the tables of a pool of " + std::to_string(dram_bytes) + " bytes";
   } catch (const std::system_error& failed) {

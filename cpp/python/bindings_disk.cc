@@ -12,17 +12,17 @@ namespace {
 
 namespace py = pybind11;
 
-Regions& below_of(Node& node) {
-  if (node.below() == nullptr) raise_error("InvalidArgument", "this node has no SSD tier");
-  return *node.below();
+Regions& ssd_of(Node& node) {
+  if (node.ssd() == nullptr) raise_error("InvalidArgument", "this node has no SSD tier");
+  return *node.ssd();
 }
 
 Nanos until(int64_t timeout_ns) { return later(monotonic_now(), timeout_ns); }
 
 // (number, changes as (key, value or None))
 py::tuple news(Node& node, int64_t timeout_ns) {
-  Regions& below = below_of(node);
-  const Regions::News told = without_gil_if(true, [&] { return below.news(until(timeout_ns)); });
+  Regions& ssd = ssd_of(node);
+  const Regions::News told = without_gil_if(true, [&] { return ssd.news(until(timeout_ns)); });
   py::list changes;
   for (const JournalChange& change : told.changes) {
     py::object value = py::none();
@@ -55,24 +55,24 @@ void bind_disk(py::module_& m, NodeClass& node) {
   node.def("ssd_news", &news)
       .def("ssd_words",
            [](Node& self, int64_t timeout_ns) {
-             return without_gil_if(true, [&] { return below_of(self).words(until(timeout_ns)); });
+             return without_gil_if(true, [&] { return ssd_of(self).words(until(timeout_ns)); });
            })
       .def("ssd_journaled",
            [](Node& self, uint64_t number) {
-             without_gil_if(true, [&] { below_of(self).journaled(number); });
+             without_gil_if(true, [&] { ssd_of(self).journaled(number); });
            })
       .def("ssd_restore",
            [](Node& self, const std::map<std::string, std::string>& table) {
-             return without_gil_if(true, [&] { return self.blocks().restore_below(table); });
+             return without_gil_if(true, [&] { return self.blocks().restore_ssd(table); });
            })
       .def("ssd_save",
            [](Node& self, int64_t timeout_ns) {
-             without_gil_if(true, [&] { self.save_below(until(timeout_ns)); });
+             without_gil_if(true, [&] { self.demote_all(until(timeout_ns)); });
            })
-      .def("ssd_hold_back", [](Node& self) { below_of(self).hold_back(); })
-      .def("ssd_close", [](Node& self) { below_of(self).close(); })
-      .def("ssd_wake", [](Node& self) { below_of(self).wake(); })
-      .def("ssd_way", [](Node& self) { return below_of(self).name(); });
+      .def("ssd_hold_back", [](Node& self) { ssd_of(self).hold_back(); })
+      .def("ssd_close", [](Node& self) { ssd_of(self).close(); })
+      .def("ssd_wake", [](Node& self) { ssd_of(self).wake(); })
+      .def("ssd_way", [](Node& self) { return ssd_of(self).name(); });
 }
 
 }  // namespace kvstore

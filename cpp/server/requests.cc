@@ -76,7 +76,7 @@ Outcome lookup(const RequestContext& context, wire::Lookup message, const Arriva
   if (message.skip > message.keys.size()) return refused("a look-up that skips beyond its keys");
   const Nanos until = later(arrival.now, std::max<Nanos>(0, message.wait_ns));
   const auto asked = std::span(message.keys).subspan(message.skip);
-  if (!context.store->any_below(asked, message.run))
+  if (!context.store->any_on_ssd(asked, message.run))
     return lookup_until(context, message, arrival.now);  // and waits for nothing
   return on_another_thread([context, message = std::move(message), until] {
     return lookup_until(context, message, until);
@@ -139,7 +139,7 @@ Outcome get_until(const RequestContext& context, const wire::Get& message, Nanos
 Outcome get(const RequestContext& context, wire::Get message, const Arrival& arrival) {
   if (message.room.size() != message.keys.size()) return refused("a get without room for each");
   const Nanos until = later(arrival.now, std::max<Nanos>(0, message.wait_ns));
-  if (!context.store->any_below(message.keys, false))
+  if (!context.store->any_on_ssd(message.keys, false))
     return get_until(context, message, arrival.now);
   return on_another_thread([context, message = std::move(message), until] {
     return get_until(context, message, until);

@@ -25,12 +25,12 @@ bool wait_until(const std::function<bool()>& holds) {
 
 // A node of two frames over a disk.
 struct Tiers {
-  explicit Tiers(std::unique_ptr<Regions> below) {
+  explicit Tiers(std::unique_ptr<Regions> ssd) {
     NodeOptions options;
     options.dram_bytes = 2 * kFrameBytes;
     options.copy_threads = 1;
     std::string error;
-    node = Node::open(options, &error, std::move(below));
+    node = Node::open(options, &error, std::move(ssd));
     REQUIRE_MESSAGE(node != nullptr, error);
     store = std::make_unique<LocalTransport>(node, "space", kOpaquePartBytes);
   }
@@ -122,16 +122,16 @@ TEST_CASE("a disk that cannot be written is left alone until it can") {
   const DiskFolder folder;
   const auto faults = std::make_shared<DiskFaults>();
   Tiers tiers(open_regions(folder, kDiskBytes, false, std::make_unique<FaultyQueue>(faults)));
-  Regions& below = *tiers.node->below();
+  Regions& ssd = *tiers.node->ssd();
   for (uint32_t number = 0; number < 150; ++number) REQUIRE(tiers.put(number) == Status::kOk);
   CHECK(tiers.count(0, 150) == 150);
   faults->writes_fail = true;
   for (uint32_t number = 1000; number < 1200; ++number) REQUIRE(tiers.put(number) == Status::kOk);
-  REQUIRE(wait_until([&] { return !below.on(); }));
+  REQUIRE(wait_until([&] { return !ssd.on(); }));
   CHECK(tiers.count(1150, 1200) > 0);  // memory goes on
   CHECK(tiers.node->audit() == "");
   faults->writes_fail = false;
-  REQUIRE(wait_until([&] { return below.on(); }));
+  REQUIRE(wait_until([&] { return ssd.on(); }));
   CHECK(tiers.count(0, 100) == 100);  // what it had is there again
   CHECK(tiers.node->audit() == "");
 }
@@ -140,11 +140,11 @@ TEST_CASE("a block that was put again while the disk was off has its new bytes f
   const DiskFolder folder;
   const auto faults = std::make_shared<DiskFaults>();
   Tiers tiers(open_regions(folder, kDiskBytes, false, std::make_unique<FaultyQueue>(faults)));
-  Regions& below = *tiers.node->below();
+  Regions& ssd = *tiers.node->ssd();
   for (uint32_t number = 0; number < 150; ++number) REQUIRE(tiers.put(number) == Status::kOk);
   faults->writes_fail = true;
   for (uint32_t number = 1000; number < 1200; ++number) tiers.put(number);
-  REQUIRE(wait_until([&] { return !below.on(); }));
+  REQUIRE(wait_until([&] { return !ssd.on(); }));
   REQUIRE(tiers.get(3) == Status::kMiss);
   std::vector<uint8_t> bytes = payload(3, 2, kLength);
   const auto keys = keys_of(3, 1);
@@ -154,7 +154,7 @@ TEST_CASE("a block that was put again while the disk was off has its new bytes f
       tiers.store->put({keys, 0, lengths, {}, 1, true}, Tiers::memory(bytes), limits).statuses[0] ==
       Status::kOk);
   faults->writes_fail = false;
-  REQUIRE(wait_until([&] { return below.on(); }));
+  REQUIRE(wait_until([&] { return ssd.on(); }));
   for (uint32_t number = 2000; number < 2100; ++number) tiers.put(number);
   std::vector<uint8_t> got(kLength);
   const Status status = tiers.store->get(keys, Tiers::memory(got), {}, limits).statuses[0];
@@ -173,7 +173,7 @@ TEST_CASE("a block that cannot be read is a miss, and forgotten") {
   faults->reads_fail = false;
   CHECK(tiers.get(0) == Status::kMiss);
   CHECK(tiers.get(1) == Status::kOk);
-  CHECK(tiers.node->below()->on());
+  CHECK(tiers.node->ssd()->on());
   CHECK(tiers.node->audit() == "");
 }
 
@@ -181,14 +181,14 @@ TEST_CASE("a disk whose reads all fail goes off, and keeps its blocks for later"
   const DiskFolder folder;
   const auto faults = std::make_shared<DiskFaults>();
   Tiers tiers(open_regions(folder, kDiskBytes, false, std::make_unique<FaultyQueue>(faults)));
-  Regions& below = *tiers.node->below();
+  Regions& ssd = *tiers.node->ssd();
   for (uint32_t number = 0; number < 150; ++number) REQUIRE(tiers.put(number) == Status::kOk);
-  tiers.node->save_below(monotonic_now() + 10'000 * kMillisecond);
+  tiers.node->demote_all(monotonic_now() + 10'000 * kMillisecond);
   faults->reads_fail = faults->writes_fail = true;
   CHECK(tiers.count(0, 50) == 0);
-  CHECK(below.words(0) == std::vector<std::string>{"ssd off: reads fail: Input/output error"});
+  CHECK(ssd.words(0) == std::vector<std::string>{"ssd off: reads fail: Input/output error"});
   faults->reads_fail = faults->writes_fail = false;
-  REQUIRE(wait_until([&] { return below.on(); }));
+  REQUIRE(wait_until([&] { return ssd.on(); }));
   CHECK(tiers.count(0, 50) == 47);
   CHECK(tiers.node->audit() == "");
 }
@@ -203,7 +203,7 @@ TEST_CASE("a disk that is behind holds up no put: blocks go unwritten") {
   faults->hangs = true;
   for (uint32_t number = 0; number < 125; ++number)  // more than memory and three regions hold
     CHECK(tiers.put(number, 2'000 * kMillisecond) == Status::kOk);
-  CHECK(tiers.node->below()->usage().passed_over > 0);
+  CHECK(tiers.node->ssd()->usage().passed_over > 0);
   disk.go_on();
 }
 
@@ -213,7 +213,7 @@ TEST_CASE("a disk that hangs costs a call its time, then nothing") {
   auto queue = std::make_unique<FaultyQueue>(faults);
   FaultyQueue& disk = *queue;
   Tiers tiers(open_regions(folder, kDiskBytes, false, std::move(queue)));
-  Regions& below = *tiers.node->below();
+  Regions& ssd = *tiers.node->ssd();
   for (uint32_t number = 0; number < 200; ++number) REQUIRE(tiers.put(number) == Status::kOk);
   faults->hangs = true;
   std::vector<uint8_t> bytes(kLength);
@@ -222,13 +222,13 @@ TEST_CASE("a disk that hangs costs a call its time, then nothing") {
   CHECK(tiers.store->get(keys_of(0, 1), Tiers::memory(bytes), {}, soon).statuses[0] ==
         Status::kMiss);
   CHECK(monotonic_now() - began < 2'000 * kMillisecond);
-  REQUIRE(wait_until([&] { return tiers.get(0) == Status::kMiss && !below.on(); }));
+  REQUIRE(wait_until([&] { return tiers.get(0) == Status::kMiss && !ssd.on(); }));
   const Nanos off = monotonic_now();
   CHECK(tiers.get(1) == Status::kMiss);
   CHECK(monotonic_now() - off < 2'000 * kMillisecond);
   for (uint32_t number = 1000; number < 1100; ++number) REQUIRE(tiers.put(number) == Status::kOk);
   disk.go_on();
-  REQUIRE(wait_until([&] { return below.on(); }));
+  REQUIRE(wait_until([&] { return ssd.on(); }));
   CHECK(tiers.get(1) == Status::kOk);
   CHECK(tiers.node->audit() == "");
 }
@@ -236,8 +236,8 @@ TEST_CASE("a disk that hangs costs a call its time, then nothing") {
 TEST_CASE("a journal brings back what was there, and not what went") {
   const DiskFolder folder;
   std::map<std::string, std::string> table;
-  const auto keep_journal = [&](Regions& below) {
-    Regions::News news = below.news(0);
+  const auto keep_journal = [&](Regions& ssd) {
+    Regions::News news = ssd.news(0);
     for (JournalChange& change : news.changes) {
       if (change.value) {
         table[change.key] = *change.value;
@@ -245,66 +245,66 @@ TEST_CASE("a journal brings back what was there, and not what went") {
         std::erase_if(table, [&](const auto& line) { return line.first.starts_with(change.key); });
       }
     }
-    if (news.number > 0) below.journaled(news.number);
+    if (news.number > 0) ssd.journaled(news.number);
   };
   {
     Tiers tiers(open_regions(folder, kDiskBytes, false, nullptr, true));
-    Regions& below = *tiers.node->below();
-    REQUIRE_FALSE(tiers.node->blocks().restore_below(table));
+    Regions& ssd = *tiers.node->ssd();
+    REQUIRE_FALSE(tiers.node->blocks().restore_ssd(table));
     std::thread journal;
     std::atomic<bool> over{false};
     journal = std::thread([&] {
-      while (!over) keep_journal(below);
+      while (!over) keep_journal(ssd);
     });
     for (uint32_t number = 0; number < 200; ++number) REQUIRE(tiers.put(number) == Status::kOk);
     CHECK(tiers.store->apply(KeyOperation::kRemove, keys_of(0, 10)) == 10);
-    tiers.node->save_below(monotonic_now() + 10'000 * kMillisecond);
+    tiers.node->demote_all(monotonic_now() + 10'000 * kMillisecond);
     over = true;
     journal.join();
   }
   const auto older = table;
   {
     Tiers tiers(open_regions(folder, kDiskBytes, false, nullptr, true));
-    REQUIRE(tiers.node->blocks().restore_below(table));
+    REQUIRE(tiers.node->blocks().restore_ssd(table));
     CHECK(tiers.count(0, 10) == 0);
     CHECK(tiers.count(10, 200) == 190);
     CHECK(tiers.node->audit() == "");
     std::thread remover([&] { tiers.store->apply(KeyOperation::kRemove, keys_of(10, 1)); });
     while (tiers.get(10) != Status::kMiss ||
-           !tiers.node->below()->wait_journaled(monotonic_now() + kMillisecond))
-      keep_journal(*tiers.node->below());
+           !tiers.node->ssd()->wait_journaled(monotonic_now() + kMillisecond))
+      keep_journal(*tiers.node->ssd());
     remover.join();
   }
   Tiers tiers(open_regions(folder, kDiskBytes, false, nullptr, true));
-  CHECK_FALSE(tiers.node->blocks().restore_below(older));
+  CHECK_FALSE(tiers.node->blocks().restore_ssd(older));
   CHECK(tiers.count(0, 200) == 0);
 }
 
 TEST_CASE("no block leaves the disk before the journal has forgotten its region") {
   const DiskFolder folder;
   Tiers tiers(open_regions(folder, kDiskBytes, false, nullptr, true));
-  Regions& below = *tiers.node->below();
+  Regions& ssd = *tiers.node->ssd();
   Blocks& blocks = tiers.node->blocks();
-  blocks.restore_below({});
+  blocks.restore_ssd({});
   for (uint32_t number = 0; number < 400; ++number)
     tiers.put(number);  // more than there is room for
   // Looked for, not read: what was read lately is written again elsewhere.
   const auto on_disk = [&](uint32_t end) {
     uint32_t held = 0;
     for (uint32_t number = 0; number < end; ++number)
-      held += blocks.find_below(key_of(number), *blocks.open_namespace("space")).has_value();
+      held += blocks.find_on_ssd(key_of(number), *blocks.open_namespace("space")).has_value();
     return held;
   };
   REQUIRE(on_disk(20) == 20);
   uint64_t forgotten = 0;  // by the journal's change of this number
   while (forgotten == 0) {
-    const Regions::News news = below.news(monotonic_now() + 10'000 * kMillisecond);
+    const Regions::News news = ssd.news(monotonic_now() + 10'000 * kMillisecond);
     REQUIRE(news.number > 0);
     const auto goes = [](const JournalChange& change) { return !change.value; };
     if (std::ranges::any_of(news.changes, goes)) forgotten = news.number;
   }
   CHECK(on_disk(5) == 5);
-  below.journaled(forgotten);
+  ssd.journaled(forgotten);
   CHECK(wait_until([&] { return on_disk(5) == 0; }));
   CHECK(tiers.node->audit() == "");
 }

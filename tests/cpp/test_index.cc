@@ -70,9 +70,9 @@ TEST_CASE("random reports of nodes that come and go agree with a map") {
       const std::vector<NodeNumber>& nodes = located[key].nodes;
       REQUIRE(located[key].on_disk == on_disk.size());
       REQUIRE(nodes.size() == on_disk.size() + in_memory.size());
-      const auto first_below = nodes.begin() + static_cast<ptrdiff_t>(in_memory.size());
-      REQUIRE(std::set<NodeNumber>(nodes.begin(), first_below) == in_memory);
-      REQUIRE(std::set<NodeNumber>(first_below, nodes.end()) == on_disk);
+      const auto first_ssd = nodes.begin() + static_cast<ptrdiff_t>(in_memory.size());
+      REQUIRE(std::set<NodeNumber>(nodes.begin(), first_ssd) == in_memory);
+      REQUIRE(std::set<NodeNumber>(first_ssd, nodes.end()) == on_disk);
     }
   }
   for (NodeNumber node = 0; node < kNodes; ++node) index.strike_off(node);

@@ -187,15 +187,15 @@ TEST_CASE("a slot that is given away under the owner's check, or an eviction, ha
 }
 #endif
 
-void eight_threads(std::unique_ptr<Regions> below) {
+void eight_threads(std::unique_ptr<Regions> ssd) {
   NodeOptions options;
   options.dram_bytes = uint64_t{64} << 20;
   options.copy_threads = 2;
   options.view_fraction = 1;
   options.lease = kMillisecond;
   std::string error;
-  const bool with_disk = below != nullptr;
-  const auto node = Node::open(options, &error, std::move(below));
+  const bool with_disk = ssd != nullptr;
+  const auto node = Node::open(options, &error, std::move(ssd));
   REQUIRE_MESSAGE(node != nullptr, error);
   LocalTransport first(node, "first", kPartBytes);
   LocalTransport second(node, "second", kPartBytes);  // another namespace over the same memory
@@ -231,7 +231,7 @@ void eight_threads(std::unique_ptr<Regions> below) {
   CHECK(node->blocks().num_leased() == 0);
   CHECK(node->limits().view_bytes == 0);
   CHECK(node->audit() == "");
-  if (with_disk) CHECK(node->below()->usage().read_bytes > 0);
+  if (with_disk) CHECK(node->ssd()->usage().read_bytes > 0);
 }
 
 }  // namespace

@@ -1,4 +1,4 @@
-// What the table (blocks.h, "below") does with the SSD tier: blocks are written there before they
+// What the table (blocks.h) does with the SSD tier: blocks are demoted to it before they
 // leave memory, found there when memory has them no more, and go when their region is needed.
 //
 // A stripe knows both tiers under one lock, so a block that moves is always in one of them.
@@ -20,34 +20,34 @@ constexpr uint64_t kAgainShare = 16;
 }  // namespace
 
 // Names, and tokens by raw keys, may be the same in two namespaces.
-uint64_t Blocks::name_below(uint64_t hashed, const Namespace& space) const {
+uint64_t Blocks::name_ssd(uint64_t hashed, const Namespace& space) const {
   return (hashed ^ (uint64_t{space.id} + 1)) * 0x9E3779B97F4A7C15ULL;
 }
 
 // ---- finding -----------------------------------------------------------------------------------
 
 // REQUIRES: the stripe's lock. `off`: also where it cannot be read now.
-std::optional<DiskRef> Blocks::ref_below(const Stripe& stripe, uint64_t hashed, const BlockKey& key,
-                                         const Namespace& space, bool off) const {
-  if (below_ == nullptr || (!off && !below_->on())) return std::nullopt;
-  const auto at = stripe.below.find(name_below(hashed, space));
-  const bool found = at != stripe.below.end() &&
-                     below_->holds(at->second, key, &space.digest, space.version.load());
+std::optional<DiskRef> Blocks::ref_ssd(const Stripe& stripe, uint64_t hashed, const BlockKey& key,
+                                       const Namespace& space, bool off) const {
+  if (ssd_ == nullptr || (!off && !ssd_->on())) return std::nullopt;
+  const auto at = stripe.on_ssd.find(name_ssd(hashed, space));
+  const bool found = at != stripe.on_ssd.end() &&
+                     ssd_->holds(at->second, key, &space.digest, space.version.load());
   return found ? std::optional(at->second) : std::nullopt;
 }
 
-std::optional<DiskFound> Blocks::find_below(const BlockKey& key, const Namespace& space) const {
+std::optional<DiskFound> Blocks::find_on_ssd(const BlockKey& key, const Namespace& space) const {
   const uint64_t hashed = hash(key);
   const Stripe& stripe = stripe_of(hashed);
   const std::lock_guard lock(stripe.mutex);
   if (find(stripe, hashed, key, space) != kNotHere) return std::nullopt;
-  const auto ref = ref_below(stripe, hashed, key, space);
-  return ref ? below_->find(*ref) : std::nullopt;
+  const auto ref = ref_ssd(stripe, hashed, key, space);
+  return ref ? ssd_->find(*ref) : std::nullopt;
 }
 
 // Of a run, whether any of the leading blocks that are held is.
-bool Blocks::any_below(std::span<const BlockKey> keys, const Namespace& space, bool run) const {
-  if (below_ == nullptr || !below_->on()) return false;
+bool Blocks::any_on_ssd(std::span<const BlockKey> keys, const Namespace& space, bool run) const {
+  if (ssd_ == nullptr || !ssd_->on()) return false;
   bool any = false;
   for_each(keys, [&](size_t i, uint64_t hashed) {
     const Stripe& stripe = stripe_of(hashed);
@@ -55,14 +55,14 @@ bool Blocks::any_below(std::span<const BlockKey> keys, const Namespace& space, b
     const auto here = stripe.peek(
         hashed, [&](uint32_t id) { return stripe.entry(id).is_named(keys[i], space.id, version); });
     if (here.value_or(false)) return true;
-    any = find_below(keys[i], space).has_value();
+    any = find_on_ssd(keys[i], space).has_value();
     return !any && (!run || holds(keys[i], hashed, space));  // (the index was changed just now)
   });
   return any;
 }
 
-bool Blocks::commit_from_below(const DiskFound& found, SlotId slot, const Namespace& space,
-                               Stamp stamp) {
+bool Blocks::commit_promoted(const DiskFound& found, SlotId slot, const Namespace& space,
+                             Stamp stamp) {
   const DiskRecord& record = found.record;
   const auto part_size_id = part_size(record.part_bytes);
   if (!part_size_id) {
@@ -82,36 +82,35 @@ bool Blocks::commit_from_below(const DiskFound& found, SlotId slot, const Namesp
 
 // ---- down: choose → write → drop ---------------------------------------------------------------
 
-// The block at `id`, which nobody holds, leaves memory; what is worth it is written below first,
+// The block at `id`, which nobody holds, leaves memory; what is worth it is demoted first,
 // and the lock given back meanwhile.
-Blocks::Going Blocks::let_go(std::unique_lock<std::mutex>& lock, Stripe& stripe, uint32_t id,
-                             const EvictionLimits& limits) {
-  if (below_ != nullptr && below_->on()) {
-    const Going going = write_below(lock, stripe, id, limits);
+Blocks::Going Blocks::evict_block(std::unique_lock<std::mutex>& lock, Stripe& stripe, uint32_t id,
+                                  const EvictionLimits& limits) {
+  if (ssd_ != nullptr && ssd_->on()) {
+    const Going going = demote(lock, stripe, id, limits);
     if (going != Going::kWritten) return going;
   }
   drop(stripe, id, Reason::kEvicted);
   return Going::kGone;
 }
 
-Blocks::Going Blocks::write_below(std::unique_lock<std::mutex>& lock, Stripe& stripe, uint32_t id,
-                                  const EvictionLimits& limits, uint64_t life_at_risk) {
+Blocks::Going Blocks::demote(std::unique_lock<std::mutex>& lock, Stripe& stripe, uint32_t id,
+                             const EvictionLimits& limits, uint64_t life_at_risk) {
   Entry& entry = stripe.entry(id);
   const Namespace& space = namespace_of(entry);
   const uint64_t hashed = hash(entry.key);
-  const auto copy = ref_below(stripe, hashed, entry.key, space);
-  const bool worth =
-      copy ? copy->life <= life_at_risk
-           : entry.has(Entry::kUsedAgain) || below_->admits(name_below(hashed, space));
+  const auto copy = ref_ssd(stripe, hashed, entry.key, space);
+  const bool worth = copy ? copy->life <= life_at_risk
+                          : entry.has(Entry::kUsedAgain) || ssd_->admits(name_ssd(hashed, space));
   if (!worth) return Going::kWritten;
   const uint64_t length = segment_.header(entry.slot).length;
   // Before anything is held: they take memory.
   DiskRecord record = record_of(stripe, id, space);
   const std::vector<Extent> extents = pool_.extents(entry.slot, length);
   bool later = false;
-  const auto room = below_->reserve(length, &later);
+  const auto room = ssd_->reserve(length, &later);
   if (later && !limits.unwritten) return Going::kLater;
-  if (later) below_->passed_over();
+  if (later) ssd_->passed_over();
   if (!room) return Going::kWritten;
   hold(entry);  // as for a reader
   lock.unlock();
@@ -124,9 +123,9 @@ Blocks::Going Blocks::write_below(std::unique_lock<std::mutex>& lock, Stripe& st
   lock.lock();
   const bool here = entry.live() && entry.version == space.version.load();
   if (here) {
-    enter_below(stripe, hashed, space, room->ref, std::move(record), copy.has_value());
+    enter_ssd(stripe, hashed, space, room->ref, std::move(record), copy.has_value());
   } else {  // removed meanwhile, or cleared
-    below_->abort(room->ref);
+    ssd_->abort(room->ref);
   }
   release(stripe, id);
   if (!here) return Going::kGone;
@@ -146,16 +145,16 @@ DiskRecord Blocks::record_of(const Stripe& stripe, uint32_t id, const Namespace&
           text == stripe.texts.end() ? std::string() : text->second};
 }
 
-void Blocks::enter_below(Stripe& stripe, uint64_t hashed, const Namespace& space, DiskRef ref,
-                         DiskRecord record, bool again) {
-  below_->commit(ref, std::move(record), again);
+void Blocks::enter_ssd(Stripe& stripe, uint64_t hashed, const Namespace& space, DiskRef ref,
+                       DiskRecord record, bool again) {
+  ssd_->commit(ref, std::move(record), again);
   try {
-    const auto [at, is_new] = stripe.below.try_emplace(name_below(hashed, space), ref);
+    const auto [at, is_new] = stripe.on_ssd.try_emplace(name_ssd(hashed, space), ref);
     if (is_new) return;
-    below_->erase(at->second);  // of a version that was cleared, or what is written again
+    ssd_->erase(at->second);  // of a version that was cleared, or what is written again
     at->second = ref;
   } catch (const std::bad_alloc&) {
-    below_->erase(ref);
+    ssd_->erase(ref);
   }
 }
 
@@ -177,7 +176,7 @@ std::vector<EntryRef> Blocks::by_age() const {
 
 std::map<uint64_t, uint64_t> Blocks::bytes_by_life() const {
   std::map<uint64_t, uint64_t> bytes;
-  const uint64_t region_bytes = below_->region_bytes();
+  const uint64_t region_bytes = ssd_->region_bytes();
   for (uint32_t number = 0; number < kStripes; ++number) {
     const Stripe& stripe = stripes_[number];
     const std::lock_guard lock(stripe.mutex);
@@ -185,60 +184,59 @@ std::map<uint64_t, uint64_t> Blocks::bytes_by_life() const {
       const Entry& entry = stripe.entry(id);
       const uint64_t length = entry.live() ? disk_aligned(segment_.header(entry.slot).length) : 0;
       if (length == 0 || length > region_bytes) continue;
-      const auto copy = ref_below(stripe, hash(entry.key), entry.key, namespace_of(entry));
+      const auto copy = ref_ssd(stripe, hash(entry.key), entry.key, namespace_of(entry));
       bytes[copy ? copy->life : 0] += region_bytes / (region_bytes / length);
     }
   }
   return bytes;
 }
 
-bool Blocks::save_below(EntryRef ref, uint64_t life_at_risk) {
+bool Blocks::demote_copy(EntryRef ref, uint64_t life_at_risk) {
   Stripe& stripe = stripes_[ref >> kEntryBits];
   std::unique_lock lock(stripe.mutex);
   const uint32_t id = ref & kEntryMask;
-  return !stripe.entry(id).live() ||
-         write_below(lock, stripe, id, {}, life_at_risk) != Going::kLater;
+  return !stripe.entry(id).live() || demote(lock, stripe, id, {}, life_at_risk) != Going::kLater;
 }
 
 // ---- out ---------------------------------------------------------------------------------------
 
-bool Blocks::erase_below(Stripe& stripe, uint64_t hashed, const BlockKey& key,
-                         const Namespace& space) {
-  const auto ref = ref_below(stripe, hashed, key, space, true);
+bool Blocks::erase_from_ssd(Stripe& stripe, uint64_t hashed, const BlockKey& key,
+                            const Namespace& space) {
+  const auto ref = ref_ssd(stripe, hashed, key, space, true);
   if (!ref) return false;
-  below_->erase(*ref);
-  stripe.below.erase(name_below(hashed, space));
+  ssd_->erase(*ref);
+  stripe.on_ssd.erase(name_ssd(hashed, space));
   return true;
 }
 
-void Blocks::drop_below(const DiskFound& found) {
+void Blocks::drop_from_ssd(const DiskFound& found) {
   Stripe& stripe = stripe_of(hash(found.record.key));
   const std::lock_guard lock(stripe.mutex);
-  if (leave_below(stripe, found.ref, found.record, false))
+  if (leave_ssd(stripe, found.ref, found.record, false))
     counters_.corrupt.fetch_add(1, std::memory_order_relaxed);
 }
 
 // REQUIRES: the stripe's lock. False: another one stands there under that key, or none.
-bool Blocks::leave_below(Stripe& stripe, DiskRef ref, const DiskRecord& record, bool told) {
+bool Blocks::leave_ssd(Stripe& stripe, DiskRef ref, const DiskRecord& record, bool told) {
   const Namespace* const space = find_namespace(*record.space);
   const uint64_t hashed = hash(record.key);
-  const auto at = stripe.below.find(name_below(hashed, *space));
-  if (at == stripe.below.end() || at->second != ref) return false;
-  stripe.below.erase(at);
-  below_->erase(ref, told);
+  const auto at = stripe.on_ssd.find(name_ssd(hashed, *space));
+  if (at == stripe.on_ssd.end() || at->second != ref) return false;
+  stripe.on_ssd.erase(at);
+  ssd_->erase(ref, told);
   if (find(stripe, hashed, record.key, *space) != kNotHere) return true;
   stripe.note(record.key, Tier::kNone);
   if (told) log_eviction(record.key);  // its region is needed
   return true;
 }
 
-void Blocks::clear_below(Stripe& stripe, const Namespace& space) {
-  if (below_ == nullptr) return;
-  std::erase_if(stripe.below, [&](const auto& known) {
+void Blocks::clear_ssd(Stripe& stripe, const Namespace& space) {
+  if (ssd_ == nullptr) return;
+  std::erase_if(stripe.on_ssd, [&](const auto& known) {
     const DiskRef ref = known.second;
-    const auto found = below_->is_of(ref, &space.digest) ? below_->find(ref) : std::nullopt;
+    const auto found = ssd_->is_of(ref, &space.digest) ? ssd_->find(ref) : std::nullopt;
     if (!found || found->record.version >= space.version.load()) return false;
-    below_->erase(ref, true);
+    ssd_->erase(ref, true);
     if (find(stripe, hash(found->record.key), found->record.key, space) == kNotHere)
       stripe.note(found->record.key, Tier::kNone);
     return true;
@@ -248,13 +246,13 @@ void Blocks::clear_below(Stripe& stripe, const Namespace& space) {
 void Blocks::empty_region(const Regions::Leaving& leaving, Nanos deadline) {
   write_again(leaving.used, deadline);
   for (const DiskRef ref : leaving.blocks) {
-    const auto found = below_->find(ref);
+    const auto found = ssd_->find(ref);
     if (!found) continue;
     Stripe& stripe = stripe_of(hash(found->record.key));
     const std::lock_guard lock(stripe.mutex);
-    leave_below(stripe, ref, found->record, true);
+    leave_ssd(stripe, ref, found->record, true);
   }
-  below_->forget(leaving.region);
+  ssd_->forget(leaving.region);
 }
 
 // What was asked for on the disk, and is not in memory (where it would be written when it leaves).
@@ -262,34 +260,34 @@ void Blocks::write_again(const std::vector<DiskRef>& used, Nanos deadline) {
   std::vector<DiskFound> wanted;
   uint64_t bytes = 0;
   for (const DiskRef ref : used) {
-    auto found = below_->find(ref);
-    if (!found || !find_below(found->record.key, *find_namespace(*found->record.space))) continue;
+    auto found = ssd_->find(ref);
+    if (!found || !find_on_ssd(found->record.key, *find_namespace(*found->record.space))) continue;
     bytes += found->record.length;
-    if (bytes > below_->region_bytes() / kAgainShare) break;
+    if (bytes > ssd_->region_bytes() / kAgainShare) break;
     wanted.push_back(std::move(*found));
   }
-  below_->read(wanted, deadline, [&](size_t i, std::span<const uint8_t> bytes_of, bool) {
+  ssd_->read(wanted, deadline, [&](size_t i, std::span<const uint8_t> bytes_of, bool) {
     const DiskFound& found = wanted[i];
     DiskRecord record = found.record;  // before anything is held: it takes memory
     bool later = false;
-    const auto room = bytes_of.empty() ? std::nullopt : below_->reserve(bytes_of.size(), &later);
+    const auto room = bytes_of.empty() ? std::nullopt : ssd_->reserve(bytes_of.size(), &later);
     if (!room) return;
     memcpy(room->memory.data(), bytes_of.data(), bytes_of.size());
     const Namespace& space = *find_namespace(*found.record.space);
     const uint64_t hashed = hash(found.record.key);
     Stripe& stripe = stripe_of(hashed);
     const std::lock_guard lock(stripe.mutex);
-    if (ref_below(stripe, hashed, found.record.key, space) == found.ref) {
-      enter_below(stripe, hashed, space, room->ref, std::move(record), true);
+    if (ref_ssd(stripe, hashed, found.record.key, space) == found.ref) {
+      enter_ssd(stripe, hashed, space, room->ref, std::move(record), true);
     } else {
-      below_->abort(room->ref);
+      ssd_->abort(room->ref);
     }
   });
 }
 
-void Blocks::tell_below(const Stripe& stripe, std::vector<BlockEvent>* events) const {
-  for (const auto& [name, ref] : stripe.below) {
-    const auto found = below_->on() ? below_->find(ref) : std::nullopt;
+void Blocks::report_ssd(const Stripe& stripe, std::vector<BlockEvent>* events) const {
+  for (const auto& [name, ref] : stripe.on_ssd) {
+    const auto found = ssd_->on() ? ssd_->find(ref) : std::nullopt;
     if (!found) continue;
     const BlockKey& key = found->record.key;
     if (find(stripe, hash(key), key, *find_namespace(*found->record.space)) == kNotHere)
@@ -299,20 +297,20 @@ void Blocks::tell_below(const Stripe& stripe, std::vector<BlockEvent>* events) c
 
 // ---- a restart ---------------------------------------------------------------------------------
 
-bool Blocks::restore_below(const std::map<std::string, std::string>& journal) {
+bool Blocks::restore_ssd(const std::map<std::string, std::string>& journal) {
   const auto space = [&](const std::string& digest, uint32_t version) -> const std::string* {
     Namespace* const named = open_namespace(digest);
     if (named == nullptr) return nullptr;
     if (version > 0) clear(*named, version);
     return &named->digest;
   };
-  return below_->restore(journal, space, [&](DiskRef ref, const DiskRecord& record) {
+  return ssd_->restore(journal, space, [&](DiskRef ref, const DiskRecord& record) {
     const Namespace& of = *find_namespace(*record.space);
     const uint64_t hashed = hash(record.key);
     Stripe& stripe = stripe_of(hashed);
     const std::lock_guard lock(stripe.mutex);
     if (record.version != of.version.load()) return false;
-    if (!stripe.below.try_emplace(name_below(hashed, of), ref).second) return false;
+    if (!stripe.on_ssd.try_emplace(name_ssd(hashed, of), ref).second) return false;
     stripe.note(record.key, Tier::kDisk);
     return true;
   });
