@@ -1,4 +1,4 @@
-"""Builds `gpu.cc`, runs it on this machine's GPU, and writes what came out to docs/hardware.md.
+"""Builds `gpu.cc`, runs it on this machine's GPU, and writes what came out to docs/gpu-rdma.md.
 
     python3 bench/gpu.py
 
@@ -9,7 +9,6 @@ machine that is at hand for some minutes. Build, checks and figures take less th
 from __future__ import annotations
 
 import argparse
-import datetime as dt
 import os
 import platform
 import shlex
@@ -20,7 +19,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[1]
-REPORT = ROOT / "docs" / "hardware.md"
+REPORT = ROOT / "docs" / "gpu-rdma.md"
 MARK = "<!-- what follows is written by bench/gpu.py -->\n"
 RUN_TIMEOUT_S = 150
 
@@ -50,8 +49,7 @@ def written(lines: list[str]) -> str:
         kind, _, rest = line.partition(" ")
         name, _, value = rest.rpartition(": ")
         kinds[kind].append((name, value))
-    today = dt.date.today().isoformat()
-    text = [f"Run on {today}, {platform.machine()}, {os.cpu_count()} CPUs.", ""]
+    text = [f"Run on {platform.machine()}, {os.cpu_count()} CPUs.", ""]
     text += [f"- {name}: {value}" for name, value in kinds["note"] + kinds["check"]]
     text += ["", "| | measured |", "| --- | ---: |"]
     text += [f"| {name} | {value} |" for name, value in kinds["figure"]]

@@ -3,8 +3,8 @@
 A real vLLM on this machine's CPU, 79 M parameters, over a node in another process.
 KVSTORE_VLLM_PYTHON names the Python that has vLLM (docs/vllm.md). "computed": nobody has the
 prompt. "own cache": a second vLLM, without a store, has it itself. "CPU tier": vLLM's own, in its
-process (bench/vllm_cpu_tier.py). "match ms" is all the time that the scheduler spends in the
-connector to match a prompt and plan its load. Medians of --rounds, in turn.
+process (bench/vllm_cpu_tier.py). "match ms" is the time that the scheduler spends in the connector
+to match a prompt and plan its load: in its longest step, and in all. Medians of --rounds, in turn.
 """
 
 from __future__ import annotations
@@ -96,8 +96,11 @@ def run(model: str, lengths: list[int], rounds: int) -> None:
             own = statistics.median(answer["seconds"] for answer in answers["own cache"])
             for name, all_of in answers.items():
                 seconds = statistics.median(answer["seconds"] for answer in all_of)
-                match_ms = 1e3 * statistics.median(answer["matching_s"] for answer in all_of)
-                figures = f"{seconds:8.3f} {seconds / own:12.2f} {match_ms:9.2f}"
+                step_ms, all_ms = (
+                    1e3 * statistics.median(of(answer["matching_s"]) for answer in all_of)
+                    for of in (max, sum)
+                )
+                figures = f"{seconds:8.3f} {seconds / own:12.2f} {step_ms:15.2f} {all_ms:7.2f}"
                 print(f"{model:7} {length:6}  {name:10} {figures}", flush=True)
 
 
@@ -107,7 +110,7 @@ def main() -> None:
     parser.add_argument("--lengths", type=int, nargs="+", default=LENGTHS, help="of prompts")
     parser.add_argument("--models", nargs="+", choices=MODELS, default=list(MODELS))
     given = parser.parse_args()
-    print("model   tokens  held by     seconds  / own cache  match ms")
+    print("model   tokens  held by     seconds  / own cache  match ms: step  in all")
     for model in given.models:
         run(model, given.lengths, given.rounds)
 

@@ -13,8 +13,8 @@
 `kvstore.connect(address, spec)` is the same store in a process of its own, a `kvstore node`.
 
 What holds, always: a read returns exactly what was put under the key, or says why not. A key enters
-the table by commit only. Memory under a lease is not reused. Every wait has a deadline.
-`store.audit()` checks the accounts. The README has a map of the code.
+the table by commit only. Memory under a lease is not reused. Every wait for a node or a disk
+has a deadline. `store.audit()` checks the accounts. docs/python-api.md describes every name.
 """
 
 import importlib.util

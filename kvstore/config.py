@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from kvstore.errors import InvalidArgument
+from kvstore.text import encoding_of
 
 _UNITS = {"": 0, "b": 0, "kib": 10, "mib": 20, "gib": 30, "tib": 40, "pib": 50}  # powers of 2
 _DRAM_MIN = 1 << 20
@@ -127,7 +128,7 @@ def parse_token(token: str | bytes | Path | None) -> bytes:
                     raise InvalidArgument(
                         f"{where} has mode {mode:04o}: others may read it; chmod 600 it"
                     )
-                token = file.read(_TOKEN_BYTES_MAX + 1)
+                token = _without_mark(file.read(_TOKEN_BYTES_MAX + 1))
         except OSError as error:
             raise InvalidArgument(f"{where}: {error.strerror or error}") from None
     if not isinstance(token, (str, bytes)):
@@ -143,6 +144,19 @@ def parse_token(token: str | bytes | Path | None) -> bytes:
     if len(stripped) > _TOKEN_BYTES_MAX:
         raise InvalidArgument(f"{where} is longer than {_TOKEN_BYTES_MAX} bytes")
     return stripped
+
+
+def _without_mark(saved: bytes) -> bytes:
+    """A token that was saved with a byte-order mark, or as UTF-16, is the same token. Random bytes
+    that only begin like such a file stay as they are.
+    """
+    if len(saved) > _TOKEN_BYTES_MAX:
+        return saved
+    try:
+        text = saved.decode(encoding_of(saved))
+    except UnicodeDecodeError:
+        return saved
+    return text.encode() if text.isascii() else saved
 
 
 @dataclass(frozen=True, slots=True)
@@ -161,7 +175,7 @@ class StoreOptions:
     lock_memory: keep the pool from being swapped out; needs a sufficient memlock limit.
     grow: memory is taken as blocks need it, not all at the start; it is not given back.
     policy: which block goes first when room is needed. "lru": the least recently used; "2q": of
-        those nobody asked for again, while they fill over half; docs/operating.md compares. "lfu"
+        those nobody asked for again, while they fill over half; docs/operations.md compares. "lfu"
         is for studies.
     log_evictions: keep the keys of evicted blocks for `evicted()`; for studies of policies.
     ssd: a folder on each device that shall hold what memory has no room for; it is made if it is
@@ -215,7 +229,7 @@ class StoreOptions:
         given = (self.ssd,) if isinstance(self.ssd, (str, Path)) else tuple(self.ssd)
         folders = tuple(Path(folder).absolute() for folder in given)
         if any(str(folder) == "" or "\0" in str(folder) for folder in given):
-            raise InvalidArgument(f"ssd={show(self.ssd)}; name a folder on each device")
+            raise InvalidArgument(f"ssd={show(self.ssd)}; name a folder on each disk")
         if len({str(folder) for folder in folders}) < len(folders):
             raise InvalidArgument(f"ssd={show(self.ssd)} names a folder twice")
         return folders

@@ -6,12 +6,15 @@ store is asked about each block, and the rule of `kvstore.groups` is applied to 
 Writers of other tensor-parallel sizes are looked for in the same message, by their rank 0 in one
 group. If one of them has more, a second message asks about all its ranks and groups, and later
 matches ask so from the start.
+
+A long prompt on many ranks would need hundreds of thousands of keys for its windows. Then these are
+asked in a message of their own, only about the last thousands of tokens of the full groups' prefix.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from typing import Final, Protocol
 
 import numpy as np
@@ -26,6 +29,7 @@ from kvstore.transfer import Transfer
 from kvstore.types import KEY_BYTES
 
 WRITER_SIZES: Final = (1, 2, 4, 8, 16)
+_TAIL_KEYS_MAX: Final = 16384  # the scheduler makes so many keys in about half a millisecond
 _TOKENS_MAX: Final = 1 << 62
 
 KeyArray = npt.NDArray[np.uint8]
@@ -136,11 +140,16 @@ class GroupMatcher:
 
 @dataclass(frozen=True, slots=True)
 class _Question:
-    """Which blocks of a group do all ranks of a size hold? A probe asks only about rank 0."""
+    """Which of a group's blocks do all ranks of a size hold? A probe asks only about rank 0."""
 
     group: int
     size: int
     probe: bool = False
+    blocks: slice = field(default_factory=lambda: slice(None))
+
+    @property
+    def ranks(self) -> int:
+        return 1 if self.probe else self.size
 
 
 class PendingMatch:
@@ -165,12 +174,16 @@ class PendingMatch:
             for group in range(len(keys.groups))
             if group != keys.primary or self._leading is None
         ]
+        # Of a long prompt, windows and states are asked last, and only about this many tokens.
+        count = sum(q.ranks * len(self._writers[q.group]) for q in own if self._can_wait(q))
+        self._tail_tokens = tokens * _TAIL_KEYS_MAX // count if count > _TAIL_KEYS_MAX else None
+        self._waiting: list[_Question] = []
         unknown = [size for size in matcher.other_sizes if size not in recent]
         probes = [_Question(matcher.probed_group, size, probe=True) for size in unknown]
         self._ask(own + self._about(recent) + probes)
 
     def done(self) -> bool:
-        """Whether `wait` would return at once. Poll it: it also sends the second message."""
+        """Whether `wait` would return at once. Poll it: it also sends any further message."""
         while self._result is None:
             if not all(transfer.done() for transfer in (self._leading, *self._asked) if transfer):
                 return False
@@ -192,11 +205,34 @@ class PendingMatch:
             questions.insert(0, _Question(keys.primary, keys.spec.world_size))
         return questions
 
+    def _can_wait(self, question: _Question) -> bool:
+        """Whether the primary group's answer tells which of these blocks a hit may need."""
+        keys = self._matcher.keys
+        anchored = keys.groups[keys.primary].whole_prefix
+        return anchored and not keys.groups[question.group].whole_prefix and not question.probe
+
     def _ask(self, questions: list[_Question]) -> None:
-        rows = [
-            self._matcher.keys.of(self._chain, q.group, range(1 if q.probe else q.size), q.size)
-            for q in questions
-        ]
+        if self._tail_tokens is not None:
+            self._waiting += [q for q in questions if self._can_wait(q)]
+            questions = [q for q in questions if not self._can_wait(q)]
+        self._send(questions)
+
+    def _ask_about_tails(self) -> None:
+        """Asks the waiting groups about the blocks before the end of the primary group's prefix."""
+        keys, held = self._matcher.keys, self._writers[self._matcher.keys.primary]
+        blocks = len(held) if held.all() else int((held == 0).argmax())
+        end = blocks * keys.groups[keys.primary].block_tokens
+        start = max(0, end - max(self._tail_tokens or 0, 2 * keys.unit))
+        questions, self._waiting = self._waiting, []
+        for number, question in enumerate(questions):
+            group = keys.groups[question.group]
+            tail = slice(int(group.first_needed(start)), end // group.block_tokens)
+            questions[number] = replace(question, blocks=tail)
+        self._send(questions)
+
+    def _send(self, questions: list[_Question]) -> None:
+        keys = self._matcher.keys
+        rows = [keys.of(self._chain, q.group, range(q.ranks), q.size, q.blocks) for q in questions]
         self._questions = questions
         self._asked = []
         if rows:
@@ -216,11 +252,13 @@ class PendingMatch:
             self._leading = None
         if answers and self._answered and (more := self._take(np.concatenate(answers))):
             self._ask(self._about(more))
-            return
-        found = self._writers[matcher.probed_group]
-        if matcher.other_sizes and found.any():
-            matcher.recent_sizes = [size for size in matcher.other_sizes if size in found]
-        self._result = GroupMatch(keys, self._writers, self._answered)
+        elif self._waiting and self._answered:
+            self._ask_about_tails()
+        else:
+            found = self._writers[matcher.probed_group]
+            if matcher.other_sizes and found.any():
+                matcher.recent_sizes = [size for size in matcher.other_sizes if size in found]
+            self._result = GroupMatch(keys, self._writers, self._answered)
 
     def _answer(self, transfer: Transfer[Held]) -> Held:
         try:
@@ -233,7 +271,7 @@ class PendingMatch:
         """Notes the writer of each block; returns the probed sizes that have further blocks."""
         at, promising = 0, []
         for question in self._questions:
-            row, ranks = self._writers[question.group], 1 if question.probe else question.size
+            row, ranks = self._writers[question.group][question.blocks], question.ranks
             held = answers[at : at + ranks * len(row)].reshape(ranks, len(row)).all(axis=0)
             at += ranks * len(row)
             new = held & (row == 0)

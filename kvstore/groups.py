@@ -216,11 +216,16 @@ class GroupKeys:
         return 1 if self.groups[group].kind == "latent" else self.spec.world_size
 
     def of(
-        self, chain: npt.NDArray[np.uint8], group: int, ranks: Sequence[int], size: int
+        self,
+        chain: npt.NDArray[np.uint8],
+        group: int,
+        ranks: Sequence[int],
+        size: int,
+        blocks: slice = slice(None),
     ) -> npt.NDArray[np.uint8]:
         """(rank, block, 32): the keys of the group's blocks at these ranks of `size`."""
         step = self.groups[group].block_tokens // self.spec.block_tokens
-        words = chain[step - 1 :: step].copy()
+        words = chain[step - 1 :: step][blocks].copy()
         words.view(np.uint32)[:, -1] = 0
         shards = (rank.to_bytes(2, "big") + size.to_bytes(2, "big") for rank in ranks)
         masks = np.frombuffer(b"".join(self._masks[group] + shard for shard in shards), np.uint64)

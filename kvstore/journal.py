@@ -2,7 +2,7 @@
 
     node ──changes──> one transaction ──> number in the files' header ──> node: done
 
-The core says what to write (docs/storage.md): keys and values, and with no value what begins with
+The core says what to write (docs/ssd.md): keys and values, and with no value what begins with
 the key goes. Nothing waits for this but `remove`, `clear` and the reuse of a disk's last regions.
 Threads: two of its own. One writes; the other logs disk failures, also while the first hangs.
 """
@@ -145,7 +145,7 @@ def _open(path: Path) -> tuple[lmdb.Environment, dict[bytes, bytes]]:
         with table.begin() as reading:
             return table, {bytes(key): bytes(value) for key, value in reading.cursor()}
     except (lmdb.Error, OSError) as error:
-        raise DiskUnavailable(f"{path}: {error}; remove it to begin anew") from None
+        raise DiskUnavailable(f"{path}: {error}; remove it to start with an empty tier") from None
 
 
 def _lengthen(table: lmdb.Environment) -> None:
@@ -159,7 +159,7 @@ def _lengthen(table: lmdb.Environment) -> None:
 
 def _refuse_if_cut(path: Path) -> None:
     if _is_cut(path / "data.mdb"):
-        raise DiskUnavailable(f"{path}: its end is missing; remove it to begin anew")
+        raise DiskUnavailable(f"{path}: its end is missing; remove it to start with an empty tier")
 
 
 def _is_cut(file: Path) -> bool:

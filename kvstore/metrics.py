@@ -1,4 +1,4 @@
-"""Figures for Prometheus, at http://HOST:PORT/metrics of a node or a master (docs/operating.md)."""
+"""Prometheus metrics, at http://HOST:PORT/metrics of each daemon (docs/operations.md)."""
 
 from __future__ import annotations
 
@@ -15,53 +15,64 @@ from kvstore.errors import CannotListen
 
 # What a node says of itself, by the names of `Usage` and of its server.
 NODE_GAUGES: Final = {
-    "pool_bytes": "Memory for blocks",
-    "capacity_bytes": "Of it, populated so far",
-    "taken_bytes": "Of it, taken by blocks",
+    "pool_bytes": "Size of the DRAM pool",
+    "capacity_bytes": "Bytes of the pool that are populated so far",
+    "taken_bytes": "Bytes of the pool that blocks take",
     "slots": "Blocks held, and being put",
     "granted_blocks": "Blocks being put",
     "leased_blocks": "Blocks under lease",
     "pinned_blocks": "Blocks protected from eviction",
-    "view_bytes": "Held by zero-copy views",
-    "stuck_bytes": "Of puts that are overdue",
+    "view_bytes": "Bytes that zero-copy views hold",
+    "stuck_bytes": "Bytes of overdue puts, whose client is stopped",
     "ssd_capacity_bytes": "Size of the SSD tier",
     "ssd_bytes": "Payload in the SSD tier",
     "ssd_blocks": "Blocks in the SSD tier",
     "ssd_on": "1: the SSD tier works; 0: there is none, it has failed, or it waits for the master",
-    "connections": "Open now",
-    "sessions": "Clients",
+    "connections": "Open connections",
+    "sessions": "Connected clients",
 }
 NODE_COUNTERS: Final = {
     "requested": "Blocks asked for by matches and gets",
-    "hits": "Of these, found",
+    "hits": "Blocks that matches and gets have found",
     "commits": "Blocks stored",
     "evictions": "Blocks evicted",
     "removals": "Blocks removed",
     "corrupt": "Blocks dropped since their bytes had changed",
     "ssd_admitted_bytes": "Payload that the SSD tier has admitted",
-    "ssd_written_bytes": "Written to the disks, with rewrites and rounding",
-    "ssd_read_bytes": "Read from the disks",
-    "ssd_passed_over": "Blocks evicted unwritten, since the disk was behind",
-    "ssd_refused": "Blocks evicted unwritten: seen once by a full tier, or larger than a region",
+    "ssd_written_bytes": "Bytes written to the disks, with rewrites and rounding",
+    "ssd_read_bytes": "Bytes read from the disks",
+    "ssd_passed_over": "Blocks evicted without demotion, since the disk was behind",
+    "ssd_refused": "Blocks not admitted: seen once by a full tier, or larger than a region",
     "ssd_errors": "Reads and writes of the disks that failed or hung",
     "requests": "Requests served",
-    "bytes_in": "Received",
-    "bytes_out": "Sent; what clients copy by themselves is not counted",
+    "bytes_in": "Bytes received",
+    "bytes_out": "Bytes sent; copies over shared memory are not counted",
     "refused": "Connections refused",
-    "stalled": "Connections ended since they did not move",
+    "stalled": "Connections closed since they made no progress",
 }
 MEMBER_GAUGES: Final = {
-    "capacity_bytes": "Memory of a node",
-    "used_bytes": "Of it, taken by blocks",
+    "capacity_bytes": "Size of a node's DRAM pool",
+    "used_bytes": "Bytes of a node's pool that blocks take",
     "blocks": "Blocks a node holds",
-    "suspect": "1: the node has been silent for a while",
+    "suspect": "1: the node has been silent for --suspect-s",
+}
+CONDUCTOR_COUNTERS: Final = {
+    "requests": "Requests that have arrived",
+    "refused": "Requests that early rejection has refused",
+    "retried": "Failovers of a request to another engine",
+    "failed": "Requests that no engine has answered to the end",
+    "abandoned": "Requests whose client left before the first token",
+}
+CONDUCTOR_TOKENS: Final = {
+    "prompt": "Tokens of all prompts",
+    "cached": "Prompt tokens that the chosen engine was expected to have cached",
 }
 ENGINE_GAUGES: Final = {
     "up": "1: the engine gets requests; 0: it has failed, or gives no first tokens",
-    "running": "Requests there",
+    "running": "Requests that run on the engine",
 }
 ENGINE_COUNTERS: Final = {
-    "done": "Requests whose answer came whole from there",
+    "done": "Requests whose answer came whole from the engine",
     "failed": "Requests that the engine did not answer, or not to the end",
 }
 
@@ -83,10 +94,12 @@ def master_figures(nodes: Iterable[Any], sums: Mapping[str, int]) -> Iterator[Me
             family.add_metric([node.address], float(getattr(node, name)))
         yield family
     yield GaugeMetricFamily("kvstore_index_keys", "Blocks known to the master", sums["keys"])
-    yield GaugeMetricFamily("kvstore_index_bytes", "Memory of its index", sums["index_bytes"])
+    yield GaugeMetricFamily(
+        "kvstore_index_bytes", "Memory of the master's index", sums["index_bytes"]
+    )
     words = "Blocks asked for by matches of the cluster's clients"
     yield CounterMetricFamily("kvstore_match_requested", words, sums["requested"])
-    yield CounterMetricFamily("kvstore_match_hits", "Of these, found", sums["hits"])
+    yield CounterMetricFamily("kvstore_match_hits", "Blocks that matches have found", sums["hits"])
 
 
 def conductor_figures(
@@ -95,10 +108,10 @@ def conductor_figures(
     """Of a proxy. `counts`: what became of requests; `tokens`: of prompts, and of them cached;
     `engines`: by their URLs, with the names of ENGINE_GAUGES and ENGINE_COUNTERS."""
     for name, value in counts.items():
-        words = f"Requests: {name}" if name != "requests" else "Requests"
+        words = CONDUCTOR_COUNTERS[name]
         yield CounterMetricFamily(f"kvstore_conductor_{name}", words, value=value)
     for name, value in tokens.items():
-        words = f"Tokens of prompts: {name}"
+        words = CONDUCTOR_TOKENS[name]
         yield CounterMetricFamily(f"kvstore_conductor_{name}_tokens", words, value=value)
     for names, kind in (
         (ENGINE_GAUGES, GaugeMetricFamily),

@@ -27,7 +27,10 @@ from kvstore.replay.bench import BenchOptions, BenchReport, TransferFigures, mea
 TOO_LARGE = "Try a smaller --total: it is taken up to four times."
 
 BlockBytes = Annotated[
-    int, typer.Option(parser=parse_size, metavar="SIZE", show_default="1MiB", help="Of a block.")
+    int,
+    typer.Option(
+        parser=parse_size, metavar="SIZE", show_default="1MiB", help="The size of a block."
+    ),
 ]
 Total = Annotated[
     int,
@@ -35,7 +38,7 @@ Total = Annotated[
         parser=parse_size,
         metavar="SIZE",
         show_default="256MiB",
-        help="All blocks of a round; more than the caches hold. The memory is up to four times it.",
+        help="Bytes of one round, beyond the CPU's caches. The run takes up to 4 times as much.",
     ),
 ]
 
@@ -47,20 +50,22 @@ def bench() -> None:
     """Measure a store beside what this machine can do."""
 
 
-@bench_app.command(name="transfer", short_help="Blocks in and out, over each transport.")
+@bench_app.command(name="transfer", short_help="Put and get throughput over each transport.")
 def bench_transfer(
     transport: Annotated[
-        str, typer.Option(metavar="local|shm|tcp|ucx|all", help="The way to the blocks.")
+        str, typer.Option(metavar="local|shm|tcp|ucx|all", help="The transport to measure.")
     ] = "all",
     operation: Annotated[
-        str, typer.Option("--op", metavar="put|get|both", help="What is shown.")
+        str, typer.Option("--op", metavar="put|get|both", help="The operation to show.")
     ] = "both",
     block_bytes: BlockBytes = 1 << 20,
-    batch: Annotated[int, typer.Option(min=1, metavar="N", help="Blocks of one call.")] = 32,
-    threads: Annotated[int, typer.Option(min=1, metavar="N", help="Callers at once.")] = 1,
+    batch: Annotated[int, typer.Option(min=1, metavar="N", help="Blocks in one call.")] = 32,
+    threads: Annotated[
+        int, typer.Option(min=1, metavar="N", help="Threads that call at once.")
+    ] = 1,
     total: Total = 256 << 20,
     rounds: Annotated[
-        int, typer.Option(min=1, metavar="N", help="Counted ones; figures are medians.")
+        int, typer.Option(min=1, metavar="N", help="Rounds, of which the medians are shown.")
     ] = 5,
     connect: Connect = None,
     token_file: TokenFile = None,
@@ -78,7 +83,7 @@ def bench_transfer(
       kvstore bench transfer --total 1GiB --rounds 9 --json
       kvstore bench transfer --connect 10.0.0.5:7400 --token-file token
 
-    Beside it stands what the machine did in the same run: memcpy of one thread, over the
+    It shows beside them what the host did in the same run: memcpy of one thread, over the
     same blocks, and a bare TCP stream over loopback. Shared machines vary a lot from run
     to run; the ratios vary less. Exit code 1 means that bytes came back wrong; 2 that it
     could not run as asked.

@@ -22,20 +22,24 @@ DRAIN_S: Final = 60.0  # longer than most answers take
 OBJECTIVES: Final = Objectives()
 
 conductor_app = typer.Typer(
-    help="Decide where requests run.", no_args_is_help=True, rich_markup_mode=None
+    help="Route requests to engines by their KV cache.", no_args_is_help=True, rich_markup_mode=None
 )
 
 
-@conductor_app.command(name="fit", short_help="A cost model of your hardware.")
+@conductor_app.command(name="fit", short_help="Fit a cost model to your hardware.")
 def fit_command(
-    prefill: Annotated[Path, typer.Argument(metavar="PREFILL.csv")],
+    prefill: Annotated[Path, typer.Argument(metavar="PREFILL.csv", help="Times of prefills.")],
     decode: Annotated[
-        Path | None, typer.Option(metavar="DECODE.csv", help="Steps of decoding, too.")
+        Path | None,
+        typer.Option(metavar="DECODE.csv", help="Times of decode steps, to fit these too."),
     ] = None,
     base: Annotated[
-        str, typer.Option(metavar="NAME", help="The model that says what no sample tells.")
+        str,
+        typer.Option(
+            metavar="NAME", help="The cost model that fills in what the samples do not cover."
+        ),
     ] = A800_LLAMA_70B.name,
-    name: Annotated[str, typer.Option(help="Of the new one.")] = "mine",
+    name: Annotated[str, typer.Option(help="The name of the new cost model.")] = "mine",
 ) -> None:
     """Fit the cost model to times measured on your own machines, and print it as JSON. How far off
     it is goes to stderr; off by more than 25% in the median, it is refused. Each file needs 10
@@ -44,6 +48,8 @@ def fit_command(
     \b
     PREFILL.csv: tokens,cached_tokens,seconds     of one prompt alone on an instance
     DECODE.csv:  requests,context_tokens,seconds  of one step; the tokens of all its requests
+
+    Files may be as spreadsheets save them: with semicolons or tabs, decimal commas, title rows.
 
     \b
     Example:
@@ -65,65 +71,84 @@ Master = Annotated[
     str | None,
     typer.Option(
         metavar="HOST:PORT",
-        help="gRPC of the engines' kvstore master: it knows what lies on each engine's host.",
+        help="The gRPC address of the engines' master, which knows what each host stores.",
     ),
 ]
 MasterCa = Annotated[
-    Path | None, typer.Option(metavar="PEM", help="Who signed the master's certificate.")
+    Path | None, typer.Option(metavar="PEM", help="The CA that signed the master's certificate.")
 ]
 FirstToken = Annotated[
     float | None,
     typer.Option(
-        help="With --admission early: objective to the first token.",
+        help="With --admission early: the TTFT objective, in seconds.",
         show_default=str(OBJECTIVES.ttft_s),
     ),
 ]
 NextToken = Annotated[
     float | None,
     typer.Option(
-        help="With --admission early: objective between tokens.",
+        help="With --admission early: the TBT objective, in seconds.",
         show_default=str(OBJECTIVES.tbt_s),
     ),
 ]
 
 
-@conductor_app.command(name="serve", short_help="A proxy before several engines.")
+@conductor_app.command(
+    name="serve", short_help="Serve a cache-aware proxy in front of several engines."
+)
 def serve_command(
     engine: Annotated[
-        list[str], typer.Option(metavar="URL", help="Of an engine; given for each of them.")
+        list[str],
+        typer.Option(
+            metavar="URL", help="An engine's URL, without /v1; give it once for each engine."
+        ),
     ],
     listen: Annotated[
-        str, typer.Option(metavar="HOST:PORT", help="Where clients come.")
+        str, typer.Option(metavar="HOST:PORT", help="Where clients connect.")
     ] = f"127.0.0.1:{PORT}",
     master: Master = None,
     master_ca: MasterCa = None,
-    tensor_parallel: Annotated[int, typer.Option(min=1, help="Ranks of each engine.")] = 1,
+    tensor_parallel: Annotated[
+        int, typer.Option(min=1, help="The engines' tensor-parallel size.")
+    ] = 1,
     router: Annotated[
         str,
         typer.Option(
             metavar="NAME",
-            help=f"One of {', '.join(ROUTERS)}.",
+            help=f"The routing policy: {', '.join(ROUTERS)}.",
             show_default="kvcache_centric with --master, else cache_aware",
         ),
     ] = "",
     admission: Annotated[
-        str, typer.Option(metavar="NAME", help=f"Who is refused: {', '.join(PROXY_ADMISSIONS)}.")
+        str,
+        typer.Option(
+            metavar="NAME",
+            help=f"Admission control (early rejection): {', '.join(PROXY_ADMISSIONS)}.",
+        ),
     ] = "none",
     ttft_s: FirstToken = None,
     tbt_s: NextToken = None,
     cost: Annotated[
-        str, typer.Option(metavar="NAME|FILE", help="The engines' speed; `fit` writes a file.")
+        str,
+        typer.Option(
+            metavar="NAME|FILE",
+            help="The engines' cost model: a preset, or a file of conductor fit.",
+        ),
     ] = A800_LLAMA_70B_SERVED.name,
-    block_tokens: Annotated[int, typer.Option(min=1, help="As the engines have it.")] = 16,
+    block_tokens: Annotated[
+        int, typer.Option(min=1, help="The engines' block size, in tokens.")
+    ] = 16,
     drain_s: Annotated[
-        float, typer.Option(help="After a signal: wait so long at most for running answers.")
+        float, typer.Option(help="Seconds that running answers get after a signal.")
     ] = DRAIN_S,
-    explain: Annotated[bool, typer.Option("--explain", help="Print each decision.")] = False,
+    explain: Annotated[
+        bool, typer.Option("--explain", help="Print each routing decision.")
+    ] = False,
     metrics: Metrics = None,
 ) -> None:
-    """Serve OpenAI's API before several engines: each request goes where its prompt's beginning is
-    cached and the queue is short. An engine that fails before the first token is replaced, once
-    a request. Ends on Ctrl-C or SIGTERM when running answers are whole; a second one cuts them.
+    """Serve OpenAI's API in front of several engines: each request goes where its prefix is cached
+    and the queue is short. If an engine fails before the first token, the request fails over once.
+    Ends on Ctrl-C or SIGTERM when running answers are whole; a second one cuts them.
 
     \b
     Examples:

@@ -214,8 +214,8 @@ def _ucx(node: NodeAddress, version: str, missing: str) -> Finding:
         "UCX",
         "note",
         f"{version}: {moved.found}",
-        "No card here reads by itself: UCX is slower than TCP. With a card in the machine install "
-        "the system's UCX (libucx0), which has the RDMA verbs; docs/rdma.md goes on.",
+        "No RDMA NIC is in use, so UCX is slower than TCP. If this host has one, install the "
+        "system's UCX (libucx0), which has the RDMA verbs; see docs/gpu-rdma.md.",
     )
 
 
@@ -231,7 +231,7 @@ def free_port(port: int, of: str) -> Finding:
                 about,
                 "note",
                 error.strerror or str(error),
-                f"Well if a kvstore {of} is running. Else give it another: --listen HOST:PORT",
+                f"That is fine if kvstore {of} runs. Else choose another: --listen HOST:PORT",
             )
     return Finding(about, "ok", f"free for kvstore {of}")
 
@@ -240,7 +240,9 @@ def reach(node: NodeAddress) -> Iterator[Finding]:
     """The node of --connect, by the way that clients take, and by UCX."""
     about = node.address
     if ":" in about and is_wildcard(split_address(about, "--connect")[0]):
-        yield Finding(about, "broken", "no machine's address", "Name the node's own address.")
+        yield Finding(
+            about, "broken", "a wildcard is no address of a host", "Name the node's own address."
+        )
         return
     try:
         with kvstore.connect(about, SPEC, token=node.token or None) as store:
@@ -288,7 +290,7 @@ def token(file: Path | None) -> Finding:
 def doctor_command(
     connect: Connect = None, token_file: TokenFile = None, as_json: Json = False
 ) -> None:
-    """Look at this machine: memory, disks, GPUs, the ways to a node. Each line says what
+    """Look at this machine: memory, disks, GPUs, transports. Each line says what
     was found, what it means and what to do.
 
     \b

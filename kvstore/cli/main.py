@@ -39,11 +39,9 @@ app.command(
     context_settings={"auto_envvar_prefix": "KVSTORE"},
 )(node_command)
 app.command(name="master", short_help="Serve a cluster's node map and index.")(master_command)
-app.command(name="stat", short_help="Show a cluster.")(stat_command)
-app.command(name="doctor", short_help="Look at this machine, and say what to do.")(doctor_command)
-app.command(name="demo", short_help="Replay a made trace twice: with much memory and with little.")(
-    demo_command
-)
+app.command(name="stat", short_help="Show a cluster's nodes, usage and hit ratio.")(stat_command)
+app.command(name="doctor", short_help="Check this host, and say what to fix.")(doctor_command)
+app.command(name="demo", short_help="Replay a synthetic trace, checking every byte.")(demo_command)
 app.command(name="replay", short_help="Replay a trace from a file.")(replay_command)
 
 
@@ -60,20 +58,20 @@ def top(
         typer.Option("--version", callback=_print_version, is_eager=True, help="Print it and end."),
     ] = False,
 ) -> None:
-    """A store for the KV cache of language models.
+    """A distributed KV-cache store for LLM inference.
 
     \b
     First steps:
-      kvstore demo                              a made trace, every byte checked
+      kvstore demo                              a synthetic trace, every byte checked
       kvstore trace make my.jsonl.gz            write such a trace to a file
       kvstore replay my.jsonl.gz                replay it
       kvstore replay my.jsonl.gz --capacity-blocks 2000
       kvstore node                              a store for kvstore.connect
       kvstore master, kvstore node --master …   a cluster; kvstore stat shows it
-      kvstore conductor serve --engine URL …    one address before several engines
+      kvstore conductor serve --engine URL …    cache-aware routing to several engines
       kvstore sim cache my.jsonl.gz             what other policies would hit
-      kvstore bench transfer                    how fast, and what the machine can
-      kvstore doctor                            what works here, and what to do
+      kvstore bench transfer                    put and get throughput
+      kvstore doctor                            what works here, and what to fix
     """
 
 

@@ -22,7 +22,9 @@ from kvstore.node.options import PORT as NODE_PORT
 STAT_TIMEOUT_S: Final = 2
 TokenFile = Annotated[
     Path | None,
-    typer.Option(metavar="PATH", help="The cluster's secret; a file for its owner's eyes."),
+    typer.Option(
+        metavar="PATH", help="The file of the cluster's token; only its owner may read it."
+    ),
 ]
 
 
@@ -31,25 +33,30 @@ def master_command(
         list[str],
         typer.Option(
             metavar="HOST:PORT",
-            help="For clients and nodes; may be given several times. Port 0: any free one.",
+            help="Where clients and nodes connect; it may be given several times.",
         ),
     ] = [f"127.0.0.1:{PORT}"],  # noqa: B006 - typer copies it
     token_file: TokenFile = None,
     grpc: Annotated[
         str,
         typer.Option(
-            metavar="HOST:PORT", help="gRPC, for routers, tools and other languages. Empty: none."
+            metavar="HOST:PORT",
+            help="Where routers and tools use gRPC; an empty value turns it off.",
         ),
     ] = f"127.0.0.1:{GRPC_PORT}",
     tls_cert: Annotated[
-        Path | None, typer.Option(metavar="PEM", help="Of gRPC; needed beyond loopback.")
+        Path | None,
+        typer.Option(metavar="PEM", help="The TLS certificate that gRPC needs beyond loopback."),
     ] = None,
-    tls_key: Annotated[Path | None, typer.Option(metavar="PEM", help="Of the certificate.")] = None,
+    tls_key: Annotated[
+        Path | None, typer.Option(metavar="PEM", help="The private key of that certificate.")
+    ] = None,
     suspect_s: Annotated[
-        float, typer.Option(help="Seconds of silence after which a node is read last.")
+        float,
+        typer.Option(help="Seconds of silence after which a node is suspect, and used last."),
     ] = SUSPECT_S,
     strike_off_s: Annotated[
-        float, typer.Option(help="Seconds of silence after which a node is forgotten.")
+        float, typer.Option(help="Seconds of silence after which a node expires from the node map.")
     ] = STRIKE_OFF_S,
     metrics: Metrics = None,
     stop_on_eof: StopOnEof = False,
@@ -82,12 +89,16 @@ def master_command(
 
 
 def stat_command(
-    master: Annotated[str, typer.Argument(metavar="[HOST:PORT]")] = f"127.0.0.1:{PORT}",
+    master: Annotated[
+        str, typer.Argument(metavar="[HOST:PORT]", help="A master or a node.")
+    ] = f"127.0.0.1:{PORT}",
     token_file: TokenFile = None,
-    watch: Annotated[bool, typer.Option("--watch", help="Each second, until Ctrl-C.")] = False,
+    watch: Annotated[
+        bool, typer.Option("--watch", help="Refresh each second, until Ctrl-C.")
+    ] = False,
     as_json: Json = False,
 ) -> None:
-    """Show a cluster, or one node: what is held, how much of what was asked for was there.
+    """Show the usage and the hit ratio of a cluster, or of one node.
 
     \b
     Examples:

@@ -11,11 +11,6 @@ import sys
 from pathlib import Path
 from typing import Annotated, Any, Final
 
-if sys.version_info >= (3, 11):
-    import tomllib
-else:
-    import tomli as tomllib
-
 import typer
 
 from kvstore.cli.shared import Metrics, Policy, StopOnEof, exits
@@ -23,6 +18,7 @@ from kvstore.config import StoreOptions, show
 from kvstore.errors import InvalidArgument
 from kvstore.node.options import NodeOptions
 from kvstore.node.process import run_node
+from kvstore.text import plain_name, read_toml
 
 MEMORY: Final = StoreOptions()
 NODE: Final = NodeOptions()
@@ -32,94 +28,123 @@ def read_config(context: typer.Context, path: Path | None) -> Path | None:
     """The file's options become the defaults of the others."""
     if path is not None:
         with exits():
-            known = {str(each.name) for each in context.command.params} - {"config"}
-            lists = {each.name for each in context.command.params if each.multiple}
+            known = {str(each.name): each for each in context.command.params}
+            del known["config"]
             context.default_map = {
-                name: [value] if name in lists and isinstance(value, str) else value
-                for name, value in _options_in(path, known).items()
+                name: _as_flag(path, name, value, multiple=known[name].multiple)
+                for name, value in _options_in(path, set(known)).items()
             }
     return path
 
 
 def _options_in(path: Path, known: set[str]) -> dict[str, Any]:
-    try:
-        with path.open("rb") as file:
-            table = tomllib.load(file)
-    except OSError as error:
-        raise InvalidArgument(f"{path}: {error.strerror or error}") from None
-    except ValueError as error:  # not TOML, not UTF-8
-        raise InvalidArgument(f"{path} is no TOML: {error}") from None
-    options = table.get("node", {})
-    if set(table) - {"node"} or not isinstance(options, dict):
-        raise InvalidArgument(f"{path}: options stand in one table, [node]")
-    for name in options:
+    """Names may be written as their flags are, and in any letter case."""
+    tables = read_toml(path)
+    given: object = next(iter(tables.values()), {})
+    if [plain_name(name) for name in tables] not in ([], ["node"]) or not isinstance(given, dict):
+        raise InvalidArgument(f"{path}: all options belong in one table, below a line [node]")
+    options = {}
+    for written, value in given.items():
+        name = plain_name(written)
         if name not in known:
             raise InvalidArgument(
-                f"{path}: unknown option {show(name)}; known: {', '.join(sorted(known))}"
+                f"{path}: unknown option {show(written)}; known: {', '.join(sorted(known))}"
             )
+        if name in options:
+            raise InvalidArgument(f"{path}: {show(written)} sets {name} a second time")
+        options[name] = value
     return options
+
+
+def _as_flag(path: Path, name: str, value: object, *, multiple: bool) -> str | list[str]:
+    """As it would be typed, so that it is checked like a flag: 4.0 is 4, but 4.5 is not."""
+    if multiple:
+        values = value if isinstance(value, list) else [value]
+        return [str(_as_flag(path, name, each, multiple=False)) for each in values]
+    if not isinstance(value, str | int | float):
+        raise InvalidArgument(f"{path}: {name} is {show(value)}; give one text, number or boolean")
+    return str(int(value) if isinstance(value, float) and value.is_integer() else value)
 
 
 Listen = Annotated[
     list[str],
     typer.Option(
         metavar="HOST:PORT",
-        help="Where to listen; may be given several times. Port 0: any free one. Empty: only "
-        "on the unix socket.",
+        help="Where to listen; it may be given several times. Port 0 takes a free one; an empty "
+        "value leaves only the unix socket.",
     ),
 ]
 Socket = Annotated[
     str | None,
     typer.Option(
         metavar="PATH",
-        help="A unix socket, by which clients on this machine share the node's memory.",
+        help="A unix socket, by which clients on this host share the node's memory.",
         show_default="PORT.sock in $XDG_RUNTIME_DIR/kvstore/ or /tmp/kvstore-UID/",
     ),
 ]
-NoSocket = Annotated[bool, typer.Option("--no-socket", help="No unix socket.")]
-Dram = Annotated[str, typer.Option(metavar="SIZE", help="Memory for blocks.")]
+NoSocket = Annotated[
+    bool, typer.Option("--no-socket", help="Open no unix socket, so that all clients use TCP.")
+]
+Dram = Annotated[
+    str, typer.Option(metavar="SIZE", help="The size of the DRAM pool for blocks, such as 64GiB.")
+]
 TokenFile = Annotated[
     str | None,
     typer.Option(
         metavar="PATH",
-        help="The secret that clients must know; a file only its owner can read. Required "
-        "beyond loopback.",
+        help="The file of the token that clients must know; only its owner may read it. It is "
+        "required beyond loopback.",
     ),
 ]
-LockMemory = Annotated[bool, typer.Option(help="Never swap the memory out.")]
-Grow = Annotated[bool, typer.Option(help="Take memory as blocks need it, not all at the start.")]
-ViewFraction = Annotated[float, typer.Option(help="Share of the memory that views may hold.")]
-LeaseS = Annotated[
-    float, typer.Option(help="After this a lease may be revoked, if its memory is needed.")
+LockMemory = Annotated[
+    bool, typer.Option(help="Lock the pool in memory, so that it is never swapped out.")
 ]
-CopyThreads = Annotated[int, typer.Option(help="For one large batch; 0 chooses.")]
-ReserveBlocks = Annotated[int, typer.Option(help="Free slots kept by eviction; 0 chooses.")]
+Grow = Annotated[bool, typer.Option(help="Take memory as blocks need it, not all at the start.")]
+ViewFraction = Annotated[
+    float, typer.Option(help="The share of the pool that zero-copy views may hold.")
+]
+LeaseS = Annotated[
+    float, typer.Option(help="Seconds after which a lease may be revoked if its memory is needed.")
+]
+CopyThreads = Annotated[
+    int, typer.Option(help="Threads that copy one large batch; 0 chooses by the CPUs.")
+]
+ReserveBlocks = Annotated[
+    int, typer.Option(help="Free slots that background eviction keeps ready; 0 chooses.")
+]
 Ssd = Annotated[
     list[str],
     typer.Option(
         metavar="FOLDER",
-        help="On a fast disk, for blocks that memory has no room for; they outlive a restart. "
-        "Several times: one on each disk.",
+        help="A folder for the SSD tier, to which evicted blocks are offloaded; they outlive a "
+        "restart. Give it once for each disk.",
         show_default=False,
     ),
 ]
 SsdCapacity = Annotated[
-    str | None, typer.Option(metavar="SIZE", help="Preallocated in each --ssd folder.")
+    str | None,
+    typer.Option(metavar="SIZE", help="The size that is preallocated in each --ssd folder."),
 ]
-IoThreads = Annotated[int, typer.Option(help="That serve connections; 0 chooses by the CPUs.")]
-ConnectionsMax = Annotated[int, typer.Option(help="Beyond, clients are refused.")]
+IoThreads = Annotated[
+    int, typer.Option(help="Threads that serve connections; 0 chooses by the CPUs.")
+]
+ConnectionsMax = Annotated[
+    int, typer.Option(help="The most connections at once; further clients are refused.")
+]
 NumaNode = Annotated[
     int | None, typer.Option(help="Run on the CPUs of this NUMA node.", show_default="all")
 ]
 Master = Annotated[
     str | None,
-    typer.Option(metavar="HOST:PORT", help="Join its cluster: the master hears what is held here."),
+    typer.Option(
+        metavar="HOST:PORT", help="Join this master's cluster, and report all blocks to it."
+    ),
 ]
 Advertise = Annotated[
     str | None,
     typer.Option(
         metavar="HOST:PORT",
-        help="Where the cluster's clients reach this node.",
+        help="The address at which the cluster's clients reach this node.",
         show_default="the first --listen",
     ),
 ]
@@ -127,23 +152,25 @@ Ucx = Annotated[
     bool,
     typer.Option(
         "--ucx",
-        help="Serve clients over UCX (RDMA) too. Its ports know no token: only on a network of "
-        "your own.",
+        help="Serve clients over UCX (RDMA) too. Its ports check no token, so use it only on a "
+        "trusted network.",
     ),
 ]
 StopS = Annotated[
     float,
     typer.Option(
-        help="When it stops: seconds for requests under way, and as many again (at least 5) "
-        "to write memory to the SSD tier."
+        help="Seconds that running requests get at a stop; as many again (at least 5) go to "
+        "writing the pool to the SSD tier."
     ),
 ]
-LogFormat = Annotated[str, typer.Option(metavar="text|json", help="Of the log.")]
+LogFormat = Annotated[
+    str, typer.Option(metavar="text|json", help="The format of the log on stderr.")
+]
 Config = Annotated[
     Path | None,
     typer.Option(
         metavar="FILE.toml",
-        help="More options, in a table [node].",
+        help="A file with more options, in a table [node].",
         is_eager=True,
         callback=read_config,
     ),
@@ -152,7 +179,7 @@ Config = Annotated[
 
 HELP: Final = """\
 Serve a store to other processes: kvstore.connect("127.0.0.1:7400", spec). Ends on
-Ctrl-C or SIGTERM, when the requests under way are done; a second one ends it at once.
+Ctrl-C or SIGTERM, when the running requests are done; a second one ends it at once.
 
 \b
 Examples:

@@ -57,7 +57,7 @@ BlockBytes = Annotated[
         parser=parse_size,
         metavar="SIZE",
         show_default="64KiB",
-        help="Of a block: 4096, 64KiB, 1MiB.",
+        help="The size of a block: 4096, 64KiB, 1MiB.",
     ),
 ]
 Clients = Annotated[
@@ -65,25 +65,30 @@ Clients = Annotated[
     typer.Option(
         min=1,
         metavar="N",
-        help="1: in this process, exact and in order. More: as many processes, over a node of "
-        "their own or that of --connect.",
+        help="Client processes, over a node of their own or that of --connect. With 1 the trace is "
+        "replayed in this process, in order.",
     ),
 ]
 Nodes = Annotated[
-    int, typer.Option(min=1, metavar="N", help="More than 1: a cluster of its own, with a master.")
+    int, typer.Option(min=1, metavar="N", help="With more than 1, start a cluster with a master.")
 ]
-Replicas = Annotated[int, typer.Option(min=1, metavar="N", help="Nodes that hold each block.")]
+Replicas = Annotated[
+    int,
+    typer.Option(
+        min=1, metavar="N", help="The replication factor: how many nodes hold each block."
+    ),
+]
 ReplaySsd = Annotated[
     Path | None,
     typer.Option(
         "--ssd",
         metavar="FOLDER",
-        help="On an SSD: what memory has no room for is kept there. What the run writes is removed "
-        "in the end.",
+        help="A folder for an SSD tier, to which evicted blocks are offloaded. What the run writes "
+        "is removed at its end.",
     ),
 ]
 Seed = Annotated[int, typer.Option(min=0, metavar="N", help="The same seed makes the same trace.")]
-Requests = Annotated[int, typer.Option(min=1, metavar="N", help="Rows of the made trace.")]
+Requests = Annotated[int, typer.Option(min=1, metavar="N", help="Requests in the synthetic trace.")]
 
 
 def demo_command(
@@ -91,7 +96,8 @@ def demo_command(
     requests: Requests = 1_000,
     block_bytes: BlockBytes = 64 << 10,
     capacity_blocks: Annotated[
-        int, typer.Option(min=1, metavar="N", help="Blocks of memory in the second replay.")
+        int,
+        typer.Option(min=1, metavar="N", help="The pool's size in the second replay, in blocks."),
     ] = 1_500,
     clients: Clients = 1,
     nodes: Nodes = 1,
@@ -100,7 +106,7 @@ def demo_command(
     token_file: TokenFile = None,
     as_json: Json = False,
 ) -> None:
-    """Replay a made trace, twice: with memory for everything, then with little; or over a
+    """Replay a synthetic trace, twice: with memory for everything, then with little; or over a
     cluster, where one node is killed half-way. Every byte read is checked.
 
     \b
@@ -117,7 +123,8 @@ def demo_command(
         trace = make_trace(seed, requests)
         summary = summarize(trace)
         note(
-            f"made trace, seed {seed}: {summary.requests:,} requests, {summary.blocks:,} blocks, "
+            f"synthetic trace, seed {seed}: {summary.requests:,} requests, "
+            f"{summary.blocks:,} blocks, "
             f"{summary.distinct_blocks:,} distinct; blocks of {size_text(block_bytes)}"
         )
         if node is not None and nodes > 1:
@@ -154,8 +161,8 @@ def replay_command(
         typer.Option(
             min=0,
             metavar="N",
-            help="Blocks the store holds when a request arrives, at most: the rest is evicted. "
-            "0: room for every block of the trace.",
+            help="The most blocks that the store holds when a request arrives; with 0 it holds "
+            "all of the trace.",
         ),
     ] = 0,
     policy: Policy = "lru",
@@ -168,8 +175,8 @@ def replay_command(
         typer.Option(
             min=0.0,
             metavar="X",
-            help="Times faster than recorded: 60 replays an hour in a minute, 1 takes as long as "
-            "the trace. 0: as fast as it goes, without pauses.",
+            help="The speed-up: 60 replays an hour in a minute, 1 takes as long as "
+            "the trace, and 0 makes no pauses.",
         ),
     ] = 0.0,
     connect: Connect = None,
@@ -217,7 +224,7 @@ def replay_command(
         _end([report])
 
 
-@trace_app.command(name="make", short_help="Write a made trace.")
+@trace_app.command(name="make", short_help="Write a synthetic trace.")
 def trace_make(
     out: Annotated[Path, typer.Argument(help="The file to write; .gz compresses it.")],
     seed: Seed = 0,
@@ -229,7 +236,7 @@ def trace_make(
     turns: Annotated[float, typer.Option(help="Mean turns of a chat.")] = Workload().turns,
     force: Annotated[bool, typer.Option("--force", help="Overwrite a file.")] = False,
 ) -> None:
-    """Write a made trace: growing chats behind shared system prompts, and tool calls with
+    """Write a synthetic trace: growing chats behind shared system prompts, and tool calls with
     long shared prompts, arriving as a Poisson process. The same options give the same file.
 
     \b

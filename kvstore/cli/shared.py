@@ -38,8 +38,8 @@ Policy = Annotated[
     str,
     typer.Option(
         metavar="|".join(POLICIES),
-        help="What goes first when room is needed: the least recently used, (2q) what nobody has "
-        "asked for again, or (lfu) what was used least often.",
+        help="The eviction policy: lru evicts the least recently used block, 2q those that were "
+        "never reused, lfu the least frequently used.",
     ),
 ]
 Json = Annotated[bool, typer.Option("--json", help="Print one JSON object and nothing else.")]
@@ -48,12 +48,14 @@ Connect = Annotated[
     typer.Option(
         "--connect",
         metavar="ADDRESS",
-        help="Use the node that runs there: HOST:PORT, or the path of its unix socket.",
+        help="Use a running node: HOST:PORT, or the path of its unix socket.",
     ),
 ]
 TokenFile = Annotated[
     Path | None,
-    typer.Option("--token-file", metavar="PATH", help="The secret of the node of --connect."),
+    typer.Option(
+        "--token-file", metavar="PATH", help="The token of the node that --connect names."
+    ),
 ]
 
 TraceArgument = Annotated[
@@ -66,17 +68,17 @@ TraceFolder = Annotated[
         "--trace",
         metavar="PATH",
         envvar="KVSTORE_TRACES",
-        help="A folder of traces, or one file. Without TRACE: its first trace by name.",
+        help="A folder of traces, or one file. Without TRACE, its first trace is taken.",
     ),
 ]
 Metrics = Annotated[
     str | None,
-    typer.Option(metavar="HOST:PORT", help="Serve figures for Prometheus there, at /metrics."),
+    typer.Option(metavar="HOST:PORT", help="Serve Prometheus metrics there, at /metrics."),
 ]
 StopOnEof = Annotated[
     bool,
     typer.Option(
-        "--stop-on-eof", help="Stop when stdin ends: it never outlives who holds the pipe."
+        "--stop-on-eof", help="Stop when stdin closes, and so with the process that started it."
     ),
 ]
 
@@ -131,6 +133,7 @@ def find_trace(trace: str | None, folder: Path | None) -> Path:
     if not folder.is_dir():
         return folder
     found = sorted(path for path in folder.iterdir() if path.name.endswith((".jsonl", ".jsonl.gz")))
+    found = found or sorted(folder.glob("*.json")) or sorted(folder.glob("*.json.gz"))
     if not found:
         raise InvalidArgument(f"{folder}: no .jsonl or .jsonl.gz in this folder")
     if len(found) > 1:

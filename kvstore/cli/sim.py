@@ -37,7 +37,7 @@ from kvstore.sim.experiments import (
 from kvstore.sim.figures import Figures
 from kvstore.sim.live import ROUTERS as LIVE_ROUTERS
 from kvstore.sim.live import Compared, LiveOptions, compare
-from kvstore.sim.paper import caveats, draw, row_of, write_report
+from kvstore.sim.paper import caveats, draw, row_of, tally, write_report
 
 LIVE: Final = LiveOptions()
 SHARES: Final = (2, 5, 10, 30, 100)  # of a trace's distinct blocks: a half, a fifth, ...
@@ -53,19 +53,23 @@ def cache_command(
     folder: TraceFolder = None,
     policy: Annotated[
         list[str],
-        typer.Option(metavar="NAME", help=f"May be given several times: {', '.join(ALL_POLICIES)}"),
+        typer.Option(
+            metavar="NAME",
+            help=f"A policy; it may be given several times: {', '.join(ALL_POLICIES)}",
+        ),
     ] = list(POLICIES),  # noqa: B006 - typer copies it
     capacity_blocks: Annotated[
         list[int],
         typer.Option(
             min=0,
             metavar="N",
-            help="Of the cache; may be given several times. 0: unlimited.",
+            help="The cache's size; it may be given several times, and 0 is unlimited.",
             show_default="unlimited, and shares of the trace's blocks",
         ),
     ] = [],  # noqa: B006 - typer copies it
     plot: Annotated[
-        Path | None, typer.Option(metavar="FILE.svg", help="Draw them there, too.")
+        Path | None,
+        typer.Option(metavar="FILE.svg", help="Draw the hit ratios into this file, too."),
     ] = None,
     as_json: Json = False,
 ) -> None:
@@ -73,7 +77,7 @@ def cache_command(
     starts empty. A block is 512 tokens: 64 MiB where a model keeps 128 KiB for each.
 
     \b
-    Policies, by what goes first when room is needed:
+    Policies, by what they evict first:
       lru           the least recently used
       2q            what was not asked for again
       lfu           what was used least often
@@ -137,7 +141,9 @@ def _draw_ratios(file: Path, title: str, ratios: list[HitRatio]) -> None:
 def paper_command(
     only: Annotated[
         list[str],
-        typer.Option(metavar="NAME", help="Of an experiment's file; may be given several times."),
+        typer.Option(
+            metavar="NAME", help="Run only this experiment; it may be given several times."
+        ),
     ] = [],  # noqa: B006 - typer copies it
     folder: TraceFolder = None,
     experiments: Annotated[
@@ -174,6 +180,7 @@ def paper_command(
                         {
                             "ours": each.ours,
                             "holds": each.holds,
+                            "reproduced": each.reproduced,
                             "rests_on": each.rests_on,
                             **asdict(each.check),
                         }
@@ -185,28 +192,33 @@ def paper_command(
         else:
             for experiment, outcomes, _ in found:
                 table = Table(title=Text(experiment.title), title_justify="left")
-                for title in ("", "paper", "ours", "error", "wanted", "", "rests on"):
+                for title in ("", "paper", "ours", "error", "band", "verdict", "rests on"):
                     table.add_column(title)
                 for outcome in outcomes:
                     table.add_row(*row_of(outcome))
                 Console().print(table)
                 print(experiment.about.strip().replace("**", ""), end="\n\n")
             print(*caveats(each for _, outcomes, _ in found for each in outcomes), sep="\n")
+            print(tally(each for _, outcomes, _ in found for each in outcomes))
         if not only:
             note(f"written: {write_report(out, found)}")
 
 
 @sim_app.command(name="live", short_help="The simulator beside real processes.")
 def live_command(
-    requests: Annotated[int, typer.Option(min=1, help="Of each trace.")] = LIVE.requests,
-    seeds: Annotated[int, typer.Option(min=1, help="Traces, made from 0, 1, ...")] = LIVE.seeds,
-    engines: Annotated[int, typer.Option(min=1, help="Each with a node.")] = LIVE.engines,
-    rate: Annotated[float, typer.Option(help="Requests a second, in its time.")] = LIVE.rate_per_s,
-    speed: Annotated[float, typer.Option(help="How much faster than its time.")] = LIVE.speed,
+    requests: Annotated[int, typer.Option(min=1, help="Requests in each trace.")] = LIVE.requests,
+    seeds: Annotated[
+        int, typer.Option(min=1, help="How many traces, from the seeds 0, 1, ...")
+    ] = LIVE.seeds,
+    engines: Annotated[
+        int, typer.Option(min=1, help="Emulated engines, each with a node.")
+    ] = LIVE.engines,
+    rate: Annotated[float, typer.Option(help="Requests in a simulated second.")] = LIVE.rate_per_s,
+    speed: Annotated[float, typer.Option(help="The speed-up over simulated time.")] = LIVE.speed,
     as_json: Json = False,
 ) -> None:
-    """Route made traces by three policies to emulated engines, and compare the mean time to the
-    first token with the simulator's. Engines are processes that sleep as the cost model says; the
+    """Route synthetic traces by three policies to emulated engines, and compare the mean TTFT
+    with the simulator's. Engines are processes that sleep as the cost model says; the
     blocks are real and move through a real node beside each of them.
 
     \b

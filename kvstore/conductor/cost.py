@@ -10,6 +10,7 @@ from typing import Final
 
 from kvstore.config import show
 from kvstore.errors import InvalidArgument
+from kvstore.text import read_text
 
 SPEEDS: Final = ("link_bytes_per_s", "load_bytes_per_s")  # infinite: it takes no time
 
@@ -109,6 +110,6 @@ def preset(name: str) -> CostModel:
     if not name.endswith(".json"):
         raise InvalidArgument(f"no cost model {name!r}; use {', '.join(PRESETS)}, or a .json file")
     try:
-        return CostModel(**json.loads(Path(name).read_text()))
-    except (OSError, ValueError, TypeError) as error:
+        return CostModel(**json.loads(read_text(Path(name))))
+    except (ValueError, TypeError) as error:
         raise InvalidArgument(f"{name} is no cost model: {error}") from None

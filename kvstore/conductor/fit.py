@@ -7,21 +7,21 @@ left out.
 
 from __future__ import annotations
 
-import csv
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 import numpy as np
 import numpy.typing as npt
 
 from kvstore.conductor.cost import CostModel
+from kvstore.conductor.samples import SAMPLES_MIN, read_samples
 from kvstore.errors import InvalidArgument
+
+__all__ = ["DECODE_COLUMNS", "PREFILL_COLUMNS", "SAMPLES_MIN", "Fit", "fit", "read_samples"]
 
 PREFILL_COLUMNS: Final = ("tokens", "cached_tokens", "seconds")
 DECODE_COLUMNS: Final = ("requests", "context_tokens", "seconds")
-SAMPLES_MIN: Final = 10
 LENGTHS_MIN: Final = 3  # of prompts: what grows with them, and with their square
 OFF_MAX: Final = 0.25  # in the median; beyond that, times do not depend on lengths as they should
 _NOTHING: Final = 1e-6  # of a sample: a term that small is left out
@@ -92,29 +92,3 @@ def _factors(terms: Sequence[Rows], seconds: Rows) -> list[float]:
 def _errors(expected: Sequence[float], seconds: Rows) -> tuple[float, float]:
     errors = np.abs(np.array(expected) / seconds - 1)
     return float(np.median(errors)), float(errors.max())
-
-
-def read_samples(file: Path, columns: Sequence[str]) -> Rows:
-    """A CSV file with these columns, others are passed over. Raises InvalidArgument."""
-    try:
-        with file.open(newline="") as lines:
-            rows: list[dict[str, Any]] = list(csv.DictReader(lines))
-    except (OSError, UnicodeDecodeError, csv.Error) as error:
-        raise InvalidArgument(f"{file}: {error}") from None
-    try:
-        samples = np.array([[float(row[name]) for name in columns] for row in rows])
-    except (KeyError, TypeError, ValueError) as error:
-        raise InvalidArgument(
-            f"{file}: {error}; its first line names the columns {','.join(columns)}, then numbers"
-        ) from None
-    if len(samples) < SAMPLES_MIN:
-        raise InvalidArgument(f"{file} has {len(samples)} samples; give {SAMPLES_MIN} or more")
-    usable = np.isfinite(samples).all(axis=1) & (samples >= 0).all(axis=1) & (samples[:, -1] > 0)
-    if "cached_tokens" in columns:
-        usable &= samples[:, columns.index("cached_tokens")] <= samples[:, columns.index("tokens")]
-    if not usable.all():
-        wrong = rows[int(usable.argmin())]
-        raise InvalidArgument(
-            f"{file}: impossible sample: {', '.join(f'{name}={wrong[name]}' for name in columns)}"
-        )
-    return samples

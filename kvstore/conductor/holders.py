@@ -126,7 +126,7 @@ class Holders:
             (spec,) = self._specs.values()
         if not self._specs:
             self._tell(
-                "the master knows no model, routing by memory. It hears of one from engines that "
+                "the master knows no model, routing by memory. It learns of one from engines that "
                 "are connected by the master's address"
             )
         elif spec is None:

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import Any, Final, NoReturn
 
 import torch
+from vllm import envs
 from vllm.platforms import current_platform
 from vllm.v1.kv_cache_interface import (
     ChunkedLocalAttentionSpec,
@@ -78,6 +79,17 @@ def check_cacheable(vllm_config: Any, kv_cache_config: Any, *, sync: bool) -> No
             "under external_launcher each rank has a scheduler, and they would see different hits",
             "use --distributed-executor-backend mp or ray",
         )
+    if parallel.pipeline_parallel_size > 1:
+        if parallel.use_ray and not envs.VLLM_USE_RAY_V2_EXECUTOR_BACKEND:
+            refuse(
+                "Ray's compiled graph drops what all stages but the last report",
+                "unset VLLM_USE_RAY_V2_EXECUTOR_BACKEND",
+            )
+        if vllm_config.speculative_config and not vllm_config.use_v2_model_runner:
+            refuse(
+                "with speculative decoding the V1 model runner lets only the last stage save",
+                "set VLLM_USE_V2_MODEL_RUNNER=1",
+            )
     if sync and not (fails_by_page(kv_cache_config) and parallel.pipeline_parallel_size == 1):
         refuse(
             'with windows, recurrent state or pipeline stages vLLM cannot recover when a "sync" '
@@ -162,10 +174,16 @@ def _has_plain_heads(spec: Any, view: torch.Tensor) -> bool:
 
 
 def _total_heads(vllm_config: Any, spec: Any) -> int:
-    """A spec counts one rank's heads. Some layers (a draft's) have others than the model."""
-    total: int = vllm_config.model_config.get_total_num_kv_heads()
+    """A spec counts one rank's heads, which may be copies of another rank's. Where the model's
+    configuration leaves that in doubt, each rank's heads count as its own, which is always safe.
+    """
+    models, speculation = [vllm_config.model_config], vllm_config.speculative_config
+    if speculation is not None and speculation.uses_draft_kv_cache():
+        models.append(speculation.draft_model_config)
     ranks: int = vllm_config.parallel_config.tensor_parallel_size
-    return total if max(1, total // ranks) == spec.num_kv_heads else spec.num_kv_heads * ranks
+    totals = {model.get_total_num_kv_heads() for model in models}
+    fitting = [total for total in totals if max(1, total // ranks) == spec.num_kv_heads]
+    return int(fitting[0] if len(fitting) == 1 else spec.num_kv_heads * ranks)
 
 
 def _cpu_layout(vllm_config: Any, spec: Any, view: torch.Tensor) -> str:

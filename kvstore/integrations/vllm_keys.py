@@ -38,6 +38,11 @@ def weights_of(vllm_config: Any, named: str) -> str:
 
 def _config_text(model: Any) -> str:
     fields = model.hf_config.to_dict()
+    text_fields = fields.get("text_config") or fields
+    if "attn_temperature_tuning" in text_fields:  # Llama 4's workers decide this as they load
+        given = model.try_get_generation_config() | model.override_generation_config
+        tuning = given.get("attn_temperature_tuning", model.max_model_len > 32768)
+        text_fields["attn_temperature_tuning"] = tuning
     about = {name: value for name, value in fields.items() if name not in _VOLATILE}
     return json.dumps(about, sort_keys=True, default=str)
 

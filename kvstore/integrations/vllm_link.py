@@ -10,12 +10,12 @@ from __future__ import annotations
 
 import socket
 from collections import Counter
-from typing import Any
+from typing import Any, Final
 
 from vllm.logger import init_logger
 
 import kvstore
-from kvstore.errors import InvalidArgument
+from kvstore.errors import InvalidArgument, KvstoreError
 from kvstore.integrations.private_node import PrivateNode
 from kvstore.integrations.vllm_keys import media_are_counted, weights_of
 from kvstore.integrations.vllm_options import Options
@@ -24,6 +24,7 @@ from kvstore.integrations.vllm_reports import Throttle
 from kvstore.integrations.weights import model_name
 
 _log = init_logger("vllm.kvstore")  # below "vllm", whose lines are shown
+_DESCRIBE_STEPS_MAX: Final = 1000  # one is enough, or one for each pipeline stage
 
 
 class Link:
@@ -36,6 +37,9 @@ class Link:
         self.num_workers: int = self._ranks * self._stages
         self._weights = weights_of(vllm_config, options.weights)
         self._node = PrivateNode(options.private) if options.private else None
+        if self._node is None:
+            options.check_store()
+        self._steps_waited = 0
         self._workers: dict[tuple[int, int], WorkerGroups] = {}
         self._setup: Setup | None = None
         self._warnings = Throttle()
@@ -142,6 +146,14 @@ class Link:
         """Once a step: collects matches that nobody waits for, and relays the node's log."""
         if self.store is not None:
             self.store.drain()
+        elif (steps := self._steps_waited + 1) < _DESCRIBE_STEPS_MAX:
+            self._steps_waited = steps
+        else:  # else every request would wait for ever
+            raise KvstoreError(
+                f"of {self.num_workers} workers only (stage, rank) {sorted(self._workers)} have "
+                "described their KV; this executor does not pass their reports on, so use "
+                "--distributed-executor-backend mp"
+            )
         if self._node is not None and self._node_checks.due("log"):
             for line in self._node.warnings():
                 _log.warning("the private node says: %s", line)

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
 import kvstore
+from kvstore import _core
 from kvstore.config import ConnectOptions, StoreOptions, parse_token
-from kvstore.errors import InvalidArgument
+from kvstore.errors import InvalidArgument, NodeUnavailable
 
+_CHECK_NS: Final = 1_000_000_000
 _OF_PRIVATE_NODE: Final = ("dram", "ssd", "ssd_capacity")
 NAMES: Final = (
     "address",
@@ -37,6 +40,12 @@ class Options:
     model: str
     weights: str
     fixed_weights: bool
+
+    def check_store(self) -> None:
+        """Raises for a bad address or a wrong token now, while the engine is still starting."""
+        token = parse_token(self.connection.token)
+        with contextlib.suppress(NodeUnavailable):  # it may come later
+            _core.nodes_at(self.address, token, _CHECK_NS)
 
     def connect(self, address: str, spec: kvstore.BlockSpec) -> kvstore.Store:
         """The node may come later; until then everything is a miss."""
@@ -103,8 +112,15 @@ def _private_node(vllm_config: Any, given: dict[str, Any], address: str) -> Stor
         return None
     if for_others := sorted(given.keys() & {"token_file", "replicas"}):
         raise InvalidArgument(
-            f'"{for_others[0]}" is given without "address" or KVSTORE_ADDRESS; name the node or master'
+            f'"{for_others[0]}" is given without "address" or KVSTORE_ADDRESS; name the store'
         )
+    if vllm_config.parallel_config.nnodes_within_dp > 1:
+        raise InvalidArgument(
+            "the workers run on several hosts, and a private node serves only one; start "
+            '`kvstore node` or a cluster, and name it by "address"'
+        )
+    if given.get("transport", "shm") not in ("auto", "shm"):
+        raise InvalidArgument('a private node is reached by shared memory; leave out "transport"')
     memory: dict[str, Any] = {"dram": "4GiB"}
     memory |= {name: given[name] for name in _OF_PRIVATE_NODE if name in given}
     options = StoreOptions(**memory)

@@ -90,13 +90,13 @@ class Scheduler:
         """Further tokens that the store has, and whether they come in the background. None: vLLM
         shall ask again in the next step.
         """
+        self._cache_outdated = self._cache_outdated and not self._cache_is_empty()
         if self._link.store is None:
             return None, False
         tracked = self._tracked.get(request.request_id) or self.begin(request)
         failed = tracked.loaded_at == request.num_preemptions  # vLLM asks again after a failure
         if not self._answered(tracked):
             return None, False
-        self._cache_outdated = self._cache_outdated and not self._cache_is_empty()
         tracked.outdated = self._cache_outdated and num_computed > 0
         tracked.local, tracked.saved, tracked.loaded = num_computed, 0, 0
         if failed or tracked.match is None:

@@ -114,7 +114,7 @@ class Service(pb_grpc.MasterServicer):
             node, used_bytes = reported.node, reported.used_bytes
             if not self._directory.hear(node, used_bytes, reported.blocks):
                 await context.abort(
-                    grpc.StatusCode.NOT_FOUND, f"node {reported.node} is not known; register anew"
+                    grpc.StatusCode.NOT_FOUND, f"node {reported.node} is not known; register again"
                 )
             for stripe in reported.stripes:
                 try:

@@ -12,8 +12,10 @@ from __future__ import annotations
 
 import bisect
 import gzip
+import io
 import json
 import os
+import re
 import zlib
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, fields
@@ -24,12 +26,15 @@ import numpy as np
 
 from kvstore.config import show
 from kvstore.errors import InvalidArgument
+from kvstore.text import encoding_of
 
 BLOCK_TOKENS: Final = 512  # the traces' block, fixed by their form
 REQUESTS_MAX: Final = 100_000_000  # of a made trace
 NUMBER_MAX: Final = 1 << 53  # of tokens or milliseconds
 LINE_BYTES_MAX: Final = 16 << 20  # a longer line is no trace: an id costs under 20 bytes
+ARRAY_BYTES_MAX: Final = 256 << 20  # a trace that is one JSON array is parsed at once
 ID_MAX: Final = (1 << 63) - 1
+_BEFORE_ROW: Final = re.compile(r"\s*[\[,]\s*")
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,6 +88,7 @@ def summarize(requests: Sequence[Request]) -> TraceSummary:
 
 def read_trace(path: str | os.PathLike[str]) -> Iterator[Request]:
     """Yields a trace's requests in order, one line in memory at a time; gzip is told by its magic.
+    Empty lines are skipped, and one JSON array of all rows is a trace too.
 
     Raises InvalidArgument, naming file and line, for an unreadable, truncated or empty file, a line
     that is no JSON object, a missing or ill-typed field, ids that do not fit the input length,
@@ -92,19 +98,19 @@ def read_trace(path: str | os.PathLike[str]) -> Iterator[Request]:
     line_number = 0
     last_ms = 0
     try:
-        with _open_trace(name) as lines:
-            while line := lines.readline(LINE_BYTES_MAX + 1):
-                line_number += 1
-                if len(line) > LINE_BYTES_MAX:
-                    raise InvalidArgument(f"{name}:{line_number}: line over {LINE_BYTES_MAX} bytes")
-                request = _parse_row(line, f"{name}:{line_number}")
-                if request.timestamp_ms < last_ms:
-                    raise InvalidArgument(
-                        f"{name}:{line_number}: timestamp {request.timestamp_ms} ms after "
-                        f"{last_ms} ms: rows must be in order of arrival"
-                    )
-                last_ms = request.timestamp_ms
-                yield request
+        with _open_trace(name) as raw:
+            encoding = encoding_of(raw.read(4))
+            raw.seek(0)
+            with io.TextIOWrapper(raw, encoding, errors="replace") as lines:
+                for line_number, row in _rows(lines, name):
+                    request = _parse_row(row, f"{name}:{line_number}")
+                    if request.timestamp_ms < last_ms:
+                        raise InvalidArgument(
+                            f"{name}:{line_number}: timestamp {request.timestamp_ms} ms after "
+                            f"{last_ms} ms: rows must be in order of arrival"
+                        )
+                    last_ms = request.timestamp_ms
+                    yield request
     except (EOFError, zlib.error, gzip.BadGzipFile) as error:
         raise InvalidArgument(
             f"{name}: gzip data is truncated or damaged after line {line_number}: {error}"
@@ -124,11 +130,50 @@ def _open_trace(name: str) -> IO[bytes]:
     return raw
 
 
-def _parse_row(line: bytes, where: str) -> Request:
+def _rows(lines: IO[str], name: str) -> Iterator[tuple[int, Any]]:
+    """Each JSON value of the file, with the number of the line on which it begins."""
+    number, first = 0, True
+    while line := lines.readline(LINE_BYTES_MAX + 1):
+        number += 1
+        if first and line.lstrip().startswith("["):
+            text = "\n" * (number - 1) + line + lines.read(ARRAY_BYTES_MAX)
+            if lines.read(1):
+                raise InvalidArgument(
+                    f"{name}: a JSON array over {ARRAY_BYTES_MAX} bytes; save one row a line"
+                )
+            yield from _array_rows(text, name)
+            return
+        if len(line) > LINE_BYTES_MAX:
+            raise InvalidArgument(f"{name}:{number}: line over {LINE_BYTES_MAX} bytes")
+        if text := line.replace("\ufeff", " ").rstrip():  # files that were joined keep their marks
+            first = False
+            yield number, _json(text, name, number)
+
+
+def _array_rows(text: str, name: str) -> Iterator[tuple[int, Any]]:
+    at, number, decoder = 0, 1, json.JSONDecoder()
+    for row in _json(text, name, 1):
+        between = _BEFORE_ROW.match(text, at)
+        assert between is not None  # the whole array has been parsed
+        number += text.count("\n", at, between.end())
+        yield number, row
+        at = decoder.raw_decode(text, between.end())[1]
+        number += text.count("\n", between.end(), at)
+
+
+def _json(text: str, name: str, first_line: int) -> Any:
     try:
-        row = json.loads(line)
-    except (ValueError, RecursionError) as error:  # UnicodeDecodeError is a ValueError
-        raise InvalidArgument(f"{where}: not JSON: {error}") from error
+        return json.loads(text)
+    except json.JSONDecodeError as error:
+        raise InvalidArgument(
+            f"{name}:{first_line + error.lineno - 1}: not JSON at column {error.colno}: "
+            f"{error.msg}; a trace has one object on each line, or is one array of them"
+        ) from error
+    except (ValueError, RecursionError) as error:
+        raise InvalidArgument(f"{name}:{first_line}: not JSON: {error}") from error
+
+
+def _parse_row(row: Any, where: str) -> Request:
     if not isinstance(row, dict):
         raise InvalidArgument(f"{where}: a row is a JSON object, not {type(row).__name__}")
     timestamp_ms = _whole_number(row, "timestamp", where)
@@ -138,6 +183,7 @@ def _parse_row(line: bytes, where: str) -> Request:
     if not isinstance(ids, list):
         problem = "is missing" if ids is None else "must be a list"
         raise InvalidArgument(f"{where}: hash_ids {problem}")
+    ids = [each if type(each) is int else _exact(each) for each in ids]
     if any(type(each) is not int or not 0 <= each <= ID_MAX for each in ids):
         raise InvalidArgument(f"{where}: hash_ids must be whole numbers in 0..2^63-1")
     if input_length == 0:
@@ -155,8 +201,14 @@ def _parse_row(line: bytes, where: str) -> Request:
     return Request(timestamp_ms, input_length, output_length, tuple(ids))
 
 
+def _exact(value: Any) -> Any:
+    """1024.0 is 1024. From 2^53 on a float has lost digits, and stays a float."""
+    whole = isinstance(value, float) and value.is_integer() and abs(value) < NUMBER_MAX
+    return int(value) if whole else value
+
+
 def _whole_number(row: dict[str, Any], name: str, where: str) -> int:
-    value = row.get(name)
+    value = _exact(row.get(name))
     if value is None:
         raise InvalidArgument(f"{where}: {name} is missing")
     if type(value) is not int or not 0 <= value <= NUMBER_MAX:  # bool is an int, and no count

@@ -8,7 +8,6 @@ Where something is drawn at random it is run for several seeds, and figures are 
 from __future__ import annotations
 
 import math
-import sys
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -22,14 +21,11 @@ from kvstore.replay.workload import Request, read_trace, summarize
 from kvstore.sim.cache import replay_cache
 from kvstore.sim.cluster import requests_of
 from kvstore.sim.figures import Figures, Prompts, figures_of, highest_rates, simulate
-
-if sys.version_info >= (3, 11):
-    import tomllib
-else:
-    import tomli as tomllib
+from kvstore.text import read_toml
 
 LAYERS: Final = 80  # of the papers' model
 STAND_IN: Final = "standin_"  # how the names of such traces begin
+NEAR: Final = 0.25  # a value further from the paper's is not reproduced, whatever its band
 STORE_BYTES_PER_S: Final = 47e9  # FAST 2025, Figure 14: KV from prefill to decode
 
 
@@ -97,11 +93,18 @@ class Outcome:
         """Within the band, ends included."""
         return self.check.low <= self.ours <= self.check.high
 
+    @property
+    def reproduced(self) -> bool:
+        """Whether the value itself agrees: its band bounds it on both sides, and it is near."""
+        check = self.check
+        two_sided = math.isfinite(check.low) and check.low != 0 and math.isfinite(check.high)
+        return self.holds and two_sided and abs(self.ours - check.paper) <= NEAR * abs(check.paper)
+
 
 CAVEATS: Final = {
     "stand-in trace": "recorded chats with generated tool calls, for the papers' trace of 23,608 "
     "requests, which could not be had",
-    "made trace": "requests drawn at random, by the means that the paper gives",
+    "made trace": "synthetic requests, drawn at random by the means that the paper gives",
     "cost model": "times are computed, by a model that was fitted on figures of the papers; "
     "nothing was measured on a GPU",
 }
@@ -120,8 +123,8 @@ def _rests_on(experiment: Experiment, check: Check) -> tuple[str, ...]:
 
 def read_experiment(path: Path) -> Experiment:
     """Raises InvalidArgument, naming the file."""
+    table = read_toml(path)
     try:
-        table = tomllib.loads(path.read_text())
         common = table.pop("common", {})
         runs = {name: {**common, **run} for name, run in table.pop("runs").items()}
         checks = [Check(**check) for check in table.pop("checks")]
@@ -130,7 +133,7 @@ def read_experiment(path: Path) -> Experiment:
             for plot in table.pop("plots", [])
         ]
         return Experiment(name=path.stem, runs=runs, checks=checks, plots=plots, **table)
-    except (OSError, ValueError, TypeError, KeyError) as error:
+    except (ValueError, TypeError, KeyError) as error:
         raise InvalidArgument(f"{path}: {error}") from error
 
 

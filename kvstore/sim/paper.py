@@ -8,7 +8,7 @@ from html import escape
 from pathlib import Path
 from typing import Final
 
-from kvstore.sim.experiments import CAVEATS, Experiment, Outcome, Plot
+from kvstore.sim.experiments import CAVEATS, NEAR, Experiment, Outcome, Plot
 from kvstore.sim.figures import Figures
 
 WIDTH, HEIGHT, LEFT, TOP, BOTTOM = 680, 300, 60, 48, 36
@@ -17,10 +17,10 @@ LEAST_LOG: Final = 1e-3
 
 
 def verdict(outcome: Outcome) -> str:
-    """HOLDS or FAILED, unless the value had a say in how it was made."""
+    """REPRODUCED, DIRECTION ONLY or FAILED, unless the value had a say in how it was made."""
     if outcome.check.picked:
         return "not scored"
-    word = "HOLDS" if outcome.holds else "FAILED"
+    word = "REPRODUCED" if outcome.reproduced else "DIRECTION ONLY" if outcome.holds else "FAILED"
     return f"{word} (stretch)" if outcome.check.stretch else word
 
 
@@ -33,7 +33,7 @@ def number_text(value: float) -> str:
 
 
 def row_of(outcome: Outcome) -> tuple[str, ...]:
-    """What, paper, ours, error, wanted, verdict, what it rests on."""
+    """What, paper, ours, error, band, verdict, what it rests on."""
     check = outcome.check
     ours = number_text(outcome.ours)
     if outcome.spread:
@@ -41,15 +41,15 @@ def row_of(outcome: Outcome) -> tuple[str, ...]:
     error = f"{outcome.ours / check.paper - 1:+.0%}" if check.paper else ""
     low = number_text(check.low) if check.low > -math.inf else ""
     high = number_text(check.high) if check.high < math.inf else ""
-    wanted = f"{low} to {high}" if low and high else f"at least {low}" if low else f"at most {high}"
+    band = f"{low} to {high}" if low and high else f"at least {low}" if low else f"at most {high}"
     rests_on = ", ".join(outcome.rests_on)
-    return check.what, number_text(check.paper), ours, error, wanted, verdict(outcome), rests_on
+    return check.what, number_text(check.paper), ours, error, band, verdict(outcome), rests_on
 
 
 def section(experiment: Experiment, outcomes: Sequence[Outcome], pictures: Sequence[str]) -> str:
     """Of the report, in Markdown."""
     lines = [f"## {experiment.title}", "", experiment.about.strip(), ""]
-    lines += ["| | paper | ours | error | wanted | | rests on |"]
+    lines += ["| | paper | ours | error | band | verdict | rests on |"]
     lines += ["| --- | ---: | ---: | ---: | --- | --- | --- |"]
     lines += [f"| {' | '.join(row_of(outcome))} |" for outcome in outcomes]
     lines += [text for name in pictures for text in ("", f"![{experiment.title}]({name})")]
@@ -132,14 +132,21 @@ def _lines(
     return [f'<polyline points="{path}" fill="none" stroke="{colour}" stroke-width="2"{dashes}/>']
 
 
-HEADING: Final = """# The paper's results, and ours
+HEADING: Final = f"""# The papers' results, and ours
 
-Written by `kvstore sim paper`. The papers are those of Mooncake: arXiv:2407.00079 ("the report")
-and FAST 2025. Their machines, eight A800 each, are a cost model here (`kvstore/conductor/cost.py`
-names what it was fitted on); nothing was measured on a GPU. Each check has the band it must be in;
-what fails stays here. Where a setting or a reading was chosen by looking at a value, that value is
-shown and not scored. In pictures the paper's values are pale or dashed. The last column says what
-is not as the papers had it:
+`kvstore sim paper` writes this page. The papers are those of Mooncake: arXiv:2407.00079 ("the
+report") and FAST 2025. Their machines, eight A800 each, are a cost model here
+(`kvstore/conductor/cost.py` names what it was fitted on); nothing was measured on a GPU. TTFT is
+the time to the first token, and TBT the time between tokens. In pictures the paper's values are
+pale or dashed. Each check has a band, and one of these verdicts:
+
+- REPRODUCED: our value is inside a two-sided band, and within {NEAR:.0%} of the paper's.
+- DIRECTION ONLY: it is inside its band, but that band has one side only or the error is larger.
+  The claim holds, and the number is not confirmed.
+- FAILED: it is outside its band.
+- not scored: a setting or a reading was chosen by looking at this value.
+
+The last column says what is not as the papers had it:
 
 """
 
@@ -150,14 +157,24 @@ def caveats(outcomes: Iterable[Outcome]) -> list[str]:
     return [f"{name}: {words}" for name, words in CAVEATS.items() if name in named]
 
 
+def tally(outcomes: Iterable[Outcome]) -> str:
+    """The three kinds of verdict, counted apart."""
+    scored = [outcome for outcome in outcomes if not outcome.check.picked]
+    reproduced = sum(outcome.reproduced for outcome in scored)
+    failed = sum(not outcome.holds for outcome in scored)
+    return (
+        f"Of {len(scored)} checks: {reproduced} reproduced, {len(scored) - reproduced - failed} "
+        f"with only the direction right, {failed} failed."
+    )
+
+
 def write_report(
     folder: Path, found: Sequence[tuple[Experiment, Sequence[Outcome], Figures]]
 ) -> Path:
     """Writes `paper.md` and its pictures; returns its path."""
-    outcomes = [outcome for _, each, _ in found for outcome in each if not outcome.check.picked]
-    held = sum(outcome.holds for outcome in outcomes)
+    outcomes = [outcome for _, each, _ in found for outcome in each]
     notes = [f"- {line}\n" for line in caveats(outcome for _, each, _ in found for outcome in each)]
-    text = [HEADING + "".join(notes), f"**{held} of {len(outcomes)} checks hold.**\n"]
+    text = [HEADING + "".join(notes), f"**{tally(outcomes)}**\n"]
     pictures = folder / "paper"
     pictures.mkdir(parents=True, exist_ok=True)
     for experiment, checked, figures in found:

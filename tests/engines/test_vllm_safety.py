@@ -5,6 +5,7 @@ KV, and models that cannot be cached.
 import threading
 
 import pytest
+from builders import write_private
 from vllm_engine import (
     NEEDS_VLLM,
     Engine,
@@ -27,6 +28,20 @@ def test_workers_that_change_their_configuration_keep_the_schedulers_namespace(t
         cold = engine.generate(asked)
         warm = engine.generate(asked, reset=True)
     assert (cold["cached"], warm["cached"], warm["tokens"]) == ([0], [288], cold["tokens"])
+
+
+def test_a_setting_that_the_workers_derive_is_part_of_the_namespace(tmp_path, node):
+    """Llama 4's workers turn on temperature tuning if max_model_len is above 32,768."""
+    asked, options = prompts(300), {"model": "llama4", "distributed_executor_backend": "mp"}
+    with Engine(tmp_path, node.address, **options) as short:
+        untuned = short.generate(asked, logits=True)
+    roomy = {"max_model_len": 33000, "kv_cache_memory_bytes": 256 << 20}
+    with Engine(tmp_path, node.address, **options, **roomy) as long:
+        tuned = long.generate(asked, logits=True)
+    assert tuned["cached"] == [0]
+    assert logits_differ_by(tuned, untuned) > 0.01
+    with Engine(tmp_path, node.address, model="llama4") as in_process:
+        assert in_process.generate(asked)["cached"] == [288]
 
 
 # ---- weights that change -------------------------------------------------------------------------
@@ -158,14 +173,21 @@ MEAN = {"runner": "pooling", "convert": "embed", "pooler_config": {"pooling_type
         ({"model": "mistral"}, {"load": "sync"}, 'leave out "load"'),
         ({}, {"adress": "127.0.0.1:1"}, "has adress; known: address"),
         ({}, {"address": "127.0.0.1:1", "dram": "1GiB"}, "leave out one of the two"),
+        ({}, {"address": "host:port"}, "is no address"),
         ({}, {"dram": "much"}, "dram='much'"),
         ({}, {"ssd": "/dev/null/ssd", "ssd_capacity": "1GiB"}, "did not start.*/dev/null/ssd"),
     ],
-    ids=["pooling", "state", "sync", "misspelt", "two nodes", "size", "folder"],
+    ids=["pooling", "state", "sync", "misspelt", "two nodes", "address", "size", "folder"],
 )
 def test_what_cannot_work_is_refused_at_the_start_with_advice(tmp_path, options, extra, words):
     with pytest.raises(EngineFailed, match=f"kvstore.errors.*{words}"):
         Engine(tmp_path, kv_transfer_config=connector(**extra), **options)
+
+
+def test_a_wrong_token_is_refused_at_the_start(tmp_path, node):
+    token = write_private(tmp_path / "token", "not the node's")
+    with pytest.raises(EngineFailed, match=r"NodeRefused.*token"):
+        Engine(tmp_path, node.address, extra={"token_file": str(token)})
 
 
 def test_non_causal_and_unknown_kinds_of_kv_are_refused_by_name(tmp_path):

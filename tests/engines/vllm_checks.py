@@ -47,6 +47,7 @@ def gpu_pages(spec, layout, kernel_block):
     config = SimpleNamespace(
         model_config=SimpleNamespace(get_total_num_kv_heads=lambda: HEADS),
         parallel_config=SimpleNamespace(tensor_parallel_size=1),
+        speculative_config=None,
         cache_config=SimpleNamespace(cache_dtype="test", kv_cache_layout=layout.name),
         compilation_config=SimpleNamespace(static_forward_context=dict.fromkeys(names, backend)),
     )

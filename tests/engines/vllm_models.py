@@ -64,6 +64,9 @@ CONFIGS = {
         "model_type": "llama4_text",
         "head_dim": 64,
         "attention_chunk_size": 128,
+        "no_rope_layers": [0, 1, 1, 1],  # full attention comes first, so that it bears on all KV
+        "floor_scale": 16,  # temperature tuning, where it is on, begins at this position
+        "max_position_embeddings": 65536,
         "intermediate_size_mlp": 512,
         "interleave_moe_layer_step": 8,  # no layer has experts
         **EXPERTS,
@@ -184,6 +187,7 @@ def make_model(name):
     weights = {  # vLLM knows a vision tower's weights by their older names
         key.replace("vision_tower.", "vision_tower.vision_model."): weight
         for key, weight in model.state_dict().items()
+        if not key.endswith("e_score_correction_bias")  # its CPU build routes without one
     }
     model.save_pretrained(unfinished, state_dict=weights)
     unfinished.rename(folder_of(name))

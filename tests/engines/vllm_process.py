@@ -130,7 +130,7 @@ class Calls:
         self._llm = LLM(model=model, **options)
         if options.get("pipeline_parallel_size", 1) > 1:  # the CPU build skips this warm-up
             self._llm.collective_rpc("execute_dummy_batch")
-        self._steps_s, self._matching_s, self._preemptions = [], 0.0, 0
+        self._steps_s, self._matching_s, self._preemptions = [], [], 0
         self._core = getattr(self._llm.llm_engine.engine_core, "engine_core", None)
         if self._core is not None:  # else it is in another process
             scheduler = self._core.scheduler
@@ -143,6 +143,7 @@ class Calls:
             scheduler._preempt_request = partial(self._counted, scheduler._preempt_request)
 
     def _timed(self, call, *given, **named):
+        self._matching_s.append(0.0)
         began = time.perf_counter()
         result = call(*given, **named)
         self._steps_s.append(time.perf_counter() - began)
@@ -151,7 +152,7 @@ class Calls:
     def _matching(self, call, *given):
         began = time.perf_counter()
         result = call(*given)
-        self._matching_s += time.perf_counter() - began
+        self._matching_s[-1] += time.perf_counter() - began
         return result
 
     def _counted(self, call, *given, **named):
@@ -176,7 +177,7 @@ class Calls:
         seen = range(2048 if logits is True else logits)
         given = [make_prompt(prompt, **kind) for prompt in prompts]
         lora = None if adapter is None else make_adapter(adapter)
-        self._steps_s, self._matching_s, self._preemptions = [], 0.0, 0
+        self._steps_s, self._matching_s, self._preemptions = [], [], 0
         began = time.monotonic()
         outputs = self._llm.generate(given, how, lora_request=lora, use_tqdm=False)
         seconds = time.monotonic() - began

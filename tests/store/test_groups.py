@@ -186,6 +186,19 @@ def test_a_match_may_have_more_keys_than_one_message_holds():
         assert store.match_groups(keys).longest() == 39_001
 
 
+@pytest.mark.parametrize("writers", [1, 2])
+def test_windows_of_a_long_prompt_are_asked_only_about_the_end_of_its_prefix(writers):
+    with opened(GroupSpec("m", groups=[WINDOW, WINDOW, FULL])) as store, ExitStack() as stack:
+        keys, blocks = store.keys(range(9000 * B)), range(20)
+        for writer in ranks_of(stack, store, writers):
+            writer.save(keys, {0: blocks[-3:], 1: blocks[-2:], 2: blocks})
+        with mock.patch.object(store, "exists_async", wraps=store.exists_async) as asked:
+            match = store.match_groups(keys)
+        assert len(asked.call_args.args[0]) <= 2 * 3 * len(blocks)
+        assert (match.longest(), match.longest(limit=19 * B)) == (20 * B, 0)
+        Worker(store).load(keys, match, 20 * B)
+
+
 # ---- other tensor-parallel sizes -----------------------------------------------------------------
 
 
