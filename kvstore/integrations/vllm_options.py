@@ -2,18 +2,17 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
 import kvstore
-from kvstore import _core
 from kvstore.config import ConnectOptions, StoreOptions, parse_token
-from kvstore.errors import InvalidArgument, NodeUnavailable
+from kvstore.errors import InvalidArgument
 
-_CHECK_NS: Final = 1_000_000_000
+# With a salt, a conductor does not take this namespace for a model's.
+_CHECK: Final = kvstore.BlockSpec("kvstore connection check", block_bytes=None, salt=b"check")
 _OF_PRIVATE_NODE: Final = ("dram", "ssd", "ssd_capacity")
 NAMES: Final = (
     "address",
@@ -43,9 +42,7 @@ class Options:
 
     def check_store(self) -> None:
         """Raises for a bad address or a wrong token now, while the engine is still starting."""
-        token = parse_token(self.connection.token)
-        with contextlib.suppress(NodeUnavailable):  # it may come later
-            _core.nodes_at(self.address, token, _CHECK_NS)
+        self.connect(self.address, _CHECK).close()
 
     def connect(self, address: str, spec: kvstore.BlockSpec) -> kvstore.Store:
         """The node may come later; until then everything is a miss."""
