@@ -156,7 +156,11 @@ def _without_mark(saved: bytes) -> bytes:
         text = saved.decode(encoding_of(saved))
     except UnicodeDecodeError:
         return saved
-    return text.encode() if text.isascii() else saved
+    return text.encode() if text.strip().isprintable() and _mostly_ascii(text) else saved
+
+
+def _mostly_ascii(text: str) -> bool:
+    return 2 * sum(character.isascii() for character in text) > len(text)
 
 
 @dataclass(frozen=True, slots=True)

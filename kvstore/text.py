@@ -53,6 +53,8 @@ def read_toml(path: Path) -> dict[str, Any]:
             f'{path} is no TOML: {error}; sizes and text need straight quotes (dram = "64GiB"), '
             "and numbers a decimal point"
         ) from None
+    except (ValueError, RecursionError) as error:  # an endless number, or endless nesting
+        raise InvalidArgument(f"{path} is no TOML: {error}") from None
 
 
 def plain_name(name: str) -> str:

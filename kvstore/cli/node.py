@@ -31,7 +31,7 @@ def read_config(context: typer.Context, path: Path | None) -> Path | None:
             known = {str(each.name): each for each in context.command.params}
             del known["config"]
             context.default_map = {
-                name: _as_flag(path, name, value, multiple=known[name].multiple)
+                name: _as_flag(path, name, value, known[name])
                 for name, value in _options_in(path, set(known)).items()
             }
     return path
@@ -56,14 +56,19 @@ def _options_in(path: Path, known: set[str]) -> dict[str, Any]:
     return options
 
 
-def _as_flag(path: Path, name: str, value: object, *, multiple: bool) -> str | list[str]:
-    """As it would be typed, so that it is checked like a flag: 4.0 is 4, but 4.5 is not."""
-    if multiple:
-        values = value if isinstance(value, list) else [value]
-        return [str(_as_flag(path, name, each, multiple=False)) for each in values]
-    if not isinstance(value, str | int | float):
-        raise InvalidArgument(f"{path}: {name} is {show(value)}; give one text, number or boolean")
-    return str(int(value) if isinstance(value, float) and value.is_integer() else value)
+def _as_flag(path: Path, name: str, value: object, flag: Any) -> str | list[str]:
+    """The value as it would be typed, so that it is checked like its flag. 4.0 counts as 4."""
+    texts = []
+    for each in value if flag.multiple and isinstance(value, list) else [value]:
+        if not isinstance(each, str | int | float):
+            raise InvalidArgument(
+                f"{path}: {name} is {show(each)}; give one text, number or boolean"
+            )
+        whole = isinstance(each, float) and each.is_integer()
+        if isinstance(each, float) and not whole and not isinstance(flag.default, float):
+            raise InvalidArgument(f"{path}: {name} is {each}; it takes no fraction")
+        texts.append(str(int(each) if whole else each))
+    return texts if flag.multiple else texts[0]
 
 
 Listen = Annotated[
@@ -145,7 +150,7 @@ Advertise = Annotated[
     typer.Option(
         metavar="HOST:PORT",
         help="The address at which the cluster's clients reach this node.",
-        show_default="the first --listen",
+        show_default="the first --listen; for 0.0.0.0, the address towards the master",
     ),
 ]
 Ucx = Annotated[

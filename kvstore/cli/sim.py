@@ -37,7 +37,7 @@ from kvstore.sim.experiments import (
 from kvstore.sim.figures import Figures
 from kvstore.sim.live import ROUTERS as LIVE_ROUTERS
 from kvstore.sim.live import Compared, LiveOptions, compare
-from kvstore.sim.paper import caveats, draw, row_of, tally, write_report
+from kvstore.sim.paper import caveats, draw, row_of, tally, verdict, write_report
 
 LIVE: Final = LiveOptions()
 SHARES: Final = (2, 5, 10, 30, 100)  # of a trace's distinct blocks: a half, a fifth, ...
@@ -180,7 +180,7 @@ def paper_command(
                         {
                             "ours": each.ours,
                             "holds": each.holds,
-                            "reproduced": each.reproduced,
+                            "verdict": verdict(each),
                             "rests_on": each.rests_on,
                             **asdict(each.check),
                         }
@@ -199,7 +199,7 @@ def paper_command(
                 Console().print(table)
                 print(experiment.about.strip().replace("**", ""), end="\n\n")
             print(*caveats(each for _, outcomes, _ in found for each in outcomes), sep="\n")
-            print(tally(each for _, outcomes, _ in found for each in outcomes))
+            print(tally([each for _, outcomes, _ in found for each in outcomes]))
         if not only:
             note(f"written: {write_report(out, found)}")
 

@@ -97,7 +97,7 @@ class Holders:
         why = error.details() if isinstance(error, grpc.aio.AioRpcError) else "it took too long"
         if "http" in why.lower():  # something else has answered
             why += "; this must be the master's port for gRPC, 7501 by default"
-        self._tell(f"the master does not answer, routing by memory: {why}")
+        self._tell(f"the master does not answer, routing by history: {why}")
 
     def _tell(self, trouble: str) -> None:
         if trouble != self._trouble:
@@ -112,7 +112,7 @@ class Holders:
             known = ", ".join(sorted(self._specs))
             self._log.write(
                 "warning",
-                f"the master knows no model {show(model)}, routing its prompts by memory; "
+                f"the master knows no model {show(model)}, routing its prompts by history; "
                 f"known: {known}",
                 {},
             )
@@ -126,7 +126,7 @@ class Holders:
             (spec,) = self._specs.values()
         if not self._specs:
             self._tell(
-                "the master knows no model, routing by memory. It learns of one from engines that "
+                "the master knows no model, routing by history. It learns of one from engines that "
                 "are connected by the master's address"
             )
         elif spec is None:
@@ -134,7 +134,7 @@ class Holders:
         elif spec.block_tokens != self._block_tokens:
             self._tell(
                 f"blocks of {spec.model} have {spec.block_tokens} tokens, not "
-                f"{self._block_tokens}, routing by memory; use --block-tokens {spec.block_tokens}"
+                f"{self._block_tokens}, routing by history; use --block-tokens {spec.block_tokens}"
             )
             return None
         return spec

@@ -7,12 +7,11 @@ is decided for the whole file, by the numbers that can be read in only one way.
 from __future__ import annotations
 
 import csv
-import math
 import re
-from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import numpy as np
 import numpy.typing as npt
@@ -22,11 +21,13 @@ from kvstore.errors import InvalidArgument
 from kvstore.text import plain_name, read_text
 
 SAMPLES_MIN: Final = 10
+_NUMBER_MAX: Final = 1 << 53
 _SEPARATORS: Final = ",;\t| "
 _EITHER_WAY: Final = re.compile(r"\+?[1-9]\d{0,2}[.,]\d{3}")  # 1.024 may be a thousand and 24
-_NUMBERS: Final = {
+_NUMBERS: Final = {  # by decimal mark; the other mark, a space or a few more group the thousands
     mark: re.compile(
-        rf"[+-]?(?:\d*|[1-9]\d{{0,2}}(?:[{group}'\u2019\s]\d{{3}})+)(?:[{mark}]\d*)?(?:[eE][+-]?\d+)?"
+        rf"[+-]?(?=[{mark}]?\d)(?:\d*|[1-9]\d{{0,2}}(?:[{group}_'\u2019\s]\d{{3}})+)"
+        rf"(?:[{mark}]\d*)?(?:[eE][+-]?\d+)?"
     )
     for mark, group in (".,", ",.")
 }
@@ -53,7 +54,9 @@ def read_samples(file: Path, columns: Sequence[str]) -> npt.NDArray[np.float64]:
     lines = read_text(file, errors="replace").split("\n")  # a title may be in any encoding
     separator, header = _find_header(file, lines, columns)
     rows = list(_cells(file, lines, separator, header, columns))
-    mark = _decimal_mark([cell for row in rows for cell in row], separator)
+    if separator == ",":
+        _check_split_seconds([row[-1] for row in rows], lines)
+    mark = _decimal_mark(rows, separator)
     samples = [[_number(cell, mark) for cell in row] for row in rows]
     for row, values in zip(rows, samples, strict=True):
         named = dict(zip(columns, values, strict=True))
@@ -67,34 +70,42 @@ def read_samples(file: Path, columns: Sequence[str]) -> npt.NDArray[np.float64]:
     return np.array(samples)
 
 
-def _rows(
-    file: Path, lines: list[str], separator: str, first: int
-) -> Iterator[tuple[int, list[str]]]:
-    """The number and the cells of each row, from the line of index `first` on."""
-    rest = (line.strip() if separator == " " else line for line in lines[first:])
-    reader = csv.reader(rest, delimiter=separator, skipinitialspace=True)
+def _split(text: Iterable[str], separator: str) -> Any:
+    lines = (line.strip() if separator == " " else line for line in text)
+    return csv.reader(lines, delimiter=separator, skipinitialspace=True)
+
+
+def _first_row(lines: list[str], separator: str) -> list[str]:
     try:
-        for row in reader:
-            yield first + reader.line_num, [cell.strip() for cell in row]
-    except csv.Error as error:
-        raise InvalidArgument(f"{file}: line {first + reader.line_num}: {error}") from None
+        return [cell.strip() for cell in next(_split(lines, separator), [])]
+    except csv.Error:  # binary data, or an endless cell
+        return []
 
 
-def _names(row: list[str]) -> list[str]:
-    return [plain_name(cell.lstrip("#\ufeff")) for cell in row]
+def _names(lines: list[str], index: int, separator: str) -> list[str]:
+    """That line as a header. It may begin with `#`, and a quoted name may have line breaks."""
+    text = [lines[index].lstrip("#\ufeff "), *lines[index + 1 : index + 4]]
+    names = [plain_name(cell) for cell in _first_row(text, separator)]
+    while names and not names[-1]:
+        names.pop()
+    return names
 
 
 def _find_header(file: Path, lines: list[str], columns: Sequence[str]) -> tuple[str, int]:
-    """The separator, and the index of the header's line."""
-    nearest, missing = 0, list(columns)
+    """The separator, and the index of the header's line. A comment counts if no other line does."""
+    nearest, missing, commented = 0, list(columns), None
     for index, line in enumerate(lines):
-        for separator in _SEPARATORS if "\0" not in line else "":
-            for _, row in _rows(file, [line], separator, 0):
-                lacking = [name for name in columns if name not in _names(row)]
-                if not lacking:
-                    return separator, index
-                if len(lacking) < len(missing):
-                    nearest, missing = index + 1, lacking
+        for separator in _SEPARATORS if re.search("[a-zA-Z]{4}", line) else "":
+            names = _names(lines, index, separator)
+            lacking = [name for name in columns if name not in names]
+            if not lacking and not line.startswith("#"):
+                return separator, index
+            if not lacking:
+                commented = commented or (separator, index)
+            elif len(lacking) < len(missing):
+                nearest, missing = index + 1, lacking
+    if commented:
+        return commented
     found = f"line {nearest} has no column {', '.join(missing)}" if nearest else "it has no header"
     raise InvalidArgument(f"{file}: {found}; a line must name the columns {','.join(columns)}")
 
@@ -102,63 +113,98 @@ def _find_header(file: Path, lines: list[str], columns: Sequence[str]) -> tuple[
 def _cells(
     file: Path, lines: list[str], separator: str, header: int, columns: Sequence[str]
 ) -> Iterator[list[_Cell]]:
-    rows = _rows(file, lines, separator, header)
-    names = _names(next(rows)[1])
-    while not names[-1]:
-        names.pop()
+    """The wanted cells of each sample."""
+    names = _names(lines, header, separator)
     for name in columns:
         if names.count(name) > 1:
             twin = names.index(name, names.index(name) + 1)
             raise _Cell(file, header + 1, twin + 1, name, name).refuse("the header names it twice")
     places = {name: names.index(name) for name in columns}
-    for line, row in rows:
-        if not any(row) or row[0].startswith("#") or _names(row)[: len(names)] == names:
-            continue  # an empty row, a comment, or the header of a file that was appended
-        if any(row[len(names) :]):
-            hint = '; put numbers with a decimal comma in "quotes"' if separator == "," else ""
-            cell = _Cell(file, line, len(names) + 1, "unnamed", "")
-            raise cell.refuse(f"the row has more cells than the header's {len(names)}{hint}")
-        padded = row + [""] * len(names)
-        yield [_Cell(file, line, at + 1, name, padded[at]) for name, at in places.items()]
+
+    def is_sample(line: str) -> bool:
+        row = _first_row([line], separator) + [""] * len(names)
+        return all(_readings(row[at]) for at in places.values())
+
+    def is_remark(index: int) -> bool:
+        """A comment, or the header of a file that was appended."""
+        if lines[index].startswith("#"):
+            return not is_sample(lines[index])
+        return _names(lines, index, separator) == names
+
+    rest = ["" if is_remark(index) else lines[index] for index in range(header + 1, len(lines))]
+    reader = _split([lines[header].lstrip("#\ufeff "), *rest], separator)
+    try:
+        next(reader)
+        while (line := header + reader.line_num + 1) <= len(lines):
+            row = [cell.strip() for cell in next(reader)]
+            if any(map(is_sample, lines[line : header + reader.line_num])):
+                raise InvalidArgument(f"{file}: line {line}: a quote is opened and not closed")
+            if any(row):
+                _check_length(_Cell(file, line, 0, "", ""), row, names, separator)
+                row += [""] * len(names)
+                yield [_Cell(file, line, at + 1, name, row[at]) for name, at in places.items()]
+    except csv.Error as error:
+        raise InvalidArgument(f"{file}: line {header + reader.line_num}: {error}") from None
 
 
-def _decimal_mark(cells: list[_Cell], separator: str) -> str:
+def _check_length(place: _Cell, row: list[str], names: list[str], separator: str) -> None:
+    """A separator inside a number moves the cells after it."""
+    if separator in ", " and len(row) > len(names) and row[len(names)].isdigit():
+        raise replace(place, column=len(names) + 1, name="unnamed").refuse(
+            f"the row has more cells than the header's {len(names)}; put a number with a decimal "
+            'comma or a thousands separator in "quotes"'
+        )
+
+
+def _check_split_seconds(seconds: list[_Cell], lines: list[str]) -> None:
+    """Unquoted decimal commas before an optional column look like whole seconds and a number."""
+    after = [_first_row([lines[cell.line - 1]], ",")[cell.column :][:1] for cell in seconds]
+    pairs = [(cell.text, *more) for cell, more in zip(seconds, after, strict=True) if more]
+    if pairs and len(pairs) == len(seconds) and all(a.isdigit() and b.isdigit() for a, b in pairs):
+        whole, fraction = pairs[0]
+        raise seconds[0].refuse(
+            f"{whole},{fraction} is ambiguous; write {whole}.{fraction}, or {whole}.0,{fraction}"
+        )
+
+
+def _readings(text: str) -> list[str]:
+    """The decimal marks with which the text is a number."""
+    return [mark for mark, form in _NUMBERS.items() if form.fullmatch(text)]
+
+
+def _decimal_mark(rows: list[list[_Cell]], separator: str) -> str:
     proofs: dict[str, _Cell] = {}
-    doubts: dict[str, _Cell] = {}
-    for cell in cells:
-        readings = [mark for mark, form in _NUMBERS.items() if form.fullmatch(cell.text)]
-        if len(readings) == 1:
-            proofs.setdefault(readings[0], cell)
-        elif _EITHER_WAY.fullmatch(cell.text):
-            doubts.setdefault(cell.text[-4], cell)
+    for row in rows:
+        for cell in row:
+            if len(readings := _readings(cell.text)) == 1:
+                proofs.setdefault(readings[0], cell)
+        if _EITHER_WAY.fullmatch(row[-1].text):  # no sample takes a thousand seconds
+            proofs.setdefault(row[-1].text[-4], row[-1])
     if len(proofs) > 1:
         first, second = proofs.values()
         raise second.refuse(
             f"{second.text} has another decimal mark than {first.text} in line {first.line}; use "
             "the same in the whole file"
         )
-    if proofs:
-        return next(iter(proofs))
-    if separator == ",":  # such a file has decimal points, unless it shows otherwise
-        doubts.pop(".", None)
-    for cell in doubts.values():
+    mark = next(iter(proofs), "." if separator == "," else "")
+    for cell in (cell for row in rows for cell in row[:-1] if _EITHER_WAY.fullmatch(cell.text)):
         whole, fraction = cell.text[:-4], cell.text[-3:]
-        raise cell.refuse(
-            f"{cell.text} is ambiguous; write {whole}{fraction} or {whole}.{fraction}0"
-        )
-    return "."
+        if not mark or (cell.text[-4] == mark and fraction != "000"):  # counts are mostly whole
+            raise cell.refuse(
+                f"{cell.text} is ambiguous; write {whole}{fraction} or "
+                f"{whole}{mark or '.'}{fraction}0"
+            )
+    return mark or "."
 
 
 def _number(cell: _Cell, mark: str) -> float:
     if not cell.text:
         raise cell.refuse("the cell is empty")
-    try:
-        plain = re.sub(rf"[^\deE+\-{mark}]", "", cell.text).replace(mark, ".")
-        value = float(plain) if _NUMBERS[mark].fullmatch(cell.text) else math.nan
-    except ValueError:  # a sign or a mark alone
-        value = math.nan
-    if not math.isfinite(value):
-        raise cell.refuse(f"{show(cell.text)} is no number; write it without a unit")
+    if mark not in _readings(cell.text):
+        raise cell.refuse(f"{show(cell.text)} is no number; write digits alone, without a unit")
+    value = float(re.sub(rf"[^\deE+\-{mark}]", "", cell.text).replace(mark, "."))
     if value < 0:
         raise cell.refuse(f"impossible sample: {cell.text} is negative")
+    if value > _NUMBER_MAX:
+        raise cell.refuse(f"impossible sample: {show(cell.text)} is too large")
     return value

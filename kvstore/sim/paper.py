@@ -39,7 +39,8 @@ def row_of(outcome: Outcome) -> tuple[str, ...]:
     if outcome.spread:
         ours += f" ± {number_text(outcome.spread)}"
     error = f"{outcome.ours / check.paper - 1:+.0%}" if check.paper else ""
-    low = number_text(check.low) if check.low > -math.inf else ""
+    bounded = check.low > -math.inf and (check.low != 0 or check.high == math.inf)
+    low = number_text(check.low) if bounded else ""
     high = number_text(check.high) if check.high < math.inf else ""
     band = f"{low} to {high}" if low and high else f"at least {low}" if low else f"at most {high}"
     rests_on = ", ".join(outcome.rests_on)
@@ -157,14 +158,16 @@ def caveats(outcomes: Iterable[Outcome]) -> list[str]:
     return [f"{name}: {words}" for name, words in CAVEATS.items() if name in named]
 
 
-def tally(outcomes: Iterable[Outcome]) -> str:
+def tally(outcomes: Sequence[Outcome]) -> str:
     """The three kinds of verdict, counted apart."""
     scored = [outcome for outcome in outcomes if not outcome.check.picked]
     reproduced = sum(outcome.reproduced for outcome in scored)
     failed = sum(not outcome.holds for outcome in scored)
+    unscored = [outcome for outcome in outcomes if outcome.check.picked]
     return (
         f"Of {len(scored)} checks: {reproduced} reproduced, {len(scored) - reproduced - failed} "
-        f"with only the direction right, {failed} failed."
+        f"with only the direction right, {failed} failed. {len(unscored)} more are not scored, "
+        f"{sum(not outcome.holds for outcome in unscored)} of them outside their band."
     )
 
 

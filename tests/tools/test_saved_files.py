@@ -53,6 +53,12 @@ CSV_FORMS = {
     "Windows line ends": CLEAN.replace("\n", "\r\n"),
     "trailing separators": CLEAN.replace("\n", ",\n"),
     "other columns": "".join(f'"a, b",{line},x\n' for line in CLEAN.splitlines()),
+    "numpy's columns": "# " + CLEAN.replace(",", " "),
+    "a comment that names the columns": "# has tokens cached_tokens seconds\n" + CLEAN,
+    "a comment with a quote": CLEAN.replace("\n1536,0", '\n# second run,"cold\n1536,0'),
+    "runs numbered with #": "run," + HEADER + "".join(f"#1,{row}\n" for row in ROWS.split()),
+    "unnamed remarks": HEADER + ROWS.replace("\n", ",warm\n"),
+    "line breaks in cells": HEADER.replace("\n", ',"a\nb"\n') + ROWS.replace("\n", ',"c\nd"\n'),
     "whole floats": re.sub(r"(?m)^(\d+)", r"\1.0", CLEAN),
     "three decimals": re.sub(r"(?m)^(\d+)", r"\1.000", CLEAN),
     "decimal commas": GERMAN,
@@ -70,6 +76,12 @@ def test_a_csv_file_gives_the_samples_of_the_clean_one(tmp_path, form):
         assert np.array_equal(read_samples(path, PREFILL_COLUMNS), SAMPLES)
 
 
+@pytest.mark.parametrize("row", ["512\t0\t1.250\n", "512;0;1,250\n"])
+def test_seconds_with_three_decimals_are_no_thousands(tmp_path, row):
+    path = saved(tmp_path, HEADER.replace(",", row[3]) + row * 10)
+    assert read_samples(path, PREFILL_COLUMNS)[0].tolist() == [512, 0, 1.25]
+
+
 def test_a_title_may_be_in_any_encoding(tmp_path):
     path = saved(tmp_path, CSV_FORMS["title and separator lines"], "cp1252")
     assert np.array_equal(read_samples(path, PREFILL_COLUMNS), SAMPLES)
@@ -80,7 +92,14 @@ def test_a_title_may_be_in_any_encoding(tmp_path):
     [
         (CLEAN + "512,0,fast\n", "line 14, column 3 (seconds): 'fast' is no number"),
         (CLEAN + "512,0,70 ms\n", "line 14, column 3 (seconds): '70 ms' is no number"),
-        (CLEAN + "512,0,1e999\n", "line 14, column 3 (seconds): '1e999' is no number"),
+        (CLEAN + "512,0,1e999\n", "line 14, column 3 (seconds): impossible sample"),
+        (CLEAN + "1.024,0,0.1\n", "line 14, column 1 (tokens): 1.024 is ambiguous"),
+        (CLEAN + '512,0,"1,250"\n', "line 14, column 3 (seconds): 1,250 has another decimal mark"),
+        (CLEAN.replace("0.0712", '0.0712,"warm'), "line 2: a quote is opened and not closed"),
+        (
+            "tokens,cached_tokens,seconds,note\n9,0,1,25\n",
+            "line 2, column 3 (seconds): 1,25 is amb",
+        ),
         (CLEAN + "512,,0.1\n", "line 14, column 2 (cached_tokens): the cell is empty"),
         (CLEAN + "512,0\n", "line 14, column 3 (seconds): the cell is empty"),
         (CLEAN + "512,0,1,5\n", "line 14, column 4 (unnamed): the row has more cells"),
@@ -175,9 +194,10 @@ def test_an_options_file_may_spell_names_as_flags_and_numbers_as_floats(tmp_path
     ("text", "words"),
     [
         ("[node]\ndram = 64GiB\n", "line 2, column 10); sizes and text need straight quotes"),
-        ("[node]\nio_threads = 4.5\n", "Invalid value for '--io-threads'"),
+        ("[node]\nio_threads = 4.5\n", "io_threads is 4.5; it takes no fraction"),
         ('[node]\ndram = ["1GiB"]\n', "dram is ['1GiB']; give one text"),
         ("[node]\nio_threads = 1\nio-threads = 2\n", "'io-threads' sets io_threads a second time"),
+        pytest.param("[node]\nio_threads = " + "9" * 5000, "is no TOML", id="endless"),
         ('dram = "1GiB"\n', "below a line [node]"),
         ('[node]\nssd = "/mnt/größe"\n'.encode("cp1252"), "line 2, column 15: this is not UTF-8"),
     ],
@@ -190,7 +210,7 @@ def test_a_broken_options_file_starts_no_node(tmp_path, text, words):
 
 @pytest.mark.parametrize("encoding", ENCODINGS)
 def test_a_token_is_the_same_however_its_file_was_saved(tmp_path, encoding):
-    assert parse_token(saved(tmp_path, "0123abcd\r\n\r\n", encoding)) == b"0123abcd"
+    assert parse_token(saved(tmp_path, "größe-12\r\n\r\n", encoding)) == "größe-12".encode()
 
 
 def test_a_token_of_random_bytes_stays_as_it_is(tmp_path):
