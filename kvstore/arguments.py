@@ -45,8 +45,8 @@ def resolve_keys(
             raise InvalidArgument(f"keys are a row of {keys.dtype}; {_TOKEN_IDS}")
         return Keys(keys).array, 0, _NO_TEXTS
     names = _listed(keys)
-    num_keys = sum(isinstance(name, BlockKey) for name in names)
-    if num_keys:
+    if any(issubclass(kind, BlockKey) for kind in set(map(type, names))):
+        num_keys = sum(isinstance(name, BlockKey) for name in names)
         if num_keys < len(names):
             raise InvalidArgument(
                 f"{num_keys} of {len(names)} keys are BlockKeys, the others names; pass one kind"

@@ -69,7 +69,7 @@ def trace_dir() -> Path:
 
 @pytest.fixture(scope="module")
 def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Any]:
-    """Nodes that the tests of a module share (tests/ways.py)."""
+    """Nodes that the tests of a module share (tests/support/ways.py)."""
     from ways import Nodes
 
     shared = Nodes(tmp_path_factory.mktemp("nodes"))

@@ -106,7 +106,7 @@ std::vector<bool> find_held(Transport& transport, const PutRequest& request) {
   if (request.version != 0 && request.version != transport.version()) return none;
   try {
     std::vector<bool> held = transport.exists(keys);
-    std::vector<BlockKey> touched(request.keys.begin(), keys.begin());
+    std::vector<BlockKey> touched(request.keys.data(), keys.data());
     for (size_t i = 0; i < keys.size(); ++i) {
       if (held[i]) touched.push_back(keys[i]);
     }

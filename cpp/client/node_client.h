@@ -26,8 +26,8 @@ struct RemoteGrants : GrantBatch {
 };
 struct RemoteLeases : LeaseBatch {
   uint64_t incarnation = 0;
-  std::vector<std::vector<uint32_t>> parts;  // The items' `parts` point here.
-  std::shared_ptr<Mapping> mapping;          // It is null unless memory is shared.
+  std::vector<Checksums> parts;      // The items' `parts` point here.
+  std::shared_ptr<Mapping> mapping;  // It is null unless memory is shared.
   bool viewed = false;
 };
 

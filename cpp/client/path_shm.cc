@@ -16,7 +16,7 @@ namespace {
 constexpr uint64_t kShmInlineBytes = uint64_t{16} << 10;
 
 // The client trusts no extent that lies outside the mapping.
-bool is_mapped(const Mapping& mapping, const std::vector<Extent>& extents, uint64_t length) {
+bool is_mapped(const Mapping& mapping, const Extents& extents, uint64_t length) {
   uint64_t bytes = 0;
   for (const Extent& extent : extents) {
     if (!mapping.contains(extent) || extent.bytes == 0) return false;

@@ -47,7 +47,7 @@ std::vector<Round> plan_rounds(const std::vector<uint64_t>& sizes, ByteRange ran
 
 // Returns the extents of a block whose range is at `offset` of the staging buffer. The bytes before
 // the range are never touched.
-std::vector<Extent> staged_extents(uint64_t offset, ByteRange range, uint64_t bytes) {
+Extents staged_extents(uint64_t offset, ByteRange range, uint64_t bytes) {
   if (range.first == 0) return {{offset, bytes}};
   return {{0, range.first}, {offset, bytes}};
 }

@@ -18,7 +18,7 @@ void require(bool holds, const char* rule) {
 
 // Calls use(frame, first cell, cells) for each frame a large slot has cells in.
 template <class Use>
-void for_each_run(const std::vector<Extent>& extents, Use&& use) {
+void for_each_run(const Extents& extents, Use&& use) {
   for (const Extent& extent : extents) {
     for (uint64_t at = extent.offset, end = at + extent.bytes; at < end;) {
       const uint64_t stop = std::min(end, (at / kFrameBytes + 1) * kFrameBytes);
@@ -271,7 +271,7 @@ uint32_t Pool::give_run(uint32_t frame, uint32_t most, SlotId slot, LargeSlot* l
   std::fill_n(record.cells.get() + best, best_cells, slot);
   const uint64_t offset = uint64_t{frame} * kFrameBytes + best * cell_bytes(kLargeClass);
   const uint64_t bytes = best_cells * cell_bytes(kLargeClass);
-  std::vector<Extent>& extents = large->extents;
+  Extents& extents = large->extents;
   if (!extents.empty() && extents.back().offset + extents.back().bytes == offset) {
     extents.back().bytes += bytes;
   } else {

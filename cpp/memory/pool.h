@@ -82,7 +82,7 @@ class Pool {
   struct Taken {
     SlotId slot = kNoSlot;
     uint64_t generation = 0;
-    std::vector<Extent> extents;
+    Extents extents;
   };
   // A slot for `bytes`, out of free memory of any shape; empty if that does not suffice.
   std::optional<Taken> take(uint64_t bytes);
@@ -93,7 +93,7 @@ class Pool {
   void free(SlotId slot);
 
   // REQUIRES: granted or committed until this returns.
-  std::vector<Extent> extents(SlotId slot, uint64_t length) const;
+  Extents extents(SlotId slot, uint64_t length) const;
   // Slots of `shape` that take() could hand out without any eviction, counted up to `most`.
   uint64_t free_slots(const Shape& shape, uint64_t most) const;
 
@@ -144,7 +144,7 @@ class Pool {
   static_assert(sizeof(Slot) == 16);
   struct LargeSlot {
     uint32_t cells = 0;
-    std::vector<Extent> extents;  // neighbours joined
+    Extents extents;  // neighbours joined
   };
   struct FreeList {
     SlotId head = kNoSlot;
@@ -173,7 +173,7 @@ class Pool {
   void unlink(FrameList& list, uint32_t frame);
   uint32_t frame_of(SlotId slot) const;
   uint64_t slot_bytes(SlotId slot) const;
-  std::vector<Extent> first_extents(SlotId slot, uint64_t length) const;
+  Extents first_extents(SlotId slot, uint64_t length) const;
   std::string audit_frame(uint32_t frame) const;
   std::string audit_large(SlotId slot, const LargeSlot& large) const;
 

@@ -13,15 +13,15 @@ uint32_t Pool::frame_of(SlotId slot) const {
   return static_cast<uint32_t>(segment_.header(slot).offset / kFrameBytes);
 }
 
-std::vector<Extent> Pool::extents(SlotId slot, uint64_t length) const {
+Extents Pool::extents(SlotId slot, uint64_t length) const {
   const std::lock_guard lock(mutex_);
   return first_extents(slot, length);
 }
 
 // REQUIRES: mutex_ held.
-std::vector<Extent> Pool::first_extents(SlotId slot, uint64_t length) const {
+Extents Pool::first_extents(SlotId slot, uint64_t length) const {
   if (slots_[slot].size_class != kLargeClass) return {{segment_.header(slot).offset, length}};
-  std::vector<Extent> extents = large_.at(slot).extents;
+  Extents extents = large_.at(slot).extents;
   uint64_t left = length;
   for (Extent& extent : extents) {
     extent.bytes = std::min(extent.bytes, left);

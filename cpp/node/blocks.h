@@ -62,7 +62,7 @@ struct Found {
   uint64_t length = 0;
   uint64_t part_bytes = 0;          // the last part may be shorter
   std::span<const uint32_t> parts;  // CRC32C per part
-  std::vector<Extent> extents;
+  Extents extents;
   // Where its bytes are in a mapping of the segment.
   std::vector<std::span<uint8_t>> pieces(uint8_t* segment) const;
 };
@@ -75,7 +75,7 @@ struct Committing {
   SlotId slot = kNoSlot;
   uint64_t length = 0;
   Stamp stamp = 0;
-  std::vector<uint32_t> parts;
+  Checksums parts;
   std::string text;  // of a text key, else empty
   PartSizeId part_size = 0;
   std::optional<DiskRef> from = std::nullopt;  // It is promoted from here, if it is still here.
@@ -319,7 +319,7 @@ class Blocks {
   Namespace& namespace_of(const Entry& entry) const;
   Namespace* find_namespace(const std::string& digest) const;  // null: never mentioned
   // scrub.cc
-  bool bytes_match(const std::vector<Extent>& extents, uint64_t length, uint64_t part_bytes,
+  bool bytes_match(const Extents& extents, uint64_t length, uint64_t part_bytes,
                    std::span<const uint32_t> parts) const;
   std::optional<uint64_t> scrub_entry(Stripe& stripe, uint32_t id);
   struct Census;

@@ -72,7 +72,7 @@ bool Blocks::commit_promoted(const DiskFound& found, SlotId slot, const Namespac
   try {
     const Status status =
         commit({record.key, find_namespace(space.digest), record.version, slot, record.length,
-                stamp, record.parts, record.text, *part_size_id, found.ref});
+                stamp, Checksums(record.parts), record.text, *part_size_id, found.ref});
     return status == Status::kOk || status == Status::kExists;
   } catch (const std::bad_alloc&) {
     pool_.free(slot);  // the table has no memory for it
@@ -106,7 +106,7 @@ Blocks::Going Blocks::demote(std::unique_lock<std::mutex>& lock, Stripe& stripe,
   const uint64_t length = segment_.header(entry.slot).length;
   // Before anything is held: they take memory.
   DiskRecord record = record_of(stripe, id, space);
-  const std::vector<Extent> extents = pool_.extents(entry.slot, length);
+  const Extents extents = pool_.extents(entry.slot, length);
   bool later = false;
   const auto room = ssd_->reserve(length, &later);
   if (later && !limits.unwritten) return Going::kLater;

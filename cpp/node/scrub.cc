@@ -10,7 +10,7 @@
 namespace kvstore {
 
 // REQUIRES: `parts` does not change meanwhile. The bytes may: then the answer means nothing.
-bool Blocks::bytes_match(const std::vector<Extent>& extents, uint64_t length, uint64_t part_bytes,
+bool Blocks::bytes_match(const Extents& extents, uint64_t length, uint64_t part_bytes,
                          std::span<const uint32_t> parts) const {
   bool good = parts.size() == (length + part_bytes - 1) / part_bytes;
   uint32_t seen = 0;
@@ -60,7 +60,7 @@ std::optional<uint64_t> Blocks::scrub_entry(Stripe& stripe, uint32_t id) {
   uint64_t length = 0;
   uint64_t generation = 0;
   uint64_t part_bytes = 0;
-  std::vector<Extent> extents;
+  Extents extents;
   std::vector<uint32_t> parts;
   {
     const std::lock_guard lock(stripe.mutex);

@@ -5,8 +5,8 @@
 
 namespace kvstore {
 
-std::vector<uint32_t> GrantBatch::Item::written() const {
-  std::vector<uint32_t> sums;
+Checksums GrantBatch::Item::written() const {
+  Checksums sums;
   sums.reserve(parts.size());
   for (const auto& part : parts) {
     if (!part) return {};
@@ -137,8 +137,7 @@ bool Session::grant_items(GrantBatch& batch, bool chain, bool unwritten) {
 }
 
 // An entry the table has no memory for is one more that found no room.
-Status Session::commit_item(const GrantBatch& batch, GrantBatch::Item& item,
-                            std::vector<uint32_t> parts) {
+Status Session::commit_item(const GrantBatch& batch, GrantBatch::Item& item, Checksums parts) {
   try {
     return blocks_.commit({item.key,
                            &space_,
@@ -184,7 +183,7 @@ bool Session::commit(const Id& id, size_t end, Status otherwise) {
     }
     if (batch->statuses[i] != Status::kOk) continue;
     GrantBatch::Item& item = batch->items[i];
-    std::vector<uint32_t> parts = item.written();
+    Checksums parts = item.written();
     if (i < end && !parts.empty()) {
       batch->statuses[i] = commit_item(*batch, item, std::move(parts));
     } else {

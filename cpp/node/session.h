@@ -51,9 +51,9 @@ struct GrantBatch {
     uint64_t length = 0;
     Stamp stamp = 0;
     Pool::Taken taken;
-    std::vector<std::optional<uint32_t>> parts;  // checksum per part; empty: not written yet
+    SmallVector<std::optional<uint32_t>, 2> parts;  // checksum per part; empty: not written yet
     std::string text;
-    std::vector<uint32_t> written() const;  // all checksums; none if a part was not written
+    Checksums written() const;  // all checksums; none if a part was not written
   };
   Id id;
   uint32_t version = 0;
@@ -193,7 +193,7 @@ class Session {
   static constexpr size_t kGivenUpMax = 256;
   static constexpr size_t kPinsKept = 1024;  // before those of removed blocks are looked for
   std::shared_ptr<GrantBatch> find_grants(const Id& attempt) const;
-  Status commit_item(const GrantBatch& batch, GrantBatch::Item& item, std::vector<uint32_t> parts);
+  Status commit_item(const GrantBatch& batch, GrantBatch::Item& item, Checksums parts);
   bool grant_items(GrantBatch& batch, bool chain, bool unwritten);
   void let_go(LeaseBatch& batch, bool revoked);
   void let_go_of(bool views);

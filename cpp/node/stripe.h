@@ -68,7 +68,7 @@ struct Blocks::Entry {
   std::span<const uint32_t> parts() const {
     return {num_parts > 1 ? many_parts : &one_part, num_parts};
   }
-  void set_parts(const std::vector<uint32_t>& parts) {
+  void set_parts(const Checksums& parts) {
     num_parts = static_cast<uint32_t>(parts.size());
     if (num_parts > 1) {
       many_parts = new uint32_t[num_parts];

@@ -247,10 +247,10 @@ void bind_index(py::module_& m) {
         [](const py::bytes& key, const std::vector<Described>& nodes, const std::string& host) {
           const std::vector<BlockKey> keys = keys_in(key);
           if (keys.size() != 1) raise_error("InvalidArgument", "a placement is for one key");
-          std::vector<Candidate> candidates(nodes.size());
-          std::ranges::transform(nodes, candidates.begin(), [](const auto& node) {
-            return std::make_from_tuple<Candidate>(node);
-          });
+          std::vector<Candidate> candidates;
+          candidates.reserve(nodes.size());
+          for (const auto& [epoch, bytes, at, suspect] : nodes)
+            candidates.push_back({epoch, bytes, at, suspect});
           return place(keys.front(), candidates, host);
         });
   m.attr("INDEX_TABLES") = Index::kTables;

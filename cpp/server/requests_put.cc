@@ -169,7 +169,7 @@ namespace {
 // Takes the checksums of a client that wrote by itself; else compares with what has come. A block
 // with a part that differs, or without checksums, was damaged on its way and is not committed.
 std::vector<size_t> settle_checksums(GrantBatch& grants, size_t end, bool maps_memory,
-                                     const std::vector<std::vector<uint32_t>>& parts) {
+                                     const std::vector<Checksums>& parts) {
   std::vector<size_t> damaged;
   for (size_t i = 0; i < std::min(grants.items.size(), end); ++i) {
     if (grants.statuses[i] != Status::kOk) continue;
@@ -181,7 +181,7 @@ std::vector<size_t> settle_checksums(GrantBatch& grants, size_t end, bool maps_m
     }
     if (good) continue;
     damaged.push_back(i);
-    own.assign(own.size(), std::nullopt);
+    std::ranges::fill(own, std::nullopt);
   }
   return damaged;
 }

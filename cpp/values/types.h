@@ -7,6 +7,8 @@
 #include <cstdint>
 #include <cstring>
 
+#include "values/small_vector.h"
+
 namespace kvstore {
 
 // ---- limits, gathered; the assertions relate them --------------------------------------------
@@ -77,6 +79,8 @@ struct Extent {
   uint64_t offset;
   uint64_t bytes;
 };
+using Extents = SmallVector<Extent, 1>;
+using Checksums = SmallVector<uint32_t, 2>;  // CRC32C of each part of a block
 
 // 128 random bits: the name of an attempt, a ticket, a session.
 struct Id {

@@ -5,6 +5,7 @@
 
 #include <algorithm>
 #include <array>
+#include <bit>
 #include <cstdint>
 #include <cstring>
 #include <optional>
@@ -21,28 +22,28 @@ namespace kvstore::wire {
 
 inline constexpr uint32_t kTextBytesMax = 64 << 10;
 
+static_assert(std::endian::native == std::endian::little, "numbers are sent as they lie");
+
 class Writer {
  public:
   template <class T>
   void number(T value) {
-    using Unsigned = std::make_unsigned_t<T>;
-    auto bits = static_cast<Unsigned>(value);
-    for (size_t i = 0; i < sizeof(T); ++i) {
-      out_.push_back(static_cast<uint8_t>(bits));
-      if constexpr (sizeof(T) > 1) bits = static_cast<Unsigned>(bits >> 8);
-    }
+    raw(&value, sizeof value);
   }
   void raw(const void* bytes, size_t count) {
-    const auto* start = static_cast<const uint8_t*>(bytes);
-    const size_t needed = out_.size() + count;
-    if (out_.capacity() < needed) out_.reserve(std::max(needed + kSlack, 2 * out_.capacity()));
-    out_.insert(out_.end(), start, start + count);
+    if (out_.size() - used_ < count) out_.resize(std::max(used_ + count + kSlack, 2 * out_.size()));
+    if (count > 0) memcpy(&out_[used_], bytes, count);
+    used_ += count;
   }
-  std::vector<uint8_t> take() { return std::move(out_); }
+  std::vector<uint8_t> take() {
+    out_.resize(std::exchange(used_, 0));
+    return std::move(out_);
+  }
 
  private:
   static constexpr size_t kSlack = 64;  // for the fields behind a list of keys
   std::vector<uint8_t> out_;
+  size_t used_ = 0;
 };
 
 class Reader {
@@ -50,12 +51,9 @@ class Reader {
   explicit Reader(std::span<const uint8_t> bytes) : bytes_(bytes) {}
   template <class T>
   T number() {
-    using Unsigned = std::make_unsigned_t<T>;
-    uint8_t raw_bytes[sizeof(T)] = {};
-    raw(raw_bytes, sizeof(T));
-    uint64_t bits = 0;
-    for (size_t i = 0; i < sizeof(T); ++i) bits |= uint64_t{raw_bytes[i]} << (8 * i);
-    return static_cast<T>(static_cast<Unsigned>(bits));
+    T value = 0;
+    raw(&value, sizeof value);
+    return value;
   }
   void raw(void* out, size_t count) {
     if (!ok_ || count > bytes_.size()) {
@@ -131,11 +129,11 @@ class Coder {
   }
   // Each item takes at least `item_bytes` on the wire, so that a short message cannot ask for a
   // long list; `item_max` bounds texts and lists that are items.
-  template <class T, class... Max>
-  Coder& list(std::vector<T>& items, uint32_t items_max, size_t item_bytes = sizeof(T),
-              Max... item_max) {
+  template <class Items, class... Max>
+  Coder& list(Items& items, uint32_t items_max,
+              size_t item_bytes = sizeof(typename Items::value_type), Max... item_max) {
     if (!count(items, item_bytes, items_max)) return *this;
-    for (T& item : items) {
+    for (auto& item : items) {
       (*this)(item, item_max...);
       if constexpr (kReads) {
         if (!side_.ok()) break;
@@ -143,7 +141,7 @@ class Coder {
     }
     return *this;
   }
-  Coder& operator()(std::vector<uint32_t>& numbers, uint32_t most) { return list(numbers, most); }
+  Coder& operator()(Checksums& numbers, uint32_t most) { return list(numbers, most); }
   Coder& list(std::vector<BlockKey>& keys) {  // in one piece: batches of keys are the hot messages
     if (count(keys, kKeyBytes, kBatchBlocksMax)) raw(keys.data(), keys.size() * kKeyBytes);
     return *this;

@@ -76,8 +76,8 @@ struct Reserve {
   std::vector<std::string> texts;
   uint32_t version = 0;
   bool chain = true;
-  int64_t wait_ns = 0;                       // for room
-  std::vector<std::vector<uint32_t>> parts;  // kPut: checksums a block
+  int64_t wait_ns = 0;           // for room
+  std::vector<Checksums> parts;  // kPut: checksums a block
   void fields(auto& c) {
     c(attempt).list(keys)(skip).list(lengths, kBatchBlocksMax);
     c.list(texts, kBatchBlocksMax, 4, kTextKeyBytesMax);
@@ -100,7 +100,7 @@ struct ReserveMore {
 struct Slot {
   uint32_t slot = 0;
   uint64_t generation = 0;
-  std::vector<Extent> extents;  // only where the client maps the memory
+  Extents extents;  // only where the client maps the memory
   void fields(auto& c) { c(slot)(generation).list(extents, kExtentsMax); }
 };
 struct Granted {
@@ -173,7 +173,7 @@ struct Commit {
   Id attempt;
   uint32_t end = 0;
   Status otherwise = Status::kCancelled;
-  std::vector<std::vector<uint32_t>> parts;
+  std::vector<Checksums> parts;
   void fields(auto& c) { c(attempt)(end)(otherwise).list(parts, kBatchBlocksMax, 4, kPartsMax); }
 };
 struct PutDone {
@@ -210,7 +210,7 @@ struct LeasedBlock {
   uint64_t length = 0;
   uint64_t part_bytes = 0;
   Slot slot;
-  std::vector<uint32_t> parts;
+  Checksums parts;
   void fields(auto& c) {
     c(held);
     if (!held) return;
@@ -249,7 +249,7 @@ struct SentBlock {
   Status status = Status::kMiss;
   uint64_t length = 0;  // of the block
   uint64_t part_bytes = 0;
-  std::vector<uint32_t> parts;  // of what is sent
+  Checksums parts;  // of what is sent
   void fields(auto& c) {
     c(status);
     if (status != Status::kOk) return;

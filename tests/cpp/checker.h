@@ -177,7 +177,7 @@ class Checker {
     uint64_t generation;
     uint32_t attempt;                   // of a writer
     std::shared_ptr<LeaseBatch> lease;  // of a reader
-    std::vector<Extent> extents;
+    Extents extents;
   };
 
   static bool overlap(const Claim& a, const Claim& b) {

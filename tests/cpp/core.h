@@ -97,8 +97,8 @@ inline std::vector<uint8_t> read_slot(const Core& core, SlotId slot, uint64_t le
   return bytes;
 }
 
-inline std::vector<uint32_t> checksums(std::span<const uint8_t> bytes, uint64_t part_bytes) {
-  std::vector<uint32_t> parts;
+inline Checksums checksums(std::span<const uint8_t> bytes, uint64_t part_bytes) {
+  Checksums parts;
   for (size_t at = 0; at < bytes.size(); at += part_bytes) {
     parts.push_back(crc32c(0, bytes.data() + at, std::min<size_t>(part_bytes, bytes.size() - at)));
   }

@@ -236,7 +236,7 @@ Bytes conversation(std::mt19937_64& random) {
   commit.attempt = reserve.attempt;
   commit.end = 3;
   for (const uint64_t length : reserve.lengths)
-    commit.parts.emplace_back((length + kPart - 1) / kPart, uint32_t{0});
+    commit.parts.emplace_back().resize((length + kPart - 1) / kPart);
   add(&input, commit);
   wire::Reserve put = reserve;
   put.parts = commit.parts;

@@ -1,5 +1,6 @@
 // The description of the caller's memory against a plain list of addresses.
 #include "memory/block_memory.h"
+#include "values/types.h"
 
 #include "memory/packing.h"
 
@@ -121,6 +122,29 @@ BlockMemory one_run(uintptr_t base, uint64_t item_bytes, std::vector<int64_t> sh
 constexpr uintptr_t kBase = 1 << 20;  // never dereferenced, but in the test of zero
 
 }  // namespace
+
+TEST_CASE("a small vector keeps its items when it grows, is copied and is moved") {
+  for (uint32_t size = 0; size < 10; ++size) {
+    Checksums items;
+    std::vector<uint32_t> model;
+    for (uint32_t i = 1; i <= size; ++i) {
+      items.push_back(i);
+      model.push_back(i);
+    }
+    Checksums copy = items;
+    const Checksums moved = std::move(items);
+    CHECK(std::ranges::equal(moved, model));
+    CHECK(copy == moved);
+    for (const uint32_t next : {size / 2, size + 1}) {
+      copy.resize(next);
+      model.resize(next);
+      CHECK(std::ranges::equal(copy, model));
+    }
+    items = {7};
+    CHECK(items.front() == 7);
+    CHECK(items.size() == 1);
+  }
+}
 
 TEST_CASE("contiguous arrays become one piece") {
   const std::vector<int64_t> shape{3, 1, 4, 5};

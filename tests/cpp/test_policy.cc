@@ -215,7 +215,7 @@ TEST_CASE("a table evicts as the cache of studies does, by every policy") {
       const std::vector<uint64_t> lengths(keys.size() - held, kBytes);
       const auto put =
           session.reserve({keys, held, lengths, {}, core.space.version.load(), true}, 0);
-      for (auto& item : put->items) item.parts.assign(item.parts.size(), 1);
+      for (auto& item : put->items) std::ranges::fill(item.parts, 1);
       REQUIRE(session.commit(put->id, put->items.size(), Status::kCancelled));
       REQUIRE(core.blocks.refill_reserves());
 

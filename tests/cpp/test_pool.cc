@@ -32,7 +32,7 @@ struct SmallPool {
   Pool pool;
 };
 
-uint64_t bytes_of(const std::vector<Extent>& extents) {
+uint64_t bytes_of(const Extents& extents) {
   uint64_t bytes = 0;
   for (const Extent& extent : extents) bytes += extent.bytes;
   return bytes;
@@ -283,7 +283,7 @@ struct NaivePool {
   };
   std::vector<Live> live;
 
-  bool overlaps(const std::vector<Extent>& extents) const {
+  bool overlaps(const Extents& extents) const {
     for (const Live& block : live) {
       for (const Range& range : block.ranges) {
         for (const Extent& extent : extents) {

@@ -65,14 +65,14 @@ class Filler {
     message.fields(*this);
     return *this;
   }
-  template <class T, class... Max>
-  Filler& list(std::vector<T>& items, uint32_t, size_t = 0, Max... item_max) {
+  template <class Items, class... Max>
+  Filler& list(Items& items, uint32_t, size_t = 0, Max... item_max) {
     items.resize(random_() % 4);
-    for (T& item : items) (*this)(item, item_max...);
+    for (auto& item : items) (*this)(item, item_max...);
     return *this;
   }
-  Filler& operator()(std::vector<uint32_t>& numbers, uint32_t most) { return list(numbers, most); }
-  Filler& list(std::vector<BlockKey>& keys) { return list(keys, 0); }
+  Filler& operator()(Checksums& numbers, uint32_t most) { return list(numbers, most); }
+  Filler& list(std::vector<BlockKey>& keys) { return list(keys, 0U); }
 
  private:
   std::mt19937_64 random_;

@@ -17,7 +17,7 @@ from kvstore.cli.main import app
 from kvstore.errors import CannotListen
 from kvstore.metrics import serving
 
-DASHBOARD = Path(__file__).parents[1] / "docs" / "grafana.json"
+DASHBOARD = Path(__file__).parents[2] / "docs" / "grafana.json"
 
 
 def figures(log: str) -> dict[str, float]:

@@ -9,7 +9,7 @@ import subprocess
 import sys
 import textwrap
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 
@@ -17,42 +17,12 @@ import numpy as np
 import pytest
 from builders import same_package
 from nodes import CALL_TIMEOUT_S, NodeProcess
+from ssd_blocks import BLOCK, MIB, SPEC, Open, block, held, names, put
 
 import kvstore
 from kvstore import BlockSpec, DiskUnavailable, InvalidArgument, Status
 from kvstore.replay.replay import ReplayOptions, replay
 from kvstore.replay.workload import read_trace
-
-MIB = 1 << 20
-BLOCK = 64 << 10
-SPEC = BlockSpec(model="any", block_bytes=None)
-
-Open = Callable[..., kvstore.Store]
-
-
-def block(name: str, length: int = BLOCK) -> bytes:
-    """Bytes that follow from the name."""
-    return random.Random(name).randbytes(length)
-
-
-def names(count: int, first: int = 0) -> list[str]:
-    return [f"block {number}" for number in range(first, first + count)]
-
-
-def put(store: kvstore.Store, wanted: list[str], length: int = BLOCK) -> None:
-    for name in wanted:
-        assert store.put([name], [block(name, length)])[0] in (Status.OK, Status.EXISTS)
-
-
-def held(store: kvstore.Store, wanted: list[str], length: int = BLOCK) -> list[str]:
-    """Which of them can be read; all that can must be right."""
-    found = []
-    for name in wanted:
-        out = bytearray(length)
-        if store.get([name], [out]).ok:
-            assert out == block(name, length), f"wrong bytes under {name}"
-            found.append(name)
-    return found
 
 
 @pytest.fixture
@@ -298,7 +268,7 @@ def test_a_file_cut_short_is_a_store_that_misses(reopen: Open, tmp_path: Path) -
 
 KILLED = """
     import random, sys, kvstore
-    from test_ssd import SPEC, block
+    from ssd_blocks import SPEC, block
     chooser = random.Random(int(sys.argv[2]))
     with kvstore.open(SPEC, dram="16MiB", ssd=sys.argv[1], ssd_capacity="32MiB",
                       timeout_s=30) as store:
@@ -353,6 +323,9 @@ def killed_and_opened(folder: Path, seed: int) -> int:
     return len(found)
 
 
+@pytest.mark.long
+@pytest.mark.ci
+@pytest.mark.timeout(240)
 def test_killed_at_any_moment(tmp_path: Path) -> None:
     assert sum(killed_and_opened(tmp_path / "ssd", seed) for seed in range(20)) > 0
 

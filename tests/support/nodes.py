@@ -100,6 +100,7 @@ class NodeProcess(Server):
         environment: dict[str, str] | None = None,
         host: Sequence[str] = (),
         by_command: bool = False,
+        package: Path | None = None,
         **options: Any,
     ) -> None:
         self._host = host
@@ -107,7 +108,7 @@ class NodeProcess(Server):
         self._by_command = by_command or environment is not None
         ours = {name: value for name, value in os.environ.items() if "KVSTORE_" not in name}
         ucx = {"KVSTORE_UCX": "1"} if offers_ucx() else {}
-        self._environment = same_package({**ours, **ucx, **(environment or {})})
+        self._environment = same_package({**ours, **ucx, **(environment or {})}, package)
         number = len(list(folder.glob("node-*.log")))
         self.path = str(folder / f"node-{number}.sock")
         self._log = folder / f"node-{number}.log"
@@ -208,7 +209,8 @@ class MasterProcess(Server):
     and of gRPC. Its log is a file in `folder`.
     """
 
-    def __init__(self, folder: Path, *flags: str) -> None:
+    def __init__(self, folder: Path, *flags: str, package: Path | None = None) -> None:
+        self._package = package
         self._log = folder / "master.log"
         self._flags = flags
         self.addresses = ["127.0.0.1:0", "127.0.0.1:0"]
@@ -222,7 +224,7 @@ class MasterProcess(Server):
                 [sys.executable, *command],
                 stdout=subprocess.PIPE,
                 stderr=log,
-                env=same_package(),
+                env=same_package(package=self._package),
                 text=True,
             )
         self._end = weakref.finalize(self, self.process.kill)

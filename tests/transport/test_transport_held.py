@@ -1,6 +1,6 @@
 """What is held, by every way to a store: room, leases, views, tickets, and calls in the background.
 
-`tests/test_transport.py` says what the ways are.
+`tests/transport/test_transport.py` says what the ways are.
 """
 
 import asyncio

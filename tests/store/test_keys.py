@@ -26,12 +26,12 @@ from kvstore.errors import InvalidArgument
 from kvstore.keys import keys_from_ids, make_keys, text_keys
 from kvstore.spec import BlockSpec
 
-HERE = Path(__file__).parent
+TESTS = Path(__file__).parents[1]
 GOLDEN = json.loads(
-    (HERE / "golden" / "keys.json").read_text(),
+    (TESTS / "golden" / "keys.json").read_text(),
     object_hook=lambda item: bytes.fromhex(item["hex"]) if set(item) == {"hex"} else item,
 )
-FORMAT = (HERE.parent / "docs" / "block-format.md").read_text()
+FORMAT = (TESTS.parent / "docs" / "block-format.md").read_text()
 GEOMETRY: dict[str, Any] = {"layers": 2, "kv_heads": 8, "head_dim": 128}
 NOT_INTEGERS = [True, 1.0, None, "1", b"1", [1], np.float32(1), np.bool_(True)]
 

@@ -120,9 +120,13 @@ def run_python(
     )
 
 
-def same_package(environment: Mapping[str, str] = os.environ) -> dict[str, str]:
-    """An environment in which Python finds the package that is tested here, and these builders."""
-    path = [str(Path(kvstore.__file__).parents[1]), str(Path(__file__).parent)]
+def same_package(
+    environment: Mapping[str, str] = os.environ, package: Path | None = None
+) -> dict[str, str]:
+    """An environment in which Python finds these builders, and the package that is tested here or
+    the one in the folder `package`.
+    """
+    path = [str(package or Path(kvstore.__file__).parents[1]), str(Path(__file__).parent)]
     return {**environment, "PYTHONPATH": os.pathsep.join(path)}
 
 

@@ -20,7 +20,7 @@ from kvstore.sim.experiments import (
 )
 from kvstore.sim.paper import number_text, row_of, write_report
 
-ROOT = Path(__file__).resolve().parents[1]
+ROOT = Path(__file__).resolve().parents[2]
 FILES = sorted((ROOT / "bench" / "experiments").glob("*.toml"))
 
 SMALL = """

@@ -14,7 +14,7 @@ from functools import cache
 from graphlib import TopologicalSorter
 from pathlib import Path
 
-ROOT = Path(__file__).resolve().parents[1]
+ROOT = Path(__file__).resolve().parents[2]
 
 # C++'s folders from the bottom up. A file includes its own folder's headers or those of a lower
 # floor; no circles.
@@ -246,13 +246,6 @@ def test_open_and_connect_have_the_defaults_of_their_options():
         fields = {field.name: field.default for field in dataclasses.fields(options)}
         parameters = inspect.signature(call).parameters.values()
         assert {p.name: p.default for p in parameters if p.kind is p.KEYWORD_ONLY} == fields
-
-
-def test_readme_examples_run():
-    readme = (ROOT / "README.md").read_text()
-    names: dict[str, object] = {}  # later ones go on from the first
-    for example in re.findall(r"```python\n(.*?)```", readme, re.DOTALL):
-        exec(compile(example, "README.md", "exec"), names)
 
 
 def test_public_names_are_what_all_lists_and_each_says_what_it_is():

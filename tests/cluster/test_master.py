@@ -63,7 +63,13 @@ def joined(folder: Path, master: Master, **options: Any) -> NodeProcess:
     return node
 
 
-@pytest.mark.parametrize("seconds", [60, pytest.param(300, marks=pytest.mark.long)])
+@pytest.mark.parametrize(
+    "seconds",
+    [
+        pytest.param(60, marks=[pytest.mark.long, pytest.mark.ci, pytest.mark.timeout(240)]),
+        pytest.param(300, marks=pytest.mark.long),
+    ],
+)
 def test_the_index_is_what_the_nodes_hold_whoever_dies(
     tmp_path: Path, master: Master, seconds: int
 ) -> None:

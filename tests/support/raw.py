@@ -22,7 +22,7 @@ from typing import Any
 import kvstore
 from kvstore import _core
 
-WIRE = Path(__file__).parents[1] / "docs" / "wire.md"
+WIRE = Path(__file__).parents[2] / "docs" / "wire.md"
 HEADER = struct.Struct("<4sHHIIQQ16s")
 MAGIC = b"KVS1"
 ANY = kvstore.BlockSpec("any", block_bytes=None)

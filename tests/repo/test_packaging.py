@@ -12,10 +12,12 @@ import sysconfig
 from importlib.util import find_spec
 from pathlib import Path
 
+import pytest
+
 import kvstore
 from kvstore import _core
 
-ROOT = Path(__file__).resolve().parents[1]
+ROOT = Path(__file__).resolve().parents[2]
 
 # What the extension may need of a system: the C and C++ runtimes, nothing else.
 LIBRARIES = {
@@ -116,6 +118,8 @@ def test_extension_links_only_the_allowed_libraries():
     assert (section[15], section[29]) == ([], []), "no search path of the building machine"
 
 
+@pytest.mark.long
+@pytest.mark.ci
 def test_import_order_does_not_matter(tmp_path):
     others = [name for name in ("numpy", "torch", "grpc", "pyarrow") if find_spec(name)]
     orders = [order for other in others for order in itertools.permutations(["kvstore", other])]

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-EXAMPLES = Path(__file__).resolve().parents[1] / "examples"
+EXAMPLES = Path(__file__).resolve().parents[2] / "examples"
 SAID = {
     "engine_loop.py": "0 of 10 blocks reused\n6 of 11 blocks reused\n10 of 10 blocks reused\n"
     "6 of 13 blocks reused\n",

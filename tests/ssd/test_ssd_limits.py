@@ -14,7 +14,7 @@ from pathlib import Path
 import lmdb
 import pytest
 from nodes import MasterProcess, NodeProcess, until
-from test_ssd import BLOCK, MIB, SPEC, Open, block, held, names, put
+from ssd_blocks import BLOCK, MIB, SPEC, Open, block, held, names, put
 from typer.testing import CliRunner
 
 import kvstore

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 from builders import write_private
-from test_cli import run_process
+from command import run_process
 
 from kvstore.cli import doctor
 

@@ -1,6 +1,6 @@
 """Failures that users of other stores have met, as they would happen to a node and its clients.
 
-docs/field-reports.md says which; most are tested where they belong, and these are the rest.
+tests/field-reports.md says which; most are tested where they belong, and these are the rest.
 """
 
 import os

@@ -9,10 +9,11 @@ from typing import Any
 
 import numpy as np
 import pytest
+from ways import missing_ucx
 
 from kvstore import _core
 
-SOURCE = Path(__file__).parent / "cpp" / "fake_cuda.cc"
+SOURCE = Path(__file__).parents[1] / "cpp" / "fake_cuda.cc"
 FUNCTIONS = {
     "fake_allocate": (ctypes.c_uint64, [ctypes.c_size_t]),
     "fake_contents": (ctypes.c_void_p, [ctypes.c_uint64]),
@@ -34,6 +35,8 @@ def stand_in(folder: Path) -> Any:
     compiler = os.environ.get("CXX", "g++").split()
     flags = ["-std=c++20", "-O1", "-pthread", "-shared", "-fPIC", "-Wl,-soname,libcuda.so.1"]
     subprocess.run([*compiler, *flags, SOURCE, "-o", library], check=True)
+    # UCX goes first. Loaded after the fake, it would hook it and call functions that it lacks.
+    missing_ucx()
     driver = ctypes.CDLL(str(library), ctypes.RTLD_GLOBAL)
     for name, (result, arguments) in FUNCTIONS.items():
         function = getattr(driver, name)

@@ -1,5 +1,6 @@
 """What is lost by spreading one pool over many nodes: a recorded trace over 16 of them, in one
-process and without clocks. `python tests/test_placement.py FOLDER_OF_TRACES` prints the figures.
+process and without clocks.
+`python tests/cluster/test_placement.py FOLDER_OF_TRACES` prints the figures.
 """
 
 from __future__ import annotations

@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 from builders import write_private
+from command import COMMAND, environment, run_process
 
 from kvstore.cli import main as cli
 from kvstore.conductor.conductor import Conductor, Decision
@@ -21,24 +22,6 @@ from kvstore.replay.workload import make_trace, read_trace, write_trace
 from kvstore.sim.cache import ALL_POLICIES
 
 Run = Callable[..., subprocess.CompletedProcess[str]]
-COMMAND = [sys.executable, "-m", "kvstore"]
-
-
-def environment(**changes: str) -> dict[str, str]:
-    kept = {name: value for name, value in os.environ.items() if name != "KVSTORE_TRACES"}
-    return {**kept, "COLUMNS": "80", **changes}
-
-
-def run_process(*arguments: object) -> subprocess.CompletedProcess[str]:
-    """The command in a process of its own."""
-    return subprocess.run(
-        [*COMMAND, *map(str, arguments)],
-        capture_output=True,
-        text=True,
-        env=environment(),
-        timeout=60,
-        check=False,
-    )
 
 
 @pytest.fixture
@@ -262,7 +245,7 @@ def test_sim_live_says_when_the_machine_does_not_keep_up(
 
 
 def test_sim_paper_says_what_holds_and_needs_its_files(run: Run, tmp_path: Path) -> None:
-    folder = Path(__file__).resolve().parents[1] / "bench" / "experiments"
+    folder = Path(__file__).resolve().parents[2] / "bench" / "experiments"
     done = run("sim", "paper", "--only", "figure07", "--experiments", folder)
     assert done.returncode == 0, done.stderr
     assert "HOLDS" in done.stdout

@@ -1,0 +1,47 @@
+"""Fails if a test in pytest's report was skipped without being allowed to: `skips.py JUNIT.xml`."""
+
+import os
+import sys
+from fnmatch import fnmatchcase
+from xml.etree import ElementTree as ET
+
+# These need what a container may not give. A name is a pattern for `module::test[parameters]`.
+ALLOWED = {
+    "test_*::*[[]*tcp6*": "the machine has no [::1]",
+    "test_bad_input::test_a_locked_pool_is_locked": "there is no privilege to lock memory",
+    "test_hostile_limits::test_a_pool_beyond_the_cgroup_is_an_error_*": "nothing can be mounted",
+    "test_reports::test_numeric_addresses_need_no_names": "nothing can be mounted",
+}
+
+
+def excuse(case: ET.Element, name: str) -> str | None:
+    """Why this test may be skipped, or None."""
+    markers = [each.get("value") for each in case.iter("property") if each.get("name") == "marker"]
+    if "trace" in markers and "KVSTORE_TRACES" not in os.environ:
+        return "there is no folder of traces"
+    if name.startswith("test_vllm") and "KVSTORE_VLLM_PYTHON" not in os.environ:
+        return "it runs in the step for vLLM"
+    return next((why for pattern, why in ALLOWED.items() if fnmatchcase(name, pattern)), None)
+
+
+def main() -> int:
+    """Prints each skip, and returns the exit code."""
+    cases = list(ET.parse(sys.argv[1]).iter("testcase"))
+    failed = not cases
+    for case in cases:
+        skipped = case.find("skipped")
+        if skipped is None:
+            continue
+        path = case.get("classname", "").split(".")
+        module = next((part for part in path if part.startswith("test_")), "")
+        name = f"{module}::{case.get('name')}"
+        why = excuse(case, name)
+        failed = failed or why is None
+        print(
+            f"skipped: {name}: {why}" if why else f"MUST NOT SKIP: {name}: {skipped.get('message')}"
+        )
+    return int(failed)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

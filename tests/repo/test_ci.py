@@ -1,0 +1,63 @@
+"""The check cannot pass by skipping: a failed step fails it, and so does an unnamed skip."""
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+CI = Path(__file__).resolve().parents[2] / ".ci"
+# The real main() and its helpers run; the work of each step is replaced.
+STEPS = """install_system install_python lint_python lint_cpp type_check analyse_cpp native
+readme_tests ucx_over_memory checked_pytest build_packages wheel_without_compiler oldest_protobuf
+demo bash python"""
+
+
+def run_ci(broken=""):
+    stubs = "".join(f"{name}() {{ :; }}\n" for name in STEPS.split())
+    script = f'source "{CI}/run"\n{stubs}{broken}\nmain'
+    return subprocess.run(["bash", "-c", script], capture_output=True, text=True, timeout=60)
+
+
+def test_it_passes_if_every_step_does():
+    done = run_ci()
+    assert (done.returncode, "=== all passed" in done.stdout) == (0, True), done.stderr
+
+
+@pytest.mark.parametrize(
+    "broken",
+    [
+        "bash() { return 1; }",  # vLLM's set-up
+        "analyse_cpp() { return 1; }",
+        'native() { [ "$1 $2" != "all thread" ]; }',
+        'native() { [ "$1 $2" != "check thread" ]; }',
+        'native() { [ "$1 $2" != "check address,undefined" ]; }',
+        'checked_pytest() { [ -z "${KVSTORE_VLLM_PYTHON-}" ]; }',
+    ],
+)
+def test_a_failed_step_fails_it_also_in_the_background(broken, monkeypatch):
+    monkeypatch.delenv("KVSTORE_VLLM_PYTHON", raising=False)
+    done = run_ci(broken)
+    assert done.returncode != 0
+    assert "all passed" not in done.stdout
+
+
+@pytest.mark.parametrize(
+    ("module", "test", "variable", "code"),
+    [
+        ("transport.test_transport", "test_any[tcp6]", "", 0),
+        ("transport.test_transport", "test_any[ucx]", "", 1),
+        ("engines.test_vllm", "test_any", "", 0),
+        ("engines.test_vllm", "test_any", "KVSTORE_VLLM_PYTHON", 1),
+    ],
+)
+def test_only_named_tests_may_skip(tmp_path, module, test, variable, code):
+    report = tmp_path / "junit.xml"
+    report.write_text(
+        f'<a><testcase classname="tests.{module}" name="{test}"><skipped/></testcase></a>'
+    )
+    environment = {name: value for name, value in os.environ.items() if "KVSTORE" not in name}
+    environment |= {variable: "set"} if variable else {}
+    done = subprocess.run([sys.executable, CI / "skips.py", report], env=environment)
+    assert done.returncode == code
