@@ -21,7 +21,7 @@ from typing import Any
 import numpy as np
 
 TESTS = Path(__file__).parents[1] / "tests"
-sys.path[:0] = [str(TESTS), str(TESTS / "support"), str(TESTS / "engines")]
+sys.path[:0] = [str(TESTS / "support"), str(TESTS / "engines")]
 from nodes import NodeProcess  # noqa: E402 - after the path
 from vllm_engine import Engine, packages_in  # noqa: E402
 

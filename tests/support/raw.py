@@ -83,7 +83,7 @@ def name_of(number: int) -> str:
 def _put(kind: str, value: Any, out: bytearray) -> None:
     if kind in NUMBERS:
         out += struct.pack(NUMBERS[kind], value)
-    elif kind == "truth":
+    elif kind == "bool":
         out.append(int(value))
     elif kind in RAW:
         assert len(value) == RAW[kind]
@@ -119,7 +119,7 @@ def encode(name: str, /, **values: Any) -> bytes:
 
 def _there(name: str) -> int:
     """The value of the field before `?` with which the rest follows."""
-    return 1 if tables()[1][name][0] == ("held", "truth") else 0
+    return 1 if tables()[1][name][0] == ("held", "bool") else 0
 
 
 class Reader:
@@ -134,7 +134,7 @@ class Reader:
     def read(self, kind: str) -> Any:
         if kind in NUMBERS:
             return struct.unpack(NUMBERS[kind], self.take(struct.calcsize(NUMBERS[kind])))[0]
-        if kind == "truth":
+        if kind == "bool":
             (byte,) = self.take(1)
             assert byte in (0, 1)
             return byte == 1

@@ -42,7 +42,7 @@ KINDS: dict[str, st.SearchStrategy[object]] = {
     "u32": st.one_of(st.integers(0, 4), SMALL),
     "u64": st.one_of(st.integers(0, 100), SMALL, st.sampled_from([1 << 40, raw.WHOLE])),
     "i64": st.sampled_from([0, 1, -1, 10**6, 5 * 10**7, -(1 << 63)]),
-    "truth": st.booleans(),
+    "bool": st.booleans(),
     "status": st.integers(0, 9),
     "key": st.sampled_from(KEYS),
     "hash": st.binary(min_size=32, max_size=32),
