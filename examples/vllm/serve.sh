@@ -4,7 +4,7 @@
 #   bash examples/vllm/serve.sh MODEL 8000 8001        two that share all they compute
 #   ROLES="kv_producer kv_consumer" bash examples/vllm/serve.sh MODEL 8000 8001
 #       disaggregated prefill and decode: a router sends each prompt to the first with max_tokens=1, then to the second
-# On CPUs: VLLM='python -m vllm.entrypoints.openai.api_server --model'. Ctrl-C ends all.
+# VLLM names another command than `vllm serve`, or adds flags to it. Ctrl-C ends all.
 set -euo pipefail
 model=${1:?a model}
 shift

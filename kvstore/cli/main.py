@@ -62,13 +62,13 @@ def top(
 
     \b
     First steps:
-      kvstore demo                              a synthetic trace, every byte checked
+      kvstore demo                              a synthetic trace, checked
       kvstore trace make my.jsonl.gz            write such a trace to a file
       kvstore replay my.jsonl.gz                replay it
       kvstore replay my.jsonl.gz --capacity-blocks 2000
       kvstore node                              a store for kvstore.connect
       kvstore master, kvstore node --master …   a cluster; kvstore stat shows it
-      kvstore conductor serve --engine URL …    cache-aware routing to several engines
+      kvstore conductor serve --engine URL …    cache-aware routing to engines
       kvstore sim cache my.jsonl.gz             what other policies would hit
       kvstore bench transfer                    put and get throughput
       kvstore doctor                            what works here, and what to fix

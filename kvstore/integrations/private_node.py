@@ -1,74 +1,118 @@
 """A node that belongs to one engine: it serves the engine's ranks and ends with it.
 
 The node listens only on a unix socket and stops when its standard input closes, so it also ends
-when the engine is killed. Its memory is taken as blocks need it.
+when the engine is killed. It is no child of the engine: vLLM kills all its children when it stops,
+and the node must first write its pool to the SSD tier. Its memory is taken as blocks need it.
 """
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import select
+import signal
 import subprocess
 import sys
 import tempfile
 import weakref
-from typing import IO, Final
+from typing import Final
 
 from kvstore.config import StoreOptions
 from kvstore.errors import NodeUnavailable
 
 _START_S: Final = 120.0  # a large SSD tier is read first
-_STOP_S: Final = 30.0  # memory is written to the SSD tier
+_SAVE_S: Final = 20.0  # for writing the pool to the SSD tier
+_DETACH: Final = """
+import os, runpy
+if child := os.fork():
+    os.write(1, b"%d\\n" % child)
+    os._exit(0)
+runpy.run_module("kvstore", run_name="__main__")
+"""
 
 
 class PrivateNode:
     """Starts the node and waits until it listens at `address`. Raises NodeUnavailable."""
 
     def __init__(self, memory: StoreOptions) -> None:
-        words = ["--listen=", "--stop-on-eof", "--grow", "--log-format=json"]
-        words.append(f"--dram={memory.dram_bytes}")
+        self._flags = ["--listen=", "--stop-on-eof", "--grow", "--log-format=json"]
+        self._flags += [f"--dram={memory.dram_bytes}", f"--stop-s={_SAVE_S}"]
         if memory.ssd_folders:
-            words += [f"--ssd={folder.absolute()}" for folder in memory.ssd_folders]
-            words.append(f"--ssd-capacity={memory.ssd_bytes}")
-        # Variables such as KVSTORE_MASTER are meant for other nodes of this host.
-        environment = {k: v for k, v in os.environ.items() if not k.startswith("KVSTORE_")}
-        environment["PYTHONPATH"] = os.pathsep.join(map(os.path.abspath, sys.path))
-        # The log is a file: writing to a killed engine's pipe would cut the node's stop short.
-        self._log = tempfile.TemporaryFile()  # noqa: SIM115 - `_stop` closes it
-        self._log_read = 0
-        self._process = subprocess.Popen(
-            [sys.executable, "-m", "kvstore", "node", *words],
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            stderr=self._log,
-            env=environment,
-            cwd="/",
-            start_new_session=True,  # Ctrl-C reaches the engine, whose last saves need the node
-        )
-        self.close = weakref.finalize(self, _stop, self._process, self._log, os.getpid())
-        out = self._process.stdout
-        assert out is not None
-        poller = select.poll()
-        poller.register(out, select.POLLIN)
-        self.address = os.fsdecode(out.readline().strip()) if poller.poll(_START_S * 1000) else ""
+            self._flags += [f"--ssd={folder}" for folder in memory.ssd_folders]
+            self._flags.append(f"--ssd-capacity={memory.ssd_bytes}")
+        self._run = _Run(self._flags)
+        self.address = self._run.read_line()
         if not self.address:
-            self._process.kill()
             said = "; ".join(self.warnings()) or f"it was silent for {_START_S:g} s"
             self.close()
             raise NodeUnavailable(f"the engine's private node did not start: {said}")
 
     @property
-    def exit_code(self) -> int | None:
-        """None while it runs."""
-        return self._process.poll()
+    def ended(self) -> bool:
+        """Whether its process is gone."""
+        return _readable(self._run.pidfd, 0)
+
+    def restart(self) -> None:
+        """Starts an ended node again at the same address, and does not wait for it."""
+        ended, self._run = self._run, _Run([*self._flags, f"--socket={self.address}"])
+        ended.stop()
 
     def warnings(self) -> list[str]:
         """What it has logged since the last call, but for plain information."""
+        return [line for line in self._run.read_log() if _matters(line)]
+
+    def close(self) -> None:
+        """Stops it, and waits until it has written its pool."""
+        self._run.stop()
+
+
+class _Run:
+    """One process of the node. It is stopped when this object goes, or the interpreter."""
+
+    def __init__(self, flags: list[str]) -> None:
+        # Variables such as KVSTORE_MASTER are meant for other nodes of this host.
+        environment = {k: v for k, v in os.environ.items() if not k.startswith("KVSTORE_")}
+        environment["PYTHONPATH"] = os.pathsep.join(map(os.path.abspath, sys.path))
+        with contextlib.ExitStack() as stack:
+            # The log is a file: writing to a killed engine's pipe would cut the node's stop short.
+            self._log, self._log_read = stack.enter_context(tempfile.TemporaryFile()), 0
+            starter = subprocess.Popen(
+                [sys.executable, "-c", _DETACH, "node", *flags],
+                bufsize=0,
+                stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE,
+                stderr=self._log,
+                env=environment,
+                cwd="/",
+                start_new_session=True,  # Ctrl-C reaches the engine, whose last saves need the node
+            )
+            self._out = stack.enter_context(starter).stdout
+            starter.wait()
+            try:
+                self.pidfd = os.pidfd_open(int(self.read_line()))
+            except (ValueError, OSError) as error:
+                said = "; ".join(self.read_log()) or error
+                raise NodeUnavailable(f"the engine's private node did not start: {said}") from None
+            self.stop = weakref.finalize(self, _stop, self.pidfd, stack.pop_all(), os.getpid())
+
+    def read_line(self) -> str:
+        """The next line of its output; empty if it has ended or is silent."""
+        assert self._out is not None
+        ready = _readable(self._out.fileno(), _START_S)
+        return os.fsdecode(self._out.readline().strip()) if ready else ""
+
+    def read_log(self) -> list[str]:
         text = os.pread(self._log.fileno(), 1 << 20, self._log_read)
         text = text[: text.rfind(b"\n") + 1]
         self._log_read += len(text)
-        return [line for line in text.decode(errors="replace").splitlines() if _matters(line)]
+        return text.decode(errors="replace").splitlines()
+
+
+def _readable(descriptor: int, timeout_s: float) -> bool:
+    poller = select.poll()
+    poller.register(descriptor, select.POLLIN)
+    return bool(poller.poll(timeout_s * 1000))
 
 
 def _matters(line: str) -> bool:
@@ -78,13 +122,11 @@ def _matters(line: str) -> bool:
         return bool(line.strip())
 
 
-def _stop(process: subprocess.Popen[bytes], log: IO[bytes], owner: int) -> None:
+def _stop(pidfd: int, files: contextlib.ExitStack, owner: int) -> None:
     if os.getpid() != owner:  # a forked child leaves its parent's node alone
         return
-    process.terminate()  # a forked child may hold the pipe open
-    try:
-        process.communicate(timeout=_STOP_S)
-    except subprocess.TimeoutExpired:
-        process.kill()
-        process.communicate()
-    log.close()
+    with files, contextlib.suppress(ProcessLookupError):  # it has ended by itself
+        files.callback(os.close, pidfd)
+        signal.pidfd_send_signal(pidfd, signal.SIGTERM)  # a forked child may hold the pipe open
+        if not _readable(pidfd, 2 * _SAVE_S):
+            signal.pidfd_send_signal(pidfd, signal.SIGKILL)

@@ -157,8 +157,12 @@ class Link:
         if self._node is not None and self._node_checks.due("log"):
             for line in self._node.warnings():
                 _log.warning("the private node says: %s", line)
-            if (code := self._node.exit_code) is not None and self._warnings.due("ended"):
-                _log.warning("the private node has ended (%d); nothing is cached any more", code)
+            if self._node.ended and self._warnings.due("ended"):
+                _log.warning("the private node has ended, and is started again")
+                try:
+                    self._node.restart()
+                except (KvstoreError, OSError) as error:  # it is tried again in a minute
+                    _log.warning("%s", error)
 
     def close(self) -> None:
         """Ends the private node too."""

@@ -31,6 +31,7 @@ class Worker:
         self._layers = layers_by_spec(kv_cache_config)  # before vLLM adds those that share KV
         self._groups: list[HeldGroup] = []
         self._views: list[list[Any]] = []
+        self._address = ""
         self._store: kvstore.Store | None = None
         self._cache: kvstore.GroupCache | None = None
         self._report = Report([], [])
@@ -61,6 +62,7 @@ class Worker:
     def _open(self, setup: Setup) -> None:
         spec = setup.spec.with_rank(get_tp_group().rank_in_group, setup.spec.world_size)
         first = setup.first_groups[get_pp_group().rank_in_group]
+        self._address = setup.address
         self._store = self._options.connect(setup.address, spec)
         self._cache = self._store.register_groups(dict(enumerate(self._views, first)))
 
@@ -122,6 +124,13 @@ class Worker:
         self._loaded |= {str(name) for name in drained.loaded}
         self._failed_loads |= {str(name) for name in drained.failed_loads}
         self._fail(drained.failed_pages)
+        for verb, failed in (("load", drained.failed_loads), ("save", drained.failed_saves)):
+            if failed and self._warnings.due(f"failed {verb}"):
+                _log.warning(
+                    "a %s has failed, since a node is away, slow or full; `kvstore stat %s` shows "
+                    "the nodes. This is logged once a minute at most",
+                    *(verb, self._address),
+                )
         for number in drained.saved - {but}:
             assert isinstance(number, int)
             self._stats["saves_failed"] += number in drained.failed_saves

@@ -13,12 +13,13 @@ from kvstore.errors import InvalidArgument
 from kvstore.replay.workload import Workload, make_trace, write_trace
 from kvstore.sim.experiments import (
     KINDS,
+    Check,
     Outcome,
     Traces,
     read_experiment,
     run_experiment,
 )
-from kvstore.sim.paper import number_text, row_of, write_report
+from kvstore.sim.paper import number_text, row_of, verdict, write_report
 
 ROOT = Path(__file__).resolve().parents[2]
 FILES = sorted((ROOT / "bench" / "experiments").glob("*.toml"))
@@ -69,7 +70,7 @@ def test_an_experiment_is_run_and_what_fails_is_reported(small: Path) -> None:
     assert outcomes[0].spread > 0  # the random router's
     assert outcomes[1].spread == 0
     report = write_report(small, [(experiment, outcomes, figures)]).read_text()
-    assert "1 of 2 checks hold" in report
+    assert "Of 2 checks: 0 reproduced, 1 with only the direction right, 1 failed" in report
     assert "| never | 1.00 |" in report
     assert "FAILED |" in report
     picture = ET.parse(small / "paper" / "small.svg")
@@ -145,6 +146,21 @@ def test_broken_experiments_are_named(small: Path) -> None:
         run_experiment(experiment, Traces(None))
     with pytest.raises(InvalidArgument, match="use serve"):
         run_experiment(replace(experiment, kind="dance"), Traces(small))
+
+
+@pytest.mark.parametrize(
+    ("band", "ours", "word"),
+    [
+        ({"low": 0.9, "high": 1.1}, 1.05, "REPRODUCED"),
+        ({"low": 0.5, "high": 3.0}, 2.48, "DIRECTION ONLY"),
+        ({"low": 0, "high": 1.1}, 1.0, "DIRECTION ONLY"),
+        ({"low": 0.9}, 1.0, "DIRECTION ONLY"),
+        ({"low": 0.9, "high": 1.1}, 1.2, "FAILED"),
+        ({"low": 0.9, "high": 1.1, "picked": True}, 1.0, "not scored"),
+    ],
+)
+def test_only_a_near_value_in_a_two_sided_band_counts_as_reproduced(band, ours, word) -> None:
+    assert verdict(Outcome(Check(what="", figure="", paper=1.0, **band), ours, 0)) == word
 
 
 def test_numbers_have_three_digits_that_count() -> None:

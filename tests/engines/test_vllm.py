@@ -69,6 +69,8 @@ def test_engines_of_two_sizes_over_a_cluster(tmp_path):
                 assert_same(warm, cold)
                 node.kill()
             assert_same(reader.generate(asked, logits=True, reset=True), cold)
+            reader.settle()
+            assert "a save has failed, since a node is away" in reader.log()
     finally:
         for process in (master, *nodes):
             process.kill()

@@ -32,7 +32,7 @@ from vllm_engine import (
 )
 
 pytestmark = NEEDS_VLLM
-SERVER = [PYTHON, "-m", "vllm.entrypoints.openai.api_server", "--port", "PORT", "--enforce-eager"]
+SERVER = [str(Path(PYTHON).parent / "vllm"), "serve", "--port", "PORT", "--enforce-eager"]
 SERVER += [
     "--host",
     "127.0.0.1",
@@ -46,7 +46,12 @@ MODEL = "distilbert/distilgpt2"  # from a model hub: 350 MB
 
 def private_nodes(folder):
     """The processes of nodes whose socket is in this folder."""
-    return [int(path.stem.removeprefix("pid-")) for path in folder.glob("kvstore/pid-*.sock")]
+    found = []
+    for path in folder.glob("kvstore/*.sock"):
+        with socket.socket(socket.AF_UNIX) as client:
+            client.connect(str(path))
+            found.append(client.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED))
+    return found
 
 
 def ended(pid):
@@ -70,6 +75,7 @@ def test_all_ranks_share_a_private_node_whose_ssd_outlives_a_killed_engine(tmp_p
         cold = first.generate(asked, logits=True)
         assert first.generate(asked, reset=True)["cached"] == [288]
         (node,) = private_nodes(sockets)
+        first.kill_children()  # as a server does when it stops
         first.close(kill=True)
     until(lambda: ended(node), 60)
     with Engine(tmp_path, **options) as second:
@@ -78,6 +84,22 @@ def test_all_ranks_share_a_private_node_whose_ssd_outlives_a_killed_engine(tmp_p
     assert warm["cached"] == [288]
     assert_same(warm, cold)
     assert ended(node)
+
+
+def test_a_private_node_that_dies_is_started_again(tmp_path, sockets):
+    options = {"kv_transfer_config": connector(), "environment": {"XDG_RUNTIME_DIR": str(sockets)}}
+    asked = prompts(300)
+    with Engine(tmp_path, **options) as engine:
+        cold = engine.generate(asked, logits=True)
+        (first,) = private_nodes(sockets)
+        os.kill(first, signal.SIGKILL)
+        until(lambda: ended(first))
+        until(lambda: engine.generate(asked, reset=True)["cached"] == [288], 60)
+        assert_same(engine.generate(asked, logits=True, reset=True), cold)
+        (second,) = private_nodes(sockets)
+        assert "the private node has ended, and is started again" in engine.log()
+    assert ended(second)
+    assert not list(sockets.glob("kvstore/*"))
 
 
 def test_without_an_address_the_environment_names_the_store(tmp_path, node):
@@ -182,7 +204,7 @@ def test_a_server_of_a_model_named_by_its_repository(tmp_path, sockets):
         files = {
             path.name: path.read_bytes() for path in Path(python.make(model="gemma3")).iterdir()
         }
-    command = [*SERVER, "--model", "owner/tiny", "--download-dir", str(tmp_path / "weights")]
+    command = [*SERVER[:2], "owner/tiny", *SERVER[2:], "--download-dir", str(tmp_path / "weights")]
     command += ["--kv-transfer-config", json.dumps(connector(fixed_weights=True))]
     command += ["--skip-tokenizer-init", "--enable-prompt-tokens-details", "--dtype", "float32"]
     body = {"prompt": prompts(300)[0], "temperature": 0, "return_token_ids": True}
@@ -234,7 +256,7 @@ def test_the_conductor_loses_no_request_when_an_engine_dies(tmp_path):
         return post(f"{url}/v1/completions", body).count(b"data: {")
 
     with ExitStack() as stack:
-        engine = [*SERVER, "--model", MODEL], vllm_environment()
+        engine = [*SERVER[:2], MODEL, *SERVER[2:]], vllm_environment()
         started = [stack.enter_context(served(tmp_path, f"engine{i}", *engine)) for i in range(2)]
         conductor += [word for url, _ in started for word in ("--engine", url)]
         url, _ = stack.enter_context(served(tmp_path, "conductor", conductor, same_package()))

@@ -18,6 +18,7 @@ from unittest import mock
 
 import msgspec
 import numpy as np
+import psutil
 import torch
 import vllm.v1.worker.cpu_worker  # noqa: F401 - imported once for all engines
 import zmq
@@ -226,6 +227,10 @@ class Calls:
 
     def transfers_under_way(self):
         return sum(self._llm.collective_rpc(transfers_under_way))
+
+    def kill_children(self):
+        for child in psutil.Process().children(recursive=True):
+            child.kill()
 
     def llm(self, call, **named):
         """Calls a method of `vllm.LLM`."""

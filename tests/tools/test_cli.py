@@ -248,7 +248,7 @@ def test_sim_paper_says_what_holds_and_needs_its_files(run: Run, tmp_path: Path)
     folder = Path(__file__).resolve().parents[2] / "bench" / "experiments"
     done = run("sim", "paper", "--only", "figure07", "--experiments", folder)
     assert done.returncode == 0, done.stderr
-    assert "HOLDS" in done.stdout
+    assert "Of 3 checks: 2 reproduced, 1 with only the direction right, 0 failed" in done.stdout
     assert_refused(run("sim", "paper", "--only", "x", "--experiments", folder), "figure07")
     assert_refused(run("sim", "paper", "--experiments", tmp_path), "no experiments")
 

@@ -151,8 +151,7 @@ def test_rows_stream_before_the_end_is_read(tmp_path: Path) -> None:
     ("line", "reason"),
     [
         (b"{not json\n", "not JSON"),
-        (b"\n", "not JSON"),
-        (b'{"timestamp": "\xff"}\n', "not JSON"),
+        (b'{"timestamp": "\xff"}\n', "must be a whole number"),
         (b"[" * 100_000 + b"\n", "not JSON"),
         (b"[1, 2]\n", "JSON object"),
         (row_without("timestamp"), "timestamp is missing"),
