@@ -129,6 +129,12 @@ class Mooncake(Side):
         got = self.store.batch_get_into(keys, places, [out.shape[1]] * len(keys))
         assert got == [out.shape[1]] * len(keys)
 
+    def populate(self, filler: np.ndarray) -> None:
+        """Touches the server's pool once, as a kvstore node does at its start, and empties it."""
+        for batch in range(int(0.85 * POOL) // filler.nbytes):  # It evicts when it is fuller.
+            self.put([f"filler.{batch}.{i}" for i in range(len(filler))], filler)
+        assert self.store.remove_all(True) > 0
+
 
 def free_port() -> int:
     with socket.socket() as probe:
@@ -190,7 +196,10 @@ def open_sides(
         where = stack.enter_context(mooncake_master(folder))
         server = (sys.executable, "-c", MOONCAKE_SERVER, f"127.0.0.1:{free_port()}", *where)
         stack.enter_context(process(folder, *server, str(POOL), ready="ready"))
-        sides[MOONCAKE] = Mooncake(where, memories[:1]), Mooncake(where, memories[1:])
+        filler = np.ones((32, 1 << 20), np.uint8)
+        peer = Mooncake(where, [memories[0], filler])
+        peer.populate(filler)
+        sides[MOONCAKE] = peer, Mooncake(where, memories[1:])
     return sides
 
 

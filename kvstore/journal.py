@@ -2,7 +2,7 @@
 
     node ──changes──> one transaction ──> number in the files' header ──> node: done
 
-The core says what to write (docs/storage.md): keys and values, and with no value what begins with
+The core says what to write (docs/ssd.md): keys and values, and with no value what begins with
 the key goes. Nothing waits for this but `remove`, `clear` and the reuse of a disk's last regions.
 Threads: two of its own. One writes; the other logs disk failures, also while the first hangs.
 """

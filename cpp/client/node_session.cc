@@ -124,7 +124,7 @@ NodeSession::Handshake NodeSession::handshake(const Patience& wait, Io* failed,
     Link::Wanted second = wanted(near, true);
     second.only_epoch = opened.control->welcome().epoch;
     auto local = Link::open(second, wait, failed, error);
-    if (local == nullptr) opened.reason = "no way to the node's unix socket, " + *error;
+    if (local == nullptr) opened.reason = "cannot reach the node's unix socket, " + *error;
     if (local == nullptr && *failed == Io::kTimedOut && !options_.wait) {  // A later try decides.
       opened.control.reset();
       return opened;

@@ -43,17 +43,17 @@ std::shared_ptr<Window> Window::open(std::shared_ptr<Fabric> fabric, wire::Reach
       window->no_gpus_ = nullptr;
       if (!window->fabric_->knows_gpus())
         window->no_gpus_ = "UCX is older than 1.16 or knows no CUDA";
-      if (emulated) window->no_gpus_ = "no card reads by itself";
+      if (emulated) window->no_gpus_ = "no NIC reads by itself";
     }
     return window;
   }
   // It answers over TCP: it is the way that is wrong.
   if (*failed == Io::kTimedOut && monotonic_now() < patience.deadline) *failed = Io::kLost;
   const std::string settings = ucx_settings();
-  *error = window->lanes_.empty() ? "UCX finds no way to its memory"
+  *error = window->lanes_.empty() ? "UCX finds no route to its memory"
                                   : "its memory cannot be read by " + window->lanes_;
   if (!settings.empty()) *error += " (with " + settings + ")";
-  *error += "; UCX_NET_DEVICES and UCX_TLS, on both sides, choose another way";
+  *error += "; UCX_NET_DEVICES and UCX_TLS, on both sides, choose another route";
   return nullptr;
 }
 

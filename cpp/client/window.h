@@ -36,7 +36,7 @@ class Window {
   // Whether cards move a GPU's memory without the host's (GPUDirect). The user has to ask for it,
   // and the first transfer that fails ends it.
   bool reaches_gpus() const { return no_gpus_.load() == nullptr; }
-  void lose_gpus() { no_gpus_ = "a card could not reach it"; }
+  void lose_gpus() { no_gpus_ = "a NIC could not reach it"; }
   std::string gpus() const;  // in words, behind the lanes
   std::unique_ptr<Fabric::Region> lend(std::span<uint8_t> memory, std::string* error) {
     return fabric_->lend(memory, error);

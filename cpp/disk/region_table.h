@@ -1,4 +1,4 @@
-// What the journal says of one region: its blocks, in bytes. Documented in docs/storage.md.
+// What the journal says of one region: its blocks, in bytes. Documented in docs/ssd.md.
 #pragma once
 
 #include <cstdint>

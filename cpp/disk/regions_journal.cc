@@ -1,5 +1,5 @@
 // What a restart needs of the regions, as changes of a table of keys and values (regions.h); and
-// how it is read again. docs/storage.md lists the keys.
+// how it is read again. docs/ssd.md lists the keys.
 #include <algorithm>
 #include <cstdio>
 #include <utility>

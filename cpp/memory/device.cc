@@ -158,7 +158,7 @@ DeviceReport report_devices() {
   }
   for (int number = 0; number < count; ++number) {
     std::array<char, 256> name{};
-    if (!driver->worked(driver->name(name.data(), name.size() - 1, number), "name a device",
+    if (!driver->worked(driver->name(name.data(), name.size() - 1, number), "name a GPU",
                         &report.error)) {
       return report;
     }
@@ -187,7 +187,7 @@ class Device::Current {
 
   // Check this before making events, streams or memory: else they may be made on another device.
   bool entered(std::string* error) const {
-    return driver_.worked(pushed_, "enter the device's context", error);
+    return driver_.worked(pushed_, "enter the GPU's context", error);
   }
 
  private:
@@ -210,7 +210,7 @@ const Device* Device::of(uintptr_t address, std::string* error) {
   if (process.devices.size() <= at) process.devices.resize(at + 1);
   if (process.devices[at] == nullptr) {
     void* context = nullptr;  // the one that CUDA's own libraries use, and torch
-    if (!driver->worked(driver->retain_context(&context, number), "open the device", error))
+    if (!driver->worked(driver->retain_context(&context, number), "open the GPU", error))
       return nullptr;
     process.devices[at] = std::make_unique<Device>(*driver, context);
   }
@@ -248,11 +248,11 @@ DeviceMemory::~DeviceMemory() {
 bool Device::see_card(std::string* error) const {
   const Current current(*this);
   if (driver_.see_card == nullptr) {
-    *error = "this CUDA driver cannot wait for what a card has written";
+    *error = "this CUDA driver cannot wait for what a NIC has written";
     return false;
   }
   return current.entered(error) && driver_.worked(driver_.see_card(kThisContext, kForItsWork),
-                                                  "wait for what a card has written", error);
+                                                  "wait for what a NIC has written", error);
 }
 
 std::unique_ptr<DeviceLane> Device::take_lane(std::string* error) const {

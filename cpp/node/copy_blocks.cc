@@ -249,6 +249,7 @@ GetOutcome read_range(const LeaseBatch& leases, const std::vector<BlockMemory>& 
   outcome.too_small = find_too_small(leases, 0, blocks, range);
   if (outcome.too_small) return outcome;
   std::vector<uint64_t> lengths;
+  lengths.reserve(leases.items.size());
   for (const auto& found : leases.items) lengths.push_back(found ? found->length : 0);
   const uint64_t room = std::max(kScratchBytes, lengths.empty() ? 0 : std::ranges::max(lengths));
   const auto scratch = std::make_unique_for_overwrite<uint8_t[]>(room);

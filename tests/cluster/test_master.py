@@ -119,7 +119,7 @@ def test_the_index_is_what_the_nodes_hold_whoever_dies(
 
 @pytest.mark.long
 def test_a_master_knows_a_million_blocks_again_in_seconds(tmp_path: Path, master: Master) -> None:
-    """Its figures, with `-s`, stand in docs/measurements.md."""
+    """Its figures, with `-s`, stand in docs/benchmarks.md."""
     spec, blocks, batch = kvstore.BlockSpec("any", block_bytes=64), 1_000_000, 50_000
     node = joined(tmp_path, master, dram=512 << 20)
 

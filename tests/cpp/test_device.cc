@@ -231,7 +231,7 @@ TEST_CASE("nothing is made on a device that cannot be entered") {
   fake_refuse_context(true);
   CHECK(engine.device->mark(0, &error) == nullptr);
   fake_refuse_context(false);
-  CHECK(error.find("enter the device") != std::string::npos);
+  CHECK(error.find("enter the GPU") != std::string::npos);
   CHECK(engine.device->mark(0, &error) != nullptr);
 }
 

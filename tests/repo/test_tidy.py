@@ -26,6 +26,7 @@ CPP_FLOORS = [
 # name is the public face.
 PYTHON_FLOORS = [
     ["errors"],
+    ["text"],
     ["types", "config", "log"],
     ["metrics"],
     ["_core"],
@@ -76,8 +77,8 @@ VENDOR_MODULES = {
     "typer": r"cli\.\w+",
     "prometheus_client": r"metrics",
     "rich": r"cli\.\w+",
-    "tomli": r"cli\.node|sim\.experiments",  # what Python 3.10 has for tomllib
-    "tomllib": r"cli\.node|sim\.experiments",
+    "tomli": r"text|cli\.node|sim\.experiments",  # what Python 3.10 has for tomllib
+    "tomllib": r"text|cli\.node|sim\.experiments",
     "grpc": r"master\.\w+|conductor\.holders",
     "grpc_health": r"master\.process",
     "grpc_reflection": r"master\.process",

@@ -58,7 +58,7 @@ def connected(node: NodeProcess, **options: Any) -> kvstore.Store:
 
 
 def older_ucx() -> bool:
-    """As Debian 12 has it, 1.13; docs/rdma.md names what it lacks."""
+    """As Debian 12 has it, 1.13; docs/gpu-rdma.md names what it lacks."""
     return tuple(map(int, _core.ucx_version()[0].split("."))) < (1, 16)
 
 
@@ -299,7 +299,7 @@ def test_of_several_networks_the_one_that_leads_there(
     ) as node:
         assert "tcp/far" in connect(node.address).stdout
         wrong = connect(node.address, UCX_NET_DEVICES="near")
-        assert f"{node.address}: UCX finds no way to its memory" in wrong.stderr
+        assert f"{node.address}: UCX finds no route to its memory" in wrong.stderr
         assert "UCX_NET_DEVICES" in wrong.stderr
         port = node.address.partition(":")[2]
         assert f"10.71.0.1:{port}: Network is unreachable" in connect(f"10.71.0.1:{port}").stderr
