@@ -12,6 +12,7 @@ from __future__ import annotations
 import contextlib
 import logging
 import threading
+import time
 from collections.abc import Hashable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, overload
@@ -160,6 +161,18 @@ class PageTransfers:
             assert one.transfer is not None  # it was not done
             with contextlib.suppress(Exception):  # `drain` tells of it
                 one.transfer.wait()
+
+    def wait_for_load(self, timeout: float) -> None:
+        """Sleeps until the oldest load has ended, `timeout` seconds at most. An engine with nothing
+        to compute calls it between two `drain`s, since its polling would take a CPU from the copy.
+        """
+        deadline = time.monotonic() + parse_seconds(timeout, "timeout", zero=True)
+        with self._lock:
+            loads = [t for t in self._under_way if t.loads]
+        for one in loads:
+            if one.tag == loads[0].tag and one.transfer is not None:
+                with contextlib.suppress(Exception):  # it goes on, or `drain` tells of it
+                    one.transfer.wait(max(0.0, deadline - time.monotonic()))
 
     def _timeout_ns(self, timeout: float | None) -> int:
         seconds = self._timeout_s

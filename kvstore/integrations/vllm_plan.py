@@ -41,6 +41,7 @@ class Plan(KVConnectorMetadata):
 
     describe: bool = False  # the scheduler does not know the workers' groups yet
     setup: Setup | None = None
+    idle: bool = False  # the step computes nothing, and nobody else waits for its end
     fresh: list[int] = field(default_factory=list)  # pages that get another content
     loads: list[Move] = field(default_factory=list)
     saves: dict[int, Move] = field(default_factory=dict)  # by their numbers

@@ -57,6 +57,8 @@ class Scheduler:
         self._writes = vllm_config.kv_transfer_config.is_kv_producer
         self._media_counted = media_are_counted(vllm_config)
         self._speculation = vllm_config.speculative_config
+        parallel = vllm_config.parallel_config
+        self._steps_alone = parallel.pipeline_parallel_size == parallel.data_parallel_size == 1
         self._table_tokens = [g.kv_cache_spec.block_size for g in kv_cache_config.kv_cache_groups]
         self._unit = math.lcm(*self._table_tokens)
         self._link = Link(vllm_config, options)
@@ -155,6 +157,7 @@ class Scheduler:
         """What the workers do in this step."""
         self._link.tend()
         plan = Plan(self._link.store is None, self._link.take_setup(), loads=self._loads)
+        plan.idle = self._steps_alone and not step.total_num_scheduled_tokens
         self._loads = []
         for load in plan.loads:
             plan.fresh += load.pages()

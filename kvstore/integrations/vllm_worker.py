@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import socket
 from collections import Counter
-from typing import Any
+from typing import Any, Final
 
 import torch
 from vllm.distributed.parallel_state import get_pp_group, get_tp_group
@@ -20,6 +20,7 @@ from kvstore.integrations.vllm_plan import Move, Plan, Report, Setup, WorkerGrou
 from kvstore.integrations.vllm_reports import Stats, Throttle
 
 _log = init_logger("vllm.kvstore")
+_IDLE_WAIT_S: Final = 0.005  # so long a new request may wait for an empty step to end
 
 
 class Worker:
@@ -32,6 +33,7 @@ class Worker:
         self._groups: list[HeldGroup] = []
         self._views: list[list[Any]] = []
         self._address = ""
+        self._idle = False
         self._store: kvstore.Store | None = None
         self._cache: kvstore.GroupCache | None = None
         self._report = Report([], [])
@@ -57,6 +59,7 @@ class Worker:
             self._report.workers = [WorkerGroups(stage, rank, socket.gethostname(), self._groups)]
         if plan.setup is not None:
             self._open(plan.setup)
+        self._idle = plan.idle
         self.fence(plan.fresh)
 
     def _open(self, setup: Setup) -> None:
@@ -142,6 +145,8 @@ class Worker:
 
     def take_loads(self) -> tuple[set[str], set[str]]:
         """Requests whose background load has ended, and those of them that lost a block."""
+        if self._idle and self._cache is not None:
+            self._cache.wait_for_load(_IDLE_WAIT_S)
         self._drain()
         loaded, self._loaded = self._loaded, set()
         failed = self._failed_loads & loaded

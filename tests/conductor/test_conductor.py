@@ -421,7 +421,7 @@ def test_a_cost_model_is_found_again_from_its_own_times(tmp_path: Path) -> None:
         (tmp_path / "p.csv").write_text("\n".join([*prefill, wrong]))
         refused = CliRunner().invoke(app, ["conductor", "fit", str(tmp_path / "p.csv")])
         assert refused.exit_code == 2
-        assert f"seconds={wrong.rpartition(',')[2]}" in refused.output.replace("\n", " ")
+        assert "line 62, column" in refused.output
     (tmp_path / "p.csv").write_text("tokens,seconds\n1,2\n")
     refused = CliRunner().invoke(app, ["conductor", "fit", str(tmp_path / "p.csv")])
     assert refused.exit_code == 2

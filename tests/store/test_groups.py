@@ -294,6 +294,19 @@ def test_one_fence_covers_all_groups_and_a_frozen_node_is_a_miss(tmp_path):
         assert worker.cache.drain().saved == {"window"}
 
 
+def test_waiting_for_a_load_ends_with_the_load_or_with_its_own_timeout(tmp_path):
+    spec = GroupSpec("m", groups=[FULL, WINDOW])
+    with NodeProcess(tmp_path) as node, kvstore.connect(node.address, spec, timeout_s=60) as store:
+        worker, keys = Worker(store), store.keys(range(B))
+        worker.save(keys, {0: range(1), 1: range(1)})
+        with node.paused():
+            worker.cache.load(keys, [Span(0, 0, [3]), Span(1, 0, [4])], tag="request")
+            worker.cache.wait_for_load(0.01)
+            assert not worker.cache.drain().loaded
+        worker.cache.wait_for_load(60)
+        assert worker.cache.drain().loaded == {"request"}
+
+
 def test_a_block_that_went_after_the_match_fails_its_load():
     with opened(GroupSpec("m", groups=[FULL, WINDOW])) as store:
         worker, keys = Worker(store), store.keys(range(2 * B))
