@@ -5,23 +5,25 @@ import sys
 from fnmatch import fnmatchcase
 from xml.etree import ElementTree as ET
 
-# These need what a container may not give. A name is a pattern for `module::test[parameters]`.
+# These need what a container may not give. A pattern for `module::test[parameters]` maps to
+# how the message of its skip begins.
 ALLOWED = {
-    "test_*::*[[]*tcp6*": "the machine has no [::1]",
-    "test_bad_input::test_a_locked_pool_is_locked": "there is no privilege to lock memory",
-    "test_hostile_limits::test_a_pool_beyond_the_cgroup_is_an_error_*": "nothing can be mounted",
-    "test_reports::test_numeric_addresses_need_no_names": "nothing can be mounted",
+    "test_*::*[[]*tcp6*": "this machine has no [::1]",
+    "test_bad_input::test_a_locked_pool_is_locked": "no privilege to lock",
+    "test_hostile_limits::test_a_pool_beyond_the_cgroup_is_an_error_*": "no mounts of one's own",
+    "test_reports::test_numeric_addresses_need_no_names": "the machine's names cannot be",
 }
 
 
-def excuse(case: ET.Element, name: str) -> str | None:
+def excuse(case: ET.Element, name: str, message: str) -> str | None:
     """Why this test may be skipped, or None."""
     markers = [each.get("value") for each in case.iter("property") if each.get("name") == "marker"]
     if "trace" in markers and "KVSTORE_TRACES" not in os.environ:
         return "there is no folder of traces"
     if name.startswith("test_vllm") and "KVSTORE_VLLM_PYTHON" not in os.environ:
         return "it runs in the step for vLLM"
-    return next((why for pattern, why in ALLOWED.items() if fnmatchcase(name, pattern)), None)
+    allowed = tuple(start for pattern, start in ALLOWED.items() if fnmatchcase(name, pattern))
+    return message if message.startswith(allowed) else None
 
 
 def main() -> int:
@@ -35,11 +37,10 @@ def main() -> int:
         path = case.get("classname", "").split(".")
         module = next((part for part in path if part.startswith("test_")), "")
         name = f"{module}::{case.get('name')}"
-        why = excuse(case, name)
+        message = skipped.get("message", "")
+        why = excuse(case, name, message)
         failed = failed or why is None
-        print(
-            f"skipped: {name}: {why}" if why else f"MUST NOT SKIP: {name}: {skipped.get('message')}"
-        )
+        print(f"skipped: {name}: {why}" if why else f"MUST NOT SKIP: {name}: {message}")
     return int(failed)
 
 

@@ -44,18 +44,20 @@ def test_a_failed_step_fails_it_also_in_the_background(broken, monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("module", "test", "variable", "code"),
+    ("module", "test", "message", "variable", "code"),
     [
-        ("transport.test_transport", "test_any[tcp6]", "", 0),
-        ("transport.test_transport", "test_any[ucx]", "", 1),
-        ("engines.test_vllm", "test_any", "", 0),
-        ("engines.test_vllm", "test_any", "KVSTORE_VLLM_PYTHON", 1),
+        ("transport.test_transport", "test_any[tcp6]", "this machine has no [::1]", "", 0),
+        ("transport.test_transport", "test_any[tcp6]", "another reason", "", 1),
+        ("transport.test_transport", "test_any[ucx]", "this machine has no [::1]", "", 1),
+        ("engines.test_vllm", "test_any", "no vLLM", "", 0),
+        ("engines.test_vllm", "test_any", "no vLLM", "KVSTORE_VLLM_PYTHON", 1),
     ],
 )
-def test_only_named_tests_may_skip(tmp_path, module, test, variable, code):
+def test_only_named_tests_may_skip(tmp_path, module, test, message, variable, code):
     report = tmp_path / "junit.xml"
     report.write_text(
-        f'<a><testcase classname="tests.{module}" name="{test}"><skipped/></testcase></a>'
+        f'<a><testcase classname="tests.{module}" name="{test}">'
+        f'<skipped message="{message}"/></testcase></a>'
     )
     environment = {name: value for name, value in os.environ.items() if "KVSTORE" not in name}
     environment |= {variable: "set"} if variable else {}
