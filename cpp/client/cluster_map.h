@@ -51,7 +51,8 @@ class ClusterMap {
   // Returns null if the node does not answer, or if connecting would begin after `until`.
   std::shared_ptr<NodeClient> client_of(Member& member, Nanos until = kNever);
   static bool is_dead(Member& member);
-  // Calls work(i) for each i below `count` in parallel, so that frozen nodes cost one timeout.
+  // Calls work(i) for each i below `count` on up to 16 threads, so that the timeouts of frozen
+  // nodes overlap.
   static void fan_out(size_t count, const std::function<void(size_t)>& work);
 
   // ---- where blocks are, and where they go

@@ -1,8 +1,8 @@
 // The background threads of one client. They do for all of its sessions what no caller should wait
 // for: they reconnect, probe silent nodes, send what is owed, and fill page tables.
 //
-// There is a thread a session, up to kThreadsMax. Sessions whose node is silent never occupy all of
-// them, so a frozen node does not delay the upkeep of a healthy one.
+// There is a thread a session, up to kThreadsMax. Sessions whose node is known to be silent never
+// occupy all of them, so frozen nodes do not hold up the upkeep of a healthy one for long.
 // Threads: any.
 #pragma once
 

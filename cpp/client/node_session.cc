@@ -269,31 +269,37 @@ NodeSession::Connection NodeSession::open_connection(const Patience& wait, Io* f
 void NodeSession::suspect(Nanos since) {
   if (silent_since_ != 0) return;
   silent_since_ = since;
+  probed_ = false;
   circuit_opens_at_ = std::max(since + options_.timeout, monotonic_now() + kSilence);
   last_error_ = options_.address.text() + ": no answer in time; nothing is asked until it answers";
   wake_keeper();
 }
 
-void NodeSession::probe() {
+// Returns false if the node stays silent. The first probe is short, because the keeper limits the
+// threads of silent sessions only once it knows them.
+bool NodeSession::probe() {
+  Nanos timeout = options_.timeout;
   {
     const std::lock_guard lock(mutex_);
-    if (silent_since_ == 0) return;
+    if (silent_since_ == 0) return true;
+    if (!std::exchange(probed_, true)) timeout = std::min(timeout, options_.locate);
     ++num_out_;
   }
   Io failed = Io::kDone;
   wire::Why why{};
-  Connection connection = open_connection(default_wait(), &failed, &why);
+  Connection connection = open_connection(default_wait(timeout), &failed, &why);
   {
     const std::lock_guard lock(mutex_);
     if (failed == Io::kTimedOut) {
       --num_out_;
-      return;
+      return false;
     }
     silent_since_ = 0;
     if (!connection) --num_out_;
   }
   give(std::move(connection), true);
   given_.notify_all();
+  return true;
 }
 
 std::string NodeSession::reason() const {
@@ -466,9 +472,10 @@ bool NodeSession::pay_debts(const Patience& wait) {
 Keeper::State NodeSession::upkeep() {
   if (ending_.load()) return Keeper::State::kIdle;
   Io failed = Io::kDone;
-  probe();
-  const bool connected = ensure_session(default_wait(), &failed);
+  const bool answers = probe();
+  const bool connected = answers && ensure_session(default_wait(), &failed);
   unmap_retired();
+  if (!answers) return Keeper::State::kSilent;
   if (connected && pay_debts(default_wait()) && populate() && !silent())
     return Keeper::State::kIdle;
   return silent() ? Keeper::State::kSilent : Keeper::State::kPending;

@@ -119,7 +119,7 @@ class NodeSession {
   void send_releases(Link& control) const;  // REQUIRES: mutex_
   // The keeper's round, and its steps.
   Keeper::State upkeep();
-  void probe();
+  bool probe();
   void unmap_retired();
   bool pay_debts(const Patience& wait);
   bool populate();
@@ -144,6 +144,7 @@ class NodeSession {
   Nanos next_try_ = 0;
   Nanos silent_since_ = 0;  // It is zero while the node answers.
   Nanos circuit_opens_at_ = 0;
+  bool probed_ = false;  // in this silence
   Id session_;
   uint64_t epoch_ = 0;
   Address address_;
@@ -166,7 +167,11 @@ class Exchange {
   // `check` passes over connections that the node has closed; who retries need not pay for that.
   Exchange(NodeSession& session, const Patience& patience, bool check = true)
       : wait(patience), session_(session), connection_(session.take(wait, &io_, check)) {
-    if (!connection_) fail();
+    if (connection_) {
+      io_ = Io::kDone;  // take() may have succeeded at its second try.
+    } else {
+      fail();
+    }
   }
   ~Exchange() { finish(); }
   Exchange(const Exchange&) = delete;

@@ -270,10 +270,14 @@ class TcpPath final : public DataPath {
     const std::vector<uint32_t> items = granted_items(grants);
     const Patience wait = client_.copy_wait(limits);
     std::atomic<Io> failed{Io::kDone};
-    spread(bytes_of(grants, items, range), items.size(), [&](size_t first, size_t count) {
+    const uint64_t bytes = bytes_of(grants, items, range);
+    limits.yield_to_loads();
+    CallLimits own = limits;  // Loads need the copy threads too, so a save must not pause on them.
+    if (num_connections(bytes, items.size()) > 1) own.yield_until = 0;
+    spread(bytes, items.size(), [&](size_t first, size_t count) {
       wire::Written written;
       Exchange exchange(session_, wait);
-      send_blocks(exchange, grants, std::span(items).subspan(first, count), blocks, range, limits);
+      send_blocks(exchange, grants, std::span(items).subspan(first, count), blocks, range, own);
       if (exchange.receive(&written) && written.status != Status::kOk) exchange.fail();
       if (!exchange.ok()) failed.store(exchange.finish());
     });
