@@ -198,7 +198,10 @@ class UcxPath final : public DataPath {
     const Patience wait = client_.copy_wait(limits);
     message.wait_ns = wait.deadline - monotonic_now();
     const Io io = session_.ask(message, fetched, wait, false);
-    return io == Io::kDone ? fetched->status : status_of(io);
+    if (io != Io::kDone) return status_of(io);
+    // The node gives up at the same deadline, and its answer may overtake our own timeout.
+    const bool late = fetched->status == Status::kUnavailable && monotonic_now() >= wait.deadline;
+    return late ? Status::kTimedOut : fetched->status;
   }
 
   void read_staged(Window& window, Items items, const Round& round, const Memories& blocks,
