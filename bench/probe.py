@@ -23,7 +23,8 @@ class Probe:
     def __init__(self, folder: Path, total: int) -> None:
         program, path = folder / "probe", str(folder / "probe.sock")
         compiler = shlex.split(os.environ.get("CXX", "g++"))
-        sources = [HERE / "probe.cc", HERE.parent / "cpp" / "values" / "crc32c.cc"]
+        values = HERE.parent / "cpp" / "values"
+        sources = [HERE / "probe.cc", values / "crc32c.cc", values / "copy_loop.cc"]
         includes = f"-I{HERE.parent / 'cpp'}"
         command = [*compiler, "-O3", "-std=c++20", includes, *map(str, sources), "-o", str(program)]
         subprocess.run(command, check=True)

@@ -85,7 +85,8 @@ class Raw:
         command = [
             *(*shlex.split(os.environ.get("CXX", "g++")), "-O3", "-std=c++20"),
             *(f"-I{HERE.parent / 'cpp'}", f"-I{ucx / 'include'}", str(HERE / "ucx.cc")),
-            *(str(HERE.parent / "cpp/values/crc32c.cc"), "-o", program, f"-L{ucx / 'lib'}"),
+            *(str(HERE.parent / f"cpp/values/{name}.cc") for name in ("crc32c", "copy_loop")),
+            *("-o", program, f"-L{ucx / 'lib'}"),
             *("-lucp", "-lucs", f"-Wl,-rpath,{ucx / 'lib'}"),
         ]
         subprocess.run(command, check=True)

@@ -13,6 +13,7 @@ Missing a target is a figure like any other: the exit code is 0 unless something
 from __future__ import annotations
 
 import argparse
+import itertools
 import json
 import os
 import tempfile
@@ -378,7 +379,7 @@ def match_rows(folder: Path, probe: Probe, rounds: int, blocks: int) -> Iterator
         np.random.default_rng(2).shuffle(wanted)
         for transport, socket in (("shm", "unix"), ("tcp", "tcp")):
             with node.connect(spec, transport) as store:
-                turn = iter(wanted * 100)
+                turn = itertools.cycle(wanted)
 
                 def match(store: kvstore.Store = store, turn: Iterator[kvstore.Keys] = turn):
                     if store.match_prefix(next(turn)).blocks != 256:

@@ -376,6 +376,7 @@ def test_processor_time_of_another_process_is_its_own():
 
 
 @pytest.mark.long
+@pytest.mark.ci
 def test_the_benchmark_of_a_node_runs_and_names_every_target():
     program = Path(__file__).parents[2] / "bench" / "wire.py"
     options = ("--gib", "0.0625", "--rounds", "1", "--keys", "8192", "--json")
@@ -385,9 +386,11 @@ def test_the_benchmark_of_a_node_runs_and_names_every_target():
     assert done.returncode == 0, done.stderr
     rows = json.loads(done.stdout)["rows"]
     names = [row["what"] for row in rows]
-    assert len(names) == len(set(names)) == 17
-    for row in rows:
-        assert row["ratio"] > 0
+    assert len(names) == len(set(names))
+    assert all(row["ratio"] > 0 for row in rows)
+    targets = [row for row in rows if row["target"] is not None]
+    assert len(targets) == 17
+    for row in targets:
         assert row["met"] is (
             row["ratio"] <= row["target"] if row["at_most"] else row["ratio"] >= row["target"]
         )
