@@ -67,11 +67,11 @@ class Memcpy(Side):
         self.pool = np.ones((MEMCPY_POOL // int(np.prod(shape)), *shape), np.uint8)
         self.puts = 0
 
-    def put(self, keys: list[str], blocks: np.ndarray) -> None:  # noqa: ARG002
+    def put(self, keys: list[str], blocks: np.ndarray) -> None:  # noqa: ARG002 - a copy needs no keys
         self.puts += 1
         np.copyto(self.pool[self.puts % len(self.pool)], blocks)
 
-    def get(self, keys: list[str], out: np.ndarray) -> None:  # noqa: ARG002
+    def get(self, keys: list[str], out: np.ndarray) -> None:  # noqa: ARG002 - a copy needs no keys
         np.copyto(out, self.pool[self.puts % len(self.pool)])
 
 

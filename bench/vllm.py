@@ -23,7 +23,7 @@ import numpy as np
 TESTS = Path(__file__).parents[1] / "tests"
 sys.path[:0] = [str(TESTS / "support"), str(TESTS / "engines")]
 from nodes import NodeProcess  # noqa: E402 - after the path
-from vllm_engine import Engine, packages_in  # noqa: E402
+from vllm_engine import Engine, packages_in  # noqa: E402 - after the path
 
 # None is a prompt of whole blocks, of which vLLM's own cache computes a whole block again.
 LENGTHS = (1500, 8016)
