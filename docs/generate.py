@@ -53,9 +53,10 @@ def all_metrics() -> Iterator[str]:
     zeros = dict.fromkeys([*metrics.NODE_GAUGES, *metrics.NODE_COUNTERS], 0)
     member = SimpleNamespace(address="", **dict.fromkeys(metrics.MEMBER_GAUGES, 0))
     sums = dict.fromkeys(["keys", "index_bytes", "requested", "hits"], 0)
+    state = {**dict.fromkeys(metrics.POOL_GAUGES, 0), "copied_bytes": {"": 0}}
     daemons = {
-        "node": metrics.node_figures(zeros),
-        "master": metrics.master_figures([member], sums),
+        "node": metrics.node_figures(zeros, state),
+        "master": metrics.master_figures([member], sums, {"": state}),
         "conductor": metrics.conductor_figures(
             dict.fromkeys(metrics.CONDUCTOR_COUNTERS, 0),
             dict.fromkeys(metrics.CONDUCTOR_TOKENS, 0),
@@ -66,7 +67,7 @@ def all_metrics() -> Iterator[str]:
         yield from ("", f"| metric of a {daemon} | meaning |", "| --- | --- |")
         for family in families:
             sample = family.samples[0]
-            labels = "".join(f"{{{label}}}" for label in sample.labels)
+            labels = f"{{{','.join(sample.labels)}}}" if sample.labels else ""
             yield f"| `{sample.name}{labels}` | {family.documentation} |"
 
 

@@ -82,6 +82,7 @@ class Node:  # The memory, its table and its threads.
         grant_ns: int = 0,  # then an open grant counts as stuck; 0: a minute
         ssd: list[str] = ...,  # folders, one a device
         ssd_bytes: int = 0,
+        in_cluster: bool = False,  # It keeps its blocks' ages by the clock.
         io_uring: bool = True,  # where there is one
         policy: str = "lru",  # of POLICIES
     ) -> None: ...
@@ -109,7 +110,7 @@ class Follower:  # Of the index's changes.
     def take(self) -> list[Change] | None: ...  # None: begin anew, with what is listed
 
 class Directory:  # What a master knows. Keys stand one behind the other, 32 bytes each.
-    def __init__(self, seed: int) -> None: ...
+    def __init__(self, seed: int, repair_ns: int = ...) -> None: ...
     # Who is in, as decided by the caller.
     def admit(
         self,
@@ -134,6 +135,9 @@ class Directory:  # What a master knows. Keys stand one behind the other, 32 byt
     def match(self, keys: bytes) -> list[tuple[int, int]]: ...  # node, leading blocks
     def locate(self, keys: bytes) -> list[tuple[list[int], int]]: ...  # the last so many on a disk
     def matched(self) -> tuple[int, int]: ...  # blocks asked for by matches, and found
+    def plan(self) -> None: ...  # Notices nodes that are lost.
+    def states(self) -> dict[int, dict[str, Any]]: ...  # as `Server.pool_state`, by number
+    def replicate(self, keys: bytes, node: str, replicas: int) -> tuple[int, str]: ...  # or why not
     def sweep(self) -> bool: ...
     def settled(self) -> bool: ...  # it knows what every node holds
     def follow(self) -> Follower: ...
@@ -148,8 +152,16 @@ def nodes_at(
     master: str, token: bytes, timeout_ns: int
 ) -> tuple[list[dict[str, Any]], dict[str, int]]: ...
 def place(  # The nodes' indices, best first. A node is (epoch, capacity_bytes, host, suspect).
-    key: bytes, nodes: list[tuple[int, int, str, bool]], host: str
+    key: bytes,
+    nodes: list[tuple[int, int, str, bool]],
+    host: str,
+    loads: list[tuple[float, int] | None] = ...,  # eviction age in seconds, free bytes
 ) -> list[int]: ...
+
+# The stage, and the blocks that were moved, that are left, and that only this node holds.
+DrainProgress: TypeAlias = tuple[str, int, int, int]
+
+def drain_at(node: str, token: bytes, action: str, timeout_ns: int) -> DrainProgress: ...
 
 class Server:  # Serves a node, or a master's directory, to other processes.
     @overload
@@ -168,7 +180,17 @@ class Server:  # Serves a node, or a master's directory, to other processes.
         hello_ns: int = 0,  # until both sides are known; 0: 5 s
         stall_ns: int = 0,  # without progress, in the middle of a message; 0: 30 s
     ) -> None: ...
-    def report_to(self, master: str, token: bytes, address: str) -> None: ...  # a node's
+    # These three are a node's.
+    def report_to(
+        self,
+        master: str,
+        token: bytes,
+        advertise: str,
+        copy_rate: int = 0,
+        hot_fraction: float = 0.0,
+    ) -> None: ...
+    def drain(self, timeout_ns: int) -> DrainProgress: ...
+    def pool_state(self) -> dict[str, Any]: ...
     def addresses(self) -> list[str]: ...  # as bound
     def epoch(self) -> int: ...  # random, of this start
     def event_fd(self) -> int: ...  # readable while events wait
@@ -190,6 +212,7 @@ def connect(
     match_timeout_ns: int,
     wait: bool,
     replicas: int,
+    local: bool = False,  # the placement
 ) -> Store: ...
 
 class Leases:  # Blocks under lease.
@@ -246,6 +269,7 @@ class Store:  # One namespace's store. `keys`: n * 32 bytes; a version of 0 is t
     def exists(self, keys: Buffer) -> bytes: ...
     def lookup(self, keys: Buffer, skip: int, run: bool) -> Leases: ...
     def redeem(self, ticket: bytes) -> Leases | None: ...
+    def replicate(self, keys: Buffer, node: str, timeout_ns: int) -> int: ...
     def reserve(
         self,
         keys: Buffer,
@@ -255,6 +279,7 @@ class Store:  # One namespace's store. `keys`: n * 32 bytes; a version of 0 is t
         version: int,
         texts: list[str | bytes],
         timeout_ns: int,
+        node: str,
     ) -> Grants: ...
     def remove(self, keys: Buffer) -> int: ...
     def touch(self, keys: Buffer) -> int: ...

@@ -23,6 +23,7 @@ _THREADS_MAX = 256
 _TOKEN_BYTES_MAX = 4096
 CONNECTIONS_MAX: Final = 64  # of one client to one node
 REPLICAS_MAX: Final = 64
+PLACEMENTS: Final = ("age", "local")
 POLICIES: Final = ("lru", "2q", "lfu")
 TRANSPORTS: Final = ("auto", "shm", "tcp", "ucx")
 
@@ -256,9 +257,12 @@ class ConnectOptions:
         "ucx" where both sides have UCX, and is for RDMA; "auto" takes shm where it works, else tcp.
     connections: to carry blocks, at most; they are opened when calls come at once.
     copy_threads: threads for one large batch over shm, the caller's included; 0 chooses.
-    wait: False takes a node that is not there yet: until it is, matches miss and puts answer
-        UNAVAILABLE. Engines and nodes then start in any order. A master must be there.
+    wait: False takes a node or a master that is not there yet: until it is, matches miss and puts
+        answer UNAVAILABLE. Engines, nodes and masters then start in any order.
     replicas: of a cluster's nodes that each put goes to, on different machines if there are any.
+        The cluster restores this count when a node is lost.
+    placement: in a cluster, "age" keeps puts on this host only while its node evicts about as late
+        as the others, so that all memory is one pool; "local" always prefers this host.
     """
 
     token: str | bytes | Path | None = field(default=None, repr=False)
@@ -269,6 +273,7 @@ class ConnectOptions:
     copy_threads: int = 0
     wait: bool = True
     replicas: int = 1
+    placement: str = "age"
 
     def __post_init__(self) -> None:
         if not isinstance(self.token, Path):  # a file is read when it is needed
@@ -284,3 +289,7 @@ class ConnectOptions:
             raise InvalidArgument(f"wait={show(self.wait)}; use True or False")
         check_count(self.copy_threads, "copy_threads", 0, _THREADS_MAX)
         check_count(self.replicas, "replicas", 1, REPLICAS_MAX)
+        if self.placement not in PLACEMENTS:
+            raise InvalidArgument(
+                f"placement={show(self.placement)}; use one of {', '.join(PLACEMENTS)}"
+            )

@@ -44,6 +44,7 @@ def make_node(
         policy=options.policy,
         ssd=[str(folder) for folder in options.ssd_folders],
         ssd_bytes=options.ssd_bytes,
+        in_cluster=has_master,
     )
     if not options.ssd_folders:
         return node, None

@@ -56,6 +56,15 @@ MEMBER_GAUGES: Final = {
     "blocks": "Blocks a node holds",
     "suspect": "1: the node has been silent for --suspect-s",
 }
+# By the names of a node's state in the pool. The master has all of them, the node its own.
+POOL_GAUGES: Final = {
+    "eviction_age_s": "Seconds since the next victim in a node's lowest tier was used",
+    "free_bytes": "Bytes that a node can take before it evicts; placement fills these first",
+    "draining": "1: the node moves its blocks to others, and gets no puts",
+    "short_blocks": "Blocks short of replicas, of those that a node answers for",
+}
+POOL_NAMES: Final = {"eviction_age_s": "eviction_age_seconds"}
+COPIED: Final = "Payload copied to a node from others: for repair, drain, hot blocks, or a request"
 CONDUCTOR_COUNTERS: Final = {
     "requests": "Requests that have arrived",
     "refused": "Requests that early rejection has refused",
@@ -77,22 +86,57 @@ ENGINE_COUNTERS: Final = {
 }
 
 
-def node_figures(values: Mapping[str, int]) -> Iterator[Metric]:
-    """Of one node."""
+def node_figures(
+    values: Mapping[str, int], state: Mapping[str, Any] | None = None
+) -> Iterator[Metric]:
+    """Of one node. `state`: its state in the pool; a node without a master has no age."""
     for name, words in NODE_GAUGES.items():
         yield GaugeMetricFamily(f"kvstore_node_{name}", words, value=values[name])
     for name, words in NODE_COUNTERS.items():
         yield CounterMetricFamily(f"kvstore_node_{name}", words, value=values[name])
+    if state is not None and state["eviction_age_s"] is not None:
+        yield from _pool_figures("node", [], {(): state}, without="short_blocks")
 
 
-def master_figures(nodes: Iterable[Any], sums: Mapping[str, int]) -> Iterator[Metric]:
-    """Of a cluster. `nodes`: objects with `address` and the names of MEMBER_GAUGES."""
+def _pool_figures(
+    prefix: str,
+    labels: list[str],
+    states: Mapping[tuple[str, ...], Mapping[str, Any]],
+    without: str = "",
+) -> Iterator[Metric]:
+    for name, words in POOL_GAUGES.items():
+        if name == without:
+            continue
+        gauge = GaugeMetricFamily(
+            f"kvstore_{prefix}_{POOL_NAMES.get(name, name)}", words, labels=labels
+        )
+        for values, state in states.items():
+            gauge.add_metric(values, float(state[name]))
+        yield gauge
+    copied = CounterMetricFamily(
+        f"kvstore_{prefix}_copied_bytes", COPIED, labels=[*labels, "reason"]
+    )
+    for values, state in states.items():
+        for reason, num_bytes in state["copied_bytes"].items():
+            copied.add_metric([*values, reason], num_bytes)
+    yield copied
+
+
+def master_figures(
+    nodes: Iterable[Any],
+    sums: Mapping[str, int],
+    states: Mapping[str, Mapping[str, Any]] | None = None,
+) -> Iterator[Metric]:
+    """Of a cluster. `nodes`: objects with `address` and the names of MEMBER_GAUGES; `states`: those
+    of the nodes in the pool, by address.
+    """
     members = list(nodes)
     for name, words in MEMBER_GAUGES.items():
         family = GaugeMetricFamily(f"kvstore_member_{name}", words, labels=["node"])
         for node in members:
             family.add_metric([node.address], float(getattr(node, name)))
         yield family
+    yield from _pool_figures("member", ["node"], {(at,): of for at, of in (states or {}).items()})
     yield GaugeMetricFamily("kvstore_index_keys", "Blocks known to the master", sums["keys"])
     yield GaugeMetricFamily(
         "kvstore_index_bytes", "Memory of the master's index", sums["index_bytes"]

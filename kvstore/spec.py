@@ -7,6 +7,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import struct
 from collections.abc import Mapping
 from dataclasses import KW_ONLY, dataclass, field, replace
@@ -52,6 +53,8 @@ _RECORD_FIELDS: Final = (
 _NUMBERS: Final = ("layers", "kv_heads", "head_dim", "block_tokens", "block_bytes")
 _ROOT_TAG: Final = b"kvstore.root.v1"
 OWN_NAMESPACE: Final = bytes(32)  # by which a node looks at itself: no record has this digest
+# With that of tools and other nodes, which put nothing either.
+OWN_NAMESPACES: Final = (OWN_NAMESPACE, hashlib.sha256(b"look").digest())
 _FROM_GEOMETRY: Final = -1
 
 

@@ -40,6 +40,7 @@ if TYPE_CHECKING:
     from kvstore.journal import Journal
 
 _log = logging.getLogger("kvstore")
+ADDRESS_BYTES_MAX = 1024
 _NEAR = ("/", "unix:", "127.", "localhost:", "[::1]:")  # addresses on this machine
 
 
@@ -94,14 +95,15 @@ def connect(
     copy_threads: int = 0,
     wait: bool = True,
     replicas: int = 1,
+    placement: str = "age",
 ) -> Store:
     """A store in another process, a `kvstore node`; its calls are those of an embedded one. At the
     address of a `kvstore master` it is that of the whole cluster.
 
     `address`: "10.0.0.5:7400", "[::1]:7400", or the path of the node's unix socket. Options:
     `kvstore.ConnectOptions`. Raises InvalidArgument, NodeUnavailable (nobody there in time) and
-    NodeRefused (wrong token, no version in common, stopping). With `wait=False` the node may come
-    later; if it refuses then, `match_prefix` raises NodeRefused.
+    NodeRefused (wrong token, no version in common, stopping). With `wait=False` the node or master
+    may come later; if it refuses then, `match_prefix` raises NodeRefused.
     """
     options = ConnectOptions(
         token=token,
@@ -112,6 +114,7 @@ def connect(
         copy_threads=copy_threads,
         wait=wait,
         replicas=replicas,
+        placement=placement,
     )
     _check_spec(spec)
     if not isinstance(address, str) or not address or "://" in address:
@@ -220,18 +223,20 @@ class Store:
         block_bytes: int | None = None,
         chain: bool = True,
         timeout: float | None = None,
+        node: str = "",
     ) -> Writing:
         """A put in parts: `with store.writing(keys) as writing: writing.part(i, blocks)`.
 
         Slots are reserved now; the blocks become readable together when the `with` ends, and
         nothing is left of them if it raises. `block_bytes`: needed where the spec leaves it open.
+        `node` is as in `put`.
         """
         array, version, texts = self._resolve(keys)
         count = len(array) - check_skip(skip_blocks, len(array))
         length = fixed_length(self.spec, block_bytes)
         timeout_ns = self._timeout_ns(timeout)
         grants = self._native.reserve(
-            array, [length] * count, skip_blocks, chain, version, texts, timeout_ns
+            array, [length] * count, skip_blocks, chain, version, texts, timeout_ns, node
         )
         return Writing(self.spec, grants, count, length, timeout_ns)
 
@@ -409,6 +414,17 @@ class Store:
         """Brings blocks up from the SSD tier, as far as there is room; how many keys are held."""
         return self._native.prefetch(self._resolve(keys)[0])
 
+    def replicate(self, keys: KeysLike, *, node: str = "", timeout: float | None = None) -> int:
+        """Has a cluster copy blocks to the node at this address; without one, until as many nodes
+        have them as this store's `replicas`. Returns how many of the keys are there after at most
+        `timeout` seconds; the copies go on after that, so `timeout=0` only asks for them.
+
+        Raises InvalidArgument (no cluster, no such node), NodeUnavailable.
+        """
+        if not isinstance(node, str) or len(node.encode(errors="replace")) > ADDRESS_BYTES_MAX:
+            raise InvalidArgument(f"node={show(node)}; use an address as `match.by_node` has it")
+        return self._native.replicate(self._resolve(keys)[0], node, self._timeout_ns(timeout))
+
     def wait(self, keys: KeysLike, timeout: float | None = None) -> bool:
         """Waits until all keys are held, put by whomever; False after `timeout` seconds."""
         array, _, _ = self._resolve(keys)
@@ -528,6 +544,7 @@ def _connect(address: str, spec: BlockSpec, options: ConnectOptions) -> _core.St
         int(options.match_timeout_s * 1e9),
         options.wait,
         options.replicas,
+        options.placement == "local",
     )
 
 

@@ -2,9 +2,11 @@
 //   node_client.h     the calls of a store as messages to one node, and the seam to the data paths
 //   path_*.cc         how blocks move: over shared memory, TCP or UCX
 //   node_session.h    the handshake, pooled connections (link.h) and reconnects (keeper.h)
-//   cluster_client.cc replication and failover over the nodes of cluster_map.h
+//   connect.cc        which of the two clients an address gets
+//   cluster_client.h  replication and failover over the nodes of cluster_map.h
 //   gpu_staging.h     puts and gets of any memory, the GPU's included
 //   transfers.h       calls in the background
+//   reporter.h        a node as its master's client; puller.h copies blocks from other nodes
 #pragma once
 
 #include "client/node_session.h"

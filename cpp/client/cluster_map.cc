@@ -1,10 +1,12 @@
 #include "client/cluster_map.h"
 
 #include <algorithm>
+#include <random>
 #include <system_error>
+#include <unordered_map>
 #include <utility>
 
-#include "values/placement.h"
+#include "client/route.h"
 
 namespace kvstore {
 namespace {
@@ -12,6 +14,17 @@ namespace {
 constexpr Nanos kLocateTimeout = 50 * kMillisecond;
 constexpr size_t kNodesAskedMax = 32;  // when the master does not answer
 constexpr size_t kFanOutMax = 16;
+constexpr Nanos kLocationLife = 1'000 * kMillisecond;
+// The nodes' loads ride on a look-up if they are older than this: longer in a larger cluster.
+constexpr Nanos kLoadLifeMin = 50 * kMillisecond, kLoadLifeMax = 1'000 * kMillisecond;
+constexpr Nanos kDoubtMax = 60'000 * kMillisecond;  // of a new master that lacks a known node
+// A run is read from so many replicas at most, and so many blocks from each at least.
+constexpr size_t kReadersMax = 4, kReaderBlocksMin = 32;
+
+size_t random_below(size_t end) {
+  thread_local std::minstd_rand generator(static_cast<uint32_t>(random_id().low));
+  return generator() % end;
+}
 
 uint64_t first_word(const BlockKey& key) {
   uint64_t word;
@@ -24,7 +37,7 @@ uint64_t first_word(const BlockKey& key) {
 ClusterMap::ClusterMap(std::shared_ptr<NodeSession> master, std::shared_ptr<Keeper> keeper,
                        std::shared_ptr<Copier> copier)
     : master_(std::move(master)), keeper_(std::move(keeper)), copier_(std::move(copier)) {
-  refresh();
+  if (master_->master()) refresh();
 }
 
 void ClusterMap::end() {
@@ -50,6 +63,27 @@ void ClusterMap::fan_out(size_t count, const std::function<void(size_t)>& work) 
 
 // ---- members -----------------------------------------------------------------------------------
 
+NodeLoad ClusterMap::Member::load() const {
+  const std::lock_guard lock(load_mutex_);
+  return load_;
+}
+
+void ClusterMap::Member::set_load(const NodeLoad& load) {
+  const std::lock_guard lock(load_mutex_);
+  load_ = load;
+}
+
+size_t ClusterMap::size() const {
+  const std::lock_guard lock(mutex_);
+  return members_.size();
+}
+
+void ClusterMap::refresh_loads() {
+  if (master_->wire_version() >= 2 && monotonic_now() - loads_at_.load() > kLoadLifeMax &&
+      master_->answers())
+    refresh();
+}
+
 ClusterMap::Members ClusterMap::members() const {
   const std::lock_guard lock(mutex_);
   return members_;
@@ -61,43 +95,87 @@ ClusterMap::MemberPtr ClusterMap::member(uint32_t number) const {
   return at == members_.end() || number == kUnknown || number == kNobody ? nullptr : *at;
 }
 
-// A node is known by its epoch, because a master that has restarted gives it another number.
-void ClusterMap::update_members(const wire::Located& located) {
+// A node is known by its epoch, because a master that has restarted gives it another number. Nodes
+// that a new master has not heard from stay members.
+void ClusterMap::update_members(const wire::Located& located, uint64_t asked_version) {
   settled_.store(located.settled);
+  const uint64_t master = master_->epoch();
   Members fresh;  // It ends with the old members, whose sessions close after the lock is released.
   const std::lock_guard lock(mutex_);
-  if (located.nodes.empty() || located.map_version == map_version_.load()) return;
-  const auto epoch_of = [](const MemberPtr& member) { return member->node.epoch; };
-  for (const wire::ClusterNode& node : located.nodes) {
-    const auto same = std::ranges::find(members_, node.epoch, epoch_of);
-    MemberPtr member = same == members_.end() ? nullptr : *same;
-    if (member == nullptr || member->node.number != node.number) {
-      member = std::make_shared<Member>();
-      member->node = node;
-      if (same != members_.end()) {
-        const std::lock_guard open((*same)->mutex);
-        member->client = (*same)->client;
+  const bool changed =
+      located.map_version != asked_version && located.map_version != map_version_.load();
+  if (located.states.empty() && !changed) return;
+  std::unordered_map<uint32_t, const wire::NodeState*> states;
+  for (const wire::NodeState& state : located.states) states[state.number] = &state;
+  if (changed) {
+    const auto epoch_of = [](const MemberPtr& member) { return member->node.epoch; };
+    for (const wire::ClusterNode& node : located.nodes) {
+      const wire::Route route =
+          states.contains(node.number) ? states[node.number]->route : wire::Route{};
+      const auto same = std::ranges::find(members_, node.epoch, epoch_of);
+      MemberPtr member = same == members_.end() || (*same)->route != route ? nullptr : *same;
+      if (member == nullptr || member->node.number != node.number) {
+        const MemberPtr before = std::exchange(member, std::make_shared<Member>());
+        member->node = node;
+        member->route = route;
+        member->host = host_id(node.host);
+        if (before != nullptr) {
+          const std::lock_guard open(before->mutex);
+          member->client = before->client;
+        }
       }
+      member->suspect.store(node.suspect);
+      member->listed_by = master;
+      fresh.push_back(std::move(member));
     }
-    member->suspect.store(node.suspect);
-    fresh.push_back(std::move(member));
-  }
-  for (const MemberPtr& member : members_) {  // They may not have joined a new master yet.
-    if (!located.settled && std::ranges::count(fresh, member->node.epoch, epoch_of) == 0)
+    unheard_.clear();
+    for (const MemberPtr& member : members_) {
+      if (member->listed_by == master ||
+          std::ranges::count(fresh, member->node.epoch, epoch_of) > 0)
+        continue;
       fresh.push_back(member);
+      unheard_.push_back(member);
+    }
+    if (std::exchange(master_epoch_, master) != master) doubt_ends_ = monotonic_now() + kDoubtMax;
+    members_.swap(fresh);
+    map_version_.store(located.map_version);
   }
-  members_.swap(fresh);
-  map_version_.store(located.map_version);
+  for (const MemberPtr& member : members_) {
+    const auto state = states.find(member->node.number);
+    if (state != states.end() && member->listed_by == master) member->set_load(state->second->load);
+  }
+  loads_at_.store(monotonic_now());
+}
+
+// Returns false while a node that the master has not heard from still answers here.
+bool ClusterMap::believes_master(Nanos until) {
+  std::unique_lock lock(mutex_);
+  const Members unheard = unheard_;
+  const bool doubts = !unheard.empty() && monotonic_now() < doubt_ends_;
+  lock.unlock();
+  const auto lives = [&](const MemberPtr& member) {
+    const auto client = client_of(*member, until);
+    return client != nullptr && client->session().epoch() == member->node.epoch;
+  };
+  if (unheard.empty()) return true;
+  if (doubts && std::ranges::any_of(unheard, lives)) return false;
+  lock.lock();
+  for (const MemberPtr& member : std::exchange(unheard_, {})) std::erase(members_, member);
+  lock.unlock();  // Their sessions close with `unheard`.
+  return true;
 }
 
 std::shared_ptr<NodeClient> ClusterMap::client_of(Member& member, Nanos until) {
   const std::lock_guard lock(member.mutex);
   if (member.client == nullptr) {
     std::string error;
-    const auto address = Address::parse(member.node.address, &error);
+    const auto address =
+        dial_address(member.node.address, member.route, master_->options().address);
     if (!address || monotonic_now() > until) return nullptr;
+    if (member.route == wire::Route::kOwnHost && !is_local(member)) return nullptr;
     ClientOptions options = master_->options();
     options.address = *address;
+    options.reader = host_;
     options.wait = false;  // The node may come back.
     Io failed = Io::kDone;
     try {
@@ -121,14 +199,20 @@ bool ClusterMap::is_dead(Member& member) {
 
 std::vector<ClusterMap::Run> ClusterMap::locate(std::span<const BlockKey> keys, bool run,
                                                 bool counted) {
-  const wire::Locate message{{keys.begin(), keys.end()}, run, counted, map_version_.load()};
+  const Nanos load_life =
+      std::clamp(static_cast<Nanos>(size()) * kMillisecond, kLoadLifeMin, kLoadLifeMax / 2);
+  const wire::Locate message{{keys.begin(), keys.end()},
+                             run,
+                             counted,
+                             map_version_.load(),
+                             monotonic_now() - loads_at_.load() > load_life};
   const Nanos until = monotonic_now() + kLocateTimeout + master_->options().locate;
   wire::Located located;
   if (master_->silent() ||
       master_->ask(message, &located, {monotonic_now() + kLocateTimeout}, true) != Io::kDone)
     return ask_nodes(keys, run, until);
-  update_members(located);
-  if (!located.settled && !keys.empty()) return ask_nodes(keys, run, until);
+  update_members(located, message.map_version);
+  if (!located.settled || !believes_master(until)) return ask_nodes(keys, run, until);
   const Members all = members();
   std::vector<Run> runs;
   size_t left = keys.size();
@@ -144,9 +228,9 @@ std::vector<ClusterMap::Run> ClusterMap::locate(std::span<const BlockKey> keys, 
       if (at >= on_disk) next.on_disk.push_back(member);
     }
     if (run && next.holders.empty()) break;
-    runs.push_back(std::move(next));
+    if (next.blocks > 0) runs.push_back(std::move(next));
   }
-  remember(keys, runs);
+  assign_readers(keys, runs);
   return runs;
 }
 
@@ -172,58 +256,93 @@ std::vector<ClusterMap::Run> ClusterMap::ask_nodes(std::span<const BlockKey> key
     if (runs.empty() || runs.back().holders != members) runs.push_back({0, std::move(members), {}});
     ++runs.back().blocks;
   }
-  remember(keys, runs);
+  assign_readers(keys, runs);
   return runs;
 }
 
-// It prefers a healthy holder, then DRAM, the previous block's node, this host, and the least busy.
+// A healthy holder is nearer than a suspect, DRAM than SSD, and this host than another.
+std::tuple<bool, bool, bool> ClusterMap::distance(const Run& run, const MemberPtr& member) const {
+  return {member->suspect.load(), std::ranges::count(run.on_disk, member) > 0, !is_local(*member)};
+}
+
+// Among the nearest it prefers the previous block's node, then the least busy; else chance decides.
 ClusterMap::MemberPtr ClusterMap::choose(const Run& run, const Members& failed,
                                          const MemberPtr& previous) const {
   const auto rank = [&](const MemberPtr& member) {
-    return std::tuple(member->suspect.load(), std::ranges::count(run.on_disk, member),
-                      member != previous, member->node.host != host_, member->busy.load());
+    return std::tuple(distance(run, member), member != previous, member->busy.load());
   };
+  const size_t count = run.holders.size(), first = count > 1 ? random_below(count) : 0;
   const MemberPtr* best = nullptr;
-  for (const MemberPtr& member : run.holders) {
+  for (size_t i = 0; i < count; ++i) {
+    const MemberPtr& member = run.holders[(first + i) % count];
     if (std::ranges::count(failed, member) > 0) continue;
     if (best == nullptr || rank(member) < rank(*best)) best = &member;
   }
   return best == nullptr ? nullptr : *best;
 }
 
-ClusterMap::Members ClusterMap::targets(const BlockKey& key) const {
+ClusterMap::Members ClusterMap::targets(const BlockKey& key, const Members& holders) const {
   const Members all = members();
   std::vector<Candidate> nodes;
-  for (const MemberPtr& one : all)
-    nodes.push_back(
-        {one->node.epoch, one->node.capacity_bytes, one->node.host, one->suspect.load()});
+  nodes.reserve(all.size());
+  for (const MemberPtr& one : all) {
+    const NodeLoad load = one->load();
+    const bool out_of_reach = one->route == wire::Route::kOwnHost && !is_local(*one);
+    nodes.push_back({one->node.epoch, one->node.capacity_bytes, one->host,
+                     one->suspect.load() || load.draining || out_of_reach, load,
+                     std::ranges::count(holders, one) > 0});
+  }
   Members order;
-  for (const size_t index : place(key, nodes, host_)) order.push_back(all[index]);
+  for (const size_t index : place(key, nodes, host_, master_->options().placement)) {
+    if (!nodes[index].holds) order.push_back(all[index]);
+  }
   return order;
 }
 
 // ---- the location cache ------------------------------------------------------------------------
 
+// While the master is away, what is remembered is the best that there is.
+void ClusterMap::expire() {
+  const auto generation = static_cast<uint64_t>(monotonic_now() / kLocationLife);
+  if (generation != generation_.load(std::memory_order_relaxed) && master_->answers())
+    generation_.store(generation, std::memory_order_relaxed);
+}
+
+uint64_t ClusterMap::tag_of(const BlockKey& key) const {
+  return ((first_word(key) >> 24) + generation_.load(std::memory_order_relaxed)) << 24;
+}
+
 void ClusterMap::remember(const BlockKey& key, uint32_t number) {
-  const uint64_t word = first_word(key);
-  locations_[word % locations_.size()].store(word >> 24 << 24 | (number & kNobody),
-                                             std::memory_order_relaxed);
+  locations_[first_word(key) % locations_.size()].store(tag_of(key) | (number & kNobody),
+                                                        std::memory_order_relaxed);
 }
 
 uint32_t ClusterMap::cached(const BlockKey& key) const {
-  const uint64_t word = first_word(key);
-  const uint64_t entry = locations_[word % locations_.size()].load(std::memory_order_relaxed);
-  return entry >> 24 == word >> 24 ? static_cast<uint32_t>(entry & kNobody) : kUnknown;
+  const uint64_t entry =
+      locations_[first_word(key) % locations_.size()].load(std::memory_order_relaxed);
+  return (entry & ~uint64_t{kNobody}) == tag_of(key) ? static_cast<uint32_t>(entry & kNobody)
+                                                     : kUnknown;
 }
 
-// Remembers the blocks that were found, and the first one that was not.
-void ClusterMap::remember(std::span<const BlockKey> keys, const std::vector<Run>& runs) {
+// Chooses who each run is read from, and remembers that, and the first block that was not found.
+// A long run is shared among replicas that are equally near, unless their memory is mapped here.
+void ClusterMap::assign_readers(std::span<const BlockKey> keys, std::vector<Run>& runs) {
+  expire();
   size_t at = 0;
-  MemberPtr holder;
-  for (const Run& run : runs) {
-    holder = choose(run, {}, holder);
-    for (const size_t end = at + run.blocks; at < end; ++at)
-      remember(keys[at], holder == nullptr ? kNobody : holder->node.number);
+  MemberPtr first;
+  for (Run& run : runs) {
+    first = choose(run, {}, first);
+    if (first != nullptr) run.readers.push_back(first);
+    size_t most = std::min({kReadersMax, run.holders.size(), run.blocks / kReaderBlocksMin});
+    if (const auto client = most > 1 ? client_of(*first, 0) : nullptr)
+      most = client->session().shares_memory() ? 1 : most;
+    while (run.readers.size() < most) {
+      MemberPtr next = choose(run, run.readers, nullptr);
+      if (next == nullptr || distance(run, next) != distance(run, first)) break;
+      run.readers.push_back(std::move(next));
+    }
+    for (size_t i = 0, share = run.blocks_per_reader(); i < run.blocks; ++i)
+      remember(keys[at++], first == nullptr ? kNobody : run.readers[i / share]->node.number);
   }
   if (at < keys.size()) remember(keys[at], kNobody);
 }

@@ -2,7 +2,8 @@
 //
 // The master is asked where blocks are, but only briefly; without its answer the nodes are asked.
 // The location cache remembers where a block was last seen. A wrong entry costs a miss at that
-// node, after which the master is asked.
+// node, after which the master is asked. All entries expire each second, so that new replicas are
+// found.
 // Threads: any.
 // Owns: the session with the master, and a client of each node that was needed.
 #pragma once
@@ -23,11 +24,28 @@ class ClusterMap {
  public:
   // One epoch of a node.
   struct Member {
-    wire::ClusterNode node;  // It is constant.
-    std::atomic<bool> suspect{false};
-    std::atomic<uint32_t> busy{0};  // this client's calls that are under way there
+    wire::ClusterNode node;            // It is constant.
+    wire::Route route{};               // This too.
+    uint64_t host = 0;                 // This too.
+    std::atomic<bool> suspect{false};  // or draining
+    std::atomic<uint32_t> busy{0};     // this client's calls that are under way there
     std::mutex mutex;
     std::shared_ptr<NodeClient> client;  // It is guarded by mutex, and null until it is needed.
+    uint64_t listed_by =
+        0;  // the epoch of the last master that knew it; guarded by the map's mutex
+
+    NodeLoad load() const;
+    void set_load(const NodeLoad& load);
+
+   private:
+    mutable std::mutex load_mutex_;
+    NodeLoad load_;
+  };
+  // A member counts as busy while one of these lives.
+  struct Busy {
+    explicit Busy(Member& at) : member(at) { member.busy.fetch_add(1); }
+    ~Busy() { member.busy.fetch_sub(1); }
+    Member& member;
   };
   using MemberPtr = std::shared_ptr<Member>;
   using Members = std::vector<MemberPtr>;
@@ -35,7 +53,15 @@ class ClusterMap {
   struct Run {
     size_t blocks = 0;
     Members holders;
-    Members on_disk;  // the holders that have to promote the blocks first
+    Members on_disk;    // the holders that have to promote the blocks first
+    Members readers{};  // the holders to read from, each an equal share in turn
+
+    size_t blocks_per_reader() const {
+      return (blocks - 1) / std::max<size_t>(1, readers.size()) + 1;
+    }
+    MemberPtr reader_of(size_t block) const {
+      return readers.empty() ? nullptr : readers[block / blocks_per_reader()];
+    }
   };
 
   ClusterMap(std::shared_ptr<NodeSession> master, std::shared_ptr<Keeper> keeper,
@@ -46,7 +72,10 @@ class ClusterMap {
   NodeSession& master() const { return *master_; }
   Members members() const;
   MemberPtr member(uint32_t number) const;  // It is null for kUnknown and kNobody, too.
+  size_t size() const;
+  bool is_local(const Member& member) const { return member.host == host_; }
   void refresh() { locate({}, true); }
+  void refresh_loads();                             // if they are older than a second
   bool settled() const { return settled_.load(); }  // The master has heard from all nodes.
   // Returns null if the node does not answer, or if connecting would begin after `until`.
   std::shared_ptr<NodeClient> client_of(Member& member, Nanos until = kNever);
@@ -61,27 +90,38 @@ class ClusterMap {
   std::vector<Run> locate(std::span<const BlockKey> keys, bool run, bool counted = false);
   // Returns the holder to read from, or null if all are in `failed`.
   MemberPtr choose(const Run& run, const Members& failed, const MemberPtr& previous) const;
-  // Returns the members in the order in which a chain with this first new key tries them.
-  Members targets(const BlockKey& key) const;
+  // Returns the members in the order in which a chain with this first new key tries them,
+  // without those that hold it.
+  Members targets(const BlockKey& key, const Members& holders = {}) const;
 
   // ---- the location cache. It holds a node's number, kNobody or kUnknown.
   static constexpr uint32_t kUnknown = 0, kNobody = (1U << 24) - 1;
   void remember(const BlockKey& key, uint32_t number);
   uint32_t cached(const BlockKey& key) const;
+  void expire();  // Each call that uses the cache begins with this.
 
  private:
-  void update_members(const wire::Located& located);
+  void update_members(const wire::Located& located, uint64_t asked_version);
+  bool believes_master(Nanos until);
+  std::tuple<bool, bool, bool> distance(const Run& run, const MemberPtr& member) const;
+  uint64_t tag_of(const BlockKey& key) const;
   std::vector<Run> ask_nodes(std::span<const BlockKey> keys, bool run, Nanos until);
-  void remember(std::span<const BlockKey> keys, const std::vector<Run>& runs);
+  void assign_readers(std::span<const BlockKey> keys, std::vector<Run>& runs);
 
   const std::shared_ptr<NodeSession> master_;
   const std::shared_ptr<Keeper> keeper_;
   const std::shared_ptr<Copier> copier_;
-  const std::string host_ = machine_name();
+  const uint64_t host_ = host_id(machine_name());
   std::atomic<bool> settled_{true};
   std::atomic<uint64_t> map_version_{0};
+  std::atomic<Nanos> loads_at_{0};
+  std::atomic<uint64_t> generation_{0};  // of the location cache
   mutable std::mutex mutex_;
-  Members members_;  // guarded by mutex_
+  // Guarded by mutex_.
+  Members members_;
+  Members unheard_;  // of the members: those that the master has not heard from
+  uint64_t master_epoch_ = 0;
+  Nanos doubt_ends_ = 0;
   // An entry has 40 bits of a key and 24 of a node's number. A later key overwrites an earlier one.
   std::vector<std::atomic<uint64_t>> locations_ = std::vector<std::atomic<uint64_t>>(1 << 16);
 };

@@ -20,6 +20,13 @@ std::string shown(std::string text) {
   return text;
 }
 
+Link::Wanted Link::without_namespace(const Address& address, const std::string& token) {
+  Wanted wanted{address, token, {}};
+  wanted.hello.record = "look";  // Its digest is among OWN_NAMESPACES of kvstore/spec.py.
+  wanted.hello.part_bytes = 1;
+  return wanted;
+}
+
 std::unique_ptr<Link> Link::open(const Wanted& wanted, const Patience& patience, Io* failed,
                                  std::string* error, wire::Why* why) {
   Descriptor socket = connect_to(wanted.address, patience, error);
@@ -70,6 +77,7 @@ Io Link::greet(const Wanted& wanted, const Patience& patience) {
     why_ = wire::Why::kSession;
     return Io::kRefused;
   }
+  version_ = challenge.version;
   const wire::Proof proof{wire::prove(wanted.token, false, hello, challenge)};
   takes_descriptors_ = hello.wants_memory;
   io = ask(proof, &welcome_, patience);

@@ -11,6 +11,7 @@
 #include <utility>
 #include <vector>
 
+#include "wire/resolver.h"
 #include "wire/sockets.h"
 #include "wire/wire.h"
 #include "wire/wire_messages.h"
@@ -28,11 +29,15 @@ class Link {
     wire::Hello hello;        // but for its nonce
     uint64_t only_epoch = 0;  // another node answers there: kLost; zero: any
   };
+  // For nodes and tools, which put and get nothing.
+  static Wanted without_namespace(const Address& address, const std::string& token);
   // Null, with `failed` and why.
   static std::unique_ptr<Link> open(const Wanted& wanted, const Patience& patience, Io* failed,
                                     std::string* error, wire::Why* why = nullptr);
 
   const wire::Welcome& welcome() const { return welcome_; }
+  uint16_t version() const { return version_; }  // of the wire
+  std::string own_ip() const { return local_ip(socket_.fd()); }
   std::vector<Descriptor>& descriptors() { return descriptors_; }  // passed with the welcome
   bool idle_and_alive() const { return kvstore::idle_and_alive(socket_.fd()); }
   const std::string& refusal() const { return refusal_; }
@@ -43,11 +48,11 @@ class Link {
   // ---- one exchange: say, and hear
   template <class Message>
   Io say(const Message& message, const Patience& patience, uint64_t payload_bytes = 0) {
-    return send(Message::kType, wire::encode(message), payload_bytes, patience);
+    return send(Message::kType, wire::encode(message, version_), payload_bytes, patience);
   }
   template <class Message>  // This one sends a short payload in the same system call.
   Io say(const Message& message, const Patience& patience, std::span<const uint8_t> payload) {
-    return send(Message::kType, wire::encode(message), payload.size(), patience, payload);
+    return send(Message::kType, wire::encode(message, version_), payload.size(), patience, payload);
   }
   Io send_payload(std::span<iovec> pieces, const Patience& patience);
   // The reply but for its payload.
@@ -55,7 +60,7 @@ class Link {
   Io hear(Answer* answer, const Patience& patience) {
     const Io io = receive(Answer::kType, patience);
     if (io != Io::kDone) return io;
-    auto decoded = wire::decode<Answer>(body_);
+    auto decoded = wire::decode<Answer>(body_, version_);
     if (!decoded) return Io::kLost;
     *answer = std::move(*decoded);
     return Io::kDone;
@@ -81,6 +86,7 @@ class Link {
   Descriptor socket_;
   wire::Welcome welcome_;
   std::vector<Descriptor> descriptors_;
+  uint16_t version_ = 1;
   bool takes_descriptors_ = false;
   bool unanswered_ = false;
   Nanos moved_at_ = monotonic_now();

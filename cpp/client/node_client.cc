@@ -13,7 +13,7 @@ constexpr Nanos kWaitSlice = 50 * kMillisecond;  // A wait at the node can be ca
 constexpr Nanos kScanTimeout = 10'000 * kMillisecond;
 constexpr Nanos kCopyTimeout = 30'000 * kMillisecond;
 
-wire::Reserve reserve_message(const PutRequest& request) {
+wire::Reserve reserve_message(const PutRequest& request, const ClientOptions& options) {
   wire::Reserve message;
   message.keys.assign(request.keys.begin(), request.keys.end());
   message.skip = static_cast<uint32_t>(request.skip);
@@ -21,6 +21,7 @@ wire::Reserve reserve_message(const PutRequest& request) {
   message.texts.assign(request.texts.begin(), request.texts.end());
   message.version = request.version;
   message.chain = request.chain;
+  message.replicas = static_cast<uint8_t>(options.replicas);
   return message;
 }
 
@@ -127,7 +128,7 @@ PutOutcome NodeClient::put_chunk(const PutRequest& request, const Memories& bloc
 // The message is never sent twice, because nobody knows what became of a lost one.
 PutOutcome NodeClient::put_inline(const PutRequest& request, const Memories& blocks,
                                   const CallLimits& limits) {
-  wire::Put message{reserve_message(request)};
+  wire::Put message{reserve_message(request, session_->options())};
   const uint64_t part_bytes = session_->options().part_bytes, bytes = total_bytes(blocks);
   const auto payload = std::make_unique_for_overwrite<uint8_t[]>(bytes);
   uint8_t* next = payload.get();
@@ -165,7 +166,7 @@ std::shared_ptr<GrantBatch> NodeClient::reserve(const PutRequest& request,
                                   grants->part_bytes);
   }
   grants->statuses.assign(grants->items.size(), Status::kOutOfSpace);
-  wire::Reserve message = reserve_message(request);
+  wire::Reserve message = reserve_message(request, session_->options());
   message.attempt = grants->id;
   wire::Granted granted;
   const Io io = session_->ask(message, &granted, reply_wait(limits), false, &grants->incarnation);
@@ -273,8 +274,10 @@ PutOutcome NodeClient::finish_put(RemoteGrants& grants, size_t end, Io io, wire:
 
 PutOutcome NodeClient::outcome_of(wire::PutDone done, uint64_t incarnation) {
   session_->saw_version(done.namespace_version, incarnation);
-  return {std::move(done.statuses), done.parent_held, done.stale, shown(std::move(done.message)),
-          done.visible};
+  PutOutcome outcome{std::move(done.statuses), done.parent_held, done.stale,
+                     shown(std::move(done.message)), done.visible};
+  outcome.load = done.load;
+  return outcome;
 }
 
 // ---- get: lookup → read → release --------------------------------------------------------------
@@ -354,7 +357,8 @@ std::shared_ptr<RemoteLeases> NodeClient::lease(std::span<const BlockKey> keys, 
                                                 bool run, const Patience& wait, Io* failed,
                                                 bool view) {
   wire::Lookup message{
-      {keys.begin(), keys.end()}, static_cast<uint32_t>(skip), run, view, ssd_wait(wait)};
+      {keys.begin(), keys.end()}, static_cast<uint32_t>(skip), run, view, ssd_wait(wait),
+      session_->options().reader};
   wire::Leased answer;
   uint64_t incarnation = 0;
   *failed = session_->ask(message, &answer, wait, true, &incarnation);
@@ -421,10 +425,10 @@ std::vector<Status> NodeClient::verify(LeaseBatch& batch) {
   return verified.statuses.size() == statuses.size() ? verified.statuses : statuses;
 }
 
-Id NodeClient::ticket(LeaseBatch& batch) {
+Id NodeClient::ticket(LeaseBatch& batch, const Id& name) {
   const auto& leases = static_cast<RemoteLeases&>(batch);
   if (leases.incarnation != session_->incarnation()) return {};  // The lease has ended.
-  return request<wire::TicketIs>(wire::Ticket{leases.id}, true).ticket;
+  return request<wire::TicketIs>(wire::Ticket{{leases.id}, name}, true).ticket;
 }
 
 std::shared_ptr<LeaseBatch> NodeClient::redeem(const Id& ticket) {
@@ -449,6 +453,16 @@ size_t NodeClient::apply(KeyOperation operation, std::span<const BlockKey> keys)
   const auto applied = request<wire::Applied>(message, retry, reads_disk ? scan_timeout() : 0);
   if (!applied.lasts) throw NotJournaled();
   return applied.count;
+}
+
+size_t NodeClient::touch(std::span<const BlockKey> keys, const CallLimits& limits) {
+  const wire::Apply message{static_cast<uint8_t>(KeyOperation::kTouch),
+                            {keys.begin(), keys.end()},
+                            static_cast<uint8_t>(session_->options().replicas)};
+  Patience wait = reply_wait(limits);
+  wait.deadline = std::min(wait.deadline, session_->default_wait().deadline);
+  wire::Applied applied;
+  return session_->ask(message, &applied, wait, true) == Io::kDone ? applied.count : 0;
 }
 
 uint32_t NodeClient::clear(uint32_t to) {

@@ -124,10 +124,13 @@ class NodeClient final : public Transport, public std::enable_shared_from_this<N
   bool make_view(LeaseBatch& leases) override;
   std::vector<std::span<uint8_t>> view(const LeaseBatch& leases, size_t item) override;
   std::vector<Status> verify(LeaseBatch& leases) override;
-  Id ticket(LeaseBatch& leases) override;
+  Id ticket(LeaseBatch& leases) override { return ticket(leases, {}); }
+  Id ticket(LeaseBatch& leases, const Id& name);  // A node of wire 1 chooses the name itself.
   std::shared_ptr<LeaseBatch> redeem(const Id& ticket) override;
 
   size_t apply(KeyOperation operation, std::span<const BlockKey> keys) override;
+  // As apply(kTouch), within the limits; it returns zero if the node does not answer.
+  size_t touch(std::span<const BlockKey> keys, const CallLimits& limits);
   uint32_t clear(uint32_t to) override;
   std::vector<Listed> list() override;
   UsageReport usage() override;

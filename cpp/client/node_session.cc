@@ -178,6 +178,8 @@ bool NodeSession::install(Handshake opened, std::string* error) {
   }
   opened.control->descriptors().clear();
   const std::lock_guard lock(mutex_);
+  master_.store(welcome.master);  // Who sees the handshake as done must see these too.
+  wire_version_.store(opened.control->version());
   if (!welcome.taken_over) {
     shares_memory_.store(opened.shares_memory);
     reason_ = opened.shares_memory ? "" : opened.reason;
@@ -191,7 +193,6 @@ bool NodeSession::install(Handshake opened, std::string* error) {
   session_ = welcome.session;
   epoch_ = welcome.epoch;
   address_ = opened.address;
-  master_.store(welcome.master);
   pool_bytes_.store(welcome.pool_bytes);
   view_bytes_max_.store(welcome.view_bytes_max);
   control_ = std::move(opened.control);
@@ -215,10 +216,13 @@ bool NodeSession::ensure_session(const Patience& wait, Io* failed) {
   const Nanos began = monotonic_now();
   std::string error;
   Handshake opened = handshake(wait, failed, &error);
-  if (opened.control != nullptr && opened.control->welcome().master && !master()) {
+  if (opened.control != nullptr && handshake_done() &&
+      opened.control->welcome().master != master()) {
     opened.control.reset();
     *failed = Io::kRefused;
-    error = options_.address.text() + ": a master has come there; connect again, to its cluster";
+    error = options_.address.text() +
+            (master() ? ": a node has taken the master's place"
+                      : ": a master has come there; connect again, to its cluster");
   }
   const bool connected = opened.control != nullptr && install(std::move(opened), &error);
   lock.lock();
@@ -305,6 +309,11 @@ bool NodeSession::probe() {
 std::string NodeSession::reason() const {
   const std::lock_guard lock(mutex_);
   return handshake_done() ? reason_ : last_error_;
+}
+
+uint64_t NodeSession::epoch() const {
+  const std::lock_guard lock(mutex_);
+  return epoch_;
 }
 
 bool NodeSession::refused() const {

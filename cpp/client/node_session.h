@@ -21,6 +21,7 @@
 #include "client/link.h"
 #include "client/mapping.h"
 #include "client/window.h"
+#include "values/placement.h"
 
 namespace kvstore {
 
@@ -34,9 +35,11 @@ struct ClientOptions {
   PathKind path = PathKind::kAuto;
   unsigned connections = 4;  // for one large batch
   Nanos timeout = 1'000 * kMillisecond;
-  Nanos locate = 100 * kMillisecond;  // the timeout of a match, which a scheduler waits for
-  bool wait = true;                   // If false, the node may come up after connect().
-  unsigned replicas = 1;              // in a cluster: how many nodes each put goes to
+  Nanos locate = 100 * kMillisecond;      // the timeout of a match, which a scheduler waits for
+  bool wait = true;                       // If false, the node may come up after connect().
+  unsigned replicas = 1;                  // in a cluster: how many nodes each put goes to
+  Placement placement = Placement::kAge;  // in a cluster
+  uint64_t reader = 0;  // in a cluster: the host_id() by which nodes count hot blocks
 };
 
 class NodeSession {
@@ -50,6 +53,8 @@ class NodeSession {
   const ClientOptions& options() const { return options_; }
   bool handshake_done() const { return incarnation_.load() > 0; }
   bool master() const { return master_.load(); }
+  uint16_t wire_version() const { return wire_version_.load(); }  // of the last handshake
+  uint64_t epoch() const;
   bool shares_memory() const { return shares_memory_.load(); }  // constant after the handshake
   std::string reason() const;  // why no memory is shared, or the handshake failed; else empty
   bool refused() const;        // The node has refused every handshake so far.
@@ -128,6 +133,7 @@ class NodeSession {
   const std::shared_ptr<Keeper> keeper_;
   std::atomic<bool> shares_memory_{false};
   std::atomic<bool> master_{false};
+  std::atomic<uint16_t> wire_version_{0};
   std::atomic<bool> ending_{false};
   std::atomic<uint64_t> incarnation_{0};
   std::atomic<uint64_t> pool_bytes_{UINT64_MAX};  // until the handshake

@@ -294,8 +294,10 @@ class TcpPath final : public DataPath {
     if (range.stride != 0) return DataPath::get(keys, blocks, range, limits);
     GetOutcome outcome = fetch(blocks, {}, 1, limits, [&](size_t first, auto room, ByteRange) {
       const auto some = keys.subspan(first, room.size());
-      return wire::Get{
-          {some.begin(), some.end()}, std::move(room), ssd_wait(client_.reply_wait(limits))};
+      return wire::Get{{some.begin(), some.end()},
+                       std::move(room),
+                       ssd_wait(client_.reply_wait(limits)),
+                       session_.options().reader};
     });
     for (size_t i = 0; i < keys.size(); ++i) {
       if (outcome.statuses[i] != Status::kCorrupt) continue;

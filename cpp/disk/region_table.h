@@ -19,6 +19,9 @@ struct DiskRecord {
   uint64_t part_bytes = 0;
   std::vector<uint32_t> parts;  // CRC32C of each
   std::string text;             // of a text key, else empty
+  // These two are not written, so a restart forgets them.
+  uint64_t used = 0;     // the stamp of its last use
+  uint8_t replicas = 1;  // wanted in the cluster
 };
 
 struct RegionTable {

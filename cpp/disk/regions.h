@@ -119,6 +119,7 @@ class Regions {
   bool holds(DiskRef ref, const BlockKey& key, const std::string* space, uint32_t version) const;
   std::optional<DiskFound> find(DiskRef ref) const;
   void use(DiskRef ref);  // it was asked for: worth writing again
+  void note_use(DiskRef ref, uint64_t used, uint8_t replicas);  // It raises the record's two.
   // Many at once: take(i, bytes, bad) is called on this thread as they come, in any order; without
   // bytes where the disk has lost them (`bad`), or they have not come in time. prepare() runs
   // before that, while the disk works already, and says how many of the first are still wanted.

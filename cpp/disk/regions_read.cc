@@ -124,6 +124,14 @@ void Regions::use(DiskRef ref) {
   if (place(ref) != nullptr) regions_[ref.region].places[ref.position].used = true;
 }
 
+void Regions::note_use(DiskRef ref, uint64_t used, uint8_t replicas) {
+  const std::lock_guard lock(mutex_);
+  if (place(ref) == nullptr) return;
+  DiskRecord& record = regions_[ref.region].places[ref.position].record;
+  record.used = std::max(record.used, used);
+  record.replicas = std::max(record.replicas, replicas);
+}
+
 Regions::Source Regions::source_of(const DiskFound& found) const {
   const std::lock_guard lock(mutex_);
   const Region& region = regions_[found.ref.region];

@@ -12,14 +12,24 @@ constexpr size_t kAnswersKept = 4096;
 
 // ---- who is in ---------------------------------------------------------------------------------
 
-void Directory::admit(const Member& member) {
+void Directory::admit(const Member& member, Nanos now) {
+  planner_.admit({member.number,
+                  member.epoch,
+                  member.address,
+                  member.host,
+                  member.capacity_bytes,
+                  member.suspect,
+                  {}},
+                 now);
   const std::lock_guard lock(mutex_);
   Member& known = members_[member.number];
+  if (member.suspect) known.state.short_blocks = 0;  // Others answer for its blocks now.
   const bool same = known.number == member.number && known.suspect == member.suspect &&
                     known.capacity_bytes == member.capacity_bytes;
   const Member before = std::exchange(known, member);
   known.counts = before.counts;
   known.heard = before.heard;
+  known.state = before.state;
   if (same) return;
   ++version_;
   if (reporting_[member.number] == nullptr)
@@ -49,6 +59,7 @@ void Directory::forget(NodeNumber number) {
   const std::lock_guard lock(reporting->mutex);
   reporting->over = true;
   index_.strike_off(number);
+  planner_.forget(number);
   namespaces_.forget(number);
   tell_followers([&](Follower& follower) { follower.tell({number, true, {}}); });
 }
@@ -59,6 +70,18 @@ std::vector<Member> Directory::members() const {
   members.reserve(members_.size());
   for (const auto& [number, member] : members_) members.push_back(member);
   return members;
+}
+
+std::vector<wire::NodeState> Directory::states() const {
+  const std::lock_guard lock(mutex_);
+  std::vector<wire::NodeState> states;
+  states.reserve(members_.size());
+  for (const auto& [number, member] : members_) {
+    wire::NodeState& state = states.emplace_back(member.state);
+    state.number = number;
+    state.load.draining = state.load.draining && !member.suspect;
+  }
+  return states;
 }
 
 uint64_t Directory::version(Nanos now) const {
@@ -115,12 +138,20 @@ std::optional<NodeNumber> Directory::joined(uint64_t name) {
 
 // ---- what nodes say ----------------------------------------------------------------------------
 
-bool Directory::hear(NodeNumber number, const wire::NodeCounts& counts, Nanos now) {
+bool Directory::hear(NodeNumber number, const wire::NodeCounts& counts, Nanos now,
+                     const wire::NodeState& state) {
+  planner_.heard(number, now);
+  const uint64_t short_blocks = planner_.short_blocks(number);
   const std::lock_guard lock(mutex_);
   const auto at = members_.find(number);
   if (at == members_.end()) return false;
   at->second.counts = counts;
   at->second.heard = now;
+  const wire::NodeState before = std::exchange(at->second.state, state);
+  at->second.state.short_blocks = short_blocks;
+  if (before.route != state.route || before.load.draining != state.load.draining ||
+      before.load.known != state.load.known)
+    ++version_;
   if (counts.disk_id == 0) return true;
   for (const auto& [other, member] : members_) {  // its earlier life, under another address
     if (other >= number || !member.suspect || member.counts.disk_id != counts.disk_id) continue;

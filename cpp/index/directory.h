@@ -21,6 +21,7 @@
 #include "index/follower.h"
 #include "index/index.h"
 #include "index/namespaces.h"
+#include "index/planner.h"
 #include "values/types.h"
 #include "wire/sockets.h"
 #include "wire/wire_cluster.h"
@@ -36,6 +37,7 @@ struct Member {
   bool suspect = false;
   wire::NodeCounts counts{};  // as it says itself
   Nanos heard = 0;
+  wire::NodeState state{};
 };
 
 // A change of one stripe: events in their order, or a piece of all that it holds.
@@ -50,10 +52,12 @@ class Directory {
  public:
   // Nodes have kSettling to join a master that has started.
   static constexpr Nanos kSettling = 3'000 * kMillisecond;
-  Directory(uint64_t seed, Nanos now) : index_(seed), settles_(later(now, kSettling)) {}
+  Directory(uint64_t seed, Nanos now, Nanos repair_after = Planner::kRepairAfter)
+      : index_(seed), planner_(index_, repair_after), settles_(later(now, kSettling)) {}
 
   const Index& index() const { return index_; }
   Namespaces& namespaces() { return namespaces_; }
+  Planner& planner() { return planner_; }
   bool sweep() { return index_.sweep(); }
 
   // Blocks asked for by matches, and found.
@@ -65,9 +69,11 @@ class Directory {
   uint64_t hits() const { return hits_.load(); }
 
   // ---- who is in
-  void admit(const Member& member);  // or what has changed of it, but for its own words
-  void forget(NodeNumber number);    // with all it has reported
+  void admit(const Member& member,
+             Nanos now = 0);       // or what has changed of it, but for its own words
+  void forget(NodeNumber number);  // with all it has reported
   std::vector<Member> members() const;
+  std::vector<wire::NodeState> states() const;
   // Another one with every change that clients should hear of.
   uint64_t version(Nanos now) const;
   // Whether it knows what every node holds: all had time to join, and have told everything.
@@ -89,7 +95,8 @@ class Directory {
 
   // ---- what nodes say
   enum class Taken : uint8_t { kYes, kStranger, kHalf };  // kHalf: the stripe was never told whole
-  bool hear(NodeNumber number, const wire::NodeCounts& counts, Nanos now);
+  bool hear(NodeNumber number, const wire::NodeCounts& counts, Nanos now,
+            const wire::NodeState& state = {});
   // All stripes of a message at once: the index then fetches what later keys need beside its work.
   // REQUIRES: each `stripe` < kStripes, and none told whole twice.
   Taken take(NodeNumber number, std::span<const StripeNews> news);
@@ -114,6 +121,7 @@ class Directory {
   void complete(Reporting& reporting, uint32_t stripe);
 
   Index index_;
+  Planner planner_;
   Namespaces namespaces_;
   const Nanos settles_;
   std::atomic<uint64_t> requested_{0}, hits_{0};

@@ -43,6 +43,7 @@ uint32_t Blocks::Stripe::new_entry(Blocks& table) {
   if (num_entries % kChunk == 0) {
     const uint32_t chunk = num_entries / kChunk;
     if (chunk == chunks.size()) chunks.grow(table, std::max<uint32_t>(8, chunk * 2), nullptr, true);
+    replicas.resize(num_entries + kChunk);
     chunks.set(chunk, reinterpret_cast<Entry*>(table.allocate(kChunk * sizeof(Entry))));
   }
   return num_entries++;
@@ -63,7 +64,7 @@ Blocks::Blocks(Segment& segment, Pool& pool, const Options& options, Regions* ss
       pool_(pool),
       ssd_(ssd),
       options_(options),
-      rule_(options.policy),
+      rule_(options.policy, options.clock_start ? kClockedBatchesPerBlock : kBatchesPerBlock),
       stripes_(std::make_unique<Stripe[]>(kStripes)),
       frames_(std::make_unique<FrameUse[]>(segment.num_frames())),
       oldest_(std::make_unique<std::atomic<Stamp>[]>(size_t{kNumClasses + 1} * rule_.num_lists() *
@@ -148,6 +149,10 @@ Status Blocks::commit(Committing block) {
     pool_.free(block.slot);
     return Status::kStale;
   }
+  if (block.copied_at != 0 && stripe.removed.has(hashed, block.copied_at)) {
+    pool_.free(block.slot);
+    return Status::kMiss;
+  }
   const int64_t at = stripe.find(hashed, [&](uint32_t id) {
     const Entry& entry = stripe.entry(id);
     return entry.key == block.key && entry.name_space() == block.space->id;
@@ -156,6 +161,7 @@ Status Blocks::commit(Committing block) {
     const uint32_t id = stripe.index[static_cast<uint32_t>(at)] & kEntryMask;
     if (stripe.entry(id).version == block.version) {
       touch_entry(stripe, id, block.stamp, false);
+      stripe.replicas[id] = std::max(stripe.replicas[id], block.replicas);
       pool_.free(block.slot);
       return Status::kExists;
     }
@@ -176,6 +182,10 @@ Status Blocks::commit(Committing block) {
   entry.num_leases = 0;
   entry.num_pins = 0;
   entry.flags = on_ssd ? Entry::kInUse | Entry::kUsedAgain : Entry::kInUse;
+  // Its source would have demoted it, so a full SSD tier admits it too.
+  if (block.copied_at != 0) entry.flags |= Entry::kUsedAgain;
+  if (block.hot) entry.flags |= Entry::kHotCopy;
+  stripe.replicas[id] = block.replicas;
   entry.size_class = shape_of(block.length).size_class;
   entry.set_parts(block.parts);
   if (!block.text.empty()) stripe.texts.emplace(id, std::move(block.text));
@@ -190,6 +200,7 @@ Status Blocks::commit(Committing block) {
   num_evictable_.fetch_add(1, std::memory_order_relaxed);
   block.space->blocks.fetch_add(1, std::memory_order_relaxed);
   block.space->bytes.fetch_add(static_cast<int64_t>(block.length), std::memory_order_relaxed);
+  if (block.hot) hot_bytes_.fetch_add(block.length, std::memory_order_relaxed);
   counters_.commits.fetch_add(1, std::memory_order_relaxed);
   return Status::kOk;
 }
@@ -271,6 +282,7 @@ bool Blocks::touch(const BlockKey& key, uint64_t hashed, const Namespace& space,
   }
   const auto on_ssd = ref_ssd(stripe, hashed, key, space);
   if (on_ssd) ssd_->use(*on_ssd);
+  if (on_ssd) ssd_->note_use(*on_ssd, stamp, 1);
   return on_ssd.has_value();
 }
 
@@ -301,6 +313,7 @@ bool Blocks::remove(const BlockKey& key, const Namespace& space) {
   const uint64_t hashed = hash(key);
   Stripe& stripe = stripe_of(hashed);
   const std::lock_guard lock(stripe.mutex);
+  if (options_.clock_start) stripe.removed.add(hashed, batch_.load(std::memory_order_relaxed));
   const bool on_ssd = erase_from_ssd(stripe, hashed, key, space);
   const uint32_t id = find(stripe, hashed, key, space);
   if (id != kNotHere) {
@@ -363,8 +376,13 @@ void Blocks::drop(Stripe& stripe, uint32_t id, Reason reason) {
   const int64_t at = stripe.find(hash(entry.key), [&](uint32_t other) { return other == id; });
   require(at >= 0, "an entry leaves the table once");
   stripe.erase(static_cast<uint32_t>(at), hash_of);
-  const bool stays =
-      ssd_ != nullptr && ref_ssd(stripe, hash(entry.key), entry.key, namespace_of(entry));
+  const auto stays = ssd_ == nullptr
+                         ? std::nullopt
+                         : ref_ssd(stripe, hash(entry.key), entry.key, namespace_of(entry));
+  if (stays) ssd_->note_use(*stays, stripe.policy->stamp_of(id), stripe.replicas[id]);
+  if (entry.has(Entry::kHotCopy))
+    hot_bytes_.fetch_sub(segment_.header(entry.slot).length, std::memory_order_relaxed);
+  memory_full_.store(reason == Reason::kEvicted, std::memory_order_relaxed);
   stripe.note(entry.key, stays ? Tier::kDisk : Tier::kNone);
   if (!entry.busy()) num_evictable_.fetch_sub(1, std::memory_order_relaxed);
   if (entry.pinned()) num_pinned_.fetch_sub(1, std::memory_order_relaxed);

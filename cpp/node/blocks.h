@@ -35,6 +35,7 @@
 #include "node/policy.h"
 #include "values/status.h"
 #include "values/types.h"
+#include "wire/wire_copies.h"
 
 namespace kvstore {
 
@@ -79,6 +80,20 @@ struct Committing {
   std::string text;  // of a text key, else empty
   PartSizeId part_size = 0;
   std::optional<DiskRef> from = std::nullopt;  // It is promoted from here, if it is still here.
+  uint8_t replicas = 1;                        // wanted in the cluster
+  uint64_t copied_at = 0;  // For a copy from another node: the batch at which it was asked for.
+  bool hot = false;        // It counts against the share of hot copies.
+};
+
+// A copy is committed within this time after it was asked for, or never.
+inline constexpr Nanos kCopyLifetime = 30'000 * kMillisecond;
+
+// A block on its way to another node.
+struct LentBlock {
+  wire::CopiedBlock about;
+  EntryRef entry = kNoEntry;  // It is under a lease, unless it is on the SSD.
+  Extents extents;
+  std::optional<DiskFound> on_ssd;
 };
 
 // What eviction may do for a put.
@@ -111,6 +126,9 @@ class Blocks {
         0;  // free slots kept per size in use; 0: chosen by size (see reserve_for)
     bool log_evictions = false;  // keep the keys of evicted blocks for take_evicted()
     PolicyKind policy = PolicyKind::kLru;
+    // In a cluster: when the node started. Its batches then follow the clock, one a microsecond,
+    // so that ages mean the same on every node.
+    std::optional<Nanos> clock_start = std::nullopt;
   };
   Blocks(Segment& segment, Pool& pool, const Options& options, Regions* ssd = nullptr);
   ~Blocks();
@@ -127,7 +145,7 @@ class Blocks {
   std::vector<Listed> list(const Namespace& space) const;
 
   // A number larger than every one before: the batch part of a stamp.
-  uint64_t next_batch() { return batch_.fetch_add(1, std::memory_order_relaxed); }
+  uint64_t next_batch(Nanos now = 0);
 
   // ---- put: reserve → write → commit | abort
   // kExists (and touched), kStale, kOk with a granted slot, or kOutOfSpace. Evicts for room within
@@ -230,6 +248,24 @@ class Blocks {
   // now.
   std::vector<std::pair<std::string, uint32_t>> namespace_news(uint64_t* seen) const;
 
+  // ---- a cluster's pool (copies.cc)
+  NodeLoad load(Nanos now) const;
+  void want_replicas(const BlockKey& key, const Namespace& space, uint8_t replicas);  // at least
+  // The blocks that want more than one replica, those in memory, or all; the youngest first.
+  enum class Scope : uint8_t { kReplicated, kMemory, kAll };
+  std::vector<wire::Offer> offers(Scope scope, Nanos now) const;
+  // Adds the block of every namespace that has this key, without touching it.
+  void lend(const BlockKey& key, Nanos now, std::vector<LentBlock>* lent);
+  void end_loan(const LentBlock& lent);
+  bool holds_in_memory(const BlockKey& key) const;  // in any namespace
+  bool removed_lately(const BlockKey& key, Nanos now) const;
+  // A copy keeps its age, so it evicts only what is older.
+  std::optional<Pool::Taken> reserve_copy(const wire::CopiedBlock& block, Nanos now);
+  // As commit(); kMiss if the key was removed lately. REQUIRES: within kCopyLifetime of `asked_at`.
+  Status commit_copy(const wire::CopiedBlock& block, SlotId slot, bool hot, Nanos asked_at);
+  void abort_copy(SlotId slot);
+  uint64_t hot_bytes() const { return hot_bytes_.load(std::memory_order_relaxed); }
+
   // ---- room
   // While memory is still being populated nothing is evicted: more room is on its way.
   void set_growing(bool growing) { growing_.store(growing); }
@@ -318,6 +354,10 @@ class Blocks {
   void report_ssd(const Stripe& stripe, std::vector<BlockEvent>* events) const;
   Namespace& namespace_of(const Entry& entry) const;
   Namespace* find_namespace(const std::string& digest) const;  // null: never mentioned
+  // copies.cc
+  Nanos age_of(Stamp stamp, Nanos now) const;
+  static Stamp stamp_of(const wire::CopiedBlock& block, Nanos now);
+  std::vector<const Namespace*> all_namespaces() const;
   // scrub.cc
   bool bytes_match(const Extents& extents, uint64_t length, uint64_t part_bytes,
                    std::span<const uint32_t> parts) const;
@@ -352,6 +392,10 @@ class Blocks {
   std::atomic<int64_t> held_bytes_{0};  // of blocks under lease or pin
   std::atomic<uint64_t> num_leased_{0};
   std::atomic<uint64_t> num_pinned_{0};
+  std::atomic<uint64_t> num_lent_{0}, num_arriving_{0};  // leases and slots of copies
+  std::atomic<uint64_t> hot_bytes_{0};
+  std::atomic<bool> memory_full_{false};     // It has evicted since the last removal.
+  std::atomic<Stamp> ssd_victim_{kNoStamp};  // of the region that went last, since the last clear
   BlockCounters counters_;
   // Of each class, list of the policy and stripe the oldest stamp, published under the stripe's
   // lock, read without it.

@@ -70,9 +70,9 @@ bool Blocks::commit_promoted(const DiskFound& found, SlotId slot, const Namespac
     return false;
   }
   try {
-    const Status status =
-        commit({record.key, find_namespace(space.digest), record.version, slot, record.length,
-                stamp, Checksums(record.parts), record.text, *part_size_id, found.ref});
+    const Status status = commit({record.key, find_namespace(space.digest), record.version, slot,
+                                  record.length, stamp, Checksums(record.parts), record.text,
+                                  *part_size_id, found.ref, record.replicas});
     return status == Status::kOk || status == Status::kExists;
   } catch (const std::bad_alloc&) {
     pool_.free(slot);  // the table has no memory for it
@@ -142,7 +142,9 @@ DiskRecord Blocks::record_of(const Stripe& stripe, uint32_t id, const Namespace&
           segment_.header(entry.slot).length,
           part_sizes_[entry.part_size()].load(),
           {entry.parts().begin(), entry.parts().end()},
-          text == stripe.texts.end() ? std::string() : text->second};
+          text == stripe.texts.end() ? std::string() : text->second,
+          stripe.policy->stamp_of(id),
+          stripe.replicas[id]};
 }
 
 void Blocks::enter_ssd(Stripe& stripe, uint64_t hashed, const Namespace& space, DiskRef ref,
@@ -245,13 +247,16 @@ void Blocks::clear_ssd(Stripe& stripe, const Namespace& space) {
 
 void Blocks::empty_region(const Regions::Leaving& leaving, Nanos deadline) {
   write_again(leaving.used, deadline);
+  Stamp victim = kNoStamp;
   for (const DiskRef ref : leaving.blocks) {
     const auto found = ssd_->find(ref);
     if (!found) continue;
+    victim = std::min(victim, found->record.used);
     Stripe& stripe = stripe_of(hash(found->record.key));
     const std::lock_guard lock(stripe.mutex);
     leave_ssd(stripe, ref, found->record, true);
   }
+  if (victim != kNoStamp) ssd_victim_.store(victim);
   ssd_->forget(leaving.region);
 }
 

@@ -298,13 +298,14 @@ std::string Blocks::audit(uint64_t grants, uint64_t leases) const {
     if (!problem.empty()) return problem;
   }
   if (census.leases != num_leased()) return "leases are miscounted";
-  if (census.leases != leases) return "table and sessions differ in leases";
+  if (census.leases != leases + num_lent_.load()) return "table and sessions differ in leases";
   if (census.pinned != num_pinned()) return "pins are miscounted";
   if (census.evictable != num_evictable()) return "evictable blocks are miscounted";
   for (uint32_t frame = 0; frame < segment_.num_frames(); ++frame) {
     if (census.held_in[frame] != frames_[frame].held.load())
       return "a frame's held blocks are miscounted";
   }
+  grants += num_arriving_.load();
   const uint64_t taken = pool_.usage().slots;
   if (census.slots + grants != taken) {
     return "table and grants hold " + std::to_string(census.slots + grants) +

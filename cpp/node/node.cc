@@ -49,7 +49,8 @@ Node::Node(std::unique_ptr<Segment> segment, std::unique_ptr<Regions> ssd,
       ssd_(std::move(ssd)),
       pool_(*segment_),
       blocks_(*segment_, pool_,
-              {random_id().high, options.reserve_blocks, options.log_evictions, options.policy},
+              {random_id().high, options.reserve_blocks, options.log_evictions, options.policy,
+               options.in_cluster ? std::optional(monotonic_now()) : std::nullopt},
               ssd_.get()),
       copier_(options.copy_threads),
       grows_(options.grow) {
@@ -99,6 +100,18 @@ void Node::clear_namespace(const std::string& digest, uint32_t version) {
   const RoomChange change(*this);
   blocks_.clear(*space, version);
   room_freed();
+}
+
+// Every reply to a put and every report carries it, so it is worked out once a millisecond.
+NodeLoad Node::load() {
+  const Nanos now = monotonic_now();
+  const std::lock_guard lock(load_mutex_);
+  if (now >= load_expires_) {
+    load_ = blocks_.load(now);
+    load_expires_ = now + kMillisecond;
+  }
+  load_.draining = copies_.draining();
+  return load_;
 }
 
 std::shared_ptr<Session> Node::open_session(const std::string& namespace_digest,

@@ -22,6 +22,7 @@
 #include "memory/pool.h"
 #include "memory/segment.h"
 #include "node/blocks.h"
+#include "node/copy_state.h"
 #include "node/report.h"
 #include "node/session.h"
 #include "node/transport.h"
@@ -40,6 +41,7 @@ struct NodeOptions {
   unsigned copy_threads = 0;
   bool log_evictions = false;
   PolicyKind policy = PolicyKind::kLru;
+  bool in_cluster = false;  // It keeps its blocks' ages by the clock.
 };
 
 class RoomWait;
@@ -79,6 +81,8 @@ class Node {
   SessionLimits& limits() { return limits_; }
   Loans& loans() { return loans_; }
   ReportRounds& report_rounds() { return report_rounds_; }
+  CopyState& copies() { return copies_; }
+  NodeLoad load();
 
   // After anything that may have made room; after a put of blocks of `length` bytes.
   void room_freed();
@@ -132,6 +136,12 @@ class Node {
   Copier copier_;
   Loans loans_;
   ReportRounds report_rounds_;
+  CopyState copies_;
+
+  std::mutex load_mutex_;
+  // Guarded by load_mutex_.
+  NodeLoad load_;
+  Nanos load_expires_ = 0;
 
   mutable std::mutex mutex_;
   // Guarded by mutex_.

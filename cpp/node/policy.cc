@@ -26,7 +26,7 @@ Stamp Policy::order(Stamp stamp) const {
   if (rule_.kind != PolicyKind::kLengthAware) return stamp;
   const uint64_t batch = stamp >> kDepthBits;
   const uint64_t depth = make_stamp(0, 0) - (stamp & make_stamp(0, 0));
-  return make_stamp(batch - std::min(batch, kBatchesPerBlock * depth), depth);
+  return make_stamp(batch - std::min(batch, rule_.batches_per_block * depth), depth);
 }
 
 // The node a block goes behind (the next newer one); kNone: it is the newest.

@@ -37,6 +37,7 @@ inline Stamp make_stamp(uint64_t batch, size_t depth) {
 }
 inline constexpr Stamp kNoStamp = UINT64_MAX;
 inline constexpr uint64_t kBatchesPerBlock = 100;  // by which length_aware ages the next block
+inline constexpr uint64_t kClockedBatchesPerBlock = 100'000;  // where a batch is a microsecond
 inline constexpr uint64_t kFirstBatch = kBatchesPerBlock << kDepthBits;  // so that all can be aged
 
 enum class PolicyKind : uint8_t { kLru, kTwoQueues, kLfu, kLengthAware };
@@ -45,12 +46,14 @@ inline constexpr std::string_view kPolicies[] = {"lru", "2q", "lfu", "length_awa
 // What all stripes of a table have in common. Any thread.
 class PolicyRule {
  public:
-  explicit PolicyRule(PolicyKind of) : kind(of) {}
+  explicit PolicyRule(PolicyKind of, uint64_t aging = kBatchesPerBlock)
+      : kind(of), batches_per_block(aging) {}
   unsigned num_lists() const;
   // The list from which a block goes; if it has none, the next ones in turn.
   unsigned first(SizeClass size_class) const;
 
   const PolicyKind kind;
+  const uint64_t batches_per_block;
 
  private:
   friend class Policy;

@@ -61,7 +61,7 @@ Node::Promoted Node::promote(std::span<const BlockKey> keys, const Namespace& sp
   Promoted promoted(blocks_);
   // Who is late already would take memory from others for nothing.
   if (limits.passed() || !limits.waits || !blocks_.any_on_ssd(keys, space, run)) return promoted;
-  const uint64_t batch = blocks_.next_batch();
+  const uint64_t batch = blocks_.next_batch(monotonic_now());
   std::vector<Promotion> promotions;
   std::vector<size_t> elsewhere;  // Other calls are promoting these.
   for (size_t i = 0; i < keys.size(); ++i) {

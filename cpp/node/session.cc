@@ -30,9 +30,10 @@ std::shared_ptr<GrantBatch> Session::reserve(const PutRequest& request, Nanos no
   }
   batch->version = request.version;
   batch->part_bytes = part_bytes_;
+  batch->replicas = std::max<uint8_t>(1, request.replicas);
   batch->parent_held = request.skip == 0;
   batch->deadline = now + limits_.grant;
-  const uint64_t number = blocks_.next_batch();
+  const uint64_t number = blocks_.next_batch(now);
   // The whole chain is touched, the part the engine already had included, the head as the youngest:
   // a parent never becomes older than its child. From the head down, so that this holds at every
   // moment too.
@@ -106,7 +107,7 @@ bool Session::reserve_more(GrantBatch& batch, bool chain, Nanos now, bool unwrit
   const std::lock_guard lock(mutex_);  // the batch is known to the session by now
   if (!grants_.contains(batch.id.high)) return false;
   // A new number: else everything used since the first try would be too young to make room.
-  const uint64_t number = blocks_.next_batch();
+  const uint64_t number = blocks_.next_batch(now);
   for (size_t depth = 0; depth < batch.skipped.size(); ++depth) {
     batch.parent_held =
         blocks_.touch(batch.skipped[depth], space_, make_stamp(number, depth), false);
@@ -127,6 +128,8 @@ bool Session::grant_items(GrantBatch& batch, bool chain, bool unwritten) {
     const Stamp limit = item.stamp >> kDepthBits << kDepthBits;
     batch.statuses[i] = blocks_.reserve(item.key, space_, batch.version, item.length, item.stamp,
                                         {limit, unwritten}, &item.taken);
+    if (batch.statuses[i] == Status::kExists && batch.replicas > 1)
+      blocks_.want_replicas(item.key, space_, batch.replicas);
     if (batch.statuses[i] != Status::kOutOfSpace) {
       any = true;
     } else if (chain) {
@@ -148,7 +151,8 @@ Status Session::commit_item(const GrantBatch& batch, GrantBatch::Item& item, Che
                            std::move(parts),
                            std::move(item.text),
                            part_size_,
-                           {}});
+                           {},
+                           batch.replicas});
   } catch (const std::bad_alloc&) {
     blocks_.abort(item.taken.slot);
     return Status::kOutOfSpace;
@@ -228,7 +232,7 @@ std::shared_ptr<LeaseBatch> Session::lookup(std::span<const BlockKey> keys, size
                                             Nanos now, bool begin_read) {
   auto batch = std::make_shared<LeaseBatch>();
   batch->reading = begin_read ? 1 : 0;
-  const uint64_t number = blocks_.next_batch();
+  const uint64_t number = blocks_.next_batch(now);
   blocks_.for_each(keys.first(skip), [&](size_t depth, uint64_t hashed) {
     blocks_.touch(keys[depth], hashed, space_, make_stamp(number, depth), false);
     return true;
@@ -308,9 +312,11 @@ bool Session::make_view(LeaseBatch& batch, bool guess) {
   return true;
 }
 
-Id Session::ticket(LeaseBatch& batch) {
+Id Session::ticket(LeaseBatch& batch, const Id& name) {
   const std::lock_guard lock(mutex_);
-  if (batch.ticket == Id{}) batch.ticket = {limits_.random(), limits_.random()};
+  if (batch.ticket == Id{}) batch.ticket = name;
+  // A cluster's client names its tickets with zeros at the end (cluster_get.cc).
+  if (batch.ticket == Id{}) batch.ticket = {limits_.random(), limits_.random() | 1};
   return batch.ticket;
 }
 

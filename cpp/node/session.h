@@ -60,6 +60,7 @@ struct GrantBatch {
   Nanos deadline = kNever;
   bool parent_held = false;  // the last block that was skipped; true if none was
   uint64_t part_bytes = 0;
+  uint8_t replicas = 1;
   std::vector<Status> statuses;
   std::vector<Item> items;
   std::vector<BlockKey> skipped;  // what the engine already had; kept while items lack room
@@ -84,8 +85,9 @@ struct PutRequest {
   uint32_t version = 0;
   bool chain =
       true;  // later blocks are useless without earlier ones: stop at the first that finds no room
-  Id attempt{};        // its name; zero: the session chooses one
-  std::string node{};  // of a cluster: the address of the one to ask first
+  Id attempt{};          // its name; zero: the session chooses one
+  std::string node{};    // of a cluster: the address of the one to ask first
+  uint8_t replicas = 1;  // that the cluster is to keep of each block
 };
 
 // Blocks under lease. Items are constant; `reading` and `ended` are guarded by the session.
@@ -157,7 +159,7 @@ class Session {
   // Copying leases become views, within the bound; false if it is reached or the lease is gone. A
   // guess that views will be wanted takes no more than half of it.
   bool make_view(LeaseBatch& batch, bool guess = false);
-  Id ticket(LeaseBatch& batch);
+  Id ticket(LeaseBatch& batch, const Id& name = {});  // A name of zero is drawn here.
   // Leases of the same blocks for another session, if this one has issued `ticket` and still holds
   // it.
   std::shared_ptr<LeaseBatch> find_ticket(const Id& ticket);

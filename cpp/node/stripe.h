@@ -11,6 +11,7 @@
 #include <span>
 #include <string>
 #include <unordered_map>
+#include <unordered_set>
 #include <vector>
 
 #include "node/blocks.h"
@@ -41,6 +42,7 @@ struct Blocks::Entry {
       4;  // met while busy by eviction; not in the policy until idle again
   static constexpr uint8_t kKept = 8;        // pinned by nobody in particular
   static constexpr uint8_t kUsedAgain = 16;  // since it came
+  static constexpr uint8_t kHotCopy = 32;    // It came as a further replica of a hot block.
 
   NamespaceId name_space() const { return layout >> kPartSizeBits; }
   PartSizeId part_size() const { return layout & ((1U << kPartSizeBits) - 1); }
@@ -144,6 +146,7 @@ struct Blocks::Stripe {
   GrowingArray<Entry*> chunks;     // in the table's slabs
   uint32_t num_entries = 0;        // ids handed out so far
   std::vector<uint32_t> vacant;
+  std::vector<uint8_t> replicas;  // wanted in the cluster, by id
   std::unordered_map<uint32_t, std::string> texts;
   std::unordered_map<uint64_t, DiskRef> on_ssd;  // blocks of the SSD tier, by a hash (demote.cc)
   // Open addressing: 8 bits of the hash beside 24 bits of entry id, so that most misses cost one
@@ -151,6 +154,17 @@ struct Blocks::Stripe {
   GrowingArray<uint32_t> index;
   uint32_t num_indexed = 0;
   std::atomic<uint32_t> moves{0};  // of the index; odd while it is changed
+
+  // The keys that were removed lately, by hash. A copy must not bring them back (copies.cc).
+  struct Tombstones {
+    static constexpr uint64_t kLife = 2 * kCopyLifetime / 1'000;  // in batches of a clock
+    void add(uint64_t hash, uint64_t batch);
+    bool has(uint64_t hash, uint64_t batch) const;
+    std::unordered_set<uint64_t> young, old;
+    uint64_t young_since = 0, young_until = 0, old_until = 0;
+    uint64_t all_until = 0;  // Too many were removed, so every key counts as one.
+  };
+  Tombstones removed;
 
   static constexpr size_t kEventsMax = 16384;  // then the stripe is told whole
   void note(const BlockKey& key, Tier tier) {

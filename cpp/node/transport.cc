@@ -24,6 +24,7 @@ void append(PutOutcome chunk, PutOutcome* all) {
   all->visible &= chunk.visible;
   all->replicas = std::min(all->replicas, chunk.replicas);
   if (all->message.empty()) all->message = std::move(chunk.message);
+  if (chunk.load.known) all->load = chunk.load;
   if (!chunk.node.empty()) all->node = std::move(chunk.node);
 }
 
@@ -69,6 +70,11 @@ PutOutcome Transport::write_and_commit(GrantBatch& grants, const std::vector<Blo
                                        const CallLimits& limits) {
   const Status written = write(grants, blocks, {}, limits);
   return commit(grants, grants.num_kept(written), written);
+}
+
+size_t Transport::replicate(std::span<const BlockKey>, const std::string&, const CallLimits&) {
+  throw std::system_error(std::make_error_code(std::errc::operation_not_supported),
+                          "only a cluster replicates; connect to the address of a kvstore master");
 }
 
 // ---- calls in chunks ---------------------------------------------------------------------------

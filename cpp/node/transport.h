@@ -108,6 +108,7 @@ struct PutOutcome {
   uint32_t replicas = 1;       // nodes that hold each of them, at least
   std::string device_error{};  // the GPU that has the blocks' memory failed
   std::string node{};          // in a cluster: the address of the node that took the first copy
+  NodeLoad load{};             // of a node in another process, after the put
   // What was not done was cancelled, whatever it was waiting for.
   void cancel_rest() {
     std::ranges::replace(statuses, Status::kOutOfSpace, Status::kCancelled);
@@ -218,6 +219,10 @@ class Transport {
   virtual UsageReport usage() = 0;
   virtual std::string audit() = 0;
   virtual bool settle(Nanos deadline) = 0;
+  // Of a cluster: has the blocks copied to the node at this address, or without one until they have
+  // their replicas, and waits until the deadline. Returns how many are there then.
+  virtual size_t replicate(std::span<const BlockKey> keys, const std::string& node,
+                           const CallLimits& limits);
   virtual std::vector<BlockKey> take_evicted() { return {}; }
 
   virtual void wake() {}  // calls that sleep for long look at `cancelled` again

@@ -249,7 +249,8 @@ size_t LocalTransport::apply(KeyOperation operation, std::span<const BlockKey> k
   const RoomChange change(*node_);
   Blocks& blocks = node_->blocks();
   const Namespace& space = session_->space();
-  const uint64_t batch = operation == KeyOperation::kTouch ? blocks.next_batch() : 0;
+  // A removal takes a batch too, which dates its tombstones.
+  const uint64_t batch = operation <= KeyOperation::kTouch ? blocks.next_batch(monotonic_now()) : 0;
   const bool promotes = operation == KeyOperation::kPin || operation == KeyOperation::kKeep ||
                         operation == KeyOperation::kPrefetch;
   const CallLimits limits{monotonic_now() + kDiskPatience};

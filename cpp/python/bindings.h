@@ -141,6 +141,7 @@ pybind11::bytes to_bytes(const std::vector<Status>& statuses);
 pybind11::tuple to_python(const PutOutcome& outcome);
 pybind11::object to_python(const std::optional<Matched>& matched);
 pybind11::tuple to_python(const GetOutcome& outcome, const std::vector<BlockMemory>& blocks);
+pybind11::dict to_python(const wire::NodeState& state);
 void check_fork(pid_t owner);
 
 // Memory lent to a call. Raises BufferBusy.

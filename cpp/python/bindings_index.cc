@@ -62,14 +62,10 @@ void take_node(const std::string& address, const wire::UsageIs& usage, wire::Nod
 
 // What a master says of its cluster, for whoever looks at it; or a node of itself.
 py::tuple nodes_at(const std::string& master, const std::string& token, int64_t timeout_ns) {
-  Link::Wanted wanted;
   std::string error;
   const auto address = Address::parse(master, &error);
   if (!address) raise_error("InvalidArgument", error);
-  wanted.address = *address;
-  wanted.token = token;
-  wanted.hello.record = "look";
-  wanted.hello.part_bytes = 1;
+  const Link::Wanted wanted = Link::without_namespace(*address, token);
   wire::NodesAre answer;
   const Interruptible here;
   wire::UsageIs usage;
@@ -86,7 +82,9 @@ py::tuple nodes_at(const std::string& master, const std::string& token, int64_t 
   if (!usage.counts.empty()) take_node(master, usage, &answer);
   py::list nodes;
   for (const wire::ClusterNode& node : answer.nodes) {
-    py::dict fields;
+    const auto at = std::ranges::find(answer.states, node.number, &wire::NodeState::number);
+    const wire::NodeState state = at == answer.states.end() ? wire::NodeState{} : *at;
+    py::dict fields = to_python(state);
     fields["number"] = node.number;
     fields["address"] = shown(node.address);
     fields["host"] = shown(node.host);
@@ -97,7 +95,7 @@ py::tuple nodes_at(const std::string& master, const std::string& token, int64_t 
     fields["hits"] = node.counts.hits;
     fields["disk_bytes"] = node.counts.disk_bytes;
     fields["disk"] = node.counts.disk_id == 0 ? "none" : node.counts.disk_on ? "on" : "off";
-    fields["suspect"] = node.suspect;
+    fields["suspect"] = node.suspect && !state.load.draining;
     nodes.append(fields);
   }
   py::dict sums;
@@ -135,14 +133,16 @@ using DirectoryClass = py::class_<Directory, std::shared_ptr<Directory>>;
 
 void bind_members(DirectoryClass& directory) {
   directory
-      .def(py::init(
-               [](uint64_t seed) { return std::make_shared<Directory>(seed, monotonic_now()); }),
-           py::arg("seed"))
+      .def(py::init([](uint64_t seed, int64_t repair_ns) {
+             return std::make_shared<Directory>(seed, monotonic_now(), repair_ns);
+           }),
+           py::arg("seed"), py::arg("repair_ns") = Planner::kRepairAfter)
       .def(
           "admit",
           [](Directory& self, uint32_t number, uint64_t epoch, const std::string& address,
-             const std::string& host, uint64_t capacity_bytes,
-             bool suspect) { self.admit({number, epoch, address, host, capacity_bytes, suspect}); },
+             const std::string& host, uint64_t capacity_bytes, bool suspect) {
+            self.admit({number, epoch, address, host, capacity_bytes, suspect}, monotonic_now());
+          },
           py::arg("number"), py::arg("epoch"), py::arg("address"), py::arg("host"),
           py::arg("capacity_bytes"), py::arg("suspect"))
       .def("forget", &Directory::forget, py::arg("number"))
@@ -173,6 +173,44 @@ void bind_members(DirectoryClass& directory) {
             return self.hear(node, {used_bytes, blocks, 0, 0, 0}, monotonic_now());
           },
           py::arg("node"), py::arg("used_bytes"), py::arg("blocks"));
+}
+
+void bind_copies(DirectoryClass& directory) {
+  directory.def("plan", [](Directory& self) { self.planner().tick(monotonic_now()); })
+      .def("states",
+           [](const Directory& self) {
+             py::dict states;
+             for (const wire::NodeState& state : self.states())
+               states[py::int_(state.number)] = to_python(state);
+             return states;
+           })
+      .def(
+          "replicate",
+          [](Directory& self, const py::bytes& keys, std::string node, uint8_t replicas) {
+            const wire::Replicate request{keys_in(keys), std::move(node), replicas};
+            const auto answer =
+                without_gil_if(true, [&] { return self.planner().replicate(request); });
+            return std::pair(answer.ordered, answer.refusal);
+          },
+          py::arg("keys"), py::arg("node"), py::arg("replicas"));
+}
+
+// A node is (epoch, capacity_bytes, host, suspect); its load is (age in seconds, free bytes) or None.
+using DescribedNode = std::tuple<uint64_t, uint64_t, std::string, bool>;
+using DescribedLoad = std::optional<std::pair<double, uint64_t>>;
+std::vector<size_t> place_key(const py::bytes& key, const std::vector<DescribedNode>& nodes,
+                              const std::string& host, const std::vector<DescribedLoad>& loads) {
+  const std::vector<BlockKey> keys = keys_in(key);
+  if (keys.size() != 1) raise_error("InvalidArgument", "a placement is for one key");
+  std::vector<Candidate> candidates;
+  candidates.reserve(nodes.size());
+  for (const auto& [epoch, bytes, at, suspect] : nodes) {
+    const DescribedLoad load =
+        candidates.size() < loads.size() ? loads[candidates.size()] : std::nullopt;
+    candidates.push_back({epoch, bytes, host_id(at), suspect});
+    if (load) candidates.back().load = {true, static_cast<Nanos>(load->first * 1e9), load->second};
+  }
+  return place(keys.front(), candidates, host_id(host));
 }
 
 void bind_blocks(DirectoryClass& directory) {
@@ -240,23 +278,29 @@ void bind_blocks(DirectoryClass& directory) {
 
 }  // namespace
 
+// A node of wire 1 has no age.
+py::dict to_python(const wire::NodeState& state) {
+  py::dict fields, copied;
+  const double age_s = static_cast<double>(state.load.eviction_age) / 1e9;
+  fields["eviction_age_s"] = state.load.known ? std::optional(age_s) : std::nullopt;
+  fields["free_bytes"] = state.load.free_bytes;
+  fields["draining"] = state.load.draining;
+  fields["short_blocks"] = state.short_blocks;
+  for (size_t i = 0; i < wire::kCopyReasons; ++i)
+    copied[wire::kCopyReasonNames[i]] = state.copied_bytes[i];
+  fields["copied_bytes"] = copied;
+  return fields;
+}
+
 void bind_index(py::module_& m) {
   m.def("nodes_at", &nodes_at, py::arg("master"), py::arg("token"), py::arg("timeout_ns"));
-  using Described = std::tuple<uint64_t, uint64_t, std::string, bool>;
-  m.def("place",
-        [](const py::bytes& key, const std::vector<Described>& nodes, const std::string& host) {
-          const std::vector<BlockKey> keys = keys_in(key);
-          if (keys.size() != 1) raise_error("InvalidArgument", "a placement is for one key");
-          std::vector<Candidate> candidates;
-          candidates.reserve(nodes.size());
-          for (const auto& [epoch, bytes, at, suspect] : nodes)
-            candidates.push_back({epoch, bytes, at, suspect});
-          return place(keys.front(), candidates, host);
-        });
+  m.def("place", &place_key, py::arg("key"), py::arg("nodes"), py::arg("host"),
+        py::arg("loads") = std::vector<DescribedLoad>());
   m.attr("INDEX_TABLES") = Index::kTables;
   bind_follower(m);
   DirectoryClass directory(m, "Directory");
   bind_members(directory);
+  bind_copies(directory);
   bind_blocks(directory);
 }
 

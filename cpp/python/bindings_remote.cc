@@ -27,7 +27,8 @@ std::shared_ptr<Store> connect_store(const std::string& address, const std::stri
                                      const std::string& record, uint64_t part_bytes,
                                      const std::string& transport, unsigned connections,
                                      unsigned copy_threads, int64_t timeout_ns,
-                                     int64_t match_timeout_ns, bool wait, unsigned replicas) {
+                                     int64_t match_timeout_ns, bool wait, unsigned replicas,
+                                     bool local) {
   ClientOptions options;
   options.address = to_address(address);
   options.token = token;
@@ -38,6 +39,7 @@ std::shared_ptr<Store> connect_store(const std::string& address, const std::stri
   options.locate = match_timeout_ns;
   options.wait = wait;
   options.replicas = replicas;
+  options.placement = local ? Placement::kLocal : Placement::kAge;
   if (transport == "shm") {
     options.path = PathKind::kShm;
   } else if (transport == "tcp") {
@@ -61,6 +63,37 @@ std::shared_ptr<Store> connect_store(const std::string& address, const std::stri
   if (store == nullptr)
     raise_error(failed == Io::kRefused ? "NodeRefused" : "NodeUnavailable", error);
   return std::make_shared<Store>(std::move(store));
+}
+
+// Returns the stage by name, and the blocks moved, left, and held only there.
+py::tuple drain_to_python(const wire::DrainProgress& progress) {
+  static constexpr const char* kStages[] = {"none", "running", "done", "no destination",
+                                            "no master"};
+  return py::make_tuple(kStages[static_cast<size_t>(progress.stage)], progress.moved, progress.left,
+                        progress.only_here);
+}
+
+py::tuple drain_at(const std::string& node, const std::string& token, const std::string& action,
+                   int64_t timeout_ns) {
+  using Action = wire::Drain::Action;
+  const wire::Drain message{action == "begin"    ? Action::kBegin
+                            : action == "cancel" ? Action::kCancel
+                                                 : Action::kLook};
+  const Link::Wanted wanted = Link::without_namespace(to_address(node), token);
+  const Patience patience{deadline_after(timeout_ns), nullptr, nullptr};
+  Io failed = Io::kDone;
+  std::string error;
+  const auto link =
+      without_gil_if(true, [&] { return Link::open(wanted, patience, &failed, &error); });
+  if (link == nullptr)
+    raise_error(failed == Io::kRefused ? "NodeRefused" : "NodeUnavailable", error);
+  if (link->welcome().master)
+    raise_error("InvalidArgument", node + " is a master; name a node, as kvstore stat lists them");
+  if (link->version() < 2) raise_error("NodeRefused", node + " speaks wire 1, which cannot drain");
+  wire::Draining answer;
+  if (without_gil_if(true, [&] { return link->ask(message, &answer, patience); }) != Io::kDone)
+    raise_error("NodeUnavailable", node + ": no answer in time");
+  return drain_to_python(answer.progress);
 }
 
 OpenService open_node(const std::shared_ptr<Node>& node, bool ucx) {
@@ -145,10 +178,13 @@ class ServerHandle {
     });
   }
   // A node's: what it holds is told to that master from now on.
-  void report_to(const std::string& master, const std::string& token, const std::string& address) {
-    Reporter::Options options{to_address(master), token, {}};
-    options.self.epoch = epoch();
-    options.self.address = address;
+  void report_to(const std::string& master, const std::string& token, const std::string& advertise,
+                 uint64_t copy_rate, double hot_fraction) {
+    Reporter::Options options{to_address(master), token,     epoch(),     server().addresses(),
+                              advertise,          copy_rate, hot_fraction};
+    std::erase_if(options.listen, [](const Address& bound) { return bound.local(); });
+    if (options.listen.empty())
+      raise_error("InvalidArgument", "a node of a cluster needs an address");
     Server& telling = server();
     reporter_ = std::shared_ptr<Reporter>(
         new Reporter(
@@ -158,6 +194,17 @@ class ServerHandle {
             },
             [&telling] { telling.look_again(); }),
         ForkAware{pid_});
+  }
+  py::tuple drain(int64_t timeout_ns) {
+    check_fork(pid_);
+    if (reporter_ == nullptr)
+      return drain_to_python(wire::DrainProgress{wire::DrainStage::kNoMaster});
+    return drain_to_python(
+        without_gil_if(true, [&] { return reporter_->drain(deadline_after(timeout_ns)); }));
+  }
+  py::dict pool_state() const {
+    check_fork(pid_);
+    return to_python(wire::NodeState{0, node_->load(), {}, node_->copies().copied_bytes()});
   }
 
  private:
@@ -203,10 +250,19 @@ void bind_remote(py::module_& m, StoreClass& store) {
   store.def("transport", &Store::way).def("reason", [](Store& self) {
     return Store::Call(self)->reason();
   });
+  store.def("replicate",
+            [](Store& self, const py::buffer& keys, const std::string& node, int64_t timeout_ns) {
+              const Store::Call call(self);
+              const std::vector<BlockKey> named = to_keys(keys);
+              return without_gil_if(
+                  true, [&] { return call->replicate(named, node, self.limits_for(timeout_ns)); });
+            });
   m.def("connect", &connect_store, py::arg("address"), py::arg("token"), py::arg("record"),
         py::arg("part_bytes"), py::arg("transport"), py::arg("connections"),
         py::arg("copy_threads"), py::arg("timeout_ns"), py::arg("match_timeout_ns"),
-        py::arg("wait"), py::arg("replicas"));
+        py::arg("wait"), py::arg("replicas"), py::arg("local") = false);
+  m.def("drain_at", &drain_at, py::arg("node"), py::arg("token"), py::arg("action"),
+        py::arg("timeout_ns"));
   py::class_<ServerHandle>(m, "Server")
       .def(py::init<std::shared_ptr<Node>, const std::vector<std::string>&, const std::string&,
                     const std::string&, unsigned, uint32_t, bool, int64_t, int64_t>(),
@@ -217,7 +273,9 @@ void bind_remote(py::module_& m, StoreClass& store) {
                     const std::string&>(),
            py::arg("directory"), py::kw_only(), py::arg("listen"), py::arg("token"))
       .def("report_to", &ServerHandle::report_to, py::arg("master"), py::arg("token"),
-           py::arg("address"))
+           py::arg("advertise"), py::arg("copy_rate") = 0, py::arg("hot_fraction") = 0.0)
+      .def("drain", &ServerHandle::drain, py::arg("timeout_ns"))
+      .def("pool_state", &ServerHandle::pool_state)
       .def("addresses", &ServerHandle::addresses)
       .def("epoch", &ServerHandle::epoch)
       .def("event_fd", &ServerHandle::event_fd)

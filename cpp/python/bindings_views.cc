@@ -326,9 +326,10 @@ std::shared_ptr<Leases> redeem(const std::shared_ptr<Store>& store, const std::s
 std::shared_ptr<Grants> reserve(const std::shared_ptr<Store>& store, const py::buffer& keys,
                                 const std::vector<uint64_t>& lengths, size_t skip, bool chain,
                                 uint32_t version, const std::vector<std::string>& texts,
-                                int64_t timeout_ns) {
+                                int64_t timeout_ns, const std::string& node) {
   const Store::Call call(*store);
-  const PutArguments put(*call.transport(), keys, lengths, skip, chain, version, texts);
+  PutArguments put(*call.transport(), keys, lengths, skip, chain, version, texts);
+  put.request.node = node;
   const CallLimits limits = store->limits_for(timeout_ns);
   const auto batch =
       without_gil_if(store->gives_up_lock(0), [&] { return call->reserve(put.request, limits); });

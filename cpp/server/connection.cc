@@ -157,7 +157,7 @@ Connection::Step Connection::take_message(Nanos now, uint64_t* turn) {
     header_ =
         wire::decode_header(waiting().first<wire::kHeaderBytes>(),
                             stage_ == Stage::kReady ? wire::kBodyBytesMax : wire::kHelloBytesMax);
-    if (!header_) {
+    if (!header_ || wire::first_version(header_->type) > version_) {
       refuse_as(wire::Why::kProtocol, "not a message of this protocol");
       return Step::kOn;
     }
@@ -165,7 +165,8 @@ Connection::Step Connection::take_message(Nanos now, uint64_t* turn) {
   }
   const size_t whole = wire::kHeaderBytes + header_->body_bytes;
   if (waiting().size() < whole) return receive(turn);
-  const wire::FrameHeader header = *header_;
+  wire::FrameHeader header = *header_;
+  header.version = version_;
   header_.reset();
   at_rest();
   handle(header, waiting().subspan(wire::kHeaderBytes, header.body_bytes), now);
@@ -245,7 +246,7 @@ void Connection::handle_hello(std::span<const uint8_t> body) {
     return;
   }
   hello_ = std::move(*hello);
-  challenge_.version = std::min(hello_.version_max, wire::kVersionMax);
+  challenge_.version = version_ = std::min(hello_.version_max, wire::kVersionMax);
   challenge_.epoch = parts_.epoch;
   random_bytes(challenge_.nonce);
   challenge_.proof = wire::prove(parts_.token, true, hello_, challenge_);
@@ -349,6 +350,7 @@ void Connection::send(Reply reply) {
     if (reply.sent) reply.sent();
     reply = refuse(wire::Why::kTooMany, "an answer beyond 64 MiB; ask for fewer blocks at once");
   }
+  if (version_ < 2) reply.body.resize(reply.wire1_bytes);
   Sending& sending = sending_.emplace();
   uint64_t payload_bytes = 0;
   for (const auto piece : reply.payload) payload_bytes += piece.size();

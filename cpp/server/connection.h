@@ -108,6 +108,7 @@ class Connection {
   Nanos now_ = 0;         // of this advance()
   bool stopping_ = false;
   bool control_ = false;
+  uint16_t version_ = 1;  // of the wire, from the hello on
   wire::Hello hello_;
   wire::Challenge challenge_;
   std::shared_ptr<Peer> peer_;

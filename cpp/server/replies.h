@@ -31,6 +31,7 @@ inline Outcome refused(const std::string& message) {
 struct Arrival {
   Nanos now;
   uint64_t payload_bytes;
+  uint16_t version;  // of the wire
 };
 
 inline Outcome on_another_thread(std::function<Outcome()> work) {
@@ -45,6 +46,10 @@ std::shared_ptr<Reader> make_reader(std::shared_ptr<Exposure> node);
 bool sees_slots(const RequestContext& context);  // where they are: it copies by itself
 Outcome serve_reach(const RequestContext& context, const wire::Reach& message);
 Outcome serve_fetch(const RequestContext& context, const wire::Fetch& message);
+
+// Copies between nodes (requests_copy.cc)
+Outcome serve_pull(const RequestContext& context, wire::Pull message);
+Outcome serve_drain(const RequestContext& context, const wire::Drain& message);
 
 // put (requests_put.cc)
 // The sink of a write, or its refusal. `payload_bytes`: as many as its ranges, if known.

@@ -27,6 +27,17 @@ Outcome too_many_parts() {
   return refused("more parts than one answer holds; ask for fewer blocks at once");
 }
 
+// Blocks that another host reads again and again get a replica there.
+void count_reads(Node& node, std::span<const BlockKey> keys, const LeaseBatch& leases,
+                 uint64_t reader) {
+  if (!node.copies().is_remote(reader)) return;
+  const Nanos now = monotonic_now();
+  for (size_t i = 0; i < leases.items.size(); ++i) {
+    if (const auto& item = leases.items[i])
+      node.copies().count_read(keys[i], item->length, reader, now);
+  }
+}
+
 Reply leased(const RequestContext& context, const LeaseBatch& leases) {
   wire::Leased message;
   message.lease = leases.id;
@@ -69,6 +80,8 @@ Outcome hand_over(const RequestContext& context, LeaseBatch& leases, bool view) 
 
 Outcome lookup_until(const RequestContext& context, const wire::Lookup& message, Nanos deadline) {
   const auto leases = context.store->lookup(message.keys, message.skip, message.run, {deadline});
+  count_reads(context.store->node(), std::span(message.keys).subspan(message.skip), *leases,
+              message.reader);
   return hand_over(context, *leases, message.view);
 }
 
@@ -129,6 +142,7 @@ Outcome get_until(const RequestContext& context, const wire::Get& message, Nanos
     store.release(*leases);
     return too_many_parts();
   }
+  count_reads(store.node(), message.keys, *leases, message.reader);
   return answer(blocks_of(store, *leases, 0, message.room, {}, [context, leases] {
     LocalTransport& own = *context.store;
     own.end_read(*leases);
@@ -202,7 +216,7 @@ Outcome make_view(const RequestContext& context, const wire::MakeView& message) 
 Outcome ticket(const RequestContext& context, const wire::Ticket& message) {
   const auto leases = context.store->session().leases(message.lease);
   if (leases == nullptr) return answer_with(wire::TicketIs{});
-  return answer_with(wire::TicketIs{context.store->ticket(*leases)});
+  return answer_with(wire::TicketIs{context.store->session().ticket(*leases, message.name)});
 }
 
 Outcome complain(const RequestContext& context, const wire::Complain& message) {
@@ -221,6 +235,12 @@ Outcome complain(const RequestContext& context, const wire::Complain& message) {
 Outcome apply(const RequestContext& context, const wire::Apply& message) {
   if (message.operation > static_cast<uint8_t>(KeyOperation::kPrefetch))
     return refused("an operation that is none");
+  if (message.replicas > 1) {
+    for (const BlockKey& key : message.keys) {
+      context.store->node().blocks().want_replicas(key, context.store->session().space(),
+                                                   message.replicas);
+    }
+  }
   auto work = [context, message] {
     try {
       const size_t held =
@@ -313,7 +333,7 @@ void enter(Handlers& handlers, Outcome (*serve_one)(const RequestContext&, Argum
   using Message = std::remove_cvref_t<Argument>;
   handlers[static_cast<size_t>(Message::kType)] = [serve_one](const auto& context, auto body,
                                                               const Arrival& arrival) {
-    std::optional<Message> message = wire::decode<Message>(body);
+    std::optional<Message> message = wire::decode<Message>(body, arrival.version);
     if (!message) return refused("a body that is no message of its type");
     if constexpr (sizeof...(More) == 0) {
       return serve_one(context, std::move(*message));
@@ -398,12 +418,12 @@ Outcome serve(const RequestContext& context, const wire::FrameHeader& header,
   static const Handlers& handlers = *handlers_of(  // lives as long as any thread
       match, exists, serve_reserve, serve_reserve_more, serve_write, serve_commit, serve_put,
       lookup, redeem, get, read, release, make_view, ticket, verify, complain, apply, clear, list,
-      usage, audit, leave, settle, serve_reach, serve_fetch);
+      usage, audit, leave, settle, serve_reach, serve_fetch, serve_pull, serve_drain);
   const bool carries = header.type == wire::Type::kWrite || header.type == wire::Type::kPut;
   if (!carries && header.payload_bytes > 0) return refused("a payload where none belongs");
   const auto type = static_cast<size_t>(header.type);
   if (type >= handlers.size() || !handlers[type]) return refused("a message that is no request");
-  return handlers[type](context, body, {now, header.payload_bytes});
+  return handlers[type](context, body, {now, header.payload_bytes, header.version});
 }
 
 }  // namespace kvstore

@@ -9,11 +9,14 @@
 namespace kvstore {
 namespace {
 
-std::vector<wire::ClusterNode> nodes_of(const Directory& directory) {
+// A draining node passes as a suspect, so that clients of wire 1 use it last too.
+std::vector<wire::ClusterNode> nodes_of(const std::vector<Member>& members) {
   std::vector<wire::ClusterNode> nodes;
-  for (const Member& member : directory.members()) {
+  nodes.reserve(members.size());
+  for (const Member& member : members) {
     nodes.push_back({member.number, member.epoch, member.address, member.host,
-                     member.capacity_bytes, member.suspect, member.counts});
+                     member.capacity_bytes, member.suspect || member.state.load.draining,
+                     member.counts});
   }
   return nodes;
 }
@@ -36,14 +39,16 @@ Outcome locate(Directory& directory, const wire::Locate& message, Nanos now) {
     directory.count_match(message.keys.size(), held);
   }
   located.map_version = directory.version(now);
-  if (located.map_version != message.map_version) located.nodes = nodes_of(directory);
+  const bool changed = located.map_version != message.map_version;
+  if (changed) located.nodes = nodes_of(directory.members());
+  if (changed || message.wants_states) located.states = directory.states();
   return answer_with(located);
 }
 
 Outcome nodes(Directory& directory, const wire::Nodes&) {
   const IndexUsage usage = directory.index().usage();
-  return answer_with(wire::NodesAre{nodes_of(directory), usage.keys, usage.bytes,
-                                    directory.requested(), directory.hits()});
+  return answer_with(wire::NodesAre{nodes_of(directory.members()), usage.keys, usage.bytes,
+                                    directory.requested(), directory.hits(), directory.states()});
 }
 
 // `joined` is told the number: this client's reports are under it alone.
@@ -60,6 +65,7 @@ Outcome join(const std::shared_ptr<Directory>& directory, wire::Join message,
     const auto number = directory->joined(name);
     if (!number) return std::nullopt;
     joined->store(*number);
+    directory->planner().rejoined(*number);
     return reply_with(wire::Joined{*number});
   };
   return outcome;
@@ -67,7 +73,7 @@ Outcome join(const std::shared_ptr<Directory>& directory, wire::Join message,
 
 Outcome report(Directory& directory, const wire::Report& message, Nanos now) {
   wire::Reported reported;
-  reported.known = directory.hear(message.node, message.counts, now);
+  reported.known = directory.hear(message.node, message.counts, now, message.state);
   std::vector<StripeNews> news;
   news.reserve(message.stripes.size());
   for (const wire::StripeReport& stripe : message.stripes) {
@@ -84,6 +90,12 @@ Outcome report(Directory& directory, const wire::Report& message, Nanos now) {
   if (reported.known) directory.namespaces().hear(message.node, message.namespaces);
   reported.news_seen = message.news_seen;
   reported.namespaces = directory.namespaces().news(&reported.news_seen);
+  if (reported.known) {
+    wire::NodeState state = message.state;
+    state.number = message.node;
+    reported.copies =
+        directory.planner().exchange(state, message.copies, directory.settled(now), now);
+  }
   if (message.leaves) directory.leave(message.node);
   return answer_with(reported);
 }
@@ -100,7 +112,7 @@ class MasterService final : public Service {
     if (header.payload_bytes > 0) return refused("a payload where none belongs");
     switch (header.type) {
       case wire::Type::kLocate:
-        return with(wire::decode<wire::Locate>(body),
+        return with(wire::decode<wire::Locate>(body, header.version),
                     [&](const wire::Locate& message) { return locate(*directory_, message, now); });
       case wire::Type::kNodes:
         return with(wire::decode<wire::Nodes>(body),
@@ -110,16 +122,23 @@ class MasterService final : public Service {
           return join(directory_, std::move(message), joined_);
         });
       case wire::Type::kReport:
-        return with(wire::decode<wire::Report>(body), [&](const wire::Report& message) {
-          if (message.node == joined_->load()) return report(*directory_, message, now);
-          wire::Reported stranger;
-          stranger.known = false;
-          return answer_with(stranger);
-        });
+        return with(wire::decode<wire::Report>(body, header.version),
+                    [&](const wire::Report& message) {
+                      if (message.node == joined_->load()) return report(*directory_, message, now);
+                      wire::Reported stranger;
+                      stranger.known = false;
+                      return answer_with(stranger);
+                    });
       case wire::Type::kClear:
         return with(wire::decode<wire::Clear>(body), [&](const wire::Clear& message) {
           const auto version = directory_->namespaces().clear(digest_, message.to);
           return version ? answer_with(wire::Cleared{*version}) : refused("too many namespaces");
+        });
+      case wire::Type::kReplicate:
+        return with(wire::decode<wire::Replicate>(body), [&](wire::Replicate message) {
+          return on_another_thread([directory = directory_, message = std::move(message)] {
+            return answer_with(directory->planner().replicate(message));
+          });
         });
       default:
         return refused("a master holds no blocks; it answers where they are");

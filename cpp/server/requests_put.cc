@@ -39,7 +39,9 @@ PutRequest put_request(const wire::Reserve& message, LocalTransport& store) {
           message.texts,
           message.version == 0 ? store.version() : message.version,
           message.chain,
-          message.attempt};
+          message.attempt,
+          {},
+          message.replicas};
 }
 
 uint64_t sum(std::span<const Sink::Piece> pieces) {
@@ -218,6 +220,7 @@ Outcome put_done(const RequestContext& context, GrantBatch& grants, size_t end, 
   message.stale = outcome.stale;
   message.namespace_version = store.version();
   message.message = std::move(outcome.message);
+  message.load = store.node().load();
   return once_reported(context, std::move(message));
 }
 

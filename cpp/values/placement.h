@@ -1,15 +1,18 @@
-// Which node a new chain goes to: rendezvous hashing weighted by capacity. Each node draws a number
-// for a key; the highest has it, and the chance to be the highest is the node's share of all.
-// Threads: a pure function, any thread.
+// Which node a new chain goes to. All nodes should evict at about the same age, as one LRU would,
+// so a host keeps its puts only while its node evicts nearly as late as any other.
+//
+// Among equals, rendezvous hashing decides: each node draws a number for the key, the highest has
+// it, and the chance to be the highest is the node's share of the weights.
+// Threads: pure functions, any thread.
 #pragma once
 
 #include <algorithm>
 #include <cmath>
 #include <cstdint>
 #include <cstring>
+#include <limits>
 #include <numeric>
 #include <span>
-#include <string>
 #include <string_view>
 #include <tuple>
 #include <unordered_set>
@@ -19,7 +22,19 @@
 
 namespace kvstore {
 
-inline double draw(const BlockKey& key, uint64_t epoch, uint64_t capacity_bytes) {
+enum class Placement : uint8_t { kAge, kLocal };
+
+// A node keeps its host's puts while its eviction age is at least this share of every other's.
+inline constexpr double kAgeShare = 0.8;
+
+// The name of a host in placement and on the wire (FNV-1a). It is never zero.
+inline uint64_t host_id(std::string_view name) {
+  uint64_t hashed = 0xCBF29CE484222325ULL;
+  for (const char c : name) hashed = (hashed ^ static_cast<uint8_t>(c)) * 0x100000001B3ULL;
+  return hashed | 1;
+}
+
+inline double draw(const BlockKey& key, uint64_t epoch, double weight) {
   uint64_t mixed = epoch;
   for (size_t at = 0; at < kKeyBytes; at += 8) {
     uint64_t word;
@@ -29,32 +44,81 @@ inline double draw(const BlockKey& key, uint64_t epoch, uint64_t capacity_bytes)
     mixed ^= mixed >> 32;
   }
   const double uniform = (static_cast<double>(mixed >> 11) + 0.5) / static_cast<double>(1ULL << 53);
-  return -static_cast<double>(std::max<uint64_t>(1, capacity_bytes)) / std::log(uniform);
+  return -std::max(1.0, weight) / std::log(uniform);
 }
 
 struct Candidate {
   uint64_t epoch = 0;
   uint64_t capacity_bytes = 0;
-  std::string host;
-  bool suspect = false;
+  uint64_t host = 0;
+  bool suspect = false;  // or draining
+  NodeLoad load{};
+  bool holds = false;  // It has the blocks already, so its host counts as used.
+
+  // It is unbounded while the node has free space.
+  double age() const {
+    return load.free_bytes > 0 ? std::numeric_limits<double>::infinity()
+                               : static_cast<double>(load.eviction_age);
+  }
+};
+
+// The groups of nodes for one put, the best first, and each node's weight within its group.
+class PlacementRule {
+ public:
+  PlacementRule(std::span<const Candidate> nodes, uint64_t host, Placement placement)
+      : host_(host), by_age_(placement == Placement::kAge) {
+    bool any_local = false, any_unknown = false;
+    for (const Candidate& node : nodes) {
+      if (node.suspect) continue;
+      any_local |= node.host == host;
+      any_unknown |= !node.load.known;
+      if (node.host == host && !node.load.known) by_age_ = false;
+      if (node.load.known) oldest_ = std::max(oldest_, node.age());
+      if (node.load.known && node.host == host) local_ = std::max(local_, node.age());
+    }
+    if (any_unknown && !any_local) by_age_ = false;  // Nodes of wire 1 keep their share.
+  }
+
+  int group(const Candidate& node) const {
+    if (!by_age_) return node.host == host_ ? 0 : 1;
+    if (!node.load.known) return 5;
+    if (node.host == host_ && node.age() >= kAgeShare * oldest_) return 0;
+    if (node.load.free_bytes > 0) return 1;
+    if (kAgeShare * node.age() > local_) return 2;
+    return node.host == host_ ? 3 : 4;
+  }
+
+  double weight(const Candidate& node) const {
+    const auto capacity = static_cast<double>(node.capacity_bytes);
+    if (!by_age_ || !node.load.known) return capacity;
+    if (node.load.free_bytes > 0) return static_cast<double>(node.load.free_bytes);
+    return capacity * (node.age() + 1);
+  }
+
+ private:
+  const uint64_t host_;
+  bool by_age_;
+  double oldest_ = 0;
+  double local_ = -1;  // the best age on the caller's host
 };
 
 // Returns the indices of all nodes in the order in which a chain with this first new key tries
-// them; its replicas go to the first few. Nodes on the caller's `host` come first, then the highest
-// draw. Every host appears once before any appears twice, and suspects come last.
+// them; its replicas go to the first few. Nodes that hold it already come first. Every host appears
+// once before any appears twice, and suspects come last.
 inline std::vector<size_t> place(const BlockKey& key, std::span<const Candidate> nodes,
-                                 std::string_view host) {
-  std::vector<std::tuple<bool, bool, bool, double>> ranks;  // suspect, host repeats, remote, draw
+                                 uint64_t host, Placement placement = Placement::kAge) {
+  const PlacementRule rule(nodes, host, placement);
+  std::vector<std::tuple<bool, bool, int, double>> ranks;  // suspect, host repeats, group, draw
   ranks.reserve(nodes.size());
   for (const Candidate& node : nodes) {
-    ranks.emplace_back(node.suspect, false, node.host != host,
-                       -draw(key, node.epoch, node.capacity_bytes));
+    ranks.emplace_back(node.suspect, false, node.holds ? -1 : rule.group(node),
+                       -draw(key, node.epoch, rule.weight(node)));
   }
   std::vector<size_t> order(nodes.size());
   std::iota(order.begin(), order.end(), 0);
   const auto rank = [&](size_t node) { return ranks[node]; };
   std::ranges::stable_sort(order, {}, rank);
-  std::unordered_set<std::string_view> hosts;
+  std::unordered_set<uint64_t> hosts;
   for (const size_t node : order) std::get<1>(ranks[node]) = !hosts.insert(nodes[node].host).second;
   std::ranges::stable_sort(order, {}, rank);
   return order;

@@ -94,6 +94,15 @@ using Nanos = int64_t;
 inline constexpr Nanos kNever = INT64_MAX;
 inline constexpr Nanos kMillisecond = 1'000'000;
 
+// How soon a node evicts what it is given (placement.h).
+struct NodeLoad {
+  bool known = false;       // A node of wire 1 does not tell.
+  Nanos eviction_age = 0;   // since the last use of the next victim in its lowest tier
+  uint64_t free_bytes = 0;  // While it has any, its age counts as unbounded.
+  bool draining = false;
+  void fields(auto& c) { c(known)(eviction_age)(free_bytes)(draining); }
+};
+
 inline Nanos later(Nanos now, Nanos wait) { return wait >= kNever - now ? kNever : now + wait; }
 
 inline Nanos monotonic_now() {

@@ -24,6 +24,8 @@
 #include <system_error>
 #include <unordered_set>
 
+#include "wire/resolver.h"
+
 #ifndef SO_PEERPIDFD
 #define SO_PEERPIDFD 77  // Linux 6.5; older headers lack it
 #endif
@@ -268,10 +270,17 @@ Descriptor connect_to(const Address& address, const Patience& patience, std::str
     return connect_one(AF_UNIX, reinterpret_cast<const sockaddr*>(&name), sizeof name, patience,
                        error);
   }
-  const Resolved found = resolve(address, false, error);
-  for (const addrinfo* each = found.get(); each != nullptr; each = each->ai_next) {
+  const std::vector<std::string> ips = resolve_host(address.host, patience, error);
+  for (size_t i = 0; i < ips.size(); ++i) {
+    const Resolved found = resolve({ips[i], address.port, {}}, false, error);
+    if (found == nullptr) continue;
+    Patience own =
+        patience;  // An address that is silent leaves the others their share of the time.
+    const Nanos now = monotonic_now();
+    if (own.deadline != kNever)
+      own.deadline = now + (own.deadline - now) / std::ssize(std::span(ips).subspan(i));
     Descriptor socket =
-        connect_one(each->ai_family, each->ai_addr, each->ai_addrlen, patience, error);
+        connect_one(found->ai_family, found->ai_addr, found->ai_addrlen, own, error);
     if (socket) return socket;
   }
   return {};

@@ -1,9 +1,11 @@
-// Wire v1: the messages between clients, nodes and a master (docs/wire.md). Values and a codec,
+// The wire: the messages between clients, nodes and a master (docs/wire.md). Values and a codec,
 // nothing that reads or writes a socket: decoding is a function of the bytes alone.
 //
 // A frame is a fixed header, a body of fields, and a payload of raw block bytes, whose length is
 // known before the first of them is read. Numbers are little-endian. Every list and text has a
 // bound; what lies beyond it, is left over or is missing, makes the whole message invalid.
+//
+// Wire 2 only adds: new types, and fields at the end of a body, which a message names in fields2().
 #pragma once
 
 #include <array>
@@ -21,7 +23,7 @@ namespace kvstore::wire {
 
 inline constexpr uint32_t kMagic = 0x3153'564B;  // "KVS1" as bytes
 inline constexpr uint16_t kVersionMin = 1;
-inline constexpr uint16_t kVersionMax = 1;
+inline constexpr uint16_t kVersionMax = 2;
 inline constexpr uint32_t kHelloBytesMax = 64 << 10;  // a body before both sides are known
 inline constexpr uint32_t kBodyBytesMax = 64 << 20;
 inline constexpr uint64_t kPayloadBytesMax = kBlockBytesMax;
@@ -91,8 +93,16 @@ enum class Type : uint16_t {
   kReached,
   kFetch,
   kFetched,
+  // Of wire 2.
+  kPull,
+  kPulled,
+  kDrain,
+  kDraining,
+  kReplicate,
+  kReplicating,
 };
-inline constexpr uint16_t kTypesEnd = static_cast<uint16_t>(Type::kFetched) + 1;
+inline constexpr uint16_t kTypesEnd = static_cast<uint16_t>(Type::kReplicating) + 1;
+inline uint16_t first_version(Type type) { return type >= Type::kPull ? 2 : 1; }
 
 struct FrameHeader {
   Type type{};
@@ -100,6 +110,7 @@ struct FrameHeader {
   uint64_t payload_bytes = 0;
   uint64_t request = 0;  // a reply carries its request's
   TraceId trace{};       // of the call that caused it, all zero where nobody asked for one
+  uint16_t version = 1;  // of its connection; it is not sent
 };
 inline constexpr size_t kHeaderBytes = 4 + 2 + 2 + 4 + 4 + 8 + 8 + 16;
 

@@ -1,4 +1,4 @@
-// Wire v1: what clients and nodes say to a master (docs/wire.md): where blocks are, who is in, and
+// The wire: what clients and nodes say to a master (docs/wire.md): where blocks are, who is in, and
 // what a node holds.
 #pragma once
 
@@ -7,6 +7,7 @@
 #include <vector>
 
 #include "values/types.h"
+#include "wire/wire_copies.h"
 #include "wire/wire_messages.h"
 
 namespace kvstore::wire {
@@ -48,6 +49,8 @@ struct Locate {
   bool counted = false;      // a match: how much is found is told to whoever looks
   uint64_t map_version = 0;  // of the nodes the caller knows
   void fields(auto& c) { c.list(keys)(run)(counted)(map_version); }
+  bool wants_states = false;  // also if the nodes are the same
+  void fields2(auto& c) { c(wants_states); }
 };
 struct HeldRun {
   uint32_t blocks = 0;
@@ -66,6 +69,8 @@ struct Located {
   void fields(auto& c) {
     c.list(runs, kBatchBlocksMax, 12)(map_version).list(nodes, kNodesMax, 78)(settled);
   }
+  std::vector<NodeState> states{};  // of all nodes, or none
+  void fields2(auto& c) { c.list(states, kNodesMax, 63); }
 };
 
 using Nodes = Bare<Type::kNodes>;
@@ -77,6 +82,8 @@ struct NodesAre {
   uint64_t requested = 0;  // blocks, by matches through this master
   uint64_t hits = 0;
   void fields(auto& c) { c.list(nodes, kNodesMax, 78)(keys)(index_bytes)(requested)(hits); }
+  std::vector<NodeState> states{};  // one a node
+  void fields2(auto& c) { c.list(states, kNodesMax, 63); }
 };
 
 // ---- namespaces --------------------------------------------------------------------------------
@@ -124,6 +131,9 @@ struct Report {
     c(node)(counts)(leaves).list(stripes, kStripes * 1024, 14);
     c.list(namespaces, kNamespacesMax, 8)(news_seen);
   }
+  NodeState state{};
+  CopyNews copies{};
+  void fields2(auto& c) { c(state)(copies); }
 };
 struct Reported {
   static constexpr Type kType = Type::kReported;
@@ -131,6 +141,8 @@ struct Reported {
   std::vector<NamespaceVersion> namespaces;  // whose older versions have been cleared elsewhere
   uint64_t news_seen = 0;
   void fields(auto& c) { c(known).list(namespaces, kNamespacesMax, 8)(news_seen); }
+  CopyPlan copies{};
+  void fields2(auto& c) { c(copies); }
 };
 
 }  // namespace kvstore::wire

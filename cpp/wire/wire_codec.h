@@ -35,6 +35,7 @@ class Writer {
     if (count > 0) memcpy(&out_[used_], bytes, count);
     used_ += count;
   }
+  size_t size() const { return used_; }
   std::vector<uint8_t> take() {
     out_.resize(std::exchange(used_, 0));
     return std::move(out_);
@@ -168,21 +169,33 @@ class Coder {
   Side& side_;
 };
 
+// The fields that wire 2 appends to a message, if it has any.
+template <class Message, class Side>
+void code_wire2(Message& message, Coder<Side>& coder) {
+  if constexpr (requires { message.fields2(coder); }) message.fields2(coder);
+}
+
+// `wire1_bytes` is told how much of the body a peer of wire 1 gets.
 template <class Message>
-std::vector<uint8_t> encode(const Message& message) {
+std::vector<uint8_t> encode(const Message& message, uint16_t version = 1,
+                            size_t* wire1_bytes = nullptr) {
   Writer writer;
   Coder<Writer> coder(writer);
-  const_cast<Message&>(message).fields(coder);  // a writing coder changes nothing
+  auto& fields = const_cast<Message&>(message);  // a writing coder changes nothing
+  fields.fields(coder);
+  if (wire1_bytes != nullptr) *wire1_bytes = writer.size();
+  if (version >= 2) code_wire2(fields, coder);
   return writer.take();
 }
 
 // None unless all of the bytes are one valid message.
 template <class Message>
-std::optional<Message> decode(std::span<const uint8_t> bytes) {
+std::optional<Message> decode(std::span<const uint8_t> bytes, uint16_t version = 1) {
   Message message;
   Reader reader(bytes);
   Coder<Reader> coder(reader);
   message.fields(coder);
+  if (version >= 2) code_wire2(message, coder);
   if (!reader.finished()) return std::nullopt;
   return message;
 }

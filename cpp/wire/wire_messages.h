@@ -1,4 +1,4 @@
-// Wire v1: what is asked and answered once both sides are known (docs/wire.md), in the order of the
+// The wire: what is asked and answered once both sides are known (docs/wire.md), in the order of the
 // data's way: reserve → write → commit, lookup → read → release, and the rest.
 #pragma once
 
@@ -32,7 +32,10 @@ struct OfLease {
   void fields(auto& c) { c(lease); }
 };
 using MakeView = OfLease<Type::kMakeView>;
-using Ticket = OfLease<Type::kTicket>;
+struct Ticket : OfLease<Type::kTicket> {
+  Id name{};  // zero: the node chooses
+  void fields2(auto& c) { c(name); }
+};
 using List = Bare<Type::kList>;
 using Usage = Bare<Type::kUsage>;
 using Audit = Bare<Type::kAudit>;
@@ -84,6 +87,8 @@ struct Reserve {
     c(version)(chain)(wait_ns);
     c.list(parts, kBatchBlocksMax, 4, kPartsMax);
   }
+  uint8_t replicas = 1;  // wanted in the cluster
+  void fields2(auto& c) { c(replicas); }
 };
 struct Put : Reserve {
   static constexpr Type kType = Type::kPut;
@@ -189,6 +194,8 @@ struct PutDone {
     c(known).list(statuses, kBatchBlocksMax);
     c(parent_held)(stale)(visible)(namespace_version)(message);
   }
+  NodeLoad load{};
+  void fields2(auto& c) { c(load); }
 };
 
 struct Lookup {
@@ -199,6 +206,8 @@ struct Lookup {
   bool view = false;  // as views at once, if that may be
   Nanos wait_ns = 0;  // for what stands on a disk
   void fields(auto& c) { c.list(keys)(skip)(run)(view)(wait_ns); }
+  uint64_t reader = 0;  // the host_id() of a cluster's client
+  void fields2(auto& c) { c(reader); }
 };
 struct Redeem {
   static constexpr Type kType = Type::kRedeem;
@@ -235,6 +244,8 @@ struct Get {
   std::vector<uint64_t> room;
   Nanos wait_ns = 0;  // for what stands on a disk
   void fields(auto& c) { c.list(keys).list(room, kBatchBlocksMax)(wait_ns); }
+  uint64_t reader = 0;  // as in Lookup
+  void fields2(auto& c) { c(reader); }
 };
 struct Read {
   static constexpr Type kType = Type::kRead;
@@ -316,6 +327,8 @@ struct Apply {
   uint8_t operation = 0;  // KeyOperation
   std::vector<BlockKey> keys;
   void fields(auto& c) { c(operation).list(keys); }
+  uint8_t replicas = 1;  // A touch raises the blocks' wanted count to it.
+  void fields2(auto& c) { c(replicas); }
 };
 struct Applied {
   static constexpr Type kType = Type::kApplied;

@@ -14,6 +14,7 @@ import kvstore
 from kvstore.cli.bench import bench_app
 from kvstore.cli.conductor import conductor_app
 from kvstore.cli.doctor import doctor_command
+from kvstore.cli.drain import drain_command
 from kvstore.cli.master import master_command, stat_command
 from kvstore.cli.node import HELP as NODE_HELP
 from kvstore.cli.node import node_command
@@ -40,6 +41,7 @@ app.command(
 )(node_command)
 app.command(name="master", short_help="Serve a cluster's node map and index.")(master_command)
 app.command(name="stat", short_help="Show a cluster's nodes, usage and hit ratio.")(stat_command)
+app.command(name="drain", short_help="Move a node's blocks to the other nodes.")(drain_command)
 app.command(name="doctor", short_help="Check this host, and say what to fix.")(doctor_command)
 app.command(name="demo", short_help="Replay a synthetic trace, checking every byte.")(demo_command)
 app.command(name="replay", short_help="Replay a trace from a file.")(replay_command)

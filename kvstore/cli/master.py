@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 import time
+from collections import Counter
 from pathlib import Path
 from typing import Annotated, Any, Final
 
@@ -16,14 +17,16 @@ from kvstore import _core
 from kvstore.cli.shared import Json, Metrics, StopOnEof, exits, print_json, size_text
 from kvstore.config import parse_token
 from kvstore.errors import NodeUnavailable
-from kvstore.master.cluster import GRPC_PORT, PORT, STRIKE_OFF_S, SUSPECT_S
+from kvstore.master.cluster import GRPC_PORT, PORT, REPAIR_S, STRIKE_OFF_S, SUSPECT_S
 from kvstore.node.options import PORT as NODE_PORT
 
 STAT_TIMEOUT_S: Final = 2
 TokenFile = Annotated[
     Path | None,
     typer.Option(
-        metavar="PATH", help="The file of the cluster's token; only its owner may read it."
+        metavar="PATH",
+        envvar="KVSTORE_TOKEN_FILE",
+        help="The file of the cluster's token; only its owner may read it.",
     ),
 ]
 
@@ -60,6 +63,10 @@ def master_command(
     ] = STRIKE_OFF_S,
     metrics: Metrics = None,
     stop_on_eof: StopOnEof = False,
+    repair_s: Annotated[
+        float,
+        typer.Option(help="Seconds of silence after which a suspect's replicas are restored."),
+    ] = REPAIR_S,
 ) -> None:
     """Serve a cluster's node map and index. Clients use the cluster by its address:
     kvstore.connect("127.0.0.1:7500", spec). Ends on Ctrl-C or SIGTERM. It holds no block: what
@@ -84,6 +91,7 @@ def master_command(
             suspect_s=suspect_s,
             strike_off_s=strike_off_s,
             metrics=metrics,
+            repair_s=repair_s,
         )
         run_master(options, out=sys.stdout, err=sys.stderr, until_eof=stop_on_eof)
 
@@ -143,12 +151,26 @@ def _nodes_table(
         caption += f" in an index of {size_text(sums['index_bytes'])}"
     if sums["requested"]:
         caption += f"; matches found {sums['hits'] / sums['requested']:.1%} of their blocks"
+    if short := sum(node["short_blocks"] for node in nodes):
+        caption += f"\n{short:,} blocks are short of replicas"
+    copied = sum((Counter(node["copied_bytes"]) for node in nodes), Counter[str]())
+    if copied:
+        reasons = ", ".join(f"{size_text(size)} ({reason})" for reason, size in copied.items())
+        caption += f"\ncopied between nodes: {reasons}"
     if not nodes:
         caption = "no node yet; kvstore node --listen HOST:PORT --master ADDRESS adds one"
     table = Table(box=None, caption=caption, caption_justify="left")
     table.add_column("node")
     table.add_column("address", min_width=max((len(node["address"]) for node in nodes), default=0))
-    for title in ("used", "of", "blocks", "SSD", "found", "asked/s"):
+    for title in (
+        "used",
+        "of",
+        "blocks",
+        "SSD",
+        "evicts at",
+        "found",
+        *(["asked/s"] if before else []),
+    ):
         table.add_column(title, justify="right")
     table.add_column("")
     for node in nodes:
@@ -160,8 +182,21 @@ def _nodes_table(
             size_text(node["capacity_bytes"]),
             f"{node['blocks']:,}",
             {"none": "", "off": "off", "on": size_text(node["disk_bytes"])}[node["disk"]],
+            _age_text(node),
             f"{node['hits'] / asked:.1%}" if asked else "",
-            f"{asked - before.get(node['number'], asked):,}" if before else "",
-            "suspect" if node["suspect"] else "",
+            *([f"{asked - before.get(node['number'], asked):,}"] if before else []),
+            "suspect" if node["suspect"] else "draining" if node["draining"] else "",
         )
     return table
+
+
+def _age_text(node: dict[str, Any]) -> str:
+    """The eviction age, which is unbounded while the node has free space."""
+    age_s = node["eviction_age_s"]
+    if age_s is None:
+        return ""
+    if node["free_bytes"]:
+        return "has room"
+    if age_s < 120:
+        return f"{age_s:.1f} s"
+    return f"{age_s / 60:.0f} min" if age_s < 7200 else f"{age_s / 3600:.1f} h"

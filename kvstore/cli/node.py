@@ -150,8 +150,20 @@ Advertise = Annotated[
     typer.Option(
         metavar="HOST:PORT",
         help="The address at which the cluster's clients reach this node.",
-        show_default="the first --listen; for 0.0.0.0, the address towards the master",
+        show_default="the first --listen beyond loopback; for 0.0.0.0, the IP towards the master",
     ),
+]
+CopyRate = Annotated[
+    str,
+    typer.Option(
+        metavar="SIZE",
+        help="Bytes a second for copies to and from other nodes (repair, drain, hot prefixes); 0 "
+        "sets no bound.",
+    ),
+]
+HotFraction = Annotated[
+    float,
+    typer.Option(help="The share of the pool that further replicas of hot prefixes may take."),
 ]
 Ucx = Annotated[
     bool,
@@ -164,8 +176,8 @@ Ucx = Annotated[
 StopS = Annotated[
     float,
     typer.Option(
-        help="Seconds that running requests get at a stop; as many again (at least 5) go to "
-        "writing the pool to the SSD tier."
+        help="Seconds that a stop gives to draining into the cluster and to running requests; "
+        "as many again (at least 5) go to writing the pool to the SSD tier."
     ),
 ]
 LogFormat = Annotated[
@@ -184,7 +196,8 @@ Config = Annotated[
 
 HELP: Final = """\
 Serve a store to other processes: kvstore.connect("127.0.0.1:7400", spec). Ends on
-Ctrl-C or SIGTERM, when the running requests are done; a second one ends it at once.
+Ctrl-C or SIGTERM, when it has drained into its cluster and the running requests are done;
+a second one ends it at once.
 
 \b
 Examples:
@@ -231,6 +244,8 @@ def node_command(
     log_format: LogFormat = NODE.log_format,
     config: Config = None,  # noqa: ARG001 - read by its callback
     stop_on_eof: StopOnEof = False,
+    copy_rate: CopyRate = str(NODE.copy_rate),
+    hot_fraction: HotFraction = NODE.hot_fraction,
 ) -> None:
     """Serve a store to other processes."""
     with exits():
@@ -261,6 +276,8 @@ def node_command(
             ucx=ucx,
             stop_s=stop_s,
             log_format=log_format,
+            copy_rate=copy_rate,
+            hot_fraction=hot_fraction,
         )
         streams = {"out": sys.stdout, "err": sys.stderr}
         code = run_node(options, environment=os.environ, until_eof=stop_on_eof, **streams)

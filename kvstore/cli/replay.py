@@ -101,13 +101,22 @@ def demo_command(
     ] = 1_500,
     clients: Clients = 1,
     nodes: Nodes = 1,
-    replicas: Replicas = 1,
+    replicas: Annotated[
+        int | None,
+        typer.Option(
+            min=1,
+            metavar="N",
+            help="The replication factor.",
+            show_default="2 from 3 nodes on, else 1",
+        ),
+    ] = None,
     connect: Connect = None,
     token_file: TokenFile = None,
     as_json: Json = False,
 ) -> None:
     """Replay a synthetic trace, twice: with memory for everything, then with little; or over a
-    cluster, where one node is killed half-way. Every byte read is checked.
+    cluster, where one node is killed half-way and its replicas are restored.
+    Every byte read is checked.
 
     \b
     Examples:
@@ -115,7 +124,7 @@ def demo_command(
       kvstore demo --seed 7 --capacity-blocks 500
       kvstore demo --requests 5000 --block-bytes 4KiB --json
       kvstore demo --clients 4                  four processes and a node
-      kvstore demo --nodes 3 --replicas 2       a cluster that loses a node
+      kvstore demo --nodes 3                    a node is lost, and repaired
       kvstore demo --connect 127.0.0.1:7400     once, with the memory of that node
     """
     with exits(TOO_LARGE):
@@ -129,6 +138,7 @@ def demo_command(
         )
         if node is not None and nodes > 1:
             raise InvalidArgument("--nodes with --connect; either a cluster of its own or that one")
+        replicas = replicas or (2 if nodes >= 3 else 1)
         first = ReplayOptions(
             block_bytes=block_bytes, clients=clients, nodes=nodes, replicas=replicas
         )
@@ -357,6 +367,11 @@ def _print_reports(
         print(
             f"{reports[0].nodes} nodes, each block at {reports[0].replicas} of them."
             + (" One was killed half-way, by SIGKILL." if reports[-1].node_killed else "")
+        )
+    if reports[-1].node_killed and reports[-1].replicas > 1:
+        print(
+            f"Repair copied {size_text(reports[-1].repaired_bytes)} between the others; "
+            f"{reports[-1].short_blocks:,} blocks are still short of replicas."
         )
     if reports[0].clients > 1:
         print(

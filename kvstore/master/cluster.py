@@ -9,15 +9,18 @@ No clock, socket or thread in here. Threads: one at a time.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass, replace
-from typing import Final
+from typing import Any, Final
 
 from kvstore import _core
+from kvstore.config import is_loopback
 from kvstore.errors import InvalidArgument
 
 PORT: Final = 7500  # of the master, unless told otherwise
 GRPC_PORT: Final = 7501  # of its gRPC face
 SUSPECT_S: Final = 3.0
+REPAIR_S: Final = 5.0  # of silence; then the replicas that it held are restored elsewhere
 STRIKE_OFF_S: Final = 600.0  # it still has its blocks, and may come back with them
 ASLEEP_S: Final = 1.0  # a gap between two ticks in which nobody could be heard
 
@@ -58,7 +61,9 @@ class Cluster:
         """The node, and the numbers of those that are over since it took their address."""
         over: list[int] = []
         for node in self.nodes():
-            if node.address != address:
+            if node.epoch == epoch and node.host == host and node.address != address:
+                over.append(node.number)  # Its host has another address now.
+            if node.address != address or (node.host != host and _is_hosts_own(address)):
                 continue
             if node.epoch == epoch:
                 back = replace(node, heard_s=now, suspect=False, capacity_bytes=capacity_bytes)
@@ -111,15 +116,41 @@ class Cluster:
         """All of them, the oldest first."""
         return list(self._nodes.values())
 
-    def place(self, key: bytes, replicas: int = 1, host: str = "") -> list[Node]:
-        """Where a chain with this first new key goes, in order: the caller's machine, then by
-        rendezvous hashing weighted by capacity; replicas on different machines if there are any.
+    def place(
+        self,
+        key: bytes,
+        replicas: int = 1,
+        host: str = "",
+        states: Mapping[int, Mapping[str, Any]] | None = None,
+    ) -> list[Node]:
+        """Where a chain with this first new key goes, in order, as a client on `host` decides it.
+        `states`: what the nodes say of themselves, by number; without them, capacity decides.
         """
         nodes = self.nodes()
-        described = [(node.epoch, node.capacity_bytes, node.host, node.suspect) for node in nodes]
-        best = [nodes[index] for index in _core.place(key, described, host)[:replicas]]
-        return [node for node in best if not node.suspect]
+        told = [(states or {}).get(node.number, {}) for node in nodes]
+        shunned = [
+            node.suspect or bool(state.get("draining"))
+            for node, state in zip(nodes, told, strict=True)
+        ]
+        described = [
+            (node.epoch, node.capacity_bytes, node.host, last)
+            for node, last in zip(nodes, shunned, strict=True)
+        ]
+        loads = [
+            None if (age_s := state.get("eviction_age_s")) is None else (age_s, state["free_bytes"])
+            for state in told
+        ]
+        order = _core.place(key, described, host, loads)[:replicas]
+        return [nodes[index] for index in order if not shunned[index]]
 
     def _set(self, node: Node, changed: bool) -> None:
         self._nodes[node.number] = node
         self.version += changed
+
+
+def _is_hosts_own(address: str) -> bool:
+    """Whether nodes on two hosts may both have this address."""
+    try:
+        return is_loopback(address)
+    except InvalidArgument:  # the path of a unix socket
+        return True

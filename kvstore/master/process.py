@@ -21,10 +21,10 @@ from grpc_reflection.v1alpha import reflection
 import kvstore.master.kvstore_pb2 as pb
 import kvstore.master.kvstore_pb2_grpc as pb_grpc
 from kvstore import _core
-from kvstore.config import check_reach, is_loopback, parse_token
+from kvstore.config import check_reach, is_loopback, parse_seconds, parse_token
 from kvstore.errors import CannotListen, InvalidArgument
 from kvstore.log import Log
-from kvstore.master.cluster import GRPC_PORT, PORT, STRIKE_OFF_S, SUSPECT_S, Cluster
+from kvstore.master.cluster import GRPC_PORT, PORT, REPAIR_S, STRIKE_OFF_S, SUSPECT_S, Cluster
 from kvstore.master.service import Service
 from kvstore.metrics import serving
 
@@ -44,6 +44,7 @@ class MasterOptions:
     tls_cert, tls_key: PEM files for gRPC; needed beyond loopback.
     metrics: address of a page for Prometheus; None: none.
     suspect_s: silence after which a node is read last. strike_off_s: then it is forgotten.
+    repair_s: silence after which a suspect's replicas are restored on other nodes.
     """
 
     listen: tuple[str, ...] = (f"127.0.0.1:{PORT}",)
@@ -54,8 +55,10 @@ class MasterOptions:
     suspect_s: float = SUSPECT_S
     strike_off_s: float = STRIKE_OFF_S
     metrics: str | None = None
+    repair_s: float = REPAIR_S
 
     def __post_init__(self) -> None:
+        parse_seconds(self.repair_s, "repair_s")
         if (self.tls_cert is None) != (self.tls_key is None):
             raise InvalidArgument("tls_cert and tls_key go together; give both")
         if not self.listen:
@@ -79,7 +82,7 @@ def run_master(
 
 
 async def _run(options: MasterOptions, out: TextIO, log: Log, until_eof: bool) -> None:
-    directory = _core.Directory(secrets.randbits(64))
+    directory = _core.Directory(secrets.randbits(64), int(options.repair_s * 1e9))
     service = Service(Cluster(options.suspect_s, options.strike_off_s), directory, time.monotonic)
     token = parse_token(options.token_file)
     server = _core.Server(directory, listen=list(options.listen), token=token)

@@ -8,7 +8,7 @@ lock. Wrong arguments end a call with INVALID_ARGUMENT and their name.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from typing import Any, Final, TypeAlias
 
 import grpc
@@ -20,7 +20,7 @@ from kvstore.config import show, split_address
 from kvstore.errors import InvalidArgument
 from kvstore.master.cluster import Cluster, Node
 from kvstore.metrics import master_figures
-from kvstore.spec import OWN_NAMESPACE, BlockSpec
+from kvstore.spec import OWN_NAMESPACES, BlockSpec
 from kvstore.types import KEY_BYTES
 
 KEYS_MAX: Final = 65536
@@ -49,6 +49,7 @@ class Service(pb_grpc.MasterServicer):
                 self._cluster.heard(heard_s, number, used_bytes, blocks)
         gone = self._cluster.tick(self._clock())
         self._tell(gone)
+        self._directory.plan()
         for _ in range(SWEEPS_A_TICK):
             self._directory.sweep()
         return gone
@@ -58,7 +59,10 @@ class Service(pb_grpc.MasterServicer):
         keys, index_bytes = self._directory.usage()
         requested, hits = self._directory.matched()
         sums = {"keys": keys, "index_bytes": index_bytes, "requested": requested, "hits": hits}
-        return master_figures(self._cluster.nodes(), sums)
+        nodes, states = self._cluster.nodes(), self._directory.states()
+        told = {node.address: states.get(node.number, {}) for node in nodes}
+        aged = {at: state for at, state in told.items() if state.get("eviction_age_s") is not None}
+        return master_figures(nodes, sums, aged)
 
     def let_in(self) -> None:
         """Who has asked the directory to join, and out who leaves."""
@@ -100,11 +104,12 @@ class Service(pb_grpc.MasterServicer):
         if not request.host:
             await _refuse(context, "host is empty; name the machine")
         node = self._join(request.epoch, request.address, request.host, request.capacity_bytes)
-        return pb.RegisterReply(node=_to_message(node))
+        return pb.RegisterReply(node=_to_message(node, {}))
 
     async def ListNodes(self, request: Any, context: Context) -> Any:
         """The node map."""
-        nodes = [_to_message(node) for node in self._cluster.nodes()]
+        states = self._directory.states()
+        nodes = [_to_message(node, states.get(node.number, {})) for node in self._cluster.nodes()]
         return pb.ListNodesReply(nodes=nodes, version=self._cluster.version)
 
     async def Report(self, requests: AsyncIterator[Any], context: Context) -> AsyncIterator[Any]:
@@ -153,8 +158,22 @@ class Service(pb_grpc.MasterServicer):
             await _refuse(context, f"key has {len(request.key)} bytes, not {KEY_BYTES}")
         if request.replicas > REPLICAS_MAX:
             await _refuse(context, f"replicas={request.replicas}; use 0 to {REPLICAS_MAX}")
-        nodes = self._cluster.place(request.key, max(1, request.replicas), request.host)
+        nodes = self._cluster.place(
+            request.key, max(1, request.replicas), request.host, self._directory.states()
+        )
         return pb.PlaceReply(nodes=[node.number for node in nodes])
+
+    async def Replicate(self, request: Any, context: Context) -> Any:
+        """Orders copies of blocks; it does not wait for them."""
+        await _check_keys(context, request.keys)
+        if request.replicas > REPLICAS_MAX or bool(request.node) == bool(request.replicas):
+            await _refuse(context, f"give either node, or replicas from 1 to {REPLICAS_MAX}")
+        ordered, refusal = await asyncio.to_thread(
+            self._directory.replicate, request.keys, request.node, request.replicas
+        )
+        if refusal:
+            await _refuse(context, f"node={show(request.node)} {refusal}")
+        return pb.ReplicateReply(ordered=ordered)
 
     async def ListNamespaces(self, request: Any, context: Context) -> Any:
         """Whose blocks the nodes hold."""
@@ -162,7 +181,7 @@ class Service(pb_grpc.MasterServicer):
             namespaces=[
                 pb.Namespace(id=name, spec=BlockSpec.describe(record), version=version, nodes=nodes)
                 for name, record, version, nodes, _ in self._directory.namespaces()
-                if name != OWN_NAMESPACE
+                if name not in OWN_NAMESPACES
             ]
         )
 
@@ -214,7 +233,7 @@ class Service(pb_grpc.MasterServicer):
         )
 
 
-def _to_message(node: Node) -> Any:
+def _to_message(node: Node, state: Mapping[str, Any]) -> Any:
     return pb.Node(
         number=node.number,
         epoch=node.epoch,
@@ -224,6 +243,10 @@ def _to_message(node: Node) -> Any:
         used_bytes=node.used_bytes,
         blocks=node.blocks,
         suspect=node.suspect,
+        eviction_age_s=state.get("eviction_age_s"),
+        free_bytes=state.get("free_bytes"),
+        draining=state.get("draining"),
+        short_blocks=state.get("short_blocks"),
     )
 
 

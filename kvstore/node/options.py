@@ -10,6 +10,7 @@ from typing import Final
 from kvstore.config import (
     StoreOptions,
     check_count,
+    parse_bytes,
     parse_seconds,
     show,
     split_address,
@@ -18,6 +19,7 @@ from kvstore.errors import InvalidArgument
 
 PORT: Final = 7400
 SOCKET_PATH_BYTES_MAX: Final = 107  # what an address of a unix socket holds
+COPY_RATE_MIN: Final = 1 << 20
 LOG_FORMATS: Final = ("text", "json")
 
 
@@ -34,13 +36,15 @@ class NodeOptions:
     connections_max: a client has a handful; the rest is refused.
     numa_node: run on its CPUs, so that memory is populated beside them.
     master: address of the master to join; it hears what this node holds.
-    advertise: address by which the cluster's clients reach this node. None: the first of `listen`,
-        where that is 0.0.0.0 this machine's address on the way to the master.
+    advertise: address by which the cluster's clients reach this node. None: the first of `listen`
+        that other hosts can reach; for a wildcard, this machine's address on the way to the master.
+    copy_rate: bytes a second for copies to and from other nodes; 0 has no bound.
+    hot_fraction: share of the memory that further replicas of hot blocks may take.
     metrics: address of a page for Prometheus. None: none.
     ucx: let clients read this node's memory over UCX, by RDMA say. Its ports know no token: whoever
         reaches them can read this process, so it is for networks of one's own.
-    stop_s: how long requests under way may take when it is told to stop; then, with an SSD, how
-        long memory may take to be written there.
+    stop_s: how long a drain and the requests under way may take when it is told to stop; then, with
+        an SSD, how long memory may take to be written there.
     """
 
     memory: StoreOptions = field(default_factory=StoreOptions)
@@ -56,6 +60,13 @@ class NodeOptions:
     ucx: bool = False
     stop_s: float = 5.0
     log_format: str = "text"
+    copy_rate: int | str = "256MiB"
+    hot_fraction: float = 0.1
+
+    @property
+    def copy_rate_bytes(self) -> int:
+        """A second; 0 has no bound."""
+        return 0 if self.copy_rate in (0, "0") else parse_bytes(self.copy_rate, "copy_rate")
 
     def __post_init__(self) -> None:
         for address in self.listen:
@@ -83,6 +94,10 @@ class NodeOptions:
         if self.numa_node is not None:
             check_count(self.numa_node, "numa_node", 0, 1 << 16)
         parse_seconds(self.stop_s, "stop_s", zero=True)
+        if 0 < self.copy_rate_bytes < COPY_RATE_MIN:
+            raise InvalidArgument(f"copy_rate={show(self.copy_rate)}; use 1MiB or more, or 0")
+        if not isinstance(self.hot_fraction, int | float) or not 0 <= self.hot_fraction <= 1:
+            raise InvalidArgument(f"hot_fraction={show(self.hot_fraction)}; use 0 to 1")
         if self.log_format not in LOG_FORMATS:
             raise InvalidArgument(
                 f"log_format={show(self.log_format)}; use one of {', '.join(LOG_FORMATS)}"

@@ -23,7 +23,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final, TextIO
 
 from kvstore import _core
-from kvstore.config import StoreOptions, check_reach, is_wildcard, parse_token, split_address
+from kvstore.config import StoreOptions, check_reach, parse_token, split_address
 from kvstore.errors import CannotListen
 from kvstore.local import look_for_ucx, make_node
 from kvstore.log import Log
@@ -36,6 +36,7 @@ if TYPE_CHECKING:
 
 LOCK_TIMEOUT_S: Final = 5.0
 SOCKET_TIMEOUT_S: Final = 1.0
+DRAIN_SHARE: Final = 0.9  # of stop_s; the requests under way get the rest
 EXIT_STOPPED: Final = 0
 ECHO_S = 0.5  # `timeout` signals a process and then its group: so soon, that is no second signal
 EXIT_CUT_SHORT: Final = 1
@@ -81,18 +82,25 @@ def run_node(
         log.write("info", "listening", fields)
         figures = _core.Store(node, OWN_NAMESPACE, 1)  # to ask the node by, as a client does
         with serving(
-            options.metrics, lambda: node_figures({**server.counts(), **figures.usage()})
+            options.metrics,
+            lambda: node_figures({**server.counts(), **figures.usage()}, server.pool_state()),
         ) as page:
             if page is not None:
                 log.write("info", "metrics", {"page": f"http://{page}/metrics"})
             print(*(addresses or [path]), sep="\n", file=out, flush=True)
             if options.master is not None:
-                server.report_to(options.master, token, _advertised(options, addresses[0]))
+                server.report_to(
+                    options.master,
+                    token,
+                    options.advertise or "",
+                    options.copy_rate_bytes,
+                    options.hot_fraction,
+                )
             reason = _serve(server, log, signals, until_eof)
         figures.close()
         then = {} if journal is None else {"then": "memory is written to the SSD"}
         log.write("info", "stopping", {"reason": reason, "within_s": options.stop_s, **then})
-        in_time = _stop(server, journal, log, signals, options.stop_s, path)
+        in_time = _stop(server, journal, log, signals, options, path)
         level = "info" if in_time else "warning"
         log.write(level, "stopped", {"in_time": "yes" if in_time else "no", **server.counts()})
     return EXIT_STOPPED
@@ -103,22 +111,6 @@ def _about_ssd(node: _core.Node, memory: StoreOptions) -> dict[str, str]:
         return {}
     folders = ",".join(map(str, memory.ssd_folders))
     return {"ssd": folders, "ssd_capacity": str(memory.ssd_capacity), "ssd_way": node.ssd_way()}
-
-
-def _advertised(options: NodeOptions, listened: str) -> str:
-    """Where clients of the cluster reach this node."""
-    assert options.master is not None
-    if options.advertise is not None:
-        return options.advertise
-    host, port = split_address(listened, "listen")
-    if not is_wildcard(host):
-        return listened
-    master = split_address(options.master, "master")
-    family = socket.AF_INET6 if ":" in master[0] else socket.AF_INET
-    with socket.socket(family, socket.SOCK_DGRAM) as probe:  # sends nothing: asks for the way
-        probe.connect(master)
-        host = probe.getsockname()[0]
-    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
 def _listen(
@@ -188,20 +180,23 @@ def _stop(
     journal: Journal | None,
     log: Log,
     signals: int,
-    stop_s: float,
+    options: NodeOptions,
     path: str,
 ) -> bool:
-    """Ends the requests under way, and saves what is in memory where there is a disk for it;
-    whether all requests ended in time. A second signal ends the process.
+    """Drains into the cluster, ends the requests under way, and saves what is in memory where there
+    is a disk for it; whether all requests ended in time. A second signal ends the process.
     """
     done = os.eventfd(0, os.EFD_CLOEXEC)
     outcome: list[bool | BaseException] = []
 
     def stop() -> None:
         try:
-            in_time = server.stop(int(stop_s * 1e9))
+            ends = time.monotonic() + options.stop_s
+            if options.master is not None:
+                _drain(server, log, options.stop_s * DRAIN_SHARE)
+            in_time = server.stop(int(max(0, ends - time.monotonic()) * 1e9))
             if journal is not None:
-                journal.close(stop_s)
+                journal.close(options.stop_s)
             outcome.append(in_time)
         except BaseException as error:  # raised again by the caller
             outcome.append(error)
@@ -228,6 +223,21 @@ def _stop(
     if isinstance(outcome[0], BaseException):
         raise outcome[0]
     return outcome[0]
+
+
+def _drain(server: _core.Server, log: Log, within_s: float) -> None:
+    stage, moved, left, _ = server.drain(int(within_s * 1e9))
+    if stage == "running":
+        fields = {
+            "moved": moved,
+            "left": left,
+            "remedy": "kvstore drain first, or a longer --stop-s",
+        }
+        log.write("warning", "drain cut short", fields)
+    elif stage == "done":
+        log.write("info", "drained", {"moved": moved, "left": left})
+    else:
+        log.write("info", "not drained", {"why": stage})
 
 
 def _log_events(server: _core.Server, log: Log) -> None:

@@ -19,7 +19,7 @@ import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
-from dataclasses import asdict, astuple, dataclass
+from dataclasses import asdict, astuple, dataclass, replace
 from pathlib import Path
 from typing import Any, Final
 
@@ -37,6 +37,7 @@ from kvstore.replay.replay import (
 )
 from kvstore.replay.workload import Request, summarize
 
+REPAIR_S: Final = 1.5  # of silence; a replay is too short for the default
 START_TIMEOUT_S: Final = 30.0
 STOP_TIMEOUT_S: Final = 10.0
 
@@ -170,7 +171,7 @@ def running_cluster(
     with ExitStack() as stack:
         with _secret(folder) as (token, flags):
             told = ("--listen", "127.0.0.1:0", *flags)
-            face = ("--grpc", "")
+            face = ("--grpc", "", "--suspect-s", str(REPAIR_S), "--repair-s", str(REPAIR_S))
             master = running("master", folder, "kvstore", "master", *told, *face)
             children = [stack.enter_context(master)]
             address = _address(children[0])
@@ -243,11 +244,12 @@ def replay_by_processes(
         run.start(address, work, dealt)
         tallies, transports = run.collect()
         wall_s = time.perf_counter() - run.start_s
+        repair = _await_repair(address) if options.kill_node and options.replicas > 1 else (0, 0)
         settle(store)
         if node is None:
             store.audit()
         usage = store.usage()
-    return make_report(
+    report = make_report(
         options,
         summary,
         tallies,
@@ -257,6 +259,21 @@ def replay_by_processes(
         blocks_left=usage.blocks,
         wall_s=wall_s,
     )
+    return replace(report, repaired_bytes=repair[0], short_blocks=repair[1])
+
+
+def _await_repair(master: NodeAddress) -> tuple[int, int]:
+    """The bytes repaired and the blocks still short of replicas, once both stand still."""
+    last, still_since = (0, 0), time.monotonic()
+    deadline = still_since + CALL_TIMEOUT_S
+    while (now := time.monotonic()) < min(still_since + REPAIR_S, deadline):
+        nodes, _ = _core.nodes_at(master.address, master.token, int(CALL_TIMEOUT_S * 1e9))
+        repaired = sum(node["copied_bytes"]["repair"] for node in nodes)
+        figures = (repaired, sum(node["short_blocks"] for node in nodes))
+        if figures != last or not any(node["suspect"] for node in nodes):
+            last, still_since = figures, now
+        time.sleep(0.05)
+    return last
 
 
 def _killing(victim: Child, after: int, advance: Callable[[], None]) -> Callable[[], None]:

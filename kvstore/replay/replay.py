@@ -131,6 +131,8 @@ class ReplayReport:
     mismatches: tuple[Mismatch, ...]
     late_ms_max: float | None  # furthest behind the trace's clock; None at speed 0
     wall_s: float
+    repaired_bytes: int = 0  # copied between nodes after the kill
+    short_blocks: int = 0  # of replicas, in the end
 
     @property
     def ok(self) -> bool:

@@ -1,0 +1,129 @@
+// The client of a cluster: replication and failover over the nodes of a ClusterMap.
+//   cluster_put.cc     blocks go where placement says, until `replicas` nodes have them
+//   cluster_get.cc     each block comes from a node that holds it, and fails over to the others
+//   cluster_client.cc  the calls that go to many nodes
+// Threads: any.
+#pragma once
+
+#include <map>
+#include <memory>
+#include <string>
+#include <system_error>
+#include <vector>
+
+#include "client/cluster_map.h"
+
+namespace kvstore {
+
+class ClusterClient final : public Transport {
+ public:
+  using Keys = std::span<const BlockKey>;
+  using MemberPtr = ClusterMap::MemberPtr;
+  using Members = ClusterMap::Members;
+  using Run = ClusterMap::Run;
+
+  ClusterClient(std::shared_ptr<NodeSession> master, std::shared_ptr<Keeper> keeper,
+                std::shared_ptr<Copier> copier)
+      : map_(std::move(master), std::move(keeper), std::move(copier)) {}
+  ~ClusterClient() override { end(); }
+
+  const char* name() const override { return "cluster"; }
+  bool local() const override { return false; }
+  uint32_t version() override { return 0; }  // Each node uses its own.
+  Loans& loans() override { return loans_; }
+  uint64_t pool_bytes() override;  // of the largest node
+  uint64_t view_bytes_max() override;
+
+  PutOutcome put(const PutRequest& request, const Memories& blocks,
+                 const CallLimits& limits) override;
+  // A put in parts stays with the node that has granted it; its replicas are copied from there.
+  std::shared_ptr<GrantBatch> reserve(const PutRequest& request, const CallLimits& limits) override;
+  void reserve_more(GrantBatch& grants, bool chain, const CallLimits& limits) override {
+    home_of(grants).reserve_more(grants, chain, limits);
+  }
+  Status write(GrantBatch& grants, const Memories& blocks, ByteRange range,
+               const CallLimits& limits) override {
+    return home_of(grants).write(grants, blocks, range, limits);
+  }
+  PutOutcome commit(GrantBatch& grants, size_t end, Status otherwise) override;
+
+  GetOutcome get(Keys keys, const Memories& blocks, ByteRange range,
+                 const CallLimits& limits) override;
+  Matched match(Keys keys, size_t skip, uint16_t ranks) override;
+  std::vector<bool> exists(Keys keys) override;
+  std::vector<bool> match_each(Keys keys) override;
+  // It always leases the leading run.
+  std::shared_ptr<LeaseBatch> lookup(Keys keys, size_t skip, bool run) override;
+  GetOutcome read(LeaseBatch& leases, size_t first, const Memories& blocks, ByteRange range,
+                  const CallLimits& limits) override;
+  Released release(LeaseBatch& leases) override;
+  bool make_view(LeaseBatch& leases) override;
+  std::vector<std::span<uint8_t>> view(const LeaseBatch& leases, size_t item) override;
+  std::vector<Status> verify(LeaseBatch& leases) override;
+  Id ticket(LeaseBatch& leases) override;
+  std::shared_ptr<LeaseBatch> redeem(const Id& ticket) override;
+
+  size_t apply(KeyOperation operation, Keys keys) override;
+  size_t replicate(Keys keys, const std::string& node, const CallLimits& limits) override;
+  uint32_t clear(uint32_t to) override;
+  std::vector<Listed> list() override;
+  UsageReport usage() override;
+  std::string audit() override;
+  bool settle(Nanos deadline) override;
+  void end() override {
+    if (!ended_.exchange(true)) map_.end();
+  }
+
+ private:
+  static constexpr std::chrono::milliseconds kRetryPause{10};
+  static constexpr const char* kNoNode =
+      "no node of the cluster answers; kvstore stat shows them, kvstore node --master adds one";
+  [[noreturn]] static void throw_unavailable(const std::string& message) {
+    throw std::system_error(std::make_error_code(std::errc::not_connected), message);
+  }
+  // A node gets half of the time that is left if there are others to fail over to.
+  static CallLimits share(CallLimits limits, bool others);
+  static Transport& home_of(GrantBatch& grants) { return *static_cast<RemoteGrants&>(grants).home; }
+
+  // cluster_put.cc
+  struct Stretch;
+  std::vector<Stretch> find_short(Keys keys, bool chain, const CallLimits& limits);
+  std::vector<bool> touch(const MemberPtr& member, Keys keys, const CallLimits& limits);
+  void touch_head(Keys head, const std::string& except, const CallLimits& limits);
+  Members targets(const PutRequest& request, size_t item, const Members& holders,
+                  const CallLimits& limits);
+  uint32_t put_stretch(const PutRequest& request, const Memories& blocks, const Stretch& stretch,
+                       const CallLimits& limits, PutOutcome* outcome);
+  PutOutcome put_replica(const PutRequest& request, const Memories& blocks,
+                         std::vector<size_t> items, const CallLimits& limits, Members* order);
+  // cluster_get.cc
+  struct Plan;
+  Plan plan_from_cache(Keys keys);
+  Plan plan_from_master(Keys keys, const std::vector<size_t>& items,
+                        const std::vector<Members>& failed);
+  // These two return a holder of the first key, or null, and how many of the keys it may have.
+  std::pair<MemberPtr, size_t> cached_holder(Keys keys);
+  std::pair<MemberPtr, size_t> located_holder(Keys keys, const Members& failed);
+  void fail_over(Keys keys, const Memories& blocks, const CallLimits& limits, GetOutcome* outcome);
+  bool has_local_node();
+  // cluster_client.cc
+  size_t remove(Keys keys);
+  void at_reachable(const std::function<void(NodeClient&)>& call);
+  void at_all(const char* consequence, const std::function<void(NodeClient&)>& call);
+  void at_these(const Members& all, const char* consequence,
+                const std::function<void(NodeClient&)>& call);
+
+  ClusterMap map_;
+  Loans loans_;
+  std::atomic<bool> ended_{false};
+};
+
+template <class T>
+std::vector<T> pick(std::span<const T> all, std::span<const size_t> wanted) {
+  std::vector<T> picked;
+  picked.reserve(wanted.size());
+  for (const size_t i : wanted) picked.push_back(all[i]);
+  return picked;
+}
+
+}  // namespace kvstore

@@ -1,0 +1,364 @@
+// Matches, gets and leases in a cluster (cluster_client.h). The nodes that have a share of a long
+// prefix are read at the same time.
+#include <algorithm>
+
+#include "client/cluster_client.h"
+#include "node/copy_blocks.h"
+#include "values/chain.h"
+
+namespace kvstore {
+namespace {
+
+constexpr uint64_t kParallelBytes = uint64_t{1} << 20;  // Less is not worth a thread.
+// A ticket's lowest bits number its pieces, and the bits above them name the last piece.
+constexpr unsigned kPieceBits = 16;
+constexpr uint64_t kPieceMask = (1U << kPieceBits) - 1;
+
+size_t num_blocks(const std::vector<ClusterMap::Run>& runs) {
+  size_t blocks = 0;
+  for (const ClusterMap::Run& run : runs) blocks += run.blocks;
+  return blocks;
+}
+
+// Leases of as many nodes as a run of blocks is spread over.
+struct ClusterLeases : LeaseBatch {
+  struct Piece {
+    std::shared_ptr<NodeClient> client;
+    std::shared_ptr<LeaseBatch> leases;
+    size_t first = 0;                             // the index of its first item in the whole
+    std::vector<std::vector<uint8_t>> fetched{};  // for views of another host's blocks
+  };
+  void add(std::shared_ptr<NodeClient> client, const std::shared_ptr<LeaseBatch>& leases) {
+    pieces.push_back({std::move(client), leases, items.size()});
+    items.insert(items.end(), leases->items.begin(), leases->items.end());
+    bytes += leases->bytes;
+  }
+  std::vector<Piece> pieces;
+  std::vector<BlockKey> keys;  // It is empty if the leases come from a ticket.
+};
+using LeasePiece = ClusterLeases::Piece;
+
+// An empty batch may be from before the master had answered, and so of another type.
+std::span<LeasePiece> pieces_of(LeaseBatch& leases) {
+  if (leases.items.empty()) return {};
+  return static_cast<ClusterLeases&>(leases).pieces;
+}
+
+// Calls work(i) for each of `count` nodes; at the same time if there are enough bytes to move.
+void at_nodes(size_t count, bool parallel, const std::function<void(size_t)>& work) {
+  if (parallel && count > 1) return ClusterMap::fan_out(count, work);
+  for (size_t i = 0; i < count; ++i) work(i);
+}
+
+// Copies a piece's blocks into this process. Returns false unless all of them came intact.
+bool fetch(LeasePiece& piece) {
+  std::vector<std::vector<uint8_t>> copies;
+  Memories blocks;
+  for (const auto& item : piece.leases->items) {
+    const auto& copy = copies.emplace_back(item ? item->length : 0);
+    blocks.emplace_back(reinterpret_cast<uintptr_t>(copy.data()), copy.size());
+  }
+  const GetOutcome outcome = piece.client->read(*piece.leases, 0, blocks, {}, {});
+  if (std::ranges::count(outcome.statuses, Status::kOk) != std::ssize(blocks)) return false;
+  piece.fetched = std::move(copies);
+  return true;
+}
+
+}  // namespace
+
+// ---- match -------------------------------------------------------------------------------------
+
+Matched ClusterClient::match(Keys keys, size_t skip, uint16_t ranks) {
+  const Keys asked = keys.subspan(skip);
+  const std::vector<Run> runs = map_.locate(asked, true, true);
+  Matched matched{num_blocks(runs), 0, {}};
+  for (uint16_t rank = 0; ranks > 1 && rank < ranks && matched.blocks > 0; ++rank) {
+    std::vector<BlockKey> shards(matched.blocks);
+    for (size_t i = 0; i < shards.size(); ++i) shards[i] = with_rank(asked[i], rank);
+    matched.blocks = num_blocks(map_.locate(shards, true));
+  }
+  for (const Run& run : runs)
+    matched.on_disk += run.on_disk.size() == run.holders.size() ? run.blocks : 0;
+  matched.on_disk = std::min(matched.on_disk, matched.blocks);
+  for (const MemberPtr& member : runs.empty() ? Members{} : runs.front().holders) {
+    size_t blocks = 0;
+    for (size_t i = 0; i < runs.size() && std::ranges::count(runs[i].holders, member) > 0; ++i)
+      blocks += runs[i].blocks;
+    matched.by_node.emplace_back(member->node.address, std::min(blocks, matched.blocks));
+  }
+  std::ranges::stable_sort(matched.by_node, std::greater(),
+                           [](const auto& node) { return node.second; });
+  return matched;
+}
+
+std::vector<bool> ClusterClient::exists(Keys keys) {
+  std::vector<bool> held;
+  for (const Run& run : map_.locate(keys, false))
+    held.insert(held.end(), run.blocks, !run.holders.empty());
+  held.resize(keys.size());
+  return held;
+}
+
+std::vector<bool> ClusterClient::match_each(Keys keys) {
+  std::vector<bool> held = exists(keys);
+  const auto answers = [&](const MemberPtr& member) {
+    return map_.client_of(*member, 0) != nullptr;
+  };
+  if (!map_.master().answers() && std::ranges::none_of(map_.members(), answers))
+    throw_unavailable(kNoNode);
+  return held;
+}
+
+// ---- get ---------------------------------------------------------------------------------------
+
+// One round of a get.
+struct ClusterClient::Plan {
+  std::map<MemberPtr, std::vector<size_t>> by_node;
+  std::vector<size_t> left;  // the items for the next round
+  bool others = false;       // There may be nodes to fail over to.
+};
+
+// The first round follows the location cache. Each later one asks the master, and then the next
+// holder of each block that is still missing.
+GetOutcome ClusterClient::get(Keys keys, const Memories& blocks, ByteRange range,
+                              const CallLimits& limits) {
+  map_.expire();
+  GetOutcome outcome = GetOutcome::all(keys.size(), Status::kMiss);
+  std::vector<Members> failed(keys.size());
+  const bool parallel = total_bytes(blocks) >= kParallelBytes;
+  for (Plan plan = plan_from_cache(keys);; plan = plan_from_master(keys, plan.left, failed)) {
+    const std::vector<std::pair<MemberPtr, std::vector<size_t>>> shares(
+        std::move_iterator(plan.by_node.begin()), std::move_iterator(plan.by_node.end()));
+    std::vector<GetOutcome> got(shares.size());
+    at_nodes(shares.size(), parallel, [&](size_t i) {
+      const auto& [member, items] = shares[i];
+      const CallLimits own = share(limits, plan.others || (!parallel && i + 1 < shares.size()));
+      const auto client = map_.client_of(*member);
+      const ClusterMap::Busy busy(*member);
+      got[i] = client == nullptr
+                   ? GetOutcome::all(items.size(), Status::kUnavailable)
+                   : client->get(pick(keys, items), pick(std::span(blocks), items), range, own);
+    });
+    for (size_t at = 0; at < shares.size(); ++at) {
+      const auto& [member, items] = shares[at];
+      const GetOutcome& here = got[at];
+      if (here.too_small) {
+        outcome.too_small = {items[here.too_small->first], here.too_small->second};
+        return outcome;
+      }
+      for (size_t i = 0; i < items.size(); ++i) {
+        outcome.statuses[items[i]] = here.statuses[i];
+        outcome.bytes[items[i]] = here.bytes[i];
+        if (here.statuses[i] == Status::kOk) continue;
+        failed[items[i]].push_back(member);
+        plan.left.push_back(items[i]);
+      }
+    }
+    if (plan.left.empty() || early_end(limits) != Status::kOk) return outcome;
+    std::ranges::sort(plan.left);
+  }
+}
+
+ClusterClient::Plan ClusterClient::plan_from_cache(Keys keys) {
+  Plan plan;
+  plan.others = map_.size() > 1;
+  std::vector<size_t>* items = &plan.left;
+  uint32_t number = ClusterMap::kUnknown;
+  for (size_t i = 0; i < keys.size(); ++i) {
+    if (const uint32_t next = map_.cached(keys[i]); std::exchange(number, next) != next) {
+      const MemberPtr member = map_.member(number);
+      items = member && map_.client_of(*member) ? &plan.by_node[member] : &plan.left;
+    }
+    items->push_back(i);
+  }
+  return plan;
+}
+
+ClusterClient::Plan ClusterClient::plan_from_master(Keys keys, const std::vector<size_t>& items,
+                                                    const std::vector<Members>& failed) {
+  Plan plan;
+  size_t at = 0;
+  MemberPtr holder;
+  for (const Run& run : map_.locate(pick(keys, items), false)) {
+    for (size_t i = 0; i < run.blocks; ++i, ++at) {
+      const Members& tried = failed[items[at]];
+      holder = tried.empty() ? run.reader_of(i) : map_.choose(run, tried, holder);
+      if (holder == nullptr) continue;
+      plan.by_node[holder].push_back(items[at]);
+      plan.others = plan.others || run.holders.size() > tried.size() + 1;
+    }
+  }
+  return plan;
+}
+
+// ---- leases ------------------------------------------------------------------------------------
+
+std::shared_ptr<LeaseBatch> ClusterClient::lookup(Keys keys, size_t skip, bool /*run*/) {
+  map_.expire();
+  auto leases = std::make_shared<ClusterLeases>();
+  Members failed;  // These could not give the next block.
+  bool from_cache = true;
+  for (Keys left = keys.subspan(skip); !left.empty();) {
+    const auto [holder, count] = from_cache ? cached_holder(left) : located_holder(left, failed);
+    if (holder == nullptr && !std::exchange(from_cache, false)) break;
+    if (holder == nullptr) continue;
+    const auto client = map_.client_of(*holder);
+    const ClusterMap::Busy busy(*holder);
+    const auto piece = client == nullptr ? nullptr : client->lookup(left.first(count), 0, true);
+    const size_t found = piece == nullptr ? 0 : piece->items.size();
+    from_cache = found == count;
+    if (found == 0) {
+      if (piece != nullptr) client->release(*piece);
+      failed.push_back(holder);
+      continue;
+    }
+    failed.clear();
+    leases->add(client, piece);
+    left = left.subspan(found);
+  }
+  const Keys leased = keys.subspan(skip, leases->items.size());
+  leases->keys.assign(leased.begin(), leased.end());
+  return leases;
+}
+
+std::pair<ClusterClient::MemberPtr, size_t> ClusterClient::cached_holder(Keys keys) {
+  const uint32_t number = map_.cached(keys.front());
+  const auto elsewhere = std::ranges::find_if(keys.subspan(1), [&](const BlockKey& key) {
+    return map_.cached(key) != ClusterMap::kUnknown && map_.cached(key) != number;
+  });
+  return {map_.member(number), elsewhere - keys.begin()};
+}
+
+std::pair<ClusterClient::MemberPtr, size_t> ClusterClient::located_holder(Keys keys,
+                                                                          const Members& failed) {
+  const std::vector<Run> runs = map_.locate(keys, true);
+  if (runs.empty()) return {};
+  const Run& run = runs.front();
+  if (failed.empty()) return {run.reader_of(0), run.blocks_per_reader()};
+  return {map_.choose(run, failed, nullptr), run.blocks};
+}
+
+GetOutcome ClusterClient::read(LeaseBatch& leases, size_t first, const Memories& blocks,
+                               ByteRange range, const CallLimits& limits) {
+  GetOutcome outcome = GetOutcome::all(blocks.size(), Status::kMiss);
+  outcome.too_small = find_too_small(leases, first, blocks, range);
+  if (outcome.too_small || blocks.empty()) return outcome;
+  std::vector<const LeasePiece*> wanted;
+  for (const LeasePiece& piece : pieces_of(leases)) {
+    if (piece.first < first + blocks.size() && first < piece.first + piece.leases->items.size())
+      wanted.push_back(&piece);
+  }
+  std::mutex merging;
+  at_nodes(wanted.size(), total_bytes(blocks) >= kParallelBytes, [&](size_t i) {
+    const LeasePiece& piece = *wanted[i];
+    const size_t from = std::max(first, piece.first);
+    const size_t end = std::min(first + blocks.size(), piece.first + piece.leases->items.size());
+    const GetOutcome part = piece.client->read(*piece.leases, from - piece.first,
+                                               slice(blocks, from - first, end - first), range,
+                                               share(limits, map_.size() > 1));
+    const std::lock_guard lock(merging);
+    outcome.merge(from - first, part);
+  });
+  const Keys keys = static_cast<ClusterLeases&>(leases).keys;
+  if (range.first == 0 && range.bytes == UINT64_MAX && !keys.empty())
+    fail_over(keys.subspan(first), blocks, limits, &outcome);
+  return outcome;
+}
+
+// Gets the blocks whose node failed under the lease from other replicas.
+void ClusterClient::fail_over(Keys keys, const Memories& blocks, const CallLimits& limits,
+                              GetOutcome* outcome) {
+  std::vector<size_t> lost;
+  for (size_t i = 0; i < blocks.size(); ++i) {
+    if (outcome->statuses[i] != Status::kOk) lost.push_back(i);
+  }
+  if (lost.empty() || early_end(limits) != Status::kOk) return;
+  const GetOutcome again = get(pick(keys, lost), pick(std::span(blocks), lost), {}, limits);
+  for (size_t i = 0; i < lost.size(); ++i) {
+    if (again.too_small || again.statuses[i] != Status::kOk) return;
+    outcome->statuses[lost[i]] = Status::kOk;
+    outcome->bytes[lost[i]] = again.bytes[i];
+  }
+  outcome->revoked = false;
+}
+
+Released ClusterClient::release(LeaseBatch& leases) {
+  Released released = Released::kHeld;
+  for (const auto& piece : pieces_of(leases)) {
+    if (piece.client->release(*piece.leases) != Released::kHeld) released = Released::kRevoked;
+  }
+  return released;
+}
+
+bool ClusterClient::has_local_node() {
+  return std::ranges::any_of(map_.members(), [&](const MemberPtr& member) {
+    const auto client = map_.is_local(*member) ? map_.client_of(*member) : nullptr;
+    return client != nullptr && client->session().shares_memory();
+  });
+}
+
+// A client with a node of its own counts on views, so what placement has put elsewhere is fetched.
+bool ClusterClient::make_view(LeaseBatch& leases) {
+  return std::ranges::all_of(pieces_of(leases), [&](LeasePiece& piece) {
+    if (piece.client->session().shares_memory()) return piece.client->make_view(*piece.leases);
+    return !piece.fetched.empty() || (has_local_node() && fetch(piece));
+  });
+}
+
+std::vector<std::span<uint8_t>> ClusterClient::view(const LeaseBatch& leases, size_t item) {
+  for (LeasePiece& piece : pieces_of(const_cast<LeaseBatch&>(leases))) {
+    if (item >= piece.first + piece.leases->items.size()) continue;
+    if (!piece.fetched.empty()) return {piece.fetched[item - piece.first]};
+    return piece.client->view(*piece.leases, item - piece.first);
+  }
+  return {};
+}
+
+std::vector<Status> ClusterClient::verify(LeaseBatch& leases) {
+  std::vector<Status> statuses;
+  for (const auto& piece : pieces_of(leases))
+    std::ranges::copy(piece.client->verify(*piece.leases), std::back_inserter(statuses));
+  return statuses;
+}
+
+Id ClusterClient::ticket(LeaseBatch& leases) {
+  const auto pieces = pieces_of(leases);
+  if (pieces.empty()) return {};
+  if (pieces.size() == 1 && pieces[0].client->session().wire_version() < 2)
+    return pieces[0].client->ticket(*pieces[0].leases);
+  if (leases.ticket == Id{}) {
+    leases.ticket = random_id();
+    leases.ticket.low = (leases.ticket.low << kPieceBits | (pieces.size() - 1)) << kPieceBits;
+  }
+  for (size_t i = 0; i < pieces.size(); ++i) {
+    if (pieces[i].client->session().wire_version() < 2) {
+      throw std::system_error(
+          std::make_error_code(std::errc::operation_not_supported),
+          "these blocks are spread over several nodes, and one of them speaks "
+          "wire 1, which has no tickets for that. Match again in the other process");
+    }
+    pieces[i].client->ticket(*pieces[i].leases, {leases.ticket.high, leases.ticket.low + i});
+  }
+  return leases.ticket;
+}
+
+std::shared_ptr<LeaseBatch> ClusterClient::redeem(const Id& ticket) {
+  auto leases = std::make_shared<ClusterLeases>();
+  const auto add = [&](const Id& name) {
+    const size_t before = leases->pieces.size();
+    at_reachable([&](NodeClient& client) {
+      const auto piece = leases->pieces.size() == before ? client.redeem(name) : nullptr;
+      if (piece != nullptr) leases->add(client.shared_from_this(), piece);
+    });
+    return leases->pieces.size() > before;
+  };
+  const uint64_t last = (ticket.low & kPieceMask) == 0 ? ticket.low >> kPieceBits & kPieceMask : 0;
+  for (uint64_t i = 0; i <= last; ++i) {
+    if (add({ticket.high, ticket.low + i})) continue;
+    release(*leases);
+    return nullptr;
+  }
+  return leases;
+}
+
+}  // namespace kvstore

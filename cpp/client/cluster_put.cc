@@ -1,0 +1,222 @@
+// Puts into a cluster (cluster_client.h). Blocks go to the first node that placement names, and
+// what fails there fails over to the next. That is repeated until `replicas` nodes have them, also
+// for blocks that were held already.
+#include <algorithm>
+#include <thread>
+
+#include "client/cluster_client.h"
+
+namespace kvstore {
+namespace {
+
+bool is_held(Status status) { return status == Status::kOk || status == Status::kExists; }
+
+// Puts some of a request's blocks. REQUIRES: in a chain, the items are consecutive.
+PutOutcome put_items(NodeClient& client, const PutRequest& request, const Memories& blocks,
+                     std::span<const size_t> items, const CallLimits& limits) {
+  if (items.size() == blocks.size()) return client.put(request, blocks, limits);
+  const Memories some = pick(std::span(blocks), items);
+  if (request.chain)
+    return client.put(slice(request, items.front(), items.back() + 1), some, limits);
+  const auto keys = pick(request.keys.subspan(request.skip), items);
+  const auto lengths = pick(request.lengths, items);
+  std::vector<std::string> texts;
+  if (!request.texts.empty()) texts = pick(request.texts.subspan(request.skip), items);
+  return client.put({keys, 0, lengths, texts, request.version, false}, some, limits);
+}
+
+}  // namespace
+
+// Items of a put that the same nodes hold; new blocks have no holders.
+struct ClusterClient::Stretch {
+  std::vector<size_t> items;
+  Members holders;
+};
+
+PutOutcome ClusterClient::put(const PutRequest& request, const Memories& blocks,
+                              const CallLimits& limits) {
+  map_.expire();
+  PutOutcome outcome = PutOutcome::all(blocks.size(), Status::kExists);
+  outcome.replicas = map_.master().options().replicas;
+  // New blocks go first: they matter most if the time runs out, and their parents end up younger.
+  for (const Stretch& stretch :
+       find_short(request.keys.subspan(request.skip), request.chain, limits)) {
+    const uint32_t replicas = put_stretch(request, blocks, stretch, limits, &outcome);
+    outcome.replicas = std::min(outcome.replicas, replicas);
+  }
+  if (request.chain) touch_head(request.keys.first(request.skip), outcome.node, limits);
+  return outcome;
+}
+
+// Returns the blocks that are short of replicas, the new ones first. Of a chain, all from the first
+// new one on count as new. Those that are held are marked as used.
+std::vector<ClusterClient::Stretch> ClusterClient::find_short(Keys keys, bool chain,
+                                                              const CallLimits& limits) {
+  const auto is_new = [&](const BlockKey& key) { return map_.cached(key) == ClusterMap::kNobody; };
+  const bool all_new =
+      chain ? keys.empty() || is_new(keys.front()) : std::ranges::all_of(keys, is_new);
+  const unsigned wanted = map_.master().options().replicas;
+  std::vector<Stretch> stretches(1);
+  size_t at = 0;
+  for (Run& run : all_new ? std::vector<Run>{} : map_.locate(keys, chain)) {
+    std::erase_if(run.holders,
+                  [&](const MemberPtr& member) { return wanted > 1 && member->load().draining; });
+    const Keys some = keys.subspan(at, run.blocks);
+    const MemberPtr first = map_.choose(run, {}, nullptr);
+    const std::vector<bool> held = touch(first, some, limits);
+    for (const MemberPtr& member : wanted > 1 ? run.holders : Members{}) {
+      if (member != first) touch(member, some, limits);
+    }
+    Stretch stretch{{}, std::move(run.holders)};
+    for (const bool there : held) {
+      const bool fresh = !there || (chain && !stretches.front().items.empty());
+      (fresh ? stretches.front() : stretch).items.push_back(at++);
+    }
+    if (stretch.holders.size() < wanted) stretches.push_back(std::move(stretch));
+  }
+  while (at < keys.size()) stretches.front().items.push_back(at++);
+  std::erase_if(stretches, [](const Stretch& stretch) { return stretch.items.empty(); });
+  return stretches;
+}
+
+// Marks the blocks as used and returns which of them the node holds; the index may be late.
+std::vector<bool> ClusterClient::touch(const MemberPtr& member, Keys keys,
+                                       const CallLimits& limits) {
+  const auto client = member == nullptr ? nullptr : map_.client_of(*member);
+  const size_t held = client == nullptr ? 0 : client->touch(keys, share(limits, true));
+  if (held == 0 || held == keys.size()) return std::vector<bool>(keys.size(), held > 0);
+  try {
+    return client->exists(keys);
+  } catch (const std::system_error&) {  // The node has gone, and its blocks with it.
+    return std::vector<bool>(keys.size());
+  }
+}
+
+// A chain's head may stand on other nodes than its new blocks. It must not grow older than they,
+// or they would outlive it and be of no use. The node at `except` has touched its part already.
+void ClusterClient::touch_head(Keys head, const std::string& except, const CallLimits& limits) {
+  if (head.empty() || map_.size() < 2 || early_end(limits) != Status::kOk) return;
+  if (map_.cached(head.back()) == ClusterMap::kUnknown) map_.locate(head, false);
+  std::map<uint32_t, std::vector<BlockKey>> by_node;
+  for (const BlockKey& key : head) by_node[map_.cached(key)].push_back(key);
+  for (const auto& [number, keys] : by_node) {
+    const MemberPtr member = map_.member(number);
+    if (member == nullptr || member->node.address == except) continue;
+    CallLimits brief = limits;
+    brief.deadline = std::min(limits.deadline, monotonic_now() + map_.master().options().locate);
+    if (const auto client = map_.client_of(*member, 0)) client->touch(keys, brief);
+  }
+}
+
+// Returns the nodes to try for an item, without those that hold it.
+ClusterClient::Members ClusterClient::targets(const PutRequest& request, size_t item,
+                                              const Members& holders, const CallLimits& limits) {
+  while (map_.size() == 0) {  // A master that has just started may not know its nodes yet.
+    map_.refresh();
+    if (map_.settled() || early_end(limits) != Status::kOk) break;
+    std::this_thread::sleep_for(kRetryPause);
+  }
+  map_.refresh_loads();
+  Members order = map_.targets(request.keys[request.skip + item], holders);
+  std::ranges::stable_partition(
+      order, [&](const MemberPtr& member) { return member->node.address == request.node; });
+  return order;
+}
+
+// Returns how many nodes have all of the stretch afterwards. The first copy of new blocks gives the
+// put its outcome.
+uint32_t ClusterClient::put_stretch(const PutRequest& request, const Memories& blocks,
+                                    const Stretch& stretch, const CallLimits& limits,
+                                    PutOutcome* outcome) {
+  const std::vector<size_t>& items = stretch.items;
+  auto replicas = static_cast<uint32_t>(stretch.holders.size());
+  if (replicas > 0 && early_end(limits) != Status::kOk) return replicas;
+  Members order = targets(request, items.front(), stretch.holders, limits);
+  do {
+    const PutOutcome once = put_replica(request, blocks, items, limits, &order);
+    outcome->visible = outcome->visible && once.visible;
+    if (replicas == 0) {
+      for (const size_t item : items) outcome->statuses[item] = once.statuses[item];
+      outcome->message = once.message;
+      outcome->stale = once.stale;
+      outcome->node = once.node;
+      outcome->parent_held = once.parent_held || items.front() > 0 || request.skip == 0 ||
+                             exists(request.keys.subspan(request.skip - 1, 1)).front();
+    }
+    if (!std::ranges::all_of(items, [&](size_t item) { return is_held(once.statuses[item]); }))
+      break;
+  } while (++replicas < map_.master().options().replicas && !order.empty());
+  return replicas;
+}
+
+// Puts one copy of each item at the first node of `order` that takes it. The nodes that were tried
+// are removed from `order`.
+PutOutcome ClusterClient::put_replica(const PutRequest& request, const Memories& blocks,
+                                      std::vector<size_t> items, const CallLimits& limits,
+                                      Members* order) {
+  PutOutcome outcome = PutOutcome::all(blocks.size(), Status::kUnavailable, kNoNode);
+  outcome.parent_held = false;
+  while (!items.empty() && !order->empty()) {
+    const MemberPtr member = order->front();
+    order->erase(order->begin());
+    const auto client = map_.client_of(*member);
+    if (client == nullptr) continue;
+    CallLimits own = share(limits, !order->empty());
+    own.waits = limits.waits && order->empty();  // Only the last node is waited at for room.
+    const ClusterMap::Busy busy(*member);
+    const std::vector<size_t> tried = std::exchange(items, {});
+    const PutOutcome here = put_items(*client, request, blocks, tried, own);
+    if (here.load.known) member->set_load(here.load);
+    if (outcome.node.empty()) outcome.parent_held = here.parent_held;
+    outcome.node = member->node.address;
+    outcome.message = here.message;
+    outcome.stale = here.stale;
+    outcome.visible = outcome.visible && here.visible;
+    for (size_t i = 0; i < tried.size(); ++i) {
+      const Status status = outcome.statuses[tried[i]] = here.statuses[i];
+      if (is_held(status))
+        map_.remember(request.keys[request.skip + tried[i]], member->node.number);
+      const bool retry = status == Status::kOutOfSpace || status == Status::kUnavailable ||
+                         status == Status::kOutcomeUnknown || status == Status::kTimedOut;
+      if (retry || (request.chain && !items.empty())) items.push_back(tried[i]);
+    }
+    if (here.stale || early_end(limits) != Status::kOk) break;
+  }
+  return outcome;
+}
+
+// ---- in parts ----------------------------------------------------------------------------------
+
+std::shared_ptr<GrantBatch> ClusterClient::reserve(const PutRequest& request,
+                                                   const CallLimits& limits) {
+  map_.expire();
+  const Members order = request.lengths.empty() ? map_.members() : targets(request, 0, {}, limits);
+  for (const MemberPtr& member : order) {
+    const auto client = map_.client_of(*member);
+    if (client == nullptr) continue;
+    auto grants = client->reserve(request, share(limits, member != order.back()));
+    static_cast<RemoteGrants&>(*grants).home = client;
+    if (grants->given_up && member != order.back()) continue;
+    if (request.chain) touch_head(request.keys.first(request.skip), member->node.address, limits);
+    return grants;
+  }
+  throw_unavailable(kNoNode);
+}
+
+PutOutcome ClusterClient::commit(GrantBatch& grants, size_t end, Status otherwise) {
+  PutOutcome outcome = home_of(grants).commit(grants, end, otherwise);
+  wire::Replicate message{{}, {}, static_cast<uint8_t>(map_.master().options().replicas)};
+  for (size_t i = 0; i < outcome.statuses.size(); ++i) {
+    if (!is_held(outcome.statuses[i])) continue;
+    map_.remember(grants.items[i].key, ClusterMap::kUnknown);
+    if (message.replicas > 1) message.keys.push_back(grants.items[i].key);
+  }
+  // Without an answer the replicas come with the next repair.
+  wire::Replicating answer;
+  NodeSession& master = map_.master();
+  if (!message.keys.empty() && master.wire_version() >= 2 && master.answers())
+    master.ask(message, &answer, master.default_wait(master.options().locate), true);
+  return outcome;
+}
+
+}  // namespace kvstore

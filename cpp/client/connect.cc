@@ -1,0 +1,150 @@
+// Which client an address gets (client.h): that of a node, or that of a cluster.
+#include <system_error>
+
+#include "client/client.h"
+#include "client/cluster_client.h"
+
+namespace kvstore {
+namespace {
+
+// Nobody has answered at the address yet, so it is not known whether a node or a master will. It
+// acts as a node's client until the first handshake says otherwise.
+class LateClient final : public Transport {
+ public:
+  using Keys = std::span<const BlockKey>;
+  LateClient(const std::shared_ptr<NodeSession>& session, std::shared_ptr<Keeper> keeper,
+             const std::shared_ptr<Copier>& copier)
+      : session_(session), node_(session, copier), cluster_(session, std::move(keeper), copier) {}
+  ~LateClient() override { end(); }
+
+ private:
+  Transport& client() { return session_->master() ? static_cast<Transport&>(cluster_) : node_; }
+  Transport& client(GrantBatch& grants) {
+    return static_cast<RemoteGrants&>(grants).home ? static_cast<Transport&>(cluster_) : node_;
+  }
+  // A call whose own handshake has met a master has moved nothing, and is made again.
+  template <class Call>
+  auto route(Call&& call) {
+    try {
+      if (!session_->master()) {
+        auto result = call(node_);
+        if (!session_->master()) return result;
+      }
+    } catch (const std::system_error&) {
+      if (!session_->master()) throw;
+    }
+    return call(cluster_);
+  }
+
+ public:
+  const char* name() const override { return session_->master() ? cluster_.name() : node_.name(); }
+  std::string reason() const override { return session_->master() ? "" : node_.reason(); }
+  bool local() const override { return false; }
+  uint32_t version() override { return client().version(); }
+  uint64_t pool_bytes() override { return client().pool_bytes(); }
+  uint64_t view_bytes_max() override { return client().view_bytes_max(); }
+  Loans& loans() override { return node_.loans(); }
+  std::shared_ptr<const DeviceMemory> direct(const Device& gpu) override {
+    return client().direct(gpu);
+  }
+
+  PutOutcome put(const PutRequest& request, const Memories& blocks,
+                 const CallLimits& limits) override {
+    return route([&](Transport& to) { return to.put(request, blocks, limits); });
+  }
+  std::shared_ptr<GrantBatch> reserve(const PutRequest& request,
+                                      const CallLimits& limits) override {
+    return route([&](Transport& to) { return to.reserve(request, limits); });
+  }
+  void reserve_more(GrantBatch& grants, bool chain, const CallLimits& limits) override {
+    client(grants).reserve_more(grants, chain, limits);
+  }
+  Status write(GrantBatch& grants, const Memories& blocks, ByteRange range,
+               const CallLimits& limits) override {
+    return client(grants).write(grants, blocks, range, limits);
+  }
+  PutOutcome commit(GrantBatch& grants, size_t end, Status otherwise) override {
+    return client(grants).commit(grants, end, otherwise);
+  }
+  PutOutcome write_and_commit(GrantBatch& grants, const Memories& blocks,
+                              const CallLimits& limits) override {
+    return client(grants).write_and_commit(grants, blocks, limits);
+  }
+
+  GetOutcome get(Keys keys, const Memories& blocks, ByteRange range,
+                 const CallLimits& limits) override {
+    return route([&](Transport& to) { return to.get(keys, blocks, range, limits); });
+  }
+  Matched match(Keys keys, size_t skip, uint16_t ranks) override {
+    return route([&](Transport& to) { return to.match(keys, skip, ranks); });
+  }
+  std::vector<bool> exists(Keys keys) override {
+    return route([&](Transport& to) { return to.exists(keys); });
+  }
+  std::vector<bool> match_each(Keys keys) override {
+    return route([&](Transport& to) { return to.match_each(keys); });
+  }
+  std::shared_ptr<LeaseBatch> lookup(Keys keys, size_t skip, bool run) override {
+    return route([&](Transport& to) { return to.lookup(keys, skip, run); });
+  }
+  GetOutcome read(LeaseBatch& leases, size_t first, const Memories& blocks, ByteRange range,
+                  const CallLimits& limits) override {
+    return client().read(leases, first, blocks, range, limits);
+  }
+  Released release(LeaseBatch& leases) override { return client().release(leases); }
+  bool make_view(LeaseBatch& leases) override { return client().make_view(leases); }
+  std::vector<std::span<uint8_t>> view(const LeaseBatch& leases, size_t item) override {
+    return client().view(leases, item);
+  }
+  std::vector<Status> verify(LeaseBatch& leases) override { return client().verify(leases); }
+  Id ticket(LeaseBatch& leases) override { return client().ticket(leases); }
+  std::shared_ptr<LeaseBatch> redeem(const Id& ticket) override {
+    return route([&](Transport& to) { return to.redeem(ticket); });
+  }
+
+  size_t apply(KeyOperation operation, Keys keys) override {
+    return route([&](Transport& to) { return to.apply(operation, keys); });
+  }
+  size_t replicate(Keys keys, const std::string& node, const CallLimits& limits) override {
+    if (!session_->handshake_done()) usage();  // It throws while nobody answers.
+    return client().replicate(keys, node, limits);
+  }
+  uint32_t clear(uint32_t version) override {
+    return route([&](Transport& to) { return to.clear(version); });
+  }
+  std::vector<Listed> list() override {
+    return route([](Transport& to) { return to.list(); });
+  }
+  UsageReport usage() override {
+    return route([](Transport& to) { return to.usage(); });
+  }
+  std::string audit() override {
+    return route([](Transport& to) { return to.audit(); });
+  }
+  bool settle(Nanos deadline) override {
+    return route([&](Transport& to) { return to.settle(deadline); });
+  }
+  void end() override { client().end(); }
+
+ private:
+  const std::shared_ptr<NodeSession> session_;
+  NodeClient node_;
+  ClusterClient cluster_;
+};
+
+}  // namespace
+
+std::unique_ptr<Transport> connect(const ClientOptions& options, unsigned copy_threads, Io* failed,
+                                   std::string* error) {
+  auto keeper = std::make_shared<Keeper>();
+  auto session = NodeSession::connect(options, keeper, failed, error);
+  if (session == nullptr) return nullptr;
+  auto copier = std::make_shared<Copier>(copy_threads);
+  if (!session->handshake_done())
+    return std::make_unique<LateClient>(session, std::move(keeper), copier);
+  if (!session->master())
+    return std::make_unique<NodeClient>(std::move(session), std::move(copier));
+  return std::make_unique<ClusterClient>(std::move(session), std::move(keeper), std::move(copier));
+}
+
+}  // namespace kvstore

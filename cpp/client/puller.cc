@@ -1,0 +1,285 @@
+#include "client/puller.h"
+
+#include <algorithm>
+#include <utility>
+
+#include "client/route.h"
+#include "values/crc32c.h"
+
+namespace kvstore {
+namespace {
+
+constexpr Nanos kPullTimeout = 2'000 * kMillisecond;  // without progress
+constexpr Nanos kRoomTimeout = 500 * kMillisecond;
+constexpr Nanos kPauseMax = 10'000 * kMillisecond;  // that a source may ask for
+constexpr std::chrono::seconds kLinkIdle{2};
+constexpr size_t kLinksMax = 32;
+constexpr uint64_t kReceiveBytes = uint64_t{256} << 10;  // They are checked while in the cache.
+constexpr size_t kReceivePieces = 512;
+
+bool is_sound(const wire::Pulled& pulled, std::span<const BlockKey> asked, uint64_t payload_bytes) {
+  if (pulled.keys == 0 || pulled.keys > asked.size()) return false;
+  auto next = asked.begin();
+  const auto end = asked.begin() + pulled.keys;
+  uint64_t bytes = 0;
+  for (const wire::CopiedBlock& block : pulled.blocks) {
+    next = std::find(next, end, block.key);
+    if (next == end || block.length == 0 || block.length > kBlockBytesMax ||
+        block.part_bytes == 0 || block.parts.size() != (block.length - 1) / block.part_bytes + 1 ||
+        block.digest.size() != kKeyBytes || block.replicas == 0)
+      return false;
+    bytes += block.length;
+  }
+  return bytes == payload_bytes;
+}
+
+// Receives a payload into pieces of memory, many with one system call, and checks their parts.
+class Intake {
+ public:
+  Intake(Link& link, const std::atomic<bool>& ending, const std::vector<wire::CopiedBlock>& blocks)
+      : link_(link), ending_(ending), blocks_(blocks), intact_(blocks.size(), true) {}
+
+  // `part` is set on the piece that ends one.
+  void add(size_t block, std::span<uint8_t> memory, std::optional<uint64_t> part) {
+    while (!memory.empty() && ok_) {
+      const auto some = memory.first(std::min<uint64_t>(memory.size(), kReceiveBytes - bytes_));
+      memory = memory.subspan(some.size());
+      pieces_.push_back({block, some, memory.empty() ? part : std::nullopt});
+      bytes_ += some.size();
+      if (bytes_ == kReceiveBytes || pieces_.size() == kReceivePieces) flush();
+    }
+  }
+  void skip(uint64_t bytes) {
+    flush();
+    scratch_.resize(std::min(bytes, kReceiveBytes));
+    for (uint64_t some = 0; bytes > 0 && ok_; bytes -= some) {
+      some = std::min<uint64_t>(bytes, scratch_.size());
+      iovec piece{scratch_.data(), some};
+      receive({&piece, 1});
+    }
+  }
+  bool flush() {  // Returns whether everything so far has come.
+    std::vector<iovec> vectors;
+    vectors.reserve(pieces_.size());
+    for (const Piece& piece : pieces_)
+      vectors.push_back({piece.memory.data(), piece.memory.size()});
+    receive(vectors);
+    for (const Piece& piece : pieces_) {
+      checksum_ = crc32c(checksum_, piece.memory.data(), piece.memory.size());
+      if (piece.ends && std::exchange(checksum_, 0) != blocks_[piece.block].parts[*piece.ends])
+        intact_[piece.block] = false;
+    }
+    pieces_.clear();
+    bytes_ = 0;
+    return ok_;
+  }
+  bool intact(size_t block) const { return intact_[block]; }
+
+ private:
+  struct Piece {
+    size_t block;
+    std::span<uint8_t> memory;
+    std::optional<uint64_t> ends;
+  };
+  void receive(std::span<iovec> pieces) {
+    ok_ = ok_ &&
+          link_.receive_payload(pieces, {monotonic_now() + kPullTimeout, &ending_}) == Io::kDone;
+  }
+
+  Link& link_;
+  const std::atomic<bool>& ending_;
+  const std::vector<wire::CopiedBlock>& blocks_;
+  std::vector<bool> intact_;
+  std::vector<Piece> pieces_;
+  std::vector<uint8_t> scratch_;
+  uint64_t bytes_ = 0;
+  uint32_t checksum_ = 0;
+  bool ok_ = true;
+};
+
+}  // namespace
+
+Puller::Puller(std::shared_ptr<Node> node, Options options, Warn warn)
+    : node_(std::move(node)),
+      options_(std::move(options)),
+      warn_(std::move(warn)),
+      thread_([this] { run(); }) {}
+
+Puller::~Puller() {
+  {
+    const std::lock_guard lock(mutex_);
+    ending_.store(true);
+  }
+  changed_.notify_all();
+  thread_.join();
+}
+
+// Somebody waits for a hot block or a request, so these go before repairs and drains.
+void Puller::add(std::vector<wire::Order> orders) {
+  if (orders.empty()) return;
+  const auto can_wait = [](const Work& work) {
+    return work.order.reason <= wire::CopyReason::kDrain;
+  };
+  const std::lock_guard lock(mutex_);
+  for (wire::Order& order : orders) {
+    const uint64_t id = order.id;
+    Work work{std::move(order), {id}};
+    const auto at = can_wait(work) ? queue_.end() : std::ranges::find_if(queue_, can_wait);
+    queue_.insert(at, std::move(work));
+  }
+  changed_.notify_all();
+}
+
+void Puller::forget() {
+  const std::lock_guard lock(mutex_);
+  queue_.clear();
+  done_.clear();
+  ++generation_;
+}
+
+std::vector<wire::OrderDone> Puller::take_done() {
+  const std::lock_guard lock(mutex_);
+  return std::exchange(done_, {});
+}
+
+uint64_t Puller::hot_room_bytes() const {
+  const auto share =
+      static_cast<uint64_t>(options_.hot_fraction * static_cast<double>(node_->segment().bytes()));
+  return share - std::min(share, node_->blocks().hot_bytes());
+}
+
+void Puller::finish(const Work& work) {
+  done_.push_back(work.done);
+  node_->report_rounds().wake();
+}
+
+void Puller::run() {
+  std::unique_lock lock(mutex_);
+  while (!ending_.load()) {
+    if (!changed_.wait_for(lock, kLinkIdle, [this] { return ending_.load() || !queue_.empty(); }))
+      links_.clear();
+    if (queue_.empty()) continue;
+    Work work = std::move(queue_.front());
+    queue_.pop_front();
+    const uint64_t generation = generation_;
+    lock.unlock();
+    const std::optional<Nanos> pause = step(work);
+    lock.lock();
+    if (generation != generation_) continue;
+    if (!pause) {  // The other orders from this source would each wait for it in vain.
+      const uint64_t source = work.order.epoch;
+      queue_.push_front(std::move(work));
+      const auto failed = std::ranges::stable_partition(
+          queue_, [&](const Work& other) { return other.order.epoch != source; });
+      for (Work& other : failed) {
+        other.done.failed = true;
+        finish(other);
+      }
+      queue_.erase(failed.begin(), failed.end());
+      continue;
+    }
+    if (work.order.keys.empty()) {
+      finish(work);
+    } else {
+      queue_.push_front(std::move(work));
+    }
+    changed_.wait_for(lock, std::chrono::nanoseconds(*pause), [this] { return ending_.load(); });
+  }
+}
+
+Link* Puller::link_to(const wire::Order& order, std::string* error) {
+  if (const auto at = links_.find(order.epoch); at != links_.end() && at->second->idle_and_alive())
+    return at->second.get();
+  if (links_.size() >= kLinksMax) links_.clear();
+  const auto address = dial_address(order.source, order.route, options_.master);
+  if (!address) return nullptr;
+  Link::Wanted wanted = Link::without_namespace(*address, options_.token);
+  wanted.hello.version_min = 2;
+  wanted.only_epoch = order.epoch;
+  Io failed = Io::kDone;
+  auto link = Link::open(wanted, {monotonic_now() + kPullTimeout, &ending_}, &failed, error);
+  return link == nullptr ? nullptr : (links_[order.epoch] = std::move(link)).get();
+}
+
+std::optional<Nanos> Puller::step(Work& work) {
+  std::vector<BlockKey>& keys = work.order.keys;
+  Blocks& blocks = node_->blocks();
+  const Nanos began = monotonic_now();
+  if (std::erase_if(keys, [&](const BlockKey& key) { return blocks.removed_lately(key, began); }) >
+      0)
+    work.done.failed = true;  // If it has been put again, it is copied once its tombstone is gone.
+  std::erase_if(keys, [&](const BlockKey& key) { return blocks.holds_in_memory(key); });
+  if (node_->copies().draining()) keys.clear();
+  if (keys.empty()) return 0;
+  std::string error = "the connection was lost, or made no progress";
+  Link* const link = link_to(work.order, &error);
+  const Nanos asked_at = monotonic_now();
+  const uint64_t bytes_max = std::min(node_->copies().pull_bytes(), node_->segment().bytes() / 16);
+  wire::Pulled pulled;
+  if (link == nullptr ||
+      link->ask(wire::Pull{keys, bytes_max}, &pulled, {asked_at + kPullTimeout, &ending_}) !=
+          Io::kDone ||
+      !is_sound(pulled, keys, link->payload_bytes()) || !receive(*link, pulled, asked_at, work)) {
+    links_.erase(work.order.epoch);
+    if (!ending_.load()) warn_(shown(work.order.source), error);
+    return std::nullopt;
+  }
+  keys.erase(keys.begin(), keys.begin() + pulled.keys);
+  const Nanos now = monotonic_now();
+  const Nanos of_source = std::clamp<Nanos>(pulled.pause, 0, kPauseMax) - (now - asked_at);
+  return std::max(node_->copies().pace(link->payload_bytes(), now), of_source);
+}
+
+// It waits only for what ends by itself: memory still to be populated, and an SSD that is behind.
+std::optional<Pool::Taken> Puller::take_slot(const wire::CopiedBlock& block, Nanos asked_at) {
+  if (shape_bytes(shape_of(block.length)) > node_->segment().bytes()) return std::nullopt;
+  while (true) {
+    const bool later = node_->populating() || (node_->ssd() != nullptr && node_->ssd()->behind());
+    auto slot = node_->blocks().reserve_copy(block, asked_at);
+    if (slot || !later || ending_.load() || monotonic_now() > asked_at + kRoomTimeout) return slot;
+    std::this_thread::sleep_for(std::chrono::milliseconds(1));
+  }
+}
+
+bool Puller::receive(Link& link, const wire::Pulled& pulled, Nanos asked_at, Work& work) {
+  const RoomChange change(*node_);
+  const bool hot = work.order.reason == wire::CopyReason::kHot;
+  uint64_t room = hot ? hot_room_bytes() : UINT64_MAX;
+  std::vector<std::optional<Pool::Taken>> slots;
+  Intake intake(link, ending_, pulled.blocks);
+  for (const wire::CopiedBlock& block : pulled.blocks) {
+    const size_t item = slots.size();
+    const auto& slot =
+        slots.emplace_back(block.length > room ? std::nullopt : take_slot(block, asked_at));
+    if (!slot) {
+      work.done.failed |=
+          node_->populating() || (node_->ssd() != nullptr && node_->ssd()->behind());
+      intake.skip(block.length);
+      continue;
+    }
+    room -= block.length;
+    for_each_piece(node_->segment().data(), slot->extents, 0, block.length, block.part_bytes,
+                   [&](uint64_t part, std::span<uint8_t> memory, bool ends_part) {
+                     intake.add(item, memory, ends_part ? std::optional(part) : std::nullopt);
+                   });
+  }
+  const bool whole = intake.flush();
+  for (size_t i = 0; i < slots.size(); ++i) {
+    const std::optional<Pool::Taken>& slot = slots[i];
+    const wire::CopiedBlock& block = pulled.blocks[i];
+    if (!slot) continue;
+    if (!whole || !intake.intact(i) || monotonic_now() - asked_at > kCopyLifetime) {
+      node_->blocks().abort_copy(slot->slot);
+      work.done.failed = true;
+    } else if (node_->blocks().commit_copy(block, slot->slot, hot, asked_at) == Status::kOk) {
+      ++work.done.copied;
+      node_->copies().count_copied(work.order.reason, block.length);
+    }
+    if (i + 1 == slots.size() || block.length != pulled.blocks[i + 1].length)
+      node_->room_used(block.length);
+  }
+  node_->room_freed();
+  return whole;
+}
+
+}  // namespace kvstore

@@ -1,0 +1,382 @@
+#include "index/planner.h"
+
+#include <algorithm>
+#include <utility>
+
+namespace kvstore {
+namespace {
+
+using wire::CopyReason;
+
+// The window of one surveyed node: what may be ordered from it and not be done.
+constexpr uint64_t kWindowKeys = 16384, kWindowBytes = uint64_t{64} << 20;
+constexpr uint64_t kOrderBytes = uint64_t{8} << 20;
+constexpr uint64_t kQueuedKeysMax = 2 * kBatchBlocksMax;  // of one destination, for requests
+constexpr size_t kStretchKeys = 256;                      // that go to the same destination
+constexpr unsigned kRoundsMax = 6;
+constexpr Nanos kRetryMin = 1'000 * kMillisecond, kRetryMax = 60'000 * kMillisecond;
+
+}  // namespace
+
+// Chooses the destinations of consecutive blocks. A stretch of them goes to the same nodes, so that
+// chains stay together.
+class Planner::Chooser {
+ public:
+  Chooser(std::map<NodeNumber, Peer>& peers, uint64_t salt) : all_(peers), salt_(salt) {}
+
+  // Returns null if no node would keep a block of this age.
+  template <class Fits>
+  Peer* choose(const BlockKey& key, uint64_t bytes, Nanos age, const Peers& holders, Fits&& fits) {
+    if (keys_ == 0 || keys_ >= kStretchKeys || bytes_ >= kOrderBytes) draw_order(key);
+    ++keys_;
+    bytes_ += bytes;
+    if (age >= oldest_) return nullptr;
+    Peer* beside = nullptr;  // on a host that has a replica already
+    for (Peer* const peer : order_) {
+      const NodeLoad& load = peer->state.load;
+      const bool keeps = load.free_bytes > peer->bytes_in || age < load.eviction_age;
+      if (!keeps || std::ranges::count(holders, peer) > 0 || !fits(*peer)) continue;
+      const auto near = [&](const Peer* other) {
+        return other->host == peer->host && other->counts_as_replica();
+      };
+      if (std::ranges::none_of(holders, near)) return peer;
+      if (beside == nullptr) beside = peer;
+    }
+    return beside;
+  }
+
+ private:
+  void draw_order(const BlockKey& key) {
+    Peers peers;
+    std::vector<Candidate> candidates;
+    keys_ = bytes_ = 0;
+    oldest_ = 0;
+    for (auto& [number, peer] : all_) {
+      if (!peer.is_destination() || peer.state.route == wire::Route::kOwnHost) continue;
+      NodeLoad load = peer.state.load;
+      load.free_bytes -= std::min(load.free_bytes, peer.bytes_in);
+      oldest_ = std::max(oldest_, load.free_bytes > 0 ? kNever : load.eviction_age);
+      peers.push_back(&peer);
+      candidates.push_back(
+          {peer.member.epoch + salt_, peer.member.capacity_bytes, peer.host, false, load});
+    }
+    order_.clear();
+    for (const size_t index : place(key, candidates, 0)) order_.push_back(peers[index]);
+  }
+
+  std::map<NodeNumber, Peer>& all_;
+  const uint64_t salt_;  // A later round draws others, in case a pair of nodes cannot connect.
+  Peers order_;
+  Nanos oldest_ = 0;
+  size_t keys_ = 0;
+  uint64_t bytes_ = 0;
+};
+
+// ---- membership --------------------------------------------------------------------------------
+
+void Planner::admit(const wire::ClusterNode& member, Nanos now) {
+  const std::lock_guard lock(mutex_);
+  const auto [at, is_new] = peers_.try_emplace(member.number);
+  Peer& peer = at->second;
+  if (is_new) peer.heard = now;
+  if (member.suspect && !peer.member.suspect) fail_orders_to(peer);
+  if (!member.suspect && peer.member.suspect) survey_all();
+  peer.member = member;
+  peer.host = host_id(member.host);
+  peer.lost = peer.lost && member.suspect;
+}
+
+void Planner::rejoined(NodeNumber number) {
+  const std::lock_guard lock(mutex_);
+  const auto at = peers_.find(number);
+  if (at == peers_.end()) return;
+  fail_orders_to(at->second);
+  at->second.survey.due = 0;
+}
+
+void Planner::forget(NodeNumber number) {
+  const std::lock_guard lock(mutex_);
+  const auto at = peers_.find(number);
+  if (at == peers_.end()) return;
+  fail_orders_to(at->second);
+  const bool was_lost = at->second.lost;
+  peers_.erase(at);
+  if (!was_lost) survey_all();
+}
+
+void Planner::tick(Nanos now) {
+  const std::lock_guard lock(mutex_);
+  for (auto& [number, peer] : peers_) {
+    if (peer.lost || !peer.member.suspect || now - peer.heard < repair_after_) continue;
+    peer.lost = true;
+    survey_all();
+  }
+}
+
+void Planner::survey_all() {
+  for (auto& [number, peer] : peers_) peer.survey.due = peer.survey.backoff = 0;
+}
+
+Planner::Peers Planner::peers_of(const Holders& holders) {
+  Peers peers;
+  for (const NodeNumber number : holders.nodes) {
+    if (const auto at = peers_.find(number); at != peers_.end()) peers.push_back(&at->second);
+  }
+  return peers;
+}
+
+uint64_t Planner::short_blocks(NodeNumber number) const {
+  const std::lock_guard lock(mutex_);
+  const auto at = peers_.find(number);
+  return at == peers_.end() || at->second.member.suspect ? 0 : at->second.progress.left;
+}
+
+// ---- orders ------------------------------------------------------------------------------------
+
+void Planner::order(Peer& source, Peer& destination, CopyReason reason, const BlockKey& key,
+                    uint64_t bytes) {
+  auto open = std::ranges::find_if(destination.orders, [&](const wire::Order& order) {
+    if (order.epoch != source.member.epoch || order.reason != reason) return false;
+    return order.keys.size() < wire::kOrderKeysMax && flights_.at(order.id).bytes < kOrderBytes;
+  });
+  if (open == destination.orders.end()) {
+    const uint64_t id = next_number_++;
+    flights_[id] = {source.member.number, destination.member.number, reason};
+    open = destination.orders.insert(
+        open, {id, reason, source.member.address, source.state.route, source.member.epoch, {}});
+  }
+  open->keys.push_back(key);
+  Flight& flight = flights_.at(open->id);
+  flight.keys += 1;
+  flight.bytes += bytes;
+  destination.keys_in += 1;
+  destination.bytes_in += bytes;
+  if (!flight.surveyed()) return;
+  source.survey.ordered += 1;
+  source.survey.keys_out += 1;
+  source.survey.bytes_out += bytes;
+}
+
+void Planner::finish(uint64_t order, uint32_t copied, bool failed) {
+  const Flight flight = flights_.extract(order).mapped();
+  Peer& destination = peers_.at(flight.destination);
+  destination.keys_in -= flight.keys;
+  destination.bytes_in -= flight.bytes;
+  const auto at = peers_.find(flight.source);
+  if (at == peers_.end() || !flight.surveyed()) return;
+  Peer& source = at->second;
+  source.survey.keys_out -= flight.keys;
+  source.survey.bytes_out -= flight.bytes;
+  source.survey.copied += copied;
+  source.survey.failed |= failed;
+  source.progress.moved += copied;
+  source.progress.left -= std::min<uint64_t>(source.progress.left, copied);
+}
+
+void Planner::fail_orders_to(Peer& peer) {
+  std::vector<uint64_t> orders;
+  for (const auto& [id, flight] : flights_) {
+    if (flight.destination == peer.member.number) orders.push_back(id);
+  }
+  for (const uint64_t id : orders) finish(id, 0, true);
+  peer.orders.clear();
+}
+
+// ---- reports -----------------------------------------------------------------------------------
+
+void Planner::heard(NodeNumber number, Nanos now) {
+  const std::lock_guard lock(mutex_);
+  if (const auto at = peers_.find(number); at != peers_.end()) at->second.heard = now;
+}
+
+wire::CopyPlan Planner::exchange(const wire::NodeState& state, const wire::CopyNews& news,
+                                 bool settled, Nanos now) {
+  const std::lock_guard lock(mutex_);
+  const auto at = peers_.find(state.number);
+  if (at == peers_.end() || !state.load.known) return {};
+  Peer& peer = at->second;
+  const bool was_destination = peer.is_destination();
+  peer.state = state;
+  peer.hot_room_bytes = news.hot_room_bytes;
+  if (std::exchange(peer.drain, news.drain) != news.drain) {
+    peer.progress = {news.drain == 0 ? wire::DrainStage::kNone : wire::DrainStage::kRunning};
+    peer.survey.due = 0;
+    if (news.drain != 0) fail_orders_to(peer);
+  }
+  if (peer.is_destination() && !was_destination) survey_all();
+  for (const wire::OrderDone& done : news.done) {
+    const auto flight = flights_.find(done.order);
+    if (flight == flights_.end() || flight->second.destination != state.number) continue;
+    std::erase_if(peer.orders, [&](const wire::Order& order) { return order.id == done.order; });
+    finish(done.order, done.copied, done.failed);
+  }
+  Surveying& survey = peer.survey;
+  if (survey.phase >= Phase::kCounting && news.survey == survey.number) {
+    take_offers(peer, news);
+    if (news.survey_ends && survey.phase == Phase::kCounting) {
+      end_count(peer, now);
+    } else if (news.survey_ends) {
+      survey.phase = Phase::kWaiting;
+    }
+  }
+  if (settled && peer.is_source()) take_hot(peer, news.hot);
+  advance(peer, settled, now);
+
+  wire::CopyPlan plan;
+  plan.survey = survey.phase >= Phase::kCounting ? survey.number : 0;
+  plan.counts = survey.phase == Phase::kCounting;
+  plan.wants_offers = plan.survey != 0 && (settled || peer.drain != 0) &&
+                      survey.keys_out < kWindowKeys && survey.bytes_out < kWindowBytes;
+  plan.busy = !flights_.empty() || survey.phase != Phase::kIdle;
+  plan.orders = std::exchange(peer.orders, {});
+  plan.drain = peer.progress;
+  return plan;
+}
+
+// ---- surveys -----------------------------------------------------------------------------------
+
+// A count begins only when the orders before it are done, so that no block is ordered twice.
+void Planner::advance(Peer& peer, bool settled, Nanos now) {
+  Surveying& survey = peer.survey;
+  if (survey.due <= now && (settled || peer.drain != 0)) {
+    survey.due = kNever;
+    survey.rounds = 0;
+    survey.phase = Phase::kWaiting;
+    if (peer.drain != 0) peer.progress.stage = wire::DrainStage::kRunning;
+  }
+  if (survey.phase != Phase::kWaiting || survey.keys_out > 0) return;
+  const auto takes = [](const auto& other) { return other.second.is_destination(); };
+  if (peer.drain != 0 && std::ranges::none_of(peers_, takes)) {
+    survey.phase = Phase::kIdle;
+    peer.progress.stage = wire::DrainStage::kNoDestination;
+    return;
+  }
+  survey.phase = Phase::kCounting;
+  survey.number = next_number_++;
+  survey.counted = survey.counted_only_here = 0;
+}
+
+void Planner::end_count(Peer& peer, Nanos now) {
+  Surveying& survey = peer.survey;
+  peer.progress.left = survey.counted;
+  peer.progress.only_here = survey.counted_only_here;
+  // Puts that were under way may have brought a draining node new blocks, so its count may not fall.
+  const bool helped =
+      peer.drain != 0 ? survey.copied > 0 || survey.failed : survey.counted < survey.short_before;
+  if (survey.counted > 0 && (survey.rounds == 0 || (helped && survey.rounds < kRoundsMax))) {
+    ++survey.rounds;
+    survey.short_before = survey.counted;
+    survey.ordered = survey.copied = 0;
+    survey.failed = false;
+    survey.phase = Phase::kCopying;
+    survey.number = next_number_++;
+    return;
+  }
+  survey.phase = Phase::kIdle;
+  if (peer.drain != 0) peer.progress.stage = wire::DrainStage::kDone;
+  if (survey.counted == 0 || !survey.failed) return;
+  survey.backoff = std::clamp(2 * survey.backoff, kRetryMin, kRetryMax);
+  survey.due = std::min(survey.due, now + survey.backoff);
+}
+
+void Planner::take_offers(Peer& peer, const wire::CopyNews& news) {
+  std::vector<BlockKey> keys;
+  keys.reserve(news.offers.size());
+  for (const wire::Offer& offer : news.offers) keys.push_back(offer.key);
+  const std::vector<Holders> found = index_.locate(keys, false);
+  Surveying& survey = peer.survey;
+  Chooser chooser(peers_, survey.number);
+  for (size_t i = 0; i < keys.size(); ++i) {
+    const wire::Offer& offer = news.offers[i];
+    Peers holders = peers_of(found[i]);
+    auto replicas = std::ranges::count_if(holders, &Peer::counts_as_replica);
+    if (replicas >= offer.replicas) continue;
+    // Every holder offers the block, and one answers for it: a draining one, else one by lot.
+    const auto rank = [&](const Peer* holder) {
+      return std::tuple(!holder->is_source(), holder->drain == 0,
+                        hash_key(offer.key, holder->member.epoch));
+    };
+    if (holders.empty() || std::ranges::min(holders, {}, rank) != &peer) continue;
+    if (survey.phase == Phase::kCounting) {
+      ++survey.counted;
+      survey.counted_only_here += replicas == 0 ? 1 : 0;
+      continue;
+    }
+    const auto reaches = [&](const Peer& other) {
+      return peer.state.route != wire::Route::kOwnHost || other.host == peer.host;
+    };
+    for (; replicas < offer.replicas; ++replicas) {
+      Peer* const to = chooser.choose(offer.key, offer.bytes, offer.age, holders, reaches);
+      if (to == nullptr) break;
+      order(peer, *to, peer.drain != 0 ? CopyReason::kDrain : CopyReason::kRepair, offer.key,
+            offer.bytes);
+      holders.push_back(to);
+    }
+  }
+}
+
+// ---- hot blocks, and requests ------------------------------------------------------------------
+
+void Planner::take_hot(Peer& peer, const std::vector<wire::HotBlock>& hot) {
+  std::vector<BlockKey> keys;
+  keys.reserve(hot.size());
+  for (const wire::HotBlock& block : hot) keys.push_back(block.key);
+  const std::vector<Holders> found = index_.locate(keys, false);
+  Chooser chooser(peers_, 0);
+  for (size_t i = 0; i < keys.size(); ++i) {
+    const wire::HotBlock& block = hot[i];
+    const Peers holders = peers_of(found[i]);
+    const auto at_reader = [&](const Peer* holder) {
+      return holder->host == block.reader && holder->is_destination();
+    };
+    if (block.reader == 0 ? holders.size() >= kSpreadReplicasMax
+                          : std::ranges::any_of(holders, at_reader))
+      continue;
+    Peer* const to = chooser.choose(block.key, block.bytes, 0, holders, [&](const Peer& other) {
+      return (block.reader == 0 || other.host == block.reader) &&
+             other.hot_room_bytes >= block.bytes && other.keys_in < kWindowKeys;
+    });
+    if (to == nullptr || std::ranges::count(holders, &peer) == 0) continue;
+    to->hot_room_bytes -= block.bytes;
+    order(peer, *to, CopyReason::kHot, block.key, block.bytes);
+  }
+}
+
+wire::Replicating Planner::replicate(const wire::Replicate& request) {
+  wire::Replicating answer;
+  for (std::span keys(request.keys); !keys.empty();) {
+    const auto some = keys.first(std::min<size_t>(keys.size(), wire::kOffersMax));
+    keys = keys.subspan(some.size());
+    const std::vector<Holders> found = index_.locate(some, false);
+    const std::lock_guard lock(mutex_);
+    Peer* named = nullptr;
+    for (auto& [number, peer] : peers_) {
+      if (peer.member.address == request.node) named = &peer;
+    }
+    if (!request.node.empty() && (named == nullptr || !named->is_destination())) {
+      answer.refusal = named == nullptr ? "is no node of this cluster"
+                                        : "takes no copies: it is silent, drains, or speaks wire 1";
+      return answer;
+    }
+    Chooser chooser(peers_, 0);
+    const auto has_time = [](const Peer& peer) { return peer.keys_in < kQueuedKeysMax; };
+    for (size_t i = 0; i < some.size(); ++i) {
+      Peers holders = peers_of(found[i]);
+      const auto first = std::ranges::find_if(holders, &Peer::is_source);  // DRAM comes first.
+      if (first == holders.end() || std::ranges::count(holders, named) > 0) continue;
+      Peer& source = **first;
+      const auto held = std::ranges::count_if(holders, &Peer::counts_as_replica);
+      for (auto more = named != nullptr ? 1 : request.replicas - held; more > 0; --more) {
+        Peer* const to =
+            named != nullptr ? named : chooser.choose(some[i], 0, 0, holders, has_time);
+        if (to == nullptr || !has_time(*to)) break;
+        order(source, *to, CopyReason::kRequest, some[i], 0);
+        holders.push_back(to);
+        ++answer.ordered;
+      }
+    }
+  }
+  return answer;
+}
+
+}  // namespace kvstore

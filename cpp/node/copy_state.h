@@ -1,0 +1,75 @@
+// What a node's server, its reporter and its puller share about copies between nodes: the copy
+// rate, the blocks that are hot, and whether the node drains.
+//
+// Threads: any. No clock in here: `now` is an argument.
+#pragma once
+
+#include <array>
+#include <atomic>
+#include <cstdint>
+#include <mutex>
+#include <vector>
+
+#include "node/blocks.h"
+#include "wire/wire_copies.h"
+
+namespace kvstore {
+
+class CopyState {
+ public:
+  // A block is hot for a host that reads it kHotReads times within a window, and hot in all if
+  // other hosts read it kBusyReads times.
+  static constexpr Nanos kHotWindow = 2'000 * kMillisecond;
+  static constexpr uint32_t kHotReads = 4, kBusyReads = 16;
+
+  // Without this call the node is in no cluster. A rate of zero has no bound.
+  // REQUIRES: it is called once.
+  void join(uint64_t host, uint64_t bytes_per_second);
+  bool joined() const { return host_.load(std::memory_order_acquire) != 0; }
+
+  // ---- the copy rate, which bounds what comes and what goes together
+  uint64_t pull_bytes() const;            // the most that one pull should move
+  Nanos pace(uint64_t bytes, Nanos now);  // Counts them, and returns the pause that follows.
+  void count_copied(wire::CopyReason reason, uint64_t bytes) {
+    copied_bytes_[static_cast<size_t>(reason)].fetch_add(bytes, std::memory_order_relaxed);
+  }
+  std::array<uint64_t, wire::kCopyReasons> copied_bytes() const;
+
+  // ---- hot blocks
+  bool is_remote(uint64_t reader) const {
+    return reader != 0 && joined() && reader != host_.load();
+  }
+  void count_read(const BlockKey& key, uint64_t bytes, uint64_t reader, Nanos now);
+  std::vector<wire::HotBlock> take_hot();
+
+  // ---- draining
+  struct Drain {
+    uint32_t number = 0;  // It is zero while the node does not drain.
+    Blocks::Scope scope = Blocks::Scope::kReplicated;
+    wire::DrainProgress progress;
+  };
+  Drain drain() const;
+  bool draining() const { return draining_.load(std::memory_order_relaxed); }
+  void begin_drain(Blocks::Scope scope);
+  void cancel_drain();
+  void note_drain(uint32_t number, const wire::DrainProgress& progress);
+
+ private:
+  static constexpr size_t kCounters = size_t{1} << 16;
+  uint32_t count(uint64_t name);
+
+  std::atomic<uint64_t> host_{0};
+  std::atomic<uint64_t> bytes_per_second_{0};
+  std::atomic<bool> draining_{false};
+  std::array<std::atomic<uint64_t>, wire::kCopyReasons> copied_bytes_{};
+  // An entry has 24 bits of a name and 8 of its count. A later name overwrites an earlier one.
+  std::vector<std::atomic<uint32_t>> reads_;
+  mutable std::mutex mutex_;
+  // Guarded by mutex_.
+  Nanos paid_until_ = 0;
+  std::vector<wire::HotBlock> hot_;
+  Drain drain_;
+  uint32_t num_drains_ = 0;
+};
+
+}  // namespace kvstore

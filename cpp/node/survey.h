@@ -1,0 +1,42 @@
+// A node's side of a survey: its blocks, youngest first, offered to the master a batch at a time.
+// Threads: one at a time. No clock in here: `now` is an argument.
+#pragma once
+
+#include <cstdint>
+#include <utility>
+#include <vector>
+
+#include "wire/wire_copies.h"
+
+namespace kvstore {
+
+class Survey {
+ public:
+  Survey() = default;
+  Survey(uint64_t number, std::vector<wire::Offer> offers, Nanos now)
+      : number_(number), offers_(std::move(offers)), began_(now) {}
+
+  uint64_t number() const { return number_; }
+
+  // Adds the next batch to a report, if the master wants one of this survey.
+  void offer(const wire::CopyPlan& plan, Nanos now, wire::CopyNews* news) {
+    if (number_ == 0 || plan.survey != number_ || !plan.wants_offers) return;
+    news->survey = number_;
+    for (uint64_t bytes = 0; next_ < offers_.size() && news->offers.size() < wire::kOffersMax &&
+                             (plan.counts || bytes < kBatchBytes);) {
+      wire::Offer& next = news->offers.emplace_back(offers_[next_++]);
+      if (next.age > 0) next.age += now - began_;  // A pinned block has no age.
+      bytes += next.bytes;
+    }
+    news->survey_ends = next_ == offers_.size();
+  }
+
+ private:
+  static constexpr uint64_t kBatchBytes = uint64_t{32} << 20;
+  uint64_t number_ = 0;
+  std::vector<wire::Offer> offers_;
+  Nanos began_ = 0;
+  size_t next_ = 0;
+};
+
+}  // namespace kvstore

@@ -1,0 +1,93 @@
+// What a node answers about copies between nodes (requests.h): a pull, and an operator's drain.
+#include <algorithm>
+#include <utility>
+
+#include "server/replies.h"
+
+namespace kvstore {
+namespace {
+
+constexpr Nanos kSsdReadTimeout = 1'000 * kMillisecond;
+
+// The blocks of one answer. They stay in place until it has left.
+struct Lending {
+  explicit Lending(std::shared_ptr<LocalTransport> from)
+      : store(std::move(from)), change(store->node()) {}
+  ~Lending() {
+    for (const LentBlock& block : blocks) store->node().blocks().end_loan(block);
+    store->node().room_freed();
+  }
+  Lending(const Lending&) = delete;
+  Lending& operator=(const Lending&) = delete;
+
+  // A block on the SSD is read without a promotion, which would evict another.
+  void read_ssd(Nanos deadline) {
+    std::vector<DiskFound> wanted;
+    std::vector<size_t> whose;
+    from_ssd.resize(blocks.size());
+    for (size_t i = 0; i < blocks.size(); ++i) {
+      if (const std::optional<DiskFound>& found = blocks[i].on_ssd) {
+        wanted.push_back(*found);
+        whose.push_back(i);
+      }
+    }
+    if (wanted.empty()) return;
+    store->node().ssd()->read(wanted, deadline, [&](size_t i, auto bytes, bool) {
+      from_ssd[whose[i]].assign(bytes.begin(), bytes.end());
+    });
+  }
+
+  const std::shared_ptr<LocalTransport> store;
+  const RoomChange change;
+  std::vector<LentBlock> blocks;
+  std::vector<std::vector<uint8_t>> from_ssd;  // by block; empty where it is in memory, or lost
+};
+
+Outcome lend(const RequestContext& context, const wire::Pull& message) {
+  Node& node = context.store->node();
+  const auto lending = std::make_shared<Lending>(context.store);
+  const Nanos now = monotonic_now();
+  const uint64_t bytes_max = std::clamp<uint64_t>(message.bytes_max, 1, node.copies().pull_bytes());
+  wire::Pulled pulled;
+  uint64_t bytes = 0;
+  for (size_t counted = 0; pulled.keys < message.keys.size() && bytes < bytes_max;) {
+    node.blocks().lend(message.keys[pulled.keys++], now, &lending->blocks);
+    while (counted < lending->blocks.size()) bytes += lending->blocks[counted++].about.length;
+  }
+  lending->read_ssd(now + kSsdReadTimeout);
+  std::vector<std::span<const uint8_t>> payload;
+  for (size_t i = 0; i < lending->blocks.size(); ++i) {
+    const LentBlock& block = lending->blocks[i];
+    const uint64_t length = block.about.length;
+    if (block.on_ssd && lending->from_ssd[i].size() != length) continue;
+    pulled.blocks.push_back(block.about);
+    if (block.on_ssd) payload.emplace_back(lending->from_ssd[i]);
+    for_each_piece(node.segment().data(), block.extents, 0, length, length,
+                   [&](uint64_t, std::span<uint8_t> piece, bool) { payload.emplace_back(piece); });
+  }
+  pulled.pause = node.copies().pace(bytes, now);
+  Reply reply = reply_with(pulled);
+  reply.payload = std::move(payload);
+  reply.sent = [held = lending]() mutable { held.reset(); };
+  return answer(std::move(reply));
+}
+
+}  // namespace
+
+Outcome serve_pull(const RequestContext& context, wire::Pull message) {
+  if (message.keys.size() > wire::kOrderKeysMax) return refused("a pull of more than one order");
+  if (context.store->quick()) return lend(context, message);
+  return on_another_thread(
+      [context, message = std::move(message)] { return lend(context, message); });
+}
+
+Outcome serve_drain(const RequestContext& context, const wire::Drain& message) {
+  Node& node = context.store->node();
+  if (!node.copies().joined()) return answer_with(wire::Draining{{wire::DrainStage::kNoMaster}});
+  if (message.action == wire::Drain::Action::kBegin) node.copies().begin_drain(Blocks::Scope::kAll);
+  if (message.action == wire::Drain::Action::kCancel) node.copies().cancel_drain();
+  node.report_rounds().wake();
+  return answer_with(wire::Draining{node.copies().drain().progress});
+}
+
+}  // namespace kvstore

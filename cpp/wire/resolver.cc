@@ -1,0 +1,150 @@
+#include "wire/resolver.h"
+
+#include <arpa/inet.h>
+#include <ifaddrs.h>
+#include <netdb.h>
+#include <netinet/in.h>
+#include <sys/socket.h>
+#include <unistd.h>
+
+#include <algorithm>
+#include <atomic>
+#include <condition_variable>
+#include <map>
+#include <memory>
+#include <mutex>
+#include <system_error>
+#include <thread>
+
+namespace kvstore {
+namespace {
+
+constexpr Nanos kSlowLookup = 50 * kMillisecond;
+
+std::string ip_text(const sockaddr* address) {
+  if (address == nullptr || (address->sa_family != AF_INET && address->sa_family != AF_INET6))
+    return {};
+  char host[NI_MAXHOST];
+  const socklen_t bytes =
+      address->sa_family == AF_INET ? sizeof(sockaddr_in) : sizeof(sockaddr_in6);
+  return getnameinfo(address, bytes, host, sizeof host, nullptr, 0, NI_NUMERICHOST) == 0 ? host
+                                                                                         : "";
+}
+
+// Returns getaddrinfo's code.
+int ask_system(const std::string& host, int flags, std::vector<std::string>* ips) {
+  addrinfo hints{};
+  hints.ai_socktype = SOCK_STREAM;
+  hints.ai_flags = flags;
+  addrinfo* found = nullptr;
+  const int failed = getaddrinfo(host.c_str(), nullptr, &hints, &found);
+  if (failed != 0) return failed;
+  const std::unique_ptr<addrinfo, void (*)(addrinfo*)> owner(found, freeaddrinfo);
+  for (const addrinfo* each = found; each != nullptr; each = each->ai_next)
+    ips->push_back(ip_text(each->ai_addr));
+  return 0;
+}
+
+// The look-ups of one process. It is never destroyed, because their threads may outlive main().
+struct Lookups {
+  struct Name {
+    bool running = false;
+    uint64_t answers = 0;
+    int failed = 0;
+    std::vector<std::string> ips;  // A name server that is down leaves them as they were.
+  };
+  const pid_t pid = getpid();
+  Lookups* inherited = nullptr;  // The parent's, whose threads a forked child does not have.
+  std::mutex mutex;
+  std::map<std::string, Name> names;  // guarded by mutex
+  std::condition_variable answered;
+
+  static Lookups& of_this_process() {
+    static std::atomic<Lookups*> current{nullptr};
+    Lookups* known = current.load();
+    if (known != nullptr && known->pid == getpid()) return *known;
+    auto fresh = std::make_unique<Lookups>();
+    fresh->inherited = known;
+    return current.compare_exchange_strong(known, fresh.get()) ? *fresh.release() : *known;
+  }
+
+  void run(const std::string& host) {
+    std::vector<std::string> ips;
+    const int failed = ask_system(host, 0, &ips);
+    const std::lock_guard lock(mutex);
+    Name& name = names[host];
+    name.running = false;
+    name.failed = failed;
+    ++name.answers;
+    if (failed != EAI_AGAIN) name.ips = std::move(ips);
+    answered.notify_all();
+  }
+};
+
+}  // namespace
+
+std::vector<std::string> resolve_host(const std::string& host, const Patience& patience,
+                                      std::string* error) {
+  std::vector<std::string> ips;
+  if (ask_system(host, AI_NUMERICHOST, &ips) == 0) return ips;
+  Lookups& lookups = Lookups::of_this_process();
+  std::unique_lock lock(lookups.mutex);
+  Lookups::Name& name = lookups.names[host];
+  try {
+    if (!name.running) std::thread([&lookups, host] { lookups.run(host); }).detach();
+    name.running = true;
+  } catch (const std::system_error&) {
+    *error = "no thread is left to look up " + host;
+    return name.ips;
+  }
+  const Nanos began = monotonic_now();
+  const Nanos slow_at = began + std::min(kSlowLookup, (patience.deadline - began) / 2);
+  for (const uint64_t before = name.answers; name.answers == before;) {
+    const Nanos now = monotonic_now();
+    if (!name.ips.empty() && now >= slow_at) return name.ips;
+    lock.unlock();
+    const bool over = patience_over(patience) != Io::kDone;
+    lock.lock();
+    if (over) {
+      *error = "the name server has not answered for " + host + " in time";
+      return {};
+    }
+    const Nanos until = std::min(name.ips.empty() ? now + kIoSlice : slow_at, patience.deadline);
+    lookups.answered.wait_until(lock, to_time_point(until), [&] { return name.answers != before; });
+  }
+  if (name.ips.empty()) *error = host + ": " + gai_strerror(name.failed);
+  return name.ips;
+}
+
+bool is_loopback(const std::string& host) {
+  in_addr four{};
+  if (inet_pton(AF_INET, host.c_str(), &four) == 1) return ntohl(four.s_addr) >> 24 == 127;
+  return host == "::1" || host == "localhost";
+}
+
+std::string local_ip(int socket) {
+  sockaddr_storage name{};
+  socklen_t bytes = sizeof name;
+  auto* const address = reinterpret_cast<sockaddr*>(&name);
+  return getsockname(socket, address, &bytes) == 0 ? ip_text(address) : "";
+}
+
+std::string own_ip(bool ipv6, const std::string& beside) {
+  ifaddrs* all = nullptr;
+  if (getifaddrs(&all) != 0) return {};
+  const std::unique_ptr<ifaddrs, void (*)(ifaddrs*)> owner(all, freeifaddrs);
+  std::string nic, any;
+  for (const ifaddrs* each = all; each != nullptr; each = each->ifa_next) {
+    if (ip_text(each->ifa_addr) == beside) nic = each->ifa_name;
+  }
+  for (const ifaddrs* each = all; each != nullptr; each = each->ifa_next) {
+    std::string ip = ip_text(each->ifa_addr);
+    const bool link_local = ip.starts_with("fe80:") || ip.starts_with("169.254.");
+    if (ip.empty() || is_ipv6(ip) != ipv6 || is_loopback(ip) || link_local) continue;
+    if (nic == each->ifa_name) return ip;
+    if (any.empty()) any = std::move(ip);
+  }
+  return any;
+}
+
+}  // namespace kvstore

@@ -1,0 +1,182 @@
+// Wire 2: copies between nodes (docs/wire.md). Nodes offer blocks, the master gives orders, and the
+// destination pulls from the source.
+#pragma once
+
+#include <array>
+#include <cstdint>
+#include <string>
+#include <vector>
+
+#include "values/types.h"
+#include "wire/wire_messages.h"
+
+namespace kvstore::wire {
+
+inline constexpr uint32_t kOffersMax = 2048;     // in one report
+inline constexpr uint32_t kOrderKeysMax = 1024;  // of one order
+inline constexpr uint32_t kOrdersMax = 1 << 16;  // in one message
+
+enum class CopyReason : uint8_t { kRepair, kDrain, kHot, kRequest };
+inline constexpr uint8_t kCopyReasons = 4;
+inline constexpr std::array<const char*, kCopyReasons> kCopyReasonNames{"repair", "drain", "hot",
+                                                                        "request"};
+
+// How a node's address is to be read.
+enum class Route : uint8_t {
+  kDirect,
+  kAtMaster,  // It is on the master's host: the address gives only the port.
+  kOwnHost,   // It listens on loopback, so only its own host reaches it.
+};
+inline constexpr uint8_t kRoutes = 3;
+
+// What a node says of itself with each report, and the master passes on.
+struct NodeState {
+  uint32_t number = 0;
+  NodeLoad load;
+  Route route = Route::kDirect;
+  std::array<uint64_t, kCopyReasons> copied_bytes{};  // to it, since its start
+  uint64_t short_blocks = 0;                          // as the master has counted them
+  void fields(auto& c) {
+    c(number)(load)(route, kRoutes);
+    for (uint64_t& bytes : copied_bytes) c(bytes);
+    c(short_blocks);
+  }
+};
+
+// ---- between a node and the master ---------------------------------------------------------------
+
+// A block that may need another replica.
+struct Offer {
+  BlockKey key;
+  uint64_t bytes = 0;
+  Nanos age = 0;         // since its last use
+  uint8_t replicas = 1;  // wanted
+  void fields(auto& c) { c(key)(bytes)(age)(replicas); }
+};
+// A block that other hosts read often.
+struct HotBlock {
+  BlockKey key;
+  uint64_t bytes = 0;
+  uint64_t reader = 0;  // the host_id() of one of them; zero: all of them together
+  void fields(auto& c) { c(key)(bytes)(reader); }
+};
+struct OrderDone {
+  uint64_t order = 0;
+  uint32_t copied = 0;  // blocks
+  bool failed = false;  // Another try may bring more.
+  void fields(auto& c) { c(order)(copied)(failed); }
+};
+struct CopyNews {
+  uint32_t drain = 0;  // It is another number for each drain, and zero if the node does not drain.
+  uint64_t hot_room_bytes = 0;
+  uint64_t survey = 0;  // that the offers belong to
+  std::vector<Offer> offers;
+  bool survey_ends = false;
+  std::vector<HotBlock> hot;
+  std::vector<OrderDone> done;
+  void fields(auto& c) {
+    c(drain)(hot_room_bytes)(survey).list(offers, kOffersMax, 49)(survey_ends);
+    c.list(hot, kOffersMax, 48).list(done, kOrdersMax, 13);
+  }
+};
+
+struct Order {
+  uint64_t id = 0;
+  CopyReason reason = CopyReason::kRepair;
+  std::string source;  // its address
+  Route route = Route::kDirect;
+  uint64_t epoch = 0;  // of the source
+  std::vector<BlockKey> keys;
+  void fields(auto& c) {
+    c(id)(reason, kCopyReasons)(source, 1024)(route, kRoutes)(epoch).list(keys);
+  }
+};
+enum class DrainStage : uint8_t { kNone, kRunning, kDone, kNoDestination, kNoMaster };
+struct DrainProgress {
+  DrainStage stage = DrainStage::kNone;
+  uint64_t moved = 0;      // blocks
+  uint64_t left = 0;       // blocks that are still short of replicas elsewhere
+  uint64_t only_here = 0;  // of these, at the last count
+  void fields(auto& c) {
+    c(stage, static_cast<uint8_t>(DrainStage::kNoMaster) + 1)(moved)(left)(only_here);
+  }
+};
+struct CopyPlan {
+  uint64_t survey = 0;  // that the node is to answer; zero: none
+  bool counts = false;  // The offers are only counted, so their bytes do not bound a report.
+  bool wants_offers = false;
+  bool busy = false;  // Copies are under way in the cluster, so idle nodes report often too.
+  std::vector<Order> orders;
+  DrainProgress drain;  // of the drain that the report named
+  void fields(auto& c) {
+    c(survey)(counts)(wants_offers)(busy).list(orders, kOrdersMax, 26)(drain);
+  }
+};
+
+// ---- between two nodes ---------------------------------------------------------------------------
+
+// The source neither touches these blocks nor counts them as hits.
+struct Pull {
+  static constexpr Type kType = Type::kPull;
+  std::vector<BlockKey> keys;
+  uint64_t bytes_max = 0;  // The answer ends with the block that reaches it.
+  void fields(auto& c) { c.list(keys)(bytes_max); }
+};
+// All that a copy keeps of its block.
+struct CopiedBlock {
+  BlockKey key;
+  std::string digest;  // of its namespace
+  uint32_t version = 0;
+  uint64_t length = 0;
+  uint64_t part_bytes = 0;
+  Checksums parts;
+  std::string text;
+  Nanos age = 0;
+  uint16_t depth = 0;  // in the chain of its last use
+  uint8_t replicas = 1;
+  bool kept = false;
+  void fields(auto& c) {
+    c(key)(digest, 32)(version)(length)(part_bytes).list(parts, kPartsMax);
+    c(text, kTextKeyBytesMax)(age)(depth)(replicas)(kept);
+  }
+};
+// The payload is the blocks, one after the other.
+struct Pulled {
+  static constexpr Type kType = Type::kPulled;
+  uint32_t keys = 0;  // how many of the leading keys this answers
+  std::vector<CopiedBlock> blocks;
+  Nanos pause = 0;  // before the next pull, so that the source keeps its copy rate
+  void fields(auto& c) { c(keys).list(blocks, kBatchBlocksMax, 76)(pause); }
+};
+
+// ---- from clients and tools ----------------------------------------------------------------------
+
+// To a node.
+struct Drain {
+  static constexpr Type kType = Type::kDrain;
+  enum class Action : uint8_t { kLook, kBegin, kCancel };
+  Action action = Action::kLook;
+  void fields(auto& c) { c(action, static_cast<uint8_t>(Action::kCancel) + 1); }
+};
+struct Draining {
+  static constexpr Type kType = Type::kDraining;
+  DrainProgress progress;
+  void fields(auto& c) { c(progress); }
+};
+
+// To the master: copy these blocks to `node`, or without one until `replicas` nodes have them.
+struct Replicate {
+  static constexpr Type kType = Type::kReplicate;
+  std::vector<BlockKey> keys;
+  std::string node;
+  uint8_t replicas = 1;
+  void fields(auto& c) { c.list(keys)(node, 1024)(replicas); }
+};
+struct Replicating {
+  static constexpr Type kType = Type::kReplicating;
+  uint32_t ordered = 0;  // copies
+  std::string refusal;   // why there are none; it is empty if the request was taken
+  void fields(auto& c) { c(ordered)(refusal); }
+};
+
+}  // namespace kvstore::wire

@@ -1,0 +1,89 @@
+"""`kvstore drain`: moving a node's blocks to the rest of its cluster."""
+
+from __future__ import annotations
+
+import time
+from typing import Annotated, Final
+
+import typer
+from rich.console import Console
+from rich.progress import BarColumn, MofNCompleteColumn, Progress, TimeElapsedColumn
+
+from kvstore import _core
+from kvstore.cli.master import TokenFile
+from kvstore.cli.shared import Json, exits, note, print_json
+from kvstore.config import parse_token
+from kvstore.errors import NodeUnavailable
+
+TIMEOUT_NS: Final = 5 * 10**9
+POLL_S: Final = 0.2
+MASTER_AWAY_S: Final = 10.0  # A master that restarts takes the drain up again.
+FAILURES: Final = {
+    "no destination": "no other node of wire 2 answers and takes blocks; add one",
+    "no master": "it has no master, or one that does not answer or speaks wire 1",
+    "none": "the drain was cancelled, or the node has restarted",
+}
+
+
+def drain_command(
+    node: Annotated[
+        str, typer.Argument(metavar="HOST:PORT", help="The node, as kvstore stat lists it.")
+    ],
+    token_file: TokenFile = None,
+    cancel: Annotated[
+        bool, typer.Option("--cancel", help="End the drain, so that the node gets puts again.")
+    ] = False,
+    as_json: Json = False,
+) -> None:
+    """Move a node's blocks to the other nodes, the youngest first, before it is stopped. From now
+    on it gets no puts, and is read last.
+
+    In a full cluster the blocks that are older than all others stay behind. Ctrl-C ends only the
+    progress bar. Exit code 0: drained; 2: it could not drain.
+
+    \b
+    Examples:
+      kvstore drain 10.0.0.7:7400 --token-file token && systemctl restart kvstore-node
+      kvstore drain 10.0.0.7:7400 --token-file token --cancel
+    """
+    with exits():
+        token = parse_token(token_file)
+        if cancel:
+            _core.drain_at(node, token, "cancel", TIMEOUT_NS)
+            note(f"{node} takes puts again")
+            return
+        stage, moved, left, only_here = _follow(node, token)
+        if stage != "done":
+            _core.drain_at(node, token, "cancel", TIMEOUT_NS)
+            raise NodeUnavailable(f"{node} was not drained: {FAILURES[stage]}")
+        if as_json:
+            print_json({"moved": moved, "left": left, "only_here": only_here})
+            return
+        print(f"{node} is drained: {moved:,} blocks were copied")
+        if only_here:
+            print(
+                f"{only_here:,} blocks are only there: too old for the other nodes, or not copied"
+            )
+        if left > only_here:
+            print(
+                f"{left - only_here:,} blocks are on other nodes, with fewer replicas than wanted"
+            )
+
+
+def _follow(node: str, token: bytes) -> _core.DrainProgress:
+    """Begins the drain, and returns its progress once it has ended."""
+    console = Console(stderr=True)
+    columns = ("draining", BarColumn(), MofNCompleteColumn(), "blocks", TimeElapsedColumn())
+    progress = _core.drain_at(node, token, "begin", TIMEOUT_NS)
+    gives_up = time.monotonic()  # A node that has never had a master says so at once.
+    with Progress(*columns, console=console, disable=not console.is_terminal) as bar:
+        task = bar.add_task("", total=None)
+        while progress[0] == "running" or (
+            progress[0] == "no master" and time.monotonic() < gives_up
+        ):
+            if progress[0] == "running":
+                gives_up = time.monotonic() + MASTER_AWAY_S
+            time.sleep(POLL_S)
+            _, moved, left, _ = progress = _core.drain_at(node, token, "look", TIMEOUT_NS)
+            bar.update(task, completed=moved, total=moved + left or None)
+    return progress
