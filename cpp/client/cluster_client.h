@@ -96,6 +96,8 @@ class ClusterClient final : public Transport {
                        const CallLimits& limits, PutOutcome* outcome);
   PutOutcome put_replica(const PutRequest& request, const Memories& blocks,
                          std::vector<size_t> items, const CallLimits& limits, Members* order);
+  size_t chain_share(const PutRequest& request, std::span<const size_t> items,
+                     const ClusterMap::Member& member);
   // cluster_get.cc
   struct Plan;
   Plan plan_from_cache(Keys keys);

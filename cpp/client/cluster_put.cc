@@ -96,7 +96,10 @@ std::vector<bool> ClusterClient::touch(const MemberPtr& member, Keys keys,
 // or they would outlive it and be of no use. The node at `except` has touched its part already.
 void ClusterClient::touch_head(Keys head, const std::string& except, const CallLimits& limits) {
   if (head.empty() || map_.size() < 2 || early_end(limits) != Status::kOk) return;
-  if (map_.cached(head.back()) == ClusterMap::kUnknown) map_.locate(head, false);
+  const auto unknown = [&](const BlockKey& key) {
+    return map_.cached(key) == ClusterMap::kUnknown;
+  };
+  if (std::ranges::any_of(head, unknown)) map_.locate(head, false);
   std::map<uint32_t, std::vector<BlockKey>> by_node;
   for (const BlockKey& key : head) by_node[map_.cached(key)].push_back(key);
   for (const auto& [number, keys] : by_node) {
@@ -149,6 +152,19 @@ uint32_t ClusterClient::put_stretch(const PutRequest& request, const Memories& b
   return replicas;
 }
 
+// Returns how many of the items a node should get. If one chain filled it, its background eviction
+// would take the last of them, and leave a gap before those that go to the next node.
+size_t ClusterClient::chain_share(const PutRequest& request, std::span<const size_t> items,
+                                  const ClusterMap::Member& member) {
+  const uint64_t slot_bytes = shape_bytes(shape_of(request.lengths[items.front()]));
+  size_t most = std::max<uint64_t>(1, member.node.capacity_bytes / 8 * 7 / slot_bytes);
+  const Keys head = request.keys.first(request.skip + items.front());
+  if (head.size() + items.size() <= most) return items.size();
+  for (const BlockKey& key : head)
+    most -= most > 0 && map_.cached(key) == member.node.number ? 1 : 0;
+  return std::min(most, items.size());
+}
+
 // Puts one copy of each item at the first node of `order` that takes it. The nodes that were tried
 // are removed from `order`.
 PutOutcome ClusterClient::put_replica(const PutRequest& request, const Memories& blocks,
@@ -164,7 +180,11 @@ PutOutcome ClusterClient::put_replica(const PutRequest& request, const Memories&
     CallLimits own = share(limits, !order->empty());
     own.waits = limits.waits && order->empty();  // Only the last node is waited at for room.
     const ClusterMap::Busy busy(*member);
-    const std::vector<size_t> tried = std::exchange(items, {});
+    const size_t count =
+        request.chain && !order->empty() ? chain_share(request, items, *member) : items.size();
+    if (count == 0) continue;
+    const std::vector<size_t> later = slice(items, count, items.size());
+    const std::vector<size_t> tried = slice(std::exchange(items, {}), 0, count);
     const PutOutcome here = put_items(*client, request, blocks, tried, own);
     if (here.load.known) member->set_load(here.load);
     if (outcome.node.empty()) outcome.parent_held = here.parent_held;
@@ -180,6 +200,7 @@ PutOutcome ClusterClient::put_replica(const PutRequest& request, const Memories&
                          status == Status::kOutcomeUnknown || status == Status::kTimedOut;
       if (retry || (request.chain && !items.empty())) items.push_back(tried[i]);
     }
+    items.insert(items.end(), later.begin(), later.end());
     if (here.stale || early_end(limits) != Status::kOk) break;
   }
   return outcome;

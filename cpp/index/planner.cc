@@ -31,21 +31,34 @@ class Planner::Chooser {
     ++keys_;
     bytes_ += bytes;
     if (age >= oldest_) return nullptr;
-    Peer* beside = nullptr;  // on a host that has a replica already
+    // Another host is better than one that has a replica, and free space than an eviction.
+    Peer* best = nullptr;
+    std::pair<bool, bool> best_rank;
     for (Peer* const peer : order_) {
       const NodeLoad& load = peer->state.load;
-      const bool keeps = load.free_bytes > peer->bytes_in || age < load.eviction_age;
-      if (!keeps || std::ranges::count(holders, peer) > 0 || !fits(*peer)) continue;
-      const auto near = [&](const Peer* other) {
+      const bool evicts = room_of(*peer) < std::max<uint64_t>(1, bytes);
+      if ((evicts && age >= load.eviction_age) || std::ranges::count(holders, peer) > 0 ||
+          !fits(*peer))
+        continue;
+      const bool beside = std::ranges::any_of(holders, [&](const Peer* other) {
         return other->host == peer->host && other->counts_as_replica();
-      };
-      if (std::ranges::none_of(holders, near)) return peer;
-      if (beside == nullptr) beside = peer;
+      });
+      if (best == nullptr || std::pair(beside, evicts) < best_rank) {
+        best = peer;
+        best_rank = {beside, evicts};
+      }
+      if (!beside && (!evicts || load.free_bytes == 0)) break;  // Those with room came first.
     }
-    return beside;
+    return best;
   }
 
  private:
+  // Blocks take more than their bytes: slots are rounded up, and the reserve grows with them.
+  static uint64_t room_of(const Peer& peer) {
+    const uint64_t room = peer.state.load.free_bytes / 8 * 7;
+    return room - std::min(room, peer.bytes_in);
+  }
+
   void draw_order(const BlockKey& key) {
     Peers peers;
     std::vector<Candidate> candidates;
@@ -54,7 +67,7 @@ class Planner::Chooser {
     for (auto& [number, peer] : all_) {
       if (!peer.is_destination() || peer.state.route == wire::Route::kOwnHost) continue;
       NodeLoad load = peer.state.load;
-      load.free_bytes -= std::min(load.free_bytes, peer.bytes_in);
+      load.free_bytes = room_of(peer);
       oldest_ = std::max(oldest_, load.free_bytes > 0 ? kNever : load.eviction_age);
       peers.push_back(&peer);
       candidates.push_back(

@@ -346,11 +346,11 @@ void Connection::refuse_as(wire::Why why, const std::string& message) {
 
 void Connection::send(Reply reply) {
   if (reply.none) return;
+  if (version_ >= 2) reply.body.insert(reply.body.end(), reply.wire2.begin(), reply.wire2.end());
   if (reply.body.size() > wire::kBodyBytesMax) {
     if (reply.sent) reply.sent();
     reply = refuse(wire::Why::kTooMany, "an answer beyond 64 MiB; ask for fewer blocks at once");
   }
-  if (version_ < 2) reply.body.resize(reply.wire1_bytes);
   Sending& sending = sending_.emplace();
   uint64_t payload_bytes = 0;
   for (const auto piece : reply.payload) payload_bytes += piece.size();

@@ -18,7 +18,7 @@ namespace kvstore {
 struct Reply {
   wire::Type type{};
   std::vector<uint8_t> body;
-  size_t wire1_bytes = 0;  // A connection of wire 1 cuts the body here.
+  std::vector<uint8_t> wire2;  // A connection of wire 2 appends it to the body.
   std::vector<std::span<const uint8_t>> payload;
   std::function<void()> sent;  // called once the payload has left, or never will
   // Called if the connection ends before anything else comes on it: perhaps nobody has heard this.
@@ -32,7 +32,8 @@ template <class Message>
 Reply reply_with(const Message& message) {
   Reply reply;
   reply.type = Message::kType;
-  reply.body = wire::encode(message, wire::kVersionMax, &reply.wire1_bytes);
+  reply.body = wire::encode(message);
+  reply.wire2 = wire::encode_wire2(message);
   return reply;
 }
 

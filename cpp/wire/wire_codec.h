@@ -35,7 +35,6 @@ class Writer {
     if (count > 0) memcpy(&out_[used_], bytes, count);
     used_ += count;
   }
-  size_t size() const { return used_; }
   std::vector<uint8_t> take() {
     out_.resize(std::exchange(used_, 0));
     return std::move(out_);
@@ -175,16 +174,22 @@ void code_wire2(Message& message, Coder<Side>& coder) {
   if constexpr (requires { message.fields2(coder); }) message.fields2(coder);
 }
 
-// `wire1_bytes` is told how much of the body a peer of wire 1 gets.
 template <class Message>
-std::vector<uint8_t> encode(const Message& message, uint16_t version = 1,
-                            size_t* wire1_bytes = nullptr) {
+std::vector<uint8_t> encode(const Message& message, uint16_t version = 1) {
   Writer writer;
   Coder<Writer> coder(writer);
   auto& fields = const_cast<Message&>(message);  // a writing coder changes nothing
   fields.fields(coder);
-  if (wire1_bytes != nullptr) *wire1_bytes = writer.size();
   if (version >= 2) code_wire2(fields, coder);
+  return writer.take();
+}
+
+// Returns only what wire 2 appends.
+template <class Message>
+std::vector<uint8_t> encode_wire2(const Message& message) {
+  Writer writer;
+  Coder<Writer> coder(writer);
+  code_wire2(const_cast<Message&>(message), coder);
   return writer.take();
 }
 

@@ -120,8 +120,10 @@ def test_a_chain_goes_on_from_node_to_node(cluster: Running) -> None:
         assert all(
             bytes(view[0]) == bytes(block) for view, block in zip(views, blocks, strict=True)
         )
-        with pytest.raises(ValueError, match="spread over"):
-            hit.ticket()
+        with cluster.store().redeem(hit.ticket()) as redeemed:
+            back[:] = 0
+            assert redeemed.read(back).ok
+            assert (back == blocks).all()
         del views
     again = store.put(keys, blocks)
     assert again.count(Status.EXISTS) == 64
@@ -297,17 +299,6 @@ def test_who_holds_blocks_gives_them_though_another_is_frozen(cluster: Running) 
             assert [status is Status.OK for status in result] == wanted
             assert (back[wanted] == blocks[wanted]).all()
         until(lambda own=keys[frozen]: store.get(own, np.zeros((20, 4096), np.uint8)).ok)
-
-
-def test_who_came_before_the_master_is_told_to_come_again(tmp_path: Path) -> None:
-    master = MasterProcess(tmp_path)
-    master.kill()
-    with kvstore.connect(master.address, SPEC, wait=False, timeout_s=1) as store:
-        assert store.put(["a"], [bytes(4096)])[0] is Status.UNAVAILABLE
-        master.start()
-        until(lambda: "connect again" in store.transport_reason)
-        assert store.put(["a"], [bytes(4096)])[0] is Status.UNAVAILABLE
-    master.kill()
 
 
 def test_without_their_master_puts_and_gets_go_on(cluster: Running) -> None:

@@ -218,7 +218,7 @@ def test_who_follows_the_events_knows_what_every_node_holds(tmp_path: Path, mast
         until(agrees)
         assert len(copy) == 100
     first.stop()
-    until(lambda: len(copy) == 50)
+    until(lambda: len(copy) == 100 and len({node for node, _ in copy}) == 1)  # It has drained.
     second.stop()
     master.kill()
     thread.join(10)

@@ -37,9 +37,11 @@ namespace {
 // Decodes; what is a message must be the one encoding of itself.
 template <class Message>
 void codec(In body) {
-  const auto message = decode<Message>(body);
-  if (message && !std::ranges::equal(encode(*message), body))
-    give_up("a message with two encodings");
+  for (const uint16_t version : {kVersionMin, kVersionMax}) {
+    const auto message = decode<Message>(body, version);
+    if (message && !std::ranges::equal(encode(*message, version), body))
+      give_up("a message with two encodings");
+  }
 }
 
 template <class... Message>
@@ -62,7 +64,7 @@ void decode_all(In bytes) {
          ReserveMore, Granted, Write, Written, Commit, PutDone, Lookup, Redeem, Leased, Get, Read,
          Blocks, Release, Released, ViewMade, MakeView, TicketIs, Verified, Complain, Apply,
          Applied, Cleared, Listed, UsageIs, AuditIs, Settle, Settled, Left, Locate, Located,
-         NodesAre, Join, Report>(bytes);
+         NodesAre, Join, Report, Reported, Pull, Pulled, Drain, Replicate>(bytes);
 }
 
 }  // namespace

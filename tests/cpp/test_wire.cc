@@ -22,7 +22,7 @@ using Messages =
                Read, Blocks, Release, Released, MakeView, ViewMade, Ticket, TicketIs, Verify,
                Verified, Complain, Apply, Applied, Clear, Cleared, List, Listed, Usage, UsageIs,
                Audit, AuditIs, Settle, Settled, Locate, Located, Nodes, NodesAre, Join, Joined,
-               Report, Reported>;
+               Report, Reported, Pull, Pulled, Drain, Draining, Replicate, Replicating>;
 
 template <class Use>
 void for_each_message(Use&& use) {
@@ -78,12 +78,15 @@ class Filler {
   std::mt19937_64 random_;
 };
 
+uint16_t version_of(uint64_t seed) { return seed % 3 == 0 ? 1 : 2; }
+
 template <class Message>
 Bytes filled(uint64_t seed) {
   Message message;
   Filler filler(seed);
   message.fields(filler);
-  return encode(message);
+  if constexpr (requires { message.fields2(filler); }) message.fields2(filler);
+  return encode(message, version_of(seed));
 }
 
 }  // namespace
@@ -94,9 +97,9 @@ TEST_CASE("every message comes back as it went") {
     CAPTURE(static_cast<int>(Message::kType));
     for (uint64_t seed = 0; seed < 50; ++seed) {
       const Bytes bytes = filled<Message>(seed);
-      const auto decoded = decode<Message>(bytes);
+      const auto decoded = decode<Message>(bytes, version_of(seed));
       REQUIRE(decoded.has_value());
-      CHECK(encode(*decoded) == bytes);
+      CHECK(encode(*decoded, version_of(seed)) == bytes);
     }
   });
 }
@@ -108,10 +111,10 @@ TEST_CASE("a message cut short or with something behind it is none") {
     for (uint64_t seed = 0; seed < 5; ++seed) {
       Bytes bytes = filled<Message>(seed);
       for (size_t length = 0; length < bytes.size(); ++length) {
-        CHECK_FALSE(decode<Message>(std::span(bytes).first(length)).has_value());
+        CHECK_FALSE(decode<Message>(std::span(bytes).first(length), version_of(seed)).has_value());
       }
       bytes.push_back(0);
-      CHECK_FALSE(decode<Message>(bytes).has_value());
+      CHECK_FALSE(decode<Message>(bytes, version_of(seed)).has_value());
     }
   });
 }
@@ -131,9 +134,9 @@ TEST_CASE("mutated and random bytes are a message or are not, and nothing else h
         const uint8_t extremes[] = {0, 1, 0x7F, 0x80, 0xFF};
         bytes[random() % bytes.size()] = extremes[random() % 5];
       }
-      const auto decoded = decode<Message>(bytes);
+      const auto decoded = decode<Message>(bytes, version_of(seed));
       ++(decoded ? valid : invalid);
-      if (decoded) CHECK(encode(*decoded) == bytes);  // one message, one form
+      if (decoded) CHECK(encode(*decoded, version_of(seed)) == bytes);  // one message, one form
     }
   });
   CHECK(valid > 1000);

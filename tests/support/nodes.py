@@ -209,11 +209,13 @@ class MasterProcess(Server):
     and of gRPC. Its log is a file in `folder`.
     """
 
-    def __init__(self, folder: Path, *flags: str, package: Path | None = None) -> None:
+    def __init__(
+        self, folder: Path, *flags: str, package: Path | None = None, listen: str = "127.0.0.1:0"
+    ) -> None:
         self._package = package
         self._log = folder / "master.log"
         self._flags = flags
-        self.addresses = ["127.0.0.1:0", "127.0.0.1:0"]
+        self.addresses = [listen, "127.0.0.1:0"]
         self.start()
 
     def start(self) -> None:

@@ -65,6 +65,8 @@ VALUES: dict[str, tuple[str, str, Any]] = {  # as a variable, as TOML, and what 
     "lock_memory": ("yes", "true", True),
     "grow": ("yes", "true", True),
     "view_fraction": ("0.5", "0.5", 0.5),
+    "copy_rate": ("1GiB", '"1GiB"', "1GiB"),
+    "hot_fraction": ("0.5", "0.5", 0.5),
     "policy": ("2q", '"2q"', "2q"),
     "lease_s": ("1.5", "1.5", 1.5),
     "copy_threads": ("3", "3", 3),
@@ -113,7 +115,7 @@ def test_disks_by_variables_and_by_the_file(
 @pytest.mark.parametrize(
     ("text", "words"),
     [
-        ("[node]\ndarm = 1\n", ["unknown option 'darm'", "grow, io_threads"]),
+        ("[node]\ndarm = 1\n", ["unknown option 'darm'", "grow, hot_fraction"]),
         ("[nodes]\n", ["[node]"]),
         ("node = 3\n", ["[node]"]),
         ("[node\n", ["is no TOML"]),

@@ -1,0 +1,264 @@
+"""Copies between real nodes: repair, drain, hot prefixes and `replicate`."""
+
+import json
+import subprocess
+import sys
+import time
+import urllib.request
+
+import grpc
+import pytest
+from builders import same_package
+from nodes import MIB, NodeProcess, until
+from pool import BLOCK_BYTES, CHAIN_BLOCKS, SPEC, Pool, bytes_of, keys_of, put, read
+
+import kvstore
+import kvstore.master.kvstore_pb2 as pb
+import kvstore.master.kvstore_pb2_grpc as pb_grpc
+
+
+@pytest.fixture
+def pool(tmp_path):
+    flags = ("--suspect-s", "1", "--repair-s", "1", "--metrics", "127.0.0.1:0")
+    with Pool(tmp_path, *flags) as running:
+        yield running
+
+
+def command(*words):
+    return subprocess.run(
+        [sys.executable, "-m", "kvstore", *words],
+        env={**same_package(), "COLUMNS": "120"},
+        capture_output=True,
+        text=True,
+        timeout=60,
+    )
+
+
+def metrics_of(process):
+    page = process.log().split("page=")[1].split()[0].strip('"')
+    with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(page) as answer:
+        return answer.read().decode()
+
+
+# ---- repair --------------------------------------------------------------------------------------
+
+
+def test_replicas_come_back_after_each_kill(pool):
+    nodes = [pool.node(host) for host in "abcd"]
+    store = pool.store(replicas=2)
+    for chain in range(8):
+        assert put(store, chain).replicas == 2
+    store.close()  # The nodes have kept the wanted count.
+    while len(nodes) > 1:
+        nodes.pop().kill()
+        wanted = min(2, len(nodes)) * 8 * CHAIN_BLOCKS
+        until(lambda wanted=wanted: sum(map(pool.blocks_at, nodes)) >= wanted, 30)
+    reader = pool.store()
+    assert [read(reader, chain) for chain in range(8)] == [CHAIN_BLOCKS] * 8
+    last = nodes[0].address
+    until(lambda: pool.states()[last]["short_blocks"] == 8 * CHAIN_BLOCKS, 30)
+    assert "128 blocks are short of replicas" in command("stat", pool.master.address).stdout
+    assert f'kvstore_member_short_blocks{{node="{last}"}} 128.0' in metrics_of(pool.master)
+    joined = pool.node("e", metrics="127.0.0.1:0")
+    until(lambda: pool.blocks_at(joined) == 8 * CHAIN_BLOCKS, 30)
+    until(lambda: pool.states()[last]["short_blocks"] == 0)
+    assert 'kvstore_node_copied_bytes_total{reason="repair"} 8.388608e+06' in metrics_of(joined)
+    pool.store(joined.address).audit()
+
+
+def test_a_put_of_held_blocks_makes_up_their_replicas_and_raises_the_wanted_count(pool):
+    nodes = [pool.node(host) for host in "abc"]
+    put(pool.store(), 1, node=nodes[0].address)
+    result = put(pool.store(replicas=2), 1, node=nodes[1].address)
+    assert (result.count(kvstore.Status.EXISTS), result.replicas) == (CHAIN_BLOCKS, 2)
+    assert list(map(pool.blocks_at, nodes)) == [CHAIN_BLOCKS, CHAIN_BLOCKS, 0]
+    nodes[1].kill()
+    until(lambda: pool.blocks_at(nodes[2]) == CHAIN_BLOCKS, 30)
+
+
+def test_a_put_in_parts_gets_its_replicas_by_copies(pool):
+    nodes = [pool.node(host) for host in "ab"]
+    store = pool.store(replicas=2)
+    with store.writing(keys_of(store, 1)) as writing:
+        writing.part(0, bytes_of(1))
+    until(lambda: list(map(pool.blocks_at, nodes)) == [CHAIN_BLOCKS] * 2)
+
+
+def test_a_new_master_repairs_what_was_lost_before_its_time(pool):
+    nodes = [pool.node(host) for host in "ab"]
+    put(pool.store(replicas=2), 1)
+    spare = pool.node("c")
+    pool.master.kill()
+    nodes[0].kill()
+    pool.master.start()
+    until(lambda: pool.blocks_at(spare) == CHAIN_BLOCKS, 30)
+
+
+# ---- drain ---------------------------------------------------------------------------------------
+
+
+def test_a_rolling_restart_keeps_a_cache_of_one_replica(pool):
+    nodes = [pool.node(host) for host in "abc"]
+    store = pool.store()
+    for chain in range(20):
+        put(store, chain)
+    for host, old in zip("abc", nodes, strict=True):
+        assert old.stop() == 0
+        assert "drained" in old.log()
+        pool.node(host)
+        assert [read(store, chain) for chain in range(20)] == [CHAIN_BLOCKS] * 20
+
+
+def test_a_copy_keeps_names_pins_and_namespaces_and_comes_from_the_ssd_too(pool, tmp_path):
+    old = pool.node("a", 8, ssd=tmp_path / "ssd", ssd_capacity="256MiB", by_command=True)
+    store = pool.store()
+    other = pool.enter_context(store.attach(kvstore.BlockSpec("other", block_bytes=None)))
+    assert other.clear() == 2
+    large = bytes_of(99, 48).tobytes()
+    assert other.put(["small", "large"], [b"x", large], chain=False).ok
+    assert other.pin(["small"], keep=True) == 1
+    for chain in range(16):
+        put(store, chain)
+    assert store.usage().ssd_blocks > 0
+    new = pool.node("b", 32)
+    drained = command("drain", old.address, "--json")
+    moved = 16 * CHAIN_BLOCKS + 2
+    assert json.loads(drained.stdout) == {"moved": moved, "left": 0, "only_here": 0}
+    old.kill()
+    assert [read(store, chain) for chain in range(16)] == [CHAIN_BLOCKS] * 16
+    there = pool.enter_context(pool.store(new.address).attach(other.spec))
+    assert {(each.text, each.kept) for each in there.list()} == {("small", True), ("large", False)}
+    out = bytearray(len(large))
+    assert there.get(["large"], [out]).ok
+    assert out == large
+
+
+def test_a_drained_node_gets_no_puts_until_the_drain_is_cancelled(pool):
+    own, other = pool.node(""), pool.node("b")
+    store = pool.store()
+    put(store, 1)
+    assert "16 blocks were copied" in command("drain", own.address).stdout
+    assert read(store, 2) == 0
+    put(store, 2)
+    assert (pool.blocks_at(own), pool.blocks_at(other)) == (CHAIN_BLOCKS, 2 * CHAIN_BLOCKS)
+    table = command("stat", pool.master.address).stdout
+    assert "draining" in table
+    assert "1 MiB (drain)" in table
+    assert command("drain", own.address, "--cancel").returncode == 0
+    until(lambda: not pool.states()[own.address]["draining"])
+    assert read(store, 3) == 0
+    put(store, 3)
+    assert pool.blocks_at(own) == 2 * CHAIN_BLOCKS
+
+
+def test_a_drain_that_cannot_work_says_why(pool, tmp_path):
+    only = pool.node("a")
+    with NodeProcess(tmp_path) as alone:
+        for address, why in (
+            (only.address, "no other node"),
+            (alone.address, "has no master"),
+            (pool.master.address, "is a master"),
+        ):
+            refused = command("drain", address)
+            assert (refused.returncode, why in refused.stderr) == (2, True), refused.stderr
+    until(lambda: not pool.states()[only.address]["draining"])
+
+
+def test_a_stop_drains_the_youngest_first_at_the_copy_rate(pool):
+    old = pool.node("a", 32, stop_s=2, copy_rate="4MiB")
+    store = pool.store()
+    for chain in range(24):
+        put(store, chain)
+    pool.node("b", 32)
+    began = time.monotonic()
+    assert old.stop() == 0
+    took_s = time.monotonic() - began
+    assert "drain cut short" in old.log()
+    kept = [read(store, chain) for chain in range(24)]
+    assert kept == sorted(kept)
+    assert 0 < sum(kept) * BLOCK_BYTES <= 4 * MIB * took_s + MIB
+
+
+# ---- hot prefixes --------------------------------------------------------------------------------
+
+
+def test_a_hot_prefix_gets_a_replica_near_its_reader_within_the_share(pool):
+    own, far = pool.node("", hot_fraction=0.125), pool.node("b")
+    store = pool.store()
+    for chain in range(4):
+        put(store, chain, node=far.address)
+    until(lambda: read(store, 0) and pool.blocks_at(own) == CHAIN_BLOCKS, 30)
+    at_far = pool.store(far.address)
+    until(lambda: store.match_prefix(keys_of(store, 0)).by_node.get(own.address) == CHAIN_BLOCKS)
+    before = at_far.usage().hits
+    assert store.get(keys_of(store, 0), bytes_of(9)).ok
+    assert at_far.usage().hits == before
+    until(lambda: all(read(store, c) for c in range(4)) and pool.copied("hot") == 2 * MIB, 30)
+    for _ in range(20):
+        assert all(read(store, chain) for chain in range(4))
+    assert pool.blocks_at(own) == 2 * CHAIN_BLOCKS
+    for chain in range(10, 30):  # Ordinary eviction takes the replicas, and frees their share.
+        put(store, chain, node=own.address)
+    until(lambda: read(store, 3) and pool.copied("hot") == 3 * MIB, 30)
+
+
+def test_readers_without_a_node_get_more_replicas_to_share(pool):
+    nodes = [pool.node(host) for host in "abc"]
+    store = pool.store()
+    put(store, 1)
+    until(lambda: read(store, 1) and all(pool.blocks_at(node) for node in nodes), 30)
+
+
+# ---- replicate -----------------------------------------------------------------------------------
+
+
+def test_replicate_copies_to_a_node_or_to_the_wanted_count(pool):
+    nodes = [pool.node(host) for host in "abc"]
+    store = pool.store()
+    put(store, 1, node=nodes[0].address)
+    assert store.replicate(keys_of(store, 1, 20), node=nodes[1].address) == CHAIN_BLOCKS
+    assert read(pool.store(nodes[1].address), 1) == CHAIN_BLOCKS
+    assert pool.store(nodes[0].address).usage().hits == 0  # A copy is no hit.
+    assert pool.store(replicas=3).replicate(keys_of(store, 1)) == CHAIN_BLOCKS
+    assert pool.blocks_at(nodes[2]) == CHAIN_BLOCKS
+    until(lambda: pool.copied("request") == 2 * MIB)
+    with pytest.raises(kvstore.InvalidArgument, match="no node of this cluster"):
+        store.replicate(keys_of(store, 1), node="nowhere:1")
+    with kvstore.open(SPEC, dram="8MiB") as embedded:
+        for single in (embedded, pool.store(nodes[0].address)):
+            with pytest.raises(kvstore.InvalidArgument, match="only a cluster"):
+                single.replicate(keys_of(store, 1))
+
+
+def test_routers_replicate_by_grpc(pool):
+    first, second = pool.node("a"), pool.node("b")
+    store = pool.store()
+    put(store, 1, node=first.address)
+    keys = b"".join(map(bytes, keys_of(store, 1)))
+    with grpc.insecure_channel(
+        pool.master.addresses[1], [("grpc.enable_http_proxy", 0)]
+    ) as channel:
+        master = pb_grpc.MasterStub(channel)
+        request = pb.ReplicateRequest(keys=keys, node=second.address)
+        until(lambda: len(master.Locate(pb.LocateRequest(keys=keys)).keys[-1].nodes) == 1)
+        assert master.Replicate(request).ordered == CHAIN_BLOCKS
+        until(lambda: master.Replicate(request).ordered == 0)
+        assert pool.blocks_at(second) == CHAIN_BLOCKS
+        for wrong in ({}, {"node": "nowhere:1"}, {"node": second.address, "replicas": 2}):
+            with pytest.raises(grpc.RpcError) as refused:
+                master.Replicate(pb.ReplicateRequest(keys=keys, **wrong))
+            assert refused.value.code() is grpc.StatusCode.INVALID_ARGUMENT
+        assert len(master.ListNamespaces(pb.ListNamespacesRequest()).namespaces) == 1
+
+
+@pytest.mark.parametrize("end", ["remove", "clear"])
+def test_a_copy_under_way_does_not_bring_back_what_has_gone(pool, end):
+    source, destination = pool.node("a"), pool.node("b", copy_rate="1MiB")
+    store = pool.store()
+    put(store, 1, 32, node=source.address)
+    store.replicate(keys_of(store, 1, 32), node=destination.address, timeout=0)
+    until(lambda: pool.blocks_at(destination) > 0)
+    there = pool.store(destination.address)  # The source hears of it last.
+    there.remove(keys_of(there, 1, 32)) if end == "remove" else there.clear()
+    time.sleep(1)
+    assert pool.blocks_at(destination) == 0

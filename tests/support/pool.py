@@ -1,0 +1,93 @@
+"""A cluster whose nodes stand on hosts of their own, and chains whose bytes can be checked.
+
+A host is a boot id: each node sees another, in a mount namespace of its own. The host "" is the one
+of the test itself.
+"""
+
+import shlex
+from contextlib import ExitStack
+from pathlib import Path
+
+import numpy as np
+from nodes import MIB, MasterProcess, NodeProcess, until
+
+import kvstore
+from kvstore import _core
+
+BLOCK_BYTES = 65536
+CHAIN_BLOCKS = 16  # so a chain has 1 MiB
+SPEC = kvstore.BlockSpec("pool", block_bytes=BLOCK_BYTES)
+BOOT_ID = "/proc/sys/kernel/random/boot_id"
+
+
+def on_host(folder: Path, host: str) -> list[str]:
+    """The words that make a command run on that host."""
+    if not host:
+        return []
+    boot_id = folder / f"{host}.boot"
+    boot_id.write_text(f"{host}\n")
+    bind = f'mount --bind {shlex.quote(str(boot_id))} {BOOT_ID} && exec "$@"'
+    return ["unshare", "-rm", "sh", "-c", bind, "-"]
+
+
+class Pool(ExitStack):
+    """A master, and the nodes and stores that a test adds."""
+
+    def __init__(self, folder: Path, *flags: str) -> None:
+        super().__init__()
+        self.folder = folder
+        self.master = MasterProcess(folder, *flags)
+        self.callback(self.master.kill)
+
+    def node(self, host: str, mib: int = 16, **options) -> NodeProcess:
+        """It has joined and reported when this returns."""
+        node = NodeProcess(
+            self.folder,
+            master=self.master.address,
+            dram=mib * MIB,
+            host=on_host(self.folder, host),
+            **options,
+        )
+        self.callback(node.kill)
+        until(lambda: self.states().get(node.address, {}).get("eviction_age_s") is not None)
+        return node
+
+    def store(self, address: str = "", **options) -> kvstore.Store:
+        options = {"timeout_s": 10, "match_timeout_s": 2, "transport": "tcp", **options}
+        return self.enter_context(kvstore.connect(address or self.master.address, SPEC, **options))
+
+    def states(self) -> dict[str, dict]:
+        """What the master says of each node, by address."""
+        nodes, _ = _core.nodes_at(self.master.address, b"", 10 * 10**9)
+        return {node["address"]: node for node in nodes}
+
+    def copied(self, reason: str) -> int:
+        return sum(node["copied_bytes"][reason] for node in self.states().values())
+
+    def blocks_at(self, node: NodeProcess) -> int:
+        with kvstore.connect(node.address, SPEC, transport="tcp", timeout_s=10) as store:
+            return len(store.list())
+
+
+def keys_of(store: kvstore.Store, chain: int, blocks: int = CHAIN_BLOCKS) -> kvstore.Keys:
+    return store.keys([chain + 1] * (16 * blocks))
+
+
+def bytes_of(chain: int, blocks: int = CHAIN_BLOCKS) -> np.ndarray:
+    words = np.arange(blocks * BLOCK_BYTES // 8, dtype=np.uint64) * 40503 + chain
+    return words.view(np.uint8).reshape(blocks, -1)
+
+
+def put(store: kvstore.Store, chain: int, blocks: int = CHAIN_BLOCKS, **options):
+    result = store.put(keys_of(store, chain, blocks), bytes_of(chain, blocks), **options)
+    assert result.ok, result
+    return result
+
+
+def read(store: kvstore.Store, chain: int, blocks: int = CHAIN_BLOCKS) -> int:
+    """How many leading blocks came; all their bytes are right."""
+    out = np.zeros((blocks, BLOCK_BYTES), np.uint8)
+    with store.match_prefix(keys_of(store, chain, blocks)) as hit:
+        count = hit.read(out).blocks
+    assert (out[:count] == bytes_of(chain, blocks)[:count]).all()
+    return count
