@@ -48,6 +48,10 @@ def _default(parameter: Any) -> str:
     return f"`{text}`" if text != "" else "none"
 
 
+def _common(daemon: str) -> Iterator[Any]:
+    return metrics.daemon_figures(daemon, "", [], {"": ([0], 0.0)})
+
+
 def all_metrics() -> Iterator[str]:
     """A table for each daemon, from the functions that serve its page."""
     zeros = dict.fromkeys([*metrics.NODE_GAUGES, *metrics.NODE_COUNTERS], 0)
@@ -55,8 +59,16 @@ def all_metrics() -> Iterator[str]:
     sums = dict.fromkeys(["keys", "index_bytes", "requested", "hits"], 0)
     state = {**dict.fromkeys(metrics.POOL_GAUGES, 0), "copied_bytes": {"": 0}}
     daemons = {
-        "node": metrics.node_figures(zeros, state),
-        "master": metrics.master_figures([member], sums, {"": state}),
+        "node": [
+            *metrics.node_figures(zeros, state),
+            *_common("node"),
+            metrics.master_link_figure(True),
+        ],
+        "master": [
+            *metrics.master_figures([member], sums, {"": state}),
+            *_common("master"),
+            metrics.refusal_figure(0, 0),
+        ],
         "conductor": metrics.conductor_figures(
             dict.fromkeys(metrics.CONDUCTOR_COUNTERS, 0),
             dict.fromkeys(metrics.CONDUCTOR_TOKENS, 0),

@@ -163,9 +163,19 @@ DrainProgress: TypeAlias = tuple[str, int, int, int]
 
 def drain_at(node: str, token: bytes, action: str, timeout_ns: int) -> DrainProgress: ...
 
+class Token:  # A secret that can be rotated; a server accepts `also` too.
+    def __init__(self, current: bytes, also: bytes | None = None) -> None: ...
+    def set(self, current: bytes, also: bytes | None = None) -> None: ...
+
+class SaltedNamespace:  # What a client says in place of a record with a secret salt.
+    def __init__(self, digest: bytes, public_record: bytes, may_send_salt: bool) -> None: ...
+    def salt_sent(self) -> bool: ...  # to a peer of wire 1
+
+LATENCY_BOUNDS_NS: list[int]
+
 class Server:  # Serves a node, or a master's directory, to other processes.
     @overload
-    def __init__(self, directory: Directory, *, listen: list[str], token: bytes) -> None: ...
+    def __init__(self, directory: Directory, *, listen: list[str], token: Token) -> None: ...
     @overload
     def __init__(
         self,
@@ -173,36 +183,38 @@ class Server:  # Serves a node, or a master's directory, to other processes.
         *,
         listen: list[str],
         socket: str,
-        token: bytes,
+        token: Token,
         io_threads: int,
         connections_max: int,
         ucx: bool = False,
         hello_ns: int = 0,  # until both sides are known; 0: 5 s
         stall_ns: int = 0,  # without progress, in the middle of a message; 0: 30 s
     ) -> None: ...
-    # These three are a node's.
+    # These four are a node's.
     def report_to(
         self,
         master: str,
-        token: bytes,
+        token: Token,
         advertise: str,
         copy_rate: int = 0,
         hot_fraction: float = 0.0,
     ) -> None: ...
     def drain(self, timeout_ns: int) -> DrainProgress: ...
+    def master_answers(self) -> bool: ...
     def pool_state(self) -> dict[str, Any]: ...
     def addresses(self) -> list[str]: ...  # as bound
     def epoch(self) -> int: ...  # random, of this start
     def event_fd(self) -> int: ...  # readable while events wait
     def take_events(self) -> list[tuple[str, str, dict[str, str]]]: ...  # level, event, fields
     def counts(self) -> dict[str, int]: ...
+    def latencies(self) -> dict[str, tuple[list[int], float]]: ...  # by kind: buckets, seconds
     def stop(self, timeout_ns: int) -> bool: ...  # whether all ended in time
 
 def look_for_ucx_at(path: str) -> None: ...  # if the system has no UCX
 def ucx_version() -> tuple[str, str]: ...  # or why there is none
 def connect(
     address: str,
-    token: bytes,
+    token: Token,
     record: bytes,
     part_bytes: int,
     transport: str,
@@ -212,6 +224,7 @@ def connect(
     match_timeout_ns: int,
     wait: bool,
     replicas: int,
+    salted: SaltedNamespace | None,
     local: bool = False,  # the placement
 ) -> Store: ...
 

@@ -115,7 +115,7 @@ def check_reach(listen: Iterable[str], token_file: object) -> None:
 
 def parse_token(token: str | bytes | Path | None) -> bytes:
     """A cluster token's bytes, without white space around it; empty for None. A Path is the file
-    it stands in, for its owner's eyes only. Raises InvalidArgument.
+    it stands in, which only its owner and its group may read. Raises InvalidArgument.
     """
     if token is None:
         return b""
@@ -125,9 +125,9 @@ def parse_token(token: str | bytes | Path | None) -> bytes:
         try:
             with token.open("rb") as file:
                 mode = stat.S_IMODE(os.fstat(file.fileno()).st_mode)
-                if mode & 0o077:
+                if mode & 0o037:
                     raise InvalidArgument(
-                        f"{where} has mode {mode:04o}: others may read it; chmod 600 it"
+                        f"{where} has mode {mode:04o}: others may read or change it; chmod 600 it"
                     )
                 token = _without_mark(file.read(_TOKEN_BYTES_MAX + 1))
         except OSError as error:
@@ -145,6 +145,12 @@ def parse_token(token: str | bytes | Path | None) -> bytes:
     if len(stripped) > _TOKEN_BYTES_MAX:
         raise InvalidArgument(f"{where} is longer than {_TOKEN_BYTES_MAX} bytes")
     return stripped
+
+
+def bearer(token: bytes) -> str:
+    """The value of an `authorization` header. A token that is not printable ASCII goes in hex."""
+    printable = token.isascii() and token.decode().isprintable()
+    return f"Bearer {token.decode() if printable else token.hex()}"
 
 
 def _without_mark(saved: bytes) -> bytes:
@@ -249,7 +255,8 @@ class StoreOptions:
 class ConnectOptions:
     """Options of `kvstore.connect`. Raises InvalidArgument naming option, value and range.
 
-    token: the cluster's secret: str or bytes, or the pathlib.Path of a file only its owner reads.
+    token: the cluster's secret: str or bytes, or the pathlib.Path of its file, which is
+        read again each second. Only the file's owner and group may read it.
     timeout_s: how long a call may take, connecting included, unless the call says otherwise.
     match_timeout_s: the same for `match_prefix` and `exists`: a scheduler cannot wait for a node
         that hangs. One that has not answered is not asked again before it does.
@@ -263,6 +270,8 @@ class ConnectOptions:
         The cluster restores this count when a node is lost.
     placement: in a cluster, "age" keeps puts on this host only while its node evicts about as late
         as the others, so that all memory is one pool; "local" always prefers this host.
+    send_salt: whether the spec's secret salt may go to a node or master of wire 1, which cannot do
+        without it; that is logged as a warning. Newer ones never get it.
     """
 
     token: str | bytes | Path | None = field(default=None, repr=False)
@@ -274,6 +283,7 @@ class ConnectOptions:
     wait: bool = True
     replicas: int = 1
     placement: str = "age"
+    send_salt: bool = True
 
     def __post_init__(self) -> None:
         if not isinstance(self.token, Path):  # a file is read when it is needed
@@ -285,8 +295,9 @@ class ConnectOptions:
                 f"transport={show(self.transport)}; use one of {', '.join(TRANSPORTS)}"
             )
         check_count(self.connections, "connections", 1, CONNECTIONS_MAX)
-        if not isinstance(self.wait, bool):
-            raise InvalidArgument(f"wait={show(self.wait)}; use True or False")
+        for name in ("wait", "send_salt"):
+            if not isinstance(getattr(self, name), bool):
+                raise InvalidArgument(f"{name}={show(getattr(self, name))}; use True or False")
         check_count(self.copy_threads, "copy_threads", 0, _THREADS_MAX)
         check_count(self.replicas, "replicas", 1, REPLICAS_MAX)
         if self.placement not in PLACEMENTS:

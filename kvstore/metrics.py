@@ -1,13 +1,21 @@
-"""Prometheus metrics, at http://HOST:PORT/metrics of each daemon (docs/operations.md)."""
+"""Prometheus metrics, at http://HOST:PORT/metrics of each daemon (docs/operations.md), and its
+probes /healthz and /readyz.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from itertools import accumulate
 from typing import Any, Final
 
-from prometheus_client import start_http_server
-from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
+from prometheus_client import make_wsgi_app, start_http_server
+from prometheus_client.core import (
+    CounterMetricFamily,
+    GaugeMetricFamily,
+    HistogramMetricFamily,
+    Metric,
+)
 from prometheus_client.registry import Collector, CollectorRegistry
 
 from kvstore.config import split_address
@@ -168,6 +176,40 @@ def conductor_figures(
             yield family
 
 
+def daemon_figures(
+    daemon: str,
+    version: str,
+    bounds_ns: Sequence[int],
+    latencies: Mapping[str, tuple[Sequence[int], float]],
+) -> Iterator[Metric]:
+    """What a node and a master have in common. `latencies`: by kind of request, the counts up to
+    each bound and beyond the last, and the sum in seconds.
+    """
+    build = GaugeMetricFamily(f"kvstore_{daemon}_build_info", "Always 1", labels=["version"])
+    build.add_metric([version], 1)
+    yield build
+    words = "Time from a request's arrival to its reply's last byte; a put or get may be several"
+    seconds = HistogramMetricFamily(f"kvstore_{daemon}_request_seconds", words, labels=["kind"])
+    bounds = [*(str(bound / 1e9) for bound in bounds_ns), "+Inf"]
+    for kind, (counts, sum_s) in latencies.items():
+        seconds.add_metric([kind], list(zip(bounds, accumulate(counts), strict=True)), sum_s)
+    yield seconds
+
+
+def master_link_figure(answers: bool) -> Metric:
+    """Of a node in a cluster."""
+    return GaugeMetricFamily("kvstore_node_master_up", "1: the master answers its reports", answers)
+
+
+def refusal_figure(wire: int, grpc: int) -> Metric:
+    """Of a master."""
+    words = "Connections and gRPC calls refused"
+    refused = CounterMetricFamily("kvstore_master_refused", words, labels=["port"])
+    refused.add_metric(["wire"], wire)
+    refused.add_metric(["grpc"], grpc)
+    return refused
+
+
 class _Figures(Collector):
     def __init__(self, read: Callable[[], Iterable[Metric]]) -> None:
         self._read = read
@@ -176,9 +218,26 @@ class _Figures(Collector):
         return self._read()
 
 
+def _with_probes(metrics: Callable[..., Any], unready: Callable[[], str]) -> Callable[..., Any]:
+    def app(request: dict[str, Any], respond: Callable[..., Any]) -> Any:
+        if request["PATH_INFO"] not in ("/healthz", "/readyz"):
+            return metrics(request, respond)
+        why = unready() if request["PATH_INFO"] == "/readyz" else ""
+        respond("503 Service Unavailable" if why else "200 OK", [("Content-Type", "text/plain")])
+        return [f"{why or 'ok'}\n".encode()]
+
+    return app
+
+
 @contextmanager
-def serving(address: str | None, read: Callable[[], Iterable[Metric]]) -> Iterator[str | None]:
-    """Answers each request with what `read` gives, in a thread of its own; where. None: nowhere."""
+def serving(
+    address: str | None,
+    read: Callable[[], Iterable[Metric]],
+    unready: Callable[[], str] = str,
+) -> Iterator[str | None]:
+    """Answers each request with what `read` gives, in a thread of its own; where. None: nowhere.
+    `unready` says why /readyz fails, or nothing.
+    """
     if address is None:
         yield None
         return
@@ -189,6 +248,7 @@ def serving(address: str | None, read: Callable[[], Iterable[Metric]]) -> Iterat
     except OSError as error:
         raise CannotListen(f"cannot serve metrics on {address}: {error.strerror}") from None
     registry.register(_Figures(read))
+    server.set_app(_with_probes(make_wsgi_app(registry), unready))
     try:
         yield f"{address.rpartition(':')[0]}:{server.server_port}"
     finally:

@@ -23,15 +23,16 @@ import numpy.typing as npt
 
 from kvstore import _core
 from kvstore.arguments import KeysLike, buffers_of, check_skip, fixed_length, resolve_keys, sources
-from kvstore.config import ConnectOptions, StoreOptions, parse_seconds, parse_token, show
+from kvstore.config import ConnectOptions, StoreOptions, parse_seconds, show
 from kvstore.errors import AuditFailed, InvalidArgument, NodeUnavailable
 from kvstore.group_cache import GroupCache
 from kvstore.group_match import GroupMatch, GroupMatcher, PendingMatch
 from kvstore.groups import GroupKeys
 from kvstore.hit import Hit, Match, Writing
 from kvstore.keys import Extra, Keys, TokenIds, make_keys
-from kvstore.local import look_for_ucx, make_node
+from kvstore.local import make_node
 from kvstore.paged import PagedCache
+from kvstore.remote import Remote
 from kvstore.spec import BlockSpec
 from kvstore.transfer import Transfer, Transfers
 from kvstore.types import BlockKey, GetResult, Listed, PutResult, Usage, shown_text
@@ -96,6 +97,7 @@ def connect(
     wait: bool = True,
     replicas: int = 1,
     placement: str = "age",
+    send_salt: bool = True,
 ) -> Store:
     """A store in another process, a `kvstore node`; its calls are those of an embedded one. At the
     address of a `kvstore master` it is that of the whole cluster.
@@ -115,13 +117,15 @@ def connect(
         wait=wait,
         replicas=replicas,
         placement=placement,
+        send_salt=send_salt,
     )
     _check_spec(spec)
     if not isinstance(address, str) or not address or "://" in address:
         raise InvalidArgument(
             f'address={show(address)}; use text: "HOST:PORT", or the path of a unix socket'
         )
-    store = Store(spec, _connect(address, spec, options), options, address)
+    remote = Remote(address, spec, options)
+    store = Store(spec, remote.native, options, address, remote=remote)
     if why := store.transport_reason:  # a surprise on this machine, unless it was asked for
         log = _log.warning if transport == "auto" and address.startswith(_NEAR) else _log.info
         log("%s: transport %s: %s", address, store.transport, why)
@@ -140,14 +144,18 @@ class Store:
         options: StoreOptions | ConnectOptions,
         place: str,
         journal: Journal | None = None,
+        remote: Remote | None = None,
     ) -> None:
         self.spec = spec
         self.options = options
         self._native = native
+        self._remote = remote
         self._place = place  # the node's address, "local" in process
         self._transfers = Transfers(self._native)
         self._journal = None if journal is None else journal.join()
-        self._close = weakref.finalize(self, _close_native, self._native, os.getpid(), journal)
+        self._close = weakref.finalize(
+            self, _close_native, self._native, os.getpid(), journal, remote
+        )
 
     def attach(self, spec: BlockSpec) -> Store:
         """A store of another namespace over the same memory (another model, adapter or tenant).
@@ -157,9 +165,9 @@ class Store:
         """
         _check_spec(spec)
         if isinstance(self.options, ConnectOptions):
-            native = _connect(self._place, spec, self.options)
-        else:
-            native = _attach(self._native.node(), spec)
+            remote = Remote(self._place, spec, self.options)
+            return Store(spec, remote.native, self.options, self._place, remote=remote)
+        native = _attach(self._native.node(), spec)
         return Store(spec, native, self.options, self._place, self._journal)
 
     def close(self) -> None:
@@ -181,6 +189,8 @@ class Store:
         )
 
     def _resolve(self, keys: KeysLike) -> tuple[npt.NDArray[np.uint8], int, list[str | bytes]]:
+        if self._remote is not None:
+            self._remote.warn_of_salt()
         return resolve_keys(self.spec, keys)
 
     # ---- put
@@ -529,32 +539,17 @@ def _attach(node: _core.Node, spec: BlockSpec) -> _core.Store:
     return _core.Store(node, spec.namespace_id, spec.parts.part_bytes)
 
 
-def _connect(address: str, spec: BlockSpec, options: ConnectOptions) -> _core.Store:
-    if options.transport == "ucx":
-        look_for_ucx()
-    return _core.connect(
-        address,
-        parse_token(options.token),
-        spec.canonical(),
-        spec.parts.part_bytes,
-        options.transport,
-        options.connections,
-        options.copy_threads,
-        int(options.timeout_s * 1e9),
-        int(options.match_timeout_s * 1e9),
-        options.wait,
-        options.replicas,
-        options.placement == "local",
-    )
-
-
 def _check_spec(spec: BlockSpec) -> None:
     if not isinstance(spec, BlockSpec):
         raise InvalidArgument(f"spec is {type(spec).__name__}; pass a kvstore.BlockSpec")
 
 
-def _close_native(native: _core.Store, owner: int, journal: Journal | None) -> None:
+def _close_native(
+    native: _core.Store, owner: int, journal: Journal | None, remote: Remote | None
+) -> None:
     if os.getpid() == owner:  # a forked child leaves its parent's store alone
+        if remote is not None:
+            remote.close()
         try:
             native.close()
         finally:

@@ -20,7 +20,7 @@ std::string shown(std::string text) {
   return text;
 }
 
-Link::Wanted Link::without_namespace(const Address& address, const std::string& token) {
+Link::Wanted Link::without_namespace(const Address& address, const Token& token) {
   Wanted wanted{address, token, {}};
   wanted.hello.record = "look";  // Its digest is among OWN_NAMESPACES of kvstore/spec.py.
   wanted.hello.part_bytes = 1;
@@ -58,8 +58,11 @@ Io Link::greet(const Wanted& wanted, const Patience& patience) {
   wire::Challenge challenge;
   Io io = ask(hello, &challenge, patience);
   if (io != Io::kDone) return io;
-  if (!wire::equal(challenge.proof, wire::prove(wanted.token, true, hello, challenge))) {
-    refusal_ = wanted.token.empty()
+  const std::string token = wanted.token.get().current;
+  const auto proves = [expected = wire::prove(token, true, hello, challenge)](
+                          const wire::Digest& proof) { return wire::equal(proof, expected); };
+  if (!proves(challenge.proof) && std::ranges::none_of(challenge.other_proofs, proves)) {
+    refusal_ = token.empty()
                    ? "the node wants a token; pass token=pathlib.Path(FILE), or --token-file FILE"
                    : "the node's token is another; token= takes the secret itself, or the "
                      "pathlib.Path of its file";
@@ -78,7 +81,7 @@ Io Link::greet(const Wanted& wanted, const Patience& patience) {
     return Io::kRefused;
   }
   version_ = challenge.version;
-  const wire::Proof proof{wire::prove(wanted.token, false, hello, challenge)};
+  const wire::Proof proof{wire::prove(token, false, hello, challenge)};
   takes_descriptors_ = hello.wants_memory;
   io = ask(proof, &welcome_, patience);
   takes_descriptors_ = false;

@@ -13,6 +13,7 @@
 
 #include "wire/resolver.h"
 #include "wire/sockets.h"
+#include "wire/token.h"
 #include "wire/wire.h"
 #include "wire/wire_messages.h"
 
@@ -25,12 +26,12 @@ class Link {
  public:
   struct Wanted {
     Address address;
-    std::string token;
+    Token token;
     wire::Hello hello;        // but for its nonce
     uint64_t only_epoch = 0;  // another node answers there: kLost; zero: any
   };
   // For nodes and tools, which put and get nothing.
-  static Wanted without_namespace(const Address& address, const std::string& token);
+  static Wanted without_namespace(const Address& address, const Token& token);
   // Null, with `failed` and why.
   static std::unique_ptr<Link> open(const Wanted& wanted, const Patience& patience, Io* failed,
                                     std::string* error, wire::Why* why = nullptr);

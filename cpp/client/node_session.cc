@@ -98,6 +98,27 @@ Link::Wanted NodeSession::wanted(const Address& address, bool wants_memory) cons
   return wanted;
 }
 
+// A salt is sent only after the peer has refused wire 2.
+std::unique_ptr<Link> NodeSession::open_control(Link::Wanted wanted, const Patience& wait,
+                                                Io* failed, std::string* error) const {
+  SaltedNamespace* const salted = options_.salted.get();
+  if (salted == nullptr) return Link::open(wanted, wait, failed, error);
+  Link::Wanted discreet = wanted;
+  discreet.hello.version_min = 2;
+  discreet.hello.record = salted->public_record;
+  discreet.hello.digest = salted->digest;
+  wire::Why why{};
+  auto link = Link::open(discreet, wait, failed, error, &why);
+  if (link != nullptr || *failed != Io::kRefused || why != wire::Why::kVersion) return link;
+  if (!salted->may_send_salt) {
+    *error += "; wire 1 would carry the spec's salt, which send_salt=False forbids";
+    return nullptr;
+  }
+  salted->salt_sent.store(true);
+  wanted.hello.version_max = 1;
+  return Link::open(wanted, wait, failed, error);
+}
+
 // The node's memory is shared if its unix socket can be reached from here, and the node behind it
 // has the epoch of the one at the address: names and addresses prove nothing.
 NodeSession::Handshake NodeSession::handshake(const Patience& wait, Io* failed,
@@ -106,7 +127,7 @@ NodeSession::Handshake NodeSession::handshake(const Patience& wait, Io* failed,
   opened.address = options_.address;
   const bool by_socket = options_.path == PathKind::kTcp || options_.path == PathKind::kUcx;
   const bool may_share = !by_socket && (shares_memory() || !handshake_done());
-  opened.control = Link::open(wanted(options_.address, may_share), wait, failed, error);
+  opened.control = open_control(wanted(options_.address, may_share), wait, failed, error);
   if (opened.control == nullptr || opened.control->welcome().master) return opened;
   if (options_.path == PathKind::kUcx) {
     *failed = open_window(&opened, wait, error);
@@ -123,7 +144,7 @@ NodeSession::Handshake NodeSession::handshake(const Patience& wait, Io* failed,
     near.path = opened.control->welcome().socket;
     Link::Wanted second = wanted(near, true);
     second.only_epoch = opened.control->welcome().epoch;
-    auto local = Link::open(second, wait, failed, error);
+    auto local = open_control(second, wait, failed, error);
     if (local == nullptr) opened.reason = "cannot reach the node's unix socket, " + *error;
     if (local == nullptr && *failed == Io::kTimedOut && !options_.wait) {  // A later try decides.
       opened.control.reset();

@@ -27,10 +27,19 @@ namespace kvstore {
 
 enum class PathKind : uint8_t { kAuto, kShm, kTcp, kUcx };
 
+// A namespace whose record has a secret salt. Wire 2 is told its digest and the record without it.
+struct SaltedNamespace {
+  std::string digest;
+  std::string public_record;
+  bool may_send_salt = true;  // to a peer that speaks only wire 1
+  std::atomic<bool> salt_sent{false};
+};
+
 struct ClientOptions {
   Address address;
-  std::string token;
-  std::string record;  // of the namespace
+  Token token;
+  std::string record;                       // of the namespace
+  std::shared_ptr<SaltedNamespace> salted;  // It is null without a salt.
   uint64_t part_bytes = 0;
   PathKind path = PathKind::kAuto;
   unsigned connections = 4;  // for one large batch
@@ -113,6 +122,8 @@ class NodeSession {
   NodeSession(const ClientOptions& options, std::shared_ptr<Keeper> keeper)
       : options_(options), keeper_(std::move(keeper)) {}
   Link::Wanted wanted(const Address& address, bool wants_memory) const;
+  std::unique_ptr<Link> open_control(Link::Wanted wanted, const Patience& wait, Io* failed,
+                                     std::string* error) const;
   Handshake handshake(const Patience& wait, Io* failed, std::string* error);
   Io open_window(Handshake* opened, const Patience& wait, std::string* error);
   bool install(Handshake opened, std::string* error);

@@ -27,7 +27,7 @@ class Puller {
  public:
   struct Options {
     Address master;
-    std::string token;
+    Token token;
     double hot_fraction = 0;  // of the pool that hot copies may take
   };
   // `warn` hears why a source could not be pulled from.

@@ -28,7 +28,7 @@ class Reporter {
  public:
   struct Options {
     Address master;
-    std::string token;
+    Token token;
     uint64_t epoch = 0;
     std::vector<Address> listen;  // as bound
     std::string advertise;        // If it is empty, one of `listen` is chosen at each join.

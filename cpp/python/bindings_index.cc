@@ -8,6 +8,7 @@
 #include <vector>
 
 #include "client/link.h"
+#include "client/route.h"
 #include "index/directory.h"
 #include "python/bindings.h"
 #include "values/placement.h"
@@ -65,7 +66,7 @@ py::tuple nodes_at(const std::string& master, const std::string& token, int64_t 
   std::string error;
   const auto address = Address::parse(master, &error);
   if (!address) raise_error("InvalidArgument", error);
-  const Link::Wanted wanted = Link::without_namespace(*address, token);
+  const Link::Wanted wanted = Link::without_namespace(*address, Token(token));
   wire::NodesAre answer;
   const Interruptible here;
   wire::UsageIs usage;
@@ -87,6 +88,8 @@ py::tuple nodes_at(const std::string& master, const std::string& token, int64_t 
     py::dict fields = to_python(state);
     fields["number"] = node.number;
     fields["address"] = shown(node.address);
+    const auto dialled = dial_address(node.address, state.route, *address);
+    fields["reached_at"] = shown(dialled ? dialled->text() : node.address);
     fields["host"] = shown(node.host);
     fields["capacity_bytes"] = node.capacity_bytes;
     fields["used_bytes"] = node.counts.used_bytes;

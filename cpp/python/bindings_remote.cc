@@ -23,16 +23,17 @@ Address to_address(const std::string& text) {
   return *address;
 }
 
-std::shared_ptr<Store> connect_store(const std::string& address, const std::string& token,
+std::shared_ptr<Store> connect_store(const std::string& address, const Token& token,
                                      const std::string& record, uint64_t part_bytes,
                                      const std::string& transport, unsigned connections,
                                      unsigned copy_threads, int64_t timeout_ns,
                                      int64_t match_timeout_ns, bool wait, unsigned replicas,
-                                     bool local) {
+                                     std::shared_ptr<SaltedNamespace> salted, bool local) {
   ClientOptions options;
   options.address = to_address(address);
   options.token = token;
   options.record = record;
+  options.salted = std::move(salted);
   options.part_bytes = part_bytes;
   options.connections = connections;
   if (timeout_ns > 0) options.timeout = timeout_ns;
@@ -79,7 +80,7 @@ py::tuple drain_at(const std::string& node, const std::string& token, const std:
   const wire::Drain message{action == "begin"    ? Action::kBegin
                             : action == "cancel" ? Action::kCancel
                                                  : Action::kLook};
-  const Link::Wanted wanted = Link::without_namespace(to_address(node), token);
+  const Link::Wanted wanted = Link::without_namespace(to_address(node), Token(token));
   const Patience patience{deadline_after(timeout_ns), nullptr, nullptr};
   Io failed = Io::kDone;
   std::string error;
@@ -109,18 +110,18 @@ OpenService open_node(const std::shared_ptr<Node>& node, bool ucx) {
 class ServerHandle {
  public:
   ServerHandle(std::shared_ptr<Node> node, const std::vector<std::string>& listen,
-               const std::string& socket, const std::string& token, unsigned io_threads,
+               const std::string& socket, const Token& token, unsigned io_threads,
                uint32_t connections_max, bool ucx, int64_t hello_ns, int64_t stall_ns)
       : ServerHandle(open_node(node, ucx), listen, socket, token, io_threads, connections_max,
                      hello_ns, stall_ns) {
     node_ = std::move(node);
   }
   ServerHandle(std::shared_ptr<Directory> directory, const std::vector<std::string>& listen,
-               const std::string& token)
+               const Token& token)
       : ServerHandle(serve_master(std::move(directory)), listen, "", token, 0, kClientsMax, 0, 0) {}
   ServerHandle(OpenService open, const std::vector<std::string>& listen, const std::string& socket,
-               const std::string& token, unsigned io_threads, uint32_t connections_max,
-               int64_t hello_ns, int64_t stall_ns)
+               const Token& token, unsigned io_threads, uint32_t connections_max, int64_t hello_ns,
+               int64_t stall_ns)
       : pid_(getpid()) {
     ServerOptions options;
     for (const std::string& address : listen) options.listen.push_back(to_address(address));
@@ -169,6 +170,21 @@ class ServerHandle {
     for (const auto& [name, value] : server().counts()) counts[name.c_str()] = value;
     return counts;
   }
+  // By kind of request: the counts of the buckets, and the sum in seconds.
+  py::dict latencies() const {
+    py::dict kinds;
+    for (size_t kind = 0; kind < Latencies::kKinds.size(); ++kind) {
+      const Latencies::Histogram& histogram = server().latencies().of(kind);
+      const std::vector<uint64_t> counts(histogram.counts.begin(), histogram.counts.end());
+      kinds[Latencies::kKinds[kind]] =
+          py::make_tuple(counts, static_cast<double>(histogram.sum.load()) / 1e9);
+    }
+    return kinds;
+  }
+  bool master_answers() const {
+    check_fork(pid_);
+    return node_->report_rounds().state() == ReportRounds::State::kAnswers;
+  }
   bool stop(int64_t timeout_ns) {
     Server& stopping = server();
     return without_gil_if(true, [&] {
@@ -178,7 +194,7 @@ class ServerHandle {
     });
   }
   // A node's: what it holds is told to that master from now on.
-  void report_to(const std::string& master, const std::string& token, const std::string& advertise,
+  void report_to(const std::string& master, const Token& token, const std::string& advertise,
                  uint64_t copy_rate, double hot_fraction) {
     Reporter::Options options{to_address(master), token,     epoch(),     server().addresses(),
                               advertise,          copy_rate, hot_fraction};
@@ -237,9 +253,36 @@ void translate_lost_node(std::exception_ptr error) {
   }
 }
 
+void bind_secrets(py::module_& m) {
+  using Also = std::optional<std::string>;
+  const auto set = [](Token& self, std::string current, Also also) {
+    self.set({std::move(current), std::move(also)});
+  };
+  py::class_<Token>(m, "Token")
+      .def(py::init([set](std::string current, Also also) {
+             Token token;
+             set(token, std::move(current), std::move(also));
+             return token;
+           }),
+           py::arg("current"), py::arg("also") = py::none())
+      .def("set", set, py::arg("current"), py::arg("also") = py::none());
+  py::implicitly_convertible<py::bytes, Token>();
+  py::class_<SaltedNamespace, std::shared_ptr<SaltedNamespace>>(m, "SaltedNamespace")
+      .def(py::init([](std::string digest, std::string public_record, bool may_send_salt) {
+        auto salted = std::make_shared<SaltedNamespace>();
+        salted->digest = std::move(digest);
+        salted->public_record = std::move(public_record);
+        salted->may_send_salt = may_send_salt;
+        return salted;
+      }))
+      .def("salt_sent", [](const SaltedNamespace& self) { return self.salt_sent.load(); });
+}
+
 }  // namespace
 
 void bind_remote(py::module_& m, StoreClass& store) {
+  bind_secrets(m);
+  m.attr("LATENCY_BOUNDS_NS") = Latencies::kBounds;
   m.def("look_for_ucx_at", &Fabric::look_at);
   m.def("ucx_version", [] {
     std::string error;
@@ -260,17 +303,16 @@ void bind_remote(py::module_& m, StoreClass& store) {
   m.def("connect", &connect_store, py::arg("address"), py::arg("token"), py::arg("record"),
         py::arg("part_bytes"), py::arg("transport"), py::arg("connections"),
         py::arg("copy_threads"), py::arg("timeout_ns"), py::arg("match_timeout_ns"),
-        py::arg("wait"), py::arg("replicas"), py::arg("local") = false);
+        py::arg("wait"), py::arg("replicas"), py::arg("salted"), py::arg("local") = false);
   m.def("drain_at", &drain_at, py::arg("node"), py::arg("token"), py::arg("action"),
         py::arg("timeout_ns"));
   py::class_<ServerHandle>(m, "Server")
       .def(py::init<std::shared_ptr<Node>, const std::vector<std::string>&, const std::string&,
-                    const std::string&, unsigned, uint32_t, bool, int64_t, int64_t>(),
+                    const Token&, unsigned, uint32_t, bool, int64_t, int64_t>(),
            py::arg("node"), py::kw_only(), py::arg("listen"), py::arg("socket"), py::arg("token"),
            py::arg("io_threads"), py::arg("connections_max"), py::arg("ucx") = false,
            py::arg("hello_ns") = 0, py::arg("stall_ns") = 0)
-      .def(py::init<std::shared_ptr<Directory>, const std::vector<std::string>&,
-                    const std::string&>(),
+      .def(py::init<std::shared_ptr<Directory>, const std::vector<std::string>&, const Token&>(),
            py::arg("directory"), py::kw_only(), py::arg("listen"), py::arg("token"))
       .def("report_to", &ServerHandle::report_to, py::arg("master"), py::arg("token"),
            py::arg("advertise"), py::arg("copy_rate") = 0, py::arg("hot_fraction") = 0.0)
@@ -281,6 +323,8 @@ void bind_remote(py::module_& m, StoreClass& store) {
       .def("event_fd", &ServerHandle::event_fd)
       .def("take_events", &ServerHandle::take_events)
       .def("counts", &ServerHandle::counts)
+      .def("latencies", &ServerHandle::latencies)
+      .def("master_answers", &ServerHandle::master_answers)
       .def("stop", &ServerHandle::stop);
 }
 

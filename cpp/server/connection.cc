@@ -2,6 +2,8 @@
 
 #include <algorithm>
 
+#include "wire/resolver.h"
+
 namespace kvstore {
 namespace {
 
@@ -17,7 +19,11 @@ constexpr uint64_t kSlowestBytesPerSecond = uint64_t{64} << 10;
 }  // namespace
 
 Connection::Connection(uint64_t id, Descriptor socket, ServerParts& parts, Nanos now)
-    : id_(id), socket_(std::move(socket)), parts_(parts), deadline_(now + parts.hello) {}
+    : id_(id),
+      socket_(std::move(socket)),
+      parts_(parts),
+      from_(peer_name(socket_.fd())),
+      deadline_(now + parts.hello) {}
 
 Connection::~Connection() {
   if (sink_) sink_->broken();
@@ -27,7 +33,8 @@ Connection::~Connection() {
   if (stage_ == Stage::kProof && !sending_) {
     parts_.counters.refused.fetch_add(1);
     parts_.tell("warning", "connection refused",
-                {{"connection", std::to_string(id_)},
+                {{"peer", from_},
+                 {"connection", std::to_string(id_)},
                  {"why", "the client left at the proof: its token is another, or it had no time"}});
   }
   if (peer_ == nullptr) return;
@@ -94,7 +101,8 @@ bool Connection::advance(Nanos now) {
 bool Connection::tick(Nanos now) {
   if (now >= std::min(deadline_, still_)) {
     parts_.counters.stalled.fetch_add(1);
-    parts_.tell("warning", "connection stalled", {{"connection", std::to_string(id_)}});
+    parts_.tell("warning", "connection stalled",
+                {{"peer", from_}, {"connection", std::to_string(id_)}});
     return false;
   }
   if (again_ == nullptr) return true;
@@ -249,14 +257,21 @@ void Connection::handle_hello(std::span<const uint8_t> body) {
   challenge_.version = version_ = std::min(hello_.version_max, wire::kVersionMax);
   challenge_.epoch = parts_.epoch;
   random_bytes(challenge_.nonce);
-  challenge_.proof = wire::prove(parts_.token, true, hello_, challenge_);
+  secrets_ = parts_.token.get();
+  challenge_.proof = wire::prove(secrets_.current, true, hello_, challenge_);
+  if (secrets_.also)
+    challenge_.other_proofs = {wire::prove(*secrets_.also, true, hello_, challenge_)};
   stage_ = Stage::kProof;
   send(reply_with(challenge_));
 }
 
 void Connection::handle_proof(std::span<const uint8_t> body) {
   const auto proof = wire::decode<wire::Proof>(body);
-  if (!proof || !wire::equal(proof->proof, wire::prove(parts_.token, false, hello_, challenge_))) {
+  const Token::Secrets secrets = std::exchange(secrets_, {});
+  const auto proves = [&](const std::string& secret) {
+    return proof && wire::equal(proof->proof, wire::prove(secret, false, hello_, challenge_));
+  };
+  if (!proves(secrets.current) && !(secrets.also && proves(*secrets.also))) {
     refuse_as(wire::Why::kToken, "the client's token is not this node's");
     return;
   }
@@ -273,7 +288,8 @@ void Connection::handle_proof(std::span<const uint8_t> body) {
     }
     return;
   }
-  if (hello_.part_bytes == 0 || hello_.part_bytes > kBlockBytesMax || hello_.record.empty()) {
+  if (hello_.part_bytes == 0 || hello_.part_bytes > kBlockBytesMax || hello_.record.empty() ||
+      (!hello_.digest.empty() && hello_.digest.size() != kKeyBytes)) {
     refuse_as(wire::Why::kNamespace, "a namespace without a record, or without parts");
     return;
   }
@@ -318,6 +334,8 @@ void Connection::welcome(PeerProcess process, bool maps_memory) {
 void Connection::handle_request(const wire::FrameHeader& header, std::span<const uint8_t> body,
                                 Nanos now) {
   parts_.counters.requests.fetch_add(1, std::memory_order_relaxed);
+  request_type_ = header.type;
+  request_at_ = monotonic_now();
   take(peer_->service->serve(header, body, now), header.payload_bytes, now);
 }
 
@@ -339,7 +357,7 @@ void Connection::take(Outcome outcome, uint64_t payload_bytes, Nanos now) {
 void Connection::refuse_as(wire::Why why, const std::string& message) {
   parts_.counters.refused.fetch_add(1);
   parts_.tell("warning", "connection refused",
-              {{"connection", std::to_string(id_)}, {"why", message}});
+              {{"peer", from_}, {"connection", std::to_string(id_)}, {"why", message}});
   header_.reset();
   send(refuse(why, message));
 }
@@ -408,6 +426,8 @@ Connection::Step Connection::flush(uint64_t* turn) {
     }
   }
   const bool closes = out.reply.closes;
+  if (request_at_ != 0)
+    parts_.counters.latencies.count(request_type_, monotonic_now() - request_at_);
   if (out.reply.sent) out.reply.sent();
   unheard_ = std::move(out.reply.unheard);
   sending_.reset();

@@ -14,9 +14,11 @@
 #include <utility>
 #include <vector>
 
+#include "server/latency.h"
 #include "server/peers.h"
 #include "server/service.h"
 #include "wire/sockets.h"
+#include "wire/token.h"
 #include "wire/wire.h"
 
 namespace kvstore {
@@ -24,12 +26,13 @@ namespace kvstore {
 struct ServerCounters {
   std::atomic<uint64_t> accepted{0}, refused{0}, requests{0}, bytes_in{0}, bytes_out{0};
   std::atomic<uint64_t> stalled{0};  // connections ended since they did not move
+  Latencies latencies;
 };
 
 // What its connections need of a server.
 struct ServerParts {
   explicit ServerParts(Peers& clients) : peers(clients) {}
-  std::string token;
+  Token token;
   std::string socket_path;
   uint64_t epoch = 0;
   uint32_t connections_of_a_peer = 0;
@@ -102,6 +105,8 @@ class Connection {
   const uint64_t id_;
   Descriptor socket_;
   ServerParts& parts_;
+  const std::string from_;  // the peer's address
+  Token::Secrets secrets_;  // of the challenge, until the proof
   Stage stage_ = Stage::kHello;
   Nanos deadline_;        // of the message under way, or of the hello
   Nanos still_ = kNever;  // and until when something must have moved
@@ -119,6 +124,8 @@ class Connection {
   std::optional<wire::FrameHeader> header_;
   // Of the request under way.
   uint64_t request_ = 0;
+  wire::Type request_type_{};
+  Nanos request_at_ = 0;  // It is zero during the handshake.
   wire::TraceId trace_{};
   std::optional<Sink> sink_;
   std::optional<SinkCursor> cursor_;

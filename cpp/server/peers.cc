@@ -27,7 +27,8 @@ Peers::Entered Peers::enter(const wire::Hello& hello, PeerProcess process, bool 
                             uint64_t connection) {
   Entered entered;
   const wire::Digest hashed = sha256(hello.record.data(), hello.record.size());
-  const std::string digest(hashed.begin(), hashed.end());
+  const std::string digest =
+      hello.digest.empty() ? std::string(hashed.begin(), hashed.end()) : hello.digest;
   const std::lock_guard lock(mutex_);
   if (const auto at = peers_.find(hello.session.high); at != peers_.end()) {
     const std::shared_ptr<Peer> known = at->second;

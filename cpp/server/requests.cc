@@ -80,6 +80,11 @@ Outcome hand_over(const RequestContext& context, LeaseBatch& leases, bool view) 
 
 Outcome lookup_until(const RequestContext& context, const wire::Lookup& message, Nanos deadline) {
   const auto leases = context.store->lookup(message.keys, message.skip, message.run, {deadline});
+  if (message.run && message.reader != 0) {  // The match before it has gone to the master.
+    BlockCounters& counters = context.store->node().blocks().counters();
+    counters.requested.fetch_add(message.keys.size() - message.skip, std::memory_order_relaxed);
+    counters.hits.fetch_add(leases->items.size(), std::memory_order_relaxed);
+  }
   count_reads(context.store->node(), std::span(message.keys).subspan(message.skip), *leases,
               message.reader);
   return hand_over(context, *leases, message.view);

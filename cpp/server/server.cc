@@ -6,6 +6,8 @@
 #include <cerrno>
 #include <system_error>
 
+#include "wire/resolver.h"
+
 namespace kvstore {
 namespace {
 
@@ -117,7 +119,7 @@ void Server::admit(Descriptor socket) {
     parts_.counters.refused.fetch_add(1);
     const std::string why = "this node has " + std::to_string(options_.connections_max) +
                             " connections, the most there may be (connections_max)";
-    parts_.tell("warning", "connection refused", {{"why", why}});
+    parts_.tell("warning", "connection refused", {{"peer", peer_name(socket.fd())}, {"why", why}});
     const Reply reply = refuse(wire::Why::kTooMany, why);
     wire::FrameHeader header;
     header.type = reply.type;

@@ -25,7 +25,7 @@ namespace kvstore {
 
 struct ServerOptions {
   std::vector<Address> listen;
-  std::string token;
+  Token token;
   unsigned io_threads = 0;  // 0: chosen by the number of cores
   uint32_t connections_max = 4096;
   uint32_t connections_of_a_peer = 64;
@@ -51,6 +51,7 @@ class Server {
   const std::vector<Address>& addresses() const { return bound_; }
   uint64_t epoch() const { return parts_.epoch; }
   std::vector<std::pair<std::string, uint64_t>> counts() const;
+  const Latencies& latencies() const { return parts_.counters.latencies; }
   // What an operator should hear of; the descriptor is readable while there is something.
   std::vector<ServerEvent> take_events();
   int event_fd() const { return told_.fd(); }

@@ -129,6 +129,18 @@ std::string local_ip(int socket) {
   return getsockname(socket, address, &bytes) == 0 ? ip_text(address) : "";
 }
 
+std::string peer_name(int socket) {
+  sockaddr_storage name{};
+  socklen_t bytes = sizeof name;
+  auto* const address = reinterpret_cast<sockaddr*>(&name);
+  if (getpeername(socket, address, &bytes) != 0) return "unknown";
+  if (name.ss_family == AF_UNIX) return "unix socket";
+  const uint16_t port = name.ss_family == AF_INET
+                            ? reinterpret_cast<sockaddr_in*>(&name)->sin_port
+                            : reinterpret_cast<sockaddr_in6*>(&name)->sin6_port;
+  return Address{ip_text(address), ntohs(port), {}}.text();
+}
+
 std::string own_ip(bool ipv6, const std::string& beside) {
   ifaddrs* all = nullptr;
   if (getifaddrs(&all) != 0) return {};

@@ -39,6 +39,7 @@ std::optional<FrameHeader> decode_header(std::span<const uint8_t, kHeaderBytes> 
 Digest prove(const std::string& token, bool node, const Hello& hello, const Challenge& challenge) {
   Challenge unproved = challenge;
   unproved.proof = {};
+  unproved.other_proofs.clear();
   Writer writer;
   writer.number(static_cast<uint8_t>(node ? 1 : 2));
   const std::vector<uint8_t> said = encode(hello);

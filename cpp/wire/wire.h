@@ -134,8 +134,12 @@ struct Hello {
   uint64_t epoch = 0;  // of the node it knew; zero: none
   std::string record;  // the namespace, canonical; its SHA-256 is the namespace's digest
   uint64_t part_bytes = 0;
+  // Only a hello that rules out wire 1 has it. If it is not empty, it names the namespace, and the
+  // record only describes it: so a secret salt need not be sent.
+  std::string digest{};
   void fields(auto& c) {
     c(version_min)(version_max)(data)(wants_memory)(nonce)(session)(epoch)(record)(part_bytes);
+    if (version_min >= 2) c(digest, 32);
   }
 };
 
@@ -146,7 +150,11 @@ struct Challenge {
   Nonce nonce{};
   Digest proof{};
   uint64_t epoch = 0;
-  void fields(auto& c) { c(version)(nonce)(proof)(epoch); }
+  std::vector<Digest> other_proofs{};  // from wire 2 on: for further tokens that the node accepts
+  void fields(auto& c) {
+    c(version)(nonce)(proof)(epoch);
+    if (version >= 2) c.list(other_proofs, 8);
+  }
 };
 
 // client → node: proves it for the node's nonce.

@@ -8,9 +8,10 @@ import resource
 import socket
 import tempfile
 from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict, dataclass
 from pathlib import Path
-from typing import Final, Literal
+from typing import Any, Final, Literal
 
 import typer
 from rich.console import Console
@@ -31,6 +32,10 @@ from kvstore.replay.processes import NodeAddress, running_node
 EXIT_BROKEN: Final = 1
 BLOCK_BYTES: Final = 1 << 20
 SPEC: Final = kvstore.BlockSpec("kvstore doctor", block_bytes=BLOCK_BYTES)
+PROBE_BYTES: Final = 4096
+PROBE_SPEC: Final = kvstore.BlockSpec("kvstore doctor", block_bytes=PROBE_BYTES)
+MEMBER_TIMEOUT_S: Final = 5.0
+MEMBERS_AT_ONCE: Final = 32
 NUMA_NODES: Final = Path("/sys/devices/system/node")
 STATES: Final = {"ok": "green", "note": "yellow", "broken": "red"}
 
@@ -246,7 +251,7 @@ def reach(node: NodeAddress) -> Iterator[Finding]:
         return
     try:
         with kvstore.connect(about, SPEC, token=node.token or None) as store:
-            why = store.transport_reason
+            why, is_cluster = store.transport_reason, store.transport == "cluster"
             yield Finding(
                 about, "ok", f"answers, by {store.transport}" + (f": {why}" if why else "")
             )
@@ -259,6 +264,10 @@ def reach(node: NodeAddress) -> Iterator[Finding]:
             "firewall is between, and that both have the same token.",
         )
         return
+    if is_cluster:
+        yield from members(node)
+        return
+    yield member({"address": about, "reached_at": about}, node.token)
     try:
         with kvstore.connect(
             about, SPEC, token=node.token or None, transport="ucx", timeout_s=10.0
@@ -266,6 +275,45 @@ def reach(node: NodeAddress) -> Iterator[Finding]:
             yield Finding(f"UCX to {about}", "ok", f"answers, by {store.transport_reason}")
     except KvstoreError as error:
         yield Finding(f"UCX to {about}", "note", str(error), "Needed for RDMA only.")
+
+
+def members(master: NodeAddress) -> Iterator[Finding]:
+    """A block goes to each node of a cluster and comes back."""
+    try:
+        nodes, _ = _core.nodes_at(master.address, master.token, int(MEMBER_TIMEOUT_S * 1e9))
+    except KvstoreError as error:
+        yield Finding("nodes", "broken", str(error), "The master has stopped answering.")
+        return
+    if not nodes:
+        yield Finding("nodes", "broken", "none has joined", "Start one: kvstore node --master ...")
+    with ThreadPoolExecutor(MEMBERS_AT_ONCE) as threads:
+        yield from threads.map(lambda node: member(node, master.token), nodes)
+
+
+def member(node: dict[str, Any], secret: bytes) -> Finding:
+    """One node, as `_core.nodes_at` describes it. The block is removed again."""
+    about, name = f"node {node['address']}", [os.urandom(16).hex()]
+    block, back = os.urandom(PROBE_BYTES), bytearray(PROBE_BYTES)
+    advice = "Clients on this host cannot use it. Check its log, its --advertise and the firewall."
+    try:
+        with kvstore.connect(
+            node["reached_at"], PROBE_SPEC, token=secret or None, timeout_s=MEMBER_TIMEOUT_S
+        ) as store:
+            stored = store.put(name, [block])
+            came = stored.ok and store.get(name, [back]).ok and back == block
+            store.remove(name)
+            way, usage = store.transport, store.usage()
+    except KvstoreError as error:
+        return Finding(about, "broken", str(error), advice)
+    if not came:
+        return Finding(about, "broken", stored.message or "a block did not come back", advice)
+    if node.get("suspect"):
+        return Finding(
+            about, "broken", "it answers here, but the master does not hear from it", advice
+        )
+    if usage.ssd_capacity_bytes and not usage.ssd_on:
+        return Finding(about, "broken", "its SSD tier is off", "Its log says why.")
+    return Finding(about, "ok", f"a block went there and came back, by {way}")
 
 
 def token(file: Path | None) -> Finding:
@@ -281,7 +329,7 @@ def token(file: Path | None) -> Finding:
         parse_token(file)
     except InvalidArgument as error:
         return Finding("token", "broken", str(error))
-    return Finding("token", "ok", f"{file} can be used, and only its owner reads it")
+    return Finding("token", "ok", f"{file} can be used, and others cannot read it")
 
 
 # ---- the command ---------------------------------------------------------------------------------
@@ -298,6 +346,7 @@ def doctor_command(
       kvstore doctor
       kvstore doctor --token-file token
       kvstore doctor --connect 10.0.0.5:7400 --token-file token
+      kvstore doctor --connect 10.0.0.1:7500 --token-file token    every node of a cluster
 
     Exit code 1: something does not work. What is only slower, or not there, is a note.
     """

@@ -26,7 +26,7 @@ TokenFile = Annotated[
     typer.Option(
         metavar="PATH",
         envvar="KVSTORE_TOKEN_FILE",
-        help="The file of the cluster's token; only its owner may read it.",
+        help="The file of the cluster's token; others may not read it.",
     ),
 ]
 
@@ -67,6 +67,24 @@ def master_command(
         float,
         typer.Option(help="Seconds of silence after which a suspect's replicas are restored."),
     ] = REPAIR_S,
+    tls_client_ca: Annotated[
+        Path | None,
+        typer.Option(
+            metavar="PEM",
+            help="Who signs the certificates of gRPC's callers. Every caller then needs one, and "
+            "no token.",
+        ),
+    ] = None,
+    grpc_auth_loopback: Annotated[
+        bool,
+        typer.Option("--grpc-auth-loopback", help="gRPC wants the token from this host too."),
+    ] = False,
+    grpc_open: Annotated[
+        bool,
+        typer.Option(
+            "--grpc-open", help="gRPC wants no token: whoever reaches it can clear every namespace."
+        ),
+    ] = False,
 ) -> None:
     """Serve a cluster's node map and index. Clients use the cluster by its address:
     kvstore.connect("127.0.0.1:7500", spec). Ends on Ctrl-C or SIGTERM. It holds no block: what
@@ -92,6 +110,9 @@ def master_command(
             strike_off_s=strike_off_s,
             metrics=metrics,
             repair_s=repair_s,
+            tls_client_ca=tls_client_ca,
+            grpc_auth_loopback=grpc_auth_loopback,
+            grpc_open=grpc_open,
         )
         run_master(options, out=sys.stdout, err=sys.stderr, until_eof=stop_on_eof)
 

@@ -97,7 +97,7 @@ TokenFile = Annotated[
     str | None,
     typer.Option(
         metavar="PATH",
-        help="The file of the token that clients must know; only its owner may read it. It is "
+        help="The file of the token that clients must know; others may not read it. It is "
         "required beyond loopback.",
     ),
 ]

@@ -10,9 +10,10 @@ import os
 import secrets
 import signal
 import time
+from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final, TextIO
+from typing import Any, Final, TextIO
 
 import grpc
 from grpc_health.v1 import health, health_pb2, health_pb2_grpc
@@ -20,13 +21,15 @@ from grpc_reflection.v1alpha import reflection
 
 import kvstore.master.kvstore_pb2 as pb
 import kvstore.master.kvstore_pb2_grpc as pb_grpc
-from kvstore import _core
-from kvstore.config import check_reach, is_loopback, parse_seconds, parse_token
+from kvstore import __version__, _core
+from kvstore.config import check_reach, is_loopback, parse_seconds
 from kvstore.errors import CannotListen, InvalidArgument
 from kvstore.log import Log
+from kvstore.master.access import Access
 from kvstore.master.cluster import GRPC_PORT, PORT, REPAIR_S, STRIKE_OFF_S, SUSPECT_S, Cluster
 from kvstore.master.service import Service
-from kvstore.metrics import serving
+from kvstore.metrics import daemon_figures, refusal_figure, serving
+from kvstore.tokens import Token
 
 TICK_S: Final = 0.25
 STOP_S: Final = 1.0
@@ -42,6 +45,10 @@ class MasterOptions:
     token_file: file of the secret they prove; required beyond loopback.
     grpc: where gRPC is served, for tools, routers and other languages; empty: nowhere.
     tls_cert, tls_key: PEM files for gRPC; needed beyond loopback.
+    tls_client_ca: PEM file of who signs callers' certificates. Every caller then needs one, and no
+        token.
+    grpc_auth_loopback: gRPC wants the token from this host too.
+    grpc_open: gRPC wants no token from anybody.
     metrics: address of a page for Prometheus; None: none.
     suspect_s: silence after which a node is read last. strike_off_s: then it is forgotten.
     repair_s: silence after which a suspect's replicas are restored on other nodes.
@@ -56,11 +63,20 @@ class MasterOptions:
     strike_off_s: float = STRIKE_OFF_S
     metrics: str | None = None
     repair_s: float = REPAIR_S
+    tls_client_ca: Path | None = None
+    grpc_auth_loopback: bool = False
+    grpc_open: bool = False
 
     def __post_init__(self) -> None:
         parse_seconds(self.repair_s, "repair_s")
         if (self.tls_cert is None) != (self.tls_key is None):
             raise InvalidArgument("tls_cert and tls_key go together; give both")
+        if self.tls_client_ca is not None and self.tls_cert is None:
+            raise InvalidArgument("tls_client_ca needs TLS; give --tls-cert and --tls-key too")
+        if self.grpc_auth_loopback and (self.grpc_open or self.token_file is None):
+            raise InvalidArgument(
+                "--grpc-auth-loopback needs --token-file, and excludes --grpc-open"
+            )
         if not self.listen:
             raise InvalidArgument("no address to listen on; give one")
         check_reach(self.listen, self.token_file)
@@ -84,18 +100,33 @@ def run_master(
 async def _run(options: MasterOptions, out: TextIO, log: Log, until_eof: bool) -> None:
     directory = _core.Directory(secrets.randbits(64), int(options.repair_s * 1e9))
     service = Service(Cluster(options.suspect_s, options.strike_off_s), directory, time.monotonic)
-    token = parse_token(options.token_file)
-    server = _core.Server(directory, listen=list(options.listen), token=token)
+    file = options.token_file
+    token = Token(
+        file, lambda level, words: log.write(level, "token", {"says": words}), server=True
+    )
+    access = Access(token, log, loopback=options.grpc_auth_loopback)
+    checks = [access] if file is not None and not options.grpc_open else []
+    server = _core.Server(directory, listen=list(options.listen), token=token.native)
     loop = asyncio.get_running_loop()
     loop.add_reader(directory.event_fd(), service.let_in)
     loop.add_reader(server.event_fd(), _log_events, server, log)
     addresses = server.addresses()
-    face = await _serve_grpc(options, service, addresses) if options.grpc else None
+    face = await _serve_grpc(options, service, checks, addresses) if options.grpc else None
+    if options.grpc and not (is_loopback(options.grpc) or checks or options.tls_client_ca):
+        log.write("warning", "gRPC checks no caller", {"address": options.grpc})
     log.write(
-        "info", "listening", {"address": ",".join(addresses), "token": "yes" if token else "no"}
+        "info", "listening", {"address": ",".join(addresses), "token": "yes" if file else "no"}
     )
     print(*addresses, sep="\n", file=out, flush=True)
-    with serving(options.metrics, service.figures) as page:
+
+    def figures() -> Iterator[Any]:
+        yield from service.figures()
+        yield from daemon_figures(
+            "master", __version__, _core.LATENCY_BOUNDS_NS, server.latencies()
+        )
+        yield refusal_figure(server.counts()["refused"], access.refused)
+
+    with serving(options.metrics, figures, service.unready) as page:
         if page is not None:
             log.write("info", "metrics", {"page": f"http://{page}/metrics"})
         await _until_stopped(service, log, until_eof)
@@ -132,14 +163,15 @@ def _log_events(server: _core.Server, log: Log) -> None:
 
 
 async def _serve_grpc(
-    options: MasterOptions, service: Service, addresses: list[str]
+    options: MasterOptions, service: Service, checks: list[Access], addresses: list[str]
 ) -> grpc.aio.Server:
     """Adds its address to the others."""
     face = grpc.aio.server(
+        interceptors=checks,
         options=[
             ("grpc.max_receive_message_length", MESSAGE_BYTES_MAX),
             ("grpc.so_reuseport", 0),  # else a second master would share the port unasked
-        ]
+        ],
     )
     pb_grpc.add_MasterServicer_to_server(service, face)
     alive = health.aio.HealthServicer()
@@ -158,7 +190,9 @@ def _listen(server: grpc.aio.Server, options: MasterOptions) -> int:
         if options.tls_cert is None or options.tls_key is None:
             return int(server.add_insecure_port(options.grpc))
         pair = (options.tls_key.read_bytes(), options.tls_cert.read_bytes())
-        return int(server.add_secure_port(options.grpc, grpc.ssl_server_credentials([pair])))
+        ca = None if options.tls_client_ca is None else options.tls_client_ca.read_bytes()
+        credentials = grpc.ssl_server_credentials([pair], ca, require_client_auth=ca is not None)
+        return int(server.add_secure_port(options.grpc, credentials))
     except OSError as error:
         raise InvalidArgument(f"{error.filename}: {error.strerror}") from None
     except RuntimeError as error:  # gRPC's word for a port that is taken

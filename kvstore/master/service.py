@@ -40,6 +40,7 @@ class Service(pb_grpc.MasterServicer):
     ) -> None:
         self._cluster, self._directory, self._clock = cluster, directory, clock
         self._heard: dict[int, float] = {}
+        self._ready = False
 
     def tick(self) -> list[int]:
         """Now and then: silence is noticed, the index forgets the dead. Who was struck off."""
@@ -63,6 +64,11 @@ class Service(pb_grpc.MasterServicer):
         told = {node.address: states.get(node.number, {}) for node in nodes}
         aged = {at: state for at, state in told.items() if state.get("eviction_age_s") is not None}
         return master_figures(nodes, sums, aged)
+
+    def unready(self) -> str:
+        """Why the master is not ready yet. A node that joins later does not change that."""
+        self._ready = self._ready or self._directory.settled()
+        return "" if self._ready else "it waits for the nodes' first reports"
 
     def let_in(self) -> None:
         """Who has asked the directory to join, and out who leaves."""

@@ -20,16 +20,17 @@ import time
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, TextIO
+from typing import TYPE_CHECKING, Any, Final, TextIO
 
-from kvstore import _core
-from kvstore.config import StoreOptions, check_reach, parse_token, split_address
+from kvstore import __version__, _core
+from kvstore.config import StoreOptions, check_reach, split_address
 from kvstore.errors import CannotListen
 from kvstore.local import look_for_ucx, make_node
 from kvstore.log import Log
-from kvstore.metrics import node_figures, serving
+from kvstore.metrics import daemon_figures, master_link_figure, node_figures, serving
 from kvstore.node.options import NodeOptions, numa_cpus
 from kvstore.spec import OWN_NAMESPACE
+from kvstore.tokens import Token
 
 if TYPE_CHECKING:
     from kvstore.journal import Journal
@@ -58,7 +59,10 @@ def run_node(
     """
     log = Log(err, options.log_format)
     check_reach(options.listen, options.token_file)
-    token = parse_token(None if options.token_file is None else Path(options.token_file))
+    file = None if options.token_file is None else Path(options.token_file)
+    token = Token(
+        file, lambda level, words: log.write(level, "token", {"says": words}), server=True
+    )
     if options.numa_node is not None:
         os.sched_setaffinity(0, numa_cpus(options.numa_node))  # threads started from here on
     with _signals() as signals:
@@ -67,7 +71,7 @@ def run_node(
             lambda words: log.write("warning", "ssd", {"says": words}),
             has_master=options.master is not None,
         )
-        server, path = _listen(node, options, token, environment, log)
+        server, path = _listen(node, options, token.native, environment, log)
         addresses = server.addresses()[: len(options.listen)]  # the socket comes last
         fields = {
             "address": ",".join(addresses) or "none",
@@ -75,15 +79,17 @@ def run_node(
             "dram": options.memory.dram,
             "policy": options.memory.policy,
             **_about_ssd(node, options.memory),
-            "token": "yes" if token else "no",
+            "token": "yes" if file else "no",
             "epoch": f"{server.epoch():016x}",
             "pid": os.getpid(),
         }
         log.write("info", "listening", fields)
         figures = _core.Store(node, OWN_NAMESPACE, 1)  # to ask the node by, as a client does
+        in_cluster = options.master is not None
         with serving(
             options.metrics,
-            lambda: node_figures({**server.counts(), **figures.usage()}, server.pool_state()),
+            lambda: _figures(server, figures, in_cluster),
+            lambda: _unready(server, in_cluster),
         ) as page:
             if page is not None:
                 log.write("info", "metrics", {"page": f"http://{page}/metrics"})
@@ -91,7 +97,7 @@ def run_node(
             if options.master is not None:
                 server.report_to(
                     options.master,
-                    token,
+                    token.native,
                     options.advertise or "",
                     options.copy_rate_bytes,
                     options.hot_fraction,
@@ -106,6 +112,19 @@ def run_node(
     return EXIT_STOPPED
 
 
+def _figures(server: _core.Server, store: _core.Store, in_cluster: bool) -> Iterator[Any]:
+    yield from node_figures({**server.counts(), **store.usage()}, server.pool_state())
+    yield from daemon_figures("node", __version__, _core.LATENCY_BOUNDS_NS, server.latencies())
+    if in_cluster:
+        yield master_link_figure(server.master_answers())
+
+
+def _unready(server: _core.Server, in_cluster: bool) -> str:
+    if in_cluster and not server.master_answers():
+        return "the master does not answer"
+    return "draining" if server.pool_state()["draining"] else ""
+
+
 def _about_ssd(node: _core.Node, memory: StoreOptions) -> dict[str, str]:
     if not memory.ssd_folders:
         return {}
@@ -116,7 +135,7 @@ def _about_ssd(node: _core.Node, memory: StoreOptions) -> dict[str, str]:
 def _listen(
     node: _core.Node,
     options: NodeOptions,
-    token: bytes,
+    token: _core.Token,
     environment: Mapping[str, str],
     log: Log,
 ) -> tuple[_core.Server, str]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+import urllib.error
 import urllib.request
 from pathlib import Path
 
@@ -69,3 +70,36 @@ def test_a_port_that_is_taken_is_named() -> None:
             pass
     with serving(None, list) as nowhere:
         assert nowhere is None
+
+
+def probe(log: str, path: str) -> tuple[int, str]:
+    page = re.search(r"page=(\S+)/metrics", log)
+    assert page is not None
+    try:
+        answer = urllib.request.urlopen(page[1] + path, timeout=10)
+    except urllib.error.HTTPError as refused:
+        answer = refused
+    with answer:
+        return answer.status, answer.read().decode().strip()
+
+
+def test_probes_latencies_and_the_link_to_the_master(tmp_path: Path) -> None:
+    master = MasterProcess(tmp_path, "--metrics", "127.0.0.1:0")
+    with NodeProcess(tmp_path, master=master.address, metrics="127.0.0.1:0") as node:
+        until(lambda: "page=" in master.log() and probe(master.log(), "/readyz") == (200, "ok"))
+        until(lambda: probe(node.log(), "/readyz") == (200, "ok"))
+        spec = kvstore.BlockSpec("m", block_bytes=None)
+        with kvstore.connect(master.address, spec, timeout_s=10, match_timeout_s=10) as store:
+            assert store.put(["a"], [b"a"]).ok
+            for _ in range(5):
+                with store.match_prefix(["a"]) as hit:
+                    assert hit.read([bytearray(1)]).ok
+        seen = figures(node.log())
+        assert (seen["kvstore_node_hits_total"], seen["kvstore_node_master_up"]) == (5, 1)
+        page = probe(node.log(), "/metrics")[1]
+        assert 'kvstore_node_request_seconds_count{kind="get"} 5.0' in page
+        assert f'kvstore_node_build_info{{version="{kvstore.__version__}"}} 1.0' in page
+        master.kill()
+        until(lambda: probe(node.log(), "/readyz") == (503, "the master does not answer"))
+        assert probe(node.log(), "/healthz") == (200, "ok")
+        assert figures(node.log())["kvstore_node_master_up"] == 0

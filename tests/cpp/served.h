@@ -45,7 +45,7 @@ struct Served {
     ServerOptions options;
     options.listen = {*Address::parse("127.0.0.1:" + std::to_string(port), &error),
                       *Address::parse("unix:" + kSocket, &error)};
-    options.token = "token";
+    options.token = Token("token");
     options.io_threads = 2;
     std::shared_ptr<Exposure> exposure;
     if (std::ranges::count(ways(), PathKind::kUcx) > 0) {
@@ -59,7 +59,7 @@ struct Served {
   std::unique_ptr<Transport> connect(PathKind way, const std::string& token = "token") {
     ClientOptions options;
     options.address = server->addresses()[0];
-    options.token = token;
+    options.token = Token(token);
     options.record = "a namespace";
     options.part_bytes = kPart;
     options.path = way;

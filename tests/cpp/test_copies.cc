@@ -180,7 +180,10 @@ TEST_CASE("kills, partitions, removals and clears during copies leave a whole an
     cluster.run(70 * kSecond);
     CHECK(cluster.ordered == ordered);
     CHECK(ordered <= mischief.upsets * 2 * PoolSimulation::kSlots);
-    for (Host* host : cluster.alive()) mischief.check(*host);
+    for (Host* host : cluster.alive()) {
+      CHECK(!host->plan.busy);
+      mischief.check(*host);
+    }
     check_index(cluster, blocks);
     for (uint32_t block = 0; !full && block < blocks; ++block) {
       CAPTURE(block);

@@ -83,6 +83,24 @@ class TestMixedVersions:
             for transport in ("shm", "tcp", "ucx"):
                 exchange(released, node.address, transport)
 
+    def test_a_salt_goes_to_an_old_node_with_a_warning_or_not_at_all(
+        self, released, tmp_path, caplog
+    ):
+        spec = kvstore.BlockSpec("m", salt=b"secret", block_bytes=None)
+        write = (
+            "import kvstore, sys; spec = kvstore.BlockSpec('m', salt=b'secret', block_bytes=None); "
+            "assert kvstore.connect(sys.argv[1], spec, timeout_s=30).put(['a'], [b'a']).ok"
+        )
+        for package in (None, released):
+            with NodeProcess(tmp_path, by_command=True, package=package) as node:
+                run(released, "-c", write, node.address)
+                with kvstore.connect(node.address, spec, timeout_s=30) as store:
+                    assert len(store.list()) == 1
+                assert ("secret salt was sent" in caplog.text) == (package is released)
+                if package is released:
+                    with pytest.raises(kvstore.NodeRefused, match="send_salt=False"):
+                        kvstore.connect(node.address, spec, timeout_s=30, send_salt=False)
+
     @pytest.mark.parametrize("old_master", [True, False], ids=["old master", "new master"])
     def test_clients_and_nodes_of_both_share_a_master(self, released, tmp_path, old_master):
         master = MasterProcess(tmp_path, package=released if old_master else None)

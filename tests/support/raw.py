@@ -164,6 +164,9 @@ class Reader:
 def decode(name: str, data: bytes) -> SimpleNamespace:
     reader = Reader(data)
     got = reader.fields(name)
+    if name == "Challenge" and got.version >= 2:  # Of wire 2, this client knows only the handshake.
+        assert data[reader.at :] == bytes(4), "the node has further tokens"
+        return got
     assert reader.at == len(data), "a message with bytes left over"
     return got
 

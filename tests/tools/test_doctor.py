@@ -9,8 +9,11 @@ from typing import Any
 import pytest
 from builders import write_private
 from command import run_process
+from nodes import NodeProcess, until
+from pool import Pool
 
 from kvstore.cli import doctor
+from kvstore.replay.processes import NodeAddress
 
 
 def findings(result: subprocess.CompletedProcess[str]) -> dict[str, dict[str, Any]]:
@@ -25,7 +28,7 @@ def test_each_line_says_what_was_found_and_what_to_do(tmp_path: Path) -> None:
     for way in ("shared memory", "TCP"):
         assert found[way]["found"] == "a block went to a node and came back"
     assert found["SSD tier"]["found"] in ("io_uring", "threads")
-    assert "only its owner reads it" in found["token"]["found"]
+    assert "others cannot read it" in found["token"]["found"]
     assert {"versions", "pages", "locked memory", "NUMA", "CUDA", "port 7400"} <= set(found)
     assert all(finding["advice"] for finding in found.values() if finding["state"] == "note")
 
@@ -62,3 +65,19 @@ def test_a_limit_on_locked_memory_is_named(monkeypatch: pytest.MonkeyPatch) -> N
     finding = doctor.locked_memory()
     assert finding.found == "8 MiB at most"
     assert "ulimit -l" in finding.advice
+
+
+def test_each_node_of_a_cluster_is_tried_and_those_that_fail_are_named(tmp_path: Path) -> None:
+    with Pool(tmp_path) as pool, socket.socket() as nobody:
+        master = NodeAddress(pool.master.address, b"")
+        assert [each.state for each in doctor.reach(master)] == ["ok", "broken"]  # It has no node.
+        nobody.bind(("127.0.0.1", 0))
+        nowhere = f"127.0.0.1:{nobody.getsockname()[1]}"
+        good = pool.node("")
+        pool.enter_context(NodeProcess(tmp_path, master=master.address, advertise=nowhere))
+        until(lambda: len(pool.states()) == 2)
+        result = run_process("doctor", "--json", "--connect", master.address)
+        found = findings(result)
+        states = [found[f"node {address}"]["state"] for address in (good.address, nowhere)]
+        assert (result.returncode, states) == (1, ["ok", "broken"])
+        assert pool.store(good.address).usage().slots == 0

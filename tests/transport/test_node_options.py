@@ -189,7 +189,7 @@ def test_a_token_file_is_for_its_owner_alone(tmp_path: Path) -> None:
     assert parse_token(write_private(tmp_path / "good", " secret\n")) == b"secret"
     assert parse_token(" secret\n") == parse_token(b"secret") == b"secret"
     assert parse_token(None) == b""
-    for mode in (0o640, 0o604, 0o660, 0o601):
+    for mode in (0o620, 0o604, 0o660, 0o601):
         with pytest.raises(InvalidArgument, match=f"mode 0{mode:o}.*chmod 600"):
             parse_token(write_private(tmp_path / "open", "secret", mode))
     for empty in (write_private(tmp_path / "empty", " \n"), "", b" "):

@@ -1,0 +1,40 @@
+// A cluster's secret, which may be rotated while connections are made with it.
+// Threads: any. Copies share one value.
+#pragma once
+
+#include <memory>
+#include <mutex>
+#include <optional>
+#include <string>
+#include <utility>
+
+namespace kvstore {
+
+class Token {
+ public:
+  struct Secrets {
+    std::string current;              // It is empty if there is no token.
+    std::optional<std::string> also;  // A server accepts this one too, during a rotation.
+  };
+
+  Token() = default;
+  explicit Token(std::string secret) { set({std::move(secret), std::nullopt}); }
+
+  Secrets get() const {
+    const std::lock_guard lock(shared_->mutex);
+    return shared_->secrets;
+  }
+  void set(Secrets secrets) {
+    const std::lock_guard lock(shared_->mutex);
+    shared_->secrets = std::move(secrets);
+  }
+
+ private:
+  struct Shared {
+    std::mutex mutex;
+    Secrets secrets;  // guarded by mutex
+  };
+  std::shared_ptr<Shared> shared_ = std::make_shared<Shared>();
+};
+
+}  // namespace kvstore

@@ -1,0 +1,64 @@
+"""Who may call the master's gRPC: the token as bearer metadata, or a client certificate."""
+
+from __future__ import annotations
+
+import hmac
+from collections.abc import AsyncIterator, Callable
+from typing import Any, Final
+from urllib.parse import unquote
+
+import grpc
+
+from kvstore.config import bearer, is_loopback
+from kvstore.log import Log
+from kvstore.tokens import Token
+
+HEALTH: Final = "/grpc.health.v1.Health/"
+KINDS: Final = ("unary_unary", "unary_stream", "stream_unary", "stream_stream")
+REFUSAL: Final = (
+    "this master wants the cluster's token as metadata, authorization: Bearer TOKEN, or a client "
+    "certificate; kvstore conductor serve takes --token-file"
+)
+
+
+class Access(grpc.aio.ServerInterceptor):  # type: ignore[misc]  # grpc has no types
+    """Checks every call but those of the health service. `loopback`: also from this host."""
+
+    def __init__(self, token: Token, log: Log, *, loopback: bool) -> None:
+        self._token, self._log, self._loopback = token, log, loopback
+        self.refused = 0
+
+    async def intercept_service(self, continuation: Callable[..., Any], details: Any) -> Any:
+        """The handler with the check before it; only a call's context knows its peer."""
+        handler = await continuation(details)
+        if handler is None or details.method.startswith(HEALTH):
+            return handler
+        kind = next(kind for kind in KINDS if getattr(handler, kind) is not None)
+        serve = getattr(handler, kind)
+
+        async def one(request: Any, context: Any) -> Any:
+            await self._check(details.method, context)
+            return await serve(request, context)
+
+        async def many(request: Any, context: Any) -> AsyncIterator[Any]:
+            await self._check(details.method, context)
+            async for reply in serve(request, context):
+                yield reply
+
+        make = getattr(grpc, f"{kind}_rpc_method_handler")
+        checked = many if handler.response_streaming else one
+        return make(checked, handler.request_deserializer, handler.response_serializer)
+
+    async def _check(self, method: str, context: Any) -> None:
+        family, _, peer = unquote(context.peer()).partition(":")
+        near = family not in ("ipv4", "ipv6") or is_loopback(peer.replace("[::ffff:", "["))
+        if (near and not self._loopback) or "x509_pem_cert" in context.auth_context():
+            return
+        given = [value for name, value in context.invocation_metadata() if name == "authorization"]
+        accepted = [bearer(secret).encode() for secret in self._token.secrets]
+        if any(hmac.compare_digest(one.encode(), other) for one in given for other in accepted):
+            return
+        self.refused += 1
+        why = "its token is another" if given else "it has no token"
+        self._log.write("warning", "call refused", {"peer": peer, "method": method, "why": why})
+        await context.abort(grpc.StatusCode.UNAUTHENTICATED, REFUSAL)

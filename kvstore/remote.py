@@ -1,0 +1,63 @@
+"""Connecting to a node or a master, and the secrets that go with it."""
+
+from __future__ import annotations
+
+import logging
+from dataclasses import replace
+
+from kvstore import _core
+from kvstore.config import ConnectOptions
+from kvstore.local import look_for_ucx
+from kvstore.spec import BlockSpec
+from kvstore.tokens import Token
+
+_log = logging.getLogger("kvstore")
+
+
+class Remote:
+    """One connection. Its token follows its file until it is closed."""
+
+    def __init__(self, address: str, spec: BlockSpec, options: ConnectOptions) -> None:
+        if options.transport == "ucx":
+            look_for_ucx()
+        self._address = address
+        self._token = Token(options.token, _tell, server=False)
+        self._salted = None
+        if spec.salt:
+            public = replace(spec, salt=b"?").canonical()
+            self._salted = _core.SaltedNamespace(spec.namespace_id, public, options.send_salt)
+        self.native = _core.connect(
+            address,
+            self._token.native,
+            spec.canonical(),
+            spec.parts.part_bytes,
+            options.transport,
+            options.connections,
+            options.copy_threads,
+            int(options.timeout_s * 1e9),
+            int(options.match_timeout_s * 1e9),
+            options.wait,
+            options.replicas,
+            self._salted,
+            options.placement == "local",
+        )
+        self.warn_of_salt()
+
+    def close(self) -> None:
+        """Its store closes."""
+        self._token.close()
+        self.warn_of_salt()
+
+    def warn_of_salt(self) -> None:
+        """Logs once that the salt has been sent. A cluster's nodes are connected to as needed."""
+        if self._salted is not None and self._salted.salt_sent():
+            self._salted = None
+            _log.warning(
+                "%s: the spec's secret salt was sent unencrypted to a node or master that speaks "
+                "only wire 1; upgrade it, or connect with send_salt=False",
+                self._address,
+            )
+
+
+def _tell(level: str, words: str) -> None:
+    _log.log(logging.WARNING if level == "warning" else logging.INFO, "%s", words)

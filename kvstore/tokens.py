@@ -1,0 +1,103 @@
+"""A cluster's token in the core, kept equal to its file, so that it can be rotated without a stop.
+
+Threads: one a process, which looks at all token files each second and ends with the last of them.
+"""
+
+from __future__ import annotations
+
+import os
+import threading
+import time
+import weakref
+from collections.abc import Callable
+from pathlib import Path
+from typing import Final
+
+from kvstore import _core
+from kvstore.config import parse_token
+from kvstore.errors import InvalidArgument
+
+LOOK_S: Final = 1.0
+ALSO: Final = ".also"  # A server accepts the token in FILE.also too.
+
+
+class Token:
+    """A secret, or the file of one; that is watched until this object is closed or dropped.
+
+    `tell(level, words)` hears of each change, and why a changed file cannot be used. Raises
+    InvalidArgument.
+    """
+
+    def __init__(
+        self, source: str | bytes | Path | None, tell: Callable[[str, str], None], *, server: bool
+    ) -> None:
+        self._source = source.absolute() if isinstance(source, Path) else source
+        self._tell, self._server = tell, server
+        self._trouble = ""
+        self.secrets = self._read(source)  # The current one comes first.
+        self.native = _core.Token(*self.secrets)
+        if isinstance(source, Path):
+            _watcher.add(self)
+
+    def _read(self, source: str | bytes | Path | None) -> tuple[bytes, ...]:
+        if self._server and isinstance(source, Path):
+            also = source.with_name(source.name + ALSO)
+            if os.path.exists(also):
+                return parse_token(source), parse_token(also)
+        return (parse_token(source),)
+
+    def close(self) -> None:
+        """Its file may be removed now."""
+        self._source = None
+
+    def reload(self) -> None:
+        """A file that cannot be used leaves the token as it was."""
+        if (source := self._source) is None:
+            return
+        try:
+            secrets = self._read(source)
+        except InvalidArgument as error:
+            if str(error) != self._trouble:
+                self._tell("warning", f"the token stays as it was: {error}")
+            self._trouble = str(error)
+            return
+        self._trouble = ""
+        if secrets != self.secrets:
+            self.secrets = secrets
+            self.native.set(*secrets)
+            accepted = f", and that in its {ALSO} file is accepted" if len(secrets) > 1 else ""
+            self._tell("info", f"the token file was read again{accepted}")
+
+
+class _Watcher:
+    def __init__(self) -> None:
+        self.forget()
+
+    def forget(self) -> None:
+        """A forked child has neither the thread nor any use for its parent's tokens."""
+        self._lock = threading.Lock()
+        self._tokens: weakref.WeakSet[Token] = weakref.WeakSet()
+        self._running = False
+
+    def add(self, token: Token) -> None:
+        with self._lock:
+            self._tokens.add(token)
+            if not self._running:
+                threading.Thread(target=self._watch, name="kvstore-token", daemon=True).start()
+                self._running = True
+
+    def _watch(self) -> None:
+        while self._reload_all():
+            time.sleep(LOOK_S)
+
+    def _reload_all(self) -> bool:
+        with self._lock:
+            tokens = list(self._tokens)
+            self._running = bool(tokens)
+        for token in tokens:
+            token.reload()
+        return bool(tokens)
+
+
+_watcher = _Watcher()
+os.register_at_fork(after_in_child=_watcher.forget)
