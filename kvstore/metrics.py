@@ -66,7 +66,7 @@ MEMBER_GAUGES: Final = {
 }
 # By the names of a node's state in the pool. The master has all of them, the node its own.
 POOL_GAUGES: Final = {
-    "eviction_age_s": "Seconds since the next victim in a node's lowest tier was used",
+    "eviction_age_s": "Seconds since the next block that a node loses was used",
     "free_bytes": "Bytes that a node can take before it evicts; placement fills these first",
     "draining": "1: the node moves its blocks to others, and gets no puts",
     "short_blocks": "Blocks short of replicas, of those that a node answers for",

@@ -65,9 +65,14 @@ size_t ClusterClient::replicate(Keys keys, const std::string& node, const CallLi
     refuse("this master speaks wire 1, which has no copies; upgrade it");
   const unsigned wanted = master.options().replicas;
   const wire::Replicate message{{keys.begin(), keys.end()}, node, static_cast<uint8_t>(wanted)};
-  if (node.empty() && wanted > 1) find_short(keys, false, {});  // The holders learn the count.
+  // Asking takes no longer than the call may, or else than a match.
+  const Nanos asked_by =
+      std::max(limits.waits ? limits.deadline : 0, monotonic_now() + master.options().locate);
+  if (node.empty() && wanted > 1) take_census(keys, false, {asked_by, limits.cancelled});
   wire::Replicating answer;
-  if (master.ask(message, &answer, master.default_wait(), true) != Io::kDone)
+  if (master.ask(message, &answer,
+                 {std::max(asked_by, monotonic_now() + master.options().locate), limits.cancelled},
+                 true) != Io::kDone)
     throw_unavailable("nothing was replicated: the master does not answer");
   if (!answer.refusal.empty()) refuse("node=\"" + shown(node) + "\" " + shown(answer.refusal));
   const auto is_named = [&](const MemberPtr& member) { return member->node.address == node; };
@@ -78,7 +83,8 @@ size_t ClusterClient::replicate(Keys keys, const std::string& node, const CallLi
                                      : std::ranges::any_of(run.holders, is_named);
       (done ? there : coming) += run.holders.empty() ? 0 : run.blocks;
     }
-    if (coming == 0 || answer.ordered == 0 || early_end(limits) != Status::kOk) return there;
+    if (coming == 0 || answer.ordered == 0 || !limits.waits || early_end(limits) != Status::kOk)
+      return there;
     std::this_thread::sleep_for(kRetryPause);
   }
 }

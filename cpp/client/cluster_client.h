@@ -86,14 +86,20 @@ class ClusterClient final : public Transport {
   static Transport& home_of(GrantBatch& grants) { return *static_cast<RemoteGrants&>(grants).home; }
 
   // cluster_put.cc
-  struct Stretch;
-  std::vector<Stretch> find_short(Keys keys, bool chain, const CallLimits& limits);
+  // What the cluster has of a put's blocks.
+  struct Census {
+    std::vector<size_t> fresh;         // the items that nobody holds
+    std::vector<BlockKey> short_keys;  // of those that too few nodes hold
+    uint32_t replicas = 0;             // the fewest that a held block has, or else the wanted count
+  };
+  Census take_census(Keys keys, bool chain, const CallLimits& limits);
+  void ask_for_replicas(std::vector<BlockKey> keys);
   std::vector<bool> touch(const MemberPtr& member, Keys keys, const CallLimits& limits);
   void touch_head(Keys head, const std::string& except, const CallLimits& limits);
-  Members targets(const PutRequest& request, size_t item, const Members& holders,
-                  const CallLimits& limits);
-  uint32_t put_stretch(const PutRequest& request, const Memories& blocks, const Stretch& stretch,
-                       const CallLimits& limits, PutOutcome* outcome);
+  Members targets(const PutRequest& request, size_t item, const CallLimits& limits);
+  uint32_t put_fresh(const PutRequest& request, const Memories& blocks,
+                     const std::vector<size_t>& items, const CallLimits& limits,
+                     PutOutcome* outcome);
   PutOutcome put_replica(const PutRequest& request, const Memories& blocks,
                          std::vector<size_t> items, const CallLimits& limits, Members* order);
   size_t chain_share(const PutRequest& request, std::span<const size_t> items,

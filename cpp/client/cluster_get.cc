@@ -51,14 +51,14 @@ void at_nodes(size_t count, bool parallel, const std::function<void(size_t)>& wo
 }
 
 // Copies a piece's blocks into this process. Returns false unless all of them came intact.
-bool fetch(LeasePiece& piece) {
+bool fetch(ClusterClient& cluster, LeaseBatch& leases, LeasePiece& piece, Nanos deadline) {
   std::vector<std::vector<uint8_t>> copies;
   Memories blocks;
   for (const auto& item : piece.leases->items) {
     const auto& copy = copies.emplace_back(item ? item->length : 0);
     blocks.emplace_back(reinterpret_cast<uintptr_t>(copy.data()), copy.size());
   }
-  const GetOutcome outcome = piece.client->read(*piece.leases, 0, blocks, {}, {});
+  const GetOutcome outcome = cluster.read(leases, piece.first, blocks, {}, {deadline});
   if (std::ranges::count(outcome.statuses, Status::kOk) != std::ssize(blocks)) return false;
   piece.fetched = std::move(copies);
   return true;
@@ -299,9 +299,10 @@ bool ClusterClient::has_local_node() {
 
 // A client with a node of its own counts on views, so what placement has put elsewhere is fetched.
 bool ClusterClient::make_view(LeaseBatch& leases) {
+  const Nanos deadline = map_.master().default_wait().deadline;
   return std::ranges::all_of(pieces_of(leases), [&](LeasePiece& piece) {
     if (piece.client->session().shares_memory()) return piece.client->make_view(*piece.leases);
-    return !piece.fetched.empty() || (has_local_node() && fetch(piece));
+    return !piece.fetched.empty() || (has_local_node() && fetch(*this, leases, piece, deadline));
   });
 }
 

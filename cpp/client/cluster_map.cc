@@ -147,22 +147,22 @@ void ClusterMap::update_members(const wire::Located& located, uint64_t asked_ver
   loads_at_.store(monotonic_now());
 }
 
-// Returns false while a node that the master has not heard from still answers here.
-bool ClusterMap::believes_master(Nanos until) {
+// Returns the members that the master has not heard from, as long as one of them still answers here.
+ClusterMap::Members ClusterMap::unheard(Nanos until) {
   std::unique_lock lock(mutex_);
-  const Members unheard = unheard_;
-  const bool doubts = !unheard.empty() && monotonic_now() < doubt_ends_;
+  if (unheard_.empty()) return {};
+  Members members = unheard_;
+  const bool doubts = monotonic_now() < doubt_ends_;
   lock.unlock();
   const auto lives = [&](const MemberPtr& member) {
     const auto client = client_of(*member, until);
     return client != nullptr && client->session().epoch() == member->node.epoch;
   };
-  if (unheard.empty()) return true;
-  if (doubts && std::ranges::any_of(unheard, lives)) return false;
+  if (doubts && std::ranges::any_of(members, lives)) return members;
   lock.lock();
   for (const MemberPtr& member : std::exchange(unheard_, {})) std::erase(members_, member);
-  lock.unlock();  // Their sessions close with `unheard`.
-  return true;
+  lock.unlock();  // Their sessions close with `members`.
+  return {};
 }
 
 std::shared_ptr<NodeClient> ClusterMap::client_of(Member& member, Nanos until) {
@@ -199,6 +199,37 @@ bool ClusterMap::is_dead(Member& member) {
 
 std::vector<ClusterMap::Run> ClusterMap::locate(std::span<const BlockKey> keys, bool run,
                                                 bool counted) {
+  const Nanos until = monotonic_now() + kLocateTimeout + master_->options().locate;
+  std::optional<wire::Located> located = ask_master(keys, run, counted);
+  const Members others = located && located->settled ? unheard(until) : Members{};
+  if (!others.empty() && run) located = ask_master(keys, false, false);  // They may fill its gaps.
+  if (!located || !located->settled)
+    return ask_nodes(keys, run, until, keys.empty() ? Members{} : targets(keys.front()), {});
+  Members listed = members();
+  for (const MemberPtr& member : others) std::erase(listed, member);
+  std::vector<Run> runs;
+  size_t left = keys.size();
+  for (const wire::HeldRun& held : located->runs) {
+    Run next{std::min<size_t>(held.blocks, left), {}, {}};
+    const auto on_disk =
+        held.nodes.end() - std::min<ptrdiff_t>(held.on_disk, std::ssize(held.nodes));
+    left -= next.blocks;
+    for (const MemberPtr& member : listed) {
+      const auto at = std::ranges::find(held.nodes, member->node.number);
+      if (at == held.nodes.end() || client_of(*member, until) == nullptr) continue;
+      next.holders.push_back(member);
+      if (at >= on_disk) next.on_disk.push_back(member);
+    }
+    if (run && others.empty() && next.holders.empty()) break;
+    if (next.blocks > 0) runs.push_back(std::move(next));
+  }
+  if (!others.empty()) return ask_nodes(keys, run, until, others, runs);
+  assign_readers(keys, runs);
+  return runs;
+}
+
+std::optional<wire::Located> ClusterMap::ask_master(std::span<const BlockKey> keys, bool run,
+                                                    bool counted) {
   const Nanos load_life =
       std::clamp(static_cast<Nanos>(size()) * kMillisecond, kLoadLifeMin, kLoadLifeMax / 2);
   const wire::Locate message{{keys.begin(), keys.end()},
@@ -206,38 +237,22 @@ std::vector<ClusterMap::Run> ClusterMap::locate(std::span<const BlockKey> keys, 
                              counted,
                              map_version_.load(),
                              monotonic_now() - loads_at_.load() > load_life};
-  const Nanos until = monotonic_now() + kLocateTimeout + master_->options().locate;
   wire::Located located;
   if (master_->silent() ||
       master_->ask(message, &located, {monotonic_now() + kLocateTimeout}, true) != Io::kDone)
-    return ask_nodes(keys, run, until);
+    return std::nullopt;
   update_members(located, message.map_version);
-  if (!located.settled || !believes_master(until)) return ask_nodes(keys, run, until);
-  const Members all = members();
-  std::vector<Run> runs;
-  size_t left = keys.size();
-  for (const wire::HeldRun& held : located.runs) {
-    Run next{std::min<size_t>(held.blocks, left), {}, {}};
-    const auto on_disk =
-        held.nodes.end() - std::min<ptrdiff_t>(held.on_disk, std::ssize(held.nodes));
-    left -= next.blocks;
-    for (const MemberPtr& member : all) {
-      const auto at = std::ranges::find(held.nodes, member->node.number);
-      if (at == held.nodes.end() || client_of(*member, until) == nullptr) continue;
-      next.holders.push_back(member);
-      if (at >= on_disk) next.on_disk.push_back(member);
-    }
-    if (run && next.holders.empty()) break;
-    if (next.blocks > 0) runs.push_back(std::move(next));
-  }
-  assign_readers(keys, runs);
-  return runs;
+  return located;
 }
 
+// Adds what the nodes say to the runs that are `known`.
 std::vector<ClusterMap::Run> ClusterMap::ask_nodes(std::span<const BlockKey> keys, bool run,
-                                                   Nanos until) {
-  std::vector<Members> holders(keys.size());
-  Members asked = keys.empty() ? Members{} : targets(keys.front());
+                                                   Nanos until, Members asked,
+                                                   const std::vector<Run>& known) {
+  std::vector<Members> holders;
+  for (const Run& some : known) holders.insert(holders.end(), some.blocks, some.holders);
+  holders.resize(keys.size());
+  if (keys.empty()) return {};
   if (asked.size() > kNodesAskedMax) asked.resize(kNodesAskedMax);
   for (const MemberPtr& member : asked) {
     const auto client = monotonic_now() > until ? nullptr : client_of(*member, until);
@@ -281,7 +296,7 @@ ClusterMap::MemberPtr ClusterMap::choose(const Run& run, const Members& failed,
   return best == nullptr ? nullptr : *best;
 }
 
-ClusterMap::Members ClusterMap::targets(const BlockKey& key, const Members& holders) const {
+ClusterMap::Members ClusterMap::targets(const BlockKey& key) const {
   const Members all = members();
   std::vector<Candidate> nodes;
   nodes.reserve(all.size());
@@ -289,13 +304,11 @@ ClusterMap::Members ClusterMap::targets(const BlockKey& key, const Members& hold
     const NodeLoad load = one->load();
     const bool out_of_reach = one->route == wire::Route::kOwnHost && !is_local(*one);
     nodes.push_back({one->node.epoch, one->node.capacity_bytes, one->host,
-                     one->suspect.load() || load.draining || out_of_reach, load,
-                     std::ranges::count(holders, one) > 0});
+                     one->suspect.load() || load.draining || out_of_reach, load});
   }
   Members order;
-  for (const size_t index : place(key, nodes, host_, master_->options().placement)) {
-    if (!nodes[index].holds) order.push_back(all[index]);
-  }
+  for (const size_t index : place(key, nodes, host_, master_->options().placement))
+    order.push_back(all[index]);
   return order;
 }
 
@@ -336,7 +349,9 @@ void ClusterMap::assign_readers(std::span<const BlockKey> keys, std::vector<Run>
     size_t most = std::min({kReadersMax, run.holders.size(), run.blocks / kReaderBlocksMin});
     if (const auto client = most > 1 ? client_of(*first, 0) : nullptr)
       most = client->session().shares_memory() ? 1 : most;
-    while (run.readers.size() < most) {
+    // A node of wire 1 has no tickets for a share of a hit.
+    const auto shares = [](const MemberPtr& member) { return member->load().known; };
+    while (run.readers.size() < most && std::ranges::all_of(run.holders, shares)) {
       MemberPtr next = choose(run, run.readers, nullptr);
       if (next == nullptr || distance(run, next) != distance(run, first)) break;
       run.readers.push_back(std::move(next));

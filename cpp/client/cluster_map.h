@@ -90,9 +90,8 @@ class ClusterMap {
   std::vector<Run> locate(std::span<const BlockKey> keys, bool run, bool counted = false);
   // Returns the holder to read from, or null if all are in `failed`.
   MemberPtr choose(const Run& run, const Members& failed, const MemberPtr& previous) const;
-  // Returns the members in the order in which a chain with this first new key tries them,
-  // without those that hold it.
-  Members targets(const BlockKey& key, const Members& holders = {}) const;
+  // Returns the members in the order in which a chain with this first new key tries them.
+  Members targets(const BlockKey& key) const;
 
   // ---- the location cache. It holds a node's number, kNobody or kUnknown.
   static constexpr uint32_t kUnknown = 0, kNobody = (1U << 24) - 1;
@@ -102,10 +101,12 @@ class ClusterMap {
 
  private:
   void update_members(const wire::Located& located, uint64_t asked_version);
-  bool believes_master(Nanos until);
+  Members unheard(Nanos until);
+  std::optional<wire::Located> ask_master(std::span<const BlockKey> keys, bool run, bool counted);
   std::tuple<bool, bool, bool> distance(const Run& run, const MemberPtr& member) const;
   uint64_t tag_of(const BlockKey& key) const;
-  std::vector<Run> ask_nodes(std::span<const BlockKey> keys, bool run, Nanos until);
+  std::vector<Run> ask_nodes(std::span<const BlockKey> keys, bool run, Nanos until, Members asked,
+                             const std::vector<Run>& known);
   void assign_readers(std::span<const BlockKey> keys, std::vector<Run>& runs);
 
   const std::shared_ptr<NodeSession> master_;

@@ -1,6 +1,6 @@
 // Puts into a cluster (cluster_client.h). Blocks go to the first node that placement names, and
-// what fails there fails over to the next. That is repeated until `replicas` nodes have them, also
-// for blocks that were held already.
+// what fails there fails over to the next. That is repeated until `replicas` nodes have them. Blocks
+// that are held already get their missing replicas by copies, because the first writer's bytes stand.
 #include <algorithm>
 #include <thread>
 
@@ -27,56 +27,57 @@ PutOutcome put_items(NodeClient& client, const PutRequest& request, const Memori
 
 }  // namespace
 
-// Items of a put that the same nodes hold; new blocks have no holders.
-struct ClusterClient::Stretch {
-  std::vector<size_t> items;
-  Members holders;
-};
-
 PutOutcome ClusterClient::put(const PutRequest& request, const Memories& blocks,
                               const CallLimits& limits) {
   map_.expire();
   PutOutcome outcome = PutOutcome::all(blocks.size(), Status::kExists);
-  outcome.replicas = map_.master().options().replicas;
-  // New blocks go first: they matter most if the time runs out, and their parents end up younger.
-  for (const Stretch& stretch :
-       find_short(request.keys.subspan(request.skip), request.chain, limits)) {
-    const uint32_t replicas = put_stretch(request, blocks, stretch, limits, &outcome);
-    outcome.replicas = std::min(outcome.replicas, replicas);
-  }
+  Census census = take_census(request.keys.subspan(request.skip), request.chain, limits);
+  outcome.replicas = census.replicas;
+  if (!census.fresh.empty())
+    outcome.replicas =
+        std::min(census.replicas, put_fresh(request, blocks, census.fresh, limits, &outcome));
   if (request.chain) touch_head(request.keys.first(request.skip), outcome.node, limits);
+  ask_for_replicas(std::move(census.short_keys));
   return outcome;
 }
 
-// Returns the blocks that are short of replicas, the new ones first. Of a chain, all from the first
-// new one on count as new. Those that are held are marked as used.
-std::vector<ClusterClient::Stretch> ClusterClient::find_short(Keys keys, bool chain,
-                                                              const CallLimits& limits) {
+// Of a chain, all blocks from the first new one on count as new. Those that are held are marked as
+// used, and their holders learn the wanted count.
+ClusterClient::Census ClusterClient::take_census(Keys keys, bool chain, const CallLimits& limits) {
   const auto is_new = [&](const BlockKey& key) { return map_.cached(key) == ClusterMap::kNobody; };
   const bool all_new =
       chain ? keys.empty() || is_new(keys.front()) : std::ranges::all_of(keys, is_new);
   const unsigned wanted = map_.master().options().replicas;
-  std::vector<Stretch> stretches(1);
+  Census census{{}, {}, wanted};
   size_t at = 0;
-  for (Run& run : all_new ? std::vector<Run>{} : map_.locate(keys, chain)) {
-    std::erase_if(run.holders,
-                  [&](const MemberPtr& member) { return wanted > 1 && member->load().draining; });
+  for (const Run& run : all_new ? std::vector<Run>{} : map_.locate(keys, chain)) {
     const Keys some = keys.subspan(at, run.blocks);
     const MemberPtr first = map_.choose(run, {}, nullptr);
     const std::vector<bool> held = touch(first, some, limits);
     for (const MemberPtr& member : wanted > 1 ? run.holders : Members{}) {
       if (member != first) touch(member, some, limits);
     }
-    Stretch stretch{{}, std::move(run.holders)};
-    for (const bool there : held) {
-      const bool fresh = !there || (chain && !stretches.front().items.empty());
-      (fresh ? stretches.front() : stretch).items.push_back(at++);
+    for (size_t i = 0; i < held.size(); ++i, ++at) {
+      if (!held[i] || (chain && !census.fresh.empty())) {
+        census.fresh.push_back(at);
+      } else if (run.holders.size() < wanted) {
+        census.short_keys.push_back(keys[at]);
+        census.replicas = std::min(census.replicas, static_cast<uint32_t>(run.holders.size()));
+      }
     }
-    if (stretch.holders.size() < wanted) stretches.push_back(std::move(stretch));
   }
-  while (at < keys.size()) stretches.front().items.push_back(at++);
-  std::erase_if(stretches, [](const Stretch& stretch) { return stretch.items.empty(); });
-  return stretches;
+  while (at < keys.size()) census.fresh.push_back(at++);
+  return census;
+}
+
+// Without an answer the replicas come with the next repair.
+void ClusterClient::ask_for_replicas(std::vector<BlockKey> keys) {
+  NodeSession& master = map_.master();
+  const auto replicas = static_cast<uint8_t>(master.options().replicas);
+  if (keys.empty() || replicas < 2 || master.wire_version() < 2 || !master.answers()) return;
+  wire::Replicating answer;
+  master.ask(wire::Replicate{std::move(keys), {}, replicas}, &answer,
+             master.default_wait(master.options().locate), true);
 }
 
 // Marks the blocks as used and returns which of them the node holds; the index may be late.
@@ -111,30 +112,33 @@ void ClusterClient::touch_head(Keys head, const std::string& except, const CallL
   }
 }
 
-// Returns the nodes to try for an item, without those that hold it.
+// Returns the nodes to try for an item. A draining node is among them only if it is named, or if no
+// other node is healthy.
 ClusterClient::Members ClusterClient::targets(const PutRequest& request, size_t item,
-                                              const Members& holders, const CallLimits& limits) {
+                                              const CallLimits& limits) {
   while (map_.size() == 0) {  // A master that has just started may not know its nodes yet.
     map_.refresh();
     if (map_.settled() || early_end(limits) != Status::kOk) break;
     std::this_thread::sleep_for(kRetryPause);
   }
   map_.refresh_loads();
-  Members order = map_.targets(request.keys[request.skip + item], holders);
-  std::ranges::stable_partition(
-      order, [&](const MemberPtr& member) { return member->node.address == request.node; });
+  Members order = map_.targets(request.keys[request.skip + item]);
+  const auto named = [&](const MemberPtr& member) { return member->node.address == request.node; };
+  const auto drains = [&](const MemberPtr& member) {
+    return member->load().draining && !named(member);
+  };
+  if (!order.empty() && !order.front()->suspect.load() && !drains(order.front()))
+    std::erase_if(order, drains);
+  std::ranges::stable_partition(order, named);
   return order;
 }
 
-// Returns how many nodes have all of the stretch afterwards. The first copy of new blocks gives the
-// put its outcome.
-uint32_t ClusterClient::put_stretch(const PutRequest& request, const Memories& blocks,
-                                    const Stretch& stretch, const CallLimits& limits,
-                                    PutOutcome* outcome) {
-  const std::vector<size_t>& items = stretch.items;
-  auto replicas = static_cast<uint32_t>(stretch.holders.size());
-  if (replicas > 0 && early_end(limits) != Status::kOk) return replicas;
-  Members order = targets(request, items.front(), stretch.holders, limits);
+// Returns how many nodes have all of the items afterwards. The first copy gives the put its outcome.
+uint32_t ClusterClient::put_fresh(const PutRequest& request, const Memories& blocks,
+                                  const std::vector<size_t>& items, const CallLimits& limits,
+                                  PutOutcome* outcome) {
+  uint32_t replicas = 0;
+  Members order = targets(request, items.front(), limits);
   do {
     const PutOutcome once = put_replica(request, blocks, items, limits, &order);
     outcome->visible = outcome->visible && once.visible;
@@ -211,7 +215,7 @@ PutOutcome ClusterClient::put_replica(const PutRequest& request, const Memories&
 std::shared_ptr<GrantBatch> ClusterClient::reserve(const PutRequest& request,
                                                    const CallLimits& limits) {
   map_.expire();
-  const Members order = request.lengths.empty() ? map_.members() : targets(request, 0, {}, limits);
+  const Members order = request.lengths.empty() ? map_.members() : targets(request, 0, limits);
   for (const MemberPtr& member : order) {
     const auto client = map_.client_of(*member);
     if (client == nullptr) continue;
@@ -226,17 +230,12 @@ std::shared_ptr<GrantBatch> ClusterClient::reserve(const PutRequest& request,
 
 PutOutcome ClusterClient::commit(GrantBatch& grants, size_t end, Status otherwise) {
   PutOutcome outcome = home_of(grants).commit(grants, end, otherwise);
-  wire::Replicate message{{}, {}, static_cast<uint8_t>(map_.master().options().replicas)};
+  std::vector<BlockKey> held;
   for (size_t i = 0; i < outcome.statuses.size(); ++i) {
-    if (!is_held(outcome.statuses[i])) continue;
-    map_.remember(grants.items[i].key, ClusterMap::kUnknown);
-    if (message.replicas > 1) message.keys.push_back(grants.items[i].key);
+    if (is_held(outcome.statuses[i])) held.push_back(grants.items[i].key);
   }
-  // Without an answer the replicas come with the next repair.
-  wire::Replicating answer;
-  NodeSession& master = map_.master();
-  if (!message.keys.empty() && master.wire_version() >= 2 && master.answers())
-    master.ask(message, &answer, master.default_wait(master.options().locate), true);
+  for (const BlockKey& key : held) map_.remember(key, ClusterMap::kUnknown);
+  ask_for_replicas(std::move(held));
   return outcome;
 }
 

@@ -256,6 +256,12 @@ bool Regions::admits(uint64_t name) {
   return false;
 }
 
+uint64_t Regions::free_bytes() const {
+  const std::lock_guard lock(mutex_);
+  const size_t spare = std::max(free_.size() + num_leaving_, kFreeAhead) - kFreeAhead;
+  return std::max<uint64_t>(spare, num_unused_) * files_->region_bytes();
+}
+
 uint64_t Regions::lives() const {
   const std::lock_guard lock(mutex_);
   return lives_;

@@ -100,6 +100,7 @@ class Regions {
   // For a block that was never used in memory. True while regions are free, or if the same name
   // was refused before.
   bool admits(uint64_t name);
+  uint64_t free_bytes() const;                              // that it admits without asking
   bool behind() const;                                      // who asks for room is told `later`
   uint64_t catch_ups() const { return catch_ups_.load(); }  // grows when behind() may have ended
   uint64_t lives() const;                                   // regions begun so far

@@ -22,12 +22,14 @@ constexpr Nanos kRetryMin = 1'000 * kMillisecond, kRetryMax = 60'000 * kMillisec
 // chains stay together.
 class Planner::Chooser {
  public:
-  Chooser(std::map<NodeNumber, Peer>& peers, uint64_t salt) : all_(peers), salt_(salt) {}
+  // With `once`, all blocks are one stretch.
+  Chooser(std::map<NodeNumber, Peer>& peers, uint64_t salt, bool once = false)
+      : all_(peers), salt_(salt), once_(once) {}
 
   // Returns null if no node would keep a block of this age.
   template <class Fits>
   Peer* choose(const BlockKey& key, uint64_t bytes, Nanos age, const Peers& holders, Fits&& fits) {
-    if (keys_ == 0 || keys_ >= kStretchKeys || bytes_ >= kOrderBytes) draw_order(key);
+    if (keys_ == 0 || (!once_ && (keys_ >= kStretchKeys || bytes_ >= kOrderBytes))) draw_order(key);
     ++keys_;
     bytes_ += bytes;
     if (age >= oldest_) return nullptr;
@@ -37,7 +39,7 @@ class Planner::Chooser {
     for (Peer* const peer : order_) {
       const NodeLoad& load = peer->state.load;
       const bool evicts = room_of(*peer) < std::max<uint64_t>(1, bytes);
-      if ((evicts && age >= load.eviction_age) || std::ranges::count(holders, peer) > 0 ||
+      if ((evicts && age >= age_kept(load)) || std::ranges::count(holders, peer) > 0 ||
           !fits(*peer))
         continue;
       const bool beside = std::ranges::any_of(holders, [&](const Peer* other) {
@@ -53,6 +55,7 @@ class Planner::Chooser {
   }
 
  private:
+  static Nanos age_kept(const NodeLoad& load) { return std::max(load.eviction_age, load.ssd_age); }
   // Blocks take more than their bytes: slots are rounded up, and the reserve grows with them.
   static uint64_t room_of(const Peer& peer) {
     const uint64_t room = peer.state.load.free_bytes / 8 * 7;
@@ -68,7 +71,7 @@ class Planner::Chooser {
       if (!peer.is_destination() || peer.state.route == wire::Route::kOwnHost) continue;
       NodeLoad load = peer.state.load;
       load.free_bytes = room_of(peer);
-      oldest_ = std::max(oldest_, load.free_bytes > 0 ? kNever : load.eviction_age);
+      oldest_ = std::max(oldest_, load.free_bytes > 0 ? kNever : age_kept(load));
       peers.push_back(&peer);
       candidates.push_back(
           {peer.member.epoch + salt_, peer.member.capacity_bytes, peer.host, false, load});
@@ -79,6 +82,7 @@ class Planner::Chooser {
 
   std::map<NodeNumber, Peer>& all_;
   const uint64_t salt_;  // A later round draws others, in case a pair of nodes cannot connect.
+  const bool once_;
   Peers order_;
   Nanos oldest_ = 0;
   size_t keys_ = 0;
@@ -104,7 +108,7 @@ void Planner::rejoined(NodeNumber number) {
   const auto at = peers_.find(number);
   if (at == peers_.end()) return;
   fail_orders_to(at->second);
-  at->second.survey.due = 0;
+  at->second.survey.restart();
 }
 
 void Planner::forget(NodeNumber number) {
@@ -209,11 +213,12 @@ wire::CopyPlan Planner::exchange(const wire::NodeState& state, const wire::CopyN
   if (at == peers_.end() || !state.load.known) return {};
   Peer& peer = at->second;
   const bool was_destination = peer.is_destination();
+  if (!peer.state.load.known) peer.joined_draining = news.drain != 0;
   peer.state = state;
   peer.hot_room_bytes = news.hot_room_bytes;
   if (std::exchange(peer.drain, news.drain) != news.drain) {
     peer.progress = {news.drain == 0 ? wire::DrainStage::kNone : wire::DrainStage::kRunning};
-    peer.survey.due = 0;
+    peer.survey.restart();
     if (news.drain != 0) fail_orders_to(peer);
   }
   if (peer.is_destination() && !was_destination) survey_all();
@@ -248,10 +253,11 @@ wire::CopyPlan Planner::exchange(const wire::NodeState& state, const wire::CopyN
 
 // ---- surveys -----------------------------------------------------------------------------------
 
-// A count begins only when the orders before it are done, so that no block is ordered twice.
+// A count begins only when the orders before it are done, so that no block is ordered twice. A
+// round that has begun is finished, or frequent changes of membership would let none get anywhere.
 void Planner::advance(Peer& peer, bool settled, Nanos now) {
   Surveying& survey = peer.survey;
-  if (survey.due <= now && (settled || peer.drain != 0)) {
+  if (survey.due <= now && survey.phase <= Phase::kWaiting && (settled || peer.drain != 0)) {
     survey.due = kNever;
     survey.rounds = 0;
     survey.phase = Phase::kWaiting;
@@ -260,6 +266,7 @@ void Planner::advance(Peer& peer, bool settled, Nanos now) {
   if (survey.phase != Phase::kWaiting || survey.keys_out > 0) return;
   const auto takes = [](const auto& other) { return other.second.is_destination(); };
   if (peer.drain != 0 && std::ranges::none_of(peers_, takes)) {
+    if (peer.joined_draining && !settled) return;  // The others have yet to find this master.
     survey.phase = Phase::kIdle;
     peer.progress.stage = wire::DrainStage::kNoDestination;
     return;
@@ -286,8 +293,10 @@ void Planner::end_count(Peer& peer, Nanos now) {
     return;
   }
   survey.phase = Phase::kIdle;
-  if (peer.drain != 0) peer.progress.stage = wire::DrainStage::kDone;
-  if (survey.counted == 0 || !survey.failed) return;
+  const bool failed = survey.counted > 0 && survey.failed;
+  if (peer.drain != 0)
+    peer.progress.stage = failed ? wire::DrainStage::kFailed : wire::DrainStage::kDone;
+  if (!failed) return;
   survey.backoff = std::clamp(2 * survey.backoff, kRetryMin, kRetryMax);
   survey.due = std::min(survey.due, now + survey.backoff);
 }
@@ -331,25 +340,34 @@ void Planner::take_offers(Peer& peer, const wire::CopyNews& news) {
 // ---- hot blocks, and requests ------------------------------------------------------------------
 
 void Planner::take_hot(Peer& peer, const std::vector<wire::HotBlock>& hot) {
+  if (hot.empty()) return;
   std::vector<BlockKey> keys;
   keys.reserve(hot.size());
   for (const wire::HotBlock& block : hot) keys.push_back(block.key);
   const std::vector<Holders> found = index_.locate(keys, false);
-  Chooser chooser(peers_, 0);
+  std::unordered_map<uint64_t, Peer*> by_host;  // the node with the most room for hot copies
+  for (auto& [number, other] : peers_) {
+    if (!other.is_destination()) continue;
+    Peer*& best = by_host[other.host];
+    if (best == nullptr || other.hot_room_bytes > best->hot_room_bytes) best = &other;
+  }
+  Chooser chooser(peers_, 0, true);
   for (size_t i = 0; i < keys.size(); ++i) {
     const wire::HotBlock& block = hot[i];
     const Peers holders = peers_of(found[i]);
+    const auto fits = [&](const Peer& other) {
+      return other.hot_room_bytes >= block.bytes && other.keys_in < kWindowKeys;
+    };
     const auto at_reader = [&](const Peer* holder) {
       return holder->host == block.reader && holder->is_destination();
     };
-    if (block.reader == 0 ? holders.size() >= kSpreadReplicasMax
-                          : std::ranges::any_of(holders, at_reader))
-      continue;
-    Peer* const to = chooser.choose(block.key, block.bytes, 0, holders, [&](const Peer& other) {
-      return (block.reader == 0 || other.host == block.reader) &&
-             other.hot_room_bytes >= block.bytes && other.keys_in < kWindowKeys;
-    });
-    if (to == nullptr || std::ranges::count(holders, &peer) == 0) continue;
+    Peer* to = nullptr;
+    if (block.reader == 0 && holders.size() < kSpreadReplicasMax) {
+      to = chooser.choose(block.key, block.bytes, 0, holders, fits);
+    } else if (by_host.contains(block.reader) && std::ranges::none_of(holders, at_reader)) {
+      to = by_host[block.reader];
+    }
+    if (to == nullptr || !fits(*to) || std::ranges::count(holders, &peer) == 0) continue;
     to->hot_room_bytes -= block.bytes;
     order(peer, *to, CopyReason::kHot, block.key, block.bytes);
   }

@@ -63,6 +63,10 @@ class Planner {
     uint64_t ordered = 0, copied = 0;             // in this round
     bool failed = false;                          // in this round
     uint64_t keys_out = 0, bytes_out = 0;         // in orders that are not done
+    void restart() {                              // It drops the pass that is running.
+      due = 0;
+      phase = Phase::kIdle;
+    }
   };
   struct Peer {
     wire::ClusterNode member;
@@ -72,6 +76,7 @@ class Planner {
     uint64_t hot_room_bytes = 0;
     Nanos heard = 0;
     bool lost = false;
+    bool joined_draining = false;
     Surveying survey;
     wire::DrainProgress progress;     // `left` counts short blocks, also without a drain
     std::vector<wire::Order> orders;  // not sent yet

@@ -394,8 +394,8 @@ class Blocks {
   std::atomic<uint64_t> num_pinned_{0};
   std::atomic<uint64_t> num_lent_{0}, num_arriving_{0};  // leases and slots of copies
   std::atomic<uint64_t> hot_bytes_{0};
-  std::atomic<bool> memory_full_{false};     // It has evicted since the last removal.
-  std::atomic<Stamp> ssd_victim_{kNoStamp};  // of the region that went last, since the last clear
+  std::atomic<bool> memory_full_{false};  // It has evicted since the last removal.
+  std::atomic<Stamp> ssd_victim_{0};      // of the region that went last
   BlockCounters counters_;
   // Of each class, list of the policy and stripe the oldest stamp, published under the stripe's
   // lock, read without it.

@@ -42,6 +42,7 @@ Stamp Blocks::stamp_of(const wire::CopiedBlock& block, Nanos now) {
 
 // ---- eviction age ------------------------------------------------------------------------------
 
+// A new block that is not used again ends with its time in memory once the SSD tier is full.
 // The reserve is not free space. Nor is what a node that evicts has left over in its frames.
 NodeLoad Blocks::load(Nanos now) const {
   if (!options_.clock_start) return {};
@@ -56,12 +57,9 @@ NodeLoad Blocks::load(Nanos now) const {
       victim = std::min(victim, oldest(size_class).stamp);
   }
   if (ssd_ != nullptr && ssd_->on()) {
-    if (const Stamp dropped = ssd_victim_.load(); dropped != kNoStamp) {
-      victim = dropped;
-    } else {
-      const DiskUsage disk = ssd_->usage();
-      load.free_bytes += disk.capacity_bytes - std::min(disk.capacity_bytes, disk.bytes);
-    }
+    const uint64_t on_ssd = ssd_->free_bytes();
+    load.free_bytes += on_ssd;
+    if (on_ssd == 0) load.ssd_age = age_of(ssd_victim_.load(), now);
   }
   load.eviction_age = victim == kNoStamp ? 0 : age_of(victim, now);
   return load;

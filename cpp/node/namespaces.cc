@@ -46,7 +46,6 @@ uint32_t Blocks::clear(Namespace& space, uint32_t to) {
     if (version <= before) return before;
   } while (!space.version.compare_exchange_weak(before, version));
   namespace_changes_.fetch_add(1);
-  ssd_victim_.store(kNoStamp);
   if (ssd_ != nullptr) ssd_->note_version(space.digest, space.version);
   // From here on no entry of an older version is answered and no older commit enters; the sweep
   // only frees memory.

@@ -68,8 +68,8 @@ std::shared_ptr<Store> connect_store(const std::string& address, const Token& to
 
 // Returns the stage by name, and the blocks moved, left, and held only there.
 py::tuple drain_to_python(const wire::DrainProgress& progress) {
-  static constexpr const char* kStages[] = {"none", "running", "done", "no destination",
-                                            "no master"};
+  static constexpr const char* kStages[] = {"none",           "running",   "done",
+                                            "no destination", "no master", "failed"};
   return py::make_tuple(kStages[static_cast<size_t>(progress.stage)], progress.moved, progress.left,
                         progress.only_here);
 }

@@ -53,7 +53,6 @@ struct Candidate {
   uint64_t host = 0;
   bool suspect = false;  // or draining
   NodeLoad load{};
-  bool holds = false;  // It has the blocks already, so its host counts as used.
 
   // It is unbounded while the node has free space.
   double age() const {
@@ -103,7 +102,7 @@ class PlacementRule {
 };
 
 // Returns the indices of all nodes in the order in which a chain with this first new key tries
-// them; its replicas go to the first few. Nodes that hold it already come first. Every host appears
+// them; its replicas go to the first few. Every host appears
 // once before any appears twice, and suspects come last.
 inline std::vector<size_t> place(const BlockKey& key, std::span<const Candidate> nodes,
                                  uint64_t host, Placement placement = Placement::kAge) {
@@ -111,7 +110,7 @@ inline std::vector<size_t> place(const BlockKey& key, std::span<const Candidate>
   std::vector<std::tuple<bool, bool, int, double>> ranks;  // suspect, host repeats, group, draw
   ranks.reserve(nodes.size());
   for (const Candidate& node : nodes) {
-    ranks.emplace_back(node.suspect, false, node.holds ? -1 : rule.group(node),
+    ranks.emplace_back(node.suspect, false, rule.group(node),
                        -draw(key, node.epoch, rule.weight(node)));
   }
   std::vector<size_t> order(nodes.size());

@@ -97,10 +97,12 @@ inline constexpr Nanos kMillisecond = 1'000'000;
 // How soon a node evicts what it is given (placement.h).
 struct NodeLoad {
   bool known = false;       // A node of wire 1 does not tell.
-  Nanos eviction_age = 0;   // since the last use of the next victim in its lowest tier
+  Nanos eviction_age = 0;   // since the last use of the next block that it loses
   uint64_t free_bytes = 0;  // While it has any, its age counts as unbounded.
   bool draining = false;
-  void fields(auto& c) { c(known)(eviction_age)(free_bytes)(draining); }
+  // A full SSD tier admits only blocks that were used again, and copies. They last this long.
+  Nanos ssd_age = 0;
+  void fields(auto& c) { c(known)(eviction_age)(free_bytes)(draining)(ssd_age); }
 };
 
 inline Nanos later(Nanos now, Nanos wait) { return wait >= kNever - now ? kNever : now + wait; }

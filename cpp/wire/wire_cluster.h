@@ -70,7 +70,7 @@ struct Located {
     c.list(runs, kBatchBlocksMax, 12)(map_version).list(nodes, kNodesMax, 78)(settled);
   }
   std::vector<NodeState> states{};  // of all nodes, or none
-  void fields2(auto& c) { c.list(states, kNodesMax, 63); }
+  void fields2(auto& c) { c.list(states, kNodesMax, 71); }
 };
 
 using Nodes = Bare<Type::kNodes>;
@@ -83,7 +83,7 @@ struct NodesAre {
   uint64_t hits = 0;
   void fields(auto& c) { c.list(nodes, kNodesMax, 78)(keys)(index_bytes)(requested)(hits); }
   std::vector<NodeState> states{};  // one a node
-  void fields2(auto& c) { c.list(states, kNodesMax, 63); }
+  void fields2(auto& c) { c.list(states, kNodesMax, 71); }
 };
 
 // ---- namespaces --------------------------------------------------------------------------------

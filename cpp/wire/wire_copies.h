@@ -91,14 +91,14 @@ struct Order {
     c(id)(reason, kCopyReasons)(source, 1024)(route, kRoutes)(epoch).list(keys);
   }
 };
-enum class DrainStage : uint8_t { kNone, kRunning, kDone, kNoDestination, kNoMaster };
+enum class DrainStage : uint8_t { kNone, kRunning, kDone, kNoDestination, kNoMaster, kFailed };
 struct DrainProgress {
   DrainStage stage = DrainStage::kNone;
   uint64_t moved = 0;      // blocks
   uint64_t left = 0;       // blocks that are still short of replicas elsewhere
   uint64_t only_here = 0;  // of these, at the last count
   void fields(auto& c) {
-    c(stage, static_cast<uint8_t>(DrainStage::kNoMaster) + 1)(moved)(left)(only_here);
+    c(stage, static_cast<uint8_t>(DrainStage::kFailed) + 1)(moved)(left)(only_here);
   }
 };
 struct CopyPlan {

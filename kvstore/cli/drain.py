@@ -21,6 +21,7 @@ MASTER_AWAY_S: Final = 10.0  # A master that restarts takes the drain up again.
 FAILURES: Final = {
     "no destination": "no other node of wire 2 answers and takes blocks; add one",
     "no master": "it has no master, or one that does not answer or speaks wire 1",
+    "failed": "copies from it have failed; the other nodes' logs say why (copy failed)",
     "none": "the drain was cancelled, or the node has restarted",
 }
 
@@ -61,9 +62,7 @@ def drain_command(
             return
         print(f"{node} is drained: {moved:,} blocks were copied")
         if only_here:
-            print(
-                f"{only_here:,} blocks are only there: too old for the other nodes, or not copied"
-            )
+            print(f"{only_here:,} blocks are only there: too old for the other nodes")
         if left > only_here:
             print(
                 f"{left - only_here:,} blocks are on other nodes, with fewer replicas than wanted"

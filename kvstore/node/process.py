@@ -256,7 +256,7 @@ def _drain(server: _core.Server, log: Log, within_s: float) -> None:
     elif stage == "done":
         log.write("info", "drained", {"moved": moved, "left": left})
     else:
-        log.write("info", "not drained", {"why": stage})
+        log.write("warning" if stage == "failed" else "info", "not drained", {"why": stage})
 
 
 def _log_events(server: _core.Server, log: Log) -> None:

@@ -1,6 +1,7 @@
 """Copies between real nodes: repair, drain, hot prefixes and `replicate`."""
 
 import json
+import socket
 import subprocess
 import sys
 import time
@@ -69,11 +70,13 @@ def test_replicas_come_back_after_each_kill(pool):
 def test_a_put_of_held_blocks_makes_up_their_replicas_and_raises_the_wanted_count(pool):
     nodes = [pool.node(host) for host in "abc"]
     put(pool.store(), 1, node=nodes[0].address)
-    result = put(pool.store(replicas=2), 1, node=nodes[1].address)
-    assert (result.count(kvstore.Status.EXISTS), result.replicas) == (CHAIN_BLOCKS, 2)
-    assert list(map(pool.blocks_at, nodes)) == [CHAIN_BLOCKS, CHAIN_BLOCKS, 0]
-    nodes[1].kill()
-    until(lambda: pool.blocks_at(nodes[2]) == CHAIN_BLOCKS, 30)
+    store = pool.store(replicas=2)
+    result = store.put(keys_of(store, 1), bytes_of(2))  # The first writer's bytes stand.
+    assert (result.count(kvstore.Status.EXISTS), result.replicas) == (CHAIN_BLOCKS, 1)
+    until(lambda: sum(map(pool.blocks_at, nodes)) == 2 * CHAIN_BLOCKS)
+    nodes[0].kill()
+    until(lambda: list(map(pool.blocks_at, nodes[1:])) == [CHAIN_BLOCKS] * 2, 30)
+    assert [read(pool.store(node.address), 1) for node in nodes[1:]] == [CHAIN_BLOCKS] * 2
 
 
 def test_a_put_in_parts_gets_its_replicas_by_copies(pool):
@@ -138,8 +141,7 @@ def test_a_drained_node_gets_no_puts_until_the_drain_is_cancelled(pool):
     store = pool.store()
     put(store, 1)
     assert "16 blocks were copied" in command("drain", own.address).stdout
-    assert read(store, 2) == 0
-    put(store, 2)
+    assert put(pool.store(replicas=2), 2).replicas == 1
     assert (pool.blocks_at(own), pool.blocks_at(other)) == (CHAIN_BLOCKS, 2 * CHAIN_BLOCKS)
     table = command("stat", pool.master.address).stdout
     assert "draining" in table
@@ -162,6 +164,18 @@ def test_a_drain_that_cannot_work_says_why(pool, tmp_path):
             refused = command("drain", address)
             assert (refused.returncode, why in refused.stderr) == (2, True), refused.stderr
     until(lambda: not pool.states()[only.address]["draining"])
+
+
+def test_a_drain_whose_copies_fail_is_no_success(pool, tmp_path):
+    pool.node("b")
+    with socket.socket() as nobody:
+        nobody.bind(("127.0.0.1", 0))
+        nowhere = f"127.0.0.1:{nobody.getsockname()[1]}"
+        with NodeProcess(tmp_path, master=pool.master.address, advertise=nowhere) as hidden:
+            until(lambda: "joined" in hidden.log())
+            put(pool.store(hidden.address), 1)
+            failed = command("drain", hidden.address)
+    assert (failed.returncode, "copies from it have failed" in failed.stderr) == (2, True)
 
 
 def test_a_stop_drains_the_youngest_first_at_the_copy_rate(pool):

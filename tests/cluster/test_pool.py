@@ -95,6 +95,21 @@ def test_an_ssd_tier_with_room_keeps_puts_at_home(pool, tmp_path):
     assert pool.blocks_at(other) == 0
 
 
+def test_a_full_ssd_tier_is_no_free_space(pool, tmp_path):
+    own = pool.node("", 8, ssd=tmp_path / "ssd", ssd_capacity="16MiB", by_command=True)
+    store = pool.store()
+    for chain in range(40):
+        put(store, chain)
+    with store.attach(kvstore.BlockSpec("other", block_bytes=None)) as other:
+        other.clear()
+    put(store, 40)
+    until(lambda: pool.states()[own.address]["free_bytes"] == 0)
+    joined = pool.node("b")
+    assert read(store, 41) == 0
+    put(store, 41)
+    assert pool.blocks_at(joined) == CHAIN_BLOCKS
+
+
 @pytest.mark.parametrize("transport", ["auto", "tcp"])
 def test_a_chain_larger_than_a_node_is_a_prefix(pool, transport):
     for host in ("", "b", "c"):

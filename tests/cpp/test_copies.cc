@@ -224,6 +224,30 @@ TEST_CASE("of several holders only one orders a copy") {
   CHECK(cluster.ordered == 50);
 }
 
+TEST_CASE("a repair goes on while nodes join without a pause") {
+  PoolSimulation cluster(1, 3);
+  put_pairs(cluster, 5, 0, 1);
+  cluster.hosts[0].alive = false;
+  cluster.directory->forget(1);
+  for (int step = 0; step < 30; ++step) {
+    cluster.hosts[2].drain = cluster.hosts[2].drain == 0 ? 1 : 0;  // Each end of one is a join.
+    if (step == 0) cluster.add();
+    cluster.step();
+  }
+  CHECK(cluster.replicas(0) >= 2);
+}
+
+TEST_CASE("a drain waits for the other nodes to find a new master") {
+  PoolSimulation cluster(1, 2);
+  cluster.put(cluster.hosts[0], 0, 1, 1);
+  cluster.hosts[0].drain = 1;
+  cluster.hosts[1].cut_from_master = cluster.now + 2 * kSecond;
+  cluster.run(kSecond);
+  CHECK(cluster.hosts[0].plan.drain.stage == wire::DrainStage::kRunning);
+  cluster.run(10 * kSecond);
+  CHECK(cluster.replicas(0) == 2);
+}
+
 TEST_CASE("a full node is given only what is younger than its next victim") {
   PoolSimulation cluster(1, 3);
   put_pairs(cluster, 10, 0, 1);
