@@ -13,6 +13,7 @@ and one message asks about them. `docs/block-format.md` has the layouts. Pure va
 
 from __future__ import annotations
 
+import functools
 import json
 import math
 from collections.abc import Sequence
@@ -204,12 +205,6 @@ class GroupKeys:
         self.unit = math.lcm(*(group.block_tokens for group in self.groups))
         # This group has the chain's own keys, so a plain prefix match (the conductor's) sees it.
         self.primary = next((i for i, g in enumerate(self.groups) if g.whole_prefix), 0)
-        self._masks = [
-            bytes(CHAIN_BYTES)
-            if number == self.primary
-            else _core.sha256(_GROUP_TAG + number.to_bytes(4, "little"))[:CHAIN_BYTES]
-            for number in range(len(self.groups))
-        ]
 
     def own_size(self, group: int) -> int:
         """The number of shards in which this spec's ranks store a block of the group."""
@@ -225,12 +220,29 @@ class GroupKeys:
     ) -> npt.NDArray[np.uint8]:
         """(rank, block, 32): the keys of the group's blocks at these ranks of `size`."""
         step = self.groups[group].block_tokens // self.spec.block_tokens
-        words = chain[step - 1 :: step][blocks].copy()
-        words.view(np.uint32)[:, -1] = 0
-        shards = (rank.to_bytes(2, "big") + size.to_bytes(2, "big") for rank in ranks)
-        masks = np.frombuffer(b"".join(self._masks[group] + shard for shard in shards), np.uint64)
-        keys: npt.NDArray[np.uint64] = words.view(np.uint64)[None] ^ masks.reshape(-1, 1, 4)
-        return keys.view(np.uint8)
+        number = None if group == self.primary else group
+        return shard_keys(chain[step - 1 :: step][blocks], number, ranks, size)
+
+
+def shard_keys(
+    ends: npt.NDArray[np.uint8], group: int | None, ranks: Sequence[int], size: int
+) -> npt.NDArray[np.uint8]:
+    """(rank, block, 32): the keys of a group's blocks, from the chain's keys at which they end.
+    The primary group is None.
+    """
+    words = ends.copy()
+    words.view(np.uint32)[:, -1] = 0
+    shards = (rank.to_bytes(2, "big") + size.to_bytes(2, "big") for rank in ranks)
+    masks = np.frombuffer(b"".join(_mask(group) + shard for shard in shards), np.uint64)
+    keys: npt.NDArray[np.uint64] = words.view(np.uint64)[None] ^ masks.reshape(-1, 1, 4)
+    return keys.view(np.uint8)
+
+
+@functools.lru_cache(GROUPS_MAX)
+def _mask(group: int | None) -> bytes:
+    if group is None:
+        return bytes(CHAIN_BYTES)
+    return _core.sha256(_GROUP_TAG + group.to_bytes(4, "little"))[:CHAIN_BYTES]
 
 
 def _only_group(spec: BlockSpec) -> KVGroup:

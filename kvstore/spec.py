@@ -232,7 +232,7 @@ class BlockSpec:
         fields: dict[str, Any] = {
             name: int(text) if name in _NUMBERS else text
             for name, text in told.items()
-            if name != "salt"
+            if name != "salt" and (name, text) != ("block_bytes", "any")
         }
         if "layers" not in fields:
             fields.setdefault("block_bytes", None)

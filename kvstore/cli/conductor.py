@@ -10,10 +10,10 @@ from typing import Annotated, Final
 import typer
 
 from kvstore.cli.shared import Metrics, exits, note, print_json
-from kvstore.conductor.admission import Objectives
-from kvstore.conductor.cost import A800_LLAMA_70B, A800_LLAMA_70B_SERVED, preset
-from kvstore.conductor.engines import PROXY_ADMISSIONS
+from kvstore.conductor.admission import ADMISSIONS, Objectives
+from kvstore.conductor.cost import A800_LLAMA_70B, preset
 from kvstore.conductor.fit import DECODE_COLUMNS, PREFILL_COLUMNS, fit, read_samples
+from kvstore.conductor.options import LOCAL_TOKENS, ServeOptions
 from kvstore.conductor.router import ROUTERS
 from kvstore.errors import InvalidArgument
 
@@ -80,14 +80,14 @@ MasterCa = Annotated[
 FirstToken = Annotated[
     float | None,
     typer.Option(
-        help="With --admission early: the TTFT objective, in seconds.",
+        help="With --admission: the TTFT objective, in seconds.",
         show_default=str(OBJECTIVES.ttft_s),
     ),
 ]
 NextToken = Annotated[
     float | None,
     typer.Option(
-        help="With --admission early: the TBT objective, in seconds.",
+        help="With --admission: the TBT objective, in seconds.",
         show_default=str(OBJECTIVES.tbt_s),
     ),
 ]
@@ -98,18 +98,33 @@ NextToken = Annotated[
 )
 def serve_command(
     engine: Annotated[
-        list[str],
+        list[str] | None,
         typer.Option(
             metavar="URL", help="An engine's URL, without /v1; give it once for each engine."
         ),
-    ],
+    ] = None,
+    prefill: Annotated[
+        list[str] | None,
+        typer.Option(metavar="URL", help="An engine that computes prompts for the others."),
+    ] = None,
+    decode: Annotated[
+        list[str] | None,
+        typer.Option(metavar="URL", help="An engine that decodes what prefill engines computed."),
+    ] = None,
+    engines_file: Annotated[
+        Path | None,
+        typer.Option(
+            metavar="FILE",
+            help="Engines that may change while it runs. A line is URL, prefill URL or decode URL.",
+        ),
+    ] = None,
     listen: Annotated[
         str, typer.Option(metavar="HOST:PORT", help="Where clients connect.")
     ] = f"127.0.0.1:{PORT}",
     master: Master = None,
     master_ca: MasterCa = None,
     tensor_parallel: Annotated[
-        int, typer.Option(min=1, help="The engines' tensor-parallel size.")
+        int, typer.Option(min=1, help="The tensor-parallel size of engines that do not say theirs.")
     ] = 1,
     router: Annotated[
         str,
@@ -123,55 +138,70 @@ def serve_command(
         str,
         typer.Option(
             metavar="NAME",
-            help=f"Admission control (early rejection): {', '.join(PROXY_ADMISSIONS)}.",
+            help=f"Admission control (early rejection): {', '.join(ADMISSIONS)}.",
         ),
     ] = "none",
     ttft_s: FirstToken = None,
     tbt_s: NextToken = None,
     cost: Annotated[
-        str,
+        str | None,
         typer.Option(
             metavar="NAME|FILE",
-            help="The engines' cost model: a preset, or a file of conductor fit.",
+            help="The cost model that learning starts from: a preset, or a file of conductor fit.",
+            show_default="learned from the first requests",
         ),
-    ] = A800_LLAMA_70B_SERVED.name,
+    ] = None,
+    local_tokens: Annotated[
+        int,
+        typer.Option(min=0, help="A prompt with fewer uncached tokens skips the prefill engines."),
+    ] = LOCAL_TOKENS,
     block_tokens: Annotated[
-        int, typer.Option(min=1, help="The engines' block size, in tokens.")
+        int, typer.Option(min=1, help="Prompts are compared in steps of so many tokens.")
     ] = 16,
     drain_s: Annotated[
         float, typer.Option(help="Seconds that running answers get after a signal.")
     ] = DRAIN_S,
     explain: Annotated[
-        bool, typer.Option("--explain", help="Print each routing decision.")
+        bool,
+        typer.Option(
+            "--explain", help="Print each decision, and name the engines in answers' headers."
+        ),
     ] = False,
     metrics: Metrics = None,
 ) -> None:
     """Serve OpenAI's API in front of several engines: each request goes where its prefix is cached
     and the queue is short. If an engine fails before the first token, the request fails over once.
+    With --prefill and --decode, one engine computes a prompt and another decodes; both need the
+    kvstore connector and the same store. In dns+http://NAME:PORT each address of NAME is an engine.
     Ends on Ctrl-C or SIGTERM when running answers are whole; a second one cuts them.
 
     \b
     Examples:
       kvstore conductor serve --engine http://10.0.0.1:8000 --engine http://10.0.0.2:8000 --explain
       kvstore conductor serve --engine ... --engine ... --master 127.0.0.1:7501
+      kvstore conductor serve --prefill http://10.0.0.1:8000 --decode http://10.0.0.2:8000
+      kvstore conductor serve --engine dns+http://vllm.default.svc:8000
     """
     with exits():
         try:
-            from kvstore.conductor.options import ServeOptions
             from kvstore.conductor.process import run_conductor
         except ModuleNotFoundError as error:
             if error.name != "aiohttp":
                 raise
             raise InvalidArgument("aiohttp is missing: pip install 'llm-kvstore[serve]'") from None
         options = ServeOptions(
-            engines=tuple(engine),
+            engines=tuple(engine or ()),
+            prefill=tuple(prefill or ()),
+            decode=tuple(decode or ()),
+            engines_file=engines_file,
             master=master,
             master_ca=master_ca,
             world_size=tensor_parallel,
             router=router,
             admission=admission,
             objectives=_objectives(ttft_s, tbt_s),
-            cost=preset(cost),
+            cost=None if cost is None else preset(cost),
+            local_tokens=local_tokens,
             block_tokens=block_tokens,
             explain=note if explain else None,
         )

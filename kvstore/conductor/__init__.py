@@ -1,6 +1,10 @@
 """The conductor: where a request runs, and whether it is taken.
 
-Pure: values and `now` in, values out; no clock, socket or thread. `conductor` holds what is known
-of the instances and asks the others: `prefixes` (who holds what), `cost` (how long it takes),
-`router` (where to) and `admission` (whether at all). The simulator runs this very code.
+The core is pure: values and `now` in, values out; no clock, socket or thread. `conductor` is the
+one scheduler, of the simulator and of the server. It asks `prefixes` (who holds what), `cost` (how
+long it takes), `router` (where to) and `admission` (whether at all). Of real engines, `queues`
+knows the work, `health` the failures, and `learn` the times.
+
+The server is the shell: `serve` answers clients, `dispatch` takes a prompt to its engines, `fleet`
+watches the engines that `discovery` names, and `holders` asks the master.
 """

@@ -11,6 +11,7 @@ from bisect import bisect_left, bisect_right, insort
 from dataclasses import dataclass
 from typing import Final
 
+from kvstore.conductor.cost import CostModel
 from kvstore.config import parse_seconds
 
 ADMISSIONS: Final = ("none", "baseline", "early", "predictive")
@@ -43,9 +44,9 @@ class DecodeForecast:
         """One that was told to begin then is over."""
         del self._starts[bisect_left(self._starts, start_s)]
 
-    def at(self, when_s: float) -> int:
-        """Begun by then, and not for longer than `decode_s`."""
-        earliest = bisect_left(self._starts, when_s - self._decode_s)
+    def at(self, when_s: float, decode_s: float | None = None) -> int:
+        """Begun by then, and not for longer than `decode_s`, which may be known better by now."""
+        earliest = bisect_left(self._starts, when_s - (decode_s or self._decode_s))
         return bisect_right(self._starts, when_s) - earliest
 
 
@@ -64,3 +65,18 @@ def refuse_on_arrival(
 def refuse_after_prefill(admission: str, objectives: Objectives, *, tbt_s: float) -> str | None:
     """The baseline's look at the decode instance; the others have looked on arrival."""
     return "decode, late" if admission == "baseline" and tbt_s > objectives.tbt_s else None
+
+
+def hopeless(objectives: Objectives, cost: CostModel, tokens: int, cached_tokens: int = 0) -> str:
+    """Why even an idle engine would miss an objective with such a prompt; empty if it would not."""
+    first_s, next_s = cost.prefill(tokens, cached_tokens), cost.step(1, tokens)
+    for what, expected_s, limit_s in (
+        ("the first token is expected after", first_s, objectives.ttft_s),
+        ("the time between tokens is expected to be", next_s, objectives.tbt_s),
+    ):
+        if expected_s > limit_s:
+            return (
+                f"even on an idle engine {what} {expected_s:,.3f} s with a prompt of "
+                f"{tokens:,} tokens, and the limit is {limit_s} s"
+            )
+    return ""

@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+from collections.abc import Mapping, Sequence
 from contextlib import AsyncExitStack, suppress
 from typing import Any, Final
 
@@ -26,15 +27,20 @@ from aiohttp import (
 )
 
 TOKENIZE_S: Final = 1.0  # for a prompt, and once more for each MiB of it
+PAGE_S: Final = 2.0  # for a list of models, or metrics
 SILENCE_S: Final = 5.0  # who gives no sign of life for so long hangs
-NOT_PASSED_ON: Final = (  # of a request: it is written anew, and unpacked
-    *("host", "content-length", "content-encoding", "transfer-encoding", "connection", "expect"),
-    *("keep-alive", "proxy-authorization", "proxy-connection", "te", "trailer", "upgrade"),
+NOT_PASSED_ON: Final = frozenset(  # they are about one connection, and bodies are passed unpacked
+    {
+        *("connection", "keep-alive", "proxy-authenticate", "proxy-authorization", "te", "trailer"),
+        *("proxy-connection", "transfer-encoding", "upgrade", "host", "expect"),
+        *("content-length", "content-encoding", "accept-encoding"),
+    }
 )
-PASSED_ON: Final = ("Content-Type", "Cache-Control", "X-Request-Id", "Retry-After")
+CREDENTIALS: Final = ("Authorization", "X-Api-Key")
 TROUBLE: Final = (ClientError, asyncio.TimeoutError, OSError)
 NEVER_REACHED: Final = (ClientConnectorError, ServerTimeoutError)  # only connecting has a timeout
 ERROR_EVENT: Final = b'data: {"error"'
+Headers = Sequence[tuple[str, str]]
 
 
 class EngineFailed(Exception):
@@ -95,13 +101,13 @@ class Endpoint:
     async def _first_bytes(
         self, stack: AsyncExitStack, request: web.Request, body: bytes
     ) -> tuple[ClientResponse, bytes]:
-        headers = {
-            name: value
-            for name, value in request.headers.items()
-            if name.lower() not in NOT_PASSED_ON
-        }
         asked = self._session.request(
-            request.method, self._url + request.path_qs, data=body, headers=headers
+            request.method,
+            self._url + request.raw_path,
+            data=body or None,
+            headers=_forwarded(request),
+            skip_auto_headers=("Accept", "Accept-Encoding", "Content-Type", "User-Agent"),
+            allow_redirects=False,
         )
         upstream = await stack.enter_async_context(asked)
         return upstream, await upstream.content.readany()
@@ -115,13 +121,32 @@ class Endpoint:
         finally:
             self._signs += 1
 
-    async def tokenize(self, asked: dict[str, Any], limit_s: float) -> list[int] | None:
+    async def rest(self, upstream: ClientResponse, first: bytes) -> bytes:
+        """The whole body of an answer. Raises EngineFailed."""
+        pieces = [first]
+        while pieces[-1]:
+            pieces.append(await self.more(upstream))
+        return b"".join(pieces)
+
+    async def get(self, path: str, credentials: Headers = ()) -> tuple[int, bytes]:
+        """Status and body of a small page. The status is 0 if it does not come in time."""
+        try:
+            async with self._session.get(
+                self._url + path, headers=credentials, timeout=ClientTimeout(PAGE_S)
+            ) as answer:
+                return answer.status, await answer.read()
+        except TROUBLE:  # `look` finds out why
+            return 0, b""
+
+    async def tokenize(
+        self, asked: dict[str, Any], limit_s: float, credentials: Headers = ()
+    ) -> list[int] | None:
         """A prompt's tokens. None: the engine cannot say. Raises EngineFailed, and
         asyncio.TimeoutError."""
         limit = ClientTimeout(limit_s)
         try:
             async with self._session.post(
-                f"{self._url}/tokenize", json=asked, timeout=limit
+                f"{self._url}/tokenize", json=asked, headers=credentials, timeout=limit
             ) as answer:
                 if answer.status != 200:
                     return None
@@ -157,9 +182,32 @@ class Endpoint:
             return _reason(error)
 
 
-def headers_of(upstream: ClientResponse) -> dict[str, str]:
+def headers_of(upstream: ClientResponse) -> Headers:
     """Those that clients get."""
-    return {name: upstream.headers[name] for name in PASSED_ON if name in upstream.headers}
+    return _end_to_end(upstream.headers)
+
+
+def credentials_of(request: web.Request) -> Headers:
+    """What an engine needs to answer a question on this client's behalf."""
+    return [(name, request.headers[name]) for name in CREDENTIALS if name in request.headers]
+
+
+def _end_to_end(headers: Mapping[str, str]) -> list[tuple[str, str]]:
+    """All but those of one connection (RFC 9110, 7.6.1); a repeated header stays repeated."""
+    named = {word.strip().lower() for word in headers.get("Connection", "").split(",")}
+    dropped = NOT_PASSED_ON | named
+    return [(name, value) for name, value in headers.items() if name.lower() not in dropped]
+
+
+def _forwarded(request: web.Request) -> Headers:
+    """The client's headers, and who it is."""
+    headers = [
+        each for each in _end_to_end(request.headers) if each[0].lower() != "x-forwarded-for"
+    ]
+    way = [*request.headers.getall("X-Forwarded-For", ()), request.remote or "unknown"]
+    first = {"X-Forwarded-Host": request.headers.get("Host"), "X-Forwarded-Proto": request.scheme}
+    headers += [(name, v) for name, v in first.items() if v and name not in request.headers]
+    return [*headers, ("X-Forwarded-For", ", ".join(way))]
 
 
 def _check_event(first: bytes) -> None:

@@ -44,7 +44,7 @@ def fit(base: CostModel, name: str, prefill: Rows, decode: Rows | None) -> Fit:
     if len(np.unique(tokens)) < LENGTHS_MIN:
         raise InvalidArgument(f"prefill: give prompts of {LENGTHS_MIN} different lengths or more")
     terms = [np.ones_like(tokens), tokens - cached, tokens**2 - cached**2, cached]
-    factors = _factors(terms, seconds)
+    factors = factors_of(terms, seconds)
     model = replace(
         base,
         name=name,
@@ -57,7 +57,7 @@ def fit(base: CostModel, name: str, prefill: Rows, decode: Rows | None) -> Fit:
     decode_errors = None
     if decode is not None:
         requests, context, step_s = decode.T
-        of_step = _factors([np.ones_like(requests), requests, context], step_s)
+        of_step = factors_of([np.ones_like(requests), requests, context], step_s)
         model = replace(
             model, step_s=of_step[0], step_request_s=of_step[1], step_token_s=of_step[2]
         )
@@ -73,13 +73,17 @@ def fit(base: CostModel, name: str, prefill: Rows, decode: Rows | None) -> Fit:
     return Fit(model, prefill_errors, decode_errors)
 
 
-def _factors(terms: Sequence[Rows], seconds: Rows) -> list[float]:
-    """One for each term, zero or more."""
-    columns = np.stack(terms, axis=1) / seconds[:, None]
+def factors_of(
+    terms: Sequence[Rows], seconds: Rows, units: Rows | None = None, rcond: float | None = None
+) -> list[float]:
+    """One for each term, zero or more. Each sample's error counts in its `units`, by default its
+    seconds. With `rcond`, terms that the samples hardly tell apart share the time."""
+    units = seconds if units is None else units
+    columns = np.stack(terms, axis=1) / units[:, None]
     used = [i for i in range(len(terms)) if columns[:, i].any()]
     while True:
         scale = np.abs(columns[:, used]).max(axis=0)
-        found = np.linalg.lstsq(columns[:, used] / scale, np.ones_like(seconds), rcond=None)[0]
+        found = np.linalg.lstsq(columns[:, used] / scale, seconds / units, rcond=rcond)[0]
         if len(used) == 1 or (found >= _NOTHING).all():
             break
         used.pop(int(found.argmin()))

@@ -1,166 +1,181 @@
 """How much of a prompt lies beside each engine, by the master of the engines' cluster.
 
-model's name → namespace → BlockSpec → keys → the run that each node holds → engines by host
+an engine's identity → its namespace's BlockSpec → keys → the run that each node holds → its node
 """
 
 from __future__ import annotations
 
 import asyncio
-import socket
 import time
 from collections.abc import Sequence
-from pathlib import Path, PurePosixPath
+from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Any, Final
-from urllib.parse import urlsplit
 
 import grpc
-import numpy as np
 
 import kvstore.master.kvstore_pb2 as pb
 import kvstore.master.kvstore_pb2_grpc as pb_grpc
-from kvstore.config import show
+from kvstore.conductor.told import Identity
 from kvstore.errors import InvalidArgument
-from kvstore.keys import Keys, make_keys
+from kvstore.groups import shard_keys
+from kvstore.keys import make_keys
 from kvstore.log import Log
 from kvstore.spec import BlockSpec
 
 ANSWER_S: Final = 0.25  # a master that takes longer is away: routing goes on without it
 LOOK_S: Final = 5.0  # nodes and namespaces are as old as that
-LOOK_MOST_S: Final = 1.0  # names of hosts included
-UNKNOWN_MAX: Final = 16  # models that the log names
+LOOK_MOST_S: Final = 1.0
+REPLICATE_S: Final = 30.0
+REPLICATING_MAX: Final = 16  # prefixes at once; an engine loads any other from where it is
 TROUBLE: Final = (grpc.aio.AioRpcError, asyncio.TimeoutError)
+
+
+@dataclass(frozen=True, slots=True)
+class Held:
+    """Leading tokens of a prompt: beside each engine whose node is known, and on any node."""
+
+    beside: dict[Identity, int] = field(default_factory=dict)
+    anywhere: int = 0
 
 
 class Holders:
     """Made within an event loop. `master`: where it serves gRPC. `ca`: who signed its certificate;
-    None: it has none. `world_size`: ranks of each engine. `log` is told when the master is of no
-    use, and when it is again."""
+    None: it has none. `world_size`: of engines that do not say theirs. `log` is told when the
+    master is of no use, and when it is again."""
 
     def __init__(
-        self,
-        master: str,
-        engines: Sequence[str],
-        *,
-        ca: Path | None = None,
-        block_tokens: int = 16,
-        world_size: int = 1,
-        log: Log,
+        self, master: str, *, ca: Path | None = None, world_size: int = 1, log: Log
     ) -> None:
-        self._engines, self._log = engines, log
-        self._block_tokens, self._world_size = block_tokens, world_size
+        self._log, self._world_size = log, world_size
         self._channel = _connect(master, ca)
         self._master = pb_grpc.MasterStub(self._channel)
-        self._trouble = ""
+        self._trouble = self._copy_trouble = ""
         self._next_look_s = 0.0
-        self._unknown: set[str] = set()  # models that were asked for in vain
-        self._specs: dict[str, BlockSpec] = {}  # by the model's name
-        self._beside: dict[int, list[int]] = {}  # node → engines on its host
+        self._specs: dict[bytes, BlockSpec] = {}  # by the namespace's id
+        self._nodes: list[pb.Node] = []
+        self._replicating: dict[tuple[str, bytes], asyncio.Future[None]] = {}
+        self.replicated = 0  # prefixes
 
     async def close(self) -> None:
         """Ends the connection."""
+        for task in list(self._replicating.values()):
+            task.cancel()
         await self._channel.close()
 
-    async def greet(self) -> None:
-        """At the start: the log says if the master does not answer."""
+    async def look(self) -> None:
+        """Which nodes there are, and whose blocks they hold; it asks only every few seconds."""
+        if time.monotonic() < self._next_look_s:
+            return
+        self._next_look_s = time.monotonic() + LOOK_S
         try:
-            await asyncio.wait_for(self._look(), LOOK_MOST_S)
+            nodes, namespaces = await asyncio.gather(
+                self._master.ListNodes(pb.ListNodesRequest(), timeout=LOOK_MOST_S),
+                self._master.ListNamespaces(pb.ListNamespacesRequest(), timeout=LOOK_MOST_S),
+            )
         except TROUBLE as error:
             self._lose(error)
+            return
+        specs = {each.id: _readable(each) for each in namespaces.namespaces}
+        self._specs = {name: spec for name, spec in specs.items() if spec is not None}
+        self._nodes = list(nodes.nodes)
 
-    async def find(self, model: str, tokens: Any) -> tuple[Keys, list[int]] | None:
-        """A prompt's keys, and of its blocks the leading run beside each engine. None: the master
-        does not answer, or no node has such blocks of this model."""
+    def node_of(self, engine: Identity) -> str:
+        """The address of the node that should get its blocks; empty if none is known."""
+        well = [node.address for node in self._nodes_of(engine) if not node.suspect]
+        return engine.node or next(iter(well), "")
+
+    async def find(self, engines: Sequence[Identity | None], tokens: Any) -> Held:
+        """What the master knows of a prompt in these engines' namespaces; perhaps nothing."""
+        if not self._nodes:
+            return Held()
+        known = {each for each in engines if each and each.namespace in self._specs}
+        if not known:
+            self._tell(
+                "no engine names a namespace that the master knows, routing by history. Engines "
+                "need the kvstore connector with the master's address, and their metrics on"
+            )
+            return Held()
+        kinds = {(each.namespace, each.groups[:1]): each for each in known}
         try:
-            if time.monotonic() >= self._next_look_s:
-                self._next_look_s = time.monotonic() + LOOK_S
-                await asyncio.wait_for(self._look(), LOOK_MOST_S)
-            if not self._beside:
-                return None
-            spec = self._spec_of(model)
-            if spec is None:
-                return None
-            keys = make_keys(spec, tokens)
-            asked = pb.MatchPrefixRequest(keys=keys.array.tobytes())
-            answer = await self._master.MatchPrefix(asked, timeout=ANSWER_S)
+            found = await asyncio.gather(*(self._match(each, tokens) for each in kinds.values()))
         except TROUBLE as error:
             self._lose(error)
-            return None
+            return Held()
         self._tell("")
-        held = np.zeros(len(self._engines), dtype=int)
-        for run in answer.runs:
-            beside = self._beside.get(run.node, [])
-            held[beside] = np.maximum(held[beside], run.blocks)
-        return keys, held.tolist()
+        runs = dict(zip(kinds, found, strict=True))
+        beside = {
+            each: max(runs[each.namespace, each.groups[:1]].get(node.number, 0) for node in nodes)
+            for each in known
+            if (nodes := self._nodes_of(each))
+        }
+        return Held(beside, min(max(each.values(), default=0) for each in found))
+
+    def replicate(self, engine: Identity, tokens: Any) -> None:
+        """Has this prefix copied to the engine's node, in the background."""
+        node = self.node_of(engine)
+        if not node or engine.namespace not in self._specs:
+            return
+        chains = [row.tobytes() for group in self._keys(engine, tokens) for row in group]
+        name = node, chains[0][-32:]
+        if chains[0] and name not in self._replicating and len(self._replicating) < REPLICATING_MAX:
+            task = asyncio.ensure_future(self._replicate(chains, node))
+            self._replicating[name] = task
+            task.add_done_callback(lambda _: self._replicating.pop(name))
+
+    async def _replicate(self, chains: list[bytes], node: str) -> None:
+        try:
+            for keys in chains:
+                asked = pb.ReplicateRequest(keys=keys, node=node)
+                await self._master.Replicate(asked, timeout=REPLICATE_S)
+        except grpc.aio.AioRpcError as error:
+            if error.code().name != self._copy_trouble:
+                fields = {"node": node, "reason": error.details()}
+                self._log.write("warning", "a prefix is not replicated", fields)
+            self._copy_trouble = error.code().name
+        else:
+            self._copy_trouble = ""
+            self.replicated += 1
+
+    def _groups(self, engine: Identity) -> tuple[tuple[int, int, int], ...]:
+        plain = (0, self._specs[engine.namespace].block_tokens, self._world_size)
+        return engine.groups or (plain,)
+
+    def _keys(self, engine: Identity, tokens: Any, primary: bool = False) -> list[Any]:
+        """Of each group (rank, block, 32); with `primary` only of that group's rank 0."""
+        spec, found = self._specs[engine.namespace], []
+        chain = make_keys(spec, tokens).array
+        for place, (number, size, shards) in enumerate(self._groups(engine)[: primary or None]):
+            step, ranks = max(1, size // spec.block_tokens), range(1 if primary else shards)
+            found.append(
+                shard_keys(chain[step - 1 :: step], number if place else None, ranks, shards)
+            )
+        return found
+
+    async def _match(self, engine: Identity, tokens: Any) -> dict[int, int]:
+        """Leading tokens by the number of each node."""
+        size = self._groups(engine)[0][1]
+        asked = pb.MatchPrefixRequest(keys=self._keys(engine, tokens, primary=True)[0].tobytes())
+        answer = await self._master.MatchPrefix(asked, timeout=ANSWER_S)
+        return {run.node: run.blocks * size for run in answer.runs}
+
+    def _nodes_of(self, engine: Identity) -> list[pb.Node]:
+        if engine.node:
+            return [node for node in self._nodes if node.address == engine.node]
+        return [node for node in self._nodes if engine.host and node.host == engine.host]
 
     def _lose(self, error: BaseException) -> None:
-        self._beside = {}  # until the next look, nobody waits for it
+        self._nodes = []  # until the next look, nobody waits for it
         why = error.details() if isinstance(error, grpc.aio.AioRpcError) else "it took too long"
         if "http" in why.lower():  # something else has answered
             why += "; this must be the master's port for gRPC, 7501 by default"
         self._tell(f"the master does not answer, routing by history: {why}")
 
     def _tell(self, trouble: str) -> None:
-        if trouble != self._trouble:
+        if trouble.partition(":")[0] != self._trouble.partition(":")[0]:
             level = "warning" if trouble else "info"
             self._log.write(level, trouble or "routing by the master's answers", {})
         self._trouble = trouble
-
-    def _name(self, model: str) -> None:
-        """Once, and not all that clients make up."""
-        if model not in self._unknown and len(self._unknown) < UNKNOWN_MAX:
-            self._unknown.add(model)
-            known = ", ".join(sorted(self._specs))
-            self._log.write(
-                "warning",
-                f"the master knows no model {show(model)}, routing its prompts by history; "
-                f"known: {known}",
-                {},
-            )
-
-    def _spec_of(self, model: str) -> BlockSpec | None:
-        """By the model's name; without one, it is the only model. Another name may be an
-        adapter's, whose blocks differ."""
-        name = PurePosixPath(model).name
-        spec = self._specs.get(name)
-        if not name and len(self._specs) == 1:
-            (spec,) = self._specs.values()
-        if not self._specs:
-            self._tell(
-                "the master knows no model, routing by history. It learns of one from engines that "
-                "are connected by the master's address"
-            )
-        elif spec is None:
-            self._name(name)
-        elif spec.block_tokens != self._block_tokens:
-            self._tell(
-                f"blocks of {spec.model} have {spec.block_tokens} tokens, not "
-                f"{self._block_tokens}, routing by history; use --block-tokens {spec.block_tokens}"
-            )
-            return None
-        return spec
-
-    async def _look(self) -> None:
-        """Which nodes there are, and whose blocks they hold."""
-        nodes = await self._master.ListNodes(pb.ListNodesRequest(), timeout=ANSWER_S)
-        namespaces = await self._master.ListNamespaces(pb.ListNamespacesRequest(), timeout=ANSWER_S)
-        hosts = [await _resolve(urlsplit(url).hostname or "") for url in self._engines]
-        beside = {}
-        for node in nodes.nodes:
-            own = await _resolve(node.address.rpartition(":")[0].strip("[]"))
-            beside[node.number] = [i for i, host in enumerate(hosts) if own & host]
-        by_size = sorted(namespaces.namespaces, key=lambda each: len(each.nodes))
-        specs = [_readable(each, self._world_size) for each in by_size]
-        self._beside = beside  # at once: others ask meanwhile
-        self._specs = {spec.model: spec for spec in specs if spec is not None}
-
-
-async def _resolve(host: str) -> frozenset[str]:
-    """Its addresses; an unknown name stands for itself."""
-    try:
-        found = await asyncio.get_running_loop().getaddrinfo(host, None)
-    except (socket.gaierror, UnicodeError):
-        return frozenset([host])
-    return frozenset(str(each[4][0]) for each in found)
 
 
 def _connect(master: str, ca: Path | None) -> grpc.aio.Channel:
@@ -173,10 +188,10 @@ def _connect(master: str, ca: Path | None) -> grpc.aio.Channel:
     return grpc.aio.secure_channel(master, grpc.ssl_channel_credentials(signed_by))
 
 
-def _readable(namespace: pb.Namespace, world_size: int) -> BlockSpec | None:
-    """None where its keys cannot be made: it has a salt, or heads for another number of ranks."""
+def _readable(namespace: pb.Namespace) -> BlockSpec | None:
+    """None where its keys cannot be made, since it has a salt."""
     try:
-        spec = BlockSpec.described(namespace.spec, world_size)
+        spec = BlockSpec.described(namespace.spec)
     except (InvalidArgument, TypeError):
         return None
     return spec if spec.namespace_id == namespace.id else None

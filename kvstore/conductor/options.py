@@ -2,56 +2,68 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Final
 from urllib.parse import urlsplit
 
 from kvstore.conductor.admission import Objectives
-from kvstore.conductor.cost import A800_LLAMA_70B_SERVED, CostModel
+from kvstore.conductor.cost import CostModel
 from kvstore.config import split_address
 from kvstore.errors import InvalidArgument
+
+ROLES: Final = ("engine", "prefill", "decode")  # the first does both
+DNS: Final = "dns+"  # before a URL: each address of its name is an engine
+LOCAL_TOKENS: Final = 256  # about as long as a few decode steps take
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ServeOptions:
     """Raises InvalidArgument.
 
-    engines: their URLs. master, master_ca, world_size: see `Holders`; without a master, what
-    engines hold is guessed from what they were sent. block_tokens: as the engines have it. router:
-    empty: the best one, kvcache_centric with a master, else cache_aware. admission, objectives,
-    cost: see `Engines`; objectives are for admission. explain: is given each decision with its
-    reasons, a line each.
+    engines, prefill, decode: URLs of engines that do both, or one of the two. engines_file: more of
+    them, see `discovery`. master, master_ca: see `Holders`; without a master, what engines hold is
+    remembered from what they were sent. world_size: of engines that do not say theirs.
+    block_tokens: prompts are compared in steps of so many. router: empty: the best one,
+    kvcache_centric with a master, else cache_aware. admission, objectives, local_tokens: see
+    `ConductorOptions`. cost: where learning starts; with None no request is refused until times
+    have been observed. explain: is given each decision with its reasons, a line each.
     """
 
-    engines: tuple[str, ...]
+    engines: tuple[str, ...] = ()
+    prefill: tuple[str, ...] = ()
+    decode: tuple[str, ...] = ()
+    engines_file: Path | None = None
     master: str | None = None
     master_ca: Path | None = None
     world_size: int = 1
     router: str = ""
     admission: str = "none"
     objectives: Objectives | None = None
-    cost: CostModel = A800_LLAMA_70B_SERVED
+    cost: CostModel | None = None
     block_tokens: int = 16
+    local_tokens: int = LOCAL_TOKENS
     explain: Callable[[str], None] | None = None
 
+    @property
+    def named(self) -> list[tuple[str, str]]:
+        """Role and URL of the engines that are given here."""
+        given = zip(ROLES, (self.engines, self.prefill, self.decode), strict=True)
+        return [(role, url) for role, urls in given for url in urls]
+
     def __post_init__(self) -> None:
-        if not self.engines:
-            raise InvalidArgument("no engine; give the URL of one, http://127.0.0.1:8000")
-        known = set()
-        for url in self.engines:
-            if "@" in url:  # without showing it
+        check_engines(self.named)
+        if self.engines_file is None:
+            if not self.named:
                 raise InvalidArgument(
-                    "an engine's URL has a name or a password (...@), which the log and the "
-                    "metrics would show; leave it out, engines get each client's Authorization"
+                    "no engine; give the URL of one (--engine http://127.0.0.1:8000), --prefill "
+                    "and --decode, or --engines-file"
                 )
-            if not _is_address(url):
-                raise InvalidArgument(f"engine {url!r} is no address; use http://HOST:PORT")
-            if url.rstrip("/").endswith("/v1"):
-                raise InvalidArgument(f"engine {url!r}: leave out /v1, clients add it")
-            if _place(url) in known:
-                raise InvalidArgument(f"engine {url!r} is given twice")
-            known.add(_place(url))
+            if self.prefill and not (self.decode or self.engines):
+                raise InvalidArgument("--prefill needs engines that decode; add --decode URL")
+            if self.decode and not self.prefill:
+                raise InvalidArgument("--decode needs --prefill URL; for both in one use --engine")
         if self.objectives is not None and self.admission == "none":
             raise InvalidArgument("ttft_s and tbt_s have an effect only with --admission early")
         if self.master_ca is not None and self.master is None:
@@ -66,6 +78,25 @@ class ServeOptions:
         if not self.router:
             best = "cache_aware" if self.master is None else "kvcache_centric"
             object.__setattr__(self, "router", best)
+
+
+def check_engines(named: Sequence[tuple[str, str]]) -> None:
+    """Of roles and URLs. Raises InvalidArgument."""
+    known = set()
+    for _, given in named:
+        url = given.removeprefix(DNS)
+        if "@" in url:  # without showing it
+            raise InvalidArgument(
+                "an engine's URL has a name or a password (...@), which the log and the "
+                "metrics would show; leave it out, engines get each client's Authorization"
+            )
+        if not _is_address(url):
+            raise InvalidArgument(f"engine {given!r} is no address; use http://HOST:PORT")
+        if url.rstrip("/").endswith("/v1"):
+            raise InvalidArgument(f"engine {given!r}: leave out /v1, clients add it")
+        if _place(url) in known:
+            raise InvalidArgument(f"engine {given!r} is given twice")
+        known.add(_place(url))
 
 
 def _is_address(url: str) -> bool:

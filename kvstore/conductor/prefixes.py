@@ -16,6 +16,11 @@ class Prefixes:
         self._instances, self._keys_max = instances, keys_max
         self._holders: OrderedDict[Hashable, int] = OrderedDict()
 
+    def grow(self) -> None:
+        """Makes room for one more instance."""
+        self._instances += 1
+        self._all = (1 << self._instances) - 1
+
     def add(self, instance: int, keys: Sequence[Hashable]) -> None:
         """These are held there now."""
         bit = 1 << instance

@@ -62,7 +62,11 @@ async def _run(
                 raise CannotListen(f"cannot listen on {listen}: {error.strerror}") from None
             where = {"metrics": f"http://{page}/metrics"} if page else {}
             address = f"{listen.rpartition(':')[0]}:{runner.addresses[0][1]}"
-            known = {"address": address, "engines": len(options.engines), "router": options.router}
+            known = {
+                "address": address,
+                "engines": len(proxy.fleet.engines),
+                "router": options.router,
+            }
             log.write("info", "listening", {**known, **where})
             await signals.get()
             cut = await _drain(proxy, signals, drain_s, log)

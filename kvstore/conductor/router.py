@@ -32,6 +32,7 @@ class Route:
     source: int | None  # who sends the blocks that are missing here
     ttft_s: float
     prefill_s: float  # of it
+    copied_blocks: int = 0  # of the cached ones
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,10 +105,5 @@ def _kvcache_centric(
         missing = (best - candidate.own_blocks) * prompt.block_tokens
         transfer_s = candidates[holder].sending_s + cost.transfer(missing)
         ttft_s = candidate.queue_s + transfer_s + best_prefill_s
-        routes.append(Route(i, best, holder, ttft_s, best_prefill_s))
+        routes.append(Route(i, best, holder, ttft_s, best_prefill_s, best - candidate.own_blocks))
     return routes
-
-
-def least_loaded(requests: Sequence[int]) -> int:
-    """The decode instance with the fewest requests."""
-    return min(range(len(requests)), key=requests.__getitem__)

@@ -5,7 +5,6 @@ import math
 import random
 import re
 import time
-from collections import defaultdict
 from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any
@@ -17,7 +16,6 @@ from kvstore.cli.main import app
 from kvstore.conductor.admission import ADMISSIONS, DecodeForecast, Objectives, refuse_on_arrival
 from kvstore.conductor.conductor import Conductor, ConductorOptions
 from kvstore.conductor.cost import A800_LLAMA_70B, pipelined, preset
-from kvstore.conductor.engines import LATE_S, RETRY_S, Engines
 from kvstore.conductor.fit import LENGTHS_MIN, OFF_MAX, SAMPLES_MIN
 from kvstore.conductor.options import ServeOptions
 from kvstore.conductor.prefixes import Prefixes
@@ -171,153 +169,6 @@ def test_a_decision_takes_under_a_millisecond() -> None:
         conductor.arrive(0.0, 500 * 512, keys)
         took_s.append(time.perf_counter() - begun_s)
     assert min(took_s) < 1e-3
-
-
-def test_blocks_that_are_being_computed_count_where_they_are() -> None:
-    """Chains that part at random, against the plain way to compare them."""
-    chance = random.Random(5)
-
-    def chain() -> list[bytes]:
-        parts = [chance.choice("aab") for _ in range(chance.randrange(1, 8))]
-        return ["".join(parts[: end + 1]).encode() for end in range(len(parts))]
-
-    for _ in range(300):
-        engines, sent = Engines(4, router="random"), defaultdict(list)
-        for _ in range(8):
-            keys = chain()
-            sent[engines.choose(0.0, 100, keys).flight.engine].append(keys)
-        keys = chain()
-        for each in engines.choose(0.0, 100, keys, compared=True).routes:
-            alike = [len(set(keys) & set(others)) for others in sent[each.instance]]
-            assert each.cached_blocks == max(alike, default=0)
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("router", ["cache_aware", "kvcache_centric"])
-def test_a_decision_before_real_engines_does_too(router: str) -> None:
-    """64 of them with 256 requests, whose prompts share their first half."""
-    engines, took_s = Engines(64, router=router), []
-    prompts = [
-        [min(at, 250) << 32 | number * (at >= 250) for at in range(500)] for number in range(300)
-    ]
-    for number, keys in enumerate(prompts):
-        chain = [key.to_bytes(32, "big") for key in keys]
-        begun_s = time.perf_counter()
-        flight = engines.choose(number / 20, 8000, chain).flight
-        took_s.append(time.perf_counter() - begun_s)
-        engines.first_token(number / 20, flight)
-    assert min(took_s[256:]) < 1e-3
-
-
-def test_an_engine_that_hangs_is_avoided_and_one_that_failed_is_left_out() -> None:
-    engines = Engines(2, router="load_balancing")
-    hangs = engines.choose(0.0, 1000, [b"a"]).flight
-    for second in range(1, 20):  # the other one answers, and gets all
-        flight = engines.choose(second, 1000, [b"%d" % second]).flight
-        assert flight.engine != hangs.engine
-        engines.first_token(second + 0.1, flight)
-        engines.ended(flight)
-    engines.ended(hangs)
-    assert engines.failed(20.0, 0)
-    assert not engines.failed(20.0, 0)  # no news
-    assert {engines.choose(20.0 + i, 1000, [b"x"]).flight.engine for i in range(9)} == {1}
-    assert engines.choose(21.0, 1000, [b"x"], without={1}).flight.engine == 0
-    assert not engines.recovered(25.0, 0)  # too soon to be believed
-    assert engines.present(25.0) == [1]
-    assert engines.recovered(31.0, 0)
-    assert sorted(engines.present(31.0)) == [0, 1]
-
-
-@pytest.mark.parametrize("router", ["random", "load_balancing", "cache_aware"])
-def test_an_engine_whose_clients_wait_in_vain_is_asked_now_and_then(router: str) -> None:
-    """Engine 0 gives no token, and each client leaves after two seconds."""
-    engines, lost, news, now = Engines(2, router=router), [], 0, 0.0
-    while now < 300.0:
-        flight = engines.choose(now, 100, [b"%d" % now]).flight
-        now += 2.0
-        if flight.engine == 0:
-            lost.append(now)
-            engines.left(now, flight)
-        else:
-            assert not engines.first_token(now, flight)
-        engines.ended(flight)
-        news += engines.silent(now, 0)
-        assert not engines.silent(now, 1)
-    assert news == 1
-    assert engines.away(0)
-    assert 3 < len(lost) <= 3 + 300 / RETRY_S
-    again = engines.choose(now, 100, [], without={1}).flight
-    assert engines.first_token(now, again)
-    assert not engines.away(0)
-
-
-def test_a_first_token_far_too_late_makes_an_engine_silent() -> None:
-    engines = Engines(2)
-    late = engines.choose(0.0, 100, [b"a"]).flight
-    hasty = engines.choose(0.0, 100, [b"b"]).flight
-    for _ in range(9):  # nothing was due yet
-        engines.left(0.0, hasty)
-    engines.ended(hasty)
-    assert not engines.silent(LATE_S - 1, late.engine)
-    assert engines.silent(LATE_S + 1, late.engine)
-    assert not engines.silent(LATE_S + 2, late.engine)  # no news
-    assert not engines.silent(LATE_S + 2, hasty.engine)
-    assert engines.present(LATE_S + 2) == [hasty.engine]
-
-
-def test_an_engine_that_has_just_not_answered_is_back_with_a_sign_of_life() -> None:
-    engines = Engines(2)
-    engines.late(0)
-    assert engines.present(1.0) == [1]
-    assert not engines.recovered(2.0, 0)  # it was never away
-    assert sorted(engines.present(2.0)) == [0, 1]
-    for engine in range(2):
-        engines.late(engine)
-    assert sorted(engines.present(3.0)) == [0, 1]
-
-
-def test_an_engine_that_refuses_everything_is_tried_again_now_and_then() -> None:
-    engines = Engines(3)
-    assert not any(engines.refused(0, request=7) for _ in range(9))  # one may be to blame
-    assert not engines.refused(0, request=8)
-    engines.answered(0)
-    assert [engines.refused(0, request) for request in range(4)] == [False, False, True, True]
-    assert engines.failed(0.0, 0)
-    assert engines.recovered(20.0, 0)
-    assert engines.choose(20.0, 100, []).flight.engine == 0
-    assert engines.present(20.0, without={1}) == [2]  # where others succeed
-    assert engines.refused(0, request=5)  # at once
-    engines.answered(0)
-    assert sorted(engines.present(20.0, without={1})) == [0, 2]
-
-
-def test_engines_are_judged_by_what_they_hold_and_how_busy_they_are() -> None:
-    engines, chain = Engines(2), [b"%d" % number for number in range(1000)]
-    first = engines.choose(0.0, 16_000, chain)
-    again = engines.choose(0.1, 16_000, chain)
-    assert again.flight.engine == first.flight.engine  # it is being computed there
-    assert again.route.cached_blocks == 1000
-    other = 1 - first.flight.engine
-    held = [0, 0]
-    held[other] = 900
-    for flight in (first.flight, again.flight):
-        engines.first_token(5.0, flight)
-        engines.ended(flight)
-    assert engines.choose(5.0, 16_000, chain, held=held).flight.engine == other
-    crowd = [engines.choose(6.0, 10, [], held=held).flight.engine for _ in range(40)]
-    assert 10 < sum(crowd) < 30
-
-
-def test_idle_engines_take_turns_and_a_dead_one_has_lost_its_blocks() -> None:
-    engines, used = Engines(2), set()
-    for number in range(2):
-        chosen = engines.choose(number, 1600, [b"%d" % number] * 100)
-        engines.first_token(number + 0.5, chosen.flight)
-        engines.ended(chosen.flight)
-        used.add(chosen.flight.engine)
-    assert used == {0, 1}
-    engines.failed(2.0, chosen.flight.engine)
-    assert engines.choose(100.0, 1600, [b"1"] * 100).route.cached_blocks == 0
 
 
 def test_wrong_options_are_refused() -> None:

@@ -2,18 +2,19 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
 from aiohttp import ClientSession
-from fake_engine import HOSTS, PROMPT, FakeEngine, ask, run
+from fake_engine import PROMPT, FakeEngine, ask, run
 from nodes import MasterProcess, NodeProcess, until
 
 import kvstore
-from kvstore.conductor import holders
+from kvstore import _core
+from kvstore.conductor import fleet, holders
 from kvstore.conductor.serve import Proxy
 
 SPEC = kvstore.BlockSpec("m", layers=2, kv_heads=2, head_dim=32)
@@ -33,15 +34,36 @@ def put_prompt(store: kvstore.Store, cluster: kvstore.Store) -> None:
     until(lambda: cluster.match_prefix(keys).blocks == len(keys))
 
 
-def test_a_master_is_asked_only_what_it_can_know(
-    tmp_path: Path, master: MasterProcess, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Not of adapters, nor of text that no engine can tokenise: these are remembered."""
+def beside(*nodes: NodeProcess | None, spec: kvstore.BlockSpec = SPEC, groups: str = "") -> Any:
+    """Makes each engine say that this node is its own; None: that on its host."""
+
+    def prepare(engines: list[FakeEngine]) -> None:
+        host = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
+        for engine, node in zip(engines, nodes, strict=False):
+            where = f'node="{node.address}"' if node else f'host="{host}"'
+            labels = f'namespace="{spec.namespace_id.hex()}",groups="{groups}",{where}'
+            engine.metrics = f"vllm:kvstore_info{{{labels}}} 1.0\n"
+            engine.models = {"another name": None, "my-lora": "another name"}
+
+    return prepare
+
+
+def cached_in(line: str) -> int:
+    return int(line.partition(" tokens, ")[2].partition(" cached")[0])
+
+
+@pytest.fixture(autouse=True)
+def _patient(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(holders, "ANSWER_S", 30.0)
     monkeypatch.setattr(holders, "LOOK_MOST_S", 30.0)
+    monkeypatch.setattr(fleet, "GREET_S", 30.0)
+
+
+def test_a_master_is_asked_only_what_it_can_know(tmp_path: Path, master: MasterProcess) -> None:
+    """Not of adapters, nor of text that no engine can tokenise: these are remembered."""
     said: list[str] = []
     with (
-        NodeProcess(tmp_path, listen=[f"{HOSTS[0]}:0"], master=master.address) as node,
+        NodeProcess(tmp_path, master=master.address) as node,
         kvstore.connect(node.address, SPEC, timeout_s=10) as store,
         kvstore.connect(master.address, SPEC, timeout_s=10) as cluster,
     ):
@@ -50,50 +72,101 @@ def test_a_master_is_asked_only_what_it_can_know(
         async def test(
             client: ClientSession, url: str, engines: list[FakeEngine], _: Proxy
         ) -> None:
-            async def cached(prompt: Any, **more: Any) -> int:
-                assert (await ask(client, url, prompt, **more))[0] == 200
-                return int(said[-1].partition(" tokens, ")[2].partition(" cached")[0])
+            async def cached(prompt: Any, model: str = "another name", **more: Any) -> int:
+                assert (await ask(client, url, prompt, model=model, **more))[0] == 200
+                return cached_in(said[-1])
 
             assert await cached(PROMPT) == 640
             assert await cached(PROMPT, model="") == 640
             assert [await cached(PROMPT, model="my-lora") for _ in range(3)] == [0, 640, 640]
+            assert [await cached(PROMPT, cache_salt="s") for _ in range(2)] == [0, 640]
+            assert [await cached([5] * 320) for _ in range(2)] == [0, 320]  # it is in no node
             for engine in engines:
                 engine.broken = "wordless"
             assert [await cached("word " * 200) for _ in range(3)] == [0, 240, 240]
 
-        log = run(test, said, master=master.addresses[1])
-    assert log.count("the master knows no model 'my-lora'") == 1
+        assert not run(test, said, prepare=beside(None, None), master=master.addresses[1])
 
 
 def test_a_master_knows_what_no_request_has_told(tmp_path: Path, master: MasterProcess) -> None:
-    """Blocks that others have put, beside one engine; then they are gone; then the master is."""
+    """Blocks that others have put, beside one engine; then the master is gone."""
     said: list[str] = []
     with (
-        NodeProcess(tmp_path, listen=[f"{HOSTS[0]}:0"], master=master.address),
-        NodeProcess(tmp_path, listen=[f"{HOSTS[1]}:0"], master=master.address) as second,
+        NodeProcess(tmp_path, master=master.address) as first,
+        NodeProcess(tmp_path, master=master.address) as second,
         kvstore.connect(second.address, SPEC, timeout_s=10) as store,
         kvstore.connect(master.address, SPEC, timeout_s=10) as cluster,
     ):
         put_prompt(store, cluster)
 
         async def test(client: ClientSession, url: str, _: list[FakeEngine], __: Proxy) -> None:
-            for _ in range(3):
-                assert "data: b" in (await ask(client, url, PROMPT))[1]
-            assert all("640 tokens, 640 cached" in line for line in said)
-            store.clear()
-            for _ in range(100):  # until the node has reported it
-                await ask(client, url, PROMPT)
-                if "640 tokens, 0 cached" in said[-1]:
-                    break
-                await asyncio.sleep(0.05)
-            assert "640 tokens, 0 cached" in said[-1]
+            assert "data: b" in (await ask(client, url, PROMPT))[1]
+            assert cached_in(said[-1]) == 640
             master.kill()
-            for _ in range(2):  # the second finds what the first has left
-                assert (await ask(client, url, PROMPT))[0] == 200
-            assert "640 tokens, 640 cached" in said[-1]
+            assert "data: b" in (await ask(client, url, PROMPT))[1]
+            assert cached_in(said[-1]) == 640
 
-        log = run(test, said, master=master.addresses[1])
+        log = run(test, said, prepare=beside(first, second), master=master.addresses[1])
         assert log.count("the master does not answer") == 1
+
+
+def test_the_primary_group_is_matched_in_its_own_blocks(
+    tmp_path: Path, master: MasterProcess
+) -> None:
+    window = kvstore.KVGroup("window", window_tokens=32, block_bytes=64)
+    full = kvstore.KVGroup(block_tokens=64, block_bytes=64)
+    spec = kvstore.GroupSpec("m", groups=[window, full], world_size=2)
+    said: list[str] = []
+    with (
+        NodeProcess(tmp_path, master=master.address) as node,
+        kvstore.connect(master.address, spec, timeout_s=10) as store,
+    ):
+        cache = store.register_groups({1: [np.ones((4, 64), np.uint8)]})
+        cache.save(store.keys(PROMPT), [kvstore.Span(1, 0, [0, 1, 2])], tag=0)
+        cache.fence()
+        assert not cache.drain().failed_saves
+
+        async def test(client: ClientSession, url: str, _: list[FakeEngine], __: Proxy) -> None:
+            await ask(client, url, PROMPT)
+            assert cached_in(said[-1]) == 192
+
+        prepare = beside(node, spec=spec, groups="1:64:2 0:16:2")
+        run(test, said, count=1, prepare=prepare, master=master.addresses[1])
+
+
+def test_engines_that_say_nothing_are_routed_as_without_a_master(
+    tmp_path: Path, master: MasterProcess
+) -> None:
+    async def test(client: ClientSession, url: str, _: list[FakeEngine], __: Proxy) -> None:
+        for chat in range(3):
+            turns = [(await ask(client, url, [chat] * 800 * turn))[1] for turn in (1, 2, 3)]
+            assert len(set(turns)) == 1
+
+    with NodeProcess(tmp_path, master=master.address):
+        until(lambda: len(_core.nodes_at(master.address, b"", 10**10)[0]) == 1)
+        log = run(test, master=master.addresses[1])
+    assert log.count("no engine names a namespace") == 1
+
+
+def test_kv_goes_to_the_decode_node_and_a_stored_prompt_skips_prefill(
+    tmp_path: Path, master: MasterProcess
+) -> None:
+    with (
+        NodeProcess(tmp_path, master=master.address) as node,
+        kvstore.connect(node.address, SPEC, timeout_s=10) as store,
+        kvstore.connect(master.address, SPEC, timeout_s=10) as cluster,
+    ):
+        put_prompt(store, cluster)
+
+        async def test(
+            client: ClientSession, url: str, engines: list[FakeEngine], _: Proxy
+        ) -> None:
+            assert (await ask(client, url, PROMPT))[0] == 200
+            assert not engines[0].seen
+            assert (await ask(client, url, [1] * 640))[0] == 200
+            assert engines[0].seen[0][1]["kv_transfer_params"]["kvstore_node"] == node.address
+
+        run(test, roles="pd", prepare=beside(None, None), master=master.addresses[1])
 
 
 def test_the_masters_own_port_is_not_the_one_for_grpc(master: MasterProcess) -> None:

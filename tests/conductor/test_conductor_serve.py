@@ -12,9 +12,9 @@ from aiohttp import ClientError, ClientSession
 from fake_engine import HOSTS, PROMPT, FakeEngine, ask, figures_of, run, start
 
 import kvstore
-from kvstore.conductor import endpoint, holders, serve
-from kvstore.conductor import engines as engines_module
+from kvstore.conductor import endpoint, fleet, health, prompts, serve
 from kvstore.conductor.admission import Objectives
+from kvstore.conductor.cost import A800_LLAMA_70B_SERVED as COST
 from kvstore.conductor.options import ServeOptions
 from kvstore.conductor.serve import Proxy
 
@@ -30,7 +30,7 @@ def test_the_same_beginning_goes_to_the_same_engine() -> None:
         words = " ".join(["word"] * 100)
         assert (await ask(client, url, words))[0] == 200
         async with client.get(f"{url}/v1/models") as answer:
-            assert (await answer.json())["data"] == ["a"]
+            assert (await answer.json())["data"] == [{"id": "m", "parent": None}]
 
     run(test, said)
     assert "690 tokens, 640 cached" in said[1]
@@ -62,7 +62,7 @@ def test_many_prompts_spread_and_none_waits_for_another(router: str, stream: boo
 def test_no_request_is_lost_before_its_first_token(
     monkeypatch: pytest.MonkeyPatch, broken: str, router: str
 ) -> None:
-    monkeypatch.setattr(serve, "WATCH_S", 0.1)
+    monkeypatch.setattr(fleet, "WATCH_S", 0.1)
     monkeypatch.setattr(endpoint, "SILENCE_S", 0.3)
 
     async def test(client: ClientSession, url: str, engines: list[FakeEngine], p: Proxy) -> None:
@@ -129,7 +129,7 @@ def test_engines_that_refuse_everything_hide_no_healthy_one(
     monkeypatch: pytest.MonkeyPatch, broken: str, path: str
 ) -> None:
     """They say that they are well. One request is lost: it may be its own fault."""
-    monkeypatch.setattr(engines_module, "DOWN_S", 3600.0)
+    monkeypatch.setattr(health, "DOWN_S", 3600.0)
 
     async def test(client: ClientSession, url: str, engines: list[FakeEngine], p: Proxy) -> None:
         engines[0].broken = engines[1].broken = broken
@@ -152,15 +152,15 @@ def test_engines_that_a_request_never_reached_do_not_count(monkeypatch: pytest.M
     monkeypatch.setattr(endpoint.Endpoint, "look", unseen)  # that they are away
 
     async def test(client: ClientSession, url: str, _: list[FakeEngine], p: Proxy) -> None:
-        assert await ask(client, url, PROMPT) == (200, "data: a\n\n" * 3)
+        assert await ask(client, url, PROMPT, model="") == (200, "data: a\n\n" * 3)
         assert figures_of(p)["retried_total"] == 3
 
     run(test, count=1, dead=3, router="load_balancing")
 
 
 def test_engines_that_go_and_come_are_named_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(serve, "WATCH_S", 0.01)
-    monkeypatch.setattr(engines_module, "DOWN_S", 0.0)
+    monkeypatch.setattr(fleet, "WATCH_S", 0.01)
+    monkeypatch.setattr(health, "DOWN_S", 0.0)
 
     async def test(client: ClientSession, url: str, engines: list[FakeEngine], p: Proxy) -> None:
         async def until(up: int) -> None:
@@ -235,10 +235,6 @@ def test_an_engine_that_cannot_be_looked_at_is_named_and_left_out(
     assert "UnicodeError('label empty')" in run(test)
 
 
-def test_a_name_that_is_none_stands_for_itself() -> None:
-    assert asyncio.run(holders._resolve("a..b")) == {"a..b"}
-
-
 @pytest.mark.parametrize("status", [404, 501])
 def test_what_engines_turn_down_is_neither_counted_nor_their_fault(status: int) -> None:
     async def test(client: ClientSession, url: str, engines: list[FakeEngine], p: Proxy) -> None:
@@ -292,7 +288,7 @@ def test_who_takes_nothing_of_an_answer_is_let_go(monkeypatch: pytest.MonkeyPatc
 
 
 def test_long_requests_are_not_tokenised(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(serve, "PROMPT_BYTES_MAX", 1000)
+    monkeypatch.setattr(prompts, "PROMPT_BYTES_MAX", 1000)
     monkeypatch.setattr(serve, "BODY_BYTES_MAX", 10_000)
     said: list[str] = []
 
@@ -346,7 +342,7 @@ def test_who_would_wait_too_long_is_refused_with_a_hint() -> None:
         async with client.post(f"{url}/v1/completions", data=b"{") as answer:
             assert answer.status == 400
 
-    run(test, admission="early", objectives=Objectives(ttft_s=5.0))
+    run(test, admission="early", cost=COST, objectives=Objectives(ttft_s=5.0))
 
 
 @pytest.mark.parametrize(
@@ -365,7 +361,7 @@ def test_what_no_engine_can_meet_is_refused_for_good(objectives: Objectives, rea
             assert "Retry-After" not in answer.headers
             assert reason in (await answer.json())["error"]["message"]
 
-    log = run(test, admission="early", objectives=objectives)
+    log = run(test, admission="early", cost=COST, objectives=objectives)
     assert log.count("each request will be refused") == (objectives.tbt_s < 0.01)
 
 

@@ -12,14 +12,14 @@ import pytest
 from aiohttp import ClientError, ClientSession
 from fake_engine import HOSTS, PROMPT, FakeEngine, ask, figures_of, run
 
-from kvstore.conductor import endpoint, serve
+from kvstore.conductor import endpoint, fleet
 from kvstore.conductor.cost import A800_LLAMA_70B
 from kvstore.conductor.serve import Proxy
 
 
 def test_an_engine_that_freezes_holds_nobody(monkeypatch: pytest.MonkeyPatch) -> None:
     """Neither who has a part of his answer, nor who asks for something else."""
-    monkeypatch.setattr(serve, "WATCH_S", 0.1)
+    monkeypatch.setattr(fleet, "WATCH_S", 0.1)
     monkeypatch.setattr(endpoint, "SILENCE_S", 0.3)
 
     async def test(client: ClientSession, url: str, engines: list[FakeEngine], _: Proxy) -> None:
@@ -40,7 +40,7 @@ def test_an_engine_that_does_not_tokenise_in_time_gets_no_request(
     tokenize = endpoint.Endpoint.tokenize
     tried: list[str] = []  # counted here: the limit may pass before the engine hears of it
 
-    async def impatient(self: endpoint.Endpoint, asked: Any, _: float) -> list[int] | None:
+    async def impatient(self: endpoint.Endpoint, asked: Any, *_: Any) -> list[int] | None:
         tried.append(self._url)
         return await tokenize(self, asked, 0.01 if HOSTS[0] in self._url else 3600.0)
 
@@ -123,13 +123,13 @@ def test_an_engine_that_gives_no_token_is_named_once_and_left_out() -> None:
 def test_an_engine_that_takes_its_time_is_avoided_before_it_counts_as_away(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(serve, "WATCH_S", 0.01)
-    monkeypatch.setattr(serve, "TOKENIZE_S", 0.01)
+    monkeypatch.setattr(fleet, "WATCH_S", 0.01)
+    monkeypatch.setattr(fleet, "TOKENIZE_S", 0.01)
     monkeypatch.setattr(endpoint, "SILENCE_S", 3600.0)
 
     async def test(_: ClientSession, __: str, engines: list[FakeEngine], p: Proxy) -> None:
         engines[0].broken = "hangs"
-        while p._engines.present(0.0) != [1]:
+        while p.fleet.present(p.fleet.engines) != p.fleet.engines[1:]:
             await asyncio.sleep(0.001)
         assert figures_of(p)["up@0"] == 1
 

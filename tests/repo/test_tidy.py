@@ -34,7 +34,7 @@ PYTHON_FLOORS = [
     ["keys"],
     ["groups"],
     ["arguments"],
-    ["hit", "transfer", "journal"],
+    ["hit", "transfer", "journal", "layers"],
     ["paged", "local"],
     ["group_match", "remote"],
     ["group_cache"],
@@ -66,9 +66,9 @@ VENDOR_HEADERS = {
 
 # Which modules of ours import what is neither Python's nor ours.
 VENDOR_MODULES = {
-    "numpy": r"types|keys|arguments|store|hit|transfer|paged|group\w*|"
+    "numpy": r"types|keys|arguments|store|hit|transfer|layers|paged|group\w*|"
     r"(conductor|replay|integrations)\.\w+|sim\.live_engine",
-    "aiohttp": r"conductor\.(serve|endpoint|process)",
+    "aiohttp": r"conductor\.(serve|endpoint|process|fleet|relay|prompts|dispatch)",
     "xxhash": r"keys|journal",
     "lmdb": r"journal",
     "torch": r"integrations\.\w+",
@@ -76,7 +76,7 @@ VENDOR_MODULES = {
     "huggingface_hub": r"integrations\.vllm\w*",
     "modelscope": r"integrations\.vllm\w*",
     "typer": r"cli\.\w+",
-    "prometheus_client": r"metrics",
+    "prometheus_client": r"metrics|conductor\.(figures|told)",
     "rich": r"cli\.\w+",
     "tomli": r"text|cli\.node|sim\.experiments",  # what Python 3.10 has for tomllib
     "tomllib": r"text|cli\.node|sim\.experiments",

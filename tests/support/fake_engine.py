@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import io
+import time
 from collections.abc import Awaitable, Callable
 from typing import Any
 
@@ -28,16 +29,51 @@ class FakeEngine:
         self.gate = asyncio.Event()  # answers come through it
         self.gate.set()
         self.eager = False  # the first token does not wait for it
-        self.app = web.Application()
-        for path in ("completions", "embeddings"):
+        self.models: dict[str, str | None] = {"m": None}  # and whose adapter each is
+        self.metrics = ""  # its page
+        self.key = ""  # that it wants for all but its health and its metrics
+        self.seen: list[tuple[web.Request, Any]] = []  # requests with their bodies
+        self.tokenized: list[Any] = []
+        self.responses: list[str] = []  # that it holds
+        self.app = web.Application(middlewares=[self._let_in])
+        for path in ("completions", "embeddings", "chat/completions", "messages"):
             self.app.router.add_post(f"/v1/{path}", self._complete)
+        self.app.router.add_post("/v1/responses", self._respond)
+        self.app.router.add_get("/v1/responses/{id}", self._respond)
+        self.app.router.add_post("/v1/load_lora_adapter", self._load_adapter)
+        self.app.router.add_get("/metrics", self._metrics)
         self.app.router.add_post("/tokenize", self._tokenize)
         self.app.router.add_get("/v1/models", self._models)
         self.app.router.add_get("/health", self._health)
 
+    @web.middleware
+    async def _let_in(self, request: web.Request, handler: Any) -> Any:
+        wrong = self.key and request.headers.get("Authorization") != f"Bearer {self.key}"
+        if wrong and request.path not in ("/health", "/metrics"):
+            return web.Response(status=401)
+        return await handler(request)
+
+    async def _metrics(self, _: web.Request) -> web.Response:
+        return web.Response(text=self.metrics)
+
+    async def _load_adapter(self, request: web.Request) -> web.Response:
+        if self.broken:
+            return web.Response(status=400, text="no room")
+        self.models[(await request.json())["lora_name"]] = "m"
+        return web.Response(text="loaded")
+
+    async def _respond(self, request: web.Request) -> web.Response:
+        name = request.match_info.get("id") or (await request.json()).get("previous_response_id")
+        if name and name not in self.responses:
+            return web.Response(status=404)
+        if request.method == "POST":
+            self.responses.append(name := f"resp_{self.name}{len(self.responses)}")
+        return web.json_response({"id": name})
+
     async def _complete(self, request: web.Request) -> web.StreamResponse:
         self.asked += 1
         body = await request.json()
+        self.seen.append((request, body))
         if self.broken == "refuses":
             return web.Response(status=500, text="too much")
         if self.broken in ("404", "501"):
@@ -65,7 +101,12 @@ class FakeEngine:
         if self.broken == "hangs":
             await asyncio.sleep(3600)
         self.served += 1
-        answer = web.StreamResponse(headers={"Content-Type": "text/event-stream"})
+        if body.get("kv_transfer_params", {}).get("do_remote_decode"):
+            await self.gate.wait()
+            params = {"do_remote_prefill": True, "remote_engine_id": self.name}
+            return web.json_response({"kv_transfer_params": params})
+        own = [("Set-Cookie", "a=1"), ("Set-Cookie", "b=2"), ("X-Ratelimit-Remaining", "7")]
+        answer = web.StreamResponse(headers=[("Content-Type", "text/event-stream"), *own])
         if body.get("stream"):
             await answer.prepare(request)
         if self.eager:
@@ -89,7 +130,8 @@ class FakeEngine:
             return web.Response(status=404)
         if self.broken == "hangs":
             await asyncio.sleep(3600)
-        words = (await request.json())["prompt"].split()
+        self.tokenized.append(body := await request.json())
+        words = (body.get("prompt") or " ".join(m["content"] for m in body["messages"])).split()
         if self.broken == "cuts":
             assert request.transport is not None
             request.transport.close()
@@ -101,7 +143,7 @@ class FakeEngine:
 
     async def _models(self, _: web.Request) -> web.Response:
         await asyncio.sleep(3600 if self.broken == "hangs" else 0)
-        return web.json_response({"data": [self.name]})
+        return web.json_response({"data": [{"id": n, "parent": p} for n, p in self.models.items()]})
 
 
 async def start(app: web.Application, host: str = "127.0.0.1") -> tuple[web.AppRunner, str]:
@@ -123,19 +165,32 @@ Test = Callable[[ClientSession, str, list[FakeEngine], Proxy], Awaitable[None]]
 
 
 def run(
-    test: Test, said: list[str] | None = None, *, count: int = 2, dead: int = 0, **options: Any
+    test: Test,
+    said: list[str] | None = None,
+    *,
+    count: int = 2,
+    dead: int = 0,
+    roles: str = "",
+    prepare: Callable[[list[FakeEngine]], None] = lambda _: None,
+    **options: Any,
 ) -> str:
     """With a proxy before so many engines, each on a host of its own, after `dead` ones that cannot
-    be reached. Its log."""
+    be reached. `roles`: a letter for each, p for prefill and d for decode. `prepare` is called
+    before the proxy starts. Its log."""
     log = io.StringIO()
 
     async def scene() -> None:
-        engines = [FakeEngine(name) for name in "abc"[:count]]
+        engines = [FakeEngine(name) for name in "abc"[: len(roles) or count]]
+        prepare(engines)
         started = [await start(engine.app, HOSTS[i]) for i, engine in enumerate(engines)]
         explain = None if said is None else said.append
         urls = (*(f"http://127.0.0.1:{port + 1}" for port in range(dead)), *(u for _, u in started))
+        named = {"engines": urls}
+        if roles:
+            by_role = list(zip(roles, urls, strict=True))
+            named = {n: tuple(u for r, u in by_role if r == n[0]) for n in ("prefill", "decode")}
         proxy = Proxy(
-            ServeOptions(engines=urls, explain=explain, **options), Log(log, "text", "conductor")
+            ServeOptions(**named, explain=explain, **options), Log(log, "text", "conductor")
         )
         started.append(await start(proxy.app))
         try:
@@ -149,12 +204,21 @@ def run(
     return log.getvalue()
 
 
+async def soon(condition: Callable[[], Any]) -> None:
+    deadline = time.monotonic() + 30
+    while not condition():
+        assert time.monotonic() < deadline, "waited in vain"
+        await asyncio.sleep(0.005)
+
+
 def figures_of(proxy: Proxy) -> dict[str, float]:
     """Those of engines as up@0, running@0, ... by their places."""
-    urls = [*proxy._options.engines]
+    urls = [engine.url for engine in proxy.fleet.engines]
     return {
         sample.name.removeprefix("kvstore_conductor_").removeprefix("engine_")
-        + (f"@{urls.index(sample.labels['engine'])}" if sample.labels else ""): sample.value
+        + (
+            f"@{urls.index(sample.labels['engine'])}" if "engine" in sample.labels else ""
+        ): sample.value
         for family in proxy.figures()
         for sample in family.samples
     }

@@ -1,0 +1,106 @@
+"""The JSON of requests and answers, in the dialects that engines speak. Pure values."""
+
+from __future__ import annotations
+
+import json
+import re
+from typing import Any, Final
+
+RESPONSES: Final = "/v1/responses"
+MESSAGES: Final = "/v1/messages"
+GENERATING: Final = ("/v1/completions", "/v1/chat/completions", RESPONSES, MESSAGES)
+TOKENIZED: Final = (  # what an answer of /tokenize depends on
+    *("model", "prompt", "messages", "tools", "chat_template", "chat_template_kwargs"),
+    *("add_generation_prompt", "continue_final_message", "add_special_tokens"),
+    "mm_processor_kwargs",
+)
+TEMPLATED: Final = ("documents", "reasoning_effort")  # vLLM gives them to the chat template
+_GENERATED: Final = re.compile(rb'"(?:completion|output)_tokens":\s*(\d{1,9})')
+_RESPONSE: Final = re.compile(rb'"id":\s*"([\w-]{1,200})"')
+Body = dict[str, Any]
+
+
+def to_tokenize(path: str, body: Body) -> Body:
+    """The request to /tokenize for the prompt; of several prompts, for the first."""
+    if path in (RESPONSES, MESSAGES):
+        return {"model": body.get("model"), "messages": _as_chat(path, body)}
+    asked: Body = {name: body[name] for name in TOKENIZED if name in body}
+    prompt = body.get("prompt")
+    if isinstance(prompt, list) and prompt and isinstance(prompt[0], list | str):
+        asked["prompt"] = prompt[0]
+    more = {name: body[name] for name in TEMPLATED if body.get(name) is not None}
+    given = body.get("chat_template_kwargs") or {}
+    if more and isinstance(given, dict):
+        if "reasoning_effort" in more and "enable_thinking" not in given:
+            more["enable_thinking"] = more["reasoning_effort"] != "none"
+        asked["chat_template_kwargs"] = given | more
+    return asked
+
+
+def _as_chat(path: str, body: Body) -> list[Body]:
+    """What is no text stands as its JSON, so that equal conversations still begin alike."""
+    system = body.get("instructions" if path == RESPONSES else "system")
+    turns = body.get("input" if path == RESPONSES else "messages")
+    chat: list[Body] = [{"role": "system", "content": _text(system)}] if system else []
+    for turn in turns if isinstance(turns, list) else [turns]:
+        spoken = turn if isinstance(turn, dict) and "role" in turn else {"content": turn}
+        chat.append({"role": spoken.get("role", "user"), "content": _text(spoken.get("content"))})
+    return chat
+
+
+def _text(content: Any) -> str:
+    if isinstance(content, list):
+        return "\n".join(map(_text, content))
+    if isinstance(content, dict) and isinstance(content.get("text"), str):
+        content = content["text"]
+    return content if isinstance(content, str) else json.dumps(content)
+
+
+def can_split(body: Body) -> bool:
+    """Whether one engine can compute the prompt for another: it is one prompt, nothing is asked
+    about its tokens, and nobody else directs its KV."""
+    prompt = body.get("prompt")
+    several = isinstance(prompt, list) and len(prompt) > 1 and isinstance(prompt[0], list | str)
+    own = ("kv_transfer_params", "echo", "background", "previous_response_id", "use_beam_search")
+    return not (several or any(map(body.get, own)) or body.get("prompt_logprobs") is not None)
+
+
+def for_prefill(path: str, body: Body, node: str) -> bytes:
+    """The request for one token, by vLLM's convention. `node`: where its KV should go."""
+    dropped = ("stream_options", "min_tokens", "max_completion_tokens", "n", "best_of")
+    asked = {name: value for name, value in body.items() if name not in dropped}
+    asked |= {"max_output_tokens": 1, "store": False} if path == RESPONSES else {"max_tokens": 1}
+    params = {"do_remote_decode": True, "do_remote_prefill": False}
+    where = {"kvstore_node": node} if node else {}
+    return json.dumps(asked | {"stream": False, "kv_transfer_params": params | where}).encode()
+
+
+def announced(answer: bytes) -> Body | None:
+    """The `kv_transfer_params` of a prefill engine's answer."""
+    try:
+        params = json.loads(answer)["kv_transfer_params"]
+    except (ValueError, KeyError, TypeError):
+        return None
+    return params if isinstance(params, dict) else None
+
+
+def for_decode(text: bytes, params: Body) -> bytes:
+    """The client's request, with what the prefill engine has announced."""
+    return json.dumps(json.loads(text) | {"kv_transfer_params": params}).encode()
+
+
+def only_greets(path: str, piece: bytes) -> bool:
+    """A stream of /v1/responses has events before its first token is computed."""
+    return path == RESPONSES and b".delta" not in piece
+
+
+def generated_tokens(end: bytes) -> int | None:
+    """By the usage at the end of an answer."""
+    found = _GENERATED.findall(end)
+    return int(found[-1]) if found else None
+
+
+def response_id(beginning: bytes) -> str | None:
+    """Of an answer of /v1/responses, streamed or not."""
+    found = _RESPONSE.search(beginning)
+    return found[1].decode() if found else None

@@ -1,0 +1,84 @@
+"""Which engines there are now: those of the command line and of a file, with DNS names resolved.
+
+A line of the file is `URL`, `prefill URL` or `decode URL`; `#` begins a comment. In
+`dns+http://NAME:PORT` each address of NAME is an engine, as with a headless service of Kubernetes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from pathlib import Path
+from urllib.parse import urlsplit
+
+from kvstore.conductor.options import DNS, ROLES, ServeOptions, check_engines
+from kvstore.errors import InvalidArgument
+from kvstore.log import Log
+from kvstore.text import read_text
+
+
+class Discovery:
+    """A file or a name that cannot be read keeps the engines that it had, and the log says so once.
+    Raises InvalidArgument if the file is of no use at the start."""
+
+    def __init__(self, options: ServeOptions, log: Log) -> None:
+        self._options, self._log = options, log
+        self._named = self._read()
+        self._resolved: dict[str, list[str]] = {}
+        self._troubles: dict[str, str] = {}  # by their source
+
+    async def engines(self) -> dict[str, str]:
+        """Their roles by their URLs."""
+        if self._options.engines_file is not None:
+            try:
+                self._named = await asyncio.to_thread(self._read)
+                self._tell("file", "")
+            except InvalidArgument as error:
+                self._tell("file", str(error))
+        names = [url for _, url in self._named if url.startswith(DNS)]
+        found = await asyncio.gather(*map(self._resolve, names))
+        self._resolved = dict(zip(names, found, strict=True))
+        return {url: role for role, name in self._named for url in self._resolved.get(name, [name])}
+
+    def _read(self) -> list[tuple[str, str]]:
+        named = self._options.named
+        if self._options.engines_file is not None:
+            named += _listed(self._options.engines_file)
+        check_engines(named)
+        return named
+
+    async def _resolve(self, name: str) -> list[str]:
+        parts = urlsplit(name.removeprefix(DNS))
+        try:
+            found = await asyncio.get_running_loop().getaddrinfo(
+                parts.hostname, None, type=socket.SOCK_STREAM
+            )
+        except socket.gaierror as error:
+            self._tell(name, f"{parts.hostname}: {error.strerror}")
+            return self._resolved.get(name, [])
+        self._tell(name, "")
+        # A host with addresses of both kinds is one engine.
+        four = [str(each[4][0]) for each in found if each[0] == socket.AF_INET]
+        hosts = sorted(set(four or (f"[{each[4][0]}]" for each in found)))
+        port = f":{parts.port}" if parts.port else ""
+        return [parts._replace(netloc=host + port).geturl() for host in hosts]
+
+    def _tell(self, source: str, trouble: str) -> None:
+        if trouble and trouble != self._troubles.get(source):
+            self._log.write("warning", "the engines stay as they were", {"reason": trouble})
+        self._troubles[source] = trouble
+
+
+def _listed(file: Path) -> list[tuple[str, str]]:
+    named = []
+    for number, line in enumerate(read_text(file).splitlines(), 1):
+        match line.partition("#")[0].split():
+            case []:
+                pass
+            case [url]:
+                named.append((ROLES[0], url))
+            case [role, url] if role.lower() in ROLES:
+                named.append((role.lower(), url))
+            case _:
+                raise InvalidArgument(f"{file}, line {number}: use URL, prefill URL or decode URL")
+    return named

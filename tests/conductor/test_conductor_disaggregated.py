@@ -1,0 +1,124 @@
+"""The proxy before engines for prefill and engines for decode."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import replace
+from typing import Any
+
+import pytest
+from aiohttp import ClientSession
+from fake_engine import PROMPT, FakeEngine, ask, figures_of, run, soon
+
+from kvstore.conductor.admission import Objectives
+from kvstore.conductor.learn import UNKNOWN
+from kvstore.conductor.serve import Proxy
+
+
+def test_one_engine_computes_and_another_streams() -> None:
+    async def test(client: ClientSession, url: str, engines: list[FakeEngine], p: Proxy) -> None:
+        own = {"stream": True, "max_tokens": 5, "min_tokens": 2, "n": 2, "stream_options": {}}
+        assert await ask(client, url, PROMPT, **own) == (200, "data: b\n\n" * 5)
+        (_, first), (_, second) = engines[0].seen + engines[1].seen
+        sent = {"model": "m", "prompt": PROMPT}
+        params = {"do_remote_decode": True, "do_remote_prefill": False}
+        assert first == sent | {"max_tokens": 1, "stream": False, "kv_transfer_params": params}
+        params = {"do_remote_prefill": True, "remote_engine_id": "a"}
+        assert second == sent | own | {"kv_transfer_params": params}
+        assert figures_of(p)["disaggregated_total"] == 1
+
+    assert not run(test, roles="pd")
+
+
+@pytest.mark.parametrize(
+    ("prompt", "more"),
+    [
+        ([1] * 255, {}),
+        ([*PROMPT, *[1] * 200], {}),
+        ([[1] * 640, [2] * 640], {}),
+        ([1] * 640, {"prompt_logprobs": 0}),
+        ([1] * 640, {"kv_transfer_params": {"of": "another router"}}),
+    ],
+    ids=["short", "cached", "several", "logprobs", "directed"],
+)
+def test_what_skips_the_prefill_engines(prompt: Any, more: dict[str, Any]) -> None:
+    async def test(client: ClientSession, url: str, engines: list[FakeEngine], _: Proxy) -> None:
+        await ask(client, url, PROMPT)
+        assert (await ask(client, url, prompt, **more))[0] == 200
+        assert [len(engine.seen) for engine in engines] == [1, 2]
+        assert engines[1].seen[1][1] == {"model": "m", "prompt": prompt, **more}
+
+    run(test, roles="pd")
+
+
+@pytest.mark.parametrize("broken", ["cuts", "refuses"])
+@pytest.mark.parametrize(
+    ("roles", "lost", "prefills", "answers"),
+    [("ppd", 0, "b", "c"), ("pd", 0, "", "b"), ("pdd", 1, "a", "c"), ("pd", 1, "a", "a")],
+)
+def test_a_request_goes_on_where_an_engine_is_left(
+    broken: str, roles: str, lost: int, prefills: str, answers: str
+) -> None:
+    async def test(client: ClientSession, url: str, engines: list[FakeEngine], p: Proxy) -> None:
+        engines[lost].broken = broken
+        assert await ask(client, url, PROMPT, stream=True) == (200, f"data: {answers}\n\n" * 3)
+        last = engines["abc".index(answers)].seen[-1][1]
+        assert last.get("kv_transfer_params", {}).get("remote_engine_id", "") == prefills
+        figures = figures_of(p)
+        assert figures["disaggregated_total"] == len(prefills)  # no prompt is computed twice
+        assert (figures["retried_total"], figures["wasted_tokens_total"]) == (1, 0)
+        conductor = p.fleet._conductor
+        await soon(lambda: not any(conductor._coming + conductor._decoding + conductor._contexts))
+
+    run(test, roles=roles)
+
+
+def test_what_the_prefill_engine_turns_down_is_the_decode_engines_to_judge() -> None:
+    async def test(client: ClientSession, url: str, engines: list[FakeEngine], _: Proxy) -> None:
+        engines[0].broken = "404"
+        assert (await ask(client, url, PROMPT))[0] == 200
+        assert "kv_transfer_params" not in engines[1].seen[0][1]
+
+    run(test, roles="pd")
+
+
+@pytest.mark.parametrize(
+    ("admission", "statuses", "wasted"),
+    [
+        ("none", [200] * 4, 0),
+        ("baseline", [200, 200, 429, 429], 2 * 640),
+        ("early", [200] * 4, 0),  # nothing decodes yet when they come
+        ("predictive", [200, 200, 429, 429], 0),
+    ],
+)
+def test_a_burst_that_decode_cannot_take(admission: str, statuses: list[int], wasted: int) -> None:
+    """Two requests decode within the objective. All four come while prefill is held up."""
+    cost = replace(UNKNOWN, step_s=0.0, step_request_s=0.04)
+
+    async def test(client: ClientSession, url: str, engines: list[FakeEngine], p: Proxy) -> None:
+        for engine in engines:
+            engine.gate.clear()
+        asked = []
+        for number in range(4):
+            asked.append(asyncio.create_task(ask(client, url, [number] * 640, stream=True)))
+            await soon(lambda: engines[0].served + figures_of(p)["refused_total"] == len(asked))
+        engines[0].gate.set()
+        await soon(lambda: engines[1].served + figures_of(p)["refused_total"] == 4)
+        engines[1].gate.set()
+        assert sorted(status for status, _ in await asyncio.gather(*asked)) == statuses
+        assert figures_of(p)["wasted_tokens_total"] == wasted
+
+    objectives = None if admission == "none" else Objectives(ttft_s=1000, tbt_s=0.1)
+    cost = replace(cost, prefill_token_s=0.05)
+    run(test, roles="pd", admission=admission, cost=cost, objectives=objectives)
+
+
+def test_nothing_is_refused_by_a_guess() -> None:
+    async def test(client: ClientSession, url: str, engines: list[FakeEngine], _: Proxy) -> None:
+        engines[0].gate.clear()
+        asked = [asyncio.create_task(ask(client, url, [n] * 50_000)) for n in range(4)]
+        await soon(lambda: engines[0].served == 4)
+        engines[0].gate.set()
+        assert [status for status, _ in await asyncio.gather(*asked)] == [200] * 4
+
+    run(test, roles="pd", admission="early", objectives=Objectives(ttft_s=0.5, tbt_s=0.001))
