@@ -54,6 +54,7 @@ from kvstore.group_match import GroupMatch, PendingMatch
 from kvstore.groups import GroupSpec, KVGroup, Span
 from kvstore.hit import Hit, Match, Writing
 from kvstore.keys import Keys
+from kvstore.layers import LayerLoad, LayerSave
 from kvstore.paged import Drained, PagedCache
 from kvstore.spec import BlockSpec
 from kvstore.store import Store, connect, open  # noqa: A004 - `kvstore.open` is the name
@@ -83,6 +84,8 @@ __all__ = [
     "KVGroup",
     "Keys",
     "KvstoreError",
+    "LayerLoad",
+    "LayerSave",
     "LeaseRevoked",
     "Listed",
     "Match",

@@ -8,6 +8,7 @@ next belong to another. Threads: any.
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Hashable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
@@ -20,12 +21,13 @@ from kvstore.arguments import resolve_keys
 from kvstore.errors import InvalidArgument
 from kvstore.groups import GroupKeys, KVGroup, Span
 from kvstore.keys import Keys
+from kvstore.layers import Band, LayerLoad, LayerSave, bands_of
 from kvstore.paged import PageTransfers, describe_pages, layer_views, page_numbers
 from kvstore.spec import check_int
 from kvstore.transfer import Transfers
 
 Numbers = npt.NDArray[np.int64]
-_Put = tuple[Numbers, _core.Buffers, npt.NDArray[np.uint8]]  # pages, their memory, and the chain
+_Put = tuple[int, Numbers, npt.NDArray[np.uint8]]  # a group, its pages, and the chain
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,12 +42,16 @@ class _Share:
 class _GroupPages:
     """One group's memory on this rank, and where each writer's shards go in it."""
 
-    def __init__(self, group: KVGroup, layers: Any, rank: int, size: int) -> None:
-        self._group, self._rank, self._size = group, rank, size
+    def __init__(self, group: KVGroup, layers: Any, rank: int, size: int, part_bytes: int) -> None:
+        self._group, self._rank, self._size, self._part_bytes = group, rank, size, part_bytes
         self._form = group.block_spec(size)
         self._views = layer_views(self._form, layers)
         self.pages = describe_pages(self._form, self._views)
         self._shares = {size: [_Share(rank, self.pages, None)]}
+
+    @functools.cached_property
+    def bands(self) -> list[Band]:
+        return bands_of(self._form, self._views, self._part_bytes)
 
     def shares(self, writers: int) -> list[_Share]:
         """The shards of a writer of that many ranks that contain this rank's heads."""
@@ -105,20 +111,55 @@ class GroupCache(PageTransfers):
         for number, views in layers.items():
             size = keys.own_size(self._checked(number))
             self._held[number] = _GroupPages(
-                keys.groups[number], views, keys.spec.rank % size, size
+                keys.groups[number], views, keys.spec.rank % size, size, keys.spec.parts.part_bytes
             )
 
     def save(
-        self, keys: Keys, spans: Sequence[Span], *, tag: Hashable, timeout: float | None = None
+        self,
+        keys: Keys,
+        spans: Sequence[Span],
+        *,
+        tag: Hashable,
+        timeout: float | None = None,
+        node: str = "",
     ) -> int:
         """Stores the spans' pages; `keys` is the request's chain from its first block on.
 
         A save marks as used only the blocks that a hit at its end needs. Rank 0 alone stores
         latent groups. Returns the number of blocks that this worker saves. Raises InvalidArgument
-        and BufferBusy as `PagedCache.save` does.
+        and BufferBusy as `PagedCache.save` does; `node` is as there.
         """
+        chain, version, _ = resolve_keys(self._keys.spec, keys)
+        puts = self._puts(chain, spans)
+        memory = [self._held[group].pages.buffers(numbers, False) for group, numbers, _ in puts]
+        for (_, numbers, row), buffers in zip(puts, memory, strict=True):
+            self._start_save(tag, numbers, buffers, (row, version, []), timeout, node)
+        if not puts:
+            self._nothing_to_move(tag, loads=False)
+        return sum(len(numbers) for _, numbers, _ in puts)
+
+    def save_layers(
+        self, keys: Keys, spans: Sequence[Span], *, tag: Hashable, timeout: float | None = None
+    ) -> list[tuple[int, LayerSave]]:
+        """Begins a `save` of pages that are still to be computed, as `PagedCache.save_layers` does.
+        Returns its parts, each with the number of its group, within which layers are counted.
+        """
+        chain, version, _ = resolve_keys(self._keys.spec, keys)
+        saves: list[tuple[int, LayerSave]] = []
+        try:
+            for group, numbers, row in self._puts(chain, spans):
+                bands, named = self._held[group].bands, (row, version, list[str | bytes]())
+                saves.append((group, self._start_layer_save(tag, numbers, bands, named, timeout)))
+        except BaseException:  # nobody would commit them
+            for _, save in saves:
+                save.abort()
+            raise
+        if not saves:
+            self._nothing_to_move(tag, loads=False)
+        return saves
+
+    def _puts(self, chain: npt.NDArray[np.uint8], spans: Sequence[Span]) -> list[_Put]:
         spec = self._keys.spec
-        chain, version, _ = resolve_keys(spec, keys)
         # What is put later is younger, so blocks that a window has passed are the first to go.
         passed: list[_Put] = []
         prefixes: list[_Put] = []
@@ -128,24 +169,16 @@ class GroupCache(PageTransfers):
             if spec.rank >= size:
                 continue
             (row,) = self._keys.of(chain, span.group, [spec.rank], size)
-            pages = self._held[span.group].pages
             # The same prompt again hits one block earlier, since its last token must be computed.
             back = 0 if group.kind == "state" else self._keys.unit
             start = int(group.first_needed(max(0, span.end * group.block_tokens - back)))
             if count := max(0, start - span.first):
                 # The head of a chain is its youngest block. In reverse, the farthest goes first.
                 old = numbers[:count][::-1]
-                passed.append(
-                    (old, pages.buffers(old, False), row[span.first : start][::-1].copy())
-                )
-            needed = (numbers[count:], pages.buffers(numbers[count:], False), row[start : span.end])
+                passed.append((span.group, old, row[span.first : start][::-1].copy()))
+            needed = (span.group, numbers[count:], row[start : span.end])
             (prefixes if group.whole_prefix else recent).append(needed)
-        puts = passed + prefixes + recent
-        for numbers, buffers, row in puts:
-            self._start_save(tag, numbers, buffers, (row, version, []), timeout)
-        if not puts:
-            self._nothing_to_move(tag, loads=False)
-        return sum(len(numbers) for numbers, _, _ in puts)
+        return passed + prefixes + recent
 
     def load(
         self, keys: Keys, spans: Sequence[Span], *, tag: Hashable, timeout: float | None = None
@@ -173,6 +206,27 @@ class GroupCache(PageTransfers):
         if not gets:
             self._nothing_to_move(tag, loads=True)
         return blocks
+
+    def load_layers(
+        self, keys: Keys, spans: Sequence[Span], *, tag: Hashable, timeout: float | None = None
+    ) -> list[tuple[int, LayerLoad]]:
+        """Begins a `load` as `PagedCache.load_layers` does. Returns its parts, each with the number
+        of its group. Raises InvalidArgument for blocks that another number of ranks has stored.
+        """
+        chain, _, _ = resolve_keys(self._keys.spec, keys)
+        gets = []
+        for span, numbers in self._own(spans, len(chain)):
+            size = self._keys.own_size(span.group)
+            if set(span.writers) - {size}:
+                raise InvalidArgument("blocks of another number of ranks come whole; use load()")
+            (row,) = self._keys.of(chain, span.group, [self._keys.spec.rank % size], size)
+            gets.append((span.group, numbers, row[span.first : span.end]))
+        if not gets:
+            self._nothing_to_move(tag, loads=True)
+        return [
+            (group, self._start_layer_load(tag, numbers, self._held[group].bands, row, timeout))
+            for group, numbers, row in gets
+        ]
 
     def _own(self, spans: Sequence[Span], chain_blocks: int) -> Iterator[tuple[Span, Numbers]]:
         """The spans of this worker's groups that have pages, checked against the chain."""

@@ -10,10 +10,12 @@ engines with other orders share their blocks. Threads: any.
 from __future__ import annotations
 
 import contextlib
+import functools
 import logging
 import threading
 import time
 from collections.abc import Hashable, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from typing import Any, overload
 
@@ -23,7 +25,8 @@ import numpy.typing as npt
 from kvstore import _core
 from kvstore.arguments import KeysLike, check_skip, resolve_keys
 from kvstore.config import parse_seconds
-from kvstore.errors import InvalidArgument, SpecMismatch
+from kvstore.errors import BufferBusy, InvalidArgument, SpecMismatch
+from kvstore.layers import Band, LayerLoad, LayerSave, bands_of
 from kvstore.spec import DTYPE_BYTES, BlockSpec
 from kvstore.transfer import Transfer, Transfers
 from kvstore.types import GetResult, PutResult, Status
@@ -57,7 +60,7 @@ class _UnderWay:
     tag: Hashable
     loads: bool
     pages: npt.NDArray[np.int64]
-    transfer: Transfer[PutResult] | Transfer[GetResult] | None
+    transfer: Transfer[PutResult] | Transfer[GetResult] | LayerSave | LayerLoad | None
 
     def done(self) -> bool:
         return self.transfer is None or self.transfer.done()
@@ -87,6 +90,9 @@ class PageTransfers:
         self._timeout_s = timeout_s
         self._lock = threading.Lock()
         self._under_way: list[_UnderWay] = []  # guarded by _lock; drained or not
+        # Each starts its thread with the first layer-wise call, and ends it with this cache.
+        self._layer_saves = ThreadPoolExecutor(1, "kvstore-save")
+        self._layer_loads = ThreadPoolExecutor(1, "kvstore-load")
 
     def _start_save(
         self,
@@ -95,10 +101,13 @@ class PageTransfers:
         buffers: _core.Buffers,
         keys: tuple[npt.NDArray[np.uint8], int, list[str | bytes]],
         timeout: float | None,
+        node: str,
     ) -> None:
         """The pages are those of the last of `keys`, which are as `resolve_keys` returns them."""
         array, version, texts = keys
-        transfer = Transfer(self._transfers, buffers, lambda done: PutResult(*done.put_result()))
+        transfer = Transfer(
+            self._transfers, buffers, lambda done: PutResult(*done.put_result()), node
+        )
         skip, timeout_ns = len(array) - len(pages), self._timeout_ns(timeout)
         self._native.put_async(
             array, buffers, skip, True, version, texts, timeout_ns, transfer, timeout is None
@@ -120,6 +129,54 @@ class PageTransfers:
         timeout_ns = self._timeout_ns(timeout)
         self._native.get_async(array, buffers, timeout_ns, transfer, strided, timeout is None)
         self._follow(_UnderWay(tag, True, pages, transfer))
+
+    def _start_layer_save(
+        self,
+        tag: Hashable,
+        pages: npt.NDArray[np.int64],
+        bands: Sequence[Band],
+        keys: tuple[npt.NDArray[np.uint8], int, list[str | bytes]],
+        timeout: float | None,
+    ) -> LayerSave:
+        """As `_start_save`."""
+        array, version, texts = keys
+        self._check_free(tag, pages, bands, loads=False)
+        skip, timeout_ns = len(array) - len(pages), self._timeout_ns(timeout)
+        lengths = [bands[-1].first + bands[-1].length] * len(pages)
+        reserve = functools.partial(
+            self._native.reserve, array, lengths, skip, True, version, texts, timeout_ns
+        )
+        save = LayerSave(self._layer_saves, bands, pages, reserve, timeout_ns)
+        if tag is not None:
+            self._follow(_UnderWay(tag, False, pages, save))
+        return save
+
+    def _start_layer_load(
+        self,
+        tag: Hashable,
+        pages: npt.NDArray[np.int64],
+        bands: Sequence[Band],
+        array: npt.NDArray[np.uint8],
+        timeout: float | None,
+    ) -> LayerLoad:
+        self._check_free(tag, pages, bands, loads=True)
+        lookup = functools.partial(self._native.lookup, array, 0, True)
+        load = LayerLoad(self._layer_loads, bands, pages, lookup, self._timeout_ns(timeout))
+        if tag is not None:
+            self._follow(_UnderWay(tag, True, pages, load))
+        return load
+
+    def _check_free(
+        self, tag: Hashable, pages: npt.NDArray[np.int64], bands: Sequence[Band], *, loads: bool
+    ) -> None:
+        """The core sees the pages of a layer-wise call only while one layer is copied."""
+        bands[0].pages.buffers(pages, loads).release()  # it refuses what is no page
+        with self._lock:
+            others = [t for t in self._under_way if (loads or t.loads) and not t.done()]
+        # Under one tag, groups with a common page table have the same numbers.
+        others = [t for t in others if (t.loads, t.tag) != (loads, tag)]
+        if any(np.isin(other.pages, pages).any() for other in others):
+            raise BufferBusy("a background transfer uses one of these pages; fence them first")
 
     def _nothing_to_move(self, tag: Hashable, *, loads: bool) -> None:
         self._follow(_UnderWay(tag, loads, np.zeros(0, np.int64), None))
@@ -202,7 +259,12 @@ class PagedCache(PageTransfers):
     ) -> None:
         super().__init__(native, transfers, timeout_s)
         self._spec = spec
-        self._pages = describe_pages(spec, layer_views(spec, layers))
+        self._views = layer_views(spec, layers)
+        self._pages = describe_pages(spec, self._views)
+
+    @functools.cached_property
+    def _bands(self) -> list[Band]:
+        return bands_of(self._spec, self._views, self._spec.parts.part_bytes)
 
     @property
     def num_pages(self) -> int:
@@ -211,7 +273,13 @@ class PagedCache(PageTransfers):
 
     @overload
     def save(
-        self, keys: KeysLike, pages: Any, *, skip_blocks: int = 0, timeout: float | None = None
+        self,
+        keys: KeysLike,
+        pages: Any,
+        *,
+        skip_blocks: int = 0,
+        timeout: float | None = None,
+        node: str = "",
     ) -> PutResult: ...
     @overload
     def save(
@@ -222,6 +290,7 @@ class PagedCache(PageTransfers):
         tag: Hashable,
         skip_blocks: int = 0,
         timeout: float | None = None,
+        node: str = "",
     ) -> None: ...
     def save(
         self,
@@ -231,9 +300,10 @@ class PagedCache(PageTransfers):
         tag: Hashable = None,
         skip_blocks: int = 0,
         timeout: float | None = None,
+        node: str = "",
     ) -> PutResult | None:
         """`Store.put` of pages: blocks held already are not sent, and a status a block says what
-        became of it. Pages are untouched.
+        became of it. Pages are untouched. `node` is as in `put`.
 
         Raises as `put` does, and InvalidArgument where `pages` are not as many as blocks, or not of
         this cache.
@@ -244,9 +314,11 @@ class PagedCache(PageTransfers):
         buffers = self._pages.buffers(numbers, False)
         if tag is None:
             return PutResult(
-                *self._native.put(array, buffers, skip_blocks, True, version, texts, timeout_ns)
+                *self._native.put(
+                    array, buffers, skip_blocks, True, version, texts, timeout_ns, node
+                )
             )
-        self._start_save(tag, numbers, buffers, (array, version, texts), timeout)
+        self._start_save(tag, numbers, buffers, (array, version, texts), timeout, node)
         return None
 
     @overload
@@ -287,6 +359,42 @@ class PagedCache(PageTransfers):
             return GetResult(*self._native.get(array, buffers, timeout_ns))
         self._start_load(tag, numbers, buffers, array, timeout)
         return None
+
+    def save_layers(
+        self,
+        keys: KeysLike,
+        pages: Any,
+        *,
+        tag: Hashable = None,
+        skip_blocks: int = 0,
+        timeout: float | None = None,
+    ) -> LayerSave:
+        """Begins a `save` of pages that are still to be computed: each layer goes as soon as it is
+        given. `timeout` is for the room, and for each layer. With a `tag`, `drain` and `fence` know
+        of it, and a fence aborts it if it is not committed. Raises as `save` does.
+        """
+        resolved = resolve_keys(self._spec, keys)
+        count = len(resolved[0])
+        numbers = page_numbers(pages, count - check_skip(skip_blocks, count))
+        return self._start_layer_save(tag, numbers, self._bands, resolved, timeout)
+
+    def load_layers(
+        self,
+        keys: KeysLike,
+        pages: Any,
+        *,
+        tag: Hashable = None,
+        skip_blocks: int = 0,
+        timeout: float | None = None,
+    ) -> LayerLoad:
+        """Begins a `load` whose first layers can be used while the others come. `timeout` is for
+        each layer. With a `tag`, `drain` and `fence` know of it. A page that fails may keep some
+        layers of its block. Raises as `load` does.
+        """
+        array, _, _ = resolve_keys(self._spec, keys)
+        array = array[check_skip(skip_blocks, len(array)) :]
+        numbers = page_numbers(pages, len(array))
+        return self._start_layer_load(tag, numbers, self._bands, array, timeout)
 
     def __repr__(self) -> str:
         return f"PagedCache({self._spec.model!r}, {self.num_pages} pages)"

@@ -84,12 +84,16 @@ std::shared_ptr<Transfer> Store::put_async(const py::buffer& keys,
                                                        keys, lengths_of(buffers->blocks()), skip,
                                                        chain, version, texts);
   CallLimits limits = transfers_->in_background(limits_for(timeout_ns), Kind::kSave, idle_timeout);
-  const auto work = [job, limits](Transfer& transfer) {
+  // The owner names the node of a cluster that is asked before the others.
+  const auto node = py::getattr(owner, "_node", py::str()).cast<std::string>();
+  const auto work = [job, limits, node](Transfer& transfer) {
     const auto& blocks = job->buffers.blocks();
+    PutRequest request = job->arguments.request;
+    request.node = node;
     transfer.put = transfer.cancelled.load()
                        ? PutOutcome::all(blocks.size(), Status::kCancelled)
-                       : put_blocks(*job->store, job->arguments.request, blocks,
-                                    job->buffers.device(), transfer.bind(limits));
+                       : put_blocks(*job->store, request, blocks, job->buffers.device(),
+                                    transfer.bind(limits));
   };
   return submit(work, Kind::kSave, buffers, owner);
 }

@@ -1,0 +1,292 @@
+"""Saves and loads that move a block layer by layer, in the background, while an engine computes.
+
+    save: reserve → layer(i) as each is computed → commit | abort       blocks appear only whole
+    load: lookup → layers come in their order; wait_layer(i) → release
+
+Checksums are of parts, so layers move in bands that end where a part ends. With a geometry each
+layer is a band; an opaque block has parts of 1 MiB, and may be a single band.
+
+Threads: one caller for each save or load. The steps of all saves of a cache run in one thread, in
+the order in which they were asked for, and those of its loads in another.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Sequence
+from concurrent.futures import Executor
+from dataclasses import dataclass
+from typing import Any, Generic, TypeVar
+
+import numpy as np
+import numpy.typing as npt
+
+from kvstore import _core
+from kvstore.config import parse_seconds
+from kvstore.errors import InvalidArgument, LeaseRevoked, NodeUnavailable
+from kvstore.spec import BlockSpec, check_int
+from kvstore.types import GetResult, PutResult, Status
+
+T = TypeVar("T")
+Numbers = npt.NDArray[np.int64]
+
+
+@dataclass(frozen=True, slots=True)
+class Band:
+    """Neighbouring layers: their bytes in a block, and their memory."""
+
+    layers: range
+    first: int
+    length: int
+    pages: _core.Pages
+
+
+def bands_of(form: BlockSpec, views: list[list[Any]], part_bytes: int) -> list[Band]:
+    """Of blocks of this form, whose layers are these `layer_views`."""
+    assert form.block_bytes is not None
+    sizes = [form.block_bytes // len(views)] * len(views)
+    if form.opaque:  # its layers may differ, and not every kind of array tells its size
+        sizes = [sum(getattr(a, "nbytes", 0) // a.shape[0] for a in arrays) for arrays in views]
+        if sum(sizes) != form.block_bytes:
+            sizes = [0] * (len(views) - 1) + [form.block_bytes]
+    bands: list[Band] = []
+    begin = first = end = 0
+    for layer, size in enumerate(sizes, 1):
+        end += size
+        if end > first and (end % part_bytes == 0 or layer == len(sizes)):
+            dtype = None if form.opaque else form.dtype
+            pages = _core.Pages(views[begin:layer], end - first, dtype)
+            bands.append(Band(range(begin, layer), first, end - first, pages))
+            begin, first = layer, end
+    return bands
+
+
+class _Steps(Generic[T]):
+    """A call that goes on in steps, and ends once: with a result or with what a step raised."""
+
+    def __init__(self, thread: Executor, bands: Sequence[Band], pages: Numbers) -> None:
+        self._thread, self._bands, self._pages = thread, bands, pages
+        self._changed = threading.Condition()  # guards the two below
+        self._result: T | None = None
+        self._error: Exception | None = None
+
+    def done(self) -> bool:
+        """Whether it has ended; the pages are the engine's again."""
+        return self._result is not None or self._error is not None
+
+    def wait(self, timeout: float | None = None) -> T:
+        """The result. Raises TimeoutError after `timeout` seconds, and what the call raised."""
+        self._wait_for(self.done, timeout)
+        if self._error is not None:
+            raise self._error
+        assert self._result is not None
+        return self._result
+
+    def _wait_for(self, reached: Callable[[], bool], timeout: float | None) -> None:
+        if timeout is not None:
+            timeout = parse_seconds(timeout, "timeout", zero=True)
+        with self._changed:
+            if not self._changed.wait_for(reached, timeout):
+                raise TimeoutError(f"the transfer has not come so far after {timeout} s")
+
+    def _checked(self, layer: int) -> int:
+        return check_int("layer", layer, 0, self._bands[-1].layers[-1])
+
+    def _then(self, step: Callable[..., T | None], *given: Any) -> None:
+        self._thread.submit(self._run, step, *given)
+
+    def _run(self, step: Callable[..., T | None], *given: Any) -> None:
+        if self.done():
+            return
+        result, error = None, None
+        try:
+            result = step(*given)
+        except Exception as raised:  # of whatever kind: `wait` raises it
+            error = raised
+        if result is not None or error is not None:
+            try:
+                self._let_go()
+            except Exception as raised:  # a closed store has let go itself
+                error = error or raised
+        with self._changed:
+            self._result, self._error = result, error
+            self._changed.notify_all()
+
+    def _let_go(self) -> None:
+        """Gives back what it still holds at a node."""
+        raise NotImplementedError
+
+
+class LayerSave(_Steps[PutResult]):
+    """Made by `save_layers`. Give each layer once it is computed, then commit; a `with` commits at
+    its end, and aborts if it raises. None of these calls waits.
+    """
+
+    def __init__(
+        self,
+        thread: Executor,
+        bands: Sequence[Band],
+        pages: Numbers,
+        reserve: Callable[[], _core.Grants],
+        timeout_ns: int,
+    ) -> None:
+        super().__init__(thread, bands, pages)
+        self._timeout_ns = timeout_ns
+        self._missing = set(range(bands[-1].layers.stop))
+        self._band_of = [band for band in bands for _ in band.layers]
+        self._grants: _core.Grants | None = None
+        self._open = True
+        self._then(self._reserve, reserve)
+
+    @property
+    def blocks(self) -> int:
+        """How many it saves."""
+        return len(self._pages)
+
+    @property
+    def missing(self) -> list[int]:
+        """The layers that have not been given."""
+        return sorted(self._missing)
+
+    def layer(self, layer: int) -> None:
+        """This layer of the pages is computed, and stays as it is until the save is done. Raises
+        InvalidArgument if it was given before, or the save has been committed or aborted."""
+        if not self._open or self._checked(layer) not in self._missing:
+            why = "it was given before" if self._open else "the save is committed or aborted"
+            raise InvalidArgument(f"layer {layer} cannot be saved: {why}")
+        self._missing.remove(layer)
+        band = self._band_of[layer]
+        if self._missing.isdisjoint(band.layers):
+            # Made here, so that a GPU's copy waits for the caller's stream.
+            self._then(self._write, band, band.pages.buffers(self._pages, False))
+
+    def commit(self) -> None:
+        """The blocks become readable once all layers have arrived. Raises InvalidArgument, and
+        stores nothing, if a layer was not given."""
+        if self._open and self._missing:
+            self.abort()
+            raise InvalidArgument(f"layer {min(self._missing)} was not given; nothing is stored")
+        self._end(self._commit)
+
+    def abort(self) -> None:
+        """Nothing is stored, unless it was committed before."""
+        self._end(lambda: self._failed(Status.CANCELLED))
+
+    def wait(self, timeout: float | None = None) -> PutResult:
+        """The result, as `put` has it; a save that was not committed is aborted first. Raises
+        TimeoutError after `timeout` seconds, and what `put` raises."""
+        self.abort()
+        return super().wait(timeout)
+
+    def __enter__(self) -> LayerSave:  # noqa: PYI034 - Self needs Python 3.11
+        return self
+
+    def __exit__(self, kind: object, *_: object) -> None:
+        if kind is None:
+            self.commit()
+        else:
+            self.abort()
+
+    def _end(self, step: Callable[[], PutResult]) -> None:
+        if self._open:
+            self._open = False
+            self._then(step)
+
+    def _reserve(self, reserve: Callable[[], _core.Grants]) -> PutResult | None:
+        try:
+            self._grants = reserve()
+        except NodeUnavailable as error:
+            return self._failed(Status.UNAVAILABLE, str(error))
+        return None
+
+    def _write(self, band: Band, buffers: _core.Buffers) -> PutResult | None:
+        assert self._grants is not None
+        status = Status(self._grants.write(buffers, band.first, band.length, self._timeout_ns))
+        return None if status is Status.OK else self._failed(status)
+
+    def _commit(self) -> PutResult:
+        assert self._grants is not None
+        return PutResult(*self._grants.commit())
+
+    def _failed(self, status: Status, message: str = "") -> PutResult:
+        return PutResult(bytes([status]) * len(self._pages), True, message, True, 0)
+
+    def _let_go(self) -> None:
+        grants, self._grants = self._grants, None
+        if grants is not None:
+            grants.abort()  # of no effect after a commit
+
+
+class LayerLoad(_Steps[GetResult]):
+    """Made by `load_layers`. It loads the leading blocks that are held, each layer checked."""
+
+    def __init__(
+        self,
+        thread: Executor,
+        bands: Sequence[Band],
+        pages: Numbers,
+        lookup: Callable[[], _core.Leases],
+        timeout_ns: int,
+    ) -> None:
+        super().__init__(thread, bands, pages)
+        self._timeout_ns = timeout_ns
+        self._codes = np.full(len(pages), Status.MISS, np.uint8)
+        self._leases: _core.Leases | None = None
+        self._good = self._arrived = 0  # leading blocks without a fault so far, and layers
+        # Made here, so that a GPU's copy waits for the caller's stream as it is now.
+        self._buffers = [band.pages.buffers(pages, True) for band in bands]
+        self._then(self._lookup, lookup)
+
+    def wait_layer(self, layer: int, timeout: float | None = None) -> int:
+        """Waits until this layer and all before it have come; for how many leading blocks they
+        have. A later layer may still fail, so only `wait` says that a page is whole. Raises
+        TimeoutError after `timeout` seconds, and what `get` raises."""
+        self._checked(layer)
+        self._wait_for(lambda: self._arrived > layer or self.done(), timeout)
+        if self._error is not None:
+            raise self._error
+        return self._good
+
+    def _lookup(self, lookup: Callable[[], _core.Leases]) -> GetResult | None:
+        try:
+            self._leases = lookup()
+        except NodeUnavailable:
+            self._codes[:] = Status.UNAVAILABLE
+            return self._outcome()
+        whole = self._bands[-1].first + self._bands[-1].length
+        lengths = self._leases.lengths()
+        self._good = next((i for i, length in enumerate(lengths) if length != whole), len(lengths))
+        self._codes[: self._good] = Status.OK
+        return self._read(0)
+
+    def _read(self, number: int) -> GetResult | None:
+        """One band. The next queues behind those of other loads, so all advance together."""
+        assert self._leases is not None
+        band, buffers, good = self._bands[number], self._buffers[number], self._good
+        if not good:
+            return self._outcome()
+        if good < len(self._pages):
+            buffers = band.pages.buffers(self._pages[:good], True)
+        try:
+            codes, _ = self._leases.read(0, buffers, band.first, band.length, self._timeout_ns)
+        except (LeaseRevoked, NodeUnavailable):
+            codes = bytes([Status.UNAVAILABLE]) * good
+        self._codes[:good] = np.frombuffer(codes, np.uint8)
+        if len(failed := np.flatnonzero(self._codes[:good] != Status.OK)):
+            self._good = int(failed[0])
+            self._codes[self._good : good] = self._codes[self._good]
+        self._arrived = band.layers.stop
+        if number + 1 == len(self._bands):
+            return self._outcome()
+        self._then(self._read, number + 1)
+        return None
+
+    def _outcome(self) -> GetResult:
+        whole = self._bands[-1].first + self._bands[-1].length
+        lengths = np.where(self._codes == Status.OK, whole, 0).astype(np.uint64)
+        return GetResult(self._codes.tobytes(), lengths.tobytes())
+
+    def _let_go(self) -> None:
+        leases, self._leases, self._buffers = self._leases, None, []
+        if leases is not None:
+            leases.release()
