@@ -3,7 +3,7 @@
 #   bash examples/vllm/serve.sh MODEL                  one server, on port 8000
 #   bash examples/vllm/serve.sh MODEL 8000 8001        two that share all they compute
 #   ROLES="kv_producer kv_consumer" bash examples/vllm/serve.sh MODEL 8000 8001
-#       disaggregated prefill and decode: a router sends each prompt to the first with max_tokens=1, then to the second
+#       the first only saves, the second only loads; examples/disaggregated splits prefill and decode
 # VLLM names another command than `vllm serve`, or adds flags to it. Ctrl-C ends all.
 set -euo pipefail
 model=${1:?a model}

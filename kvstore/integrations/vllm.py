@@ -11,6 +11,7 @@ before they are written again.
 
 With `"load": "sync"` a step loads and computes at once, so it may compute from blocks that did not
 come. Nobody else may see that: the pages are kept out of vLLM's prefix cache, and are not saved.
+With `"layerwise": true` these loads, and saves, go on between the layers (vllm_layers.py).
 """
 
 from __future__ import annotations
@@ -57,6 +58,11 @@ class KvstoreConnector(KVConnectorBase_V1, SupportsHMA):
         """A save that is lost is only a later miss."""
         return False
 
+    @classmethod
+    def requires_piecewise_for_cudagraph(cls, extra_config: dict[str, Any]) -> bool:
+        """A graph of the whole model would pass over the calls between its layers."""
+        return bool(extra_config.get("layerwise"))
+
     # ---- scheduler
 
     def bind_gpu_block_pool(self, gpu_block_pool: Any) -> None:
@@ -96,12 +102,11 @@ class KvstoreConnector(KVConnectorBase_V1, SupportsHMA):
         self._scheduler.forget_weights("vLLM has reset the connector's cache")
         return True
 
-    def request_finished(self, request: Any, block_ids: Any) -> tuple[bool, None]:
+    def request_finished(self, request: Any, block_ids: Any) -> tuple[bool, Any]:
         return self.request_finished_all_groups(request, (block_ids,))
 
-    def request_finished_all_groups(self, request: Any, block_ids: Any) -> tuple[bool, None]:
-        self._scheduler.end(request)
-        return False, None
+    def request_finished_all_groups(self, request: Any, block_ids: Any) -> tuple[bool, Any]:
+        return False, self._scheduler.end(request)
 
     # ---- worker
 
@@ -115,10 +120,10 @@ class KvstoreConnector(KVConnectorBase_V1, SupportsHMA):
         self._worker.load(self._get_connector_metadata().loads)
 
     def wait_for_layer_load(self, layer_name: str) -> None:
-        """All layers came with `start_load_kv`."""
+        self._worker.layers.wait_for(layer_name)
 
     def save_kv_layer(self, layer_name: str, kv_layer: Any, attn_metadata: Any, **_: Any) -> None:
-        """All layers go with `wait_for_save`."""
+        self._worker.save_layer(layer_name, self._get_connector_metadata().saves)
 
     def wait_for_save(self) -> None:
         self._worker.save(self._get_connector_metadata().saves)
@@ -137,7 +142,9 @@ class KvstoreConnector(KVConnectorBase_V1, SupportsHMA):
         return self._worker.take_report()
 
     def get_kv_connector_stats(self) -> Stats | None:
-        return self._worker.take_stats() if self.role == KVConnectorRole.WORKER else None
+        return (
+            self._worker if self.role == KVConnectorRole.WORKER else self._scheduler
+        ).take_stats()
 
     @classmethod
     def build_kv_connector_stats(cls, data: dict[str, Any] | None = None) -> Stats:

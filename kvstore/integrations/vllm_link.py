@@ -10,12 +10,14 @@ from __future__ import annotations
 
 import socket
 from collections import Counter
+from pathlib import Path
 from typing import Any, Final
 
 from vllm.logger import init_logger
 
 import kvstore
 from kvstore.errors import InvalidArgument, KvstoreError
+from kvstore.groups import GroupKeys
 from kvstore.integrations.private_node import PrivateNode
 from kvstore.integrations.vllm_keys import media_are_counted, weights_of
 from kvstore.integrations.vllm_options import Options
@@ -126,6 +128,19 @@ class Link:
                 "with --no-enable-prefix-caching and --mm-processor-cache-gb 0; drop one of the two"
             )
 
+    def identity(self) -> dict[str, str]:
+        """What a conductor must know to find this engine's blocks (docs/conductor.md)."""
+        assert self.store is not None
+        keys = GroupKeys(self.store.spec)
+        numbers = sorted(range(len(keys.groups)), key=lambda number: number != keys.primary)
+        groups = [f"{i}:{keys.groups[i].block_tokens}:{keys.own_size(i)}" for i in numbers]
+        return {
+            "namespace": self.store.spec.namespace_id.hex(),
+            "node": self._options.node,
+            "host": _machine(),
+            "groups": " ".join(groups),
+        }
+
     def note_match(self, *, answered: bool, why: str = "") -> None:
         """An operator should hear when the store stops answering, and when it is back."""
         assert self.store is not None
@@ -170,3 +185,11 @@ class Link:
             self.store.close()
         if self._node is not None:
             self._node.close()
+
+
+def _machine() -> str:
+    """As nodes name theirs to the master: the same in all containers of a host."""
+    try:
+        return Path("/proc/sys/kernel/random/boot_id").read_text().strip()
+    except OSError:  # then only the option "node" can say which node is this engine's
+        return ""

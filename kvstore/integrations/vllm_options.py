@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any, Final
 
 import kvstore
-from kvstore.config import ConnectOptions, StoreOptions, parse_token
+from kvstore.config import ConnectOptions, StoreOptions, parse_seconds, parse_token, split_address
 from kvstore.errors import InvalidArgument
 
 # With a salt, a conductor does not take this namespace for a model's.
@@ -20,7 +20,10 @@ NAMES: Final = (
     "timeout_s",
     "transport",
     "replicas",
+    "node",
     "load",
+    "layerwise",
+    "handover_s",
     "model",
     "weights",
     "fixed_weights",
@@ -35,7 +38,10 @@ class Options:
     address: str
     private: StoreOptions | None
     connection: ConnectOptions
+    node: str
     sync: bool
+    layerwise: bool
+    handover_s: float
     model: str
     weights: str
     fixed_weights: bool
@@ -65,11 +71,12 @@ def read_options(vllm_config: Any) -> Options:
         raise InvalidArgument(
             f"kv_connector_extra_config has {', '.join(unknown)}; known: {', '.join(NAMES)}"
         )
-    for name in ("address", "token_file", "transport", "load", "model", "weights"):
+    for name in ("address", "token_file", "transport", "node", "load", "model", "weights"):
         if not isinstance(given.get(name, ""), str | Path):
             raise InvalidArgument(f'"{name}" is {given[name]!r}; pass text')
-    if not isinstance(given.get("fixed_weights", False), bool):
-        raise InvalidArgument(f'"fixed_weights" is {given["fixed_weights"]!r}; pass true or false')
+    for name in ("fixed_weights", "layerwise"):
+        if not isinstance(given.get(name, False), bool):
+            raise InvalidArgument(f'"{name}" is {given[name]!r}; pass true or false')
     address, token_file = str(given.get("address", "")), given.get("token_file")
     if "address" in given and not address:
         raise InvalidArgument('"address" is empty; give HOST:PORT, or leave it out')
@@ -84,6 +91,9 @@ def read_options(vllm_config: Any) -> Options:
             transport=given.get("transport", "auto"),
             replicas=_number(given, "replicas", int, 1),
         ),
+        node=_own_node(str(given.get("node", ""))),
+        layerwise=_moves_layers(vllm_config, given),
+        handover_s=parse_seconds(_number(given, "handover_s", float, 5.0), "handover_s", zero=True),
         sync=_loads_in_step(vllm_config, given.get("load", "async")),
         model=str(given.get("model", "")),
         weights=str(given.get("weights", "")),
@@ -98,6 +108,24 @@ def _number(given: dict[str, Any], name: str, kind: type, default: float) -> Any
         raise InvalidArgument(f'"{name}" is {given[name]!r}; pass a number') from None
 
 
+def _own_node(node: str) -> str:
+    if node:
+        split_address(node, "node")
+    return node
+
+
+def _moves_layers(vllm_config: Any, given: dict[str, Any]) -> bool:
+    if not given.get("layerwise"):
+        return False
+    if vllm_config.speculative_config is not None:
+        raise InvalidArgument('"layerwise" does not work with speculative decoding; leave it out')
+    if _number(given, "replicas", int, 1) > 1:
+        raise InvalidArgument('"layerwise" saves to one node; leave out one of it and "replicas"')
+    if vllm_config.device_config.device_type != "cpu":
+        raise InvalidArgument('"layerwise" saves only from the CPU\'s memory; leave it out')
+    return True
+
+
 def _private_node(vllm_config: Any, given: dict[str, Any], address: str) -> StoreOptions | None:
     if address:
         if unused := [name for name in _OF_PRIVATE_NODE if name in given]:
@@ -107,7 +135,7 @@ def _private_node(vllm_config: Any, given: dict[str, Any], address: str) -> Stor
                 f"another one ({address}); leave out one of the two"
             )
         return None
-    if for_others := sorted(given.keys() & {"token_file", "replicas"}):
+    if for_others := sorted(given.keys() & {"token_file", "replicas", "node"}):
         raise InvalidArgument(
             f'"{for_others[0]}" is given without "address" or KVSTORE_ADDRESS; name the store'
         )

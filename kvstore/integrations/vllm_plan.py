@@ -29,6 +29,7 @@ class Move:
     request: str
     keys: kvstore.Keys
     spans: list[kvstore.Span]
+    node: str = ""  # that a save asks first
 
     def pages(self) -> list[int]:
         """Of all groups."""

@@ -20,7 +20,11 @@ _COUNTS: Final = {
     "blocks_lost": "Blocks that were asked for and did not come, over all ranks.",
     "blocks_to_save": "Blocks whose save to the store was begun, over all ranks.",
     "saves_failed": "Saves of which not every block reached the store, over all ranks.",
+    "handovers": "Requests whose prompt another engine has computed and announced.",
+    "handovers_missed": "Of these, requests whose blocks were not all there in time.",
 }
+IDENTITY: Final = "identity"  # in the scheduler's stats: the labels of vllm:kvstore_info
+_IDENTITY_LABELS: Final = ("namespace", "node", "host", "groups")
 
 
 class Stats(KVConnectorStats):
@@ -34,11 +38,11 @@ class Stats(KVConnectorStats):
 
     def aggregate(self, other: KVConnectorStats) -> KVConnectorStats:
         for name, value in other.data.items():
-            self.data[name] = self.data.get(name, 0) + value
+            self.data[name] = value if name == IDENTITY else self.data.get(name, 0) + value
         return self
 
     def reduce(self) -> dict[str, int | float]:
-        return dict(self.data)
+        return {name: count for name, count in self.data.items() if name != IDENTITY}
 
 
 class Metrics(KVConnectorPromMetrics):
@@ -46,6 +50,13 @@ class Metrics(KVConnectorPromMetrics):
 
     def __init__(self, *given: Any) -> None:
         super().__init__(*given)
+        self._info = self._gauge_cls(
+            name="vllm:kvstore_info",
+            documentation="1: where the engine keeps its blocks, for a conductor.",
+            labelnames=[*self._labelnames, *_IDENTITY_LABELS],
+            multiprocess_mode="mostrecent",
+        )
+        self._told: dict[int, Any] = {}  # by engine
         self._counters = {}
         for name, meaning in _COUNTS.items():
             counter = self._counter_cls(
@@ -56,7 +67,17 @@ class Metrics(KVConnectorPromMetrics):
 
     def observe(self, transfer_stats_data: dict[str, Any], engine_idx: int = 0) -> None:
         for name, count in transfer_stats_data.items():
-            self._counters[name, engine_idx].inc(count)
+            if name == IDENTITY:
+                self._tell(engine_idx, count)
+            else:
+                self._counters[name, engine_idx].inc(count)
+
+    def _tell(self, engine: int, identity: dict[str, str]) -> None:
+        if engine in self._told:
+            self._told[engine].set(0)
+        ours = (identity[label] for label in _IDENTITY_LABELS)
+        self._told[engine] = self._info.labels(*self.per_engine_labelvalues[engine], *ours)
+        self._told[engine].set(1)
 
 
 class Throttle:

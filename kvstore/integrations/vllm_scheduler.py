@@ -12,6 +12,7 @@ import itertools
 import math
 import os
 import time
+from collections import Counter
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -19,15 +20,17 @@ import numpy as np
 from vllm.logger import init_logger
 
 import kvstore
+from kvstore.integrations.vllm_handover import Handover, announcement, read_handover
 from kvstore.integrations.vllm_keys import extra_keys, media_are_counted
 from kvstore.integrations.vllm_link import Link
 from kvstore.integrations.vllm_options import Options
 from kvstore.integrations.vllm_plan import Move, Plan, Report
-from kvstore.integrations.vllm_reports import Events
+from kvstore.integrations.vllm_reports import IDENTITY, Events, Stats, Throttle
 from kvstore.keys import make_keys
 
 _log = init_logger("vllm.kvstore")
 _STALE_S: Final = 1.0  # a match that old is made again
+_AGAIN_S: Final = (0.002, 0.05)  # the least and the most between two matches for announced blocks
 
 
 @dataclass(slots=True)
@@ -35,6 +38,9 @@ class _Tracked:
     """A request between its arrival and its end. All counts are of tokens."""
 
     request: Any
+    handover: Handover
+    arrived_s: float
+    awaits: bool  # blocks that were announced
     keys: kvstore.Keys | None = None  # of its full blocks so far
     pending: kvstore.PendingMatch | None = None
     match: kvstore.GroupMatch | None = None
@@ -45,6 +51,7 @@ class _Tracked:
     local: int = 0  # found in vLLM's own cache
     loaded: int = 0  # where the last load ended
     saved: int = 0  # in the store, or on their way
+    snapshot: int = 0  # the last state that a hit of its prompt can use
     outdated: bool = False  # its pages may hold KV of weights that were replaced
 
 
@@ -53,6 +60,7 @@ class Scheduler:
 
     def __init__(self, vllm_config: Any, kv_cache_config: Any, options: Options) -> None:
         self._options = options
+        self._engine = str(vllm_config.kv_transfer_config.engine_id)
         self._reads = vllm_config.kv_transfer_config.is_kv_consumer
         self._writes = vllm_config.kv_transfer_config.is_kv_producer
         self._media_counted = media_are_counted(vllm_config)
@@ -72,12 +80,17 @@ class Scheduler:
         self._loads: list[Move] = []
         self._save_numbers = itertools.count()
         self._saves: dict[int, list[bool]] = {}  # under way, with the workers' answers so far
+        self._stats: Counter[str] = Counter()
+        self._introduced = False  # the metrics have its identity as it is now
+        self._warnings = Throttle()
 
     # ---- match → load
 
     def begin(self, request: Any) -> _Tracked:
         """Starts the match, so that it is done when vLLM asks."""
-        tracked = self._tracked[request.request_id] = _Tracked(request)
+        handover = read_handover(request.kv_transfer_params)
+        tracked = _Tracked(request, handover, time.monotonic(), handover.awaited > 0)
+        self._tracked[request.request_id] = tracked
         if self._link.store is not None:
             self._ask(tracked)
         return tracked
@@ -97,13 +110,15 @@ class Scheduler:
             return None, False
         tracked = self._tracked.get(request.request_id) or self.begin(request)
         failed = tracked.loaded_at == request.num_preemptions  # vLLM asks again after a failure
-        if not self._answered(tracked):
+        if not self._answered(tracked) or (tracked.awaits and self._waits(tracked, num_computed)):
             return None, False
         tracked.outdated = self._cache_outdated and num_computed > 0
         tracked.local, tracked.saved, tracked.loaded = num_computed, 0, 0
         if failed or tracked.match is None:
             return 0, False
         tracked.saved = tracked.match.longest()
+        if tracked.handover.announces:
+            tracked.snapshot = tracked.match.longest(limit=request.num_prompt_tokens - 1)
         if not self._reads:
             return 0, False
         # vLLM computes the last token of a prompt that is held whole again. A state would count it
@@ -137,6 +152,40 @@ class Scheduler:
             self._ask(tracked)
         return not tracked.renewed
 
+    def _waits(self, tracked: _Tracked, num_computed: int) -> bool:
+        """Whether blocks that a prefill engine has announced are missing, and may still come."""
+        wanted = min(tracked.handover.awaited, self._hit_most(tracked.request))
+        found = 0 if tracked.match is None else tracked.match.longest(limit=wanted)
+        now, why = time.monotonic(), ""
+        waited_s = now - tracked.arrived_s
+        if max(found, num_computed) >= wanted:
+            pass
+        elif not self._reads:
+            why = 'this engine\'s "kv_role" lets it load nothing'
+        elif tracked.handover.namespace != self._namespace():
+            why = "the engines have different namespaces; compare their first log lines"
+        elif waited_s >= self._options.handover_s:
+            why = f"{found} of {wanted} tokens are in the store after {waited_s:.1f} s"
+        else:
+            least_s, most_s = _AGAIN_S
+            if now - tracked.asked_s >= min(least_s + waited_s / 4, most_s):
+                self._ask(tracked)
+            return True
+        tracked.awaits = False
+        self._stats.update(handovers=1, handovers_missed=int(bool(why)))
+        if why and self._warnings.due("handover"):
+            _log.warning("a prompt that another engine has computed is computed again: %s", why)
+        return False
+
+    def _hit_most(self, request: Any) -> int:
+        """The longest hit that leaves a token of the prompt to compute."""
+        return max(0, int(request.num_prompt_tokens) - 1) // self._unit * self._unit
+
+    def _namespace(self) -> str:
+        """Empty if this engine has keys of its own."""
+        store = self._link.store
+        return "" if store is None or self._salt else store.spec.namespace_id.hex()
+
     def allocated(self, request: Any, tables: tuple[list[int], ...], num_tokens: int) -> Move:
         """Plans the load of the tokens that `matched` has offered."""
         tracked = self._tracked[request.request_id]
@@ -147,9 +196,25 @@ class Scheduler:
         self._loads.append(self._move(tracked, tracked.loaded, spans))
         return self._loads[-1]
 
-    def end(self, request: Any) -> None:
-        """Its saves go on: the workers fence pages that others get."""
-        self._tracked.pop(request.request_id, None)
+    def end(self, request: Any) -> dict[str, Any] | None:
+        """Its saves go on: the workers fence pages that others get. Returns the
+        `kv_transfer_params` for the engine that decodes it, if that is another."""
+        tracked = self._tracked.pop(request.request_id, None)
+        if tracked is None or not tracked.handover.announces:
+            return None
+        tokens = min(tracked.saved, self._hit_most(request)) if self._namespace() else 0
+        if any(group.kind == "state" for _, group in self._link.groups):
+            tokens = min(tokens, tracked.snapshot)
+        return announcement(tokens, self._namespace(), self._engine)
+
+    def take_stats(self) -> Stats | None:
+        """Counts since the last call, and the engine's identity when that is news."""
+        data: dict[str, Any] = dict(self._stats)
+        self._stats.clear()
+        if not self._introduced and self._link.store is not None:
+            self._introduced = True
+            data[IDENTITY] = self._link.identity() | {"namespace": self._namespace()}
+        return Stats(data=data) if data else None
 
     # ---- a step
 
@@ -211,6 +276,8 @@ class Scheduler:
                 if tokens <= keyed and self._is_snapshot(tracked, pages, page, tokens, size):
                     spans.append(kvstore.Span(number, tokens // size - 1, [page]))
                     last = max(last, tokens)
+                    if tokens < tracked.request.num_prompt_tokens:
+                        tracked.snapshot = max(tracked.snapshot, tokens)
         if spans := [span for span in spans if span.pages]:
             number = next(self._save_numbers)
             plan.saves[number] = self._move(tracked, last, spans)
@@ -237,7 +304,9 @@ class Scheduler:
         assert self._link.store is not None
         assert tracked.keys is not None
         keys = tracked.keys[: tokens // self._link.store.spec.block_tokens]
-        return Move(tracked.request.request_id, keys, spans)
+        return Move(
+            tracked.request.request_id, keys, spans, tracked.handover.node or self._options.node
+        )
 
     def hear(self, report: Report) -> None:
         """Takes what the workers say after a step."""
@@ -268,7 +337,7 @@ class Scheduler:
                 why,
             )
         self._salt = os.urandom(16)
-        self._cache_outdated = True
+        self._cache_outdated, self._introduced = True, False
         for tracked in self._tracked.values():
             tracked.keys = tracked.pending = tracked.match = None  # so running ones save nothing
 

@@ -15,6 +15,7 @@ from vllm.logger import init_logger
 
 import kvstore
 from kvstore.integrations.vllm_blocks import HeldGroup, describe, layers_by_spec
+from kvstore.integrations.vllm_layers import StepLayers
 from kvstore.integrations.vllm_options import Options
 from kvstore.integrations.vllm_plan import Move, Plan, Report, Setup, WorkerGroups
 from kvstore.integrations.vllm_reports import Stats, Throttle
@@ -43,6 +44,9 @@ class Worker:
         self._spoiled: set[str] = set()  # requests that this step computes from lost blocks
         self._stats: Counter[str] = Counter()
         self._warnings = Throttle()
+        self.layers = StepLayers()
+        self._loading: list[Move] = []  # layer by layer, in this step
+        self._saving: dict[int, Exception | None] | None = None  # likewise; why one has not begun
 
     def register(self, kv_caches: dict[str, torch.Tensor]) -> None:
         """Describes vLLM's memory. The store is opened when the scheduler has named it."""
@@ -68,6 +72,7 @@ class Worker:
         self._address = setup.address
         self._store = self._options.connect(setup.address, spec)
         self._cache = self._store.register_groups(dict(enumerate(self._views, first)))
+        self.layers.name({i: names for i, (_, _, names) in enumerate(self._layers, first)})
 
     def fence(self, pages: list[int] | None) -> None:
         """Waits until no transfer touches these pages; None stands for all."""
@@ -75,18 +80,44 @@ class Worker:
             self._cache.fence(pages)
 
     def load(self, loads: list[Move]) -> None:
-        """Starts the loads, and with `"load": "sync"` waits for them."""
+        """Starts the loads. With `"load": "sync"` it waits for them, or each layer does."""
+        by_layer = self._loads_by_layer(loads)
         for move in loads:
             assert self._cache is not None  # the scheduler plans nothing before its Setup
             try:
-                blocks = self._cache.load(move.keys, move.spans, tag=move.request)
+                if by_layer:
+                    self.layers.load(self._cache, move)
+                    blocks = len(move.pages())
+                else:
+                    blocks = self._cache.load(move.keys, move.spans, tag=move.request)
                 self._stats["blocks_asked_for"] += blocks
             except Exception as error:  # of whatever kind: vLLM computes instead
                 self._give_up("load", move, error)
                 self._cache.load(move.keys, [], tag=move.request)
                 self._failed_loads.add(move.request)
                 self._fail(set(move.pages()))
-        self._spoiled = self._wait_for(loads) if self._options.sync and loads else set()
+        self._loading = loads if by_layer else []
+        waits = self._options.sync and loads and not by_layer
+        self._spoiled = self._wait_for(loads) if waits else set()
+
+    def _loads_by_layer(self, loads: list[Move]) -> bool:
+        """Shards of another tensor-parallel size come whole."""
+        if not (self._options.layerwise and self._options.sync and loads and self.layers.hooked):
+            return False
+        assert self._store is not None
+        size = 1 if self._groups[0].group.kind == "latent" else self._store.spec.world_size
+        writers = {writer for move in loads for span in move.spans for writer in span.writers}
+        return len(self._groups) == 1 and writers <= {size}
+
+    def _end_layer_loads(self) -> None:
+        """After the forward pass, and before anything of it is saved."""
+        loads, self._loading = self._loading, []
+        if loads and not self.layers.end_loads():
+            _log.warning("vLLM does not wait for each layer of this model; loads now come whole")
+            self._failed_loads |= {move.request for move in loads}
+            self._fail({page for move in loads for page in move.pages()})
+        if loads:
+            self._spoiled = self._wait_for(loads)
 
     def _wait_for(self, loads: list[Move]) -> set[str]:
         """Requests that have lost a block on any rank: each rank computes from what all have."""
@@ -100,15 +131,40 @@ class Worker:
         self._failed_loads.clear()
         return {move.request for move, count in zip(loads, lost, strict=True) if count}
 
+    def save_layer(self, layer: str, saves: dict[int, Move]) -> None:
+        """This layer is computed. The step's first one begins its saves."""
+        if not self._options.layerwise or self._cache is None:
+            return
+        if self._saving is None:
+            self._saving = {}
+            for number, move in saves.items():
+                if move.node:  # a put in parts cannot name its node
+                    continue
+                try:
+                    self.layers.save(self._cache, number, move)
+                    self._saving[number] = None
+                except Exception as error:  # of whatever kind: `save` reports it
+                    self._saving[number] = error
+        self.layers.computed(layer)
+
     def save(self, saves: dict[int, Move]) -> None:
-        """Starts the saves. Each is reported once, also if it never began."""
+        """Starts the saves, or ends those that went layer by layer. Each is reported once, also if
+        it never began."""
+        self._end_layer_loads()
+        begun, self._saving = self._saving or {}, None
         for number, move in saves.items():
             assert self._cache is not None
-            if move.request in self._spoiled:
+            if move.request in self._spoiled and number not in begun:
                 self._report.saves.append((number, False))
                 continue
             try:
-                self._stats["blocks_to_save"] += self._cache.save(move.keys, move.spans, tag=number)
+                if number not in begun:
+                    blocks = self._cache.save(move.keys, move.spans, tag=number, node=move.node)
+                elif (failure := begun[number]) is not None:
+                    raise failure
+                else:
+                    blocks = self.layers.end_save(number, keep=move.request not in self._spoiled)
+                self._stats["blocks_to_save"] += blocks
             except Exception as error:  # of whatever kind: it is a later miss
                 self._give_up("save", move, error)
                 self.fence(move.pages())  # some of its groups may have begun

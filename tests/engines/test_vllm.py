@@ -196,12 +196,14 @@ def test_whatever_breaks_the_tokens_are_the_same(tmp_path, node, model, load):
 
 @pytest.mark.long
 @pytest.mark.parametrize(("load", "ranks"), [("async", 1), ("sync", 1), ("sync", 2)])
-def test_what_was_computed_from_bad_blocks_is_not_kept(tmp_path, node, load, ranks):
+@pytest.mark.parametrize("layerwise", [False, True])
+def test_what_was_computed_from_bad_blocks_is_not_kept(tmp_path, node, load, ranks, layerwise):
     """Two requests begin alike; one block of that beginning is damaged, of one rank."""
     options = {"tensor_parallel_size": ranks, "disable_log_stats": False}
     common, *ends = prompts(460, 440, 440, seed=4)
     asked = [common + end for end in ends]
-    with Engine(tmp_path, node.address, extra={"load": load}, **options) as engine:
+    extra = {"load": load, "layerwise": layerwise}
+    with Engine(tmp_path, node.address, extra=extra, **options) as engine:
         for _ in range(10):
             until(lambda: engine.generate([common], reset=True)["cached"] == [448], 60)
             spoil(node.pid)

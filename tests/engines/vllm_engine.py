@@ -9,6 +9,7 @@ import functools
 import importlib.metadata
 import json
 import os
+import select
 import signal
 import socket
 import subprocess
@@ -143,8 +144,15 @@ class Engine:
     def __getattr__(self, name):
         return functools.partial(self._call, name)
 
-    def _call(self, name, /, **arguments):
+    def send(self, name, /, **arguments):
+        """A call whose answer is not waited for."""
         print(json.dumps([name, arguments]), file=self._lines, flush=True)
+
+    def answered(self):
+        return bool(select.select([self._socket], [], [], 0)[0])
+
+    def _call(self, name, /, **arguments):
+        self.send(name, **arguments)
         answer = json.loads(self._lines.readline() or '{"error": "the engine has ended"}')
         if "error" in answer:
             raise EngineFailed(f"{answer['error']}\n---- its log\n{self.log()[-9000:]}")

@@ -20,6 +20,7 @@ import msgspec
 import numpy as np
 import psutil
 import torch
+import uvloop
 import vllm.v1.worker.cpu_worker  # noqa: F401 - imported once for all engines
 import zmq
 from PIL import Image
@@ -27,8 +28,11 @@ from safetensors.torch import save_file
 from vllm import LLM, SamplingParams
 from vllm.config import KVEventsConfig, PoolerConfig
 from vllm.distributed.kv_transfer import get_kv_transfer_group
+from vllm.entrypoints.launchers.api_server.entry import run_server
+from vllm.entrypoints.launchers.cli_args import make_arg_parser
 from vllm.lora.request import LoRARequest
 from vllm.model_executor.models import registry
+from vllm.utils.argparse_utils import FlexibleArgumentParser
 from vllm.v1.attention.backends.cpu_attn import CPUAttentionBackend
 from vllm.v1.engine import utils as engine_utils
 from vllm.v1.executor import multiproc_executor
@@ -84,6 +88,35 @@ def tamper(worker, fault, target):
     faults = {"load": (kill_node, leave_out_group, load_raises), "save": (save_raises, freeze_node)}
     ((verb, chosen),) = ((v, f) for v in faults for f in faults[v] if f.__name__ == fault)
     setattr(cache, verb, chosen)
+
+
+def follow_layers(worker):
+    """From now on `worker.layer_calls` has the layer-wise calls, and the ends of steps."""
+    import kvstore
+
+    calls = worker.layer_calls = []
+
+    def noted(name, call):
+        def noting(*given):
+            if name != "step ends" or given[0]:  # of a step that saves
+                calls.append(name)
+            return call(*given)
+
+        return noting
+
+    for kind, name in (
+        (kvstore.LayerSave, "layer"),
+        (kvstore.LayerSave, "commit"),
+        (kvstore.LayerLoad, "wait_layer"),
+    ):
+        setattr(kind, name, noted(name, getattr(kind, name)))
+    ours = get_kv_transfer_group()._worker
+    ours.save = noted("step ends", ours.save)
+
+
+def take_layer_calls(worker):
+    calls, worker.layer_calls[:] = list(worker.layer_calls), []
+    return calls
 
 
 def transfers_under_way(worker):
@@ -142,6 +175,13 @@ class Calls:
                     call = getattr(scheduler.connector, name)
                     setattr(scheduler.connector, name, partial(self._matching, call))
             scheduler._preempt_request = partial(self._counted, scheduler._preempt_request)
+
+    def serve(self, words, core):
+        """Becomes `vllm serve` with these words, perhaps on one core, and never returns."""
+        if core is not None:
+            os.sched_setaffinity(0, {core})
+        parser = make_arg_parser(FlexibleArgumentParser())
+        uvloop.run(run_server(parser.parse_args(words)))
 
     def _timed(self, call, *given, **named):
         self._matching_s.append(0.0)
@@ -221,6 +261,13 @@ class Calls:
     def tamper(self, fault, target=0):
         self.settle()
         self._llm.collective_rpc(tamper, args=(fault, target))
+
+    def follow_layers(self):
+        self._llm.collective_rpc(follow_layers)
+
+    def layer_calls(self):
+        """Since the last call."""
+        return self._llm.collective_rpc(take_layer_calls)[0] or ["none"]
 
     def page_shape(self):
         return self._llm.collective_rpc(lambda worker: worker.model_runner.kv_caches[0].shape)[0]
