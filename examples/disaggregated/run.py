@@ -1,0 +1,191 @@
+"""Prefill and decode on two vLLM engines of this host: `python examples/disaggregated/run.py`.
+
+It starts a master, two nodes, the engines and the conductor, sends a few chats, and prints where
+each turn ran. Run it with the Python that has vLLM and `llm-kvstore[serve]`. With two GPUs each
+engine takes one, a single GPU is shared, and vLLM's CPU build gives each half of the cores.
+"""
+
+import argparse
+import itertools
+import json
+import os
+import shlex
+import signal
+import socket
+import statistics
+import subprocess
+import sys
+import tempfile
+import time
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from urllib.request import Request, urlopen
+
+KVSTORE = [sys.executable, "-m", "kvstore"]
+VLLM = [sys.executable, "-m", "vllm.entrypoints.cli.main", "serve"]
+START_S = 1200  # a model may have to be downloaded
+LOG = "The ship left the harbour at dawn, and by noon the wind had turned to the west. " * 40
+CHATS = {
+    "long": [f"Here is a ship's log. {LOG}When did the ship leave?", "And the wind?"],
+    "the same log": [f"Here is a ship's log. {LOG}Where did the wind turn to?"],
+    "another log": [f"Read this. {LOG}What left the harbour?"],
+    "short": ["Name three colours."],
+}
+
+
+class Processes(ExitStack):
+    """Each writes its log into `folder`, and ends with the `with`."""
+
+    def __init__(self, folder: Path) -> None:
+        super().__init__()
+        self._folder, self._started = folder, dict[str, subprocess.Popen[bytes]]()
+
+    def start(self, name: str, command: list[str], **environment: str) -> None:
+        """Prints the command too, for whoever wants to run it on other hosts."""
+        settings = [f"{variable}={value}" for variable, value in environment.items()]
+        print(f"{name}: {shlex.join([*settings, *command])}", file=sys.stderr)
+        with (self._folder / f"{name}.log").open("wb") as log:
+            process = subprocess.Popen(
+                command,
+                stdout=log,
+                stderr=log,
+                env=os.environ | environment,
+                start_new_session=True,
+            )
+        self._started[name] = process
+        self.callback(stop, process)
+
+    def wait_for(self, name: str, words: str) -> None:
+        """Until its log has them. Exits if any process ends."""
+        deadline = time.monotonic() + START_S
+        while words not in self._log(name):
+            for other, process in self._started.items():
+                if process.poll() is not None:
+                    sys.exit(f"{self._log(other)[-3000:]}\nthe {other} has ended")
+            if time.monotonic() > deadline:
+                sys.exit(f"the {name} is not ready after {START_S} s; see {self._folder}")
+            time.sleep(0.2)
+
+    def _log(self, name: str) -> str:
+        return (self._folder / f"{name}.log").read_text(errors="replace")
+
+
+def stop(process: subprocess.Popen[bytes]) -> None:
+    """With its children."""
+    process.terminate()
+    with suppress(subprocess.TimeoutExpired):
+        process.wait(20)
+    with suppress(ProcessLookupError):
+        os.killpg(process.pid, signal.SIGKILL)
+    process.wait()
+
+
+def free_addresses(count: int) -> list[str]:
+    """On loopback."""
+    with ExitStack() as stack:
+        bound = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(count)]
+        return [f"127.0.0.1:{each.getsockname()[1]}" for each in bound]
+
+
+def hardware(engine: int) -> tuple[list[str], dict[str, str]]:
+    """Flags and environment that give engine 0 or 1 its share."""
+    import torch
+
+    if gpus := torch.cuda.device_count():
+        visible = os.environ.get("CUDA_VISIBLE_DEVICES", "0,1").split(",")
+        flags = ["--gpu-memory-utilization=0.4"] if gpus == 1 else []
+        return flags, {"CUDA_VISIBLE_DEVICES": visible[engine % gpus]}
+    cores = sorted(os.sched_getaffinity(0))
+    half = max(1, len(cores) // 2)
+    own = ",".join(map(str, cores[-half:] if engine else cores[:half]))
+    flags = ["--enforce-eager", "--dtype=float32", "--kv-cache-memory-bytes=1G"]
+    return flags, {"VLLM_CPU_OMP_THREADS_BIND": own, "TORCHDYNAMO_DISABLE": "1"}
+
+
+def deploy(
+    processes: Processes, model: str, dram: str, more: list[str]
+) -> tuple[str, dict[str, str]]:
+    """The conductor's URL, and the engines' roles by theirs."""
+    master, grpc, front, *others = free_addresses(7)
+    processes.start("master", [*KVSTORE, "master", f"--listen={master}", f"--grpc={grpc}"])
+    processes.wait_for("master", "listening")
+    roles = {}
+    for number, role in enumerate(("prefill", "decode")):
+        node, engine = others[2 * number : 2 * number + 2]
+        flags = [f"--listen={node}", f"--master={master}", f"--dram={dram}"]
+        processes.start(f"{role} node", [*KVSTORE, "node", *flags])
+        connector = {
+            "kv_connector": "KvstoreConnector",
+            "kv_role": "kv_both",
+            "kv_load_failure_policy": "recompute",
+            # "node" is needed only because two nodes share this host.
+            "kv_connector_extra_config": {"address": master, "node": node},
+        }
+        flags, environment = hardware(number)
+        flags += ["--host=127.0.0.1", f"--port={engine.partition(':')[2]}", "--max-model-len=2048"]
+        flags += ["--enable-prompt-tokens-details", f"--kv-transfer-config={json.dumps(connector)}"]
+        processes.start(f"{role} engine", [*VLLM, model, *flags, *more], **environment)
+        roles[f"http://{engine}"] = role
+    for role in roles.values():
+        processes.wait_for(f"{role} engine", "Application startup complete")
+    flags = [f"--{role}={url}" for url, role in roles.items()]
+    flags += [f"--master={grpc}", f"--listen={front}", "--explain"]
+    processes.start("conductor", [*KVSTORE, "conductor", "serve", *flags])
+    processes.wait_for("conductor", "listening")
+    return f"http://{front}", roles
+
+
+def turn(url: str, model: str, messages: list[dict[str, str]], roles: dict[str, str]) -> str:
+    """Sends the chat, adds the answer to it, and returns a row of the table."""
+    body = {"model": model, "messages": messages, "max_tokens": 24, "temperature": 0}
+    body |= {"stream": True, "stream_options": {"include_usage": True}}
+    headers = {"Content-Type": "application/json"}
+    request = Request(f"{url}/v1/chat/completions", json.dumps(body).encode(), headers)
+    times, text = [time.monotonic()], ""
+    with urlopen(request, timeout=600) as answer:
+        for line in answer:
+            if line.startswith(b"data: {"):
+                event = json.loads(line[6:])
+                if piece := "".join(
+                    each["delta"].get("content") or "" for each in event["choices"]
+                ):
+                    text += piece
+                    times.append(time.monotonic())
+    messages.append({"role": "assistant", "content": text})
+    first, *gaps = (1000 * (later - earlier) for earlier, later in itertools.pairwise(times))
+    usage = event["usage"]
+    cached = (usage.get("prompt_tokens_details") or {}).get("cached_tokens", 0)
+    prefill, decode = (roles[answer.headers[f"X-Kvstore-{side}"]] for side in ("Prefill", "Decode"))
+    return (
+        f"{usage['prompt_tokens']:>7}{cached:>8}  {prefill:<11}{decode:<10}"
+        f"{first:>8.0f}{statistics.median(gaps or [0]):>8.0f}  {text[:40]!r}"
+    )
+
+
+def main() -> None:
+    """Flags that it does not know go to both engines."""
+    parser = argparse.ArgumentParser(description=__doc__, epilog="Other flags go to vllm serve.")
+    parser.add_argument("--model", default="HuggingFaceTB/SmolLM2-135M-Instruct")
+    parser.add_argument("--dram", default="1GiB", help="the memory of each node")
+    parser.add_argument("--stay", action="store_true", help="go on serving until Ctrl-C")
+    options, more = parser.parse_known_args()
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    folder = Path(tempfile.mkdtemp(prefix="kvstore-disaggregated-"))
+    print(f"logs are in {folder}", file=sys.stderr)
+    with suppress(KeyboardInterrupt), Processes(folder) as processes:
+        url, roles = deploy(processes, options.model, options.dram, more)
+        print("chat          turn tokens  cached  prompt on  answer on  TTFT ms  TBT ms  answer")
+        for name, questions in CHATS.items():
+            messages = []
+            for number, question in enumerate(questions, 1):
+                messages.append({"role": "user", "content": question})
+                print(
+                    f"{name:<14}{number:>4}{turn(url, options.model, messages, roles)}", flush=True
+                )
+        if options.stay:
+            print(f"OpenAI's API is at {url}/v1", flush=True)
+            signal.pause()
+
+
+if __name__ == "__main__":
+    main()
