@@ -11,6 +11,7 @@ import select
 import signal
 import socket
 import sys
+import threading
 import time
 import traceback
 from functools import partial
@@ -180,8 +181,13 @@ class Calls:
         """Becomes `vllm serve` with these words, perhaps on one core, and never returns."""
         if core is not None:
             os.sched_setaffinity(0, {core})
+        threading.Thread(target=self._end_with_the_client, daemon=True).start()
         parser = make_arg_parser(FlexibleArgumentParser())
         uvloop.run(run_server(parser.parse_args(words)))
+
+    def _end_with_the_client(self):
+        self.connection.recv(1)
+        os.killpg(0, signal.SIGKILL)  # its own group: it leads a session
 
     def _timed(self, call, *given, **named):
         self._matching_s.append(0.0)
@@ -318,6 +324,7 @@ def make_adapter(seed):
 
 def serve(connection):
     calls, lines = Calls(), connection.makefile("rw")
+    calls.connection = connection
     while line := lines.readline():
         name, arguments = json.loads(line)
         try:
