@@ -139,7 +139,13 @@ class GroupCache(PageTransfers):
         return sum(len(numbers) for _, numbers, _ in puts)
 
     def save_layers(
-        self, keys: Keys, spans: Sequence[Span], *, tag: Hashable, timeout: float | None = None
+        self,
+        keys: Keys,
+        spans: Sequence[Span],
+        *,
+        tag: Hashable,
+        timeout: float | None = None,
+        node: str = "",
     ) -> list[tuple[int, LayerSave]]:
         """Begins a `save` of pages that are still to be computed, as `PagedCache.save_layers` does.
         Returns its parts, each with the number of its group, within which layers are counted.
@@ -149,7 +155,8 @@ class GroupCache(PageTransfers):
         try:
             for group, numbers, row in self._puts(chain, spans):
                 bands, named = self._held[group].bands, (row, version, list[str | bytes]())
-                saves.append((group, self._start_layer_save(tag, numbers, bands, named, timeout)))
+                save = self._start_layer_save(tag, numbers, bands, named, timeout, node)
+                saves.append((group, save))
         except BaseException:  # nobody would commit them
             for _, save in saves:
                 save.abort()

@@ -137,6 +137,7 @@ class PageTransfers:
         bands: Sequence[Band],
         keys: tuple[npt.NDArray[np.uint8], int, list[str | bytes]],
         timeout: float | None,
+        node: str,
     ) -> LayerSave:
         """As `_start_save`."""
         array, version, texts = keys
@@ -144,7 +145,7 @@ class PageTransfers:
         skip, timeout_ns = len(array) - len(pages), self._timeout_ns(timeout)
         lengths = [bands[-1].first + bands[-1].length] * len(pages)
         reserve = functools.partial(
-            self._native.reserve, array, lengths, skip, True, version, texts, timeout_ns
+            self._native.reserve, array, lengths, skip, True, version, texts, timeout_ns, node
         )
         save = LayerSave(self._layer_saves, bands, pages, reserve, timeout_ns)
         if tag is not None:
@@ -368,6 +369,7 @@ class PagedCache(PageTransfers):
         tag: Hashable = None,
         skip_blocks: int = 0,
         timeout: float | None = None,
+        node: str = "",
     ) -> LayerSave:
         """Begins a `save` of pages that are still to be computed: each layer goes as soon as it is
         given. `timeout` is for the room, and for each layer. With a `tag`, `drain` and `fence` know
@@ -376,7 +378,7 @@ class PagedCache(PageTransfers):
         resolved = resolve_keys(self._spec, keys)
         count = len(resolved[0])
         numbers = page_numbers(pages, count - check_skip(skip_blocks, count))
-        return self._start_layer_save(tag, numbers, self._bands, resolved, timeout)
+        return self._start_layer_save(tag, numbers, self._bands, resolved, timeout, node)
 
     def load_layers(
         self,

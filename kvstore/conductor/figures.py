@@ -12,7 +12,7 @@ from kvstore.metrics import CONDUCTOR_COUNTERS, CONDUCTOR_TOKENS, conductor_figu
 MORE_COUNTERS: Final = {
     "disaggregated": "Requests whose prompt a prefill engine has computed for another engine",
     "wasted_tokens": "Prompt tokens that a prefill engine computed for a request that got no token",
-    "replicated": "Prefixes that were copied to the node of the engine that needed them",
+    "replicated": "Prefixes whose copy to an engine's node the master has ordered",
 }
 RATIOS: Final = (0.25, 0.5, 0.8, 1.0, 1.25, 2.0, 4.0, float("inf"))
 

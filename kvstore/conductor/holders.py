@@ -26,7 +26,7 @@ from kvstore.spec import BlockSpec
 ANSWER_S: Final = 0.25  # a master that takes longer is away: routing goes on without it
 LOOK_S: Final = 5.0  # nodes and namespaces are as old as that
 LOOK_MOST_S: Final = 1.0
-REPLICATE_S: Final = 30.0
+REPLICATE_S: Final = 10.0  # to order the copies
 REPLICATING_MAX: Final = 16  # prefixes at once; an engine loads any other from where it is
 TROUBLE: Final = (grpc.aio.AioRpcError, asyncio.TimeoutError)
 
@@ -82,7 +82,9 @@ class Holders:
 
     def node_of(self, engine: Identity) -> str:
         """The address of the node that should get its blocks; empty if none is known."""
-        well = [node.address for node in self._nodes_of(engine) if not node.suspect]
+        well = [
+            node.address for node in self._nodes_of(engine) if not (node.suspect or node.draining)
+        ]
         return engine.node or next(iter(well), "")
 
     async def find(self, engines: Sequence[Identity | None], tokens: Any) -> Held:
@@ -124,10 +126,11 @@ class Holders:
             task.add_done_callback(lambda _: self._replicating.pop(name))
 
     async def _replicate(self, chains: list[bytes], node: str) -> None:
+        ordered = 0
         try:
             for keys in chains:
                 asked = pb.ReplicateRequest(keys=keys, node=node)
-                await self._master.Replicate(asked, timeout=REPLICATE_S)
+                ordered += (await self._master.Replicate(asked, timeout=REPLICATE_S)).ordered
         except grpc.aio.AioRpcError as error:
             if error.code().name != self._copy_trouble:
                 fields = {"node": node, "reason": error.details()}
@@ -135,7 +138,7 @@ class Holders:
             self._copy_trouble = error.code().name
         else:
             self._copy_trouble = ""
-            self.replicated += 1
+            self.replicated += ordered > 0
 
     def _groups(self, engine: Identity) -> tuple[tuple[int, int, int], ...]:
         plain = (0, self._specs[engine.namespace].block_tokens, self._world_size)

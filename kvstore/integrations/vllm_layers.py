@@ -57,7 +57,7 @@ class StepLayers:
 
     def save(self, cache: kvstore.GroupCache, number: int, move: Move) -> None:
         """Begins it."""
-        self._saves[number] = cache.save_layers(move.keys, move.spans, tag=number)
+        self._saves[number] = cache.save_layers(move.keys, move.spans, tag=number, node=move.node)
 
     def computed(self, name: str) -> None:
         """Sends this layer of all saves."""

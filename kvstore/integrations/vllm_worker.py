@@ -138,8 +138,6 @@ class Worker:
         if self._saving is None:
             self._saving = {}
             for number, move in saves.items():
-                if move.node:  # a put in parts cannot name its node
-                    continue
                 try:
                     self.layers.save(self._cache, number, move)
                     self._saving[number] = None

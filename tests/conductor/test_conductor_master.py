@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 import pytest
 from aiohttp import ClientSession
-from fake_engine import PROMPT, FakeEngine, ask, run
+from fake_engine import PROMPT, FakeEngine, ask, figures_of, run, soon
 from nodes import MasterProcess, NodeProcess, until
 
 import kvstore
@@ -167,6 +167,31 @@ def test_kv_goes_to_the_decode_node_and_a_stored_prompt_skips_prefill(
             assert engines[0].seen[0][1]["kv_transfer_params"]["kvstore_node"] == node.address
 
         run(test, roles="pd", prepare=beside(None, None), master=master.addresses[1])
+
+
+def test_a_prefix_is_replicated_to_the_engine_that_is_less_busy(
+    tmp_path: Path, master: MasterProcess
+) -> None:
+    with (
+        NodeProcess(tmp_path, master=master.address) as first,
+        NodeProcess(tmp_path, master=master.address) as second,
+        kvstore.connect(first.address, SPEC, timeout_s=10) as store,
+        kvstore.connect(second.address, SPEC, timeout_s=10) as there,
+        kvstore.connect(master.address, SPEC, timeout_s=10) as cluster,
+    ):
+        put_prompt(store, cluster)
+        until(lambda: len(_core.nodes_at(master.address, b"", 10**10)[0]) == 2)
+
+        def prepare(engines: list[FakeEngine]) -> None:
+            beside(first, second)(engines)
+            engines[0].metrics += "vllm:num_requests_waiting 50\n"
+
+        async def test(client: ClientSession, url: str, _: list[FakeEngine], p: Proxy) -> None:
+            assert "data: b" in (await ask(client, url, PROMPT))[1]
+            await soon(lambda: figures_of(p)["replicated_total"] == 1)
+            assert there.wait(there.keys(PROMPT), 30)
+
+        assert not run(test, prepare=prepare, master=master.addresses[1])
 
 
 def test_the_masters_own_port_is_not_the_one_for_grpc(master: MasterProcess) -> None:

@@ -62,7 +62,12 @@ def test_also_in_a_cluster_where_a_save_can_name_its_node(tmp_path):
         cache = store.register_paged(list(memory()))
         for number, node in enumerate([first, second] * 4):
             keys = store.keys([number + 1] * len(TOKENS))
-            cache.save(keys, PAGES, tag=number, node=node.address)
+            if number < 4:
+                cache.save(keys, PAGES, tag=number, node=node.address)
+            else:
+                with cache.save_layers(keys, PAGES, node=node.address) as save:
+                    for layer in save.missing:
+                        save.layer(layer)
             assert store.wait(keys, 10)
             assert store.match_prefix(keys).by_node == {node.address: len(PAGES)}
     master.kill()
