@@ -47,7 +47,7 @@ class Bench:
         self.step_s = statistics.median(gap for each in idle for gap in gaps(each))
         self.ttft_s, self.tbt_s = TTFT_TIMES * self.prefill_s, TBT_TIMES * self.step_s
         print(
-            f"idle: {self.long} tokens take {self.prefill_s:.2f} s, a step {1000 * self.step_s:.0f} ms; "
+            f"idle: {long} tokens take {self.prefill_s:.2f} s, a step {1000 * self.step_s:.0f} ms; "
             f"objectives: TTFT {self.ttft_s:.1f} s, TBT {1000 * self.tbt_s:.0f} ms"
         )
 
@@ -93,9 +93,8 @@ class Bench:
             rows[name].append(
                 [*np.percentile(between, (50, 99, 100)), *np.percentile(first, (50, 100)), share]
             )
-        print(
-            f"{len(plan)} requests a round  TBT p50 ms  p99 ms  max ms  long TTFT p50 s  max s  within both"
-        )
+        columns = "TBT p50 ms  p99 ms  max ms  long TTFT p50 s  max s  within both"
+        print(f"{len(plan)} requests a round  {columns}")
         medians = {name: np.median(each, axis=0) for name, each in rows.items()}
         for name, row in medians.items():
             print("{:<19}{:>12.0f}{:>8.0f}{:>8.0f}{:>17.2f}{:>7.2f}{:>13.0%}".format(name, *row))

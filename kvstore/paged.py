@@ -171,6 +171,7 @@ class PageTransfers:
         self, tag: Hashable, pages: npt.NDArray[np.int64], bands: Sequence[Band], *, loads: bool
     ) -> None:
         """The core sees the pages of a layer-wise call only while one layer is copied."""
+        self._native.version()  # it refuses a forked child, which lacks the threads
         bands[0].pages.buffers(pages, loads).release()  # it refuses what is no page
         with self._lock:
             others = [t for t in self._under_way if (loads or t.loads) and not t.done()]

@@ -119,6 +119,8 @@ def _moves_layers(vllm_config: Any, given: dict[str, Any]) -> bool:
         return False
     if vllm_config.speculative_config is not None:
         raise InvalidArgument('"layerwise" does not work with speculative decoding; leave it out')
+    if vllm_config.parallel_config.use_ubatching:  # a layer's call would come after half a batch
+        raise InvalidArgument('"layerwise" does not work with microbatches; leave it out')
     if _number(given, "replicas", int, 1) > 1:
         raise InvalidArgument('"layerwise" saves to one node; leave out one of it and "replicas"')
     if vllm_config.device_config.device_type != "cpu":

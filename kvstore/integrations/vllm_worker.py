@@ -44,6 +44,7 @@ class Worker:
         self._spoiled: set[str] = set()  # requests that this step computes from lost blocks
         self._stats: Counter[str] = Counter()
         self._warnings = Throttle()
+        self._unreported: set[int] = set()  # saves
         self.layers = StepLayers()
         self._loading: list[Move] = []  # layer by layer, in this step
         self._saving: dict[int, Exception | None] | None = None  # likewise; why one has not begun
@@ -136,24 +137,28 @@ class Worker:
         if not self._options.layerwise or self._cache is None:
             return
         if self._saving is None:
-            self._saving = {}
-            for number, move in saves.items():
-                try:
-                    self.layers.save(self._cache, number, move)
-                    self._saving[number] = None
-                except Exception as error:  # of whatever kind: `save` reports it
-                    self._saving[number] = error
+            self._unreported |= saves.keys()
+            self._saving = {number: self._begin(number, move) for number, move in saves.items()}
         self.layers.computed(layer)
+
+    def _begin(self, number: int, move: Move) -> Exception | None:
+        assert self._cache is not None
+        try:
+            self.layers.save(self._cache, number, move)
+        except Exception as error:  # of whatever kind: `save` reports it
+            return error
+        return None
 
     def save(self, saves: dict[int, Move]) -> None:
         """Starts the saves, or ends those that went layer by layer. Each is reported once, also if
         it never began."""
         self._end_layer_loads()
         begun, self._saving = self._saving or {}, None
+        self._unreported |= saves.keys() - begun.keys()
         for number, move in saves.items():
             assert self._cache is not None
             if move.request in self._spoiled and number not in begun:
-                self._report.saves.append((number, False))
+                self._end_save(number, stored=False)
                 continue
             try:
                 if number not in begun:
@@ -166,15 +171,20 @@ class Worker:
             except Exception as error:  # of whatever kind: it is a later miss
                 self._give_up("save", move, error)
                 self.fence(move.pages())  # some of its groups may have begun
-                self._drain(but=number)
-                self._stats["saves_failed"] += 1
-                self._report.saves.append((number, False))
+                self._stats["saves_failed"] += self._end_save(number, stored=False)
+
+    def _end_save(self, number: int, *, stored: bool) -> bool:
+        """Reports it, unless that was done; whether it was not."""
+        if news := number in self._unreported:
+            self._unreported.remove(number)
+            self._report.saves.append((number, stored))
+        return news
 
     def _give_up(self, verb: str, move: Move, error: Exception) -> None:
         if self._warnings.due(verb):
             _log.warning("a %s for request %s could not begin: %r", verb, move.request, error)
 
-    def _drain(self, but: int | None = None) -> None:
+    def _drain(self) -> None:
         if self._cache is None:
             return
         drained = self._cache.drain()
@@ -188,10 +198,11 @@ class Worker:
                     "the nodes. This is logged once a minute at most",
                     *(verb, self._address),
                 )
-        for number in drained.saved - {but}:
+        for number in drained.saved:
             assert isinstance(number, int)
-            self._stats["saves_failed"] += number in drained.failed_saves
-            self._report.saves.append((number, number not in drained.failed_saves))
+            failed_save = number in drained.failed_saves
+            if self._end_save(number, stored=not failed_save):
+                self._stats["saves_failed"] += failed_save
 
     def _fail(self, pages: set[int]) -> None:
         self._failed_pages |= pages

@@ -1,14 +1,25 @@
 """Prefill and decode on different real engines, behind the conductor; and layer-wise transfer."""
 
 import json
+import subprocess
 import time
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 from urllib.request import Request, urlopen
 
 import openai
 import pytest
 from nodes import until
-from vllm_engine import NEEDS_VLLM, Engine, assert_same, prompts, usage
+from vllm_engine import (
+    NEEDS_VLLM,
+    PYTHON,
+    Engine,
+    assert_same,
+    packages_in,
+    prompts,
+    usage,
+    vllm_environment,
+)
 from vllm_servers import NAME, complete, conducted, deployed, metric
 
 pytestmark = NEEDS_VLLM
@@ -35,7 +46,7 @@ def ask_all(url, asked, **more):
         pytest.param("llama", 32, {}, id="llama"),
         pytest.param("gemma3", 32, {}, id="gemma3"),
         pytest.param("granite", 64, {}, id="granite", marks=pytest.mark.long),
-        pytest.param("gemma3", 32, {"layerwise": True}, id="layerwise", marks=pytest.mark.long),
+        pytest.param("gemma3", 32, {"layerwise": True}, id="layerwise"),
     ],
 )
 def test_two_engines_give_the_tokens_of_one_also_when_one_dies(tmp_path, model, unit, extra):
@@ -72,7 +83,6 @@ def test_two_engines_give_the_tokens_of_one_also_when_one_dies(tmp_path, model, 
         assert [each["tokens"] for each in answers] == [each["tokens"] for each in alone]
 
 
-@pytest.mark.long
 def test_a_request_goes_on_when_blocks_a_node_or_the_decode_engine_are_missing(tmp_path):
     asked = prompts(300, 310, 320, 330, seed=5)
     with (
@@ -207,3 +217,18 @@ def test_layers_move_while_the_step_computes(tmp_path, node, model, load, cached
     assert saved[0] == "layer"  # before the step's end
     assert "commit" in saved[saved.index("step ends") :]
     assert (loaded[0] == "wait_layer") == (load == "sync")
+
+
+@pytest.mark.long
+def test_the_example_shows_where_each_turn_ran(tmp_path):
+    script = Path(__file__).parents[2] / "examples" / "disaggregated" / "run.py"
+    environment = vllm_environment() | {
+        "PYTHONPATH": str(packages_in(tmp_path)),
+        "TMPDIR": str(tmp_path),
+    }
+    done = subprocess.run([PYTHON, script], env=environment, capture_output=True, text=True)
+    assert done.returncode == 0, done.stderr
+    print(done.stdout)
+    rows = [line[18:].split() for line in done.stdout.splitlines()[1:]]
+    assert [row[2] for row in rows] == ["prefill", "decode", "decode", "prefill", "decode"]
+    assert [int(row[1]) > 0 for row in rows] == [False, True, True, False, False]

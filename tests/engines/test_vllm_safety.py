@@ -174,10 +174,21 @@ MEAN = {"runner": "pooling", "convert": "embed", "pooler_config": {"pooling_type
         ({}, {"adress": "127.0.0.1:1"}, "has adress; known: address"),
         ({}, {"address": "127.0.0.1:1", "dram": "1GiB"}, "leave out one of the two"),
         ({}, {"address": "host:port"}, "is no address"),
+        ({}, {"address": "127.0.0.1:1", "layerwise": True, "replicas": 2}, "saves to one node"),
         ({}, {"dram": "much"}, "dram='much'"),
         ({}, {"ssd": "/dev/null/ssd", "ssd_capacity": "1GiB"}, "did not start.*/dev/null/ssd"),
     ],
-    ids=["pooling", "state", "sync", "misspelt", "two nodes", "address", "size", "folder"],
+    ids=[
+        "pooling",
+        "state",
+        "sync",
+        "misspelt",
+        "two nodes",
+        "address",
+        "layers",
+        "size",
+        "folder",
+    ],
 )
 def test_what_cannot_work_is_refused_at_the_start_with_advice(tmp_path, options, extra, words):
     with pytest.raises(EngineFailed, match=f"kvstore.errors.*{words}"):
