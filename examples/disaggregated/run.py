@@ -1,8 +1,8 @@
 """Prefill and decode on two vLLM engines of this host: `python examples/disaggregated/run.py`.
 
 It starts a master, two nodes, the engines and the conductor, sends a few chats, and prints where
-each turn ran. Run it with the Python that has vLLM and `llm-kvstore[serve]`. With two GPUs each
-engine takes one, a single GPU is shared, and vLLM's CPU build gives each half of the cores.
+each turn ran. It needs `llm-kvstore[serve]`, and vLLM with kvstore installed beside it. With two
+GPUs each engine takes one, a single GPU is shared, and on a CPU each has half of the cores.
 """
 
 import argparse
@@ -22,7 +22,7 @@ from pathlib import Path
 from urllib.request import Request, urlopen
 
 KVSTORE = [sys.executable, "-m", "kvstore"]
-VLLM = [sys.executable, "-m", "vllm.entrypoints.cli.main", "serve"]
+VLLM = ["-m", "vllm.entrypoints.cli.main", "serve"]
 START_S = 1200  # a model may have to be downloaded
 LOG = "The ship left the harbour at dawn, and by noon the wind had turned to the west. " * 40
 CHATS = {
@@ -87,11 +87,9 @@ def free_addresses(count: int) -> list[str]:
         return [f"127.0.0.1:{each.getsockname()[1]}" for each in bound]
 
 
-def hardware(engine: int) -> tuple[list[str], dict[str, str]]:
+def hardware(engine: int, gpus: int) -> tuple[list[str], dict[str, str]]:
     """Flags and environment that give engine 0 or 1 its share."""
-    import torch
-
-    if gpus := torch.cuda.device_count():
+    if gpus:
         visible = os.environ.get("CUDA_VISIBLE_DEVICES", "0,1").split(",")
         flags = ["--gpu-memory-utilization=0.4"] if gpus == 1 else []
         return flags, {"CUDA_VISIBLE_DEVICES": visible[engine % gpus]}
@@ -103,9 +101,14 @@ def hardware(engine: int) -> tuple[list[str], dict[str, str]]:
 
 
 def deploy(
-    processes: Processes, model: str, dram: str, more: list[str]
+    processes: Processes, python: str, model: str, dram: str, more: list[str]
 ) -> tuple[str, dict[str, str]]:
     """The conductor's URL, and the engines' roles by theirs."""
+    count = "import torch; print(torch.cuda.device_count())"
+    asked = subprocess.run([python, "-c", count], capture_output=True, text=True, check=False)
+    if asked.returncode:
+        sys.exit(f"{python} has no torch; name the Python that has vLLM by --vllm-python")
+    gpus = int(asked.stdout)
     master, grpc, front, *others = free_addresses(7)
     processes.start("master", [*KVSTORE, "master", f"--listen={master}", f"--grpc={grpc}"])
     processes.wait_for("master", "listening")
@@ -121,10 +124,10 @@ def deploy(
             # "node" is needed only because two nodes share this host.
             "kv_connector_extra_config": {"address": master, "node": node},
         }
-        flags, environment = hardware(number)
+        flags, environment = hardware(number, gpus)
         flags += ["--host=127.0.0.1", f"--port={engine.partition(':')[2]}", "--max-model-len=2048"]
         flags += ["--enable-prompt-tokens-details", f"--kv-transfer-config={json.dumps(connector)}"]
-        processes.start(f"{role} engine", [*VLLM, model, *flags, *more], **environment)
+        processes.start(f"{role} engine", [python, *VLLM, model, *flags, *more], **environment)
         roles[f"http://{engine}"] = role
     for role in roles.values():
         processes.wait_for(f"{role} engine", "Application startup complete")
@@ -166,6 +169,7 @@ def main() -> None:
     """Flags that it does not know go to both engines."""
     parser = argparse.ArgumentParser(description=__doc__, epilog="Other flags go to vllm serve.")
     parser.add_argument("--model", default="HuggingFaceTB/SmolLM2-135M-Instruct")
+    parser.add_argument("--vllm-python", default=sys.executable, help="if vLLM is in another one")
     parser.add_argument("--dram", default="1GiB", help="the memory of each node")
     parser.add_argument("--stay", action="store_true", help="go on serving until Ctrl-C")
     options, more = parser.parse_known_args()
@@ -173,7 +177,7 @@ def main() -> None:
     folder = Path(tempfile.mkdtemp(prefix="kvstore-disaggregated-"))
     print(f"logs are in {folder}", file=sys.stderr)
     with suppress(KeyboardInterrupt), Processes(folder) as processes:
-        url, roles = deploy(processes, options.model, options.dram, more)
+        url, roles = deploy(processes, options.vllm_python, options.model, options.dram, more)
         print("chat          turn tokens  cached  prompt on  answer on  TTFT ms  TBT ms  answer")
         for name, questions in CHATS.items():
             messages = []

@@ -2,6 +2,7 @@
 
 import json
 import subprocess
+import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -140,7 +141,11 @@ def test_openais_client_works_through_the_conductor(tmp_path):
     city = {"type": "object", "properties": {"city": {"enum": ["Paris"]}}, "required": ["city"]}
     tool = {
         "type": "function",
-        "function": {"name": "weather", "parameters": city | {"additionalProperties": False}},
+        "function": {
+            "name": "weather",
+            "strict": True,
+            "parameters": city | {"additionalProperties": False},
+        },
     }
     with (
         deployed(tmp_path, "HuggingFaceTB/SmolLM2-135M-Instruct", **options) as all_of,
@@ -152,7 +157,7 @@ def test_openais_client_works_through_the_conductor(tmp_path):
         def chat(text, **more):
             messages = [{"role": "user", "content": f"{text} {story}"}]
             return client.chat.completions.create(
-                messages=messages, max_completion_tokens=30, **how, **more
+                messages=messages, max_completion_tokens=40, **how, **more
             )
 
         assert [model.id for model in client.models.list()] == [NAME]
@@ -171,9 +176,9 @@ def test_openais_client_works_through_the_conductor(tmp_path):
         )
         assert client.completions.create(prompt=story, max_tokens=4, **how).choices[0].text
         choice = {"type": "function", "function": {"name": "weather"}}
-        (call,) = (
-            chat("The weather?", tools=[tool], tool_choice=choice).choices[0].message.tool_calls
-        )
+        called = chat("The weather?", tools=[tool], tool_choice=choice).choices[0]
+        assert called.message.tool_calls, called
+        (call,) = called.message.tool_calls
         assert (call.function.name, json.loads(call.function.arguments)) == (
             "weather",
             {"city": "Paris"},
@@ -226,7 +231,12 @@ def test_the_example_shows_where_each_turn_ran(tmp_path):
         "PYTHONPATH": str(packages_in(tmp_path)),
         "TMPDIR": str(tmp_path),
     }
-    done = subprocess.run([PYTHON, script], env=environment, capture_output=True, text=True)
+    done = subprocess.run(
+        [sys.executable, script, f"--vllm-python={PYTHON}"],
+        env=environment,
+        capture_output=True,
+        text=True,
+    )
     assert done.returncode == 0, done.stderr
     print(done.stdout)
     rows = [line[18:].split() for line in done.stdout.splitlines()[1:]]
