@@ -157,7 +157,7 @@ def test_openais_client_works_through_the_conductor(tmp_path):
         def chat(text, **more):
             messages = [{"role": "user", "content": f"{text} {story}"}]
             return client.chat.completions.create(
-                messages=messages, max_completion_tokens=40, **how, **more
+                messages=messages, max_completion_tokens=80, **how, **more
             )
 
         assert [model.id for model in client.models.list()] == [NAME]
