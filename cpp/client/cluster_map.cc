@@ -296,7 +296,7 @@ ClusterMap::MemberPtr ClusterMap::choose(const Run& run, const Members& failed,
   return best == nullptr ? nullptr : *best;
 }
 
-ClusterMap::Members ClusterMap::targets(const BlockKey& key) const {
+ClusterMap::Members ClusterMap::targets(const BlockKey& key, uint64_t bytes) const {
   const Members all = members();
   std::vector<Candidate> nodes;
   nodes.reserve(all.size());
@@ -305,6 +305,13 @@ ClusterMap::Members ClusterMap::targets(const BlockKey& key) const {
     const bool out_of_reach = one->route == wire::Route::kOwnHost && !is_local(*one);
     nodes.push_back({one->node.epoch, one->node.capacity_bytes, one->host,
                      one->suspect.load() || load.draining || out_of_reach, load});
+  }
+  // Free space that is too small for the put does not count while another node has enough.
+  const auto fits = [&](const Candidate& node) {
+    return !node.suspect && node.load.free_bytes / 9 * 8 >= bytes;
+  };
+  if (std::ranges::any_of(nodes, fits)) {
+    for (Candidate& node : nodes) node.load.free_bytes = fits(node) ? node.load.free_bytes : 0;
   }
   Members order;
   for (const size_t index : place(key, nodes, host_, master_->options().placement))

@@ -91,7 +91,7 @@ class ClusterMap {
   // Returns the holder to read from, or null if all are in `failed`.
   MemberPtr choose(const Run& run, const Members& failed, const MemberPtr& previous) const;
   // Returns the members in the order in which a chain with this first new key tries them.
-  Members targets(const BlockKey& key) const;
+  Members targets(const BlockKey& key, uint64_t bytes = 0) const;
 
   // ---- the location cache. It holds a node's number, kNobody or kUnknown.
   static constexpr uint32_t kUnknown = 0, kNobody = (1U << 24) - 1;

@@ -2,6 +2,7 @@
 // what fails there fails over to the next. That is repeated until `replicas` nodes have them. Blocks
 // that are held already get their missing replicas by copies, because the first writer's bytes stand.
 #include <algorithm>
+#include <numeric>
 #include <thread>
 
 #include "client/cluster_client.h"
@@ -122,7 +123,9 @@ ClusterClient::Members ClusterClient::targets(const PutRequest& request, size_t 
     std::this_thread::sleep_for(kRetryPause);
   }
   map_.refresh_loads();
-  Members order = map_.targets(request.keys[request.skip + item]);
+  const auto lengths = request.lengths.subspan(item);
+  Members order = map_.targets(request.keys[request.skip + item],
+                               std::accumulate(lengths.begin(), lengths.end(), uint64_t{0}));
   const auto named = [&](const MemberPtr& member) { return member->node.address == request.node; };
   const auto drains = [&](const MemberPtr& member) {
     return member->load().draining && !named(member);

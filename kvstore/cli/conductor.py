@@ -77,6 +77,12 @@ Master = Annotated[
 MasterCa = Annotated[
     Path | None, typer.Option(metavar="PEM", help="The CA that signed the master's certificate.")
 ]
+TokenFile = Annotated[
+    Path | None,
+    typer.Option(
+        metavar="PATH", help="The file of the token that --master wants from other hosts."
+    ),
+]
 FirstToken = Annotated[
     float | None,
     typer.Option(
@@ -123,6 +129,7 @@ def serve_command(
     ] = f"127.0.0.1:{PORT}",
     master: Master = None,
     master_ca: MasterCa = None,
+    token_file: TokenFile = None,
     tensor_parallel: Annotated[
         int, typer.Option(min=1, help="The tensor-parallel size of engines that do not say theirs.")
     ] = 1,
@@ -196,6 +203,7 @@ def serve_command(
             engines_file=engines_file,
             master=master,
             master_ca=master_ca,
+            token_file=token_file,
             world_size=tensor_parallel,
             router=router,
             admission=admission,

@@ -17,11 +17,13 @@ import grpc
 import kvstore.master.kvstore_pb2 as pb
 import kvstore.master.kvstore_pb2_grpc as pb_grpc
 from kvstore.conductor.told import Identity
+from kvstore.config import bearer, is_loopback
 from kvstore.errors import InvalidArgument
 from kvstore.groups import shard_keys
 from kvstore.keys import make_keys
 from kvstore.log import Log
 from kvstore.spec import BlockSpec
+from kvstore.tokens import Token
 
 ANSWER_S: Final = 0.25  # a master that takes longer is away: routing goes on without it
 LOOK_S: Final = 5.0  # nodes and namespaces are as old as that
@@ -45,9 +47,22 @@ class Holders:
     master is of no use, and when it is again."""
 
     def __init__(
-        self, master: str, *, ca: Path | None = None, world_size: int = 1, log: Log
+        self,
+        master: str,
+        *,
+        ca: Path | None = None,
+        world_size: int = 1,
+        log: Log,
+        token_file: Path | None = None,
     ) -> None:
         self._log, self._world_size = log, world_size
+        if token_file is not None and ca is None and not is_loopback(master):
+            raise InvalidArgument("the token would go to the master unencrypted; give --master-ca")
+        self._token = Token(
+            token_file,
+            lambda level, words: log.write(level, "token", {"says": words}),
+            server=False,
+        )
         self._channel = _connect(master, ca)
         self._master = pb_grpc.MasterStub(self._channel)
         self._trouble = self._copy_trouble = ""
@@ -56,6 +71,12 @@ class Holders:
         self._nodes: list[pb.Node] = []
         self._replicating: dict[tuple[str, bytes], asyncio.Future[None]] = {}
         self.replicated = 0  # prefixes
+
+    def _within(self, timeout_s: float) -> dict[str, Any]:
+        """The arguments of a call: its deadline, and the token if there is one."""
+        secret = self._token.secrets[0]
+        metadata = [("authorization", bearer(secret))] if secret else None
+        return {"timeout": timeout_s, "metadata": metadata}
 
     async def close(self) -> None:
         """Ends the connection."""
@@ -70,8 +91,10 @@ class Holders:
         self._next_look_s = time.monotonic() + LOOK_S
         try:
             nodes, namespaces = await asyncio.gather(
-                self._master.ListNodes(pb.ListNodesRequest(), timeout=LOOK_MOST_S),
-                self._master.ListNamespaces(pb.ListNamespacesRequest(), timeout=LOOK_MOST_S),
+                self._master.ListNodes(pb.ListNodesRequest(), **self._within(LOOK_MOST_S)),
+                self._master.ListNamespaces(
+                    pb.ListNamespacesRequest(), **self._within(LOOK_MOST_S)
+                ),
             )
         except TROUBLE as error:
             self._lose(error)
@@ -130,7 +153,9 @@ class Holders:
         try:
             for keys in chains:
                 asked = pb.ReplicateRequest(keys=keys, node=node)
-                ordered += (await self._master.Replicate(asked, timeout=REPLICATE_S)).ordered
+                ordered += (
+                    await self._master.Replicate(asked, **self._within(REPLICATE_S))
+                ).ordered
         except grpc.aio.AioRpcError as error:
             if error.code().name != self._copy_trouble:
                 fields = {"node": node, "reason": error.details()}
@@ -159,7 +184,7 @@ class Holders:
         """Leading tokens by the number of each node."""
         size = self._groups(engine)[0][1]
         asked = pb.MatchPrefixRequest(keys=self._keys(engine, tokens, primary=True)[0].tobytes())
-        answer = await self._master.MatchPrefix(asked, timeout=ANSWER_S)
+        answer = await self._master.MatchPrefix(asked, **self._within(ANSWER_S))
         return {run.node: run.blocks * size for run in answer.runs}
 
     def _nodes_of(self, engine: Identity) -> list[pb.Node]:

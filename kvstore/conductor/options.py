@@ -37,6 +37,7 @@ class ServeOptions:
     engines_file: Path | None = None
     master: str | None = None
     master_ca: Path | None = None
+    token_file: Path | None = None  # of the master's cluster
     world_size: int = 1
     router: str = ""
     admission: str = "none"

@@ -117,6 +117,7 @@ class Proxy:
                 holders = Holders(
                     options.master,
                     ca=options.master_ca,
+                    token_file=options.token_file,
                     world_size=options.world_size,
                     log=self._log,
                 )

@@ -210,10 +210,11 @@ def _stop(
 
     def stop() -> None:
         try:
-            ends = time.monotonic() + options.stop_s
+            left_s, began = options.stop_s, time.monotonic()
             if options.master is not None:
                 _drain(server, log, options.stop_s * DRAIN_SHARE)
-            in_time = server.stop(int(max(0, ends - time.monotonic()) * 1e9))
+                left_s = max(0, left_s - (time.monotonic() - began))
+            in_time = server.stop(int(left_s * 1e9))
             if journal is not None:
                 journal.close(options.stop_s)
             outcome.append(in_time)

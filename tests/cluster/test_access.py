@@ -1,5 +1,7 @@
 """Who may call a node or a master, and what of their secrets crosses the wire."""
 
+import asyncio
+import io
 import logging
 import socket
 import subprocess
@@ -17,7 +19,9 @@ from test_metrics import figures
 import kvstore
 import kvstore.master.kvstore_pb2 as pb
 from kvstore import tokens
+from kvstore.conductor.holders import Holders
 from kvstore.config import bearer, parse_token
+from kvstore.log import Log
 from kvstore.master.process import MasterOptions
 
 SECRET = "the token of this cluster"
@@ -82,6 +86,22 @@ def test_loopback_needs_no_token_unless_it_is_closed(stack, tmp_path):
     for wrong in ({"grpc_auth_loopback": True}, {"tls_client_ca": tmp_path}):
         with pytest.raises(kvstore.InvalidArgument, match="needs"):
             MasterOptions(**wrong)
+
+
+def test_the_conductor_sends_the_token_but_never_unencrypted_to_another_host(stack, tmp_path):
+    file = write_private(tmp_path / "token", SECRET)
+    master = start_master(stack, tmp_path, "--token-file", file, "--grpc-auth-loopback")
+
+    async def look(address, token_file):
+        holders = Holders(address, log=Log(io.StringIO(), "text"), token_file=token_file)
+        await holders.look()
+        await holders.close()
+
+    asyncio.run(look(master.addresses[1], file))
+    assert "call refused" not in master.log()
+    until(lambda: asyncio.run(look(master.addresses[1], None)) or "call refused" in master.log())
+    with pytest.raises(kvstore.InvalidArgument, match="unencrypted"):
+        asyncio.run(look("master.test:7501", file))
 
 
 def certificate(folder, name):

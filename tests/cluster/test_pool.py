@@ -53,7 +53,7 @@ def test_a_working_set_larger_than_the_own_node_fills_the_others(pool):
     store = pool.store()
     for chain in range(30):
         put(store, chain)
-    assert sum(read(store, chain) for chain in range(30)) >= 28 * CHAIN_BLOCKS
+    assert sum(read(store, chain) for chain in range(30)) == 30 * CHAIN_BLOCKS
     own, small, large = map(pool.blocks_at, nodes)
     assert own >= 7 * CHAIN_BLOCKS
     assert 0 < small < large

@@ -186,7 +186,7 @@ class Stepped:
         lengths = [buffers.block_bytes(i) for i in range(buffers.num_blocks)]
         timeout_ns = self._timeout_ns("reserve", timeout)
         grants = self._store._native.reserve(
-            array, lengths, skip_blocks, chain, version, texts, timeout_ns
+            array, lengths, skip_blocks, chain, version, texts, timeout_ns, ""
         )
         timeout_ns = self._timeout_ns("write", timeout)
         written = grants.write(buffers, 0, _TO_THE_END, timeout_ns)

@@ -201,5 +201,8 @@ def test_the_page_and_this_client_agree_on_every_type(tmp_path: Path) -> None:
     header = (raw.WIRE.parents[1] / "cpp" / "wire" / "wire.h").read_text()
     names = header.split("enum class Type")[1].split("};")[0].split("\n")
     listed = [line.split(",")[0].strip().split(" ")[0] for line in names if "  k" in line]
-    assert [name.removeprefix("k") for name in listed] == sorted(numbers, key=numbers.__getitem__)
+    listed = [name.removeprefix("k") for name in listed]
+    assert listed[:58] == sorted(numbers, key=numbers.__getitem__)
+    added = raw.WIRE.read_text().split("## Version 2")[1]
+    assert all(f"\n{number} {name} " in added for number, name in enumerate(listed[58:], 59))
     assert set(numbers) <= set(fields)
