@@ -385,6 +385,7 @@ def test_what_found_room_at_once_counts_as_stored(tmp_path: Path) -> None:
         connected(node, ANY) as store,
     ):
         room = store.put(many, np.zeros((len(many), length), np.uint8), timeout=0.3).stored
+        assert store.settle()  # Else the reserve would take one of the two that stay unpinned.
         held = many[2:room]
         store.pin(held)
         assert store.remove(many[:2]) == 2
