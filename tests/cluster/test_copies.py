@@ -150,7 +150,7 @@ def test_a_drained_node_gets_no_puts_until_the_drain_is_cancelled(pool):
     until(lambda: not pool.states()[own.address]["draining"])
     assert read(store, 3) == 0
     put(store, 3)
-    assert pool.blocks_at(own) == 2 * CHAIN_BLOCKS
+    assert read(pool.store(own.address), 3) == CHAIN_BLOCKS
 
 
 def test_a_drain_that_cannot_work_says_why(pool, tmp_path):
