@@ -131,7 +131,10 @@ void Planner::tick(Nanos now) {
 }
 
 void Planner::survey_all() {
-  for (auto& [number, peer] : peers_) peer.survey.due = peer.survey.backoff = 0;
+  for (auto& [number, peer] : peers_) {
+    peer.survey.due = peer.survey.backoff = 0;
+    peer.survey.disturbed = true;
+  }
 }
 
 Planner::Peers Planner::peers_of(const Holders& holders) {
@@ -186,6 +189,8 @@ void Planner::finish(uint64_t order, uint32_t copied, bool failed) {
   source.survey.bytes_out -= flight.bytes;
   source.survey.copied += copied;
   source.survey.failed |= failed;
+  source.survey.arrived |= copied > 0;
+  source.survey.disturbed |= failed;
   source.progress.moved += copied;
   source.progress.left -= std::min<uint64_t>(source.progress.left, copied);
 }
@@ -278,6 +283,13 @@ void Planner::advance(Peer& peer, bool settled, Nanos now) {
 
 void Planner::end_count(Peer& peer, Nanos now) {
   Surveying& survey = peer.survey;
+  // A copy may make its destination the one that answers for a block that is still short.
+  if (survey.arrived && survey.disturbed) {
+    for (auto& [number, other] : peers_) {
+      if (&other != &peer) other.survey.due = std::min(other.survey.due, now + kRetryMin);
+    }
+  }
+  survey.arrived = survey.disturbed = false;
   peer.progress.left = survey.counted;
   peer.progress.only_here = survey.counted_only_here;
   // Puts that were under way may have brought a draining node new blocks, so its count may not fall.

@@ -63,7 +63,9 @@ class Planner {
     uint64_t ordered = 0, copied = 0;             // in this round
     bool failed = false;                          // in this round
     uint64_t keys_out = 0, bytes_out = 0;         // in orders that are not done
-    void restart() {                              // It drops the pass that is running.
+    // Since the last count: blocks have arrived, and an order failed or the membership changed.
+    bool arrived = false, disturbed = false;
+    void restart() {  // It drops the pass that is running.
       due = 0;
       phase = Phase::kIdle;
     }

@@ -224,14 +224,14 @@ TEST_CASE("of several holders only one orders a copy") {
   CHECK(cluster.ordered == 50);
 }
 
-TEST_CASE("a repair goes on while nodes join without a pause") {
+TEST_CASE("a repair goes on while nodes come and go without a pause") {
   PoolSimulation cluster(1, 3);
   put_pairs(cluster, 5, 0, 1);
   cluster.hosts[0].alive = false;
   cluster.directory->forget(1);
-  for (int step = 0; step < 30; ++step) {
-    cluster.hosts[2].drain = cluster.hosts[2].drain == 0 ? 1 : 0;  // Each end of one is a join.
-    if (step == 0) cluster.add();
+  for (NodeNumber passing = 100; passing < 200; ++passing) {
+    cluster.directory->admit({passing, passing, "passing:1", "passing", 1, false}, cluster.now);
+    cluster.directory->forget(passing);
     cluster.step();
   }
   CHECK(cluster.replicas(0) >= 2);
