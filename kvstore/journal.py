@@ -1,10 +1,10 @@
 """What the SSD tier holds, in LMDB: a restart reads it and serves the blocks at once.
 
-    node ──changes──> one transaction ──> number in the files' header ──> node: done
+    node ──changes──> one transaction ──> number in the file's header ──> node: done
 
 The core says what to write (docs/ssd.md): keys and values, and with no value what begins with
 the key goes. Nothing waits for this but `remove`, `clear` and the reuse of a disk's last regions.
-Threads: two of its own. One writes; the other logs disk failures, also while the first hangs.
+Each disk has its own journal, and two threads for it. One writes; the other logs disk failures, also while the first hangs.
 """
 
 from __future__ import annotations
@@ -29,6 +29,11 @@ ROOM_BYTES: Final = 16 << 20
 CLOSE_S: Final = 5.0  # for what is in memory still; a restart finds what was written by then
 _MAP_BYTES: Final = 1 << 20  # grown when it is full
 _SUM: Final = b"sum"
+_WHY_EMPTY: Final = {
+    "damaged": "the journal is damaged",
+    "refused": "the journal is older than the file of blocks, or another file's",
+    "stale": "the disk was away while the others served, and may hold what was removed since",
+}
 
 _META_END: Final = 152  # of the description at the beginning of LMDB's first two pages
 _LMDB_MAGIC: Final = b"\xde\xc0\xef\xbe"
@@ -37,26 +42,22 @@ Change: TypeAlias = tuple[bytes, bytes | None]
 
 
 class Journal:
-    """Keeps the journal of a node's SSD tier until all who joined it have left."""
+    """Keeps the journals of a node's SSD tier until all who joined it have left."""
 
-    def __init__(self, node: _core.Node, folder: Path, say: Callable[[str], None]) -> None:
+    def __init__(self, node: _core.Node, say: Callable[[str], None]) -> None:
         """Restores what is there; `say` hears what an operator should know."""
         self._node = node
-        self._say = say
+        self._hear = say
         self._users = 0
         self._lock = threading.RLock()  # of the number of users; a store may end in any call
         self._over = False
-        path = folder.absolute() / "journal"
-        self._table, found = _open(path)
-        whole = _is_whole(found)
-        if not node.ssd_restore(found if whole else {}) and found:
-            why = "its capacity or folders have changed, or the journal is older than the files"
-            say(f"ssd: begins empty: {why if whole else 'the journal is damaged'}")
-            self._table.close()
-            shutil.rmtree(path)
-            self._table, _ = _open(path)
+        self._folders = [Path(folder).absolute() for folder in node.ssd_folders()]
+        self._several = len(self._folders) + len(node.ssd_missing()) > 1
+        self._tables: dict[int, lmdb.Environment] = {}
+        self._restore()
         self._threads = [
-            threading.Thread(target=work, name="kvstore-journal", daemon=True)
+            threading.Thread(target=work, args=(disk,), name="kvstore-journal", daemon=True)
+            for disk in self._tables
             for work in (self._keep, self._tell)
         ]
         for thread in self._threads:
@@ -88,29 +89,57 @@ class Journal:
             thread.join(CLOSE_S)
         # Where a disk hangs, what it has must stay.
         if not any(thread.is_alive() for thread in self._threads):
-            self._table.close()
+            for table in self._tables.values():
+                table.close()
             self._node.ssd_close()
             del self._node  # and with it the memory
 
-    def _tell(self) -> None:
-        while not self._over:
-            for line in self._node.ssd_words(int(PAUSE_S * 1e9)):
-                self._say(line)
+    def _restore(self) -> None:
+        missing = self._node.ssd_missing()
+        found: dict[int, dict[bytes, bytes]] = {}
+        for disk, folder in enumerate(self._folders):
+            try:
+                self._tables[disk], found[disk] = _open(folder / "journal")
+            except DiskUnavailable as error:
+                missing.append(str(error))
+        if not found:
+            raise DiskUnavailable(". ".join(missing))
+        for why in missing:
+            self._hear(f"ssd: a disk is left out until the next start: {why}")
+        whole = {disk: table if _is_whole(table) else {} for disk, table in found.items()}
+        outcomes = self._node.ssd_restore([whole.get(disk) for disk in range(len(self._folders))])
+        for disk, table in found.items():
+            if outcomes[disk] == "kept" or not (table or outcomes[disk] == "stale"):
+                continue
+            if outcomes[disk] != "moved":
+                why = _WHY_EMPTY[outcomes[disk] if whole[disk] == table else "damaged"]
+                self._say(disk, f"ssd: begins empty: {why}")
+            self._tables[disk].close()
+            shutil.rmtree(self._folders[disk] / "journal")
+            self._tables[disk], _ = _open(self._folders[disk] / "journal")
 
-    def _keep(self) -> None:
-        while not self._over:
-            number, changes = self._node.ssd_news(int(PAUSE_S * 1e9))
-            if changes and self._write_in_the_end(changes):
-                self._node.ssd_journaled(number)
+    def _say(self, disk: int, line: str) -> None:
+        self._hear(f"{line} ({self._folders[disk]})" if self._several else line)
 
-    def _write_in_the_end(self, changes: list[Change]) -> bool:
+    def _tell(self, disk: int) -> None:
+        while not self._over:
+            for line in self._node.ssd_words(disk, int(PAUSE_S * 1e9)):
+                self._say(disk, line)
+
+    def _keep(self, disk: int) -> None:
+        while not self._over:
+            number, changes = self._node.ssd_news(disk, int(PAUSE_S * 1e9))
+            if changes and self._write_in_the_end(disk, changes):
+                self._node.ssd_journaled(disk, number)
+
+    def _write_in_the_end(self, disk: int, changes: list[Change]) -> bool:
         """Tries again and again; False: it is over."""
-        why = _write(self._table, changes)
+        why = _write(self._tables[disk], changes)
         if why:
-            self._say(f"ssd: the journal cannot be written: {why}")
+            self._say(disk, f"ssd: the journal cannot be written: {why}")
         while why and not self._over:
             time.sleep(PAUSE_S)
-            why = _write(self._table, changes)
+            why = _write(self._tables[disk], changes)
         return not why
 
 
@@ -135,7 +164,8 @@ def _open(path: Path) -> tuple[lmdb.Environment, dict[bytes, bytes]]:
     """
     try:
         path.mkdir(mode=0o700, exist_ok=True)
-        if shutil.disk_usage(path).free < ROOM_BYTES:
+        disk = shutil.disk_usage(path)
+        if disk.total > 0 and disk.free < ROOM_BYTES:  # Some file systems tell no size.
             raise DiskUnavailable(
                 f"{path}: less than {ROOM_BYTES >> 20} MiB are free beside the blocks; "
                 "give a smaller capacity"
@@ -145,7 +175,7 @@ def _open(path: Path) -> tuple[lmdb.Environment, dict[bytes, bytes]]:
         with table.begin() as reading:
             return table, {bytes(key): bytes(value) for key, value in reading.cursor()}
     except (lmdb.Error, OSError) as error:
-        raise DiskUnavailable(f"{path}: {error}; remove it to start with an empty tier") from None
+        raise DiskUnavailable(f"{path}: {error}; remove it to start with an empty disk") from None
 
 
 def _lengthen(table: lmdb.Environment) -> None:
@@ -159,7 +189,7 @@ def _lengthen(table: lmdb.Environment) -> None:
 
 def _refuse_if_cut(path: Path) -> None:
     if _is_cut(path / "data.mdb"):
-        raise DiskUnavailable(f"{path}: its end is missing; remove it to start with an empty tier")
+        raise DiskUnavailable(f"{path}: its end is missing; remove it to start with an empty disk")
 
 
 def _is_cut(file: Path) -> bool:

@@ -52,4 +52,4 @@ def make_node(
         node.ssd_hold_back()
     from kvstore.journal import Journal
 
-    return node, Journal(node, options.ssd_folders[0], say)
+    return node, Journal(node, say)

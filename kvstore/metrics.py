@@ -35,7 +35,9 @@ NODE_GAUGES: Final = {
     "ssd_capacity_bytes": "Size of the SSD tier",
     "ssd_bytes": "Payload in the SSD tier",
     "ssd_blocks": "Blocks in the SSD tier",
-    "ssd_on": "1: the SSD tier works; 0: there is none, it has failed, or it waits for the master",
+    "ssd_on": "1: a disk of the SSD tier works; 0: none does, or the tier waits for the master",
+    "ssd_disks": "Folders of the SSD tier",
+    "ssd_disks_off": "Disks that have failed, or were missing at the start",
     "connections": "Open connections",
     "sessions": "Connected clients",
 }

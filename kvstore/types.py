@@ -193,9 +193,11 @@ class Usage:
     ssd_passed_over: int  # blocks evicted unwritten, since the disk was behind
     ssd_refused: int  # blocks evicted unwritten: seen once by a full tier, or larger than a region
     ssd_errors: int
-    ssd_on: bool  # else it has failed, and is tried again
+    ssd_on: bool  # any of its disks works
     pages: str  # "hugetlb", "transparent huge" or "4 KiB"
     populating: bool
+    ssd_disks: int = 0
+    ssd_disks_off: int = 0  # failed, or missing since the start
 
 
 def shown_text(text: bytes) -> str | bytes | None:

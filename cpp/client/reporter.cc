@@ -154,7 +154,7 @@ void Reporter::count() {
   const PoolUsage usage = node_->pool().usage();
   const BlockCounters& counters = node_->blocks().counters();
   counts_ = {usage.taken_bytes, usage.slots, counters.requested.load(), counters.hits.load()};
-  if (const Regions* const ssd = node_->ssd()) {
+  if (const Disks* const ssd = node_->ssd()) {
     counts_.disk_bytes = ssd->usage().bytes;
     counts_.disk_id = ssd->id();
     counts_.disk_on = ssd->on();

@@ -9,38 +9,42 @@ namespace {
 
 constexpr uint32_t kNoRegion = UINT32_MAX;
 constexpr uint32_t kInMemoryMax = 3;  // regions filling, or on their way to the disk
-constexpr size_t kFreeAhead = 2;      // regions forgotten before they are needed
 // Of a region that is written: who reads, and the journal, would stand behind all of it.
 constexpr uint64_t kWritePiece = uint64_t{4} << 20;
 constexpr unsigned kPiecesAtOnce = 2;
-constexpr uint64_t kBytesPerMark = 64 << 10;  // of capacity, for each refusal that is remembered
-constexpr uint64_t kKeptMemory = uint64_t{256} << 20;
 
 }  // namespace
 
-// ---- open and close ----------------------------------------------------------------------------
-
-std::unique_ptr<Regions> Regions::open(const DiskOptions& options, std::string* error,
-                                       std::unique_ptr<DiskQueue> queue) {
-  auto files = DiskFiles::open(options.folders, options.bytes, error);
-  if (files == nullptr) return nullptr;
-  if (queue == nullptr && options.io_uring) queue = open_uring_queue();
-  if (queue == nullptr) queue = open_thread_queue();
-  return std::unique_ptr<Regions>(new Regions(std::move(files), std::move(queue), options.journal));
+void DisksCommon::want_work() {
+  const std::lock_guard lock(mutex);
+  work_wanted = true;
+  work.notify_all();
 }
 
-Regions::Regions(std::unique_ptr<DiskFiles> files, std::unique_ptr<DiskQueue> queue, bool journal)
-    : files_(std::move(files)),
+void DisksCommon::wait_for_work(Nanos until) {
+  std::unique_lock lock(mutex);
+  work.wait_until(lock, to_time_point(until), [this] { return work_wanted; });
+  work_wanted = false;
+}
+
+// ---- open and close ----------------------------------------------------------------------------
+
+Regions::Regions(uint32_t number, std::string folder, std::unique_ptr<DiskFile> file,
+                 std::unique_ptr<DiskQueue> queue, std::shared_ptr<DisksCommon> common,
+                 bool journal)
+    : number_(number),
+      folder_(std::move(folder)),
+      file_(std::move(file)),
       alive_(std::make_shared<Alive>()),
-      memories_(std::make_shared<DiskMemories>(kKeptMemory)),
+      common_(std::move(common)),
       journal_(journal),
-      regions_(files_->num_regions()),
-      num_unused_(files_->num_regions()),
+      regions_(file_->num_regions()),
+      num_unused_(file_->num_regions()),
+      taken_(file_->found().number),
+      journaled_(taken_),
       queue_(std::move(queue)) {
   alive_->regions = this;
-  for (uint32_t number = 0; number < regions_.size(); ++number) free_.push_back(number);
-  usage_.capacity_bytes = files_->num_regions() * files_->region_bytes();
-  refused_.resize(std::clamp<uint64_t>(usage_.capacity_bytes / kBytesPerMark, 1 << 14, 1 << 24));
+  for (uint32_t region = 0; region < regions_.size(); ++region) free_.push_back(region);
 }
 
 Regions::~Regions() {
@@ -50,21 +54,22 @@ Regions::~Regions() {
 
 // ---- write -------------------------------------------------------------------------------------
 
-std::optional<Regions::Room> Regions::reserve(uint64_t length, bool* later) {
+std::optional<Regions::Room> Regions::reserve(uint64_t length, bool may_begin, bool* later) {
   *later = false;
   const uint64_t bytes = disk_aligned(length);
-  if (!on() || !fits(bytes)) return std::nullopt;
+  if (!on()) return std::nullopt;
   Requests out;
   std::optional<Room> room;
   {
     const std::lock_guard lock(mutex_);
-    if (filling_ != kNoRegion && regions_[filling_].taken + bytes > files_->region_bytes())
+    if (filling_ != kNoRegion && regions_[filling_].taken + bytes > file_->region_bytes())
       end_region(&out);
-    if (filling_ == kNoRegion && !begin_region()) {
-      *later = free_.empty() || num_in_memory_ == kInMemoryMax;  // else memory is short
+    if (filling_ == kNoRegion && !(may_begin && begin_region())) {
+      // Else memory is short.
+      *later = may_begin && (free_.empty() || num_in_memory_ == kInMemoryMax);
     } else {
       Region& region = regions_[filling_];
-      room = {{region.life, filling_, static_cast<uint32_t>(region.places.size())},
+      room = {{region.life, filling_, static_cast<uint32_t>(region.places.size()), number_},
               region.memory->bytes().subspan(region.taken, length),
               region.memory};
       region.places.emplace_back().offset = static_cast<uint32_t>(region.taken);
@@ -76,37 +81,24 @@ std::optional<Regions::Room> Regions::reserve(uint64_t length, bool* later) {
   return room;
 }
 
-bool Regions::fits(uint64_t bytes) {
-  if (bytes <= region_bytes()) return true;
-  const std::lock_guard lock(mutex_);
-  ++usage_.refused;
-  if (!std::exchange(told_too_large_, true)) {
-    words_.push_back("ssd: blocks over " + std::to_string(region_bytes() >> 20) +
-                     " MiB are not kept; a larger capacity raises this limit, up to 64 MiB");
-    news_.notify_all();
-  }
-  return false;
-}
-
 bool Regions::begin_region() {
   if (free_.empty() || num_in_memory_ == kInMemoryMax) return false;
   const uint32_t number = free_.front();
   Region& region = regions_[number];
   try {
-    region.memory = memories_->take(files_->region_bytes());
+    region.memory = common_->memories->take(file_->region_bytes());
   } catch (const std::bad_alloc&) {
     return false;
   }
   free_.pop_front();
   if (region.life == 0) --num_unused_;
   region.state = State::kFilling;
-  region.life = ++lives_;
+  region.life = ++common_->lives;
   region.taken = 0;
   region.places.clear();
   filling_ = number;
   ++num_in_memory_;
-  work_wanted_ = true;  // perhaps the next one must be made free
-  work_.notify_all();
+  common_->want_work();  // perhaps the next one must be made free
   return true;
 }
 
@@ -167,9 +159,8 @@ void Regions::write_piece(const std::shared_ptr<Writing>& writing, Requests* out
   const auto piece = region.memory->bytes().subspan(at, std::min(kWritePiece, region.taken - at));
   writing->started += piece.size();
   ++writing->in_flight;
-  const DiskFiles::Place place = files_->region(writing->region);
-  out->push_back({place.file, true, place.offset + at, piece,
-                  [writing, alive = alive_, files = files_, memory = region.memory](int error) {
+  out->push_back({file_->descriptor(), true, file_->offset_of(writing->region) + at, piece,
+                  [writing, alive = alive_, memory = region.memory](int error) {
                     const std::lock_guard lock(alive->mutex);
                     if (alive->regions != nullptr) alive->regions->piece_written(writing, error);
                   }});
@@ -195,13 +186,13 @@ void Regions::start(Requests requests) {
     const std::lock_guard lock(alive_->in_flight_mutex);
     for (DiskRequest& request : requests) {
       const uint64_t number = alive_->num_started++;
-      const int file = request.file;
-      alive_->in_flight.emplace(number, Alive::Waiting{file, monotonic_now()});
-      request.done = [number, file, alive = alive_, done = std::move(request.done)](int error) {
+      alive_->in_flight.emplace(number, monotonic_now());
+      request.done = [number, file = file_, alive = alive_,
+                      done = std::move(request.done)](int error) {
         {
           const std::lock_guard open(alive->in_flight_mutex);
           alive->in_flight.erase(number);
-          alive->answered[file] = monotonic_now();
+          alive->answered = monotonic_now();
         }
         done(error);
       };
@@ -222,21 +213,23 @@ void Regions::written(uint32_t number, int error) {
   region.state = State::kKept;
   region.memory.reset();
   --num_in_memory_;
-  ++catch_ups_;
+  ++common_->catch_ups;
   note_region(number);
   if (region.live == 0) begin_leaving(number);
   told_.notify_all();
-  work_wanted_ = true;
-  work_.notify_all();
+  common_->want_work();
 }
 
-void Regions::finish(Nanos deadline) {
+void Regions::end_filling() {
   Requests out;
   {
     const std::lock_guard lock(mutex_);
     if (filling_ != kNoRegion) end_region(&out);
   }
   start(std::move(out));
+}
+
+void Regions::wait_written(Nanos deadline) {
   {
     std::unique_lock lock(mutex_);
     told_.wait_until(lock, to_time_point(deadline), [this] {
@@ -247,38 +240,20 @@ void Regions::finish(Nanos deadline) {
   wait_journaled(deadline, true);
 }
 
-bool Regions::admits(uint64_t name) {
-  const std::lock_guard lock(mutex_);
-  if (num_unused_ > 0 || free_.size() + num_leaving_ > kFreeAhead) return true;
-  const auto mark = static_cast<uint16_t>(name >> 48 | 1);
-  if (std::exchange(refused_[(name >> 16) % refused_.size()], mark) == mark) return true;
-  ++usage_.refused;
-  return false;
-}
-
 uint64_t Regions::free_bytes() const {
+  if (!on()) return 0;
   const std::lock_guard lock(mutex_);
   const size_t spare = std::max(free_.size() + num_leaving_, kFreeAhead) - kFreeAhead;
-  return std::max<uint64_t>(spare, num_unused_) * files_->region_bytes();
+  return std::max<uint64_t>(spare, num_unused_) * file_->region_bytes();
 }
 
-uint64_t Regions::lives() const {
+std::vector<uint64_t> Regions::lives_in_order_of_reuse() const {
   const std::lock_guard lock(mutex_);
-  return lives_;
-}
-
-uint64_t Regions::life_at_risk(std::map<uint64_t, uint64_t> bytes_by_life) const {
-  const std::lock_guard lock(mutex_);
-  std::vector<uint64_t> lives;  // in the order of reuse; the empty ones first
+  std::vector<uint64_t> lives;
   lives.reserve(regions_.size());
   for (const Region& region : regions_) lives.push_back(region.live == 0 ? 0 : region.life);
   std::ranges::sort(lives);
-  uint64_t bytes = std::exchange(bytes_by_life[0], 0);
-  size_t going = 0;
-  // One more for the region that is begun and not filled, and one for the gaps of mixed sizes.
-  while (going < std::min(lives.size(), bytes / region_bytes() + kFreeAhead + 2))
-    bytes += bytes_by_life[lives[going++]];
-  return lives[going - 1];
+  return lives;
 }
 
 bool Regions::behind() const {
@@ -286,9 +261,48 @@ bool Regions::behind() const {
   return on() && (free_.empty() || num_in_memory_ == kInMemoryMax);
 }
 
-void Regions::passed_over() {
+// ---- find --------------------------------------------------------------------------------------
+
+bool Regions::holds(DiskRef ref, const BlockKey& key, const std::string* space,
+                    uint32_t version) const {
   const std::lock_guard lock(mutex_);
-  ++usage_.passed_over;
+  const Place* const found = place(ref);
+  return found != nullptr && found->record.key == key && found->record.space == space &&
+         found->record.version == version;
+}
+
+bool Regions::is_of(DiskRef ref, const std::string* space) const {
+  const std::lock_guard lock(mutex_);
+  const Place* const found = place(ref);
+  return found != nullptr && found->record.space == space;
+}
+
+std::optional<DiskFound> Regions::find(DiskRef ref) const {
+  const std::lock_guard lock(mutex_);
+  const Place* const found = place(ref);
+  if (found == nullptr) return std::nullopt;
+  return DiskFound{ref, found->offset, found->record};
+}
+
+void Regions::use(DiskRef ref) {
+  const std::lock_guard lock(mutex_);
+  if (place(ref) != nullptr) regions_[ref.region].places[ref.position].used = true;
+}
+
+void Regions::note_use(DiskRef ref, uint64_t used, uint8_t replicas) {
+  const std::lock_guard lock(mutex_);
+  if (place(ref) == nullptr) return;
+  DiskRecord& record = regions_[ref.region].places[ref.position].record;
+  record.used = std::max(record.used, used);
+  record.replicas = std::max(record.replicas, replicas);
+}
+
+Regions::Source Regions::source_of(DiskRef ref) const {
+  const std::lock_guard lock(mutex_);
+  const Region& region = regions_[ref.region];
+  if (region.life != ref.life || !on()) return {};
+  if (region.memory != nullptr) return {region.memory, std::nullopt};
+  return {nullptr, file_->offset_of(ref.region)};
 }
 
 // ---- out ---------------------------------------------------------------------------------------
@@ -335,11 +349,11 @@ std::optional<Regions::Leaving> Regions::leaving() {
     begin_leaving(oldest);
   if (next == kNoRegion) return std::nullopt;
   const Region& region = regions_[next];
-  Leaving leaving{next, {}, {}};
+  Leaving leaving{number_, next, {}, {}};
   for (uint32_t position = 0; position < region.places.size(); ++position) {
     const Place& place = region.places[position];
     if (!place.live) continue;
-    leaving.blocks.push_back({region.life, next, position});
+    leaving.blocks.push_back({region.life, next, position, number_});
     if (place.used && region.state == State::kLeaving)
       leaving.used.push_back(leaving.blocks.back());
   }
@@ -357,37 +371,35 @@ void Regions::free_region(uint32_t number) {
   region.state = State::kFree;
   region.memory.reset();
   region.places = {};
-  ++catch_ups_;
+  ++common_->catch_ups;
   free_.push_back(number);
 }
 
 // ---- the rest ----------------------------------------------------------------------------------
 
-void Regions::wait_for_work(Nanos until) {
-  std::unique_lock lock(mutex_);
-  work_.wait_until(lock, to_time_point(until), [this] { return work_wanted_; });
-  work_wanted_ = false;
-}
-
 void Regions::wake() {
   const std::lock_guard lock(mutex_);
-  work_wanted_ = woken_ = true;
-  work_.notify_all();
+  woken_ = true;
   news_.notify_all();
 }
 
-DiskUsage Regions::usage() const {
+void Regions::add_usage(DiskUsage* all) const {
   const std::lock_guard lock(mutex_);
-  DiskUsage usage = usage_;
-  usage.on = on();
-  return usage;
+  all->capacity_bytes += left_out_ ? 0 : file_->num_regions() * file_->region_bytes();
+  all->bytes += usage_.bytes;
+  all->blocks += usage_.blocks;
+  all->admitted_bytes += usage_.admitted_bytes;
+  all->written_bytes += usage_.written_bytes;
+  all->read_bytes += usage_.read_bytes;
+  all->errors += usage_.errors;
+  all->disks_off += left_out_ || (!on() && !held_back_) ? 1 : 0;
 }
 
 std::string Regions::name() const {
-  return std::string(queue_->name()) + (files_->direct() ? "" : ", through the page cache");
+  return std::string(queue_->name()) + (file_->direct() ? "" : ", through the page cache");
 }
 
-std::string Regions::audit(uint64_t known) const {
+std::string Regions::audit() const {
   const std::lock_guard lock(mutex_);
   uint64_t live = 0;
   uint64_t bytes = 0;
@@ -406,10 +418,6 @@ std::string Regions::audit(uint64_t known) const {
   }
   if (in_memory != num_in_memory_) return "regions in memory are miscounted";
   if (live != usage_.blocks || bytes != usage_.bytes) return "blocks on disk are miscounted";
-  if (live != known) {
-    return "the disk has " + std::to_string(live) + " blocks, the table knows " +
-           std::to_string(known);
-  }
   return {};
 }
 

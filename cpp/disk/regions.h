@@ -1,4 +1,4 @@
-// The SSD tier: blocks in regions of files, which are written in order and reused whole.
+// One disk of the SSD tier (disks.h): blocks in regions of a file, which are written in order and reused whole.
 //
 // Life of a region:
 //   free → filling: blocks are added to it in memory → writing → kept: on the disk
@@ -9,9 +9,8 @@
 // What a restart needs goes to the journal (kvstore/journal.py) as changes of a table of keys and
 // values. Nothing waits for it while regions are free, but who removes.
 //
-// Threads: any; one mutex, the innermost lock, and never held while a disk works. Who finds a block
-//   by its key is the table (node/demote.cc), under the stripe's lock.
-// Owns: the files, the memory of what is not on the disk yet, and one record a block.
+// Threads: any; one mutex, the innermost lock, and never held while the disk works.
+// Owns: the file, the memory of what is not on the disk yet, and one record a block.
 #pragma once
 
 #include <atomic>
@@ -27,28 +26,25 @@
 #include <utility>
 #include <vector>
 
-#include "disk/disk_files.h"
+#include "disk/disk_file.h"
 #include "disk/disk_queue.h"
+#include "disk/journal_keys.h"
 #include "disk/region_table.h"
 #include "values/types.h"
 
 namespace kvstore {
 
-// After so long a transaction counts as hung: nobody waits, and the tier is off until it ends.
+// After so long a transaction counts as hung: nobody waits, and the disk is off until it ends.
 inline constexpr Nanos kJournalPatience = 8'000 * kMillisecond;
 
-struct DiskOptions {
-  std::vector<std::string> folders;  // one a device
-  uint64_t bytes = 0;                // of each
-  bool io_uring = true;              // where there is one
-  bool journal = false;              // somebody keeps it, and answers journaled()
-};
+inline constexpr size_t kFreeAhead = 2;  // regions forgotten before they are needed
 
 // Where a block is, for as long as it is there.
 struct DiskRef {
   uint64_t life = 0;  // of the region; after it, another block stands there
   uint32_t region = UINT32_MAX;
-  uint32_t position = 0;
+  uint32_t position : 24 = 0;
+  uint32_t disk : 8 = 0;
   bool operator==(const DiskRef&) const = default;
 };
 
@@ -74,17 +70,36 @@ struct DiskUsage {
   uint64_t passed_over = 0;  // blocks let go unwritten: the disk was behind
   uint64_t refused = 0;      // blocks not admitted, or larger than a region
   uint64_t errors = 0;
-  bool on = true;
+  uint64_t disks = 0;
+  uint64_t disks_off = 0;  // failed, or missing since the start
+  bool on = false;         // any disk
+};
+
+// What the disks of a tier share.
+struct DisksCommon {
+  void want_work();
+  void wait_for_work(Nanos until);
+
+  const std::shared_ptr<DiskMemories> memories =
+      std::make_shared<DiskMemories>(uint64_t{256} << 20);
+  std::atomic<uint64_t> lives{0};
+  std::atomic<uint64_t> switches{0};
+  std::atomic<uint64_t> catch_ups{0};
+  std::mutex mutex;  // inside a disk's own
+  std::condition_variable work;
+  bool work_wanted = false;  // guarded by mutex
 };
 
 class Regions {
  public:
-  // Null with a reason. Without a queue the best that the system has.
-  static std::unique_ptr<Regions> open(const DiskOptions& options, std::string* error,
-                                       std::unique_ptr<DiskQueue> queue = nullptr);
+  Regions(uint32_t number, std::string folder, std::unique_ptr<DiskFile> file,
+          std::unique_ptr<DiskQueue> queue, std::shared_ptr<DisksCommon> common, bool journal);
   ~Regions();
   Regions(const Regions&) = delete;
   Regions& operator=(const Regions&) = delete;
+  uint32_t number() const { return number_; }
+  const std::string& folder() const { return folder_; }
+  const DiskFile& file() const { return *file_; }
 
   // ---- write
   struct Room {
@@ -92,41 +107,36 @@ class Regions {
     std::span<uint8_t> memory;
     std::shared_ptr<DiskMemory> owner;
   };
-  // None: too large, or the tier is off; with `later`, there will be room when the disk has caught
-  // up.
-  std::optional<Room> reserve(uint64_t length, bool* later);
+  // None: the disk is off, or a region would have to begin and may not; with `later`, there will be
+  // room when the disk has caught up. REQUIRES: the block fits into a region.
+  std::optional<Room> reserve(uint64_t length, bool may_begin, bool* later);
   void commit(DiskRef ref, DiskRecord record, bool again = false);  // it was here already
   void abort(DiskRef ref);
-  // For a block that was never used in memory. True while regions are free, or if the same name
-  // was refused before.
-  bool admits(uint64_t name);
-  uint64_t free_bytes() const;                              // that it admits without asking
-  bool behind() const;                                      // who asks for room is told `later`
-  uint64_t catch_ups() const { return catch_ups_.load(); }  // grows when behind() may have ended
-  uint64_t lives() const;                                   // regions begun so far
-  // Saving memory reuses old regions, and blocks whose copies lay there must be saved too. Returns
-  // the life of the youngest region reused. Takes what Blocks::bytes_by_life() returns.
-  uint64_t life_at_risk(std::map<uint64_t, uint64_t> bytes_by_life) const;
-  void finish(Nanos deadline);  // what is filling is written as it is, and all of it journaled
-  void passed_over();           // a block that went without
+  uint64_t free_bytes() const;  // that it takes before it loses blocks; 0 while it is off
+  bool behind() const;          // who asks for room is told `later`
+  std::vector<uint64_t> lives_in_order_of_reuse() const;  // 0 for an empty region
+  void end_filling();                                     // that region is written as it is
+  void wait_written(Nanos deadline);                      // and journaled
 
   // ---- read
   bool on() const { return on_.load(std::memory_order_relaxed); }
-  uint64_t switches() const { return switches_.load(); }  // how often it went off or on
-  // Off until go_on(): what is there may have been cleared elsewhere.
   void hold_back();
-  void close();  // for good: another store may have the folders
   void go_on();
+  void close();
+  void leave_out();  // closed from the start: nobody keeps its journal
   bool holds(DiskRef ref, const BlockKey& key, const std::string* space, uint32_t version) const;
   std::optional<DiskFound> find(DiskRef ref) const;
   void use(DiskRef ref);  // it was asked for: worth writing again
   void note_use(DiskRef ref, uint64_t used, uint8_t replicas);  // It raises the record's two.
-  // Many at once: take(i, bytes, bad) is called on this thread as they come, in any order; without
-  // bytes where the disk has lost them (`bad`), or they have not come in time. prepare() runs
-  // before that, while the disk works already, and says how many of the first are still wanted.
-  using TakeBytes = std::function<void(size_t, std::span<const uint8_t>, bool bad)>;
-  void read(std::span<const DiskFound> wanted, Nanos deadline, const TakeBytes& take,
-            const std::function<bool()>& stopped = {}, const std::function<size_t()>& prepare = {});
+  // A block's region if it is in memory; else where that begins in the file; neither: it is gone.
+  struct Source {
+    std::shared_ptr<DiskMemory> memory;
+    std::optional<uint64_t> offset;
+  };
+  Source source_of(DiskRef ref) const;
+  using Requests = std::vector<DiskRequest>;
+  void start(Requests requests);
+  void count_read(uint64_t bytes, int error);
 
   // ---- out
   // `told`: the journal knows by other words.
@@ -135,6 +145,7 @@ class Regions {
   // The region whose blocks should go, so that the next ones find room; or one that was not
   // written.
   struct Leaving {
+    uint32_t disk = 0;
     uint32_t region = 0;
     std::vector<DiskRef> blocks;
     std::vector<DiskRef> used;  // of them, worth writing again
@@ -143,36 +154,34 @@ class Regions {
   void forget(uint32_t region);  // REQUIRES: all its blocks are erased
 
   // ---- the journal
-  // Waits for something to journal, until then; after wake() not at all.
+  // Waits for something to journal, until then; after wake() not at all. The regions that the
+  // changes name are durable.
   struct News {
     uint64_t number = 0;  // for journaled(), when the changes are on the disk
     std::vector<JournalChange> changes;
   };
   News news(Nanos until);
   std::vector<std::string> words(Nanos until);  // the same, for what an operator should hear
+  void say(std::string line);
   void journaled(uint64_t number);
-  // The namespace has this version, or a newer one: older blocks are gone.
+  void note(std::string key, std::string value);  // wait_journaled() waits for it
   void note_version(const std::string& digest, const std::atomic<uint32_t>& version);
   // Until the journal knows of everything that went so far, or of `all` changes. False at the
-  // deadline, and at once while the journal hangs.
-  bool wait_journaled(Nanos deadline, bool all = false);
-  // What the journal's table says is here; false, and nothing, if it is older than the files or not
-  // theirs. `space` names a namespace that had this version, or any (0); `know` may refuse a block.
+  // deadline, when it is given up, and at once while the journal hangs.
+  bool wait_journaled(Nanos deadline, bool all = false, const std::function<bool()>& given_up = {});
+  // A start calls one of the next two. `space` names a namespace that had this version, or any (0);
+  // `know` may refuse a block. Blocks stay where they are, also if the regions' size has changed.
   using Space = std::function<const std::string*(const std::string& digest, uint32_t version)>;
   using Know = std::function<bool(DiskRef, const DiskRecord&)>;
-  bool restore(const std::map<std::string, std::string>& table, const Space& space,
-               const Know& know);
+  void restore(const JournalTable& table, const Space& space, const Know& know);
+  void begin_empty(uint64_t last_number, bool new_id);
 
   // ---- the rest
-  // Until there may be something to do for leaving(), or on() has changed, or the time is over.
-  void wait_for_work(Nanos until);
   void wake();
-  void look_after();  // off, if a disk does not answer; on again, if it does
-  DiskUsage usage() const;
-  std::string name() const;                             // of the way to the disks
-  uint64_t id() const { return files_->id().low | 1; }  // the same after a restart; never 0
-  uint64_t region_bytes() const { return files_->region_bytes(); }
-  std::string audit(uint64_t known) const;  // blocks by the table
+  void look_after();  // off, if the disk does not answer; on again, if it does
+  void add_usage(DiskUsage* all) const;
+  std::string name() const;  // of the way to the disk
+  std::string audit() const;
 
  private:
   enum class State : uint8_t {
@@ -205,15 +214,10 @@ class Regions {
     Regions* regions;
     std::mutex in_flight_mutex;
     // Guarded by in_flight_mutex.
-    struct Waiting {
-      int file;
-      Nanos since;
-    };
-    std::map<uint64_t, Waiting> in_flight;
-    std::map<int, Nanos> answered;  // by file: when its disk did so last
+    std::map<uint64_t, Nanos> in_flight;  // since when
+    Nanos answered = 0;                   // when the disk did so last
     uint64_t num_started = 0;
   };
-  using Requests = std::vector<DiskRequest>;
   // A region on its way to the disk. Guarded by mutex_.
   struct Writing {
     explicit Writing(uint32_t number) : region(number) {}
@@ -223,7 +227,6 @@ class Regions {
     int error = 0;
   };
 
-  Regions(std::unique_ptr<DiskFiles> files, std::unique_ptr<DiskQueue> queue, bool journal);
   // REQUIRES (all with `out`, and place()): mutex_ held. What is put there is started without it.
   bool begin_region();
   void end_region(Requests* out);
@@ -231,7 +234,6 @@ class Regions {
   void write_out(uint32_t number, Requests* out);
   void write_piece(const std::shared_ptr<Writing>& writing, Requests* out);
   void written(uint32_t number, int error);  // all of it
-  void start(Requests requests);
   const Place* place(DiskRef ref) const;
   void free_region(uint32_t number);
   void turn_off(const std::string& why, int error = 0);
@@ -241,25 +243,21 @@ class Regions {
   void note_removal(DiskRef ref);
   void begin_leaving(uint32_t number);
   bool journal_hangs() const;
+  void count_from(uint64_t number);  // the next batch gets a higher one
   void note_change(std::string key, std::optional<std::string> value, bool going);
 
   void piece_written(const std::shared_ptr<Writing>& writing, int error);
-  bool fits(uint64_t bytes);
-  void count_read(uint64_t bytes, int error);
   void probed(int error);
-  Nanos silent_since() const;  // the disk that has not answered for longest; kNever: none owes it
-  // A block's region if it is in memory; else where it begins on the disk; neither: another life.
-  struct Source;
-  Source source_of(const DiskFound& found) const;
-  void restore_region(uint32_t number, const RegionTable& table);
+  Nanos silent_since() const;  // kNever: the disk owes no answer
+  void restore_region(uint32_t number, const RegionTable& table, bool noted);
 
-  const std::shared_ptr<DiskFiles> files_;  // and of what is in flight
+  const uint32_t number_;
+  const std::string folder_;
+  const std::shared_ptr<DiskFile> file_;  // and of what is in flight
   const std::shared_ptr<Alive> alive_;
-  const std::shared_ptr<DiskMemories> memories_;
+  const std::shared_ptr<DisksCommon> common_;
   const bool journal_;
   std::atomic<bool> on_{true};
-  std::atomic<uint64_t> switches_{0};
-  std::atomic<uint64_t> catch_ups_{0};
 
   mutable std::mutex mutex_;
   // Guarded by mutex_.
@@ -269,7 +267,6 @@ class Regions {
   uint32_t num_in_memory_ = 0;
   uint32_t num_leaving_ = 0;
   uint32_t num_unused_ = 0;  // never held anything
-  uint64_t lives_ = 0;
   std::vector<JournalChange> changes_;
   std::vector<std::string> words_;
   uint64_t taken_ = 0;  // number of the last batch given to the journal
@@ -277,15 +274,13 @@ class Regions {
   uint64_t going_ = 0;  // of the last one, given or to come, that makes something go
   uint64_t journaled_ = 0;
   unsigned failed_reads_ = 0;
-  std::vector<uint16_t> refused_;  // hashes of refused names; a collision overwrites
-  bool told_too_large_ = false;
+  bool names_region_ = false;  // one of changes_ does
+  bool left_out_ = false;
   bool probing_ = false;
   bool closed_ = false;
   bool held_back_ = false;
-  bool work_wanted_ = false;
   bool woken_ = false;
   DiskUsage usage_;
-  std::condition_variable work_;
   std::condition_variable news_;
   std::condition_variable told_;  // the journal is further
 

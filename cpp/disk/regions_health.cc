@@ -1,4 +1,4 @@
-// The tier goes off when a disk fails or hangs, and on again when it answers (regions.h).
+// A disk goes off when it fails or hangs, and on again when it answers (regions.h).
 #include <algorithm>
 #include <utility>
 
@@ -16,11 +16,10 @@ constexpr unsigned kFailedReadsMax = 4;           // in a row
 void Regions::turn_off(const std::string& why, int error) {
   ++usage_.errors;
   if (!on_.exchange(false)) return;
-  ++switches_;
+  ++common_->switches;
   words_.push_back("ssd off: " + why);
   if (error != 0) words_.back() += ": " + errno_text(error);
-  work_wanted_ = true;
-  work_.notify_all();
+  common_->want_work();
   news_.notify_all();
 }
 
@@ -39,45 +38,32 @@ void Regions::count_read(uint64_t bytes, int error) {
 
 Nanos Regions::silent_since() const {
   const std::lock_guard lock(alive_->in_flight_mutex);
-  Nanos longest = kNever;
-  for (const auto& [number, waiting] : alive_->in_flight)
-    longest = std::min(longest, std::max(waiting.since, alive_->answered[waiting.file]));
-  return longest;
+  if (alive_->in_flight.empty()) return kNever;
+  return std::max(alive_->in_flight.begin()->second, alive_->answered);
 }
 
 void Regions::look_after() {
   const bool disk_hangs = silent_since() < monotonic_now() - kSilence;
   {
     const std::lock_guard lock(mutex_);
-    if (on() && disk_hangs) turn_off("a disk does not answer");
+    if (on() && disk_hangs) turn_off("the disk does not answer");
     if (on() && journal_hangs()) turn_off("the journal has not been written in time");
     if (on() || held_back_ || disk_hangs || journal_hangs() || probing_) return;
   }
-  Requests probes;
-  struct Probe {
-    std::atomic<size_t> left;
-    std::atomic<int> error{0};
-  };
-  const auto pages = files_->spare_pages();
-  const auto probe = std::make_shared<Probe>();
-  probe->left = pages.size();
-  for (const DiskFiles::Place& page : pages) {  // nothing stands there
-    auto memory = memories_->take(kDiskAlign);
-    const auto bytes = memory->bytes().first(kDiskAlign);
-    std::ranges::fill(bytes, uint8_t{0});
-    probes.push_back({page.file, true, page.offset, bytes,
-                      [probe, memory, alive = alive_, files = files_](int error) {
-                        if (error != 0) probe->error = error;
-                        if (probe->left.fetch_sub(1) > 1) return;
-                        const std::lock_guard lock(alive->mutex);
-                        if (alive->regions != nullptr) alive->regions->probed(probe->error);
-                      }});
-  }
+  auto memory = common_->memories->take(kDiskAlign);
+  const auto bytes = memory->bytes().first(kDiskAlign);
+  std::ranges::fill(bytes, uint8_t{0});
+  Requests probe;
+  probe.push_back({file_->descriptor(), true, DiskFile::spare_page(), bytes,
+                   [memory, alive = alive_](int error) {
+                     const std::lock_guard lock(alive->mutex);
+                     if (alive->regions != nullptr) alive->regions->probed(error);
+                   }});
   {
     const std::lock_guard lock(mutex_);
     probing_ = true;
   }
-  start(std::move(probes));
+  start(std::move(probe));
 }
 
 void Regions::probed(int error) {
@@ -91,9 +77,8 @@ void Regions::probed(int error) {
 void Regions::turn_on() {
   on_ = true;
   failed_reads_ = 0;
-  ++switches_;
-  work_wanted_ = true;
-  work_.notify_all();
+  ++common_->switches;
+  common_->want_work();
   news_.notify_all();
 }
 
@@ -105,7 +90,7 @@ void Regions::close() {
     const auto writes = [](const Region& region) { return region.state == State::kWriting; };
     if (std::ranges::any_of(regions_, writes)) return;  // a disk hangs, and may still write
   }
-  if (silent_since() == kNever) files_->unlock();
+  if (silent_since() == kNever) file_->unlock();
 }
 
 void Regions::hold_back() {
@@ -114,10 +99,16 @@ void Regions::hold_back() {
   on_ = false;
 }
 
+void Regions::leave_out() {
+  close();
+  const std::lock_guard lock(mutex_);
+  left_out_ = true;
+}
+
 void Regions::go_on() {
   if (on()) return;
   const std::lock_guard lock(mutex_);
-  if (std::exchange(held_back_, false)) turn_on();
+  if (!closed_ && std::exchange(held_back_, false)) turn_on();
 }
 
 }  // namespace kvstore

@@ -59,7 +59,7 @@ void Blocks::Stripe::free_entry(uint32_t id) {
 
 // ---- construction ------------------------------------------------------------------------------
 
-Blocks::Blocks(Segment& segment, Pool& pool, const Options& options, Regions* ssd)
+Blocks::Blocks(Segment& segment, Pool& pool, const Options& options, Disks* ssd)
     : segment_(segment),
       pool_(pool),
       ssd_(ssd),
@@ -281,8 +281,8 @@ bool Blocks::touch(const BlockKey& key, uint64_t hashed, const Namespace& space,
     return true;
   }
   const auto on_ssd = ref_ssd(stripe, hashed, key, space);
-  if (on_ssd) ssd_->use(*on_ssd);
-  if (on_ssd) ssd_->note_use(*on_ssd, stamp, 1);
+  if (on_ssd) ssd_->of(*on_ssd).use(*on_ssd);
+  if (on_ssd) ssd_->of(*on_ssd).note_use(*on_ssd, stamp, 1);
   return on_ssd.has_value();
 }
 
@@ -379,7 +379,7 @@ void Blocks::drop(Stripe& stripe, uint32_t id, Reason reason) {
   const auto stays = ssd_ == nullptr
                          ? std::nullopt
                          : ref_ssd(stripe, hash(entry.key), entry.key, namespace_of(entry));
-  if (stays) ssd_->note_use(*stays, stripe.policy->stamp_of(id), stripe.replicas[id]);
+  if (stays) ssd_->of(*stays).note_use(*stays, stripe.policy->stamp_of(id), stripe.replicas[id]);
   if (entry.has(Entry::kHotCopy))
     hot_bytes_.fetch_sub(segment_.header(entry.slot).length, std::memory_order_relaxed);
   memory_full_.store(reason == Reason::kEvicted, std::memory_order_relaxed);

@@ -30,7 +30,7 @@
 #include <string>
 #include <vector>
 
-#include "disk/regions.h"
+#include "disk/disks.h"
 #include "memory/pool.h"
 #include "node/policy.h"
 #include "values/status.h"
@@ -130,7 +130,7 @@ class Blocks {
     // so that ages mean the same on every node.
     std::optional<Nanos> clock_start = std::nullopt;
   };
-  Blocks(Segment& segment, Pool& pool, const Options& options, Regions* ssd = nullptr);
+  Blocks(Segment& segment, Pool& pool, const Options& options, Disks* ssd = nullptr);
   ~Blocks();
   Blocks(const Blocks&) = delete;
   Blocks& operator=(const Blocks&) = delete;
@@ -231,7 +231,8 @@ class Blocks {
   // The room that the blocks in memory take in regions, by the life of their copy; 0: without one.
   std::map<uint64_t, uint64_t> bytes_by_life() const;
   // What a journal says was there before; false if it does not belong to the files.
-  bool restore_ssd(const std::map<std::string, std::string>& journal);
+  std::vector<Disks::Restored> restore_ssd(
+      const std::vector<std::optional<JournalTable>>& journals);
 
   // ---- report: what a master's index is made of (report.cc)
   // What has changed in a stripe, in its order; `whole`: all it holds, since nothing was told
@@ -369,7 +370,7 @@ class Blocks {
 
   Segment& segment_;
   Pool& pool_;
-  Regions* const ssd_;  // null: nothing
+  Disks* const ssd_;  // null: nothing
   std::mutex slabs_mutex_;
   // The memory of entries and index; guarded by slabs_mutex_.
   std::vector<std::unique_ptr<PrivateSlab>> slabs_;

@@ -74,7 +74,7 @@ void Blocks::want_replicas(const BlockKey& key, const Namespace& space, uint8_t 
   if (const uint32_t id = find(stripe, hashed, key, space); id != kNotHere) {
     stripe.replicas[id] = std::max(stripe.replicas[id], replicas);
   } else if (const auto ref = ref_ssd(stripe, hashed, key, space)) {
-    ssd_->note_use(*ref, 0, replicas);
+    ssd_->of(*ref).note_use(*ref, 0, replicas);
   }
 }
 
@@ -92,7 +92,7 @@ std::vector<wire::Offer> Blocks::offers(Scope scope, Nanos now) const {
     }
     if (ssd_ == nullptr || !ssd_->on() || scope == Scope::kMemory) continue;
     for (const auto& [name, ref] : stripe.on_ssd) {
-      const auto found = ssd_->find(ref);
+      const auto found = ssd_->of(ref).on() ? ssd_->of(ref).find(ref) : std::nullopt;
       if (!found || (scope == Scope::kReplicated && found->record.replicas < 2)) continue;
       const DiskRecord& record = found->record;
       if (find(stripe, hash(record.key), record.key, *find_namespace(*record.space)) == kNotHere)
@@ -149,7 +149,7 @@ void Blocks::lend(const BlockKey& key, Nanos now, std::vector<LentBlock>* lent) 
   if (lent->size() > before || ssd_ == nullptr) return;
   for (const Namespace* const space : all_namespaces()) {
     const auto ref = ref_ssd(stripe, hashed, key, *space);
-    if (const auto found = ref ? ssd_->find(*ref) : std::nullopt)
+    if (const auto found = ref ? ssd_->of(*ref).find(*ref) : std::nullopt)
       lent->push_back({describe(found->record, false), kNoEntry, {}, found});
   }
 }

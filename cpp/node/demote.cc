@@ -29,10 +29,11 @@ uint64_t Blocks::name_ssd(uint64_t hashed, const Namespace& space) const {
 // REQUIRES: the stripe's lock. `off`: also where it cannot be read now.
 std::optional<DiskRef> Blocks::ref_ssd(const Stripe& stripe, uint64_t hashed, const BlockKey& key,
                                        const Namespace& space, bool off) const {
-  if (ssd_ == nullptr || (!off && !ssd_->on())) return std::nullopt;
+  if (ssd_ == nullptr) return std::nullopt;
   const auto at = stripe.on_ssd.find(name_ssd(hashed, space));
-  const bool found = at != stripe.on_ssd.end() &&
-                     ssd_->holds(at->second, key, &space.digest, space.version.load());
+  const bool found =
+      at != stripe.on_ssd.end() && (off || ssd_->of(at->second).on()) &&
+      ssd_->of(at->second).holds(at->second, key, &space.digest, space.version.load());
   return found ? std::optional(at->second) : std::nullopt;
 }
 
@@ -42,7 +43,7 @@ std::optional<DiskFound> Blocks::find_on_ssd(const BlockKey& key, const Namespac
   const std::lock_guard lock(stripe.mutex);
   if (find(stripe, hashed, key, space) != kNotHere) return std::nullopt;
   const auto ref = ref_ssd(stripe, hashed, key, space);
-  return ref ? ssd_->find(*ref) : std::nullopt;
+  return ref ? ssd_->of(*ref).find(*ref) : std::nullopt;
 }
 
 // Of a run, whether any of the leading blocks that are held is.
@@ -125,7 +126,7 @@ Blocks::Going Blocks::demote(std::unique_lock<std::mutex>& lock, Stripe& stripe,
   if (here) {
     enter_ssd(stripe, hashed, space, room->ref, std::move(record), copy.has_value());
   } else {  // removed meanwhile, or cleared
-    ssd_->abort(room->ref);
+    ssd_->of(room->ref).abort(room->ref);
   }
   release(stripe, id);
   if (!here) return Going::kGone;
@@ -149,14 +150,15 @@ DiskRecord Blocks::record_of(const Stripe& stripe, uint32_t id, const Namespace&
 
 void Blocks::enter_ssd(Stripe& stripe, uint64_t hashed, const Namespace& space, DiskRef ref,
                        DiskRecord record, bool again) {
-  ssd_->commit(ref, std::move(record), again);
+  ssd_->of(ref).commit(ref, std::move(record), again);
   try {
     const auto [at, is_new] = stripe.on_ssd.try_emplace(name_ssd(hashed, space), ref);
     if (is_new) return;
-    ssd_->erase(at->second);  // of a version that was cleared, or what is written again
+    ssd_->of(at->second)
+        .erase(at->second);  // of a version that was cleared, or what is written again
     at->second = ref;
   } catch (const std::bad_alloc&) {
-    ssd_->erase(ref);
+    ssd_->of(ref).erase(ref);
   }
 }
 
@@ -206,7 +208,7 @@ bool Blocks::erase_from_ssd(Stripe& stripe, uint64_t hashed, const BlockKey& key
                             const Namespace& space) {
   const auto ref = ref_ssd(stripe, hashed, key, space, true);
   if (!ref) return false;
-  ssd_->erase(*ref);
+  ssd_->of(*ref).erase(*ref);
   stripe.on_ssd.erase(name_ssd(hashed, space));
   return true;
 }
@@ -225,7 +227,7 @@ bool Blocks::leave_ssd(Stripe& stripe, DiskRef ref, const DiskRecord& record, bo
   const auto at = stripe.on_ssd.find(name_ssd(hashed, *space));
   if (at == stripe.on_ssd.end() || at->second != ref) return false;
   stripe.on_ssd.erase(at);
-  ssd_->erase(ref, told);
+  ssd_->of(ref).erase(ref, told);
   if (find(stripe, hashed, record.key, *space) != kNotHere) return true;
   stripe.note(record.key, Tier::kNone);
   if (told) log_eviction(record.key);  // its region is needed
@@ -236,9 +238,10 @@ void Blocks::clear_ssd(Stripe& stripe, const Namespace& space) {
   if (ssd_ == nullptr) return;
   std::erase_if(stripe.on_ssd, [&](const auto& known) {
     const DiskRef ref = known.second;
-    const auto found = ssd_->is_of(ref, &space.digest) ? ssd_->find(ref) : std::nullopt;
+    const auto found =
+        ssd_->of(ref).is_of(ref, &space.digest) ? ssd_->of(ref).find(ref) : std::nullopt;
     if (!found || found->record.version >= space.version.load()) return false;
-    ssd_->erase(ref, true);
+    ssd_->of(ref).erase(ref, true);
     if (find(stripe, hash(found->record.key), found->record.key, space) == kNotHere)
       stripe.note(found->record.key, Tier::kNone);
     return true;
@@ -249,7 +252,7 @@ void Blocks::empty_region(const Regions::Leaving& leaving, Nanos deadline) {
   write_again(leaving.used, deadline);
   Stamp victim = kNoStamp;
   for (const DiskRef ref : leaving.blocks) {
-    const auto found = ssd_->find(ref);
+    const auto found = ssd_->of(ref).find(ref);
     if (!found) continue;
     victim = std::min(victim, found->record.used);
     Stripe& stripe = stripe_of(hash(found->record.key));
@@ -257,7 +260,7 @@ void Blocks::empty_region(const Regions::Leaving& leaving, Nanos deadline) {
     leave_ssd(stripe, ref, found->record, true);
   }
   if (victim != kNoStamp) ssd_victim_.store(victim);
-  ssd_->forget(leaving.region);
+  ssd_->disk(leaving.disk).forget(leaving.region);
 }
 
 // What was asked for on the disk, and is not in memory (where it would be written when it leaves).
@@ -265,7 +268,7 @@ void Blocks::write_again(const std::vector<DiskRef>& used, Nanos deadline) {
   std::vector<DiskFound> wanted;
   uint64_t bytes = 0;
   for (const DiskRef ref : used) {
-    auto found = ssd_->find(ref);
+    auto found = ssd_->of(ref).find(ref);
     if (!found || !find_on_ssd(found->record.key, *find_namespace(*found->record.space))) continue;
     bytes += found->record.length;
     if (bytes > ssd_->region_bytes() / kAgainShare) break;
@@ -285,14 +288,14 @@ void Blocks::write_again(const std::vector<DiskRef>& used, Nanos deadline) {
     if (ref_ssd(stripe, hashed, found.record.key, space) == found.ref) {
       enter_ssd(stripe, hashed, space, room->ref, std::move(record), true);
     } else {
-      ssd_->abort(room->ref);
+      ssd_->of(room->ref).abort(room->ref);
     }
   });
 }
 
 void Blocks::report_ssd(const Stripe& stripe, std::vector<BlockEvent>* events) const {
   for (const auto& [name, ref] : stripe.on_ssd) {
-    const auto found = ssd_->on() ? ssd_->find(ref) : std::nullopt;
+    const auto found = ssd_->of(ref).on() ? ssd_->of(ref).find(ref) : std::nullopt;
     if (!found) continue;
     const BlockKey& key = found->record.key;
     if (find(stripe, hash(key), key, *find_namespace(*found->record.space)) == kNotHere)
@@ -302,14 +305,15 @@ void Blocks::report_ssd(const Stripe& stripe, std::vector<BlockEvent>* events) c
 
 // ---- a restart ---------------------------------------------------------------------------------
 
-bool Blocks::restore_ssd(const std::map<std::string, std::string>& journal) {
+std::vector<Disks::Restored> Blocks::restore_ssd(
+    const std::vector<std::optional<JournalTable>>& journals) {
   const auto space = [&](const std::string& digest, uint32_t version) -> const std::string* {
     Namespace* const named = open_namespace(digest);
     if (named == nullptr) return nullptr;
     if (version > 0) clear(*named, version);
     return &named->digest;
   };
-  return ssd_->restore(journal, space, [&](DiskRef ref, const DiskRecord& record) {
+  return ssd_->restore(journals, space, [&](DiskRef ref, const DiskRecord& record) {
     const Namespace& of = *find_namespace(*record.space);
     const uint64_t hashed = hash(record.key);
     Stripe& stripe = stripe_of(hashed);

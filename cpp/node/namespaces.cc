@@ -77,8 +77,9 @@ std::vector<Listed> Blocks::list(const Namespace& space) const {
                         entry.has(Entry::kKept)});
     }
     for (const auto& [name, ref] : stripe.on_ssd) {
-      const auto found = ssd_->is_of(ref, &space.digest) ? ssd_->find(ref) : std::nullopt;
-      if (found && ssd_->on() && found->record.version == version &&
+      const auto found =
+          ssd_->of(ref).is_of(ref, &space.digest) ? ssd_->of(ref).find(ref) : std::nullopt;
+      if (found && ssd_->of(ref).on() && found->record.version == version &&
           find(stripe, hash(found->record.key), found->record.key, space) == kNotHere)
         listed.push_back(
             {found->record.key, found->record.length, found->record.text, false, false});

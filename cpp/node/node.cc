@@ -34,7 +34,7 @@ std::string mib(uint64_t bytes) { return std::to_string(bytes >> 20) + " MiB"; }
 }  // namespace
 
 std::shared_ptr<Node> Node::open(const NodeOptions& options, std::string* error,
-                                 std::unique_ptr<Regions> ssd) {
+                                 std::unique_ptr<Disks> ssd) {
   auto segment = Segment::create({options.dram_bytes, options.lock_memory}, error);
   if (segment == nullptr) return nullptr;
   // In a forked child the threads are gone: what the parent owns is left alone.
@@ -43,8 +43,7 @@ std::shared_ptr<Node> Node::open(const NodeOptions& options, std::string* error,
           }};
 }
 
-Node::Node(std::unique_ptr<Segment> segment, std::unique_ptr<Regions> ssd,
-           const NodeOptions& options)
+Node::Node(std::unique_ptr<Segment> segment, std::unique_ptr<Disks> ssd, const NodeOptions& options)
     : segment_(std::move(segment)),
       ssd_(std::move(ssd)),
       pool_(*segment_),

@@ -15,7 +15,7 @@
 #include <unordered_set>
 #include <vector>
 
-#include "disk/regions.h"
+#include "disk/disks.h"
 #include "memory/block_memory.h"
 #include "memory/copier.h"
 #include "memory/loans.h"
@@ -51,7 +51,7 @@ class Node {
   // Null with a reason. Returns at once: memory is populated in the background.
   // `ssd`: the SSD tier, if there is one.
   static std::shared_ptr<Node> open(const NodeOptions& options, std::string* error,
-                                    std::unique_ptr<Regions> ssd = nullptr);
+                                    std::unique_ptr<Disks> ssd = nullptr);
   ~Node();
   Node(const Node&) = delete;
   Node& operator=(const Node&) = delete;
@@ -70,7 +70,7 @@ class Node {
   using HandOn = std::function<void(size_t item, const DiskRecord&, std::span<const uint8_t>)>;
   Promoted promote(std::span<const BlockKey> keys, const Namespace& space, bool run,
                    const CallLimits& limits, const HandOn& hand_on = {});
-  Regions* ssd() { return ssd_.get(); }  // null: nothing
+  Disks* ssd() { return ssd_.get(); }  // null: nothing
   // Demotes what is in memory, the youngest first, until the deadline, so that a restart finds it.
   void demote_all(Nanos deadline);
 
@@ -99,7 +99,7 @@ class Node {
  private:
   friend class RoomChange;
   friend class RoomWait;
-  Node(std::unique_ptr<Segment> segment, std::unique_ptr<Regions> ssd, const NodeOptions& options);
+  Node(std::unique_ptr<Segment> segment, std::unique_ptr<Disks> ssd, const NodeOptions& options);
   struct Outlook {
     uint64_t granted = 0;  // blocks of puts under way
     Nanos lapse = kNever;  // when the first copying lease may be revoked
@@ -129,7 +129,7 @@ class Node {
   std::vector<std::shared_ptr<Session>> sessions();
 
   std::unique_ptr<Segment> segment_;
-  std::unique_ptr<Regions> ssd_;
+  std::unique_ptr<Disks> ssd_;
   Pool pool_;
   Blocks blocks_;
   SessionLimits limits_;

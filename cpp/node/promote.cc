@@ -11,7 +11,6 @@ namespace kvstore {
 namespace {
 
 constexpr std::chrono::milliseconds kRoomPause{1};
-constexpr uint64_t kSpareRegions = 5;  // filling, being written, free ahead
 constexpr std::chrono::milliseconds kClaimPause{20};
 constexpr Nanos kToFinish = 1'000 * kMillisecond;  // to write the last regions of a save
 constexpr Nanos kDiskTending = 1'000 * kMillisecond;
@@ -109,7 +108,7 @@ void Node::promote_batch(std::vector<Promotion>& promotions, const Namespace& sp
     const Pool::Taken& slot = promotions[i].slot;
     if (!bytes.empty() && fill_slot(segment_->data(), slot, found.record, bytes)) {
       if (blocks_.commit_promoted(found, slot.slot, space, promotions[i].stamp)) {
-        ssd_->use(found.ref);
+        ssd_->of(found.ref).use(found.ref);
         if (const auto here = blocks_.lease(found.record.key, space, promotions[i].stamp, false)) {
           promoted->push_back(here->entry);
           if (hand_on) hand_on(promotions[i].item, found.record, bytes);
@@ -163,9 +162,7 @@ void Node::wait_for_claim(uint64_t name, const CallLimits& limits) {
 
 void Node::demote_all(Nanos deadline) {
   // No more than the tier has room for: the youngest must not make room for the oldest.
-  const uint64_t region_bytes = ssd_->region_bytes();
-  const uint64_t most = ssd_->usage().capacity_bytes / region_bytes - kSpareRegions;
-  const uint64_t last_life = ssd_->lives() + most;
+  const uint64_t last_life = ssd_->lives() + ssd_->regions_to_save();
   const uint64_t at_risk = ssd_->life_at_risk(blocks_.bytes_by_life());
   for (const EntryRef ref : blocks_.by_age()) {
     if (ssd_->lives() > last_life) break;

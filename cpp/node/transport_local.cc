@@ -312,6 +312,8 @@ void add_ssd(const DiskUsage& disk, UsageReport* report) {
       {"ssd_passed_over", disk.passed_over},
       {"ssd_refused", disk.refused},
       {"ssd_errors", disk.errors},
+      {"ssd_disks", disk.disks},
+      {"ssd_disks_off", disk.disks_off},
       {"ssd_on", disk.on ? 1 : 0},
   };
   report->counts.insert(report->counts.end(), std::begin(counts), std::end(counts));
@@ -349,9 +351,7 @@ UsageReport LocalTransport::usage() {
       {"scrubbed", counters.scrubbed.load()},
       {"populating", node_->populating() ? 1 : 0},
   };
-  DiskUsage none;
-  none.on = false;
-  add_ssd(node_->ssd() == nullptr ? none : node_->ssd()->usage(), &report);
+  add_ssd(node_->ssd() == nullptr ? DiskUsage() : node_->ssd()->usage(), &report);
   report.pages = node_->segment().pages();
   return report;
 }

@@ -164,10 +164,10 @@ std::shared_ptr<Node> open_node(uint64_t dram_bytes, bool lock_memory, uint64_t 
   options.policy = policy_named(policy);
   if (grant_ns > 0) options.grant = grant_ns;
   std::string error;
-  std::unique_ptr<Regions> tier;
+  std::unique_ptr<Disks> tier;
   if (!ssd.empty()) {
     tier = without_gil_if(
-        true, [&] { return Regions::open({std::move(ssd), ssd_bytes, io_uring, true}, &error); });
+        true, [&] { return Disks::open({std::move(ssd), ssd_bytes, io_uring, true}, &error); });
     if (tier == nullptr) raise_error("DiskUnavailable", error);
   }
   std::shared_ptr<Node> node;

@@ -12,7 +12,7 @@ namespace {
 
 namespace py = pybind11;
 
-Regions& ssd_of(Node& node) {
+Disks& ssd_of(Node& node) {
   if (node.ssd() == nullptr) raise_error("InvalidArgument", "this node has no SSD tier");
   return *node.ssd();
 }
@@ -20,8 +20,8 @@ Regions& ssd_of(Node& node) {
 Nanos until(int64_t timeout_ns) { return later(monotonic_now(), timeout_ns); }
 
 // (number, changes as (key, value or None))
-py::tuple news(Node& node, int64_t timeout_ns) {
-  Regions& ssd = ssd_of(node);
+py::tuple news(Node& node, size_t disk, int64_t timeout_ns) {
+  Regions& ssd = ssd_of(node).disk(disk);
   const Regions::News told = without_gil_if(true, [&] { return ssd.news(until(timeout_ns)); });
   py::list changes;
   for (const JournalChange& change : told.changes) {
@@ -48,23 +48,39 @@ py::object read_region(const std::string& bytes) {
   return py::make_tuple(table.life, blocks);
 }
 
+std::vector<std::string> folders(Node& node) {
+  const Disks& ssd = ssd_of(node);
+  std::vector<std::string> opened(ssd.size());
+  for (size_t disk = 0; disk < ssd.size(); ++disk) opened[disk] = ssd.disk(disk).folder();
+  return opened;
+}
+
+py::list restore(Node& node, const std::vector<std::optional<JournalTable>>& tables) {
+  if (tables.size() != ssd_of(node).size()) raise_error("InvalidArgument", "give one table a disk");
+  constexpr const char* kNames[] = {"kept", "moved", "refused", "stale", "left out"};
+  py::list outcomes;
+  for (const auto outcome : without_gil_if(true, [&] { return node.blocks().restore_ssd(tables); }))
+    outcomes.append(kNames[static_cast<size_t>(outcome)]);
+  return outcomes;
+}
+
 }  // namespace
 
 void bind_disk(py::module_& m, NodeClass& node) {
   m.def("read_region", &read_region);
   node.def("ssd_news", &news)
       .def("ssd_words",
-           [](Node& self, int64_t timeout_ns) {
-             return without_gil_if(true, [&] { return ssd_of(self).words(until(timeout_ns)); });
+           [](Node& self, size_t disk, int64_t timeout_ns) {
+             return without_gil_if(
+                 true, [&] { return ssd_of(self).disk(disk).words(until(timeout_ns)); });
            })
       .def("ssd_journaled",
-           [](Node& self, uint64_t number) {
-             without_gil_if(true, [&] { ssd_of(self).journaled(number); });
+           [](Node& self, size_t disk, uint64_t number) {
+             without_gil_if(true, [&] { ssd_of(self).disk(disk).journaled(number); });
            })
-      .def("ssd_restore",
-           [](Node& self, const std::map<std::string, std::string>& table) {
-             return without_gil_if(true, [&] { return self.blocks().restore_ssd(table); });
-           })
+      .def("ssd_folders", &folders)
+      .def("ssd_missing", [](Node& self) { return ssd_of(self).missing(); })
+      .def("ssd_restore", &restore)
       .def("ssd_save",
            [](Node& self, int64_t timeout_ns) {
              without_gil_if(true, [&] { self.demote_all(until(timeout_ns)); });

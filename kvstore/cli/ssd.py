@@ -27,15 +27,15 @@ def ssd() -> None:
 
 @ssd_app.command()
 def inspect(
-    folder: Annotated[Path, typer.Argument(metavar="FOLDER", help="The first --ssd of a node.")],
+    folder: Annotated[Path, typer.Argument(metavar="FOLDER", help="One --ssd of a node.")],
     as_json: Json = False,
 ) -> None:
-    """Show what a node's journal says is on its disks, also while the node runs. What came in the
+    """Show what a node's journal says is on one disk, also while the node runs. What came in the
     last moments is not written yet.
     """
     with exits():
         if not (folder / "journal").is_dir():
-            raise InvalidArgument(f"{folder} has no journal; name the first --ssd of a node")
+            raise InvalidArgument(f"{folder} has no journal; name an --ssd of a node")
         found = _count(read_journal(folder))
     if as_json:
         print_json(found)

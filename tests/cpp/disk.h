@@ -13,7 +13,7 @@
 #include <utility>
 #include <vector>
 
-#include "disk/regions.h"
+#include "disk/disks.h"
 
 namespace kvstore {
 
@@ -27,15 +27,15 @@ struct DiskFolder {
   const std::filesystem::path path;
 };
 
-inline std::unique_ptr<Regions> open_regions(const DiskFolder& folder, uint64_t bytes,
-                                             bool io_uring = false,
-                                             std::unique_ptr<DiskQueue> queue = nullptr,
-                                             bool journal = false) {
+inline std::unique_ptr<Disks> open_disks(const DiskFolder& folder, uint64_t bytes,
+                                         bool io_uring = false,
+                                         std::unique_ptr<DiskQueue> queue = nullptr,
+                                         bool journal = false) {
   std::string error;
-  auto regions =
-      Regions::open({{folder.path.string()}, bytes, io_uring, journal}, &error, std::move(queue));
-  REQUIRE_MESSAGE(regions != nullptr, error);
-  return regions;
+  auto disks =
+      Disks::open({{folder.path.string()}, bytes, io_uring, journal}, &error, std::move(queue));
+  REQUIRE_MESSAGE(disks != nullptr, error);
+  return disks;
 }
 
 // What happens to a disk, as its test decides.

@@ -25,7 +25,7 @@ bool wait_until(const std::function<bool()>& holds) {
 
 // A node of two frames over a disk.
 struct Tiers {
-  explicit Tiers(std::unique_ptr<Regions> ssd) {
+  explicit Tiers(std::unique_ptr<Disks> ssd) {
     NodeOptions options;
     options.dram_bytes = 2 * kFrameBytes;
     options.copy_threads = 1;
@@ -106,7 +106,7 @@ TEST_CASE("a queue moves all bytes or says why not") {
 
 TEST_CASE("a disk keeps what memory lets go, and forgets its oldest regions") {
   const DiskFolder folder;
-  Tiers tiers(open_regions(folder, kDiskBytes));
+  Tiers tiers(open_disks(folder, kDiskBytes));
   for (uint32_t number = 0; number < 200; ++number) REQUIRE(tiers.put(number) == Status::kOk);
   CHECK(tiers.count(0, 200) == 200);
   for (uint32_t number = 200; number < 1000; ++number) {
@@ -121,8 +121,8 @@ TEST_CASE("a disk keeps what memory lets go, and forgets its oldest regions") {
 TEST_CASE("a disk that cannot be written is left alone until it can") {
   const DiskFolder folder;
   const auto faults = std::make_shared<DiskFaults>();
-  Tiers tiers(open_regions(folder, kDiskBytes, false, std::make_unique<FaultyQueue>(faults)));
-  Regions& ssd = *tiers.node->ssd();
+  Tiers tiers(open_disks(folder, kDiskBytes, false, std::make_unique<FaultyQueue>(faults)));
+  Disks& ssd = *tiers.node->ssd();
   for (uint32_t number = 0; number < 150; ++number) REQUIRE(tiers.put(number) == Status::kOk);
   CHECK(tiers.count(0, 150) == 150);
   faults->writes_fail = true;
@@ -139,8 +139,8 @@ TEST_CASE("a disk that cannot be written is left alone until it can") {
 TEST_CASE("a block that was put again while the disk was off has its new bytes for good") {
   const DiskFolder folder;
   const auto faults = std::make_shared<DiskFaults>();
-  Tiers tiers(open_regions(folder, kDiskBytes, false, std::make_unique<FaultyQueue>(faults)));
-  Regions& ssd = *tiers.node->ssd();
+  Tiers tiers(open_disks(folder, kDiskBytes, false, std::make_unique<FaultyQueue>(faults)));
+  Disks& ssd = *tiers.node->ssd();
   for (uint32_t number = 0; number < 150; ++number) REQUIRE(tiers.put(number) == Status::kOk);
   faults->writes_fail = true;
   for (uint32_t number = 1000; number < 1200; ++number) tiers.put(number);
@@ -166,7 +166,7 @@ TEST_CASE("a block that was put again while the disk was off has its new bytes f
 TEST_CASE("a block that cannot be read is a miss, and forgotten") {
   const DiskFolder folder;
   const auto faults = std::make_shared<DiskFaults>();
-  Tiers tiers(open_regions(folder, kDiskBytes, false, std::make_unique<FaultyQueue>(faults)));
+  Tiers tiers(open_disks(folder, kDiskBytes, false, std::make_unique<FaultyQueue>(faults)));
   for (uint32_t number = 0; number < 200; ++number) REQUIRE(tiers.put(number) == Status::kOk);
   faults->reads_fail = true;
   CHECK(tiers.get(0) == Status::kMiss);
@@ -180,13 +180,14 @@ TEST_CASE("a block that cannot be read is a miss, and forgotten") {
 TEST_CASE("a disk whose reads all fail goes off, and keeps its blocks for later") {
   const DiskFolder folder;
   const auto faults = std::make_shared<DiskFaults>();
-  Tiers tiers(open_regions(folder, kDiskBytes, false, std::make_unique<FaultyQueue>(faults)));
-  Regions& ssd = *tiers.node->ssd();
+  Tiers tiers(open_disks(folder, kDiskBytes, false, std::make_unique<FaultyQueue>(faults)));
+  Disks& ssd = *tiers.node->ssd();
   for (uint32_t number = 0; number < 150; ++number) REQUIRE(tiers.put(number) == Status::kOk);
   tiers.node->demote_all(monotonic_now() + 10'000 * kMillisecond);
   faults->reads_fail = faults->writes_fail = true;
   CHECK(tiers.count(0, 50) == 0);
-  CHECK(ssd.words(0) == std::vector<std::string>{"ssd off: reads fail: Input/output error"});
+  CHECK(ssd.disk(0).words(0) ==
+        std::vector<std::string>{"ssd off: reads fail: Input/output error"});
   faults->reads_fail = faults->writes_fail = false;
   REQUIRE(wait_until([&] { return ssd.on(); }));
   CHECK(tiers.count(0, 50) == 47);
@@ -198,7 +199,7 @@ TEST_CASE("a disk that is behind holds up no put: blocks go unwritten") {
   const auto faults = std::make_shared<DiskFaults>();
   auto queue = std::make_unique<FaultyQueue>(faults);
   FaultyQueue& disk = *queue;
-  Tiers tiers(open_regions(folder, kDiskBytes, false, std::move(queue)));
+  Tiers tiers(open_disks(folder, kDiskBytes, false, std::move(queue)));
   REQUIRE(tiers.node->settle(kNever));
   faults->hangs = true;
   for (uint32_t number = 0; number < 125; ++number)  // more than memory and three regions hold
@@ -212,8 +213,8 @@ TEST_CASE("a disk that hangs costs a call its time, then nothing") {
   const auto faults = std::make_shared<DiskFaults>();
   auto queue = std::make_unique<FaultyQueue>(faults);
   FaultyQueue& disk = *queue;
-  Tiers tiers(open_regions(folder, kDiskBytes, false, std::move(queue)));
-  Regions& ssd = *tiers.node->ssd();
+  Tiers tiers(open_disks(folder, kDiskBytes, false, std::move(queue)));
+  Disks& ssd = *tiers.node->ssd();
   for (uint32_t number = 0; number < 200; ++number) REQUIRE(tiers.put(number) == Status::kOk);
   faults->hangs = true;
   std::vector<uint8_t> bytes(kLength);
@@ -236,8 +237,8 @@ TEST_CASE("a disk that hangs costs a call its time, then nothing") {
 TEST_CASE("a journal brings back what was there, and not what went") {
   const DiskFolder folder;
   std::map<std::string, std::string> table;
-  const auto keep_journal = [&](Regions& ssd) {
-    Regions::News news = ssd.news(0);
+  const auto keep_journal = [&](Disks& ssd) {
+    Regions::News news = ssd.disk(0).news(0);
     for (JournalChange& change : news.changes) {
       if (change.value) {
         table[change.key] = *change.value;
@@ -245,12 +246,12 @@ TEST_CASE("a journal brings back what was there, and not what went") {
         std::erase_if(table, [&](const auto& line) { return line.first.starts_with(change.key); });
       }
     }
-    if (news.number > 0) ssd.journaled(news.number);
+    if (news.number > 0) ssd.disk(0).journaled(news.number);
   };
   {
-    Tiers tiers(open_regions(folder, kDiskBytes, false, nullptr, true));
-    Regions& ssd = *tiers.node->ssd();
-    REQUIRE_FALSE(tiers.node->blocks().restore_ssd(table));
+    Tiers tiers(open_disks(folder, kDiskBytes, false, nullptr, true));
+    Disks& ssd = *tiers.node->ssd();
+    REQUIRE(tiers.node->blocks().restore_ssd({table})[0] == Disks::Restored::kRefused);
     std::thread journal;
     std::atomic<bool> over{false};
     journal = std::thread([&] {
@@ -264,8 +265,8 @@ TEST_CASE("a journal brings back what was there, and not what went") {
   }
   const auto older = table;
   {
-    Tiers tiers(open_regions(folder, kDiskBytes, false, nullptr, true));
-    REQUIRE(tiers.node->blocks().restore_ssd(table));
+    Tiers tiers(open_disks(folder, kDiskBytes, false, nullptr, true));
+    REQUIRE(tiers.node->blocks().restore_ssd({table})[0] == Disks::Restored::kKept);
     CHECK(tiers.count(0, 10) == 0);
     CHECK(tiers.count(10, 200) == 190);
     CHECK(tiers.node->audit() == "");
@@ -275,17 +276,17 @@ TEST_CASE("a journal brings back what was there, and not what went") {
       keep_journal(*tiers.node->ssd());
     remover.join();
   }
-  Tiers tiers(open_regions(folder, kDiskBytes, false, nullptr, true));
-  CHECK_FALSE(tiers.node->blocks().restore_ssd(older));
+  Tiers tiers(open_disks(folder, kDiskBytes, false, nullptr, true));
+  CHECK(tiers.node->blocks().restore_ssd({older})[0] == Disks::Restored::kRefused);
   CHECK(tiers.count(0, 200) == 0);
 }
 
 TEST_CASE("no block leaves the disk before the journal has forgotten its region") {
   const DiskFolder folder;
-  Tiers tiers(open_regions(folder, kDiskBytes, false, nullptr, true));
-  Regions& ssd = *tiers.node->ssd();
+  Tiers tiers(open_disks(folder, kDiskBytes, false, nullptr, true));
+  Disks& ssd = *tiers.node->ssd();
   Blocks& blocks = tiers.node->blocks();
-  blocks.restore_ssd({});
+  blocks.restore_ssd({JournalTable()});
   for (uint32_t number = 0; number < 400; ++number)
     tiers.put(number);  // more than there is room for
   // Looked for, not read: what was read lately is written again elsewhere.
@@ -298,13 +299,13 @@ TEST_CASE("no block leaves the disk before the journal has forgotten its region"
   REQUIRE(on_disk(20) == 20);
   uint64_t forgotten = 0;  // by the journal's change of this number
   while (forgotten == 0) {
-    const Regions::News news = ssd.news(monotonic_now() + 10'000 * kMillisecond);
+    const Regions::News news = ssd.disk(0).news(monotonic_now() + 10'000 * kMillisecond);
     REQUIRE(news.number > 0);
     const auto goes = [](const JournalChange& change) { return !change.value; };
     if (std::ranges::any_of(news.changes, goes)) forgotten = news.number;
   }
   CHECK(on_disk(5) == 5);
-  ssd.journaled(forgotten);
+  ssd.disk(0).journaled(forgotten);
   CHECK(wait_until([&] { return on_disk(5) == 0; }));
   CHECK(tiers.node->audit() == "");
 }

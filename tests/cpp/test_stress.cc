@@ -187,7 +187,7 @@ TEST_CASE("a slot that is given away under the owner's check, or an eviction, ha
 }
 #endif
 
-void eight_threads(std::unique_ptr<Regions> ssd) {
+void eight_threads(std::unique_ptr<Disks> ssd) {
   NodeOptions options;
   options.dram_bytes = uint64_t{64} << 20;
   options.copy_threads = 2;
@@ -241,7 +241,7 @@ TEST_CASE("eight threads get exactly what was put or nothing") { eight_threads(n
 TEST_CASE("eight threads get exactly what was put or nothing, over a disk") {
   const DiskFolder folder;
   for (const bool io_uring : {true, false}) {
-    eight_threads(open_regions(folder, uint64_t{24} << 20, io_uring));
+    eight_threads(open_disks(folder, uint64_t{24} << 20, io_uring));
   }
 }
 

@@ -52,11 +52,11 @@ VENDOR_HEADERS = {
     r"(sys/(socket|un)|netinet/\w+|arpa/inet|netdb)\.h": r"(sockets|socket_io|resolver)\.cc",
     r"ifaddrs\.h": r"resolver\.cc",
     r"sys/(types|uio)\.h": r"sockets\.h",
-    r"(sys/epoll|pthread)\.h": r"(loop|sockets)\.cc",
+    r"(sys/epoll|pthread)\.h": r"(loop|sockets|disk_file)\.cc",
     r"poll\.h": r"(sockets|socket_io|peers|ucx)\.cc",
     r"unistd\.h": r"(segment|transfers|node|mapping|sockets|loop|server|ucx\w*|disk_\w+)\.cc|"
     r"resolver\.cc|bindings\w*\.(h|cc)",
-    r"sys/(file|statvfs)\.h": r"disk_files\.cc",
+    r"sys/(file|statvfs)\.h": r"disk_file\.cc",
     r"liburing\.h": r"disk_queue_uring\.cc",
     r"dlfcn\.h": r"(device|ucx_library)\.cc",
     r"sys/eventfd\.h": r"sockets\.cc",

@@ -210,10 +210,8 @@ def test_a_restart_keeps_what_was_cached(reopen: Open) -> None:
     store.audit()
 
 
-def test_another_capacity_or_a_lost_journal_begins_anew(reopen: Open, tmp_path: Path) -> None:
+def test_a_lost_journal_begins_anew(reopen: Open, tmp_path: Path) -> None:
     wanted = names(600)
-    put(reopen(), wanted)
-    assert reopen(ssd_capacity="64MiB").exists(wanted).sum() == 0
     put(reopen(ssd_capacity="64MiB"), wanted)
     reopen(ssd=(), ssd_capacity=None)
     for path in (tmp_path / "ssd" / "journal").iterdir():

@@ -140,9 +140,9 @@ def test_a_mistake_in_the_folders_destroys_nothing(opened: Open, tmp_path: Path)
     folders = [tmp_path / "one", tmp_path / "two"]
     with opened(ssd=folders) as store:
         put(store, names(5))
-    with pytest.raises(DiskUnavailable, match="in the order they had"):
-        opened(ssd=folders[::-1])
-    with opened(ssd=folders) as store:
+    with pytest.raises(DiskUnavailable, match="not a store's file"):
+        opened(ssd=[*folders, tmp_path])
+    with opened(ssd=folders[::-1]) as store:
         assert held(store, names(5)) == names(5)
 
 

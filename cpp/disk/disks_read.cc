@@ -1,9 +1,9 @@
-// Blocks are read for promotion: from the region's memory, or from the disk, many at once (regions.h).
+// Blocks are read for promotion: from the region's memory, or from the disks, many at once (disks.h).
 #include <algorithm>
 #include <new>
 #include <utility>
 
-#include "disk/regions.h"
+#include "disk/disks.h"
 
 namespace kvstore {
 namespace {
@@ -18,6 +18,7 @@ constexpr uint64_t kJoinedMax = uint64_t{512} << 10;
 struct Stretch {
   size_t first = 0;
   size_t end = 0;
+  uint32_t disk = 0;
   uint64_t offset = 0;  // in the region
   uint64_t length = 0;
   std::shared_ptr<DiskMemory> owner;
@@ -30,12 +31,14 @@ struct Stretch {
 Stretch stretch_at(std::span<const DiskFound> wanted, size_t first) {
   Stretch stretch;
   stretch.first = first;
+  stretch.disk = wanted[first].ref.disk;
   stretch.offset = wanted[first].offset;
   for (stretch.end = first; stretch.end < wanted.size(); ++stretch.end) {
     const DiskFound& next = wanted[stretch.end];
     const uint64_t length = disk_aligned(next.record.length);
     const bool beside =
-        next.ref.life == wanted[first].ref.life && next.ref.region == wanted[first].ref.region &&
+        next.ref.disk == stretch.disk && next.ref.life == wanted[first].ref.life &&
+        next.ref.region == wanted[first].ref.region &&
         (next.offset == stretch.offset + stretch.length || next.offset + length == stretch.offset);
     if (stretch.end > first && (!beside || stretch.length + length > kJoinedMax)) break;
     stretch.offset = std::min<uint64_t>(stretch.offset, next.offset);
@@ -93,74 +96,34 @@ class Landing {
 
 }  // namespace
 
-struct Regions::Source {
-  std::shared_ptr<DiskMemory> memory;
-  std::optional<DiskFiles::Place> disk;
-};
-
-bool Regions::holds(DiskRef ref, const BlockKey& key, const std::string* space,
-                    uint32_t version) const {
-  const std::lock_guard lock(mutex_);
-  const Place* const found = place(ref);
-  return found != nullptr && found->record.key == key && found->record.space == space &&
-         found->record.version == version;
-}
-
-bool Regions::is_of(DiskRef ref, const std::string* space) const {
-  const std::lock_guard lock(mutex_);
-  const Place* const found = place(ref);
-  return found != nullptr && found->record.space == space;
-}
-
-std::optional<DiskFound> Regions::find(DiskRef ref) const {
-  const std::lock_guard lock(mutex_);
-  const Place* const found = place(ref);
-  if (found == nullptr) return std::nullopt;
-  return DiskFound{ref, found->offset, found->record};
-}
-
-void Regions::use(DiskRef ref) {
-  const std::lock_guard lock(mutex_);
-  if (place(ref) != nullptr) regions_[ref.region].places[ref.position].used = true;
-}
-
-void Regions::note_use(DiskRef ref, uint64_t used, uint8_t replicas) {
-  const std::lock_guard lock(mutex_);
-  if (place(ref) == nullptr) return;
-  DiskRecord& record = regions_[ref.region].places[ref.position].record;
-  record.used = std::max(record.used, used);
-  record.replicas = std::max(record.replicas, replicas);
-}
-
-Regions::Source Regions::source_of(const DiskFound& found) const {
-  const std::lock_guard lock(mutex_);
-  const Region& region = regions_[found.ref.region];
-  if (region.life != found.ref.life) return {};
-  if (region.memory != nullptr) return {region.memory, std::nullopt};
-  return {nullptr, files_->region(found.ref.region)};
-}
-
-void Regions::read(std::span<const DiskFound> wanted, Nanos deadline, const TakeBytes& take,
-                   const std::function<bool()>& stopped, const std::function<size_t()>& prepare) {
+void Disks::read(std::span<const DiskFound> wanted, Nanos deadline, const TakeBytes& take,
+                 const std::function<bool()>& stopped, const std::function<size_t()>& prepare) {
   const auto arrivals = std::make_shared<Arrivals>();
-  Landing landing(*memories_);
+  Landing landing(*common_->memories);
   std::vector<bool> taken(wanted.size());
-  uint64_t in_flight = 0;
+  std::vector<uint64_t> in_flight(size());  // bytes, by disk
+  const auto awaited = [&] {                // Nobody waits for a disk that has gone off.
+    uint64_t bytes = 0;
+    for (const auto& disk : disks_) bytes += disk->on() ? in_flight[disk->number()] : 0;
+    return bytes;
+  };
   size_t next = 0;
   const auto start_more = [&] {
-    Requests out;
-    while (next < wanted.size() && in_flight < kReadWindow) {
+    std::vector<Regions::Requests> out(size());
+    while (next < wanted.size() && awaited() < kReadWindow) {
       Stretch stretch = stretch_at(wanted, next);
-      const Source source = source_of(wanted[next]);
+      const Regions& disk = *disks_[stretch.disk];
+      const Regions::Source source = disk.source_of(wanted[next].ref);
       next = stretch.end;
-      in_flight += stretch.length;
-      if (source.disk && landing.give_memory(&stretch)) {
+      in_flight[stretch.disk] += stretch.length;
+      if (source.offset && landing.give_memory(&stretch)) {
         stretch.from_disk = true;
-        out.push_back({source.disk->file, false, source.disk->offset + stretch.offset,
-                       stretch.bytes, [arrivals, stretch, files = files_](int error) mutable {
-                         stretch.error = error;
-                         arrivals->add(std::move(stretch));
-                       }});
+        out[stretch.disk].push_back({disk.file().descriptor(), false,
+                                     *source.offset + stretch.offset, stretch.bytes,
+                                     [arrivals, stretch](int error) mutable {
+                                       stretch.error = error;
+                                       arrivals->add(std::move(stretch));
+                                     }});
         continue;
       }
       stretch.owner = source.memory;
@@ -168,23 +131,25 @@ void Regions::read(std::span<const DiskFound> wanted, Nanos deadline, const Take
         stretch.bytes = source.memory->bytes().subspan(stretch.offset, stretch.length);
       arrivals->add(std::move(stretch));
     }
-    start(std::move(out));
+    for (const auto& disk : disks_) disk->start(std::move(out[disk->number()]));
   };
   start_more();
   if (prepare) wanted = wanted.first(prepare());
   for (size_t left = wanted.size(); left > 0; start_more()) {
     for (const Stretch& stretch : arrivals->wait(std::min(deadline, monotonic_now() + kLook))) {
-      in_flight -= stretch.length;
-      if (stretch.from_disk) count_read(stretch.length, stretch.error);
+      Regions& disk = *disks_[stretch.disk];
+      in_flight[stretch.disk] -= stretch.length;
+      if (stretch.from_disk) disk.count_read(stretch.length, stretch.error);
       const bool came = stretch.error == 0 && !stretch.bytes.empty();
       for (size_t i = stretch.first; i < std::min(stretch.end, wanted.size()); ++i, --left) {
         taken[i] = true;
         const uint64_t at = wanted[i].offset - stretch.offset;
         take(i, came ? stretch.bytes.subspan(at, wanted[i].record.length) : std::span<uint8_t>(),
-             stretch.error != 0 && on());
+             stretch.error != 0 && disk.on());
       }
     }
-    if (monotonic_now() >= deadline || !on() || (stopped && stopped())) break;
+    const bool no_more = next >= wanted.size() && awaited() == 0;
+    if (no_more || monotonic_now() >= deadline || (stopped && stopped())) break;
   }
   for (size_t i = 0; i < wanted.size(); ++i) {
     if (!taken[i]) take(i, {}, false);

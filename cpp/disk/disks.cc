@@ -1,0 +1,209 @@
+#include "disk/disks.h"
+
+#include <algorithm>
+#include <utility>
+
+namespace kvstore {
+namespace {
+
+constexpr size_t kDisksMax = 256;             // DiskRef::disk
+constexpr uint64_t kBytesPerMark = 64 << 10;  // of capacity, for each refusal that is remembered
+constexpr uint64_t kSpareRegions = 5;         // of a disk: filling, being written, free ahead
+
+}  // namespace
+
+std::unique_ptr<Disks> Disks::open(const DiskOptions& options, std::string* error,
+                                   std::unique_ptr<DiskQueue> queue) {
+  if (options.folders.size() > kDisksMax) {
+    *error = "an SSD tier of more than " + std::to_string(kDisksMax) + " folders";
+    return nullptr;
+  }
+  std::unique_ptr<Disks> tier(new Disks());
+  for (const std::string& folder : options.folders) {
+    DiskFile::Failure failure;
+    auto file = DiskFile::open(folder, options.bytes, &failure);
+    if (file == nullptr && !failure.of_device) {
+      *error = failure.why;
+      return nullptr;
+    }
+    if (file == nullptr) {
+      tier->missing_.push_back(failure.why);
+      continue;
+    }
+    std::unique_ptr<DiskQueue> own = std::exchange(queue, nullptr);
+    if (own == nullptr && options.io_uring) own = open_uring_queue();
+    if (own == nullptr) own = open_thread_queue();
+    tier->disks_.push_back(std::make_unique<Regions>(static_cast<uint32_t>(tier->size()), folder,
+                                                     std::move(file), std::move(own), tier->common_,
+                                                     options.journal));
+  }
+  if (tier->disks_.empty()) {
+    error->clear();
+    for (const std::string& why : tier->missing_) *error += (error->empty() ? "" : ". ") + why;
+    return nullptr;
+  }
+  tier->filling_ = tier->size() - 1;
+  tier->stale_.resize(tier->size());
+  tier->refused_.resize(
+      std::clamp<uint64_t>(tier->usage().capacity_bytes / kBytesPerMark, 1 << 14, 1 << 24));
+  return tier;
+}
+
+// ---- write -------------------------------------------------------------------------------------
+
+std::optional<Regions::Room> Disks::reserve(uint64_t length, bool* later) {
+  *later = false;
+  if (!on() || !fits(disk_aligned(length))) return std::nullopt;
+  if (size() == 1) return disks_[0]->reserve(length, true, later);
+  const std::lock_guard lock(mutex_);
+  if (auto room = disks_[filling_]->reserve(length, false, later)) return room;
+  for (const bool needs_space : {true, false}) {  // A new disk fills before the others lose blocks.
+    for (size_t step = 1; step <= size(); ++step) {
+      const size_t next = (filling_ + step) % size();
+      if (needs_space && disks_[next]->free_bytes() == 0) continue;
+      bool behind = false;
+      if (auto room = disks_[next]->reserve(length, true, &behind)) {
+        filling_ = next;
+        *later = false;
+        return room;
+      }
+      *later |= behind;
+    }
+    if (*later) break;
+  }
+  return std::nullopt;
+}
+
+bool Disks::fits(uint64_t bytes) {
+  if (bytes <= region_bytes()) return true;
+  ++num_refused_;
+  if (!told_too_large_.exchange(true)) {
+    disks_[0]->say("ssd: blocks over " + std::to_string(region_bytes() >> 20) +
+                   " MiB are not kept; a larger capacity raises this limit, up to 64 MiB");
+  }
+  return false;
+}
+
+bool Disks::admits(uint64_t name) {
+  if (free_bytes() > 0) return true;
+  const std::lock_guard lock(mutex_);
+  const auto mark = static_cast<uint16_t>(name >> 48 | 1);
+  if (std::exchange(refused_[(name >> 16) % refused_.size()], mark) == mark) return true;
+  ++num_refused_;
+  return false;
+}
+
+uint64_t Disks::free_bytes() const {
+  uint64_t bytes = 0;
+  for (const auto& disk : disks_) bytes += disk->free_bytes();
+  return bytes;
+}
+
+bool Disks::behind() const {
+  // As reserve() chooses: among the disks with space, if there are any.
+  const bool needs_space = size() > 1 && free_bytes() > 0;
+  bool any = false;
+  for (const auto& disk : disks_) {
+    if (!disk->on() || (needs_space && disk->free_bytes() == 0)) continue;
+    if (!disk->behind()) return false;
+    any = true;
+  }
+  return any;
+}
+
+uint64_t Disks::regions_to_save() const {
+  uint64_t count = 0;
+  for (const auto& disk : disks_)
+    count += disk->on() ? disk->file().num_regions() - kSpareRegions : 0;
+  return count;
+}
+
+uint64_t Disks::life_at_risk(std::map<uint64_t, uint64_t> bytes_by_life) const {
+  std::vector<std::vector<uint64_t>> of_disks;
+  for (const auto& disk : disks_) {
+    if (disk->on()) of_disks.push_back(disk->lives_in_order_of_reuse());
+  }
+  if (of_disks.empty()) return 0;
+  uint64_t bytes = std::exchange(bytes_by_life[0], 0);
+  uint64_t youngest = 0;
+  // One more for the region that is begun and not filled, and one for the gaps of mixed sizes.
+  const auto needed = [&] { return bytes / region_bytes() / of_disks.size() + kFreeAhead + 2; };
+  for (size_t going = 0; going < std::min(of_disks[0].size(), needed()); ++going) {
+    for (const std::vector<uint64_t>& lives : of_disks) youngest = std::max(youngest, lives[going]);
+    const auto end = bytes_by_life.upper_bound(youngest);
+    for (auto at = bytes_by_life.begin(); at != end; at = bytes_by_life.erase(at))
+      bytes += at->second;
+  }
+  return youngest;
+}
+
+void Disks::finish(Nanos deadline) {
+  for (const auto& disk : disks_) disk->end_filling();
+  for (const auto& disk : disks_) {
+    if (disk->on() || !any_other_on(*disk)) disk->wait_written(deadline);
+  }
+  wait_journaled(deadline);
+}
+
+// ---- the rest ----------------------------------------------------------------------------------
+
+bool Disks::on() const {
+  return std::ranges::any_of(disks_, [](const auto& disk) { return disk->on(); });
+}
+
+bool Disks::any_other_on(const Regions& disk) const {
+  return std::ranges::any_of(
+      disks_, [&](const auto& other) { return other.get() != &disk && other->on(); });
+}
+
+std::optional<Regions::Leaving> Disks::leaving() {
+  for (const auto& disk : disks_) {
+    if (auto found = disk->leaving()) return found;
+  }
+  return std::nullopt;
+}
+
+void Disks::hold_back() {
+  for (const auto& disk : disks_) disk->hold_back();
+}
+
+void Disks::go_on() {
+  for (const auto& disk : disks_) disk->go_on();
+}
+
+void Disks::close() {
+  for (const auto& disk : disks_) disk->close();
+}
+
+void Disks::wake() {
+  common_->want_work();
+  for (const auto& disk : disks_) disk->wake();
+}
+
+void Disks::look_after() {
+  for (const auto& disk : disks_) disk->look_after();
+  keep_stale_marks();
+}
+
+DiskUsage Disks::usage() const {
+  DiskUsage all;
+  all.on = on();
+  all.disks = size() + missing_.size();
+  all.disks_off = missing_.size();
+  all.passed_over = passed_over_;
+  all.refused = num_refused_;
+  for (const auto& disk : disks_) disk->add_usage(&all);
+  return all;
+}
+
+std::string Disks::audit(uint64_t known) const {
+  for (const auto& disk : disks_) {
+    if (std::string wrong = disk->audit(); !wrong.empty()) return wrong;
+  }
+  const uint64_t live = usage().blocks;
+  if (live == known) return {};
+  return "the disks have " + std::to_string(live) + " blocks, the table knows " +
+         std::to_string(known);
+}
+
+}  // namespace kvstore

@@ -1,0 +1,122 @@
+// The SSD tier: disks (regions.h) that are written in turn, a region each, and that fail alone.
+//
+// Every disk has its own file, queue and journal. A removal cannot reach a disk that is missing or
+// whose journal fails, so the others' journals then call that disk stale, and a start empties it.
+//
+// Threads: any. mutex_ comes before a disk's own. Who finds a block by its key is the table
+//   (node/demote.cc), under the stripe's lock.
+#pragma once
+
+#include <functional>
+#include <map>
+#include <memory>
+#include <mutex>
+#include <optional>
+#include <span>
+#include <string>
+#include <vector>
+
+#include "disk/regions.h"
+
+namespace kvstore {
+
+struct DiskOptions {
+  std::vector<std::string> folders;  // one a device
+  uint64_t bytes = 0;                // of each
+  bool io_uring = true;              // where there is one
+  bool journal = false;              // somebody keeps them, and answers journaled()
+};
+
+class Disks {
+ public:
+  // Null with a reason, if no disk works or a folder is somebody else's. `queue` is for the first
+  // disk; without one it is the best that the system has.
+  static std::unique_ptr<Disks> open(const DiskOptions& options, std::string* error,
+                                     std::unique_ptr<DiskQueue> queue = nullptr);
+  size_t size() const { return disks_.size(); }  // of those that could be opened
+  Regions& disk(size_t number) const { return *disks_.at(number); }
+  Regions& of(DiskRef ref) const { return *disks_[ref.disk]; }
+  const std::vector<std::string>& missing() const { return missing_; }  // why, for each other one
+
+  // ---- write
+  // None: too large, or all disks are off; with `later`, there will be room when one has caught up.
+  std::optional<Regions::Room> reserve(uint64_t length, bool* later);
+  // For a block that was never used in memory. True while regions are free, or if the same name
+  // was refused before.
+  bool admits(uint64_t name);
+  uint64_t free_bytes() const;  // that it admits without asking
+  bool behind() const;          // who asks for room is told `later`
+  // It grows when behind() may have ended.
+  uint64_t catch_ups() const { return common_->catch_ups.load(); }
+  uint64_t lives() const { return common_->lives.load(); }  // regions begun so far
+  uint64_t regions_to_save() const;  // a save of more would reuse the regions that it has written
+  // Saving memory reuses old regions, and blocks whose copies lay there must be saved too. Returns
+  // the life of the youngest region reused. Takes what Blocks::bytes_by_life() returns.
+  uint64_t life_at_risk(std::map<uint64_t, uint64_t> bytes_by_life) const;
+  void finish(Nanos deadline);  // what is filling is written as it is, and all of it journaled
+  void passed_over() { ++passed_over_; }  // a block that went without
+
+  // ---- read
+  bool on() const;                                                // any disk
+  uint64_t switches() const { return common_->switches.load(); }  // how often one went off or on
+  // Many at once: take(i, bytes, bad) is called on this thread as they come, in any order; without
+  // bytes where the disk has lost them (`bad`), or they have not come in time. prepare() runs
+  // before that, while the disks work already, and says how many of the first are still wanted.
+  using TakeBytes = std::function<void(size_t, std::span<const uint8_t>, bool bad)>;
+  void read(std::span<const DiskFound> wanted, Nanos deadline, const TakeBytes& take,
+            const std::function<bool()>& stopped = {}, const std::function<size_t()>& prepare = {});
+
+  // ---- the journals (disks_journal.cc)
+  // The namespace has this version, or a newer one: older blocks are gone.
+  void note_version(const std::string& digest, const std::atomic<uint32_t>& version);
+  // Until no restart can bring back what went so far. False at the deadline, and at once while the
+  // only journal hangs.
+  bool wait_journaled(Nanos deadline);
+  enum class Restored : uint8_t {
+    kKept,     // the journal goes on
+    kMoved,    // from the one journal of a set of files; what this folder had is void
+    kRefused,  // the journal is not this file's, or older than it
+    kStale,    // the disk has missed removals
+    kLeftOut
+  };
+  // Finds what the journals say is here. A disk without a journal is left out for good.
+  std::vector<Restored> restore(const std::vector<std::optional<JournalTable>>& tables,
+                                const Regions::Space& space, const Regions::Know& know);
+
+  // ---- the rest
+  std::optional<Regions::Leaving> leaving();
+  void hold_back();  // Off until go_on(): what is there may have been cleared elsewhere.
+  void go_on();
+  void close();  // for good: another store may have the folders
+  // Until there may be something to do for leaving(), or a disk went on or off, or the time is over.
+  void wait_for_work(Nanos until) { common_->wait_for_work(until); }
+  void wake();
+  void look_after();  // A disk that does not answer goes off; one that does goes on again.
+  DiskUsage usage() const;
+  std::string name() const { return disks_[0]->name(); }          // of the way to the disks
+  uint64_t id() const { return disks_[0]->file().id().low | 1; }  // outlives a restart; never 0
+  uint64_t region_bytes() const { return disks_[0]->file().region_bytes(); }
+  std::string audit(uint64_t known) const;  // blocks by the table
+
+ private:
+  Disks() = default;
+  bool fits(uint64_t bytes);
+  bool any_other_on(const Regions& disk) const;
+  void tell_others(const Regions& disk, bool stale);  // REQUIRES: mutex_
+  void keep_stale_marks();
+
+  const std::shared_ptr<DisksCommon> common_ = std::make_shared<DisksCommon>();
+  std::vector<std::unique_ptr<Regions>> disks_;
+  std::vector<std::string> missing_;
+  std::atomic<uint64_t> passed_over_{0};
+  std::atomic<uint64_t> num_refused_{0};
+  std::atomic<bool> told_too_large_{false};
+
+  mutable std::mutex mutex_;
+  // Guarded by mutex_.
+  size_t filling_ = 0;
+  std::vector<bool> stale_;        // by disk: the others say so
+  std::vector<uint16_t> refused_;  // hashes of refused names; a collision overwrites
+};
+
+}  // namespace kvstore

@@ -1,0 +1,125 @@
+// What the disks' journals have in common: the versions of namespaces, and which disks are stale.
+#include <algorithm>
+#include <set>
+#include <utility>
+
+#include "disk/disks.h"
+
+namespace kvstore {
+namespace {
+
+// The value of a peer's line, whose key is 'p' and its id.
+constexpr uint64_t kCurrent = 1;
+constexpr uint64_t kStale = 2;
+
+std::string peer_key(const Id& id) { return "p" + journal_text(id); }
+
+bool belongs_to(const JournalTable& table, const DiskFile::Found& header) {
+  const auto id = table.find("id");
+  return id != table.end() && id->second == journal_text(header.id) &&
+         journal_number(table, "number") >= header.number;
+}
+
+// The journal that speaks of this file: its own, or that of the set to which it belonged.
+const JournalTable* journal_of(const Disks& disks, size_t number,
+                               const std::vector<std::optional<JournalTable>>& tables) {
+  const DiskFile::Found& header = disks.disk(number).file().found();
+  for (size_t first = 0; first < disks.size(); ++first) {
+    const DiskFile::Found& other = disks.disk(first).file().found();
+    const std::optional<JournalTable>& table = tables[first];
+    if (!table || other.file != 0 || other.id != header.id || !belongs_to(*table, other)) continue;
+    const bool of_set = other.num_files > 1 && !table->contains("cut");
+    if (header.file == 0 ? first == number : of_set) return &*table;
+  }
+  return nullptr;
+}
+
+}  // namespace
+
+void Disks::note_version(const std::string& digest, const std::atomic<uint32_t>& version) {
+  for (const auto& disk : disks_) disk->note_version(digest, version);
+}
+
+void Disks::tell_others(const Regions& disk, bool stale) {
+  if (stale_[disk.number()] == stale) return;
+  stale_[disk.number()] = stale;
+  for (const auto& other : disks_) {
+    if (other.get() != &disk)
+      other->note(peer_key(disk.file().id()), journal_text(stale ? kStale : kCurrent));
+  }
+}
+
+void Disks::keep_stale_marks() {
+  const std::lock_guard lock(mutex_);
+  for (const auto& disk : disks_) {
+    const bool told = disk->wait_journaled(0);
+    if (told && disk->on()) tell_others(*disk, false);
+    if (!told && !disk->on() && any_other_on(*disk)) tell_others(*disk, true);
+  }
+}
+
+bool Disks::wait_journaled(Nanos deadline) {
+  for (const auto& disk : disks_) {
+    const auto given_up = [&] { return !disk->on() && any_other_on(*disk); };
+    if (disk->wait_journaled(deadline, false, given_up)) continue;
+    if (!any_other_on(*disk)) return false;
+    {
+      const std::lock_guard lock(mutex_);
+      tell_others(*disk, true);
+    }
+    for (const auto& other : disks_) {
+      if (other != disk && other->on() && !other->wait_journaled(deadline)) return false;
+    }
+  }
+  return true;
+}
+
+std::vector<Disks::Restored> Disks::restore(const std::vector<std::optional<JournalTable>>& tables,
+                                            const Regions::Space& space,
+                                            const Regions::Know& know) {
+  std::vector<const JournalTable*> journals(size());
+  std::set<std::string> absent;  // keys of the peers that any journal knows; those here go below
+  std::set<std::string> stale;
+  for (size_t i = 0; i < size(); ++i) {
+    if (!tables[i]) disks_[i]->leave_out();
+    journals[i] = tables[i] ? journal_of(*this, i, tables) : nullptr;
+    const DiskFile& file = disks_[i]->file();
+    if (!tables[i]) absent.insert(peer_key(file.id()));
+    if (file.found().file != 0) absent.insert(peer_key(file.found().id));
+    if (journals[i] == nullptr) continue;
+    for (const auto& [key, value] : *journals[i]) {
+      if (key[0] == 'v')
+        space(key.substr(1), static_cast<uint32_t>(journal_number(*journals[i], key)));
+      if (key[0] == 'p') absent.insert(key);
+      if (key[0] == 'p' && value == journal_text(kStale)) stale.insert(key);
+    }
+  }
+  std::vector<Restored> outcomes;
+  for (size_t i = 0; i < size(); ++i) {
+    Regions& disk = *disks_[i];
+    const DiskFile::Found& header = disk.file().found();
+    if (!tables[i]) {
+      outcomes.push_back(Restored::kLeftOut);
+    } else if (journals[i] == nullptr || stale.contains(peer_key(header.id))) {
+      const bool is_stale = journals[i] != nullptr;
+      outcomes.push_back(is_stale ? Restored::kStale : Restored::kRefused);
+      disk.begin_empty(journal_number(*tables[i], "number"), is_stale || header.num_files > 1);
+    } else {
+      outcomes.push_back(header.file == 0 ? Restored::kKept : Restored::kMoved);
+      disk.restore(*journals[i], space, know);
+    }
+  }
+  JournalTable peers;
+  for (const std::string& key : absent) peers[key] = journal_text(kStale);
+  for (const auto& disk : disks_) {
+    if (tables[disk->number()]) peers[peer_key(disk->file().id())] = journal_text(kCurrent);
+  }
+  for (const auto& disk : disks_) {
+    for (const auto& [key, value] : peers) {
+      if (key != peer_key(disk->file().id())) disk->note(key, value);
+    }
+  }
+  return outcomes;
+}
+
+}  // namespace kvstore
