@@ -59,16 +59,20 @@ def all_metrics() -> Iterator[str]:
     member = SimpleNamespace(address="", **dict.fromkeys(metrics.MEMBER_GAUGES, 0))
     sums = dict.fromkeys(["keys", "index_bytes", "requested", "hits"], 0)
     state = {**dict.fromkeys(metrics.POOL_GAUGES, 0), "copied_bytes": {"": 0}}
+    counts = dict.fromkeys([*metrics.TENANT_GAUGES, *metrics.TENANT_COUNTERS], 0)
+    tenant = {**counts, "tenant": "", "model": "", "quota": {"": 0}}
     daemons = {
         "node": [
             *metrics.node_figures(zeros, state),
             *_common("node"),
-            metrics.master_link_figure(True),
+            *metrics.master_link_figures(1),
         ],
         "master": [
             *metrics.master_figures([member], sums, {"": state}),
             *_common("master"),
             metrics.refusal_figure(0, 0),
+            *metrics.standing_figures(0, True, True),
+            *metrics.tenant_figures({"namespaces": [tenant], "tenants": [tenant]}),
         ],
         "conductor": Figures().families(
             {"": dict.fromkeys([*metrics.ENGINE_GAUGES, *metrics.ENGINE_COUNTERS], 0)}

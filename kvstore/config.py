@@ -5,6 +5,7 @@ from __future__ import annotations
 import ipaddress
 import os
 import re
+import resource
 import stat
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
@@ -21,6 +22,7 @@ _SSD_MIN = 16 << 20
 _SECONDS_MAX = 365 * 86400
 _THREADS_MAX = 256
 _TOKEN_BYTES_MAX = 4096
+_FILES_SPARE = 64
 CONNECTIONS_MAX: Final = 64  # of one client to one node
 REPLICAS_MAX: Final = 64
 PLACEMENTS: Final = ("age", "local")
@@ -58,6 +60,16 @@ def parse_bytes(value: int | str, name: str) -> int:
     return value
 
 
+def size_text(num_bytes: int) -> str:
+    """1536 → '1,536 B', 65536 → '64 KiB', 1.5e9 → '1.4 GiB'."""
+    size = float(num_bytes)
+    for unit in ("B", "KiB", "MiB", "GiB"):
+        if size < 1024 or unit == "GiB":
+            break
+        size /= 1024
+    return f"{size:,.0f} {unit}" if size >= 10 or size == int(size) else f"{size:.1f} {unit}"
+
+
 def parse_seconds(value: float, name: str, *, zero: bool = False) -> float:
     """Seconds, finite and positive (or zero, where that means something)."""
     if isinstance(value, bool) or not isinstance(value, (int, float)):
@@ -86,6 +98,14 @@ def split_address(text: str, name: str) -> tuple[str, int]:
     return found[1] or found[2], int(found[3])
 
 
+def split_addresses(text: str, name: str) -> list[str]:
+    """The addresses of "HOST:PORT,HOST:PORT". Raises InvalidArgument."""
+    addresses = [address.lstrip(" ") for address in text.split(",")]
+    for address in addresses:
+        split_address(address, name)
+    return addresses
+
+
 def is_loopback(address: str) -> bool:
     """Whether only this machine reaches it. A name other than localhost is not asked for."""
     host, _ = split_address(address, "listen")
@@ -111,6 +131,15 @@ def check_reach(listen: Iterable[str], token_file: object) -> None:
                 "127.0.0.1, or make a token: (umask 077; openssl rand -hex 32 > FILE) and give "
                 "--token-file FILE here and to the clients"
             )
+
+
+def connections_within_limit(wanted: int) -> int:
+    """Raises this process's limit of open files as far as it may. Returns how many connections fit
+    below it, so that a server can still refuse one more, and say why.
+    """
+    _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
+    return min(wanted, most - min(_FILES_SPARE + most // 8, most // 2))
 
 
 def parse_token(token: str | bytes | Path | None) -> bytes:

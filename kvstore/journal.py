@@ -4,7 +4,8 @@
 
 The core says what to write (docs/ssd.md): keys and values, and with no value what begins with
 the key goes. Nothing waits for this but `remove`, `clear` and the reuse of a disk's last regions.
-Each disk has its own journal, and two threads for it. One writes; the other logs disk failures, also while the first hangs.
+Each disk has its own journal, and two threads for it. One writes; the other logs its failures, also
+while the first hangs.
 """
 
 from __future__ import annotations
@@ -100,7 +101,7 @@ class Journal:
         for disk, folder in enumerate(self._folders):
             try:
                 self._tables[disk], found[disk] = _open(folder / "journal")
-            except DiskUnavailable as error:
+            except DiskUnavailable as error:  # noqa: PERF203
                 missing.append(str(error))
         if not found:
             raise DiskUnavailable(". ".join(missing))

@@ -26,7 +26,11 @@ def look_for_ucx() -> None:
 
 
 def make_node(
-    options: StoreOptions, say: Callable[[str], None], *, has_master: bool = False
+    options: StoreOptions,
+    say: Callable[[str], None],
+    *,
+    has_master: bool = False,
+    pin_fraction: float = 1.0,
 ) -> tuple[_core.Node, Journal | None]:
     """Stores are attached to it, or a server serves it. With an SSD tier what stands there is found
     again, and kept known by a journal; `say` hears when its disks fail. What a cluster has cleared
@@ -45,6 +49,7 @@ def make_node(
         ssd=[str(folder) for folder in options.ssd_folders],
         ssd_bytes=options.ssd_bytes,
         in_cluster=has_master,
+        pin_fraction=pin_fraction,
     )
     if not options.ssd_folders:
         return node, None

@@ -1,11 +1,14 @@
 """Prometheus metrics, at http://HOST:PORT/metrics of each daemon (docs/operations.md), and its
-probes /healthz and /readyz.
+probes /healthz and /readyz. A master also has its status page there.
 """
 
 from __future__ import annotations
 
+from base64 import b64decode
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from dataclasses import dataclass
 from itertools import accumulate
 from typing import Any, Final
 
@@ -48,6 +51,7 @@ NODE_COUNTERS: Final = {
     "evictions": "Blocks evicted",
     "removals": "Blocks removed",
     "corrupt": "Blocks dropped since their bytes had changed",
+    "pins_refused": "Pins refused, since their tenant had reached --pin-fraction or its quota",
     "ssd_admitted_bytes": "Payload that the SSD tier has admitted",
     "ssd_written_bytes": "Bytes written to the disks, with rewrites and rounding",
     "ssd_read_bytes": "Bytes read from the disks",
@@ -75,6 +79,22 @@ POOL_GAUGES: Final = {
 }
 POOL_NAMES: Final = {"eviction_age_s": "eviction_age_seconds"}
 COPIED: Final = "Payload copied to a node from others: for repair, drain, hot blocks, or a request"
+TENANT_GAUGES: Final = {
+    "dram_bytes": "Payload in DRAM, of every replica",
+    "ssd_bytes": "Payload on SSDs, of every replica",
+    "pinned_bytes": "Payload that is pinned",
+}
+TENANT_COUNTERS: Final = {
+    "requested": "Blocks that matches through this master have asked for",
+    "hits": "Blocks that these matches have found",
+    "read_bytes": "Payload that clients have read",
+    "put_bytes": "Payload that clients have stored",
+}
+PAGE_HEADERS: Final = [
+    ("Content-Type", "text/html; charset=utf-8"),
+    ("Content-Security-Policy", "default-src 'none'; style-src 'unsafe-inline'"),
+    ("Cache-Control", "no-store"),
+]
 CONDUCTOR_COUNTERS: Final = {
     "requests": "Requests that have arrived",
     "refused": "Requests that early rejection has refused",
@@ -198,9 +218,44 @@ def daemon_figures(
     yield seconds
 
 
-def master_link_figure(answers: bool) -> Metric:
+def master_link_figures(masters_up: int) -> Iterator[Metric]:
     """Of a node in a cluster."""
-    return GaugeMetricFamily("kvstore_node_master_up", "1: the master answers its reports", answers)
+    yield GaugeMetricFamily(
+        "kvstore_node_master_up", "1: a master answers its reports", min(masters_up, 1)
+    )
+    yield GaugeMetricFamily(
+        "kvstore_node_masters_up", "Masters that answer its reports", masters_up
+    )
+
+
+def standing_figures(term: int, leads: bool, state_up: bool) -> Iterator[Metric]:
+    """Of a master among others."""
+    yield GaugeMetricFamily("kvstore_master_term", "The leader's term; 0 without etcd", term)
+    yield GaugeMetricFamily("kvstore_master_leads", "1: this master orders the copies", leads)
+    yield GaugeMetricFamily(
+        "kvstore_master_state_up", "0: etcd or the --state file fails", state_up
+    )
+
+
+def tenant_figures(summary: Mapping[str, Any]) -> Iterator[Metric]:
+    """By tenant and model, from the namespaces and tenants that a master lists."""
+    for names, kind in ((TENANT_GAUGES, GaugeMetricFamily), (TENANT_COUNTERS, CounterMetricFamily)):
+        for name, words in names.items():
+            sums: Counter[tuple[str, str]] = Counter()
+            for space in summary["namespaces"]:
+                sums[space["tenant"], space["model"]] += space[name]
+            family = kind(f"kvstore_tenant_{name}", words, labels=["tenant", "model"])
+            for labels, value in sums.items():
+                family.add_metric(labels, value)
+            yield family
+    quotas = GaugeMetricFamily(
+        "kvstore_tenant_quota_bytes", "A tenant's quota", labels=["tenant", "kind"]
+    )
+    for tenant in summary["tenants"]:
+        for name, most in tenant["quota"].items():
+            if most is not None:
+                quotas.add_metric([tenant["tenant"], name], most)
+    yield quotas
 
 
 def refusal_figure(wire: int, grpc: int) -> Metric:
@@ -220,6 +275,48 @@ class _Figures(Collector):
         return self._read()
 
 
+@dataclass(frozen=True, slots=True)
+class Private:
+    """What names tenants: more metrics, and the status page with names or without."""
+
+    allows: Callable[[str], bool]  # a request with this value of `Authorization`
+    read: Callable[[], Iterable[Metric]]
+    page: Callable[[bool], str]
+
+
+def _as_bearer(header: str) -> str:
+    """A browser sends the token as the password of any user."""
+    if not header.startswith("Basic "):
+        return header
+    try:
+        return "Bearer " + b64decode(header[6:]).decode().partition(":")[2]
+    except ValueError:
+        return ""
+
+
+def _with_private(
+    public: Callable[..., Any], registry: CollectorRegistry, private: Private
+) -> Callable[..., Any]:
+    everything = CollectorRegistry()
+    everything.register(_Figures(lambda: [*registry.collect(), *private.read()]))
+    metrics = make_wsgi_app(everything)
+
+    def app(request: dict[str, Any], respond: Callable[..., Any]) -> Any:
+        allowed = private.allows(_as_bearer(request.get("HTTP_AUTHORIZATION", "")))
+        path, accepts = request["PATH_INFO"], request.get("HTTP_ACCEPT", "")
+        if path != "/status" and not (path == "/" and "text/html" in accepts):
+            return (metrics if allowed else public)(request, respond)
+        if request.get("QUERY_STRING") == "names" and not allowed:
+            respond(
+                "401 Unauthorized", [("WWW-Authenticate", 'Basic realm="kvstore"'), *PAGE_HEADERS]
+            )
+            return [b"Give the cluster's token as the password, or the master --metrics-tenants."]
+        respond("200 OK", list(PAGE_HEADERS))
+        return [private.page(allowed).encode(errors="replace")]
+
+    return app
+
+
 def _with_probes(metrics: Callable[..., Any], unready: Callable[[], str]) -> Callable[..., Any]:
     def app(request: dict[str, Any], respond: Callable[..., Any]) -> Any:
         if request["PATH_INFO"] not in ("/healthz", "/readyz"):
@@ -236,6 +333,7 @@ def serving(
     address: str | None,
     read: Callable[[], Iterable[Metric]],
     unready: Callable[[], str] = str,
+    private: Private | None = None,
 ) -> Iterator[str | None]:
     """Answers each request with what `read` gives, in a thread of its own; where. None: nowhere.
     `unready` says why /readyz fails, or nothing.
@@ -250,7 +348,10 @@ def serving(
     except OSError as error:
         raise CannotListen(f"cannot serve metrics on {address}: {error.strerror}") from None
     registry.register(_Figures(read))
-    server.set_app(_with_probes(make_wsgi_app(registry), unready))
+    app = make_wsgi_app(registry)
+    if private is not None:
+        app = _with_private(app, registry, private)
+    server.set_app(_with_probes(app, unready))
     try:
         yield f"{address.rpartition(':')[0]}:{server.server_port}"
     finally:

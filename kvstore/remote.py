@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Callable
 from dataclasses import replace
+from typing import TypeVar
 
 from kvstore import _core
 from kvstore.config import ConnectOptions
+from kvstore.errors import NodeUnavailable
 from kvstore.local import look_for_ucx
 from kvstore.spec import BlockSpec
 from kvstore.tokens import Token
 
 _log = logging.getLogger("kvstore")
+T = TypeVar("T")
 
 
 class Remote:
@@ -57,6 +61,17 @@ class Remote:
                 "only wire 1; upgrade it, or connect with send_salt=False",
                 self._address,
             )
+
+
+def first_answer(addresses: str, ask: Callable[[str], T]) -> T:
+    """Asks the masters of "HOST:PORT,HOST:PORT" in turn, while they are unavailable."""
+    reasons = []
+    for address in [addresses] if "/" in addresses else addresses.split(","):
+        try:
+            return ask(address.lstrip(" "))
+        except NodeUnavailable as error:  # noqa: PERF203
+            reasons.append(str(error))
+    raise NodeUnavailable("; ".join(reasons))
 
 
 def _tell(level: str, words: str) -> None:

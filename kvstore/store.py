@@ -100,7 +100,8 @@ def connect(
     send_salt: bool = True,
 ) -> Store:
     """A store in another process, a `kvstore node`; its calls are those of an embedded one. At the
-    address of a `kvstore master` it is that of the whole cluster.
+    address of a `kvstore master` it is that of the whole cluster. Several masters are separated by
+    commas, or share one name.
 
     `address`: "10.0.0.5:7400", "[::1]:7400", or the path of the node's unix socket. Options:
     `kvstore.ConnectOptions`. Raises InvalidArgument, NodeUnavailable (nobody there in time) and

@@ -5,7 +5,9 @@ Threads: one a process, which looks at all token files each second and ends with
 
 from __future__ import annotations
 
+import hmac
 import os
+import re
 import threading
 import time
 import weakref
@@ -14,11 +16,31 @@ from pathlib import Path
 from typing import Final
 
 from kvstore import _core
-from kvstore.config import parse_token
+from kvstore.config import bearer, parse_token, show
 from kvstore.errors import InvalidArgument
 
 LOOK_S: Final = 1.0
 ALSO: Final = ".also"  # A server accepts the token in FILE.also too.
+
+
+def check_tenant(name: object) -> str:
+    """A tenant's name, as a token or a quota may have it. Raises InvalidArgument."""
+    if not isinstance(name, str) or not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9_.@-]{0,127}", name):
+        raise InvalidArgument(
+            f"tenant {show(name)}; use up to 128 letters, digits and _.@-, a letter or digit first"
+        )
+    return name
+
+
+def tenant_token(token: bytes, tenant: str) -> bytes:
+    """The token of this tenant in the cluster that has `token`. Raises InvalidArgument."""
+    return _core.tenant_token(_of_cluster(token), check_tenant(tenant))
+
+
+def _of_cluster(token: bytes) -> bytes:
+    if _core.tenant_in(token):
+        raise InvalidArgument("this is a tenant's token; give the cluster's")
+    return token
 
 
 class Token:
@@ -43,8 +65,19 @@ class Token:
         if self._server and isinstance(source, Path):
             also = source.with_name(source.name + ALSO)
             if os.path.exists(also):
-                return parse_token(source), parse_token(also)
+                return _of_cluster(parse_token(source)), _of_cluster(parse_token(also))
+            return (_of_cluster(parse_token(source)),)
         return (parse_token(source),)
+
+    def tenant_of(self, authorization: str) -> str | None:
+        """Whose token the value of this header bears: "" for the cluster's, None for nobody's."""
+        given = authorization.encode(errors="replace")
+        tenant = _core.tenant_in(given.removeprefix(b"Bearer ")).decode()
+        for secret in filter(None, self.secrets):
+            token = _core.tenant_token(secret, tenant) if tenant else secret
+            if hmac.compare_digest(given, bearer(token).encode()):
+                return tenant
+        return None
 
     def close(self) -> None:
         """Its file may be removed now."""

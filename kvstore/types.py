@@ -198,6 +198,7 @@ class Usage:
     populating: bool
     ssd_disks: int = 0
     ssd_disks_off: int = 0  # failed, or missing since the start
+    pins_refused: int = 0  # since their tenant had pinned all that it may
 
 
 def shown_text(text: bytes) -> str | bytes | None:

@@ -6,6 +6,11 @@
 #include <unordered_set>
 
 namespace kvstore {
+namespace {
+
+constexpr Nanos kMasterPause = 50 * kMillisecond;  // before the next master is asked
+
+}  // namespace
 
 CallLimits ClusterClient::share(CallLimits limits, bool others) {
   const Nanos now = monotonic_now();
@@ -61,6 +66,8 @@ size_t ClusterClient::replicate(Keys keys, const std::string& node, const CallLi
   const auto refuse = [](const std::string& message) {
     throw std::system_error(std::make_error_code(std::errc::operation_not_supported), message);
   };
+  if (!wire::tenant_in(master.options().token.get().current).empty())
+    refuse("replicate needs the cluster's token, not a tenant's");
   if (master.wire_version() < 2)
     refuse("this master speaks wire 1, which has no copies; upgrade it");
   const unsigned wanted = master.options().replicas;
@@ -96,9 +103,16 @@ uint32_t ClusterClient::clear(uint32_t) {
   std::mutex mutex;
   uint32_t newest = 0;
   do {
-    if (map_.master().ask(wire::Clear{newest + 1}, &next, map_.master().default_wait(), true) !=
-        Io::kDone)
-      throw_unavailable("nothing was cleared: the master does not answer");
+    NodeSession& master = map_.master();
+    const Patience wait = master.default_wait();
+    map_.refresh();  // A silent master is noticed here, in time to ask another.
+    for (Io io; (io = master.ask(wire::Clear{newest + 1}, &next, wait, true)) != Io::kDone;) {
+      const std::string why =
+          io == Io::kRefused ? master.last_error() : "the master does not answer";
+      if (monotonic_now() + kMasterPause >= wait.deadline || !master.fail_over())
+        throw_unavailable("nothing was cleared: " + why);
+      std::this_thread::sleep_for(std::chrono::nanoseconds(kMasterPause));
+    }
     at_all("its blocks were not cleared; it clears them when it is back", [&](NodeClient& client) {
       const uint32_t here = client.clear(next.namespace_version);
       const std::lock_guard lock(mutex);

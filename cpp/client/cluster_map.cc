@@ -169,12 +169,12 @@ std::shared_ptr<NodeClient> ClusterMap::client_of(Member& member, Nanos until) {
   const std::lock_guard lock(member.mutex);
   if (member.client == nullptr) {
     std::string error;
-    const auto address =
-        dial_address(member.node.address, member.route, master_->options().address);
+    const auto address = dial_address(member.node.address, member.route, master_->address());
     if (!address || monotonic_now() > until) return nullptr;
     if (member.route == wire::Route::kOwnHost && !is_local(member)) return nullptr;
     ClientOptions options = master_->options();
     options.address = *address;
+    options.masters.clear();
     options.reader = host_;
     options.wait = false;  // The node may come back.
     Io failed = Io::kDone;
@@ -238,8 +238,11 @@ std::optional<wire::Located> ClusterMap::ask_master(std::span<const BlockKey> ke
                              map_version_.load(),
                              monotonic_now() - loads_at_.load() > load_life};
   wire::Located located;
+  uint64_t answered_by = 0;  // Each master numbers the nodes in its own way.
   if (master_->silent() ||
-      master_->ask(message, &located, {monotonic_now() + kLocateTimeout}, true) != Io::kDone)
+      master_->ask(message, &located, {monotonic_now() + kLocateTimeout}, true, &answered_by) !=
+          Io::kDone ||
+      answered_by != master_->incarnation())
     return std::nullopt;
   update_members(located, message.map_version);
   return located;

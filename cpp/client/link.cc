@@ -4,6 +4,8 @@
 #include <cstring>
 #include <thread>
 
+#include "wire/wire_tenants.h"
+
 namespace kvstore {
 namespace {
 
@@ -22,7 +24,7 @@ std::string shown(std::string text) {
 
 Link::Wanted Link::without_namespace(const Address& address, const Token& token) {
   Wanted wanted{address, token, {}};
-  wanted.hello.record = "look";  // Its digest is among OWN_NAMESPACES of kvstore/spec.py.
+  wanted.hello.record = wire::kRecordOfTools;  // See OWN_NAMESPACES of kvstore/spec.py.
   wanted.hello.part_bytes = 1;
   return wanted;
 }
@@ -55,10 +57,14 @@ std::unique_ptr<Link> Link::open(const Wanted& wanted, const Patience& patience,
 Io Link::greet(const Wanted& wanted, const Patience& patience) {
   wire::Hello hello = wanted.hello;
   random_bytes(hello.nonce);
+  const std::string token = wanted.token.get().current;
+  hello.tenant = wire::tenant_in(token);
+  if (!hello.tenant.empty()) hello.version_min = 2;
   wire::Challenge challenge;
   Io io = ask(hello, &challenge, patience);
+  if (io == Io::kRefused && why_ == wire::Why::kVersion && !hello.tenant.empty())
+    refusal_ += "; a tenant's token needs wire 2";
   if (io != Io::kDone) return io;
-  const std::string token = wanted.token.get().current;
   const auto proves = [expected = wire::prove(token, true, hello, challenge)](
                           const wire::Digest& proof) { return wire::equal(proof, expected); };
   if (!proves(challenge.proof) && std::ranges::none_of(challenge.other_proofs, proves)) {

@@ -4,6 +4,9 @@
 #include <cerrno>
 #include <system_error>
 
+#include "client/route.h"
+#include "wire/wire_tenants.h"
+
 namespace kvstore {
 namespace {
 
@@ -11,8 +14,9 @@ constexpr unsigned kConnectionsMax = 32;
 constexpr Nanos kFirstBackoff = 10 * kMillisecond;  // It doubles with each failure.
 constexpr unsigned kBackoffDoublings = 7;           // up to 1.28 s
 constexpr Nanos kGoodbyeTimeout = 100 * kMillisecond;
-constexpr size_t kLastReleasesMax = 64;         // So many fit into a socket that nobody reads.
-constexpr Nanos kSilence = 100 * kMillisecond;  // A node may only have been busy.
+constexpr size_t kLastReleasesMax = 64;             // So many fit into a socket that nobody reads.
+constexpr Nanos kMasterTry = 1'000 * kMillisecond;  // while others are left to try
+constexpr Nanos kSilence = 100 * kMillisecond;      // A node may only have been busy.
 
 bool over(const Patience& wait, std::unique_lock<std::mutex>& lock, Io* failed) {
   lock.unlock();
@@ -110,6 +114,7 @@ std::unique_ptr<Link> NodeSession::open_control(Link::Wanted wanted, const Patie
   wire::Why why{};
   auto link = Link::open(discreet, wait, failed, error, &why);
   if (link != nullptr || *failed != Io::kRefused || why != wire::Why::kVersion) return link;
+  if (!wire::tenant_in(wanted.token.get().current).empty()) return nullptr;
   if (!salted->may_send_salt) {
     *error += "; wire 1 would carry the spec's salt, which send_salt=False forbids";
     return nullptr;
@@ -119,15 +124,50 @@ std::unique_ptr<Link> NodeSession::open_control(Link::Wanted wanted, const Patie
   return Link::open(wanted, wait, failed, error);
 }
 
-// The node's memory is shared if its unix socket can be reached from here, and the node behind it
-// has the epoch of the one at the address: names and addresses prove nothing.
+// Of several masters each gets a share of the time, beginning with the one that answered last.
 NodeSession::Handshake NodeSession::handshake(const Patience& wait, Io* failed,
                                               std::string* error) {
+  bool resolved = true;
+  const std::vector<Address> all = each_master(options_.masters, wait, &resolved);
+  several_.store(all.size() > 1);
+  if (all.size() <= 1) return handshake_at(options_.address, wait, failed, error);
+  std::string errors;
+  bool refused = false;
+  for (size_t left = all.size(); left > 0; --left, ++turn_) {
+    Patience share = wait;
+    const Nanos now = monotonic_now();
+    if (left > 1)
+      share.deadline = now + std::min(kMasterTry, (wait.deadline - now) / static_cast<Nanos>(left));
+    Handshake opened = handshake_at(all[turn_ % all.size()], share, failed, error);
+    if (opened.control != nullptr) return opened;
+    refused = refused || *failed == Io::kRefused;
+    errors += (errors.empty() ? "" : "; ") + *error;
+  }
+  *error = errors;
+  if (refused) *failed = Io::kRefused;
+  return {};
+}
+
+bool NodeSession::fail_over() {
+  const std::lock_guard lock(mutex_);
+  if (!master() || !several_.load()) return false;
+  if (control_ != nullptr) ++turn_;
+  control_.reset();
+  idle_.clear();
+  silent_since_ = next_try_ = 0;
+  given_.notify_all();
+  return true;
+}
+
+// The node's memory is shared if its unix socket can be reached from here, and the node behind it
+// has the epoch of the one at the address: names and addresses prove nothing.
+NodeSession::Handshake NodeSession::handshake_at(const Address& address, const Patience& wait,
+                                                 Io* failed, std::string* error) {
   Handshake opened;
-  opened.address = options_.address;
+  opened.address = address;
   const bool by_socket = options_.path == PathKind::kTcp || options_.path == PathKind::kUcx;
   const bool may_share = !by_socket && (shares_memory() || !handshake_done());
-  opened.control = open_control(wanted(options_.address, may_share), wait, failed, error);
+  opened.control = open_control(wanted(address, may_share), wait, failed, error);
   if (opened.control == nullptr || opened.control->welcome().master) return opened;
   if (options_.path == PathKind::kUcx) {
     *failed = open_window(&opened, wait, error);
@@ -135,7 +175,9 @@ NodeSession::Handshake NodeSession::handshake(const Patience& wait, Io* failed,
     return opened;
   }
   opened.reason = "the node cannot tell which process this is: another container?";
-  if (!may_share) {
+  if (!by_socket && !wire::tenant_in(options_.token.get().current).empty()) {
+    opened.reason = "a tenant's token gets no shared memory";
+  } else if (!may_share) {
     opened.reason = by_socket ? "transport=\"tcp\" was asked for" : reason();
   } else if (!options_.address.local() && opened.control->welcome().socket.empty()) {
     opened.reason = "the node has no unix socket";
@@ -173,6 +215,7 @@ Io NodeSession::open_window(Handshake* opened, const Patience& wait, std::string
   if (fabric != nullptr) {
     failed = opened->control->ask(Window::greeting(*fabric), &node, wait);
     if (failed != Io::kDone) *error = "no answer to how it is reached over UCX";
+    if (failed == Io::kRefused) *error = opened->control->refusal();
   }
   if (failed == Io::kDone)
     opened->window = Window::open(std::move(fabric), std::move(node), wait, &failed, error);
@@ -330,6 +373,11 @@ bool NodeSession::probe() {
 std::string NodeSession::reason() const {
   const std::lock_guard lock(mutex_);
   return handshake_done() ? reason_ : last_error_;
+}
+
+Address NodeSession::address() const {
+  const std::lock_guard lock(mutex_);
+  return address_;
 }
 
 uint64_t NodeSession::epoch() const {
@@ -502,7 +550,7 @@ bool NodeSession::pay_debts(const Patience& wait) {
 Keeper::State NodeSession::upkeep() {
   if (ending_.load()) return Keeper::State::kIdle;
   Io failed = Io::kDone;
-  const bool answers = probe();
+  const bool answers = probe() || fail_over();
   const bool connected = answers && ensure_session(default_wait(), &failed);
   unmap_retired();
   if (!answers) return Keeper::State::kSilent;

@@ -37,6 +37,7 @@ struct SaltedNamespace {
 
 struct ClientOptions {
   Address address;
+  std::vector<Address> masters;  // all that were given, of which `address` is the first
   Token token;
   std::string record;                       // of the namespace
   std::shared_ptr<SaltedNamespace> salted;  // It is null without a salt.
@@ -64,6 +65,8 @@ class NodeSession {
   bool master() const { return master_.load(); }
   uint16_t wire_version() const { return wire_version_.load(); }  // of the last handshake
   uint64_t epoch() const;
+  Address address() const;  // where it is connected, or was last
+  bool fail_over();         // It leaves this master for the next; false if there is no other.
   bool shares_memory() const { return shares_memory_.load(); }  // constant after the handshake
   std::string reason() const;  // why no memory is shared, or the handshake failed; else empty
   bool refused() const;        // The node has refused every handshake so far.
@@ -125,6 +128,8 @@ class NodeSession {
   std::unique_ptr<Link> open_control(Link::Wanted wanted, const Patience& wait, Io* failed,
                                      std::string* error) const;
   Handshake handshake(const Patience& wait, Io* failed, std::string* error);
+  Handshake handshake_at(const Address& address, const Patience& wait, Io* failed,
+                         std::string* error);
   Io open_window(Handshake* opened, const Patience& wait, std::string* error);
   bool install(Handshake opened, std::string* error);
   bool ensure_session(const Patience& wait, Io* failed);
@@ -146,6 +151,8 @@ class NodeSession {
   std::atomic<bool> master_{false};
   std::atomic<uint16_t> wire_version_{0};
   std::atomic<bool> ending_{false};
+  std::atomic<bool> several_{false};                  // There are other masters.
+  std::atomic<uint64_t> turn_{random_id().low >> 1};  // which of them is tried first
   std::atomic<uint64_t> incarnation_{0};
   std::atomic<uint64_t> pool_bytes_{UINT64_MAX};  // until the handshake
   std::atomic<uint64_t> view_bytes_max_{0};

@@ -3,7 +3,6 @@
 #include <algorithm>
 #include <utility>
 
-#include "client/route.h"
 #include "values/crc32c.h"
 
 namespace kvstore {
@@ -149,7 +148,7 @@ uint64_t Puller::hot_room_bytes() const {
 }
 
 void Puller::finish(const Work& work) {
-  done_.push_back(work.done);
+  if (work.order.id != 0) done_.push_back(work.done);  // Else no master waits for it.
   node_->report_rounds().wake();
 }
 
@@ -191,7 +190,7 @@ Link* Puller::link_to(const wire::Order& order, std::string* error) {
   if (const auto at = links_.find(order.epoch); at != links_.end() && at->second->idle_and_alive())
     return at->second.get();
   if (links_.size() >= kLinksMax) links_.clear();
-  const auto address = dial_address(order.source, order.route, options_.master);
+  const auto address = Address::parse(order.source, error);
   if (!address) return nullptr;
   Link::Wanted wanted = Link::without_namespace(*address, options_.token);
   wanted.hello.version_min = 2;
@@ -205,9 +204,9 @@ std::optional<Nanos> Puller::step(Work& work) {
   std::vector<BlockKey>& keys = work.order.keys;
   Blocks& blocks = node_->blocks();
   const Nanos began = monotonic_now();
-  if (std::erase_if(keys, [&](const BlockKey& key) { return blocks.removed_lately(key, began); }) >
-      0)
-    work.done.failed = true;  // If it has been put again, it is copied once its tombstone is gone.
+  if (std::erase_if(keys,
+                    [&](const BlockKey& key) { return blocks.refuses_copies_of(key, began); }) > 0)
+    work.done.failed = true;  // It is copied once the tombstones are gone.
   std::erase_if(keys, [&](const BlockKey& key) { return blocks.holds_in_memory(key); });
   if (node_->copies().draining()) keys.clear();
   if (keys.empty()) return 0;
@@ -271,9 +270,11 @@ bool Puller::receive(Link& link, const wire::Pulled& pulled, Nanos asked_at, Wor
     if (!whole || !intake.intact(i) || monotonic_now() - asked_at > kCopyLifetime) {
       node_->blocks().abort_copy(slot->slot);
       work.done.failed = true;
-    } else if (node_->blocks().commit_copy(block, slot->slot, hot, asked_at) == Status::kOk) {
-      ++work.done.copied;
-      node_->copies().count_copied(work.order.reason, block.length);
+    } else {
+      const Status status = node_->blocks().commit_copy(block, slot->slot, hot, asked_at);
+      work.done.failed |= status == Status::kMiss;
+      work.done.copied += status == Status::kOk ? 1 : 0;
+      if (status == Status::kOk) node_->copies().count_copied(work.order.reason, block.length);
     }
     if (i + 1 == slots.size() || block.length != pulled.blocks[i + 1].length)
       node_->room_used(block.length);

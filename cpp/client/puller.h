@@ -26,7 +26,6 @@ namespace kvstore {
 class Puller {
  public:
   struct Options {
-    Address master;
     Token token;
     double hot_fraction = 0;  // of the pool that hot copies may take
   };

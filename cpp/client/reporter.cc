@@ -1,9 +1,6 @@
 #include "client/reporter.h"
 
 #include <algorithm>
-#include <system_error>
-
-#include "values/placement.h"
 
 namespace kvstore {
 namespace {
@@ -11,9 +8,7 @@ namespace {
 constexpr Nanos kPause = 10 * kMillisecond;  // between rounds nobody waits for
 constexpr Nanos kHeartbeat = 500 * kMillisecond;
 constexpr Nanos kOrdersPoll = 100 * kMillisecond;  // Orders ride on the answers to reports.
-constexpr Nanos kDrainSilence = 1'000 * kMillisecond;
 constexpr Nanos kToLeave = 200 * kMillisecond;
-constexpr Nanos kTellAgain = 60'000 * kMillisecond;  // an operator, of the same
 constexpr Nanos kRetry = 1'000 * kMillisecond;
 constexpr Nanos kToJoin = 2'000 * kMillisecond;
 constexpr Nanos kToReport = 3'000 * kMillisecond;  // Another master may have its name by then.
@@ -47,32 +42,28 @@ std::vector<wire::Report> messages_of(const std::vector<Blocks::StripeReport>& r
 
 }  // namespace
 
-Reporter::Reporter(std::shared_ptr<Node> node, Options options, Tell tell,
-                   std::function<void()> reported)
-    : node_(std::move(node)),
-      options_(std::move(options)),
-      tell_(std::move(tell)),
-      reported_(std::move(reported)),
-      puller_(node_, {options_.master, options_.token, options_.hot_fraction},
-              [this](const std::string& source, const std::string& why) {
-                if (warned_at_ != 0 && monotonic_now() - warned_at_ < kTellAgain) return;
-                warned_at_ = monotonic_now();
-                tell_("warning", "copy failed", {{"source", source}, {"why", why}});
-              }) {
-  node_->copies().join(host_id(machine_name()), options_.copy_rate);
-  node_->report_rounds().set_state(ReportRounds::State::kAway);
+Reporter::Reporter(const Options& options, Orders& orders, size_t place, Address master)
+    : options_(options),
+      node_(*options.node),
+      orders_(orders),
+      place_(place),
+      master_(std::move(master)) {
   thread_ = std::thread([this] { run(); });
 }
 
 Reporter::~Reporter() {
-  ending_.store(true);
-  node_->report_rounds().wake();
+  end(leaves_.load());
   thread_.join();
-  node_->report_rounds().set_state(ReportRounds::State::kNoMaster);
+}
+
+void Reporter::end(bool leaves) {
+  leaves_.store(leaves);
+  ending_.store(true);
+  node_.report_rounds().wake();
 }
 
 void Reporter::run() {
-  const std::string place = options_.master.text();
+  ReportRounds& rounds = node_.report_rounds();
   std::string told;  // of what is wrong
   Nanos told_at = 0;
   while (!ending_.load()) {
@@ -80,51 +71,54 @@ void Reporter::run() {
     std::string error;
     const auto link = join(&number, &error);
     if (link != nullptr) {
-      tell_("info", "joined",
-            {{"master", place},
-             {"node", std::to_string(number)},
-             {"advertised", advertised_.address}});
-      node_->blocks().report_anew();
+      options_.tell("info", "joined",
+                    {{"master", master_.text()},
+                     {"node", std::to_string(number)},
+                     {"advertised", advertised_.address}});
       namespaces_told_ = news_seen_ = 0;
+      uses_told_.clear();
       while (report(*link, number, &error)) {
-        const bool offering = plan_.wants_offers && plan_.survey == survey_.number();
-        if (!offering) node_->report_rounds().wait(monotonic_now() + kPause);
+        if (!orders_.offering(place_)) rounds.wait(place_, monotonic_now() + kPause);
       }
-      node_->report_rounds().set_state(ReportRounds::State::kAway);
+      rounds.lose(place_);
+      options_.reported();  // The other masters may have heard.
+      node_.blocks().report_anew(place_);
       told.clear();
-      if (ending_.load()) leave(*link, number);
+      if (leaves_.load()) leave(*link, number);
     }
+    orders_.lose(place_);
     if (ending_.load()) return;
-    lose_master();
-    if (error != told || monotonic_now() - told_at > kTellAgain) {
-      tell_("warning", "no master", {{"master", place}, {"why", error}});
+    if (!error.empty() && (error != told || monotonic_now() - told_at > kTellAgain)) {
+      options_.tell("warning", "no master", {{"master", master_.text()}, {"why", error}});
       told = error;
       told_at = monotonic_now();
     }
     for (const Nanos until = monotonic_now() + kRetry; !ending_.load() && monotonic_now() < until;)
-      node_->report_rounds().wait(until);
+      rounds.wait(place_, until);
   }
 }
 
 std::unique_ptr<Link> Reporter::join(uint32_t* number, std::string* error) {
-  const Link::Wanted wanted = Link::without_namespace(options_.master, options_.token);
+  const Link::Wanted wanted = Link::without_namespace(master_, options_.token);
   Io failed = Io::kDone;
   auto link = Link::open(wanted, patience(kToJoin), &failed, error);
   if (link == nullptr) return nullptr;
+  error->clear();
+  if (!orders_.meet(place_, link->welcome().epoch)) return nullptr;
   *error = "it did not let this node in";
   const Advertised before = std::exchange(
       advertised_, options_.advertise.empty() ? advertise(options_.listen, link->own_ip())
                                               : Advertised{options_.advertise});
   if (advertised_.route == wire::Route::kOwnHost && before.route != advertised_.route) {
-    tell_("warning", "other hosts cannot reach this node",
-          {{"advertised", advertised_.address},
-           {"remedy", "give --listen 0.0.0.0:PORT with --token-file, or --advertise"}});
+    options_.tell("warning", "other hosts cannot reach this node",
+                  {{"advertised", advertised_.address},
+                   {"remedy", "give --listen 0.0.0.0:PORT with --token-file, or --advertise"}});
   }
   wire::Join message;
   message.self.epoch = options_.epoch;
   message.self.address = advertised_.address;
   message.self.host = machine_name();
-  message.self.capacity_bytes = node_->segment().bytes();
+  message.self.capacity_bytes = node_.segment().bytes();
   wire::Joined joined;
   if (!link->welcome().master) {
     *error = "a node answers there, not a master";
@@ -141,21 +135,29 @@ void Reporter::leave(Link& link, uint32_t number) {
   wire::Report last;
   last.node = number;
   last.counts = counts_;
-  last.state = {number, node_->load(), advertised_.route, node_->copies().copied_bytes()};
+  last.state = state(number);
   last.copies.drain = drain_told_;
-  last.leaves = node_->ssd() == nullptr;
+  last.leaves = node_.ssd() == nullptr;
   for (uint32_t stripe = 0; !last.leaves && stripe < kStripes; ++stripe)
     last.stripes.push_back({stripe, true, true, {}, {}});
   wire::Reported reported;
   link.ask(last, &reported, {monotonic_now() + kToLeave});
 }
 
+wire::NodeState Reporter::state(uint32_t number) const {
+  wire::NodeState state{number, node_.load(), advertised_.route, node_.copies().copied_bytes()};
+  state.disk_capacity_bytes = disks_.capacity_bytes;
+  state.disks_off = static_cast<uint32_t>(disks_.disks_off);
+  return state;
+}
+
 void Reporter::count() {
-  const PoolUsage usage = node_->pool().usage();
-  const BlockCounters& counters = node_->blocks().counters();
+  const PoolUsage usage = node_.pool().usage();
+  const BlockCounters& counters = node_.blocks().counters();
   counts_ = {usage.taken_bytes, usage.slots, counters.requested.load(), counters.hits.load()};
-  if (const Disks* const ssd = node_->ssd()) {
-    counts_.disk_bytes = ssd->usage().bytes;
+  if (const Disks* const ssd = node_.ssd()) {
+    disks_ = ssd->usage();
+    counts_.disk_bytes = disks_.bytes;
     counts_.disk_id = ssd->id();
     counts_.disk_on = ssd->on();
   }
@@ -165,17 +167,17 @@ void Reporter::count() {
 bool Reporter::report(Link& link, uint32_t number, std::string* error) {
   *error = "the connection was lost";
   if (ending_.load()) return false;
-  ReportRounds& rounds = node_->report_rounds();
-  const uint64_t round = rounds.begin();
+  ReportRounds& rounds = node_.report_rounds();
+  const uint64_t round = rounds.begin(place_);
   // An order is done only once its blocks are told, so its news are taken first and sent last.
-  wire::CopyNews news = link.version() >= 2 ? copy_news() : wire::CopyNews{};
-  const auto reports = node_->blocks().take_reports();
+  wire::CopyNews news = orders_.news(place_);
+  const auto reports = node_.blocks().take_reports(place_);
   const Nanos now = monotonic_now();
   if (now - counted_ > kHeartbeat) count();
-  const bool due = now - answered_.load() > (link.version() >= 2 ? kOrdersPoll : kHeartbeat) ||
-                   plan_.busy || news.drain != drain_told_ || !news.done.empty() ||
+  const bool due = now - answered_ > (link.version() >= 2 ? kOrdersPoll : kHeartbeat) ||
+                   orders_.busy(place_) || news.drain != drain_told_ || !news.done.empty() ||
                    !news.hot.empty() || news.survey != 0;
-  const auto namespaces = node_->blocks().namespace_news(&namespaces_told_);
+  const auto namespaces = node_.blocks().namespace_news(&namespaces_told_);
   if (!reports.empty() || !namespaces.empty() || due) {
     std::vector<wire::Report> messages = messages_of(reports);
     for (const auto& [digest, version] : namespaces)
@@ -183,89 +185,54 @@ bool Reporter::report(Link& link, uint32_t number, std::string* error) {
     drain_told_ = news.drain;
     for (wire::Report& message : messages) message.copies.drain = news.drain;
     messages.back().copies = std::move(news);
+    if (link.version() >= 2 && now - uses_told_at_ > kOrdersPoll) tell_uses(&messages.front());
     for (wire::Report& message : messages) {
       message.node = number;
-      message.state = {number, node_->load(), advertised_.route, node_->copies().copied_bytes()};
+      message.state = state(number);
       message.counts = counts_;
       message.news_seen = news_seen_;
       wire::Reported reported;
       const Io io = link.ask(message, &reported, patience(kToReport));
       if (io == Io::kTimedOut) *error = "it has not answered for 3 s";
       if (io != Io::kDone) return false;
-      answered_.store(monotonic_now());
+      answered_ = monotonic_now();
       *error = "it has forgotten this node; has another one the same address?";
       if (!reported.known) return false;
-      news_seen_ = reported.news_seen;
-      for (const wire::NamespaceVersion& each : reported.namespaces)
-        node_->clear_namespace(each.digest, each.version);
-      take_plan(std::move(reported.copies), drain_told_);
+      take(std::move(reported), link.version());
     }
   }
-  if (link.version() < 2) lose_master();
-  if (node_->ssd() != nullptr) node_->ssd()->go_on();  // what was cleared elsewhere is known
-  rounds.set_state(ReportRounds::State::kAnswers);
-  if (rounds.end(round)) reported_();
+  if (link.version() < 2) orders_.take_nothing(place_);
+  if (rounds.end(place_, round)) options_.reported();
   return true;
 }
 
-// ---- copies ------------------------------------------------------------------------------------
-
-// Listing a million blocks takes too long for this thread, which puts are waiting for.
-wire::CopyNews Reporter::copy_news() {
-  const CopyState::Drain drain = node_->copies().drain();
-  if (next_survey_.valid() &&
-      next_survey_.wait_for(std::chrono::seconds(0)) == std::future_status::ready)
-    survey_ = next_survey_.get();
-  if (plan_.survey == 0) survey_ = {};
-  if (plan_.survey != survey_.number() && !next_survey_.valid()) {
-    try {
-      next_survey_ = std::async(std::launch::async, [node = node_, number = plan_.survey, drain] {
-        const Nanos now = monotonic_now();
-        return Survey(number, node->blocks().offers(drain.scope, now), now);
-      });
-    } catch (const std::system_error&) {
-      plan_.wants_offers = false;  // The system has no thread left; the next round tries again.
-    }
+void Reporter::tell_uses(wire::Report* message) {
+  std::vector<wire::NamespaceUse> uses = node_.blocks().uses();
+  for (size_t i = 0; i < uses.size(); ++i) {
+    if (i >= uses_told_.size() || uses[i] != uses_told_[i]) message->uses.push_back(uses[i]);
   }
-  wire::CopyNews news;
-  news.drain = drain.number;
-  news.hot_room_bytes = puller_.hot_room_bytes();
-  news.hot = node_->copies().take_hot();
-  news.done = puller_.take_done();
-  survey_.offer(plan_, monotonic_now(), &news);
-  return news;
+  message->wants_quotas = true;
+  uses_told_ = std::move(uses);
+  uses_told_at_ = monotonic_now();
 }
 
-void Reporter::take_plan(wire::CopyPlan plan, uint32_t drain) {
-  puller_.add(std::exchange(plan.orders, {}));
-  node_->copies().note_drain(drain, plan.drain);
-  plan_ = std::move(plan);
-}
-
-// Nobody plans copies: the master is away, or speaks wire 1. The next one numbers its surveys anew.
-void Reporter::lose_master() {
-  puller_.forget();
-  plan_ = {};
-  survey_ = {};
-  next_survey_ = {};
-  CopyState::Drain drain = node_->copies().drain();
-  drain.progress.stage = wire::DrainStage::kNoMaster;
-  node_->copies().note_drain(drain.number, drain.progress);
-}
-
-wire::DrainProgress Reporter::drain(Nanos deadline) {
-  node_->copies().begin_drain(Blocks::Scope::kMemory);
-  node_->report_rounds().wake();
-  while (true) {
-    wire::DrainProgress progress = node_->copies().drain().progress;
-    const Nanos now = monotonic_now();
-    if (progress.stage != wire::DrainStage::kRunning || now >= deadline) return progress;
-    if (now - answered_.load() > kDrainSilence) {
-      progress.stage = wire::DrainStage::kNoMaster;
-      return progress;
+void Reporter::take(wire::Reported reported, uint16_t version) {
+  news_seen_ = reported.news_seen;
+  for (const wire::NamespaceVersion& each : reported.namespaces)
+    node_.clear_namespace(each.digest, each.version);
+  // What was cleared elsewhere is known now.
+  if (node_.ssd() != nullptr && reported.knows_versions) node_.ssd()->go_on();
+  if (reported.has_quotas) {
+    Tenants::Uses told;
+    for (const wire::NamespaceUse& each : uses_told_) {
+      wire::Use& sum = told[each.label.tenant];
+      sum = {sum.dram + each.use.dram, sum.ssd + each.use.ssd, sum.pinned + each.use.pinned};
     }
-    std::this_thread::sleep_for(std::chrono::nanoseconds(kPause));
+    const double scale =
+        static_cast<double>(reported.capacity_bytes) / static_cast<double>(node_.segment().bytes());
+    node_.blocks().tenants().set_quotas(reported.quotas, told, std::max(1.0, scale));
   }
+  if (version >= 2) orders_.take(place_, master_, std::move(reported), drain_told_);
 }
 
 }  // namespace kvstore

@@ -1,5 +1,7 @@
 #include "client/route.h"
 
+#include <algorithm>
+
 #include "wire/resolver.h"
 
 namespace kvstore {
@@ -26,6 +28,40 @@ Advertised advertise(std::span<const Address> listen, const std::string& towards
     if (!ip.empty()) return {at(ip, bound)};
   }
   return {loopback(listen.front()), beside_master ? wire::Route::kDirect : wire::Route::kOwnHost};
+}
+
+std::vector<Address> parse_addresses(const std::string& text, std::string* error) {
+  const bool path = text.starts_with("unix:") || text.find('/') != std::string::npos;
+  std::vector<Address> addresses;
+  for (size_t at = 0, end = 0; at <= text.size(); at = end + 1) {
+    end = path ? text.size() : std::min(text.find(',', at), text.size());
+    if (!path) at = std::min(text.find_first_not_of(' ', at), end);
+    const auto address = Address::parse(text.substr(at, end - at), error);
+    if (!address) return {};
+    addresses.push_back(*address);
+  }
+  return addresses;
+}
+
+std::vector<Address> each_master(std::span<const Address> masters, const Patience& patience,
+                                 bool* resolved) {
+  std::vector<Address> each;
+  const auto add = [&](const Address& master) {
+    if (std::ranges::count(each, master.text(), &Address::text) == 0) each.push_back(master);
+  };
+  for (const Address& master : masters) {
+    std::string error;
+    std::vector<std::string> ips;
+    if (!master.local()) ips = resolve_host(master.host, patience, &error);
+    if (!master.local() && ips.empty()) *resolved = false;
+    std::ranges::sort(ips);
+    ips.erase(std::unique(ips.begin(), ips.end()), ips.end());
+    const bool six = std::ssize(ips) - std::ranges::count_if(ips, is_ipv6) < 2;
+    std::erase_if(ips, [&](const std::string& ip) { return is_ipv6(ip) != six; });
+    if (ips.size() < 2) ips = {master.host};
+    for (const std::string& ip : ips) add({ip, master.port, master.path});
+  }
+  return each;
 }
 
 std::optional<Address> dial_address(const std::string& address, wire::Route route,

@@ -1,10 +1,11 @@
-// The address that a node advertises, and the one that its clients dial.
+// The address that a node advertises, and those that are dialled.
 // Threads: any.
 #pragma once
 
 #include <optional>
 #include <span>
 #include <string>
+#include <vector>
 
 #include "wire/sockets.h"
 #include "wire/wire_copies.h"
@@ -19,6 +20,14 @@ struct Advertised {
 // Chooses among the addresses that a node listens on. `towards_master` is the IP address from which
 // it reaches its master. REQUIRES: `listen` is not empty.
 Advertised advertise(std::span<const Address> listen, const std::string& towards_master);
+
+// Returns the addresses of "HOST:PORT,HOST:PORT"; none with the reason. A path is taken whole.
+std::vector<Address> parse_addresses(const std::string& text, std::string* error);
+
+// A name with several IP addresses of one family stands for as many masters. Other names stay names.
+// `resolved` becomes false if a look-up fails.
+std::vector<Address> each_master(std::span<const Address> masters, const Patience& patience,
+                                 bool* resolved);
 
 // Returns where a node is dialled by who reaches the master at `master`.
 std::optional<Address> dial_address(const std::string& address, wire::Route route,

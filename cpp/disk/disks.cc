@@ -10,6 +10,11 @@ constexpr size_t kDisksMax = 256;             // DiskRef::disk
 constexpr uint64_t kBytesPerMark = 64 << 10;  // of capacity, for each refusal that is remembered
 constexpr uint64_t kSpareRegions = 5;         // of a disk: filling, being written, free ahead
 
+// One more region costs it no block.
+bool has_space(const std::unique_ptr<Regions>& disk) {
+  return disk->free_bytes() > kFreeAhead * disk->file().region_bytes();
+}
+
 }  // namespace
 
 std::unique_ptr<Disks> Disks::open(const DiskOptions& options, std::string* error,
@@ -60,7 +65,7 @@ std::optional<Regions::Room> Disks::reserve(uint64_t length, bool* later) {
   for (const bool needs_space : {true, false}) {  // A new disk fills before the others lose blocks.
     for (size_t step = 1; step <= size(); ++step) {
       const size_t next = (filling_ + step) % size();
-      if (needs_space && disks_[next]->free_bytes() == 0) continue;
+      if (needs_space && !has_space(disks_[next])) continue;
       bool behind = false;
       if (auto room = disks_[next]->reserve(length, true, &behind)) {
         filling_ = next;
@@ -101,10 +106,10 @@ uint64_t Disks::free_bytes() const {
 
 bool Disks::behind() const {
   // As reserve() chooses: among the disks with space, if there are any.
-  const bool needs_space = size() > 1 && free_bytes() > 0;
+  const bool needs_space = std::ranges::any_of(disks_, has_space);
   bool any = false;
   for (const auto& disk : disks_) {
-    if (!disk->on() || (needs_space && disk->free_bytes() == 0)) continue;
+    if (!disk->on() || (needs_space && !has_space(disk))) continue;
     if (!disk->behind()) return false;
     any = true;
   }

@@ -69,6 +69,7 @@ class Disks {
   // ---- the journals (disks_journal.cc)
   // The namespace has this version, or a newer one: older blocks are gone.
   void note_version(const std::string& digest, const std::atomic<uint32_t>& version);
+  void note(const std::string& key, const std::string& value);  // in every journal
   // Until no restart can bring back what went so far. False at the deadline, and at once while the
   // only journal hangs.
   bool wait_journaled(Nanos deadline);

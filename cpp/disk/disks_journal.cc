@@ -40,6 +40,10 @@ void Disks::note_version(const std::string& digest, const std::atomic<uint32_t>&
   for (const auto& disk : disks_) disk->note_version(digest, version);
 }
 
+void Disks::note(const std::string& key, const std::string& value) {
+  for (const auto& disk : disks_) disk->note(key, value);
+}
+
 void Disks::tell_others(const Regions& disk, bool stale) {
   if (stale_[disk.number()] == stale) return;
   stale_[disk.number()] = stale;

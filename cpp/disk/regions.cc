@@ -315,22 +315,24 @@ const Regions::Place* Regions::place(DiskRef ref) const {
   return place.live ? &place : nullptr;
 }
 
-void Regions::erase(DiskRef ref, bool told) {
+int64_t Regions::erase(DiskRef ref, bool told) {
   const std::lock_guard lock(mutex_);
-  if (place(ref) == nullptr) return;
+  if (place(ref) == nullptr) return 0;
   Region& region = regions_[ref.region];
   Place& gone = region.places[ref.position];
   --region.live;
   --usage_.blocks;
   usage_.bytes -= gone.record.length;
+  const auto length = static_cast<int64_t>(gone.record.length);
   gone.live = false;
   gone.record = {};
-  if (region.state != State::kKept) return;
+  if (region.state != State::kKept) return length;
   if (region.live == 0) {
     begin_leaving(ref.region);
   } else if (!told) {
     note_removal(ref);
   }
+  return length;
 }
 
 std::optional<Regions::Leaving> Regions::leaving() {

@@ -139,8 +139,8 @@ class Regions {
   void count_read(uint64_t bytes, int error);
 
   // ---- out
-  // `told`: the journal knows by other words.
-  void erase(DiskRef ref, bool told = false);
+  // Returns the block's length, or 0. `told`: the journal knows by other words.
+  int64_t erase(DiskRef ref, bool told = false);
   bool is_of(DiskRef ref, const std::string* space) const;
   // The region whose blocks should go, so that the next ones find room; or one that was not
   // written.

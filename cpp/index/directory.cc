@@ -7,6 +7,7 @@ namespace kvstore {
 namespace {
 
 constexpr size_t kAnswersKept = 4096;
+constexpr Nanos kAsleep = 2'000 * kMillisecond;
 
 }  // namespace
 
@@ -21,6 +22,7 @@ void Directory::admit(const Member& member, Nanos now) {
                   member.suspect,
                   {}},
                  now);
+  tenancy_.admit(member.number, member.capacity_bytes, member.suspect);
   const std::lock_guard lock(mutex_);
   Member& known = members_[member.number];
   if (member.suspect) known.state.short_blocks = 0;  // Others answer for its blocks now.
@@ -61,6 +63,7 @@ void Directory::forget(NodeNumber number) {
   index_.strike_off(number);
   planner_.forget(number);
   namespaces_.forget(number);
+  tenancy_.forget(number);
   tell_followers([&](Follower& follower) { follower.tell({number, true, {}}); });
 }
 
@@ -87,6 +90,28 @@ std::vector<wire::NodeState> Directory::states() const {
 uint64_t Directory::version(Nanos now) const {
   const std::lock_guard lock(mutex_);
   return version_ << 1 | (settled(now) ? 1 : 0);
+}
+
+// ---- its standing among masters ----------------------------------------------------------------
+
+Directory::Standing Directory::standing(Nanos now) const {
+  const std::lock_guard lock(mutex_);
+  return {term_, now < leads_until_, now < knows_versions_until_};
+}
+
+void Directory::stand(uint64_t term, Nanos leads_until, Nanos knows_versions_until, Nanos now) {
+  const Standing before = standing(now);
+  if (now < leads_until && (!before.leads || before.term != term)) planner_.begin_term();
+  stores_versions_.store(true);
+  const std::lock_guard lock(mutex_);
+  term_ = term;
+  leads_until_ = leads_until;
+  knows_versions_until_ = knows_versions_until;
+}
+
+void Directory::awake(Nanos now) {
+  if (now >= awake_until_.load()) settles_.store(later(now, kSettling));
+  awake_until_.store(later(now, kAsleep));
 }
 
 // ---- who wants to be ---------------------------------------------------------------------------

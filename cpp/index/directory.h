@@ -18,10 +18,12 @@
 #include <string>
 #include <vector>
 
+#include "index/calls.h"
 #include "index/follower.h"
 #include "index/index.h"
 #include "index/namespaces.h"
 #include "index/planner.h"
+#include "index/tenancy.h"
 #include "values/types.h"
 #include "wire/sockets.h"
 #include "wire/wire_cluster.h"
@@ -58,6 +60,8 @@ class Directory {
   const Index& index() const { return index_; }
   Namespaces& namespaces() { return namespaces_; }
   Planner& planner() { return planner_; }
+  Tenancy& tenancy() { return tenancy_; }
+  Calls& calls() { return calls_; }
   bool sweep() { return index_.sweep(); }
 
   // Blocks asked for by matches, and found.
@@ -77,7 +81,22 @@ class Directory {
   // Another one with every change that clients should hear of.
   uint64_t version(Nanos now) const;
   // Whether it knows what every node holds: all had time to join, and have told everything.
-  bool settled(Nanos now) const { return now > settles_ && all_told_.load(); }
+  bool settled(Nanos now) const {
+    return now > settles_.load() && now < awake_until_.load() && all_told_.load();
+  }
+
+  // ---- its standing among masters. One that is told nothing leads for ever, in term 0.
+  struct Standing {
+    uint64_t term = 0;
+    bool leads = true;
+    bool knows_versions = true;
+  };
+  Standing standing(Nanos now) const;
+  // Both end by the clock, so a process that was frozen wakes without them.
+  void stand(uint64_t term, Nanos leads_until, Nanos knows_versions_until, Nanos now);
+  bool stores_versions() const { return stores_versions_.load(); }  // stand() was called.
+  // Once this is called, a gap between two calls unsettles it: others have heard what it has not.
+  void awake(Nanos now);
 
   // ---- who wants to be: the descriptor is readable while somebody waits for an answer
   struct Joining {
@@ -123,7 +142,10 @@ class Directory {
   Index index_;
   Planner planner_;
   Namespaces namespaces_;
-  const Nanos settles_;
+  Tenancy tenancy_;
+  Calls calls_;
+  std::atomic<Nanos> settles_, awake_until_{kNever};
+  std::atomic<bool> stores_versions_{false};
   std::atomic<uint64_t> requested_{0}, hits_{0};
   std::atomic<bool> all_told_{true};  // all their stripes, but for nodes that are silent
   Event asked_;
@@ -134,6 +156,8 @@ class Directory {
   std::map<NodeNumber, Member> members_;
   std::map<NodeNumber, std::shared_ptr<Reporting>> reporting_;
   uint64_t version_ = random_id().high;  // another for each start of the master
+  uint64_t term_ = 0;
+  Nanos leads_until_ = kNever, knows_versions_until_ = kNever;
   uint64_t next_joining_ = 1;
   std::vector<Joining> joining_;
   std::map<uint64_t, NodeNumber> joined_;

@@ -59,6 +59,17 @@ std::optional<uint32_t> Namespaces::clear(const std::string& digest, uint32_t le
   return space->version;
 }
 
+uint32_t Namespaces::version(const std::string& digest) const {
+  const std::lock_guard lock(mutex_);
+  const auto at = spaces_.find(digest);
+  return at == spaces_.end() ? 1 : std::max(at->second.version, 1U);
+}
+
+void Namespaces::raise(const std::string& digest, uint32_t version) {
+  const std::lock_guard lock(mutex_);
+  if (Space* const space = find(digest)) raise(space, version);
+}
+
 std::vector<Namespaces::Known> Namespaces::list() const {
   const std::lock_guard lock(mutex_);
   std::vector<Known> all;

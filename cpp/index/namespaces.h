@@ -32,6 +32,8 @@ class Namespaces {
   std::vector<wire::NamespaceVersion> news(uint64_t* seen) const;
   // Its new version, at least `least`; none if too many are known already.
   std::optional<uint32_t> clear(const std::string& digest, uint32_t least);
+  uint32_t version(const std::string& digest) const;        // 1 if it is not known
+  void raise(const std::string& digest, uint32_t version);  // It was stored elsewhere.
   std::vector<Known> list() const;
 
  private:

@@ -256,6 +256,32 @@ wire::CopyPlan Planner::exchange(const wire::NodeState& state, const wire::CopyN
   return plan;
 }
 
+wire::CopyPlan Planner::observe(const wire::NodeState& state, const wire::CopyNews& news) {
+  const std::lock_guard lock(mutex_);
+  const auto at = peers_.find(state.number);
+  if (at == peers_.end() || !state.load.known) return {};
+  Peer& peer = at->second;
+  peer.state = state;
+  peer.drain = news.drain;
+  peer.progress = {};
+  wire::CopyPlan plan;
+  plan.orders = peer.orders;
+  std::erase_if(plan.orders,
+                [](const auto& order) { return order.reason != CopyReason::kRequest; });
+  if (peer.keys_in > 0) fail_orders_to(peer);  // Only the leader hears what has become of orders.
+  return plan;
+}
+
+void Planner::begin_term() {
+  const std::lock_guard lock(mutex_);
+  for (auto& [number, peer] : peers_) fail_orders_to(peer);
+  for (auto& [number, peer] : peers_) {
+    peer.survey = {};
+    peer.progress = {peer.drain == 0 ? wire::DrainStage::kNone : wire::DrainStage::kRunning};
+  }
+  survey_all();
+}
+
 // ---- surveys -----------------------------------------------------------------------------------
 
 // A count begins only when the orders before it are done, so that no block is ordered twice. A

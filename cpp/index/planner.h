@@ -45,6 +45,9 @@ class Planner {
   void heard(NodeNumber number, Nanos now);
   wire::CopyPlan exchange(const wire::NodeState& state, const wire::CopyNews& news, bool settled,
                           Nanos now);
+  // A standby's part: it notes the node's state, and passes on the copies that clients asked for.
+  wire::CopyPlan observe(const wire::NodeState& state, const wire::CopyNews& news);
+  void begin_term();  // It forgets what was under way, and surveys all nodes.
 
   wire::Replicating replicate(const wire::Replicate& request);
   // Returns how many blocks are short of replicas, of those that this node answers for.

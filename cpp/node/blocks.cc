@@ -149,7 +149,7 @@ Status Blocks::commit(Committing block) {
     pool_.free(block.slot);
     return Status::kStale;
   }
-  if (block.copied_at != 0 && stripe.removed.has(hashed, block.copied_at)) {
+  if (!follows_removals(stripe, hashed, block)) {
     pool_.free(block.slot);
     return Status::kMiss;
   }
@@ -195,11 +195,14 @@ Status Blocks::commit(Committing block) {
   stripe.note(block.key, Tier::kMemory);
   stripe.policy->insert(id, entry.size_class, block.stamp, hashed, on_ssd.has_value());
   publish(stripe, entry.size_class);
+  enter_tenant(stripe, id, *block.space, block.length);
   note_use(entry, block.stamp);
   count_shape(shape_of(block.length), 1);
   num_evictable_.fetch_add(1, std::memory_order_relaxed);
   block.space->blocks.fetch_add(1, std::memory_order_relaxed);
   block.space->bytes.fetch_add(static_cast<int64_t>(block.length), std::memory_order_relaxed);
+  if (!block.from && block.copied_at == 0)
+    block.space->put_bytes.fetch_add(block.length, std::memory_order_relaxed);
   if (block.hot) hot_bytes_.fetch_add(block.length, std::memory_order_relaxed);
   counters_.commits.fetch_add(1, std::memory_order_relaxed);
   return Status::kOk;
@@ -313,7 +316,8 @@ bool Blocks::remove(const BlockKey& key, const Namespace& space) {
   const uint64_t hashed = hash(key);
   Stripe& stripe = stripe_of(hashed);
   const std::lock_guard lock(stripe.mutex);
-  if (options_.clock_start) stripe.removed.add(hashed, batch_.load(std::memory_order_relaxed));
+  if (options_.clock_start)
+    stripe.removed.add(name_ssd(hashed, space), batch_.load(std::memory_order_relaxed));
   const bool on_ssd = erase_from_ssd(stripe, hashed, key, space);
   const uint32_t id = find(stripe, hashed, key, space);
   if (id != kNotHere) {
@@ -332,8 +336,8 @@ bool Blocks::pin(const BlockKey& key, const Namespace& space, uint64_t* generati
   const uint32_t id = find(stripe, hashed, key, space);
   if (id == kNotHere || stripe.entry(id).num_pins == UINT16_MAX) return false;
   Entry& entry = stripe.entry(id);
+  if (!entry.pinned() && !begin_pin(stripe, id, space)) return false;
   become_busy(entry);
-  if (!entry.pinned()) num_pinned_.fetch_add(1, std::memory_order_relaxed);
   ++entry.num_pins;
   if (generation != nullptr) *generation = segment_.header(entry.slot).generation.load();
   return true;
@@ -348,7 +352,7 @@ bool Blocks::unpin(const BlockKey& key, const Namespace& space, uint64_t generat
   Entry& entry = stripe.entry(id);
   if (generation != 0 && generation != segment_.header(entry.slot).generation.load()) return false;
   --entry.num_pins;
-  if (!entry.pinned()) num_pinned_.fetch_sub(1, std::memory_order_relaxed);
+  if (!entry.pinned()) count_pin(stripe, id, space, -1);
   become_idle(stripe, id);
   return true;
 }
@@ -361,8 +365,9 @@ bool Blocks::keep(const BlockKey& key, const Namespace& space, bool kept) {
   if (id == kNotHere) return false;
   Entry& entry = stripe.entry(id);
   if (entry.has(Entry::kKept) == kept) return kept;
+  if (kept && entry.num_pins == 0 && !begin_pin(stripe, id, space)) return false;
   if (kept) become_busy(entry);
-  if (entry.num_pins == 0) num_pinned_.fetch_add(kept ? 1 : -1, std::memory_order_relaxed);
+  if (!kept && entry.num_pins == 0) count_pin(stripe, id, space, -1);
   entry.flags ^= Entry::kKept;
   if (!kept) become_idle(stripe, id);
   return true;
@@ -385,7 +390,8 @@ void Blocks::drop(Stripe& stripe, uint32_t id, Reason reason) {
   memory_full_.store(reason == Reason::kEvicted, std::memory_order_relaxed);
   stripe.note(entry.key, stays ? Tier::kDisk : Tier::kNone);
   if (!entry.busy()) num_evictable_.fetch_sub(1, std::memory_order_relaxed);
-  if (entry.pinned()) num_pinned_.fetch_sub(1, std::memory_order_relaxed);
+  if (entry.pinned()) count_pin(stripe, id, namespace_of(entry), -1);
+  leave_tenant(stripe, id, segment_.header(entry.slot).length);
   if (!entry.has(Entry::kParked)) stripe.policy->erase(id, entry.size_class);
   if (reason == Reason::kEvicted) stripe.policy->evicted(id, hash(entry.key));
   publish(stripe, entry.size_class);
@@ -429,6 +435,7 @@ void Blocks::become_idle(Stripe& stripe, uint32_t id) {
   if (entry.busy()) return;
   num_evictable_.fetch_add(1, std::memory_order_relaxed);
   count_held(entry, -1);
+  list_for_tenant(stripe, id);
   if (!entry.has(Entry::kParked)) return;
   entry.flags &= static_cast<uint8_t>(~Entry::kParked);
   stripe.policy->put_back(id, entry.size_class, stripe.policy->stamp_of(id), false);

@@ -33,6 +33,8 @@
 #include "disk/disks.h"
 #include "memory/pool.h"
 #include "node/policy.h"
+#include "node/report.h"
+#include "node/tenants.h"
 #include "values/status.h"
 #include "values/types.h"
 #include "wire/wire_copies.h"
@@ -53,6 +55,10 @@ struct Namespace {
   std::atomic<uint32_t> version{1};  // raised by clear()
   std::atomic<int64_t> blocks{0};
   std::atomic<int64_t> bytes{0};
+  mutable std::atomic<int64_t> pinned_bytes{0}, ssd_bytes{0};
+  mutable std::atomic<uint64_t> read_bytes{0}, put_bytes{0};
+  std::atomic<Tenant*> tenant{nullptr};  // It is null until bind().
+  std::string model;                     // It is constant once there is a tenant.
 };
 
 // What a lease gives a reader. `parts` stays valid while the lease is open.
@@ -83,6 +89,8 @@ struct Committing {
   uint8_t replicas = 1;                        // wanted in the cluster
   uint64_t copied_at = 0;  // For a copy from another node: the batch at which it was asked for.
   bool hot = false;        // It counts against the share of hot copies.
+  uint64_t put_at =
+      0;  // For a copy of a block that was put after a removal: the batch of that put.
 };
 
 // A copy is committed within this time after it was asked for, or never.
@@ -115,7 +123,8 @@ struct BlockCounters {
   std::atomic<uint64_t> commits{0}, evictions{0}, removals{0}, corrupt{0};
   std::atomic<uint64_t> requested{0}, hits{0};  // blocks asked for by match and get, and found
   std::atomic<uint64_t> scrubbed{0};            // blocks whose bytes were checked in the background
-  std::atomic<uint64_t> frame_scans{0};         // looks at all frames for the oldest
+  std::atomic<uint64_t> pins_refused{0};
+  std::atomic<uint64_t> frame_scans{0};  // looks at all frames for the oldest
 };
 
 class Blocks {
@@ -129,6 +138,7 @@ class Blocks {
     // In a cluster: when the node started. Its batches then follow the clock, one a microsecond,
     // so that ages mean the same on every node.
     std::optional<Nanos> clock_start = std::nullopt;
+    double pin_fraction = 1;  // of the pool, for each tenant
   };
   Blocks(Segment& segment, Pool& pool, const Options& options, Disks* ssd = nullptr);
   ~Blocks();
@@ -210,7 +220,7 @@ class Blocks {
   // block may stand under the key.
   bool pin(const BlockKey& key, const Namespace& space, uint64_t* generation = nullptr);
   bool unpin(const BlockKey& key, const Namespace& space, uint64_t generation = 0);
-  // One more pin, which belongs to nobody, set or ended; false: not held, or there was none.
+  // One more pin, which belongs to nobody, set or ended; false: not held, refused, or there was none.
   bool keep(const BlockKey& key, const Namespace& space, bool kept);
 
   // ---- the SSD tier, if there is one (demote.cc)
@@ -230,11 +240,11 @@ class Blocks {
   bool demote_copy(EntryRef ref, uint64_t life_at_risk);
   // The room that the blocks in memory take in regions, by the life of their copy; 0: without one.
   std::map<uint64_t, uint64_t> bytes_by_life() const;
-  // What a journal says was there before; false if it does not belong to the files.
+  // What the disks' journals say was there before.
   std::vector<Disks::Restored> restore_ssd(
       const std::vector<std::optional<JournalTable>>& journals);
 
-  // ---- report: what a master's index is made of (report.cc)
+  // ---- report: what the masters' indexes are made of (report.cc)
   // What has changed in a stripe, in its order; `whole`: all it holds, since nothing was told
   // before, or too much has happened since.
   struct StripeReport {
@@ -243,8 +253,9 @@ class Blocks {
     std::vector<BlockEvent> events;
   };
   // Of the stripes that have something to tell; the first call begins the telling.
-  std::vector<StripeReport> take_reports();
-  void report_anew();  // to a master that knows nothing
+  std::vector<StripeReport> take_reports(size_t master);
+  void report_anew(
+      std::optional<size_t> master = std::nullopt);  // to one that knows nothing, or all
   // All namespaces with their versions; none if nothing has changed since `seen`, which becomes
   // now.
   std::vector<std::pair<std::string, uint32_t>> namespace_news(uint64_t* seen) const;
@@ -258,14 +269,19 @@ class Blocks {
   // Adds the block of every namespace that has this key, without touching it.
   void lend(const BlockKey& key, Nanos now, std::vector<LentBlock>* lent);
   void end_loan(const LentBlock& lent);
-  bool holds_in_memory(const BlockKey& key) const;  // in any namespace
-  bool removed_lately(const BlockKey& key, Nanos now) const;
+  bool holds_in_memory(const BlockKey& key) const;               // in any namespace
+  bool refuses_copies_of(const BlockKey& key, Nanos now) const;  // after very many removals
   // A copy keeps its age, so it evicts only what is older.
   std::optional<Pool::Taken> reserve_copy(const wire::CopiedBlock& block, Nanos now);
-  // As commit(); kMiss if the key was removed lately. REQUIRES: within kCopyLifetime of `asked_at`.
+  // As commit(); kMiss if the block was removed here since its put. REQUIRES: within kCopyLifetime of `asked_at`.
   Status commit_copy(const wire::CopiedBlock& block, SlotId slot, bool hot, Nanos asked_at);
   void abort_copy(SlotId slot);
   uint64_t hot_bytes() const { return hot_bytes_.load(std::memory_order_relaxed); }
+
+  // ---- tenants (quotas.cc)
+  void bind(Namespace& space, const wire::Label& label);  // The first label stays.
+  std::vector<wire::NamespaceUse> uses();                 // of all namespaces, always in one order
+  Tenants& tenants() { return tenants_; }
 
   // ---- room
   // While memory is still being populated nothing is evicted: more room is on its way.
@@ -359,6 +375,21 @@ class Blocks {
   Nanos age_of(Stamp stamp, Nanos now) const;
   static Stamp stamp_of(const wire::CopiedBlock& block, Nanos now);
   std::vector<const Namespace*> all_namespaces() const;
+  bool follows_removals(Stripe& stripe, uint64_t hashed, const Committing& block) const;
+  // quotas.cc. What takes a stripe REQUIRES its lock.
+  wire::Label label_of(const Namespace& space) const;
+  void restore_labels(const JournalTable& journal);
+  Tenant& tenant_of(const Stripe& stripe, uint32_t id);
+  void enter_tenant(Stripe& stripe, uint32_t id, const Namespace& space, uint64_t length);
+  void leave_tenant(Stripe& stripe, uint32_t id, uint64_t length);
+  void list_for_tenant(Stripe& stripe, uint32_t id);
+  std::vector<Tenant*> tenants_beyond_quota() const;
+  bool evict_beyond_quota(const EvictionLimits& limits);
+  bool evict_of(Tenant& tenant, const EvictionLimits& limits);
+  bool begin_pin(const Stripe& stripe, uint32_t id, const Namespace& space);  // false: too many
+  void count_pin(const Stripe& stripe, uint32_t id, const Namespace& space, int change);
+  static void count_ssd(const Namespace& space, int64_t bytes);
+  bool ssd_takes(const Namespace& space) const;
   // scrub.cc
   bool bytes_match(const Extents& extents, uint64_t length, uint64_t part_bytes,
                    std::span<const uint32_t> parts) const;
@@ -397,6 +428,8 @@ class Blocks {
   std::atomic<uint64_t> hot_bytes_{0};
   std::atomic<bool> memory_full_{false};  // It has evicted since the last removal.
   std::atomic<Stamp> ssd_victim_{0};      // of the region that went last
+  std::atomic<int64_t> payload_bytes_{0};
+  Tenants tenants_;
   BlockCounters counters_;
   // Of each class, list of the policy and stripe the oldest stamp, published under the stripe's
   // lock, read without it.

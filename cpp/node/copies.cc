@@ -56,6 +56,12 @@ NodeLoad Blocks::load(Nanos now) const {
     if (live_[size_class].load(std::memory_order_relaxed) > 0)
       victim = std::min(victim, oldest(size_class).stamp);
   }
+  for (const Tenant* const tenant : tenants_beyond_quota()) {
+    const auto first = tenant->oldest();
+    if (!first) continue;
+    victim = first->first;
+    break;
+  }
   if (ssd_ != nullptr && ssd_->on()) {
     const uint64_t on_ssd = ssd_->free_bytes();
     load.free_bytes += on_ssd;
@@ -118,29 +124,34 @@ std::vector<const Namespace*> Blocks::all_namespaces() const {
 }
 
 void Blocks::lend(const BlockKey& key, Nanos now, std::vector<LentBlock>* lent) {
-  const auto describe = [&](const DiskRecord& record, bool kept) {
-    const auto depth = static_cast<uint16_t>(record.used == 0 ? 0 : ~record.used);
-    return wire::CopiedBlock{key,
-                             *record.space,
-                             record.version,
-                             record.length,
-                             record.part_bytes,
-                             Checksums(record.parts),
-                             record.text,
-                             kept ? 0 : age_of(record.used, now),
-                             depth,
-                             record.replicas,
-                             kept};
-  };
   const uint64_t hashed = hash(key);
   Stripe& stripe = stripe_of(hashed);
+  const auto describe = [&](const DiskRecord& record, const Namespace& space, bool kept) {
+    const auto* const times = stripe.removed.find(name_ssd(hashed, space), batch_at(now));
+    const bool again = times != nullptr && times->put_again != 0;
+    const auto depth = static_cast<uint16_t>(record.used == 0 ? 0 : ~record.used);
+    return wire::CopiedBlock{
+        key,
+        *record.space,
+        record.version,
+        record.length,
+        record.part_bytes,
+        Checksums(record.parts),
+        record.text,
+        kept ? 0 : age_of(record.used, now),
+        depth,
+        record.replicas,
+        kept,
+        again ? age_of(make_stamp(times->put_again, 0), now) + kMicrosecond : 0,
+        label_of(space)};
+  };
   const std::lock_guard lock(stripe.mutex);
   const size_t before = lent->size();
   stripe.find(hashed, [&](uint32_t id) {
     Entry& entry = stripe.entry(id);
     if (entry.key != key || entry.version != namespace_of(entry).version.load()) return false;
     const DiskRecord record = record_of(stripe, id, namespace_of(entry));
-    lent->push_back({describe(record, entry.has(Entry::kKept)), stripe.ref(id),
+    lent->push_back({describe(record, namespace_of(entry), entry.has(Entry::kKept)), stripe.ref(id),
                      pool_.extents(entry.slot, record.length), std::nullopt});
     hold(entry);
     num_lent_.fetch_add(1);
@@ -150,7 +161,7 @@ void Blocks::lend(const BlockKey& key, Nanos now, std::vector<LentBlock>* lent) 
   for (const Namespace* const space : all_namespaces()) {
     const auto ref = ref_ssd(stripe, hashed, key, *space);
     if (const auto found = ref ? ssd_->of(*ref).find(*ref) : std::nullopt)
-      lent->push_back({describe(found->record, false), kNoEntry, {}, found});
+      lent->push_back({describe(found->record, *space, false), kNoEntry, {}, found});
   }
 }
 
@@ -171,15 +182,31 @@ void Blocks::Stripe::Tombstones::add(uint64_t hash, uint64_t batch) {
   }
   young_until = batch + kLife;
   if (young.size() < kKeysMax) {
-    young.insert(hash);
+    young[hash] = {batch};
   } else {
     all_until = young_until;
   }
 }
 
-bool Blocks::Stripe::Tombstones::has(uint64_t hash, uint64_t batch) const {
-  return batch < all_until || (batch < young_until && young.contains(hash)) ||
-         (batch < old_until && old.contains(hash));
+Blocks::Stripe::Tombstones::Times* Blocks::Stripe::Tombstones::find(uint64_t hash, uint64_t batch) {
+  if (const auto at = batch < young_until ? young.find(hash) : young.end(); at != young.end())
+    return &at->second;
+  const auto at = batch < old_until ? old.find(hash) : old.end();
+  return at == old.end() ? nullptr : &at->second;
+}
+
+// REQUIRES: the stripe's lock.
+bool Blocks::follows_removals(Stripe& stripe, uint64_t hashed, const Committing& block) const {
+  if (!options_.clock_start || block.from) return true;
+  const bool copied = block.copied_at != 0;
+  const uint64_t put_at = copied ? block.put_at : block.stamp >> kDepthBits;
+  auto* const times =
+      stripe.removed.find(name_ssd(hashed, *block.space), copied ? block.copied_at : put_at);
+  if (copied && block.copied_at < stripe.removed.all_until) return false;
+  if (times == nullptr) return true;
+  if (put_at <= times->removed) return !copied;
+  times->put_again = put_at;
+  return true;
 }
 
 bool Blocks::holds_in_memory(const BlockKey& key) const {
@@ -189,11 +216,10 @@ bool Blocks::holds_in_memory(const BlockKey& key) const {
   return stripe.find(hashed, [&](uint32_t id) { return stripe.entry(id).key == key; }) >= 0;
 }
 
-bool Blocks::removed_lately(const BlockKey& key, Nanos now) const {
-  const uint64_t hashed = hash(key);
-  const Stripe& stripe = stripe_of(hashed);
+bool Blocks::refuses_copies_of(const BlockKey& key, Nanos now) const {
+  const Stripe& stripe = stripe_of(hash(key));
   const std::lock_guard lock(stripe.mutex);
-  return stripe.removed.has(hashed, batch_at(now));
+  return batch_at(now) < stripe.removed.all_until;
 }
 
 std::optional<Pool::Taken> Blocks::reserve_copy(const wire::CopiedBlock& block, Nanos now) {
@@ -216,12 +242,17 @@ Status Blocks::commit_copy(const wire::CopiedBlock& block, SlotId slot, bool hot
     abort_copy(slot);
     return Status::kOutOfSpace;
   }
+  bind(*space, block.label);
   if (block.version > space->version.load()) clear(*space, block.version);
   Committing copy{block.key,   space,        block.version,
                   slot,        block.length, stamp_of(block, asked_at),
                   block.parts, block.text,   *part_size_id};
   copy.replicas = block.replicas;
   copy.copied_at = batch_at(asked_at);
+  // The source took the age after `asked_at`, so the put was no earlier than this.
+  if (block.put_again > 0)
+    copy.put_at = batch_at(asked_at) -
+                  std::min(static_cast<uint64_t>(block.put_again / kMicrosecond), kClockBase / 2);
   copy.hot = hot;
   Status status = Status::kOutOfSpace;
   try {

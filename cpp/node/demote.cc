@@ -103,7 +103,7 @@ Blocks::Going Blocks::demote(std::unique_lock<std::mutex>& lock, Stripe& stripe,
   const auto copy = ref_ssd(stripe, hashed, entry.key, space);
   const bool worth = copy ? copy->life <= life_at_risk
                           : entry.has(Entry::kUsedAgain) || ssd_->admits(name_ssd(hashed, space));
-  if (!worth) return Going::kWritten;
+  if (!worth || (!copy && !ssd_takes(space))) return Going::kWritten;
   const uint64_t length = segment_.header(entry.slot).length;
   // Before anything is held: they take memory.
   DiskRecord record = record_of(stripe, id, space);
@@ -150,15 +150,16 @@ DiskRecord Blocks::record_of(const Stripe& stripe, uint32_t id, const Namespace&
 
 void Blocks::enter_ssd(Stripe& stripe, uint64_t hashed, const Namespace& space, DiskRef ref,
                        DiskRecord record, bool again) {
+  count_ssd(space, static_cast<int64_t>(record.length));
   ssd_->of(ref).commit(ref, std::move(record), again);
   try {
     const auto [at, is_new] = stripe.on_ssd.try_emplace(name_ssd(hashed, space), ref);
     if (is_new) return;
-    ssd_->of(at->second)
-        .erase(at->second);  // of a version that was cleared, or what is written again
+    // It is of a version that was cleared, or is written again.
+    count_ssd(space, -ssd_->of(at->second).erase(at->second));
     at->second = ref;
   } catch (const std::bad_alloc&) {
-    ssd_->of(ref).erase(ref);
+    count_ssd(space, -ssd_->of(ref).erase(ref));
   }
 }
 
@@ -208,7 +209,7 @@ bool Blocks::erase_from_ssd(Stripe& stripe, uint64_t hashed, const BlockKey& key
                             const Namespace& space) {
   const auto ref = ref_ssd(stripe, hashed, key, space, true);
   if (!ref) return false;
-  ssd_->of(*ref).erase(*ref);
+  count_ssd(space, -ssd_->of(*ref).erase(*ref));
   stripe.on_ssd.erase(name_ssd(hashed, space));
   return true;
 }
@@ -227,7 +228,7 @@ bool Blocks::leave_ssd(Stripe& stripe, DiskRef ref, const DiskRecord& record, bo
   const auto at = stripe.on_ssd.find(name_ssd(hashed, *space));
   if (at == stripe.on_ssd.end() || at->second != ref) return false;
   stripe.on_ssd.erase(at);
-  ssd_->of(ref).erase(ref, told);
+  count_ssd(*space, -ssd_->of(ref).erase(ref, told));
   if (find(stripe, hashed, record.key, *space) != kNotHere) return true;
   stripe.note(record.key, Tier::kNone);
   if (told) log_eviction(record.key);  // its region is needed
@@ -241,7 +242,7 @@ void Blocks::clear_ssd(Stripe& stripe, const Namespace& space) {
     const auto found =
         ssd_->of(ref).is_of(ref, &space.digest) ? ssd_->of(ref).find(ref) : std::nullopt;
     if (!found || found->record.version >= space.version.load()) return false;
-    ssd_->of(ref).erase(ref, true);
+    count_ssd(space, -ssd_->of(ref).erase(ref, true));
     if (find(stripe, hash(found->record.key), found->record.key, space) == kNotHere)
       stripe.note(found->record.key, Tier::kNone);
     return true;
@@ -313,7 +314,7 @@ std::vector<Disks::Restored> Blocks::restore_ssd(
     if (version > 0) clear(*named, version);
     return &named->digest;
   };
-  return ssd_->restore(journals, space, [&](DiskRef ref, const DiskRecord& record) {
+  auto outcomes = ssd_->restore(journals, space, [&](DiskRef ref, const DiskRecord& record) {
     const Namespace& of = *find_namespace(*record.space);
     const uint64_t hashed = hash(record.key);
     Stripe& stripe = stripe_of(hashed);
@@ -321,8 +322,13 @@ std::vector<Disks::Restored> Blocks::restore_ssd(
     if (record.version != of.version.load()) return false;
     if (!stripe.on_ssd.try_emplace(name_ssd(hashed, of), ref).second) return false;
     stripe.note(record.key, Tier::kDisk);
+    count_ssd(of, static_cast<int64_t>(record.length));
     return true;
   });
+  for (const auto& journal : journals) {
+    if (journal) restore_labels(*journal);
+  }
+  return outcomes;
 }
 
 }  // namespace kvstore

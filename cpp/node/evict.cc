@@ -39,6 +39,7 @@ bool Blocks::evict_for(const Shape& shape, const EvictionLimits& limits) {
   if (static_cast<int64_t>(shape_bytes(shape)) + held_bytes_.load() >
       static_cast<int64_t>(segment_.bytes()))
     return false;
+  if (evict_beyond_quota(limits)) return true;
   const SizeClass own = shape.size_class;
   const Stamp own_oldest = oldest(own).stamp;
   Stamp other_oldest = kNoStamp;
@@ -221,7 +222,8 @@ bool Blocks::refill_reserves() {
   for (const Shape& shape : shapes_in_use()) {
     bool found = true;
     while (found && !reserve_full(shape))
-      found = evict_beside(shape.size_class, {oldest(shape.size_class).stamp}) ||
+      found = evict_beyond_quota({}) ||
+              evict_beside(shape.size_class, {oldest(shape.size_class).stamp}) ||
               evict_one(shape.size_class, {});
     all &= found;  // a size whose blocks are all held does not starve the others
   }

@@ -49,7 +49,8 @@ Node::Node(std::unique_ptr<Segment> segment, std::unique_ptr<Disks> ssd, const N
       pool_(*segment_),
       blocks_(*segment_, pool_,
               {random_id().high, options.reserve_blocks, options.log_evictions, options.policy,
-               options.in_cluster ? std::optional(monotonic_now()) : std::nullopt},
+               options.in_cluster ? std::optional(monotonic_now()) : std::nullopt,
+               options.pin_fraction},
               ssd_.get()),
       copier_(options.copy_threads),
       grows_(options.grow) {

@@ -42,6 +42,7 @@ struct NodeOptions {
   bool log_evictions = false;
   PolicyKind policy = PolicyKind::kLru;
   bool in_cluster = false;  // It keeps its blocks' ages by the clock.
+  double pin_fraction = 1;
 };
 
 class RoomWait;

@@ -1,9 +1,10 @@
-// When the master has heard of what has happened here: in rounds, each telling all that came before
-// it. Who wants to know whether a put is visible waits for the next one to be done.
+// When the masters have heard of what has happened here: in rounds, each telling all that came
+// before it. Who wants to know whether a put is visible waits for the next one to be done.
 //
-// Threads: any; begin(), end() and wait() are the reporter's.
+// Threads: any. What names a master, by its place below kMastersMax, is its reporter's.
 #pragma once
 
+#include <array>
 #include <atomic>
 #include <condition_variable>
 #include <cstdint>
@@ -13,30 +14,43 @@
 
 namespace kvstore {
 
+inline constexpr size_t kMastersMax = 7;
+
 class ReportRounds {
  public:
-  enum class State : uint8_t { kNoMaster, kAway, kAnswers };
+  enum class State : uint8_t { kNoMaster, kAway, kAnswers };  // kAnswers: any master does
   State state() const { return state_.load(); }
-  void set_state(State state) { state_.store(state); }
+  void set_in_cluster(bool in_cluster) {
+    state_.store(in_cluster ? State::kAway : State::kNoMaster);
+  }
+  size_t num_answering() const;
 
   // The round that will tell what has happened until now; it begins at once.
   uint64_t next();
-  bool done(uint64_t round) const { return done_.load() >= round; }
+  bool done(uint64_t round) const;  // at every master that answers, and at one at least
+  // Masters that have not done it are not waited for until they answer. Returns whether any has.
+  bool give_up(uint64_t round);
 
-  uint64_t begin();
-  bool end(uint64_t round);  // true: somebody waits for it
+  uint64_t begin(size_t master);
+  bool end(size_t master, uint64_t round);  // true: somebody waits for it
+  void lose(size_t master);
   // Until somebody waits for a round that could be told, or the time is over.
-  void wait(Nanos until);
+  void wait(size_t master, Nanos until);
   void wake();
 
  private:
+  struct Master {
+    bool answers = false;
+    bool woken = false;
+    uint64_t begun = 0, done = 0;
+  };
+  void publish();  // REQUIRES: mutex_
+
   std::atomic<State> state_{State::kNoMaster};
-  std::atomic<uint64_t> done_{0};
-  std::mutex mutex_;
+  mutable std::mutex mutex_;
   // Guarded by mutex_.
-  uint64_t begun_ = 0;
+  std::array<Master, kMastersMax> masters_;
   uint64_t wanted_ = 0;
-  bool woken_ = false;
   std::condition_variable asked_;
 };
 

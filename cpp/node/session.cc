@@ -220,6 +220,7 @@ void Session::keep(const std::shared_ptr<LeaseBatch>& batch, Nanos now) {
   batch->id = limits_.random();
   batch->deadline = now + limits_.lease;
   for (const auto& item : batch->items) batch->bytes += item ? item->length : 0;
+  space_.read_bytes.fetch_add(batch->bytes, std::memory_order_relaxed);
   const std::lock_guard lock(mutex_);
   leases_.emplace(batch->id, batch);
   num_asked_ += batch->weight();

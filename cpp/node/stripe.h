@@ -11,7 +11,6 @@
 #include <span>
 #include <string>
 #include <unordered_map>
-#include <unordered_set>
 #include <vector>
 
 #include "node/blocks.h"
@@ -140,13 +139,21 @@ struct Blocks::Stripe {
   mutable std::mutex mutex;
   uint32_t number = 0;
   // Guarded by mutex from here on.
-  std::optional<Policy> policy;    // always there
-  bool followed = false;           // a master has heard all that was before `events`
-  std::vector<BlockEvent> events;  // not reported yet
-  GrowingArray<Entry*> chunks;     // in the table's slabs
-  uint32_t num_entries = 0;        // ids handed out so far
+  std::optional<Policy> policy;  // always there
+  struct Following {
+    bool followed = false;           // The master has heard all that was before `events`.
+    std::vector<BlockEvent> events;  // not reported yet
+  };
+  std::array<Following, kMastersMax> masters;
+  GrowingArray<Entry*> chunks;  // in the table's slabs
+  uint32_t num_entries = 0;     // ids handed out so far
   std::vector<uint32_t> vacant;
   std::vector<uint8_t> replicas;  // wanted in the cluster, by id
+  struct Owner {
+    Tenant* tenant = nullptr;
+    Stamp listed = kNoStamp;  // by which the tenant lists it, if it does
+  };
+  std::vector<Owner> owners;  // by id; it grows when a block with a tenant comes
   std::unordered_map<uint32_t, std::string> texts;
   std::unordered_map<uint64_t, DiskRef> on_ssd;  // blocks of the SSD tier, by a hash (demote.cc)
   // Open addressing: 8 bits of the hash beside 24 bits of entry id, so that most misses cost one
@@ -155,12 +162,16 @@ struct Blocks::Stripe {
   uint32_t num_indexed = 0;
   std::atomic<uint32_t> moves{0};  // of the index; odd while it is changed
 
-  // The keys that were removed lately, by hash. A copy must not bring them back (copies.cc).
+  // The blocks that were removed lately, by the hash of key and namespace. A copy must not bring
+  // them back, unless it is of a later put (copies.cc).
   struct Tombstones {
     static constexpr uint64_t kLife = 2 * kCopyLifetime / 1'000;  // in batches of a clock
     void add(uint64_t hash, uint64_t batch);
-    bool has(uint64_t hash, uint64_t batch) const;
-    std::unordered_set<uint64_t> young, old;
+    struct Times {
+      uint64_t removed = 0, put_again = 0;
+    };
+    Times* find(uint64_t hash, uint64_t batch);
+    std::unordered_map<uint64_t, Times> young, old;
     uint64_t young_since = 0, young_until = 0, old_until = 0;
     uint64_t all_until = 0;  // Too many were removed, so every key counts as one.
   };
@@ -168,12 +179,13 @@ struct Blocks::Stripe {
 
   static constexpr size_t kEventsMax = 16384;  // then the stripe is told whole
   void note(const BlockKey& key, Tier tier) {
-    if (!followed) return;
-    if (events.size() == kEventsMax) {
-      followed = false;
-      std::vector<BlockEvent>().swap(events);
-    } else {
-      events.push_back({key, tier});
+    for (Following& master : masters) {
+      if (!master.followed) continue;
+      if (master.events.size() == kEventsMax) {
+        master = {};
+      } else {
+        master.events.push_back({key, tier});
+      }
     }
   }
 

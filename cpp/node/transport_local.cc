@@ -340,6 +340,7 @@ UsageReport LocalTransport::usage() {
       {"stuck_bytes", node_->stuck_bytes()},
       {"leased_blocks", node_->blocks().num_leased()},
       {"pinned_blocks", node_->blocks().num_pinned()},
+      {"pins_refused", counters.pins_refused.load()},
       {"view_bytes", node_->limits().view_bytes.load()},
       {"view_bytes_max", node_->limits().view_bytes_max},
       {"requested", counters.requested.load()},

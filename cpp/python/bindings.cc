@@ -149,7 +149,7 @@ std::shared_ptr<Node> open_node(uint64_t dram_bytes, bool lock_memory, uint64_t 
                                 double view_fraction, int64_t lease_ns, unsigned copy_threads,
                                 bool log_evictions, bool grow, int64_t grant_ns,
                                 std::vector<std::string> ssd, uint64_t ssd_bytes, bool io_uring,
-                                const std::string& policy, bool in_cluster) {
+                                const std::string& policy, bool in_cluster, double pin_fraction) {
   if (copy_threads > 4096) raise_error("InvalidArgument", "more than 4096 copy threads");
   NodeOptions options;
   options.dram_bytes = dram_bytes;
@@ -161,6 +161,7 @@ std::shared_ptr<Node> open_node(uint64_t dram_bytes, bool lock_memory, uint64_t 
   options.log_evictions = log_evictions;
   options.grow = grow;
   options.in_cluster = in_cluster;
+  options.pin_fraction = pin_fraction;
   options.policy = policy_named(policy);
   if (grant_ns > 0) options.grant = grant_ns;
   std::string error;
@@ -408,7 +409,8 @@ PYBIND11_MODULE(_core, m) {
            py::arg("lease_ns"), py::arg("copy_threads"), py::arg("log_evictions"),
            py::arg("grow") = false, py::arg("grant_ns") = 0,
            py::arg("ssd") = std::vector<std::string>(), py::arg("ssd_bytes") = 0,
-           py::arg("io_uring") = true, py::arg("policy") = "lru", py::arg("in_cluster") = false);
+           py::arg("io_uring") = true, py::arg("policy") = "lru", py::arg("in_cluster") = false,
+           py::arg("pin_fraction") = 1.0);
   kvstore::bind_disk(m, node);
   kvstore::bind_index(m);
 

@@ -282,11 +282,14 @@ class Store {
 
 using NodeClass = pybind11::class_<Node, std::shared_ptr<Node>>;
 using StoreClass = pybind11::class_<Store, std::shared_ptr<Store>>;
-void bind_views(pybind11::module_& m, StoreClass& store);   // leases and grants
-void bind_async(pybind11::module_& m, StoreClass& store);   // transfers
-void bind_paged(pybind11::module_& m);                      // an engine's own pages
-PolicyKind policy_named(const std::string& name);           // raises InvalidArgument
-void bind_policy(pybind11::module_& m);                     // policies without a store
+void bind_views(pybind11::module_& m, StoreClass& store);  // leases and grants
+void bind_async(pybind11::module_& m, StoreClass& store);  // transfers
+void bind_paged(pybind11::module_& m);                     // an engine's own pages
+PolicyKind policy_named(const std::string& name);          // raises InvalidArgument
+void bind_policy(pybind11::module_& m);                    // policies without a store
+class Directory;
+using DirectoryClass = pybind11::class_<Directory, std::shared_ptr<Directory>>;
+void bind_tenants(pybind11::module_& m, DirectoryClass& directory);
 void bind_index(pybind11::module_& m);                      // the master's directory
 void bind_disk(pybind11::module_& m, NodeClass& node);      // the SSD tier's journal
 void bind_remote(pybind11::module_& m, StoreClass& store);  // a node elsewhere, and serving one

@@ -56,6 +56,8 @@ void take_node(const std::string& address, const wire::UsageIs& usage, wire::Nod
                  count("ssd_bytes")};
   node.counts.disk_id = count("ssd_capacity_bytes") > 0 ? 1 : 0;
   node.counts.disk_on = count("ssd_on") > 0;
+  answer->states.emplace_back().disk_capacity_bytes = count("ssd_capacity_bytes");
+  answer->states.back().disks_off = static_cast<uint32_t>(count("ssd_disks_off"));
   answer->keys = node.counts.blocks;
   answer->requested = node.counts.requested;
   answer->hits = node.counts.hits;
@@ -132,8 +134,6 @@ void bind_follower(py::module_& m) {
       });
 }
 
-using DirectoryClass = py::class_<Directory, std::shared_ptr<Directory>>;
-
 void bind_members(DirectoryClass& directory) {
   directory
       .def(py::init([](uint64_t seed, int64_t repair_ns) {
@@ -186,6 +186,12 @@ void bind_copies(DirectoryClass& directory) {
              for (const wire::NodeState& state : self.states())
                states[py::int_(state.number)] = to_python(state);
              return states;
+           })
+      .def("disk_bytes",
+           [](const Directory& self) {
+             std::map<uint32_t, uint64_t> bytes;
+             for (const Member& node : self.members()) bytes[node.number] = node.counts.disk_bytes;
+             return bytes;
            })
       .def(
           "replicate",
@@ -265,12 +271,6 @@ void bind_blocks(DirectoryClass& directory) {
              }
              return all;
            })
-      .def(
-          "clear",
-          [](Directory& self, const py::bytes& digest) {
-            return self.namespaces().clear(digest, 0);
-          },
-          py::arg("digest"))
       .def("matched",
            [](const Directory& self) { return py::make_tuple(self.requested(), self.hits()); })
       .def("usage", [](const Directory& self) {
@@ -289,6 +289,8 @@ py::dict to_python(const wire::NodeState& state) {
   fields["free_bytes"] = state.load.free_bytes;
   fields["draining"] = state.load.draining;
   fields["short_blocks"] = state.short_blocks;
+  fields["disk_capacity_bytes"] = state.disk_capacity_bytes;
+  fields["disks_off"] = state.disks_off;
   for (size_t i = 0; i < wire::kCopyReasons; ++i)
     copied[wire::kCopyReasonNames[i]] = state.copied_bytes[i];
   fields["copied_bytes"] = copied;
@@ -305,6 +307,7 @@ void bind_index(py::module_& m) {
   bind_members(directory);
   bind_copies(directory);
   bind_blocks(directory);
+  bind_tenants(m, directory);
 }
 
 }  // namespace kvstore

@@ -5,7 +5,7 @@
 #include <utility>
 
 #include "client/client.h"
-#include "client/reporter.h"
+#include "client/membership.h"
 #include "python/bindings.h"
 #include "server/requests.h"
 #include "server/server.h"
@@ -23,6 +23,13 @@ Address to_address(const std::string& text) {
   return *address;
 }
 
+std::vector<Address> to_addresses(const std::string& text) {
+  std::string error;
+  std::vector<Address> addresses = parse_addresses(text, &error);
+  if (addresses.empty()) raise_error("InvalidArgument", error);
+  return addresses;
+}
+
 std::shared_ptr<Store> connect_store(const std::string& address, const Token& token,
                                      const std::string& record, uint64_t part_bytes,
                                      const std::string& transport, unsigned connections,
@@ -30,7 +37,8 @@ std::shared_ptr<Store> connect_store(const std::string& address, const Token& to
                                      int64_t match_timeout_ns, bool wait, unsigned replicas,
                                      std::shared_ptr<SaltedNamespace> salted, bool local) {
   ClientOptions options;
-  options.address = to_address(address);
+  options.masters = to_addresses(address);
+  options.address = options.masters.front();
   options.token = token;
   options.record = record;
   options.salted = std::move(salted);
@@ -117,8 +125,9 @@ class ServerHandle {
     node_ = std::move(node);
   }
   ServerHandle(std::shared_ptr<Directory> directory, const std::vector<std::string>& listen,
-               const Token& token)
-      : ServerHandle(serve_master(std::move(directory)), listen, "", token, 0, kClientsMax, 0, 0) {}
+               const Token& token, uint32_t connections_max)
+      : ServerHandle(serve_master(std::move(directory)), listen, "", token, 0, connections_max, 0,
+                     0) {}
   ServerHandle(OpenService open, const std::vector<std::string>& listen, const std::string& socket,
                const Token& token, unsigned io_threads, uint32_t connections_max, int64_t hello_ns,
                int64_t stall_ns)
@@ -142,7 +151,7 @@ class ServerHandle {
   ~ServerHandle() {
     if (getpid() != pid_) return;
     without_gil_if(true, [&] {
-      reporter_.reset();
+      membership_.reset();
       server_.reset();
     });
   }
@@ -181,42 +190,46 @@ class ServerHandle {
     }
     return kinds;
   }
-  bool master_answers() const {
+  size_t masters_up() const {
     check_fork(pid_);
-    return node_->report_rounds().state() == ReportRounds::State::kAnswers;
+    return node_->report_rounds().num_answering();
   }
+  void look_again() { server().look_again(); }
   bool stop(int64_t timeout_ns) {
     Server& stopping = server();
     return without_gil_if(true, [&] {
       const bool in_time = stopping.stop(deadline_after(timeout_ns));
-      reporter_.reset();
+      membership_.reset();
       return in_time;
     });
   }
-  // A node's: what it holds is told to that master from now on.
+  // A node's: what it holds is told to these masters from now on.
   void report_to(const std::string& master, const Token& token, const std::string& advertise,
                  uint64_t copy_rate, double hot_fraction) {
-    Reporter::Options options{to_address(master), token,     epoch(),     server().addresses(),
-                              advertise,          copy_rate, hot_fraction};
+    Server& telling = server();
+    const auto tell = [&telling](const std::string& level, const std::string& event, auto fields) {
+      telling.tell(level, event, std::move(fields));
+    };
+    Reporter::Options options{node_,
+                              token,
+                              epoch(),
+                              telling.addresses(),
+                              advertise,
+                              tell,
+                              [&telling] { telling.look_again(); }};
     std::erase_if(options.listen, [](const Address& bound) { return bound.local(); });
     if (options.listen.empty())
       raise_error("InvalidArgument", "a node of a cluster needs an address");
-    Server& telling = server();
-    reporter_ = std::shared_ptr<Reporter>(
-        new Reporter(
-            node_, std::move(options),
-            [&telling](const std::string& level, const std::string& event, auto fields) {
-              telling.tell(level, event, std::move(fields));
-            },
-            [&telling] { telling.look_again(); }),
+    membership_ = std::shared_ptr<Membership>(
+        new Membership(to_addresses(master), std::move(options), copy_rate, hot_fraction),
         ForkAware{pid_});
   }
   py::tuple drain(int64_t timeout_ns) {
     check_fork(pid_);
-    if (reporter_ == nullptr)
+    if (membership_ == nullptr)
       return drain_to_python(wire::DrainProgress{wire::DrainStage::kNoMaster});
     return drain_to_python(
-        without_gil_if(true, [&] { return reporter_->drain(deadline_after(timeout_ns)); }));
+        without_gil_if(true, [&] { return membership_->drain(deadline_after(timeout_ns)); }));
   }
   py::dict pool_state() const {
     check_fork(pid_);
@@ -229,10 +242,9 @@ class ServerHandle {
     return *server_;
   }
   const pid_t pid_;
-  static constexpr uint32_t kClientsMax = 65536;
   std::shared_ptr<Node> node_;  // null: a master's
   std::shared_ptr<Server> server_;
-  std::shared_ptr<Reporter> reporter_;  // ends before the server
+  std::shared_ptr<Membership> membership_;  // ends before the server
 };
 
 // NOLINTNEXTLINE(performance-unnecessary-value-param): the signature pybind11 asks for
@@ -267,6 +279,10 @@ void bind_secrets(py::module_& m) {
            py::arg("current"), py::arg("also") = py::none())
       .def("set", set, py::arg("current"), py::arg("also") = py::none());
   py::implicitly_convertible<py::bytes, Token>();
+  m.def("tenant_token", [](const std::string& token, const std::string& tenant) {
+    return py::bytes(wire::tenant_token(token, tenant));
+  });
+  m.def("tenant_in", [](const std::string& token) { return py::bytes(wire::tenant_in(token)); });
   py::class_<SaltedNamespace, std::shared_ptr<SaltedNamespace>>(m, "SaltedNamespace")
       .def(py::init([](std::string digest, std::string public_record, bool may_send_salt) {
         auto salted = std::make_shared<SaltedNamespace>();
@@ -312,8 +328,10 @@ void bind_remote(py::module_& m, StoreClass& store) {
            py::arg("node"), py::kw_only(), py::arg("listen"), py::arg("socket"), py::arg("token"),
            py::arg("io_threads"), py::arg("connections_max"), py::arg("ucx") = false,
            py::arg("hello_ns") = 0, py::arg("stall_ns") = 0)
-      .def(py::init<std::shared_ptr<Directory>, const std::vector<std::string>&, const Token&>(),
-           py::arg("directory"), py::kw_only(), py::arg("listen"), py::arg("token"))
+      .def(py::init<std::shared_ptr<Directory>, const std::vector<std::string>&, const Token&,
+                    uint32_t>(),
+           py::arg("directory"), py::kw_only(), py::arg("listen"), py::arg("token"),
+           py::arg("connections_max") = 1024)
       .def("report_to", &ServerHandle::report_to, py::arg("master"), py::arg("token"),
            py::arg("advertise"), py::arg("copy_rate") = 0, py::arg("hot_fraction") = 0.0)
       .def("drain", &ServerHandle::drain, py::arg("timeout_ns"))
@@ -324,7 +342,8 @@ void bind_remote(py::module_& m, StoreClass& store) {
       .def("take_events", &ServerHandle::take_events)
       .def("counts", &ServerHandle::counts)
       .def("latencies", &ServerHandle::latencies)
-      .def("master_answers", &ServerHandle::master_answers)
+      .def("masters_up", &ServerHandle::masters_up)
+      .def("look_again", &ServerHandle::look_again)
       .def("stop", &ServerHandle::stop);
 }
 

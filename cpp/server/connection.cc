@@ -3,6 +3,7 @@
 #include <algorithm>
 
 #include "wire/resolver.h"
+#include "wire/wire_tenants.h"
 
 namespace kvstore {
 namespace {
@@ -15,6 +16,16 @@ constexpr uint64_t kMessageTurn = uint64_t{64} << 10;  // what a message counts 
 constexpr size_t kPiecesMax = 1024;
 constexpr size_t kKeptInputBytes = size_t{16} << 10;  // a quiet connection keeps no more
 constexpr uint64_t kSlowestBytesPerSecond = uint64_t{64} << 10;
+
+// The requests that stay within their session's namespace. A new one is refused until it is named.
+bool is_for_tenants(wire::Type type) {
+  using enum wire::Type;
+  static constexpr wire::Type kAllowed[] = {
+      kMatch, kExists, kReserve, kReserveMore, kWrite,  kCommit, kPut,      kLookup, kRedeem,
+      kGet,   kRead,   kRelease, kMakeView,    kTicket, kVerify, kComplain, kApply,  kClear,
+      kList,  kUsage,  kLeave,   kSettle,      kLocate, kNodes,  kCall};
+  return std::ranges::count(kAllowed, type) > 0;
+}
 
 }  // namespace
 
@@ -258,6 +269,10 @@ void Connection::handle_hello(std::span<const uint8_t> body) {
   challenge_.epoch = parts_.epoch;
   random_bytes(challenge_.nonce);
   secrets_ = parts_.token.get();
+  if (!hello_.tenant.empty()) {
+    secrets_.current = wire::tenant_token(secrets_.current, hello_.tenant);
+    if (secrets_.also) secrets_.also = wire::tenant_token(*secrets_.also, hello_.tenant);
+  }
   challenge_.proof = wire::prove(secrets_.current, true, hello_, challenge_);
   if (secrets_.also)
     challenge_.other_proofs = {wire::prove(*secrets_.also, true, hello_, challenge_)};
@@ -277,7 +292,7 @@ void Connection::handle_proof(std::span<const uint8_t> body) {
   }
   if (hello_.data) {
     const auto peer = parts_.peers.join(hello_.session);
-    if (peer == nullptr || peer->over.load()) {
+    if (peer == nullptr || peer->over.load() || peer->tenant != hello_.tenant) {
       refuse_as(wire::Why::kSession, "no such session");
     } else if (peer->connections.load() >= parts_.connections_of_a_peer) {
       refuse_as(wire::Why::kTooMany, "this session has " + std::to_string(peer->connections) +
@@ -293,8 +308,14 @@ void Connection::handle_proof(std::span<const uint8_t> body) {
     refuse_as(wire::Why::kNamespace, "a namespace without a record, or without parts");
     return;
   }
+  if (!hello_.tenant.empty() && hello_.record != wire::kRecordOfTools &&
+      wire::label_in(hello_.record).tenant != hello_.tenant) {
+    refuse_as(wire::Why::kToken, "this token opens only namespaces of the tenant " + hello_.tenant +
+                                     "; give the spec that tenant");
+    return;
+  }
   PeerProcess process;
-  if (hello_.wants_memory) process = peer_process(socket_.fd());
+  if (hello_.wants_memory && hello_.tenant.empty()) process = peer_process(socket_.fd());
   const bool maps_memory = bool{process.pidfd};
   welcome(std::move(process), maps_memory);
 }
@@ -334,6 +355,11 @@ void Connection::welcome(PeerProcess process, bool maps_memory) {
 void Connection::handle_request(const wire::FrameHeader& header, std::span<const uint8_t> body,
                                 Nanos now) {
   parts_.counters.requests.fetch_add(1, std::memory_order_relaxed);
+  if (!peer_->tenant.empty() && !is_for_tenants(header.type)) {
+    refuse_as(wire::Why::kToken,
+              "this needs the cluster's token, not that of the tenant " + peer_->tenant);
+    return;
+  }
   request_type_ = header.type;
   request_at_ = monotonic_now();
   take(peer_->service->serve(header, body, now), header.payload_bytes, now);

@@ -4,7 +4,7 @@
 
 #include <stdexcept>
 
-#include "values/sha256.h"
+#include "wire/wire_tenants.h"
 
 namespace kvstore {
 namespace {
@@ -26,13 +26,12 @@ std::string Peer::label() const {
 Peers::Entered Peers::enter(const wire::Hello& hello, PeerProcess process, bool maps_memory,
                             uint64_t connection) {
   Entered entered;
-  const wire::Digest hashed = sha256(hello.record.data(), hello.record.size());
-  const std::string digest =
-      hello.digest.empty() ? std::string(hashed.begin(), hashed.end()) : hello.digest;
+  const std::string digest = wire::digest_of(hello);
   const std::lock_guard lock(mutex_);
   if (const auto at = peers_.find(hello.session.high); at != peers_.end()) {
     const std::shared_ptr<Peer> known = at->second;
-    const bool same = known->id == hello.session && known->digest == digest;
+    const bool same =
+        known->id == hello.session && known->digest == digest && known->tenant == hello.tenant;
     // The name is a secret of its client. One that maps must be the same process too: what it holds
     // ends with that process.
     if (same && known->maps_memory && maps_memory && known->process.is(process) &&
@@ -52,6 +51,7 @@ Peers::Entered Peers::enter(const wire::Hello& hello, PeerProcess process, bool 
     return entered;
   }
   entered.peer->process = std::move(process);
+  entered.peer->tenant = hello.tenant;
   entered.peer->control = connection;
   peers_[entered.peer->id.high] = entered.peer;
   return entered;

@@ -32,6 +32,7 @@ struct Peer {
   const std::string digest;
   const std::unique_ptr<Service> service;
   const bool maps_memory;  // copies by itself: over a unix socket, from a process with a name here
+  std::string tenant;      // of its token; constant once entered
   PeerProcess process;     // of a peer that maps; constant once entered
   uint64_t watch = 0;      // its pidfd's name in the server
   uint64_t control = 0;    // its control connection, guarded by Peers; zero: lost

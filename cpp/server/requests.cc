@@ -390,6 +390,7 @@ OpenService serve_node(const std::shared_ptr<Node>& node, std::shared_ptr<Exposu
                                                 bool maps_memory) {
     RequestContext context{std::make_shared<LocalTransport>(node, digest, hello.part_bytes),
                            maps_memory};
+    node->blocks().bind(*node->blocks().open_namespace(digest), wire::label_in(hello.record));
     if (exposure != nullptr) context.reader = make_reader(exposure);
     return std::make_unique<NodeService>(std::move(context));
   };

@@ -1,5 +1,6 @@
 // What a master answers (requests.h): where blocks are, who is in; and what nodes tell it.
 #include <atomic>
+#include <charconv>
 #include <memory>
 #include <utility>
 
@@ -21,7 +22,8 @@ std::vector<wire::ClusterNode> nodes_of(const std::vector<Member>& members) {
   return nodes;
 }
 
-Outcome locate(Directory& directory, const wire::Locate& message, Nanos now) {
+Outcome locate(Directory& directory, const wire::Locate& message, Tenancy::Matches& matches,
+               Nanos now) {
   wire::Located located;
   located.settled = directory.settled(now);
   for (Holders& found : directory.index().locate(message.keys, message.run)) {
@@ -37,6 +39,8 @@ Outcome locate(Directory& directory, const wire::Locate& message, Nanos now) {
     uint64_t held = 0;
     for (const wire::HeldRun& run : located.runs) held += run.blocks;
     directory.count_match(message.keys.size(), held);
+    matches.requested.fetch_add(message.keys.size(), std::memory_order_relaxed);
+    matches.hits.fetch_add(held, std::memory_order_relaxed);
   }
   located.map_version = directory.version(now);
   const bool changed = located.map_version != message.map_version;
@@ -88,13 +92,26 @@ Outcome report(Directory& directory, const wire::Report& message, Nanos now) {
   }
   reported.known = reported.known && directory.take(message.node, news) == Directory::Taken::kYes;
   if (reported.known) directory.namespaces().hear(message.node, message.namespaces);
+  const Directory::Standing standing =
+      directory.standing(now);  // before the versions it vouches for
+  reported.term = standing.term;
+  reported.leads = standing.leads;
+  reported.knows_versions = standing.knows_versions;
   reported.news_seen = message.news_seen;
   reported.namespaces = directory.namespaces().news(&reported.news_seen);
   if (reported.known) {
     wire::NodeState state = message.state;
     state.number = message.node;
-    reported.copies =
-        directory.planner().exchange(state, message.copies, directory.settled(now), now);
+    Planner& planner = directory.planner();
+    reported.copies = standing.leads
+                          ? planner.exchange(state, message.copies, directory.settled(now), now)
+                          : planner.observe(state, message.copies);
+    directory.tenancy().hear(message.node, message.uses);
+  }
+  if (auto quotas = message.wants_quotas ? directory.tenancy().quotas() : std::nullopt) {
+    reported.has_quotas = true;
+    reported.quotas = std::move(*quotas);
+    reported.capacity_bytes = directory.tenancy().capacity_bytes();
   }
   if (message.leaves) directory.leave(message.node);
   return answer_with(reported);
@@ -102,8 +119,11 @@ Outcome report(Directory& directory, const wire::Report& message, Nanos now) {
 
 class MasterService final : public Service {
  public:
-  MasterService(std::shared_ptr<Directory> directory, std::string digest)
-      : directory_(std::move(directory)), digest_(std::move(digest)) {}
+  MasterService(std::shared_ptr<Directory> directory, std::string digest, const wire::Hello& hello)
+      : directory_(std::move(directory)),
+        digest_(std::move(digest)),
+        tenant_(hello.tenant),
+        matches_(directory_->tenancy().open(digest_, wire::label_in(hello.record))) {}
   Outcome serve(const wire::FrameHeader& header, std::span<const uint8_t> body,
                 Nanos now) override {
     const auto with = [&]<class Message>(std::optional<Message> message, auto&& use) {
@@ -113,7 +133,9 @@ class MasterService final : public Service {
     switch (header.type) {
       case wire::Type::kLocate:
         return with(wire::decode<wire::Locate>(body, header.version),
-                    [&](const wire::Locate& message) { return locate(*directory_, message, now); });
+                    [&](const wire::Locate& message) {
+                      return locate(*directory_, message, *matches_, now);
+                    });
       case wire::Type::kNodes:
         return with(wire::decode<wire::Nodes>(body),
                     [&](const wire::Nodes& message) { return nodes(*directory_, message); });
@@ -130,9 +152,12 @@ class MasterService final : public Service {
                       return answer_with(stranger);
                     });
       case wire::Type::kClear:
-        return with(wire::decode<wire::Clear>(body), [&](const wire::Clear& message) {
-          const auto version = directory_->namespaces().clear(digest_, message.to);
-          return version ? answer_with(wire::Cleared{*version}) : refused("too many namespaces");
+        return with(wire::decode<wire::Clear>(body),
+                    [&](const wire::Clear& message) { return clear(message.to); });
+      case wire::Type::kCall:
+        return with(wire::decode<wire::Call>(body), [&](wire::Call message) {
+          return call(std::move(message.request),
+                      [](std::string text) { return reply_with(wire::Called{std::move(text)}); });
         });
       case wire::Type::kReplicate:
         return with(wire::decode<wire::Replicate>(body), [&](wire::Replicate message) {
@@ -153,8 +178,38 @@ class MasterService final : public Service {
   void end() override {}
 
  private:
+  Outcome call(std::string request, Reply (*reply)(std::string)) {
+    Outcome outcome;
+    outcome.again = [directory = directory_, reply,
+                     name = directory_->calls().ask(
+                         {0, tenant_, digest_, std::move(request)})]() -> std::optional<Reply> {
+      auto text = directory->calls().answered(name);
+      return text ? std::optional(reply(std::move(*text))) : std::nullopt;
+    };
+    return outcome;
+  }
+  // Where versions are stored, the Python side answers once this one is: with a number, or why not.
+  Outcome clear(uint32_t least) {
+    if (!directory_->stores_versions()) {
+      const auto version = directory_->namespaces().clear(digest_, least);
+      return version ? answer_with(wire::Cleared{*version}) : refused("too many namespaces");
+    }
+    return call(R"({"do": "clear own", "least": )" + std::to_string(least) + "}", [](std::string
+                                                                                         text) {
+      uint32_t version = 0;
+      std::from_chars(text.data(), text.data() + text.size(), version);
+      return version > 0
+                 ? reply_with(wire::Cleared{version})
+                 : refuse(
+                       wire::Why::kStopping,
+                       "the master could not store the namespace's next version; its log says why");
+    });
+  }
+
   const std::shared_ptr<Directory> directory_;
   const std::string digest_;  // of the client's namespace
+  const std::string tenant_;  // of its token
+  const std::shared_ptr<Tenancy::Matches> matches_;
   const std::shared_ptr<std::atomic<NodeNumber>> joined_ =
       std::make_shared<std::atomic<NodeNumber>>();  // zero: nobody's
 };
@@ -165,7 +220,7 @@ OpenService serve_master(std::shared_ptr<Directory> directory) {
   return [directory = std::move(directory)](const std::string& digest, const wire::Hello& hello,
                                             bool) {
     directory->namespaces().name(digest, hello.record);
-    return std::make_unique<MasterService>(directory, digest);
+    return std::make_unique<MasterService>(directory, digest, hello);
   };
 }
 

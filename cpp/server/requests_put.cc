@@ -188,7 +188,7 @@ std::vector<size_t> settle_checksums(GrantBatch& grants, size_t end, bool maps_m
   return damaged;
 }
 
-// Answers once the master has heard of it, so that a match anywhere finds it. One that does not
+// Answers once the masters have heard of it, so that a match anywhere finds it. One that does not
 // answer in time is not waited for again until it does.
 Outcome once_reported(const RequestContext& context, wire::PutDone message) {
   ReportRounds& rounds = context.store->node().report_rounds();
@@ -203,7 +203,7 @@ Outcome once_reported(const RequestContext& context, wire::PutDone message) {
     ReportRounds& told = context.store->node().report_rounds();
     message.visible = told.done(round);
     if (!message.visible && monotonic_now() < until) return std::nullopt;
-    if (!message.visible) told.set_state(ReportRounds::State::kAway);
+    if (!message.visible) message.visible = told.give_up(round);
     return reply_with(message);
   };
   return outcome;

@@ -100,8 +100,10 @@ enum class Type : uint16_t {
   kDraining,
   kReplicate,
   kReplicating,
+  kCall,
+  kCalled,
 };
-inline constexpr uint16_t kTypesEnd = static_cast<uint16_t>(Type::kReplicating) + 1;
+inline constexpr uint16_t kTypesEnd = static_cast<uint16_t>(Type::kCalled) + 1;
 inline uint16_t first_version(Type type) { return type >= Type::kPull ? 2 : 1; }
 
 struct FrameHeader {
@@ -137,9 +139,10 @@ struct Hello {
   // Only a hello that rules out wire 1 has it. If it is not empty, it names the namespace, and the
   // record only describes it: so a secret salt need not be sent.
   std::string digest{};
+  std::string tenant{};  // This too. If it is not empty, the token is that tenant's.
   void fields(auto& c) {
     c(version_min)(version_max)(data)(wants_memory)(nonce)(session)(epoch)(record)(part_bytes);
-    if (version_min >= 2) c(digest, 32);
+    if (version_min >= 2) c(digest, 32)(tenant);
   }
 };
 

@@ -9,6 +9,7 @@
 #include "values/types.h"
 #include "wire/wire_copies.h"
 #include "wire/wire_messages.h"
+#include "wire/wire_tenants.h"
 
 namespace kvstore::wire {
 
@@ -70,7 +71,7 @@ struct Located {
     c.list(runs, kBatchBlocksMax, 12)(map_version).list(nodes, kNodesMax, 78)(settled);
   }
   std::vector<NodeState> states{};  // of all nodes, or none
-  void fields2(auto& c) { c.list(states, kNodesMax, 71); }
+  void fields2(auto& c) { c.list(states, kNodesMax, 83); }
 };
 
 using Nodes = Bare<Type::kNodes>;
@@ -83,7 +84,7 @@ struct NodesAre {
   uint64_t hits = 0;
   void fields(auto& c) { c.list(nodes, kNodesMax, 78)(keys)(index_bytes)(requested)(hits); }
   std::vector<NodeState> states{};  // one a node
-  void fields2(auto& c) { c.list(states, kNodesMax, 71); }
+  void fields2(auto& c) { c.list(states, kNodesMax, 83); }
 };
 
 // ---- namespaces --------------------------------------------------------------------------------
@@ -133,7 +134,9 @@ struct Report {
   }
   NodeState state{};
   CopyNews copies{};
-  void fields2(auto& c) { c(state)(copies); }
+  bool wants_quotas = false;
+  std::vector<NamespaceUse> uses{};  // those that have changed
+  void fields2(auto& c) { c(state)(copies)(wants_quotas).list(uses, kNamespacesMax, 60); }
 };
 struct Reported {
   static constexpr Type kType = Type::kReported;
@@ -142,7 +145,16 @@ struct Reported {
   uint64_t news_seen = 0;
   void fields(auto& c) { c(known).list(namespaces, kNamespacesMax, 8)(news_seen); }
   CopyPlan copies{};
-  void fields2(auto& c) { c(copies); }
+  uint64_t term = 0;           // the latest that this master knows of
+  bool leads = true;           // in that term
+  bool knows_versions = true;  // Else it may have missed a clear.
+  bool has_quotas = false;     // They were wanted, and are known.
+  std::vector<Quota> quotas{};
+  uint64_t capacity_bytes = 0;  // of all nodes
+  void fields2(auto& c) {
+    c(copies)(term)(leads)(knows_versions)(has_quotas)
+        .list(quotas, kTenantsMax, 52)(capacity_bytes);
+  }
 };
 
 }  // namespace kvstore::wire

@@ -9,6 +9,7 @@
 
 #include "values/types.h"
 #include "wire/wire_messages.h"
+#include "wire/wire_tenants.h"
 
 namespace kvstore::wire {
 
@@ -36,10 +37,12 @@ struct NodeState {
   Route route = Route::kDirect;
   std::array<uint64_t, kCopyReasons> copied_bytes{};  // to it, since its start
   uint64_t short_blocks = 0;                          // as the master has counted them
+  uint64_t disk_capacity_bytes = 0;
+  uint32_t disks_off = 0;
   void fields(auto& c) {
     c(number)(load)(route, kRoutes);
     for (uint64_t& bytes : copied_bytes) c(bytes);
-    c(short_blocks);
+    c(short_blocks)(disk_capacity_bytes)(disks_off);
   }
 };
 
@@ -135,9 +138,11 @@ struct CopiedBlock {
   uint16_t depth = 0;  // in the chain of its last use
   uint8_t replicas = 1;
   bool kept = false;
+  Nanos put_again = 0;  // How long ago, if that followed a removal of its key; else zero.
+  Label label{};
   void fields(auto& c) {
     c(key)(digest, 32)(version)(length)(part_bytes).list(parts, kPartsMax);
-    c(text, kTextKeyBytesMax)(age)(depth)(replicas)(kept);
+    c(text, kTextKeyBytesMax)(age)(depth)(replicas)(kept)(put_again)(label);
   }
 };
 // The payload is the blocks, one after the other.
@@ -146,7 +151,7 @@ struct Pulled {
   uint32_t keys = 0;  // how many of the leading keys this answers
   std::vector<CopiedBlock> blocks;
   Nanos pause = 0;  // before the next pull, so that the source keeps its copy rate
-  void fields(auto& c) { c(keys).list(blocks, kBatchBlocksMax, 76)(pause); }
+  void fields(auto& c) { c(keys).list(blocks, kBatchBlocksMax, 92)(pause); }
 };
 
 // ---- from clients and tools ----------------------------------------------------------------------

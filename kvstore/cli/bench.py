@@ -19,9 +19,9 @@ from kvstore.cli.shared import (
     parse_size,
     print_json,
     progress_bar,
-    size_text,
     times_text,
 )
+from kvstore.config import size_text
 from kvstore.replay.bench import BenchOptions, BenchReport, TransferFigures, measure
 
 TOO_LARGE = "Try a smaller --total: it is taken up to four times."

@@ -20,13 +20,14 @@ from rich.text import Text
 
 import kvstore
 from kvstore import _core
-from kvstore.cli.shared import Connect, Json, TokenFile, exits, print_json, size_text
-from kvstore.config import is_wildcard, parse_token, split_address
+from kvstore.cli.shared import Connect, Json, TokenFile, exits, print_json
+from kvstore.config import is_wildcard, parse_token, size_text, split_address
 from kvstore.errors import InvalidArgument, KvstoreError
 from kvstore.local import look_for_ucx
 from kvstore.master.cluster import GRPC_PORT
 from kvstore.master.cluster import PORT as MASTER_PORT
 from kvstore.node.options import PORT as NODE_PORT
+from kvstore.remote import first_answer
 from kvstore.replay.processes import NodeAddress, running_node
 
 EXIT_BROKEN: Final = 1
@@ -244,7 +245,7 @@ def free_port(port: int, of: str) -> Finding:
 def reach(node: NodeAddress) -> Iterator[Finding]:
     """The node of --connect, by the way that clients take, and by UCX."""
     about = node.address
-    if ":" in about and is_wildcard(split_address(about, "--connect")[0]):
+    if ":" in about and is_wildcard(split_address(about.partition(",")[0], "--connect")[0]):
         yield Finding(
             about, "broken", "a wildcard is no address of a host", "Name the node's own address."
         )
@@ -280,7 +281,10 @@ def reach(node: NodeAddress) -> Iterator[Finding]:
 def members(master: NodeAddress) -> Iterator[Finding]:
     """A block goes to each node of a cluster and comes back."""
     try:
-        nodes, _ = _core.nodes_at(master.address, master.token, int(MEMBER_TIMEOUT_S * 1e9))
+        nodes, _ = first_answer(
+            master.address,
+            lambda one: _core.nodes_at(one, master.token, int(MEMBER_TIMEOUT_S * 1e9)),
+        )
     except KvstoreError as error:
         yield Finding("nodes", "broken", str(error), "The master has stopped answering.")
         return
@@ -313,6 +317,9 @@ def member(node: dict[str, Any], secret: bytes) -> Finding:
         )
     if usage.ssd_capacity_bytes and not usage.ssd_on:
         return Finding(about, "broken", "its SSD tier is off", "Its log says why.")
+    if usage.ssd_disks_off:
+        off = f"{usage.ssd_disks_off} of its {usage.ssd_disks} disks are off"
+        return Finding(about, "broken", off, "Its log says why.")
     return Finding(about, "ok", f"a block went there and came back, by {way}")
 
 

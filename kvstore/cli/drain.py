@@ -10,8 +10,7 @@ from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TimeElapsedColumn
 
 from kvstore import _core
-from kvstore.cli.master import TokenFile
-from kvstore.cli.shared import Json, exits, note, print_json
+from kvstore.cli.shared import ClusterToken, Json, exits, note, print_json
 from kvstore.config import parse_token
 from kvstore.errors import NodeUnavailable
 
@@ -30,7 +29,7 @@ def drain_command(
     node: Annotated[
         str, typer.Argument(metavar="HOST:PORT", help="The node, as kvstore stat lists it.")
     ],
-    token_file: TokenFile = None,
+    token_file: ClusterToken = None,
     cancel: Annotated[
         bool, typer.Option("--cancel", help="End the drain, so that the node gets puts again.")
     ] = False,

@@ -21,6 +21,7 @@ from kvstore.cli.node import node_command
 from kvstore.cli.replay import demo_command, replay_command, trace_app
 from kvstore.cli.sim import sim_app
 from kvstore.cli.ssd import ssd_app
+from kvstore.cli.tenants import namespaces_app, tenants_app
 
 app = typer.Typer(
     no_args_is_help=True,
@@ -33,6 +34,8 @@ app.add_typer(bench_app, name="bench")
 app.add_typer(sim_app, name="sim")
 app.add_typer(conductor_app, name="conductor")
 app.add_typer(ssd_app, name="ssd")
+app.add_typer(tenants_app, name="tenants")
+app.add_typer(namespaces_app, name="namespaces")
 app.command(
     name="node",
     short_help="Serve a store to other processes.",

@@ -9,26 +9,20 @@ from pathlib import Path
 from typing import Annotated, Any, Final
 
 import typer
-from rich.console import Console
+from rich.console import Console, Group
 from rich.live import Live
 from rich.table import Table
 
 from kvstore import _core
-from kvstore.cli.shared import Json, Metrics, StopOnEof, exits, print_json, size_text
-from kvstore.config import parse_token
-from kvstore.errors import NodeUnavailable
-from kvstore.master.cluster import GRPC_PORT, PORT, REPAIR_S, STRIKE_OFF_S, SUSPECT_S
+from kvstore.cli.shared import ClusterToken, Json, Metrics, StopOnEof, exits, print_json
+from kvstore.cli.tenants import call, tenants_table
+from kvstore.config import parse_token, size_text
+from kvstore.errors import InvalidArgument, NodeUnavailable
+from kvstore.master.cluster import ETCD_PREFIX, GRPC_PORT, PORT, REPAIR_S, STRIKE_OFF_S, SUSPECT_S
 from kvstore.node.options import PORT as NODE_PORT
+from kvstore.remote import first_answer
 
 STAT_TIMEOUT_S: Final = 2
-TokenFile = Annotated[
-    Path | None,
-    typer.Option(
-        metavar="PATH",
-        envvar="KVSTORE_TOKEN_FILE",
-        help="The file of the cluster's token; others may not read it.",
-    ),
-]
 
 
 def master_command(
@@ -39,7 +33,7 @@ def master_command(
             help="Where clients and nodes connect; it may be given several times.",
         ),
     ] = [f"127.0.0.1:{PORT}"],  # noqa: B006 - typer copies it
-    token_file: TokenFile = None,
+    token_file: ClusterToken = None,
     grpc: Annotated[
         str,
         typer.Option(
@@ -85,6 +79,39 @@ def master_command(
             "--grpc-open", help="gRPC wants no token: whoever reaches it can clear every namespace."
         ),
     ] = False,
+    metrics_tenants: Annotated[
+        bool,
+        typer.Option(
+            "--metrics-tenants",
+            help="The metrics and the status page show tenants' names also without the token.",
+        ),
+    ] = False,
+    state: Annotated[
+        Path | None,
+        typer.Option(
+            metavar="FILE", help="Where a single master keeps quotas and what was cleared."
+        ),
+    ] = None,
+    etcd: Annotated[
+        list[str],
+        typer.Option(
+            metavar="URL",
+            help="An endpoint of the etcd in which several masters keep that, and elect their "
+            "leader; it may be given several times.",
+        ),
+    ] = [],  # noqa: B006 - typer copies it
+    etcd_prefix: Annotated[
+        str, typer.Option(metavar="KEY", help="Each cluster in one etcd needs its own.")
+    ] = ETCD_PREFIX,
+    etcd_ca: Annotated[
+        Path | None, typer.Option(metavar="PEM", help="Who has signed etcd's certificate.")
+    ] = None,
+    etcd_cert: Annotated[
+        Path | None, typer.Option(metavar="PEM", help="This master's certificate for etcd.")
+    ] = None,
+    etcd_key: Annotated[
+        Path | None, typer.Option(metavar="PEM", help="The private key of that certificate.")
+    ] = None,
 ) -> None:
     """Serve a cluster's node map and index. Clients use the cluster by its address:
     kvstore.connect("127.0.0.1:7500", spec). Ends on Ctrl-C or SIGTERM. It holds no block: what
@@ -96,6 +123,7 @@ def master_command(
       kvstore node --listen 127.0.0.1:0 --master 127.0.0.1:7500
       kvstore stat
       kvstore master --listen 0.0.0.0:7500 --token-file token
+      kvstore master --etcd http://10.0.0.9:2379     on each of three hosts
     """
     with exits():
         from kvstore.master.process import MasterOptions, run_master  # gRPC is for this alone
@@ -113,6 +141,11 @@ def master_command(
             tls_client_ca=tls_client_ca,
             grpc_auth_loopback=grpc_auth_loopback,
             grpc_open=grpc_open,
+            metrics_tenants=metrics_tenants,
+            state=state,
+            etcd=tuple(url for given in etcd for url in given.split(",")),
+            etcd_prefix=etcd_prefix,
+            etcd_tls=(etcd_ca, etcd_cert, etcd_key),
         )
         run_master(options, out=sys.stdout, err=sys.stderr, until_eof=stop_on_eof)
 
@@ -121,7 +154,7 @@ def stat_command(
     master: Annotated[
         str, typer.Argument(metavar="[HOST:PORT]", help="A master or a node.")
     ] = f"127.0.0.1:{PORT}",
-    token_file: TokenFile = None,
+    token_file: ClusterToken = None,
     watch: Annotated[
         bool, typer.Option("--watch", help="Refresh each second, until Ctrl-C.")
     ] = False,
@@ -140,18 +173,26 @@ def stat_command(
 
         def look() -> tuple[list[dict[str, Any]], dict[str, int]]:
             try:
-                return _core.nodes_at(master, token, STAT_TIMEOUT_S * 10**9)
+                return first_answer(
+                    master, lambda one: _core.nodes_at(one, token, STAT_TIMEOUT_S * 10**9)
+                )
             except NodeUnavailable as error:
                 raise NodeUnavailable(
                     f"{error}; a node without a master is asked by its own address: "
                     f"kvstore stat 127.0.0.1:{NODE_PORT}"
                 ) from None
 
+        def tenants() -> list[dict[str, Any]]:
+            try:
+                return list(call(master, token, {"do": "list"})["tenants"])
+            except InvalidArgument:  # A node, or a master of wire 1, knows none.
+                return []
+
         nodes, sums = look()
         if as_json:
-            print_json({"nodes": nodes, **sums})
+            print_json({"nodes": nodes, **sums, "tenants": tenants()})
             return
-        table = _nodes_table(nodes, sums, None)
+        table = _with_tenants(_nodes_table(nodes, sums, None), tenants())
         if not watch:
             Console().print(table)
             return
@@ -160,7 +201,14 @@ def stat_command(
                 time.sleep(1)
                 before = {node["number"]: node["requested"] for node in nodes}
                 nodes, sums = look()
-                live.update(_nodes_table(nodes, sums, before), refresh=True)
+                live.update(
+                    _with_tenants(_nodes_table(nodes, sums, before), tenants()), refresh=True
+                )
+
+
+def _with_tenants(nodes: Table, tenants: list[dict[str, Any]]) -> Group:
+    named = any(each["tenant"] for each in tenants)
+    return Group(nodes, "", tenants_table(tenants)) if named else Group(nodes)
 
 
 def _nodes_table(
@@ -206,9 +254,15 @@ def _nodes_table(
             _age_text(node),
             f"{node['hits'] / asked:.1%}" if asked else "",
             *([f"{asked - before.get(node['number'], asked):,}"] if before else []),
-            "suspect" if node["suspect"] else "draining" if node["draining"] else "",
+            _state_text(node),
         )
     return table
+
+
+def _state_text(node: dict[str, Any]) -> str:
+    if node["suspect"] or node["draining"]:
+        return "suspect" if node["suspect"] else "draining"
+    return "a disk is off" if node["disks_off"] and node["disk"] == "on" else ""
 
 
 def _age_text(node: dict[str, Any]) -> str:

@@ -108,6 +108,9 @@ Grow = Annotated[bool, typer.Option(help="Take memory as blocks need it, not all
 ViewFraction = Annotated[
     float, typer.Option(help="The share of the pool that zero-copy views may hold.")
 ]
+PinFraction = Annotated[
+    float, typer.Option(help="The share of the pool that any one tenant may pin.")
+]
 LeaseS = Annotated[
     float, typer.Option(help="Seconds after which a lease may be revoked if its memory is needed.")
 ]
@@ -142,7 +145,9 @@ NumaNode = Annotated[
 Master = Annotated[
     str | None,
     typer.Option(
-        metavar="HOST:PORT", help="Join this master's cluster, and report all blocks to it."
+        metavar="HOST:PORT",
+        help="Join this master's cluster, and report all blocks to it. Several masters "
+        "are separated by commas, or share one name.",
     ),
 ]
 Advertise = Annotated[
@@ -246,6 +251,7 @@ def node_command(
     stop_on_eof: StopOnEof = False,
     copy_rate: CopyRate = str(NODE.copy_rate),
     hot_fraction: HotFraction = NODE.hot_fraction,
+    pin_fraction: PinFraction = NODE.pin_fraction,
 ) -> None:
     """Serve a store to other processes."""
     with exits():
@@ -278,6 +284,7 @@ def node_command(
             log_format=log_format,
             copy_rate=copy_rate,
             hot_fraction=hot_fraction,
+            pin_fraction=pin_fraction,
         )
         streams = {"out": sys.stdout, "err": sys.stderr}
         code = run_node(options, environment=os.environ, until_eof=stop_on_eof, **streams)

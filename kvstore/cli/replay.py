@@ -27,10 +27,9 @@ from kvstore.cli.shared import (
     parse_size,
     print_json,
     progress_bar,
-    size_text,
     times_text,
 )
-from kvstore.config import parse_token
+from kvstore.config import parse_token, size_text
 from kvstore.errors import InvalidArgument
 from kvstore.replay.processes import NodeAddress, replay_by_processes
 from kvstore.replay.replay import ReplayOptions, ReplayReport, pool_size, replay

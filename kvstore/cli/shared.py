@@ -57,6 +57,14 @@ TokenFile = Annotated[
         "--token-file", metavar="PATH", help="The token of the node that --connect names."
     ),
 ]
+ClusterToken = Annotated[
+    Path | None,
+    typer.Option(
+        metavar="PATH",
+        envvar="KVSTORE_TOKEN_FILE",
+        help="The file of the cluster's token; others may not read it.",
+    ),
+]
 
 TraceArgument = Annotated[
     str | None,
@@ -171,13 +179,3 @@ def times_text(times: Percentiles) -> str:
     if times.count == 0:
         return "none"
     return f"{times.p50_us:,.0f} / {times.p90_us:,.0f} / {times.p99_us:,.0f}"
-
-
-def size_text(num_bytes: int) -> str:
-    """1536 → '1,536 B', 65536 → '64 KiB', 1.5e9 → '1.4 GiB'."""
-    size = float(num_bytes)
-    for unit in ("B", "KiB", "MiB", "GiB"):
-        if size < 1024 or unit == "GiB":
-            break
-        size /= 1024
-    return f"{size:,.0f} {unit}" if size >= 10 or size == int(size) else f"{size:.1f} {unit}"

@@ -11,7 +11,8 @@ from rich.console import Console
 from rich.table import Table
 
 from kvstore import _core
-from kvstore.cli.shared import Json, exits, print_json, size_text
+from kvstore.cli.shared import Json, exits, print_json
+from kvstore.config import size_text
 from kvstore.errors import InvalidArgument
 from kvstore.journal import read_journal
 

@@ -2,18 +2,24 @@
 
 from __future__ import annotations
 
-import hmac
 from collections.abc import AsyncIterator, Callable
+from contextvars import ContextVar
 from typing import Any, Final
 from urllib.parse import unquote
 
 import grpc
 
-from kvstore.config import bearer, is_loopback
+from kvstore.config import is_loopback
 from kvstore.log import Log
 from kvstore.tokens import Token
 
 HEALTH: Final = "/grpc.health.v1.Health/"
+# Those that change nothing, or only the caller's own namespaces.
+FOR_TENANTS: Final = tuple(
+    f"/kvstore.v1.Master/{name}"
+    for name in ("ListNodes", "MatchPrefix", "Locate", "Place", "ListNamespaces", "ClearNamespace")
+)
+CALLER: Final = ContextVar("tenant", default="")  # whose token the call that is served has
 KINDS: Final = ("unary_unary", "unary_stream", "stream_unary", "stream_stream")
 REFUSAL: Final = (
     "this master wants the cluster's token as metadata, authorization: Bearer TOKEN, or a client "
@@ -52,13 +58,20 @@ class Access(grpc.aio.ServerInterceptor):  # type: ignore[misc]  # grpc has no t
     async def _check(self, method: str, context: Any) -> None:
         family, _, peer = unquote(context.peer()).partition(":")
         near = family not in ("ipv4", "ipv6") or is_loopback(peer.replace("[::ffff:", "["))
-        if (near and not self._loopback) or "x509_pem_cert" in context.auth_context():
-            return
         given = [value for name, value in context.invocation_metadata() if name == "authorization"]
-        accepted = [bearer(secret).encode() for secret in self._token.secrets]
-        if any(hmac.compare_digest(one.encode(), other) for one in given for other in accepted):
+        tenants = [each for each in map(self._token.tenant_of, given) if each is not None]
+        # Who shows a tenant's token is that tenant, also where no token is needed.
+        is_open = (near and not self._loopback) or "x509_pem_cert" in context.auth_context()
+        if is_open and not any("kvstore-tenant:" in value for value in given):
+            tenants = [""]
+        if tenants and (not tenants[0] or method in FOR_TENANTS):
+            CALLER.set(tenants[0])
             return
         self.refused += 1
         why = "its token is another" if given else "it has no token"
+        if tenants:
+            why = f"this needs the cluster's token, not that of the tenant {tenants[0]}"
         self._log.write("warning", "call refused", {"peer": peer, "method": method, "why": why})
+        if tenants:
+            await context.abort(grpc.StatusCode.PERMISSION_DENIED, why)
         await context.abort(grpc.StatusCode.UNAUTHENTICATED, REFUSAL)

@@ -19,6 +19,7 @@ from kvstore.errors import InvalidArgument
 
 PORT: Final = 7500  # of the master, unless told otherwise
 GRPC_PORT: Final = 7501  # of its gRPC face
+ETCD_PREFIX: Final = "/kvstore"
 SUSPECT_S: Final = 3.0
 REPAIR_S: Final = 5.0  # of silence; then the replicas that it held are restored elsewhere
 STRIKE_OFF_S: Final = 600.0  # it still has its blocks, and may come back with them

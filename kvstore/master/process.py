@@ -1,6 +1,6 @@
 """The master in a process of its own, from listening to stopped.
 
-All it knows is soft: what it loses with its process the nodes report again.
+What it loses with its process the nodes report again, except quotas: see state.py.
 """
 
 from __future__ import annotations
@@ -9,8 +9,10 @@ import asyncio
 import os
 import secrets
 import signal
+import socket
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final, TextIO
@@ -22,18 +24,39 @@ from grpc_reflection.v1alpha import reflection
 import kvstore.master.kvstore_pb2 as pb
 import kvstore.master.kvstore_pb2_grpc as pb_grpc
 from kvstore import __version__, _core
-from kvstore.config import check_reach, is_loopback, parse_seconds
+from kvstore.config import check_reach, connections_within_limit, is_loopback, parse_seconds
 from kvstore.errors import CannotListen, InvalidArgument
 from kvstore.log import Log
 from kvstore.master.access import Access
-from kvstore.master.cluster import GRPC_PORT, PORT, REPAIR_S, STRIKE_OFF_S, SUSPECT_S, Cluster
+from kvstore.master.cluster import (
+    ETCD_PREFIX,
+    GRPC_PORT,
+    PORT,
+    REPAIR_S,
+    STRIKE_OFF_S,
+    SUSPECT_S,
+    Cluster,
+)
+from kvstore.master.etcd import EtcdState
 from kvstore.master.service import Service
-from kvstore.metrics import daemon_figures, refusal_figure, serving
+from kvstore.master.standing import Standing
+from kvstore.master.state import FileState, State
+from kvstore.master.status import History, status_page
+from kvstore.master.tenants import Tenants
+from kvstore.metrics import (
+    Private,
+    daemon_figures,
+    refusal_figure,
+    serving,
+    standing_figures,
+    tenant_figures,
+)
 from kvstore.tokens import Token
 
 TICK_S: Final = 0.25
 STOP_S: Final = 1.0
 STDIN: Final = 0
+CONNECTIONS_MAX: Final = 65536
 MESSAGE_BYTES_MAX: Final = 64 << 20
 
 
@@ -52,6 +75,10 @@ class MasterOptions:
     metrics: address of a page for Prometheus; None: none.
     suspect_s: silence after which a node is read last. strike_off_s: then it is forgotten.
     repair_s: silence after which a suspect's replicas are restored on other nodes.
+    metrics_tenants: the metrics port shows tenants' names also without the token.
+    state: the file in which a single master keeps quotas and versions.
+    etcd, etcd_prefix: endpoints and key prefix where several masters keep them.
+    etcd_tls: PEM files of etcd's CA, and of this master's certificate and key.
     """
 
     listen: tuple[str, ...] = (f"127.0.0.1:{PORT}",)
@@ -66,6 +93,11 @@ class MasterOptions:
     tls_client_ca: Path | None = None
     grpc_auth_loopback: bool = False
     grpc_open: bool = False
+    metrics_tenants: bool = False
+    state: Path | None = None
+    etcd: tuple[str, ...] = ()
+    etcd_prefix: str = ETCD_PREFIX
+    etcd_tls: tuple[Path | None, ...] = (None, None, None)
 
     def __post_init__(self) -> None:
         parse_seconds(self.repair_s, "repair_s")
@@ -77,6 +109,14 @@ class MasterOptions:
             raise InvalidArgument(
                 "--grpc-auth-loopback needs --token-file, and excludes --grpc-open"
             )
+        if self.state is not None and self.etcd:
+            raise InvalidArgument("--state is for a single master, --etcd for several; give one")
+        if (self.etcd_tls[1] is None) != (self.etcd_tls[2] is None):
+            raise InvalidArgument("--etcd-cert and --etcd-key go together; give both")
+        if any(self.etcd_tls) and not (
+            self.etcd and all(url.startswith("https://") for url in self.etcd)
+        ):
+            raise InvalidArgument("--etcd-ca and --etcd-cert need --etcd with https://")
         if not self.listen:
             raise InvalidArgument("no address to listen on; give one")
         check_reach(self.listen, self.token_file)
@@ -99,17 +139,27 @@ def run_master(
 
 async def _run(options: MasterOptions, out: TextIO, log: Log, until_eof: bool) -> None:
     directory = _core.Directory(secrets.randbits(64), int(options.repair_s * 1e9))
-    service = Service(Cluster(options.suspect_s, options.strike_off_s), directory, time.monotonic)
+    standing = Standing(_state_of(options), directory, log)
+    tenants, history = Tenants(directory, standing, log), History()
+    cluster = Cluster(options.suspect_s, options.strike_off_s)
+    service = Service(cluster, directory, tenants, time.monotonic)
     file = options.token_file
     token = Token(
         file, lambda level, words: log.write(level, "token", {"says": words}), server=True
     )
     access = Access(token, log, loopback=options.grpc_auth_loopback)
     checks = [access] if file is not None and not options.grpc_open else []
-    server = _core.Server(directory, listen=list(options.listen), token=token.native)
+    server = _core.Server(
+        directory,
+        listen=list(options.listen),
+        token=token.native,
+        connections_max=connections_within_limit(CONNECTIONS_MAX),
+    )
     loop = asyncio.get_running_loop()
     loop.add_reader(directory.event_fd(), service.let_in)
     loop.add_reader(server.event_fd(), _log_events, server, log)
+    loop.add_reader(directory.calls_fd(), _answer_calls, directory, server, tenants, set())
+    syncing = asyncio.create_task(standing.run())
     addresses = server.addresses()
     face = await _serve_grpc(options, service, checks, addresses) if options.grpc else None
     if options.grpc and not (is_loopback(options.grpc) or checks or options.tls_client_ca):
@@ -125,18 +175,66 @@ async def _run(options: MasterOptions, out: TextIO, log: Log, until_eof: bool) -
             "master", __version__, _core.LATENCY_BOUNDS_NS, server.latencies()
         )
         yield refusal_figure(server.counts()["refused"], access.refused)
+        yield from standing_figures(*directory.standing()[:2], not standing.trouble)
 
-    with serving(options.metrics, figures, service.unready) as page:
+    def traffic() -> tuple[int, int, int, int]:
+        counts = [of for *_, of in directory.uses()]
+        read, put = (sum(of[name] for of in counts) for name in ("read_bytes", "put_bytes"))
+        return *directory.matched(), read, put
+
+    def tick() -> None:
+        if syncing.done():
+            syncing.result()  # A master that no longer follows its state must not go on.
+        if options.etcd:
+            directory.awake()
+        if options.metrics is not None:
+            history.tick(traffic)
+
+    private = Private(
+        allows=lambda header: options.metrics_tenants or token.tenant_of(header) == "",
+        read=lambda: tenant_figures(tenants.summary()),
+        page=lambda names: status_page(service.nodes(), tenants.summary(), history, names),
+    )
+    with serving(options.metrics, figures, service.unready, private) as page:
         if page is not None:
             log.write("info", "metrics", {"page": f"http://{page}/metrics"})
-        await _until_stopped(service, log, until_eof)
+        await _until_stopped(service, tick, log, until_eof)
+    syncing.cancel()
+    with suppress(asyncio.CancelledError):
+        await syncing
     if face is not None:
         await face.stop(STOP_S)
     server.stop(int(STOP_S * 1e9))
     log.write("info", "stopped", {})
 
 
-async def _until_stopped(service: Service, log: Log, until_eof: bool) -> None:
+def _state_of(options: MasterOptions) -> State | None:
+    if options.etcd:
+        name = f"{socket.gethostname()} {options.listen[0]}"
+        return EtcdState(options.etcd, options.etcd_prefix, name, options.etcd_tls)
+    return None if options.state is None else FileState(options.state)
+
+
+def _answer_calls(
+    directory: _core.Directory,
+    server: _core.Server,
+    tenants: Tenants,
+    running: set[asyncio.Task[None]],
+) -> None:
+    async def answer(name: int, tenant: bytes, namespace: bytes, request: bytes) -> None:
+        text = await tenants.answer(request, tenant.decode(errors="replace"), namespace)
+        directory.answer_call(name, text)
+        server.look_again()
+
+    for call in directory.take_calls():
+        task = asyncio.create_task(answer(*call))
+        running.add(task)  # The loop keeps only weak references.
+        task.add_done_callback(running.discard)
+
+
+async def _until_stopped(
+    service: Service, tick: Callable[[], None], log: Log, until_eof: bool
+) -> None:
     loop = asyncio.get_running_loop()
     stopping = asyncio.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
@@ -144,6 +242,7 @@ async def _until_stopped(service: Service, log: Log, until_eof: bool) -> None:
     if until_eof:
         loop.add_reader(STDIN, _look_for_eof, stopping)
     while not stopping.is_set():
+        tick()
         for struck_off in service.tick():
             log.write("warning", "node struck off", {"node": struck_off})
         try:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping
+from dataclasses import asdict
 from typing import Any, Final, TypeAlias
 
 import grpc
@@ -18,15 +19,16 @@ import kvstore.master.kvstore_pb2_grpc as pb_grpc
 from kvstore import _core
 from kvstore.config import show, split_address
 from kvstore.errors import InvalidArgument
+from kvstore.master.access import CALLER
 from kvstore.master.cluster import Cluster, Node
+from kvstore.master.state import StateUnavailable
+from kvstore.master.tenants import CLEAR_S, COUNTS, Tenants
 from kvstore.metrics import master_figures
-from kvstore.spec import OWN_NAMESPACES, BlockSpec
 from kvstore.types import KEY_BYTES
 
 KEYS_MAX: Final = 65536
 REPLICAS_MAX: Final = 64
 SWEEPS_A_TICK: Final = 16
-CLEAR_S: Final = 10.0  # to wait for the nodes at most
 ANSWER_S: Final = 0.1  # left for the answer
 POLL_S: Final = 0.02
 Context: TypeAlias = Any  # grpc.aio.ServicerContext, which has no types
@@ -36,9 +38,14 @@ class Service(pb_grpc.MasterServicer):
     """`clock`: seconds of a monotonic clock."""
 
     def __init__(
-        self, cluster: Cluster, directory: _core.Directory, clock: Callable[[], float]
+        self,
+        cluster: Cluster,
+        directory: _core.Directory,
+        tenants: Tenants,
+        clock: Callable[[], float],
     ) -> None:
         self._cluster, self._directory, self._clock = cluster, directory, clock
+        self._tenants = tenants
         self._heard: dict[int, float] = {}
         self._ready = False
 
@@ -64,6 +71,15 @@ class Service(pb_grpc.MasterServicer):
         told = {node.address: states.get(node.number, {}) for node in nodes}
         aged = {at: state for at, state in told.items() if state.get("eviction_age_s") is not None}
         return master_figures(nodes, sums, aged)
+
+    def nodes(self) -> list[dict[str, Any]]:
+        """For the status page, from another thread."""
+        states, on_disk = self._directory.states(), self._directory.disk_bytes()
+        return [
+            {**asdict(node), **states[node.number], "disk_bytes": on_disk[node.number]}
+            for node in self._cluster.nodes()
+            if node.number in states and node.number in on_disk
+        ]
 
     def unready(self) -> str:
         """Why the master is not ready yet. A node that joins later does not change that."""
@@ -183,30 +199,26 @@ class Service(pb_grpc.MasterServicer):
 
     async def ListNamespaces(self, request: Any, context: Context) -> Any:
         """Whose blocks the nodes hold."""
+        fields = ("spec", "version", "nodes", "tenant", "model", *COUNTS)
         return pb.ListNamespacesReply(
             namespaces=[
-                pb.Namespace(id=name, spec=BlockSpec.describe(record), version=version, nodes=nodes)
-                for name, record, version, nodes, _ in self._directory.namespaces()
-                if name not in OWN_NAMESPACES
+                pb.Namespace(
+                    id=bytes.fromhex(space["id"]), **{name: space[name] for name in fields}
+                )
+                for space in self._tenants.namespaces(CALLER.get())
             ]
         )
 
     async def ClearNamespace(self, request: Any, context: Context) -> Any:
         """All nodes forget a namespace's blocks; those that do not answer, when they are back."""
-        if request.id not in [name for name, *_ in self._directory.namespaces()]:
-            await _refuse(context, f"id {show(request.id.hex())} is no namespace's; list them")
-        if not self._directory.settled():
-            await context.abort(
-                grpc.StatusCode.UNAVAILABLE, "the master has just started; again in some seconds"
-            )
-        version = self._directory.clear(request.id)
-        until = self._clock() + min(CLEAR_S, context.time_remaining() or CLEAR_S) - ANSWER_S
-        while (behind := self._behind(request.id)) and self._clock() < until:
-            await asyncio.sleep(POLL_S)
+        within_s = min(CLEAR_S, context.time_remaining() or CLEAR_S) - ANSWER_S
+        try:
+            version, behind = await self._tenants.clear(request.id, CALLER.get(), within_s)
+        except InvalidArgument as error:
+            await _refuse(context, str(error))
+        except StateUnavailable as error:
+            await context.abort(grpc.StatusCode.UNAVAILABLE, str(error))
         return pb.ClearNamespaceReply(version=version, behind=behind)
-
-    def _behind(self, name: bytes) -> list[int]:
-        return next(behind for known, *_, behind in self._directory.namespaces() if known == name)
 
     async def Events(self, request: Any, context: Context) -> AsyncIterator[Any]:
         """What is held, and then every change, for as long as the client listens."""

@@ -14,6 +14,7 @@ from kvstore.config import (
     parse_seconds,
     show,
     split_address,
+    split_addresses,
 )
 from kvstore.errors import InvalidArgument
 
@@ -35,11 +36,13 @@ class NodeOptions:
     io_threads: that serve connections; 0 chooses by the cores.
     connections_max: a client has a handful; the rest is refused.
     numa_node: run on its CPUs, so that memory is populated beside them.
-    master: address of the master to join; it hears what this node holds.
+    master: address of the master to join; it hears what this node holds. Several are separated
+        by commas, and a name with several IP addresses stands for as many.
     advertise: address by which the cluster's clients reach this node. None: the first of `listen`
         that other hosts can reach; for a wildcard, this machine's address on the way to the master.
     copy_rate: bytes a second for copies to and from other nodes; 0 has no bound.
     hot_fraction: share of the memory that further replicas of hot blocks may take.
+    pin_fraction: share of the memory that one tenant may pin.
     metrics: address of a page for Prometheus. None: none.
     ucx: let clients read this node's memory over UCX, by RDMA say. Its ports know no token: whoever
         reaches them can read this process, so it is for networks of one's own.
@@ -62,6 +65,7 @@ class NodeOptions:
     log_format: str = "text"
     copy_rate: int | str = "256MiB"
     hot_fraction: float = 0.1
+    pin_fraction: float = 1.0
 
     @property
     def copy_rate_bytes(self) -> int:
@@ -72,8 +76,8 @@ class NodeOptions:
         for address in self.listen:
             split_address(address, "listen")
         if self.master is not None:
-            split_address(self.master, "master")
-            split_address(self.advertise or self.master, "advertise")
+            masters = split_addresses(self.master, "master")
+            split_address(self.advertise or masters[0], "advertise")
             if not self.listen:
                 raise InvalidArgument("a node of a cluster needs an address; give listen")
         if self.metrics is not None:
@@ -96,8 +100,9 @@ class NodeOptions:
         parse_seconds(self.stop_s, "stop_s", zero=True)
         if 0 < self.copy_rate_bytes < COPY_RATE_MIN:
             raise InvalidArgument(f"copy_rate={show(self.copy_rate)}; use 1MiB or more, or 0")
-        if not isinstance(self.hot_fraction, int | float) or not 0 <= self.hot_fraction <= 1:
-            raise InvalidArgument(f"hot_fraction={show(self.hot_fraction)}; use 0 to 1")
+        for name in ("hot_fraction", "pin_fraction"):
+            if not isinstance(share := getattr(self, name), int | float) or not 0 <= share <= 1:
+                raise InvalidArgument(f"{name}={show(share)}; use 0 to 1")
         if self.log_format not in LOG_FORMATS:
             raise InvalidArgument(
                 f"log_format={show(self.log_format)}; use one of {', '.join(LOG_FORMATS)}"

@@ -23,11 +23,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, TextIO
 
 from kvstore import __version__, _core
-from kvstore.config import StoreOptions, check_reach, split_address
+from kvstore.config import StoreOptions, check_reach, connections_within_limit, split_address
 from kvstore.errors import CannotListen
 from kvstore.local import look_for_ucx, make_node
 from kvstore.log import Log
-from kvstore.metrics import daemon_figures, master_link_figure, node_figures, serving
+from kvstore.metrics import daemon_figures, master_link_figures, node_figures, serving
 from kvstore.node.options import NodeOptions, numa_cpus
 from kvstore.spec import OWN_NAMESPACE
 from kvstore.tokens import Token
@@ -70,6 +70,7 @@ def run_node(
             options.memory,
             lambda words: log.write("warning", "ssd", {"says": words}),
             has_master=options.master is not None,
+            pin_fraction=options.pin_fraction,
         )
         server, path = _listen(node, options, token.native, environment, log)
         addresses = server.addresses()[: len(options.listen)]  # the socket comes last
@@ -116,11 +117,11 @@ def _figures(server: _core.Server, store: _core.Store, in_cluster: bool) -> Iter
     yield from node_figures({**server.counts(), **store.usage()}, server.pool_state())
     yield from daemon_figures("node", __version__, _core.LATENCY_BOUNDS_NS, server.latencies())
     if in_cluster:
-        yield master_link_figure(server.master_answers())
+        yield from master_link_figures(server.masters_up())
 
 
 def _unready(server: _core.Server, in_cluster: bool) -> str:
-    if in_cluster and not server.master_answers():
+    if in_cluster and not server.masters_up():
         return "the master does not answer"
     return "draining" if server.pool_state()["draining"] else ""
 
@@ -142,6 +143,10 @@ def _listen(
     if options.ucx:
         look_for_ucx()
         log.write("info", "ucx", {"does": "opens it and registers the memory"})
+    connections = connections_within_limit(options.connections_max)
+    if connections < options.connections_max:
+        fields = {"connections_max": connections, "remedy": "raise ulimit -n, or LimitNOFILE"}
+        log.write("warning", "few open files", fields)
     with _socket_path(options, environment, log) as path:
         try:
             server = _core.Server(
@@ -150,7 +155,7 @@ def _listen(
                 socket=path,
                 token=token,
                 io_threads=options.io_threads,
-                connections_max=options.connections_max,
+                connections_max=connections,
                 ucx=options.ucx,
             )
         except CannotListen as error:

@@ -5,13 +5,14 @@ import io
 import logging
 import socket
 import subprocess
+import sys
 import threading
 import time
 from contextlib import ExitStack, closing, suppress
 
 import grpc
 import pytest
-from builders import ANY, write_private
+from builders import ANY, same_package, write_private
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from nodes import MasterProcess, NodeProcess, until
 from test_metrics import figures
@@ -234,3 +235,17 @@ def test_a_salt_stays_with_the_client(stack, tmp_path, caplog):
         answer = channel.unary_unary("/kvstore.v1.Master/ListNamespaces")(b"", timeout=10)
     listed = {each.id: each.spec for each in pb.ListNamespacesReply.FromString(answer).namespaces}
     assert listed[SALTED.namespace_id]["salt"] == "(secret)"
+
+
+@pytest.mark.parametrize("daemon", ["node", "master"])
+def test_clients_beyond_the_limit_of_open_files_are_refused_at_once(stack, daemon):
+    flags = ["--no-socket", "--dram", "8MiB"] if daemon == "node" else ["--grpc", ""]
+    words = [sys.executable, "-m", "kvstore", daemon, "--listen", "127.0.0.1:0", *flags]
+    limited = ["sh", "-c", 'ulimit -n 100; exec "$@"', "-", *words]
+    process = stack.enter_context(
+        subprocess.Popen(limited, stdout=subprocess.PIPE, env=same_package(), text=True)
+    )
+    stack.callback(process.kill)
+    address = process.stdout.readline().strip()
+    with pytest.raises(kvstore.NodeRefused, match="has 50 connections, the most"):
+        [stack.enter_context(kvstore.connect(address, ANY, timeout_s=10)) for _ in range(60)]

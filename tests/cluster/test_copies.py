@@ -265,6 +265,16 @@ def test_routers_replicate_by_grpc(pool):
         assert len(master.ListNamespaces(pb.ListNamespacesRequest()).namespaces) == 1
 
 
+def test_a_block_that_was_removed_and_put_again_is_drained_like_any_other(pool):
+    source, destination = pool.node("a"), pool.node("b")
+    store = pool.store()
+    put(store, 1, node=source.address)
+    assert store.remove(keys_of(store, 1)) == CHAIN_BLOCKS
+    put(store, 1, node=source.address)
+    source.stop()
+    assert read(pool.store(destination.address), 1) == CHAIN_BLOCKS
+
+
 @pytest.mark.parametrize("end", ["remove", "clear"])
 def test_a_copy_under_way_does_not_bring_back_what_has_gone(pool, end):
     source, destination = pool.node("a"), pool.node("b", copy_rate="1MiB")

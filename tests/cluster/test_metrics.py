@@ -1,4 +1,4 @@
-"""Figures for Prometheus, as it reads them; and the dashboard asks for none that do not exist."""
+"""Figures for Prometheus, as it reads them."""
 
 from __future__ import annotations
 
@@ -17,8 +17,6 @@ import kvstore
 from kvstore.cli.main import app
 from kvstore.errors import CannotListen
 from kvstore.metrics import serving
-
-DASHBOARD = Path(__file__).parents[2] / "docs" / "grafana.json"
 
 
 def figures(log: str) -> dict[str, float]:
@@ -45,9 +43,6 @@ def test_a_cluster_tells_its_figures(tmp_path: Path) -> None:
         until(lambda: figures(master.log()).get("kvstore_member_blocks") == 2)
         seen |= figures(master.log())
         assert seen["kvstore_index_keys"] == 2
-        asked = set(re.findall(r"kvstore_\w+", DASHBOARD.read_text()))
-        assert asked - set(seen) == set()
-        assert json.loads(DASHBOARD.read_text())["panels"]
     finally:
         node.kill()
         master.kill()

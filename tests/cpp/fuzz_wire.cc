@@ -64,7 +64,7 @@ void decode_all(In bytes) {
          ReserveMore, Granted, Write, Written, Commit, PutDone, Lookup, Redeem, Leased, Get, Read,
          Blocks, Release, Released, ViewMade, MakeView, TicketIs, Verified, Complain, Apply,
          Applied, Cleared, Listed, UsageIs, AuditIs, Settle, Settled, Left, Locate, Located,
-         NodesAre, Join, Report, Reported, Pull, Pulled, Drain, Replicate>(bytes);
+         NodesAre, Join, Report, Reported, Pull, Pulled, Drain, Replicate, Call, Called>(bytes);
 }
 
 }  // namespace

@@ -140,7 +140,7 @@ class PoolSimulation {
       host.survey = Survey(host.plan.survey, blocks.offers(scope, now), now);
     }
     host.survey.offer(host.plan, now, &message.copies);
-    for (const auto& [stripe, whole, events] : blocks.take_reports()) {
+    for (const auto& [stripe, whole, events] : blocks.take_reports(0)) {
       wire::StripeReport& told = message.stripes.emplace_back(stripe, whole, whole);
       for (const BlockEvent& event : events) {
         told.keys.push_back(event.key);
@@ -171,7 +171,7 @@ class PoolSimulation {
     wire::OrderDone done{copy.order.id, 0, copy.failed};
     if (copy.asked_at == 0) {
       copy.asked_at = now;
-      const auto removed = [&](const BlockKey& key) { return blocks.removed_lately(key, now); };
+      const auto removed = [&](const BlockKey& key) { return blocks.refuses_copies_of(key, now); };
       copy.failed = std::erase_if(copy.order.keys, removed) > 0;
       return;
     }
@@ -180,7 +180,9 @@ class PoolSimulation {
         const auto taken = blocks.reserve_copy(about, copy.asked_at);
         if (!taken) continue;
         std::ranges::copy(bytes, host.core.segment->data() + taken->extents[0].offset);
-        if (blocks.commit_copy(about, taken->slot, false, copy.asked_at) != Status::kOk) continue;
+        const Status status = blocks.commit_copy(about, taken->slot, false, copy.asked_at);
+        done.failed |= status == Status::kMiss;
+        if (status != Status::kOk) continue;
         ++done.copied;
         arrived.push_back(number_of(about.key));
       }

@@ -103,8 +103,7 @@ class Mischief {
   void go_on() {
     for (auto at = removals_.begin(); at != removals_.end();) {
       const BlockKey key = key_of(at->first);
-      const bool done =
-          spread(at->second, [&](Core& core) { core.blocks.remove(key, core.space); });
+      const bool done = spread(at->second, [&](Core& core) { core.blocks.remove(key, core.space); });
       attempts[at->first] += done ? 1 : 0;
       at = done ? removals_.erase(at) : std::next(at);
     }
@@ -292,12 +291,11 @@ TEST_CASE("more removals than there are tombstones stop every copy for a while")
   Core core(1, Host::options(1, 0));
   core.blocks.next_batch(kSecond);
   core.blocks.remove(key_of(0), core.space);
-  CHECK(core.blocks.removed_lately(key_of(0), kSecond + kCopyLifetime));
-  CHECK(!core.blocks.removed_lately(key_of(1), kSecond));
+  CHECK(!core.blocks.refuses_copies_of(key_of(1), kSecond));
   for (uint32_t block = 2; block < 1'200'000; ++block)
     core.blocks.remove(key_of(block), core.space);
-  CHECK(core.blocks.removed_lately(key_of(1'199'999), kSecond + kCopyLifetime));
-  CHECK(!core.blocks.removed_lately(key_of(1'199'999), kSecond + 3 * kCopyLifetime));
+  CHECK(core.blocks.refuses_copies_of(key_of(1'199'999), kSecond + kCopyLifetime));
+  CHECK(!core.blocks.refuses_copies_of(key_of(1'199'999), kSecond + 3 * kCopyLifetime));
 }
 
 TEST_CASE("the copy rate spaces copies, and an idle time earns little credit") {

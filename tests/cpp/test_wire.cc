@@ -22,7 +22,8 @@ using Messages =
                Read, Blocks, Release, Released, MakeView, ViewMade, Ticket, TicketIs, Verify,
                Verified, Complain, Apply, Applied, Clear, Cleared, List, Listed, Usage, UsageIs,
                Audit, AuditIs, Settle, Settled, Locate, Located, Nodes, NodesAre, Join, Joined,
-               Report, Reported, Pull, Pulled, Drain, Draining, Replicate, Replicating>;
+               Report, Reported, Pull, Pulled, Drain, Draining, Replicate, Replicating, Call,
+               Called>;
 
 template <class Use>
 void for_each_message(Use&& use) {

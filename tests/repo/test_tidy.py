@@ -71,6 +71,7 @@ VENDOR_MODULES = {
     "aiohttp": r"conductor\.(serve|endpoint|process|fleet|relay|prompts|dispatch)",
     "xxhash": r"keys|journal",
     "lmdb": r"journal",
+    "etcd3gw": r"master\.etcd",
     "torch": r"integrations\.\w+",
     "vllm": r"integrations\.vllm\w*",
     "huggingface_hub": r"integrations\.vllm\w*",

@@ -33,9 +33,9 @@ def on_host(folder: Path, host: str) -> list[str]:
 class Pool(ExitStack):
     """A master, and the nodes and stores that a test adds."""
 
-    def __init__(self, folder: Path, *flags: str) -> None:
+    def __init__(self, folder: Path, *flags: str, token: bytes = b"") -> None:
         super().__init__()
-        self.folder = folder
+        self.folder, self.token = folder, token
         self.master = MasterProcess(folder, *flags)
         self.callback(self.master.kill)
 
@@ -58,7 +58,7 @@ class Pool(ExitStack):
 
     def states(self) -> dict[str, dict]:
         """What the master says of each node, by address."""
-        nodes, _ = _core.nodes_at(self.master.address, b"", 10 * 10**9)
+        nodes, _ = _core.nodes_at(self.master.address, self.token, 10 * 10**9)
         return {node["address"]: node for node in nodes}
 
     def copied(self, reason: str) -> int:

@@ -1,0 +1,152 @@
+#include "client/orders.h"
+
+#include <algorithm>
+#include <system_error>
+#include <thread>
+
+#include "client/route.h"
+
+namespace kvstore {
+namespace {
+
+constexpr Nanos kDrainSilence = 1'000 * kMillisecond;
+constexpr std::chrono::milliseconds kDrainLook{10};
+
+}  // namespace
+
+Orders::Orders(std::shared_ptr<Node> node, Puller::Options options, Tell tell)
+    : node_(std::move(node)),
+      tell_(std::move(tell)),
+      puller_(node_, std::move(options), [this](const std::string& source, const std::string& why) {
+        if (warned_at_ != 0 && monotonic_now() - warned_at_ < kTellAgain) return;
+        warned_at_ = monotonic_now();
+        tell_("warning", "copy failed", {{"source", source}, {"why", why}});
+      }) {}
+
+// ---- who leads ---------------------------------------------------------------------------------
+
+bool Orders::meet(size_t master, uint64_t epoch) {
+  const std::lock_guard lock(mutex_);
+  if (std::ranges::count(epochs_, epoch) > 0) return false;
+  epochs_[master] = epoch;
+  return true;
+}
+
+void Orders::lose(size_t master) {
+  const std::lock_guard lock(mutex_);
+  epochs_[master] = terms_[master] = 0;
+  without(master);
+}
+
+void Orders::take_nothing(size_t master) {
+  const std::lock_guard lock(mutex_);
+  without(master);
+}
+
+void Orders::without(size_t master) {
+  if (leader_ == master) follow(std::nullopt, 0);
+  if (leader_) return;
+  CopyState::Drain drain = node_->copies().drain();
+  drain.progress.stage = wire::DrainStage::kNoMaster;
+  node_->copies().note_drain(drain.number, drain.progress);
+}
+
+// Each leader numbers its orders and surveys anew.
+void Orders::follow(std::optional<size_t> leader, uint64_t term) {
+  leader_ = leader;
+  term_ = term;
+  puller_.forget();
+  plan_ = {};
+  survey_ = {};
+  next_survey_ = {};
+}
+
+void Orders::take(size_t master, const Address& address, wire::Reported reported, uint32_t drain) {
+  std::vector<wire::Order> orders = std::exchange(reported.copies.orders, {});
+  for (wire::Order& order : orders) {
+    if (const auto source = dial_address(order.source, order.route, address))
+      order.source = source->text();
+  }
+  const std::lock_guard lock(mutex_);
+  terms_[master] = reported.term;
+  if (leader_ && term_ < reported.term) follow(std::nullopt, 0);
+  const bool leads = reported.leads && reported.term == std::ranges::max(terms_);
+  // Masters without etcd all lead in term 0; the first of them stays.
+  if (leads && !leader_) follow(master, reported.term);
+  if (leads && leader_ == master) {
+    answered_.store(monotonic_now());
+    node_->copies().note_drain(drain, reported.copies.drain);
+    plan_ = std::move(reported.copies);
+  } else {
+    without(master);
+    if (reported.leads && std::exchange(refused_term_, reported.term + 1) != reported.term + 1) {
+      tell_("warning", "orders refused",
+            {{"master", address.text()},
+             {"term", std::to_string(reported.term)},
+             {"why",
+              leads ? "another master leads too; give all of them --etcd" : "its term is over"}});
+    }
+    // What a client has asked for is no master's decision, so any master passes it on.
+    std::erase_if(orders,
+                  [](const auto& order) { return order.reason != wire::CopyReason::kRequest; });
+    for (wire::Order& order : orders) order.id = 0;
+  }
+  puller_.add(std::move(orders));
+}
+
+// ---- what the leader hears ---------------------------------------------------------------------
+
+// Listing a million blocks takes too long for a reporter's thread, which puts are waiting for.
+wire::CopyNews Orders::news(size_t master) {
+  const CopyState::Drain drain = node_->copies().drain();
+  wire::CopyNews news;
+  news.drain = drain.number;
+  news.hot_room_bytes = puller_.hot_room_bytes();
+  const std::lock_guard lock(mutex_);
+  if (leader_ != master) return news;
+  if (next_survey_.valid() &&
+      next_survey_.wait_for(std::chrono::seconds(0)) == std::future_status::ready)
+    survey_ = next_survey_.get();
+  if (plan_.survey == 0) survey_ = {};
+  if (plan_.survey != survey_.number() && !next_survey_.valid()) {
+    try {
+      next_survey_ = std::async(std::launch::async, [node = node_, number = plan_.survey, drain] {
+        const Nanos now = monotonic_now();
+        return Survey(number, node->blocks().offers(drain.scope, now), now);
+      });
+    } catch (const std::system_error&) {
+      plan_.wants_offers = false;  // The system has no thread left; the next round tries again.
+    }
+  }
+  news.hot = node_->copies().take_hot();
+  news.done = puller_.take_done();
+  survey_.offer(plan_, monotonic_now(), &news);
+  return news;
+}
+
+bool Orders::busy(size_t master) const {
+  const std::lock_guard lock(mutex_);
+  return leader_ == master && plan_.busy;
+}
+
+bool Orders::offering(size_t master) const {
+  const std::lock_guard lock(mutex_);
+  return leader_ == master && plan_.wants_offers && plan_.survey == survey_.number();
+}
+
+wire::DrainProgress Orders::drain(Nanos deadline) {
+  node_->copies().begin_drain(Blocks::Scope::kMemory);
+  node_->report_rounds().wake();
+  while (true) {
+    wire::DrainProgress progress = node_->copies().drain().progress;
+    const Nanos now = monotonic_now();
+    if (progress.stage != wire::DrainStage::kRunning || now >= deadline) return progress;
+    if (now - answered_.load() > kDrainSilence) {
+      progress.stage = wire::DrainStage::kNoMaster;
+      return progress;
+    }
+    std::this_thread::sleep_for(kDrainLook);
+  }
+}
+
+}  // namespace kvstore

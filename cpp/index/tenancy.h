@@ -1,0 +1,66 @@
+// What the namespaces and tenants of a cluster use, summed from the nodes' reports; and the quotas.
+// Threads: any.
+#pragma once
+
+#include <atomic>
+#include <map>
+#include <memory>
+#include <mutex>
+#include <optional>
+#include <span>
+#include <string>
+#include <vector>
+
+#include "index/index.h"
+#include "wire/wire_tenants.h"
+
+namespace kvstore {
+
+class Tenancy {
+ public:
+  // Blocks that matches through this master asked for, and found.
+  struct Matches {
+    std::atomic<uint64_t> requested{0}, hits{0};
+  };
+  std::shared_ptr<Matches> open(const std::string& digest, const wire::Label& label);
+
+  void hear(NodeNumber node, std::span<const wire::NamespaceUse> uses);
+  void admit(NodeNumber node, uint64_t capacity_bytes, bool suspect);  // A suspect does not count.
+  void forget(NodeNumber node);
+
+  void set_quotas(std::vector<wire::Quota> quotas);
+  // With what each tenant uses; none before set_quotas().
+  std::optional<std::vector<wire::Quota>> quotas() const;
+  uint64_t capacity_bytes() const;  // of the nodes that count
+
+  struct Summary {
+    wire::NamespaceUse sum;  // What was read and put includes nodes that have gone.
+    uint64_t requested = 0, hits = 0;
+  };
+  std::vector<Summary> list() const;
+
+ private:
+  struct Space {
+    wire::NamespaceUse sum;
+    std::shared_ptr<Matches> matches = std::make_shared<Matches>();
+  };
+  struct OfNode {
+    uint64_t capacity_bytes = 0;
+    bool counts = false;
+    std::map<std::string, wire::NamespaceUse> uses;
+  };
+  // REQUIRES (all): mutex_ held.
+  Space* find(const std::string& digest, const wire::Label& label);  // null: there are too many
+  void count(const wire::NamespaceUse& use, bool adds);
+  void count(OfNode& node, bool counts);
+
+  mutable std::mutex mutex_;
+  // Guarded by mutex_.
+  std::map<std::string, Space> spaces_;
+  std::map<std::string, wire::Use> tenants_;
+  std::map<NodeNumber, OfNode> nodes_;
+  uint64_t capacity_bytes_ = 0;
+  std::optional<std::vector<wire::Quota>> quotas_;
+};
+
+}  // namespace kvstore

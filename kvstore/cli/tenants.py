@@ -1,0 +1,216 @@
+"""`kvstore tenants` and `kvstore namespaces`: who uses a cluster, and what each may use."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Mapping
+from typing import Annotated, Any, Final
+
+import typer
+from rich.console import Console
+from rich.table import Table
+from rich.text import Text
+
+from kvstore import _core
+from kvstore.cli.shared import ClusterToken, Json, exits, print_json
+from kvstore.config import parse_bytes, parse_token, show, size_text
+from kvstore.errors import InvalidArgument, NodeUnavailable
+from kvstore.master.cluster import PORT
+from kvstore.remote import first_answer
+from kvstore.tokens import check_tenant, tenant_token
+
+ASK_S: Final = 3
+CHANGE_S: Final = 15
+ID_SHOWN: Final = 12
+MASTER: Final = f"127.0.0.1:{PORT}"
+Master = Annotated[
+    str, typer.Option(metavar="HOST:PORT", help="The master; several are separated by commas.")
+]
+TenantName = Annotated[str, typer.Argument(metavar="TENANT", help="As in BlockSpec(tenant=...).")]
+
+tenants_app = typer.Typer(
+    help="Show tenants, make their tokens, and set their quotas.",
+    no_args_is_help=True,
+    rich_markup_mode=None,
+)
+namespaces_app = typer.Typer(
+    help="List or clear the namespaces of a cluster.", no_args_is_help=True, rich_markup_mode=None
+)
+
+
+def call(masters: str, token: bytes, request: Mapping[str, Any], timeout_s: int = ASK_S) -> Any:
+    """The answer of the first master that has one."""
+
+    def ask(master: str) -> Any:
+        answer = json.loads(
+            _core.call_master(master, token, json.dumps(request), timeout_s * 10**9)
+        )
+        if "error" in answer:
+            raise (NodeUnavailable if "again" in answer else InvalidArgument)(answer["error"])
+        return answer
+
+    return first_answer(masters, ask)
+
+
+@tenants_app.command(name="list")
+def list_tenants(
+    master: Master = MASTER, token_file: ClusterToken = None, as_json: Json = False
+) -> None:
+    """Show what each tenant uses of its quotas, and its hit ratio."""
+    with exits():
+        tenants = call(master, parse_token(token_file), {"do": "list"})["tenants"]
+    if as_json:
+        print_json({"tenants": tenants})
+    else:
+        Console().print(tenants_table(tenants) if tenants else "No block has been put.")
+
+
+@tenants_app.command()
+def token(tenant: TenantName, token_file: ClusterToken = None) -> None:
+    """Print a token that opens only this tenant's namespaces. It follows from the cluster's token,
+    so masters and nodes accept it at once.
+
+    \b
+    Example:
+      (umask 077; kvstore tenants token alice --token-file token > alice.token)
+    """
+    with exits():
+        if token_file is None:
+            raise InvalidArgument("give --token-file with the cluster's token")
+        print(tenant_token(parse_token(token_file), tenant).decode())
+
+
+def _bound(what: str) -> Any:
+    return typer.Option(metavar="SIZE|none", help=f"The most {what}.", show_default="unchanged")
+
+
+@tenants_app.command()
+def quota(
+    tenant: TenantName,
+    dram: Annotated[str | None, _bound("in DRAM while others need room")] = None,
+    ssd: Annotated[str | None, _bound("on SSDs that are full")] = None,
+    pinned: Annotated[str | None, _bound("that may be pinned")] = None,
+    master: Master = MASTER,
+    token_file: ClusterToken = None,
+) -> None:
+    """Set a tenant's quotas in the whole cluster; every replica counts. The master needs --state
+    or --etcd to keep them.
+
+    \b
+    Examples:
+      kvstore tenants quota alice --dram 200GiB --ssd 4TiB --pinned 10GiB
+      kvstore tenants quota alice --ssd none
+    """
+    with exits():
+        given = {"dram": dram, "ssd": ssd, "pinned": pinned}
+        changes = {name: _size(text, name) for name, text in given.items() if text is not None}
+        if not changes:
+            raise InvalidArgument("give --dram, --ssd or --pinned; kvstore tenants list shows them")
+        request = {"do": "set quota", "tenant": check_tenant(tenant), "quota": changes}
+        bounds = call(master, parse_token(token_file), request, CHANGE_S)
+    sizes = (
+        f"{name} {'none' if most is None else size_text(most)}" for name, most in bounds.items()
+    )
+    print(f"{tenant}: {', '.join(sizes)}")
+
+
+def _size(text: str, name: str) -> int | None:
+    if text.lower() in ("none", "0"):
+        return 0 if text == "0" else None
+    return parse_bytes(text, name)
+
+
+@namespaces_app.command(name="list")
+def list_namespaces(
+    master: Master = MASTER, token_file: ClusterToken = None, as_json: Json = False
+) -> None:
+    """Show each namespace's tenant, model, use and hit ratio. A tenant's token shows its own."""
+    with exits():
+        spaces = call(master, parse_token(token_file), {"do": "list"})["namespaces"]
+    if as_json:
+        print_json({"namespaces": spaces})
+        return
+    table = _table(("id", "tenant", "model"), ("version", "DRAM", "SSD", "pinned", "hits"))
+    for space in sorted(spaces, key=lambda each: (each["tenant"], each["model"])):
+        table.add_row(
+            space["id"][:ID_SHOWN],
+            _plain(space["tenant"]),
+            _plain(space["model"]),
+            str(space["version"]),
+            *(size_text(space[f"{kind}_bytes"]) for kind in ("dram", "ssd", "pinned")),
+            _hit_ratio(space),
+        )
+    Console().print(table if spaces else "No block has been put.")
+
+
+@namespaces_app.command()
+def clear(
+    name: Annotated[
+        str | None, typer.Argument(metavar="[ID]", help="As the list shows it, or longer.")
+    ] = None,
+    tenant: Annotated[str | None, typer.Option(help="Every namespace of this tenant.")] = None,
+    model: Annotated[str | None, typer.Option(help="Every namespace of this model.")] = None,
+    master: Master = MASTER,
+    token_file: ClusterToken = None,
+) -> None:
+    """Remove all blocks of namespaces from every node, pinned ones too. A node that is away clears
+    when it is back.
+
+    \b
+    Examples:
+      kvstore namespaces clear 3fa9c2d1b7e0
+      kvstore namespaces clear --tenant bob --model llama-3-70b
+    """
+    with exits():
+        if not name and tenant is None and model is None:
+            raise InvalidArgument(
+                "give an ID, --tenant or --model; kvstore namespaces list has them"
+            )
+        secret = parse_token(token_file)
+        spaces = [
+            space
+            for space in call(master, secret, {"do": "list"})["namespaces"]
+            if space["id"].startswith((name or "").lower())
+            and tenant in (None, space["tenant"])
+            and model in (None, space["model"])
+        ]
+        if not spaces:
+            raise InvalidArgument("no namespace matches; kvstore namespaces list shows them")
+        if name and len(spaces) > 1:
+            raise InvalidArgument(f"{len(spaces)} ids begin with {show(name)}; give more of it")
+        for space in spaces:
+            done = call(master, secret, {"do": "clear", "id": space["id"]}, CHANGE_S)
+            late = (
+                f"; {len(done['behind'])} nodes clear when they are back" if done["behind"] else ""
+            )
+            print(f"{space['id'][:ID_SHOWN]} is cleared, and at version {done['version']}{late}")
+
+
+def tenants_table(tenants: Iterable[Mapping[str, Any]]) -> Table:
+    """A row for each tenant, as a master lists them."""
+    table = _table(("tenant",), ("DRAM", "SSD", "pinned", "hits"))
+    for each in tenants:
+        uses = (
+            size_text(each[f"{kind}_bytes"]) + ("" if most is None else f" of {size_text(most)}")
+            for kind, most in each["quota"].items()
+        )
+        table.add_row(_plain(each["tenant"] or "(none)"), *uses, _hit_ratio(each))
+    return table
+
+
+def _table(names: Iterable[str], numbers: Iterable[str]) -> Table:
+    table = Table(box=None)
+    for title in names:
+        table.add_column(title, overflow="fold", min_width=ID_SHOWN if title == "id" else None)
+    for title in numbers:
+        table.add_column(title, justify="right")
+    return table
+
+
+def _plain(name: str) -> Text:
+    """A user's name is neither markup nor a terminal's escape."""
+    return Text(name if name.isprintable() else repr(name))
+
+
+def _hit_ratio(counts: Mapping[str, Any]) -> str:
+    return f"{counts['hits'] / counts['requested']:.1%}" if counts["requested"] else ""

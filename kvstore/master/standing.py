@@ -1,0 +1,131 @@
+"""Keeps a master's directory equal to the stored state: versions, quotas, and whether it leads.
+
+Threads: the event loop, and one that waits for the state, so that a slow etcd holds nothing up.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import astuple, replace
+from typing import Any, Final, TypeVar
+
+from kvstore import _core
+from kvstore.errors import InvalidArgument
+from kvstore.log import Log
+from kvstore.master.state import VERSION_MAX, Quota, State, StateUnavailable
+
+SYNC_S: Final = 0.5
+T = TypeVar("T")
+
+
+class Standing:
+    """Without a `state` the master leads, has no quotas, and learns versions from the nodes."""
+
+    def __init__(self, state: State | None, directory: _core.Directory, log: Log) -> None:
+        self._state, self._directory, self._log = state, directory, log
+        self._thread = ThreadPoolExecutor(1, "kvstore-state")
+        self._changing = asyncio.Lock()
+        self._stored: dict[bytes, int] = {}
+        self._news_seen = 0
+        self._told: tuple[int, bool] = (0, True)
+        self.quotas: dict[str, Quota] = {}
+        self.trouble = ""  # why the last sync has failed
+        if state is None:
+            directory.set_quotas({})
+        else:
+            directory.stand(0, 0, 0)
+
+    async def run(self) -> None:
+        """Syncs until it is cancelled, and then lets another master lead."""
+        if (state := self._state) is None:
+            await asyncio.Future()
+            return
+        try:
+            while True:
+                try:
+                    async with self._changing:
+                        await self._sync(state)
+                        await self._store_versions_of_nodes(state)
+                    self._tell("")
+                except StateUnavailable as error:
+                    self._tell(str(error))
+                await asyncio.sleep(SYNC_S)
+        finally:
+            self._directory.stand(self._told[0], 0, 0)
+            try:
+                if not self.trouble:
+                    await self._wait_for(state.close)
+            except StateUnavailable as error:
+                self._log.write("warning", "lease not given back", {"why": error})
+
+    async def clear(self, namespace: bytes, least: int = 0) -> int:
+        """Returns the namespace's next version, once that is stored. Raises StateUnavailable."""
+        state = self._state
+        self._check_available()
+        async with self._changing:
+            if state is not None:
+                await self._sync(state)
+            version = max(self._directory.version(namespace) + 1, least)
+            if version > VERSION_MAX:
+                raise InvalidArgument("the namespace has no versions left")
+            if state is not None:
+                await self._wait_for(state.put_version, namespace, version)
+            self._directory.raise_version(namespace, version)
+        return version
+
+    async def set_quota(self, tenant: str, changes: dict[str, int | None]) -> Quota:
+        """Changes the bounds that are named. Raises StateUnavailable and InvalidArgument."""
+        if (state := self._state) is None:
+            raise InvalidArgument(
+                "this master has nowhere to keep quotas; start it with --state FILE or --etcd URL"
+            )
+        self._check_available()
+        async with self._changing:
+            await self._sync(state)
+            if tenant not in self.quotas and len(self.quotas) >= _core.TENANTS_MAX:
+                raise InvalidArgument(f"{_core.TENANTS_MAX} tenants have a quota; that is the most")
+            quota = replace(self.quotas.get(tenant, Quota()), **changes)
+            await self._wait_for(state.put_quota, tenant, quota)
+            await self._sync(state)
+        return quota
+
+    def _check_available(self) -> None:
+        """The caller may then try another master, and need not wait behind a sync that hangs."""
+        if self.trouble:
+            raise StateUnavailable(self.trouble)
+
+    async def _sync(self, state: State) -> None:
+        synced = await self._wait_for(state.sync)
+        if synced.whole and synced.versions != self._stored:
+            self._stored, self._news_seen = {}, 0
+        for namespace, version in synced.versions.items():
+            if self._stored.get(namespace) != version:
+                self._directory.raise_version(namespace, version)
+        self._stored.update(synced.versions)
+        self.quotas = synced.quotas
+        self._directory.set_quotas({name: astuple(quota) for name, quota in self.quotas.items()})
+        self._directory.stand(synced.term, synced.leads_until, synced.holds_until)
+
+    async def _store_versions_of_nodes(self, state: State) -> None:
+        """A client of a single node clears without a master."""
+        seen, versions = self._directory.version_news(self._news_seen)
+        for namespace, version in versions.items():
+            if version > self._stored.get(namespace, 0):
+                await self._wait_for(state.put_version, namespace, version)
+        self._news_seen = seen
+
+    async def _wait_for(self, work: Callable[..., T], *arguments: Any) -> T:
+        return await asyncio.get_running_loop().run_in_executor(self._thread, work, *arguments)
+
+    def _tell(self, trouble: str) -> None:
+        if trouble and not self.trouble:
+            self._log.write("warning", "state unavailable", {"why": trouble})
+        if self.trouble and not trouble:
+            self._log.write("info", "state available again", {})
+        self.trouble = trouble
+        term, leads, _ = self._directory.standing()
+        if term and (term, leads) != self._told:
+            self._log.write("info", "leads" if leads else "stands by", {"term": term})
+        self._told = (term, leads)

@@ -1,0 +1,130 @@
+"""What must outlive a master: the namespaces' versions and the tenants' quotas. A single master
+keeps them in a file; several keep them in etcd (etcd.py), which also says who leads.
+
+Threads: one at a time. Every call may block, and raises StateUnavailable.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import Any, Final, Protocol
+
+from kvstore.errors import InvalidArgument, KvstoreError
+
+FOR_EVER: Final = 2**63 - 1
+VERSION_MAX: Final = 2**32 - 1
+QUOTA_MAX: Final = 2**62
+FILE_FORMAT: Final = 1
+
+
+class StateUnavailable(KvstoreError):
+    """The state cannot be read or written now."""
+
+
+@dataclass(frozen=True, slots=True)
+class Quota:
+    """A tenant's payload bytes in the whole cluster, replicas included. None has no bound."""
+
+    dram: int | None = None
+    ssd: int | None = None
+    pinned: int | None = None
+
+    def __post_init__(self) -> None:
+        for name, most in asdict(self).items():
+            if most is not None and (type(most) is not int or not 0 <= most <= QUOTA_MAX):
+                raise InvalidArgument(f"the quota for {name} is no number of bytes")
+
+
+@dataclass(frozen=True, slots=True)
+class Synced:
+    """The state as it is stored. The times are nanoseconds of the monotonic clock."""
+
+    versions: dict[bytes, int]  # those that may have changed
+    quotas: dict[str, Quota]
+    term: int = 0
+    leads_until: int = FOR_EVER
+    holds_until: int = FOR_EVER  # Later, a clear by another master may have been missed.
+    whole: bool = True  # `versions` has all that are stored.
+
+
+class State(Protocol):
+    """Where the state is stored."""
+
+    def sync(self) -> Synced:
+        """Reads it, and leads if nobody does."""
+
+    def put_version(self, namespace: bytes, version: int) -> None:
+        """A higher version that is stored already stays."""
+
+    def put_quota(self, tenant: str, quota: Quota) -> None:
+        """One without any bound is removed."""
+
+    def close(self) -> None:
+        """Lets another master lead."""
+
+
+class FileState:
+    """A JSON file, which is made if it is missing. Raises InvalidArgument."""
+
+    def __init__(self, path: Path) -> None:
+        self._path = path.absolute()
+        self._versions: dict[bytes, int] = {}
+        self._quotas: dict[str, Quota] = {}
+        try:
+            if self._path.exists():
+                self._read(json.loads(self._path.read_bytes()))
+            self._write(self._versions, self._quotas)
+        except (OSError, StateUnavailable) as error:
+            raise InvalidArgument(f"--state {path}: {error}") from None
+        except (ValueError, KeyError, TypeError, AttributeError):
+            raise InvalidArgument(f"--state {path} is no master's state; name another") from None
+
+    def _read(self, stored: Any) -> None:
+        if stored["format"] != FILE_FORMAT:
+            raise StateUnavailable("it is of a later version of kvstore")
+        self._versions = {bytes.fromhex(name): int(at) for name, at in stored["versions"].items()}
+        self._quotas = {tenant: Quota(**most) for tenant, most in stored["quotas"].items()}
+        if not all(0 < version <= VERSION_MAX for version in self._versions.values()):
+            raise ValueError("a version is out of range")
+
+    def _write(self, versions: dict[bytes, int], quotas: dict[str, Quota]) -> None:
+        stored = {
+            "format": FILE_FORMAT,
+            "versions": {name.hex(): version for name, version in versions.items()},
+            "quotas": {tenant: asdict(quota) for tenant, quota in quotas.items()},
+        }
+        draft = self._path.with_name(self._path.name + ".new")
+        try:
+            with draft.open("w") as file:
+                json.dump(stored, file, indent=1)
+                file.flush()
+                os.fsync(file.fileno())
+            draft.replace(self._path)
+            folder = os.open(self._path.parent, os.O_RDONLY)
+            try:
+                os.fsync(folder)
+            finally:
+                os.close(folder)
+        except OSError as error:
+            raise StateUnavailable(f"{draft} cannot be written: {error.strerror}") from None
+        self._versions, self._quotas = versions, quotas
+
+    def sync(self) -> Synced:
+        """The only master leads for ever."""
+        return Synced(self._versions, self._quotas)
+
+    def put_version(self, namespace: bytes, version: int) -> None:
+        """See `State`."""
+        if version > self._versions.get(namespace, 0):
+            self._write({**self._versions, namespace: version}, self._quotas)
+
+    def put_quota(self, tenant: str, quota: Quota) -> None:
+        """See `State`."""
+        quotas = {**self._quotas, tenant: quota}
+        self._write(self._versions, {name: of for name, of in quotas.items() if of != Quota()})
+
+    def close(self) -> None:
+        """Nothing is held."""

@@ -1,0 +1,115 @@
+"""Tenants and namespaces as the master shows and changes them, for gRPC and for the tools.
+
+A caller's `tenant` is that of its token, and empty for the cluster's, which may do everything.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from dataclasses import asdict
+from typing import Any, Final
+
+from kvstore import _core
+from kvstore.config import show
+from kvstore.errors import InvalidArgument, KvstoreError
+from kvstore.log import Log
+from kvstore.master.standing import Standing
+from kvstore.master.state import Quota, StateUnavailable
+from kvstore.spec import OWN_NAMESPACES, BlockSpec
+from kvstore.tokens import check_tenant
+
+CLEAR_S: Final = 10.0  # to wait for the nodes at most
+POLL_S: Final = 0.02
+COUNTS: Final = (
+    *("blocks", "dram_bytes", "ssd_bytes", "pinned_bytes"),
+    *("requested", "hits", "read_bytes", "put_bytes"),
+)
+
+
+class Tenants:
+    """What reads may be called from any thread."""
+
+    def __init__(self, directory: _core.Directory, standing: Standing, log: Log) -> None:
+        self._directory, self._standing, self._log = directory, standing, log
+
+    def namespaces(self, tenant: str = "") -> list[dict[str, Any]]:
+        """Those that a node knows, or that were cleared."""
+        uses = {use[0]: use[1:] for use in self._directory.uses()}
+        found = []
+        for name, record, version, nodes, _ in self._directory.namespaces():
+            owner, model, counts = uses.get(name, (b"", b"", dict.fromkeys(COUNTS, 0)))
+            of_tools = name in OWN_NAMESPACES or record == b"look"
+            if of_tools or tenant not in ("", owner.decode(errors="replace")):
+                continue
+            labels = {
+                "tenant": owner.decode(errors="replace"),
+                "model": model.decode(errors="replace"),
+            }
+            known = {"spec": BlockSpec.describe(record), "version": version, "nodes": nodes}
+            found.append({"id": name.hex(), **labels, **known, **counts})
+        return found
+
+    def summary(self, tenant: str = "") -> dict[str, Any]:
+        """Namespaces, tenants with their sums and quotas, and this master's standing."""
+        spaces, quotas = self.namespaces(tenant), self._standing.quotas
+        names = {space["tenant"] for space in spaces} | quotas.keys()
+        tenants = {
+            name: {"tenant": name, **dict.fromkeys(COUNTS, 0)}
+            | {"quota": asdict(quotas.get(name, Quota()))}
+            for name in sorted(names)
+            if tenant in ("", name)
+        }
+        for space in spaces:
+            for count in COUNTS:
+                tenants[space["tenant"]][count] += space[count]
+        term, leads, _ = self._directory.standing()
+        master = {"term": term, "leads": leads, "state_up": not self._standing.trouble}
+        return {"namespaces": spaces, "tenants": list(tenants.values()), "master": master}
+
+    async def clear(self, name: bytes, tenant: str, within_s: float) -> tuple[int, list[int]]:
+        """The new version, and the nodes that have not cleared in time. Raises InvalidArgument and
+        StateUnavailable.
+        """
+        if name.hex() not in [space["id"] for space in self.namespaces(tenant)]:
+            raise InvalidArgument(f"id {show(name.hex())} is no namespace's; list them")
+        if not self._directory.settled():
+            raise StateUnavailable("the master has just started; again in some seconds")
+        version = await self._standing.clear(name)
+        self._log.write("info", "namespace cleared", {"id": name.hex(), "version": version})
+        loop = asyncio.get_running_loop()
+        until = loop.time() + min(CLEAR_S, within_s)
+        while (behind := self._behind(name)) and loop.time() < until:
+            await asyncio.sleep(POLL_S)
+        return version, behind
+
+    def _behind(self, name: bytes) -> list[int]:
+        return next(behind for known, *_, behind in self._directory.namespaces() if known == name)
+
+    async def answer(self, request: bytes, tenant: str, namespace: bytes) -> str:
+        """The answer to a Call of the wire (docs/wire.md), from a session in this namespace."""
+        try:
+            return json.dumps(await self._do(json.loads(request), tenant, namespace))
+        except StateUnavailable as error:
+            self._log.write("warning", "call failed", {"why": error})
+            return json.dumps({"error": str(error), "again": True})
+        except KvstoreError as error:
+            return json.dumps({"error": str(error)})
+        except (ValueError, KeyError, TypeError, RecursionError):
+            return json.dumps({"error": "this is no request that the master knows"})
+
+    async def _do(self, request: Any, tenant: str, namespace: bytes) -> Any:
+        if request["do"] == "list":
+            return self.summary(tenant)
+        if request["do"] == "clear own":
+            return await self._standing.clear(namespace, range(2**32)[request["least"]])
+        if request["do"] == "clear":
+            version, behind = await self.clear(bytes.fromhex(request["id"]), tenant, CLEAR_S)
+            return {"version": version, "behind": behind}
+        if request["do"] != "set quota":
+            raise KeyError(request["do"])
+        if tenant:
+            raise InvalidArgument("a quota is set with the cluster's token, not a tenant's")
+        quota = await self._standing.set_quota(check_tenant(request["tenant"]), request["quota"])
+        self._log.write("info", "quota set", {"tenant": request["tenant"], **asdict(quota)})
+        return asdict(quota)

@@ -1,0 +1,223 @@
+"""Three masters on a real etcd: any answers, one leads, and what was cleared stays cleared."""
+
+import itertools
+import threading
+import time
+from contextlib import ExitStack, contextmanager
+
+import pytest
+from etcd import EtcdProcess
+from nodes import GRACE_S, MIB, MasterProcess, NodeProcess, until
+from pool import CHAIN_BLOCKS, SPEC, keys_of, on_host, put, read
+from relay import Relay
+from typer.testing import CliRunner
+
+import kvstore
+from kvstore import _core
+from kvstore.cli.main import app
+from kvstore.cli.tenants import call
+
+TIMEOUT_S = 5
+HELD = range(8)
+
+
+class Replicated(ExitStack):
+    """Each master reaches etcd through a relay of its own."""
+
+    def __init__(self, folder, masters=3):
+        super().__init__()
+        self.folder = folder
+        self.etcd = EtcdProcess(folder)
+        self.callback(self.etcd.kill)
+        self.masters, self.relays = [], {}
+        for number in range(masters):
+            (folder / str(number)).mkdir()
+            relay = self.enter_context(Relay(self.etcd.address))
+            master = MasterProcess(folder / str(number), "--etcd", relay.address, "--repair-s", "3")
+            self.callback(master.kill)
+            self.masters.append(master)
+            self.relays[master] = relay
+        self.address = ",".join(master.address for master in self.masters)
+
+    def node(self, host, **options):
+        options = {"dram": 32 * MIB, "host": on_host(self.folder, host), **options}
+        node = NodeProcess(self.folder, master=self.address, **options)
+        self.callback(node.kill)
+        until(lambda: node.log().count("joined") == len(self.masters))
+        return node
+
+    def store(self, address="", **options):
+        options = {"timeout_s": TIMEOUT_S, "match_timeout_s": 2, "transport": "tcp", **options}
+        return self.enter_context(kvstore.connect(address or self.address, SPEC, **options))
+
+    def standing(self, master):
+        return call(master.address, b"", {"do": "list"}, 10)["master"]
+
+    def leader(self, without=None, within_s=10):
+        others = [master for master in self.masters if master is not without]
+        found = []
+        until(
+            lambda: found.extend(m for m in others if self.standing(m)["leads"]) or found, within_s
+        )
+        assert len(found) == 1
+        return found[0]
+
+
+@pytest.fixture
+def cluster(tmp_path):
+    with Replicated(tmp_path) as made:
+        yield made
+
+
+@contextmanager
+def traffic(stores):
+    """Held blocks never miss, new ones are stored, and no call outlasts its deadline."""
+    stop, failures = threading.Event(), []
+
+    def loop():
+        try:
+            for number, store in enumerate(itertools.cycle(stores)):
+                began = time.monotonic()
+                assert read(store, HELD[number % len(HELD)]) == CHAIN_BLOCKS
+                put(store, 100 + number, 1)
+                assert time.monotonic() - began < TIMEOUT_S + GRACE_S
+                if stop.wait(0.02):
+                    return
+        except BaseException as error:
+            failures.append(error)
+
+    thread = threading.Thread(target=loop)
+    thread.start()
+    try:
+        yield
+    finally:
+        stop.set()
+        thread.join()
+    if failures:
+        raise failures[0]
+
+
+def replicas_of(store, chain):
+    return len(store.match_prefix(keys_of(store, chain)).by_node)
+
+
+@pytest.mark.parametrize(
+    "fault",
+    ["killed", "frozen", "cut off", pytest.param("frozen for 30 s", marks=pytest.mark.long)],
+)
+def test_another_master_leads_and_no_call_notices(cluster, fault):
+    nodes = [cluster.node(host, dram=64 * MIB) for host in "abc"]
+    leader = cluster.leader()
+    term = cluster.standing(leader)["term"]
+    stores = [cluster.store(replicas=2) for _ in range(8)]  # Each begins with any master.
+    for chain in HELD:
+        put(stores[0], chain)
+    other = stores[0].attach(kvstore.BlockSpec("other", block_bytes=None))
+    with other, traffic(stores):
+        began = time.monotonic()
+        if fault == "cut off":
+            cluster.relays[leader].freeze()
+        else:
+            leader.kill() if fault == "killed" else leader.pause()
+        heir = cluster.leader(without=leader)
+        print(f"{fault}: another master leads after {time.monotonic() - began:.1f} s")
+        assert cluster.standing(heir)["term"] > term
+        assert other.clear() == 2
+        time.sleep(30 - (time.monotonic() - began) if "30" in fault else 0)
+        leader.start() if fault == "killed" else leader.resume()
+        assert not cluster.standing(leader)["leads"]
+        time.sleep(2)
+    holder = next(iter(stores[0].match_prefix(keys_of(stores[0], 0)).by_node))
+    next(node for node in nodes if node.address == holder).stop()
+    until(lambda: all(replicas_of(stores[0], chain) == 2 for chain in HELD), 20)
+
+
+def test_a_node_refuses_the_orders_of_a_term_that_is_over(tmp_path):
+    """The old leader still believes in its lease. In a later term, its orders are taken."""
+    masters = [_core.Directory(seed) for seed in (1, 2)]
+    masters[0].stand(5, 2**62, 2**62)
+    masters[1].stand(6, 0, 2**62)
+    servers = [_core.Server(each, listen=["127.0.0.1:0"], token=b"") for each in masters]
+    address = ",".join(server.addresses()[0] for server in servers)
+    with NodeProcess(tmp_path, master=address) as one, NodeProcess(tmp_path, master=address) as two:
+
+        def admitted():
+            for master in masters:
+                for name, epoch, at, host, capacity in master.take_joining():
+                    number = 1 + (at == two.address)
+                    master.admit(number, epoch, at, host, capacity, False)
+                    master.answer(name, number)
+            return all(master.settled() and len(master.states()) == 2 for master in masters)
+
+        until(admitted, 30)
+        with kvstore.connect(one.address, SPEC, timeout_s=10) as store:
+            put(store, 1)
+        with kvstore.connect(two.address, SPEC, timeout_s=10) as other:
+            _core.drain_at(one.address, b"", "begin", 10**10)
+            time.sleep(1.5)
+            assert other.list() == []
+            assert "orders refused master=" in one.log()
+            masters[0].stand(7, 2**62, 2**62)
+            until(lambda: len(other.list()) == CHAIN_BLOCKS)
+
+
+def test_any_master_passes_on_a_request_for_copies(cluster):
+    source, target = cluster.node("a"), cluster.node("b")
+    for chain, master in enumerate(cluster.masters):
+        store = cluster.store(master.address)
+        put(store, chain, node=source.address)
+        until(lambda s=store, c=chain: s.replicate(keys_of(s, c), node=target.address) == 16)
+
+
+def test_what_was_cleared_stays_cleared_when_everything_restarts(cluster, tmp_path):
+    node = cluster.node("a", dram=4 * MIB, ssd=str(tmp_path / "ssd"), ssd_capacity="32MiB")
+    kept = kvstore.BlockSpec("kept", block_bytes=None)
+    with cluster.store(node.address) as store, store.attach(kept) as other:
+        until(lambda: store.usage().ssd_on)
+        put(store, 1)
+        assert other.put(["a"], [b"a"]).ok
+    node.stop()
+    with pytest.raises(kvstore.NodeUnavailable, match="clears them when it is back"):
+        cluster.store(timeout_s=3).clear()
+    call(cluster.address, b"", {"do": "set quota", "tenant": "bob", "quota": {"dram": 5}})
+    cluster.etcd.kill()
+    for master in cluster.masters:
+        master.kill()
+        master.start()
+    node.start()
+    with cluster.store(node.address) as store, store.attach(kept) as other:
+        until(lambda: node.log().count("joined") == 6)
+        put(cluster.store(), 2)  # Reads and puts need no etcd, but the SSD waits for it.
+        assert read(cluster.store(), 2) == CHAIN_BLOCKS
+        assert not store.usage().ssd_on
+        with pytest.raises(kvstore.NodeUnavailable, match="nothing was cleared"):
+            cluster.store(timeout_s=1).clear()
+        cluster.etcd.start()
+        until(lambda: store.usage().ssd_on, 20)
+        assert other.exists(["a"]).all()
+        assert read(store, 1) == 0
+    for master in cluster.masters:
+        until(lambda at=master.address: "bob" in str(call(at, b"", {"do": "list"})["tenants"]))
+
+
+def test_a_leader_that_stops_hands_over_at_once(cluster):
+    leader = cluster.leader()
+    leader.process.terminate()
+    assert leader.process.wait(10) == 0
+    cluster.leader(without=leader, within_s=3.5)
+
+
+@pytest.mark.parametrize(
+    ("flags", "said"),
+    [
+        ("--etcd ftp://127.0.0.1", "is no endpoint"),
+        ("--etcd http://me:secret@127.0.0.1:1", "with a user"),
+        ("--etcd 127.0.0.1:1 --state state", "give one"),
+        ("--etcd 127.0.0.1:1 --etcd-ca ca.pem", "https://"),
+        ("--etcd https://127.0.0.1:1 --etcd-ca none.pem", "is no file"),
+    ],
+)
+def test_wrong_flags_are_refused(flags, said):
+    result = CliRunner().invoke(app, ["master", "--listen", "127.0.0.1:0", *flags.split()])
+    assert (result.exit_code, said in result.output) == (2, True), result.output
+    assert "secret" not in result.output

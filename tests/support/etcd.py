@@ -1,0 +1,50 @@
+"""A real etcd on loopback."""
+
+import shutil
+import socket
+import subprocess
+import urllib.request
+import weakref
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+from nodes import Server, until
+
+DIRECT = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+
+
+def free_port() -> int:
+    with socket.create_server(("127.0.0.1", 0)) as listening:
+        return listening.getsockname()[1]
+
+
+class EtcdProcess(Server):
+    """It skips the test where there is no etcd, and keeps its data when it is started again."""
+
+    def __init__(self, folder: Path) -> None:
+        if shutil.which("etcd") is None:
+            pytest.skip("etcd is not installed: apt install etcd-server")
+        self._folder = folder
+        self.address = f"127.0.0.1:{free_port()}"
+        self.url = f"http://{self.address}"
+        self.start()
+
+    def start(self) -> None:
+        flags = ["--listen-client-urls", self.url, "--advertise-client-urls", self.url]
+        flags += ["--listen-peer-urls", "http://127.0.0.1:0", "--data-dir", "etcd"]
+        with (self._folder / "etcd.log").open("ab") as log:
+            self.process = subprocess.Popen(["etcd", *flags], cwd=self._folder, stderr=log)
+        self._end = weakref.finalize(self, self.process.kill)
+        until(self._healthy, 60)
+
+    def _healthy(self) -> bool:
+        assert self.running(), (self._folder / "etcd.log").read_text()
+        with suppress(OSError), DIRECT.open(f"{self.url}/health", timeout=5) as answer:
+            return b'"true"' in answer.read()
+        return False
+
+    def kill(self) -> None:
+        self.process.kill()
+        self.process.wait()
+        self._end.detach()
