@@ -11,7 +11,7 @@ import typer
 
 from kvstore.cli.shared import Metrics, exits, note, print_json
 from kvstore.conductor.admission import ADMISSIONS, Objectives
-from kvstore.conductor.cost import A800_LLAMA_70B, preset
+from kvstore.conductor.cost import A800_LLAMA_70B, PRESETS, preset
 from kvstore.conductor.fit import DECODE_COLUMNS, PREFILL_COLUMNS, fit, read_samples
 from kvstore.conductor.options import LOCAL_TOKENS, ServeOptions
 from kvstore.conductor.router import ROUTERS
@@ -154,7 +154,8 @@ def serve_command(
         str | None,
         typer.Option(
             metavar="NAME|FILE",
-            help="The cost model that learning starts from: a preset, or a file of conductor fit.",
+            help="The cost model that learning starts from: a file of conductor fit, or "
+            f"{' or '.join(PRESETS)}.",
             show_default="learned from the first requests",
         ),
     ] = None,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+from contextlib import suppress
 from typing import Any, Final
 
 RESPONSES: Final = "/v1/responses"
@@ -17,6 +18,13 @@ TOKENIZED: Final = (  # what an answer of /tokenize depends on
 TEMPLATED: Final = ("documents", "reasoning_effort")  # vLLM gives them to the chat template
 _GENERATED: Final = re.compile(rb'"(?:completion|output)_tokens":\s*(\d{1,9})')
 _RESPONSE: Final = re.compile(rb'"id":\s*"([\w-]{1,200})"')
+_GREETING: Final = re.compile(rb"event: response\.(?:created|queued|in_progress)\n[^\n]*\n\n")
+_BACKGROUND: Final = re.compile(rb'"background":\s*true')
+_ERROR: Final = re.compile(rb'(?:event: error\n)?data: (\{(?:"type": ?"error", ?)?"error".*)')
+_ERROR_TYPES: Final = {"internal_error": 500, "api_error": 500, "overloaded_error": 503}
+_FORM_MODEL: Final = re.compile(
+    rb'; name="model"\r\n(?:[^\r]{1,200}\r\n){0,4}\r\n([^\r]{1,1000})\r\n'
+)
 Body = dict[str, Any]
 
 
@@ -66,13 +74,13 @@ def can_split(body: Body) -> bool:
 
 
 def for_prefill(path: str, body: Body, node: str) -> bytes:
-    """The request for one token, by vLLM's convention. `node`: where its KV should go."""
+    """The request for one token, by vLLM's convention. `node`: where its KV should go; it is
+    named even if empty, so that the connector answers also as one of several."""
     dropped = ("stream_options", "min_tokens", "max_completion_tokens", "n", "best_of")
     asked = {name: value for name, value in body.items() if name not in dropped}
     asked |= {"max_output_tokens": 1, "store": False} if path == RESPONSES else {"max_tokens": 1}
-    params = {"do_remote_decode": True, "do_remote_prefill": False}
-    where = {"kvstore_node": node} if node else {}
-    return json.dumps(asked | {"stream": False, "kv_transfer_params": params | where}).encode()
+    params = {"do_remote_decode": True, "do_remote_prefill": False, "kvstore_node": node}
+    return json.dumps(asked | {"stream": False, "kv_transfer_params": params}).encode()
 
 
 def announced(answer: bytes) -> Body | None:
@@ -89,9 +97,42 @@ def for_decode(text: bytes, params: Body) -> bytes:
     return json.dumps(json.loads(text) | {"kv_transfer_params": params}).encode()
 
 
-def only_greets(path: str, piece: bytes) -> bool:
-    """A stream of /v1/responses has events before its first token is computed."""
-    return path == RESPONSES and b".delta" not in piece
+def past_greeting(beginning: bytes) -> bytes:
+    """A stream of /v1/responses has events before its first token is computed; what follows."""
+    at = 0
+    while found := _GREETING.match(beginning, at):
+        at = found.end()
+    return beginning[at:]
+
+
+def only_greets(beginning: bytes) -> bool:
+    """Whether such a stream has no other whole event so far. The client of a background response
+    needs its id at once."""
+    if not beginning.startswith(b"event: response.") or _BACKGROUND.search(beginning):
+        return False
+    rest = past_greeting(beginning)
+    return b"\n\n" not in rest and b"\r\n\r\n" not in rest
+
+
+def first_error(beginning: bytes) -> tuple[int, Body] | None:
+    """Status and body, if a stream's first event is an error in place of a token."""
+    if found := _ERROR.match(past_greeting(beginning)):
+        with suppress(ValueError, KeyError, TypeError, AttributeError):
+            said = json.loads(found[1])
+            error = said["error"]
+            return int(error.get("code") or _ERROR_TYPES[error["type"]]), said
+    return None
+
+
+def model_of(body: bytes) -> str:
+    """The one that JSON or a form names, as those with audio do; empty if none is named."""
+    if body.startswith(b"--"):
+        found = _FORM_MODEL.search(body)
+        return found[1].decode(errors="replace") if found else ""
+    try:
+        return str(json.loads(body)["model"] or "")
+    except (ValueError, KeyError, TypeError, RecursionError):  # the engine judges it
+        return ""
 
 
 def generated_tokens(end: bytes) -> int | None:

@@ -93,6 +93,7 @@ class Decision:
     ttft_s: float
     outlook: Outlook
     routes: Sequence[Route]  # of all candidates, if they are compared
+    known_blocks: int  # leading ones that its instance was remembered to hold before
 
 
 class Conductor:
@@ -154,7 +155,8 @@ class Conductor:
             self.prefixes.add(chosen.instance, keys)
             self._coming[decode] += 1
             self._forecasts[decode].start(prefilled_s)
-        return Decision(chosen, decode, refused, prefilled_s, split, ttft_s, view, routes)
+        known = remembered[chosen.instance]
+        return Decision(chosen, decode, refused, prefilled_s, split, ttft_s, view, routes, known)
 
     def prefilled(self, decision: Decision, tokens: int) -> str | None:
         """A prompt is computed. Why it must not decode after all, or None: it does now."""

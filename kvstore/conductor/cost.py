@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import math
+import os
 from dataclasses import dataclass, fields, replace
 from pathlib import Path
 from typing import Final
@@ -107,7 +108,7 @@ def preset(name: str) -> CostModel:
     """By its name, or the file that `kvstore conductor fit` wrote. Raises InvalidArgument."""
     if name in PRESETS:
         return PRESETS[name]
-    if not name.endswith(".json"):
+    if not name.endswith(".json") and not os.path.isfile(name):
         raise InvalidArgument(f"no cost model {name!r}; use {', '.join(PRESETS)}, or a .json file")
     try:
         return CostModel(**json.loads(read_text(Path(name))))

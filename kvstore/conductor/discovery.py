@@ -53,7 +53,7 @@ class Discovery:
             found = await asyncio.get_running_loop().getaddrinfo(
                 parts.hostname, None, type=socket.SOCK_STREAM
             )
-        except socket.gaierror as error:
+        except OSError as error:  # not only gaierror: descriptors may have run out
             self._tell(name, f"{parts.hostname}: {error.strerror}")
             return self._resolved.get(name, [])
         self._tell(name, "")

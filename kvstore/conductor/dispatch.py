@@ -13,10 +13,11 @@ from __future__ import annotations
 
 import asyncio
 import json
+import math
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from aiohttp import web
 
@@ -26,6 +27,7 @@ from kvstore.conductor.conductor import Conductor, Decision, Outlook
 from kvstore.conductor.endpoint import EngineFailed, Headers
 from kvstore.conductor.figures import Figures
 from kvstore.conductor.fleet import Engine, Fleet
+from kvstore.conductor.health import RETRY_S
 from kvstore.conductor.holders import Holders
 from kvstore.conductor.learn import Learner
 from kvstore.conductor.options import ServeOptions
@@ -37,15 +39,18 @@ from kvstore.log import Log
 
 @dataclass(slots=True)
 class Trip:
-    """One request. `began`: is told who answers, with the first bytes."""
+    """One request. `began`: is told who answers, with the first bytes. `able`: the engines that
+    may serve it now."""
 
     request: web.Request
     text: bytes
     asked: Asked
     losses: Losses
     began: Callable[[Engine, bytes], None]
+    able: Callable[[], Awaitable[Sequence[Engine]]]
     tries: int = 0
     prefiller: Engine | None = None  # who was asked for the prompt alone, and has answered
+    turned_down: int = 0  # the status of its answer, if that was an error
     params: bodies.Body | None = None  # what it has announced
     computed: int = 0  # tokens, by it
     answered: bool = False  # a first token has come
@@ -67,7 +72,7 @@ class Dispatcher:
         self._options, self._conductor, self._fleet, self._relay = options, conductor, fleet, relay
         self._figures, self._log, self._clock = figures, log, clock
         self._learners = defaultdict[str, Learner](lambda: Learner(options.cost))  # by model
-        self._warned = False
+        self._warned = set[tuple[str, int]]()  # of which engine, and of which status
         self.holders: Holders | None = None
         if why := self._hopeless("", 1):
             log.write("warning", f"each request will be refused: {why}", {})
@@ -89,6 +94,7 @@ class Dispatcher:
                 first, last = engines[decision.route.instance], engines[decision.decode]
                 if (answer := await self._carry_out(trip, decision, first, last)) is not None:
                     return answer
+                trip.asked = replace(asked, engines=await trip.able())  # new ones may have come
             return self._relay.give_up(trip.request, trip.losses)
         finally:
             if not trip.answered:
@@ -140,7 +146,10 @@ class Dispatcher:
         no_prefill, no_decode = (any(p[0].health.doubts(now)[:2]) for p in (prefill, decode))
         if no_decode and not no_prefill:
             return prefill, []
-        if no_prefill or trip.prefiller is not None or not trip.asked.splittable:
+        # The prompt of one that announces no KV is computed twice, so it is seldom tried.
+        path = trip.request.path
+        prefill = [each for each in prefill if now - each.mute_s.get(path, -math.inf) >= RETRY_S]
+        if no_prefill or not prefill or trip.prefiller is not None or not trip.asked.splittable:
             return decode, []
         return prefill, decode
 
@@ -170,13 +179,15 @@ class Dispatcher:
     async def _carry_out(
         self, trip: Trip, decision: Decision, first: Engine, last: Engine
     ) -> web.StreamResponse | None:
-        """None if an engine has failed."""
+        """None if an engine has failed or gone."""
         tokens, began_s, engine = len(trip.asked.tokens), self._clock(), first
         decodes = refused = False
         try:
             self._replicate(trip, decision, first)
             if decision.split:
                 await self._prefill(trip, decision, first, last)
+                if not last.listed or last.health.doubts(self._clock())[0]:  # since it was chosen
+                    return None
             if why := self._conductor.prefilled(decision, tokens):
                 refused = True
                 return self._refuse(trip, decision, why)
@@ -207,22 +218,29 @@ class Dispatcher:
             node = self.holders.node_of(last.identity) if self.holders else last.identity.node
         body = bodies.for_prefill(trip.request.path, json.loads(trip.text), node)
         with self._flying(trip, decision, engine, timed=True) as flight:
-            status, answer = await self._relay.fetch(trip.request, body, engine)
+            page = await self._relay.fetch(trip.request, body, engine)
             trip.prefiller = engine
-            if status >= 400:
-                self._relay.say(f"{engine.url} answers with status {status}")
+            if page.status >= 400:
+                trip.turned_down = page.status
+                self._relay.say(f"{engine.url} answers with status {page.status}")
                 return
-            trip.params = bodies.announced(answer)
+            trip.params = bodies.announced(page.body)
             cached = (trip.params or {}).get("remote_prefill_cached_tokens")
             if isinstance(cached, int) and 0 <= cached <= flight.tokens:
                 flight.cached, flight.copied = cached, min(flight.copied, cached)
-            self._first_token(engine, flight)
+            self._first_token(trip, engine, flight)
         trip.computed = flight.tokens - flight.cached
         self._figures.more["disaggregated"] += 1
-        if trip.params is None and not self._warned:
-            self._warned = True
+        if trip.params is None:
+            engine.mute_s[trip.request.path] = self._clock()
             message = "a prefill engine announces no KV; does it have the kvstore connector?"
-            self._log.write("warning", message, {"engine": engine.url})
+            self._warn(engine, page.status, message)
+
+    def _warn(self, engine: Engine, status: int, message: str) -> None:
+        """Once: from outside it only looks as if the decode engines were slow."""
+        if (engine.url, status) not in self._warned:
+            self._warned.add((engine.url, status))
+            self._log.write("warning", message, {"engine": engine.url, "status": status})
 
     async def _decode(
         self, trip: Trip, decision: Decision, engine: Engine, began_s: float
@@ -235,16 +253,17 @@ class Dispatcher:
             if not trip.answered:
                 trip.answered = True
                 trip.began(engine, piece)
+                if trip.turned_down and trip.prefiller is not None:
+                    message = "a prefill engine turns down a request that a decode engine takes"
+                    self._warn(trip.prefiller, trip.turned_down, message)
             if flight.first_s is None:
-                if flight.timed and bodies.only_greets(trip.request.path, piece):
+                if not bodies.past_greeting(piece):  # of a background response
                     return
-                self._first_token(engine, flight)
+                self._first_token(trip, engine, flight)
                 self._figures.tokens["prompt"] += flight.tokens
                 self._figures.tokens["cached"] += self._cached(decision, flight.tokens)
                 if flight.timed:
                     self._figures.first_token(self._clock() - began_s, decision.ttft_s)
-                if decision.split:
-                    self._conductor.prefixes.add(engine.number, asked.keys)
             else:
                 engine.queue.streamed(self._clock(), flight, piece.count(b"\n\n"))
             if not flight.timed:
@@ -283,9 +302,13 @@ class Dispatcher:
             raise
         finally:
             engine.queue.ended(self._clock(), flight)
+            if flight.first_s is None and engine.number == decision.route.instance:
+                # The scheduler has counted on it to compute the prompt.
+                self._conductor.evicted(engine.number, trip.asked.keys[decision.known_blocks :])
 
-    def _first_token(self, engine: Engine, flight: Flight) -> None:
+    def _first_token(self, trip: Trip, engine: Engine, flight: Flight) -> None:
         engine.queue.first_token(self._clock(), flight)
+        self._conductor.prefixes.add(engine.number, trip.asked.keys)
         if engine.health.first_token():
             self._fleet.back(engine)
 

@@ -9,11 +9,10 @@ Threads: the event loop's.
 from __future__ import annotations
 
 import asyncio
-import json
 import os
 from collections.abc import Mapping, Sequence
 from contextlib import AsyncExitStack, suppress
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from aiohttp import (
     ClientConnectorError,
@@ -26,9 +25,12 @@ from aiohttp import (
     web,
 )
 
+from kvstore.conductor.bodies import first_error, only_greets
+
 TOKENIZE_S: Final = 1.0  # for a prompt, and once more for each MiB of it
 PAGE_S: Final = 2.0  # for a list of models, or metrics
 SILENCE_S: Final = 5.0  # who gives no sign of life for so long hangs
+LOOP: Final = 508  # the status for a request that has come back to its conductor
 NOT_PASSED_ON: Final = frozenset(  # they are about one connection, and bodies are passed unpacked
     {
         *("connection", "keep-alive", "proxy-authenticate", "proxy-authorization", "te", "trailer"),
@@ -39,8 +41,16 @@ NOT_PASSED_ON: Final = frozenset(  # they are about one connection, and bodies a
 CREDENTIALS: Final = ("Authorization", "X-Api-Key")
 TROUBLE: Final = (ClientError, asyncio.TimeoutError, OSError)
 NEVER_REACHED: Final = (ClientConnectorError, ServerTimeoutError)  # only connecting has a timeout
-ERROR_EVENT: Final = b'data: {"error"'
+GREETING_BYTES_MAX: Final = 4 << 20  # held back; it repeats a request's instructions and tools
 Headers = Sequence[tuple[str, str]]
+
+
+class Page(NamedTuple):
+    """A whole answer, with the headers that a client would get. Status 0: none has come."""
+
+    status: int
+    body: bytes = b""
+    headers: Headers = ()
 
 
 class EngineFailed(Exception):
@@ -94,8 +104,7 @@ class Endpoint:
             answer = web.Response(status=upstream.status, body=first, headers=headers_of(upstream))
             busy = upstream.status == 503
             raise EngineFailed(f"status {upstream.status}", reached=not busy, answer=answer)
-        if first.startswith(ERROR_EVENT):
-            _check_event(first)
+        _check_event(first)
         return upstream, first
 
     async def _first_bytes(
@@ -105,12 +114,20 @@ class Endpoint:
             request.method,
             self._url + request.raw_path,
             data=body or None,
-            headers=_forwarded(request),
+            headers=self._marked(forwarded(request)),
             skip_auto_headers=("Accept", "Accept-Encoding", "Content-Type", "User-Agent"),
             allow_redirects=False,
         )
         upstream = await stack.enter_async_context(asked)
-        return upstream, await upstream.content.readany()
+        first = piece = await upstream.content.readany()
+        # A greeting waits for the first token: once the client has it, no other engine can go on.
+        while piece and len(first) < GREETING_BYTES_MAX and only_greets(first):
+            first += (piece := await upstream.content.readany())
+        return upstream, first
+
+    def _marked(self, headers: Headers) -> Headers:
+        """With the session's Via, which a client's own would replace."""
+        return [*headers, *self._session.headers.items()]
 
     async def more(self, upstream: ClientResponse) -> bytes:
         """The next bytes of an answer; empty: it is whole. Raises EngineFailed."""
@@ -128,15 +145,15 @@ class Endpoint:
             pieces.append(await self.more(upstream))
         return b"".join(pieces)
 
-    async def get(self, path: str, credentials: Headers = ()) -> tuple[int, bytes]:
-        """Status and body of a small page. The status is 0 if it does not come in time."""
+    async def get(self, path: str, headers: Headers = ()) -> Page:
+        """A small page, if it comes in time."""
         try:
             async with self._session.get(
-                self._url + path, headers=credentials, timeout=ClientTimeout(PAGE_S)
+                self._url + path, headers=self._marked(headers), timeout=ClientTimeout(PAGE_S)
             ) as answer:
-                return answer.status, await answer.read()
+                return Page(answer.status, await answer.read(), headers_of(answer))
         except TROUBLE:  # `look` finds out why
-            return 0, b""
+            return Page(0)
 
     async def tokenize(
         self, asked: dict[str, Any], limit_s: float, credentials: Headers = ()
@@ -169,6 +186,8 @@ class Endpoint:
             async with self._session.get(
                 f"{self._url}/health", timeout=ClientTimeout(SILENCE_S)
             ) as answer:
+                if answer.status == LOOP:
+                    return "its address leads back to this conductor"
                 return f"its health has status {answer.status}" if answer.status >= 500 else ""
         except asyncio.TimeoutError:
             if self._signs > signs:
@@ -199,7 +218,7 @@ def _end_to_end(headers: Mapping[str, str]) -> list[tuple[str, str]]:
     return [(name, value) for name, value in headers.items() if name.lower() not in dropped]
 
 
-def _forwarded(request: web.Request) -> Headers:
+def forwarded(request: web.Request) -> Headers:
     """The client's headers, and who it is."""
     headers = [
         each for each in _end_to_end(request.headers) if each[0].lower() != "x-forwarded-for"
@@ -213,13 +232,10 @@ def _forwarded(request: web.Request) -> Headers:
 def _check_event(first: bytes) -> None:
     """vLLM has sent status 200 when it finds out that it cannot compute: the first event says so.
     Raises EngineFailed where that is the engine's fault."""
-    line = first.partition(b"\n")[0]
-    with suppress(ValueError, KeyError, TypeError):
-        said = json.loads(line.removeprefix(b"data:"))
-        status = int(said["error"]["code"])
-        if 500 <= status <= 599:
-            answer = web.json_response(said, status=status)
-            raise EngineFailed(f"status {status}", reached=status != 503, answer=answer)
+    status, said = first_error(first) or (0, {})
+    if 500 <= status <= 599:
+        answer = web.json_response(said, status=status)
+        raise EngineFailed(f"status {status}", reached=status != 503, answer=answer)
 
 
 def _reason(error: BaseException) -> str:

@@ -17,7 +17,7 @@ from aiohttp import ClientSession
 
 from kvstore.conductor.conductor import Conductor
 from kvstore.conductor.discovery import Discovery
-from kvstore.conductor.endpoint import TOKENIZE_S, Endpoint, Headers
+from kvstore.conductor.endpoint import TOKENIZE_S, Endpoint, Headers, Page
 from kvstore.conductor.health import Health, fittest
 from kvstore.conductor.queues import Queue
 from kvstore.conductor.told import Identity, read_metrics, read_models
@@ -43,6 +43,7 @@ class Engine:
     listed_s: float = -math.inf
     identity: Identity | None = None
     listed: bool = True  # false once it is removed
+    mute_s: dict[str, float] = field(default_factory=dict)  # by path: when it announced no KV
     done: int = 0  # requests
     failed: int = 0
 
@@ -106,10 +107,10 @@ class Fleet:
         healths = [each.health for each in left]
         return [left[i] for i in fittest(healths, self._clock(), bool(without))]
 
-    async def list_models(self, credentials: Headers) -> list[tuple[int, bytes]]:
-        """Asks all that are present; their answers."""
-        asked = [self._list(each, credentials) for each in self.present(self.engines)]
-        return await asyncio.gather(*asked)
+    async def list_models(self, headers: Headers) -> list[Page]:
+        """Asks all that are not away, also slow ones, which may be a model's only engine."""
+        there = [each for each in self.engines if not each.health.away] or self.engines
+        return await asyncio.gather(*(self._list(each, headers) for each in there))
 
     # ---- what becomes of them
 
@@ -153,7 +154,9 @@ class Fleet:
                 self._watched[known[url]] = asyncio.ensure_future(self._watch(known[url]))
                 if not quiet:
                     self._log.write("info", "engine added", {"engine": url, "role": role})
-            known[url].role = role
+            elif known[url].role != role:
+                known[url].role = role
+                self._log.write("info", "engine has another role", {"engine": url, "role": role})
         self.engines = [known[url] for url in roles]
 
     async def _watch(self, engine: Engine) -> None:
@@ -183,17 +186,15 @@ class Fleet:
     async def _survey(self, engine: Engine) -> None:
         """Reads what it tells of itself."""
         ours, asked_s = engine.endpoint.running, self._clock()
-        (status, page), _ = await asyncio.gather(
-            engine.endpoint.get("/metrics"), self._list(engine, ())
-        )
-        told = read_metrics(page if status == 200 else b"")
+        page, _ = await asyncio.gather(engine.endpoint.get("/metrics"), self._list(engine, ()))
+        told = read_metrics(page.body if page.status == 200 else b"")
         ours = max(ours, engine.endpoint.running) + (engine.health.sent_s > asked_s)
         engine.queue.report(told.running, told.waiting, ours)
-        if status:
+        if page.status:
             engine.identity = told.identity
 
-    async def _list(self, engine: Engine, credentials: Headers) -> tuple[int, bytes]:
-        status, page = await engine.endpoint.get("/v1/models", credentials)
-        if status == 200:
-            engine.models, engine.listed_s = read_models(page), self._clock()
-        return status, page
+    async def _list(self, engine: Engine, headers: Headers) -> Page:
+        page = await engine.endpoint.get("/v1/models", headers)
+        if page.status == 200:
+            engine.models, engine.listed_s = read_models(page.body), self._clock()
+        return page

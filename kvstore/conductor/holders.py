@@ -6,8 +6,9 @@ an engine's identity → its namespace's BlockSpec → keys → the run that eac
 from __future__ import annotations
 
 import asyncio
+import ssl
 import time
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
@@ -69,6 +70,7 @@ class Holders:
         self._next_look_s = 0.0
         self._specs: dict[bytes, BlockSpec] = {}  # by the namespace's id
         self._nodes: list[pb.Node] = []
+        self._strays: set[str] = set()  # nodes that the log has named
         self._replicating: dict[tuple[str, bytes], asyncio.Future[None]] = {}
         self.replicated = 0  # prefixes
 
@@ -105,10 +107,9 @@ class Holders:
 
     def node_of(self, engine: Identity) -> str:
         """The address of the node that should get its blocks; empty if none is known."""
-        well = [
-            node.address for node in self._nodes_of(engine) if not (node.suspect or node.draining)
-        ]
-        return engine.node or next(iter(well), "")
+        nodes = self._nodes_of(engine)
+        well = [node.address for node in nodes if not (node.suspect or node.draining)]
+        return next(iter(well), "") if nodes else engine.node
 
     async def find(self, engines: Sequence[Identity | None], tokens: Any) -> Held:
         """What the master knows of a prompt in these engines' namespaces; perhaps nothing."""
@@ -121,6 +122,7 @@ class Holders:
                 "need the kvstore connector with the master's address, and their metrics on"
             )
             return Held()
+        self._name_strays(known)
         kinds = {(each.namespace, each.groups[:1]): each for each in known}
         try:
             found = await asyncio.gather(*(self._match(each, tokens) for each in kinds.values()))
@@ -182,6 +184,8 @@ class Holders:
 
     async def _match(self, engine: Identity, tokens: Any) -> dict[int, int]:
         """Leading tokens by the number of each node."""
+        if engine.namespace not in self._specs:  # another request's look has just ended
+            return {}
         size = self._groups(engine)[0][1]
         asked = pb.MatchPrefixRequest(keys=self._keys(engine, tokens, primary=True)[0].tobytes())
         answer = await self._master.MatchPrefix(asked, **self._within(ANSWER_S))
@@ -191,6 +195,14 @@ class Holders:
         if engine.node:
             return [node for node in self._nodes if node.address == engine.node]
         return [node for node in self._nodes if engine.host and node.host == engine.host]
+
+    def _name_strays(self, engines: Collection[Identity]) -> None:
+        """Once for each node, as its engine's blocks are then placed and found without it."""
+        for node in {each.node for each in engines if each.node and not self._nodes_of(each)}:
+            if node not in self._strays:
+                self._strays.add(node)
+                fields = {"node": node, "known": " ".join(each.address for each in self._nodes)}
+                self._log.write("warning", "an engine names a node that the master lacks", fields)
 
     def _lose(self, error: BaseException) -> None:
         self._nodes = []  # until the next look, nobody waits for it
@@ -211,6 +223,9 @@ def _connect(master: str, ca: Path | None) -> grpc.aio.Channel:
         return grpc.aio.insecure_channel(master)
     try:
         signed_by = ca.read_bytes()
+        ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(ca)
+    except ssl.SSLError:
+        raise InvalidArgument(f"{ca} has no certificate in PEM form") from None
     except OSError as error:
         raise InvalidArgument(f"{ca}: {error.strerror}") from None
     return grpc.aio.secure_channel(master, grpc.ssl_channel_credentials(signed_by))

@@ -63,12 +63,18 @@ class ServeOptions:
                 )
             if self.prefill and not (self.decode or self.engines):
                 raise InvalidArgument("--prefill needs engines that decode; add --decode URL")
+            if self.local_tokens != LOCAL_TOKENS and not self.prefill:
+                raise InvalidArgument("--local-tokens has an effect only with --prefill URL")
             if self.decode and not self.prefill:
                 raise InvalidArgument("--decode needs --prefill URL; for both in one use --engine")
         if self.objectives is not None and self.admission == "none":
-            raise InvalidArgument("ttft_s and tbt_s have an effect only with --admission early")
-        if self.master_ca is not None and self.master is None:
-            raise InvalidArgument("master_ca has an effect only with --master HOST:PORT")
+            raise InvalidArgument(
+                "--ttft-s and --tbt-s have an effect only with --admission early, predictive or "
+                "baseline"
+            )
+        for flag, file in (("--master-ca", self.master_ca), ("--token-file", self.token_file)):
+            if file is not None and self.master is None:
+                raise InvalidArgument(f"{flag} has an effect only with --master HOST:PORT")
         if self.master is not None:
             split_address(self.master, "master")
         elif self.router == "kvcache_centric":

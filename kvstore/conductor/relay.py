@@ -13,7 +13,7 @@ from typing import Final
 
 from aiohttp import ClientError, ClientResponse, web
 
-from kvstore.conductor.endpoint import EngineFailed, Headers, headers_of
+from kvstore.conductor.endpoint import EngineFailed, Headers, Page, headers_of
 from kvstore.conductor.figures import Figures
 from kvstore.conductor.fleet import Engine, Fleet
 from kvstore.log import Log
@@ -68,15 +68,15 @@ class Relay:
     ) -> None:
         self._fleet, self._figures, self._log, self._explain = fleet, figures, log, explain
 
-    async def fetch(self, request: web.Request, body: bytes, engine: Engine) -> tuple[int, bytes]:
-        """Status and body of an answer that the client does not get. Raises EngineFailed."""
+    async def fetch(self, request: web.Request, body: bytes, engine: Engine) -> Page:
+        """An answer that the client does not get as it is. Raises EngineFailed."""
         async with AsyncExitStack() as stack:
             upstream, first = await engine.endpoint.begin(stack, request, body)
             whole = await engine.endpoint.rest(upstream, first)
         engine.done += 1
         if upstream.status < 400:
             engine.health.answered()
-        return upstream.status, whole
+        return Page(upstream.status, whole, headers_of(upstream))
 
     async def ask(
         self,
@@ -149,6 +149,11 @@ class Relay:
         if self._explain is not None:
             with suppress(BrokenPipeError):  # nobody reads it any more: requests go on
                 self._explain(f"#{NUMBER.get()}: {line}")
+
+
+def shared_headers(page: Page) -> Headers:
+    """Of one engine, for an answer that is put together from all: those for browsers among them."""
+    return [each for each in page.headers if each[0].lower() not in ("content-type", "etag")]
 
 
 def error_answer(status: int, message: str, headers: dict[str, str] | None = None) -> web.Response:

@@ -13,28 +13,29 @@ from __future__ import annotations
 
 import asyncio
 import json
+import secrets
 import socket
 import time
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from contextlib import AsyncExitStack, suppress
+from contextlib import AsyncExitStack
 from typing import Any, Final
 from urllib.parse import quote
 
 from aiohttp import ClientSession, ClientTimeout, DummyCookieJar, TCPConnector, web
 
 from kvstore.conductor.admission import Objectives
-from kvstore.conductor.bodies import GENERATING, RESPONSES, response_id
+from kvstore.conductor.bodies import GENERATING, RESPONSES, model_of, response_id
 from kvstore.conductor.conductor import Conductor, ConductorOptions
 from kvstore.conductor.discovery import Discovery
 from kvstore.conductor.dispatch import Dispatcher, Trip
-from kvstore.conductor.endpoint import EngineFailed, credentials_of
+from kvstore.conductor.endpoint import LOOP, EngineFailed, Page, credentials_of, forwarded
 from kvstore.conductor.figures import Figures
 from kvstore.conductor.fleet import Engine, Fleet
 from kvstore.conductor.holders import Holders
 from kvstore.conductor.options import ServeOptions
 from kvstore.conductor.prompts import Prompts
-from kvstore.conductor.relay import NUMBER, Losses, Relay, error_answer
+from kvstore.conductor.relay import NUMBER, Losses, Relay, error_answer, shared_headers
 from kvstore.conductor.told import read_models
 from kvstore.errors import InvalidArgument
 from kvstore.log import Log
@@ -77,6 +78,7 @@ class Proxy:
             options, conductor, self.fleet, self._relay, self._figures, log, clock
         )
         self._responses: OrderedDict[str, Engine] = OrderedDict()  # who holds each
+        self._via = f"1.1 kvstore-{secrets.token_hex(4)}"  # by which it knows its own requests
         self.answers = 0  # that are on their way
         self.closing = False  # new requests are refused
         self.app = web.Application(client_max_size=BODY_BYTES_MAX, middlewares=[self._let_in])
@@ -107,6 +109,7 @@ class Proxy:
         options = self._options
         session = ClientSession(
             connector=TCPConnector(limit=0, keepalive_timeout=KEPT_S),  # engines queue, not we
+            headers={"Via": self._via},
             cookie_jar=DummyCookieJar(),  # clients have nothing in common
             timeout=ClientTimeout(None, sock_connect=CONNECT_S),
         )
@@ -133,6 +136,8 @@ class Proxy:
             answer = error_answer(503, "this server is being stopped", {"Retry-After": "1"})
             answer.force_close()
             return answer
+        if any(self._via in each for each in request.headers.getall("Via", ())):
+            return error_answer(LOOP, "an engine's address leads back to this conductor")
         self._figures.counts["requests"] += 1
         NUMBER.set(self._figures.counts["requests"])
         self.answers += 1
@@ -175,12 +180,14 @@ class Proxy:
         body, losses = json.loads(text), Losses(text)
         if not isinstance(body, dict):
             raise InvalidArgument("it is no JSON object")
-        engines = await self._holding(request, body.get("previous_response_id"))
-        engines = engines or await self.fleet.serving(
-            str(body.get("model") or ""), credentials_of(request)
-        )
-        asked = await self._prompts.read(request, body, engines, losses)
-        return Trip(request, text, asked, losses, began)
+        holding = await self._holding(request, body.get("previous_response_id"))
+        model = str(body.get("model") or "")
+
+        async def able() -> Sequence[Engine]:
+            return holding or await self.fleet.serving(model, credentials_of(request))
+
+        asked = await self._prompts.read(request, body, await able(), losses)
+        return Trip(request, text, asked, losses, began, able)
 
     # ---- state that one engine holds
 
@@ -198,47 +205,56 @@ class Proxy:
         engines, path = self.fleet.engines, f"{RESPONSES}/{quote(response, safe='')}"
         asked = [each.endpoint.get(path, credentials_of(request)) for each in engines]
         answers = zip(engines, await asyncio.gather(*asked), strict=True)
-        return [engine for engine, (status, _) in answers if status == 200][:1]
+        return [engine for engine, page in answers if page.status == 200][:1]
 
     # ---- all engines
 
     async def _models(self, request: web.Request) -> web.StreamResponse:
         """Asked anew with the client's key, which the engines judge."""
-        answers = await self.fleet.list_models(credentials_of(request))
-        lists = [read_models(page) for status, page in answers if status == 200]
+        pages = await self.fleet.list_models(forwarded(request))
+        pages = [page for page in pages if page.status == 200]
+        lists = [read_models(page.body) for page in pages]
         if not any(each is not None for each in lists):
             return await self._pass_on(request)  # one of them says why
         cards = {name: card for each in lists for name, card in (each or {}).items()}
-        return web.json_response({"object": "list", "data": list(cards.values())})
+        joined = {"object": "list", "data": list(cards.values())}
+        return web.json_response(joined, headers=shared_headers(pages[0]))
 
     async def _tell_all(self, request: web.Request) -> web.StreamResponse:
         """It has succeeded if it has on each engine; else the answer says where it has not."""
         body, engines = await request.read(), self.fleet.engines
 
-        async def tell(engine: Engine) -> tuple[int, bytes]:
+        async def tell(engine: Engine) -> Page:
             try:
                 return await self._relay.fetch(request, body, engine)
             except EngineFailed as error:
-                return 502, str(error).encode()
+                return Page(502, str(error).encode())
 
         answers = await asyncio.gather(*map(tell, engines))
         await self.fleet.list_models(credentials_of(request))
-        failed = [(status, said) for status, said in answers if status >= 400]
+        failed = [page for page in answers if page.status >= 400]
         if not answers:
             return self._relay.give_up(request, Losses(body))
         if not failed:
-            return web.Response(status=answers[0][0], body=answers[0][1], content_type="text/plain")
-        status, said = failed[0]
-        message = f"{len(failed)} of {len(engines)} engines failed: {said.decode(errors='replace')}"
-        return error_answer(status, message)
+            return web.Response(
+                status=answers[0].status, body=answers[0].body, headers=answers[0].headers
+            )
+        said = failed[0].body.decode(errors="replace")
+        answer = error_answer(
+            failed[0].status, f"{len(failed)} of {len(engines)} engines failed: {said}"
+        )
+        answer.headers.extend(shared_headers(failed[0]))
+        return answer
 
     # ---- the rest
 
     async def _pass_on(self, request: web.Request) -> web.StreamResponse:
         """Whatever else engines answer: from the least busy that does."""
         body = await request.read()
-        engines, losses = await self._able(request, body), Losses(body)
-        while not losses.final and (there := self.fleet.present(engines, losses.engines)):
+        losses = Losses(body)
+        while not losses.final and (
+            there := self.fleet.present(await self._able(request, body), losses.engines)
+        ):
             # Embeddings and scores are all prefill, and would hold up those who decode.
             engine = next((each for each in there if each.role != "decode"), there[0])
             self._figures.counts["retried"] += bool(losses.engines)
@@ -258,6 +274,4 @@ class Proxy:
                 return holding
         elif request.path.startswith("/v1/models/"):
             model = request.path.removeprefix("/v1/models/")
-        with suppress(ValueError, KeyError, TypeError, RecursionError):  # the engine judges it
-            model = str(json.loads(body)["model"] or "")
-        return await self.fleet.serving(model, credentials_of(request))
+        return await self.fleet.serving(model_of(body) or model, credentials_of(request))

@@ -10,6 +10,7 @@ import pytest
 from aiohttp import ClientSession
 from fake_engine import PROMPT, FakeEngine, ask, figures_of, run, soon
 
+from kvstore.conductor import dispatch
 from kvstore.conductor.admission import Objectives
 from kvstore.conductor.learn import UNKNOWN
 from kvstore.conductor.serve import Proxy
@@ -21,7 +22,7 @@ def test_one_engine_computes_and_another_streams() -> None:
         assert await ask(client, url, PROMPT, **own) == (200, "data: b\n\n" * 5)
         (_, first), (_, second) = engines[0].seen + engines[1].seen
         sent = {"model": "m", "prompt": PROMPT}
-        params = {"do_remote_decode": True, "do_remote_prefill": False}
+        params = {"do_remote_decode": True, "do_remote_prefill": False, "kvstore_node": ""}
         assert first == sent | {"max_tokens": 1, "stream": False, "kv_transfer_params": params}
         params = {"do_remote_prefill": True, "remote_engine_id": "a"}
         assert second == sent | own | {"kv_transfer_params": params}
@@ -76,10 +77,47 @@ def test_a_request_goes_on_where_an_engine_is_left(
 def test_what_the_prefill_engine_turns_down_is_the_decode_engines_to_judge() -> None:
     async def test(client: ClientSession, url: str, engines: list[FakeEngine], _: Proxy) -> None:
         engines[0].broken = "404"
-        assert (await ask(client, url, PROMPT))[0] == 200
-        assert "kv_transfer_params" not in engines[1].seen[0][1]
+        engines[1].broken = "404"
+        assert (await ask(client, url, PROMPT))[0] == 404
+        engines[1].broken = ""
+        for number in range(2):
+            assert (await ask(client, url, [number] * 640))[0] == 200
+        assert not any("kv_transfer_params" in body for _, body in engines[1].seen)
 
-    run(test, roles="pd")
+    assert run(test, roles="pd").count("turns down a request that a decode engine takes") == 1
+
+
+def test_a_prefill_engine_that_announces_nothing_is_only_tried_now_and_then(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def test(client: ClientSession, url: str, engines: list[FakeEngine], _: Proxy) -> None:
+        engines[0].broken = "mute"
+        for number in range(3):
+            assert (await ask(client, url, [number] * 640))[0] == 200
+        assert [engine.served for engine in engines] == [1, 3]
+        monkeypatch.setattr(dispatch, "RETRY_S", 0.0)
+        assert (await ask(client, url, PROMPT))[0] == 200
+        assert [engine.served for engine in engines] == [2, 4]
+
+    assert run(test, roles="pd").count("announces no KV") == 1
+
+
+@pytest.mark.parametrize("how", ["removed", "away"])
+def test_a_decode_engine_that_goes_during_the_prefill_gets_no_request(how: str) -> None:
+    async def test(client: ClientSession, url: str, engines: list[FakeEngine], p: Proxy) -> None:
+        engines[0].gate.clear()
+        asked = asyncio.create_task(ask(client, url, PROMPT))
+        await soon(lambda: engines[0].served)
+        if how == "removed":
+            p.fleet.engines[1].listed = False
+        else:
+            p.fleet.away(p.fleet.engines[1], "it hangs")
+        engines[0].gate.set()
+        assert await asked == (200, "data: c\n\n" * 3)
+        assert [engine.served for engine in engines] == [1, 0, 1]
+        assert engines[2].seen[0][1]["kv_transfer_params"]["remote_engine_id"] == "a"
+
+    run(test, roles="pdd")
 
 
 @pytest.mark.parametrize(

@@ -4,16 +4,19 @@ from __future__ import annotations
 
 import asyncio
 import io
+import json
 import socket
+from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
 import pytest
-from aiohttp import ClientResponse, ClientSession
+from aiohttp import ClientResponse, ClientSession, FormData
 from fake_engine import PROMPT, FakeEngine, ask, figures_of, run, soon, start
 
 from kvstore import InvalidArgument
-from kvstore.conductor import fleet
+from kvstore.conductor import endpoint, fleet
+from kvstore.conductor.cost import preset
 from kvstore.conductor.discovery import Discovery
 from kvstore.conductor.options import ServeOptions
 from kvstore.conductor.serve import Proxy
@@ -126,6 +129,7 @@ def test_headers_pass_both_ways_but_those_of_one_connection() -> None:
     async def test(client: ClientSession, url: str, engines: list[FakeEngine], _: Proxy) -> None:
         headers = [("X-Tag", "1"), ("X-Tag", "2"), ("X-Forwarded-For", "10.1.1.1")]
         headers += [("Connection", "x-private"), ("X-Private", "1"), ("User-Agent", "mine")]
+        headers += [("Via", "1.1 before")]
         answer = await whole(
             client.post, f"{url}/v1/completions?a=b", json={"prompt": [1]}, headers=headers
         )
@@ -139,6 +143,8 @@ def test_headers_pass_both_ways_but_those_of_one_connection() -> None:
         assert request.headers["X-Forwarded-For"] == "10.1.1.1, 127.0.0.1"
         assert request.headers["X-Forwarded-Host"] == url.removeprefix("http://")
         assert "X-Private" not in request.headers
+        theirs, ours = request.headers.getall("Via")
+        assert (theirs, ours[:12]) == ("1.1 before", "1.1 kvstore-")
 
     run(test, count=1)
 
@@ -189,6 +195,8 @@ def test_engines_of_a_file_come_and_go_and_no_answer_is_cut(
         await soon(lambda: engines[0].served)
         write(f"decode {y}\n")
         await soon(lambda: proxy.fleet.engines[0].url == y)
+        write(f"{y}\n")
+        await soon(lambda: proxy.fleet.engines[0].role == "engine")
         write("what is this line\n")
         await soon(lambda: proxy.fleet._discovery._troubles["file"])
         assert "data: y" in (await ask(client, url, PROMPT))[1]
@@ -200,18 +208,21 @@ def test_engines_of_a_file_come_and_go_and_no_answer_is_cut(
 
     write("")
     log = run(test, count=0, engines_file=file)
-    assert [log.count(f"engine {what}") for what in ("added", "removed")] == [2, 1]
+    assert [log.count(f"engine {what}") for what in ("added", "removed", "has")] == [2, 1, 1]
     assert log.count("line 1: use URL, prefill URL or decode URL") == 1
     with pytest.raises(InvalidArgument, match="line 1"):
         run(test, count=0, engines_file=file)
 
 
-def test_each_address_of_a_name_is_an_engine(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("trouble", [socket.gaierror, OSError])
+def test_each_address_of_a_name_is_an_engine(
+    monkeypatch: pytest.MonkeyPatch, trouble: type[OSError]
+) -> None:
     addresses = ["127.0.0.2", "127.0.0.3"]
 
     def resolve(*_: Any) -> list[Any]:
         if not addresses:
-            raise socket.gaierror(socket.EAI_AGAIN, "try again")
+            raise trouble(socket.EAI_AGAIN, "try again")
         return [(socket.AF_INET, socket.SOCK_STREAM, 0, "", (each, 0)) for each in addresses]
 
     monkeypatch.setattr(socket, "getaddrinfo", resolve)
@@ -231,3 +242,133 @@ def test_each_address_of_a_name_is_an_engine(monkeypatch: pytest.MonkeyPatch) ->
 def test_one_pool_alone_is_refused(role: str) -> None:
     with pytest.raises(InvalidArgument, match=f"--{role} needs"):
         ServeOptions(**{role: ("http://a:1",)})
+
+
+GREETING = (
+    b'event: response.created\ndata: {"response":{"id":"resp_1","background":false}}\n\n'
+    b"event: response.in_progress\ndata: {}\n\n"
+)
+TOKEN = b'event: response.output_text.delta\ndata: {"delta":"a"}\n\n'
+REGRET = b'event: error\ndata: {"type":"error","error":{"type":"internal_error"}}\n\n'
+
+
+@pytest.mark.parametrize(
+    ("path", "says", "broken"),
+    [
+        ("responses", GREETING, "dies"),
+        ("responses", GREETING + REGRET, ""),
+        ("messages", REGRET, ""),
+    ],
+    ids=["greets and dies", "greets and regrets", "regrets"],
+)
+def test_no_stream_is_lost_before_its_first_token(path: str, says: bytes, broken: str) -> None:
+    async def test(client: ClientSession, url: str, engines: list[FakeEngine], _: Proxy) -> None:
+        engines[0].says, engines[0].broken, engines[1].says = says, broken, GREETING + TOKEN
+        async with client.post(f"{url}/v1/{path}", json={"stream": True}) as answer:
+            assert await answer.read() == GREETING + TOKEN
+        assert [engine.served for engine in engines] == [1, 1]
+
+    run(test)
+
+
+def test_a_background_response_gives_its_id_at_once() -> None:
+    async def test(client: ClientSession, url: str, engines: list[FakeEngine], _: Proxy) -> None:
+        engines[0].says = GREETING.replace(b"false", b"true")
+        engines[0].gate.clear()
+        asked = client.post(f"{url}/v1/responses", json={"stream": True, "background": True})
+        async with await asyncio.wait_for(asked, 30) as answer:
+            assert b"resp_1" in await answer.content.readuntil(b"\n\n")
+
+    run(test, count=1)
+
+
+def test_joined_answers_have_the_engines_headers_and_the_models_of_slow_ones() -> None:
+    def prepare(engines: list[FakeEngine]) -> None:
+        engines[1].models = {"other": None}
+
+    async def test(client: ClientSession, url: str, engines: list[FakeEngine], p: Proxy) -> None:
+        page = {"headers": {"Origin": "http://page"}}
+        answers = [await whole(client.get, f"{url}/v1/models", **page)]
+        for engines[0].broken in ("", "full"):
+            loading = f"{url}/v1/load_lora_adapter"
+            answers.append(await whole(client.post, loading, json={"lora_name": "x"}, **page))
+        allowed = [each.headers.get("Access-Control-Allow-Origin") for each in answers]
+        assert allowed == ["http://page"] * 3
+        p.fleet.engines[1].health.late()
+        assert await listed(client, url) == ["m", "other", "x"]
+
+    run(test, prepare=prepare)
+
+
+def test_a_form_goes_to_the_engine_that_has_its_model() -> None:
+    def prepare(engines: list[FakeEngine]) -> None:
+        engines[1].models = {"whisper": None}
+
+    async def test(client: ClientSession, url: str, _: list[FakeEngine], __: Proxy) -> None:
+        for _turn in range(2):
+            form = FormData({"file": io.BytesIO(b"\xff" * 100), "model": "whisper"})
+            answer = await whole(client.post, f"{url}/v1/audio/transcriptions", data=form)
+            assert await answer.text() == "b"
+
+    run(test, prepare=prepare)
+
+
+def test_a_prompt_that_was_not_computed_is_not_remembered() -> None:
+    said: list[str] = []
+
+    async def test(client: ClientSession, url: str, engines: list[FakeEngine], _: Proxy) -> None:
+        await ask(client, url, PROMPT[:320])
+        engines[0].broken = "404"
+        await ask(client, url, PROMPT)
+        await ask(client, url, PROMPT)
+
+    run(test, said, count=1)
+    assert "640 tokens, 320 cached" in said[-1]
+
+
+@pytest.mark.parametrize("path", ["completions", "embeddings"])
+def test_a_request_fails_over_to_an_engine_that_came_after_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, path: str
+) -> None:
+    monkeypatch.setattr(fleet, "WATCH_S", 0.02)
+    monkeypatch.setattr(endpoint, "SILENCE_S", 3600.0)
+    (file := tmp_path / "engines.txt").touch()
+
+    async def test(client: ClientSession, url: str, engines: list[FakeEngine], p: Proxy) -> None:
+        engines[0].gate.clear()
+        asked = asyncio.create_task(whole(client.post, f"{url}/v1/{path}", json={"prompt": [1]}))
+        await soon(lambda: engines[0].served)
+        runner, address = await start(FakeEngine("x").app)
+        file.write_text(address)
+        await soon(lambda: len(p.fleet.engines) == 2)
+        engines[0].seen[0][0].transport.close()
+        assert await (await asked).text() == "data: x\n\n" * 3
+        await runner.cleanup()
+
+    run(test, count=1, engines_file=file)
+
+
+def test_a_conductor_that_is_its_own_engine_says_so(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(fleet, "WATCH_S", 0.02)
+    (file := tmp_path / "engines.txt").touch()
+
+    async def test(client: ClientSession, url: str, _: list[FakeEngine], p: Proxy) -> None:
+        file.write_text(url)
+        await soon(lambda: p.fleet.engines and p.fleet.engines[0].health.away)
+        assert (await ask(client, url, PROMPT))[0] == 508
+        assert figures_of(p)["requests_total"] == 1
+
+    assert "leads back to this conductor" in run(test, count=0, engines_file=file)
+
+
+@pytest.mark.parametrize("more", [{"token_file": Path("token")}, {"local_tokens": 5}])
+def test_a_flag_without_an_effect_is_refused(more: dict[str, Any]) -> None:
+    with pytest.raises(InvalidArgument, match="has an effect only with"):
+        ServeOptions(engines=("http://a:1",), **more)
+
+
+def test_a_cost_models_file_may_have_any_name(tmp_path: Path) -> None:
+    (tmp_path / "mine").write_text(json.dumps(asdict(preset("a800-llama-70b"))))
+    assert preset(str(tmp_path / "mine")) == preset("a800-llama-70b")

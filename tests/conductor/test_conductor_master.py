@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import io
 from collections.abc import Iterator
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -16,6 +18,7 @@ import kvstore
 from kvstore import _core
 from kvstore.conductor import fleet, holders
 from kvstore.conductor.serve import Proxy
+from kvstore.log import Log
 
 SPEC = kvstore.BlockSpec("m", layers=2, kv_heads=2, head_dim=32)
 
@@ -27,11 +30,15 @@ def master(tmp_path: Path) -> Iterator[MasterProcess]:
     found.kill()
 
 
-def put_prompt(store: kvstore.Store, cluster: kvstore.Store) -> None:
+def put_prompt(node: NodeProcess, master: MasterProcess) -> None:
     """Into one node; the master knows of it afterwards."""
-    keys = store.keys(PROMPT)
-    assert store.put(keys, [bytes(SPEC.block_bytes or 0)] * len(keys)).ok
-    until(lambda: cluster.match_prefix(keys).blocks == len(keys))
+    with (
+        kvstore.connect(node.address, SPEC, timeout_s=10) as store,
+        kvstore.connect(master.address, SPEC, timeout_s=10) as cluster,
+    ):
+        keys = store.keys(PROMPT)
+        assert store.put(keys, [bytes(SPEC.block_bytes or 0)] * len(keys)).ok
+        until(lambda: cluster.match_prefix(keys).blocks == len(keys))
 
 
 def beside(*nodes: NodeProcess | None, spec: kvstore.BlockSpec = SPEC, groups: str = "") -> Any:
@@ -56,18 +63,15 @@ def cached_in(line: str) -> int:
 def _patient(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(holders, "ANSWER_S", 30.0)
     monkeypatch.setattr(holders, "LOOK_MOST_S", 30.0)
+    monkeypatch.setattr(holders, "LOOK_S", 3600.0)
     monkeypatch.setattr(fleet, "GREET_S", 30.0)
 
 
 def test_a_master_is_asked_only_what_it_can_know(tmp_path: Path, master: MasterProcess) -> None:
     """Not of adapters, nor of text that no engine can tokenise: these are remembered."""
     said: list[str] = []
-    with (
-        NodeProcess(tmp_path, master=master.address) as node,
-        kvstore.connect(node.address, SPEC, timeout_s=10) as store,
-        kvstore.connect(master.address, SPEC, timeout_s=10) as cluster,
-    ):
-        put_prompt(store, cluster)
+    with NodeProcess(tmp_path, master=master.address) as node:
+        put_prompt(node, master)
 
         async def test(
             client: ClientSession, url: str, engines: list[FakeEngine], _: Proxy
@@ -94,10 +98,8 @@ def test_a_master_knows_what_no_request_has_told(tmp_path: Path, master: MasterP
     with (
         NodeProcess(tmp_path, master=master.address) as first,
         NodeProcess(tmp_path, master=master.address) as second,
-        kvstore.connect(second.address, SPEC, timeout_s=10) as store,
-        kvstore.connect(master.address, SPEC, timeout_s=10) as cluster,
     ):
-        put_prompt(store, cluster)
+        put_prompt(second, master)
 
         async def test(client: ClientSession, url: str, _: list[FakeEngine], __: Proxy) -> None:
             assert "data: b" in (await ask(client, url, PROMPT))[1]
@@ -151,12 +153,8 @@ def test_engines_that_say_nothing_are_routed_as_without_a_master(
 def test_kv_goes_to_the_decode_node_and_a_stored_prompt_skips_prefill(
     tmp_path: Path, master: MasterProcess
 ) -> None:
-    with (
-        NodeProcess(tmp_path, master=master.address) as node,
-        kvstore.connect(node.address, SPEC, timeout_s=10) as store,
-        kvstore.connect(master.address, SPEC, timeout_s=10) as cluster,
-    ):
-        put_prompt(store, cluster)
+    with NodeProcess(tmp_path, master=master.address) as node:
+        put_prompt(node, master)
 
         async def test(
             client: ClientSession, url: str, engines: list[FakeEngine], _: Proxy
@@ -175,11 +173,9 @@ def test_a_prefix_is_replicated_to_the_engine_that_is_less_busy(
     with (
         NodeProcess(tmp_path, master=master.address) as first,
         NodeProcess(tmp_path, master=master.address) as second,
-        kvstore.connect(first.address, SPEC, timeout_s=10) as store,
         kvstore.connect(second.address, SPEC, timeout_s=10) as there,
-        kvstore.connect(master.address, SPEC, timeout_s=10) as cluster,
     ):
-        put_prompt(store, cluster)
+        put_prompt(first, master)
         until(lambda: len(_core.nodes_at(master.address, b"", 10**10)[0]) == 2)
 
         def prepare(engines: list[FakeEngine]) -> None:
@@ -199,3 +195,26 @@ def test_the_masters_own_port_is_not_the_one_for_grpc(master: MasterProcess) -> 
         assert (await ask(client, url, PROMPT))[0] == 200
 
     assert "the master's port for gRPC, 7501 by default" in run(test, master=master.addresses[0])
+
+
+def test_no_kv_is_sent_to_a_node_that_drains_and_an_unknown_node_is_named(
+    tmp_path: Path, master: MasterProcess
+) -> None:
+    async def test(client: ClientSession, url: str, engines: list[FakeEngine], p: Proxy) -> None:
+        for number, draining in enumerate((False, True)):
+            p._prompts.holders._nodes[0].draining = draining
+            assert (await ask(client, url, [number] * 640))[0] == 200
+        named = [body["kv_transfer_params"]["kvstore_node"] for _, body in engines[0].seen]
+        assert named == [node.address, ""]
+
+    with NodeProcess(tmp_path, master=master.address) as node:
+        put_prompt(node, master)
+        prepare = beside(SimpleNamespace(address="misspelt:7400"), node)
+        log = run(test, roles="pd", prepare=prepare, master=master.addresses[1])
+    assert log.count("names a node that the master lacks node=misspelt:7400") == 1
+
+
+def test_a_ca_that_is_no_certificate_is_refused(tmp_path: Path, master: MasterProcess) -> None:
+    (ca := tmp_path / "ca.pem").write_text("no certificate")
+    with pytest.raises(kvstore.InvalidArgument, match=r"ca\.pem has no certificate"):
+        holders.Holders(master.addresses[1], ca=ca, log=Log(io.StringIO(), "text"))

@@ -34,6 +34,7 @@ class FakeEngine:
         self.key = ""  # that it wants for all but its health and its metrics
         self.seen: list[tuple[web.Request, Any]] = []  # requests with their bodies
         self.tokenized: list[Any] = []
+        self.says = b""  # the whole of each answer of /v1/responses and /v1/messages, if not empty
         self.responses: list[str] = []  # that it holds
         self.app = web.Application(middlewares=[self._let_in])
         for path in ("completions", "embeddings", "chat/completions", "messages"):
@@ -41,6 +42,7 @@ class FakeEngine:
         self.app.router.add_post("/v1/responses", self._respond)
         self.app.router.add_get("/v1/responses/{id}", self._respond)
         self.app.router.add_post("/v1/load_lora_adapter", self._load_adapter)
+        self.app.router.add_post("/v1/audio/transcriptions", self._transcribe)
         self.app.router.add_get("/metrics", self._metrics)
         self.app.router.add_post("/tokenize", self._tokenize)
         self.app.router.add_get("/v1/models", self._models)
@@ -51,10 +53,31 @@ class FakeEngine:
         wrong = self.key and request.headers.get("Authorization") != f"Bearer {self.key}"
         if wrong and request.path not in ("/health", "/metrics"):
             return web.Response(status=401)
-        return await handler(request)
+        if self.says and request.path in ("/v1/responses", "/v1/messages"):
+            return await self._say(request)
+        answer = await handler(request)
+        if "Origin" in request.headers and not answer.prepared:
+            answer.headers["Access-Control-Allow-Origin"] = request.headers["Origin"]
+        return answer
+
+    async def _say(self, request: web.Request) -> web.StreamResponse:
+        self.served += 1
+        answer = web.StreamResponse(headers={"Content-Type": "text/event-stream"})
+        await answer.prepare(request)
+        for event in self.says.split(b"\n\n")[:-1]:
+            await answer.write(event + b"\n\n")
+            await asyncio.sleep(0.01)
+        await self.gate.wait()
+        if self.broken == "dies":
+            assert request.transport is not None
+            request.transport.close()
+        return answer
 
     async def _metrics(self, _: web.Request) -> web.Response:
         return web.Response(text=self.metrics)
+
+    async def _transcribe(self, _: web.Request) -> web.Response:
+        return web.Response(text=self.name)
 
     async def _load_adapter(self, request: web.Request) -> web.Response:
         if self.broken:
@@ -104,7 +127,7 @@ class FakeEngine:
         if body.get("kv_transfer_params", {}).get("do_remote_decode"):
             await self.gate.wait()
             params = {"do_remote_prefill": True, "remote_engine_id": self.name}
-            return web.json_response({"kv_transfer_params": params})
+            return web.json_response({"kv_transfer_params": self.broken != "mute" and params})
         own = [("Set-Cookie", "a=1"), ("Set-Cookie", "b=2"), ("X-Ratelimit-Remaining", "7")]
         answer = web.StreamResponse(headers=[("Content-Type", "text/event-stream"), *own])
         if body.get("stream"):
