@@ -231,7 +231,13 @@ def connect(
 class Leases:  # Blocks under lease.
     def lengths(self) -> list[int]: ...
     def read(
-        self, first: int, buffers: Buffers, range_first: int, range_bytes: int, timeout_ns: int
+        self,
+        first: int,
+        buffers: Buffers,
+        range_first: int,
+        range_bytes: int,
+        timeout_ns: int,
+        count: int | None = None,  # Only so many of the targets are filled.
     ) -> tuple[bytes, bytes]: ...  # statuses, byte counts as uint64
     def views(self) -> list[list[memoryview]]: ...
     def verify(self) -> bytes: ...

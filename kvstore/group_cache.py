@@ -131,7 +131,9 @@ class GroupCache(PageTransfers):
         """
         chain, version, _ = resolve_keys(self._keys.spec, keys)
         puts = self._puts(chain, spans)
-        memory = [self._held[group].pages.buffers(numbers, False) for group, numbers, _ in puts]
+        memory = [
+            self._lend(tag, self._held[of].pages, pages, loads=False) for of, pages, _ in puts
+        ]
         for (_, numbers, row), buffers in zip(puts, memory, strict=True):
             self._start_save(tag, numbers, buffers, (row, version, []), timeout, node)
         if not puts:
@@ -206,7 +208,7 @@ class GroupCache(PageTransfers):
                 chosen = np.flatnonzero(writers == size)
                 for share in self._held[span.group].shares(size):
                     (row,) = self._keys.of(chain, span.group, [share.rank], size)
-                    buffers = share.pages.buffers(numbers[chosen], True)
+                    buffers = self._lend(tag, share.pages, numbers[chosen], loads=True)
                     gets.append((numbers[chosen], buffers, row[span.first + chosen], share.strided))
         for numbers, buffers, row, strided in gets:
             self._start_load(tag, numbers, buffers, row, timeout, strided)

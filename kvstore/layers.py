@@ -7,7 +7,8 @@ Checksums are of parts, so layers move in bands that end where a part ends. With
 layer is a band; an opaque block has parts of 1 MiB, and may be a single band.
 
 Threads: one caller for each save or load. The steps of all saves of a cache run in one thread, in
-the order in which they were asked for, and those of its loads in another.
+the order in which they were asked for, and those of its loads in another. Saves wait for room in a
+third, since that room may be an earlier save's, which must go on meanwhile.
 """
 
 from __future__ import annotations
@@ -61,11 +62,22 @@ def bands_of(form: BlockSpec, views: list[list[Any]], part_bytes: int) -> list[B
     return bands
 
 
+@dataclass(frozen=True, slots=True)
+class LayerCall:
+    """Which memory a call moves, in which thread, and how long each of its steps may take."""
+
+    thread: Executor
+    bands: Sequence[Band]
+    pages: Numbers
+    timeout_ns: int
+
+
 class _Steps(Generic[T]):
     """A call that goes on in steps, and ends once: with a result or with what a step raised."""
 
-    def __init__(self, thread: Executor, bands: Sequence[Band], pages: Numbers) -> None:
-        self._thread, self._bands, self._pages = thread, bands, pages
+    def __init__(self, call: LayerCall) -> None:
+        self._thread, self._bands, self._pages = call.thread, call.bands, call.pages
+        self._timeout_ns = call.timeout_ns
         self._changed = threading.Condition()  # guards the two below
         self._result: T | None = None
         self._error: Exception | None = None
@@ -123,20 +135,15 @@ class LayerSave(_Steps[PutResult]):
     """
 
     def __init__(
-        self,
-        thread: Executor,
-        bands: Sequence[Band],
-        pages: Numbers,
-        reserve: Callable[[], _core.Grants],
-        timeout_ns: int,
+        self, call: LayerCall, reserve: Callable[[], _core.Grants], reserver: Executor
     ) -> None:
-        super().__init__(thread, bands, pages)
-        self._timeout_ns = timeout_ns
-        self._missing = set(range(bands[-1].layers.stop))
-        self._band_of = [band for band in bands for _ in band.layers]
+        super().__init__(call)
+        self._band_of = [band for band in call.bands for _ in band.layers]
+        self._missing = set(range(len(self._band_of)))
         self._grants: _core.Grants | None = None
         self._open = True
-        self._then(self._reserve, reserve)
+        self._early: list[tuple[Any, ...]] | None = []  # steps that wait for room; under _changed
+        reserver.submit(self._begin, reserve)
 
     @property
     def blocks(self) -> int:
@@ -150,15 +157,16 @@ class LayerSave(_Steps[PutResult]):
 
     def layer(self, layer: int) -> None:
         """This layer of the pages is computed, and stays as it is until the save is done. Raises
-        InvalidArgument if it was given before, or the save has been committed or aborted."""
+        InvalidArgument if it was given before, or the save has been committed or aborted; and
+        DeviceFailed, after which the layer is still missing."""
         if not self._open or self._checked(layer) not in self._missing:
             why = "it was given before" if self._open else "the save is committed or aborted"
             raise InvalidArgument(f"layer {layer} cannot be saved: {why}")
-        self._missing.remove(layer)
         band = self._band_of[layer]
-        if self._missing.isdisjoint(band.layers):
+        if len(self._missing.intersection(band.layers)) == 1:
             # Made here, so that a GPU's copy waits for the caller's stream.
             self._then(self._write, band, band.pages.buffers(self._pages, False))
+        self._missing.remove(layer)
 
     def commit(self) -> None:
         """The blocks become readable once all layers have arrived. Raises InvalidArgument, and
@@ -175,7 +183,8 @@ class LayerSave(_Steps[PutResult]):
     def wait(self, timeout: float | None = None) -> PutResult:
         """The result, as `put` has it; a save that was not committed is aborted first. Raises
         TimeoutError after `timeout` seconds, and what `put` raises."""
-        self.abort()
+        if not self.done():  # one that has failed still takes its layers, whoever looks at it
+            self.abort()
         return super().wait(timeout)
 
     def __enter__(self) -> LayerSave:  # noqa: PYI034 - Self needs Python 3.11
@@ -191,6 +200,20 @@ class LayerSave(_Steps[PutResult]):
         if self._open:
             self._open = False
             self._then(step)
+
+    def _then(self, step: Callable[..., PutResult | None], *given: Any) -> None:
+        with self._changed:
+            if self._early is None:
+                super()._then(step, *given)
+            else:
+                self._early.append((step, *given))
+
+    def _begin(self, reserve: Callable[[], _core.Grants]) -> None:
+        self._run(self._reserve, reserve)
+        with self._changed:
+            early, self._early = self._early or [], None
+            for each in early:
+                self._then(*each)
 
     def _reserve(self, reserve: Callable[[], _core.Grants]) -> PutResult | None:
         try:
@@ -220,21 +243,13 @@ class LayerSave(_Steps[PutResult]):
 class LayerLoad(_Steps[GetResult]):
     """Made by `load_layers`. It loads the leading blocks that are held, each layer checked."""
 
-    def __init__(
-        self,
-        thread: Executor,
-        bands: Sequence[Band],
-        pages: Numbers,
-        lookup: Callable[[], _core.Leases],
-        timeout_ns: int,
-    ) -> None:
-        super().__init__(thread, bands, pages)
-        self._timeout_ns = timeout_ns
-        self._codes = np.full(len(pages), Status.MISS, np.uint8)
+    def __init__(self, call: LayerCall, lookup: Callable[[], _core.Leases]) -> None:
+        super().__init__(call)
+        self._codes = np.full(len(call.pages), Status.MISS, np.uint8)
         self._leases: _core.Leases | None = None
         self._good = self._arrived = 0  # leading blocks without a fault so far, and layers
         # Made here, so that a GPU's copy waits for the caller's stream as it is now.
-        self._buffers = [band.pages.buffers(pages, True) for band in bands]
+        self._buffers = [band.pages.buffers(call.pages, True) for band in call.bands]
         self._then(self._lookup, lookup)
 
     def wait_layer(self, layer: int, timeout: float | None = None) -> int:
@@ -265,10 +280,10 @@ class LayerLoad(_Steps[GetResult]):
         band, buffers, good = self._bands[number], self._buffers[number], self._good
         if not good:
             return self._outcome()
-        if good < len(self._pages):
-            buffers = band.pages.buffers(self._pages[:good], True)
         try:
-            codes, _ = self._leases.read(0, buffers, band.first, band.length, self._timeout_ns)
+            codes, _ = self._leases.read(
+                0, buffers, band.first, band.length, self._timeout_ns, good
+            )
         except (LeaseRevoked, NodeUnavailable):
             codes = bytes([Status.UNAVAILABLE]) * good
         self._codes[:good] = np.frombuffer(codes, np.uint8)

@@ -14,6 +14,7 @@ import functools
 import logging
 import threading
 import time
+import weakref
 from collections.abc import Hashable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
@@ -26,7 +27,7 @@ from kvstore import _core
 from kvstore.arguments import KeysLike, check_skip, resolve_keys
 from kvstore.config import parse_seconds
 from kvstore.errors import BufferBusy, InvalidArgument, SpecMismatch
-from kvstore.layers import Band, LayerLoad, LayerSave, bands_of
+from kvstore.layers import Band, LayerCall, LayerLoad, LayerSave, bands_of
 from kvstore.spec import DTYPE_BYTES, BlockSpec
 from kvstore.transfer import Transfer, Transfers
 from kvstore.types import GetResult, PutResult, Status
@@ -34,6 +35,8 @@ from kvstore.types import GetResult, PutResult, Status
 _log = logging.getLogger("kvstore")
 _AXES = "page, K | V, head, token, element"
 _AXES_OF_PAIR = "page, head, token, element"
+_Resolved = tuple[npt.NDArray[np.uint8], int, list[str | bytes]]  # as `resolve_keys` returns them
+_LayerWise = tuple[Hashable, npt.NDArray[np.int64]]  # the tag and the pages of such a call
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,8 +93,11 @@ class PageTransfers:
         self._timeout_s = timeout_s
         self._lock = threading.Lock()
         self._under_way: list[_UnderWay] = []  # guarded by _lock; drained or not
+        # Guarded by _lock. A save that its caller drops is aborted, so none is kept alive here.
+        self._layer_wise = weakref.WeakKeyDictionary[LayerSave | LayerLoad, _LayerWise]()
         # Each starts its thread with the first layer-wise call, and ends it with this cache.
         self._layer_saves = ThreadPoolExecutor(1, "kvstore-save")
+        self._layer_reserves = ThreadPoolExecutor(1, "kvstore-reserve")
         self._layer_loads = ThreadPoolExecutor(1, "kvstore-load")
 
     def _start_save(
@@ -99,11 +105,11 @@ class PageTransfers:
         tag: Hashable,
         pages: npt.NDArray[np.int64],
         buffers: _core.Buffers,
-        keys: tuple[npt.NDArray[np.uint8], int, list[str | bytes]],
+        keys: _Resolved,
         timeout: float | None,
         node: str,
     ) -> None:
-        """The pages are those of the last of `keys`, which are as `resolve_keys` returns them."""
+        """The pages are those of the last of `keys`."""
         array, version, texts = keys
         transfer = Transfer(
             self._transfers, buffers, lambda done: PutResult(*done.put_result()), node
@@ -135,21 +141,20 @@ class PageTransfers:
         tag: Hashable,
         pages: npt.NDArray[np.int64],
         bands: Sequence[Band],
-        keys: tuple[npt.NDArray[np.uint8], int, list[str | bytes]],
+        keys: _Resolved,
         timeout: float | None,
         node: str,
     ) -> LayerSave:
         """As `_start_save`."""
         array, version, texts = keys
-        self._check_free(tag, pages, bands, loads=False)
-        skip, timeout_ns = len(array) - len(pages), self._timeout_ns(timeout)
+        call = self._layer_call(tag, pages, bands, timeout, loads=False)
+        skip, timeout_ns = len(array) - len(pages), call.timeout_ns
         lengths = [bands[-1].first + bands[-1].length] * len(pages)
         reserve = functools.partial(
             self._native.reserve, array, lengths, skip, True, version, texts, timeout_ns, node
         )
-        save = LayerSave(self._layer_saves, bands, pages, reserve, timeout_ns)
-        if tag is not None:
-            self._follow(_UnderWay(tag, False, pages, save))
+        save = LayerSave(call, reserve, self._layer_reserves)
+        self._follow_layers(tag, pages, save)
         return save
 
     def _start_layer_load(
@@ -160,25 +165,59 @@ class PageTransfers:
         array: npt.NDArray[np.uint8],
         timeout: float | None,
     ) -> LayerLoad:
-        self._check_free(tag, pages, bands, loads=True)
-        lookup = functools.partial(self._native.lookup, array, 0, True)
-        load = LayerLoad(self._layer_loads, bands, pages, lookup, self._timeout_ns(timeout))
-        if tag is not None:
-            self._follow(_UnderWay(tag, True, pages, load))
+        call = self._layer_call(tag, pages, bands, timeout, loads=True)
+        load = LayerLoad(call, functools.partial(self._native.lookup, array, 0, True))
+        self._follow_layers(tag, pages, load)
         return load
 
-    def _check_free(
-        self, tag: Hashable, pages: npt.NDArray[np.int64], bands: Sequence[Band], *, loads: bool
-    ) -> None:
-        """The core sees the pages of a layer-wise call only while one layer is copied."""
+    def _layer_call(
+        self,
+        tag: Hashable,
+        pages: npt.NDArray[np.int64],
+        bands: Sequence[Band],
+        timeout: float | None,
+        *,
+        loads: bool,
+    ) -> LayerCall:
         self._native.version()  # it refuses a forked child, which lacks the threads
         bands[0].pages.buffers(pages, loads).release()  # it refuses what is no page
+        _check_free(tag, pages, self._running(), loads=loads)
+        thread = self._layer_loads if loads else self._layer_saves
+        return LayerCall(thread, bands, pages, self._timeout_ns(timeout))
+
+    def _lend(
+        self, tag: Hashable, memory: _core.Pages, pages: npt.NDArray[np.int64], *, loads: bool
+    ) -> _core.Buffers:
+        """For a call that moves whole blocks. The core refuses pages that another such call has,
+        but sees those of a layer-wise call only while one layer is copied."""
+        buffers = memory.buffers(pages, loads)
+        if self._layer_wise:
+            _check_free(tag, pages, self._running_layers(), loads=loads)
+        return buffers
+
+    def _running_layers(self) -> list[_UnderWay]:
         with self._lock:
-            others = [t for t in self._under_way if (loads or t.loads) and not t.done()]
-        # Under one tag, groups with a common page table have the same numbers.
-        others = [t for t in others if (t.loads, t.tag) != (loads, tag)]
-        if any(np.isin(other.pages, pages).any() for other in others):
-            raise BufferBusy("a background transfer uses one of these pages; fence them first")
+            calls = list(self._layer_wise.items())
+        return [
+            _UnderWay(tag, isinstance(call, LayerLoad), pages, call)
+            for call, (tag, pages) in calls
+            if not call.done()
+        ]
+
+    def _running(self) -> list[_UnderWay]:
+        with self._lock:
+            tagged = [t for t in self._under_way if not t.done()]
+        if not self._layer_wise:
+            return tagged
+        return tagged + [t for t in self._running_layers() if t.tag is None]
+
+    def _follow_layers(
+        self, tag: Hashable, pages: npt.NDArray[np.int64], call: LayerSave | LayerLoad
+    ) -> None:
+        with self._lock:
+            self._layer_wise[call] = tag, pages
+        if tag is not None:
+            self._follow(_UnderWay(tag, isinstance(call, LayerLoad), pages, call))
 
     def _nothing_to_move(self, tag: Hashable, *, loads: bool) -> None:
         self._follow(_UnderWay(tag, loads, np.zeros(0, np.int64), None))
@@ -211,8 +250,7 @@ class PageTransfers:
         """Returns once no background transfer touches these pages (None: any page). Each ends by
         its own timeout, so this does too. The engine calls it before it writes them.
         """
-        with self._lock:
-            under_way = [t for t in self._under_way if not t.done()]
+        under_way = self._running()
         if pages is not None and under_way:
             wanted = page_numbers(pages, None)
             under_way = [t for t in under_way if np.isin(t.pages, wanted).any()]
@@ -238,6 +276,16 @@ class PageTransfers:
         if timeout is not None:
             seconds = parse_seconds(timeout, "timeout", zero=True)
         return int(seconds * 1e9)
+
+
+def _check_free(
+    tag: Hashable, pages: npt.NDArray[np.int64], others: Sequence[_UnderWay], *, loads: bool
+) -> None:
+    """Raises BufferBusy. Under one tag, groups with a common page table have the same numbers."""
+    for other in others:
+        together = tag is not None and (other.loads, other.tag) == (loads, tag)
+        if (loads or other.loads) and not together and np.isin(other.pages, pages).any():
+            raise BufferBusy("a background transfer uses one of these pages; fence them first")
 
 
 class PagedCache(PageTransfers):
@@ -310,10 +358,9 @@ class PagedCache(PageTransfers):
         Raises as `put` does, and InvalidArgument where `pages` are not as many as blocks, or not of
         this cache.
         """
-        array, version, texts = resolve_keys(self._spec, keys)
-        numbers = page_numbers(pages, len(array) - check_skip(skip_blocks, len(array)))
+        (array, version, texts), numbers = self._resolve(keys, pages, skip_blocks)
         timeout_ns = self._timeout_ns(timeout)
-        buffers = self._pages.buffers(numbers, False)
+        buffers = self._lend(tag, self._pages, numbers, loads=False)
         if tag is None:
             return PutResult(
                 *self._native.put(
@@ -352,11 +399,9 @@ class PagedCache(PageTransfers):
         Raises as `get` does, and InvalidArgument where `pages` are not as many as blocks, or not of
         this cache; never because a block is missing.
         """
-        array, _, _ = resolve_keys(self._spec, keys)
-        array = array[check_skip(skip_blocks, len(array)) :]
-        numbers = page_numbers(pages, len(array))
-        timeout_ns = self._timeout_ns(timeout)
-        buffers = self._pages.buffers(numbers, True)
+        (chain, _, _), numbers = self._resolve(keys, pages, skip_blocks)
+        array, timeout_ns = chain[skip_blocks:], self._timeout_ns(timeout)
+        buffers = self._lend(tag, self._pages, numbers, loads=True)
         if tag is None:
             return GetResult(*self._native.get(array, buffers, timeout_ns))
         self._start_load(tag, numbers, buffers, array, timeout)
@@ -373,12 +418,10 @@ class PagedCache(PageTransfers):
         node: str = "",
     ) -> LayerSave:
         """Begins a `save` of pages that are still to be computed: each layer goes as soon as it is
-        given. `timeout` is for the room, and for each layer. With a `tag`, `drain` and `fence` know
-        of it, and a fence aborts it if it is not committed. Raises as `save` does.
+        given. `timeout` is for the room, and for each layer. With a `tag`, `drain` names it. A
+        fence aborts it if it is not committed. Raises as `save` does.
         """
-        resolved = resolve_keys(self._spec, keys)
-        count = len(resolved[0])
-        numbers = page_numbers(pages, count - check_skip(skip_blocks, count))
+        resolved, numbers = self._resolve(keys, pages, skip_blocks)
         return self._start_layer_save(tag, numbers, self._bands, resolved, timeout, node)
 
     def load_layers(
@@ -391,13 +434,19 @@ class PagedCache(PageTransfers):
         timeout: float | None = None,
     ) -> LayerLoad:
         """Begins a `load` whose first layers can be used while the others come. `timeout` is for
-        each layer. With a `tag`, `drain` and `fence` know of it. A page that fails may keep some
-        layers of its block. Raises as `load` does.
+        each layer. With a `tag`, `drain` names it. A page that fails may keep some layers of its
+        block. Raises as `load` does.
         """
-        array, _, _ = resolve_keys(self._spec, keys)
-        array = array[check_skip(skip_blocks, len(array)) :]
-        numbers = page_numbers(pages, len(array))
-        return self._start_layer_load(tag, numbers, self._bands, array, timeout)
+        (chain, _, _), numbers = self._resolve(keys, pages, skip_blocks)
+        return self._start_layer_load(tag, numbers, self._bands, chain[skip_blocks:], timeout)
+
+    def _resolve(
+        self, keys: KeysLike, pages: Any, skip_blocks: int
+    ) -> tuple[_Resolved, npt.NDArray[np.int64]]:
+        """All keys, and the pages of those that are not skipped."""
+        resolved = resolve_keys(self._spec, keys)
+        count = len(resolved[0])
+        return resolved, page_numbers(pages, count - check_skip(skip_blocks, count))
 
     def __repr__(self) -> str:
         return f"PagedCache({self._spec.model!r}, {self.num_pages} pages)"

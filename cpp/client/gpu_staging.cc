@@ -163,6 +163,21 @@ PutOutcome put_blocks(Transport& transport, const PutRequest& request,
                        });
 }
 
+Status write_blocks(Transport& transport, GrantBatch& grants,
+                    const std::vector<BlockMemory>& blocks, const DeviceUse* gpu, ByteRange range,
+                    const CallLimits& limits, std::string* device_error) {
+  if (gpu == nullptr) return transport.write(grants, blocks, range, limits);
+  Staging staging(transport, blocks, *gpu, false);
+  Status status = staging.wait_for_events(limits);
+  if (status == Status::kOk) {
+    const std::optional<Packing> staged = staging.download(0, blocks.size());
+    status = staged && staging.wait() ? transport.write(grants, staged->on_host(), range, limits)
+                                      : Status::kUnavailable;
+  }
+  *device_error = staging.error();
+  return status;
+}
+
 GetOutcome get_blocks(Transport& transport, std::span<const BlockKey> keys,
                       const std::vector<BlockMemory>& blocks, const DeviceUse* gpu, ByteRange range,
                       const CallLimits& limits) {

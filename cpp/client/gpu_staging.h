@@ -31,6 +31,11 @@ GetOutcome get_blocks(Transport& transport, std::span<const BlockKey> keys,
                       const std::vector<BlockMemory>& blocks, const DeviceUse* gpu, ByteRange range,
                       const CallLimits& limits);
 
+// Transport::write. A part of all blocks is staged at once: it is one layer of one step.
+Status write_blocks(Transport& transport, GrantBatch& grants,
+                    const std::vector<BlockMemory>& blocks, const DeviceUse* gpu, ByteRange range,
+                    const CallLimits& limits, std::string* device_error);
+
 // `fetch` fills the blocks from `first` on, as Transport::get or read do, with `range` of each. The
 // GPU memory of a block that does not arrive is untouched.
 using Fetch = std::function<GetOutcome(size_t first, const std::vector<BlockMemory>& blocks,

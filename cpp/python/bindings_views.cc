@@ -3,6 +3,7 @@
 
 #include <algorithm>
 #include <cstdint>
+#include <optional>
 
 #include "python/bindings.h"
 
@@ -111,14 +112,17 @@ class Leases {
     return lengths;
   }
 
+  // With `count` only so many of the targets are filled.
   py::tuple read(size_t first, const Buffers& buffers, uint64_t range_first, uint64_t range_bytes,
-                 int64_t timeout_ns) {
+                 int64_t timeout_ns, std::optional<size_t> count) {
     const Store::Call call(*store_);
     const ByteRange range{range_first, range_bytes};
     check_open();
     // Kept beside the call: another thread may give the lease back meanwhile.
     const std::shared_ptr<LeaseBatch> batch = batch_;
-    const std::vector<BlockMemory>& blocks = buffers.blocks();
+    std::optional<std::vector<BlockMemory>> some;
+    if (count && *count < buffers.blocks().size()) some = slice(buffers.blocks(), 0, *count);
+    const std::vector<BlockMemory>& blocks = some ? *some : buffers.blocks();
     if (first + blocks.size() > batch->items.size()) {
       raise_error("InvalidArgument", "more targets than leased blocks");
     }
@@ -242,10 +246,6 @@ class Grants {
     const Store::Call call(*store_);
     const ByteRange range{range_first, range_bytes};
     check_open();
-    if (buffers.device() != nullptr) {
-      raise_error("InvalidArgument",
-                  "parts are written from the CPU's memory; put whole blocks from a GPU's");
-    }
     if (buffers.blocks().size() != batch_->items.size()) {
       raise_error("InvalidArgument", "blocks and keys differ in number");
     }
@@ -262,10 +262,13 @@ class Grants {
     }
     const Lent lent(*call.transport(), buffers, false);
     ++num_writing_;
+    std::string device_error;
     const Status written = without_gil_if(store_->gives_up_lock(buffers), [&] {
-      return call->write(*batch_, buffers.blocks(), range, store_->limits_for(timeout_ns));
+      return write_blocks(*call.transport(), *batch_, buffers.blocks(), buffers.device(), range,
+                          store_->limits_for(timeout_ns), &device_error);
     });
     --num_writing_;
+    if (!device_error.empty()) raise_error("DeviceFailed", device_error);
     return static_cast<int>(written);
   }
 
@@ -342,10 +345,12 @@ std::shared_ptr<Grants> reserve(const std::shared_ptr<Store>& store, const py::b
 }  // namespace
 
 void bind_views(py::module_& m, StoreClass& store) {
+  using py::literals::operator""_a;
   store.def("lookup", &lookup).def("redeem", &redeem).def("reserve", &reserve);
   py::class_<Leases, std::shared_ptr<Leases>>(m, "Leases")
       .def("lengths", &Leases::lengths)
-      .def("read", &Leases::read)
+      .def("read", &Leases::read, "first"_a, "buffers"_a, "range_first"_a, "range_bytes"_a,
+           "timeout_ns"_a, "count"_a = py::none())
       .def("views", &Leases::views)
       .def("verify", &Leases::verify)
       .def("ticket", &Leases::ticket)

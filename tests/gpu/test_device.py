@@ -1,5 +1,6 @@
 """Arrays in a GPU's memory, on a stand-in for CUDA's driver: every way to a store takes them."""
 
+import threading
 from collections.abc import Iterator
 from typing import Any
 
@@ -117,11 +118,60 @@ def test_memory_that_cannot_be_used_is_refused(gpu: Any) -> None:
             store.get(keys, there)
         with pytest.raises(SpecMismatch, match="is int16, the spec says float16"):
             store.put(keys, there.as_(there.there.view("i2")))
-        with (
-            pytest.raises(InvalidArgument, match="parts are written from the CPU's memory"),
-            store.writing(keys) as writing,
-        ):
-            writing.layer(0, there.as_(there.there[:, 0]))
+
+
+@pytest.mark.parametrize("way", PLAIN, indirect=True)
+def test_pages_on_a_gpu_move_layer_by_layer(way: Way, gpu: Any) -> None:
+    kv, pages = some_kv(), list(range(BLOCKS))
+    layers = [DeviceArray.zeros(gpu, kv[:, 0].shape, "f2") for _ in range(SPEC.layers)]
+    layers[1].stream = layers[0].stream
+    with way.opened(SPEC, dram=8 * MIB) as store:
+        keys, cache = store.keys(range(16 * BLOCKS)), store.register_paged(layers)
+        with cache.save_layers(keys, pages) as save:
+            for number, layer in enumerate(layers):
+                layer.compute(kv[:, number], after_us=20_000)  # the save must wait for it
+                save.layer(number)
+        assert save.wait().stored == BLOCKS
+        load = cache.load_layers(keys, pages[::-1])
+        for number, layer in enumerate(layers):
+            assert load.wait_layer(number) == BLOCKS
+            assert same(layer.there[::-1], kv[:, number])
+        assert load.wait().ok
+
+
+def test_a_layer_wise_load_of_some_blocks_waits_for_the_callers_stream(gpu: Any) -> None:
+    """As with torch, whose current stream is another in the thread that loads."""
+    kv = some_kv()
+    layers = [DeviceArray.zeros(gpu, kv[:, 0].shape, "f2") for _ in range(SPEC.layers)]
+    with kvstore.open(SPEC, dram=8 * MIB, timeout_s=30) as store:
+        keys, cache = store.keys(range(16 * BLOCKS)), store.register_paged(layers)
+        assert store.put(keys[:3], kv[:3]).ok
+        gate = threading.Event()
+        cache._layer_loads.submit(gate.wait, 30)
+        layers[0].compute(np.zeros_like(kv[:, 0]), after_us=100_000)  # the pages are being zeroed
+        load = cache.load_layers(keys, range(BLOCKS))
+        layers[0].stream = gpu.fake_stream()
+        gate.set()
+        assert load.wait_layer(1) == 3
+        gpu.fake_settle()
+        assert same(layers[0].there[:3], kv[:3, 0])
+
+
+def test_a_layer_that_does_not_leave_the_gpu_stores_nothing(gpu: Any) -> None:
+    layers = [DeviceArray.zeros(gpu, some_kv()[:, 0].shape, "f2") for _ in range(SPEC.layers)]
+    with kvstore.open(SPEC, dram=8 * MIB) as store:
+        keys, cache = store.keys(range(16 * BLOCKS)), store.register_paged(layers)
+        gpu.fake_fail_copy(0, False)
+        with cache.save_layers(keys, range(BLOCKS)) as save:
+            save.layer(0)
+            save.layer(1)
+        with pytest.raises(DeviceFailed):
+            save.wait(30)
+        assert store.usage().slots == 0
+        with store.writing(keys) as writing:
+            for number, layer in enumerate(layers):
+                writing.layer(number, layer)
+        assert store.match_prefix(keys).blocks == BLOCKS
 
 
 def test_a_gpu_that_fails_is_an_error_with_its_words(gpu: Any, caplog: Any) -> None:

@@ -1,5 +1,7 @@
 """Pages saved and loaded layer by layer, in the background."""
 
+import threading
+
 import numpy as np
 import pytest
 from nodes import MasterProcess, NodeProcess, until
@@ -20,6 +22,20 @@ def memory(seed=0):
 
 def same(first, second):
     return np.array_equal(first.view(np.uint8), second.view(np.uint8))
+
+
+def give_all(save):
+    with save:
+        for layer in save.missing:
+            save.layer(layer)
+    return save
+
+
+@pytest.fixture
+def master(tmp_path):
+    found = MasterProcess(tmp_path)
+    yield found
+    found.kill()
 
 
 def there_and_back(store):
@@ -50,8 +66,7 @@ def test_blocks_appear_only_whole_and_come_back_layer_by_layer(way):
         there_and_back(store)
 
 
-def test_also_in_a_cluster_where_a_save_can_name_its_node(tmp_path):
-    master = MasterProcess(tmp_path)
+def test_also_in_a_cluster_where_a_save_can_name_its_node(tmp_path, master):
     with (
         NodeProcess(tmp_path, master=master.address) as first,
         NodeProcess(tmp_path, master=master.address) as second,
@@ -65,12 +80,43 @@ def test_also_in_a_cluster_where_a_save_can_name_its_node(tmp_path):
             if number < 4:
                 cache.save(keys, PAGES, tag=number, node=node.address)
             else:
-                with cache.save_layers(keys, PAGES, node=node.address) as save:
-                    for layer in save.missing:
-                        save.layer(layer)
+                give_all(cache.save_layers(keys, PAGES, node=node.address))
             assert store.wait(keys, 10)
             assert store.match_prefix(keys).by_node == {node.address: len(PAGES)}
-    master.kill()
+        with kvstore.connect(master.address, SPEC, timeout_s=10, replicas=2) as twice:
+            keys = twice.keys([99] * len(TOKENS))
+            assert give_all(twice.register_paged(list(memory())).save_layers(keys, PAGES)).wait().ok
+            until(lambda: list(store.match_prefix(keys).by_node.values()) == [len(PAGES)] * 2)
+
+
+@pytest.mark.parametrize("tag", [None, 1])
+def test_pages_are_a_layer_wise_calls_also_between_two_layers(tag):
+    with kvstore.open(SPEC, dram="8MiB") as store:
+        cache, keys = store.register_paged(list(memory())), store.keys(TOKENS)
+        save = cache.save_layers(keys, PAGES, tag=tag)
+        for call in (cache.load, cache.load_layers):
+            with pytest.raises(kvstore.BufferBusy):
+                call(keys, PAGES)
+        cache.fence()
+        assert save.done()
+        gate = threading.Event()
+        cache._layer_loads.submit(gate.wait, 30)
+        load = cache.load_layers(keys, OTHERS, tag=tag)
+        for call in (cache.save, cache.save_layers, cache.load, cache.load_layers):
+            with pytest.raises(kvstore.BufferBusy):
+                call(keys, OTHERS, tag=2)
+        gate.set()
+        cache.fence()
+        assert load.done()
+
+
+def test_a_save_that_waits_for_room_holds_up_no_earlier_one():
+    """Two do not fit the pool together."""
+    with kvstore.open(SPEC, dram="8MiB", timeout_s=30) as store:
+        count = (5 << 20) // SPEC.block_bytes
+        cache = store.register_paged(list(np.ones((4, count, *SPEC.block_shape[1:]), np.float16)))
+        saves = [cache.save_layers(store.keys([n] * 16 * count), range(count)) for n in range(2)]
+        assert [save.wait(20).stored for save in list(map(give_all, saves))] == [count] * 2
 
 
 @pytest.mark.parametrize("way", ["local", "tcp"], indirect=True)
@@ -125,22 +171,22 @@ def test_a_node_that_dies_between_two_layers_fails_the_calls(tmp_path):
             save.layer(0)
             until(lambda: store.usage().granted_blocks == len(PAGES))
             node.kill()
-            for layer in save.missing:
+            save.layer(1)
+            save.layer(2)
+            until(lambda: cache.drain().failed_saves == {1})
+            for layer in save.missing:  # the engine gives the rest all the same
                 save.layer(layer)
         assert set(save.wait(30).codes) == {Status.UNAVAILABLE}
         assert cache.load_layers(keys, OTHERS, tag=2).wait_layer(0, 30) == 0
         cache.fence()
-        assert cache.drain() == kvstore.Drained({1}, {2}, set(OTHERS), {1})
+        assert cache.drain() == kvstore.Drained(set(), {2}, set(OTHERS), set())
 
 
 def test_a_store_that_is_closed_ends_its_saves():
     with kvstore.open(SPEC, dram="8MiB") as store:
         save = store.register_paged(list(memory())).save_layers(store.keys(TOKENS), PAGES)
-    with save:
-        for layer in save.missing:
-            save.layer(layer)
     with pytest.raises(kvstore.StoreClosed):
-        save.wait(30)
+        give_all(save).wait(30)
 
 
 @pytest.mark.parametrize("sizes", [(3000, 5000, 100), (1 << 20, 1 << 19, 1 << 19, 7)])
