@@ -28,7 +28,7 @@ from vllm.distributed.kv_transfer.kv_connector.v1.base import (
 )
 
 from kvstore.integrations.vllm_blocks import check_cacheable, fails_by_page
-from kvstore.integrations.vllm_hooks import guard_pages, watch_weights
+from kvstore.integrations.vllm_hooks import guard_pages, watch_engine
 from kvstore.integrations.vllm_options import read_options
 from kvstore.integrations.vllm_plan import Move, Plan, Report
 from kvstore.integrations.vllm_reports import Metrics, Stats
@@ -48,7 +48,7 @@ class KvstoreConnector(KVConnectorBase_V1, SupportsHMA):
         self._sync, self._fails_by_page = options.sync, fails_by_page(kv_cache_config)
         if role == KVConnectorRole.SCHEDULER:
             self._scheduler = Scheduler(vllm_config, kv_cache_config, options)
-            watch_weights(self._scheduler)
+            watch_engine(self._scheduler)
         else:
             self._worker = Worker(vllm_config, kv_cache_config, options)
             guard_pages(self._worker, runner_v2=vllm_config.use_v2_model_runner)

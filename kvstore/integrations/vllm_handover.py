@@ -21,7 +21,9 @@ class Handover:
 
     announces: bool = False  # another engine decodes
     node: str = ""  # that should get its blocks
-    awaited: int = 0  # tokens that another engine has announced
+    directed: bool = False  # the router knows of this connector
+    handed: bool = False  # another engine has computed the prompt
+    awaited: int = 0  # tokens that it has announced
     namespace: str = ""  # of these
 
 
@@ -31,21 +33,24 @@ def read_handover(params: object) -> Handover:
         return Handover()
     node, tokens = params.get("kvstore_node"), params.get("kvstore_tokens")
     named = isinstance(node, str) and node.isascii() and len(node) <= _ADDRESS_CHARACTERS_MAX
-    awaited = tokens if params.get("do_remote_prefill") and type(tokens) is int else 0
     return Handover(
         announces=bool(params.get("do_remote_decode")),
         node=str(node) if named else "",
-        awaited=max(0, awaited),
+        directed="kvstore_node" in params,
+        handed=type(tokens) is int,
+        awaited=max(0, tokens) if type(tokens) is int else 0,
         namespace=str(params.get("kvstore_namespace")),
     )
 
 
-def announcement(tokens: int, namespace: str, engine: str) -> dict[str, Any]:
-    """The prefill engine's answer."""
-    return {
-        "do_remote_prefill": True,
-        "do_remote_decode": False,
-        "remote_engine_id": engine,
-        "kvstore_tokens": tokens,
-        "kvstore_namespace": namespace,
-    }
+def announcement(
+    handover: Handover, tokens: int, namespace: str, trouble: str, engine: str, *, alone: bool
+) -> dict[str, Any] | None:
+    """The prefill engine's answer. `trouble`: why no blocks will come, if so. Beside other
+    connectors (not `alone`) the handover may be theirs, and a name that two use ends the engine."""
+    own: dict[str, Any] = {"kvstore_tokens": tokens, "kvstore_namespace": namespace}
+    if trouble:
+        own |= {"kvstore_tokens": 0, "kvstore_trouble": trouble}
+    if not alone:
+        return own if handover.directed else None
+    return {"do_remote_prefill": True, "do_remote_decode": False, "remote_engine_id": engine} | own

@@ -1,4 +1,4 @@
-"""Three moments that vLLM's connector interface does not report, and that correctness depends on.
+"""Four moments that vLLM's connector interface does not report, and that correctness depends on.
 
 Each hook wraps one method of vLLM, once in a process that has a connector, and runs before it.
 """
@@ -24,14 +24,17 @@ _LEAVE_WEIGHTS_ALONE: Final = (
     "shutdown_weight_transfer_engine",
     "supports_draft_weight_updates",
 )
+_MULTI: Final = "vllm.distributed.kv_transfer.kv_connector.v1.multi_connector"
 _schedulers: weakref.WeakSet[Scheduler] = weakref.WeakSet()
 _workers: weakref.WeakSet[Worker] = weakref.WeakSet()
 
 
-def watch_weights(scheduler: Scheduler) -> None:
-    """Tells the scheduler of calls to the workers that may replace weights."""
+def watch_engine(scheduler: Scheduler) -> None:
+    """Tells the scheduler of calls to the workers that may replace weights, and of requests that
+    other connectors get too."""
     _schedulers.add(scheduler)
     _hook("vllm.v1.engine.core", "EngineCore", "collective_rpc", _before_rpc)
+    _hook(_MULTI, "MultiConnector", "on_new_request", _before_shared_request)
 
 
 def guard_pages(worker: Worker, *, runner_v2: bool) -> None:
@@ -48,6 +51,12 @@ def _before_rpc(method: object, *_: Any, **__: Any) -> None:
     if "weight" in name.lower() and name not in _LEAVE_WEIGHTS_ALONE:
         for scheduler in _schedulers:
             scheduler.forget_weights(f"the workers were told to {name}")
+
+
+def _before_shared_request(*_: Any, **__: Any) -> None:
+    """A MultiConnector gives each of its connectors a configuration that names no other."""
+    for scheduler in _schedulers:
+        scheduler.alone = False
 
 
 def _before_pause() -> None:

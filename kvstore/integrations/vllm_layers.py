@@ -45,7 +45,7 @@ class StepLayers:
         group, layer = self._places[name]
         for of, load in self._loads:
             if of == group:
-                with contextlib.suppress(kvstore.KvstoreError):  # `drain` tells of it
+                with contextlib.suppress(Exception):  # of whatever kind: `drain` reports it
                     load.wait_layer(layer)
 
     def end_loads(self) -> bool:
@@ -60,12 +60,13 @@ class StepLayers:
         self._saves[number] = cache.save_layers(move.keys, move.spans, tag=number, node=move.node)
 
     def computed(self, name: str) -> None:
-        """Sends this layer of all saves."""
+        """Sends this layer of all saves. One that cannot be sent is left for `end_save`."""
         group, layer = self._places.get(name, (-1, 0))
         for saves in self._saves.values():
             for of, save in saves:
                 if of == group and layer in save.missing:
-                    save.layer(layer)
+                    with contextlib.suppress(Exception):  # of whatever kind: the step goes on
+                        save.layer(layer)
 
     def end_save(self, number: int, *, keep: bool) -> int:
         """Sends the layers that are left and commits, or aborts; returns the blocks it saves."""

@@ -11,15 +11,17 @@ import kvstore
 from kvstore.config import ConnectOptions, StoreOptions, parse_seconds, parse_token, split_address
 from kvstore.errors import InvalidArgument
 
-# With a salt, a conductor does not take this namespace for a model's.
-_CHECK: Final = kvstore.BlockSpec("kvstore connection check", block_bytes=None, salt=b"check")
+_CHECK: Final = kvstore.BlockSpec("kvstore connection check", block_bytes=None)
 _OF_PRIVATE_NODE: Final = ("dram", "ssd", "ssd_capacity")
+_OF_OTHER_NODES: Final = ("token_file", "replicas", "placement", "send_salt", "node")
 NAMES: Final = (
     "address",
     "token_file",
     "timeout_s",
     "transport",
     "replicas",
+    "placement",
+    "send_salt",
     "node",
     "load",
     "layerwise",
@@ -60,6 +62,8 @@ class Options:
             timeout_s=given.timeout_s,
             transport=given.transport,
             replicas=given.replicas,
+            placement=given.placement,
+            send_salt=given.send_salt,
             wait=False,
         )
 
@@ -74,7 +78,7 @@ def read_options(vllm_config: Any) -> Options:
     for name in ("address", "token_file", "transport", "node", "load", "model", "weights"):
         if not isinstance(given.get(name, ""), str | Path):
             raise InvalidArgument(f'"{name}" is {given[name]!r}; pass text')
-    for name in ("fixed_weights", "layerwise"):
+    for name in ("fixed_weights", "layerwise", "send_salt"):
         if not isinstance(given.get(name, False), bool):
             raise InvalidArgument(f'"{name}" is {given[name]!r}; pass true or false')
     address, token_file = str(given.get("address", "")), given.get("token_file")
@@ -90,6 +94,8 @@ def read_options(vllm_config: Any) -> Options:
             timeout_s=_number(given, "timeout_s", float, 5.0),
             transport=given.get("transport", "auto"),
             replicas=_number(given, "replicas", int, 1),
+            placement=given.get("placement", "age"),
+            send_salt=given.get("send_salt", True),
         ),
         node=_own_node(str(given.get("node", ""))),
         layerwise=_moves_layers(vllm_config, given),
@@ -121,10 +127,6 @@ def _moves_layers(vllm_config: Any, given: dict[str, Any]) -> bool:
         raise InvalidArgument('"layerwise" does not work with speculative decoding; leave it out')
     if vllm_config.parallel_config.use_ubatching:  # a layer's call would come after half a batch
         raise InvalidArgument('"layerwise" does not work with microbatches; leave it out')
-    if _number(given, "replicas", int, 1) > 1:
-        raise InvalidArgument('"layerwise" saves to one node; leave out one of it and "replicas"')
-    if vllm_config.device_config.device_type != "cpu":
-        raise InvalidArgument('"layerwise" saves only from the CPU\'s memory; leave it out')
     return True
 
 
@@ -137,7 +139,7 @@ def _private_node(vllm_config: Any, given: dict[str, Any], address: str) -> Stor
                 f"another one ({address}); leave out one of the two"
             )
         return None
-    if for_others := sorted(given.keys() & {"token_file", "replicas", "node"}):
+    if for_others := [name for name in _OF_OTHER_NODES if name in given]:
         raise InvalidArgument(
             f'"{for_others[0]}" is given without "address" or KVSTORE_ADDRESS; name the store'
         )

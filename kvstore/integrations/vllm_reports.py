@@ -21,7 +21,7 @@ _COUNTS: Final = {
     "blocks_to_save": "Blocks whose save to the store was begun, over all ranks.",
     "saves_failed": "Saves of which not every block reached the store, over all ranks.",
     "handovers": "Requests whose prompt another engine has computed and announced.",
-    "handovers_missed": "Of these, requests whose blocks were not all there in time.",
+    "handovers_missed": "Of these, requests whose blocks were not all announced and there in time.",
 }
 IDENTITY: Final = "identity"  # in the scheduler's stats: the labels of vllm:kvstore_info
 _IDENTITY_LABELS: Final = ("namespace", "node", "host", "groups")

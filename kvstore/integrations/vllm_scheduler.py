@@ -74,12 +74,14 @@ class Scheduler:
         if vllm_config.kv_events_config and vllm_config.kv_events_config.enable_kv_cache_events:
             self.events = Events(kv_cache_config)
         self.block_pool: Any = None  # vLLM's, once it is bound
+        self.alone = True  # else it is one of a MultiConnector's
         self._salt = b""  # of this engine alone, once its weights may have changed
         self._cache_outdated = False  # vLLM's own cache may hold KV of replaced weights
         self._tracked: dict[str, _Tracked] = {}
         self._loads: list[Move] = []
         self._save_numbers = itertools.count()
         self._saves: dict[int, list[bool]] = {}  # under way, with the workers' answers so far
+        self._save_failed = False  # the last one that has ended
         self._stats: Counter[str] = Counter()
         self._introduced = False  # the metrics have its identity as it is now
         self._warnings = Throttle()
@@ -89,7 +91,7 @@ class Scheduler:
     def begin(self, request: Any) -> _Tracked:
         """Starts the match, so that it is done when vLLM asks."""
         handover = read_handover(request.kv_transfer_params)
-        tracked = _Tracked(request, handover, time.monotonic(), handover.awaited > 0)
+        tracked = _Tracked(request, handover, time.monotonic(), handover.handed)
         self._tracked[request.request_id] = tracked
         if self._link.store is not None:
             self._ask(tracked)
@@ -154,17 +156,22 @@ class Scheduler:
 
     def _waits(self, tracked: _Tracked, num_computed: int) -> bool:
         """Whether blocks that a prefill engine has announced are missing, and may still come."""
-        wanted = min(tracked.handover.awaited, self._hit_most(tracked.request))
-        found = 0 if tracked.match is None else tracked.match.longest(limit=wanted)
+        most = self._hit_most(tracked.request)
+        wanted = min(tracked.handover.awaited, most)
+        found = 0 if tracked.match is None else tracked.match.longest(limit=most)
         now, why = time.monotonic(), ""
         waited_s = now - tracked.arrived_s
-        if max(found, num_computed) >= wanted:
+        if max(found, num_computed) >= most:
             pass
         elif not self._reads:
             why = 'this engine\'s "kv_role" lets it load nothing'
+        elif self._options.private:
+            why = 'this engine has a private node; give both engines the same "address"'
+        elif max(found, num_computed) >= wanted:
+            why = f"that engine could announce only {wanted} of {most} tokens"
         elif tracked.handover.namespace != self._namespace():
             why = "the engines have different namespaces; compare their first log lines"
-        elif waited_s >= self._options.handover_s:
+        elif tracked.asked_s - tracked.arrived_s >= self._options.handover_s:  # by a fresh match
             why = f"{found} of {wanted} tokens are in the store after {waited_s:.1f} s"
         else:
             least_s, most_s = _AGAIN_S
@@ -202,10 +209,25 @@ class Scheduler:
         tracked = self._tracked.pop(request.request_id, None)
         if tracked is None or not tracked.handover.announces:
             return None
-        tokens = min(tracked.saved, self._hit_most(request)) if self._namespace() else 0
+        tokens = min(tracked.saved, self._hit_most(request))
         if any(group.kind == "state" for _, group in self._link.groups):
             tokens = min(tokens, tracked.snapshot)
-        return announcement(tokens, self._namespace(), self._engine)
+        namespace, trouble = self._namespace(), self._trouble(tracked)
+        return announcement(
+            tracked.handover, tokens, namespace, trouble, self._engine, alone=self.alone
+        )
+
+    def _trouble(self, tracked: _Tracked) -> str:
+        """Why another engine should not wait for this prompt's blocks; empty if it should."""
+        if self._options.private:
+            return 'it has a private node; give both engines the same "address"'
+        if not self._namespace():
+            return "its weights may have changed, so it has keys of its own"
+        if tracked.match is not None and tracked.match.longest() >= self._hit_most(tracked.request):
+            return ""  # the store had them
+        if not self._writes:
+            return 'its "kv_role" lets it save nothing'
+        return "its last save has failed" if self._save_failed else ""
 
     def take_stats(self) -> Stats | None:
         """Counts since the last call, and the engine's identity when that is news."""
@@ -317,6 +339,7 @@ class Scheduler:
             answers.append(stored)
             if len(answers) == self._link.num_workers:
                 del self._saves[number]
+                self._save_failed = not all(answers)
                 if self.events:
                     self.events.ended(number, stored=all(answers))
 

@@ -6,6 +6,7 @@ No failure of a save or a load leaves this file as an exception: it becomes a mi
 from __future__ import annotations
 
 import socket
+import sys
 from collections import Counter
 from typing import Any, Final
 
@@ -41,7 +42,8 @@ class Worker:
         self._loaded: set[str] = set()  # requests whose load has ended, well or not
         self._failed_loads: set[str] = set()
         self._failed_pages: set[int] = set()
-        self._spoiled: set[str] = set()  # requests that this step computes from lost blocks
+        self._spoiled: set[str] = set()  # requests whose KV of this step may be wrong
+        self._handled: BaseException | None = None  # by the step's caller, when the step began
         self._stats: Counter[str] = Counter()
         self._warnings = Throttle()
         self._unreported: set[int] = set()  # saves
@@ -64,7 +66,7 @@ class Worker:
             self._report.workers = [WorkerGroups(stage, rank, socket.gethostname(), self._groups)]
         if plan.setup is not None:
             self._open(plan.setup)
-        self._idle = plan.idle
+        self._idle, self._handled = plan.idle, sys.exc_info()[1]
         self.fence(plan.fresh)
 
     def _open(self, setup: Setup) -> None:
@@ -153,6 +155,8 @@ class Worker:
         """Starts the saves, or ends those that went layer by layer. Each is reported once, also if
         it never began."""
         self._end_layer_loads()
+        if sys.exc_info()[1] is not self._handled:  # vLLM also calls this when the step has raised
+            self._spoiled |= {move.request for move in saves.values()}
         begun, self._saving = self._saving or {}, None
         self._unreported |= saves.keys() - begun.keys()
         for number, move in saves.items():

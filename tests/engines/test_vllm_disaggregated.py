@@ -16,6 +16,7 @@ from vllm_engine import (
     PYTHON,
     Engine,
     assert_same,
+    connector,
     packages_in,
     prompts,
     usage,
@@ -52,7 +53,7 @@ def ask_all(url, asked, **more):
 )
 def test_two_engines_give_the_tokens_of_one_also_when_one_dies(tmp_path, model, unit, extra):
     asked = prompts(*range(260, 460, 4), seed=3)  # 50, and some of them end with a block
-    later = prompts(*range(300, 420, 10), seed=4)
+    *later, last = prompts(*range(300, 430, 10), seed=4)
     with (
         deployed(tmp_path, model, extra=extra) as all_of,
         conducted(tmp_path, *pair(all_of)) as (url, figures),
@@ -76,10 +77,11 @@ def test_two_engines_give_the_tokens_of_one_also_when_one_dies(tmp_path, model, 
             until(lambda: any(each.done() for each in running), 120)
             prefill.kill()
             answers += [each.result() for each in running]
+        answers.append(complete(url, last))
         assert answers[-1]["prefill"] == decode.url
         assert metric(figures, "kvstore_conductor_failed_total") == 0
 
-        alone = ask_all(decode.url, asked + later, cache_salt="computed by one engine")
+        alone = ask_all(decode.url, [*asked, *later, last], cache_salt="computed by one engine")
         assert not any(each["usage"]["prompt_tokens_details"]["cached_tokens"] for each in alone)
         assert [each["tokens"] for each in answers] == [each["tokens"] for each in alone]
 
@@ -106,12 +108,15 @@ def test_a_request_goes_on_when_blocks_a_node_or_the_decode_engine_are_missing(t
             time.sleep(0.3)
             complete(prefill.url, asked[0], 1)
             assert waiting.result()["tokens"] == wanted[0]
+        until(lambda: metric(decode.url, COMPUTED) > 0)
         assert metric(decode.url, COMPUTED) == 300 - 288
 
         never = complete(decode.url, asked[1], kv_transfer_params=params)
         assert never["tokens"] == wanted[1]
         assert never["seconds"][0] >= 1.5
         until(lambda: metric(decode.url, "vllm:kvstore_handovers_missed_total") == 1)
+        complete(decode.url, asked[1], cache_salt="s", kv_transfer_params={"kvstore_tokens": 0})
+        until(lambda: metric(decode.url, "vllm:kvstore_handovers_missed_total") == 2)
         for nonsense in (
             {"kvstore_tokens": "many"},
             {"kvstore_node": 7},
@@ -127,6 +132,33 @@ def test_a_request_goes_on_when_blocks_a_node_or_the_decode_engine_are_missing(t
         decode.kill()
         answer = complete(url, asked[3])
         assert (answer["tokens"], answer["decode"]) == (wanted[3], prefill.url)
+
+
+def test_nobody_waits_for_blocks_of_a_private_node(tmp_path):
+    first, second = prompts(300, 300)
+    with Engine(tmp_path, kv_transfer_config=connector(dram="64MiB", handover_s=3600)) as engine:
+        params = engine.hand_over(first, {"do_remote_decode": True})
+        assert params["kvstore_tokens"] == 0
+        engine.hand_over(second, params | {"kvstore_tokens": 288})
+        assert "computed again: this engine has a private node" in engine.log()
+
+
+def test_an_engine_whose_saves_fail_announces_nothing_until_one_succeeds(tmp_path, node):
+    asked, announced = iter(prompts(*[300] * 50)), []
+
+    def announces():
+        announced.append(engine.hand_over(next(asked), {"do_remote_decode": True}))
+        engine.settle()
+        return announced[-1]["kvstore_tokens"] == 288
+
+    with Engine(tmp_path, node.address) as engine:
+        assert announces()
+        node.kill()
+        announces()
+        assert not announces()
+        assert announced[-1]["kvstore_trouble"] == "its last save has failed"
+        node.start()
+        until(lambda: time.sleep(0.3) or announces(), 60)
 
 
 @pytest.mark.long

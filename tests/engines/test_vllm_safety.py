@@ -108,6 +108,24 @@ def test_the_v2_runner_zeroes_a_page_only_after_its_fence(tmp_path):
         assert python.check(function="order_in_runner_v2") == [["fence", [7]], ["zero", [7]]]
 
 
+@pytest.mark.parametrize("layerwise", [False, True])
+def test_a_step_that_raises_saves_nothing(tmp_path, node, layerwise):
+    """vLLM asks for the step's saves also when the GPU's memory has run out between two layers."""
+    with Engine(tmp_path, node.address, extra={"layerwise": layerwise}) as engine:
+        engine.generate(prompts(100))
+        engine.fail_last_layer()
+        with pytest.raises(EngineFailed, match="out of memory"):
+            engine.generate(prompts(300, seed=1))
+    assert usage(node).commits == 3
+
+
+def test_the_options_of_a_connection_reach_it(tmp_path):
+    given = {"placement": "local", "send_salt": False, "replicas": 2}
+    with Engine(tmp_path, model=None) as python:
+        found = python.check(function="connection", address="a:1", layerwise=True, **given)
+    assert given.items() <= found.items()
+
+
 # ---- images --------------------------------------------------------------------------------------
 
 
@@ -174,7 +192,7 @@ MEAN = {"runner": "pooling", "convert": "embed", "pooler_config": {"pooling_type
         ({}, {"adress": "127.0.0.1:1"}, "has adress; known: address"),
         ({}, {"address": "127.0.0.1:1", "dram": "1GiB"}, "leave out one of the two"),
         ({}, {"address": "host:port"}, "is no address"),
-        ({}, {"address": "127.0.0.1:1", "layerwise": True, "replicas": 2}, "saves to one node"),
+        ({}, {"placement": "local"}, 'placement" is given without "address"'),
         ({}, {"dram": "much"}, "dram='much'"),
         ({}, {"ssd": "/dev/null/ssd", "ssd_capacity": "1GiB"}, "did not start.*/dev/null/ssd"),
     ],
@@ -185,7 +203,7 @@ MEAN = {"runner": "pooling", "convert": "embed", "pooler_config": {"pooling_type
         "misspelt",
         "two nodes",
         "address",
-        "layers",
+        "placement",
         "size",
         "folder",
     ],

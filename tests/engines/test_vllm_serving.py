@@ -122,6 +122,10 @@ def test_it_works_beside_another_connector(tmp_path, node):
     with Engine(tmp_path, kv_transfer_config=both) as engine:
         cold = engine.generate(asked, logits=True)
         warm = engine.generate(asked, logits=True, reset=True)
+        # NIXL answers with the convention's names, and vLLM ends if two connectors use one.
+        assert engine.hand_over(asked[0], {"do_remote_decode": True}) is None
+        params = engine.hand_over(asked[0], {"do_remote_decode": True, "kvstore_node": ""})
+        assert (params.pop("kvstore_tokens"), list(params)) == (288, ["kvstore_namespace"])
     assert (warm["cached"], usage(node).slots) == ([288], 9)
     assert_same(warm, cold)
 

@@ -12,7 +12,7 @@ from vllm.v1 import kv_cache_interface as interface
 from vllm.v1.kv_cache_layout import KVCacheLayout
 
 import kvstore
-from kvstore.integrations import vllm_blocks, vllm_hooks
+from kvstore.integrations import vllm_blocks, vllm_hooks, vllm_options
 from kvstore.integrations.vllm_plan import Plan
 
 PAGES, TOKENS, HEADS, LAYERS = 6, 32, 4, 2
@@ -103,6 +103,17 @@ def refusal(spec):
     except kvstore.InvalidArgument as error:
         return str(error)
     return ""
+
+
+def connection(**extra):
+    """What `kvstore.connect` is given by a connector with these options."""
+    config = mock.Mock(speculative_config=None)
+    config.kv_transfer_config.kv_connector_extra_config = extra
+    config.parallel_config.use_ubatching = False
+    with mock.patch("kvstore.connect") as connect:
+        vllm_options.read_options(config).check_store()
+    assert not connect.call_args.args[1].salt  # else a node of 0.1 would need `send_salt`
+    return connect.call_args.kwargs
 
 
 def order_in_runner_v2():

@@ -161,6 +161,9 @@ class Engine:
     def generate(self, prompts, **more):
         return self._call("generate", prompts=prompts, **more)
 
+    def hand_over(self, prompt, params):
+        return self._call("hand_over", prompt=prompt, params=params)
+
     def log(self):
         return self._log.read_text(errors="replace")
 

@@ -91,6 +91,13 @@ def tamper(worker, fault, target):
     setattr(cache, verb, chosen)
 
 
+def fail_last_layer(worker):
+    def fail(*_, **__):
+        raise MemoryError("out of memory")
+
+    worker.model_runner.model.model.layers[-1].forward = fail
+
+
 def follow_layers(worker):
     """From now on `worker.layer_calls` has the layer-wise calls, and the ends of steps."""
     import kvstore
@@ -267,6 +274,16 @@ class Calls:
     def tamper(self, fault, target=0):
         self.settle()
         self._llm.collective_rpc(tamper, args=(fault, target))
+
+    def fail_last_layer(self):
+        self.settle()
+        self._llm.collective_rpc(fail_last_layer)
+
+    def hand_over(self, prompt, params):
+        """The `kv_transfer_params` of the answer to a request with these."""
+        how = SamplingParams(max_tokens=1, extra_args={"kv_transfer_params": params})
+        (output,) = self._llm.generate([make_prompt(prompt)], how, use_tqdm=False)
+        return output.kv_transfer_params
 
     def follow_layers(self):
         self._llm.collective_rpc(follow_layers)
