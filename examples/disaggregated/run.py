@@ -23,6 +23,7 @@ from urllib.request import Request, urlopen
 
 KVSTORE = [sys.executable, "-m", "kvstore"]
 VLLM = ["-m", "vllm.entrypoints.cli.main", "serve"]
+READY = "Application startup complete"
 START_S = 1200  # a model may have to be downloaded
 LOG = "The ship left the harbour at dawn, and by noon the wind had turned to the west. " * 40
 CHATS = {
@@ -129,8 +130,10 @@ def deploy(
         flags += ["--enable-prompt-tokens-details", f"--kv-transfer-config={json.dumps(connector)}"]
         processes.start(f"{role} engine", [python, *VLLM, model, *flags, *more], **environment)
         roles[f"http://{engine}"] = role
+        if gpus == 1:  # vLLM measures the GPU's memory as it starts, and nobody else may take any
+            processes.wait_for(f"{role} engine", READY)
     for role in roles.values():
-        processes.wait_for(f"{role} engine", "Application startup complete")
+        processes.wait_for(f"{role} engine", READY)
     flags = [f"--{role}={url}" for url, role in roles.items()]
     flags += [f"--master={grpc}", f"--listen={front}", "--explain"]
     processes.start("conductor", [*KVSTORE, "conductor", "serve", *flags])

@@ -73,6 +73,29 @@ def can_split(body: Body) -> bool:
     return not (several or any(map(body.get, own)) or body.get("prompt_logprobs") is not None)
 
 
+def truncated(body: Body, tokens: list[int], tokens_max: int | None) -> list[int]:
+    """Those of a prompt that an engine computes. `tokens_max`: its model's, if that is known."""
+    kept = body.get("truncate_prompt_tokens")
+    kept = tokens_max if kept == -1 else kept
+    if type(kept) is not int or kept < 1:
+        return tokens
+    return tokens[:kept] if body.get("truncation_side") == "right" else tokens[-kept:]
+
+
+def answer_tokens(body: Body) -> int | None:
+    """The most that a request wants, if it says."""
+    given = (
+        body.get(name) for name in ("max_completion_tokens", "max_tokens", "max_output_tokens")
+    )
+    return next((max(0, min(each, 1 << 31)) for each in given if type(each) is int), None)
+
+
+def may_fit(body: Body, tokens: int, tokens_max: int | None) -> bool:
+    """Not if the length of the answer will be refused, which a prefill engine never sees."""
+    wanted = answer_tokens(body)
+    return wanted is None or (wanted > 0 and (tokens_max is None or tokens + wanted <= tokens_max))
+
+
 def for_prefill(path: str, body: Body, node: str) -> bytes:
     """The request for one token, by vLLM's convention. `node`: where its KV should go; it is
     named even if empty, so that the connector answers also as one of several."""
@@ -90,6 +113,17 @@ def announced(answer: bytes) -> Body | None:
     except (ValueError, KeyError, TypeError):
         return None
     return params if isinstance(params, dict) else None
+
+
+def why_useless(params: Body | None, namespace: bytes) -> str:
+    """Why an engine of this namespace will get no KV by an announcement; empty if it may."""
+    if params is None:
+        return "does it have the kvstore connector?"
+    if trouble := params.get("kvstore_trouble"):
+        return str(trouble)[:200]
+    if namespace and params.get("kvstore_namespace", namespace.hex()) != namespace.hex():
+        return "its namespace is not the decode engine's; compare their first log lines"
+    return ""
 
 
 def for_decode(text: bytes, params: Body) -> bytes:

@@ -18,6 +18,7 @@ from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
+from typing import Final
 
 from aiohttp import web
 
@@ -27,7 +28,6 @@ from kvstore.conductor.conductor import Conductor, Decision, Outlook
 from kvstore.conductor.endpoint import EngineFailed, Headers
 from kvstore.conductor.figures import Figures
 from kvstore.conductor.fleet import Engine, Fleet
-from kvstore.conductor.health import RETRY_S
 from kvstore.conductor.holders import Holders
 from kvstore.conductor.learn import Learner
 from kvstore.conductor.options import ServeOptions
@@ -35,6 +35,9 @@ from kvstore.conductor.prompts import Asked
 from kvstore.conductor.queues import Flight
 from kvstore.conductor.relay import Losses, Relay, error_answer
 from kvstore.log import Log
+
+MUTE_S: Final = 10.0  # between two tries of a prefill engine that hands no KV over
+WARN_S: Final = 600.0  # between two lines of the log about one prefill engine
 
 
 @dataclass(slots=True)
@@ -72,7 +75,6 @@ class Dispatcher:
         self._options, self._conductor, self._fleet, self._relay = options, conductor, fleet, relay
         self._figures, self._log, self._clock = figures, log, clock
         self._learners = defaultdict[str, Learner](lambda: Learner(options.cost))  # by model
-        self._warned = set[tuple[str, int]]()  # of which engine, and of which status
         self.holders: Holders | None = None
         if why := self._hopeless("", 1):
             log.write("warning", f"each request will be refused: {why}", {})
@@ -146,9 +148,9 @@ class Dispatcher:
         no_prefill, no_decode = (any(p[0].health.doubts(now)[:2]) for p in (prefill, decode))
         if no_decode and not no_prefill:
             return prefill, []
-        # The prompt of one that announces no KV is computed twice, so it is seldom tried.
+        # The prompt of one that hands no KV over is computed twice, so it is seldom tried.
         path = trip.request.path
-        prefill = [each for each in prefill if now - each.mute_s.get(path, -math.inf) >= RETRY_S]
+        prefill = [each for each in prefill if now - each.mute_s.get(path, -math.inf) >= MUTE_S]
         if no_prefill or not prefill or trip.prefiller is not None or not trip.asked.splittable:
             return decode, []
         return prefill, decode
@@ -231,16 +233,16 @@ class Dispatcher:
             self._first_token(trip, engine, flight)
         trip.computed = flight.tokens - flight.cached
         self._figures.more["disaggregated"] += 1
-        if trip.params is None:
+        namespace = last.identity.namespace if last.identity else b""
+        if why := bodies.why_useless(trip.params, namespace):
             engine.mute_s[trip.request.path] = self._clock()
-            message = "a prefill engine announces no KV; does it have the kvstore connector?"
-            self._warn(engine, page.status, message)
+            self._warn(engine, f"a prefill engine hands no KV over, and is seldom asked: {why}")
 
-    def _warn(self, engine: Engine, status: int, message: str) -> None:
-        """Once: from outside it only looks as if the decode engines were slow."""
-        if (engine.url, status) not in self._warned:
-            self._warned.add((engine.url, status))
-            self._log.write("warning", message, {"engine": engine.url, "status": status})
+    def _warn(self, engine: Engine, message: str) -> None:
+        """From outside it only looks as if the decode engines were slow."""
+        if self._clock() - engine.warned_s >= WARN_S:
+            engine.warned_s = self._clock()
+            self._log.write("warning", message, {"engine": engine.url})
 
     async def _decode(
         self, trip: Trip, decision: Decision, engine: Engine, began_s: float
@@ -254,8 +256,8 @@ class Dispatcher:
                 trip.answered = True
                 trip.began(engine, piece)
                 if trip.turned_down and trip.prefiller is not None:
-                    message = "a prefill engine turns down a request that a decode engine takes"
-                    self._warn(trip.prefiller, trip.turned_down, message)
+                    said = f"a prefill engine answers {trip.turned_down} to a request"
+                    self._warn(trip.prefiller, f"{said} that a decode engine takes")
             if flight.first_s is None:
                 if not bodies.past_greeting(piece):  # of a background response
                     return
@@ -296,7 +298,7 @@ class Dispatcher:
         try:
             yield flight
         except asyncio.CancelledError:  # the client has left
-            if flight.first_s is None and self._clock() >= flight.due_s:
+            if self._waited_in_vain(trip, decision, engine, flight):
                 engine.health.left()
                 self._fleet.look_for_silence(engine)
             raise
@@ -305,6 +307,19 @@ class Dispatcher:
             if flight.first_s is None and engine.number == decision.route.instance:
                 # The scheduler has counted on it to compute the prompt.
                 self._conductor.evicted(engine.number, trip.asked.keys[decision.known_blocks :])
+
+    def _waited_in_vain(
+        self, trip: Trip, decision: Decision, engine: Engine, flight: Flight
+    ) -> bool:
+        """Whether a client that leaves now speaks against the engine. An answer that is not
+        streamed is due only with its last token."""
+        due_s, view = flight.due_s, decision.outlook
+        if not flight.timed:
+            if engine.generating_s > flight.sent_s:
+                return False
+            wanted = trip.asked.answer_tokens
+            due_s += view.decode_s if wanted is None else wanted * view.cost.step(1, flight.tokens)
+        return flight.first_s is None and self._clock() >= due_s
 
     def _first_token(self, trip: Trip, engine: Engine, flight: Flight) -> None:
         engine.queue.first_token(self._clock(), flight)

@@ -43,13 +43,21 @@ class Engine:
     listed_s: float = -math.inf
     identity: Identity | None = None
     listed: bool = True  # false once it is removed
-    mute_s: dict[str, float] = field(default_factory=dict)  # by path: when it announced no KV
+    mute_s: dict[str, float] = field(default_factory=dict)  # by path: its last prefill in vain
+    warned_s: float = -math.inf  # when the log last said that its prefills are of no use
+    generated: float = math.inf  # tokens, by its own count
+    generating_s: float = -math.inf  # when that was last seen to have risen
     done: int = 0  # requests
     failed: int = 0
 
     def adapter_of(self, model: str) -> str:
         """The model that this one adapts here; empty if it is none's adapter."""
         return str((self.models or {}).get(model, {}).get("parent") or "")
+
+    def tokens_max(self, model: str) -> int | None:
+        """Of a prompt and its answer together, if the model's card says."""
+        most = (self.models or {}).get(self.adapter_of(model) or model, {}).get("max_model_len")
+        return most if type(most) is int else None
 
 
 class Fleet:
@@ -192,6 +200,9 @@ class Fleet:
         engine.queue.report(told.running, told.waiting, ours)
         if page.status:
             engine.identity = told.identity
+            if told.generated > engine.generated:
+                engine.generating_s = self._clock()
+            engine.generated = told.generated
 
     async def _list(self, engine: Engine, headers: Headers) -> Page:
         page = await engine.endpoint.get("/v1/models", headers)

@@ -116,11 +116,12 @@ class Holders:
         if not self._nodes:
             return Held()
         known = {each for each in engines if each and each.namespace in self._specs}
-        if not known:
+        if not any(engines):
             self._tell(
-                "no engine names a namespace that the master knows, routing by history. Engines "
-                "need the kvstore connector with the master's address, and their metrics on"
+                "no engine names a namespace, routing by history. Engines need the kvstore "
+                "connector with the master's address, and their metrics on"
             )
+        if not known:  # the master hears of a namespace with its first block
             return Held()
         self._name_strays(known)
         kinds = {(each.namespace, each.groups[:1]): each for each in known}

@@ -14,7 +14,7 @@ import numpy as np
 import numpy.typing as npt
 from aiohttp import web
 
-from kvstore.conductor.bodies import Body, can_split, to_tokenize
+from kvstore.conductor.bodies import Body, answer_tokens, can_split, may_fit, to_tokenize, truncated
 from kvstore.conductor.endpoint import TOKENIZE_S, EngineFailed, credentials_of
 from kvstore.conductor.fleet import Engine, Fleet
 from kvstore.conductor.holders import Held, Holders
@@ -37,6 +37,7 @@ class Asked:
     held: Held
     timed: bool  # it is streamed, so its first token is seen
     splittable: bool
+    answer_tokens: int | None  # at most
 
 
 class Prompts:
@@ -54,6 +55,8 @@ class Prompts:
         """Raises ValueError and RecursionError."""
         tokens, real = await self._tokenize(request, body, engines, losses)
         model, salt = (str(body.get(name) or "") for name in ("model", "cache_salt"))
+        most = max(filter(None, (each.tokens_max(model) for each in engines)), default=None)
+        tokens = truncated(body, tokens, most)
         apart = sha256(json.dumps([model, salt]).encode()).digest()
         chained = make_keys(self._spec, tokens, salt=apart).array.tobytes()
         adapted = next(filter(None, (each.adapter_of(model) for each in engines)), "")
@@ -70,7 +73,8 @@ class Prompts:
             [chained[at : at + KEY_BYTES] for at in range(0, len(chained), KEY_BYTES)],
             held,
             bool(body.get("stream")),
-            can_split(body),
+            can_split(body) and may_fit(body, len(tokens) if real else 0, most),
+            answer_tokens(body),
         )
 
     async def _tokenize(

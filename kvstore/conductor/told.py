@@ -14,8 +14,11 @@ from prometheus_client.parser import text_string_to_metric_families
 IDENTITY: Final = "vllm:kvstore_info"
 RUNNING: Final = ("vllm:num_requests_running", "sglang:num_running_reqs")
 WAITING: Final = ("vllm:num_requests_waiting", "sglang:num_queue_reqs")
+GENERATED: Final = ("vllm:generation_tokens_total", "sglang:generation_tokens_total")
 _WANTED: Final = tuple(
-    name.encode() + end for name in (IDENTITY, *RUNNING, *WAITING) for end in (b"{", b" ")
+    name.encode() + end
+    for name in (IDENTITY, *RUNNING, *WAITING, *GENERATED)
+    for end in (b"{", b" ")
 )
 SHARDS_MAX: Final = 1024
 
@@ -42,6 +45,7 @@ class Told:
     running: int = 0
     waiting: int = 0
     identity: Identity | None = None
+    generated: float = 0.0  # tokens, since its start
 
 
 def read_metrics(page: bytes) -> Told:
@@ -55,6 +59,7 @@ def read_metrics(page: bytes) -> Told:
             int(sum(each.value for each in samples if each.name in RUNNING)),
             int(sum(each.value for each in samples if each.name in WAITING)),
             _identity(named[0]) if named else None,
+            sum(each.value for each in samples if each.name in GENERATED),
         )
     except (ValueError, OverflowError):
         return Told()

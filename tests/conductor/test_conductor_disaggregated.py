@@ -10,7 +10,7 @@ import pytest
 from aiohttp import ClientSession
 from fake_engine import PROMPT, FakeEngine, ask, figures_of, run, soon
 
-from kvstore.conductor import dispatch
+from kvstore.conductor import dispatch, fleet
 from kvstore.conductor.admission import Objectives
 from kvstore.conductor.learn import UNKNOWN
 from kvstore.conductor.serve import Proxy
@@ -39,8 +39,11 @@ def test_one_engine_computes_and_another_streams() -> None:
         ([[1] * 640, [2] * 640], {}),
         ([1] * 640, {"prompt_logprobs": 0}),
         ([1] * 640, {"kv_transfer_params": {"of": "another router"}}),
+        ([1] * 640, {"max_tokens": 0}),
+        ([1] * 640, {"max_completion_tokens": 361}),
+        ([1] * 640, {"truncate_prompt_tokens": 255}),
     ],
-    ids=["short", "cached", "several", "logprobs", "directed"],
+    ids=["short", "cached", "several", "logprobs", "directed", "empty", "too long", "cut"],
 )
 def test_what_skips_the_prefill_engines(prompt: Any, more: dict[str, Any]) -> None:
     async def test(client: ClientSession, url: str, engines: list[FakeEngine], _: Proxy) -> None:
@@ -49,7 +52,7 @@ def test_what_skips_the_prefill_engines(prompt: Any, more: dict[str, Any]) -> No
         assert [len(engine.seen) for engine in engines] == [1, 2]
         assert engines[1].seen[1][1] == {"model": "m", "prompt": prompt, **more}
 
-    run(test, roles="pd")
+    run(test, roles="pd", prepare=lambda engines: engines[1].card.update(max_model_len=1000))
 
 
 @pytest.mark.parametrize("broken", ["cuts", "refuses"])
@@ -84,22 +87,36 @@ def test_what_the_prefill_engine_turns_down_is_the_decode_engines_to_judge() -> 
             assert (await ask(client, url, [number] * 640))[0] == 200
         assert not any("kv_transfer_params" in body for _, body in engines[1].seen)
 
-    assert run(test, roles="pd").count("turns down a request that a decode engine takes") == 1
+    assert run(test, roles="pd").count("answers 404 to a request that a decode engine takes") == 1
 
 
-def test_a_prefill_engine_that_announces_nothing_is_only_tried_now_and_then(
-    monkeypatch: pytest.MonkeyPatch,
+@pytest.mark.parametrize(
+    ("params", "why"),
+    [
+        (None, "does it have the kvstore connector?"),
+        ({"kvstore_trouble": "its last save has failed"}, "its last save has failed"),
+        ({"kvstore_namespace": "aa"}, "its namespace is not the decode engine's"),
+    ],
+)
+def test_a_prefill_engine_that_hands_nothing_over_is_only_tried_now_and_then(
+    monkeypatch: pytest.MonkeyPatch, params: Any, why: str
 ) -> None:
+    monkeypatch.setattr(fleet, "GREET_S", 30.0)
+    monkeypatch.setattr(dispatch, "MUTE_S", 3600.0)
+
+    def prepare(engines: list[FakeEngine]) -> None:
+        engines[0].announces = {"kv_transfer_params": params}
+        engines[1].metrics = 'vllm:kvstore_info{namespace="bb"} 1\n'
+
     async def test(client: ClientSession, url: str, engines: list[FakeEngine], _: Proxy) -> None:
-        engines[0].broken = "mute"
         for number in range(3):
             assert (await ask(client, url, [number] * 640))[0] == 200
         assert [engine.served for engine in engines] == [1, 3]
-        monkeypatch.setattr(dispatch, "RETRY_S", 0.0)
+        monkeypatch.setattr(dispatch, "MUTE_S", 0.0)
         assert (await ask(client, url, PROMPT))[0] == 200
         assert [engine.served for engine in engines] == [2, 4]
 
-    assert run(test, roles="pd").count("announces no KV") == 1
+    assert run(test, roles="pd", prepare=prepare).count(why) == 1
 
 
 @pytest.mark.parametrize("how", ["removed", "away"])

@@ -150,6 +150,15 @@ def test_engines_that_say_nothing_are_routed_as_without_a_master(
     assert log.count("no engine names a namespace") == 1
 
 
+def test_an_empty_store_is_no_reason_to_warn(tmp_path: Path, master: MasterProcess) -> None:
+    async def test(client: ClientSession, url: str, _: list[FakeEngine], __: Proxy) -> None:
+        assert (await ask(client, url, PROMPT))[0] == 200
+
+    with NodeProcess(tmp_path, master=master.address):
+        until(lambda: len(_core.nodes_at(master.address, b"", 10**10)[0]) == 1)
+        assert not run(test, prepare=beside(None, None), master=master.addresses[1])
+
+
 def test_kv_goes_to_the_decode_node_and_a_stored_prompt_skips_prefill(
     tmp_path: Path, master: MasterProcess
 ) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import replace
@@ -10,7 +11,7 @@ from typing import Any
 
 import pytest
 from aiohttp import ClientError, ClientSession
-from fake_engine import HOSTS, PROMPT, FakeEngine, ask, figures_of, run
+from fake_engine import HOSTS, PROMPT, FakeEngine, ask, figures_of, run, soon
 
 from kvstore.conductor import endpoint, fleet
 from kvstore.conductor.cost import A800_LLAMA_70B
@@ -134,3 +135,28 @@ def test_an_engine_that_takes_its_time_is_avoided_before_it_counts_as_away(
         assert figures_of(p)["up@0"] == 1
 
     run(test)
+
+
+@pytest.mark.parametrize("max_tokens", [None, 100_000, 1])
+def test_clients_that_leave_a_whole_answer_in_the_making_blame_no_engine(
+    monkeypatch: pytest.MonkeyPatch, max_tokens: int | None
+) -> None:
+    """The answer is long, or the engine counts tokens meanwhile."""
+    monkeypatch.setattr(fleet, "WATCH_S", 0.01)
+    quick = replace(A800_LLAMA_70B, prefill_s=0, prefill_token_s=0, step_s=0.001, step_request_s=0)
+
+    async def test(client: ClientSession, url: str, engines: list[FakeEngine], p: Proxy) -> None:
+        (engine,), (seen,) = engines, p.fleet.engines
+        engine.gate.clear()
+        for number in range(1, 4):
+            asked = asyncio.create_task(ask(client, url, [number], max_tokens=max_tokens))
+            await soon(lambda: engine.served > engine.left)
+            if max_tokens == 1:
+                await soon(lambda: seen.generated < math.inf)
+                engine.metrics = f"vllm:generation_tokens_total {number}\n"
+                await soon(lambda: seen.generated == engine.served)
+            await asyncio.sleep(0.01)
+            asked.cancel()
+            await soon(lambda: engine.served == engine.left)
+
+    assert not run(test, count=1, cost=quick)

@@ -30,11 +30,13 @@ class FakeEngine:
         self.gate.set()
         self.eager = False  # the first token does not wait for it
         self.models: dict[str, str | None] = {"m": None}  # and whose adapter each is
+        self.card: dict[str, Any] = {}  # what else it says of each
         self.metrics = ""  # its page
         self.key = ""  # that it wants for all but its health and its metrics
         self.seen: list[tuple[web.Request, Any]] = []  # requests with their bodies
         self.tokenized: list[Any] = []
         self.says = b""  # the whole of each answer of /v1/responses and /v1/messages, if not empty
+        self.announces: dict[str, Any] = {}  # in the place of its usual answer to a prefill
         self.responses: list[str] = []  # that it holds
         self.app = web.Application(middlewares=[self._let_in])
         for path in ("completions", "embeddings", "chat/completions", "messages"):
@@ -127,7 +129,7 @@ class FakeEngine:
         if body.get("kv_transfer_params", {}).get("do_remote_decode"):
             await self.gate.wait()
             params = {"do_remote_prefill": True, "remote_engine_id": self.name}
-            return web.json_response({"kv_transfer_params": self.broken != "mute" and params})
+            return web.json_response({"kv_transfer_params": params} | self.announces)
         own = [("Set-Cookie", "a=1"), ("Set-Cookie", "b=2"), ("X-Ratelimit-Remaining", "7")]
         answer = web.StreamResponse(headers=[("Content-Type", "text/event-stream"), *own])
         if body.get("stream"):
@@ -166,7 +168,9 @@ class FakeEngine:
 
     async def _models(self, _: web.Request) -> web.Response:
         await asyncio.sleep(3600 if self.broken == "hangs" else 0)
-        return web.json_response({"data": [{"id": n, "parent": p} for n, p in self.models.items()]})
+        return web.json_response(
+            {"data": [{"id": n, "parent": p, **self.card} for n, p in self.models.items()]}
+        )
 
 
 async def start(app: web.Application, host: str = "127.0.0.1") -> tuple[web.AppRunner, str]:
