@@ -22,7 +22,7 @@ class Log:
         if self._as_json:
             seconds = round(time.monotonic() - self._start_s, 3)
             head = {"seconds": seconds, "level": level, "event": event}
-            line = json.dumps({**head, **fields, **head})  # in this order, by these names
+            line = json.dumps({**head, **fields, **head}, default=str)  # head first, and it wins
         else:
             pairs = "".join(f" {name}={_logfmt(str(value))}" for name, value in fields.items())
             mark = "" if level == "info" else f"{level}: "

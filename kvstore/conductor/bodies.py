@@ -75,8 +75,9 @@ def can_split(body: Body) -> bool:
 
 def truncated(body: Body, tokens: list[int], tokens_max: int | None) -> list[int]:
     """Those of a prompt that an engine computes. `tokens_max`: its model's, if that is known."""
-    kept = body.get("truncate_prompt_tokens")
-    kept = tokens_max if kept == -1 else kept
+    kept = -1 if body.get("truncation") == "auto" else body.get("truncate_prompt_tokens")
+    if kept == -1 and tokens_max is not None:
+        kept = tokens_max - (answer_tokens(body) or 0)
     if type(kept) is not int or kept < 1:
         return tokens
     return tokens[:kept] if body.get("truncation_side") == "right" else tokens[-kept:]

@@ -177,3 +177,14 @@ def test_nothing_is_refused_by_a_guess() -> None:
         assert [status for status, _ in await asyncio.gather(*asked)] == [200] * 4
 
     run(test, roles="pd", admission="early", objectives=Objectives(ttft_s=0.5, tbt_s=0.001))
+
+
+def test_a_prompt_that_is_cut_to_fit_is_computed_for_the_decode_engine() -> None:
+    said: list[str] = []
+
+    async def test(client: ClientSession, url: str, engines: list[FakeEngine], _: Proxy) -> None:
+        await ask(client, url, [1] * 2000, truncate_prompt_tokens=-1, max_tokens=10)
+        assert [engine.served for engine in engines] == [1, 1]
+
+    run(test, said, roles="pd", prepare=lambda engines: engines[1].card.update(max_model_len=1000))
+    assert "990 tokens" in said[0]

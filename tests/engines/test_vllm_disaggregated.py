@@ -218,14 +218,20 @@ def test_openais_client_works_through_the_conductor(tmp_path):
         assert client.responses.create(
             input=f"Go on. {story}", max_output_tokens=16, **how
         ).output_text
+        streamed = client.responses.create(
+            input=f"So? {story}", max_output_tokens=16, stream=True, **how
+        )
+        kinds = [event.type for event in streamed]
+        assert kinds[:2] == ["response.created", "response.in_progress"]
+        assert "response.output_text.delta" in kinds
         told = {
             "model": NAME,
             "max_tokens": 4,
             "messages": [{"role": "user", "content": f"Well? {story}"}],
         }
         assert client.post("/messages", body=told, cast_to=object)["content"][0]["text"]
-        assert metric(figures, "kvstore_conductor_disaggregated_total") == 5
-        until(lambda: metric(all_of.servers[1].url, "vllm:kvstore_handovers_total") == 5)
+        assert metric(figures, "kvstore_conductor_disaggregated_total") == 6
+        until(lambda: metric(all_of.servers[1].url, "vllm:kvstore_handovers_total") == 6)
         assert metric(all_of.servers[1].url, "vllm:kvstore_handovers_missed_total") == 0
 
 

@@ -69,6 +69,12 @@ def test_sockets_stand_in_a_folder_of_the_user_alone(tmp_path: Path) -> None:
 # ---- the log -------------------------------------------------------------------------------------
 
 
+def test_a_json_log_takes_a_path(capsys: pytest.CaptureFixture[str]) -> None:
+    """A node names the stale sockets that it removes."""
+    Log(sys.stderr, "json").write("info", "removed", {"socket": Path("/a.sock")})
+    assert json.loads(capsys.readouterr().err)["socket"] == "/a.sock"
+
+
 def test_a_log_line_is_logfmt_or_json(capsys: pytest.CaptureFixture[str]) -> None:
     fields = {"peer": "127.0.0.1:9", "why": 'no "token"\n', "none": ""}
     Log(sys.stderr, "text").write("info", "session opened", fields)
