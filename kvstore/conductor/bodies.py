@@ -116,15 +116,20 @@ def announced(answer: bytes) -> Body | None:
     return params if isinstance(params, dict) else None
 
 
-def why_useless(params: Body | None, namespace: bytes) -> str:
-    """Why an engine of this namespace will get no KV by an announcement; empty if it may."""
+def why_useless(params: Body | None, namespace: bytes | None) -> str:
+    """Why an engine of this namespace will get no KV by an announcement; empty if it may.
+    `namespace` is None if the engine has not said, and empty if it shares no blocks."""
     if params is None:
         return "does it have the kvstore connector?"
+    if "remote_block_ids" in params:  # another connector hands it over, such as NIXL
+        return ""
     if trouble := params.get("kvstore_trouble"):
         return str(trouble)[:200]
-    if namespace and params.get("kvstore_namespace", namespace.hex()) != namespace.hex():
-        return "its namespace is not the decode engine's; compare their first log lines"
-    return ""
+    if namespace is None or params.get("kvstore_namespace", namespace.hex()) == namespace.hex():
+        return ""
+    if not namespace:
+        return "the decode engine has a private node, or weights that may have changed"
+    return "its namespace is not the decode engine's; compare their first log lines"
 
 
 def for_decode(text: bytes, params: Body) -> bytes:

@@ -148,12 +148,18 @@ class Dispatcher:
         no_prefill, no_decode = (any(p[0].health.doubts(now)[:2]) for p in (prefill, decode))
         if no_decode and not no_prefill:
             return prefill, []
-        # The prompt of one that hands no KV over is computed twice, so it is seldom tried.
-        path = trip.request.path
-        prefill = [each for each in prefill if now - each.mute_s.get(path, -math.inf) >= MUTE_S]
-        if no_prefill or not prefill or trip.prefiller is not None or not trip.asked.splittable:
+        if no_prefill or trip.prefiller is not None or not trip.asked.splittable:
             return decode, []
-        return prefill, decode
+
+        def feeding(taker: Engine) -> list[Engine]:
+            way = trip.request.path, taker.namespace
+            return [each for each in prefill if now - each.mute_s.get(way, -math.inf) >= MUTE_S]
+
+        if all(feeding(each) == prefill for each in decode):
+            return prefill, decode
+        # A prompt is computed twice by a pair that hands no KV over, so that is seldom tried.
+        alike = [each for each in decode if each.namespace == decode[0].namespace]
+        return (feeders, alike) if (feeders := feeding(alike[0])) else (alike, [])
 
     def _hopeless(self, model: str, tokens: int, cached: int = 0) -> str:
         """Only by a cost model that the operator gave, and while experience agrees."""
@@ -233,9 +239,8 @@ class Dispatcher:
             self._first_token(trip, engine, flight)
         trip.computed = flight.tokens - flight.cached
         self._figures.more["disaggregated"] += 1
-        namespace = last.identity.namespace if last.identity else b""
-        if why := bodies.why_useless(trip.params, namespace):
-            engine.mute_s[trip.request.path] = self._clock()
+        if why := bodies.why_useless(trip.params, last.namespace):
+            engine.mute_s[trip.request.path, last.namespace] = self._clock()
             self._warn(engine, f"a prefill engine hands no KV over, and is seldom asked: {why}")
 
     def _warn(self, engine: Engine, message: str) -> None:

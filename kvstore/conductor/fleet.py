@@ -43,12 +43,18 @@ class Engine:
     listed_s: float = -math.inf
     identity: Identity | None = None
     listed: bool = True  # false once it is removed
-    mute_s: dict[str, float] = field(default_factory=dict)  # by path: its last prefill in vain
+    # When its last prefill was in vain, by the request's path and the decode engine's namespace.
+    mute_s: dict[tuple[str, bytes | None], float] = field(default_factory=dict)
     warned_s: float = -math.inf  # when the log last said that its prefills are of no use
     generated: float = math.inf  # tokens, by its own count
     generating_s: float = -math.inf  # when that was last seen to have risen
     done: int = 0  # requests
     failed: int = 0
+
+    @property
+    def namespace(self) -> bytes | None:
+        """None if it has not said; empty if it shares no blocks."""
+        return self.identity.namespace if self.identity else None
 
     def adapter_of(self, model: str) -> str:
         """The model that this one adapts here; empty if it is none's adapter."""

@@ -116,7 +116,7 @@ class Holders:
         if not self._nodes:
             return Held()
         known = {each for each in engines if each and each.namespace in self._specs}
-        if not any(engines):
+        if not any(each and each.namespace for each in engines):
             self._tell(
                 "no engine names a namespace, routing by history. Engines need the kvstore "
                 "connector with the master's address, and their metrics on"
@@ -208,6 +208,9 @@ class Holders:
     def _lose(self, error: BaseException) -> None:
         self._nodes = []  # until the next look, nobody waits for it
         why = error.details() if isinstance(error, grpc.aio.AioRpcError) else "it took too long"
+        refused = isinstance(error, grpc.aio.AioRpcError) and error.code().name == "UNAUTHENTICATED"
+        if refused and self._token.secrets[0]:
+            why = "it refuses the token of --token-file"
         if "http" in why.lower():  # something else has answered
             why += "; this must be the master's port for gRPC, 7501 by default"
         self._tell(f"the master does not answer, routing by history: {why}")

@@ -189,9 +189,10 @@ class Scheduler:
         return max(0, int(request.num_prompt_tokens) - 1) // self._unit * self._unit
 
     def _namespace(self) -> str:
-        """Empty if this engine has keys of its own."""
+        """Empty if no other engine can share its blocks: it has keys or a node of its own."""
         store = self._link.store
-        return "" if store is None or self._salt else store.spec.namespace_id.hex()
+        shares = not self._salt and self._options.private is None
+        return store.spec.namespace_id.hex() if store is not None and shares else ""
 
     def allocated(self, request: Any, tables: tuple[list[int], ...], num_tokens: int) -> Move:
         """Plans the load of the tokens that `matched` has offered."""

@@ -93,13 +93,16 @@ def test_the_conductor_sends_the_token_but_never_unencrypted_to_another_host(sta
     master = start_master(stack, tmp_path, "--token-file", file, "--grpc-auth-loopback")
 
     async def look(address, token_file):
-        holders = Holders(address, log=Log(io.StringIO(), "text"), token_file=token_file)
+        holders = Holders(address, log=Log(log := io.StringIO(), "text"), token_file=token_file)
         await holders.look()
         await holders.close()
+        return log.getvalue()
 
     asyncio.run(look(master.addresses[1], file))
     assert "call refused" not in master.log()
-    until(lambda: asyncio.run(look(master.addresses[1], None)) or "call refused" in master.log())
+    until(lambda: asyncio.run(look(master.addresses[1], None)) and "call refused" in master.log())
+    wrong = write_private(tmp_path / "wrong", SECRET + "x")
+    until(lambda: "refuses the token" in asyncio.run(look(master.addresses[1], wrong)))
     with pytest.raises(kvstore.InvalidArgument, match="unencrypted"):
         asyncio.run(look("master.test:7501", file))
 

@@ -188,3 +188,26 @@ def test_a_prompt_that_is_cut_to_fit_is_computed_for_the_decode_engine() -> None
 
     run(test, said, roles="pd", prepare=lambda engines: engines[1].card.update(max_model_len=1000))
     assert "990 tokens" in said[0]
+
+
+@pytest.mark.parametrize("by_nixl", [False, True])
+def test_a_decode_engine_with_a_private_node_keeps_no_other_from_its_prefills(
+    monkeypatch: pytest.MonkeyPatch, by_nixl: bool
+) -> None:
+    monkeypatch.setattr(fleet, "GREET_S", 30.0)
+    monkeypatch.setattr(dispatch, "MUTE_S", 3600.0)
+
+    def prepare(engines: list[FakeEngine]) -> None:
+        params = {"kvstore_namespace": "aa"} | ({"remote_block_ids": [1]} if by_nixl else {})
+        engines[0].announces = {"kv_transfer_params": params}
+        engines[1].metrics = 'vllm:kvstore_info{namespace=""} 1\n'
+        engines[2].metrics = 'vllm:kvstore_info{namespace="aa"} 1\n'
+
+    async def test(client: ClientSession, url: str, engines: list[FakeEngine], p: Proxy) -> None:
+        for number in range(6):
+            assert (await ask(client, url, [number] * 640))[0] == 200
+            await soon(lambda: not p.answers)
+        handed = [["kv_transfer_params" in body for _, body in each.seen] for each in engines[1:]]
+        assert handed == [[True, by_nixl, by_nixl], [True] * 3]
+
+    assert ("has a private node" in run(test, roles="pdd", prepare=prepare)) != by_nixl

@@ -138,7 +138,7 @@ def test_nobody_waits_for_blocks_of_a_private_node(tmp_path):
     first, second = prompts(300, 300)
     with Engine(tmp_path, kv_transfer_config=connector(dram="64MiB", handover_s=3600)) as engine:
         params = engine.hand_over(first, {"do_remote_decode": True})
-        assert params["kvstore_tokens"] == 0
+        assert (params["kvstore_tokens"], params["kvstore_namespace"]) == (0, "")
         engine.hand_over(second, params | {"kvstore_tokens": 288})
         assert "computed again: this engine has a private node" in engine.log()
 
