@@ -13,10 +13,12 @@ from __future__ import annotations
 
 import asyncio
 import json
+import math
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from typing import Final
 
 from aiohttp import web
 
@@ -34,18 +36,24 @@ from kvstore.conductor.queues import Flight
 from kvstore.conductor.relay import Losses, Relay, error_answer
 from kvstore.log import Log
 
+MUTE_S: Final = 10.0  # between two tries of a prefill engine that hands no KV over
+WARN_S: Final = 600.0  # between two lines of the log about one prefill engine
+
 
 @dataclass(slots=True)
 class Trip:
-    """One request. `began`: is told who answers, with the first bytes."""
+    """One request. `began`: is told who answers, with the first bytes. `able`: the engines that
+    may serve it now."""
 
     request: web.Request
     text: bytes
     asked: Asked
     losses: Losses
     began: Callable[[Engine, bytes], None]
+    able: Callable[[], Awaitable[Sequence[Engine]]]
     tries: int = 0
     prefiller: Engine | None = None  # who was asked for the prompt alone, and has answered
+    turned_down: int = 0  # the status of its answer, if that was an error
     params: bodies.Body | None = None  # what it has announced
     computed: int = 0  # tokens, by it
     answered: bool = False  # a first token has come
@@ -67,7 +75,6 @@ class Dispatcher:
         self._options, self._conductor, self._fleet, self._relay = options, conductor, fleet, relay
         self._figures, self._log, self._clock = figures, log, clock
         self._learners = defaultdict[str, Learner](lambda: Learner(options.cost))  # by model
-        self._warned = False
         self.holders: Holders | None = None
         if why := self._hopeless("", 1):
             log.write("warning", f"each request will be refused: {why}", {})
@@ -89,6 +96,7 @@ class Dispatcher:
                 first, last = engines[decision.route.instance], engines[decision.decode]
                 if (answer := await self._carry_out(trip, decision, first, last)) is not None:
                     return answer
+                trip.asked = replace(asked, engines=await trip.able())  # new ones may have come
             return self._relay.give_up(trip.request, trip.losses)
         finally:
             if not trip.answered:
@@ -142,7 +150,16 @@ class Dispatcher:
             return prefill, []
         if no_prefill or trip.prefiller is not None or not trip.asked.splittable:
             return decode, []
-        return prefill, decode
+
+        def feeding(taker: Engine) -> list[Engine]:
+            way = trip.request.path, taker.namespace
+            return [each for each in prefill if now - each.mute_s.get(way, -math.inf) >= MUTE_S]
+
+        if all(feeding(each) == prefill for each in decode):
+            return prefill, decode
+        # A prompt is computed twice by a pair that hands no KV over, so that is seldom tried.
+        alike = [each for each in decode if each.namespace == decode[0].namespace]
+        return (feeders, alike) if (feeders := feeding(alike[0])) else (alike, [])
 
     def _hopeless(self, model: str, tokens: int, cached: int = 0) -> str:
         """Only by a cost model that the operator gave, and while experience agrees."""
@@ -170,13 +187,15 @@ class Dispatcher:
     async def _carry_out(
         self, trip: Trip, decision: Decision, first: Engine, last: Engine
     ) -> web.StreamResponse | None:
-        """None if an engine has failed."""
+        """None if an engine has failed or gone."""
         tokens, began_s, engine = len(trip.asked.tokens), self._clock(), first
         decodes = refused = False
         try:
             self._replicate(trip, decision, first)
             if decision.split:
                 await self._prefill(trip, decision, first, last)
+                if not last.listed or last.health.doubts(self._clock())[0]:  # since it was chosen
+                    return None
             if why := self._conductor.prefilled(decision, tokens):
                 refused = True
                 return self._refuse(trip, decision, why)
@@ -207,21 +226,27 @@ class Dispatcher:
             node = self.holders.node_of(last.identity) if self.holders else last.identity.node
         body = bodies.for_prefill(trip.request.path, json.loads(trip.text), node)
         with self._flying(trip, decision, engine, timed=True) as flight:
-            status, answer = await self._relay.fetch(trip.request, body, engine)
+            page = await self._relay.fetch(trip.request, body, engine)
             trip.prefiller = engine
-            if status >= 400:
-                self._relay.say(f"{engine.url} answers with status {status}")
+            if page.status >= 400:
+                trip.turned_down = page.status
+                self._relay.say(f"{engine.url} answers with status {page.status}")
                 return
-            trip.params = bodies.announced(answer)
+            trip.params = bodies.announced(page.body)
             cached = (trip.params or {}).get("remote_prefill_cached_tokens")
             if isinstance(cached, int) and 0 <= cached <= flight.tokens:
                 flight.cached, flight.copied = cached, min(flight.copied, cached)
-            self._first_token(engine, flight)
+            self._first_token(trip, engine, flight)
         trip.computed = flight.tokens - flight.cached
         self._figures.more["disaggregated"] += 1
-        if trip.params is None and not self._warned:
-            self._warned = True
-            message = "a prefill engine announces no KV; does it have the kvstore connector?"
+        if why := bodies.why_useless(trip.params, last.namespace):
+            engine.mute_s[trip.request.path, last.namespace] = self._clock()
+            self._warn(engine, f"a prefill engine hands no KV over, and is seldom asked: {why}")
+
+    def _warn(self, engine: Engine, message: str) -> None:
+        """From outside it only looks as if the decode engines were slow."""
+        if self._clock() - engine.warned_s >= WARN_S:
+            engine.warned_s = self._clock()
             self._log.write("warning", message, {"engine": engine.url})
 
     async def _decode(
@@ -235,16 +260,17 @@ class Dispatcher:
             if not trip.answered:
                 trip.answered = True
                 trip.began(engine, piece)
+                if trip.turned_down and trip.prefiller is not None:
+                    said = f"a prefill engine answers {trip.turned_down} to a request"
+                    self._warn(trip.prefiller, f"{said} that a decode engine takes")
             if flight.first_s is None:
-                if flight.timed and bodies.only_greets(trip.request.path, piece):
+                if not bodies.past_greeting(piece):  # of a background response
                     return
-                self._first_token(engine, flight)
+                self._first_token(trip, engine, flight)
                 self._figures.tokens["prompt"] += flight.tokens
                 self._figures.tokens["cached"] += self._cached(decision, flight.tokens)
                 if flight.timed:
                     self._figures.first_token(self._clock() - began_s, decision.ttft_s)
-                if decision.split:
-                    self._conductor.prefixes.add(engine.number, asked.keys)
             else:
                 engine.queue.streamed(self._clock(), flight, piece.count(b"\n\n"))
             if not flight.timed:
@@ -277,15 +303,32 @@ class Dispatcher:
         try:
             yield flight
         except asyncio.CancelledError:  # the client has left
-            if flight.first_s is None and self._clock() >= flight.due_s:
+            if self._waited_in_vain(trip, decision, engine, flight):
                 engine.health.left()
                 self._fleet.look_for_silence(engine)
             raise
         finally:
             engine.queue.ended(self._clock(), flight)
+            if flight.first_s is None and engine.number == decision.route.instance:
+                # The scheduler has counted on it to compute the prompt.
+                self._conductor.evicted(engine.number, trip.asked.keys[decision.known_blocks :])
 
-    def _first_token(self, engine: Engine, flight: Flight) -> None:
+    def _waited_in_vain(
+        self, trip: Trip, decision: Decision, engine: Engine, flight: Flight
+    ) -> bool:
+        """Whether a client that leaves now speaks against the engine. An answer that is not
+        streamed is due only with its last token."""
+        due_s, view = flight.due_s, decision.outlook
+        if not flight.timed:
+            if engine.generating_s > flight.sent_s:
+                return False
+            wanted = trip.asked.answer_tokens
+            due_s += view.decode_s if wanted is None else wanted * view.cost.step(1, flight.tokens)
+        return flight.first_s is None and self._clock() >= due_s
+
+    def _first_token(self, trip: Trip, engine: Engine, flight: Flight) -> None:
         engine.queue.first_token(self._clock(), flight)
+        self._conductor.prefixes.add(engine.number, trip.asked.keys)
         if engine.health.first_token():
             self._fleet.back(engine)
 

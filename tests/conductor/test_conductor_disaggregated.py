@@ -10,6 +10,7 @@ import pytest
 from aiohttp import ClientSession
 from fake_engine import PROMPT, FakeEngine, ask, figures_of, run, soon
 
+from kvstore.conductor import dispatch, fleet
 from kvstore.conductor.admission import Objectives
 from kvstore.conductor.learn import UNKNOWN
 from kvstore.conductor.serve import Proxy
@@ -21,7 +22,7 @@ def test_one_engine_computes_and_another_streams() -> None:
         assert await ask(client, url, PROMPT, **own) == (200, "data: b\n\n" * 5)
         (_, first), (_, second) = engines[0].seen + engines[1].seen
         sent = {"model": "m", "prompt": PROMPT}
-        params = {"do_remote_decode": True, "do_remote_prefill": False}
+        params = {"do_remote_decode": True, "do_remote_prefill": False, "kvstore_node": ""}
         assert first == sent | {"max_tokens": 1, "stream": False, "kv_transfer_params": params}
         params = {"do_remote_prefill": True, "remote_engine_id": "a"}
         assert second == sent | own | {"kv_transfer_params": params}
@@ -38,8 +39,11 @@ def test_one_engine_computes_and_another_streams() -> None:
         ([[1] * 640, [2] * 640], {}),
         ([1] * 640, {"prompt_logprobs": 0}),
         ([1] * 640, {"kv_transfer_params": {"of": "another router"}}),
+        ([1] * 640, {"max_tokens": 0}),
+        ([1] * 640, {"max_completion_tokens": 361}),
+        ([1] * 640, {"truncate_prompt_tokens": 255}),
     ],
-    ids=["short", "cached", "several", "logprobs", "directed"],
+    ids=["short", "cached", "several", "logprobs", "directed", "empty", "too long", "cut"],
 )
 def test_what_skips_the_prefill_engines(prompt: Any, more: dict[str, Any]) -> None:
     async def test(client: ClientSession, url: str, engines: list[FakeEngine], _: Proxy) -> None:
@@ -48,7 +52,7 @@ def test_what_skips_the_prefill_engines(prompt: Any, more: dict[str, Any]) -> No
         assert [len(engine.seen) for engine in engines] == [1, 2]
         assert engines[1].seen[1][1] == {"model": "m", "prompt": prompt, **more}
 
-    run(test, roles="pd")
+    run(test, roles="pd", prepare=lambda engines: engines[1].card.update(max_model_len=1000))
 
 
 @pytest.mark.parametrize("broken", ["cuts", "refuses"])
@@ -76,10 +80,61 @@ def test_a_request_goes_on_where_an_engine_is_left(
 def test_what_the_prefill_engine_turns_down_is_the_decode_engines_to_judge() -> None:
     async def test(client: ClientSession, url: str, engines: list[FakeEngine], _: Proxy) -> None:
         engines[0].broken = "404"
-        assert (await ask(client, url, PROMPT))[0] == 200
-        assert "kv_transfer_params" not in engines[1].seen[0][1]
+        engines[1].broken = "404"
+        assert (await ask(client, url, PROMPT))[0] == 404
+        engines[1].broken = ""
+        for number in range(2):
+            assert (await ask(client, url, [number] * 640))[0] == 200
+        assert not any("kv_transfer_params" in body for _, body in engines[1].seen)
 
-    run(test, roles="pd")
+    assert run(test, roles="pd").count("answers 404 to a request that a decode engine takes") == 1
+
+
+@pytest.mark.parametrize(
+    ("params", "why"),
+    [
+        (None, "does it have the kvstore connector?"),
+        ({"kvstore_trouble": "its last save has failed"}, "its last save has failed"),
+        ({"kvstore_namespace": "aa"}, "its namespace is not the decode engine's"),
+    ],
+)
+def test_a_prefill_engine_that_hands_nothing_over_is_only_tried_now_and_then(
+    monkeypatch: pytest.MonkeyPatch, params: Any, why: str
+) -> None:
+    monkeypatch.setattr(fleet, "GREET_S", 30.0)
+    monkeypatch.setattr(dispatch, "MUTE_S", 3600.0)
+
+    def prepare(engines: list[FakeEngine]) -> None:
+        engines[0].announces = {"kv_transfer_params": params}
+        engines[1].metrics = 'vllm:kvstore_info{namespace="bb"} 1\n'
+
+    async def test(client: ClientSession, url: str, engines: list[FakeEngine], _: Proxy) -> None:
+        for number in range(3):
+            assert (await ask(client, url, [number] * 640))[0] == 200
+        assert [engine.served for engine in engines] == [1, 3]
+        monkeypatch.setattr(dispatch, "MUTE_S", 0.0)
+        assert (await ask(client, url, PROMPT))[0] == 200
+        assert [engine.served for engine in engines] == [2, 4]
+
+    assert run(test, roles="pd", prepare=prepare).count(why) == 1
+
+
+@pytest.mark.parametrize("how", ["removed", "away"])
+def test_a_decode_engine_that_goes_during_the_prefill_gets_no_request(how: str) -> None:
+    async def test(client: ClientSession, url: str, engines: list[FakeEngine], p: Proxy) -> None:
+        engines[0].gate.clear()
+        asked = asyncio.create_task(ask(client, url, PROMPT))
+        await soon(lambda: engines[0].served)
+        if how == "removed":
+            p.fleet.engines[1].listed = False
+        else:
+            p.fleet.away(p.fleet.engines[1], "it hangs")
+        engines[0].gate.set()
+        assert await asked == (200, "data: c\n\n" * 3)
+        assert [engine.served for engine in engines] == [1, 0, 1]
+        assert engines[2].seen[0][1]["kv_transfer_params"]["remote_engine_id"] == "a"
+
+    run(test, roles="pdd")
 
 
 @pytest.mark.parametrize(
@@ -122,3 +177,37 @@ def test_nothing_is_refused_by_a_guess() -> None:
         assert [status for status, _ in await asyncio.gather(*asked)] == [200] * 4
 
     run(test, roles="pd", admission="early", objectives=Objectives(ttft_s=0.5, tbt_s=0.001))
+
+
+def test_a_prompt_that_is_cut_to_fit_is_computed_for_the_decode_engine() -> None:
+    said: list[str] = []
+
+    async def test(client: ClientSession, url: str, engines: list[FakeEngine], _: Proxy) -> None:
+        await ask(client, url, [1] * 2000, truncate_prompt_tokens=-1, max_tokens=10)
+        assert [engine.served for engine in engines] == [1, 1]
+
+    run(test, said, roles="pd", prepare=lambda engines: engines[1].card.update(max_model_len=1000))
+    assert "990 tokens" in said[0]
+
+
+@pytest.mark.parametrize("by_nixl", [False, True])
+def test_a_decode_engine_with_a_private_node_keeps_no_other_from_its_prefills(
+    monkeypatch: pytest.MonkeyPatch, by_nixl: bool
+) -> None:
+    monkeypatch.setattr(fleet, "GREET_S", 30.0)
+    monkeypatch.setattr(dispatch, "MUTE_S", 3600.0)
+
+    def prepare(engines: list[FakeEngine]) -> None:
+        params = {"kvstore_namespace": "aa"} | ({"remote_block_ids": [1]} if by_nixl else {})
+        engines[0].announces = {"kv_transfer_params": params}
+        engines[1].metrics = 'vllm:kvstore_info{namespace=""} 1\n'
+        engines[2].metrics = 'vllm:kvstore_info{namespace="aa"} 1\n'
+
+    async def test(client: ClientSession, url: str, engines: list[FakeEngine], p: Proxy) -> None:
+        for number in range(6):
+            assert (await ask(client, url, [number] * 640))[0] == 200
+            await soon(lambda: not p.answers)
+        handed = [["kv_transfer_params" in body for _, body in each.seen] for each in engines[1:]]
+        assert handed == [[True, by_nixl, by_nixl], [True] * 3]
+
+    assert ("has a private node" in run(test, roles="pdd", prepare=prepare)) != by_nixl
