@@ -350,6 +350,7 @@ class Store:  # One namespace's store. `keys`: n * 32 bytes; a version of 0 is t
         timeout_ns: int,
         owner: object,
         idle_timeout: bool = False,  # The timeout counts from the store's last progress.
+        node: str = "",  # Of a cluster; it is asked first.
     ) -> Transfer: ...
     def get_async(
         self,

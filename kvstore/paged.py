@@ -111,12 +111,10 @@ class PageTransfers:
     ) -> None:
         """The pages are those of the last of `keys`."""
         array, version, texts = keys
-        transfer = Transfer(
-            self._transfers, buffers, lambda done: PutResult(*done.put_result()), node
-        )
+        transfer = Transfer(self._transfers, buffers, lambda done: PutResult(*done.put_result()))
         skip, timeout_ns = len(array) - len(pages), self._timeout_ns(timeout)
         self._native.put_async(
-            array, buffers, skip, True, version, texts, timeout_ns, transfer, timeout is None
+            array, buffers, skip, True, version, texts, timeout_ns, transfer, timeout is None, node
         )
         self._follow(_UnderWay(tag, False, pages, transfer))
 

@@ -29,7 +29,7 @@ class Transfer(Generic[T]):
 
     __slots__ = (
         *("__weakref__", "_buffers", "_error", "_finish"),
-        *("_native", "_node", "_result", "_transfers"),
+        *("_native", "_result", "_transfers"),
     )
 
     _native: _core.Transfer  # set by the core, in the step that submits it
@@ -39,9 +39,7 @@ class Transfer(Generic[T]):
         transfers: Transfers,
         buffers: _core.Buffers | None,
         finish: Callable[[_core.Transfer], T],
-        node: str = "",
     ) -> None:
-        self._node = node  # that a put asks first; the core reads it
         self._transfers = transfers
         self._buffers = buffers
         self._finish: Callable[[_core.Transfer], T] | None = finish  # None once it is collected

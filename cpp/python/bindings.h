@@ -218,7 +218,8 @@ class Store {
                                       const std::shared_ptr<Buffers>& buffers, size_t skip,
                                       bool chain, uint32_t version,
                                       const std::vector<std::string>& texts, int64_t timeout_ns,
-                                      const pybind11::object& owner, bool idle_timeout);
+                                      const pybind11::object& owner, bool idle_timeout,
+                                      const std::string& node);
   using Strided = std::optional<std::array<uint64_t, 3>>;  // first, bytes, stride
   std::shared_ptr<Transfer> get_async(const pybind11::buffer& keys,
                                       const std::shared_ptr<Buffers>& buffers, int64_t timeout_ns,

@@ -78,14 +78,12 @@ std::shared_ptr<Transfer> Store::put_async(const py::buffer& keys,
                                            bool chain, uint32_t version,
                                            const std::vector<std::string>& texts,
                                            int64_t timeout_ns, const py::object& owner,
-                                           bool idle_timeout) {
+                                           bool idle_timeout, const std::string& node) {
   const Call call(*this);
   const auto job = std::make_shared<Job<PutArguments>>(transport_, *buffers, false, *transport_,
                                                        keys, lengths_of(buffers->blocks()), skip,
                                                        chain, version, texts);
   CallLimits limits = transfers_->in_background(limits_for(timeout_ns), Kind::kSave, idle_timeout);
-  // The owner names the node of a cluster that is asked before the others.
-  const auto node = py::getattr(owner, "_node", py::str()).cast<std::string>();
   const auto work = [job, limits, node](Transfer& transfer) {
     const auto& blocks = job->buffers.blocks();
     PutRequest request = job->arguments.request;
@@ -201,7 +199,7 @@ void bind_async(py::module_& m, StoreClass& store) {
   using py::literals::operator""_a;
   store
       .def("put_async", &Store::put_async, "keys"_a, "buffers"_a, "skip"_a, "chain"_a, "version"_a,
-           "texts"_a, "timeout_ns"_a, "owner"_a, "idle_timeout"_a = false)
+           "texts"_a, "timeout_ns"_a, "owner"_a, "idle_timeout"_a = false, "node"_a = "")
       .def("get_async", &Store::get_async, "keys"_a, "buffers"_a, "timeout_ns"_a, "owner"_a,
            "strided"_a = py::none(), "idle_timeout"_a = false)
       .def("match_async", &Store::match_async)
