@@ -15,7 +15,7 @@ groups:
         annotations:
           summary: "The master {{ $labels.instance }} cannot reach etcd or write its state file."
       - alert: KvstoreNodeSilent
-        expr: max by (node) (kvstore_member_suspect) == 1
+        expr: min by (node) (kvstore_member_suspect) == 1
         for: 1m
         labels: {severity: warning}
         annotations:
@@ -62,3 +62,15 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} refuses callers, for their token or their number. Its log names them."
+      - alert: KvstoreNodeMissesAMaster
+        expr: kvstore_node_masters_up < scalar(count(kvstore_master_leads))
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The node {{ $labels.instance }} reaches only some of the masters."
+      - alert: KvstoreSsdTierOff
+        expr: kvstore_node_ssd_disks > 0 and kvstore_node_ssd_on == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The SSD tier of {{ $labels.instance }} has failed, or waits for a master or etcd."

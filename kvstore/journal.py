@@ -110,14 +110,20 @@ class Journal:
         whole = {disk: table if _is_whole(table) else {} for disk, table in found.items()}
         outcomes = self._node.ssd_restore([whole.get(disk) for disk in range(len(self._folders))])
         for disk, table in found.items():
+            if outcomes[disk] == "refused" and not table and "kept" in outcomes:
+                self._say(disk, "ssd: this disk is new; if none was added, it may not be mounted")
             if outcomes[disk] == "kept" or not (table or outcomes[disk] == "stale"):
                 continue
             if outcomes[disk] != "moved":
                 why = _WHY_EMPTY[outcomes[disk] if whole[disk] == table else "damaged"]
                 self._say(disk, f"ssd: begins empty: {why}")
             self._tables[disk].close()
-            shutil.rmtree(self._folders[disk] / "journal")
-            self._tables[disk], _ = _open(self._folders[disk] / "journal")
+            path = self._folders[disk] / "journal"
+            try:
+                shutil.rmtree(path)
+            except OSError as error:
+                raise DiskUnavailable(f"{path}: {error.strerror}; leave this folder out") from None
+            self._tables[disk], _ = _open(path)
 
     def _say(self, disk: int, line: str) -> None:
         self._hear(f"{line} ({self._folders[disk]})" if self._several else line)

@@ -221,7 +221,8 @@ class BlockSpec:
             if name == "salt":
                 told |= {name: "(secret)"} if value else {}
             elif name in _NUMBERS and value != b"any":
-                told |= {name: str(number)} if (number := int.from_bytes(value, "little")) else {}
+                number = int.from_bytes(value[:8], "little")
+                told |= {name: str(number)} if number else {}
             elif value:
                 told[name] = value.decode(errors="replace")
         return told

@@ -37,6 +37,11 @@ def tenant_token(token: bytes, tenant: str) -> bytes:
     return _core.tenant_token(_of_cluster(token), check_tenant(tenant))
 
 
+def tenant_in(token: bytes) -> str:
+    """Whose token this says that it is; empty for a cluster's."""
+    return _core.tenant_in(token).decode(errors="replace")
+
+
 def _of_cluster(token: bytes) -> bytes:
     if _core.tenant_in(token):
         raise InvalidArgument("this is a tenant's token; give the cluster's")

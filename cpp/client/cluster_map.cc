@@ -12,6 +12,7 @@ namespace kvstore {
 namespace {
 
 constexpr Nanos kLocateTimeout = 50 * kMillisecond;
+constexpr Nanos kMasterStay = 500 * kMillisecond;
 constexpr size_t kNodesAskedMax = 32;  // when the master does not answer
 constexpr size_t kFanOutMax = 16;
 constexpr Nanos kLocationLife = 1'000 * kMillisecond;
@@ -199,8 +200,10 @@ bool ClusterMap::is_dead(Member& member) {
 
 std::vector<ClusterMap::Run> ClusterMap::locate(std::span<const BlockKey> keys, bool run,
                                                 bool counted) {
-  const Nanos until = monotonic_now() + kLocateTimeout + master_->options().locate;
+  Nanos until = monotonic_now() + kLocateTimeout + master_->options().locate;
   std::optional<wire::Located> located = ask_master(keys, run, counted);
+  // Unmapping a dead node's pool may have taken the time that its successor's connection needs.
+  if (located) until = std::max(until, monotonic_now() + master_->options().locate);
   const Members others = located && located->settled ? unheard(until) : Members{};
   if (!others.empty() && run) located = ask_master(keys, false, false);  // They may fill its gaps.
   if (!located || !located->settled)
@@ -245,6 +248,10 @@ std::optional<wire::Located> ClusterMap::ask_master(std::span<const BlockKey> ke
       answered_by != master_->incarnation())
     return std::nullopt;
   update_members(located, message.map_version);
+  if (located.behind && monotonic_now() > stays_until_.load()) {
+    stays_until_.store(monotonic_now() + kMasterStay);
+    master_->fail_over();
+  }
   return located;
 }
 

@@ -116,6 +116,7 @@ class ClusterMap {
   std::atomic<bool> settled_{true};
   std::atomic<uint64_t> map_version_{0};
   std::atomic<Nanos> loads_at_{0};
+  std::atomic<Nanos> stays_until_{0};    // with this master, also if it is behind
   std::atomic<uint64_t> generation_{0};  // of the location cache
   mutable std::mutex mutex_;
   // Guarded by mutex_.

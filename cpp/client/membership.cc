@@ -39,7 +39,7 @@ Membership::~Membership() {
 
 void Membership::run() {
   for (bool first = true; !ending_.load(); first = false) {
-    bool resolved = true;
+    bool resolved = false;
     auto masters = each_master(masters_, {monotonic_now() + kLookUp, &ending_}, &resolved);
     try {
       if (first || resolved)

@@ -127,7 +127,7 @@ std::unique_ptr<Link> NodeSession::open_control(Link::Wanted wanted, const Patie
 // Of several masters each gets a share of the time, beginning with the one that answered last.
 NodeSession::Handshake NodeSession::handshake(const Patience& wait, Io* failed,
                                               std::string* error) {
-  bool resolved = true;
+  bool resolved = false;
   const std::vector<Address> all = each_master(options_.masters, wait, &resolved);
   several_.store(all.size() > 1);
   if (all.size() <= 1) return handshake_at(options_.address, wait, failed, error);

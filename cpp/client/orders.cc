@@ -10,6 +10,7 @@ namespace kvstore {
 namespace {
 
 constexpr Nanos kDrainSilence = 1'000 * kMillisecond;
+constexpr Nanos kElection = 10'000 * kMillisecond;
 constexpr std::chrono::milliseconds kDrainLook{10};
 
 }  // namespace
@@ -58,7 +59,7 @@ void Orders::follow(std::optional<size_t> leader, uint64_t term) {
   puller_.forget();
   plan_ = {};
   survey_ = {};
-  next_survey_ = {};
+  next_survey_void_ = true;  // Ending it would wait for it.
 }
 
 void Orders::take(size_t master, const Address& address, wire::Reported reported, uint32_t drain) {
@@ -105,10 +106,13 @@ wire::CopyNews Orders::news(size_t master) {
   const std::lock_guard lock(mutex_);
   if (leader_ != master) return news;
   if (next_survey_.valid() &&
-      next_survey_.wait_for(std::chrono::seconds(0)) == std::future_status::ready)
+      next_survey_.wait_for(std::chrono::seconds(0)) == std::future_status::ready) {
     survey_ = next_survey_.get();
+    if (next_survey_void_) survey_ = {};
+  }
   if (plan_.survey == 0) survey_ = {};
   if (plan_.survey != survey_.number() && !next_survey_.valid()) {
+    next_survey_void_ = false;
     try {
       next_survey_ = std::async(std::launch::async, [node = node_, number = plan_.survey, drain] {
         const Nanos now = monotonic_now();
@@ -140,11 +144,15 @@ wire::DrainProgress Orders::drain(Nanos deadline) {
   while (true) {
     wire::DrainProgress progress = node_->copies().drain().progress;
     const Nanos now = monotonic_now();
-    if (progress.stage != wire::DrainStage::kRunning || now >= deadline) return progress;
-    if (now - answered_.load() > kDrainSilence) {
+    const Nanos silence = now - answered_.load();
+    if (progress.stage == wire::DrainStage::kRunning && silence > kDrainSilence)
       progress.stage = wire::DrainStage::kNoMaster;
+    std::unique_lock lock(mutex_);
+    const bool electing = progress.stage == wire::DrainStage::kNoMaster && silence < kElection &&
+                          std::ranges::max(terms_) > 0;
+    lock.unlock();
+    if ((progress.stage != wire::DrainStage::kRunning && !electing) || now >= deadline)
       return progress;
-    }
     std::this_thread::sleep_for(kDrainLook);
   }
 }

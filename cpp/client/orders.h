@@ -41,7 +41,8 @@ class Orders {
   bool busy(size_t master) const;      // The leader wants to hear often.
   bool offering(size_t master) const;  // It wants to hear at once.
 
-  // Moves what only this node has in memory to other nodes, for as long as a leader answers.
+  // Moves what only this node has in memory to other nodes, for as long as a leader answers
+  // or may yet be elected.
   wire::DrainProgress drain(Nanos deadline);
 
  private:
@@ -62,6 +63,7 @@ class Orders {
   wire::CopyPlan plan_;  // the last one, without its orders
   Survey survey_;
   std::future<Survey> next_survey_;
+  bool next_survey_void_ = false;  // An earlier leader wanted it.
 
   Nanos warned_at_ = 0;  // of a failed copy; the puller's thread has it
   Puller puller_;

@@ -1,6 +1,7 @@
 #include "client/reporter.h"
 
 #include <algorithm>
+#include <utility>
 
 namespace kvstore {
 namespace {
@@ -174,7 +175,9 @@ bool Reporter::report(Link& link, uint32_t number, std::string* error) {
   const auto reports = node_.blocks().take_reports(place_);
   const Nanos now = monotonic_now();
   if (now - counted_ > kHeartbeat) count();
-  const bool due = now - answered_ > (link.version() >= 2 ? kOrdersPoll : kHeartbeat) ||
+  const uint64_t uses_wanted = rounds.uses_wanted();
+  const bool for_pins = std::exchange(uses_wanted_, uses_wanted) != uses_wanted;
+  const bool due = for_pins || now - answered_ > (link.version() >= 2 ? kOrdersPoll : kHeartbeat) ||
                    orders_.busy(place_) || news.drain != drain_told_ || !news.done.empty() ||
                    !news.hot.empty() || news.survey != 0;
   const auto namespaces = node_.blocks().namespace_news(&namespaces_told_);
@@ -185,7 +188,8 @@ bool Reporter::report(Link& link, uint32_t number, std::string* error) {
     drain_told_ = news.drain;
     for (wire::Report& message : messages) message.copies.drain = news.drain;
     messages.back().copies = std::move(news);
-    if (link.version() >= 2 && now - uses_told_at_ > kOrdersPoll) tell_uses(&messages.front());
+    if (link.version() >= 2 && (for_pins || now - uses_told_at_ > kOrdersPoll))
+      tell_uses(&messages.front());
     for (wire::Report& message : messages) {
       message.node = number;
       message.state = state(number);
@@ -222,6 +226,13 @@ void Reporter::take(wire::Reported reported, uint16_t version) {
     node_.clear_namespace(each.digest, each.version);
   // What was cleared elsewhere is known now.
   if (node_.ssd() != nullptr && reported.knows_versions) node_.ssd()->go_on();
+  if (node_.ssd() != nullptr && !reported.knows_versions && !node_.ssd()->on() &&
+      (ssd_told_at_ == 0 || monotonic_now() - ssd_told_at_ > kTellAgain)) {
+    ssd_told_at_ = monotonic_now();
+    options_.tell(
+        "warning", "ssd waits",
+        {{"master", master_.text()}, {"why", "without etcd it cannot say what was cleared"}});
+  }
   if (reported.has_quotas) {
     Tenants::Uses told;
     for (const wire::NamespaceUse& each : uses_told_) {

@@ -70,6 +70,8 @@ class Reporter {
   uint32_t drain_told_ = 0;
   std::vector<wire::NamespaceUse> uses_told_;
   Nanos uses_told_at_ = 0;
+  uint64_t uses_wanted_ = 0;
+  Nanos ssd_told_at_ = 0;
   std::thread thread_;
 };
 

@@ -53,12 +53,13 @@ std::vector<Address> each_master(std::span<const Address> masters, const Patienc
     std::string error;
     std::vector<std::string> ips;
     if (!master.local()) ips = resolve_host(master.host, patience, &error);
-    if (!master.local() && ips.empty()) *resolved = false;
+    if (master.local() || !ips.empty()) *resolved = true;
     std::ranges::sort(ips);
     ips.erase(std::unique(ips.begin(), ips.end()), ips.end());
-    const bool six = std::ssize(ips) - std::ranges::count_if(ips, is_ipv6) < 2;
-    std::erase_if(ips, [&](const std::string& ip) { return is_ipv6(ip) != six; });
-    if (ips.size() < 2) ips = {master.host};
+    const bool six = std::ranges::all_of(ips, is_ipv6);
+    const bool both = !six && std::erase_if(ips, is_ipv6) > 0;
+    if (ips.size() < 2) ips.clear();
+    if (ips.empty() || both) ips.push_back(master.host);  // A name is dialled in both families.
     for (const std::string& ip : ips) add({ip, master.port, master.path});
   }
   return each;

@@ -24,8 +24,8 @@ Advertised advertise(std::span<const Address> listen, const std::string& towards
 // Returns the addresses of "HOST:PORT,HOST:PORT"; none with the reason. A path is taken whole.
 std::vector<Address> parse_addresses(const std::string& text, std::string* error);
 
-// A name with several IP addresses of one family stands for as many masters. Other names stay names.
-// `resolved` becomes false if a look-up fails.
+// A name with several IPv4 addresses, or else IPv6 ones, stands for as many masters. Other names stay names.
+// `resolved` becomes true if any look-up succeeds.
 std::vector<Address> each_master(std::span<const Address> masters, const Patience& patience,
                                  bool* resolved);
 

@@ -71,9 +71,10 @@ bool Disks::wait_journaled(Nanos deadline) {
       const std::lock_guard lock(mutex_);
       tell_others(*disk, true);
     }
-    for (const auto& other : disks_) {
-      if (other != disk && other->on() && !other->wait_journaled(deadline)) return false;
-    }
+    bool marked = false;
+    for (const auto& other : disks_)
+      marked |= other != disk && other->on() && other->wait_journaled(deadline);
+    if (!marked) return false;
   }
   return true;
 }

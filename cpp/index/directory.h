@@ -82,7 +82,7 @@ class Directory {
   uint64_t version(Nanos now) const;
   // Whether it knows what every node holds: all had time to join, and have told everything.
   bool settled(Nanos now) const {
-    return now > settles_.load() && now < awake_until_.load() && all_told_.load();
+    return now > settles_.load() && now < awake_until_.load() && all_told_.load() && !behind();
   }
 
   // ---- its standing among masters. One that is told nothing leads for ever, in term 0.
@@ -97,6 +97,9 @@ class Directory {
   bool stores_versions() const { return stores_versions_.load(); }  // stand() was called.
   // Once this is called, a gap between two calls unsettles it: others have heard what it has not.
   void awake(Nanos now);
+  // Another master hears more of the nodes, so clients should go there.
+  void set_behind(bool behind) { behind_.store(behind); }
+  bool behind() const { return behind_.load(); }
 
   // ---- who wants to be: the descriptor is readable while somebody waits for an answer
   struct Joining {
@@ -145,7 +148,7 @@ class Directory {
   Tenancy tenancy_;
   Calls calls_;
   std::atomic<Nanos> settles_, awake_until_{kNever};
-  std::atomic<bool> stores_versions_{false};
+  std::atomic<bool> stores_versions_{false}, behind_{false};
   std::atomic<uint64_t> requested_{0}, hits_{0};
   std::atomic<bool> all_told_{true};  // all their stripes, but for nodes that are silent
   Event asked_;

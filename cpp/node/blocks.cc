@@ -135,7 +135,7 @@ Status Blocks::reserve(const BlockKey& key, const Namespace& space, uint32_t ver
                        Pool::Taken* taken) {
   if (version != space.version.load()) return Status::kStale;
   if (touch(key, space, stamp, true)) return Status::kExists;
-  const auto slot = take_slot(length, limits);
+  const auto slot = take_slot_for(space, length, limits);
   if (!slot) return Status::kOutOfSpace;
   *taken = *slot;
   return Status::kOk;
@@ -357,7 +357,7 @@ bool Blocks::unpin(const BlockKey& key, const Namespace& space, uint64_t generat
   return true;
 }
 
-bool Blocks::keep(const BlockKey& key, const Namespace& space, bool kept) {
+bool Blocks::keep(const BlockKey& key, const Namespace& space, bool kept, bool moved) {
   const uint64_t hashed = hash(key);
   Stripe& stripe = stripe_of(hashed);
   const std::lock_guard lock(stripe.mutex);
@@ -365,7 +365,7 @@ bool Blocks::keep(const BlockKey& key, const Namespace& space, bool kept) {
   if (id == kNotHere) return false;
   Entry& entry = stripe.entry(id);
   if (entry.has(Entry::kKept) == kept) return kept;
-  if (kept && entry.num_pins == 0 && !begin_pin(stripe, id, space)) return false;
+  if (kept && entry.num_pins == 0 && !begin_pin(stripe, id, space, moved)) return false;
   if (kept) become_busy(entry);
   if (!kept && entry.num_pins == 0) count_pin(stripe, id, space, -1);
   entry.flags ^= Entry::kKept;

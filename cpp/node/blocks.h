@@ -221,7 +221,8 @@ class Blocks {
   bool pin(const BlockKey& key, const Namespace& space, uint64_t* generation = nullptr);
   bool unpin(const BlockKey& key, const Namespace& space, uint64_t generation = 0);
   // One more pin, which belongs to nobody, set or ended; false: not held, refused, or there was none.
-  bool keep(const BlockKey& key, const Namespace& space, bool kept);
+  // One that has `moved` here with a copy counts in its tenant's quota already.
+  bool keep(const BlockKey& key, const Namespace& space, bool kept, bool moved = false);
 
   // ---- the SSD tier, if there is one (demote.cc)
   // A block that is there, and not in memory.
@@ -385,8 +386,12 @@ class Blocks {
   void list_for_tenant(Stripe& stripe, uint32_t id);
   std::vector<Tenant*> tenants_beyond_quota() const;
   bool evict_beyond_quota(const EvictionLimits& limits);
-  bool evict_of(Tenant& tenant, const EvictionLimits& limits);
-  bool begin_pin(const Stripe& stripe, uint32_t id, const Namespace& space);  // false: too many
+  uint64_t evict_of(Tenant& tenant, const EvictionLimits& limits);  // the bytes that went
+  double quota_share_max() const;
+  std::optional<Pool::Taken> take_slot_for(const Namespace& space, uint64_t length,
+                                           const EvictionLimits& limits);
+  bool begin_pin(const Stripe& stripe, uint32_t id, const Namespace& space,
+                 bool moved = false);  // false: too many
   void count_pin(const Stripe& stripe, uint32_t id, const Namespace& space, int change);
   static void count_ssd(const Namespace& space, int64_t bytes);
   bool ssd_takes(const Namespace& space) const;

@@ -10,6 +10,8 @@ namespace kvstore {
 namespace {
 
 constexpr Nanos kMicrosecond = 1'000;
+constexpr uint64_t kExcessShare =
+    8;  // In less of a node, a tenant would only evict its newest blocks.
 // The batch number of time zero. Copies may be older than this host's monotonic clock.
 constexpr uint64_t kClockBase = uint64_t{1} << 44;
 
@@ -57,10 +59,9 @@ NodeLoad Blocks::load(Nanos now) const {
       victim = std::min(victim, oldest(size_class).stamp);
   }
   for (const Tenant* const tenant : tenants_beyond_quota()) {
-    const auto first = tenant->oldest();
-    if (!first) continue;
-    victim = first->first;
-    break;
+    const auto bytes =
+        static_cast<uint64_t>(std::max<int64_t>(0, tenant->dram.bytes() - tenant->pinned.bytes()));
+    if (bytes >= segment_.bytes() / kExcessShare) load.excess_bytes += bytes;
   }
   if (ssd_ != nullptr && ssd_->on()) {
     const uint64_t on_ssd = ssd_->free_bytes();
@@ -261,7 +262,7 @@ Status Blocks::commit_copy(const wire::CopiedBlock& block, SlotId slot, bool hot
     pool_.free(slot);  // The table has no memory for it.
   }
   num_arriving_.fetch_sub(1);
-  if (status == Status::kOk && block.kept && !hot) keep(block.key, *space, true);
+  if (status == Status::kOk && block.kept && !hot) keep(block.key, *space, true, true);
   return status;
 }
 

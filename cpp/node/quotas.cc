@@ -9,7 +9,8 @@ namespace kvstore {
 namespace {
 
 constexpr double kFillMin = 7.0 / 8;
-constexpr double kRounding = 1e-9;  // of a share that is exactly 1
+constexpr uint64_t kBeyondBatches = 50'000;  // microseconds
+constexpr double kRounding = 1e-9;           // of a share that is exactly 1
 
 uint64_t counted(const std::atomic<int64_t>& count) {
   return static_cast<uint64_t>(std::max<int64_t>(0, count.load(std::memory_order_relaxed)));
@@ -105,21 +106,43 @@ void Blocks::list_for_tenant(Stripe& stripe, uint32_t id) {
 
 // The reserve, puts under way and rounding are nobody's, so quotas that add up to the pool could all
 // be kept while it evicts. They count as shares of what blocks fill.
-std::vector<Tenant*> Blocks::tenants_beyond_quota() const {
+double Blocks::quota_share_max() const {
   const double fill =
       static_cast<double>(counted(payload_bytes_)) / static_cast<double>(segment_.bytes());
-  return tenants_.beyond(std::max(fill, kFillMin));
+  return std::max(fill, kFillMin);
+}
+
+std::vector<Tenant*> Blocks::tenants_beyond_quota() const {
+  return tenants_.beyond(quota_share_max());
+}
+
+// In a full node, a tenant beyond its quota gets only the room of its own blocks. Where it has none,
+// its put goes on to the next node.
+std::optional<Pool::Taken> Blocks::take_slot_for(const Namespace& space, uint64_t length,
+                                                 const EvictionLimits& limits) {
+  Tenant* const tenant = space.tenant.load();
+  if (tenant == nullptr || !tenant->dram.has_quota() ||
+      !memory_full_.load(std::memory_order_relaxed))
+    return take_slot(length, limits);
+  const uint64_t now = batch_.load(std::memory_order_relaxed);
+  if (tenant->dram.share() >= quota_share_max()) tenant->beyond_until.store(now + kBeyondBatches);
+  if (now >= tenant->beyond_until.load()) return take_slot(length, limits);
+  for (uint64_t freed = 0; const uint64_t bytes = evict_of(*tenant, limits);) {
+    freed += bytes;
+    if (auto taken = freed >= length ? pool_.take(length) : std::nullopt) return taken;
+  }
+  return std::nullopt;
 }
 
 bool Blocks::evict_beyond_quota(const EvictionLimits& limits) {
   return std::ranges::any_of(tenants_beyond_quota(),
-                             [&](Tenant* tenant) { return evict_of(*tenant, limits); });
+                             [&](Tenant* tenant) { return evict_of(*tenant, limits) > 0; });
 }
 
-bool Blocks::evict_of(Tenant& tenant, const EvictionLimits& limits) {
+uint64_t Blocks::evict_of(Tenant& tenant, const EvictionLimits& limits) {
   while (true) {
     const auto oldest = tenant.oldest();
-    if (!oldest || oldest->first >= limits.stamp) return false;
+    if (!oldest || oldest->first >= limits.stamp) return 0;
     Stripe& stripe = stripes_[oldest->second >> kEntryBits];
     const uint32_t id = oldest->second & kEntryMask;
     std::unique_lock lock(stripe.mutex);
@@ -132,18 +155,20 @@ bool Blocks::evict_of(Tenant& tenant, const EvictionLimits& limits) {
       if (!busy) list_for_tenant(stripe, id);  // Else it is listed when it is idle again.
       continue;
     }
+    const uint64_t length = segment_.header(stripe.entry(id).slot).length;
     const Going going = evict_block(lock, stripe, id, limits);
-    if (going != Going::kUsed) return going == Going::kGone;
+    if (going != Going::kUsed) return going == Going::kGone ? length : 0;
   }
 }
 
 // ---- pins and the SSD --------------------------------------------------------------------------
 
-bool Blocks::begin_pin(const Stripe& stripe, uint32_t id, const Namespace& space) {
+bool Blocks::begin_pin(const Stripe& stripe, uint32_t id, const Namespace& space, bool moved) {
   count_pin(stripe, id, space, 1);
   const Account& pinned = tenant_of(stripe, id).pinned;
   const double most = options_.pin_fraction * static_cast<double>(segment_.bytes());
-  if (static_cast<double>(pinned.bytes()) <= most && pinned.share() <= 1 + kRounding) return true;
+  if (static_cast<double>(pinned.bytes()) <= most && (moved || pinned.share() <= 1 + kRounding))
+    return true;
   count_pin(stripe, id, space, -1);
   counters_.pins_refused.fetch_add(1, std::memory_order_relaxed);
   return false;

@@ -3,6 +3,7 @@
 #include "node/report.h"
 
 #include <algorithm>
+#include <thread>
 #include <utility>
 
 #include "node/blocks.h"
@@ -62,6 +63,13 @@ uint64_t ReportRounds::next() {
   const std::lock_guard lock(mutex_);
   asked_.notify_all();
   return ++wanted_;
+}
+
+void ReportRounds::exchange_uses(Nanos until) {
+  uses_wanted_.fetch_add(1);
+  const uint64_t round = next();
+  while (state() == State::kAnswers && !done(round) && monotonic_now() < until)
+    std::this_thread::sleep_for(std::chrono::microseconds(200));
 }
 
 bool ReportRounds::done(uint64_t round) const {

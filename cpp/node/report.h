@@ -27,6 +27,9 @@ class ReportRounds {
 
   // The round that will tell what has happened until now; it begins at once.
   uint64_t next();
+  // Waits until the masters have this node's use, and it has their sums; or until then.
+  void exchange_uses(Nanos until);
+  uint64_t uses_wanted() const { return uses_wanted_.load(); }  // It grows with each such call.
   bool done(uint64_t round) const;  // at every master that answers, and at one at least
   // Masters that have not done it are not waited for until they answer. Returns whether any has.
   bool give_up(uint64_t round);
@@ -47,6 +50,7 @@ class ReportRounds {
   void publish();  // REQUIRES: mutex_
 
   std::atomic<State> state_{State::kNoMaster};
+  std::atomic<uint64_t> uses_wanted_{0};
   mutable std::mutex mutex_;
   // Guarded by mutex_.
   std::array<Master, kMastersMax> masters_;

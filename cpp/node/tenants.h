@@ -31,6 +31,7 @@ class Account {
     return base_.load(std::memory_order_relaxed) +
            per_byte_.load(std::memory_order_relaxed) * static_cast<double>(bytes());
   }
+  bool has_quota() const { return per_byte_.load(std::memory_order_relaxed) > 0; }
   // The cluster had `used` when this node had `here`. A byte here stands for `scale` bytes there.
   void set_quota(uint64_t most, uint64_t used, uint64_t here, double scale);
 
@@ -44,6 +45,8 @@ class Tenant {
   explicit Tenant(std::string its_name) : name(std::move(its_name)) {}
   const std::string name;
   Account dram, ssd, pinned;
+  // Until this batch its puts count as beyond its quota: its share dips while one is under way.
+  std::atomic<uint64_t> beyond_until{0};
 
   // Its blocks in DRAM, by the stamp that each had when it was listed. A use does not move a block
   // here, so that reads cost nothing; eviction lists it anew when it meets it.

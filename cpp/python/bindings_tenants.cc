@@ -107,6 +107,7 @@ void bind_tenants(py::module_& m, DirectoryClass& directory) {
              const Directory::Standing now = self.standing(monotonic_now());
              return py::make_tuple(now.term, now.leads, now.knows_versions);
            })
+      .def("set_behind", &Directory::set_behind)
       .def("awake", [](Directory& self) { self.awake(monotonic_now()); });
 }
 

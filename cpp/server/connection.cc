@@ -308,7 +308,7 @@ void Connection::handle_proof(std::span<const uint8_t> body) {
     refuse_as(wire::Why::kNamespace, "a namespace without a record, or without parts");
     return;
   }
-  if (!hello_.tenant.empty() && hello_.record != wire::kRecordOfTools &&
+  if (!hello_.tenant.empty() && (hello_.record != wire::kRecordOfTools || !hello_.digest.empty()) &&
       wire::label_in(hello_.record).tenant != hello_.tenant) {
     refuse_as(wire::Why::kToken, "this token opens only namespaces of the tenant " + hello_.tenant +
                                      "; give the spec that tenant");

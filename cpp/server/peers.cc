@@ -9,6 +9,8 @@
 namespace kvstore {
 namespace {
 
+constexpr size_t kTenantsNamespacesMax = 4096, kTenantsPartSizesMax = 32;
+
 bool dead(const PeerProcess& process) {
   pollfd waiting{process.pidfd.fd(), POLLIN, 0};
   return poll(&waiting, 1, 0) > 0;
@@ -43,6 +45,10 @@ Peers::Entered Peers::enter(const wire::Hello& hello, PeerProcess process, bool 
     }
     if (same && !known->maps_memory) end(*known);  // its old control connection is half open
   }
+  if (!may_name(hello, digest)) {
+    entered.refusal = "this tenant has opened 4096 namespaces or 32 sizes of parts here, the most";
+    return entered;
+  }
   try {
     entered.peer =
         std::make_shared<Peer>(random_id(), digest, open_(digest, hello, maps_memory), maps_memory);
@@ -55,6 +61,17 @@ Peers::Entered Peers::enter(const wire::Hello& hello, PeerProcess process, bool 
   entered.peer->control = connection;
   peers_[entered.peer->id.high] = entered.peer;
   return entered;
+}
+
+bool Peers::may_name(const wire::Hello& hello, const std::string& digest) {
+  if (hello.tenant.empty()) return true;
+  auto& [digests, part_sizes] = tenants_[hello.tenant];
+  if ((digests.size() == kTenantsNamespacesMax && !digests.contains(digest)) ||
+      (part_sizes.size() == kTenantsPartSizesMax && !part_sizes.contains(hello.part_bytes)))
+    return false;
+  digests.insert(digest);
+  part_sizes.insert(hello.part_bytes);
+  return true;
 }
 
 std::shared_ptr<Peer> Peers::join(const Id& name) {

@@ -12,6 +12,7 @@
 #include <cstdint>
 #include <memory>
 #include <mutex>
+#include <set>
 #include <string>
 #include <unordered_map>
 #include <vector>
@@ -64,9 +65,17 @@ class Peers {
  private:
   void end(Peer& peer);
 
+  // What a tenant's token has opened. Servers never forget these, and have only so many of them.
+  struct Names {
+    std::set<std::string> digests;
+    std::set<uint64_t> part_sizes;
+  };
+  bool may_name(const wire::Hello& hello, const std::string& digest);  // REQUIRES: mutex_
+
   const OpenService open_;
   mutable std::mutex mutex_;
   std::unordered_map<uint64_t, std::shared_ptr<Peer>> peers_;  // by the name's high half; guarded
+  std::unordered_map<std::string, Names> tenants_;             // guarded
 };
 
 }  // namespace kvstore

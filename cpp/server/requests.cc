@@ -3,6 +3,7 @@
 #include <algorithm>
 #include <array>
 #include <functional>
+#include <stdexcept>
 #include <type_traits>
 #include <utility>
 
@@ -12,6 +13,7 @@
 namespace kvstore {
 namespace {
 
+constexpr Nanos kUsesPatience = 100 * kMillisecond;
 constexpr uint64_t kAnswerPartsMax = wire::kBodyBytesMax / 8;
 
 // ---- get: lookup → read → release --------------------------------------------------------------
@@ -246,19 +248,26 @@ Outcome apply(const RequestContext& context, const wire::Apply& message) {
                                                    message.replicas);
     }
   }
-  auto work = [context, message] {
+  const auto operation = static_cast<KeyOperation>(message.operation);
+  // So that a client's pins at one node count when it comes to the next.
+  const Tenant* const tenant = context.store->session().space().tenant.load();
+  const bool pins_in_quota = tenant != nullptr && tenant->pinned.has_quota() &&
+                             (operation == KeyOperation::kPin || operation == KeyOperation::kKeep ||
+                              operation == KeyOperation::kUnpin);
+  auto work = [context, message, operation, pins_in_quota] {
+    ReportRounds& rounds = context.store->node().report_rounds();
     try {
-      const size_t held =
-          context.store->apply(static_cast<KeyOperation>(message.operation), message.keys);
+      if (pins_in_quota) rounds.exchange_uses(monotonic_now() + kUsesPatience);
+      const size_t held = context.store->apply(operation, message.keys);
+      if (pins_in_quota) rounds.exchange_uses(monotonic_now() + kUsesPatience);
       return answer_with(wire::Applied{static_cast<uint32_t>(held)});
     } catch (const NotJournaled&) {
       return answer_with(wire::Applied{0, false});
     }
   };
-  const auto operation = static_cast<KeyOperation>(message.operation);
   const bool waits = operation != KeyOperation::kTouch && operation != KeyOperation::kUnpin &&
                      !context.store->quick();
-  return waits ? on_another_thread(std::move(work)) : work();
+  return waits || pins_in_quota ? on_another_thread(std::move(work)) : work();
 }
 
 Reply listed(LocalTransport& store) {
@@ -388,6 +397,8 @@ class NodeService final : public Service {
 OpenService serve_node(const std::shared_ptr<Node>& node, std::shared_ptr<Exposure> exposure) {
   return [node, exposure = std::move(exposure)](const std::string& digest, const wire::Hello& hello,
                                                 bool maps_memory) {
+    if (!hello.tenant.empty() && hello.record == wire::kRecordOfTools)
+      throw std::length_error("at a node this needs the cluster's token, not a tenant's");
     RequestContext context{std::make_shared<LocalTransport>(node, digest, hello.part_bytes),
                            maps_memory};
     node->blocks().bind(*node->blocks().open_namespace(digest), wire::label_in(hello.record));

@@ -26,6 +26,7 @@ Outcome locate(Directory& directory, const wire::Locate& message, Tenancy::Match
                Nanos now) {
   wire::Located located;
   located.settled = directory.settled(now);
+  located.behind = directory.behind();
   for (Holders& found : directory.index().locate(message.keys, message.run)) {
     const bool again = !located.runs.empty() && located.runs.back().nodes == found.nodes &&
                        located.runs.back().on_disk == found.on_disk;

@@ -91,7 +91,7 @@ class Service {
   virtual void end() = 0;
 };
 
-// For a client of the namespace with this digest. Throws length_error if there are too many.
+// For a client of the namespace with this digest. Throws length_error, with why, to refuse it.
 using OpenService = std::function<std::unique_ptr<Service>(
     const std::string& digest, const wire::Hello& hello, bool maps_memory)>;
 

@@ -54,8 +54,10 @@ struct Candidate {
   bool suspect = false;  // or draining
   NodeLoad load{};
 
-  // It is unbounded while the node has free space.
+  // It is unbounded while the node has free space; next come nodes with blocks beyond a quota.
   double age() const {
+    constexpr double kBeyondAnyAge = 1e20;
+    if (load.free_bytes == 0 && load.excess_bytes > 0) return kBeyondAnyAge;
     return load.free_bytes > 0 ? std::numeric_limits<double>::infinity()
                                : static_cast<double>(load.eviction_age);
   }
@@ -91,6 +93,7 @@ class PlacementRule {
     const auto capacity = static_cast<double>(node.capacity_bytes);
     if (!by_age_ || !node.load.known) return capacity;
     if (node.load.free_bytes > 0) return static_cast<double>(node.load.free_bytes);
+    if (node.load.excess_bytes > 0) return static_cast<double>(node.load.excess_bytes) * node.age();
     return capacity * (node.age() + 1);
   }
 

@@ -102,7 +102,8 @@ struct NodeLoad {
   bool draining = false;
   // A full SSD tier admits only blocks that were used again, and copies. They last this long.
   Nanos ssd_age = 0;
-  void fields(auto& c) { c(known)(eviction_age)(free_bytes)(draining)(ssd_age); }
+  uint64_t excess_bytes = 0;  // of tenants beyond their quota, which go first whatever their age
+  void fields(auto& c) { c(known)(eviction_age)(free_bytes)(draining)(ssd_age)(excess_bytes); }
 };
 
 inline Nanos later(Nanos now, Nanos wait) { return wait >= kNever - now ? kNever : now + wait; }

@@ -71,7 +71,8 @@ struct Located {
     c.list(runs, kBatchBlocksMax, 12)(map_version).list(nodes, kNodesMax, 78)(settled);
   }
   std::vector<NodeState> states{};  // of all nodes, or none
-  void fields2(auto& c) { c.list(states, kNodesMax, 83); }
+  bool behind = false;              // Another master hears more of the nodes.
+  void fields2(auto& c) { c.list(states, kNodesMax, 91)(behind); }
 };
 
 using Nodes = Bare<Type::kNodes>;
@@ -84,7 +85,7 @@ struct NodesAre {
   uint64_t hits = 0;
   void fields(auto& c) { c.list(nodes, kNodesMax, 78)(keys)(index_bytes)(requested)(hits); }
   std::vector<NodeState> states{};  // one a node
-  void fields2(auto& c) { c.list(states, kNodesMax, 83); }
+  void fields2(auto& c) { c.list(states, kNodesMax, 91); }
 };
 
 // ---- namespaces --------------------------------------------------------------------------------

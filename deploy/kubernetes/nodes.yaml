@@ -45,4 +45,4 @@ spec:
       volumes:
         - {name: token, secret: {secretName: kvstore-token, defaultMode: 0440}}
         - {name: socket, hostPath: {path: /run/kvstore-node, type: DirectoryOrCreate}}
-        - {name: ssd, hostPath: {path: /mnt/nvme0/kvstore, type: DirectoryOrCreate}}
+        - {name: ssd, hostPath: {path: /mnt/nvme0/kvstore, type: Directory}}  # Make it on the disk.

@@ -9,7 +9,7 @@ import socket
 import tempfile
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any, Final, Literal
 
@@ -21,6 +21,7 @@ from rich.text import Text
 import kvstore
 from kvstore import _core
 from kvstore.cli.shared import Connect, Json, TokenFile, exits, print_json
+from kvstore.cli.tenants import masters_trouble
 from kvstore.config import is_wildcard, parse_token, size_text, split_address
 from kvstore.errors import InvalidArgument, KvstoreError
 from kvstore.local import look_for_ucx
@@ -29,6 +30,7 @@ from kvstore.master.cluster import PORT as MASTER_PORT
 from kvstore.node.options import PORT as NODE_PORT
 from kvstore.remote import first_answer
 from kvstore.replay.processes import NodeAddress, running_node
+from kvstore.tokens import tenant_in
 
 EXIT_BROKEN: Final = 1
 BLOCK_BYTES: Final = 1 << 20
@@ -251,7 +253,7 @@ def reach(node: NodeAddress) -> Iterator[Finding]:
         )
         return
     try:
-        with kvstore.connect(about, SPEC, token=node.token or None) as store:
+        with kvstore.connect(about, _own(SPEC, node.token), token=node.token or None) as store:
             why, is_cluster = store.transport_reason, store.transport == "cluster"
             yield Finding(
                 about, "ok", f"answers, by {store.transport}" + (f": {why}" if why else "")
@@ -266,16 +268,24 @@ def reach(node: NodeAddress) -> Iterator[Finding]:
         )
         return
     if is_cluster:
+        for master, trouble in masters_trouble(about, node.token).items():
+            if trouble:
+                yield Finding(f"master {master}", "broken", trouble, "The masters' logs say why.")
         yield from members(node)
         return
     yield member({"address": about, "reached_at": about}, node.token)
     try:
         with kvstore.connect(
-            about, SPEC, token=node.token or None, transport="ucx", timeout_s=10.0
+            about, _own(SPEC, node.token), token=node.token or None, transport="ucx", timeout_s=10.0
         ) as store:
             yield Finding(f"UCX to {about}", "ok", f"answers, by {store.transport_reason}")
     except KvstoreError as error:
         yield Finding(f"UCX to {about}", "note", str(error), "Needed for RDMA only.")
+
+
+def _own(spec: kvstore.BlockSpec, secret: bytes) -> kvstore.BlockSpec:
+    """A tenant's token opens only that tenant's namespaces."""
+    return replace(spec, tenant=tenant_in(secret))
 
 
 def members(master: NodeAddress) -> Iterator[Finding]:
@@ -301,7 +311,10 @@ def member(node: dict[str, Any], secret: bytes) -> Finding:
     advice = "Clients on this host cannot use it. Check its log, its --advertise and the firewall."
     try:
         with kvstore.connect(
-            node["reached_at"], PROBE_SPEC, token=secret or None, timeout_s=MEMBER_TIMEOUT_S
+            node["reached_at"],
+            _own(PROBE_SPEC, secret),
+            token=secret or None,
+            timeout_s=MEMBER_TIMEOUT_S,
         ) as store:
             stored = store.put(name, [block])
             came = stored.ok and store.get(name, [back]).ok and back == block

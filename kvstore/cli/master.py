@@ -14,8 +14,8 @@ from rich.live import Live
 from rich.table import Table
 
 from kvstore import _core
-from kvstore.cli.shared import ClusterToken, Json, Metrics, StopOnEof, exits, print_json
-from kvstore.cli.tenants import call, tenants_table
+from kvstore.cli.shared import ClusterToken, Json, Metrics, StopOnEof, exits, note, print_json
+from kvstore.cli.tenants import call, masters_trouble, tenants_table
 from kvstore.config import parse_token, size_text
 from kvstore.errors import InvalidArgument, NodeUnavailable
 from kvstore.master.cluster import ETCD_PREFIX, GRPC_PORT, PORT, REPAIR_S, STRIKE_OFF_S, SUSPECT_S
@@ -189,6 +189,9 @@ def stat_command(
                 return []
 
         nodes, sums = look()
+        for about, trouble in masters_trouble(master, token).items():
+            if trouble:
+                note(f"warning: {about}: {trouble}")
         if as_json:
             print_json({"nodes": nodes, **sums, "tenants": tenants()})
             return
@@ -242,7 +245,7 @@ def _nodes_table(
     ):
         table.add_column(title, justify="right")
     table.add_column("")
-    for node in nodes:
+    for node in sorted(nodes, key=lambda each: each["address"]):
         asked = node["requested"]
         table.add_row(
             str(node["number"]),

@@ -48,7 +48,7 @@ Connect = Annotated[
     typer.Option(
         "--connect",
         metavar="ADDRESS",
-        help="Use a running node: HOST:PORT, or the path of its unix socket.",
+        help="Use a running node or master: HOST:PORT, or the path of a node's unix socket.",
     ),
 ]
 TokenFile = Annotated[

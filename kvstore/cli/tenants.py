@@ -14,7 +14,7 @@ from rich.text import Text
 from kvstore import _core
 from kvstore.cli.shared import ClusterToken, Json, exits, print_json
 from kvstore.config import parse_bytes, parse_token, show, size_text
-from kvstore.errors import InvalidArgument, NodeUnavailable
+from kvstore.errors import InvalidArgument, KvstoreError, NodeUnavailable
 from kvstore.master.cluster import PORT
 from kvstore.remote import first_answer
 from kvstore.tokens import check_tenant, tenant_token
@@ -50,6 +50,27 @@ def call(masters: str, token: bytes, request: Mapping[str, Any], timeout_s: int 
         return answer
 
     return first_answer(masters, ask)
+
+
+def masters_trouble(masters: str, token: bytes) -> dict[str, str]:
+    """What is wrong with each master, or nothing. One of wire 1, or a node, is left out."""
+    found: dict[str, str] = {}
+    leads = False
+    for master in (each.strip() for each in masters.split(",")):
+        try:
+            standing = call(master, token, {"do": "list"})["master"]
+        except InvalidArgument:
+            continue
+        except KvstoreError as error:
+            found[master] = str(error)
+            continue
+        leads = leads or standing["leads"] or (standing["term"] > 0 and standing["state_up"])
+        found[master] = "another master hears more of the nodes" if standing["behind"] else ""
+        if not standing["state_up"]:
+            found[master] = "it cannot reach etcd, or write its --state"
+    if found and not leads:
+        found["leader"] = "none is known, so nothing is repaired or drained"
+    return found
 
 
 @tenants_app.command(name="list")
@@ -181,7 +202,9 @@ def clear(
         for space in spaces:
             done = call(master, secret, {"do": "clear", "id": space["id"]}, CHANGE_S)
             late = (
-                f"; {len(done['behind'])} nodes clear when they are back" if done["behind"] else ""
+                f"; nodes that clear when they are back: {len(done['behind'])}"
+                if done["behind"]
+                else ""
             )
             print(f"{space['id'][:ID_SHOWN]} is cleared, and at version {done['version']}{late}")
 

@@ -70,6 +70,7 @@ class Link:
             weights=self._weights,
             groups=[group for _, group in self.groups],
             world_size=self._ranks,
+            tenant=self._options.tenant,
         )
         address = self._node.address if self._node else self._options.address
         self.store = self._options.connect(address, spec)

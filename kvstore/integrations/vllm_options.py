@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import os
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Final
 
 import kvstore
 from kvstore.config import ConnectOptions, StoreOptions, parse_seconds, parse_token, split_address
 from kvstore.errors import InvalidArgument
+from kvstore.tokens import tenant_in
 
 _CHECK: Final = kvstore.BlockSpec("kvstore connection check", block_bytes=None)
 _OF_PRIVATE_NODE: Final = ("dram", "ssd", "ssd_capacity")
@@ -26,6 +27,7 @@ NAMES: Final = (
     "load",
     "layerwise",
     "handover_s",
+    "tenant",
     "model",
     "weights",
     "fixed_weights",
@@ -44,13 +46,14 @@ class Options:
     sync: bool
     layerwise: bool
     handover_s: float
+    tenant: str
     model: str
     weights: str
     fixed_weights: bool
 
     def check_store(self) -> None:
         """Raises for a bad address or a wrong token now, while the engine is still starting."""
-        self.connect(self.address, _CHECK).close()
+        self.connect(self.address, replace(_CHECK, tenant=self.tenant)).close()
 
     def connect(self, address: str, spec: kvstore.BlockSpec) -> kvstore.Store:
         """The node may come later; until then everything is a miss."""
@@ -75,7 +78,16 @@ def read_options(vllm_config: Any) -> Options:
         raise InvalidArgument(
             f"kv_connector_extra_config has {', '.join(unknown)}; known: {', '.join(NAMES)}"
         )
-    for name in ("address", "token_file", "transport", "node", "load", "model", "weights"):
+    for name in (
+        "address",
+        "token_file",
+        "transport",
+        "node",
+        "load",
+        "tenant",
+        "model",
+        "weights",
+    ):
         if not isinstance(given.get(name, ""), str | Path):
             raise InvalidArgument(f'"{name}" is {given[name]!r}; pass text')
     for name in ("fixed_weights", "layerwise", "send_salt"):
@@ -86,11 +98,12 @@ def read_options(vllm_config: Any) -> Options:
         raise InvalidArgument('"address" is empty; give HOST:PORT, or leave it out')
     if not address and (address := os.environ.get("KVSTORE_ADDRESS", "").strip()):
         token_file = token_file or os.environ.get("KVSTORE_TOKEN_FILE")
+    token = Path(token_file) if token_file else None  # A path is read again when it is rotated.
     return Options(
         address=address,
         private=_private_node(vllm_config, given, address),
         connection=ConnectOptions(
-            token=parse_token(Path(token_file)) if token_file else None,
+            token=token,
             timeout_s=_number(given, "timeout_s", float, 5.0),
             transport=given.get("transport", "auto"),
             replicas=_number(given, "replicas", int, 1),
@@ -101,6 +114,7 @@ def read_options(vllm_config: Any) -> Options:
         layerwise=_moves_layers(vllm_config, given),
         handover_s=parse_seconds(_number(given, "handover_s", float, 5.0), "handover_s", zero=True),
         sync=_loads_in_step(vllm_config, given.get("load", "async")),
+        tenant=str(given.get("tenant", tenant_in(parse_token(token)))),
         model=str(given.get("model", "")),
         weights=str(given.get("weights", "")),
         fixed_weights=given.get("fixed_weights", False),

@@ -1,17 +1,19 @@
 """The masters' state in etcd (state.py), and the lease by which one of them leads.
 
 PREFIX/leader          the leader's address, under its lease; its create revision is the term
-PREFIX/versions/ID     a namespace's version, ten digits, so that etcd can compare it
+PREFIX/masters/LEASE   how many nodes that master hears
+    PREFIX/versions/ID     a namespace's version, ten digits, so that etcd can compare it
 PREFIX/quotas/TENANT   JSON
 """
 
 from __future__ import annotations
 
 import json
+import re
 import time
 from base64 import b64decode, b64encode
 from collections.abc import Sequence
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any, Final
 from urllib.parse import urlsplit
@@ -23,6 +25,7 @@ from kvstore.master.state import VERSION_MAX, Quota, StateUnavailable, Synced
 LEASE_S: Final = 5
 LEADS_NS: Final = 4 * 10**9  # from asking for the lease; the rest is for clocks that differ in rate
 HOLDS_NS: Final = 2 * 10**9
+BEHIND_NS: Final = 2_500_000_000  # Masters hear of a node, or miss it, at slightly different times.
 REQUEST_S: Final = 1.5
 PORT: Final = 2379
 
@@ -50,40 +53,54 @@ class EtcdState:
         self._failures = (Etcd3Exception, OSError, ValueError)
         self._prefix, self._name = prefix.rstrip("/") + "/", name
         self._lease = ""
-        self._revision = self._term = 0
+        self._revision = 0
+        self._published = ("", 0)  # the lease, and the number of nodes
+        self._level_ns = time.monotonic_ns()  # when no other master last heard more nodes
 
-    def sync(self) -> Synced:
+    def sync(self, nodes: int) -> Synced:
         """See `State`."""
         try:
-            return self._sync()
+            return self._sync(nodes)
         except (KeyError, TypeError, ValueError) as error:
             raise StateUnavailable(f"{self._prefix} in etcd has a foreign value: {error}") from None
 
-    def _sync(self) -> Synced:
+    def _sync(self, nodes: int) -> Synced:
         began = time.monotonic_ns()
         self._keep_lease()
+        if self._published != (self._lease, nodes):
+            line = {"key": self._key(f"masters/{self._lease}"), "value": _encoded(str(nodes))}
+            self._post("kv/put", {**line, "lease": self._lease})
+            self._published = (self._lease, nodes)
         reads = [
             {"key": self._key("leader")},
+            self._range("masters"),
             self._range("quotas"),
             {**self._range("versions"), "min_mod_revision": self._revision + 1},
         ]
         answer = self._post("kv/txn", {"success": [{"request_range": each} for each in reads]})
         revision = int(answer["header"]["revision"])
         if revision < self._revision:  # This etcd was restored, or made anew.
-            self._revision = self._term = 0
-            return self._sync()
-        leader, quotas, versions = (
+            self._revision = 0
+            return replace(self._sync(nodes), rewound=True)
+        leader, masters, quotas, versions = (
             each["response_range"].get("kvs", []) for each in answer["responses"]
         )
-        leader = leader or self._stand_for_leader()
-        self._term = int(leader[0]["create_revision"])
+        if all(int(_value_in(kv)) <= nodes for kv in masters):
+            self._level_ns = began
+        behind = began - self._level_ns > BEHIND_NS
+        if not leader and not behind:
+            leader = self._stand_for_leader()
+        leads = bool(leader) and leader[0].get("lease") == self._lease
+        if leads and behind:
+            self.close()
         synced = Synced(
             {bytes.fromhex(self._name_in(kv, "versions")): _version_in(kv) for kv in versions},
             {self._name_in(kv, "quotas"): Quota(**json.loads(_value_in(kv))) for kv in quotas},
-            self._term,
-            began + LEADS_NS if leader[0].get("lease") == self._lease else 0,
+            int(leader[0]["create_revision"]) if leader else 0,
+            began + LEADS_NS if leads and not behind else 0,
             began + HOLDS_NS,
             whole=self._revision == 0,
+            behind=behind,
         )
         self._revision = revision
         return synced
@@ -169,6 +186,8 @@ def _reason(error: Exception) -> str:
     text = str(getattr(error, "detail_text", None) or error)
     if "Timeout" in type(error).__name__:
         return "no answer in time"
+    if found := re.search(r"\[SSL[^]]*\] ([^(']*)", text):
+        return f"TLS: {found[1].strip()} (see --etcd-ca and --etcd-cert)"
     return text.rpartition(">: ")[2].rpartition("Caused by ")[2].rstrip("'\")")[:200]
 
 

@@ -139,9 +139,9 @@ def run_master(
 
 async def _run(options: MasterOptions, out: TextIO, log: Log, until_eof: bool) -> None:
     directory = _core.Directory(secrets.randbits(64), int(options.repair_s * 1e9))
-    standing = Standing(_state_of(options), directory, log)
-    tenants, history = Tenants(directory, standing, log), History()
     cluster = Cluster(options.suspect_s, options.strike_off_s)
+    standing = Standing(_state_of(options), directory, cluster, log)
+    tenants, history = Tenants(directory, standing, log), History()
     service = Service(cluster, directory, tenants, time.monotonic)
     file = options.token_file
     token = Token(
@@ -195,7 +195,9 @@ async def _run(options: MasterOptions, out: TextIO, log: Log, until_eof: bool) -
         read=lambda: tenant_figures(tenants.summary()),
         page=lambda names: status_page(service.nodes(), tenants.summary(), history, names),
     )
-    with serving(options.metrics, figures, service.unready, private) as page:
+    with serving(
+        options.metrics, figures, lambda: standing.unready() or service.unready(), private
+    ) as page:
         if page is not None:
             log.write("info", "metrics", {"page": f"http://{page}/metrics"})
         await _until_stopped(service, tick, log, until_eof)

@@ -14,6 +14,7 @@ from typing import Any, Final, TypeVar
 from kvstore import _core
 from kvstore.errors import InvalidArgument
 from kvstore.log import Log
+from kvstore.master.cluster import Cluster
 from kvstore.master.state import VERSION_MAX, Quota, State, StateUnavailable
 
 SYNC_S: Final = 0.5
@@ -23,7 +24,10 @@ T = TypeVar("T")
 class Standing:
     """Without a `state` the master leads, has no quotas, and learns versions from the nodes."""
 
-    def __init__(self, state: State | None, directory: _core.Directory, log: Log) -> None:
+    def __init__(
+        self, state: State | None, directory: _core.Directory, cluster: Cluster, log: Log
+    ) -> None:
+        self._cluster = cluster
         self._state, self._directory, self._log = state, directory, log
         self._thread = ThreadPoolExecutor(1, "kvstore-state")
         self._changing = asyncio.Lock()
@@ -32,6 +36,8 @@ class Standing:
         self._told: tuple[int, bool] = (0, True)
         self.quotas: dict[str, Quota] = {}
         self.trouble = ""  # why the last sync has failed
+        self.synced = state is None  # at any time
+        self.behind = False  # Another master hears more of the nodes.
         if state is None:
             directory.set_quotas({})
         else:
@@ -97,16 +103,40 @@ class Standing:
             raise StateUnavailable(self.trouble)
 
     async def _sync(self, state: State) -> None:
-        synced = await self._wait_for(state.sync)
+        """A caller that leaves must not drop what was read: it is not read again."""
+        await asyncio.shield(self._read(state))
+
+    async def _read(self, state: State) -> None:
+        nodes = sum(not node.suspect for node in self._cluster.nodes())
+        synced = await self._wait_for(state.sync, nodes)
+        lost = (
+            {name: of for name, of in self.quotas.items() if name not in synced.quotas}
+            if synced.rewound
+            else {}
+        )
         if synced.whole and synced.versions != self._stored:
             self._stored, self._news_seen = {}, 0
         for namespace, version in synced.versions.items():
             if self._stored.get(namespace) != version:
                 self._directory.raise_version(namespace, version)
         self._stored.update(synced.versions)
-        self.quotas = synced.quotas
+        self.quotas, self.synced = {**lost, **synced.quotas}, True
         self._directory.set_quotas({name: astuple(quota) for name, quota in self.quotas.items()})
         self._directory.stand(synced.term, synced.leads_until, synced.holds_until)
+        self._directory.set_behind(synced.behind)
+        if synced.behind and not self.behind:
+            self._log.write("warning", "another master hears more nodes", {"here": nodes})
+        self.behind = synced.behind
+        if synced.rewound:
+            self._log.write("warning", "etcd has lost data", {"quotas_written_back": len(lost)})
+        for tenant, quota in lost.items():
+            await self._wait_for(state.put_quota, tenant, quota)
+
+    def unready(self) -> str:
+        """Why this master should get no clients, if there is a reason."""
+        if not self.synced:
+            return "it has not reached etcd yet"
+        return "another master hears more of the nodes" if self.behind else ""
 
     async def _store_versions_of_nodes(self, state: State) -> None:
         """A client of a single node clears without a master."""

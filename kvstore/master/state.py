@@ -48,13 +48,15 @@ class Synced:
     leads_until: int = FOR_EVER
     holds_until: int = FOR_EVER  # Later, a clear by another master may have been missed.
     whole: bool = True  # `versions` has all that are stored.
+    rewound: bool = False  # The store has lost what it had at the last sync.
+    behind: bool = False  # Another master hears more of the nodes.
 
 
 class State(Protocol):
     """Where the state is stored."""
 
-    def sync(self) -> Synced:
-        """Reads it, and leads if nobody does."""
+    def sync(self, nodes: int) -> Synced:
+        """Reads it, and leads if nobody does. This master hears so many nodes."""
 
     def put_version(self, namespace: bytes, version: int) -> None:
         """A higher version that is stored already stays."""
@@ -112,7 +114,7 @@ class FileState:
             raise StateUnavailable(f"{draft} cannot be written: {error.strerror}") from None
         self._versions, self._quotas = versions, quotas
 
-    def sync(self) -> Synced:
+    def sync(self, nodes: int) -> Synced:  # noqa: ARG002
         """The only master leads for ever."""
         return Synced(self._versions, self._quotas)
 

@@ -64,7 +64,12 @@ class Tenants:
             for count in COUNTS:
                 tenants[space["tenant"]][count] += space[count]
         term, leads, _ = self._directory.standing()
-        master = {"term": term, "leads": leads, "state_up": not self._standing.trouble}
+        master = {
+            "term": term,
+            "leads": leads,
+            "state_up": not self._standing.trouble,
+            "behind": self._standing.behind,
+        }
         return {"namespaces": spaces, "tenants": list(tenants.values()), "master": master}
 
     async def clear(self, name: bytes, tenant: str, within_s: float) -> tuple[int, list[int]]:
@@ -74,7 +79,9 @@ class Tenants:
         if name.hex() not in [space["id"] for space in self.namespaces(tenant)]:
             raise InvalidArgument(f"id {show(name.hex())} is no namespace's; list them")
         if not self._directory.settled():
-            raise StateUnavailable("the master has just started; again in some seconds")
+            raise StateUnavailable(
+                "the master has just started, or misses nodes; again in some seconds"
+            )
         version = await self._standing.clear(name)
         self._log.write("info", "namespace cleared", {"id": name.hex(), "version": version})
         loop = asyncio.get_running_loop()
@@ -95,14 +102,14 @@ class Tenants:
             return json.dumps({"error": str(error), "again": True})
         except KvstoreError as error:
             return json.dumps({"error": str(error)})
-        except (ValueError, KeyError, TypeError, RecursionError):
+        except (ValueError, LookupError, TypeError, RecursionError, OverflowError):
             return json.dumps({"error": "this is no request that the master knows"})
 
     async def _do(self, request: Any, tenant: str, namespace: bytes) -> Any:
         if request["do"] == "list":
             return self.summary(tenant)
         if request["do"] == "clear own":
-            return await self._standing.clear(namespace, range(2**32)[request["least"]])
+            return await self._standing.clear(namespace, int(request["least"]))
         if request["do"] == "clear":
             version, behind = await self.clear(bytes.fromhex(request["id"]), tenant, CLEAR_S)
             return {"version": version, "behind": behind}

@@ -161,6 +161,29 @@ def test_a_node_refuses_the_orders_of_a_term_that_is_over(tmp_path):
             until(lambda: len(other.list()) == CHAIN_BLOCKS)
 
 
+def test_a_leader_that_is_cut_off_from_a_node_resigns_and_sends_its_clients_on(cluster):
+    leader, direct = cluster.leader(), cluster.address
+    relay = cluster.enter_context(Relay(leader.address))
+    cluster.address = direct.replace(leader.address, relay.address)
+    cluster.node("a")
+    stores = [cluster.store(direct) for _ in range(12)]
+    relay.freeze()
+    cluster.leader(without=leader, within_s=20)
+    put(stores[0], 1)
+    assert [read(store, 1) for store in stores] == [CHAIN_BLOCKS] * len(stores)
+    for command in (["doctor", "--connect", direct], ["stat", direct]):
+        assert "hears more" in " ".join(CliRunner().invoke(app, command).output.split())
+
+
+def test_a_stop_drains_through_a_change_of_leader(cluster):
+    source, _ = cluster.node("a", stop_s=20), cluster.node("b")
+    store = cluster.store()
+    put(store, 1, node=source.address)
+    cluster.leader().kill()
+    assert source.stop() == 0
+    assert read(store, 1) == CHAIN_BLOCKS
+
+
 def test_any_master_passes_on_a_request_for_copies(cluster):
     source, target = cluster.node("a"), cluster.node("b")
     for chain, master in enumerate(cluster.masters):

@@ -106,6 +106,7 @@ def test_a_master_that_moves_costs_no_hit(folder, stack):
     old = start_master(folder, stack, "127.0.0.2:7500")
     start_master(folder, stack, "127.0.0.3:7500")
     node = start_node(folder, stack, "master.test:7500", "127.0.0.1:7400")
+    until(lambda: advertised("127.0.0.2:7500"))
     store = connect(stack, "master.test:7500")
     put(store, 1)
     time.sleep(3)  # The new master has waited its time for nodes, and believes that there is none.
@@ -116,6 +117,19 @@ def test_a_master_that_moves_costs_no_hit(folder, stack):
         assert read(store, 1) == CHAIN_BLOCKS
         assert time.monotonic() < deadline, node.log()
     assert read(store, 1) == CHAIN_BLOCKS
+
+
+@in_own_network
+def test_a_name_with_several_addresses_is_several_masters_or_one_host(folder, stack):
+    hosts = "127.0.0.2 masters.test\n127.0.0.3 masters.test\n"
+    (folder / "hosts").write_text(hosts + "10.9.0.1 a.test\nfd00::1 a.test\n::1 a.test\n")
+    masters = [start_master(folder, stack, f"127.0.0.{n}:7500") for n in (2, 3)]
+    start_node(folder, stack, "masters.test:7500", "0.0.0.0:7400")
+    until(lambda: all(advertised(master.address) for master in masters))
+    put(connect(stack, "a.test:7400"), 1)
+    for master in masters:
+        with master.paused():
+            assert read(connect(stack, "masters.test:7500"), 1) == CHAIN_BLOCKS
 
 
 @in_own_network

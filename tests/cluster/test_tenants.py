@@ -235,6 +235,50 @@ def test_a_tenant_that_writes_ten_pools_leaves_the_other_its_blocks(pool, nodes)
     pool.of("").audit()
 
 
+@pytest.mark.parametrize("block_bytes", [16 << 10, 64 << 10, MIB])
+def test_a_tenant_beyond_its_quota_takes_no_node_that_another_fills(pool, block_bytes):
+    hers, _ = pool.node("one", 32), pool.node("", 32)
+    pool.set_quotas("alice --dram 32MiB", "bob --dram 32MiB")
+    alice, bob = pool.of("alice"), pool.of("bob", block_bytes=block_bytes)
+    for chain in range(26):
+        put(alice, chain, node=hers.address)
+    time.sleep(0.5)
+    count = 2 * MIB // block_bytes
+    for chain in range(200):
+        assert bob.put(keys_of(bob, chain, count), bytes(2 * MIB)).ok
+    assert held(alice, range(26)) >= 0.95
+
+
+def test_a_pin_quota_counts_all_nodes_and_moves_with_a_drain(pool):
+    nodes = [pool.node(host) for host in ("one", "two")]
+    pool.set_quotas("alice --pinned 4MiB")
+    alice = pool.of("alice")
+    for chain in range(12):
+        put(alice, chain, node=nodes[chain % 2].address)
+    assert sum(alice.pin(keys_of(alice, chain), keep=True) for chain in range(12)) == 64
+    nodes[0].stop()
+    assert sum(block.kept for block in alice.list()) == 64
+
+
+def test_a_tenant_cannot_leave_its_quota_or_use_up_a_nodes_names(pool):
+    node = pool.node("")
+
+    def connect(record, part_bytes):
+        _core.connect(
+            node.address, BOB, record, part_bytes, "tcp", 1, 1, 10**10, 10**10, True, 1, None
+        ).close()
+
+    with pytest.raises(kvstore.NodeRefused, match="needs the cluster's token"):
+        connect(b"look", 1)
+    record = replace(SPEC, tenant="bob").canonical()
+    for part_bytes in range(1, 33):
+        connect(record, part_bytes)
+    with pytest.raises(kvstore.NodeRefused, match="32 sizes of parts"):
+        connect(record, 33)
+    huge = record.replace(b"\6\x08\0\0\0", b"\6\xd8\7\0\0" + b"\xff" * 2000)
+    assert kvstore.BlockSpec.describe(huge)["tenant"] == "bob"
+
+
 def test_free_memory_is_used_beyond_a_quota_and_given_back_first(pool):
     pool.node("", 64)
     pool.set_quotas("bob --dram 8MiB")
