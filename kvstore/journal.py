@@ -101,7 +101,7 @@ class Journal:
         for disk, folder in enumerate(self._folders):
             try:
                 self._tables[disk], found[disk] = _open(folder / "journal")
-            except DiskUnavailable as error:  # noqa: PERF203
+            except DiskUnavailable as error:  # noqa: PERF203 - each disk fails alone
                 missing.append(str(error))
         if not found:
             raise DiskUnavailable(". ".join(missing))

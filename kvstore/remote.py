@@ -69,7 +69,7 @@ def first_answer(addresses: str, ask: Callable[[str], T]) -> T:
     for address in [addresses] if "/" in addresses else addresses.split(","):
         try:
             return ask(address.lstrip(" "))
-        except NodeUnavailable as error:  # noqa: PERF203
+        except NodeUnavailable as error:  # noqa: PERF203 - each is a round trip
             reasons.append(str(error))
     raise NodeUnavailable("; ".join(reasons))
 

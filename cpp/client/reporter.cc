@@ -13,6 +13,7 @@ constexpr Nanos kToLeave = 200 * kMillisecond;
 constexpr Nanos kRetry = 1'000 * kMillisecond;
 constexpr Nanos kToJoin = 2'000 * kMillisecond;
 constexpr Nanos kToReport = 3'000 * kMillisecond;  // Another master may have its name by then.
+constexpr uint64_t kBurstShare = 64;
 constexpr size_t kKeysInMessage = 4 * size_t{wire::kReportKeysMax};
 
 // Messages of a bounded size; a stripe told whole comes in pieces.
@@ -175,9 +176,8 @@ bool Reporter::report(Link& link, uint32_t number, std::string* error) {
   const auto reports = node_.blocks().take_reports(place_);
   const Nanos now = monotonic_now();
   if (now - counted_ > kHeartbeat) count();
-  const uint64_t uses_wanted = rounds.uses_wanted();
-  const bool for_pins = std::exchange(uses_wanted_, uses_wanted) != uses_wanted;
-  const bool due = for_pins || now - answered_ > (link.version() >= 2 ? kOrdersPoll : kHeartbeat) ||
+  const bool urgent = link.version() >= 2 && uses_are_urgent();
+  const bool due = urgent || now - answered_ > (link.version() >= 2 ? kOrdersPoll : kHeartbeat) ||
                    orders_.busy(place_) || news.drain != drain_told_ || !news.done.empty() ||
                    !news.hot.empty() || news.survey != 0;
   const auto namespaces = node_.blocks().namespace_news(&namespaces_told_);
@@ -188,7 +188,7 @@ bool Reporter::report(Link& link, uint32_t number, std::string* error) {
     drain_told_ = news.drain;
     for (wire::Report& message : messages) message.copies.drain = news.drain;
     messages.back().copies = std::move(news);
-    if (link.version() >= 2 && (for_pins || now - uses_told_at_ > kOrdersPoll))
+    if (link.version() >= 2 && (urgent || now - uses_told_at_ > kOrdersPoll))
       tell_uses(&messages.front());
     for (wire::Report& message : messages) {
       message.node = number;
@@ -210,12 +210,21 @@ bool Reporter::report(Link& link, uint32_t number, std::string* error) {
   return true;
 }
 
+// A pin waits for the cluster's sums, or a burst has filled a share of this node.
+bool Reporter::uses_are_urgent() {
+  const uint64_t wanted = node_.report_rounds().uses_wanted();
+  const uint64_t committed = node_.blocks().counters().committed_bytes.load() - committed_told_;
+  return std::exchange(uses_wanted_, wanted) != wanted ||
+         committed >= node_.segment().bytes() / kBurstShare;
+}
+
 void Reporter::tell_uses(wire::Report* message) {
   std::vector<wire::NamespaceUse> uses = node_.blocks().uses();
   for (size_t i = 0; i < uses.size(); ++i) {
     if (i >= uses_told_.size() || uses[i] != uses_told_[i]) message->uses.push_back(uses[i]);
   }
   message->wants_quotas = true;
+  committed_told_ = node_.blocks().counters().committed_bytes.load();
   uses_told_ = std::move(uses);
   uses_told_at_ = monotonic_now();
 }

@@ -47,6 +47,7 @@ class Reporter {
   std::unique_ptr<Link> join(uint32_t* number, std::string* error);
   // One round, or nothing if there is nothing to tell. False, with why: it is over.
   bool report(Link& link, uint32_t number, std::string* error);
+  bool uses_are_urgent();
   void tell_uses(wire::Report* message);
   void take(wire::Reported reported, uint16_t version);
   void count();
@@ -71,6 +72,7 @@ class Reporter {
   std::vector<wire::NamespaceUse> uses_told_;
   Nanos uses_told_at_ = 0;
   uint64_t uses_wanted_ = 0;
+  uint64_t committed_told_ = 0;  // bytes
   Nanos ssd_told_at_ = 0;
   std::thread thread_;
 };

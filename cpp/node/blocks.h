@@ -123,7 +123,7 @@ struct BlockCounters {
   std::atomic<uint64_t> commits{0}, evictions{0}, removals{0}, corrupt{0};
   std::atomic<uint64_t> requested{0}, hits{0};  // blocks asked for by match and get, and found
   std::atomic<uint64_t> scrubbed{0};            // blocks whose bytes were checked in the background
-  std::atomic<uint64_t> pins_refused{0};
+  std::atomic<uint64_t> committed_bytes{0}, pins_refused{0};
   std::atomic<uint64_t> frame_scans{0};  // looks at all frames for the oldest
 };
 

@@ -72,6 +72,7 @@ Tenant& Blocks::tenant_of(const Stripe& stripe, uint32_t id) {
 
 void Blocks::enter_tenant(Stripe& stripe, uint32_t id, const Namespace& space, uint64_t length) {
   payload_bytes_.fetch_add(static_cast<int64_t>(length), std::memory_order_relaxed);
+  counters_.committed_bytes.fetch_add(length, std::memory_order_relaxed);
   Tenant* const tenant = space.tenant.load();
   if (tenant == nullptr || tenant == &tenants_.nobody()) return;
   try {

@@ -114,7 +114,7 @@ class FileState:
             raise StateUnavailable(f"{draft} cannot be written: {error.strerror}") from None
         self._versions, self._quotas = versions, quotas
 
-    def sync(self, nodes: int) -> Synced:  # noqa: ARG002
+    def sync(self, nodes: int) -> Synced:  # noqa: ARG002 - there is no other master
         """The only master leads for ever."""
         return Synced(self._versions, self._quotas)
 

@@ -281,6 +281,24 @@ TEST_CASE("a journal brings back what was there, and not what went") {
   CHECK(tiers.count(0, 200) == 0);
 }
 
+TEST_CASE("the journal names no region that could not be made durable") {
+  const DiskFolder folder;
+  Tiers tiers(open_disks(folder, kDiskBytes, false, nullptr, true));
+  Regions& disk = tiers.node->ssd()->disk(0);
+  const int swallows = open("/dev/null", O_WRONLY | O_CLOEXEC);  // It refuses only fdatasync.
+  REQUIRE(dup2(swallows, disk.file().descriptor()) >= 0);
+  close(swallows);
+  for (uint32_t number = 0; number < 150; ++number) REQUIRE(tiers.put(number) == Status::kOk);
+  REQUIRE(wait_until([&] { return tiers.node->ssd()->usage().written_bytes > 0; }));
+  size_t regions = 0;
+  for (const JournalChange& change : disk.news(0).changes) {
+    regions += change.key[0] == 'r' ? 1 : 0;
+    CHECK((change.key[0] != 'r' || !change.value));
+  }
+  CHECK(regions > 0);
+  CHECK(disk.words(0).at(0).starts_with("ssd off: what was written cannot be made durable"));
+}
+
 TEST_CASE("no block leaves the disk before the journal has forgotten its region") {
   const DiskFolder folder;
   Tiers tiers(open_disks(folder, kDiskBytes, false, nullptr, true));

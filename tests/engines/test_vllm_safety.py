@@ -6,6 +6,7 @@ import threading
 
 import pytest
 from builders import write_private
+from nodes import NodeProcess, until
 from vllm_engine import (
     NEEDS_VLLM,
     Engine,
@@ -17,6 +18,8 @@ from vllm_engine import (
     usage,
 )
 from vllm_models import IMAGE
+
+from kvstore.tokens import tenant_token
 
 pytestmark = NEEDS_VLLM
 
@@ -217,6 +220,19 @@ def test_a_wrong_token_is_refused_at_the_start(tmp_path, node):
     token = write_private(tmp_path / "token", "not the node's")
     with pytest.raises(EngineFailed, match=r"NodeRefused.*token"):
         Engine(tmp_path, node.address, extra={"token_file": str(token)})
+
+
+def test_an_engine_with_a_tenants_token_saves_and_loads_as_that_tenant(tmp_path):
+    token = write_private(tmp_path / "alice", tenant_token(b"secret", "alice").decode())
+    with (
+        NodeProcess(
+            tmp_path, dram="64MiB", token_file=write_private(tmp_path / "token", "secret")
+        ) as node,
+        Engine(tmp_path, node.address, extra={"token_file": str(token)}) as engine,
+    ):
+        cold = engine.generate(prompts(300))
+        until(lambda: engine.generate(prompts(300), reset=True)["cached"] == [288], 60)
+    assert cold["cached"] == [0]
 
 
 def test_non_causal_and_unknown_kinds_of_kv_are_refused_by_name(tmp_path):
