@@ -67,6 +67,7 @@ VALUES: dict[str, tuple[str, str, Any]] = {  # as a variable, as TOML, and what 
     "view_fraction": ("0.5", "0.5", 0.5),
     "copy_rate": ("1GiB", '"1GiB"', "1GiB"),
     "hot_fraction": ("0.5", "0.5", 0.5),
+    "pin_fraction": ("0.5", "0.5", 0.5),
     "policy": ("2q", '"2q"', "2q"),
     "lease_s": ("1.5", "1.5", 1.5),
     "copy_threads": ("3", "3", 3),
