@@ -103,7 +103,8 @@ class Mischief {
   void go_on() {
     for (auto at = removals_.begin(); at != removals_.end();) {
       const BlockKey key = key_of(at->first);
-      const bool done = spread(at->second, [&](Core& core) { core.blocks.remove(key, core.space); });
+      const bool done =
+          spread(at->second, [&](Core& core) { core.blocks.remove(key, core.space); });
       attempts[at->first] += done ? 1 : 0;
       at = done ? removals_.erase(at) : std::next(at);
     }
