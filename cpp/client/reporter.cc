@@ -248,9 +248,8 @@ void Reporter::take(wire::Reported reported, uint16_t version) {
       wire::Use& sum = told[each.label.tenant];
       sum = {sum.dram + each.use.dram, sum.ssd + each.use.ssd, sum.pinned + each.use.pinned};
     }
-    const double scale =
-        static_cast<double>(reported.capacity_bytes) / static_cast<double>(node_.segment().bytes());
-    node_.blocks().tenants().set_quotas(reported.quotas, told, std::max(1.0, scale));
+    node_.blocks().tenants().set_quotas(reported.quotas, told, node_.segment().bytes(),
+                                        reported.capacity_bytes);
   }
   if (version >= 2) orders_.take(place_, master_, std::move(reported), drain_told_);
 }

@@ -373,6 +373,7 @@ class Blocks {
   Namespace& namespace_of(const Entry& entry) const;
   Namespace* find_namespace(const std::string& digest) const;  // null: never mentioned
   // copies.cc
+  uint64_t free_bytes() const;
   Nanos age_of(Stamp stamp, Nanos now) const;
   static Stamp stamp_of(const wire::CopiedBlock& block, Nanos now);
   std::vector<const Namespace*> all_namespaces() const;
@@ -387,7 +388,9 @@ class Blocks {
   std::vector<Tenant*> tenants_beyond_quota() const;
   bool evict_beyond_quota(const EvictionLimits& limits);
   uint64_t evict_of(Tenant& tenant, const EvictionLimits& limits);  // the bytes that went
+  double fill() const;
   double quota_share_max() const;
+  bool has_room_only_elsewhere(const Tenant& tenant) const;
   std::optional<Pool::Taken> take_slot_for(const Namespace& space, uint64_t length,
                                            const EvictionLimits& limits);
   bool begin_pin(const Stripe& stripe, uint32_t id, const Namespace& space,

@@ -44,15 +44,19 @@ Stamp Blocks::stamp_of(const wire::CopiedBlock& block, Nanos now) {
 
 // ---- eviction age ------------------------------------------------------------------------------
 
-// A new block that is not used again ends with its time in memory once the SSD tier is full.
 // The reserve is not free space. Nor is what a node that evicts has left over in its frames.
+uint64_t Blocks::free_bytes() const {
+  if (memory_full_.load(std::memory_order_relaxed)) return 0;
+  uint64_t used = pool_.taken_bytes();
+  for (const Shape& shape : shapes_in_use()) used += reserve_for(shape) * shape_bytes(shape);
+  return segment_.bytes() - std::min(segment_.bytes(), used);
+}
+
+// A new block that is not used again ends with its time in memory once the SSD tier is full.
 NodeLoad Blocks::load(Nanos now) const {
   if (!options_.clock_start) return {};
   NodeLoad load{true};
-  uint64_t used = pool_.taken_bytes();
-  for (const Shape& shape : shapes_in_use()) used += reserve_for(shape) * shape_bytes(shape);
-  if (!memory_full_.load(std::memory_order_relaxed))
-    load.free_bytes = segment_.bytes() - std::min(segment_.bytes(), used);
+  load.free_bytes = free_bytes();
   Stamp victim = kNoStamp;
   for (SizeClass size_class = 0; size_class <= kLargeClass; ++size_class) {
     if (live_[size_class].load(std::memory_order_relaxed) > 0)

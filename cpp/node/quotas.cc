@@ -9,6 +9,7 @@ namespace kvstore {
 namespace {
 
 constexpr double kFillMin = 7.0 / 8;
+constexpr double kLittle = 1.0 / 16;         // of a node's or the cluster's memory
 constexpr uint64_t kBeyondBatches = 50'000;  // microseconds
 constexpr double kRounding = 1e-9;           // of a share that is exactly 1
 
@@ -105,29 +106,44 @@ void Blocks::list_for_tenant(Stripe& stripe, uint32_t id) {
   }
 }
 
+double Blocks::fill() const {
+  return static_cast<double>(counted(payload_bytes_)) / static_cast<double>(segment_.bytes());
+}
+
 // The reserve, puts under way and rounding are nobody's, so quotas that add up to the pool could all
 // be kept while it evicts. They count as shares of what blocks fill.
-double Blocks::quota_share_max() const {
-  const double fill =
-      static_cast<double>(counted(payload_bytes_)) / static_cast<double>(segment_.bytes());
-  return std::max(fill, kFillMin);
-}
+double Blocks::quota_share_max() const { return std::max(fill(), kFillMin); }
 
 std::vector<Tenant*> Blocks::tenants_beyond_quota() const {
   return tenants_.beyond(quota_share_max());
 }
 
-// In a full node, a tenant beyond its quota gets only the room of its own blocks. Where it has none,
-// its put goes on to the next node.
+// What others have here is within their quotas, and the cluster has memory that is not.
+bool Blocks::has_room_only_elsewhere(const Tenant& tenant) const {
+  const auto [here, cluster_share] = tenants_.within_quotas();
+  const double share_here = static_cast<double>(here) / static_cast<double>(segment_.bytes());
+  const double nearly_all = fill() - kLittle;
+  return here > tenant.dram.bytes() && share_here > nearly_all && cluster_share < nearly_all &&
+         tenants_beyond_quota().empty();
+}
+
+// In a full node a tenant gets only the room of its own blocks, if it is beyond its quota or would
+// evict what others hold within theirs. Without such room its put goes on to the next node.
 std::optional<Pool::Taken> Blocks::take_slot_for(const Namespace& space, uint64_t length,
                                                  const EvictionLimits& limits) {
   Tenant* const tenant = space.tenant.load();
-  if (tenant == nullptr || !tenant->dram.has_quota() ||
-      !memory_full_.load(std::memory_order_relaxed))
-    return take_slot(length, limits);
+  if (tenant == nullptr || !tenant->dram.has_quota()) return take_slot(length, limits);
+  if (free_bytes() >= length) {
+    if (auto taken = pool_.take(length)) return taken;
+  }
+  if (growing()) return take_slot(length, limits);  // It evicts nothing yet.
   const uint64_t now = batch_.load(std::memory_order_relaxed);
   if (tenant->dram.share() >= quota_share_max()) tenant->beyond_until.store(now + kBeyondBatches);
-  if (now >= tenant->beyond_until.load()) return take_slot(length, limits);
+  if (now >= tenant->beyond_until.load()) {
+    if (!has_room_only_elsewhere(*tenant)) return take_slot(length, limits);
+    const auto own = static_cast<double>(tenant->dram.bytes());
+    if (own < 4 * kLittle * static_cast<double>(segment_.bytes())) return std::nullopt;
+  }
   for (uint64_t freed = 0; const uint64_t bytes = evict_of(*tenant, limits);) {
     freed += bytes;
     if (auto taken = freed >= length ? pool_.take(length) : std::nullopt) return taken;

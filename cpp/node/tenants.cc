@@ -34,7 +34,10 @@ Tenant& Tenants::named(const std::string& name) {
   return *tenant;
 }
 
-void Tenants::set_quotas(std::span<const wire::Quota> quotas, const Uses& told, double scale) {
+void Tenants::set_quotas(std::span<const wire::Quota> quotas, const Uses& told, uint64_t node_bytes,
+                         uint64_t cluster_bytes) {
+  const auto capacity = static_cast<double>(std::max(node_bytes, cluster_bytes));
+  const double scale = capacity / static_cast<double>(node_bytes);
   const auto set = [&](Tenant& tenant, const wire::Quota& quota) {
     const auto at = told.find(tenant.name);
     const wire::Use here = at == told.end() ? wire::Use{} : at->second;
@@ -44,7 +47,9 @@ void Tenants::set_quotas(std::span<const wire::Quota> quotas, const Uses& told, 
     tenant.pinned.set_quota(quota.most.pinned, quota.used.pinned, here.pinned, 1);
   };
   std::vector<Tenant*> now;
+  double used = 0;
   for (const wire::Quota& quota : quotas) {
+    if (quota.most.dram != wire::kNoQuota) used += static_cast<double>(quota.used.dram);
     if (!quota.tenant.empty()) set(*now.emplace_back(&named(quota.tenant)), quota);
   }
   std::ranges::sort(now);
@@ -53,7 +58,16 @@ void Tenants::set_quotas(std::span<const wire::Quota> quotas, const Uses& told, 
     if (!std::ranges::binary_search(now, tenant)) set(*tenant, {});
   }
   with_quota_ = std::move(now);
+  cluster_share_ = used / capacity;
   any_quota_.store(!with_quota_.empty(), std::memory_order_relaxed);
+}
+
+std::pair<int64_t, double> Tenants::within_quotas() const {
+  const std::lock_guard lock(mutex_);
+  int64_t bytes = 0;
+  for (const Tenant* const tenant : with_quota_)
+    bytes += tenant->dram.has_quota() ? tenant->dram.bytes() : 0;
+  return {bytes, cluster_share_};
 }
 
 std::vector<Tenant*> Tenants::beyond(double share) const {

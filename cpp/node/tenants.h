@@ -67,9 +67,12 @@ class Tenants {
 
   using Uses = std::map<std::string, wire::Use>;
   // `told`: what this node had told the master when that summed up.
-  void set_quotas(std::span<const wire::Quota> quotas, const Uses& told, double scale);
+  void set_quotas(std::span<const wire::Quota> quotas, const Uses& told, uint64_t node_bytes,
+                  uint64_t cluster_bytes);
   // Those with blocks in DRAM that use at least this share of their quota, the furthest first.
   std::vector<Tenant*> beyond(double share) const;
+  // What all tenants with a DRAM quota have: bytes here, and the share of the cluster's memory.
+  std::pair<int64_t, double> within_quotas() const;
 
  private:
   Tenant nobody_{""};
@@ -78,6 +81,7 @@ class Tenants {
   // Guarded by mutex_.
   std::map<std::string, std::unique_ptr<Tenant>> tenants_;
   std::vector<Tenant*> with_quota_;
+  double cluster_share_ = 0;
 };
 
 }  // namespace kvstore

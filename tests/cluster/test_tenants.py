@@ -235,17 +235,19 @@ def test_a_tenant_that_writes_ten_pools_leaves_the_other_its_blocks(pool, nodes)
     pool.of("").audit()
 
 
-@pytest.mark.parametrize("block_bytes", [16 << 10, 64 << 10, MIB])
-def test_a_tenant_beyond_its_quota_takes_no_node_that_another_fills(pool, block_bytes):
+@pytest.mark.parametrize(
+    ("block_bytes", "aims"), [(16 << 10, False), (MIB, False), (64 << 10, True)]
+)
+def test_a_tenant_takes_no_node_that_another_fills(pool, block_bytes, aims):
     hers, _ = pool.node("one", 32), pool.node("", 32)
     pool.set_quotas("alice --dram 32MiB", "bob --dram 32MiB")
     alice, bob = pool.of("alice"), pool.of("bob", block_bytes=block_bytes)
     for chain in range(26):
         put(alice, chain, node=hers.address)
     time.sleep(0.5)
-    count = 2 * MIB // block_bytes
-    for chain in range(200):
-        assert bob.put(keys_of(bob, chain, count), bytes(2 * MIB)).ok
+    count, node = 4 * MIB // block_bytes, hers.address if aims else ""
+    for chain in range(160):
+        assert bob.put(keys_of(bob, chain, count), bytes(4 * MIB), node=node).ok
     assert held(alice, range(26)) >= 0.95
 
 
