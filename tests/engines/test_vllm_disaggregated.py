@@ -3,6 +3,7 @@
 import json
 import subprocess
 import sys
+import tempfile
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -268,6 +269,7 @@ def test_the_example_shows_where_each_turn_ran(tmp_path):
     environment = vllm_environment() | {
         "PYTHONPATH": str(packages_in(tmp_path)),
         "TMPDIR": str(tmp_path),
+        "VLLM_RPC_BASE_PATH": tempfile.gettempdir(),  # A socket's path has at most 107 bytes.
     }
     done = subprocess.run(
         [sys.executable, script, f"--vllm-python={PYTHON}"],
