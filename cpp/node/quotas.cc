@@ -204,10 +204,12 @@ void Blocks::count_ssd(const Namespace& space, int64_t bytes) {
   if (Tenant* const tenant = space.tenant.load()) tenant->ssd.add(bytes);
 }
 
-// Regions are reused whole, so a tenant beyond its quota loses the block that would come.
+// Regions are reused whole, so a tenant beyond its quota loses the block that would come. It may
+// not take a disk's last regions either, since the oldest ones are emptied to replace those.
 bool Blocks::ssd_takes(const Namespace& space) const {
   const Tenant* const tenant = space.tenant.load();
-  return tenant == nullptr || tenant->ssd.share() < 1 || ssd_->free_bytes() > 0;
+  return tenant == nullptr || tenant->ssd.share() < 1 ||
+         ssd_->free_bytes() > ssd_->size() * kFreeAhead * ssd_->region_bytes();
 }
 
 }  // namespace kvstore

@@ -318,7 +318,7 @@ def test_an_ssd_keeps_a_tenants_share_and_knows_it_after_a_restart(pool, tmp_pat
             for chain in range(chains):
                 put(store, chain)
                 read(store, chain)  # A full SSD admits only what was used again.
-        assert held(alice, range(30)) >= 0.85  # The tier keeps two or three regions free.
+        assert held(alice, range(30)) >= 0.95
     node.stop()
     pool.master.kill()
     pool.master.start()
