@@ -3,7 +3,7 @@
     python3 bench/gpu.py
 
 Needs a C++ compiler and NVIDIA's driver, no network and no installed package: it is made for a
-machine that is at hand for some minutes. Build, checks and figures take less than four.
+machine that is at hand for some minutes. It takes 1 GiB of the GPU's memory and 4 of the host's.
 """
 
 from __future__ import annotations
@@ -21,7 +21,8 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[1]
 REPORT = ROOT / "docs" / "gpu-rdma.md"
 MARK = "<!-- what follows is written by bench/gpu.py -->\n"
-RUN_TIMEOUT_S = 150
+RUN_TIMEOUT_S = 300
+ROUNDS = 5
 
 
 def build(folder: Path, optimize: str) -> Path:
@@ -47,7 +48,7 @@ def written(lines: list[str]) -> str:
     kinds: dict[str, list[tuple[str, str]]] = {"note": [], "check": [], "figure": []}
     for line in lines:
         kind, _, rest = line.partition(" ")
-        name, _, value = rest.rpartition(": ")
+        name, _, value = rest.partition(": ")
         kinds[kind].append((name, value))
     text = [f"Run on {platform.machine()}, {os.cpu_count()} CPUs.", ""]
     text += [f"- {name}: {value}" for name, value in kinds["note"] + kinds["check"]]
@@ -59,6 +60,9 @@ def written(lines: list[str]) -> str:
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--mib", type=int, default=1024, help="of blocks in each measurement")
+    parser.add_argument(
+        "--ucx", action="store_true", help="measure UCX too; KVSTORE_GPUDIRECT=1 makes it GPUDirect"
+    )
     parser.add_argument("--optimize", default="-O3", help="of the compiler")
     parser.add_argument("--report", type=Path, default=REPORT, help="the page to write")
     options = parser.parse_args()
@@ -66,7 +70,7 @@ def main() -> int:
         program = build(Path(folder), options.optimize)
         output = Path(folder) / "output"
         with output.open("w") as lines:
-            command = [program, str(options.mib)]
+            command = [program, str(options.mib), str(ROUNDS), *(["ucx"] if options.ucx else [])]
             try:
                 ended = subprocess.run(command, stdout=lines, timeout=RUN_TIMEOUT_S, check=False)
                 failure = f"exit code {ended.returncode}" if ended.returncode != 0 else ""

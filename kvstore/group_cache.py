@@ -113,6 +113,7 @@ class GroupCache(PageTransfers):
             self._held[number] = _GroupPages(
                 keys.groups[number], views, keys.spec.rank % size, size, keys.spec.parts.part_bytes
             )
+            self._held[number].pages.prepare(native)
 
     def save(
         self,

@@ -309,6 +309,7 @@ class PagedCache(PageTransfers):
         self._spec = spec
         self._views = layer_views(spec, layers)
         self._pages = describe_pages(spec, self._views)
+        self._pages.prepare(native)
 
     @functools.cached_property
     def _bands(self) -> list[Band]:

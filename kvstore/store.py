@@ -470,7 +470,8 @@ class Store:
     @property
     def transport_reason(self) -> str:
         """Why it is not "shm" (no way to the node's unix socket, say), else empty; of "ucx" the
-        lanes that its reads take, and whether these are emulated.
+        lanes that its reads take, and whether these are emulated. Once the store has met memory on
+        a GPU, "GPU: " and the path of those blocks follow.
         """
         return self._native.reason()
 

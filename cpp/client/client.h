@@ -4,7 +4,7 @@
 //   node_session.h    the handshake, pooled connections (link.h) and reconnects (keeper.h)
 //   connect.cc        which of the two clients an address gets
 //   cluster_client.h  replication and failover over the nodes of cluster_map.h
-//   gpu_staging.h     puts and gets of any memory, the GPU's included
+//   any_memory.h      puts and gets of any memory, the GPU's included
 //   transfers.h       calls in the background
 //   reporter.h        a node as its master's client; puller.h copies blocks from other nodes
 #pragma once

@@ -2,6 +2,7 @@
 #include "client/cluster_client.h"
 
 #include <algorithm>
+#include <map>
 #include <thread>
 #include <unordered_set>
 
@@ -14,9 +15,37 @@ constexpr Nanos kMasterPause = 50 * kMillisecond;  // before the next master is 
 
 CallLimits ClusterClient::share(CallLimits limits, bool others) {
   const Nanos now = monotonic_now();
-  if (others && limits.deadline != kNever)
-    limits.deadline = now + std::max<Nanos>(0, limits.deadline - now) / 2;
+  if (others && limits.deadline != kNever) {
+    limits.deadline = now + std::max<Nanos>(0, limits.for_chunk().deadline - now) / 2;
+    limits.idle_timeout /= 2;
+  }
   return limits;
+}
+
+// A node of this host that joins later is pinned from its first call on.
+void ClusterClient::use_gpu(const Device& device) {
+  if (gpu_.exchange(&device) != nullptr) return;
+  for (const MemberPtr& member : map_.members()) {
+    if (const auto client = map_.is_local(*member) ? map_.client_of(*member) : nullptr)
+      client->use_gpu(device);
+  }
+}
+
+// Nodes with the same path are named together.
+std::string ClusterClient::gpu_path() {
+  if (gpu_.load() == nullptr) return "";
+  std::map<std::string, std::string> nodes_by_path;
+  for (const MemberPtr& member : map_.members()) {
+    const auto client = map_.client_of(*member, 0);
+    if (const std::string path = client == nullptr ? "" : client->gpu_path(); !path.empty()) {
+      std::string& nodes = nodes_by_path[path];
+      nodes += (nodes.empty() ? "" : ", ") + member->node.address;
+    }
+  }
+  std::string text;
+  for (const auto& [path, nodes] : nodes_by_path)
+    text.append(text.empty() ? "" : "; ").append(nodes).append(" ").append(path);
+  return text.empty() ? gpu_.load()->describe("no node has been used yet") : text;
 }
 
 uint64_t ClusterClient::pool_bytes() {

@@ -33,6 +33,8 @@ class ClusterClient final : public Transport {
   Loans& loans() override { return loans_; }
   uint64_t pool_bytes() override;  // of the largest node
   uint64_t view_bytes_max() override;
+  void use_gpu(const Device& device) override;
+  std::string gpu_path() override;
 
   PutOutcome put(const PutRequest& request, const Memories& blocks,
                  const CallLimits& limits) override;
@@ -124,14 +126,7 @@ class ClusterClient final : public Transport {
   ClusterMap map_;
   Loans loans_;
   std::atomic<bool> ended_{false};
+  std::atomic<const Device*> gpu_{nullptr};
 };
-
-template <class T>
-std::vector<T> pick(std::span<const T> all, std::span<const size_t> wanted) {
-  std::vector<T> picked;
-  picked.reserve(wanted.size());
-  for (const size_t i : wanted) picked.push_back(all[i]);
-  return picked;
-}
 
 }  // namespace kvstore

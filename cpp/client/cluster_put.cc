@@ -107,8 +107,8 @@ void ClusterClient::touch_head(Keys head, const std::string& except, const CallL
   for (const auto& [number, keys] : by_node) {
     const MemberPtr member = map_.member(number);
     if (member == nullptr || member->node.address == except) continue;
-    CallLimits brief = limits;
-    brief.deadline = std::min(limits.deadline, monotonic_now() + map_.master().options().locate);
+    CallLimits brief = limits.for_chunk();
+    brief.deadline = std::min(brief.deadline, monotonic_now() + map_.master().options().locate);
     if (const auto client = map_.client_of(*member, 0)) client->touch(keys, brief);
   }
 }

@@ -44,9 +44,8 @@ class LateClient final : public Transport {
   uint64_t pool_bytes() override { return client().pool_bytes(); }
   uint64_t view_bytes_max() override { return client().view_bytes_max(); }
   Loans& loans() override { return node_.loans(); }
-  std::shared_ptr<const DeviceMemory> direct(const Device& gpu) override {
-    return client().direct(gpu);
-  }
+  void use_gpu(const Device& device) override { client().use_gpu(device); }
+  std::string gpu_path() override { return client().gpu_path(); }
 
   PutOutcome put(const PutRequest& request, const Memories& blocks,
                  const CallLimits& limits) override {

@@ -67,6 +67,7 @@ Mapping::Mapping() : owner_(getpid()) {}
 
 Mapping::~Mapping() {
   if (getpid() != owner_) return;
+  pin_.stop();
   // Close first, so that unmapping frees a dead node's memory. Freeing is slow, and closing holds a
   // lock that every thread needs to open or close a socket.
   data_.reset();
@@ -81,6 +82,11 @@ uint8_t* Mapping::writable() {
   if (writable_.load() == nullptr)
     writable_.store(static_cast<uint8_t*>(map_shared(data_.fd(), bytes_, PROT_READ | PROT_WRITE)));
   return writable_.load();
+}
+
+void Mapping::pin_for(const Device& device) {
+  if (uint8_t* const memory = device.paths().direct() ? writable() : readable_)
+    pin_.start(device, {memory, bytes_}, [this] { return populated_.load(); });
 }
 
 uint64_t Mapping::generation(uint32_t slot) const {

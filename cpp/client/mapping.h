@@ -12,6 +12,7 @@
 #include <string>
 #include <vector>
 
+#include "gpu/pool_pin.h"
 #include "memory/segment.h"
 #include "wire/sockets.h"
 
@@ -42,6 +43,11 @@ class Mapping {
   bool populate(uint64_t backed, const std::atomic<bool>& stopping);
   bool populated() const;  // all of it
 
+  // Begins to pin what populate() has entered. It takes the writable mapping, which serves both
+  // directions and which every driver can pin.
+  void pin_for(const Device& device);
+  const PoolPin& pin() const { return pin_; }
+
  private:
   Mapping();
   const pid_t owner_;  // in a forked child these addresses are somebody else's
@@ -54,6 +60,7 @@ class Mapping {
   uint64_t header_bytes_ = 0;
   std::atomic<uint64_t> populated_{0};           // from the front
   std::atomic<uint64_t> populated_writable_{0};  // of the second mapping
+  PoolPin pin_;
 };
 
 }  // namespace kvstore

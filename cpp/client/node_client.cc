@@ -3,7 +3,9 @@
 #include <algorithm>
 #include <system_error>
 
+#include "gpu/gpu_call.h"
 #include "node/copy_blocks.h"
+#include "node/gpu_staging.h"
 #include "values/crc32c.h"
 
 namespace kvstore {
@@ -91,7 +93,7 @@ Nanos NodeClient::scan_timeout() const {
 
 Patience NodeClient::copy_wait(const CallLimits& limits) const {
   const Nanos most = monotonic_now() + std::max(kCopyTimeout, session_->options().timeout);
-  return {std::min(limits.deadline, most), limits.cancelled};
+  return {std::min(limits.for_chunk().deadline, most), limits.cancelled};
 }
 
 Patience NodeClient::reply_wait(const CallLimits& limits) const {
@@ -99,7 +101,34 @@ Patience NodeClient::reply_wait(const CallLimits& limits) const {
   return {session_->default_wait().deadline, limits.cancelled};
 }
 
+std::optional<GpuRoute> NodeClient::gpu_route(const Memories& blocks, ByteRange range) {
+  const GpuCall* const call = gpu_of(blocks);
+  if (call == nullptr) return std::nullopt;
+  use_gpu(call->device());  // A cluster meets some nodes only now.
+  return path().gpu_route(call->device(), range);
+}
+
 // ---- put: reserve → write → commit | abort -----------------------------------------------------
+
+PutOutcome NodeClient::put(const PutRequest& request, const Memories& blocks,
+                           const CallLimits& limits) {
+  const std::optional<GpuRoute> route = gpu_route(blocks, {});
+  if (!route) return path().put(request, blocks, limits);
+  if (route == GpuRoute::kStaged) return put_staged(*this, request, blocks, limits);
+  return put_from_gpu(*route, request, blocks, limits, [&](auto& chunk, auto& some, auto& own) {
+    return Transport::put(chunk, some, own);
+  });
+}
+
+// A staged write has the range of all blocks at once: it is one layer of one step.
+Status NodeClient::write(GrantBatch& grants, const Memories& blocks, ByteRange range,
+                         const CallLimits& limits) {
+  const auto write = [&](size_t, const Memories& from) {
+    return path().write(static_cast<RemoteGrants&>(grants), from, range, limits);
+  };
+  return gpu_route(blocks, range) == GpuRoute::kStaged ? write_staged(blocks, true, write)
+                                                       : write(0, blocks);
+}
 
 PutOutcome DataPath::put(const PutRequest& request, const Memories& blocks,
                          const CallLimits& limits) {
@@ -309,6 +338,27 @@ std::vector<bool> NodeClient::match_each(std::span<const BlockKey> keys) {
   if (!exchange.receive(&matched)) fail(exchange.finish());
   session_->saw_version(matched.namespace_version, exchange.incarnation());
   return {held.held.begin(), held.held.end()};
+}
+
+GetOutcome NodeClient::get(std::span<const BlockKey> keys, const Memories& blocks, ByteRange range,
+                           const CallLimits& limits) {
+  const auto get = [&](std::span<const BlockKey> asked, const Memories& into,
+                       const CallLimits& own) { return path().get(asked, into, range, own); };
+  const std::optional<GpuRoute> route = gpu_route(blocks, range);
+  if (!route) return get(keys, blocks, limits);
+  if (route != GpuRoute::kStaged) return get_to_gpu(*route, keys, blocks, limits, get);
+  return fill_staged(blocks, limits, [&](size_t first, auto& on_host, auto& own) {
+    return get(keys.subspan(first, on_host.size()), on_host, own);
+  });
+}
+
+GetOutcome NodeClient::read(LeaseBatch& leases, size_t first, const Memories& blocks,
+                            ByteRange range, const CallLimits& limits) {
+  const auto read = [&](size_t from, const Memories& into, const CallLimits& own) {
+    return path().read(static_cast<RemoteLeases&>(leases), first + from, into, range, own);
+  };
+  return gpu_route(blocks, range) == GpuRoute::kStaged ? fill_staged(blocks, limits, read)
+                                                       : read(0, blocks, limits);
 }
 
 GetOutcome DataPath::get(std::span<const BlockKey> keys, const Memories& blocks, ByteRange range,

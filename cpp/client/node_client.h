@@ -12,6 +12,7 @@
 
 #include "client/node_session.h"
 #include "memory/copier.h"
+#include "node/gpu_blocks.h"
 #include "node/transport.h"
 
 namespace kvstore {
@@ -60,7 +61,11 @@ class DataPath {
   // Returns whether the leases still hold, or nothing if only the node knows.
   virtual std::optional<bool> still_held(const RemoteLeases&) const { return std::nullopt; }
   virtual bool can_view(const RemoteLeases&) const { return false; }
-  virtual std::shared_ptr<const DeviceMemory> direct(const Device&) { return nullptr; }
+  // Unless it is kStaged, the verbs above take blocks on this GPU.
+  virtual GpuRoute gpu_route(const Device&, ByteRange) { return GpuRoute::kStaged; }
+  virtual std::string gpu_path(const Device& device) const {
+    return device.describe("through pinned buffers, reordered on the GPU");
+  }
 
  protected:
   NodeClient& client_;
@@ -85,20 +90,17 @@ class NodeClient final : public Transport, public std::enable_shared_from_this<N
   uint64_t pool_bytes() override { return session_->pool_bytes(); }
   uint64_t view_bytes_max() override { return session_->view_bytes_max(); }
   Loans& loans() override { return loans_; }
-  std::shared_ptr<const DeviceMemory> direct(const Device& gpu) override {
-    return path().direct(gpu);
+  void use_gpu(const Device& device) override { session_->use_gpu(device); }
+  std::string gpu_path() override {
+    return session_->gpu() == nullptr ? "" : path().gpu_path(*session_->gpu());
   }
 
   PutOutcome put(const PutRequest& request, const Memories& blocks,
-                 const CallLimits& limits) override {
-    return path().put(request, blocks, limits);
-  }
+                 const CallLimits& limits) override;
   std::shared_ptr<GrantBatch> reserve(const PutRequest& request, const CallLimits& limits) override;
   void reserve_more(GrantBatch& grants, bool chain, const CallLimits& limits) override;
   Status write(GrantBatch& grants, const Memories& blocks, ByteRange range,
-               const CallLimits& limits) override {
-    return path().write(static_cast<RemoteGrants&>(grants), blocks, range, limits);
-  }
+               const CallLimits& limits) override;
   PutOutcome commit(GrantBatch& grants, size_t end, Status otherwise) override {
     return commit_by(kNever, static_cast<RemoteGrants&>(grants), end, otherwise);
   }
@@ -108,18 +110,14 @@ class NodeClient final : public Transport, public std::enable_shared_from_this<N
   }
 
   GetOutcome get(std::span<const BlockKey> keys, const Memories& blocks, ByteRange range,
-                 const CallLimits& limits) override {
-    return path().get(keys, blocks, range, limits);
-  }
+                 const CallLimits& limits) override;
   Matched match(std::span<const BlockKey> keys, size_t skip, uint16_t ranks) override;
   std::vector<bool> exists(std::span<const BlockKey> keys) override;
   std::vector<bool> match_each(std::span<const BlockKey> keys) override;
   std::shared_ptr<LeaseBatch> lookup(std::span<const BlockKey> keys, size_t skip,
                                      bool run) override;
   GetOutcome read(LeaseBatch& leases, size_t first, const Memories& blocks, ByteRange range,
-                  const CallLimits& limits) override {
-    return path().read(static_cast<RemoteLeases&>(leases), first, blocks, range, limits);
-  }
+                  const CallLimits& limits) override;
   Released release(LeaseBatch& leases) override;
   bool make_view(LeaseBatch& leases) override;
   std::vector<std::span<uint8_t>> view(const LeaseBatch& leases, size_t item) override;
@@ -158,6 +156,8 @@ class NodeClient final : public Transport, public std::enable_shared_from_this<N
  private:
   // The handshake decides whether memory is shared, once; it may come after the constructor.
   DataPath& path() const { return session_->shares_memory() ? *shm_path_ : *network_path_; }
+  // Returns nothing for host memory.
+  std::optional<GpuRoute> gpu_route(const Memories& blocks, ByteRange range);
   template <class Answer, class Message>
   Answer request(const Message& message, bool retry, Nanos timeout = 0,
                  uint64_t* incarnation = nullptr);

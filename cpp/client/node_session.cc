@@ -420,6 +420,13 @@ std::shared_ptr<Window> NodeSession::window(uint64_t incarnation) const {
   return incarnation == incarnation_.load() ? window_ : nullptr;
 }
 
+void NodeSession::use_gpu(const Device& device) {
+  const Device* none = nullptr;
+  if (!gpu_.compare_exchange_strong(none, &device)) return;
+  if (const auto mapped = mapping(incarnation())) mapped->pin_for(device);
+  wake_keeper();
+}
+
 // Versions only grow, within one incarnation.
 void NodeSession::saw_version(uint32_t version, uint64_t incarnation) {
   uint32_t known = version_.load();
@@ -573,6 +580,7 @@ void NodeSession::unmap_retired() {
 bool NodeSession::populate() {
   const uint64_t incarnation = incarnation_.load();
   const std::shared_ptr<Mapping> mapped = mapping(incarnation);
+  if (mapped != nullptr && gpu() != nullptr) mapped->pin_for(*gpu());
   if (mapped == nullptr || mapped->populated()) return true;
   wire::UsageIs usage;
   if (ask(wire::Usage{}, &usage, default_wait(), true) != Io::kDone) return false;

@@ -97,6 +97,9 @@ class NodeSession {
   std::shared_ptr<Mapping> mapping(uint64_t incarnation) const;
   std::shared_ptr<Window> window(uint64_t incarnation) const;
   void wake_keeper() { keeper_->wake(this); }
+  // This mapping and those of later incarnations are pinned for the GPU.
+  void use_gpu(const Device& device);
+  const Device* gpu() const { return gpu_.load(); }
   uint32_t version() const { return version_.load(); }
   void saw_version(uint32_t version, uint64_t incarnation);
 
@@ -157,6 +160,7 @@ class NodeSession {
   std::atomic<uint64_t> pool_bytes_{UINT64_MAX};  // until the handshake
   std::atomic<uint64_t> view_bytes_max_{0};
   std::atomic<uint32_t> version_{0};
+  std::atomic<const Device*> gpu_{nullptr};
 
   std::once_flag ended_;
   mutable std::mutex mutex_;

@@ -4,10 +4,13 @@
 //   use until commit, abort or this process's death.
 // get: lookup → copy and check → release, without waiting for a reply. A lease that was revoked
 //   during the copy shows in the slot's generation.
+// Blocks on a GPU take the same steps, and the GPU copies (gpu_blocks.h).
 #include <algorithm>
 
 #include "client/node_client.h"
+#include "gpu/gpu_call.h"
 #include "node/copy_blocks.h"
+#include "node/gpu_staging.h"
 
 namespace kvstore {
 namespace {
@@ -59,6 +62,10 @@ class ShmPath final : public DataPath {
           !is_mapped(*mapping, item.taken.extents, item.length))
         return Status::kUnavailable;
     }
+    if (gpu_of(blocks) != nullptr) {
+      return write_from_gpu({memory, mapping->pin().bytes()}, client_.copier(), grants.part_bytes,
+                            grants, blocks, range, limits);
+    }
     return write_blocks(memory, client_.copier(), grants.part_bytes, grants, blocks, range, limits);
   }
 
@@ -67,11 +74,15 @@ class ShmPath final : public DataPath {
     if (leases.ended || !all_mapped(leases, first, blocks.size()))
       return GetOutcome::all(blocks.size(), Status::kUnavailable, true);
     uint8_t* const memory = leases.mapping == nullptr ? nullptr : leases.mapping->readable();
+    const uint64_t pinned = memory == nullptr ? 0 : leases.mapping->pin().bytes();
+    const GpuSlots slots{pinned == 0 ? memory : leases.mapping->writable(), pinned};
     GetOutcome outcome =
-        read_blocks(memory, client_.copier(), leases, first, blocks, range, limits);
+        gpu_of(blocks) != nullptr
+            ? read_to_gpu(slots, client_.copier(), leases, first, blocks, range, limits)
+            : read_blocks(memory, client_.copier(), leases, first, blocks, range, limits);
     for (size_t i = 0; i < blocks.size() && !outcome.too_small; ++i) {
       if (reused(leases, leases.items[first + i])) {  // The bytes may be another block's.
-        zero(blocks[i]);
+        wipe(blocks[i]);
         outcome.fail(i, Status::kUnavailable);
         outcome.revoked = true;
       } else if (outcome.statuses[i] == Status::kCorrupt) {
@@ -88,6 +99,15 @@ class ShmPath final : public DataPath {
   }
   bool can_view(const RemoteLeases& leases) const override {
     return all_mapped(leases, 0, leases.items.size());
+  }
+  GpuRoute gpu_route(const Device&, ByteRange) override {
+    const auto mapping = session_.mapping(session_.incarnation());
+    return mapping != nullptr && mapping->pin().caught_up() ? GpuRoute::kPinned : GpuRoute::kTaken;
+  }
+  std::string gpu_path(const Device& device) const override {
+    const auto mapping = session_.mapping(session_.incarnation());
+    const std::string pinned = mapping == nullptr ? "" : mapping->pin().describe();
+    return pinned.empty() ? device.describe("staged until the pool is pinned") : pinned;
   }
 };
 

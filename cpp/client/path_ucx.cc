@@ -4,13 +4,18 @@
 //   slots and checks → commit.
 // get: lookup → read the slots into a staging buffer → copy and check → release. A slot that was
 //   reused meanwhile has other bytes, which the checksums show.
-// With GPUDirect the node reads blocks from GPU memory and takes the checksums; in a get the NIC
-// writes them there while the node checks the leased blocks. The client never sees those bytes, so
-// only the NICs' own checksums guard them in transit.
+// Several rounds are under way at once, so that one is read while another is copied. For blocks on a
+// GPU the buffer is pinned, and the GPU copies while the CPU only checks. With GPUDirect the buffer is
+// on the GPU: the client never sees those bytes, so the node takes and checks the checksums, and only
+// the NICs' own guard the transit.
 #include <algorithm>
+#include <atomic>
+#include <optional>
 
 #include "client/node_client.h"
+#include "client/ucx_buffers.h"
 #include "node/copy_blocks.h"
+#include "node/gpu_staging.h"
 
 namespace kvstore {
 namespace {
@@ -67,12 +72,18 @@ uint64_t add_reads(const Found& block, ByteRange range, uint8_t* target,
   return end - range.first;
 }
 
-// GPU memory of ours that NICs can reach (GPUDirect).
-struct DirectMemory {
-  std::unique_ptr<DeviceMemory> memory;
-  std::unique_ptr<Fabric::Region> region;  // It is deregistered before the memory is freed.
-  bool used = false;
-};
+// Notes the checksums that the node has taken of the range of the granted items, in their order.
+void take_checksums(std::span<const uint32_t> checksums, ByteRange range, uint64_t part_bytes,
+                    GrantBatch* grants) {
+  auto next = checksums.begin();
+  for (size_t i = 0; i < grants->items.size(); ++i) {
+    if (grants->statuses[i] != Status::kOk) continue;
+    GrantBatch::Item& item = grants->items[i];
+    for (uint64_t at = range.first; at < range.end(item.length) && next != checksums.end();
+         at += part_bytes)
+      item.parts[at / part_bytes] = *next++;
+  }
+}
 
 class UcxPath final : public DataPath {
  public:
@@ -82,25 +93,41 @@ class UcxPath final : public DataPath {
     const auto window = session_.window(session_.incarnation());
     return session_.reason() + (window == nullptr ? "" : window->gpus());
   }
-  bool inlines(const Memories& blocks) const override {
-    return DataPath::inlines(blocks) && direct_at(blocks) == nullptr;
+
+  // Only the CPU picks a reader's share of the heads out of whole blocks.
+  GpuRoute gpu_route(const Device& device, ByteRange range) override {
+    if (device.paths().direct()) return range.stride == 0 ? GpuRoute::kTaken : GpuRoute::kStaged;
+    const auto window = session_.window(session_.incarnation());
+    if (window != nullptr && window->reaches_gpus())
+      window->lose_gpus("the GPU takes the staged path");
+    return GpuRoute::kStaged;
+  }
+  std::string gpu_path(const Device& device) const override {
+    const auto window = session_.window(session_.incarnation());
+    if (window != nullptr && window->reaches_gpus())
+      return device.describe("by GPUDirect, reordered on the GPU");
+    return DataPath::gpu_path(device) + (window == nullptr ? "" : window->why_no_gpudirect());
   }
 
   Status write(RemoteGrants& grants, const Memories& blocks, ByteRange range,
                const CallLimits& limits) override {
     const auto window = session_.window(grants.incarnation);
     if (window == nullptr) return Status::kUnavailable;  // The node that granted them is gone.
-    if (const DirectMemory* const memory = direct_at(blocks))
-      return write_direct(*window, *memory, grants, blocks, limits);
     std::vector<uint64_t> sizes(blocks.size());
     for (size_t i = 0; i < sizes.size(); ++i)
       sizes[i] = grants.statuses[i] == Status::kOk ? range.size(grants.items[i].length) : 0;
-    for (const Round& round :
-         plan_rounds(sizes, range, [&](size_t) { return grants.part_bytes; })) {
-      const Status status = write_staged(*window, grants, round, blocks, limits);
-      if (status != Status::kOk) return status;
-    }
-    return Status::kOk;
+    limits.yield_to_loads();
+    CallLimits own = limits;  // Loads need the copy threads too, so a save must not pause on them.
+    own.yield_until = 0;
+    std::atomic<Status> failed{Status::kOk};
+    overlap(plan_rounds(sizes, range, [&](size_t) { return grants.part_bytes; }), blocks,
+            [&](std::span<const Round> rounds) {
+              for (size_t i = 0; i < rounds.size() && failed.load() == Status::kOk; ++i) {
+                const Status status = write_round(*window, grants, rounds[i], blocks, own);
+                if (status != Status::kOk) failed.store(status);
+              }
+            });
+    return failed.load();
   }
 
   GetOutcome read(const RemoteLeases& leases, size_t first, const Memories& blocks, ByteRange range,
@@ -110,67 +137,54 @@ class UcxPath final : public DataPath {
     if (outcome.too_small) return outcome;
     const auto items = std::span(leases.items).subspan(first, blocks.size());
     const auto window = leases.ended ? nullptr : session_.window(leases.incarnation);
-    std::vector<uint64_t> sizes(items.size());
     for (size_t i = 0; i < items.size(); ++i) {
       if (!items[i]) continue;
-      sizes[i] = outcome.bytes[i] = range.size(items[i]->length);
-      outcome.statuses[i] = Status::kOk;
+      outcome.statuses[i] = window == nullptr ? Status::kUnavailable : Status::kOk;
+      if (window != nullptr) outcome.bytes[i] = range.size(items[i]->length);
     }
-    const bool direct = direct_at(blocks) != nullptr;
-    if (window == nullptr || direct) {
-      outcome.revoked = window == nullptr && !blocks.empty();
-      const Status status =
-          window ? read_direct(*window, items, blocks, range, limits) : Status::kUnavailable;
-      for (size_t i = 0; i < items.size(); ++i) {
-        if (items[i] && status != Status::kOk) outcome.fail(i, status);
-      }
-    } else {
-      for (const Round& round :
-           plan_rounds(sizes, range, [&](size_t i) { return items[i]->part_bytes; })) {
-        if (round.offset == 0 || outcome.statuses[round.first] == Status::kOk)
-          read_staged(*window, items, round, blocks, limits, &outcome);
-      }
-    }
-    verify_at_node(leases, first, direct ? Status::kOk : Status::kCorrupt, limits, &outcome);
+    std::atomic<bool> revoked{window == nullptr && !blocks.empty()};
+    overlap(plan_rounds(outcome.bytes, range, [&](size_t i) { return items[i]->part_bytes; }),
+            blocks, [&](std::span<const Round> rounds) {
+              bool unseen = false;
+              for (const Round& round : rounds) {
+                if (round.offset == 0 || outcome.statuses[round.first] == Status::kOk)
+                  unseen |= read_round(*window, items, round, blocks, limits, &outcome);
+              }
+              if (!verify_at_node(leases, first, rounds[0], unseen, blocks, limits, &outcome))
+                revoked.store(true);
+            });
+    outcome.revoked = revoked.load();
     return outcome;
-  }
-
-  std::shared_ptr<const DeviceMemory> direct(const Device& device) override {
-    const auto window = session_.window(session_.incarnation());
-    if (window == nullptr || !window->reaches_gpus()) return nullptr;
-    std::unique_lock lock(mutex_);
-    const auto idle = std::ranges::find_if(
-        directs_, [&](const auto& one) { return !one->used && &one->memory->device() == &device; });
-    DirectMemory* one = idle == directs_.end() ? nullptr : idle->get();
-    if (one == nullptr) {
-      lock.unlock();
-      auto made = make_direct(device, *window);
-      if (made == nullptr) return nullptr;
-      lock.lock();
-      one = directs_.emplace_back(std::move(made)).get();
-    }
-    one->used = true;
-    return {one->memory.get(), [this, one](const DeviceMemory*) {
-              const std::lock_guard again(mutex_);
-              one->used = false;
-            }};
   }
 
  private:
   using Items = std::span<const std::optional<Found>>;
 
-  // ---- through a staging buffer
+  // Calls `work` on the copy threads with each run of rounds that has the same items.
+  void overlap(const std::vector<Round>& rounds, const Memories& blocks,
+               const std::function<void(std::span<const Round>)>& work) {
+    std::vector<size_t> starts;
+    for (size_t i = 0; i < rounds.size(); ++i) {
+      if (rounds[i].offset == 0) starts.push_back(i);
+    }
+    starts.push_back(rounds.size());
+    client_.copier().run(starts.size() - 1, false, [&](size_t i) {
+      std::optional<Device::Current> context;
+      if (const GpuCall* const call = gpu_of(blocks)) context.emplace(call->device());
+      work(std::span(rounds).subspan(starts[i], starts[i + 1] - starts[i]));
+    });
+  }
 
-  Status write_staged(Window& window, GrantBatch& grants, const Round& round,
-                      const Memories& blocks, const CallLimits& limits) {
-    const Window::StagingBuffer buffer(window, round.bytes);
+  Status write_round(Window& window, GrantBatch& grants, const Round& round, const Memories& blocks,
+                     const CallLimits& limits) {
+    const auto buffer = buffers_.take(window, round.bytes, gpu_of(blocks), session_.default_wait());
     if (!buffer) return Status::kUnavailable;
     wire::Fetch message;
     message.attempt = grants.id;
     message.first = round.range.first;
     message.bytes = round.range.bytes;
-    message.source = reinterpret_cast<uintptr_t>(buffer.memory());
-    message.key = buffer.key();
+    message.source = reinterpret_cast<uintptr_t>(buffer.slots.memory);
+    message.key = buffer.key;
     uint64_t at = 0;
     GrantBatch staged;  // It has the same items, with slots in the buffer.
     staged.items = slice(grants.items, round.first, round.end);
@@ -182,13 +196,21 @@ class UcxPath final : public DataPath {
       message.items.push_back(static_cast<uint32_t>(i));
       at += size;
     }
-    Status status =
-        write_blocks(buffer.memory(), client_.copier(), grants.part_bytes, staged,
-                     slice(blocks, round.first, round.end), round.range, limits, round.offset);
+    const Memories sources = slice(blocks, round.first, round.end);
+    Status status = gpu_of(blocks) != nullptr
+                        ? write_from_gpu(buffer.slots, client_.copier(), grants.part_bytes, staged,
+                                         sources, round.range, limits, round.offset)
+                        : write_blocks(buffer.slots.memory, client_.copier(), grants.part_bytes,
+                                       staged, sources, round.range, limits, round.offset);
     // Without a reply the node may still read the buffer when another put has it. That is harmless,
     // because these items are then never committed.
     wire::Fetched fetched;
+    fetched.status = Status::kOk;  // It changes only if the node replies.
     if (status == Status::kOk) status = let_node_read(message, &fetched, limits);
+    if (buffer.slots.on_gpu) {
+      if (fetched.status != Status::kOk && !limits.passed()) window.lose_gpus();
+      take_checksums(fetched.checksums, round.range, grants.part_bytes, &staged);
+    }
     for (size_t i = round.first; status == Status::kOk && i < round.end; ++i)
       grants.items[i].parts = std::move(staged.items[i - round.first].parts);
     return status;
@@ -204,122 +226,68 @@ class UcxPath final : public DataPath {
     return late ? Status::kTimedOut : fetched->status;
   }
 
-  void read_staged(Window& window, Items items, const Round& round, const Memories& blocks,
-                   const CallLimits& limits, GetOutcome* outcome) {
-    const Window::StagingBuffer buffer(window, round.bytes);
+  // Returns whether the bytes went to the GPU without the client's check.
+  bool read_round(Window& window, Items items, const Round& round, const Memories& blocks,
+                  const CallLimits& limits, GetOutcome* outcome) {
+    GpuCall* const gpu = gpu_of(blocks);
+    const auto buffer = buffers_.take(window, round.bytes, gpu, session_.default_wait());
     LeaseBatch staged;  // It has the same items, with slots in the buffer.
     staged.items.assign(&items[round.first], &items[round.first] + (round.end - round.first));
     std::vector<Window::Piece> pieces;
     uint64_t at = 0;
     for (auto& item : staged.items) {
       if (!item || !buffer) continue;
-      const uint64_t size = add_reads(*item, round.range, buffer.memory() + at, &pieces);
+      const uint64_t size = add_reads(*item, round.range, buffer.slots.memory + at, &pieces);
       item->extents = staged_extents(at, round.range, size);
       at += size;
     }
     const Io io = buffer ? window.read(pieces, client_.copy_wait(limits)) : Io::kLost;
-    const GetOutcome some = io != Io::kDone ? GetOutcome::all(staged.items.size(), status_of(io))
-                                            : read_blocks(buffer.memory(), client_.copier(), staged,
-                                                          0, slice(blocks, round.first, round.end),
-                                                          round.range, limits, round.offset);
+    if (buffer.slots.on_gpu) {
+      std::string error;
+      if (status_of(io) == Status::kUnavailable) window.lose_gpus();
+      if (!gpu->device().see_card(&error)) gpu->fail(error);
+    }
+    const Memories targets = slice(blocks, round.first, round.end);
+    GetOutcome some = GetOutcome::all(targets.size(), status_of(io));
+    if (io == Io::kDone) {
+      some = gpu != nullptr ? read_to_gpu(buffer.slots, client_.copier(), staged, 0, targets,
+                                          round.range, limits, round.offset)
+                            : read_blocks(buffer.slots.memory, client_.copier(), staged, 0, targets,
+                                          round.range, limits, round.offset);
+    }
     for (size_t i = round.first; i < round.end; ++i) {
       if (!items[i] || some.statuses[i - round.first] == Status::kOk) continue;
       outcome->fail(i, some.statuses[i - round.first]);
-      if (round.offset > 0) zero(blocks[i]);  // Earlier rounds have filled some of it.
+      if (round.offset > 0) wipe(blocks[i]);  // Earlier rounds have filled some of it.
     }
+    return buffer.slots.on_gpu;
   }
 
-  // The node checks the blocks whose status is `unsure`. Those may be damaged, their lease may have
-  // been revoked, or the client has not seen their bytes.
-  void verify_at_node(const RemoteLeases& leases, size_t first, Status unsure,
-                      const CallLimits& limits, GetOutcome* outcome) {
-    if (std::ranges::count(outcome->statuses, unsure) == 0) return;
-    const size_t end = first + outcome->statuses.size();
-    const wire::Verify message{leases.id, static_cast<uint32_t>(first), static_cast<uint32_t>(end)};
+  // The node checks those of a round's blocks that seem corrupt, and with `unseen` all that came:
+  // they may be damaged, or their lease may have been revoked. Returns false if it has been.
+  bool verify_at_node(const RemoteLeases& leases, size_t first, const Round& round, bool unseen,
+                      const Memories& blocks, const CallLimits& limits, GetOutcome* outcome) {
+    const auto unsure = [&](Status status) {
+      return status == Status::kCorrupt || (unseen && status == Status::kOk);
+    };
+    if (std::ranges::none_of(slice(outcome->statuses, round.first, round.end), unsure)) return true;
+    const wire::Verify message{leases.id, static_cast<uint32_t>(first + round.first),
+                               static_cast<uint32_t>(first + round.end)};
     wire::Verified seen;
     const Io io = session_.ask(message, &seen, client_.copy_wait(limits), true);
     seen.statuses.resize(leases.items.size(), Status::kUnavailable);
-    for (size_t i = first; i < end; ++i) {
-      if (outcome->statuses[i - first] != unsure || seen.statuses[i] == Status::kOk) continue;
-      outcome->fail(i - first, seen.statuses[i]);
-      outcome->revoked |= seen.statuses[i] == Status::kUnavailable && io == Io::kDone;
+    bool held = true;
+    for (size_t i = round.first; i < round.end; ++i) {
+      const Status there = seen.statuses[first + i];
+      if (!unsure(outcome->statuses[i]) || there == Status::kOk) continue;
+      if (outcome->statuses[i] == Status::kOk) wipe(blocks[i]);
+      outcome->fail(i, there);
+      held &= there != Status::kUnavailable || io != Io::kDone;
     }
+    return held;
   }
 
-  // ---- GPUDirect. The node may have restarted without it, so each call checks reaches_gpus().
-
-  // The node reads each run of granted blocks where it is, with one request.
-  Status write_direct(Window& window, const DirectMemory& memory, GrantBatch& grants,
-                      const Memories& blocks, const CallLimits& limits) {
-    if (!window.reaches_gpus()) return Status::kUnavailable;
-    const auto granted = [&](size_t i) {
-      return i < blocks.size() && grants.statuses[i] == Status::kOk;
-    };
-    for (size_t first = 0; first < blocks.size(); ++first) {
-      if (!granted(first)) continue;
-      wire::Fetch message;
-      message.attempt = grants.id;
-      message.bytes = UINT64_MAX;
-      message.source = blocks[first].origin();
-      message.key = memory.region->key();
-      size_t end = first;
-      while (granted(end)) message.items.push_back(static_cast<uint32_t>(end++));
-      wire::Fetched fetched;
-      fetched.status = Status::kOk;  // It changes only if the node replies.
-      const Status status = let_node_read(message, &fetched, limits);
-      if (fetched.status != Status::kOk && !limits.passed()) window.lose_gpus();
-      if (status != Status::kOk) return status;
-      auto checksum = fetched.checksums.begin();
-      for (; first < end; ++first) {
-        for (auto& part : grants.items[first].parts) {
-          if (checksum != fetched.checksums.end()) part = *checksum++;
-        }
-      }
-    }
-    return Status::kOk;
-  }
-
-  Status read_direct(Window& window, Items items, const Memories& blocks, ByteRange range,
-                     const CallLimits& limits) {
-    if (!window.reaches_gpus()) return Status::kUnavailable;
-    std::vector<Window::Piece> pieces;
-    for (size_t i = 0; i < items.size(); ++i) {
-      if (items[i])
-        add_reads(*items[i], range, reinterpret_cast<uint8_t*>(blocks[i].origin()), &pieces);
-    }
-    const Status status = status_of(window.read(pieces, client_.copy_wait(limits)));
-    if (status == Status::kUnavailable) window.lose_gpus();
-    return status;
-  }
-
-  // Returns null if the GPU is full, or if the NIC cannot reach it.
-  std::unique_ptr<DirectMemory> make_direct(const Device& device, Window& window) {
-    std::string error;
-    auto made = std::make_unique<DirectMemory>();
-    made->memory = device.allocate(Transport::kDirectBytes, &error);
-    if (made->memory == nullptr) return nullptr;
-    made->region = window.lend(made->memory->bytes(), &error);
-    const Window::Piece some{made->memory->bytes().data(), {0, 8}};
-    if (made->region != nullptr && window.read({&some, 1}, session_.default_wait()) == Io::kDone &&
-        device.see_card(&error))
-      return made;
-    window.lose_gpus();
-    return nullptr;
-  }
-
-  // Returns the GPU memory that these blocks are in, or null if they are in host memory.
-  const DirectMemory* direct_at(const Memories& blocks) const {
-    if (blocks.empty() || blocks[0].runs() != nullptr) return nullptr;
-    const std::lock_guard lock(mutex_);
-    for (const auto& one : directs_) {
-      const auto start = reinterpret_cast<uintptr_t>(one->memory->bytes().data());
-      if (blocks[0].origin() - start < Transport::kDirectBytes) return one.get();
-    }
-    return nullptr;
-  }
-
-  mutable std::mutex mutex_;
-  std::vector<std::unique_ptr<DirectMemory>> directs_;  // guarded by mutex_
+  UcxBuffers buffers_;
 };
 
 }  // namespace

@@ -64,6 +64,11 @@ std::string Window::gpus() const {
   return "; blocks on a GPU pass through the host's memory: " + std::string(why);
 }
 
+std::string Window::why_no_gpudirect() const {
+  const char* const why = no_gpus_.load();
+  return why == nullptr || *why == '\0' ? "" : " (no GPUDirect: " + std::string(why) + ")";
+}
+
 Io Window::read(std::span<const Piece> pieces, const Patience& patience) {
   std::vector<Fabric::Copy> copies;
   copies.reserve(pieces.size());

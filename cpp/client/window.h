@@ -36,31 +36,10 @@ class Window {
   // Whether cards move a GPU's memory without the host's (GPUDirect). The user has to ask for it,
   // and the first transfer that fails ends it.
   bool reaches_gpus() const { return no_gpus_.load() == nullptr; }
-  void lose_gpus() { no_gpus_ = "a NIC could not reach it"; }
-  std::string gpus() const;  // in words, behind the lanes
-  std::unique_ptr<Fabric::Region> lend(std::span<uint8_t> memory, std::string* error) {
-    return fabric_->lend(memory, error);
-  }
-
-  // Registered memory that one call borrows from the fabric.
-  class StagingBuffer {
-   public:
-    StagingBuffer(Window& window, uint64_t bytes)
-        : fabric_(*window.fabric_), held_(fabric_.take_passage(bytes, &error_)) {}
-    ~StagingBuffer() {
-      if (held_ != nullptr) fabric_.give_passage(held_);
-    }
-    StagingBuffer(const StagingBuffer&) = delete;
-    StagingBuffer& operator=(const StagingBuffer&) = delete;
-    explicit operator bool() const { return held_ != nullptr; }
-    uint8_t* memory() const { return held_->memory.get(); }
-    const std::string& key() const { return held_->key; }
-
-   private:
-    Fabric& fabric_;
-    std::string error_;
-    Fabric::Passage* const held_;
-  };
+  void lose_gpus(const char* why = "a NIC could not reach it") { no_gpus_ = why; }
+  std::string gpus() const;              // in words, behind the lanes
+  std::string why_no_gpudirect() const;  // in brackets; empty if nobody asked for it
+  Fabric& fabric() const { return *fabric_; }
 
  private:
   Window() = default;

@@ -17,6 +17,8 @@
 
 namespace kvstore {
 
+class GpuCall;
+
 inline constexpr size_t kArrayDimsMax = 64;  // the buffer protocol's own bound
 
 // A strided run: `count[0] x count[1] x ...` pieces of `piece_bytes` contiguous bytes each, the
@@ -61,8 +63,17 @@ class BlockMemory {
   bool in_small_pieces() const { return in_small_pieces_; }
   // Half-open range of the addresses it touches.
   std::pair<uintptr_t, uintptr_t> bounds() const;
+  BlockMemory moved_by(uintptr_t distance) const {
+    BlockMemory moved = *this;
+    moved.origin_ += distance;
+    return moved;
+  }
+  // If it is not null, the addresses are a GPU's, and the host must not touch them.
+  GpuCall* gpu() const { return gpu_; }
+  void set_gpu(GpuCall* call) { gpu_ = call; }
 
  private:
+  GpuCall* gpu_ = nullptr;
   uintptr_t origin_ = 0;
   uint64_t bytes_ = 0;
   bool in_small_pieces_ = false;

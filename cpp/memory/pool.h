@@ -109,6 +109,7 @@ class Pool {
   uint32_t num_frames() const { return static_cast<uint32_t>(frames_.size()); }
   uint32_t free_frames() const;  // whole ones
   uint64_t taken_bytes() const;
+  uint64_t capacity_bytes() const;
   PoolUsage usage() const;
   // Walks everything; a description of the first contradiction, or empty.
   std::string audit() const;

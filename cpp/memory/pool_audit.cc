@@ -78,6 +78,11 @@ uint32_t Pool::free_frames() const {
   return num_free_frames_;
 }
 
+uint64_t Pool::capacity_bytes() const {
+  const std::lock_guard lock(mutex_);
+  return uint64_t{num_populated_} * kFrameBytes;
+}
+
 uint64_t Pool::taken_bytes() const {
   const std::lock_guard lock(mutex_);
   return taken_bytes_;

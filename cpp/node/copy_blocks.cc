@@ -7,6 +7,7 @@
 #include <span>
 #include <utility>
 
+#include "gpu/gpu_call.h"
 #include "values/crc32c.h"
 
 namespace kvstore {
@@ -150,7 +151,63 @@ void copy_unit(uint8_t* base, std::span<const Extent> extents, const BlockMemory
   }
 }
 
+// Calls per_part(part, checksum) for each part of the unit.
+template <class PerPart>
+void checksum_unit(uint8_t* base, std::span<const Extent> extents, const Unit& unit,
+                   uint64_t part_bytes, PerPart&& per_part) {
+  uint32_t crc = 0;
+  for (uint64_t k = 0; k < unit.count; ++k) {
+    for_each_piece(base, extents, unit.first + k * unit.stride, unit.end + k * unit.stride,
+                   part_bytes, [&](uint64_t part, std::span<uint8_t> piece, bool ends_part) {
+                     crc = crc32c(crc, piece.data(), piece.size());
+                     if (ends_part) per_part(part, std::exchange(crc, 0));
+                   });
+  }
+}
+
+bool is_short(std::span<const Unit> units) {
+  uint64_t bytes = 0;
+  for (const Unit& unit : units) bytes += unit.count * (unit.end - unit.first);
+  return bytes < kAloneBytes;
+}
+
 }  // namespace
+
+void checksum_slots(uint8_t* segment, Copier& copier, uint64_t part_bytes, GrantBatch& grants,
+                    std::span<const size_t> some, ByteRange range) {
+  std::vector<Unit> units;
+  for (const size_t i : some) add_units(i, range, grants.items[i].length, part_bytes, &units);
+  copier.run(units.size(), is_short(units), [&](size_t number) {
+    GrantBatch::Item& item = grants.items[units[number].item];
+    checksum_unit(segment, item.taken.extents, units[number], part_bytes,
+                  [&](uint64_t part, uint32_t crc) { item.parts[part] = crc; });
+  });
+}
+
+std::vector<size_t> find_corrupt(uint8_t* segment, Copier& copier,
+                                 std::span<const std::optional<Found>> items,
+                                 std::span<const size_t> some, ByteRange range) {
+  std::vector<Unit> units;
+  for (const size_t i : some) {
+    const Found& found = *items[i];
+    const bool cuts = range.cuts_parts(found.length, found.part_bytes);
+    add_units(i, cuts ? ByteRange{} : range, found.length, found.part_bytes, &units);
+  }
+  copier.run(units.size(), is_short(units), [&](size_t number) {
+    Unit& unit = units[number];
+    const Found& found = *items[unit.item];
+    bool intact = true;
+    checksum_unit(segment, found.extents, unit, found.part_bytes,
+                  [&](uint64_t part, uint32_t crc) { intact &= found.parts[part] == crc; });
+    unit.done = intact;
+  });
+  std::vector<size_t> corrupt;
+  for (const Unit& unit : units) {
+    if (!unit.done && (corrupt.empty() || corrupt.back() != unit.item))
+      corrupt.push_back(unit.item);
+  }
+  return corrupt;
+}
 
 Status write_blocks(uint8_t* segment, Copier& copier, uint64_t part_bytes, GrantBatch& grants,
                     const std::vector<BlockMemory>& blocks, ByteRange range,
@@ -243,7 +300,8 @@ GetOutcome read_range(const LeaseBatch& leases, const std::vector<BlockMemory>& 
   const auto cut = [&](const std::optional<Found>& found) {
     return found && range.cuts_parts(found->length, found->part_bytes);
   };
-  if (range.stride == 0 || (strides && std::ranges::none_of(leases.items, cut)))
+  if (range.stride == 0 || gpu_of(blocks) != nullptr ||
+      (strides && std::ranges::none_of(leases.items, cut)))
     return read(0, blocks, range);
   GetOutcome outcome = GetOutcome::all(blocks.size(), Status::kMiss);
   outcome.too_small = find_too_small(leases, 0, blocks, range);

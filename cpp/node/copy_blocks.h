@@ -25,9 +25,19 @@ GetOutcome read_blocks(uint8_t* segment, Copier& copier, const LeaseBatch& lease
                        const CallLimits& limits, uint64_t at = 0,
                        const std::vector<bool>& done = {});
 
+// These two only read slots, whose bytes a GPU moves. The first notes the checksums of the range of
+// some granted items. The second returns those of some leased items whose range does not match its
+// checksums; a range that cuts parts has its whole block checked.
+void checksum_slots(uint8_t* segment, Copier& copier, uint64_t part_bytes, GrantBatch& grants,
+                    std::span<const size_t> some, ByteRange range);
+std::vector<size_t> find_corrupt(uint8_t* segment, Copier& copier,
+                                 std::span<const std::optional<Found>> items,
+                                 std::span<const size_t> some, ByteRange range);
+
 // Reads a range of all leased items by `read`, which fills the items from `first` on. `strides`
 // says that `read` takes a strided range of whole parts. For any other strided range, whole blocks
 // are read and checked in scratch memory, and the ranges are copied out.
+// REQUIRES: for blocks on a GPU, `read` takes any strided range.
 using ReadLeased =
     std::function<GetOutcome(size_t first, const std::vector<BlockMemory>& blocks, ByteRange)>;
 GetOutcome read_range(const LeaseBatch& leases, const std::vector<BlockMemory>& blocks,

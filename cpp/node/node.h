@@ -16,6 +16,7 @@
 #include <vector>
 
 #include "disk/disks.h"
+#include "gpu/pool_pin.h"
 #include "memory/block_memory.h"
 #include "memory/copier.h"
 #include "memory/loans.h"
@@ -77,6 +78,7 @@ class Node {
 
   Segment& segment() { return *segment_; }
   Pool& pool() { return pool_; }
+  PoolPin& pin() { return pin_; }  // for a GPU of this process
   Blocks& blocks() { return blocks_; }
   Copier& copier() { return copier_; }
   SessionLimits& limits() { return limits_; }
@@ -132,6 +134,7 @@ class Node {
   std::unique_ptr<Segment> segment_;
   std::unique_ptr<Disks> ssd_;
   Pool pool_;
+  PoolPin pin_;  // It ends before the pool and the segment.
   Blocks blocks_;
   SessionLimits limits_;
   Copier copier_;

@@ -8,12 +8,6 @@ namespace {
 
 constexpr std::chrono::microseconds kYieldPoll{500};
 
-// Moves the deadline of every transfer that has an idle timeout, unless the node did not answer.
-void note_progress(const CallLimits& limits, Status last) {
-  if (limits.traffic != nullptr && last <= Status::kMiss)
-    limits.traffic->last_progress.store(monotonic_now());
-}
-
 void append(PutOutcome chunk, PutOutcome* all) {
   if (all->statuses.empty()) {
     *all = std::move(chunk);
@@ -43,6 +37,10 @@ CallLimits CallLimits::for_chunk() const {
   return limits;
 }
 
+void CallLimits::note_progress() const {
+  if (traffic != nullptr) traffic->last_progress.store(monotonic_now());
+}
+
 void CallLimits::yield_to_loads() const {
   while (must_yield() && !stopped()) std::this_thread::sleep_for(kYieldPoll);
 }
@@ -53,6 +51,13 @@ void GetOutcome::merge(size_t first, const GetOutcome& part) {
   revoked |= part.revoked;
   if (part.too_small && !too_small)
     too_small = {first + part.too_small->first, part.too_small->second};
+}
+
+void GetOutcome::merge(size_t block, const GetOutcome& part, size_t item) {
+  statuses[block] = part.statuses[item];
+  bytes[block] = part.bytes[item];
+  revoked |= part.revoked;
+  if (part.too_small && part.too_small->first == item) too_small = {block, part.too_small->second};
 }
 
 // ---- put: reserve → write → commit | abort -----------------------------------------------------
@@ -124,7 +129,7 @@ PutOutcome put_in_chunks(const PutRequest& request, const CallLimits& limits,
     if (request.chain && first > 0 && !done.parent_held && rest <= Status::kExists)
       rest = Status::kOutOfSpace;
     append(std::move(done), &all);
-    note_progress(limits, rest);
+    if (rest <= Status::kMiss) limits.note_progress();  // The node has answered.
     if (rest == Status::kOutOfSpace && !request.chain) {
       left.deadline = limits.for_chunk().for_copy().deadline;
       left.waits = false;  // Later blocks may fit, but they do not wait for room.
@@ -154,7 +159,7 @@ GetOutcome get_in_chunks(size_t num_blocks, const CallLimits& limits, const Chun
     }
     end = end_of(first);
     all.merge(first, get_chunk(first, end, own));
-    note_progress(limits, all.statuses[end - 1]);
+    if (all.statuses[end - 1] <= Status::kMiss) limits.note_progress();
   }
   return all;
 }

@@ -19,8 +19,8 @@
 #include <utility>
 #include <vector>
 
+#include "gpu/device.h"
 #include "memory/block_memory.h"
-#include "memory/device.h"
 #include "memory/loans.h"
 #include "node/session.h"
 #include "values/interrupt.h"
@@ -54,7 +54,11 @@ struct CallLimits {
            monotonic_now() < yield_until;
   }
   void yield_to_loads() const;
-  bool passed() const { return deadline != kNever && monotonic_now() > deadline; }
+  void note_progress() const;  // It moves the deadline of every transfer with an idle timeout.
+  bool passed() const {
+    return deadline != kNever && monotonic_now() > deadline &&
+           (idle_timeout == 0 || for_chunk().passed());
+  }
   bool stopped() const {
     return (cancelled != nullptr && cancelled->load(std::memory_order_relaxed)) ||
            Interrupt::look();
@@ -133,6 +137,8 @@ struct GetOutcome {
   }
   // Takes over the outcome of the blocks from `first` on.
   void merge(size_t first, const GetOutcome& part);
+  // Takes over the outcome of one block, which is `item` of the part.
+  void merge(size_t block, const GetOutcome& part, size_t item);
 };
 
 struct Matched {
@@ -162,10 +168,10 @@ class Transport {
   virtual uint64_t view_bytes_max() = 0;
   virtual Loans& loans() = 0;
 
-  // Memory on a device, kDirectBytes, that goes to the node and comes from it without the host's:
-  // put, get and read take blocks in it as in any other. Null: there is no such way.
-  static constexpr uint64_t kDirectBytes = uint64_t{16} << 20;
-  virtual std::shared_ptr<const DeviceMemory> direct(const Device&) { return nullptr; }
+  // Says that blocks on this GPU will come, so that pools on this host are pinned ahead of them.
+  // All calls take such blocks (BlockMemory::gpu). REQUIRES: the device is prepared.
+  virtual void use_gpu(const Device& device) = 0;
+  virtual std::string gpu_path() = 0;  // how they move, for people; empty before use_gpu()
 
   // ---- put
   // A version of 0 is the current one, which a node elsewhere knows best.
@@ -231,6 +237,9 @@ class Transport {
 
 // ---- calls in chunks
 
+// A call with an idle timeout makes progress each time this much host memory has moved.
+inline constexpr uint64_t kProgressBytes = uint64_t{16} << 20;
+
 // Returns the end of the longest run of blocks from `first` on that has at most `bytes_max`; the
 // run has at least one block.
 size_t chunk_end(std::span<const uint64_t> lengths, size_t first, uint64_t bytes_max);
@@ -240,6 +249,13 @@ uint64_t total_bytes(const std::vector<BlockMemory>& blocks);
 template <class T>
 std::vector<T> slice(const std::vector<T>& all, size_t first, size_t end) {
   return {all.begin() + static_cast<ptrdiff_t>(first), all.begin() + static_cast<ptrdiff_t>(end)};
+}
+template <class T>
+std::vector<T> pick(std::span<const T> all, std::span<const size_t> wanted) {
+  std::vector<T> picked;
+  picked.reserve(wanted.size());
+  for (const size_t i : wanted) picked.push_back(all[i]);
+  return picked;
 }
 // Returns the put of blocks [first, end); it names all keys before them as skipped.
 PutRequest slice(const PutRequest& request, size_t first, size_t end);
@@ -252,6 +268,10 @@ using PutChunk =
     std::function<PutOutcome(const PutRequest& chunk, size_t first, size_t end, const CallLimits&)>;
 PutOutcome put_in_chunks(const PutRequest& request, const CallLimits& limits,
                          const ChunkEnd& end_of, const PutChunk& put_chunk);
+
+// Fills the blocks of a call from `first` on, as Transport::get or read do.
+using Fetch = std::function<GetOutcome(size_t first, const std::vector<BlockMemory>& blocks,
+                                       const CallLimits&)>;
 
 // Gets one chunk after the other, until the call is over.
 using GetChunk = std::function<GetOutcome(size_t first, size_t end, const CallLimits&)>;

@@ -3,6 +3,7 @@
 #include <algorithm>
 #include <stdexcept>
 
+#include "gpu/gpu_call.h"
 #include "node/copy_blocks.h"
 #include "values/chain.h"
 
@@ -30,7 +31,21 @@ void LocalTransport::end() {
   node_->room_freed();
 }
 
+void LocalTransport::use_gpu(const Device& device) {
+  const Segment& segment = node_->segment();
+  node_->pin().start(device, {segment.data(), segment.bytes()},
+                     [&pool = node_->pool()] { return pool.capacity_bytes(); });
+}
+
 // ---- put: reserve → write → commit | abort -----------------------------------------------------
+
+PutOutcome LocalTransport::put(const PutRequest& request, const std::vector<BlockMemory>& blocks,
+                               const CallLimits& limits) {
+  if (gpu_of(blocks) == nullptr) return Transport::put(request, blocks, limits);
+  return put_from_gpu(
+      gpu_route(), request, blocks, limits,
+      [&](auto& chunk, auto& some, auto& own) { return Transport::put(chunk, some, own); });
+}
 
 std::shared_ptr<GrantBatch> LocalTransport::reserve(const PutRequest& request, const CallLimits&) {
   const RoomChange change(*node_);
@@ -64,6 +79,10 @@ bool LocalTransport::try_more(GrantBatch& grants, bool chain, bool unwritten) {
 
 Status LocalTransport::write(GrantBatch& grants, const std::vector<BlockMemory>& blocks,
                              ByteRange range, const CallLimits& limits) {
+  if (gpu_of(blocks) != nullptr) {
+    return write_from_gpu(gpu_slots(), node_->copier(), session_->part_bytes(), grants, blocks,
+                          range, limits);
+  }
   return write_blocks(node_->segment().data(), node_->copier(), session_->part_bytes(), grants,
                       blocks, range, limits);
 }
@@ -100,12 +119,22 @@ void LocalTransport::end_write(GrantBatch& grants) {
 GetOutcome LocalTransport::get(std::span<const BlockKey> keys,
                                const std::vector<BlockMemory>& blocks, ByteRange range,
                                const CallLimits& limits) {
+  if (gpu_of(blocks) == nullptr) return get_whole(keys, blocks, range, limits);
+  return get_to_gpu(gpu_route(), keys, blocks, limits, [&](auto asked, auto& some, auto& own) {
+    return get_whole(asked, some, range, own);
+  });
+}
+
+GetOutcome LocalTransport::get_whole(std::span<const BlockKey> keys,
+                                     const std::vector<BlockMemory>& blocks, ByteRange range,
+                                     const CallLimits& limits) {
   CallLimits for_disk = limits;  // what is there in time must still be copied
   if (limits.deadline != kNever)
     for_disk.deadline -= (limits.deadline - monotonic_now()) / kCopyShare;
   std::vector<std::pair<size_t, DiskRecord>> copied;  // while the disk read the next
   const auto hand_on = [&](size_t item, const DiskRecord& record, std::span<const uint8_t> bytes) {
-    if (range.stride != 0 || bytes.size() > blocks[item].bytes()) return;  // read() deals with it
+    if (range.stride != 0 || bytes.size() > blocks[item].bytes() || gpu_of(blocks) != nullptr)
+      return;  // read() deals with it
     MemoryCursor(blocks[item], 0).scatter(bytes.data(), bytes.size());
     copied.emplace_back(item, record);
   };
@@ -198,8 +227,11 @@ GetOutcome LocalTransport::read(LeaseBatch& leases, size_t first,
                                 const CallLimits& limits, const std::vector<bool>& done) {
   if (!session_->begin_read(leases))
     return GetOutcome::all(blocks.size(), Status::kUnavailable, true);
-  GetOutcome outcome = read_blocks(node_->segment().data(), node_->copier(), leases, first, blocks,
-                                   range, limits, 0, done);
+  GetOutcome outcome =
+      gpu_of(blocks) != nullptr
+          ? read_to_gpu(gpu_slots(), node_->copier(), leases, first, blocks, range, limits)
+          : read_blocks(node_->segment().data(), node_->copier(), leases, first, blocks, range,
+                        limits, 0, done);
   for (size_t i = 0; i < blocks.size(); ++i) {
     // The reader only complains; the owner's own check decides.
     if (outcome.statuses[i] == Status::kCorrupt)

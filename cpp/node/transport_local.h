@@ -6,6 +6,7 @@
 #include <string>
 #include <vector>
 
+#include "node/gpu_blocks.h"
 #include "node/node.h"
 #include "node/transport.h"
 
@@ -30,7 +31,11 @@ class LocalTransport final : public Transport {
   uint64_t pool_bytes() override { return node_->segment().bytes(); }
   uint64_t view_bytes_max() override { return node_->limits().view_bytes_max; }
   Loans& loans() override { return node_->loans(); }
+  void use_gpu(const Device& device) override;
+  std::string gpu_path() override { return node_->pin().describe(); }
 
+  PutOutcome put(const PutRequest& request, const std::vector<BlockMemory>& blocks,
+                 const CallLimits& limits) override;
   std::shared_ptr<GrantBatch> reserve(const PutRequest& request, const CallLimits& limits) override;
   void reserve_more(GrantBatch& grants, bool chain, const CallLimits& limits) override;
   Status write(GrantBatch& grants, const std::vector<BlockMemory>& blocks, ByteRange range,
@@ -83,6 +88,10 @@ class LocalTransport final : public Transport {
   // Blocks marked in `done` are there already.
   GetOutcome read(LeaseBatch& leases, size_t first, const std::vector<BlockMemory>& blocks,
                   ByteRange range, const CallLimits& limits, const std::vector<bool>& done);
+  GetOutcome get_whole(std::span<const BlockKey> keys, const std::vector<BlockMemory>& blocks,
+                       ByteRange range, const CallLimits& limits);
+  GpuSlots gpu_slots() { return {node_->segment().data(), node_->pin().bytes()}; }
+  GpuRoute gpu_route() { return node_->pin().caught_up() ? GpuRoute::kPinned : GpuRoute::kTaken; }
   void wait_journaled();
 
   const std::shared_ptr<Node> node_;

@@ -72,7 +72,7 @@ std::vector<BlockKey> keys_to_get(const py::buffer& keys, const Buffers& buffers
 }
 
 py::tuple to_python(const PutOutcome& outcome) {
-  if (!outcome.device_error.empty()) raise_error("DeviceFailed", outcome.device_error);
+  check_device(outcome.device_error);
   if (outcome.stale) {
     raise_error(
         "StaleKeys",
@@ -90,7 +90,7 @@ py::object to_python(const std::optional<Matched>& matched) {
 }
 
 py::tuple to_python(const GetOutcome& outcome, const std::vector<BlockMemory>& blocks) {
-  if (!outcome.device_error.empty()) raise_error("DeviceFailed", outcome.device_error);
+  check_device(outcome.device_error);
   if (outcome.too_small) {
     const auto [item, length] = *outcome.too_small;
     raise_error("InvalidArgument", "target " + std::to_string(item) + " has " +

@@ -54,15 +54,28 @@ std::unique_ptr<DeviceUse> DeviceArrays::mark() const {
   for (const uintptr_t stream : streams) {
     std::string error;
     use->marks.push_back(device_->mark(stream, &error));
-    if (!error.empty()) raise_error("DeviceFailed", error);
+    check_device(error);
   }
   return use;
+}
+
+void check_device(const std::string& error) {
+  for (const std::string& warning : take_gpu_warnings())
+    py::module_::import("logging").attr("getLogger")("kvstore").attr("warning")("%s", warning);
+  if (!error.empty()) raise_error("DeviceFailed", error);
 }
 
 void bind_device(py::module_& m) {
   m.def("devices", [] {
     const DeviceReport report = report_devices();
     return py::make_tuple(report.names, report.driver_version, report.error);
+  });
+  m.def("test_device", [](int number) {
+    std::string error;
+    const auto device = Device::open(number, &error);
+    if (device == nullptr || !device->prepare(&error)) raise_error("DeviceFailed", error);
+    take_gpu_warnings();  // The caller tells the result.
+    return device->paths().why_staged;
   });
 }
 

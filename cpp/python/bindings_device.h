@@ -8,7 +8,7 @@
 #include <string>
 #include <vector>
 
-#include "client/gpu_staging.h"
+#include "client/any_memory.h"
 
 namespace kvstore {
 
@@ -17,6 +17,7 @@ class DeviceArrays {
   // Notes an array whose memory begins at `address`. An empty text, or why it cannot be used.
   std::string add(pybind11::handle array, uintptr_t address);
   bool empty() const { return device_ == nullptr; }
+  const Device* device() const { return device_; }
   // Everything that these arrays' streams have been given until now. Null: no array is on a device.
   std::unique_ptr<DeviceUse> mark() const;
 
@@ -24,6 +25,9 @@ class DeviceArrays {
   const Device* device_ = nullptr;
   std::vector<pybind11::object> arrays_;  // one for each way to ask for a stream
 };
+
+// Logs the GPU's warnings, and raises DeviceFailed if there is an error.
+void check_device(const std::string& error = {});
 
 void bind_device(pybind11::module_& m);
 

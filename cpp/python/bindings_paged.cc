@@ -42,6 +42,8 @@ class Pages {
         const std::optional<std::string>& dtype_name);
 
   size_t num_pages() const { return num_pages_; }
+  // On a GPU: runs its self-test and begins to pin the pool, so that the first request need not.
+  void prepare(Store& store) const;
   // REQUIRES: `self` is this object as Python holds it.
   static std::shared_ptr<Buffers> buffers(const py::object& self, const py::array_t<int64_t>& pages,
                                           bool writable);
@@ -111,6 +113,17 @@ void Pages::add(const ArrayView& view, const std::string& name) {
                                    view.strides_span().subspan(1)));
 }
 
+void Pages::prepare(Store& store) const {
+  const Device* const device = on_device_.device();
+  if (device == nullptr) return;
+  const Store::Call call(store);
+  std::string error;
+  without_gil_if(true, [&] {
+    if (device->prepare(&error)) call->use_gpu(*device);
+  });
+  check_device(error);
+}
+
 std::shared_ptr<Buffers> Pages::buffers(const py::object& self, const py::array_t<int64_t>& pages,
                                         bool writable) {
   const auto& paged = self.cast<const Pages&>();
@@ -135,6 +148,7 @@ void bind_paged(py::module_& m) {
       .def(py::init<const std::vector<std::vector<py::object>>&, uint64_t,
                     const std::optional<std::string>&>())
       .def_property_readonly("num_pages", &Pages::num_pages)
+      .def("prepare", &Pages::prepare)
       .def("buffers", [](const py::object& self, const py::array_t<int64_t>& pages, bool writable) {
         return Pages::buffers(self, pages, writable);
       });

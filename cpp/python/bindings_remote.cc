@@ -307,7 +307,9 @@ void bind_remote(py::module_& m, StoreClass& store) {
   });
   py::register_exception_translator(translate_lost_node);
   store.def("transport", &Store::way).def("reason", [](Store& self) {
-    return Store::Call(self)->reason();
+    const Store::Call call(self);
+    const std::string reason = call->reason(), gpu = call->gpu_path();
+    return gpu.empty() ? reason : reason + (reason.empty() ? "" : "; ") + "GPU: " + gpu;
   });
   store.def("replicate",
             [](Store& self, const py::buffer& keys, const std::string& node, int64_t timeout_ns) {

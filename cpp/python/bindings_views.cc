@@ -135,7 +135,7 @@ class Leases {
       return call->read(*batch, first + from, targets, range, limits);
     };
     const GetOutcome outcome = without_gil_if(store_->gives_up_lock(buffers), [&] {
-      return fill_blocks(*call.transport(), blocks, buffers.device(), range,
+      return fill_blocks(*call.transport(), blocks, buffers.device(),
                          store_->limits_for(timeout_ns), fetch);
     });
     if (outcome.revoked) {
@@ -268,7 +268,7 @@ class Grants {
                           store_->limits_for(timeout_ns), &device_error);
     });
     --num_writing_;
-    if (!device_error.empty()) raise_error("DeviceFailed", device_error);
+    check_device(device_error);
     return static_cast<int>(written);
   }
 

@@ -27,6 +27,7 @@ constexpr size_t kKeysMax = 1024;      // of a connection
 constexpr size_t kAnswersMax = 65536;  // not sent yet
 constexpr int kStepsMax = 64;          // of the library, while nobody else may call it
 constexpr int kPauseMs = 50;
+constexpr uint64_t kPageBytesMax = 65536;         // on aarch64
 constexpr Nanos kToDrain = 2'000 * kMillisecond;  // without a sign of the other side
 constexpr std::chrono::microseconds kLookAtReads{20};
 
@@ -89,16 +90,29 @@ bool Fabric::worked(int8_t status, const char* what, std::string* error) const {
   return false;
 }
 
-bool Fabric::start(std::string* error) {
+// UCX connects over the two best NICs, but by default reads over one.
+bool Fabric::open_context(bool has_rails, std::string* error) {
   constexpr uint64_t kFeatures = 1, kReads = 2, kWakeup = 16, kMessages = 64;
+  void* config = nullptr;
+  if (!worked(library_.read_config(nullptr, nullptr, &config), "read its settings", error))
+    return false;
+  const std::unique_ptr<void, void (*)(void*)> owned(config, library_.free_config);
+  const bool chosen = !(ucx_settings("_MAX_RMA_RAILS") + ucx_settings("_MAX_RMA_LANES")).empty();
+  if (has_rails && !chosen &&
+      !worked(library_.modify_config(config, "MAX_RMA_RAILS", "2"), "use two NICs", error))
+    return false;
+  const ContextOptions options{kFeatures, kReads | kWakeup | kMessages};
+  return worked(library_.open_context(kMajor, kMinor, &options, config, &context_), "start", error);
+}
+
+bool Fabric::start(std::string* error) {
   unsigned major = 0, minor = 0, release = 0;
   library_.version(&major, &minor, &release);
   version_ = std::to_string(major) + "." + std::to_string(minor) + "." + std::to_string(release);
-  const ContextOptions context{kFeatures, kReads | kWakeup | kMessages};
-  const int8_t opened = library_.open_context(kMajor, kMinor, &context, nullptr, &context_);
+  const bool recent = std::pair(major, minor) >= std::pair(1U, 16U);
   void* address = nullptr;
   size_t bytes = 0;
-  if (!worked(opened, "start", error) || !open_worker(&server_, kQuestion, answer, this, error) ||
+  if (!open_context(recent, error) || !open_worker(&server_, kQuestion, answer, this, error) ||
       !worked(library_.worker_descriptor(server_, &wake_), "wake a thread", error) ||
       !worked(library_.worker_address(server_, &address, &bytes), "name its address", error)) {
     return false;
@@ -108,8 +122,7 @@ bool Fabric::start(std::string* error) {
   ContextReport report{kMemoryKinds, 0, 0, 0, {}};
   // Its older way of choosing protocols would copy short reads to a GPU by the host's processor.
   const std::string choice = ucx_settings("_PROTO_ENABLE");
-  const bool chooses_well =
-      std::pair(major, minor) >= std::pair(1U, 16U) && (choice.empty() || choice.ends_with("y"));
+  const bool chooses_well = recent && (choice.empty() || choice.ends_with("y"));
   knows_gpus_ = chooses_well && library_.ask_context(context_, &report) == kUcxDone &&
                 (report.memory_kinds & kCuda) != 0;
   library_.free_address(server_, address);
@@ -201,17 +214,19 @@ std::unique_ptr<Fabric::Region> Fabric::lend(std::span<uint8_t> memory, std::str
 
 Fabric::Passage* Fabric::take_passage(uint64_t bytes, std::string* error) {
   const auto lock = turn();
-  const auto fits = std::ranges::find_if(idle_, [&](Passage* one) { return one->bytes >= bytes; });
+  const auto fits =
+      std::ranges::find_if(idle_, [&](Passage* one) { return one->memory.size() >= bytes; });
   if (fits != idle_.end()) {
     Passage* const passage = *fits;
     idle_.erase(fits);
     return passage;
   }
   auto passage = std::make_unique<Passage>();
-  passage->bytes = std::max(bytes, kPassageBytes);
-  passage->memory = std::make_unique_for_overwrite<uint8_t[]>(passage->bytes);
-  const std::span<uint8_t> memory(passage->memory.get(), passage->bytes);
-  if (!map(memory, &passage->handle, &passage->key, error)) return nullptr;
+  const uint64_t size = (std::max(bytes, kPassageBytes) + kPageBytesMax - 1) & -kPageBytesMax;
+  passage->allocation = std::make_unique_for_overwrite<uint8_t[]>(size + kPageBytesMax);
+  uint8_t* const start = passage->allocation.get();
+  passage->memory = {start + -reinterpret_cast<uintptr_t>(start) % kPageBytesMax, size};
+  if (!map(passage->memory, &passage->handle, &passage->key, error)) return nullptr;
   return passages_.emplace_back(std::move(passage)).get();
 }
 
@@ -283,7 +298,8 @@ bool Fabric::drain() {
   }
   bool drained = true;
   for (auto line = lines_.begin(); line != lines_.end();) {
-    const bool goes = lines_.size() > kIdleLinesMax || now - (*line)->moved > kIdleMax;
+    const bool goes = lines_.size() > kIdleLinesMax ||
+                      (now - (*line)->moved > kIdleMax && !outlives_idling(**line));
     drained &= !busy(*line);
     if (busy(*line) || !goes) {
       ++line;
@@ -293,6 +309,15 @@ bool Fabric::drain() {
     }
   }
   return drained;
+}
+
+// A connection over a NIC takes long to make, so it stays while its peer lives. The library's
+// keepalive runs only in progress, once in 32 steps.
+bool Fabric::outlives_idling(Line& line) {
+  if (!line.reads || line.posted > 0) return false;
+  for (int step = 0; step < kStepsMax && !line.lost; ++step) library_.progress(line.worker);
+  line.moved = monotonic_now();
+  return !line.lost;
 }
 
 // Afterwards every read over it has ended, well or not. An endpoint alone, closed, would leave its

@@ -66,10 +66,11 @@ class Fabric : public std::enable_shared_from_this<Fabric> {
   // Registered memory for blocks on their way. It lives as long as the fabric: registering takes
   // time, and a peer that was asked to read it may come late.
   struct Passage {
-    std::unique_ptr<uint8_t[]> memory;
-    uint64_t bytes = 0;
+    std::unique_ptr<uint8_t[]> allocation;
+    std::span<uint8_t> memory;  // Its pages are its own, so that it can be pinned for a GPU.
     void* handle = nullptr;
     std::string key;
+    std::shared_ptr<void> pin;  // Whoever has taken the passage may set it.
   };
   Passage* take_passage(uint64_t bytes, std::string* error);  // null, with why
   void give_passage(Passage* passage);
@@ -117,6 +118,7 @@ class Fabric : public std::enable_shared_from_this<Fabric> {
   struct Answer;
   explicit Fabric(const UcxLibrary& library);
   bool start(std::string* error);
+  bool open_context(bool has_rails, std::string* error);
   using Handler = int8_t(void* of, const void* header, size_t header_bytes, void* data,
                          size_t bytes, const MessageOrigin* origin);
   // Its messages of this id go to `handle`.
@@ -132,6 +134,7 @@ class Fabric : public std::enable_shared_from_this<Fabric> {
   std::unique_ptr<Line> take_line(const std::string& address);  // null: there is none
   void give_line(std::unique_ptr<Line> line);
   bool drain();  // false: there is more to come
+  bool outlives_idling(Line& line);
   void close(Line& line);
   void* key_of(Line& line, const std::string& packed);
   // Begin to read the first of them; how many.

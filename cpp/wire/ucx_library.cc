@@ -19,6 +19,9 @@ bool find(void* library, const char* name, Function** function) {
 bool find_all(void* from, UcxLibrary* ucx) {
   return find(from, "ucp_get_version", &ucx->version) &&
          find(from, "ucs_status_string", &ucx->status_text) &&
+         find(from, "ucp_config_read", &ucx->read_config) &&
+         find(from, "ucp_config_modify", &ucx->modify_config) &&
+         find(from, "ucp_config_release", &ucx->free_config) &&
          find(from, "ucp_init_version", &ucx->open_context) &&
          find(from, "ucp_cleanup", &ucx->close_context) &&
          find(from, "ucp_context_query", &ucx->ask_context) &&

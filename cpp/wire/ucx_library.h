@@ -71,6 +71,9 @@ inline constexpr int8_t kUcxDone = 0, kUcxUnderWay = 1;  // statuses; failures a
 struct UcxLibrary {
   void (*version)(unsigned* major, unsigned* minor, unsigned* release);
   const char* (*status_text)(int8_t status);
+  int8_t (*read_config)(const char* prefix, const char* file, void** config);
+  int8_t (*modify_config)(void* config, const char* name, const char* value);
+  void (*free_config)(void* config);
   int8_t (*open_context)(unsigned major, unsigned minor, const ContextOptions* options,
                          const void* config, void** context);
   void (*close_context)(void* context);

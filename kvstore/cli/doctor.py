@@ -23,7 +23,7 @@ from kvstore import _core
 from kvstore.cli.shared import Connect, Json, TokenFile, exits, print_json
 from kvstore.cli.tenants import masters_trouble
 from kvstore.config import is_wildcard, parse_token, size_text, split_address
-from kvstore.errors import InvalidArgument, KvstoreError
+from kvstore.errors import DeviceFailed, InvalidArgument, KvstoreError
 from kvstore.local import look_for_ucx
 from kvstore.master.cluster import GRPC_PORT
 from kvstore.master.cluster import PORT as MASTER_PORT
@@ -154,12 +154,32 @@ def disk() -> Finding:
     )
 
 
+def _gpu_paths(count: int, found: str) -> Finding:
+    staged = []
+    for number in range(count):
+        try:
+            if why := _core.test_device(number):
+                staged.append(f"GPU {number} takes the staged path: {why}")
+        except DeviceFailed as error:
+            advice = "A GPU that is full, or that another process has to itself, cannot be tested."
+            return Finding("CUDA", "broken", f"{found}; GPU {number}: {error}", advice)
+    if not staged:
+        return Finding("CUDA", "ok", f"{found}; the direct path has passed its self-test")
+    return Finding(
+        "CUDA",
+        "note",
+        "; ".join([found, *staged]),
+        "Blocks stay correct, but the CPU copies and reorders them. The direct path needs a driver "
+        "for CUDA 12.0 or later and a GPU from Volta on; see docs/gpu-rdma.md.",
+    )
+
+
 def devices() -> Finding:
-    """GPUs that arrays may lie on."""
+    """GPUs that arrays may lie on, and the path that their self-tests allow."""
     names, version, error = _core.devices()
     if names:
         driver = f"driver for CUDA {version // 1000}.{version % 1000 // 10}"
-        return Finding("CUDA", "ok", f"{', '.join(names)}; {driver}")
+        return _gpu_paths(len(names), f"{', '.join(names)}; {driver}")
     return Finding(
         "CUDA",
         "note",

@@ -75,6 +75,8 @@ class Worker:
         self._address = setup.address
         self._store = self._options.connect(setup.address, spec)
         self._cache = self._store.register_groups(dict(enumerate(self._views, first)))
+        if "GPU: " in (reason := self._store.transport_reason):
+            _log.info("%s", reason)
         self.layers.name({i: names for i, (_, _, names) in enumerate(self._layers, first)})
 
     def fence(self, pages: list[int] | None) -> None:

@@ -3,6 +3,7 @@
 #   make -C tests/cpp -j2 check SANITIZE=address,undefined     also: thread
 #   make -C tests/cpp -j2 check TESTS='-tc="*churn*"'          some of them (doctest's options)
 #   make -C tests/cpp -j2 fuzz                                 damaged messages, by libFuzzer (needs clang++)
+#   make -C tests/cpp -j2 check ARCH=aarch64                   cross-compiled, under qemu-user
 # With KVSTORE_UCX_LIBRARY=.../libucp.so.0 the serving tests run over UCX, too.
 # Each SANITIZE has its own folder under build/. Needs doctest (Debian: doctest-dev) and a C++20 compiler.
 
@@ -13,11 +14,17 @@ TESTS ?=
 # 1: a folder of cpp/ as one file. Its headers are read once, not once a file: half the time, if all is new.
 WHOLE ?=
 OPTIMIZE ?= -O1
+# Another architecture. Debian: g++-aarch64-linux-gnu and qemu-user.
+ARCH ?=
+ifneq ($(ARCH),)
+CXX := $(ARCH)-linux-gnu-g++
+run := qemu-$(ARCH) -L /usr/$(ARCH)-linux-gnu
+endif
 
 comma := ,
-uring := $(shell printf '\#include <liburing.h>' | $(CXX) -E -x c++ - >/dev/null 2>&1 && echo yes)
+uring := $(if $(ARCH),,$(shell printf '\#include <liburing.h>' | $(CXX) -E -x c++ - >/dev/null 2>&1 && echo yes))
 root := ../..
-build := build/$(if $(SANITIZE),$(subst $(comma),-,$(SANITIZE)),plain)
+build := build/$(if $(SANITIZE),$(subst $(comma),-,$(SANITIZE)),plain)$(if $(ARCH),-$(ARCH))
 binary := $(build)/kvstore_tests
 
 # Assertions stay on: there is no -DNDEBUG here.
@@ -61,15 +68,16 @@ FUZZ_FLAGS := -std=c++20 -O1 -g -fno-omit-frame-pointer -pthread -DKVSTORE_FUZZ 
 all: $(binary) $(gpu) $(card)
 
 check: all
-	$(binary) $(TESTS)
-	for loop in streaming cached; do KVSTORE_COPY_LOOP=$$loop $(binary) -tc='copy_crc32c*,gathered and scattered*' || exit 1; done
-	$(gpu) 4 >/dev/null
-	KVSTORE_GPUDIRECT=1 KVSTORE_UCX_LIBRARY=$(CURDIR)/$(card) $(binary) -sf='*test_serving*,*test_direct*'
+	$(run) $(binary) $(TESTS)
+	for loop in streaming cached; do KVSTORE_COPY_LOOP=$$loop $(run) $(binary) -tc='copy_crc32c*,gathered and scattered*' || exit 1; done
+	$(run) $(gpu) 4 1 >/dev/null
+	KVSTORE_GPUDIRECT=1 KVSTORE_UCX_LIBRARY=$(CURDIR)/$(card) $(run) $(binary) -sf='*test_serving*,*test_direct*'
 
 $(binary): $(objects) $(cuda)
 	$(CXX) $(CXXFLAGS) $(LDFLAGS) $^ $(if $(uring),-luring) -Wl,-rpath,'$$ORIGIN' -o $@
 
-$(cuda): fake_cuda.cc fake_cuda.h Makefile | $(build)/tests
+$(cuda): OPTIMIZE = -O2
+$(cuda): fake_cuda.cc $(wildcard fake_*.h) $(root)/cpp/gpu/gather_scatter.h Makefile | $(build)/tests
 	$(CXX) $(CXXFLAGS) -shared -fPIC -Wl,-soname,libcuda.so.1 $< -o $@
 
 $(card): fake_ucx.cc fake_cuda.h Makefile | $(build)/tests

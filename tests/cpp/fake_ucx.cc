@@ -7,6 +7,7 @@
 #include <sys/eventfd.h>
 #include <unistd.h>
 
+#include <atomic>
 #include <cstring>
 #include <deque>
 #include <map>
@@ -37,6 +38,7 @@ struct Worker {
   std::deque<Read*> reads;
 };
 
+std::atomic<int> endpoints_made{0};
 std::mutex mutex;
 std::map<uint64_t, size_t> lent;  // by address, which is its key; guarded by mutex
 
@@ -70,6 +72,12 @@ int8_t copy(const Read& read) {
   return done ? kvstore::kUcxDone : kFailed;
 }
 
+// UCX 1.16 takes GPU memory for the host's unless its context is current.
+void want_context(const void* memory) {
+  if (fake_is_device(reinterpret_cast<uintptr_t>(memory)) && !fake_has_context())
+    fake_fault("UCX was given GPU memory without a current context");
+}
+
 void end(Read* read, int8_t status) {
   read->status = status;
   if (read->options.done != nullptr) read->options.done(read, status, read->options.of);
@@ -79,13 +87,27 @@ void end(Read* read, int8_t status) {
 
 extern "C" {
 
+int fake_endpoints_made() { return endpoints_made.load(); }
+
 void ucp_get_version(unsigned* major, unsigned* minor, unsigned* release) {
   *major = 1;
   *minor = 16;
   *release = 0;
 }
 const char* ucs_status_string(int8_t) { return "the stand-in refuses"; }
-int8_t ucp_init_version(unsigned, unsigned, const void*, const void*, void** context) {
+int8_t ucp_config_read(const char*, const char*, void** config) {
+  *config = new std::string();
+  return 0;
+}
+int8_t ucp_config_modify(void* config, const char* name, const char* value) {
+  *static_cast<std::string*>(config) += std::string(name) + "=" + value;
+  return 0;
+}
+void ucp_config_release(void* config) { delete static_cast<std::string*>(config); }
+int8_t ucp_init_version(unsigned, unsigned, const void*, const void* config, void** context) {
+  if (getenv("UCX_MAX_RMA_RAILS") == nullptr &&
+      *static_cast<const std::string*>(config) != "MAX_RMA_RAILS=2")
+    fake_fault("UCX was left to read over one NIC");
   *context = new char;
   return 0;
 }
@@ -127,6 +149,7 @@ unsigned ucp_worker_progress(void* worker) {
 }
 int8_t ucp_ep_create(void* worker, const void*, void** endpoint) {
   *endpoint = worker;
+  ++endpoints_made;
   return 0;
 }
 void* ucp_ep_close_nbx(void* endpoint, const RequestOptions*) {
@@ -142,6 +165,7 @@ void ucp_ep_print_info(void*, FILE* to) {
   fputs("#  lane[0]:  0:rc_mlx5/stand_in:1.0 md[0] -> addr[0].md[0]/ib rma_bw#0\n", to);
 }
 int8_t ucp_mem_map(void*, const MemoryOptions* options, void** memory) {
+  want_context(options->address);
   const auto address = reinterpret_cast<uintptr_t>(options->address);
   const std::lock_guard lock(mutex);
   lent[address] = options->bytes;
@@ -149,6 +173,7 @@ int8_t ucp_mem_map(void*, const MemoryOptions* options, void** memory) {
   return 0;
 }
 int8_t ucp_mem_unmap(void*, void* memory) {
+  want_context(memory);
   const std::lock_guard lock(mutex);
   return lent.erase(reinterpret_cast<uintptr_t>(memory)) == 1 ? 0 : kFailed;
 }
@@ -167,6 +192,7 @@ int8_t ucp_ep_rkey_unpack(void*, const void* packed, void** key) {
 void ucp_rkey_destroy(void*) {}
 void* ucp_get_nbx(void* endpoint, void* target, size_t bytes, uint64_t source, void* key,
                   const RequestOptions* options) {
+  want_context(target);
   auto* const read = new Read{target, source, bytes, reinterpret_cast<uintptr_t>(key), *options};
   static_cast<Worker*>(endpoint)->reads.push_back(read);
   return read;

@@ -1,7 +1,6 @@
 // Blocks in a GPU's memory that a network card reads and writes by itself (GPUDirect), on stand-ins
 // for both: fake_cuda.cc and fake_ucx.cc. They run where KVSTORE_GPUDIRECT is set (Makefile).
-#include "client/gpu_staging.h"
-#include "fake_cuda.h"
+#include "gpu_engine.h"
 #include "served.h"
 
 namespace kvstore {
@@ -13,9 +12,6 @@ constexpr uint32_t kPages = 7;
 // An engine's pages, each in two pieces: the keys and the values.
 struct Pages {
   Pages() : memory(fake_allocate(2 * kPages * kHalf)), stream(fake_stream()) {
-    std::string error;
-    device = Device::of(memory, &error);
-    REQUIRE_MESSAGE(device != nullptr, error);
     const auto runs = std::make_shared<const BlockMemory::Runs>(
         BlockMemory::Runs{{0, kHalf, {}}, {kPages * kHalf, kHalf, {}}});
     for (uint32_t i = 0; i < kPages; ++i) pages.emplace_back(memory + i * kHalf, runs);
@@ -45,7 +41,7 @@ struct Pages {
   static constexpr uint64_t kHalf = kPageBytes / 2;
   const uint64_t memory;
   void* const stream;
-  const Device* device = nullptr;
+  const Device* const device = &on_gpu::device_with();
   std::vector<BlockMemory> pages;
 };
 
@@ -126,7 +122,7 @@ TEST_CASE("only what the node lacks is read from the GPU, and what it lacks leav
   CHECK(fake_card_bytes() == 2 * kPageBytes);
 }
 
-TEST_CASE("a block that is damaged at the node does not come to a GPU") {
+TEST_CASE("a block that is damaged at the node does not stay on a GPU") {
   const DirectStore direct;
   const Pages engine;
   const Batch batch = batch_of_pages(1), other = batch_of_pages(50);
@@ -141,7 +137,10 @@ TEST_CASE("a block that is damaged at the node does not come to a GPU") {
   const GetOutcome outcome = direct.get(engine, batch);
   for (uint32_t i = 0; i < kPages; ++i) {
     CHECK((outcome.statuses[i] == Status::kOk) == (i != 2));  // corrupt, or a miss: already found
-    CHECK(engine.read(i) == (i == 2 ? other : batch).data[i]);
+    const bool untouched = outcome.statuses[i] == Status::kMiss;
+    CHECK(engine.read(i) == (i != 2      ? batch.data[i]
+                             : untouched ? other.data[i]
+                                         : std::vector<uint8_t>(kPageBytes)));
   }
 }
 
@@ -185,23 +184,69 @@ TEST_CASE("a node that comes back where no card reaches the GPU is not read from
   engine.compute(batch.data);
   REQUIRE(direct.put(engine, batch) == direct.kAllOk);
   engine.compute(other.data);
-  const auto fetch = [&](size_t first, const std::vector<BlockMemory>& blocks, const CallLimits&) {
-    if (first == 0) {  // it goes after memory on the GPU was taken
-      direct.served.server.reset();
-      setenv("KVSTORE_GPUDIRECT", "0", 1);
-      direct.served.serve();
-    }
-    return direct.store->get(std::span(batch.keys).subspan(first, blocks.size()), blocks, {},
-                             soon());
-  };
-  const DeviceUse use = engine.use();
-  const GetOutcome outcome = fill_blocks(*direct.store, engine.pages, &use, {}, soon(), fetch);
-  setenv("KVSTORE_GPUDIRECT", "1", 1);
-  CHECK(std::ranges::count(outcome.statuses, Status::kOk) == 0);
-  for (uint32_t i = 0; i < kPages; ++i) CHECK(engine.read(i) == other.data[i]);
+  direct.served.server.reset();
+  setenv("KVSTORE_GPUDIRECT", "0", 1);
+  direct.served.serve();
+  fake_card_bytes();
   const Nanos patience = monotonic_now() + 10'000 * kMillisecond;  // until it is met again
   while (direct.get(engine, batch).statuses != direct.kAllOk) REQUIRE(monotonic_now() < patience);
+  setenv("KVSTORE_GPUDIRECT", "1", 1);
+  CHECK(fake_card_bytes() == 0);
   for (uint32_t i = 0; i < kPages; ++i) CHECK(engine.read(i) == batch.data[i]);
+}
+
+TEST_CASE("pages in an engine's order take GPUDirect, or pinned buffers, with no copy by the CPU") {
+  bool gpudirect = true;
+  SUBCASE("GPUDirect") {}
+  SUBCASE("pinned buffers") { gpudirect = false; }
+  setenv("KVSTORE_GPUDIRECT", gpudirect ? "1" : "0", 1);
+  const DirectStore direct;
+  setenv("KVSTORE_GPUDIRECT", "1", 1);
+  on_gpu::Engine engine;
+  Batch batch = batch_of_pages(1);
+  for (uint32_t i = 0; i < kPages; ++i) engine.compute(i, 1 + i, 1000);
+  fake_card_bytes();
+  on_gpu::counted();
+  CHECK(engine.put(*direct.store, batch.keys, soon()).statuses == direct.kAllOk);
+  direct.check_held(&batch);
+  for (uint32_t i = 0; i < kPages; ++i) engine.wipe(i, 1000);
+  CHECK(engine.get(*direct.store, batch.keys, soon()).statuses == direct.kAllOk);
+  for (uint32_t i = 0; i < kPages; ++i) CHECK(engine.holds(i, 1 + i));
+  const FakeCounts counts = on_gpu::counted();
+  const uint64_t both_ways = 2 * kPages * kPageBytes;
+  CHECK(fake_card_bytes() / kPageBytes == (gpudirect ? 2 * kPages : 0));
+  CHECK(counts.registered_bytes == (gpudirect ? 0 : both_ways));
+  CHECK(counts.staged_bytes < both_ways / 1000);
+  CHECK(on_gpu::has(direct.store->gpu_path(), gpudirect ? "by GPUDirect" : "pinned buffers"));
+}
+
+TEST_CASE("a block that is longer than a buffer on the GPU goes in rounds") {
+  const DirectStore direct;
+  const Pages engine;
+  Batch batch(1, {kPages * kPageBytes});
+  const std::vector<BlockMemory> whole{{engine.memory, kPages * kPageBytes}};
+  const std::span there(fake_contents(engine.memory), kPages * kPageBytes);
+  std::ranges::copy(batch.data[0], there.begin());
+  const DeviceUse use = engine.use();
+  fake_card_bytes();
+  CHECK(put_blocks(*direct.store, batch.request(1), whole, &use, soon()).statuses[0] ==
+        Status::kOk);
+  std::memset(there.data(), 0, there.size());
+  CHECK(get_blocks(*direct.store, batch.keys, whole, &use, {}, soon()).statuses[0] == Status::kOk);
+  CHECK(std::memcmp(there.data(), batch.data[0].data(), there.size()) == 0);
+  CHECK(fake_card_bytes() >= 2 * there.size());
+}
+
+TEST_CASE("a connection over a NIC stays while it is idle") {
+  const DirectStore direct;
+  void* const card = dlopen(getenv("KVSTORE_UCX_LIBRARY"), RTLD_NOW);
+  const auto made = reinterpret_cast<int (*)()>(dlsym(card, "fake_endpoints_made"));
+  Batch batch(1, {kPageBytes});
+  REQUIRE(direct.store->put(batch.request(1), batch.sources, soon()).statuses[0] == Status::kOk);
+  const int before = made();
+  std::this_thread::sleep_for(std::chrono::milliseconds(5'500));  // Others are closed after 5 s.
+  CHECK(direct.store->get(batch.keys, batch.targets, {}, soon()).statuses[0] == Status::kOk);
+  CHECK(made() == before);
 }
 
 TEST_SUITE_END();

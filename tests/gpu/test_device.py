@@ -1,12 +1,11 @@
 """Arrays in a GPU's memory, on a stand-in for CUDA's driver: every way to a store takes them."""
 
 import threading
-from collections.abc import Iterator
 from typing import Any
 
 import numpy as np
 import pytest
-from gpu import DeviceArray, stand_in
+from gpu import DeviceArray
 from nodes import until
 from ways import PLAIN, Way
 
@@ -16,18 +15,6 @@ from kvstore.errors import DeviceFailed, InvalidArgument, SpecMismatch
 MIB = 1 << 20
 SPEC = kvstore.BlockSpec("gpu", dtype="float16", layers=2, kv_heads=4, head_dim=64, block_tokens=16)
 BLOCKS = 9
-
-
-@pytest.fixture(scope="session")
-def driver(tmp_path_factory: pytest.TempPathFactory) -> Any:
-    return stand_in(tmp_path_factory.getbasetemp())
-
-
-@pytest.fixture
-def gpu(driver: Any) -> Iterator[Any]:
-    yield driver
-    driver.fake_settle()
-    assert driver.fake_faults() == b""
 
 
 def some_kv(count: int = BLOCKS, seed: int = 0) -> Any:
@@ -40,7 +27,7 @@ def same(a: Any, b: Any) -> bool:
     return bool((a.view("u2") == b.view("u2")).all())
 
 
-@pytest.mark.parametrize("way", PLAIN, indirect=True)
+@pytest.mark.parametrize("way", [*PLAIN, "ucx"], indirect=True)
 def test_blocks_on_a_gpu_are_put_and_got_by_every_call(way: Way, gpu: Any) -> None:
     kv = some_kv()
     with way.opened(SPEC, dram=8 * MIB) as store:
@@ -120,7 +107,7 @@ def test_memory_that_cannot_be_used_is_refused(gpu: Any) -> None:
             store.put(keys, there.as_(there.there.view("i2")))
 
 
-@pytest.mark.parametrize("way", PLAIN, indirect=True)
+@pytest.mark.parametrize("way", [*PLAIN, "ucx"], indirect=True)
 def test_pages_on_a_gpu_move_layer_by_layer(way: Way, gpu: Any) -> None:
     kv, pages = some_kv(), list(range(BLOCKS))
     layers = [DeviceArray.zeros(gpu, kv[:, 0].shape, "f2") for _ in range(SPEC.layers)]

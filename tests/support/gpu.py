@@ -2,6 +2,7 @@
 
 import ctypes
 import os
+import re
 import subprocess
 from functools import cache
 from pathlib import Path
@@ -9,6 +10,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from nodes import until
 from ways import missing_ucx
 
 from kvstore import _core
@@ -25,7 +27,39 @@ FUNCTIONS = {
     "fake_settle": (None, []),
     "fake_fail_copy": (None, [ctypes.c_int, ctypes.c_bool]),
     "fake_faults": (ctypes.c_char_p, []),
+    "fake_plant": (None, [ctypes.c_char_p]),
+    "fake_pinned_bytes": (ctypes.c_uint64, []),
 }
+# vLLM's orders in memory of layer, page ("block"), head, token ("N") and content: K, then V.
+VLLM_LAYOUTS = ("LBNHC", "LBHNC", "LHBNC", "BLHNC", "BLNHC", "BHLNC")
+
+
+class Counts(ctypes.Structure):
+    """`FakeCounts` of fake_cuda.h."""
+
+    _fields_ = tuple(
+        (name, ctypes.c_uint64)
+        for name in ("calls", "launches", "registered_bytes", "staged_bytes", "busy_ns")
+    )
+
+
+def counted(driver: Any) -> Counts:
+    """What the driver has done since the last call."""
+    counts = Counts()
+    driver.fake_count(ctypes.byref(counts))
+    return counts
+
+
+def wait_until_pinned(store: Any) -> None:
+    """REQUIRES: the store has met memory on the GPU, and maps one pool."""
+    until(lambda: re.search(r"\((\d+) of \1 MiB pinned", store.transport_reason), 120)
+
+
+def typed(driver: ctypes.CDLL) -> ctypes.CDLL:
+    for name, (result, arguments) in FUNCTIONS.items():
+        function = getattr(driver, name)
+        function.restype, function.argtypes = result, arguments
+    return driver
 
 
 @cache
@@ -33,14 +67,11 @@ def stand_in(folder: Path) -> Any:
     """The driver, for all of this process: the core finds it by its name, as it is loaded."""
     library = folder / "libcuda.so.1"
     compiler = os.environ.get("CXX", "g++").split()
-    flags = ["-std=c++20", "-O1", "-pthread", "-shared", "-fPIC", "-Wl,-soname,libcuda.so.1"]
+    flags = ["-std=c++20", "-O2", "-pthread", "-shared", "-fPIC", "-Wl,-soname,libcuda.so.1"]
     subprocess.run([*compiler, *flags, SOURCE, "-o", library], check=True)
     # UCX goes first. Loaded after the fake, it would hook it and call functions that it lacks.
     missing_ucx()
-    driver = ctypes.CDLL(str(library), ctypes.RTLD_GLOBAL)
-    for name, (result, arguments) in FUNCTIONS.items():
-        function = getattr(driver, name)
-        function.restype, function.argtypes = result, arguments
+    driver = typed(ctypes.CDLL(str(library), ctypes.RTLD_GLOBAL))
     if _core.devices()[0] != ["a stand-in for a GPU"]:
         pytest.skip("a real driver was there first; run this file alone")
     return driver
@@ -71,6 +102,9 @@ class DeviceArray:
         assert np.may_share_memory(there, self.there)
         return DeviceArray(self.driver, there, self.shift, self.stream)
 
+    def __getitem__(self, index: Any) -> "DeviceArray":
+        return self.as_(self.there[index])
+
     @property
     def shape(self) -> tuple[int, ...]:
         return self.there.shape
@@ -98,3 +132,24 @@ class DeviceArray:
         self.driver.fake_kernel(
             self.stream, self.address, result.ctypes.data, result.nbytes, after_us
         )
+
+
+def vllm_layers(
+    driver: Any,
+    layout: str,
+    shape: tuple[int, int, int, int, int],
+    dtype: str,
+    kernel_blocks: int = 1,
+) -> list[DeviceArray]:
+    """New pages as vLLM lays them out, a view a layer as the connector registers them.
+
+    `shape` is (layers, pages, heads, tokens, head_dim). A view's axes are (page, K | V, head,
+    [kernel block,] token, element).
+    """
+    layers, pages, heads, tokens, head_dim = shape
+    sizes = {"L": layers, "B": pages * kernel_blocks, "H": heads, "N": tokens // kernel_blocks}
+    memory = DeviceArray.zeros(driver, (*(sizes[axis] for axis in layout[:4]), 2, head_dim), dtype)
+    logical = memory.there.transpose(*(layout.index(axis) for axis in "LBHN"), 4, 5)
+    views = logical.reshape(layers, pages, kernel_blocks, *logical.shape[2:])
+    views = views.transpose(0, 1, 5, 3, 2, 4, 6)
+    return [memory.as_(view if kernel_blocks > 1 else view[:, :, :, 0]) for view in views]

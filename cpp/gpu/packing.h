@@ -1,4 +1,4 @@
-// How blocks on a device stand in host memory meanwhile: bytes that touch are one copy, and the
+// How blocks on a device stand in host memory on the staged path: bytes that touch are one copy, and the
 // copies lie one behind the other, in the device's own order. So a page whose heads and tokens are
 // woven into each other crosses as a whole; the host puts it in order while it copies and checks.
 // Threads: one at a time.
@@ -10,8 +10,8 @@
 #include <span>
 #include <vector>
 
+#include "gpu/lane.h"
 #include "memory/block_memory.h"
-#include "memory/device.h"
 
 namespace kvstore {
 
@@ -19,9 +19,6 @@ class Packing {
  public:
   // `host` has room for all of the blocks. REQUIRES: they outlive this.
   Packing(std::span<const BlockMemory> blocks, uint8_t* host);
-  // For memory of ours on the device, where the host cannot put them in order: every block lies
-  // there in its logical order.
-  static Packing in_order(std::span<const BlockMemory> blocks, uint8_t* host);
 
   // The same bytes in the same logical order, on the host.
   const std::vector<BlockMemory>& on_host() const { return on_host_; }
@@ -29,7 +26,6 @@ class Packing {
   void add_copies(size_t block, uint64_t bytes, std::vector<DeviceCopy>* copies) const;
 
  private:
-  Packing() = default;
   // A piece of touching bytes, relative to the block's origin, and to where the block is packed.
   struct Piece {
     uint64_t device;

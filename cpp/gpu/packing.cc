@@ -1,4 +1,4 @@
-#include "memory/packing.h"
+#include "gpu/packing.h"
 
 #include <algorithm>
 #include <cstdlib>
@@ -38,18 +38,6 @@ Packing::Packing(std::span<const BlockMemory> blocks, uint8_t* host) : blocks_(b
     }
     host += block.bytes();
   }
-}
-
-Packing Packing::in_order(std::span<const BlockMemory> blocks, uint8_t* host) {
-  Packing packing;
-  packing.blocks_ = blocks;
-  for (const BlockMemory& block : blocks) {
-    packing.starts_.push_back(host);
-    packing.planned_.push_back(nullptr);
-    packing.on_host_.emplace_back(reinterpret_cast<uintptr_t>(host), block.bytes());
-    host += block.bytes();
-  }
-  return packing;
 }
 
 Packing::Plan Packing::make_plan(const BlockMemory::Runs& runs) {
@@ -117,7 +105,7 @@ void Packing::add_copies(size_t block, uint64_t bytes, std::vector<DeviceCopy>* 
   uint8_t* const start = starts_[block];
   if (memory.runs() == nullptr) {
     add_copy({memory.origin(), start, bytes}, copies);
-  } else if (bytes == memory.bytes() && planned_[block] != nullptr) {
+  } else if (bytes == memory.bytes()) {
     for (const Piece& piece : planned_[block]->pieces)
       add_copy({memory.origin() + piece.device, start + piece.host, piece.bytes}, copies);
   } else {  // the first in logical order lie anywhere

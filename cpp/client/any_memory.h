@@ -1,9 +1,8 @@
-// Puts and gets of blocks in any memory. This is the only place that asks where the memory is.
+// Puts and gets of blocks in any memory, as the bindings make them.
 //
-// Blocks in GPU memory pass through a page-locked staging buffer, one chunk after the other: while
-// the transport moves one chunk, the next is copied to or from the GPU. With GPUDirect the staging
-// buffer is on the GPU. Blocks in host memory go to the transport as they are, in chunks only if
-// the call has an idle timeout.
+// Blocks on a GPU first wait for the engine's streams. Then they go to the transport whole, marked
+// with their GpuCall, and each node's data path moves its share in its own way. Blocks in host
+// memory go to the transport as they are, in chunks only if the call has an idle timeout.
 // Threads: any.
 #pragma once
 
@@ -11,7 +10,7 @@
 #include <memory>
 #include <vector>
 
-#include "memory/device.h"
+#include "gpu/device.h"
 #include "node/transport.h"
 
 namespace kvstore {
@@ -31,17 +30,13 @@ GetOutcome get_blocks(Transport& transport, std::span<const BlockKey> keys,
                       const std::vector<BlockMemory>& blocks, const DeviceUse* gpu, ByteRange range,
                       const CallLimits& limits);
 
-// Transport::write. A part of all blocks is staged at once: it is one layer of one step.
+// As Transport::write.
 Status write_blocks(Transport& transport, GrantBatch& grants,
                     const std::vector<BlockMemory>& blocks, const DeviceUse* gpu, ByteRange range,
                     const CallLimits& limits, std::string* device_error);
 
-// `fetch` fills the blocks from `first` on, as Transport::get or read do, with `range` of each. The
-// GPU memory of a block that does not arrive is untouched.
-using Fetch = std::function<GetOutcome(size_t first, const std::vector<BlockMemory>& blocks,
-                                       const CallLimits&)>;
+// `fetch` fills the blocks from `first` on, as Transport::get or read do.
 GetOutcome fill_blocks(Transport& transport, const std::vector<BlockMemory>& blocks,
-                       const DeviceUse* gpu, ByteRange range, const CallLimits& limits,
-                       const Fetch& fetch);
+                       const DeviceUse* gpu, const CallLimits& limits, const Fetch& fetch);
 
 }  // namespace kvstore

@@ -1,0 +1,104 @@
+#include "client/any_memory.h"
+
+#include <thread>
+
+#include "gpu/gpu_call.h"
+
+namespace kvstore {
+namespace {
+
+// An engine's step takes milliseconds; querying an event costs a few microseconds.
+constexpr std::chrono::microseconds kEventPoll{50};
+
+// Waits until the GPU has done the work that was submitted before the call.
+Status wait_for_streams(const DeviceUse& gpu, const CallLimits& limits, std::string* error) {
+  for (const auto& event : gpu.marks) {
+    while (!event->done(error)) {
+      if (!error->empty()) return Status::kUnavailable;
+      if (const Status early = early_end(limits); early != Status::kOk) return early;
+      std::this_thread::sleep_for(kEventPoll);
+    }
+  }
+  return Status::kOk;
+}
+
+// Calls `move` with the marked blocks and returns kOk, or else says why it was not called.
+Status call_on_gpu(Transport& transport, std::vector<BlockMemory> blocks, const DeviceUse& gpu,
+                   const CallLimits& limits, std::string* error,
+                   const std::function<void(const std::vector<BlockMemory>&)>& move) {
+  const Device::Current current(*gpu.device);
+  if (!current.entered(error) || !gpu.device->prepare(error)) return Status::kUnavailable;
+  transport.use_gpu(*gpu.device);
+  if (const Status ready = wait_for_streams(gpu, limits, error); ready != Status::kOk) return ready;
+  GpuCall call(*gpu.device, total_bytes(blocks));
+  for (BlockMemory& block : blocks) block.set_gpu(&call);
+  move(blocks);
+  *error = call.error();
+  return Status::kOk;
+}
+
+}  // namespace
+
+PutOutcome put_blocks(Transport& transport, const PutRequest& request,
+                      const std::vector<BlockMemory>& blocks, const DeviceUse* gpu,
+                      const CallLimits& limits) {
+  limits.yield_to_loads();
+  if (gpu != nullptr) {
+    PutOutcome outcome;
+    std::string error;
+    const Status ready = call_on_gpu(transport, blocks, *gpu, limits, &error, [&](auto& marked) {
+      outcome = transport.put(request, marked, limits);
+    });
+    if (ready != Status::kOk) outcome = PutOutcome::all(blocks.size(), ready);
+    outcome.device_error = std::move(error);
+    return outcome;
+  }
+  if (limits.idle_timeout == 0) return transport.put(request, blocks, limits);
+  const auto end_of = [&](size_t first) {
+    return chunk_end(request.lengths, first, kProgressBytes);
+  };
+  return put_in_chunks(request, limits, end_of,
+                       [&](auto& chunk, size_t first, size_t end, auto& own) {
+                         return transport.put(chunk, slice(blocks, first, end), own);
+                       });
+}
+
+Status write_blocks(Transport& transport, GrantBatch& grants,
+                    const std::vector<BlockMemory>& blocks, const DeviceUse* gpu, ByteRange range,
+                    const CallLimits& limits, std::string* device_error) {
+  if (gpu == nullptr) return transport.write(grants, blocks, range, limits);
+  Status written = Status::kOk;
+  const Status ready =
+      call_on_gpu(transport, blocks, *gpu, limits, device_error,
+                  [&](auto& marked) { written = transport.write(grants, marked, range, limits); });
+  return ready == Status::kOk ? written : ready;
+}
+
+GetOutcome get_blocks(Transport& transport, std::span<const BlockKey> keys,
+                      const std::vector<BlockMemory>& blocks, const DeviceUse* gpu, ByteRange range,
+                      const CallLimits& limits) {
+  return fill_blocks(transport, blocks, gpu, limits, [&](size_t first, auto& some, auto& own) {
+    return transport.get(keys.subspan(first, some.size()), some, range, own);
+  });
+}
+
+GetOutcome fill_blocks(Transport& transport, const std::vector<BlockMemory>& blocks,
+                       const DeviceUse* gpu, const CallLimits& limits, const Fetch& fetch) {
+  if (gpu != nullptr) {
+    GetOutcome outcome;
+    std::string error;
+    const Status ready = call_on_gpu(transport, blocks, *gpu, limits, &error,
+                                     [&](auto& marked) { outcome = fetch(0, marked, limits); });
+    if (ready != Status::kOk) outcome = GetOutcome::all(blocks.size(), ready);
+    outcome.device_error = std::move(error);
+    return outcome;
+  }
+  if (limits.idle_timeout == 0) return fetch(0, blocks, limits);
+  const std::vector<uint64_t> lengths = lengths_of(blocks);
+  const auto end_of = [&](size_t first) { return chunk_end(lengths, first, kProgressBytes); };
+  return get_in_chunks(blocks.size(), limits, end_of, [&](size_t first, size_t end, auto& own) {
+    return fetch(first, slice(blocks, first, end), own);
+  });
+}
+
+}  // namespace kvstore

@@ -1,0 +1,44 @@
+// The registered memory through which the UCX path moves a round of blocks: a passage of the fabric
+// in host memory, or with GPUDirect a buffer on the GPU.
+// Threads: any.
+#pragma once
+
+#include <memory>
+#include <mutex>
+#include <string>
+#include <vector>
+
+#include "client/window.h"
+#include "gpu/gpu_call.h"
+#include "node/gpu_blocks.h"
+
+namespace kvstore {
+
+class UcxBuffers {
+ public:
+  struct Buffer {
+    GpuSlots slots{};
+    std::string key{};
+    std::shared_ptr<void> loan{};  // It gives the memory back.
+    explicit operator bool() const { return slots.memory != nullptr; }
+  };
+  // `gpu` is null for host memory. The result is false if there is no memory to be had.
+  // REQUIRES: the GPU's context is current; UCX 1.16 to 1.18 takes GPU memory for the host's without.
+  Buffer take(Window& window, uint64_t bytes, GpuCall* gpu, const Patience& wait);
+
+ private:
+  struct OnGpu {
+    ~OnGpu();
+    std::unique_ptr<DeviceMemory> memory;
+    std::unique_ptr<Fabric::Region> region;
+    bool used = false;
+  };
+  Buffer take_on_gpu(Window& window, const Device& device, const Patience& wait);
+  static std::unique_ptr<OnGpu> make_on_gpu(Window& window, const Device& device,
+                                            const Patience& wait);
+
+  std::mutex mutex_;
+  std::vector<std::unique_ptr<OnGpu>> on_gpu_;  // guarded by mutex_
+};
+
+}  // namespace kvstore

@@ -1,0 +1,282 @@
+#include "gpu/device.h"
+
+#include <algorithm>
+#include <array>
+#include <charconv>
+#include <cstdlib>
+#include <string_view>
+#include <utility>
+
+#include "gpu/lane.h"
+#include "gpu/self_test.h"
+
+namespace kvstore {
+namespace {
+
+constexpr size_t kIdleLanesMax = 16;  // kept per device
+constexpr unsigned kCheckersMax = 8;  // A core checks about 10 GB/s, and PCIe 5 carries 55.
+constexpr size_t kWarningsMax = 64;
+
+struct Process {
+  std::mutex mutex;
+  // Guarded by mutex.
+  std::vector<std::unique_ptr<Device>> devices;  // by number; null where nobody has asked
+  std::vector<std::string> warnings;
+  std::atomic<bool> warned{false};
+};
+
+Process& process() {
+  static Process* const one = new Process();  // never destroyed: threads may use it until the end
+  return *one;
+}
+
+std::string_view setting(const char* name) {
+  // NOLINTNEXTLINE(concurrency-mt-unsafe): nobody changes the environment meanwhile
+  const char* const value = getenv(name);
+  return value == nullptr ? "" : value;
+}
+
+// Leaves `number` as it is if the variable is not set.
+bool read_number(const char* name, uint64_t least, uint64_t most, uint64_t* number,
+                 std::string* error) {
+  const std::string_view text = setting(name);
+  if (text.empty()) return true;
+  const auto [end, failure] = std::from_chars(text.data(), text.data() + text.size(), *number);
+  if (failure == std::errc() && end == text.data() + text.size() && *number >= least &&
+      *number <= most)
+    return true;
+  *error = std::string(name) + " must be a whole number from " + std::to_string(least) + " to " +
+           std::to_string(most);
+  return false;
+}
+
+bool read_settings(GpuPaths* paths, std::string* error) {
+  constexpr uint64_t kSmsMax = 256, kMibMax = uint64_t{1} << 30;
+  uint64_t sms = paths->sms, mib = kMibMax;
+  if (!read_number("KVSTORE_GPU_SMS", 1, kSmsMax, &sms, error) ||
+      !read_number("KVSTORE_GPU_PIN_MIB", 0, kMibMax, &mib, error))
+    return false;
+  paths->sms = static_cast<unsigned>(sms);
+  paths->pin_bytes_max = mib << 20;
+  const std::string_view path = setting("KVSTORE_GPU_PATH");
+  if (path == "staged") paths->why_staged = "KVSTORE_GPU_PATH asks for it";
+  if (path.empty() || path == "staged" || path == "direct") return true;
+  *error = "KVSTORE_GPU_PATH must be direct or staged";
+  return false;
+}
+
+}  // namespace
+
+DeviceReport report_devices() {
+  DeviceReport report;
+  const CudaDriver* const driver = CudaDriver::open(&report.error);
+  int count = 0;
+  if (driver == nullptr ||
+      !driver->worked(driver->version(&report.driver_version), "say its version", &report.error) ||
+      !driver->worked(driver->count(&count), "count devices", &report.error)) {
+    return report;
+  }
+  for (int number = 0; number < count; ++number) {
+    std::array<char, 256> name{};
+    if (!driver->worked(driver->name(name.data(), name.size() - 1, number), "name a GPU",
+                        &report.error)) {
+      return report;
+    }
+    report.names.emplace_back(name.data());
+  }
+  return report;
+}
+
+void warn_of_gpu(std::string warning) {
+  const std::lock_guard lock(process().mutex);
+  if (process().warnings.size() < kWarningsMax) process().warnings.push_back(std::move(warning));
+  process().warned.store(true);
+}
+
+std::vector<std::string> take_gpu_warnings() {
+  if (!process().warned.load()) return {};
+  const std::lock_guard lock(process().mutex);
+  process().warned.store(false);
+  return std::exchange(process().warnings, {});
+}
+
+// ---- devices -----------------------------------------------------------------------------------
+
+Device::Current::Current(const Device& device) : device_(device), outer_(innermost_) {
+  if (outer_ == &device) return;
+  pushed_ = device.driver_.push_context(device.context_);
+  device.driver_.exchange_capture_mode(&capture_mode_);
+  if (pushed_ == cuda::kSuccess) innermost_ = &device;
+}
+
+Device::Current::~Current() {
+  if (outer_ == &device_) return;
+  innermost_ = outer_;
+  device_.driver_.exchange_capture_mode(&capture_mode_);
+  void* context = nullptr;
+  if (pushed_ == cuda::kSuccess) device_.driver_.pop_context(&context);
+}
+
+bool Device::Current::entered(std::string* error) const {
+  return device_.driver_.worked(pushed_, "enter the GPU's context", error);
+}
+
+Device::Device(const CudaDriver& driver, int number, void* context)
+    : driver_(driver), number_(number), context_(context) {}
+
+Device::~Device() = default;
+
+std::unique_ptr<Device> Device::open(int number, std::string* error) {
+  const CudaDriver* const driver = CudaDriver::open(error);
+  void* context = nullptr;  // the one that CUDA's own libraries use, and torch
+  if (driver == nullptr ||
+      !driver->worked(driver->retain_context(&context, number), "open the GPU", error))
+    return nullptr;
+  return std::make_unique<Device>(*driver, number, context);
+}
+
+const Device* Device::of(uintptr_t address, std::string* error) {
+  const CudaDriver* const driver = CudaDriver::open(error);
+  int number = -1;
+  if (driver == nullptr ||
+      !driver->worked(driver->address_attribute(&number, cuda::kDeviceOrdinal, address),
+                      "tell whose memory this is", error)) {
+    return nullptr;
+  }
+  const auto at = static_cast<size_t>(std::max(number, 0));
+  const std::lock_guard lock(process().mutex);
+  auto& devices = process().devices;
+  if (devices.size() <= at) devices.resize(at + 1);
+  if (devices[at] == nullptr) devices[at] = open(number, error);
+  return devices[at].get();
+}
+
+bool Device::prepare(std::string* error) const {
+  if (prepared_.load()) return true;
+  const std::lock_guard lock(preparing_);
+  if (prepared_.load()) return true;
+  GpuPaths paths;
+  if (!read_settings(&paths, error)) return false;
+  const SelfTest test = run_self_test(*this, &paths);
+  test_memory_ = test.memory;
+  if (test.fatal) {
+    *error = test.failure;
+    return false;
+  }
+  if (!test.failure.empty()) {
+    paths.why_staged = "the self-test failed: " + test.failure;
+    warn_of_gpu("GPU " + std::to_string(number_) +
+                " takes the slower staged path, because its self-test failed: " + test.failure);
+  }
+  paths_ = std::move(paths);
+  prepared_.store(true);
+  return true;
+}
+
+std::string Device::describe(const std::string& direct) const {
+  if (paths_.direct()) return direct;
+  return "staged, with a copy by the CPU (" + paths_.why_staged + ")";
+}
+
+std::unique_ptr<DeviceMark> Device::mark(uintptr_t stream, std::string* error) const {
+  const Current current(*this);
+  void* event = nullptr;
+  if (!current.entered(error) ||
+      !driver_.worked(driver_.create_event(&event, cuda::kDisableTiming), "make an event", error)) {
+    return nullptr;
+  }
+  auto mark = std::make_unique<DeviceMark>(*this, event);
+  const int recorded = driver_.record(event, reinterpret_cast<void*>(stream));
+  return driver_.worked(recorded, "mark the stream of this memory", error) ? std::move(mark)
+                                                                           : nullptr;
+}
+
+std::unique_ptr<DeviceMemory> Device::allocate(uint64_t bytes, std::string* error) const {
+  const Current current(*this);
+  uint64_t address = 0;
+  if (!current.entered(error) ||
+      !driver_.worked(driver_.allocate(&address, bytes), "allocate memory", error)) {
+    return nullptr;
+  }
+  return std::make_unique<DeviceMemory>(*this, address, bytes);
+}
+
+std::unique_ptr<HostPin> Device::pin(std::span<uint8_t> memory, std::string* error) const {
+  const Current current(*this);
+  if (!current.entered(error) ||
+      !driver_.worked(driver_.register_host(memory.data(), memory.size(), cuda::kPortableMapped),
+                      "pin host memory", error)) {
+    return nullptr;
+  }
+  auto pin = std::make_unique<HostPin>(*this, memory.data());
+  uint64_t address = 0;
+  if (!driver_.worked(driver_.device_address(&address, memory.data(), 0), "map host memory", error))
+    return nullptr;
+  if (address == reinterpret_cast<uintptr_t>(memory.data())) return pin;
+  *error = "this GPU cannot use the host's addresses";
+  return nullptr;
+}
+
+bool Device::see_card(std::string* error) const {
+  const Current current(*this);
+  if (driver_.see_card == nullptr) {
+    *error = "this CUDA driver cannot wait for what a NIC has written";
+    return false;
+  }
+  return current.entered(error) &&
+         driver_.worked(driver_.see_card(cuda::kThisContext, cuda::kForItsWork),
+                        "wait for what a NIC has written", error);
+}
+
+std::unique_ptr<DeviceLane> Device::take_lane(std::string* error) const {
+  if (!prepare(error)) return nullptr;
+  {
+    const std::lock_guard lock(mutex_);
+    if (!idle_.empty()) {
+      auto lane = std::move(idle_.back());
+      idle_.pop_back();
+      return lane;
+    }
+  }
+  return DeviceLane::open(*this, paths_, error);
+}
+
+void Device::give_lane(std::unique_ptr<DeviceLane> lane) const {
+  const std::lock_guard lock(mutex_);
+  if (idle_.size() < kIdleLanesMax) idle_.push_back(std::move(lane));
+}
+
+Copier& Device::checkers() const {
+  const std::lock_guard lock(mutex_);
+  if (checkers_ == nullptr) {
+    checkers_ =
+        std::make_unique<Copier>(std::clamp(std::thread::hardware_concurrency(), 1U, kCheckersMax));
+  }
+  return *checkers_;
+}
+
+// ---- what a device hands out -------------------------------------------------------------------
+
+DeviceMemory::~DeviceMemory() {
+  const Device::Current current(device_);
+  device_.driver().free(address_);
+}
+
+HostPin::~HostPin() {
+  const Device::Current current(device_);
+  device_.driver().unregister_host(memory_);
+}
+
+DeviceMark::~DeviceMark() {
+  const Device::Current current(device_);
+  device_.driver().destroy_event(event_);
+}
+
+bool DeviceMark::done(std::string* error) const {
+  const Device::Current current(device_);
+  const int result = device_.driver().query(event_);
+  return result != cuda::kNotReady &&
+         device_.driver().worked(result, "finish what the memory's stream was given", error);
+}
+
+}  // namespace kvstore

@@ -1,0 +1,135 @@
+#include "gpu/pool_pin.h"
+
+#include <unistd.h>
+
+#include <algorithm>
+#include <chrono>
+#include <condition_variable>
+#include <thread>
+#include <utility>
+#include <vector>
+
+#include "values/types.h"
+
+namespace kvstore {
+namespace {
+
+// The driver takes no other call while it pins, so a chunk should take only milliseconds.
+constexpr uint64_t kPinChunkBytes = 16 * kFrameBytes;
+constexpr std::chrono::milliseconds kPinPause{1};  // after a chunk, for the engine's own calls
+constexpr std::chrono::milliseconds kBackingPoll{50};
+constexpr int kPausesForCallsMax = 20;  // Under steady load the pool must still get pinned.
+// The GPU's page tables for pinned memory come out of its own memory, which the engine needs more.
+constexpr size_t kGpuSpareBytes = size_t{256} << 20;
+
+std::string in_mib(uint64_t bytes) { return std::to_string(bytes >> 20); }
+
+}  // namespace
+
+struct PoolPin::Worker {
+  // Returns false once the worker is to end.
+  bool pause(std::chrono::milliseconds time) {
+    std::unique_lock lock(mutex);
+    return !wake.wait_for(lock, time, [this] { return stopping; });
+  }
+
+  const Device& device;
+  const std::span<uint8_t> pool;
+  const std::function<uint64_t()> backed;
+  const pid_t owner = getpid();
+  std::vector<std::unique_ptr<HostPin>> pins{};
+  std::mutex mutex{};
+  // Guarded by mutex.
+  bool stopping = false;
+  std::string why_stopped{};
+  std::condition_variable wake{};
+  std::thread thread{};
+};
+
+PoolPin::PoolPin() = default;
+
+PoolPin::~PoolPin() {
+  // A forked child has neither the thread nor the pins, and must not call the driver.
+  if (worker_ != nullptr && worker_->owner != getpid()) {
+    [[maybe_unused]] const Worker* const abandoned = worker_.release();
+  } else {
+    stop();
+  }
+}
+
+void PoolPin::start(const Device& device, std::span<uint8_t> pool,
+                    std::function<uint64_t()> backed) {
+  const std::lock_guard lock(mutex_);
+  if (worker_ != nullptr) return;
+  std::unique_ptr<Worker> worker(new Worker{device, pool, std::move(backed)});
+  if (device.paths().direct())
+    worker->thread = std::thread([this, own = worker.get()] { run(*own); });
+  worker_ = std::move(worker);
+}
+
+void PoolPin::stop() {
+  const std::lock_guard lock(mutex_);
+  if (worker_ == nullptr) return;
+  {
+    const std::lock_guard own(worker_->mutex);
+    worker_->stopping = true;
+  }
+  worker_->wake.notify_all();
+  if (worker_->thread.joinable()) worker_->thread.join();
+  bytes_.store(0);
+  worker_->pins.clear();
+}
+
+void PoolPin::run(Worker& worker) {
+  const uint64_t limit = worker.device.paths().pin_bytes_max / kFrameBytes * kFrameBytes;
+  const uint64_t end = std::min<uint64_t>(worker.pool.size(), limit);
+  std::string error;
+  for (int pauses = 0; bytes() < end;) {
+    const uint64_t backed = std::min(worker.backed() / kFrameBytes * kFrameBytes, end);
+    caught_up_.store(backed > 0 && backed <= bytes());
+    if (!worker.pause(backed <= bytes() ? kBackingPoll : kPinPause)) return;
+    if (backed <= bytes()) continue;
+    if (worker.device.calls_running().load() > 0 && ++pauses < kPausesForCallsMax) continue;
+    pauses = 0;
+    if (!pin_chunk(worker, std::min(kPinChunkBytes, backed - bytes()), &error)) break;
+  }
+  caught_up_.store(bytes() == worker.pool.size());
+  if (!error.empty()) {
+    warn_of_gpu("only " + in_mib(bytes()) + " of the pool's " + in_mib(worker.pool.size()) +
+                " MiB are pinned, and the CPU copies the blocks in the rest: " + error);
+  } else if (end < worker.pool.size()) {
+    error = "KVSTORE_GPU_PIN_MIB allows no more";
+  }
+  const std::lock_guard lock(worker.mutex);
+  worker.why_stopped = error;
+}
+
+bool PoolPin::pin_chunk(Worker& worker, uint64_t chunk_bytes, std::string* error) {
+  const Device::Current current(worker.device);
+  const CudaDriver& driver = worker.device.driver();
+  size_t spare = 0, total = 0;
+  if (!current.entered(error) ||
+      !driver.worked(driver.memory_info(&spare, &total), "tell its free memory", error))
+    return false;
+  if (spare < kGpuSpareBytes) {
+    *error = "the GPU has less than " + in_mib(kGpuSpareBytes) + " MiB free for page tables";
+    return false;
+  }
+  auto pin = worker.device.pin(worker.pool.subspan(bytes(), chunk_bytes), error);
+  if (pin == nullptr) return false;
+  worker.pins.push_back(std::move(pin));
+  bytes_.fetch_add(chunk_bytes);
+  return true;
+}
+
+std::string PoolPin::describe() const {
+  const std::lock_guard lock(mutex_);
+  if (worker_ == nullptr) return "";
+  const std::lock_guard own(worker_->mutex);
+  const std::string& why = worker_->why_stopped;
+  return worker_->device.describe("direct, from the pinned pool (" + in_mib(bytes()) + " of " +
+                                  in_mib(worker_->pool.size()) + " MiB pinned" +
+                                  (why.empty() ? "" : "; the rest is staged: " + why) + ")");
+}
+
+}  // namespace kvstore

@@ -1,0 +1,46 @@
+// Pins a pool for CUDA from its front, chunk by chunk on a thread of its own, as the node backs it
+// with memory. Chunks end on frame borders.
+// Threads: any.
+// Owns: the pins. It must end before the memory is unmapped, and after the last copy.
+#pragma once
+
+#include <atomic>
+#include <cstdint>
+#include <functional>
+#include <memory>
+#include <mutex>
+#include <span>
+#include <string>
+
+#include "gpu/device.h"
+
+namespace kvstore {
+
+class PoolPin {
+ public:
+  PoolPin();
+  ~PoolPin();
+  PoolPin(const PoolPin&) = delete;
+  PoolPin& operator=(const PoolPin&) = delete;
+
+  // Only the first call does something. `backed` returns how many bytes have memory so far.
+  // REQUIRES: the device is prepared.
+  void start(const Device& device, std::span<uint8_t> pool, std::function<uint64_t()> backed);
+  void stop();  // It unpins everything.
+
+  uint64_t bytes() const { return bytes_.load(); }      // from the front
+  bool caught_up() const { return caught_up_.load(); }  // All that is backed is pinned.
+  std::string describe() const;                         // empty before start()
+
+ private:
+  struct Worker;
+  void run(Worker& worker);
+  bool pin_chunk(Worker& worker, uint64_t bytes, std::string* error);
+
+  std::atomic<uint64_t> bytes_{0};
+  std::atomic<bool> caught_up_{false};
+  mutable std::mutex mutex_;
+  std::unique_ptr<Worker> worker_;  // guarded by mutex_
+};
+
+}  // namespace kvstore

@@ -1,0 +1,168 @@
+#include "gpu/self_test.h"
+
+#include <algorithm>
+#include <array>
+#include <cstring>
+#include <vector>
+
+#include "gpu/gather_scatter_ptx.h"
+#include "gpu/lane.h"
+#include "memory/segment.h"
+
+namespace kvstore {
+namespace {
+
+// The blocks stand in the middle, so that a kernel with wrong addresses shows as a difference and
+// not as a fault, which would end the engine's context too.
+constexpr uint64_t kTestBytes = uint64_t{1} << 20;
+constexpr uint64_t kTestMargin = kTestBytes / 4;
+
+using Bytes = std::vector<uint8_t>;
+
+Bytes pattern(uint64_t seed) {
+  Bytes bytes(kTestBytes);
+  for (uint64_t at = 0; at < kTestBytes; at += 8) {
+    uint64_t word = (at + seed) * 0x9E3779B97F4A7C15ULL;
+    word = (word ^ word >> 29) * 0xBF58476D1CE4E5B9ULL;
+    std::memcpy(&bytes[at], &word, 8);
+  }
+  return bytes;
+}
+
+// Two layers of (K | V, head, kernel block, token), woven into each other as vLLM's are.
+std::shared_ptr<const BlockMemory::Runs> woven_runs(int64_t piece) {
+  const std::array<int64_t, 5> shape{2, 3, 2, 7, piece};
+  const std::array<int64_t, 5> strides{piece, 2 * piece, 43 * piece, 6 * piece, 1};
+  return std::make_shared<const BlockMemory::Runs>(
+      BlockMemory::Runs{make_run(400 * piece, 1, shape, strides), make_run(0, 1, shape, strides)});
+}
+
+class Tester {
+ public:
+  explicit Tester(const Device& device) : device_(device), host_(kTestBytes) {}
+
+  std::string error;
+  GpuPaths paths;
+
+  bool allocate() {
+    memory_ = device_.allocate(kTestBytes, &error);
+    return memory_ != nullptr;
+  }
+
+  bool plain_copies() {
+    lane_ = DeviceLane::open(device_, paths, &error);
+    if (lane_ != nullptr) staging_ = lane_->memory(0, kTestBytes, &error);
+    return staging_ != nullptr && fill_gpu(ours_) && gpu_holds(ours_, "a plain copy");
+  }
+
+  bool batched_copies(bool pinned) {
+    if (pinned) pin_ = device_.pin({host_.data(), kTestBytes}, &error);
+    uint8_t* const flat = pinned ? host_.data() : lane_->memory(1, kTestBytes, &error);
+    if (flat == nullptr || (pinned && pin_ == nullptr)) return false;
+    constexpr uint64_t kBytes = 40'000;
+    const std::vector<BlockMemory> blocks{{kTestMargin + kBytes, kBytes}, {kTestMargin, kBytes}};
+    return round_trip(flat, blocks, {}, false, "a DMA copy");
+  }
+
+  bool kernel() {
+    const CudaDriver& driver = device_.driver();
+    void* module = nullptr;
+    if (!driver.worked(driver.load_module(&module, kernel::kPtx), "load the kernel", &error) ||
+        !driver.worked(driver.find_kernel(&paths.kernel, module, kernel::kName), "find the kernel",
+                       &error))
+      return false;
+    // The first has more tiles than the kernel has warps; the others have shorter words.
+    for (const int64_t piece : {640, 24, 12, 6, 3}) {
+      const auto runs = woven_runs(piece);
+      std::vector<BlockMemory> blocks;
+      for (const int64_t page : {2, 0, 1})
+        blocks.emplace_back(kTestMargin + page * 90 * piece, runs);
+      const auto width = static_cast<uint64_t>(14 * piece);
+      const FlatStride flat = piece == 24 ? FlatStride{width, 3 * width} : FlatStride{};
+      if (!round_trip(host_.data(), blocks, flat, true, "the gather/scatter kernel")) return false;
+    }
+    return true;
+  }
+
+ private:
+  bool differs(const std::string& what) {
+    error = what + " has changed the bytes";
+    return false;
+  }
+
+  bool fill_gpu(const Bytes& bytes) {
+    std::ranges::copy(bytes, staging_);
+    const DeviceCopy all{memory_->address(), staging_, kTestBytes};
+    return lane_->copy({&all, 1}, GpuFlow::kToGpu, &error) && lane_->wait(&error);
+  }
+
+  bool gpu_holds(const Bytes& bytes, const std::string& what) {
+    std::memset(staging_, 0, kTestBytes);
+    const DeviceCopy all{memory_->address(), staging_, kTestBytes};
+    return lane_->copy({&all, 1}, GpuFlow::kFromGpu, &error) && lane_->wait(&error) &&
+           (std::memcmp(staging_, bytes.data(), kTestBytes) == 0 || differs(what));
+  }
+
+  // Each direction is compared with the CPU's own reordering, so that two faults cannot cancel out.
+  // The blocks' origins count from the start of the test's memory.
+  bool round_trip(uint8_t* flat, const std::vector<BlockMemory>& blocks, FlatStride stride,
+                  bool by_kernel, const std::string& what) {
+    Bytes on_gpu = theirs_, back(kTestBytes);
+    std::vector<BlockMemory> there;
+    std::vector<BlockSpan> spans;
+    std::vector<DeviceCopy> copies;
+    there.reserve(blocks.size());
+    uint64_t start = kTestMargin;
+    for (const BlockMemory& block : blocks) {
+      const BlockMemory mirror = block.moved_by(reinterpret_cast<uintptr_t>(on_gpu.data()));
+      MemoryCursor cursor(mirror, 0);
+      const uint64_t row = stride.width == 0 ? block.bytes() : stride.width;
+      for (uint64_t at = 0; at < block.bytes(); at += row) {
+        cursor.scatter(&ours_[start + stride.offset(at)], row);
+        std::memcpy(&back[start + stride.offset(at)], &ours_[start + stride.offset(at)], row);
+      }
+      there.push_back(block.moved_by(memory_->address()));
+      spans.push_back({&there.back(), 0, block.bytes(), reinterpret_cast<uintptr_t>(flat + start)});
+      copies.push_back({there.back().origin(), flat + start, block.bytes()});
+      start += stride.offset(block.bytes());
+    }
+    const auto run = [&](GpuFlow flow) {
+      return (by_kernel ? lane_->launch(spans, stride, flow, &error)
+                        : lane_->copy(copies, flow, &error)) &&
+             lane_->wait(&error);
+    };
+    std::ranges::copy(ours_, flat);
+    if (!fill_gpu(theirs_) || !run(GpuFlow::kToGpu) || !gpu_holds(on_gpu, what)) return false;
+    std::memset(flat, 0, kTestBytes);
+    return run(GpuFlow::kFromGpu) &&
+           (std::memcmp(flat, back.data(), kTestBytes) == 0 || differs(what));
+  }
+
+  const Device& device_;
+  const Bytes ours_ = pattern(1), theirs_ = pattern(2);
+  PrivateSlab host_;
+  std::unique_ptr<HostPin> pin_;
+  std::unique_ptr<DeviceMemory> memory_;
+  std::unique_ptr<DeviceLane> lane_;  // It ends first, and waits for its copies.
+  uint8_t* staging_ = nullptr;
+};
+
+}  // namespace
+
+SelfTest run_self_test(const Device& device, GpuPaths* paths) {
+  const Device::Current current(device);
+  const auto tester = std::make_shared<Tester>(device);
+  tester->paths = *paths;
+  if (!tester->allocate()) return {tester->error, false, tester};  // Staging needs no GPU memory.
+  if (!tester->plain_copies()) return {tester->error, true, tester};
+  const bool direct = paths->why_staged.empty();
+  tester->paths.batches = device.driver().copy_batch != nullptr;
+  if (!tester->batched_copies(false)) return {tester->error, false, tester};
+  paths->batches = tester->paths.batches;
+  if (direct && !(tester->batched_copies(true) && tester->kernel()))
+    return {tester->error, false, tester};
+  paths->kernel = tester->paths.kernel;
+  return {"", false, tester};
+}
+
+}  // namespace kvstore

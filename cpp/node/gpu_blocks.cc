@@ -1,0 +1,218 @@
+#include "node/gpu_blocks.h"
+
+#include <algorithm>
+#include <numeric>
+
+#include "gpu/gpu_call.h"
+#include "node/copy_blocks.h"
+#include "node/gpu_staging.h"
+
+namespace kvstore {
+namespace {
+
+constexpr uint64_t kGpuChunkBytesMax = uint64_t{1} << 30;
+
+using ItemList = std::vector<size_t>;
+
+bool is_reached(GpuSlots slots, std::span<const Extent> extents) {
+  return std::ranges::all_of(
+      extents, [&](const Extent& one) { return one.offset + one.bytes <= slots.reached_bytes; });
+}
+
+// Adds the spans of a block's range. None crosses a frame's border, where a pin may end.
+void add_spans(GpuSlots slots, std::span<const Extent> extents, uint64_t length, ByteRange range,
+               const BlockMemory& block, uint64_t at, std::vector<BlockSpan>* spans) {
+  const auto taken_before = [&](uint64_t byte) {
+    if (range.stride == 0) return std::clamp(byte, range.first, range.end(length)) - range.first;
+    const uint64_t rest = std::clamp(byte % range.stride, range.first, range.first + range.bytes);
+    return std::min(range.size(length), byte / range.stride * range.bytes + rest - range.first);
+  };
+  uint64_t start = 0;  // in the block
+  for (const Extent& extent : extents) {
+    for (uint64_t offset = extent.offset, end = offset + extent.bytes; offset < end;) {
+      const uint64_t bytes = std::min(end - offset, kFrameBytes - offset % kFrameBytes);
+      const uint64_t from = taken_before(start), to = taken_before(start + bytes);
+      const uintptr_t flat = reinterpret_cast<uintptr_t>(slots.memory) + offset - start;
+      if (from < to) spans->push_back({&block, at + from, to - from, flat + range.first - at});
+      offset += bytes;
+      start += bytes;
+    }
+  }
+}
+
+// Takes the next slice off the front of `items`.
+template <class Size>
+std::span<const size_t> take_slice(std::span<const size_t>& items, const GpuCall& call,
+                                   Size&& size_of) {
+  size_t count = 0;
+  for (uint64_t bytes = 0; count < items.size() && bytes < call.slice_bytes(); ++count)
+    bytes += size_of(items[count]);
+  return std::exchange(items, items.subspan(count)).first(count);
+}
+
+Status write_reached(GpuSlots slots, uint64_t part_bytes, GrantBatch& grants,
+                     std::span<const size_t> left, const std::vector<BlockMemory>& blocks,
+                     ByteRange range, const CallLimits& limits, uint64_t at) {
+  GpuCall& call = *gpu_of(blocks);
+  CallLane lane(call);
+  Status status = Status::kOk;
+  std::span<const size_t> landed;
+  do {
+    if (!left.empty()) status = early_end(limits);
+    if (status != Status::kOk) left = {};
+    const auto moving =
+        take_slice(left, call, [&](size_t i) { return range.size(grants.items[i].length); });
+    std::vector<BlockSpan> spans;
+    for (const size_t i : moving) {
+      const GrantBatch::Item& item = grants.items[i];
+      add_spans(slots, item.taken.extents, item.length, range, blocks[i], at, &spans);
+    }
+    if (!lane.move(spans, {}, GpuFlow::kFromGpu)) return Status::kUnavailable;
+    if (!slots.on_gpu)
+      checksum_slots(slots.memory, call.device().checkers(), part_bytes, grants, landed, range);
+    if (!lane.wait()) return Status::kUnavailable;
+    landed = moving;
+  } while (!landed.empty());
+  return status;
+}
+
+void read_reached(GpuSlots slots, std::span<const std::optional<Found>> items,
+                  std::span<const size_t> left, const std::vector<BlockMemory>& blocks,
+                  ByteRange range, const CallLimits& limits, uint64_t at, GetOutcome* outcome) {
+  GpuCall& call = *gpu_of(blocks);
+  CallLane lane(call);
+  const FlatStride flat{range.stride == 0 ? 0 : range.bytes, range.stride};
+  while (!left.empty()) {
+    const auto moving = take_slice(left, call, [&](size_t i) { return outcome->bytes[i]; });
+    Status status = early_end(limits);
+    if (status == Status::kOk) {
+      std::vector<BlockSpan> spans;
+      for (const size_t i : moving)
+        add_spans(slots, items[i]->extents, items[i]->length, range, blocks[i], at, &spans);
+      if (lane.move(spans, flat, GpuFlow::kToGpu) && !slots.on_gpu) {
+        for (const size_t i :
+             find_corrupt(slots.memory, call.device().checkers(), items, moving, range))
+          outcome->fail(i, Status::kCorrupt);
+      }
+      if (!lane.wait()) status = Status::kUnavailable;
+    }
+    for (size_t i = 0; status != Status::kOk && i < moving.size(); ++i)
+      outcome->fail(moving[i], status);
+  }
+}
+
+// A chunk must move by its deadline at a small share of the route's usual speed.
+uint64_t gpu_chunk_bytes(GpuRoute route, const CallLimits& limits) {
+  const Nanos left = std::max<Nanos>(0, limits.for_chunk().deadline - monotonic_now());
+  const Nanos nanos_per_byte = route == GpuRoute::kPinned ? 1 : 16;
+  return std::clamp<uint64_t>(left / nanos_per_byte, kProgressBytes, kGpuChunkBytesMax);
+}
+
+}  // namespace
+
+Status write_from_gpu(GpuSlots slots, Copier& copier, uint64_t part_bytes, GrantBatch& grants,
+                      const std::vector<BlockMemory>& blocks, ByteRange range,
+                      const CallLimits& limits, uint64_t at) {
+  ItemList reached, staged;
+  for (size_t i = 0; i < grants.items.size(); ++i) {
+    if (grants.statuses[i] != Status::kOk) continue;
+    (is_reached(slots, grants.items[i].taken.extents) ? reached : staged).push_back(i);
+  }
+  if (!reached.empty()) {
+    const Status status =
+        write_reached(slots, part_bytes, grants, reached, blocks, range, limits, at);
+    if (status != Status::kOk) return status;
+  }
+  if (staged.empty()) return Status::kOk;
+  return write_staged(pick(std::span(blocks), staged), false, [&](size_t first, auto& on_host) {
+    const auto items = std::span(staged).subspan(first, on_host.size());
+    GrantBatch some;
+    some.items = pick<GrantBatch::Item>(grants.items, items);
+    some.statuses.assign(items.size(), Status::kOk);
+    const Status status =
+        write_blocks(slots.memory, copier, part_bytes, some, on_host, range, limits);
+    for (size_t i = 0; i < items.size(); ++i)
+      grants.items[items[i]].parts = std::move(some.items[i].parts);
+    return status;
+  });
+}
+
+GetOutcome read_to_gpu(GpuSlots slots, Copier& copier, const LeaseBatch& leases, size_t first,
+                       const std::vector<BlockMemory>& blocks, ByteRange range,
+                       const CallLimits& limits, uint64_t at) {
+  GetOutcome outcome = GetOutcome::all(blocks.size(), Status::kMiss);
+  const auto items = std::span(leases.items).subspan(first, blocks.size());
+  ItemList reached, staged;
+  for (size_t i = 0; i < items.size(); ++i) {
+    if (!items[i]) continue;
+    outcome.statuses[i] = Status::kOk;
+    outcome.bytes[i] = range.size(items[i]->length);
+    if (at + outcome.bytes[i] > blocks[i].bytes() && !outcome.too_small)
+      outcome.too_small = {i, at + outcome.bytes[i]};
+    (is_reached(slots, items[i]->extents) ? reached : staged).push_back(i);
+  }
+  if (outcome.too_small) return outcome;
+  if (!reached.empty()) read_reached(slots, items, reached, blocks, range, limits, at, &outcome);
+  for (const size_t i : reached) {
+    if (outcome.statuses[i] == Status::kCorrupt) wipe(blocks[i]);
+  }
+  if (staged.empty()) return outcome;
+  const auto fetch = [&](size_t from, const std::vector<BlockMemory>& on_host, auto& own) {
+    LeaseBatch some;
+    some.items = pick(items, std::span(staged).subspan(from, on_host.size()));
+    return read_range(some, on_host, range, true, [&](size_t i, auto& into, ByteRange bytes) {
+      return read_blocks(slots.memory, copier, some, i, into, bytes, own);
+    });
+  };
+  const GetOutcome rest = fill_staged(pick(std::span(blocks), staged), limits, fetch);
+  for (size_t i = 0; i < staged.size(); ++i) outcome.merge(staged[i], rest, i);
+  return outcome;
+}
+
+PutOutcome put_from_gpu(GpuRoute route, const PutRequest& request,
+                        const std::vector<BlockMemory>& blocks, const CallLimits& limits,
+                        const PutWhole& put) {
+  const auto end_of = [&](size_t first) {
+    return chunk_end(request.lengths, first, gpu_chunk_bytes(route, limits));
+  };
+  return put_in_chunks(request, limits, end_of,
+                       [&](auto& chunk, size_t first, size_t end, auto& own) {
+                         if (gpu_of(blocks)->failed())
+                           return PutOutcome::all(end - first, Status::kUnavailable);
+                         return put(chunk, slice(blocks, first, end), own);
+                       });
+}
+
+// A lookup promotes only as many blocks from SSD as find room and time. So a long chunk asks again
+// for its misses while some of them come.
+GetOutcome get_to_gpu(GpuRoute route, std::span<const BlockKey> keys,
+                      const std::vector<BlockMemory>& blocks, const CallLimits& limits,
+                      const GetWhole& get) {
+  const std::vector<uint64_t> lengths = lengths_of(blocks);
+  const auto end_of = [&](size_t first) {
+    return chunk_end(lengths, first, gpu_chunk_bytes(route, limits));
+  };
+  return get_in_chunks(blocks.size(), limits, end_of, [&](size_t first, size_t end, auto&) {
+    GetOutcome outcome = GetOutcome::all(end - first, Status::kUnavailable);
+    ItemList asked(end - first);
+    std::iota(asked.begin(), asked.end(), first);
+    while (!gpu_of(blocks)->failed()) {
+      const std::vector<BlockMemory> targets = pick(std::span(blocks), asked);
+      const GetOutcome got = get(pick(keys, asked), targets, limits.for_chunk());
+      ItemList missed;
+      for (size_t i = 0; i < asked.size(); ++i) {
+        outcome.merge(asked[i] - first, got, i);
+        if (got.statuses[i] == Status::kMiss) missed.push_back(asked[i]);
+      }
+      if (missed.empty() || got.too_small || total_bytes(targets) <= kProgressBytes ||
+          std::ranges::count(got.statuses, Status::kOk) == 0)
+        break;
+      limits.note_progress();
+      if (early_end(limits) != Status::kOk) break;
+      asked = std::move(missed);
+    }
+    return outcome;
+  });
+}
+
+}  // namespace kvstore

@@ -1,0 +1,55 @@
+// Copies between slots and blocks on a GPU, without a copy by the CPU. It is what copy_blocks.h is
+// for host memory.
+//
+// Load: the GPU reads a slice of the slots while CPU threads check the same bytes. Save: the GPU
+//   writes a slice while CPU threads checksum the one before. Slots that are not pinned are staged.
+// When a function returns, none of its copies is on its way, so the caller may end its lease.
+// Threads: any. REQUIRES (all): the blocks are a GpuCall's.
+#pragma once
+
+#include <cstdint>
+#include <functional>
+#include <vector>
+
+#include "memory/copier.h"
+#include "node/transport.h"
+
+namespace kvstore {
+
+// Memory that has slots: a pool, or a buffer of the UCX path.
+struct GpuSlots {
+  uint8_t* memory;
+  uint64_t reached_bytes;  // The GPU reaches this much, from the front.
+  bool on_gpu = false;     // The CPU cannot read it, so the caller sees to the checksums.
+};
+
+// These are as write_blocks and read_blocks, but a strided range may cut parts.
+// REQUIRES: with an `at`, the GPU reaches all of the slots.
+Status write_from_gpu(GpuSlots slots, Copier& copier, uint64_t part_bytes, GrantBatch& grants,
+                      const std::vector<BlockMemory>& blocks, ByteRange range,
+                      const CallLimits& limits, uint64_t at = 0);
+GetOutcome read_to_gpu(GpuSlots slots, Copier& copier, const LeaseBatch& leases, size_t first,
+                       const std::vector<BlockMemory>& blocks, ByteRange range,
+                       const CallLimits& limits, uint64_t at = 0);
+
+// How a data path moves blocks on a GPU.
+enum class GpuRoute : uint8_t {
+  kStaged,  // It takes only host memory (gpu_staging.h).
+  kTaken,   // It takes them, at the speed of a network or of the CPU.
+  kPinned,  // It takes them, at the speed of the bus.
+};
+
+// A whole put or get on a path that takes the blocks. Chunks are as long as the deadline allows, so
+// that there are few messages and few driver calls.
+using PutWhole = std::function<PutOutcome(const PutRequest&, const std::vector<BlockMemory>&,
+                                          const CallLimits&)>;
+PutOutcome put_from_gpu(GpuRoute route, const PutRequest& request,
+                        const std::vector<BlockMemory>& blocks, const CallLimits& limits,
+                        const PutWhole& put);
+using GetWhole = std::function<GetOutcome(std::span<const BlockKey>,
+                                          const std::vector<BlockMemory>&, const CallLimits&)>;
+GetOutcome get_to_gpu(GpuRoute route, std::span<const BlockKey> keys,
+                      const std::vector<BlockMemory>& blocks, const CallLimits& limits,
+                      const GetWhole& get);
+
+}  // namespace kvstore

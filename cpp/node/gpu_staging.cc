@@ -1,0 +1,175 @@
+#include "node/gpu_staging.h"
+
+#include <algorithm>
+#include <optional>
+
+#include "gpu/gpu_call.h"
+#include "gpu/packing.h"
+
+namespace kvstore {
+namespace {
+
+// A chunk is so long that starting a copy does not count. The longest keeps four connections busy.
+constexpr uint64_t kStagedBytesMin = uint64_t{8} << 20;
+constexpr uint64_t kStagedBytesMax = uint64_t{32} << 20;
+
+// Some of a call's blocks in a staging buffer.
+struct StagedChunk {
+  std::span<const BlockMemory> on_gpu;
+  std::vector<BlockMemory> on_host;
+  std::optional<Packing> packing;  // only without the kernel
+};
+
+// One thread's double-buffered staging.
+class Staging {
+ public:
+  explicit Staging(const std::vector<BlockMemory>& blocks)
+      : blocks_(blocks),
+        lengths_(lengths_of(blocks)),
+        chunk_bytes_(std::clamp(total_bytes(blocks) / 4, kStagedBytesMin, kStagedBytesMax)),
+        lane_(*gpu_of(blocks)) {}
+
+  size_t end_of(size_t first) const { return chunk_end(lengths_, first, chunk_bytes_); }
+
+  // Lays blocks [first, end) out in the half that was not used last; nothing after an error.
+  std::optional<StagedChunk> take(size_t first, size_t end) {
+    half_ = 1 - half_;
+    StagedChunk chunk{std::span(blocks_).subspan(first, end - first), {}, {}};
+    uint64_t bytes = 0;
+    for (const BlockMemory& block : chunk.on_gpu) bytes += block.bytes();
+    uint8_t* next = lane_.memory(half_, bytes);
+    if (next == nullptr) return std::nullopt;
+    if (!gpu_of(blocks_)->device().paths().direct()) {
+      chunk.on_host = chunk.packing.emplace(chunk.on_gpu, next).on_host();
+      return chunk;
+    }
+    for (const BlockMemory& block : chunk.on_gpu) {
+      chunk.on_host.emplace_back(reinterpret_cast<uintptr_t>(next), block.bytes());
+      next += block.bytes();
+    }
+    return chunk;
+  }
+
+  // Begins to move the first `bytes` of each block, once what was begun before is done.
+  bool begin(const StagedChunk& chunk, std::span<const uint64_t> bytes, GpuFlow flow) {
+    std::vector<DeviceCopy> copies;
+    std::vector<BlockSpan> spans;
+    for (size_t i = 0; i < bytes.size(); ++i) {
+      if (bytes[i] == 0) continue;
+      if (chunk.packing) {
+        chunk.packing->add_copies(i, bytes[i], &copies);
+      } else {
+        spans.push_back({&chunk.on_gpu[i], 0, bytes[i], chunk.on_host[i].origin()});
+      }
+    }
+    return wait() && (chunk.packing ? lane_.copy(copies, flow) : lane_.move(spans, {}, flow));
+  }
+
+  // Returns blocks [first, end) once they are on the host, and begins to download [end, next_end).
+  std::optional<StagedChunk> download(size_t first, size_t end, size_t next_end) {
+    std::optional<StagedChunk> here = ahead_ ? std::exchange(ahead_, {}) : request(first, end);
+    if (!wait()) return std::nullopt;
+    if (next_end > end) ahead_ = request(end, next_end);
+    return here;
+  }
+
+  bool wait() { return lane_.wait(); }
+
+ private:
+  std::optional<StagedChunk> request(size_t first, size_t end) {
+    std::optional<StagedChunk> chunk = take(first, end);
+    if (chunk) begin(*chunk, std::span(lengths_).subspan(first, end - first), GpuFlow::kFromGpu);
+    return chunk;
+  }
+
+  const std::vector<BlockMemory>& blocks_;
+  const std::vector<uint64_t> lengths_;
+  const uint64_t chunk_bytes_;
+  CallLane lane_;
+  size_t half_ = 1;
+  std::optional<StagedChunk> ahead_;
+};
+
+// Returns which of a put's blocks are held and need not leave the GPU. The touch marks them as
+// used, as the put would, and confirms them.
+std::vector<bool> find_held(Transport& transport, const PutRequest& request) {
+  const std::span<const BlockKey> keys = request.keys.subspan(request.skip);
+  std::vector<bool> none(keys.size());
+  if (request.version != 0 && request.version != transport.version()) return none;
+  try {
+    std::vector<bool> held = transport.exists(keys);
+    std::vector<BlockKey> touched(request.keys.data(), keys.data());
+    for (size_t i = 0; i < keys.size(); ++i) {
+      if (held[i]) touched.push_back(keys[i]);
+    }
+    if (touched.size() == request.skip) return none;
+    return transport.apply(KeyOperation::kTouch, touched) == touched.size() ? held : none;
+  } catch (const std::system_error&) {  // The put itself reports that the node does not answer.
+    return none;
+  }
+}
+
+}  // namespace
+
+GetOutcome fill_staged(const std::vector<BlockMemory>& blocks, const CallLimits& limits,
+                       const Fetch& fetch) {
+  Staging staging(blocks);
+  const auto end_of = [&](size_t first) { return staging.end_of(first); };
+  return get_in_chunks(blocks.size(), limits, end_of, [&](size_t first, size_t end, auto& own) {
+    const std::optional<StagedChunk> chunk = staging.take(first, end);
+    if (!chunk) return GetOutcome::all(end - first, Status::kUnavailable);
+    const GetOutcome part = fetch(first, chunk->on_host, own);
+    std::vector<uint64_t> arrived(end - first);
+    for (size_t i = 0; i < arrived.size() && !part.too_small; ++i)
+      arrived[i] = part.statuses[i] == Status::kOk ? part.bytes[i] : 0;
+    staging.begin(*chunk, arrived, GpuFlow::kToGpu);
+    return part;
+  });
+}
+
+PutOutcome put_staged(Transport& transport, const PutRequest& request,
+                      const std::vector<BlockMemory>& blocks, const CallLimits& limits) {
+  const std::vector<bool> held = find_held(transport, request);
+  Staging staging(blocks);
+  const auto end_of = [&](size_t first) {  // Either all blocks of a chunk are held, or none.
+    const size_t most = held[first] ? held.size() : staging.end_of(first);
+    size_t end = first + 1;
+    while (end < most && held[end] == held[first]) ++end;
+    return end;
+  };
+  const auto put_chunk = [&](const PutRequest& chunk, size_t first, size_t end,
+                             const CallLimits& own) {
+    if (held[first]) return PutOutcome::all(end - first, Status::kExists);
+    own.yield_to_loads();
+    const bool more = end < held.size() && !held[end];
+    const std::optional<StagedChunk> here = staging.download(first, end, more ? end_of(end) : end);
+    if (!here) return PutOutcome::all(end - first, Status::kUnavailable);
+    return transport.put(chunk, here->on_host, own);
+  };
+  return put_in_chunks(request, limits, end_of, put_chunk);
+}
+
+Status write_staged(const std::vector<BlockMemory>& blocks, bool at_once,
+                    const WriteStaged& write) {
+  Staging staging(blocks);
+  const auto end_of = [&](size_t first) {
+    return at_once || first == blocks.size() ? blocks.size() : staging.end_of(first);
+  };
+  for (size_t first = 0, end = 0; first < blocks.size(); first = end) {
+    end = end_of(first);
+    const std::optional<StagedChunk> here = staging.download(first, end, end_of(end));
+    const Status status = here ? write(first, here->on_host) : Status::kUnavailable;
+    if (status != Status::kOk) return status;
+  }
+  return Status::kOk;
+}
+
+void wipe(const BlockMemory& block) {
+  if (block.gpu() == nullptr) return zero(block);
+  fill_staged({block}, {}, [](size_t, const std::vector<BlockMemory>& on_host, const CallLimits&) {
+    zero(on_host[0]);
+    return GetOutcome{{Status::kOk}, {on_host[0].bytes()}, {}};
+  });
+}
+
+}  // namespace kvstore

@@ -1,0 +1,148 @@
+// The memory that the fake GPU (fake_cuda.cc) can reach, and how it runs the gather/scatter kernel.
+#pragma once
+
+#include <algorithm>
+#include <cstdint>
+#include <cstring>
+#include <map>
+#include <numeric>
+#include <random>
+#include <vector>
+
+#include "../../cpp/gpu/gather_scatter.h"
+
+namespace fake {
+
+namespace kernel = kvstore::kernel;
+
+enum class Kind { kDevice, kAllocatedHost, kRegisteredHost };
+
+struct Region {
+  uint64_t first = 0;
+  uint64_t end = 0;
+  uint8_t* contents = nullptr;
+  Kind kind = Kind::kDevice;
+  bool has(uint64_t address, uint64_t bytes) const {
+    return address >= first && address + bytes <= end;
+  }
+};
+
+struct MemoryMap {
+  // Returns null unless one region has all of these bytes.
+  const Region* find(uint64_t address, uint64_t bytes) const {
+    const auto at = regions.upper_bound(address);
+    return at != regions.end() && at->second.has(address, bytes) ? &at->second : nullptr;
+  }
+  bool add(const Region& region) {
+    const auto next = regions.upper_bound(region.first);
+    if (next != regions.end() && next->second.first < region.end) return false;
+    regions[region.end] = region;
+    return true;
+  }
+  std::map<uint64_t, Region> regions;  // by their ends
+};
+
+struct Range {
+  uint64_t first;
+  uint64_t end;
+  bool written;
+  bool meets(const Range& other) const {
+    return first < other.end && other.first < end && (written || other.written);
+  }
+};
+
+// One launch. An access outside the map, or one that is not aligned, does nothing and is noted.
+class KernelRun {
+ public:
+  KernelRun(MemoryMap map, const kernel::Launch& launch) : map_(std::move(map)), launch_(launch) {}
+
+  bool illegal = false;
+  bool wrong_stride = false;  // a planted fault
+
+  // Thread after thread, each to its end, in shuffled order.
+  void run(uint32_t threads, uint32_t seed) {
+    std::vector<uint32_t> order(threads);
+    std::iota(order.begin(), order.end(), 0);
+    std::shuffle(order.begin(), order.end(), std::mt19937(seed));
+    for (size_t i = 0; i < order.size() && !illegal; ++i)
+      kernel::run_thread(launch_, order[i], threads, *this);
+  }
+
+  // What the launch touches. A move's flat side counts as touched from its first to its last byte.
+  std::vector<Range> ranges(bool strided_too) {
+    std::vector<Range> all;
+    for (uint32_t number = 0; number < launch_.num_moves && !illegal; ++number) {
+      const auto move = table<kernel::Move>(launch_.moves, number);
+      const auto shape = table<kernel::Shape>(launch_.shapes, move.shape);
+      all.push_back({kernel::flat_address(launch_, move, move.first_byte),
+                     kernel::flat_address(launch_, move, move.end_byte - 1) + 1,
+                     launch_.to_gpu == 0});
+      const uint32_t piece = shape.piece_bytes.value;
+      for (uint32_t at = move.first_byte; strided_too && !illegal && at < move.end_byte;) {
+        const uint32_t bytes =
+            std::min(move.end_byte - at, piece - (at - shape.first_byte) % piece);
+        const uint64_t address = kernel::strided_address(launch_, move, shape, at, *this);
+        all.push_back({address, address + bytes, launch_.to_gpu != 0});
+        at += bytes;
+      }
+    }
+    return all;
+  }
+
+  // Returns the payload bytes that move to or from flat memory of this kind.
+  uint64_t bytes_of(Kind kind) {
+    uint64_t bytes = 0;
+    for (uint32_t number = 0; number < launch_.num_moves && !illegal; ++number) {
+      const auto move = table<kernel::Move>(launch_.moves, number);
+      const Region* const region =
+          map_.find(kernel::flat_address(launch_, move, move.first_byte), 1);
+      if (region != nullptr && region->kind == kind) bytes += move.end_byte - move.first_byte;
+    }
+    return bytes;
+  }
+
+  // ---- the kernel's Memory
+  template <class T>
+  T table(uint64_t address, uint32_t index) {
+    T entry = read<T>(address + index * sizeof(T), tables_);
+    if constexpr (std::is_same_v<T, kernel::Shape>) {
+      if (wrong_stride) entry.strides[1] = entry.strides[0];
+    }
+    return entry;
+  }
+  template <class Word>
+  Word load(uint64_t address) {
+    return read<Word>(address, sources_);
+  }
+  template <class Word>
+  void store(uint64_t address, Word word) {
+    if (uint8_t* const there = reach<Word>(address, targets_))
+      std::memcpy(there, &word, sizeof word);
+  }
+
+ private:
+  template <class T>
+  T read(uint64_t address, Region& last) {
+    T value{};
+    if (const uint8_t* const there = reach<T>(address, last))
+      std::memcpy(&value, there, sizeof value);
+    return value;
+  }
+  template <class T>
+  uint8_t* reach(uint64_t address, Region& last) {
+    const Region* const region =
+        last.has(address, sizeof(T)) ? &last : map_.find(address, sizeof(T));
+    if (region == nullptr || address % alignof(T) != 0) {
+      illegal = true;
+      return nullptr;
+    }
+    if (region != &last) last = *region;
+    return last.contents + (address - last.first);
+  }
+
+  const MemoryMap map_;
+  const kernel::Launch launch_;
+  Region tables_, sources_, targets_;
+};
+
+}  // namespace fake

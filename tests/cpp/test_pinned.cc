@@ -1,0 +1,248 @@
+// The pinned pool, embedded and mapped from a node, on the fake GPU: who copies, and what holds while
+// a copy is in flight.
+#include <future>
+
+#include "gpu/gpu_call.h"
+#include "gpu_engine.h"
+#include "node/gpu_blocks.h"
+#include "node/transport_local.h"
+#include "served.h"
+
+namespace kvstore::on_gpu {
+namespace {
+
+constexpr uint32_t kFrames = 20;  // in two pins
+constexpr uint32_t kSome = 3;     // pages
+
+struct Planted {
+  explicit Planted(const char* fault) { fake_plant(fault); }
+  ~Planted() { fake_plant(""); }
+};
+
+struct Pinned {
+  explicit Pinned(bool mapped, const Device& device = device_with(),
+                  Nanos lease = 30'000 * kMillisecond)
+      : engine(device), served(kFrames, lease) {
+    store = mapped ? served.connect(PathKind::kShm)
+                   : std::make_unique<LocalTransport>(served.node, "space", kPart);
+    REQUIRE_MESSAGE(store != nullptr, served.error);
+    for (uint32_t i = 0; i < kPages; ++i) engine.compute(i, 1 + i, 0);
+  }
+  ~Pinned() {
+    store.reset();
+    served.server.reset();
+    served.node.reset();
+    CHECK(fake_pinned_bytes() == pinned_before);
+    CHECK(std::string(fake_faults()) == "");
+  }
+  void pin(const std::string& until_it_says = "40 of 40 MiB") const {
+    store->use_gpu(*engine.device);
+    until([&] { return has(store->gpu_path(), until_it_says); });
+  }
+  // Saves and loads some pages, and returns what the GPU has done for it.
+  FakeCounts round_trip(uint32_t count = kSome) {
+    const std::vector<BlockKey> keys = keys_of(1, count);
+    counted();
+    CHECK(all(engine.put(*store, keys).statuses, Status::kOk));
+    for (uint32_t i = 0; i < count; ++i) engine.wipe(i, 1000);
+    CHECK(all(engine.get(*store, keys).statuses, Status::kOk));
+    for (uint32_t i = 0; i < count; ++i) CHECK(engine.holds(i, 1 + i));
+    store->apply(KeyOperation::kRemove, keys);
+    return counted();
+  }
+  // Stores the first page and wipes it. Its load stays in flight until the fault ends.
+  std::future<GetOutcome> load_in_flight() {
+    pin();
+    REQUIRE(all(engine.put(*store, keys_of(1, 1)).statuses, Status::kOk));
+    engine.wipe(0, 0);
+    fake_plant("copies wait");
+    auto load =
+        std::async(std::launch::async, [this] { return engine.get(*store, keys_of(1, 1)); });
+    until([] { return fake_waiters() == 1; });  // The CPU has found the checksums right.
+    return load;
+  }
+  // Removes the block, and writes every slot that can be had.
+  void flood() {
+    store->apply(KeyOperation::kRemove, keys_of(1, 1));
+    LocalTransport other(served.node, "other", kPart);
+    const Batch batch(100, std::vector(kFrames, uint64_t{kFrameBytes}));
+    other.put(batch.request(other.version(), false), batch.sources, within(200 * kMillisecond));
+  }
+
+  Engine engine;
+  const uint64_t pinned_before = fake_pinned_bytes();
+  Served served;
+  std::unique_ptr<Transport> store;
+};
+
+bool embedded_and_mapped() {
+  bool mapped = false;
+  SUBCASE("embedded") {}
+  SUBCASE("mapped") { mapped = true; }
+  return mapped;
+}
+
+bool warned_of(const std::string& part) {
+  const std::vector<std::string> warnings = take_gpu_warnings();
+  return warnings.size() == 1 && has(warnings[0], part);
+}
+
+}  // namespace
+
+TEST_CASE("calls are staged while the pool is being pinned, and direct afterwards") {
+  Pinned pinned(embedded_and_mapped());
+  {
+    const Planted slow("pins wait");
+    const FakeCounts staged = pinned.round_trip();
+    CHECK(staged.registered_bytes == 0);
+    CHECK(staged.staged_bytes >= 2 * kSome * kPageBytes);
+    CHECK(has(pinned.store->gpu_path(), "0 of 40 MiB pinned"));
+  }
+  pinned.pin();
+  const FakeCounts direct = pinned.round_trip();
+  CHECK(direct.registered_bytes == 2 * kSome * kPageBytes);
+  CHECK(direct.staged_bytes < 4096);
+}
+
+TEST_CASE("blocks beyond the pinned part of a pool are staged in the same call") {
+  Pinned pinned(embedded_and_mapped(), device_with("KVSTORE_GPU_PIN_MIB", "21"));
+  pinned.pin("20 of 40 MiB pinned; the rest is staged: KVSTORE_GPU_PIN_MIB");
+  const FakeCounts counts = pinned.round_trip(kPages);
+  CHECK(counts.registered_bytes >= kPageBytes);
+  CHECK(counts.staged_bytes >= kPageBytes);
+}
+
+TEST_CASE("a pool that cannot be pinned is staged, with a warning") {
+  Pinned pinned(true);
+  const char* fault = "pins fail";
+  SUBCASE("the driver refuses") {}
+  SUBCASE("the GPU is full") { fault = "full"; }
+  const Planted planted(fault);
+  pinned.pin("the rest is staged");
+  CHECK(warned_of("only 0 of the pool's 40 MiB are pinned"));
+  CHECK(pinned.round_trip().registered_bytes == 0);
+}
+
+TEST_CASE("long pieces go by DMA, and no copy crosses the border of a pin") {
+  Pinned pinned(embedded_and_mapped());
+  pinned.pin();
+  constexpr uint64_t kBytes = 18 * kFrameBytes;
+  const Batch batch(1, {kBytes});
+  const std::vector<BlockMemory> blocks{{fake_allocate(kBytes), kBytes}};
+  uint8_t* const there = fake_contents(blocks[0].origin());
+  std::memcpy(there, batch.data[0].data(), kBytes);
+  const DeviceUse use = pinned.engine.use();
+  counted();
+  CHECK(
+      all(put_blocks(*pinned.store, batch.request(1), blocks, &use, soon()).statuses, Status::kOk));
+  std::memset(there, 0, kBytes);
+  CHECK(all(get_blocks(*pinned.store, batch.keys, blocks, &use, {}, soon()).statuses, Status::kOk));
+  CHECK(std::memcmp(there, batch.data[0].data(), kBytes) == 0);
+  const FakeCounts counts = counted();
+  CHECK(counts.launches == 0);
+  CHECK(counts.registered_bytes == 2 * kBytes);
+}
+
+TEST_CASE("a slot is not reused under a copy in flight") {
+  Pinned pinned(embedded_and_mapped());
+  auto load = pinned.load_in_flight();
+  pinned.flood();
+  fake_plant("");
+  CHECK(all(load.get().statuses, Status::kOk));
+  CHECK(pinned.engine.holds(0, 1));
+}
+
+TEST_CASE("a slot that is reused after its lease has lapsed fails the load, and zeroes the page") {
+  Pinned pinned(true, device_with(), 20 * kMillisecond);
+  auto load = pinned.load_in_flight();
+  std::this_thread::sleep_for(std::chrono::milliseconds(40));
+  pinned.flood();
+  fake_plant("");
+  const GetOutcome outcome = load.get();
+  CHECK(all(outcome.statuses, Status::kUnavailable));
+  CHECK(outcome.revoked);
+  CHECK(pinned.engine.empty(0));
+}
+
+TEST_CASE("a node that dies during a load leaves its memory pinned until the copy has ended") {
+  Pinned pinned(true);
+  auto load = pinned.load_in_flight();
+  pinned.served.server.reset();
+  pinned.served.node.reset();
+  std::this_thread::sleep_for(std::chrono::milliseconds(100));
+  fake_plant("");
+  CHECK(all(load.get().statuses, Status::kOk));
+  CHECK(pinned.engine.holds(0, 1));
+}
+
+TEST_CASE("a damaged block does not stay on the GPU") {
+  Pinned pinned(embedded_and_mapped());
+  pinned.pin();
+  REQUIRE(all(pinned.engine.put(*pinned.store, keys_of(1, kSome)).statuses, Status::kOk));
+  const Segment& segment = pinned.served.node->segment();
+  const std::vector<uint8_t> second = payload(2, 1, kPageBytes);
+  auto* const end =
+      static_cast<uint8_t*>(memmem(segment.data(), segment.bytes(), &second[kPageBytes - 64], 64));
+  REQUIRE(end != nullptr);
+  end[63] ^= 1;
+  for (uint32_t i = 0; i < kSome; ++i) pinned.engine.compute(i, 100, 0);
+  const GetOutcome outcome = pinned.engine.get(*pinned.store, keys_of(1, kSome));
+  CHECK(pinned.engine.holds(0, 1));
+  CHECK(pinned.engine.holds(2, 3));
+  if (outcome.statuses[1] == Status::kMiss) {  // The node's scrub has found it first.
+    CHECK(pinned.engine.holds(1, 100));
+  } else {
+    CHECK(outcome.statuses[1] == Status::kCorrupt);
+    CHECK(pinned.engine.empty(1));
+  }
+}
+
+TEST_CASE("the fake notices a chunk that is taken for pinned and is not") {
+  Pinned pinned(false);
+  fake_settle();
+  until([&, use = std::make_shared<DeviceUse>(pinned.engine.use())] {
+    return use->marks[0]->done(&pinned.served.error);
+  });
+  const Batch batch(1, {kPageBytes});
+  REQUIRE(all(pinned.store->put(batch.request(1), batch.sources, soon()).statuses, Status::kOk));
+  const auto leases = pinned.store->lookup(batch.keys, 0, true);
+  std::vector<BlockMemory> blocks = pinned.engine.pages(0, 1);
+  SUBCASE("by the kernel") {}
+  SUBCASE("by DMA") { blocks = {{pinned.engine.address(0), kPageBytes}}; }
+  GpuCall call(*pinned.engine.device, kPageBytes);
+  blocks[0].set_gpu(&call);
+  Node& node = *pinned.served.node;
+  const GetOutcome outcome = read_to_gpu({node.segment().data(), UINT64_MAX}, node.copier(),
+                                         *leases, 0, blocks, {}, soon());
+  CHECK(all(outcome.statuses, Status::kUnavailable));
+  CHECK(call.failed());
+  CHECK(has(fake_faults(), "registered or allocated memory"));
+}
+
+TEST_CASE("a device that fails its self-test takes the staged path, with a warning") {
+  const char *fault = "", *why = "";
+  SUBCASE("a wrong stride") { fault = "wrong stride", why = "kernel has changed the bytes"; }
+  SUBCASE("a batch that loses a copy") { fault = "short batches", why = "DMA copy has changed"; }
+  SUBCASE("an old driver") { fault = "old driver", why = "cannot load the kernel"; }
+  SUBCASE("no pinning") { fault = "pins fail", why = "cannot pin host memory"; }
+  SUBCASE("a full GPU") { fault = "full", why = "cannot allocate memory"; }
+  const Planted planted(fault);
+  Pinned pinned(true, device_with("KVSTORE_TEST_FAULT", fault));
+  CHECK(warned_of(why));
+  const FakeCounts counts = pinned.round_trip();
+  CHECK(counts.launches + counts.registered_bytes == 0);
+  CHECK(has(pinned.store->gpu_path(), "staged, with a copy by the CPU"));
+  CHECK(has(pinned.store->gpu_path(), why));
+}
+
+TEST_CASE("a device whose plain copies fail is an error, and is tested again") {
+  std::string error;
+  const auto device = Device::open(0, &error);
+  fake_fail_copy(0, true);
+  CHECK_FALSE(device->prepare(&error));
+  CHECK(has(error, "illegal memory access"));
+  CHECK(device->prepare(&error));
+  CHECK(device->paths().direct());
+}
+
+}  // namespace kvstore::on_gpu

@@ -1,0 +1,227 @@
+"""The direct path on the fake driver: what it costs, and what it does in a deployment with faults."""
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import numpy as np
+import pytest
+from builders import MIB
+from gpu import counted, vllm_layers, wait_until_pinned
+from nodes import NodeProcess, until
+from pool import Pool
+
+import kvstore
+
+SPEC = kvstore.BlockSpec("direct", dtype="float16", layers=4, kv_heads=8, head_dim=128)  # 256 KiB
+
+
+class Engine:
+    def __init__(self, gpu, store, pages):
+        spec = store.spec
+        shape = (spec.layers, pages, spec.heads_per_rank, spec.block_tokens, spec.head_dim)
+        self.layers = vllm_layers(gpu, "LBNHC", shape, spec.dtype)
+        self.cache = store.register_paged(self.layers)
+        self.pages = np.random.default_rng(0).permutation(pages)
+        self.keys = store.keys(range(pages * spec.block_tokens))
+
+    def kv(self, number):
+        shape = self.layers[number].shape
+        return np.random.default_rng(number).integers(1, 1 << 16, shape, np.uint16)
+
+    def compute(self):
+        for number, layer in enumerate(self.layers):
+            layer.there.view("u2")[...] = self.kv(number)
+
+    def wipe(self):
+        for layer in self.layers:
+            layer.there[...] = 0
+
+    def right_pages(self):
+        """Each other page must be all zeros."""
+        right, empty = np.ones((2, len(self.pages)), bool)
+        for number, layer in enumerate(self.layers):
+            right &= (layer.there.view("u2") == self.kv(number)).all(axis=(1, 2, 3, 4))
+            empty &= ~layer.there.view("u2").any(axis=(1, 2, 3, 4))
+        assert (right | empty).all()
+        return set(np.flatnonzero(right).tolist())
+
+    def finish(self):
+        self.cache.fence()
+        return self.cache.drain()
+
+    def save(self, **options):
+        self.cache.save(self.keys, self.pages, tag="save", **options)
+        assert not self.finish().failed_saves
+
+    def load(self):
+        self.cache.load(self.keys, self.pages, tag="load")
+        assert not self.finish().failed_pages
+
+
+@pytest.mark.parametrize(
+    ("ranks", "head_dim"),
+    [(1, 8), (8, 32), *(pytest.param(ranks, 128, marks=pytest.mark.long) for ranks in (1, 8))],
+)
+def test_8000_tokens_take_at_most_100_driver_calls_and_no_copy_by_the_cpu(
+    gpu, tmp_path, ranks, head_dim
+):
+    spec = kvstore.BlockSpec("long", dtype="float16", layers=80, kv_heads=8, head_dim=head_dim)
+    spec = spec.with_rank(0, ranks)
+    total = 500 * spec.block_bytes
+    with (
+        NodeProcess(tmp_path, dram=total * 3 // 2) as node,
+        kvstore.connect(node.address, spec, transport="shm", timeout_s=60) as store,
+    ):
+        engine = Engine(gpu, store, 500)
+        engine.compute()
+        wait_until_pinned(store)
+        for move in (engine.save, engine.load):
+            counted(gpu)
+            move()
+            counts = counted(gpu)
+            print(move.__name__, counts.calls, "driver calls")
+            assert counts.calls <= 100
+            assert counts.registered_bytes == total
+            assert counts.staged_bytes < total / 1000  # the kernel's tables
+            if move == engine.save:
+                engine.wipe()
+        assert len(engine.right_pages()) == 500
+
+
+@pytest.mark.parametrize("transport", ["shm", "tcp"])
+def test_a_node_that_is_killed_during_a_load_leaves_no_wrong_page(gpu, tmp_path, transport):
+    node = NodeProcess(tmp_path, dram=64 * MIB)
+    with node, kvstore.connect(node.address, SPEC, transport=transport, timeout_s=30) as store:
+        engine = Engine(gpu, store, 128)
+        engine.compute()
+        engine.save()
+        engine.wipe()
+        if transport == "shm":
+            wait_until_pinned(store)
+        gpu.fake_plant(b"copies wait")
+        engine.cache.load(engine.keys, engine.pages, tag="load")
+        until(gpu.fake_waiters)
+        node.kill()
+        gpu.fake_plant(b"")
+        failed = engine.finish().failed_pages
+        assert engine.right_pages() == set(range(128)) - failed
+        assert len(failed) == (0 if transport == "shm" else 64)  # A mapping outlives its node.
+
+        node.start()  # Its new pool is pinned in place of the old one.
+        until(lambda: store.match_prefix(engine.keys).answered)
+        if transport == "shm":
+            wait_until_pinned(store)
+        engine.compute()
+        engine.save()
+        engine.wipe()
+        engine.load()
+        assert len(engine.right_pages()) == 128
+
+
+def test_one_load_takes_each_nodes_own_path_and_fails_over(gpu, tmp_path):
+    with Pool(tmp_path) as pool:
+        near, far = pool.node("", 32), pool.node("far", 32)
+        Path(far.path.removeprefix("unix:")).unlink()  # Another host's socket is out of reach.
+        options = {"timeout_s": 30, "match_timeout_s": 10}
+        store = pool.enter_context(kvstore.connect(pool.master.address, SPEC, **options))
+        engine = Engine(gpu, store, 32)
+        wait_until_pinned(store)  # before any call
+        engine.compute()
+        assert engine.cache.save(engine.keys[:16], engine.pages[:16], node=near.address).ok
+        engine.save(node=far.address)
+        engine.wipe()
+        counted(gpu)
+        engine.load()
+        assert len(engine.right_pages()) == 32
+        assert counted(gpu).registered_bytes == 16 * SPEC.block_bytes
+        assert f"{near.address} direct, from the pinned pool" in store.transport_reason
+        assert f"{far.address} through pinned buffers" in store.transport_reason
+
+        assert store.replicate(engine.keys, node=near.address, timeout=30) == 32
+        far.kill()
+        engine.wipe()
+        engine.load()
+        assert len(engine.right_pages()) == 32
+
+
+def test_a_load_that_is_longer_than_the_pool_comes_from_ssd(gpu, tmp_path):
+    options = {"dram": 24 * MIB, "ssd": tmp_path, "ssd_capacity": 256 * MIB, "timeout_s": 30}
+    with kvstore.open(SPEC, **options) as store:
+        engine = Engine(gpu, store, 160)
+        engine.compute()
+        wait_until_pinned(store)
+        for end in range(32, 161, 32):
+            done = engine.cache.save(
+                engine.keys[:end], engine.pages[end - 32 : end], skip_blocks=end - 32
+            )
+            assert done.ok
+            assert store.settle(60)
+        engine.wipe()
+        engine.load()
+        assert len(engine.right_pages()) == 160
+
+
+# ---- a process's first use of its GPU ------------------------------------------------------------
+
+FIRST_USE = """
+import ctypes, logging, numpy as np, gpu, kvstore
+logging.basicConfig(format="%(levelname)s %(message)s")
+driver = gpu.typed(ctypes.CDLL("libcuda.so.1"))
+spec = kvstore.BlockSpec("first", dtype="float16", layers=2, kv_heads=4, head_dim=64)
+layers = gpu.vllm_layers(driver, "LBNHC", (2, 3, 4, 16, 64), "f2")
+kv = np.random.default_rng(0).normal(size=(3, *spec.block_shape)).astype("f2")
+with kvstore.open(spec, dram="8MiB", timeout_s=30) as store:
+    assert store.transport_reason == ""
+    keys = store.keys(range(48))
+    assert store.put(keys, kv).ok and store.register_paged(layers).load(keys, range(3)).ok
+    assert all((layer.there == kv[:, number]).all() for number, layer in enumerate(layers))
+    print(store.transport_reason)
+"""
+
+
+def run(gpu, *words, **variables):
+    paths = [str(Path(__file__).parents[1] / "support"), os.environ.get("PYTHONPATH", "")]
+    variables |= {
+        "LD_LIBRARY_PATH": str(Path(gpu._name).parent),
+        "PYTHONPATH": os.pathsep.join(filter(None, paths)),
+    }
+    return subprocess.run(
+        [sys.executable, *words],
+        env=os.environ | variables,
+        cwd=Path(gpu._name).parent,
+        capture_output=True,
+        text=True,
+        timeout=100,
+    )
+
+
+DOCTOR = "from kvstore.cli.doctor import devices; print(devices())"
+
+
+def test_a_kernel_with_a_wrong_stride_gives_way_to_the_staged_path(gpu):
+    why = "the gather/scatter kernel has changed the bytes"
+    done = run(gpu, "-c", FIRST_USE, FAKE_CUDA_PLANT="wrong stride")
+    assert done.returncode == 0, done.stderr
+    assert done.stdout.startswith("GPU: staged")
+    assert why in done.stdout
+    assert done.stderr.count("WARNING GPU 0 takes the slower staged path") == 1
+    assert why in run(gpu, "-c", DOCTOR, FAKE_CUDA_PLANT="wrong stride").stdout
+    assert "the direct path has passed" in run(gpu, "-c", DOCTOR).stdout
+
+
+@pytest.mark.parametrize(
+    ("variables", "path"),
+    [({"KVSTORE_GPU_SMS": "1"}, "GPU: direct"), ({"KVSTORE_GPU_PATH": "staged"}, "GPU: staged")],
+)
+def test_the_environment_chooses_without_a_warning(gpu, variables, path):
+    done = run(gpu, "-c", FIRST_USE, **variables)
+    assert (done.returncode, done.stderr) == (0, "")
+    assert done.stdout.startswith(path)
+
+
+@pytest.mark.parametrize("variable", ["KVSTORE_GPU_PATH", "KVSTORE_GPU_SMS", "KVSTORE_GPU_PIN_MIB"])
+def test_a_bad_setting_is_an_error_that_names_it(gpu, variable):
+    done = run(gpu, "-c", FIRST_USE, **{variable: "4GiB"})
+    assert f"DeviceFailed: {variable} must be" in done.stderr
