@@ -155,14 +155,12 @@ def disk() -> Finding:
 
 
 def _gpu_paths(count: int, found: str) -> Finding:
-    staged = []
-    for number in range(count):
-        try:
-            if why := _core.test_device(number):
-                staged.append(f"GPU {number} takes the staged path: {why}")
-        except DeviceFailed as error:
-            advice = "A GPU that is full, or that another process has to itself, cannot be tested."
-            return Finding("CUDA", "broken", f"{found}; GPU {number}: {error}", advice)
+    try:
+        whys = [_core.test_device(number) for number in range(count)]
+    except DeviceFailed as error:
+        advice = "Free the GPUs, or hide those that others use with CUDA_VISIBLE_DEVICES."
+        return Finding("CUDA", "broken", f"{found}; {error}", advice)
+    staged = [f"GPU {n} takes the staged path: {why}" for n, why in enumerate(whys) if why]
     if not staged:
         return Finding("CUDA", "ok", f"{found}; the direct path has passed its self-test")
     return Finding(

@@ -1,4 +1,4 @@
-"""The direct path on the fake driver: what it costs, and what it does in a deployment with faults."""
+"""The direct path on the fake driver: its cost, and deployments with faults."""
 
 import os
 import subprocess
@@ -152,11 +152,9 @@ def test_a_load_that_is_longer_than_the_pool_comes_from_ssd(gpu, tmp_path):
         engine = Engine(gpu, store, 160)
         engine.compute()
         wait_until_pinned(store)
-        for end in range(32, 161, 32):
-            done = engine.cache.save(
-                engine.keys[:end], engine.pages[end - 32 : end], skip_blocks=end - 32
-            )
-            assert done.ok
+        engine.keys = [f"block {number}" for number in range(160)]
+        for some in (slice(first, first + 16) for first in range(0, 160, 16)):
+            assert engine.cache.save(engine.keys[some], engine.pages[some]).ok
             assert store.settle(60)
         engine.wipe()
         engine.load()

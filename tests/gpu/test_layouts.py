@@ -10,7 +10,6 @@ from gpu import VLLM_LAYOUTS, counted, vllm_layers, wait_until_pinned
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-import kvstore
 from kvstore import GroupSpec, KVGroup, Span
 
 PAGES, BLOCKS, TOKENS = 6, 4, 16
