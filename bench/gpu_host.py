@@ -4,8 +4,8 @@
 
 An 8,000-token prompt of an 80-layer model in vLLM's default layout moves between a node's pinned
 pool and the fake driver of the tests, whose copies are switched off. "Preparing" is all the time in
-which the GPU would have no work: messages, leases, tables, the commit. "Checking" is the rest, on one
-thread, beside a memcpy of as many bytes. It needs a clone, a compiler, the `test` extra, and 9 GiB.
+which the GPU would have no work: messages, leases, tables, the commit. "Checking" is the rest, on
+one thread, beside a memcpy of as many bytes. It needs a compiler, the `test` extra, and 9 GiB.
 """
 
 from __future__ import annotations

@@ -151,18 +151,31 @@ void copy_unit(uint8_t* base, std::span<const Extent> extents, const BlockMemory
   }
 }
 
-// Calls per_part(part, checksum) for each part of the unit.
+// Calls per_part(part, checksum) for each part of the unit. Parts in one piece go three at a time.
 template <class PerPart>
 void checksum_unit(uint8_t* base, std::span<const Extent> extents, const Unit& unit,
                    uint64_t part_bytes, PerPart&& per_part) {
+  std::array<const uint8_t*, 3> waiting{};
+  std::array<uint64_t, 3> numbers{};
+  size_t count = 0;
   uint32_t crc = 0;
+  const auto take = [&](uint64_t part, std::span<uint8_t> piece, bool ends_part) {
+    if (piece.size() < part_bytes) {
+      crc = crc32c(crc, piece.data(), piece.size());
+      if (ends_part) per_part(part, std::exchange(crc, 0));
+      return;
+    }
+    waiting[count] = piece.data();
+    numbers[count] = part;
+    if (++count < waiting.size()) return;
+    const auto checksums = crc32c_of_three(waiting, part_bytes);
+    for (; count > 0; --count) per_part(numbers[count - 1], checksums[count - 1]);
+  };
   for (uint64_t k = 0; k < unit.count; ++k) {
     for_each_piece(base, extents, unit.first + k * unit.stride, unit.end + k * unit.stride,
-                   part_bytes, [&](uint64_t part, std::span<uint8_t> piece, bool ends_part) {
-                     crc = crc32c(crc, piece.data(), piece.size());
-                     if (ends_part) per_part(part, std::exchange(crc, 0));
-                   });
+                   part_bytes, take);
   }
+  for (size_t i = 0; i < count; ++i) per_part(numbers[i], crc32c(0, waiting[i], part_bytes));
 }
 
 bool is_short(std::span<const Unit> units) {

@@ -86,6 +86,14 @@ uint32_t copy_in_pieces(uint32_t crc, void* target, const void* source, size_t b
   return crc;
 }
 
+using Three = std::array<uint32_t, 3>;
+using ThreePieces = std::array<const uint8_t*, 3>;
+
+Three three_portable(const ThreePieces& pieces, size_t bytes) {
+  return {crc32c_portable(0, pieces[0], bytes), crc32c_portable(0, pieces[1], bytes),
+          crc32c_portable(0, pieces[2], bytes)};
+}
+
 // ---- CRC instructions: three lanes -------------------------------------------------------------
 // The instruction takes 8 bytes a cycle but answers after three, so three stretches ("lanes") of a
 // piece are summed at once and joined: crc(ABC) = crc(A) * x^|BC| + crc(B) * x^|C| + crc(C).
@@ -175,6 +183,27 @@ KVSTORE_CRC_TARGET uint32_t crc32c_lanes(uint32_t crc, const void* data, size_t 
   for (; bytes >= 8; from += 8, bytes -= 8) sum = add8(sum, load8(from));
   for (; bytes > 0; ++from, --bytes) sum = add1(sum, *from);
   return ~static_cast<uint32_t>(sum);
+}
+
+// Each piece is a lane, so nothing is joined. The same place of the next three is asked for.
+KVSTORE_CRC_TARGET Three three_lanes(const ThreePieces& pieces, size_t bytes) {
+  const auto [a, b, c] = pieces;
+  uint64_t first = UINT32_MAX, second = UINT32_MAX, third = UINT32_MAX;
+  const size_t whole = bytes / kLineBytes * kLineBytes;
+  const size_t ahead = bytes <= 4 * kReadAheadBytes ? 3 * bytes : kReadAheadBytes;
+  for (size_t i = 0; i < whole; i += kLineBytes) {
+    __builtin_prefetch(a + i + ahead);
+    __builtin_prefetch(b + i + ahead);
+    __builtin_prefetch(c + i + ahead);
+    for (size_t j = i; j < i + kLineBytes; j += 8) {
+      first = add8(first, load8(a + j));
+      second = add8(second, load8(b + j));
+      third = add8(third, load8(c + j));
+    }
+  }
+  return {crc32c_lanes(~static_cast<uint32_t>(first), a + whole, bytes - whole),
+          crc32c_lanes(~static_cast<uint32_t>(second), b + whole, bytes - whole),
+          crc32c_lanes(~static_cast<uint32_t>(third), c + whole, bytes - whole)};
 }
 
 #endif
@@ -329,6 +358,7 @@ struct CrcPath {
   const char* name;
   uint32_t (*crc)(uint32_t, const void*, size_t);
   uint32_t (*copy)(uint32_t, void*, const void*, size_t);
+  Three (*three)(const ThreePieces&, size_t);
 };
 
 CrcPath choose_crc_path() {
@@ -337,15 +367,15 @@ CrcPath choose_crc_path() {
     const auto fused = copy_loop() == CopyLoop::kStreaming ? copy_crc32c_avx<CopyLoop::kStreaming>
                                                            : copy_crc32c_avx<CopyLoop::kCached>;
     return {"sse4.2", crc32c_lanes,
-            __builtin_cpu_supports("avx") ? fused : copy_in_pieces<crc32c_lanes>};
+            __builtin_cpu_supports("avx") ? fused : copy_in_pieces<crc32c_lanes>, three_lanes};
   }
 #elif defined(__aarch64__)
   const unsigned long capabilities = getauxval(AT_HWCAP);
   if ((capabilities & HWCAP_CRC32) && (capabilities & HWCAP_PMULL)) {
-    return {"armv8", crc32c_lanes, copy_in_pieces<crc32c_lanes>};
+    return {"armv8", crc32c_lanes, copy_in_pieces<crc32c_lanes>, three_lanes};
   }
 #endif
-  return {"portable", crc32c_portable, copy_crc32c_portable};
+  return {"portable", crc32c_portable, copy_crc32c_portable, three_portable};
 }
 
 const CrcPath& crc_path() {
@@ -378,6 +408,10 @@ uint32_t crc32c(uint32_t crc, const void* data, size_t bytes) {
 
 uint32_t copy_crc32c(uint32_t crc, void* target, const void* source, size_t bytes) {
   return crc_path().copy(crc, target, source, bytes);
+}
+
+std::array<uint32_t, 3> crc32c_of_three(const std::array<const uint8_t*, 3>& pieces, size_t bytes) {
+  return crc_path().three(pieces, bytes);
 }
 
 const char* crc32c_path() { return crc_path().name; }

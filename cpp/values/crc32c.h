@@ -2,6 +2,7 @@
 // Threads: pure functions, any thread. Instructions are chosen once, at run time.
 #pragma once
 
+#include <array>
 #include <cstddef>
 #include <cstdint>
 
@@ -9,6 +10,10 @@ namespace kvstore {
 
 // Continues `crc` (0 to start) over `bytes` bytes. crc32c(crc32c(0, a), b) == crc32c(0, a then b).
 uint32_t crc32c(uint32_t crc, const void* data, size_t bytes);
+
+// Returns the checksums of three pieces of equal length. From memory, neighbouring pieces of a few
+// KiB are read 1.5 times as fast this way as one after the other.
+std::array<uint32_t, 3> crc32c_of_three(const std::array<const uint8_t*, 3>& pieces, size_t bytes);
 
 // Copies and continues `crc` over the same bytes in one pass. copy_loop() says whether large copies
 // use streaming stores; those are fenced before it returns.

@@ -141,7 +141,12 @@ class Coder {
     }
     return *this;
   }
-  Coder& operator()(Checksums& numbers, uint32_t most) { return list(numbers, most); }
+  Coder& operator()(Checksums& numbers,
+                    uint32_t most) {  // in one piece: a long prompt has a million
+    if (count(numbers, sizeof(uint32_t), most))
+      raw(numbers.data(), numbers.size() * sizeof(uint32_t));
+    return *this;
+  }
   Coder& list(std::vector<BlockKey>& keys) {  // in one piece: batches of keys are the hot messages
     if (count(keys, kKeyBytes, kBatchBlocksMax)) raw(keys.data(), keys.size() * kKeyBytes);
     return *this;

@@ -225,7 +225,7 @@ struct LeasedBlock {
     if (!held) return;
     c(length)(part_bytes);
     slot.fields(c);
-    c.list(parts, kPartsMax);
+    c(parts, kPartsMax);
   }
 };
 struct Leased {
@@ -265,7 +265,7 @@ struct SentBlock {
     c(status);
     if (status != Status::kOk) return;
     c(length)(part_bytes);
-    c.list(parts, kPartsMax);
+    c(parts, kPartsMax);
   }
 };
 // The payload is what is sent of each block that is ok, one after the other. Nothing is sent if a

@@ -136,4 +136,15 @@ TEST_CASE("copy_crc32c_copies_sums_and_leaves_guards_alone") {
 }
 
 }  // namespace
+TEST_CASE("three pieces at once have the checksums of each alone") {
+  std::vector<uint8_t> bytes(70'000);
+  for (size_t i = 0; i < bytes.size(); ++i) bytes[i] = static_cast<uint8_t>(i * i >> 3);
+  for (const size_t length : {0, 1, 63, 64, 65, 2048, 4096, 4099, 20'000}) {
+    const std::array<const uint8_t*, 3> pieces{&bytes[40'001], &bytes[0], &bytes[20'002]};
+    const auto checksums = crc32c_of_three(pieces, length);
+    for (size_t i = 0; i < pieces.size(); ++i)
+      CHECK(checksums[i] == crc32c_portable(0, pieces[i], length));
+  }
+}
+
 }  // namespace kvstore
