@@ -5,6 +5,7 @@
 
 #include "gpu/gpu_call.h"
 #include "node/copy_blocks.h"
+#include "node/gpu_blocks.h"
 #include "node/gpu_staging.h"
 #include "values/crc32c.h"
 
@@ -101,23 +102,20 @@ Patience NodeClient::reply_wait(const CallLimits& limits) const {
   return {session_->default_wait().deadline, limits.cancelled};
 }
 
-std::optional<GpuRoute> NodeClient::gpu_route(const Memories& blocks, ByteRange range) {
+bool NodeClient::must_stage(const Memories& blocks, ByteRange range) {
   const GpuCall* const call = gpu_of(blocks);
-  if (call == nullptr) return std::nullopt;
+  if (call == nullptr) return false;
   use_gpu(call->device());  // A cluster meets some nodes only now.
-  return path().gpu_route(call->device(), range);
+  return !path().takes_gpu(call->device(), range);
 }
 
 // ---- put: reserve → write → commit | abort -----------------------------------------------------
 
 PutOutcome NodeClient::put(const PutRequest& request, const Memories& blocks,
                            const CallLimits& limits) {
-  const std::optional<GpuRoute> route = gpu_route(blocks, {});
-  if (!route) return path().put(request, blocks, limits);
-  if (route == GpuRoute::kStaged) return put_staged(*this, request, blocks, limits);
-  return put_from_gpu(*route, request, blocks, limits, [&](auto& chunk, auto& some, auto& own) {
-    return Transport::put(chunk, some, own);
-  });
+  if (gpu_of(blocks) == nullptr) return path().put(request, blocks, limits);
+  return must_stage(blocks, {}) ? put_staged(*this, request, blocks, limits)
+                                : put_from_gpu(*this, request, blocks, limits);
 }
 
 // A staged write has the range of all blocks at once: it is one layer of one step.
@@ -126,8 +124,7 @@ Status NodeClient::write(GrantBatch& grants, const Memories& blocks, ByteRange r
   const auto write = [&](size_t, const Memories& from) {
     return path().write(static_cast<RemoteGrants&>(grants), from, range, limits);
   };
-  return gpu_route(blocks, range) == GpuRoute::kStaged ? write_staged(blocks, true, write)
-                                                       : write(0, blocks);
+  return must_stage(blocks, range) ? write_staged(blocks, true, limits, write) : write(0, blocks);
 }
 
 PutOutcome DataPath::put(const PutRequest& request, const Memories& blocks,
@@ -247,7 +244,7 @@ PutOutcome DataPath::write_and_commit(RemoteGrants& grants, const Memories& bloc
   const size_t kept = grants.num_kept(written);
   if (kept == 0 && written == Status::kTimedOut)
     return client_.finish_put(grants, 0, Io::kTimedOut, {});
-  return client_.commit_by(limits.deadline, grants, kept, written);
+  return client_.commit_by(limits.for_chunk().deadline, grants, kept, written);
 }
 
 wire::Commit commit_message(const GrantBatch& grants, size_t end, Status otherwise) {
@@ -344,9 +341,8 @@ GetOutcome NodeClient::get(std::span<const BlockKey> keys, const Memories& block
                            const CallLimits& limits) {
   const auto get = [&](std::span<const BlockKey> asked, const Memories& into,
                        const CallLimits& own) { return path().get(asked, into, range, own); };
-  const std::optional<GpuRoute> route = gpu_route(blocks, range);
-  if (!route) return get(keys, blocks, limits);
-  if (route != GpuRoute::kStaged) return get_to_gpu(*route, keys, blocks, limits, get);
+  if (gpu_of(blocks) == nullptr) return get(keys, blocks, limits);
+  if (!must_stage(blocks, range)) return get_to_gpu(keys, blocks, limits, get);
   return fill_staged(blocks, limits, [&](size_t first, auto& on_host, auto& own) {
     return get(keys.subspan(first, on_host.size()), on_host, own);
   });
@@ -357,8 +353,7 @@ GetOutcome NodeClient::read(LeaseBatch& leases, size_t first, const Memories& bl
   const auto read = [&](size_t from, const Memories& into, const CallLimits& own) {
     return path().read(static_cast<RemoteLeases&>(leases), first + from, into, range, own);
   };
-  return gpu_route(blocks, range) == GpuRoute::kStaged ? fill_staged(blocks, limits, read)
-                                                       : read(0, blocks, limits);
+  return must_stage(blocks, range) ? fill_staged(blocks, limits, read) : read(0, blocks, limits);
 }
 
 GetOutcome DataPath::get(std::span<const BlockKey> keys, const Memories& blocks, ByteRange range,

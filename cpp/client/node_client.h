@@ -12,7 +12,6 @@
 
 #include "client/node_session.h"
 #include "memory/copier.h"
-#include "node/gpu_blocks.h"
 #include "node/transport.h"
 
 namespace kvstore {
@@ -61,8 +60,8 @@ class DataPath {
   // Returns whether the leases still hold, or nothing if only the node knows.
   virtual std::optional<bool> still_held(const RemoteLeases&) const { return std::nullopt; }
   virtual bool can_view(const RemoteLeases&) const { return false; }
-  // Unless it is kStaged, the verbs above take blocks on this GPU.
-  virtual GpuRoute gpu_route(const Device&, ByteRange) { return GpuRoute::kStaged; }
+  // Returns whether write, get and read take blocks on this GPU. Else they are staged for the path.
+  virtual bool takes_gpu(const Device&, ByteRange) { return false; }
   virtual std::string gpu_path(const Device& device) const {
     return device.describe("through pinned buffers, reordered on the GPU");
   }
@@ -156,8 +155,7 @@ class NodeClient final : public Transport, public std::enable_shared_from_this<N
  private:
   // The handshake decides whether memory is shared, once; it may come after the constructor.
   DataPath& path() const { return session_->shares_memory() ? *shm_path_ : *network_path_; }
-  // Returns nothing for host memory.
-  std::optional<GpuRoute> gpu_route(const Memories& blocks, ByteRange range);
+  bool must_stage(const Memories& blocks, ByteRange range);
   template <class Answer, class Message>
   Answer request(const Message& message, bool retry, Nanos timeout = 0,
                  uint64_t* incarnation = nullptr);

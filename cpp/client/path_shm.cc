@@ -10,6 +10,7 @@
 #include "client/node_client.h"
 #include "gpu/gpu_call.h"
 #include "node/copy_blocks.h"
+#include "node/gpu_blocks.h"
 #include "node/gpu_staging.h"
 
 namespace kvstore {
@@ -100,10 +101,7 @@ class ShmPath final : public DataPath {
   bool can_view(const RemoteLeases& leases) const override {
     return all_mapped(leases, 0, leases.items.size());
   }
-  GpuRoute gpu_route(const Device&, ByteRange) override {
-    const auto mapping = session_.mapping(session_.incarnation());
-    return mapping != nullptr && mapping->pin().caught_up() ? GpuRoute::kPinned : GpuRoute::kTaken;
-  }
+  bool takes_gpu(const Device&, ByteRange) override { return true; }
   std::string gpu_path(const Device& device) const override {
     const auto mapping = session_.mapping(session_.incarnation());
     const std::string pinned = mapping == nullptr ? "" : mapping->pin().describe();

@@ -95,12 +95,12 @@ class UcxPath final : public DataPath {
   }
 
   // Only the CPU picks a reader's share of the heads out of whole blocks.
-  GpuRoute gpu_route(const Device& device, ByteRange range) override {
-    if (device.paths().direct()) return range.stride == 0 ? GpuRoute::kTaken : GpuRoute::kStaged;
+  bool takes_gpu(const Device& device, ByteRange range) override {
+    if (device.paths().direct()) return range.stride == 0;
     const auto window = session_.window(session_.incarnation());
     if (window != nullptr && window->reaches_gpus())
       window->lose_gpus("the GPU takes the staged path");
-    return GpuRoute::kStaged;
+    return false;
   }
   std::string gpu_path(const Device& device) const override {
     const auto window = session_.window(session_.incarnation());
@@ -116,11 +116,10 @@ class UcxPath final : public DataPath {
     std::vector<uint64_t> sizes(blocks.size());
     for (size_t i = 0; i < sizes.size(); ++i)
       sizes[i] = grants.statuses[i] == Status::kOk ? range.size(grants.items[i].length) : 0;
-    limits.yield_to_loads();
     CallLimits own = limits;  // Loads need the copy threads too, so a save must not pause on them.
     own.yield_until = 0;
     std::atomic<Status> failed{Status::kOk};
-    overlap(plan_rounds(sizes, range, [&](size_t) { return grants.part_bytes; }), blocks,
+    overlap(plan_rounds(sizes, range, [&](size_t) { return grants.part_bytes; }), blocks, limits,
             [&](std::span<const Round> rounds) {
               for (size_t i = 0; i < rounds.size() && failed.load() == Status::kOk; ++i) {
                 const Status status = write_round(*window, grants, rounds[i], blocks, own);
@@ -142,13 +141,14 @@ class UcxPath final : public DataPath {
       outcome.statuses[i] = window == nullptr ? Status::kUnavailable : Status::kOk;
       if (window != nullptr) outcome.bytes[i] = range.size(items[i]->length);
     }
+    std::atomic<Io> failed{Io::kDone};  // After one round has failed, the others are not tried.
     std::atomic<bool> revoked{window == nullptr && !blocks.empty()};
     overlap(plan_rounds(outcome.bytes, range, [&](size_t i) { return items[i]->part_bytes; }),
-            blocks, [&](std::span<const Round> rounds) {
+            blocks, limits, [&](std::span<const Round> rounds) {
               bool unseen = false;
               for (const Round& round : rounds) {
                 if (round.offset == 0 || outcome.statuses[round.first] == Status::kOk)
-                  unseen |= read_round(*window, items, round, blocks, limits, &outcome);
+                  unseen |= read_round(*window, items, round, blocks, limits, &failed, &outcome);
               }
               if (!verify_at_node(leases, first, rounds[0], unseen, blocks, limits, &outcome))
                 revoked.store(true);
@@ -160,19 +160,25 @@ class UcxPath final : public DataPath {
  private:
   using Items = std::span<const std::optional<Found>>;
 
-  // Calls `work` on the copy threads with each run of rounds that has the same items.
-  void overlap(const std::vector<Round>& rounds, const Memories& blocks,
+  // Calls `work` on the copy threads with each run of rounds that has the same items. A save
+  // pauses for loads between them, and leaves the threads free meanwhile.
+  void overlap(const std::vector<Round>& rounds, const Memories& blocks, const CallLimits& limits,
                const std::function<void(std::span<const Round>)>& work) {
-    std::vector<size_t> starts;
-    for (size_t i = 0; i < rounds.size(); ++i) {
-      if (rounds[i].offset == 0) starts.push_back(i);
+    std::vector<std::span<const Round>> runs;
+    for (const Round& round : rounds) {
+      if (round.offset == 0) runs.emplace_back(&round, 0);
+      runs.back() = {runs.back().data(), runs.back().size() + 1};
     }
-    starts.push_back(rounds.size());
-    client_.copier().run(starts.size() - 1, false, [&](size_t i) {
-      std::optional<Device::Current> context;
-      if (const GpuCall* const call = gpu_of(blocks)) context.emplace(call->device());
-      work(std::span(rounds).subspan(starts[i], starts[i + 1] - starts[i]));
-    });
+    while (!runs.empty()) {
+      limits.yield_to_loads();
+      client_.copier().run(runs.size(), false, [&](size_t i) {
+        if (limits.must_yield() && !limits.stopped()) return;
+        std::optional<Device::Current> context;
+        if (const GpuCall* const call = gpu_of(blocks)) context.emplace(call->device());
+        work(std::exchange(runs[i], {}));
+      });
+      std::erase_if(runs, [](auto run) { return run.empty(); });
+    }
   }
 
   Status write_round(Window& window, GrantBatch& grants, const Round& round, const Memories& blocks,
@@ -228,9 +234,12 @@ class UcxPath final : public DataPath {
 
   // Returns whether the bytes went to the GPU without the client's check.
   bool read_round(Window& window, Items items, const Round& round, const Memories& blocks,
-                  const CallLimits& limits, GetOutcome* outcome) {
+                  const CallLimits& limits, std::atomic<Io>* failed, GetOutcome* outcome) {
     GpuCall* const gpu = gpu_of(blocks);
-    const auto buffer = buffers_.take(window, round.bytes, gpu, session_.default_wait());
+    Io io = failed->load();
+    const auto buffer = io != Io::kDone
+                            ? UcxBuffers::Buffer{}
+                            : buffers_.take(window, round.bytes, gpu, session_.default_wait());
     LeaseBatch staged;  // It has the same items, with slots in the buffer.
     staged.items.assign(&items[round.first], &items[round.first] + (round.end - round.first));
     std::vector<Window::Piece> pieces;
@@ -241,7 +250,8 @@ class UcxPath final : public DataPath {
       item->extents = staged_extents(at, round.range, size);
       at += size;
     }
-    const Io io = buffer ? window.read(pieces, client_.copy_wait(limits)) : Io::kLost;
+    if (io == Io::kDone) io = buffer ? window.read(pieces, client_.copy_wait(limits)) : Io::kLost;
+    if (io != Io::kDone) failed->store(io);
     if (buffer.slots.on_gpu) {
       std::string error;
       if (status_of(io) == Status::kUnavailable) window.lose_gpus();

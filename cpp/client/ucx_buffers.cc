@@ -15,14 +15,14 @@ UcxBuffers::Buffer UcxBuffers::take(Window& window, uint64_t bytes, GpuCall* gpu
   if (passage == nullptr) return {};
   std::shared_ptr<void> loan(passage,
                              [&fabric](Fabric::Passage* one) { fabric.give_passage(one); });
-  if (gpu != nullptr && passage->pin == nullptr) {
+  if (gpu != nullptr && passage->pin == nullptr && !pins_refused_.load()) {
     passage->pin = gpu->device().pin(passage->memory, &error);
-    if (passage->pin == nullptr) {
-      gpu->fail(error);
-      return {};
-    }
+    if (passage->pin == nullptr && !pins_refused_.exchange(true))
+      warn_of_gpu("the CPU copies blocks between UCX's buffers and the GPU's: " + error);
   }
-  return {{passage->memory.data(), UINT64_MAX}, passage->key, std::move(loan)};
+  return {{passage->memory.data(), passage->pin == nullptr ? 0 : UINT64_MAX},
+          passage->key,
+          std::move(loan)};
 }
 
 UcxBuffers::Buffer UcxBuffers::take_on_gpu(Window& window, const Device& device,

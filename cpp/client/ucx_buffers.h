@@ -3,6 +3,7 @@
 // Threads: any.
 #pragma once
 
+#include <atomic>
 #include <memory>
 #include <mutex>
 #include <string>
@@ -37,6 +38,7 @@ class UcxBuffers {
   static std::unique_ptr<OnGpu> make_on_gpu(Window& window, const Device& device,
                                             const Patience& wait);
 
+  std::atomic<bool> pins_refused_{false};
   std::mutex mutex_;
   std::vector<std::unique_ptr<OnGpu>> on_gpu_;  // guarded by mutex_
 };

@@ -22,6 +22,7 @@ bool find_all(void* library, CudaDriver* driver) {
          find(library, "cuDeviceGetCount", &driver->count) &&
          find(library, "cuDeviceGetName", &driver->name) &&
          find(library, "cuDevicePrimaryCtxRetain", &driver->retain_context) &&
+         find(library, "cuDevicePrimaryCtxRelease_v2", &driver->release_context) &&
          find(library, "cuCtxPushCurrent_v2", &driver->push_context) &&
          find(library, "cuCtxPopCurrent_v2", &driver->pop_context) &&
          find(library, "cuThreadExchangeStreamCaptureMode", &driver->exchange_capture_mode) &&

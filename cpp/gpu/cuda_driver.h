@@ -37,6 +37,7 @@ struct CudaDriver {
   int (*count)(int* count);
   int (*name)(char* name, int bytes, int device);
   int (*retain_context)(void** context, int device);
+  int (*release_context)(int device);
   int (*push_context)(void* context);
   int (*pop_context)(void** context);
   int (*exchange_capture_mode)(int* mode);

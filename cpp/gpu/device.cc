@@ -13,8 +13,7 @@
 namespace kvstore {
 namespace {
 
-constexpr size_t kIdleLanesMax = 16;  // kept per device
-constexpr unsigned kCheckersMax = 8;  // A core checks about 10 GB/s, and PCIe 5 carries 55.
+constexpr unsigned kCheckers = 8;  // A core checks about 10 GB/s, and PCIe 5 carries 55.
 constexpr size_t kWarningsMax = 64;
 
 struct Process {
@@ -51,12 +50,15 @@ bool read_number(const char* name, uint64_t least, uint64_t most, uint64_t* numb
 }
 
 bool read_settings(GpuPaths* paths, std::string* error) {
-  constexpr uint64_t kSmsMax = 256, kMibMax = uint64_t{1} << 30;
+  constexpr uint64_t kSmsMax = 256, kCheckersMax = 64, kMibMax = uint64_t{1} << 30;
   uint64_t sms = paths->sms, mib = kMibMax;
+  uint64_t checkers = std::clamp(std::thread::hardware_concurrency(), 1U, kCheckers);
   if (!read_number("KVSTORE_GPU_SMS", 1, kSmsMax, &sms, error) ||
+      !read_number("KVSTORE_GPU_CHECK_THREADS", 1, kCheckersMax, &checkers, error) ||
       !read_number("KVSTORE_GPU_PIN_MIB", 0, kMibMax, &mib, error))
     return false;
   paths->sms = static_cast<unsigned>(sms);
+  paths->checkers = static_cast<unsigned>(checkers);
   paths->pin_bytes_max = mib << 20;
   const std::string_view path = setting("KVSTORE_GPU_PATH");
   if (path == "staged") paths->why_staged = "KVSTORE_GPU_PATH asks for it";
@@ -124,7 +126,11 @@ bool Device::Current::entered(std::string* error) const {
 Device::Device(const CudaDriver& driver, int number, void* context)
     : driver_(driver), number_(number), context_(context) {}
 
-Device::~Device() = default;
+Device::~Device() {
+  idle_.clear();
+  test_memory_.reset();
+  driver_.release_context(number_);
+}
 
 std::unique_ptr<Device> Device::open(int number, std::string* error) {
   const CudaDriver* const driver = CudaDriver::open(error);
@@ -243,15 +249,12 @@ std::unique_ptr<DeviceLane> Device::take_lane(std::string* error) const {
 
 void Device::give_lane(std::unique_ptr<DeviceLane> lane) const {
   const std::lock_guard lock(mutex_);
-  if (idle_.size() < kIdleLanesMax) idle_.push_back(std::move(lane));
+  idle_.push_back(std::move(lane));
 }
 
 Copier& Device::checkers() const {
   const std::lock_guard lock(mutex_);
-  if (checkers_ == nullptr) {
-    checkers_ =
-        std::make_unique<Copier>(std::clamp(std::thread::hardware_concurrency(), 1U, kCheckersMax));
-  }
+  if (checkers_ == nullptr) checkers_ = std::make_unique<Copier>(paths_.checkers);
   return *checkers_;
 }
 

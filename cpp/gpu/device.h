@@ -91,7 +91,8 @@ class HostPin {
 struct GpuPaths {
   void* kernel = nullptr;               // Null: the CPU reorders blocks, and no pool is pinned.
   bool batches = false;                 // The driver takes many copies in one call.
-  unsigned sms = 8;                     // The kernel runs on this many at most.
+  unsigned sms = 8;                     // One launch runs on this many at most.
+  unsigned checkers = 1;                // threads
   uint64_t pin_bytes_max = UINT64_MAX;  // of each pool
   std::string why_staged;
   bool direct() const { return kernel != nullptr; }
@@ -131,6 +132,7 @@ class Device {
   // The first call runs the self-test. False, with why, if not even plain copies work; the next
   // call then tries again.
   bool prepare(std::string* error) const;
+  bool prepared() const { return prepared_.load(); }
   const GpuPaths& paths() const { return paths_; }  // REQUIRES: prepare() has succeeded.
   // Says for people how blocks move, given the words for a device that passed its self-test.
   std::string describe(const std::string& direct) const;
@@ -143,7 +145,8 @@ class Device {
   // What NICs have written to this device is there for work that begins now. False, with why.
   bool see_card(std::string* error) const;
 
-  // A lane for one thread. Null, with why. Given back, it serves the next: page-locking is slow.
+  // A lane for one thread. Null, with why. Given back, it stays for the next: page-locking is slow,
+  // and freeing waits for the engine's streams.
   std::unique_ptr<DeviceLane> take_lane(std::string* error) const;
   void give_lane(std::unique_ptr<DeviceLane> lane) const;
   // Its threads checksum what the GPU moves; one core cannot keep up with PCIe.

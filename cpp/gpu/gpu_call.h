@@ -26,9 +26,9 @@ class GpuCall {
   GpuCall& operator=(const GpuCall&) = delete;
 
   const Device& device() const { return device_; }
-  // The GPU gets this much at a time. Slices are few, since each costs three driver calls, and
-  // short, since a save's last one is checksummed with nothing beside it.
-  uint64_t slice_bytes() const { return std::max(uint64_t{4} << 20, bytes_ / 20); }
+  // A save gives the GPU this much at a time. Slices are few, since each costs three driver calls,
+  // and short, since the last one is checksummed with nothing beside it.
+  uint64_t save_slice_bytes() const { return std::max(uint64_t{4} << 20, bytes_ / 20); }
 
   // After the first error nothing moves any more.
   void fail(const std::string& error) {

@@ -14,9 +14,11 @@
 namespace kvstore {
 namespace {
 
-// The driver takes no other call while it pins, so a chunk should take only milliseconds.
+// The engine's launches may wait while the driver pins. So a chunk takes only milliseconds, and the
+// pause after it is several times as long.
 constexpr uint64_t kPinChunkBytes = 16 * kFrameBytes;
-constexpr std::chrono::milliseconds kPinPause{1};  // after a chunk, for the engine's own calls
+constexpr int kPausePerPin = 4;
+constexpr std::chrono::milliseconds kCallPoll{1}, kPinPauseMax{200};
 constexpr std::chrono::milliseconds kBackingPoll{50};
 constexpr int kPausesForCallsMax = 20;  // Under steady load the pool must still get pinned.
 // The GPU's page tables for pinned memory come out of its own memory, which the engine needs more.
@@ -28,7 +30,7 @@ std::string in_mib(uint64_t bytes) { return std::to_string(bytes >> 20); }
 
 struct PoolPin::Worker {
   // Returns false once the worker is to end.
-  bool pause(std::chrono::milliseconds time) {
+  bool pause(std::chrono::nanoseconds time) {
     std::unique_lock lock(mutex);
     return !wake.wait_for(lock, time, [this] { return stopping; });
   }
@@ -86,14 +88,15 @@ void PoolPin::run(Worker& worker) {
   std::string error;
   for (int pauses = 0; bytes() < end;) {
     const uint64_t backed = std::min(worker.backed() / kFrameBytes * kFrameBytes, end);
-    caught_up_.store(backed > 0 && backed <= bytes());
-    if (!worker.pause(backed <= bytes() ? kBackingPoll : kPinPause)) return;
+    if (!worker.pause(backed <= bytes() ? kBackingPoll : kCallPoll)) return;
     if (backed <= bytes()) continue;
     if (worker.device.calls_running().load() > 0 && ++pauses < kPausesForCallsMax) continue;
     pauses = 0;
+    const Nanos began = monotonic_now();
     if (!pin_chunk(worker, std::min(kPinChunkBytes, backed - bytes()), &error)) break;
+    const std::chrono::nanoseconds pause(kPausePerPin * (monotonic_now() - began));
+    if (!worker.pause(std::min<std::chrono::nanoseconds>(pause, kPinPauseMax))) return;
   }
-  caught_up_.store(bytes() == worker.pool.size());
   if (!error.empty()) {
     warn_of_gpu("only " + in_mib(bytes()) + " of the pool's " + in_mib(worker.pool.size()) +
                 " MiB are pinned, and the CPU copies the blocks in the rest: " + error);

@@ -28,9 +28,8 @@ class PoolPin {
   void start(const Device& device, std::span<uint8_t> pool, std::function<uint64_t()> backed);
   void stop();  // It unpins everything.
 
-  uint64_t bytes() const { return bytes_.load(); }      // from the front
-  bool caught_up() const { return caught_up_.load(); }  // All that is backed is pinned.
-  std::string describe() const;                         // empty before start()
+  uint64_t bytes() const { return bytes_.load(); }  // from the front
+  std::string describe() const;                     // empty before start()
 
  private:
   struct Worker;
@@ -38,7 +37,6 @@ class PoolPin {
   bool pin_chunk(Worker& worker, uint64_t bytes, std::string* error);
 
   std::atomic<uint64_t> bytes_{0};
-  std::atomic<bool> caught_up_{false};
   mutable std::mutex mutex_;
   std::unique_ptr<Worker> worker_;  // guarded by mutex_
 };

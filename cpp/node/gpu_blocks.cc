@@ -10,13 +10,18 @@
 namespace kvstore {
 namespace {
 
-constexpr uint64_t kGpuChunkBytesMax = uint64_t{1} << 30;
+// One message names this much. A transfer's idle timeout counts slices, not chunks.
+constexpr uint64_t kGpuChunkBytes = uint64_t{1} << 30;
+// The link idles between slices, and a load gains nothing from short ones.
+constexpr uint64_t kLoadSliceBytes = uint64_t{256} << 20;
 
 using ItemList = std::vector<size_t>;
 
-bool is_reached(GpuSlots slots, std::span<const Extent> extents) {
-  return std::ranges::all_of(
-      extents, [&](const Extent& one) { return one.offset + one.bytes <= slots.reached_bytes; });
+// Another GPU of the process may have pinned the pool, so this one's self-test counts too.
+bool is_reached(GpuSlots slots, std::span<const Extent> extents, const GpuCall& call) {
+  return call.device().paths().direct() && std::ranges::all_of(extents, [&](const Extent& one) {
+           return one.offset + one.bytes <= slots.reached_bytes;
+         });
 }
 
 // Adds the spans of a block's range. None crosses a frame's border, where a pin may end.
@@ -42,10 +47,10 @@ void add_spans(GpuSlots slots, std::span<const Extent> extents, uint64_t length,
 
 // Takes the next slice off the front of `items`.
 template <class Size>
-std::span<const size_t> take_slice(std::span<const size_t>& items, const GpuCall& call,
+std::span<const size_t> take_slice(std::span<const size_t>& items, uint64_t slice_bytes,
                                    Size&& size_of) {
   size_t count = 0;
-  for (uint64_t bytes = 0; count < items.size() && bytes < call.slice_bytes(); ++count)
+  for (uint64_t bytes = 0; count < items.size() && bytes < slice_bytes; ++count)
     bytes += size_of(items[count]);
   return std::exchange(items, items.subspan(count)).first(count);
 }
@@ -58,10 +63,13 @@ Status write_reached(GpuSlots slots, uint64_t part_bytes, GrantBatch& grants,
   Status status = Status::kOk;
   std::span<const size_t> landed;
   do {
-    if (!left.empty()) status = early_end(limits);
+    if (!left.empty()) {
+      limits.yield_to_loads();
+      status = early_end(limits);
+    }
     if (status != Status::kOk) left = {};
-    const auto moving =
-        take_slice(left, call, [&](size_t i) { return range.size(grants.items[i].length); });
+    const auto moving = take_slice(left, call.save_slice_bytes(),
+                                   [&](size_t i) { return range.size(grants.items[i].length); });
     std::vector<BlockSpan> spans;
     for (const size_t i : moving) {
       const GrantBatch::Item& item = grants.items[i];
@@ -72,6 +80,7 @@ Status write_reached(GpuSlots slots, uint64_t part_bytes, GrantBatch& grants,
       checksum_slots(slots.memory, call.device().checkers(), part_bytes, grants, landed, range);
     if (!lane.wait()) return Status::kUnavailable;
     landed = moving;
+    if (!landed.empty()) limits.note_progress();
   } while (!landed.empty());
   return status;
 }
@@ -83,7 +92,8 @@ void read_reached(GpuSlots slots, std::span<const std::optional<Found>> items,
   CallLane lane(call);
   const FlatStride flat{range.stride == 0 ? 0 : range.bytes, range.stride};
   while (!left.empty()) {
-    const auto moving = take_slice(left, call, [&](size_t i) { return outcome->bytes[i]; });
+    const auto moving =
+        take_slice(left, kLoadSliceBytes, [&](size_t i) { return outcome->bytes[i]; });
     Status status = early_end(limits);
     if (status == Status::kOk) {
       std::vector<BlockSpan> spans;
@@ -95,17 +105,11 @@ void read_reached(GpuSlots slots, std::span<const std::optional<Found>> items,
           outcome->fail(i, Status::kCorrupt);
       }
       if (!lane.wait()) status = Status::kUnavailable;
+      limits.note_progress();
     }
     for (size_t i = 0; status != Status::kOk && i < moving.size(); ++i)
       outcome->fail(moving[i], status);
   }
-}
-
-// A chunk must move by its deadline at a small share of the route's usual speed.
-uint64_t gpu_chunk_bytes(GpuRoute route, const CallLimits& limits) {
-  const Nanos left = std::max<Nanos>(0, limits.for_chunk().deadline - monotonic_now());
-  const Nanos nanos_per_byte = route == GpuRoute::kPinned ? 1 : 16;
-  return std::clamp<uint64_t>(left / nanos_per_byte, kProgressBytes, kGpuChunkBytesMax);
 }
 
 }  // namespace
@@ -116,7 +120,8 @@ Status write_from_gpu(GpuSlots slots, Copier& copier, uint64_t part_bytes, Grant
   ItemList reached, staged;
   for (size_t i = 0; i < grants.items.size(); ++i) {
     if (grants.statuses[i] != Status::kOk) continue;
-    (is_reached(slots, grants.items[i].taken.extents) ? reached : staged).push_back(i);
+    (is_reached(slots, grants.items[i].taken.extents, *gpu_of(blocks)) ? reached : staged)
+        .push_back(i);
   }
   if (!reached.empty()) {
     const Status status =
@@ -124,17 +129,18 @@ Status write_from_gpu(GpuSlots slots, Copier& copier, uint64_t part_bytes, Grant
     if (status != Status::kOk) return status;
   }
   if (staged.empty()) return Status::kOk;
-  return write_staged(pick(std::span(blocks), staged), false, [&](size_t first, auto& on_host) {
-    const auto items = std::span(staged).subspan(first, on_host.size());
-    GrantBatch some;
-    some.items = pick<GrantBatch::Item>(grants.items, items);
-    some.statuses.assign(items.size(), Status::kOk);
-    const Status status =
-        write_blocks(slots.memory, copier, part_bytes, some, on_host, range, limits);
-    for (size_t i = 0; i < items.size(); ++i)
-      grants.items[items[i]].parts = std::move(some.items[i].parts);
-    return status;
-  });
+  return write_staged(
+      pick(std::span(blocks), staged), false, limits, [&](size_t first, auto& on_host) {
+        const auto items = std::span(staged).subspan(first, on_host.size());
+        GrantBatch some;
+        some.items = pick<GrantBatch::Item>(grants.items, items);
+        some.statuses.assign(items.size(), Status::kOk);
+        const Status status =
+            write_blocks(slots.memory, copier, part_bytes, some, on_host, range, limits, at);
+        for (size_t i = 0; i < items.size(); ++i)
+          grants.items[items[i]].parts = std::move(some.items[i].parts);
+        return status;
+      });
 }
 
 GetOutcome read_to_gpu(GpuSlots slots, Copier& copier, const LeaseBatch& leases, size_t first,
@@ -149,7 +155,7 @@ GetOutcome read_to_gpu(GpuSlots slots, Copier& copier, const LeaseBatch& leases,
     outcome.bytes[i] = range.size(items[i]->length);
     if (at + outcome.bytes[i] > blocks[i].bytes() && !outcome.too_small)
       outcome.too_small = {i, at + outcome.bytes[i]};
-    (is_reached(slots, items[i]->extents) ? reached : staged).push_back(i);
+    (is_reached(slots, items[i]->extents, *gpu_of(blocks)) ? reached : staged).push_back(i);
   }
   if (outcome.too_small) return outcome;
   if (!reached.empty()) read_reached(slots, items, reached, blocks, range, limits, at, &outcome);
@@ -161,44 +167,40 @@ GetOutcome read_to_gpu(GpuSlots slots, Copier& copier, const LeaseBatch& leases,
     LeaseBatch some;
     some.items = pick(items, std::span(staged).subspan(from, on_host.size()));
     return read_range(some, on_host, range, true, [&](size_t i, auto& into, ByteRange bytes) {
-      return read_blocks(slots.memory, copier, some, i, into, bytes, own);
+      return read_blocks(slots.memory, copier, some, i, into, bytes, own, at);
     });
   };
-  const GetOutcome rest = fill_staged(pick(std::span(blocks), staged), limits, fetch);
+  const GetOutcome rest = fill_staged(pick(std::span(blocks), staged), limits, fetch, at);
   for (size_t i = 0; i < staged.size(); ++i) outcome.merge(staged[i], rest, i);
   return outcome;
 }
 
-PutOutcome put_from_gpu(GpuRoute route, const PutRequest& request,
-                        const std::vector<BlockMemory>& blocks, const CallLimits& limits,
-                        const PutWhole& put) {
-  const auto end_of = [&](size_t first) {
-    return chunk_end(request.lengths, first, gpu_chunk_bytes(route, limits));
+// A chunk's slots can be neither read nor evicted until its commit, so it takes only part of a pool.
+PutOutcome put_from_gpu(Transport& transport, const PutRequest& request,
+                        const std::vector<BlockMemory>& blocks, const CallLimits& limits) {
+  const uint64_t most = std::min(kGpuChunkBytes, transport.pool_bytes() / 4);
+  const auto end_of = [&](size_t first) { return chunk_end(request.lengths, first, most); };
+  const auto put_chunk = [&](const PutRequest& chunk, size_t first, size_t end, CallLimits own) {
+    if (gpu_of(blocks)->failed()) return PutOutcome::all(end - first, Status::kUnavailable);
+    own.idle_timeout = limits.idle_timeout;
+    return transport.Transport::put(chunk, slice(blocks, first, end), own);
   };
-  return put_in_chunks(request, limits, end_of,
-                       [&](auto& chunk, size_t first, size_t end, auto& own) {
-                         if (gpu_of(blocks)->failed())
-                           return PutOutcome::all(end - first, Status::kUnavailable);
-                         return put(chunk, slice(blocks, first, end), own);
-                       });
+  return put_in_chunks(request, limits, end_of, put_chunk);
 }
 
 // A lookup promotes only as many blocks from SSD as find room and time. So a long chunk asks again
 // for its misses while some of them come.
-GetOutcome get_to_gpu(GpuRoute route, std::span<const BlockKey> keys,
-                      const std::vector<BlockMemory>& blocks, const CallLimits& limits,
-                      const GetWhole& get) {
+GetOutcome get_to_gpu(std::span<const BlockKey> keys, const std::vector<BlockMemory>& blocks,
+                      const CallLimits& limits, const GetWhole& get) {
   const std::vector<uint64_t> lengths = lengths_of(blocks);
-  const auto end_of = [&](size_t first) {
-    return chunk_end(lengths, first, gpu_chunk_bytes(route, limits));
-  };
+  const auto end_of = [&](size_t first) { return chunk_end(lengths, first, kGpuChunkBytes); };
   return get_in_chunks(blocks.size(), limits, end_of, [&](size_t first, size_t end, auto&) {
     GetOutcome outcome = GetOutcome::all(end - first, Status::kUnavailable);
     ItemList asked(end - first);
     std::iota(asked.begin(), asked.end(), first);
     while (!gpu_of(blocks)->failed()) {
       const std::vector<BlockMemory> targets = pick(std::span(blocks), asked);
-      const GetOutcome got = get(pick(keys, asked), targets, limits.for_chunk());
+      const GetOutcome got = get(pick(keys, asked), targets, limits);
       ItemList missed;
       for (size_t i = 0; i < asked.size(); ++i) {
         outcome.merge(asked[i] - first, got, i);
@@ -207,7 +209,6 @@ GetOutcome get_to_gpu(GpuRoute route, std::span<const BlockKey> keys,
       if (missed.empty() || got.too_small || total_bytes(targets) <= kProgressBytes ||
           std::ranges::count(got.statuses, Status::kOk) == 0)
         break;
-      limits.note_progress();
       if (early_end(limits) != Status::kOk) break;
       asked = std::move(missed);
     }

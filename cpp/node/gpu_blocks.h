@@ -24,7 +24,7 @@ struct GpuSlots {
 };
 
 // These are as write_blocks and read_blocks, but a strided range may cut parts.
-// REQUIRES: with an `at`, the GPU reaches all of the slots.
+// REQUIRES: with an `at`, the device has the kernel.
 Status write_from_gpu(GpuSlots slots, Copier& copier, uint64_t part_bytes, GrantBatch& grants,
                       const std::vector<BlockMemory>& blocks, ByteRange range,
                       const CallLimits& limits, uint64_t at = 0);
@@ -32,24 +32,13 @@ GetOutcome read_to_gpu(GpuSlots slots, Copier& copier, const LeaseBatch& leases,
                        const std::vector<BlockMemory>& blocks, ByteRange range,
                        const CallLimits& limits, uint64_t at = 0);
 
-// How a data path moves blocks on a GPU.
-enum class GpuRoute : uint8_t {
-  kStaged,  // It takes only host memory (gpu_staging.h).
-  kTaken,   // It takes them, at the speed of a network or of the CPU.
-  kPinned,  // It takes them, at the speed of the bus.
-};
-
-// A whole put or get on a path that takes the blocks. Chunks are as long as the deadline allows, so
-// that there are few messages and few driver calls.
-using PutWhole = std::function<PutOutcome(const PutRequest&, const std::vector<BlockMemory>&,
-                                          const CallLimits&)>;
-PutOutcome put_from_gpu(GpuRoute route, const PutRequest& request,
-                        const std::vector<BlockMemory>& blocks, const CallLimits& limits,
-                        const PutWhole& put);
+// A whole put or get on a path whose write and read take blocks on a GPU. Chunks are long, so that
+// there are few messages and few driver calls.
+PutOutcome put_from_gpu(Transport& transport, const PutRequest& request,
+                        const std::vector<BlockMemory>& blocks, const CallLimits& limits);
 using GetWhole = std::function<GetOutcome(std::span<const BlockKey>,
                                           const std::vector<BlockMemory>&, const CallLimits&)>;
-GetOutcome get_to_gpu(GpuRoute route, std::span<const BlockKey> keys,
-                      const std::vector<BlockMemory>& blocks, const CallLimits& limits,
-                      const GetWhole& get);
+GetOutcome get_to_gpu(std::span<const BlockKey> keys, const std::vector<BlockMemory>& blocks,
+                      const CallLimits& limits, const GetWhole& get);
 
 }  // namespace kvstore

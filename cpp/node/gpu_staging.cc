@@ -9,9 +9,11 @@
 namespace kvstore {
 namespace {
 
-// A chunk is so long that starting a copy does not count. The longest keeps four connections busy.
+// A chunk is so long that starting a copy does not count. The longest keeps four connections busy;
+// since a chunk is a step of progress, only calls with a long idle timeout, or none, take it.
 constexpr uint64_t kStagedBytesMin = uint64_t{8} << 20;
 constexpr uint64_t kStagedBytesMax = uint64_t{32} << 20;
+constexpr Nanos kLongIdleTimeout = 4'000 * kMillisecond;
 
 // Some of a call's blocks in a staging buffer.
 struct StagedChunk {
@@ -23,10 +25,12 @@ struct StagedChunk {
 // One thread's double-buffered staging.
 class Staging {
  public:
-  explicit Staging(const std::vector<BlockMemory>& blocks)
+  Staging(const std::vector<BlockMemory>& blocks, const CallLimits& limits)
       : blocks_(blocks),
         lengths_(lengths_of(blocks)),
-        chunk_bytes_(std::clamp(total_bytes(blocks) / 4, kStagedBytesMin, kStagedBytesMax)),
+        chunk_bytes_(limits.idle_timeout != 0 && limits.idle_timeout < kLongIdleTimeout
+                         ? kStagedBytesMin
+                         : std::clamp(total_bytes(blocks) / 4, kStagedBytesMin, kStagedBytesMax)),
         lane_(*gpu_of(blocks)) {}
 
   size_t end_of(size_t first) const { return chunk_end(lengths_, first, chunk_bytes_); }
@@ -50,8 +54,9 @@ class Staging {
     return chunk;
   }
 
-  // Begins to move the first `bytes` of each block, once what was begun before is done.
-  bool begin(const StagedChunk& chunk, std::span<const uint64_t> bytes, GpuFlow flow) {
+  // Begins to move `bytes` of each block from `at` on, once what was begun before is done.
+  bool begin(const StagedChunk& chunk, std::span<const uint64_t> bytes, GpuFlow flow,
+             uint64_t at = 0) {
     std::vector<DeviceCopy> copies;
     std::vector<BlockSpan> spans;
     for (size_t i = 0; i < bytes.size(); ++i) {
@@ -59,7 +64,7 @@ class Staging {
       if (chunk.packing) {
         chunk.packing->add_copies(i, bytes[i], &copies);
       } else {
-        spans.push_back({&chunk.on_gpu[i], 0, bytes[i], chunk.on_host[i].origin()});
+        spans.push_back({&chunk.on_gpu[i], at, bytes[i], chunk.on_host[i].origin()});
       }
     }
     return wait() && (chunk.packing ? lane_.copy(copies, flow) : lane_.move(spans, {}, flow));
@@ -112,8 +117,8 @@ std::vector<bool> find_held(Transport& transport, const PutRequest& request) {
 }  // namespace
 
 GetOutcome fill_staged(const std::vector<BlockMemory>& blocks, const CallLimits& limits,
-                       const Fetch& fetch) {
-  Staging staging(blocks);
+                       const Fetch& fetch, uint64_t at) {
+  Staging staging(blocks, limits);
   const auto end_of = [&](size_t first) { return staging.end_of(first); };
   return get_in_chunks(blocks.size(), limits, end_of, [&](size_t first, size_t end, auto& own) {
     const std::optional<StagedChunk> chunk = staging.take(first, end);
@@ -122,7 +127,7 @@ GetOutcome fill_staged(const std::vector<BlockMemory>& blocks, const CallLimits&
     std::vector<uint64_t> arrived(end - first);
     for (size_t i = 0; i < arrived.size() && !part.too_small; ++i)
       arrived[i] = part.statuses[i] == Status::kOk ? part.bytes[i] : 0;
-    staging.begin(*chunk, arrived, GpuFlow::kToGpu);
+    staging.begin(*chunk, arrived, GpuFlow::kToGpu, at);
     return part;
   });
 }
@@ -130,7 +135,7 @@ GetOutcome fill_staged(const std::vector<BlockMemory>& blocks, const CallLimits&
 PutOutcome put_staged(Transport& transport, const PutRequest& request,
                       const std::vector<BlockMemory>& blocks, const CallLimits& limits) {
   const std::vector<bool> held = find_held(transport, request);
-  Staging staging(blocks);
+  Staging staging(blocks, limits);
   const auto end_of = [&](size_t first) {  // Either all blocks of a chunk are held, or none.
     const size_t most = held[first] ? held.size() : staging.end_of(first);
     size_t end = first + 1;
@@ -149,9 +154,9 @@ PutOutcome put_staged(Transport& transport, const PutRequest& request,
   return put_in_chunks(request, limits, end_of, put_chunk);
 }
 
-Status write_staged(const std::vector<BlockMemory>& blocks, bool at_once,
+Status write_staged(const std::vector<BlockMemory>& blocks, bool at_once, const CallLimits& limits,
                     const WriteStaged& write) {
-  Staging staging(blocks);
+  Staging staging(blocks, limits);
   const auto end_of = [&](size_t first) {
     return at_once || first == blocks.size() ? blocks.size() : staging.end_of(first);
   };
@@ -160,6 +165,7 @@ Status write_staged(const std::vector<BlockMemory>& blocks, bool at_once,
     const std::optional<StagedChunk> here = staging.download(first, end, end_of(end));
     const Status status = here ? write(first, here->on_host) : Status::kUnavailable;
     if (status != Status::kOk) return status;
+    limits.note_progress();
   }
   return Status::kOk;
 }

@@ -14,8 +14,9 @@
 namespace kvstore {
 
 // Fills the blocks by `fetch`, which is given host memory. A block that does not arrive is untouched.
+// The bytes stand `at` into each block's memory. REQUIRES: with an `at`, the device has the kernel.
 GetOutcome fill_staged(const std::vector<BlockMemory>& blocks, const CallLimits& limits,
-                       const Fetch& fetch);
+                       const Fetch& fetch, uint64_t at = 0);
 
 // Puts the blocks by transport.put, which is given host memory. Held blocks stay on the GPU.
 PutOutcome put_staged(Transport& transport, const PutRequest& request,
@@ -24,7 +25,8 @@ PutOutcome put_staged(Transport& transport, const PutRequest& request,
 // Calls `write` with the blocks from `first` on in host memory, until it returns anything but kOk.
 // With `at_once` there is one chunk.
 using WriteStaged = std::function<Status(size_t first, const std::vector<BlockMemory>& blocks)>;
-Status write_staged(const std::vector<BlockMemory>& blocks, bool at_once, const WriteStaged& write);
+Status write_staged(const std::vector<BlockMemory>& blocks, bool at_once, const CallLimits& limits,
+                    const WriteStaged& write);
 
 // Zeroes a block in any memory.
 void wipe(const BlockMemory& block);

@@ -26,7 +26,7 @@ void append(PutOutcome chunk, PutOutcome* all) {
 
 CallLimits CallLimits::for_copy() const {
   CallLimits limits = *this;
-  if (passed()) limits.deadline += kLate;
+  if (passed()) limits.deadline = for_chunk().deadline + kLate;
   return limits;
 }
 
@@ -64,8 +64,9 @@ void GetOutcome::merge(size_t block, const GetOutcome& part, size_t item) {
 
 PutOutcome Transport::put(const PutRequest& request, const std::vector<BlockMemory>& blocks,
                           const CallLimits& limits) {
-  const auto grants = reserve(request, limits);
-  reserve_more(*grants, request.chain, limits);
+  const CallLimits for_room = limits.for_chunk();
+  const auto grants = reserve(request, for_room);
+  reserve_more(*grants, request.chain, for_room);
   PutOutcome outcome = write_and_commit(*grants, blocks, limits.for_copy());
   if (limits.stopped()) outcome.cancel_rest();
   return outcome;

@@ -42,9 +42,7 @@ void LocalTransport::use_gpu(const Device& device) {
 PutOutcome LocalTransport::put(const PutRequest& request, const std::vector<BlockMemory>& blocks,
                                const CallLimits& limits) {
   if (gpu_of(blocks) == nullptr) return Transport::put(request, blocks, limits);
-  return put_from_gpu(
-      gpu_route(), request, blocks, limits,
-      [&](auto& chunk, auto& some, auto& own) { return Transport::put(chunk, some, own); });
+  return put_from_gpu(*this, request, blocks, limits);
 }
 
 std::shared_ptr<GrantBatch> LocalTransport::reserve(const PutRequest& request, const CallLimits&) {
@@ -120,7 +118,7 @@ GetOutcome LocalTransport::get(std::span<const BlockKey> keys,
                                const std::vector<BlockMemory>& blocks, ByteRange range,
                                const CallLimits& limits) {
   if (gpu_of(blocks) == nullptr) return get_whole(keys, blocks, range, limits);
-  return get_to_gpu(gpu_route(), keys, blocks, limits, [&](auto asked, auto& some, auto& own) {
+  return get_to_gpu(keys, blocks, limits, [&](auto asked, auto& some, auto& own) {
     return get_whole(asked, some, range, own);
   });
 }
@@ -128,9 +126,9 @@ GetOutcome LocalTransport::get(std::span<const BlockKey> keys,
 GetOutcome LocalTransport::get_whole(std::span<const BlockKey> keys,
                                      const std::vector<BlockMemory>& blocks, ByteRange range,
                                      const CallLimits& limits) {
-  CallLimits for_disk = limits;  // what is there in time must still be copied
+  CallLimits for_disk = limits.for_chunk();  // what is there in time must still be copied
   if (limits.deadline != kNever)
-    for_disk.deadline -= (limits.deadline - monotonic_now()) / kCopyShare;
+    for_disk.deadline -= (for_disk.deadline - monotonic_now()) / kCopyShare;
   std::vector<std::pair<size_t, DiskRecord>> copied;  // while the disk read the next
   const auto hand_on = [&](size_t item, const DiskRecord& record, std::span<const uint8_t> bytes) {
     if (range.stride != 0 || bytes.size() > blocks[item].bytes() || gpu_of(blocks) != nullptr)

@@ -91,7 +91,6 @@ class LocalTransport final : public Transport {
   GetOutcome get_whole(std::span<const BlockKey> keys, const std::vector<BlockMemory>& blocks,
                        ByteRange range, const CallLimits& limits);
   GpuSlots gpu_slots() { return {node_->segment().data(), node_->pin().bytes()}; }
-  GpuRoute gpu_route() { return node_->pin().caught_up() ? GpuRoute::kPinned : GpuRoute::kTaken; }
   void wait_journaled();
 
   const std::shared_ptr<Node> node_;

@@ -5,6 +5,7 @@
 #include <algorithm>
 #include <utility>
 
+#include "python/bindings.h"
 #include "python/bindings_arrays.h"
 
 namespace py = pybind11;
@@ -43,6 +44,9 @@ std::string DeviceArrays::add(py::handle array, uintptr_t address) {
 
 std::unique_ptr<DeviceUse> DeviceArrays::mark() const {
   if (device_ == nullptr) return nullptr;
+  // The self-test must not run inside a call's deadline. If it fails, the call says so.
+  std::string unprepared;
+  without_gil_if(!device_->prepared(), [&] { device_->prepare(&unprepared); });
   std::vector<uintptr_t> streams;
   streams.reserve(arrays_.size());
   for (const py::object& array : arrays_) streams.push_back(stream_of(array));

@@ -121,7 +121,8 @@ void Pages::prepare(Store& store) const {
   without_gil_if(true, [&] {
     if (device->prepare(&error)) call->use_gpu(*device);
   });
-  check_device(error);
+  if (!error.empty()) warn_of_gpu("saves and loads will fail: " + error);
+  check_device();
 }
 
 std::shared_ptr<Buffers> Pages::buffers(const py::object& self, const py::array_t<int64_t>& pages,

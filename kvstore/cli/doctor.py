@@ -159,7 +159,7 @@ def _gpu_paths(count: int, found: str) -> Finding:
         whys = [_core.test_device(number) for number in range(count)]
     except DeviceFailed as error:
         advice = "Free the GPUs, or hide those that others use with CUDA_VISIBLE_DEVICES."
-        return Finding("CUDA", "broken", f"{found}; {error}", advice)
+        return Finding("CUDA", "note", f"{found}; not tested: {error}", advice)
     staged = [f"GPU {n} takes the staged path: {why}" for n, why in enumerate(whys) if why]
     if not staged:
         return Finding("CUDA", "ok", f"{found}; the direct path has passed its self-test")

@@ -109,6 +109,7 @@ int cuDevicePrimaryCtxRetain(void** context, int) {
   *context = &gpu();
   return 0;
 }
+int cuDevicePrimaryCtxRelease_v2(int) { return 0; }
 int cuCtxPushCurrent_v2(void*) {
   ++gpu().calls;
   if (gpu().context_refused.load()) return kInvalidContext;

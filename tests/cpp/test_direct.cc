@@ -220,9 +220,15 @@ TEST_CASE("pages in an engine's order take GPUDirect, or pinned buffers, with no
   CHECK(on_gpu::has(direct.store->gpu_path(), gpudirect ? "by GPUDirect" : "pinned buffers"));
 }
 
-TEST_CASE("a block that is longer than a buffer on the GPU goes in rounds") {
+TEST_CASE("a block that is longer than a buffer goes in rounds") {
+  bool gpudirect = true;
+  SUBCASE("on the GPU") {}
+  SUBCASE("in host memory that cannot be pinned") { gpudirect = false; }
+  setenv("KVSTORE_GPUDIRECT", gpudirect ? "1" : "0", 1);
   const DirectStore direct;
+  setenv("KVSTORE_GPUDIRECT", "1", 1);
   const Pages engine;
+  fake_plant("pins fail");
   Batch batch(1, {kPages * kPageBytes});
   const std::vector<BlockMemory> whole{{engine.memory, kPages * kPageBytes}};
   const std::span there(fake_contents(engine.memory), kPages * kPageBytes);
@@ -234,7 +240,9 @@ TEST_CASE("a block that is longer than a buffer on the GPU goes in rounds") {
   std::memset(there.data(), 0, there.size());
   CHECK(get_blocks(*direct.store, batch.keys, whole, &use, {}, soon()).statuses[0] == Status::kOk);
   CHECK(std::memcmp(there.data(), batch.data[0].data(), there.size()) == 0);
-  CHECK(fake_card_bytes() >= 2 * there.size());
+  CHECK(fake_card_bytes() / there.size() == (gpudirect ? 2 : 0));
+  CHECK(take_gpu_warnings().size() == (gpudirect ? 0 : 1));
+  fake_plant("");
 }
 
 TEST_CASE("a connection over a NIC stays while it is idle") {

@@ -123,6 +123,41 @@ TEST_CASE("a pool that cannot be pinned is staged, with a warning") {
   CHECK(pinned.round_trip().registered_bytes == 0);
 }
 
+TEST_CASE("a GPU on the staged path keeps off a pool that another has pinned") {
+  Pinned pinned(embedded_and_mapped(), device_with("KVSTORE_GPU_PATH", "staged"));
+  pinned.store->use_gpu(device_with());
+  pinned.pin();
+  CHECK(pinned.round_trip().registered_bytes == 0);
+}
+
+TEST_CASE("a save pauses for loads, and one that keeps moving outlasts its idle timeout") {
+  Pinned pinned(embedded_and_mapped());
+  pinned.pin();
+  Traffic traffic;
+  CallLimits limits = within(30'000 * kMillisecond);
+  limits.traffic = &traffic;
+  limits.yield_until = kNever;
+  limits.idle_timeout = 30'000 * kMillisecond;
+  fake_plant("copies wait");
+  auto save = std::async(std::launch::async, [&] {
+    return pinned.engine.put(*pinned.store, keys_of(1, kSome), limits);
+  });
+  until([] { return fake_waiters() == 1; });
+  traffic.loads = 1;
+  fake_plant("");
+  until([&] { return traffic.last_progress.load() != 0; });  // Its first slice has ended.
+  CHECK(save.wait_for(std::chrono::milliseconds(200)) == std::future_status::timeout);
+  CHECK(counted().launches >= 1);
+  traffic.loads = 0;
+  CHECK(all(save.get().statuses, Status::kOk));
+  CHECK(counted().launches == 1);
+
+  limits.deadline = monotonic_now() - 1;  // Only the idle timeout is left.
+  CHECK(all(pinned.engine.put(*pinned.store, keys_of(11, kSome), limits).statuses, Status::kOk));
+  limits.yield_until = 0;
+  CHECK(all(pinned.engine.get(*pinned.store, keys_of(11, kSome), limits).statuses, Status::kOk));
+}
+
 TEST_CASE("long pieces go by DMA, and no copy crosses the border of a pin") {
   Pinned pinned(embedded_and_mapped());
   pinned.pin();

@@ -219,7 +219,10 @@ def test_the_environment_chooses_without_a_warning(gpu, variables, path):
     assert done.stdout.startswith(path)
 
 
-@pytest.mark.parametrize("variable", ["KVSTORE_GPU_PATH", "KVSTORE_GPU_SMS", "KVSTORE_GPU_PIN_MIB"])
+@pytest.mark.parametrize(
+    "variable",
+    ["KVSTORE_GPU_PATH", "KVSTORE_GPU_SMS", "KVSTORE_GPU_PIN_MIB", "KVSTORE_GPU_CHECK_THREADS"],
+)
 def test_a_bad_setting_is_an_error_that_names_it(gpu, variable):
     done = run(gpu, "-c", FIRST_USE, **{variable: "4GiB"})
     assert f"DeviceFailed: {variable} must be" in done.stderr
