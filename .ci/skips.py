@@ -20,7 +20,8 @@ def excuse(case: ET.Element, name: str, message: str) -> str | None:
     markers = [each.get("value") for each in case.iter("property") if each.get("name") == "marker"]
     if "trace" in markers and "KVSTORE_TRACES" not in os.environ:
         return "there is no folder of traces"
-    if name.startswith("test_vllm") and "KVSTORE_VLLM_PYTHON" not in os.environ:
+    on_vllm = name.startswith(("test_vllm", "test_transformers"))  # its environment has both
+    if on_vllm and "KVSTORE_VLLM_PYTHON" not in os.environ:
         return "it runs in the step for vLLM"
     allowed = tuple(start for pattern, start in ALLOWED.items() if fnmatchcase(name, pattern))
     return message if message.startswith(allowed) else None

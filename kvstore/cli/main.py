@@ -16,6 +16,8 @@ from kvstore.cli.conductor import conductor_app
 from kvstore.cli.doctor import doctor_command
 from kvstore.cli.drain import drain_command
 from kvstore.cli.master import master_command, stat_command
+from kvstore.cli.model_demo import DemoCommand
+from kvstore.cli.mooncake import mooncake_command
 from kvstore.cli.node import HELP as NODE_HELP
 from kvstore.cli.node import node_command
 from kvstore.cli.replay import demo_command, replay_command, trace_app
@@ -46,7 +48,14 @@ app.command(name="master", short_help="Serve a cluster's node map and index.")(m
 app.command(name="stat", short_help="Show a cluster's nodes, usage and hit ratio.")(stat_command)
 app.command(name="drain", short_help="Move a node's blocks to the other nodes.")(drain_command)
 app.command(name="doctor", short_help="Check this host, and say what to fix.")(doctor_command)
-app.command(name="demo", short_help="Replay a synthetic trace, checking every byte.")(demo_command)
+app.command(
+    name="mooncake",
+    short_help="Run a program that was written for Mooncake.",
+    context_settings={"allow_interspersed_args": False},
+)(mooncake_command)
+app.command(
+    name="demo", short_help="Replay a synthetic trace, or ask a real model.", cls=DemoCommand
+)(demo_command)
 app.command(name="replay", short_help="Replay a trace from a file.")(replay_command)
 
 
@@ -68,6 +77,7 @@ def top(
     \b
     First steps:
       kvstore demo                              a synthetic trace, checked
+      kvstore demo --model                      a real model, with and without
       kvstore trace make my.jsonl.gz            write such a trace to a file
       kvstore replay my.jsonl.gz                replay it
       kvstore replay my.jsonl.gz --capacity-blocks 2000

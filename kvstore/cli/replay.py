@@ -13,6 +13,7 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
+from kvstore.cli.model_demo import DEFAULT_MODEL, PROMPT_TOKENS, model_demo
 from kvstore.cli.shared import (
     EXIT_WRONG_BYTES,
     Connect,
@@ -91,6 +92,7 @@ Requests = Annotated[int, typer.Option(min=1, metavar="N", help="Requests in the
 
 
 def demo_command(
+    context: typer.Context,
     seed: Seed = 0,
     requests: Requests = 1_000,
     block_bytes: BlockBytes = 64 << 10,
@@ -112,6 +114,18 @@ def demo_command(
     connect: Connect = None,
     token_file: TokenFile = None,
     as_json: Json = False,
+    model: Annotated[
+        str | None,
+        typer.Option(
+            metavar="[NAME]",
+            help="In place of the trace, ask this model of transformers about one long text, with "
+            f"and without the store. Without a name it is {DEFAULT_MODEL}. It needs the extra "
+            "`transformers`.",
+        ),
+    ] = None,
+    prompt_tokens: Annotated[
+        int, typer.Option(min=200, metavar="N", help="With --model, the length of that text.")
+    ] = PROMPT_TOKENS,
 ) -> None:
     """Replay a synthetic trace, twice: with memory for everything, then with little; or over a
     cluster, where one node is killed half-way and its replicas are restored.
@@ -125,9 +139,18 @@ def demo_command(
       kvstore demo --clients 4                  four processes and a node
       kvstore demo --nodes 3                    a node is lost, and repaired
       kvstore demo --connect 127.0.0.1:7400     once, with the memory of that node
+      kvstore demo --model                      a real model's time to first token
     """
-    with exits(TOO_LARGE):
+    with exits("" if model else TOO_LARGE):
         node = _node(connect, token_file)
+        of_trace = ("seed", "requests", "block_bytes", "capacity_blocks", "clients", "nodes")
+        for name in ("prompt_tokens",) if model is None else (*of_trace, "replicas"):
+            if getattr(context.get_parameter_source(name), "name", "") == "COMMANDLINE":
+                how = "needs" if model is None else "is for the trace, and does not go with"
+                raise InvalidArgument(f"--{name.replace('_', '-')} {how} --model")
+        if model is not None:
+            model_demo(model, prompt_tokens, node, as_json=as_json)
+            return
         trace = make_trace(seed, requests)
         summary = summarize(trace)
         note(

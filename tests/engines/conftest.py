@@ -1,5 +1,6 @@
 import pytest
 from nodes import NodeProcess
+from pool import Pool
 
 
 @pytest.fixture
@@ -7,3 +8,11 @@ def node(tmp_path):
     running = NodeProcess(tmp_path, dram=256 << 20)
     yield running
     running.kill()
+
+
+@pytest.fixture
+def cluster(tmp_path):
+    """A master, and its two `nodes`."""
+    with Pool(tmp_path) as pool:
+        pool.nodes = [pool.node("", mib=128) for _ in range(2)]
+        yield pool

@@ -131,3 +131,8 @@ def order_in_runner_v2():
     vllm_hooks.guard_pages(worker, runner_v2=True)
     GPUModelRunner.update_requests(runner, step)
     return seen
+
+
+def fake_cuda_events():
+    """vLLM's Mooncake connector records one before each save. A CPU has nothing to wait for."""
+    torch.cuda.Event = mock.Mock

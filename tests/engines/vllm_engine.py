@@ -91,7 +91,8 @@ def connector(address="", *, role="kv_both", **extra):
 class Engine:
     """`model` is one of vllm_models.py, or what vLLM takes; `options` are those of `vllm.LLM`.
     Without `address` or `kv_transfer_config` it has no store. With `model=None` the process
-    starts no engine, and serves `check` and `make`.
+    starts no engine, and serves `check` and `make`. `prepare` names a function of vllm_checks.py
+    that runs before the engine starts.
     """
 
     def __init__(
@@ -106,6 +107,7 @@ class Engine:
         packages=None,
         one_thread=True,
         kernel_block=None,
+        prepare=None,
         **options,
     ):
         if address:
@@ -134,6 +136,8 @@ class Engine:
             environment=environment or {},
         )
         try:
+            if prepare:
+                self.check(function=prepare)
             if model is not None:
                 options = usual | OPTIONS.get(model, {}) | options
                 self.start(model=model, options=options, kernel_block=kernel_block)

@@ -152,9 +152,9 @@ class Calls:
             maker.join()
         return str(folder_of(model))
 
-    def check(self, function, **named):
-        """Runs a function of vllm_checks.py, which imports the package under test."""
-        return getattr(importlib.import_module("vllm_checks"), function)(**named)
+    def check(self, function, module="vllm_checks", **named):
+        """Runs a function of a module of this folder, which imports the package under test."""
+        return getattr(importlib.import_module(module), function)(**named)
 
     def start(self, model, options, kernel_block):
         if model in CONFIGS:

@@ -40,7 +40,7 @@ PYTHON_FLOORS = [
     ["group_cache"],
     ["store"],
     [""],
-    *(["integrations"], ["master"], ["node"], ["conductor"], ["replay"], ["sim"]),
+    *(["integrations"], ["compat", "master"], ["node"], ["conductor"], ["replay"], ["sim"]),
     *(["cli"], ["__main__"]),
 ]
 
@@ -74,7 +74,9 @@ VENDOR_MODULES = {
     "etcd3gw": r"master\.etcd",
     "torch": r"integrations\.\w+",
     "vllm": r"integrations\.vllm\w*",
-    "huggingface_hub": r"integrations\.vllm\w*",
+    "sglang": r"integrations\.sglang(_weights)?",
+    "transformers": r"integrations\.transformers\w*",
+    "huggingface_hub": r"integrations\.(vllm\w*|sglang_weights)",
     "modelscope": r"integrations\.vllm\w*",
     "typer": r"cli\.\w+",
     "prometheus_client": r"metrics|conductor\.(figures|told)",

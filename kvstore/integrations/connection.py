@@ -1,0 +1,130 @@
+"""How the adapters for SGLang, LMCache and Mooncake's API reach a store, and what they tell the
+operator when it is away. An absent store is a miss for them, never an error. Threads: any.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import os
+import threading
+import time
+from collections.abc import Collection, Mapping
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import Any, Final
+
+import numpy as np
+
+import kvstore
+from kvstore.config import ConnectOptions, parse_seconds, parse_token
+from kvstore.errors import InvalidArgument
+from kvstore.tokens import tenant_in
+from kvstore.types import Status, Statuses
+
+NAMES: Final = (
+    "address",
+    "token_file",
+    "timeout_s",
+    "transport",
+    "replicas",
+    "placement",
+    "tenant",
+)
+TIMEOUT_S: Final = 5.0  # a batch may have hundreds of MiB
+MATCH_TIMEOUT_S: Final = 1.0  # engines ask beside their scheduler, where a false miss costs more
+REPEAT_S: Final = 60.0  # between two warnings of one kind
+_NUMBERS: Final = ("timeout_s", "replicas")
+
+
+@dataclass(frozen=True, slots=True)
+class Connection:
+    """Where a store is, and how to talk to it."""
+
+    address: str
+    options: ConnectOptions
+    tenant: str
+
+    def connect(self, spec: kvstore.BlockSpec, **changes: Any) -> kvstore.Store:
+        """The store may come later. Raises InvalidArgument, and NodeRefused for a wrong token."""
+        return kvstore.connect(self.address, spec, **(asdict(self.options) | changes))
+
+
+def read_connection(given: Mapping[str, Any], where: str, more: Collection[str] = ()) -> Connection:
+    """Of an engine's configuration, which the engine calls `where`. `more`: the adapter's own
+    options, which are text. Raises InvalidArgument naming the option and what to do.
+    """
+    known = (*NAMES, *more)
+    if unknown := sorted(given.keys() - set(known)):
+        raise InvalidArgument(f"{where} has {', '.join(unknown)}; known: {', '.join(known)}")
+    for name, value in given.items():
+        if name not in _NUMBERS and not isinstance(value, str):
+            raise InvalidArgument(f'"{name}" is {value!r} in {where}; pass text')
+    address = given.get("address") or os.environ.get("KVSTORE_ADDRESS", "").strip()
+    if not address:
+        raise InvalidArgument(
+            f'{where} has no "address"; give HOST:PORT of a `kvstore node` or `kvstore master` '
+            "there, or in KVSTORE_ADDRESS"
+        )
+    token_file = given.get("token_file") or os.environ.get("KVSTORE_TOKEN_FILE")
+    token = Path(token_file) if token_file else None  # A path is read again when it is rotated.
+    timeout_s = parse_seconds(given.get("timeout_s", TIMEOUT_S), "timeout_s")
+    options = ConnectOptions(
+        token=token,
+        timeout_s=timeout_s,
+        match_timeout_s=min(timeout_s, MATCH_TIMEOUT_S),
+        transport=given.get("transport", "auto"),
+        replicas=given.get("replicas", 1),
+        placement=given.get("placement", "age"),
+        wait=False,
+    )
+    return Connection(address, options, given.get("tenant", tenant_in(parse_token(token))))
+
+
+class Warnings:
+    """Logs each kind of trouble once a minute, and that the store is back."""
+
+    def __init__(self, log: logging.Logger, address: str) -> None:
+        self._log, self._address = log, address
+        self._lock = threading.Lock()
+        self._next_s: dict[str, float] = {}
+        self._away = False
+
+    def say(self, kind: str, message: str) -> None:
+        """Unless something of this kind was said within a minute."""
+        with self._lock:
+            now = time.monotonic()
+            if now < self._next_s.get(kind, -math.inf):
+                return
+            self._next_s[kind] = now + REPEAT_S
+        self._log.warning("kvstore at %s: %s", self._address, message)
+
+    def away(self, why: object = "") -> None:
+        """The store could not be asked."""
+        self._away = True
+        self.say("away", f"no answer, so nothing is loaded or saved{f': {why}' if why else ''}")
+
+    def answered(self) -> None:
+        """The store could be asked."""
+        if self._away:
+            self._away = False
+            self._log.info("kvstore at %s answers", self._address)
+
+    def connected(self, store: kvstore.Store, what: str) -> None:
+        """The line at the start, which says `what` is cached."""
+        namespace = store.spec.namespace_id[:4].hex()
+        told = (what, namespace, self._address, store.transport)
+        self._log.info("kvstore caches %s (namespace %s) at %s, transport %s", *told)
+        if store.transport == "none yet":
+            self.away(store.transport_reason)
+
+    def check(self, verb: str, result: Statuses) -> None:
+        """Tells of the blocks of a put or get that failed. A miss is no failure."""
+        failed = np.flatnonzero(result.codes > Status.MISS)
+        if len(failed):
+            why = getattr(result, "message", "")
+            self.say(
+                verb,
+                f"{len(failed)} of {len(result)} blocks were not {verb} "
+                f"({result[int(failed[0])]}){f': {why}' if why else ''}",
+            )

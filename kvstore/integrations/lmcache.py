@@ -1,0 +1,130 @@
+"""kvstore as an L2 adapter of LMCache's server, of the type `native_plugin` (docs/lmcache.md).
+
+    submit_batch_*() → a thread calls the store → event_fd() is readable → drain_completions()
+
+LMCache needs only these methods, so nothing of it is imported. Every submit gets a completion, and
+a store that is away misses. Threads: any; LMCache keeps a task's buffers until its completion.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import logging
+import os
+import threading
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any, TypeAlias
+
+import kvstore
+from kvstore.errors import NodeRefused, NodeUnavailable
+from kvstore.integrations.connection import Warnings, read_connection
+
+Completion: TypeAlias = tuple[int, bool, str, list[bool]]  # id, success, error, a flag for each key
+
+_log = logging.getLogger("kvstore.lmcache")
+
+
+class KvstoreL2Connector:
+    """`params`: the adapter's `adapter_params`. Raises InvalidArgument and NodeRefused."""
+
+    def __init__(self, **params: Any) -> None:
+        connection = read_connection(params, "adapter_params", ["weights"])
+        spec = kvstore.BlockSpec(
+            "lmcache", weights=params.get("weights", ""), tenant=connection.tenant, block_bytes=None
+        )
+        self._store = connection.connect(spec)
+        self._warnings = Warnings(_log, connection.address)
+        self._warnings.connected(self._store, "LMCache's chunks")
+        # Apart, so that a request's lookup and load never wait behind saves.
+        self._lookups = ThreadPoolExecutor(1, "kvstore-lookup")
+        self._loads = ThreadPoolExecutor(4, "kvstore-load")
+        self._saves = ThreadPoolExecutor(1, "kvstore-save")  # Deletions keep their order with them.
+        self._ids = itertools.count(1)
+        self._lock = threading.Lock()  # guards the next two
+        self._completions: list[Completion] = []
+        self._event_fd = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
+
+    def event_fd(self) -> int:
+        return self._event_fd
+
+    def submit_batch_set(self, keys: Sequence[str], buffers: Sequence[memoryview]) -> int:
+        def save() -> list[bool]:
+            # LMCache names a prompt's chunks in order, so as a chain they are evicted tail first.
+            result = self._store.put(keys, buffers)
+            self._warnings.check("saved", result)
+            return list(map(bool, result))
+
+        return self._submit(self._saves, len(keys), save, needs_all=True)
+
+    def submit_batch_exists(self, keys: Sequence[str]) -> int:
+        return self._submit(self._lookups, len(keys), lambda: self._held(keys))
+
+    def submit_batch_get(self, keys: Sequence[str], buffers: Sequence[memoryview]) -> int:
+        def load() -> list[bool]:
+            result = self._store.get(keys, buffers)
+            self._warnings.check("loaded", result)
+            # A shorter chunk is of another shape, and would leave the rest of its buffer stale.
+            sizes = zip(result, result.nbytes.tolist(), buffers, strict=True)
+            return [bool(status) and size == buffer.nbytes for status, size, buffer in sizes]
+
+        return self._submit(self._loads, len(keys), load)
+
+    def submit_batch_delete(self, keys: Sequence[str]) -> int:
+        def delete() -> list[bool]:
+            held = self._held(keys)
+            self._store.remove(keys)
+            return held
+
+        return self._submit(self._saves, len(keys), delete)
+
+    def drain_completions(self) -> list[Completion]:
+        with self._lock:
+            completions, self._completions = self._completions, []
+            if completions and self._event_fd >= 0:
+                with contextlib.suppress(BlockingIOError):  # the caller has read it
+                    os.eventfd_read(self._event_fd)
+        return completions
+
+    def close(self) -> None:
+        """No buffer is touched once this returns. Tasks that have not begun are dropped."""
+        for threads in (self._lookups, self._loads, self._saves):
+            threads.shutdown(cancel_futures=True)
+        self._store.close()
+        with self._lock:
+            if self._event_fd >= 0:
+                os.close(self._event_fd)
+            self._event_fd = -1
+
+    def _held(self, keys: Sequence[str]) -> list[bool]:
+        held: list[bool] = self._store.exists_async(keys).wait().tolist()
+        self._warnings.answered()
+        return held
+
+    def _submit(
+        self,
+        threads: ThreadPoolExecutor,
+        count: int,
+        call: Callable[[], list[bool]],
+        *,
+        needs_all: bool = False,
+    ) -> int:
+        task = next(self._ids)
+
+        def run() -> None:
+            flags, why = [False] * count, ""
+            try:
+                flags = call()
+                if needs_all and not all(flags):
+                    why = f"{flags.count(False)} of {count} chunks were not saved"
+            except (NodeUnavailable, NodeRefused) as error:
+                self._warnings.away(why := repr(error))
+            except Exception as error:  # Without a completion, its request would wait for ever.
+                self._warnings.say(type(error).__name__, why := repr(error))
+            with self._lock:
+                self._completions.append((task, not why, why, flags))
+                os.eventfd_write(self._event_fd, 1)
+
+        threads.submit(run)
+        return task

@@ -1,0 +1,341 @@
+"""Mooncake's Python store API over a kvstore node or cluster (docs/mooncake.md).
+
+    from kvstore.integrations.mooncake import MooncakeDistributedStore, ReplicateConfig
+
+`kvstore mooncake COMMAND` makes this module a program's `mooncake.store`. Names, arguments and
+codes are those of Mooncake 0.3.13. This file checks the form of arguments; mooncake_objects.py
+talks to the store. Threads: any.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Final
+
+from kvstore.errors import InvalidArgument, KvstoreError
+from kvstore.integrations.connection import read_connection
+from kvstore.integrations.mooncake_buffers import Buffers
+from kvstore.integrations.mooncake_objects import Key, Objects, log
+from kvstore.integrations.mooncake_ranges import Ranges, Rows
+from kvstore.integrations.mooncake_values import (
+    INVALID,
+    OK,
+    UNAVAILABLE,
+    BufferHandle,
+    MooncakeHostMemAllocator,
+    ObjectDataType,
+    ReplicaDescriptor,
+    ReplicaStatus,
+    ReplicateConfig,
+    SoftPinAction,
+)
+
+__all__ = [
+    "BufferHandle",
+    "MooncakeDistributedStore",
+    "MooncakeHostMemAllocator",
+    "ObjectDataType",
+    "ReplicaDescriptor",
+    "ReplicaStatus",
+    "ReplicateConfig",
+    "SoftPinAction",
+]
+
+_DEFAULT: Final = ReplicateConfig()
+_HEALTHY, _NOT_SET_UP, _UNREACHABLE = 0, 1, 2
+
+
+class MooncakeDistributedStore:
+    """A client. Before `setup` and after `close`, puts, gets and removals give -600."""
+
+    def __init__(self) -> None:
+        self._hostname = ""
+        self._buffers = Buffers()
+        self._objects: Objects | None = None
+        self._ranges: Ranges | None = None
+
+    if not TYPE_CHECKING:
+
+        def __getattr__(self, name):
+            raise AttributeError(
+                f"kvstore's MooncakeDistributedStore has no {name!r}. It has put, get, exists and "
+                "remove in all their forms, but no upserts, tensors, tasks or segments; see "
+                "docs/mooncake.md"
+            )
+
+    def setup(
+        self,
+        local_hostname: str | Mapping[str, Any] = "",
+        metadata_server: str = "",
+        global_segment_size: int | str = 0,
+        local_buffer_size: int = 0,
+        protocol: str = "tcp",
+        rdma_devices: str = "",
+        master_server_addr: str = "",
+        engine: object = None,
+        enable_ssd_offload: bool = False,
+        ssd_offload_path: str = "",
+        tenant_id: str = "default",
+        enable_client_http_server: bool = False,
+        client_http_port: int = 9300,
+        *,
+        config: Mapping[str, Any] | None = None,
+    ) -> int:
+        """Connects to the kvstore master or node at `master_server_addr`, which may come later.
+        One dict may stand for all arguments."""
+        if isinstance(local_hostname, Mapping):
+            config, local_hostname = local_hostname, ""
+        if config is not None:
+            local_hostname = config.get("local_hostname", "")
+            global_segment_size = config.get("global_segment_size", 0)
+            master_server_addr = config.get("master_server_addr", "")
+            enable_ssd_offload = str(config.get("enable_ssd_offload")).lower() in ("true", "1")
+            tenant_id = config.get("tenant_id", "default")
+        try:
+            if self._objects is not None:
+                raise InvalidArgument("this client is set up already; close it first")
+            if not local_hostname or not master_server_addr:
+                raise InvalidArgument("give local_hostname and master_server_addr")
+            given = {"address": master_server_addr, **_options_of_environment()}
+            if tenant_id not in ("", "default"):
+                given["tenant"] = tenant_id
+            self._objects = Objects(read_connection(given, "Mooncake's setup"))
+        except KvstoreError as error:
+            log.error("kvstore at %s: setup failed: %s", master_server_addr or "no address", error)
+            return INVALID if isinstance(error, InvalidArgument) else UNAVAILABLE
+        self._hostname, self._ranges = str(local_hostname), Ranges(self._objects, self._buffers)
+        if str(global_segment_size) != "0" or enable_ssd_offload:
+            self._objects.warnings.say(
+                "segment",
+                "global_segment_size and enable_ssd_offload have no effect, since a client stores "
+                "nothing; `kvstore node --dram ... --ssd ...` does",
+            )
+        return OK
+
+    def setup_dummy(self, mem_pool_size: int, local_buffer_size: int, server_address: str) -> int:
+        """`server_address` names a kvstore master or node: every client here is a thin one."""
+        return self.setup("localhost", master_server_addr=server_address)
+
+    def close(self) -> int:
+        objects, self._objects, self._ranges = self._objects, None, None
+        self._buffers = Buffers()
+        if objects is not None:
+            objects.close()
+        return OK
+
+    def health_check(self) -> int:
+        if self._objects is None:
+            return _NOT_SET_UP
+        return _HEALTHY if self._objects.answers() else _UNREACHABLE
+
+    def get_hostname(self) -> str:
+        return self._hostname
+
+    def register_buffer(self, buffer_ptr: int, size: int) -> int:
+        return self._buffers.register(int(buffer_ptr), int(size)) if self._objects else INVALID
+
+    def unregister_buffer(self, buffer_ptr: int) -> int:
+        return self._buffers.unregister(int(buffer_ptr))
+
+    def _lists(self, count: int, addresses: Rows, sizes: Rows) -> list[Any] | None:
+        """The pieces of each of so many objects. One whose lists differ in length gets none."""
+        if not count == len(addresses) == len(sizes):
+            return None
+        rows = zip(addresses, sizes, strict=True)
+        return [self._buffers.pieces(*row) if len(row[0]) == len(row[1]) else [] for row in rows]
+
+    def _singles(self, count: int, addresses: Sequence[int], sizes: Sequence[int]) -> Any:
+        fits = count == len(addresses) == len(sizes)
+        return self._buffers.pieces(addresses, sizes) if fits else None
+
+    # ---- put
+
+    def _put(
+        self, keys: Sequence[Key], blocks: list[Any] | None, config: ReplicateConfig | None
+    ) -> list[int]:
+        if self._objects is None or blocks is None:
+            return [INVALID] * len(keys)
+        return self._objects.put(keys, blocks, config or _DEFAULT)
+
+    def put(self, key: Key, value: Any, config: ReplicateConfig | None = None) -> int:
+        return self._put([key], [memoryview(value)], config)[0]
+
+    def put_parts(self, key: Key, *parts: Any, config: ReplicateConfig | None = None) -> int:
+        views = [view for view in map(memoryview, parts) if view.nbytes]
+        return self._put([key], [views], config)[0] if views else OK  # as Mooncake has it
+
+    def put_batch(
+        self, keys: Sequence[Key], values: Sequence[Any], config: ReplicateConfig | None = None
+    ) -> int:
+        views = list(map(memoryview, values))
+        if len(keys) != len(views) or not all(view.nbytes for view in views):
+            return INVALID
+        return next(filter(None, self._put(keys, views, config)), OK)
+
+    def put_from(
+        self, key: Key, buffer_ptr: int, size: int, config: ReplicateConfig | None = None
+    ) -> int:
+        return self.batch_put_from([key], [buffer_ptr], [size], config)[0] if size else OK
+
+    def put_from_with_metadata(
+        self,
+        key: Key,
+        buffer_ptr: int,
+        metadata_buffer_ptr: int,
+        size: int,
+        metadata_size: int,
+        config: ReplicateConfig | None = None,
+    ) -> int:
+        pieces = self._buffers.pieces([metadata_buffer_ptr, buffer_ptr], [metadata_size, size])
+        return self._put([key], [pieces], config)[0] if size else OK
+
+    def batch_put_from(
+        self,
+        keys: Sequence[Key],
+        buffer_ptrs: Sequence[int],
+        sizes: Sequence[int],
+        config: ReplicateConfig | None = None,
+    ) -> list[int]:
+        return self._put(keys, self._singles(len(keys), buffer_ptrs, sizes), config)
+
+    def batch_put_from_multi_buffers(
+        self,
+        keys: Sequence[Key],
+        all_buffer_ptrs: Rows,
+        all_sizes: Rows,
+        config: ReplicateConfig | None = None,
+    ) -> list[int]:
+        return self._put(keys, self._lists(len(keys), all_buffer_ptrs, all_sizes), config)
+
+    def batch_put_session_start(
+        self, keys: Sequence[Key], sizes: Sequence[int], config: ReplicateConfig | None = None
+    ) -> list[int]:
+        if self._ranges is None:
+            return [INVALID] * len(keys)
+        return self._ranges.start_puts(keys, sizes, config or _DEFAULT)
+
+    def batch_put_from_multi_buffer_ranges(
+        self, keys: Sequence[Key], all_buffer_ptrs: Rows, all_sizes: Rows, all_dst_offsets: Rows
+    ) -> list[int]:
+        if self._ranges is None:
+            return [INVALID] * len(keys)
+        return self._ranges.write(keys, all_buffer_ptrs, all_sizes, all_dst_offsets)
+
+    def batch_put_session_end(self, keys: Sequence[Key]) -> list[int]:
+        return self._ranges.end_puts(keys) if self._ranges else [INVALID] * len(keys)
+
+    def batch_put_session_revoke(self, keys: Sequence[Key]) -> list[int]:
+        return self._ranges.revoke_puts(keys) if self._ranges else [INVALID] * len(keys)
+
+    # ---- get
+
+    def is_exist(self, key: Key) -> int:
+        return self.batch_is_exist([key])[0]
+
+    def batch_is_exist(self, keys: Sequence[Key]) -> list[int]:
+        return self._objects.exists(keys) if self._objects else [0] * len(keys)
+
+    def get_size(self, key: Key) -> int:
+        return self._objects.size(key) if self._objects else INVALID
+
+    def get(self, key: Key) -> bytes:
+        return bytes(self.get_buffer(key) or b"")
+
+    def get_batch(self, keys: Sequence[Key]) -> list[bytes]:
+        return [bytes(value or b"") for value in self.batch_get_buffer(keys)]
+
+    def get_buffer(self, key: Key) -> BufferHandle | None:
+        return self.batch_get_buffer([key])[0]
+
+    def batch_get_buffer(self, keys: Sequence[Key]) -> list[BufferHandle | None]:
+        if self._objects is None:
+            return [None] * len(keys)
+        return [None if isinstance(value, int) else value for value in self._objects.get(keys)]
+
+    def _get_into(self, keys: Sequence[Key], targets: list[Any] | None) -> list[int]:
+        if self._objects is None or targets is None:
+            return [INVALID] * len(keys)
+        return self._objects.get_into(keys, targets)
+
+    def get_into(self, key: Key, buffer_ptr: int, size: int) -> int:
+        return self.batch_get_into([key], [buffer_ptr], [size])[0]
+
+    def batch_get_into(
+        self, keys: Sequence[Key], buffer_ptrs: Sequence[int], sizes: Sequence[int]
+    ) -> list[int]:
+        return self._get_into(keys, self._singles(len(keys), buffer_ptrs, sizes))
+
+    def batch_get_into_multi_buffers(
+        self,
+        keys: Sequence[Key],
+        all_buffer_ptrs: Rows,
+        all_sizes: Rows,
+        prefer_alloc_in_same_node: bool = False,
+    ) -> list[int]:
+        return self._get_into(keys, self._lists(len(keys), all_buffer_ptrs, all_sizes))
+
+    def get_into_ranges(
+        self,
+        buffer_ptrs: Sequence[int],
+        all_keys: Sequence[Sequence[Key]],
+        all_dst_offsets: Sequence[Rows],
+        all_src_offsets: Sequence[Rows],
+        all_sizes: Sequence[Rows],
+    ) -> list[list[list[int]]]:
+        if self._ranges is None:
+            return [[[INVALID]] for _ in buffer_ptrs]
+        tables = all_dst_offsets, all_src_offsets, all_sizes
+        return self._ranges.gather(buffer_ptrs, all_keys, *tables)
+
+    def batch_get_session_start(self, keys: Sequence[Key]) -> list[int]:
+        return self._ranges.start_gets(keys) if self._ranges else [INVALID] * len(keys)
+
+    def batch_get_into_multi_buffer_ranges(
+        self, keys: Sequence[Key], all_buffer_ptrs: Rows, all_sizes: Rows, all_src_offsets: Rows
+    ) -> list[int]:
+        if self._ranges is None:
+            return [INVALID] * len(keys)
+        return self._ranges.read(keys, all_buffer_ptrs, all_sizes, all_src_offsets)
+
+    def batch_get_session_end(self, keys: Sequence[Key]) -> int:
+        return self._ranges.end_gets(keys) if self._ranges else INVALID
+
+    def get_replica_desc(self, key: Key) -> list[ReplicaDescriptor]:
+        return self._objects.replicas(key) if self._objects else []
+
+    def batch_get_replica_desc(self, keys: Sequence[Key]) -> dict[Key, list[ReplicaDescriptor]]:
+        return {key: found for key in keys if (found := self.get_replica_desc(key))}
+
+    # ---- remove. A reader keeps what it has leased, so nothing needs `force`.
+
+    def remove(self, key: Key, force: bool = False) -> int:
+        return self.batch_remove([key])[0]
+
+    def batch_remove(self, keys: Sequence[Key], force: bool = False) -> list[int]:
+        return self._objects.remove(keys) if self._objects else [INVALID] * len(keys)
+
+    def remove_by_regex(self, regex_pattern: str, force: bool = False) -> int:
+        try:
+            pattern = re.compile(regex_pattern)
+        except re.error as error:
+            log.warning("kvstore: %r is no regular expression: %s", regex_pattern, error)
+            return INVALID
+        return self._objects.remove_matching(pattern) if self._objects else INVALID
+
+    def remove_all(self, force: bool = False) -> int:
+        return self._objects.remove_matching(None) if self._objects else INVALID
+
+
+def _options_of_environment() -> dict[str, Any]:
+    """What Mooncake's `setup` has no argument for. Raises InvalidArgument."""
+    options: dict[str, Any] = {"transport": os.environ.get("KVSTORE_MOONCAKE_TRANSPORT", "auto")}
+    if seconds := os.environ.get("KVSTORE_MOONCAKE_TIMEOUT_S"):
+        try:
+            options["timeout_s"] = float(seconds)
+        except ValueError:
+            raise InvalidArgument(
+                f"KVSTORE_MOONCAKE_TIMEOUT_S is {seconds!r}; give a number"
+            ) from None
+    return options

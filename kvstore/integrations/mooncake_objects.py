@@ -1,0 +1,310 @@
+"""Mooncake's objects as blocks of a store: whole batches go in, and a code for each comes out.
+
+No call raises for what the store does or lacks; the log says why a code is negative. Threads: any.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import logging
+import re
+import threading
+import time
+from collections.abc import Callable, Sequence
+from typing import Any, Final, TypeAlias
+
+import numpy as np
+
+import kvstore
+from kvstore.config import REPLICAS_MAX
+from kvstore.errors import InvalidArgument, KvstoreError, NodeUnavailable
+from kvstore.integrations import mooncake_values as codes
+from kvstore.integrations.connection import Connection, Warnings
+from kvstore.integrations.mooncake_values import (
+    BufferHandle,
+    Descriptor,
+    ReplicaDescriptor,
+    ReplicateConfig,
+)
+from kvstore.types import Status
+
+Key: TypeAlias = str | bytes
+NAME_BYTES_MAX: Final = 512  # of the store's names
+_END_BYTES: Final = 223  # A longer key keeps so much of each end, with its digest between them.
+_DIGEST: Final = re.compile("\0[0-9a-f]{64}\0")
+BATCH_MAX: Final = 65536  # blocks in one call of the store
+SOFT_PIN_S: Final = 1800.0  # Mooncake's default
+SOFT_PIN_FRACTION: Final = 0.25  # of the pool, for one client; its oldest pins end beyond that
+_CODES: Final = {
+    Status.OK: codes.OK,
+    Status.EXISTS: codes.OK,
+    Status.MISS: codes.NOT_FOUND,
+    Status.OUT_OF_SPACE: codes.NO_SPACE,
+    Status.CORRUPT: codes.CORRUPT,
+    Status.UNAVAILABLE: codes.UNAVAILABLE,
+    Status.TIMED_OUT: codes.TIMED_OUT,
+    Status.OUTCOME_UNKNOWN: codes.UNAVAILABLE,
+}
+_CODE_OF: Final = np.array([_CODES.get(each, codes.TRANSFER_FAILED) for each in Status], np.int64)
+
+log = logging.getLogger("kvstore.mooncake")
+
+
+def names_of(keys: Sequence[Key]) -> list[Any]:
+    """The store's names: the keys themselves, but for those that are empty or too long."""
+    if isinstance(keys, str | bytes):
+        raise TypeError(f"keys are one {type(keys).__name__}; pass a list")
+    return [
+        key if type(key) is str and 0 < len(key) <= NAME_BYTES_MAX and key.isascii() else _name(key)
+        for key in keys
+    ]
+
+
+def _name(key: object) -> Key:
+    if not isinstance(key, str | bytes):
+        raise TypeError(f"a key is {type(key).__name__}; pass str or bytes")
+    name = key.encode() if isinstance(key, str) else bytes(key)
+    if not 0 < len(name) <= NAME_BYTES_MAX:
+        digest = hashlib.sha256(name).hexdigest().encode()
+        name = b"\0".join([name[:_END_BYTES], digest, name[-_END_BYTES:]])
+    return name.decode() if name.isascii() else name  # One key has one name, however it is given.
+
+
+class Objects:
+    """Of one tenant. Raises InvalidArgument, and NodeRefused for a wrong token."""
+
+    def __init__(self, connection: Connection) -> None:
+        self._connection = connection
+        spec = kvstore.BlockSpec("mooncake", block_bytes=None, tenant=connection.tenant)
+        self._store = connection.connect(spec)
+        self.warnings = Warnings(log, connection.address)
+        self.warnings.connected(self._store, "Mooncake's objects")
+        self._lock = threading.Lock()  # guards the rest
+        self._writers = {(1, False): self._store}  # by replicas, and whether they stay on this host
+        self._soft_pins: dict[Key, tuple[float, int]] = {}  # deadline and bytes, the oldest first
+
+    def close(self) -> None:
+        with self._lock:
+            for store in self._writers.values():
+                store.close()
+
+    def _batched(self, call: Callable[[slice], list[int]], first: int, end: int) -> list[int]:
+        """The store refuses a whole batch for one bad item, and Mooncake only that item. So a
+        refused batch is halved until the item stands alone."""
+        if first == end:
+            return []
+        try:
+            return call(slice(first, end))
+        except InvalidArgument as error:
+            if end - first == 1:
+                self.warnings.say("invalid", str(error))
+                return [codes.INVALID]
+        except KvstoreError as error:
+            return [self._code_of(error)] * (end - first)
+        middle = (first + end) // 2
+        return self._batched(call, first, middle) + self._batched(call, middle, end)
+
+    def _code_of(self, error: KvstoreError) -> int:
+        if isinstance(error, NodeUnavailable | kvstore.NodeRefused):
+            self.warnings.away(error)
+            return codes.UNAVAILABLE
+        self.warnings.say(type(error).__name__, str(error))
+        return codes.TRANSFER_FAILED
+
+    # ---- put
+
+    def put(self, keys: Sequence[Key], blocks: list[Any], config: ReplicateConfig) -> list[int]:
+        """`blocks`: one for each key, as `Store.put` takes them."""
+        names = names_of(keys)
+        if fault := config.fault(len(names)):
+            self.warnings.say("config", fault)
+            return [codes.INVALID] * len(names)
+        node = config.preferred_segment or next(iter(config.preferred_segments), "")
+
+        def put_part(part: slice) -> list[int]:
+            if not all(keys[part]):
+                raise InvalidArgument("a key is empty")
+            result = self._writer(config).put(names[part], blocks[part], chain=False, node=node)
+            self.warnings.check("saved", result)
+            found: list[int] = _CODE_OF[result.codes].tolist()
+            if config.with_hard_pin or config.with_soft_pin:
+                stored = np.flatnonzero(result.codes == Status.OK).tolist()
+                pinned = self._pin([names[part.start + i] for i in stored], config)
+                for i, code in zip(stored, pinned, strict=True):
+                    found[i] = code
+            if self._soft_pins:
+                self._end_soft_pins(0 if codes.NO_SPACE in found else None)
+            return found
+
+        return self._batched(put_part, 0, len(names))
+
+    def _writer(self, config: ReplicateConfig) -> kvstore.Store:
+        replicas, local = min(config.replica_num, REPLICAS_MAX), config.prefer_alloc_in_same_node
+        with self._lock:
+            if (replicas, local) not in self._writers:
+                self._writers[replicas, local] = self._connection.connect(
+                    self._store.spec, replicas=replicas, placement="local" if local else "age"
+                )
+            return self._writers[replicas, local]
+
+    def _pin(self, names: list[Key], config: ReplicateConfig) -> list[int]:
+        if not names:
+            return []
+        if not config.with_hard_pin:
+            self._pin_softly(names, config.soft_pin_ttl_ms)
+        elif self._store.pin(names, keep=True) < len(names):
+            # An object that may be evicted must not pass for a pinned one.
+            self.warnings.say("pin", "a hard pin was refused, so its batch was not stored")
+            self._store.remove(names)
+            return [codes.NO_SPACE] * len(names)
+        return [codes.OK] * len(names)
+
+    def _pin_softly(self, names: list[Key], ttl_ms: int | None) -> None:
+        deadline = time.monotonic() + (SOFT_PIN_S if ttl_ms is None else ttl_ms / 1000)
+        self._store.pin(names)
+        with self._store.match_prefix(names) as hit:
+            lengths = hit.lengths + [0] * (len(names) - hit.blocks)
+        with self._lock:
+            for name, length in zip(names, lengths, strict=True):
+                self._soft_pins.pop(name, None)
+                self._soft_pins[name] = deadline, length
+        self._end_soft_pins(SOFT_PIN_FRACTION * self._store.usage().pool_bytes)
+
+    def _end_soft_pins(self, bytes_max: float | None) -> None:
+        """Those whose time is over, and the oldest ones beyond `bytes_max`."""
+        now, ended, kept_bytes = time.monotonic(), [], 0
+        with self._lock:
+            for name, (deadline, length) in reversed(self._soft_pins.items()):
+                kept_bytes += length if now < deadline else 0
+                if now >= deadline or (bytes_max is not None and kept_bytes > bytes_max):
+                    ended.append(name)
+            for name in ended:
+                del self._soft_pins[name]
+        for first in range(0, len(ended), BATCH_MAX):
+            self._store.unpin(ended[first : first + BATCH_MAX])
+
+    # ---- get
+
+    def exists(self, keys: Sequence[Key]) -> list[int]:
+        """Each 1 or 0. Callers take it as a truth value, so a store that is away has nothing."""
+        return [max(code, 0) for code in self._held(names_of(keys))]
+
+    def _held(self, names: list[Key]) -> list[int]:
+        def ask(part: slice) -> list[int]:
+            held: list[int] = self._store.exists_async(names[part]).wait().view(np.uint8).tolist()
+            self.warnings.answered()
+            return held
+
+        return self._batched(ask, 0, len(names))
+
+    def get_into(self, keys: Sequence[Key], targets: list[Any]) -> list[int]:
+        """Each object's bytes, or a code. `targets`: one for each key, as `Store.get` has them."""
+        names = names_of(keys)
+
+        def get_part(part: slice) -> list[int]:
+            result = self._store.get(names[part], targets[part])
+            self.warnings.check("loaded", result)
+            failed = _CODE_OF[result.codes]
+            found: list[int] = np.where(failed, failed, result.nbytes.view(np.int64)).tolist()
+            return found
+
+        found = self._batched(get_part, 0, len(names))
+        # A missing object is missing, however small its target is.
+        if refused := [i for i, code in enumerate(found) if code == codes.INVALID]:
+            for i, held in zip(refused, self._held([names[i] for i in refused]), strict=True):
+                found[i] = codes.NOT_FOUND if held == 0 else found[i]
+        return found
+
+    def get(self, keys: Sequence[Key]) -> list[BufferHandle | int]:
+        """Each object in new memory, or a code."""
+        names = names_of(keys)
+        held = [1] if len(names) == 1 else self._held(names)
+        found: list[BufferHandle | int] = [code if code < 0 else codes.NOT_FOUND for code in held]
+        left = [i for i, code in enumerate(held) if code == 1]
+        try:
+            while left:  # Only a lease tells lengths. It covers the keys up to the first gap.
+                run = self._read_run([names[i] for i in left[:BATCH_MAX]])
+                for i, value in zip(left, run, strict=False):
+                    found[i] = value
+                left = left[max(len(run), 1) :]
+        except KvstoreError as error:
+            for i in left:
+                found[i] = self._code_of(error)
+        return found
+
+    def _read_run(self, names: list[Key]) -> list[BufferHandle | int]:
+        with self._match(names) as hit:
+            values = [BufferHandle(length) for length in hit.lengths]
+            result = hit.read(values)
+        self.warnings.check("loaded", result)
+        failed = _CODE_OF[result.codes].tolist()
+        return [code or value for code, value in zip(failed, values, strict=True)]
+
+    def _match(self, names: list[Key]) -> kvstore.Match:
+        match = self._store.match_prefix(names)
+        if not match.answered:
+            raise NodeUnavailable(self._store.transport_reason)
+        return match
+
+    def size(self, key: Key) -> int:
+        """Its bytes, or a code."""
+        try:
+            with self._match(names_of([key])) as hit:
+                return hit.lengths[0] if hit.blocks else codes.NOT_FOUND
+        except KvstoreError as error:
+            return self._code_of(error)
+
+    def replicas(self, key: Key) -> list[ReplicaDescriptor]:
+        """Empty if it is not found."""
+        try:
+            match = self._match(names_of([key]))
+            with match as hit:
+                places = [Descriptor(size, node) for size in hit.lengths for node in match.by_node]
+        except KvstoreError as error:
+            self._code_of(error)
+            return []
+        return [ReplicaDescriptor(place, bool(match.on_disk)) for place in places]
+
+    def answers(self) -> bool:
+        """Whether the store can be asked now."""
+        return self._held(["health"])[0] >= 0
+
+    # ---- remove
+
+    def remove(self, keys: Sequence[Key]) -> list[int]:
+        names = names_of(keys)
+
+        def remove_part(part: slice) -> list[int]:
+            held = self._store.exists_async(names[part]).wait()
+            self._store.remove(names[part])
+            with self._lock:  # Else the end of a soft pin would end the hard pin of a later put.
+                for name in names[part]:
+                    self._soft_pins.pop(name, None)
+            left = {name for name, there in zip(names[part], held, strict=True) if there}
+            found = []
+            for name in names[part]:  # Of a key that is named twice, the first removes it.
+                found.append(codes.OK if name in left else codes.NOT_FOUND)
+                left.discard(name)
+            return found
+
+        return self._batched(remove_part, 0, len(names))
+
+    def remove_matching(self, pattern: re.Pattern[str] | None) -> int:
+        """How many were removed, or a code. None matches all."""
+        try:
+            names = {each.text for each in self._store.list() if each.text}
+            if pattern is None:
+                self._store.clear()
+                with self._lock:
+                    self._soft_pins.clear()
+                return len(names)
+        except KvstoreError as error:
+            return self._code_of(error)
+        found = self.remove([name for name in names if pattern.search(_text(name))])
+        failed = [code for code in found if code not in (codes.OK, codes.NOT_FOUND)]
+        return failed[0] if failed else found.count(codes.OK)
+
+
+def _text(name: Key) -> str:
+    """What is known of the key."""
+    return _DIGEST.sub("\0", name if isinstance(name, str) else name.decode(errors="replace"))

@@ -1,0 +1,144 @@
+"""Mooncake's calls for byte ranges of objects.
+
+A checksum covers a whole part of a block, and ranges are arbitrary. So objects pass through this
+process whole: a get session reads them at its start, and a put session stores them at its end.
+Threads: any, each with keys of its own.
+"""
+
+from __future__ import annotations
+
+import copy
+import ctypes
+from collections.abc import Sequence
+from typing import TypeAlias
+
+from kvstore.integrations import mooncake_values as codes
+from kvstore.integrations.mooncake_buffers import Buffers
+from kvstore.integrations.mooncake_objects import Key, Objects
+from kvstore.integrations.mooncake_values import BufferHandle, ReplicateConfig
+
+Rows: TypeAlias = Sequence[Sequence[int]]
+
+
+class Ranges:
+    """One client's sessions."""
+
+    def __init__(self, objects: Objects, buffers: Buffers) -> None:
+        self._objects, self._buffers = objects, buffers
+        self._gets: dict[Key, BufferHandle] = {}
+        self._puts: dict[Key, tuple[BufferHandle, ReplicateConfig]] = {}
+
+    def _copy(
+        self, value: BufferHandle | None, ranges: Sequence[Sequence[int]], *, into_value: bool
+    ) -> int:
+        """`ranges`: the addresses, their sizes, and their offsets in `value`. Returns the bytes."""
+        if value is None or len(set(map(len, ranges))) > 1:
+            return codes.INVALID
+        copies = [tuple(map(int, each)) for each in zip(*ranges, strict=True)]
+        for address, size, offset in copies:
+            if address <= 0 or not 0 <= offset <= offset + size <= len(value):
+                return codes.INVALID
+            if self._buffers.on_gpu(address):
+                self._objects.warnings.say("ranges", "the calls for ranges take no GPU memory")
+                return codes.NOT_SUPPORTED
+        start = value.ptr()
+        for address, size, offset in copies:
+            ends = (start + offset, address) if into_value else (address, start + offset)
+            ctypes.memmove(*ends, size)
+        return sum(size for _, size, _ in copies)
+
+    # ---- put
+
+    def start_puts(
+        self, keys: Sequence[Key], sizes: Sequence[int], config: ReplicateConfig
+    ) -> list[int]:
+        if len(keys) != len(sizes) or config.fault(len(keys)):
+            return [codes.INVALID] * len(keys)
+        config = copy.copy(config)
+        config.group_ids = None  # The objects may be stored in other batches than this.
+        found = []
+        for key, size, held in zip(keys, sizes, self._objects.exists(keys), strict=True):
+            if not key or size <= 0 or key in self._puts:
+                found.append(codes.INVALID)
+            elif held:
+                found.append(codes.EXISTS)
+            else:
+                self._puts[key] = BufferHandle(size), config
+                found.append(codes.OK)
+        return found
+
+    def write(self, keys: Sequence[Key], *rows: Rows) -> list[int]:
+        if any(len(each) != len(keys) for each in rows):
+            return [codes.INVALID] * len(keys)
+        values = [self._puts[key][0] if key in self._puts else None for key in keys]
+        return [
+            self._copy(value, ranges, into_value=True)
+            for value, *ranges in zip(values, *rows, strict=True)
+        ]
+
+    def end_puts(self, keys: Sequence[Key]) -> list[int]:
+        ended = {i: put for i, key in enumerate(keys) if (put := self._puts.pop(key, None))}
+        found = [codes.INVALID] * len(keys)
+        for config in {id(config): config for _, config in ended.values()}.values():
+            batch = [i for i, (_, own) in ended.items() if own is config]
+            put = self._objects.put([keys[i] for i in batch], [ended[i][0] for i in batch], config)
+            for i, code in zip(batch, put, strict=True):
+                found[i] = code
+        return found
+
+    def revoke_puts(self, keys: Sequence[Key]) -> list[int]:
+        return [codes.OK if self._puts.pop(key, None) else codes.INVALID for key in keys]
+
+    # ---- get
+
+    def start_gets(self, keys: Sequence[Key]) -> list[int]:
+        self.end_gets(keys)
+        values = self._objects.get(keys)
+        for key, value in zip(keys, values, strict=True):
+            if not isinstance(value, int):
+                self._gets[key] = value
+        return [value if isinstance(value, int) else codes.OK for value in values]
+
+    def read(self, keys: Sequence[Key], *rows: Rows) -> list[int]:
+        if any(len(each) != len(keys) for each in rows):
+            return [codes.INVALID] * len(keys)
+        return [
+            self._copy(self._gets.get(key), ranges, into_value=False)
+            for key, *ranges in zip(keys, *rows, strict=True)
+        ]
+
+    def end_gets(self, keys: Sequence[Key]) -> int:
+        for key in keys:
+            self._gets.pop(key, None)
+        return codes.OK
+
+    def gather(
+        self, addresses: Sequence[int], keys: Sequence[Sequence[Key]], *tables: Sequence[Rows]
+    ) -> list[list[list[int]]]:
+        """Ranges without a session. `tables`: the offsets in the buffer, those in the object, and
+        the sizes, each by buffer, key and range."""
+        if any(len(each) != len(addresses) for each in (keys, *tables)):
+            return [[[codes.INVALID]] for _ in addresses]
+        wanted = list({key: None for row in keys for key in row})
+        values = dict(zip(wanted, self._objects.get(wanted), strict=True))
+        found = []
+        for address, row, *rows in zip(addresses, keys, *tables, strict=True):
+            if any(len(each) != len(row) for each in rows):
+                found.append([[codes.INVALID] for _ in row])
+                continue
+            by_key = zip(row, *rows, strict=True)
+            found.append([self._gather(address, values[key], *ranges) for key, *ranges in by_key])
+        return found
+
+    def _gather(self, address: int, value: BufferHandle | int, *ranges: Sequence[int]) -> list[int]:
+        room, count = self._buffers.room(int(address)), max(map(len, ranges))
+        if room is None or len(set(map(len, ranges))) > 1:
+            return [codes.INVALID] * count
+        if isinstance(value, int):
+            return [value] * count
+        return [
+            self._copy(value, ([address + at], [size], [offset]), into_value=False)
+            if 0 <= at <= room - size
+            else codes.INVALID
+            for at, offset, size in zip(*ranges, strict=True)
+        ]

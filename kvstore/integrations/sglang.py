@@ -1,0 +1,284 @@
+"""kvstore as a storage backend of SGLang's HiCache (docs/sglang.md).
+
+    GPU ⇄ SGLang's host pool ⇄ store
+
+Every scheduler process has one backend. Pages go straight between the host pool and the store, a
+batch in one call. A store that is away misses, and SGLang computes. Threads: SGLang's for prefetch
+and for backup call at the same time, and its scheduler reads the statistics.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections import deque
+from collections.abc import Sequence
+from typing import Any, Final, NoReturn
+
+import numpy as np
+import numpy.typing as npt
+from sglang.srt.mem_cache.hicache_storage import (
+    HiCacheStorage,
+    PoolHitPolicy,
+    PoolName,
+    PoolTransferResult,
+)
+from sglang.srt.mem_cache.pool_host.mamba import MambaPoolHost
+from sglang.srt.mem_cache.pool_host.mha import MHATokenToKOnlyPoolHost, MHATokenToKVPoolHost
+from sglang.srt.observability.metrics_collector import StorageMetrics
+
+import kvstore
+from kvstore.errors import InvalidArgument, KvstoreError, NodeRefused, NodeUnavailable
+from kvstore.integrations.connection import Warnings, read_connection
+from kvstore.integrations.sglang_pages import Pages, restorable
+from kvstore.integrations.sglang_weights import identify, updates
+from kvstore.types import Status
+
+_log = logging.getLogger("kvstore.sglang")
+_OF_SGLANG: Final = (
+    "backend_name",
+    "module_path",
+    "class_name",
+    "interface_v1",
+    "file_storage_path",
+)
+_SHARDED: Final = (MHATokenToKVPoolHost, MHATokenToKOnlyPoolHost, MambaPoolHost)  # also beside MLA
+_CALL_BLOCKS_MAX: Final = 65536
+_SAMPLES_MAX: Final = 4096  # of batches, until the metrics collect them
+
+
+class KvstoreHiCache(HiCacheStorage):
+    """SGLang makes it from its configuration. Raises InvalidArgument and NodeRefused."""
+
+    def __init__(self, storage_config: Any, arguments: Any = None) -> None:
+        self._config = storage_config
+        extra = storage_config.extra_config
+        given = {name: value for name, value in extra.items() if name not in _OF_SGLANG}
+        where = "--hicache-storage-backend-extra-config"
+        connection = read_connection(given, where, ["model", "weights"])
+        extra["interface_v1"] = 1  # SGLang reads it next, and then passes addresses, not copies.
+        model, weights = identify(given.get("weights", ""))
+        spec = kvstore.BlockSpec(
+            given.get("model") or model,
+            weights=weights,
+            layout="sglang",
+            tenant=connection.tenant,
+            block_bytes=None,
+        )
+        self._updates = updates()
+        self._store = connection.connect(spec)
+        self._warnings = Warnings(_log, connection.address)
+        self._warnings.connected(self._store, spec.model)
+        self._pools: dict[str, Pages] = {}
+        self._loads: deque[tuple[int, float]] = deque(maxlen=_SAMPLES_MAX)  # pages, GiB/s
+        self._saves: deque[tuple[int, float]] = deque(maxlen=_SAMPLES_MAX)
+
+    def register_mem_pool_host(self, mem_pool_host: Any) -> None:
+        super().register_mem_pool_host(mem_pool_host)
+        self.register_mem_host_pool_v2(mem_pool_host, PoolName.KV)
+        if mem_pool_host.page_size < 16:
+            self._warnings.say("pages", "each page is a block, so use --page-size 16 or more")
+
+    def register_mem_host_pool_v2(self, host_pool: Any, host_pool_name: Any) -> None:
+        super().register_mem_host_pool_v2(host_pool, host_pool_name)
+        if hasattr(host_pool, "placement"):  # Its slots are not the rows of its memory.
+            raise InvalidArgument("kvstore does not take pages that are interleaved over ranks")
+        name, config = str(host_pool_name), self._config
+        splits = config.should_split_heads and host_pool_name == PoolName.KV
+        self._pools[name] = Pages(
+            name,
+            host_pool,
+            config,
+            replicated=config.is_mla_model and not isinstance(host_pool, _SHARDED),
+            split=config.tp_lcm_size // config.tp_size if splits else 1,
+        )
+
+    def _stale(self) -> bool:
+        if updates() == self._updates:
+            return False
+        self._warnings.say(
+            "weights",
+            "the weights were updated, so nothing is loaded or saved any more; attach the backend "
+            'again with a new name in "weights", or restart the engine',
+        )
+        return True
+
+    def _failed(self, error: KvstoreError) -> None:
+        if isinstance(error, NodeUnavailable | NodeRefused):
+            self._warnings.away(error)
+        else:
+            self._warnings.say(type(error).__name__, str(error))
+
+    # ---- put
+
+    def batch_set_v1(
+        self, keys: list[str], host_indices: Any, extra_info: Any = None
+    ) -> list[bool]:
+        if getattr(extra_info, "prefix_keys", None) is None:
+            self._warnings.say(
+                "prefix",
+                'set "hicache_storage_pass_prefix_keys": true; without it, eviction may take a '
+                "prompt's head before its tail",
+            )
+        return self._save(self._pools["kv"], keys, host_indices, _prefix(extra_info))
+
+    def batch_set_v2(self, transfers: list[Any], extra_info: Any = None) -> dict[str, list[bool]]:
+        return {
+            each.name: self._save(
+                self._pools[str(each.name)], each.keys, each.host_indices, _prefix(extra_info, each)
+            )
+            for each in transfers
+        }
+
+    def _save(
+        self, pages: Pages, keys: list[str], indices: Any, prefix: Sequence[str] | None
+    ) -> list[bool]:
+        """`prefix`: the pages before these; None if they are no chain."""
+        if not keys or self._stale() or not pages.block_bytes:
+            return [not pages.block_bytes] * len(keys or ())
+        began = time.perf_counter()
+        chain, skip = _chain(pages, prefix or (), keys)
+        try:
+            blocks = pages.blocks(len(keys), indices)
+            result = self._store.put(chain, blocks, skip_blocks=skip, chain=prefix is not None)
+        except KvstoreError as error:
+            self._failed(error)
+            return [False] * len(keys)
+        self._warnings.check("saved", result)
+        _sample(self._saves, pages, result.stored, began)
+        saved: list[bool] = pages.whole(result.codes <= Status.EXISTS).tolist()
+        return saved
+
+    # ---- get
+
+    def exists(self, key: str) -> bool:
+        return self.batch_exists([key]) == 1
+
+    def batch_exists(self, keys: list[str], extra_info: Any = None) -> int:
+        pages = self._pools["kv"]
+        if not pages.block_bytes:  # Its pages are in other pools, which this call does not name.
+            return 0
+        return int(restorable(self._held([pages], keys)[0], None).sum())
+
+    def batch_exists_v2(
+        self, keys: list[str], pool_transfers: list[Any] | None = None, extra_info: Any = None
+    ) -> Any:
+        # A pool of block groups is a second form of the pages, on which no hit depends.
+        others = [t for t in pool_transfers or () if t.hit_policy != PoolHitPolicy.BLOCK_GROUPS]
+        names = [PoolName.KV, *(each.name for each in others)]
+        windows = [None, *(_window(each) for each in others)]
+        held = self._held([self._pools[str(name)] for name in names], keys)
+        ends = [restorable(*pool) for pool in zip(held, windows, strict=True)]
+        longest = {
+            name: int(found[-1]) + 1
+            for name, each in zip(names, ends, strict=True)
+            if len(found := np.flatnonzero(each & ends[0]))
+        }
+        by_all = (np.flatnonzero(np.logical_and.reduce(ends)) + 1).tolist()
+        return PoolTransferResult(by_all[-1] if by_all else 0, longest, by_all)
+
+    def _held(self, pools: list[Pages], keys: list[str]) -> list[npt.NDArray[np.bool_]]:
+        """For each pool, which of these pages the store has."""
+        none = [np.zeros(len(keys), np.bool_)] * len(pools)
+        if not keys or self._stale() or not any(pages.block_bytes for pages in pools):
+            return none
+        names = [pages.names(keys) if pages.block_bytes else [] for pages in pools]
+        asked = [name for each in names for name in each]
+        try:
+            parts = range(0, len(asked), _CALL_BLOCKS_MAX)
+            flags = np.concatenate(
+                [self._store.exists_async(asked[i : i + _CALL_BLOCKS_MAX]).wait() for i in parts]
+            )
+        except KvstoreError as error:
+            self._failed(error)
+            return none
+        self._warnings.answered()
+        by_pool = np.split(flags, np.cumsum([len(each) for each in names])[:-1])
+        return [
+            pages.whole(each) if pages.block_bytes else np.ones(len(keys), np.bool_)
+            for pages, each in zip(pools, by_pool, strict=True)
+        ]
+
+    def batch_get_v1(
+        self, keys: list[str], host_indices: Any, extra_info: Any = None
+    ) -> list[bool]:
+        return self._load(self._pools["kv"], keys, host_indices, _prefix(extra_info))
+
+    def batch_get_v2(self, transfers: list[Any], extra_info: Any = None) -> dict[str, list[bool]]:
+        return {
+            each.name: self._load(
+                self._pools[str(each.name)], each.keys, each.host_indices, _prefix(extra_info, each)
+            )
+            for each in transfers
+        }
+
+    def _load(
+        self, pages: Pages, keys: list[str], indices: Any, prefix: Sequence[str] | None
+    ) -> list[bool]:
+        if not keys or self._stale() or not pages.block_bytes:
+            return [not pages.block_bytes] * len(keys or ())
+        began = time.perf_counter()
+        chain, skip = _chain(pages, prefix or (), keys)
+        try:
+            result = self._store.get(chain[skip:], pages.blocks(len(keys), indices))
+            if skip and result.blocks:  # Else this batch would be younger than the prompt's head.
+                self._store.touch(chain[: skip + result.blocks])
+        except KvstoreError as error:
+            self._failed(error)
+            return [False] * len(keys)
+        self._warnings.check("loaded", result)
+        _sample(self._loads, pages, result.count(Status.OK), began)
+        filled = (result.codes == Status.OK) & (result.nbytes == pages.block_bytes)
+        loaded: list[bool] = pages.whole(filled).tolist()
+        return loaded
+
+    # ---- the rest
+
+    def clear(self) -> None:
+        """Removes this model's pages, for all engines. Raises NodeUnavailable."""
+        self._store.clear()
+
+    def close(self) -> None:
+        self._store.close()
+
+    def get_stats(self) -> Any:
+        stats = StorageMetrics()
+        for samples, pages, speeds in (
+            (self._loads, stats.prefetch_pgs, stats.prefetch_bandwidth),
+            (self._saves, stats.backup_pgs, stats.backup_bandwidth),
+        ):
+            while samples:
+                count, speed = samples.popleft()
+                pages.append(count)
+                speeds.append(speed)
+        return stats
+
+    def _by_copies(self, *_: Any, **__: Any) -> NoReturn:
+        raise NotImplementedError("kvstore moves pages in place, by batch_get_v1 and batch_set_v1")
+
+    get = set = batch_get = batch_set = _by_copies  # SGLang's deprecated interface
+
+
+def _window(transfer: Any) -> int | None:
+    """The last pages of a prefix that this pool needs; None: all."""
+    trailing = transfer.hit_policy == PoolHitPolicy.TRAILING_PAGES
+    return max(1, len(transfer.keys or ())) if trailing else None
+
+
+def _prefix(extra_info: Any, transfer: Any = None) -> Sequence[str] | None:
+    """None for windows and states, of which the tail is the useful part."""
+    if transfer is not None and transfer.hit_policy != PoolHitPolicy.ALL_PAGES:
+        return None
+    return getattr(extra_info, "prefix_keys", None) or ()
+
+
+def _chain(pages: Pages, prefix: Sequence[str], keys: list[str]) -> tuple[list[str], int]:
+    """The names of a prefix's blocks and of these pages', and how many are the prefix's."""
+    head = prefix[: max(0, _CALL_BLOCKS_MAX // pages.split - len(keys))]
+    return pages.names([*head, *keys]), len(head) * pages.split
+
+
+def _sample(samples: deque[tuple[int, float]], pages: Pages, blocks: int, began: float) -> None:
+    if blocks:
+        speed = blocks * pages.block_bytes / (1 << 30) / (time.perf_counter() - began)
+        samples.append((blocks // pages.split, speed))

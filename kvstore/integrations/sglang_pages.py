@@ -1,0 +1,84 @@
+"""The pages of SGLang's host pools as blocks, and the prefixes that several pools can restore.
+
+A block's name is its pool's tag and SGLang's hash of the page. The tag covers all that the page's
+bytes depend on in this process: pool, layout, dtype, sizes, layers, and the rank's shard. Nothing
+of SGLang is imported here. Threads: any.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Sequence
+from typing import Any, Final
+
+import numpy as np
+import numpy.typing as npt
+import torch
+
+from kvstore.errors import InvalidArgument
+
+TAG_DIGITS: Final = 24
+
+
+class Pages:
+    """Of one host pool. `config`: SGLang's HiCacheStorageConfig. `replicated`: all tensor-parallel
+    ranks hold the same bytes. `split`: the blocks that a page is cut into by its heads, so that
+    engines of other tensor-parallel sizes find them. Raises InvalidArgument.
+    """
+
+    def __init__(self, name: str, pool: Any, config: Any, *, replicated: bool, split: int) -> None:
+        self._pool, self.split = pool, split
+        self._page_tokens: int = getattr(pool, "logical_page_size", pool.page_size)
+        try:
+            sizes = self._meta(torch.arange(self._page_tokens))[1]
+        except (NotImplementedError, ValueError, AttributeError) as error:
+            raise InvalidArgument(
+                f"SGLang's host pool {name} ({type(pool).__name__}) does not say where its pages "
+                f"are: {error}"
+            ) from error
+        self._num_pieces = len(sizes) // split  # of a block
+        self.block_bytes = int(sum(sizes)) // split
+        form = (
+            *(name, type(pool).__name__, pool.layout, str(getattr(pool, "dtype", ""))),
+            getattr(pool, "storage_format_tag", None),
+            [str(each.buffers.layout) for each in getattr(pool, "_buffer_infos", ())],
+            *(self._page_tokens, [int(size) for size in sizes[: self._num_pieces]]),
+            *(config.pp_rank, config.pp_size),
+            *(getattr(pool, "start_layer", None), getattr(pool, "end_layer", None)),
+            *(config.attn_cp_rank, config.attn_cp_size, config.dcp_rank, config.dcp_size),
+        )
+        shards = [(config.tp_rank * split + i, config.tp_size * split) for i in range(split)]
+        texts = [repr((form, None if replicated else shard)) for shard in shards]
+        self._tags = [hashlib.sha256(text.encode()).hexdigest()[:TAG_DIGITS] for text in texts]
+
+    def _meta(self, indices: Any) -> tuple[list[int], list[int]]:
+        if self.split > 1:
+            meta = self._pool.get_split_heads_page_buffer_meta(indices, self.split)
+        else:
+            meta = self._pool.get_page_buffer_meta(indices)
+        return meta or ([], [])  # A pool that only numbers pages has none.
+
+    def names(self, hashes: Sequence[str]) -> list[str]:
+        """Of the blocks of these pages, in order."""
+        return [f"{tag}:{page}" for page in hashes for tag in self._tags]
+
+    def blocks(self, num_pages: int, indices: Any) -> list[list[tuple[int, int]]]:
+        """The memory of those blocks. `indices`: the pool's slot of each token."""
+        if len(indices) != num_pages * self._page_tokens:
+            raise InvalidArgument(
+                f"{len(indices)} slots for {num_pages} pages of {self._page_tokens} tokens"
+            )
+        pieces, step = list(zip(*self._meta(indices), strict=True)), self._num_pieces
+        return [pieces[first : first + step] for first in range(0, len(pieces), step)]
+
+    def whole(self, flags: npt.NDArray[np.bool_]) -> npt.NDArray[np.bool_]:
+        """For each page, whether all its blocks have the flag."""
+        return np.asarray(flags.reshape(-1, self.split).all(axis=1))
+
+
+def restorable(held: npt.NDArray[np.bool_], window: int | None) -> npt.NDArray[np.bool_]:
+    """Item i: whether a pool can restore the first i + 1 pages, of which it holds `held`. It needs
+    the last `window` of them, or all if that is None."""
+    ends = np.arange(1, len(held) + 1)
+    last_gap = np.maximum.accumulate(np.where(held, 0, ends))
+    return np.asarray((last_gap == 0) | (ends - last_gap >= (window or len(held) + 1)))

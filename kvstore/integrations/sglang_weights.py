@@ -1,0 +1,82 @@
+"""What SGLang's KV depends on beside its tokens: the weights, and whether they have changed."""
+
+from __future__ import annotations
+
+import functools
+from pathlib import Path
+from typing import Any, Final
+
+from sglang.srt.managers.scheduler_components.weight_updater import SchedulerWeightUpdaterManager
+from sglang.srt.runtime_context import get_model, get_serving, get_spec
+
+from kvstore.errors import InvalidArgument
+from kvstore.integrations.weights import fingerprint, model_name
+
+_SETTINGS: Final = (  # of the server, as far as they change the numbers
+    *("dtype", "kv_cache_dtype", "quantization", "quantization_param_path", "modelopt_quant"),
+    "json_model_override_args",
+)
+_ADVICE: Final = 'name the weights yourself, by "weights" in the backend\'s extra config'
+
+
+def identify(named: str) -> tuple[str, str]:
+    """The model's name, and a fingerprint of its weights, which are `named` unless that is empty.
+    Raises InvalidArgument."""
+    model, draft = get_model(), get_spec()
+    more = [str(getattr(model, name)) for name in _SETTINGS]
+    more += [str(get_serving().weight_version), str(draft.speculative_algorithm)]
+    sources = [(model.model_path, model.revision)]
+    if draft.speculative_algorithm and draft.speculative_draft_model_path:
+        sources.append((draft.speculative_draft_model_path, draft.speculative_draft_model_revision))
+    if named:
+        more += [named, str(model.context_length), *(model_name(path) for path, _ in sources)]
+    elif updates():
+        raise InvalidArgument(f"the weights have been updated since the start; {_ADVICE}")
+    elif model.load_format == "dummy":
+        raise InvalidArgument(f"--load-format dummy reads no weight files; {_ADVICE}")
+    else:
+        for path, revision in sources:
+            more += _of_files(_folder(path, revision, model.download_dir), model.context_length)
+    return model_name(model.model_path), fingerprint(None, *more)
+
+
+def _of_files(folder: Path, context_length: int | None) -> list[str]:
+    try:
+        config = (folder / "config.json").read_text()
+        # LongRoPE chooses its factors by the context's length.
+        return [fingerprint(folder), config, str(context_length if "longrope" in config else "")]
+    except (InvalidArgument, OSError):
+        raise InvalidArgument(f"{folder} lacks config.json or weight files; {_ADVICE}") from None
+
+
+def _folder(path: str, revision: str | None, download_dir: str | None) -> Path:
+    """Where SGLang has the files. Nothing is downloaded."""
+    if Path(path).is_dir():
+        return Path(path)
+    from huggingface_hub import snapshot_download
+
+    where = {"revision": revision, "cache_dir": download_dir, "local_files_only": True}
+    try:
+        # The hub lists files that SGLang leaves out, and would call the snapshot incomplete.
+        return Path(snapshot_download(path, ignore_patterns="*", **where))
+    except (OSError, ValueError) as error:
+        raise InvalidArgument(f"the files of {path} are not found ({error}); {_ADVICE}") from error
+
+
+def updates() -> int:
+    """How many updates of the weights this process has begun since the first call.
+
+    SGLang tells a storage backend nothing of them, and goes on asking it for the same pages. So the
+    one method that all kinds of update pass through is wrapped.
+    """
+    begin = SchedulerWeightUpdaterManager._observe_weight_load
+    if not hasattr(begin, "kvstore_updates"):
+
+        @functools.wraps(begin)
+        def counted(*arguments: Any) -> Any:
+            vars(counted)["kvstore_updates"] += 1
+            return begin(*arguments)
+
+        vars(counted)["kvstore_updates"] = 0
+        SchedulerWeightUpdaterManager._observe_weight_load = counted
+    return int(SchedulerWeightUpdaterManager._observe_weight_load.kvstore_updates)

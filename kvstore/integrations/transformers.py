@@ -1,0 +1,236 @@
+"""A prefix cache for `generate` of Hugging Face's transformers (docs/transformers.md).
+
+    with PrefixCache(model) as cache:
+        output = cache.generate(**inputs, max_new_tokens=20)
+
+`generate` matches the prompt, loads what is cached, lets the model compute the rest, and stores the
+new blocks. A store that is away misses. Threads: one at a time.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import itertools
+import json
+import logging
+from dataclasses import dataclass
+from typing import Any, Final
+
+import torch
+from transformers import DynamicCache
+from transformers.cache_utils import DynamicLayer, DynamicSlidingWindowLayer
+
+import kvstore
+from kvstore.errors import InvalidArgument, NodeRefused, NodeUnavailable
+from kvstore.integrations.connection import MATCH_TIMEOUT_S, TIMEOUT_S, Warnings
+from kvstore.integrations.weights import model_name
+
+_log = logging.getLogger("kvstore.transformers")
+_SAMPLES: Final = 256  # numbers of each weight tensor in the fingerprint
+_VOLATILE: Final = ("transformers_version", "_name_or_path", "use_cache", "architectures")
+_ONE_SEQUENCE: Final = ("num_beams", "num_return_sequences")
+_OWN_CACHE: Final = (  # With these `generate` keeps its KV in another way, or changes the prompt.
+    *("past_key_values", "cache_implementation", "assistant_model", "prompt_lookup_num_tokens"),
+    *("assistant_early_exit", "custom_generate", "token_healing", "prefill_chunk_size"),
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Reuse:
+    """Tokens of one call: of its prompt, those loaded from the store, and those newly stored."""
+
+    prompt_tokens: int = 0
+    cached_tokens: int = 0
+    stored_tokens: int = 0
+
+
+class PrefixCache:
+    """Caches the KV of a decoder-only `model`, in this process or at the node or master `address`.
+
+    `options` are those of `kvstore.open`, or with an address those of `kvstore.connect`.
+    `last` is the `Reuse` of the latest call. Raises InvalidArgument for a model whose KV cannot be
+    reused, and what `open` and `connect` raise.
+    """
+
+    def __init__(
+        self,
+        model: Any,
+        address: str | None = None,
+        *,
+        block_tokens: int = 16,
+        tenant: str = "",
+        **options: Any,
+    ) -> None:
+        self._model = model
+        self._tensors = _probe(model)
+        shapes = [(each.shape[1], each.shape[3], str(each.dtype)) for each in self._tensors]
+        self._token_bytes = [each.nbytes for each in self._tensors]  # of each layer's K, and V
+        spec = kvstore.BlockSpec(
+            model_name(model.name_or_path) or type(model).__name__,
+            layout=f"transformers {hashlib.sha256(repr(shapes).encode()).hexdigest()[:16]}",
+            block_tokens=block_tokens,
+            block_bytes=sum(self._token_bytes) * block_tokens,
+            tenant=tenant,
+        )
+        options = {"timeout_s": TIMEOUT_S, **options}
+        if address is None:
+            self.store = kvstore.open(spec, **{"grow": True, **options})
+        else:
+            match_timeout_s = min(options["timeout_s"], MATCH_TIMEOUT_S)
+            options = {"wait": False, "match_timeout_s": match_timeout_s, **options}
+            self.store = kvstore.connect(address, spec, **options)
+        self._warnings = Warnings(_log, address or "this process")
+        self._warnings.connected(self.store, spec.model)
+        self.last = Reuse()
+
+    def generate(self, input_ids: Any, *, salt: bytes = b"", **arguments: Any) -> Any:
+        """`model.generate` for one prompt, with the same arguments and the same result. Prompts
+        with different `salt` share nothing. Raises InvalidArgument.
+        """
+        _check_call(self._model, input_ids, arguments)
+        # The weights may have been trained or replaced since the last call.
+        salt = hashlib.sha256(_fingerprint(self._model) + salt).digest()
+        prompt = input_ids[0].tolist()
+        keys = self.store.keys(prompt[:-1], salt=salt)  # The last token must be computed.
+        past, answered = self._load(keys)
+        cached = past.get_seq_length()
+        output = self._model.generate(input_ids, past_key_values=past, **arguments)
+        computed = getattr(output, "sequences", output)[0, : past.get_seq_length()].tolist()
+        stored = self._save(self.store.keys(computed, salt=salt), past, cached) if answered else 0
+        self.last = Reuse(len(prompt), cached, stored)
+        return output
+
+    def close(self) -> None:
+        """Closes the store; one in this process forgets its blocks."""
+        self.store.close()
+
+    def __enter__(self) -> PrefixCache:  # noqa: PYI034 - Self needs Python 3.11
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def _staging(self, num_blocks: int) -> tuple[Any, list[Any]]:
+        """Blocks in host memory, and a view of them for each layer's K and V, with the axes head,
+        block, token, element."""
+        tokens = self.store.spec.block_tokens
+        blocks = torch.empty((num_blocks, sum(self._token_bytes) * tokens), dtype=torch.uint8)
+        parts = blocks.split([size * tokens for size in self._token_bytes], dim=1)
+        return blocks.numpy(), [
+            part.view(like.dtype).unflatten(1, (like.shape[1], tokens, -1)).transpose(0, 1)
+            for part, like in zip(parts, self._tensors, strict=True)
+        ]
+
+    def _load(self, keys: kvstore.Keys) -> tuple[Any, bool]:
+        """The cached prefix, and whether the store could be asked."""
+        past = DynamicCache()  # Without a configuration it keeps all tokens of window layers too.
+        try:
+            match = self.store.match_prefix(keys)
+            if not match.answered:
+                raise NodeUnavailable(self.store.transport_reason)
+        except (NodeUnavailable, NodeRefused) as error:
+            self._warnings.away(error)
+            return past, False
+        self._warnings.answered()
+        if match.blocks:
+            blocks, views = self._staging(match.blocks)
+            result = self.store.get(keys[: match.blocks], blocks)
+            self._warnings.check("loaded", result)
+            for layer in range(len(views) // 2 if result.blocks else 0):
+                pair = (
+                    views[i][:, : result.blocks].flatten(1, 2)[None].to(self._tensors[i].device)
+                    for i in (2 * layer, 2 * layer + 1)
+                )
+                past.update(*pair, layer)
+        return past, True
+
+    def _save(self, keys: kvstore.Keys, past: Any, cached: int) -> int:
+        """Returns the tokens that were stored."""
+        tokens = self.store.spec.block_tokens
+        first = cached // tokens
+        if len(keys) <= first:
+            return 0
+        blocks, views = self._staging(len(keys) - first)
+        for view, tensor in zip(views, _tensors_of(past), strict=True):
+            view.copy_(tensor[0, :, cached : len(keys) * tokens].unflatten(1, (-1, tokens)))
+        try:
+            result = self.store.put(keys, blocks, skip_blocks=first)
+        except kvstore.StaleKeys:  # The namespace was cleared meanwhile.
+            return 0
+        self._warnings.check("saved", result)
+        return result.stored * tokens
+
+
+def _tensors_of(past: Any) -> list[Any]:
+    """K and V of each layer in turn: sequence, head, token, element."""
+    return [tensor for layer in past.layers for tensor in (layer.keys, layer.values)]
+
+
+def _probe(model: Any) -> list[Any]:
+    """The model's KV for one token."""
+    if not hasattr(model, "generate") or not hasattr(model, "config"):
+        raise InvalidArgument(f"model is a {type(model).__name__}; pass an AutoModelForCausalLM")
+    config = model.config.get_text_config()
+    rope = json.dumps(getattr(config, "rope_parameters", None), default=str)
+    kinds = {type(layer) for layer in DynamicCache(config=model.config).layers}
+    why = ""
+    if model.config.is_encoder_decoder or getattr(config, "use_bidirectional_attention", False):
+        why = "its attention is not causal"
+    elif kinds - {DynamicLayer, DynamicSlidingWindowLayer} or getattr(model, "_is_stateful", False):
+        why = "it keeps more than keys and values, such as a recurrent state"
+    elif '"dynamic"' in rope or '"longrope"' in rope:
+        why = "its positions are scaled by the length of the whole sequence"
+    if why:
+        raise InvalidArgument(f"the prefixes of {type(model).__name__} cannot be reused: {why}")
+    past = DynamicCache()
+    with torch.no_grad():
+        token = torch.zeros((1, 1), dtype=torch.long, device=model.device)
+        model(token, attention_mask=torch.ones_like(token), past_key_values=past, use_cache=True)
+    tensors = _tensors_of(past)
+    if not tensors or any(each is None or each.ndim != 4 or each.shape[2] != 1 for each in tensors):
+        raise InvalidArgument(f"{type(model).__name__} does not keep K and V in a DynamicCache")
+    return tensors
+
+
+def _check_call(model: Any, input_ids: Any, arguments: dict[str, Any]) -> None:
+    if not isinstance(input_ids, torch.Tensor) or input_ids.ndim != 2 or len(input_ids) != 1:
+        given = getattr(input_ids, "shape", type(input_ids).__name__)
+        raise InvalidArgument(f"input_ids is {given}; pass one prompt, a tensor of shape (1, n)")
+    if model.training:
+        raise InvalidArgument("the model is in training mode; call model.eval()")
+    if getattr(model, "peft_config", None):
+        raise InvalidArgument("adapters can be switched unseen; call merge_and_unload() first")
+    defaults = arguments.get("generation_config") or model.generation_config
+
+    def setting(name: str) -> Any:
+        return arguments[name] if name in arguments else getattr(defaults, name, None)
+
+    refused = [name for name in _ONE_SEQUENCE if (setting(name) or 1) > 1]
+    refused += [name for name in _OWN_CACHE if setting(name) not in (None, False, "hybrid")]
+    refused += ["use_cache"] if setting("use_cache") is False else []
+    for name, value in arguments.items():
+        unpadded = name == "attention_mask" and (value is None or bool(value.all()))
+        if isinstance(value, torch.Tensor) and not unpadded and not name.endswith("_token_id"):
+            refused.append(name)  # Keys cover token ids, not padding, positions or images.
+    if refused:
+        raise InvalidArgument(
+            f"a prefix cache serves one unpadded sequence of text, and cannot follow {refused[0]}; "
+            "leave it out, or call model.generate"
+        )
+
+
+def _fingerprint(model: Any) -> bytes:
+    """Of the configuration and of samples of every weight: training changes nearly every number."""
+    about = {name: value for name, value in model.config.to_dict().items() if name not in _VOLATILE}
+    digest = hashlib.sha256(json.dumps(about, sort_keys=True, default=str).encode())
+    samples: dict[Any, list[Any]] = {}
+    for name, weight in itertools.chain(model.named_parameters(), model.named_buffers()):
+        if weight.is_meta:
+            raise InvalidArgument(f"{name} is offloaded, so the weights cannot be told apart")
+        digest.update(f"{name} {weight.dtype} {tuple(weight.shape)}".encode())
+        flat = weight.detach().reshape(-1)
+        sample = flat[:: len(flat) // _SAMPLES | 1]  # An odd step passes through all columns.
+        samples.setdefault((weight.device, weight.dtype), []).append(sample)
+    for alike in samples.values():
+        digest.update(torch.cat(alike).cpu().view(torch.uint8).numpy().tobytes())
+    return digest.digest()

@@ -1,0 +1,224 @@
+"""Random calls of whichever `mooncake.store` is found; it prints each with what it gave.
+
+    python mooncake_calls.py ADDRESS SEED CALLS
+
+With `-` for the address it starts the Mooncake wheel's own master. The calls depend on the seed
+alone, and leave out only what docs/mooncake.md lists as different.
+"""
+
+import json
+import random
+import socket
+import subprocess
+import sys
+import time
+import zlib
+from contextlib import ExitStack
+from pathlib import Path
+
+import numpy as np
+from mooncake import store as mooncake
+
+KEYS = [*(f"key{number}" for number in range(20)), "ключ", "long" * 200]
+SIZES = (1, 2, 7, 100, 4096, 5000, 70000)
+SLOT = 1 << 18  # of the target, for one item of a call
+
+
+class Calls:
+    """Each method makes the arguments of the calls that it is named for."""
+
+    def __init__(self, store, seed):
+        self.store, self.random = store, random.Random(seed)
+        self.source = np.frombuffer(bytearray(self.random.randbytes(SLOT)), np.uint8)
+        self.target = np.zeros(16 * SLOT, np.uint8)
+        for memory in (self.source, self.target):
+            assert store.register_buffer(memory.ctypes.data, memory.nbytes) == 0
+
+    def key(self):
+        return self.random.choice([*KEYS, ""])
+
+    def keys(self):
+        return self.random.sample([*KEYS, ""], self.random.randint(1, 5))
+
+    def size(self):
+        return 0 if self.random.random() < 0.05 else self.random.choice(SIZES)
+
+    def start(self):
+        return self.source.ctypes.data + self.random.randrange(SLOT // 2)
+
+    def value(self):
+        return self.random.randbytes(self.size())
+
+    def slot(self, number):
+        return self.target.ctypes.data + number * SLOT
+
+    def config(self):
+        config = mooncake.ReplicateConfig()
+        config.replica_num = self.random.choice([1] * 12 + [2, 2, 0])
+        config.with_hard_pin = self.random.random() < 0.2
+        if self.random.random() < 0.2:
+            config.soft_pin_action = mooncake.SoftPinAction.ENABLE
+        return config
+
+    def mostly(self, items):
+        """Now and then a list is too short."""
+        return items[:-1] if self.random.random() < 0.04 else items
+
+    def cut(self, size):
+        """Into one to three pieces."""
+        cuts = sorted(self.random.randint(0, size) for _ in range(self.random.randrange(3)))
+        return [end - start for start, end in zip([0, *cuts], [*cuts, size], strict=True)]
+
+    def put(self):
+        return self.store.put(self.key(), self.value(), self.config())
+
+    def put_parts(self):
+        parts = [self.value() for _ in range(self.random.randint(0, 3))]
+        return self.store.put_parts(self.key(), *parts, config=self.config())
+
+    def put_batch(self):
+        keys = [key for key in self.keys() if key]
+        return self.store.put_batch(keys, self.mostly([self.value() for _ in keys]))
+
+    def put_from(self):
+        return self.store.put_from(self.key(), self.start(), self.size(), self.config())
+
+    def put_from_with_metadata(self):
+        starts = self.start(), self.start()
+        return self.store.put_from_with_metadata(self.key(), *starts, self.size(), self.size())
+
+    def batch_put_from(self):
+        keys = self.keys()
+        starts, sizes = self.mostly([self.start() for _ in keys]), [self.size() for _ in keys]
+        return self.store.batch_put_from(keys, starts, sizes, self.config())
+
+    def batch_put_from_multi_buffers(self):
+        keys = self.keys()
+        sizes = [self.cut(self.size()) for _ in keys]
+        starts = self.mostly([[self.start() for _ in row] for row in sizes])
+        return self.store.batch_put_from_multi_buffers(keys, starts, sizes, self.config())
+
+    def put_session(self):
+        keys = self.keys()
+        sizes = [self.size() for _ in keys]
+        found = [self.store.batch_put_session_start(keys, sizes)]
+        pieces = [self.cut(size)[::-1] for size in sizes]
+        offsets = [[sum(row[i + 1 :]) for i in range(len(row))] for row in pieces]
+        starts = [[self.start() for _ in row] for row in pieces]
+        found.append(self.store.batch_put_from_multi_buffer_ranges(keys, starts, pieces, offsets))
+        found.append(self.store.batch_is_exist(keys))
+        if self.random.random() < 0.3:
+            found.append(self.store.batch_put_session_revoke(keys[:2]))
+        return [*found, self.store.batch_put_session_end(keys)]
+
+    def is_exist(self):
+        return self.store.is_exist(self.key()), self.store.batch_is_exist(self.keys())
+
+    def get_size(self):
+        return self.store.get_size(self.key())
+
+    def get(self):
+        return self.store.get(self.key()), self.store.get_batch(self.keys())
+
+    def get_buffer(self):
+        found = [self.store.get_buffer(self.key()), *self.store.batch_get_buffer(self.keys())]
+        return [each and [each.size(), len(each), bytes(memoryview(each))] for each in found]
+
+    def get_into(self):
+        return self.store.get_into(self.key(), self.slot(0), self.size())
+
+    def batch_get_into(self):
+        keys = self.keys()
+        slots = self.mostly([self.slot(i) for i in range(len(keys))])
+        return self.store.batch_get_into(keys, slots, [self.size() for _ in keys])
+
+    def batch_get_into_multi_buffers(self):
+        keys = self.keys()
+        rooms = [self.store.get_size(key) - (self.random.random() < 0.2) for key in keys]
+        sizes = [self.cut(max(room, 0)) for room in rooms]
+        slots = [[self.slot(3 * i + j) for j in range(len(row))] for i, row in enumerate(sizes)]
+        return self.store.batch_get_into_multi_buffers(keys, self.mostly(slots), sizes)
+
+    def ranges(self, keys):
+        """For each key two sizes, and two offsets in its object."""
+        small = (1, 1, 2, 3, 90, 4000)
+        return [[self.random.choices(small, k=2) for _ in keys] for _ in range(2)]
+
+    def get_into_ranges(self):
+        keys = self.keys()
+        sizes, offsets = self.ranges(keys)
+        places = [[SLOT * 2 * i, SLOT * (2 * i + 1)] for i in range(len(keys))]
+        return self.store.get_into_ranges([self.slot(0)], [keys], [places], [offsets], [sizes])
+
+    def get_session(self):
+        keys = self.keys()
+        sizes, offsets = self.ranges(keys)
+        slots = [[self.slot(2 * i), self.slot(2 * i + 1)] for i in range(len(keys))]
+        return [
+            self.store.batch_get_session_start(keys[1:]),
+            self.store.batch_get_into_multi_buffer_ranges(keys, slots, sizes, offsets),
+            self.store.batch_get_session_end(keys),
+            self.store.batch_get_into_multi_buffer_ranges(keys, slots, sizes, offsets),
+        ]
+
+    def get_replica_desc(self):
+        found = self.store.batch_get_replica_desc(self.keys())
+        sizes = {
+            key: each[0].get_memory_descriptor().buffer_descriptor.size
+            for key, each in found.items()
+        }
+        return sorted((key[:9], size) for key, size in sizes.items())
+
+    def remove(self):
+        return self.store.remove(self.key(), True), self.store.batch_remove(self.keys() * 2, True)
+
+    def remove_by_regex(self):
+        pattern = self.random.choice(["^key1", "[2-5]$", "y7", "(", "^long"])
+        return self.store.remove_by_regex(pattern, True)
+
+    def remove_all(self):
+        return self.store.remove_all(True) if self.random.random() < 0.2 else None
+
+    def register_buffer(self):
+        spare = np.zeros(64, np.uint8)
+        start, size = spare.ctypes.data, self.random.choice([0, 64])
+        found = [self.store.register_buffer(start, size), self.store.register_buffer(start, size)]
+        return [*found, self.store.unregister_buffer(start), self.store.unregister_buffer(start)]
+
+
+HELPERS = ("key", "keys", "size", "start", "value", "slot", "config", "mostly", "cut", "ranges")
+NAMES = [name for name in vars(Calls) if name[0] != "_" and name not in HELPERS]
+
+
+def start_master(stack):
+    """It listens on every interface, so the caller gives this process a network of its own."""
+    assert [name for _, name in socket.if_nameindex() if name.startswith(("eth", "en"))] == []
+    program = Path(mooncake.__file__).with_name("mooncake_master")
+    master = stack.enter_context(subprocess.Popen([program, "--port=50051"], stdout=sys.stderr))
+    stack.callback(master.kill)
+    for _ in range(300):
+        with socket.socket() as probe:
+            if probe.connect_ex(("127.0.0.1", 50051)) == 0:
+                break
+        time.sleep(0.1)
+    return "127.0.0.1:50051"
+
+
+def main(address, seed, count):
+    with ExitStack() as stack:
+        store = mooncake.MooncakeDistributedStore()
+        master = start_master(stack) if address == "-" else address
+        assert store.setup("127.0.0.1", "P2PHANDSHAKE", 256 << 20, 64 << 20, "tcp", "", master) == 0
+        stack.callback(store.close)
+        calls = Calls(store, int(seed))
+        for _ in range(int(count)):
+            name = calls.random.choice(NAMES)
+            result = [getattr(calls, name)()]
+            if "into" in name or name == "get_session":
+                result.append(zlib.crc32(calls.target))
+            shown = json.dumps(result, default=lambda data: f"{len(data)}:{zlib.crc32(data):x}")
+            print(name, shown.replace(" ", ""))
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

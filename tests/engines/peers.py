@@ -1,0 +1,95 @@
+"""Where the tests find SGLang, LMCache and Mooncake, and how they run programs."""
+
+import os
+import signal
+import socket
+import subprocess
+import sys
+import time
+from contextlib import ExitStack, suppress
+from pathlib import Path
+
+import pytest
+from builders import same_package
+from nodes import until
+from vllm_engine import ONE_THREAD, packages_in, vllm_environment
+
+EXAMPLES = Path(__file__).resolve().parents[2] / "examples"
+ENGINES = Path(os.environ.get("KVSTORE_ENGINES", ""))
+NEEDS_PEERS = [
+    pytest.mark.long,
+    pytest.mark.peers,
+    pytest.mark.skipif(
+        "KVSTORE_ENGINES" not in os.environ, reason="tests/engines/run_peers.sh runs it"
+    ),
+    pytest.mark.timeout(900),
+]
+AS_MOONCAKE = [sys.executable, "-m", "kvstore", "mooncake"]
+
+
+def output_of(*command, environment=None, timeout=600):
+    """What it printed; it has ended well."""
+    done = subprocess.run(
+        list(map(str, command)),
+        env=environment or same_package(),
+        capture_output=True,
+        text=True,
+        timeout=timeout,
+    )
+    assert done.returncode == 0, f"{done.stdout[-3000:]}\n{done.stderr[-6000:]}"
+    return done.stdout
+
+
+def mooncake_calls(address, seed, count):
+    """The lines of mooncake_calls.py on kvstore, or without an address on Mooncake itself."""
+    script = [sys.executable, Path(__file__).with_name("mooncake_calls.py")]
+    if address:
+        return output_of(*AS_MOONCAKE, *script, address, seed, count).splitlines()
+    alone = ["unshare", "-rn", "sh", "-c", 'ip link set lo up && exec "$@"', "-"]
+    environment = os.environ | {"PYTHONPATH": str(ENGINES / "mooncake")}
+    return output_of(*alone, *script, "-", seed, count, environment=environment).splitlines()
+
+
+def free_port():
+    with socket.socket() as probe:
+        probe.bind(("127.0.0.1", 0))
+        return probe.getsockname()[1]
+
+
+def environment_with(folder, *engines):
+    """For vLLM's Python: the package under test, and these folders of `ENGINES`."""
+    paths = [packages_in(folder), *(ENGINES / name for name in engines)]
+    quiet = {"LMCACHE_TRACK_USAGE": "false", "DO_NOT_TRACK": "1", "SGLANG_HOST_IP": "127.0.0.1"}
+    return vllm_environment() | quiet | ONE_THREAD | {"PYTHONPATH": ":".join(map(str, paths))}
+
+
+class Program(ExitStack):
+    """A server in a process group of its own, which is killed at the end of the `with`."""
+
+    def __init__(self, folder, command, environment):
+        super().__init__()
+        self._log = folder / f"program{len(list(folder.glob('program*.log')))}.log"
+        with self._log.open("wb") as log:
+            self.process = subprocess.Popen(
+                list(map(str, command)),
+                env=environment,
+                stdout=log,
+                stderr=log,
+                start_new_session=True,
+            )
+        self.callback(self._kill)
+
+    def _kill(self):
+        with suppress(ProcessLookupError):
+            os.killpg(self.process.pid, signal.SIGKILL)
+        self.process.wait()
+        print(f"---- the end of {self._log}\n{self.log()[-5000:]}")
+
+    def log(self):
+        return self._log.read_text(errors="replace")
+
+    def wait_for(self, words):
+        until(
+            lambda: time.sleep(0.2) or words in self.log() or self.process.poll() is not None, 400
+        )
+        assert self.process.poll() is None

@@ -1,0 +1,257 @@
+"""The backend, made by SGLang's factory, over SGLang's real host pools with random bytes.
+
+    python sglang_pools.py NODE FOLDER
+
+It covers what SGLang cannot compute on a CPU: every layout, MLA, ranks, stages and several pools.
+"""
+
+import runpy
+import sys
+import uuid
+from pathlib import Path
+from types import SimpleNamespace
+
+import torch
+
+runpy.run_path(Path(__file__).parents[2] / "examples/sglang/serve_cpu.py")["fake_cuda"]()
+
+from sglang.srt.mem_cache import device_pool_info as infos
+from sglang.srt.mem_cache.hicache_storage import (
+    HiCacheStorageConfig,
+    HiCacheStorageExtraInfo,
+    PoolHitPolicy,
+    PoolName,
+    PoolTransfer,
+)
+from sglang.srt.mem_cache.memory_pool_host import LogicalHostPool
+from sglang.srt.mem_cache.pool_host.mamba import MambaPoolHost
+from sglang.srt.mem_cache.pool_host.mha import MHATokenToKVPoolHost
+from sglang.srt.mem_cache.pool_host.mla import MLATokenToKVPoolHost
+from sglang.srt.mem_cache.storage import StorageBackendFactory
+
+import kvstore
+from kvstore.integrations import sglang_weights
+
+PAGE, CPU = 16, torch.device("cpu")
+SETTINGS = SimpleNamespace(  # in place of a running server's
+    **dict.fromkeys([*sglang_weights._SETTINGS, "revision", "download_dir", "context_length"]),
+    **{"weight_version": "default", "speculative_algorithm": None, "load_format": "auto"},
+    model_path="model",
+)
+sglang_weights.get_model = sglang_weights.get_spec = sglang_weights.get_serving = lambda: SETTINGS
+
+
+def scrambled(pool, *buffers):
+    for buffer in buffers or [pool.kv_buffer]:
+        buffer.view(torch.uint8).random_(256)
+    return pool
+
+
+def on_device(layers, *shape, dtype):
+    tensors = tuple(torch.zeros(PAGE, *shape, dtype=dtype) for _ in range(layers))
+    return tensors, torch.tensor([each.data_ptr() for each in tensors], dtype=torch.uint64)
+
+
+def mha(layout, heads=4, layers=3, dim=32, dtype=torch.bfloat16, pages=16, page=PAGE):
+    (k, k_ptrs), (v, v_ptrs) = (on_device(layers, heads, dim, dtype=dtype) for _ in range(2))
+    buffers = infos.KVBuffers(
+        k=k, v=v, k_data_ptrs=k_ptrs, v_data_ptrs=v_ptrs, layout=infos.KVBufferLayout.NHD
+    )
+    sizes = {"head_num": heads, "head_dim": dim, "v_head_dim": dim, "page_size": page}
+    info = infos.MHABufferInfo(buffers=buffers, dtype=dtype, device=CPU, **sizes)
+    where = {"device_capacity_tokens": pages * page, "start_layer": 0, "end_layer": layers}
+    return scrambled(MHATokenToKVPoolHost(info, 1, 0, page, layout, False, **where))
+
+
+def mla(layout):
+    buffers, pointers = on_device(3, 1, 576, dtype=torch.bfloat16)
+    info = infos.MLABufferInfo(
+        **{"buffers": buffers, "data_ptrs": pointers, "dtype": torch.bfloat16, "device": CPU},
+        **{"layer_indices": (0, 1, 2), "device_layer_num": 3, "page_size": PAGE},
+        **{"kv_lora_rank": 512, "qk_rope_head_dim": 64, "kv_cache_dim": 576},
+    )
+    where = {"device_capacity_tokens": 16 * PAGE, "start_layer": 0, "end_layer": 3}
+    pool = MLATokenToKVPoolHost(info, 1, 0, PAGE, layout, False, target_layer_num=3, **where)
+    return scrambled(pool)
+
+
+def mamba():
+    info = infos.MambaStateBufferInfo(
+        temporal=torch.zeros(2, 9, 4, 16, 16), conv=(torch.zeros(2, 9, 64, 3),)
+    )
+    pool = MambaPoolHost(info, 1, 0, device_capacity=8, pin_memory=False, layout="page_first")
+    return scrambled(pool, pool.temporal_buffer, *pool.conv_buffer)
+
+
+def backend(pool, others=None, address=None, extra=None, **ranks):
+    config = HiCacheStorageConfig(
+        **{"tp_rank": 0, "tp_size": 1, "pp_rank": 0, "pp_size": 1, "attn_cp_rank": 0}
+        | {"attn_cp_size": 1, "is_mla_model": isinstance(pool, MLATokenToKVPoolHost), **ranks},
+        enable_storage_metrics=False,
+        is_page_first_layout=pool.layout == "page_first",
+        model_name="served",
+        extra_config={
+            "backend_name": "kvstore",
+            "module_path": "kvstore.integrations.sglang",
+            "class_name": "KvstoreHiCache",
+            "address": address or sys.argv[1],
+            **({"weights": "named"} if extra is None else extra),
+        },
+    )
+    made = StorageBackendFactory.create_backend("dynamic", config, pool)
+    made.register_mem_pool_host(pool)
+    for name, other in (others or {}).items():
+        made.register_mem_host_pool_v2(other, name)
+    made.on_host_pools_registered()
+    return made
+
+
+def hashes(count):
+    return [2 * uuid.uuid4().hex for _ in range(count)]
+
+
+def slots(*pages, page=PAGE):
+    return torch.cat([torch.arange(number * page, (number + 1) * page) for number in pages])
+
+
+def contents(pool, *pages):
+    """By the pool's own way to read a page, which the backend does not use."""
+    read = [pool.get_data_page(number * pool.page_size) for number in pages]
+    return [each.contiguous().view(torch.uint8).numpy().tobytes() for each in read]
+
+
+def save(made, keys, *pages, prefix=()):
+    saved = made.batch_set_v1(keys, slots(*pages), HiCacheStorageExtraInfo(list(prefix)))
+    assert saved == [True] * len(keys)
+
+
+def check_every_layout_comes_back_into_other_pages():
+    keys, layouts = hashes(4), ("layer_first", "page_first", "page_first_direct")
+    for make, layout in [*((m, each) for m in (mha, mla) for each in layouts), (mha, "page_head")]:
+        source, target = make(layout), make(layout)
+        writer, reader, rest = backend(source), backend(target), contents(target, 0, 1, 3, 8)
+        assert reader.batch_exists(keys) == 0, "another layout's pages were found"
+        save(writer, keys[:3], 5, 1, 7)
+        assert reader.batch_exists(keys) == 3
+        assert reader.batch_get_v1(keys, slots(2, 9, 4, 3)) == [True, True, True, False]
+        assert contents(target, 2, 9, 4) == contents(source, 5, 1, 7), layout
+        assert contents(target, 0, 1, 3, 8) == rest
+        assert (writer.get_stats().backup_pgs, reader.get_stats().prefetch_pgs) == ([3], [3])
+
+
+def check_ranks_stages_and_dtypes_are_kept_apart():
+    keys, pool, own = hashes(1), mha("page_first"), {"tp_size": 2, "pp_size": 2, "attn_cp_size": 2}
+    save(backend(pool, **own), keys, 1)
+    assert backend(pool, **own, dp_rank=1).exists(keys[0])
+    for other in ("tp_rank", "tp_size", "pp_rank", "pp_size", "attn_cp_rank"):
+        assert not backend(pool, **own | {other: 1}).exists(keys[0]), other
+    assert not backend(mha("page_first", dtype=torch.float16), **own).exists(keys[0])
+
+
+def check_mla_is_stored_once_for_all_ranks_and_states_for_each():
+    keys, source, target = hashes(2), mla("page_first"), mla("page_first")
+    state = PoolTransfer(
+        PoolName.MAMBA, torch.tensor([1]), keys=keys[1:], hit_policy=PoolHitPolicy.TRAILING_PAGES
+    )
+    writer = backend(source, {PoolName.MAMBA: mamba()}, tp_size=2)
+    save(writer, keys, 1, 2)
+    assert writer.batch_set_v2([state]) == {"mamba": [True]}
+    reader = backend(target, {PoolName.MAMBA: mamba()}, tp_size=8, tp_rank=5)
+    assert reader.batch_get_v1(keys, slots(3, 4)) == [True, True]
+    assert contents(target, 3, 4) == contents(source, 1, 2)
+    assert [each.batch_exists_v2(keys, [state]).kv_hit_pages for each in (writer, reader)] == [2, 0]
+
+
+def check_another_tensor_parallel_size_finds_its_heads():
+    keys, whole, halves = hashes(2), mha("page_head"), [mha("page_head", heads=2) for _ in range(2)]
+    save(backend(whole, tp_lcm_size=2, should_split_heads=True), keys, 1, 2)
+    for rank, half in enumerate(halves):
+        reader = backend(half, tp_rank=rank, tp_size=2, tp_lcm_size=2)
+        assert reader.batch_get_v1(keys, slots(3, 4)) == [True, True]
+    joined = torch.cat([half.kv_buffer[:, 3:5] for half in halves], dim=2)
+    assert torch.equal(joined.view(torch.uint8), whole.kv_buffer[:, 1:3].view(torch.uint8))
+
+
+def check_several_pools_restore_only_what_all_of_them_have():
+    def pools():
+        return {"swa": mha("page_first"), "mamba": mamba(), "draft": mha("page_first", layers=1)}
+
+    def moves(swa, state, draft, first):
+        policy = PoolHitPolicy.TRAILING_PAGES
+        return [
+            PoolTransfer(PoolName.SWA, slots(*range(first, first + len(swa))), None, swa, policy),
+            PoolTransfer(PoolName.MAMBA, torch.arange(len(state)) + first, None, state, policy),
+            PoolTransfer(PoolName.DRAFT, slots(*range(first, first + len(draft))), None, draft),
+        ]
+
+    keys, source, target = hashes(10), pools(), pools()
+    writer, reader = backend(mha("page_first"), source), backend(mha("page_first"), target)
+    save(writer, keys[:9], *range(9))
+    windows, states = [keys[i] for i in (0, 1, 3, 4, 5, 8, 9)], [keys[i] for i in (1, 3, 5, 9)]
+    saved = writer.batch_set_v2(moves(windows, states, keys[:7], 0), HiCacheStorageExtraInfo([]))
+    assert saved == {"swa": [True] * 7, "mamba": [True] * 4, "draft": [True] * 7}
+
+    found = reader.batch_exists_v2(keys, moves(["?", "?"], ["?"], ["?"], 0))
+    assert (found.kv_hit_pages, found.restorable_prefix_pages) == (6, [2, 6])
+    assert found.extra_pool_hit_pages == {"kv": 9, "swa": 6, "mamba": 6, "draft": 7}
+    loaded = reader.batch_get_v2(moves(keys[4:6], keys[5:7], keys[:2], 5))
+    assert loaded == {"swa": [True, True], "mamba": [True, False], "draft": [True, True]}
+    assert contents(target["swa"], 5, 6) == contents(source["swa"], 3, 4)
+    assert contents(target["mamba"], 5) == contents(source["mamba"], 2)
+    assert contents(target["draft"], 5, 6) == contents(source["draft"], 0, 1)
+
+
+def check_a_pool_without_memory_leaves_the_hit_to_the_others():
+    keys, side = hashes(3), mla("page_first")
+    made = backend(LogicalHostPool(16 * PAGE, PAGE), {PoolName.INDEXER: side})
+    move = PoolTransfer(PoolName.INDEXER, slots(1, 2), keys=keys[:2])
+    save(made, keys, 1, 2, 3)
+    assert made.batch_set_v2([move]) == {"indexer": [True, True]}
+    assert (made.batch_exists_v2(keys, [move]).kv_hit_pages, made.batch_exists(keys)) == (2, 0)
+    made.clear()
+    assert made.batch_exists_v2(keys, [move]).kv_hit_pages == 0
+
+
+def check_eviction_takes_the_tail_of_what_was_saved_or_loaded_in_batches():
+    made = backend(mha("page_first", layers=16, dim=128))  # A page has 512 KiB.
+    for loads in (False, True):
+        keys, counts = hashes(12), set()
+        for first in range(0, 12, 4):
+            save(made, keys[first : first + 4], 0, 1, 2, 3, prefix=keys[:first])
+        for first in range(0, 12 * loads, 4):
+            before = HiCacheStorageExtraInfo(keys[:first])
+            assert all(made.batch_get_v1(keys[first : first + 4], slots(4, 5, 6, 7), before))
+        for _ in range(80):
+            save(made, hashes(1), 0)
+            held = [made.exists(key) for key in keys]
+            assert held == sorted(held, reverse=True), (loads, held)
+            counts.add(sum(held))
+        assert counts > {0, 12}
+
+
+def check_keys_follow_the_weight_files_and_the_settings():
+    keys, pool, folder = hashes(1), mha("page_first"), Path(sys.argv[2], "model")
+    folder.mkdir()
+    SETTINGS.model_path = str(folder)
+    try:
+        backend(pool, extra={})
+    except kvstore.InvalidArgument as error:
+        refusal = str(error)
+    assert 'by "weights"' in refusal
+    (folder / "config.json").write_text("{}")
+    (folder / "model.safetensors").write_bytes(b"weights")
+    save(backend(pool, extra={}), keys, 1)
+    assert backend(pool, extra={}).exists(keys[0])
+    SETTINGS.kv_cache_dtype = "fp8_e5m2"
+    assert not backend(pool, extra={}).exists(keys[0])
+    SETTINGS.kv_cache_dtype = None
+    (folder / "model.safetensors").write_bytes(b"trained")
+    assert not backend(pool, extra={}).exists(keys[0])
+
+
+if __name__ == "__main__":
+    checks = [call for name, call in list(globals().items()) if name.startswith("check_")]
+    for check in checks:
+        check()
+        print(check.__name__)
+    print(f"all {len(checks)} checks passed")

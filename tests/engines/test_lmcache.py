@@ -1,0 +1,98 @@
+"""The L2 connector as LMCache calls it, over real nodes. test_peers_lmcache.py has LMCache."""
+
+import select
+from contextlib import closing
+
+import numpy as np
+import pytest
+from nodes import MIB, NodeProcess, in_time, until
+
+from kvstore.errors import InvalidArgument
+from kvstore.integrations.lmcache import KvstoreL2Connector
+
+KEYS = [f"model@01000100@0@{number:064x}" for number in range(4)]
+
+
+def chunks(count=4, size=MIB, seed=0):
+    return list(map(memoryview, np.random.default_rng(seed).integers(0, 256, (count, size), "u1")))
+
+
+def finish(connector, task):
+    """Whether it succeeded, and its flags."""
+    assert select.select([connector.event_fd()], [], [], 30)[0]
+    ((ended, ok, error, flags),) = connector.drain_completions()
+    assert (ended, bool(error)) == (task, not ok)
+    assert not select.select([connector.event_fd()], [], [], 0)[0]
+    return ok, flags
+
+
+def test_chunks_come_back_to_another_server_until_they_are_deleted(cluster):
+    saved, loaded = chunks(), chunks(seed=1)
+    with closing(KvstoreL2Connector(address=cluster.master.address, replicas=2)) as first:
+        assert finish(first, first.submit_batch_set(KEYS[1:], saved[1:])) == (True, [True] * 3)
+    with closing(KvstoreL2Connector(address=cluster.master.address, weights="tuned")) as other:
+        assert finish(other, other.submit_batch_exists(KEYS)) == (True, [False] * 4)
+    with closing(KvstoreL2Connector(address=cluster.master.address)) as second:
+        held = (True, [False, True, True, True])
+        assert finish(second, second.submit_batch_exists(KEYS)) == held
+        assert finish(second, second.submit_batch_delete(KEYS[:2])) == (True, [False, True])
+        cluster.nodes[0].kill()
+        assert finish(second, second.submit_batch_get(KEYS, loaded))[1] == [False] * 2 + [True] * 2
+    assert loaded[2:] == saved[2:]
+
+
+@pytest.mark.parametrize("size", [99, 101])
+def test_a_chunk_of_another_size_is_no_hit(node, size):
+    with closing(KvstoreL2Connector(address=node.address)) as connector:
+        assert finish(connector, connector.submit_batch_set(KEYS, chunks(size=100)))[0]
+        assert finish(connector, connector.submit_batch_get(KEYS, chunks(size=size)))[1] == [0] * 4
+
+
+def test_eviction_takes_the_tail_of_a_prompt_first(tmp_path):
+    with (
+        NodeProcess(tmp_path, dram=16 * MIB) as node,
+        closing(KvstoreL2Connector(address=node.address)) as connector,
+    ):
+        assert finish(connector, connector.submit_batch_set(KEYS, chunks()))[0]
+        seen = []
+        for number in range(32):
+            assert finish(connector, connector.submit_batch_set([str(number)], chunks(1)))[0]
+            seen.append(finish(connector, connector.submit_batch_exists(KEYS))[1])
+    assert all(held == sorted(held, reverse=True) for held in seen)
+    assert any(0 < sum(held) < 4 for held in seen)
+
+
+def test_every_task_ends_in_time_while_the_node_hangs_or_is_dead(node, caplog):
+    def assert_misses():
+        for submit in (
+            lambda: connector.submit_batch_get(KEYS, chunks()),
+            lambda: connector.submit_batch_exists(KEYS),
+            lambda: connector.submit_batch_set(["other"], chunks(1)),
+            lambda: connector.submit_batch_delete(["other"]),
+        ):
+            assert not any(in_time(lambda submit=submit: finish(connector, submit()), 1)[1])
+
+    with closing(KvstoreL2Connector(address=node.address, timeout_s=1)) as connector:
+        until(lambda: finish(connector, connector.submit_batch_set(KEYS, chunks()))[0])
+        with node.paused():
+            assert_misses()
+        until(lambda: all(finish(connector, connector.submit_batch_exists(KEYS))[1]))
+        node.kill()
+        assert_misses()
+    assert caplog.text.count("no answer, so") == 1
+
+
+@pytest.mark.parametrize(
+    ("params", "said"),
+    [
+        ({}, 'adapter_params has no "address"'),
+        ({"adress": "127.0.0.1:1"}, "has adress; known: address,"),
+        ({"address": 7400}, "pass text"),
+        ({"address": "127.0.0.1:1", "timeout_s": "long"}, "timeout_s"),
+        ({"address": "127.0.0.1:1", "replicas": 0}, "replicas"),
+    ],
+)
+def test_a_wrong_option_is_named(params, said, monkeypatch):
+    monkeypatch.delenv("KVSTORE_ADDRESS", raising=False)
+    with pytest.raises(InvalidArgument, match=said):
+        KvstoreL2Connector(**params)

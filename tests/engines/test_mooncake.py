@@ -1,0 +1,232 @@
+"""Mooncake's store API over real nodes. test_peers_mooncake.py compares it with Mooncake itself."""
+
+import ctypes
+import socket
+import subprocess
+import sys
+import time
+from contextlib import closing
+from pathlib import Path
+
+import numpy as np
+import pytest
+from builders import same_package, write_private
+from nodes import MIB, NodeProcess, in_time, until
+from peers import AS_MOONCAKE, EXAMPLES, mooncake_calls, output_of
+
+import kvstore
+from kvstore.integrations.mooncake import (
+    MooncakeDistributedStore,
+    MooncakeHostMemAllocator,
+    ReplicateConfig,
+)
+
+RECORDED = Path(__file__).parents[1] / "golden" / "mooncake-0.3.13.txt"
+
+
+def client(address, **more):
+    store = MooncakeDistributedStore()
+    assert store.setup("localhost", "P2PHANDSHAKE", 0, 0, "tcp", "", address, **more) == 0
+    return closing(store)
+
+
+def flood(store, mib):
+    """Puts so much that all which is not pinned is evicted."""
+    for number in range(mib):
+        assert store.put(f"flood {time.monotonic_ns()} {number}", bytes(MIB)) == 0
+
+
+def test_random_calls_give_what_mooncake_gave(cluster):
+    recorded = RECORDED.read_text().splitlines()
+    assert mooncake_calls(cluster.master.address, 0, len(recorded)) == recorded
+
+
+def test_the_example_runs_by_the_command(node):
+    example = EXAMPLES / "mooncake" / "put_and_get.py"
+    said = output_of(*AS_MOONCAKE, sys.executable, example, node.address)
+    assert said.endswith("the same bytes: True\nremoved: 9\n")
+
+
+def test_only_the_command_replaces_an_installed_mooncake_and_only_its_store(tmp_path):
+    (installed := tmp_path / "mooncake").mkdir()
+    for name in ("__init__", "store", "engine"):
+        (installed / f"{name}.py").write_text("THEIRS = True\n")
+    environment = same_package()
+    environment["PYTHONPATH"] += f":{tmp_path}"
+    code = (
+        "import kvstore.integrations.mooncake, mooncake.store, mooncake.engine;"
+        "print(hasattr(mooncake.store, 'THEIRS'), mooncake.engine.THEIRS)"
+    )
+    program = [sys.executable, "-c", code]
+    assert output_of(*program, environment=environment) == "True True\n"
+    assert output_of(*AS_MOONCAKE, *program, environment=environment) == "False True\n"
+    assert Path(output_of(*AS_MOONCAKE, "--path").strip(), "mooncake", "store.py").exists()
+
+
+@pytest.mark.parametrize(
+    ("words", "said"), [([], "give a program"), (["no-such-program"], "No such file")]
+)
+def test_the_command_says_what_it_cannot_run(words, said):
+    done = subprocess.run([*AS_MOONCAKE, *words], env=same_package(), capture_output=True)
+    assert (done.returncode, said in done.stderr.decode()) == (2, True)
+
+
+def test_replicas_outlive_their_writer_and_a_node(cluster):
+    first, second = cluster.nodes
+    with client(cluster.master.address) as writer:
+        assert writer.put("twice", b"2", ReplicateConfig(replica_num=2)) == 0
+        for node in cluster.nodes:
+            assert (
+                writer.put(node.address, b"1", ReplicateConfig(preferred_segment=node.address)) == 0
+            )
+        assert writer.put("any", b"1", ReplicateConfig(preferred_segment="a segment")) == 0
+    with client(cluster.master.address) as reader:
+        found = reader.batch_get_replica_desc(["twice", first.address, second.address])
+        assert [
+            sorted(each.place.transport_endpoint for each in row) for row in found.values()
+        ] == [
+            sorted([first.address, second.address]),
+            [first.address],
+            [second.address],
+        ]
+        first.kill()
+        assert reader.get_batch([first.address, "twice", second.address]) == [b"", b"2", b"1"]
+
+
+def test_a_hard_pin_outlives_its_client_and_a_soft_pin_its_time_only(tmp_path):
+    with NodeProcess(tmp_path, dram=16 * MIB) as node, client(node.address) as store:
+        with client(node.address) as other:
+            assert other.put("hard", bytes(MIB), ReplicateConfig(with_hard_pin=True)) == 0
+        for key, ttl_ms in (("soft", None), ("brief", 1)):
+            config = ReplicateConfig(soft_pin_ttl_ms=ttl_ms)
+            config.with_soft_pin = True
+            assert store.put(key, bytes(MIB), config) == 0
+        assert store.put("plain", bytes(MIB)) == 0
+        flood(store, 48)
+        assert store.batch_is_exist(["hard", "soft", "brief", "plain"]) == [1, 1, 0, 0]
+
+        config.soft_pin_ttl_ms = None  # Soft pins never fill the pool; the oldest end.
+        assert [store.put(f"soft {i}", bytes(MIB), config) for i in range(32)] == [0] * 32
+        flood(store, 48)
+        assert store.batch_is_exist(["hard", "soft", "soft 0", "soft 31"]) == [1, 0, 0, 1]
+
+
+def test_a_pool_of_hard_pins_is_full(tmp_path, monkeypatch):
+    monkeypatch.setenv("KVSTORE_MOONCAKE_TIMEOUT_S", "0.5")
+    with NodeProcess(tmp_path, dram=8 * MIB) as node, client(node.address) as store:
+        config = ReplicateConfig(with_hard_pin=True)
+        codes = [store.put(str(i), bytes(2 * MIB), config) for i in range(5)]
+        assert (codes[0], codes[-1]) == (0, -200)
+        assert store.batch_is_exist(list("01234")) == [int(code == 0) for code in codes]
+        assert store.put("too large", bytes(16 * MIB)) == -600
+
+
+def test_a_batch_is_one_call_of_the_store(node, monkeypatch):
+    calls = []
+    for name in ("put", "get"):
+        plain = getattr(kvstore.Store, name)
+
+        def counted(store, keys, *more, plain=plain, **named):
+            calls.append(len(keys))
+            return plain(store, keys, *more, **named)
+
+        monkeypatch.setattr(kvstore.Store, name, counted)
+    memory = np.random.default_rng(0).integers(0, 256, (2, 100, 2, 512), np.uint8)
+    keys, sizes = [str(i) for i in range(100)], [[512, 512]] * 100
+    source, target = ([[half.ctypes.data for half in row] for row in side] for side in memory)
+    with client(node.address) as store:
+        assert store.batch_put_from_multi_buffers(keys, source, sizes) == [0] * 100
+        assert store.batch_get_into_multi_buffers(keys, target, sizes) == [1024] * 100
+    assert calls == [100, 100]
+    assert (memory[0] == memory[1]).all()
+
+
+def test_what_the_page_lists_as_different(node):
+    target = np.zeros(64, np.uint8)
+    start = target.ctypes.data
+    with client(node.address) as store:
+        assert store.put_batch(["twice", "twice"], [b"first", b"second"]) == 0
+        assert store.batch_get_into_multi_buffers(["twice"], [[start, start + 9]], [[2, 9]]) == [5]
+        assert bytes(target[:12]) == b"fi" + bytes(7) + b"rst"
+        assert store.remove("twice") == 0  # right after a read, and without force
+        assert store.put("array", np.arange(3, dtype=np.int32)) == 0
+        assert store.get_size("array") == 12
+        assert not hasattr(store, "upsert")
+
+
+def test_a_node_may_come_late_hang_and_die(tmp_path, monkeypatch, caplog):
+    monkeypatch.setenv("KVSTORE_MOONCAKE_TIMEOUT_S", "0.5")
+    with socket.socket() as probe:
+        probe.bind(("127.0.0.1", 0))
+        address = f"127.0.0.1:{probe.getsockname()[1]}"
+    target = np.zeros(8, np.uint8)
+
+    def assert_away():
+        assert in_time(store.health_check, 0.5) == 2
+        assert in_time(lambda: store.batch_is_exist(["key"]), 0.5) == [0]
+        assert in_time(lambda: store.put("other", b"value"), 0.5) in (-900, -901)
+        assert in_time(lambda: store.get_into("key", target.ctypes.data, 8), 0.5) in (-900, -901)
+        assert in_time(lambda: store.get("key"), 0.5) == b""
+        assert in_time(lambda: store.remove("key"), 0.5) == -900
+
+    with client(address) as store:
+        assert_away()
+        assert "no answer" in caplog.text
+        with NodeProcess(tmp_path, listen=[address]) as node:
+            until(lambda: store.put("key", b"value") == 0)
+            with node.paused():
+                assert_away()
+            until(lambda: store.get("key") == b"value")
+            assert store.health_check() == 0
+            node.kill()
+            assert_away()
+    assert (store.health_check(), store.put("key", b"value")) == (1, -600)
+
+
+def test_tokens_and_tenants_keep_clients_apart(tmp_path, monkeypatch, caplog):
+    token = write_private(tmp_path / "token", "a secret of some length")
+    with NodeProcess(tmp_path, token_file=token) as node:
+        config = {"local_hostname": "here", "master_server_addr": node.address}
+        assert MooncakeDistributedStore().setup(config) == -900
+        assert "token" in caplog.text
+        monkeypatch.setenv("KVSTORE_TOKEN_FILE", str(token))
+        with closing(MooncakeDistributedStore()) as plain, client(node.address, tenant_id="a") as a:
+            assert (plain.setup(config), plain.setup(config)) == (0, -600)
+            assert (a.put("key", b"a's"), plain.get("key"), plain.remove_all()) == (0, b"", 0)
+            assert a.get("key") == b"a's"
+
+
+@pytest.mark.parametrize("address", ["", "etcd://10.0.0.1:2379", "no port"])
+def test_setup_refuses_what_is_no_address(address, caplog):
+    assert MooncakeDistributedStore().setup("here", "", 0, 0, "tcp", "", address) == -600
+    assert "setup failed" in caplog.text
+
+
+def test_the_allocator_gives_memory_until_it_is_freed():
+    allocator = MooncakeHostMemAllocator()
+    address = allocator.alloc(MIB)
+    ctypes.memset(address, 7, MIB)
+    assert (address % 4096, allocator.alloc(1 << 62)) == (0, 0)
+    assert (allocator.free(address), allocator.free(address)) == (0, -600)
+
+
+def test_registered_memory_of_a_gpu_is_put_and_got(node, tmp_path):
+    """In a process of its own, since the fake driver cannot be unloaded."""
+    code = f"""
+import pathlib, numpy as np
+from gpu import DeviceArray, stand_in
+from kvstore.integrations.mooncake import MooncakeDistributedStore
+driver = stand_in(pathlib.Path({str(tmp_path)!r}))
+pages = DeviceArray.zeros(driver, (4, 4096), "u1")
+pages.there[:2] = np.random.default_rng(0).integers(1, 256, (2, 4096))
+rows = [pages.address + 4096 * i for i in range(4)]
+store = MooncakeDistributedStore()
+assert store.setup("here", master_server_addr={node.address!r}) == 0
+assert store.register_buffer(pages.address, 4 * 4096) == 0
+assert store.batch_put_from_multi_buffers(["key"], [rows[:2]], [[4096, 4096]]) == [0]
+assert store.batch_get_into_multi_buffers(["key"], [rows[2:]], [[4096, 4096]]) == [8192]
+assert store.get_into_ranges(rows[:1], [["key"]], [[[0]]], [[[0]]], [[[1]]]) == [[[-1012]]]
+driver.fake_settle()
+print(store.get("key") == pages.there[:2].tobytes() == pages.there[2:].tobytes())
+"""
+    assert output_of(sys.executable, "-c", code) == "True\n"

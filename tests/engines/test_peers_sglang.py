@@ -1,0 +1,185 @@
+"""SGLang's real server over a cluster of two nodes (examples/sglang/serve_cpu.py has the fakes)."""
+
+import json
+import time
+from contextlib import ExitStack
+from pathlib import Path
+from urllib.request import Request, urlopen
+
+import pytest
+from nodes import NodeProcess, until
+from peers import (
+    AS_MOONCAKE,
+    EXAMPLES,
+    NEEDS_PEERS,
+    Program,
+    environment_with,
+    free_port,
+    output_of,
+)
+from vllm_engine import MIB, PYTHON, Engine, prompts, usage
+from vllm_servers import conducted, metric
+
+pytestmark = NEEDS_PEERS
+TIMEOUT_S = 2
+KEY = "an API key"
+CHAT_MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
+
+
+def ours(address):
+    return "dynamic", {
+        "backend_name": "kvstore",
+        "module_path": "kvstore.integrations.sglang",
+        "class_name": "KvstoreHiCache",
+        "hicache_storage_pass_prefix_keys": True,
+        "address": address,
+        "timeout_s": TIMEOUT_S,
+    }
+
+
+def post(url, body):
+    """The answer's body, and its headers."""
+    headers = {"Content-Type": "application/json", "Authorization": f"Bearer {KEY}"}
+    with urlopen(Request(url, json.dumps(body).encode(), headers), timeout=300) as answer:
+        return answer.read(), answer.headers
+
+
+class Server(Program):
+    def __init__(self, folder, model, backend, *flags):
+        port, (name, extra) = free_port(), backend
+        self.url = f"http://127.0.0.1:{port}"
+        command = [PYTHON, EXAMPLES / "sglang" / "serve_cpu.py", f"--model-path={model}"]
+        command += [f"--port={port}", f"--api-key={KEY}", "--page-size=16", "--enable-metrics"]
+        command += ["--enable-hierarchical-cache", f"--hicache-storage-backend={name}"]
+        command += ["--hicache-storage-prefetch-policy=wait_complete", "--enable-cache-report"]
+        command += ["--hicache-storage-backend-extra-config", json.dumps(extra), *flags]
+        command += [] if model == CHAT_MODEL else ["--skip-tokenizer-init"]
+        before = AS_MOONCAKE if name == "mooncake" else []
+        super().__init__(folder, [*before, *command], environment_with(folder, "sglang"))
+
+    def ready(self):
+        self.wait_for("ready to roll")
+        return self
+
+    def generate(self, prompt):
+        how = {"temperature": 0, "max_new_tokens": 8, "ignore_eos": True}
+        began = time.monotonic()
+        answer = post(f"{self.url}/generate", {"input_ids": prompt, "sampling_params": how})[0]
+        answer = json.loads(answer)
+        cached = answer["meta_info"]["cached_tokens"]
+        return {"tokens": answer["output_ids"], "cached": cached, "s": time.monotonic() - began}
+
+
+@pytest.fixture(scope="module")
+def models(tmp_path_factory):
+    with Engine(tmp_path_factory.mktemp("models"), model=None) as maker:
+        return [maker.make(model=name) for name in ("llama", "llama-tuned")]
+
+
+def commits(nodes):
+    return sum(usage(node).commits for node in nodes)
+
+
+def test_a_restarted_server_hits_and_outlives_frozen_and_killed_nodes(tmp_path, cluster, models):
+    asked, backend = prompts(300, 300, 300), ours(cluster.master.address)
+    with Server(tmp_path, models[0], backend) as first:
+        first.ready()
+        cold = [first.generate(each) for each in asked]
+        until(lambda: commits(cluster.nodes) >= 3 * 19, 60)
+        assert 'pass_prefix_keys": true;' not in first.log()
+    with Server(tmp_path, models[0], backend) as second:
+        warm = second.ready().generate(asked[0])
+        assert (cold[0]["cached"], warm["cached"], warm["tokens"]) == (0, 288, cold[0]["tokens"])
+        assert len(set(warm["tokens"])) > 4  # so they depend on the KV
+        until(lambda: metric(second.url, "sglang:prefetch_pgs_sum") == 18)
+
+        with ExitStack() as frozen:
+            for node in cluster.nodes:
+                frozen.enter_context(node.paused())
+            hung = second.generate(asked[1])
+        for node in cluster.nodes:
+            node.kill()
+        dead = second.generate(asked[2])
+        print(f"seconds: hit {warm['s']}, frozen {hung['s']}, dead {dead['s']}")
+        for answer, computed in ((hung, cold[1]), (dead, cold[2])):
+            assert (answer["cached"], answer["tokens"]) == (0, computed["tokens"])
+            assert answer["s"] < TIMEOUT_S + 1 + 2 * computed["s"]
+
+
+def test_a_server_starts_before_its_node_and_never_mixes_weights(tmp_path, models):
+    address, asked = f"127.0.0.1:{free_port()}", prompts(300, 300, 300)
+    flags = ["--hicache-mem-layout=layer_first", "--served-model-name=same"]
+    with Server(tmp_path, models[0], ours(address), *flags) as server:
+        server.ready().generate(asked[0])
+        assert "no answer" in server.log()
+        with NodeProcess(tmp_path, dram=256 * MIB, listen=[address]) as node:
+            until(
+                lambda: server.generate(prompts(40, seed=time.time_ns())[0]) and commits([node]), 60
+            )
+            before, cold = commits([node]), server.generate(asked[1])
+            until(lambda: commits([node]) >= before + 19, 60)
+            post(f"{server.url}/flush_cache?timeout=30", {})
+            warm = server.generate(asked[1])
+            assert (warm["cached"], warm["tokens"]) == (288, cold["tokens"])
+
+            time.sleep(1)  # SGLang refuses an update while it has backups under way.
+            post(f"{server.url}/update_weights_from_disk", {"model_path": models[1]})
+            before, tuned = commits([node]), server.generate(asked[1])
+            assert tuned["cached"] == 0
+            assert tuned["tokens"] != cold["tokens"]
+            server.generate(asked[2])
+            assert commits([node]) == before
+            assert "the weights were updated" in server.log()
+
+
+def test_its_own_mooncake_backend_hits_through_the_compatible_module(tmp_path, cluster, models):
+    where = {"master_server_address": cluster.master.address, "local_hostname": "127.0.0.1"}
+    backend, (asked,) = ("mooncake", where | {"metadata_server": "P2PHANDSHAKE"}), prompts(300)
+    with Server(tmp_path, models[0], backend) as first:
+        cold = first.ready().generate(asked)
+        until(lambda: commits(cluster.nodes) > 2 * 19, 60)
+    with Server(tmp_path, models[0], backend) as second:
+        warm = second.ready().generate(asked)
+    assert (cold["cached"], warm["cached"], warm["tokens"]) == (0, 288, cold["tokens"])
+
+
+def test_the_conductor_routes_chats_by_cache_and_fails_over_to_a_hit(tmp_path, cluster):
+    def chat(text):
+        messages = [{"role": "user", "content": text}]
+        body = {"model": CHAT_MODEL, "messages": messages, "max_tokens": 4, "temperature": 0}
+        answer, headers = post(f"{url}/v1/chat/completions", body)
+        answer = json.loads(answer)
+        cached = (answer["usage"]["prompt_tokens_details"] or {}).get("cached_tokens", 0)
+        return headers["X-Kvstore-Prefill"], cached, answer["choices"][0]["message"]["content"]
+
+    texts = [" ".join(f"{word} {i}" for i in range(80)) for word in ("apple", "pear")]
+    with ExitStack() as stack:
+        backend = ours(cluster.master.address)
+        servers = [stack.enter_context(Server(tmp_path, CHAT_MODEL, backend)) for _ in range(2)]
+        flags = [f"--engine={server.ready().url}" for server in servers]
+        url, _ = stack.enter_context(conducted(tmp_path, *flags))
+        cold = [chat(text) for text in texts]
+        time.sleep(7)  # Two rounds of health checks, each of which takes SGLang a second.
+        warm = [chat(text) for text in reversed(texts)][::-1]
+        assert cold[0][0] != cold[1][0]
+        assert [(engine, said) for engine, _, said in warm] == [(e, said) for e, _, said in cold]
+        assert min(cached for _, cached, _ in warm) >= 256
+        log = (tmp_path / "conductor0.log").read_text()
+        assert "away" not in log
+        assert "tokenise" not in log
+
+        next(server for server in servers if server.url == cold[0][0]).close()
+        engine, cached, said = chat(texts[0])
+        assert (engine, cached >= 256, said) == (cold[1][0], True, cold[0][2])
+
+
+def test_the_backend_moves_the_pages_of_sglangs_host_pools(tmp_path):
+    """What a CPU cannot compute with: sglang_pools.py runs in SGLang's Python."""
+    with NodeProcess(tmp_path, dram=32 * MIB) as node:
+        script, environment = (
+            Path(__file__).with_name("sglang_pools.py"),
+            environment_with(tmp_path, "sglang"),
+        )
+        said = output_of(PYTHON, script, node.address, tmp_path, environment=environment)
+    print(said)
+    assert said.endswith("all 8 checks passed\n")

@@ -1,0 +1,54 @@
+"""The prefix cache for transformers and the demo with it, in vLLM's Python, which has both."""
+
+import json
+
+import pytest
+from peers import EXAMPLES, environment_with, output_of
+from vllm_engine import NEEDS_VLLM, PYTHON, Engine
+
+pytestmark = NEEDS_VLLM
+
+
+def check(folder, function, **named):
+    with Engine(folder, model=None) as process:
+        process.check(module="transformers_checks", function=function, **named)
+
+
+@pytest.mark.parametrize("name", ["llama", "mistral", "gemma3", "deepseek3"])
+def test_hits_give_the_same_logits(tmp_path, name):
+    check(tmp_path, "hits_give_the_same_logits", name=name)
+
+
+@pytest.mark.parametrize(
+    "function",
+    [
+        "bfloat16_comes_back_bit_for_bit",
+        "other_weights_and_salts_miss",
+        "what_keys_do_not_cover_is_refused",
+    ],
+)
+def test_that(tmp_path, function):
+    check(tmp_path, function)
+
+
+def test_a_cluster_is_shared_and_may_hang_or_die(tmp_path, cluster):
+    where = {"address": cluster.master.address, "pids": [node.pid for node in cluster.nodes]}
+    check(tmp_path, "a_cluster_is_shared_and_may_hang_or_die", **where)
+
+
+def test_the_demo_asks_the_default_model(tmp_path):
+    command = [PYTHON, "-m", "kvstore", "demo", "--model", "--json", "--prompt-tokens=200"]
+    said = json.loads(output_of(*command, environment=environment_with(tmp_path)))
+    rows = said["questions"]
+    assert (said["model"], said["equal"]) == ("HuggingFaceTB/SmolLM2-135M-Instruct", True)
+    assert [row["cached_tokens"] > 200 for row in rows] == [False, True, True, True]
+    assert "green" in rows[1]["answer"]
+
+
+@pytest.mark.long
+@pytest.mark.peers
+def test_the_example_finds_its_earlier_turns(tmp_path):
+    example = EXAMPLES / "transformers" / "chat.py"
+    lines = output_of(PYTHON, example, environment=environment_with(tmp_path)).splitlines()
+    assert "Paris" in lines[0]
+    assert [line.startswith("[0 of") for line in lines] == [True, False, False]
