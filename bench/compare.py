@@ -25,6 +25,7 @@ import tempfile
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
@@ -38,7 +39,8 @@ BATCHES = 8  # in a turn
 POOL = 2 << 30
 MEMCPY_POOL = 512 << 20
 MOONCAKE = "Mooncake, tcp, by master"
-MOONCAKE_MASTER = Path(sys.executable).with_name("mooncake_master")
+_WHEEL = find_spec("mooncake")
+MOONCAKE_MASTER = Path(_WHEEL.origin if _WHEEL else sys.executable).with_name("mooncake_master")
 # Without it Mooncake opens a connection for each transfer. Its server inherits the variable.
 os.environ.setdefault("MC_TCP_ENABLE_CONNECTION_POOL", "1")
 MOONCAKE_SERVER = """

@@ -6,7 +6,8 @@ set -euo pipefail
 : "${KVSTORE_ADDRESS:?the address of a kvstore node or master}"
 vllm=(vllm serve)
 if [ -n "${ENGINES-}" ]; then
-  export PATH=$ENGINES/vllm/bin:$PATH PYTHONPATH=$ENGINES/lmcache${PYTHONPATH:+:$PYTHONPATH}
+  export PATH=$ENGINES/vllm/bin:$PATH
+  export PYTHONPATH=$ENGINES/lmcache:$(dirname "$0")/cpu${PYTHONPATH:+:$PYTHONPATH}
   vllm+=(--enforce-eager --dtype float32 --kv-cache-memory-bytes 512M --max-model-len 4096)
 fi
 python -m lmcache.cli.main server --host 127.0.0.1 --port 5555 --http-host 127.0.0.1 --http-port 5556 \

@@ -30,6 +30,7 @@ from kvstore.conductor.bodies import first_error, only_greets
 TOKENIZE_S: Final = 1.0  # for a prompt, and once more for each MiB of it
 PAGE_S: Final = 2.0  # for a list of models, or metrics
 SILENCE_S: Final = 5.0  # who gives no sign of life for so long hangs
+COMPUTED_HEALTH_S: Final = 30.0  # SGLang says by itself after 20 s that its check has failed
 LOOP: Final = 508  # the status for a request that has come back to its conductor
 NOT_PASSED_ON: Final = frozenset(  # they are about one connection, and bodies are passed unpacked
     {
@@ -72,6 +73,7 @@ class Endpoint:
         self._waiting: set[asyncio.Future[Any]] = set()  # for a first byte
         self._answering: set[ClientResponse] = set()
         self._signs = 0  # of life
+        self.computes_health = False  # Its health check waits for the GPU's next token.
 
     @property
     def running(self) -> int:
@@ -181,14 +183,13 @@ class Endpoint:
     async def look(self) -> str:
         """Why it should get no requests now; empty: it is well. Who has stopped to listen may yet
         finish its answers; who hangs will not."""
-        signs = self._signs
+        signs, asked = self._signs, asyncio.ensure_future(self._health())
         try:
-            async with self._session.get(
-                f"{self._url}/health", timeout=ClientTimeout(SILENCE_S)
-            ) as answer:
-                if answer.status == LOOP:
-                    return "its address leads back to this conductor"
-                return f"its health has status {answer.status}" if answer.status >= 500 else ""
+            while not (await asyncio.wait([asked], timeout=SILENCE_S))[0]:
+                # Such a check waits as long as a prefill takes, while the engine's pages answer.
+                if not self.computes_health or not (await self.get("/v1/models")).status:
+                    raise asyncio.TimeoutError
+            return asked.result()
         except asyncio.TimeoutError:
             if self._signs > signs:
                 return ""  # it only has much to do
@@ -197,6 +198,20 @@ class Endpoint:
             for upstream in self._answering:
                 upstream.close()
             return "it hangs"
+        finally:
+            asked.cancel()
+
+    async def _health(self) -> str:
+        """Raises asyncio.TimeoutError."""
+        try:
+            async with self._session.get(
+                f"{self._url}/health", timeout=ClientTimeout(COMPUTED_HEALTH_S)
+            ) as answer:
+                if answer.status == LOOP:
+                    return "its address leads back to this conductor"
+                return f"its health has status {answer.status}" if answer.status >= 500 else ""
+        except asyncio.TimeoutError:  # an OSError, too
+            raise
         except (ClientError, OSError) as error:
             return _reason(error)
 

@@ -214,4 +214,6 @@ class Fleet:
         page = await engine.endpoint.get("/v1/models", headers)
         if page.status == 200:
             engine.models, engine.listed_s = read_models(page.body), self._clock()
+            owners = [card.get("owned_by") for card in (engine.models or {}).values()]
+            engine.endpoint.computes_health = "sglang" in owners
         return page

@@ -163,13 +163,13 @@ class MooncakeDistributedStore:
         return self._put([key], [memoryview(value)], config)[0]
 
     def put_parts(self, key: Key, *parts: Any, config: ReplicateConfig | None = None) -> int:
-        views = [view for view in map(memoryview, parts) if view.nbytes]
+        views = [view for part in parts if (view := memoryview(part)).nbytes]
         return self._put([key], [views], config)[0] if views else OK  # as Mooncake has it
 
     def put_batch(
         self, keys: Sequence[Key], values: Sequence[Any], config: ReplicateConfig | None = None
     ) -> int:
-        views = list(map(memoryview, values))
+        views = [memoryview(value) for value in values]
         if len(keys) != len(views) or not all(view.nbytes for view in views):
             return INVALID
         return next(filter(None, self._put(keys, views, config)), OK)

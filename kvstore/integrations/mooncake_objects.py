@@ -33,6 +33,7 @@ NAME_BYTES_MAX: Final = 512  # of the store's names
 _END_BYTES: Final = 223  # A longer key keeps so much of each end, with its digest between them.
 _DIGEST: Final = re.compile("\0[0-9a-f]{64}\0")
 BATCH_MAX: Final = 65536  # blocks in one call of the store
+REPORT_S: Final = 1.0  # Nodes report a hundred times a second.
 SOFT_PIN_S: Final = 1800.0  # Mooncake's default
 SOFT_PIN_FRACTION: Final = 0.25  # of the pool, for one client; its oldest pins end beyond that
 _CODES: Final = {
@@ -280,6 +281,7 @@ class Objects:
             with self._lock:  # Else the end of a soft pin would end the hard pin of a later put.
                 for name in names[part]:
                     self._soft_pins.pop(name, None)
+            self._until_gone(names[part])
             left = {name for name, there in zip(names[part], held, strict=True) if there}
             found = []
             for name in names[part]:  # Of a key that is named twice, the first removes it.
@@ -289,6 +291,13 @@ class Objects:
 
         return self._batched(remove_part, 0, len(names))
 
+    def _until_gone(self, names: list[Key]) -> None:
+        """A master hears of a removal with the nodes' next reports, and in Mooncake nobody finds
+        an object after its removal. The wait is bounded, since a key may be put again meanwhile."""
+        deadline = time.monotonic() + REPORT_S
+        while names and self._store.exists(names).any() and time.monotonic() < deadline:
+            time.sleep(0.002)
+
     def remove_matching(self, pattern: re.Pattern[str] | None) -> int:
         """How many were removed, or a code. None matches all."""
         try:
@@ -297,6 +306,7 @@ class Objects:
                 self._store.clear()
                 with self._lock:
                     self._soft_pins.clear()
+                self._until_gone(list(names)[:BATCH_MAX])
                 return len(names)
         except KvstoreError as error:
             return self._code_of(error)

@@ -81,8 +81,9 @@ class Ranges:
         found = [codes.INVALID] * len(keys)
         for config in {id(config): config for _, config in ended.values()}.values():
             batch = [i for i, (_, own) in ended.items() if own is config]
-            put = self._objects.put([keys[i] for i in batch], [ended[i][0] for i in batch], config)
-            for i, code in zip(batch, put, strict=True):
+            values = [ended[i][0] for i in batch]
+            stored = self._objects.put([keys[i] for i in batch], values, config)
+            for i, code in zip(batch, stored, strict=True):
                 found[i] = code
         return found
 

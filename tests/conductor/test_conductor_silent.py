@@ -35,6 +35,25 @@ def test_an_engine_that_freezes_holds_nobody(monkeypatch: pytest.MonkeyPatch) ->
     run(test)
 
 
+def test_sglang_does_not_hang_while_its_health_waits_for_a_prefill(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """It does once its other pages are silent too."""
+    monkeypatch.setattr(fleet, "WATCH_S", 0.1)
+    monkeypatch.setattr(endpoint, "SILENCE_S", 0.3)
+
+    async def test(client: ClientSession, url: str, engines: list[FakeEngine], _: Proxy) -> None:
+        engines[0].gate.clear()
+        asked = asyncio.ensure_future(ask(client, url, PROMPT))
+        await asyncio.sleep(1.5)
+        engines[0].gate.set()
+        assert ((await asked)[0], engines[0].asked) == (200, 1)
+        engines[0].broken = "hangs"
+        assert (await asyncio.wait_for(ask(client, url, PROMPT), 20))[0] == 502
+
+    run(test, count=1, prepare=lambda engines: engines[0].card.update(owned_by="sglang"))
+
+
 def test_an_engine_that_does_not_tokenise_in_time_gets_no_request(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -85,7 +85,8 @@ class Calls:
 
     def put_from_with_metadata(self):
         starts = self.start(), self.start()
-        return self.store.put_from_with_metadata(self.key(), *starts, self.size(), self.size())
+        code = self.store.put_from_with_metadata(self.key(), *starts, self.size(), self.size())
+        return -abs(code)
 
     def batch_put_from(self):
         keys = self.keys()

@@ -35,7 +35,9 @@ from kvstore.integrations import sglang_weights
 PAGE, CPU = 16, torch.device("cpu")
 SETTINGS = SimpleNamespace(  # in place of a running server's
     **dict.fromkeys([*sglang_weights._SETTINGS, "revision", "download_dir", "context_length"]),
-    **{"weight_version": "default", "speculative_algorithm": None, "load_format": "auto"},
+    weight_version="default",
+    speculative_algorithm=None,
+    load_format="auto",
     model_path="model",
 )
 sglang_weights.get_model = sglang_weights.get_spec = sglang_weights.get_serving = lambda: SETTINGS
@@ -52,23 +54,30 @@ def on_device(layers, *shape, dtype):
     return tensors, torch.tensor([each.data_ptr() for each in tensors], dtype=torch.uint64)
 
 
-def mha(layout, heads=4, layers=3, dim=32, dtype=torch.bfloat16, pages=16, page=PAGE):
+def mha(layout, heads=4, layers=3, dim=32, dtype=torch.bfloat16, pages=16):
     (k, k_ptrs), (v, v_ptrs) = (on_device(layers, heads, dim, dtype=dtype) for _ in range(2))
     buffers = infos.KVBuffers(
         k=k, v=v, k_data_ptrs=k_ptrs, v_data_ptrs=v_ptrs, layout=infos.KVBufferLayout.NHD
     )
-    sizes = {"head_num": heads, "head_dim": dim, "v_head_dim": dim, "page_size": page}
+    sizes = {"head_num": heads, "head_dim": dim, "v_head_dim": dim, "page_size": PAGE}
     info = infos.MHABufferInfo(buffers=buffers, dtype=dtype, device=CPU, **sizes)
-    where = {"device_capacity_tokens": pages * page, "start_layer": 0, "end_layer": layers}
-    return scrambled(MHATokenToKVPoolHost(info, 1, 0, page, layout, False, **where))
+    where = {"device_capacity_tokens": pages * PAGE, "start_layer": 0, "end_layer": layers}
+    return scrambled(MHATokenToKVPoolHost(info, 1, 0, PAGE, layout, False, **where))
 
 
 def mla(layout):
     buffers, pointers = on_device(3, 1, 576, dtype=torch.bfloat16)
     info = infos.MLABufferInfo(
-        **{"buffers": buffers, "data_ptrs": pointers, "dtype": torch.bfloat16, "device": CPU},
-        **{"layer_indices": (0, 1, 2), "device_layer_num": 3, "page_size": PAGE},
-        **{"kv_lora_rank": 512, "qk_rope_head_dim": 64, "kv_cache_dim": 576},
+        buffers=buffers,
+        data_ptrs=pointers,
+        dtype=torch.bfloat16,
+        device=CPU,
+        layer_indices=(0, 1, 2),
+        device_layer_num=3,
+        page_size=PAGE,
+        kv_lora_rank=512,
+        qk_rope_head_dim=64,
+        kv_cache_dim=576,
     )
     where = {"device_capacity_tokens": 16 * PAGE, "start_layer": 0, "end_layer": 3}
     pool = MLATokenToKVPoolHost(info, 1, 0, PAGE, layout, False, target_layer_num=3, **where)
@@ -110,8 +119,8 @@ def hashes(count):
     return [2 * uuid.uuid4().hex for _ in range(count)]
 
 
-def slots(*pages, page=PAGE):
-    return torch.cat([torch.arange(number * page, (number + 1) * page) for number in pages])
+def slots(*pages):
+    return torch.cat([torch.arange(number * PAGE, (number + 1) * PAGE) for number in pages])
 
 
 def contents(pool, *pages):

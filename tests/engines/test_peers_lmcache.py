@@ -5,7 +5,7 @@ from contextlib import ExitStack, contextmanager
 
 from nodes import until
 from peers import ENGINES, NEEDS_PEERS, Program, environment_with, free_port
-from vllm_engine import PYTHON, Engine, assert_same, packages_in, prompts, usage
+from vllm_engine import PYTHON, Engine, assert_same, prompts, usage
 
 pytestmark = NEEDS_PEERS
 TIMEOUT_S = 2
@@ -40,13 +40,13 @@ def started(folder, address):
             folder,
             kv_transfer_config=config,
             packages=ENGINES / "lmcache",
+            prepare="make_room_for_lmcache",
             environment={"LMCACHE_TRACK_USAGE": "false"},
         ) as engine:
             yield engine, server
 
 
 def test_a_restarted_server_hits_and_outlives_frozen_and_killed_nodes(tmp_path, cluster):
-    packages_in(tmp_path)
     asked = [[prompt] for prompt in prompts(300, 300, 300)]
     with started(tmp_path, cluster.master.address) as (engine, _):
         cold = [engine.generate(each, logits=True) for each in asked]

@@ -2,6 +2,7 @@
 
 import json
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
 from urllib.request import Request, urlopen
@@ -145,27 +146,28 @@ def test_its_own_mooncake_backend_hits_through_the_compatible_module(tmp_path, c
 
 def test_the_conductor_routes_chats_by_cache_and_fails_over_to_a_hit(tmp_path, cluster):
     def chat(text):
-        messages = [{"role": "user", "content": text}]
+        messages = [{"role": "system", "content": text}, {"role": "user", "content": "Go on."}]
         body = {"model": CHAT_MODEL, "messages": messages, "max_tokens": 4, "temperature": 0}
         answer, headers = post(f"{url}/v1/chat/completions", body)
         answer = json.loads(answer)
         cached = (answer["usage"]["prompt_tokens_details"] or {}).get("cached_tokens", 0)
         return headers["X-Kvstore-Prefill"], cached, answer["choices"][0]["message"]["content"]
 
-    texts = [" ".join(f"{word} {i}" for i in range(80)) for word in ("apple", "pear")]
+    texts = [" ".join(f"{word} {i}" for i in range(100)) for word in ("apple", "pear")]
     with ExitStack() as stack:
         backend = ours(cluster.master.address)
         servers = [stack.enter_context(Server(tmp_path, CHAT_MODEL, backend)) for _ in range(2)]
         flags = [f"--engine={server.ready().url}" for server in servers]
         url, _ = stack.enter_context(conducted(tmp_path, *flags))
-        cold = [chat(text) for text in texts]
+        with ThreadPoolExecutor(2) as clients:  # The second comes while the first is computed.
+            cold = list(clients.map(lambda i: time.sleep(i) or chat(texts[i]), range(2)))
         time.sleep(7)  # Two rounds of health checks, each of which takes SGLang a second.
         warm = [chat(text) for text in reversed(texts)][::-1]
         assert cold[0][0] != cold[1][0]
         assert [(engine, said) for engine, _, said in warm] == [(e, said) for e, _, said in cold]
         assert min(cached for _, cached, _ in warm) >= 256
         log = (tmp_path / "conductor0.log").read_text()
-        assert "away" not in log
+        assert "hangs" not in log
         assert "tokenise" not in log
 
         next(server for server in servers if server.url == cold[0][0]).close()

@@ -164,6 +164,8 @@ class FakeEngine:
 
     async def _health(self, _: web.Request) -> web.Response:
         await asyncio.sleep(3600 if self.broken == "hangs" else 0)
+        if self.card.get("owned_by") == "sglang":  # Its check waits for the next token.
+            await self.gate.wait()
         return web.Response(status=503 if self.broken == "unwell" else 200)
 
     async def _models(self, _: web.Request) -> web.Response:
