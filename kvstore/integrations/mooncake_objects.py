@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import hashlib
 import logging
+import math
 import re
 import threading
 import time
@@ -20,6 +21,7 @@ from kvstore.config import REPLICAS_MAX
 from kvstore.errors import InvalidArgument, KvstoreError, NodeUnavailable
 from kvstore.integrations import mooncake_values as codes
 from kvstore.integrations.connection import Connection, Warnings
+from kvstore.integrations.mooncake_pins import SoftPins
 from kvstore.integrations.mooncake_values import (
     BufferHandle,
     Descriptor,
@@ -82,7 +84,7 @@ class Objects:
         self.warnings.connected(self._store, "Mooncake's objects")
         self._lock = threading.Lock()  # guards the rest
         self._writers = {(1, False): self._store}  # by replicas, and whether they stay on this host
-        self._soft_pins: dict[Key, tuple[float, int]] = {}  # deadline and bytes, the oldest first
+        self._soft_pins = SoftPins()
 
     def close(self) -> None:
         with self._lock:
@@ -133,8 +135,7 @@ class Objects:
                 pinned = self._pin([names[part.start + i] for i in stored], config)
                 for i, code in zip(stored, pinned, strict=True):
                     found[i] = code
-            if self._soft_pins:
-                self._end_soft_pins(0 if codes.NO_SPACE in found else None)
+            self._end_soft_pins(0 if codes.NO_SPACE in found else math.inf)
             return found
 
         return self._batched(put_part, 0, len(names))
@@ -167,20 +168,12 @@ class Objects:
             lengths = hit.lengths + [0] * (len(names) - hit.blocks)
         with self._lock:
             for name, length in zip(names, lengths, strict=True):
-                self._soft_pins.pop(name, None)
-                self._soft_pins[name] = deadline, length
+                self._soft_pins.add(name, length, deadline)
         self._end_soft_pins(SOFT_PIN_FRACTION * self._store.usage().pool_bytes)
 
-    def _end_soft_pins(self, bytes_max: float | None) -> None:
-        """Those whose time is over, and the oldest ones beyond `bytes_max`."""
-        now, ended, kept_bytes = time.monotonic(), [], 0
+    def _end_soft_pins(self, bytes_max: float) -> None:
         with self._lock:
-            for name, (deadline, length) in reversed(self._soft_pins.items()):
-                kept_bytes += length if now < deadline else 0
-                if now >= deadline or (bytes_max is not None and kept_bytes > bytes_max):
-                    ended.append(name)
-            for name in ended:
-                del self._soft_pins[name]
+            ended = self._soft_pins.take_ended(time.monotonic(), bytes_max)
         for first in range(0, len(ended), BATCH_MAX):
             self._store.unpin(ended[first : first + BATCH_MAX])
 
@@ -279,8 +272,7 @@ class Objects:
             held = self._store.exists_async(names[part]).wait()
             self._store.remove(names[part])
             with self._lock:  # Else the end of a soft pin would end the hard pin of a later put.
-                for name in names[part]:
-                    self._soft_pins.pop(name, None)
+                self._soft_pins.forget(names[part])
             self._until_gone(names[part])
             left = {name for name, there in zip(names[part], held, strict=True) if there}
             found = []
@@ -305,7 +297,7 @@ class Objects:
             if pattern is None:
                 self._store.clear()
                 with self._lock:
-                    self._soft_pins.clear()
+                    self._soft_pins = SoftPins()
                 self._until_gone(list(names)[:BATCH_MAX])
                 return len(names)
         except KvstoreError as error:

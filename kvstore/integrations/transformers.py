@@ -32,6 +32,7 @@ _ONE_SEQUENCE: Final = ("num_beams", "num_return_sequences")
 _OWN_CACHE: Final = (  # With these `generate` keeps its KV in another way, or changes the prompt.
     *("past_key_values", "cache_implementation", "assistant_model", "prompt_lookup_num_tokens"),
     *("assistant_early_exit", "custom_generate", "token_healing", "prefill_chunk_size"),
+    *("output_attentions", "output_hidden_states"),  # These would lack the cached tokens.
 )
 
 
@@ -63,6 +64,7 @@ class PrefixCache:
     ) -> None:
         self._model = model
         self._tensors = _probe(model)
+        self._place = _place_of(model)
         shapes = [(each.shape[1], each.shape[3], str(each.dtype)) for each in self._tensors]
         self._token_bytes = [each.nbytes for each in self._tensors]  # of each layer's K, and V
         spec = kvstore.BlockSpec(
@@ -88,6 +90,10 @@ class PrefixCache:
         with different `salt` share nothing. Raises InvalidArgument.
         """
         _check_call(self._model, input_ids, arguments)
+        if (place := _place_of(self._model)) != self._place:
+            raise InvalidArgument(
+                f"the model runs as {place}, not as {self._place}; make another PrefixCache"
+            )
         # The weights may have been trained or replaced since the last call.
         salt = hashlib.sha256(_fingerprint(self._model) + salt).digest()
         prompt = input_ids[0].tolist()
@@ -164,6 +170,14 @@ class PrefixCache:
 def _tensors_of(past: Any) -> list[Any]:
     """K and V of each layer in turn: sequence, head, token, element."""
     return [tensor for layer in past.layers for tensor in (layer.keys, layer.values)]
+
+
+def _place_of(model: Any) -> str:
+    """What decides the dtype and the device of its KV."""
+    kind = model.device.type
+    cast = torch.amp.is_autocast_available(kind) and torch.is_autocast_enabled(kind)
+    under = f" under autocast to {torch.get_autocast_dtype(kind)}" if cast else ""
+    return f"{model.dtype} on {model.device}{under}"
 
 
 def _probe(model: Any) -> list[Any]:

@@ -151,6 +151,8 @@ def test_what_the_page_lists_as_different(node):
         assert store.remove("twice") == 0  # right after a read, and without force
         assert store.put("array", np.arange(3, dtype=np.int32)) == 0
         assert store.get_size("array") == 12
+        anywhere = ReplicateConfig(replica_num=3, preferred_segment="a segment")  # on one node
+        assert (store.put("once", b"1", anywhere), store.get("once")) == (0, b"1")
         assert not hasattr(store, "upsert")
 
 

@@ -67,4 +67,4 @@ def test_a_restarted_server_hits_and_outlives_frozen_and_killed_nodes(tmp_path, 
         for answer, computed in ((hung, cold[1]), (dead, cold[2])):
             assert_same(answer, computed)
             assert answer["seconds"] < TIMEOUT_S + 1 + 2 * computed["seconds"]
-        assert "were not loaded" in server.log()
+        until(lambda: "blocks were not saved" in server.log())

@@ -113,6 +113,8 @@ def what_keys_do_not_cover_is_refused():
                 cache.generate(ids, **{name: value})
         with refused("one prompt"):
             cache.generate(ids.repeat(2, 1))
+        with refused("make another PrefixCache"), torch.autocast("cpu"):
+            cache.generate(ids)
         model.train()
         with refused("model.eval()"):
             cache.generate(ids)

@@ -3,8 +3,6 @@
 They run in vLLM's Python, by `Engine.check`.
 """
 
-import runpy
-from pathlib import Path
 from types import SimpleNamespace
 from unittest import mock
 
@@ -133,13 +131,3 @@ def order_in_runner_v2():
     vllm_hooks.guard_pages(worker, runner_v2=True)
     GPUModelRunner.update_requests(runner, step)
     return seen
-
-
-def fake_cuda_events():
-    """vLLM's Mooncake connector records one before each save. A CPU has nothing to wait for."""
-    torch.cuda.Event = mock.Mock
-
-
-def make_room_for_lmcache():
-    """vLLM's CPU build needs this to start beside it."""
-    runpy.run_path(Path(__file__).parents[2] / "examples/lmcache/cpu/sitecustomize.py")

@@ -91,7 +91,7 @@ def connector(address="", *, role="kv_both", **extra):
 class Engine:
     """`model` is one of vllm_models.py, or what vLLM takes; `options` are those of `vllm.LLM`.
     Without `address` or `kv_transfer_config` it has no store. With `model=None` the process
-    starts no engine, and serves `check` and `make`. `prepare` names a function of vllm_checks.py
+    starts no engine, and serves `check` and `make`. `prepare` names a function of vllm_fakes.py
     that runs before the engine starts.
     """
 
@@ -137,7 +137,7 @@ class Engine:
         )
         try:
             if prepare:
-                self.check(function=prepare)
+                self.check(module="vllm_fakes", function=prepare)
             if model is not None:
                 options = usual | OPTIONS.get(model, {}) | options
                 self.start(model=model, options=options, kernel_block=kernel_block)
