@@ -123,12 +123,10 @@ class Mooncake(Side):
             assert self.store.register_buffer(memory.ctypes.data, memory.nbytes) == 0
 
     def put(self, keys: list[str], blocks: np.ndarray) -> None:
-        places = [row.ctypes.data for row in blocks]
-        assert not any(self.store.batch_put_from(keys, places, [blocks.shape[1]] * len(keys)))
+        assert not any(self.store.batch_put_from(keys, rows(blocks), [blocks.shape[1]] * len(keys)))
 
     def get(self, keys: list[str], out: np.ndarray) -> None:
-        places = [row.ctypes.data for row in out]
-        got = self.store.batch_get_into(keys, places, [out.shape[1]] * len(keys))
+        got = self.store.batch_get_into(keys, rows(out), [out.shape[1]] * len(keys))
         assert got == [out.shape[1]] * len(keys)
 
     def populate(self, filler: np.ndarray) -> None:
@@ -136,6 +134,12 @@ class Mooncake(Side):
         for batch in range(int(0.85 * POOL) // filler.nbytes):  # It evicts when it is fuller.
             self.put([f"filler.{batch}.{i}" for i in range(len(filler))], filler)
         assert self.store.remove_all(True) > 0
+
+
+def rows(blocks: np.ndarray) -> list[int]:
+    """Their addresses."""
+    start = blocks.ctypes.data
+    return list(range(start, start + len(blocks) * blocks.strides[0], blocks.strides[0]))
 
 
 def free_port() -> int:

@@ -14,8 +14,6 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any, Final
 
-import numpy as np
-
 import kvstore
 from kvstore.config import ConnectOptions, parse_seconds, parse_token
 from kvstore.errors import InvalidArgument
@@ -34,6 +32,7 @@ NAMES: Final = (
 TIMEOUT_S: Final = 5.0  # a batch may have hundreds of MiB
 MATCH_TIMEOUT_S: Final = 1.0  # engines ask beside their scheduler, where a false miss costs more
 REPEAT_S: Final = 60.0  # between two warnings of one kind
+_NO_FAILURE: Final = bytes([Status.OK, Status.EXISTS, Status.MISS])
 _NUMBERS: Final = ("timeout_s", "replicas")
 
 
@@ -120,11 +119,10 @@ class Warnings:
 
     def check(self, verb: str, result: Statuses) -> None:
         """Tells of the blocks of a put or get that failed. A miss is no failure."""
-        failed = np.flatnonzero(result.codes > Status.MISS)
-        if len(failed):
+        if failed := result.codes.tobytes().translate(None, _NO_FAILURE):
             why = getattr(result, "message", "")
             self.say(
                 verb,
                 f"{len(failed)} of {len(result)} blocks were not {verb} "
-                f"({result[int(failed[0])]}){f': {why}' if why else ''}",
+                f"({Status(failed[0])}){f': {why}' if why else ''}",
             )

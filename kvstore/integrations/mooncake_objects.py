@@ -28,13 +28,14 @@ from kvstore.integrations.mooncake_values import (
     ReplicaDescriptor,
     ReplicateConfig,
 )
-from kvstore.types import Status
+from kvstore.types import Status, Statuses
 
 Key: TypeAlias = str | bytes
 NAME_BYTES_MAX: Final = 512  # of the store's names
 _END_BYTES: Final = 223  # A longer key keeps so much of each end, with its digest between them.
 _DIGEST: Final = re.compile("\0[0-9a-f]{64}\0")
 BATCH_MAX: Final = 65536  # blocks in one call of the store
+GUESS_BYTES_MAX: Final = 1 << 20  # Beyond this, the copy outweighs the round trips.
 REPORT_S: Final = 1.0  # Nodes report a hundred times a second.
 SOFT_PIN_S: Final = 1800.0  # Mooncake's default
 SOFT_PIN_FRACTION: Final = 0.25  # of the pool, for one client; its oldest pins end beyond that
@@ -48,7 +49,7 @@ _CODES: Final = {
     Status.TIMED_OUT: codes.TIMED_OUT,
     Status.OUTCOME_UNKNOWN: codes.UNAVAILABLE,
 }
-_CODE_OF: Final = np.array([_CODES.get(each, codes.TRANSFER_FAILED) for each in Status], np.int64)
+_CODE_OF: Final = [_CODES.get(each, codes.TRANSFER_FAILED) for each in Status]
 
 log = logging.getLogger("kvstore.mooncake")
 
@@ -82,6 +83,7 @@ class Objects:
         self._store = connection.connect(spec)
         self.warnings = Warnings(log, connection.address)
         self.warnings.connected(self._store, "Mooncake's objects")
+        self._guess_bytes = 4096
         self._lock = threading.Lock()  # guards the rest
         self._writers = {(1, False): self._store}  # by replicas, and whether they stay on this host
         self._soft_pins = SoftPins()
@@ -129,7 +131,7 @@ class Objects:
                 raise InvalidArgument("a key is empty")
             result = self._writer(config).put(names[part], blocks[part], chain=False, node=node)
             self.warnings.check("saved", result)
-            found: list[int] = _CODE_OF[result.codes].tolist()
+            found = _codes(result)
             if config.with_hard_pin or config.with_soft_pin:
                 stored = np.flatnonzero(result.codes == Status.OK).tolist()
                 pinned = self._pin([names[part.start + i] for i in stored], config)
@@ -197,14 +199,15 @@ class Objects:
 
         def get_part(part: slice) -> list[int]:
             result = self._store.get(names[part], targets[part])
+            sizes: list[int] = result.nbytes.tolist()
+            if not any(result.codes.tobytes()):
+                return sizes
             self.warnings.check("loaded", result)
-            failed = _CODE_OF[result.codes]
-            found: list[int] = np.where(failed, failed, result.nbytes.view(np.int64)).tolist()
-            return found
+            return [code or size for code, size in zip(_codes(result), sizes, strict=True)]
 
         found = self._batched(get_part, 0, len(names))
-        # A missing object is missing, however small its target is.
-        if refused := [i for i, code in enumerate(found) if code == codes.INVALID]:
+        if codes.INVALID in found:  # A missing object is missing, however small its target is.
+            refused = [i for i, code in enumerate(found) if code == codes.INVALID]
             for i, held in zip(refused, self._held([names[i] for i in refused]), strict=True):
                 found[i] = codes.NOT_FOUND if held == 0 else found[i]
         return found
@@ -212,6 +215,8 @@ class Objects:
     def get(self, keys: Sequence[Key]) -> list[BufferHandle | int]:
         """Each object in new memory, or a code."""
         names = names_of(keys)
+        if len(names) == 1 and (guessed := self._get_guessing(names)) is not None:
+            return [guessed]
         held = [1] if len(names) == 1 else self._held(names)
         found: list[BufferHandle | int] = [code if code < 0 else codes.NOT_FOUND for code in held]
         left = [i for i, code in enumerate(held) if code == 1]
@@ -226,13 +231,28 @@ class Objects:
                 found[i] = self._code_of(error)
         return found
 
+    def _get_guessing(self, names: list[Key]) -> BufferHandle | int | None:
+        """Most objects are no longer than earlier ones, and then need no lease, which saves two
+        round trips of four. None if this one is longer."""
+        value = BufferHandle(self._guess_bytes)
+        try:
+            result = self._store.get(names, [value])
+        except InvalidArgument:
+            return None
+        except KvstoreError as error:
+            return self._code_of(error)
+        self.warnings.check("loaded", result)
+        del value[int(result.nbytes[0]) :]
+        return _codes(result)[0] or value
+
     def _read_run(self, names: list[Key]) -> list[BufferHandle | int]:
         with self._match(names) as hit:
             values = [BufferHandle(length) for length in hit.lengths]
             result = hit.read(values)
+        if values and len(values[-1]) <= GUESS_BYTES_MAX:
+            self._guess_bytes = max(self._guess_bytes, len(values[-1]))
         self.warnings.check("loaded", result)
-        failed = _CODE_OF[result.codes].tolist()
-        return [code or value for code, value in zip(failed, values, strict=True)]
+        return [code or value for code, value in zip(_codes(result), values, strict=True)]
 
     def _match(self, names: list[Key]) -> kvstore.Match:
         match = self._store.match_prefix(names)
@@ -305,6 +325,11 @@ class Objects:
         found = self.remove([name for name in names if pattern.search(_text(name))])
         failed = [code for code in found if code not in (codes.OK, codes.NOT_FOUND)]
         return failed[0] if failed else found.count(codes.OK)
+
+
+def _codes(result: Statuses) -> list[int]:
+    # After a copy has emptied the CPU's caches, each call of numpy takes longer than all this.
+    return [_CODE_OF[status] for status in result.codes.tobytes()]
 
 
 def _text(name: Key) -> str:
