@@ -84,7 +84,9 @@ def measure(block_bytes: int, count: int, rounds: int) -> dict[str, np.ndarray]:
         sides = open_sides(stack, folder, [source, target])
         names = list(sides)
         for number in range(-1, rounds):  # the first does not count: pages are new
-            for name in names[number % len(names) :] + names[: number % len(names)]:
+            for name in names[
+                :: 1 if number % 2 else -1
+            ]:  # Who follows a side finds its pages warm.
                 seconds = compare.turn(sides[name], f"{name}.{number}", source, target)
                 spent.setdefault(name, []).append(seconds)
                 if isinstance(sides[name][0], compare.Ours):  # No side has to evict.
@@ -97,7 +99,7 @@ def measure(block_bytes: int, count: int, rounds: int) -> dict[str, np.ndarray]:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--rounds", type=int, default=5)
+    parser.add_argument("--rounds", type=int, default=6)
     rounds = parser.parse_args().rounds
     pairs = [(MODULE.format("tcp"), THEIRS)]
     pairs += [(MODULE.format(each), NATIVE.format(each)) for each in ("tcp", "shm")]

@@ -79,14 +79,14 @@ def _speedup(rows: list[dict[str, Any]]) -> float | None:
 
 
 def _print(name: str, rows: list[dict[str, Any]], speedup: float | None) -> None:
-    table = Table(title=Text(f"{name}: seconds to the first token"))
+    table = Table(title=Text(f"{name}: seconds to the first token"), show_lines=True)
     table.add_column("question and answer")
-    for title in ("tokens cached", "without kvstore", "with kvstore", "answers"):
+    for title in ("tokens\ncached", "without\nkvstore", "with\nkvstore", "answers"):
         table.add_column(title, justify="right")
     for row in rows:
         table.add_row(
-            Text(f"{row['question']}\n  {row['answer']}"),
-            f"{row['cached_tokens']:,} of {row['prompt_tokens']:,}",
+            Text(f"{row['question']}\n{row['answer']}"),
+            f"{row['cached_tokens']:,} of\n{row['prompt_tokens']:,}",
             f"{row['ttft_without_s']:.2f}",
             f"{row['ttft_with_s']:.2f}",
             "equal" if row["equal"] else "DIFFERENT",

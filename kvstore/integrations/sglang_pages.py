@@ -38,6 +38,7 @@ class Pages:
             ) from error
         self._num_pieces = len(sizes) // split  # of a block
         self.block_bytes = int(sum(sizes)) // split
+        self._by_page = self._view() if pool.layout == "layer_first" and self.block_bytes else None
         form = (
             *(name, type(pool).__name__, pool.layout, str(getattr(pool, "dtype", ""))),
             getattr(pool, "storage_format_tag", None),
@@ -58,16 +59,41 @@ class Pages:
             meta = self._pool.get_page_buffer_meta(indices)
         return meta or ([], [])  # A pool that only numbers pages has none.
 
+    def _view(self) -> npt.NDArray[np.uint8] | None:
+        """A `layer_first` pool with the axes page, layer, K | V, byte; None if it is not like that.
+
+        Such a pool takes half as long to list its pages' pieces as the store takes to copy them.
+        """
+        memory = getattr(self._pool, "kv_buffer", None)
+        if not isinstance(memory, torch.Tensor) or memory.ndim not in (4, 5):  # MLA, or K and V
+            return None
+        if not memory.is_contiguous() or memory.shape[-3] % self._page_tokens:
+            return None
+        num_pages = memory.shape[-3] // self._page_tokens
+        halves = memory.shape[0] if memory.ndim == 5 else 1
+        view = memory.view(torch.uint8).numpy().reshape(halves, memory.shape[-4], num_pages, -1)
+        view = view.transpose(2, 1, 0, 3)
+        for page in (0, num_pages - 1):  # The pool's own word decides.
+            ours = [(piece.ctypes.data, piece.nbytes) for layer in view[page] for piece in layer]
+            told = self._meta(torch.arange(self._page_tokens) + page * self._page_tokens)
+            if ours != list(zip(*told, strict=True)):
+                return None
+        return np.asarray(view)
+
     def names(self, hashes: Sequence[str]) -> list[str]:
         """Of the blocks of these pages, in order."""
         return [f"{tag}:{page}" for page in hashes for tag in self._tags]
 
-    def blocks(self, num_pages: int, indices: Any) -> list[list[tuple[int, int]]]:
+    def blocks(self, num_pages: int, indices: Any) -> list[Any]:
         """The memory of those blocks. `indices`: the pool's slot of each token."""
         if len(indices) != num_pages * self._page_tokens:
             raise InvalidArgument(
                 f"{len(indices)} slots for {num_pages} pages of {self._page_tokens} tokens"
             )
+        if self._by_page is not None:
+            slots = indices[:: self._page_tokens].tolist()
+            if not any(slot % self._page_tokens for slot in slots):
+                return [self._by_page[slot // self._page_tokens] for slot in slots]
         pieces, step = list(zip(*self._meta(indices), strict=True)), self._num_pieces
         return [pieces[first : first + step] for first in range(0, len(pieces), step)]
 

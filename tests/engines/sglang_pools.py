@@ -139,6 +139,7 @@ def check_every_layout_comes_back_into_other_pages():
     for make, layout in [*((m, each) for m in (mha, mla) for each in layouts), (mha, "page_head")]:
         source, target = make(layout), make(layout)
         writer, reader, rest = backend(source), backend(target), contents(target, 0, 1, 3, 8)
+        assert (reader._pools["kv"]._by_page is not None) == (layout == "layer_first")
         assert reader.batch_exists(keys) == 0, "another layout's pages were found"
         save(writer, keys[:3], 5, 1, 7)
         assert reader.batch_exists(keys) == 3
