@@ -5,6 +5,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
+from urllib.error import HTTPError
 from urllib.request import Request, urlopen
 
 import pytest
@@ -38,10 +39,11 @@ def ours(address):
     }
 
 
-def post(url, body):
+def post(url, body, method="POST"):
     """The answer's body, and its headers."""
     headers = {"Content-Type": "application/json", "Authorization": f"Bearer {KEY}"}
-    with urlopen(Request(url, json.dumps(body).encode(), headers), timeout=300) as answer:
+    request = Request(url, json.dumps(body).encode(), headers, method=method)
+    with urlopen(request, timeout=300) as answer:
         return answer.read(), answer.headers
 
 
@@ -109,7 +111,7 @@ def test_a_restarted_server_hits_and_outlives_frozen_and_killed_nodes(tmp_path, 
 
 def test_a_server_starts_before_its_node_and_never_mixes_weights(tmp_path, models):
     address, asked = f"127.0.0.1:{free_port()}", prompts(300, 300, 300)
-    flags = ["--hicache-mem-layout=layer_first", "--served-model-name=same"]
+    flags = ["--hicache-mem-layout=layer_first", f"--admin-api-key={KEY}"]
     with Server(tmp_path, models[0], ours(address), *flags) as server:
         server.ready().generate(asked[0])
         assert "no answer" in server.log()
@@ -131,6 +133,25 @@ def test_a_server_starts_before_its_node_and_never_mixes_weights(tmp_path, model
             server.generate(asked[2])
             assert commits([node]) == before
             assert "the weights were updated" in server.log()
+
+            def attach(**more):
+                extra = json.dumps(ours(address)[1] | more)
+                body = {"hicache_storage_backend": "dynamic"}
+                post(where, body | {"hicache_storage_backend_extra_config_json": extra}, "PUT")
+
+            where = f"{server.url}/hicache/storage-backend"
+            post(f"{server.url}/flush_cache?timeout=30", {})
+            post(where, {}, "DELETE")
+            with pytest.raises(HTTPError) as refused:
+                attach()
+            with refused.value as answer:
+                assert b"name the weights" in answer.read()
+            attach(weights="tuned")
+            assert server.generate(asked[1])["cached"] == 0
+            until(lambda: commits([node]) >= before + 19, 60)
+            post(f"{server.url}/flush_cache?timeout=30", {})
+            again = server.generate(asked[1])
+            assert (again["cached"], again["tokens"]) == (288, tuned["tokens"])
 
 
 def test_its_own_mooncake_backend_hits_through_the_compatible_module(tmp_path, cluster, models):

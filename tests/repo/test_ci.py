@@ -50,6 +50,8 @@ def test_a_failed_step_fails_it_also_in_the_background(broken, monkeypatch):
         ("transport.test_transport", "test_any[tcp6]", "another reason", "", 1),
         ("transport.test_transport", "test_any[ucx]", "this machine has no [::1]", "", 1),
         ("engines.test_vllm", "test_any", "no vLLM", "", 0),
+        ("engines.test_transformers", "test_any", "no vLLM", "", 0),
+        ("engines.test_peers_sglang", "test_any", "no SGLang", "", 1),
         ("engines.test_vllm", "test_any", "no vLLM", "KVSTORE_VLLM_PYTHON", 1),
     ],
 )
