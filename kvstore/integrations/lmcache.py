@@ -13,9 +13,10 @@ import itertools
 import logging
 import os
 import threading
+import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any, TypeAlias
+from typing import Any, Final, TypeAlias
 
 import kvstore
 from kvstore.errors import NodeRefused, NodeUnavailable
@@ -24,6 +25,8 @@ from kvstore.integrations.connection import Warnings, read_connection
 Completion: TypeAlias = tuple[int, bool, str, list[bool]]  # id, success, error, a flag for each key
 
 _log = logging.getLogger("kvstore.lmcache")
+# LMCache's lock on a buffer lapses after 300 s by default, and then the buffer may be reused.
+QUEUED_S_MAX: Final = 60.0
 
 
 class KvstoreL2Connector:
@@ -110,11 +113,13 @@ class KvstoreL2Connector:
         *,
         needs_all: bool = False,
     ) -> int:
-        task = next(self._ids)
+        task, deadline = next(self._ids), time.monotonic() + QUEUED_S_MAX
 
         def run() -> None:
             flags, why = [False] * count, ""
             try:
+                if time.monotonic() > deadline:
+                    raise TimeoutError(f"a task was dropped after {QUEUED_S_MAX:g} s in the queue")
                 flags = call()
                 if needs_all and not all(flags):
                     why = f"{flags.count(False)} of {count} chunks were not saved"

@@ -22,6 +22,7 @@ from kvstore.integrations.mooncake_ranges import Ranges, Rows
 from kvstore.integrations.mooncake_values import (
     INVALID,
     OK,
+    TRANSFER_FAILED,
     UNAVAILABLE,
     BufferHandle,
     MooncakeHostMemAllocator,
@@ -274,7 +275,13 @@ class MooncakeDistributedStore:
         all_sizes: Rows,
         prefer_alloc_in_same_node: bool = False,
     ) -> list[int]:
-        return self._get_into(keys, self._lists(len(keys), all_buffer_ptrs, all_sizes))
+        found = self._get_into(keys, self._lists(len(keys), all_buffer_ptrs, all_sizes))
+        # Connectors take any count for a hit, and a shorter object is KV of another shape.
+        for i, (count, sizes) in enumerate(zip(found, all_sizes, strict=False)):
+            if self._objects and 0 <= count < sum(sizes):
+                self._objects.warnings.say("short", f"{keys[i]!r} does not fill its buffers")
+                found[i] = TRANSFER_FAILED
+        return found
 
     def get_into_ranges(
         self,

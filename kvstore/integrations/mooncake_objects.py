@@ -87,6 +87,7 @@ class Objects:
         self._lock = threading.Lock()  # guards the rest
         self._writers = {(1, False): self._store}  # by replicas, and whether they stay on this host
         self._soft_pins = SoftPins()
+        self._owed_pins: set[Key] = set()  # of objects that may be stored, but are not pinned
 
     def close(self) -> None:
         with self._lock:
@@ -133,8 +134,10 @@ class Objects:
             self.warnings.check("saved", result)
             found = _codes(result)
             if config.with_hard_pin or config.with_soft_pin:
-                stored = np.flatnonzero(result.codes == Status.OK).tolist()
+                stored = self._to_pin(names[part], result)
                 pinned = self._pin([names[part.start + i] for i in stored], config)
+                with self._lock:
+                    self._owed_pins.difference_update(names[part.start + i] for i in stored)
                 for i, code in zip(stored, pinned, strict=True):
                     found[i] = code
             self._end_soft_pins(0 if codes.NO_SPACE in found else math.inf)
@@ -150,6 +153,14 @@ class Objects:
                     self._store.spec, replicas=replicas, placement="local" if local else "age"
                 )
             return self._writers[replicas, local]
+
+    def _to_pin(self, names: list[Key], result: Statuses) -> list[int]:
+        """The items that this put has stored, or an earlier one that failed before its pin."""
+        with self._lock:
+            for name, status in zip(names, result, strict=True):
+                if status in (Status.OK, Status.OUTCOME_UNKNOWN):
+                    self._owed_pins.add(name)
+            return [i for i, status in enumerate(result) if status and names[i] in self._owed_pins]
 
     def _pin(self, names: list[Key], config: ReplicateConfig) -> list[int]:
         if not names:

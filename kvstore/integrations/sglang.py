@@ -35,12 +35,10 @@ from kvstore.integrations.sglang_weights import identify, updates
 from kvstore.types import Status
 
 _log = logging.getLogger("kvstore.sglang")
-_OF_SGLANG: Final = (
-    "backend_name",
-    "module_path",
-    "class_name",
-    "interface_v1",
-    "file_storage_path",
+_OF_SGLANG: Final = (  # It takes some of these out first, but not for the decode side's offloading.
+    *("backend_name", "module_path", "class_name", "interface_v1", "file_storage_path"),
+    *("hicache_storage_pass_prefix_keys", "tp_lcm_size", "allocator", "prefetch_threshold"),
+    *("prefetch_timeout_base", "prefetch_timeout_per_ki_token"),
 )
 _SHARDED: Final = (MHATokenToKVPoolHost, MHATokenToKOnlyPoolHost, MambaPoolHost)  # also beside MLA
 _CALL_BLOCKS_MAX: Final = 65536

@@ -39,14 +39,17 @@ class Pages:
         self._num_pieces = len(sizes) // split  # of a block
         self.block_bytes = int(sum(sizes)) // split
         self._by_page = self._view() if pool.layout == "layer_first" and self.block_bytes else None
+        # Context-parallel ranks have the same latents unless they split the layers or the tokens.
+        alike = replicated and config.dcp_size == 1 and not _splits_layers(pool)
+        context_shard = None if alike else (config.attn_cp_rank, config.attn_cp_size)
         form = (
             *(name, type(pool).__name__, pool.layout, str(getattr(pool, "dtype", ""))),
-            getattr(pool, "storage_format_tag", None),
+            *(getattr(pool, "storage_format_tag", None), str(getattr(pool, "temporal_dtype", ""))),
             [str(each.buffers.layout) for each in getattr(pool, "_buffer_infos", ())],
             *(self._page_tokens, [int(size) for size in sizes[: self._num_pieces]]),
             *(config.pp_rank, config.pp_size),
             *(getattr(pool, "start_layer", None), getattr(pool, "end_layer", None)),
-            *(config.attn_cp_rank, config.attn_cp_size, config.dcp_rank, config.dcp_size),
+            *(context_shard, config.dcp_rank, config.dcp_size),
         )
         shards = [(config.tp_rank * split + i, config.tp_size * split) for i in range(split)]
         texts = [repr((form, None if replicated else shard)) for shard in shards]
@@ -100,6 +103,14 @@ class Pages:
     def whole(self, flags: npt.NDArray[np.bool_]) -> npt.NDArray[np.bool_]:
         """For each page, whether all its blocks have the flag."""
         return np.asarray(flags.reshape(-1, self.split).all(axis=1))
+
+
+def _splits_layers(pool: Any) -> bool:
+    on_device = getattr(pool, "device_pool", None)
+    return bool(
+        getattr(pool, "_layer_shard_enabled", False)
+        or getattr(on_device, "layer_shard_enabled", False)
+    )
 
 
 def restorable(held: npt.NDArray[np.bool_], window: int | None) -> npt.NDArray[np.bool_]:

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from sglang.srt.managers.scheduler_components.weight_updater import SchedulerWeightUpdaterManager
-from sglang.srt.runtime_context import get_model, get_serving, get_spec
+from sglang.srt.runtime_context import get_lora, get_model, get_serving, get_spec
 
 from kvstore.errors import InvalidArgument
 from kvstore.integrations.weights import fingerprint, model_name
@@ -17,6 +17,7 @@ _SETTINGS: Final = (  # of the server, as far as they change the numbers
     "json_model_override_args",
 )
 _ADVICE: Final = 'name the weights yourself, by "weights" in the backend\'s extra config'
+_updates_by_name: dict[str, int] = {}  # how many updates had begun when a name was first given
 
 
 def identify(named: str) -> tuple[str, str]:
@@ -28,6 +29,8 @@ def identify(named: str) -> tuple[str, str]:
     sources = [(model.model_path, model.revision)]
     if draft.speculative_algorithm and draft.speculative_draft_model_path:
         sources.append((draft.speculative_draft_model_path, draft.speculative_draft_model_revision))
+    if named and _updates_by_name.setdefault(named, updates()) != updates():
+        raise InvalidArgument(f'the weights have been updated since they were named "{named}"')
     if named:
         more += [named, str(model.context_length), *(model_name(path) for path, _ in sources)]
     elif updates():
@@ -37,16 +40,20 @@ def identify(named: str) -> tuple[str, str]:
     else:
         for path, revision in sources:
             more += _of_files(_folder(path, revision, model.download_dir), model.context_length)
+        # SGLang's hash knows these adapters by name and path, which a retrained one keeps.
+        for adapter in get_lora().lora_paths or ():
+            folder = _folder(adapter.lora_path, None, model.download_dir)
+            more += _of_files(folder, None, "adapter_config.json")
     return model_name(model.model_path), fingerprint(None, *more)
 
 
-def _of_files(folder: Path, context_length: int | None) -> list[str]:
+def _of_files(folder: Path, context_length: int | None, about: str = "config.json") -> list[str]:
     try:
-        config = (folder / "config.json").read_text()
+        config = (folder / about).read_text()
         # LongRoPE chooses its factors by the context's length.
         return [fingerprint(folder), config, str(context_length if "longrope" in config else "")]
     except (InvalidArgument, OSError):
-        raise InvalidArgument(f"{folder} lacks config.json or weight files; {_ADVICE}") from None
+        raise InvalidArgument(f"{folder} lacks {about} or weight files; {_ADVICE}") from None
 
 
 def _folder(path: str, revision: str | None, download_dir: str | None) -> Path:

@@ -13,6 +13,7 @@ import hashlib
 import itertools
 import json
 import logging
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -32,6 +33,7 @@ _ONE_SEQUENCE: Final = ("num_beams", "num_return_sequences")
 _OWN_CACHE: Final = (  # With these `generate` keeps its KV in another way, or changes the prompt.
     *("past_key_values", "cache_implementation", "assistant_model", "prompt_lookup_num_tokens"),
     *("assistant_early_exit", "custom_generate", "token_healing", "prefill_chunk_size"),
+    "use_mtp",
     *("output_attentions", "output_hidden_states"),  # These would lack the cached tokens.
 )
 
@@ -226,11 +228,28 @@ def _check_call(model: Any, input_ids: Any, arguments: dict[str, Any]) -> None:
         unpadded = name == "attention_mask" and (value is None or bool(value.all()))
         if isinstance(value, torch.Tensor) and not unpadded and not name.endswith("_token_id"):
             refused.append(name)  # Keys cover token ids, not padding, positions or images.
+    if arguments.get("attention_mask") is None and _looks_padded(input_ids, model, setting):
+        raise InvalidArgument(
+            "the prompt contains the pad token, which generate would mask; remove the padding, or "
+            "pass the tokenizer's attention_mask"
+        )
     if refused:
         raise InvalidArgument(
             f"a prefix cache serves one unpadded sequence of text, and cannot follow {refused[0]}; "
             "leave it out, or call model.generate"
         )
+
+
+def _looks_padded(input_ids: Any, model: Any, setting: Callable[[str], Any]) -> bool:
+    """Whether `generate`, given no mask, would infer one with zeros."""
+
+    def tokens(name: str) -> set[int]:
+        value = setting(name)
+        if value is None:  # A generation_config that is passed is completed from the model's.
+            value = getattr(model.generation_config, name, None)
+        return set() if value is None else set(torch.as_tensor(value).flatten().tolist())
+
+    return not (tokens("pad_token_id") - tokens("eos_token_id")).isdisjoint(input_ids[0].tolist())
 
 
 def _fingerprint(model: Any) -> bytes:

@@ -2,7 +2,7 @@
 #include "memory/block_memory.h"
 #include "values/types.h"
 
-#include "memory/packing.h"
+#include "gpu/packing.h"
 
 #include <doctest/doctest.h>
 

@@ -135,10 +135,15 @@ class Calls:
 
     def batch_get_into_multi_buffers(self):
         keys = self.keys()
-        rooms = [self.store.get_size(key) - (self.random.random() < 0.2) for key in keys]
+        draws = [(key, self.random.random()) for key in keys]
+        rooms = [self.store.get_size(key) - (draw < 0.2) + (draw > 0.9) for key, draw in draws]
         sizes = [self.cut(max(room, 0)) for room in rooms]
         slots = [[self.slot(3 * i + j) for j in range(len(row))] for i, row in enumerate(sizes)]
-        return self.store.batch_get_into_multi_buffers(keys, self.mostly(slots), sizes)
+        found = self.store.batch_get_into_multi_buffers(keys, self.mostly(slots), sizes)
+        for i, code in enumerate(found):
+            if code == -800:  # What a failed transfer leaves behind is not defined.
+                self.target[3 * i * SLOT : 3 * (i + 1) * SLOT] = 0
+        return found
 
     def ranges(self, keys):
         """For each key two sizes, and two offsets in its object."""

@@ -38,9 +38,11 @@ SETTINGS = SimpleNamespace(  # in place of a running server's
     weight_version="default",
     speculative_algorithm=None,
     load_format="auto",
+    lora_paths=None,
     model_path="model",
 )
 sglang_weights.get_model = sglang_weights.get_spec = sglang_weights.get_serving = lambda: SETTINGS
+sglang_weights.get_lora = lambda: SETTINGS
 
 
 def scrambled(pool, *buffers):
@@ -84,9 +86,9 @@ def mla(layout):
     return scrambled(pool)
 
 
-def mamba():
+def mamba(dtype=torch.float32):
     info = infos.MambaStateBufferInfo(
-        temporal=torch.zeros(2, 9, 4, 16, 16), conv=(torch.zeros(2, 9, 64, 3),)
+        temporal=torch.zeros(2, 9, 4, 16, 16, dtype=dtype), conv=(torch.zeros(2, 9, 64, 3),)
     )
     pool = MambaPoolHost(info, 1, 0, device_capacity=8, pin_memory=False, layout="page_first")
     return scrambled(pool, pool.temporal_buffer, *pool.conv_buffer)
@@ -103,6 +105,7 @@ def backend(pool, others=None, address=None, extra=None, **ranks):
             "backend_name": "kvstore",
             "module_path": "kvstore.integrations.sglang",
             "class_name": "KvstoreHiCache",
+            "hicache_storage_pass_prefix_keys": True,
             "address": address or sys.argv[1],
             **({"weights": "named"} if extra is None else extra),
         },
@@ -166,10 +169,17 @@ def check_mla_is_stored_once_for_all_ranks_and_states_for_each():
     writer = backend(source, {PoolName.MAMBA: mamba()}, tp_size=2)
     save(writer, keys, 1, 2)
     assert writer.batch_set_v2([state]) == {"mamba": [True]}
-    reader = backend(target, {PoolName.MAMBA: mamba()}, tp_size=8, tp_rank=5)
+    reader = backend(
+        target, {PoolName.MAMBA: mamba()}, tp_size=8, tp_rank=5, attn_cp_size=2, attn_cp_rank=1
+    )
     assert reader.batch_get_v1(keys, slots(3, 4)) == [True, True]
     assert contents(target, 3, 4) == contents(source, 1, 2)
     assert [each.batch_exists_v2(keys, [state]).kv_hit_pages for each in (writer, reader)] == [2, 0]
+    halves = [
+        backend(source, {PoolName.MAMBA: mamba(dtype)}) for dtype in (torch.float16, torch.bfloat16)
+    ]
+    assert halves[0].batch_set_v2([state]) == {"mamba": [True]}
+    assert [each.batch_exists_v2(keys, [state]).kv_hit_pages for each in halves] == [2, 0]
 
 
 def check_another_tensor_parallel_size_finds_its_heads():
@@ -257,6 +267,21 @@ def check_keys_follow_the_weight_files_and_the_settings():
     SETTINGS.kv_cache_dtype = None
     (folder / "model.safetensors").write_bytes(b"trained")
     assert not backend(pool, extra={}).exists(keys[0])
+
+    (adapter := folder.with_name("adapter")).mkdir()
+    (adapter / "adapter_config.json").write_text("{}")
+    SETTINGS.lora_paths = [SimpleNamespace(lora_path=str(adapter))]
+    for weights in (b"first", b"retrained"):
+        (adapter / "adapter_model.safetensors").write_bytes(weights)
+        assert not backend(pool, extra={}).exists(keys[0])
+        save(backend(pool, extra={}), keys, 1)
+
+    sglang_weights.SchedulerWeightUpdaterManager._observe_weight_load.kvstore_updates += 1
+    try:
+        backend(pool)
+    except kvstore.InvalidArgument as error:
+        refusal = str(error)
+    assert 'updated since they were named "named"' in refusal
 
 
 if __name__ == "__main__":

@@ -96,3 +96,12 @@ def test_a_wrong_option_is_named(params, said, monkeypatch):
     monkeypatch.delenv("KVSTORE_ADDRESS", raising=False)
     with pytest.raises(InvalidArgument, match=said):
         KvstoreL2Connector(**params)
+
+
+def test_a_save_that_has_queued_too_long_does_not_read_its_buffers(node, monkeypatch, caplog):
+    with closing(KvstoreL2Connector(address=node.address)) as connector:
+        with monkeypatch.context() as patched:
+            patched.setattr("kvstore.integrations.lmcache.QUEUED_S_MAX", -1)
+            assert not finish(connector, connector.submit_batch_set(KEYS, chunks()))[0]
+        assert finish(connector, connector.submit_batch_exists(KEYS)) == (True, [False] * 4)
+    assert "in the queue" in caplog.text

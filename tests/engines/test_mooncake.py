@@ -111,6 +111,20 @@ def test_a_hard_pin_outlives_its_client_and_a_soft_pin_its_time_only(tmp_path):
         assert store.batch_is_exist(["hard", "soft", "soft 0", "soft 31"]) == [1, 0, 0, 1]
 
 
+def test_a_put_whose_pin_has_failed_pins_when_it_is_repeated(tmp_path, monkeypatch):
+    def lost(*_, **__):
+        raise kvstore.NodeUnavailable("no answer in time")
+
+    config = ReplicateConfig(with_hard_pin=True)
+    with NodeProcess(tmp_path, dram=16 * MIB) as node, client(node.address) as store:
+        with monkeypatch.context() as patched:
+            patched.setattr(kvstore.Store, "pin", lost)
+            assert store.put("hard", bytes(MIB), config) == -900
+        assert store.put("hard", bytes(MIB), config) == 0
+        flood(store, 48)
+        assert store.is_exist("hard") == 1
+
+
 def test_a_pool_of_hard_pins_is_full(tmp_path, monkeypatch):
     monkeypatch.setenv("KVSTORE_MOONCAKE_TIMEOUT_S", "0.5")
     with NodeProcess(tmp_path, dram=8 * MIB) as node, client(node.address) as store:
@@ -146,8 +160,7 @@ def test_what_the_page_lists_as_different(node):
     start = target.ctypes.data
     with client(node.address) as store:
         assert store.put_batch(["twice", "twice"], [b"first", b"second"]) == 0
-        assert store.batch_get_into_multi_buffers(["twice"], [[start, start + 9]], [[2, 9]]) == [5]
-        assert bytes(target[:12]) == b"fi" + bytes(7) + b"rst"
+        assert (store.get_into("twice", start, 64), bytes(target[:6])) == (5, b"first\0")
         assert store.remove("twice") == 0  # right after a read, and without force
         assert store.put("array", np.arange(3, dtype=np.int32)) == 0
         assert store.get_size("array") == 12

@@ -125,7 +125,8 @@ def test_a_server_starts_before_its_node_and_never_mixes_weights(tmp_path, model
             warm = server.generate(asked[1])
             assert (warm["cached"], warm["tokens"]) == (288, cold["tokens"])
 
-            time.sleep(1)  # SGLang refuses an update while it has backups under way.
+            # SGLang refuses an update while it has backups under way; a flush waits for them.
+            post(f"{server.url}/flush_cache?timeout=30", {})
             post(f"{server.url}/update_weights_from_disk", {"model_path": models[1]})
             before, tuned = commits([node]), server.generate(asked[1])
             assert tuned["cached"] == 0

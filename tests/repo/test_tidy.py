@@ -19,7 +19,14 @@ ROOT = Path(__file__).resolve().parents[2]
 # C++'s folders from the bottom up. A file includes its own folder's headers or those of a lower
 # floor; no circles.
 CPP_FLOORS = [
-    *(["values"], ["memory", "disk", "wire"], ["node", "index"], ["client", "server"], ["python"]),
+    *(
+        ["values"],
+        ["memory", "disk", "wire"],
+        ["gpu"],
+        ["node", "index"],
+        ["client", "server"],
+        ["python"],
+    ),
 ]
 
 # Python from the bottom up: modules of the library, then the programs, each a folder. The empty
@@ -55,10 +62,10 @@ VENDOR_HEADERS = {
     r"(sys/epoll|pthread)\.h": r"(loop|sockets|disk_file)\.cc",
     r"poll\.h": r"(sockets|socket_io|peers|ucx)\.cc",
     r"unistd\.h": r"(segment|transfers|node|mapping|sockets|loop|server|ucx\w*|disk_\w+)\.cc|"
-    r"resolver\.cc|bindings\w*\.(h|cc)",
+    r"(resolver|pool_pin)\.cc|bindings\w*\.(h|cc)",
     r"sys/(file|statvfs)\.h": r"disk_file\.cc",
     r"liburing\.h": r"disk_queue_uring\.cc",
-    r"dlfcn\.h": r"(device|ucx_library)\.cc",
+    r"dlfcn\.h": r"(cuda_driver|ucx_library)\.cc",
     r"sys/eventfd\.h": r"sockets\.cc",
     r"sys/random\.h": r"system\.h",
     r"(immintrin|cpuid|arm_acle|arm_neon|sys/auxv)\.h": r"(crc32c|sha256|piece_matrix)\.cc",
