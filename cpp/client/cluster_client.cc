@@ -45,7 +45,7 @@ std::string ClusterClient::gpu_path() {
   std::string text;
   for (const auto& [path, nodes] : nodes_by_path)
     text.append(text.empty() ? "" : "; ").append(nodes).append(" ").append(path);
-  return text.empty() ? gpu_.load()->describe("no node has been used yet") : text;
+  return text.empty() ? gpu_.load()->describe("no node is in use") : text;
 }
 
 uint64_t ClusterClient::pool_bytes() {

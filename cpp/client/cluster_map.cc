@@ -190,6 +190,11 @@ std::shared_ptr<NodeClient> ClusterMap::client_of(Member& member, Nanos until) {
   return member.client->session().answers() ? member.client : nullptr;
 }
 
+std::string ClusterMap::last_error(Member& member) {
+  const std::lock_guard lock(member.mutex);
+  return member.client == nullptr ? "" : member.client->session().last_error();
+}
+
 // A dead node's memory is gone: another process at its address would be another node.
 bool ClusterMap::is_dead(Member& member) {
   const std::lock_guard lock(member.mutex);

@@ -79,6 +79,7 @@ class ClusterMap {
   bool settled() const { return settled_.load(); }  // The master has heard from all nodes.
   // Returns null if the node does not answer, or if connecting would begin after `until`.
   std::shared_ptr<NodeClient> client_of(Member& member, Nanos until = kNever);
+  static std::string last_error(Member& member);  // why it does not answer, if that is known
   static bool is_dead(Member& member);
   // Calls work(i) for each i below `count` on up to 16 threads, so that the timeouts of frozen
   // nodes overlap.

@@ -183,7 +183,11 @@ PutOutcome ClusterClient::put_replica(const PutRequest& request, const Memories&
     const MemberPtr member = order->front();
     order->erase(order->begin());
     const auto client = map_.client_of(*member);
-    if (client == nullptr) continue;
+    if (client == nullptr) {
+      const std::string why = ClusterMap::last_error(*member);
+      if (outcome.message == kNoNode && !why.empty()) outcome.message += " (" + why + ")";
+      continue;
+    }
     CallLimits own = share(limits, !order->empty());
     own.waits = limits.waits && order->empty();  // Only the last node is waited at for room.
     const ClusterMap::Busy busy(*member);

@@ -105,7 +105,7 @@ class ShmPath final : public DataPath {
   std::string gpu_path(const Device& device) const override {
     const auto mapping = session_.mapping(session_.incarnation());
     const std::string pinned = mapping == nullptr ? "" : mapping->pin().describe();
-    return pinned.empty() ? device.describe("staged until the pool is pinned") : pinned;
+    return pinned.empty() ? device.describe("no pool is mapped") : pinned;
   }
 };
 

@@ -19,7 +19,7 @@ namespace {
 constexpr uint64_t kPinChunkBytes = 16 * kFrameBytes;
 constexpr int kPausePerPin = 4;
 constexpr std::chrono::milliseconds kCallPoll{1}, kPinPauseMax{200};
-constexpr std::chrono::milliseconds kBackingPoll{50};
+constexpr std::chrono::milliseconds kBackingPoll{50}, kRoomPoll{1000};
 constexpr int kPausesForCallsMax = 20;  // Under steady load the pool must still get pinned.
 // The GPU's page tables for pinned memory come out of its own memory, which the engine needs more.
 constexpr size_t kGpuSpareBytes = size_t{256} << 20;
@@ -33,6 +33,24 @@ struct PoolPin::Worker {
   bool pause(std::chrono::nanoseconds time) {
     std::unique_lock lock(mutex);
     return !wake.wait_for(lock, time, [this] { return stopping; });
+  }
+
+  void note(const std::string& why) {
+    const std::lock_guard lock(mutex);
+    why_stopped = why;
+  }
+
+  // An engine's use of the GPU's memory comes and goes, so a shortage is not final.
+  bool has_room(std::string* error) const {
+    const Device::Current current(device);
+    const CudaDriver& driver = device.driver();
+    size_t spare = 0, total = 0;
+    if (!current.entered(error) ||
+        !driver.worked(driver.memory_info(&spare, &total), "tell its free memory", error))
+      return false;
+    if (spare >= kGpuSpareBytes) return true;
+    *error = "the GPU has less than " + in_mib(kGpuSpareBytes) + " MiB free for page tables";
+    return false;
   }
 
   const Device& device;
@@ -85,7 +103,7 @@ void PoolPin::stop() {
 void PoolPin::run(Worker& worker) {
   const uint64_t limit = worker.device.paths().pin_bytes_max / kFrameBytes * kFrameBytes;
   const uint64_t end = std::min<uint64_t>(worker.pool.size(), limit);
-  std::string error;
+  bool warned = false;
   for (int pauses = 0; bytes() < end;) {
     const uint64_t backed = std::min(worker.backed() / kFrameBytes * kFrameBytes, end);
     if (!worker.pause(backed <= bytes() ? kBackingPoll : kCallPoll)) return;
@@ -93,31 +111,24 @@ void PoolPin::run(Worker& worker) {
     if (worker.device.calls_running().load() > 0 && ++pauses < kPausesForCallsMax) continue;
     pauses = 0;
     const Nanos began = monotonic_now();
-    if (!pin_chunk(worker, std::min(kPinChunkBytes, backed - bytes()), &error)) break;
+    std::string error;
+    const bool room = worker.has_room(&error);
+    const bool pinned =
+        room && pin_chunk(worker, std::min(kPinChunkBytes, backed - bytes()), &error);
+    if (!pinned && !std::exchange(warned, true)) {
+      warn_of_gpu("only " + in_mib(bytes()) + " of the pool's " + in_mib(worker.pool.size()) +
+                  " MiB are pinned, and the CPU copies the blocks in the rest: " + error);
+    }
+    worker.note(error);
+    if (room && !pinned) return;
     const std::chrono::nanoseconds pause(kPausePerPin * (monotonic_now() - began));
-    if (!worker.pause(std::min<std::chrono::nanoseconds>(pause, kPinPauseMax))) return;
+    if (!worker.pause(room ? std::min<std::chrono::nanoseconds>(pause, kPinPauseMax) : kRoomPoll))
+      return;
   }
-  if (!error.empty()) {
-    warn_of_gpu("only " + in_mib(bytes()) + " of the pool's " + in_mib(worker.pool.size()) +
-                " MiB are pinned, and the CPU copies the blocks in the rest: " + error);
-  } else if (end < worker.pool.size()) {
-    error = "KVSTORE_GPU_PIN_MIB allows no more";
-  }
-  const std::lock_guard lock(worker.mutex);
-  worker.why_stopped = error;
+  if (end < worker.pool.size()) worker.note("KVSTORE_GPU_PIN_MIB allows no more");
 }
 
 bool PoolPin::pin_chunk(Worker& worker, uint64_t chunk_bytes, std::string* error) {
-  const Device::Current current(worker.device);
-  const CudaDriver& driver = worker.device.driver();
-  size_t spare = 0, total = 0;
-  if (!current.entered(error) ||
-      !driver.worked(driver.memory_info(&spare, &total), "tell its free memory", error))
-    return false;
-  if (spare < kGpuSpareBytes) {
-    *error = "the GPU has less than " + in_mib(kGpuSpareBytes) + " MiB free for page tables";
-    return false;
-  }
   auto pin = worker.device.pin(worker.pool.subspan(bytes(), chunk_bytes), error);
   if (pin == nullptr) return false;
   worker.pins.push_back(std::move(pin));

@@ -158,6 +158,10 @@ def _gpu_paths(count: int, found: str) -> Finding:
     try:
         whys = [_core.test_device(number) for number in range(count)]
     except DeviceFailed as error:
+        if str(error).startswith("KVSTORE_"):
+            return Finding(
+                "CUDA", "broken", str(error), "Correct or unset it; see docs/gpu-rdma.md."
+            )
         advice = "Free the GPUs, or hide those that others use with CUDA_VISIBLE_DEVICES."
         return Finding("CUDA", "note", f"{found}; not tested: {error}", advice)
     staged = [f"GPU {n} takes the staged path: {why}" for n, why in enumerate(whys) if why]

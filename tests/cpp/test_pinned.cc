@@ -121,6 +121,8 @@ TEST_CASE("a pool that cannot be pinned is staged, with a warning") {
   pinned.pin("the rest is staged");
   CHECK(warned_of("only 0 of the pool's 40 MiB are pinned"));
   CHECK(pinned.round_trip().registered_bytes == 0);
+  fake_plant("");
+  if (std::string(fault) == "full") pinned.pin();  // It goes on once there is room.
 }
 
 TEST_CASE("a GPU on the staged path keeps off a pool that another has pinned") {

@@ -226,3 +226,4 @@ def test_the_environment_chooses_without_a_warning(gpu, variables, path):
 def test_a_bad_setting_is_an_error_that_names_it(gpu, variable):
     done = run(gpu, "-c", FIRST_USE, **{variable: "4GiB"})
     assert f"DeviceFailed: {variable} must be" in done.stderr
+    assert "'broken'" in run(gpu, "-c", DOCTOR, **{variable: "4GiB"}).stdout
