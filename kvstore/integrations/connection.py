@@ -7,6 +7,7 @@ from __future__ import annotations
 import logging
 import math
 import os
+import re
 import threading
 import time
 from collections.abc import Collection, Mapping
@@ -16,7 +17,7 @@ from typing import Any, Final
 
 import kvstore
 from kvstore.config import ConnectOptions, parse_seconds, parse_token
-from kvstore.errors import InvalidArgument
+from kvstore.errors import InvalidArgument, NodeRefused
 from kvstore.tokens import tenant_in
 from kvstore.types import Status, Statuses
 
@@ -33,6 +34,7 @@ TIMEOUT_S: Final = 5.0  # a batch may have hundreds of MiB
 MATCH_TIMEOUT_S: Final = 1.0  # engines ask beside their scheduler, where a false miss costs more
 REPEAT_S: Final = 60.0  # between two warnings of one kind
 _NO_FAILURE: Final = bytes([Status.OK, Status.EXISTS, Status.MISS])
+_OF_TOKEN: Final = re.compile(r"\btoken=")
 _NUMBERS: Final = ("timeout_s", "replicas")
 
 
@@ -46,7 +48,22 @@ class Connection:
 
     def connect(self, spec: kvstore.BlockSpec, **changes: Any) -> kvstore.Store:
         """The store may come later. Raises InvalidArgument, and NodeRefused for a wrong token."""
-        return kvstore.connect(self.address, spec, **(asdict(self.options) | changes))
+        try:
+            return kvstore.connect(self.address, spec, **(asdict(self.options) | changes))
+        except NodeRefused as error:
+            raise NodeRefused(_with_advice(str(error))) from None
+
+
+def _with_advice(message: str) -> str:
+    """The store's words about a token name arguments that an adapter's user cannot pass."""
+    return (
+        f"{message} (an adapter reads KVSTORE_TOKEN_FILE)" if _OF_TOKEN.search(message) else message
+    )
+
+
+def token_of_environment() -> Path | None:
+    """A path is read again when its token is rotated."""
+    return Path(named) if (named := os.environ.get("KVSTORE_TOKEN_FILE")) else None
 
 
 def read_connection(given: Mapping[str, Any], where: str, more: Collection[str] = ()) -> Connection:
@@ -65,8 +82,7 @@ def read_connection(given: Mapping[str, Any], where: str, more: Collection[str] 
             f'{where} has no "address"; give HOST:PORT of a `kvstore node` or `kvstore master` '
             "there, or in KVSTORE_ADDRESS"
         )
-    token_file = given.get("token_file") or os.environ.get("KVSTORE_TOKEN_FILE")
-    token = Path(token_file) if token_file else None  # A path is read again when it is rotated.
+    token = Path(given["token_file"]) if given.get("token_file") else token_of_environment()
     timeout_s = parse_seconds(given.get("timeout_s", TIMEOUT_S), "timeout_s")
     options = ConnectOptions(
         token=token,
@@ -91,6 +107,8 @@ class Warnings:
 
     def say(self, kind: str, message: str) -> None:
         """Unless something of this kind was said within a minute."""
+        if (advised := _with_advice(message)) != message:  # An absent store must not hide this.
+            kind, message = "token", advised
         with self._lock:
             now = time.monotonic()
             if now < self._next_s.get(kind, -math.inf):
@@ -101,7 +119,7 @@ class Warnings:
     def away(self, why: object = "") -> None:
         """The store could not be asked."""
         self._away = True
-        self.say("away", f"no answer, so nothing is loaded or saved{f': {why}' if why else ''}")
+        self.say("away", f"no answer, so calls miss or fail{f': {why}' if why else ''}")
 
     def answered(self) -> None:
         """The store could be asked."""

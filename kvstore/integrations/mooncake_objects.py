@@ -87,6 +87,7 @@ class Objects:
         self._lock = threading.Lock()  # guards the rest
         self._writers = {(1, False): self._store}  # by replicas, and whether they stay on this host
         self._soft_pins = SoftPins()
+        self._owed_removals: set[Key] = set()  # A node that is away may still have these.
         self._owed_pins: set[Key] = set()  # of objects that may be stored, but are not pinned
 
     def close(self) -> None:
@@ -130,6 +131,8 @@ class Objects:
         def put_part(part: slice) -> list[int]:
             if not all(keys[part]):
                 raise InvalidArgument("a key is empty")
+            if self._owed_removals:  # Else the old value would come back with its node.
+                self._remove([name for name in names[part] if name in self._owed_removals])
             result = self._writer(config).put(names[part], blocks[part], chain=False, node=node)
             self.warnings.check("saved", result)
             found = _codes(result)
@@ -301,10 +304,7 @@ class Objects:
 
         def remove_part(part: slice) -> list[int]:
             held = self._store.exists_async(names[part]).wait()
-            self._store.remove(names[part])
-            with self._lock:  # Else the end of a soft pin would end the hard pin of a later put.
-                self._soft_pins.forget(names[part])
-            self._until_gone(names[part])
+            self._remove(names[part])
             left = {name for name, there in zip(names[part], held, strict=True) if there}
             found = []
             for name in names[part]:  # Of a key that is named twice, the first removes it.
@@ -313,6 +313,20 @@ class Objects:
             return found
 
         return self._batched(remove_part, 0, len(names))
+
+    def _remove(self, names: list[Key]) -> None:
+        if not names:
+            return
+        try:
+            self._store.remove(names)
+        except NodeUnavailable:
+            with self._lock:
+                self._owed_removals.update(names)
+            raise
+        with self._lock:
+            self._owed_removals.difference_update(names)
+            self._soft_pins.forget(names)  # Else their end would end the hard pin of a later put.
+        self._until_gone(names)
 
     def _until_gone(self, names: list[Key]) -> None:
         """A master hears of a removal with the nodes' next reports, and in Mooncake nobody finds

@@ -23,7 +23,12 @@ from transformers.cache_utils import DynamicLayer, DynamicSlidingWindowLayer
 
 import kvstore
 from kvstore.errors import InvalidArgument, NodeRefused, NodeUnavailable
-from kvstore.integrations.connection import MATCH_TIMEOUT_S, TIMEOUT_S, Warnings
+from kvstore.integrations.connection import (
+    MATCH_TIMEOUT_S,
+    TIMEOUT_S,
+    Warnings,
+    token_of_environment,
+)
 from kvstore.integrations.weights import model_name
 
 _log = logging.getLogger("kvstore.transformers")
@@ -82,15 +87,20 @@ class PrefixCache:
         else:
             match_timeout_s = min(options["timeout_s"], MATCH_TIMEOUT_S)
             options = {"wait": False, "match_timeout_s": match_timeout_s, **options}
+            options.setdefault("token", token_of_environment())
             self.store = kvstore.connect(address, spec, **options)
         self._warnings = Warnings(_log, address or "this process")
         self._warnings.connected(self.store, spec.model)
         self.last = Reuse()
 
-    def generate(self, input_ids: Any, *, salt: bytes = b"", **arguments: Any) -> Any:
+    def generate(self, input_ids: Any = None, *, salt: bytes = b"", **arguments: Any) -> Any:
         """`model.generate` for one prompt, with the same arguments and the same result. Prompts
         with different `salt` share nothing. Raises InvalidArgument.
         """
+        if input_ids is None:
+            input_ids = arguments.pop("inputs", None)  # `generate` takes both names.
+        if not isinstance(salt, bytes):
+            raise InvalidArgument(f"salt is {type(salt).__name__}; pass bytes")
         _check_call(self._model, input_ids, arguments)
         if (place := _place_of(self._model)) != self._place:
             raise InvalidArgument(
@@ -236,7 +246,7 @@ def _check_call(model: Any, input_ids: Any, arguments: dict[str, Any]) -> None:
     if refused:
         raise InvalidArgument(
             f"a prefix cache serves one unpadded sequence of text, and cannot follow {refused[0]}; "
-            "leave it out, or call model.generate"
+            "call model.generate for this"
         )
 
 

@@ -93,6 +93,19 @@ def test_replicas_outlive_their_writer_and_a_node(cluster):
         assert reader.get_batch([first.address, "twice", second.address]) == [b"", b"2", b"1"]
 
 
+def test_a_value_whose_removal_has_failed_does_not_replace_a_later_one(cluster, monkeypatch):
+    monkeypatch.setenv("KVSTORE_MOONCAKE_TIMEOUT_S", "1")
+    holder = cluster.nodes[0]
+    with client(cluster.master.address) as store:
+        until(lambda: store.put("key", b"old", ReplicateConfig(replica_num=2)) == 0)
+        with holder.paused():
+            assert (store.remove("key"), store.put("key", b"new")) == (-900, -900)
+        until(lambda: store.put("key", b"new") == 0, 30)
+    for node in cluster.nodes:
+        with client(node.address) as direct:
+            assert direct.get("key") in (b"", b"new")
+
+
 def test_a_hard_pin_outlives_its_client_and_a_soft_pin_its_time_only(tmp_path):
     with NodeProcess(tmp_path, dram=16 * MIB) as node, client(node.address) as store:
         with client(node.address) as other:
@@ -203,7 +216,7 @@ def test_tokens_and_tenants_keep_clients_apart(tmp_path, monkeypatch, caplog):
     with NodeProcess(tmp_path, token_file=token) as node:
         config = {"local_hostname": "here", "master_server_addr": node.address}
         assert MooncakeDistributedStore().setup(config) == -900
-        assert "token" in caplog.text
+        assert "KVSTORE_TOKEN_FILE" in caplog.text
         monkeypatch.setenv("KVSTORE_TOKEN_FILE", str(token))
         with closing(MooncakeDistributedStore()) as plain, client(node.address, tenant_id="a") as a:
             assert (plain.setup(config), plain.setup(config)) == (0, -600)

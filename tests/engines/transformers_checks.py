@@ -113,6 +113,8 @@ def what_keys_do_not_cover_is_refused():
                 cache.generate(ids, **{name: value})
         with refused("contains the pad token"):
             cache.generate(ids, pad_token_id=int(ids[0, 0]))
+        with refused("pass bytes"):
+            cache.generate(inputs=ids, salt="text")
         with refused("one prompt"):
             cache.generate(ids.repeat(2, 1))
         with refused("make another PrefixCache"), torch.autocast("cpu"):
