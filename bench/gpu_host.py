@@ -70,7 +70,7 @@ def main() -> None:
     argparse.ArgumentParser(description=__doc__).parse_args()
     with tempfile.TemporaryDirectory() as folder, NodeProcess(Path(folder), dram=3 << 30) as node:
         driver = gpu.stand_in(Path(folder))
-        os.sched_setaffinity(0, {min(os.sched_getaffinity(0))})  # so that one thread checks
+        os.environ["KVSTORE_GPU_CHECK_THREADS"] = "1"
         for ranks in (1, 8):
             measure(driver, node, ranks)
 

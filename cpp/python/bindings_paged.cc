@@ -50,7 +50,7 @@ class Pages {
 
  private:
   void add(const ArrayView& view, const std::string& name);
-  BlockMemory page(size_t number) const { return {number * page_stride_, runs_}; }
+  BlockMemory page(size_t number) const { return first_page_.moved_by(number * page_stride_); }
 
   Exports exports_;
   DeviceArrays on_device_;
@@ -58,6 +58,7 @@ class Pages {
   uint64_t page_stride_ = 0;  // bytes; may stand for a negative one
   uintptr_t mark_ = 0;        // of page 0: the first byte of its K
   std::shared_ptr<BlockMemory::Runs> runs_ = std::make_shared<BlockMemory::Runs>();
+  BlockMemory first_page_;
 };
 
 Pages::Pages(const std::vector<std::vector<py::object>>& layers, uint64_t block_bytes,
@@ -73,7 +74,8 @@ Pages::Pages(const std::vector<std::vector<py::object>>& layers, uint64_t block_
     }
   }
   on_device_ = reader.on_device();
-  const BlockMemory first = page(0);
+  first_page_ = {0, runs_};
+  const BlockMemory& first = first_page_;
   if (first.bytes() != block_bytes) {
     raise_error("SpecMismatch", "a page of all layers has " + std::to_string(first.bytes()) +
                                     " bytes, the spec's block has " + std::to_string(block_bytes));
