@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import replace
@@ -125,6 +126,9 @@ def test_an_engine_that_gives_no_token_is_named_once_and_left_out() -> None:
             while not asked.done() and frozen.served == frozen.left:
                 await asyncio.sleep(0.01)
             if not asked.done():
+                # The cost is learned from the other engine, and leaving early does not count.
+                due_s = max(f.due_s for each in p.fleet.engines for f in each.queue.flights)
+                await soon(lambda due_s=due_s: time.monotonic() >= due_s)
                 asked.cancel()
                 while frozen.served > frozen.left:
                     await asyncio.sleep(0.01)
