@@ -123,7 +123,7 @@ GetOutcome fill_staged(const std::vector<BlockMemory>& blocks, const CallLimits&
   return get_in_chunks(blocks.size(), limits, end_of, [&](size_t first, size_t end, auto& own) {
     const std::optional<StagedChunk> chunk = staging.take(first, end);
     if (!chunk) return GetOutcome::all(end - first, Status::kUnavailable);
-    const GetOutcome part = fetch(first, chunk->on_host, own);
+    GetOutcome part = fetch(first, chunk->on_host, own);
     std::vector<uint64_t> arrived(end - first);
     for (size_t i = 0; i < arrived.size() && !part.too_small; ++i)
       arrived[i] = part.statuses[i] == Status::kOk ? part.bytes[i] : 0;
