@@ -38,6 +38,7 @@ void fake_batches(bool known);  // whether the driver takes many copies in one c
 //   "full"           the GPU has no free memory
 //   "pins fail", "pins wait"  of cuMemHostRegister
 //   "copies wait"    copies and launches stay in their streams
+//   "engine waits"   an engine's work stays in its stream
 //   "no copies"      the kernel and copies of registered memory move nothing, and are only counted
 void fake_plant(const char* fault);
 void fake_count(FakeCounts* counts);  // since the last call

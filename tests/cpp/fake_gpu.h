@@ -325,7 +325,7 @@ class Gpu {
     const auto look = [&](Stream* one) {
       if (one->waiting.empty()) return;
       const Work& work = *one->waiting.front();
-      if (work.result.empty() && planted_ == "copies wait") return;
+      if (planted_ == (work.result.empty() ? "copies wait" : "engine waits")) return;
       if (work.due <= Clock::now()) ready.push_back(one);
       *wake = std::min(*wake, work.due);
     };

@@ -78,11 +78,13 @@ TEST_CASE("a stream that is busy for too long is not waited for, and its memory 
   engine.compute(0, 1, 0);
   engine.compute(1, 2, 0);
   REQUIRE(all(store.put(engine, keys, kPatient).statuses, Status::kOk));
+  fake_plant("engine waits");
   engine.wipe(0, 0);
-  engine.wipe(1, 500'000);
+  engine.wipe(1, 0);
   CHECK(all(store.get(engine, keys, within(50 * kMillisecond)).statuses, Status::kTimedOut));
   CHECK(
       all(store.put(engine, keys_of(8, 2), within(50 * kMillisecond)).statuses, Status::kTimedOut));
+  fake_plant("");
   fake_settle();
   CHECK(engine.empty(0));
   CHECK(engine.empty(1));

@@ -157,7 +157,8 @@ TEST_CASE("a block that was put again while the disk was off has its new bytes f
   REQUIRE(wait_until([&] { return ssd.on(); }));
   for (uint32_t number = 2000; number < 2100; ++number) tiers.put(number);
   std::vector<uint8_t> got(kLength);
-  const Status status = tiers.store->get(keys, Tiers::memory(got), {}, limits).statuses[0];
+  const CallLimits later{monotonic_now() + 10'000 * kMillisecond};
+  const Status status = tiers.store->get(keys, Tiers::memory(got), {}, later).statuses[0];
   REQUIRE(status == Status::kOk);
   CHECK(got == payload(3, 2, kLength));
   CHECK(tiers.node->audit() == "");

@@ -29,6 +29,9 @@ std::shared_ptr<Node> open_node(Nanos lease = 30'000 * kMillisecond, uint32_t fr
   return node;
 }
 
+// Each call gets its own: a whole test may take minutes under a sanitizer.
+CallLimits a_minute() { return {monotonic_now() + 60'000 * kMillisecond, nullptr, true}; }
+
 // Blocks of one frame each, all of the same bytes.
 struct Chain {
   Chain(uint32_t first, uint32_t count)
@@ -52,7 +55,7 @@ TEST_CASE("two puts that each hold half of the pool do not wait for one another"
   LocalTransport first(node, "space", kFrameBytes);
   LocalTransport second(node, "space", kFrameBytes);
   const Chain held(1, 4);
-  const CallLimits limits{monotonic_now() + 60'000 * kMillisecond, nullptr, true};
+  const CallLimits limits = a_minute();
   REQUIRE(first.put(held.request(first), held.blocks, limits).statuses.back() == Status::kOk);
   const auto view = first.lookup(held.keys, 0, true);
   REQUIRE(first.session().make_view(*view));
@@ -90,7 +93,6 @@ TEST_CASE("two puts that each hold half of the pool do not wait for one another"
 
 TEST_CASE("puts that wait never miss the room that comes while they look for it") {
   const auto node = open_node(30'000 * kMillisecond, 1);
-  const CallLimits limits{monotonic_now() + 120'000 * kMillisecond, nullptr, true};
   LocalTransport holder(node, "space", kFrameBytes);
   std::atomic<int> refused{0};
   std::atomic<int> running{3};
@@ -101,8 +103,9 @@ TEST_CASE("puts that wait never miss the room that comes while they look for it"
       const Chain chains[] = {{10 * number, 1}, {10 * number + 1, 1}};
       for (int round = 0; round < 300; ++round) {
         const Chain& chain = chains[round % 2];
-        for (const Status status : store.put(chain.request(store), chain.blocks, limits).statuses)
-          refused.fetch_add(status == Status::kOutOfSpace ? 1 : 0);
+        for (const Status status :
+             store.put(chain.request(store), chain.blocks, a_minute()).statuses)
+          refused.fetch_add(status == Status::kOk || status == Status::kExists ? 0 : 1);
       }
       running.fetch_sub(1);
     });
@@ -122,21 +125,21 @@ TEST_CASE("puts that wait never miss the room that comes while they look for it"
 TEST_CASE("a get is not cut short by the shortest lease") {
   const auto node = open_node(0);
   LocalTransport store(node, "space", kFrameBytes);
-  const CallLimits limits{monotonic_now() + 60'000 * kMillisecond, nullptr, true};
   std::vector<uint8_t> bytes = payload(1, 1, 1000);
   const std::vector<BlockMemory> blocks{
       BlockMemory(reinterpret_cast<uintptr_t>(bytes.data()), bytes.size())};
   const std::vector<BlockKey> keys = keys_of(1, 1);
   const std::vector<uint64_t> lengths{1000};
-  REQUIRE(store.put({keys, 0, lengths, {}, store.version(), true}, blocks, limits).statuses[0] ==
-          Status::kOk);
+  REQUIRE(
+      store.put({keys, 0, lengths, {}, store.version(), true}, blocks, a_minute()).statuses[0] ==
+      Status::kOk);
   std::atomic<bool> done{false};
   std::thread revoker([&] {
     while (!done.load()) store.session().revoke_overdue(monotonic_now() + kMillisecond);
   });
   int cut_short = 0;
   for (int i = 0; i < 50'000; ++i) {
-    cut_short += store.get(keys, blocks, {}, limits).statuses[0] != Status::kOk;
+    cut_short += store.get(keys, blocks, {}, a_minute()).statuses[0] != Status::kOk;
   }
   done.store(true);
   revoker.join();
@@ -147,7 +150,6 @@ TEST_CASE("a get is not cut short by the shortest lease") {
 TEST_CASE("what is held all the time is never missed while the index grows and shrinks") {
   constexpr uint32_t kKept = 200;
   constexpr uint32_t kOthers = 30'000;
-  const CallLimits limits{monotonic_now() + 60'000 * kMillisecond, nullptr, true};
   std::vector<uint8_t> bytes(64, 1);
   const BlockMemory memory(reinterpret_cast<uintptr_t>(bytes.data()), bytes.size());
   const std::vector<BlockKey> kept = keys_of(1, kKept);
@@ -161,13 +163,14 @@ TEST_CASE("what is held all the time is never missed while the index grows and s
     const auto put = [&](uint32_t first, uint32_t count) {
       const std::vector<BlockKey> keys = keys_of(first, count);
       const std::vector<uint64_t> lengths(count, bytes.size());
-      store.put({keys, 0, lengths, {}, store.version(), false},
-                std::vector<BlockMemory>(count, memory), limits);
+      const PutOutcome outcome = store.put({keys, 0, lengths, {}, store.version(), false},
+                                           std::vector<BlockMemory>(count, memory), a_minute());
+      return std::ranges::count(outcome.statuses, Status::kOk);
     };
-    put(1, kKept);
+    REQUIRE(put(1, kKept) == kKept);
     std::atomic<bool> done{false};
     std::thread others([&] {
-      put(10'000, kOthers);
+      CHECK(put(10'000, kOthers) == kOthers);
       store.apply(KeyOperation::kRemove, keys_of(10'000, kOthers));
       done.store(true);
     });
