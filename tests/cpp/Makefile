@@ -34,6 +34,13 @@ override CPPFLAGS += -DDOCTEST_CONFIG_SUPER_FAST_ASSERTS -I$(root)/cpp -MMD -MP
 
 sources := $(filter-out $(root)/cpp/python/%,$(wildcard $(root)/cpp/*/*.cc))
 tests := $(filter-out fake_%.cc,$(wildcard *.cc))
+# The thread sanitizer has nothing to find in a file whose tests start no thread.
+ifeq ($(SANITIZE),thread)
+threaded := thread|async|Copier|Disks|Node::open|served\.h|gpu_engine\.h
+tests := $(filter-out $(shell grep -L -E '$(threaded)' test_*.cc),$(tests))
+else
+copy_loops := streaming cached
+endif
 ifneq ($(WHOLE),)
 core := $(patsubst $(root)/cpp/%/,$(build)/cpp/%.o,$(sort $(dir $(sources))))
 else
@@ -69,7 +76,7 @@ all: $(binary) $(gpu) $(card)
 
 check: all
 	$(run) $(binary) $(TESTS)
-	for loop in streaming cached; do KVSTORE_COPY_LOOP=$$loop $(run) $(binary) -tc='copy_crc32c*,gathered and scattered*' || exit 1; done
+	for loop in $(copy_loops); do KVSTORE_COPY_LOOP=$$loop $(run) $(binary) -tc='copy_crc32c*,gathered and scattered*' || exit 1; done
 	$(run) $(gpu) 4 1 >/dev/null
 	KVSTORE_GPUDIRECT=1 KVSTORE_UCX_LIBRARY=$(CURDIR)/$(card) $(run) $(binary) -sf='*test_serving*,*test_direct*'
 
