@@ -9,6 +9,7 @@ machine that is at hand for some minutes. It takes 1 GiB of the GPU's memory and
 from __future__ import annotations
 
 import argparse
+import ctypes
 import os
 import platform
 import shlex
@@ -43,6 +44,14 @@ def build(folder: Path, optimize: str) -> Path:
     return program
 
 
+def require(library: str, advice: str) -> None:
+    """Ends the run before its build, which takes minutes, if the program would lack this."""
+    try:
+        ctypes.CDLL(library)
+    except OSError as error:
+        sys.exit(f"{error}; {advice}")
+
+
 def written(lines: list[str]) -> str:
     """What a run printed, as a page has it."""
     kinds: dict[str, list[tuple[str, str]]] = {"note": [], "check": [], "figure": []}
@@ -66,6 +75,13 @@ def main() -> int:
     parser.add_argument("--optimize", default="-O3", help="of the compiler")
     parser.add_argument("--report", type=Path, default=REPORT, help="the page to write")
     options = parser.parse_args()
+    if options.mib < 1:
+        parser.error("--mib must be 1 or more")
+    if not options.report.is_file():
+        parser.error(f"--report names no file: {options.report}")
+    require("libcuda.so.1", "this needs NVIDIA's driver")
+    if options.ucx:
+        require("libucp.so.0", "--ucx needs the system's UCX, or its folder in LD_LIBRARY_PATH")
     with tempfile.TemporaryDirectory(prefix="kvstore-gpu-") as folder:
         program = build(Path(folder), options.optimize)
         output = Path(folder) / "output"
