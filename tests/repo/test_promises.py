@@ -4,6 +4,7 @@ The tests of mixed versions build the release from git history, unless KVSTORE_R
 folder that it was installed into with `pip install --no-deps --target`.
 """
 
+import fcntl
 import os
 import subprocess
 import sys
@@ -41,10 +42,22 @@ def test_an_ssd_folder_of_the_release_opens_whole(tmp_path):
 
 @pytest.fixture(scope="module")
 def released(tmp_path_factory):
-    """The folder that holds the release's package."""
+    """The folder that holds the release's package. One worker builds it for all."""
     if "KVSTORE_RELEASED" in os.environ:
         return Path(os.environ["KVSTORE_RELEASED"])
-    source, target = tmp_path_factory.mktemp("source"), tmp_path_factory.mktemp("released")
+    of_run = tmp_path_factory.getbasetemp()
+    if "PYTEST_XDIST_WORKER" in os.environ:
+        of_run = of_run.parent
+    with (of_run / "release.lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not (of_run / "released").exists():
+            build_release(tmp_path_factory.mktemp("release")).rename(of_run / "released")
+    return of_run / "released"
+
+
+def build_release(folder):
+    source, target = folder / "source", folder / "package"
+    source.mkdir()
     archive = subprocess.run(["git", "-C", ROOT, "archive", RELEASE], capture_output=True)
     assert archive.returncode == 0, f"this needs a clone with its history: {archive.stderr}"
     subprocess.run(["tar", "-x", "-C", source], input=archive.stdout, check=True)
