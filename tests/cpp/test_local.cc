@@ -29,7 +29,7 @@ std::shared_ptr<Node> open_node(Nanos lease = 30'000 * kMillisecond, uint32_t fr
   return node;
 }
 
-// Each call gets its own: a whole test may take minutes under a sanitizer.
+// A deadline for one call. Under a sanitizer, a whole test may take longer than this.
 CallLimits a_minute() { return {monotonic_now() + 60'000 * kMillisecond, nullptr, true}; }
 
 // Blocks of one frame each, all of the same bytes.

@@ -1,4 +1,4 @@
-"""bench/gpu.py, around its program, which the native tests run on the fake driver."""
+"""The checks and the report of bench/gpu.py. The native tests run its C++ program."""
 
 import ctypes
 import runpy
@@ -13,7 +13,7 @@ PRINTED = "note GPU: some GPU\ncheck pinned pool: right\nfigure pinned pool, loa
 
 @pytest.fixture
 def bench(tmp_path, monkeypatch):
-    """Runs the script with a shell script for its program, on a host that has these libraries."""
+    """Runs bench/gpu.py with a shell script in place of the C++ program."""
     main = runpy.run_path(str(SCRIPT))["main"]
     page, program = tmp_path / "page.md", tmp_path / "program"
     page.write_text(f"The manual.\n{main.__globals__['MARK']}\nNot run yet.\n")
