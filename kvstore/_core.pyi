@@ -289,6 +289,7 @@ class Grants:  # A put in parts.
 class Transfer:  # A background call.
     id: int
     done: bool
+    elapsed_ns: int  # from its submission to its end, or until now
     matched: Matched
     held: bytes | None  # of exists_async: one byte a key; None if nobody could be asked
     def put_result(

@@ -30,6 +30,8 @@ std::shared_ptr<Transfer> Transfers::submit(std::function<void(Transfer&)> work,
                                             Kind kind) {
   auto transfer = std::make_shared<Transfer>();
   transfer->work = std::move(work);
+  transfer->is_save = kind == Kind::kSave;
+  transfer->submitted = monotonic_now();
   std::unique_lock lock(mutex_);
   if (finished_.size() >= kFinishedMax) return nullptr;
   transfer->id = next_id_++;
@@ -75,8 +77,10 @@ void Transfers::work(Kind kind) {
 void Transfers::finish(const std::shared_ptr<Transfer>& transfer) {
   transfer->work =
       nullptr;  // what it held (keys, the loan on the caller's memory) goes before anybody hears
+  transfer->finished = monotonic_now();
   {
     const std::lock_guard lock(mutex_);
+    if (transfer->urgent) traffic_.urgent_saves.fetch_sub(1);
     running_.remove(transfer);
     finished_.push_back(transfer);
     transfer->done.store(true);
@@ -86,9 +90,21 @@ void Transfers::finish(const std::shared_ptr<Transfer>& transfer) {
   if (awaiting_.load()) await_event_.signal();
 }
 
+void Transfers::make_urgent(Transfer& save) {
+  if (save.urgent) return;
+  save.urgent = true;
+  traffic_.urgent_saves.fetch_add(1);
+  auto& waiting = queues_[static_cast<size_t>(Kind::kSave)].waiting;
+  const auto at = std::ranges::find(waiting, &save, [](auto& each) { return each.get(); });
+  if (at == waiting.end()) return;
+  const auto first = std::find_if(waiting.begin(), at, [](auto& each) { return !each->urgent; });
+  std::rotate(first, at, at + 1);
+}
+
 bool Transfers::wait(Transfer& transfer, Nanos deadline) {
   std::unique_lock lock(mutex_);
   const auto done = [&] { return transfer.done.load(); };
+  if (transfer.is_save && !done() && deadline > monotonic_now()) make_urgent(transfer);
   if (!finished_one_.wait_until(lock, to_time_point(deadline), done)) return false;
   finished_.remove_if([&](const auto& other) { return other.get() == &transfer; });
   if (finished_.empty() && watched_.load()) finished_event_.quiet();

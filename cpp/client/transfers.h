@@ -35,7 +35,11 @@ struct Transfer {
   std::function<void(Transfer&)> work;
   std::atomic<bool> cancelled{false};
   std::atomic<bool> done{false};
+  bool is_save = false;
+  bool urgent = false;  // Guarded by the mutex of Transfers.
+  Nanos submitted = 0;
   // Results; constant once done.
+  Nanos finished = 0;
   PutOutcome put;
   GetOutcome get;
   std::optional<Matched> matched;         // none: the node could not be asked
@@ -48,7 +52,8 @@ class Transfers {
 
   // Each kind has its own queue and workers, so none waits behind another. A running save also
   // pauses while there are loads, for a quarter of its timeout and at most kYieldMax after it was
-  // submitted; so loads cannot starve it.
+  // submitted; so loads cannot starve it. A save that somebody waits for is urgent: it goes to the
+  // front of its queue, and no save pauses until it is done, since it may need that one's worker.
   enum class Kind : uint8_t { kMatch, kLoad, kSave };
   static constexpr Nanos kYieldMax = 1'000 * kMillisecond;
 
@@ -87,6 +92,7 @@ class Transfers {
   };
   void work(Kind kind);
   void finish(const std::shared_ptr<Transfer>& transfer);
+  void make_urgent(Transfer& save);  // REQUIRES: mutex_ is held.
 
   Traffic traffic_;
   Event finished_event_;

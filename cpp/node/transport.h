@@ -31,8 +31,9 @@ namespace kvstore {
 
 // What the background transfers of one store know of each other.
 struct Traffic {
-  std::atomic<uint32_t> loads{0};       // queued or running
-  std::atomic<Nanos> last_progress{0};  // when any transfer last finished a chunk
+  std::atomic<uint32_t> loads{0};         // queued or running
+  std::atomic<uint32_t> urgent_saves{0};  // unfinished saves that a thread has waited for
+  std::atomic<Nanos> last_progress{0};    // when any transfer last finished a chunk
 };
 
 // How one call ends early.
@@ -51,6 +52,7 @@ struct CallLimits {
   CallLimits for_chunk() const;
   bool must_yield() const {
     return yield_until != 0 && traffic->loads.load(std::memory_order_relaxed) > 0 &&
+           traffic->urgent_saves.load(std::memory_order_relaxed) == 0 &&
            monotonic_now() < yield_until;
   }
   void yield_to_loads() const;

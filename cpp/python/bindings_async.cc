@@ -214,6 +214,11 @@ void bind_async(py::module_& m, StoreClass& store) {
   py::class_<Transfer, std::shared_ptr<Transfer>>(m, "Transfer")
       .def_readonly("id", &Transfer::id)
       .def_property_readonly("done", [](const Transfer& self) { return self.done.load(); })
+      .def_property_readonly("elapsed_ns",
+                             [](const Transfer& self) {
+                               return (self.done.load() ? self.finished : monotonic_now()) -
+                                      self.submitted;
+                             })
       .def("put_result", [](const Transfer& self) { return to_python(self.put); })
       .def("get_result",
            [](const Transfer& self, const Buffers& buffers) {

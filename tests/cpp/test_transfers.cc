@@ -147,6 +147,33 @@ TEST_CASE("a load runs while saves occupy their workers, and a save pauses for i
   CHECK(load->done.load());
 }
 
+TEST_CASE("a save that is waited for passes queued saves, and no save pauses until it is done") {
+  using Kind = Transfers::Kind;
+  Transfers transfers;
+  const auto load = transfers.submit(until_cancelled, false, Kind::kLoad);
+  CallLimits limits = transfers.in_background({}, Kind::kSave, false);
+  limits.yield_until = kNever;
+  const auto pauses = [&](Transfer& self) { self.bind(limits).yield_to_loads(); };
+  std::atomic<bool> running{false};
+  transfers.submit(
+      [&](Transfer& self) {
+        running.store(true);
+        pauses(self);
+      },
+      false);
+  while (!running.load()) std::this_thread::yield();
+  std::vector<std::shared_ptr<Transfer>> earlier;  // They would take both workers for ever.
+  for (int i = 0; i < 2; ++i) earlier.push_back(transfers.submit(until_cancelled, false));
+  const auto fenced = transfers.submit(pauses, false);
+
+  CHECK_FALSE(transfers.wait(*fenced, 0));  // A poll is no wait.
+  CHECK(limits.must_yield());
+  CHECK(transfers.wait(*fenced, monotonic_now() + 20'000 * kMillisecond));
+  CHECK(limits.must_yield());
+  transfers.cancel_all();
+  while (transfers.num_unfinished() > 0) std::this_thread::yield();
+}
+
 TEST_CASE("a frozen node leaves a keeper's thread for the others") {
   Keeper keeper;
   std::atomic<bool> thawed{false};
