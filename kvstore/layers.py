@@ -14,6 +14,7 @@ third, since that room may be an earlier save's, which must go on meanwhile.
 from __future__ import annotations
 
 import threading
+import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import Executor
 from dataclasses import dataclass
@@ -78,9 +79,16 @@ class _Steps(Generic[T]):
     def __init__(self, call: LayerCall) -> None:
         self._thread, self._bands, self._pages = call.thread, call.bands, call.pages
         self._timeout_ns = call.timeout_ns
-        self._changed = threading.Condition()  # guards the two below
+        self._began_s = time.monotonic()
+        self._changed = threading.Condition()  # guards the three below
+        self._ended_s: float | None = None
         self._result: T | None = None
         self._error: Exception | None = None
+
+    @property
+    def seconds(self) -> float:
+        """From its start to its end, or until now."""
+        return (self._ended_s or time.monotonic()) - self._began_s
 
     def done(self) -> bool:
         """Whether it has ended; the pages are the engine's again."""
@@ -121,6 +129,8 @@ class _Steps(Generic[T]):
             except Exception as raised:  # a closed store has let go itself
                 error = error or raised
         with self._changed:
+            if result is not None or error is not None:
+                self._ended_s = time.monotonic()
             self._result, self._error = result, error
             self._changed.notify_all()
 

@@ -17,7 +17,7 @@ import time
 import weakref
 from collections.abc import Hashable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, overload
 
 import numpy as np
@@ -47,6 +47,9 @@ class Drained:
     failed_pages: pages of these loads whose block did not come; their KV must be computed.
     failed_saves: tags of these saves of which not every block is in the store.
     failed_loads: tags of these loads of which not every block came.
+    loaded_bytes, saved_bytes: what came, and what was newly stored.
+    load_seconds, save_seconds: for each tag that had something to move, how long its slowest
+        transfer took from its start, with the time in the queue.
     """
 
     saved: set[Hashable]
@@ -54,6 +57,10 @@ class Drained:
     failed_pages: set[int]
     failed_saves: set[Hashable]
     failed_loads: set[Hashable] = field(default_factory=set, compare=False)
+    loaded_bytes: int = field(default=0, compare=False)
+    saved_bytes: int = field(default=0, compare=False)
+    load_seconds: dict[Hashable, float] = field(default_factory=dict, compare=False)
+    save_seconds: dict[Hashable, float] = field(default_factory=dict, compare=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,20 +71,22 @@ class _UnderWay:
     loads: bool
     pages: npt.NDArray[np.int64]
     transfer: Transfer[PutResult] | Transfer[GetResult] | LayerSave | LayerLoad | None
+    block_bytes: int = 0
 
     def done(self) -> bool:
         return self.transfer is None or self.transfer.done()
 
-    def failed_pages(self) -> npt.NDArray[np.int64]:
-        """Once it is done."""
+    def outcome(self) -> tuple[npt.NDArray[np.int64], int]:
+        """The pages that failed and the bytes that moved, once it is done."""
         if self.transfer is None:
-            return self.pages
+            return self.pages, 0
         try:
-            return self.pages[self.transfer.wait().codes > Status.EXISTS]
+            result = self.transfer.wait()
         except Exception as error:  # of whatever kind: an engine's loop goes on
             verb = "load" if self.loads else "save"
             _log.warning("the %s of %r failed: %s", verb, self.tag, error)
-            return self.pages
+            return self.pages, 0
+        return self.pages[result.codes > Status.EXISTS], result.count(Status.OK) * self.block_bytes
 
 
 class PageTransfers:
@@ -113,10 +122,11 @@ class PageTransfers:
         array, version, texts = keys
         transfer = Transfer(self._transfers, buffers, lambda done: PutResult(*done.put_result()))
         skip, timeout_ns = len(array) - len(pages), self._timeout_ns(timeout)
+        block_bytes = buffers.block_bytes(0) if len(pages) else 0
         self._native.put_async(
             array, buffers, skip, True, version, texts, timeout_ns, transfer, timeout is None, node
         )
-        self._follow(_UnderWay(tag, False, pages, transfer))
+        self._follow(_UnderWay(tag, False, pages, transfer, block_bytes))
 
     def _start_load(
         self,
@@ -131,8 +141,9 @@ class PageTransfers:
             self._transfers, buffers, lambda done: GetResult(*done.get_result(buffers))
         )
         timeout_ns = self._timeout_ns(timeout)
+        block_bytes = buffers.block_bytes(0) if len(pages) else 0
         self._native.get_async(array, buffers, timeout_ns, transfer, strided, timeout is None)
-        self._follow(_UnderWay(tag, True, pages, transfer))
+        self._follow(_UnderWay(tag, True, pages, transfer, block_bytes))
 
     def _start_layer_save(
         self,
@@ -152,7 +163,7 @@ class PageTransfers:
             self._native.reserve, array, lengths, skip, True, version, texts, timeout_ns, node
         )
         save = LayerSave(call, reserve, self._layer_reserves)
-        self._follow_layers(tag, pages, save)
+        self._follow_layers(tag, pages, save, bands)
         return save
 
     def _start_layer_load(
@@ -165,7 +176,7 @@ class PageTransfers:
     ) -> LayerLoad:
         call = self._layer_call(tag, pages, bands, timeout, loads=True)
         load = LayerLoad(call, functools.partial(self._native.lookup, array, 0, True))
-        self._follow_layers(tag, pages, load)
+        self._follow_layers(tag, pages, load, bands)
         return load
 
     def _layer_call(
@@ -210,12 +221,17 @@ class PageTransfers:
         return tagged + [t for t in self._running_layers() if t.tag is None]
 
     def _follow_layers(
-        self, tag: Hashable, pages: npt.NDArray[np.int64], call: LayerSave | LayerLoad
+        self,
+        tag: Hashable,
+        pages: npt.NDArray[np.int64],
+        call: LayerSave | LayerLoad,
+        bands: Sequence[Band],
     ) -> None:
         with self._lock:
             self._layer_wise[call] = tag, pages
         if tag is not None:
-            self._follow(_UnderWay(tag, isinstance(call, LayerLoad), pages, call))
+            block_bytes = bands[-1].first + bands[-1].length
+            self._follow(_UnderWay(tag, isinstance(call, LayerLoad), pages, call, block_bytes))
 
     def _nothing_to_move(self, tag: Hashable, *, loads: bool) -> None:
         self._follow(_UnderWay(tag, loads, np.zeros(0, np.int64), None))
@@ -231,22 +247,33 @@ class PageTransfers:
             ended = [t for t in self._under_way if (t.loads, t.tag) not in unfinished]
             self._under_way = [t for t in self._under_way if (t.loads, t.tag) in unfinished]
         drained = Drained(set(), set(), set(), set())
+        loaded_bytes = saved_bytes = 0
         for transfer in ended:
-            failed = transfer.failed_pages()
+            failed, moved = transfer.outcome()
+            if transfer.transfer is not None:
+                times = drained.load_seconds if transfer.loads else drained.save_seconds
+                times[transfer.tag] = max(times.get(transfer.tag, 0), transfer.transfer.seconds)
             if transfer.loads:
+                loaded_bytes += moved
                 drained.loaded.add(transfer.tag)
                 drained.failed_pages.update(failed.tolist())
                 if len(failed):
                     drained.failed_loads.add(transfer.tag)
             else:
+                saved_bytes += moved
                 drained.saved.add(transfer.tag)
                 if len(failed):
                     drained.failed_saves.add(transfer.tag)
-        return drained
+        return (
+            replace(drained, loaded_bytes=loaded_bytes, saved_bytes=saved_bytes)
+            if ended
+            else drained
+        )
 
     def fence(self, pages: Any = None) -> None:
         """Returns once no background transfer touches these pages (None: any page). Each ends by
-        its own timeout, so this does too. The engine calls it before it writes them.
+        its own timeout, so this does too. The engine calls it before it writes them. A save that it
+        waits for passes queued saves, and no longer pauses for loads.
         """
         under_way = self._running()
         if pages is not None and under_way:

@@ -51,6 +51,11 @@ class Transfer(Generic[T]):
         """Its number in the store, from 1."""
         return self._native.id
 
+    @property
+    def seconds(self) -> float:
+        """From its start to its end, or until now."""
+        return self._native.elapsed_ns / 1e9
+
     def done(self) -> bool:
         """Whether it has ended; the caller's memory is the caller's again."""
         return self._native.done

@@ -49,6 +49,33 @@ def test_a_load_passes_saves_that_wait_for_room():
         assert all(each.wait(60).ok for each in saves)
 
 
+def test_a_fence_beside_queued_loads_waits_only_for_its_own_save(tmp_path):
+    """A round trip takes 20 ms, so the loads keep two workers busy for half a minute."""
+    spec = kvstore.BlockSpec("fence", dtype="float16", layers=1, kv_heads=16, head_dim=64)
+    memory = np.ones((60, 2, 16, spec.block_tokens, 64), spec.dtype)
+    with (
+        NodeProcess(tmp_path, dram=64 * MIB) as node,
+        Relay(node.address, delay_s=0.01) as relay,
+        kvstore.connect(relay.address, spec, transport="tcp", timeout_s=120) as store,
+    ):
+        cache, held = store.register_paged([memory]), store.keys(range(spec.block_tokens))
+        assert cache.save(held, [0]).ok
+        loads = [store.get_async(held, [bytearray(spec.block_bytes)]) for _ in range(3000)]
+        waits_s = []
+        for first in range(0, 60, 12):
+            for page in range(first, first + 12):
+                cache.save(store.keys([page] * spec.block_tokens), [page], tag=page)
+            began = time.monotonic()
+            cache.fence([page])
+            waits_s.append(time.monotonic() - began)
+        drained = cache.drain()
+        assert not loads[-1].done()
+    assert np.median(waits_s) < 0.5  # A save that nobody waits for pauses for a second.
+    assert drained.saved >= {11, 23, 35, 47, 59}
+    assert (drained.failed_saves, drained.save_seconds.keys()) == (set(), drained.saved)
+    assert drained.saved_bytes == len(drained.saved) * spec.block_bytes
+
+
 @pytest.mark.parametrize("direction", ["save", "load"])
 def test_progress_renews_the_timeout_of_long_and_of_queued_transfers(tmp_path, direction):
     """At this rate 16 MiB take a quarter of the timeout, and all blocks take longer than it."""
