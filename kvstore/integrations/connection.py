@@ -1,5 +1,6 @@
-"""How the adapters for SGLang, LMCache and Mooncake's API reach a store, and what they tell the
-operator when it is away. An absent store is a miss for them, never an error. Threads: any.
+"""How the adapters reach a store, and what they tell the operator when it is away.
+
+An absent store is a miss for them, never an error. Threads: any.
 """
 
 from __future__ import annotations
@@ -10,32 +11,20 @@ import os
 import re
 import threading
 import time
-from collections.abc import Collection, Mapping
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any, Final
 
 import kvstore
-from kvstore.config import ConnectOptions, parse_seconds, parse_token
-from kvstore.errors import InvalidArgument, NodeRefused
-from kvstore.tokens import tenant_in
+from kvstore.config import ConnectOptions
+from kvstore.errors import NodeRefused
 from kvstore.types import Status, Statuses
 
-NAMES: Final = (
-    "address",
-    "token_file",
-    "timeout_s",
-    "transport",
-    "replicas",
-    "placement",
-    "tenant",
-)
 TIMEOUT_S: Final = 5.0  # a batch may have hundreds of MiB
 MATCH_TIMEOUT_S: Final = 1.0  # engines ask beside their scheduler, where a false miss costs more
 REPEAT_S: Final = 60.0  # between two warnings of one kind
 _NO_FAILURE: Final = bytes([Status.OK, Status.EXISTS, Status.MISS])
 _OF_TOKEN: Final = re.compile(r"\btoken=")
-_NUMBERS: Final = ("timeout_s", "replicas")
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,36 +53,6 @@ def _with_advice(message: str) -> str:
 def token_of_environment() -> Path | None:
     """A path is read again when its token is rotated."""
     return Path(named) if (named := os.environ.get("KVSTORE_TOKEN_FILE")) else None
-
-
-def read_connection(given: Mapping[str, Any], where: str, more: Collection[str] = ()) -> Connection:
-    """Of an engine's configuration, which the engine calls `where`. `more`: the adapter's own
-    options, which are text. Raises InvalidArgument naming the option and what to do.
-    """
-    known = (*NAMES, *more)
-    if unknown := sorted(given.keys() - set(known)):
-        raise InvalidArgument(f"{where} has {', '.join(unknown)}; known: {', '.join(known)}")
-    for name, value in given.items():
-        if name not in _NUMBERS and not isinstance(value, str):
-            raise InvalidArgument(f'"{name}" is {value!r} in {where}; pass text')
-    address = given.get("address") or os.environ.get("KVSTORE_ADDRESS", "").strip()
-    if not address:
-        raise InvalidArgument(
-            f'{where} has no "address"; give HOST:PORT of a `kvstore node` or `kvstore master` '
-            "there, or in KVSTORE_ADDRESS"
-        )
-    token = Path(given["token_file"]) if given.get("token_file") else token_of_environment()
-    timeout_s = parse_seconds(given.get("timeout_s", TIMEOUT_S), "timeout_s")
-    options = ConnectOptions(
-        token=token,
-        timeout_s=timeout_s,
-        match_timeout_s=min(timeout_s, MATCH_TIMEOUT_S),
-        transport=given.get("transport", "auto"),
-        replicas=given.get("replicas", 1),
-        placement=given.get("placement", "age"),
-        wait=False,
-    )
-    return Connection(address, options, given.get("tenant", tenant_in(parse_token(token))))
 
 
 class Warnings:

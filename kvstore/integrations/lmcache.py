@@ -19,27 +19,39 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Final, TypeAlias
 
 import kvstore
-from kvstore.errors import NodeRefused, NodeUnavailable
-from kvstore.integrations.connection import Warnings, read_connection
+from kvstore.errors import InvalidArgument, NodeRefused, NodeUnavailable
+from kvstore.integrations.connection import Warnings
+from kvstore.integrations.options import AdapterOptions
 
 Completion: TypeAlias = tuple[int, bool, str, list[bool]]  # id, success, error, a flag for each key
 
 _log = logging.getLogger("kvstore.lmcache")
 # LMCache's lock on a buffer lapses after 300 s by default, and then the buffer may be reused.
 QUEUED_S_MAX: Final = 60.0
+OWN_OPTIONS: Final = ("weights", "require_salt")
+_NOT_IN_KEYS: Final = (
+    "LMCache's keys cover neither the weights nor a request's LoRA adapter or prompt embeddings, "
+    'and the store outlives the server. Name the weights in "weights". With adapters, give each '
+    'version its own cache_salt, and set "require_salt": true'
+)
+_SEPARATORS_WITH_SALT: Final = 4  # LMCache writes model@rank@group@hash, and then @salt.
 
 
 class KvstoreL2Connector:
     """`params`: the adapter's `adapter_params`. Raises InvalidArgument and NodeRefused."""
 
     def __init__(self, **params: Any) -> None:
-        connection = read_connection(params, "adapter_params", ["weights"])
+        options = AdapterOptions(params, "adapter_params", OWN_OPTIONS)
+        connection, weights = options.connection(), options.text("weights")
         spec = kvstore.BlockSpec(
-            "lmcache", weights=params.get("weights", ""), tenant=connection.tenant, block_bytes=None
+            "lmcache", weights=weights, tenant=connection.tenant, block_bytes=None
         )
+        self._require_salt = options.flag("require_salt")
         self._store = connection.connect(spec)
         self._warnings = Warnings(_log, connection.address)
         self._warnings.connected(self._store, "LMCache's chunks")
+        if not weights and not self._require_salt:
+            self._warnings.say("keys", _NOT_IN_KEYS)
         # Apart, so that a request's lookup and load never wait behind saves.
         self._lookups = ThreadPoolExecutor(1, "kvstore-lookup")
         self._loads = ThreadPoolExecutor(4, "kvstore-load")
@@ -59,10 +71,10 @@ class KvstoreL2Connector:
             self._warnings.check("saved", result)
             return list(map(bool, result))
 
-        return self._submit(self._saves, len(keys), save, needs_all=True)
+        return self._submit(self._saves, keys, save, needs_all=True)
 
     def submit_batch_exists(self, keys: Sequence[str]) -> int:
-        return self._submit(self._lookups, len(keys), lambda: self._held(keys))
+        return self._submit(self._lookups, keys, lambda: self._held(keys))
 
     def submit_batch_get(self, keys: Sequence[str], buffers: Sequence[memoryview]) -> int:
         def load() -> list[bool]:
@@ -72,7 +84,7 @@ class KvstoreL2Connector:
             sizes = zip(result, result.nbytes.tolist(), buffers, strict=True)
             return [bool(status) and size == buffer.nbytes for status, size, buffer in sizes]
 
-        return self._submit(self._loads, len(keys), load)
+        return self._submit(self._loads, keys, load)
 
     def submit_batch_delete(self, keys: Sequence[str]) -> int:
         def delete() -> list[bool]:
@@ -80,7 +92,7 @@ class KvstoreL2Connector:
             self._store.remove(keys)
             return held
 
-        return self._submit(self._saves, len(keys), delete)
+        return self._submit(self._saves, keys, delete)
 
     def drain_completions(self) -> list[Completion]:
         with self._lock:
@@ -108,7 +120,7 @@ class KvstoreL2Connector:
     def _submit(
         self,
         threads: ThreadPoolExecutor,
-        count: int,
+        keys: Sequence[str],
         call: Callable[[], list[bool]],
         *,
         needs_all: bool = False,
@@ -116,13 +128,15 @@ class KvstoreL2Connector:
         task, deadline = next(self._ids), time.monotonic() + QUEUED_S_MAX
 
         def run() -> None:
-            flags, why = [False] * count, ""
+            flags, why = [False] * len(keys), ""
             try:
                 if time.monotonic() > deadline:
                     raise TimeoutError(f"a task was dropped after {QUEUED_S_MAX:g} s in the queue")
+                if self._require_salt and any(k.count("@") < _SEPARATORS_WITH_SALT for k in keys):
+                    raise InvalidArgument('"require_salt" is set, and a request has no cache_salt')
                 flags = call()
                 if needs_all and not all(flags):
-                    why = f"{flags.count(False)} of {count} chunks were not saved"
+                    why = f"{flags.count(False)} of {len(keys)} chunks were not saved"
             except (NodeUnavailable, NodeRefused) as error:
                 self._warnings.away(why := repr(error))
             except Exception as error:  # Without a completion, its request would wait for ever.

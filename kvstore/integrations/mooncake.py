@@ -15,7 +15,6 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 from kvstore.errors import InvalidArgument, KvstoreError
-from kvstore.integrations.connection import read_connection
 from kvstore.integrations.mooncake_buffers import Buffers
 from kvstore.integrations.mooncake_objects import Key, Objects, log
 from kvstore.integrations.mooncake_ranges import Ranges, Rows
@@ -32,6 +31,7 @@ from kvstore.integrations.mooncake_values import (
     ReplicateConfig,
     SoftPinAction,
 )
+from kvstore.integrations.options import AdapterOptions
 
 __all__ = [
     "BufferHandle",
@@ -102,7 +102,7 @@ class MooncakeDistributedStore:
             given = {"address": master_server_addr, **_options_of_environment()}
             if tenant_id not in ("", "default"):
                 given["tenant"] = tenant_id
-            self._objects = Objects(read_connection(given, "Mooncake's setup"))
+            self._objects = Objects(AdapterOptions(given, "Mooncake's setup").connection())
         except KvstoreError as error:
             log.error("kvstore at %s: setup failed: %s", master_server_addr or "no address", error)
             return INVALID if isinstance(error, InvalidArgument) else UNAVAILABLE

@@ -29,7 +29,8 @@ from sglang.srt.observability.metrics_collector import StorageMetrics
 
 import kvstore
 from kvstore.errors import InvalidArgument, KvstoreError, NodeRefused, NodeUnavailable
-from kvstore.integrations.connection import Warnings, read_connection
+from kvstore.integrations.connection import Warnings
+from kvstore.integrations.options import AdapterOptions
 from kvstore.integrations.sglang_pages import Pages, restorable
 from kvstore.integrations.sglang_weights import identify, updates
 from kvstore.types import Status
@@ -52,12 +53,14 @@ class KvstoreHiCache(HiCacheStorage):
         self._config = storage_config
         extra = storage_config.extra_config
         given = {name: value for name, value in extra.items() if name not in _OF_SGLANG}
-        where = "--hicache-storage-backend-extra-config"
-        connection = read_connection(given, where, ["model", "weights"])
+        options = AdapterOptions(
+            given, "--hicache-storage-backend-extra-config", ("model", "weights")
+        )
+        connection = options.connection()
         extra["interface_v1"] = 1  # SGLang reads it next, and then passes addresses, not copies.
-        model, weights = identify(given.get("weights", ""))
+        model, weights = identify(options.text("weights"))
         spec = kvstore.BlockSpec(
-            given.get("model") or model,
+            options.text("model") or model,
             weights=weights,
             layout="sglang",
             tenant=connection.tenant,

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import functools
+import gc
+import hashlib
 from pathlib import Path
 from typing import Any, Final
 
+import torch
 from sglang.srt.managers.scheduler_components.weight_updater import SchedulerWeightUpdaterManager
 from sglang.srt.runtime_context import get_lora, get_model, get_serving, get_spec
 
@@ -40,20 +43,51 @@ def identify(named: str) -> tuple[str, str]:
     else:
         for path, revision in sources:
             more += _of_files(_folder(path, revision, model.download_dir), model.context_length)
-        # SGLang's hash knows these adapters by name and path, which a retrained one keeps.
-        for adapter in get_lora().lora_paths or ():
-            folder = _folder(adapter.lora_path, None, model.download_dir)
-            more += _of_files(folder, None, "adapter_config.json")
-    return model_name(model.model_path), fingerprint(None, *more)
+    return model_name(model.model_path), fingerprint(None, *more, *_of_adapters())
 
 
-def _of_files(folder: Path, context_length: int | None, about: str = "config.json") -> list[str]:
+def _of_adapters() -> list[str]:
+    """SGLang's hash knows the adapters of --lora-paths by name and path, which a retrained one
+    keeps. So the bytes that it has loaded for them count. One that it loads later, also one of
+    these again, gets a random id, and so shares nothing."""
+    settings = get_lora()
+    if not settings.lora_paths:
+        return []
+    from sglang.srt.lora.lora_manager import LoRAManager
+
+    # SGLang gives a backend no way to its model runner.
+    managers = [each for each in gc.get_objects() if issubclass(type(each), LoRAManager)]
+    if not managers:
+        raise InvalidArgument(
+            "the LoRA adapters that SGLang has loaded are not found; attach the backend at the "
+            "server's start, or load the adapters by /load_lora_adapter in place of --lora-paths"
+        )
+    loaded = {name: adapter for manager in managers for name, adapter in manager.loras.items()}
+    ids = sorted(loaded.keys() & {ref.lora_id for ref in settings.lora_paths})
+    return [
+        *ids,
+        *(_digest(loaded[each]) for each in ids),
+        str(sorted(settings.lora_target_modules or ())),
+    ]
+
+
+def _digest(adapter: Any) -> str:
+    digest = hashlib.sha256(repr(adapter.scaling).encode())
+    of_layers = [layer.weights for layer in adapter.layers]
+    for weights in (*of_layers, adapter.embedding_layers, adapter.added_tokens_embeddings):
+        for name, tensor in sorted(weights.items()):
+            digest.update(repr((name, tensor.dtype, tensor.shape)).encode())
+            digest.update(tensor.detach().contiguous().view(torch.uint8).numpy())
+    return digest.hexdigest()
+
+
+def _of_files(folder: Path, context_length: int | None) -> list[str]:
     try:
-        config = (folder / about).read_text()
+        config = (folder / "config.json").read_text()
         # LongRoPE chooses its factors by the context's length.
         return [fingerprint(folder), config, str(context_length if "longrope" in config else "")]
     except (InvalidArgument, OSError):
-        raise InvalidArgument(f"{folder} lacks {about} or weight files; {_ADVICE}") from None
+        raise InvalidArgument(f"{folder} lacks config.json or weight files; {_ADVICE}") from None
 
 
 def _folder(path: str, revision: str | None, download_dir: str | None) -> Path:

@@ -13,10 +13,11 @@ import hashlib
 import itertools
 import json
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
+import numpy as np
 import torch
 from transformers import DynamicCache
 from transformers.cache_utils import DynamicLayer, DynamicSlidingWindowLayer
@@ -34,6 +35,9 @@ from kvstore.integrations.weights import model_name
 _log = logging.getLogger("kvstore.transformers")
 _SAMPLES: Final = 256  # numbers of each weight tensor in the fingerprint
 _VOLATILE: Final = ("transformers_version", "_name_or_path", "use_cache", "architectures")
+_ROUNDING: Final = 0.05  # Two runs of one GPU kernel differ by less than this share.
+_KEEP_POSITIONS: Final = ("glm_image",)
+_TOKEN_TYPES: Final = ("token_type_ids", "mm_token_type_ids")  # All are 0 in plain text.
 _ONE_SEQUENCE: Final = ("num_beams", "num_return_sequences")
 _OWN_CACHE: Final = (  # With these `generate` keeps its KV in another way, or changes the prompt.
     *("past_key_values", "cache_implementation", "assistant_model", "prompt_lookup_num_tokens"),
@@ -108,6 +112,10 @@ class PrefixCache:
             )
         # The weights may have been trained or replaced since the last call.
         salt = hashlib.sha256(_fingerprint(self._model) + salt).digest()
+        if arguments.get("token_type_ids") is not None:  # GPT-2 adds an embedding for them.
+            salt += b"token_type_ids"
+        if _forget_offsets(self._model):  # Version 0.2.0 may have stored KV of wrong positions.
+            salt += b"rope_deltas"
         prompt = input_ids[0].tolist()
         keys = self.store.keys(prompt[:-1], salt=salt)  # The last token must be computed.
         past, answered = self._load(keys)
@@ -204,6 +212,8 @@ def _probe(model: Any) -> list[Any]:
         why = "its attention is not causal"
     elif kinds - {DynamicLayer, DynamicSlidingWindowLayer} or getattr(model, "_is_stateful", False):
         why = "it keeps more than keys and values, such as a recurrent state"
+    elif model.config.model_type in _KEEP_POSITIONS:
+        why = "it keeps the positions of its last prompt"
     elif '"dynamic"' in rope or '"longrope"' in rope:
         why = "its positions are scaled by the length of the whole sequence"
     if why:
@@ -215,7 +225,40 @@ def _probe(model: Any) -> list[Any]:
     tensors = _tensors_of(past)
     if not tensors or any(each is None or each.ndim != 4 or each.shape[2] != 1 for each in tensors):
         raise InvalidArgument(f"{type(model).__name__} does not keep K and V in a DynamicCache")
+    if _keeps_state(model):
+        raise InvalidArgument(
+            f"the prefixes of {type(model).__name__} cannot be reused: it keeps state from one "
+            "call to the next, beside its keys and values"
+        )
     return tensors
+
+
+def _forget_offsets(model: Any) -> bool:
+    """Whether the model has an offset of positions, as Qwen-VL and GLM-4V do. They keep it from the
+    last prompt, and apply it to any call that comes with KV. That of plain text is 0."""
+    owners = [module for module in model.modules() if "rope_deltas" in vars(module)]
+    for module in owners:
+        module.rope_deltas = torch.zeros((1, 1), dtype=torch.long, device=model.device)
+    return bool(owners)
+
+
+def _keeps_state(model: Any) -> bool:
+    """Whether a sequence continues otherwise after another one has been computed in between."""
+
+    def compute(tokens: range, past: Any) -> Any:
+        with torch.no_grad():
+            model(torch.tensor([tokens], device=model.device), past_key_values=past, use_cache=True)
+        return past
+
+    def continued(*, interrupted: bool) -> list[Any]:
+        past = compute(range(2), DynamicCache())
+        if interrupted:
+            compute(range(2, 9), DynamicCache())
+        _forget_offsets(model)
+        return [each[:, :, -1].float() for each in _tensors_of(compute(range(2, 3), past))]
+
+    pairs = zip(continued(interrupted=False), continued(interrupted=True), strict=True)
+    return any((one - other).norm() > _ROUNDING * one.norm() for one, other in pairs)
 
 
 def _check_call(model: Any, input_ids: Any, arguments: dict[str, Any]) -> None:
@@ -234,10 +277,9 @@ def _check_call(model: Any, input_ids: Any, arguments: dict[str, Any]) -> None:
     refused = [name for name in _ONE_SEQUENCE if (setting(name) or 1) > 1]
     refused += [name for name in _OWN_CACHE if setting(name) not in (None, False, "hybrid")]
     refused += ["use_cache"] if setting("use_cache") is False else []
-    for name, value in arguments.items():
-        unpadded = name == "attention_mask" and (value is None or bool(value.all()))
-        if isinstance(value, torch.Tensor) and not unpadded and not name.endswith("_token_id"):
-            refused.append(name)  # Keys cover token ids, not padding, positions or images.
+    refused += ["is_causal"] if arguments.get("is_causal") is False else []
+    # Keys cover token ids, not padding, positions or images.
+    refused += [name for name, value in arguments.items() if not _is_plain_text(name, value)]
     if arguments.get("attention_mask") is None and _looks_padded(input_ids, model, setting):
         raise InvalidArgument(
             "the prompt contains the pad token, which generate would mask; remove the padding, or "
@@ -248,6 +290,18 @@ def _check_call(model: Any, input_ids: Any, arguments: dict[str, Any]) -> None:
             f"a prefix cache serves one unpadded sequence of text, and cannot follow {refused[0]}; "
             "call model.generate for this"
         )
+
+
+def _is_plain_text(name: str, value: Any) -> bool:
+    """Whether the argument adds no input to the token ids. Some processors give images as lists."""
+    if name.endswith("_token_id"):
+        return True
+    if isinstance(value, torch.Tensor | np.ndarray):
+        unpadded = name == "attention_mask" and bool(value.all())
+        return unpadded or (name in _TOKEN_TYPES and not value.any())
+    if isinstance(value, Mapping):
+        value = list(value.values())
+    return not isinstance(value, list | tuple) or all(_is_plain_text("", each) for each in value)
 
 
 def _looks_padded(input_ids: Any, model: Any, setting: Callable[[str], Any]) -> bool:

@@ -28,7 +28,7 @@ from vllm.distributed.kv_transfer.kv_connector.v1.base import (
 )
 
 from kvstore.integrations.vllm_blocks import check_cacheable, fails_by_page
-from kvstore.integrations.vllm_hooks import guard_pages, watch_engine
+from kvstore.integrations.vllm_hooks import guard_pages, watch_adapters, watch_engine
 from kvstore.integrations.vllm_options import read_options
 from kvstore.integrations.vllm_plan import Move, Plan, Report
 from kvstore.integrations.vllm_reports import Metrics, Stats
@@ -52,6 +52,8 @@ class KvstoreConnector(KVConnectorBase_V1, SupportsHMA):
         else:
             self._worker = Worker(vllm_config, kv_cache_config, options)
             guard_pages(self._worker, runner_v2=vllm_config.use_v2_model_runner)
+            if vllm_config.lora_config is not None:
+                watch_adapters()
 
     @property
     def requires_kv_delivery(self) -> bool:
@@ -117,7 +119,11 @@ class KvstoreConnector(KVConnectorBase_V1, SupportsHMA):
         self._worker.begin_step(kv_connector_metadata)
 
     def start_load_kv(self, forward_context: Any, **kwargs: Any) -> None:
+        self._worker.adapters.check_step()  # The V1 runner does not call `finish_forward`.
         self._worker.load(self._get_connector_metadata().loads)
+
+    def finish_forward(self) -> None:
+        self._worker.adapters.check_step()
 
     def wait_for_layer_load(self, layer_name: str) -> None:
         self._worker.layers.wait_for(layer_name)

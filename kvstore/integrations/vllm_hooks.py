@@ -1,6 +1,6 @@
-"""Four moments that vLLM's connector interface does not report, and that correctness depends on.
+"""Moments that vLLM's connector interface does not report, and that correctness depends on.
 
-Each hook wraps one method of vLLM, once in a process that has a connector, and runs before it.
+Each hook wraps one method of vLLM, once in a process that has a connector.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from typing import Any, Final
 
 from vllm.logger import init_logger
 
+from kvstore.integrations.vllm_lora_worker import DIGESTS
 from kvstore.integrations.vllm_plan import Plan
 from kvstore.integrations.vllm_scheduler import Scheduler
 from kvstore.integrations.vllm_worker import Worker
@@ -43,6 +44,18 @@ def guard_pages(worker: Worker, *, runner_v2: bool) -> None:
     _hook("vllm.v1.worker.worker_base", "WorkerBase", "synchronize_device", _before_pause)
     if runner_v2:
         _hook("vllm.v1.worker.gpu.model_runner", "GPUModelRunner", "update_requests", _before_step)
+
+
+def watch_adapters() -> None:
+    """Hashes each LoRA adapter that a worker loads, and shows the workers where vLLM keeps them."""
+    _wrap("vllm.lora.worker_manager", "WorkerLoRAManager", "_load_adapter", DIGESTS.load)
+    _wrap("vllm.v1.worker.worker_base", "WorkerWrapperBase", "execute_model", _with_lora_manager)
+
+
+def _with_lora_manager(plain: Callable[..., Any], wrapper: Any, *given: Any, **named: Any) -> Any:
+    for worker in _workers:
+        worker.adapters.manager = getattr(wrapper.worker.model_runner, "lora_manager", None)
+    return plain(wrapper, *given, **named)
 
 
 def _before_rpc(method: object, *_: Any, **__: Any) -> None:
@@ -76,6 +89,16 @@ def _before_step(scheduler_output: Any) -> None:
 
 @functools.cache
 def _hook(module: str, owner: str, method: str, before: Callable[..., None]) -> None:
+    def around(plain: Callable[..., Any], self: object, *given: Any, **named: Any) -> Any:
+        before(*given, **named)
+        return plain(self, *given, **named)
+
+    _wrap(module, owner, method, around)
+
+
+@functools.cache
+def _wrap(module: str, owner: str, method: str, around: Callable[..., Any]) -> None:
+    """`around` is called in the method's place, and gets the method as its first argument."""
     try:
         kind = getattr(importlib.import_module(module), owner)
         plain = getattr(kind, method)
@@ -88,8 +111,7 @@ def _hook(module: str, owner: str, method: str, before: Callable[..., None]) -> 
         return
 
     @functools.wraps(plain)
-    def hooked(self: object, *given: Any, **named: Any) -> Any:
-        before(*given, **named)
-        return plain(self, *given, **named)
+    def hooked(*given: Any, **named: Any) -> Any:
+        return around(plain, *given, **named)
 
     setattr(kind, method, hooked)

@@ -7,16 +7,19 @@ from pathlib import Path
 from typing import Any, Final
 
 from vllm import envs
+from vllm.config.quantization import resolve_quantization_config
 from vllm.v1.core.kv_cache_utils import generate_block_hash_extra_keys
 
 from kvstore.errors import InvalidArgument
 from kvstore.integrations.weights import fingerprint, model_name
 
 _VOLATILE: Final = ("transformers_version", "_name_or_path")  # of a model's config
+_MEDIA_SETTINGS: Final = ("mm_processor_kwargs", "media_io_kwargs", "video_pruning_rate")
 
 
-def weights_of(vllm_config: Any, named: str) -> str:
-    """A fingerprint of the weights, and of what else the numbers depend on.
+def weights_of(vllm_config: Any, named: str, draft_name: str = "") -> str:
+    """A fingerprint of the weights, and of what else the numbers depend on. `named` stands for the
+    weight files, and `draft_name` for the paths by which vLLM knows a draft model.
 
     Only the scheduler calls it: building a model changes the configuration in the workers.
     """
@@ -25,10 +28,12 @@ def weights_of(vllm_config: Any, named: str) -> str:
     more = [config, str(model.quantization), str(vllm_config.cache_config.cache_dtype)]
     if "longrope" in config:  # it chooses its factors by this
         more.append(str(model.max_model_len))
+    more += _overrides(model)
     speculation = vllm_config.speculative_config
     if speculation is not None and speculation.uses_draft_kv_cache():
         draft = speculation.draft_model_config  # its layers' KV is stored with the model's
-        more += [speculation.method, model_name(draft.model), _config_text(draft)]
+        draft_config = _config_text(draft, nested_paths=not draft_name)
+        more += [speculation.method, draft_name or model_name(draft.model), draft_config]
         if not named and load.load_format != "dummy" and draft.model != model.model:
             more.append(fingerprint(_folder(draft, load)))
     if named or load.load_format == "dummy":
@@ -36,7 +41,22 @@ def weights_of(vllm_config: Any, named: str) -> str:
     return fingerprint(_folder(model, load), *more)
 
 
-def _config_text(model: Any) -> str:
+def _overrides(model: Any) -> list[str]:
+    """Rare settings. Each counts only where it is set, so that all other keys stay as they are."""
+    settings = {name: getattr(model, name) for name in ("code_revision", "model_class_overrides")}
+    if model.quantization_config != resolve_quantization_config(model.quantization, None):
+        settings["quantization_config"] = model.quantization_config
+    return [f"{name}={value!r}" for name, value in settings.items() if value]
+
+
+def _without_paths(fields: Any) -> Any:
+    if not isinstance(fields, dict):
+        return fields
+    return {name: _without_paths(each) for name, each in fields.items() if name not in _VOLATILE}
+
+
+def _config_text(model: Any, *, nested_paths: bool = True) -> str:
+    """An EAGLE draft's configuration contains another one, and that its path."""
     fields = model.hf_config.to_dict()
     text_fields = fields.get("text_config") or fields
     if "attn_temperature_tuning" in text_fields:  # Llama 4's workers decide this as they load
@@ -44,7 +64,7 @@ def _config_text(model: Any) -> str:
         tuning = given.get("attn_temperature_tuning", model.max_model_len > 32768)
         text_fields["attn_temperature_tuning"] = tuning
     about = {name: value for name, value in fields.items() if name not in _VOLATILE}
-    return json.dumps(about, sort_keys=True, default=str)
+    return json.dumps(about if nested_paths else _without_paths(about), sort_keys=True, default=str)
 
 
 def _folder(model: Any, load: Any) -> Path:
@@ -92,3 +112,44 @@ def extra_keys(request: Any, blocks: range, size: int) -> list[tuple[Any, ...] |
         )
         extra.append(keys)
     return extra
+
+
+class RequestKeys:
+    """What a request's blocks depend on beside their tokens and the namespace."""
+
+    def __init__(self, vllm_config: Any) -> None:
+        self._media_counted = media_are_counted(vllm_config)
+        lora = vllm_config.lora_config
+        self._lora_changes_media = bool(lora and lora.enable_tower_connector_lora)
+        # vLLM's hash of an image covers the request's settings, but not the engine's.
+        media = vllm_config.model_config.multimodal_config
+        settings = {name: getattr(media, name, None) for name in _MEDIA_SETTINGS}
+        if settings["video_pruning_rate"]:
+            settings["video_pruning_method"] = media.video_pruning_method
+        given = {name: value for name, value in settings.items() if value}
+        self._media_settings = json.dumps(given, sort_keys=True, default=str) if given else ""
+
+    def end(self, request: Any) -> int | None:
+        """The first token that keys cannot cover, if there is one. An encoder's output that an
+        adapter has changed comes from a cache of vLLM that knows only the adapter's name."""
+        uncovered = self._media_counted or (self._lora_changes_media and request.lora_request)
+        if uncovered and request.mm_features:
+            return int(min(feature.mm_position.offset for feature in request.mm_features))
+        return None
+
+    def extra(
+        self, request: Any, blocks: range, size: int, adapter: bytes
+    ) -> list[bytes | None] | None:
+        """For each block of `size` tokens. `adapter` is the digest of the request's, if any."""
+        named = extra_keys(request, blocks, size)
+        if not named:
+            return None
+        extra = []
+        for block, given in zip(blocks, named, strict=True):
+            keys = [("lora", adapter) if key[0] == "lora" else key for key in given or ()]
+            if self._media_settings and any(key[0] == "mm" for key in keys):
+                keys.append(("mm_settings", self._media_settings))
+            if mask := (request.prompt_is_token_ids or [])[block * size : (block + 1) * size]:
+                keys.append(("is_token", bytes(mask)))
+            extra.append(repr(tuple(keys)).encode() if keys else None)
+        return extra

@@ -37,7 +37,7 @@ class Link:
         parallel = vllm_config.parallel_config
         self._ranks, self._stages = parallel.tensor_parallel_size, parallel.pipeline_parallel_size
         self.num_workers: int = self._ranks * self._stages
-        self._weights = weights_of(vllm_config, options.weights)
+        self._weights = weights_of(vllm_config, options.weights, options.draft)
         self._node = PrivateNode(options.private) if options.private else None
         if self._node is None:
             options.check_store()
@@ -70,9 +70,9 @@ class Link:
             weights=self._weights,
             groups=[group for _, group in self.groups],
             world_size=self._ranks,
-            tenant=self._options.tenant,
+            tenant=self._options.connection.tenant,
         )
-        address = self._node.address if self._node else self._options.address
+        address = self._node.address if self._node else self._options.connection.address
         self.store = self._options.connect(address, spec)
         self._setup = Setup(address, spec, first_groups)
         self._announce(self.store)
@@ -105,7 +105,7 @@ class Link:
             if memory.ssd_folders:
                 where += f" and {memory.ssd_capacity} in {', '.join(map(str, memory.ssd_folders))}"
         else:
-            where = self._options.address
+            where = self._options.connection.address
         self._answers = store.transport != "none yet"
         _log.info(
             "kvstore caches %s (KV groups: %s; blocks of %d tokens; namespace %s) in %s (%s)",
@@ -153,7 +153,7 @@ class Link:
                 why = why or self.store.transport_reason
             _log.warning(
                 "no answer from the store at %s, so the request is computed%s",
-                self._node.address if self._node else self._options.address,
+                self._node.address if self._node else self._options.connection.address,
                 f": {why}" if why else "",
             )
             self._answers = False

@@ -2,130 +2,83 @@
 
 from __future__ import annotations
 
-import os
 from dataclasses import dataclass, replace
-from pathlib import Path
 from typing import Any, Final
 
 import kvstore
-from kvstore.config import ConnectOptions, StoreOptions, parse_seconds, parse_token, split_address
+from kvstore.config import StoreOptions, split_address
 from kvstore.errors import InvalidArgument
-from kvstore.tokens import tenant_in
+from kvstore.integrations.connection import Connection
+from kvstore.integrations.options import CONNECTION_NAMES, AdapterOptions
 
 _CHECK: Final = kvstore.BlockSpec("kvstore connection check", block_bytes=None)
+_MATCH_TIMEOUT_S: Final = 0.1  # A request is not scheduled before its match has ended.
 _OF_PRIVATE_NODE: Final = ("dram", "ssd", "ssd_capacity")
 _OF_OTHER_NODES: Final = ("token_file", "replicas", "placement", "send_salt", "node")
-NAMES: Final = (
-    "address",
-    "token_file",
-    "timeout_s",
-    "transport",
-    "replicas",
-    "placement",
-    "send_salt",
+_OWN: Final = (
     "node",
     "load",
     "layerwise",
     "handover_s",
-    "tenant",
     "model",
     "weights",
+    "draft",
     "fixed_weights",
     *_OF_PRIVATE_NODE,
 )
+NAMES: Final = (*CONNECTION_NAMES, *_OWN)
 
 
 @dataclass(frozen=True, slots=True)
 class Options:
-    """docs/vllm.md describes each. Either `address` or `private` is set."""
+    """docs/vllm.md describes each. Either the connection has an address, or `private` is set."""
 
-    address: str
+    connection: Connection
     private: StoreOptions | None
-    connection: ConnectOptions
     node: str
     sync: bool
     layerwise: bool
     handover_s: float
-    tenant: str
     model: str
     weights: str
+    draft: str
     fixed_weights: bool
 
     def check_store(self) -> None:
         """Raises for a bad address or a wrong token now, while the engine is still starting."""
-        self.connect(self.address, replace(_CHECK, tenant=self.tenant)).close()
+        self.connection.connect(replace(_CHECK, tenant=self.connection.tenant)).close()
 
     def connect(self, address: str, spec: kvstore.BlockSpec) -> kvstore.Store:
         """The node may come later; until then everything is a miss."""
-        given = self.connection
-        return kvstore.connect(
-            address,
-            spec,
-            token=given.token,
-            timeout_s=given.timeout_s,
-            transport=given.transport,
-            replicas=given.replicas,
-            placement=given.placement,
-            send_salt=given.send_salt,
-            wait=False,
-        )
+        return replace(self.connection, address=address).connect(spec)
 
 
 def read_options(vllm_config: Any) -> Options:
     """Raises InvalidArgument naming the option and what to do."""
-    given = dict(vllm_config.kv_transfer_config.kv_connector_extra_config)
-    if unknown := sorted(given.keys() - set(NAMES)):
-        raise InvalidArgument(
-            f"kv_connector_extra_config has {', '.join(unknown)}; known: {', '.join(NAMES)}"
-        )
-    for name in (
-        "address",
-        "token_file",
-        "transport",
-        "node",
-        "load",
-        "tenant",
-        "model",
-        "weights",
-    ):
-        if not isinstance(given.get(name, ""), str | Path):
-            raise InvalidArgument(f'"{name}" is {given[name]!r}; pass text')
-    for name in ("fixed_weights", "layerwise", "send_salt"):
-        if not isinstance(given.get(name, False), bool):
-            raise InvalidArgument(f'"{name}" is {given[name]!r}; pass true or false')
-    address, token_file = str(given.get("address", "")), given.get("token_file")
-    if "address" in given and not address:
-        raise InvalidArgument('"address" is empty; give HOST:PORT, or leave it out')
-    if not address and (address := os.environ.get("KVSTORE_ADDRESS", "").strip()):
-        token_file = token_file or os.environ.get("KVSTORE_TOKEN_FILE")
-    token = Path(token_file) if token_file else None  # A path is read again when it is rotated.
+    given = vllm_config.kv_transfer_config.kv_connector_extra_config
+    options = AdapterOptions(given, "kv_connector_extra_config", _OWN)
+    private = _private_node(vllm_config, options.given, options.address())
     return Options(
-        address=address,
-        private=_private_node(vllm_config, given, address),
-        connection=ConnectOptions(
-            token=token,
-            timeout_s=_number(given, "timeout_s", float, 5.0),
-            transport=given.get("transport", "auto"),
-            replicas=_number(given, "replicas", int, 1),
-            placement=given.get("placement", "age"),
-            send_salt=given.get("send_salt", True),
-        ),
-        node=_own_node(str(given.get("node", ""))),
-        layerwise=_moves_layers(vllm_config, given),
-        handover_s=parse_seconds(_number(given, "handover_s", float, 5.0), "handover_s", zero=True),
-        sync=_loads_in_step(vllm_config, given.get("load", "async")),
-        tenant=str(given.get("tenant", tenant_in(parse_token(token)))),
-        model=str(given.get("model", "")),
-        weights=str(given.get("weights", "")),
-        fixed_weights=given.get("fixed_weights", False),
+        connection=options.connection(match_timeout_s=_MATCH_TIMEOUT_S, private_node=bool(private)),
+        private=private,
+        node=_own_node(options.text("node")),
+        layerwise=options.flag("layerwise") and _can_move_layers(vllm_config),
+        handover_s=options.seconds("handover_s", 5.0, zero=True),
+        sync=_loads_in_step(vllm_config, options.text("load", "async")),
+        model=options.text("model"),
+        weights=options.text("weights"),
+        draft=_draft(vllm_config, options.text("draft")),
+        fixed_weights=options.flag("fixed_weights"),
     )
 
 
-def _number(given: dict[str, Any], name: str, kind: type, default: float) -> Any:
-    try:
-        return kind(given.get(name, default))
-    except (TypeError, ValueError):
-        raise InvalidArgument(f'"{name}" is {given[name]!r}; pass a number') from None
+def _draft(vllm_config: Any, draft: str) -> str:
+    speculation = vllm_config.speculative_config
+    if draft and (speculation is None or not speculation.uses_draft_kv_cache()):
+        raise InvalidArgument(
+            '"draft" is given, but this engine has no draft model that keeps KV; leave it out'
+        )
+    return draft
 
 
 def _own_node(node: str) -> str:
@@ -134,9 +87,7 @@ def _own_node(node: str) -> str:
     return node
 
 
-def _moves_layers(vllm_config: Any, given: dict[str, Any]) -> bool:
-    if not given.get("layerwise"):
-        return False
+def _can_move_layers(vllm_config: Any) -> bool:
     if vllm_config.speculative_config is not None:
         raise InvalidArgument('"layerwise" does not work with speculative decoding; leave it out')
     if vllm_config.parallel_config.use_ubatching:  # a layer's call would come after half a batch

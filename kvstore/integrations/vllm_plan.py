@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from typing import Any, TypeAlias
 
 from vllm.distributed.kv_transfer.kv_connector.v1.base import (
     KVConnectorMetadata,
@@ -11,6 +12,41 @@ from vllm.distributed.kv_transfer.kv_connector.v1.base import (
 
 import kvstore
 from kvstore.integrations.vllm_blocks import HeldGroup
+
+LoraName: TypeAlias = tuple[str, str]  # An adapter as vLLM's own cache knows it: name and path.
+
+
+def lora_name(lora_request: Any) -> LoraName:
+    """Of one of vLLM's `LoRARequest`s."""
+    return lora_request.lora_name, lora_request.lora_path
+
+
+@dataclass(frozen=True, slots=True)
+class LoraPlan:
+    """Each request with an adapter has a ticket, a number from 1."""
+
+    asked: dict[int, Any] = field(default_factory=dict)  # new tickets and their `LoRARequest`s
+    used: set[tuple[int, LoraName]] = field(default_factory=set)  # in this step, with vLLM's ids
+    ended: list[int] = field(default_factory=list)
+
+
+@dataclass(frozen=True, slots=True)
+class LoraReport:
+    """The digests that were asked for, each with its ticket and the worker's stage and rank."""
+
+    digests: list[tuple[int, tuple[int, int], bytes]] = field(default_factory=list)
+    outdated: list[int] = field(default_factory=list)  # tickets whose digest no longer holds
+    changed: list[LoraName] = field(default_factory=list)
+
+    def __bool__(self) -> bool:
+        return bool(self.digests or self.outdated or self.changed)
+
+    def __add__(self, other: LoraReport) -> LoraReport:
+        return LoraReport(
+            self.digests + other.digests,
+            self.outdated + other.outdated,
+            self.changed + other.changed,
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,6 +66,7 @@ class Move:
     keys: kvstore.Keys
     spans: list[kvstore.Span]
     node: str = ""  # that a save asks first
+    lora_ticket: int = 0  # 0 without an adapter
 
     def pages(self) -> list[int]:
         """Of all groups."""
@@ -46,6 +83,7 @@ class Plan(KVConnectorMetadata):
     fresh: list[int] = field(default_factory=list)  # pages that get another content
     loads: list[Move] = field(default_factory=list)
     saves: dict[int, Move] = field(default_factory=dict)  # by their numbers
+    lora: LoraPlan | None = None  # None in an engine without LoRA
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,6 +102,9 @@ class Report(KVConnectorWorkerMetadata):
 
     workers: list[WorkerGroups]
     saves: list[tuple[int, bool]]  # for each worker, an ended save's number and its success
+    lora: LoraReport = field(default_factory=LoraReport)
 
     def aggregate(self, other: Report) -> Report:
-        return Report(self.workers + other.workers, self.saves + other.saves)
+        return Report(
+            self.workers + other.workers, self.saves + other.saves, self.lora + other.lora
+        )

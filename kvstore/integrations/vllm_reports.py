@@ -22,13 +22,20 @@ _COUNTS: Final = {
     "saves_failed": "Saves of which not every block reached the store, over all ranks.",
     "handovers": "Requests whose prompt another engine has computed and announced.",
     "handovers_missed": "Of these, requests whose blocks were not all announced and there in time.",
+    "loaded_bytes": "Bytes that were loaded from the store, over all ranks.",
+    "saved_bytes": "Bytes that were new to the store and reached it, over all ranks.",
 }
+_TIMES: Final = {
+    "load_seconds": "Time from the start of a request's load to its end, on each rank.",
+    "save_seconds": "Time from the start of a request's save in one step to its end, on each rank.",
+}
+_BUCKETS_S: Final = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10)
 IDENTITY: Final = "identity"  # in the scheduler's stats: the labels of vllm:kvstore_info
 _IDENTITY_LABELS: Final = ("namespace", "node", "host", "groups")
 
 
 class Stats(KVConnectorStats):
-    """Counts since the last report: what vLLM logs every ten seconds."""
+    """Counts, and lists of times, since the last report: what vLLM logs every ten seconds."""
 
     def is_empty(self) -> bool:
         return not any(self.data.values())
@@ -36,17 +43,38 @@ class Stats(KVConnectorStats):
     def reset(self) -> None:
         self.data.clear()
 
+    def add(self, name: str, value: Any) -> None:
+        """Adds to a count, or extends a list."""
+        if not value:
+            return
+        if isinstance(value, list):
+            self.data.setdefault(name, []).extend(value)
+        else:
+            self.data[name] = self.data.get(name, 0) + value
+
     def aggregate(self, other: KVConnectorStats) -> KVConnectorStats:
         for name, value in other.data.items():
-            self.data[name] = value if name == IDENTITY else self.data.get(name, 0) + value
+            if name == IDENTITY:
+                self.data[name] = value
+            else:
+                self.add(name, value)
         return self
 
     def reduce(self) -> dict[str, int | float]:
-        return {name: count for name, count in self.data.items() if name != IDENTITY}
+        """vLLM's line does not name the connector, so the figures of its transfers do."""
+        line: dict[str, int | float] = {}
+        for verb, moved in (("load", "loaded"), ("save", "saved")):
+            if times := self.data.get(f"{verb}_seconds"):
+                line[f"kvstore_{verb}s"] = len(times)
+                line[f"{moved}_MiB"] = round(self.data.get(f"{moved}_bytes", 0) / (1 << 20), 2)
+                line[f"{verb}_mean_ms"] = round(1000 * sum(times) / len(times), 2)
+                line[f"{verb}_max_ms"] = round(1000 * max(times), 2)
+        counts = [name for name in _COUNTS if name in self.data and not name.endswith("_bytes")]
+        return line | {name: self.data[name] for name in counts}
 
 
 class Metrics(KVConnectorPromMetrics):
-    """The same counts on vLLM's `/metrics`."""
+    """The same counts, and histograms of the times, on vLLM's `/metrics`."""
 
     def __init__(self, *given: Any) -> None:
         super().__init__(*given)
@@ -64,13 +92,26 @@ class Metrics(KVConnectorPromMetrics):
             )
             for engine, labels in self.per_engine_labelvalues.items():
                 self._counters[name, engine] = counter.labels(*labels)
+        self._histograms = {}
+        for name, meaning in _TIMES.items():
+            histogram = self._histogram_cls(
+                name=f"vllm:kvstore_{name}",
+                documentation=meaning,
+                labelnames=self._labelnames,
+                buckets=_BUCKETS_S,
+            )
+            for engine, labels in self.per_engine_labelvalues.items():
+                self._histograms[name, engine] = histogram.labels(*labels)
 
     def observe(self, transfer_stats_data: dict[str, Any], engine_idx: int = 0) -> None:
-        for name, count in transfer_stats_data.items():
+        for name, value in transfer_stats_data.items():
             if name == IDENTITY:
-                self._tell(engine_idx, count)
+                self._tell(engine_idx, value)
+            elif name in _TIMES:
+                for seconds in value:
+                    self._histograms[name, engine_idx].observe(seconds)
             else:
-                self._counters[name, engine_idx].inc(count)
+                self._counters[name, engine_idx].inc(value)
 
     def _tell(self, engine: int, identity: dict[str, str]) -> None:
         if engine in self._told:

@@ -21,8 +21,9 @@ from vllm.logger import init_logger
 
 import kvstore
 from kvstore.integrations.vllm_handover import Handover, announcement, read_handover
-from kvstore.integrations.vllm_keys import extra_keys, media_are_counted
+from kvstore.integrations.vllm_keys import RequestKeys
 from kvstore.integrations.vllm_link import Link
+from kvstore.integrations.vllm_lora_scheduler import Adapter, SchedulerAdapters
 from kvstore.integrations.vllm_options import Options
 from kvstore.integrations.vllm_plan import Move, Plan, Report
 from kvstore.integrations.vllm_reports import IDENTITY, Events, Stats, Throttle
@@ -41,6 +42,7 @@ class _Tracked:
     handover: Handover
     arrived_s: float
     awaits: bool  # blocks that were announced
+    adapter: Adapter | None = None
     keys: kvstore.Keys | None = None  # of its full blocks so far
     pending: kvstore.PendingMatch | None = None
     match: kvstore.GroupMatch | None = None
@@ -52,7 +54,12 @@ class _Tracked:
     loaded: int = 0  # where the last load ended
     saved: int = 0  # in the store, or on their way
     snapshot: int = 0  # the last state that a hit of its prompt can use
-    outdated: bool = False  # its pages may hold KV of weights that were replaced
+    outdated: bool = False  # its pages may hold KV of weights or an adapter that were replaced
+
+    @property
+    def has_keys(self) -> bool:
+        """False while the bytes of its adapter are not known, and once they have changed."""
+        return self.adapter is None or bool(self.adapter.digest)
 
 
 class Scheduler:
@@ -63,13 +70,17 @@ class Scheduler:
         self._engine = str(vllm_config.kv_transfer_config.engine_id)
         self._reads = vllm_config.kv_transfer_config.is_kv_consumer
         self._writes = vllm_config.kv_transfer_config.is_kv_producer
-        self._media_counted = media_are_counted(vllm_config)
+        self._request_keys = RequestKeys(vllm_config)
         self._speculation = vllm_config.speculative_config
+        # A draft's KV depends on the next token, so a hit needs the block after its end.
+        self._lookahead = int(bool(self._speculation and self._speculation.use_eagle_block_drop()))
         parallel = vllm_config.parallel_config
         self._steps_alone = parallel.pipeline_parallel_size == parallel.data_parallel_size == 1
         self._table_tokens = [g.kv_cache_spec.block_size for g in kv_cache_config.kv_cache_groups]
         self._unit = math.lcm(*self._table_tokens)
         self._link = Link(vllm_config, options)
+        self._adapters = SchedulerAdapters(self._link.num_workers)
+        self._has_lora = vllm_config.lora_config is not None
         self.events: Events | None = None
         if vllm_config.kv_events_config and vllm_config.kv_events_config.enable_kv_cache_events:
             self.events = Events(kv_cache_config)
@@ -93,13 +104,15 @@ class Scheduler:
         handover = read_handover(request.kv_transfer_params)
         tracked = _Tracked(request, handover, time.monotonic(), handover.handed)
         self._tracked[request.request_id] = tracked
-        if self._link.store is not None:
+        if request.lora_request is not None:
+            tracked.adapter = self._adapters.begin(request.lora_request)
+        elif self._link.store is not None:
             self._ask(tracked)
         return tracked
 
     def _ask(self, tracked: _Tracked) -> None:
         assert self._link.store is not None
-        tracked.keys = self._more_keys(tracked.request, None)
+        tracked.keys = self._more_keys(tracked, None)
         tracked.pending, tracked.match = self._link.store.match_groups_async(tracked.keys), None
         tracked.asked_s, tracked.asked_at = time.monotonic(), tracked.request.num_preemptions
 
@@ -107,31 +120,36 @@ class Scheduler:
         """Further tokens that the store has, and whether they come in the background. None: vLLM
         shall ask again in the next step.
         """
-        self._cache_outdated = self._cache_outdated and not self._cache_is_empty()
+        if (self._cache_outdated or self._adapters.has_cached()) and self._cache_is_empty():
+            self._cache_outdated = False
+            self._adapters.on_empty_cache()
         if self._link.store is None:
             return None, False
         tracked = self._tracked.get(request.request_id) or self.begin(request)
+        adapter = tracked.adapter
+        if adapter is not None and not adapter.digest:
+            return None if adapter.digest is None else 0, False
         failed = tracked.loaded_at == request.num_preemptions  # vLLM asks again after a failure
         if not self._answered(tracked) or (tracked.awaits and self._waits(tracked, num_computed)):
             return None, False
-        tracked.outdated = self._cache_outdated and num_computed > 0
+        mixed = self._cache_outdated or (adapter is not None and self._adapters.is_mixed(adapter))
+        tracked.outdated = mixed and num_computed > 0
         tracked.local, tracked.saved, tracked.loaded = num_computed, 0, 0
         if failed or tracked.match is None:
             return 0, False
         tracked.saved = tracked.match.longest()
         if tracked.handover.announces:
-            tracked.snapshot = tracked.match.longest(limit=request.num_prompt_tokens - 1)
+            tracked.snapshot = self._prompt_hit(tracked)
         if not self._reads:
             return 0, False
         # vLLM computes the last token of a prompt that is held whole again. A state would count it
         # twice, a window may have lost what it needs, and a step that loads needs work to do.
         whole = not self._options.sync and all(g.whole_prefix for _, g in self._link.groups)
         limit = request.num_tokens - (not whole)
-        drafts = self._speculation is not None and self._speculation.use_eagle_block_drop()
         tokens = tracked.saved
-        if num_computed or drafts or tokens > limit:
+        if num_computed or self._lookahead or tokens > limit:
             tokens = tracked.match.longest(
-                computed=num_computed, limit=limit, lookahead=int(drafts)
+                computed=num_computed, limit=limit, lookahead=self._lookahead
             )
         return (tokens - num_computed, not self._options.sync) if tokens else (0, False)
 
@@ -158,7 +176,7 @@ class Scheduler:
         """Whether blocks that a prefill engine has announced are missing, and may still come."""
         most = self._hit_most(tracked.request)
         wanted = min(tracked.handover.awaited, most)
-        found = 0 if tracked.match is None else tracked.match.longest(limit=most)
+        found = self._prompt_hit(tracked)
         now, why = time.monotonic(), ""
         waited_s = now - tracked.arrived_s
         if max(found, num_computed) >= most:
@@ -185,8 +203,16 @@ class Scheduler:
         return False
 
     def _hit_most(self, request: Any) -> int:
-        """The longest hit that leaves a token of the prompt to compute."""
-        return max(0, int(request.num_prompt_tokens) - 1) // self._unit * self._unit
+        """The longest hit of a prompt. It leaves a token to compute, or with a draft a block."""
+        left = self._unit if self._lookahead else 1
+        return max(0, int(request.num_prompt_tokens) - left) // self._unit * self._unit
+
+    def _prompt_hit(self, tracked: _Tracked) -> int:
+        """How much of that the store had at the last match."""
+        if tracked.match is None:
+            return 0
+        most = self._hit_most(tracked.request)
+        return tracked.match.longest(limit=most, lookahead=self._lookahead)
 
     def _namespace(self) -> str:
         """Empty if no other engine can share its blocks: it has keys or a node of its own."""
@@ -201,6 +227,8 @@ class Scheduler:
         tracked.loaded, tracked.loaded_at = tracked.local + num_tokens, request.num_preemptions
         of_groups = [tables[table] for table, _ in self._link.groups]
         spans = tracked.match.spans(tracked.loaded, of_groups, computed=tracked.local)
+        if tracked.adapter is not None:
+            self._adapters.loads(tracked.adapter)
         self._loads.append(self._move(tracked, tracked.loaded, spans))
         return self._loads[-1]
 
@@ -208,9 +236,11 @@ class Scheduler:
         """Its saves go on: the workers fence pages that others get. Returns the
         `kv_transfer_params` for the engine that decodes it, if that is another."""
         tracked = self._tracked.pop(request.request_id, None)
+        if tracked is not None and tracked.adapter is not None:
+            self._adapters.end(tracked.adapter)
         if tracked is None or not tracked.handover.announces:
             return None
-        tokens = min(tracked.saved, self._hit_most(request))
+        tokens = min(max(0, tracked.saved - self._lookahead * self._unit), self._hit_most(request))
         if any(group.kind == "state" for _, group in self._link.groups):
             tokens = min(tokens, tracked.snapshot)
         namespace, trouble = self._namespace(), self._trouble(tracked)
@@ -224,7 +254,11 @@ class Scheduler:
             return 'it has a private node; give both engines the same "address"'
         if not self._namespace():
             return "its weights may have changed, so it has keys of its own"
-        if tracked.match is not None and tracked.match.longest() >= self._hit_most(tracked.request):
+        if not tracked.has_keys:
+            return "its LoRA adapter has changed, or cannot be read"
+        if tracked.match is not None and self._prompt_hit(tracked) >= self._hit_most(
+            tracked.request
+        ):
             return ""  # the store had them
         if not self._writes:
             return 'its "kv_role" lets it save nothing'
@@ -263,11 +297,18 @@ class Scheduler:
             computed[name] = tokens
             for pages in tables or ():
                 plan.fresh += pages
+        if self._has_lora:
+            for name in step.num_scheduled_tokens:
+                if name in self._tracked and (adapter := self._tracked[name].adapter):
+                    self._adapters.computes(adapter)
+            plan.lora = self._adapters.take_plan()
         if self._writes:
             state = step.kv_connector_block_state
             for name in step.num_scheduled_tokens | state.boundary_state_offloads:
                 tracked = self._tracked.get(name)
-                if tracked is not None and tracked.keys is not None and not tracked.outdated:
+                if tracked is None or tracked.outdated or not tracked.has_keys:
+                    continue
+                if tracked.keys is not None:
                     first = computed.get(name, tracked.saved)
                     end = first + step.num_scheduled_tokens.get(name, 0)
                     self._plan_save(plan, state, tracked, first, end)
@@ -327,14 +368,16 @@ class Scheduler:
         assert self._link.store is not None
         assert tracked.keys is not None
         keys = tracked.keys[: tokens // self._link.store.spec.block_tokens]
-        return Move(
-            tracked.request.request_id, keys, spans, tracked.handover.node or self._options.node
-        )
+        node = tracked.handover.node or self._options.node
+        ticket = tracked.adapter.ticket if tracked.adapter else 0
+        return Move(tracked.request.request_id, keys, spans, node, ticket)
 
     def hear(self, report: Report) -> None:
         """Takes what the workers say after a step."""
         if report.workers:
             self._link.hear(report.workers)
+        if report.lora:
+            self._adapters.on_report(report.lora)
         for number, stored in report.saves:
             answers = self._saves[number]
             answers.append(stored)
@@ -376,19 +419,19 @@ class Scheduler:
         assert tracked.keys is not None
         size = self._link.store.spec.block_tokens
         if tokens // size > len(tracked.keys):
-            tracked.keys = self._more_keys(tracked.request, tracked.keys)
+            tracked.keys = self._more_keys(tracked, tracked.keys)
         return len(tracked.keys) * size
 
-    def _more_keys(self, request: Any, known: kvstore.Keys | None) -> kvstore.Keys:
+    def _more_keys(self, tracked: _Tracked, known: kvstore.Keys | None) -> kvstore.Keys:
         """Keys of all full blocks of a request, of which some are known."""
-        store = self._link.store
+        store, request = self._link.store, tracked.request
         assert store is not None
-        size, first, end = store.spec.block_tokens, len(known or ()), None
-        if self._media_counted and request.mm_features:
-            end = min(feature.mm_position.offset for feature in request.mm_features)
-        tokens = request.all_token_ids[first * size : end]
-        named = extra_keys(request, range(first, first + len(tokens) // size), size)
-        extra = [repr(keys).encode() if keys else None for keys in named] if named else None
+        assert tracked.has_keys
+        size, first = store.spec.block_tokens, len(known or ())
+        tokens = request.all_token_ids[first * size : self._request_keys.end(request)]
+        digest = (tracked.adapter and tracked.adapter.digest) or b""
+        blocks = range(first, first + len(tokens) // size)
+        extra = self._request_keys.extra(request, blocks, size, digest)
         if not known:
             return store.keys(tokens, salt=self._salt, extra=extra)
         more = make_keys(store.spec, tokens, extra=extra, parent=bytes(known[first - 1]))

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import socket
 import sys
-from collections import Counter
 from typing import Any, Final
 
 import torch
@@ -17,6 +16,7 @@ from vllm.logger import init_logger
 import kvstore
 from kvstore.integrations.vllm_blocks import HeldGroup, describe, layers_by_spec
 from kvstore.integrations.vllm_layers import StepLayers
+from kvstore.integrations.vllm_lora_worker import WorkerAdapters
 from kvstore.integrations.vllm_options import Options
 from kvstore.integrations.vllm_plan import Move, Plan, Report, Setup, WorkerGroups
 from kvstore.integrations.vllm_reports import Stats, Throttle
@@ -44,10 +44,11 @@ class Worker:
         self._failed_pages: set[int] = set()
         self._spoiled: set[str] = set()  # requests whose KV of this step may be wrong
         self._handled: BaseException | None = None  # by the step's caller, when the step began
-        self._stats: Counter[str] = Counter()
+        self._stats = Stats()
         self._warnings = Throttle()
         self._unreported: set[int] = set()  # saves
         self.layers = StepLayers()
+        self.adapters = WorkerAdapters()
         self._loading: list[Move] = []  # layer by layer, in this step
         self._saving: dict[int, Exception | None] | None = None  # likewise; why one has not begun
 
@@ -66,6 +67,8 @@ class Worker:
             self._report.workers = [WorkerGroups(stage, rank, socket.gethostname(), self._groups)]
         if plan.setup is not None:
             self._open(plan.setup)
+        if plan.lora is not None:
+            self.adapters.begin_step(plan.lora)
         self._idle, self._handled = plan.idle, sys.exc_info()[1]
         self.fence(plan.fresh)
 
@@ -95,7 +98,7 @@ class Worker:
                     blocks = len(move.pages())
                 else:
                     blocks = self._cache.load(move.keys, move.spans, tag=move.request)
-                self._stats["blocks_asked_for"] += blocks
+                self._stats.add("blocks_asked_for", blocks)
             except Exception as error:  # of whatever kind: vLLM computes instead
                 self._give_up("load", move, error)
                 self._cache.load(move.keys, [], tag=move.request)
@@ -159,6 +162,8 @@ class Worker:
         self._end_layer_loads()
         if sys.exc_info()[1] is not self._handled:  # vLLM also calls this when the step has raised
             self._spoiled |= {move.request for move in saves.values()}
+        else:
+            self._spoiled |= self.adapters.refused(saves)
         begun, self._saving = self._saving or {}, None
         self._unreported |= saves.keys() - begun.keys()
         for number, move in saves.items():
@@ -173,11 +178,11 @@ class Worker:
                     raise failure
                 else:
                     blocks = self.layers.end_save(number, keep=move.request not in self._spoiled)
-                self._stats["blocks_to_save"] += blocks
+                self._stats.add("blocks_to_save", blocks)
             except Exception as error:  # of whatever kind: it is a later miss
                 self._give_up("save", move, error)
                 self.fence(move.pages())  # some of its groups may have begun
-                self._stats["saves_failed"] += self._end_save(number, stored=False)
+                self._stats.add("saves_failed", self._end_save(number, stored=False))
 
     def _end_save(self, number: int, *, stored: bool) -> bool:
         """Reports it, unless that was done; whether it was not."""
@@ -197,6 +202,10 @@ class Worker:
         self._loaded |= {str(name) for name in drained.loaded}
         self._failed_loads |= {str(name) for name in drained.failed_loads}
         self._fail(drained.failed_pages)
+        self._stats.add("loaded_bytes", drained.loaded_bytes)
+        self._stats.add("saved_bytes", drained.saved_bytes)
+        self._stats.add("load_seconds", list(drained.load_seconds.values()))
+        self._stats.add("save_seconds", list(drained.save_seconds.values()))
         for verb, failed in (("load", drained.failed_loads), ("save", drained.failed_saves)):
             if failed and self._warnings.due(f"failed {verb}"):
                 _log.warning(
@@ -208,11 +217,11 @@ class Worker:
             assert isinstance(number, int)
             failed_save = number in drained.failed_saves
             if self._end_save(number, stored=not failed_save):
-                self._stats["saves_failed"] += failed_save
+                self._stats.add("saves_failed", failed_save)
 
     def _fail(self, pages: set[int]) -> None:
         self._failed_pages |= pages
-        self._stats["blocks_lost"] += len(pages)
+        self._stats.add("blocks_lost", len(pages))
 
     def take_loads(self) -> tuple[set[str], set[str]]:
         """Requests whose background load has ended, and those of them that lost a block."""
@@ -232,12 +241,13 @@ class Worker:
     def take_report(self) -> Report | None:
         """What the scheduler has not heard yet."""
         report, self._report = self._report, Report([], [])
-        return report if report.workers or report.saves else None
+        report.lora = self.adapters.take_report()
+        return report if report.workers or report.saves or report.lora else None
 
     def take_stats(self) -> Stats | None:
         """Counts since the last call."""
-        data, self._stats = dict(self._stats), Counter()
-        return Stats(data=data) if any(data.values()) else None
+        stats, self._stats = self._stats, Stats()
+        return None if stats.is_empty() else stats
 
     def close(self) -> None:
         """The last saves may end first; each has its deadline."""

@@ -1,0 +1,227 @@
+"""A worker's side of LoRA: which bytes it has loaded for an adapter, and whose KV may be saved.
+
+vLLM loads an adapter's folder when it first needs it, again after it has dropped the adapter, and
+in every step of a request with `load_inplace`. Each load may read other bytes. So:
+
+1. Every load is hashed (`Digests`).
+2. The scheduler asks for a request's digest, under a ticket, and makes its keys from the answer.
+3. Each step compares the adapters that it runs with against those answers. Once they differ, the
+   ticket is outdated, and nothing more is saved under it.
+
+vllm_lora_scheduler.py is the other side. One thread.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import itertools
+import os
+import time
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, Final
+
+import torch
+import xxhash
+from vllm.distributed.parallel_state import get_pp_group, get_tp_group
+from vllm.logger import init_logger
+
+from kvstore.integrations.vllm_plan import LoraName, LoraPlan, LoraReport, Move, lora_name
+from kvstore.integrations.vllm_reports import Throttle
+
+_log = init_logger("vllm.kvstore")
+_FOLDERS_MAX: Final = 4096
+_SETTLED_NS: Final = 2_000_000_000  # A file that is younger can change and keep its timestamps.
+_SETTINGS: Final = (  # of vLLM's LoRAConfig, as far as they decide what an adapter changes
+    "target_modules",
+    "enable_tower_connector_lora",
+    "enable_mixed_moe_lora_format",
+    "enable_moe_shared_loras",
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Load:
+    """One reading of an adapter. An empty digest means that its bytes are not known."""
+
+    digest: bytes = b""
+    number: int = 0  # Two loads never have the same.
+
+
+@dataclass(frozen=True, slots=True)
+class _Folder:
+    """What the latest load of a folder has found."""
+
+    files: object  # their sizes and timestamps before the load; None if these prove nothing
+    checksum: bytes
+    digest: bytes
+
+
+class Digests:
+    """Hashes the adapters that vLLM loads in this process."""
+
+    def __init__(self) -> None:
+        self._folders: dict[str, _Folder] = {}  # the most recent last
+        self._numbers = itertools.count(1)
+
+    def load(self, plain: Callable[[Any, Any], Any], manager: Any, request: Any) -> Any:
+        """Stands in the place of vLLM's `_load_adapter`, and marks what that returns."""
+        files = _files_of(request)
+        adapter = plain(manager, request)
+        pieces = list(_pieces_of(adapter, manager.lora_config))
+        # SHA-256 takes ten times as long, and `load_inplace` loads the same bytes in every step.
+        checksum = _hash(xxhash.xxh3_128(), pieces)
+        known = self._folders.pop(request.lora_path, None)
+        same = known is not None and known.checksum == checksum
+        digest = known.digest if known and same else _hash(hashlib.sha256(), pieces)
+        self._folders[request.lora_path] = _Folder(files, checksum, digest)
+        if len(self._folders) > _FOLDERS_MAX:
+            del self._folders[next(iter(self._folders))]
+        adapter.kvstore_load = Load(digest, next(self._numbers))
+        return adapter
+
+    def of_next_load(self, manager: Any, request: Any) -> bytes:
+        """The digest that a load would give now. Raises what vLLM's load raises."""
+        known = self._folders.get(request.lora_path)
+        if known is not None and known.files is not None and known.files == _files_of(request):
+            return known.digest
+        return _load_of(manager._load_adapter(request)).digest
+
+
+DIGESTS: Final = Digests()  # vLLM's method is wrapped once in a process, for all its connectors.
+
+
+def _load_of(adapter: Any) -> Load:
+    return getattr(adapter, "kvstore_load", Load())
+
+
+def _files_of(request: Any) -> object:
+    """None for a repository's name, and while a file has only just been written."""
+    files = []
+    with contextlib.suppress(OSError):
+        for path in sorted(Path(request.lora_path).glob("adapter_*")):
+            with path.open("rb") as file:  # Only an open makes NFS ask its server.
+                about = os.fstat(file.fileno())
+            if time.time_ns() - about.st_ctime_ns < _SETTLED_NS:
+                return None
+            times = (about.st_mtime_ns, about.st_ctime_ns)
+            files.append((path.name, about.st_ino, about.st_size, times))
+        return (files, request.is_3d_lora_weight) if files else None
+    return None
+
+
+def _pieces_of(adapter: Any, config: Any) -> Iterator[Any]:
+    """Everything of an adapter that bears on the KV, as buffers. A classification head does not."""
+    settings = [getattr(config, name) for name in _SETTINGS]
+    yield repr((settings, adapter.is_3d_lora_weight)).encode()
+    for module, weights in sorted(adapter.loras.items()):
+        for name in ("lora_a", "lora_b"):
+            if (tensor := getattr(weights, name)) is None:
+                continue
+            if not tensor.is_pinned():  # It may be a mapping of the file, and change with that.
+                setattr(weights, name, tensor := tensor.clone())
+            yield repr((module, name, weights.scaling, tensor.dtype, tensor.shape)).encode()
+            yield tensor.detach().contiguous().view(torch.uint8).numpy()
+
+
+def _hash(state: Any, pieces: list[Any]) -> bytes:
+    for piece in pieces:
+        state.update(piece)
+    return bytes(state.digest())
+
+
+@dataclass(slots=True)
+class _Seen:
+    """The bytes last seen under one name, and the tickets that were answered with them."""
+
+    load: Load
+    tickets: dict[int, int] = field(default_factory=dict)  # each with the number of its load
+
+
+class WorkerAdapters:
+    """`manager` is vLLM's `WorkerLoRAManager`. Until it is set, no adapter's bytes are known."""
+
+    def __init__(self) -> None:
+        self.manager: Any = None
+        self._seen: dict[LoraName, _Seen] = {}
+        self._names: dict[int, LoraName] = {}  # of the tickets that are not outdated
+        self._unchecked: set[tuple[int, LoraName]] = set()
+        self._report = LoraReport()
+        self._warnings = Throttle()
+
+    def begin_step(self, plan: LoraPlan) -> None:
+        """Answers the scheduler's questions."""
+        answers: dict[object, Load] = {}  # Many requests may ask for one adapter.
+        worker = (get_pp_group().rank_in_group, get_tp_group().rank_in_group)
+        for ticket, request in plan.asked.items():
+            name = lora_name(request)
+            question = (name, request.lora_int_id, request.load_inplace)
+            if question not in answers:
+                answers[question] = self._for_request(request)
+            load = answers[question]
+            self._observe(name, load).tickets[ticket] = load.number
+            self._names[ticket] = name
+            self._report.digests.append((ticket, worker, load.digest))
+        for ticket in plan.ended:
+            if ticket in self._names:
+                del self._seen[self._names.pop(ticket)].tickets[ticket]
+        self._unchecked = plan.used
+
+    def _resident(self, lora_id: int) -> Any:
+        return self.manager._adapter_manager.get_adapter(lora_id) if self.manager else None
+
+    def _for_request(self, request: Any) -> Load:
+        """What vLLM would compute this request with now."""
+        if not request.load_inplace and (adapter := self._resident(request.lora_int_id)):
+            return _load_of(adapter)
+        try:
+            return Load(DIGESTS.of_next_load(self.manager, request)) if self.manager else Load()
+        except Exception as error:  # of whatever kind: vLLM meets it too, and deals with it
+            if self._warnings.due("load"):
+                _log.warning("the LoRA adapter %r is not cached: %r", request.lora_name, error)
+            return Load()
+
+    def check_step(self) -> None:
+        """Call it once vLLM has activated the step's adapters. A second call does nothing."""
+        used, self._unchecked = self._unchecked, set()
+        for lora_id, name in used:
+            self._observe(name, _load_of(self._resident(lora_id)))
+
+    def _observe(self, name: LoraName, load: Load) -> _Seen:
+        """Other bytes outdate all tickets of that name, also of requests that are not in this step:
+        they may hit its pages in vLLM's own cache."""
+        seen = self._seen.setdefault(name, _Seen(load))
+        if load.digest != seen.load.digest:
+            self._report.changed.append(name)
+            self._report.outdated.extend(seen.tickets)
+            for ticket in seen.tickets:
+                del self._names[ticket]
+            seen.tickets = {}
+        seen.load = load
+        return seen
+
+    def refused(self, saves: dict[int, Move]) -> set[str]:
+        """The requests whose KV must not be saved. All ranks call it together, since a rank's KV
+        depends on the adapters of all."""
+        moves = [move for move in saves.values() if move.lora_ticket]
+        if not moves:
+            return set()
+        wrong = torch.tensor([not self._holds(move.lora_ticket) for move in moves], device="cpu")
+        wrong = wrong.int()
+        if get_tp_group().world_size > 1:
+            torch.distributed.all_reduce(wrong, group=get_tp_group().cpu_group)
+        return {move.request for move, count in zip(moves, wrong, strict=True) if count}
+
+    def _holds(self, ticket: int) -> bool:
+        if ticket not in self._names:
+            return False
+        seen = self._seen[self._names[ticket]]
+        # A stage cannot ask the earlier ones what they have read, so there any new load counts.
+        return get_pp_group().world_size == 1 or seen.tickets[ticket] == seen.load.number
+
+    def take_report(self) -> LoraReport:
+        """What the scheduler does not know yet."""
+        report, self._report = self._report, LoraReport()
+        return report
