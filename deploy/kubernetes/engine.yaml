@@ -6,7 +6,7 @@ metadata: {name: engine, labels: {app: engine}}
 spec:
   containers:
     - name: vllm
-      image: vllm-with-kvstore:0.2.0
+      image: vllm-with-kvstore:0.3.0
       command: [vllm, serve]
       args:
         - HuggingFaceTB/SmolLM2-135M-Instruct

@@ -40,7 +40,7 @@ spec:
           labelSelector: {matchLabels: {app: kvstore-master}}
       containers:
         - name: master
-          image: kvstore:0.2.0
+          image: kvstore:0.3.0
           args:
             - master
             - --listen=0.0.0.0:7500

@@ -15,7 +15,7 @@ spec:
       terminationGracePeriodSeconds: 1230
       containers:
         - name: node
-          image: kvstore:0.2.0
+          image: kvstore:0.3.0
           args:
             - node
             - --listen=0.0.0.0:7400

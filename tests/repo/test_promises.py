@@ -1,11 +1,11 @@
-"""What release 0.1.0 offered keeps working: its names, its SSD files, and its wire.
+"""What a release offered keeps working: its names, its stored data, and its wire.
 
-The tests of mixed versions build the release from git history, unless KVSTORE_RELEASED names a
-folder that it was installed into with `pip install --no-deps --target`.
+The tests of mixed versions build the releases from git history (tests/support/releases.py).
+tests/engines/test_vllm_released.py has the keys of vLLM's connector.
 """
 
-import fcntl
-import os
+import json
+import shutil
 import subprocess
 import sys
 import tarfile
@@ -15,55 +15,81 @@ from pathlib import Path
 import pytest
 import versioned_client
 from builders import MIB, same_package
+from etcd import EtcdProcess
+from etcd3gw import Etcd3Client
 from nodes import MasterProcess, NodeProcess, until
-from surface import surface
+from releases import COMMITS, package_of
 
 import kvstore
 
-ROOT = Path(__file__).resolve().parents[2]
-RELEASE = "8dadf6c"
-PROMISED = (ROOT / "tests" / "golden" / "surface-0.1.0.txt").read_text().splitlines()
+GOLDEN = Path(__file__).resolve().parents[1] / "golden"
+
+
+def promised(version):
+    return (GOLDEN / f"surface-{version}.txt").read_text().splitlines()
 
 
 def test_every_released_name_argument_flag_route_metric_and_field_is_still_there():
-    assert sorted(set(PROMISED) - set(surface())) == []
+    today = set(run(None, "-m", "surface").splitlines())
+    for version in COMMITS:
+        assert (version, sorted(set(promised(version)) - today)) == (version, [])
 
 
 @pytest.mark.filterwarnings("ignore:Python 3.14 will:DeprecationWarning")  # The archive is ours.
-def test_an_ssd_folder_of_the_release_opens_whole(tmp_path):
-    with tarfile.open(ROOT / "tests" / "golden" / "ssd-0.1.0.tar.xz") as archive:
+@pytest.mark.parametrize(
+    ("version", "folders"), [("0.1.0", "ssd"), ("0.2.0", "one two"), ("0.2.0", "two one")]
+)
+def test_the_ssd_folders_of_a_release_open_whole(tmp_path, version, folders):
+    with tarfile.open(GOLDEN / f"ssd-{version}.tar.xz") as archive:
         archive.extractall(tmp_path)
-    with kvstore.open(versioned_client.SPEC, ssd=tmp_path / "ssd", **versioned_client.SSD) as store:
-        usage = store.usage()
-        assert (usage.slots, usage.ssd_blocks) == (0, versioned_client.BLOCKS + 4)
+    ssd = [tmp_path / name for name in folders.split()]
+    with kvstore.open(versioned_client.SPEC, ssd=ssd, **versioned_client.SSD) as store:
+        usage, fillers = store.usage(), versioned_client.fillers() if len(ssd) > 1 else {}
+        assert (usage.slots, usage.ssd_blocks) == (0, versioned_client.BLOCKS + 4 + len(fillers))
         versioned_client.read(store)
+        with store.attach(versioned_client.NAMED) as named:
+            for name, block in fillers.items():
+                assert named.get([name], [out := bytearray(MIB)]).ok
+                assert out == block.tobytes()
         store.audit()
 
 
-@pytest.fixture(scope="module")
-def released(tmp_path_factory):
-    """The folder that holds the release's package. One worker builds it for all."""
-    if "KVSTORE_RELEASED" in os.environ:
-        return Path(os.environ["KVSTORE_RELEASED"])
-    of_run = tmp_path_factory.getbasetemp()
-    if "PYTEST_XDIST_WORKER" in os.environ:
-        of_run = of_run.parent
-    with (of_run / "release.lock").open("w") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)
-        if not (of_run / "released").exists():
-            build_release(tmp_path_factory.mktemp("release")).rename(of_run / "released")
-    return of_run / "released"
+@pytest.mark.parametrize("place", ["file", "etcd"])
+def test_a_master_starts_with_the_state_that_the_release_has_stored(tmp_path, place):
+    """The release has cleared a namespace twice, and has set two tenants' quotas."""
+    with ExitStack() as stack:
+        if place == "file":
+            flag = f"--state={shutil.copy(GOLDEN / 'master-state-0.2.0.json', tmp_path)}"
+        else:
+            etcd = EtcdProcess(tmp_path)
+            stack.callback(etcd.kill)
+            client = Etcd3Client(*etcd.address.split(":"), api_path="/v3/")
+            stack.callback(client.session.close)
+            client.session.trust_env = False
+            for key, value in json.loads((GOLDEN / "etcd-0.2.0.json").read_text()).items():
+                client.put(key, value)
+            flag = f"--etcd={etcd.url}"
+        master = MasterProcess(tmp_path, flag)
+        stack.callback(master.kill)
+        node = stack.enter_context(NodeProcess(tmp_path, master=master.address))
+        with kvstore.connect(node.address, versioned_client.SPEC, timeout_s=30) as store:
+            until(lambda: store.usage().version == 3, 30)
+        said = run(None, "-m", "kvstore", "tenants", "list", "--json", "--master", master.address)
+    assert {each["tenant"]: each["quota"] for each in json.loads(said)["tenants"]} == {
+        "": {"dram": None, "ssd": None, "pinned": None},
+        "alice": {"dram": 1 << 30, "ssd": 2 << 40, "pinned": MIB},
+        "team@b.2": {"dram": None, "ssd": 0, "pinned": None},
+    }
 
 
-def build_release(folder):
-    source, target = folder / "source", folder / "package"
-    source.mkdir()
-    archive = subprocess.run(["git", "-C", ROOT, "archive", RELEASE], capture_output=True)
-    assert archive.returncode == 0, f"this needs a clone with its history: {archive.stderr}"
-    subprocess.run(["tar", "-x", "-C", source], input=archive.stdout, check=True)
-    install = [sys.executable, "-m", "pip", "install", "--no-deps", "--target", target, source]
-    subprocess.run(install, env={**os.environ, "KVSTORE_DEBUG": "1"}, check=True)  # -O0 is quick.
-    return target
+@pytest.fixture(params=COMMITS)
+def version(request):
+    return request.param
+
+
+@pytest.fixture
+def released(version):
+    return package_of(version)
 
 
 def run(package, *arguments):
@@ -82,11 +108,11 @@ def run(package, *arguments):
 @pytest.mark.long
 @pytest.mark.ci
 class TestMixedVersions:
-    def test_the_list_is_the_releases_own(self, released):
+    def test_the_list_is_the_releases_own(self, version, released):
         assert run(released, "-c", "import kvstore; print(kvstore.__file__)").startswith(
             str(released)
         )
-        assert run(released, "-m", "surface").splitlines() == PROMISED
+        assert run(released, "-m", "surface").splitlines() == promised(version)
 
     @pytest.mark.parametrize("old_node", [True, False], ids=["old node", "new node"])
     def test_clients_of_both_share_a_node(self, released, tmp_path, monkeypatch, old_node):
@@ -96,6 +122,7 @@ class TestMixedVersions:
             for transport in ("shm", "tcp", "ucx"):
                 exchange(released, node.address, transport)
 
+    @pytest.mark.parametrize("version", ["0.1.0"])
     def test_a_salt_goes_to_an_old_node_with_a_warning_or_not_at_all(
         self, released, tmp_path, caplog
     ):
@@ -134,6 +161,43 @@ class TestMixedVersions:
                 for reader in (released, None):
                     run(reader, "-m", "versioned_client", "read", master.address, "tcp")
                 clear(master.address)
+
+    @pytest.mark.parametrize("version", ["0.2.0"])
+    @pytest.mark.parametrize("old_master", [True, False], ids=["old master", "new master"])
+    def test_blocks_and_quotas_cross_between_nodes_of_both(self, released, tmp_path, old_master):
+        """An upgrade and its way back: each node is drained into one of the other version."""
+        state = f"--state={tmp_path / 'state'}"
+        master = MasterProcess(tmp_path, state, package=released if old_master else None)
+        options = {"dram": 32 * MIB, "by_command": True, "master": master.address}
+        with ExitStack() as stack:
+            stack.callback(master.kill)
+            node = stack.enter_context(NodeProcess(tmp_path, package=released, **options))
+            store = stack.enter_context(versioned_client.connect(master.address, "tcp"))
+            until(lambda: store.usage().pool_bytes == 32 * MIB, 30)
+            versioned_client.write(store)
+            for package in (None, released):  # The tools are of the new node's version.
+                new = stack.enter_context(NodeProcess(tmp_path, package=package, **options))
+                until(lambda: store.usage().pool_bytes == 64 * MIB, 30)
+                run(package, "-m", "kvstore", "drain", node.address)
+                assert node.stop() == 0
+                until(lambda: store.usage().pool_bytes == 32 * MIB, 30)
+                run(package, "-m", "versioned_client", "read", master.address, "tcp")
+                node = new
+
+            quota = ["tenants", "quota", "alice", "--pinned=0", "--master", master.address]
+            run(None if old_master else released, "-m", "kvstore", *quota)
+            stack.enter_context(new := NodeProcess(tmp_path, **options))
+            for each in (node, new):
+                until(lambda each=each: not may_pin(each.address), 30)
+
+
+def may_pin(address):
+    spec = kvstore.BlockSpec("quota", tenant="alice", block_bytes=None)
+    with kvstore.connect(address, spec, timeout_s=30) as store:
+        assert store.put(["a"], [b"a"]).ok
+        pinned = store.pin(["a"])
+        store.unpin(["a"])
+    return bool(pinned)
 
 
 def exchange(released, address, transport):

@@ -1,12 +1,14 @@
 """Prints the public surface of the kvstore that is importable here, one promise a line.
 
-tests/golden/surface-0.1.0.txt is this output for the release. An addition makes new lines and
+tests/golden/surface-VERSION.txt is this output for a release. An addition makes new lines and
 changes none, unless it moves a positional argument or adds a required one.
 """
 
 import collections
 import dataclasses
 import enum
+import functools
+import importlib.machinery
 import inspect
 import sys
 import types
@@ -21,6 +23,16 @@ from kvstore.conductor.options import ServeOptions
 from kvstore.conductor.serve import Proxy
 from kvstore.log import Log
 from kvstore.master import kvstore_pb2
+
+ADAPTERS = {  # with the names that users write; none stands for the module's __all__
+    "integrations.vllm": (),
+    "integrations.vllm_plugin": ("register",),
+    "integrations.sglang": ("KvstoreHiCache",),
+    "integrations.lmcache": ("KvstoreL2Connector",),
+    "integrations.transformers": ("PrefixCache", "Reuse"),
+    "integrations.mooncake": (),
+    "compat.mooncake.store": ("MooncakeDistributedStore", "ReplicateConfig"),
+}
 
 
 def arguments(name, call):
@@ -116,8 +128,95 @@ def fields(scope, messages, enums):
         yield from fields(name, message.nested_type, message.enum_type)
 
 
+def metrics_of_daemons():
+    """Those that need no other figures to be listed."""
+    state = collections.defaultdict(int, copied_bytes={})
+    for family in (
+        *metrics.node_figures(collections.defaultdict(int), state),
+        *(each for name in ("node", "master") for each in metrics.daemon_figures(name, "", [], {})),
+        *metrics.master_link_figures(1),
+        *metrics.standing_figures(1, True, True),
+        *metrics.tenant_figures({"namespaces": [], "tenants": []}),
+        metrics.refusal_figure(0, 0),
+    ):
+        yield f"metric {family.name} {family.type} {list(family._labelnames)}"
+
+
+class Absent(type):
+    """A class of an engine that is not installed. It has every attribute."""
+
+    def __getattr__(cls, name):
+        if name.startswith("__"):
+            raise AttributeError(name)
+        return Absent(name, (), {"__init__": lambda *_: None})
+
+
+class AbsentEngines:
+    """An import hook, so that the adapters can be looked at without their engines."""
+
+    def find_spec(self, name, *_):
+        wanted = name.partition(".")[0] in ("vllm", "sglang", "transformers", "torch")
+        return importlib.machinery.ModuleSpec(name, self, is_package=True) if wanted else None
+
+    def create_module(self, spec):
+        return types.ModuleType(spec.name)
+
+    def exec_module(self, module):
+        module.__getattr__ = functools.partial(getattr, Absent("absent", (), {}))
+
+
+def known_options(start):
+    """As an adapter lists them when it refuses an unknown one."""
+    try:
+        start()
+    except kvstore.InvalidArgument as error:
+        return str(error).partition("; known: ")[2].split(", ")
+    raise AssertionError("an unknown option was taken")
+
+
+def adapters():
+    sys.meta_path.insert(0, AbsentEngines())
+    modules = {name: importlib.import_module(f"kvstore.{name}") for name in ADAPTERS}
+    for name, module in modules.items():
+        for member in ADAPTERS[name] or module.__all__:
+            value, full = getattr(module, member), f"kvstore.{name}.{member}"
+            yield full
+            if isinstance(value, type):
+                yield from members(full, value)
+            if isinstance(value, types.FunctionType) or member == "PrefixCache":
+                yield from arguments(full, value)
+
+    from kvstore.integrations import lmcache, sglang, vllm, vllm_options
+
+    given = {"unknown": ""}
+    config = types.SimpleNamespace(extra_config=given, kv_connector_extra_config=given)
+    config.kv_transfer_config = config
+    for engine, start in {
+        "vllm": lambda: vllm_options.read_options(config),
+        "sglang": lambda: sglang.KvstoreHiCache(config),
+        "lmcache": lambda: lmcache.KvstoreL2Connector(**given),
+    }.items():
+        yield from (f"option of {engine} {name}" for name in known_options(start))
+
+    made = []
+
+    def kind(word):
+        def make(name, labelnames, **_):
+            made.append(f"metric {name} {word} {labelnames}")
+
+        return staticmethod(make)
+
+    as_in_vllm = {f"_{word}_cls": kind(word) for word in ("gauge", "counter", "histogram")}
+    as_in_vllm |= {"_labelnames": [], "per_engine_labelvalues": {}}
+    type("Recorded", (vllm.Metrics,), as_in_vllm)()
+    yield from made
+
+
 def surface():
-    return sorted({*library(), *flags(typer.main.get_command(app)), *metrics_and_routes(), *grpc()})
+    lines = {*library(), *flags(typer.main.get_command(app)), *metrics_and_routes(), *grpc()}
+    if kvstore.__version__ != "0.1.0":
+        lines |= {*metrics_of_daemons(), *adapters()}
+    return sorted(lines)
 
 
 if __name__ == "__main__":

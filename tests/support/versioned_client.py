@@ -1,7 +1,7 @@
 """A client that uses only what 0.1.0 had: `versioned_client.py ACTION PLACE [TRANSPORT]`.
 
 It runs with the release or with today's package. `write` and `read` work on a node or a master;
-`write-ssd` makes the folder that tests/golden/ssd-0.1.0.tar.xz holds.
+`write-ssd` makes the folders, separated by commas, that tests/golden/ssd-VERSION.tar.xz holds.
 """
 
 import sys
@@ -14,6 +14,7 @@ SPEC = kvstore.BlockSpec("promise", dtype="float16", layers=2, kv_heads=2, head_
 NAMED = kvstore.BlockSpec("promise names", block_bytes=None)
 SIZES = {"tiny": 1, "inline": 5000, "odd": 300_001, "parts": (1 << 20) + 3}
 BLOCKS = 40
+FILLERS = 20  # of a MiB each, so that several folders all get blocks
 SSD = {"dram": "16MiB", "ssd_capacity": "128MiB", "timeout_s": 30}
 
 
@@ -54,6 +55,10 @@ def read(store):
         assert not any(named.exists(["cleared", "removed"]))
 
 
+def fillers():
+    return {f"filler {number}": np.full(1 << 20, number + 1, np.uint8) for number in range(FILLERS)}
+
+
 def connect(address, transport):
     return kvstore.connect(address, SPEC, transport=transport, timeout_s=30, match_timeout_s=30)
 
@@ -61,8 +66,11 @@ def connect(address, transport):
 if __name__ == "__main__":
     action, place, *transport = sys.argv[1:]
     with (
-        kvstore.open(SPEC, ssd=place, **SSD)
+        kvstore.open(SPEC, ssd=place.split(","), **SSD)
         if action == "write-ssd"
         else connect(place, *transport) as opened
     ):
         (read if action == "read" else write)(opened)
+        if action == "write-ssd" and "," in place:
+            with opened.attach(NAMED) as named:
+                assert all(named.put([name], [block]).ok for name, block in fillers().items())
