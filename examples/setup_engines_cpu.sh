@@ -1,22 +1,38 @@
 #!/usr/bin/env bash
-# vLLM, SGLang, LMCache and Mooncake without a GPU: 5 GB, some minutes. To try things out and for the tests.
-#   bash examples/setup_engines_cpu.sh FOLDER
+# vLLM, SGLang, LMCache and Mooncake without a GPU: 4 GB, some minutes. To try things out and for the tests.
+#   bash examples/setup_engines_cpu.sh FOLDER [vllm | sglang | lmcache | mooncake]...
 # FOLDER/vllm becomes a Python environment, unless it is one. The others pin packages against each
 # other, so each gets a folder beside it, to be named in PYTHONPATH: FOLDER/sglang, /lmcache, /mooncake.
 # Mooncake needs three libraries of the system (Debian: libibverbs1 librdmacm1 libnuma1).
 set -euo pipefail
 folder=${1:?the folder to install in}
+shift
+[ $# -gt 0 ] || set -- sglang lmcache mooncake
 export PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_QUIET=${PIP_QUIET:-1}
-[ -x "$folder/vllm/bin/python" ] || bash "$(dirname "$0")/vllm/setup_cpu.sh" "$folder/vllm"
+[ -d "$folder/vllm/interpreter" ] || bash "$(dirname "$0")/vllm/setup_cpu.sh" "$folder/vllm"
 
 add() {  # add NAME PIP_ARGUMENTS...
   "$folder/vllm/bin/python" -m pip install --no-compile --no-warn-conflicts --upgrade --target "$folder/$1" "${@:2}"
 }
 
 # Their own requirements would bring CUDA. These are what they import beyond vLLM's.
-add sglang --no-deps sglang==0.5.23 triton orjson gguf pybase64 setproctitle uvloop zstandard soundfile==0.13.1
-add sglang IPython
-add lmcache --no-deps lmcache==0.5.6 sortedcontainers aiofile caio aiofiles nvtx redis \
-  opentelemetry-exporter-prometheus==0.61b0
-add mooncake --no-deps mooncake-transfer-engine-non-cuda==0.3.13.post1
-echo "SGLang, LMCache and Mooncake are in $folder"
+for engine in "$@"; do
+  case $engine in
+    vllm) ;;
+    sglang)
+      add sglang --no-deps sglang==0.5.23 orjson gguf pybase64 setproctitle uvloop zstandard soundfile==0.13.1
+      add sglang IPython
+      (cd "$folder/sglang" && rm -rf triton triton-* && ln -s ../vllm/interpreter/triton* .)
+      ;;
+    lmcache)
+      add lmcache --no-deps lmcache==0.5.6 sortedcontainers aiofile caio aiofiles nvtx redis \
+        opentelemetry-exporter-prometheus==0.61b0
+      ;;
+    mooncake) add mooncake --no-deps mooncake-transfer-engine-non-cuda==0.3.13.post1 ;;
+    *)
+      echo "$engine is none of vllm, sglang, lmcache and mooncake" >&2
+      exit 2
+      ;;
+  esac
+  echo "$engine is in $folder/$engine"
+done

@@ -19,9 +19,7 @@ ENGINES = Path(os.environ.get("KVSTORE_ENGINES", ""))
 NEEDS_PEERS = [
     pytest.mark.long,
     pytest.mark.peers,
-    pytest.mark.skipif(
-        "KVSTORE_ENGINES" not in os.environ, reason="tests/engines/run_peers.sh runs it"
-    ),
+    pytest.mark.skipif("KVSTORE_ENGINES" not in os.environ, reason="`bash .ci/long peers` runs it"),
     pytest.mark.timeout(900),
 ]
 AS_MOONCAKE = [sys.executable, "-m", "kvstore", "mooncake"]

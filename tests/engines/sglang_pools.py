@@ -8,6 +8,7 @@ It covers what SGLang cannot compute on a CPU: every layout, MLA, ranks, stages 
 import runpy
 import sys
 import uuid
+from array import array
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -15,6 +16,9 @@ import torch
 
 runpy.run_path(Path(__file__).parents[2] / "examples/sglang/serve_cpu.py")["fake_cuda"]()
 
+from sglang.srt.lora.lora import LoRAAdapter
+from sglang.srt.lora.lora_manager import LoRAManager
+from sglang.srt.lora.lora_registry import LoRARef
 from sglang.srt.mem_cache import device_pool_info as infos
 from sglang.srt.mem_cache.hicache_storage import (
     HiCacheStorageConfig,
@@ -27,7 +31,9 @@ from sglang.srt.mem_cache.memory_pool_host import LogicalHostPool
 from sglang.srt.mem_cache.pool_host.mamba import MambaPoolHost
 from sglang.srt.mem_cache.pool_host.mha import MHATokenToKVPoolHost
 from sglang.srt.mem_cache.pool_host.mla import MLATokenToKVPoolHost
+from sglang.srt.mem_cache.radix_cache import RadixKey
 from sglang.srt.mem_cache.storage import StorageBackendFactory
+from sglang.srt.mem_cache.utils import compute_node_hash_values
 
 import kvstore
 from kvstore.integrations import sglang_weights
@@ -39,6 +45,7 @@ SETTINGS = SimpleNamespace(  # in place of a running server's
     speculative_algorithm=None,
     load_format="auto",
     lora_paths=None,
+    lora_target_modules=None,
     model_path="model",
 )
 sglang_weights.get_model = sglang_weights.get_spec = sglang_weights.get_serving = lambda: SETTINGS
@@ -249,6 +256,43 @@ def check_eviction_takes_the_tail_of_what_was_saved_or_loaded_in_batches():
         assert counts > {0, 12}
 
 
+def loaded_adapter(seed, lora_alpha=8):
+    """SGLang's own, as its LoRAManager holds it."""
+    config = SimpleNamespace(hf_config={"peft_type": "LORA"}, target_modules=["o_proj"], r=8)
+    config.lora_alpha = lora_alpha
+    adapter = LoRAAdapter("id", config, SimpleNamespace(num_hidden_layers=1), None, None)
+    torch.manual_seed(seed)
+    name = "base_model.model.model.layers.0.self_attn.o_proj.lora_A.weight"
+    adapter.initialize_weights_from_tensors({name: torch.randn(8, 64, dtype=torch.bfloat16)})
+    return adapter
+
+
+def check_keys_follow_the_adapters_that_were_loaded_also_where_the_weights_are_named():
+    keys, pool = hashes(1), mha("page_first")
+    SETTINGS.lora_paths = [SimpleNamespace(lora_id="id", lora_path="/no/such/folder")]
+    try:
+        backend(pool)
+    except kvstore.InvalidArgument as error:
+        refusal = str(error)
+    assert "adapters that SGLang has loaded are not found" in refusal
+    manager = object.__new__(LoRAManager)
+    for given, known in (((1,), False), ((1,), True), ((2,), False), ((1, 16), False)):
+        manager.loras = {"id": loaded_adapter(*given), uuid.uuid4().hex: loaded_adapter(3)}
+        assert backend(pool).exists(keys[0]) == known, given
+        save(backend(pool), keys, 1)
+    SETTINGS.lora_paths = None
+
+
+def check_sglangs_hash_covers_the_adapters_id_and_the_salt():
+    def hashed(tokens=range(PAGE), **more):
+        key = RadixKey(array("q", tokens), **more)
+        return compute_node_hash_values(SimpleNamespace(key=key, parent=None), PAGE)[0]
+
+    others = [hashed(range(1, PAGE + 1)), hashed(extra_key="id"), hashed(cache_salt="id")]
+    assert len({hashed(), hashed(), *others}) == 4
+    assert len({LoRARef(lora_name="a", lora_path="b").lora_id for _ in range(2)}) == 2
+
+
 def check_keys_follow_the_weight_files_and_the_settings():
     keys, pool, folder = hashes(1), mha("page_first"), Path(sys.argv[2], "model")
     folder.mkdir()
@@ -267,14 +311,6 @@ def check_keys_follow_the_weight_files_and_the_settings():
     SETTINGS.kv_cache_dtype = None
     (folder / "model.safetensors").write_bytes(b"trained")
     assert not backend(pool, extra={}).exists(keys[0])
-
-    (adapter := folder.with_name("adapter")).mkdir()
-    (adapter / "adapter_config.json").write_text("{}")
-    SETTINGS.lora_paths = [SimpleNamespace(lora_path=str(adapter))]
-    for weights in (b"first", b"retrained"):
-        (adapter / "adapter_model.safetensors").write_bytes(weights)
-        assert not backend(pool, extra={}).exists(keys[0])
-        save(backend(pool, extra={}), keys, 1)
 
     sglang_weights.SchedulerWeightUpdaterManager._observe_weight_load.kvstore_updates += 1
     try:

@@ -41,6 +41,21 @@ def test_chunks_come_back_to_another_server_until_they_are_deleted(cluster):
     assert loaded[2:] == saved[2:]
 
 
+def test_what_lmcaches_keys_lack_is_warned_of_and_a_salt_can_be_required(node, caplog):
+    KvstoreL2Connector(address=node.address).close()
+    assert "cover neither the weights nor a request's LoRA adapter" in caplog.text
+    salted = [f"{key}@sql-v1" for key in KEYS]
+    with closing(KvstoreL2Connector(address=node.address, require_salt=True)) as strict:
+        assert finish(strict, strict.submit_batch_set(KEYS, chunks())) == (False, [False] * 4)
+        assert "a request has no cache_salt" in caplog.text
+        assert finish(strict, strict.submit_batch_set(salted, chunks())) == (True, [True] * 4)
+        assert finish(strict, strict.submit_batch_exists(salted))[1] == [True] * 4
+        with closing(KvstoreL2Connector(address=node.address)) as other:
+            assert finish(other, other.submit_batch_exists(KEYS))[1] == [False] * 4
+            assert finish(other, other.submit_batch_set(KEYS, chunks()))[0]
+        assert finish(strict, strict.submit_batch_exists(KEYS))[1] == [False] * 4
+
+
 @pytest.mark.parametrize("size", [99, 101])
 def test_a_chunk_of_another_size_is_no_hit(node, size):
     with closing(KvstoreL2Connector(address=node.address)) as connector:

@@ -12,13 +12,13 @@ TIMEOUT_S = 2
 
 
 @contextmanager
-def started(folder, address):
+def started(folder, address, params=None, **options):
     """An engine and its server, both new: only the store can have anything."""
     adapter = {
         "type": "native_plugin",
         "module_path": "kvstore.integrations.lmcache",
         "class_name": "KvstoreL2Connector",
-        "adapter_params": {"address": address, "timeout_s": TIMEOUT_S},
+        "adapter_params": {"address": address, "timeout_s": TIMEOUT_S, **(params or {})},
     }
     port = free_port()
     command = [PYTHON, "-m", "lmcache.cli.main", "server", "--host=127.0.0.1", f"--port={port}"]
@@ -42,6 +42,7 @@ def started(folder, address):
             packages=ENGINES / "lmcache",
             prepare="make_room_for_lmcache",
             environment={"LMCACHE_TRACK_USAGE": "false"},
+            **options,
         ) as engine:
             yield engine, server
 
@@ -68,3 +69,23 @@ def test_a_restarted_server_hits_and_outlives_frozen_and_killed_nodes(tmp_path, 
             assert_same(answer, computed)
             assert answer["seconds"] < TIMEOUT_S + 1 + 2 * computed["seconds"]
         until(lambda: "blocks were not saved" in server.log())
+
+
+def test_adapters_are_told_apart_by_the_salts_that_the_store_requires(tmp_path, node):
+    """LMCache's keys have a request's cache_salt, but not its adapter."""
+    asked, strict = prompts(300), {"require_salt": True}
+    adapter = {"lora_name": "sql", "lora_int_id": 1, "lora_path": str(tmp_path / "sql")}
+    with started(tmp_path, node.address, strict, enable_lora=True) as (engine, server):
+        engine.train(folder=adapter["lora_path"], seed=1)
+        engine.generate(asked, adapter=adapter)
+        until(lambda: "a request has no cache_salt" in server.log())
+        cold = engine.generate(asked, adapter=adapter, salt="sql-1", logits=True)
+        until(lambda: usage(node).commits == 4, 60)
+    with started(tmp_path, node.address, strict, enable_lora=True) as (engine, _):
+        assert [engine.generate(asked, salt=salt)["cached"] for salt in (None, "base")] == [
+            [0],
+            [0],
+        ]
+        warm = engine.generate(asked, adapter=adapter, salt="sql-1", logits=True)
+    assert warm["cached"] == [256]
+    assert_same(warm, cold)

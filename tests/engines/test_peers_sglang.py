@@ -64,11 +64,11 @@ class Server(Program):
         self.wait_for("ready to roll")
         return self
 
-    def generate(self, prompt):
+    def generate(self, prompt, **more):
         how = {"temperature": 0, "max_new_tokens": 8, "ignore_eos": True}
         began = time.monotonic()
-        answer = post(f"{self.url}/generate", {"input_ids": prompt, "sampling_params": how})[0]
-        answer = json.loads(answer)
+        body = {"input_ids": prompt, "sampling_params": how, **more}
+        answer = json.loads(post(f"{self.url}/generate", body)[0])
         cached = answer["meta_info"]["cached_tokens"]
         return {"tokens": answer["output_ids"], "cached": cached, "s": time.monotonic() - began}
 
@@ -155,6 +155,20 @@ def test_a_server_starts_before_its_node_and_never_mixes_weights(tmp_path, model
             assert (again["cached"], again["tokens"]) == (288, tuned["tokens"])
 
 
+def test_an_adapter_that_is_trained_again_misses_after_a_restart(tmp_path, node, models):
+    folder, (asked,), answers = tmp_path / "sql", prompts(300), []
+    name, extra = ours(node.address)
+    flags = [f"--lora-paths=sql={folder}", "--lora-backend=torch_native"]
+    for seed in (1, 1, 2):
+        with Engine(tmp_path, model=None) as trainer:
+            trainer.train(folder=str(folder), seed=seed)
+        with Server(tmp_path, models[0], (name, extra | {"weights": "named"}), *flags) as server:
+            answers.append(server.ready().generate(asked, lora_path="sql"))
+            until(lambda: commits([node]) >= 19, 60)
+    assert [each["cached"] for each in answers] == [0, 288, 0]
+    assert answers[0]["tokens"] == answers[1]["tokens"] != answers[2]["tokens"]
+
+
 def test_its_own_mooncake_backend_hits_through_the_compatible_module(tmp_path, cluster, models):
     where = {"master_server_address": cluster.master.address, "local_hostname": "127.0.0.1"}
     backend, (asked,) = ("mooncake", where | {"metadata_server": "P2PHANDSHAKE"}), prompts(300)
@@ -197,6 +211,7 @@ def test_the_conductor_routes_chats_by_cache_and_fails_over_to_a_hit(tmp_path, c
         assert (engine, cached >= 256, said) == (cold[1][0], True, cold[0][2])
 
 
+@pytest.mark.ci
 def test_the_backend_moves_the_pages_of_sglangs_host_pools(tmp_path):
     """What a CPU cannot compute with: sglang_pools.py runs in SGLang's Python."""
     with NodeProcess(tmp_path, dram=32 * MIB) as node:
@@ -206,4 +221,4 @@ def test_the_backend_moves_the_pages_of_sglangs_host_pools(tmp_path):
         )
         said = output_of(PYTHON, script, node.address, tmp_path, environment=environment)
     print(said)
-    assert said.endswith("all 8 checks passed\n")
+    assert said.endswith("all 10 checks passed\n")

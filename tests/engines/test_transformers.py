@@ -24,11 +24,18 @@ def test_hits_give_the_same_logits(tmp_path, name):
     [
         "bfloat16_comes_back_bit_for_bit",
         "other_weights_and_salts_miss",
+        "token_types_of_plain_text_are_taken_and_are_in_the_keys",
+        "a_model_that_remembers_its_last_call_is_refused",
         "what_keys_do_not_cover_is_refused",
     ],
 )
 def test_that(tmp_path, function):
     check(tmp_path, function)
+
+
+@pytest.mark.parametrize("name", ["qwen2_5_vl", "qwen3_vl"])
+def test_text_after_a_picture_has_its_own_positions(tmp_path, name):
+    check(tmp_path, "text_after_a_picture_has_its_own_positions", name=name)
 
 
 def test_a_cluster_is_shared_and_may_hang_or_die(tmp_path, cluster):

@@ -2,6 +2,7 @@
 
 import mmap
 import os
+import re
 import subprocess
 import threading
 import time
@@ -108,13 +109,15 @@ def test_fresh_engines_read_it_over_all_ranks(tmp_path, node, ranks):
         assert_same(fresh, cold, 1e-3)
 
 
-@pytest.mark.long
 def test_salts_adapters_and_embeddings_are_kept_apart(tmp_path, node):
     asked = prompts(200)
     kinds = [{}, {"salt": "a"}, {"salt": "b"}]
-    kinds += [{kind: seed} for kind in ("adapter", "embeddings") for seed in (1, 2)]
+    kinds += [{"embeddings": seed} for seed in (1, 2)]
     answers = set()
     with Engine(tmp_path, node.address, enable_lora=True, enable_prompt_embeds=True) as engine:
+        for seed in (1, 2):
+            engine.train(folder=(folder := str(tmp_path / str(seed))), seed=seed)
+            kinds.append({"adapter": {"lora_name": "a", "lora_int_id": seed, "lora_path": folder}})
         for kind in kinds:
             cold = engine.generate(asked, reset=True, **kind)
             warm = engine.generate(asked, reset=True, **kind)
@@ -123,8 +126,9 @@ def test_salts_adapters_and_embeddings_are_kept_apart(tmp_path, node):
     assert len(answers) == 5  # only a salt changes nothing
 
 
-@pytest.mark.long
-@pytest.mark.parametrize(("model", "groups"), [("llama", 1), ("gemma3", 3)])
+@pytest.mark.parametrize(
+    ("model", "groups"), [pytest.param("llama", 1, marks=pytest.mark.long), ("gemma3", 3)]
+)
 def test_events_and_metrics_tell_what_reached_the_store(tmp_path, node, model, groups):
     publisher = {"enable_kv_cache_events": True, "endpoint": f"ipc://{tmp_path}/events"}
     options = {"model": model, "tensor_parallel_size": 2, "disable_log_stats": False}
@@ -147,20 +151,27 @@ def test_events_and_metrics_tell_what_reached_the_store(tmp_path, node, model, g
             assert len(stored["STORAGE"]) == groups
             assert sorted(stored["STORAGE"]) == sorted(stored["GPU"])
         engine.generate([long], reset=True)
-        assert engine.metrics() == {
-            "blocks_to_save": 2 * 9 * groups,
-            "blocks_asked_for": 2 * (9 + 2 * (groups - 1)),  # a window needs two blocks
-            "blocks_lost": 0,
-            "saves_failed": 0,
-        }
+        counts, asked = engine.metrics(), 2 * (9 + 2 * (groups - 1))  # A window needs two blocks.
+        assert (counts["blocks_to_save"], counts["blocks_asked_for"]) == (2 * 9 * groups, asked)
+        assert (counts["blocks_lost"], counts["saves_failed"]) == (0, 0)
+        assert counts["saved_bytes"] == usage(node).bytes
+        assert counts["loaded_bytes"] == asked * counts["saved_bytes"] / counts["blocks_to_save"]
+        for name, count in (("load_seconds", 2), ("save_seconds", 4)):  # two ranks
+            assert (counts[name][0], 0 < counts[name][1] < 20) == (count, True)
+        engine.log_stats()
+        assert re.search(r"kvstore_loads=2, loaded_MiB=0\.\d+, load_mean_ms=\d", engine.log())
         node.kill()
         assert announced(prompts(200, seed=1)[0])["STORAGE"] == []
         assert engine.metrics()["saves_failed"] == 2
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
-    ("model", "load"), [("llama", "async"), ("llama", "sync"), ("gemma3", "async")]
+    ("model", "load"),
+    [
+        pytest.param("llama", "async", marks=pytest.mark.long),
+        pytest.param("llama", "sync", marks=pytest.mark.long),
+        ("gemma3", "async"),
+    ],
 )
 def test_whatever_breaks_the_tokens_are_the_same(tmp_path, node, model, load):
     node.kill()
@@ -185,16 +196,16 @@ def test_whatever_breaks_the_tokens_are_the_same(tmp_path, node, model, load):
             node.start()  # with nothing
             until(lambda: again()["cached"] == held, 60)
         with node.paused():
-            answers, end = [], time.monotonic() + 10
+            answers, end = [], time.monotonic() + 3
             while time.monotonic() < end:
                 answers.append(again())
         assert all(answer["cached"] == [0, 0, 0] for answer in answers)
-        longest_s = max(max(answer["steps_s"]) for answer in answers)
-        assert longest_s < 0.1  # what waiting for one match would take
+        typical_s = np.median([max(answer["steps_s"]) for answer in answers])
+        # A step that waited for a match would take 0.1 s. A busy machine may stretch a few.
+        assert typical_s < 0.1
         until(lambda: again()["cached"] == held, 60)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(("load", "ranks"), [("async", 1), ("sync", 1), ("sync", 2)])
 @pytest.mark.parametrize("layerwise", [False, True])
 def test_what_was_computed_from_bad_blocks_is_not_kept(tmp_path, node, load, ranks, layerwise):

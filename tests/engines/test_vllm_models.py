@@ -40,7 +40,12 @@ KINDS = {
 }
 
 
-@pytest.mark.parametrize("name", KINDS)
+LONG = ("mistral", "gpt-oss", "qwen3-next")  # Another model of the same kind runs in CI.
+
+
+@pytest.mark.parametrize(
+    "name", [pytest.param(name, marks=[pytest.mark.long] * (name in LONG)) for name in KINDS]
+)
 def test_a_fresh_engine_hits_and_computes_as_a_cold_one(tmp_path, node, name):
     kind = KINDS[name]
     options = {"model": kind.model, "max_num_seqs": 8, "max_model_len": 384, **kind.options}

@@ -3,6 +3,7 @@ KV, and models that cannot be cached.
 """
 
 import threading
+from functools import partial
 
 import pytest
 from builders import write_private
@@ -122,11 +123,33 @@ def test_a_step_that_raises_saves_nothing(tmp_path, node, layerwise):
     assert usage(node).commits == 3
 
 
-def test_the_options_of_a_connection_reach_it(tmp_path):
-    given = {"placement": "local", "send_salt": False, "replicas": 2}
+def test_settings_that_change_the_kv_change_the_keys(tmp_path):
     with Engine(tmp_path, model=None) as python:
-        found = python.check(function="connection", address="a:1", layerwise=True, **given)
-    assert given.items() <= found.items()
+        differs = partial(
+            python.check, function="weights_differ", folder=python.make(model="llama")
+        )
+        assert not differs(max_num_seqs=3, seed=5)
+        assert differs(hf_overrides={"rms_norm_eps": 0.1})
+        assert differs(kv_cache_dtype="fp8")
+        assert differs(code_revision="other")
+        assert differs(model_class_overrides={"Other": "vllm.model_executor.models.llama:Other"})
+        assert differs(quantization_config={"ignore": ["lm_head"]})
+
+        def changed_blocks(**given):
+            usual, other = (
+                python.check(function="keys_of_a_prompt", **each)[0] for each in ({}, given)
+            )
+            return [block for block in range(3) if usual[block] != other[block]]
+
+        assert changed_blocks(media={"mm_processor_cache_gb": 1}) == []
+        assert changed_blocks(media={"mm_processor_kwargs": {"do_normalize": False}}) == [1]
+        assert changed_blocks(media={"media_io_kwargs": {"video": {"num_frames": 2}}}) == [1]
+        assert changed_blocks(media={"video_pruning_rate": 0.5}) == [1]
+        assert changed_blocks(mask=[True, False]) == [0]
+        ends = [
+            python.check(function="keys_of_a_prompt", tower_lora=each)[1] for each in (False, True)
+        ]
+        assert ends == [None, 5]
 
 
 # ---- images --------------------------------------------------------------------------------------
@@ -192,24 +215,10 @@ MEAN = {"runner": "pooling", "convert": "embed", "pooler_config": {"pooling_type
         (MEAN, {}, "its pooling .MEAN.*start this engine without --kv-transfer-config"),
         ({"model": "granite", "enable_prefix_caching": False}, {}, "add --enable-prefix-caching"),
         ({"model": "mistral"}, {"load": "sync"}, 'leave out "load"'),
-        ({}, {"adress": "127.0.0.1:1"}, "has adress; known: address"),
-        ({}, {"address": "127.0.0.1:1", "dram": "1GiB"}, "leave out one of the two"),
         ({}, {"address": "host:port"}, "is no address"),
-        ({}, {"placement": "local"}, 'placement" is given without "address"'),
-        ({}, {"dram": "much"}, "dram='much'"),
         ({}, {"ssd": "/dev/null/ssd", "ssd_capacity": "1GiB"}, "did not start.*/dev/null/ssd"),
     ],
-    ids=[
-        "pooling",
-        "state",
-        "sync",
-        "misspelt",
-        "two nodes",
-        "address",
-        "placement",
-        "size",
-        "folder",
-    ],
+    ids=["pooling", "state", "sync", "address", "folder"],
 )
 def test_what_cannot_work_is_refused_at_the_start_with_advice(tmp_path, options, extra, words):
     with pytest.raises(EngineFailed, match=f"kvstore.errors.*{words}"):

@@ -3,6 +3,7 @@
 import hashlib
 import json
 import os
+import re
 import signal
 import socket
 import subprocess
@@ -18,6 +19,7 @@ from urllib.request import Request, urlopen
 import pytest
 from builders import same_package
 from nodes import until
+from peers import Program, environment_with, free_port
 from vllm_engine import (
     MIB,
     NEEDS_VLLM,
@@ -233,6 +235,19 @@ def test_a_server_of_a_model_named_by_its_repository(tmp_path, sockets):
             until(lambda: ended(node), 60)
     assert warm["usage"]["prompt_tokens_details"]["cached_tokens"] == 256  # in blocks of 128
     assert warm["choices"][0]["token_ids"] == cold["choices"][0]["token_ids"]
+
+
+@pytest.mark.long
+def test_the_readmes_steps_show_a_hit_from_the_store(tmp_path, sockets):
+    readme = (Path(__file__).parents[2] / "README.md").read_text()
+    flags, steps = re.search(r"add\s`(--.*?)`\.\s+```sh\n(.*?)```", readme, re.DOTALL).groups()
+    script = steps.replace("--host", f"{flags} --host").replace("8000", str(free_port()))
+    environment = environment_with(tmp_path) | {"XDG_RUNTIME_DIR": str(sockets)}
+    environment["PATH"] = f"{Path(PYTHON).parent}:{environment['PATH']}"
+    with Program(tmp_path, ["bash", "-c", f"{script}\nwait"], environment) as shell:
+        shell.wait_for("kvstore_loads=1, loaded_MiB=")
+    cached = re.compile('"cached_tokens":([0-9]+)')
+    assert cached.findall(shell.log()) == cached.findall(steps) == ["0", "640"]
 
 
 @pytest.mark.long

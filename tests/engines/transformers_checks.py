@@ -4,9 +4,10 @@ import os
 import signal
 import time
 from contextlib import contextmanager
+from unittest import mock
 
 import torch
-from transformers import AutoConfig, AutoModelForCausalLM
+from transformers import AutoConfig, AutoModelForCausalLM, AutoModelForImageTextToText
 from vllm_models import COMMON, CONFIGS
 
 import kvstore
@@ -26,10 +27,11 @@ def prompt(length, seed=0):
     return torch.randint(10, 2000, (1, length), generator=torch.Generator().manual_seed(seed))
 
 
-def answer(cache, model, ids, atol=1e-3, **more):
+def answer(cache, model, ids, atol=1e-3, salt=b"", **more):
     """The cached tokens. The answer is the model's own, also by its logits."""
-    plain = model.generate(ids, **GREEDY, **WITH_LOGITS)
-    ours = cache.generate(ids, attention_mask=torch.ones_like(ids), **GREEDY, **WITH_LOGITS, **more)
+    how = {"attention_mask": torch.ones_like(ids), **GREEDY, **WITH_LOGITS, **more}
+    ours = cache.generate(ids, salt=salt, **how)  # first, since the next call resets the model
+    plain = model.generate(ids, **how)
     assert torch.equal(ours.sequences, plain.sequences)
     torch.testing.assert_close(ours.logits, plain.logits, atol=atol, rtol=0)
     return cache.last.cached_tokens
@@ -63,6 +65,72 @@ def other_weights_and_salts_miss():
         assert [answer(cache, model, ids, salt=salt) for salt in (b"", b"a", b"a")] == [0, 0, 96]
         model.model.layers[1].mlp.up_proj.weight.data.mul_(1.5)
         assert [answer(cache, model, ids) for _ in range(2)] == [0, 96]
+        model.config.rms_norm_eps = 0.1
+        assert answer(cache, model, ids) == 0
+
+
+def make_seeing(name):
+    """A tiny model with a vision tower, and the inputs of a prompt with a picture."""
+    torch.manual_seed(7)
+    text = COMMON | {"num_hidden_layers": 2, "head_dim": 64}
+    vision = {"hidden_size": 32, "intermediate_size": 32}
+    tokens = {"image_token_id": 5, "video_token_id": 6, "vision_start_token_id": 7}
+    if name == "gemma3":
+        vision |= {"num_hidden_layers": 1, "num_attention_heads": 2, "image_size": 32}
+        tokens = {"image_token_index": 5, "mm_tokens_per_image": 4}
+    else:
+        text["rope_parameters"] = {"rope_type": "default", "mrope_section": [8, 12, 12]}
+        vision |= {"depth": 1, "num_heads": 2, "out_hidden_size": 256, "patch_size": 14}
+        vision |= {"deepstack_visual_indexes": []} if name == "qwen3_vl" else {}
+    config = AutoConfig.for_model(name, text_config=text, vision_config=vision, **tokens)
+    ids = torch.tensor([[11, 7, *[5] * 64, 12]])
+    picture = {"input_ids": ids, "mm_token_type_ids": (ids == 5).int()}
+    picture |= {
+        "pixel_values": torch.randn(256, 1176),
+        "image_grid_thw": torch.tensor([[1, 16, 16]]),
+    }
+    return AutoModelForImageTextToText.from_config(config).eval(), picture
+
+
+def text_after_a_picture_has_its_own_positions(name):
+    (model, picture), ids = make_seeing(name), prompt(200)
+
+    def as_processed(ids):
+        return answer(cache, model, ids, mm_token_type_ids=torch.zeros_like(ids))
+
+    with PrefixCache(model, dram="64MiB") as cache:
+        assert as_processed(ids[:, :100]) == 0
+        with refused("cannot follow mm_token_type_ids"):
+            cache.generate(**picture)
+        model.generate(**picture, **GREEDY)
+        assert model.model.rope_deltas.item() < 0
+        assert [as_processed(ids), answer(cache, model, ids)] == [96, 192]
+
+
+def token_types_of_plain_text_are_taken_and_are_in_the_keys():
+    torch.manual_seed(7)
+    sizes = {"vocab_size": 2048, "n_embd": 64, "n_layer": 2, "n_head": 2, "initializer_range": 0.2}
+    gpt2 = AutoModelForCausalLM.from_config(AutoConfig.for_model("gpt2", **sizes)).eval()
+    ids = prompt(100)
+    types = {"token_type_ids": torch.zeros_like(ids)}
+    for model in (gpt2, make_seeing("gemma3")[0]):
+        with PrefixCache(model, dram="64MiB") as cache:
+            assert [answer(cache, model, ids, **more) for more in ({}, types, types)] == [0, 0, 96]
+
+
+def a_model_that_remembers_its_last_call_is_refused():
+    model, lengths = make("llama"), [0]
+
+    def shifted(_, given, named):
+        """As remote code might: it continues from where its last call has ended."""
+        count = given[0].shape[1]
+        first = lengths[-1] if named["past_key_values"].get_seq_length() else 0
+        lengths.append(first + count)
+        return given, named | {"position_ids": torch.arange(first, first + count)[None]}
+
+    model.register_forward_pre_hook(shifted, with_kwargs=True)
+    with refused("LlamaForCausalLM cannot be reused: it keeps state from one call to the next"):
+        PrefixCache(model)
 
 
 def a_cluster_is_shared_and_may_hang_or_die(address, pids):
@@ -105,6 +173,10 @@ def what_keys_do_not_cover_is_refused():
             "attention_mask": (torch.arange(40) > 3)[None],
             "position_ids": torch.arange(40)[None] + 5,
             "pixel_values": torch.zeros(1),
+            "pixel_values_videos": [[torch.zeros(1)]],
+            "token_type_ids": (torch.arange(40) > 3)[None].long(),
+            "inputs_embeds": torch.zeros(1, 40, 256),
+            "is_causal": False,
             "num_beams": 2,
             "use_cache": False,
             "cache_implementation": "static",
@@ -118,6 +190,11 @@ def what_keys_do_not_cover_is_refused():
         with refused("one prompt"):
             cache.generate(ids.repeat(2, 1))
         with refused("make another PrefixCache"), torch.autocast("cpu"):
+            cache.generate(ids)
+        with (
+            refused("merge_and_unload"),
+            mock.patch.object(model, "peft_config", ["a"], create=True),
+        ):
             cache.generate(ids)
         model.train()
         with refused("model.eval()"):

@@ -3,16 +3,20 @@
 They run in vLLM's Python, by `Engine.check`.
 """
 
+import copy
+from pathlib import Path
 from types import SimpleNamespace
 from unittest import mock
 
 import numpy as np
 import torch
+from vllm import EngineArgs
+from vllm.config import MultiModalConfig
 from vllm.v1 import kv_cache_interface as interface
 from vllm.v1.kv_cache_layout import KVCacheLayout
 
 import kvstore
-from kvstore.integrations import vllm_blocks, vllm_hooks, vllm_options
+from kvstore.integrations import vllm_blocks, vllm_hooks
 from kvstore.integrations.vllm_plan import Plan
 
 PAGES, TOKENS, HEADS, LAYERS = 6, 32, 4, 2
@@ -105,15 +109,53 @@ def refusal(spec):
     return ""
 
 
-def connection(**extra):
-    """What `kvstore.connect` is given by a connector with these options."""
-    config = mock.Mock(speculative_config=None)
-    config.kv_transfer_config.kv_connector_extra_config = extra
-    config.parallel_config.use_ubatching = False
-    with mock.patch("kvstore.connect") as connect:
-        vllm_options.read_options(config).check_store()
-    assert not connect.call_args.args[1].salt  # else a node of 0.1 would need `send_salt`
-    return connect.call_args.kwargs
+def package():
+    return str(Path(kvstore.__file__).parents[1])
+
+
+def trust_timestamps_at_once():
+    from kvstore.integrations import vllm_lora_worker
+
+    vllm_lora_worker._SETTLED_NS = 0
+
+
+def adapter_loads():
+    """Of this process so far."""
+    from kvstore.integrations.vllm_lora_worker import DIGESTS
+
+    return next(copy.copy(DIGESTS._numbers))
+
+
+def weights_differ(folder, **changes):
+    """Whether an engine with these arguments has another fingerprint than one without."""
+    from kvstore.integrations.vllm_keys import weights_of
+
+    usual = {"model": folder, "skip_tokenizer_init": True, "dtype": "bfloat16"}
+    configs = [EngineArgs(**usual | given).create_engine_config() for given in ({}, changes)]
+    return len({weights_of(config, "") for config in configs}) == 2
+
+
+def keys_of_a_prompt(media=None, tower_lora=False, mask=None):
+    """The extra keys of three blocks with an adapter, an image in the second and embeddings, and
+    the first token that has no key."""
+    from kvstore.integrations.vllm_keys import RequestKeys
+
+    config = SimpleNamespace(
+        model_config=SimpleNamespace(multimodal_config=MultiModalConfig(**media or {})),
+        cache_config=SimpleNamespace(enable_prefix_caching=True),
+        lora_config=SimpleNamespace(enable_tower_connector_lora=tower_lora),
+    )
+    image = SimpleNamespace(identifier="hash", mm_position=SimpleNamespace(offset=5, length=2))
+    request = SimpleNamespace(
+        mm_features=[image],
+        lora_request=SimpleNamespace(lora_name="name", lora_path="path"),
+        cache_salt=None,
+        prompt_embeds=torch.zeros(12, 2),
+        prompt_is_token_ids=mask,
+        _prompt_embeds_per_block_hashes={},
+    )
+    keys = RequestKeys(config)
+    return keys.extra(request, range(3), 4, b"digest"), keys.end(request)
 
 
 def order_in_runner_v2():

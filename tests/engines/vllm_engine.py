@@ -57,7 +57,7 @@ def vllm_environment():
 
 
 @functools.cache
-def _forker(one_thread):
+def _forker(one_thread, triton):
     """Where the process listens that has imported vLLM. It ends with this one."""
     folder = tempfile.TemporaryDirectory()
     path = f"{folder.name}/socket"
@@ -66,6 +66,9 @@ def _forker(one_thread):
         "TORCHDYNAMO_DISABLE": "1",
         **(ONE_THREAD if one_thread else {}),
     }
+    if triton:  # setup_cpu.sh has put it aside.
+        interpreter = Path(PYTHON).parents[1] / "interpreter"
+        environment |= {"PYTHONPATH": str(interpreter), "TRITON_INTERPRET": "1"}
     process = subprocess.Popen(
         [PYTHON, str(Path(__file__).with_name("vllm_process.py")), path],
         stdin=subprocess.PIPE,
@@ -74,7 +77,7 @@ def _forker(one_thread):
         cwd=folder.name,
     )
     atexit.register(lambda: (process.communicate(timeout=60), folder.cleanup()))
-    assert process.stdout.readline() == b"ready\n"
+    assert b"ready\n" in iter(process.stdout.readline, b"")
     return path
 
 
@@ -92,7 +95,8 @@ class Engine:
     """`model` is one of vllm_models.py, or what vLLM takes; `options` are those of `vllm.LLM`.
     Without `address` or `kv_transfer_config` it has no store. With `model=None` the process
     starts no engine, and serves `check` and `make`. `prepare` names a function of vllm_fakes.py
-    that runs before the engine starts.
+    that runs before the engine starts. With `triton`, Triton's interpreter runs vLLM's kernels,
+    which the V2 model runner (`v2`) needs.
     """
 
     def __init__(
@@ -108,6 +112,8 @@ class Engine:
         one_thread=True,
         kernel_block=None,
         prepare=None,
+        triton=False,
+        v2=False,
         **options,
     ):
         if address:
@@ -127,13 +133,13 @@ class Engine:
         self._log = folder / f"engine{len(list(folder.glob('engine*.log')))}.log"
         self._log.touch()
         self._socket = socket.socket(socket.AF_UNIX)
-        self._socket.connect(_forker(one_thread))
+        self._socket.connect(_forker(one_thread, triton or v2))
         self._lines = self._socket.makefile("rw")
         self.pid = self._call(
             "begin",
             log=str(self._log),
             packages=str(packages or packages_in(folder)),
-            environment=environment or {},
+            environment={"VLLM_USE_V2_MODEL_RUNNER": str(int(v2)), **(environment or {})},
         )
         try:
             if prepare:

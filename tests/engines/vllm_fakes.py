@@ -1,4 +1,4 @@
-"""What other connectors need on vLLM's CPU build. They run there, by `Engine(prepare=...)`."""
+"""What other connectors and modes need on vLLM's CPU build; see `Engine(prepare=...)`."""
 
 import runpy
 from pathlib import Path
@@ -14,3 +14,49 @@ def fake_cuda_events():
 
 def make_room_for_lmcache():
     runpy.run_path(Path(__file__).parents[2] / "examples/lmcache/cpu/sitecustomize.py")
+
+
+def allow_async_scheduling():
+    """The CPU platform turns it off, though it works there."""
+    from vllm.platforms.cpu import CpuPlatform
+
+    plain = CpuPlatform.check_and_update_config
+
+    def keeping_it(config):
+        wanted = config.scheduler_config.async_scheduling
+        plain(config)
+        config.scheduler_config.async_scheduling = wanted
+
+    CpuPlatform.check_and_update_config = staticmethod(keeping_it)
+
+
+def fake_fp8_attention_without_avx512():
+    """vLLM's kernels for fp8 pages need AVX-512. Without it the pages are still vLLM's and in fp8,
+    but each call of a kernel gets a copy of them in bfloat16."""
+    if torch.cpu._is_avx512_supported():
+        return
+    from vllm.v1.attention.backends import cpu_attn
+
+    isa_of, kind = cpu_attn._get_attn_isa, cpu_attn.CPUAttentionBackendImpl
+    cpu_attn._get_attn_isa = lambda dtype, block_size, head_size, *_, **__: isa_of(
+        dtype, block_size, head_size
+    )
+    plan = cpu_attn.ops.cpu_attn_get_scheduler_metadata
+    cpu_attn.ops.cpu_attn_get_scheduler_metadata = lambda **named: plan(
+        **named | {"kv_cache_dtype": "auto"}
+    )
+    forward, update = kind.forward, kind.do_kv_cache_update
+
+    def widened(attention, pages):
+        attention.kv_cache_dtype = "auto"
+        return pages.view(torch.float8_e4m3fn).bfloat16()
+
+    def forward_on_a_copy(self, layer, query, key, value, pages, *more, **named):
+        return forward(self, layer, query, key, value, widened(self, pages), *more, **named)
+
+    def update_through_a_copy(self, layer, key, value, pages, slots):
+        update(self, layer, key, value, wide := widened(self, pages), slots)
+        changed = slots[slots >= 0].unique() // pages.shape[2]  # Others may be in a transfer.
+        pages[changed] = wide[changed].to(torch.float8_e4m3fn).view(pages.dtype)
+
+    kind.forward, kind.do_kv_cache_update = forward_on_a_copy, update_through_a_copy

@@ -3,7 +3,9 @@ CPU. Only the functions that make them need torch.
 """
 
 import hashlib
+import json
 import os
+import shutil
 import tempfile
 from pathlib import Path
 
@@ -119,8 +121,12 @@ CONFIGS = {
         "num_experts_per_tok": 0,
         "shared_intermediate_size": 512,
     },
+    "eagle": {"made_from": "llama", "draft": "eagle"},
+    "eagle-tuned": {"made_from": "llama-tuned", "draft": "eagle"},
+    "qwen3-next-mtp": {"made_from": "qwen3-next", "draft": "mtp"},
 }
 OPTIONS = {
+    "qwen3-next-mtp": {"dtype": "bfloat16"},
     "gpt-oss": {"dtype": "bfloat16"},
     "minimax-m2": {"dtype": "bfloat16"},
     "qwen3-next": {"dtype": "bfloat16"},
@@ -170,13 +176,69 @@ def make_llava(text_config, folder):
     return transformers.LlavaForConditionalGeneration(config).float()
 
 
+def train_adapter(folder, seed, **changes):
+    """Writes a LoRA adapter that changes the small Llama's values. It overwrites files in place."""
+    import torch
+    from safetensors.torch import save
+
+    torch.manual_seed(seed)
+    weights = {}
+    for layer in (0, 3):  # one for each of two stages
+        name = f"base_model.model.model.layers.{layer}.self_attn.v_proj.lora_{{}}.weight"
+        weights |= {name.format("A"): torch.randn(8, 256), name.format("B"): torch.randn(128, 8)}
+    config = {"peft_type": "LORA", "r": 8, "lora_alpha": 1, "target_modules": ["v_proj"], **changes}
+    folder.mkdir(exist_ok=True)
+    (folder / "adapter_model.safetensors").write_bytes(save(weights))
+    (folder / "adapter_config.json").write_text(json.dumps(config))
+
+
+def make_draft(base, kind, folder):
+    """`eagle`: a draft model of the base's first layer. `mtp`: the base, with its last layer once
+    more as the draft."""
+    import torch
+    from safetensors.torch import load_file, save_file
+
+    given = load_file(base / "model.safetensors")
+    config, joined = json.loads((base / "config.json").read_text()), torch.eye(256, 512)
+    if kind == "eagle":
+        config["num_hidden_layers"] = 1
+        weights = {"fc.weight": joined, "embed_tokens.weight": given["model.embed_tokens.weight"]}
+        layer, prefix = "model.layers.0.", "layers.0."
+        del given[f"{layer}input_layernorm.weight"]
+    else:
+        config["num_nextn_predict_layers"] = 1
+        norms = ("norm", "pre_fc_norm_embedding", "pre_fc_norm_hidden")
+        weights = given | {f"mtp.{name}.weight": torch.zeros(256) for name in norms}
+        weights["mtp.fc.weight"] = joined
+        layer, prefix = "model.layers.3.", "mtp.layers.0."
+    for name, weight in given.items():
+        if name.startswith(layer):
+            weights[prefix + name.removeprefix(layer)] = weight.clone()
+    folder.mkdir(parents=True)
+    save_file(weights, folder / "model.safetensors")
+    (folder / "config.json").write_text(json.dumps(config))
+
+
 def make_model(name):
+    """Several processes may make one at the same time."""
+    fields = COMMON | CONFIGS[name]
+    unfinished = folder_of(name).with_name(f"unfinished-{os.getpid()}")
+    if "draft" in fields:
+        make_draft(folder_of(fields["made_from"]), fields["draft"], unfinished)
+    else:
+        make_random(fields, unfinished)
+    try:
+        unfinished.rename(folder_of(name))
+    except OSError:
+        assert folder_of(name).exists()
+        shutil.rmtree(unfinished)
+
+
+def make_random(fields, unfinished):
     import torch
     from transformers import AutoConfig, AutoModelForCausalLM
 
-    fields = COMMON | CONFIGS[name]
     torch.manual_seed(fields.pop("seed", 7))
-    unfinished = folder_of(name).with_name(f"unfinished-{os.getpid()}")
     if fields.pop("sees", False):
         model = make_llava(AutoConfig.for_model(**fields), unfinished)
     else:
@@ -190,4 +252,3 @@ def make_model(name):
         if not key.endswith("e_score_correction_bias")  # its CPU build routes without one
     }
     model.save_pretrained(unfinished, state_dict=weights)
-    unfinished.rename(folder_of(name))

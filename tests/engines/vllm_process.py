@@ -3,6 +3,7 @@
 It ends with its standard input. vllm_engine.py is its client.
 """
 
+import gc
 import importlib
 import json
 import multiprocessing
@@ -15,8 +16,12 @@ import threading
 import time
 import traceback
 from functools import partial
+from pathlib import Path
 from unittest import mock
 
+import vllm_triton  # noqa: F401 - it must come before vLLM
+
+# isort: split
 import msgspec
 import numpy as np
 import psutil
@@ -25,19 +30,20 @@ import uvloop
 import vllm.v1.worker.cpu_worker  # noqa: F401 - imported once for all engines
 import zmq
 from PIL import Image
-from safetensors.torch import save_file
 from vllm import LLM, SamplingParams
-from vllm.config import KVEventsConfig, PoolerConfig
+from vllm.config import KVEventsConfig, LoggingConfig, PoolerConfig
 from vllm.distributed.kv_transfer import get_kv_transfer_group
 from vllm.entrypoints.launchers.api_server.entry import run_server
 from vllm.entrypoints.launchers.cli_args import make_arg_parser
+from vllm.logger import configure_logging
 from vllm.lora.request import LoRARequest
 from vllm.model_executor.models import registry
+from vllm.platforms.cpu import CpuPlatform
 from vllm.utils.argparse_utils import FlexibleArgumentParser
 from vllm.v1.attention.backends.cpu_attn import CPUAttentionBackend
 from vllm.v1.engine import utils as engine_utils
 from vllm.v1.executor import multiproc_executor
-from vllm_models import CONFIGS, folder_of, make_model
+from vllm_models import CONFIGS, folder_of, make_model, train_adapter
 
 MATCHING = ("on_new_request", "get_num_new_matched_tokens", "update_state_after_alloc")
 
@@ -89,6 +95,11 @@ def tamper(worker, fault, target):
     faults = {"load": (kill_node, leave_out_group, load_raises), "save": (save_raises, freeze_node)}
     ((verb, chosen),) = ((v, f) for v in faults for f in faults[v] if f.__name__ == fault)
     setattr(cache, verb, chosen)
+
+
+def reload_adapter(worker, adapter, on_first_worker):
+    elsewhere = {"lora_path": on_first_worker} if on_first_worker and worker.rank == 0 else {}
+    worker.add_lora(LoRARequest(**adapter | elsewhere, load_inplace=True))
 
 
 def fail_last_layer(worker):
@@ -147,6 +158,8 @@ class Calls:
 
     def make(self, model):
         if not folder_of(model).exists():
+            if base := CONFIGS[model].get("made_from"):
+                self.make(base)
             maker = multiprocessing.get_context("fork").Process(target=make_model, args=[model])
             maker.start()
             maker.join()
@@ -159,6 +172,8 @@ class Calls:
     def start(self, model, options, kernel_block):
         if model in CONFIGS:
             model = self.make(model)
+        if (draft := options.get("speculative_config", {})).get("model") in CONFIGS:
+            draft["model"] = self.make(draft["model"])
         if kernel_block:  # as GPU backends have it whose kernels take one size only
             CPUAttentionBackend.get_supported_kernel_block_sizes = lambda *_, **__: [kernel_block]
         self._events = None
@@ -214,11 +229,19 @@ class Calls:
         return call(*given, **named)
 
     def generate(
-        self, prompts, tokens=8, reset=False, erase=True, logits=False, adapter=None, **kind
+        self,
+        prompts,
+        tokens=8,
+        reset=False,
+        erase=True,
+        logits=False,
+        adapter=None,
+        prompt_logprobs=False,
+        **kind,
     ):
         """`reset`: vLLM forgets its own cache first, and with `erase` its pages' bytes.
         `logits`: True for all, or how many of each
-        step's. `kind`: see `make_prompt`.
+        step's. `adapter`: the fields of a `LoRARequest`. `kind`: see `make_prompt`.
         """
         if reset:
             assert self._llm.reset_prefix_cache()
@@ -227,10 +250,11 @@ class Calls:
         wanted = {"logprobs": -1} if logits else {}
         if logits > 1:
             wanted = {"logprob_token_ids": list(range(logits))}
+        wanted |= {"prompt_logprobs": 0} if prompt_logprobs else {}
         how = SamplingParams(temperature=0.0, max_tokens=tokens, ignore_eos=True, **wanted)
         seen = range(2048 if logits is True else logits)
         given = [make_prompt(prompt, **kind) for prompt in prompts]
-        lora = None if adapter is None else make_adapter(adapter)
+        lora = None if adapter is None else LoRARequest(**adapter)
         self._steps_s, self._matching_s, self._preemptions = [], [], 0
         began = time.monotonic()
         outputs = self._llm.generate(given, how, lora_request=lora, use_tqdm=False)
@@ -267,9 +291,49 @@ class Calls:
             heard += msgspec.msgpack.decode(self._events.recv_multipart()[-1])[1]
         return heard
 
-    def metrics(self):
-        ours = [each for each in self._llm.get_metrics() if "kvstore" in each.name]
-        return {each.name.removeprefix("vllm:kvstore_"): each.value for each in ours}
+    def metrics(self, prefix="vllm:kvstore_"):
+        """A histogram gives its count and sum."""
+        return {
+            each.name.removeprefix(prefix): each.value
+            if hasattr(each, "value")
+            else [each.count, each.sum]
+            for each in self._llm.get_metrics()
+            if each.name.startswith(prefix) and not hasattr(each, "values")
+        }
+
+    def log_stats(self):
+        self._llm.llm_engine.do_log_stats()
+
+    def mode(self):
+        config = self._llm.llm_engine.vllm_config
+        return {"async": config.scheduler_config.async_scheduling, "v2": config.use_v2_model_runner}
+
+    def train(self, folder, seed, **changes):
+        train_adapter(Path(folder), seed, **changes)
+
+    def add_adapter(self, adapter):
+        self._llm.llm_engine.add_lora(LoRARequest(**adapter))
+
+    def remove_adapters(self):
+        for number in self._llm.llm_engine.list_loras():
+            self._llm.llm_engine.remove_lora(number)
+
+    def reload_adapter_at(self, adapter, seeds, on_first_worker=None):
+        """When the next request has been given so many tokens to compute, the adapter is trained
+        with that seed and loaded in place; by the first worker perhaps from another folder."""
+        scheduler, step = self._core.scheduler, self._llm.llm_engine.step
+
+        def step_and_reload():
+            outputs = step()
+            for request in scheduler.running:
+                if (seed := seeds.pop(str(request.num_computed_tokens), None)) is not None:
+                    self.train(adapter["lora_path"], seed)
+                    self._llm.collective_rpc(reload_adapter, args=(adapter, on_first_worker))
+            if not seeds:
+                del self._llm.llm_engine.step
+            return outputs
+
+        self._llm.llm_engine.step = step_and_reload
 
     def tamper(self, fault, target=0):
         self.settle()
@@ -325,20 +389,6 @@ def make_prompt(tokens, salt=None, embeddings=None, image=None):
     return {"prompt_embeds": torch.randn(len(tokens), 256), **salted}
 
 
-def make_adapter(seed):
-    """LoRA for the small Llama, which changes its values."""
-    folder = folder_of("llama").with_name(f"adapter{seed}")
-    if not (folder / "adapter_config.json").exists():
-        folder.mkdir(exist_ok=True)
-        torch.manual_seed(seed)
-        name = "base_model.model.model.layers.0.self_attn.v_proj.lora_{}.weight"
-        weights = {name.format("A"): torch.randn(8, 256), name.format("B"): torch.randn(128, 8)}
-        save_file(weights, folder / "adapter_model.safetensors")
-        config = {"r": 8, "lora_alpha": 1, "target_modules": ["v_proj"]}
-        (folder / "adapter_config.json").write_text(json.dumps(config))
-    return LoRARequest(folder.name, seed, str(folder))
-
-
 def serve(connection):
     calls, lines = Calls(), connection.makefile("rw")
     calls.connection = connection
@@ -353,6 +403,16 @@ def serve(connection):
     calls.end()
 
 
+def prepare_once():
+    """These parts of an engine's start take four fifths of its time, and are the same for all."""
+    configure_logging(LoggingConfig())
+    for name in ("layers.quantization.online.base", "models.llama"):
+        importlib.import_module(f"vllm.model_executor.{name}")
+    CpuPlatform.register_triton_kernel_overrides()
+    CpuPlatform.register_triton_kernel_overrides = staticmethod(lambda: None)
+    gc.freeze()  # vLLM collects several times as it starts, and would copy every page each time.
+
+
 def main():
     # vLLM would import itself again for each worker, and to look at each model's class.
     for module in (multiproc_executor, engine_utils):
@@ -360,6 +420,7 @@ def main():
     registry._run_in_subprocess = lambda call: call()
     # Llava's module imports this one, which needs torchvision and which Llava does not call.
     sys.modules["transformers.models.pixtral.image_processing_pixtral"] = mock.Mock()
+    prepare_once()
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)
     with socket.create_server(sys.argv[1], family=socket.AF_UNIX) as server:
         print("ready", flush=True)

@@ -122,12 +122,14 @@ def conducted(folder, *flags):
         process.wait()
 
 
-def complete(url, prompt, tokens=8, **more):
-    """A streamed answer: its tokens and usage, the seconds until each came, and who computed."""
+def complete(url, prompt, tokens=8, rank=None, **more):
+    """A streamed answer: its tokens and usage, the seconds until each came, and who computed.
+    `rank` chooses among data-parallel replicas."""
     body = {"model": NAME, "prompt": prompt, "max_tokens": tokens, "temperature": 0, "stream": True}
     body |= {"ignore_eos": True, "return_token_ids": True, **more}
     body["stream_options"] = {"include_usage": True}
     headers = {"Content-Type": "application/json"}
+    headers |= {} if rank is None else {"X-data-parallel-rank": str(rank)}
     request = Request(f"{url}/v1/completions", json.dumps(body).encode(), headers)
     began, found = time.monotonic(), {"tokens": [], "seconds": []}
     with urlopen(request, timeout=600) as answer:

@@ -1,0 +1,183 @@
+"""A LoRA adapter is known by the bytes that the workers have loaded, not by its folder."""
+
+import shutil
+
+import pytest
+from nodes import NodeProcess, until
+from vllm_engine import MIB, NEEDS_VLLM, Engine, assert_same, logits_differ_by, prompts, usage
+
+pytestmark = NEEDS_VLLM
+LORA = {"enable_lora": True, "max_num_batched_tokens": 64}  # A prompt takes several steps.
+OLD, NEW = 1, 2  # seeds of two trainings
+SHORT, OTHER = prompts(200, 200)
+LONG = SHORT + prompts(100, seed=1)[0]
+
+
+class Served:
+    """An engine, and an adapter that is called `sql` in a folder of its own."""
+
+    def __init__(self, engine, folder, **names):
+        self.engine = engine
+        self.adapter = {"lora_name": "sql", "lora_int_id": 1, "lora_path": str(folder), **names}
+
+    def train(self, seed, **changes):
+        self.engine.train(folder=self.adapter["lora_path"], seed=seed, **changes)
+
+    def ask(self, prompt, *, reset=True, load_inplace=False, **more):
+        adapter = self.adapter | {"load_inplace": load_inplace}
+        answer = self.engine.generate([prompt], adapter=adapter, reset=reset, logits=16, **more)
+        self.engine.settle()
+        return answer
+
+    def check(self, prompt, seed, cached, **more):
+        """So many tokens are cached, and the answer is that of this training."""
+        answer = self.ask(prompt, **more)
+        assert answer["cached"] == [cached]
+        assert_same(answer, self.wanted[seed, tuple(prompt)], 1e-3)
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _without_a_store(tmp_path_factory):
+    folder, Served.wanted = tmp_path_factory.mktemp("lora"), {}
+    with Engine(folder, **LORA) as engine:
+        for seed in (OLD, NEW):
+            served = Served(engine, folder / str(seed), lora_int_id=seed)
+            served.train(seed)
+            for prompt in (SHORT, LONG, OTHER):
+                Served.wanted[seed, tuple(prompt)] = served.ask(prompt)
+    assert logits_differ_by(*(Served.wanted[seed, tuple(SHORT)] for seed in (OLD, NEW))) > 0.5
+
+
+@pytest.fixture(scope="module")
+def engine_and_node(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("lora")
+    with NodeProcess(folder, dram=64 * MIB) as node, Engine(folder, node.address, **LORA) as engine:
+        yield engine, node
+
+
+@pytest.fixture
+def sql(engine_and_node, tmp_path):
+    """The old training is in its folder, and neither the engine nor the store knows any adapter."""
+    engine, node = engine_and_node
+    engine.remove_adapters()
+    node.restart()
+    until(lambda: engine.generate([SHORT], tokens=1, reset=True)["cached"] == [192], 60)
+    served = Served(engine, tmp_path / "sql")
+    served.train(OLD)
+    return served
+
+
+def test_equal_adapters_share_under_any_name_and_path(sql, tmp_path):
+    sql.check(SHORT, OLD, 0)
+    copy = shutil.copytree(sql.adapter["lora_path"], tmp_path / "copy")
+    Served(sql.engine, copy, lora_name="other", lora_int_id=2).check(SHORT, OLD, 192)
+    stronger = Served(sql.engine, tmp_path / "stronger", lora_int_id=3)
+    stronger.train(OLD, lora_alpha=2)
+    assert stronger.ask(SHORT)["cached"] == [0]
+
+
+def test_files_that_are_rewritten_count_only_once_vllm_has_dropped_the_adapter(sql, tmp_path):
+    sql.check(SHORT, OLD, 0)
+    sql.train(NEW)
+    sql.check(LONG, OLD, 192)
+    other = Served(sql.engine, tmp_path / "other", lora_name="other", lora_int_id=2)
+    other.train(3)
+    other.ask(SHORT)  # vLLM has room for one adapter.
+    sql.check(LONG, NEW, 0)
+    sql.check(LONG, NEW, 288)
+    sql.train(OLD)
+    sql.engine.remove_adapters()
+    sql.check(LONG, OLD, 288)
+
+
+def test_a_folder_whose_timestamps_are_trusted_may_be_rewritten_too(sql):
+    sql.engine.check(function="trust_timestamps_at_once")
+    for seed, cached in ((OLD, 0), (None, 192), (NEW, 0)):
+        if seed:
+            sql.train(seed)
+        sql.engine.remove_adapters()
+        loads = sql.engine.check(function="adapter_loads")
+        sql.check(SHORT, seed or OLD, cached)
+        assert sql.engine.check(function="adapter_loads") - loads == (2 if seed else 1)
+
+
+def test_a_request_with_load_inplace_gets_and_saves_the_new_adapters_kv(sql):
+    sql.check(SHORT, OLD, 0)
+    sql.train(NEW)
+    sql.check(SHORT, NEW, 0, load_inplace=True)
+    sql.check(SHORT, NEW, 192, load_inplace=True)
+    sql.check(SHORT, NEW, 192)
+
+
+def check_a_reload_during_a_request(sql):
+    """It begins with the old bytes, computes a step with the new ones, and ends with the old."""
+    sql.engine.reload_adapter_at(adapter=sql.adapter, seeds={128: NEW, 192: OLD})
+    assert logits_differ_by(sql.ask(LONG), sql.wanted[OLD, tuple(LONG)]) > 0.01
+    sql.check(LONG, OLD, 128)
+    sql.train(NEW)
+    sql.check(LONG, NEW, 0, load_inplace=True)
+
+
+def test_nothing_is_saved_from_a_reload_during_a_request_on(sql):
+    check_a_reload_during_a_request(sql)
+
+
+def test_what_is_computed_on_a_hit_in_vllms_own_cache_from_before_is_not_saved(sql):
+    sql.check(SHORT, OLD, 0)
+    sql.train(NEW)
+    mixed = sql.ask(LONG, reset=False, load_inplace=True)
+    assert mixed["cached"] == [192]
+    assert logits_differ_by(mixed, sql.wanted[NEW, tuple(LONG)]) > 0.01  # as without a store
+    assert "vLLM's own prefix cache may answer with its old KV" in sql.engine.log()
+    sql.check(OTHER, NEW, 0, reset=False)  # It hits nothing there, so it is saved.
+    sql.check(OTHER, NEW, 192)
+
+    # After that reset, hits in vLLM's cache are right again.
+    sql.check(SHORT, NEW, 0, reset=False)
+    sql.check(LONG, NEW, 192, reset=False)
+    sql.check(LONG, NEW, 288)
+
+
+def test_a_request_that_does_not_wait_for_the_digest_saves_nothing(sql, engine_and_node):
+    """vLLM schedules a request for the prompt's logprobs at once."""
+    before = usage(engine_and_node[1]).commits
+    sql.ask(SHORT, prompt_logprobs=True)
+    assert usage(engine_and_node[1]).commits == before
+    sql.check(SHORT, OLD, 0)
+
+
+@pytest.mark.parametrize(
+    "mode",
+    [
+        pytest.param({"prepare": "allow_async_scheduling", "async_scheduling": True}, id="async"),
+        pytest.param({"v2": True}, id="v2", marks=pytest.mark.long),
+    ],
+)
+def test_a_reload_during_a_request_and_a_restart(tmp_path, node, mode):
+    with Engine(tmp_path, node.address, **LORA, **mode) as engine:
+        sql = Served(engine, tmp_path / "sql")
+        sql.train(OLD)
+        sql.check(OTHER, OLD, 0)
+        check_a_reload_during_a_request(sql)
+    with Engine(tmp_path, node.address, **LORA, **mode) as engine:
+        sql = Served(engine, tmp_path / "sql")
+        sql.check(OTHER, NEW, 0)
+        sql.check(SHORT, NEW, 192)
+
+
+@pytest.mark.parametrize("parallel", ["tensor_parallel_size", "pipeline_parallel_size"])
+def test_no_worker_saves_if_one_has_read_other_bytes(tmp_path, node, parallel):
+    """As on two hosts, of which only the first has the new files yet."""
+    with Engine(tmp_path, node.address, **LORA, **{parallel: 2}) as engine:
+        sql, new = Served(engine, tmp_path / "sql"), Served(engine, tmp_path / "new")
+        sql.train(OLD)
+        new.train(NEW)
+        engine.add_adapter(adapter=sql.adapter)
+        sql.check(OTHER, OLD, 0)
+        sql.check(OTHER, OLD, 192)
+        before = usage(node).commits
+        engine.reload_adapter_at(
+            adapter=sql.adapter, seeds={128: OLD}, on_first_worker=new.adapter["lora_path"]
+        )
+        sql.ask(LONG)
+        assert usage(node).commits - before == 2 * 128 // 32

@@ -1,0 +1,63 @@
+"""The connector of release 0.2.0 and today's make the same keys, for each kind of model."""
+
+import pytest
+from releases import package_of
+from vllm_engine import NEEDS_VLLM, Engine, assert_same, connector, prompts
+from vllm_models import IMAGE
+
+pytestmark = [*NEEDS_VLLM, pytest.mark.long, pytest.mark.ci]
+(TEXT,) = prompts(300)
+DRAFT = {"method": "eagle", "model": "eagle", "num_speculative_tokens": 1}
+# The engine's options, and requests with the tokens that they must find.
+KINDS = {
+    "full": (
+        {"model": "llama", "enable_prompt_embeds": True},
+        [(TEXT, {}, 288), (TEXT, {"salt": "a"}, 288), (TEXT, {"embeddings": 1}, 288)],
+    ),
+    "window": ({"model": "gemma3"}, [(TEXT, {}, 288)]),
+    "chunk": ({"model": "llama4"}, [(TEXT, {}, 288)]),
+    "latent": ({"model": "deepseek3"}, [(TEXT, {}, 288)]),
+    "state": ({"model": "granite"}, [(TEXT, {}, 256)]),
+    "draft": ({"model": "llama", "speculative_config": DRAFT}, [(TEXT, {}, 256)]),
+    "ranks and stages": (
+        {"model": "llama", "tensor_parallel_size": 2, "pipeline_parallel_size": 2},
+        [(TEXT, {}, 288)],
+    ),
+    "images": (
+        {"model": "llava", "skip_tokenizer_init": False},
+        [([*TEXT[:70], IMAGE, *TEXT[70:170]], {"image": 1}, 224)],
+    ),
+}
+
+
+def engine_of_the_release(folder, address, **options):
+    config = connector(address) | {"kv_connector_module_path": "kvstore.integrations.vllm"}
+    return Engine(folder, kv_transfer_config=config, packages=package_of("0.2.0"), **options)
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_todays_engine_hits_what_the_releases_has_saved(tmp_path, node, kind):
+    options, requests = KINDS[kind]
+    with engine_of_the_release(tmp_path, node.address, **options) as old:
+        assert old.check(function="package") == str(package_of("0.2.0"))
+        cold = [
+            old.generate([prompt], tokens=2, logits=True, **more) for prompt, more, _ in requests
+        ]
+        old.settle()
+    with Engine(tmp_path, node.address, **options) as new:
+        for (prompt, more, cached), wanted in zip(requests, cold, strict=True):
+            warm = new.generate([prompt], tokens=2, logits=True, **more)
+            assert (wanted["cached"], warm["cached"]) == ([0], [cached])
+            assert_same(warm, wanted)
+
+
+def test_what_the_release_has_saved_for_a_lora_adapter_is_a_miss(tmp_path, node):
+    """Its keys had the adapter's name and path, so any of these blocks may be another's."""
+    with engine_of_the_release(tmp_path, node.address, enable_lora=True) as old:
+        adapter = {"lora_name": "sql", "lora_int_id": 1, "lora_path": str(tmp_path / "sql")}
+        old.train(folder=adapter["lora_path"], seed=1)
+        for each in (None, adapter):
+            old.generate([TEXT], tokens=1, adapter=each)
+    with Engine(tmp_path, node.address, enable_lora=True) as new:
+        found = [new.generate([TEXT], tokens=1, adapter=each)["cached"] for each in (None, adapter)]
+    assert found == [[288], [0]]
