@@ -22,7 +22,7 @@ def excuse(case: ET.Element, name: str, message: str) -> str | None:
         return "there is no folder of traces"
     on_vllm = name.startswith(("test_vllm", "test_transformers"))  # its environment has both
     if on_vllm and "KVSTORE_VLLM_PYTHON" not in os.environ:
-        return "it runs in the step for vLLM"
+        return "it runs in the step for the engines"
     allowed = tuple(start for pattern, start in ALLOWED.items() if fnmatchcase(name, pattern))
     return message if message.startswith(allowed) else None
 

@@ -1,6 +1,7 @@
 """The check cannot pass by skipping: a failed step fails it, and so does an unnamed skip."""
 
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -11,12 +12,12 @@ CI = Path(__file__).resolve().parents[2] / ".ci"
 # The real main() and its helpers run; the work of each step is replaced.
 STEPS = """install_system install_python lint_python lint_cpp type_check analyse_cpp native
 readme_tests ucx_over_memory checked_pytest build_packages wheel_without_compiler oldest_protobuf
-demo bash python"""
+demo bash python install_debian install_package"""
 
 
-def run_ci(broken=""):
+def run_ci(broken="", script="run", parts=""):
     stubs = "".join(f"{name}() {{ :; }}\n" for name in STEPS.split())
-    script = f'source "{CI}/run"\n{stubs}{broken}\nmain'
+    script = f'source "{CI}/{script}"\n{stubs}{broken}\nmain {parts}'
     return subprocess.run(["bash", "-c", script], capture_output=True, text=True, timeout=60)
 
 
@@ -28,7 +29,8 @@ def test_it_passes_if_every_step_does():
 @pytest.mark.parametrize(
     "broken",
     [
-        "bash() { return 1; }",  # vLLM's set-up
+        "bash() { return 1; }",  # the engines' set-up
+        'python() { [ "$1" != tests/support/releases.py ]; }',
         "analyse_cpp() { return 1; }",
         'native() { [ "$1 $2" != "all thread" ]; }',
         'native() { [ "$1 $2" != "check thread" ]; }',
@@ -41,6 +43,22 @@ def test_a_failed_step_fails_it_also_in_the_background(broken, monkeypatch):
     done = run_ci(broken)
     assert done.returncode != 0
     assert "all passed" not in done.stdout
+
+
+def test_the_long_check_runs_all_parts_or_those_that_are_named():
+    def steps(done):
+        assert done.returncode == 0, done.stderr
+        return set(re.findall("^=== (engines|peers|soaks|aarch64)$", done.stdout, re.MULTILINE))
+
+    assert steps(run_ci(script="long")) == {"engines", "peers", "soaks", "aarch64"}
+    assert steps(run_ci(script="long", parts="peers aarch64")) == {"peers", "aarch64"}
+    assert run_ci("checked_pytest() { return 1; }", "long", "soaks").returncode == 1
+    unknown = run_ci(script="long", parts="peers pears")
+    assert (unknown.returncode, unknown.stdout, "one of: engines" in unknown.stderr) == (
+        2,
+        "",
+        True,
+    )
 
 
 @pytest.mark.parametrize(

@@ -376,7 +376,6 @@ def test_processor_time_of_another_process_is_its_own():
 
 
 @pytest.mark.long
-@pytest.mark.ci
 def test_the_benchmark_of_a_node_runs_and_names_every_target():
     program = Path(__file__).parents[2] / "bench" / "wire.py"
     options = ("--gib", "0.0625", "--rounds", "1", "--keys", "8192", "--json")
