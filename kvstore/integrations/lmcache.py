@@ -19,7 +19,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Final, TypeAlias
 
 import kvstore
-from kvstore.errors import InvalidArgument, NodeRefused, NodeUnavailable
+from kvstore.errors import NodeRefused, NodeUnavailable
 from kvstore.integrations.connection import Warnings
 from kvstore.integrations.options import AdapterOptions
 
@@ -50,7 +50,7 @@ class KvstoreL2Connector:
         self._store = connection.connect(spec)
         self._warnings = Warnings(_log, connection.address)
         self._warnings.connected(self._store, "LMCache's chunks")
-        if not weights and not self._require_salt:
+        if not self._require_salt:
             self._warnings.say("keys", _NOT_IN_KEYS)
         # Apart, so that a request's lookup and load never wait behind saves.
         self._lookups = ThreadPoolExecutor(1, "kvstore-lookup")
@@ -65,34 +65,34 @@ class KvstoreL2Connector:
         return self._event_fd
 
     def submit_batch_set(self, keys: Sequence[str], buffers: Sequence[memoryview]) -> int:
-        def save() -> list[bool]:
+        def save(keys: list[str], buffers: list[memoryview]) -> list[bool]:
             # LMCache names a prompt's chunks in order, so as a chain they are evicted tail first.
             result = self._store.put(keys, buffers)
             self._warnings.check("saved", result)
             return list(map(bool, result))
 
-        return self._submit(self._saves, keys, save, needs_all=True)
+        return self._submit(self._saves, save, keys, buffers, needs_all=True)
 
     def submit_batch_exists(self, keys: Sequence[str]) -> int:
-        return self._submit(self._lookups, keys, lambda: self._held(keys))
+        return self._submit(self._lookups, self._held, keys)
 
     def submit_batch_get(self, keys: Sequence[str], buffers: Sequence[memoryview]) -> int:
-        def load() -> list[bool]:
+        def load(keys: list[str], buffers: list[memoryview]) -> list[bool]:
             result = self._store.get(keys, buffers)
             self._warnings.check("loaded", result)
             # A shorter chunk is of another shape, and would leave the rest of its buffer stale.
             sizes = zip(result, result.nbytes.tolist(), buffers, strict=True)
             return [bool(status) and size == buffer.nbytes for status, size, buffer in sizes]
 
-        return self._submit(self._loads, keys, load)
+        return self._submit(self._loads, load, keys, buffers)
 
     def submit_batch_delete(self, keys: Sequence[str]) -> int:
-        def delete() -> list[bool]:
+        def delete(keys: list[str]) -> list[bool]:
             held = self._held(keys)
             self._store.remove(keys)
             return held
 
-        return self._submit(self._saves, keys, delete)
+        return self._submit(self._saves, delete, keys)
 
     def drain_completions(self) -> list[Completion]:
         with self._lock:
@@ -117,12 +117,24 @@ class KvstoreL2Connector:
         self._warnings.answered()
         return held
 
+    def _call_for_allowed(
+        self, call: Callable[..., list[bool]], keys: Sequence[str], *buffers: Sequence[memoryview]
+    ) -> list[bool]:
+        """LMCache puts the chunks of several requests into one batch, so each key is judged."""
+        allowed = [not self._require_salt or k.count("@") >= _SEPARATORS_WITH_SALT for k in keys]
+        if all(allowed):
+            return call(keys, *buffers)
+        self._warnings.say("salt", '"require_salt" is set, and a request has no cache_salt')
+        chosen = [list(itertools.compress(each, allowed)) for each in (keys, *buffers)]
+        flags = iter(call(*chosen) if any(allowed) else ())
+        return [each and next(flags) for each in allowed]
+
     def _submit(
         self,
         threads: ThreadPoolExecutor,
+        call: Callable[..., list[bool]],
         keys: Sequence[str],
-        call: Callable[[], list[bool]],
-        *,
+        *buffers: Sequence[memoryview],
         needs_all: bool = False,
     ) -> int:
         task, deadline = next(self._ids), time.monotonic() + QUEUED_S_MAX
@@ -132,9 +144,7 @@ class KvstoreL2Connector:
             try:
                 if time.monotonic() > deadline:
                     raise TimeoutError(f"a task was dropped after {QUEUED_S_MAX:g} s in the queue")
-                if self._require_salt and any(k.count("@") < _SEPARATORS_WITH_SALT for k in keys):
-                    raise InvalidArgument('"require_salt" is set, and a request has no cache_salt')
-                flags = call()
+                flags = self._call_for_allowed(call, keys, *buffers)
                 if needs_all and not all(flags):
                     why = f"{flags.count(False)} of {len(keys)} chunks were not saved"
             except (NodeUnavailable, NodeRefused) as error:

@@ -55,12 +55,16 @@ def _of_adapters() -> list[str]:
         return []
     from sglang.srt.lora.lora_manager import LoRAManager
 
-    # SGLang gives a backend no way to its model runner.
+    # SGLang gives a backend no way to its model runner, and freezes its objects after the start.
+    frozen = gc.get_freeze_count()
+    gc.unfreeze()
     managers = [each for each in gc.get_objects() if issubclass(type(each), LoRAManager)]
+    if frozen:
+        gc.freeze()
     if not managers:
         raise InvalidArgument(
-            "the LoRA adapters that SGLang has loaded are not found; attach the backend at the "
-            "server's start, or load the adapters by /load_lora_adapter in place of --lora-paths"
+            "the LoRA adapters that SGLang has loaded are not found in this process; load them "
+            "by /load_lora_adapter in place of --lora-paths"
         )
     loaded = {name: adapter for manager in managers for name, adapter in manager.loras.items()}
     ids = sorted(loaded.keys() & {ref.lora_id for ref in settings.lora_paths})

@@ -208,7 +208,8 @@ def _probe(model: Any) -> list[Any]:
     rope = json.dumps(getattr(config, "rope_parameters", None), default=str)
     kinds = {type(layer) for layer in DynamicCache(config=model.config).layers}
     why = ""
-    if model.config.is_encoder_decoder or getattr(config, "use_bidirectional_attention", False):
+    both_ways = getattr(config, "use_bidirectional_attention", False) or not _is_causal(model)
+    if model.config.is_encoder_decoder or both_ways:
         why = "its attention is not causal"
     elif kinds - {DynamicLayer, DynamicSlidingWindowLayer} or getattr(model, "_is_stateful", False):
         why = "it keeps more than keys and values, such as a recurrent state"
@@ -231,6 +232,11 @@ def _probe(model: Any) -> list[Any]:
             "call to the next, beside its keys and values"
         )
     return tensors
+
+
+def _is_causal(model: Any) -> bool:
+    configs = (model.config, model.config.get_text_config())
+    return all(getattr(config, "is_causal", True) is not False for config in configs)
 
 
 def _forget_offsets(model: Any) -> bool:
@@ -257,7 +263,14 @@ def _keeps_state(model: Any) -> bool:
         _forget_offsets(model)
         return [each[:, :, -1].float() for each in _tensors_of(compute(range(2, 3), past))]
 
-    pairs = zip(continued(interrupted=False), continued(interrupted=True), strict=True)
+    training = [module for module in model.modules() if module.training]
+    try:
+        for module in training:  # Dropout would make any two runs differ.
+            module.training = False
+        pairs = zip(continued(interrupted=False), continued(interrupted=True), strict=True)
+    finally:
+        for module in training:
+            module.training = True
     return any((one - other).norm() > _ROUNDING * one.norm() for one, other in pairs)
 
 
@@ -277,7 +290,7 @@ def _check_call(model: Any, input_ids: Any, arguments: dict[str, Any]) -> None:
     refused = [name for name in _ONE_SEQUENCE if (setting(name) or 1) > 1]
     refused += [name for name in _OWN_CACHE if setting(name) not in (None, False, "hybrid")]
     refused += ["use_cache"] if setting("use_cache") is False else []
-    refused += ["is_causal"] if arguments.get("is_causal") is False else []
+    refused += ["is_causal"] if arguments.get("is_causal") is False or not _is_causal(model) else []
     # Keys cover token ids, not padding, positions or images.
     refused += [name for name, value in arguments.items() if not _is_plain_text(name, value)]
     if arguments.get("attention_mask") is None and _looks_padded(input_ids, model, setting):

@@ -123,6 +123,7 @@ class KvstoreConnector(KVConnectorBase_V1, SupportsHMA):
         self._worker.load(self._get_connector_metadata().loads)
 
     def finish_forward(self) -> None:
+        """The V2 runner starts its loads only after sampling, when an adapter may be another."""
         self._worker.adapters.check_step()
 
     def wait_for_layer_load(self, layer_name: str) -> None:

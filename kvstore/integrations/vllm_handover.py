@@ -25,6 +25,7 @@ class Handover:
     handed: bool = False  # another engine has computed the prompt
     awaited: int = 0  # tokens that it has announced
     namespace: str = ""  # of these
+    lora: str = ""  # the digest of the adapter that they were computed with
 
 
 def read_handover(params: object) -> Handover:
@@ -40,15 +41,25 @@ def read_handover(params: object) -> Handover:
         handed=type(tokens) is int,
         awaited=max(0, tokens) if type(tokens) is int else 0,
         namespace=str(params.get("kvstore_namespace")),
+        lora=str(params.get("kvstore_lora", "")),
     )
 
 
 def announcement(
-    handover: Handover, tokens: int, namespace: str, trouble: str, engine: str, *, alone: bool
+    handover: Handover,
+    tokens: int,
+    namespace: str,
+    trouble: str,
+    engine: str,
+    lora: str,
+    *,
+    alone: bool,
 ) -> dict[str, Any] | None:
     """The prefill engine's answer. `trouble`: why no blocks will come, if so. Beside other
     connectors (not `alone`) the handover may be theirs, and a name that two use ends the engine."""
     own: dict[str, Any] = {"kvstore_tokens": tokens, "kvstore_namespace": namespace}
+    if lora:
+        own["kvstore_lora"] = lora
     if trouble:
         own |= {"kvstore_tokens": 0, "kvstore_trouble": trouble}
     if not alone:

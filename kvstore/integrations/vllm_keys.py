@@ -38,6 +38,8 @@ def weights_of(vllm_config: Any, named: str, draft_name: str = "") -> str:
             more.append(fingerprint(_folder(draft, load)))
     if named or load.load_format == "dummy":
         return fingerprint(None, named or f"dummy {model.seed}", *more)
+    if model.model_weights:  # Some loaders read this place, and not the model's folder.
+        more.append(f"model_weights={model.model_weights}")
     return fingerprint(_folder(model, load), *more)
 
 

@@ -29,6 +29,7 @@ class Adapter:
     lora_id: int
     name: LoraName
     digest: bytes | None = None
+    read_only: bool = False
     answers: dict[tuple[int, int], bytes] = field(default_factory=dict)  # by stage and rank
 
 
@@ -77,6 +78,9 @@ class SchedulerAdapters:
         for ticket in report.outdated:
             if ticket in self._adapters:
                 self._adapters[ticket].digest = b""
+        for ticket in report.read_only:
+            if ticket in self._adapters:
+                self._adapters[ticket].read_only = True
         for name in (self._in_cache - self._mixed).intersection(report.changed):
             self._mixed.add(name)
             _log.warning(

@@ -5,8 +5,8 @@ in every step of a request with `load_inplace`. Each load may read other bytes. 
 
 1. Every load is hashed (`Digests`).
 2. The scheduler asks for a request's digest, under a ticket, and makes its keys from the answer.
-3. Each step compares the adapters that it runs with against those answers. Once they differ, the
-   ticket is outdated, and nothing more is saved under it.
+3. Each step compares the adapters that it runs with against those answers, and so does each load.
+   Once they differ, the ticket is outdated, and nothing more is loaded or saved under it.
 
 vllm_lora_scheduler.py is the other side. One thread.
 """
@@ -28,6 +28,7 @@ import xxhash
 from vllm.distributed.parallel_state import get_pp_group, get_tp_group
 from vllm.logger import init_logger
 
+from kvstore.errors import KvstoreError
 from kvstore.integrations.vllm_plan import LoraName, LoraPlan, LoraReport, Move, lora_name
 from kvstore.integrations.vllm_reports import Throttle
 
@@ -82,12 +83,12 @@ class Digests:
         adapter.kvstore_load = Load(digest, next(self._numbers))
         return adapter
 
-    def of_next_load(self, manager: Any, request: Any) -> bytes:
-        """The digest that a load would give now. Raises what vLLM's load raises."""
+    def of_unchanged_files(self, request: Any) -> bytes | None:
+        """The digest that a load would give now, if the last one's files are still there."""
         known = self._folders.get(request.lora_path)
         if known is not None and known.files is not None and known.files == _files_of(request):
             return known.digest
-        return _load_of(manager._load_adapter(request)).digest
+        return None
 
 
 DIGESTS: Final = Digests()  # vLLM's method is wrapped once in a process, for all its connectors.
@@ -146,42 +147,72 @@ class WorkerAdapters:
     def __init__(self) -> None:
         self.manager: Any = None
         self._seen: dict[LoraName, _Seen] = {}
-        self._names: dict[int, LoraName] = {}  # of the tickets that are not outdated
+        self._unanswered: dict[int, Any] = {}  # vLLM's `LoRARequest`s by ticket
+        self._answered: dict[int, Any] = {}  # likewise, until the ticket is outdated
         self._unchecked: set[tuple[int, LoraName]] = set()
         self._report = LoraReport()
         self._warnings = Throttle()
 
     def begin_step(self, plan: LoraPlan) -> None:
-        """Answers the scheduler's questions."""
-        answers: dict[object, Load] = {}  # Many requests may ask for one adapter.
-        worker = (get_pp_group().rank_in_group, get_tp_group().rank_in_group)
-        for ticket, request in plan.asked.items():
-            name = lora_name(request)
-            question = (name, request.lora_int_id, request.load_inplace)
-            if question not in answers:
-                answers[question] = self._for_request(request)
-            load = answers[question]
-            self._observe(name, load).tickets[ticket] = load.number
-            self._names[ticket] = name
-            self._report.digests.append((ticket, worker, load.digest))
-        for ticket in plan.ended:
-            if ticket in self._names:
-                del self._seen[self._names.pop(ticket)].tickets[ticket]
+        """Answers the scheduler's questions. It reads one adapter's files at most, since running
+        requests wait for this step."""
         self._unchecked = plan.used
+        self._unanswered |= plan.asked
+        for ticket in plan.ended:
+            self._unanswered.pop(ticket, None)
+            if (request := self._answered.pop(ticket, None)) is not None:
+                del self._seen[lora_name(request)].tickets[ticket]
+        answers: dict[object, Load | None] = {}  # Many requests may ask for one adapter.
+        has_read = False
+        for ticket, request in list(self._unanswered.items()):
+            question = (lora_name(request), request.lora_int_id, request.load_inplace)
+            if question not in answers:
+                answers[question] = self._without_reading(request)
+                if answers[question] is None and not has_read:
+                    answers[question], has_read = self._read(request), True
+            if (load := answers[question]) is not None:
+                self._answer(ticket, load)
+
+    def _answer(self, ticket: int, load: Load) -> None:
+        request = self._answered[ticket] = self._unanswered.pop(ticket)
+        self._observe(lora_name(request), load).tickets[ticket] = load.number
+        stages = get_pp_group()
+        self._report.digests.append(
+            (ticket, (stages.rank_in_group, get_tp_group().rank_in_group), load.digest)
+        )
+        if stages.world_size > 1 and not load.number:  # vLLM will load it; see `_may_save`.
+            self._report.read_only.append(ticket)
 
     def _resident(self, lora_id: int) -> Any:
-        return self.manager._adapter_manager.get_adapter(lora_id) if self.manager else None
+        """It leaves the order of vLLM's LRU alone, which must be the same in all workers."""
+        if self.manager is None:
+            return None
+        return self.manager._adapter_manager._registered_adapters.cache.get(lora_id)
 
-    def _for_request(self, request: Any) -> Load:
-        """What vLLM would compute this request with now."""
+    def _without_reading(self, request: Any) -> Load | None:
+        """What vLLM would compute this request with now. None if only its files can tell."""
         if not request.load_inplace and (adapter := self._resident(request.lora_int_id)):
             return _load_of(adapter)
+        digest = DIGESTS.of_unchanged_files(request)
+        return None if digest is None else Load(digest)
+
+    def _read(self, request: Any) -> Load:
+        why = "this executor does not show the connector where vLLM keeps its adapters"
         try:
-            return Load(DIGESTS.of_next_load(self.manager, request)) if self.manager else Load()
+            if self.manager is not None:
+                return Load(_load_of(self.manager._load_adapter(request)).digest)
         except Exception as error:  # of whatever kind: vLLM meets it too, and deals with it
-            if self._warnings.due("load"):
-                _log.warning("the LoRA adapter %r is not cached: %r", request.lora_name, error)
-            return Load()
+            why = repr(error)
+        if self._warnings.due("load"):
+            _log.warning("the LoRA adapter %r is not cached: %s", request.lora_name, why)
+        return Load()
+
+    def check_load(self, ticket: int) -> None:
+        """Raises KvstoreError if the adapter has changed while the request waited."""
+        if (request := self._answered.get(ticket)) is not None:
+            self._observe(lora_name(request), self._without_reading(request) or self._read(request))
+        if ticket not in self._answered:
+            raise KvstoreError("its LoRA adapter has changed since it arrived")
 
     def check_step(self) -> None:
         """Call it once vLLM has activated the step's adapters. A second call does nothing."""
@@ -197,7 +228,7 @@ class WorkerAdapters:
             self._report.changed.append(name)
             self._report.outdated.extend(seen.tickets)
             for ticket in seen.tickets:
-                del self._names[ticket]
+                del self._answered[ticket]
             seen.tickets = {}
         seen.load = load
         return seen
@@ -208,16 +239,16 @@ class WorkerAdapters:
         moves = [move for move in saves.values() if move.lora_ticket]
         if not moves:
             return set()
-        wrong = torch.tensor([not self._holds(move.lora_ticket) for move in moves], device="cpu")
+        wrong = torch.tensor([not self._may_save(move.lora_ticket) for move in moves], device="cpu")
         wrong = wrong.int()
         if get_tp_group().world_size > 1:
             torch.distributed.all_reduce(wrong, group=get_tp_group().cpu_group)
         return {move.request for move, count in zip(moves, wrong, strict=True) if count}
 
-    def _holds(self, ticket: int) -> bool:
-        if ticket not in self._names:
+    def _may_save(self, ticket: int) -> bool:
+        if ticket not in self._answered:
             return False
-        seen = self._seen[self._names[ticket]]
+        seen = self._seen[lora_name(self._answered[ticket])]
         # A stage cannot ask the earlier ones what they have read, so there any new load counts.
         return get_pp_group().world_size == 1 or seen.tickets[ticket] == seen.load.number
 

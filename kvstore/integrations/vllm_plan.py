@@ -37,6 +37,7 @@ class LoraReport:
     digests: list[tuple[int, tuple[int, int], bytes]] = field(default_factory=list)
     outdated: list[int] = field(default_factory=list)  # tickets whose digest no longer holds
     changed: list[LoraName] = field(default_factory=list)
+    read_only: list[int] = field(default_factory=list)  # answered tickets that will save nothing
 
     def __bool__(self) -> bool:
         return bool(self.digests or self.outdated or self.changed)
@@ -46,6 +47,7 @@ class LoraReport:
             self.digests + other.digests,
             self.outdated + other.outdated,
             self.changed + other.changed,
+            self.read_only + other.read_only,
         )
 
 
@@ -101,7 +103,8 @@ class Report(KVConnectorWorkerMetadata):
     """From the workers to the scheduler."""
 
     workers: list[WorkerGroups]
-    saves: list[tuple[int, bool]]  # for each worker, an ended save's number and its success
+    # For each worker, an ended save's number and its success; None if its adapter has changed.
+    saves: list[tuple[int, bool | None]]
     lora: LoraReport = field(default_factory=LoraReport)
 
     def aggregate(self, other: Report) -> Report:

@@ -32,6 +32,7 @@ from kvstore.keys import make_keys
 _log = init_logger("vllm.kvstore")
 _STALE_S: Final = 1.0  # a match that old is made again
 _AGAIN_S: Final = (0.002, 0.05)  # the least and the most between two matches for announced blocks
+_NO_ADAPTER: Final = "its LoRA adapter has changed, or cannot be read"
 
 
 @dataclass(slots=True)
@@ -49,6 +50,7 @@ class _Tracked:
     asked_s: float = 0.0
     asked_at: int = 0  # the request's number of preemptions when the match began
     loaded_at: int = -1  # and when its last load began
+    starting: bool = False  # it has been matched, and no step has computed it since
     renewed: bool = False  # the match is a second one, and no third is made before its answer
     local: int = 0  # found in vLLM's own cache
     loaded: int = 0  # where the last load ended
@@ -60,6 +62,11 @@ class _Tracked:
     def has_keys(self) -> bool:
         """False while the bytes of its adapter are not known, and once they have changed."""
         return self.adapter is None or bool(self.adapter.digest)
+
+    @property
+    def lora(self) -> str:
+        """Its adapter's digest as a handover names it; empty without one."""
+        return self.adapter.digest[:8].hex() if self.adapter and self.adapter.digest else ""
 
 
 class Scheduler:
@@ -91,7 +98,9 @@ class Scheduler:
         self._tracked: dict[str, _Tracked] = {}
         self._loads: list[Move] = []
         self._save_numbers = itertools.count()
-        self._saves: dict[int, list[bool]] = {}  # under way, with the workers' answers so far
+        self._saves: dict[
+            int, list[bool | None]
+        ] = {}  # under way, with the workers' answers so far
         self._save_failed = False  # the last one that has ended
         self._stats: Counter[str] = Counter()
         self._introduced = False  # the metrics have its identity as it is now
@@ -128,12 +137,15 @@ class Scheduler:
         tracked = self._tracked.get(request.request_id) or self.begin(request)
         adapter = tracked.adapter
         if adapter is not None and not adapter.digest:
+            if adapter.digest is not None and tracked.awaits:
+                self._end_handover(tracked, _NO_ADAPTER)
             return None if adapter.digest is None else 0, False
         failed = tracked.loaded_at == request.num_preemptions  # vLLM asks again after a failure
         if not self._answered(tracked) or (tracked.awaits and self._waits(tracked, num_computed)):
             return None, False
-        mixed = self._cache_outdated or (adapter is not None and self._adapters.is_mixed(adapter))
-        tracked.outdated = mixed and num_computed > 0
+        tracked.outdated = num_computed > 0 and self._distrusts_hits(tracked)
+        tracked.outdated |= adapter is not None and adapter.read_only
+        tracked.starting = True
         tracked.local, tracked.saved, tracked.loaded = num_computed, 0, 0
         if failed or tracked.match is None:
             return 0, False
@@ -152,6 +164,15 @@ class Scheduler:
                 computed=num_computed, limit=limit, lookahead=self._lookahead
             )
         return (tokens - num_computed, not self._options.sync) if tokens else (0, False)
+
+    def _distrusts_hits(self, tracked: _Tracked) -> bool:
+        """Whether KV that did not come from the store may be of other weights or adapter bytes.
+        Other connectors know an adapter by its name at most."""
+        if tracked.adapter is not None and (
+            not self.alone or self._adapters.is_mixed(tracked.adapter)
+        ):
+            return True
+        return self._cache_outdated
 
     def _answered(self, tracked: _Tracked) -> bool:
         """Whether a recent match has ended. `tracked.match` is None if it raised."""
@@ -189,6 +210,8 @@ class Scheduler:
             why = f"that engine could announce only {wanted} of {most} tokens"
         elif tracked.handover.namespace != self._namespace():
             why = "the engines have different namespaces; compare their first log lines"
+        elif tracked.handover.lora != tracked.lora:
+            why = "the engines have loaded different bytes for the LoRA adapter"
         elif tracked.asked_s - tracked.arrived_s >= self._options.handover_s:  # by a fresh match
             why = f"{found} of {wanted} tokens are in the store after {waited_s:.1f} s"
         else:
@@ -196,11 +219,15 @@ class Scheduler:
             if now - tracked.asked_s >= min(least_s + waited_s / 4, most_s):
                 self._ask(tracked)
             return True
+        self._end_handover(tracked, why)
+        return False
+
+    def _end_handover(self, tracked: _Tracked, why: str) -> None:
+        """`why` it was missed, if so."""
         tracked.awaits = False
         self._stats.update(handovers=1, handovers_missed=int(bool(why)))
         if why and self._warnings.due("handover"):
             _log.warning("a prompt that another engine has computed is computed again: %s", why)
-        return False
 
     def _hit_most(self, request: Any) -> int:
         """The longest hit of a prompt. It leaves a token to compute, or with a draft a block."""
@@ -245,7 +272,13 @@ class Scheduler:
             tokens = min(tokens, tracked.snapshot)
         namespace, trouble = self._namespace(), self._trouble(tracked)
         return announcement(
-            tracked.handover, tokens, namespace, trouble, self._engine, alone=self.alone
+            tracked.handover,
+            tokens,
+            namespace,
+            trouble,
+            self._engine,
+            tracked.lora,
+            alone=self.alone,
         )
 
     def _trouble(self, tracked: _Tracked) -> str:
@@ -255,7 +288,7 @@ class Scheduler:
         if not self._namespace():
             return "its weights may have changed, so it has keys of its own"
         if not tracked.has_keys:
-            return "its LoRA adapter has changed, or cannot be read"
+            return _NO_ADAPTER
         if tracked.match is not None and self._prompt_hit(tracked) >= self._hit_most(
             tracked.request
         ):
@@ -297,11 +330,10 @@ class Scheduler:
             computed[name] = tokens
             for pages in tables or ():
                 plan.fresh += pages
-        if self._has_lora:
-            for name in step.num_scheduled_tokens:
-                if name in self._tracked and (adapter := self._tracked[name].adapter):
-                    self._adapters.computes(adapter)
-            plan.lora = self._adapters.take_plan()
+        for name, first in computed.items():
+            if (tracked := self._tracked.get(name)) is not None:
+                self._note_step(tracked, first)
+        plan.lora = self._adapters.take_plan() if self._has_lora else None
         if self._writes:
             state = step.kv_connector_block_state
             for name in step.num_scheduled_tokens | state.boundary_state_offloads:
@@ -313,6 +345,15 @@ class Scheduler:
                     end = first + step.num_scheduled_tokens.get(name, 0)
                     self._plan_save(plan, state, tracked, first, end)
         return plan
+
+    def _note_step(self, tracked: _Tracked, first: int) -> None:
+        """The request computes from this token on."""
+        if tracked.adapter is not None:
+            self._adapters.computes(tracked.adapter)
+        # `matched` is not told of a hit within a block, or of one by another connector.
+        if tracked.starting and first > tracked.loaded and self._distrusts_hits(tracked):
+            tracked.outdated = True
+        tracked.starting = False
 
     def _plan_save(self, plan: Plan, state: Any, tracked: _Tracked, first: int, end: int) -> None:
         """Saves what is complete when tokens [first, end) are computed."""
@@ -383,7 +424,7 @@ class Scheduler:
             answers.append(stored)
             if len(answers) == self._link.num_workers:
                 del self._saves[number]
-                self._save_failed = not all(answers)
+                self._save_failed = False in answers
                 if self.events:
                     self.events.ended(number, stored=all(answers))
 

@@ -93,6 +93,8 @@ class Worker:
         for move in loads:
             assert self._cache is not None  # the scheduler plans nothing before its Setup
             try:
+                if move.lora_ticket:
+                    self.adapters.check_load(move.lora_ticket)
                 if by_layer:
                     self.layers.load(self._cache, move)
                     blocks = len(move.pages())
@@ -160,16 +162,18 @@ class Worker:
         """Starts the saves, or ends those that went layer by layer. Each is reported once, also if
         it never began."""
         self._end_layer_loads()
+        refused = set()
         if sys.exc_info()[1] is not self._handled:  # vLLM also calls this when the step has raised
             self._spoiled |= {move.request for move in saves.values()}
         else:
-            self._spoiled |= self.adapters.refused(saves)
+            refused = self.adapters.refused(saves)
+            self._spoiled |= refused
         begun, self._saving = self._saving or {}, None
         self._unreported |= saves.keys() - begun.keys()
         for number, move in saves.items():
             assert self._cache is not None
             if move.request in self._spoiled and number not in begun:
-                self._end_save(number, stored=False)
+                self._end_save(number, stored=None if move.request in refused else False)
                 continue
             try:
                 if number not in begun:
@@ -184,7 +188,7 @@ class Worker:
                 self.fence(move.pages())  # some of its groups may have begun
                 self._stats.add("saves_failed", self._end_save(number, stored=False))
 
-    def _end_save(self, number: int, *, stored: bool) -> bool:
+    def _end_save(self, number: int, *, stored: bool | None) -> bool:
         """Reports it, unless that was done; whether it was not."""
         if news := number in self._unreported:
             self._unreported.remove(number)

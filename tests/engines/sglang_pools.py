@@ -5,6 +5,7 @@
 It covers what SGLang cannot compute on a CPU: every layout, MLA, ranks, stages and several pools.
 """
 
+import gc
 import runpy
 import sys
 import uuid
@@ -276,6 +277,7 @@ def check_keys_follow_the_adapters_that_were_loaded_also_where_the_weights_are_n
         refusal = str(error)
     assert "adapters that SGLang has loaded are not found" in refusal
     manager = object.__new__(LoRAManager)
+    gc.freeze()  # as SGLang does once it has started
     for given, known in (((1,), False), ((1,), True), ((2,), False), ((1, 16), False)):
         manager.loras = {"id": loaded_adapter(*given), uuid.uuid4().hex: loaded_adapter(3)}
         assert backend(pool).exists(keys[0]) == known, given

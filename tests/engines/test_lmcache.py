@@ -48,8 +48,10 @@ def test_what_lmcaches_keys_lack_is_warned_of_and_a_salt_can_be_required(node, c
     with closing(KvstoreL2Connector(address=node.address, require_salt=True)) as strict:
         assert finish(strict, strict.submit_batch_set(KEYS, chunks())) == (False, [False] * 4)
         assert "a request has no cache_salt" in caplog.text
-        assert finish(strict, strict.submit_batch_set(salted, chunks())) == (True, [True] * 4)
-        assert finish(strict, strict.submit_batch_exists(salted))[1] == [True] * 4
+        mixed, saved, loaded = [KEYS[0], *salted[1:]], chunks(), chunks(seed=1)
+        assert finish(strict, strict.submit_batch_set(mixed, saved))[1] == [False, True, True, True]
+        assert finish(strict, strict.submit_batch_get(salted, loaded))[1] == [False, *[True] * 3]
+        assert loaded[1:] == saved[1:]
         with closing(KvstoreL2Connector(address=node.address)) as other:
             assert finish(other, other.submit_batch_exists(KEYS))[1] == [False] * 4
             assert finish(other, other.submit_batch_set(KEYS, chunks()))[0]

@@ -1,10 +1,20 @@
 """A LoRA adapter is known by the bytes that the workers have loaded, not by its folder."""
 
 import shutil
+from functools import partial
 
 import pytest
 from nodes import NodeProcess, until
-from vllm_engine import MIB, NEEDS_VLLM, Engine, assert_same, logits_differ_by, prompts, usage
+from vllm_engine import (
+    MIB,
+    NEEDS_VLLM,
+    Engine,
+    assert_same,
+    connector,
+    logits_differ_by,
+    prompts,
+    usage,
+)
 
 pytestmark = NEEDS_VLLM
 LORA = {"enable_lora": True, "max_num_batched_tokens": 64}  # A prompt takes several steps.
@@ -51,7 +61,10 @@ def _without_a_store(tmp_path_factory):
 @pytest.fixture(scope="module")
 def engine_and_node(tmp_path_factory):
     folder = tmp_path_factory.mktemp("lora")
-    with NodeProcess(folder, dram=64 * MIB) as node, Engine(folder, node.address, **LORA) as engine:
+    with (
+        NodeProcess(folder, dram=64 * MIB) as node,
+        Engine(folder, node.address, disable_log_stats=False, **LORA) as engine,
+    ):
         yield engine, node
 
 
@@ -90,8 +103,9 @@ def test_files_that_are_rewritten_count_only_once_vllm_has_dropped_the_adapter(s
     sql.check(LONG, OLD, 288)
 
 
-def test_a_folder_whose_timestamps_are_trusted_may_be_rewritten_too(sql):
-    sql.engine.check(function="trust_timestamps_at_once")
+def test_a_folder_whose_timestamps_are_trusted_may_be_rewritten_too(sql, request):
+    trust_after = partial(sql.engine.check, function="trust_timestamps_after")
+    request.addfinalizer(partial(trust_after, nanoseconds=trust_after(nanoseconds=0)))
     for seed, cached in ((OLD, 0), (None, 192), (NEW, 0)):
         if seed:
             sql.train(seed)
@@ -122,6 +136,43 @@ def test_nothing_is_saved_from_a_reload_during_a_request_on(sql):
     check_a_reload_during_a_request(sql)
 
 
+def test_a_request_that_waits_during_a_reload_gets_none_of_the_old_kv(sql):
+    sql.check(SHORT, OLD, 0)
+    sql.engine.reload_adapter_while_waiting(adapter=sql.adapter, seed=NEW)
+    assert_same(sql.ask(SHORT), sql.wanted[NEW, tuple(SHORT)], 1e-3)
+    assert "its LoRA adapter has changed since it arrived" in sql.engine.log()
+    sql.check(SHORT, NEW, 192, reset=False)
+
+
+def test_nobody_waits_for_a_handover_of_other_bytes(sql):
+    def missed(params):
+        sql.engine.llm(call="reset_prefix_cache")
+        before = sql.engine.metrics()["handovers_missed"]
+        sql.engine.hand_over(SHORT, params, adapter=sql.adapter)
+        return sql.engine.metrics()["handovers_missed"] - before
+
+    params = sql.engine.hand_over(SHORT, {"do_remote_decode": True}, adapter=sql.adapter)
+    assert (params["kvstore_tokens"], missed(params)) == (192, 0)
+    sql.train(NEW)
+    sql.engine.remove_adapters()
+    assert missed(params) == 1
+    assert "different bytes for the LoRA adapter" in sql.engine.log()
+
+
+def test_a_prefix_from_another_connector_is_not_saved_for_an_adapter(tmp_path, node):
+    """That one is a second store here. Most know an adapter only by its name."""
+    with NodeProcess(tmp_path, dram=64 * MIB) as other:
+        both = connector(connectors=[connector(other.address), connector(node.address)])
+        both["kv_connector"] = "MultiConnector"
+        with Engine(tmp_path, kv_transfer_config=both, **LORA) as engine:
+            sql = Served(engine, tmp_path / "sql")
+            sql.train(OLD)
+            sql.check(SHORT, OLD, 0)
+            assert usage(node).commits == 6
+            sql.check(LONG, OLD, 192)
+        assert (usage(other).commits, usage(node).commits) == (9, 6)
+
+
 def test_what_is_computed_on_a_hit_in_vllms_own_cache_from_before_is_not_saved(sql):
     sql.check(SHORT, OLD, 0)
     sql.train(NEW)
@@ -150,7 +201,8 @@ def test_a_request_that_does_not_wait_for_the_digest_saves_nothing(sql, engine_a
     "mode",
     [
         pytest.param({"prepare": "allow_async_scheduling", "async_scheduling": True}, id="async"),
-        pytest.param({"v2": True}, id="v2", marks=pytest.mark.long),
+        pytest.param({"v2": True}, id="v2"),
+        pytest.param({"extra": {"layerwise": True, "load": "sync"}}, id="layer-wise"),
     ],
 )
 def test_a_reload_during_a_request_and_a_restart(tmp_path, node, mode):

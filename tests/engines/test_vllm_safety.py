@@ -131,6 +131,7 @@ def test_settings_that_change_the_kv_change_the_keys(tmp_path):
         assert not differs(max_num_seqs=3, seed=5)
         assert differs(hf_overrides={"rms_norm_eps": 0.1})
         assert differs(kv_cache_dtype="fp8")
+        assert differs(model_weights="/elsewhere")
         assert differs(code_revision="other")
         assert differs(model_class_overrides={"Other": "vllm.model_executor.models.llama:Other"})
         assert differs(quantization_config={"ignore": ["lm_head"]})

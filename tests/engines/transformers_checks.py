@@ -165,6 +165,11 @@ def what_keys_do_not_cover_is_refused():
         PrefixCache(make("granite"))
     with refused("scaled by the length"):
         PrefixCache(make("llama", rope_parameters={"rope_type": "dynamic", "factor": 2.0}))
+    with refused("not causal"):
+        PrefixCache(make("llama", is_causal=False))
+    training = make("llama", attention_dropout=0.5).train()
+    PrefixCache(training, dram="8MiB").close()  # It may be trained first.
+    assert all(module.training for module in training.modules())
     with refused("AutoModelForCausalLM"):
         PrefixCache("a name")
     model, ids = make("llama"), prompt(40)

@@ -113,10 +113,12 @@ def package():
     return str(Path(kvstore.__file__).parents[1])
 
 
-def trust_timestamps_at_once():
+def trust_timestamps_after(nanoseconds):
+    """Returns the time that was set before."""
     from kvstore.integrations import vllm_lora_worker
 
-    vllm_lora_worker._SETTLED_NS = 0
+    before, vllm_lora_worker._SETTLED_NS = vllm_lora_worker._SETTLED_NS, nanoseconds
+    return before
 
 
 def adapter_loads():

@@ -171,8 +171,8 @@ class Engine:
     def generate(self, prompts, **more):
         return self._call("generate", prompts=prompts, **more)
 
-    def hand_over(self, prompt, params):
-        return self._call("hand_over", prompt=prompt, params=params)
+    def hand_over(self, prompt, params, **more):
+        return self._call("hand_over", prompt=prompt, params=params, **more)
 
     def log(self):
         return self._log.read_text(errors="replace")

@@ -343,10 +343,29 @@ class Calls:
         self.settle()
         self._llm.collective_rpc(fail_last_layer)
 
-    def hand_over(self, prompt, params):
+    def reload_adapter_while_waiting(self, adapter, seed):
+        """The next request gets its adapter's digest, and waits until that has been replaced."""
+        scheduler, step = self._core.scheduler, self._llm.llm_engine.step
+
+        def wait_and_reload():
+            del self._llm.llm_engine.step
+            slots, scheduler.max_num_active_reqs = scheduler.max_num_active_reqs, 0
+            for _ in range(3):
+                step()
+            self.train(adapter["lora_path"], seed)
+            self._llm.collective_rpc(reload_adapter, args=(adapter, None))
+            scheduler.max_num_active_reqs = slots
+            return step()
+
+        self._llm.llm_engine.step = wait_and_reload
+
+    def hand_over(self, prompt, params, adapter=None):
         """The `kv_transfer_params` of the answer to a request with these."""
         how = SamplingParams(max_tokens=1, extra_args={"kv_transfer_params": params})
-        (output,) = self._llm.generate([make_prompt(prompt)], how, use_tqdm=False)
+        lora = None if adapter is None else LoRARequest(**adapter)
+        (output,) = self._llm.generate(
+            [make_prompt(prompt)], how, lora_request=lora, use_tqdm=False
+        )
         return output.kv_transfer_params
 
     def follow_layers(self):
