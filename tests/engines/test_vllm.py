@@ -154,7 +154,7 @@ def test_events_and_metrics_tell_what_reached_the_store(tmp_path, node, model, g
         counts, asked = engine.metrics(), 2 * (9 + 2 * (groups - 1))  # A window needs two blocks.
         assert (counts["blocks_to_save"], counts["blocks_asked_for"]) == (2 * 9 * groups, asked)
         assert (counts["blocks_lost"], counts["saves_failed"]) == (0, 0)
-        assert counts["saved_bytes"] == usage(node).bytes
+        assert counts["saved_bytes"] == usage(node).taken_bytes
         assert counts["loaded_bytes"] == asked * counts["saved_bytes"] / counts["blocks_to_save"]
         for name, count in (("load_seconds", 2), ("save_seconds", 4)):  # two ranks
             assert (counts[name][0], 0 < counts[name][1] < 20) == (count, True)
