@@ -23,9 +23,9 @@ Status wait_for_streams(const DeviceUse& gpu, const CallLimits& limits, std::str
 }
 
 // Calls `move` with the marked blocks and returns kOk, or else says why it was not called.
-Status call_on_gpu(Transport& transport, std::vector<BlockMemory> blocks, const DeviceUse& gpu,
+Status call_on_gpu(Endpoint& transport, std::vector<BlockMemory> blocks, const DeviceUse& gpu,
                    const CallLimits& limits, std::string* error,
-                   const std::function<void(const std::vector<BlockMemory>&)>& move) {
+                   const std::function<void(const Memories&)>& move) {
   const Device::Current current(*gpu.device);
   if (!current.entered(error) || !gpu.device->prepare(error)) return Status::kUnavailable;
   transport.use_gpu(*gpu.device);
@@ -39,9 +39,8 @@ Status call_on_gpu(Transport& transport, std::vector<BlockMemory> blocks, const 
 
 }  // namespace
 
-PutOutcome put_blocks(Transport& transport, const PutRequest& request,
-                      const std::vector<BlockMemory>& blocks, const DeviceUse* gpu,
-                      const CallLimits& limits) {
+PutOutcome put_blocks(Transport& transport, const PutRequest& request, const Memories& blocks,
+                      const DeviceUse* gpu, const CallLimits& limits) {
   limits.yield_to_loads();
   if (gpu != nullptr) {
     PutOutcome outcome;
@@ -63,9 +62,9 @@ PutOutcome put_blocks(Transport& transport, const PutRequest& request,
                        });
 }
 
-Status write_blocks(Transport& transport, GrantBatch& grants,
-                    const std::vector<BlockMemory>& blocks, const DeviceUse* gpu, ByteRange range,
-                    const CallLimits& limits, std::string* device_error) {
+Status write_blocks(Transport& transport, GrantBatch& grants, const Memories& blocks,
+                    const DeviceUse* gpu, ByteRange range, const CallLimits& limits,
+                    std::string* device_error) {
   if (gpu == nullptr) return transport.write(grants, blocks, range, limits);
   Status written = Status::kOk;
   const Status ready =
@@ -74,16 +73,15 @@ Status write_blocks(Transport& transport, GrantBatch& grants,
   return ready == Status::kOk ? written : ready;
 }
 
-GetOutcome get_blocks(Transport& transport, std::span<const BlockKey> keys,
-                      const std::vector<BlockMemory>& blocks, const DeviceUse* gpu, ByteRange range,
-                      const CallLimits& limits) {
+GetOutcome get_blocks(Transport& transport, KeySpan keys, const Memories& blocks,
+                      const DeviceUse* gpu, ByteRange range, const CallLimits& limits) {
   return fill_blocks(transport, blocks, gpu, limits, [&](size_t first, auto& some, auto& own) {
     return transport.get(keys.subspan(first, some.size()), some, range, own);
   });
 }
 
-GetOutcome fill_blocks(Transport& transport, const std::vector<BlockMemory>& blocks,
-                       const DeviceUse* gpu, const CallLimits& limits, const Fetch& fetch) {
+GetOutcome fill_blocks(Endpoint& transport, const Memories& blocks, const DeviceUse* gpu,
+                       const CallLimits& limits, const Fetch& fetch) {
   if (gpu != nullptr) {
     GetOutcome outcome;
     std::string error;

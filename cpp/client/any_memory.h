@@ -11,7 +11,7 @@
 #include <vector>
 
 #include "gpu/device.h"
-#include "node/transport.h"
+#include "transfer/transport.h"
 
 namespace kvstore {
 
@@ -23,20 +23,18 @@ struct DeviceUse {
 
 // `gpu` is null for host memory. If the GPU fails, the outcome has a `device_error`, and what was
 // put before stays.
-PutOutcome put_blocks(Transport& transport, const PutRequest& request,
-                      const std::vector<BlockMemory>& blocks, const DeviceUse* gpu,
-                      const CallLimits& limits);
-GetOutcome get_blocks(Transport& transport, std::span<const BlockKey> keys,
-                      const std::vector<BlockMemory>& blocks, const DeviceUse* gpu, ByteRange range,
-                      const CallLimits& limits);
+PutOutcome put_blocks(Transport& transport, const PutRequest& request, const Memories& blocks,
+                      const DeviceUse* gpu, const CallLimits& limits);
+GetOutcome get_blocks(Transport& transport, KeySpan keys, const Memories& blocks,
+                      const DeviceUse* gpu, ByteRange range, const CallLimits& limits);
 
 // As Transport::write.
-Status write_blocks(Transport& transport, GrantBatch& grants,
-                    const std::vector<BlockMemory>& blocks, const DeviceUse* gpu, ByteRange range,
-                    const CallLimits& limits, std::string* device_error);
+Status write_blocks(Transport& transport, GrantBatch& grants, const Memories& blocks,
+                    const DeviceUse* gpu, ByteRange range, const CallLimits& limits,
+                    std::string* device_error);
 
 // `fetch` fills the blocks from `first` on, as Transport::get or read do.
-GetOutcome fill_blocks(Transport& transport, const std::vector<BlockMemory>& blocks,
-                       const DeviceUse* gpu, const CallLimits& limits, const Fetch& fetch);
+GetOutcome fill_blocks(Endpoint& transport, const Memories& blocks, const DeviceUse* gpu,
+                       const CallLimits& limits, const Fetch& fetch);
 
 }  // namespace kvstore

@@ -6,11 +6,10 @@
 //   cluster_client.h  replication and failover over the nodes of cluster_map.h
 //   any_memory.h      puts and gets of any memory, the GPU's included
 //   transfers.h       calls in the background
-//   reporter.h        a node as its master's client; puller.h copies blocks from other nodes
 #pragma once
 
 #include "client/node_session.h"
-#include "node/transport.h"
+#include "transfer/transport.h"
 
 namespace kvstore {
 

@@ -17,7 +17,7 @@ namespace kvstore {
 
 class ClusterClient final : public Transport {
  public:
-  using Keys = std::span<const BlockKey>;
+  using Keys = KeySpan;
   using MemberPtr = ClusterMap::MemberPtr;
   using Members = ClusterMap::Members;
   using Run = ClusterMap::Run;
@@ -85,7 +85,9 @@ class ClusterClient final : public Transport {
   }
   // A node gets half of the time that is left if there are others to fail over to.
   static CallLimits share(CallLimits limits, bool others);
-  static Transport& home_of(GrantBatch& grants) { return *static_cast<RemoteGrants&>(grants).home; }
+  static BlockWriter& home_of(GrantBatch& grants) {
+    return *static_cast<RemoteGrants&>(grants).home;
+  }
 
   // cluster_put.cc
   // What the cluster has of a put's blocks.

@@ -3,7 +3,7 @@
 #include <algorithm>
 
 #include "client/cluster_client.h"
-#include "node/copy_blocks.h"
+#include "transfer/copy_blocks.h"
 #include "values/chain.h"
 
 namespace kvstore {

@@ -11,7 +11,6 @@ namespace {
 // acts as a node's client until the first handshake says otherwise.
 class LateClient final : public Transport {
  public:
-  using Keys = std::span<const BlockKey>;
   LateClient(const std::shared_ptr<NodeSession>& session, std::shared_ptr<Keeper> keeper,
              const std::shared_ptr<Copier>& copier)
       : session_(session), node_(session, copier), cluster_(session, std::move(keeper), copier) {}
@@ -19,21 +18,21 @@ class LateClient final : public Transport {
 
  private:
   Transport& client() { return session_->master() ? static_cast<Transport&>(cluster_) : node_; }
-  Transport& client(GrantBatch& grants) {
+  BlockWriter& client(GrantBatch& grants) {
     return static_cast<RemoteGrants&>(grants).home ? static_cast<Transport&>(cluster_) : node_;
   }
   // A call whose own handshake has met a master has moved nothing, and is made again.
-  template <class Call>
-  auto route(Call&& call) {
+  template <class Call, class... Arguments>
+  std::invoke_result_t<Call, Transport&, Arguments&...> route(Call call, Arguments&... arguments) {
     try {
       if (!session_->master()) {
-        auto result = call(node_);
+        auto result = (node_.*call)(arguments...);
         if (!session_->master()) return result;
       }
     } catch (const std::system_error&) {
       if (!session_->master()) throw;
     }
-    return call(cluster_);
+    return (cluster_.*call)(arguments...);
   }
 
  public:
@@ -49,11 +48,11 @@ class LateClient final : public Transport {
 
   PutOutcome put(const PutRequest& request, const Memories& blocks,
                  const CallLimits& limits) override {
-    return route([&](Transport& to) { return to.put(request, blocks, limits); });
+    return route(&Transport::put, request, blocks, limits);
   }
   std::shared_ptr<GrantBatch> reserve(const PutRequest& request,
                                       const CallLimits& limits) override {
-    return route([&](Transport& to) { return to.reserve(request, limits); });
+    return route(&Transport::reserve, request, limits);
   }
   void reserve_more(GrantBatch& grants, bool chain, const CallLimits& limits) override {
     client(grants).reserve_more(grants, chain, limits);
@@ -70,21 +69,19 @@ class LateClient final : public Transport {
     return client(grants).write_and_commit(grants, blocks, limits);
   }
 
-  GetOutcome get(Keys keys, const Memories& blocks, ByteRange range,
+  GetOutcome get(KeySpan keys, const Memories& blocks, ByteRange range,
                  const CallLimits& limits) override {
-    return route([&](Transport& to) { return to.get(keys, blocks, range, limits); });
+    return route(&Transport::get, keys, blocks, range, limits);
   }
-  Matched match(Keys keys, size_t skip, uint16_t ranks) override {
-    return route([&](Transport& to) { return to.match(keys, skip, ranks); });
+  Matched match(KeySpan keys, size_t skip, uint16_t ranks) override {
+    return route(&Transport::match, keys, skip, ranks);
   }
-  std::vector<bool> exists(Keys keys) override {
-    return route([&](Transport& to) { return to.exists(keys); });
+  std::vector<bool> exists(KeySpan keys) override { return route(&Transport::exists, keys); }
+  std::vector<bool> match_each(KeySpan keys) override {
+    return route(&Transport::match_each, keys);
   }
-  std::vector<bool> match_each(Keys keys) override {
-    return route([&](Transport& to) { return to.match_each(keys); });
-  }
-  std::shared_ptr<LeaseBatch> lookup(Keys keys, size_t skip, bool run) override {
-    return route([&](Transport& to) { return to.lookup(keys, skip, run); });
+  std::shared_ptr<LeaseBatch> lookup(KeySpan keys, size_t skip, bool run) override {
+    return route(&Transport::lookup, keys, skip, run);
   }
   GetOutcome read(LeaseBatch& leases, size_t first, const Memories& blocks, ByteRange range,
                   const CallLimits& limits) override {
@@ -98,31 +95,21 @@ class LateClient final : public Transport {
   std::vector<Status> verify(LeaseBatch& leases) override { return client().verify(leases); }
   Id ticket(LeaseBatch& leases) override { return client().ticket(leases); }
   std::shared_ptr<LeaseBatch> redeem(const Id& ticket) override {
-    return route([&](Transport& to) { return to.redeem(ticket); });
+    return route(&Transport::redeem, ticket);
   }
 
-  size_t apply(KeyOperation operation, Keys keys) override {
-    return route([&](Transport& to) { return to.apply(operation, keys); });
+  size_t apply(KeyOperation operation, KeySpan keys) override {
+    return route(&Transport::apply, operation, keys);
   }
-  size_t replicate(Keys keys, const std::string& node, const CallLimits& limits) override {
+  size_t replicate(KeySpan keys, const std::string& node, const CallLimits& limits) override {
     if (!session_->handshake_done()) usage();  // It throws while nobody answers.
     return client().replicate(keys, node, limits);
   }
-  uint32_t clear(uint32_t version) override {
-    return route([&](Transport& to) { return to.clear(version); });
-  }
-  std::vector<Listed> list() override {
-    return route([](Transport& to) { return to.list(); });
-  }
-  UsageReport usage() override {
-    return route([](Transport& to) { return to.usage(); });
-  }
-  std::string audit() override {
-    return route([](Transport& to) { return to.audit(); });
-  }
-  bool settle(Nanos deadline) override {
-    return route([&](Transport& to) { return to.settle(deadline); });
-  }
+  uint32_t clear(uint32_t version) override { return route(&Transport::clear, version); }
+  std::vector<Listed> list() override { return route(&Transport::list); }
+  UsageReport usage() override { return route(&Transport::usage); }
+  std::string audit() override { return route(&Transport::audit); }
+  bool settle(Nanos deadline) override { return route(&Transport::settle, deadline); }
   void end() override { client().end(); }
 
  private:

@@ -12,17 +12,16 @@
 
 #include "client/node_session.h"
 #include "memory/copier.h"
-#include "node/transport.h"
+#include "transfer/transport.h"
 
 namespace kvstore {
 
 class NodeClient;
-using Memories = std::vector<BlockMemory>;
 
 // What a node has granted or leased, and in which incarnation.
 struct RemoteGrants : GrantBatch {
   uint64_t incarnation = 0;
-  std::shared_ptr<Transport> home;  // in a cluster: the node that has granted
+  std::shared_ptr<BlockWriter> home;  // in a cluster: the node that has granted
 };
 struct RemoteLeases : LeaseBatch {
   uint64_t incarnation = 0;

@@ -9,9 +9,9 @@
 
 #include "client/node_client.h"
 #include "gpu/gpu_call.h"
-#include "node/copy_blocks.h"
-#include "node/gpu_blocks.h"
-#include "node/gpu_staging.h"
+#include "transfer/copy_blocks.h"
+#include "transfer/gpu_blocks.h"
+#include "transfer/gpu_staging.h"
 
 namespace kvstore {
 namespace {

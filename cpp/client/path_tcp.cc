@@ -8,7 +8,7 @@
 #include <thread>
 
 #include "client/node_client.h"
-#include "node/copy_blocks.h"
+#include "transfer/copy_blocks.h"
 #include "values/crc32c.h"
 
 namespace kvstore {

@@ -14,8 +14,8 @@
 
 #include "client/node_client.h"
 #include "client/ucx_buffers.h"
-#include "node/copy_blocks.h"
-#include "node/gpu_staging.h"
+#include "transfer/copy_blocks.h"
+#include "transfer/gpu_staging.h"
 
 namespace kvstore {
 namespace {

@@ -20,7 +20,7 @@
 #include <thread>
 #include <vector>
 
-#include "node/transport.h"
+#include "transfer/transport.h"
 #include "values/types.h"
 #include "wire/sockets.h"
 

@@ -11,7 +11,7 @@
 
 #include "client/window.h"
 #include "gpu/gpu_call.h"
-#include "node/gpu_blocks.h"
+#include "transfer/gpu_blocks.h"
 
 namespace kvstore {
 

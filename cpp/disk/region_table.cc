@@ -59,7 +59,7 @@ std::string RegionTable::encode() const {
   std::string names;
   std::string blocks;
   for (const Line& line : lines) {
-    const DiskRecord& record = line.record;
+    const BlockRecord& record = line.record;
     const auto [space, is_new] =
         numbers.emplace(record.space, static_cast<uint32_t>(numbers.size()));
     if (is_new) append_text(&names, *record.space);
@@ -102,7 +102,7 @@ bool RegionTable::decode(const std::string& bytes) {
   }
   for (uint32_t i = 0; i < num_lines; ++i) {
     Line& line = lines.emplace_back();
-    DiskRecord& record = line.record;
+    BlockRecord& record = line.record;
     uint32_t space = 0;
     if (!reader.read(&line.position) || !reader.read(&line.offset) || !reader.read(&record.key) ||
         !reader.read(&space) || space >= num_spaces || !reader.read(&record.version) ||

@@ -10,25 +10,11 @@
 
 namespace kvstore {
 
-// What stands beside a block on a disk.
-struct DiskRecord {
-  BlockKey key;
-  const std::string* space = nullptr;  // the namespace's digest; one object a namespace
-  uint32_t version = 0;                // of the namespace
-  uint64_t length = 0;
-  uint64_t part_bytes = 0;
-  std::vector<uint32_t> parts;  // CRC32C of each
-  std::string text;             // of a text key, else empty
-  // These two are not written, so a restart forgets them.
-  uint64_t used = 0;     // the stamp of its last use
-  uint8_t replicas = 1;  // wanted in the cluster
-};
-
 struct RegionTable {
   struct Line {
     uint32_t position = 0;
     uint32_t offset = 0;
-    DiskRecord record;
+    BlockRecord record;
   };
   uint64_t life = 0;
   std::vector<Line> lines;

@@ -113,7 +113,7 @@ void Regions::end_place(uint32_t number, Requests* out) {
   if (region.open == 0 && number != filling_) write_out(number, out);
 }
 
-void Regions::commit(DiskRef ref, DiskRecord record, bool again) {
+void Regions::commit(DiskRef ref, BlockRecord record, bool again) {
   Requests out;
   {
     const std::lock_guard lock(mutex_);
@@ -292,7 +292,7 @@ void Regions::use(DiskRef ref) {
 void Regions::note_use(DiskRef ref, uint64_t used, uint8_t replicas) {
   const std::lock_guard lock(mutex_);
   if (place(ref) == nullptr) return;
-  DiskRecord& record = regions_[ref.region].places[ref.position].record;
+  BlockRecord& record = regions_[ref.region].places[ref.position].record;
   record.used = std::max(record.used, used);
   record.replicas = std::max(record.replicas, replicas);
 }

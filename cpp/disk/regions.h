@@ -51,7 +51,7 @@ struct DiskRef {
 struct DiskFound {
   DiskRef ref;
   uint32_t offset = 0;
-  DiskRecord record;
+  BlockRecord record;
 };
 
 // A line of the journal's table; without a value all that begin with the key go.
@@ -110,7 +110,7 @@ class Regions {
   // None: the disk is off, or a region would have to begin and may not; with `later`, there will be
   // room when the disk has caught up. REQUIRES: the block fits into a region.
   std::optional<Room> reserve(uint64_t length, bool may_begin, bool* later);
-  void commit(DiskRef ref, DiskRecord record, bool again = false);  // it was here already
+  void commit(DiskRef ref, BlockRecord record, bool again = false);  // it was here already
   void abort(DiskRef ref);
   uint64_t free_bytes() const;  // that it takes before it loses blocks; 0 while it is off
   bool behind() const;          // who asks for room is told `later`
@@ -172,7 +172,7 @@ class Regions {
   // A start calls one of the next two. `space` names a namespace that had this version, or any (0);
   // `know` may refuse a block. Blocks stay where they are, also if the regions' size has changed.
   using Space = std::function<const std::string*(const std::string& digest, uint32_t version)>;
-  using Know = std::function<bool(DiskRef, const DiskRecord&)>;
+  using Know = std::function<bool(DiskRef, const BlockRecord&)>;
   void restore(const JournalTable& table, const Space& space, const Know& know);
   void begin_empty(uint64_t last_number, bool new_id);
 
@@ -193,7 +193,7 @@ class Regions {
     kLeaving
   };
   struct Place {
-    DiskRecord record;
+    BlockRecord record;
     uint32_t offset = 0;
     bool live = false;
     bool used = false;

@@ -147,7 +147,7 @@ void Index::apply(std::span<const Event> events) {
     if (!live(incarnation)) return true;
     Table& table = table_of(hashed);
     const std::lock_guard lock(table.mutex);
-    if (block.tier == Tier::kNone) {
+    if (block.tier == TierKind::kNone) {
       remove(table, hashed, block.key, incarnation);
     } else {
       add(table, hashed, block.key, incarnation, block.tier);
@@ -157,8 +157,8 @@ void Index::apply(std::span<const Event> events) {
 }
 
 void Index::add(Table& table, uint64_t hashed, const BlockKey& key, Incarnation incarnation,
-                Tier tier) {
-  const Incarnation replica = tier == Tier::kDisk ? incarnation | kOnDisk : incarnation;
+                TierKind tier) {
+  const Incarnation replica = tier == TierKind::kDisk ? incarnation | kOnDisk : incarnation;
   const uint32_t at = find(table, hashed, key);
   if (at == kNotHere) {
     if (is_full(table.num_keys + uint64_t{1}, table.tags.size())) rebuild(table);

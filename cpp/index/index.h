@@ -118,7 +118,8 @@ class Index {
   static void place(Table& table, uint64_t hash, const Entry& entry);
   void rebuild(Table& table);
   void erase(Table& table, uint32_t at);
-  void add(Table& table, uint64_t hash, const BlockKey& key, Incarnation incarnation, Tier tier);
+  void add(Table& table, uint64_t hash, const BlockKey& key, Incarnation incarnation,
+           TierKind tier);
   void remove(Table& table, uint64_t hash, const BlockKey& key, Incarnation incarnation);
   bool held(const Table& table, const Entry& entry) const;
   static bool is_of(Incarnation replica, Incarnation incarnation) {

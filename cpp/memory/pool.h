@@ -97,12 +97,12 @@ class Pool {
   // Slots of `shape` that take() could hand out without any eviction, counted up to `most`.
   uint64_t free_slots(const Shape& shape, uint64_t most) const;
 
-  // What stands in one frame, for evicting it as a group.
-  struct Tenant {
+  // A slot in one frame. Eviction frees a frame by evicting all its occupants.
+  struct Occupant {
     SlotId slot;
     EntryRef entry;  // kNoEntry: granted, nobody may evict it
   };
-  std::vector<Tenant> tenants(uint32_t frame) const;
+  std::vector<Occupant> occupants(uint32_t frame) const;
   // Where the slot is, or was: it may have been given away since the caller learnt of it.
   std::vector<uint32_t> frames_of(SlotId slot) const;
 

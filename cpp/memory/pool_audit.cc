@@ -41,10 +41,10 @@ uint64_t Pool::free_slots(const Shape& shape, uint64_t most) const {
   return std::min(most, slots);
 }
 
-std::vector<Pool::Tenant> Pool::tenants(uint32_t frame) const {
+std::vector<Pool::Occupant> Pool::occupants(uint32_t frame) const {
   const std::lock_guard lock(mutex_);
   const Frame& record = frames_[frame];
-  std::vector<Tenant> result;
+  std::vector<Occupant> result;
   if (record.kind != FrameKind::kCut || record.num_taken == 0) return result;
   const bool large = record.size_class == kLargeClass;
   const uint32_t end = large ? cells_per_frame(kLargeClass) : record.num_owned;
@@ -53,7 +53,7 @@ std::vector<Pool::Tenant> Pool::tenants(uint32_t frame) const {
     if (slot == kNoSlot || (index > 0 && slot == record.cells[index - 1])) continue;
     const SlotState state = slots_[slot].state;
     if (state != SlotState::kGranted && state != SlotState::kCommitted) continue;
-    if (large && std::ranges::count(result, slot, &Tenant::slot) > 0) continue;
+    if (large && std::ranges::count(result, slot, &Occupant::slot) > 0) continue;
     result.push_back({slot, slots_[slot].entry});
   }
   return result;

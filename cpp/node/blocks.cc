@@ -115,17 +115,17 @@ void Blocks::prefetch_index(uint64_t hashed) const { stripe_of(hashed).prefetch_
 
 void Blocks::prefetch_entry(uint64_t hashed) const { stripe_of(hashed).prefetch_entry(hashed); }
 
-Tier Blocks::tier_of(const BlockKey& key, uint64_t hashed, const Namespace& space) const {
+TierKind Blocks::tier_of(const BlockKey& key, uint64_t hashed, const Namespace& space) const {
   // Without the lock, but where another thread changes this stripe's index just now: half of a
   // match's time went into taking and giving back locks.
   const Stripe& stripe = stripe_of(hashed);
   const uint32_t version = space.version.load();
   const auto seen = stripe.peek(
       hashed, [&](uint32_t id) { return stripe.entry(id).is_named(key, space.id, version); });
-  if (seen && (*seen || ssd_ == nullptr)) return *seen ? Tier::kMemory : Tier::kNone;
+  if (seen && (*seen || ssd_ == nullptr)) return *seen ? TierKind::kMemory : TierKind::kNone;
   const std::lock_guard lock(stripe.mutex);
-  if (find(stripe, hashed, key, space) != kNotHere) return Tier::kMemory;
-  return ref_ssd(stripe, hashed, key, space) ? Tier::kDisk : Tier::kNone;
+  if (find(stripe, hashed, key, space) != kNotHere) return TierKind::kMemory;
+  return ref_ssd(stripe, hashed, key, space) ? TierKind::kDisk : TierKind::kNone;
 }
 
 // ---- reserve → commit | abort ------------------------------------------------------------------
@@ -192,7 +192,7 @@ Status Blocks::commit(Committing block) {
   const uint32_t content_id = crc32c(0, entry.parts().data(), entry.parts().size_bytes());
   pool_.commit(block.slot, block.key, block.length, content_id, stripe.ref(id));
   stripe.insert(hashed, id);
-  stripe.note(block.key, Tier::kMemory);
+  stripe.note(block.key, TierKind::kMemory);
   stripe.policy->insert(id, entry.size_class, block.stamp, hashed, on_ssd.has_value());
   publish(stripe, entry.size_class);
   enter_tenant(stripe, id, *block.space, block.length);
@@ -209,13 +209,6 @@ Status Blocks::commit(Committing block) {
 }
 
 void Blocks::abort(SlotId slot) { pool_.free(slot); }
-
-std::vector<std::span<uint8_t>> Found::pieces(uint8_t* segment) const {
-  std::vector<std::span<uint8_t>> pieces;
-  for_each_piece(segment, extents, 0, length, length,
-                 [&](uint64_t, std::span<uint8_t> piece, bool) { pieces.push_back(piece); });
-  return pieces;
-}
 
 // ---- lease → release ---------------------------------------------------------------------------
 
@@ -323,7 +316,7 @@ bool Blocks::remove(const BlockKey& key, const Namespace& space) {
   if (id != kNotHere) {
     drop(stripe, id, Reason::kRemoved);
   } else if (on_ssd) {
-    stripe.note(key, Tier::kNone);
+    stripe.note(key, TierKind::kNone);
     counters_.removals.fetch_add(1, std::memory_order_relaxed);
   }
   return id != kNotHere || on_ssd;
@@ -388,7 +381,7 @@ void Blocks::drop(Stripe& stripe, uint32_t id, Reason reason) {
   if (entry.has(Entry::kHotCopy))
     hot_bytes_.fetch_sub(segment_.header(entry.slot).length, std::memory_order_relaxed);
   memory_full_.store(reason == Reason::kEvicted, std::memory_order_relaxed);
-  stripe.note(entry.key, stays ? Tier::kDisk : Tier::kNone);
+  stripe.note(entry.key, stays ? TierKind::kDisk : TierKind::kNone);
   if (!entry.busy()) num_evictable_.fetch_sub(1, std::memory_order_relaxed);
   if (entry.pinned()) count_pin(stripe, id, namespace_of(entry), -1);
   leave_tenant(stripe, id, segment_.header(entry.slot).length);

@@ -35,6 +35,7 @@
 #include "node/policy.h"
 #include "node/report.h"
 #include "node/tenants.h"
+#include "transfer/transport.h"
 #include "values/status.h"
 #include "values/types.h"
 #include "wire/wire_copies.h"
@@ -59,19 +60,6 @@ struct Namespace {
   mutable std::atomic<uint64_t> read_bytes{0}, put_bytes{0};
   std::atomic<Tenant*> tenant{nullptr};  // It is null until bind().
   std::string model;                     // It is constant once there is a tenant.
-};
-
-// What a lease gives a reader. `parts` stays valid while the lease is open.
-struct Found {
-  EntryRef entry = kNoEntry;
-  SlotId slot = kNoSlot;
-  uint64_t generation = 0;
-  uint64_t length = 0;
-  uint64_t part_bytes = 0;          // the last part may be shorter
-  std::span<const uint32_t> parts;  // CRC32C per part
-  Extents extents;
-  // Where its bytes are in a mapping of the segment.
-  std::vector<std::span<uint8_t>> pieces(uint8_t* segment) const;
 };
 
 // Everything commit() needs of a granted slot.
@@ -108,14 +96,6 @@ struct LentBlock {
 struct EvictionLimits {
   Stamp stamp = kNoStamp;  // nothing used since goes
   bool unwritten = false;  // what the SSD has no time for goes all the same
-};
-
-struct Listed {
-  BlockKey key;
-  uint64_t length;
-  std::string text;
-  bool pinned;
-  bool kept;  // pinned for good
 };
 
 // Only ever grow; read without a lock.
@@ -185,9 +165,9 @@ class Blocks {
     }
   }
   uint64_t hash(const BlockKey& key) const;
-  Tier tier_of(const BlockKey& key, uint64_t hashed, const Namespace& space) const;
+  TierKind tier_of(const BlockKey& key, uint64_t hashed, const Namespace& space) const;
   bool holds(const BlockKey& key, uint64_t hashed, const Namespace& space) const {
-    return tier_of(key, hashed, space) != Tier::kNone;
+    return tier_of(key, hashed, space) != TierKind::kNone;
   }
   bool holds(const BlockKey& key, const Namespace& space) const {
     return holds(key, hash(key), space);
@@ -339,7 +319,7 @@ class Blocks {
   bool evict_beside(SizeClass own, const EvictionLimits& limits);
   bool evict_frame(uint32_t frame, const EvictionLimits& limits);
   void note_use(const Entry& entry, Stamp stamp);
-  bool evictable(const Pool::Tenant& tenant, const EvictionLimits& limits, bool evict);
+  bool evictable(const Pool::Occupant& tenant, const EvictionLimits& limits, bool evict);
   // Who goes first of a class: where it stands, and how old it is. If it is no older than the
   // limit, nobody is.
   struct Oldest {
@@ -362,11 +342,11 @@ class Blocks {
                const EvictionLimits& limits, uint64_t life_at_risk = 0);
   std::optional<DiskRef> ref_ssd(const Stripe& stripe, uint64_t hashed, const BlockKey& key,
                                  const Namespace& space, bool off = false) const;
-  DiskRecord record_of(const Stripe& stripe, uint32_t id, const Namespace& space) const;
+  BlockRecord record_of(const Stripe& stripe, uint32_t id, const Namespace& space) const;
   void enter_ssd(Stripe& stripe, uint64_t hashed, const Namespace& space, DiskRef ref,
-                 DiskRecord record, bool again = false);
+                 BlockRecord record, bool again = false);
   bool erase_from_ssd(Stripe& stripe, uint64_t hashed, const BlockKey& key, const Namespace& space);
-  bool leave_ssd(Stripe& stripe, DiskRef ref, const DiskRecord& record, bool told);
+  bool leave_ssd(Stripe& stripe, DiskRef ref, const BlockRecord& record, bool told);
   void clear_ssd(Stripe& stripe, const Namespace& space);
   void write_again(const std::vector<DiskRef>& used, Nanos deadline);
   void report_ssd(const Stripe& stripe, std::vector<BlockEvent>* events) const;

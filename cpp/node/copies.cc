@@ -105,7 +105,7 @@ std::vector<wire::Offer> Blocks::offers(Scope scope, Nanos now) const {
     for (const auto& [name, ref] : stripe.on_ssd) {
       const auto found = ssd_->of(ref).on() ? ssd_->of(ref).find(ref) : std::nullopt;
       if (!found || (scope == Scope::kReplicated && found->record.replicas < 2)) continue;
-      const DiskRecord& record = found->record;
+      const BlockRecord& record = found->record;
       if (find(stripe, hash(record.key), record.key, *find_namespace(*record.space)) == kNotHere)
         all.push_back({record.used, {record.key, record.length, 0, record.replicas}});
     }
@@ -131,7 +131,7 @@ std::vector<const Namespace*> Blocks::all_namespaces() const {
 void Blocks::lend(const BlockKey& key, Nanos now, std::vector<LentBlock>* lent) {
   const uint64_t hashed = hash(key);
   Stripe& stripe = stripe_of(hashed);
-  const auto describe = [&](const DiskRecord& record, const Namespace& space, bool kept) {
+  const auto describe = [&](const BlockRecord& record, const Namespace& space, bool kept) {
     const auto* const times = stripe.removed.find(name_ssd(hashed, space), batch_at(now));
     const bool again = times != nullptr && times->put_again != 0;
     const auto depth = static_cast<uint16_t>(record.used == 0 ? 0 : ~record.used);
@@ -155,7 +155,7 @@ void Blocks::lend(const BlockKey& key, Nanos now, std::vector<LentBlock>* lent) 
   stripe.find(hashed, [&](uint32_t id) {
     Entry& entry = stripe.entry(id);
     if (entry.key != key || entry.version != namespace_of(entry).version.load()) return false;
-    const DiskRecord record = record_of(stripe, id, namespace_of(entry));
+    const BlockRecord record = record_of(stripe, id, namespace_of(entry));
     lent->push_back({describe(record, namespace_of(entry), entry.has(Entry::kKept)), stripe.ref(id),
                      pool_.extents(entry.slot, record.length), std::nullopt});
     hold(entry);

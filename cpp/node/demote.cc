@@ -64,7 +64,7 @@ bool Blocks::any_on_ssd(std::span<const BlockKey> keys, const Namespace& space, 
 
 bool Blocks::commit_promoted(const DiskFound& found, SlotId slot, const Namespace& space,
                              Stamp stamp) {
-  const DiskRecord& record = found.record;
+  const BlockRecord& record = found.record;
   const auto part_size_id = part_size(record.part_bytes);
   if (!part_size_id) {
     pool_.free(slot);
@@ -106,7 +106,7 @@ Blocks::Going Blocks::demote(std::unique_lock<std::mutex>& lock, Stripe& stripe,
   if (!worth || (!copy && !ssd_takes(space))) return Going::kWritten;
   const uint64_t length = segment_.header(entry.slot).length;
   // Before anything is held: they take memory.
-  DiskRecord record = record_of(stripe, id, space);
+  BlockRecord record = record_of(stripe, id, space);
   const Extents extents = pool_.extents(entry.slot, length);
   bool later = false;
   const auto room = ssd_->reserve(length, &later);
@@ -134,7 +134,7 @@ Blocks::Going Blocks::demote(std::unique_lock<std::mutex>& lock, Stripe& stripe,
   return used ? Going::kUsed : Going::kWritten;
 }
 
-DiskRecord Blocks::record_of(const Stripe& stripe, uint32_t id, const Namespace& space) const {
+BlockRecord Blocks::record_of(const Stripe& stripe, uint32_t id, const Namespace& space) const {
   const Entry& entry = stripe.entry(id);
   const auto text = stripe.texts.find(id);
   return {entry.key,
@@ -149,7 +149,7 @@ DiskRecord Blocks::record_of(const Stripe& stripe, uint32_t id, const Namespace&
 }
 
 void Blocks::enter_ssd(Stripe& stripe, uint64_t hashed, const Namespace& space, DiskRef ref,
-                       DiskRecord record, bool again) {
+                       BlockRecord record, bool again) {
   count_ssd(space, static_cast<int64_t>(record.length));
   ssd_->of(ref).commit(ref, std::move(record), again);
   try {
@@ -222,7 +222,7 @@ void Blocks::drop_from_ssd(const DiskFound& found) {
 }
 
 // REQUIRES: the stripe's lock. False: another one stands there under that key, or none.
-bool Blocks::leave_ssd(Stripe& stripe, DiskRef ref, const DiskRecord& record, bool told) {
+bool Blocks::leave_ssd(Stripe& stripe, DiskRef ref, const BlockRecord& record, bool told) {
   const Namespace* const space = find_namespace(*record.space);
   const uint64_t hashed = hash(record.key);
   const auto at = stripe.on_ssd.find(name_ssd(hashed, *space));
@@ -230,7 +230,7 @@ bool Blocks::leave_ssd(Stripe& stripe, DiskRef ref, const DiskRecord& record, bo
   stripe.on_ssd.erase(at);
   count_ssd(*space, -ssd_->of(ref).erase(ref, told));
   if (find(stripe, hashed, record.key, *space) != kNotHere) return true;
-  stripe.note(record.key, Tier::kNone);
+  stripe.note(record.key, TierKind::kNone);
   if (told) log_eviction(record.key);  // its region is needed
   return true;
 }
@@ -244,7 +244,7 @@ void Blocks::clear_ssd(Stripe& stripe, const Namespace& space) {
     if (!found || found->record.version >= space.version.load()) return false;
     count_ssd(space, -ssd_->of(ref).erase(ref, true));
     if (find(stripe, hash(found->record.key), found->record.key, space) == kNotHere)
-      stripe.note(found->record.key, Tier::kNone);
+      stripe.note(found->record.key, TierKind::kNone);
     return true;
   });
 }
@@ -277,7 +277,7 @@ void Blocks::write_again(const std::vector<DiskRef>& used, Nanos deadline) {
   }
   ssd_->read(wanted, deadline, [&](size_t i, std::span<const uint8_t> bytes_of, bool) {
     const DiskFound& found = wanted[i];
-    DiskRecord record = found.record;  // before anything is held: it takes memory
+    BlockRecord record = found.record;  // before anything is held: it takes memory
     bool later = false;
     const auto room = bytes_of.empty() ? std::nullopt : ssd_->reserve(bytes_of.size(), &later);
     if (!room) return;
@@ -300,7 +300,7 @@ void Blocks::report_ssd(const Stripe& stripe, std::vector<BlockEvent>* events) c
     if (!found) continue;
     const BlockKey& key = found->record.key;
     if (find(stripe, hash(key), key, *find_namespace(*found->record.space)) == kNotHere)
-      events->push_back({key, Tier::kDisk});
+      events->push_back({key, TierKind::kDisk});
   }
 }
 
@@ -314,14 +314,14 @@ std::vector<Disks::Restored> Blocks::restore_ssd(
     if (version > 0) clear(*named, version);
     return &named->digest;
   };
-  auto outcomes = ssd_->restore(journals, space, [&](DiskRef ref, const DiskRecord& record) {
+  auto outcomes = ssd_->restore(journals, space, [&](DiskRef ref, const BlockRecord& record) {
     const Namespace& of = *find_namespace(*record.space);
     const uint64_t hashed = hash(record.key);
     Stripe& stripe = stripe_of(hashed);
     const std::lock_guard lock(stripe.mutex);
     if (record.version != of.version.load()) return false;
     if (!stripe.on_ssd.try_emplace(name_ssd(hashed, of), ref).second) return false;
-    stripe.note(record.key, Tier::kDisk);
+    stripe.note(record.key, TierKind::kDisk);
     count_ssd(of, static_cast<int64_t>(record.length));
     return true;
   });

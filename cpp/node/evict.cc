@@ -163,17 +163,17 @@ bool Blocks::evict_beside(SizeClass own, const EvictionLimits& limits) {
 // found there.
 bool Blocks::evict_frame(uint32_t frame, const EvictionLimits& limits) {
   if (frames_[frame].held.load(std::memory_order_relaxed) > 0) return false;
-  const std::vector<Pool::Tenant> tenants = pool_.tenants(frame);
-  const auto could_go = [&](const Pool::Tenant& tenant) {
+  const std::vector<Pool::Occupant> tenants = pool_.occupants(frame);
+  const auto could_go = [&](const Pool::Occupant& tenant) {
     return tenant.entry != kNoEntry && evictable(tenant, limits, false);
   };
   if (tenants.empty() || !std::ranges::all_of(tenants, could_go)) return false;
   return std::ranges::all_of(
-      tenants, [&](const Pool::Tenant& tenant) { return evictable(tenant, limits, true); });
+      tenants, [&](const Pool::Occupant& tenant) { return evictable(tenant, limits, true); });
 }
 
 // False: it cannot go, or was used no sooner than the limit. With `evict` it goes.
-bool Blocks::evictable(const Pool::Tenant& tenant, const EvictionLimits& limits, bool evict) {
+bool Blocks::evictable(const Pool::Occupant& tenant, const EvictionLimits& limits, bool evict) {
   Stripe& stripe = stripes_[tenant.entry >> kEntryBits];
   std::unique_lock lock(stripe.mutex);
   const uint32_t id = tenant.entry & kEntryMask;

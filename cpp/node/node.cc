@@ -110,7 +110,7 @@ NodeLoad Node::load() {
     load_ = blocks_.load(now);
     load_expires_ = now + kMillisecond;
   }
-  load_.draining = copies_.draining();
+  load_.draining = replication_.draining();
   return load_;
 }
 

@@ -23,10 +23,10 @@
 #include "memory/pool.h"
 #include "memory/segment.h"
 #include "node/blocks.h"
-#include "node/copy_state.h"
+#include "node/replication.h"
 #include "node/report.h"
 #include "node/session.h"
-#include "node/transport.h"
+#include "transfer/transport.h"
 #include "values/types.h"
 
 namespace kvstore {
@@ -69,7 +69,7 @@ class Node {
   // it stops at the first miss; it promotes as many as find room by the deadline. `hand_on` gets a
   // block's bytes as soon as they are there, while the SSD reads the next.
   class Promoted;
-  using HandOn = std::function<void(size_t item, const DiskRecord&, std::span<const uint8_t>)>;
+  using HandOn = std::function<void(size_t item, const BlockRecord&, std::span<const uint8_t>)>;
   Promoted promote(std::span<const BlockKey> keys, const Namespace& space, bool run,
                    const CallLimits& limits, const HandOn& hand_on = {});
   Disks* ssd() { return ssd_.get(); }  // null: nothing
@@ -84,7 +84,7 @@ class Node {
   SessionLimits& limits() { return limits_; }
   Loans& loans() { return loans_; }
   ReportRounds& report_rounds() { return report_rounds_; }
-  CopyState& copies() { return copies_; }
+  ReplicationState& replication() { return replication_; }
   NodeLoad load();
 
   // After anything that may have made room; after a put of blocks of `length` bytes.
@@ -140,7 +140,7 @@ class Node {
   Copier copier_;
   Loans loans_;
   ReportRounds report_rounds_;
-  CopyState copies_;
+  ReplicationState replication_;
 
   std::mutex load_mutex_;
   // Guarded by load_mutex_.

@@ -16,7 +16,7 @@ constexpr Nanos kToFinish = 1'000 * kMillisecond;  // to write the last regions 
 constexpr Nanos kDiskTending = 1'000 * kMillisecond;
 
 // Copies a block into its slot; false if its bytes are not those that were put.
-bool fill_slot(uint8_t* segment, const Pool::Taken& slot, const DiskRecord& record,
+bool fill_slot(uint8_t* segment, const Pool::Taken& slot, const BlockRecord& record,
                std::span<const uint8_t> bytes) {
   if (record.parts.size() != (record.length + record.part_bytes - 1) / record.part_bytes)
     return false;
@@ -148,7 +148,7 @@ bool Node::take_room(Promotion* promotion, const RoomWait& room, const CallLimit
 bool Node::claim(const BlockKey& key, const Namespace& space) {
   const uint64_t hashed = blocks_.hash(key);
   const std::lock_guard lock(promoting_mutex_);
-  return blocks_.tier_of(key, hashed, space) == Tier::kDisk &&
+  return blocks_.tier_of(key, hashed, space) == TierKind::kDisk &&
          promoting_.insert(blocks_.name_ssd(hashed, space)).second;
 }
 

@@ -5,16 +5,6 @@
 
 namespace kvstore {
 
-Checksums GrantBatch::Item::written() const {
-  Checksums sums;
-  sums.reserve(parts.size());
-  for (const auto& part : parts) {
-    if (!part) return {};
-    sums.push_back(*part);
-  }
-  return sums;
-}
-
 Session::~Session() { end(); }
 
 // ---- reserve → write → commit | abort ----------------------------------------------------------
@@ -157,15 +147,6 @@ Status Session::commit_item(const GrantBatch& batch, GrantBatch::Item& item, Che
     blocks_.abort(item.taken.slot);
     return Status::kOutOfSpace;
   }
-}
-
-size_t GrantBatch::num_kept(Status written) const {
-  if (written == Status::kOk) return items.size();
-  size_t end = 0;
-  while (written == Status::kTimedOut && end < items.size() &&
-         (statuses[end] != Status::kOk || !items[end].written().empty()))
-    ++end;
-  return end;
 }
 
 bool Session::commit(const Id& id, size_t end, Status otherwise) {

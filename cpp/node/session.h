@@ -11,9 +11,6 @@
 // Owns: what it names. end() gives back everything but views, end_all() those too.
 #pragma once
 
-#include <algorithm>
-#include <cstdint>
-#include <cstring>
 #include <deque>
 #include <functional>
 #include <memory>
@@ -26,13 +23,9 @@
 #include <vector>
 
 #include "node/blocks.h"
-#include "values/status.h"
-#include "values/types.h"
+#include "transfer/batches.h"
 
 namespace kvstore {
-
-enum class LeaseKind : uint8_t { kCopying, kView };
-enum class Released : uint8_t { kHeld, kRevoked };
 
 // Bounds and counts shared by all sessions of a node.
 struct SessionLimits {
@@ -42,69 +35,6 @@ struct SessionLimits {
   uint64_t stuck_bytes_max = 0;  // per session; beyond it nothing more is granted
   std::function<uint64_t()> random;
   std::atomic<uint64_t> view_bytes{0};
-};
-
-// A put under way. `statuses[i]` is kOk while item i is granted.
-struct GrantBatch {
-  struct Item {
-    BlockKey key;
-    uint64_t length = 0;
-    Stamp stamp = 0;
-    Pool::Taken taken;
-    SmallVector<std::optional<uint32_t>, 2> parts;  // checksum per part; empty: not written yet
-    std::string text;
-    Checksums written() const;  // all checksums; none if a part was not written
-  };
-  Id id;
-  uint32_t version = 0;
-  Nanos deadline = kNever;
-  bool parent_held = false;  // the last block that was skipped; true if none was
-  uint64_t part_bytes = 0;
-  uint8_t replicas = 1;
-  std::vector<Status> statuses;
-  std::vector<Item> items;
-  std::vector<BlockKey> skipped;  // what the engine already had; kept while items lack room
-  uint32_t writing = 0;           // writers at work on its slots; guarded by the session
-  bool given_up = false;          // it ends with the last of them
-
-  bool lacks_room() const { return std::ranges::count(statuses, Status::kOutOfSpace) > 0; }
-  uint64_t num_granted() const {
-    return static_cast<uint64_t>(std::ranges::count(statuses, Status::kOk));
-  }
-  // How many items may be committed when writing them has ended so: at its deadline a put keeps its
-  // leading run.
-  size_t num_kept(Status written) const;
-};
-
-// What a put names: the whole chain, of which the first `skip` blocks are not sent.
-struct PutRequest {
-  std::span<const BlockKey> keys;
-  size_t skip = 0;
-  std::span<const uint64_t> lengths;   // of keys[skip..]
-  std::span<const std::string> texts;  // empty, or one a key
-  uint32_t version = 0;
-  bool chain =
-      true;  // later blocks are useless without earlier ones: stop at the first that finds no room
-  Id attempt{};          // its name; zero: the session chooses one
-  std::string node{};    // of a cluster: the address of the one to ask first
-  uint8_t replicas = 1;  // that the cluster is to keep of each block
-};
-
-// Blocks under lease. Items are constant; `reading` and `ended` are guarded by the session.
-struct LeaseBatch {
-  uint64_t id = 0;
-  Id ticket;  // zero until asked for
-  LeaseKind kind = LeaseKind::kCopying;
-  Nanos deadline = kNever;
-  std::vector<std::optional<Found>> items;
-  uint64_t bytes = 0;
-  uint32_t reading = 0;
-  bool release_asked = false;
-  bool revoked = false;
-  bool ended = false;
-
-  // Against a session's bound: a batch without items takes memory, too.
-  uint64_t weight() const { return std::max<uint64_t>(1, items.size()); }
 };
 
 class Session {

@@ -178,7 +178,7 @@ struct Blocks::Stripe {
   Tombstones removed;
 
   static constexpr size_t kEventsMax = 16384;  // then the stripe is told whole
-  void note(const BlockKey& key, Tier tier) {
+  void note(const BlockKey& key, TierKind tier) {
     for (Following& master : masters) {
       if (!master.followed) continue;
       if (master.events.size() == kEventsMax) {

@@ -4,7 +4,7 @@
 #include <stdexcept>
 
 #include "gpu/gpu_call.h"
-#include "node/copy_blocks.h"
+#include "transfer/copy_blocks.h"
 #include "values/chain.h"
 
 namespace kvstore {
@@ -39,9 +39,9 @@ void LocalTransport::use_gpu(const Device& device) {
 
 // ---- put: reserve → write → commit | abort -----------------------------------------------------
 
-PutOutcome LocalTransport::put(const PutRequest& request, const std::vector<BlockMemory>& blocks,
+PutOutcome LocalTransport::put(const PutRequest& request, const Memories& blocks,
                                const CallLimits& limits) {
-  if (gpu_of(blocks) == nullptr) return Transport::put(request, blocks, limits);
+  if (gpu_of(blocks) == nullptr) return BlockWriter::put(request, blocks, limits);
   return put_from_gpu(*this, request, blocks, limits);
 }
 
@@ -75,8 +75,8 @@ bool LocalTransport::try_more(GrantBatch& grants, bool chain, bool unwritten) {
   return !grants.lacks_room();
 }
 
-Status LocalTransport::write(GrantBatch& grants, const std::vector<BlockMemory>& blocks,
-                             ByteRange range, const CallLimits& limits) {
+Status LocalTransport::write(GrantBatch& grants, const Memories& blocks, ByteRange range,
+                             const CallLimits& limits) {
   if (gpu_of(blocks) != nullptr) {
     return write_from_gpu(gpu_slots(), node_->copier(), session_->part_bytes(), grants, blocks,
                           range, limits);
@@ -114,8 +114,7 @@ void LocalTransport::end_write(GrantBatch& grants) {
 
 // ---- get: lookup → read → release --------------------------------------------------------------
 
-GetOutcome LocalTransport::get(std::span<const BlockKey> keys,
-                               const std::vector<BlockMemory>& blocks, ByteRange range,
+GetOutcome LocalTransport::get(KeySpan keys, const Memories& blocks, ByteRange range,
                                const CallLimits& limits) {
   if (gpu_of(blocks) == nullptr) return get_whole(keys, blocks, range, limits);
   return get_to_gpu(keys, blocks, limits, [&](auto asked, auto& some, auto& own) {
@@ -123,14 +122,13 @@ GetOutcome LocalTransport::get(std::span<const BlockKey> keys,
   });
 }
 
-GetOutcome LocalTransport::get_whole(std::span<const BlockKey> keys,
-                                     const std::vector<BlockMemory>& blocks, ByteRange range,
+GetOutcome LocalTransport::get_whole(KeySpan keys, const Memories& blocks, ByteRange range,
                                      const CallLimits& limits) {
   CallLimits for_disk = limits.for_chunk();  // what is there in time must still be copied
   if (limits.deadline != kNever)
     for_disk.deadline -= (for_disk.deadline - monotonic_now()) / kCopyShare;
-  std::vector<std::pair<size_t, DiskRecord>> copied;  // while the disk read the next
-  const auto hand_on = [&](size_t item, const DiskRecord& record, std::span<const uint8_t> bytes) {
+  std::vector<std::pair<size_t, BlockRecord>> copied;  // while the disk read the next
+  const auto hand_on = [&](size_t item, const BlockRecord& record, std::span<const uint8_t> bytes) {
     if (range.stride != 0 || bytes.size() > blocks[item].bytes() || gpu_of(blocks) != nullptr)
       return;  // read() deals with it
     MemoryCursor(blocks[item], 0).scatter(bytes.data(), bytes.size());
@@ -144,7 +142,7 @@ GetOutcome LocalTransport::get_whole(std::span<const BlockKey> keys,
         found && found->length == record.length && std::ranges::equal(found->parts, record.parts);
     if (!done[item]) zero(blocks[item]);
   }
-  const auto read_some = [&](size_t first, const std::vector<BlockMemory>& into, ByteRange some) {
+  const auto read_some = [&](size_t first, const Memories& into, ByteRange some) {
     return read(*leases, first, into, some, limits, done);
   };
   GetOutcome outcome = read_range(*leases, blocks, range, true, read_some);
@@ -153,26 +151,26 @@ GetOutcome LocalTransport::get_whole(std::span<const BlockKey> keys,
   return outcome;
 }
 
-Matched LocalTransport::match(std::span<const BlockKey> keys, size_t skip, uint16_t ranks) {
+Matched LocalTransport::match(KeySpan keys, size_t skip, uint16_t ranks) {
   const Blocks& blocks = node_->blocks();
   const Namespace& space = session_->space();
   const auto lowest = [&](const BlockKey& key) {  // of all ranks' shards
-    Tier lowest_yet = Tier::kMemory;
-    for (uint16_t rank = 0; rank < ranks && lowest_yet != Tier::kNone; ++rank) {
+    TierKind lowest_yet = TierKind::kMemory;
+    for (uint16_t rank = 0; rank < ranks && lowest_yet != TierKind::kNone; ++rank) {
       const BlockKey shard = with_rank(key, rank);
-      const Tier tier = blocks.tier_of(shard, blocks.hash(shard), space);
-      if (tier != Tier::kMemory) lowest_yet = tier;
+      const TierKind tier = blocks.tier_of(shard, blocks.hash(shard), space);
+      if (tier != TierKind::kMemory) lowest_yet = tier;
     }
     return lowest_yet;
   };
-  const std::span<const BlockKey> asked = keys.subspan(skip);
+  const KeySpan asked = keys.subspan(skip);
   size_t matched = 0;
   size_t on_disk = 0;
   blocks.for_each(asked, [&](size_t i, uint64_t hashed) {
-    const Tier tier = ranks == 1 ? blocks.tier_of(asked[i], hashed, space) : lowest(asked[i]);
-    if (tier == Tier::kNone) return false;
+    const TierKind tier = ranks == 1 ? blocks.tier_of(asked[i], hashed, space) : lowest(asked[i]);
+    if (tier == TierKind::kNone) return false;
     ++matched;
-    on_disk += tier == Tier::kDisk ? 1 : 0;
+    on_disk += tier == TierKind::kDisk ? 1 : 0;
     return true;
   });
   node_->blocks().counters().requested.fetch_add(asked.size(), std::memory_order_relaxed);
@@ -180,7 +178,7 @@ Matched LocalTransport::match(std::span<const BlockKey> keys, size_t skip, uint1
   return {matched, on_disk, {}};
 }
 
-std::vector<bool> LocalTransport::exists(std::span<const BlockKey> keys) {
+std::vector<bool> LocalTransport::exists(KeySpan keys) {
   std::vector<bool> held(keys.size());
   const Blocks& blocks = node_->blocks();
   blocks.for_each(keys, [&](size_t i, uint64_t hashed) {
@@ -190,39 +188,36 @@ std::vector<bool> LocalTransport::exists(std::span<const BlockKey> keys) {
   return held;
 }
 
-std::shared_ptr<LeaseBatch> LocalTransport::lookup_to_read(std::span<const BlockKey> keys,
-                                                           const CallLimits& limits,
+std::shared_ptr<LeaseBatch> LocalTransport::lookup_to_read(KeySpan keys, const CallLimits& limits,
                                                            const Node::HandOn& hand_on) {
   const RoomChange change(*node_);
   const auto promoted = node_->promote(keys, session_->space(), false, limits, hand_on);
   return session_->lookup(keys, 0, false, monotonic_now(), true);
 }
 
-std::shared_ptr<LeaseBatch> LocalTransport::lookup(std::span<const BlockKey> keys, size_t skip,
-                                                   bool run) {
+std::shared_ptr<LeaseBatch> LocalTransport::lookup(KeySpan keys, size_t skip, bool run) {
   return lookup(keys, skip, run, {monotonic_now() + kDiskPatience});
 }
 
-std::shared_ptr<LeaseBatch> LocalTransport::lookup(std::span<const BlockKey> keys, size_t skip,
-                                                   bool run, const CallLimits& limits) {
+std::shared_ptr<LeaseBatch> LocalTransport::lookup(KeySpan keys, size_t skip, bool run,
+                                                   const CallLimits& limits) {
   const RoomChange change(*node_);
   const auto promoted = node_->promote(keys.subspan(skip), session_->space(), run, limits);
   return session_->lookup(keys, skip, run, monotonic_now());
 }
 
-bool LocalTransport::any_on_ssd(std::span<const BlockKey> keys, bool run) const {
+bool LocalTransport::any_on_ssd(KeySpan keys, bool run) const {
   return node_->blocks().any_on_ssd(keys, session_->space(), run);
 }
 
-GetOutcome LocalTransport::read(LeaseBatch& leases, size_t first,
-                                const std::vector<BlockMemory>& blocks, ByteRange range,
-                                const CallLimits& limits) {
+GetOutcome LocalTransport::read(LeaseBatch& leases, size_t first, const Memories& blocks,
+                                ByteRange range, const CallLimits& limits) {
   return read(leases, first, blocks, range, limits, {});
 }
 
-GetOutcome LocalTransport::read(LeaseBatch& leases, size_t first,
-                                const std::vector<BlockMemory>& blocks, ByteRange range,
-                                const CallLimits& limits, const std::vector<bool>& done) {
+GetOutcome LocalTransport::read(LeaseBatch& leases, size_t first, const Memories& blocks,
+                                ByteRange range, const CallLimits& limits,
+                                const std::vector<bool>& done) {
   if (!session_->begin_read(leases))
     return GetOutcome::all(blocks.size(), Status::kUnavailable, true);
   GetOutcome outcome =
@@ -275,7 +270,7 @@ std::vector<Status> LocalTransport::verify(LeaseBatch& leases, size_t first, siz
 
 // ---- the rest ----------------------------------------------------------------------------------
 
-size_t LocalTransport::apply(KeyOperation operation, std::span<const BlockKey> keys) {
+size_t LocalTransport::apply(KeyOperation operation, KeySpan keys) {
   const RoomChange change(*node_);
   Blocks& blocks = node_->blocks();
   const Namespace& space = session_->space();

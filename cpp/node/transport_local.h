@@ -6,9 +6,9 @@
 #include <string>
 #include <vector>
 
-#include "node/gpu_blocks.h"
 #include "node/node.h"
-#include "node/transport.h"
+#include "transfer/gpu_blocks.h"
+#include "transfer/transport.h"
 
 namespace kvstore {
 
@@ -34,11 +34,11 @@ class LocalTransport final : public Transport {
   void use_gpu(const Device& device) override;
   std::string gpu_path() override { return node_->pin().describe(); }
 
-  PutOutcome put(const PutRequest& request, const std::vector<BlockMemory>& blocks,
+  PutOutcome put(const PutRequest& request, const Memories& blocks,
                  const CallLimits& limits) override;
   std::shared_ptr<GrantBatch> reserve(const PutRequest& request, const CallLimits& limits) override;
   void reserve_more(GrantBatch& grants, bool chain, const CallLimits& limits) override;
-  Status write(GrantBatch& grants, const std::vector<BlockMemory>& blocks, ByteRange range,
+  Status write(GrantBatch& grants, const Memories& blocks, ByteRange range,
                const CallLimits& limits) override;
   // One attempt of reserve_more; true if nothing lacks room any more.
   bool try_more(GrantBatch& grants, bool chain, bool unwritten);
@@ -46,23 +46,20 @@ class LocalTransport final : public Transport {
   void end_write(GrantBatch& grants);
   void end_read(LeaseBatch& leases);
 
-  GetOutcome get(std::span<const BlockKey> keys, const std::vector<BlockMemory>& blocks,
-                 ByteRange range, const CallLimits& limits) override;
-  Matched match(std::span<const BlockKey> keys, size_t skip, uint16_t ranks) override;
-  std::vector<bool> exists(std::span<const BlockKey> keys) override;
-  std::shared_ptr<LeaseBatch> lookup(std::span<const BlockKey> keys, size_t skip,
-                                     bool run) override;
+  GetOutcome get(KeySpan keys, const Memories& blocks, ByteRange range,
+                 const CallLimits& limits) override;
+  Matched match(KeySpan keys, size_t skip, uint16_t ranks) override;
+  std::vector<bool> exists(KeySpan keys) override;
+  std::shared_ptr<LeaseBatch> lookup(KeySpan keys, size_t skip, bool run) override;
   // Blocks in the SSD tier are promoted first, until the deadline.
-  std::shared_ptr<LeaseBatch> lookup(std::span<const BlockKey> keys, size_t skip, bool run,
-                                     const CallLimits& limits);
+  std::shared_ptr<LeaseBatch> lookup(KeySpan keys, size_t skip, bool run, const CallLimits& limits);
   // Leases every key that is held, a read begun: end it, then release.
-  std::shared_ptr<LeaseBatch> lookup_to_read(std::span<const BlockKey> keys,
-                                             const CallLimits& limits,
+  std::shared_ptr<LeaseBatch> lookup_to_read(KeySpan keys, const CallLimits& limits,
                                              const Node::HandOn& hand_on = {});
   // Whether the look-up of these would wait for a disk.
-  bool any_on_ssd(std::span<const BlockKey> keys, bool run) const;
-  GetOutcome read(LeaseBatch& leases, size_t first, const std::vector<BlockMemory>& blocks,
-                  ByteRange range, const CallLimits& limits) override;
+  bool any_on_ssd(KeySpan keys, bool run) const;
+  GetOutcome read(LeaseBatch& leases, size_t first, const Memories& blocks, ByteRange range,
+                  const CallLimits& limits) override;
   Released release(LeaseBatch& leases) override;
   bool make_view(LeaseBatch& leases) override { return session_->make_view(leases); }
   std::vector<std::span<uint8_t>> view(const LeaseBatch& leases, size_t item) override;
@@ -73,7 +70,7 @@ class LocalTransport final : public Transport {
   Id ticket(LeaseBatch& leases) override { return session_->ticket(leases); }
   std::shared_ptr<LeaseBatch> redeem(const Id& ticket) override;
 
-  size_t apply(KeyOperation operation, std::span<const BlockKey> keys) override;
+  size_t apply(KeyOperation operation, KeySpan keys) override;
   uint32_t clear(uint32_t to) override;
   std::vector<Listed> list() override;
   UsageReport usage() override;
@@ -86,10 +83,10 @@ class LocalTransport final : public Transport {
 
  private:
   // Blocks marked in `done` are there already.
-  GetOutcome read(LeaseBatch& leases, size_t first, const std::vector<BlockMemory>& blocks,
-                  ByteRange range, const CallLimits& limits, const std::vector<bool>& done);
-  GetOutcome get_whole(std::span<const BlockKey> keys, const std::vector<BlockMemory>& blocks,
-                       ByteRange range, const CallLimits& limits);
+  GetOutcome read(LeaseBatch& leases, size_t first, const Memories& blocks, ByteRange range,
+                  const CallLimits& limits, const std::vector<bool>& done);
+  GetOutcome get_whole(KeySpan keys, const Memories& blocks, ByteRange range,
+                       const CallLimits& limits);
   GpuSlots gpu_slots() { return {node_->segment().data(), node_->pin().bytes()}; }
   void wait_journaled();
 

@@ -54,7 +54,7 @@ std::vector<BlockKey> keys_to_match(const py::buffer& keys, size_t skip, uint16_
   return wanted;
 }
 
-std::optional<Matched> match_or_not(Transport& transport, const std::vector<BlockKey>& keys,
+std::optional<Matched> match_or_not(KeyCalls& transport, const std::vector<BlockKey>& keys,
                                     size_t skip, uint16_t ranks, bool throw_refusal) {
   try {
     return transport.match(keys, skip, ranks);
@@ -119,7 +119,7 @@ void check_fork(pid_t owner) {
   }
 }
 
-PutArguments::PutArguments(Transport& store, const py::buffer& key_bytes,
+PutArguments::PutArguments(Endpoint& store, const py::buffer& key_bytes,
                            std::vector<uint64_t> block_lengths, size_t skip, bool chain,
                            uint32_t version, const std::vector<std::string>& texts_given)
     : keys(to_keys(key_bytes)), lengths(std::move(block_lengths)), texts(texts_given) {

@@ -133,7 +133,7 @@ std::vector<BlockKey> to_keys(const pybind11::buffer& keys);
 inline Nanos deadline_after(int64_t timeout_ns) { return later(monotonic_now(), timeout_ns); }
 // A match's keys; and what came of it: nothing where the node cannot be asked.
 std::vector<BlockKey> keys_to_match(const pybind11::buffer& keys, size_t skip, uint16_t ranks);
-std::optional<Matched> match_or_not(Transport& transport, const std::vector<BlockKey>& keys,
+std::optional<Matched> match_or_not(KeyCalls& transport, const std::vector<BlockKey>& keys,
                                     size_t skip, uint16_t ranks, bool throw_refusal);
 // A get's keys, as many as there are targets.
 std::vector<BlockKey> keys_to_get(const pybind11::buffer& keys, const Buffers& buffers);
@@ -146,7 +146,7 @@ void check_fork(pid_t owner);
 
 // Memory lent to a call. Raises BufferBusy.
 struct Lent : Loans::Loan {
-  Lent(Transport& store, const Buffers& buffers, bool writable)
+  Lent(Endpoint& store, const Buffers& buffers, bool writable)
       : Loan(store.loans(), buffers.lent(), writable) {
     if (granted()) return;
     raise_error(
@@ -158,7 +158,7 @@ struct Lent : Loans::Loan {
 // A put's arguments as the core takes them, checked; owns what the request's spans point to, so it
 // must not move.
 struct PutArguments {
-  PutArguments(Transport& store, const pybind11::buffer& key_bytes,
+  PutArguments(Endpoint& store, const pybind11::buffer& key_bytes,
                std::vector<uint64_t> block_lengths, size_t skip, bool chain, uint32_t version,
                const std::vector<std::string>& texts_given);
   PutArguments(const PutArguments&) = delete;

@@ -39,7 +39,7 @@ py::object read_region(const std::string& bytes) {
   if (!table.decode(bytes)) return py::none();
   py::list blocks;
   for (const RegionTable::Line& line : table.lines) {
-    const DiskRecord& record = line.record;
+    const BlockRecord& record = line.record;
     const auto* const key = reinterpret_cast<const char*>(record.key.bytes.data());
     blocks.append(py::make_tuple(line.position, line.offset, py::bytes(key, kKeyBytes),
                                  py::bytes(*record.space), record.version, record.length,

@@ -38,7 +38,7 @@ int take(Directory& directory, uint32_t node, uint32_t stripe, bool whole, std::
   StripeNews news{stripe, whole, whole, std::vector<BlockEvent>(held.size())};
   for (size_t i = 0; i < news.events.size(); ++i) {
     memcpy(news.events[i].key.bytes.data(), keys.data() + i * kKeyBytes, kKeyBytes);
-    news.events[i].tier = static_cast<Tier>(held[i]);
+    news.events[i].tier = static_cast<TierKind>(held[i]);
   }
   return static_cast<int>(without_gil_if(true, [&] { return directory.take(node, {&news, 1}); }));
 }
@@ -255,7 +255,7 @@ void bind_blocks(DirectoryClass& directory) {
               const size_t in_memory = found.nodes.size() - found.on_disk;
               for (size_t i = 0; i < found.nodes.size(); ++i)
                 by_node[found.nodes[i]].push_back(
-                    {key, i < in_memory ? Tier::kMemory : Tier::kDisk});
+                    {key, i < in_memory ? TierKind::kMemory : TierKind::kDisk});
             }
             py::list all;
             for (const auto& [node, events] : by_node) all.append(change_of(node, false, events));

@@ -5,7 +5,7 @@
 #include <utility>
 
 #include "client/client.h"
-#include "client/membership.h"
+#include "member/membership.h"
 #include "python/bindings.h"
 #include "server/requests.h"
 #include "server/server.h"
@@ -233,7 +233,7 @@ class ServerHandle {
   }
   py::dict pool_state() const {
     check_fork(pid_);
-    return to_python(wire::NodeState{0, node_->load(), {}, node_->copies().copied_bytes()});
+    return to_python(wire::NodeState{0, node_->load(), {}, node_->replication().copied_bytes()});
   }
 
  private:

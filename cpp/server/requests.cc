@@ -32,11 +32,11 @@ Outcome too_many_parts() {
 // Blocks that another host reads again and again get a replica there.
 void count_reads(Node& node, std::span<const BlockKey> keys, const LeaseBatch& leases,
                  uint64_t reader) {
-  if (!node.copies().is_remote(reader)) return;
+  if (!node.replication().is_remote(reader)) return;
   const Nanos now = monotonic_now();
   for (size_t i = 0; i < leases.items.size(); ++i) {
     if (const auto& item = leases.items[i])
-      node.copies().count_read(keys[i], item->length, reader, now);
+      node.replication().count_read(keys[i], item->length, reader, now);
   }
 }
 

@@ -47,7 +47,8 @@ Outcome lend(const RequestContext& context, const wire::Pull& message) {
   Node& node = context.store->node();
   const auto lending = std::make_shared<Lending>(context.store);
   const Nanos now = monotonic_now();
-  const uint64_t bytes_max = std::clamp<uint64_t>(message.bytes_max, 1, node.copies().pull_bytes());
+  const uint64_t bytes_max =
+      std::clamp<uint64_t>(message.bytes_max, 1, node.replication().pull_bytes());
   wire::Pulled pulled;
   uint64_t bytes = 0;
   for (size_t counted = 0; pulled.keys < message.keys.size() && bytes < bytes_max;) {
@@ -65,7 +66,7 @@ Outcome lend(const RequestContext& context, const wire::Pull& message) {
     for_each_piece(node.segment().data(), block.extents, 0, length, length,
                    [&](uint64_t, std::span<uint8_t> piece, bool) { payload.emplace_back(piece); });
   }
-  pulled.pause = node.copies().pace(bytes, now);
+  pulled.pause = node.replication().pace(bytes, now);
   Reply reply = reply_with(pulled);
   reply.payload = std::move(payload);
   reply.sent = [held = lending]() mutable { held.reset(); };
@@ -83,11 +84,13 @@ Outcome serve_pull(const RequestContext& context, wire::Pull message) {
 
 Outcome serve_drain(const RequestContext& context, const wire::Drain& message) {
   Node& node = context.store->node();
-  if (!node.copies().joined()) return answer_with(wire::Draining{{wire::DrainStage::kNoMaster}});
-  if (message.action == wire::Drain::Action::kBegin) node.copies().begin_drain(Blocks::Scope::kAll);
-  if (message.action == wire::Drain::Action::kCancel) node.copies().cancel_drain();
+  if (!node.replication().joined())
+    return answer_with(wire::Draining{{wire::DrainStage::kNoMaster}});
+  if (message.action == wire::Drain::Action::kBegin)
+    node.replication().begin_drain(Blocks::Scope::kAll);
+  if (message.action == wire::Drain::Action::kCancel) node.replication().cancel_drain();
   node.report_rounds().wake();
-  return answer_with(wire::Draining{node.copies().drain().progress});
+  return answer_with(wire::Draining{node.replication().drain().progress});
 }
 
 }  // namespace kvstore

@@ -82,14 +82,14 @@ Outcome report(Directory& directory, const wire::Report& message, Nanos now) {
   std::vector<StripeNews> news;
   news.reserve(message.stripes.size());
   for (const wire::StripeReport& stripe : message.stripes) {
-    const auto is_tier = [](uint8_t tier) { return tier <= static_cast<uint8_t>(Tier::kDisk); };
+    const auto is_tier = [](uint8_t tier) { return tier <= static_cast<uint8_t>(TierKind::kDisk); };
     if (stripe.stripe >= kStripes || stripe.keys.size() != stripe.held.size() ||
         !std::ranges::all_of(stripe.held, is_tier))
       return refused("a report of a stripe that is none");
     auto& events = news.emplace_back(stripe.stripe, stripe.begins, stripe.ends).events;
     events.reserve(stripe.keys.size());
     for (size_t i = 0; i < stripe.keys.size(); ++i)
-      events.push_back({stripe.keys[i], static_cast<Tier>(stripe.held[i])});
+      events.push_back({stripe.keys[i], static_cast<TierKind>(stripe.held[i])});
   }
   reported.known = reported.known && directory.take(message.node, news) == Directory::Taken::kYes;
   if (reported.known) directory.namespaces().hear(message.node, message.namespaces);

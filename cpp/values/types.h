@@ -6,6 +6,8 @@
 #include <cstddef>
 #include <cstdint>
 #include <cstring>
+#include <string>
+#include <vector>
 
 #include "values/small_vector.h"
 
@@ -66,12 +68,12 @@ struct HashKey {
 inline constexpr size_t kPrefetchAhead = 10;
 
 // Where a node has a block; its numbers are those of messages.
-enum class Tier : uint8_t { kNone = 0, kMemory = 1, kDisk = 2 };
+enum class TierKind : uint8_t { kNone = 0, kMemory = 1, kDisk = 2 };
 
 // What a node reports of one block: it has come there, or it has gone.
 struct BlockEvent {
   BlockKey key;
-  Tier tier = Tier::kMemory;
+  TierKind tier = TierKind::kMemory;
 };
 
 // Contiguous piece of a slot, relative to the segment's first byte.
@@ -93,6 +95,22 @@ struct Id {
 using Nanos = int64_t;
 inline constexpr Nanos kNever = INT64_MAX;
 inline constexpr Nanos kMillisecond = 1'000'000;
+
+using Stamp = uint64_t;  // It orders blocks by their last use (node/policy.h).
+
+// What a lower tier keeps beside a block's bytes.
+struct BlockRecord {
+  BlockKey key;
+  const std::string* space = nullptr;  // the namespace's digest; one object a namespace
+  uint32_t version = 0;                // of the namespace
+  uint64_t length = 0;
+  uint64_t part_bytes = 0;
+  std::vector<uint32_t> parts;  // CRC32C of each
+  std::string text;             // of a text key, else empty
+  // The SSD tier does not write these two, so a restart forgets them.
+  Stamp used = 0;
+  uint8_t replicas = 1;  // wanted in the cluster
+};
 
 // How soon a node evicts what it is given (placement.h).
 struct NodeLoad {

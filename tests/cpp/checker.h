@@ -153,9 +153,9 @@ class Checker {
     };
     std::set<SlotId> seen;
     for (uint32_t frame = 0; frame < core_.pool.num_frames(); ++frame) {
-      for (const Pool::Tenant& tenant : core_.pool.tenants(frame)) {
-        if (tenant.entry == kNoEntry || !seen.insert(tenant.slot).second) continue;
-        add(tenant.slot, header(tenant.slot).length);
+      for (const Pool::Occupant& occupant : core_.pool.occupants(frame)) {
+        if (occupant.entry == kNoEntry || !seen.insert(occupant.slot).second) continue;
+        add(occupant.slot, header(occupant.slot).length);
       }
     }
     for (const Claim& claim : claims_) {
@@ -197,10 +197,10 @@ class Checker {
     drop_ended();
     uint32_t frames = 0;
     for (uint32_t frame = 0; frame < core_.pool.num_frames(); ++frame) {
-      frames += std::ranges::all_of(core_.pool.tenants(frame), [&](const auto& tenant) {
-        const BlockKey& key = header(tenant.slot).key;
-        return tenant.entry != kNoEntry &&
-               std::ranges::find(claims_, tenant.slot, &Claim::slot) == claims_.end() &&
+      frames += std::ranges::all_of(core_.pool.occupants(frame), [&](const auto& occupant) {
+        const BlockKey& key = header(occupant.slot).key;
+        return occupant.entry != kNoEntry &&
+               std::ranges::find(claims_, occupant.slot, &Claim::slot) == claims_.end() &&
                !pins_.contains(number_of(key)) && std::ranges::find(used, key) == used.end();
       });
     }

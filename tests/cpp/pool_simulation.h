@@ -7,7 +7,7 @@
 #include <set>
 
 #include "core.h"
-#include "node/survey.h"
+#include "member/survey.h"
 #include "server/requests.h"
 
 namespace kvstore {

@@ -4,7 +4,7 @@
 #include <map>
 #include <numeric>
 
-#include "node/copy_state.h"
+#include "node/replication.h"
 #include "pool_simulation.h"
 
 namespace kvstore {
@@ -300,7 +300,7 @@ TEST_CASE("more removals than there are tombstones stop every copy for a while")
 }
 
 TEST_CASE("the copy rate spaces copies, and an idle time earns little credit") {
-  CopyState state;
+  ReplicationState state;
   state.join(1, 1000);
   Nanos now = 100 * kSecond;
   for (int i = 0; i < 10; ++i) now += state.pace(500, now);
@@ -309,11 +309,12 @@ TEST_CASE("the copy rate spaces copies, and an idle time earns little credit") {
 }
 
 TEST_CASE("a block is hot once a window, for one host and for all") {
-  CopyState state;
+  ReplicationState state;
   state.join(1, 0);
   CHECK(!state.is_remote(1));
-  for (uint32_t read = 1; read < CopyState::kHotReads; ++read) state.count_read(key_of(1), 9, 3, 0);
-  state.count_read(key_of(1), 9, 3, CopyState::kHotWindow);
+  for (uint32_t read = 1; read < ReplicationState::kHotReads; ++read)
+    state.count_read(key_of(1), 9, 3, 0);
+  state.count_read(key_of(1), 9, 3, ReplicationState::kHotWindow);
   CHECK(state.take_hot().empty());
   for (int read = 0; read < 1000; ++read) state.count_read(key_of(2), 9, 3, 0);
   const std::vector<wire::HotBlock> hot = state.take_hot();

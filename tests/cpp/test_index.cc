@@ -51,10 +51,10 @@ TEST_CASE("random reports of nodes that come and go agree with a map") {
       std::vector<BlockEvent> events;
       for (uint64_t count = 1 + random() % 20; count > 0; --count) {
         const auto key = static_cast<uint32_t>(random() % kKeys);
-        const auto tier = static_cast<Tier>(random() % 3);
+        const auto tier = static_cast<TierKind>(random() % 3);
         events.push_back({key_of(key), tier});
         held[node].erase(key);
-        if (tier != Tier::kNone) held[node].emplace(key, tier);
+        if (tier != TierKind::kNone) held[node].emplace(key, tier);
       }
       apply(index, lives[node], events);
     }
@@ -65,7 +65,7 @@ TEST_CASE("random reports of nodes that come and go agree with a map") {
       std::set<NodeNumber> in_memory, on_disk;
       for (const auto& [holder, keys] : held) {
         const auto at = keys.find(key);
-        if (at != keys.end()) (at->second == Tier::kDisk ? on_disk : in_memory).insert(holder);
+        if (at != keys.end()) (at->second == TierKind::kDisk ? on_disk : in_memory).insert(holder);
       }
       const std::vector<NodeNumber>& nodes = located[key].nodes;
       REQUIRE(located[key].on_disk == on_disk.size());
@@ -113,7 +113,7 @@ TEST_CASE("questions and reports from several threads at once") {
         const Incarnation life = index.begin(node);
         std::vector<BlockEvent> events;
         for (const BlockKey& key : keys_of(0, 500))
-          events.push_back({key, static_cast<Tier>(random() % 3)});
+          events.push_back({key, static_cast<TierKind>(random() % 3)});
         apply(index, life, events);
         index.end(life);
       }

@@ -4,9 +4,9 @@
 
 #include "gpu/gpu_call.h"
 #include "gpu_engine.h"
-#include "node/gpu_blocks.h"
 #include "node/transport_local.h"
 #include "served.h"
+#include "transfer/gpu_blocks.h"
 
 namespace kvstore::on_gpu {
 namespace {

@@ -141,7 +141,7 @@ TEST_CASE("small blocks share a cut frame") {
   std::vector<SlotId> slots;
   for (uint32_t i = 0; i < cells_per_frame(size_class); ++i) slots.push_back(small.take(60 * kKiB));
   CHECK(small.pool.usage().free_frames == 1);
-  CHECK(small.pool.tenants(small.pool.frames_of(slots[0])[0]).size() == slots.size());
+  CHECK(small.pool.occupants(small.pool.frames_of(slots[0])[0]).size() == slots.size());
   small.take(60 * kKiB);
   CHECK(small.pool.usage().free_frames == 0);
   CHECK(small.pool.usage().taken_bytes == (slots.size() + 1) * cell_bytes(size_class));

@@ -194,8 +194,8 @@ struct Churn {
     for (const Found& found : held) is_held[found.slot] = true;
     uint32_t frames = 0;
     for (uint32_t frame = 0; frame < core.pool.num_frames(); ++frame) {
-      const auto tenants = core.pool.tenants(frame);
-      frames += std::ranges::all_of(tenants, [&](const Pool::Tenant& tenant) {
+      const auto tenants = core.pool.occupants(frame);
+      frames += std::ranges::all_of(tenants, [&](const Pool::Occupant& tenant) {
         return tenant.entry != kNoEntry && !is_held[tenant.slot];
       });
     }

@@ -286,9 +286,9 @@ class Scenario {
     say(count(usage.slots, "slot") + " taken, " + count(usage.free_frames, "frame") + " free");
     std::map<SlotId, BlockKey> committed;
     for (uint32_t frame = 0; frame < core_->pool.num_frames(); ++frame) {
-      for (const Pool::Tenant& tenant : core_->pool.tenants(frame)) {
-        if (tenant.entry == kNoEntry) continue;
-        committed[tenant.slot] = core_->segment->header(tenant.slot).key;
+      for (const Pool::Occupant& occupant : core_->pool.occupants(frame)) {
+        if (occupant.entry == kNoEntry) continue;
+        committed[occupant.slot] = core_->segment->header(occupant.slot).key;
       }
     }
     for (const auto& [slot, key] : committed) {

@@ -14,8 +14,8 @@
 
 #include "client/keeper.h"
 #include "core.h"
-#include "node/copy_blocks.h"
 #include "node/transport_local.h"
+#include "transfer/copy_blocks.h"
 
 namespace kvstore {
 namespace {

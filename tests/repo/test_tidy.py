@@ -23,8 +23,9 @@ CPP_FLOORS = [
         ["values"],
         ["memory", "disk", "wire"],
         ["gpu"],
-        ["node", "index"],
-        ["client", "server"],
+        ["transfer"],
+        ["node", "index", "client"],
+        ["member", "server"],
         ["python"],
     ),
 ]

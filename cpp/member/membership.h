@@ -9,8 +9,8 @@
 #include <thread>
 #include <vector>
 
-#include "client/orders.h"
-#include "client/reporter.h"
+#include "member/orders.h"
+#include "member/reporter.h"
 
 namespace kvstore {
 
@@ -33,7 +33,7 @@ class Membership {
   const Reporter::Options options_;
   Orders orders_;
   std::array<std::unique_ptr<Reporter>, kMastersMax> reporters_;  // the thread's, while it runs
-  bool told_too_many_ = false;
+  bool warned_too_many_ = false;
   std::atomic<bool> ending_{false};
   std::mutex mutex_;
   std::condition_variable ended_;

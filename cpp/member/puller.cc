@@ -1,4 +1,4 @@
-#include "client/puller.h"
+#include "member/puller.h"
 
 #include <algorithm>
 #include <utility>
@@ -33,9 +33,10 @@ bool is_sound(const wire::Pulled& pulled, std::span<const BlockKey> asked, uint6
 }
 
 // Receives a payload into pieces of memory, many with one system call, and checks their parts.
-class Intake {
+class PayloadReceiver {
  public:
-  Intake(Link& link, const std::atomic<bool>& ending, const std::vector<wire::CopiedBlock>& blocks)
+  PayloadReceiver(Link& link, const std::atomic<bool>& ending,
+                  const std::vector<wire::CopiedBlock>& blocks)
       : link_(link), ending_(ending), blocks_(blocks), intact_(blocks.size(), true) {}
 
   // `part` is set on the piece that ends one.
@@ -208,12 +209,13 @@ std::optional<Nanos> Puller::step(Work& work) {
                     [&](const BlockKey& key) { return blocks.refuses_copies_of(key, began); }) > 0)
     work.done.failed = true;  // It is copied once the tombstones are gone.
   std::erase_if(keys, [&](const BlockKey& key) { return blocks.holds_in_memory(key); });
-  if (node_->copies().draining()) keys.clear();
+  if (node_->replication().draining()) keys.clear();
   if (keys.empty()) return 0;
   std::string error = "the connection was lost, or made no progress";
   Link* const link = link_to(work.order, &error);
   const Nanos asked_at = monotonic_now();
-  const uint64_t bytes_max = std::min(node_->copies().pull_bytes(), node_->segment().bytes() / 16);
+  const uint64_t bytes_max =
+      std::min(node_->replication().pull_bytes(), node_->segment().bytes() / 16);
   wire::Pulled pulled;
   if (link == nullptr ||
       link->ask(wire::Pull{keys, bytes_max}, &pulled, {asked_at + kPullTimeout, &ending_}) !=
@@ -226,7 +228,7 @@ std::optional<Nanos> Puller::step(Work& work) {
   keys.erase(keys.begin(), keys.begin() + pulled.keys);
   const Nanos now = monotonic_now();
   const Nanos of_source = std::clamp<Nanos>(pulled.pause, 0, kPauseMax) - (now - asked_at);
-  return std::max(node_->copies().pace(link->payload_bytes(), now), of_source);
+  return std::max(node_->replication().pace(link->payload_bytes(), now), of_source);
 }
 
 // It waits only for what ends by itself: memory still to be populated, and an SSD that is behind.
@@ -245,7 +247,7 @@ bool Puller::receive(Link& link, const wire::Pulled& pulled, Nanos asked_at, Wor
   const bool hot = work.order.reason == wire::CopyReason::kHot;
   uint64_t room = hot ? hot_room_bytes() : UINT64_MAX;
   std::vector<std::optional<Pool::Taken>> slots;
-  Intake intake(link, ending_, pulled.blocks);
+  PayloadReceiver receiver(link, ending_, pulled.blocks);
   for (const wire::CopiedBlock& block : pulled.blocks) {
     const size_t item = slots.size();
     const auto& slot =
@@ -253,28 +255,28 @@ bool Puller::receive(Link& link, const wire::Pulled& pulled, Nanos asked_at, Wor
     if (!slot) {
       work.done.failed |=
           node_->populating() || (node_->ssd() != nullptr && node_->ssd()->behind());
-      intake.skip(block.length);
+      receiver.skip(block.length);
       continue;
     }
     room -= block.length;
     for_each_piece(node_->segment().data(), slot->extents, 0, block.length, block.part_bytes,
                    [&](uint64_t part, std::span<uint8_t> memory, bool ends_part) {
-                     intake.add(item, memory, ends_part ? std::optional(part) : std::nullopt);
+                     receiver.add(item, memory, ends_part ? std::optional(part) : std::nullopt);
                    });
   }
-  const bool whole = intake.flush();
+  const bool whole = receiver.flush();
   for (size_t i = 0; i < slots.size(); ++i) {
     const std::optional<Pool::Taken>& slot = slots[i];
     const wire::CopiedBlock& block = pulled.blocks[i];
     if (!slot) continue;
-    if (!whole || !intake.intact(i) || monotonic_now() - asked_at > kCopyLifetime) {
+    if (!whole || !receiver.intact(i) || monotonic_now() - asked_at > kCopyLifetime) {
       node_->blocks().abort_copy(slot->slot);
       work.done.failed = true;
     } else {
       const Status status = node_->blocks().commit_copy(block, slot->slot, hot, asked_at);
       work.done.failed |= status == Status::kMiss;
       work.done.copied += status == Status::kOk ? 1 : 0;
-      if (status == Status::kOk) node_->copies().count_copied(work.order.reason, block.length);
+      if (status == Status::kOk) node_->replication().count_copied(work.order.reason, block.length);
     }
     if (i + 1 == slots.size() || block.length != pulled.blocks[i + 1].length)
       node_->room_used(block.length);

@@ -1,4 +1,4 @@
-#include "client/orders.h"
+#include "member/orders.h"
 
 #include <algorithm>
 #include <system_error>
@@ -11,58 +11,59 @@ namespace {
 
 constexpr Nanos kDrainSilence = 1'000 * kMillisecond;
 constexpr Nanos kElection = 10'000 * kMillisecond;
-constexpr std::chrono::milliseconds kDrainLook{10};
+constexpr std::chrono::milliseconds kDrainPoll{10};
 
 }  // namespace
 
-Orders::Orders(std::shared_ptr<Node> node, Puller::Options options, Tell tell)
+Orders::Orders(std::shared_ptr<Node> node, Puller::Options options, LogEvent log)
     : node_(std::move(node)),
-      tell_(std::move(tell)),
+      log_(std::move(log)),
       puller_(node_, std::move(options), [this](const std::string& source, const std::string& why) {
-        if (warned_at_ != 0 && monotonic_now() - warned_at_ < kTellAgain) return;
+        if (warned_at_ != 0 && monotonic_now() - warned_at_ < kLogAgain) return;
         warned_at_ = monotonic_now();
-        tell_("warning", "copy failed", {{"source", source}, {"why", why}});
+        log_("warning", "copy failed", {{"source", source}, {"why", why}});
       }) {}
 
 // ---- who leads ---------------------------------------------------------------------------------
 
-bool Orders::meet(size_t master, uint64_t epoch) {
+bool Orders::on_connect(size_t master, uint64_t epoch) {
   const std::lock_guard lock(mutex_);
   if (std::ranges::count(epochs_, epoch) > 0) return false;
   epochs_[master] = epoch;
   return true;
 }
 
-void Orders::lose(size_t master) {
+void Orders::on_disconnect(size_t master) {
   const std::lock_guard lock(mutex_);
   epochs_[master] = terms_[master] = 0;
-  without(master);
+  unfollow(master);
 }
 
-void Orders::take_nothing(size_t master) {
+void Orders::on_wire1_reply(size_t master) {
   const std::lock_guard lock(mutex_);
-  without(master);
+  unfollow(master);
 }
 
-void Orders::without(size_t master) {
+void Orders::unfollow(size_t master) {
   if (leader_ == master) follow(std::nullopt, 0);
   if (leader_) return;
-  CopyState::Drain drain = node_->copies().drain();
+  ReplicationState::Drain drain = node_->replication().drain();
   drain.progress.stage = wire::DrainStage::kNoMaster;
-  node_->copies().note_drain(drain.number, drain.progress);
+  node_->replication().note_drain(drain.number, drain.progress);
 }
 
-// Each leader numbers its orders and surveys anew.
+// Each leader numbers its orders and surveys from the start.
 void Orders::follow(std::optional<size_t> leader, uint64_t term) {
   leader_ = leader;
   term_ = term;
   puller_.forget();
   plan_ = {};
   survey_ = {};
-  next_survey_void_ = true;  // Ending it would wait for it.
+  next_survey_stale_ = true;  // Destroying the future would block.
 }
 
-void Orders::take(size_t master, const Address& address, wire::Reported reported, uint32_t drain) {
+void Orders::on_reply(size_t master, const Address& address, wire::Reported reported,
+                      uint32_t drain) {
   std::vector<wire::Order> orders = std::exchange(reported.copies.orders, {});
   for (wire::Order& order : orders) {
     if (const auto source = dial_address(order.source, order.route, address))
@@ -76,16 +77,16 @@ void Orders::take(size_t master, const Address& address, wire::Reported reported
   if (leads && !leader_) follow(master, reported.term);
   if (leads && leader_ == master) {
     answered_.store(monotonic_now());
-    node_->copies().note_drain(drain, reported.copies.drain);
+    node_->replication().note_drain(drain, reported.copies.drain);
     plan_ = std::move(reported.copies);
   } else {
-    without(master);
+    unfollow(master);
     if (reported.leads && std::exchange(refused_term_, reported.term + 1) != reported.term + 1) {
-      tell_("warning", "orders refused",
-            {{"master", address.text()},
-             {"term", std::to_string(reported.term)},
-             {"why",
-              leads ? "another master leads too; give all of them --etcd" : "its term is over"}});
+      log_("warning", "orders refused",
+           {{"master", address.text()},
+            {"term", std::to_string(reported.term)},
+            {"why",
+             leads ? "another master leads too; give all of them --etcd" : "its term is over"}});
     }
     // What a client has asked for is no master's decision, so any master passes it on.
     std::erase_if(orders,
@@ -95,24 +96,24 @@ void Orders::take(size_t master, const Address& address, wire::Reported reported
   puller_.add(std::move(orders));
 }
 
-// ---- what the leader hears ---------------------------------------------------------------------
+// ---- what is reported to the leader ------------------------------------------------------------
 
 // Listing a million blocks takes too long for a reporter's thread, which puts are waiting for.
-wire::CopyNews Orders::news(size_t master) {
-  const CopyState::Drain drain = node_->copies().drain();
-  wire::CopyNews news;
-  news.drain = drain.number;
-  news.hot_room_bytes = puller_.hot_room_bytes();
+wire::CopyNews Orders::delta(size_t master) {
+  const ReplicationState::Drain drain = node_->replication().drain();
+  wire::CopyNews delta;
+  delta.drain = drain.number;
+  delta.hot_room_bytes = puller_.hot_room_bytes();
   const std::lock_guard lock(mutex_);
-  if (leader_ != master) return news;
+  if (leader_ != master) return delta;
   if (next_survey_.valid() &&
       next_survey_.wait_for(std::chrono::seconds(0)) == std::future_status::ready) {
     survey_ = next_survey_.get();
-    if (next_survey_void_) survey_ = {};
+    if (next_survey_stale_) survey_ = {};
   }
   if (plan_.survey == 0) survey_ = {};
   if (plan_.survey != survey_.number() && !next_survey_.valid()) {
-    next_survey_void_ = false;
+    next_survey_stale_ = false;
     try {
       next_survey_ = std::async(std::launch::async, [node = node_, number = plan_.survey, drain] {
         const Nanos now = monotonic_now();
@@ -122,10 +123,10 @@ wire::CopyNews Orders::news(size_t master) {
       plan_.wants_offers = false;  // The system has no thread left; the next round tries again.
     }
   }
-  news.hot = node_->copies().take_hot();
-  news.done = puller_.take_done();
-  survey_.offer(plan_, monotonic_now(), &news);
-  return news;
+  delta.hot = node_->replication().take_hot();
+  delta.done = puller_.take_done();
+  survey_.offer(plan_, monotonic_now(), &delta);
+  return delta;
 }
 
 bool Orders::busy(size_t master) const {
@@ -139,10 +140,10 @@ bool Orders::offering(size_t master) const {
 }
 
 wire::DrainProgress Orders::drain(Nanos deadline) {
-  node_->copies().begin_drain(Blocks::Scope::kMemory);
+  node_->replication().begin_drain(Blocks::Scope::kMemory);
   node_->report_rounds().wake();
   while (true) {
-    wire::DrainProgress progress = node_->copies().drain().progress;
+    wire::DrainProgress progress = node_->replication().drain().progress;
     const Nanos now = monotonic_now();
     const Nanos silence = now - answered_.load();
     if (progress.stage == wire::DrainStage::kRunning && silence > kDrainSilence)
@@ -153,7 +154,7 @@ wire::DrainProgress Orders::drain(Nanos deadline) {
     lock.unlock();
     if ((progress.stage != wire::DrainStage::kRunning && !electing) || now >= deadline)
       return progress;
-    std::this_thread::sleep_for(kDrainLook);
+    std::this_thread::sleep_for(kDrainPoll);
   }
 }
 

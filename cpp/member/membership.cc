@@ -1,4 +1,4 @@
-#include "client/membership.h"
+#include "member/membership.h"
 
 #include <algorithm>
 #include <system_error>
@@ -17,8 +17,8 @@ Membership::Membership(std::vector<Address> masters, Reporter::Options options, 
                        double hot_fraction)
     : masters_(std::move(masters)),
       options_(std::move(options)),
-      orders_(options_.node, {options_.token, hot_fraction}, options_.tell) {
-  options_.node->copies().join(host_id(machine_name()), copy_rate);
+      orders_(options_.node, {options_.token, hot_fraction}, options_.log) {
+  options_.node->replication().join(host_id(machine_name()), copy_rate);
   options_.node->report_rounds().set_in_cluster(true);
   thread_ = std::thread([this] { run(); });
 }
@@ -45,7 +45,7 @@ void Membership::run() {
       if (first || resolved)
         report_to(std::move(masters));  // A resolver that is down ends nothing.
     } catch (const std::system_error& no_thread) {
-      options_.tell("warning", "no thread for a master", {{"why", no_thread.what()}});
+      options_.log("warning", "no thread for a master", {{"why", no_thread.what()}});
     }
     std::unique_lock lock(mutex_);
     ended_.wait_for(lock, kLookUpAgain, [this] { return ending_.load(); });
@@ -57,13 +57,13 @@ void Membership::report_to(std::vector<Address> masters) {
     const auto is_its = [&](const Address& one) { return one.text() == reporter->master().text(); };
     if (reporter != nullptr && std::erase_if(masters, is_its) == 0) reporter.reset();
   }
-  for (size_t place = 0; place < kMastersMax && !masters.empty(); ++place) {
-    if (reporters_[place] != nullptr) continue;
-    reporters_[place] = std::make_unique<Reporter>(options_, orders_, place, masters.back());
+  for (size_t index = 0; index < kMastersMax && !masters.empty(); ++index) {
+    if (reporters_[index] != nullptr) continue;
+    reporters_[index] = std::make_unique<Reporter>(options_, orders_, index, masters.back());
     masters.pop_back();
   }
-  if (!masters.empty() && !std::exchange(told_too_many_, true))
-    options_.tell("warning", "too many masters", {{"most", std::to_string(kMastersMax)}});
+  if (!masters.empty() && !std::exchange(warned_too_many_, true))
+    options_.log("warning", "too many masters", {{"most", std::to_string(kMastersMax)}});
 }
 
 }  // namespace kvstore

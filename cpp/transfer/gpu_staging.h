@@ -9,23 +9,23 @@
 #include <functional>
 #include <vector>
 
-#include "node/transport.h"
+#include "transfer/transport.h"
 
 namespace kvstore {
 
 // Fills the blocks by `fetch`, which is given host memory. A block that does not arrive is untouched.
 // The bytes stand `at` into each block's memory. REQUIRES: with an `at`, the device has the kernel.
-GetOutcome fill_staged(const std::vector<BlockMemory>& blocks, const CallLimits& limits,
-                       const Fetch& fetch, uint64_t at = 0);
+GetOutcome fill_staged(const Memories& blocks, const CallLimits& limits, const Fetch& fetch,
+                       uint64_t at = 0);
 
 // Puts the blocks by transport.put, which is given host memory. Held blocks stay on the GPU.
-PutOutcome put_staged(Transport& transport, const PutRequest& request,
-                      const std::vector<BlockMemory>& blocks, const CallLimits& limits);
+PutOutcome put_staged(Transport& transport, const PutRequest& request, const Memories& blocks,
+                      const CallLimits& limits);
 
 // Calls `write` with the blocks from `first` on in host memory, until it returns anything but kOk.
 // With `at_once` there is one chunk.
-using WriteStaged = std::function<Status(size_t first, const std::vector<BlockMemory>& blocks)>;
-Status write_staged(const std::vector<BlockMemory>& blocks, bool at_once, const CallLimits& limits,
+using WriteStaged = std::function<Status(size_t first, const Memories& blocks)>;
+Status write_staged(const Memories& blocks, bool at_once, const CallLimits& limits,
                     const WriteStaged& write);
 
 // Zeroes a block in any memory.

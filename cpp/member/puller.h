@@ -29,7 +29,7 @@ class Puller {
     Token token;
     double hot_fraction = 0;  // of the pool that hot copies may take
   };
-  // `warn` hears why a source could not be pulled from.
+  // `warn` is called with the reason why a source could not be pulled from.
   using Warn = std::function<void(const std::string& source, const std::string& why)>;
   Puller(std::shared_ptr<Node> node, Options options, Warn warn);
   ~Puller();
@@ -38,7 +38,7 @@ class Puller {
 
   void add(std::vector<wire::Order> orders);
   void forget();  // The master that gave the orders is gone.
-  // The blocks of these orders are in the table by now, so the next report tells them.
+  // The blocks of these orders are in the table by now, so the next report has them.
   std::vector<wire::OrderDone> take_done();
   uint64_t hot_room_bytes() const;
 

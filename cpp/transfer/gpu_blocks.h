@@ -12,7 +12,7 @@
 #include <vector>
 
 #include "memory/copier.h"
-#include "node/transport.h"
+#include "transfer/transport.h"
 
 namespace kvstore {
 
@@ -26,19 +26,18 @@ struct GpuSlots {
 // These are as write_blocks and read_blocks, but a strided range may cut parts.
 // REQUIRES: with an `at`, the device has the kernel.
 Status write_from_gpu(GpuSlots slots, Copier& copier, uint64_t part_bytes, GrantBatch& grants,
-                      const std::vector<BlockMemory>& blocks, ByteRange range,
-                      const CallLimits& limits, uint64_t at = 0);
+                      const Memories& blocks, ByteRange range, const CallLimits& limits,
+                      uint64_t at = 0);
 GetOutcome read_to_gpu(GpuSlots slots, Copier& copier, const LeaseBatch& leases, size_t first,
-                       const std::vector<BlockMemory>& blocks, ByteRange range,
-                       const CallLimits& limits, uint64_t at = 0);
+                       const Memories& blocks, ByteRange range, const CallLimits& limits,
+                       uint64_t at = 0);
 
 // A whole put or get on a path whose write and read take blocks on a GPU. Chunks are long, so that
 // there are few messages and few driver calls.
-PutOutcome put_from_gpu(Transport& transport, const PutRequest& request,
-                        const std::vector<BlockMemory>& blocks, const CallLimits& limits);
-using GetWhole = std::function<GetOutcome(std::span<const BlockKey>,
-                                          const std::vector<BlockMemory>&, const CallLimits&)>;
-GetOutcome get_to_gpu(std::span<const BlockKey> keys, const std::vector<BlockMemory>& blocks,
-                      const CallLimits& limits, const GetWhole& get);
+PutOutcome put_from_gpu(Transport& transport, const PutRequest& request, const Memories& blocks,
+                        const CallLimits& limits);
+using GetWhole = std::function<GetOutcome(KeySpan, const Memories&, const CallLimits&)>;
+GetOutcome get_to_gpu(KeySpan keys, const Memories& blocks, const CallLimits& limits,
+                      const GetWhole& get);
 
 }  // namespace kvstore

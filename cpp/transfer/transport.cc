@@ -1,4 +1,4 @@
-#include "node/transport.h"
+#include "transfer/transport.h"
 
 #include <chrono>
 #include <thread>
@@ -23,6 +23,32 @@ void append(PutOutcome chunk, PutOutcome* all) {
 }
 
 }  // namespace
+
+Checksums GrantBatch::Item::written() const {
+  Checksums sums;
+  sums.reserve(parts.size());
+  for (const auto& part : parts) {
+    if (!part) return {};
+    sums.push_back(*part);
+  }
+  return sums;
+}
+
+size_t GrantBatch::num_kept(Status written) const {
+  if (written == Status::kOk) return items.size();
+  size_t end = 0;
+  while (written == Status::kTimedOut && end < items.size() &&
+         (statuses[end] != Status::kOk || !items[end].written().empty()))
+    ++end;
+  return end;
+}
+
+std::vector<std::span<uint8_t>> Found::pieces(uint8_t* segment) const {
+  std::vector<std::span<uint8_t>> pieces;
+  for_each_piece(segment, extents, 0, length, length,
+                 [&](uint64_t, std::span<uint8_t> piece, bool) { pieces.push_back(piece); });
+  return pieces;
+}
 
 CallLimits CallLimits::for_copy() const {
   CallLimits limits = *this;
@@ -62,8 +88,8 @@ void GetOutcome::merge(size_t block, const GetOutcome& part, size_t item) {
 
 // ---- put: reserve → write → commit | abort -----------------------------------------------------
 
-PutOutcome Transport::put(const PutRequest& request, const std::vector<BlockMemory>& blocks,
-                          const CallLimits& limits) {
+PutOutcome BlockWriter::put(const PutRequest& request, const Memories& blocks,
+                            const CallLimits& limits) {
   const CallLimits for_room = limits.for_chunk();
   const auto grants = reserve(request, for_room);
   reserve_more(*grants, request.chain, for_room);
@@ -72,13 +98,13 @@ PutOutcome Transport::put(const PutRequest& request, const std::vector<BlockMemo
   return outcome;
 }
 
-PutOutcome Transport::write_and_commit(GrantBatch& grants, const std::vector<BlockMemory>& blocks,
-                                       const CallLimits& limits) {
+PutOutcome BlockWriter::write_and_commit(GrantBatch& grants, const Memories& blocks,
+                                         const CallLimits& limits) {
   const Status written = write(grants, blocks, {}, limits);
   return commit(grants, grants.num_kept(written), written);
 }
 
-size_t Transport::replicate(std::span<const BlockKey>, const std::string&, const CallLimits&) {
+size_t KeyCalls::replicate(KeySpan, const std::string&, const CallLimits&) {
   throw std::system_error(std::make_error_code(std::errc::operation_not_supported),
                           "only a cluster replicates; connect to the address of a kvstore master");
 }
@@ -92,14 +118,14 @@ size_t chunk_end(std::span<const uint64_t> lengths, size_t first, uint64_t bytes
   return end;
 }
 
-std::vector<uint64_t> lengths_of(const std::vector<BlockMemory>& blocks) {
+std::vector<uint64_t> lengths_of(const Memories& blocks) {
   std::vector<uint64_t> lengths;
   lengths.reserve(blocks.size());
   for (const BlockMemory& block : blocks) lengths.push_back(block.bytes());
   return lengths;
 }
 
-uint64_t total_bytes(const std::vector<BlockMemory>& blocks) {
+uint64_t total_bytes(const Memories& blocks) {
   uint64_t bytes = 0;
   for (const BlockMemory& block : blocks) bytes += block.bytes();
   return bytes;

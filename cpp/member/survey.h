@@ -19,16 +19,16 @@ class Survey {
   uint64_t number() const { return number_; }
 
   // Adds the next batch to a report, if the master wants one of this survey.
-  void offer(const wire::CopyPlan& plan, Nanos now, wire::CopyNews* news) {
+  void offer(const wire::CopyPlan& plan, Nanos now, wire::CopyNews* delta) {
     if (number_ == 0 || plan.survey != number_ || !plan.wants_offers) return;
-    news->survey = number_;
-    for (uint64_t bytes = 0; next_ < offers_.size() && news->offers.size() < wire::kOffersMax &&
+    delta->survey = number_;
+    for (uint64_t bytes = 0; next_ < offers_.size() && delta->offers.size() < wire::kOffersMax &&
                              (plan.counts || bytes < kBatchBytes);) {
-      wire::Offer& next = news->offers.emplace_back(offers_[next_++]);
+      wire::Offer& next = delta->offers.emplace_back(offers_[next_++]);
       if (next.age > 0) next.age += now - began_;  // A pinned block has no age.
       bytes += next.bytes;
     }
-    news->survey_ends = next_ == offers_.size();
+    delta->survey_ends = next_ == offers_.size();
   }
 
  private:

@@ -1,10 +1,12 @@
-// One way to a node: the verbs of the data's way, whatever lies between caller and blocks.
+// The calls of a store, whether its node is in this process, in another one, or is a cluster.
 //
 //   put: reserve → write → commit | abort          get: lookup → read → release
 //
-// Threads: any. Calls block for the copy, and put for room up to its deadline; nothing here needs
-//   the interpreter.
+// A Transport is five interfaces. Code that needs only one of them takes that one.
+// Threads: any. A call blocks while it copies, and a put also waits for room until its deadline.
+//   No call needs the GIL.
 // Owns: a session at the node. end() ends it once the calls under way have returned.
+// REQUIRES (all calls): keys.size() <= kBatchBlocksMax; blocks.size() == keys.size() - skip.
 #pragma once
 
 #include <algorithm>
@@ -22,12 +24,12 @@
 #include "gpu/device.h"
 #include "memory/block_memory.h"
 #include "memory/loans.h"
-#include "node/session.h"
+#include "transfer/batches.h"
 #include "values/interrupt.h"
-#include "values/status.h"
-#include "values/types.h"
 
 namespace kvstore {
+
+using Memories = std::vector<BlockMemory>;  // the caller's memory of each block of a call
 
 // What the background transfers of one store know of each other.
 struct Traffic {
@@ -35,17 +37,17 @@ struct Traffic {
   std::atomic<Nanos> last_progress{0};  // when any transfer last finished a chunk
 };
 
-// How one call ends early.
+// The deadline and the cancellation of one call.
 struct CallLimits {
   static constexpr Nanos kLate = 200 * kMillisecond;
   Nanos deadline = kNever;
   const std::atomic<bool>* cancelled = nullptr;
-  bool waits = true;           // for room, up to the deadline
+  bool waits = true;           // A put waits for room until the deadline.
   Traffic* traffic = nullptr;  // REQUIRES: it is set if one of the next two is.
   Nanos yield_until = 0;       // A save pauses for loads until then.
   Nanos idle_timeout = 0;      // If set, the deadline is this long after the last progress.
 
-  // What was granted by the deadline has a little longer to be copied.
+  // Returns the limits for copying: blocks that were granted by the deadline get kLate more.
   CallLimits for_copy() const;
   // Returns the limits of a chunk that begins now. Its own deadline is fixed.
   CallLimits for_chunk() const;
@@ -71,7 +73,7 @@ inline Status early_end(const CallLimits& limits) {
   return limits.passed() ? Status::kTimedOut : Status::kOk;
 }
 
-// A put gives a quarter of its time to a disk that is behind; then what it has not written goes.
+// A put waits a quarter of its time for a tier that is behind. Then it evicts without demoting.
 inline bool disk_is_late(Nanos began, Nanos deadline) {
   return monotonic_now() >= began + (std::max(deadline, began) - began) / 4;
 }
@@ -108,12 +110,12 @@ struct PutOutcome {
   bool parent_held = true;
   bool stale = false;
   std::string message;
-  bool visible = true;         // a match anywhere finds the blocks now
+  bool visible = true;         // A match on any host finds the blocks now.
   uint32_t replicas = 1;       // nodes that hold each of them, at least
-  std::string device_error{};  // the GPU that has the blocks' memory failed
+  std::string device_error{};  // It is set if the blocks' GPU failed.
   std::string node{};          // in a cluster: the address of the node that took the first copy
   NodeLoad load{};             // of a node in another process, after the put
-  // What was not done was cancelled, whatever it was waiting for.
+  // Marks the blocks that were waiting for room as cancelled.
   void cancel_rest() {
     std::ranges::replace(statuses, Status::kOutOfSpace, Status::kCancelled);
     message.clear();
@@ -126,10 +128,9 @@ struct GetOutcome {
   }
   std::vector<Status> statuses;
   std::vector<uint64_t> bytes;
-  // Item whose memory is smaller than its block, and the block's length: then nothing was read at
-  // all.
+  // If an item's memory is too small, nothing is read; this is the item and its block's length.
   std::optional<std::pair<size_t, uint64_t>> too_small;
-  bool revoked = false;  // a read whose lease no longer held: not a word on who can be asked
+  bool revoked = false;  // The lease had ended before the read. The node may well be healthy.
   std::string device_error{};
   void fail(size_t block, Status status) {
     statuses[block] = status;
@@ -143,97 +144,120 @@ struct GetOutcome {
 
 struct Matched {
   size_t blocks = 0;                                    // of the leading run
-  size_t on_disk = 0;                                   // of these, to be read from one first
+  size_t on_disk = 0;                                   // of these, in the SSD tier
   std::vector<std::pair<std::string, size_t>> by_node;  // in a cluster: how far each node holds it
 };
 
 enum class KeyOperation : uint8_t { kRemove, kTouch, kPin, kUnpin, kKeep, kPrefetch };
 
-// What an operator sees of a node: names as in Python's `Usage`.
+struct Listed {
+  BlockKey key;
+  uint64_t length;
+  std::string text;
+  bool pinned;
+  bool kept;  // Its pin belongs to no session.
+};
+
+// A node's counters, under the names that Python's `Usage` has.
 struct UsageReport {
   std::vector<std::pair<std::string, uint64_t>> counts;
   std::string pages;
 };
 
-class Transport {
+// What is known of the connection to a node, and how it ends.
+class Endpoint {
  public:
-  virtual ~Transport() = default;
-
+  virtual ~Endpoint() = default;
   virtual const char* name() const = 0;
-  virtual std::string reason() const { return {}; }  // that the node's memory is not shared
-  virtual bool local() const = 0;                    // no other process is asked
-  virtual bool quick() const { return local(); }     // a call without a copy is short
-  virtual uint32_t version() = 0;                    // newest of the namespace that is known here
+  virtual std::string reason() const { return {}; }  // why the node's memory is not shared
+  virtual bool local() const = 0;                    // The node is in this process.
+  virtual bool quick() const { return local(); }     // A call without a copy never blocks.
+  virtual uint32_t version() = 0;                    // the namespace's newest that is known here
   virtual uint64_t pool_bytes() = 0;
   virtual uint64_t view_bytes_max() = 0;
   virtual Loans& loans() = 0;
-
   // Says that blocks on this GPU will come, so that pools on this host are pinned ahead of them.
   // All calls take such blocks (BlockMemory::gpu). REQUIRES: the device is prepared.
   virtual void use_gpu(const Device& device) = 0;
-  virtual std::string gpu_path() = 0;  // how they move, for people; empty before use_gpu()
+  virtual std::string gpu_path() = 0;  // Describes how they move; it is empty before use_gpu().
+  virtual void wake() {}               // Makes sleeping calls check `cancelled` again.
+  virtual void end() = 0;
+};
 
-  // ---- put
-  // A version of 0 is the current one, which a node elsewhere knows best.
-  // REQUIRES (all calls): keys.size() <= kBatchBlocksMax; blocks.size() == keys.size() - skip.
-  virtual PutOutcome put(const PutRequest& request, const std::vector<BlockMemory>& blocks,
-                         const CallLimits& limits);  // reserve → write → commit
+class BlockWriter {
+ public:
+  virtual ~BlockWriter() = default;
+  // Does all steps. A version of 0 stands for the one that the node has.
+  virtual PutOutcome put(const PutRequest& request, const Memories& blocks,
+                         const CallLimits& limits);
   virtual std::shared_ptr<GrantBatch> reserve(const PutRequest& request,
                                               const CallLimits& limits) = 0;
   // Tries again for items that found no room, until the deadline if the call waits.
   virtual void reserve_more(GrantBatch& grants, bool chain, const CallLimits& limits) = 0;
-  // Writes the range of every granted item; kOk, or why not all of it was. Whole parts only.
-  virtual Status write(GrantBatch& grants, const std::vector<BlockMemory>& blocks, ByteRange range,
+  // Writes the range of every granted item. REQUIRES: the range consists of whole parts.
+  virtual Status write(GrantBatch& grants, const Memories& blocks, ByteRange range,
                        const CallLimits& limits) = 0;
-  // Commits the granted items before `end`, gives up the others with `otherwise`.
+  // Commits the granted items before `end`, and aborts the others with the status `otherwise`.
   virtual PutOutcome commit(GrantBatch& grants, size_t end, Status otherwise) = 0;
   // Writes whole blocks and commits what was written. A transport may overlap the two steps.
-  virtual PutOutcome write_and_commit(GrantBatch& grants, const std::vector<BlockMemory>& blocks,
+  virtual PutOutcome write_and_commit(GrantBatch& grants, const Memories& blocks,
                                       const CallLimits& limits);
+};
 
-  // ---- get
-  // REQUIRES: the range is the whole block, or has a stride.
-  virtual GetOutcome get(std::span<const BlockKey> keys, const std::vector<BlockMemory>& blocks,
-                         ByteRange range, const CallLimits& limits) = 0;
-  // Blocks of the leading run after `skip`, none of them touched. `ranks` > 1: the shortest over
-  // the sibling shards.
-  virtual Matched match(std::span<const BlockKey> keys, size_t skip, uint16_t ranks) = 0;
-  virtual std::vector<bool> exists(std::span<const BlockKey> keys) = 0;
-  // Answers as `exists` does, for a scheduler that uses it in place of `match`: it also refreshes
-  // version(), and it throws system_error if nobody could be asked.
-  virtual std::vector<bool> match_each(std::span<const BlockKey> keys) { return exists(keys); }
-  virtual std::shared_ptr<LeaseBatch> lookup(std::span<const BlockKey> keys, size_t skip,
-                                             bool run) = 0;
+class BlockReader {
+ public:
+  virtual ~BlockReader() = default;
+  // Does all steps. REQUIRES: the range is the whole block, or has a stride.
+  virtual GetOutcome get(KeySpan keys, const Memories& blocks, ByteRange range,
+                         const CallLimits& limits) = 0;
+  virtual std::shared_ptr<LeaseBatch> lookup(KeySpan keys, size_t skip, bool run) = 0;
   // Fills items [first, first + blocks.size()). REQUIRES: the range has no stride.
-  virtual GetOutcome read(LeaseBatch& leases, size_t first, const std::vector<BlockMemory>& blocks,
-                          ByteRange range, const CallLimits& limits) = 0;
+  virtual GetOutcome read(LeaseBatch& leases, size_t first, const Memories& blocks, ByteRange range,
+                          const CallLimits& limits) = 0;
   virtual Released release(LeaseBatch& leases) = 0;
-  // The leases become views; false if too much is held by views already, or the leases have ended.
+  // Turns the leases into views. It fails if views hold too much already, or the leases have ended.
   virtual bool make_view(LeaseBatch& leases) = 0;
   virtual std::vector<std::span<uint8_t>> view(const LeaseBatch& leases, size_t item) = 0;
-  // Checks the bytes of every leased block against its checksums; the statuses say which are bad.
-  virtual std::vector<Status> verify(LeaseBatch& leases) = 0;
+  virtual std::vector<Status> verify(LeaseBatch& leases) = 0;  // Checks each block's checksums.
   virtual Id ticket(LeaseBatch& leases) = 0;
   virtual std::shared_ptr<LeaseBatch> redeem(const Id& ticket) = 0;
+};
 
-  // ---- the rest
-  virtual size_t apply(KeyOperation operation,
-                       std::span<const BlockKey> keys) = 0;  // how many held
-  // To the next version of the namespace, or to `to` if it is newer; the one it has now.
+// The calls that name blocks and move none of the caller's bytes.
+class KeyCalls {
+ public:
+  virtual ~KeyCalls() = default;
+  // Counts the leading run after `skip` and touches nothing. With several ranks, a block counts if
+  // all its shards are stored.
+  virtual Matched match(KeySpan keys, size_t skip, uint16_t ranks) = 0;
+  virtual std::vector<bool> exists(KeySpan keys) = 0;
+  // Answers as `exists` does, for a scheduler that uses it in place of `match`: it also refreshes
+  // version(), and it throws system_error if nobody could be asked.
+  virtual std::vector<bool> match_each(KeySpan keys) { return exists(keys); }
+  virtual size_t apply(KeyOperation operation, KeySpan keys) = 0;  // Returns how many were stored.
+  // Has a cluster copy the blocks to the node at this address, or without one until they have their
+  // replicas, and waits until the deadline. Returns how many are there then.
+  virtual size_t replicate(KeySpan keys, const std::string& node, const CallLimits& limits);
+};
+
+// The calls about a whole namespace or node.
+class AdminCalls {
+ public:
+  virtual ~AdminCalls() = default;
+  // Raises the namespace's version by one, or to `to` if that is not zero. Returns the version.
   virtual uint32_t clear(uint32_t to) = 0;
   virtual std::vector<Listed> list() = 0;
   virtual UsageReport usage() = 0;
   virtual std::string audit() = 0;
   virtual bool settle(Nanos deadline) = 0;
-  // Of a cluster: has the blocks copied to the node at this address, or without one until they have
-  // their replicas, and waits until the deadline. Returns how many are there then.
-  virtual size_t replicate(std::span<const BlockKey> keys, const std::string& node,
-                           const CallLimits& limits);
   virtual std::vector<BlockKey> take_evicted() { return {}; }
-
-  virtual void wake() {}  // calls that sleep for long look at `cancelled` again
-  virtual void end() = 0;
 };
+
+class Transport : public Endpoint,
+                  public BlockWriter,
+                  public BlockReader,
+                  public KeyCalls,
+                  public AdminCalls {};
 
 // ---- calls in chunks
 
@@ -243,8 +267,8 @@ inline constexpr uint64_t kProgressBytes = uint64_t{16} << 20;
 // Returns the end of the longest run of blocks from `first` on that has at most `bytes_max`; the
 // run has at least one block.
 size_t chunk_end(std::span<const uint64_t> lengths, size_t first, uint64_t bytes_max);
-std::vector<uint64_t> lengths_of(const std::vector<BlockMemory>& blocks);
-uint64_t total_bytes(const std::vector<BlockMemory>& blocks);
+std::vector<uint64_t> lengths_of(const Memories& blocks);
+uint64_t total_bytes(const Memories& blocks);
 
 template <class T>
 std::vector<T> slice(const std::vector<T>& all, size_t first, size_t end) {
@@ -269,9 +293,8 @@ using PutChunk =
 PutOutcome put_in_chunks(const PutRequest& request, const CallLimits& limits,
                          const ChunkEnd& end_of, const PutChunk& put_chunk);
 
-// Fills the blocks of a call from `first` on, as Transport::get or read do.
-using Fetch = std::function<GetOutcome(size_t first, const std::vector<BlockMemory>& blocks,
-                                       const CallLimits&)>;
+// Fills the blocks of a call from `first` on, as BlockReader::get or read do.
+using Fetch = std::function<GetOutcome(size_t first, const Memories& blocks, const CallLimits&)>;
 
 // Gets one chunk after the other, until the call is over.
 using GetChunk = std::function<GetOutcome(size_t first, size_t end, const CallLimits&)>;

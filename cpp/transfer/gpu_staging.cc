@@ -1,4 +1,4 @@
-#include "node/gpu_staging.h"
+#include "transfer/gpu_staging.h"
 
 #include <algorithm>
 #include <optional>
@@ -25,7 +25,7 @@ struct StagedChunk {
 // One thread's double-buffered staging.
 class Staging {
  public:
-  Staging(const std::vector<BlockMemory>& blocks, const CallLimits& limits)
+  Staging(const Memories& blocks, const CallLimits& limits)
       : blocks_(blocks),
         lengths_(lengths_of(blocks)),
         chunk_bytes_(limits.idle_timeout != 0 && limits.idle_timeout < kLongIdleTimeout
@@ -87,7 +87,7 @@ class Staging {
     return chunk;
   }
 
-  const std::vector<BlockMemory>& blocks_;
+  const Memories& blocks_;
   const std::vector<uint64_t> lengths_;
   const uint64_t chunk_bytes_;
   CallLane lane_;
@@ -98,7 +98,7 @@ class Staging {
 // Returns which of a put's blocks are held and need not leave the GPU. The touch marks them as
 // used, as the put would, and confirms them.
 std::vector<bool> find_held(Transport& transport, const PutRequest& request) {
-  const std::span<const BlockKey> keys = request.keys.subspan(request.skip);
+  const KeySpan keys = request.keys.subspan(request.skip);
   std::vector<bool> none(keys.size());
   if (request.version != 0 && request.version != transport.version()) return none;
   try {
@@ -116,8 +116,8 @@ std::vector<bool> find_held(Transport& transport, const PutRequest& request) {
 
 }  // namespace
 
-GetOutcome fill_staged(const std::vector<BlockMemory>& blocks, const CallLimits& limits,
-                       const Fetch& fetch, uint64_t at) {
+GetOutcome fill_staged(const Memories& blocks, const CallLimits& limits, const Fetch& fetch,
+                       uint64_t at) {
   Staging staging(blocks, limits);
   const auto end_of = [&](size_t first) { return staging.end_of(first); };
   return get_in_chunks(blocks.size(), limits, end_of, [&](size_t first, size_t end, auto& own) {
@@ -132,8 +132,8 @@ GetOutcome fill_staged(const std::vector<BlockMemory>& blocks, const CallLimits&
   });
 }
 
-PutOutcome put_staged(Transport& transport, const PutRequest& request,
-                      const std::vector<BlockMemory>& blocks, const CallLimits& limits) {
+PutOutcome put_staged(Transport& transport, const PutRequest& request, const Memories& blocks,
+                      const CallLimits& limits) {
   const std::vector<bool> held = find_held(transport, request);
   Staging staging(blocks, limits);
   const auto end_of = [&](size_t first) {  // Either all blocks of a chunk are held, or none.
@@ -154,7 +154,7 @@ PutOutcome put_staged(Transport& transport, const PutRequest& request,
   return put_in_chunks(request, limits, end_of, put_chunk);
 }
 
-Status write_staged(const std::vector<BlockMemory>& blocks, bool at_once, const CallLimits& limits,
+Status write_staged(const Memories& blocks, bool at_once, const CallLimits& limits,
                     const WriteStaged& write) {
   Staging staging(blocks, limits);
   const auto end_of = [&](size_t first) {
@@ -172,7 +172,7 @@ Status write_staged(const std::vector<BlockMemory>& blocks, bool at_once, const 
 
 void wipe(const BlockMemory& block) {
   if (block.gpu() == nullptr) return zero(block);
-  fill_staged({block}, {}, [](size_t, const std::vector<BlockMemory>& on_host, const CallLimits&) {
+  fill_staged({block}, {}, [](size_t, const Memories& on_host, const CallLimits&) {
     zero(on_host[0]);
     return GetOutcome{{Status::kOk}, {on_host[0].bytes()}, {}};
   });

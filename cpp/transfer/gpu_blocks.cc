@@ -1,11 +1,11 @@
-#include "node/gpu_blocks.h"
+#include "transfer/gpu_blocks.h"
 
 #include <algorithm>
 #include <numeric>
 
 #include "gpu/gpu_call.h"
-#include "node/copy_blocks.h"
-#include "node/gpu_staging.h"
+#include "transfer/copy_blocks.h"
+#include "transfer/gpu_staging.h"
 
 namespace kvstore {
 namespace {
@@ -56,8 +56,8 @@ std::span<const size_t> take_slice(std::span<const size_t>& items, uint64_t slic
 }
 
 Status write_reached(GpuSlots slots, uint64_t part_bytes, GrantBatch& grants,
-                     std::span<const size_t> left, const std::vector<BlockMemory>& blocks,
-                     ByteRange range, const CallLimits& limits, uint64_t at) {
+                     std::span<const size_t> left, const Memories& blocks, ByteRange range,
+                     const CallLimits& limits, uint64_t at) {
   GpuCall& call = *gpu_of(blocks);
   CallLane lane(call);
   Status status = Status::kOk;
@@ -86,8 +86,8 @@ Status write_reached(GpuSlots slots, uint64_t part_bytes, GrantBatch& grants,
 }
 
 void read_reached(GpuSlots slots, std::span<const std::optional<Found>> items,
-                  std::span<const size_t> left, const std::vector<BlockMemory>& blocks,
-                  ByteRange range, const CallLimits& limits, uint64_t at, GetOutcome* outcome) {
+                  std::span<const size_t> left, const Memories& blocks, ByteRange range,
+                  const CallLimits& limits, uint64_t at, GetOutcome* outcome) {
   GpuCall& call = *gpu_of(blocks);
   CallLane lane(call);
   const FlatStride flat{range.stride == 0 ? 0 : range.bytes, range.stride};
@@ -115,8 +115,8 @@ void read_reached(GpuSlots slots, std::span<const std::optional<Found>> items,
 }  // namespace
 
 Status write_from_gpu(GpuSlots slots, Copier& copier, uint64_t part_bytes, GrantBatch& grants,
-                      const std::vector<BlockMemory>& blocks, ByteRange range,
-                      const CallLimits& limits, uint64_t at) {
+                      const Memories& blocks, ByteRange range, const CallLimits& limits,
+                      uint64_t at) {
   ItemList reached, staged;
   for (size_t i = 0; i < grants.items.size(); ++i) {
     if (grants.statuses[i] != Status::kOk) continue;
@@ -144,8 +144,8 @@ Status write_from_gpu(GpuSlots slots, Copier& copier, uint64_t part_bytes, Grant
 }
 
 GetOutcome read_to_gpu(GpuSlots slots, Copier& copier, const LeaseBatch& leases, size_t first,
-                       const std::vector<BlockMemory>& blocks, ByteRange range,
-                       const CallLimits& limits, uint64_t at) {
+                       const Memories& blocks, ByteRange range, const CallLimits& limits,
+                       uint64_t at) {
   GetOutcome outcome = GetOutcome::all(blocks.size(), Status::kMiss);
   const auto items = std::span(leases.items).subspan(first, blocks.size());
   ItemList reached, staged;
@@ -163,7 +163,7 @@ GetOutcome read_to_gpu(GpuSlots slots, Copier& copier, const LeaseBatch& leases,
     if (outcome.statuses[i] == Status::kCorrupt) wipe(blocks[i]);
   }
   if (staged.empty()) return outcome;
-  const auto fetch = [&](size_t from, const std::vector<BlockMemory>& on_host, auto& own) {
+  const auto fetch = [&](size_t from, const Memories& on_host, auto& own) {
     LeaseBatch some;
     some.items = pick(items, std::span(staged).subspan(from, on_host.size()));
     return read_range(some, on_host, range, true, [&](size_t i, auto& into, ByteRange bytes) {
@@ -176,22 +176,22 @@ GetOutcome read_to_gpu(GpuSlots slots, Copier& copier, const LeaseBatch& leases,
 }
 
 // A chunk's slots can be neither read nor evicted until its commit, so it takes only part of a pool.
-PutOutcome put_from_gpu(Transport& transport, const PutRequest& request,
-                        const std::vector<BlockMemory>& blocks, const CallLimits& limits) {
+PutOutcome put_from_gpu(Transport& transport, const PutRequest& request, const Memories& blocks,
+                        const CallLimits& limits) {
   const uint64_t most = std::min(kGpuChunkBytes, transport.pool_bytes() / 4);
   const auto end_of = [&](size_t first) { return chunk_end(request.lengths, first, most); };
   const auto put_chunk = [&](const PutRequest& chunk, size_t first, size_t end, CallLimits own) {
     if (gpu_of(blocks)->failed()) return PutOutcome::all(end - first, Status::kUnavailable);
     own.idle_timeout = limits.idle_timeout;
-    return transport.Transport::put(chunk, slice(blocks, first, end), own);
+    return transport.BlockWriter::put(chunk, slice(blocks, first, end), own);
   };
   return put_in_chunks(request, limits, end_of, put_chunk);
 }
 
 // A lookup promotes only as many blocks from SSD as find room and time. So a long chunk asks again
 // for its misses while some of them come.
-GetOutcome get_to_gpu(std::span<const BlockKey> keys, const std::vector<BlockMemory>& blocks,
-                      const CallLimits& limits, const GetWhole& get) {
+GetOutcome get_to_gpu(KeySpan keys, const Memories& blocks, const CallLimits& limits,
+                      const GetWhole& get) {
   const std::vector<uint64_t> lengths = lengths_of(blocks);
   const auto end_of = [&](size_t first) { return chunk_end(lengths, first, kGpuChunkBytes); };
   return get_in_chunks(blocks.size(), limits, end_of, [&](size_t first, size_t end, auto&) {

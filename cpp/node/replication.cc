@@ -1,4 +1,4 @@
-#include "node/copy_state.h"
+#include "node/replication.h"
 
 #include <algorithm>
 #include <utility>
@@ -12,7 +12,7 @@ constexpr Nanos kRateCredit = 20 * kMillisecond;  // A copy's own time counts to
 
 }  // namespace
 
-void CopyState::join(uint64_t host, uint64_t bytes_per_second) {
+void ReplicationState::join(uint64_t host, uint64_t bytes_per_second) {
   reads_ = std::vector<std::atomic<uint32_t>>(kCounters);
   bytes_per_second_.store(bytes_per_second);
   host_.store(host, std::memory_order_release);
@@ -20,12 +20,12 @@ void CopyState::join(uint64_t host, uint64_t bytes_per_second) {
 
 // ---- the copy rate -----------------------------------------------------------------------------
 
-uint64_t CopyState::pull_bytes() const {
+uint64_t ReplicationState::pull_bytes() const {
   const uint64_t rate = bytes_per_second_.load();
   return rate == 0 ? kPullBytesMax : std::clamp<uint64_t>(rate / kPullsPerSecond, 1, kPullBytesMax);
 }
 
-Nanos CopyState::pace(uint64_t bytes, Nanos now) {
+Nanos ReplicationState::pace(uint64_t bytes, Nanos now) {
   const uint64_t rate = bytes_per_second_.load();
   if (rate == 0) return 0;
   const double seconds = std::min(static_cast<double>(bytes) / static_cast<double>(rate), 3600.0);
@@ -34,7 +34,7 @@ Nanos CopyState::pace(uint64_t bytes, Nanos now) {
   return std::max<Nanos>(0, paid_until_ - now);
 }
 
-std::array<uint64_t, wire::kCopyReasons> CopyState::copied_bytes() const {
+std::array<uint64_t, wire::kCopyReasons> ReplicationState::copied_bytes() const {
   std::array<uint64_t, wire::kCopyReasons> bytes{};
   for (size_t i = 0; i < bytes.size(); ++i) bytes[i] = copied_bytes_[i].load();
   return bytes;
@@ -43,7 +43,7 @@ std::array<uint64_t, wire::kCopyReasons> CopyState::copied_bytes() const {
 // ---- hot blocks --------------------------------------------------------------------------------
 
 // Two threads may lose a count between them, which only delays a copy.
-uint32_t CopyState::count(uint64_t name) {
+uint32_t ReplicationState::count(uint64_t name) {
   std::atomic<uint32_t>& entry = reads_[name % kCounters];
   const auto tag = static_cast<uint32_t>(name >> 40) << 8;
   const uint32_t before = entry.load(std::memory_order_relaxed);
@@ -52,7 +52,7 @@ uint32_t CopyState::count(uint64_t name) {
   return reads;
 }
 
-void CopyState::count_read(const BlockKey& key, uint64_t bytes, uint64_t reader, Nanos now) {
+void ReplicationState::count_read(const BlockKey& key, uint64_t bytes, uint64_t reader, Nanos now) {
   const auto window = static_cast<uint64_t>(now / kHotWindow);
   const bool near = count(hash_key(key, reader + window)) == kHotReads;
   const bool busy = count(hash_key(key, window)) == kBusyReads;
@@ -62,31 +62,31 @@ void CopyState::count_read(const BlockKey& key, uint64_t bytes, uint64_t reader,
   if (busy && hot_.size() < wire::kOffersMax) hot_.push_back({key, bytes, 0});
 }
 
-std::vector<wire::HotBlock> CopyState::take_hot() {
+std::vector<wire::HotBlock> ReplicationState::take_hot() {
   const std::lock_guard lock(mutex_);
   return std::exchange(hot_, {});
 }
 
 // ---- draining ----------------------------------------------------------------------------------
 
-CopyState::Drain CopyState::drain() const {
+ReplicationState::Drain ReplicationState::drain() const {
   const std::lock_guard lock(mutex_);
   return drain_;
 }
 
-void CopyState::begin_drain(Blocks::Scope scope) {
+void ReplicationState::begin_drain(Blocks::Scope scope) {
   const std::lock_guard lock(mutex_);
   drain_ = {++num_drains_, scope, {wire::DrainStage::kRunning}};
   draining_.store(true);
 }
 
-void CopyState::cancel_drain() {
+void ReplicationState::cancel_drain() {
   const std::lock_guard lock(mutex_);
   drain_ = {};
   draining_.store(false);
 }
 
-void CopyState::note_drain(uint32_t number, const wire::DrainProgress& progress) {
+void ReplicationState::note_drain(uint32_t number, const wire::DrainProgress& progress) {
   const std::lock_guard lock(mutex_);
   if (number != 0 && number == drain_.number) drain_.progress = progress;
 }

@@ -15,7 +15,7 @@
 
 namespace kvstore {
 
-class CopyState {
+class ReplicationState {
  public:
   // A block is hot for a host that reads it kHotReads times within a window, and hot in all if
   // other hosts read it kBusyReads times.

@@ -1,4 +1,4 @@
-#include "node/copy_blocks.h"
+#include "transfer/copy_blocks.h"
 
 #include <algorithm>
 #include <array>
@@ -223,8 +223,8 @@ std::vector<size_t> find_corrupt(uint8_t* segment, Copier& copier,
 }
 
 Status write_blocks(uint8_t* segment, Copier& copier, uint64_t part_bytes, GrantBatch& grants,
-                    const std::vector<BlockMemory>& blocks, ByteRange range,
-                    const CallLimits& limits, uint64_t at) {
+                    const Memories& blocks, ByteRange range, const CallLimits& limits,
+                    uint64_t at) {
   std::vector<Unit> units;
   uint64_t bytes = 0;
   for (size_t i = 0; i < grants.items.size(); ++i) {
@@ -256,8 +256,8 @@ Status write_blocks(uint8_t* segment, Copier& copier, uint64_t part_bytes, Grant
 }
 
 GetOutcome read_blocks(uint8_t* segment, Copier& copier, const LeaseBatch& leases, size_t first,
-                       const std::vector<BlockMemory>& blocks, ByteRange range,
-                       const CallLimits& limits, uint64_t at, const std::vector<bool>& done) {
+                       const Memories& blocks, ByteRange range, const CallLimits& limits,
+                       uint64_t at, const std::vector<bool>& done) {
   GetOutcome outcome = GetOutcome::all(blocks.size(), Status::kMiss);
   std::vector<Unit> units;
   uint64_t bytes = 0;
@@ -298,8 +298,7 @@ GetOutcome read_blocks(uint8_t* segment, Copier& copier, const LeaseBatch& lease
 }
 
 std::optional<std::pair<size_t, uint64_t>> find_too_small(const LeaseBatch& leases, size_t first,
-                                                          const std::vector<BlockMemory>& blocks,
-                                                          ByteRange range) {
+                                                          const Memories& blocks, ByteRange range) {
   for (size_t i = 0; i < blocks.size(); ++i) {
     const std::optional<Found>& found = leases.items[first + i];
     if (found && range.first < found->length && range.size(found->length) > blocks[i].bytes())
@@ -308,8 +307,8 @@ std::optional<std::pair<size_t, uint64_t>> find_too_small(const LeaseBatch& leas
   return std::nullopt;
 }
 
-GetOutcome read_range(const LeaseBatch& leases, const std::vector<BlockMemory>& blocks,
-                      ByteRange range, bool strides, const ReadLeased& read) {
+GetOutcome read_range(const LeaseBatch& leases, const Memories& blocks, ByteRange range,
+                      bool strides, const ReadLeased& read) {
   const auto cut = [&](const std::optional<Found>& found) {
     return found && range.cuts_parts(found->length, found->part_bytes);
   };
