@@ -159,7 +159,7 @@ Io Link::receive(wire::Type expected, const Patience& patience) {
   io = receive_payload({&piece, 1}, patience);
   if (io != Io::kDone) return io;
   if (header_.type == wire::Type::kRefusal) {
-    auto refusal = wire::decode<wire::Refusal>(body_);
+    auto refusal = wire::decode<wire::Refusal>(body_, wire::kVersionMin);
     refusal_ = refusal ? shown(std::move(refusal->message)) : "refused without a reason";
     if (refusal) why_ = refusal->why;
     return Io::kRefused;

@@ -39,7 +39,7 @@ void Blocks::restore_labels(const JournalTable& journal) {
     Namespace* const space = key[0] == 't' ? find_namespace(key.substr(1)) : nullptr;
     if (space == nullptr) continue;
     const std::vector<uint8_t> bytes(value.begin(), value.end());
-    bind(*space, wire::decode<wire::Label>(bytes).value_or(wire::Label{}));
+    bind(*space, wire::decode<wire::Label>(bytes, 1).value_or(wire::Label{}));
   }
 }
 

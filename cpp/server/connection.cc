@@ -259,7 +259,7 @@ void Connection::handle_hello(std::span<const uint8_t> body) {
                                        std::to_string(least) + " to " + std::to_string(most));
     return;
   }
-  auto hello = wire::decode<wire::Hello>(body);
+  auto hello = wire::decode<wire::Hello>(body, wire::kVersionMin);
   if (!hello) {
     refuse_as(wire::Why::kProtocol, "a hello that is none");
     return;
@@ -281,7 +281,7 @@ void Connection::handle_hello(std::span<const uint8_t> body) {
 }
 
 void Connection::handle_proof(std::span<const uint8_t> body) {
-  const auto proof = wire::decode<wire::Proof>(body);
+  const auto proof = wire::decode<wire::Proof>(body, version_);
   const Token::Secrets secrets = std::exchange(secrets_, {});
   const auto proves = [&](const std::string& secret) {
     return proof && wire::equal(proof->proof, wire::prove(secret, false, hello_, challenge_));

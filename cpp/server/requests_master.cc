@@ -138,10 +138,10 @@ class MasterService final : public Service {
                       return locate(*directory_, message, *matches_, now);
                     });
       case wire::Type::kNodes:
-        return with(wire::decode<wire::Nodes>(body),
+        return with(wire::decode<wire::Nodes>(body, header.version),
                     [&](const wire::Nodes& message) { return nodes(*directory_, message); });
       case wire::Type::kJoin:
-        return with(wire::decode<wire::Join>(body), [&](wire::Join message) {
+        return with(wire::decode<wire::Join>(body, header.version), [&](wire::Join message) {
           return join(directory_, std::move(message), joined_);
         });
       case wire::Type::kReport:
@@ -153,19 +153,20 @@ class MasterService final : public Service {
                       return answer_with(stranger);
                     });
       case wire::Type::kClear:
-        return with(wire::decode<wire::Clear>(body),
+        return with(wire::decode<wire::Clear>(body, header.version),
                     [&](const wire::Clear& message) { return clear(message.to); });
       case wire::Type::kCall:
-        return with(wire::decode<wire::Call>(body), [&](wire::Call message) {
+        return with(wire::decode<wire::Call>(body, header.version), [&](wire::Call message) {
           return call(std::move(message.request),
                       [](std::string text) { return reply_with(wire::Called{std::move(text)}); });
         });
       case wire::Type::kReplicate:
-        return with(wire::decode<wire::Replicate>(body), [&](wire::Replicate message) {
-          return on_another_thread([directory = directory_, message = std::move(message)] {
-            return answer_with(directory->planner().replicate(message));
-          });
-        });
+        return with(
+            wire::decode<wire::Replicate>(body, header.version), [&](wire::Replicate message) {
+              return on_another_thread([directory = directory_, message = std::move(message)] {
+                return answer_with(directory->planner().replicate(message));
+              });
+            });
       default:
         return refused("a master holds no blocks; it answers where they are");
     }

@@ -198,9 +198,9 @@ std::vector<uint8_t> encode_wire2(const Message& message) {
   return writer.take();
 }
 
-// None unless all of the bytes are one valid message.
+// None unless all of the bytes are one valid message of this wire version.
 template <class Message>
-std::optional<Message> decode(std::span<const uint8_t> bytes, uint16_t version = 1) {
+std::optional<Message> decode(std::span<const uint8_t> bytes, uint16_t version) {
   Message message;
   Reader reader(bytes);
   Coder<Reader> coder(reader);

@@ -133,7 +133,7 @@ class Target {
     for (int tries = 0; !outcome.reply && tries < kAgain; ++tries) outcome.reply = outcome.again();
     if (!outcome.reply) return true;
     if (outcome.reply->type == Type::kLeased) {
-      const auto leased = wire::decode<wire::Leased>(outcome.reply->body);
+      const auto leased = wire::decode<wire::Leased>(outcome.reply->body, 1);
       if (leased) last_lease_ = leased->lease;
     }
     uint8_t sum = 0;  // every byte that would be sent is there
@@ -150,10 +150,11 @@ class Target {
     if (payload >= 200) return uint64_t{1} << (payload - 200) % 41;
     if (type != wire::Type::kPut && type != wire::Type::kWrite) return 0;
     uint64_t bytes = 0;
-    if (const auto put = wire::decode<wire::Reserve>(body); put && type == wire::Type::kPut) {
+    if (const auto put = wire::decode<wire::Reserve>(body, 1); put && type == wire::Type::kPut) {
       for (const uint64_t length : put->lengths) bytes += length;
     }
-    if (const auto write = wire::decode<wire::Write>(body); write && type == wire::Type::kWrite) {
+    if (const auto write = wire::decode<wire::Write>(body, 1);
+        write && type == wire::Type::kWrite) {
       const auto grants = context_.store->session().grants(write->attempt);
       for (const uint32_t item : write->items) {
         if (grants == nullptr || item >= grants->items.size()) continue;

@@ -23,7 +23,7 @@ template <class Answer>
 Answer heard(const std::optional<Reply>& reply) {
   REQUIRE(reply);
   REQUIRE(reply->type == Answer::kType);
-  return *wire::decode<Answer>(reply->body);
+  return *wire::decode<Answer>(reply->body, 1);
 }
 
 wire::Report everything(uint32_t node, uint8_t key) {

@@ -72,7 +72,7 @@ struct Peer {
              size_t step = 1 << 20) {
     const Reply reply = ask(ask_with(message, payload.size(), type), payload, step);
     REQUIRE(reply.type == Answer::kType);
-    auto decoded = wire::decode<Answer>(reply.body);
+    auto decoded = wire::decode<Answer>(reply.body, 1);
     REQUIRE(decoded.has_value());
     return std::move(*decoded);
   }

@@ -147,26 +147,26 @@ TEST_CASE("mutated and random bytes are a message or are not, and nothing else h
 TEST_CASE("a count that the bytes cannot fill allocates nothing") {
   Writer writer;
   writer.number(uint32_t{60'000});  // keys, and then none
-  CHECK_FALSE(decode<Exists>(writer.take()).has_value());
+  CHECK_FALSE(decode<Exists>(writer.take(), 1).has_value());
   Writer texts;
   texts.number(uint32_t{0});            // keys
   texts.number(uint32_t{0});            // skip
   texts.number(uint32_t{0});            // lengths
   texts.number(uint32_t{0xFFFF'FFFF});  // texts
-  CHECK_FALSE(decode<Reserve>(texts.take()).has_value());
+  CHECK_FALSE(decode<Reserve>(texts.take(), 1).has_value());
 }
 
 TEST_CASE("batches and texts have bounds") {
   Exists most;
   most.keys.resize(kBatchBlocksMax);
-  CHECK(decode<Exists>(encode(most)).has_value());
+  CHECK(decode<Exists>(encode(most), 1).has_value());
   most.keys.resize(kBatchBlocksMax + 1);
-  CHECK_FALSE(decode<Exists>(encode(most)).has_value());
+  CHECK_FALSE(decode<Exists>(encode(most), 1).has_value());
   Refusal refusal;
   refusal.message.assign(kTextBytesMax, 'x');
-  CHECK(decode<Refusal>(encode(refusal)).has_value());
+  CHECK(decode<Refusal>(encode(refusal), 1).has_value());
   refusal.message += 'x';
-  CHECK_FALSE(decode<Refusal>(encode(refusal)).has_value());
+  CHECK_FALSE(decode<Refusal>(encode(refusal), 1).has_value());
 }
 
 // Each time it grows, all that was written is copied.
