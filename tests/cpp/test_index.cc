@@ -27,7 +27,7 @@ TEST_CASE("random reports of nodes that come and go agree with a map") {
   std::mt19937_64 random(3);
   Index index(random());
   std::map<NodeNumber, Incarnation> lives;
-  std::map<NodeNumber, std::map<uint32_t, Tier>> held;
+  std::map<NodeNumber, std::map<uint32_t, TierKind>> held;
   for (int step = 0; step < 20'000; ++step) {
     const auto node = static_cast<NodeNumber>(random() % kNodes);
     const uint64_t dice = random() % 1000;
