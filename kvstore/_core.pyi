@@ -71,26 +71,10 @@ class PolicyCache:  # A table without bytes: a node's policy over a node's uses.
     # A request with this chain: leading blocks that were held, and who was evicted after it.
     def use(self, names: Sequence[int]) -> tuple[int, list[int]]: ...
 
+NODE_DEFAULTS: dict[str, Any]  # The options of cpp/node/options.h, by name.
+
 class Node:  # The memory, its table and its threads.
-    def __init__(
-        self,
-        *,
-        dram_bytes: int,
-        lock_memory: bool,
-        reserve_blocks: int,
-        view_fraction: float,
-        lease_ns: int,
-        copy_threads: int,
-        log_evictions: bool,
-        grow: bool = False,
-        grant_ns: int = 0,  # then an open grant counts as stuck; 0: a minute
-        ssd: list[str] = ...,  # folders, one a device
-        ssd_bytes: int = 0,
-        in_cluster: bool = False,  # It keeps its blocks' ages by the clock.
-        pin_fraction: float = 1.0,
-        io_uring: bool = True,  # where there is one
-        policy: str = "lru",  # of POLICIES
-    ) -> None: ...
+    def __init__(self, **options: object) -> None: ...  # of NODE_DEFAULTS
     # The SSD tier's journal (kvstore/journal.py): changes have a key, and a value or None.
     def ssd_folders(self) -> list[str]: ...  # by disk
     def ssd_missing(self) -> list[str]: ...  # why each other folder could not be opened

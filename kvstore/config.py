@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
+from kvstore._core import NODE_DEFAULTS
 from kvstore.errors import InvalidArgument
 from kvstore.text import encoding_of
 
@@ -225,14 +226,14 @@ class StoreOptions:
 
     dram: int | str = "1GiB"
     timeout_s: float = 1.0
-    lease_s: float = 30.0
-    copy_threads: int = 0
-    reserve_blocks: int = 0
-    view_fraction: float = 0.25
-    lock_memory: bool = False
-    grow: bool = False
-    policy: str = "lru"
-    log_evictions: bool = False
+    lease_s: float = NODE_DEFAULTS["lease_ns"] / 1e9
+    copy_threads: int = NODE_DEFAULTS["copy_threads"]
+    reserve_blocks: int = NODE_DEFAULTS["reserve_blocks"]
+    view_fraction: float = NODE_DEFAULTS["view_fraction"]
+    lock_memory: bool = NODE_DEFAULTS["lock_memory"]
+    grow: bool = NODE_DEFAULTS["grow"]
+    policy: str = NODE_DEFAULTS["policy"]
+    log_evictions: bool = NODE_DEFAULTS["log_evictions"]
     ssd: str | Path | Sequence[str | Path] = ()
     ssd_capacity: int | str | None = None
 

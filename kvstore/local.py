@@ -26,34 +26,26 @@ def look_for_ucx() -> None:
 
 
 def make_node(
-    options: StoreOptions,
-    say: Callable[[str], None],
-    *,
-    has_master: bool = False,
-    pin_fraction: float = 1.0,
+    options: StoreOptions, say: Callable[[str], None], daemon: object = None
 ) -> tuple[_core.Node, Journal | None]:
-    """Stores are attached to it, or a server serves it. With an SSD tier what stands there is found
-    again, and kept known by a journal; `say` hears when its disks fail. What a cluster has cleared
-    meanwhile is known once its master has answered: until then it is not served.
+    """Opens a node, to which stores attach or which a server serves.
+
+    The core gets each of its options that `options` or `daemon` (those of `kvstore node`) has under
+    the same name. An SSD tier is restored from its journal, and `say` is called when a disk fails.
+    In a cluster, its blocks are served only after a master has said what was cleared meanwhile.
     """
-    node = _core.Node(
-        dram_bytes=options.dram_bytes,
-        lock_memory=options.lock_memory,
-        grow=options.grow,
-        reserve_blocks=options.reserve_blocks,
-        view_fraction=options.view_fraction,
-        lease_ns=int(options.lease_s * 1e9),
-        copy_threads=options.copy_threads,
-        log_evictions=options.log_evictions,
-        policy=options.policy,
-        ssd=[str(folder) for folder in options.ssd_folders],
-        ssd_bytes=options.ssd_bytes,
-        in_cluster=has_master,
-        pin_fraction=pin_fraction,
-    )
+    given = {
+        name: getattr(source, name)
+        for source in (options, daemon)
+        for name in _core.NODE_DEFAULTS
+        if hasattr(source, name)
+    }
+    given["lease_ns"] = int(options.lease_s * 1e9)
+    given["ssd"] = [str(folder) for folder in options.ssd_folders]
+    node = _core.Node(**given)
     if not options.ssd_folders:
         return node, None
-    if has_master:
+    if given.get("in_cluster"):
         node.ssd_hold_back()
     from kvstore.journal import Journal
 

@@ -43,21 +43,22 @@ if TYPE_CHECKING:
 _log = logging.getLogger("kvstore")
 ADDRESS_BYTES_MAX = 1024
 _NEAR = ("/", "unix:", "127.", "localhost:", "[::1]:")  # addresses on this machine
+_DEFAULT = StoreOptions()
 
 
 def open(  # the verb users know; the builtin is not used here  # noqa: A001
     spec: BlockSpec,
     *,
-    dram: int | str = "1GiB",
-    timeout_s: float = 1.0,
-    lease_s: float = 30.0,
-    copy_threads: int = 0,
-    reserve_blocks: int = 0,
-    view_fraction: float = 0.25,
-    lock_memory: bool = False,
-    grow: bool = False,
-    policy: str = "lru",
-    log_evictions: bool = False,
+    dram: int | str = _DEFAULT.dram,
+    timeout_s: float = _DEFAULT.timeout_s,
+    lease_s: float = _DEFAULT.lease_s,
+    copy_threads: int = _DEFAULT.copy_threads,
+    reserve_blocks: int = _DEFAULT.reserve_blocks,
+    view_fraction: float = _DEFAULT.view_fraction,
+    lock_memory: bool = _DEFAULT.lock_memory,
+    grow: bool = _DEFAULT.grow,
+    policy: str = _DEFAULT.policy,
+    log_evictions: bool = _DEFAULT.log_evictions,
     ssd: str | Path | Sequence[str | Path] = (),
     ssd_capacity: int | str | None = None,
 ) -> Store:

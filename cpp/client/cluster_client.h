@@ -85,9 +85,7 @@ class ClusterClient final : public Transport {
   }
   // A node gets half of the time that is left if there are others to fail over to.
   static CallLimits share(CallLimits limits, bool others);
-  static BlockWriter& home_of(GrantBatch& grants) {
-    return *static_cast<RemoteGrants&>(grants).home;
-  }
+  static PutCalls& home_of(GrantBatch& grants) { return *static_cast<RemoteGrants&>(grants).home; }
 
   // cluster_put.cc
   // What the cluster has of a put's blocks.

@@ -18,7 +18,7 @@ class LateClient final : public Transport {
 
  private:
   Transport& client() { return session_->master() ? static_cast<Transport&>(cluster_) : node_; }
-  BlockWriter& client(GrantBatch& grants) {
+  PutCalls& client(GrantBatch& grants) {
     return static_cast<RemoteGrants&>(grants).home ? static_cast<Transport&>(cluster_) : node_;
   }
   // A call whose own handshake has met a master has moved nothing, and is made again.

@@ -134,14 +134,14 @@ PutOutcome DataPath::put(const PutRequest& request, const Memories& blocks,
 
 PutOutcome NodeClient::put_chunk(const PutRequest& request, const Memories& blocks,
                                  const CallLimits& limits) {
-  if (!path().inlines(blocks)) return BlockWriter::put(request, blocks, limits);
+  if (!path().inlines(blocks)) return PutCalls::put(request, blocks, limits);
   PutOutcome outcome = put_inline(request, blocks, limits);
   const auto left = std::ranges::find(outcome.statuses, Status::kOutOfSpace);
   if (left == outcome.statuses.end() || !limits.waits) return outcome;
   // A Put message never waits for room, so the blocks that found none are put again in steps.
   const auto first = static_cast<size_t>(left - outcome.statuses.begin());
-  const PutOutcome rest = BlockWriter::put(slice(request, first, blocks.size()),
-                                           slice(blocks, first, blocks.size()), limits);
+  const PutOutcome rest = PutCalls::put(slice(request, first, blocks.size()),
+                                        slice(blocks, first, blocks.size()), limits);
   for (size_t i = 0; i < rest.statuses.size(); ++i) {
     Status& status = outcome.statuses[first + i];
     if (status != Status::kOk || rest.statuses[i] != Status::kExists) status = rest.statuses[i];

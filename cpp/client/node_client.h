@@ -21,7 +21,7 @@ class NodeClient;
 // What a node has granted or leased, and in which incarnation.
 struct RemoteGrants : GrantBatch {
   uint64_t incarnation = 0;
-  std::shared_ptr<BlockWriter> home;  // in a cluster: the node that has granted
+  std::shared_ptr<PutCalls> home;  // in a cluster: the node that has granted
 };
 struct RemoteLeases : LeaseBatch {
   uint64_t incarnation = 0;

@@ -3,8 +3,7 @@
 // Every disk has its own file, queue and journal. A removal cannot reach a disk that is missing or
 // whose journal fails, so the others' journals then call that disk stale, and a start empties it.
 //
-// Threads: any. mutex_ comes before a disk's own. Who finds a block by its key is the table
-//   (node/demote.cc), under the stripe's lock.
+// Threads: any. mutex_ comes before a disk's own. node/tier_index.h finds a block by its key.
 #pragma once
 
 #include <functional>
@@ -51,7 +50,8 @@ class Disks {
   uint64_t lives() const { return common_->lives.load(); }  // regions begun so far
   uint64_t regions_to_save() const;  // a save of more would reuse the regions that it has written
   // Saving memory reuses old regions, and blocks whose copies lay there must be saved too. Returns
-  // the life of the youngest region reused. Takes what Blocks::bytes_by_life() returns.
+  // the life of the youngest region reused. It takes the room that the blocks in memory need, by the
+  // life of their copy; 0 stands for none.
   uint64_t life_at_risk(std::map<uint64_t, uint64_t> bytes_by_life) const;
   void finish(Nanos deadline);  // what is filling is written as it is, and all of it journaled
   void passed_over() { ++passed_over_; }  // a block that went without

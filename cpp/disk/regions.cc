@@ -271,30 +271,20 @@ bool Regions::holds(DiskRef ref, const BlockKey& key, const std::string* space,
          found->record.version == version;
 }
 
-bool Regions::is_of(DiskRef ref, const std::string* space) const {
+std::optional<DiskFound> Regions::find(DiskRef ref, const std::string* space) const {
   const std::lock_guard lock(mutex_);
   const Place* const found = place(ref);
-  return found != nullptr && found->record.space == space;
-}
-
-std::optional<DiskFound> Regions::find(DiskRef ref) const {
-  const std::lock_guard lock(mutex_);
-  const Place* const found = place(ref);
-  if (found == nullptr) return std::nullopt;
+  if (found == nullptr || (space != nullptr && found->record.space != space)) return std::nullopt;
   return DiskFound{ref, found->offset, found->record};
 }
 
-void Regions::use(DiskRef ref) {
-  const std::lock_guard lock(mutex_);
-  if (place(ref) != nullptr) regions_[ref.region].places[ref.position].used = true;
-}
-
-void Regions::note_use(DiskRef ref, uint64_t used, uint8_t replicas) {
+void Regions::touch(DiskRef ref, Stamp used, uint8_t replicas, bool hit) {
   const std::lock_guard lock(mutex_);
   if (place(ref) == nullptr) return;
-  BlockRecord& record = regions_[ref.region].places[ref.position].record;
-  record.used = std::max(record.used, used);
-  record.replicas = std::max(record.replicas, replicas);
+  Place& found = regions_[ref.region].places[ref.position];
+  found.used |= hit;
+  found.record.used = std::max(found.record.used, used);
+  found.record.replicas = std::max(found.record.replicas, replicas);
 }
 
 Regions::Source Regions::source_of(DiskRef ref) const {

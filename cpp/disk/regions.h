@@ -125,9 +125,9 @@ class Regions {
   void close();
   void leave_out();  // closed from the start: nobody keeps its journal
   bool holds(DiskRef ref, const BlockKey& key, const std::string* space, uint32_t version) const;
-  std::optional<DiskFound> find(DiskRef ref) const;
-  void use(DiskRef ref);  // it was asked for: worth writing again
-  void note_use(DiskRef ref, uint64_t used, uint8_t replicas);  // It raises the record's two.
+  std::optional<DiskFound> find(DiskRef ref, const std::string* space) const;  // null: of any
+  // Raises the record's stamp and replicas. A block with a hit is worth writing again.
+  void touch(DiskRef ref, Stamp used, uint8_t replicas, bool hit);
   // A block's region if it is in memory; else where that begins in the file; neither: it is gone.
   struct Source {
     std::shared_ptr<DiskMemory> memory;
@@ -141,7 +141,6 @@ class Regions {
   // ---- out
   // Returns the block's length, or 0. `told`: the journal knows by other words.
   int64_t erase(DiskRef ref, bool told = false);
-  bool is_of(DiskRef ref, const std::string* space) const;
   // The region whose blocks should go, so that the next ones find room; or one that was not
   // written.
   struct Leaving {

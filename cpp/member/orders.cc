@@ -117,7 +117,7 @@ wire::CopyNews Orders::delta(size_t master) {
     try {
       next_survey_ = std::async(std::launch::async, [node = node_, number = plan_.survey, drain] {
         const Nanos now = monotonic_now();
-        return Survey(number, node->blocks().offers(drain.scope, now), now);
+        return Survey(number, node->blocks().replicas.offers(drain.scope, now), now);
       });
     } catch (const std::system_error&) {
       plan_.wants_offers = false;  // The system has no thread left; the next round tries again.
@@ -140,7 +140,7 @@ bool Orders::offering(size_t master) const {
 }
 
 wire::DrainProgress Orders::drain(Nanos deadline) {
-  node_->replication().begin_drain(Blocks::Scope::kMemory);
+  node_->replication().begin_drain(Replicas::Scope::kMemory);
   node_->report_rounds().wake();
   while (true) {
     wire::DrainProgress progress = node_->replication().drain().progress;

@@ -145,7 +145,7 @@ std::vector<wire::OrderDone> Puller::take_done() {
 uint64_t Puller::hot_room_bytes() const {
   const auto share =
       static_cast<uint64_t>(options_.hot_fraction * static_cast<double>(node_->segment().bytes()));
-  return share - std::min(share, node_->blocks().hot_bytes());
+  return share - std::min(share, node_->blocks().table.hot_bytes());
 }
 
 void Puller::finish(const Work& work) {
@@ -206,9 +206,9 @@ std::optional<Nanos> Puller::step(Work& work) {
   Blocks& blocks = node_->blocks();
   const Nanos began = monotonic_now();
   if (std::erase_if(keys,
-                    [&](const BlockKey& key) { return blocks.refuses_copies_of(key, began); }) > 0)
+                    [&](const BlockKey& key) { return blocks.replicas.refuses(key, began); }) > 0)
     work.done.failed = true;  // It is copied once the tombstones are gone.
-  std::erase_if(keys, [&](const BlockKey& key) { return blocks.holds_in_memory(key); });
+  std::erase_if(keys, [&](const BlockKey& key) { return blocks.replicas.holds_in_memory(key); });
   if (node_->replication().draining()) keys.clear();
   if (keys.empty()) return 0;
   std::string error = "the connection was lost, or made no progress";
@@ -235,8 +235,8 @@ std::optional<Nanos> Puller::step(Work& work) {
 std::optional<Pool::Taken> Puller::take_slot(const wire::CopiedBlock& block, Nanos asked_at) {
   if (shape_bytes(shape_of(block.length)) > node_->segment().bytes()) return std::nullopt;
   while (true) {
-    const bool later = node_->populating() || (node_->ssd() != nullptr && node_->ssd()->behind());
-    auto slot = node_->blocks().reserve_copy(block, asked_at);
+    const bool later = node_->populating() || node_->blocks().tier_index.status().behind;
+    auto slot = node_->blocks().replicas.reserve(block, asked_at);
     if (slot || !later || ending_.load() || monotonic_now() > asked_at + kRoomTimeout) return slot;
     std::this_thread::sleep_for(std::chrono::milliseconds(1));
   }
@@ -253,8 +253,7 @@ bool Puller::receive(Link& link, const wire::Pulled& pulled, Nanos asked_at, Wor
     const auto& slot =
         slots.emplace_back(block.length > room ? std::nullopt : take_slot(block, asked_at));
     if (!slot) {
-      work.done.failed |=
-          node_->populating() || (node_->ssd() != nullptr && node_->ssd()->behind());
+      work.done.failed |= node_->populating() || node_->blocks().tier_index.status().behind;
       receiver.skip(block.length);
       continue;
     }
@@ -270,10 +269,10 @@ bool Puller::receive(Link& link, const wire::Pulled& pulled, Nanos asked_at, Wor
     const wire::CopiedBlock& block = pulled.blocks[i];
     if (!slot) continue;
     if (!whole || !receiver.intact(i) || monotonic_now() - asked_at > kCopyLifetime) {
-      node_->blocks().abort_copy(slot->slot);
+      node_->blocks().replicas.abort(slot->slot);
       work.done.failed = true;
     } else {
-      const Status status = node_->blocks().commit_copy(block, slot->slot, hot, asked_at);
+      const Status status = node_->blocks().replicas.commit(block, slot->slot, hot, asked_at);
       work.done.failed |= status == Status::kMiss;
       work.done.copied += status == Status::kOk ? 1 : 0;
       if (status == Status::kOk) node_->replication().count_copied(work.order.reason, block.length);

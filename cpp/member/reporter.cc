@@ -17,10 +17,10 @@ constexpr uint64_t kBurstShare = 64;
 constexpr size_t kKeysInMessage = 4 * size_t{wire::kReportKeysMax};
 
 // Cuts the reports into messages of a bounded size. A stripe's resync may take several.
-std::vector<wire::Report> messages_of(const std::vector<Blocks::StripeReport>& reports) {
+std::vector<wire::Report> messages_of(const std::vector<StripeChanges>& reports) {
   std::vector<wire::Report> messages(1);
   size_t keys = 0;
-  for (const Blocks::StripeReport& report : reports) {
+  for (const StripeChanges& report : reports) {
     size_t at = 0;
     do {
       const size_t end = std::min<size_t>(report.events.size(), at + wire::kReportKeysMax);
@@ -84,7 +84,7 @@ void Reporter::run() {
       }
       rounds.lose(index_);
       options_.reported();  // The other masters may have acknowledged the round.
-      node_.blocks().report_anew(index_);
+      node_.blocks().change_log.resync(index_);
       logged.clear();
       if (leaves_.load()) leave(*link, number);
     }
@@ -156,7 +156,7 @@ wire::NodeState Reporter::state(uint32_t number) const {
 
 void Reporter::count() {
   const PoolUsage usage = node_.pool().usage();
-  const BlockCounters& counters = node_.blocks().counters();
+  const BlockCounters& counters = node_.blocks().table.counters();
   counts_ = {usage.taken_bytes, usage.slots, counters.requested.load(), counters.hits.load()};
   if (const Disks* const ssd = node_.ssd()) {
     disks_ = ssd->usage();
@@ -174,18 +174,18 @@ bool Reporter::report(Link& link, uint32_t number, std::string* error) {
   const uint64_t round = rounds.begin(index_);
   // An order is done only once its blocks are reported, so the delta is taken first and sent last.
   wire::CopyNews delta = orders_.delta(index_);
-  const auto reports = node_.blocks().take_reports(index_);
+  const auto reports = node_.blocks().take_changes(index_);
   const Nanos now = monotonic_now();
   if (now - counted_ > kHeartbeat) count();
   const bool urgent = link.version() >= 2 && uses_are_urgent();
   const bool due = urgent || now - answered_ > (link.version() >= 2 ? kOrdersPoll : kHeartbeat) ||
                    orders_.busy(index_) || delta.drain != drain_reported_ || !delta.done.empty() ||
                    !delta.hot.empty() || delta.survey != 0;
-  const auto namespaces = node_.blocks().namespace_news(&namespaces_reported_);
+  const auto namespaces = node_.blocks().namespaces.all_if_changed(&namespaces_reported_);
   if (!reports.empty() || !namespaces.empty() || due) {
     std::vector<wire::Report> messages = messages_of(reports);
-    for (const auto& [digest, version] : namespaces)
-      messages.front().namespaces.push_back({digest, version});
+    for (const Namespace* const space : namespaces)
+      messages.front().namespaces.push_back({space->digest, space->version.load()});
     drain_reported_ = delta.drain;
     for (wire::Report& message : messages) message.copies.drain = delta.drain;
     messages.back().copies = std::move(delta);
@@ -214,19 +214,20 @@ bool Reporter::report(Link& link, uint32_t number, std::string* error) {
 // A pin waits for the cluster's sums, or a burst has filled a share of this node.
 bool Reporter::uses_are_urgent() {
   const uint64_t wanted = node_.report_rounds().uses_wanted();
-  const uint64_t committed = node_.blocks().counters().committed_bytes.load() - committed_reported_;
+  const uint64_t committed =
+      node_.blocks().table.counters().committed_bytes.load() - committed_reported_;
   return std::exchange(uses_wanted_, wanted) != wanted ||
          committed >= node_.segment().bytes() / kBurstShare;
 }
 
 void Reporter::add_uses(wire::Report* message) {
-  std::vector<wire::NamespaceUse> uses = node_.blocks().uses();
+  std::vector<wire::NamespaceUse> uses = node_.blocks().quotas.uses();
   for (size_t i = 0; i < uses.size(); ++i) {
     if (i >= uses_reported_.size() || uses[i] != uses_reported_[i])
       message->uses.push_back(uses[i]);
   }
   message->wants_quotas = true;
-  committed_reported_ = node_.blocks().counters().committed_bytes.load();
+  committed_reported_ = node_.blocks().table.counters().committed_bytes.load();
   uses_reported_ = std::move(uses);
   uses_reported_at_ = monotonic_now();
 }
@@ -245,13 +246,12 @@ void Reporter::on_reply(wire::Reported reported, uint16_t version) {
         {{"master", master_.text()}, {"why", "without etcd it cannot say what was cleared"}});
   }
   if (reported.has_quotas) {
-    Tenants::Uses own;
+    Quotas::Uses own;
     for (const wire::NamespaceUse& each : uses_reported_) {
       wire::Use& sum = own[each.label.tenant];
       sum = {sum.dram + each.use.dram, sum.ssd + each.use.ssd, sum.pinned + each.use.pinned};
     }
-    node_.blocks().tenants().set_quotas(reported.quotas, own, node_.segment().bytes(),
-                                        reported.capacity_bytes);
+    node_.blocks().quotas.set(reported.quotas, own, reported.capacity_bytes);
   }
   if (version >= 2) orders_.on_reply(index_, master_, std::move(reported), drain_reported_);
 }

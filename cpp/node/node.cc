@@ -34,40 +34,37 @@ std::string mib(uint64_t bytes) { return std::to_string(bytes >> 20) + " MiB"; }
 }  // namespace
 
 std::shared_ptr<Node> Node::open(const NodeOptions& options, std::string* error,
-                                 std::unique_ptr<Disks> ssd) {
+                                 std::unique_ptr<Tier> tier) {
   auto segment = Segment::create({options.dram_bytes, options.lock_memory}, error);
   if (segment == nullptr) return nullptr;
   // In a forked child the threads are gone: what the parent owns is left alone.
-  return {new Node(std::move(segment), std::move(ssd), options), [owner = getpid()](Node* node) {
+  return {new Node(std::move(segment), std::move(tier), options), [owner = getpid()](Node* node) {
             if (getpid() == owner) delete node;
           }};
 }
 
-Node::Node(std::unique_ptr<Segment> segment, std::unique_ptr<Disks> ssd, const NodeOptions& options)
+Node::Node(std::unique_ptr<Segment> segment, std::unique_ptr<Tier> tier, const NodeOptions& options)
     : segment_(std::move(segment)),
-      ssd_(std::move(ssd)),
+      tier_(std::move(tier)),
       pool_(*segment_),
-      blocks_(*segment_, pool_,
-              {random_id().high, options.reserve_blocks, options.log_evictions, options.policy,
-               options.in_cluster ? std::optional(monotonic_now()) : std::nullopt,
-               options.pin_fraction},
-              ssd_.get()),
+      blocks_(*segment_, pool_, tier_.get(), options, random_id().high, monotonic_now()),
       copier_(options.copy_threads),
       grows_(options.grow) {
-  limits_.lease = options.lease;
-  limits_.grant = options.grant;
+  limits_.lease = options.lease_ns;
+  if (options.grant_ns > 0) limits_.grant = options.grant_ns;
   limits_.view_bytes_max =
       static_cast<uint64_t>(options.view_fraction * static_cast<double>(segment_->bytes()));
   limits_.stuck_bytes_max = segment_->bytes() / 4;
   limits_.random = next_random;
-  blocks_.set_growing(true);
+  blocks_.evictor.set_growing(true);
   try {
     populator_ = std::thread([this] { populate(); });
     evictor_ = std::thread([this] { evict_in_background(); });
 #ifndef __SANITIZE_THREAD__  // it looks at memory that others may write, and then forgets it
     scrubber_ = std::thread([this] { scrub_in_background(); });
 #endif
-    if (ssd_ != nullptr) tender_ = std::thread([this] { tend_ssd(); });
+    if (tier_ != nullptr)
+      tier_->start(blocks_.tier_index, [this] { wake_evictor(); }, [this] { room_freed(); });
   } catch (...) {
     stop();
     throw;
@@ -76,7 +73,7 @@ Node::Node(std::unique_ptr<Segment> segment, std::unique_ptr<Disks> ssd, const N
 
 Node::~Node() {
   stop();
-  ssd_.reset();  // before the table: a write that ends late reads the names of its namespaces
+  tier_.reset();  // Its thread uses the index, and a late write reads the namespaces' digests.
 }
 
 void Node::stop() {
@@ -88,17 +85,16 @@ void Node::stop() {
   room_.notify_all();
   scrub_.notify_all();
   grow_.notify_all();
-  if (ssd_ != nullptr) ssd_->wake();
-  for (std::thread* thread : {&populator_, &evictor_, &scrubber_, &tender_}) {
+  for (std::thread* thread : {&populator_, &evictor_, &scrubber_}) {
     if (thread->joinable()) thread->join();
   }
 }
 
 void Node::clear_namespace(const std::string& digest, uint32_t version) {
-  Namespace* const space = blocks_.open_namespace(digest);
+  Namespace* const space = blocks_.namespaces.open(digest);
   if (space == nullptr) return;  // nobody can put anything under it either
   const RoomChange change(*this);
-  blocks_.clear(*space, version);
+  blocks_.table.clear(*space, version);
   room_freed();
 }
 
@@ -116,8 +112,8 @@ NodeLoad Node::load() {
 
 std::shared_ptr<Session> Node::open_session(const std::string& namespace_digest,
                                             uint64_t part_bytes) {
-  Namespace* const space = blocks_.open_namespace(namespace_digest);
-  const auto part_size = blocks_.part_size(part_bytes);
+  Namespace* const space = blocks_.namespaces.open(namespace_digest);
+  const auto part_size = blocks_.namespaces.part_size(part_bytes);
   if (space == nullptr || !part_size) return nullptr;
   auto session = std::make_shared<Session>(blocks_, *space, limits_, part_bytes, *part_size);
   const std::lock_guard lock(mutex_);
@@ -175,12 +171,8 @@ void Node::populate() {
     }
     room_freed();
   }
-  blocks_.set_growing(false);
-  {
-    const std::lock_guard lock(mutex_);
-    ++refills_wanted_;
-  }
-  evict_.notify_one();
+  blocks_.evictor.set_growing(false);
+  wake_evictor();
   room_freed();
 }
 
@@ -194,7 +186,10 @@ void Node::room_freed() {
 }
 
 void Node::room_used(uint64_t length) {
-  if (blocks_.reserve_full(shape_of(length))) return;
+  if (!blocks_.evictor.reserve_full(shape_of(length))) wake_evictor();
+}
+
+void Node::wake_evictor() {
   {
     const std::lock_guard lock(mutex_);
     ++refills_wanted_;
@@ -211,7 +206,7 @@ void Node::evict_in_background() {
     lock.unlock();
     try {
       const RoomChange change(*this);
-      blocks_.refill_reserves();
+      blocks_.evictor.refill_reserves();
       room_freed();
     } catch (const std::bad_alloc&) {
       room_freed();  // without a reserve puts evict for themselves, and hear of it
@@ -226,7 +221,7 @@ void Node::scrub_in_background() {
   std::unique_lock lock(mutex_);
   while (!scrub_.wait_for(lock, kScrubPause, [this] { return stopping_; })) {
     lock.unlock();
-    blocks_.scrub(kScrubBytes, kScrubBlocks);
+    blocks_.scrubber.scrub(kScrubBytes, kScrubBlocks);
     lock.lock();
   }
 }
@@ -248,7 +243,7 @@ bool RoomWait::useless(uint64_t own) {
   const Nanos now = monotonic_now();
   const bool beginning = node_.num_changes_.load() > 0;
   const auto [granted, lapse] = node_.look_for_room(now);
-  const bool writing = node_.ssd_ != nullptr && node_.ssd_->behind();
+  const bool writing = node_.blocks_.tier_index.status().behind;
   const bool changing = beginning || node_.num_changes_.load() > 0 || node_.populating() || writing;
   holds(own);
   const std::lock_guard lock(node_.mutex_);
@@ -294,8 +289,8 @@ std::string Node::describe_shortage(uint64_t length) {
   std::string text = "pool full: a block needs " + std::to_string(shape_bytes(shape_of(length))) +
                      " bytes, " + mib(usage.free_bytes) + " of " + mib(usage.capacity_bytes) +
                      " free (longest run " + mib(uint64_t{usage.largest_free_run} * kFrameBytes) +
-                     "), " + std::to_string(blocks_.num_pinned()) + " blocks pinned, " +
-                     std::to_string(blocks_.num_leased()) + " leased, " +
+                     "), " + std::to_string(blocks_.quotas.num_pinned()) + " blocks pinned, " +
+                     std::to_string(blocks_.table.num_leased()) + " leased, " +
                      mib(limits_.view_bytes.load()) + " held by views";
   const std::lock_guard lock(mutex_);
   if (!population_error_.empty()) text += "; the pool stopped growing: " + population_error_;

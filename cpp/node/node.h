@@ -1,59 +1,25 @@
 // A node inside a process: the shell around the core. It has the clock and the threads; what is
 // decided, is decided in pool, blocks and session.
 //
-// Threads: any. Its own: one populates the memory, one evicts in the background, the copier's help
-//   with copies.
+// Threads: any. Its own: one populates the memory, one evicts in the background, one scrubs, and
+//   the copier's help with copies.
 // Owns: everything below it. It outlives its stores; a view keeps it alive.
 #pragma once
 
-#include <atomic>
-#include <condition_variable>
-#include <memory>
-#include <mutex>
-#include <string>
-#include <thread>
-#include <unordered_set>
-#include <vector>
-
-#include "disk/disks.h"
 #include "gpu/pool_pin.h"
-#include "memory/block_memory.h"
 #include "memory/copier.h"
-#include "memory/loans.h"
-#include "memory/pool.h"
-#include "memory/segment.h"
-#include "node/blocks.h"
+#include "node/promoter.h"
 #include "node/replication.h"
-#include "node/report.h"
 #include "node/session.h"
-#include "transfer/transport.h"
-#include "values/types.h"
+#include "node/ssd_tier.h"
 
 namespace kvstore {
-
-struct NodeOptions {
-  uint64_t dram_bytes = 0;
-  bool lock_memory = false;
-  bool grow = false;  // memory is taken as blocks need it, not all at the start
-  uint64_t reserve_blocks = 0;
-  double view_fraction = 0.25;
-  Nanos lease = 30'000 * kMillisecond;
-  Nanos grant = 60'000 * kMillisecond;
-  unsigned copy_threads = 0;
-  bool log_evictions = false;
-  PolicyKind policy = PolicyKind::kLru;
-  bool in_cluster = false;  // It keeps its blocks' ages by the clock.
-  double pin_fraction = 1;
-};
-
-class RoomWait;
 
 class Node {
  public:
   // Null with a reason. Returns at once: memory is populated in the background.
-  // `ssd`: the SSD tier, if there is one.
   static std::shared_ptr<Node> open(const NodeOptions& options, std::string* error,
-                                    std::unique_ptr<Disks> ssd = nullptr);
+                                    std::unique_ptr<Tier> tier = nullptr);
   ~Node();
   Node(const Node&) = delete;
   Node& operator=(const Node&) = delete;
@@ -65,17 +31,10 @@ class Node {
   // Leases of a ticket any session of this node has issued, for `session`.
   std::shared_ptr<LeaseBatch> redeem(const Id& ticket, Session& session);
 
-  // Promotes blocks from the SSD tier to memory, where they stay while the result lives. With `run`
-  // it stops at the first miss; it promotes as many as find room by the deadline. `hand_on` gets a
-  // block's bytes as soon as they are there, while the SSD reads the next.
-  class Promoted;
-  using HandOn = std::function<void(size_t item, const BlockRecord&, std::span<const uint8_t>)>;
-  Promoted promote(std::span<const BlockKey> keys, const Namespace& space, bool run,
-                   const CallLimits& limits, const HandOn& hand_on = {});
-  Disks* ssd() { return ssd_.get(); }  // null: nothing
-  // Demotes what is in memory, the youngest first, until the deadline, so that a restart finds it.
-  void demote_all(Nanos deadline);
-
+  Tier* tier() { return tier_.get(); }  // It may be null, as may the next two.
+  SsdTier* ssd_tier() { return dynamic_cast<SsdTier*>(tier_.get()); }
+  Disks* ssd() { return ssd_tier() == nullptr ? nullptr : &ssd_tier()->disks(); }
+  Promoter& promoter() { return promoter_; }
   Segment& segment() { return *segment_; }
   Pool& pool() { return pool_; }
   PoolPin& pin() { return pin_; }  // for a GPU of this process
@@ -92,7 +51,7 @@ class Node {
   void room_used(uint64_t length);
   // Until eviction has caught up and all memory is populated; false at the deadline.
   bool settle(Nanos deadline);
-  bool populating() const { return blocks_.growing(); }
+  bool populating() const { return blocks_.evictor.growing(); }
   // Why a block of `length` bytes finds no room, for a person.
   std::string describe_shortage(uint64_t length);
   uint64_t num_granted();  // blocks of puts under way
@@ -102,40 +61,31 @@ class Node {
  private:
   friend class RoomChange;
   friend class RoomWait;
-  Node(std::unique_ptr<Segment> segment, std::unique_ptr<Disks> ssd, const NodeOptions& options);
+  Node(std::unique_ptr<Segment> segment, std::unique_ptr<Tier> tier, const NodeOptions& options);
   struct Outlook {
     uint64_t granted = 0;  // blocks of puts under way
     Nanos lapse = kNever;  // when the first copying lease may be revoked
   };
   Outlook look_for_room(Nanos now);
   // How often room was made, by whatever means.
-  uint64_t frees() const {
-    return frees_.load() + blocks_.counters().evictions.load() +
-           (ssd_ == nullptr ? 0 : ssd_->catch_ups());
+  uint64_t frees() {
+    return frees_.load() + blocks_.table.counters().evictions.load() +
+           blocks_.tier_index.status().catch_ups;
   }
   void stop();
   void populate();
   bool wait_for_need();
   void evict_in_background();
   void scrub_in_background();
-  void tend_ssd();  // promote.cc
-  // promote.cc
-  struct Promotion;
-  struct Claims;
-  void promote_batch(std::vector<Promotion>& promotions, const Namespace& space,
-                     const CallLimits& limits, const HandOn& hand_on,
-                     std::vector<EntryRef>* promoted);
-  bool take_room(Promotion* promotion, const RoomWait& room, const CallLimits& limits,
-                 std::vector<EntryRef>* held);
-  bool claim(const BlockKey& key, const Namespace& space);
-  void wait_for_claim(uint64_t name, const CallLimits& limits);
+  void wake_evictor();
   std::vector<std::shared_ptr<Session>> sessions();
 
   std::unique_ptr<Segment> segment_;
-  std::unique_ptr<Disks> ssd_;
+  std::unique_ptr<Tier> tier_;
   Pool pool_;
   PoolPin pin_;  // It ends before the pool and the segment.
   Blocks blocks_;
+  Promoter promoter_{*segment_, blocks_};
   SessionLimits limits_;
   Copier copier_;
   Loans loans_;
@@ -167,27 +117,6 @@ class Node {
   std::thread evictor_;
   std::condition_variable scrub_;  // only to stop
   std::thread scrubber_;
-  std::thread tender_;  // of the SSD tier
-
-  std::mutex promoting_mutex_;
-  // The blocks being promoted, by hash; other readers wait for them. Guarded by promoting_mutex_.
-  std::unordered_set<uint64_t> promoting_;
-  std::condition_variable raised_;
-};
-
-class Node::Promoted {
- public:
-  explicit Promoted(Blocks& blocks) : blocks_(blocks) {}
-  ~Promoted() {
-    for (const EntryRef entry : entries_) blocks_.release(entry);
-  }
-  Promoted(Promoted&& other) noexcept : blocks_(other.blocks_) { entries_.swap(other.entries_); }
-  Promoted& operator=(Promoted&&) = delete;
-
- private:
-  friend class Node;
-  Blocks& blocks_;
-  std::vector<EntryRef> entries_;
 };
 
 // Around whatever takes or makes room: while one lives, nobody concludes that none will come.

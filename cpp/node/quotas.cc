@@ -1,9 +1,4 @@
-// What the table (blocks.h) does for tenants (tenants.h): it counts their bytes, bounds their pins,
-// and takes room first from who is beyond a quota.
-#include <algorithm>
-
-#include "node/blocks.h"
-#include "node/stripe.h"
+#include "node/quotas.h"
 
 namespace kvstore {
 namespace {
@@ -12,47 +7,55 @@ constexpr double kFillMin = 7.0 / 8;
 constexpr double kLittle = 1.0 / 16;         // of a node's or the cluster's memory
 constexpr uint64_t kBeyondBatches = 50'000;  // microseconds
 constexpr double kRounding = 1e-9;           // of a share that is exactly 1
+constexpr uint64_t kExcessShare =
+    8;  // With less of a node, a tenant would evict its newest blocks.
 
-uint64_t counted(const std::atomic<int64_t>& count) {
-  return static_cast<uint64_t>(std::max<int64_t>(0, count.load(std::memory_order_relaxed)));
-}
+uint64_t counted(int64_t count) { return static_cast<uint64_t>(std::max<int64_t>(0, count)); }
 
 }  // namespace
 
-// ---- whose a namespace is ----------------------------------------------------------------------
-
-void Blocks::bind(Namespace& space, const wire::Label& label) {
-  if (label == wire::Label{}) return;
-  Tenant& tenant = tenants_.named(label.tenant);
-  {
-    const std::lock_guard lock(namespaces_mutex_);
-    if (space.tenant.load() != nullptr) return;
-    space.model = label.model;
-    space.tenant.store(&tenant);
-  }
-  const std::vector<uint8_t> bytes = wire::encode(label);
-  if (ssd_ != nullptr) ssd_->note("t" + space.digest, {bytes.begin(), bytes.end()});
+void Account::set_quota(uint64_t most, uint64_t used, uint64_t here, double scale) {
+  const double per_byte = most == wire::kNoQuota ? 0 : 1 / std::max(static_cast<double>(most), 0.5);
+  per_byte_.store(scale * per_byte, std::memory_order_relaxed);
+  base_.store((static_cast<double>(used) - scale * static_cast<double>(here)) * per_byte,
+              std::memory_order_relaxed);
 }
 
-void Blocks::restore_labels(const JournalTable& journal) {
-  for (const auto& [key, value] : journal) {
-    Namespace* const space = key[0] == 't' ? find_namespace(key.substr(1)) : nullptr;
-    if (space == nullptr) continue;
-    const std::vector<uint8_t> bytes(value.begin(), value.end());
-    bind(*space, wire::decode<wire::Label>(bytes, 1).value_or(wire::Label{}));
-  }
-}
-
-wire::Label Blocks::label_of(const Namespace& space) const {
+wire::Label label_of(const Namespace& space) {
   const Tenant* const tenant = space.tenant.load();
   return tenant == nullptr ? wire::Label{} : wire::Label{tenant->name, space.model};
 }
 
-// It also hands a tenant what its namespaces had on the SSD before they were bound.
-std::vector<wire::NamespaceUse> Blocks::uses() {
+void count_tier_bytes(const Namespace& space, int64_t change) {
+  space.ssd_bytes.fetch_add(change, std::memory_order_relaxed);
+  if (Tenant* const tenant = space.tenant.load()) tenant->ssd.add(change);
+}
+
+Quotas::Quotas(const Stripes& stripes, NamespaceRegistry& namespaces, const EvictionOrder& order,
+               uint64_t pool_bytes, double pin_fraction)
+    : stripes_(stripes),
+      namespaces_(namespaces),
+      order_(order),
+      pool_bytes_(pool_bytes),
+      pin_fraction_(pin_fraction) {}
+
+Tenant& Quotas::named(const std::string& name) {
+  if (name.empty()) return nobody_;
+  const std::lock_guard lock(mutex_);
+  std::unique_ptr<Tenant>& tenant = tenants_[name];
+  if (tenant == nullptr) tenant = std::make_unique<Tenant>(name);
+  return *tenant;
+}
+
+void Quotas::bind(Namespace& space, const wire::Label& label) {
+  if (label != wire::Label{}) namespaces_.bind(space, named(label.tenant), label.model);
+}
+
+// It also charges a tenant for what its namespaces had on the SSD before they were bound.
+std::vector<wire::NamespaceUse> Quotas::uses() {
   std::vector<wire::NamespaceUse> all;
   std::map<Tenant*, int64_t> on_ssd;
-  for (const Namespace* const space : all_namespaces()) {
+  for (const Namespace* const space : namespaces_.all()) {
     const wire::Use use{counted(space->bytes), counted(space->ssd_bytes),
                         counted(space->pinned_bytes)};
     all.push_back({space->digest, label_of(*space), use, counted(space->blocks),
@@ -64,152 +67,170 @@ std::vector<wire::NamespaceUse> Blocks::uses() {
   return all;
 }
 
-// ---- DRAM --------------------------------------------------------------------------------------
-
-Tenant& Blocks::tenant_of(const Stripe& stripe, uint32_t id) {
-  Tenant* const tenant = id < stripe.owners.size() ? stripe.owners[id].tenant : nullptr;
-  return tenant == nullptr ? tenants_.nobody() : *tenant;
+void Quotas::set(std::span<const wire::Quota> quotas, const Uses& reported,
+                 uint64_t cluster_bytes) {
+  const auto capacity = static_cast<double>(std::max(pool_bytes_, cluster_bytes));
+  const double scale = capacity / static_cast<double>(pool_bytes_);
+  const auto apply = [&](Tenant& tenant, const wire::Quota& quota) {
+    const auto at = reported.find(tenant.name);
+    const wire::Use here = at == reported.end() ? wire::Use{} : at->second;
+    tenant.dram.set_quota(quota.most.dram, quota.used.dram, here.dram, scale);
+    tenant.ssd.set_quota(quota.most.ssd, quota.used.ssd, here.ssd, scale);
+    // A pin that is refused stays refused, so it is judged by what is known.
+    tenant.pinned.set_quota(quota.most.pinned, quota.used.pinned, here.pinned, 1);
+  };
+  std::vector<Tenant*> now;
+  double used = 0;
+  for (const wire::Quota& quota : quotas) {
+    if (quota.most.dram != wire::kNoQuota) used += static_cast<double>(quota.used.dram);
+    if (!quota.tenant.empty()) apply(*now.emplace_back(&named(quota.tenant)), quota);
+  }
+  std::ranges::sort(now);
+  const std::lock_guard lock(mutex_);
+  for (Tenant* const tenant : with_quota_) {
+    if (!std::ranges::binary_search(now, tenant)) apply(*tenant, {});
+  }
+  with_quota_ = std::move(now);
+  cluster_share_ = used / capacity;
+  any_quota_.store(!with_quota_.empty(), std::memory_order_relaxed);
 }
 
-void Blocks::enter_tenant(Stripe& stripe, uint32_t id, const Namespace& space, uint64_t length) {
-  payload_bytes_.fetch_add(static_cast<int64_t>(length), std::memory_order_relaxed);
-  counters_.committed_bytes.fetch_add(length, std::memory_order_relaxed);
+Tenant& Quotas::tenant_of(const LockedStripe& stripe, uint32_t id) {
+  Tenant* const tenant = id < owners_[stripe].size() ? owners_[stripe][id].tenant : nullptr;
+  return tenant == nullptr ? nobody_ : *tenant;
+}
+
+void Quotas::add(const LockedStripe& stripe, uint32_t id, const Namespace& space) {
+  const auto length = static_cast<int64_t>(stripe->header(id).length);
+  payload_bytes_.fetch_add(length, std::memory_order_relaxed);
   Tenant* const tenant = space.tenant.load();
-  if (tenant == nullptr || tenant == &tenants_.nobody()) return;
+  if (tenant == nullptr || tenant == &nobody_) return;
   try {
-    if (stripe.owners.size() <= id) stripe.owners.resize(stripe.replicas.size());
+    if (owners_[stripe].size() <= id) owners_[stripe].resize(stripe->replicas.size());
   } catch (const std::bad_alloc&) {
     return;  // The block counts as nobody's.
   }
-  stripe.owners[id].tenant = tenant;
-  tenant->dram.add(static_cast<int64_t>(length));
-  list_for_tenant(stripe, id);
+  owners_[stripe][id].tenant = tenant;
+  tenant->dram.add(length);
+  list(stripe, id);
 }
 
-void Blocks::leave_tenant(Stripe& stripe, uint32_t id, uint64_t length) {
-  payload_bytes_.fetch_sub(static_cast<int64_t>(length), std::memory_order_relaxed);
-  if (id >= stripe.owners.size() || stripe.owners[id].tenant == nullptr) return;
-  const auto [tenant, listed] = std::exchange(stripe.owners[id], {});
-  if (listed != kNoStamp) tenant->unlist({listed, stripe.ref(id)});
-  tenant->dram.add(-static_cast<int64_t>(length));
+void Quotas::remove(const LockedStripe& stripe, uint32_t id) {
+  const auto length = static_cast<int64_t>(stripe->header(id).length);
+  payload_bytes_.fetch_sub(length, std::memory_order_relaxed);
+  if (&tenant_of(stripe, id) == &nobody_) return;
+  unlist(stripe, id);
+  std::exchange(owners_[stripe][id].tenant, nullptr)->dram.add(-length);
 }
 
-void Blocks::list_for_tenant(Stripe& stripe, uint32_t id) {
-  if (id >= stripe.owners.size()) return;
-  Stripe::Owner& owner = stripe.owners[id];
-  if (owner.tenant == nullptr || owner.listed != kNoStamp) return;
+void Quotas::list(const LockedStripe& stripe, uint32_t id) {
+  Tenant& tenant = tenant_of(stripe, id);
+  if (&tenant == &nobody_ || owners_[stripe][id].listed != kNoStamp) return;
   try {
-    owner.tenant->list({stripe.policy->stamp_of(id), stripe.ref(id)});
-    owner.listed = stripe.policy->stamp_of(id);
+    const std::lock_guard lock(tenant.mutex_);
+    tenant.by_age_.emplace(order_.stamp_of(stripe, id), stripe->ref(id));
+    owners_[stripe][id].listed = order_.stamp_of(stripe, id);
   } catch (const std::bad_alloc&) {
     return;  // The policy still has it.
   }
 }
 
-double Blocks::fill() const {
-  return static_cast<double>(counted(payload_bytes_)) / static_cast<double>(segment_.bytes());
+void Quotas::unlist(const LockedStripe& stripe, uint32_t id) {
+  auto& [tenant, listed] = owners_[stripe][id];
+  const std::lock_guard lock(tenant->mutex_);
+  tenant->by_age_.erase({std::exchange(listed, kNoStamp), stripe->ref(id)});
 }
 
-// The reserve, puts under way and rounding are nobody's, so quotas that add up to the pool could all
-// be kept while it evicts. They count as shares of what blocks fill.
-double Blocks::quota_share_max() const { return std::max(fill(), kFillMin); }
-
-std::vector<Tenant*> Blocks::tenants_beyond_quota() const {
-  return tenants_.beyond(quota_share_max());
-}
-
-// What others have here is within their quotas, and the cluster has memory that is not.
-bool Blocks::has_room_only_elsewhere(const Tenant& tenant) const {
-  const auto [here, cluster_share] = tenants_.within_quotas();
-  const double share_here = static_cast<double>(here) / static_cast<double>(segment_.bytes());
-  const double nearly_all = fill() - kLittle;
-  return here > tenant.dram.bytes() && share_here > nearly_all && cluster_share < nearly_all &&
-         tenants_beyond_quota().empty();
-}
-
-// In a full node a tenant gets only the room of its own blocks, if it is beyond its quota or would
-// evict what others hold within theirs. Without such room its put goes on to the next node.
-std::optional<Pool::Taken> Blocks::take_slot_for(const Namespace& space, uint64_t length,
-                                                 const EvictionLimits& limits) {
-  Tenant* const tenant = space.tenant.load();
-  if (tenant == nullptr || !tenant->dram.has_quota()) return take_slot(length, limits);
-  if (free_bytes() >= length) {
-    if (auto taken = pool_.take(length)) return taken;
-  }
-  if (growing()) return take_slot(length, limits);  // It evicts nothing yet.
-  const uint64_t now = batch_.load(std::memory_order_relaxed);
-  if (tenant->dram.share() >= quota_share_max()) tenant->beyond_until.store(now + kBeyondBatches);
-  if (now >= tenant->beyond_until.load()) {
-    if (!has_room_only_elsewhere(*tenant)) return take_slot(length, limits);
-    const auto own = static_cast<double>(tenant->dram.bytes());
-    if (own < 4 * kLittle * static_cast<double>(segment_.bytes())) return std::nullopt;
-  }
-  for (uint64_t freed = 0; const uint64_t bytes = evict_of(*tenant, limits);) {
-    freed += bytes;
-    if (auto taken = freed >= length ? pool_.take(length) : std::nullopt) return taken;
-  }
-  return std::nullopt;
-}
-
-bool Blocks::evict_beyond_quota(const EvictionLimits& limits) {
-  return std::ranges::any_of(tenants_beyond_quota(),
-                             [&](Tenant* tenant) { return evict_of(*tenant, limits) > 0; });
-}
-
-uint64_t Blocks::evict_of(Tenant& tenant, const EvictionLimits& limits) {
-  while (true) {
-    const auto oldest = tenant.oldest();
-    if (!oldest || oldest->first >= limits.stamp) return 0;
-    Stripe& stripe = stripes_[oldest->second >> kEntryBits];
-    const uint32_t id = oldest->second & kEntryMask;
-    std::unique_lock lock(stripe.mutex);
-    Stripe::Owner& owner = stripe.owners[id];
-    if (owner.tenant != &tenant || owner.listed != oldest->first) continue;
-    const bool busy = stripe.entry(id).busy();
-    if (busy || stripe.policy->stamp_of(id) != owner.listed) {
-      tenant.unlist(*oldest);
-      owner.listed = kNoStamp;
-      if (!busy) list_for_tenant(stripe, id);  // Else it is listed when it is idle again.
-      continue;
-    }
-    const uint64_t length = segment_.header(stripe.entry(id).slot).length;
-    const Going going = evict_block(lock, stripe, id, limits);
-    if (going != Going::kUsed) return going == Going::kGone ? length : 0;
-  }
-}
-
-// ---- pins and the SSD --------------------------------------------------------------------------
-
-bool Blocks::begin_pin(const Stripe& stripe, uint32_t id, const Namespace& space, bool moved) {
+bool Quotas::begin_pin(const LockedStripe& stripe, uint32_t id, const Namespace& space,
+                       bool moved) {
   count_pin(stripe, id, space, 1);
   const Account& pinned = tenant_of(stripe, id).pinned;
-  const double most = options_.pin_fraction * static_cast<double>(segment_.bytes());
+  const double most = pin_fraction_ * static_cast<double>(pool_bytes_);
   if (static_cast<double>(pinned.bytes()) <= most && (moved || pinned.share() <= 1 + kRounding))
     return true;
   count_pin(stripe, id, space, -1);
-  counters_.pins_refused.fetch_add(1, std::memory_order_relaxed);
   return false;
 }
 
-void Blocks::count_pin(const Stripe& stripe, uint32_t id, const Namespace& space, int change) {
-  const int64_t bytes =
-      change * static_cast<int64_t>(segment_.header(stripe.entry(id).slot).length);
+void Quotas::count_pin(const LockedStripe& stripe, uint32_t id, const Namespace& space,
+                       int change) {
+  const int64_t bytes = change * static_cast<int64_t>(stripe->header(id).length);
   num_pinned_.fetch_add(static_cast<uint64_t>(change), std::memory_order_relaxed);
   space.pinned_bytes.fetch_add(bytes, std::memory_order_relaxed);
   tenant_of(stripe, id).pinned.add(bytes);
 }
 
-void Blocks::count_ssd(const Namespace& space, int64_t bytes) {
-  space.ssd_bytes.fetch_add(bytes, std::memory_order_relaxed);
-  if (Tenant* const tenant = space.tenant.load()) tenant->ssd.add(bytes);
+double Quotas::fill() const {
+  return static_cast<double>(counted(payload_bytes_)) / static_cast<double>(pool_bytes_);
 }
 
-// Regions are reused whole, so a tenant beyond its quota loses the block that would come. It may
-// not take a disk's last regions either, since the oldest ones are emptied to replace those.
-bool Blocks::ssd_takes(const Namespace& space) const {
-  const Tenant* const tenant = space.tenant.load();
-  return tenant == nullptr || tenant->ssd.share() < 1 ||
-         ssd_->free_bytes() > ssd_->size() * kFreeAhead * ssd_->region_bytes();
+// The reserve, puts under way and rounding are nobody's, so quotas that add up to the pool could all
+// be kept while it evicts. They count as shares of what blocks fill.
+double Quotas::share_max() const { return std::max(fill(), kFillMin); }
+
+std::vector<Tenant*> Quotas::over_quota() const {
+  if (!any_quota_.load(std::memory_order_relaxed)) return {};
+  const double most = share_max();
+  std::vector<std::pair<double, Tenant*>> found;
+  {
+    const std::lock_guard lock(mutex_);
+    for (Tenant* const tenant : with_quota_) {
+      const double own = tenant->dram.share();
+      if (own >= most && tenant->dram.bytes() > 0) found.emplace_back(-own, tenant);
+    }
+  }
+  std::ranges::sort(found);
+  std::vector<Tenant*> sorted(found.size());
+  std::ranges::transform(found, sorted.begin(), &std::pair<double, Tenant*>::second);
+  return sorted;
+}
+
+// What others have here is within their quotas, and the cluster has memory that is not.
+bool Quotas::has_room_only_elsewhere(const Tenant& tenant) const {
+  std::unique_lock lock(mutex_);
+  int64_t here = 0;
+  for (const Tenant* const one : with_quota_) here += one->dram.has_quota() ? one->dram.bytes() : 0;
+  const double share_there = cluster_share_;
+  lock.unlock();
+  const double share_here = static_cast<double>(here) / static_cast<double>(pool_bytes_);
+  const double nearly_all = fill() - kLittle;
+  return here > tenant.dram.bytes() && share_here > nearly_all && share_there < nearly_all &&
+         over_quota().empty();
+}
+
+// A tenant gets only the room of its own blocks if it is over its quota, or would evict what others
+// hold within theirs. Without such room its put goes on to the next node.
+Quotas::MayEvict Quotas::may_evict(Tenant& tenant, uint64_t batch) const {
+  if (tenant.dram.share() >= share_max()) tenant.beyond_until.store(batch + kBeyondBatches);
+  if (batch < tenant.beyond_until.load()) return MayEvict::kOwnBlocks;
+  if (!has_room_only_elsewhere(tenant)) return MayEvict::kAnyBlock;
+  const double least = 4 * kLittle * static_cast<double>(pool_bytes_);
+  return static_cast<double>(tenant.dram.bytes()) < least ? MayEvict::kNothing
+                                                          : MayEvict::kOwnBlocks;
+}
+
+std::optional<LockedEntry> Quotas::next_victim(Tenant& tenant, Stamp limit) {
+  while (true) {
+    std::unique_lock lock(tenant.mutex_);
+    if (tenant.by_age_.empty() || tenant.by_age_.begin()->first >= limit) return std::nullopt;
+    const auto [listed, ref] = *tenant.by_age_.begin();
+    lock.unlock();
+    auto [stripe, id] = stripes_.lock_entry(ref);
+    if (owners_[stripe][id].tenant != &tenant || owners_[stripe][id].listed != listed) continue;
+    const bool busy = stripe->entry(id).busy();
+    if (!busy && order_.stamp_of(stripe, id) == listed) return LockedEntry{std::move(stripe), id};
+    unlist(stripe, id);
+    if (!busy) list(stripe, id);  // A busy block is listed when it is idle again.
+  }
+}
+
+uint64_t Quotas::excess_bytes() const {
+  uint64_t excess = 0;
+  for (const Tenant* const tenant : over_quota()) {
+    const uint64_t bytes = counted(tenant->dram.bytes() - tenant->pinned.bytes());
+    if (bytes >= pool_bytes_ / kExcessShare) excess += bytes;
+  }
+  return excess;
 }
 
 }  // namespace kvstore

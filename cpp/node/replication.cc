@@ -74,7 +74,7 @@ ReplicationState::Drain ReplicationState::drain() const {
   return drain_;
 }
 
-void ReplicationState::begin_drain(Blocks::Scope scope) {
+void ReplicationState::begin_drain(Replicas::Scope scope) {
   const std::lock_guard lock(mutex_);
   drain_ = {++num_drains_, scope, {wire::DrainStage::kRunning}};
   draining_.store(true);

@@ -10,7 +10,7 @@
 #include <mutex>
 #include <vector>
 
-#include "node/blocks.h"
+#include "node/replicas.h"
 #include "wire/wire_copies.h"
 
 namespace kvstore {
@@ -45,12 +45,12 @@ class ReplicationState {
   // ---- draining
   struct Drain {
     uint32_t number = 0;  // It is zero while the node does not drain.
-    Blocks::Scope scope = Blocks::Scope::kReplicated;
+    Replicas::Scope scope = Replicas::Scope::kReplicated;
     wire::DrainProgress progress;
   };
   Drain drain() const;
   bool draining() const { return draining_.load(std::memory_order_relaxed); }
-  void begin_drain(Blocks::Scope scope);
+  void begin_drain(Replicas::Scope scope);
   void cancel_drain();
   void note_drain(uint32_t number, const wire::DrainProgress& progress);
 

@@ -1,7 +1,6 @@
 #include "node/session.h"
 
 #include <algorithm>
-#include <new>
 
 namespace kvstore {
 
@@ -23,13 +22,12 @@ std::shared_ptr<GrantBatch> Session::reserve(const PutRequest& request, Nanos no
   batch->replicas = std::max<uint8_t>(1, request.replicas);
   batch->parent_held = request.skip == 0;
   batch->deadline = now + limits_.grant;
-  const uint64_t number = blocks_.next_batch(now);
+  const uint64_t number = blocks_.clock.next(now);
   // The whole chain is touched, the part the engine already had included, the head as the youngest:
   // a parent never becomes older than its child. From the head down, so that this holds at every
   // moment too.
-  blocks_.for_each(request.keys.first(request.skip), [&](size_t depth, uint64_t hashed) {
-    batch->parent_held =
-        blocks_.touch(request.keys[depth], hashed, space_, make_stamp(number, depth), false);
+  blocks_.stripes.for_keys(request.keys.first(request.skip), space_, [&](size_t depth, auto name) {
+    batch->parent_held = blocks_.table.touch(name, make_stamp(number, depth), false);
     return true;
   });
   const size_t count = request.keys.size() - request.skip;
@@ -87,7 +85,7 @@ std::shared_ptr<GrantBatch> Session::close(const Id& attempt, bool* written) {
 void Session::give_up(GrantBatch& batch) {
   batch.given_up = true;
   for (size_t i = 0; i < batch.items.size(); ++i) {
-    if (batch.statuses[i] == Status::kOk) blocks_.abort(batch.items[i].taken.slot);
+    if (batch.statuses[i] == Status::kOk) blocks_.table.abort(batch.items[i].taken.slot);
     if (batch.statuses[i] != Status::kExists) batch.statuses[i] = Status::kUnavailable;
   }
 }
@@ -97,15 +95,16 @@ bool Session::reserve_more(GrantBatch& batch, bool chain, Nanos now, bool unwrit
   const std::lock_guard lock(mutex_);  // the batch is known to the session by now
   if (!grants_.contains(batch.id.high)) return false;
   // A new number: else everything used since the first try would be too young to make room.
-  const uint64_t number = blocks_.next_batch(now);
+  const uint64_t number = blocks_.clock.next(now);
   for (size_t depth = 0; depth < batch.skipped.size(); ++depth) {
-    batch.parent_held =
-        blocks_.touch(batch.skipped[depth], space_, make_stamp(number, depth), false);
+    batch.parent_held = blocks_.table.touch(blocks_.stripes.name(batch.skipped[depth], space_),
+                                            make_stamp(number, depth), false);
   }
   for (size_t i = 0; i < batch.items.size(); ++i) {
     GrantBatch::Item& item = batch.items[i];
     item.stamp = number << kDepthBits | (item.stamp & ((Stamp{1} << kDepthBits) - 1));
-    if (batch.statuses[i] == Status::kExists) blocks_.touch(item.key, space_, item.stamp, false);
+    if (batch.statuses[i] == Status::kExists)
+      blocks_.table.touch(blocks_.stripes.name(item.key, space_), item.stamp, false);
   }
   return grant_items(batch, chain, unwritten);
 }
@@ -119,7 +118,7 @@ bool Session::grant_items(GrantBatch& batch, bool chain, bool unwritten) {
     batch.statuses[i] = blocks_.reserve(item.key, space_, batch.version, item.length, item.stamp,
                                         {limit, unwritten}, &item.taken);
     if (batch.statuses[i] == Status::kExists && batch.replicas > 1)
-      blocks_.want_replicas(item.key, space_, batch.replicas);
+      blocks_.replicas.want(item.key, space_, batch.replicas);
     if (batch.statuses[i] != Status::kOutOfSpace) {
       any = true;
     } else if (chain) {
@@ -127,26 +126,6 @@ bool Session::grant_items(GrantBatch& batch, bool chain, bool unwritten) {
     }
   }
   return any;
-}
-
-// An entry the table has no memory for is one more that found no room.
-Status Session::commit_item(const GrantBatch& batch, GrantBatch::Item& item, Checksums parts) {
-  try {
-    return blocks_.commit({item.key,
-                           &space_,
-                           batch.version,
-                           item.taken.slot,
-                           item.length,
-                           item.stamp,
-                           std::move(parts),
-                           std::move(item.text),
-                           part_size_,
-                           {},
-                           batch.replicas});
-  } catch (const std::bad_alloc&) {
-    blocks_.abort(item.taken.slot);
-    return Status::kOutOfSpace;
-  }
 }
 
 bool Session::commit(const Id& id, size_t end, Status otherwise) {
@@ -170,9 +149,11 @@ bool Session::commit(const Id& id, size_t end, Status otherwise) {
     GrantBatch::Item& item = batch->items[i];
     Checksums parts = item.written();
     if (i < end && !parts.empty()) {
-      batch->statuses[i] = commit_item(*batch, item, std::move(parts));
+      batch->statuses[i] = blocks_.table.commit(
+          {item.key, &space_, batch->version, item.taken.slot, item.length, item.stamp,
+           std::move(parts), std::move(item.text), part_size_, std::nullopt, batch->replicas});
     } else {
-      blocks_.abort(item.taken.slot);
+      blocks_.table.abort(item.taken.slot);
       batch->statuses[i] = i < end ? Status::kCancelled : otherwise;
     }
   }
@@ -214,16 +195,16 @@ std::shared_ptr<LeaseBatch> Session::lookup(std::span<const BlockKey> keys, size
                                             Nanos now, bool begin_read) {
   auto batch = std::make_shared<LeaseBatch>();
   batch->reading = begin_read ? 1 : 0;
-  const uint64_t number = blocks_.next_batch(now);
-  blocks_.for_each(keys.first(skip), [&](size_t depth, uint64_t hashed) {
-    blocks_.touch(keys[depth], hashed, space_, make_stamp(number, depth), false);
+  const uint64_t number = blocks_.clock.next(now);
+  blocks_.stripes.for_keys(keys.first(skip), space_, [&](size_t depth, const BlockName& name) {
+    blocks_.table.touch(name, make_stamp(number, depth), false);
     return true;
   });
   if (!run) batch->items.reserve(keys.size() - skip);
   size_t hits = 0;
-  blocks_.for_each(keys.subspan(skip), [&](size_t i, uint64_t hashed) {
+  blocks_.stripes.for_keys(keys.subspan(skip), space_, [&](size_t i, const BlockName& name) {
     const Stamp stamp = make_stamp(number, skip + i);
-    batch->items.push_back(blocks_.lease(keys[skip + i], hashed, space_, stamp));
+    batch->items.push_back(blocks_.table.lease(name, stamp));
     if (batch->items.back()) {
       ++hits;
     } else if (run) {
@@ -233,8 +214,8 @@ std::shared_ptr<LeaseBatch> Session::lookup(std::span<const BlockKey> keys, size
     return true;
   });
   if (!run) {  // a run was asked for, and counted, by the match before
-    blocks_.counters().requested.fetch_add(keys.size() - skip, std::memory_order_relaxed);
-    blocks_.counters().hits.fetch_add(hits, std::memory_order_relaxed);
+    blocks_.table.counters().requested.fetch_add(keys.size() - skip, std::memory_order_relaxed);
+    blocks_.table.counters().hits.fetch_add(hits, std::memory_order_relaxed);
   }
   keep(batch, now);
   return batch;
@@ -274,7 +255,7 @@ void Session::let_go(LeaseBatch& batch, bool revoked) {
   batch.revoked = revoked;
   if (batch.kind == LeaseKind::kView) limits_.view_bytes.fetch_sub(batch.bytes);
   for (const auto& item : batch.items) {
-    if (item) blocks_.release(item->entry);
+    if (item) blocks_.table.release(item->entry);
   }
   num_asked_ -= batch.weight();
   leases_.erase(batch.id);
@@ -317,7 +298,7 @@ std::shared_ptr<LeaseBatch> Session::adopt(Session& issuer, LeaseBatch& source, 
   auto batch = std::make_shared<LeaseBatch>();
   batch->items = source.items;
   for (const auto& item : batch->items) {
-    if (item) blocks_.lease_again(item->entry);
+    if (item) blocks_.table.lease_again(item->entry);
   }
   issuer.end_read(source);
   keep(batch, now);
@@ -327,12 +308,13 @@ std::shared_ptr<LeaseBatch> Session::adopt(Session& issuer, LeaseBatch& source, 
 // ---- pins --------------------------------------------------------------------------------------
 
 bool Session::pin(const BlockKey& key, bool keep) {
-  if (keep) return blocks_.keep(key, space_, true);
+  if (keep) return blocks_.table.keep(key, space_, true);
   const std::lock_guard lock(mutex_);
   uint64_t generation = 0;
-  if (over_ || !blocks_.pin(key, space_, &generation)) return false;
+  if (over_ || !blocks_.table.pin(key, space_, &generation)) return false;
   if (pins_.size() >= pins_max_) {
-    std::erase_if(pins_, [&](const auto& pinned) { return !blocks_.holds(pinned.first, space_); });
+    std::erase_if(pins_,
+                  [&](const auto& pinned) { return !blocks_.table.holds(pinned.first, space_); });
     pins_max_ = std::max(kPinsKept, 2 * pins_.size());
   }
   Pins& pins = pins_[key];
@@ -346,12 +328,12 @@ bool Session::unpin(const BlockKey& key) {
     const std::lock_guard lock(mutex_);
     const auto at = pins_.find(key);
     if (at != pins_.end()) {
-      const bool unpinned = blocks_.unpin(key, space_, at->second.generation);
+      const bool unpinned = blocks_.table.unpin(key, space_, at->second.generation);
       if (!unpinned || --at->second.count == 0) pins_.erase(at);
       if (unpinned) return true;
     }
   }
-  return blocks_.keep(key, space_, false);
+  return blocks_.table.keep(key, space_, false);
 }
 
 // ---- time and end ------------------------------------------------------------------------------
@@ -430,7 +412,7 @@ void Session::end() {
     for (const auto& [high, batch] : grants_) attempts.push_back(batch->id);
     let_go_of(false);
     for (const auto& [key, pins] : pins_) {
-      for (uint32_t i = 0; i < pins.count; ++i) blocks_.unpin(key, space_, pins.generation);
+      for (uint32_t i = 0; i < pins.count; ++i) blocks_.table.unpin(key, space_, pins.generation);
     }
     pins_.clear();
   }

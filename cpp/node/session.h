@@ -125,7 +125,6 @@ class Session {
   static constexpr size_t kGivenUpMax = 256;
   static constexpr size_t kPinsKept = 1024;  // before those of removed blocks are looked for
   std::shared_ptr<GrantBatch> find_grants(const Id& attempt) const;
-  Status commit_item(const GrantBatch& batch, GrantBatch::Item& item, Checksums parts);
   bool grant_items(GrantBatch& batch, bool chain, bool unwritten);
   void let_go(LeaseBatch& batch, bool revoked);
   void let_go_of(bool views);

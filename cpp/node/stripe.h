@@ -1,26 +1,42 @@
-// A stripe of the table (blocks.h): entries, their index by key, and the policy that orders them
-// for eviction. Included by the sources of Blocks and nothing else.
+// The entries of the blocks in DRAM and their hash index, cut into kStripes stripes by key.
+//
+// A stripe's mutex guards its entries and what every other class keeps for that stripe, so a block
+// that moves between tiers is always in one of them. Types enforce this: only a LockedStripe leads
+// to a Stripe or into a PerStripe, and a function that needs the lock takes one.
+// Threads: any. A thread holds one stripe at a time; the mutexes of the pool, the namespaces, the
+//   quotas and the tier are taken inside it.
 #pragma once
 
 #include <algorithm>
-#include <atomic>
-#include <cstring>
-#include <memory>
-#include <mutex>
-#include <optional>
-#include <span>
-#include <string>
-#include <unordered_map>
-#include <vector>
+#include <cstdio>
+#include <cstdlib>
+#include <utility>
 
-#include "node/blocks.h"
+#include "memory/pool.h"
+#include "node/namespaces.h"
 
 namespace kvstore {
 
 inline constexpr unsigned kEntryBits = 24;
 inline constexpr uint32_t kEntryMask = (1U << kEntryBits) - 1;
+inline constexpr uint32_t kNotHere = UINT32_MAX;  // in place of an entry's id
 
-struct Blocks::Entry {
+// Ends the process at a broken invariant, since going on could free memory under a reader.
+inline void require(bool holds, const char* rule) {
+  if (holds) return;
+  fprintf(stderr, "kvstore: table invariant broken: %s\n", rule);
+  abort();
+}
+
+// A key in a namespace. Stripes::name() makes it for the length of a call.
+struct BlockName {
+  const BlockKey& key;
+  const Namespace& space;
+  uint64_t hash;  // of the key alone, which may be the same in two namespaces
+  uint64_t fingerprint() const { return (hash ^ (uint64_t{space.id} + 1)) * 0x9E3779B97F4A7C15ULL; }
+};
+
+struct Entry {
   BlockKey key;
   union {
     uint32_t one_part;
@@ -35,12 +51,11 @@ struct Blocks::Entry {
   uint8_t flags;
   SizeClass size_class;
 
-  static constexpr uint8_t kInUse = 1;   // not on the list of vacant entries
-  static constexpr uint8_t kDoomed = 2;  // left the index; waits for its last lease
-  static constexpr uint8_t kParked =
-      4;  // met while busy by eviction; not in the policy until idle again
-  static constexpr uint8_t kKept = 8;        // pinned by nobody in particular
-  static constexpr uint8_t kUsedAgain = 16;  // since it came
+  static constexpr uint8_t kInUse = 1;       // It is not on the list of vacant entries.
+  static constexpr uint8_t kDoomed = 2;      // It has left the index, and waits for its last lease.
+  static constexpr uint8_t kParked = 4;      // The policy has dropped it until it is idle again.
+  static constexpr uint8_t kKept = 8;        // It has a pin that belongs to no session.
+  static constexpr uint8_t kUsedAgain = 16;  // It was used after its put.
   static constexpr uint8_t kHotCopy = 32;    // It came as a further replica of a hot block.
 
   NamespaceId name_space() const { return layout >> kPartSizeBits; }
@@ -90,10 +105,29 @@ struct Blocks::Entry {
   }
 };
 
+// Zeroed memory for entries and indexes, in whole cache lines. It is freed only at the end.
+class Slabs {
+ public:
+  uint8_t* allocate(size_t bytes) {
+    const size_t aligned = (bytes + 63) / 64 * 64;
+    const std::lock_guard lock(mutex_);
+    if (slabs_.empty() || slabs_.back()->bytes() - used_ < aligned) {
+      slabs_.push_back(std::make_unique<PrivateSlab>(aligned));
+      used_ = 0;
+    }
+    return slabs_.back()->data() + std::exchange(used_, used_ + aligned);
+  }
+
+ private:
+  std::mutex mutex_;  // It guards the rest.
+  std::vector<std::unique_ptr<PrivateSlab>> slabs_;
+  size_t used_ = 0;  // of the last one
+};
+
 // An array that grows, and may be read without the lock by whoever can live with old contents: the
 // arrays it has outgrown stay, half as much memory again.
 template <class T>
-class Blocks::GrowingArray {
+class GrowingArray {
  public:
   uint32_t size() const { return arrays_.empty() ? 0 : arrays_.back()->size; }
   T operator[](uint32_t at) const { return word(at).load(std::memory_order_relaxed); }
@@ -105,12 +139,12 @@ class Blocks::GrowingArray {
     if (array != nullptr) use(array->words, array->size);
   }
   // REQUIRES (as set): the lock. `keep`: starts with the old contents. Returns those.
-  std::span<const std::atomic<T>> grow(Blocks& table, uint32_t size, T fill, bool keep) {
+  std::span<const std::atomic<T>> grow(Slabs& slabs, uint32_t size, T fill, bool keep) {
     const Array* const last = current_.load(std::memory_order_relaxed);
     std::span<const std::atomic<T>> old;
     if (last != nullptr) old = {last->words, last->size};
     auto* const words =
-        reinterpret_cast<std::atomic<T>*>(table.allocate(size * sizeof(std::atomic<T>)));
+        reinterpret_cast<std::atomic<T>*>(slabs.allocate(size * sizeof(std::atomic<T>)));
     for (uint32_t at = 0; at < size; ++at) {
       new (words + at) std::atomic<T>(keep && at < old.size() ? T{old[at]} : fill);
     }
@@ -122,7 +156,7 @@ class Blocks::GrowingArray {
  private:
   struct Array {
     uint32_t size;
-    std::atomic<T>* words;  // the table's
+    std::atomic<T>* words;  // in the slabs
   };
   std::atomic<T>& word(uint32_t at) const {
     return current_.load(std::memory_order_acquire)->words[at];
@@ -131,162 +165,182 @@ class Blocks::GrowingArray {
   std::vector<std::unique_ptr<Array>> arrays_;
 };
 
-struct Blocks::Stripe {
+class alignas(64) Stripe {
+ public:
+  Stripe(uint32_t its_number, uint64_t seed, const Segment& segment, Slabs& slabs)
+      : number(its_number), seed_(seed), segment_(segment), slabs_(slabs) {}
+  ~Stripe();
+  const uint32_t number;
+  std::vector<uint8_t> replicas;  // wanted in the cluster, by id
+
+  uint32_t num_ids() const { return num_ids_; }
+  Entry& entry(uint32_t id) const { return chunks_[id / kChunk][id % kChunk]; }
+  EntryRef ref(uint32_t id) const { return number << kEntryBits | id; }
+  const SlotHeader& header(uint32_t id) const { return segment_.header(entry(id).slot); }
+  uint64_t hash(uint32_t id) const { return hash_key(entry(id).key, seed_); }
+  std::string text(uint32_t id) const { return texts_.contains(id) ? texts_.at(id) : ""; }
+  void for_each_live(auto&& visit) const {
+    for (uint32_t id = 0; id < num_ids_; ++id) {
+      if (entry(id).live()) visit(id, entry(id));
+    }
+  }
+  // Returns the first id with this hash that `equal` accepts, or kNotHere.
+  uint32_t find_if(uint64_t hashed, auto&& equal) const {
+    const int64_t at = probe(hashed, equal);
+    return at < 0 ? kNotHere : index_[static_cast<uint32_t>(at)] & kEntryMask;
+  }
+  uint32_t find_any_version(const BlockName& name) const {
+    return find_if(name.hash, [&](uint32_t id) {
+      return entry(id).key == name.key && entry(id).name_space() == name.space.id;
+    });
+  }
+  uint32_t find(const BlockName& name) const {  // It ignores what a clear has not swept yet.
+    const uint32_t id = find_any_version(name);
+    return id != kNotHere && entry(id).version == name.space.version.load() ? id : kNotHere;
+  }
+
+  // An entry's life: add → insert → erase → free. add() also makes the room that insert() needs.
+  uint32_t add();
+  void set_text(uint32_t id, std::string text) { texts_.emplace(id, std::move(text)); }
+  void insert(uint64_t hashed, uint32_t id);
+  void erase(uint32_t id);
+  void free(uint32_t id);
+  std::string audit() const;
+
+ private:
+  friend class Stripes;
   static_assert(sizeof(Entry) == 64, "one cache line an entry");
   static constexpr uint32_t kChunk = 256;  // entries; they never move
   static constexpr uint32_t kEmpty = UINT32_MAX;
-
-  mutable std::mutex mutex;
-  uint32_t number = 0;
-  // Guarded by mutex from here on.
-  std::optional<Policy> policy;  // always there
-  struct Following {
-    bool followed = false;           // The master has heard all that was before `events`.
-    std::vector<BlockEvent> events;  // not reported yet
-  };
-  std::array<Following, kMastersMax> masters;
-  GrowingArray<Entry*> chunks;  // in the table's slabs
-  uint32_t num_entries = 0;     // ids handed out so far
-  std::vector<uint32_t> vacant;
-  std::vector<uint8_t> replicas;  // wanted in the cluster, by id
-  struct Owner {
-    Tenant* tenant = nullptr;
-    Stamp listed = kNoStamp;  // by which the tenant lists it, if it does
-  };
-  std::vector<Owner> owners;  // by id; it grows when a block with a tenant comes
-  std::unordered_map<uint32_t, std::string> texts;
-  std::unordered_map<uint64_t, DiskRef> on_ssd;  // blocks of the SSD tier, by a hash (demote.cc)
-  // Open addressing: 8 bits of the hash beside 24 bits of entry id, so that most misses cost one
-  // line.
-  GrowingArray<uint32_t> index;
-  uint32_t num_indexed = 0;
-  std::atomic<uint32_t> moves{0};  // of the index; odd while it is changed
-
-  // The blocks that were removed lately, by the hash of key and namespace. A copy must not bring
-  // them back, unless it is of a later put (copies.cc).
-  struct Tombstones {
-    static constexpr uint64_t kLife = 2 * kCopyLifetime / 1'000;  // in batches of a clock
-    void add(uint64_t hash, uint64_t batch);
-    struct Times {
-      uint64_t removed = 0, put_again = 0;
-    };
-    Times* find(uint64_t hash, uint64_t batch);
-    std::unordered_map<uint64_t, Times> young, old;
-    uint64_t young_since = 0, young_until = 0, old_until = 0;
-    uint64_t all_until = 0;  // Too many were removed, so every key counts as one.
-  };
-  Tombstones removed;
-
-  static constexpr size_t kEventsMax = 16384;  // then the stripe is told whole
-  void note(const BlockKey& key, TierKind tier) {
-    for (Following& master : masters) {
-      if (!master.followed) continue;
-      if (master.events.size() == kEventsMax) {
-        master = {};
-      } else {
-        master.events.push_back({key, tier});
-      }
-    }
-  }
-
-  Entry& entry(uint32_t id) const { return chunks[id / kChunk][id % kChunk]; }
-  EntryRef ref(uint32_t id) const { return number << kEntryBits | id; }
-
-  uint32_t new_entry(Blocks& table);
-  void free_entry(uint32_t id);
-  // Position in `index`, or -1.
-  template <class Equal>
-  int64_t find(uint64_t hash, Equal&& equal) const {
+  static uint32_t tag_of(uint64_t hash) { return static_cast<uint32_t>(hash >> 56) << kEntryBits; }
+  int64_t probe(uint64_t hashed, auto&& equal) const {  // Returns a position in index_, or -1.
     int64_t found = -1;
-    index.peek([&](const std::atomic<uint32_t>* words, uint32_t size) {
+    index_.peek([&](const std::atomic<uint32_t>* words, uint32_t size) {
       const uint32_t mask = size - 1;
-      for (uint32_t at = static_cast<uint32_t>(hash) & mask;; at = (at + 1) & mask) {
+      for (uint32_t at = static_cast<uint32_t>(hashed) & mask;; at = (at + 1) & mask) {
         const uint32_t word = words[at].load(std::memory_order_acquire);
         if (word == kEmpty) return;
-        if ((word & ~kEntryMask) != tag_of(hash) || !equal(word & kEntryMask)) continue;
+        if ((word & ~kEntryMask) != tag_of(hashed) || !equal(word & kEntryMask)) continue;
         found = at;
         return;
       }
     });
     return found;
   }
-  // find() without the lock: whether there is such an entry, or none if the index was changed
-  // meanwhile. REQUIRES: what `equal` reads is read with memory_order_acquire.
-  template <class Equal>
-  std::optional<bool> peek(uint64_t hash, Equal&& equal) const {
-    const uint32_t before = moves.load(std::memory_order_acquire);
-    if (before % 2 != 0) return std::nullopt;
-    const bool found = find(hash, equal) >= 0;
-    if (moves.load(std::memory_order_relaxed) != before) return std::nullopt;
-    return found;
-  }
-  // Without the lock: brings into the cache where find() would begin to look; and the entry it
-  // would look at first, nearly always the right one.
-  void prefetch_index(uint64_t hash) const {
-    index.peek([&](const std::atomic<uint32_t>* words, uint32_t size) {
-      __builtin_prefetch(words + (static_cast<uint32_t>(hash) & (size - 1)));
-    });
-  }
-  void prefetch_entry(uint64_t hash) const {
-    find(hash, [&](uint32_t id) {
-      __builtin_prefetch(&entry(id));
-      return true;
-    });
-  }
-  // Before insert, since this may find no memory.
-  template <class HashOf>
-  void make_room(Blocks& table, HashOf&& hash_of) {
-    if ((size_t{num_indexed} + 1) * 4 <= size_t{index.size()} * 3) return;
-    const uint32_t size = std::max<uint32_t>(16, index.size() * 2);
-    const Move move(moves);
-    for (const auto& old : index.grow(table, size, kEmpty, false)) {
-      const uint32_t word = old.load(std::memory_order_relaxed);
-      if (word != kEmpty) place(hash_of(word & kEntryMask), word & kEntryMask);
-    }
-  }
-  void insert(uint64_t hash, uint32_t id) {
-    const Move move(moves);
-    place(hash, id);
-    ++num_indexed;
-  }
-  template <class HashOf>
-  void erase(uint32_t at, HashOf&& hash_of) {
-    // Backward shift: no tombstones, so an old table is as quick as a new one.
-    const Move move(moves);
-    const uint32_t mask = index.size() - 1;
-    uint32_t hole = at;
-    for (uint32_t next = (at + 1) & mask; index[next] != kEmpty; next = (next + 1) & mask) {
-      const uint32_t home = static_cast<uint32_t>(hash_of(index[next] & kEntryMask)) & mask;
-      if (((next - home) & mask) >= ((next - hole) & mask)) {
-        index.set(hole, index[next]);
-        hole = next;
-      }
-    }
-    index.set(hole, kEmpty);
-    --num_indexed;
+  void place(uint64_t hashed, uint32_t id);
+
+  const uint64_t seed_;
+  const Segment& segment_;
+  Slabs& slabs_;
+  GrowingArray<Entry*> chunks_;
+  // Open addressing, with 8 bits of the hash beside 24 of the id: most misses cost one cache line.
+  GrowingArray<uint32_t> index_;
+  std::atomic<uint32_t> sequence_{0};  // It is odd while index_ changes.
+  uint32_t num_indexed_ = 0, num_ids_ = 0;
+  std::vector<uint32_t> vacant_;
+  std::unordered_map<uint32_t, std::string> texts_;
+  std::mutex mutex_;
+};
+
+class LockedStripe {
+ public:
+  Stripe* operator->() const { return stripe_; }
+  void without_lock(auto&& work) {  // Entries without a lease may change meanwhile.
+    lock_.unlock();
+    work();
+    lock_.lock();
   }
 
  private:
-  class Move {
-   public:
-    explicit Move(std::atomic<uint32_t>& moves) : moves_(moves) { step(std::memory_order_relaxed); }
-    ~Move() { step(std::memory_order_release); }
-    Move(const Move&) = delete;
-    Move& operator=(const Move&) = delete;
+  friend class Stripes;
+  LockedStripe(Stripe& stripe, std::mutex& mutex) : stripe_(&stripe), lock_(mutex) {}
+  Stripe* stripe_;
+  std::unique_lock<std::mutex> lock_;
+};
 
-   private:
-    void step(std::memory_order order) {
-      moves_.store(moves_.load(std::memory_order_relaxed) + 1, order);
-    }
-    std::atomic<uint32_t>& moves_;
-  };
-  static uint32_t tag_of(uint64_t hash) { return static_cast<uint32_t>(hash >> 56) << kEntryBits; }
-  void place(uint64_t hash, uint32_t id) {
-    const uint32_t mask = index.size() - 1;
-    uint32_t at = static_cast<uint32_t>(hash) & mask;
-    while (index[at] != kEmpty) at = (at + 1) & mask;
-    index.set(at, tag_of(hash) | id);
+struct LockedEntry {
+  LockedStripe stripe;
+  uint32_t id;  // or kNotHere
+};
+
+// What a class keeps for each stripe, under that stripe's lock.
+template <class T>
+class PerStripe {
+ public:
+  explicit PerStripe(auto&... arguments) {
+    parts_.reserve(kStripes);
+    while (parts_.size() < kStripes) parts_.push_back({T(arguments...)});
   }
+  T& operator[](const LockedStripe& stripe) { return parts_[stripe->number].value; }
+  const T& operator[](const LockedStripe& stripe) const { return parts_[stripe->number].value; }
+
+ private:
+  struct alignas(64) Part {
+    T value;
+  };
+  std::vector<Part> parts_;
+};
+
+class Stripes {
+ public:
+  Stripes(const Segment& segment, uint64_t seed);
+  // The hash is seeded and covers all words: a caller may choose keys, and those of sibling ranks
+  // differ only in the last four bytes.
+  uint64_t hash(const BlockKey& key) const { return hash_key(key, seed_); }
+  BlockName name(const BlockKey& key, const Namespace& space) const {
+    return {key, space, hash(key)};
+  }
+  static uint32_t number_of(uint64_t hashed) { return hashed >> 32 & (kStripes - 1); }
+  LockedStripe lock_number(uint32_t number) const { return {at(number), at(number).mutex_}; }
+  LockedStripe lock(uint64_t hashed) const { return lock_number(number_of(hashed)); }
+  LockedEntry lock_entry(EntryRef ref) const {
+    return {lock_number(ref >> kEntryBits), ref & kEntryMask};
+  }
+  LockedEntry find(const BlockName& name) const {
+    LockedStripe stripe = lock(name.hash);
+    const uint32_t id = stripe->find(name);
+    return {std::move(stripe), id};
+  }
+  void for_each(auto&& visit) const {
+    for (uint32_t number = 0; number < kStripes; ++number) visit(lock_number(number));
+  }
+
+  // Says without the lock whether the block is in DRAM, or nothing if the index changed meanwhile.
+  // Locking took half of a match's time.
+  std::optional<bool> peek(const BlockName& name) const {
+    const Stripe& stripe = at(number_of(name.hash));
+    const uint32_t version = name.space.version.load();
+    const uint32_t before = stripe.sequence_.load(std::memory_order_acquire);
+    if (before % 2 != 0) return std::nullopt;
+    const int64_t found = stripe.probe(name.hash, [&](uint32_t id) {
+      return stripe.entry(id).is_named(name.key, name.space.id, version);
+    });
+    if (stripe.sequence_.load(std::memory_order_relaxed) != before) return std::nullopt;
+    return found >= 0;
+  }
+  // Calls use(i, name of key i) for each key until it returns false, and prefetches what the next
+  // keys will read. Without that, 256 of a million keys wait for memory a third of their time.
+  void for_keys(std::span<const BlockKey> keys, const Namespace& space, auto&& use) const {
+    constexpr size_t kAhead = 2 * kPrefetchAhead;
+    std::array<uint64_t, kAhead> hashes;  // of keys[i - kAhead, i)
+    const size_t count = keys.size();
+    for (size_t i = 0; i < count + kAhead; ++i) {
+      if (i >= kPrefetchAhead && i - kPrefetchAhead < count)
+        prefetch_entry(hashes[(i - kPrefetchAhead) % kAhead]);
+      if (i >= kAhead && !use(i - kAhead, BlockName{keys[i - kAhead], space, hashes[i % kAhead]}))
+        return;
+      if (i < count) prefetch_index(hashes[i % kAhead] = hash(keys[i]));
+    }
+  }
+
+ private:
+  Stripe& at(uint32_t number) const { return *stripes_[number]; }
+  void prefetch_index(uint64_t hashed) const;
+  void prefetch_entry(uint64_t hashed) const;
+
+  Slabs slabs_;
+  const uint64_t seed_;
+  const std::unique_ptr<std::optional<Stripe>[]> stripes_;  // Each is always there.
 };
 
 }  // namespace kvstore

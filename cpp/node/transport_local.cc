@@ -41,7 +41,7 @@ void LocalTransport::use_gpu(const Device& device) {
 
 PutOutcome LocalTransport::put(const PutRequest& request, const Memories& blocks,
                                const CallLimits& limits) {
-  if (gpu_of(blocks) == nullptr) return BlockWriter::put(request, blocks, limits);
+  if (gpu_of(blocks) == nullptr) return PutCalls::put(request, blocks, limits);
   return put_from_gpu(*this, request, blocks, limits);
 }
 
@@ -128,13 +128,13 @@ GetOutcome LocalTransport::get_whole(KeySpan keys, const Memories& blocks, ByteR
   if (limits.deadline != kNever)
     for_disk.deadline -= (for_disk.deadline - monotonic_now()) / kCopyShare;
   std::vector<std::pair<size_t, BlockRecord>> copied;  // while the disk read the next
-  const auto hand_on = [&](size_t item, const BlockRecord& record, std::span<const uint8_t> bytes) {
+  const auto on_read = [&](size_t item, const BlockRecord& record, std::span<const uint8_t> bytes) {
     if (range.stride != 0 || bytes.size() > blocks[item].bytes() || gpu_of(blocks) != nullptr)
       return;  // read() deals with it
     MemoryCursor(blocks[item], 0).scatter(bytes.data(), bytes.size());
     copied.emplace_back(item, record);
   };
-  const auto leases = lookup_to_read(keys, for_disk, hand_on);
+  const auto leases = lookup_to_read(keys, for_disk, on_read);
   std::vector<bool> done(keys.size());
   for (const auto& [item, record] : copied) {  // it may have been removed, and another one put
     const std::optional<Found>& found = leases->items[item];
@@ -157,8 +157,7 @@ Matched LocalTransport::match(KeySpan keys, size_t skip, uint16_t ranks) {
   const auto lowest = [&](const BlockKey& key) {  // of all ranks' shards
     TierKind lowest_yet = TierKind::kMemory;
     for (uint16_t rank = 0; rank < ranks && lowest_yet != TierKind::kNone; ++rank) {
-      const BlockKey shard = with_rank(key, rank);
-      const TierKind tier = blocks.tier_of(shard, blocks.hash(shard), space);
+      const TierKind tier = blocks.table.tier_of(blocks.stripes.name(with_rank(key, rank), space));
       if (tier != TierKind::kMemory) lowest_yet = tier;
     }
     return lowest_yet;
@@ -166,32 +165,32 @@ Matched LocalTransport::match(KeySpan keys, size_t skip, uint16_t ranks) {
   const KeySpan asked = keys.subspan(skip);
   size_t matched = 0;
   size_t on_disk = 0;
-  blocks.for_each(asked, [&](size_t i, uint64_t hashed) {
-    const TierKind tier = ranks == 1 ? blocks.tier_of(asked[i], hashed, space) : lowest(asked[i]);
+  blocks.stripes.for_keys(asked, space, [&](size_t, const BlockName& name) {
+    const TierKind tier = ranks == 1 ? blocks.table.tier_of(name) : lowest(name.key);
     if (tier == TierKind::kNone) return false;
     ++matched;
     on_disk += tier == TierKind::kDisk ? 1 : 0;
     return true;
   });
-  node_->blocks().counters().requested.fetch_add(asked.size(), std::memory_order_relaxed);
-  node_->blocks().counters().hits.fetch_add(matched, std::memory_order_relaxed);
+  node_->blocks().table.counters().requested.fetch_add(asked.size(), std::memory_order_relaxed);
+  node_->blocks().table.counters().hits.fetch_add(matched, std::memory_order_relaxed);
   return {matched, on_disk, {}};
 }
 
 std::vector<bool> LocalTransport::exists(KeySpan keys) {
   std::vector<bool> held(keys.size());
   const Blocks& blocks = node_->blocks();
-  blocks.for_each(keys, [&](size_t i, uint64_t hashed) {
-    held[i] = blocks.holds(keys[i], hashed, session_->space());
+  blocks.stripes.for_keys(keys, session_->space(), [&](size_t i, const BlockName& name) {
+    held[i] = blocks.table.tier_of(name) != TierKind::kNone;
     return true;
   });
   return held;
 }
 
 std::shared_ptr<LeaseBatch> LocalTransport::lookup_to_read(KeySpan keys, const CallLimits& limits,
-                                                           const Node::HandOn& hand_on) {
+                                                           const Promoter::OnRead& on_read) {
   const RoomChange change(*node_);
-  const auto promoted = node_->promote(keys, session_->space(), false, limits, hand_on);
+  const auto promoted = node_->promoter().promote(keys, session_->space(), false, limits, on_read);
   return session_->lookup(keys, 0, false, monotonic_now(), true);
 }
 
@@ -202,12 +201,13 @@ std::shared_ptr<LeaseBatch> LocalTransport::lookup(KeySpan keys, size_t skip, bo
 std::shared_ptr<LeaseBatch> LocalTransport::lookup(KeySpan keys, size_t skip, bool run,
                                                    const CallLimits& limits) {
   const RoomChange change(*node_);
-  const auto promoted = node_->promote(keys.subspan(skip), session_->space(), run, limits);
+  const auto promoted =
+      node_->promoter().promote(keys.subspan(skip), session_->space(), run, limits);
   return session_->lookup(keys, skip, run, monotonic_now());
 }
 
-bool LocalTransport::any_on_ssd(KeySpan keys, bool run) const {
-  return node_->blocks().any_on_ssd(keys, session_->space(), run);
+bool LocalTransport::any_demoted(KeySpan keys, bool run) const {
+  return node_->blocks().table.any_demoted(keys, session_->space(), run);
 }
 
 GetOutcome LocalTransport::read(LeaseBatch& leases, size_t first, const Memories& blocks,
@@ -228,7 +228,7 @@ GetOutcome LocalTransport::read(LeaseBatch& leases, size_t first, const Memories
   for (size_t i = 0; i < blocks.size(); ++i) {
     // The reader only complains; the owner's own check decides.
     if (outcome.statuses[i] == Status::kCorrupt)
-      node_->blocks().check(leases.items[first + i]->entry);
+      node_->blocks().scrubber.check(*leases.items[first + i]);
   }
   end_read(leases);
   return outcome;
@@ -262,7 +262,7 @@ std::vector<Status> LocalTransport::verify(LeaseBatch& leases, size_t first, siz
     return std::vector<Status>(leases.items.size(), Status::kUnavailable);
   for (size_t i = first; i < std::min(end, leases.items.size()); ++i) {
     if (!leases.items[i]) continue;
-    statuses[i] = node_->blocks().check(leases.items[i]->entry) ? Status::kOk : Status::kCorrupt;
+    statuses[i] = node_->blocks().scrubber.check(*leases.items[i]) ? Status::kOk : Status::kCorrupt;
   }
   end_read(leases);
   return statuses;
@@ -275,20 +275,22 @@ size_t LocalTransport::apply(KeyOperation operation, KeySpan keys) {
   Blocks& blocks = node_->blocks();
   const Namespace& space = session_->space();
   // A removal takes a batch too, which dates its tombstones.
-  const uint64_t batch = operation <= KeyOperation::kTouch ? blocks.next_batch(monotonic_now()) : 0;
+  const uint64_t batch = operation <= KeyOperation::kTouch ? blocks.clock.next(monotonic_now()) : 0;
   const bool promotes = operation == KeyOperation::kPin || operation == KeyOperation::kKeep ||
                         operation == KeyOperation::kPrefetch;
   const CallLimits limits{monotonic_now() + kDiskPatience};
-  const auto promoted = node_->promote(promotes ? keys : keys.first(0), space, false, limits);
+  const auto promoted =
+      node_->promoter().promote(promotes ? keys : keys.first(0), space, false, limits);
   size_t held = 0;
   for (size_t depth = 0; depth < keys.size(); ++depth) {
     bool done = false;
     switch (operation) {
       case KeyOperation::kRemove:
-        done = blocks.remove(keys[depth], space);
+        done = blocks.table.remove(keys[depth], space);
         break;
       case KeyOperation::kTouch:
-        done = blocks.touch(keys[depth], space, make_stamp(batch, depth), true);
+        done = blocks.table.touch(blocks.stripes.name(keys[depth], space), make_stamp(batch, depth),
+                                  true);
         break;
       case KeyOperation::kPin:
       case KeyOperation::kKeep:
@@ -298,7 +300,7 @@ size_t LocalTransport::apply(KeyOperation operation, KeySpan keys) {
         done = session_->unpin(keys[depth]);
         break;
       case KeyOperation::kPrefetch:
-        done = blocks.holds(keys[depth], space);
+        done = blocks.table.holds(keys[depth], space);
         break;
     }
     held += done ? 1 : 0;
@@ -310,7 +312,7 @@ size_t LocalTransport::apply(KeyOperation operation, KeySpan keys) {
 
 uint32_t LocalTransport::clear(uint32_t to) {
   const RoomChange change(*node_);
-  const uint32_t version = node_->blocks().clear(session_->space(), to);
+  const uint32_t version = node_->blocks().table.clear(session_->space(), to);
   node_->room_freed();
   wait_journaled();
   return version;
@@ -349,7 +351,7 @@ void add_ssd(const DiskUsage& disk, UsageReport* report) {
 UsageReport LocalTransport::usage() {
   const Namespace& space = session_->space();
   const PoolUsage pool = node_->pool().usage();
-  const BlockCounters& counters = node_->blocks().counters();
+  const BlockCounters& counters = node_->blocks().table.counters();
   UsageReport report;
   report.counts = {
       {"blocks", static_cast<uint64_t>(space.blocks.load())},
@@ -363,8 +365,8 @@ UsageReport LocalTransport::usage() {
       {"slots", pool.slots},
       {"granted_blocks", node_->num_granted()},
       {"stuck_bytes", node_->stuck_bytes()},
-      {"leased_blocks", node_->blocks().num_leased()},
-      {"pinned_blocks", node_->blocks().num_pinned()},
+      {"leased_blocks", node_->blocks().table.num_leased()},
+      {"pinned_blocks", node_->blocks().quotas.num_pinned()},
       {"pins_refused", counters.pins_refused.load()},
       {"view_bytes", node_->limits().view_bytes.load()},
       {"view_bytes_max", node_->limits().view_bytes_max},

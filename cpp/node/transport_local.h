@@ -26,7 +26,7 @@ class LocalTransport final : public Transport {
 
   const char* name() const override { return "local"; }
   bool local() const override { return true; }
-  bool quick() const override { return node_->ssd() == nullptr; }  // else it may wait for a disk
+  bool quick() const override { return node_->tier() == nullptr; }  // else it may wait for a disk
   uint32_t version() override { return session_->space().version.load(); }
   uint64_t pool_bytes() override { return node_->segment().bytes(); }
   uint64_t view_bytes_max() override { return node_->limits().view_bytes_max; }
@@ -55,9 +55,9 @@ class LocalTransport final : public Transport {
   std::shared_ptr<LeaseBatch> lookup(KeySpan keys, size_t skip, bool run, const CallLimits& limits);
   // Leases every key that is held, a read begun: end it, then release.
   std::shared_ptr<LeaseBatch> lookup_to_read(KeySpan keys, const CallLimits& limits,
-                                             const Node::HandOn& hand_on = {});
+                                             const Promoter::OnRead& on_read = {});
   // Whether the look-up of these would wait for a disk.
-  bool any_on_ssd(KeySpan keys, bool run) const;
+  bool any_demoted(KeySpan keys, bool run) const;
   GetOutcome read(LeaseBatch& leases, size_t first, const Memories& blocks, ByteRange range,
                   const CallLimits& limits) override;
   Released release(LeaseBatch& leases) override;
@@ -76,7 +76,9 @@ class LocalTransport final : public Transport {
   UsageReport usage() override;
   std::string audit() override { return node_->audit(); }
   bool settle(Nanos deadline) override { return node_->settle(deadline); }
-  std::vector<BlockKey> take_evicted() override { return node_->blocks().take_evicted(); }
+  std::vector<BlockKey> take_evicted() override {
+    return node_->blocks().change_log.take_evicted();
+  }
 
   void wake() override { node_->room_freed(); }
   void end() override;

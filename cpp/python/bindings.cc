@@ -145,37 +145,49 @@ PutArguments::PutArguments(Endpoint& store, const py::buffer& key_bytes,
 
 namespace {
 
-std::shared_ptr<Node> open_node(uint64_t dram_bytes, bool lock_memory, uint64_t reserve_blocks,
-                                double view_fraction, int64_t lease_ns, unsigned copy_threads,
-                                bool log_evictions, bool grow, int64_t grant_ns,
-                                std::vector<std::string> ssd, uint64_t ssd_bytes, bool io_uring,
-                                const std::string& policy, bool in_cluster, double pin_fraction) {
-  if (copy_threads > 4096) raise_error("InvalidArgument", "more than 4096 copy threads");
+// Takes each option that is given out of `given`, and notes the defaults.
+struct OptionCoder {
+  template <class T>
+  OptionCoder& operator()(const char* name, T& field) {
+    defaults[name] = field;
+    try {
+      if (given.contains(name)) field = given.attr("pop")(name).cast<T>();
+    } catch (const py::cast_error&) {
+      throw py::type_error(std::string("the option ") + name + " has a wrong type or range");
+    }
+    return *this;
+  }
+  OptionCoder& operator()(const char* name, PolicyKind& field) {
+    std::string text(kPolicies[static_cast<size_t>(field)]);
+    (*this)(name, text);
+    field = policy_named(text);
+    return *this;
+  }
+  py::dict given, defaults;
+};
+
+std::shared_ptr<Node> open_node(const py::kwargs& given) {
   NodeOptions options;
-  options.dram_bytes = dram_bytes;
-  options.lock_memory = lock_memory;
-  options.reserve_blocks = reserve_blocks;
-  options.view_fraction = view_fraction;
-  options.lease = lease_ns;
-  options.copy_threads = copy_threads;
-  options.log_evictions = log_evictions;
-  options.grow = grow;
-  options.in_cluster = in_cluster;
-  options.pin_fraction = pin_fraction;
-  options.policy = policy_named(policy);
-  if (grant_ns > 0) options.grant = grant_ns;
+  OptionCoder coder{given.attr("copy")(), {}};
+  options.fields(coder);
+  if (!coder.given.empty())
+    throw py::type_error("unknown options: " + std::string(py::str(coder.given)));
+  if (options.copy_threads > 4096) raise_error("InvalidArgument", "more than 4096 copy threads");
   std::string error;
-  std::unique_ptr<Disks> tier;
-  if (!ssd.empty()) {
-    tier = without_gil_if(
-        true, [&] { return Disks::open({std::move(ssd), ssd_bytes, io_uring, true}, &error); });
-    if (tier == nullptr) raise_error("DiskUnavailable", error);
+  std::unique_ptr<Tier> tier;
+  if (!options.ssd.empty()) {
+    auto disks = without_gil_if(true, [&] {
+      return Disks::open({options.ssd, options.ssd_bytes, options.io_uring, true}, &error);
+    });
+    if (disks == nullptr) raise_error("DiskUnavailable", error);
+    tier = std::make_unique<SsdTier>(std::move(disks));
   }
   std::shared_ptr<Node> node;
   try {
     node = Node::open(options, &error, std::move(tier));
   } catch (const std::bad_alloc&) {
-    error = "no memory for the tables of a pool of " + std::to_string(dram_bytes) + " bytes";
+    error =
+        "no memory for the tables of a pool of " + std::to_string(options.dram_bytes) + " bytes";
   } catch (const std::system_error& failed) {
     error = std::string("no threads for a pool: ") + failed.what();
   }
@@ -404,13 +416,10 @@ PYBIND11_MODULE(_core, m) {
   });
 
   kvstore::NodeClass node(m, "Node");
-  node.def(py::init(&kvstore::open_node), py::kw_only(), py::arg("dram_bytes"),
-           py::arg("lock_memory"), py::arg("reserve_blocks"), py::arg("view_fraction"),
-           py::arg("lease_ns"), py::arg("copy_threads"), py::arg("log_evictions"),
-           py::arg("grow") = false, py::arg("grant_ns") = 0,
-           py::arg("ssd") = std::vector<std::string>(), py::arg("ssd_bytes") = 0,
-           py::arg("io_uring") = true, py::arg("policy") = "lru", py::arg("in_cluster") = false,
-           py::arg("pin_fraction") = 1.0);
+  node.def(py::init(&kvstore::open_node));
+  kvstore::OptionCoder coder;
+  kvstore::NodeOptions().fields(coder);
+  m.attr("NODE_DEFAULTS") = coder.defaults;
   kvstore::bind_disk(m, node);
   kvstore::bind_index(m);
 

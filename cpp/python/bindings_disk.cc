@@ -59,7 +59,8 @@ py::list restore(Node& node, const std::vector<std::optional<JournalTable>>& tab
   if (tables.size() != ssd_of(node).size()) raise_error("InvalidArgument", "give one table a disk");
   constexpr const char* kNames[] = {"kept", "moved", "refused", "stale", "left out"};
   py::list outcomes;
-  for (const auto outcome : without_gil_if(true, [&] { return node.blocks().restore_ssd(tables); }))
+  for (const auto outcome :
+       without_gil_if(true, [&] { return node.ssd_tier()->restore(node.blocks(), tables); }))
     outcomes.append(kNames[static_cast<size_t>(outcome)]);
   return outcomes;
 }
@@ -83,7 +84,8 @@ void bind_disk(py::module_& m, NodeClass& node) {
       .def("ssd_restore", &restore)
       .def("ssd_save",
            [](Node& self, int64_t timeout_ns) {
-             without_gil_if(true, [&] { self.demote_all(until(timeout_ns)); });
+             ssd_of(self);  // It raises if there is none.
+             without_gil_if(true, [&] { self.ssd_tier()->save(self.blocks(), until(timeout_ns)); });
            })
       .def("ssd_hold_back", [](Node& self) { ssd_of(self).hold_back(); })
       .def("ssd_close", [](Node& self) { ssd_of(self).close(); })

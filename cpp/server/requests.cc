@@ -83,7 +83,7 @@ Outcome hand_over(const RequestContext& context, LeaseBatch& leases, bool view) 
 Outcome lookup_until(const RequestContext& context, const wire::Lookup& message, Nanos deadline) {
   const auto leases = context.store->lookup(message.keys, message.skip, message.run, {deadline});
   if (message.run && message.reader != 0) {  // The match before it has gone to the master.
-    BlockCounters& counters = context.store->node().blocks().counters();
+    BlockCounters& counters = context.store->node().blocks().table.counters();
     counters.requested.fetch_add(message.keys.size() - message.skip, std::memory_order_relaxed);
     counters.hits.fetch_add(leases->items.size(), std::memory_order_relaxed);
   }
@@ -96,7 +96,7 @@ Outcome lookup(const RequestContext& context, wire::Lookup message, const Arriva
   if (message.skip > message.keys.size()) return refused("a look-up that skips beyond its keys");
   const Nanos until = later(arrival.now, std::max<Nanos>(0, message.wait_ns));
   const auto asked = std::span(message.keys).subspan(message.skip);
-  if (!context.store->any_on_ssd(asked, message.run))
+  if (!context.store->any_demoted(asked, message.run))
     return lookup_until(context, message, arrival.now);  // and waits for nothing
   return on_another_thread([context, message = std::move(message), until] {
     return lookup_until(context, message, until);
@@ -160,7 +160,7 @@ Outcome get_until(const RequestContext& context, const wire::Get& message, Nanos
 Outcome get(const RequestContext& context, wire::Get message, const Arrival& arrival) {
   if (message.room.size() != message.keys.size()) return refused("a get without room for each");
   const Nanos until = later(arrival.now, std::max<Nanos>(0, message.wait_ns));
-  if (!context.store->any_on_ssd(message.keys, false))
+  if (!context.store->any_demoted(message.keys, false))
     return get_until(context, message, arrival.now);
   return on_another_thread([context, message = std::move(message), until] {
     return get_until(context, message, until);
@@ -231,7 +231,7 @@ Outcome complain(const RequestContext& context, const wire::Complain& message) {
   const auto leases = context.store->session().leases(message.lease);
   if (leases != nullptr && message.item < leases->items.size() && leases->items[message.item] &&
       store.session().begin_read(*leases)) {
-    store.node().blocks().check(leases->items[message.item]->entry);
+    store.node().blocks().scrubber.check(*leases->items[message.item]);
     store.end_read(*leases);
   }
   Reply nothing;
@@ -244,7 +244,7 @@ Outcome apply(const RequestContext& context, const wire::Apply& message) {
     return refused("an operation that is none");
   if (message.replicas > 1) {
     for (const BlockKey& key : message.keys) {
-      context.store->node().blocks().want_replicas(key, context.store->session().space(),
+      context.store->node().blocks().replicas.want(key, context.store->session().space(),
                                                    message.replicas);
     }
   }
@@ -401,7 +401,8 @@ OpenService serve_node(const std::shared_ptr<Node>& node, std::shared_ptr<Exposu
       throw std::length_error("at a node this needs the cluster's token, not a tenant's");
     RequestContext context{std::make_shared<LocalTransport>(node, digest, hello.part_bytes),
                            maps_memory};
-    node->blocks().bind(*node->blocks().open_namespace(digest), wire::label_in(hello.record));
+    node->blocks().quotas.bind(*node->blocks().namespaces.open(digest),
+                               wire::label_in(hello.record));
     if (exposure != nullptr) context.reader = make_reader(exposure);
     return std::make_unique<NodeService>(std::move(context));
   };

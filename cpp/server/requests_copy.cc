@@ -14,7 +14,7 @@ struct Lending {
   explicit Lending(std::shared_ptr<LocalTransport> from)
       : store(std::move(from)), change(store->node()) {}
   ~Lending() {
-    for (const LentBlock& block : blocks) store->node().blocks().end_loan(block);
+    for (const LentBlock& block : blocks) store->node().blocks().replicas.end_loan(block);
     store->node().room_freed();
   }
   Lending(const Lending&) = delete;
@@ -22,17 +22,17 @@ struct Lending {
 
   // A block on the SSD is read without a promotion, which would evict another.
   void read_ssd(Nanos deadline) {
-    std::vector<DiskFound> wanted;
+    std::vector<TierBlock> wanted;
     std::vector<size_t> whose;
     from_ssd.resize(blocks.size());
     for (size_t i = 0; i < blocks.size(); ++i) {
-      if (const std::optional<DiskFound>& found = blocks[i].on_ssd) {
+      if (const std::optional<TierBlock>& found = blocks[i].demoted) {
         wanted.push_back(*found);
         whose.push_back(i);
       }
     }
     if (wanted.empty()) return;
-    store->node().ssd()->read(wanted, deadline, [&](size_t i, auto bytes, bool) {
+    store->node().tier()->read(wanted, deadline, [&](size_t i, auto bytes, bool) {
       from_ssd[whose[i]].assign(bytes.begin(), bytes.end());
     });
   }
@@ -52,7 +52,7 @@ Outcome lend(const RequestContext& context, const wire::Pull& message) {
   wire::Pulled pulled;
   uint64_t bytes = 0;
   for (size_t counted = 0; pulled.keys < message.keys.size() && bytes < bytes_max;) {
-    node.blocks().lend(message.keys[pulled.keys++], now, &lending->blocks);
+    node.blocks().replicas.lend(message.keys[pulled.keys++], now, &lending->blocks);
     while (counted < lending->blocks.size()) bytes += lending->blocks[counted++].about.length;
   }
   lending->read_ssd(now + kSsdReadTimeout);
@@ -60,9 +60,9 @@ Outcome lend(const RequestContext& context, const wire::Pull& message) {
   for (size_t i = 0; i < lending->blocks.size(); ++i) {
     const LentBlock& block = lending->blocks[i];
     const uint64_t length = block.about.length;
-    if (block.on_ssd && lending->from_ssd[i].size() != length) continue;
+    if (block.demoted && lending->from_ssd[i].size() != length) continue;
     pulled.blocks.push_back(block.about);
-    if (block.on_ssd) payload.emplace_back(lending->from_ssd[i]);
+    if (block.demoted) payload.emplace_back(lending->from_ssd[i]);
     for_each_piece(node.segment().data(), block.extents, 0, length, length,
                    [&](uint64_t, std::span<uint8_t> piece, bool) { payload.emplace_back(piece); });
   }
@@ -87,7 +87,7 @@ Outcome serve_drain(const RequestContext& context, const wire::Drain& message) {
   if (!node.replication().joined())
     return answer_with(wire::Draining{{wire::DrainStage::kNoMaster}});
   if (message.action == wire::Drain::Action::kBegin)
-    node.replication().begin_drain(Blocks::Scope::kAll);
+    node.replication().begin_drain(Replicas::Scope::kAll);
   if (message.action == wire::Drain::Action::kCancel) node.replication().cancel_drain();
   node.report_rounds().wake();
   return answer_with(wire::Draining{node.replication().drain().progress});

@@ -88,8 +88,8 @@ void GetOutcome::merge(size_t block, const GetOutcome& part, size_t item) {
 
 // ---- put: reserve → write → commit | abort -----------------------------------------------------
 
-PutOutcome BlockWriter::put(const PutRequest& request, const Memories& blocks,
-                            const CallLimits& limits) {
+PutOutcome PutCalls::put(const PutRequest& request, const Memories& blocks,
+                         const CallLimits& limits) {
   const CallLimits for_room = limits.for_chunk();
   const auto grants = reserve(request, for_room);
   reserve_more(*grants, request.chain, for_room);
@@ -98,8 +98,8 @@ PutOutcome BlockWriter::put(const PutRequest& request, const Memories& blocks,
   return outcome;
 }
 
-PutOutcome BlockWriter::write_and_commit(GrantBatch& grants, const Memories& blocks,
-                                         const CallLimits& limits) {
+PutOutcome PutCalls::write_and_commit(GrantBatch& grants, const Memories& blocks,
+                                      const CallLimits& limits) {
   const Status written = write(grants, blocks, {}, limits);
   return commit(grants, grants.num_kept(written), written);
 }

@@ -186,9 +186,9 @@ class Endpoint {
   virtual void end() = 0;
 };
 
-class BlockWriter {
+class PutCalls {
  public:
-  virtual ~BlockWriter() = default;
+  virtual ~PutCalls() = default;
   // Does all steps. A version of 0 stands for the one that the node has.
   virtual PutOutcome put(const PutRequest& request, const Memories& blocks,
                          const CallLimits& limits);
@@ -206,9 +206,9 @@ class BlockWriter {
                                       const CallLimits& limits);
 };
 
-class BlockReader {
+class GetCalls {
  public:
-  virtual ~BlockReader() = default;
+  virtual ~GetCalls() = default;
   // Does all steps. REQUIRES: the range is the whole block, or has a stride.
   virtual GetOutcome get(KeySpan keys, const Memories& blocks, ByteRange range,
                          const CallLimits& limits) = 0;
@@ -256,8 +256,8 @@ class AdminCalls {
 };
 
 class Transport : public Endpoint,
-                  public BlockWriter,
-                  public BlockReader,
+                  public PutCalls,
+                  public GetCalls,
                   public KeyCalls,
                   public AdminCalls {};
 
@@ -295,7 +295,7 @@ using PutChunk =
 PutOutcome put_in_chunks(const PutRequest& request, const CallLimits& limits,
                          const ChunkEnd& end_of, const PutChunk& put_chunk);
 
-// Fills the blocks of a call from `first` on, as BlockReader::get or read do.
+// Fills the blocks of a call from `first` on, as GetCalls::get or read do.
 using Fetch = std::function<GetOutcome(size_t first, const Memories& blocks, const CallLimits&)>;
 
 // Gets one chunk after the other, until the call is over.

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
+from kvstore._core import NODE_DEFAULTS
 from kvstore.config import (
     StoreOptions,
     check_count,
@@ -65,7 +66,12 @@ class NodeOptions:
     log_format: str = "text"
     copy_rate: int | str = "256MiB"
     hot_fraction: float = 0.1
-    pin_fraction: float = 1.0
+    pin_fraction: float = NODE_DEFAULTS["pin_fraction"]
+
+    @property
+    def in_cluster(self) -> bool:
+        """Whether it has a master."""
+        return self.master is not None
 
     @property
     def copy_rate_bytes(self) -> int:

@@ -67,10 +67,7 @@ def run_node(
         os.sched_setaffinity(0, numa_cpus(options.numa_node))  # threads started from here on
     with _signals() as signals:
         node, journal = make_node(
-            options.memory,
-            lambda words: log.write("warning", "ssd", {"says": words}),
-            has_master=options.master is not None,
-            pin_fraction=options.pin_fraction,
+            options.memory, lambda words: log.write("warning", "ssd", {"says": words}), options
         )
         server, path = _listen(node, options, token.native, environment, log)
         addresses = server.addresses()[: len(options.listen)]  # the socket comes last
@@ -86,11 +83,10 @@ def run_node(
         }
         log.write("info", "listening", fields)
         figures = _core.Store(node, OWN_NAMESPACE, 1)  # to ask the node by, as a client does
-        in_cluster = options.master is not None
         with serving(
             options.metrics,
-            lambda: _figures(server, figures, in_cluster),
-            lambda: _unready(server, in_cluster),
+            lambda: _figures(server, figures, options.in_cluster),
+            lambda: _unready(server, options.in_cluster),
         ) as page:
             if page is not None:
                 log.write("info", "metrics", {"page": f"http://{page}/metrics"})

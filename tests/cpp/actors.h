@@ -86,7 +86,7 @@ class Writer final : public SessionActor {
     for (size_t i = 0; i < items_.size(); ++i) {
       const GrantBatch::Item& item = batch_->items[i];
       const bool current = version_ == core().space.version;
-      const bool held = core().blocks.holds(item.key, core().space);
+      const bool held = core().blocks.table.holds(item.key, core().space);
       if (items_[i].told != Status::kOutOfSpace) continue;
       items_[i].told = batch_->statuses[i];
       switch (items_[i].told) {
@@ -200,7 +200,7 @@ class Leaseholder : public SessionActor {
     const bool run = world_.below(2) == 0;
     std::vector<bool> held;
     for (const BlockKey& key : keys_) {
-      held.push_back(core().blocks.holds(key, core().space));
+      held.push_back(core().blocks.table.holds(key, core().space));
       if (run && !held.back()) break;
     }
     if (run && !held.back()) held.pop_back();
@@ -290,7 +290,7 @@ class Reader final : public Leaseholder {
       // The reader only complains; the owner's own check decides, and drops the block.
       REQUIRE(checker().is_rotted(*found));
       const bool in_table = is_current(keys_[i], *found);
-      REQUIRE_FALSE(core().blocks.check(found->entry));
+      REQUIRE_FALSE(core().blocks.scrubber.check(*found));
       if (in_table) checker().gone(keys_[i]);
       ++world_.tally.corrupt;
       world_.say("corrupt %u", number_of(keys_[i]));
@@ -299,9 +299,9 @@ class Reader final : public Leaseholder {
 
   // Whether the key still names the block under our lease.
   bool is_current(const BlockKey& key, const Found& found) {
-    const auto now = core().blocks.lease(key, core().space, 0);
+    const auto now = core().blocks.table.lease(core().blocks.stripes.name(key, core().space), 0);
     if (!now) return false;
-    core().blocks.release(now->entry);
+    core().blocks.table.release(now->entry);
     return now->slot == found.slot && now->generation == found.generation;
   }
 
@@ -362,7 +362,7 @@ class Operator final : public SessionActor {
   void step() override {
     const BlockKey key = key_of(static_cast<uint32_t>(world_.below(world_.plan.keys)));
     if (world_.chance(world_.plan.clear_permille)) {
-      world_.say("clear: version %u", core().blocks.clear(core().space));
+      world_.say("clear: version %u", core().blocks.table.clear(core().space));
       checker().cleared();
     }
     if (world_.chance(world_.plan.death_permille)) {
@@ -371,31 +371,31 @@ class Operator final : public SessionActor {
       world_.say("a session dies");
     }
     if (world_.chance(world_.plan.rot_permille)) rot(key);
-    const bool held = core().blocks.holds(key, core().space);
+    const bool held = core().blocks.table.holds(key, core().space);
     switch (world_.below(5)) {
       case 0:
-        core().blocks.refill_reserves();
+        core().blocks.evictor.refill_reserves();
         break;
       case 1:
         for (const auto& session : node_.sessions) session->revoke_overdue(world_.now);
         break;
       case 2:
-        REQUIRE(core().blocks.touch(key, core().space, make_stamp(core().blocks.next_batch(), 0),
-                                    true) == held);
+        REQUIRE(core().blocks.table.touch(core().blocks.stripes.name(key, core().space),
+                                          make_stamp(core().blocks.clock.next(), 0), true) == held);
         break;
       case 3:
         if (world_.below(2) == 0 && !world_.healing) {
-          REQUIRE(core().blocks.pin(key, core().space) == held);
+          REQUIRE(core().blocks.table.pin(key, core().space) == held);
           if (held) checker().pinned(key, 1);
         } else {
           const bool pinned = checker().is_pinned(key);
-          REQUIRE(core().blocks.unpin(key, core().space) == pinned);
+          REQUIRE(core().blocks.table.unpin(key, core().space) == pinned);
           if (pinned) checker().pinned(key, -1);
         }
         break;
       default:
         if (world_.below(3) != 0 || world_.healing) break;
-        REQUIRE(core().blocks.remove(key, core().space) == held);
+        REQUIRE(core().blocks.table.remove(key, core().space) == held);
         checker().gone(key);
         world_.say("remove %u: %s", number_of(key), held ? "held" : "not held");
     }
@@ -403,12 +403,12 @@ class Operator final : public SessionActor {
 
  private:
   void rot(const BlockKey& key) {
-    const auto found = core().blocks.lease(key, core().space, 0);
+    const auto found = core().blocks.table.lease(core().blocks.stripes.name(key, core().space), 0);
     if (!found) return;
     visit_slot(core(), found->slot, world_.below(found->length), 1,
                [](std::span<uint8_t> piece, uint64_t) { piece[0] ^= 0x10; });
     checker().rotted(found->slot);
-    core().blocks.release(found->entry);
+    core().blocks.table.release(found->entry);
     world_.say("rot in %u", number_of(key));
   }
 };

@@ -56,13 +56,13 @@ class Checker {
   Status expected(uint32_t attempt) const {
     const Put& put = puts_.at(attempt);
     if (put.version != core_.space.version.load()) return Status::kStale;
-    return core_.blocks.holds(key_of(put.block), core_.space) ? Status::kExists : Status::kOk;
+    return core_.blocks.table.holds(key_of(put.block), core_.space) ? Status::kExists : Status::kOk;
   }
   void ended(uint32_t attempt, bool committed) {
     REQUIRE(std::erase_if(claims_, [&](const Claim& c) { return c.attempt == attempt; }) == 1);
     Put& put = puts_.at(attempt);
     put.committed = committed;
-    if (committed) REQUIRE(core_.blocks.holds(key_of(put.block), core_.space));
+    if (committed) REQUIRE(core_.blocks.table.holds(key_of(put.block), core_.space));
   }
 
   // A block of `length` bytes was refused, by a batch that has used `keys`.
@@ -127,7 +127,7 @@ class Checker {
   bool is_pinned(const BlockKey& key) const { return pins_.contains(number_of(key)); }
   void gone(const BlockKey& key) {  // removed, or dropped as corrupt
     pins_.erase(number_of(key));
-    REQUIRE_FALSE(core_.blocks.holds(key, core_.space));
+    REQUIRE_FALSE(core_.blocks.table.holds(key, core_.space));
   }
   void cleared() {
     pins_.clear();
@@ -163,7 +163,7 @@ class Checker {
     }
     for (const auto& [block, pins] : pins_) {
       CAPTURE(block);
-      REQUIRE(core_.blocks.holds(key_of(block), core_.space));
+      REQUIRE(core_.blocks.table.holds(key_of(block), core_.space));
     }
   }
   bool nothing_claimed() {

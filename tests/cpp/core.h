@@ -27,13 +27,31 @@ inline std::unique_ptr<Segment> make_segment(uint32_t frames) {
   return segment;
 }
 
+struct CoreOptions {
+  uint64_t seed = 0;  // of the keys' hash
+  uint64_t reserve_blocks = 0;
+  bool log_evictions = false;
+  PolicyKind policy = PolicyKind::kLru;
+  std::optional<Nanos> clock_start = std::nullopt;  // of a node in a cluster
+
+  NodeOptions of_node() const {
+    NodeOptions options;
+    options.reserve_blocks = reserve_blocks;
+    options.log_evictions = log_evictions;
+    options.policy = policy;
+    options.in_cluster = clock_start.has_value();
+    return options;
+  }
+};
+
 struct Core {
-  explicit Core(uint32_t frames, Blocks::Options options = {}, uint64_t seed = 1)
+  explicit Core(uint32_t frames, const CoreOptions& options = {}, uint64_t seed = 1)
       : segment(make_segment(frames)),
         pool(*segment),
-        blocks(*segment, pool, options),
+        blocks(*segment, pool, nullptr, options.of_node(), options.seed,
+               options.clock_start.value_or(0)),
         random(seed),
-        space(*blocks.open_namespace("first")) {
+        space(*blocks.namespaces.open("first")) {
     pool.add_frames(0, frames);
     limits.random = [this] { return random(); };
     limits.view_bytes_max = segment->bytes();
@@ -115,18 +133,18 @@ inline Status put_block(Core& core, uint32_t block, uint64_t length, uint32_t at
                                             length, stamp, {batch << kDepthBits}, &taken);
   if (status != Status::kOk) return status;
   write_slot(core, taken.slot, block, attempt, 0, length);
-  return core.blocks.commit({key_of(block),
-                             &core.space,
-                             core.space.version.load(),
-                             taken.slot,
-                             length,
-                             stamp,
-                             checksums(payload(block, attempt, length), kOpaquePartBytes),
-                             {}});
+  return core.blocks.table.commit({key_of(block),
+                                   &core.space,
+                                   core.space.version.load(),
+                                   taken.slot,
+                                   length,
+                                   stamp,
+                                   checksums(payload(block, attempt, length), kOpaquePartBytes),
+                                   {}});
 }
 
 inline Status put_block(Core& core, uint32_t block, uint64_t length, uint32_t attempt = 1) {
-  return put_block(core, block, length, attempt, core.blocks.next_batch());
+  return put_block(core, block, length, attempt, core.blocks.clock.next());
 }
 
 }  // namespace kvstore

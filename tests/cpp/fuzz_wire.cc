@@ -103,7 +103,7 @@ class Target {
     store->session().end_all();
     store->end();
     context_ = {};
-    if (node_->num_granted() > 0 || node_->blocks().num_leased() > 0 ||
+    if (node_->num_granted() > 0 || node_->blocks().table.num_leased() > 0 ||
         node_->limits().view_bytes.load() > 0)
       give_up("something is held by nobody");
     if (++taken_ % 64 == 0) check();
@@ -112,7 +112,7 @@ class Target {
   void check() {
     if (const std::string problem = node_->audit(); !problem.empty()) give_up(problem);
   }
-  uint64_t commits() { return node_->blocks().counters().commits.load(); }
+  uint64_t commits() { return node_->blocks().table.counters().commits.load(); }
 
  private:
   bool message(wire::Type type, uint8_t payload, In given) {

@@ -27,8 +27,8 @@ class PoolSimulation {
   };
   struct Host {
     Host(NodeNumber of, Nanos now) : number(of), core(1, options(of, now)) {}
-    static Blocks::Options options(uint64_t seed, Nanos now) {
-      Blocks::Options options{seed};
+    static CoreOptions options(uint64_t seed, Nanos now) {
+      CoreOptions options{seed};
       options.clock_start = now;
       return options;
     }
@@ -59,12 +59,12 @@ class PoolSimulation {
   }
   size_t replicas(uint32_t block) {
     return static_cast<size_t>(std::ranges::count_if(alive(), [&](const Host* host) {
-      return host->core.blocks.holds(key_of(block), host->core.space);
+      return host->core.blocks.table.holds(key_of(block), host->core.space);
     }));
   }
   void put(Host& host, uint32_t block, uint32_t attempt, uint8_t wanted) {
-    put_block(host.core, block, kLength, attempt, host.core.blocks.next_batch(now));
-    host.core.blocks.want_replicas(key_of(block), host.core.space, wanted);
+    put_block(host.core, block, kLength, attempt, host.core.blocks.clock.next(now));
+    host.core.blocks.replicas.want(key_of(block), host.core.space, wanted);
   }
   void restart_master() {
     directory = std::make_shared<Directory>(random(), now);
@@ -118,7 +118,7 @@ class PoolSimulation {
     admit(host);
     directory->answer(directory->take_joining().at(0).name, host.number);
     REQUIRE(joining.again());
-    host.core.blocks.report_anew();
+    host.core.blocks.change_log.resync();
     host.namespaces_told = host.news_seen = 0;
     host.plan = {};
     host.survey = {};
@@ -136,26 +136,26 @@ class PoolSimulation {
     message.copies.drain = host.drain;
     message.copies.done = std::exchange(host.done, {});
     if (host.plan.survey != host.survey.number()) {
-      const auto scope = host.drain != 0 ? Blocks::Scope::kAll : Blocks::Scope::kReplicated;
-      host.survey = Survey(host.plan.survey, blocks.offers(scope, now), now);
+      const auto scope = host.drain != 0 ? Replicas::Scope::kAll : Replicas::Scope::kReplicated;
+      host.survey = Survey(host.plan.survey, blocks.replicas.offers(scope, now), now);
     }
     host.survey.offer(host.plan, now, &message.copies);
-    for (const auto& [stripe, whole, events] : blocks.take_reports(0)) {
+    for (const auto& [stripe, whole, events] : blocks.take_changes(0)) {
       wire::StripeReport& told = message.stripes.emplace_back(stripe, whole, whole);
       for (const BlockEvent& event : events) {
         told.keys.push_back(event.key);
         told.held.push_back(static_cast<uint8_t>(event.tier));
       }
     }
-    for (const auto& [digest, version] : blocks.namespace_news(&host.namespaces_told))
-      message.namespaces.push_back({digest, version});
+    for (const Namespace* const space : blocks.namespaces.all_if_changed(&host.namespaces_told))
+      message.namespaces.push_back({space->digest, space->version.load()});
     Reply reply = send(host, message).reply.value();
     reply.body.insert(reply.body.end(), reply.wire2.begin(), reply.wire2.end());
     wire::Reported answer = wire::decode<wire::Reported>(reply.body, 2).value();
     REQUIRE(answer.known);
     host.heard = now;
     host.news_seen = answer.news_seen;
-    for (const auto& each : answer.namespaces) blocks.clear(host.core.space, each.version);
+    for (const auto& each : answer.namespaces) blocks.table.clear(host.core.space, each.version);
     host.plan = std::move(answer.copies);
     for (wire::Order& order : std::exchange(host.plan.orders, {})) {
       ordered += order.keys.size();
@@ -171,16 +171,16 @@ class PoolSimulation {
     wire::OrderDone done{copy.order.id, 0, copy.failed};
     if (copy.asked_at == 0) {
       copy.asked_at = now;
-      const auto removed = [&](const BlockKey& key) { return blocks.refuses_copies_of(key, now); };
+      const auto removed = [&](const BlockKey& key) { return blocks.replicas.refuses(key, now); };
       copy.failed = std::erase_if(copy.order.keys, removed) > 0;
       return;
     }
     if (copy.pulled) {
       for (const auto& [about, bytes] : *copy.pulled) {
-        const auto taken = blocks.reserve_copy(about, copy.asked_at);
+        const auto taken = blocks.replicas.reserve(about, copy.asked_at);
         if (!taken) continue;
         std::ranges::copy(bytes, host.core.segment->data() + taken->extents[0].offset);
-        const Status status = blocks.commit_copy(about, taken->slot, false, copy.asked_at);
+        const Status status = blocks.replicas.commit(about, taken->slot, false, copy.asked_at);
         done.failed |= status == Status::kMiss;
         if (status != Status::kOk) continue;
         ++done.copied;
@@ -188,12 +188,12 @@ class PoolSimulation {
       }
     } else if (source.alive && now >= std::max(source.cut_from_nodes, host.cut_from_nodes)) {
       std::vector<LentBlock> lent;
-      for (const BlockKey& key : copy.order.keys) source.core.blocks.lend(key, now, &lent);
+      for (const BlockKey& key : copy.order.keys) source.core.blocks.replicas.lend(key, now, &lent);
       auto& pulled = copy.pulled.emplace();
       for (const LentBlock& block : lent) {
         const uint8_t* const bytes = source.core.segment->data() + block.extents[0].offset;
         pulled.emplace_back(block.about, std::vector(bytes, bytes + block.about.length));
-        source.core.blocks.end_loan(block);
+        source.core.blocks.replicas.end_loan(block);
       }
       return;
     } else {

@@ -34,7 +34,7 @@ struct Served {
     NodeOptions options;
     options.dram_bytes = frames * kFrameBytes;
     options.copy_threads = 1;
-    options.lease = lease;
+    options.lease_ns = lease;
     options.view_fraction = 0.5;
     node = Node::open(options, &error);
     REQUIRE_MESSAGE(node != nullptr, error);

@@ -115,7 +115,7 @@ struct SimulatedNode {
   }
   std::shared_ptr<Session> open_session() {
     return std::make_shared<Session>(core.blocks, core.space, core.limits, kSimulatedPart,
-                                     *core.blocks.part_size(kSimulatedPart));
+                                     *core.blocks.namespaces.part_size(kSimulatedPart));
   }
   // A peer's process dies: what it was doing ends there, but for views, whose session stays.
   void kill(size_t which) {

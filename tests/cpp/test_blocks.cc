@@ -20,11 +20,12 @@ constexpr uint64_t kSmall = 128 << 10;  // each in a cell of its own
 constexpr uint32_t kSmallCells = 16;
 
 std::optional<Found> lease(Core& core, uint32_t block) {
-  return core.blocks.lease(key_of(block), core.space, make_stamp(core.blocks.next_batch(), 0));
+  return core.blocks.table.lease(core.blocks.stripes.name(key_of(block), core.space),
+                                 make_stamp(core.blocks.clock.next(), 0));
 }
 
 bool holds(const Core& core, uint32_t block) {
-  return core.blocks.holds(key_of(block), core.space);
+  return core.blocks.table.holds(key_of(block), core.space);
 }
 
 uint64_t slots(const Core& core) { return core.pool.usage().slots; }
@@ -32,14 +33,15 @@ uint64_t slots(const Core& core) { return core.pool.usage().slots; }
 TEST_CASE("a granted block is not found before its commit") {
   Core core(2);
   Pool::Taken taken{};
-  const Stamp stamp = make_stamp(core.blocks.next_batch(), 0);
+  const Stamp stamp = make_stamp(core.blocks.clock.next(), 0);
   REQUIRE(core.blocks.reserve(key_of(1), core.space, 1, kBlock, stamp, {stamp}, &taken) ==
           Status::kOk);
   const auto unseen = [&] {
     CHECK_FALSE(holds(core, 1));
     CHECK_FALSE(lease(core, 1).has_value());
-    CHECK_FALSE(core.blocks.touch(key_of(1), core.space, stamp, true));
-    CHECK_FALSE(core.blocks.pin(key_of(1), core.space));
+    CHECK_FALSE(
+        core.blocks.table.touch(core.blocks.stripes.name(key_of(1), core.space), stamp, true));
+    CHECK_FALSE(core.blocks.table.pin(key_of(1), core.space));
     CHECK(core.blocks.list(core.space).empty());
     CHECK(core.segment->header(taken.slot).generation.load() % 2 == 1);
   };
@@ -49,8 +51,8 @@ TEST_CASE("a granted block is not found before its commit") {
   write_slot(core, taken.slot, 1, 9, kBlock / 2, kBlock);
   unseen();
   CHECK(core.blocks.audit(1, 0) == "");
-  REQUIRE(core.blocks.commit({key_of(1), &core.space, 1, taken.slot, kBlock, stamp,
-                              checksums(payload(1, 9, kBlock), kOpaquePartBytes), "name"}) ==
+  REQUIRE(core.blocks.table.commit({key_of(1), &core.space, 1, taken.slot, kBlock, stamp,
+                                    checksums(payload(1, 9, kBlock), kOpaquePartBytes), "name"}) ==
           Status::kOk);
   const auto found = lease(core, 1);
   REQUIRE(found.has_value());
@@ -58,14 +60,14 @@ TEST_CASE("a granted block is not found before its commit") {
   CHECK(found->generation == taken.generation + 1);
   CHECK(payload_fault(read_slot(core, found->slot, kBlock), 1, 9) == "");
   CHECK(core.blocks.list(core.space).at(0).text == "name");
-  core.blocks.release(found->entry);
+  core.blocks.table.release(found->entry);
   CHECK(core.blocks.audit(0, 0) == "");
 }
 
 TEST_CASE("the first of two writers wins, the other leaves no trace") {
   Core core(2);
   Pool::Taken taken[2];
-  const Stamp stamp = make_stamp(core.blocks.next_batch(), 0);
+  const Stamp stamp = make_stamp(core.blocks.clock.next(), 0);
   for (Pool::Taken& each : taken) {
     REQUIRE(core.blocks.reserve(key_of(1), core.space, 1, kBlock, stamp, {stamp}, &each) ==
             Status::kOk);
@@ -73,21 +75,21 @@ TEST_CASE("the first of two writers wins, the other leaves no trace") {
   write_slot(core, taken[0].slot, 1, 10, 0, kBlock);
   write_slot(core, taken[1].slot, 1, 11, 0, kBlock);
   const auto commit = [&](int which, uint32_t attempt) {
-    return core.blocks.commit({key_of(1),
-                               &core.space,
-                               1,
-                               taken[which].slot,
-                               kBlock,
-                               stamp,
-                               checksums(payload(1, attempt, kBlock), kOpaquePartBytes),
-                               {}});
+    return core.blocks.table.commit({key_of(1),
+                                     &core.space,
+                                     1,
+                                     taken[which].slot,
+                                     kBlock,
+                                     stamp,
+                                     checksums(payload(1, attempt, kBlock), kOpaquePartBytes),
+                                     {}});
   };
   CHECK(commit(1, 11) == Status::kOk);
   CHECK(commit(0, 10) == Status::kExists);
   CHECK(slots(core) == 1);
   const auto found = lease(core, 1);
   CHECK(payload_fault(read_slot(core, found->slot, kBlock), 1, 11) == "");
-  core.blocks.release(found->entry);
+  core.blocks.table.release(found->entry);
   CHECK(put_block(core, 1, kBlock) == Status::kExists);
   CHECK(core.blocks.audit(0, 0) == "");
 }
@@ -98,8 +100,8 @@ TEST_CASE("a removed block stays readable under its lease and its memory follows
   const auto first = lease(core, 1);
   const auto second = lease(core, 1);
   REQUIRE((first && second));
-  CHECK(core.blocks.remove(key_of(1), core.space));
-  CHECK_FALSE(core.blocks.remove(key_of(1), core.space));
+  CHECK(core.blocks.table.remove(key_of(1), core.space));
+  CHECK_FALSE(core.blocks.table.remove(key_of(1), core.space));
   CHECK_FALSE(holds(core, 1));
   // The key may come back while the old bytes are still being read, and is another block then.
   REQUIRE(put_block(core, 1, kBlock, 6) == Status::kOk);
@@ -107,11 +109,11 @@ TEST_CASE("a removed block stays readable under its lease and its memory follows
   CHECK(core.blocks.audit(0, 2) == "");
   for (uint32_t block = 100; block < 100 + 2 * kCells; ++block) put_block(core, block, kBlock);
   CHECK(payload_fault(read_slot(core, first->slot, kBlock), 1, 5) == "");
-  core.blocks.release(first->entry);
+  core.blocks.table.release(first->entry);
   CHECK(payload_fault(read_slot(core, second->slot, kBlock), 1, 5) == "");
   CHECK(core.segment->header(second->slot).generation.load() == second->generation);
   const uint64_t before = slots(core);
-  core.blocks.release(second->entry);
+  core.blocks.table.release(second->entry);
   CHECK(slots(core) == before - 1);
   CHECK(core.segment->header(second->slot).generation.load() > second->generation);
   CHECK(core.blocks.audit(0, 0) == "");
@@ -121,9 +123,9 @@ TEST_CASE("leased and pinned blocks outlast any pressure") {
   Core core(1);
   for (uint32_t block = 0; block < kCells; ++block) put_block(core, block, kBlock, 3);
   const auto held = lease(core, 0);
-  REQUIRE(core.blocks.pin(key_of(1), core.space));
-  REQUIRE(core.blocks.pin(key_of(1), core.space));
-  CHECK(core.blocks.num_evictable() == kCells - 2);
+  REQUIRE(core.blocks.table.pin(key_of(1), core.space));
+  REQUIRE(core.blocks.table.pin(key_of(1), core.space));
+  CHECK(core.blocks.table.num_evictable() == kCells - 2);
   for (uint32_t block = 100; block < 200; ++block) {
     REQUIRE(put_block(core, block, kBlock) == Status::kOk);
   }
@@ -131,14 +133,14 @@ TEST_CASE("leased and pinned blocks outlast any pressure") {
   CHECK(holds(core, 1));
   CHECK(payload_fault(read_slot(core, held->slot, kBlock), 0, 3) == "");
   // Let go, they are the oldest and go first; a pin counts.
-  core.blocks.release(held->entry);
-  CHECK(core.blocks.unpin(key_of(1), core.space));
+  core.blocks.table.release(held->entry);
+  CHECK(core.blocks.table.unpin(key_of(1), core.space));
   put_block(core, 300, kBlock);
   put_block(core, 301, kBlock);
   CHECK(holds(core, 1));
   CHECK_FALSE(holds(core, 100));
-  CHECK(core.blocks.unpin(key_of(1), core.space));
-  CHECK_FALSE(core.blocks.unpin(key_of(1), core.space));
+  CHECK(core.blocks.table.unpin(key_of(1), core.space));
+  CHECK_FALSE(core.blocks.table.unpin(key_of(1), core.space));
   for (uint32_t block = 400; block < 400 + kCells; ++block) put_block(core, block, kBlock);
   CHECK_FALSE(holds(core, 0));
   CHECK_FALSE(holds(core, 1));
@@ -151,7 +153,7 @@ TEST_CASE("a victim pinned after it was chosen is spared") {
   Policy policy(rule);  // chooses as the table's does, from the same stamps
   const SizeClass size_class = shape_of(kBlock).size_class;
   for (uint32_t block = 0; block < kCells; ++block) {
-    const uint64_t batch = core.blocks.next_batch();
+    const uint64_t batch = core.blocks.clock.next();
     REQUIRE(put_block(core, block, kBlock, 1, batch) == Status::kOk);
     policy.insert(block, size_class, make_stamp(batch, 0), block, false);
   }
@@ -161,14 +163,14 @@ TEST_CASE("a victim pinned after it was chosen is spared") {
     policy.erase(victims.back(), size_class);
   }
   CHECK(victims == std::vector<uint32_t>{0, 1, 2});
-  REQUIRE(core.blocks.pin(key_of(victims[1]), core.space));
+  REQUIRE(core.blocks.table.pin(key_of(victims[1]), core.space));
   for (uint32_t block = 100; block < 102; ++block) {
     REQUIRE(put_block(core, block, kBlock) == Status::kOk);
   }
   CHECK_FALSE(holds(core, victims[0]));
   CHECK(holds(core, victims[1]));
   CHECK_FALSE(holds(core, victims[2]));
-  CHECK(core.blocks.counters().evictions == 2);
+  CHECK(core.blocks.table.counters().evictions == 2);
   CHECK(core.blocks.audit(0, 0) == "");
 }
 
@@ -179,10 +181,10 @@ TEST_CASE("everything held is out of space, and one release is room") {
     REQUIRE(put_block(core, block, kSmall) == Status::kOk);
     held.push_back(*lease(core, block));
   }
-  CHECK(core.blocks.num_evictable() == 0);
+  CHECK(core.blocks.table.num_evictable() == 0);
   CHECK(put_block(core, 100, kSmall) == Status::kOutOfSpace);
   CHECK(put_block(core, 101, 1) == Status::kOutOfSpace);
-  core.blocks.release(held[3].entry);
+  core.blocks.table.release(held[3].entry);
   CHECK(put_block(core, 101, kFrameBytes) == Status::kOutOfSpace);  // its neighbours are held
   CHECK(holds(core, 3));  // refused without evicting what would not have sufficed
   CHECK(put_block(core, 100, kSmall) == Status::kOk);
@@ -193,7 +195,7 @@ TEST_CASE("everything held is out of space, and one release is room") {
     if (block == 3) continue;
     by_frame[core.pool.frames_of(held[block].slot)[0]].push_back(held[block].entry);
   }
-  for (const EntryRef entry : by_frame.begin()->second) core.blocks.release(entry);
+  for (const EntryRef entry : by_frame.begin()->second) core.blocks.table.release(entry);
   CHECK(put_block(core, 101, kFrameBytes) == Status::kOk);
   CHECK(core.blocks.audit(0, by_frame.rbegin()->second.size()) == "");
 }
@@ -201,9 +203,10 @@ TEST_CASE("everything held is out of space, and one release is room") {
 TEST_CASE("a batch never evicts what it has just used") {
   Core core(1);
   for (uint32_t block = 0; block < kCells; ++block) put_block(core, block, kBlock);
-  const uint64_t batch = core.blocks.next_batch();
+  const uint64_t batch = core.blocks.clock.next();
   for (uint32_t block = 0; block < kCells; ++block) {
-    REQUIRE(core.blocks.touch(key_of(block), core.space, make_stamp(batch, block), true));
+    REQUIRE(core.blocks.table.touch(core.blocks.stripes.name(key_of(block), core.space),
+                                    make_stamp(batch, block), true));
   }
   CHECK(put_block(core, 100, kBlock, 1, batch, kCells) == Status::kOutOfSpace);
   CHECK(put_block(core, 100, kBlock) == Status::kOk);
@@ -215,34 +218,35 @@ TEST_CASE("a chain is evicted from its tail to its head") {
   constexpr uint32_t kDepth = 9;
   for (int round = 0; round < 30; ++round) {
     Core core(2, {random(), 0, true});
-    const uint64_t batch = core.blocks.next_batch();
+    const uint64_t batch = core.blocks.clock.next();
     for (uint32_t block = 0; block < kDepth; ++block) {
       REQUIRE(put_block(core, block, kBlock, 1, batch, block) == Status::kOk);
     }
     // Used in part, as requests that share a prefix do: from the head down to some depth.
     for (int use = 0; use < 5; ++use) {
-      const uint64_t number = core.blocks.next_batch();
+      const uint64_t number = core.blocks.clock.next();
       const auto depth = static_cast<uint32_t>(random() % kDepth);
       for (uint32_t block = 0; block <= depth; ++block) {
-        core.blocks.touch(key_of(block), core.space, make_stamp(number, block), true);
+        core.blocks.table.touch(core.blocks.stripes.name(key_of(block), core.space),
+                                make_stamp(number, block), true);
       }
       if (random() % 3 == 0) {  // read, and let go in the middle of pressure
         std::vector<EntryRef> held;
         for (uint32_t block = 0; block <= depth; ++block) {
-          const auto found =
-              core.blocks.lease(key_of(block), core.space, make_stamp(number, block));
+          const auto found = core.blocks.table.lease(
+              core.blocks.stripes.name(key_of(block), core.space), make_stamp(number, block));
           if (!found) break;
           held.push_back(found->entry);
         }
         for (uint32_t other = 0; other < kCells / 2; ++other) {
           put_block(core, 1000 + static_cast<uint32_t>(random() % 9999), kBlock);
         }
-        for (const EntryRef entry : held) core.blocks.release(entry);
+        for (const EntryRef entry : held) core.blocks.table.release(entry);
       }
     }
     for (uint32_t other = 0; other < 2 * kCells; ++other) put_block(core, 100 + other, kBlock);
     uint32_t next = kDepth;
-    for (const BlockKey& key : core.blocks.take_evicted()) {
+    for (const BlockKey& key : core.blocks.change_log.take_evicted()) {
       if (number_of(key) >= kDepth) continue;
       REQUIRE(number_of(key) == --next);
     }
@@ -261,7 +265,7 @@ TEST_CASE("a frame goes to another size by its youngest block, and few chains ar
     const auto capacity = static_cast<uint32_t>(slots_in(total, shape_of(length)));
     const uint32_t chains = 5 * capacity / 2 / kDepth;
     for (uint32_t chain = 0; chain < chains; ++chain) {
-      const uint64_t batch = core.blocks.next_batch();
+      const uint64_t batch = core.blocks.clock.next();
       for (uint32_t depth = 0; depth < kDepth; ++depth)
         REQUIRE(put_block(core, chain * kDepth + depth, length, 1, batch, depth) == Status::kOk);
     }
@@ -294,14 +298,14 @@ TEST_CASE("background eviction keeps a reserve of free slots for each size in us
   Core core(4, {1, 3, false});
   for (uint32_t block = 0; block < 20; ++block) put_block(core, block, kBlock);
   for (uint32_t block = 100; block < 110; ++block) put_block(core, block, 900 << 10);
-  CHECK(core.blocks.refill_reserves());
+  CHECK(core.blocks.evictor.refill_reserves());
   for (const uint64_t length : {kBlock, uint64_t{900} << 10}) {
-    CHECK(core.blocks.reserve_full(shape_of(length)));
+    CHECK(core.blocks.evictor.reserve_full(shape_of(length)));
     CHECK(core.pool.free_slots(shape_of(length), 3) == 3);
   }
-  const uint64_t evictions = core.blocks.counters().evictions;
-  CHECK(core.blocks.refill_reserves());
-  CHECK(core.blocks.counters().evictions == evictions);
+  const uint64_t evictions = core.blocks.table.counters().evictions;
+  CHECK(core.blocks.evictor.refill_reserves());
+  CHECK(core.blocks.table.counters().evictions == evictions);
   CHECK(core.blocks.audit(0, 0) == "");
 }
 
@@ -311,47 +315,47 @@ TEST_CASE("a size whose reserve cannot be had does not starve the others") {
   put_block(core, 101, 900 << 10);
   const EntryRef held[] = {lease(core, 100)->entry, lease(core, 101)->entry};
   for (uint32_t block = 0; block < kSmallCells; ++block) put_block(core, block, kSmall);
-  CHECK_FALSE(core.blocks.refill_reserves());
-  CHECK(core.blocks.reserve_full(shape_of(kSmall)));
+  CHECK_FALSE(core.blocks.evictor.refill_reserves());
+  CHECK(core.blocks.evictor.reserve_full(shape_of(kSmall)));
   CHECK_FALSE(holds(core, 2));
   CHECK(holds(core, 3));
-  for (const EntryRef entry : held) core.blocks.release(entry);
+  for (const EntryRef entry : held) core.blocks.table.release(entry);
   CHECK(core.blocks.audit(0, 0) == "");
 }
 
 TEST_CASE("nothing is evicted while memory is still being populated") {
   Core core(1);
   for (uint32_t block = 0; block < kCells; ++block) put_block(core, block, kBlock);
-  core.blocks.set_growing(true);
+  core.blocks.evictor.set_growing(true);
   CHECK(put_block(core, 100, kBlock) == Status::kOutOfSpace);
-  core.blocks.set_growing(false);
+  core.blocks.evictor.set_growing(false);
   CHECK(put_block(core, 100, kBlock) == Status::kOk);
 }
 
 TEST_CASE("after a clear no older block is answered and no older put commits") {
   Core core(2);
-  Namespace& other = *core.blocks.open_namespace("second");
+  Namespace& other = *core.blocks.namespaces.open("second");
   REQUIRE(put_block(core, 1, kBlock, 5) == Status::kOk);
   REQUIRE(put_block(core, 2, kBlock) == Status::kOk);
-  REQUIRE(core.blocks.pin(key_of(2), core.space));
+  REQUIRE(core.blocks.table.pin(key_of(2), core.space));
   const auto found = lease(core, 1);
   Pool::Taken taken{};
-  const Stamp stamp = make_stamp(core.blocks.next_batch(), 0);
+  const Stamp stamp = make_stamp(core.blocks.clock.next(), 0);
   REQUIRE(core.blocks.reserve(key_of(3), core.space, 1, kBlock, stamp, {stamp}, &taken) ==
           Status::kOk);
-  CHECK(core.blocks.clear(core.space) == 2);
+  CHECK(core.blocks.table.clear(core.space) == 2);
   CHECK(other.version == 1);
   CHECK(core.space.blocks == 0);
   CHECK(core.space.bytes == 0);
   for (const uint32_t block : {1U, 2U}) CHECK_FALSE(holds(core, block));
-  CHECK(core.blocks.commit({key_of(3), &core.space, 1, taken.slot, kBlock, stamp, {1}, {}}) ==
+  CHECK(core.blocks.table.commit({key_of(3), &core.space, 1, taken.slot, kBlock, stamp, {1}, {}}) ==
         Status::kStale);
   CHECK(core.blocks.reserve(key_of(3), core.space, 1, kBlock, stamp, {stamp}, &taken) ==
         Status::kStale);
   CHECK(slots(core) == 1);  // the leased one
   CHECK(payload_fault(read_slot(core, found->slot, kBlock), 1, 5) == "");
   CHECK(core.blocks.audit(0, 1) == "");
-  core.blocks.release(found->entry);
+  core.blocks.table.release(found->entry);
   CHECK(slots(core) == 0);
   CHECK(put_block(core, 1, kBlock) == Status::kOk);
   CHECK(core.blocks.audit(0, 0) == "");
@@ -359,15 +363,15 @@ TEST_CASE("after a clear no older block is answered and no older put commits") {
 
 TEST_CASE("a key is answered in its own namespace only") {
   Core core(2);
-  Namespace& other = *core.blocks.open_namespace("second");
-  CHECK(core.blocks.open_namespace("second") == &other);
+  Namespace& other = *core.blocks.namespaces.open("second");
+  CHECK(core.blocks.namespaces.open("second") == &other);
   REQUIRE(put_block(core, 1, kBlock) == Status::kOk);
-  CHECK_FALSE(core.blocks.holds(key_of(1), other));
-  CHECK_FALSE(core.blocks.lease(key_of(1), other, 1).has_value());
-  CHECK_FALSE(core.blocks.remove(key_of(1), other));
-  CHECK_FALSE(core.blocks.pin(key_of(1), other));
+  CHECK_FALSE(core.blocks.table.holds(key_of(1), other));
+  CHECK_FALSE(core.blocks.table.lease(core.blocks.stripes.name(key_of(1), other), 1).has_value());
+  CHECK_FALSE(core.blocks.table.remove(key_of(1), other));
+  CHECK_FALSE(core.blocks.table.pin(key_of(1), other));
   CHECK(core.blocks.list(other).empty());
-  core.blocks.clear(other);
+  core.blocks.table.clear(other);
   CHECK(holds(core, 1));
 }
 
@@ -378,17 +382,17 @@ TEST_CASE("the owner's own check drops a block that went bad, and only that") {
   REQUIRE(put_block(core, 2, kBlock) == Status::kOk);
   const auto good = lease(core, 2);
   const auto bad = lease(core, 1);
-  CHECK(core.blocks.check(bad->entry));
+  CHECK(core.blocks.scrubber.check(*bad));
   visit_slot(core, bad->slot, length - 1, 1,
              [](std::span<uint8_t> piece, uint64_t) { piece[0] ^= 1; });
-  CHECK_FALSE(core.blocks.check(bad->entry));
-  CHECK_FALSE(core.blocks.check(bad->entry));
-  CHECK(core.blocks.check(good->entry));
+  CHECK_FALSE(core.blocks.scrubber.check(*bad));
+  CHECK_FALSE(core.blocks.scrubber.check(*bad));
+  CHECK(core.blocks.scrubber.check(*good));
   CHECK_FALSE(holds(core, 1));
   CHECK(holds(core, 2));
-  CHECK(core.blocks.counters().corrupt == 1);
-  core.blocks.release(bad->entry);
-  core.blocks.release(good->entry);
+  CHECK(core.blocks.table.counters().corrupt == 1);
+  core.blocks.table.release(bad->entry);
+  core.blocks.table.release(good->entry);
   CHECK(core.blocks.audit(0, 0) == "");
 }
 
@@ -401,22 +405,22 @@ TEST_CASE("scrubbing finds what went bad and nothing else, and holds nothing") {
   const auto flip = [&](uint32_t block, uint64_t at) {
     const auto found = lease(core, block);
     visit_slot(core, found->slot, at, 1, [](std::span<uint8_t> piece, uint64_t) { piece[0] ^= 1; });
-    core.blocks.release(found->entry);
+    core.blocks.table.release(found->entry);
   };
-  core.blocks.scrub(UINT64_MAX, 20);  // once round
-  CHECK(core.blocks.counters().scrubbed >= 20);
-  CHECK(core.blocks.counters().corrupt == 0);
+  core.blocks.scrubber.scrub(UINT64_MAX, 20);  // once round
+  CHECK(core.blocks.table.counters().scrubbed >= 20);
+  CHECK(core.blocks.table.counters().corrupt == 0);
   flip(7, length - 1);
   flip(3, 0);
   const auto held = lease(core, 12);
   flip(12, 100);
-  for (int i = 0; i < 40; ++i) core.blocks.scrub(1, 1000);  // a block at a time
-  CHECK(core.blocks.counters().corrupt == 3);
+  for (int i = 0; i < 40; ++i) core.blocks.scrubber.scrub(1, 1000);  // a block at a time
+  CHECK(core.blocks.table.counters().corrupt == 3);
   for (uint32_t block = 1; block <= 20; ++block) {
     CHECK(holds(core, block) == (block != 3 && block != 7 && block != 12));
   }
   CHECK(core.pool.usage().slots == 18);  // the reader keeps what it holds
-  core.blocks.release(held->entry);
+  core.blocks.table.release(held->entry);
   CHECK(core.blocks.audit(0, 0) == "");
 }
 
@@ -444,7 +448,7 @@ TEST_CASE("many keys in few stripes are all found again") {
   for (int step = 0; step < 40'000; ++step) {
     const auto block = static_cast<uint32_t>(random() % 9000);
     if (random() % 3 == 0) {
-      REQUIRE(core.blocks.remove(key_of(block), core.space) == held[block]);
+      REQUIRE(core.blocks.table.remove(key_of(block), core.space) == held[block]);
       held[block] = false;
     } else {
       REQUIRE(put_block(core, block, 1) == (held[block] ? Status::kExists : Status::kOk));

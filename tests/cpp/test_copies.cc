@@ -35,10 +35,10 @@ class Mischief {
     for (const Listed& held : host.core.blocks.list(host.core.space)) {
       const uint32_t block = number_of(held.key);
       std::vector<LentBlock> lent;
-      host.core.blocks.lend(held.key, cluster.now, &lent);
+      host.core.blocks.replicas.lend(held.key, cluster.now, &lent);
       const std::span bytes(host.core.segment->data() + lent.at(0).extents[0].offset, held.length);
       REQUIRE(payload_fault(bytes, block, attempts[block]) == "");
-      host.core.blocks.end_loan(lent[0]);
+      host.core.blocks.replicas.end_loan(lent[0]);
     }
   }
 
@@ -92,7 +92,7 @@ class Mischief {
     bool all = true;
     for (Host* host : cluster.alive()) {
       if (!reached.contains(host->number) && draw(3) == 0) {
-        host->core.blocks.next_batch(cluster.now);
+        host->core.blocks.clock.next(cluster.now);
         apply(host->core);
         reached.insert(host->number);
       }
@@ -104,12 +104,12 @@ class Mischief {
     for (auto at = removals_.begin(); at != removals_.end();) {
       const BlockKey key = key_of(at->first);
       const bool done =
-          spread(at->second, [&](Core& core) { core.blocks.remove(key, core.space); });
+          spread(at->second, [&](Core& core) { core.blocks.table.remove(key, core.space); });
       attempts[at->first] += done ? 1 : 0;
       at = done ? removals_.erase(at) : std::next(at);
     }
     if (clearing_ &&
-        spread(*clearing_, [&](Core& core) { core.blocks.clear(core.space, version_); })) {
+        spread(*clearing_, [&](Core& core) { core.blocks.table.clear(core.space, version_); })) {
       clearing_.reset();
       for (uint32_t& attempt : attempts) ++attempt;
     }
@@ -149,7 +149,7 @@ void check_index(PoolSimulation& cluster, uint32_t blocks) {
     REQUIRE(host->core.blocks.audit(0, 0) == "");
     for (uint32_t block = 0; block < blocks; ++block) {
       REQUIRE((std::ranges::count(found[block].nodes, host->number) == 1) ==
-              host->core.blocks.holds(key_of(block), host->core.space));
+              host->core.blocks.table.holds(key_of(block), host->core.space));
     }
   }
 }
@@ -208,7 +208,8 @@ TEST_CASE("repair waits for the silence, goes youngest first, and restores the c
   CHECK(cluster.arrived == youngest_first);
   CHECK(cluster.ordered == 20);
   CHECK(cluster.directory->planner().short_blocks(2) == 0);
-  const auto kept = cluster.hosts[2].core.blocks.offers(Blocks::Scope::kReplicated, cluster.now);
+  const auto kept =
+      cluster.hosts[2].core.blocks.replicas.offers(Replicas::Scope::kReplicated, cluster.now);
   REQUIRE(kept.size() == 20);  // A copy keeps the wanted count, and the age.
   CHECK(std::abs(kept.back().age - 30 * kSecond) < 2 * kSecond);
 }
@@ -290,13 +291,13 @@ TEST_CASE("a drain moves what is short elsewhere, and says when there is no dest
 
 TEST_CASE("more removals than there are tombstones stop every copy for a while") {
   Core core(1, Host::options(1, 0));
-  core.blocks.next_batch(kSecond);
-  core.blocks.remove(key_of(0), core.space);
-  CHECK(!core.blocks.refuses_copies_of(key_of(1), kSecond));
+  core.blocks.clock.next(kSecond);
+  core.blocks.table.remove(key_of(0), core.space);
+  CHECK(!core.blocks.replicas.refuses(key_of(1), kSecond));
   for (uint32_t block = 2; block < 1'200'000; ++block)
-    core.blocks.remove(key_of(block), core.space);
-  CHECK(core.blocks.refuses_copies_of(key_of(1'199'999), kSecond + kCopyLifetime));
-  CHECK(!core.blocks.refuses_copies_of(key_of(1'199'999), kSecond + 3 * kCopyLifetime));
+    core.blocks.table.remove(key_of(block), core.space);
+  CHECK(core.blocks.replicas.refuses(key_of(1'199'999), kSecond + kCopyLifetime));
+  CHECK(!core.blocks.replicas.refuses(key_of(1'199'999), kSecond + 3 * kCopyLifetime));
 }
 
 TEST_CASE("the copy rate spaces copies, and an idle time earns little credit") {

@@ -1,4 +1,4 @@
-// The SSD tier (disk/), by itself and under a node, on disks that work, fail and hang.
+// What every lower tier must do; and the SSD tier (disk/) on disks that work, fail and hang.
 #include <doctest/doctest.h>
 #include <fcntl.h>
 #include <unistd.h>
@@ -9,6 +9,7 @@
 
 #include "core.h"
 #include "disk.h"
+#include "memory_tier.h"
 #include "node/transport_local.h"
 
 namespace kvstore {
@@ -23,14 +24,15 @@ bool wait_until(const std::function<bool()>& holds) {
   return holds();
 }
 
-// A node of two frames over a disk.
+// A node of two frames over a lower tier.
 struct Tiers {
-  explicit Tiers(std::unique_ptr<Disks> ssd) {
+  explicit Tiers(std::unique_ptr<Disks> ssd) : Tiers(std::make_unique<SsdTier>(std::move(ssd))) {}
+  explicit Tiers(std::unique_ptr<Tier> tier) {
     NodeOptions options;
     options.dram_bytes = 2 * kFrameBytes;
     options.copy_threads = 1;
     std::string error;
-    node = Node::open(options, &error, std::move(ssd));
+    node = Node::open(options, &error, std::move(tier));
     REQUIRE_MESSAGE(node != nullptr, error);
     store = std::make_unique<LocalTransport>(node, "space", kOpaquePartBytes);
   }
@@ -54,12 +56,45 @@ struct Tiers {
     for (uint32_t number = first; number < end; ++number) held += get(number) == Status::kOk;
     return held;
   }
+  bool demoted(uint32_t number) {  // It reads nothing.
+    const Blocks& blocks = node->blocks();
+    const BlockKey key = key_of(number);
+    return blocks.tier_index.find_demoted(blocks.stripes.name(key, store->session().space()))
+        .has_value();
+  }
+  void save() { node->ssd_tier()->save(node->blocks(), monotonic_now() + 10'000 * kMillisecond); }
+  Disks::Restored restore(const JournalTable& journal) {
+    return node->ssd_tier()->restore(node->blocks(), {journal})[0];
+  }
   static std::vector<BlockMemory> memory(std::vector<uint8_t>& bytes) {
     return {BlockMemory(reinterpret_cast<uintptr_t>(bytes.data()), bytes.size())};
   }
   std::shared_ptr<Node> node;
   std::unique_ptr<LocalTransport> store;
 };
+
+// Runs a test on each kind of tier, after puts that have demoted block 0 and left block 199 in DRAM.
+void on_every_tier(const std::function<void(Tiers&)>& test) {
+  const DiskFolder folder;
+  std::unique_ptr<Tier> tier;
+  SUBCASE("SSD") { tier = std::make_unique<SsdTier>(open_disks(folder, kDiskBytes)); }
+  SUBCASE("memory") { tier = std::make_unique<MemoryTier>(kDiskBytes); }
+  Tiers tiers(std::move(tier));
+  for (uint32_t number = 0; number < 200; ++number) REQUIRE(tiers.put(number) == Status::kOk);
+  REQUIRE(tiers.node->settle(kNever));
+  REQUIRE(tiers.demoted(0));
+  REQUIRE_FALSE(tiers.demoted(199));
+  test(tiers);
+  CHECK(tiers.node->audit() == "");
+}
+
+// Applies the changes since the last call to a master's view of the node.
+void follow_changes(Blocks& blocks, std::map<uint32_t, TierKind>* view) {
+  for (const StripeChanges& changes : blocks.take_changes(0)) {
+    for (const BlockEvent& event : changes.events) (*view)[number_of(event.key)] = event.tier;
+  }
+  std::erase_if(*view, [](const auto& block) { return block.second == TierKind::kNone; });
+}
 
 void reads_and_writes(std::unique_ptr<DiskQueue> queue) {
   const DiskFolder folder;
@@ -104,18 +139,69 @@ TEST_CASE("a queue moves all bytes or says why not") {
   if (auto ring = open_uring_queue()) reads_and_writes(std::move(ring));
 }
 
-TEST_CASE("a disk keeps what memory lets go, and forgets its oldest regions") {
-  const DiskFolder folder;
-  Tiers tiers(open_disks(folder, kDiskBytes));
-  for (uint32_t number = 0; number < 200; ++number) REQUIRE(tiers.put(number) == Status::kOk);
-  CHECK(tiers.count(0, 200) == 200);
-  for (uint32_t number = 200; number < 1000; ++number) {
-    REQUIRE(tiers.put(number) == Status::kOk);
-    REQUIRE(tiers.get(number) == Status::kOk);  // seen twice
-  }
-  CHECK(tiers.count(0, 100) < 20);
-  CHECK(tiers.count(800, 1000) == 200);
-  CHECK(tiers.node->audit() == "");
+TEST_CASE("a tier keeps what DRAM evicts, and evicts its oldest blocks") {
+  on_every_tier([](Tiers& tiers) {
+    std::map<uint32_t, TierKind> view;
+    follow_changes(tiers.node->blocks(), &view);
+    CHECK(tiers.count(0, 200) == 200);
+    for (uint32_t number = 200; number < 1000; ++number) {
+      REQUIRE(tiers.put(number) == Status::kOk);
+      REQUIRE(tiers.get(number) == Status::kOk);  // seen twice
+    }
+    CHECK(tiers.count(0, 100) < 20);
+    CHECK(tiers.count(800, 1000) == 200);
+    CHECK(wait_until([&] {  // The master learns of the tier's evictions.
+      follow_changes(tiers.node->blocks(), &view);
+      return view.size() == tiers.store->list().size();
+    }));
+  });
+}
+
+TEST_CASE("a tier's blocks are matched, listed, reported and lent without a promotion") {
+  on_every_tier([](Tiers& tiers) {
+    Blocks& blocks = tiers.node->blocks();
+    const Matched matched = tiers.store->match(keys_of(0, 201), 0, 1);
+    CHECK(matched.blocks == 200);
+    CHECK(tiers.store->list().size() == 200);
+    CHECK(matched.on_disk == 200 - static_cast<size_t>(tiers.store->session().space().blocks));
+    std::map<uint32_t, TierKind> view;
+    follow_changes(blocks, &view);
+    CHECK(view.size() == 200);
+    CHECK(view[0] == TierKind::kDisk);
+    CHECK(view[199] == TierKind::kMemory);
+
+    blocks.replicas.want(key_of(0), tiers.store->session().space(), 3);
+    const auto offers = blocks.replicas.offers(Replicas::Scope::kReplicated, 0);
+    REQUIRE(offers.size() == 1);
+    CHECK(offers[0].key == key_of(0));
+    std::vector<LentBlock> lent;
+    blocks.replicas.lend(key_of(0), 0, &lent);
+    REQUIRE(lent.size() == 1);
+    REQUIRE(lent[0].demoted.has_value());
+    std::vector<uint8_t> got;
+    tiers.node->tier()->read({&*lent[0].demoted, 1}, kNever, [&](size_t, auto bytes, bool) {
+      got.assign(bytes.begin(), bytes.end());
+    });
+    CHECK(got == payload(0, 1, kLength));
+    CHECK(tiers.put(0) == Status::kExists);
+    CHECK(tiers.demoted(0));
+  });
+}
+
+TEST_CASE("a removal and a clear reach a tier's blocks") {
+  on_every_tier([](Tiers& tiers) {
+    std::map<uint32_t, TierKind> view;
+    follow_changes(tiers.node->blocks(), &view);
+    REQUIRE(tiers.get(1) == Status::kOk);  // It is in both tiers now.
+    CHECK_FALSE(tiers.demoted(1));
+    CHECK(tiers.store->apply(KeyOperation::kRemove, keys_of(0, 2)) == 2);
+    CHECK(tiers.count(0, 3) == 1);
+    tiers.store->clear(0);
+    CHECK(tiers.count(0, 200) == 0);
+    CHECK(tiers.store->session().space().ssd_bytes == 0);
+    follow_changes(tiers.node->blocks(), &view);
+    CHECK(view.empty());
+  });
 }
 
 TEST_CASE("a disk that cannot be written is left alone until it can") {
@@ -184,7 +270,7 @@ TEST_CASE("a disk whose reads all fail goes off, and keeps its blocks for later"
   Tiers tiers(open_disks(folder, kDiskBytes, false, std::make_unique<FaultyQueue>(faults)));
   Disks& ssd = *tiers.node->ssd();
   for (uint32_t number = 0; number < 150; ++number) REQUIRE(tiers.put(number) == Status::kOk);
-  tiers.node->demote_all(monotonic_now() + 10'000 * kMillisecond);
+  tiers.save();
   faults->reads_fail = faults->writes_fail = true;
   CHECK(tiers.count(0, 50) == 0);
   CHECK(ssd.disk(0).words(0) ==
@@ -252,7 +338,7 @@ TEST_CASE("a journal brings back what was there, and not what went") {
   {
     Tiers tiers(open_disks(folder, kDiskBytes, false, nullptr, true));
     Disks& ssd = *tiers.node->ssd();
-    REQUIRE(tiers.node->blocks().restore_ssd({table})[0] == Disks::Restored::kRefused);
+    REQUIRE(tiers.restore(table) == Disks::Restored::kRefused);
     std::thread journal;
     std::atomic<bool> over{false};
     journal = std::thread([&] {
@@ -260,14 +346,14 @@ TEST_CASE("a journal brings back what was there, and not what went") {
     });
     for (uint32_t number = 0; number < 200; ++number) REQUIRE(tiers.put(number) == Status::kOk);
     CHECK(tiers.store->apply(KeyOperation::kRemove, keys_of(0, 10)) == 10);
-    tiers.node->demote_all(monotonic_now() + 10'000 * kMillisecond);
+    tiers.save();
     over = true;
     journal.join();
   }
   const auto older = table;
   {
     Tiers tiers(open_disks(folder, kDiskBytes, false, nullptr, true));
-    REQUIRE(tiers.node->blocks().restore_ssd({table})[0] == Disks::Restored::kKept);
+    REQUIRE(tiers.restore(table) == Disks::Restored::kKept);
     CHECK(tiers.count(0, 10) == 0);
     CHECK(tiers.count(10, 200) == 190);
     CHECK(tiers.node->audit() == "");
@@ -278,7 +364,7 @@ TEST_CASE("a journal brings back what was there, and not what went") {
     remover.join();
   }
   Tiers tiers(open_disks(folder, kDiskBytes, false, nullptr, true));
-  CHECK(tiers.node->blocks().restore_ssd({older})[0] == Disks::Restored::kRefused);
+  CHECK(tiers.restore(older) == Disks::Restored::kRefused);
   CHECK(tiers.count(0, 200) == 0);
 }
 
@@ -304,15 +390,13 @@ TEST_CASE("no block leaves the disk before the journal has forgotten its region"
   const DiskFolder folder;
   Tiers tiers(open_disks(folder, kDiskBytes, false, nullptr, true));
   Disks& ssd = *tiers.node->ssd();
-  Blocks& blocks = tiers.node->blocks();
-  blocks.restore_ssd({JournalTable()});
+  tiers.restore({});
   for (uint32_t number = 0; number < 400; ++number)
     tiers.put(number);  // more than there is room for
   // Looked for, not read: what was read lately is written again elsewhere.
   const auto on_disk = [&](uint32_t end) {
     uint32_t held = 0;
-    for (uint32_t number = 0; number < end; ++number)
-      held += blocks.find_on_ssd(key_of(number), *blocks.open_namespace("space")).has_value();
+    for (uint32_t number = 0; number < end; ++number) held += tiers.demoted(number);
     return held;
   };
   REQUIRE(on_disk(20) == 20);

@@ -20,7 +20,7 @@ std::shared_ptr<Node> open_node(Nanos lease = 30'000 * kMillisecond, uint32_t fr
   NodeOptions options;
   options.dram_bytes = frames * kFrameBytes;
   options.copy_threads = 1;
-  options.lease = lease;
+  options.lease_ns = lease;
   options.view_fraction = 1;
   std::string error;
   auto node = Node::open(options, &error);
@@ -196,7 +196,7 @@ TEST_CASE("an audit reports a slot that is lost but not one that is on its way")
     CHECK(node->audit() != "");
     const std::jthread worker([&] {
       std::this_thread::sleep_for(std::chrono::milliseconds(20));
-      node->blocks().abort(taken->slot);
+      node->blocks().table.abort(taken->slot);
     });
     agreed = node->audit().empty();
   }

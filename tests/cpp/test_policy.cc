@@ -209,7 +209,7 @@ TEST_CASE("a table evicts as the cache of studies does, by every policy") {
       std::vector<BlockKey> keys;
       for (const uint32_t block : chat) keys.push_back(key_of(block));
       const auto missing = std::ranges::find_if(
-          keys, [&](const BlockKey& key) { return !core.blocks.holds(key, core.space); });
+          keys, [&](const BlockKey& key) { return !core.blocks.table.holds(key, core.space); });
       const auto held = static_cast<size_t>(missing - keys.begin());
       if (held > 0) session.release(*session.lookup(std::span(keys).first(held), 0, true, 0));
       const std::vector<uint64_t> lengths(keys.size() - held, kBytes);
@@ -217,12 +217,13 @@ TEST_CASE("a table evicts as the cache of studies does, by every policy") {
           session.reserve({keys, held, lengths, {}, core.space.version.load(), true}, 0);
       for (auto& item : put->items) std::ranges::fill(item.parts, 1);
       REQUIRE(session.commit(put->id, put->items.size(), Status::kCancelled));
-      REQUIRE(core.blocks.refill_reserves());
+      REQUIRE(core.blocks.evictor.refill_reserves());
 
       const auto wanted = cache.use(std::vector<uint64_t>(chat.begin(), chat.end()));
       REQUIRE(wanted.hits == held);
       std::vector<uint64_t> evicted;
-      for (const BlockKey& key : core.blocks.take_evicted()) evicted.push_back(number_of(key));
+      for (const BlockKey& key : core.blocks.change_log.take_evicted())
+        evicted.push_back(number_of(key));
       REQUIRE(evicted == wanted.evicted);
       used += keys.size();
       hits += held;

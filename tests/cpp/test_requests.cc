@@ -156,7 +156,7 @@ TEST_CASE("a put in steps, read back in one message and under a lease") {
   CHECK_FALSE(peer.ask<wire::Released>(wire::Release{leased.lease, false}).held);
   CHECK(peer.ask<wire::Matched>(wire::Match{keys_of(1, 6), 0, 1}).blocks == 4);
   CHECK(peer.ask<wire::AuditIs>(wire::Audit{}).problem == "");
-  CHECK(peer.node->blocks().num_leased() == 0);
+  CHECK(peer.node->blocks().table.num_leased() == 0);
 }
 
 TEST_CASE("an inline put is one message, and what is held already is passed over") {
@@ -317,9 +317,9 @@ TEST_CASE("random messages leave a sound node") {
     }
   }
   CHECK(refused > 1000);
-  CHECK(peer.node->blocks().counters().commits.load() > 100);
+  CHECK(peer.node->blocks().table.counters().commits.load() > 100);
   peer.context.store->end();
-  CHECK(peer.node->blocks().num_leased() == 0);
+  CHECK(peer.node->blocks().table.num_leased() == 0);
   CHECK(peer.node->audit() == "");
 }
 

@@ -60,7 +60,7 @@ struct Run {
   Model model;
   std::vector<std::pair<EntryRef, std::list<Model::Block>::iterator>> leases;
 
-  Stamp stamp() { return make_stamp(core.blocks.next_batch(), 0); }
+  Stamp stamp() { return make_stamp(core.blocks.clock.next(), 0); }
 
   void put(uint32_t key) {
     Status wanted = Status::kOk;
@@ -76,13 +76,14 @@ struct Run {
     Status status = core.blocks.reserve(key_of(key), core.space, core.space.version, kBlock, now,
                                         {now}, &taken);
     if (status == Status::kOk) {
-      status = core.blocks.commit(
+      status = core.blocks.table.commit(
           {key_of(key), &core.space, core.space.version, taken.slot, kBlock, now, {1}, {}});
     }
     REQUIRE(status == wanted);
   }
   void lookup(uint32_t key) {
-    const auto found = core.blocks.lease(key_of(key), core.space, stamp());
+    const auto found =
+        core.blocks.table.lease(core.blocks.stripes.name(key_of(key), core.space), stamp());
     REQUIRE(found.has_value() == model.touch(key));
     if (!found) return;
     const auto at = model.find(key);
@@ -94,34 +95,34 @@ struct Run {
     std::swap(leases[which % leases.size()], leases.back());
     const auto [entry, at] = leases.back();
     leases.pop_back();
-    core.blocks.release(entry);
+    core.blocks.table.release(entry);
     --at->leases;
     model.settle(at);
   }
   void remove(uint32_t key) {
     const auto at = model.find(key);
-    REQUIRE(core.blocks.remove(key_of(key), core.space) == (at != model.blocks.end()));
+    REQUIRE(core.blocks.table.remove(key_of(key), core.space) == (at != model.blocks.end()));
     if (at == model.blocks.end()) return;
     at->gone = true;
     model.settle(at);
   }
   void pin(uint32_t key) {
     const auto at = model.find(key);
-    REQUIRE(core.blocks.pin(key_of(key), core.space) == (at != model.blocks.end()));
+    REQUIRE(core.blocks.table.pin(key_of(key), core.space) == (at != model.blocks.end()));
     if (at != model.blocks.end()) ++at->pins;
   }
   void unpin(uint32_t key) {
     const auto at = model.find(key);
     const bool pinned = at != model.blocks.end() && at->pins > 0;
-    REQUIRE(core.blocks.unpin(key_of(key), core.space) == pinned);
+    REQUIRE(core.blocks.table.unpin(key_of(key), core.space) == pinned);
     if (pinned) --at->pins;
   }
   void evict() {
-    core.blocks.refill_reserves();
+    core.blocks.evictor.refill_reserves();
     if (model.blocks.size() == kCells) model.evict();
   }
   void clear() {
-    core.blocks.clear(core.space);
+    core.blocks.table.clear(core.space);
     for (auto at = model.blocks.begin(); at != model.blocks.end();) {
       const auto next = std::next(at);
       at->gone = true;
@@ -131,10 +132,10 @@ struct Run {
   }
   void check() {
     REQUIRE(core.pool.usage().slots == model.blocks.size());
-    REQUIRE(core.blocks.num_leased() == leases.size());
-    REQUIRE(core.blocks.num_evictable() ==
+    REQUIRE(core.blocks.table.num_leased() == leases.size());
+    REQUIRE(core.blocks.table.num_evictable() ==
             static_cast<int64_t>(model.count([](const auto& b) { return !b.gone && !b.busy(); })));
-    REQUIRE(core.blocks.num_pinned() ==
+    REQUIRE(core.blocks.quotas.num_pinned() ==
             model.count([](const auto& b) { return !b.gone && b.pins > 0; }));
   }
 };
@@ -168,7 +169,7 @@ TEST_CASE("random pins leases and removals agree with a model") {
       run.check();
     }
     for (uint32_t key = 0; key < kKeys; ++key) {
-      REQUIRE(run.core.blocks.holds(key_of(key), run.core.space) ==
+      REQUIRE(run.core.blocks.table.holds(key_of(key), run.core.space) ==
               (run.model.find(key) != run.model.blocks.end()));
     }
     while (!run.leases.empty()) run.release(0);
@@ -204,7 +205,7 @@ struct Churn {
   void let_go(size_t which) {
     std::swap(held[which], held.back());
     held_bytes -= held.back().length;
-    core.blocks.release(held.back().entry);
+    core.blocks.table.release(held.back().entry);
     held.pop_back();
   }
 };
@@ -219,12 +220,12 @@ TEST_CASE("churn of mixed sizes never runs out of space while evictable frames s
         0, std::log2(static_cast<double>(kMost)))(churn.random);
     const auto length = static_cast<uint64_t>(std::exp2(exponent));
     const BlockKey key = key_of(churn.next_key++);
-    const Stamp stamp = make_stamp(churn.core.blocks.next_batch(), 0);
+    const Stamp stamp = make_stamp(churn.core.blocks.clock.next(), 0);
     Pool::Taken taken{};
     const Status status =
         churn.core.blocks.reserve(key, churn.core.space, 1, length, stamp, {stamp}, &taken);
     if (status == Status::kOk) {
-      REQUIRE(churn.core.blocks.commit(
+      REQUIRE(churn.core.blocks.table.commit(
                   {key, &churn.core.space, 1, taken.slot, length, stamp, {1}, {}}) == Status::kOk);
       ++stored;
     } else {
@@ -238,7 +239,8 @@ TEST_CASE("churn of mixed sizes never runs out of space while evictable frames s
     // pool.
     const bool greedy = put / 1000 % 10 == 9;
     if (status == Status::kOk && (greedy || churn.random() % 4 == 0)) {
-      churn.held.push_back(*churn.core.blocks.lease(key, churn.core.space, stamp));
+      churn.held.push_back(*churn.core.blocks.table.lease(
+          churn.core.blocks.stripes.name(key, churn.core.space), stamp));
       churn.held_bytes += length;
     }
     const uint64_t bound = churn.core.segment->bytes() / (greedy ? 1 : 3);
@@ -251,7 +253,7 @@ TEST_CASE("churn of mixed sizes never runs out of space while evictable frames s
   CHECK(refused > 0);  // else the comparison was never made
   CHECK(stored > 45'000);
   while (!churn.held.empty()) churn.let_go(0);
-  churn.core.blocks.clear(churn.core.space);
+  churn.core.blocks.table.clear(churn.core.space);
   CHECK(churn.core.pool.usage().taken_bytes == 0);
   CHECK(churn.core.blocks.audit(0, 0) == "");
 }
@@ -261,21 +263,21 @@ TEST_CASE("background eviction seldom looks at all frames") {
     Core core(4, {1, 3, false});
     if (pinned_frame) {
       for (const uint32_t block : {10'000, 10'001}) put_block(core, block, 100);
-      REQUIRE(core.blocks.pin(key_of(10'000), core.space));
+      REQUIRE(core.blocks.table.pin(key_of(10'000), core.space));
     }
     for (uint32_t block = 0; block < 2000; ++block) {
       REQUIRE(put_block(core, block, 16 << 10) == Status::kOk);
-      REQUIRE(core.blocks.refill_reserves());
+      REQUIRE(core.blocks.evictor.refill_reserves());
     }
-    CHECK(core.blocks.counters().evictions > 1000);
-    CHECK(core.blocks.counters().frame_scans < core.blocks.counters().evictions / 10);
+    CHECK(core.blocks.table.counters().evictions > 1000);
+    CHECK(core.blocks.table.counters().frame_scans < core.blocks.table.counters().evictions / 10);
     if (!pinned_frame) continue;
-    REQUIRE(core.blocks.unpin(key_of(10'000), core.space));
+    REQUIRE(core.blocks.table.unpin(key_of(10'000), core.space));
     for (uint32_t block = 2000; block < 2020; ++block) {
       REQUIRE(put_block(core, block, 16 << 10) == Status::kOk);
-      REQUIRE(core.blocks.refill_reserves());
+      REQUIRE(core.blocks.evictor.refill_reserves());
     }
-    CHECK(!core.blocks.holds(key_of(10'001), core.space));  // but often enough
+    CHECK(!core.blocks.table.holds(key_of(10'001), core.space));  // but often enough
   }
 }
 

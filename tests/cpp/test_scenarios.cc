@@ -259,13 +259,13 @@ class Scenario {
     if (words[0] == "time") {
       now_ += std::stoll(words[1]) * 1000 * kMillisecond;
     } else if (words[0] == "remove") {
-      answer(core_->blocks.remove(key(words[1]), core_->space));
+      answer(core_->blocks.table.remove(key(words[1]), core_->space));
     } else if (words[0] == "pin") {
-      answer(core_->blocks.pin(key(words[1]), core_->space));
+      answer(core_->blocks.table.pin(key(words[1]), core_->space));
     } else if (words[0] == "unpin") {
-      answer(core_->blocks.unpin(key(words[1]), core_->space));
+      answer(core_->blocks.table.unpin(key(words[1]), core_->space));
     } else if (words[0] == "clear") {
-      say("version " + std::to_string(core_->blocks.clear(core_->space)));
+      say("version " + std::to_string(core_->blocks.table.clear(core_->space)));
     } else if (words[0] == "revoke") {
       uint64_t blocks = 0;
       for (const auto& [name, session] : sessions_) blocks += session->revoke_overdue(now_);
@@ -292,8 +292,9 @@ class Scenario {
       }
     }
     for (const auto& [slot, key] : committed) {
-      const auto current = core_->blocks.lease(key, core_->space, 0);
-      if (current) core_->blocks.release(current->entry);
+      const auto current =
+          core_->blocks.table.lease(core_->blocks.stripes.name(key, core_->space), 0);
+      if (current) core_->blocks.table.release(current->entry);
       const bool gone = !current || current->slot != slot;
       say(name_of_key(key) + ": " + place(slot) + (gone ? ", out of the table" : ""));
     }

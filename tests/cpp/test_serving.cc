@@ -71,7 +71,7 @@ TEST_CASE("a node that went and came back is the next incarnation") {
     const auto leases = store->lookup(batch.keys, 0, true);
     served.server.reset();
     CHECK(served.node->audit() == "");
-    CHECK(served.node->blocks().num_leased() == 0);
+    CHECK(served.node->blocks().table.num_leased() == 0);
     served.serve();  // the same blocks, another epoch: as another node with the same address
     const Nanos patience = monotonic_now() + 10'000 * kMillisecond;
     GetOutcome outcome;
@@ -158,7 +158,7 @@ TEST_CASE("many clients, every way, a pool too small, sessions cut") {
   CHECK(wrong == 0);
   served.server.reset();
   CHECK(served.node->num_granted() == 0);
-  CHECK(served.node->blocks().num_leased() == 0);
+  CHECK(served.node->blocks().table.num_leased() == 0);
   CHECK(served.node->audit() == "");
 }
 

@@ -55,11 +55,12 @@ struct Peer {
     return core.blocks.audit(session.num_granted(), session.num_leased());
   }
   uint64_t slots() const { return core.pool.usage().slots; }
-  bool holds(uint32_t block) const { return core.blocks.holds(key_of(block), core.space); }
+  bool holds(uint32_t block) const { return core.blocks.table.holds(key_of(block), core.space); }
 
   static constexpr uint64_t kPart = 100 << 10;  // three parts a block
   Core core;
-  Session session{core.blocks, core.space, core.limits, kPart, *core.blocks.part_size(kPart)};
+  Session session{core.blocks, core.space, core.limits, kPart,
+                  *core.blocks.namespaces.part_size(kPart)};
   std::vector<BlockKey> keys;
   std::vector<uint64_t> lengths;
 };
@@ -81,7 +82,7 @@ TEST_CASE("a block with an unwritten part cannot be committed") {
     CHECK(peer.holds(2));
     CHECK(peer.slots() == 1);
     CHECK(peer.audit() == "");
-    peer.core.blocks.remove(key_of(2), peer.core.space);
+    peer.core.blocks.table.remove(key_of(2), peer.core.space);
   }
   peer.put(1, 1);
   CHECK(peer.holds(1));
@@ -171,8 +172,8 @@ TEST_CASE("a put that waited may have the room of what came after it") {
   for (uint32_t block = 100; block < 100 + 2 * kCells; ++block) {
     REQUIRE(put_block(peer.core, block, kBlock) == Status::kOk);
     for (uint32_t own = kCells - 1; own <= kCells; ++own) {
-      peer.core.blocks.touch(key_of(own), peer.core.space,
-                             make_stamp(peer.core.blocks.next_batch(), 0), true);
+      peer.core.blocks.table.touch(peer.core.blocks.stripes.name(key_of(own), peer.core.space),
+                                   make_stamp(peer.core.blocks.clock.next(), 0), true);
     }
   }
   REQUIRE(peer.holds(kCells));
@@ -286,7 +287,7 @@ TEST_CASE("a release during a read takes effect when the read ends") {
   REQUIRE(peer.session.begin_read(*lease));
   REQUIRE(peer.session.begin_read(*lease));
   CHECK(peer.session.release(*lease) == Released::kHeld);
-  peer.core.blocks.remove(key_of(1), peer.core.space);
+  peer.core.blocks.table.remove(key_of(1), peer.core.space);
   CHECK_FALSE(peer.session.begin_read(*lease));
   peer.session.end_read(*lease);
   CHECK(peer.session.num_leased() == 1);
@@ -354,12 +355,12 @@ TEST_CASE("a ticket opens a lease in another session, and each releases its own"
   REQUIRE(own != nullptr);
   CHECK(own->deadline == 32 * kSecond);
   CHECK(own->items.size() == 2);
-  CHECK(peer.core.blocks.num_leased() == 4);
+  CHECK(peer.core.blocks.table.num_leased() == 4);
   peer.session.release(*lease);
   // An unredeemed ticket dies with the matcher's lease.
   CHECK(peer.session.find_ticket(ticket) == nullptr);
   CHECK(worker.adopt(peer.session, *lease, 2 * kSecond) == nullptr);
-  peer.core.blocks.clear(peer.core.space);
+  peer.core.blocks.table.clear(peer.core.space);
   REQUIRE(worker.begin_read(*own));
   CHECK(payload_fault(read_slot(peer.core, own->items[1]->slot, kBlock), 2, 3) == "");
   worker.end_read(*own);
@@ -372,7 +373,7 @@ TEST_CASE("a put of keys from before a clear is stale at reserve and at commit")
   Peer peer;
   const auto batch = peer.reserve(1, 2);
   peer.write(*batch, 1);
-  peer.core.blocks.clear(peer.core.space);
+  peer.core.blocks.table.clear(peer.core.space);
   REQUIRE(peer.session.commit(batch->id, 2, Status::kCancelled));
   CHECK(batch->statuses == std::vector<Status>{Status::kStale, Status::kStale});
   const auto keys = keys_of(1, 1);

@@ -62,10 +62,10 @@ void check_progress(World& world, SimulatedNode& node) {
   Core& core = node.core;
   REQUIRE(node.checker.nothing_claimed());
   REQUIRE(core.limits.view_bytes == 0);
-  REQUIRE(core.blocks.num_leased() == 0);
+  REQUIRE(core.blocks.table.num_leased() == 0);
   REQUIRE(core.pool.usage().slots == core.blocks.list(core.space).size());
   for (uint32_t block = 0; block < world.plan.keys + 4; ++block) {
-    while (core.blocks.unpin(key_of(block), core.space)) {
+    while (core.blocks.table.unpin(key_of(block), core.space)) {
     }
   }
   for (const uint64_t length : world.plan.sizes) {
@@ -73,13 +73,14 @@ void check_progress(World& world, SimulatedNode& node) {
     const uint32_t attempt = world.next_attempt++;
     CAPTURE(length);
     REQUIRE(put_block(core, block, length, attempt) == Status::kOk);
-    const auto found = core.blocks.lease(key_of(block), core.space, 0);
+    const auto found =
+        core.blocks.table.lease(core.blocks.stripes.name(key_of(block), core.space), 0);
     REQUIRE(found.has_value());
     REQUIRE(payload_fault(read_slot(core, found->slot, length), block, attempt) == "");
-    core.blocks.release(found->entry);
+    core.blocks.table.release(found->entry);
   }
   REQUIRE(core.blocks.audit(0, 0) == "");
-  core.blocks.clear(core.space);
+  core.blocks.table.clear(core.space);
   REQUIRE(core.pool.usage().slots == 0);
   REQUIRE(core.pool.usage().taken_bytes == 0);
   REQUIRE(core.blocks.audit(0, 0) == "");
@@ -94,7 +95,7 @@ void run_schedule(uint64_t seed, bool printing, Tally& tally) {
   run_faults(world);
   heal(world);
   for (const auto& node : world.nodes) {
-    tally.evictions += node->core.blocks.counters().evictions;
+    tally.evictions += node->core.blocks.table.counters().evictions;
     check_progress(world, *node);
   }
 }

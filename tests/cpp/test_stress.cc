@@ -166,7 +166,7 @@ TEST_CASE("a slot that is given away under the owner's check, or an eviction, ha
   Core core(12);
   std::atomic<bool> over{false};
   std::thread scrubber([&] {
-    while (!over.load()) core.blocks.scrub(kFrameBytes, 4);
+    while (!over.load()) core.blocks.scrubber.scrub(kFrameBytes, 4);
   });
   std::vector<std::thread> writers;
   for (uint32_t writer = 0; writer < 3; ++writer) {
@@ -181,8 +181,8 @@ TEST_CASE("a slot that is given away under the owner's check, or an eviction, ha
   for (std::thread& writer : writers) writer.join();
   over.store(true);
   scrubber.join();
-  CHECK(core.blocks.counters().scrubbed > 0);
-  CHECK(core.blocks.counters().corrupt == 0);
+  CHECK(core.blocks.table.counters().scrubbed > 0);
+  CHECK(core.blocks.table.counters().corrupt == 0);
   CHECK(core.blocks.audit(0, 0) == "");
 }
 #endif
@@ -192,10 +192,11 @@ void eight_threads(std::unique_ptr<Disks> ssd) {
   options.dram_bytes = uint64_t{64} << 20;
   options.copy_threads = 2;
   options.view_fraction = 1;
-  options.lease = kMillisecond;
+  options.lease_ns = kMillisecond;
   std::string error;
   const bool with_disk = ssd != nullptr;
-  const auto node = Node::open(options, &error, std::move(ssd));
+  const auto node =
+      Node::open(options, &error, with_disk ? std::make_unique<SsdTier>(std::move(ssd)) : nullptr);
   REQUIRE_MESSAGE(node != nullptr, error);
   LocalTransport first(node, "first", kPartBytes);
   LocalTransport second(node, "second", kPartBytes);  // another namespace over the same memory
@@ -225,10 +226,10 @@ void eight_threads(std::unique_ptr<Disks> ssd) {
     num_checked += actor.num_checked;
   }
   CHECK(num_checked > 100);  // else nothing was read
-  CHECK(node->blocks().counters().evictions.load() > 0);
+  CHECK(node->blocks().table.counters().evictions.load() > 0);
   CHECK(node->settle(monotonic_now() + 20'000 * kMillisecond));
   CHECK(node->num_granted() == 0);
-  CHECK(node->blocks().num_leased() == 0);
+  CHECK(node->blocks().table.num_leased() == 0);
   CHECK(node->limits().view_bytes == 0);
   CHECK(node->audit() == "");
   if (with_disk) CHECK(node->ssd()->usage().read_bytes > 0);

@@ -35,9 +35,9 @@ CPP_FLOORS = [
 PYTHON_FLOORS = [
     ["errors"],
     ["text"],
+    ["_core"],
     ["types", "config", "log"],
     ["metrics"],
-    ["_core"],
     ["spec", "tokens"],
     ["keys"],
     ["groups"],

@@ -1,0 +1,64 @@
+// The changes that each master has not been sent yet. A change is logged under the lock that covers
+// it, so a master's index can be late but does not stay wrong. Threads: any.
+#pragma once
+
+#include "node/report.h"
+#include "node/stripe.h"
+
+namespace kvstore {
+
+struct StripeChanges {
+  uint32_t stripe = 0;
+  bool whole = false;  // It is a resync: the events name all blocks of the stripe.
+  std::vector<BlockEvent> events;
+};
+
+class ChangeLog {
+ public:
+  ChangeLog(const Stripes& stripes, bool log_evictions)
+      : stripes_(stripes), log_evictions_(log_evictions) {}
+
+  void add(const LockedStripe& stripe, const BlockKey& key, TierKind tier) {
+    for (Log& log : logs_[stripe]) {
+      if (log.events.size() == kEventsMax) log = {};
+      if (log.synced) log.events.push_back({key, tier});
+    }
+  }
+  // If the result is `whole`, the caller adds the stripe's blocks before it releases the lock.
+  StripeChanges take(const LockedStripe& stripe, size_t master) {
+    Log& log = logs_[stripe][master];
+    return {stripe->number, !std::exchange(log.synced, true), std::exchange(log.events, {})};
+  }
+  void resync(std::optional<size_t> master = std::nullopt) {  // Without a master it means all.
+    stripes_.for_each([&](const LockedStripe& stripe) {
+      for (size_t i = 0; i < kMastersMax; ++i) {
+        if (master.value_or(i) == i) logs_[stripe][i] = {};
+      }
+    });
+  }
+
+  // With NodeOptions::log_evictions it also keeps the keys that were evicted from the last tier.
+  void add_evicted(const BlockKey& key) {
+    if (!log_evictions_) return;
+    const std::lock_guard lock(mutex_);
+    evicted_.push_back(key);
+  }
+  std::vector<BlockKey> take_evicted() {
+    const std::lock_guard lock(mutex_);
+    return std::exchange(evicted_, {});
+  }
+
+ private:
+  static constexpr size_t kEventsMax = 16384;  // A longer log is dropped for a resync.
+  struct Log {
+    bool synced = false;  // The master has everything that came before `events`.
+    std::vector<BlockEvent> events;
+  };
+  const Stripes& stripes_;
+  const bool log_evictions_;
+  PerStripe<std::array<Log, kMastersMax>> logs_;
+  std::mutex mutex_;
+  std::vector<BlockKey> evicted_;  // guarded by mutex_
+};
+
+}  // namespace kvstore

@@ -1,0 +1,124 @@
+#include "node/eviction_order.h"
+
+namespace kvstore {
+
+EvictionOrder::EvictionOrder(uint32_t num_frames, PolicyKind kind, bool timed)
+    : rule_(kind, timed ? kClockedBatchesPerBlock : kBatchesPerBlock),
+      frames_(std::make_unique<FrameUse[]>(num_frames)),
+      oldest_(std::make_unique<std::atomic<Stamp>[]>(kStripes * rule_.num_lists() *
+                                                     (kNumClasses + 1))) {
+  std::fill_n(oldest_.get(), kStripes * rule_.num_lists() * (kNumClasses + 1), kNoStamp);
+}
+
+void EvictionOrder::insert(const LockedStripe& stripe, uint32_t id, Stamp stamp, uint64_t hash,
+                           bool promoted) {
+  policies_[stripe].insert(id, stripe->entry(id).size_class, stamp, hash, promoted);
+  note_use(stripe, id, stamp);
+  count_shape(shape_of(stripe->header(id).length), 1);
+}
+
+void EvictionOrder::touch(const LockedStripe& stripe, uint32_t id, Stamp stamp, bool used) {
+  stripe->entry(id).flags |= Entry::kUsedAgain;
+  if (stripe->entry(id).has(Entry::kParked)) {
+    unpark(stripe, id, stamp, used);  // Else its children would become younger than it.
+  } else {
+    policies_[stripe].touch(id, stripe->entry(id).size_class, stamp, used);
+  }
+  note_use(stripe, id, stamp);
+}
+
+void EvictionOrder::erase(const LockedStripe& stripe, uint32_t id, bool evicted) {
+  const Entry& entry = stripe->entry(id);
+  if (!entry.has(Entry::kParked)) policies_[stripe].erase(id, entry.size_class);
+  if (evicted) policies_[stripe].evicted(id, stripe->hash(id));
+  publish(stripe, entry.size_class);
+  count_shape(shape_of(stripe->header(id).length), -1);
+}
+
+void EvictionOrder::count_busy(const LockedStripe& stripe, uint32_t id, int change) {
+  if (stripe->entry(id).size_class == kLargeClass) return;
+  FrameUse& frame = frames_[stripe->header(id).offset / kFrameBytes];
+  frame.busy.fetch_add(static_cast<uint32_t>(change), std::memory_order_relaxed);
+}
+
+void EvictionOrder::unpark(const LockedStripe& stripe, uint32_t id, Stamp stamp, bool used) {
+  Entry& entry = stripe->entry(id);
+  entry.flags &= static_cast<uint8_t>(~Entry::kParked);
+  policies_[stripe].put_back(id, entry.size_class, std::max(stamp, stamp_of(stripe, id)), used);
+  publish(stripe, entry.size_class);
+}
+
+void EvictionOrder::publish(const LockedStripe& stripe, SizeClass size_class) {
+  for (unsigned list = 0; list < rule_.num_lists(); ++list) {
+    oldest(size_class, list, stripe->number)
+        .store(policies_[stripe].oldest(size_class, list), std::memory_order_relaxed);
+  }
+}
+
+void EvictionOrder::note_use(const LockedStripe& stripe, uint32_t id, Stamp stamp) {
+  const SizeClass size_class = stripe->entry(id).size_class;
+  FrameUse& frame = frames_[stripe->header(id).offset / kFrameBytes];
+  if (frame.youngest.load(std::memory_order_relaxed) < stamp)
+    frame.youngest.store(stamp, std::memory_order_relaxed);
+  frame.size_class.store(size_class, std::memory_order_relaxed);
+  publish(stripe, size_class);
+}
+
+void EvictionOrder::count_shape(const Shape& shape, int change) {
+  num_of_class_[shape.size_class].fetch_add(change, std::memory_order_relaxed);
+  if (shape.size_class != kLargeClass) return;
+  const std::lock_guard lock(mutex_);
+  if ((num_of_large_shape_[shape] += change) == 0) num_of_large_shape_.erase(shape);
+}
+
+EvictionOrder::Victim EvictionOrder::next_victim(SizeClass size_class, Stamp limit) const {
+  Victim best;
+  const unsigned first = rule_.first(size_class);
+  for (unsigned i = 0; i < rule_.num_lists() && best.stamp >= limit; ++i) {
+    const unsigned list = (first + i) % rule_.num_lists();
+    for (uint32_t stripe = 0; stripe < kStripes; ++stripe) {
+      const Stamp stamp = oldest(size_class, list, stripe).load(std::memory_order_relaxed);
+      if (stamp < best.stamp) best = {stamp, stripe, list};
+    }
+  }
+  return best;
+}
+
+uint32_t EvictionOrder::confirm(const LockedStripe& stripe, SizeClass size_class,
+                                const Victim& victim) {
+  const auto id = policies_[stripe].victim(size_class, victim.list);
+  if (!id || policies_[stripe].oldest(size_class, victim.list) != victim.stamp) return kNotHere;
+  if (!stripe->entry(*id).busy()) return *id;
+  stripe->entry(*id).flags |= Entry::kParked;
+  policies_[stripe].erase(*id, size_class);
+  publish(stripe, size_class);
+  return kNotHere;
+}
+
+Stamp EvictionOrder::oldest_stamp(std::optional<SizeClass> except) const {
+  Stamp stamp = kNoStamp;
+  for (SizeClass size_class = 0; size_class <= kLargeClass; ++size_class) {
+    if (size_class != except && num_of_class_[size_class].load(std::memory_order_relaxed) > 0)
+      stamp = std::min(stamp, next_victim(size_class).stamp);
+  }
+  return stamp;
+}
+
+std::vector<Shape> EvictionOrder::shapes_in_use() const {
+  std::vector<Shape> shapes;
+  for (SizeClass size_class = 0; size_class < kNumClasses; ++size_class) {
+    if (num_blocks({size_class, 1}) > 0) shapes.push_back({size_class, 1});
+  }
+  const std::lock_guard lock(mutex_);
+  for (const auto& [shape, count] : num_of_large_shape_) shapes.push_back(shape);
+  return shapes;
+}
+
+int64_t EvictionOrder::num_blocks(const Shape& shape) const {
+  if (shape.size_class != kLargeClass) return num_of_class_[shape.size_class].load();
+  const std::lock_guard lock(mutex_);
+  const auto at = num_of_large_shape_.find(shape);
+  return at == num_of_large_shape_.end() ? 0 : at->second;
+}
+
+}  // namespace kvstore

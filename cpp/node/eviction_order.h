@@ -1,0 +1,63 @@
+// The order in which blocks leave DRAM: a Policy for each stripe, and summaries by size class and
+// by frame that the evictor reads without a lock. It names victims and evicts nothing.
+// Threads: any.
+#pragma once
+
+#include "node/policy.h"
+#include "node/stripe.h"
+
+namespace kvstore {
+
+class EvictionOrder {
+ public:
+  EvictionOrder(uint32_t num_frames, PolicyKind kind, bool timed);
+
+  // ---- what the table calls
+  void insert(const LockedStripe& stripe, uint32_t id, Stamp stamp, uint64_t hash, bool promoted);
+  void touch(const LockedStripe& stripe, uint32_t id, Stamp stamp, bool used);
+  void erase(const LockedStripe& stripe, uint32_t id, bool evicted);
+  void count_busy(const LockedStripe& stripe, uint32_t id, int change);
+  void unpark(const LockedStripe& stripe, uint32_t id, Stamp stamp = 0, bool used = false);
+
+  Stamp stamp_of(const LockedStripe& stripe, uint32_t id) const {
+    return policies_[stripe].stamp_of(id);
+  }
+  // The next victim of a size class: its stamp, stripe and list. If it is not older than the
+  // limit, no block of the class is.
+  struct Victim {
+    Stamp stamp = kNoStamp;
+    uint32_t stripe = 0;
+    unsigned list = 0;
+  };
+  Victim next_victim(SizeClass size_class, Stamp limit = kNoStamp) const;
+  // Returns its id, or kNotHere if it was used meanwhile or is busy. A busy one is parked.
+  uint32_t confirm(const LockedStripe& stripe, SizeClass size_class, const Victim& victim);
+  Stamp oldest_stamp(std::optional<SizeClass> except = std::nullopt) const;
+  struct FrameUse {
+    std::atomic<uint32_t> busy{0};      // small blocks under a lease or pin
+    std::atomic<Stamp> youngest{0};     // the last use of any block in it, also of one that is gone
+    std::atomic<SizeClass> size_class;  // of the block that came last
+  };
+  const FrameUse& frame(uint32_t number) const { return frames_[number]; }
+  std::vector<Shape> shapes_in_use() const;
+  int64_t num_blocks(const Shape& shape) const;
+  const Policy& policy(const LockedStripe& stripe) const { return policies_[stripe]; }
+
+ private:
+  std::atomic<Stamp>& oldest(SizeClass size_class, unsigned list, uint32_t stripe) const {
+    return oldest_[(size_class * rule_.num_lists() + list) * kStripes + stripe];
+  }
+  void publish(const LockedStripe& stripe, SizeClass size_class);
+  void note_use(const LockedStripe& stripe, uint32_t id, Stamp stamp);
+  void count_shape(const Shape& shape, int change);
+
+  PolicyRule rule_;
+  alignas(64) PerStripe<Policy> policies_{rule_};
+  const std::unique_ptr<FrameUse[]> frames_;
+  const std::unique_ptr<std::atomic<Stamp>[]> oldest_;  // Each is written under its stripe's lock.
+  alignas(64) std::atomic<int64_t> num_of_class_[kNumClasses + 1] = {};
+  mutable std::mutex mutex_;
+  std::map<Shape, int64_t> num_of_large_shape_;  // guarded by mutex_
+};
+
+}  // namespace kvstore

@@ -1,0 +1,264 @@
+#include "node/evictor.h"
+
+namespace kvstore {
+namespace {
+
+// A frame is taken from another size only if that size's oldest block has been unused for this many
+// times as long as our own oldest. Otherwise two sizes would take frames from each other forever.
+constexpr uint64_t kStealAgeRatio = 2;
+
+// A reserve costs hit ratio, so by default it is small: for each size at most this much memory,
+// this many slots, and this share of the size's blocks.
+constexpr uint64_t kReserveBytes = uint64_t{64} << 20;
+constexpr uint64_t kReserveSlotsMax = 256;
+constexpr uint64_t kReserveShare = 16;
+
+}  // namespace
+
+Evictor::Evictor(Segment& segment, Pool& pool, const Stripes& stripes,
+                 const NamespaceRegistry& namespaces, const BatchClock& clock, EvictionOrder& order,
+                 Quotas& quotas, TierIndex& tier_index, BlockTable& table, uint64_t reserve_blocks)
+    : segment_(segment),
+      pool_(pool),
+      stripes_(stripes),
+      namespaces_(namespaces),
+      clock_(clock),
+      order_(order),
+      quotas_(quotas),
+      tier_index_(tier_index),
+      table_(table),
+      reserve_blocks_(reserve_blocks) {}
+
+std::optional<Pool::Taken> Evictor::take_slot(uint64_t length, const EvictionLimits& limits) {
+  while (true) {
+    auto taken = pool_.take(length);
+    if (taken || !evict_for(shape_of(length), limits)) return taken;
+  }
+}
+
+std::optional<Pool::Taken> Evictor::take_slot(Tenant* tenant, uint64_t length,
+                                              const EvictionLimits& limits) {
+  if (tenant == nullptr || !tenant->dram.has_quota()) return take_slot(length, limits);
+  if (auto taken = free_bytes() >= length ? pool_.take(length) : std::nullopt) return taken;
+  if (growing()) return take_slot(length, limits);  // It evicts nothing yet.
+  const Quotas::MayEvict verdict = quotas_.may_evict(*tenant, clock_.current());
+  if (verdict == Quotas::MayEvict::kAnyBlock) return take_slot(length, limits);
+  if (verdict == Quotas::MayEvict::kNothing) return std::nullopt;
+  for (uint64_t freed = 0; const uint64_t bytes = evict_of_tenant(*tenant, limits);) {
+    freed += bytes;
+    if (auto taken = freed >= length ? pool_.take(length) : std::nullopt) return taken;
+  }
+  return std::nullopt;
+}
+
+// Evicts something that helps a block of this shape. It fails if all of that is busy or too young.
+bool Evictor::evict_for(const Shape& shape, const EvictionLimits& limits) {
+  if (growing() || table_.num_evictable() == 0) return false;
+  // Nothing is evicted for a block that would not fit beside the busy ones.
+  if (static_cast<int64_t>(shape_bytes(shape)) + table_.busy_bytes() >
+      static_cast<int64_t>(segment_.bytes()))
+    return false;
+  if (evict_over_quota(limits)) return true;
+  const SizeClass own = shape.size_class;
+  const Stamp own_oldest = order_.next_victim(own).stamp, other_oldest = order_.oldest_stamp(own);
+  const uint64_t now = clock_.current();
+  const auto age = [&](Stamp stamp) { return now - std::min(now, stamp >> kDepthBits); };
+  const bool steal =
+      other_oldest != kNoStamp &&
+      (own_oldest == kNoStamp || age(other_oldest) > kStealAgeRatio * age(own_oldest));
+  // A frame is taken only if every block in it is older than our own oldest.
+  if (steal && evict_other_frame(own, {std::min(limits.stamp, own_oldest), limits.unwritten}))
+    return true;
+  if (evict_of_class(own, limits)) return true;
+  // No younger block is evicted in place of one that waits for the tier.
+  if (!limits.unwritten && tier_index_.status().behind) return false;
+  if (other_oldest != kNoStamp && evict_other_frame(own, limits)) return true;
+  // The oldest blocks share their frames with busy ones, so any frame that can be emptied will do.
+  for (uint32_t frame = 0; frame < pool_.num_frames(); ++frame) {
+    if (evict_frame(frame, limits)) return true;
+  }
+  return false;
+}
+
+bool Evictor::evict_over_quota(const EvictionLimits& limits) {
+  return std::ranges::any_of(quotas_.over_quota(),
+                             [&](Tenant* tenant) { return evict_of_tenant(*tenant, limits) > 0; });
+}
+
+uint64_t Evictor::evict_of_tenant(Tenant& tenant, const EvictionLimits& limits) {
+  while (auto victim = quotas_.next_victim(tenant, limits.stamp)) {
+    const uint64_t length = victim->stripe->header(victim->id).length;
+    const Outcome outcome = evict(victim->stripe, victim->id, limits);
+    if (outcome != Outcome::kUsedMeanwhile) return outcome == Outcome::kGone ? length : 0;
+  }
+  return 0;
+}
+
+bool Evictor::evict_of_class(SizeClass size_class, const EvictionLimits& limits) {
+  while (true) {
+    const EvictionOrder::Victim victim = order_.next_victim(size_class, limits.stamp);
+    if (victim.stamp >= limits.stamp) return false;
+    LockedStripe stripe = stripes_.lock_number(victim.stripe);
+    const uint32_t id = order_.confirm(stripe, size_class, victim);
+    if (id == kNotHere) continue;
+    if (order_.stamp_of(stripe, id) >= limits.stamp) return false;  // The policy only aged it.
+    const Outcome outcome = evict(stripe, id, limits);
+    if (outcome != Outcome::kUsedMeanwhile) return outcome == Outcome::kGone;
+  }
+}
+
+// Empties the frame of another class whose youngest block is the oldest. The frame with the oldest
+// block would be a bad choice: the slots beside that block were refilled last.
+bool Evictor::evict_other_frame(SizeClass own, const EvictionLimits& limits) {
+  constexpr size_t kTries = 16;  // at frames that are busy, or were used meanwhile
+  std::vector<uint32_t> passed;
+  while (passed.size() < kTries) {
+    const auto found = oldest_frame(own, limits.stamp, passed);
+    if (!found) break;
+    const auto [oldest, best] = *found;
+    // The limit spares a younger block that begins in another frame and has a part in this one.
+    if (evict_frame(best, {oldest + 1, limits.unwritten})) return true;
+    passed.push_back(best);
+  }
+  return std::ranges::any_of(passed, [&](uint32_t frame) { return evict_frame(frame, limits); });
+}
+
+// One scan notes the oldest sixteenth of the frames, and later calls take from that list. Use only
+// makes a frame younger, so the first unchanged one on the list is still the oldest.
+std::optional<Evictor::AgedFrame> Evictor::oldest_frame(SizeClass own, Stamp limit,
+                                                        std::span<const uint32_t> passed) {
+  constexpr size_t kNotedShare = 16;
+  constexpr uint32_t kSkipsMin = 16, kFramesPerSkip = 64;
+  const auto stamp_of = [&](uint32_t frame) -> Stamp {  // It is 0 for a frame that must stay.
+    const EvictionOrder::FrameUse& use = order_.frame(frame);
+    const bool stays =
+        use.busy > 0 || use.size_class == own || std::ranges::count(passed, frame) > 0;
+    return stays ? 0 : use.youngest.load(std::memory_order_relaxed);
+  };
+  const std::lock_guard lock(mutex_);
+  auto& [noted, none_before, skips] = old_frames_[own];
+  if (limit <= none_before && skips > 0) {
+    --skips;
+    return std::nullopt;
+  }
+  while (!noted.empty() && stamp_of(noted.back().second) != noted.back().first) noted.pop_back();
+  if (noted.empty()) {
+    table_.counters().frame_scans.fetch_add(1, std::memory_order_relaxed);
+    std::vector<AgedFrame> all;
+    for (uint32_t frame = 0; frame < segment_.num_frames(); ++frame) {
+      if (const Stamp stamp = stamp_of(frame)) all.emplace_back(stamp, frame);
+    }
+    noted.resize(std::min(all.size(), segment_.num_frames() / kNotedShare + 1));
+    std::partial_sort_copy(all.begin(), all.end(), noted.rbegin(), noted.rend());
+  }
+  if (noted.empty() || noted.back().first >= limit) {
+    none_before = noted.empty() ? clock_.current() << kDepthBits : noted.back().first;
+    skips = passed.empty() ? std::max(kSkipsMin, segment_.num_frames() / kFramesPerSkip) : 0;
+    noted.clear();
+    return std::nullopt;
+  }
+  const AgedFrame oldest = noted.back();
+  noted.pop_back();
+  return oldest;
+}
+
+// Evicts the blocks of a frame, after checking that all of them can go. Returns whether all went.
+bool Evictor::evict_frame(uint32_t frame, const EvictionLimits& limits) {
+  if (order_.frame(frame).busy.load(std::memory_order_relaxed) > 0) return false;
+  const std::vector<Pool::Occupant> occupants = pool_.occupants(frame);
+  for (const bool only_check : {true, false}) {
+    for (const Pool::Occupant& occupant : occupants) {
+      if (occupant.entry == kNoEntry) return false;
+      auto [stripe, id] = stripes_.lock_entry(occupant.entry);
+      const Entry& entry = stripe->entry(id);
+      if (!entry.live() || entry.slot != occupant.slot || entry.busy() ||
+          order_.stamp_of(stripe, id) >= limits.stamp)
+        return false;
+      if (!only_check && evict(stripe, id, limits) != Outcome::kGone) return false;
+    }
+  }
+  return !occupants.empty();
+}
+
+Evictor::Outcome Evictor::evict(LockedStripe& stripe, uint32_t id, const EvictionLimits& limits) {
+  const Outcome outcome = demote(stripe, id, limits, 0);
+  if (outcome != Outcome::kMayDrop) return outcome;
+  table_.drop(stripe, id, BlockTable::Reason::kEvicted);
+  return Outcome::kGone;
+}
+
+bool Evictor::write_back(EntryRef ref, uint64_t at_risk) {
+  auto [stripe, id] = stripes_.lock_entry(ref);
+  return !stripe->entry(id).live() || demote(stripe, id, {}, at_risk) != Outcome::kTierBehind;
+}
+
+Evictor::Outcome Evictor::demote(LockedStripe& stripe, uint32_t id, const EvictionLimits& limits,
+                                 uint64_t at_risk) {
+  Tier* const tier = tier_index_.tier();
+  if (tier == nullptr) return Outcome::kMayDrop;
+  const Entry& entry = stripe->entry(id);
+  const BlockName name = stripes_.name(entry.key, namespaces_.at(entry.name_space()));
+  const Tenant* const tenant = name.space.tenant.load();
+  const bool over_quota = tenant != nullptr && tenant->ssd.share() >= 1;
+  const auto copy = tier_index_.find(stripe, name);
+  if (copy ? copy->generation > at_risk
+           : !tier->admits(name.fingerprint(), entry.has(Entry::kUsedAgain), over_quota))
+    return Outcome::kMayDrop;
+  // These two may throw bad_alloc, so they come before anything is reserved.
+  BlockRecord record = table_.record(stripe, id, name.space);
+  const Extents extents = pool_.extents(entry.slot, record.length);
+  const Tier::Room room = tier->reserve(record.length, !limits.unwritten);
+  if (room.later && !limits.unwritten) return Outcome::kTierBehind;
+  if (room.memory.empty()) return Outcome::kMayDrop;
+  table_.lease(stripe, id);
+  stripe.without_lock([&] {
+    uint8_t* to = room.memory.data();
+    for_each_piece(segment_.data(), extents, 0, record.length, record.length,
+                   [&](uint64_t, auto piece, bool) { to = std::ranges::copy(piece, to).out; });
+  });
+  const bool removed = !entry.live() || entry.version != name.space.version.load();
+  if (removed) tier->abort(room.ref);
+  if (!removed) tier_index_.commit(stripe, name, room.ref, std::move(record), copy.has_value());
+  table_.release(stripe, id);
+  if (removed) return Outcome::kGone;
+  const bool used = entry.busy() || order_.stamp_of(stripe, id) >= limits.stamp;
+  return used ? Outcome::kUsedMeanwhile : Outcome::kMayDrop;
+}
+
+uint64_t Evictor::reserve_for(const Shape& shape) const {
+  if (reserve_blocks_ > 0) return reserve_blocks_;
+  const auto blocks = static_cast<uint64_t>(std::max<int64_t>(0, order_.num_blocks(shape)));
+  const uint64_t slots = kReserveBytes / std::min(kReserveBytes, shape_bytes(shape)) + 1;
+  return std::min({slots, kReserveSlotsMax, blocks / kReserveShare});
+}
+
+bool Evictor::reserve_full(const Shape& shape) const {
+  const uint64_t reserve = reserve_for(shape);
+  return reserve == 0 || pool_.free_slots(shape, reserve) >= reserve;
+}
+
+// A frame of another size goes before a size's own oldest block if all of that frame is older.
+// That way a new chain does not lose its tail to its own reserve.
+bool Evictor::refill_reserves() {
+  if (growing()) return true;
+  bool all = true;
+  for (const Shape& shape : order_.shapes_in_use()) {
+    bool found = true;
+    while (found && !reserve_full(shape))
+      found = evict_over_quota({}) ||
+              evict_other_frame(shape.size_class, {order_.next_victim(shape.size_class).stamp}) ||
+              evict_of_class(shape.size_class, {});
+    all &= found;  // A size whose blocks are all busy does not starve the others.
+  }
+  return all;
+}
+
+// The reserve is not free space. Nor is what a node that evicts has left over in its frames.
+uint64_t Evictor::free_bytes() const {
+  if (table_.evicting()) return 0;
+  uint64_t used = pool_.taken_bytes();
+  for (const Shape& shape : order_.shapes_in_use()) used += reserve_for(shape) * shape_bytes(shape);
+  return segment_.bytes() - std::min(segment_.bytes(), used);
+}
+
+}  // namespace kvstore

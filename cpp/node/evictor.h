@@ -1,0 +1,75 @@
+// Makes room in the pool. It asks the quotas and the eviction order whose block goes, demotes that
+// block if the tier admits it, and drops it from the table. It also moves frames between sizes.
+// Threads: any. It has no thread and never waits.
+#pragma once
+
+#include "node/quotas.h"
+#include "node/table.h"
+
+namespace kvstore {
+
+// What eviction may do for a put.
+struct EvictionLimits {
+  Stamp stamp = kNoStamp;  // No block that was used since then is evicted.
+  bool unwritten = false;  // If the tier is behind, blocks are evicted without a demotion.
+};
+
+class Evictor {
+ public:
+  Evictor(Segment& segment, Pool& pool, const Stripes& stripes, const NamespaceRegistry& namespaces,
+          const BatchClock& clock, EvictionOrder& order, Quotas& quotas, TierIndex& tier_index,
+          BlockTable& table, uint64_t reserve_blocks);
+
+  // Takes a slot, and evicts for it within the limits. The second one applies a tenant's quota.
+  std::optional<Pool::Taken> take_slot(uint64_t length, const EvictionLimits& limits);
+  std::optional<Pool::Taken> take_slot(Tenant* tenant, uint64_t length,
+                                       const EvictionLimits& limits);
+  // Evicts until every size in use has its reserve of free slots. Returns whether all have.
+  bool refill_reserves();
+  bool reserve_full(const Shape& shape) const;
+  uint64_t free_bytes() const;
+  // While memory is still being populated nothing is evicted, since more room is coming.
+  void set_growing(bool growing) { growing_.store(growing); }
+  bool growing() const { return growing_.load(); }
+  // Writes a block to the tier and keeps it in DRAM. A copy that is there counts only if its
+  // generation is above `at_risk`. Returns false if the tier is behind.
+  bool write_back(EntryRef ref, uint64_t at_risk);
+
+ private:
+  enum class Outcome : uint8_t { kGone, kUsedMeanwhile, kTierBehind, kMayDrop };
+  using AgedFrame = std::pair<Stamp, uint32_t>;  // by its youngest block
+  bool evict_for(const Shape& shape, const EvictionLimits& limits);
+  bool evict_over_quota(const EvictionLimits& limits);
+  uint64_t evict_of_tenant(Tenant& tenant, const EvictionLimits& limits);  // Returns the bytes.
+  bool evict_of_class(SizeClass size_class, const EvictionLimits& limits);
+  bool evict_other_frame(SizeClass own, const EvictionLimits& limits);
+  std::optional<AgedFrame> oldest_frame(SizeClass own, Stamp limit,
+                                        std::span<const uint32_t> passed);
+  bool evict_frame(uint32_t frame, const EvictionLimits& limits);
+  // These two release the lock while they copy.
+  Outcome evict(LockedStripe& stripe, uint32_t id, const EvictionLimits& limits);
+  Outcome demote(LockedStripe& stripe, uint32_t id, const EvictionLimits& limits, uint64_t at_risk);
+  uint64_t reserve_for(const Shape& shape) const;
+
+  Segment& segment_;
+  Pool& pool_;
+  const Stripes& stripes_;
+  const NamespaceRegistry& namespaces_;
+  const BatchClock& clock_;
+  EvictionOrder& order_;
+  Quotas& quotas_;
+  TierIndex& tier_index_;
+  BlockTable& table_;
+  const uint64_t reserve_blocks_;
+  std::atomic<bool> growing_{false};
+  // What a size class knows of the frames of the others.
+  struct OldFrames {
+    std::vector<AgedFrame> noted;  // the oldest frames, the very oldest last
+    Stamp none_before = 0;         // A search found no frame older than this.
+    uint32_t skips = 0;            // calls until the next search; busy frames may be idle by then
+  };
+  std::mutex mutex_;
+  std::array<OldFrames, kLargeClass + 1> old_frames_;  // guarded by mutex_
+};
+
+}  // namespace kvstore

@@ -1,0 +1,35 @@
+// The options of a node, each with its default. Python reads the defaults from here, and passes the
+// options by the names in fields(). kvstore/config.py and kvstore/node/options.py explain them.
+#pragma once
+
+#include "node/policy.h"
+
+namespace kvstore {
+
+struct NodeOptions {
+  uint64_t dram_bytes = 0;
+  bool lock_memory = false;
+  bool grow = false;            // Memory is populated as blocks need it, not all at the start.
+  uint64_t reserve_blocks = 0;  // free slots to keep for each size in use; 0 chooses by the size
+  double view_fraction = 0.25;  // of the pool
+  double pin_fraction = 1;      // of the pool, for each tenant
+  Nanos lease_ns = 30'000 * kMillisecond;
+  Nanos grant_ns = 0;  // An older grant counts as stuck; 0 keeps SessionLimits::grant.
+  unsigned copy_threads = 0;
+  bool log_evictions = false;
+  PolicyKind policy = PolicyKind::kLru;
+  bool in_cluster = false;       // Batches follow the clock, so that ages compare between nodes.
+  std::vector<std::string> ssd;  // a folder on each device
+  uint64_t ssd_bytes = 0;        // of each
+  bool io_uring = true;          // where the system has it
+
+  void fields(auto& c) {
+    c("dram_bytes", dram_bytes)("lock_memory", lock_memory)("grow", grow);
+    c("reserve_blocks", reserve_blocks)("view_fraction", view_fraction);
+    c("pin_fraction", pin_fraction)("lease_ns", lease_ns)("grant_ns", grant_ns);
+    c("copy_threads", copy_threads)("log_evictions", log_evictions)("policy", policy);
+    c("in_cluster", in_cluster)("ssd", ssd)("ssd_bytes", ssd_bytes)("io_uring", io_uring);
+  }
+};
+
+}  // namespace kvstore

@@ -1,0 +1,133 @@
+#include "node/replicas.h"
+
+namespace kvstore {
+
+Replicas::Replicas(const Stripes& stripes, NamespaceRegistry& namespaces, const BatchClock& clock,
+                   const EvictionOrder& order, Quotas& quotas, TierIndex& tier_index,
+                   PerStripe<Tombstones>& tombstones, BlockTable& table, Evictor& evictor)
+    : stripes_(stripes),
+      namespaces_(namespaces),
+      clock_(clock),
+      order_(order),
+      quotas_(quotas),
+      tier_index_(tier_index),
+      tombstones_(tombstones),
+      table_(table),
+      evictor_(evictor) {}
+
+void Replicas::want(const BlockKey& key, const Namespace& space, uint8_t replicas) {
+  const BlockName name = stripes_.name(key, space);
+  const auto [stripe, id] = stripes_.find(name);
+  if (id == kNotHere) tier_index_.touch(stripe, name, 0, replicas, false);
+  if (id != kNotHere) stripe->replicas[id] = std::max(stripe->replicas[id], replicas);
+}
+
+std::vector<wire::Offer> Replicas::offers(Scope scope, Nanos now) const {
+  std::vector<std::pair<Stamp, wire::Offer>> all;
+  const auto add = [&](const BlockKey& key, uint64_t length, Stamp stamp, uint8_t replicas) {
+    if (scope != Scope::kReplicated || replicas > 1)
+      all.push_back({stamp, {key, length, clock_.age_of(stamp, now), replicas}});
+  };
+  stripes_.for_each([&](const LockedStripe& stripe) {
+    stripe->for_each_live([&](uint32_t id, const Entry& entry) {
+      const Stamp stamp = entry.pinned() ? kNoStamp : order_.stamp_of(stripe, id);
+      add(entry.key, stripe->header(id).length, stamp, stripe->replicas[id]);
+    });
+    if (scope == Scope::kMemory) return;
+    tier_index_.for_each_demoted(stripe, nullptr, [&](const BlockRecord& record) {
+      add(record.key, record.length, record.used, record.replicas);
+    });
+  });
+  std::ranges::sort(all, std::greater(), [](const auto& one) { return one.first; });
+  std::vector<wire::Offer> sorted(all.size());
+  std::ranges::transform(all, sorted.begin(), [](const auto& one) { return one.second; });
+  return sorted;
+}
+
+void Replicas::lend(const BlockKey& key, Nanos now, std::vector<LentBlock>* lent) {
+  const uint64_t hash = stripes_.hash(key);
+  const LockedStripe stripe = stripes_.lock(hash);
+  const auto describe = [&](const BlockRecord& record, const Namespace& space, bool kept) {
+    wire::CopiedBlock about{key,           space.digest,      record.version,
+                            record.length, record.part_bytes, Checksums(record.parts),
+                            record.text};
+    about.age = kept ? 0 : clock_.age_of(record.used, now);
+    about.depth = static_cast<uint16_t>(record.used == 0 ? 0 : ~record.used);
+    about.replicas = record.replicas;
+    about.kept = kept;
+    about.label = label_of(space);
+    const uint64_t fingerprint = BlockName{key, space, hash}.fingerprint();
+    if (const uint64_t batch = tombstones_[stripe].put_again(fingerprint, BatchClock::at(now)))
+      about.put_again = clock_.age_of(make_stamp(batch, 0), now) + BatchClock::kMicrosecond;
+    return about;
+  };
+  const size_t before = lent->size();
+  stripe->find_if(hash, [&](uint32_t id) {
+    const Entry& entry = stripe->entry(id);
+    const Namespace& space = namespaces_.at(entry.name_space());
+    if (entry.key != key || entry.version != space.version.load()) return false;
+    lent->push_back({describe(table_.record(stripe, id, space), space, entry.has(Entry::kKept)),
+                     stripe->ref(id), table_.found(stripe, id).extents, std::nullopt});
+    table_.lease(stripe, id);
+    num_lent_.fetch_add(1);
+    return false;  // Another namespace may have the same key.
+  });
+  if (lent->size() > before || tier_index_.tier() == nullptr) return;
+  for (const Namespace* const space : namespaces_.all()) {
+    const auto ref = tier_index_.find(stripe, {key, *space, hash});
+    if (const auto block = ref ? tier_index_.tier()->find(*ref) : std::nullopt)
+      lent->push_back({describe(block->record, *space, false), kNoEntry, {}, block});
+  }
+}
+
+void Replicas::end_loan(const LentBlock& lent) {
+  if (lent.entry == kNoEntry) return;
+  table_.release(lent.entry);
+  num_lent_.fetch_sub(1);
+}
+
+bool Replicas::holds_in_memory(const BlockKey& key) const {
+  const uint64_t hash = stripes_.hash(key);
+  const LockedStripe stripe = stripes_.lock(hash);
+  return stripe->find_if(hash, [&](uint32_t id) { return stripe->entry(id).key == key; }) !=
+         kNotHere;
+}
+
+bool Replicas::refuses(const BlockKey& key, Nanos now) const {
+  return tombstones_[stripes_.lock(stripes_.hash(key))].covers_all(BatchClock::at(now));
+}
+
+std::optional<Pool::Taken> Replicas::reserve(const wire::CopiedBlock& block, Nanos now) {
+  // With a lower tier, the blocks that make room are demoted and not lost.
+  const Stamp stamp = make_stamp(BatchClock::at(now, block.age), block.depth);
+  auto taken = evictor_.take_slot(block.length, {tier_index_.status().online ? kNoStamp : stamp});
+  if (taken) num_reserved_.fetch_add(1);
+  return taken;
+}
+
+void Replicas::abort(SlotId slot) {
+  table_.abort(slot);
+  num_reserved_.fetch_sub(1);
+}
+
+Status Replicas::commit(const wire::CopiedBlock& block, SlotId slot, bool hot, Nanos asked_at) {
+  Namespace* const space = namespaces_.open(block.digest);
+  const auto part_size = namespaces_.part_size(block.part_bytes);
+  if (space == nullptr || !part_size) {
+    abort(slot);
+    return Status::kOutOfSpace;
+  }
+  quotas_.bind(*space, block.label);
+  if (block.version > space->version.load()) table_.clear(*space, block.version);
+  const Stamp stamp = make_stamp(BatchClock::at(asked_at, block.age), block.depth);
+  // The source took the age after `asked_at`, so the put was no earlier than this.
+  const uint64_t put_at = block.put_again > 0 ? BatchClock::at(asked_at, block.put_again) : 0;
+  const Status status = table_.commit({block.key, space, block.version, slot, block.length, stamp,
+                                       block.parts, block.text, *part_size, std::nullopt,
+                                       block.replicas, BatchClock::at(asked_at), put_at, hot});
+  num_reserved_.fetch_sub(1);
+  if (status == Status::kOk && block.kept && !hot) table_.keep(block.key, *space, true, true);
+  return status;
+}
+
+}  // namespace kvstore

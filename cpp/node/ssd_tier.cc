@@ -1,0 +1,193 @@
+#include "node/ssd_tier.h"
+
+namespace kvstore {
+namespace {
+
+// At most this share of a reused region is written again, which bounds the write amplification.
+constexpr uint64_t kRewriteShare = 16;
+constexpr Nanos kUpkeep = 1'000 * kMillisecond;         // its period, and a rewrite's timeout
+constexpr Nanos kFinishTimeout = 1'000 * kMillisecond;  // for the last regions of a save
+constexpr char kLabelKey = 't';                         // in the journal, before a digest
+
+TierRef to_tier(DiskRef ref) {
+  return {ref.life, uint64_t{ref.region} << 32 | uint64_t{ref.position} << 8 | ref.disk};
+}
+DiskRef to_disk(TierRef ref) {
+  const auto low = static_cast<uint32_t>(ref.place);
+  return {ref.generation, static_cast<uint32_t>(ref.place >> 32), low >> 8, low & 0xFF};
+}
+
+}  // namespace
+
+SsdTier::~SsdTier() {
+  stopping_.store(true);
+  disks_->wake();
+  if (thread_.joinable()) thread_.join();
+}
+
+Regions& SsdTier::disk_of(TierRef ref) const { return disks_->of(to_disk(ref)); }
+
+// Regions are reused whole, so a tenant over its quota loses the block that would come. It may not
+// take a disk's last regions either, since the oldest ones are emptied to replace those.
+bool SsdTier::admits(uint64_t fingerprint, bool reused, bool over_quota) {
+  if (!disks_->on() || (!reused && !disks_->admits(fingerprint))) return false;
+  return !over_quota || disks_->free_bytes() > disks_->size() * kFreeAhead * disks_->region_bytes();
+}
+
+Tier::Room SsdTier::reserve(uint64_t length, bool caller_waits) {
+  bool later = false;
+  auto room = disks_->reserve(length, &later);
+  if (later && !caller_waits) disks_->passed_over();
+  if (!room) return {{}, {}, nullptr, later};
+  return {to_tier(room->ref), room->memory, std::move(room->owner)};
+}
+
+void SsdTier::commit(TierRef ref, BlockRecord record, bool rewrite) {
+  disk_of(ref).commit(to_disk(ref), std::move(record), rewrite);
+}
+
+void SsdTier::abort(TierRef ref) { disk_of(ref).abort(to_disk(ref)); }
+
+Tier::Held SsdTier::holds(TierRef ref, const BlockKey& key, const Namespace& space) const {
+  if (!disk_of(ref).holds(to_disk(ref), key, &space.digest, space.version.load())) return Held::kNo;
+  return disk_of(ref).on() ? Held::kReadable : Held::kOffline;
+}
+
+std::optional<TierBlock> SsdTier::find(TierRef ref, const Namespace* only) const {
+  auto found = disk_of(ref).find(to_disk(ref), only == nullptr ? nullptr : &only->digest);
+  if (!found) return std::nullopt;
+  return TierBlock{ref, found->offset, std::move(found->record), disk_of(ref).on()};
+}
+
+void SsdTier::touch(TierRef ref, Stamp stamp, uint8_t replicas, bool hit) {
+  disk_of(ref).touch(to_disk(ref), stamp, replicas, hit);
+}
+
+void SsdTier::read(std::span<const TierBlock> blocks, Nanos deadline, const Take& take,
+                   const std::function<bool()>& stopped, const std::function<size_t()>& prepare) {
+  std::vector<DiskFound> wanted(blocks.size());
+  for (size_t i = 0; i < blocks.size(); ++i) {
+    wanted[i] = {to_disk(blocks[i].ref), blocks[i].offset, {}};
+    wanted[i].record.length = blocks[i].record.length;  // A read needs no more of the record.
+  }
+  disks_->read(wanted, deadline, take, stopped, prepare);
+}
+
+int64_t SsdTier::erase(TierRef ref, bool persisted) {
+  return disk_of(ref).erase(to_disk(ref), persisted);
+}
+
+TierStatus SsdTier::status() const {
+  return {disks_->on(), disks_->behind(), disks_->catch_ups(), disks_->free_bytes(), last_victim_};
+}
+
+void SsdTier::persist(const Namespace& space, Change change) {
+  if (change == Change::kVersion) return disks_->note_version(space.digest, space.version);
+  const std::vector<uint8_t> label = wire::encode(label_of(space));
+  disks_->note(kLabelKey + space.digest, {label.begin(), label.end()});
+}
+
+void SsdTier::start(TierIndex& index, Callback wake_evictor, Callback room_freed) {
+  thread_ =
+      std::thread([this, &index, wake = std::move(wake_evictor), freed = std::move(room_freed)] {
+        for (uint64_t switches = disks_->switches();;) {
+          disks_->wait_for_work(later(monotonic_now(), kUpkeep));
+          if (stopping_.load()) return;
+          wake();
+          try {
+            while (const auto leaving = disks_->leaving()) empty_region(index, *leaving);
+            disks_->look_after();
+          } catch (const std::bad_alloc&) {
+            continue;  // The next round may find memory.
+          }
+          if (std::exchange(switches, disks_->switches()) != disks_->switches()) index.resync();
+          freed();
+        }
+      });
+}
+
+void SsdTier::empty_region(TierIndex& index, const Regions::Leaving& leaving) {
+  rewrite(index, leaving.used);
+  Stamp victim = kNoStamp;
+  for (const DiskRef ref : leaving.blocks) {
+    const auto block = find(to_tier(ref), nullptr);
+    if (!block) continue;
+    victim = std::min(victim, block->record.used);
+    index.lose(*block, true);
+  }
+  if (victim != kNoStamp) last_victim_.store(victim);
+  disks_->disk(leaving.disk).forget(leaving.region);
+}
+
+// Moves blocks that had a hit to a new region. One that is also in DRAM is written when it leaves.
+void SsdTier::rewrite(TierIndex& index, const std::vector<DiskRef>& hit) {
+  const Nanos deadline = later(monotonic_now(), kUpkeep);
+  std::vector<TierBlock> wanted;
+  uint64_t total = 0;
+  for (const DiskRef ref : hit) {
+    auto block = find(to_tier(ref), nullptr);
+    if (!block || !index.find_demoted(index.name_of(block->record))) continue;
+    total += block->record.length;
+    if (total > disks_->region_bytes() / kRewriteShare) break;
+    wanted.push_back(std::move(*block));
+  }
+  const auto write = [&](size_t i, std::span<const uint8_t> bytes, bool) {
+    BlockRecord record = wanted[i].record;  // It may throw bad_alloc, so it comes first.
+    const Room room = bytes.empty() ? Room{} : reserve(bytes.size(), true);
+    if (room.memory.empty()) return;
+    std::ranges::copy(bytes, room.memory.data());
+    index.move(wanted[i], room.ref, std::move(record));
+  };
+  read(wanted, deadline, write, {}, {});
+}
+
+std::vector<Disks::Restored> SsdTier::restore(
+    Blocks& blocks, const std::vector<std::optional<JournalTable>>& journals) {
+  const auto open = [&](const std::string& digest, uint32_t version) -> const std::string* {
+    Namespace* const space = blocks.namespaces.open(digest);
+    if (space != nullptr && version > 0) blocks.table.clear(*space, version);
+    return space == nullptr ? nullptr : &space->digest;
+  };
+  auto outcomes = disks_->restore(journals, open, [&](DiskRef ref, const BlockRecord& record) {
+    return blocks.tier_index.restore(to_tier(ref), record);
+  });
+  for (const auto& journal : journals) {
+    if (!journal) continue;
+    for (const auto& [key, value] : *journal) {
+      Namespace* const space =
+          key[0] == kLabelKey ? blocks.namespaces.find(key.substr(1)) : nullptr;
+      if (space == nullptr) continue;
+      const std::vector<uint8_t> label(value.begin(), value.end());
+      blocks.quotas.bind(*space, wire::decode<wire::Label>(label, 1).value_or(wire::Label{}));
+    }
+  }
+  return outcomes;
+}
+
+void SsdTier::save(Blocks& blocks, Nanos deadline) {
+  // It writes no more than the tier has room for, so that the oldest do not replace the youngest.
+  const uint64_t last_generation = disks_->lives() + disks_->regions_to_save();
+  const uint64_t region_bytes = disks_->region_bytes();
+  std::vector<std::pair<Stamp, EntryRef>> by_age;
+  std::map<uint64_t, uint64_t> bytes_by_generation;
+  blocks.stripes.for_each([&](const LockedStripe& stripe) {
+    stripe->for_each_live([&](uint32_t id, const Entry& entry) {
+      by_age.emplace_back(blocks.order.stamp_of(stripe, id), stripe->ref(id));
+      const uint64_t length = disk_aligned(stripe->header(id).length);
+      if (length == 0 || length > region_bytes) return;
+      const Namespace& space = blocks.namespaces.at(entry.name_space());
+      const auto copy = blocks.tier_index.find(stripe, blocks.stripes.name(entry.key, space));
+      bytes_by_generation[copy ? copy->generation : 0] += region_bytes / (region_bytes / length);
+    });
+  });
+  std::ranges::sort(by_age, std::greater());
+  const uint64_t at_risk = disks_->life_at_risk(std::move(bytes_by_generation));
+  for (const auto& [stamp, ref] : by_age) {
+    if (disks_->lives() > last_generation || monotonic_now() >= deadline) break;
+    while (monotonic_now() < deadline && disks_->on() && !blocks.evictor.write_back(ref, at_risk))
+      std::this_thread::sleep_for(std::chrono::milliseconds(1));
+  }
+  disks_->finish(std::max(deadline, monotonic_now() + kFinishTimeout));
+}
+
+}  // namespace kvstore

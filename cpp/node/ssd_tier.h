@@ -1,0 +1,50 @@
+// The SSD as a Tier. It admits blocks, empties the oldest regions before they are needed, and
+// saves and restores blocks across a restart. disk/ has the regions, the I/O and the journal.
+// Threads: any. One of its own empties regions and watches failed disks.
+#pragma once
+
+#include <thread>
+
+#include "disk/disks.h"
+#include "node/blocks.h"
+
+namespace kvstore {
+
+class SsdTier final : public Tier {
+ public:
+  explicit SsdTier(std::unique_ptr<Disks> disks) : disks_(std::move(disks)) {}
+  ~SsdTier() override;
+  Disks& disks() const { return *disks_; }
+  // Makes the blocks that the disks' journals name known again.
+  std::vector<Disks::Restored> restore(Blocks& blocks,
+                                       const std::vector<std::optional<JournalTable>>& journals);
+  // Writes what is in DRAM, the youngest first, until the deadline, so that a restart finds it.
+  void save(Blocks& blocks, Nanos deadline);
+
+  void start(TierIndex& index, Callback wake_evictor, Callback room_freed) override;
+  bool admits(uint64_t fingerprint, bool reused, bool over_quota) override;
+  Room reserve(uint64_t length, bool caller_waits) override;
+  void commit(TierRef ref, BlockRecord record, bool rewrite) override;
+  void abort(TierRef ref) override;
+  Held holds(TierRef ref, const BlockKey& key, const Namespace& space) const override;
+  std::optional<TierBlock> find(TierRef ref, const Namespace* only) const override;
+  void touch(TierRef ref, Stamp stamp, uint8_t replicas, bool hit) override;
+  void read(std::span<const TierBlock> blocks, Nanos deadline, const Take& take,
+            const std::function<bool()>& stopped, const std::function<size_t()>& prepare) override;
+  int64_t erase(TierRef ref, bool persisted) override;
+  TierStatus status() const override;
+  std::string audit(uint64_t num_indexed) const override { return disks_->audit(num_indexed); }
+  void persist(const Namespace& space, Change change) override;
+
+ private:
+  Regions& disk_of(TierRef ref) const;
+  void empty_region(TierIndex& index, const Regions::Leaving& leaving);
+  void rewrite(TierIndex& index, const std::vector<DiskRef>& hit);
+
+  const std::unique_ptr<Disks> disks_;
+  std::atomic<Stamp> last_victim_{0};
+  std::atomic<bool> stopping_{false};
+  std::thread thread_;
+};
+
+}  // namespace kvstore

@@ -1,0 +1,287 @@
+#include "node/table.h"
+
+#include "node/quotas.h"
+#include "values/crc32c.h"
+
+namespace kvstore {
+
+BlockTable::BlockTable(Pool& pool, const Stripes& stripes, NamespaceRegistry& namespaces,
+                       const BatchClock& clock, EvictionOrder& order, Quotas& quotas,
+                       TierIndex& tier_index, ChangeLog& log, PerStripe<Tombstones>& tombstones)
+    : pool_(pool),
+      stripes_(stripes),
+      namespaces_(namespaces),
+      clock_(clock),
+      order_(order),
+      quotas_(quotas),
+      tier_index_(tier_index),
+      log_(log),
+      tombstones_(tombstones) {}
+
+Status BlockTable::commit(Committing block) {
+  Status status;
+  try {
+    status = insert(block);
+  } catch (const std::bad_alloc&) {
+    status = Status::kOutOfSpace;  // There is no memory for an entry.
+  }
+  if (status != Status::kOk) pool_.free(block.slot);
+  return status;
+}
+
+Status BlockTable::insert(Committing& block) {
+  const Namespace& space = *block.space;
+  const BlockName name = stripes_.name(block.key, space);
+  const LockedStripe stripe = stripes_.lock(name.hash);
+  if (block.version != space.version.load()) return Status::kStale;
+  const bool copied = block.copied_at != 0;
+  const uint64_t put_at = copied ? block.put_at : block.stamp >> kDepthBits;
+  if (clock_.timed() && !block.from &&
+      !tombstones_[stripe].admit(name.fingerprint(), put_at, block.copied_at))
+    return Status::kMiss;
+  if (const uint32_t id = stripe->find_any_version(name); id != kNotHere) {
+    if (stripe->entry(id).version == block.version) {
+      order_.touch(stripe, id, block.stamp, false);
+      stripe->replicas[id] = std::max(stripe->replicas[id], block.replicas);
+      return Status::kExists;
+    }
+    drop(stripe, id, Reason::kCleared);  // The sweep of a clear has not reached it yet.
+  }
+  const auto in_tier = tier_index_.find(stripe, name);
+  if (in_tier != block.from) return in_tier && !block.from ? Status::kExists : Status::kMiss;
+  // A copy on an offline device may have other bytes, so it must not come back.
+  if (!in_tier) tier_index_.erase(stripe, name);
+  const uint32_t id = stripe->add();
+  Entry& entry = stripe->entry(id);
+  entry.set_name(block.key, space.id << kPartSizeBits | block.part_size, block.version);
+  entry.slot = block.slot;
+  entry.num_leases = entry.num_pins = 0;
+  // The source of a copy would have demoted it, so a full tier admits it here too.
+  entry.flags = in_tier || copied ? Entry::kInUse | Entry::kUsedAgain : Entry::kInUse;
+  if (block.hot) entry.flags |= Entry::kHotCopy;
+  stripe->replicas[id] = block.replicas;
+  entry.size_class = shape_of(block.length).size_class;
+  entry.set_parts(block.parts);
+  if (!block.text.empty()) stripe->set_text(id, std::move(block.text));
+  const uint32_t content_id = crc32c(0, entry.parts().data(), entry.parts().size_bytes());
+  pool_.commit(block.slot, block.key, block.length, content_id, stripe->ref(id));
+  stripe->insert(name.hash, id);
+  log_.add(stripe, block.key, TierKind::kMemory);
+  order_.insert(stripe, id, block.stamp, name.hash, in_tier.has_value());
+  quotas_.add(stripe, id, space);
+  num_evictable_.fetch_add(1, std::memory_order_relaxed);
+  space.blocks.fetch_add(1, std::memory_order_relaxed);
+  space.bytes.fetch_add(static_cast<int64_t>(block.length), std::memory_order_relaxed);
+  if (!block.from && !copied) space.put_bytes.fetch_add(block.length, std::memory_order_relaxed);
+  if (block.hot) hot_bytes_.fetch_add(block.length, std::memory_order_relaxed);
+  counters_.committed_bytes.fetch_add(block.length, std::memory_order_relaxed);
+  counters_.commits.fetch_add(1, std::memory_order_relaxed);
+  return Status::kOk;
+}
+
+TierKind BlockTable::tier_of(const BlockName& name) const {
+  const auto seen = stripes_.peek(name);
+  if (seen == true) return TierKind::kMemory;
+  if (seen == false && tier_index_.tier() == nullptr) return TierKind::kNone;
+  const auto [stripe, id] = stripes_.find(name);
+  if (id != kNotHere) return TierKind::kMemory;
+  return tier_index_.find(stripe, name) ? TierKind::kDisk : TierKind::kNone;
+}
+
+bool BlockTable::any_demoted(KeySpan keys, const Namespace& space, bool run) const {
+  if (tier_index_.tier() == nullptr) return false;
+  TierKind tier = TierKind::kNone;
+  stripes_.for_keys(keys, space, [&](size_t, const BlockName& name) {
+    tier = tier_of(name);
+    return tier == TierKind::kMemory || (tier == TierKind::kNone && !run);
+  });
+  return tier == TierKind::kDisk;
+}
+
+bool BlockTable::touch(const BlockName& name, Stamp stamp, bool used) {
+  const auto [stripe, id] = stripes_.find(name);
+  if (id == kNotHere) return tier_index_.touch(stripe, name, stamp, 1, true);
+  order_.touch(stripe, id, stamp, used);
+  return true;
+}
+
+std::optional<Found> BlockTable::lease(const BlockName& name, Stamp stamp, bool used) {
+  const auto [stripe, id] = stripes_.find(name);
+  if (id == kNotHere) return std::nullopt;
+  lease(stripe, id);
+  order_.touch(stripe, id, stamp, used);
+  return found(stripe, id);
+}
+
+void BlockTable::lease(const LockedStripe& stripe, uint32_t id) {
+  become_busy(stripe, id);
+  ++stripe->entry(id).num_leases;
+  num_leased_.fetch_add(1, std::memory_order_relaxed);
+}
+
+void BlockTable::lease_again(EntryRef ref) {
+  const auto [stripe, id] = stripes_.lock_entry(ref);
+  require(stripe->entry(id).num_leases > 0, "a lease is shared only while one is open");
+  lease(stripe, id);
+}
+
+void BlockTable::release(EntryRef ref) {
+  const auto [stripe, id] = stripes_.lock_entry(ref);
+  release(stripe, id);
+}
+
+void BlockTable::release(const LockedStripe& stripe, uint32_t id) {
+  Entry& entry = stripe->entry(id);
+  require(entry.num_leases > 0, "a lease is released once");
+  --entry.num_leases;
+  num_leased_.fetch_sub(1, std::memory_order_relaxed);
+  if (!entry.has(Entry::kDoomed)) return become_idle(stripe, id);
+  if (entry.num_leases > 0) return;
+  count_busy(stripe, id, -1);
+  pool_.free(entry.slot);
+  stripe->free(id);
+}
+
+Found BlockTable::found(const LockedStripe& stripe, uint32_t id) const {
+  const Entry& entry = stripe->entry(id);
+  const SlotHeader& header = stripe->header(id);
+  return {stripe->ref(id),
+          entry.slot,
+          header.generation.load(),
+          header.length,
+          namespaces_.part_bytes(entry.part_size()),
+          entry.parts(),
+          pool_.extents(entry.slot, header.length)};
+}
+
+BlockRecord BlockTable::record(const LockedStripe& stripe, uint32_t id,
+                               const Namespace& space) const {
+  const Entry& entry = stripe->entry(id);
+  return {entry.key,
+          &space.digest,
+          entry.version,
+          stripe->header(id).length,
+          namespaces_.part_bytes(entry.part_size()),
+          std::vector(entry.parts().begin(), entry.parts().end()),
+          stripe->text(id),
+          order_.stamp_of(stripe, id),
+          stripe->replicas[id]};
+}
+
+bool BlockTable::begin_pin(const LockedStripe& stripe, uint32_t id, const Namespace& space,
+                           bool moved) {
+  if (!stripe->entry(id).pinned() && !quotas_.begin_pin(stripe, id, space, moved)) {
+    counters_.pins_refused.fetch_add(1, std::memory_order_relaxed);
+    return false;
+  }
+  become_busy(stripe, id);
+  return true;
+}
+
+bool BlockTable::pin(const BlockKey& key, const Namespace& space, uint64_t* generation) {
+  const auto [stripe, id] = stripes_.find(stripes_.name(key, space));
+  if (id == kNotHere || stripe->entry(id).num_pins == UINT16_MAX) return false;
+  if (!begin_pin(stripe, id, space, false)) return false;
+  ++stripe->entry(id).num_pins;
+  if (generation != nullptr) *generation = stripe->header(id).generation.load();
+  return true;
+}
+
+bool BlockTable::unpin(const BlockKey& key, const Namespace& space, uint64_t generation) {
+  const auto [stripe, id] = stripes_.find(stripes_.name(key, space));
+  if (id == kNotHere || stripe->entry(id).num_pins == 0) return false;
+  if (generation != 0 && generation != stripe->header(id).generation.load()) return false;
+  --stripe->entry(id).num_pins;
+  if (!stripe->entry(id).pinned()) quotas_.count_pin(stripe, id, space, -1);
+  become_idle(stripe, id);
+  return true;
+}
+
+bool BlockTable::keep(const BlockKey& key, const Namespace& space, bool kept, bool moved) {
+  const auto [stripe, id] = stripes_.find(stripes_.name(key, space));
+  if (id == kNotHere) return false;
+  Entry& entry = stripe->entry(id);
+  if (entry.has(Entry::kKept) == kept) return kept;
+  if (kept && !begin_pin(stripe, id, space, moved)) return false;
+  entry.flags ^= Entry::kKept;
+  if (!entry.pinned()) quotas_.count_pin(stripe, id, space, -1);
+  become_idle(stripe, id);
+  return true;
+}
+
+bool BlockTable::remove(const BlockKey& key, const Namespace& space) {
+  const BlockName name = stripes_.name(key, space);
+  const auto [stripe, id] = stripes_.find(name);
+  if (clock_.timed()) tombstones_[stripe].add(name.fingerprint(), clock_.current());
+  const bool in_tier = tier_index_.erase(stripe, name);
+  if (id != kNotHere) {
+    drop(stripe, id, Reason::kRemoved);
+  } else if (in_tier) {
+    log_.add(stripe, key, TierKind::kNone);
+    counters_.removals.fetch_add(1, std::memory_order_relaxed);
+  }
+  return id != kNotHere || in_tier;
+}
+
+uint32_t BlockTable::clear(Namespace& space, uint32_t to) {
+  const uint32_t version = namespaces_.raise_version(space, to);
+  if (version == 0) return space.version.load();
+  // From here on no older entry is answered and no older commit enters. The sweep frees memory.
+  stripes_.for_each([&](const LockedStripe& stripe) {
+    stripe->for_each_live([&](uint32_t id, const Entry& entry) {
+      if (entry.name_space() == space.id && entry.version < version)
+        drop(stripe, id, Reason::kCleared);
+    });
+    tier_index_.erase_cleared(stripe, space);
+  });
+  return version;
+}
+
+void BlockTable::drop(const LockedStripe& stripe, uint32_t id, Reason reason) {
+  Entry& entry = stripe->entry(id);
+  const Namespace& space = namespaces_.at(entry.name_space());
+  const uint64_t length = stripe->header(id).length;
+  const bool evicted = reason == Reason::kEvicted;
+  stripe->erase(id);
+  const bool demoted = tier_index_.touch(stripe, stripes_.name(entry.key, space),
+                                         order_.stamp_of(stripe, id), stripe->replicas[id], false);
+  if (entry.has(Entry::kHotCopy)) hot_bytes_.fetch_sub(length, std::memory_order_relaxed);
+  evicting_.store(evicted, std::memory_order_relaxed);
+  log_.add(stripe, entry.key, demoted ? TierKind::kDisk : TierKind::kNone);
+  if (!entry.busy()) num_evictable_.fetch_sub(1, std::memory_order_relaxed);
+  if (entry.pinned()) quotas_.count_pin(stripe, id, space, -1);
+  quotas_.remove(stripe, id);
+  order_.erase(stripe, id, evicted);
+  space.blocks.fetch_sub(1, std::memory_order_relaxed);
+  space.bytes.fetch_sub(static_cast<int64_t>(length), std::memory_order_relaxed);
+  auto& others = reason == Reason::kCorrupt ? counters_.corrupt : counters_.removals;
+  (evicted ? counters_.evictions : others).fetch_add(1, std::memory_order_relaxed);
+  if (evicted && !demoted) log_.add_evicted(entry.key);
+  entry.flags |= Entry::kDoomed;
+  if (entry.num_leases > 0) return;
+  if (entry.pinned()) count_busy(stripe, id, -1);
+  pool_.free(entry.slot);
+  stripe->free(id);
+}
+
+void BlockTable::become_busy(const LockedStripe& stripe, uint32_t id) {
+  if (stripe->entry(id).busy()) return;
+  num_evictable_.fetch_sub(1, std::memory_order_relaxed);
+  count_busy(stripe, id, 1);
+}
+
+void BlockTable::become_idle(const LockedStripe& stripe, uint32_t id) {
+  if (stripe->entry(id).busy()) return;
+  num_evictable_.fetch_add(1, std::memory_order_relaxed);
+  count_busy(stripe, id, -1);
+  quotas_.list(stripe, id);
+  if (stripe->entry(id).has(Entry::kParked)) order_.unpark(stripe, id);
+}
+
+void BlockTable::count_busy(const LockedStripe& stripe, uint32_t id, int change) {
+  const auto bytes = static_cast<int64_t>(stripe->header(id).length);
+  busy_bytes_.fetch_add(change * bytes, std::memory_order_relaxed);
+  order_.count_busy(stripe, id, change);
+}
+
+}  // namespace kvstore

@@ -1,0 +1,124 @@
+// The table of blocks: the truth about what this node holds.
+//
+// Life of a block:
+//   1. Blocks::reserve(): the key is not held, and a slot is taken. Nothing is visible; the slot
+//      belongs to a grant (session.h).
+//   2. commit(): the key enters the table in one step. After abort() no trace is left.
+//   3. lease() .. release(): while a lease is open, the memory is not reused.
+//   4. drop(): the key leaves the table at once. The entry is *doomed* until its last lease ends,
+//      and then the slot is freed.
+//
+// Each step updates the eviction order, the quotas, the tier's index and the change log under the
+// same lock. The table chooses no victim, has no thread and never waits. Threads: any.
+// Invariants: a key has at most one committed entry; every block leaves through drop(); a slot is
+//   freed when no lease is left and never before; entries of a cleared version are never answered.
+#pragma once
+
+#include "node/batch_clock.h"
+#include "node/eviction_order.h"
+#include "node/tier_index.h"
+#include "node/tombstones.h"
+#include "transfer/batches.h"
+
+namespace kvstore {
+
+class Quotas;
+
+// Everything commit() needs of a granted slot.
+struct Committing {
+  BlockKey key;
+  const Namespace* space = nullptr;
+  uint32_t version = 0;
+  SlotId slot = kNoSlot;
+  uint64_t length = 0;
+  Stamp stamp = 0;
+  Checksums parts;
+  std::string text;  // of a text key, else empty
+  PartSizeId part_size = 0;
+  std::optional<TierRef> from = std::nullopt;  // It is promoted from here, if it is still here.
+  uint8_t replicas = 1;                        // wanted in the cluster
+  uint64_t copied_at = 0;  // For a copy from another node: the batch at which it was asked for.
+  uint64_t put_at = 0;     // For a copy of a put that followed a removal: the batch of that put.
+  bool hot = false;        // It counts against the share of hot copies.
+};
+
+// They only grow, and are read without a lock.
+struct BlockCounters {
+  std::atomic<uint64_t> commits{0}, evictions{0}, removals{0}, corrupt{0};
+  std::atomic<uint64_t> requested{0}, hits{0};  // blocks asked for by match and get, and found
+  std::atomic<uint64_t> scrubbed{0}, committed_bytes{0}, pins_refused{0};
+  std::atomic<uint64_t> frame_scans{0};  // searches of all frames for the oldest
+};
+
+class BlockTable {
+ public:
+  BlockTable(Pool& pool, const Stripes& stripes, NamespaceRegistry& namespaces,
+             const BatchClock& clock, EvictionOrder& order, Quotas& quotas, TierIndex& tier_index,
+             ChangeLog& log, PerStripe<Tombstones>& tombstones);
+
+  // Unless it returns kOk, the slot is free again: kExists if another attempt was first, kStale
+  // after a clear, kMiss if a promoted or copied block was removed meanwhile, or kOutOfSpace.
+  Status commit(Committing block);
+  void abort(SlotId slot) { pool_.free(slot); }
+
+  TierKind tier_of(const BlockName& name) const;
+  bool holds(const BlockKey& key, const Namespace& space) const {
+    return tier_of(stripes_.name(key, space)) != TierKind::kNone;
+  }
+  // Says whether a lookup would need a promotion. With `run` it stops at the first miss.
+  bool any_demoted(KeySpan keys, const Namespace& space, bool run) const;
+  // A block that is not `used` is only kept younger than its children.
+  bool touch(const BlockName& name, Stamp stamp, bool used);
+  std::optional<Found> lease(const BlockName& name, Stamp stamp, bool used = true);  // It touches.
+  void lease_again(EntryRef ref);  // REQUIRES: a lease on it is open.
+  void release(EntryRef ref);
+
+  // Pins are counted. A session names the block's generation, since the key may be put again.
+  bool pin(const BlockKey& key, const Namespace& space, uint64_t* generation = nullptr);
+  bool unpin(const BlockKey& key, const Namespace& space, uint64_t generation = 0);
+  // Sets or ends the one pin that belongs to no session. Returns false if the block is not in DRAM,
+  // the pin is refused, or there was none to end. A `moved` pin has come with a copy.
+  bool keep(const BlockKey& key, const Namespace& space, bool kept, bool moved = false);
+  bool remove(const BlockKey& key, const Namespace& space);
+  // Raises the version by one, or to `to` if that is not zero. Returns the version.
+  uint32_t clear(Namespace& space, uint32_t to = 0);
+
+  // ---- for the evictor, the replicas and the scrubber
+  void lease(const LockedStripe& stripe, uint32_t id);  // It does not touch.
+  void release(const LockedStripe& stripe, uint32_t id);
+  enum class Reason : uint8_t { kRemoved, kEvicted, kCleared, kCorrupt };
+  void drop(const LockedStripe& stripe, uint32_t id, Reason reason);
+  Found found(const LockedStripe& stripe, uint32_t id) const;
+  BlockRecord record(const LockedStripe& stripe, uint32_t id, const Namespace& space) const;
+
+  BlockCounters& counters() { return counters_; }
+  uint64_t num_leased() const { return num_leased_.load(std::memory_order_relaxed); }
+  int64_t num_evictable() const { return num_evictable_.load(std::memory_order_relaxed); }
+  int64_t busy_bytes() const { return busy_bytes_.load(); }  // of blocks under a lease or pin
+  uint64_t hot_bytes() const { return hot_bytes_.load(std::memory_order_relaxed); }
+  bool evicting() const { return evicting_.load(); }  // The last block that left was evicted.
+
+ private:
+  Status insert(Committing& block);
+  bool begin_pin(const LockedStripe& stripe, uint32_t id, const Namespace& space, bool moved);
+  void become_busy(const LockedStripe& stripe, uint32_t id);  // before a count is raised
+  void become_idle(const LockedStripe& stripe, uint32_t id);  // after a count was lowered
+  void count_busy(const LockedStripe& stripe, uint32_t id, int change);
+
+  Pool& pool_;
+  const Stripes& stripes_;
+  NamespaceRegistry& namespaces_;
+  const BatchClock& clock_;
+  EvictionOrder& order_;
+  Quotas& quotas_;
+  TierIndex& tier_index_;
+  ChangeLog& log_;
+  PerStripe<Tombstones>& tombstones_;
+  alignas(64) std::atomic<int64_t> num_evictable_{0};
+  std::atomic<int64_t> busy_bytes_{0};
+  std::atomic<uint64_t> num_leased_{0}, hot_bytes_{0};
+  std::atomic<bool> evicting_{false};
+  BlockCounters counters_;
+};
+
+}  // namespace kvstore

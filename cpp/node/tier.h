@@ -1,0 +1,81 @@
+// A tier below DRAM. It stores bytes and records, and need not find them by key: TierIndex does.
+//
+//   demote: admits → reserve → the evictor copies → commit | abort      promote: find → read
+//
+// Threads: any. Most calls come under a stripe's lock, so only read() may wait for a device, and a
+//   tier calls TierIndex only from its own thread and without its own locks.
+#pragma once
+
+#include <functional>
+#include <span>
+
+#include "node/namespaces.h"
+
+namespace kvstore {
+
+class TierIndex;
+
+// The place of a block in a tier. It is never used for another block.
+struct TierRef {
+  uint64_t generation = 0;  // It is at least that of every block written before.
+  uint64_t place = 0;
+  bool operator==(const TierRef&) const = default;
+};
+
+struct TierBlock {
+  TierRef ref;
+  uint32_t offset = 0;  // for the tier's own use in read()
+  BlockRecord record;
+  bool readable = true;  // Its device is online.
+};
+
+struct TierStatus {
+  bool online = false;
+  bool behind = false;      // reserve() has no room now, but will have.
+  uint64_t catch_ups = 0;   // It grows whenever `behind` may have ended.
+  uint64_t free_bytes = 0;  // that it takes before it evicts
+  Stamp last_victim = 0;    // the last use of what it evicted last
+};
+
+class Tier {
+ public:
+  virtual ~Tier() = default;
+  // Starts the background work, which ends with the tier. It evicts by TierIndex::lose(), and calls
+  // `wake_evictor` when it may have caught up and `room_freed` after it has made room.
+  using Callback = std::function<void()>;
+  virtual void start(TierIndex& index, Callback wake_evictor, Callback room_freed) = 0;
+
+  // `reused`: the block was used again in DRAM. `over_quota`: its tenant is, in this tier.
+  virtual bool admits(uint64_t fingerprint, bool reused, bool over_quota) = 0;
+  struct Room {
+    TierRef ref;
+    std::span<uint8_t> memory;  // It is empty if there is no room.
+    std::shared_ptr<void> owner;
+    bool later = false;  // There will be room when the tier has caught up.
+  };
+  virtual Room reserve(uint64_t length, bool caller_waits) = 0;
+  virtual void commit(TierRef ref, BlockRecord record, bool rewrite) = 0;  // It replaces a copy.
+  virtual void abort(TierRef ref) = 0;
+
+  enum class Held : uint8_t { kNo, kOffline, kReadable };
+  // Says whether `ref` is this key in the namespace's current version.
+  virtual Held holds(TierRef ref, const BlockKey& key, const Namespace& space) const = 0;
+  virtual std::optional<TierBlock> find(TierRef ref, const Namespace* only = nullptr) const = 0;
+  // Raises the record's stamp and replicas. `hit`: a client asked for the block.
+  virtual void touch(TierRef ref, Stamp stamp, uint8_t replicas, bool hit) = 0;
+  // Calls take(i, bytes, lost) once for each block, on this thread and in any order; without bytes
+  // if the block is lost or late. Before that, prepare() says how many of the first are wanted.
+  using Take = std::function<void(size_t, std::span<const uint8_t>, bool lost)>;
+  virtual void read(std::span<const TierBlock> blocks, Nanos deadline, const Take& take,
+                    const std::function<bool()>& stopped = {},
+                    const std::function<size_t()>& prepare = {}) = 0;
+  // Returns the block's length, or 0. `persisted`: a restart knows already that the block is gone.
+  virtual int64_t erase(TierRef ref, bool persisted) = 0;
+
+  virtual TierStatus status() const = 0;
+  virtual std::string audit(uint64_t num_indexed) const = 0;  // Describes a contradiction, if any.
+  enum class Change : uint8_t { kVersion, kTenant };
+  virtual void persist(const Namespace&, Change) {}  // for a tier that outlives a restart
+};
+
+}  // namespace kvstore

@@ -1,0 +1,98 @@
+#include "node/tier_index.h"
+
+#include "node/quotas.h"
+
+namespace kvstore {
+
+std::optional<TierRef> TierIndex::find(const LockedStripe& stripe, const BlockName& name,
+                                       Tier::Held least) const {
+  if (tier_ == nullptr) return std::nullopt;
+  const auto at = refs_[stripe].find(name.fingerprint());
+  if (at == refs_[stripe].end() || tier_->holds(at->second, name.key, name.space) < least)
+    return std::nullopt;
+  return at->second;
+}
+
+std::optional<TierBlock> TierIndex::find_demoted(const BlockName& name) const {
+  const auto [stripe, id] = stripes_.find(name);
+  const auto ref = id == kNotHere ? find(stripe, name) : std::nullopt;
+  return ref ? tier_->find(*ref) : std::nullopt;
+}
+
+void TierIndex::for_each_demoted(const LockedStripe& stripe, const Namespace* only,
+                                 const std::function<void(const BlockRecord&)>& visit) const {
+  for (const auto& [fingerprint, ref] : refs_[stripe]) {
+    const auto block = tier_->find(ref, only);
+    if (block && block->readable && stripe->find(name_of(block->record)) == kNotHere)
+      visit(block->record);
+  }
+}
+
+bool TierIndex::touch(const LockedStripe& stripe, const BlockName& name, Stamp stamp,
+                      uint8_t replicas, bool hit) {
+  const auto ref = find(stripe, name);
+  if (ref) tier_->touch(*ref, stamp, replicas, hit);
+  return ref.has_value();
+}
+
+void TierIndex::commit(const LockedStripe& stripe, const BlockName& name, TierRef ref,
+                       BlockRecord record, bool rewrite) {
+  count_tier_bytes(name.space, static_cast<int64_t>(record.length));
+  tier_->commit(ref, std::move(record), rewrite);
+  try {
+    const auto [at, is_new] = refs_[stripe].try_emplace(name.fingerprint(), ref);
+    if (!is_new) count_tier_bytes(name.space, -tier_->erase(std::exchange(at->second, ref), false));
+  } catch (const std::bad_alloc&) {
+    count_tier_bytes(name.space, -tier_->erase(ref, false));
+  }
+}
+
+bool TierIndex::erase(const LockedStripe& stripe, const BlockName& name) {
+  const auto ref = find(stripe, name, Tier::Held::kOffline);
+  if (!ref) return false;
+  count_tier_bytes(name.space, -tier_->erase(*ref, false));
+  refs_[stripe].erase(name.fingerprint());
+  return true;
+}
+
+void TierIndex::erase_cleared(const LockedStripe& stripe, const Namespace& space) {
+  std::erase_if(refs_[stripe], [&](const auto& known) {
+    const auto block = tier_->find(known.second, &space);
+    if (!block || block->record.version >= space.version.load()) return false;
+    count_tier_bytes(space, -tier_->erase(block->ref, true));
+    if (stripe->find(stripes_.name(block->record.key, space)) == kNotHere)
+      log_.add(stripe, block->record.key, TierKind::kNone);
+    return true;
+  });
+}
+
+bool TierIndex::lose(const TierBlock& block, bool evicted) {
+  const BlockName name = name_of(block.record);
+  const auto [stripe, id] = stripes_.find(name);
+  const auto at = refs_[stripe].find(name.fingerprint());
+  if (at == refs_[stripe].end() || at->second != block.ref) return false;
+  refs_[stripe].erase(at);
+  count_tier_bytes(name.space, -tier_->erase(block.ref, evicted));
+  if (id == kNotHere) log_.add(stripe, name.key, TierKind::kNone);
+  if (id == kNotHere && evicted) log_.add_evicted(name.key);
+  return true;
+}
+
+void TierIndex::move(const TierBlock& block, TierRef to, BlockRecord record) {
+  const BlockName name = name_of(block.record);
+  const LockedStripe stripe = stripes_.lock(name.hash);
+  if (find(stripe, name) != block.ref) return tier_->abort(to);
+  commit(stripe, name, to, std::move(record), true);
+}
+
+bool TierIndex::restore(TierRef ref, const BlockRecord& record) {
+  const BlockName name = name_of(record);
+  const LockedStripe stripe = stripes_.lock(name.hash);
+  if (record.version != name.space.version.load()) return false;
+  if (!refs_[stripe].try_emplace(name.fingerprint(), ref).second) return false;
+  log_.add(stripe, record.key, TierKind::kDisk);
+  count_tier_bytes(name.space, static_cast<int64_t>(record.length));
+  return true;
+}
+
+}  // namespace kvstore

@@ -1,0 +1,51 @@
+// Finds the blocks of the lower tier by key, and keeps the accounts and the change log in step with
+// it. A block may be in both tiers; it is *demoted* if it is readable there and not in DRAM.
+// Without a tier the index is empty. Threads: any.
+#pragma once
+
+#include "node/change_log.h"
+#include "node/tier.h"
+
+namespace kvstore {
+
+class TierIndex {
+ public:
+  TierIndex(Tier* tier, const Stripes& stripes, const NamespaceRegistry& namespaces, ChangeLog& log)
+      : tier_(tier), stripes_(stripes), namespaces_(namespaces), log_(log) {}
+  Tier* tier() const { return tier_; }  // It may be null.
+  TierStatus status() const { return tier_ == nullptr ? TierStatus{} : tier_->status(); }
+
+  std::optional<TierRef> find(const LockedStripe& stripe, const BlockName& name,
+                              Tier::Held least = Tier::Held::kReadable) const;
+  std::optional<TierBlock> find_demoted(const BlockName& name) const;
+  void for_each_demoted(const LockedStripe& stripe, const Namespace* only,
+                        const std::function<void(const BlockRecord&)>& visit) const;
+  // As Tier::touch(); it returns whether the block is readable there.
+  bool touch(const LockedStripe& stripe, const BlockName& name, Stamp stamp, uint8_t replicas,
+             bool hit);
+  // Commits reserved room. It replaces an older copy, or the block of a cleared version.
+  void commit(const LockedStripe& stripe, const BlockName& name, TierRef ref, BlockRecord record,
+              bool rewrite);
+  bool erase(const LockedStripe& stripe, const BlockName& name);  // also from an offline device
+  void erase_cleared(const LockedStripe& stripe, const Namespace& space);
+  size_t size(const LockedStripe& stripe) const { return refs_[stripe].size(); }
+
+  // ---- what a tier calls
+  BlockName name_of(const BlockRecord& record) const {
+    return stripes_.name(record.key, *namespaces_.find(*record.space));
+  }
+  // Erases a block that the tier evicts or has found bad. Returns false if it was gone already.
+  bool lose(const TierBlock& block, bool evicted);
+  void move(const TierBlock& block, TierRef to, BlockRecord record);  // It commits or aborts `to`.
+  bool restore(TierRef ref, const BlockRecord& record);  // It refuses what is stale or known.
+  void resync() { log_.resync(); }                       // A device has gone offline or come back.
+
+ private:
+  Tier* const tier_;
+  const Stripes& stripes_;
+  const NamespaceRegistry& namespaces_;
+  ChangeLog& log_;
+  PerStripe<std::unordered_map<uint64_t, TierRef>> refs_;  // by fingerprint
+};
+
+}  // namespace kvstore

@@ -1,0 +1,61 @@
+// The blocks of one stripe that were removed lately, by fingerprint. A replica from another node
+// must not bring one back, unless it stems from a later put. All times are batches (batch_clock.h).
+#pragma once
+
+#include <unordered_map>
+#include <utility>
+
+#include "values/types.h"
+
+namespace kvstore {
+
+// A copy from another node is committed within this time after it was asked for, or never.
+inline constexpr Nanos kCopyLifetime = 30'000 * kMillisecond;
+
+class Tombstones {
+ public:
+  void add(uint64_t fingerprint, uint64_t now) {
+    if (now >= young_since_ + kLifetime) {
+      old_ = std::exchange(young_, {});
+      old_until_ = young_until_;
+      young_since_ = now;
+    }
+    young_until_ = now + kLifetime;
+    if (young_.size() < kKeysMax) {
+      young_[fingerprint] = {now};
+    } else {
+      all_until_ = young_until_;
+    }
+  }
+  bool covers_all(uint64_t now) const { return now < all_until_; }  // Too many keys were removed.
+  // Says whether a block that was put at `put_at` may be committed, and records a put that follows
+  // a removal. `copied_at` is zero for a client's put.
+  bool admit(uint64_t fingerprint, uint64_t put_at, uint64_t copied_at) {
+    const bool copied = copied_at != 0;
+    if (copied && covers_all(copied_at)) return false;
+    Times* const times = find(fingerprint, copied ? copied_at : put_at);
+    if (times == nullptr) return true;
+    if (put_at <= times->removed) return !copied;
+    times->put_again = put_at;
+    return true;
+  }
+  uint64_t put_again(uint64_t fingerprint, uint64_t now) {  // Returns that put's batch, or 0.
+    const Times* const times = find(fingerprint, now);
+    return times == nullptr ? 0 : times->put_again;
+  }
+
+ private:
+  static constexpr uint64_t kLifetime = 2 * kCopyLifetime / 1'000;
+  static constexpr size_t kKeysMax = 16384;
+  struct Times {
+    uint64_t removed = 0, put_again = 0;
+  };
+  Times* find(uint64_t fingerprint, uint64_t now) {
+    if (now < young_until_ && young_.contains(fingerprint)) return &young_[fingerprint];
+    return now < old_until_ && old_.contains(fingerprint) ? &old_[fingerprint] : nullptr;
+  }
+  std::unordered_map<uint64_t, Times> young_, old_;
+  uint64_t young_since_ = 0, young_until_ = 0, old_until_ = 0, all_until_ = 0;
+};
+
+}  // namespace kvstore
