@@ -51,7 +51,7 @@ struct DiskRef {
 struct DiskFound {
   DiskRef ref;
   uint32_t offset = 0;
-  DiskRecord record;
+  BlockRecord record;
 };
 
 // A line of the journal's table; without a value all that begin with the key go.
@@ -110,7 +110,7 @@ class Regions {
   // None: the disk is off, or a region would have to begin and may not; with `later`, there will be
   // room when the disk has caught up. REQUIRES: the block fits into a region.
   std::optional<Room> reserve(uint64_t length, bool may_begin, bool* later);
-  void commit(DiskRef ref, DiskRecord record, bool again = false);  // it was here already
+  void commit(DiskRef ref, BlockRecord record, bool again = false);  // it was here already
   void abort(DiskRef ref);
   uint64_t free_bytes() const;  // that it takes before it loses blocks; 0 while it is off
   bool behind() const;          // who asks for room is told `later`
@@ -125,9 +125,9 @@ class Regions {
   void close();
   void leave_out();  // closed from the start: nobody keeps its journal
   bool holds(DiskRef ref, const BlockKey& key, const std::string* space, uint32_t version) const;
-  std::optional<DiskFound> find(DiskRef ref) const;
-  void use(DiskRef ref);  // it was asked for: worth writing again
-  void note_use(DiskRef ref, uint64_t used, uint8_t replicas);  // It raises the record's two.
+  std::optional<DiskFound> find(DiskRef ref, const std::string* space) const;  // null: of any
+  // Raises the record's stamp and replicas. A block with a hit is worth writing again.
+  void touch(DiskRef ref, Stamp used, uint8_t replicas, bool hit);
   // A block's region if it is in memory; else where that begins in the file; neither: it is gone.
   struct Source {
     std::shared_ptr<DiskMemory> memory;
@@ -141,7 +141,6 @@ class Regions {
   // ---- out
   // Returns the block's length, or 0. `told`: the journal knows by other words.
   int64_t erase(DiskRef ref, bool told = false);
-  bool is_of(DiskRef ref, const std::string* space) const;
   // The region whose blocks should go, so that the next ones find room; or one that was not
   // written.
   struct Leaving {
@@ -172,7 +171,7 @@ class Regions {
   // A start calls one of the next two. `space` names a namespace that had this version, or any (0);
   // `know` may refuse a block. Blocks stay where they are, also if the regions' size has changed.
   using Space = std::function<const std::string*(const std::string& digest, uint32_t version)>;
-  using Know = std::function<bool(DiskRef, const DiskRecord&)>;
+  using Know = std::function<bool(DiskRef, const BlockRecord&)>;
   void restore(const JournalTable& table, const Space& space, const Know& know);
   void begin_empty(uint64_t last_number, bool new_id);
 
@@ -193,7 +192,7 @@ class Regions {
     kLeaving
   };
   struct Place {
-    DiskRecord record;
+    BlockRecord record;
     uint32_t offset = 0;
     bool live = false;
     bool used = false;

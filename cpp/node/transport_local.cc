@@ -4,7 +4,7 @@
 #include <stdexcept>
 
 #include "gpu/gpu_call.h"
-#include "node/copy_blocks.h"
+#include "transfer/copy_blocks.h"
 #include "values/chain.h"
 
 namespace kvstore {
@@ -39,9 +39,9 @@ void LocalTransport::use_gpu(const Device& device) {
 
 // ---- put: reserve → write → commit | abort -----------------------------------------------------
 
-PutOutcome LocalTransport::put(const PutRequest& request, const std::vector<BlockMemory>& blocks,
+PutOutcome LocalTransport::put(const PutRequest& request, const Memories& blocks,
                                const CallLimits& limits) {
-  if (gpu_of(blocks) == nullptr) return Transport::put(request, blocks, limits);
+  if (gpu_of(blocks) == nullptr) return PutCalls::put(request, blocks, limits);
   return put_from_gpu(*this, request, blocks, limits);
 }
 
@@ -75,8 +75,8 @@ bool LocalTransport::try_more(GrantBatch& grants, bool chain, bool unwritten) {
   return !grants.lacks_room();
 }
 
-Status LocalTransport::write(GrantBatch& grants, const std::vector<BlockMemory>& blocks,
-                             ByteRange range, const CallLimits& limits) {
+Status LocalTransport::write(GrantBatch& grants, const Memories& blocks, ByteRange range,
+                             const CallLimits& limits) {
   if (gpu_of(blocks) != nullptr) {
     return write_from_gpu(gpu_slots(), node_->copier(), session_->part_bytes(), grants, blocks,
                           range, limits);
@@ -114,8 +114,7 @@ void LocalTransport::end_write(GrantBatch& grants) {
 
 // ---- get: lookup → read → release --------------------------------------------------------------
 
-GetOutcome LocalTransport::get(std::span<const BlockKey> keys,
-                               const std::vector<BlockMemory>& blocks, ByteRange range,
+GetOutcome LocalTransport::get(KeySpan keys, const Memories& blocks, ByteRange range,
                                const CallLimits& limits) {
   if (gpu_of(blocks) == nullptr) return get_whole(keys, blocks, range, limits);
   return get_to_gpu(keys, blocks, limits, [&](auto asked, auto& some, auto& own) {
@@ -123,20 +122,19 @@ GetOutcome LocalTransport::get(std::span<const BlockKey> keys,
   });
 }
 
-GetOutcome LocalTransport::get_whole(std::span<const BlockKey> keys,
-                                     const std::vector<BlockMemory>& blocks, ByteRange range,
+GetOutcome LocalTransport::get_whole(KeySpan keys, const Memories& blocks, ByteRange range,
                                      const CallLimits& limits) {
   CallLimits for_disk = limits.for_chunk();  // what is there in time must still be copied
   if (limits.deadline != kNever)
     for_disk.deadline -= (for_disk.deadline - monotonic_now()) / kCopyShare;
-  std::vector<std::pair<size_t, DiskRecord>> copied;  // while the disk read the next
-  const auto hand_on = [&](size_t item, const DiskRecord& record, std::span<const uint8_t> bytes) {
+  std::vector<std::pair<size_t, BlockRecord>> copied;  // while the disk read the next
+  const auto on_read = [&](size_t item, const BlockRecord& record, std::span<const uint8_t> bytes) {
     if (range.stride != 0 || bytes.size() > blocks[item].bytes() || gpu_of(blocks) != nullptr)
       return;  // read() deals with it
     MemoryCursor(blocks[item], 0).scatter(bytes.data(), bytes.size());
     copied.emplace_back(item, record);
   };
-  const auto leases = lookup_to_read(keys, for_disk, hand_on);
+  const auto leases = lookup_to_read(keys, for_disk, on_read);
   std::vector<bool> done(keys.size());
   for (const auto& [item, record] : copied) {  // it may have been removed, and another one put
     const std::optional<Found>& found = leases->items[item];
@@ -144,7 +142,7 @@ GetOutcome LocalTransport::get_whole(std::span<const BlockKey> keys,
         found && found->length == record.length && std::ranges::equal(found->parts, record.parts);
     if (!done[item]) zero(blocks[item]);
   }
-  const auto read_some = [&](size_t first, const std::vector<BlockMemory>& into, ByteRange some) {
+  const auto read_some = [&](size_t first, const Memories& into, ByteRange some) {
     return read(*leases, first, into, some, limits, done);
   };
   GetOutcome outcome = read_range(*leases, blocks, range, true, read_some);
@@ -153,76 +151,73 @@ GetOutcome LocalTransport::get_whole(std::span<const BlockKey> keys,
   return outcome;
 }
 
-Matched LocalTransport::match(std::span<const BlockKey> keys, size_t skip, uint16_t ranks) {
+Matched LocalTransport::match(KeySpan keys, size_t skip, uint16_t ranks) {
   const Blocks& blocks = node_->blocks();
   const Namespace& space = session_->space();
   const auto lowest = [&](const BlockKey& key) {  // of all ranks' shards
-    Tier lowest_yet = Tier::kMemory;
-    for (uint16_t rank = 0; rank < ranks && lowest_yet != Tier::kNone; ++rank) {
-      const BlockKey shard = with_rank(key, rank);
-      const Tier tier = blocks.tier_of(shard, blocks.hash(shard), space);
-      if (tier != Tier::kMemory) lowest_yet = tier;
+    TierKind lowest_yet = TierKind::kMemory;
+    for (uint16_t rank = 0; rank < ranks && lowest_yet != TierKind::kNone; ++rank) {
+      const TierKind tier = blocks.table.tier_of(blocks.stripes.name(with_rank(key, rank), space));
+      if (tier != TierKind::kMemory) lowest_yet = tier;
     }
     return lowest_yet;
   };
-  const std::span<const BlockKey> asked = keys.subspan(skip);
+  const KeySpan asked = keys.subspan(skip);
   size_t matched = 0;
   size_t on_disk = 0;
-  blocks.for_each(asked, [&](size_t i, uint64_t hashed) {
-    const Tier tier = ranks == 1 ? blocks.tier_of(asked[i], hashed, space) : lowest(asked[i]);
-    if (tier == Tier::kNone) return false;
+  blocks.stripes.for_keys(asked, space, [&](size_t, const BlockName& name) {
+    const TierKind tier = ranks == 1 ? blocks.table.tier_of(name) : lowest(name.key);
+    if (tier == TierKind::kNone) return false;
     ++matched;
-    on_disk += tier == Tier::kDisk ? 1 : 0;
+    on_disk += tier == TierKind::kDisk ? 1 : 0;
     return true;
   });
-  node_->blocks().counters().requested.fetch_add(asked.size(), std::memory_order_relaxed);
-  node_->blocks().counters().hits.fetch_add(matched, std::memory_order_relaxed);
+  node_->blocks().table.counters().requested.fetch_add(asked.size(), std::memory_order_relaxed);
+  node_->blocks().table.counters().hits.fetch_add(matched, std::memory_order_relaxed);
   return {matched, on_disk, {}};
 }
 
-std::vector<bool> LocalTransport::exists(std::span<const BlockKey> keys) {
+std::vector<bool> LocalTransport::exists(KeySpan keys) {
   std::vector<bool> held(keys.size());
   const Blocks& blocks = node_->blocks();
-  blocks.for_each(keys, [&](size_t i, uint64_t hashed) {
-    held[i] = blocks.holds(keys[i], hashed, session_->space());
+  blocks.stripes.for_keys(keys, session_->space(), [&](size_t i, const BlockName& name) {
+    held[i] = blocks.table.tier_of(name) != TierKind::kNone;
     return true;
   });
   return held;
 }
 
-std::shared_ptr<LeaseBatch> LocalTransport::lookup_to_read(std::span<const BlockKey> keys,
-                                                           const CallLimits& limits,
-                                                           const Node::HandOn& hand_on) {
+std::shared_ptr<LeaseBatch> LocalTransport::lookup_to_read(KeySpan keys, const CallLimits& limits,
+                                                           const Promoter::OnRead& on_read) {
   const RoomChange change(*node_);
-  const auto promoted = node_->promote(keys, session_->space(), false, limits, hand_on);
+  const auto promoted = node_->promoter().promote(keys, session_->space(), false, limits, on_read);
   return session_->lookup(keys, 0, false, monotonic_now(), true);
 }
 
-std::shared_ptr<LeaseBatch> LocalTransport::lookup(std::span<const BlockKey> keys, size_t skip,
-                                                   bool run) {
+std::shared_ptr<LeaseBatch> LocalTransport::lookup(KeySpan keys, size_t skip, bool run) {
   return lookup(keys, skip, run, {monotonic_now() + kDiskPatience});
 }
 
-std::shared_ptr<LeaseBatch> LocalTransport::lookup(std::span<const BlockKey> keys, size_t skip,
-                                                   bool run, const CallLimits& limits) {
+std::shared_ptr<LeaseBatch> LocalTransport::lookup(KeySpan keys, size_t skip, bool run,
+                                                   const CallLimits& limits) {
   const RoomChange change(*node_);
-  const auto promoted = node_->promote(keys.subspan(skip), session_->space(), run, limits);
+  const auto promoted =
+      node_->promoter().promote(keys.subspan(skip), session_->space(), run, limits);
   return session_->lookup(keys, skip, run, monotonic_now());
 }
 
-bool LocalTransport::any_on_ssd(std::span<const BlockKey> keys, bool run) const {
-  return node_->blocks().any_on_ssd(keys, session_->space(), run);
+bool LocalTransport::any_demoted(KeySpan keys, bool run) const {
+  return node_->blocks().table.any_demoted(keys, session_->space(), run);
 }
 
-GetOutcome LocalTransport::read(LeaseBatch& leases, size_t first,
-                                const std::vector<BlockMemory>& blocks, ByteRange range,
-                                const CallLimits& limits) {
+GetOutcome LocalTransport::read(LeaseBatch& leases, size_t first, const Memories& blocks,
+                                ByteRange range, const CallLimits& limits) {
   return read(leases, first, blocks, range, limits, {});
 }
 
-GetOutcome LocalTransport::read(LeaseBatch& leases, size_t first,
-                                const std::vector<BlockMemory>& blocks, ByteRange range,
-                                const CallLimits& limits, const std::vector<bool>& done) {
+GetOutcome LocalTransport::read(LeaseBatch& leases, size_t first, const Memories& blocks,
+                                ByteRange range, const CallLimits& limits,
+                                const std::vector<bool>& done) {
   if (!session_->begin_read(leases))
     return GetOutcome::all(blocks.size(), Status::kUnavailable, true);
   GetOutcome outcome =
@@ -233,7 +228,7 @@ GetOutcome LocalTransport::read(LeaseBatch& leases, size_t first,
   for (size_t i = 0; i < blocks.size(); ++i) {
     // The reader only complains; the owner's own check decides.
     if (outcome.statuses[i] == Status::kCorrupt)
-      node_->blocks().check(leases.items[first + i]->entry);
+      node_->blocks().scrubber.check(*leases.items[first + i]);
   }
   end_read(leases);
   return outcome;
@@ -267,7 +262,7 @@ std::vector<Status> LocalTransport::verify(LeaseBatch& leases, size_t first, siz
     return std::vector<Status>(leases.items.size(), Status::kUnavailable);
   for (size_t i = first; i < std::min(end, leases.items.size()); ++i) {
     if (!leases.items[i]) continue;
-    statuses[i] = node_->blocks().check(leases.items[i]->entry) ? Status::kOk : Status::kCorrupt;
+    statuses[i] = node_->blocks().scrubber.check(*leases.items[i]) ? Status::kOk : Status::kCorrupt;
   }
   end_read(leases);
   return statuses;
@@ -275,25 +270,27 @@ std::vector<Status> LocalTransport::verify(LeaseBatch& leases, size_t first, siz
 
 // ---- the rest ----------------------------------------------------------------------------------
 
-size_t LocalTransport::apply(KeyOperation operation, std::span<const BlockKey> keys) {
+size_t LocalTransport::apply(KeyOperation operation, KeySpan keys) {
   const RoomChange change(*node_);
   Blocks& blocks = node_->blocks();
   const Namespace& space = session_->space();
   // A removal takes a batch too, which dates its tombstones.
-  const uint64_t batch = operation <= KeyOperation::kTouch ? blocks.next_batch(monotonic_now()) : 0;
+  const uint64_t batch = operation <= KeyOperation::kTouch ? blocks.clock.next(monotonic_now()) : 0;
   const bool promotes = operation == KeyOperation::kPin || operation == KeyOperation::kKeep ||
                         operation == KeyOperation::kPrefetch;
   const CallLimits limits{monotonic_now() + kDiskPatience};
-  const auto promoted = node_->promote(promotes ? keys : keys.first(0), space, false, limits);
+  const auto promoted =
+      node_->promoter().promote(promotes ? keys : keys.first(0), space, false, limits);
   size_t held = 0;
   for (size_t depth = 0; depth < keys.size(); ++depth) {
     bool done = false;
     switch (operation) {
       case KeyOperation::kRemove:
-        done = blocks.remove(keys[depth], space);
+        done = blocks.table.remove(keys[depth], space);
         break;
       case KeyOperation::kTouch:
-        done = blocks.touch(keys[depth], space, make_stamp(batch, depth), true);
+        done = blocks.table.touch(blocks.stripes.name(keys[depth], space), make_stamp(batch, depth),
+                                  true);
         break;
       case KeyOperation::kPin:
       case KeyOperation::kKeep:
@@ -303,7 +300,7 @@ size_t LocalTransport::apply(KeyOperation operation, std::span<const BlockKey> k
         done = session_->unpin(keys[depth]);
         break;
       case KeyOperation::kPrefetch:
-        done = blocks.holds(keys[depth], space);
+        done = blocks.table.holds(keys[depth], space);
         break;
     }
     held += done ? 1 : 0;
@@ -315,7 +312,7 @@ size_t LocalTransport::apply(KeyOperation operation, std::span<const BlockKey> k
 
 uint32_t LocalTransport::clear(uint32_t to) {
   const RoomChange change(*node_);
-  const uint32_t version = node_->blocks().clear(session_->space(), to);
+  const uint32_t version = node_->blocks().table.clear(session_->space(), to);
   node_->room_freed();
   wait_journaled();
   return version;
@@ -354,7 +351,7 @@ void add_ssd(const DiskUsage& disk, UsageReport* report) {
 UsageReport LocalTransport::usage() {
   const Namespace& space = session_->space();
   const PoolUsage pool = node_->pool().usage();
-  const BlockCounters& counters = node_->blocks().counters();
+  const BlockCounters& counters = node_->blocks().table.counters();
   UsageReport report;
   report.counts = {
       {"blocks", static_cast<uint64_t>(space.blocks.load())},
@@ -368,8 +365,8 @@ UsageReport LocalTransport::usage() {
       {"slots", pool.slots},
       {"granted_blocks", node_->num_granted()},
       {"stuck_bytes", node_->stuck_bytes()},
-      {"leased_blocks", node_->blocks().num_leased()},
-      {"pinned_blocks", node_->blocks().num_pinned()},
+      {"leased_blocks", node_->blocks().table.num_leased()},
+      {"pinned_blocks", node_->blocks().quotas.num_pinned()},
       {"pins_refused", counters.pins_refused.load()},
       {"view_bytes", node_->limits().view_bytes.load()},
       {"view_bytes_max", node_->limits().view_bytes_max},

@@ -56,13 +56,13 @@ class Checker {
   Status expected(uint32_t attempt) const {
     const Put& put = puts_.at(attempt);
     if (put.version != core_.space.version.load()) return Status::kStale;
-    return core_.blocks.holds(key_of(put.block), core_.space) ? Status::kExists : Status::kOk;
+    return core_.blocks.table.holds(key_of(put.block), core_.space) ? Status::kExists : Status::kOk;
   }
   void ended(uint32_t attempt, bool committed) {
     REQUIRE(std::erase_if(claims_, [&](const Claim& c) { return c.attempt == attempt; }) == 1);
     Put& put = puts_.at(attempt);
     put.committed = committed;
-    if (committed) REQUIRE(core_.blocks.holds(key_of(put.block), core_.space));
+    if (committed) REQUIRE(core_.blocks.table.holds(key_of(put.block), core_.space));
   }
 
   // A block of `length` bytes was refused, by a batch that has used `keys`.
@@ -127,7 +127,7 @@ class Checker {
   bool is_pinned(const BlockKey& key) const { return pins_.contains(number_of(key)); }
   void gone(const BlockKey& key) {  // removed, or dropped as corrupt
     pins_.erase(number_of(key));
-    REQUIRE_FALSE(core_.blocks.holds(key, core_.space));
+    REQUIRE_FALSE(core_.blocks.table.holds(key, core_.space));
   }
   void cleared() {
     pins_.clear();
@@ -153,9 +153,9 @@ class Checker {
     };
     std::set<SlotId> seen;
     for (uint32_t frame = 0; frame < core_.pool.num_frames(); ++frame) {
-      for (const Pool::Tenant& tenant : core_.pool.tenants(frame)) {
-        if (tenant.entry == kNoEntry || !seen.insert(tenant.slot).second) continue;
-        add(tenant.slot, header(tenant.slot).length);
+      for (const Pool::Occupant& occupant : core_.pool.occupants(frame)) {
+        if (occupant.entry == kNoEntry || !seen.insert(occupant.slot).second) continue;
+        add(occupant.slot, header(occupant.slot).length);
       }
     }
     for (const Claim& claim : claims_) {
@@ -163,7 +163,7 @@ class Checker {
     }
     for (const auto& [block, pins] : pins_) {
       CAPTURE(block);
-      REQUIRE(core_.blocks.holds(key_of(block), core_.space));
+      REQUIRE(core_.blocks.table.holds(key_of(block), core_.space));
     }
   }
   bool nothing_claimed() {
@@ -197,10 +197,10 @@ class Checker {
     drop_ended();
     uint32_t frames = 0;
     for (uint32_t frame = 0; frame < core_.pool.num_frames(); ++frame) {
-      frames += std::ranges::all_of(core_.pool.tenants(frame), [&](const auto& tenant) {
-        const BlockKey& key = header(tenant.slot).key;
-        return tenant.entry != kNoEntry &&
-               std::ranges::find(claims_, tenant.slot, &Claim::slot) == claims_.end() &&
+      frames += std::ranges::all_of(core_.pool.occupants(frame), [&](const auto& occupant) {
+        const BlockKey& key = header(occupant.slot).key;
+        return occupant.entry != kNoEntry &&
+               std::ranges::find(claims_, occupant.slot, &Claim::slot) == claims_.end() &&
                !pins_.contains(number_of(key)) && std::ranges::find(used, key) == used.end();
       });
     }

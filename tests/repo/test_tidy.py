@@ -23,8 +23,9 @@ CPP_FLOORS = [
         ["values"],
         ["memory", "disk", "wire"],
         ["gpu"],
-        ["node", "index"],
-        ["client", "server"],
+        ["transfer"],
+        ["node", "index", "client"],
+        ["member", "server"],
         ["python"],
     ),
 ]
@@ -34,9 +35,9 @@ CPP_FLOORS = [
 PYTHON_FLOORS = [
     ["errors"],
     ["text"],
+    ["_core"],
     ["types", "config", "log"],
     ["metrics"],
-    ["_core"],
     ["spec", "tokens"],
     ["keys"],
     ["groups"],

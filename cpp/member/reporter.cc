@@ -1,0 +1,259 @@
+#include "member/reporter.h"
+
+#include <algorithm>
+#include <utility>
+
+namespace kvstore {
+namespace {
+
+constexpr Nanos kPause = 10 * kMillisecond;  // between rounds nobody waits for
+constexpr Nanos kHeartbeat = 500 * kMillisecond;
+constexpr Nanos kOrdersPoll = 100 * kMillisecond;  // Orders ride on the answers to reports.
+constexpr Nanos kLeaveTimeout = 200 * kMillisecond;
+constexpr Nanos kRetry = 1'000 * kMillisecond;
+constexpr Nanos kJoinTimeout = 2'000 * kMillisecond;
+constexpr Nanos kReportTimeout = 3'000 * kMillisecond;  // Another master may have its name by then.
+constexpr uint64_t kBurstShare = 64;
+constexpr size_t kKeysInMessage = 4 * size_t{wire::kReportKeysMax};
+
+// Cuts the reports into messages of a bounded size. A stripe's resync may take several.
+std::vector<wire::Report> messages_of(const std::vector<StripeChanges>& reports) {
+  std::vector<wire::Report> messages(1);
+  size_t keys = 0;
+  for (const StripeChanges& report : reports) {
+    size_t at = 0;
+    do {
+      const size_t end = std::min<size_t>(report.events.size(), at + wire::kReportKeysMax);
+      if (keys + end - at > kKeysInMessage) {
+        messages.emplace_back();
+        keys = 0;
+      }
+      wire::StripeReport& piece = messages.back().stripes.emplace_back();
+      piece.stripe = report.stripe;
+      piece.begins = report.whole && at == 0;
+      piece.ends = report.whole && end == report.events.size();
+      for (; at < end; ++at) {
+        piece.keys.push_back(report.events[at].key);
+        piece.held.push_back(static_cast<uint8_t>(report.events[at].tier));
+      }
+      keys += piece.keys.size();
+    } while (at < report.events.size());
+  }
+  return messages;
+}
+
+}  // namespace
+
+Reporter::Reporter(const Options& options, Orders& orders, size_t index, Address master)
+    : options_(options),
+      node_(*options.node),
+      orders_(orders),
+      index_(index),
+      master_(std::move(master)) {
+  thread_ = std::thread([this] { run(); });
+}
+
+Reporter::~Reporter() {
+  end(leaves_.load());
+  thread_.join();
+}
+
+void Reporter::end(bool leaves) {
+  leaves_.store(leaves);
+  ending_.store(true);
+  node_.report_rounds().wake();
+}
+
+void Reporter::run() {
+  ReportRounds& rounds = node_.report_rounds();
+  std::string logged;  // the last error
+  Nanos logged_at = 0;
+  while (!ending_.load()) {
+    uint32_t number = 0;
+    std::string error;
+    const auto link = join(&number, &error);
+    if (link != nullptr) {
+      options_.log("info", "joined",
+                   {{"master", master_.text()},
+                    {"node", std::to_string(number)},
+                    {"advertised", advertised_.address}});
+      namespaces_reported_ = news_seen_ = 0;
+      uses_reported_.clear();
+      while (report(*link, number, &error)) {
+        if (!orders_.offering(index_)) rounds.wait(index_, monotonic_now() + kPause);
+      }
+      rounds.lose(index_);
+      options_.reported();  // The other masters may have acknowledged the round.
+      node_.blocks().change_log.resync(index_);
+      logged.clear();
+      if (leaves_.load()) leave(*link, number);
+    }
+    orders_.on_disconnect(index_);
+    if (ending_.load()) return;
+    if (!error.empty() && (error != logged || monotonic_now() - logged_at > kLogAgain)) {
+      options_.log("warning", "no master", {{"master", master_.text()}, {"why", error}});
+      logged = error;
+      logged_at = monotonic_now();
+    }
+    for (const Nanos until = monotonic_now() + kRetry; !ending_.load() && monotonic_now() < until;)
+      rounds.wait(index_, until);
+  }
+}
+
+std::unique_ptr<Link> Reporter::join(uint32_t* number, std::string* error) {
+  const Link::Wanted wanted = Link::without_namespace(master_, options_.token);
+  Io failed = Io::kDone;
+  auto link = Link::open(wanted, patience(kJoinTimeout), &failed, error);
+  if (link == nullptr) return nullptr;
+  error->clear();
+  if (!orders_.on_connect(index_, link->welcome().epoch)) return nullptr;
+  *error = "it did not let this node in";
+  const Advertised before = std::exchange(
+      advertised_, options_.advertise.empty() ? advertise(options_.listen, link->own_ip())
+                                              : Advertised{options_.advertise});
+  if (advertised_.route == wire::Route::kOwnHost && before.route != advertised_.route) {
+    options_.log("warning", "other hosts cannot reach this node",
+                 {{"advertised", advertised_.address},
+                  {"remedy", "give --listen 0.0.0.0:PORT with --token-file, or --advertise"}});
+  }
+  wire::Join message;
+  message.self.epoch = options_.epoch;
+  message.self.address = advertised_.address;
+  message.self.host = machine_name();
+  message.self.capacity_bytes = node_.segment().bytes();
+  wire::Joined joined;
+  if (!link->welcome().master) {
+    *error = "a node answers there, not a master";
+    return nullptr;
+  }
+  if (link->ask(message, &joined, patience(kJoinTimeout)) != Io::kDone) return nullptr;
+  *number = joined.node;
+  return link;
+}
+
+// Reports that the node stops. A node with an SSD stays on the map with no blocks, because a client
+// that removes blocks must know that this node may bring them back.
+void Reporter::leave(Link& link, uint32_t number) {
+  wire::Report last;
+  last.node = number;
+  last.counts = counts_;
+  last.state = state(number);
+  last.copies.drain = drain_reported_;
+  last.leaves = node_.ssd() == nullptr;
+  for (uint32_t stripe = 0; !last.leaves && stripe < kStripes; ++stripe)
+    last.stripes.push_back({stripe, true, true, {}, {}});
+  wire::Reported reported;
+  link.ask(last, &reported, {monotonic_now() + kLeaveTimeout});
+}
+
+wire::NodeState Reporter::state(uint32_t number) const {
+  wire::NodeState state{number, node_.load(), advertised_.route,
+                        node_.replication().copied_bytes()};
+  state.disk_capacity_bytes = disks_.capacity_bytes;
+  state.disks_off = static_cast<uint32_t>(disks_.disks_off);
+  return state;
+}
+
+void Reporter::count() {
+  const PoolUsage usage = node_.pool().usage();
+  const BlockCounters& counters = node_.blocks().table.counters();
+  counts_ = {usage.taken_bytes, usage.slots, counters.requested.load(), counters.hits.load()};
+  if (const Disks* const ssd = node_.ssd()) {
+    disks_ = ssd->usage();
+    counts_.disk_bytes = disks_.bytes;
+    counts_.disk_id = ssd->id();
+    counts_.disk_on = ssd->on();
+  }
+  counted_ = monotonic_now();
+}
+
+bool Reporter::report(Link& link, uint32_t number, std::string* error) {
+  *error = "the connection was lost";
+  if (ending_.load()) return false;
+  ReportRounds& rounds = node_.report_rounds();
+  const uint64_t round = rounds.begin(index_);
+  // An order is done only once its blocks are reported, so the delta is taken first and sent last.
+  wire::CopyNews delta = orders_.delta(index_);
+  const auto reports = node_.blocks().take_changes(index_);
+  const Nanos now = monotonic_now();
+  if (now - counted_ > kHeartbeat) count();
+  const bool urgent = link.version() >= 2 && uses_are_urgent();
+  const bool due = urgent || now - answered_ > (link.version() >= 2 ? kOrdersPoll : kHeartbeat) ||
+                   orders_.busy(index_) || delta.drain != drain_reported_ || !delta.done.empty() ||
+                   !delta.hot.empty() || delta.survey != 0;
+  const auto namespaces = node_.blocks().namespaces.all_if_changed(&namespaces_reported_);
+  if (!reports.empty() || !namespaces.empty() || due) {
+    std::vector<wire::Report> messages = messages_of(reports);
+    for (const Namespace* const space : namespaces)
+      messages.front().namespaces.push_back({space->digest, space->version.load()});
+    drain_reported_ = delta.drain;
+    for (wire::Report& message : messages) message.copies.drain = delta.drain;
+    messages.back().copies = std::move(delta);
+    if (link.version() >= 2 && (urgent || now - uses_reported_at_ > kOrdersPoll))
+      add_uses(&messages.front());
+    for (wire::Report& message : messages) {
+      message.node = number;
+      message.state = state(number);
+      message.counts = counts_;
+      message.news_seen = news_seen_;
+      wire::Reported reported;
+      const Io io = link.ask(message, &reported, patience(kReportTimeout));
+      if (io == Io::kTimedOut) *error = "it has not answered for 3 s";
+      if (io != Io::kDone) return false;
+      answered_ = monotonic_now();
+      *error = "it has forgotten this node; has another one the same address?";
+      if (!reported.known) return false;
+      on_reply(std::move(reported), link.version());
+    }
+  }
+  if (link.version() < 2) orders_.on_wire1_reply(index_);
+  if (rounds.end(index_, round)) options_.reported();
+  return true;
+}
+
+// A pin waits for the cluster's sums, or a burst has filled a share of this node.
+bool Reporter::uses_are_urgent() {
+  const uint64_t wanted = node_.report_rounds().uses_wanted();
+  const uint64_t committed =
+      node_.blocks().table.counters().committed_bytes.load() - committed_reported_;
+  return std::exchange(uses_wanted_, wanted) != wanted ||
+         committed >= node_.segment().bytes() / kBurstShare;
+}
+
+void Reporter::add_uses(wire::Report* message) {
+  std::vector<wire::NamespaceUse> uses = node_.blocks().quotas.uses();
+  for (size_t i = 0; i < uses.size(); ++i) {
+    if (i >= uses_reported_.size() || uses[i] != uses_reported_[i])
+      message->uses.push_back(uses[i]);
+  }
+  message->wants_quotas = true;
+  committed_reported_ = node_.blocks().table.counters().committed_bytes.load();
+  uses_reported_ = std::move(uses);
+  uses_reported_at_ = monotonic_now();
+}
+
+void Reporter::on_reply(wire::Reported reported, uint16_t version) {
+  news_seen_ = reported.news_seen;
+  for (const wire::NamespaceVersion& each : reported.namespaces)
+    node_.clear_namespace(each.digest, each.version);
+  // What was cleared elsewhere is known now.
+  if (node_.ssd() != nullptr && reported.knows_versions) node_.ssd()->go_on();
+  if (node_.ssd() != nullptr && !reported.knows_versions && !node_.ssd()->on() &&
+      (ssd_warned_at_ == 0 || monotonic_now() - ssd_warned_at_ > kLogAgain)) {
+    ssd_warned_at_ = monotonic_now();
+    options_.log(
+        "warning", "ssd waits",
+        {{"master", master_.text()}, {"why", "without etcd it cannot say what was cleared"}});
+  }
+  if (reported.has_quotas) {
+    Quotas::Uses own;
+    for (const wire::NamespaceUse& each : uses_reported_) {
+      wire::Use& sum = own[each.label.tenant];
+      sum = {sum.dram + each.use.dram, sum.ssd + each.use.ssd, sum.pinned + each.use.pinned};
+    }
+    node_.blocks().quotas.set(reported.quotas, own, reported.capacity_bytes);
+  }
+  if (version >= 2) orders_.on_reply(index_, master_, std::move(reported), drain_reported_);
+}
+
+}  // namespace kvstore
