@@ -279,6 +279,9 @@ class PageTransfers:
         if pages is not None and under_way:
             wanted = page_numbers(pages, None)
             under_way = [t for t in under_way if np.isin(t.pages, wanted).any()]
+        for one in under_way:  # All go first, or other saves would get in between.
+            if isinstance(one.transfer, Transfer):
+                self._native.hurry(one.transfer._native)
         for one in under_way:
             assert one.transfer is not None  # it was not done
             with contextlib.suppress(Exception):  # `drain` tells of it

@@ -90,21 +90,22 @@ void Transfers::finish(const std::shared_ptr<Transfer>& transfer) {
   if (awaiting_.load()) await_event_.signal();
 }
 
-void Transfers::make_urgent(Transfer& save) {
-  if (save.urgent) return;
-  save.urgent = true;
+void Transfers::hurry(Transfer& transfer) {
+  const std::lock_guard lock(mutex_);
+  if (!transfer.is_save || transfer.urgent || transfer.done.load()) return;
+  transfer.urgent = true;
   traffic_.urgent_saves.fetch_add(1);
   auto& waiting = queues_[static_cast<size_t>(Kind::kSave)].waiting;
-  const auto at = std::ranges::find(waiting, &save, [](auto& each) { return each.get(); });
+  const auto at = std::ranges::find(waiting, &transfer, [](auto& each) { return each.get(); });
   if (at == waiting.end()) return;
   const auto first = std::find_if(waiting.begin(), at, [](auto& each) { return !each->urgent; });
   std::rotate(first, at, at + 1);
 }
 
 bool Transfers::wait(Transfer& transfer, Nanos deadline) {
+  if (transfer.is_save && deadline > monotonic_now()) hurry(transfer);
   std::unique_lock lock(mutex_);
   const auto done = [&] { return transfer.done.load(); };
-  if (transfer.is_save && !done() && deadline > monotonic_now()) make_urgent(transfer);
   if (!finished_one_.wait_until(lock, to_time_point(deadline), done)) return false;
   finished_.remove_if([&](const auto& other) { return other.get() == &transfer; });
   if (finished_.empty() && watched_.load()) finished_event_.quiet();

@@ -70,6 +70,7 @@ class Transfers {
   // Returns a call's limits for a transfer that is submitted now. With `idle` its timeout counts
   // from the last progress of any transfer here, so neither queueing nor length cuts it off.
   CallLimits in_background(CallLimits limits, Kind kind, bool idle);
+  void hurry(Transfer& transfer);  // Makes an unfinished save urgent, as waiting for it does.
   // True once done; false at the deadline. Collects it: drain() will not name it any more.
   bool wait(Transfer& transfer, Nanos deadline);
   // Finished and not collected, in order of finishing.
@@ -92,7 +93,6 @@ class Transfers {
   };
   void work(Kind kind);
   void finish(const std::shared_ptr<Transfer>& transfer);
-  void make_urgent(Transfer& save);  // REQUIRES: mutex_ is held.
 
   Traffic traffic_;
   Event finished_event_;

@@ -231,6 +231,7 @@ class Store {
                                          const pybind11::object& owner);
   pybind11::list drain();  // owners
   bool wait(const std::shared_ptr<Transfer>& transfer, int64_t timeout_ns);
+  void hurry(Transfer& transfer);
   void cancel(Transfer& transfer);
   void abandon(const std::shared_ptr<Transfer>& transfer);
   int event_fd();

@@ -166,6 +166,11 @@ bool Store::wait(const std::shared_ptr<Transfer>& transfer, int64_t timeout_ns) 
   return done;
 }
 
+void Store::hurry(Transfer& transfer) {
+  check_fork(pid_);
+  transfers_->hurry(transfer);
+}
+
 void Store::cancel(Transfer& transfer) {
   check_fork(pid_);
   transfer.cancelled.store(true);
@@ -206,6 +211,7 @@ void bind_async(py::module_& m, StoreClass& store) {
       .def("exists_async", &Store::exists_async)
       .def("drain", &Store::drain)
       .def("wait", &Store::wait)
+      .def("hurry", &Store::hurry)
       .def("cancel", &Store::cancel)
       .def("abandon", &Store::abandon)
       .def("event_fd", &Store::event_fd)

@@ -70,6 +70,11 @@ def pages_to_device(src_ptrs, dst_ptrs, src_indices, dst_indices, layer_id, page
         dst_ptrs[number].index_copy_(0, dst_indices, half.select(1, layer_id)[rows])
 
 
+def without_pinning(make):
+    """SGLang's LoRA layers ask for pinned tensors."""
+    return lambda *given, pin_memory=False, **named: make(*given, **named)  # noqa: ARG005 - dropped
+
+
 def fake_cuda():
     """Call it before anything of SGLang is imported."""
     models = Path(importlib.util.find_spec("sglang").origin).parent / "srt" / "models"
@@ -89,6 +94,11 @@ def fake_cuda():
     mha.transfer_kv_all_layer_direct_lf_pf = device_to_pages
     mha.transfer_kv_per_layer_direct_pf_lf = pages_to_device
     common._cuda_host_register = lambda *_, **__: None
+
+    import torch
+
+    torch.tensor, torch.zeros = without_pinning(torch.tensor), without_pinning(torch.zeros)
+    torch.Tensor.pin_memory = lambda tensor: tensor
 
 
 if __name__ == "__main__":

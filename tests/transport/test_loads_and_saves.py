@@ -66,7 +66,7 @@ def test_a_fence_beside_queued_loads_waits_only_for_its_own_save(tmp_path):
             for page in range(first, first + 12):
                 cache.save(store.keys([page] * spec.block_tokens), [page], tag=page)
             began = time.monotonic()
-            cache.fence([page])
+            cache.fence([page - 2, page - 1, page])
             waits_s.append(time.monotonic() - began)
         drained = cache.drain()
         assert not loads[-1].done()
