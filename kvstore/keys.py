@@ -26,7 +26,7 @@ EXTRA_BYTES_MAX: Final = 1 << 20  # extra keys of one block, with their lengths
 ID_MAX: Final = (1 << 64) - 1
 
 _SALT_TAG: Final = b"kvstore.salt.v1"
-_BLOCK_TAG: Final = b"kvstore.block.v1"  # as in cpp/chain.cc; here for XXH3
+_BLOCK_TAG: Final = b"kvstore.block.v1"  # as in cpp/values/chain.cc; here for XXH3
 
 TokenIds = Sequence[int] | npt.NDArray[Any] | Any
 """Integers from 0 to 2^32 - 1: a sequence, an integer array, or a tensor on the CPU."""

@@ -28,12 +28,12 @@ PutOutcome put_blocks(Transport& transport, const PutRequest& request, const Mem
 GetOutcome get_blocks(Transport& transport, KeySpan keys, const Memories& blocks,
                       const DeviceUse* gpu, ByteRange range, const CallLimits& limits);
 
-// As Transport::write.
+// As PutCalls::write.
 Status write_blocks(Transport& transport, GrantBatch& grants, const Memories& blocks,
                     const DeviceUse* gpu, ByteRange range, const CallLimits& limits,
                     std::string* device_error);
 
-// `fetch` fills the blocks from `first` on, as Transport::get or read do.
+// `fetch` fills the blocks from `first` on, as GetCalls::get or read do.
 GetOutcome fill_blocks(Endpoint& transport, const Memories& blocks, const DeviceUse* gpu,
                        const CallLimits& limits, const Fetch& fetch);
 

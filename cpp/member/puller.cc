@@ -235,7 +235,7 @@ std::optional<Nanos> Puller::step(Work& work) {
 std::optional<Pool::Taken> Puller::take_slot(const wire::CopiedBlock& block, Nanos asked_at) {
   if (shape_bytes(shape_of(block.length)) > node_->segment().bytes()) return std::nullopt;
   while (true) {
-    const bool later = node_->populating() || node_->blocks().tier_index.status().behind;
+    const bool later = node_->populating() || node_->blocks().tier_index.behind();
     auto slot = node_->blocks().replicas.reserve(block, asked_at);
     if (slot || !later || ending_.load() || monotonic_now() > asked_at + kRoomTimeout) return slot;
     std::this_thread::sleep_for(std::chrono::milliseconds(1));
@@ -253,7 +253,7 @@ bool Puller::receive(Link& link, const wire::Pulled& pulled, Nanos asked_at, Wor
     const auto& slot =
         slots.emplace_back(block.length > room ? std::nullopt : take_slot(block, asked_at));
     if (!slot) {
-      work.done.failed |= node_->populating() || node_->blocks().tier_index.status().behind;
+      work.done.failed |= node_->populating() || node_->blocks().tier_index.behind();
       receiver.skip(block.length);
       continue;
     }

@@ -106,8 +106,9 @@ NodeLoad Blocks::load(Nanos now) const {
   const Stamp victim = order.oldest_stamp();
   const TierStatus tier = tier_index.status();
   NodeLoad load{true, victim == kNoStamp ? 0 : clock.age_of(victim, now)};
-  load.free_bytes = evictor.free_bytes() + tier.free_bytes;
-  if (tier.online && tier.free_bytes == 0) load.ssd_age = clock.age_of(tier.last_victim, now);
+  const uint64_t free_in_tier = tier_index.tier() == nullptr ? 0 : tier_index.tier()->free_bytes();
+  load.free_bytes = evictor.free_bytes() + free_in_tier;
+  if (tier.online && free_in_tier == 0) load.ssd_age = clock.age_of(tier.last_victim, now);
   load.excess_bytes = quotas.excess_bytes();
   return load;
 }

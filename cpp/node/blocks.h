@@ -1,5 +1,5 @@
 // The parts that keep a node's blocks, wired together, and the few calls that need several of them.
-// A part knows only those above it in the list. table.h has the life of a block, and stripe.h the
+// A part holds only those above it in the list. table.h has the life of a block, and stripe.h the
 // locking rules. Threads: any. No part has a thread, reads a clock or waits; node.h does that.
 #pragma once
 

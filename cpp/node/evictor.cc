@@ -71,7 +71,7 @@ bool Evictor::evict_for(const Shape& shape, const EvictionLimits& limits) {
     return true;
   if (evict_of_class(own, limits)) return true;
   // No younger block is evicted in place of one that waits for the tier.
-  if (!limits.unwritten && tier_index_.status().behind) return false;
+  if (!limits.unwritten && tier_index_.behind()) return false;
   if (other_oldest != kNoStamp && evict_other_frame(own, limits)) return true;
   // The oldest blocks share their frames with busy ones, so any frame that can be emptied will do.
   for (uint32_t frame = 0; frame < pool_.num_frames(); ++frame) {

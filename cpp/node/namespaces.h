@@ -43,12 +43,13 @@ class NamespaceRegistry {
   uint32_t raise_version(Namespace& space, uint32_t to);
   void bind(Namespace& space, Tenant& tenant, const std::string& model);  // The first call counts.
   std::optional<PartSizeId> part_size(uint64_t part_bytes);  // It fails if too many are in use.
-  uint64_t part_bytes(PartSizeId id) const { return part_bytes_[id].load(); }
+  uint64_t part_bytes(PartSizeId id) const {
+    return part_bytes_[id].load(std::memory_order_relaxed);
+  }
 
  private:
-  Tier* const tier_;  // It may be null.
-  std::array<std::atomic<uint64_t>, 1U << kPartSizeBits>
-      part_bytes_{};  // They are set under mutex_.
+  Tier* const tier_;                                                     // It may be null.
+  std::array<std::atomic<uint64_t>, 1U << kPartSizeBits> part_bytes_{};  // set under mutex_
   std::atomic<uint64_t> num_changes_{0};
   mutable std::mutex mutex_;  // It guards the next two.
   std::vector<std::unique_ptr<Namespace>> by_id_;

@@ -243,7 +243,7 @@ bool RoomWait::useless(uint64_t own) {
   const Nanos now = monotonic_now();
   const bool beginning = node_.num_changes_.load() > 0;
   const auto [granted, lapse] = node_.look_for_room(now);
-  const bool writing = node_.blocks_.tier_index.status().behind;
+  const bool writing = node_.blocks_.tier_index.behind();
   const bool changing = beginning || node_.num_changes_.load() > 0 || node_.populating() || writing;
   holds(own);
   const std::lock_guard lock(node_.mutex_);

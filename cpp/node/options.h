@@ -14,7 +14,7 @@ struct NodeOptions {
   double view_fraction = 0.25;  // of the pool
   double pin_fraction = 1;      // of the pool, for each tenant
   Nanos lease_ns = 30'000 * kMillisecond;
-  Nanos grant_ns = 0;  // An older grant counts as stuck; 0 keeps SessionLimits::grant.
+  Nanos grant_ns = 60'000 * kMillisecond;  // An older grant counts as stuck; 0 means the default.
   unsigned copy_threads = 0;
   bool log_evictions = false;
   PolicyKind policy = PolicyKind::kLru;

@@ -132,8 +132,9 @@ bool Promoter::take_slot(Promotion* promotion, Nanos began, const CallLimits& li
         blocks_.evictor.take_slot(promotion->block.record.length, {promotion->stamp, overdue});
     if (slot) promotion->slot = std::move(*slot);
     if (slot || over) return slot.has_value();
-    const TierStatus tier = blocks_.tier_index.status();
-    if (blocks_.evictor.growing() || (!overdue && (tier.behind || tier.catch_ups != catch_ups))) {
+    const TierIndex& tier = blocks_.tier_index;
+    if (blocks_.evictor.growing() ||
+        (!overdue && (tier.behind() || tier.status().catch_ups != catch_ups))) {
       std::this_thread::sleep_for(kRoomPause);
     } else if (leases->entries.size() > promotion->held_before) {
       blocks_.table.release(leases->entries.back());

@@ -29,8 +29,8 @@ namespace kvstore {
 
 // Bounds and counts shared by all sessions of a node.
 struct SessionLimits {
-  Nanos lease = 30'000 * kMillisecond;
-  Nanos grant = 60'000 * kMillisecond;  // after this a grant counts as stuck
+  Nanos lease = NodeOptions{}.lease_ns;
+  Nanos grant = NodeOptions{}.grant_ns;
   uint64_t view_bytes_max = 0;
   uint64_t stuck_bytes_max = 0;  // per session; beyond it nothing more is granted
   std::function<uint64_t()> random;

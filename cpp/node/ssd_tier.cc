@@ -77,10 +77,6 @@ int64_t SsdTier::erase(TierRef ref, bool persisted) {
   return disk_of(ref).erase(to_disk(ref), persisted);
 }
 
-TierStatus SsdTier::status() const {
-  return {disks_->on(), disks_->behind(), disks_->catch_ups(), disks_->free_bytes(), last_victim_};
-}
-
 void SsdTier::persist(const Namespace& space, Change change) {
   if (change == Change::kVersion) return disks_->note_version(space.digest, space.version);
   const std::vector<uint8_t> label = wire::encode(label_of(space));

@@ -32,7 +32,9 @@ class SsdTier final : public Tier {
   void read(std::span<const TierBlock> blocks, Nanos deadline, const Take& take,
             const std::function<bool()>& stopped, const std::function<size_t()>& prepare) override;
   int64_t erase(TierRef ref, bool persisted) override;
-  TierStatus status() const override;
+  TierStatus status() const override { return {disks_->on(), disks_->catch_ups(), last_victim_}; }
+  bool behind() const override { return disks_->behind(); }
+  uint64_t free_bytes() const override { return disks_->free_bytes(); }
   std::string audit(uint64_t num_indexed) const override { return disks_->audit(num_indexed); }
   void persist(const Namespace& space, Change change) override;
 

@@ -89,7 +89,7 @@ TierKind BlockTable::tier_of(const BlockName& name) const {
 }
 
 bool BlockTable::any_demoted(KeySpan keys, const Namespace& space, bool run) const {
-  if (tier_index_.tier() == nullptr) return false;
+  if (!tier_index_.status().online) return false;
   TierKind tier = TierKind::kNone;
   stripes_.for_keys(keys, space, [&](size_t, const BlockName& name) {
     tier = tier_of(name);
@@ -147,7 +147,7 @@ Found BlockTable::found(const LockedStripe& stripe, uint32_t id) const {
   const SlotHeader& header = stripe->header(id);
   return {stripe->ref(id),
           entry.slot,
-          header.generation.load(),
+          header.generation.load(std::memory_order_relaxed),
           header.length,
           namespaces_.part_bytes(entry.part_size()),
           entry.parts(),

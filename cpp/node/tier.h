@@ -31,17 +31,15 @@ struct TierBlock {
 
 struct TierStatus {
   bool online = false;
-  bool behind = false;      // reserve() has no room now, but will have.
-  uint64_t catch_ups = 0;   // It grows whenever `behind` may have ended.
-  uint64_t free_bytes = 0;  // that it takes before it evicts
-  Stamp last_victim = 0;    // the last use of what it evicted last
+  uint64_t catch_ups = 0;  // It grows whenever behind() may have ended.
+  Stamp last_victim = 0;   // the last use of what it evicted last
 };
 
 class Tier {
  public:
   virtual ~Tier() = default;
-  // Starts the background work, which ends with the tier. It evicts by TierIndex::lose(), and calls
-  // `wake_evictor` when it may have caught up and `room_freed` after it has made room.
+  // Starts the background work, which the most derived destructor must end first, since the index
+  // calls the tier back. It evicts by TierIndex::lose(), and calls `wake_evictor` when it may have caught up and `room_freed` after it has made room.
   using Callback = std::function<void()>;
   virtual void start(TierIndex& index, Callback wake_evictor, Callback room_freed) = 0;
 
@@ -72,7 +70,9 @@ class Tier {
   // Returns the block's length, or 0. `persisted`: a restart knows already that the block is gone.
   virtual int64_t erase(TierRef ref, bool persisted) = 0;
 
-  virtual TierStatus status() const = 0;
+  virtual TierStatus status() const = 0;    // It must not wait: the node's own mutex may be held.
+  virtual bool behind() const = 0;          // reserve() has no room now, but will have.
+  virtual uint64_t free_bytes() const = 0;  // that it takes before it evicts
   virtual std::string audit(uint64_t num_indexed) const = 0;  // Describes a contradiction, if any.
   enum class Change : uint8_t { kVersion, kTenant };
   virtual void persist(const Namespace&, Change) {}  // for a tier that outlives a restart

@@ -21,6 +21,7 @@ std::optional<TierBlock> TierIndex::find_demoted(const BlockName& name) const {
 
 void TierIndex::for_each_demoted(const LockedStripe& stripe, const Namespace* only,
                                  const std::function<void(const BlockRecord&)>& visit) const {
+  if (!status().online) return;
   for (const auto& [fingerprint, ref] : refs_[stripe]) {
     const auto block = tier_->find(ref, only);
     if (block && block->readable && stripe->find(name_of(block->record)) == kNotHere)

@@ -14,6 +14,7 @@ class TierIndex {
       : tier_(tier), stripes_(stripes), namespaces_(namespaces), log_(log) {}
   Tier* tier() const { return tier_; }  // It may be null.
   TierStatus status() const { return tier_ == nullptr ? TierStatus{} : tier_->status(); }
+  bool behind() const { return tier_ != nullptr && tier_->behind(); }
 
   std::optional<TierRef> find(const LockedStripe& stripe, const BlockName& name,
                               Tier::Held least = Tier::Held::kReadable) const;

@@ -90,9 +90,14 @@ class MemoryTier final : public Tier {
     return static_cast<int64_t>(gone.mapped().record.length);
   }
 
-  TierStatus status() const override {
+  TierStatus status() const override { return {true, num_erased_}; }
+  bool behind() const override {
     const std::lock_guard lock(mutex_);
-    return {true, is_full(), num_erased_, capacity_bytes_ - std::min(capacity_bytes_, bytes_)};
+    return is_full();
+  }
+  uint64_t free_bytes() const override {
+    const std::lock_guard lock(mutex_);
+    return capacity_bytes_ - std::min(capacity_bytes_, bytes_);
   }
   std::string audit(uint64_t num_indexed) const override {
     const std::lock_guard lock(mutex_);
@@ -117,7 +122,8 @@ class MemoryTier final : public Tier {
   mutable std::mutex mutex_;  // It guards the rest.
   std::map<uint64_t, Bytes> reserved_;
   std::map<uint64_t, Block> blocks_;  // by generation, so the oldest is the first
-  uint64_t generation_ = 0, bytes_ = 0, num_erased_ = 0;
+  uint64_t generation_ = 0, bytes_ = 0;
+  std::atomic<uint64_t> num_erased_{0};
   bool stopping_ = false;
   std::condition_variable changed_;
   std::thread thread_;

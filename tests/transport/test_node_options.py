@@ -10,6 +10,7 @@ from builders import write_private
 from typer.testing import CliRunner
 
 import kvstore
+from kvstore._core import NODE_DEFAULTS
 from kvstore.cli.main import app
 from kvstore.config import check_reach, is_loopback, parse_token
 from kvstore.errors import InvalidArgument
@@ -241,6 +242,13 @@ def test_connects_arguments_are_checked(arguments: dict[str, Any], word: str) ->
     with pytest.raises(InvalidArgument) as caught:
         kvstore.connect(**{"address": "127.0.0.1:1", "spec": ANY, **arguments})
     assert word in str(caught.value)
+
+
+def test_every_option_of_the_core_has_its_name_in_python() -> None:
+    """They are passed by name, so one that was renamed on one side would keep its default."""
+    both = (NodeOptions(), kvstore.StoreOptions())
+    unmatched = {name for name in NODE_DEFAULTS if not any(hasattr(each, name) for each in both)}
+    assert unmatched == {"lease_ns", "grant_ns", "io_uring"}  # converted, or for tests only
 
 
 def test_a_token_is_not_shown() -> None:
