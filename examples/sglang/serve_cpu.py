@@ -72,7 +72,7 @@ def pages_to_device(src_ptrs, dst_ptrs, src_indices, dst_indices, layer_id, page
 
 def without_pinning(make):
     """SGLang's LoRA layers ask for pinned tensors."""
-    return lambda *given, pin_memory=False, **named: make(*given, **named)  # noqa: ARG005 - dropped
+    return lambda *given, **named: make(*given, **named | {"pin_memory": False})
 
 
 def fake_cuda():

@@ -109,6 +109,7 @@ def test_a_restarted_server_hits_and_outlives_frozen_and_killed_nodes(tmp_path, 
             assert answer["s"] < TIMEOUT_S + 1 + 2 * computed["s"]
 
 
+@pytest.mark.ci
 def test_a_server_starts_before_its_node_and_never_mixes_weights(tmp_path, models):
     address, asked = f"127.0.0.1:{free_port()}", prompts(300, 300, 300)
     flags = ["--hicache-mem-layout=layer_first", f"--admin-api-key={KEY}"]

@@ -186,7 +186,15 @@ def train_adapter(folder, seed, **changes):
     for layer in (0, 3):  # one for each of two stages
         name = f"base_model.model.model.layers.{layer}.self_attn.v_proj.lora_{{}}.weight"
         weights |= {name.format("A"): torch.randn(8, 256), name.format("B"): torch.randn(128, 8)}
-    config = {"peft_type": "LORA", "r": 8, "lora_alpha": 1, "target_modules": ["v_proj"], **changes}
+        name = name.replace("v_proj", "q_proj")  # SGLang takes no values without queries.
+        weights |= {name.format("A"): torch.zeros(8, 256), name.format("B"): torch.zeros(256, 8)}
+    config = {
+        "peft_type": "LORA",
+        "r": 8,
+        "lora_alpha": 1,
+        "target_modules": ["q_proj", "v_proj"],
+        **changes,
+    }
     folder.mkdir(exist_ok=True)
     (folder / "adapter_model.safetensors").write_bytes(save(weights))
     (folder / "adapter_config.json").write_text(json.dumps(config))
