@@ -84,8 +84,9 @@ class SchedulerAdapters:
         for name in (self._in_cache - self._mixed).intersection(report.changed):
             self._mixed.add(name)
             _log.warning(
-                "the LoRA adapter %r at %r has changed, and vLLM's own prefix cache may answer "
-                "with its old KV. Until you reset that cache, requests that hit it save nothing",
+                "the LoRA adapter %r at %r has changed or is gone, and vLLM's own prefix cache "
+                "may answer with its old KV. Until you reset that cache, requests that hit it "
+                "save nothing",
                 *name,
             )
 

@@ -13,11 +13,13 @@ import math
 import os
 import time
 from collections import Counter
+from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any, Final
 
 import numpy as np
 from vllm.logger import init_logger
+from vllm.platforms import current_platform
 
 import kvstore
 from kvstore.integrations.vllm_handover import Handover, announcement, read_handover
@@ -88,13 +90,14 @@ class Scheduler:
         self._link = Link(vllm_config, options)
         self._adapters = SchedulerAdapters(self._link.num_workers)
         self._has_lora = vllm_config.lora_config is not None
+        self._on_cpu = current_platform.is_cpu()
         self.events: Events | None = None
         if vllm_config.kv_events_config and vllm_config.kv_events_config.enable_kv_cache_events:
             self.events = Events(kv_cache_config)
         self.block_pool: Any = None  # vLLM's, once it is bound
         self.alone = True  # else it is one of a MultiConnector's
         self._salt = b""  # of this engine alone, once its weights may have changed
-        self._cache_outdated = False  # vLLM's own cache may hold KV of replaced weights
+        self._cache_outdated = False  # vLLM's own cache may hold KV of other weights
         self._tracked: dict[str, _Tracked] = {}
         self._loads: list[Move] = []
         self._save_numbers = itertools.count()
@@ -334,6 +337,8 @@ class Scheduler:
             if (tracked := self._tracked.get(name)) is not None:
                 self._note_step(tracked, first)
         plan.lora = self._adapters.take_plan() if self._has_lora else None
+        if plan.lora is not None and plan.lora.used and self._on_cpu:
+            self._distrust_base_requests(computed)
         if self._writes:
             state = step.kv_connector_block_state
             for name in step.num_scheduled_tokens | state.boundary_state_offloads:
@@ -354,6 +359,18 @@ class Scheduler:
         if tracked.starting and first > tracked.loaded and self._distrusts_hits(tracked):
             tracked.outdated = True
         tracked.starting = False
+
+    def _distrust_base_requests(self, names: Iterable[str]) -> None:
+        """In a step with adapters, vLLM's CPU kernels apply one to the other requests too."""
+        for name in names:
+            if (tracked := self._tracked.get(name)) is not None and tracked.adapter is None:
+                tracked.outdated = self._cache_outdated = True
+                if self._warnings.due("base"):
+                    _log.warning(
+                        "on a CPU, vLLM may apply a LoRA adapter to a request without one in the "
+                        "same batch. That request saves nothing, and nor do those that hit vLLM's "
+                        "own prefix cache, until you reset it"
+                    )
 
     def _plan_save(self, plan: Plan, state: Any, tracked: _Tracked, first: int, end: int) -> None:
         """Saves what is complete when tokens [first, end) are computed."""

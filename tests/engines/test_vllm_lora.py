@@ -144,6 +144,19 @@ def test_a_request_that_waits_during_a_reload_gets_none_of_the_old_kv(sql):
     sql.check(SHORT, NEW, 192, reset=False)
 
 
+def test_what_a_cpu_computes_for_the_base_model_beside_an_adapter_is_not_saved(sql):
+    """Its kernels take the index -1, which means no adapter, for the last slot."""
+    engine, head = sql.engine, OTHER[:20]
+    mixed = engine.generate([SHORT[:8], head], tokens=50, adapter=[sql.adapter, None])
+    turn = head + mixed["tokens"][1] + OTHER[20:]
+    wanted = engine.generate([turn], logits=16, salt="alone")
+    spoiled = engine.generate([turn], logits=16)  # from vLLM's own cache
+    assert logits_differ_by(spoiled, wanted) > 0.01
+    after_reset = engine.generate([turn], logits=16, reset=True)
+    assert after_reset["cached"] == [0]
+    assert_same(after_reset, wanted, 1e-3)
+
+
 def test_nobody_waits_for_a_handover_of_other_bytes(sql):
     def missed(params):
         sql.engine.llm(call="reset_prefix_cache")

@@ -241,7 +241,8 @@ class Calls:
     ):
         """`reset`: vLLM forgets its own cache first, and with `erase` its pages' bytes.
         `logits`: True for all, or how many of each
-        step's. `adapter`: the fields of a `LoRARequest`. `kind`: see `make_prompt`.
+        step's. `adapter`: the fields of a `LoRARequest`, or a list with those of each prompt.
+        `kind`: see `make_prompt`.
         """
         if reset:
             assert self._llm.reset_prefix_cache()
@@ -254,7 +255,8 @@ class Calls:
         how = SamplingParams(temperature=0.0, max_tokens=tokens, ignore_eos=True, **wanted)
         seen = range(2048 if logits is True else logits)
         given = [make_prompt(prompt, **kind) for prompt in prompts]
-        lora = None if adapter is None else LoRARequest(**adapter)
+        adapters = adapter if isinstance(adapter, list) else [adapter] * len(prompts)
+        lora = [each and LoRARequest(**each) for each in adapters]
         self._steps_s, self._matching_s, self._preemptions = [], [], 0
         began = time.monotonic()
         outputs = self._llm.generate(given, how, lora_request=lora, use_tqdm=False)
