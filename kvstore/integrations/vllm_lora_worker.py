@@ -34,7 +34,9 @@ from kvstore.integrations.vllm_reports import Throttle
 
 _log = init_logger("vllm.kvstore")
 _FOLDERS_MAX: Final = 4096
-_SETTLED_NS: Final = 2_000_000_000  # A file that is younger can change and keep its timestamps.
+_SETTLED_NS: Final = (
+    2_000_000_000  # A file that was just written can change again and keep its timestamps.
+)
 _SETTINGS: Final = (  # of vLLM's LoRAConfig, as far as they decide what an adapter changes
     "target_modules",
     "enable_tower_connector_lora",
@@ -55,7 +57,9 @@ class Load:
 class _Folder:
     """What the latest load of a folder has found."""
 
-    files: object  # their sizes and timestamps before the load; None if these prove nothing
+    files: object  # their sizes and timestamps before the load; None for a repository's name
+    since_ns: int  # when they were first seen so
+    settled: bool  # That was long enough before the load.
     checksum: bytes
     digest: bytes
 
@@ -69,7 +73,7 @@ class Digests:
 
     def load(self, plain: Callable[[Any, Any], Any], manager: Any, request: Any) -> Any:
         """Stands in the place of vLLM's `_load_adapter`, and marks what that returns."""
-        files = _files_of(request)
+        files, began_ns = _files_of(request), time.monotonic_ns()
         adapter = plain(manager, request)
         pieces = list(_pieces_of(adapter, manager.lora_config))
         # SHA-256 takes ten times as long, and `load_inplace` loads the same bytes in every step.
@@ -77,7 +81,9 @@ class Digests:
         known = self._folders.pop(request.lora_path, None)
         same = known is not None and known.checksum == checksum
         digest = known.digest if known and same else _hash(hashlib.sha256(), pieces)
-        self._folders[request.lora_path] = _Folder(files, checksum, digest)
+        since_ns = known.since_ns if known and known.files == files else began_ns
+        settled = files is not None and began_ns - since_ns >= _SETTLED_NS
+        self._folders[request.lora_path] = _Folder(files, since_ns, settled, checksum, digest)
         if len(self._folders) > _FOLDERS_MAX:
             del self._folders[next(iter(self._folders))]
         adapter.kvstore_load = Load(digest, next(self._numbers))
@@ -86,7 +92,7 @@ class Digests:
     def of_unchanged_files(self, request: Any) -> bytes | None:
         """The digest that a load would give now, if the last one's files are still there."""
         known = self._folders.get(request.lora_path)
-        if known is not None and known.files is not None and known.files == _files_of(request):
+        if known is not None and known.settled and known.files == _files_of(request):
             return known.digest
         return None
 
@@ -99,14 +105,11 @@ def _load_of(adapter: Any) -> Load:
 
 
 def _files_of(request: Any) -> object:
-    """None for a repository's name, and while a file has only just been written."""
     files = []
     with contextlib.suppress(OSError):
         for path in sorted(Path(request.lora_path).glob("adapter_*")):
             with path.open("rb") as file:  # Only an open makes NFS ask its server.
                 about = os.fstat(file.fileno())
-            if time.time_ns() - about.st_ctime_ns < _SETTLED_NS:
-                return None
             times = (about.st_mtime_ns, about.st_ctime_ns)
             files.append((path.name, about.st_ino, about.st_size, times))
         return (files, request.is_3d_lora_weight) if files else None

@@ -77,7 +77,7 @@ VENDOR_MODULES = {
     "numpy": r"types|keys|arguments|store|hit|transfer|layers|paged|group\w*|"
     r"(conductor|replay|integrations)\.\w+|sim\.live_engine",
     "aiohttp": r"conductor\.(serve|endpoint|process|fleet|relay|prompts|dispatch)",
-    "xxhash": r"keys|journal",
+    "xxhash": r"keys|journal|integrations.vllm_lora_worker",
     "lmdb": r"journal",
     "etcd3gw": r"master\.etcd",
     "torch": r"integrations\.\w+",
