@@ -101,9 +101,7 @@ class Scheduler:
         self._tracked: dict[str, _Tracked] = {}
         self._loads: list[Move] = []
         self._save_numbers = itertools.count()
-        self._saves: dict[
-            int, list[bool | None]
-        ] = {}  # under way, with the workers' answers so far
+        self._saves: dict[int, list[bool | None]] = {}  # under way, with the workers' answers
         self._save_failed = False  # the last one that has ended
         self._stats: Counter[str] = Counter()
         self._introduced = False  # the metrics have its identity as it is now

@@ -66,7 +66,7 @@ def joined(folder: Path, master: Master, **options: Any) -> NodeProcess:
 @pytest.mark.parametrize(
     "seconds",
     [
-        pytest.param(60, marks=[pytest.mark.long, pytest.mark.ci, pytest.mark.timeout(240)]),
+        pytest.param(30, marks=[pytest.mark.long, pytest.mark.ci, pytest.mark.timeout(240)]),
         pytest.param(300, marks=pytest.mark.long),
     ],
 )

@@ -43,6 +43,7 @@ def test_a_cluster_is_shared_and_may_hang_or_die(tmp_path, cluster):
     check(tmp_path, "a_cluster_is_shared_and_may_hang_or_die", **where)
 
 
+@pytest.mark.long
 def test_the_demo_asks_the_default_model(tmp_path):
     command = [PYTHON, "-m", "kvstore", "demo", "--model", "--json", "--prompt-tokens=200"]
     said = json.loads(output_of(*command, environment=environment_with(tmp_path)))

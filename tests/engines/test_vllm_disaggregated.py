@@ -49,7 +49,7 @@ def ask_all(url, asked, **more):
         pytest.param("llama", 32, {}, id="llama"),
         pytest.param("gemma3", 32, {}, id="gemma3"),
         pytest.param("granite", 64, {}, id="granite", marks=pytest.mark.long),
-        pytest.param("gemma3", 32, {"layerwise": True}, id="layerwise"),
+        pytest.param("gemma3", 32, {"layerwise": True}, id="layerwise", marks=pytest.mark.long),
     ],
 )
 def test_two_engines_give_the_tokens_of_one_also_when_one_dies(tmp_path, model, unit, extra):

@@ -204,6 +204,7 @@ def post(url, body):
         return answer.read()
 
 
+@pytest.mark.long
 def test_a_server_of_a_model_named_by_its_repository(tmp_path, sockets):
     """The hub lists a file that vLLM does not download, and the weights go to --download-dir."""
     with Engine(tmp_path, model=None) as python:

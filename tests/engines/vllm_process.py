@@ -3,6 +3,7 @@
 It ends with its standard input. vllm_engine.py is its client.
 """
 
+import contextlib
 import gc
 import importlib
 import json
@@ -59,6 +60,17 @@ def erase_pages(worker):
                 tensor.zero_()
 
 
+def freeze(pid):
+    """Its threads go on serving until one of them has taken the signal."""
+    os.kill(pid, signal.SIGSTOP)
+    with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # Another stage has killed it.
+        while any(
+            (task / "stat").read_text().rpartition(")")[2].split()[0] not in "TZX"
+            for task in Path(f"/proc/{pid}/task").iterdir()
+        ):
+            time.sleep(0.001)
+
+
 def tamper(worker, fault, target):
     """Changes how this worker's next load, or its saves, begin."""
     cache = get_kv_transfer_group()._worker._cache
@@ -66,7 +78,7 @@ def tamper(worker, fault, target):
 
     def kill_node(keys, spans, **named):
         del cache.load
-        os.kill(target, signal.SIGSTOP)
+        freeze(target)
         blocks = load(keys, spans, **named)
         time.sleep(0.2)  # every stage's load is under way, and waits for the node
         os.kill(target, signal.SIGKILL)
@@ -88,8 +100,7 @@ def tamper(worker, fault, target):
 
     def freeze_node(keys, spans, **named):
         del cache.save
-        os.kill(target, signal.SIGSTOP)
-        time.sleep(0.1)
+        freeze(target)
         return save(keys, spans, **named)
 
     faults = {"load": (kill_node, leave_out_group, load_raises), "save": (save_raises, freeze_node)}
