@@ -76,7 +76,7 @@ class Digests:
         files, began_ns = _files_of(request), time.monotonic_ns()
         adapter = plain(manager, request)
         pieces = list(_pieces_of(adapter, manager.lora_config))
-        # SHA-256 takes ten times as long, and `load_inplace` loads the same bytes in every step.
+        # SHA-256 is much slower, and `load_inplace` loads the same bytes in every step.
         checksum = _hash(xxhash.xxh3_128(), pieces)
         known = self._folders.pop(request.lora_path, None)
         same = known is not None and known.checksum == checksum
