@@ -1,28 +1,46 @@
-# A node on each host. Give it a nodeSelector and tolerations for the hosts with GPUs.
+# deploy/helm/render.sh makes this file. deploy/helm/example-values.yaml says what it needs.
+---
 apiVersion: apps/v1
 kind: DaemonSet
-metadata: {name: kvstore-node}
+metadata:
+  name: kvstore-node
+  labels:
+    app: kvstore-node
+    app.kubernetes.io/name: kvstore
+    app.kubernetes.io/instance: "kvstore"
+    app.kubernetes.io/component: node
 spec:
   selector: {matchLabels: {app: kvstore-node}}
   template:
-    metadata: {labels: {app: kvstore-node}}
+    metadata:
+      labels:
+        app: kvstore-node
+        app.kubernetes.io/name: kvstore
+        app.kubernetes.io/instance: "kvstore"
+        app.kubernetes.io/component: node
     spec:
+      automountServiceAccountToken: false
+      # Kubernetes would make variables KVSTORE_* of the Services, and the node reads such variables.
+      enableServiceLinks: false
       hostNetwork: true
       dnsPolicy: ClusterFirstWithHostNet
       # Before Linux 6.5, a node shares its memory only with processes that it can see.
       hostPID: true
+      # The host's folders belong to root. The socket gets this group, which engines have too.
+      securityContext: {runAsUser: 0, runAsGroup: 7400, fsGroup: 7400}
       # It drains for up to --stop-s, and then writes its memory to the SSD for as long again.
       terminationGracePeriodSeconds: 1230
       containers:
         - name: node
-          image: kvstore:0.3.0
+          image: "kvstore:0.3.0"
+          imagePullPolicy: IfNotPresent
           args:
             - node
             - --listen=0.0.0.0:7400
             - --socket=/run/kvstore-node/node.sock
             - --master=kvstore-master:7500
             - --token-file=/etc/kvstore/token
-            - --ssd=/mnt/nvme0/kvstore
+            - --ssd=/mnt/ssd-0
             - --metrics=0.0.0.0:9400
             - --connections-max=65536
             - --pin-fraction=0.5
@@ -33,16 +51,33 @@ spec:
           ports:
             - {name: wire, containerPort: 7400}
             - {name: metrics, containerPort: 9400}
-          # The port opens once the SSD's journal has been read.
-          startupProbe: {httpGet: {path: /healthz, port: metrics}, failureThreshold: 60}
-          livenessProbe: {httpGet: {path: /healthz, port: metrics}, timeoutSeconds: 5}
+          # The port opens once the SSD's journal has been read. A node that fails one of these two
+          # probes hangs and cannot drain, so it does not get the pod's long grace period.
+          startupProbe:
+            httpGet: {path: /healthz, port: metrics}
+            timeoutSeconds: 5
+            failureThreshold: 60
+            terminationGracePeriodSeconds: 30
+          livenessProbe:
+            httpGet: {path: /healthz, port: metrics}
+            timeoutSeconds: 5
+            terminationGracePeriodSeconds: 30
           readinessProbe: {httpGet: {path: /readyz, port: metrics}, timeoutSeconds: 5}
-          resources: {requests: {cpu: "4"}, limits: {memory: 210Gi}}
+          securityContext:
+            allowPrivilegeEscalation: false
+            capabilities: {drop: [ALL]}
+          # The memory is that of the pool, its page tables and the bookkeeping.
+          resources:
+            requests:
+              cpu: "4"
+              memory: 211200Mi
+            limits:
+              memory: 211200Mi
           volumeMounts:
             - {name: token, mountPath: /etc/kvstore, readOnly: true}
             - {name: socket, mountPath: /run/kvstore-node}
-            - {name: ssd, mountPath: /mnt/nvme0/kvstore}
+            - {name: ssd-0, mountPath: /mnt/ssd-0}
       volumes:
-        - {name: token, secret: {secretName: kvstore-token, defaultMode: 0440}}
+        - {name: token, secret: {secretName: "kvstore-token", defaultMode: 288}}  # 0440
         - {name: socket, hostPath: {path: /run/kvstore-node, type: DirectoryOrCreate}}
-        - {name: ssd, hostPath: {path: /mnt/nvme0/kvstore, type: Directory}}  # Make it on the disk.
+        - {name: ssd-0, hostPath: {path: "/mnt/nvme0/kvstore", type: Directory}}

@@ -1,0 +1,76 @@
+# Prometheus rules for one cluster. Scrape every master and node.
+groups:
+  - name: kvstore
+    rules:
+      - alert: KvstoreNoLeader
+        expr: max(kvstore_master_leads) == 0 or absent(kvstore_master_leads)
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "No master leads, so lost replicas are not restored. Check the masters and etcd."
+      - alert: KvstoreStateUnavailable
+        expr: kvstore_master_state_up == 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "The master {{ $labels.instance }} cannot reach etcd or write its state file."
+      - alert: KvstoreNodeSilent
+        expr: min by (node) (kvstore_member_suspect) == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "The node {{ $labels.node }} does not report."
+      - alert: KvstoreNodeWithoutMaster
+        expr: kvstore_node_master_up == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "The node {{ $labels.instance }} reaches no master."
+      - alert: KvstoreDiskOff
+        expr: kvstore_node_ssd_disks_off > 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "A disk of {{ $labels.instance }} has failed or is missing. The node's log names it."
+      - alert: KvstoreCorruptBlocks
+        expr: increase(kvstore_node_corrupt_total[15m]) > 0
+        for: 0m
+        labels: {severity: warning}
+        annotations:
+          summary: "Memory or a disk of {{ $labels.instance }} has damaged blocks, which were dropped."
+      - alert: KvstoreShortOfReplicas
+        expr: max by (node) (kvstore_member_short_blocks) > 0
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "Blocks of {{ $labels.node }} stay short of replicas. The cluster may be full."
+      - alert: KvstoreDisksBehind
+        expr: rate(kvstore_node_ssd_passed_over_total[10m]) > 0
+        for: 30m
+        labels: {severity: info}
+        annotations:
+          summary: "The disks of {{ $labels.instance }} are slower than its eviction."
+      - alert: KvstorePinsRefused
+        expr: increase(kvstore_node_pins_refused_total[15m]) > 0
+        for: 0m
+        labels: {severity: info}
+        annotations:
+          summary: "A tenant has pinned all that it may on {{ $labels.instance }}."
+      - alert: KvstoreCallersRefused
+        expr: rate(kvstore_node_refused_total[5m]) > 0.1 or rate(kvstore_master_refused_total[5m]) > 0.1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} refuses callers, for their token or their number. Its log names them."
+      - alert: KvstoreNodeMissesAMaster
+        expr: kvstore_node_masters_up < scalar(count(kvstore_master_leads))
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The node {{ $labels.instance }} reaches only some of the masters."
+      - alert: KvstoreSsdTierOff
+        expr: kvstore_node_ssd_disks > 0 and kvstore_node_ssd_on == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The SSD tier of {{ $labels.instance }} has failed, or waits for a master or etcd."

@@ -1,0 +1,54 @@
+{{- /* The rules between values. values.schema.json checks each value by itself. */ -}}
+{{- $host := eq .Values.profile "host" -}}
+
+{{- with .Values.node -}}
+{{- range .ssd.disks -}}
+{{- if and $host (or (not .hostPath) .storageClass .size) -}}
+{{- fail "in the profile host, each of node.ssd.disks is {hostPath: FOLDER}" -}}
+{{- else if and (not $host) .hostPath -}}
+{{- fail "the profile baseline allows no hostPath; write each of node.ssd.disks as {storageClass: NAME}" -}}
+{{- end -}}
+{{- if and .size (le (include "kvstore.mib" .size | atoi) (include "kvstore.mib" $.Values.node.ssd.capacity | atoi)) -}}
+{{- fail "the size of a disk in node.ssd.disks must be above node.ssd.capacity" -}}
+{{- end -}}
+{{- end -}}
+{{- if and $host (ne (len .ssd.disks) (len (uniq .ssd.disks))) -}}
+{{- fail "node.ssd.disks names a folder twice" -}}
+{{- end -}}
+{{- if lt (include "kvstore.mib" .ssd.capacity | atoi) 16 -}}
+{{- fail "node.ssd.capacity must be at least 16MiB" -}}
+{{- end -}}
+{{- if and .capabilities (not $host) -}}
+{{- fail "node.capabilities needs the profile host" -}}
+{{- end -}}
+{{- if eq (int .port) (int .metricsPort) -}}
+{{- fail "node.port and node.metricsPort must differ" -}}
+{{- end -}}
+{{- end -}}
+
+{{- with .Values.etcd -}}
+{{- if and (gt (int $.Values.master.replicas) 1) (not .endpoints) -}}
+{{- fail "several masters elect their leader in etcd; give etcd.endpoints, or master.replicas=1" -}}
+{{- end -}}
+{{- if and $.Values.master.persistence.enabled .endpoints -}}
+{{- fail "master.persistence is for a master without etcd; leave out one of it and etcd.endpoints" -}}
+{{- end -}}
+{{- if and .tlsSecret (or (not .endpoints) (contains "http://" (join " " .endpoints))) -}}
+{{- fail "etcd.tlsSecret needs etcd.endpoints that all begin with https://" -}}
+{{- end -}}
+{{- if and .clientCertificate (not .tlsSecret) -}}
+{{- fail "etcd.clientCertificate needs etcd.tlsSecret" -}}
+{{- end -}}
+{{- end -}}
+
+{{- with .Values.conductor -}}
+{{- if .enabled -}}
+{{- if and .decode (not .prefill) -}}
+{{- fail "conductor.decode needs conductor.prefill; engines that do both belong in conductor.engines" -}}
+{{- else if and .prefill (not (or .decode .engines)) -}}
+{{- fail "conductor.prefill needs conductor.decode" -}}
+{{- else if not (or .engines .prefill $.Values.exampleEngine.enabled) -}}
+{{- fail "the conductor has no engine; give conductor.engines, or exampleEngine.enabled=true" -}}
+{{- end -}}
+{{- end -}}
+{{- end -}}

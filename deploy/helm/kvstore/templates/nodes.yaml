@@ -1,0 +1,139 @@
+{{- $name := include "kvstore.name" . }}
+{{- $host := eq .Values.profile "host" }}
+{{- $node := .Values.node }}
+{{- $socket := include "kvstore.socketFolder" . }}
+{{- $limits := include "kvstore.nodeLimits" $node }}
+{{- $capacity := include "kvstore.mib" $node.ssd.capacity | atoi }}
+{{- if not $host }}
+apiVersion: v1
+kind: Service
+metadata:
+  {{- include "kvstore.metadata" (list $ "node") | nindent 2 }}
+spec:
+  clusterIP: None
+  selector: {app: {{ $name }}-node}
+  ports:
+    - {name: wire, port: {{ int $node.port }}}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  {{- include "kvstore.metadata" (list $ "node") | nindent 2 }}
+spec:
+  # A node drains into the others.
+  maxUnavailable: 1
+  selector: {matchLabels: {app: {{ $name }}-node}}
+---
+{{- end }}
+apiVersion: apps/v1
+kind: {{ ternary "DaemonSet" "StatefulSet" $host }}
+metadata:
+  {{- include "kvstore.metadata" (list $ "node") | nindent 2 }}
+spec:
+  {{- if not $host }}
+  replicas: {{ int $node.replicas }}
+  serviceName: {{ $name }}-node
+  podManagementPolicy: Parallel
+  {{- end }}
+  selector: {matchLabels: {app: {{ $name }}-node}}
+  template:
+    {{- include "kvstore.pod" (list $ "node" $node) | nindent 4 }}
+      {{- if $host }}
+      hostNetwork: true
+      dnsPolicy: ClusterFirstWithHostNet
+      # Before Linux 6.5, a node shares its memory only with processes that it can see.
+      hostPID: true
+      # The host's folders belong to root. The socket gets this group, which engines have too.
+      securityContext: {runAsUser: 0, runAsGroup: {{ int .Values.group }}, fsGroup: {{ int .Values.group }}}
+      {{- else }}
+      securityContext: {{ include "kvstore.notRoot" . }}
+      topologySpreadConstraints:
+        - maxSkew: 1
+          topologyKey: kubernetes.io/hostname
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector: {matchLabels: {app: {{ $name }}-node}}
+      {{- end }}
+      # It drains for up to --stop-s, and then writes its memory to the SSD for as long again.
+      terminationGracePeriodSeconds: {{ add (mul 2 $node.stopSeconds) 30 }}
+      containers:
+        - name: node
+          {{- include "kvstore.image" (list $ .Values.image.repository) | nindent 10 }}
+          args:
+            - node
+            - --listen=0.0.0.0:{{ int $node.port }}
+            - {{ ternary (printf "--socket=%s/node.sock" $socket) "--no-socket" $host }}
+            - --master={{ $name }}-master:7500
+            - --token-file=/etc/kvstore/token
+            {{- range $index, $_ := $node.ssd.disks }}
+            - --ssd=/mnt/ssd-{{ $index }}
+            {{- end }}
+            - --metrics=0.0.0.0:{{ int $node.metricsPort }}
+            - --connections-max=65536
+            - --pin-fraction=0.5
+            - --stop-s={{ int $node.stopSeconds }}
+            {{- range $node.extraArgs }}
+            - {{ quote . }}
+            {{- end }}
+          env:
+            - {name: KVSTORE_DRAM, value: {{ trimSuffix "B" $node.dram }}B}
+            {{- if $node.ssd.disks }}
+            - {name: KVSTORE_SSD_CAPACITY, value: {{ trimSuffix "B" $node.ssd.capacity }}B}
+            {{- end }}
+            {{- with $node.extraEnv }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
+          ports:
+            - {name: wire, containerPort: {{ int $node.port }}}
+            - {name: metrics, containerPort: {{ int $node.metricsPort }}}
+          # The port opens once the SSD's journal has been read. A node that fails one of these two
+          # probes hangs and cannot drain, so it does not get the pod's long grace period.
+          startupProbe:
+            httpGet: {path: /healthz, port: metrics}
+            timeoutSeconds: 5
+            failureThreshold: 60
+            terminationGracePeriodSeconds: 30
+          livenessProbe:
+            httpGet: {path: /healthz, port: metrics}
+            timeoutSeconds: 5
+            terminationGracePeriodSeconds: 30
+          readinessProbe: {httpGet: {path: /readyz, port: metrics}, timeoutSeconds: 5}
+          securityContext:
+            allowPrivilegeEscalation: false
+            capabilities: {drop: [ALL]{{ with $node.capabilities }}, add: {{ toJson . }}{{ end }}}
+          # The memory is that of the pool, its page tables and the bookkeeping.
+          resources:
+            requests:
+              cpu: {{ quote $node.cpu }}
+              {{- $limits | nindent 14 }}
+            limits:
+              {{- $limits | nindent 14 }}
+          volumeMounts:
+            - {name: token, mountPath: /etc/kvstore, readOnly: true}
+            {{- if $host }}
+            - {name: socket, mountPath: {{ $socket }}}
+            {{- end }}
+            {{- range $index, $_ := $node.ssd.disks }}
+            - {name: ssd-{{ $index }}, mountPath: /mnt/ssd-{{ $index }}}
+            {{- end }}
+      volumes:
+        {{- include "kvstore.secretVolume" (list "token" (include "kvstore.tokenSecret" .)) | nindent 8 }}
+        {{- if $host }}
+        - {name: socket, hostPath: {path: {{ $socket }}, type: DirectoryOrCreate}}
+        {{- range $index, $disk := $node.ssd.disks }}
+        - {name: ssd-{{ $index }}, hostPath: {path: {{ quote $disk.hostPath }}, type: Directory}}
+        {{- end }}
+        {{- end }}
+  {{- if and (not $host) $node.ssd.disks }}
+  volumeClaimTemplates:
+    {{- range $index, $disk := $node.ssd.disks }}
+    {{- $size := add $capacity (div $capacity 50) 64 }}
+    {{- with $disk.size }}{{ $size = include "kvstore.mib" . }}{{ end }}
+    - metadata: {name: ssd-{{ $index }}}
+      spec:
+        accessModes: [ReadWriteOnce]
+        {{- with $disk.storageClass }}
+        storageClassName: {{ quote . }}
+        {{- end }}
+        resources: {requests: {storage: {{ $size }}Mi}}
+    {{- end }}
+  {{- end }}

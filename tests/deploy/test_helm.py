@@ -1,0 +1,278 @@
+"""The chart, with Helm and a real API server: its pods are admitted, and their programs serve."""
+
+import json
+import os
+import re
+import subprocess
+from base64 import b64decode
+from collections import Counter
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+import yaml
+from control_plane import ControlPlane, control_plane, tool
+from fake_host import Object, certificate, run_pods
+from nodes import until
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
+
+DEPLOY = Path(__file__).parents[2] / "deploy"
+CHART = str(DEPLOY / "helm" / "kvstore")
+CREATE_S = 120
+
+# Between them, the two switch on all that the chart has.
+HOST = """
+profile: host
+token: {existingSecret: own-token}
+node:
+  dram: 200Gi
+  hugePages: true
+  ssd: {disks: [{hostPath: /mnt/nvme0/kvstore}, {hostPath: /mnt/nvme1/kvstore}]}
+  port: 7410
+  metricsPort: 9410
+  capabilities: [IPC_LOCK]
+  extraResources: {rdma/hca: 1}
+  extraArgs: [--policy=2q]
+  extraEnv: [{name: KVSTORE_LOG_FORMAT, value: json}]
+  nodeSelector: {gpus: "yes"}
+  tolerations: [{key: gpus, operator: Exists}]
+master: {replicas: 3, grpcTlsSecret: certificate, extraArgs: [--suspect-s=5]}
+etcd: {endpoints: ["https://etcd:2379"], tlsSecret: certificate, clientCertificate: true}
+conductor: {enabled: true}
+monitoring: {podMonitor: true, prometheusRule: true, dashboard: true, labels: {release: prom}}
+exampleEngine: {enabled: true}
+"""
+BASELINE = """
+profile: baseline
+image: {repository: registry.example/kvstore, tag: "1", pullSecrets: [registry]}
+node:
+  ssd: {disks: [{storageClass: nvme}, {size: 2TiB}, {}]}
+  podAnnotations: {owner: serving}
+master: {persistence: {enabled: true, storageClass: nvme}}
+conductor:
+  enabled: true
+  prefill: ["dns+http://kvstore-engine:8000"]
+  decode: ["http://kvstore-engine:8001"]
+  extraArgs: [--admission=early]
+monitoring: {tenants: true}
+exampleEngine: {enabled: true}
+"""
+ETCD_WITH_TLS = """--data-dir etcd --listen-client-urls https://127.0.0.1:2379
+--advertise-client-urls https://etcd:2379 --cert-file tls.crt --key-file tls.key
+--client-cert-auth --trusted-ca-file tls.crt"""
+
+
+@pytest.fixture(scope="module")
+def plane(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ControlPlane]:
+    """It has two hosts with GPUs and one without, and fakes of the Prometheus operator's kinds."""
+    with control_plane(tmp_path_factory.mktemp("plane")) as plane:
+        for name, gpus in (("a", "yes"), ("b", "yes"), ("c", "no")):
+            taints = [{"key": "gpus", "effect": "NoSchedule"}] if gpus == "yes" else []
+            plane.create("Node", {"name": name, "labels": {"gpus": gpus}}, spec={"taints": taints})
+        plane.run("kubectl", "taint", "nodes", "--all", "node.kubernetes.io/not-ready-")
+        anything = {"type": "object", "x-kubernetes-preserve-unknown-fields": True}
+        version = {"name": "v1", "served": True, "storage": True}
+        for kind in ("PodMonitor", "PrometheusRule"):
+            group, plural = "monitoring.coreos.com", f"{kind.lower()}s"
+            spec = {
+                "group": group,
+                "scope": "Namespaced",
+                "names": {"kind": kind, "plural": plural},
+                "versions": [version | {"schema": {"openAPIV3Schema": anything}}],
+            }
+            name = {"name": f"{plural}.{group}"}
+            plane.create("CustomResourceDefinition", name, "apiextensions.k8s.io/v1", spec=spec)
+        plane.run("kubectl", "wait", "--for=condition=established", "crd", "--all")
+        yield plane
+
+
+def install(plane: ControlPlane, namespace: str, level: str, values: str) -> str:
+    """Into a new namespace that enforces this level of Pod Security; Helm's warnings."""
+    labels = {f"pod-security.kubernetes.io/{mode}": level for mode in ("enforce", "warn")}
+    plane.create("Namespace", {"name": namespace, "labels": labels})
+    return plane.run(
+        "helm", "install", "kvstore", CHART, "-n", namespace, "-f-", text=values
+    ).stderr
+
+
+def component(each: Object) -> str:
+    return str(each["metadata"]["labels"]["app.kubernetes.io/component"])
+
+
+def created(plane: ControlPlane, namespace: str, **counts: int) -> list[Object]:
+    """Waits for so many pods of each component; the spec of one of each."""
+    until(lambda: Counter(map(component, plane.get("pods", namespace))) == counts, CREATE_S)
+    return list({component(pod): pod["spec"] for pod in plane.get("pods", namespace)}.values())
+
+
+def made_token(plane: ControlPlane, namespace: str) -> dict[str, str]:
+    [secret] = [each for each in plane.get("secrets", namespace) if each["type"] == "Opaque"]
+    assert secret["metadata"]["name"] == "kvstore-token"
+    return {key: b64decode(value).decode() for key, value in secret["data"].items()}
+
+
+def template(values: str, release: str = "kvstore") -> subprocess.CompletedProcess[str]:
+    command = [str(tool("helm")), "template", release, CHART, "-f-"]
+    return subprocess.run(command, input=values, capture_output=True, text=True)
+
+
+def rendered(values: str, kind: str) -> Object:
+    done = template(values)
+    assert done.returncode == 0, done.stderr
+    [found] = [each for each in yaml.safe_load_all(done.stdout) if each["kind"] == kind]
+    return dict(found)
+
+
+def test_the_profile_host_is_admitted_and_shares_a_nodes_memory(
+    plane: ControlPlane, tmp_path: Path
+) -> None:
+    assert install(plane, "host", "privileged", HOST) == ""
+    pods = created(plane, "host", master=3, node=2, conductor=1, engine=1)
+    secrets = {"own-token": {"token": "secret"}, "certificate": certificate(tmp_path)}
+    found = run_pods(tmp_path, pods, secrets, etcd=ETCD_WITH_TLS)
+    assert (found["transport"], found["ssd_disks"]) == ("shm", 2)
+    assert '"policy": "2q"' in found["logs"]["node"]
+    assert "kvstore_master_term 0" not in found["metrics"]["master"]  # etcd has elected it.
+    assert "kvcache_centric" in found["logs"]["conductor"]
+
+
+def test_the_profile_baseline_is_admitted_under_baseline_and_serves_over_tcp(
+    plane: ControlPlane, tmp_path: Path
+) -> None:
+    assert install(plane, "baseline", "baseline", BASELINE) == ""
+    pods = created(plane, "baseline", master=1, node=2, conductor=1, engine=1)
+    claims = [each["spec"] for each in plane.get("persistentvolumeclaims", "baseline")]
+    assert Counter(
+        (claim.get("storageClassName"), claim["resources"]["requests"]["storage"])
+        for claim in claims
+    ) == {("nvme", "1Gi"): 1, ("nvme", "1069611Mi"): 2, (None, "2Ti"): 2, (None, "1069611Mi"): 2}
+    found = run_pods(tmp_path, pods, {"kvstore-token": made_token(plane, "baseline")})
+    assert (found["transport"], found["ssd_disks"]) == ("tcp", 3)
+    assert "engines=2" in found["logs"]["conductor"]
+
+
+def test_the_profile_host_is_refused_under_baseline(plane: ControlPlane) -> None:
+    assert "would violate PodSecurity" in install(plane, "refused", "baseline", HOST)
+
+    def refusals() -> dict[str, str]:
+        events = [each for each in plane.get("events", "refused") if "forbidden" in each["message"]]
+        return {
+            each["involvedObject"]["name"].split("-")[1]: each["message"]
+            for each in events
+            if "violates PodSecurity" in each["message"]
+        }
+
+    until(lambda: set(refusals()) == {"node", "engine"}, CREATE_S)
+    assert "hostNetwork=true, hostPID=true" in refusals()["node"]
+    assert "hostPath volumes" in refusals()["engine"]
+    created(plane, "refused", master=3, conductor=1)
+
+
+def test_the_defaults_install_and_an_upgrade_keeps_the_tokens(plane: ControlPlane) -> None:
+    install(plane, "defaults", "privileged", "{}")
+    created(plane, "defaults", master=1, node=1)  # It does not tolerate the hosts with GPUs.
+    rotating = json.dumps({"stringData": {"token.also": "next"}})
+    plane.run("kubectl", "patch", "secret", "kvstore-token", "-n", "defaults", "-p", rotating)
+    before = made_token(plane, "defaults")
+    assert len(before["token"]) == 64
+    several = "{master: {replicas: 2}, etcd: {endpoints: ['http://etcd:2379']}}"
+    for values in (several, "{}"):
+        words = ["upgrade", "kvstore", CHART, "-n", "defaults", "--reset-values", "-f-"]
+        plane.run("helm", *words, text=values)
+        assert made_token(plane, "defaults") == before
+
+
+def test_the_rendered_manifests_are_current_and_accepted(
+    plane: ControlPlane, tmp_path: Path
+) -> None:
+    """If they are not current: bash deploy/helm/render.sh"""
+    path = {"PATH": f"{tool('helm').parent}:{os.environ['PATH']}"}
+    subprocess.run(["bash", DEPLOY / "helm/render.sh", tmp_path], env=os.environ | path, check=True)
+    kept = {file.name: file.read_text() for file in (DEPLOY / "kubernetes").iterdir()}
+    assert kept == {file.name: file.read_text() for file in tmp_path.iterdir()}
+    plane.create("Namespace", {"name": "plain"})
+    plane.run("kubectl", "apply", "--validate=strict", "-n", "plain", "-f", str(tmp_path))
+    created(plane, "plain", master=3, node=1, engine=1)
+
+
+def test_helm_finds_no_fault_in_the_chart() -> None:
+    subprocess.run([tool("helm"), "lint", "--strict", CHART], check=True)
+
+
+@pytest.mark.parametrize(
+    ("node", "limits"),
+    [
+        ("{dram: 50GiB}", {"memory": f"{(50 + 1 + 1) * 1024}Mi"}),
+        ("{dram: 50Ti}", {"memory": f"{(51 * 1024 + 1) * 1024}Mi"}),
+        ("{dram: 50GiB, memoryOverhead: 7Gi}", {"memory": f"{57 * 1024}Mi"}),
+        (
+            "{dram: 50GiB, ssd: {capacity: 2TiB, disks: [{hostPath: /a}, {hostPath: /b}]}}",
+            {"memory": f"{52 * 1024 + 2 * (256 + 2048)}Mi"},
+        ),
+        ("{dram: 99MiB, hugePages: true}", {"memory": "1026Mi", "hugepages-2Mi": "100Mi"}),
+    ],
+)
+def test_a_nodes_limit_follows_from_its_sizes(node: str, limits: dict[str, str]) -> None:
+    [container] = rendered(f"node: {node}", "DaemonSet")["spec"]["template"]["spec"]["containers"]
+    assert container["resources"] == {"limits": limits, "requests": {"cpu": "4", **limits}}
+
+
+def test_monitoring_has_the_rules_and_the_dashboard_and_selects_each_daemon() -> None:
+    rules, dashboard = rendered(HOST, "PrometheusRule"), rendered(HOST, "ConfigMap")
+    assert rules["spec"] == yaml.safe_load((DEPLOY / "alerts.yaml").read_text())
+    assert rules["metadata"]["labels"]["release"] == "prom"
+    assert dashboard["data"] == {"kvstore.json": (DEPLOY / "grafana.json").read_text()}
+    assert dashboard["metadata"]["labels"]["grafana_dashboard"] == "1"
+    monitor = rendered(HOST, "PodMonitor")["spec"]
+    [selector], [endpoint] = monitor["selector"]["matchExpressions"], monitor["podMetricsEndpoints"]
+    pods = [
+        each.get("spec", {}).get("template") for each in yaml.safe_load_all(template(HOST).stdout)
+    ]
+    assert set(selector["values"]) == {
+        pod["metadata"]["labels"][selector["key"]]
+        for pod in filter(None, pods)
+        if endpoint["port"] in [port["name"] for port in pod["spec"]["containers"][0]["ports"]]
+    }
+
+
+@pytest.mark.parametrize(
+    ("values", "words"),
+    [
+        ("profile: restricted", "profile.*host.*baseline"),
+        ("nodes: {dram: 1GiB}", "nodes.* not allowed"),
+        ("node: {dram: 200GB}", "node.dram.*GiB"),
+        ("node: {dram: 200}", "node.dram.*string"),
+        ("node: {dram: null}", "dram"),
+        ("node: {extraArgs: --grow}", "node.extraArgs.*array"),
+        ("node: {port: 9400}", "must differ"),
+        ("node: {ssd: {capacity: 1MiB}}", "at least 16MiB"),
+        ("node: {ssd: {disks: [{storageClass: a}]}}", "is {hostPath: FOLDER}"),
+        ("node: {ssd: {disks: [{hostPath: /a}, {hostPath: /a}]}}", "twice"),
+        ("{profile: baseline, node: {ssd: {disks: [{hostPath: /a}]}}}", "allows no hostPath"),
+        ("{profile: baseline, node: {ssd: {disks: [{size: 1TiB}]}}}", "must be above"),
+        ("{profile: baseline, node: {capabilities: [IPC_LOCK]}}", "needs the profile host"),
+        ("master: {replicas: 3}", "give etcd.endpoints"),
+        ("master: {replicas: 7}", "master.replicas.*6"),
+        (
+            "{master: {persistence: {enabled: true}}, etcd: {endpoints: ['http://e']}}",
+            "without etcd",
+        ),
+        ("etcd: {endpoints: ['etcd:2379']}", "etcd.endpoints.*http"),
+        ("etcd: {endpoints: ['http://e'], tlsSecret: a}", "begin with https"),
+        ("etcd: {endpoints: ['https://e'], clientCertificate: true}", "needs etcd.tlsSecret"),
+        ("conductor: {enabled: true}", "has no engine"),
+        ("conductor: {enabled: true, prefill: ['http://e']}", "needs conductor.decode"),
+        ("conductor: {enabled: true, decode: ['http://e']}", "needs conductor.prefill"),
+    ],
+)
+def test_bad_values_are_refused_by_name(values: str, words: str) -> None:
+    done = template(values)
+    assert done.returncode != 0
+    assert re.search(words, done.stderr), done.stderr
+
+
+def test_a_release_whose_name_no_service_can_have_is_refused() -> None:
+    assert "name: blue-kvstore-master" in template("{}", "blue").stdout
+    for release in ("a" * 50, "1st", "a.b"):
+        assert "give the release a short name" in template("{}", release).stderr
