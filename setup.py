@@ -43,12 +43,13 @@ static_assert(__cplusplus >= 202002L);
 int probe(std::span<const unsigned> words) { return std::popcount(words[0]); }
 """
 # Many reads in flight by one system call; without it the SSD tier uses threads. Linked statically,
-# so that the extension runs where it is not installed.
+# so that the extension runs where it is not installed. deploy/build_wheel.sh sets
+# KVSTORE_SHARED_LIBURING, since it puts the shared library into the wheel.
 PROBE_IO_URING = """
 #include <liburing.h>
 int probe() { io_uring ring; return io_uring_queue_init(1, &ring, 0); }
 """
-IO_URING_LIBRARY = "-l:liburing.a"
+IO_URING_LIBRARY = "-luring" if os.environ.get("KVSTORE_SHARED_LIBURING") else "-l:liburing.a"
 PROBE_FAILED = """
 
 kvstore is built from C++ and found no usable compiler. It needs
