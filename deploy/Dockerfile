@@ -2,27 +2,25 @@
 # An engine with the connector:      the same with --build-arg BASE=YOUR_VLLM_IMAGE --target installed
 # With --build-arg WHEEL=ready nothing is compiled: it takes what deploy/build_wheel.sh has put in dist/.
 ARG BASE=python:3.12-slim
-ARG WHEEL=compiled
 
-FROM ${BASE} AS compiled
+FROM ${BASE} AS built
+ARG WHEEL=compile
 USER root
-RUN apt-get update && apt-get install -y --no-install-recommends g++ liburing-dev
-COPY pyproject.toml setup.py MANIFEST.in README.md LICENSE /source/
-COPY cpp /source/cpp
-COPY kvstore /source/kvstore
-COPY proto /source/proto
-RUN python3 -m pip wheel --no-deps --wheel-dir /wheels /source
-
-FROM ${BASE} AS ready
-USER root
-COPY dist/*manylinux*.whl /dist/
-# Of the wheels for several versions of Python, pip picks the one for this image.
-RUN python3 -m pip download --no-index --no-deps --find-links /dist --dest /wheels llm-kvstore
-
-FROM ${WHEEL} AS wheel
+# .dockerignore says what this takes.
+COPY . /source
+# Of the ready wheels for several versions of Python, pip picks the one for this image.
+# A distribution's Python has its headers in a package of their own.
+RUN case "$WHEEL" in \
+      ready) python3 -m pip download --no-index --no-deps --find-links /source/dist --dest /wheels llm-kvstore ;; \
+      compile) include=$(python3 -c 'import sysconfig; print(sysconfig.get_path("include"))') && \
+        headers=$([ -e "$include/Python.h" ] || echo "$(basename "$include")-dev") && \
+        apt-get update && apt-get install -y --no-install-recommends g++ liburing-dev $headers && \
+        python3 -m pip wheel --no-deps --wheel-dir /wheels /source ;; \
+      *) echo "WHEEL is $WHEEL; use compile or ready" >&2; exit 2 ;; \
+    esac
 
 FROM ${BASE} AS installed
-COPY --from=wheel /wheels /wheels
+COPY --from=built /wheels /wheels
 RUN python3 -m pip install --no-cache-dir "$(echo /wheels/*.whl)[etcd,serve]"
 
 FROM installed

@@ -30,6 +30,11 @@ HOSTS = """127.0.0.1 localhost etcd etcd.example master-1.example kvstore-engine
 127.0.0.2 kvstore-master master-2.example
 127.0.0.3 kvstore-master master-3.example
 """
+AT_WORK = {  # What a daemon's metrics say once it is.
+    "master": "kvstore_master_leads 1",
+    "node": "kvstore_node_ssd_on 1",
+    "conductor": "kvstore_conductor_engine_up{",
+}
 START_S = 60
 
 
@@ -126,13 +131,11 @@ def _host(pods: list[Object], secrets: dict[str, dict[str, str]], etcd: str) -> 
     def metrics(name: str) -> str:
         return _fetch(_url(daemons[name], "metrics", "/metrics"), token)
 
-    def ready() -> bool:
+    def ready(name: str) -> bool:
         assert [process.args for process in processes if process.poll() is not None] == []
-        probes = [(c, c[key]) for c in daemons.values() for key in c if key.endswith("Probe")]
-        return (
-            all(_passes(*each) for each in probes)
-            and "kvstore_master_leads 1" in metrics("master")
-            and ("--ssd" not in str(daemons["node"]) or "node_ssd_on 1" in metrics("node"))
+        probes = [probe for key, probe in daemons[name].items() if key.endswith("Probe")]
+        return all(_passes(daemons[name], each) for each in probes) and AT_WORK[name] in metrics(
+            name
         )
 
     with ExitStack() as stack:
@@ -144,10 +147,12 @@ def _host(pods: list[Object], secrets: dict[str, dict[str, str]], etcd: str) -> 
 
         if etcd:
             start("etcd", ["etcd", *etcd.split()])
-        for name, container in daemons.items():
-            command = [sys.executable, "-m", "kvstore", *container["args"]]
-            start(name, _in_pod(named[name], secrets, command), _variables(container))
-        until(ready, START_S)
+        # The conductor comes last, so that its first call finds the master.
+        for names in ({"node", "master"}, daemons.keys() & {"conductor"}):
+            for name in names:
+                command = [sys.executable, "-m", "kvstore", *daemons[name]["args"]]
+                start(name, _in_pod(named[name], secrets, command), _variables(daemons[name]))
+            until(lambda names=names: all(map(ready, names)), START_S)
         client = _in_pod(engine, secrets, [sys.executable, __file__, "client"])
         variables = _variables(engine["containers"][0])
         with subprocess.Popen(

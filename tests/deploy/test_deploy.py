@@ -126,7 +126,7 @@ def test_systemd_keeps_the_sockets_folder_when_the_node_stops() -> None:
 
 def test_the_dockerfile_copies_files_and_installs_extras_that_exist() -> None:
     text = (DEPLOY / "Dockerfile").read_text()
-    copied = [name for line in re.findall(r"COPY (\w.*) /source", text) for name in line.split()]
+    copied = re.findall(r"^!([\w.]+)$", (ROOT / ".dockerignore").read_text(), re.MULTILINE)
     assert len(copied) == 8
     assert [name for name in copied if not (ROOT / name).exists()] == []
     [extras] = re.findall(r"whl\)\[(.*)\]", text)

@@ -37,7 +37,7 @@ node:
   extraEnv: [{name: KVSTORE_LOG_FORMAT, value: json}]
   nodeSelector: {gpus: "yes"}
   tolerations: [{key: gpus, operator: Exists}]
-master: {replicas: 3, grpcTlsSecret: certificate, extraArgs: [--suspect-s=5]}
+master: {replicas: 3, grpcTlsSecret: certificate, extraArgs: [--grpc-auth-loopback]}
 etcd: {endpoints: ["https://etcd:2379"], tlsSecret: certificate, clientCertificate: true}
 conductor: {enabled: true}
 monitoring: {podMonitor: true, prometheusRule: true, dashboard: true, labels: {release: prom}}
@@ -135,6 +135,9 @@ def test_the_profile_host_is_admitted_and_shares_a_nodes_memory(
     assert '"policy": "2q"' in found["logs"]["node"]
     assert "kvstore_master_term 0" not in found["metrics"]["master"]  # etcd has elected it.
     assert "kvcache_centric" in found["logs"]["conductor"]
+    # A busy machine may make the master late, but a wrong name, CA or token fails at once.
+    refused = "master does not answer(?!.*(Deadline Exceeded|took too long))"
+    assert not re.search(refused, found["logs"]["conductor"])
 
 
 def test_the_profile_baseline_is_admitted_under_baseline_and_serves_over_tcp(
