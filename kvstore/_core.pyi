@@ -2,7 +2,7 @@
 
 import builtins
 from collections.abc import Sequence
-from typing import Any, TypeAlias, overload
+from typing import Any, TypeAlias, TypedDict, overload
 
 import numpy as np
 import numpy.typing as npt
@@ -61,7 +61,7 @@ class Pages:  # An engine's paged KV memory.
     def __init__(
         self, layers: list[list[Any]], block_bytes: int, dtype_name: str | None
     ) -> None: ...
-    def prepare(self, store: Store) -> None: ...
+    def prepare(self, store: Store) -> bool: ...
     def buffers(self, pages: npt.NDArray[np.int64], writable: bool) -> Buffers: ...
 
 POLICIES: tuple[str, ...]
@@ -73,8 +73,24 @@ class PolicyCache:  # A table without bytes: a node's policy over a node's uses.
 
 NODE_DEFAULTS: dict[str, Any]  # The options of cpp/node/options.h, by name.
 
+class HostMemory(TypedDict):  # What this process can have, in bytes.
+    available: int
+    words: str
+    huge_bytes: int
+    transparent_huge: bool
+    lockable: int
+    sockets: list[int]
+
+def host_memory(root: str = "") -> HostMemory: ...
+def take_notices() -> list[tuple[str, str]]: ...  # level and text
+def log_notices() -> None: ...
+def note_engine_work() -> None: ...  # Pinning pauses for a second after it.
+
 class Node:  # The memory, its table and its threads.
     def __init__(self, **options: object) -> None: ...  # of NODE_DEFAULTS
+    def pages(self) -> str: ...
+    def numa(self) -> str: ...
+    def failure(self) -> str: ...  # why a pool that does not grow has not reached its size
     # The SSD tier's journal (kvstore/journal.py): changes have a key, and a value or None.
     def ssd_folders(self) -> list[str]: ...  # by disk
     def ssd_missing(self) -> list[str]: ...  # why each other folder could not be opened

@@ -24,9 +24,11 @@ _SECONDS_MAX = 365 * 86400
 _THREADS_MAX = 256
 _TOKEN_BYTES_MAX = 4096
 _FILES_SPARE = 64
+_NUMA = re.compile(r"auto|local|[0-9]+(-[0-9]+)?(,[0-9]+(-[0-9]+)?)*")
 CONNECTIONS_MAX: Final = 64  # of one client to one node
 REPLICAS_MAX: Final = 64
 PLACEMENTS: Final = ("age", "local")
+HUGE_PAGES: Final = ("auto", "on", "off")
 POLICIES: Final = ("lru", "2q", "lfu")
 TRANSPORTS: Final = ("auto", "shm", "tcp", "ucx")
 
@@ -214,7 +216,8 @@ class StoreOptions:
         256, and no more than a sixteenth of what the size holds: a reserve costs hit ratio).
     view_fraction: share of the pool that zero-copy views may hold; the rest stays evictable.
     lock_memory: keep the pool from being swapped out; needs a sufficient memlock limit.
-    grow: memory is taken as blocks need it, not all at the start; it is not given back.
+    grow: memory is taken as blocks need it, not all at the start; it is not given back. While
+        memory is short the pool does not grow, with a warning.
     policy: which block goes first when room is needed. "lru": the least recently used; "2q": of
         those nobody asked for again, while they fill over half; docs/operations.md compares. "lfu"
         is for studies.
@@ -222,6 +225,10 @@ class StoreOptions:
     ssd: a folder on each device that shall hold what memory has no room for; it is made if it is
         not there, and what is in it is found again by the next store that names it.
     ssd_capacity: what to take of each device, at once and whole.
+    huge_pages: "auto" takes reserved huge pages (hugetlb) if this process can have enough for the
+        whole pool; "on" raises NotEnoughMemory if it cannot; "off" leaves them alone.
+    numa: "auto" interleaves the pool over the sockets that the cpuset allows, unless the process
+        has a memory policy; "local" leaves it to the kernel; "0" or "0,2-3" names NUMA nodes.
     """
 
     dram: int | str = "1GiB"
@@ -236,6 +243,8 @@ class StoreOptions:
     log_evictions: bool = NODE_DEFAULTS["log_evictions"]
     ssd: str | Path | Sequence[str | Path] = ()
     ssd_capacity: int | str | None = None
+    huge_pages: str = NODE_DEFAULTS["huge_pages"]
+    numa: str = NODE_DEFAULTS["numa"]
 
     def __post_init__(self) -> None:
         if self.dram_bytes < _DRAM_MIN:
@@ -249,6 +258,14 @@ class StoreOptions:
             raise InvalidArgument(f"ssd_capacity={show(self.ssd_capacity)}; use at least 16MiB")
         if self.policy not in POLICIES:
             raise InvalidArgument(f"policy={show(self.policy)}; use one of {', '.join(POLICIES)}")
+        if self.huge_pages not in HUGE_PAGES:
+            raise InvalidArgument(
+                f"huge_pages={show(self.huge_pages)}; use one of {', '.join(HUGE_PAGES)}"
+            )
+        if not isinstance(self.numa, str) or not _NUMA.fullmatch(self.numa):
+            raise InvalidArgument(
+                f'numa={show(self.numa)}; use "auto", "local", or NUMA nodes as text: "0", "0,2-3"'
+            )
         parse_seconds(self.timeout_s, "timeout_s", zero=True)
         parse_seconds(self.lease_s, "lease_s")
         check_count(self.copy_threads, "copy_threads", 0, _THREADS_MAX)

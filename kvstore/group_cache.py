@@ -22,6 +22,7 @@ from kvstore.errors import InvalidArgument
 from kvstore.groups import GroupKeys, KVGroup, Span
 from kvstore.keys import Keys
 from kvstore.layers import Band, LayerLoad, LayerSave, bands_of
+from kvstore.notices import follow_notices
 from kvstore.paged import PageTransfers, describe_pages, layer_views, page_numbers
 from kvstore.spec import check_int
 from kvstore.transfer import Transfers
@@ -113,7 +114,8 @@ class GroupCache(PageTransfers):
             self._held[number] = _GroupPages(
                 keys.groups[number], views, keys.spec.rank % size, size, keys.spec.parts.part_bytes
             )
-            self._held[number].pages.prepare(native)
+            if self._held[number].pages.prepare(native):
+                follow_notices()
 
     def save(
         self,

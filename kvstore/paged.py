@@ -28,6 +28,7 @@ from kvstore.arguments import KeysLike, check_skip, resolve_keys
 from kvstore.config import parse_seconds
 from kvstore.errors import BufferBusy, InvalidArgument, SpecMismatch
 from kvstore.layers import Band, LayerCall, LayerLoad, LayerSave, bands_of
+from kvstore.notices import follow_notices
 from kvstore.spec import DTYPE_BYTES, BlockSpec
 from kvstore.transfer import Transfer, Transfers
 from kvstore.types import GetResult, PutResult, Status
@@ -242,6 +243,7 @@ class PageTransfers:
 
     def drain(self) -> Drained:
         """What has ended since the last call. Never waits."""
+        _core.note_engine_work()  # An engine calls this in every step.
         with self._lock:
             unfinished = {(t.loads, t.tag) for t in self._under_way if not t.done()}
             ended = [t for t in self._under_way if (t.loads, t.tag) not in unfinished]
@@ -275,6 +277,7 @@ class PageTransfers:
         its own timeout, so this does too. The engine calls it before it writes them. A save that it
         waits for passes queued saves, and no longer pauses for loads.
         """
+        _core.note_engine_work()
         under_way = self._running()
         if pages is not None and under_way:
             wanted = page_numbers(pages, None)
@@ -339,7 +342,8 @@ class PagedCache(PageTransfers):
         self._spec = spec
         self._views = layer_views(spec, layers)
         self._pages = describe_pages(spec, self._views)
-        self._pages.prepare(native)
+        if self._pages.prepare(native):
+            follow_notices()
 
     @functools.cached_property
     def _bands(self) -> list[Band]:

@@ -61,6 +61,8 @@ def open(  # the verb users know; the builtin is not used here  # noqa: A001
     log_evictions: bool = _DEFAULT.log_evictions,
     ssd: str | Path | Sequence[str | Path] = (),
     ssd_capacity: int | str | None = None,
+    huge_pages: str = _DEFAULT.huge_pages,
+    numa: str = _DEFAULT.numa,
 ) -> Store:
     """A store in this process, no daemon, no socket. Memory is populated in the background.
 
@@ -79,9 +81,12 @@ def open(  # the verb users know; the builtin is not used here  # noqa: A001
         log_evictions=log_evictions,
         ssd=ssd,
         ssd_capacity=ssd_capacity,
+        huge_pages=huge_pages,
+        numa=numa,
     )
     _check_spec(spec)
     node, journal = make_node(options, _log.warning)
+    _log.info("a pool of %s in %s pages; NUMA: %s", dram, node.pages(), node.numa())
     return Store(spec, _attach(node, spec), options, "local", journal)
 
 

@@ -7,7 +7,6 @@
 
 #include <algorithm>
 #include <cerrno>
-#include <utility>
 
 #ifndef MADV_POPULATE_READ
 #define MADV_POPULATE_READ 22  // Linux 5.14; older headers lack it
@@ -42,7 +41,7 @@ void unmap(void* mapped, uint64_t bytes) {
 
 }  // namespace
 
-std::shared_ptr<Mapping> Mapping::map(Descriptor data, const Descriptor& headers,
+std::shared_ptr<Mapping> Mapping::map(const Descriptor& data, const Descriptor& headers,
                                       uint64_t pool_bytes, uint64_t header_bytes,
                                       std::string* error) {
   if (!holds(data, pool_bytes) || !holds(headers, header_bytes)) {
@@ -52,14 +51,16 @@ std::shared_ptr<Mapping> Mapping::map(Descriptor data, const Descriptor& headers
   std::shared_ptr<Mapping> mapping(new Mapping());
   mapping->bytes_ = pool_bytes;
   mapping->header_bytes_ = header_bytes;
-  mapping->readable_ = static_cast<uint8_t*>(map_shared(data.fd(), pool_bytes, PROT_READ));
+  mapping->memory_ =
+      static_cast<uint8_t*>(map_shared(data.fd(), pool_bytes, PROT_READ | PROT_WRITE));
+  mapping->for_views_ = static_cast<uint8_t*>(map_shared(data.fd(), pool_bytes, PROT_READ));
   mapping->headers_ =
       static_cast<const SlotHeader*>(map_shared(headers.fd(), header_bytes, PROT_READ));
-  if (mapping->readable_ == nullptr || mapping->headers_ == nullptr) {
+  if (mapping->memory_ == nullptr || mapping->for_views_ == nullptr ||
+      mapping->headers_ == nullptr) {
     *error = "cannot map the node's memory: " + errno_text(errno);
     return nullptr;
   }
-  mapping->data_ = std::move(data);
   return mapping;
 }
 
@@ -68,25 +69,14 @@ Mapping::Mapping() : owner_(getpid()) {}
 Mapping::~Mapping() {
   if (getpid() != owner_) return;
   pin_.stop();
-  // Close first, so that unmapping frees a dead node's memory. Freeing is slow, and closing holds a
-  // lock that every thread needs to open or close a socket.
-  data_.reset();
-  unmap(readable_, bytes_);
-  unmap(writable_.load(), bytes_);
+  unmap(memory_, bytes_);
+  unmap(for_views_, bytes_);
   unmap(const_cast<SlotHeader*>(headers_), header_bytes_);
 }
 
-uint8_t* Mapping::writable() {
-  if (uint8_t* const mapped = writable_.load()) return mapped;
-  const std::lock_guard lock(mutex_);
-  if (writable_.load() == nullptr)
-    writable_.store(static_cast<uint8_t*>(map_shared(data_.fd(), bytes_, PROT_READ | PROT_WRITE)));
-  return writable_.load();
-}
-
 void Mapping::pin_for(const Device& device) {
-  if (uint8_t* const memory = device.paths().direct() ? writable() : readable_)
-    pin_.start(device, {memory, bytes_}, [this] { return populated_.load(); });
+  begin_use();
+  pin_.start(device, {memory_, bytes_}, [this] { return populated_.load(); });
 }
 
 uint64_t Mapping::generation(uint32_t slot) const {
@@ -98,22 +88,14 @@ uint64_t Mapping::generation(uint32_t slot) const {
 }
 
 bool Mapping::populate(uint64_t backed, const std::atomic<bool>& stopping) {
-  const auto up_to = [&](uint8_t* memory, std::atomic<uint64_t>& done) {
-    while (done.load() < backed && !stopping.load()) {
-      const uint64_t step = std::min(kMapStepBytes, backed - done.load());
-      // Reading makes entries that can be written too, where the mapping can be, at a quarter of
-      // the price of writing. A hint: what does not come now comes with its first use.
-      madvise(memory + done.load(), step, MADV_POPULATE_READ);
-      done.fetch_add(step);
-    }
-  };
-  up_to(readable_, populated_);
-  if (uint8_t* const second = writable_.load()) up_to(second, populated_writable_);
-  return populated();
-}
-
-bool Mapping::populated() const {
-  return populated_.load() == bytes_ && (!has_writable() || populated_writable_.load() == bytes_);
+  for (uint64_t done = populated_.load(); done < backed && !stopping.load();) {
+    const uint64_t step = std::min(kMapStepBytes, backed - done);
+    // Reading makes entries that can be written too, at a quarter of the price of writing. It is a
+    // hint: what does not come now comes with its first use.
+    madvise(memory_ + done, step, MADV_POPULATE_READ);
+    populated_.store(done += step);
+  }
+  return !needs_populating();
 }
 
 }  // namespace kvstore

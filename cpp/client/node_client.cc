@@ -102,6 +102,13 @@ Patience NodeClient::reply_wait(const CallLimits& limits) const {
   return {session_->default_wait().deadline, limits.cancelled};
 }
 
+// Blocks on a GPU that were not staged stay with shared memory, even if the session has lost it
+// during their call: TCP cannot take them.
+DataPath& NodeClient::path_for(const Memories& blocks) const {
+  const bool direct = gpu_of(blocks) != nullptr && session_->options().path != PathKind::kUcx;
+  return direct ? *shm_path_ : path();
+}
+
 bool NodeClient::must_stage(const Memories& blocks, ByteRange range) {
   const GpuCall* const call = gpu_of(blocks);
   if (call == nullptr) return false;
@@ -122,7 +129,7 @@ PutOutcome NodeClient::put(const PutRequest& request, const Memories& blocks,
 Status NodeClient::write(GrantBatch& grants, const Memories& blocks, ByteRange range,
                          const CallLimits& limits) {
   const auto write = [&](size_t, const Memories& from) {
-    return path().write(static_cast<RemoteGrants&>(grants), from, range, limits);
+    return path_for(from).write(static_cast<RemoteGrants&>(grants), from, range, limits);
   };
   return must_stage(blocks, range) ? write_staged(blocks, true, limits, write) : write(0, blocks);
 }
@@ -340,7 +347,9 @@ std::vector<bool> NodeClient::match_each(std::span<const BlockKey> keys) {
 GetOutcome NodeClient::get(std::span<const BlockKey> keys, const Memories& blocks, ByteRange range,
                            const CallLimits& limits) {
   const auto get = [&](std::span<const BlockKey> asked, const Memories& into,
-                       const CallLimits& own) { return path().get(asked, into, range, own); };
+                       const CallLimits& own) {
+    return path_for(into).get(asked, into, range, own);
+  };
   if (gpu_of(blocks) == nullptr) return get(keys, blocks, limits);
   if (!must_stage(blocks, range)) return get_to_gpu(keys, blocks, limits, get);
   return fill_staged(blocks, limits, [&](size_t first, auto& on_host, auto& own) {
@@ -351,7 +360,7 @@ GetOutcome NodeClient::get(std::span<const BlockKey> keys, const Memories& block
 GetOutcome NodeClient::read(LeaseBatch& leases, size_t first, const Memories& blocks,
                             ByteRange range, const CallLimits& limits) {
   const auto read = [&](size_t from, const Memories& into, const CallLimits& own) {
-    return path().read(static_cast<RemoteLeases&>(leases), first + from, into, range, own);
+    return path_for(into).read(static_cast<RemoteLeases&>(leases), first + from, into, range, own);
   };
   return must_stage(blocks, range) ? fill_staged(blocks, limits, read) : read(0, blocks, limits);
 }
@@ -459,7 +468,7 @@ bool NodeClient::make_view(LeaseBatch& batch) {
 
 std::vector<std::span<uint8_t>> NodeClient::view(const LeaseBatch& leases, size_t item) {
   if (!leases.items[item]) return {};
-  return leases.items[item]->pieces(static_cast<const RemoteLeases&>(leases).mapping->readable());
+  return leases.items[item]->pieces(static_cast<const RemoteLeases&>(leases).mapping->for_views());
 }
 
 std::vector<Status> NodeClient::verify(LeaseBatch& batch) {

@@ -104,7 +104,7 @@ class NodeClient final : public Transport, public std::enable_shared_from_this<N
   }
   PutOutcome write_and_commit(GrantBatch& grants, const Memories& blocks,
                               const CallLimits& limits) override {
-    return path().write_and_commit(static_cast<RemoteGrants&>(grants), blocks, limits);
+    return path_for(blocks).write_and_commit(static_cast<RemoteGrants&>(grants), blocks, limits);
   }
 
   GetOutcome get(std::span<const BlockKey> keys, const Memories& blocks, ByteRange range,
@@ -152,8 +152,9 @@ class NodeClient final : public Transport, public std::enable_shared_from_this<N
   void complain(const RemoteLeases& leases, size_t item);
 
  private:
-  // The handshake decides whether memory is shared, once; it may come after the constructor.
+  // Each incarnation's handshake decides whether memory is shared.
   DataPath& path() const { return session_->shares_memory() ? *shm_path_ : *network_path_; }
+  DataPath& path_for(const Memories& blocks) const;
   bool must_stage(const Memories& blocks, ByteRange range);
   template <class Answer, class Message>
   Answer request(const Message& message, bool retry, Nanos timeout = 0,

@@ -5,6 +5,7 @@
 #include <system_error>
 
 #include "client/route.h"
+#include "values/notices.h"
 #include "wire/wire_tenants.h"
 
 namespace kvstore {
@@ -17,6 +18,7 @@ constexpr Nanos kGoodbyeTimeout = 100 * kMillisecond;
 constexpr size_t kLastReleasesMax = 64;             // So many fit into a socket that nobody reads.
 constexpr Nanos kMasterTry = 1'000 * kMillisecond;  // while others are left to try
 constexpr Nanos kSilence = 100 * kMillisecond;      // A node may only have been busy.
+constexpr Nanos kCallsEnd = 100 * kMillisecond;  // Copies from a dead node's pool end within this.
 
 bool over(const Patience& wait, std::unique_lock<std::mutex>& lock, Io* failed) {
   lock.unlock();
@@ -166,7 +168,7 @@ NodeSession::Handshake NodeSession::handshake_at(const Address& address, const P
   Handshake opened;
   opened.address = address;
   const bool by_socket = options_.path == PathKind::kTcp || options_.path == PathKind::kUcx;
-  const bool may_share = !by_socket && (shares_memory() || !handshake_done());
+  const bool may_share = !by_socket && (ever_shared_.load() || !handshake_done());
   opened.control = open_control(wanted(address, may_share), wait, failed, error);
   if (opened.control == nullptr || opened.control->welcome().master) return opened;
   if (options_.path == PathKind::kUcx) {
@@ -188,7 +190,10 @@ NodeSession::Handshake NodeSession::handshake_at(const Address& address, const P
     second.only_epoch = opened.control->welcome().epoch;
     auto local = open_control(second, wait, failed, error);
     if (local == nullptr) opened.reason = "cannot reach the node's unix socket, " + *error;
-    if (local == nullptr && *failed == Io::kTimedOut && !options_.wait) {  // A later try decides.
+    // A later try decides if the node is slow, or if it has shared its memory and is only busy.
+    const bool later =
+        ever_shared_.load() ? *failed != Io::kLost : *failed == Io::kTimedOut && !options_.wait;
+    if (local == nullptr && later) {
       opened.control.reset();
       return opened;
     }
@@ -198,8 +203,7 @@ NodeSession::Handshake NodeSession::handshake_at(const Address& address, const P
     }
   }
   opened.shares_memory = opened.control->welcome().header_bytes > 0;
-  const bool must_share = options_.path == PathKind::kShm || shares_memory();
-  if (!must_share || opened.shares_memory) return opened;
+  if (options_.path != PathKind::kShm || opened.shares_memory) return opened;
   *failed = Io::kRefused;
   *error = options_.address.text() + ": the node's memory cannot be shared with this process (" +
            opened.reason + "); transport=\"tcp\" works";
@@ -236,20 +240,26 @@ bool NodeSession::install(Handshake opened, std::string* error) {
       *error = "the node passed " + std::to_string(passed.size()) + " descriptors, not 2";
       return false;
     }
-    mapping = Mapping::map(std::move(passed[0]), passed[1], welcome.pool_bytes,
-                           welcome.header_bytes, error);
+    mapping = Mapping::map(passed[0], passed[1], welcome.pool_bytes, welcome.header_bytes, error);
     if (mapping == nullptr) return false;
   }
   opened.control->descriptors().clear();
   const std::lock_guard lock(mutex_);
   master_.store(welcome.master);  // Who sees the handshake as done must see these too.
   wire_version_.store(opened.control->version());
+  if (opened.shares_memory) keeper_->wake_on_hangup(this, opened.control->socket());
   if (!welcome.taken_over) {
-    shares_memory_.store(opened.shares_memory);
+    if (shares_memory_.exchange(opened.shares_memory) && !opened.shares_memory) {
+      add_notice("warning",
+                 options_.address.text() +
+                     ": its memory is no longer shared, and blocks go over TCP: " + opened.reason);
+    }
+    if (opened.shares_memory) ever_shared_.store(true);
+    warned_of_socket_ = false;
     reason_ = opened.shares_memory ? "" : opened.reason;
     incarnation_.fetch_add(1);
     version_.store(welcome.namespace_version);
-    if (mapping_ != nullptr) retired_.push_back(std::move(mapping_));
+    retire_mapping();
     window_ = std::move(opened.window);
     idle_.clear();
   }
@@ -303,9 +313,16 @@ bool NodeSession::ensure_session(const Patience& wait, Io* failed) {
   }
   // A dead node's memory stays as long as anybody maps it, and the next node needs it to start.
   const bool gone = !connected && (*failed == Io::kLost || *failed == Io::kRefused);
-  if (gone && mapping_ != nullptr) retired_.push_back(std::move(mapping_));
+  if (gone) retire_mapping();
   given_.notify_all();
   return connected;
+}
+
+void NodeSession::retire_mapping() {
+  if (mapping_ == nullptr) return;
+  retired_.push_back(std::move(mapping_));
+  retired_at_ = monotonic_now();
+  wake_keeper();
 }
 
 NodeSession::Connection NodeSession::open_connection(const Patience& wait, Io* failed,
@@ -325,7 +342,18 @@ NodeSession::Connection NodeSession::open_connection(const Patience& wait, Io* f
   std::string error;
   const Nanos began = monotonic_now();
   connection.link = Link::open(next, wait, failed, &error, why);
+  // If the socket's file has gone under a live session, messages take TCP. The mapping stays.
+  const bool by_tcp =
+      !connection && *failed == Io::kLost && next.address.local() && !options_.address.local();
+  if (by_tcp) {
+    next.address = options_.address;
+    connection.link = Link::open(next, wait, failed, &error, why);
+  }
   const std::lock_guard lock(mutex_);
+  if (by_tcp && connection && !std::exchange(warned_of_socket_, true)) {
+    add_notice("warning", options_.address.text() + ": its unix socket " + address_.text() +
+                              " is gone, and new connections go over TCP");
+  }
   if (!connection) last_error_ = std::move(error);
   if (!connection && *failed == Io::kTimedOut) suspect(began);
   return connection;
@@ -566,11 +594,14 @@ Keeper::State NodeSession::upkeep() {
   return silent() ? Keeper::State::kSilent : Keeper::State::kPending;
 }
 
-// Unmapping gigabytes takes a second, which no caller should wait for.
+// Unmapping gigabytes takes a second, which no caller should wait for. But it is urgent: if the
+// kernel has killed the node for memory, it gains none until every client has unmapped the pool.
 void NodeSession::unmap_retired() {
   std::vector<std::shared_ptr<Mapping>> unused;
-  const std::lock_guard lock(mutex_);
+  std::unique_lock lock(mutex_);
   const auto used = [](const auto& mapping) { return mapping.use_count() > 1; };
+  while (std::ranges::any_of(retired_, used) && monotonic_now() < retired_at_ + kCallsEnd)
+    given_.wait_for(lock, std::chrono::milliseconds(1));
   const auto first = std::partition(retired_.begin(), retired_.end(), used);
   unused.assign(std::move_iterator(first), std::move_iterator(retired_.end()));
   retired_.erase(first, retired_.end());
@@ -581,7 +612,7 @@ bool NodeSession::populate() {
   const uint64_t incarnation = incarnation_.load();
   const std::shared_ptr<Mapping> mapped = mapping(incarnation);
   if (mapped != nullptr && gpu() != nullptr) mapped->pin_for(*gpu());
-  if (mapped == nullptr || mapped->populated()) return true;
+  if (mapped == nullptr || !mapped->needs_populating()) return true;
   wire::UsageIs usage;
   if (ask(wire::Usage{}, &usage, default_wait(), true) != Io::kDone) return false;
   uint64_t backed = 0;  // The node backs its memory from the front.

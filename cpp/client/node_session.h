@@ -67,7 +67,7 @@ class NodeSession {
   uint64_t epoch() const;
   Address address() const;  // where it is connected, or was last
   bool fail_over();         // It leaves this master for the next; false if there is no other.
-  bool shares_memory() const { return shares_memory_.load(); }  // constant after the handshake
+  bool shares_memory() const { return shares_memory_.load(); }  // in this incarnation
   std::string reason() const;  // why no memory is shared, or the handshake failed; else empty
   bool refused() const;        // The node has refused every handshake so far.
   bool silent() const;         // for longer than a match may take
@@ -139,6 +139,7 @@ class NodeSession {
   Connection open_connection(const Patience& wait, Io* failed, wire::Why* why);
   Connection take(const Patience& wait, Io* failed, bool check);
   void give(Connection connection, bool reusable);
+  void retire_mapping();                    // REQUIRES: mutex_
   void suspect(Nanos since);                // REQUIRES: mutex_
   void send_releases(Link& control) const;  // REQUIRES: mutex_
   // The keeper's round, and its steps.
@@ -151,6 +152,7 @@ class NodeSession {
   const ClientOptions options_;
   const std::shared_ptr<Keeper> keeper_;
   std::atomic<bool> shares_memory_{false};
+  std::atomic<bool> ever_shared_{false};
   std::atomic<bool> master_{false};
   std::atomic<uint16_t> wire_version_{0};
   std::atomic<bool> ending_{false};
@@ -179,6 +181,8 @@ class NodeSession {
   std::shared_ptr<Mapping> mapping_;
   std::shared_ptr<Window> window_;
   std::vector<std::shared_ptr<Mapping>> retired_;  // of nodes that are dead
+  Nanos retired_at_ = 0;
+  bool warned_of_socket_ = false;  // in this incarnation
   std::vector<std::unique_ptr<Link>> idle_;
   unsigned num_out_ = 0;
   std::vector<Debt> debts_;

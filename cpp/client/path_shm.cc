@@ -53,10 +53,7 @@ class ShmPath final : public DataPath {
     if (grants.num_granted() == 0) return Status::kOk;
     const auto mapping = session_.mapping(grants.incarnation);
     if (mapping == nullptr) return Status::kUnavailable;  // The node that granted them is gone.
-    const bool first_put = !mapping->has_writable();
-    uint8_t* const memory = mapping->writable();
-    if (memory == nullptr) return Status::kUnavailable;
-    if (first_put) session_.wake_keeper();  // It fills the new mapping's page tables.
+    uint8_t* const memory = use(*mapping);
     for (size_t i = 0; i < grants.items.size(); ++i) {
       const auto& item = grants.items[i];
       if (grants.statuses[i] == Status::kOk &&
@@ -74,9 +71,9 @@ class ShmPath final : public DataPath {
                   const CallLimits& limits) override {
     if (leases.ended || !all_mapped(leases, first, blocks.size()))
       return GetOutcome::all(blocks.size(), Status::kUnavailable, true);
-    uint8_t* const memory = leases.mapping == nullptr ? nullptr : leases.mapping->readable();
+    uint8_t* const memory = leases.mapping == nullptr ? nullptr : use(*leases.mapping);
     const uint64_t pinned = memory == nullptr ? 0 : leases.mapping->pin().bytes();
-    const GpuSlots slots{pinned == 0 ? memory : leases.mapping->writable(), pinned};
+    const GpuSlots slots{memory, pinned};
     GetOutcome outcome =
         gpu_of(blocks) != nullptr
             ? read_to_gpu(slots, client_.copier(), leases, first, blocks, range, limits)
@@ -106,6 +103,12 @@ class ShmPath final : public DataPath {
     const auto mapping = session_.mapping(session_.incarnation());
     const std::string pinned = mapping == nullptr ? "" : mapping->pin().describe();
     return pinned.empty() ? device.describe("no pool is mapped") : pinned;
+  }
+
+ private:
+  uint8_t* use(Mapping& mapping) {
+    if (mapping.begin_use()) session_.wake_keeper();  // It fills the page tables.
+    return mapping.memory();
   }
 };
 

@@ -1,4 +1,5 @@
 #include "client/ucx_buffers.h"
+#include "values/notices.h"
 
 #include <algorithm>
 
@@ -18,7 +19,7 @@ UcxBuffers::Buffer UcxBuffers::take(Window& window, uint64_t bytes, GpuCall* gpu
   if (gpu != nullptr && passage->pin == nullptr && !pins_refused_.load()) {
     passage->pin = gpu->device().pin(passage->memory, &error);
     if (passage->pin == nullptr && !pins_refused_.exchange(true))
-      warn_of_gpu("the CPU copies blocks between UCX's buffers and the GPU's: " + error);
+      add_notice("warning", "the CPU copies blocks between UCX's buffers and the GPU's: " + error);
   }
   return {{passage->memory.data(), passage->pin == nullptr ? 0 : UINT64_MAX},
           passage->key,

@@ -28,6 +28,7 @@ class UringQueue final : public DiskQueue {
     auto shared = std::make_shared<Shared>();
     if (io_uring_queue_init(kRingEntries, &shared->ring, 0) != 0) return nullptr;
     shared->open = true;
+    if (!reads(shared->ring)) return nullptr;
     std::thread([shared] { reap(*shared); }).detach();
     return std::unique_ptr<DiskQueue>(new UringQueue(std::move(shared)));
   }
@@ -73,6 +74,20 @@ class UringQueue final : public DiskQueue {
     std::condition_variable ended;
   };
   explicit UringQueue(std::shared_ptr<Shared> shared) : shared_(std::move(shared)) {}
+
+  // Linux 5.1 to 5.5 have rings without our two operations, and a seccomp filter may allow a ring
+  // but not its use. Only a kernel that gets to a read complains of its file.
+  static bool reads(io_uring& ring) {
+    io_uring_prep_read(io_uring_get_sqe(&ring), -1, nullptr, 0, 0);
+    if (io_uring_submit(&ring) != 1) return false;
+    io_uring_cqe* answer = nullptr;
+    int waited = -EINTR;
+    while (waited == -EINTR) waited = io_uring_wait_cqe(&ring, &answer);
+    if (waited != 0) return false;
+    const bool known = answer->res == -EBADF;
+    io_uring_cqe_seen(&ring, answer);
+    return known;
+  }
 
   // REQUIRES: shared.mutex held.
   static void hand_over(Shared& shared) {

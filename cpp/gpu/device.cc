@@ -9,19 +9,17 @@
 
 #include "gpu/lane.h"
 #include "gpu/self_test.h"
+#include "values/notices.h"
 
 namespace kvstore {
 namespace {
 
 constexpr unsigned kCheckers = 8;  // A core checks about 10 GB/s, and PCIe 5 carries 55.
-constexpr size_t kWarningsMax = 64;
 
 struct Process {
   std::mutex mutex;
   // Guarded by mutex.
   std::vector<std::unique_ptr<Device>> devices;  // by number; null where nobody has asked
-  std::vector<std::string> warnings;
-  std::atomic<bool> warned{false};
 };
 
 Process& process() {
@@ -87,19 +85,6 @@ DeviceReport report_devices() {
     report.names.emplace_back(name.data());
   }
   return report;
-}
-
-void warn_of_gpu(std::string warning) {
-  const std::lock_guard lock(process().mutex);
-  if (process().warnings.size() < kWarningsMax) process().warnings.push_back(std::move(warning));
-  process().warned.store(true);
-}
-
-std::vector<std::string> take_gpu_warnings() {
-  if (!process().warned.load()) return {};
-  const std::lock_guard lock(process().mutex);
-  process().warned.store(false);
-  return std::exchange(process().warnings, {});
 }
 
 // ---- devices -----------------------------------------------------------------------------------
@@ -171,8 +156,9 @@ bool Device::prepare(std::string* error) const {
   }
   if (!test.failure.empty()) {
     paths.why_staged = "the self-test failed: " + test.failure;
-    warn_of_gpu("GPU " + std::to_string(number_) +
-                " takes the slower staged path, because its self-test failed: " + test.failure);
+    add_notice("warning",
+               "GPU " + std::to_string(number_) +
+                   " takes the slower staged path, because its self-test failed: " + test.failure);
   }
   paths_ = std::move(paths);
   prepared_.store(true);

@@ -33,10 +33,6 @@ struct DeviceReport {
 };
 DeviceReport report_devices();
 
-// What the user should hear of although no call fails. The bindings pass it on to Python's log.
-void warn_of_gpu(std::string warning);
-std::vector<std::string> take_gpu_warnings();
-
 class Device;
 class DeviceLane;
 

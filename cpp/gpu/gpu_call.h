@@ -11,6 +11,7 @@
 
 #include "gpu/device.h"
 #include "gpu/lane.h"
+#include "gpu/pool_pin.h"
 
 namespace kvstore {
 
@@ -20,6 +21,7 @@ class GpuCall {
   // REQUIRES: the device is prepared.
   GpuCall(const Device& device, uint64_t bytes) : device_(device), bytes_(bytes) {
     device.calls_running().fetch_add(1);
+    note_engine_work();
   }
   ~GpuCall() { device_.calls_running().fetch_sub(1); }
   GpuCall(const GpuCall&) = delete;

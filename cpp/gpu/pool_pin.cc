@@ -9,13 +9,14 @@
 #include <utility>
 #include <vector>
 
+#include "values/notices.h"
 #include "values/types.h"
 
 namespace kvstore {
 namespace {
 
-// The engine's launches may wait while the driver pins. So a chunk takes only milliseconds, and the
-// pause after it is several times as long.
+// The engine's launches may wait while the driver pins. So a chunk takes only milliseconds, and
+// beside a busy engine the pause after it is several times as long.
 constexpr uint64_t kPinChunkBytes = 16 * kFrameBytes;
 constexpr int kPausePerPin = 4;
 constexpr std::chrono::milliseconds kCallPoll{1}, kPinPauseMax{200};
@@ -24,9 +25,29 @@ constexpr int kPausesForCallsMax = 20;  // Under steady load the pool must still
 // The GPU's page tables for pinned memory come out of its own memory, which the engine needs more.
 constexpr size_t kGpuSpareBytes = size_t{256} << 20;
 
+// A step that takes longer has launched its kernels, and waits for the GPU.
+constexpr Nanos kEngineIdleAfter = 1'000 * kMillisecond;
+constexpr Nanos kGrowthEndsAfter = 1'000 * kMillisecond;
+
+std::atomic<Nanos> engine_busy_until{0};
+
 std::string in_mib(uint64_t bytes) { return std::to_string(bytes >> 20); }
 
+std::string ms_between(Nanos from, Nanos to) {
+  return std::to_string((to - from) / kMillisecond) + " ms";
+}
+
+// The pause that follows a call of the driver.
+std::chrono::nanoseconds pause_after(Nanos began) {
+  const Nanos now = monotonic_now();
+  const std::chrono::nanoseconds pause(now < engine_busy_until.load() ? kPausePerPin * (now - began)
+                                                                      : 0);
+  return std::min<std::chrono::nanoseconds>(pause, kPinPauseMax);
+}
+
 }  // namespace
+
+void note_engine_work() { engine_busy_until.store(monotonic_now() + kEngineIdleAfter); }
 
 struct PoolPin::Worker {
   // Returns false once the worker is to end.
@@ -96,19 +117,42 @@ void PoolPin::stop() {
   }
   worker_->wake.notify_all();
   if (worker_->thread.joinable()) worker_->thread.join();
-  bytes_.store(0);
-  worker_->pins.clear();
+  const uint64_t pinned = bytes_.exchange(0);
+  const Nanos first = monotonic_now();
+  while (!worker_->pins.empty()) {
+    const Nanos began = monotonic_now();
+    worker_->pins.pop_back();
+    if (!worker_->pins.empty()) std::this_thread::sleep_for(pause_after(began));
+  }
+  if (pinned == 0) return;
+  add_notice("info", "unpinning has ended: " + in_mib(pinned) + " MiB of a pool took " +
+                         ms_between(first, monotonic_now()));
 }
 
 void PoolPin::run(Worker& worker) {
   const uint64_t limit = worker.device.paths().pin_bytes_max / kFrameBytes * kFrameBytes;
   const uint64_t end = std::min<uint64_t>(worker.pool.size(), limit);
-  bool warned = false;
+  bool warned = false, told = false;
+  const Nanos first = monotonic_now();
+  Nanos last = first;  // when a chunk was pinned
+  const auto tell = [&](const std::string& rest) {
+    add_notice("info", "pinning has ended: " + in_mib(bytes()) + " of the pool's " +
+                           in_mib(worker.pool.size()) + " MiB took " + ms_between(first, last) +
+                           rest);
+    told = true;
+  };
   for (int pauses = 0; bytes() < end;) {
     const uint64_t backed = std::min(worker.backed() / kFrameBytes * kFrameBytes, end);
-    if (!worker.pause(backed <= bytes() ? kBackingPoll : kCallPoll)) return;
-    if (backed <= bytes()) continue;
-    if (worker.device.calls_running().load() > 0 && ++pauses < kPausesForCallsMax) continue;
+    if (backed <= bytes()) {
+      if (!told && bytes() > 0 && monotonic_now() - last > kGrowthEndsAfter)
+        tell("; the rest follows as the pool grows");
+      if (!worker.pause(kBackingPoll)) return;
+      continue;
+    }
+    if (worker.device.calls_running().load() > 0 && ++pauses < kPausesForCallsMax) {
+      if (!worker.pause(kCallPoll)) return;
+      continue;
+    }
     pauses = 0;
     const Nanos began = monotonic_now();
     std::string error;
@@ -116,15 +160,16 @@ void PoolPin::run(Worker& worker) {
     const bool pinned =
         room && pin_chunk(worker, std::min(kPinChunkBytes, backed - bytes()), &error);
     if (!pinned && !std::exchange(warned, true)) {
-      warn_of_gpu("only " + in_mib(bytes()) + " of the pool's " + in_mib(worker.pool.size()) +
-                  " MiB are pinned, and the CPU copies the blocks in the rest: " + error);
+      add_notice("warning",
+                 "only " + in_mib(bytes()) + " of the pool's " + in_mib(worker.pool.size()) +
+                     " MiB are pinned, and the CPU copies the blocks in the rest: " + error);
     }
     worker.note(error);
     if (room && !pinned) return;
-    const std::chrono::nanoseconds pause(kPausePerPin * (monotonic_now() - began));
-    if (!worker.pause(room ? std::min<std::chrono::nanoseconds>(pause, kPinPauseMax) : kRoomPoll))
-      return;
+    last = monotonic_now();
+    if (bytes() < end && !worker.pause(room ? pause_after(began) : kRoomPoll)) return;
   }
+  tell("");
   if (end < worker.pool.size()) worker.note("KVSTORE_GPU_PIN_MIB allows no more");
 }
 

@@ -16,6 +16,10 @@
 
 namespace kvstore {
 
+// The engine has begun a step, or a transfer. Its launches may wait while the driver pins or
+// unpins, so for a second after this both pause between their chunks.
+void note_engine_work();
+
 class PoolPin {
  public:
   PoolPin();
@@ -26,7 +30,7 @@ class PoolPin {
   // Only the first call does something. `backed` returns how many bytes have memory so far.
   // REQUIRES: the device is prepared.
   void start(const Device& device, std::span<uint8_t> pool, std::function<uint64_t()> backed);
-  void stop();  // It unpins everything.
+  void stop();  // It unpins everything, and waits for that.
 
   uint64_t bytes() const { return bytes_.load(); }  // from the front
   std::string describe() const;                     // empty before start()

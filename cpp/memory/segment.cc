@@ -1,19 +1,15 @@
 #include "memory/segment.h"
 
 #include <fcntl.h>
-#include <linux/capability.h>
 #include <sys/mman.h>
-#include <sys/resource.h>
-#include <sys/syscall.h>
 #include <unistd.h>
 
 #include <algorithm>
 #include <cerrno>
-#include <cstdio>
-#include <cstdlib>
-#include <fstream>
 
 #include "memory/pool.h"
+#include "values/notices.h"
+#include "values/system.h"
 
 #ifndef MADV_POPULATE_WRITE
 #define MADV_POPULATE_WRITE 23  // Linux 5.14; older headers lack it
@@ -21,124 +17,20 @@
 #ifndef F_SEAL_FUTURE_WRITE
 #define F_SEAL_FUTURE_WRITE 0x0010  // Linux 5.1
 #endif
-#include "values/system.h"
 
 namespace kvstore {
 namespace {
 
-// Memory the machine keeps for everything else, whatever the pool's size.
+// Memory that stays free for everything else when a pool has its full size.
 constexpr uint64_t kSpareBytes = uint64_t{64} << 20;
+// A pool that grows leaves a sixteenth of the limit, up to this: its engine may grow too.
+constexpr uint64_t kGrowingSpareBytesMax = uint64_t{4} << 30;
+constexpr uint64_t kBytesPerPageTableByte = 512;  // An entry of 8 bytes maps 4 KiB.
+constexpr unsigned kHuge2MiB = 21U << 26;         // MFD_HUGE_2MB; a host's default may be 1 GiB
 
 std::string with_errno(const std::string& what) { return what + ": " + errno_text(errno); }
 
-std::string mib(uint64_t bytes) { return std::to_string(bytes >> 20) + " MiB"; }
-
-std::string read_line(const std::string& path) {
-  std::ifstream file(path);
-  std::string line;
-  std::getline(file, line);
-  return line;
-}
-
-uint64_t machine_available() {
-  std::ifstream file("/proc/meminfo");
-  std::string word;
-  uint64_t kib = 0;
-  while (file >> word) {
-    if (word == "MemAvailable:" && file >> kib) return kib << 10;
-  }
-  return UINT64_MAX;  // no /proc: the kernel decides when pages are taken
-}
-
-// The smallest room left from a group up to the root of its hierarchy.
-uint64_t group_available(const std::string& root, std::string group, const char* limit_name,
-                         const char* used_name) {
-  uint64_t room = UINT64_MAX;
-  while (!group.empty()) {
-    const std::string folder = root + (group == "/" ? std::string() : group);
-    const std::string limit = read_line(folder + limit_name);
-    const std::string used = read_line(folder + used_name);
-    if (!limit.empty() && limit != "max" && !used.empty()) {
-      const uint64_t most = strtoull(limit.c_str(), nullptr, 10);
-      const uint64_t now = strtoull(used.c_str(), nullptr, 10);
-      room = std::min(room, most > now ? most - now : 0);
-    }
-    if (group == "/") break;
-    const size_t slash = group.rfind('/');
-    group = slash == 0 ? "/" : group.substr(0, slash);
-  }
-  return room;
-}
-
-// Of this process's memory cgroup, v2 ("0::/group") or v1 ("4:memory:/group").
-uint64_t cgroup_available() {
-  std::ifstream file("/proc/self/cgroup");
-  std::string line;
-  uint64_t room = UINT64_MAX;
-  while (std::getline(file, line)) {
-    const size_t colon = line.find(':');
-    const size_t second = line.find(':', colon + 1);
-    if (second == std::string::npos) continue;
-    const std::string controllers = line.substr(colon + 1, second - colon - 1);
-    const std::string group = line.substr(second + 1);
-    if (controllers.empty()) {
-      room = std::min(room,
-                      group_available("/sys/fs/cgroup", group, "/memory.max", "/memory.current"));
-    } else if (controllers == "memory") {
-      room = std::min(room, group_available("/sys/fs/cgroup/memory", group,
-                                            "/memory.limit_in_bytes", "/memory.usage_in_bytes"));
-    }
-  }
-  return room;
-}
-
-uint64_t free_huge_bytes() {
-  const std::string folder = "/sys/kernel/mm/hugepages/hugepages-2048kB/";
-  const std::string free_pages = read_line(folder + "free_hugepages");
-  const std::string reserved = read_line(folder + "resv_hugepages");
-  if (free_pages.empty() || reserved.empty()) return 0;
-  const uint64_t free_count = strtoull(free_pages.c_str(), nullptr, 10);
-  const uint64_t reserved_count = strtoull(reserved.c_str(), nullptr, 10);
-  return free_count > reserved_count ? (free_count - reserved_count) * kFrameBytes : 0;
-}
-
-bool shared_memory_may_use_huge_pages() {
-  const std::string line = read_line("/sys/kernel/mm/transparent_hugepage/shmem_enabled");
-  return line.find("[advise]") != std::string::npos || line.find("[always]") != std::string::npos ||
-         line.find("[within_size]") != std::string::npos;
-}
-
-bool may_lock_any_amount() {
-  __user_cap_header_struct header{_LINUX_CAPABILITY_VERSION_3, 0};
-  __user_cap_data_struct data[2]{};
-  if (syscall(SYS_capget, &header, data) != 0) return false;
-  return (data[0].effective & (1U << CAP_IPC_LOCK)) != 0;
-}
-
-bool check_limits(const Segment::Options& options, uint64_t bytes, std::string* error) {
-  const uint64_t room = memory_available();
-  if (bytes > room || room - bytes < kSpareBytes) {
-    *error = "not enough memory for a pool of " + mib(bytes) + ": " + mib(room) +
-             " available (machine and cgroup), of which " + mib(kSpareBytes) +
-             " stay free; choose a smaller dram= or free memory";
-    return false;
-  }
-  if (options.lock_memory && !may_lock_any_amount()) {
-    rlimit limit{};
-    getrlimit(RLIMIT_MEMLOCK, &limit);
-    if (limit.rlim_cur != RLIM_INFINITY && limit.rlim_cur < bytes) {
-      *error = "the limit on locked memory is " + mib(limit.rlim_cur) + ", the pool needs " +
-               mib(bytes) +
-               "; raise it (ulimit -l, or LimitMEMLOCK= in the unit) or open without lock_memory";
-      return false;
-    }
-  }
-  return true;
-}
-
 }  // namespace
-
-uint64_t memory_available() { return std::min(machine_available(), cgroup_available()); }
 
 PrivateSlab::PrivateSlab(size_t bytes)
     : bytes_((bytes + kBytes - 1) / kBytes * kBytes),
@@ -152,27 +44,90 @@ PrivateSlab::PrivateSlab(size_t bytes)
 
 PrivateSlab::~PrivateSlab() { munmap(mapping_, bytes_ + kBytes); }
 
+// The pages are chosen first, since reserved huge pages are not part of the available memory.
 std::unique_ptr<Segment> Segment::create(const Options& options, std::string* error) {
-  const uint64_t frames = std::max<uint64_t>(1, (options.bytes + kFrameBytes - 1) / kFrameBytes);
-  if (frames > UINT32_MAX / 2) {
-    *error = "a pool of " + mib(frames * kFrameBytes) + " is beyond the limit of 4 PiB";
+  if (options.bytes > uint64_t{UINT32_MAX / 2} * kFrameBytes) {
+    *error = "a pool of " + mib_text(options.bytes) + " is beyond the limit of 4 PiB";
     return nullptr;
   }
-  if (!check_limits(options, frames * kFrameBytes, error)) return nullptr;
-  std::unique_ptr<Segment> segment(new Segment());
-  segment->num_frames_ = static_cast<uint32_t>(frames);
-  segment->lock_memory_ = options.lock_memory;
-  if (!segment->map_data(frames * kFrameBytes, error)) return nullptr;
-  if (!segment->map_headers(error)) return nullptr;
+  const Host host(options.host_root);
+  std::string why_not_huge;
+  if (options.huge_pages != "off") {
+    if (auto segment = create(options, Pages::kReservedHuge, &why_not_huge)) return segment;
+  }
+  if (options.huge_pages == "on") {
+    *error = "huge_pages=on: " + why_not_huge +
+             "; reserve more (vm.nr_hugepages, and hugepages-2Mi in a pod), or use auto";
+    return nullptr;
+  }
+  const Pages pages = host.transparent_huge_pages() ? Pages::kTransparentHuge : Pages::kOrdinary;
+  auto segment = create(options, pages, error);
+  if (segment == nullptr && !why_not_huge.empty() && host.huge_bytes() > 0)
+    *error += " (" + why_not_huge + ")";
   return segment;
 }
 
-bool Segment::map_data(uint64_t bytes, std::string* error) {
-  if (free_huge_bytes() >= bytes) {
-    data_fd_ = memfd_create("kvstore-data", MFD_CLOEXEC | MFD_ALLOW_SEALING | MFD_HUGETLB);
-    if (data_fd_ >= 0) pages_ = "hugetlb";
+std::unique_ptr<Segment> Segment::create(const Options& options, Pages pages, std::string* error) {
+  std::unique_ptr<Segment> segment(new Segment(options, pages));
+  const bool made = segment->fits(error) && segment->map_data(error) &&
+                    segment->map_headers(error) && segment->back(0, error);
+  return made ? std::move(segment) : nullptr;
+}
+
+Segment::Segment(const Options& options, Pages pages)
+    : options_(options),
+      pages_(pages),
+      host_(options.host_root),
+      interleave_(host_, options.numa),
+      num_frames_(static_cast<uint32_t>(
+          std::max<uint64_t>(1, (options.bytes + kFrameBytes - 1) / kFrameBytes))) {}
+
+const char* Segment::pages() const {
+  if (pages_ == Pages::kReservedHuge) return "hugetlb";
+  return pages_ == Pages::kTransparentHuge ? "transparent huge" : "4 KiB";
+}
+
+bool Segment::fits(std::string* error) {
+  const std::string pool = "a pool of " + mib_text(bytes());
+  if (pages_ == Pages::kReservedHuge) {
+    if (const uint64_t huge = host_.huge_bytes(); huge < bytes()) {
+      *error = "this process can have " + mib_text(huge) + " in huge pages, too few for " + pool;
+      return false;
+    }
+    return true;  // They are never swapped out, so nothing is locked.
   }
-  if (data_fd_ < 0) data_fd_ = memfd_create("kvstore-data", MFD_CLOEXEC | MFD_ALLOW_SEALING);
+  if (options_.grow) {  // Its tables are made for its full size at once.
+    if (const uint64_t total = host_.machine_memory().limit; total < bytes()) {
+      add_notice("warning", pool + " is cut to the host's " + mib_text(total));
+      num_frames_ = static_cast<uint32_t>(total / kFrameBytes);
+    }
+  } else {
+    const uint64_t beside = kSpareBytes + bytes() / kBytesPerPageTableByte;
+    if (const MemoryRoom room = host_.memory(); room.available < bytes() + beside) {
+      *error = "not enough memory for " + pool + " and " + mib_text(beside) +
+               " beside it: " + room.describe() + "; choose a smaller dram= or free memory";
+      return false;
+    }
+  }
+  if (!options_.lock_memory || host_.lockable_bytes() >= bytes()) return true;
+  *error = "the limit on locked memory is " + mib_text(host_.lockable_bytes()) +
+           ", the pool needs " + mib_text(bytes()) +
+           "; raise it (ulimit -l, or LimitMEMLOCK= in the unit) or open without lock_memory";
+  return false;
+}
+
+std::string Segment::shortage() const {
+  if (pages_ == Pages::kReservedHuge) return "";  // Mapping them has reserved them all.
+  const MemoryRoom room = host_.memory();
+  const uint64_t spare =
+      options_.grow ? std::clamp(room.limit / 16, kSpareBytes, kGrowingSpareBytesMax) : 0;
+  return room.available >= spare + kFramesPerCheck * kFrameBytes ? "" : room.describe();
+}
+
+bool Segment::map_data(std::string* error) {
+  const uint64_t bytes = this->bytes();
+  const unsigned huge = pages_ == Pages::kReservedHuge ? MFD_HUGETLB | kHuge2MiB : 0;
+  data_fd_ = memfd_create("kvstore-data", MFD_CLOEXEC | MFD_ALLOW_SEALING | huge);
   if (data_fd_ < 0 || ftruncate(data_fd_, static_cast<off_t>(bytes)) != 0 ||
       fcntl(data_fd_, F_ADD_SEALS, F_SEAL_SHRINK | F_SEAL_GROW | F_SEAL_SEAL) != 0) {
     *error = with_errno("cannot make the pool's memory file");
@@ -184,7 +139,7 @@ bool Segment::map_data(uint64_t bytes, std::string* error) {
                       MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE, -1, 0);
   if (reservation_ == MAP_FAILED) {
     reservation_ = nullptr;
-    *error = with_errno("cannot reserve " + mib(bytes) + " of addresses");
+    *error = with_errno("cannot reserve " + mib_text(bytes) + " of addresses");
     return false;
   }
   const uintptr_t start = reinterpret_cast<uintptr_t>(reservation_);
@@ -197,10 +152,8 @@ bool Segment::map_data(uint64_t bytes, std::string* error) {
   }
   data_ = aligned;
   madvise(data_, bytes, MADV_DONTFORK);
-  if (data_fd_ >= 0 && pages_[0] == '4' && shared_memory_may_use_huge_pages() &&
-      madvise(data_, bytes, MADV_HUGEPAGE) == 0) {
-    pages_ = "transparent huge";
-  }
+  if (pages_ == Pages::kTransparentHuge) madvise(data_, bytes, MADV_HUGEPAGE);
+  interleave_.apply({data_, bytes});
   return true;
 }
 
@@ -239,26 +192,35 @@ Segment::~Segment() {
 }
 
 bool Segment::populate(uint32_t first, uint32_t count, std::string* error) {
-  uint8_t* start = data_ + uint64_t{first} * kFrameBytes;
-  const uint64_t bytes = uint64_t{count} * kFrameBytes;
+  for (uint32_t frame = first; frame < first + count; ++frame) {
+    interleave_.visit(frame);
+    if (!back(frame, error)) return false;
+  }
+  return true;
+}
+
+bool Segment::back(uint32_t frame, std::string* error) {
+  const uint64_t offset = uint64_t{frame} * kFrameBytes;
   // Touching unbacked shared memory would end in SIGBUS when there is none; these calls return an
   // error.
   int done;
   do {
-    done = madvise(start, bytes, MADV_POPULATE_WRITE);
+    done = madvise(data_ + offset, kFrameBytes, MADV_POPULATE_WRITE);
   } while (done != 0 && (errno == EINTR || errno == EAGAIN));
   if (done != 0 && errno == EINVAL) {  // a kernel without it
     do {
-      done = fallocate(data_fd_, 0, static_cast<off_t>(uint64_t{first} * kFrameBytes),
-                       static_cast<off_t>(bytes));
+      done = fallocate(data_fd_, 0, static_cast<off_t>(offset), kFrameBytes);
     } while (done != 0 && errno == EINTR);
   }
+  const bool huge = pages_ == Pages::kReservedHuge;
   if (done != 0) {
-    *error = with_errno("cannot back " + mib(bytes) + " of the pool with memory");
+    *error = huge ? "the kernel gives no further huge page; raise the pod's hugepages-2Mi or the "
+                    "cgroup's hugetlb limit, or use huge_pages=off"
+                  : with_errno("cannot back the pool with memory");
     return false;
   }
-  if (lock_memory_ && mlock(start, bytes) != 0) {
-    *error = with_errno("cannot lock " + mib(bytes) + " of the pool in memory");
+  if (options_.lock_memory && !huge && mlock(data_ + offset, kFrameBytes) != 0) {
+    *error = with_errno("cannot lock the pool in memory");
     return false;
   }
   return true;

@@ -1,5 +1,4 @@
-// One memfd on one NUMA node: the payload memory of a node, with its slot headers in a memfd of
-// their own.
+// The payload memory of a node in one memfd, with its slot headers in a memfd of their own.
 //
 // Threads: everything is constant after create() but the pages themselves. populate() may run
 //   beside any use of frames populated before. Headers are written by the owner of the slot only
@@ -16,6 +15,7 @@
 #include <span>
 #include <string>
 
+#include "memory/interleave.h"
 #include "values/types.h"
 
 namespace kvstore {
@@ -34,35 +34,54 @@ static_assert(sizeof(SlotHeader) == 64);
 class Segment {
  public:
   struct Options {
-    uint64_t bytes = 0;        // rounded up to whole frames
-    bool lock_memory = false;  // mlock every frame as it is populated
+    uint64_t bytes = 0;               // rounded up to whole frames
+    bool lock_memory = false;         // mlock every frame as it is populated
+    bool grow = false;                // It need not fit into the memory that is available now.
+    std::string huge_pages = "auto";  // Reserved ones are used if they can be; also "on" and "off".
+    std::string numa = "auto";        // as Interleave takes it
+    std::string host_root{};          // as Host takes it
   };
 
   // Null with a reason a person can act on, if the machine or the cgroup is short of memory, or the
-  // limit on locked memory is too low. Reserves addresses only: returns at once for any size.
+  // limit on locked memory is too low. It populates one frame, so it returns at once for any size.
+  // Throws invalid_argument for a wrong `numa`.
   static std::unique_ptr<Segment> create(const Options& options, std::string* error);
   ~Segment();
   Segment(const Segment&) = delete;
   Segment& operator=(const Segment&) = delete;
 
   // Backs frames [first, first + count) with memory. False with a reason if there is none.
+  // It may move the calling thread to the CPUs of another NUMA node.
   bool populate(uint32_t first, uint32_t count, std::string* error);
+  // Says why the next kFramesPerCheck frames should not be populated now; empty if they may be.
+  // Populating does not fail when ordinary memory runs out: the kernel kills a process.
+  static constexpr uint32_t kFramesPerCheck = 16;
+  std::string shortage() const;
 
   uint8_t* data() const { return data_; }
   SlotHeader& header(uint32_t slot) const { return headers_[slot]; }
   uint32_t num_frames() const { return num_frames_; }
   uint32_t slots_max() const { return slots_max_; }
   uint64_t bytes() const { return uint64_t{num_frames_} * kFrameBytes; }
-  const char* pages() const { return pages_; }  // "hugetlb", "transparent huge" or "4 KiB"
+  const char* pages() const;  // "hugetlb", "transparent huge" or "4 KiB"
+  const std::string& numa() const { return interleave_.describe(); }
   int data_fd() const { return data_fd_; }
   int header_fd() const { return header_fd_; }
   uint64_t header_bytes() const { return header_bytes_; }
 
  private:
-  Segment() = default;
-  bool map_data(uint64_t bytes, std::string* error);
+  enum class Pages : uint8_t { kOrdinary, kTransparentHuge, kReservedHuge };
+  Segment(const Options& options, Pages pages);
+  static std::unique_ptr<Segment> create(const Options& options, Pages pages, std::string* error);
+  bool fits(std::string* error);
+  bool map_data(std::string* error);
   bool map_headers(std::string* error);
+  bool back(uint32_t frame, std::string* error);
 
+  const Options options_;
+  const Pages pages_;
+  const Host host_;
+  Interleave interleave_;
   uint8_t* data_ = nullptr;
   void* reservation_ = nullptr;  // the mapping `data_` is aligned inside
   uint64_t reservation_bytes_ = 0;
@@ -72,8 +91,6 @@ class Segment {
   uint32_t slots_max_ = 0;
   int data_fd_ = -1;
   int header_fd_ = -1;
-  bool lock_memory_ = false;
-  const char* pages_ = "4 KiB";
 };
 
 // Bytes [first, end) of a block, cut at extents and at parts: use(part, piece, whether it ends the
@@ -114,8 +131,5 @@ class PrivateSlab {
   void* mapping_;
   uint8_t* data_;
 };
-
-// Bytes this process may still take, by the machine and by every cgroup above it.
-uint64_t memory_available();
 
 }  // namespace kvstore

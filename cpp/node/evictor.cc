@@ -56,7 +56,7 @@ bool Evictor::evict_for(const Shape& shape, const EvictionLimits& limits) {
   if (growing() || table_.num_evictable() == 0) return false;
   // Nothing is evicted for a block that would not fit beside the busy ones.
   if (static_cast<int64_t>(shape_bytes(shape)) + table_.busy_bytes() >
-      static_cast<int64_t>(segment_.bytes()))
+      static_cast<int64_t>(pool_.capacity_bytes()))
     return false;
   if (evict_over_quota(limits)) return true;
   const SizeClass own = shape.size_class;
@@ -258,7 +258,8 @@ uint64_t Evictor::free_bytes() const {
   if (table_.evicting()) return 0;
   uint64_t used = pool_.taken_bytes();
   for (const Shape& shape : order_.shapes_in_use()) used += reserve_for(shape) * shape_bytes(shape);
-  return segment_.bytes() - std::min(segment_.bytes(), used);
+  const uint64_t size = growing() ? segment_.bytes() : pool_.capacity_bytes();
+  return size - std::min(size, used);
 }
 
 }  // namespace kvstore

@@ -5,6 +5,8 @@
 #include <algorithm>
 #include <random>
 #include <utility>
+
+#include "values/notices.h"
 #include "values/system.h"
 
 namespace kvstore {
@@ -12,7 +14,7 @@ namespace {
 
 // Free memory that a growing pool keeps ready, and how often it looks.
 constexpr uint32_t kAheadFrames = 128;
-constexpr std::chrono::milliseconds kLookAtNeed{20};
+constexpr std::chrono::milliseconds kLookAtNeed{20}, kLookAtMemory{1000};
 
 // Background scrubbing: at most 16 MiB a second, a few thousandths of one core.
 constexpr std::chrono::milliseconds kScrubPause{250};
@@ -29,13 +31,13 @@ uint64_t next_random() {
   return generator();
 }
 
-std::string mib(uint64_t bytes) { return std::to_string(bytes >> 20) + " MiB"; }
-
 }  // namespace
 
 std::shared_ptr<Node> Node::open(const NodeOptions& options, std::string* error,
                                  std::unique_ptr<Tier> tier) {
-  auto segment = Segment::create({options.dram_bytes, options.lock_memory}, error);
+  auto segment = Segment::create({options.dram_bytes, options.lock_memory, options.grow,
+                                  options.huge_pages, options.numa, options.host_root},
+                                 error);
   if (segment == nullptr) return nullptr;
   // In a forked child the threads are gone: what the parent owns is left alone.
   return {new Node(std::move(segment), std::move(tier), options), [owner = getpid()](Node* node) {
@@ -156,24 +158,66 @@ bool Node::wait_for_need() {
   return !stopping_;
 }
 
-void Node::populate() {
-  const uint32_t frames = segment_->num_frames();
-  // One at a time: meanwhile no thread of the process can map memory, not even to allocate some.
-  for (uint32_t frame = 0; frame < frames; ++frame) {
-    if (grows_ && !wait_for_need()) break;
-    std::string error;
-    const bool done = segment_->populate(frame, 1, &error);
-    if (done) pool_.add_frames(frame, 1);
-    {
-      const std::lock_guard lock(mutex_);
-      if (!done) population_error_ = error;
-      if (!done || stopping_) break;
-    }
-    room_freed();
+// A pool that grows lives with its size while memory is short. Returns false if the node ends, and
+// with a reason if another pool finds memory short.
+bool Node::wait_for_memory(std::string* error) {
+  std::string shortage = segment_->shortage();
+  if (shortage.empty()) return true;
+  if (!grows_) {
+    *error = "memory has run short since the start: " + shortage;
+    return false;
+  }
+  if (!std::exchange(warned_of_shortage_, true)) {
+    add_notice("warning", "the pool stops growing at " + mib_text(pool_.capacity_bytes()) + " of " +
+                              mib_text(segment_->bytes()) + " while memory is short: " + shortage);
+  }
+  stop_growing(std::move(shortage));
+  std::unique_lock lock(mutex_);
+  do {
+    if (grow_.wait_for(lock, kLookAtMemory, [this] { return stopping_; })) return false;
+    lock.unlock();
+    shortage = segment_->shortage();
+    lock.lock();
+  } while (!shortage.empty());
+  population_error_.clear();
+  blocks_.evictor.set_growing(true);
+  return true;
+}
+
+void Node::stop_growing(std::string why) {
+  {
+    const std::lock_guard lock(mutex_);
+    population_error_ = std::move(why);
   }
   blocks_.evictor.set_growing(false);
   wake_evictor();
   room_freed();
+}
+
+void Node::populate() {
+  std::string error;
+  // One at a time: meanwhile no thread of the process can map memory, not even to allocate some.
+  for (uint32_t frame = 0; frame < segment_->num_frames(); ++frame) {
+    if (grows_ && !wait_for_need()) break;
+    // The segment has populated frame 0 already.
+    if (frame % Segment::kFramesPerCheck == 1 && !wait_for_memory(&error)) break;
+    if (!segment_->populate(frame, 1, &error)) break;
+    pool_.add_frames(frame, 1);
+    room_freed();
+    const std::lock_guard lock(mutex_);
+    if (stopping_) break;
+  }
+  if (!error.empty()) {
+    add_notice(grows_ ? "warning" : "error", "the pool has only " +
+                                                 mib_text(pool_.capacity_bytes()) + " of its " +
+                                                 mib_text(segment_->bytes()) + ": " + error);
+  }
+  stop_growing(std::move(error));
+}
+
+std::string Node::failure() const {
+  const std::lock_guard lock(mutex_);
+  return grows_ ? "" : population_error_;
 }
 
 // ---- room --------------------------------------------------------------------------------------
@@ -287,11 +331,12 @@ bool Node::settle(Nanos deadline) {
 std::string Node::describe_shortage(uint64_t length) {
   const PoolUsage usage = pool_.usage();
   std::string text = "pool full: a block needs " + std::to_string(shape_bytes(shape_of(length))) +
-                     " bytes, " + mib(usage.free_bytes) + " of " + mib(usage.capacity_bytes) +
-                     " free (longest run " + mib(uint64_t{usage.largest_free_run} * kFrameBytes) +
-                     "), " + std::to_string(blocks_.quotas.num_pinned()) + " blocks pinned, " +
+                     " bytes, " + mib_text(usage.free_bytes) + " of " +
+                     mib_text(usage.capacity_bytes) + " free (longest run " +
+                     mib_text(uint64_t{usage.largest_free_run} * kFrameBytes) + "), " +
+                     std::to_string(blocks_.quotas.num_pinned()) + " blocks pinned, " +
                      std::to_string(blocks_.table.num_leased()) + " leased, " +
-                     mib(limits_.view_bytes.load()) + " held by views";
+                     mib_text(limits_.view_bytes.load()) + " held by views";
   const std::lock_guard lock(mutex_);
   if (!population_error_.empty()) text += "; the pool stopped growing: " + population_error_;
   return text;

@@ -52,6 +52,8 @@ class Node {
   // Until eviction has caught up and all memory is populated; false at the deadline.
   bool settle(Nanos deadline);
   bool populating() const { return blocks_.evictor.growing(); }
+  // Why a pool that does not grow has not reached its size; empty unless that has happened.
+  std::string failure() const;
   // Why a block of `length` bytes finds no room, for a person.
   std::string describe_shortage(uint64_t length);
   uint64_t num_granted();  // blocks of puts under way
@@ -75,6 +77,8 @@ class Node {
   void stop();
   void populate();
   bool wait_for_need();
+  bool wait_for_memory(std::string* error);
+  void stop_growing(std::string why);
   void evict_in_background();
   void scrub_in_background();
   void wake_evictor();
@@ -111,8 +115,9 @@ class Node {
   std::atomic<uint32_t> num_sleeping_{0};  // in RoomWait::sleep
   std::condition_variable evict_;          // the evicting thread has work
   const bool grows_;
-  bool enough_ = false;           // guarded by mutex_: no more memory is needed now
-  std::condition_variable grow_;  // only to stop
+  bool enough_ = false;              // guarded by mutex_: no more memory is needed now
+  std::condition_variable grow_;     // only to stop
+  bool warned_of_shortage_ = false;  // the populator's own
   std::thread populator_;
   std::thread evictor_;
   std::condition_variable scrub_;  // only to stop

@@ -9,7 +9,10 @@ namespace kvstore {
 struct NodeOptions {
   uint64_t dram_bytes = 0;
   bool lock_memory = false;
-  bool grow = false;            // Memory is populated as blocks need it, not all at the start.
+  bool grow = false;  // Memory is populated as blocks need it, not all at the start.
+  std::string huge_pages = "auto";
+  std::string numa = "auto";
+  std::string host_root;        // Tests put made-up /proc and /sys files there.
   uint64_t reserve_blocks = 0;  // free slots to keep for each size in use; 0 chooses by the size
   double view_fraction = 0.25;  // of the pool
   double pin_fraction = 1;      // of the pool, for each tenant
@@ -25,6 +28,7 @@ struct NodeOptions {
 
   void fields(auto& c) {
     c("dram_bytes", dram_bytes)("lock_memory", lock_memory)("grow", grow);
+    c("huge_pages", huge_pages)("numa", numa)("host_root", host_root);
     c("reserve_blocks", reserve_blocks)("view_fraction", view_fraction);
     c("pin_fraction", pin_fraction)("lease_ns", lease_ns)("grant_ns", grant_ns);
     c("copy_threads", copy_threads)("log_evictions", log_evictions)("policy", policy);

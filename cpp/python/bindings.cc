@@ -83,6 +83,7 @@ py::tuple to_python(const PutOutcome& outcome) {
 }
 
 py::object to_python(const std::optional<Matched>& matched) {
+  log_notices();
   if (!matched) return py::none();
   py::dict by_node;
   for (const auto& [node, blocks] : matched->by_node) by_node[py::str(node)] = blocks;
@@ -185,6 +186,8 @@ std::shared_ptr<Node> open_node(const py::kwargs& given) {
   std::shared_ptr<Node> node;
   try {
     node = Node::open(options, &error, std::move(tier));
+  } catch (const std::invalid_argument& wrong) {
+    raise_error("InvalidArgument", wrong.what());
   } catch (const std::bad_alloc&) {
     error =
         "no memory for the tables of a pool of " + std::to_string(options.dram_bytes) + " bytes";
@@ -197,6 +200,19 @@ std::shared_ptr<Node> open_node(const py::kwargs& given) {
   return {memory, [last = std::move(node)](Node*) mutable {
             without_gil_if(PyGILState_Check() != 0, [&] { last.reset(); });
           }};
+}
+
+py::dict host_memory(const std::string& root) {
+  const Host host(root);
+  const MemoryRoom room = host.memory();
+  py::dict found;
+  found["available"] = room.available;
+  found["words"] = room.describe();
+  found["huge_bytes"] = host.huge_bytes();
+  found["transparent_huge"] = host.transparent_huge_pages();
+  found["lockable"] = host.lockable_bytes();
+  found["sockets"] = host.socket_nodes();
+  return found;
 }
 
 std::unique_ptr<Transport> open_local(const std::shared_ptr<Node>& node, const std::string& digest,
@@ -416,7 +432,11 @@ PYBIND11_MODULE(_core, m) {
   });
 
   kvstore::NodeClass node(m, "Node");
-  node.def(py::init(&kvstore::open_node));
+  node.def(py::init(&kvstore::open_node))
+      .def("pages", [](Node& self) { return self.segment().pages(); })
+      .def("numa", [](Node& self) { return self.segment().numa(); })
+      .def("failure", &Node::failure);
+  m.def("host_memory", &kvstore::host_memory, py::arg("root") = "");
   kvstore::OptionCoder coder;
   kvstore::NodeOptions().fields(coder);
   m.attr("NODE_DEFAULTS") = coder.defaults;

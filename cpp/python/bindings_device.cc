@@ -5,8 +5,10 @@
 #include <algorithm>
 #include <utility>
 
+#include "gpu/pool_pin.h"
 #include "python/bindings.h"
 #include "python/bindings_arrays.h"
+#include "values/notices.h"
 
 namespace py = pybind11;
 
@@ -63,13 +65,27 @@ std::unique_ptr<DeviceUse> DeviceArrays::mark() const {
   return use;
 }
 
+void log_notices() {
+  for (const Notice& notice : take_notices()) {
+    const py::object log = py::module_::import("logging").attr("getLogger")("kvstore");
+    log.attr(notice.level.c_str())("%s", notice.text);
+  }
+}
+
 void check_device(const std::string& error) {
-  for (const std::string& warning : take_gpu_warnings())
-    py::module_::import("logging").attr("getLogger")("kvstore").attr("warning")("%s", warning);
+  log_notices();
   if (!error.empty()) raise_error("DeviceFailed", error);
 }
 
 void bind_device(py::module_& m) {
+  m.def("note_engine_work", &note_engine_work);
+  m.def("log_notices", &log_notices);
+  m.def("take_notices", [] {
+    py::list taken;
+    for (const Notice& notice : take_notices())
+      taken.append(py::make_tuple(notice.level, notice.text));
+    return taken;
+  });
   m.def("devices", [] {
     const DeviceReport report = report_devices();
     return py::make_tuple(report.names, report.driver_version, report.error);
@@ -78,7 +94,7 @@ void bind_device(py::module_& m) {
     std::string error;
     const auto device = Device::open(number, &error);
     if (device == nullptr || !device->prepare(&error)) raise_error("DeviceFailed", error);
-    take_gpu_warnings();  // The caller tells the result.
+    take_notices();  // The caller tells the result.
     return device->paths().why_staged;
   });
 }

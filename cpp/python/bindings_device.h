@@ -26,7 +26,8 @@ class DeviceArrays {
   std::vector<pybind11::object> arrays_;  // one for each way to ask for a stream
 };
 
-// Logs the GPU's warnings, and raises DeviceFailed if there is an error.
+void log_notices();  // to Python's logger "kvstore"
+// Logs the notices, and raises DeviceFailed if there is an error.
 void check_device(const std::string& error = {});
 
 void bind_device(pybind11::module_& m);

@@ -10,6 +10,7 @@
 #include <vector>
 
 #include "python/bindings.h"
+#include "values/notices.h"
 
 namespace py = pybind11;
 
@@ -43,7 +44,8 @@ class Pages {
 
   size_t num_pages() const { return num_pages_; }
   // On a GPU: runs its self-test and begins to pin the pool, so that the first request need not.
-  void prepare(Store& store) const;
+  // Returns whether the pages are on a GPU.
+  bool prepare(Store& store) const;
   // REQUIRES: `self` is this object as Python holds it.
   static std::shared_ptr<Buffers> buffers(const py::object& self, const py::array_t<int64_t>& pages,
                                           bool writable);
@@ -115,16 +117,17 @@ void Pages::add(const ArrayView& view, const std::string& name) {
                                    view.strides_span().subspan(1)));
 }
 
-void Pages::prepare(Store& store) const {
+bool Pages::prepare(Store& store) const {
   const Device* const device = on_device_.device();
-  if (device == nullptr) return;
+  if (device == nullptr) return false;
   const Store::Call call(store);
   std::string error;
   without_gil_if(true, [&] {
     if (device->prepare(&error)) call->use_gpu(*device);
   });
-  if (!error.empty()) warn_of_gpu("saves and loads will fail: " + error);
+  if (!error.empty()) add_notice("warning", "saves and loads will fail: " + error);
   check_device();
+  return true;
 }
 
 std::shared_ptr<Buffers> Pages::buffers(const py::object& self, const py::array_t<int64_t>& pages,

@@ -1,4 +1,4 @@
-// What every layer asks of the system: random numbers, and the words for an error.
+// What every layer asks of the system: random numbers, and the words for an error or a size.
 #pragma once
 
 #include <sys/random.h>
@@ -12,6 +12,7 @@
 namespace kvstore {
 
 inline std::string errno_text(int error) { return std::generic_category().message(error); }
+inline std::string mib_text(uint64_t bytes) { return std::to_string(bytes >> 20) + " MiB"; }
 
 // From the kernel: names and nonces nobody guesses.
 inline void random_bytes(std::span<uint8_t> out) {

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import os
 import platform
-import resource
 import socket
 import tempfile
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, replace
 from pathlib import Path
-from typing import Any, Final, Literal
+from typing import Annotated, Any, Final
 
 import typer
 from rich.console import Console
@@ -20,9 +19,16 @@ from rich.text import Text
 
 import kvstore
 from kvstore import _core
+from kvstore.cli.doctor_memory import Finding, examine_memory
 from kvstore.cli.shared import Connect, Json, TokenFile, exits, print_json
 from kvstore.cli.tenants import masters_trouble
-from kvstore.config import is_wildcard, parse_token, size_text, split_address
+from kvstore.config import (
+    check_count,
+    is_wildcard,
+    parse_bytes,
+    parse_token,
+    split_address,
+)
 from kvstore.errors import DeviceFailed, InvalidArgument, KvstoreError
 from kvstore.local import look_for_ucx
 from kvstore.master.cluster import GRPC_PORT
@@ -39,26 +45,15 @@ PROBE_BYTES: Final = 4096
 PROBE_SPEC: Final = kvstore.BlockSpec("kvstore doctor", block_bytes=PROBE_BYTES)
 MEMBER_TIMEOUT_S: Final = 5.0
 MEMBERS_AT_ONCE: Final = 32
-NUMA_NODES: Final = Path("/sys/devices/system/node")
 STATES: Final = {"ok": "green", "note": "yellow", "broken": "red"}
 
 
-@dataclass(frozen=True, slots=True)
-class Finding:
-    """One line. note: it works, and could be better, or is not there and need not be."""
-
-    about: str
-    state: Literal["ok", "note", "broken"]
-    found: str
-    advice: str = ""  # what it means and what to do
-
-
-def examine(node: NodeAddress | None, token_file: Path | None) -> Iterator[Finding]:
+def examine(
+    node: NodeAddress | None, token_file: Path | None, dram_bytes: int | None = None, ranks: int = 1
+) -> Iterator[Finding]:
     """All that can be looked at; `node` is one that runs elsewhere."""
     yield versions()
-    yield from memory()
-    yield locked_memory()
-    yield numa()
+    yield from examine_memory(dram_bytes, ranks)
     yield disk()
     yield devices()
     yield from transports()
@@ -83,54 +78,6 @@ def versions() -> Finding:
     paths = f"checksums by {_core.crc32c_path()}, digests by {_core.sha256_path()}"
     paths += f", copies by the {_core.copy_loop()} loop"
     return Finding("versions", "ok", f"kvstore {kvstore.__version__}, {python}; {paths}")
-
-
-def memory() -> Iterator[Finding]:
-    """Of a small store, as it came out."""
-    try:
-        with kvstore.open(SPEC, dram=8 * BLOCK_BYTES) as store:
-            pages = store.usage().pages
-    except KvstoreError as error:
-        yield Finding("memory", "broken", str(error), "No store can be opened here.")
-        return
-    if pages != "4 KiB":
-        yield Finding("pages", "ok", pages)
-        return
-    yield Finding(
-        "pages",
-        "note",
-        pages,
-        "Huge pages make matches and copies faster. As root: echo advise > "
-        "/sys/kernel/mm/transparent_hugepage/shmem_enabled",
-    )
-
-
-def locked_memory() -> Finding:
-    """Whether `lock_memory` would work."""
-    limit, _ = resource.getrlimit(resource.RLIMIT_MEMLOCK)
-    if limit == resource.RLIM_INFINITY or os.geteuid() == 0:
-        return Finding("locked memory", "ok", "no limit")
-    return Finding(
-        "locked memory",
-        "note",
-        f"{size_text(limit)} at most",
-        "A larger pool cannot be kept from being swapped out (lock_memory). Raise it by ulimit -l, "
-        "LimitMEMLOCK= in a systemd unit, or --ulimit memlock=-1 of a container.",
-    )
-
-
-def numa(nodes: Path = NUMA_NODES) -> Finding:
-    """Whether memory has a near and a far side."""
-    numbers = sorted(int(path.name[4:]) for path in nodes.glob("node[0-9]*"))
-    if len(numbers) < 2:
-        return Finding("NUMA", "ok", "one memory for all CPUs")
-    return Finding(
-        "NUMA",
-        "note",
-        f"{len(numbers)} nodes",
-        "Memory of another socket is slower. Run a store for each: kvstore node --numa-node "
-        + " and ".join(map(str, numbers[:2])),
-    )
 
 
 def disk() -> Finding:
@@ -377,8 +324,22 @@ def token(file: Path | None) -> Finding:
 # ---- the command ---------------------------------------------------------------------------------
 
 
+Dram = Annotated[
+    str | None,
+    typer.Option(metavar="SIZE", help="Check that a pool of this size fits, with what it costs."),
+]
+Ranks = Annotated[
+    int | None,
+    typer.Option(help="The GPU ranks that will map the pool.", show_default="the GPUs, or 1"),
+]
+
+
 def doctor_command(
-    connect: Connect = None, token_file: TokenFile = None, as_json: Json = False
+    connect: Connect = None,
+    token_file: TokenFile = None,
+    as_json: Json = False,
+    dram: Dram = None,
+    ranks: Ranks = None,
 ) -> None:
     """Look at this machine: memory, disks, GPUs, transports. Each line says what
     was found, what it means and what to do.
@@ -386,6 +347,7 @@ def doctor_command(
     \b
     Examples:
       kvstore doctor
+      kvstore doctor --dram 500GiB --ranks 8
       kvstore doctor --token-file token
       kvstore doctor --connect 10.0.0.5:7400 --token-file token
       kvstore doctor --connect 10.0.0.1:7500 --token-file token    every node of a cluster
@@ -395,7 +357,11 @@ def doctor_command(
     with exits():
         given = None if token_file is None or connect is None else parse_token(token_file)
         node = None if connect is None else NodeAddress(connect, given or b"")
-        findings = list(examine(node, token_file))
+        dram_bytes = None if dram is None else parse_bytes(dram, "dram")
+        if ranks is None:
+            ranks = len(_core.devices()[0]) or 1
+        check_count(ranks, "ranks", 0, 4096)
+        findings = list(examine(node, token_file, dram_bytes, ranks))
     if as_json:
         print_json({"findings": [asdict(finding) for finding in findings]})
     else:

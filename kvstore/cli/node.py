@@ -104,7 +104,13 @@ TokenFile = Annotated[
 LockMemory = Annotated[
     bool, typer.Option(help="Lock the pool in memory, so that it is never swapped out.")
 ]
-Grow = Annotated[bool, typer.Option(help="Take memory as blocks need it, not all at the start.")]
+Grow = Annotated[
+    bool,
+    typer.Option(
+        help="Take memory as blocks need it and while there is some, not all at the start. "
+        "It has no effect with --ucx."
+    ),
+]
 ViewFraction = Annotated[
     float, typer.Option(help="The share of the pool that zero-copy views may hold.")
 ]
@@ -140,7 +146,32 @@ ConnectionsMax = Annotated[
     int, typer.Option(help="The most connections at once; further clients are refused.")
 ]
 NumaNode = Annotated[
-    int | None, typer.Option(help="Run on the CPUs of this NUMA node.", show_default="all")
+    int | None,
+    typer.Option(
+        help="Run on the CPUs of this NUMA node, and keep the pool beside them.", show_default="all"
+    ),
+]
+Numa = Annotated[
+    str,
+    typer.Option(
+        metavar="auto|local|NODES",
+        help="The pool's NUMA nodes. auto interleaves it over the sockets of the cpuset, unless "
+        "the process has a memory policy; local leaves it to the kernel; NODES is a list: 0,1.",
+    ),
+]
+HugePages = Annotated[
+    str,
+    typer.Option(
+        metavar="auto|on|off",
+        help="Whether the pool takes reserved huge pages (hugetlb). auto does if this process can "
+        "have enough; on refuses to start without them.",
+    ),
+]
+OomScoreAdj = Annotated[
+    int,
+    typer.Option(
+        help="The process's oom_score_adj. At 1000 the kernel kills the node before an engine."
+    ),
 ]
 Master = Annotated[
     str | None,
@@ -219,7 +250,8 @@ else from the file of --config or KVSTORE_CONFIG:
   [node]
   dram = "64GiB"
 
-Exit code 0: stopped; 1: cut short; 2: could not start. Events go to stderr, one a line.
+Exit code 0: stopped; 1: cut short; 2: could not start, or could not get its memory.
+Events go to stderr, one a line.
 """
 
 
@@ -252,6 +284,9 @@ def node_command(
     copy_rate: CopyRate = str(NODE.copy_rate),
     hot_fraction: HotFraction = NODE.hot_fraction,
     pin_fraction: PinFraction = NODE.pin_fraction,
+    huge_pages: HugePages = MEMORY.huge_pages,
+    numa: Numa = MEMORY.numa,
+    oom_score_adj: OomScoreAdj = NODE.oom_score_adj,
 ) -> None:
     """Serve a store to other processes."""
     with exits():
@@ -269,6 +304,8 @@ def node_command(
                 grow=grow,
                 ssd=tuple(ssd),
                 ssd_capacity=ssd_capacity,
+                huge_pages=huge_pages,
+                numa=numa,
             ),
             listen=tuple(address for address in listen if address),
             socket="" if no_socket else socket,
@@ -285,6 +322,7 @@ def node_command(
             copy_rate=copy_rate,
             hot_fraction=hot_fraction,
             pin_fraction=pin_fraction,
+            oom_score_adj=oom_score_adj,
         )
         streams = {"out": sys.stdout, "err": sys.stderr}
         code = run_node(options, environment=os.environ, until_eof=stop_on_eof, **streams)

@@ -38,6 +38,7 @@ class PrivateNode:
     def __init__(self, memory: StoreOptions) -> None:
         self._flags = ["--listen=", "--stop-on-eof", "--grow", "--log-format=json"]
         self._flags += [f"--dram={memory.dram_bytes}", f"--stop-s={_SAVE_S}"]
+        self._flags += [f"--huge-pages={memory.huge_pages}", f"--numa={memory.numa}"]
         if memory.ssd_folders:
             self._flags += [f"--ssd={folder}" for folder in memory.ssd_folders]
             self._flags.append(f"--ssd-capacity={memory.ssd_bytes}")

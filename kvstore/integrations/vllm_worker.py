@@ -5,6 +5,7 @@ No failure of a save or a load leaves this file as an exception: it becomes a mi
 
 from __future__ import annotations
 
+import logging
 import socket
 import sys
 from typing import Any, Final
@@ -23,6 +24,14 @@ from kvstore.integrations.vllm_reports import Stats, Throttle
 
 _log = init_logger("vllm.kvstore")
 _IDLE_WAIT_S: Final = 0.005  # so long a new request may wait for an empty step to end
+
+
+def _show_library_log() -> None:
+    """vLLM shows only its own loggers' lines, and ours say when the pool is pinned."""
+    library = logging.getLogger("kvstore")
+    if not library.hasHandlers():
+        library.handlers = list(logging.getLogger("vllm").handlers)
+        library.setLevel(_log.getEffectiveLevel())
 
 
 class Worker:
@@ -76,6 +85,7 @@ class Worker:
         spec = setup.spec.with_rank(get_tp_group().rank_in_group, setup.spec.world_size)
         first = setup.first_groups[get_pp_group().rank_in_group]
         self._address = setup.address
+        _show_library_log()
         self._store = self._options.connect(setup.address, spec)
         self._cache = self._store.register_groups(dict(enumerate(self._views, first)))
         if "GPU: " in (reason := self._store.transport_reason):

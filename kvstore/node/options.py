@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Final
 
@@ -36,7 +36,7 @@ class NodeOptions:
     token_file: file of the secret that clients prove; required beyond loopback.
     io_threads: that serve connections; 0 chooses by the cores.
     connections_max: a client has a handful; the rest is refused.
-    numa_node: run on its CPUs, so that memory is populated beside them.
+    numa_node: run on its CPUs, and populate the pool beside them unless `numa` names nodes.
     master: address of the master to join; it hears what this node holds. Several are separated
         by commas, and a name with several IP addresses stands for as many.
     advertise: address by which the cluster's clients reach this node. None: the first of `listen`
@@ -49,6 +49,8 @@ class NodeOptions:
         reaches them can read this process, so it is for networks of one's own.
     stop_s: how long a drain and the requests under way may take when it is told to stop; then, with
         an SSD, how long memory may take to be written there.
+    oom_score_adj: the process's, from -1000 to 1000. At 1000 the kernel kills the node before an
+        engine when memory runs out.
     """
 
     memory: StoreOptions = field(default_factory=StoreOptions)
@@ -67,6 +69,14 @@ class NodeOptions:
     copy_rate: int | str = "256MiB"
     hot_fraction: float = 0.1
     pin_fraction: float = NODE_DEFAULTS["pin_fraction"]
+    oom_score_adj: int = 1000
+
+    @property
+    def pool(self) -> StoreOptions:
+        """`memory` as the other options leave it. UCX registers the whole pool at the start."""
+        near_cpus = self.numa_node is not None and self.memory.numa == "auto"
+        numa = "local" if near_cpus else self.memory.numa
+        return replace(self.memory, numa=numa, grow=self.memory.grow and not self.ucx)
 
     @property
     def in_cluster(self) -> bool:
@@ -103,6 +113,7 @@ class NodeOptions:
         check_count(self.connections_max, "connections_max", 1, 1 << 20)
         if self.numa_node is not None:
             check_count(self.numa_node, "numa_node", 0, 1 << 16)
+        check_count(self.oom_score_adj, "oom_score_adj", -1000, 1000)
         parse_seconds(self.stop_s, "stop_s", zero=True)
         if 0 < self.copy_rate_bytes < COPY_RATE_MIN:
             raise InvalidArgument(f"copy_rate={show(self.copy_rate)}; use 1MiB or more, or 0")

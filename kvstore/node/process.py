@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Any, Final, TextIO
 
 from kvstore import __version__, _core
 from kvstore.config import StoreOptions, check_reach, connections_within_limit, split_address
-from kvstore.errors import CannotListen
+from kvstore.errors import CannotListen, NotEnoughMemory
 from kvstore.local import look_for_ucx, make_node
 from kvstore.log import Log
 from kvstore.metrics import daemon_figures, master_link_figures, node_figures, serving
@@ -42,6 +42,7 @@ EXIT_STOPPED: Final = 0
 ECHO_S = 0.5  # `timeout` signals a process and then its group: so soon, that is no second signal
 EXIT_CUT_SHORT: Final = 1
 STDIN: Final = 0
+NOTICES_POLL_MS: Final = 500
 
 
 def run_node(
@@ -55,7 +56,8 @@ def run_node(
     """Serves until SIGTERM or SIGINT, or the end of stdin (`until_eof`); the exit code.
 
     `out` gets the addresses, one a line, once they are listened on. A second signal ends the
-    process at once. Raises InvalidArgument, CannotListen and NotEnoughMemory before it listens.
+    process at once. Raises InvalidArgument, CannotListen and NotEnoughMemory before it listens,
+    and NotEnoughMemory after a stop if the pool could not be populated.
     """
     log = Log(err, options.log_format)
     check_reach(options.listen, options.token_file)
@@ -65,9 +67,10 @@ def run_node(
     )
     if options.numa_node is not None:
         os.sched_setaffinity(0, numa_cpus(options.numa_node))  # threads started from here on
+    _set_oom_score(options.oom_score_adj, log)
     with _signals() as signals:
         node, journal = make_node(
-            options.memory, lambda words: log.write("warning", "ssd", {"says": words}), options
+            options.pool, lambda words: log.write("warning", "ssd", {"says": words}), options
         )
         server, path = _listen(node, options, token.native, environment, log)
         addresses = server.addresses()[: len(options.listen)]  # the socket comes last
@@ -75,6 +78,8 @@ def run_node(
             "address": ",".join(addresses) or "none",
             "socket": path or "none",
             "dram": options.memory.dram,
+            "pages": node.pages(),
+            "numa": node.numa(),
             "policy": options.memory.policy,
             **_about_ssd(node, options.memory),
             "token": "yes" if file else "no",
@@ -86,7 +91,7 @@ def run_node(
         with serving(
             options.metrics,
             lambda: _figures(server, figures, options.in_cluster),
-            lambda: _unready(server, options.in_cluster),
+            lambda: node.failure() or _unready(server, options.in_cluster),
         ) as page:
             if page is not None:
                 log.write("info", "metrics", {"page": f"http://{page}/metrics"})
@@ -99,14 +104,24 @@ def run_node(
                     options.copy_rate_bytes,
                     options.hot_fraction,
                 )
-            reason = _serve(server, log, signals, until_eof)
+            reason = _serve(node, server, log, signals, until_eof)
         figures.close()
         then = {} if journal is None else {"then": "memory is written to the SSD"}
         log.write("info", "stopping", {"reason": reason, "within_s": options.stop_s, **then})
         in_time = _stop(server, journal, log, signals, options, path)
         level = "info" if in_time else "warning"
         log.write(level, "stopped", {"in_time": "yes" if in_time else "no", **server.counts()})
+    if failure := node.failure():
+        raise NotEnoughMemory(f"the pool could not be populated: {failure}")
     return EXIT_STOPPED
+
+
+def _set_oom_score(adjustment: int, log: Log) -> None:
+    """The pool counts towards every process that maps it, so an engine looks larger than a node."""
+    try:
+        Path("/proc/self/oom_score_adj").write_text(str(adjustment))
+    except OSError as error:
+        log.write("warning", "oom_score_adj not set", {"wanted": adjustment, "why": error.strerror})
 
 
 def _figures(server: _core.Server, store: _core.Store, in_cluster: bool) -> Iterator[Any]:
@@ -158,6 +173,8 @@ def _listen(
             raise CannotListen(
                 f"{error}; stop who has it, or give another by --listen or --socket"
             ) from None
+        if path and options.token_file is not None:  # Connecting needs the right to write.
+            Path(path).chmod(Path(path).stat().st_mode | stat.S_IRGRP | stat.S_IWGRP)
     return server, path
 
 
@@ -181,14 +198,16 @@ def _signals() -> Iterator[int]:
         os.close(write)
 
 
-def _serve(server: _core.Server, log: Log, signals: int, until_eof: bool) -> str:
+def _serve(node: _core.Node, server: _core.Server, log: Log, signals: int, until_eof: bool) -> str:
     """Logs events until it is told to stop; by what."""
     poller = select.poll()
     for descriptor in (server.event_fd(), signals, *([STDIN] if until_eof else [])):
         poller.register(descriptor, select.POLLIN)
     while True:
-        ready = {descriptor for descriptor, _ in poller.poll()}
+        ready = {descriptor for descriptor, _ in poller.poll(NOTICES_POLL_MS)}
         _log_events(server, log)
+        if node.failure():
+            return "no memory for the pool"
         if signals in ready:
             return signal.Signals(os.read(signals, 1)[0]).name
         if STDIN in ready and not os.read(STDIN, 4096):
@@ -264,6 +283,8 @@ def _drain(server: _core.Server, log: Log, within_s: float) -> None:
 def _log_events(server: _core.Server, log: Log) -> None:
     for level, event, fields in server.take_events():
         log.write(level, event, fields)
+    for level, words in _core.take_notices():
+        log.write(level, "notice", {"says": words})
 
 
 # ---- the unix socket -----------------------------------------------------------------------------

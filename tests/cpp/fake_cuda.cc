@@ -194,6 +194,7 @@ int cuMemFreeHost(void* memory) {
   return 0;
 }
 int cuMemHostRegister_v2(void* memory, size_t bytes, unsigned flags) {
+  gpu().take_time_to_pin();
   if (const int refused = allowed()) return refused;
   // As the driver does, it takes only memory that is mapped writable. Older kernels lack the advice.
   constexpr int kPopulateWrite = 23;
@@ -202,6 +203,7 @@ int cuMemHostRegister_v2(void* memory, size_t bytes, unsigned flags) {
   return gpu().add_host(memory, bytes, Kind::kRegisteredHost);
 }
 int cuMemHostUnregister(void* memory) {
+  gpu().take_time_to_pin();
   if (const int refused = allowed()) return refused;
   if (msync(memory, 1, MS_ASYNC) != 0) gpu().fault("memory was unmapped while it was registered");
   return gpu().free(reinterpret_cast<uintptr_t>(memory), Kind::kRegisteredHost, true)

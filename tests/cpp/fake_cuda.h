@@ -37,6 +37,7 @@ void fake_batches(bool known);  // whether the driver takes many copies in one c
 //   "old driver"     the PTX is refused
 //   "full"           the GPU has no free memory
 //   "pins fail", "pins wait"  of cuMemHostRegister
+//   "slow pins"      it takes 30 ms, and so does cuMemHostUnregister
 //   "copies wait"    copies and launches stay in their streams
 //   "engine waits"   an engine's work stays in its stream
 //   "no copies"      the kernel and copies of registered memory move nothing, and are only counted

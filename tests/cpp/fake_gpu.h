@@ -102,6 +102,11 @@ class Gpu {
     if (kind == Kind::kRegisteredHost) pinned_bytes += bytes;
     return 0;
   }
+  void take_time_to_pin() {
+    std::unique_lock lock(mutex_);
+    progress_.wait_for(lock, std::chrono::milliseconds(30),
+                       [&] { return planted_ != "slow pins"; });
+  }
   bool reaches(uint64_t address) {
     const std::lock_guard lock(mutex_);
     return map_.find(address, 1) != nullptr;

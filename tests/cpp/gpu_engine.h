@@ -14,6 +14,7 @@
 #include "client/any_memory.h"
 #include "core.h"
 #include "fake_cuda.h"
+#include "values/notices.h"
 
 namespace kvstore::on_gpu {
 
@@ -50,6 +51,14 @@ inline void until(const std::function<bool()>& holds) {
   while (!holds() && monotonic_now() < deadline)
     std::this_thread::sleep_for(std::chrono::milliseconds(1));
   REQUIRE(holds());
+}
+
+inline std::vector<std::string> take_warnings() {
+  std::vector<std::string> warnings;
+  for (const Notice& notice : take_notices()) {
+    if (notice.level == "warning") warnings.push_back(notice.text);
+  }
+  return warnings;
 }
 
 inline bool has(const std::string& text, const std::string& part) {

@@ -83,7 +83,7 @@ bool embedded_and_mapped() {
 }
 
 bool warned_of(const std::string& part) {
-  const std::vector<std::string> warnings = take_gpu_warnings();
+  const std::vector<std::string> warnings = take_warnings();
   return warnings.size() == 1 && has(warnings[0], part);
 }
 
@@ -123,6 +123,38 @@ TEST_CASE("a pool that cannot be pinned is staged, with a warning") {
   CHECK(pinned.round_trip().registered_bytes == 0);
   fake_plant("");
   if (std::string(fault) == "full") pinned.pin();  // It goes on once there is room.
+}
+
+TEST_CASE("pinning and unpinning pause only beside a busy engine, and say when they have ended") {
+  const Device& device = device_with();
+  std::string error;
+  REQUIRE_MESSAGE(device.prepare(&error), error);
+  const auto pool = Segment::create({64 * kFrameBytes}, &error);  // four chunks
+  const Planted slow("slow pins");
+  const auto milliseconds = [&] {  // of pinning and of unpinning
+    take_notices();
+    PoolPin pin;
+    pin.start(device, {pool->data(), pool->bytes()}, [&] { return pool->bytes(); });
+    until([&] { return pin.bytes() == pool->bytes(); });
+    pin.stop();
+    std::vector<int> took;
+    for (const Notice& notice : take_notices()) {
+      CHECK(has(notice.text,
+                took.empty() ? "pinning has ended: 128 of" : "unpinning has ended: 128"));
+      took.push_back(std::stoi(notice.text.substr(notice.text.find("took ") + 5)));
+    }
+    REQUIRE(took.size() == 2);
+    return took;
+  };
+  constexpr int kWithPauses = 4 * 30 + 3 * 4 * 30;
+  std::jthread engine([](const std::stop_token& ended) {
+    for (; !ended.stop_requested(); std::this_thread::sleep_for(std::chrono::milliseconds(5)))
+      note_engine_work();
+  });
+  note_engine_work();
+  CHECK(std::ranges::min(milliseconds()) >= kWithPauses);
+  engine = {};
+  until([&] { return std::ranges::max(milliseconds()) < kWithPauses; });
 }
 
 TEST_CASE("a GPU on the staged path keeps off a pool that another has pinned") {

@@ -48,9 +48,11 @@ def test_a_failed_step_fails_it_also_in_the_background(broken, monkeypatch):
 def test_the_long_check_runs_all_parts_or_those_that_are_named():
     def steps(done):
         assert done.returncode == 0, done.stderr
-        return set(re.findall("^=== (engines|peers|soaks|aarch64)$", done.stdout, re.MULTILINE))
+        return set(
+            re.findall("^=== (engines|peers|soaks|hosts|aarch64)$", done.stdout, re.MULTILINE)
+        )
 
-    assert steps(run_ci(script="long")) == {"engines", "peers", "soaks", "aarch64"}
+    assert steps(run_ci(script="long")) == {"engines", "peers", "soaks", "hosts", "aarch64"}
     assert steps(run_ci(script="long", parts="peers aarch64")) == {"peers", "aarch64"}
     assert run_ci("checked_pytest() { return 1; }", "long", "soaks").returncode == 1
     unknown = run_ci(script="long", parts="peers pears")

@@ -6,7 +6,6 @@ import subprocess
 from pathlib import Path
 from typing import Any
 
-import pytest
 from builders import write_private
 from command import run_process
 from nodes import NodeProcess, until
@@ -48,23 +47,12 @@ def test_what_does_not_work_is_an_exit_code_and_advice(tmp_path: Path) -> None:
     assert findings(result)["token"]["state"] == "broken"
 
 
-def test_a_port_in_use_and_several_sockets_are_notes(tmp_path: Path) -> None:
+def test_a_port_in_use_is_a_note() -> None:
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
         taken.listen()
         finding = doctor.free_port(taken.getsockname()[1], "node")
     assert (finding.state, "--listen" in finding.advice) == ("note", True)
-    for node in ("node0", "node1"):
-        (tmp_path / node).mkdir()
-    assert "--numa-node 0 and 1" in doctor.numa(tmp_path).advice
-
-
-def test_a_limit_on_locked_memory_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(doctor.resource, "getrlimit", lambda _: (8 << 20, 8 << 20))
-    monkeypatch.setattr(doctor.os, "geteuid", lambda: 1000)
-    finding = doctor.locked_memory()
-    assert finding.found == "8 MiB at most"
-    assert "ulimit -l" in finding.advice
 
 
 def test_each_node_of_a_cluster_is_tried_and_those_that_fail_are_named(tmp_path: Path) -> None:

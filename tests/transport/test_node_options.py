@@ -76,6 +76,9 @@ VALUES: dict[str, tuple[str, str, Any]] = {  # as a variable, as TOML, and what 
     "io_threads": ("2", "2", 2),
     "connections_max": ("9", "9", 9),
     "numa_node": ("0", "0", 0),
+    "numa": ("0", "0", "0"),
+    "huge_pages": ("off", '"off"', "off"),
+    "oom_score_adj": ("0", "0", 0),
     "master": ("a:1", '"a:1"', "a:1"),
     "advertise": ("b:1", '"b:1"', "b:1"),
     "metrics": ("c:1", '"c:1"', "c:1"),
@@ -248,7 +251,7 @@ def test_every_option_of_the_core_has_its_name_in_python() -> None:
     """They are passed by name, so one that was renamed on one side would keep its default."""
     both = (NodeOptions(), kvstore.StoreOptions())
     unmatched = {name for name in NODE_DEFAULTS if not any(hasattr(each, name) for each in both)}
-    assert unmatched == {"lease_ns", "grant_ns", "io_uring"}  # converted, or for tests only
+    assert unmatched == {"lease_ns", "grant_ns", "io_uring", "host_root"}  # converted, or for tests
 
 
 def test_a_token_is_not_shown() -> None:

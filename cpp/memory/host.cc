@@ -1,0 +1,189 @@
+#include "memory/host.h"
+
+#include <linux/capability.h>
+#include <sys/resource.h>
+
+#include <algorithm>
+#include <cstdlib>
+#include <fstream>
+#include <optional>
+#include <sstream>
+
+#include "values/system.h"
+
+namespace kvstore {
+namespace {
+
+constexpr uint64_t kNoLimit = uint64_t{1} << 62;  // cgroup v1 writes a huge number for "max"
+constexpr unsigned kIdMax = 1 << 16;
+constexpr const char* kNodesFolder = "/sys/devices/system/node/";
+constexpr const char* kHugePagesFolder = "/hugepages/hugepages-2048kB/";
+
+std::string first_line(const std::string& path) {
+  std::ifstream file(path);
+  std::string line;
+  std::getline(file, line);
+  return line;
+}
+
+std::optional<uint64_t> number_in(const std::string& text) {
+  uint64_t number = 0;
+  return std::istringstream(text) >> number ? std::optional(number) : std::nullopt;
+}
+
+uint64_t count_in(const std::string& path) { return number_in(first_line(path)).value_or(0); }
+uint64_t limit_in(const std::string& path) {
+  return number_in(first_line(path)).value_or(kNoLimit);
+}
+
+// Returns the word after each of these names, in a file with a name and a value on each line.
+std::vector<std::string> fields_in(const std::string& path, const std::vector<std::string>& names) {
+  std::vector<std::string> values(names.size());
+  std::ifstream file(path);
+  for (std::string line, name; std::getline(file, line);) {
+    std::istringstream words(line);
+    words >> name;
+    const auto found = std::ranges::find(names, name);
+    if (found != names.end()) words >> values[static_cast<size_t>(found - names.begin())];
+  }
+  return values;
+}
+
+uint64_t minus(uint64_t from, uint64_t part) { return from - std::min(from, part); }
+
+IdList common(const IdList& left, const IdList& right) {
+  IdList both;
+  std::ranges::set_intersection(left, right, std::back_inserter(both));
+  return both;
+}
+
+}  // namespace
+
+IdList parse_id_list(const std::string& text) {
+  IdList ids;
+  std::istringstream ranges(text);
+  for (std::string range; std::getline(ranges, range, ',');) {
+    const auto first = number_in(range);
+    const auto last = number_in(range.substr(range.find('-') + 1));
+    if (!first || !last || *last > kIdMax) return {};
+    for (uint64_t id = *first; id <= *last; ++id) ids.push_back(static_cast<unsigned>(id));
+  }
+  std::ranges::sort(ids);
+  ids.erase(std::unique(ids.begin(), ids.end()), ids.end());
+  return ids;
+}
+
+std::string id_list_text(const IdList& ids) {
+  std::string text;
+  for (const unsigned id : ids) text += (text.empty() ? "" : ",") + std::to_string(id);
+  return text;
+}
+
+std::string MemoryRoom::describe() const {
+  return mib_text(available) + " available of the " + mib_text(limit) + " of " + owner;
+}
+
+// A container may see only its own cgroup, mounted as the root: the folders below it are missing.
+std::vector<Host::Cgroup> Host::cgroups(const std::string& controller) const {
+  std::vector<Cgroup> groups;
+  std::ifstream file(root_ + "/proc/self/cgroup");
+  for (std::string line; std::getline(file, line);) {  // "0::/group" or "4:memory:/group"
+    const size_t first = line.find(':'), second = line.find(':', first + 1);
+    if (second == std::string::npos) continue;
+    const std::string controllers = line.substr(first + 1, second - first - 1);
+    const bool v2 = controllers.empty();
+    if (!v2 && ("," + controllers + ",").find("," + controller + ",") == std::string::npos)
+      continue;
+    const std::string mount = root_ + "/sys/fs/cgroup/" + controllers;
+    for (std::string name = line.substr(second + 1); name.size() > 1 && name[0] == '/';
+         name.erase(name.rfind('/')))
+      groups.push_back({"the cgroup " + name, mount + name + "/", v2});
+    groups.push_back({"the container", mount + "/", v2});
+  }
+  return groups;
+}
+
+MemoryRoom Host::machine_memory() const {
+  const auto kib = fields_in(root_ + "/proc/meminfo", {"MemAvailable:", "MemTotal:"});
+  const auto available = number_in(kib[0]), total = number_in(kib[1]);
+  if (!available || !total) return {};  // Without /proc the kernel decides when pages are taken.
+  return {*available << 10, *total << 10};
+}
+
+MemoryRoom Host::memory() const {
+  MemoryRoom room = machine_memory();
+  for (const auto& [name, folder, v2] : cgroups("memory")) {
+    // Above memory.high the kernel throttles a process until it all but stands still.
+    const uint64_t limit =
+        v2 ? std::min(limit_in(folder + "memory.max"), limit_in(folder + "memory.high"))
+           : limit_in(folder + "memory.limit_in_bytes");
+    if (limit >= kNoLimit) continue;
+    uint64_t used = count_in(folder + (v2 ? "memory.current" : "memory.usage_in_bytes"));
+    // The lists of files leave out shared memory, which cannot be dropped.
+    const std::string total = v2 ? "" : "total_";
+    for (const std::string& cache :
+         fields_in(folder + "memory.stat",
+                   {total + "inactive_file", total + "active_file", "slab_reclaimable"}))
+      used = minus(used, number_in(cache).value_or(0));
+    if (minus(limit, used) < room.available) room = {minus(limit, used), limit, name};
+  }
+  return room;
+}
+
+uint64_t Host::huge_bytes() const {
+  const std::string all = root_ + "/sys/kernel/mm" + kHugePagesFolder;
+  uint64_t pages = minus(count_in(all + "free_hugepages"), count_in(all + "resv_hugepages"));
+  if (const IdList nodes = memory_nodes(); !nodes.empty()) {
+    uint64_t allowed = 0;
+    for (const unsigned node : nodes) {
+      allowed += count_in(root_ + kNodesFolder + "node" + std::to_string(node) + kHugePagesFolder +
+                          "free_hugepages");
+    }
+    pages = std::min(pages, allowed);
+  }
+  uint64_t bytes = pages * kFrameBytes;
+  if (bytes == 0) return 0;
+  for (const auto& [name, folder, v2] : cgroups("hugetlb")) {
+    for (const char* counter : {"hugetlb.2MB.", "hugetlb.2MB.rsvd."}) {
+      const uint64_t limit = limit_in(folder + counter + (v2 ? "max" : "limit_in_bytes"));
+      const uint64_t used = count_in(folder + counter + (v2 ? "current" : "usage_in_bytes"));
+      bytes = std::min(bytes, minus(limit, used));
+    }
+  }
+  return bytes;
+}
+
+bool Host::transparent_huge_pages() const {
+  const std::string line = first_line(root_ + "/sys/kernel/mm/transparent_hugepage/shmem_enabled");
+  return !line.empty() && line.find("[never]") == std::string::npos &&
+         line.find("[deny]") == std::string::npos;
+}
+
+// The capability counts only in the host's own user namespace, which maps every user.
+uint64_t Host::lockable_bytes() const {
+  const std::string effective = fields_in(root_ + "/proc/self/status", {"CapEff:"})[0];
+  const bool capable = (strtoull(effective.c_str(), nullptr, 16) >> CAP_IPC_LOCK & 1) != 0;
+  const std::string users = first_line(root_ + "/proc/self/uid_map");
+  if (capable && (users.empty() || users.ends_with(" 4294967295"))) return UINT64_MAX;
+  rlimit limit{};
+  getrlimit(RLIMIT_MEMLOCK, &limit);
+  return limit.rlim_cur == RLIM_INFINITY ? UINT64_MAX : limit.rlim_cur;
+}
+
+IdList Host::memory_nodes() const {
+  const IdList all = parse_id_list(first_line(root_ + kNodesFolder + "has_memory"));
+  const IdList allowed =
+      parse_id_list(fields_in(root_ + "/proc/self/status", {"Mems_allowed_list:"})[0]);
+  return allowed.empty() ? all : common(all, allowed);
+}
+
+IdList Host::socket_nodes() const {
+  return common(memory_nodes(), parse_id_list(first_line(root_ + kNodesFolder + "has_cpu")));
+}
+
+IdList Host::cpus_of(unsigned node) const {
+  return parse_id_list(
+      first_line(root_ + kNodesFolder + "node" + std::to_string(node) + "/cpulist"));
+}
+
+}  // namespace kvstore

@@ -1,0 +1,73 @@
+#include "memory/interleave.h"
+
+#include <linux/mempolicy.h>
+#include <sys/syscall.h>
+#include <unistd.h>
+
+#include <algorithm>
+#include <stdexcept>
+
+#include "values/notices.h"
+#include "values/system.h"
+
+namespace kvstore {
+namespace {
+
+constexpr unsigned kMaskWordBits = 64;
+
+std::vector<uint64_t> mask_of(const IdList& ids) {
+  std::vector<uint64_t> mask(ids.back() / kMaskWordBits + 1);
+  for (const unsigned id : ids) mask[id / kMaskWordBits] |= uint64_t{1} << id % kMaskWordBits;
+  return mask;
+}
+
+bool process_has_policy() {  // as numactl sets one
+  int mode = MPOL_DEFAULT;
+  return syscall(SYS_get_mempolicy, &mode, nullptr, 0UL, nullptr, 0UL) == 0 && mode != MPOL_DEFAULT;
+}
+
+}  // namespace
+
+Interleave::Interleave(const Host& host, const std::string& wanted) : description_("local") {
+  if (wanted == "local" || wanted == "auto") {
+    if (process_has_policy()) {
+      description_ = "the process's policy";
+    } else if (IdList sockets = host.socket_nodes(); wanted == "auto" && sockets.size() > 1) {
+      nodes_ = std::move(sockets);
+    }
+  } else {
+    nodes_ = parse_id_list(wanted);
+    const IdList allowed = host.memory_nodes();
+    if (nodes_.empty() || !std::ranges::includes(allowed, nodes_)) {
+      throw std::invalid_argument("numa=" + wanted + "; this process may use the NUMA nodes " +
+                                  (allowed.empty() ? "of no list" : id_list_text(allowed)));
+    }
+  }
+  for (const unsigned node : nodes_) {
+    if (IdList cpus = host.cpus_of(node); !cpus.empty()) visit_.push_back(std::move(cpus));
+  }
+}
+
+void Interleave::apply(std::span<uint8_t> pool) {
+  if (nodes_.empty()) return;
+  description_ = "interleave:" + id_list_text(nodes_);
+  const std::vector<uint64_t> mask = mask_of(nodes_);
+  if (syscall(SYS_mbind, pool.data(), pool.size(), MPOL_INTERLEAVE, mask.data(),
+              mask.size() * kMaskWordBits + 1, 0U) == 0) {
+    visit_.clear();
+  } else {
+    description_ += " by first touch, as mbind says: " + errno_text(errno);
+  }
+}
+
+void Interleave::visit(uint32_t frame) const {
+  if (visit_.empty()) return;
+  const std::vector<uint64_t> mask = mask_of(visit_[frame % visit_.size()]);
+  if (syscall(SYS_sched_setaffinity, 0, mask.size() * sizeof mask[0], mask.data()) == 0) return;
+  if (frame >= visit_.size()) return;  // It was said in the first round.
+  add_notice("warning", "the pool is not evenly interleaved over the NUMA nodes " +
+                            id_list_text(nodes_) + ": this process may neither set a memory " +
+                            "policy nor run on the CPUs of each; give it CAP_SYS_NICE");
+}
+
+}  // namespace kvstore

@@ -1,0 +1,38 @@
+#include "values/notices.h"
+
+#include <atomic>
+#include <mutex>
+#include <utility>
+
+namespace kvstore {
+namespace {
+
+constexpr size_t kNoticesMax = 64;  // Nobody may ever take them.
+
+struct Notices {
+  std::mutex mutex;
+  std::vector<Notice> waiting;  // guarded by mutex
+  std::atomic<bool> any{false};
+};
+
+Notices& notices() {
+  static auto* const one = new Notices();  // never destroyed: threads may use it until the end
+  return *one;
+}
+
+}  // namespace
+
+void add_notice(const char* level, std::string text) {
+  const std::lock_guard lock(notices().mutex);
+  if (notices().waiting.size() < kNoticesMax) notices().waiting.push_back({level, std::move(text)});
+  notices().any.store(true);
+}
+
+std::vector<Notice> take_notices() {
+  if (!notices().any.load()) return {};
+  const std::lock_guard lock(notices().mutex);
+  notices().any.store(false);
+  return std::exchange(notices().waiting, {});
+}
+
+}  // namespace kvstore

@@ -1,0 +1,15 @@
+"""The first program of a guest. It imports once, since that is slow under emulation."""
+
+import multiprocessing
+import sys
+
+import checks
+
+if __name__ == "__main__":
+    print("\nagent: 0", flush=True)
+    for line in sys.stdin:
+        checks.reset_host()
+        process = multiprocessing.get_context("fork").Process(target=getattr(checks, line.strip()))
+        process.start()
+        process.join()
+        print(f"\nagent: {process.exitcode}", flush=True)

@@ -1,0 +1,337 @@
+"""What the tests check inside a guest, as root. These functions change the kernel's settings, so
+they must never run on a real host.
+"""
+
+import ctypes
+import logging
+import mmap
+import multiprocessing
+import os
+import re
+import resource
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+from collections import Counter
+from contextlib import suppress
+from pathlib import Path
+
+from forbid import NUMBERS, forbid
+
+import kvstore
+from kvstore.cli.doctor_memory import examine_memory
+
+MIB = 1 << 20
+SPEC = kvstore.BlockSpec("m", block_bytes=MIB)
+BLOCK = os.urandom(MIB)
+PATIENCE_S = 120.0
+GROUPS = Path("/sys/fs/cgroup")
+V2 = (GROUPS / "cgroup.subtree_control").exists()
+FORK = multiprocessing.get_context("fork")
+assert "kvstore_cgroups=" in Path("/proc/cmdline").read_text(), "this is no guest of the tests"
+
+
+def reset_host():
+    """Ends what an earlier check has left."""
+    with suppress(ProcessLookupError):
+        os.kill(-1, signal.SIGKILL)  # all but init and the caller
+    reserve_huge_pages(0)
+    Path("/sys/kernel/mm/transparent_hugepage/shmem_enabled").write_text("never")
+
+
+def reserve_huge_pages(mib):
+    Path("/proc/sys/vm/nr_hugepages").write_text(str(mib // 2))
+    assert int(Path("/proc/sys/vm/nr_hugepages").read_text()) == mib // 2
+
+
+def enter_cgroup(settings):
+    """Moves this process into a new cgroup. The settings have the names of version 2."""
+    controller = next(iter(settings)).partition(".")[0]
+    folder = Path(tempfile.mkdtemp(dir=GROUPS if V2 else GROUPS / controller))
+    for name, value in settings.items():
+        (folder / (name if V2 else name.replace(".max", ".limit_in_bytes"))).write_text(str(value))
+    (folder / "cgroup.procs").write_text("0")
+    return folder
+
+
+def used_bytes(group):
+    return int((group / ("memory.current" if V2 else "memory.usage_in_bytes")).read_text())
+
+
+def until(condition):
+    deadline = time.monotonic() + PATIENCE_S
+    while not condition():
+        assert time.monotonic() < deadline, "waited in vain"
+        time.sleep(0.05)
+
+
+def round_trip(store, name="a"):
+    back = bytearray(MIB)
+    return store.put([name], [BLOCK]).ok and store.get([name], [back]).ok and back == BLOCK
+
+
+def opened(dram_mib, **options):
+    """A store that works, and whose pool has all the memory that it is going to take."""
+    store = kvstore.open(SPEC, dram=dram_mib * MIB, timeout_s=PATIENCE_S, **options)
+    assert round_trip(store)
+    assert store.settle(PATIENCE_S)
+    assert options.get("grow") or store.usage().capacity_bytes == dram_mib * MIB
+    return store
+
+
+def refusal(dram_mib, **options):
+    try:
+        kvstore.open(SPEC, dram=dram_mib * MIB, **options)
+    except kvstore.KvstoreError as error:
+        print(error)
+        return str(error)
+    raise AssertionError("the store has opened")
+
+
+def start_node(*flags, before=()):
+    """Returns the process and its address. Its log is in its pipe."""
+    command = [*before, sys.executable, "-m", "kvstore", "node", "--listen=127.0.0.1:0", *flags]
+    node = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
+    address = node.stdout.readline().strip()
+    assert address, node.stderr.read()
+    return node, address
+
+
+def connect(address, **options):
+    return kvstore.connect(
+        address, SPEC, timeout_s=PATIENCE_S, match_timeout_s=PATIENCE_S, **options
+    )
+
+
+def finding(about):
+    return next(each for each in examine_memory(None, 1) if each.about == about)
+
+
+# ---- memory limits -------------------------------------------------------------------------------
+
+
+def page_cache_is_free_memory():
+    group = enter_cgroup({"memory.max": 300 * MIB})
+    with Path("/dev/vda").open("rb", 0) as weights:  # Its cache lasts while it is open.
+        for _ in range(350):
+            weights.read(MIB)
+        assert used_bytes(group) > 250 * MIB
+        opened(128)
+
+
+def a_limit_that_is_too_small_is_refused_with_figures():
+    enter_cgroup({"memory.max": 200 * MIB})
+    said = refusal(256)
+    assert re.search(r"pool of 256 MiB.* 1\d\d MiB available of the 200 MiB of the cgroup", said)
+
+
+def a_growing_pool_stops_below_the_limit_and_goes_on_when_it_is_raised():
+    group = enter_cgroup({"memory.max": 200 * MIB})
+    warnings = []
+    logging.getLogger("kvstore").addFilter(lambda record: warnings.append(record.getMessage()))
+    store = opened(1024, grow=True)
+    for number in range(250):
+        assert round_trip(store, str(number))
+    assert 64 * MIB <= store.usage().capacity_bytes <= 150 * MIB
+    assert [line for line in warnings if "stops growing" in line]
+    (group / ("memory.max" if V2 else "memory.limit_in_bytes")).write_text(str(400 * MIB))
+    until(lambda: store.usage().capacity_bytes > 200 * MIB)
+
+
+# ---- huge pages ----------------------------------------------------------------------------------
+
+
+def huge_pages_are_used_though_little_else_is_free():
+    reserve_huge_pages(1300)
+    node, address = start_node("--dram=1GiB")
+    assert " pages=hugetlb " in node.stderr.readline()
+    store = connect(address)
+    assert store.transport == "shm"
+    assert round_trip(store)
+    until(lambda: store.usage().capacity_bytes == 1024 * MIB)
+
+
+def a_pod_without_huge_pages_takes_ordinary_ones():
+    reserve_huge_pages(128)
+    assert opened(32).usage().pages == "hugetlb"
+    assert opened(32, huge_pages="off").usage().pages == "4 KiB"
+    enter_cgroup({"hugetlb.2MB.max": 0, "hugetlb.2MB.rsvd.max": 0})
+    assert opened(32).usage().pages == "4 KiB"
+    assert "can have 0 MiB in huge pages" in refusal(32, huge_pages="on")
+
+
+def hide_cgroups():
+    """A container does not see its pod's limits."""
+    assert ctypes.CDLL(None).unshare(0x20000) == 0  # CLONE_NEWNS
+    subprocess.run(["mount", "-t", "tmpfs", "none", GROUPS], check=True)
+
+
+def a_hidden_limit_of_no_huge_pages_is_found_by_trying():
+    reserve_huge_pages(128)
+    enter_cgroup({"hugetlb.2MB.max": 0})  # Mapping works, and populating fails.
+    hide_cgroups()
+    assert opened(32).usage().pages == "4 KiB"
+
+
+def a_node_that_cannot_populate_its_pool_ends_with_an_error():
+    reserve_huge_pages(128)
+    enter_cgroup({"hugetlb.2MB.max": 16 * MIB})
+    hide_cgroups()
+    node, _ = start_node("--dram=64MiB")
+    assert node.wait(PATIENCE_S) == 2
+    assert re.search("only 16 MiB of its 64 MiB.*huge_pages=off", node.stderr.read())
+
+
+# ---- two sockets ---------------------------------------------------------------------------------
+
+
+def share_on_socket_1(**options):
+    with opened(64, **options):
+        (pool,) = re.findall("kvstore-data.*", Path("/proc/self/numa_maps").read_text())
+    pages = Counter({int(node): int(count) for node, count in re.findall(r" N(\d)=(\d+)", pool)})
+    print(options, pages)
+    return pages[1] / pages.total()
+
+
+def a_pool_is_interleaved_whatever_the_affinity():
+    os.sched_setaffinity(0, {0})
+    assert share_on_socket_1() == 0.5
+    assert share_on_socket_1(numa="local") == 0
+    assert share_on_socket_1(numa="1") == 1
+    assert "NUMA nodes 0,1" in refusal(64, numa="2")
+    assert "interleaved over the nodes 0,1" in finding("NUMA").found
+    Path("/sys/kernel/mm/transparent_hugepage/shmem_enabled").write_text("advise")
+    assert 0.4 < share_on_socket_1() < 0.6
+    reserve_huge_pages(256)
+    assert share_on_socket_1(huge_pages="on") == 0.5
+
+
+def a_cpuset_confines_the_pool():
+    enter_cgroup({"cpuset.cpus": "0-1", "cpuset.mems": "1"})
+    assert share_on_socket_1() == 1
+    assert "one socket" in finding("NUMA").found
+
+
+def a_memory_policy_of_the_process_holds():
+    os.sched_setaffinity(0, {0})
+    bind, word = 2, ctypes.c_ulong
+    on_1 = ctypes.byref(word(0b10))
+    assert ctypes.CDLL(None).syscall(NUMBERS["set_mempolicy"], bind, on_1, word(64)) == 0
+    assert share_on_socket_1() == 1
+
+
+def a_seccomp_filter_costs_neither_the_interleaving_nor_the_ssd():
+    os.sched_setaffinity(0, {0})
+    forbid("mbind", "get_mempolicy", "set_mempolicy", "io_uring_setup")
+    assert share_on_socket_1() == 0.5
+    assert os.sched_getaffinity(0) == {0}
+    with opened(8, ssd=tempfile.mkdtemp(), ssd_capacity="64MiB") as store:
+        assert store._native.node().ssd_way() == "threads"
+        for number in range(20):
+            assert round_trip(store, str(number))
+        back = bytearray(MIB)
+        assert store.get(["0"], [back]).ok
+        assert back == BLOCK
+        assert store.usage().ssd_read_bytes > 0
+
+
+# ---- users ---------------------------------------------------------------------------------------
+
+
+def an_engine_that_is_not_root_shares_memory_by_its_group():
+    folder = Path(tempfile.mkdtemp())
+    folder.chmod(0o755)
+    (token := folder / "token").write_text("secret")
+    token.chmod(0o600)
+    os.setgid(7400)
+    _, address = start_node("--dram=16MiB", f"--socket={folder}/node.sock", f"--token-file={token}")
+    assert round_trip(connect(address, token="secret"))  # It imports what a user cannot read here.
+
+    def transport_of(groups):
+        os.setgroups(groups)
+        os.setgid(1000)
+        os.setuid(1000)
+        store = connect(address, token="secret")
+        assert round_trip(store, str(groups))
+        assert store.transport == ("shm" if groups else "tcp"), store.transport_reason
+
+    for groups in ([7400], []):
+        (engine := FORK.Process(target=transport_of, args=[groups])).start()
+        engine.join()
+        assert engine.exitcode == 0
+
+
+def root_without_the_capability_has_a_limit_on_locked_memory():
+    resource.setrlimit(resource.RLIMIT_MEMLOCK, (8 * MIB, 8 * MIB))
+    assert finding("locked memory").found == "no limit"
+    opened(16, lock_memory=True).close()
+    libc, sets = ctypes.CDLL(None), (ctypes.c_uint32 * 6)()
+    header = (ctypes.c_uint32 * 2)(0x20080522, 0)
+    assert libc.capget(header, sets) == 0
+    sets[0] &= ~(1 << 14)  # CAP_IPC_LOCK
+    assert libc.capset(header, sets) == 0
+    assert finding("locked memory").found == "8 MiB at most"
+    assert "locked memory is 8 MiB" in refusal(16, lock_memory=True)
+
+
+# ---- memory pressure -----------------------------------------------------------------------------
+
+
+def page_tables_kib():
+    return int(re.search(r"VmPTE:\s+(\d+)", Path("/proc/self/status").read_text())[1])
+
+
+def maps_pool():
+    return "kvstore-data" in Path("/proc/self/maps").read_text()
+
+
+def _client(address, copies, pipe):
+    before = page_tables_kib()
+    store = connect(address)
+    assert store.transport == "shm"
+    if copies:
+        assert round_trip(store, str(os.getpid()))
+        until(lambda: page_tables_kib() - before >= 1024)
+    for _ in range(20):
+        store.exists(["a"])
+        time.sleep(0.1)
+    pipe.send(page_tables_kib() - before)
+    pipe.recv()
+    assert not maps_pool()
+    assert not store.get([str(os.getpid())], [bytearray(MIB)]).ok
+
+
+def _take(num_bytes):
+    Path("/proc/self/oom_score_adj").write_text("-1000")
+    memory = mmap.mmap(-1, num_bytes, flags=mmap.MAP_PRIVATE)
+    for at in range(0, num_bytes, MIB):
+        memory[at : at + MIB] = BLOCK
+
+
+def the_kernel_kills_the_node_and_its_clients_go_on():
+    limit = 700 * MIB
+    group = enter_cgroup({"memory.max": limit})
+    node, address = start_node("--dram=512MiB")
+    with connect(address, transport="tcp") as watcher:
+        until(lambda: watcher.usage().capacity_bytes == 512 * MIB)
+    clients, pipes = [], []
+    for copies in (True, True, True, False):
+        ours, theirs = FORK.Pipe()
+        clients.append(FORK.Process(target=_client, args=[address, copies, theirs], daemon=True))
+        clients[-1].start()
+        theirs.close()
+        pipes.append(ours)
+    *of_ranks, of_matcher = [pipe.recv() for pipe in pipes]
+    print(f"page tables in KiB: {of_ranks} with copies, {of_matcher} without; one mapping has 1024")
+    assert max(of_ranks) < 1024 + 256
+    assert of_matcher < 256
+    (hog := FORK.Process(target=_take, args=[limit - used_bytes(group) + 256 * MIB])).start()
+    hog.join(PATIENCE_S)
+    assert (hog.exitcode, node.wait(PATIENCE_S)) == (0, -signal.SIGKILL)
+    assert [client.is_alive() for client in clients] == [True] * 4
+    for client, pipe in zip(clients, pipes, strict=True):
+        pipe.send("go on")
+        client.join(PATIENCE_S)
+        assert client.exitcode == 0

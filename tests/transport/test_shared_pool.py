@@ -1,0 +1,110 @@
+"""What a mapped pool costs a client, and what the client does when the node or its socket goes."""
+
+import os
+import re
+import time
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+from builders import write_private
+from nodes import CALL_TIMEOUT_S, MIB, NodeProcess, until
+
+import kvstore
+
+SPEC = kvstore.BlockSpec("m", block_bytes=MIB)
+BLOCK = os.urandom(MIB)
+
+
+@pytest.fixture
+def node(tmp_path):
+    started = NodeProcess(tmp_path, dram=32 * MIB)
+    yield started
+    started.kill()
+
+
+def connect(node, **options):
+    return kvstore.connect(
+        node.address, SPEC, timeout_s=CALL_TIMEOUT_S, match_timeout_s=CALL_TIMEOUT_S, **options
+    )
+
+
+def round_trip(store, name="a"):
+    back = bytearray(MIB)
+    return store.put([name], [BLOCK]).ok and store.get([name], [back]).ok and back == BLOCK
+
+
+def pool_of(node):
+    maps = Path(f"/proc/{node.pid}/maps").read_text()
+    return re.search(r" \d+ +/memfd:kvstore-data", maps)[0].split()[0]
+
+
+def mapped_mib(inode):
+    """For each mapping of this pool here, how much of it is in the page tables."""
+    found = re.findall(
+        rf" {inode} +/memfd:kvstore-data.*?\nRss: +(\d+)",
+        Path("/proc/self/smaps").read_text(),
+        re.DOTALL,
+    )
+    return sorted(int(kib) >> 10 for kib in found)
+
+
+def test_page_tables_are_those_of_one_mapping_and_none_for_matching(node):
+    with connect(node) as store:
+        assert store.settle()
+        for _ in range(5):  # The keeper has its first round after a tenth of a second.
+            assert not store.exists(["a"])[0]
+            time.sleep(0.1)
+        assert mapped_mib(pool_of(node)) == [0, 0]
+        assert round_trip(store)
+        until(lambda: mapped_mib(pool_of(node)) == [0, 32])
+
+
+def test_an_idle_client_unmaps_a_dead_nodes_pool_at_once(node):
+    """Without the hangup it would take until the keeper's next round, which comes each second."""
+    took = []
+    with connect(node) as store:
+        while len(took) < 5 and min(took, default=1) > 0.3:
+            until(lambda: round_trip(store))
+            pool = pool_of(node)
+            until(lambda pool=pool: mapped_mib(pool) == [0, 32])  # This ends a round.
+            node.kill()
+            began = time.monotonic()
+            until(lambda pool=pool: not mapped_mib(pool))
+            took.append(time.monotonic() - began)
+            node.start()
+    assert min(took) <= 0.3
+
+
+def test_a_client_whose_socket_is_gone_goes_on_over_tcp_and_comes_back(node, caplog):
+    with connect(node) as store, connect(node, transport="shm") as strict:
+        assert round_trip(store)
+        node.kill()
+        shared, node.path = node.path, ""
+        node.start()
+        until(lambda: round_trip(store))
+        assert store.transport == "tcp"
+        assert sum("no longer shared, and blocks go over TCP" in m for m in caplog.messages) == 1
+        assert not strict.put(["b"], [BLOCK]).ok
+        node.path = shared
+        node.restart()
+        until(lambda: round_trip(store))
+        assert store.transport == "shm"
+
+
+def test_a_socket_that_is_removed_under_a_session_fails_no_call(node, caplog):
+    with connect(node) as store:
+        Path(node.path).unlink()
+        with ThreadPoolExecutor(4) as threads:
+            assert all(threads.map(lambda n: round_trip(store, str(n)), range(8)))
+        assert store.transport == "shm"
+    assert sum("is gone, and new connections go over TCP" in m for m in caplog.messages) == 1
+
+
+def test_a_node_is_killed_first_and_its_group_may_connect(tmp_path):
+    node = NodeProcess(tmp_path, token_file=write_private(tmp_path / "token", "secret"))
+    try:
+        assert Path(f"/proc/{node.pid}/oom_score_adj").read_text() == "1000\n"
+        assert Path(node.path).stat().st_mode & 0o060 == 0o060
+    finally:
+        node.kill()
