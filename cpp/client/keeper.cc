@@ -1,9 +1,6 @@
 #include "client/keeper.h"
 
 #include <algorithm>
-#include <system_error>
-
-#include "values/notices.h"
 
 namespace kvstore {
 
@@ -15,9 +12,6 @@ Keeper::~Keeper() {
   lock.unlock();
   changed_.notify_all();
   for (std::thread& thread : threads_) thread.join();
-  if (!watcher_.joinable()) return;
-  hangups_->stop();
-  watcher_.join();
 }
 
 void Keeper::add(const void* session, std::function<State()> round) {
@@ -33,20 +27,6 @@ void Keeper::wake(const void* session) {
   const auto entry = std::ranges::find(entries_, session, &Entry::session);
   if (entry != entries_.end()) entry->due = 0;
   changed_.notify_all();
-}
-
-// Without a descriptor or a thread for it, the hangup is found in the session's next round.
-void Keeper::wake_on_hangup(const void* session, const Descriptor& socket) try {
-  const std::lock_guard lock(mutex_);
-  if (hangups_ == nullptr) hangups_ = std::make_unique<Hangups>();
-  hangups_->add(socket, session);
-  if (watcher_.joinable()) return;
-  watcher_ = std::thread([this] {
-    while (const void* const gone = hangups_->next()) wake(gone);
-  });
-} catch (const std::system_error& failed) {
-  add_notice("warning",
-             std::string("a node's death will be noticed up to a second late: ") + failed.what());
 }
 
 void Keeper::remove(const void* session) {

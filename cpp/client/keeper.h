@@ -9,13 +9,11 @@
 #include <condition_variable>
 #include <functional>
 #include <list>
-#include <memory>
 #include <mutex>
 #include <thread>
 #include <vector>
 
 #include "values/types.h"
-#include "wire/sockets.h"
 
 namespace kvstore {
 
@@ -26,9 +24,7 @@ class Keeper {
   ~Keeper();  // REQUIRES: every session has been removed.
   // Runs `round` now and then, never twice at once. Throws system_error if there is no thread.
   void add(const void* session, std::function<State()> round);
-  void wake(const void* session);  // Its next round is due at once.
-  // Wakes the session when the peer closes this socket. A further thread waits for that.
-  void wake_on_hangup(const void* session, const Descriptor& socket);
+  void wake(const void* session);    // Its next round is due at once.
   void remove(const void* session);  // It waits for a round that is running.
 
  private:
@@ -49,8 +45,6 @@ class Keeper {
   bool stopping_ = false;
   std::condition_variable changed_;
   std::vector<std::thread> threads_;
-  std::unique_ptr<Hangups> hangups_;
-  std::thread watcher_;
 };
 
 }  // namespace kvstore

@@ -40,7 +40,6 @@ class Link {
   uint16_t version() const { return version_; }  // of the wire
   std::string own_ip() const { return local_ip(socket_.fd()); }
   std::vector<Descriptor>& descriptors() { return descriptors_; }  // passed with the welcome
-  const Descriptor& socket() const { return socket_; }
   bool idle_and_alive() const { return kvstore::idle_and_alive(socket_.fd()); }
   const std::string& refusal() const { return refusal_; }
   // When something came or went last, if what was next has not before the caller's patience was

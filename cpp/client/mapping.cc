@@ -7,6 +7,8 @@
 
 #include <algorithm>
 #include <cerrno>
+#include <system_error>
+#include <utility>
 
 #ifndef MADV_POPULATE_READ
 #define MADV_POPULATE_READ 22  // Linux 5.14; older headers lack it
@@ -43,7 +45,7 @@ void unmap(void* mapped, uint64_t bytes) {
 
 std::shared_ptr<Mapping> Mapping::map(const Descriptor& data, const Descriptor& headers,
                                       uint64_t pool_bytes, uint64_t header_bytes,
-                                      std::string* error) {
+                                      std::function<void()> node_ended, std::string* error) {
   if (!holds(data, pool_bytes) || !holds(headers, header_bytes)) {
     *error = "the node's memory is not as it should be";
     return nullptr;
@@ -51,14 +53,26 @@ std::shared_ptr<Mapping> Mapping::map(const Descriptor& data, const Descriptor& 
   std::shared_ptr<Mapping> mapping(new Mapping());
   mapping->bytes_ = pool_bytes;
   mapping->header_bytes_ = header_bytes;
+  const bool has_liveness =
+      header_bytes % sizeof(SlotHeader) == 0 && holds(headers, header_bytes + sizeof(LivenessWord));
+  mapping->header_file_bytes_ = header_bytes + (has_liveness ? sizeof(LivenessWord) : 0);
   mapping->memory_ =
       static_cast<uint8_t*>(map_shared(data.fd(), pool_bytes, PROT_READ | PROT_WRITE));
   mapping->for_views_ = static_cast<uint8_t*>(map_shared(data.fd(), pool_bytes, PROT_READ));
-  mapping->headers_ =
-      static_cast<const SlotHeader*>(map_shared(headers.fd(), header_bytes, PROT_READ));
+  mapping->headers_ = static_cast<const SlotHeader*>(
+      map_shared(headers.fd(), mapping->header_file_bytes_, PROT_READ));
   if (mapping->memory_ == nullptr || mapping->for_views_ == nullptr ||
       mapping->headers_ == nullptr) {
     *error = "cannot map the node's memory: " + errno_text(errno);
+    return nullptr;
+  }
+  if (!has_liveness) return mapping;
+  const void* const word = mapping->headers_ + header_bytes / sizeof(SlotHeader);
+  try {
+    mapping->watch_ = std::make_unique<LivenessWatch>(*static_cast<const LivenessWord*>(word),
+                                                      std::move(node_ended));
+  } catch (const std::system_error& failed) {
+    *error = std::string("no thread to watch the node's memory: ") + failed.what();
     return nullptr;
   }
   return mapping;
@@ -67,11 +81,15 @@ std::shared_ptr<Mapping> Mapping::map(const Descriptor& data, const Descriptor& 
 Mapping::Mapping() : owner_(getpid()) {}
 
 Mapping::~Mapping() {
-  if (getpid() != owner_) return;
+  if (getpid() != owner_) {  // The thread is the parent's.
+    [[maybe_unused]] const LivenessWatch* const abandoned = watch_.release();
+    return;
+  }
+  watch_.reset();
   pin_.stop();
-  unmap(memory_, bytes_);
   unmap(for_views_, bytes_);
-  unmap(const_cast<SlotHeader*>(headers_), header_bytes_);
+  unmap(memory_, bytes_);
+  unmap(const_cast<SlotHeader*>(headers_), header_file_bytes_);
 }
 
 void Mapping::pin_for(const Device& device) {

@@ -22,10 +22,10 @@ namespace kvstore {
 
 class Mapping {
  public:
-  // Null with a reason.
+  // Null with a reason. `node_ended` is called on a thread of its own, unless the node is of 0.2 or older.
   static std::shared_ptr<Mapping> map(const Descriptor& data, const Descriptor& headers,
                                       uint64_t pool_bytes, uint64_t header_bytes,
-                                      std::string* error);
+                                      std::function<void()> node_ended, std::string* error);
   ~Mapping();
   Mapping(const Mapping&) = delete;
   Mapping& operator=(const Mapping&) = delete;
@@ -34,6 +34,7 @@ class Mapping {
   uint8_t* for_views() const { return for_views_; }  // Writing there ends the process.
   // Notes that blocks are copied. It returns true for the first call.
   bool begin_use() { return !used_.load() && !used_.exchange(true); }
+  bool node_ended() const { return watch_ != nullptr && watch_->owner_ended(); }
   uint64_t bytes() const { return bytes_; }
   // The slot's generation now; zero if there is no such slot.
   uint64_t generation(uint32_t slot) const;
@@ -58,6 +59,8 @@ class Mapping {
   const SlotHeader* headers_ = nullptr;
   uint64_t bytes_ = 0;
   uint64_t header_bytes_ = 0;
+  uint64_t header_file_bytes_ = 0;
+  std::unique_ptr<LivenessWatch> watch_;
   std::atomic<bool> used_{false};
   std::atomic<uint64_t> populated_{0};  // from the front
   PoolPin pin_;

@@ -240,14 +240,17 @@ bool NodeSession::install(Handshake opened, std::string* error) {
       *error = "the node passed " + std::to_string(passed.size()) + " descriptors, not 2";
       return false;
     }
-    mapping = Mapping::map(passed[0], passed[1], welcome.pool_bytes, welcome.header_bytes, error);
+    const auto wake = [keeper = std::weak_ptr(keeper_), session = static_cast<const void*>(this)] {
+      if (const auto alive = keeper.lock()) alive->wake(session);  // A lease may outlive both.
+    };
+    mapping =
+        Mapping::map(passed[0], passed[1], welcome.pool_bytes, welcome.header_bytes, wake, error);
     if (mapping == nullptr) return false;
   }
   opened.control->descriptors().clear();
   const std::lock_guard lock(mutex_);
   master_.store(welcome.master);  // Who sees the handshake as done must see these too.
   wire_version_.store(opened.control->version());
-  if (opened.shares_memory) keeper_->wake_on_hangup(this, opened.control->socket());
   if (!welcome.taken_over) {
     if (shares_memory_.exchange(opened.shares_memory) && !opened.shares_memory) {
       add_notice("warning",
@@ -584,10 +587,10 @@ bool NodeSession::pay_debts(const Patience& wait) {
 
 Keeper::State NodeSession::upkeep() {
   if (ending_.load()) return Keeper::State::kIdle;
+  unmap_retired();
   Io failed = Io::kDone;
   const bool answers = probe() || fail_over();
   const bool connected = answers && ensure_session(default_wait(), &failed);
-  unmap_retired();
   if (!answers) return Keeper::State::kSilent;
   if (connected && pay_debts(default_wait()) && populate() && !silent())
     return Keeper::State::kIdle;
@@ -599,6 +602,7 @@ Keeper::State NodeSession::upkeep() {
 void NodeSession::unmap_retired() {
   std::vector<std::shared_ptr<Mapping>> unused;
   std::unique_lock lock(mutex_);
+  if (mapping_ != nullptr && mapping_->node_ended()) retire_mapping();
   const auto used = [](const auto& mapping) { return mapping.use_count() > 1; };
   while (std::ranges::any_of(retired_, used) && monotonic_now() < retired_at_ + kCallsEnd)
     given_.wait_for(lock, std::chrono::milliseconds(1));

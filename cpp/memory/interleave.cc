@@ -28,7 +28,7 @@ bool process_has_policy() {  // as numactl sets one
 
 }  // namespace
 
-Interleave::Interleave(const Host& host, const std::string& wanted) : description_("local") {
+Interleave::Interleave(const HostLimits& host, const std::string& wanted) : description_("local") {
   if (wanted == "local" || wanted == "auto") {
     if (process_has_policy()) {
       description_ = "the process's policy";

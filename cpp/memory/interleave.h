@@ -6,14 +6,14 @@
 
 #include <span>
 
-#include "memory/host.h"
+#include "memory/host_limits.h"
 
 namespace kvstore {
 
 class Interleave {
  public:
   // `wanted` is "auto", "local" or a list of nodes. Throws invalid_argument for a wrong list.
-  Interleave(const Host& host, const std::string& wanted);
+  Interleave(const HostLimits& host, const std::string& wanted);
   void apply(std::span<uint8_t> pool);  // before any of it is populated
   void visit(uint32_t frame) const;     // It may change the calling thread's CPU affinity.
   const std::string& describe() const { return description_; }

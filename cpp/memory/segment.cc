@@ -50,7 +50,7 @@ std::unique_ptr<Segment> Segment::create(const Options& options, std::string* er
     *error = "a pool of " + mib_text(options.bytes) + " is beyond the limit of 4 PiB";
     return nullptr;
   }
-  const Host host(options.host_root);
+  const HostLimits host(options.host_root);
   std::string why_not_huge;
   if (options.huge_pages != "off") {
     if (auto segment = create(options, Pages::kReservedHuge, &why_not_huge)) return segment;
@@ -162,19 +162,20 @@ bool Segment::map_headers(std::string* error) {
   slots_max_ = static_cast<uint32_t>(
       std::min<uint64_t>(uint64_t{num_frames_} * kSlotsPerFrameMax, uint64_t{kNoSlot} - 1));
   header_bytes_ = uint64_t{slots_max_} * sizeof(SlotHeader);
+  const uint64_t file_bytes = header_bytes_ + sizeof(LivenessWord);
   header_fd_ = memfd_create("kvstore-headers", MFD_CLOEXEC | MFD_ALLOW_SEALING);
-  if (header_fd_ < 0 || ftruncate(header_fd_, static_cast<off_t>(header_bytes_)) != 0) {
+  if (header_fd_ < 0 || ftruncate(header_fd_, static_cast<off_t>(file_bytes)) != 0) {
     *error = with_errno("cannot make the header file");
     return false;
   }
-  void* mapped = mmap(nullptr, header_bytes_, PROT_READ | PROT_WRITE, MAP_SHARED | MAP_NORESERVE,
-                      header_fd_, 0);
+  void* mapped =
+      mmap(nullptr, file_bytes, PROT_READ | PROT_WRITE, MAP_SHARED | MAP_NORESERVE, header_fd_, 0);
   if (mapped == MAP_FAILED) {
     *error = with_errno("cannot map the headers");
     return false;
   }
   headers_ = static_cast<SlotHeader*>(mapped);
-  madvise(mapped, header_bytes_, MADV_DONTFORK);
+  madvise(mapped, file_bytes, MADV_DONTFORK);
   // From here on nobody, this process included, can map the headers writable again.
   if (fcntl(header_fd_, F_ADD_SEALS,
             F_SEAL_FUTURE_WRITE | F_SEAL_SHRINK | F_SEAL_GROW | F_SEAL_SEAL) != 0) {
@@ -186,7 +187,7 @@ bool Segment::map_headers(std::string* error) {
 
 Segment::~Segment() {
   if (reservation_ != nullptr) munmap(reservation_, reservation_bytes_);
-  if (headers_ != nullptr) munmap(headers_, header_bytes_);
+  if (headers_ != nullptr) munmap(headers_, header_bytes_ + sizeof(LivenessWord));
   if (data_fd_ >= 0) close(data_fd_);
   if (header_fd_ >= 0) close(header_fd_);
 }

@@ -16,6 +16,7 @@
 #include <string>
 
 #include "memory/interleave.h"
+#include "memory/liveness.h"
 #include "values/types.h"
 
 namespace kvstore {
@@ -39,7 +40,7 @@ class Segment {
     bool grow = false;                // It need not fit into the memory that is available now.
     std::string huge_pages = "auto";  // Reserved ones are used if they can be; also "on" and "off".
     std::string numa = "auto";        // as Interleave takes it
-    std::string host_root{};          // as Host takes it
+    std::string host_root{};          // as HostLimits takes it
   };
 
   // Null with a reason a person can act on, if the machine or the cgroup is short of memory, or the
@@ -68,6 +69,8 @@ class Segment {
   int data_fd() const { return data_fd_; }
   int header_fd() const { return header_fd_; }
   uint64_t header_bytes() const { return header_bytes_; }
+  // It follows the headers in their file. A client finds it by the file's size.
+  LivenessWord& liveness() const { return *reinterpret_cast<LivenessWord*>(headers_ + slots_max_); }
 
  private:
   enum class Pages : uint8_t { kOrdinary, kTransparentHuge, kReservedHuge };
@@ -80,7 +83,7 @@ class Segment {
 
   const Options options_;
   const Pages pages_;
-  const Host host_;
+  const HostLimits host_;
   Interleave interleave_;
   uint8_t* data_ = nullptr;
   void* reservation_ = nullptr;  // the mapping `data_` is aligned inside

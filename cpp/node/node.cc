@@ -242,6 +242,7 @@ void Node::wake_evictor() {
 }
 
 void Node::evict_in_background() {
+  liveness_.tie_to_this_thread(segment_->liveness());
   std::unique_lock lock(mutex_);
   while (true) {
     evict_.wait(lock, [this] { return stopping_ || refills_wanted_ != refills_done_; });

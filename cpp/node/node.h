@@ -119,6 +119,7 @@ class Node {
   std::condition_variable grow_;     // only to stop
   bool warned_of_shortage_ = false;  // the populator's own
   std::thread populator_;
+  LivenessMark liveness_;  // It is tied to the evicting thread.
   std::thread evictor_;
   std::condition_variable scrub_;  // only to stop
   std::thread scrubber_;

@@ -203,7 +203,7 @@ std::shared_ptr<Node> open_node(const py::kwargs& given) {
 }
 
 py::dict host_memory(const std::string& root) {
-  const Host host(root);
+  const HostLimits host(root);
   const MemoryRoom room = host.memory();
   py::dict found;
   found["available"] = room.available;

@@ -41,7 +41,7 @@ std::shared_ptr<Exposure> expose(std::shared_ptr<Node> node, std::string* error)
   if (fabric == nullptr) return nullptr;
   auto region = fabric->lend({segment.data(), segment.bytes()}, error);
   if (region == nullptr) {
-    if (const uint64_t lockable = Host().lockable_bytes(); lockable < segment.bytes()) {
+    if (const uint64_t lockable = HostLimits().lockable_bytes(); lockable < segment.bytes()) {
       *error += "; the limit on locked memory is " + mib_text(lockable) + " and the pool has " +
                 mib_text(segment.bytes()) + ", so raise it (ulimit -l), or give CAP_IPC_LOCK";
     }

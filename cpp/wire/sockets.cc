@@ -7,7 +7,6 @@
 #include <netinet/tcp.h>
 #include <poll.h>
 #include <pthread.h>
-#include <sys/epoll.h>
 #include <sys/eventfd.h>
 #include <sys/socket.h>
 #include <sys/stat.h>
@@ -163,28 +162,6 @@ void Event::signal() const {
 void Event::quiet() const {
   uint64_t count;
   [[maybe_unused]] const ssize_t got = read(fd(), &count, sizeof count);
-}
-
-Hangups::Hangups() : epoll_(epoll_create1(EPOLL_CLOEXEC)) {
-  if (!epoll_) throw std::system_error(errno, std::generic_category(), "epoll_create1");
-  watch(stop_.fd(), EPOLLIN, nullptr);
-}
-
-void Hangups::add(const Descriptor& socket, const void* tag) {
-  watch(socket.fd(), EPOLLRDHUP | EPOLLONESHOT, tag);
-}
-
-void Hangups::watch(int fd, uint32_t events, const void* tag) {
-  epoll_event event{events, {const_cast<void*>(tag)}};
-  if (epoll_ctl(epoll_.fd(), EPOLL_CTL_ADD, fd, &event) != 0)
-    throw std::system_error(errno, std::generic_category(), "epoll_ctl");
-}
-
-const void* Hangups::next() const {
-  epoll_event event{};
-  while (epoll_wait(epoll_.fd(), &event, 1, -1) < 0 && errno == EINTR) {
-  }
-  return event.data.ptr;
 }
 
 // ---- Address -----------------------------------------------------------------------------------

@@ -53,21 +53,6 @@ class Event {
   Descriptor descriptor_;
 };
 
-// Tells of sockets whose peer has closed them, of each once. The constructor and add() throw
-// system_error. Threads: any, but next() on one.
-class Hangups {
- public:
-  Hangups();
-  void add(const Descriptor& socket, const void* tag);  // Closing the socket removes it.
-  const void* next() const;                             // It waits; null after stop().
-  void stop() const { stop_.signal(); }
-
- private:
-  void watch(int fd, uint32_t events, const void* tag);
-  Event stop_;
-  Descriptor epoll_;
-};
-
 // Where a node listens: "host:port", "[::1]:port", or the path of a unix socket ("/run/kv.sock",
 // "unix:kv.sock").
 struct Address {

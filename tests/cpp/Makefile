@@ -98,6 +98,15 @@ $(build)/cpp/%.o: $(sources) Makefile
 	@mkdir -p $(@D)
 	printf '#include "%s"\n' $(abspath $(filter $(root)/cpp/$*/%,$(sources))) >$(@:.o=.cc)
 	$(CXX) $(CPPFLAGS) $(CXXFLAGS) -c $(@:.o=.cc) -o $@
+
+precompiled := $(build)/tests/precompiled.h
+$(precompiled).gch: OPTIMIZE = -Og
+$(precompiled).gch: precompiled.h $(wildcard $(root)/cpp/*/*.h) Makefile | $(build)/tests
+	cp $< $(precompiled)
+	$(CXX) $(CPPFLAGS) $(CXXFLAGS) -x c++-header $(precompiled) -o $@
+
+$(build)/tests/test_%.o: test_%.cc $(precompiled).gch
+	$(CXX) $(CPPFLAGS) $(CXXFLAGS) -Winvalid-pch -include $(precompiled) -c $< -o $@
 endif
 
 $(build)/cpp/%.o: $(root)/cpp/%.cc Makefile

@@ -47,7 +47,7 @@ def ask_all(url, asked, **more):
     ("model", "unit", "extra"),
     [
         pytest.param("llama", 32, {}, id="llama"),
-        pytest.param("gemma3", 32, {}, id="gemma3"),
+        pytest.param("gemma3", 32, {}, id="gemma3", marks=pytest.mark.long),
         pytest.param("granite", 64, {}, id="granite", marks=pytest.mark.long),
         pytest.param("gemma3", 32, {"layerwise": True}, id="layerwise", marks=pytest.mark.long),
     ],

@@ -40,7 +40,8 @@ KINDS = {
 }
 
 
-LONG = ("mistral", "gpt-oss", "qwen3-next")  # Another model of the same kind runs in CI.
+# Another model of the same kind runs in CI, and test_vllm_lora.py has two stages there.
+LONG = ("mistral", "gpt-oss", "qwen3-next", "gemma3-two-stages")
 
 
 @pytest.mark.parametrize(

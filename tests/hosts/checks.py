@@ -228,7 +228,7 @@ def a_seccomp_filter_costs_neither_the_interleaving_nor_the_ssd():
     assert share_on_socket_1() == 0.5
     assert os.sched_getaffinity(0) == {0}
     with opened(8, ssd=tempfile.mkdtemp(), ssd_capacity="64MiB") as store:
-        assert store._native.node().ssd_way() == "threads"
+        assert store._native.node().ssd_way().startswith("threads")
         for number in range(20):
             assert round_trip(store, str(number))
         back = bytearray(MIB)
@@ -283,6 +283,10 @@ def page_tables_kib():
     return int(re.search(r"VmPTE:\s+(\d+)", Path("/proc/self/status").read_text())[1])
 
 
+def kernel_log():
+    return re.findall(".*Killed process.*", subprocess.check_output(["dmesg"], text=True))
+
+
 def maps_pool():
     return "kvstore-data" in Path("/proc/self/maps").read_text()
 
@@ -306,7 +310,7 @@ def _client(address, copies, pipe):
 def _take(num_bytes):
     Path("/proc/self/oom_score_adj").write_text("-1000")
     memory = mmap.mmap(-1, num_bytes, flags=mmap.MAP_PRIVATE)
-    for at in range(0, num_bytes, MIB):
+    for at in range(0, num_bytes - MIB, MIB):
         memory[at : at + MIB] = BLOCK
 
 
@@ -330,7 +334,7 @@ def the_kernel_kills_the_node_and_its_clients_go_on():
     (hog := FORK.Process(target=_take, args=[limit - used_bytes(group) + 256 * MIB])).start()
     hog.join(PATIENCE_S)
     assert (hog.exitcode, node.wait(PATIENCE_S)) == (0, -signal.SIGKILL)
-    assert [client.is_alive() for client in clients] == [True] * 4
+    assert [client.exitcode for client in clients] == [None] * 4, kernel_log()
     for client, pipe in zip(clients, pipes, strict=True):
         pipe.send("go on")
         client.join(PATIENCE_S)

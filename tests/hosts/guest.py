@@ -42,7 +42,8 @@ fi
 ip link set lo up
 stty -echo
 cd /
-chroot /host /usr/bin/env -i PATH=/usr/sbin:/usr/bin HOME=/run TMPDIR=/run {agent}
+chroot /host /usr/bin/env -i PATH=/usr/sbin:/usr/bin HOME=/run TMPDIR=/run \\
+  XDG_RUNTIME_DIR=/run {agent}
 poweroff -f
 """
 TWO_SOCKETS = [

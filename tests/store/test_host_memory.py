@@ -239,4 +239,4 @@ with kvstore.open(spec, dram="4MiB", ssd=sys.argv[3], ssd_capacity="64MiB", time
 @pytest.mark.parametrize("call", ["io_uring_setup", "io_uring_enter"])
 def test_a_ring_that_cannot_read_gives_way_to_threads(tmp_path, call):
     command = [sys.executable, "-c", SSD_UNDER_SECCOMP, SUPPORT, call, tmp_path]
-    assert subprocess.check_output(command, text=True, timeout=60) == "threads\n"
+    assert subprocess.check_output(command, text=True, timeout=60).startswith("threads")

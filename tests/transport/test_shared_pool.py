@@ -61,7 +61,7 @@ def test_page_tables_are_those_of_one_mapping_and_none_for_matching(node):
 
 
 def test_an_idle_client_unmaps_a_dead_nodes_pool_at_once(node):
-    """Without the hangup it would take until the keeper's next round, which comes each second."""
+    """Without the liveness word it would take until the keeper's next round, which comes each second."""
     took = []
     with connect(node) as store:
         while len(took) < 5 and min(took, default=1) > 0.3:

@@ -194,6 +194,7 @@ def test_a_client_that_dies_while_it_reads_takes_nobody_with_it(node: NodeProces
             assert holds(store)
 
 
+@pytest.mark.long
 def test_a_hundred_clients_come_and_go_and_leave_nothing(node: NodeProcess) -> None:
     def descriptors() -> int:
         return num_descriptors(os.getpid()) + num_descriptors(node.pid)

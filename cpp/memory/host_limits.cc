@@ -1,4 +1,4 @@
-#include "memory/host.h"
+#include "memory/host_limits.h"
 
 #include <linux/capability.h>
 #include <sys/resource.h>
@@ -84,7 +84,7 @@ std::string MemoryRoom::describe() const {
 }
 
 // A container may see only its own cgroup, mounted as the root: the folders below it are missing.
-std::vector<Host::Cgroup> Host::cgroups(const std::string& controller) const {
+std::vector<HostLimits::Cgroup> HostLimits::cgroups(const std::string& controller) const {
   std::vector<Cgroup> groups;
   std::ifstream file(root_ + "/proc/self/cgroup");
   for (std::string line; std::getline(file, line);) {  // "0::/group" or "4:memory:/group"
@@ -103,14 +103,14 @@ std::vector<Host::Cgroup> Host::cgroups(const std::string& controller) const {
   return groups;
 }
 
-MemoryRoom Host::machine_memory() const {
+MemoryRoom HostLimits::machine_memory() const {
   const auto kib = fields_in(root_ + "/proc/meminfo", {"MemAvailable:", "MemTotal:"});
   const auto available = number_in(kib[0]), total = number_in(kib[1]);
   if (!available || !total) return {};  // Without /proc the kernel decides when pages are taken.
   return {*available << 10, *total << 10};
 }
 
-MemoryRoom Host::memory() const {
+MemoryRoom HostLimits::memory() const {
   MemoryRoom room = machine_memory();
   for (const auto& [name, folder, v2] : cgroups("memory")) {
     // Above memory.high the kernel throttles a process until it all but stands still.
@@ -130,7 +130,7 @@ MemoryRoom Host::memory() const {
   return room;
 }
 
-uint64_t Host::huge_bytes() const {
+uint64_t HostLimits::huge_bytes() const {
   const std::string all = root_ + "/sys/kernel/mm" + kHugePagesFolder;
   uint64_t pages = minus(count_in(all + "free_hugepages"), count_in(all + "resv_hugepages"));
   if (const IdList nodes = memory_nodes(); !nodes.empty()) {
@@ -153,14 +153,14 @@ uint64_t Host::huge_bytes() const {
   return bytes;
 }
 
-bool Host::transparent_huge_pages() const {
+bool HostLimits::transparent_huge_pages() const {
   const std::string line = first_line(root_ + "/sys/kernel/mm/transparent_hugepage/shmem_enabled");
   return !line.empty() && line.find("[never]") == std::string::npos &&
          line.find("[deny]") == std::string::npos;
 }
 
 // The capability counts only in the host's own user namespace, which maps every user.
-uint64_t Host::lockable_bytes() const {
+uint64_t HostLimits::lockable_bytes() const {
   const std::string effective = fields_in(root_ + "/proc/self/status", {"CapEff:"})[0];
   const bool capable = (strtoull(effective.c_str(), nullptr, 16) >> CAP_IPC_LOCK & 1) != 0;
   const std::string users = first_line(root_ + "/proc/self/uid_map");
@@ -170,18 +170,18 @@ uint64_t Host::lockable_bytes() const {
   return limit.rlim_cur == RLIM_INFINITY ? UINT64_MAX : limit.rlim_cur;
 }
 
-IdList Host::memory_nodes() const {
+IdList HostLimits::memory_nodes() const {
   const IdList all = parse_id_list(first_line(root_ + kNodesFolder + "has_memory"));
   const IdList allowed =
       parse_id_list(fields_in(root_ + "/proc/self/status", {"Mems_allowed_list:"})[0]);
   return allowed.empty() ? all : common(all, allowed);
 }
 
-IdList Host::socket_nodes() const {
+IdList HostLimits::socket_nodes() const {
   return common(memory_nodes(), parse_id_list(first_line(root_ + kNodesFolder + "has_cpu")));
 }
 
-IdList Host::cpus_of(unsigned node) const {
+IdList HostLimits::cpus_of(unsigned node) const {
   return parse_id_list(
       first_line(root_ + kNodesFolder + "node" + std::to_string(node) + "/cpulist"));
 }

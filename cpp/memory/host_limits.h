@@ -21,9 +21,9 @@ struct MemoryRoom {
   std::string describe() const;
 };
 
-class Host {
+class HostLimits {
  public:
-  explicit Host(std::string root = "") : root_(std::move(root)) {}  // Tests make up a root.
+  explicit HostLimits(std::string root = "") : root_(std::move(root)) {}  // Tests make up a root.
 
   MemoryRoom machine_memory() const;
   MemoryRoom memory() const;

@@ -1,0 +1,53 @@
+#include "memory/liveness.h"
+
+#include <linux/futex.h>
+#include <sys/syscall.h>
+#include <unistd.h>
+
+#include <cerrno>
+#include <chrono>
+#include <climits>
+#include <utility>
+
+namespace kvstore {
+namespace {
+
+void wake_all(const LivenessWord& word) { syscall(SYS_futex, &word, FUTEX_WAKE, INT_MAX); }
+
+}  // namespace
+
+// Where the kernel refuses the list, the word is never marked, and clients go by the sockets.
+void LivenessMark::tie_to_this_thread(LivenessWord& word) {
+  static_assert(sizeof head_ == sizeof(robust_list_head));
+  entry_ = &head_;
+  head_ = {&entry_, reinterpret_cast<intptr_t>(&word) - reinterpret_cast<intptr_t>(&entry_),
+           nullptr};
+  word.store(static_cast<uint32_t>(syscall(SYS_gettid)) | FUTEX_WAITERS);
+  syscall(SYS_set_robust_list, &head_, sizeof head_);
+}
+
+LivenessWatch::LivenessWatch(const LivenessWord& word, std::function<void()> ended)
+    : word_(word), thread_([this, ended = std::move(ended)] {
+        for (uint32_t seen = word_.load(); (seen & FUTEX_OWNER_DIED) == 0 && !stopping_.load();
+             seen = word_.load()) {
+          const bool woken = syscall(SYS_futex, &word_, FUTEX_WAIT, seen, nullptr) == 0;
+          if (!woken && errno != EAGAIN && errno != EINTR) break;
+        }
+        waiting_.store(false);
+        if (!owner_ended()) return;
+        wake_all(word_);  // The kernel wakes only one.
+        ended();
+      }) {}
+
+LivenessWatch::~LivenessWatch() {
+  stopping_.store(true);
+  while (waiting_.load()) {  // It may be just about to wait.
+    wake_all(word_);
+    std::this_thread::sleep_for(std::chrono::microseconds(50));
+  }
+  thread_.join();
+}
+
+bool LivenessWatch::owner_ended() const { return (word_.load() & FUTEX_OWNER_DIED) != 0; }
+
+}  // namespace kvstore
