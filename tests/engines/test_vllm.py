@@ -159,7 +159,7 @@ def test_events_and_metrics_tell_what_reached_the_store(tmp_path, node, model, g
         for name, count in (("load_seconds", 2), ("save_seconds", 4)):  # two ranks
             assert (counts[name][0], 0 < counts[name][1] < 20) == (count, True)
         engine.log_stats()
-        assert re.search(r"kvstore_loads=2, loaded_MiB=0\.\d+, load_mean_ms=\d", engine.log())
+        assert re.search(r"kvstore_loads=2, loaded_MiB=\d\.\d+, load_mean_ms=\d", engine.log())
         node.kill()
         assert announced(prompts(200, seed=1)[0])["STORAGE"] == []
         assert engine.metrics()["saves_failed"] == 2

@@ -247,6 +247,7 @@ def test_the_readmes_steps_show_a_hit_from_the_store(tmp_path, sockets):
     environment["PATH"] = f"{Path(PYTHON).parent}:{environment['PATH']}"
     with Program(tmp_path, ["bash", "-c", f"{script}\nwait"], environment) as shell:
         shell.wait_for("kvstore_loads=1, loaded_MiB=")
+        shell.wait_for('"cached_tokens":640')  # The answer may end after that line.
     cached = re.compile('"cached_tokens":([0-9]+)')
     assert cached.findall(shell.log()) == cached.findall(steps) == ["0", "640"]
 
