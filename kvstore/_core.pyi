@@ -83,7 +83,6 @@ class HostMemory(TypedDict):  # What this process can have, in bytes.
 
 def host_memory(root: str = "") -> HostMemory: ...
 def take_notices() -> list[tuple[str, str]]: ...  # level and text
-def log_notices() -> None: ...
 def note_engine_work() -> None: ...  # Pinning pauses for a second after it.
 
 class Node:  # The memory, its table and its threads.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import logging
 import os
 import threading
 import time
@@ -11,6 +12,13 @@ from typing import Final
 from kvstore import _core
 
 POLL_S: Final = 0.5
+_log = logging.getLogger("kvstore")
+
+
+def log_notices() -> None:
+    """Logs those that are waiting."""
+    for level, words in _core.take_notices():
+        getattr(_log, level)("%s", words)
 
 
 @functools.cache
@@ -22,7 +30,7 @@ def follow_notices() -> None:
 def _follow() -> None:
     while True:
         time.sleep(POLL_S)  # A daemon thread must not be waiting in the core when Python exits.
-        _core.log_notices()
+        log_notices()
 
 
 os.register_at_fork(after_in_child=follow_notices.cache_clear)

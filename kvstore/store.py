@@ -31,6 +31,7 @@ from kvstore.groups import GroupKeys
 from kvstore.hit import Hit, Match, Writing
 from kvstore.keys import Extra, Keys, TokenIds, make_keys
 from kvstore.local import make_node
+from kvstore.notices import log_notices
 from kvstore.paged import PagedCache
 from kvstore.remote import Remote
 from kvstore.spec import BlockSpec
@@ -180,6 +181,7 @@ class Store:
     def close(self) -> None:
         """Ends transfers, grants and leases; views live on until the last of them is gone."""
         self._close()
+        log_notices()
 
     def __enter__(self) -> Store:  # noqa: PYI034 - Self needs Python 3.11
         return self

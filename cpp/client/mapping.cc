@@ -106,7 +106,7 @@ uint64_t Mapping::generation(uint32_t slot) const {
 }
 
 bool Mapping::populate(uint64_t backed, const std::atomic<bool>& stopping) {
-  for (uint64_t done = populated_.load(); done < backed && !stopping.load();) {
+  for (uint64_t done = populated_.load(); done < backed && !stopping.load() && !node_ended();) {
     const uint64_t step = std::min(kMapStepBytes, backed - done);
     // Reading makes entries that can be written too, at a quarter of the price of writing. It is a
     // hint: what does not come now comes with its first use.

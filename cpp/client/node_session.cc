@@ -106,16 +106,16 @@ Link::Wanted NodeSession::wanted(const Address& address, bool wants_memory) cons
 
 // A salt is sent only after the peer has refused wire 2.
 std::unique_ptr<Link> NodeSession::open_control(Link::Wanted wanted, const Patience& wait,
-                                                Io* failed, std::string* error) const {
+                                                Io* failed, std::string* error,
+                                                wire::Why* why) const {
   SaltedNamespace* const salted = options_.salted.get();
-  if (salted == nullptr) return Link::open(wanted, wait, failed, error);
+  if (salted == nullptr) return Link::open(wanted, wait, failed, error, why);
   Link::Wanted discreet = wanted;
   discreet.hello.version_min = 2;
   discreet.hello.record = salted->public_record;
   discreet.hello.digest = salted->digest;
-  wire::Why why{};
-  auto link = Link::open(discreet, wait, failed, error, &why);
-  if (link != nullptr || *failed != Io::kRefused || why != wire::Why::kVersion) return link;
+  auto link = Link::open(discreet, wait, failed, error, why);
+  if (link != nullptr || *failed != Io::kRefused || *why != wire::Why::kVersion) return link;
   if (!wire::tenant_in(wanted.token.get().current).empty()) return nullptr;
   if (!salted->may_send_salt) {
     *error += "; wire 1 would carry the spec's salt, which send_salt=False forbids";
@@ -123,7 +123,7 @@ std::unique_ptr<Link> NodeSession::open_control(Link::Wanted wanted, const Patie
   }
   salted->salt_sent.store(true);
   wanted.hello.version_max = 1;
-  return Link::open(wanted, wait, failed, error);
+  return Link::open(wanted, wait, failed, error, why);
 }
 
 // Of several masters each gets a share of the time, beginning with the one that answered last.
@@ -169,7 +169,8 @@ NodeSession::Handshake NodeSession::handshake_at(const Address& address, const P
   opened.address = address;
   const bool by_socket = options_.path == PathKind::kTcp || options_.path == PathKind::kUcx;
   const bool may_share = !by_socket && (ever_shared_.load() || !handshake_done());
-  opened.control = open_control(wanted(address, may_share), wait, failed, error);
+  wire::Why why{};
+  opened.control = open_control(wanted(address, may_share), wait, failed, error, &why);
   if (opened.control == nullptr || opened.control->welcome().master) return opened;
   if (options_.path == PathKind::kUcx) {
     *failed = open_window(&opened, wait, error);
@@ -188,12 +189,12 @@ NodeSession::Handshake NodeSession::handshake_at(const Address& address, const P
     near.path = opened.control->welcome().socket;
     Link::Wanted second = wanted(near, true);
     second.only_epoch = opened.control->welcome().epoch;
-    auto local = open_control(second, wait, failed, error);
+    auto local = open_control(second, wait, failed, error, &why);
     if (local == nullptr) opened.reason = "cannot reach the node's unix socket, " + *error;
     // A later try decides if the node is slow, or if it has shared its memory and is only busy.
-    const bool later =
-        ever_shared_.load() ? *failed != Io::kLost : *failed == Io::kTimedOut && !options_.wait;
-    if (local == nullptr && later) {
+    const bool slow = *failed == Io::kTimedOut && (ever_shared_.load() || !options_.wait);
+    const bool busy = *failed == Io::kRefused && why == wire::Why::kTooMany && ever_shared_.load();
+    if (local == nullptr && (slow || busy)) {
       opened.control.reset();
       return opened;
     }
@@ -346,8 +347,9 @@ NodeSession::Connection NodeSession::open_connection(const Patience& wait, Io* f
   const Nanos began = monotonic_now();
   connection.link = Link::open(next, wait, failed, &error, why);
   // If the socket's file has gone under a live session, messages take TCP. The mapping stays.
-  const bool by_tcp =
-      !connection && *failed == Io::kLost && next.address.local() && !options_.address.local();
+  const bool other_node = *failed == Io::kRefused && *why == wire::Why::kSession;
+  const bool by_tcp = !connection && (*failed == Io::kLost || other_node) && next.address.local() &&
+                      !options_.address.local();
   if (by_tcp) {
     next.address = options_.address;
     connection.link = Link::open(next, wait, failed, &error, why);

@@ -129,7 +129,7 @@ class NodeSession {
       : options_(options), keeper_(std::move(keeper)) {}
   Link::Wanted wanted(const Address& address, bool wants_memory) const;
   std::unique_ptr<Link> open_control(Link::Wanted wanted, const Patience& wait, Io* failed,
-                                     std::string* error) const;
+                                     std::string* error, wire::Why* why) const;
   Handshake handshake(const Patience& wait, Io* failed, std::string* error);
   Handshake handshake_at(const Address& address, const Patience& wait, Io* failed,
                          std::string* error);

@@ -1,7 +1,8 @@
 #include "client/ucx_buffers.h"
-#include "values/notices.h"
 
 #include <algorithm>
+
+#include "values/notices.h"
 
 namespace kvstore {
 

@@ -135,17 +135,16 @@ void PoolPin::run(Worker& worker) {
   bool warned = false, told = false;
   const Nanos first = monotonic_now();
   Nanos last = first;  // when a chunk was pinned
-  const auto tell = [&](const std::string& rest) {
-    add_notice("info", "pinning has ended: " + in_mib(bytes()) + " of the pool's " +
-                           in_mib(worker.pool.size()) + " MiB took " + ms_between(first, last) +
-                           rest);
+  const auto tell = [&](const std::string& state) {
+    add_notice("info", "pinning has " + state + ": " + in_mib(bytes()) + " of the pool's " +
+                           in_mib(worker.pool.size()) + " MiB took " + ms_between(first, last));
     told = true;
   };
   for (int pauses = 0; bytes() < end;) {
     const uint64_t backed = std::min(worker.backed() / kFrameBytes * kFrameBytes, end);
     if (backed <= bytes()) {
       if (!told && bytes() > 0 && monotonic_now() - last > kGrowthEndsAfter)
-        tell("; the rest follows as the pool grows");
+        tell("caught up with a pool that grows");
       if (!worker.pause(kBackingPoll)) return;
       continue;
     }
@@ -169,7 +168,7 @@ void PoolPin::run(Worker& worker) {
     last = monotonic_now();
     if (bytes() < end && !worker.pause(room ? pause_after(began) : kRoomPoll)) return;
   }
-  tell("");
+  tell("ended");
   if (end < worker.pool.size()) worker.note("KVSTORE_GPU_PIN_MIB allows no more");
 }
 

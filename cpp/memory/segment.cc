@@ -23,7 +23,7 @@ namespace {
 
 // Memory that stays free for everything else when a pool has its full size.
 constexpr uint64_t kSpareBytes = uint64_t{64} << 20;
-// A pool that grows leaves a sixteenth of the limit, up to this: its engine may grow too.
+// A pool that grows leaves more, up to this, since its engine may grow too.
 constexpr uint64_t kGrowingSpareBytesMax = uint64_t{4} << 30;
 constexpr uint64_t kBytesPerPageTableByte = 512;  // An entry of 8 bytes maps 4 KiB.
 constexpr unsigned kHuge2MiB = 21U << 26;         // MFD_HUGE_2MB; a host's default may be 1 GiB
@@ -119,8 +119,9 @@ bool Segment::fits(std::string* error) {
 std::string Segment::shortage() const {
   if (pages_ == Pages::kReservedHuge) return "";  // Mapping them has reserved them all.
   const MemoryRoom room = host_.memory();
-  const uint64_t spare =
-      options_.grow ? std::clamp(room.limit / 16, kSpareBytes, kGrowingSpareBytesMax) : 0;
+  const uint64_t spare = options_.grow ? std::clamp(std::min(room.limit / 16, bytes() / 4),
+                                                    kSpareBytes, kGrowingSpareBytesMax)
+                                       : 0;
   return room.available >= spare + kFramesPerCheck * kFrameBytes ? "" : room.describe();
 }
 

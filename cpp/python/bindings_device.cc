@@ -79,7 +79,6 @@ void check_device(const std::string& error) {
 
 void bind_device(py::module_& m) {
   m.def("note_engine_work", &note_engine_work);
-  m.def("log_notices", &log_notices);
   m.def("take_notices", [] {
     py::list taken;
     for (const Notice& notice : take_notices())

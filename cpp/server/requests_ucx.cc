@@ -39,6 +39,7 @@ std::shared_ptr<Exposure> expose(std::shared_ptr<Node> node, std::string* error)
   const Segment& segment = node->segment();
   auto fabric = Fabric::open(error);
   if (fabric == nullptr) return nullptr;
+  node->settle(kNever);  // Else registering would populate the pool, and on this thread's socket.
   auto region = fabric->lend({segment.data(), segment.bytes()}, error);
   if (region == nullptr) {
     if (const uint64_t lockable = HostLimits().lockable_bytes(); lockable < segment.bytes()) {

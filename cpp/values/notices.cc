@@ -1,5 +1,7 @@
 #include "values/notices.h"
 
+#include <pthread.h>
+
 #include <atomic>
 #include <mutex>
 #include <utility>
@@ -15,8 +17,12 @@ struct Notices {
   std::atomic<bool> any{false};
 };
 
+// It is never destroyed, since threads may use it until the end. A forked child begins anew.
 Notices& notices() {
-  static auto* const one = new Notices();  // never destroyed: threads may use it until the end
+  static Notices* one = [] {
+    pthread_atfork(nullptr, nullptr, [] { new (&notices()) Notices(); });
+    return new Notices();
+  }();
   return *one;
 }
 

@@ -11,6 +11,7 @@ from kvstore.config import size_text
 
 NO_LIMIT: Final = 2**64 - 1
 EXAMPLE_BYTES: Final = 100 << 30
+SPARE_BYTES: Final = 64 << 20  # that a store leaves free at its start
 PAGE_BYTES: Final = 4096
 HUGE_PAGE_BYTES: Final = 2 << 20
 ENTRY_BYTES: Final = 8  # of a page table, on the host and on a GPU
@@ -30,7 +31,7 @@ class Finding:
 def examine_memory(dram_bytes: int | None, ranks: int, root: str = "") -> Iterator[Finding]:
     """For a pool of this size, if one is planned. Tests make up /proc and /sys below `root`."""
     host = _core.host_memory(root)
-    in_huge_pages = host["huge_bytes"] >= (dram_bytes or 1)
+    in_huge_pages = host["huge_bytes"] >= (dram_bytes or EXAMPLE_BYTES)
     yield Finding("memory", "ok", host["words"])
     yield _pages(host, in_huge_pages)
     yield _sizing(host, dram_bytes, ranks, in_huge_pages)
@@ -39,14 +40,16 @@ def examine_memory(dram_bytes: int | None, ranks: int, root: str = "") -> Iterat
 
 
 def _pages(host: _core.HostMemory, in_huge_pages: bool) -> Finding:
+    huge = f"hugetlb for a pool up to {size_text(host['huge_bytes'])}"
     if in_huge_pages:
-        return Finding("pages", "ok", f"hugetlb, for a pool up to {size_text(host['huge_bytes'])}")
+        return Finding("pages", "ok", huge)
+    smaller = f"; {huge}" if host["huge_bytes"] else ""
     if host["transparent_huge"]:
-        return Finding("pages", "ok", "transparent huge")
+        return Finding("pages", "ok", f"transparent huge{smaller}")
     return Finding(
         "pages",
         "note",
-        "4 KiB",
+        f"4 KiB{smaller}",
         "Huge pages make copies faster and page tables smaller. As root: echo advise > "
         "/sys/kernel/mm/transparent_hugepage/shmem_enabled, or reserve the pool's size by "
         "vm.nr_hugepages.",
@@ -67,7 +70,7 @@ def _sizing(
         f"in each rank, and {size_text(driver)} in the driver for each rank. Each GPU gives up to "
         f"{size_text(pool // PAGE_BYTES * ENTRY_BYTES)} for its own page tables"
     )
-    needed = beside + (0 if in_huge_pages else pool)
+    needed = beside + (0 if in_huge_pages else pool + SPARE_BYTES)
     if dram_bytes is None or needed <= host["available"]:
         return Finding("sizing", "ok", found)
     advice = (

@@ -59,6 +59,13 @@ class PrivateNode:
         ended, self._run = self._run, _Run([*self._flags, f"--socket={self.address}"])
         ended.stop()
 
+    def placement(self) -> str:
+        """Which pages and NUMA nodes its pool has taken."""
+        lines = [line for line in self._run.read_log(again=True) if '"listening"' in line]
+        return (
+            "pages: {pages}, NUMA: {numa}".format(**json.loads(lines[0])) if lines else "starting"
+        )
+
     def warnings(self) -> list[str]:
         """What it has logged since the last call, but for plain information."""
         return [line for line in self._run.read_log() if _matters(line)]
@@ -103,10 +110,11 @@ class _Run:
         ready = _readable(self._out.fileno(), _START_S)
         return os.fsdecode(self._out.readline().strip()) if ready else ""
 
-    def read_log(self) -> list[str]:
-        text = os.pread(self._log.fileno(), 1 << 20, self._log_read)
+    def read_log(self, *, again: bool = False) -> list[str]:
+        """The lines since the last call; or `again`, all of them, which consumes none."""
+        text = os.pread(self._log.fileno(), 1 << 20, 0 if again else self._log_read)
         text = text[: text.rfind(b"\n") + 1]
-        self._log_read += len(text)
+        self._log_read += 0 if again else len(text)
         return text.decode(errors="replace").splitlines()
 
 

@@ -104,6 +104,8 @@ class Link:
             where = f"a private node with up to {memory.dram} of DRAM"
             if memory.ssd_folders:
                 where += f" and {memory.ssd_capacity} in {', '.join(map(str, memory.ssd_folders))}"
+            assert self._node is not None
+            _log.info("the private node's pool: %s", self._node.placement())
         else:
             where = self._options.connection.address
         self._answers = store.transport != "none yet"

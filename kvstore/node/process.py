@@ -158,7 +158,7 @@ def _listen(
     if connections < options.connections_max:
         fields = {"connections_max": connections, "remedy": "raise ulimit -n, or LimitNOFILE"}
         log.write("warning", "few open files", fields)
-    with _socket_path(options, environment, log) as path:
+    with _socket_path(options, environment, log) as path, _open_to_group(options):
         try:
             server = _core.Server(
                 node,
@@ -173,8 +173,6 @@ def _listen(
             raise CannotListen(
                 f"{error}; stop who has it, or give another by --listen or --socket"
             ) from None
-        if path and options.token_file is not None:  # Connecting needs the right to write.
-            Path(path).chmod(Path(path).stat().st_mode | stat.S_IRGRP | stat.S_IWGRP)
     return server, path
 
 
@@ -288,6 +286,17 @@ def _log_events(server: _core.Server, log: Log) -> None:
 
 
 # ---- the unix socket -----------------------------------------------------------------------------
+
+
+@contextmanager
+def _open_to_group(options: NodeOptions) -> Iterator[None]:
+    """Connecting needs the right to write. Where a token guards the socket, its group has that."""
+    before = os.umask(0o077)
+    os.umask(before if options.token_file is None else before & ~stat.S_IRWXG)
+    try:
+        yield
+    finally:
+        os.umask(before)
 
 
 @contextmanager

@@ -101,7 +101,7 @@ $(build)/cpp/%.o: $(sources) Makefile
 
 precompiled := $(build)/tests/precompiled.h
 $(precompiled).gch: OPTIMIZE = -Og
-$(precompiled).gch: precompiled.h $(wildcard $(root)/cpp/*/*.h) Makefile | $(build)/tests
+$(precompiled).gch: precompiled.h Makefile | $(build)/tests
 	cp $< $(precompiled)
 	$(CXX) $(CPPFLAGS) $(CXXFLAGS) -x c++-header $(precompiled) -o $@
 
@@ -139,4 +139,4 @@ $(build)/tests $(fuzz_build):
 clean:
 	rm -rf build
 
--include $(objects:.o=.d) $(fuzz_objects:.o=.d)
+-include $(precompiled:=.d) $(objects:.o=.d) $(fuzz_objects:.o=.d)

@@ -241,7 +241,7 @@ TEST_CASE("a block that is longer than a buffer goes in rounds") {
   CHECK(get_blocks(*direct.store, batch.keys, whole, &use, {}, soon()).statuses[0] == Status::kOk);
   CHECK(std::memcmp(there.data(), batch.data[0].data(), there.size()) == 0);
   CHECK(fake_card_bytes() / there.size() == (gpudirect ? 2 : 0));
-  CHECK(take_warnings().size() == (gpudirect ? 0 : 1));
+  CHECK(on_gpu::take_warnings().size() == (gpudirect ? 0 : 1));
   fake_plant("");
 }
 

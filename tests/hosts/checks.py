@@ -30,7 +30,8 @@ PATIENCE_S = 120.0
 GROUPS = Path("/sys/fs/cgroup")
 V2 = (GROUPS / "cgroup.subtree_control").exists()
 FORK = multiprocessing.get_context("fork")
-assert "kvstore_cgroups=" in Path("/proc/cmdline").read_text(), "this is no guest of the tests"
+if "kvstore_cgroups=" not in Path("/proc/cmdline").read_text():
+    sys.exit("this is no guest of the tests")
 
 
 def reset_host():

@@ -55,13 +55,13 @@ PYTHON_FLOORS = [
 # Who includes what of the outside world. C++'s own headers have no ".h"; every other one is here.
 VENDOR_HEADERS = {
     r"pybind11/\w+\.h|Python\.h|cxxabi\.h": r"bindings\w*\.(h|cc)",
-    r"sys/(mman|resource|syscall|stat)\.h|fcntl\.h": r"(segment|host_limits|interleave|mapping)\.cc|"
-    r"(liveness|sockets|disk_\w+)\.cc",
+    r"sys/(mman|resource|syscall|stat)\.h|fcntl\.h": r"(segment|host_limits|mapping)\.cc|"
+    r"(interleave|liveness|sockets|disk_\w+)\.cc",
     r"linux/(capability|mempolicy|futex)\.h": r"(host_limits|interleave|liveness)\.cc",
     r"(sys/(socket|un)|netinet/\w+|arpa/inet|netdb)\.h": r"(sockets|socket_io|resolver)\.cc",
     r"ifaddrs\.h": r"resolver\.cc",
     r"sys/(types|uio)\.h": r"sockets\.h",
-    r"(sys/epoll|pthread)\.h": r"(loop|sockets|disk_file)\.cc",
+    r"(sys/epoll|pthread)\.h": r"(loop|sockets|disk_file|notices)\.cc",
     r"poll\.h": r"(sockets|socket_io|peers|ucx)\.cc",
     r"unistd\.h": r"(segment|transfers|node|mapping|sockets|loop|server|ucx\w*|disk_\w+)\.cc|"
     r"(resolver|pool_pin|interleave|liveness)\.cc|bindings\w*\.(h|cc)",

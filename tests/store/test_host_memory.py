@@ -1,6 +1,6 @@
 """Memory limits, huge pages and NUMA nodes, on made-up /proc and /sys files.
 
-tests/hosts has the same cases on a real kernel.
+tests/hosts checks on a real kernel where the pages come to lie.
 """
 
 import functools
@@ -102,6 +102,13 @@ def test_a_growing_pool_starts_without_room_warns_once_and_grows_later(host, cap
         until(lambda: store.usage().capacity_bytes == 16 * MIB)
     (warning,) = [line for line in caplog.messages if "stops growing" in line]
     assert "at 2 MiB of 16 MiB while memory is short: 10 MiB available" in warning
+
+
+def test_a_small_growing_pool_needs_little_room_under_a_large_limit(host):
+    host.limit(2, 64 * GIB, used=63 * GIB)
+    with kvstore.open(SPEC, dram="16MiB", grow=True) as store:
+        assert store.settle()
+        assert store.usage().capacity_bytes == 16 * MIB
 
 
 def test_a_growing_pool_is_no_larger_than_its_host(host, caplog):
@@ -220,23 +227,38 @@ def test_doctor_counts_page_tables_and_the_drivers_share(host):
     assert "costs 41 GiB of kernel memory: 1 GiB of page tables" in sizing.found
     assert (sizing.state, "needs 553 GiB, and 6 GiB are" in sizing.advice) == ("broken", True)
     host.reserve_huge_pages(free=4 * 512)
+    assert "200 MiB of page tables" in host.findings()["sizing"].found  # of 100 GiB
+    assert host.findings(6 * GIB - 32 * MIB, ranks=0)["sizing"].state == "broken"
     assert "8 KiB of page tables" in host.findings(2 * GIB)["sizing"].found
 
 
-SSD_UNDER_SECCOMP = """
-import sys, kvstore
+UNDER_SECCOMP = """
+import functools, sys, kvstore
 sys.path.append(sys.argv[1])
 from forbid import forbid
-forbid(sys.argv[2])
-spec = kvstore.BlockSpec("m", block_bytes=1 << 20)
-with kvstore.open(spec, dram="4MiB", ssd=sys.argv[3], ssd_capacity="64MiB", timeout_s=20) as store:
+forbid(*sys.argv[3:])
+kvstore._core.Node = functools.partial(kvstore._core.Node, host_root=sys.argv[2])
+spec, ssd = kvstore.BlockSpec("m", block_bytes=1 << 20), sys.argv[2] + "/ssd"
+with kvstore.open(spec, dram="4MiB", ssd=ssd, ssd_capacity="64MiB", timeout_s=20) as store:
     assert all(store.put([str(n)], [bytes([n]) * (1 << 20)]).ok for n in range(1, 12))
     assert store.get(["1"], [back := bytearray(1 << 20)]).ok and set(back) == {1}
-    print(store._native.node().ssd_way())
+    print(store._native.node().ssd_way(), store._native.node().numa())
 """
 
 
+def under_seccomp(host, *calls):
+    command = [sys.executable, "-c", UNDER_SECCOMP, SUPPORT, host.root, *calls]
+    return subprocess.check_output(command, stderr=subprocess.STDOUT, text=True, timeout=60)
+
+
 @pytest.mark.parametrize("call", ["io_uring_setup", "io_uring_enter"])
-def test_a_ring_that_cannot_read_gives_way_to_threads(tmp_path, call):
-    command = [sys.executable, "-c", SSD_UNDER_SECCOMP, SUPPORT, call, tmp_path]
-    assert subprocess.check_output(command, text=True, timeout=60).startswith("threads")
+def test_a_ring_that_cannot_read_gives_way_to_threads(host, call):
+    assert under_seccomp(host, call).startswith("threads")
+
+
+def test_without_mbind_the_pool_is_touched_from_each_socket_that_allows_it(host):
+    host.write({f"{NODES}/has_memory": "0-1", f"{NODES}/has_cpu": "0-1"})
+    host.write({f"{NODES}/node0/cpulist": "0-1023", f"{NODES}/node1/cpulist": "60000"})
+    said = under_seccomp(host, "mbind", "get_mempolicy")
+    assert "interleave:0,1 by first touch" in said
+    assert said.count("not evenly interleaved over the NUMA nodes 0,1") == 1

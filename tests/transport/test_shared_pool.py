@@ -61,7 +61,7 @@ def test_page_tables_are_those_of_one_mapping_and_none_for_matching(node):
 
 
 def test_an_idle_client_unmaps_a_dead_nodes_pool_at_once(node):
-    """Without the liveness word it would take until the keeper's next round, which comes each second."""
+    """Without the liveness word it would wait for the keeper's round, which comes each second."""
     took = []
     with connect(node) as store:
         while len(took) < 5 and min(took, default=1) > 0.3:
@@ -90,6 +90,25 @@ def test_a_client_whose_socket_is_gone_goes_on_over_tcp_and_comes_back(node, cap
         node.restart()
         until(lambda: round_trip(store))
         assert store.transport == "shm"
+
+
+def test_a_client_goes_on_over_tcp_if_another_node_has_the_sockets_path(node, tmp_path):
+    other = NodeProcess(tmp_path)
+    try:
+        with connect(node) as store:
+            node.kill()
+            # Each process finds another file at this path, as if it were in another container.
+            node.path = "/proc/self/cwd/node.sock"
+            (tmp_path / "here").mkdir()
+            (tmp_path / "here/node.sock").symlink_to(other.path)
+            with pytest.MonkeyPatch.context() as patch:
+                node._host = ["env", f"--chdir={tmp_path}"]
+                patch.chdir(tmp_path / "here")
+                node.start()
+                until(lambda: round_trip(store))
+            assert (store.transport, "another node" in store.transport_reason) == ("tcp", True)
+    finally:
+        other.kill()
 
 
 def test_a_socket_that_is_removed_under_a_session_fails_no_call(node, caplog):
