@@ -5,7 +5,6 @@
 #include <unistd.h>
 
 #include <algorithm>
-#include <stdexcept>
 
 #include "values/notices.h"
 #include "values/system.h"
@@ -28,6 +27,14 @@ bool process_has_policy() {  // as numactl sets one
 
 }  // namespace
 
+std::string Interleave::check(const HostLimits& host, const std::string& wanted) {
+  if (wanted == "local" || wanted == "auto") return "";
+  const IdList nodes = parse_id_list(wanted), allowed = host.memory_nodes();
+  if (!nodes.empty() && std::ranges::includes(allowed, nodes)) return "";
+  if (allowed.empty()) return "numa=" + wanted + "; this system names no NUMA nodes";
+  return "numa=" + wanted + "; this process may use the NUMA nodes " + id_list_text(allowed);
+}
+
 Interleave::Interleave(const HostLimits& host, const std::string& wanted) : description_("local") {
   if (wanted == "local" || wanted == "auto") {
     if (process_has_policy()) {
@@ -37,11 +44,6 @@ Interleave::Interleave(const HostLimits& host, const std::string& wanted) : desc
     }
   } else {
     nodes_ = parse_id_list(wanted);
-    const IdList allowed = host.memory_nodes();
-    if (nodes_.empty() || !std::ranges::includes(allowed, nodes_)) {
-      throw std::invalid_argument("numa=" + wanted + "; this process may use the NUMA nodes " +
-                                  (allowed.empty() ? "of no list" : id_list_text(allowed)));
-    }
   }
   for (const unsigned node : nodes_) {
     if (IdList cpus = host.cpus_of(node); !cpus.empty()) visit_.push_back(std::move(cpus));

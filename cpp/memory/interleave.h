@@ -12,7 +12,8 @@ namespace kvstore {
 
 class Interleave {
  public:
-  // `wanted` is "auto", "local" or a list of nodes. Throws invalid_argument for a wrong list.
+  // `wanted` is "auto", "local" or a list of nodes. This says what is wrong with it, if anything.
+  static std::string check(const HostLimits& host, const std::string& wanted);
   Interleave(const HostLimits& host, const std::string& wanted);
   void apply(std::span<uint8_t> pool);  // before any of it is populated
   void visit(uint32_t frame) const;     // It may change the calling thread's CPU affinity.

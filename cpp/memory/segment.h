@@ -45,7 +45,6 @@ class Segment {
 
   // Null with a reason a person can act on, if the machine or the cgroup is short of memory, or the
   // limit on locked memory is too low. It populates one frame, so it returns at once for any size.
-  // Throws invalid_argument for a wrong `numa`.
   static std::unique_ptr<Segment> create(const Options& options, std::string* error);
   ~Segment();
   Segment(const Segment&) = delete;

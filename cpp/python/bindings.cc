@@ -174,7 +174,8 @@ std::shared_ptr<Node> open_node(const py::kwargs& given) {
   if (!coder.given.empty())
     throw py::type_error("unknown options: " + std::string(py::str(coder.given)));
   if (options.copy_threads > 4096) raise_error("InvalidArgument", "more than 4096 copy threads");
-  std::string error;
+  std::string error = Interleave::check(HostLimits(options.host_root), options.numa);
+  if (!error.empty()) raise_error("InvalidArgument", error);
   std::unique_ptr<Tier> tier;
   if (!options.ssd.empty()) {
     auto disks = without_gil_if(true, [&] {
@@ -186,8 +187,6 @@ std::shared_ptr<Node> open_node(const py::kwargs& given) {
   std::shared_ptr<Node> node;
   try {
     node = Node::open(options, &error, std::move(tier));
-  } catch (const std::invalid_argument& wrong) {
-    raise_error("InvalidArgument", wrong.what());
   } catch (const std::bad_alloc&) {
     error =
         "no memory for the tables of a pool of " + std::to_string(options.dram_bytes) + " bytes";

@@ -78,25 +78,20 @@ def memory_files() -> set[int]:
     return found
 
 
-def mapped_ranges(inode: int) -> set[str]:
+def mapped_files() -> set[int]:
     lines = Path("/proc/self/maps").read_text().splitlines()
-    rows = [line.split() for line in lines if "memfd:" in line]
-    return {row[0] for row in rows if int(row[4]) == inode}
+    return {int(line.split()[4]) for line in lines if "memfd:" in line}
 
 
 def test_the_memory_of_a_dead_node_is_free_before_the_next_one_starts(tmp_path: Path) -> None:
-    before = memory_files()
+    before = mapped_files()
     with NodeProcess(tmp_path, dram=256 * MIB) as node, connect(node, "shm") as store:
         assert store.settle(30)
-        (pool,) = memory_files() - before
-        whole = mapped_ranges(pool)
-        assert whole
+        of_node = mapped_files() - before
+        assert of_node
+        assert not of_node & memory_files(), "a last close would hold up all sockets"
         node.kill()
-        deadline = time.monotonic() + 30
-        while left := mapped_ranges(pool):
-            assert left == whole or pool not in memory_files(), "a last close holds up all sockets"
-            assert time.monotonic() < deadline
-        assert pool not in memory_files()
+        until(lambda: not of_node & mapped_files(), 30)
         node.start()
         until(lambda: store.put(["b"], [bytes(MIB)]).ok)
 

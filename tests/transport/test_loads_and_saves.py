@@ -180,7 +180,8 @@ def test_a_clients_threads_do_not_grow_with_the_cluster_and_a_save_stays_on_one_
         store = stack.enter_context(kvstore.connect(master.address, ANY, copy_threads=2, **options))
         until(lambda: store.usage().pool_bytes == 7 * 64 * MIB)
         assert store.put(["one"], [block(1, MIB)]).ok
-        assert threads() - before <= 4 + 1  # The keeper has four, the copier one.
+        # The keeper has four and the copier one. One more watches each pool of this host.
+        assert threads() - before <= 4 + 1 + 7
 
         assert store.settle(60)
         keys = names(49)

@@ -209,6 +209,7 @@ def test_a_node_that_was_restarted_is_not_unmapped_by_who_matches(tmp_path: Path
         NodeProcess(tmp_path, dram=size * MIB) as node,
         kvstore.connect(node.address, ANY, transport="shm") as store,
     ):
+        assert store.put(["first"], [bytes(MIB)]).ok  # It fills the page tables.
         until(lambda: shared_mib() > before + size * 0.9, 60)
         node.restart()
         took = [0.0]
@@ -221,7 +222,7 @@ def test_a_node_that_was_restarted_is_not_unmapped_by_who_matches(tmp_path: Path
 
         until(answered)
         assert max(took) < 0.03  # unmapping takes 0.1 s
-        until(lambda: shared_mib() < before + size * 1.1, 60)  # and is not forgotten
+        until(lambda: shared_mib() < before + size * 0.1, 60)  # and is not forgotten
 
 
 @pytest.mark.parametrize("transport", REMOTE)
