@@ -177,6 +177,7 @@ std::shared_ptr<NodeClient> ClusterMap::client_of(Member& member, Nanos until) {
     options.address = *address;
     options.masters.clear();
     options.reader = host_;
+    options.on_this_host = is_local(member);
     options.wait = false;  // The node may come back.
     Io failed = Io::kDone;
     try {

@@ -168,9 +168,8 @@ NodeSession::Handshake NodeSession::handshake_at(const Address& address, const P
   Handshake opened;
   opened.address = address;
   const bool by_socket = options_.path == PathKind::kTcp || options_.path == PathKind::kUcx;
-  const bool may_share = !by_socket && (ever_shared_.load() || !handshake_done());
   wire::Why why{};
-  opened.control = open_control(wanted(address, may_share), wait, failed, error, &why);
+  opened.control = open_control(wanted(address, !by_socket), wait, failed, error, &why);
   if (opened.control == nullptr || opened.control->welcome().master) return opened;
   if (options_.path == PathKind::kUcx) {
     *failed = open_window(&opened, wait, error);
@@ -180,8 +179,8 @@ NodeSession::Handshake NodeSession::handshake_at(const Address& address, const P
   opened.reason = "the node cannot tell which process this is: another container?";
   if (!by_socket && !wire::tenant_in(options_.token.get().current).empty()) {
     opened.reason = "a tenant's token gets no shared memory";
-  } else if (!may_share) {
-    opened.reason = by_socket ? "transport=\"tcp\" was asked for" : reason();
+  } else if (by_socket) {
+    opened.reason = "transport=\"tcp\" was asked for";
   } else if (!options_.address.local() && opened.control->welcome().socket.empty()) {
     opened.reason = "the node has no unix socket";
   } else if (!options_.address.local()) {
@@ -253,10 +252,14 @@ bool NodeSession::install(Handshake opened, std::string* error) {
   master_.store(welcome.master);  // Who sees the handshake as done must see these too.
   wire_version_.store(opened.control->version());
   if (!welcome.taken_over) {
-    if (shares_memory_.exchange(opened.shares_memory) && !opened.shares_memory) {
+    const bool expected =
+        shares_memory_.exchange(opened.shares_memory) ||
+        (!handshake_done() && options_.on_this_host && options_.path == PathKind::kAuto &&
+         !welcome.socket.empty() && wire::tenant_in(options_.token.get().current).empty());
+    if (expected && !opened.shares_memory) {
       add_notice("warning",
                  options_.address.text() +
-                     ": its memory is no longer shared, and blocks go over TCP: " + opened.reason);
+                     ": its memory is not shared, and blocks go over TCP: " + opened.reason);
     }
     if (opened.shares_memory) ever_shared_.store(true);
     warned_of_socket_ = false;

@@ -49,7 +49,8 @@ struct ClientOptions {
   bool wait = true;                       // If false, the node may come up after connect().
   unsigned replicas = 1;                  // in a cluster: how many nodes each put goes to
   Placement placement = Placement::kAge;  // in a cluster
-  uint64_t reader = 0;  // in a cluster: the host_id() by which nodes count hot blocks
+  uint64_t reader = 0;        // in a cluster: the host_id() by which nodes count hot blocks
+  bool on_this_host = false;  // in a cluster: the node is, so TCP deserves a warning
 };
 
 class NodeSession {

@@ -98,7 +98,7 @@ bool Segment::fits(std::string* error) {
   }
   if (options_.grow) {  // Its tables are made for its full size at once.
     if (const uint64_t total = host_.machine_memory().limit; total < bytes()) {
-      add_notice("warning", pool + " is cut to the host's " + mib_text(total));
+      add_notice("warning", pool + " cannot grow beyond the host's " + mib_text(total));
       num_frames_ = static_cast<uint32_t>(total / kFrameBytes);
     }
   } else {

@@ -24,7 +24,7 @@ struct ViewHold {
   void end_if_unused() {
     if (!closed || exports > 0 || getpid() != pid) return;
     ended = true;
-    store->release(*leases);
+    store->release(*std::exchange(leases, nullptr));
   }
 };
 
@@ -98,7 +98,10 @@ class Leases {
  public:
   Leases(std::shared_ptr<Store> store, std::shared_ptr<Transport> transport,
          std::shared_ptr<LeaseBatch> batch)
-      : store_(std::move(store)), transport_(std::move(transport)), batch_(std::move(batch)) {}
+      : store_(std::move(store)), transport_(std::move(transport)), batch_(std::move(batch)) {
+    lengths_.reserve(batch_->items.size());
+    for (const auto& item : batch_->items) lengths_.push_back(item ? item->length : 0);
+  }
   ~Leases() {
     const Interruptible no(false);
     if (getpid() == store_->pid()) release();
@@ -106,20 +109,14 @@ class Leases {
   Leases(const Leases&) = delete;
   Leases& operator=(const Leases&) = delete;
 
-  std::vector<uint64_t> lengths() const {
-    std::vector<uint64_t> lengths;
-    for (const auto& item : batch_->items) lengths.push_back(item ? item->length : 0);
-    return lengths;
-  }
+  std::vector<uint64_t> lengths() const { return lengths_; }
 
   // With `count` only so many of the targets are filled.
   py::tuple read(size_t first, const Buffers& buffers, uint64_t range_first, uint64_t range_bytes,
                  int64_t timeout_ns, std::optional<size_t> count) {
     const Store::Call call(*store_);
     const ByteRange range{range_first, range_bytes};
-    check_open();
-    // Kept beside the call: another thread may give the lease back meanwhile.
-    const std::shared_ptr<LeaseBatch> batch = batch_;
+    const auto batch = open_batch();
     std::optional<std::vector<BlockMemory>> some;
     if (count && *count < buffers.blocks().size()) some = slice(buffers.blocks(), 0, *count);
     const std::vector<BlockMemory>& blocks = some ? *some : buffers.blocks();
@@ -148,30 +145,34 @@ class Leases {
   // One list of memoryviews a block, one memoryview an extent.
   py::list views() {
     const Store::Call call(*store_);
-    check_open();
-    if (batch_->items.empty()) return py::list();
+    const auto batch = open_batch();
+    if (batch->items.empty()) return py::list();
     if (hold_ == nullptr) {
       const bool view_granted =
-          without_gil_if(store_->gives_up_lock(0), [&] { return call->make_view(*batch_); });
+          without_gil_if(store_->gives_up_lock(0), [&] { return call->make_view(*batch); });
       const std::string way = store_->way();
       if (!view_granted && (way == "tcp" || way == "ucx")) {
         raise_error("ViewsRefused", std::string("there are no views over ") +
                                         (way == "tcp" ? "TCP" : "UCX") +
                                         ", only copies; use read()");
       }
+      if (!view_granted && call->view_bytes_max() == 0 && way == "cluster") {
+        raise_error("ViewsRefused", "no node shares memory for views with this client; use read()");
+      }
       if (!view_granted) {
         raise_error("ViewsRefused",
-                    "the lease has ended, or views would hold " + std::to_string(batch_->bytes) +
+                    "the lease has ended, or views would hold " + std::to_string(batch->bytes) +
                         " more bytes, the limit is " + std::to_string(call->view_bytes_max()) +
                         " in all; use read(), close other views, or open with a larger "
                         "view_fraction");
       }
-      hold_ = std::make_shared<ViewHold>(ViewHold{call.transport(), batch_, store_->pid()});
+      open_batch();  // Another thread may have closed the hit.
+      hold_ = std::make_shared<ViewHold>(ViewHold{call.transport(), batch, store_->pid()});
     }
     py::list blocks;
-    for (size_t i = 0; i < batch_->items.size(); ++i) {
+    for (size_t i = 0; i < batch->items.size(); ++i) {
       py::list extents;
-      for (const std::span<uint8_t> piece : call->view(*batch_, i)) {
+      for (const std::span<uint8_t> piece : call->view(*batch, i)) {
         extents.append(make_view(hold_, piece.data(), piece.size()));
       }
       blocks.append(std::move(extents));
@@ -181,15 +182,15 @@ class Leases {
 
   py::bytes verify() {
     const Store::Call call(*store_);
-    check_open();
-    return to_bytes(without_gil_if(true, [&] { return call->verify(*batch_); }));
+    const auto batch = open_batch();
+    return to_bytes(without_gil_if(true, [&] { return call->verify(*batch); }));
   }
 
   py::bytes ticket() {
     const Store::Call call(*store_);
-    check_open();
+    const auto batch = open_batch();
     const Id ticket =
-        without_gil_if(store_->gives_up_lock(0), [&] { return call->ticket(*batch_); });
+        without_gil_if(store_->gives_up_lock(0), [&] { return call->ticket(*batch); });
     return {reinterpret_cast<const char*>(&ticket), sizeof ticket};
   }
 
@@ -207,19 +208,23 @@ class Leases {
                      [&] { held_ = transport_->release(*batch_) == Released::kHeld; });
     }
     transport_.reset();
+    batch_.reset();  // It would keep a dead node's pool mapped.
     return held_;
   }
 
   size_t num_exported() const { return hold_ == nullptr ? 0 : hold_->exports; }
 
  private:
-  void check_open() const {
+  // A call keeps the batch: another thread may give the lease back meanwhile.
+  std::shared_ptr<LeaseBatch> open_batch() const {
     if (released_) raise_error("StoreClosed", "the lease was given back; match again");
+    return batch_;
   }
 
   const std::shared_ptr<Store> store_;
   std::shared_ptr<Transport> transport_;  // until released
-  const std::shared_ptr<LeaseBatch> batch_;
+  std::shared_ptr<LeaseBatch> batch_;     // the same
+  std::vector<uint64_t> lengths_;
   std::shared_ptr<ViewHold> hold_;
   bool released_ = false;
   bool held_ = true;

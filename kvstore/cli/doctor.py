@@ -25,7 +25,6 @@ from kvstore.cli.tenants import masters_trouble
 from kvstore.config import (
     check_count,
     is_wildcard,
-    parse_bytes,
     parse_token,
     split_address,
 )
@@ -357,7 +356,7 @@ def doctor_command(
     with exits():
         given = None if token_file is None or connect is None else parse_token(token_file)
         node = None if connect is None else NodeAddress(connect, given or b"")
-        dram_bytes = None if dram is None else parse_bytes(dram, "dram")
+        dram_bytes = None if dram is None else kvstore.StoreOptions(dram=dram).dram_bytes
         if ranks is None:
             ranks = len(_core.devices()[0]) or 1
         check_count(ranks, "ranks", 0, 4096)

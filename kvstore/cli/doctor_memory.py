@@ -71,7 +71,11 @@ def _sizing(
         f"{size_text(pool // PAGE_BYTES * ENTRY_BYTES)} for its own page tables"
     )
     needed = beside + (0 if in_huge_pages else pool + SPARE_BYTES)
-    if dram_bytes is None or needed <= host["available"]:
+    if dram_bytes is None:
+        return Finding(
+            "sizing", "ok", f"for example, {found}", "To check your own pool: --dram SIZE"
+        )
+    if needed <= host["available"]:
         return Finding("sizing", "ok", found)
     advice = (
         f"That needs {size_text(needed)}, and {size_text(host['available'])} are available. "

@@ -304,6 +304,8 @@ def _socket_path(options: NodeOptions, environment: Mapping[str, str], log: Log)
     """The path to listen on, free of what nobody listens on any more; empty for none."""
     if options.socket is not None:
         path = Path(options.socket).absolute()
+        if options.socket and not path.parent.is_dir():
+            raise CannotListen(f"cannot listen on {path}: its folder does not exist; make it first")
         if options.socket:
             _make_free(path)
         yield str(path) if options.socket else ""

@@ -116,7 +116,7 @@ def test_a_growing_pool_is_no_larger_than_its_host(host, caplog):
     with kvstore.open(SPEC, dram="900TiB", grow=True) as store:
         assert fill(store, 1)
         assert store.usage().pool_bytes == 256 * MIB
-    assert any("is cut to the host's 256 MiB" in line for line in caplog.messages)
+    assert any("cannot grow beyond the host's 256 MiB" in line for line in caplog.messages)
 
 
 NODE_THAT_LOSES_ITS_MEMORY = """

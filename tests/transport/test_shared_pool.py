@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 from builders import write_private
-from nodes import CALL_TIMEOUT_S, MIB, NodeProcess, until
+from nodes import CALL_TIMEOUT_S, MIB, MasterProcess, NodeProcess, until
 
 import kvstore
 
@@ -76,6 +76,32 @@ def test_an_idle_client_unmaps_a_dead_nodes_pool_at_once(node):
     assert min(took) <= 0.3
 
 
+@pytest.mark.parametrize("viewed", [False, True])
+def test_a_closed_hit_does_not_keep_a_dead_nodes_pool(node, viewed):
+    with connect(node) as store:
+        assert round_trip(store)
+        with store.match_prefix(["a"]) as hit:
+            assert hit.views()[0][0] == BLOCK if viewed else hit.read([bytearray(MIB)]).ok
+        pool = pool_of(node)
+        node.kill()
+        until(lambda: not mapped_mib(pool))
+
+
+def test_a_clusters_client_warns_of_tcp_to_its_own_host_and_tries_again(tmp_path, caplog):
+    master = MasterProcess(tmp_path)
+    try:
+        with NodeProcess(tmp_path, master=master.address) as node:
+            Path(node.path).unlink()
+            with connect(master) as store, connect(node) as direct:
+                until(lambda: round_trip(store))
+                assert sum("not shared, and blocks go over TCP" in m for m in caplog.messages) == 1
+                node.restart()
+                until(lambda: round_trip(direct))
+                assert direct.transport == "shm"
+    finally:
+        master.kill()
+
+
 def test_a_client_whose_socket_is_gone_goes_on_over_tcp_and_comes_back(node, caplog):
     with connect(node) as store, connect(node, transport="shm") as strict:
         assert round_trip(store)
@@ -84,7 +110,7 @@ def test_a_client_whose_socket_is_gone_goes_on_over_tcp_and_comes_back(node, cap
         node.start()
         until(lambda: round_trip(store))
         assert store.transport == "tcp"
-        assert sum("no longer shared, and blocks go over TCP" in m for m in caplog.messages) == 1
+        assert sum("not shared, and blocks go over TCP" in m for m in caplog.messages) == 1
         assert not strict.put(["b"], [BLOCK]).ok
         node.path = shared
         node.restart()

@@ -70,7 +70,8 @@ master:
     enabled: false
     # By default the cluster's default class.
     storageClass: ""
-  # A secret with tls.crt and tls.key for the name RELEASE-master, and ca.crt if the conductor runs.
+  # A secret with tls.crt and tls.key for the name of the masters' Service, and ca.crt if the
+  # conductor runs.
   # With it gRPC is served to other pods, and the conductor routes by what the nodes hold.
   grpcTlsSecret: ""
   resources:
