@@ -104,13 +104,15 @@ def test_a_store_says_why_it_shares_no_memory(
         assert "container" in reason(fake.address, token=TOKEN)
 
 
-def test_the_reason_for_tcp_outlasts_a_restart(tmp_path: Path) -> None:
+def test_the_reason_for_tcp_is_found_anew_after_a_restart(tmp_path: Path) -> None:
     with NodeProcess(tmp_path) as node:
         Path(node.path).unlink()
         with connected(node, ANY, transport="auto") as store:
+            assert "No such file" in store.transport_reason
+            node.path = ""
             node.restart()
             until(lambda: store.put(["a"], [b"x"]).ok)
-            assert "No such file" in store.transport_reason
+            assert "no unix socket" in store.transport_reason
 
 
 # ---- reborn --------------------------------------------------------------------------------------
