@@ -81,19 +81,25 @@ std::shared_ptr<GrantBatch> Session::close(const Id& attempt, bool* written) {
   return nullptr;
 }
 
+void Session::abort_slots(const GrantBatch& batch) {
+  for (size_t i = 0; i < batch.items.size(); ++i) {
+    if (batch.statuses[i] == Status::kOk) blocks_.table.abort(batch.items[i].taken.slot);
+  }
+}
+
 // REQUIRES: the batch is not among the session's.
 void Session::give_up(GrantBatch& batch) {
   batch.given_up = true;
-  for (size_t i = 0; i < batch.items.size(); ++i) {
-    if (batch.statuses[i] == Status::kOk) blocks_.table.abort(batch.items[i].taken.slot);
-    if (batch.statuses[i] != Status::kExists) batch.statuses[i] = Status::kUnavailable;
+  abort_slots(batch);
+  for (Status& status : batch.statuses) {
+    if (status != Status::kExists) status = Status::kUnavailable;
   }
 }
 
 bool Session::reserve_more(GrantBatch& batch, bool chain, Nanos now, bool unwritten) {
   if (stuck_bytes(now) > limits_.stuck_bytes_max) return false;
   const std::lock_guard lock(mutex_);  // the batch is known to the session by now
-  if (!grants_.contains(batch.id.high)) return false;
+  if (batch.given_up || !grants_.contains(batch.id.high)) return false;
   // A new number: else everything used since the first try would be too young to make room.
   const uint64_t number = blocks_.clock.next(now);
   for (size_t depth = 0; depth < batch.skipped.size(); ++depth) {
@@ -128,35 +134,49 @@ bool Session::grant_items(GrantBatch& batch, bool chain, bool unwritten) {
   return any;
 }
 
-bool Session::commit(const Id& id, size_t end, Status otherwise) {
+std::optional<std::vector<Status>> Session::commit(const Id& id, size_t end, Status otherwise) {
   std::shared_ptr<GrantBatch> batch;
+  std::vector<Status> results;
   {
     const std::lock_guard lock(mutex_);
     const auto at = grants_.find(id.high);
-    if (at == grants_.end() || at->second->id != id) return false;
+    if (at == grants_.end() || at->second->id != id) return std::nullopt;
     if (at->second->writing > 0) {
       at->second->given_up = true;
-      return false;
+      return std::nullopt;
     }
+    results = at->second->statuses;
     batch = std::move(at->second);
     grants_.erase(at);
   }
   for (size_t i = 0; i < batch->items.size(); ++i) {
-    if (batch->statuses[i] == Status::kExists && batch->version != space_.version.load()) {
-      batch->statuses[i] = Status::kStale;  // what was held then has been cleared since
+    if (results[i] == Status::kExists && batch->version != space_.version.load()) {
+      results[i] = Status::kStale;  // what was held then has been cleared since
     }
-    if (batch->statuses[i] != Status::kOk) continue;
+    if (results[i] != Status::kOk) continue;
     GrantBatch::Item& item = batch->items[i];
-    Checksums parts = item.written();
-    if (i < end && !parts.empty()) {
-      batch->statuses[i] = blocks_.table.commit(
+    Checksums parts = i < end ? item.written() : Checksums{};
+    if (!parts.empty()) {
+      results[i] = blocks_.table.commit(
           {item.key, &space_, batch->version, item.taken.slot, item.length, item.stamp,
            std::move(parts), std::move(item.text), part_size_, std::nullopt, batch->replicas});
     } else {
       blocks_.table.abort(item.taken.slot);
-      batch->statuses[i] = i < end ? Status::kCancelled : otherwise;
+      results[i] = i < end ? Status::kCancelled : otherwise;
     }
   }
+  return results;
+}
+
+bool Session::abort(const Id& id) {
+  const std::lock_guard lock(mutex_);
+  const auto at = grants_.find(id.high);
+  if (at == grants_.end() || at->second->id != id) return false;
+  GrantBatch& batch = *at->second;
+  batch.given_up = true;
+  if (batch.writing > 0) return false;
+  abort_slots(batch);
+  grants_.erase(at);
   return true;
 }
 

@@ -64,9 +64,11 @@ class Session {
   // granted. `unwritten`: what the disk has no time for goes, too.
   bool reserve_more(GrantBatch& batch, bool chain, Nanos now, bool unwritten = false);
   // Commits the granted items before `end` and gives up the others with `otherwise`; an item with
-  // an unwritten part is given up as kCancelled. False: no such attempt.
-  bool commit(const Id& id, size_t end, Status otherwise);
-  bool abort(const Id& id) { return commit(id, 0, Status::kCancelled); }
+  // an unwritten part is given up as kCancelled. Returns the items' results, or nothing if there is
+  // no such attempt. Neither call changes the batch's statuses, which a request that waits for room
+  // on another connection may be reading.
+  std::optional<std::vector<Status>> commit(const Id& id, size_t end, Status otherwise);
+  bool abort(const Id& id);
   // Between begin_write (true) and end_write the slots stay granted, whatever ends the put: bytes
   // are on their way into them. A commit meanwhile is refused.
   bool begin_write(GrantBatch& batch);
@@ -128,6 +130,7 @@ class Session {
   bool grant_items(GrantBatch& batch, bool chain, bool unwritten);
   void let_go(LeaseBatch& batch, bool revoked);
   void let_go_of(bool views);
+  void abort_slots(const GrantBatch& batch);
   void give_up(GrantBatch& batch);
   void keep(const std::shared_ptr<LeaseBatch>& batch, Nanos now);
 

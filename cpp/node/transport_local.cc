@@ -88,16 +88,18 @@ Status LocalTransport::write(GrantBatch& grants, const Memories& blocks, ByteRan
 PutOutcome LocalTransport::commit(GrantBatch& grants, size_t end, Status otherwise) {
   const RoomChange change(*node_);
   PutOutcome outcome;
-  const bool ended = session_->commit(grants.id, end, otherwise);
-  outcome.statuses = grants.statuses;
-  if (!ended)  // it was over before, or its slots are still being written
+  if (auto results = session_->commit(grants.id, end, otherwise)) {
+    outcome.statuses = std::move(*results);
+  } else {  // It was over before, or its slots are still being written.
+    outcome.statuses = grants.statuses;
     std::ranges::replace(outcome.statuses, Status::kOk, Status::kCancelled);
+  }
   outcome.parent_held = grants.parent_held;
   uint64_t last_length = 0;
   for (size_t i = 0; i < grants.items.size(); ++i) {
     const uint64_t length = grants.items[i].length;
-    if (grants.statuses[i] == Status::kStale) outcome.stale = true;
-    if (grants.statuses[i] == Status::kOutOfSpace && outcome.message.empty()) {
+    if (outcome.statuses[i] == Status::kStale) outcome.stale = true;
+    if (outcome.statuses[i] == Status::kOutOfSpace && outcome.message.empty()) {
       outcome.message = node_->describe_shortage(length);
     }
     if (length != last_length) node_->room_used(length);

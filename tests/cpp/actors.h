@@ -151,8 +151,7 @@ class Writer final : public SessionActor {
       checker().written(items_[i].attempt);
       expected[i] = i < upto ? checker().expected(items_[i].attempt) : Status::kCancelled;
     }
-    REQUIRE(session_->commit(batch_->id, upto, Status::kCancelled));
-    REQUIRE(batch_->statuses == expected);
+    REQUIRE(session_->commit(batch_->id, upto, Status::kCancelled) == expected);
     for (size_t i = 0; i < items_.size(); ++i) {
       if (items_[i].attempt == 0) continue;
       const bool committed = expected[i] == Status::kOk;

@@ -178,13 +178,11 @@ class Scenario {
       write(*put.batch, put.attempt, words[2] == "half", words[2] == "rest");
     } else if (words[0] == "commit" || words[0] == "abort") {
       Put& put = puts_.at(words[1]);
-      const bool known =
-          words[0] == "abort"
-              ? put.session->abort(put.batch->id)
-              : put.session->commit(put.batch->id, put.batch->items.size(), Status::kCancelled);
-      if (!known) say("refused: no such attempt");
-      for (size_t i = 0; known && i < put.batch->items.size(); ++i) {
-        say(name_of_key(put.batch->items[i].key) + ": " + name_of(put.batch->statuses[i]));
+      const size_t end = words[0] == "abort" ? 0 : put.batch->items.size();
+      const auto results = put.session->commit(put.batch->id, end, Status::kCancelled);
+      if (!results) say("refused: no such attempt");
+      for (size_t i = 0; results && i < results->size(); ++i) {
+        say(name_of_key(put.batch->items[i].key) + ": " + name_of((*results)[i]));
       }
     } else if (words[0] == "fill") {
       fill(words);

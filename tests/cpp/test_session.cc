@@ -44,8 +44,8 @@ struct Peer {
   void put(uint32_t first, uint32_t count, uint32_t attempt = 1) {
     const auto batch = reserve(first, count);
     write(*batch, attempt);
-    REQUIRE(session.commit(batch->id, count, Status::kCancelled));
-    REQUIRE(std::ranges::count(batch->statuses, Status::kOk) == count);
+    REQUIRE(session.commit(batch->id, count, Status::kCancelled) ==
+            std::vector(count, Status::kOk));
   }
   std::shared_ptr<LeaseBatch> lookup(uint32_t first, uint32_t count, Nanos now = 0,
                                      bool run = true) {
@@ -76,8 +76,8 @@ TEST_CASE("a block with an unwritten part cannot be committed") {
     // The second block is whole: it enters all the same.
     const auto parts = checksums(payload(2, 1, kBlock), Peer::kPart);
     for (size_t part = 0; part < 3; ++part) batch->items[1].parts[part] = parts[part];
-    REQUIRE(peer.session.commit(batch->id, 2, Status::kUnavailable));
-    CHECK(batch->statuses[0] == Status::kCancelled);
+    CHECK(peer.session.commit(batch->id, 2, Status::kUnavailable) ==
+          std::vector{Status::kCancelled, Status::kOk});
     CHECK_FALSE(peer.holds(1));
     CHECK(peer.holds(2));
     CHECK(peer.slots() == 1);
@@ -121,8 +121,8 @@ TEST_CASE("a commit or an abort is good once, and only under its own name") {
   CHECK_FALSE(peer.session.commit({batch->id.low, batch->id.high}, 2, Status::kCancelled));
   CHECK(peer.session.num_granted() == 2);
   // The first only; the second is given up.
-  CHECK(peer.session.commit(batch->id, 1, Status::kTimedOut));
-  CHECK(batch->statuses == std::vector<Status>{Status::kOk, Status::kTimedOut});
+  CHECK(peer.session.commit(batch->id, 1, Status::kTimedOut) ==
+        std::vector<Status>{Status::kOk, Status::kTimedOut});
   CHECK(peer.slots() == 1);
   CHECK_FALSE(peer.session.abort(batch->id));
   CHECK_FALSE(peer.session.commit(batch->id, 2, Status::kCancelled));
@@ -130,7 +130,8 @@ TEST_CASE("a commit or an abort is good once, and only under its own name") {
   CHECK_FALSE(peer.holds(2));
   const auto given_up = peer.reserve(5, 2);
   CHECK(peer.session.abort(given_up->id));
-  CHECK(given_up->statuses == std::vector<Status>{Status::kCancelled, Status::kCancelled});
+  // A request that waits for room may be reading these on another thread.
+  CHECK(given_up->statuses == std::vector(2, Status::kOk));
   CHECK_FALSE(peer.session.commit(given_up->id, 2, Status::kCancelled));
   CHECK(peer.slots() == 1);
   CHECK(peer.audit() == "");
@@ -374,8 +375,8 @@ TEST_CASE("a put of keys from before a clear is stale at reserve and at commit")
   const auto batch = peer.reserve(1, 2);
   peer.write(*batch, 1);
   peer.core.blocks.table.clear(peer.core.space);
-  REQUIRE(peer.session.commit(batch->id, 2, Status::kCancelled));
-  CHECK(batch->statuses == std::vector<Status>{Status::kStale, Status::kStale});
+  CHECK(peer.session.commit(batch->id, 2, Status::kCancelled) ==
+        std::vector<Status>{Status::kStale, Status::kStale});
   const auto keys = keys_of(1, 1);
   const std::vector<uint64_t> lengths{kBlock};
   const auto late = peer.session.reserve({keys, 0, lengths, {}, 1, true}, 0);
@@ -390,8 +391,8 @@ TEST_CASE("the same key twice in a batch is stored once") {
   const std::vector<uint64_t> lengths{kBlock, kBlock};
   const auto batch = peer.session.reserve({keys, 0, lengths, {}, 1, true}, 0);
   peer.write(*batch, 1);
-  REQUIRE(peer.session.commit(batch->id, 2, Status::kCancelled));
-  CHECK(batch->statuses == std::vector<Status>{Status::kOk, Status::kExists});
+  CHECK(peer.session.commit(batch->id, 2, Status::kCancelled) ==
+        std::vector<Status>{Status::kOk, Status::kExists});
   CHECK(peer.slots() == 1);
   CHECK(peer.audit() == "");
 }

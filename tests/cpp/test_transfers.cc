@@ -331,8 +331,8 @@ TEST_CASE("a put that waits has the room as soon as another's put ends, either w
     std::this_thread::sleep_for(std::chrono::milliseconds(50));  // it waits by now
     CHECK_FALSE(transfer->done.load());
     if (commits) full.writer->write(*full.grants, full.memory, {}, {});
-    full.writer->commit(*full.grants, commits ? 1 : 0, Status::kCancelled);
-    CHECK(full.grants->statuses[0] == (commits ? Status::kOk : Status::kCancelled));
+    const PutOutcome ended = full.writer->commit(*full.grants, commits ? 1 : 0, Status::kCancelled);
+    CHECK(ended.statuses[0] == (commits ? Status::kOk : Status::kCancelled));
     REQUIRE(full.wait(*transfer));
     CHECK(transfer->put.statuses[0] == Status::kOk);
     CHECK(full.node->audit() == "");
