@@ -225,6 +225,10 @@ class StoreOptions:
     ssd: a folder on each device that shall hold what memory has no room for; it is made if it is
         not there, and what is in it is found again by the next store that names it.
     ssd_capacity: what to take of each device, at once and whole.
+    ssd_admission: what a full SSD tier writes: "all", or only "reused" blocks, which it has seen
+        twice. That spares the disks, and loses the hit of every block's first reuse.
+    ssd_write_budget: the most drive writes a day, counted in `ssd_capacity`; reused blocks go
+        first. 0 has no bound.
     huge_pages: "auto" takes reserved huge pages (hugetlb) if this process can have enough for the
         whole pool; "on" raises NotEnoughMemory if it cannot; "off" leaves them alone.
     numa: "auto" interleaves the pool over the sockets that the cpuset allows, unless the process
@@ -245,6 +249,8 @@ class StoreOptions:
     ssd_capacity: int | str | None = None
     huge_pages: str = NODE_DEFAULTS["huge_pages"]
     numa: str = NODE_DEFAULTS["numa"]
+    ssd_admission: str = NODE_DEFAULTS["ssd_admission"]
+    ssd_write_budget: float = NODE_DEFAULTS["ssd_write_budget"]
 
     def __post_init__(self) -> None:
         if self.dram_bytes < _DRAM_MIN:
@@ -256,6 +262,13 @@ class StoreOptions:
             )
         if self.ssd_capacity is not None and self.ssd_bytes < _SSD_MIN:
             raise InvalidArgument(f"ssd_capacity={show(self.ssd_capacity)}; use at least 16MiB")
+        if self.ssd_admission not in ("all", "reused"):
+            raise InvalidArgument(f"ssd_admission={show(self.ssd_admission)}; use all or reused")
+        budget = self.ssd_write_budget
+        if isinstance(budget, bool) or not isinstance(budget, int | float) or not 0 <= budget < 1e9:
+            raise InvalidArgument(
+                f"ssd_write_budget={show(budget)}; use drive writes a day, such as 3, or 0"
+            )
         if self.policy not in POLICIES:
             raise InvalidArgument(f"policy={show(self.policy)}; use one of {', '.join(POLICIES)}")
         if self.huge_pages not in HUGE_PAGES:

@@ -45,8 +45,12 @@ Change: TypeAlias = tuple[bytes, bytes | None]
 class Journal:
     """Keeps the journals of a node's SSD tier until all who joined it have left."""
 
-    def __init__(self, node: _core.Node, say: Callable[[str], None]) -> None:
-        """Restores what is there; `say` hears what an operator should know."""
+    def __init__(
+        self, node: _core.Node, say: Callable[[str], None], *, needed: bool = True
+    ) -> None:
+        """Restores what is there; `say` hears what an operator should know. Raises DiskUnavailable
+        if no journal can be opened and the tier is `needed`.
+        """
         self._node = node
         self._hear = say
         self._users = 0
@@ -55,11 +59,12 @@ class Journal:
         self._folders = [Path(folder).absolute() for folder in node.ssd_folders()]
         self._several = len(self._folders) + len(node.ssd_missing()) > 1
         self._tables: dict[int, lmdb.Environment] = {}
-        self._restore()
+        self._restore(needed)
         self._threads = [
             threading.Thread(target=work, args=(disk,), name="kvstore-journal", daemon=True)
-            for disk in self._tables
+            for disk in range(len(self._folders))
             for work in (self._keep, self._tell)
+            if disk in self._tables or (work == self._tell and not self._tables)
         ]
         for thread in self._threads:
             thread.start()
@@ -95,7 +100,7 @@ class Journal:
             self._node.ssd_close()
             del self._node  # and with it the memory
 
-    def _restore(self) -> None:
+    def _restore(self, needed: bool) -> None:
         missing = self._node.ssd_missing()
         found: dict[int, dict[bytes, bytes]] = {}
         for disk, folder in enumerate(self._folders):
@@ -103,7 +108,7 @@ class Journal:
                 self._tables[disk], found[disk] = _open(folder / "journal")
             except DiskUnavailable as error:  # noqa: PERF203 - each disk fails alone
                 missing.append(str(error))
-        if not found:
+        if not found and needed:
             raise DiskUnavailable(". ".join(missing))
         for why in missing:
             self._hear(f"ssd: a disk is left out until the next start: {why}")
@@ -175,7 +180,7 @@ def _open(path: Path) -> tuple[lmdb.Environment, dict[bytes, bytes]]:
         if disk.total > 0 and disk.free < ROOM_BYTES:  # Some file systems tell no size.
             raise DiskUnavailable(
                 f"{path}: less than {ROOM_BYTES >> 20} MiB are free beside the blocks; "
-                "give a smaller capacity"
+                "free some, or give a smaller capacity"
             )
         _refuse_if_cut(path)
         table = lmdb.open(str(path), map_size=_MAP_BYTES, mode=0o600)

@@ -49,4 +49,4 @@ def make_node(
         node.ssd_hold_back()
     from kvstore.journal import Journal
 
-    return node, Journal(node, say)
+    return node, Journal(node, say, needed=daemon is None)

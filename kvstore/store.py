@@ -64,6 +64,8 @@ def open(  # the verb users know; the builtin is not used here  # noqa: A001
     ssd_capacity: int | str | None = None,
     huge_pages: str = _DEFAULT.huge_pages,
     numa: str = _DEFAULT.numa,
+    ssd_admission: str = _DEFAULT.ssd_admission,
+    ssd_write_budget: float = _DEFAULT.ssd_write_budget,
 ) -> Store:
     """A store in this process, no daemon, no socket. Memory is populated in the background.
 
@@ -84,6 +86,8 @@ def open(  # the verb users know; the builtin is not used here  # noqa: A001
         ssd_capacity=ssd_capacity,
         huge_pages=huge_pages,
         numa=numa,
+        ssd_admission=ssd_admission,
+        ssd_write_budget=ssd_write_budget,
     )
     _check_spec(spec)
     node, journal = make_node(options, _log.warning)

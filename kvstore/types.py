@@ -191,7 +191,7 @@ class Usage:
     ssd_written_bytes: int  # with what is written again, and rounding
     ssd_read_bytes: int
     ssd_passed_over: int  # blocks evicted unwritten, since the disk was behind
-    ssd_refused: int  # blocks evicted unwritten: seen once by a full tier, or larger than a region
+    ssd_refused: int  # blocks evicted unwritten: not admitted, or larger than a region
     ssd_errors: int
     ssd_on: bool  # any of its disks works
     pages: str  # "hugetlb", "transparent huge" or "4 KiB"
@@ -199,6 +199,10 @@ class Usage:
     ssd_disks: int = 0
     ssd_disks_off: int = 0  # failed, or missing since the start
     pins_refused: int = 0  # since their tenant had pinned all that it may
+    compacted_bytes: int = (
+        0  # moved within DRAM, so that a quota's victims make room for other sizes
+    )
+    ssd_daily_bytes: int = 0  # written to the SSD tier a day, on average since the start
 
 
 def shown_text(text: bytes) -> str | bytes | None:

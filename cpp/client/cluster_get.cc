@@ -1,6 +1,7 @@
 // Matches, gets and leases in a cluster (cluster_client.h). The nodes that have a share of a long
 // prefix are read at the same time.
 #include <algorithm>
+#include <numeric>
 
 #include "client/cluster_client.h"
 #include "transfer/copy_blocks.h"
@@ -20,16 +21,24 @@ size_t num_blocks(const std::vector<ClusterMap::Run>& runs) {
   return blocks;
 }
 
+// A read that ran out of time was too slow for all that it wanted.
+uint64_t bytes_timed(const GetOutcome& outcome, const Memories& into) {
+  if (std::ranges::count(outcome.statuses, Status::kTimedOut) > 0) return total_bytes(into);
+  return std::accumulate(outcome.bytes.begin(), outcome.bytes.end(), uint64_t{0});
+}
+
 // Leases of as many nodes as a run of blocks is spread over.
 struct ClusterLeases : LeaseBatch {
   struct Piece {
+    ClusterMap::MemberPtr member;  // It is null if the leases come from a ticket.
     std::shared_ptr<NodeClient> client;
     std::shared_ptr<LeaseBatch> leases;
     size_t first = 0;                             // the index of its first item in the whole
     std::vector<std::vector<uint8_t>> fetched{};  // for views of another host's blocks
   };
-  void add(std::shared_ptr<NodeClient> client, const std::shared_ptr<LeaseBatch>& leases) {
-    pieces.push_back({std::move(client), leases, items.size()});
+  void add(ClusterMap::MemberPtr member, std::shared_ptr<NodeClient> client,
+           const std::shared_ptr<LeaseBatch>& leases) {
+    pieces.push_back({std::move(member), std::move(client), leases, items.size()});
     items.insert(items.end(), leases->items.begin(), leases->items.end());
     bytes += leases->bytes;
   }
@@ -134,10 +143,13 @@ GetOutcome ClusterClient::get(Keys keys, const Memories& blocks, ByteRange range
       const auto& [member, items] = shares[i];
       const CallLimits own = share(limits, plan.others || (!parallel && i + 1 < shares.size()));
       const auto client = map_.client_of(*member);
-      const ClusterMap::Busy busy(*member);
-      got[i] = client == nullptr
-                   ? GetOutcome::all(items.size(), Status::kUnavailable)
-                   : client->get(pick(keys, items), pick(std::span(blocks), items), range, own);
+      got[i] = GetOutcome::all(items.size(), Status::kUnavailable);
+      if (client == nullptr) return;
+      const Memories into = pick(std::span(blocks), items);
+      map_.timed(*member, *client, &ClusterMap::Member::gets, total_bytes(into), [&] {
+        got[i] = client->get(pick(keys, items), into, range, own);
+        return bytes_timed(got[i], into);
+      });
     });
     for (size_t at = 0; at < shares.size(); ++at) {
       const auto& [member, items] = shares[at];
@@ -213,7 +225,7 @@ std::shared_ptr<LeaseBatch> ClusterClient::lookup(Keys keys, size_t skip, bool /
       continue;
     }
     failed.clear();
-    leases->add(client, piece);
+    leases->add(holder, client, piece);
     left = left.subspan(found);
   }
   const Keys leased = keys.subspan(skip, leases->items.size());
@@ -253,9 +265,19 @@ GetOutcome ClusterClient::read(LeaseBatch& leases, size_t first, const Memories&
     const LeasePiece& piece = *wanted[i];
     const size_t from = std::max(first, piece.first);
     const size_t end = std::min(first + blocks.size(), piece.first + piece.leases->items.size());
-    const GetOutcome part = piece.client->read(*piece.leases, from - piece.first,
-                                               slice(blocks, from - first, end - first), range,
-                                               share(limits, map_.size() > 1));
+    const Memories into = slice(blocks, from - first, end - first);
+    GetOutcome part;
+    const auto read_part = [&] {
+      part = piece.client->read(*piece.leases, from - piece.first, into, range,
+                                share(limits, map_.size() > 1));
+      return bytes_timed(part, into);
+    };
+    if (piece.member == nullptr) {
+      read_part();
+    } else {
+      map_.timed(*piece.member, *piece.client, &ClusterMap::Member::gets, total_bytes(into),
+                 read_part);
+    }
     const std::lock_guard lock(merging);
     outcome.merge(from - first, part);
   });
@@ -349,7 +371,7 @@ std::shared_ptr<LeaseBatch> ClusterClient::redeem(const Id& ticket) {
     const size_t before = leases->pieces.size();
     at_reachable([&](NodeClient& client) {
       const auto piece = leases->pieces.size() == before ? client.redeem(name) : nullptr;
-      if (piece != nullptr) leases->add(client.shared_from_this(), piece);
+      if (piece != nullptr) leases->add(nullptr, client.shared_from_this(), piece);
     });
     return leases->pieces.size() > before;
   };

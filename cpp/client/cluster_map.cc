@@ -7,6 +7,7 @@
 #include <utility>
 
 #include "client/route.h"
+#include "values/notices.h"
 
 namespace kvstore {
 namespace {
@@ -202,6 +203,40 @@ bool ClusterMap::is_dead(Member& member) {
   return member.client != nullptr && member.client->session().nobody_there();
 }
 
+// ---- how fast members are ----------------------------------------------------------------------
+
+// The median, of nodes that are not slow themselves. Shared memory is no measure for a network.
+Nanos ClusterMap::usual_elsewhere(const Member& member, Direction direction, uint64_t bytes) const {
+  std::vector<Nanos> times;
+  for (const MemberPtr& other : members()) {
+    const Speed& speed = (*other).*direction;
+    if (other.get() == &member || speed.slow() || (other->mapped && !member.mapped)) continue;
+    if (const Nanos usual = speed.usual(bytes)) times.push_back(usual);
+  }
+  std::ranges::sort(times);
+  return times.empty() ? 0 : times[times.size() / 2];
+}
+
+void ClusterMap::timed(Member& member, NodeClient& client, Direction direction, uint64_t bytes,
+                       const std::function<uint64_t()>& call) {
+  const Busy busy(member);
+  Speed& speed = member.*direction;
+  const Nanos began = monotonic_now();
+  speed.begin(bytes, began);
+  const uint64_t moved = call();
+  if (moved == 0) return;
+  member.mapped.store(client.session().shares_memory(), std::memory_order_relaxed);
+  const Nanos now = monotonic_now(), took = now - began;
+  const Nanos elsewhere = Speed::may_be_slow(took) ? usual_elsewhere(member, direction, moved) : 0;
+  if (!speed.end(moved, took, elsewhere, now)) return;
+  const std::string calls =
+      (direction == &Member::puts ? "puts to " : "gets from ") + shown(member.node.address);
+  if (!speed.slow()) return add_notice("info", calls + " are as fast as elsewhere again");
+  add_notice("warning", calls + " are slow (" + std::to_string(took / kMillisecond) + " ms, " +
+                            std::to_string(took / elsewhere) +
+                            " times as long as elsewhere), so other nodes are preferred");
+}
+
 // ---- where blocks are, and where they go -------------------------------------------------------
 
 std::vector<ClusterMap::Run> ClusterMap::locate(std::span<const BlockKey> keys, bool run,
@@ -291,9 +326,12 @@ std::vector<ClusterMap::Run> ClusterMap::ask_nodes(std::span<const BlockKey> key
   return runs;
 }
 
-// A healthy holder is nearer than a suspect, DRAM than SSD, and this host than another.
-std::tuple<bool, bool, bool> ClusterMap::distance(const Run& run, const MemberPtr& member) const {
-  return {member->suspect.load(), std::ranges::count(run.on_disk, member) > 0, !is_local(*member)};
+// A healthy holder is nearer than a suspect, a fast one than a slow one, DRAM than SSD, and this host
+// than another.
+std::tuple<bool, bool, bool, bool> ClusterMap::distance(const Run& run,
+                                                        const MemberPtr& member) const {
+  return {member->suspect.load(), member->gets.slow() && member->gets.avoided(monotonic_now()),
+          std::ranges::count(run.on_disk, member) > 0, !is_local(*member)};
 }
 
 // Among the nearest it prefers the previous block's node, then the least busy; else chance decides.
@@ -316,19 +354,22 @@ ClusterMap::Members ClusterMap::targets(const BlockKey& key, uint64_t bytes) con
   const Members all = members();
   std::vector<Candidate> nodes;
   nodes.reserve(all.size());
+  const Nanos now = monotonic_now();
   for (const MemberPtr& one : all) {
     const NodeLoad load = one->load();
     const bool out_of_reach = one->route == wire::Route::kOwnHost && !is_local(*one);
     nodes.push_back({one->node.epoch, one->node.capacity_bytes, one->host,
-                     one->suspect.load() || load.draining || out_of_reach, load});
+                     one->suspect.load() || load.draining || out_of_reach, load,
+                     one->puts.avoided(now)});
   }
   // Free space that is too small for the put does not count while another node has enough.
   const auto fits = [&](const Candidate& node) {
-    return !node.suspect && node.load.free_bytes / 9 * 8 >= bytes;
+    return !node.suspect && !node.slow && node.load.free_bytes / 9 * 8 >= bytes;
   };
   if (std::ranges::any_of(nodes, fits)) {
     for (Candidate& node : nodes) node.load.free_bytes = fits(node) ? node.load.free_bytes : 0;
   }
+  ration_free_space(key, nodes, host_);
   Members order;
   for (const size_t index : place(key, nodes, host_, master_->options().placement))
     order.push_back(all[index]);

@@ -16,6 +16,7 @@
 #include <vector>
 
 #include "client/node_client.h"
+#include "client/speeds.h"
 #include "wire/wire_cluster.h"
 
 namespace kvstore {
@@ -29,6 +30,8 @@ class ClusterMap {
     uint64_t host = 0;                 // This too.
     std::atomic<bool> suspect{false};  // or draining
     std::atomic<uint32_t> busy{0};     // this client's calls that are under way there
+    Speed puts, gets;
+    std::atomic<bool> mapped{false};  // Its last call went through shared memory.
     std::mutex mutex;
     std::shared_ptr<NodeClient> client;  // It is guarded by mutex, and null until it is needed.
     uint64_t listed_by =
@@ -47,6 +50,11 @@ class ClusterMap {
     ~Busy() { member.busy.fetch_sub(1); }
     Member& member;
   };
+  // Makes a call that moves about `bytes`, and notes how long it takes. The call returns how many it
+  // has moved, or 0 if its time says nothing of the node.
+  using Direction = Speed Member::*;
+  void timed(Member& member, NodeClient& client, Direction direction, uint64_t bytes,
+             const std::function<uint64_t()>& call);
   using MemberPtr = std::shared_ptr<Member>;
   using Members = std::vector<MemberPtr>;
   // Consecutive blocks that the same nodes hold.
@@ -104,7 +112,8 @@ class ClusterMap {
   void update_members(const wire::Located& located, uint64_t asked_version);
   Members unheard(Nanos until);
   std::optional<wire::Located> ask_master(std::span<const BlockKey> keys, bool run, bool counted);
-  std::tuple<bool, bool, bool> distance(const Run& run, const MemberPtr& member) const;
+  Nanos usual_elsewhere(const Member& member, Direction direction, uint64_t bytes) const;
+  std::tuple<bool, bool, bool, bool> distance(const Run& run, const MemberPtr& member) const;
   uint64_t tag_of(const BlockKey& key) const;
   std::vector<Run> ask_nodes(std::span<const BlockKey> keys, bool run, Nanos until, Members asked,
                              const std::vector<Run>& known);

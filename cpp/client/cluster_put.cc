@@ -190,13 +190,21 @@ PutOutcome ClusterClient::put_replica(const PutRequest& request, const Memories&
     }
     CallLimits own = share(limits, !order->empty());
     own.waits = limits.waits && order->empty();  // Only the last node is waited at for room.
-    const ClusterMap::Busy busy(*member);
     const size_t count =
         request.chain && !order->empty() ? chain_share(request, items, *member) : items.size();
     if (count == 0) continue;
     const std::vector<size_t> later = slice(items, count, items.size());
     const std::vector<size_t> tried = slice(std::exchange(items, {}), 0, count);
-    const PutOutcome here = put_items(*client, request, blocks, tried, own);
+    uint64_t bytes = 0;
+    for (const size_t item : tried) bytes += request.lengths[item];
+    PutOutcome here;
+    map_.timed(*member, *client, &ClusterMap::Member::puts, bytes, [&] {
+      here = put_items(*client, request, blocks, tried, own);
+      const Status last = here.statuses.back();
+      return last == Status::kOk || last == Status::kTimedOut || last == Status::kOutcomeUnknown
+                 ? bytes
+                 : 0;
+    });
     if (here.load.known) member->set_load(here.load);
     if (outcome.node.empty()) outcome.parent_held = here.parent_held;
     outcome.node = member->node.address;

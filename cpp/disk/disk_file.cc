@@ -198,11 +198,11 @@ bool DiskFile::read_header() {
   return true;
 }
 
-int DiskFile::write_header(uint64_t number) {
+int DiskFile::write_header(const Id& id, uint64_t number) {
   Header header{};
   memcpy(header.magic, kMagic, sizeof kMagic);
   header.format = kFormat;
-  header.id = id_;
+  header.id = id;
   header.num_files = 1;
   header.region_bytes = region_bytes_;
   header.num_regions = num_regions_;
@@ -220,13 +220,18 @@ int DiskFile::sync() const { return fdatasync(descriptor_) == 0 ? 0 : errno; }
 
 int DiskFile::begin_anew() {
   id_ = random_id();
-  return write_header(number_);
+  return write_header(id_, number_);
+}
+
+int DiskFile::void_header() {
+  const std::lock_guard lock(number_mutex_);
+  return write_header(random_id(), number_);
 }
 
 int DiskFile::write_number(uint64_t number) {
   const std::lock_guard lock(number_mutex_);
   if (number <= number_) return 0;
-  const int error = write_header(number);
+  const int error = write_header(id_, number);
   if (error == 0) number_ = number;
   return error;
 }

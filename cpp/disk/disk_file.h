@@ -51,7 +51,8 @@ class DiskFile {
   static uint64_t spare_page();  // to try the disk by
   void unlock() const;
   // These return 0, or an errno.
-  int begin_anew();                   // a new id, which no journal has
+  int begin_anew();   // a new id, which no journal has
+  int void_header();  // The file gets another identity on the disk, and keeps its own here.
   int write_number(uint64_t number);  // It only grows. The header then has today's sizes too.
   int sync() const;
 
@@ -60,7 +61,7 @@ class DiskFile {
   bool open_locked(const std::string& folder, Failure* failure);
   bool allocate(uint64_t bytes, Failure* failure);
   bool read_header();
-  int write_header(uint64_t number);
+  int write_header(const Id& id, uint64_t number);
 
   std::string path_;
   int descriptor_ = -1;

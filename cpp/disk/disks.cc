@@ -6,9 +6,14 @@
 namespace kvstore {
 namespace {
 
-constexpr size_t kDisksMax = 256;             // DiskRef::disk
-constexpr uint64_t kBytesPerMark = 64 << 10;  // of capacity, for each refusal that is remembered
-constexpr uint64_t kSpareRegions = 5;         // of a disk: filling, being written, free ahead
+constexpr size_t kDisksMax = 256;  // DiskRef::disk
+constexpr uint32_t kRegionsPerStream = 8;
+constexpr uint64_t kSpareRegions = 5;  // of a disk: filling, being written, free ahead
+
+uint64_t wall_microseconds() {
+  const auto now = std::chrono::system_clock::now().time_since_epoch();
+  return static_cast<uint64_t>(std::chrono::duration_cast<std::chrono::microseconds>(now).count());
+}
 
 // One more region costs it no block.
 bool has_space(const std::unique_ptr<Regions>& disk) {
@@ -47,28 +52,45 @@ std::unique_ptr<Disks> Disks::open(const DiskOptions& options, std::string* erro
     for (const std::string& why : tier->missing_) *error += (error->empty() ? "" : ". ") + why;
     return nullptr;
   }
-  tier->filling_ = tier->size() - 1;
+  tier->filling_.fill(tier->size() - 1);
   tier->stale_.resize(tier->size());
-  tier->refused_.resize(
-      std::clamp<uint64_t>(tier->usage().capacity_bytes / kBytesPerMark, 1 << 14, 1 << 24));
+  tier->admission_ = std::make_unique<Admission>(options.admission, tier->usage().capacity_bytes,
+                                                 tier->opened_at_);
+  if (options.batch != 0) tier->common_->clock = {options.batch, wall_microseconds()};
   return tier;
 }
 
 // ---- write -------------------------------------------------------------------------------------
 
-std::optional<Regions::Room> Disks::reserve(uint64_t length, bool* later) {
+std::optional<Regions::Room> Disks::reserve(uint64_t length, uint32_t stream, bool* later) {
   *later = false;
-  if (!on() || !fits(disk_aligned(length))) return std::nullopt;
-  if (size() == 1) return disks_[0]->reserve(length, true, later);
+  const uint64_t bytes = disk_aligned(length);
+  if (!on() || !fits(bytes)) return std::nullopt;
+  if (!admission_->spend(bytes, monotonic_now())) {
+    ++num_refused_;
+    return std::nullopt;
+  }
+  // A stream keeps a region from the others, so a small disk has few of them.
+  const uint32_t streams =
+      std::min(kStreamsMax, disks_[0]->file().num_regions() / kRegionsPerStream);
+  auto room =
+      find_room(length, stream == 0 || streams < 2 ? 0 : 1 + (stream - 1) % (streams - 1), later);
+  if (!room) admission_->refund(bytes);
+  return room;
+}
+
+std::optional<Regions::Room> Disks::find_room(uint64_t length, uint32_t stream, bool* later) {
+  if (size() == 1) return disks_[0]->reserve(length, stream, true, later);
   const std::lock_guard lock(mutex_);
-  if (auto room = disks_[filling_]->reserve(length, false, later)) return room;
+  size_t& filling = filling_[stream];
+  if (auto room = disks_[filling]->reserve(length, stream, false, later)) return room;
   for (const bool needs_space : {true, false}) {  // A new disk fills before the others lose blocks.
     for (size_t step = 1; step <= size(); ++step) {
-      const size_t next = (filling_ + step) % size();
+      const size_t next = (filling + step) % size();
       if (needs_space && !has_space(disks_[next])) continue;
       bool behind = false;
-      if (auto room = disks_[next]->reserve(length, true, &behind)) {
-        filling_ = next;
+      if (auto room = disks_[next]->reserve(length, stream, true, &behind)) {
+        filling = next;
         *later = false;
         return room;
       }
@@ -89,13 +111,19 @@ bool Disks::fits(uint64_t bytes) {
   return false;
 }
 
-bool Disks::admits(uint64_t name) {
-  if (free_bytes() > 0) return true;
-  const std::lock_guard lock(mutex_);
-  const auto mark = static_cast<uint16_t>(name >> 48 | 1);
-  if (std::exchange(refused_[(name >> 16) % refused_.size()], mark) == mark) return true;
+bool Disks::admits(uint64_t name, bool reused) {
+  if (admits_all() || admission_->admits(name, reused, free_bytes() == 0, monotonic_now()))
+    return true;
   ++num_refused_;
   return false;
+}
+
+Stamp Disks::next_victim() const {
+  Stamp oldest = UINT64_MAX;
+  for (const auto& disk : disks_) {
+    if (disk->on()) oldest = std::min(oldest, disk->next_victim());
+  }
+  return oldest;
 }
 
 uint64_t Disks::free_bytes() const {
@@ -143,11 +171,12 @@ uint64_t Disks::life_at_risk(std::map<uint64_t, uint64_t> bytes_by_life) const {
 }
 
 void Disks::finish(Nanos deadline) {
+  for (const auto& disk : disks_) disk->note_changed_uses();
   for (const auto& disk : disks_) disk->end_filling();
   for (const auto& disk : disks_) {
     if (disk->on() || !any_other_on(*disk)) disk->wait_written(deadline);
   }
-  wait_journaled(deadline);
+  wait_for_journals(deadline);
 }
 
 // ---- the rest ----------------------------------------------------------------------------------
@@ -161,9 +190,9 @@ bool Disks::any_other_on(const Regions& disk) const {
       disks_, [&](const auto& other) { return other.get() != &disk && other->on(); });
 }
 
-std::optional<Regions::Leaving> Disks::leaving() {
+std::optional<Regions::Leaving> Disks::leaving(const Regions::Spaces& first) {
   for (const auto& disk : disks_) {
-    if (auto found = disk->leaving()) return found;
+    if (auto found = disk->leaving(first)) return found;
   }
   return std::nullopt;
 }
@@ -198,6 +227,7 @@ DiskUsage Disks::usage() const {
   all.passed_over = passed_over_;
   all.refused = num_refused_;
   for (const auto& disk : disks_) disk->add_usage(&all);
+  all.open_s = static_cast<uint64_t>((monotonic_now() - opened_at_) / (1'000 * kMillisecond));
   return all;
 }
 

@@ -15,6 +15,7 @@
 #include <string>
 #include <vector>
 
+#include "disk/admission.h"
 #include "disk/regions.h"
 
 namespace kvstore {
@@ -24,6 +25,8 @@ struct DiskOptions {
   uint64_t bytes = 0;                // of each
   bool io_uring = true;              // where there is one
   bool journal = false;              // somebody keeps them, and answers journaled()
+  Admission::Options admission{};
+  uint64_t batch = 0;  // of this moment, if stamps follow the clock; then ages outlive a restart
 };
 
 class Disks {
@@ -38,12 +41,13 @@ class Disks {
   const std::vector<std::string>& missing() const { return missing_; }  // why, for each other one
 
   // ---- write
-  // None: too large, or all disks are off; with `later`, there will be room when one has caught up.
-  std::optional<Regions::Room> reserve(uint64_t length, bool* later);
-  // For a block that was never used in memory. True while regions are free, or if the same name
-  // was refused before.
-  bool admits(uint64_t name);
-  uint64_t free_bytes() const;  // that it admits without asking
+  // None: too large, beyond the budget, or all disks are off; with `later`, there will be room when
+  // one has caught up. Blocks of one stream share regions; stream 0 is the common one.
+  std::optional<Regions::Room> reserve(uint64_t length, uint32_t stream, bool* later);
+  bool admits(uint64_t name, bool reused);
+  bool admits_all() const { return admission_->admits_all(); }
+  uint64_t free_bytes() const;  // that it takes before it loses blocks
+  Stamp next_victim() const;    // the last use of the region that is reused next
   bool behind() const;          // who asks for room is told `later`
   // It grows when behind() may have ended.
   uint64_t catch_ups() const { return common_->catch_ups.load(); }
@@ -85,12 +89,13 @@ class Disks {
                                 const Regions::Space& space, const Regions::Know& know);
 
   // ---- the rest
-  std::optional<Regions::Leaving> leaving();
+  std::optional<Regions::Leaving> leaving(const Regions::Spaces& first);
   void hold_back();  // Off until go_on(): what is there may have been cleared elsewhere.
   void go_on();
   void close();  // for good: another store may have the folders
   // Until there may be something to do for leaving(), or a disk went on or off, or the time is over.
   void wait_for_work(Nanos until) { common_->wait_for_work(until); }
+  void want_work() { common_->want_work(); }
   void wake();
   void look_after();  // A disk that does not answer goes off; one that does goes on again.
   DiskUsage usage() const;
@@ -101,7 +106,10 @@ class Disks {
 
  private:
   Disks() = default;
+  std::optional<Regions::Room> find_room(uint64_t length, uint32_t stream, bool* later);
   bool fits(uint64_t bytes);
+  bool wait_for_journals(Nanos deadline);
+  bool void_all();
   bool any_other_on(const Regions& disk) const;
   void tell_others(const Regions& disk, bool stale);  // REQUIRES: mutex_
   void keep_stale_marks();
@@ -109,15 +117,18 @@ class Disks {
   const std::shared_ptr<DisksCommon> common_ = std::make_shared<DisksCommon>();
   std::vector<std::unique_ptr<Regions>> disks_;
   std::vector<std::string> missing_;
+  std::unique_ptr<Admission> admission_;
+  const Nanos opened_at_ = monotonic_now();
+  bool unjournaled_ = false;  // No disk has a journal. It is constant after restore().
   std::atomic<uint64_t> passed_over_{0};
   std::atomic<uint64_t> num_refused_{0};
   std::atomic<bool> told_too_large_{false};
 
   mutable std::mutex mutex_;
   // Guarded by mutex_.
-  size_t filling_ = 0;
-  std::vector<bool> stale_;        // by disk: the others say so
-  std::vector<uint16_t> refused_;  // hashes of refused names; a collision overwrites
+  std::array<size_t, kStreamsMax> filling_{};  // the disk of each stream
+  std::vector<bool> stale_;                    // by disk: the others say so
+  bool voided_ = false;
 };
 
 }  // namespace kvstore

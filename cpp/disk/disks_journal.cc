@@ -63,6 +63,18 @@ void Disks::keep_stale_marks() {
 }
 
 bool Disks::wait_journaled(Nanos deadline) {
+  return unjournaled_ ? void_all() : wait_for_journals(deadline);
+}
+
+// No journal can record a removal. A new identity makes the next start empty the disk instead, and
+// its header needs no free space.
+bool Disks::void_all() {
+  const std::lock_guard lock(mutex_);
+  voided_ = voided_ || (missing_.empty() && std::ranges::all_of(disks_, &Regions::void_blocks));
+  return voided_;
+}
+
+bool Disks::wait_for_journals(Nanos deadline) {
   for (const auto& disk : disks_) {
     const auto given_up = [&] { return !disk->on() && any_other_on(*disk); };
     if (disk->wait_journaled(deadline, false, given_up)) continue;
@@ -85,8 +97,9 @@ std::vector<Disks::Restored> Disks::restore(const std::vector<std::optional<Jour
   std::vector<const JournalTable*> journals(size());
   std::set<std::string> absent;  // keys of the peers that any journal knows; those here go below
   std::set<std::string> stale;
+  unjournaled_ = std::ranges::none_of(tables, &std::optional<JournalTable>::has_value);
   for (size_t i = 0; i < size(); ++i) {
-    if (!tables[i]) disks_[i]->leave_out();
+    if (!tables[i]) disks_[i]->leave_out(unjournaled_);
     journals[i] = tables[i] ? journal_of(*this, i, tables) : nullptr;
     const DiskFile& file = disks_[i]->file();
     if (!tables[i]) absent.insert(peer_key(file.id()));

@@ -1,5 +1,6 @@
 #include "disk/region_table.h"
 
+#include <algorithm>
 #include <cstring>
 #include <map>
 
@@ -112,6 +113,42 @@ bool RegionTable::decode(const std::string& bytes) {
     record.space = &spaces[space];
   }
   return reader.done();
+}
+
+std::string RegionTable::encode_uses(const StampClock& clock) const {
+  std::string bytes;
+  append(&bytes, kTableFormat);
+  append(&bytes, life);
+  for (const auto& [position, offset, record] : lines) {
+    const bool dated = clock.wall != 0 && record.used != 0;
+    if (!dated && record.replicas == 1 && !record.kept) continue;
+    append(&bytes, position);
+    append(&bytes, dated ? (record.used >> kDepthBits) - clock.batch + clock.wall : uint64_t{0});
+    append(&bytes, static_cast<uint16_t>(record.used));
+    append(&bytes, record.replicas);
+    append(&bytes, static_cast<uint8_t>(record.kept));
+  }
+  return bytes;
+}
+
+// Both tables are in the order of their positions.
+void RegionTable::decode_uses(const std::string& bytes, const StampClock& clock) {
+  TableReader reader(bytes);
+  uint32_t format = 0, position = 0;
+  uint64_t of_life = 0, wall = 0;
+  uint16_t depth = 0;
+  uint8_t replicas = 0, kept = 0;
+  if (!reader.read(&format) || format != kTableFormat || !reader.read(&of_life) || of_life != life)
+    return;
+  while (reader.read(&position) && reader.read(&wall) && reader.read(&depth) &&
+         reader.read(&replicas) && reader.read(&kept)) {
+    const auto line = std::ranges::lower_bound(lines, position, {}, &Line::position);
+    if (line == lines.end() || line->position != position) continue;
+    const uint64_t age = std::min(clock.wall - std::min(clock.wall, wall), clock.batch / 2);
+    if (wall != 0 && clock.wall != 0) line->record.used = (clock.batch - age) << kDepthBits | depth;
+    line->record.replicas = std::max<uint8_t>(1, replicas);
+    line->record.kept = kept != 0;
+  }
 }
 
 }  // namespace kvstore

@@ -10,6 +10,11 @@
 
 namespace kvstore {
 
+// A batch and the wall clock's microseconds at one moment. Both are 0 where stamps only count.
+struct StampClock {
+  uint64_t batch = 0, wall = 0;
+};
+
 struct RegionTable {
   struct Line {
     uint32_t position = 0;
@@ -23,6 +28,10 @@ struct RegionTable {
   std::string encode() const;
   // False: damaged, or of another format.
   bool decode(const std::string& bytes);
+  // What changes while a region is kept: its blocks' last uses, replication factors and pins.
+  std::string encode_uses(const StampClock& clock) const;
+  void decode_uses(const std::string& bytes,
+                   const StampClock& clock);  // It ignores another life's.
 };
 
 }  // namespace kvstore

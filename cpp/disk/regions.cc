@@ -44,6 +44,7 @@ Regions::Regions(uint32_t number, std::string folder, std::unique_ptr<DiskFile> 
       journaled_(taken_),
       queue_(std::move(queue)) {
   alive_->regions = this;
+  filling_.fill(kNoRegion);
   for (uint32_t region = 0; region < regions_.size(); ++region) free_.push_back(region);
 }
 
@@ -54,7 +55,8 @@ Regions::~Regions() {
 
 // ---- write -------------------------------------------------------------------------------------
 
-std::optional<Regions::Room> Regions::reserve(uint64_t length, bool may_begin, bool* later) {
+std::optional<Regions::Room> Regions::reserve(uint64_t length, uint32_t stream, bool may_begin,
+                                              bool* later) {
   *later = false;
   const uint64_t bytes = disk_aligned(length);
   if (!on()) return std::nullopt;
@@ -62,14 +64,14 @@ std::optional<Regions::Room> Regions::reserve(uint64_t length, bool may_begin, b
   std::optional<Room> room;
   {
     const std::lock_guard lock(mutex_);
-    if (filling_ != kNoRegion && regions_[filling_].taken + bytes > file_->region_bytes())
-      end_region(&out);
-    if (filling_ == kNoRegion && !(may_begin && begin_region())) {
-      // Else memory is short.
-      *later = may_begin && (free_.empty() || num_in_memory_ == kInMemoryMax);
+    const uint32_t& filling = filling_[stream];
+    if (filling != kNoRegion && regions_[filling].taken + bytes > file_->region_bytes())
+      end_region(stream, &out);
+    if (filling == kNoRegion && !(may_begin && begin_region(stream))) {
+      *later = may_begin && (free_.empty() || writes_enough());  // Else memory is short.
     } else {
-      Region& region = regions_[filling_];
-      room = {{region.life, filling_, static_cast<uint32_t>(region.places.size()), number_},
+      Region& region = regions_[filling];
+      room = {{region.life, filling, static_cast<uint32_t>(region.places.size()), number_},
               region.memory->bytes().subspan(region.taken, length),
               region.memory};
       region.places.emplace_back().offset = static_cast<uint32_t>(region.taken);
@@ -81,8 +83,20 @@ std::optional<Regions::Room> Regions::reserve(uint64_t length, bool may_begin, b
   return room;
 }
 
-bool Regions::begin_region() {
-  if (free_.empty() || num_in_memory_ == kInMemoryMax) return false;
+// All regions that are filling count as one.
+bool Regions::writes_enough() const {
+  const auto filling = kStreamsMax - static_cast<uint32_t>(std::ranges::count(filling_, kNoRegion));
+  return num_in_memory_ + 1 >= kInMemoryMax + std::max(1U, filling);
+}
+
+void Regions::Region::add(const BlockRecord& record) {
+  if (num_uses++ == 0) space = record.space;
+  sum_of_uses += record.used >> kDepthBits;
+  ++live;
+}
+
+bool Regions::begin_region(uint32_t stream) {
+  if (free_.empty() || writes_enough()) return false;
   const uint32_t number = free_.front();
   Region& region = regions_[number];
   try {
@@ -94,23 +108,23 @@ bool Regions::begin_region() {
   if (region.life == 0) --num_unused_;
   region.state = State::kFilling;
   region.life = ++common_->lives;
-  region.taken = 0;
+  region.taken = region.sum_of_uses = region.num_uses = 0;
   region.places.clear();
-  filling_ = number;
+  filling_[stream] = number;
   ++num_in_memory_;
   common_->want_work();  // perhaps the next one must be made free
   return true;
 }
 
-void Regions::end_region(Requests* out) {
-  const uint32_t number = std::exchange(filling_, kNoRegion);
+void Regions::end_region(uint32_t stream, Requests* out) {
+  const uint32_t number = std::exchange(filling_[stream], kNoRegion);
   if (regions_[number].open == 0) write_out(number, out);
 }
 
 void Regions::end_place(uint32_t number, Requests* out) {
   Region& region = regions_[number];
   --region.open;
-  if (region.open == 0 && number != filling_) write_out(number, out);
+  if (region.open == 0 && std::ranges::count(filling_, number) == 0) write_out(number, out);
 }
 
 void Regions::commit(DiskRef ref, BlockRecord record, bool again) {
@@ -120,7 +134,7 @@ void Regions::commit(DiskRef ref, BlockRecord record, bool again) {
     Region& region = regions_[ref.region];
     Place& place = region.places[ref.position];
     place.live = true;
-    ++region.live;
+    region.add(record);
     ++usage_.blocks;
     usage_.bytes += record.length;
     if (!again) usage_.admitted_bytes += record.length;
@@ -224,7 +238,9 @@ void Regions::end_filling() {
   Requests out;
   {
     const std::lock_guard lock(mutex_);
-    if (filling_ != kNoRegion) end_region(&out);
+    for (uint32_t stream = 0; stream < kStreamsMax; ++stream) {
+      if (filling_[stream] != kNoRegion) end_region(stream, &out);
+    }
   }
   start(std::move(out));
 }
@@ -249,16 +265,19 @@ uint64_t Regions::free_bytes() const {
 
 std::vector<uint64_t> Regions::lives_in_order_of_reuse() const {
   const std::lock_guard lock(mutex_);
-  std::vector<uint64_t> lives;
-  lives.reserve(regions_.size());
-  for (const Region& region : regions_) lives.push_back(region.live == 0 ? 0 : region.life);
-  std::ranges::sort(lives);
+  std::vector<std::pair<Stamp, uint64_t>> order(regions_.size());
+  for (size_t i = 0; i < order.size(); ++i) {
+    if (regions_[i].live > 0) order[i] = regions_[i].order_of_reuse();
+  }
+  std::ranges::sort(order);
+  std::vector<uint64_t> lives(order.size());
+  std::ranges::transform(order, lives.begin(), &std::pair<Stamp, uint64_t>::second);
   return lives;
 }
 
 bool Regions::behind() const {
   const std::lock_guard lock(mutex_);
-  return on() && (free_.empty() || num_in_memory_ == kInMemoryMax);
+  return on() && (free_.empty() || writes_enough());
 }
 
 // ---- find --------------------------------------------------------------------------------------
@@ -283,8 +302,22 @@ void Regions::touch(DiskRef ref, Stamp used, uint8_t replicas, bool hit) {
   if (place(ref) == nullptr) return;
   Place& found = regions_[ref.region].places[ref.position];
   found.used |= hit;
+  regions_[ref.region].uses_changed |= used > found.record.used || replicas > found.record.replicas;
   found.record.used = std::max(found.record.used, used);
   found.record.replicas = std::max(found.record.replicas, replicas);
+}
+
+void Regions::set_kept(DiskRef ref, bool kept) {
+  const std::lock_guard lock(mutex_);
+  if (place(ref) == nullptr) return;
+  Region& region = regions_[ref.region];
+  region.uses_changed |= std::exchange(region.places[ref.position].record.kept, kept) != kept;
+}
+
+bool Regions::expiring(DiskRef ref, Stamp used) const {
+  const std::lock_guard lock(mutex_);
+  const Stamp written = regions_[ref.region].used();
+  return written < used && written - std::min(written, next_victim()) < used - written;
 }
 
 Regions::Source Regions::source_of(DiskRef ref) const {
@@ -325,18 +358,22 @@ int64_t Regions::erase(DiskRef ref, bool told) {
   return length;
 }
 
-std::optional<Regions::Leaving> Regions::leaving() {
+std::optional<Regions::Leaving> Regions::leaving(const Spaces& first) {
   const std::lock_guard lock(mutex_);
   uint32_t next = kNoRegion;
   uint32_t oldest = kNoRegion;
+  std::pair<bool, std::pair<Stamp, uint64_t>> oldest_rank;
   for (uint32_t number = 0; number < regions_.size() && next == kNoRegion; ++number) {
     const Region& region = regions_[number];
     const bool forgotten = region.state == State::kLeaving && region.forgotten_by <= journaled_;
     if (region.state == State::kLost || forgotten) next = number;
-    if (region.state == State::kKept &&
-        (oldest == kNoRegion || region.life < regions_[oldest].life))
-      oldest = number;
+    if (region.state != State::kKept) continue;
+    const std::pair rank(!first.contains(region.space), region.order_of_reuse());
+    if (oldest != kNoRegion && oldest_rank < rank) continue;
+    oldest = number;
+    oldest_rank = rank;
   }
+  if (next == kNoRegion) next_victim_.store(oldest_rank.second.first, std::memory_order_relaxed);
   if (next == kNoRegion && oldest != kNoRegion && free_.size() + num_leaving_ < kFreeAhead)
     begin_leaving(oldest);
   if (next == kNoRegion) return std::nullopt;

@@ -13,6 +13,7 @@
 // Owns: the file, the memory of what is not on the disk yet, and one record a block.
 #pragma once
 
+#include <array>
 #include <atomic>
 #include <condition_variable>
 #include <deque>
@@ -21,6 +22,7 @@
 #include <memory>
 #include <mutex>
 #include <optional>
+#include <set>
 #include <span>
 #include <string>
 #include <utility>
@@ -37,7 +39,8 @@ namespace kvstore {
 // After so long a transaction counts as hung: nobody waits, and the disk is off until it ends.
 inline constexpr Nanos kJournalPatience = 8'000 * kMillisecond;
 
-inline constexpr size_t kFreeAhead = 2;  // regions forgotten before they are needed
+inline constexpr size_t kFreeAhead = 2;      // regions forgotten before they are needed
+inline constexpr uint32_t kStreamsMax = 16;  // Each fills a region of its own.
 
 // Where a block is, for as long as it is there.
 struct DiskRef {
@@ -70,6 +73,7 @@ struct DiskUsage {
   uint64_t passed_over = 0;  // blocks let go unwritten: the disk was behind
   uint64_t refused = 0;      // blocks not admitted, or larger than a region
   uint64_t errors = 0;
+  uint64_t open_s = 0;  // since the start
   uint64_t disks = 0;
   uint64_t disks_off = 0;  // failed, or missing since the start
   bool on = false;         // any disk
@@ -82,6 +86,7 @@ struct DisksCommon {
 
   const std::shared_ptr<DiskMemories> memories =
       std::make_shared<DiskMemories>(uint64_t{256} << 20);
+  StampClock clock;  // It is constant after the start.
   std::atomic<uint64_t> lives{0};
   std::atomic<uint64_t> switches{0};
   std::atomic<uint64_t> catch_ups{0};
@@ -109,13 +114,13 @@ class Regions {
   };
   // None: the disk is off, or a region would have to begin and may not; with `later`, there will be
   // room when the disk has caught up. REQUIRES: the block fits into a region.
-  std::optional<Room> reserve(uint64_t length, bool may_begin, bool* later);
+  std::optional<Room> reserve(uint64_t length, uint32_t stream, bool may_begin, bool* later);
   void commit(DiskRef ref, BlockRecord record, bool again = false);  // it was here already
   void abort(DiskRef ref);
   uint64_t free_bytes() const;  // that it takes before it loses blocks; 0 while it is off
   bool behind() const;          // who asks for room is told `later`
   std::vector<uint64_t> lives_in_order_of_reuse() const;  // 0 for an empty region
-  void end_filling();                                     // that region is written as it is
+  void end_filling();                                     // those regions are written as they are
   void wait_written(Nanos deadline);                      // and journaled
 
   // ---- read
@@ -123,11 +128,16 @@ class Regions {
   void hold_back();
   void go_on();
   void close();
-  void leave_out();  // closed from the start: nobody keeps its journal
+  // Nobody keeps its journal, so it is off from the start. void_blocks() needs the folder's lock.
+  void leave_out(bool keep_lock);
+  bool void_blocks();  // The next start finds none.
   bool holds(DiskRef ref, const BlockKey& key, const std::string* space, uint32_t version) const;
   std::optional<DiskFound> find(DiskRef ref, const std::string* space) const;  // null: of any
   // Raises the record's stamp and replicas. A block with a hit is worth writing again.
   void touch(DiskRef ref, Stamp used, uint8_t replicas, bool hit);
+  void set_kept(DiskRef ref, bool kept);  // note_changed_uses() takes it to the journal.
+  // Says whether the block, last used then, has spent more than half of its time here already.
+  bool expiring(DiskRef ref, Stamp used) const;
   // A block's region if it is in memory; else where that begins in the file; neither: it is gone.
   struct Source {
     std::shared_ptr<DiskMemory> memory;
@@ -149,7 +159,10 @@ class Regions {
     std::vector<DiskRef> blocks;
     std::vector<DiskRef> used;  // of them, worth writing again
   };
-  std::optional<Leaving> leaving();
+  // Regions are reused by the last use of their blocks, those of the namespaces in `first` first.
+  using Spaces = std::set<const std::string*>;
+  std::optional<Leaving> leaving(const Spaces& first);
+  Stamp next_victim() const { return next_victim_.load(std::memory_order_relaxed); }
   void forget(uint32_t region);  // REQUIRES: all its blocks are erased
 
   // ---- the journal
@@ -164,6 +177,8 @@ class Regions {
   void say(std::string line);
   void journaled(uint64_t number);
   void note(std::string key, std::string value);  // wait_journaled() waits for it
+  void
+  note_changed_uses();  // of all regions whose blocks were used or pinned since they were noted
   void note_version(const std::string& digest, const std::atomic<uint32_t>& version);
   // Until the journal knows of everything that went so far, or of `all` changes. False at the
   // deadline, when it is given up, and at once while the journal hangs.
@@ -199,13 +214,21 @@ class Regions {
   };
   struct Region {
     State state = State::kFree;
-    uint64_t life = 0;  // counted up at each beginning; the oldest is reused first
+    uint64_t life = 0;  // counted up at each beginning
     uint64_t taken = 0;
     uint32_t open = 0;  // reserved, and neither committed nor aborted yet
     uint32_t live = 0;
     uint64_t forgotten_by = 0;           // the journal's number; then its blocks go
     std::shared_ptr<DiskMemory> memory;  // until it is on the disk
     std::vector<Place> places;
+    const std::string* space = nullptr;      // of its first block, which stands for all
+    uint64_t sum_of_uses = 0, num_uses = 0;  // the batches of its blocks' last uses, as they came
+    bool uses_changed = false;               // since the journal was told
+
+    void add(const BlockRecord& record);
+    RegionTable table() const;
+    Stamp used() const { return sum_of_uses / std::max<uint64_t>(1, num_uses) << kDepthBits; }
+    std::pair<Stamp, uint64_t> order_of_reuse() const { return {used(), life}; }
   };
   // Who outlives the tier, a disk that hangs, finds out by this.
   struct Alive {
@@ -227,8 +250,9 @@ class Regions {
   };
 
   // REQUIRES (all with `out`, and place()): mutex_ held. What is put there is started without it.
-  bool begin_region();
-  void end_region(Requests* out);
+  bool writes_enough() const;  // A further region would take too much memory.
+  bool begin_region(uint32_t stream);
+  void end_region(uint32_t stream, Requests* out);
   void end_place(uint32_t number, Requests* out);
   void write_out(uint32_t number, Requests* out);
   void write_piece(const std::shared_ptr<Writing>& writing, Requests* out);
@@ -239,6 +263,7 @@ class Regions {
   void turn_on();
   // regions_journal.cc; these too.
   void note_region(uint32_t number);
+  void note_uses(uint32_t number, const RegionTable& table);
   void note_removal(DiskRef ref);
   void begin_leaving(uint32_t number);
   bool journal_hangs() const;
@@ -257,12 +282,13 @@ class Regions {
   const std::shared_ptr<DisksCommon> common_;
   const bool journal_;
   std::atomic<bool> on_{true};
+  std::atomic<Stamp> next_victim_{0};
 
   mutable std::mutex mutex_;
   // Guarded by mutex_.
   std::vector<Region> regions_;
   std::deque<uint32_t> free_;
-  uint32_t filling_ = UINT32_MAX;
+  std::array<uint32_t, kStreamsMax> filling_;  // by stream
   uint32_t num_in_memory_ = 0;
   uint32_t num_leaving_ = 0;
   uint32_t num_unused_ = 0;  // never held anything

@@ -99,10 +99,17 @@ void Regions::hold_back() {
   on_ = false;
 }
 
-void Regions::leave_out() {
-  close();
+void Regions::leave_out(bool keep_lock) {
+  keep_lock ? hold_back() : close();
   const std::lock_guard lock(mutex_);
-  left_out_ = true;
+  closed_ = left_out_ = true;
+}
+
+bool Regions::void_blocks() {
+  const int error = file_->void_header();
+  say(error == 0 ? "ssd: no journal can record a removal, so the next start empties this disk"
+                 : "ssd: its header cannot be written: " + errno_text(error));
+  return error == 0;
 }
 
 void Regions::go_on() {

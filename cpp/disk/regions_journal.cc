@@ -12,7 +12,7 @@ constexpr std::chrono::milliseconds kLookAtJournal{20};
 
 // What is left of a journal's regions that lie in this file, by their number in it.
 std::map<uint32_t, RegionTable> tables_in(const JournalTable& table, const DiskFile::Found& header,
-                                          const Regions::Space& space) {
+                                          const Regions::Space& space, const StampClock& clock) {
   const uint32_t in_turn = table.contains("cut") ? 1 : header.num_files;
   std::map<uint32_t, RegionTable> tables;
   for (const auto& [key, value] : table) {
@@ -20,6 +20,8 @@ std::map<uint32_t, RegionTable> tables_in(const JournalTable& table, const DiskF
     if (key[0] != 'r' || key.size() != 5) continue;
     const uint32_t region = region_in(key);
     if (region % in_turn != header.file || !found.decode(value)) continue;
+    if (const auto uses = table.find(journal_key('u', region)); uses != table.end())
+      found.decode_uses(uses->second, clock);
     std::erase_if(found.lines, [&](RegionTable::Line& line) {
       line.record.space = space(*line.record.space, 0);
       return line.record.space == nullptr ||
@@ -48,16 +50,34 @@ std::map<uint32_t, RegionTable> cut_anew(std::map<uint32_t, RegionTable> tables,
 
 }  // namespace
 
-void Regions::note_region(uint32_t number) {
-  const Region& region = regions_[number];
+RegionTable Regions::Region::table() const {
   RegionTable table;
-  table.life = region.life;
-  for (uint32_t position = 0; position < region.places.size(); ++position) {
-    const Place& place = region.places[position];
+  table.life = life;
+  for (uint32_t position = 0; position < places.size(); ++position) {
+    const Place& place = places[position];
     if (place.live) table.lines.push_back({position, place.offset, place.record});
   }
+  return table;
+}
+
+void Regions::note_region(uint32_t number) {
+  const RegionTable table = regions_[number].table();
   note_change(journal_key('r', number), table.encode(), false);
+  note_uses(number, table);
   names_region_ = true;
+}
+
+void Regions::note_uses(uint32_t number, const RegionTable& table) {
+  note_change(journal_key('u', number), table.encode_uses(common_->clock), false);
+  regions_[number].uses_changed = false;
+}
+
+void Regions::note_changed_uses() {
+  for (uint32_t number = 0; number < file_->num_regions(); ++number) {
+    const std::lock_guard lock(mutex_);
+    const Region& region = regions_[number];
+    if (region.state == State::kKept && region.uses_changed) note_uses(number, region.table());
+  }
 }
 
 void Regions::note_removal(DiskRef ref) {
@@ -68,6 +88,7 @@ void Regions::note_removal(DiskRef ref) {
 void Regions::begin_leaving(uint32_t number) {
   note_change(journal_key('r', number), std::nullopt, true);
   note_change(journal_key('x', number), std::nullopt, true);
+  note_change(journal_key('u', number), std::nullopt, true);
   regions_[number].state = State::kLeaving;
   regions_[number].forgotten_by = going_;
   ++num_leaving_;
@@ -173,7 +194,7 @@ void Regions::restore(const JournalTable& table, const Space& space, const Know&
   const uint64_t was = table.contains("cut") ? journal_number(table, "cut") : header.region_bytes;
   const bool same = header.num_files == 1 && header.num_regions == regions_.size() &&
                     header.region_bytes == region_bytes && was == region_bytes;
-  auto tables = tables_in(table, header, space);
+  auto tables = tables_in(table, header, space, common_->clock);
   if (!same) tables = cut_anew(std::move(tables), was, region_bytes);
   {
     const std::lock_guard lock(mutex_);
@@ -181,6 +202,7 @@ void Regions::restore(const JournalTable& table, const Space& space, const Know&
     if (!same) {  // One transaction replaces all regions; the header follows it.
       note_change("r", std::nullopt, true);
       note_change("x", std::nullopt, true);
+      note_change("u", std::nullopt, true);
       note_change("cut", journal_text(region_bytes), true);
     }
   }
@@ -209,7 +231,7 @@ void Regions::restore_region(uint32_t number, const RegionTable& table, bool not
   for (const RegionTable::Line& line : table.lines) {
     if (region.places.size() <= line.position) region.places.resize(line.position + 1);
     region.places[line.position] = {line.record, line.offset, true, false};
-    ++region.live;
+    region.add(line.record);
     ++usage_.blocks;
     usage_.bytes += line.record.length;
   }

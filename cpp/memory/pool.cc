@@ -41,11 +41,14 @@ uint64_t cell_bytes(SizeClass size_class) {
   return kFrameBytes / cells_per_frame(size_class) / kSlotAlign * kSlotAlign;
 }
 
+Shape shape_in(SizeClass size_class, uint64_t bytes) {
+  if (size_class != kLargeClass) return {size_class, 1};
+  const uint64_t each = cell_bytes(kLargeClass);
+  return {kLargeClass, static_cast<uint32_t>((bytes + each - 1) / each)};
+}
+
 Shape shape_of(uint64_t bytes) {
-  if (bytes > cell_bytes(0)) {
-    const uint64_t each = cell_bytes(kLargeClass);
-    return {kLargeClass, static_cast<uint32_t>((bytes + each - 1) / each)};
-  }
+  if (bytes > cell_bytes(0)) return shape_in(kLargeClass, bytes);
   // The class with the smallest cell that still holds it: classes are in falling order.
   SizeClass best = 0;
   SizeClass high = kNumClasses;
@@ -315,26 +318,28 @@ void Pool::unlist_large(SlotId slot) {
 
 // ---- take, commit, free ------------------------------------------------------------------------
 
+// Makes the next cell of the class's begun frame a slot, which is on no list.
+SlotId Pool::carve(SizeClass size_class) {
+  uint32_t& frame = carving_[size_class];
+  Frame& record = frames_[frame];
+  const SlotId slot = new_slot();
+  slots_[slot].size_class = size_class;
+  segment_.header(slot).offset =
+      uint64_t{frame} * kFrameBytes + record.num_owned * cell_bytes(size_class);
+  record.cells[record.num_owned++] = slot;
+  if (record.num_owned == cells_per_frame(size_class)) frame = kNoFrame;
+  return slot;
+}
+
 std::optional<SlotId> Pool::take_small(SizeClass size_class) {
-  SlotId slot;
-  if (free_small_[size_class].size > 0) {
-    slot = pop_free(free_small_[size_class]);
-  } else {
-    uint32_t& frame = carving_[size_class];
-    if (frame == kNoFrame) {
-      const auto fresh = take_frame();
-      if (!fresh) return std::nullopt;
-      frame = *fresh;
-      cut(frame, size_class);
-    }
-    Frame& record = frames_[frame];
-    slot = new_slot();
-    slots_[slot].size_class = size_class;
-    segment_.header(slot).offset =
-        uint64_t{frame} * kFrameBytes + record.num_owned * cell_bytes(size_class);
-    record.cells[record.num_owned++] = slot;
-    if (record.num_owned == cells_per_frame(size_class)) frame = kNoFrame;
+  FreeList& list = free_small_[size_class];
+  if (list.size == 0 && carving_[size_class] == kNoFrame) {
+    const auto fresh = take_frame();
+    if (!fresh) return std::nullopt;
+    cut(*fresh, size_class);
+    carving_[size_class] = *fresh;
   }
+  const SlotId slot = list.size > 0 ? pop_free(list) : carve(size_class);
   count_taken(frame_of(slot), 1, true);
   return slot;
 }
@@ -376,24 +381,55 @@ std::optional<SlotId> Pool::take_large(uint32_t cells) {
   return slot;
 }
 
-std::optional<Pool::Taken> Pool::take(uint64_t bytes) {
-  const Shape shape = shape_of(bytes);
-  const std::lock_guard lock(mutex_);
-  const auto slot =
-      shape.size_class == kLargeClass ? take_large(shape.cells) : take_small(shape.size_class);
-  if (!slot) return std::nullopt;
-  slots_[*slot].state = SlotState::kGranted;
-  slots_[*slot].entry = kNoEntry;
-  taken_bytes_ += shape_bytes(shape);
-  ++num_taken_;
-  // Still odd: an older grant or lease of this slot can no longer match.
-  const uint64_t generation = segment_.header(*slot).generation.load(std::memory_order_relaxed) + 2;
-  segment_.header(*slot).generation.store(generation, std::memory_order_release);
-  return Taken{*slot, generation, first_extents(*slot, bytes)};
+// Frames that are only begun may be a quarter of the pool. Beyond that a class gets one when it has
+// borrowed half as much.
+bool Pool::borrows(SizeClass size_class) const {
+  constexpr size_t kBegunShare = 4, kBegunMin = 3;
+  if (size_class == kLargeClass || free_small_[size_class].size > 0 ||
+      carving_[size_class] != kNoFrame ||
+      2 * num_borrowed_[size_class] >= cells_per_frame(kLargeClass))
+    return false;
+  const size_t begun = kNumClasses - static_cast<size_t>(std::ranges::count(carving_, kNoFrame));
+  return begun >= std::max(kBegunMin, frames_.size() / kBegunShare);
 }
 
-uint64_t Pool::commit(SlotId slot, const BlockKey& key, uint64_t length, uint32_t content_id,
-                      EntryRef entry) {
+std::optional<SlotId> Pool::take_slot(const Shape& shape, SizeClass own) {
+  if (shape.size_class != kLargeClass) return take_small(shape.size_class);
+  const auto slot = take_large(shape.cells);
+  if (!slot) return std::nullopt;
+  large_.at(*slot).borrower = own;
+  num_borrowed_[own] += shape.cells;
+  return slot;
+}
+
+Pool::Taken Pool::grant(SlotId slot, uint64_t bytes) {
+  slots_[slot].state = SlotState::kGranted;
+  slots_[slot].entry = kNoEntry;
+  taken_bytes_ += slot_bytes(slot);
+  ++num_taken_;
+  // Still odd: an older grant or lease of this slot can no longer match.
+  const uint64_t generation = segment_.header(slot).generation.load(std::memory_order_relaxed) + 2;
+  segment_.header(slot).generation.store(generation, std::memory_order_release);
+  return Taken{slot, generation, first_extents(slot, bytes)};
+}
+
+std::optional<Pool::Taken> Pool::take(uint64_t bytes) {
+  const Shape shape = shape_of(bytes);
+  const SizeClass own = shape.size_class;
+  const std::lock_guard lock(mutex_);
+  auto slot = borrows(own) ? take_slot(shape_in(kLargeClass, bytes), own) : std::nullopt;
+  if (!slot) slot = take_slot(shape, own);
+  return slot ? std::optional(grant(*slot, bytes)) : std::nullopt;
+}
+
+std::optional<Pool::Taken> Pool::take_in(SizeClass size_class, uint64_t bytes) {
+  const std::lock_guard lock(mutex_);
+  const auto slot = take_slot(shape_in(size_class, bytes), shape_of(bytes).size_class);
+  return slot ? std::optional(grant(*slot, bytes)) : std::nullopt;
+}
+
+SizeClass Pool::commit(SlotId slot, const BlockKey& key, uint64_t length, uint32_t content_id,
+                       EntryRef entry) {
   const std::lock_guard lock(mutex_);
   require(slots_[slot].state == SlotState::kGranted, "only a granted slot is committed");
   slots_[slot].state = SlotState::kCommitted;
@@ -407,7 +443,7 @@ uint64_t Pool::commit(SlotId slot, const BlockKey& key, uint64_t length, uint32_
       large == large_.end() ? 1 : static_cast<uint32_t>(large->second.extents.size());
   const uint64_t generation = header.generation.load(std::memory_order_relaxed) + 1;
   header.generation.store(generation, std::memory_order_release);
-  return generation;
+  return slots_[slot].size_class;
 }
 
 void Pool::free(SlotId slot) {
@@ -430,6 +466,7 @@ void Pool::free(SlotId slot) {
   const LargeSlot& large = large_.at(slot);
   push_free(free_large_[large.cells], slot);
   num_kept_cells_ += large.cells;
+  num_borrowed_[large.borrower] -= large.cells;
   count_taken(large, false);
 }
 

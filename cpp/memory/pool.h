@@ -16,6 +16,7 @@
 //   blocks cannot fragment the pool: any free cells will do, side by side where there are such.
 #pragma once
 
+#include <array>
 #include <cstdint>
 #include <map>
 #include <memory>
@@ -53,6 +54,7 @@ struct Shape {
   auto operator<=>(const Shape&) const = default;
 };
 Shape shape_of(uint64_t bytes);
+Shape shape_in(SizeClass size_class, uint64_t bytes);  // of a block in a slot of that class
 uint64_t shape_bytes(const Shape& shape);
 // How many slots of a shape empty frames hold, and how many frames so many slots need.
 uint64_t slots_in(uint64_t frames, const Shape& shape);
@@ -84,11 +86,13 @@ class Pool {
     uint64_t generation = 0;
     Extents extents;
   };
-  // A slot for `bytes`, out of free memory of any shape; empty if that does not suffice.
+  // A slot for `bytes`, out of free memory of any shape; empty if that does not suffice. Where many
+  // classes have begun a frame each, a further one borrows large cells for its first blocks.
   std::optional<Taken> take(uint64_t bytes);
-  // REQUIRES: granted. Fills in the header and makes the generation even.
-  uint64_t commit(SlotId slot, const BlockKey& key, uint64_t length, uint32_t content_id,
-                  EntryRef entry);
+  std::optional<Taken> take_in(SizeClass size_class, uint64_t bytes);
+  // REQUIRES: granted. Fills in the header, makes the generation even, and returns the slot's class.
+  SizeClass commit(SlotId slot, const BlockKey& key, uint64_t length, uint32_t content_id,
+                   EntryRef entry);
   // Granted or committed → free.
   void free(SlotId slot);
 
@@ -105,6 +109,14 @@ class Pool {
   std::vector<Occupant> occupants(uint32_t frame) const;
   // Where the slot is, or was: it may have been given away since the caller learnt of it.
   std::vector<uint32_t> frames_of(SlotId slot) const;
+
+  // ---- compaction (pool_compaction.cc)
+  // The free memory of each class in frames that have blocks. No other class can use it.
+  using Holes = std::array<uint64_t, kLargeClass + 1>;
+  Holes holes() const;
+  std::vector<uint32_t> frames_with_holes(SizeClass size_class) const;  // a few, the emptiest first
+  // Grants all that is free in a frame of that class, so that take_in() gives memory elsewhere.
+  std::vector<SlotId> take_holes(uint32_t frame, SizeClass size_class);
 
   uint32_t num_frames() const { return static_cast<uint32_t>(frames_.size()); }
   uint32_t free_frames() const;  // whole ones
@@ -146,7 +158,8 @@ class Pool {
   static_assert(sizeof(Slot) == 16);
   struct LargeSlot {
     uint32_t cells = 0;
-    Extents extents;  // neighbours joined
+    Extents extents;                   // neighbours joined
+    SizeClass borrower = kLargeClass;  // the class of the block that has it
   };
   struct FreeList {
     SlotId head = kNoSlot;
@@ -158,6 +171,10 @@ class Pool {
   void unlink_free(FreeList& list, SlotId slot);
   SlotId pop_free(FreeList& list);
 
+  bool borrows(SizeClass size_class) const;
+  std::optional<SlotId> take_slot(const Shape& shape, SizeClass own);
+  Taken grant(SlotId slot, uint64_t bytes);
+  SlotId carve(SizeClass size_class);
   std::optional<SlotId> take_small(SizeClass size_class);
   std::optional<SlotId> take_large(uint32_t cells);
   std::vector<uint32_t> collect_frames(uint32_t count);
@@ -198,6 +215,7 @@ class Pool {
   uint32_t carving_[kNumClasses];            // the frame of each class with uncarved cells, if any
   std::map<uint32_t, FreeList> free_large_;  // by cells
   std::unordered_map<SlotId, LargeSlot> large_;
+  uint64_t num_borrowed_[kLargeClass + 1] = {};  // large cells, by the class of their block
   uint64_t taken_bytes_ = 0;
   uint64_t num_taken_ = 0;
 };

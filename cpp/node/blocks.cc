@@ -100,7 +100,7 @@ std::vector<StripeChanges> Blocks::take_changes(size_t master) {
   return all;
 }
 
-// Once the tier is full, a new block that is not used again lasts only as long as it is in DRAM.
+// Unless the tier admits every block, a new one may last only as long as it is in DRAM.
 NodeLoad Blocks::load(Nanos now) const {
   if (!clock.timed()) return {};
   const Stamp victim = order.oldest_stamp();
@@ -108,7 +108,8 @@ NodeLoad Blocks::load(Nanos now) const {
   NodeLoad load{true, victim == kNoStamp ? 0 : clock.age_of(victim, now)};
   const uint64_t free_in_tier = tier_index.tier() == nullptr ? 0 : tier_index.tier()->free_bytes();
   load.free_bytes = evictor.free_bytes() + free_in_tier;
-  if (tier.online && free_in_tier == 0) load.ssd_age = clock.age_of(tier.last_victim, now);
+  if (tier.online && free_in_tier == 0) load.ssd_age = clock.age_of(tier.next_victim, now);
+  if (tier.admits_all) load.eviction_age = std::max(load.eviction_age, load.ssd_age);
   load.excess_bytes = quotas.excess_bytes();
   return load;
 }

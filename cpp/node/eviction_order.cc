@@ -14,7 +14,7 @@ void EvictionOrder::insert(const LockedStripe& stripe, uint32_t id, Stamp stamp,
                            bool promoted) {
   policies_[stripe].insert(id, stripe->entry(id).size_class, stamp, hash, promoted);
   note_use(stripe, id, stamp);
-  count_shape(shape_of(stripe->header(id).length), 1);
+  count_shape(stripe, id, 1);
 }
 
 void EvictionOrder::touch(const LockedStripe& stripe, uint32_t id, Stamp stamp, bool used) {
@@ -32,7 +32,7 @@ void EvictionOrder::erase(const LockedStripe& stripe, uint32_t id, bool evicted)
   if (!entry.has(Entry::kParked)) policies_[stripe].erase(id, entry.size_class);
   if (evicted) policies_[stripe].evicted(id, stripe->hash(id));
   publish(stripe, entry.size_class);
-  count_shape(shape_of(stripe->header(id).length), -1);
+  count_shape(stripe, id, -1);
 }
 
 void EvictionOrder::count_busy(const LockedStripe& stripe, uint32_t id, int change) {
@@ -64,7 +64,8 @@ void EvictionOrder::note_use(const LockedStripe& stripe, uint32_t id, Stamp stam
   publish(stripe, size_class);
 }
 
-void EvictionOrder::count_shape(const Shape& shape, int change) {
+void EvictionOrder::count_shape(const LockedStripe& stripe, uint32_t id, int change) {
+  const Shape shape = shape_in(stripe->entry(id).size_class, stripe->header(id).length);
   num_of_class_[shape.size_class].fetch_add(change, std::memory_order_relaxed);
   if (shape.size_class != kLargeClass) return;
   const std::lock_guard lock(mutex_);

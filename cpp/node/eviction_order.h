@@ -18,6 +18,7 @@ class EvictionOrder {
   void erase(const LockedStripe& stripe, uint32_t id, bool evicted);
   void count_busy(const LockedStripe& stripe, uint32_t id, int change);
   void unpark(const LockedStripe& stripe, uint32_t id, Stamp stamp = 0, bool used = false);
+  void note_use(const LockedStripe& stripe, uint32_t id, Stamp stamp);  // for the block's frame
 
   Stamp stamp_of(const LockedStripe& stripe, uint32_t id) const {
     return policies_[stripe].stamp_of(id);
@@ -48,8 +49,7 @@ class EvictionOrder {
     return oldest_[(size_class * rule_.num_lists() + list) * kStripes + stripe];
   }
   void publish(const LockedStripe& stripe, SizeClass size_class);
-  void note_use(const LockedStripe& stripe, uint32_t id, Stamp stamp);
-  void count_shape(const Shape& shape, int change);
+  void count_shape(const LockedStripe& stripe, uint32_t id, int change);
 
   PolicyRule rule_;
   alignas(64) PerStripe<Policy> policies_{rule_};

@@ -44,11 +44,18 @@ std::optional<Pool::Taken> Evictor::take_slot(Tenant* tenant, uint64_t length,
   const Quotas::MayEvict verdict = quotas_.may_evict(*tenant, clock_.current());
   if (verdict == Quotas::MayEvict::kAnyBlock) return take_slot(length, limits);
   if (verdict == Quotas::MayEvict::kNothing) return std::nullopt;
-  for (uint64_t freed = 0; const uint64_t bytes = evict_of_tenant(*tenant, limits);) {
+  // The tenant pays for its slot with its own blocks, of whatever size they are.
+  for (uint64_t freed = 0;;) {
+    if (freed >= length) {
+      if (auto taken = pool_.take(length)) return taken;
+      const Compacted compacted = compact_for(shape_of(length));
+      if (compacted == Compacted::kStuck) return take_slot(length, limits);
+      if (compacted == Compacted::kFrameFreed) continue;
+    }
+    const uint64_t bytes = evict_of_tenant(*tenant, limits);
+    if (bytes == 0) return std::nullopt;
     freed += bytes;
-    if (auto taken = freed >= length ? pool_.take(length) : std::nullopt) return taken;
   }
-  return std::nullopt;
 }
 
 // Evicts something that helps a block of this shape. It fails if all of that is busy or too young.
@@ -58,7 +65,7 @@ bool Evictor::evict_for(const Shape& shape, const EvictionLimits& limits) {
   if (static_cast<int64_t>(shape_bytes(shape)) + table_.busy_bytes() >
       static_cast<int64_t>(pool_.capacity_bytes()))
     return false;
-  if (evict_over_quota(limits)) return true;
+  if (evict_over_quota(shape, limits)) return true;
   const SizeClass own = shape.size_class;
   const Stamp own_oldest = order_.next_victim(own).stamp, other_oldest = order_.oldest_stamp(own);
   const uint64_t now = clock_.current();
@@ -80,7 +87,30 @@ bool Evictor::evict_for(const Shape& shape, const EvictionLimits& limits) {
   return false;
 }
 
-bool Evictor::evict_over_quota(const EvictionLimits& limits) {
+// Frees a frame of another class that has one to spare beyond its reserve. It is stuck if blocks in
+// use prevent that although the holes add up to several frames: further victims would not help.
+Evictor::Compacted Evictor::compact_for(const Shape& shape) {
+  constexpr uint64_t kStuckBytes = 3 * kFrameBytes;
+  Pool::Holes spare = pool_.holes();
+  spare[shape.size_class] = 0;
+  if (std::ranges::max(spare) < kFrameBytes) return Compacted::kTooFewHoles;
+  for (const Shape& other : order_.shapes_in_use())
+    spare[other.size_class] -=
+        std::min(spare[other.size_class], reserve_for(other) * shape_bytes(other));
+  for (SizeClass size_class = 0; size_class <= kLargeClass; ++size_class) {
+    if (spare[size_class] < kFrameBytes) continue;
+    const uint64_t before = pool_.holes()[size_class];
+    if (compactor_.free_frame(size_class) && pool_.holes()[size_class] < before)
+      return Compacted::kFrameFreed;
+  }
+  return std::ranges::max(spare) < kStuckBytes ? Compacted::kTooFewHoles : Compacted::kStuck;
+}
+
+// A victim may be of any size, so its room may reach this shape only by compaction.
+bool Evictor::evict_over_quota(const Shape& shape, const EvictionLimits& limits) {
+  if (!quotas_.any()) return false;
+  const Compacted compacted = compact_for(shape);
+  if (compacted != Compacted::kTooFewHoles) return compacted == Compacted::kFrameFreed;
   return std::ranges::any_of(quotas_.over_quota(),
                              [&](Tenant* tenant) { return evict_of_tenant(*tenant, limits) > 0; });
 }
@@ -198,16 +228,14 @@ Evictor::Outcome Evictor::demote(LockedStripe& stripe, uint32_t id, const Evicti
   if (tier == nullptr) return Outcome::kMayDrop;
   const Entry& entry = stripe->entry(id);
   const BlockName name = stripes_.name(entry.key, namespaces_.at(entry.name_space()));
-  const Tenant* const tenant = name.space.tenant.load();
-  const bool over_quota = tenant != nullptr && tenant->ssd.share() >= 1;
   const auto copy = tier_index_.find(stripe, name);
-  if (copy ? copy->generation > at_risk
-           : !tier->admits(name.fingerprint(), entry.has(Entry::kUsedAgain), over_quota))
+  if (copy ? copy->generation > at_risk && !tier->expiring(*copy, order_.stamp_of(stripe, id))
+           : !tier->admits(name.fingerprint(), entry.has(Entry::kUsedAgain | Entry::kKept)))
     return Outcome::kMayDrop;
   // These two may throw bad_alloc, so they come before anything is reserved.
   BlockRecord record = table_.record(stripe, id, name.space);
   const Extents extents = pool_.extents(entry.slot, record.length);
-  const Tier::Room room = tier->reserve(record.length, !limits.unwritten);
+  const Tier::Room room = tier->reserve(record.length, name.space, !limits.unwritten);
   if (room.later && !limits.unwritten) return Outcome::kTierBehind;
   if (room.memory.empty()) return Outcome::kMayDrop;
   table_.lease(stripe, id);
@@ -245,7 +273,7 @@ bool Evictor::refill_reserves() {
   for (const Shape& shape : order_.shapes_in_use()) {
     bool found = true;
     while (found && !reserve_full(shape))
-      found = evict_over_quota({}) ||
+      found = evict_over_quota(shape, {}) ||
               evict_other_frame(shape.size_class, {order_.next_victim(shape.size_class).stamp}) ||
               evict_of_class(shape.size_class, {});
     all &= found;  // A size whose blocks are all busy does not starve the others.

@@ -3,8 +3,8 @@
 // Threads: any. It has no thread and never waits.
 #pragma once
 
+#include "node/compactor.h"
 #include "node/quotas.h"
-#include "node/table.h"
 
 namespace kvstore {
 
@@ -39,7 +39,9 @@ class Evictor {
   enum class Outcome : uint8_t { kGone, kUsedMeanwhile, kTierBehind, kMayDrop };
   using AgedFrame = std::pair<Stamp, uint32_t>;  // by its youngest block
   bool evict_for(const Shape& shape, const EvictionLimits& limits);
-  bool evict_over_quota(const EvictionLimits& limits);
+  enum class Compacted : uint8_t { kFrameFreed, kTooFewHoles, kStuck };
+  Compacted compact_for(const Shape& shape);
+  bool evict_over_quota(const Shape& shape, const EvictionLimits& limits);
   uint64_t evict_of_tenant(Tenant& tenant, const EvictionLimits& limits);  // Returns the bytes.
   bool evict_of_class(SizeClass size_class, const EvictionLimits& limits);
   bool evict_other_frame(SizeClass own, const EvictionLimits& limits);
@@ -60,6 +62,7 @@ class Evictor {
   Quotas& quotas_;
   TierIndex& tier_index_;
   BlockTable& table_;
+  Compactor compactor_{segment_, pool_, stripes_, table_};
   const uint64_t reserve_blocks_;
   std::atomic<bool> growing_{false};
   // What a size class knows of the frames of the others.

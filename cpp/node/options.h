@@ -24,7 +24,9 @@ struct NodeOptions {
   bool in_cluster = false;       // Batches follow the clock, so that ages compare between nodes.
   std::vector<std::string> ssd;  // a folder on each device
   uint64_t ssd_bytes = 0;        // of each
-  bool io_uring = true;          // where the system has it
+  std::string ssd_admission = "all";  // or "reused"
+  double ssd_write_budget = 0;        // drive writes a day; 0 has no bound
+  bool io_uring = true;               // where the system has it
 
   void fields(auto& c) {
     c("dram_bytes", dram_bytes)("lock_memory", lock_memory)("grow", grow);
@@ -33,6 +35,7 @@ struct NodeOptions {
     c("pin_fraction", pin_fraction)("lease_ns", lease_ns)("grant_ns", grant_ns);
     c("copy_threads", copy_threads)("log_evictions", log_evictions)("policy", policy);
     c("in_cluster", in_cluster)("ssd", ssd)("ssd_bytes", ssd_bytes)("io_uring", io_uring);
+    c("ssd_admission", ssd_admission)("ssd_write_budget", ssd_write_budget);
   }
 };
 

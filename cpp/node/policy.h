@@ -30,7 +30,6 @@
 
 namespace kvstore {
 
-inline constexpr unsigned kDepthBits = 16;
 inline Stamp make_stamp(uint64_t batch, size_t depth) {
   return (batch << kDepthBits) | (((Stamp{1} << kDepthBits) - 1) - depth);
 }

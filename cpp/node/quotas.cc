@@ -71,7 +71,9 @@ void Quotas::set(std::span<const wire::Quota> quotas, const Uses& reported,
                  uint64_t cluster_bytes) {
   const auto capacity = static_cast<double>(std::max(pool_bytes_, cluster_bytes));
   const double scale = capacity / static_cast<double>(pool_bytes_);
+  uint32_t streams = 0;
   const auto apply = [&](Tenant& tenant, const wire::Quota& quota) {
+    tenant.ssd_stream.store(quota.most.ssd == wire::kNoQuota ? 0 : ++streams);
     const auto at = reported.find(tenant.name);
     const wire::Use here = at == reported.end() ? wire::Use{} : at->second;
     tenant.dram.set_quota(quota.most.dram, quota.used.dram, here.dram, scale);
@@ -169,7 +171,7 @@ double Quotas::fill() const {
 double Quotas::share_max() const { return std::max(fill(), kFillMin); }
 
 std::vector<Tenant*> Quotas::over_quota() const {
-  if (!any_quota_.load(std::memory_order_relaxed)) return {};
+  if (!any()) return {};
   const double most = share_max();
   std::vector<std::pair<double, Tenant*>> found;
   {

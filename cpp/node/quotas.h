@@ -37,6 +37,7 @@ class Tenant {
   explicit Tenant(std::string its_name) : name(std::move(its_name)) {}
   const std::string name;
   Account dram, ssd, pinned;
+  std::atomic<uint32_t> ssd_stream{0};  // With an SSD quota its blocks get regions of their own.
   // Until this batch its puts count as beyond its quota: its share dips while one is under way.
   std::atomic<uint64_t> beyond_until{0};
 
@@ -73,6 +74,7 @@ class Quotas {
   uint64_t num_pinned() const { return num_pinned_.load(std::memory_order_relaxed); }
 
   // ---- what the evictor asks
+  bool any() const { return any_quota_.load(std::memory_order_relaxed); }
   std::vector<Tenant*> over_quota() const;  // those with blocks in DRAM, the furthest over first
   enum class MayEvict : uint8_t { kAnyBlock, kOwnBlocks, kNothing };
   MayEvict may_evict(Tenant& tenant, uint64_t batch) const;  // for its put into a full node

@@ -19,6 +19,15 @@ DiskRef to_disk(TierRef ref) {
 
 }  // namespace
 
+DiskOptions disk_options(const NodeOptions& options) {
+  return {options.ssd,
+          options.ssd_bytes,
+          options.io_uring,
+          true,
+          {options.ssd_admission == "reused", options.ssd_write_budget},
+          options.in_cluster ? BatchClock::at(monotonic_now()) : 0};
+}
+
 SsdTier::~SsdTier() {
   stopping_.store(true);
   disks_->wake();
@@ -27,16 +36,19 @@ SsdTier::~SsdTier() {
 
 Regions& SsdTier::disk_of(TierRef ref) const { return disks_->of(to_disk(ref)); }
 
-// Regions are reused whole, so a tenant over its quota loses the block that would come. It may not
-// take a disk's last regions either, since the oldest ones are emptied to replace those.
-bool SsdTier::admits(uint64_t fingerprint, bool reused, bool over_quota) {
-  if (!disks_->on() || (!reused && !disks_->admits(fingerprint))) return false;
-  return !over_quota || disks_->free_bytes() > disks_->size() * kFreeAhead * disks_->region_bytes();
+bool SsdTier::admits(uint64_t fingerprint, bool reused) {
+  return disks_->on() && disks_->admits(fingerprint, reused);
 }
 
-Tier::Room SsdTier::reserve(uint64_t length, bool caller_waits) {
+bool SsdTier::expiring(TierRef ref, Stamp stamp) const {
+  return disk_of(ref).expiring(to_disk(ref), stamp) && disks_->free_bytes() == 0;
+}
+
+// Regions are reused whole, so a tenant can replace its own oldest blocks only in regions of its own.
+Tier::Room SsdTier::reserve(uint64_t length, const Namespace& space, bool caller_waits) {
+  const Tenant* const tenant = space.tenant.load();
   bool later = false;
-  auto room = disks_->reserve(length, &later);
+  auto room = disks_->reserve(length, tenant == nullptr ? 0 : tenant->ssd_stream.load(), &later);
   if (later && !caller_waits) disks_->passed_over();
   if (!room) return {{}, {}, nullptr, later};
   return {to_tier(room->ref), room->memory, std::move(room->owner)};
@@ -91,7 +103,9 @@ void SsdTier::start(TierIndex& index, Callback wake_evictor, Callback room_freed
           if (stopping_.load()) return;
           wake();
           try {
-            while (const auto leaving = disks_->leaving()) empty_region(index, *leaving);
+            restore_pins();
+            while (const auto leaving = disks_->leaving(index.over_quota()))
+              empty_region(index, *leaving);
             disks_->look_after();
           } catch (const std::bad_alloc&) {
             continue;  // The next round may find memory.
@@ -104,14 +118,9 @@ void SsdTier::start(TierIndex& index, Callback wake_evictor, Callback room_freed
 
 void SsdTier::empty_region(TierIndex& index, const Regions::Leaving& leaving) {
   rewrite(index, leaving.used);
-  Stamp victim = kNoStamp;
   for (const DiskRef ref : leaving.blocks) {
-    const auto block = find(to_tier(ref), nullptr);
-    if (!block) continue;
-    victim = std::min(victim, block->record.used);
-    index.lose(*block, true);
+    if (const auto block = find(to_tier(ref), nullptr)) index.lose(*block, true);
   }
-  if (victim != kNoStamp) last_victim_.store(victim);
   disks_->disk(leaving.disk).forget(leaving.region);
 }
 
@@ -129,7 +138,8 @@ void SsdTier::rewrite(TierIndex& index, const std::vector<DiskRef>& hit) {
   }
   const auto write = [&](size_t i, std::span<const uint8_t> bytes, bool) {
     BlockRecord record = wanted[i].record;  // It may throw bad_alloc, so it comes first.
-    const Room room = bytes.empty() ? Room{} : reserve(bytes.size(), true);
+    const Room room =
+        bytes.empty() ? Room{} : reserve(bytes.size(), index.name_of(record).space, true);
     if (room.memory.empty()) return;
     std::ranges::copy(bytes, room.memory.data());
     index.move(wanted[i], room.ref, std::move(record));
@@ -138,13 +148,15 @@ void SsdTier::rewrite(TierIndex& index, const std::vector<DiskRef>& hit) {
 }
 
 std::vector<Disks::Restored> SsdTier::restore(
-    Blocks& blocks, const std::vector<std::optional<JournalTable>>& journals) {
+    Blocks& blocks, Promoter& promoter, const std::vector<std::optional<JournalTable>>& journals) {
   const auto open = [&](const std::string& digest, uint32_t version) -> const std::string* {
     Namespace* const space = blocks.namespaces.open(digest);
     if (space != nullptr && version > 0) blocks.table.clear(*space, version);
     return space == nullptr ? nullptr : &space->digest;
   };
+  std::vector<TierRef> pins;
   auto outcomes = disks_->restore(journals, open, [&](DiskRef ref, const BlockRecord& record) {
+    if (record.kept) pins.push_back(to_tier(ref));
     return blocks.tier_index.restore(to_tier(ref), record);
   });
   for (const auto& journal : journals) {
@@ -157,10 +169,48 @@ std::vector<Disks::Restored> SsdTier::restore(
       blocks.quotas.bind(*space, wire::decode<wire::Label>(label, 1).value_or(wire::Label{}));
     }
   }
+  {
+    const std::lock_guard lock(pins_mutex_);
+    pins_ = std::move(pins);
+    blocks_ = &blocks;
+    promoter_ = &promoter;
+  }
+  restore_pins();
+  disks_->want_work();
   return outcomes;
 }
 
+// The pin then lives in DRAM alone. Left in the journal, it would come back after an unpin.
+void SsdTier::restore_pins() {
+  constexpr size_t kPinsAtOnce = 64;
+  const std::lock_guard lock(pins_mutex_);
+  if (pins_.empty() || !disks_->on()) return;
+  std::map<const Namespace*, std::vector<BlockKey>> by_space;
+  std::vector<TierRef> restored;
+  std::erase_if(pins_, [&](TierRef ref) {
+    const auto block = find(ref, nullptr);
+    if (!block || !block->readable) return !block;
+    by_space[&blocks_->tier_index.name_of(block->record).space].push_back(block->record.key);
+    restored.push_back(ref);
+    return true;
+  });
+  for (const auto& [space, keys] : by_space) {
+    for (KeySpan left = keys; !left.empty();) {
+      if (stopping_.load()) return;
+      const KeySpan some = left.first(std::min(left.size(), kPinsAtOnce));
+      left = left.subspan(some.size());
+      const CallLimits limits{later(monotonic_now(), kJournalPatience), &stopping_};
+      const auto promoted = promoter_->promote(some, *space, false, limits);
+      for (const BlockKey& key : some) blocks_->table.keep(key, *space, true, true);
+    }
+  }
+  for (const TierRef ref : restored) disk_of(ref).set_kept(to_disk(ref), false);
+  for (size_t disk = 0; !restored.empty() && disk < disks_->size(); ++disk)
+    disks_->disk(disk).note_changed_uses();
+}
+
 void SsdTier::save(Blocks& blocks, Nanos deadline) {
+  restore_pins();  // It waits for one that is under way, which would clear the pins that this sets.
   // It writes no more than the tier has room for, so that the oldest do not replace the youngest.
   const uint64_t last_generation = disks_->lives() + disks_->regions_to_save();
   const uint64_t region_bytes = disks_->region_bytes();
@@ -168,7 +218,8 @@ void SsdTier::save(Blocks& blocks, Nanos deadline) {
   std::map<uint64_t, uint64_t> bytes_by_generation;
   blocks.stripes.for_each([&](const LockedStripe& stripe) {
     stripe->for_each_live([&](uint32_t id, const Entry& entry) {
-      by_age.emplace_back(blocks.order.stamp_of(stripe, id), stripe->ref(id));
+      by_age.emplace_back(entry.has(Entry::kKept) ? kNoStamp : blocks.order.stamp_of(stripe, id),
+                          stripe->ref(id));
       const uint64_t length = disk_aligned(stripe->header(id).length);
       if (length == 0 || length > region_bytes) return;
       const Namespace& space = blocks.namespaces.at(entry.name_space());
@@ -183,6 +234,15 @@ void SsdTier::save(Blocks& blocks, Nanos deadline) {
     while (monotonic_now() < deadline && disks_->on() && !blocks.evictor.write_back(ref, at_risk))
       std::this_thread::sleep_for(std::chrono::milliseconds(1));
   }
+  blocks.stripes.for_each([&](const LockedStripe& stripe) {
+    stripe->for_each_live([&](uint32_t id, const Entry& entry) {
+      const Namespace& space = blocks.namespaces.at(entry.name_space());
+      const auto copy = blocks.tier_index.find(stripe, blocks.stripes.name(entry.key, space));
+      if (!copy) return;
+      touch(*copy, blocks.order.stamp_of(stripe, id), stripe->replicas[id], false);
+      disk_of(*copy).set_kept(to_disk(*copy), entry.has(Entry::kKept));
+    });
+  });
   disks_->finish(std::max(deadline, monotonic_now() + kFinishTimeout));
 }
 

@@ -6,24 +6,28 @@
 #include <thread>
 
 #include "disk/disks.h"
-#include "node/blocks.h"
+#include "node/promoter.h"
 
 namespace kvstore {
+
+DiskOptions disk_options(const NodeOptions& options);
 
 class SsdTier final : public Tier {
  public:
   explicit SsdTier(std::unique_ptr<Disks> disks) : disks_(std::move(disks)) {}
   ~SsdTier() override;
   Disks& disks() const { return *disks_; }
-  // Makes the blocks that the disks' journals name known again.
-  std::vector<Disks::Restored> restore(Blocks& blocks,
+  // Makes the blocks that the disks' journals name known again. Those that were pinned are promoted
+  // and pinned as soon as their disk is on.
+  std::vector<Disks::Restored> restore(Blocks& blocks, Promoter& promoter,
                                        const std::vector<std::optional<JournalTable>>& journals);
   // Writes what is in DRAM, the youngest first, until the deadline, so that a restart finds it.
   void save(Blocks& blocks, Nanos deadline);
 
   void start(TierIndex& index, Callback wake_evictor, Callback room_freed) override;
-  bool admits(uint64_t fingerprint, bool reused, bool over_quota) override;
-  Room reserve(uint64_t length, bool caller_waits) override;
+  bool admits(uint64_t fingerprint, bool reused) override;
+  bool expiring(TierRef ref, Stamp stamp) const override;
+  Room reserve(uint64_t length, const Namespace& space, bool caller_waits) override;
   void commit(TierRef ref, BlockRecord record, bool rewrite) override;
   void abort(TierRef ref) override;
   Held holds(TierRef ref, const BlockKey& key, const Namespace& space) const override;
@@ -32,7 +36,9 @@ class SsdTier final : public Tier {
   void read(std::span<const TierBlock> blocks, Nanos deadline, const Take& take,
             const std::function<bool()>& stopped, const std::function<size_t()>& prepare) override;
   int64_t erase(TierRef ref, bool persisted) override;
-  TierStatus status() const override { return {disks_->on(), disks_->catch_ups(), last_victim_}; }
+  TierStatus status() const override {
+    return {disks_->on(), disks_->catch_ups(), disks_->next_victim(), disks_->admits_all()};
+  }
   bool behind() const override { return disks_->behind(); }
   uint64_t free_bytes() const override { return disks_->free_bytes(); }
   std::string audit(uint64_t num_indexed) const override { return disks_->audit(num_indexed); }
@@ -42,9 +48,13 @@ class SsdTier final : public Tier {
   Regions& disk_of(TierRef ref) const;
   void empty_region(TierIndex& index, const Regions::Leaving& leaving);
   void rewrite(TierIndex& index, const std::vector<DiskRef>& hit);
+  void restore_pins();
 
   const std::unique_ptr<Disks> disks_;
-  std::atomic<Stamp> last_victim_{0};
+  std::mutex pins_mutex_;      // It guards the next three.
+  std::vector<TierRef> pins_;  // of the last process, which are still to be restored
+  Blocks* blocks_ = nullptr;
+  Promoter* promoter_ = nullptr;
   std::atomic<bool> stopping_{false};
   std::thread thread_;
 };

@@ -60,11 +60,10 @@ Status BlockTable::insert(Committing& block) {
   entry.flags = in_tier || copied ? Entry::kInUse | Entry::kUsedAgain : Entry::kInUse;
   if (block.hot) entry.flags |= Entry::kHotCopy;
   stripe->replicas[id] = block.replicas;
-  entry.size_class = shape_of(block.length).size_class;
   entry.set_parts(block.parts);
   if (!block.text.empty()) stripe->set_text(id, std::move(block.text));
   const uint32_t content_id = crc32c(0, entry.parts().data(), entry.parts().size_bytes());
-  pool_.commit(block.slot, block.key, block.length, content_id, stripe->ref(id));
+  entry.size_class = pool_.commit(block.slot, block.key, block.length, content_id, stripe->ref(id));
   stripe->insert(name.hash, id);
   log_.add(stripe, block.key, TierKind::kMemory);
   order_.insert(stripe, id, block.stamp, name.hash, in_tier.has_value());
@@ -140,6 +139,16 @@ void BlockTable::release(const LockedStripe& stripe, uint32_t id) {
   count_busy(stripe, id, -1);
   pool_.free(entry.slot);
   stripe->free(id);
+}
+
+SlotId BlockTable::move(const LockedStripe& stripe, uint32_t id, SlotId to) {
+  Entry& entry = stripe->entry(id);
+  require(entry.live() && !entry.busy(), "only an idle block is moved");
+  const SlotHeader& from = stripe->header(id);
+  pool_.commit(to, entry.key, from.length, from.content_id, stripe->ref(id));
+  std::swap(entry.slot, to);
+  order_.note_use(stripe, id, order_.stamp_of(stripe, id));
+  return to;
 }
 
 Found BlockTable::found(const LockedStripe& stripe, uint32_t id) const {

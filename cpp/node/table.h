@@ -47,6 +47,7 @@ struct BlockCounters {
   std::atomic<uint64_t> commits{0}, evictions{0}, removals{0}, corrupt{0};
   std::atomic<uint64_t> requested{0}, hits{0};  // blocks asked for by match and get, and found
   std::atomic<uint64_t> scrubbed{0}, committed_bytes{0}, pins_refused{0};
+  std::atomic<uint64_t> moved_bytes{0};  // by the compactor
   std::atomic<uint64_t> frame_scans{0};  // searches of all frames for the oldest
 };
 
@@ -83,7 +84,9 @@ class BlockTable {
   // Raises the version by one, or to `to` if that is not zero. Returns the version.
   uint32_t clear(Namespace& space, uint32_t to = 0);
 
-  // ---- for the evictor, the replicas and the scrubber
+  // ---- for the evictor, the compactor, the replicas and the scrubber
+  // Gives an idle block a granted slot of its class that has its bytes. The caller frees the old one.
+  SlotId move(const LockedStripe& stripe, uint32_t id, SlotId to);
   void lease(const LockedStripe& stripe, uint32_t id);  // It does not touch.
   void release(const LockedStripe& stripe, uint32_t id);
   enum class Reason : uint8_t { kRemoved, kEvicted, kCleared, kCorrupt };

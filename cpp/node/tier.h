@@ -32,7 +32,8 @@ struct TierBlock {
 struct TierStatus {
   bool online = false;
   uint64_t catch_ups = 0;  // It grows whenever behind() may have ended.
-  Stamp last_victim = 0;   // the last use of what it evicted last
+  Stamp next_victim = 0;   // the last use of what it evicts next
+  bool admits_all = true;
 };
 
 class Tier {
@@ -43,15 +44,16 @@ class Tier {
   using Callback = std::function<void()>;
   virtual void start(TierIndex& index, Callback wake_evictor, Callback room_freed) = 0;
 
-  // `reused`: the block was used again in DRAM. `over_quota`: its tenant is, in this tier.
-  virtual bool admits(uint64_t fingerprint, bool reused, bool over_quota) = 0;
+  virtual bool admits(uint64_t fingerprint, bool reused) = 0;  // `reused`: after its put
+  // Says whether a copy would be evicted too soon for a block of this stamp, which is written again.
+  virtual bool expiring(TierRef, Stamp) const { return false; }
   struct Room {
     TierRef ref;
     std::span<uint8_t> memory;  // It is empty if there is no room.
     std::shared_ptr<void> owner;
     bool later = false;  // There will be room when the tier has caught up.
   };
-  virtual Room reserve(uint64_t length, bool caller_waits) = 0;
+  virtual Room reserve(uint64_t length, const Namespace& space, bool caller_waits) = 0;
   virtual void commit(TierRef ref, BlockRecord record, bool rewrite) = 0;  // It replaces a copy.
   virtual void abort(TierRef ref) = 0;
 

@@ -67,6 +67,15 @@ void TierIndex::erase_cleared(const LockedStripe& stripe, const Namespace& space
   });
 }
 
+std::set<const std::string*> TierIndex::over_quota() const {
+  std::set<const std::string*> digests;
+  for (const Namespace* const space : namespaces_.all()) {
+    const Tenant* const tenant = space->tenant.load();
+    if (tenant != nullptr && tenant->ssd.share() > 1) digests.insert(&space->digest);
+  }
+  return digests;
+}
+
 bool TierIndex::lose(const TierBlock& block, bool evicted) {
   const BlockName name = name_of(block.record);
   const auto [stripe, id] = stripes_.find(name);

@@ -3,6 +3,8 @@
 // Without a tier the index is empty. Threads: any.
 #pragma once
 
+#include <set>
+
 #include "node/change_log.h"
 #include "node/tier.h"
 
@@ -35,6 +37,7 @@ class TierIndex {
   BlockName name_of(const BlockRecord& record) const {
     return stripes_.name(record.key, *namespaces_.find(*record.space));
   }
+  std::set<const std::string*> over_quota() const;  // the namespaces whose blocks should go first
   // Erases a block that the tier evicts or has found bad. Returns false if it was gone already.
   bool lose(const TierBlock& block, bool evicted);
   void move(const TierBlock& block, TierRef to, BlockRecord record);  // It commits or aborts `to`.

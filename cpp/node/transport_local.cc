@@ -340,6 +340,8 @@ void add_ssd(const DiskUsage& disk, UsageReport* report) {
       {"ssd_read_bytes", disk.read_bytes},
       {"ssd_passed_over", disk.passed_over},
       {"ssd_refused", disk.refused},
+      {"ssd_daily_bytes", static_cast<uint64_t>(static_cast<double>(disk.written_bytes) * 86'400 /
+                                                static_cast<double>(disk.open_s + 1))},
       {"ssd_errors", disk.errors},
       {"ssd_disks", disk.disks},
       {"ssd_disks_off", disk.disks_off},
@@ -376,6 +378,7 @@ UsageReport LocalTransport::usage() {
       {"hits", counters.hits.load()},
       {"commits", counters.commits.load()},
       {"evictions", counters.evictions.load()},
+      {"compacted_bytes", counters.moved_bytes.load()},
       {"removals", counters.removals.load()},
       {"corrupt", counters.corrupt.load()},
       {"scrubbed", counters.scrubbed.load()},

@@ -178,9 +178,7 @@ std::shared_ptr<Node> open_node(const py::kwargs& given) {
   if (!error.empty()) raise_error("InvalidArgument", error);
   std::unique_ptr<Tier> tier;
   if (!options.ssd.empty()) {
-    auto disks = without_gil_if(true, [&] {
-      return Disks::open({options.ssd, options.ssd_bytes, options.io_uring, true}, &error);
-    });
+    auto disks = without_gil_if(true, [&] { return Disks::open(disk_options(options), &error); });
     if (disks == nullptr) raise_error("DiskUnavailable", error);
     tier = std::make_unique<SsdTier>(std::move(disks));
   }

@@ -59,8 +59,8 @@ py::list restore(Node& node, const std::vector<std::optional<JournalTable>>& tab
   if (tables.size() != ssd_of(node).size()) raise_error("InvalidArgument", "give one table a disk");
   constexpr const char* kNames[] = {"kept", "moved", "refused", "stale", "left out"};
   py::list outcomes;
-  for (const auto outcome :
-       without_gil_if(true, [&] { return node.ssd_tier()->restore(node.blocks(), tables); }))
+  for (const auto outcome : without_gil_if(
+           true, [&] { return node.ssd_tier()->restore(node.blocks(), node.promoter(), tables); }))
     outcomes.append(kNames[static_cast<size_t>(outcome)]);
   return outcomes;
 }

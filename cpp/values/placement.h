@@ -53,6 +53,7 @@ struct Candidate {
   uint64_t host = 0;
   bool suspect = false;  // or draining
   NodeLoad load{};
+  bool slow = false;  // as the caller has seen it
 
   // It is unbounded while the node has free space; next come nodes with blocks beyond a quota.
   double age() const {
@@ -63,6 +64,28 @@ struct Candidate {
   }
 };
 
+// Nodes with free space get at most this many times their share of the puts, by capacity. One NIC
+// could not take those of a whole cluster.
+inline constexpr double kFreeShareFactor = 2;
+
+// For the keys beyond that share, it makes such nodes the last choice. A host's only node is exempt.
+inline void ration_free_space(const BlockKey& key, std::span<Candidate> nodes, uint64_t host) {
+  double all = 0, with_space = 0;
+  size_t num_local = 0;
+  for (const Candidate& node : nodes) {
+    if (node.suspect || node.slow) continue;
+    all += static_cast<double>(node.capacity_bytes);
+    if (node.load.free_bytes > 0) with_space += static_cast<double>(node.capacity_bytes);
+    num_local += node.host == host ? 1 : 0;
+  }
+  const double uniform = std::exp(-1 / draw(key, 0, 1));
+  if (uniform * all <= kFreeShareFactor * with_space) return;
+  for (Candidate& node : nodes) {
+    if (node.load.free_bytes > 0 && (node.host != host || num_local > 1))
+      node.load = {.known = true};
+  }
+}
+
 // The groups of nodes for one put, the best first, and each node's weight within its group.
 class PlacementRule {
  public:
@@ -70,7 +93,7 @@ class PlacementRule {
       : host_(host), by_age_(placement == Placement::kAge) {
     bool any_local = false, any_unknown = false;
     for (const Candidate& node : nodes) {
-      if (node.suspect) continue;
+      if (node.suspect || node.slow) continue;
       any_local |= node.host == host;
       any_unknown |= !node.load.known;
       if (node.host == host && !node.load.known) by_age_ = false;
@@ -106,14 +129,14 @@ class PlacementRule {
 
 // Returns the indices of all nodes in the order in which a chain with this first new key tries
 // them; its replicas go to the first few. Every host appears
-// once before any appears twice, and suspects come last.
+// once before any appears twice, and slow nodes and then suspects come last.
 inline std::vector<size_t> place(const BlockKey& key, std::span<const Candidate> nodes,
                                  uint64_t host, Placement placement = Placement::kAge) {
   const PlacementRule rule(nodes, host, placement);
-  std::vector<std::tuple<bool, bool, int, double>> ranks;  // suspect, host repeats, group, draw
+  std::vector<std::tuple<int, bool, int, double>> ranks;  // health, host repeats, group, draw
   ranks.reserve(nodes.size());
   for (const Candidate& node : nodes) {
-    ranks.emplace_back(node.suspect, false, rule.group(node),
+    ranks.emplace_back(2 * int{node.suspect} + int{node.slow}, false, rule.group(node),
                        -draw(key, node.epoch, rule.weight(node)));
   }
   std::vector<size_t> order(nodes.size());

@@ -96,7 +96,8 @@ using Nanos = int64_t;
 inline constexpr Nanos kNever = INT64_MAX;
 inline constexpr Nanos kMillisecond = 1'000'000;
 
-using Stamp = uint64_t;  // It orders blocks by their last use (node/policy.h).
+using Stamp = uint64_t;                     // It orders blocks by their last use (node/policy.h).
+inline constexpr unsigned kDepthBits = 16;  // of a stamp, below its batch
 
 // What a lower tier keeps beside a block's bytes.
 struct BlockRecord {
@@ -107,9 +108,9 @@ struct BlockRecord {
   uint64_t part_bytes = 0;
   std::vector<uint32_t> parts;  // CRC32C of each
   std::string text;             // of a text key, else empty
-  // The SSD tier does not write these two, so a restart forgets them.
   Stamp used = 0;
   uint8_t replicas = 1;  // wanted in the cluster
+  bool kept = false;     // It had a pin without a session when its node stopped.
 };
 
 // How soon a node evicts what it is given (placement.h).
@@ -118,7 +119,7 @@ struct NodeLoad {
   Nanos eviction_age = 0;   // since the last use of the next block that it loses
   uint64_t free_bytes = 0;  // While it has any, its age counts as unbounded.
   bool draining = false;
-  // A full SSD tier admits only blocks that were used again, and copies. They last this long.
+  // Copies last this long, also on an SSD tier that does not admit every block.
   Nanos ssd_age = 0;
   uint64_t excess_bytes = 0;  // of tenants beyond their quota, which go first whatever their age
   void fields(auto& c) { c(known)(eviction_age)(free_bytes)(draining)(ssd_age)(excess_bytes); }

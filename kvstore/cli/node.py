@@ -139,6 +139,22 @@ SsdCapacity = Annotated[
     str | None,
     typer.Option(metavar="SIZE", help="The size that is preallocated in each --ssd folder."),
 ]
+SsdAdmission = Annotated[
+    str,
+    typer.Option(
+        metavar="all|reused",
+        help="What a full SSD tier writes: every evicted block, or only those that it has seen "
+        "twice.",
+    ),
+]
+SsdWriteBudget = Annotated[
+    float,
+    typer.Option(
+        metavar="DWPD",
+        help="The most drive writes a day, counted in --ssd-capacity; reused blocks go first. "
+        "0 has no bound.",
+    ),
+]
 IoThreads = Annotated[
     int, typer.Option(help="Threads that serve connections; 0 chooses by the CPUs.")
 ]
@@ -287,6 +303,8 @@ def node_command(
     huge_pages: HugePages = MEMORY.huge_pages,
     numa: Numa = MEMORY.numa,
     oom_score_adj: OomScoreAdj = NODE.oom_score_adj,
+    ssd_admission: SsdAdmission = MEMORY.ssd_admission,
+    ssd_write_budget: SsdWriteBudget = MEMORY.ssd_write_budget,
 ) -> None:
     """Serve a store to other processes."""
     with exits():
@@ -306,6 +324,8 @@ def node_command(
                 ssd_capacity=ssd_capacity,
                 huge_pages=huge_pages,
                 numa=numa,
+                ssd_admission=ssd_admission,
+                ssd_write_budget=ssd_write_budget,
             ),
             listen=tuple(address for address in listen if address),
             socket="" if no_socket else socket,

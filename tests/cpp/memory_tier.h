@@ -31,8 +31,8 @@ class MemoryTier final : public Tier {
     });
   }
 
-  bool admits(uint64_t, bool, bool over_quota) override { return !over_quota; }
-  Room reserve(uint64_t length, bool) override {
+  bool admits(uint64_t, bool) override { return true; }
+  Room reserve(uint64_t length, const Namespace&, bool) override {
     const auto bytes = std::make_shared<std::vector<uint8_t>>(length);
     const std::lock_guard lock(mutex_);
     if (is_full()) return {{}, {}, nullptr, true};

@@ -119,7 +119,8 @@ TEST_CASE("a generation is even while committed, odd otherwise, and only grows")
       CHECK(taken->generation > last);
       CHECK(small.generation(slot) == taken->generation);
       if (round != 1) {
-        CHECK(small.pool.commit(slot, key_of(7), bytes, 42, 3) == taken->generation + 1);
+        small.pool.commit(slot, key_of(7), bytes, 42, 3);
+        CHECK(small.segment->header(slot).generation == taken->generation + 1);
         CHECK(small.segment->header(slot).length == bytes);
         CHECK(small.segment->header(slot).key == key_of(7));
         CHECK(small.segment->header(slot).content_id == 42);

@@ -1,0 +1,58 @@
+#include "client/speeds.h"
+
+#include <algorithm>
+#include <bit>
+
+namespace kvstore {
+namespace {
+
+constexpr Nanos kSlowFactor = 8;
+constexpr unsigned kStrikes = 4;
+constexpr double kNewShare = 1.0 / 8;      // of a moving average
+constexpr uint64_t kCallBytes = 16 << 10;  // A call costs about as much as so many bytes.
+constexpr Nanos kPauseMin = 1'000 * kMillisecond, kPauseMax = 16'000 * kMillisecond;
+
+}  // namespace
+
+// Each size is four times the one before.
+size_t Speed::size_of(uint64_t bytes) {
+  return std::min<size_t>(kSizes - 1, static_cast<size_t>(std::bit_width(bytes / kCallBytes)) / 2);
+}
+
+Nanos Speed::usual(uint64_t bytes) const {
+  const std::lock_guard lock(mutex_);
+  return static_cast<Nanos>(ns_a_byte_[size_of(bytes)] * static_cast<double>(bytes + kCallBytes));
+}
+
+void Speed::begin(uint64_t bytes, Nanos now) {
+  if (!slow() || avoided(now)) return;
+  const std::lock_guard lock(mutex_);
+  if (!slow() || size_of(bytes) < slow_size_) return;
+  pause_ = std::min(2 * pause_, kPauseMax);
+  avoided_until_.store(now + pause_);
+}
+
+bool Speed::end(uint64_t bytes, Nanos took, Nanos elsewhere, Nanos now) {
+  const size_t size = size_of(bytes);
+  const double pace = static_cast<double>(took) / static_cast<double>(bytes + kCallBytes);
+  const std::lock_guard lock(mutex_);
+  double& average = ns_a_byte_[size];
+  average = average == 0 ? pace : average + kNewShare * (pace - average);
+  if (!may_be_slow(took) || took <= kSlowFactor * elsewhere) {
+    strikes_[size] = 0;
+    if (!slow() || size < slow_size_) return false;
+    ns_a_byte_ = {};
+    strikes_ = {};
+    avoided_until_.store(0);
+    slow_.store(false);
+    return true;
+  }
+  if (elsewhere == 0 || ++strikes_[size] < kStrikes) return false;
+  const bool before = slow_.exchange(true);
+  slow_size_ = before ? std::min(slow_size_, size) : size;
+  if (!before) pause_ = kPauseMin;
+  if (!avoided(now)) avoided_until_.store(now + pause_);
+  return !before;
+}
+
+}  // namespace kvstore
