@@ -90,6 +90,10 @@ class Node:  # The memory, its table and its threads.
     def pages(self) -> str: ...
     def numa(self) -> str: ...
     def failure(self) -> str: ...  # why a pool that does not grow has not reached its size
+    # A pool that outlives its process (kvstore/node/holders.py).
+    def inherit(self) -> None: ...  # It comes after the journals are restored.
+    def begin_handover(self) -> None: ...  # It comes before the server stops.
+    def hand_over(self) -> tuple[int, int]: ...  # descriptors of the pool and of its manifest
     # The SSD tier's journal (kvstore/journal.py): changes have a key, and a value or None.
     def ssd_folders(self) -> list[str]: ...  # by disk
     def ssd_missing(self) -> list[str]: ...  # why each other folder could not be opened

@@ -6,7 +6,7 @@ from __future__ import annotations
 
 import importlib.util
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -26,13 +26,17 @@ def look_for_ucx() -> None:
 
 
 def make_node(
-    options: StoreOptions, say: Callable[[str], None], daemon: object = None
+    options: StoreOptions,
+    say: Callable[[str], None],
+    daemon: object = None,
+    kept_pool: Sequence[int] = (),
 ) -> tuple[_core.Node, Journal | None]:
     """Opens a node, to which stores attach or which a server serves.
 
     The core gets each of its options that `options` or `daemon` (those of `kvstore node`) has under
     the same name. An SSD tier is restored from its journal, and `say` is called when a disk fails.
     In a cluster, its blocks are served only after a master has said what was cleared meanwhile.
+    The node closes the descriptors of `kept_pool`.
     """
     given = {
         name: getattr(source, name)
@@ -42,7 +46,7 @@ def make_node(
     }
     given["lease_ns"] = int(options.lease_s * 1e9)
     given["ssd"] = [str(folder) for folder in options.ssd_folders]
-    node = _core.Node(**given)
+    node = _core.Node(**given, kept_pool=list(kept_pool))
     if not options.ssd_folders:
         return node, None
     if given.get("in_cluster"):

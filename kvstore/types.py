@@ -203,6 +203,8 @@ class Usage:
         0  # moved within DRAM, so that a quota's victims make room for other sizes
     )
     ssd_daily_bytes: int = 0  # written to the SSD tier a day, on average since the start
+    kept_blocks: int = 0  # that the node has taken over in DRAM from the process before it
+    held_bytes: int = 0  # out of use, since clients of an earlier process may still read or write
 
 
 def shown_text(text: bytes) -> str | bytes | None:

@@ -41,6 +41,13 @@ void unmap(void* mapped, uint64_t bytes) {
     munmap(start + at, std::min(kMapStepBytes, bytes - at));
 }
 
+// Unmapping frees nothing until the last client has done it. If the kernel has killed the node for
+// memory, it would kill an engine before that.
+void free_pages(uint8_t* memory, uint64_t bytes) {
+  for (uint64_t at = 0; at < bytes; at += kMapStepBytes)
+    madvise(memory + at, std::min(kMapStepBytes, bytes - at), MADV_REMOVE);
+}
+
 }  // namespace
 
 std::shared_ptr<Mapping> Mapping::map(const Descriptor& data, const Descriptor& headers,
@@ -54,8 +61,8 @@ std::shared_ptr<Mapping> Mapping::map(const Descriptor& data, const Descriptor& 
   mapping->bytes_ = pool_bytes;
   mapping->header_bytes_ = header_bytes;
   const bool has_liveness =
-      header_bytes % sizeof(SlotHeader) == 0 && holds(headers, header_bytes + sizeof(LivenessWord));
-  mapping->header_file_bytes_ = header_bytes + (has_liveness ? sizeof(LivenessWord) : 0);
+      header_bytes % sizeof(SlotHeader) == 0 && holds(headers, header_bytes + sizeof(SegmentTail));
+  mapping->header_file_bytes_ = header_bytes + (has_liveness ? sizeof(SegmentTail) : 0);
   mapping->memory_ =
       static_cast<uint8_t*>(map_shared(data.fd(), pool_bytes, PROT_READ | PROT_WRITE));
   mapping->for_views_ = static_cast<uint8_t*>(map_shared(data.fd(), pool_bytes, PROT_READ));
@@ -67,10 +74,15 @@ std::shared_ptr<Mapping> Mapping::map(const Descriptor& data, const Descriptor& 
     return nullptr;
   }
   if (!has_liveness) return mapping;
-  const void* const word = mapping->headers_ + header_bytes / sizeof(SlotHeader);
+  const auto& tail =
+      *reinterpret_cast<const SegmentTail*>(mapping->headers_ + header_bytes / sizeof(SlotHeader));
   try {
-    mapping->watch_ = std::make_unique<LivenessWatch>(*static_cast<const LivenessWord*>(word),
-                                                      std::move(node_ended));
+    mapping->watch_ = std::make_unique<LivenessWatch>(
+        tail.liveness,
+        [&tail, memory = mapping->memory_, pool_bytes, ended = std::move(node_ended)] {
+          ended();
+          if (tail.num_needs.load() == 0) free_pages(memory, pool_bytes);
+        });
   } catch (const std::system_error& failed) {
     *error = std::string("no thread to watch the node's memory: ") + failed.what();
     return nullptr;

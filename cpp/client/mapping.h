@@ -4,8 +4,8 @@
 // client that only matches has none. Views use a read-only one, which maps only what they touch.
 //
 // Threads: any.
-// Owns: its mappings, which no forked child inherits. Blocks stay readable through it when the node
-//   is dead: nobody reuses them then.
+// Owns: its mappings, which no forked child inherits. Blocks under a view stay readable through it
+//   when the node is dead. Without any view, a dead node's pages are freed at once (SegmentTail).
 #pragma once
 
 #include <atomic>

@@ -5,53 +5,12 @@
 #include <map>
 
 #include "values/crc32c.h"
+#include "values/records.h"
 
 namespace kvstore {
 namespace {
 
 constexpr uint32_t kTableFormat = 1;
-
-template <class Value>
-void append(std::string* bytes, const Value& value) {
-  static_assert(std::is_trivially_copyable_v<Value>);
-  bytes->append(reinterpret_cast<const char*>(&value), sizeof value);
-}
-
-void append_text(std::string* bytes, const std::string& text) {
-  append(bytes, static_cast<uint32_t>(text.size()));
-  bytes->append(text);
-}
-
-class TableReader {
- public:
-  explicit TableReader(std::string_view bytes) : left_(bytes) {}
-  template <class Value>
-  bool read(Value* value) {
-    if (left_.size() < sizeof *value) return false;
-    memcpy(value, left_.data(), sizeof *value);
-    left_.remove_prefix(sizeof *value);
-    return true;
-  }
-  bool read_text(std::string* text) {
-    uint32_t length = 0;
-    if (!read(&length) || left_.size() < length) return false;
-    text->assign(left_.substr(0, length));
-    left_.remove_prefix(length);
-    return true;
-  }
-  bool read_parts(std::vector<uint32_t>* parts) {
-    uint32_t count = 0;
-    if (!read(&count) || left_.size() / sizeof(uint32_t) < count) return false;
-    parts->resize(count);
-    memcpy(parts->data(), left_.data(), count * sizeof(uint32_t));
-    left_.remove_prefix(count * sizeof(uint32_t));
-    return true;
-  }
-  bool done() const { return left_.empty(); }
-
- private:
-  std::string_view left_;
-};
 
 }  // namespace
 
@@ -63,25 +22,24 @@ std::string RegionTable::encode() const {
     const BlockRecord& record = line.record;
     const auto [space, is_new] =
         numbers.emplace(record.space, static_cast<uint32_t>(numbers.size()));
-    if (is_new) append_text(&names, *record.space);
-    append(&blocks, line.position);
-    append(&blocks, line.offset);
-    append(&blocks, record.key);
-    append(&blocks, space->second);
-    append(&blocks, record.version);
-    append(&blocks, record.length);
-    append(&blocks, record.part_bytes);
-    append(&blocks, static_cast<uint32_t>(record.parts.size()));
-    for (const uint32_t part : record.parts) append(&blocks, part);
-    append_text(&blocks, record.text);
+    if (is_new) append_list(&names, *record.space);
+    append_value(&blocks, line.position);
+    append_value(&blocks, line.offset);
+    append_value(&blocks, record.key);
+    append_value(&blocks, space->second);
+    append_value(&blocks, record.version);
+    append_value(&blocks, record.length);
+    append_value(&blocks, record.part_bytes);
+    append_list(&blocks, record.parts);
+    append_list(&blocks, record.text);
   }
   std::string bytes;
-  append(&bytes, kTableFormat);
-  append(&bytes, life);
-  append(&bytes, static_cast<uint32_t>(numbers.size()));
-  append(&bytes, static_cast<uint32_t>(lines.size()));
+  append_value(&bytes, kTableFormat);
+  append_value(&bytes, life);
+  append_value(&bytes, static_cast<uint32_t>(numbers.size()));
+  append_value(&bytes, static_cast<uint32_t>(lines.size()));
   bytes += names + blocks;
-  append(&bytes, crc32c(0, bytes.data(), bytes.size()));
+  append_value(&bytes, crc32c(0, bytes.data(), bytes.size()));
   return bytes;
 }
 
@@ -91,7 +49,7 @@ bool RegionTable::decode(const std::string& bytes) {
   const size_t length = bytes.size() - sizeof checksum;
   memcpy(&checksum, bytes.data() + length, sizeof checksum);
   if (crc32c(0, bytes.data(), length) != checksum) return false;
-  TableReader reader(std::string_view(bytes).substr(0, length));
+  RecordReader reader(std::string_view(bytes).substr(0, length));
   uint32_t format = 0;
   uint32_t num_spaces = 0;
   uint32_t num_lines = 0;
@@ -99,7 +57,7 @@ bool RegionTable::decode(const std::string& bytes) {
       !reader.read(&num_spaces) || !reader.read(&num_lines))
     return false;
   for (uint32_t i = 0; i < num_spaces; ++i) {
-    if (!reader.read_text(&spaces.emplace_back())) return false;
+    if (!reader.read_list(&spaces.emplace_back())) return false;
   }
   for (uint32_t i = 0; i < num_lines; ++i) {
     Line& line = lines.emplace_back();
@@ -108,7 +66,7 @@ bool RegionTable::decode(const std::string& bytes) {
     if (!reader.read(&line.position) || !reader.read(&line.offset) || !reader.read(&record.key) ||
         !reader.read(&space) || space >= num_spaces || !reader.read(&record.version) ||
         !reader.read(&record.length) || !reader.read(&record.part_bytes) ||
-        !reader.read_parts(&record.parts) || !reader.read_text(&record.text))
+        !reader.read_list(&record.parts) || !reader.read_list(&record.text))
       return false;
     record.space = &spaces[space];
   }
@@ -117,23 +75,24 @@ bool RegionTable::decode(const std::string& bytes) {
 
 std::string RegionTable::encode_uses(const StampClock& clock) const {
   std::string bytes;
-  append(&bytes, kTableFormat);
-  append(&bytes, life);
+  append_value(&bytes, kTableFormat);
+  append_value(&bytes, life);
   for (const auto& [position, offset, record] : lines) {
     const bool dated = clock.wall != 0 && record.used != 0;
     if (!dated && record.replicas == 1 && !record.kept) continue;
-    append(&bytes, position);
-    append(&bytes, dated ? (record.used >> kDepthBits) - clock.batch + clock.wall : uint64_t{0});
-    append(&bytes, static_cast<uint16_t>(record.used));
-    append(&bytes, record.replicas);
-    append(&bytes, static_cast<uint8_t>(record.kept));
+    append_value(&bytes, position);
+    append_value(&bytes,
+                 dated ? (record.used >> kDepthBits) - clock.batch + clock.wall : uint64_t{0});
+    append_value(&bytes, static_cast<uint16_t>(record.used));
+    append_value(&bytes, record.replicas);
+    append_value(&bytes, static_cast<uint8_t>(record.kept));
   }
   return bytes;
 }
 
 // Both tables are in the order of their positions.
 void RegionTable::decode_uses(const std::string& bytes, const StampClock& clock) {
-  TableReader reader(bytes);
+  RecordReader reader(bytes);
   uint32_t format = 0, position = 0;
   uint64_t of_life = 0, wall = 0;
   uint16_t depth = 0;

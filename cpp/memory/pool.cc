@@ -139,6 +139,11 @@ void Pool::mark_frame_free(uint32_t frame) {
   ++num_free_frames_;
 }
 
+void Pool::mark_frame_taken(uint32_t frame) {
+  free_bits_[frame / 64] &= ~(uint64_t{1} << (frame % 64));
+  --num_free_frames_;
+}
+
 // REQUIRES: what needs it finds nothing in the frames of its own size.
 std::optional<uint32_t> Pool::take_frame() {
   if (num_free_frames_ == 0) {
@@ -188,8 +193,7 @@ std::vector<uint32_t> Pool::collect_frames(uint32_t count) {
       if (frames_[frame].kind == FrameKind::kFree) found.push_back(frame);
     }
   }
-  for (const uint32_t frame : found) free_bits_[frame / 64] &= ~(uint64_t{1} << (frame % 64));
-  num_free_frames_ -= count;
+  for (const uint32_t frame : found) mark_frame_taken(frame);
   return found;
 }
 

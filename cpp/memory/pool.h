@@ -110,6 +110,17 @@ class Pool {
   // Where the slot is, or was: it may have been given away since the caller learnt of it.
   std::vector<uint32_t> frames_of(SlotId slot) const;
 
+  // ---- a pool that outlives its process (pool_adoption.cc)
+  struct Place {
+    SizeClass size_class = kLargeClass;
+    uint64_t length = 0;
+    Extents extents;
+  };
+  Place place_of(SlotId slot, uint64_t length) const;  // REQUIRES: granted or committed
+  // Grants the slot at this place; nothing if that is no slot's, or is taken.
+  // REQUIRES: nothing but adopt() has taken a slot yet.
+  std::optional<SlotId> adopt(const Place& place);
+
   // ---- compaction (pool_compaction.cc)
   // The free memory of each class in frames that have blocks. No other class can use it.
   using Holes = std::array<uint64_t, kLargeClass + 1>;
@@ -174,12 +185,16 @@ class Pool {
   bool borrows(SizeClass size_class) const;
   std::optional<SlotId> take_slot(const Shape& shape, SizeClass own);
   Taken grant(SlotId slot, uint64_t bytes);
+  bool open_for(uint64_t frame, SizeClass size_class) const;
+  std::optional<SlotId> adopt_small(const Place& place);
+  std::optional<SlotId> adopt_large(const Place& place);
   SlotId carve(SizeClass size_class);
   std::optional<SlotId> take_small(SizeClass size_class);
   std::optional<SlotId> take_large(uint32_t cells);
   std::vector<uint32_t> collect_frames(uint32_t count);
   std::optional<uint32_t> take_frame();
   void mark_frame_free(uint32_t frame);
+  void mark_frame_taken(uint32_t frame);
   void cut(uint32_t frame, SizeClass size_class);
   uint32_t give_run(uint32_t frame, uint32_t most, SlotId slot, LargeSlot* large);
   uint64_t free_cells() const;

@@ -2,6 +2,8 @@
 
 #include <fcntl.h>
 #include <sys/mman.h>
+#include <sys/stat.h>
+#include <sys/vfs.h>
 #include <unistd.h>
 
 #include <algorithm>
@@ -28,6 +30,12 @@ constexpr uint64_t kGrowingSpareBytesMax = uint64_t{4} << 30;
 constexpr uint64_t kBytesPerPageTableByte = 512;  // An entry of 8 bytes maps 4 KiB.
 constexpr unsigned kHuge2MiB = 21U << 26;         // MFD_HUGE_2MB; a host's default may be 1 GiB
 
+bool is_hugetlb(int fd) {
+  constexpr uint32_t kHugetlbfsMagic = 0x958458F6;
+  struct statfs found {};
+  return fstatfs(fd, &found) == 0 && static_cast<uint32_t>(found.f_type) == kHugetlbfsMagic;
+}
+
 std::string with_errno(const std::string& what) { return what + ": " + errno_text(errno); }
 
 }  // namespace
@@ -51,6 +59,9 @@ std::unique_ptr<Segment> Segment::create(const Options& options, std::string* er
     return nullptr;
   }
   const HostLimits host(options.host_root);
+  const Pages pages = host.transparent_huge_pages() ? Pages::kTransparentHuge : Pages::kOrdinary;
+  if (options.kept_fd >= 0)
+    return create(options, is_hugetlb(options.kept_fd) ? Pages::kReservedHuge : pages, error);
   std::string why_not_huge;
   if (options.huge_pages != "off") {
     if (auto segment = create(options, Pages::kReservedHuge, &why_not_huge)) return segment;
@@ -60,7 +71,6 @@ std::unique_ptr<Segment> Segment::create(const Options& options, std::string* er
              "; reserve more (vm.nr_hugepages, and hugepages-2Mi in a pod), or use auto";
     return nullptr;
   }
-  const Pages pages = host.transparent_huge_pages() ? Pages::kTransparentHuge : Pages::kOrdinary;
   auto segment = create(options, pages, error);
   if (segment == nullptr && !why_not_huge.empty() && host.huge_bytes() > 0)
     *error += " (" + why_not_huge + ")";
@@ -69,8 +79,10 @@ std::unique_ptr<Segment> Segment::create(const Options& options, std::string* er
 
 std::unique_ptr<Segment> Segment::create(const Options& options, Pages pages, std::string* error) {
   std::unique_ptr<Segment> segment(new Segment(options, pages));
-  const bool made = segment->fits(error) && segment->map_data(error) &&
-                    segment->map_headers(error) && segment->back(0, error);
+  const bool has_file = options.kept_fd >= 0 ? segment->keep_file(error)
+                                             : segment->fits(error) && segment->make_file(error);
+  const bool made = has_file && segment->map_data(error) && segment->map_headers(error) &&
+                    segment->back(0, error);
   return made ? std::move(segment) : nullptr;
 }
 
@@ -125,15 +137,31 @@ std::string Segment::shortage() const {
   return room.available >= spare + kFramesPerCheck * kFrameBytes ? "" : room.describe();
 }
 
-bool Segment::map_data(std::string* error) {
-  const uint64_t bytes = this->bytes();
+bool Segment::make_file(std::string* error) {
   const unsigned huge = pages_ == Pages::kReservedHuge ? MFD_HUGETLB | kHuge2MiB : 0;
   data_fd_ = memfd_create("kvstore-data", MFD_CLOEXEC | MFD_ALLOW_SEALING | huge);
-  if (data_fd_ < 0 || ftruncate(data_fd_, static_cast<off_t>(bytes)) != 0 ||
+  if (data_fd_ < 0 || ftruncate(data_fd_, static_cast<off_t>(bytes())) != 0 ||
       fcntl(data_fd_, F_ADD_SEALS, F_SEAL_SHRINK | F_SEAL_GROW | F_SEAL_SEAL) != 0) {
     *error = with_errno("cannot make the pool's memory file");
     return false;
   }
+  return true;
+}
+
+// Its memory is there already, so nobody is asked for it.
+bool Segment::keep_file(std::string* error) {
+  struct stat found {};
+  data_fd_ = fcntl(options_.kept_fd, F_DUPFD_CLOEXEC, 0);
+  if (data_fd_ < 0 || fstat(data_fd_, &found) != 0) {
+    *error = with_errno("cannot open the kept pool");
+    return false;
+  }
+  num_frames_ = static_cast<uint32_t>(static_cast<uint64_t>(found.st_size) / kFrameBytes);
+  return true;
+}
+
+bool Segment::map_data(std::string* error) {
+  const uint64_t bytes = this->bytes();
   // Addresses first, one frame too many, so that frames can be aligned to huge pages.
   reservation_bytes_ = bytes + kFrameBytes;
   reservation_ = mmap(nullptr, reservation_bytes_, PROT_NONE,
@@ -163,7 +191,7 @@ bool Segment::map_headers(std::string* error) {
   slots_max_ = static_cast<uint32_t>(
       std::min<uint64_t>(uint64_t{num_frames_} * kSlotsPerFrameMax, uint64_t{kNoSlot} - 1));
   header_bytes_ = uint64_t{slots_max_} * sizeof(SlotHeader);
-  const uint64_t file_bytes = header_bytes_ + sizeof(LivenessWord);
+  const uint64_t file_bytes = header_bytes_ + sizeof(SegmentTail);
   header_fd_ = memfd_create("kvstore-headers", MFD_CLOEXEC | MFD_ALLOW_SEALING);
   if (header_fd_ < 0 || ftruncate(header_fd_, static_cast<off_t>(file_bytes)) != 0) {
     *error = with_errno("cannot make the header file");
@@ -188,7 +216,7 @@ bool Segment::map_headers(std::string* error) {
 
 Segment::~Segment() {
   if (reservation_ != nullptr) munmap(reservation_, reservation_bytes_);
-  if (headers_ != nullptr) munmap(headers_, header_bytes_ + sizeof(LivenessWord));
+  if (headers_ != nullptr) munmap(headers_, header_bytes_ + sizeof(SegmentTail));
   if (data_fd_ >= 0) close(data_fd_);
   if (header_fd_ >= 0) close(header_fd_);
 }

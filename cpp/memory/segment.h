@@ -32,6 +32,14 @@ struct SlotHeader {
 };
 static_assert(sizeof(SlotHeader) == 64);
 
+// What follows the headers in their file. A client finds it by the file's size.
+struct SegmentTail {
+  LivenessWord liveness;
+  // While this is zero, all reads of the pool are checksummed, and no process will get it after this
+  // one. Then a client may free its pages as soon as the node has died.
+  std::atomic<uint32_t> num_needs;
+};
+
 class Segment {
  public:
   struct Options {
@@ -41,6 +49,7 @@ class Segment {
     std::string huge_pages = "auto";  // Reserved ones are used if they can be; also "on" and "off".
     std::string numa = "auto";        // as Interleave takes it
     std::string host_root{};          // as HostLimits takes it
+    int kept_fd = -1;  // The memory of an earlier process, in place of new one. It is duplicated.
   };
 
   // Null with a reason a person can act on, if the machine or the cgroup is short of memory, or the
@@ -68,14 +77,15 @@ class Segment {
   int data_fd() const { return data_fd_; }
   int header_fd() const { return header_fd_; }
   uint64_t header_bytes() const { return header_bytes_; }
-  // It follows the headers in their file. A client finds it by the file's size.
-  LivenessWord& liveness() const { return *reinterpret_cast<LivenessWord*>(headers_ + slots_max_); }
+  SegmentTail& tail() const { return *reinterpret_cast<SegmentTail*>(headers_ + slots_max_); }
 
  private:
   enum class Pages : uint8_t { kOrdinary, kTransparentHuge, kReservedHuge };
   Segment(const Options& options, Pages pages);
   static std::unique_ptr<Segment> create(const Options& options, Pages pages, std::string* error);
   bool fits(std::string* error);
+  bool make_file(std::string* error);
+  bool keep_file(std::string* error);
   bool map_data(std::string* error);
   bool map_headers(std::string* error);
   bool back(uint32_t frame, std::string* error);

@@ -23,6 +23,9 @@ class BatchClock {
     } while (!batch_.compare_exchange_weak(least, batch + 1, std::memory_order_relaxed));
     return batch;
   }
+  void skip_to(uint64_t batch) {
+    batch_.store(std::max(batch, current()));
+  }  // before any other use
   // Returns the batch of the time `age` before `now`.
   static uint64_t at(Nanos now, Nanos age = 0) {
     const auto back = static_cast<uint64_t>(std::max<Nanos>(0, age) / kMicrosecond);

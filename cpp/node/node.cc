@@ -35,22 +35,39 @@ uint64_t next_random() {
 
 std::shared_ptr<Node> Node::open(const NodeOptions& options, std::string* error,
                                  std::unique_ptr<Tier> tier) {
-  auto segment = Segment::create({options.dram_bytes, options.lock_memory, options.grow,
-                                  options.huge_pages, options.numa, options.host_root},
-                                 error);
+  Descriptor kept_data;
+  std::unique_ptr<Manifest> kept;
+  if (options.kept_pool.size() == 2) {
+    std::string why;
+    kept_data = Descriptor(options.kept_pool[0]);
+    kept = Inheritance::claim(kept_data, Descriptor(options.kept_pool[1]), options, &why);
+    if (kept == nullptr) {
+      kept_data.reset();  // The new pool needs its memory.
+      add_notice("warning", "the kept pool is not used, and DRAM begins empty: " + why);
+    }
+  }
+  auto segment =
+      Segment::create({options.dram_bytes, options.lock_memory, options.grow, options.huge_pages,
+                       options.numa, options.host_root, kept_data.fd()},
+                      error);
   if (segment == nullptr) return nullptr;
   // In a forked child the threads are gone: what the parent owns is left alone.
-  return {new Node(std::move(segment), std::move(tier), options), [owner = getpid()](Node* node) {
+  return {new Node(std::move(segment), std::move(tier), options, std::move(kept)),
+          [owner = getpid()](Node* node) {
             if (getpid() == owner) delete node;
           }};
 }
 
-Node::Node(std::unique_ptr<Segment> segment, std::unique_ptr<Tier> tier, const NodeOptions& options)
+Node::Node(std::unique_ptr<Segment> segment, std::unique_ptr<Tier> tier, const NodeOptions& options,
+           std::unique_ptr<Manifest> kept)
     : segment_(std::move(segment)),
       tier_(std::move(tier)),
       pool_(*segment_),
       blocks_(*segment_, pool_, tier_.get(), options, random_id().high, monotonic_now()),
       copier_(options.copy_threads),
+      dram_bytes_(options.dram_bytes),
+      pool_id_(kept != nullptr ? kept->head().pool_id : random_id().low | 1),
+      keep_pool_ns_(options.keep_pool_ns),
       grows_(options.grow) {
   limits_.lease = options.lease_ns;
   if (options.grant_ns > 0) limits_.grant = options.grant_ns;
@@ -58,9 +75,14 @@ Node::Node(std::unique_ptr<Segment> segment, std::unique_ptr<Tier> tier, const N
       static_cast<uint64_t>(options.view_fraction * static_cast<double>(segment_->bytes()));
   limits_.stuck_bytes_max = segment_->bytes() / 4;
   limits_.random = next_random;
-  blocks_.evictor.set_growing(true);
+  limits_.num_needs = &segment_->tail().num_needs;
+  const uint32_t kept_frames =
+      kept == nullptr ? 0 : std::min(kept->head().populated_frames, segment_->num_frames());
+  pool_.add_frames(0, kept_frames);
+  if (kept != nullptr) inheritance_.take_slots(std::move(kept));
+  blocks_.evictor.set_growing(kept_frames < segment_->num_frames());
   try {
-    populator_ = std::thread([this] { populate(); });
+    populator_ = std::thread([this, kept_frames] { populate(kept_frames); });
     evictor_ = std::thread([this] { evict_in_background(); });
 #ifndef __SANITIZE_THREAD__  // it looks at memory that others may write, and then forgets it
     scrubber_ = std::thread([this] { scrub_in_background(); });
@@ -79,6 +101,7 @@ Node::~Node() {
 }
 
 void Node::stop() {
+  segment_->tail().num_needs.fetch_add(1);  // Clients free the pool only after a sudden death.
   {
     const std::lock_guard lock(mutex_);
     stopping_ = true;
@@ -87,7 +110,8 @@ void Node::stop() {
   room_.notify_all();
   scrub_.notify_all();
   grow_.notify_all();
-  for (std::thread* thread : {&populator_, &evictor_, &scrubber_}) {
+  inherit_.notify_all();
+  for (std::thread* thread : {&populator_, &evictor_, &scrubber_, &heir_}) {
     if (thread->joinable()) thread->join();
   }
 }
@@ -121,6 +145,7 @@ std::shared_ptr<Session> Node::open_session(const std::string& namespace_digest,
   const std::lock_guard lock(mutex_);
   std::erase_if(sessions_, [](const auto& gone) { return gone.expired(); });
   sessions_.push_back(session);
+  if (limits_.handing_over.load()) handed_over_.push_back(session);
   return session;
 }
 
@@ -194,15 +219,17 @@ void Node::stop_growing(std::string why) {
   room_freed();
 }
 
-void Node::populate() {
+// Frames of a kept pool are in use already, and only enter this process's page tables.
+void Node::populate(uint32_t kept_frames) {
   std::string error;
   // One at a time: meanwhile no thread of the process can map memory, not even to allocate some.
   for (uint32_t frame = 0; frame < segment_->num_frames(); ++frame) {
-    if (grows_ && !wait_for_need()) break;
+    const bool is_new = frame >= kept_frames;
+    if (is_new && grows_ && !wait_for_need()) break;
     // The segment has populated frame 0 already.
-    if (frame % Segment::kFramesPerCheck == 1 && !wait_for_memory(&error)) break;
+    if (is_new && frame % Segment::kFramesPerCheck == 1 && !wait_for_memory(&error)) break;
     if (!segment_->populate(frame, 1, &error)) break;
-    pool_.add_frames(frame, 1);
+    if (is_new) pool_.add_frames(frame, 1);
     room_freed();
     const std::lock_guard lock(mutex_);
     if (stopping_) break;
@@ -242,7 +269,7 @@ void Node::wake_evictor() {
 }
 
 void Node::evict_in_background() {
-  liveness_.tie_to_this_thread(segment_->liveness());
+  liveness_.tie_to_this_thread(segment_->tail().liveness);
   std::unique_lock lock(mutex_);
   while (true) {
     evict_.wait(lock, [this] { return stopping_ || refills_wanted_ != refills_done_; });
@@ -338,6 +365,7 @@ std::string Node::describe_shortage(uint64_t length) {
                      std::to_string(blocks_.quotas.num_pinned()) + " blocks pinned, " +
                      std::to_string(blocks_.table.num_leased()) + " leased, " +
                      mib_text(limits_.view_bytes.load()) + " held by views";
+  if (inheritance_.pending()) text += "; the blocks of the last process wait for a master";
   const std::lock_guard lock(mutex_);
   if (!population_error_.empty()) text += "; the pool stopped growing: " + population_error_;
   return text;
@@ -361,9 +389,9 @@ std::string Node::audit() {
   std::string problem;
   for (int look = 0; look < kAudits; ++look) {
     if (look > 0) std::this_thread::sleep_for(std::chrono::milliseconds(look));
-    uint64_t leased = 0;
+    auto [granted, leased] = inheritance_.grants_and_leases();
     for (const auto& session : sessions()) leased += session->num_leased();
-    problem = blocks_.audit(num_granted(), leased);
+    problem = blocks_.audit(granted + num_granted(), leased);
     if (problem.empty()) break;
   }
   return problem;

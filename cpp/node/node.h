@@ -1,13 +1,14 @@
 // A node inside a process: the shell around the core. It has the clock and the threads; what is
 // decided, is decided in pool, blocks and session.
 //
-// Threads: any. Its own: one populates the memory, one evicts in the background, one scrubs, and
-//   the copier's help with copies.
+// Threads: any. Its own: one populates the memory, one evicts in the background, one scrubs, one
+//   takes over a kept pool, and the copier's help with copies.
 // Owns: everything below it. It outlives its stores; a view keeps it alive.
 #pragma once
 
 #include "gpu/pool_pin.h"
 #include "memory/copier.h"
+#include "node/inheritance.h"
 #include "node/promoter.h"
 #include "node/replication.h"
 #include "node/session.h"
@@ -46,6 +47,21 @@ class Node {
   ReplicationState& replication() { return replication_; }
   NodeLoad load();
 
+  // ---- restarts (node_restart.cc)
+  bool keeps_pool() const { return keep_pool_ns_ > 0; }
+  uint64_t pool_id() const { return pool_id_; }  // It is never 0, and stays with a kept pool.
+  Inheritance& inheritance() { return inheritance_; }
+  // Serves the kept blocks: at once without a cluster, and else after versions_known().
+  void inherit();
+  void versions_known();  // A master has told what was cleared.
+  // Returns a descriptor of the pool for this session's client alone. Throws length_error.
+  Descriptor open_for_client(Session& session);
+  // From now on a client that maps the pool keeps its slots when its session ends.
+  void begin_handover();
+  Nanos away_for() const { return limits_.handing_over.load() ? keep_pool_ns_ : 0; }
+  // Ends the node's work, and returns the manifest. REQUIRES: no server or store uses the node.
+  Descriptor hand_over(std::string* error);
+
   // After anything that may have made room; after a put of blocks of `length` bytes.
   void room_freed();
   void room_used(uint64_t length);
@@ -63,7 +79,8 @@ class Node {
  private:
   friend class RoomChange;
   friend class RoomWait;
-  Node(std::unique_ptr<Segment> segment, std::unique_ptr<Tier> tier, const NodeOptions& options);
+  Node(std::unique_ptr<Segment> segment, std::unique_ptr<Tier> tier, const NodeOptions& options,
+       std::unique_ptr<Manifest> kept);
   struct Outlook {
     uint64_t granted = 0;  // blocks of puts under way
     Nanos lapse = kNever;  // when the first copying lease may be revoked
@@ -75,7 +92,9 @@ class Node {
            blocks_.tier_index.status().catch_ups;
   }
   void stop();
-  void populate();
+  void populate(uint32_t kept_frames);
+  void inherit_in_background();
+  void commit_inheritance();
   bool wait_for_need();
   bool wait_for_memory(std::string* error);
   void stop_growing(std::string why);
@@ -95,6 +114,9 @@ class Node {
   Loans loans_;
   ReportRounds report_rounds_;
   ReplicationState replication_;
+  Inheritance inheritance_{*segment_, pool_, blocks_};
+  const uint64_t dram_bytes_, pool_id_;
+  const Nanos keep_pool_ns_;
 
   std::mutex load_mutex_;
   // Guarded by load_mutex_.
@@ -104,6 +126,8 @@ class Node {
   mutable std::mutex mutex_;
   // Guarded by mutex_.
   std::vector<std::weak_ptr<Session>> sessions_;
+  std::vector<std::shared_ptr<Session>> handed_over_;  // They outlive their clients' connections.
+  bool versions_known_ = false;
   std::string population_error_;
   uint64_t refills_wanted_ = 0;
   uint64_t refills_done_ = 0;
@@ -123,6 +147,8 @@ class Node {
   std::thread evictor_;
   std::condition_variable scrub_;  // only to stop
   std::thread scrubber_;
+  std::condition_variable inherit_;  // The versions are known, or the node stops.
+  std::thread heir_;
 };
 
 // Around whatever takes or makes room: while one lives, nobody concludes that none will come.

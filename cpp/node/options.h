@@ -27,6 +27,9 @@ struct NodeOptions {
   std::string ssd_admission = "all";  // or "reused"
   double ssd_write_budget = 0;        // drive writes a day; 0 has no bound
   bool io_uring = true;               // where the system has it
+  Nanos keep_pool_ns = 0;  // The pool can be handed to a process that starts within this time.
+  // The memory and the manifest of the last process's pool, or none. The node closes them.
+  std::vector<int> kept_pool;
 
   void fields(auto& c) {
     c("dram_bytes", dram_bytes)("lock_memory", lock_memory)("grow", grow);
@@ -36,6 +39,7 @@ struct NodeOptions {
     c("copy_threads", copy_threads)("log_evictions", log_evictions)("policy", policy);
     c("in_cluster", in_cluster)("ssd", ssd)("ssd_bytes", ssd_bytes)("io_uring", io_uring);
     c("ssd_admission", ssd_admission)("ssd_write_budget", ssd_write_budget);
+    c("keep_pool_ns", keep_pool_ns)("kept_pool", kept_pool);
   }
 };
 

@@ -274,6 +274,9 @@ void Session::let_go(LeaseBatch& batch, bool revoked) {
   batch.ended = true;
   batch.revoked = revoked;
   if (batch.kind == LeaseKind::kView) limits_.view_bytes.fetch_sub(batch.bytes);
+  // The client of a revoked view may live, and go on reading.
+  if (batch.kind == LeaseKind::kView && !revoked && limits_.num_needs != nullptr)
+    limits_.num_needs->fetch_sub(1);
   for (const auto& item : batch.items) {
     if (item) blocks_.table.release(item->entry);
   }
@@ -290,6 +293,7 @@ bool Session::make_view(LeaseBatch& batch, bool guess) {
     limits_.view_bytes.fetch_sub(batch.bytes);
     return false;
   }
+  if (limits_.num_needs != nullptr) limits_.num_needs->fetch_add(1);
   batch.kind = LeaseKind::kView;
   batch.deadline = kNever;
   return true;
@@ -399,11 +403,13 @@ void Session::let_go_of(bool views) {
 }
 
 void Session::end_copying() {
+  if (outlives_node()) return;
   const std::lock_guard lock(mutex_);
   let_go_of(false);
 }
 
 void Session::end_all() {
+  if (outlives_node()) return;
   {
     const std::lock_guard lock(mutex_);
     over_ = true;
@@ -426,6 +432,7 @@ bool Session::end_all_if_idle() {
 }
 
 void Session::end() {
+  if (outlives_node()) return;
   std::vector<Id> attempts;
   {
     const std::lock_guard lock(mutex_);
@@ -437,6 +444,23 @@ void Session::end() {
     pins_.clear();
   }
   for (const Id& attempt : attempts) abort(attempt);
+}
+
+std::vector<std::pair<SlotId, uint64_t>> Session::slots() const {
+  const std::lock_guard lock(mutex_);
+  std::vector<std::pair<SlotId, uint64_t>> all;
+  for (const auto& [high, batch] : grants_) {
+    for (size_t i = 0; i < batch->items.size(); ++i) {
+      if (batch->statuses[i] == Status::kOk)
+        all.emplace_back(batch->items[i].taken.slot, batch->items[i].length);
+    }
+  }
+  for (const auto& [id, batch] : leases_) {
+    for (const auto& item : batch->items) {
+      if (item) all.emplace_back(item->slot, item->length);
+    }
+  }
+  return all;
 }
 
 uint64_t Session::num_granted() const {

@@ -35,6 +35,9 @@ struct SessionLimits {
   uint64_t stuck_bytes_max = 0;  // per session; beyond it nothing more is granted
   std::function<uint64_t()> random;
   std::atomic<uint64_t> view_bytes{0};
+  std::atomic<uint32_t>* num_needs = nullptr;  // of the segment's tail; each view counts there
+  // The pool goes to the next process, so clients that map it keep their slots beyond their sessions.
+  std::atomic<bool> handing_over{false};
 };
 
 class Session {
@@ -114,6 +117,10 @@ class Session {
   // The same, if it holds no grant, view or pin; else false.
   bool end_all_if_idle();
 
+  // Its client maps the pool through a file with this lock (handover.h). It is set before any use.
+  uint64_t mapping_lock = 0;
+  std::vector<std::pair<SlotId, uint64_t>> slots() const;  // granted or leased, with their lengths
+
   uint64_t num_granted() const;  // blocks
   Nanos first_lapse() const;     // earliest deadline of a copying lease; kNever: none
   uint64_t num_leased() const;
@@ -130,6 +137,7 @@ class Session {
   bool grant_items(GrantBatch& batch, bool chain, bool unwritten);
   void let_go(LeaseBatch& batch, bool revoked);
   void let_go_of(bool views);
+  bool outlives_node() const { return mapping_lock != 0 && limits_.handing_over.load(); }
   void abort_slots(const GrantBatch& batch);
   void give_up(GrantBatch& batch);
   void keep(const std::shared_ptr<LeaseBatch>& batch, Nanos now);

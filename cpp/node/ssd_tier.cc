@@ -209,7 +209,7 @@ void SsdTier::restore_pins() {
     disks_->disk(disk).note_changed_uses();
 }
 
-void SsdTier::save(Blocks& blocks, Nanos deadline) {
+void SsdTier::save(Blocks& blocks, bool pool_is_kept, Nanos deadline) {
   restore_pins();  // It waits for one that is under way, which would clear the pins that this sets.
   // It writes no more than the tier has room for, so that the oldest do not replace the youngest.
   const uint64_t last_generation = disks_->lives() + disks_->regions_to_save();
@@ -218,6 +218,7 @@ void SsdTier::save(Blocks& blocks, Nanos deadline) {
   std::map<uint64_t, uint64_t> bytes_by_generation;
   blocks.stripes.for_each([&](const LockedStripe& stripe) {
     stripe->for_each_live([&](uint32_t id, const Entry& entry) {
+      if (pool_is_kept && !entry.has(Entry::kKept)) return;
       by_age.emplace_back(entry.has(Entry::kKept) ? kNoStamp : blocks.order.stamp_of(stripe, id),
                           stripe->ref(id));
       const uint64_t length = disk_aligned(stripe->header(id).length);

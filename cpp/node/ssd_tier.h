@@ -22,7 +22,8 @@ class SsdTier final : public Tier {
   std::vector<Disks::Restored> restore(Blocks& blocks, Promoter& promoter,
                                        const std::vector<std::optional<JournalTable>>& journals);
   // Writes what is in DRAM, the youngest first, until the deadline, so that a restart finds it.
-  void save(Blocks& blocks, Nanos deadline);
+  // If the pool is kept, only pinned blocks are written.
+  void save(Blocks& blocks, bool pool_is_kept, Nanos deadline);
 
   void start(TierIndex& index, Callback wake_evictor, Callback room_freed) override;
   bool admits(uint64_t fingerprint, bool reused) override;

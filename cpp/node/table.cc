@@ -29,7 +29,15 @@ Status BlockTable::commit(Committing block) {
   return status;
 }
 
-Status BlockTable::insert(Committing& block) {
+bool BlockTable::inherit(Committing block, EntryRef* lease) {
+  try {
+    return insert(block, true, lease) == Status::kOk;
+  } catch (const std::bad_alloc&) {
+    return false;
+  }
+}
+
+Status BlockTable::insert(Committing& block, bool inherited, EntryRef* leased) {
   const Namespace& space = *block.space;
   const BlockName name = stripes_.name(block.key, space);
   const LockedStripe stripe = stripes_.lock(name.hash);
@@ -48,6 +56,10 @@ Status BlockTable::insert(Committing& block) {
     drop(stripe, id, Reason::kCleared);  // The sweep of a clear has not reached it yet.
   }
   const auto in_tier = tier_index_.find(stripe, name);
+  if (inherited && in_tier) {  // That may be a later put of other bytes.
+    const auto copy = tier_index_.tier()->find(*in_tier);
+    if (copy && std::ranges::equal(copy->record.parts, block.parts)) block.from = in_tier;
+  }
   if (in_tier != block.from) return in_tier && !block.from ? Status::kExists : Status::kMiss;
   // A copy on an offline device may have other bytes, so it must not come back.
   if (!in_tier) tier_index_.erase(stripe, name);
@@ -57,7 +69,8 @@ Status BlockTable::insert(Committing& block) {
   entry.slot = block.slot;
   entry.num_leases = entry.num_pins = 0;
   // The source of a copy would have demoted it, so a full tier admits it here too.
-  entry.flags = in_tier || copied ? Entry::kInUse | Entry::kUsedAgain : Entry::kInUse;
+  entry.flags =
+      in_tier || copied || block.reused ? Entry::kInUse | Entry::kUsedAgain : Entry::kInUse;
   if (block.hot) entry.flags |= Entry::kHotCopy;
   stripe->replicas[id] = block.replicas;
   entry.set_parts(block.parts);
@@ -71,10 +84,15 @@ Status BlockTable::insert(Committing& block) {
   num_evictable_.fetch_add(1, std::memory_order_relaxed);
   space.blocks.fetch_add(1, std::memory_order_relaxed);
   space.bytes.fetch_add(static_cast<int64_t>(block.length), std::memory_order_relaxed);
-  if (!block.from && !copied) space.put_bytes.fetch_add(block.length, std::memory_order_relaxed);
+  if (!block.from && !copied && !inherited)
+    space.put_bytes.fetch_add(block.length, std::memory_order_relaxed);
   if (block.hot) hot_bytes_.fetch_add(block.length, std::memory_order_relaxed);
   counters_.committed_bytes.fetch_add(block.length, std::memory_order_relaxed);
-  counters_.commits.fetch_add(1, std::memory_order_relaxed);
+  (inherited ? counters_.inherited : counters_.commits).fetch_add(1, std::memory_order_relaxed);
+  if (leased != nullptr) {
+    lease(stripe, id);
+    *leased = stripe->ref(id);
+  }
   return Status::kOk;
 }
 

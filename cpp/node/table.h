@@ -40,6 +40,7 @@ struct Committing {
   uint64_t copied_at = 0;  // For a copy from another node: the batch at which it was asked for.
   uint64_t put_at = 0;     // For a copy of a put that followed a removal: the batch of that put.
   bool hot = false;        // It counts against the share of hot copies.
+  bool reused = false;     // It was used after its put, in an earlier process.
 };
 
 // They only grow, and are read without a lock.
@@ -47,6 +48,7 @@ struct BlockCounters {
   std::atomic<uint64_t> commits{0}, evictions{0}, removals{0}, corrupt{0};
   std::atomic<uint64_t> requested{0}, hits{0};  // blocks asked for by match and get, and found
   std::atomic<uint64_t> scrubbed{0}, committed_bytes{0}, pins_refused{0};
+  std::atomic<uint64_t> inherited{0};    // blocks of the last process
   std::atomic<uint64_t> moved_bytes{0};  // by the compactor
   std::atomic<uint64_t> frame_scans{0};  // searches of all frames for the oldest
 };
@@ -60,6 +62,9 @@ class BlockTable {
   // Unless it returns kOk, the slot is free again: kExists if another attempt was first, kStale
   // after a clear, kMiss if a promoted or copied block was removed meanwhile, or kOutOfSpace.
   Status commit(Committing block);
+  // Commits a block of the last process, and leases it if `lease` is given. If that fails, the slot
+  // stays the caller's.
+  bool inherit(Committing block, EntryRef* lease);
   void abort(SlotId slot) { pool_.free(slot); }
 
   TierKind tier_of(const BlockName& name) const;
@@ -102,7 +107,7 @@ class BlockTable {
   bool evicting() const { return evicting_.load(); }  // The last block that left was evicted.
 
  private:
-  Status insert(Committing& block);
+  Status insert(Committing& block, bool inherited = false, EntryRef* leased = nullptr);
   bool begin_pin(const LockedStripe& stripe, uint32_t id, const Namespace& space, bool moved);
   void become_busy(const LockedStripe& stripe, uint32_t id);  // before a count is raised
   void become_idle(const LockedStripe& stripe, uint32_t id);  // after a count was lowered

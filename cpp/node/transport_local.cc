@@ -283,6 +283,7 @@ size_t LocalTransport::apply(KeyOperation operation, KeySpan keys) {
   const CallLimits limits{monotonic_now() + kDiskPatience};
   const auto promoted =
       node_->promoter().promote(promotes ? keys : keys.first(0), space, false, limits);
+  if (operation == KeyOperation::kRemove) node_->inheritance().note_removal(keys, space);
   size_t held = 0;
   for (size_t depth = 0; depth < keys.size(); ++depth) {
     bool done = false;
@@ -379,6 +380,8 @@ UsageReport LocalTransport::usage() {
       {"commits", counters.commits.load()},
       {"evictions", counters.evictions.load()},
       {"compacted_bytes", counters.moved_bytes.load()},
+      {"kept_blocks", counters.inherited.load()},
+      {"held_bytes", node_->inheritance().held_bytes()},
       {"removals", counters.removals.load()},
       {"corrupt", counters.corrupt.load()},
       {"scrubbed", counters.scrubbed.load()},

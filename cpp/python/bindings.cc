@@ -167,6 +167,15 @@ struct OptionCoder {
   py::dict given, defaults;
 };
 
+// Returns descriptors of the pool and of its manifest, which the caller closes.
+std::pair<int, int> hand_over(Node& node) {
+  std::string error;
+  const Descriptor manifest = without_gil_if(true, [&] { return node.hand_over(&error); });
+  if (!manifest) raise_error("NotEnoughMemory", error);
+  const py::object duplicate = py::module_::import("os").attr("dup");
+  return {duplicate(node.segment().data_fd()).cast<int>(), duplicate(manifest.fd()).cast<int>()};
+}
+
 std::shared_ptr<Node> open_node(const py::kwargs& given) {
   NodeOptions options;
   OptionCoder coder{given.attr("copy")(), {}};
@@ -432,7 +441,10 @@ PYBIND11_MODULE(_core, m) {
   node.def(py::init(&kvstore::open_node))
       .def("pages", [](Node& self) { return self.segment().pages(); })
       .def("numa", [](Node& self) { return self.segment().numa(); })
-      .def("failure", &Node::failure);
+      .def("failure", &Node::failure)
+      .def("inherit", [](Node& self) { kvstore::without_gil_if(true, [&] { self.inherit(); }); })
+      .def("begin_handover", &Node::begin_handover)
+      .def("hand_over", &kvstore::hand_over);
   m.def("host_memory", &kvstore::host_memory, py::arg("root") = "");
   kvstore::OptionCoder coder;
   kvstore::NodeOptions().fields(coder);

@@ -85,7 +85,9 @@ void bind_disk(py::module_& m, NodeClass& node) {
       .def("ssd_save",
            [](Node& self, int64_t timeout_ns) {
              ssd_of(self);  // It raises if there is none.
-             without_gil_if(true, [&] { self.ssd_tier()->save(self.blocks(), until(timeout_ns)); });
+             without_gil_if(true, [&] {
+               self.ssd_tier()->save(self.blocks(), self.away_for() > 0, until(timeout_ns));
+             });
            })
       .def("ssd_hold_back", [](Node& self) { ssd_of(self).hold_back(); })
       .def("ssd_close", [](Node& self) { ssd_of(self).close(); })

@@ -366,7 +366,11 @@ Handlers* handlers_of(auto... serve_one) {
 // A client of a node.
 class NodeService final : public Service {
  public:
-  explicit NodeService(RequestContext context) : context_(std::move(context)) {}
+  explicit NodeService(RequestContext context) : context_(std::move(context)) {
+    Node& node = context_.store->node();
+    if (context_.maps_memory && node.keeps_pool())
+      data_ = node.open_for_client(context_.store->session());
+  }
   Outcome serve(const wire::FrameHeader& header, std::span<const uint8_t> body,
                 Nanos now) override {
     return kvstore::serve(context_, header, body, now);
@@ -379,7 +383,7 @@ class NodeService final : public Service {
     if (!context_.maps_memory) return {};
     welcome->view_bytes_max = node.limits().view_bytes_max;
     welcome->header_bytes = node.segment().header_bytes();
-    return {node.segment().data_fd(), node.segment().header_fd()};
+    return {data_ ? data_.fd() : node.segment().data_fd(), node.segment().header_fd()};
   }
   void lost() override { context_.store->session().end_copying(); }
   bool end_if_idle() override { return context_.store->session().end_all_if_idle(); }
@@ -390,6 +394,7 @@ class NodeService final : public Service {
 
  private:
   const RequestContext context_;
+  Descriptor data_;  // the client's own, if the pool may outlive this process
 };
 
 }  // namespace

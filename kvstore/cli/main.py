@@ -15,6 +15,7 @@ from kvstore.cli.bench import bench_app
 from kvstore.cli.conductor import conductor_app
 from kvstore.cli.doctor import doctor_command
 from kvstore.cli.drain import drain_command
+from kvstore.cli.hold import hold_command
 from kvstore.cli.master import master_command, stat_command
 from kvstore.cli.model_demo import DemoCommand
 from kvstore.cli.mooncake import mooncake_command
@@ -44,6 +45,7 @@ app.command(
     help=NODE_HELP,
     context_settings={"auto_envvar_prefix": "KVSTORE"},
 )(node_command)
+app.command(name="hold", short_help="Hold a node's DRAM while it restarts.")(hold_command)
 app.command(name="master", short_help="Serve a cluster's node map and index.")(master_command)
 app.command(name="stat", short_help="Show a cluster's nodes, usage and hit ratio.")(stat_command)
 app.command(name="drain", short_help="Move a node's blocks to the other nodes.")(drain_command)

@@ -155,6 +155,18 @@ SsdWriteBudget = Annotated[
         "0 has no bound.",
     ),
 ]
+KeepPool = Annotated[
+    str | None,
+    typer.Option(
+        metavar="systemd|SOCKET",
+        help="Keep DRAM across a restart. At SIGTERM the node does not drain, but leaves its pool "
+        "with systemd's fd store, or with the `kvstore hold` at this socket, for the next process.",
+    ),
+]
+KeepPoolS = Annotated[
+    float,
+    typer.Option(help="Seconds for which a kept pool waits, and the master puts off repairs."),
+]
 IoThreads = Annotated[
     int, typer.Option(help="Threads that serve connections; 0 chooses by the CPUs.")
 ]
@@ -305,6 +317,8 @@ def node_command(
     oom_score_adj: OomScoreAdj = NODE.oom_score_adj,
     ssd_admission: SsdAdmission = MEMORY.ssd_admission,
     ssd_write_budget: SsdWriteBudget = MEMORY.ssd_write_budget,
+    keep_pool: KeepPool = None,
+    keep_pool_s: KeepPoolS = NODE.keep_pool_s,
 ) -> None:
     """Serve a store to other processes."""
     with exits():
@@ -343,6 +357,8 @@ def node_command(
             hot_fraction=hot_fraction,
             pin_fraction=pin_fraction,
             oom_score_adj=oom_score_adj,
+            keep_pool=keep_pool or None,
+            keep_pool_s=keep_pool_s,
         )
         streams = {"out": sys.stdout, "err": sys.stderr}
         code = run_node(options, environment=os.environ, until_eof=stop_on_eof, **streams)

@@ -22,6 +22,7 @@ from kvstore.errors import InvalidArgument
 PORT: Final = 7400
 SOCKET_PATH_BYTES_MAX: Final = 107  # what an address of a unix socket holds
 COPY_RATE_MIN: Final = 1 << 20
+KEEP_POOL_S_MAX: Final = 600.0  # By default a master forgets a silent node after this.
 LOG_FORMATS: Final = ("text", "json")
 
 
@@ -51,6 +52,9 @@ class NodeOptions:
         an SSD, how long memory may take to be written there.
     oom_score_adj: the process's, from -1000 to 1000. At 1000 the kernel kills the node before an
         engine when memory runs out.
+    keep_pool: who holds the pool after a SIGTERM, for the next process on this host: "systemd", or
+        the socket of `kvstore hold`. None: nobody, and the node drains.
+    keep_pool_s: how long the pool is held, and the master puts off repairs.
     """
 
     memory: StoreOptions = field(default_factory=StoreOptions)
@@ -70,6 +74,8 @@ class NodeOptions:
     hot_fraction: float = 0.1
     pin_fraction: float = NODE_DEFAULTS["pin_fraction"]
     oom_score_adj: int = 1000
+    keep_pool: str | None = None
+    keep_pool_s: float = 300.0
 
     @property
     def pool(self) -> StoreOptions:
@@ -82,6 +88,11 @@ class NodeOptions:
     def in_cluster(self) -> bool:
         """Whether it has a master."""
         return self.master is not None
+
+    @property
+    def keep_pool_ns(self) -> int:
+        """It is 0 if the pool is not kept."""
+        return int(self.keep_pool_s * 1e9) if self.keep_pool else 0
 
     @property
     def copy_rate_bytes(self) -> int:
@@ -98,14 +109,18 @@ class NodeOptions:
                 raise InvalidArgument("a node of a cluster needs an address; give listen")
         if self.metrics is not None:
             split_address(self.metrics, "metrics")
-        for name in ("socket", "token_file"):
+        for name in ("socket", "token_file", "keep_pool"):
             path = getattr(self, name) or ""
             if "\0" in path:
                 raise InvalidArgument(f"{name}={show(path)} is no path: a zero byte is in it")
-        if len(os.fsencode(self.socket or "")) > SOCKET_PATH_BYTES_MAX:
+            if name != "token_file" and len(os.fsencode(path)) > SOCKET_PATH_BYTES_MAX:
+                raise InvalidArgument(
+                    f"{name}={show(path)} is longer than {SOCKET_PATH_BYTES_MAX} bytes; "
+                    "use a shorter path"
+                )
+        if parse_seconds(self.keep_pool_s, "keep_pool_s") > KEEP_POOL_S_MAX:
             raise InvalidArgument(
-                f"socket={show(self.socket)} is longer than {SOCKET_PATH_BYTES_MAX} bytes; "
-                "use a shorter path"
+                f"keep_pool_s={show(self.keep_pool_s)}; use at most {KEEP_POOL_S_MAX:.0f}"
             )
         if not self.listen and self.socket == "":
             raise InvalidArgument("neither an address nor a socket; give one of listen and socket")

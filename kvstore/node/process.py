@@ -28,6 +28,7 @@ from kvstore.errors import CannotListen, NotEnoughMemory
 from kvstore.local import look_for_ucx, make_node
 from kvstore.log import Log
 from kvstore.metrics import daemon_figures, master_link_figures, node_figures, serving
+from kvstore.node.holders import Holder, close_all, holder_at
 from kvstore.node.options import NodeOptions, numa_cpus
 from kvstore.spec import OWN_NAMESPACE
 from kvstore.tokens import Token
@@ -68,10 +69,15 @@ def run_node(
     if options.numa_node is not None:
         os.sched_setaffinity(0, numa_cpus(options.numa_node))  # threads started from here on
     _set_oom_score(options.oom_score_adj, log)
-    with _signals() as signals:
+    holder = holder_at(options.keep_pool, environment) if options.keep_pool else None
+    with stop_signals() as signals:
         node, journal = make_node(
-            options.pool, lambda words: log.write("warning", "ssd", {"says": words}), options
+            options.pool,
+            lambda words: log.write("warning", "ssd", {"says": words}),
+            options,
+            _claim(holder, options, log),
         )
+        node.inherit()
         server, path = _listen(node, options, token.native, environment, log)
         addresses = server.addresses()[: len(options.listen)]  # the socket comes last
         fields = {
@@ -106,9 +112,16 @@ def run_node(
                 )
             reason = _serve(node, server, log, signals, until_eof)
         figures.close()
+        stays = reason == "SIGTERM" and not server.pool_state()["draining"]
+        holder = holder if holder and stays and _reach(holder, options, log) else None
         then = {} if journal is None else {"then": "memory is written to the SSD"}
+        if holder:
+            then = {"then": "the pool is kept for the next process"}
+            node.begin_handover()
         log.write("info", "stopping", {"reason": reason, "within_s": options.stop_s, **then})
-        in_time = _stop(server, journal, log, signals, options, path)
+        in_time = _stop(server, journal, log, signals, options, path, drains=holder is None)
+        if holder:
+            _hand_over(node, holder, options, log)
         level = "info" if in_time else "warning"
         log.write(level, "stopped", {"in_time": "yes" if in_time else "no", **server.counts()})
     if failure := node.failure():
@@ -180,7 +193,7 @@ def _listen(
 
 
 @contextmanager
-def _signals() -> Iterator[int]:
+def stop_signals() -> Iterator[int]:
     """A descriptor that has a byte for each SIGTERM and SIGINT."""
     read, write = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
     numbers = (signal.SIGTERM, signal.SIGINT)
@@ -219,6 +232,8 @@ def _stop(
     signals: int,
     options: NodeOptions,
     path: str,
+    *,
+    drains: bool,
 ) -> bool:
     """Drains into the cluster, ends the requests under way, and saves what is in memory where there
     is a disk for it; whether all requests ended in time. A second signal ends the process.
@@ -229,7 +244,7 @@ def _stop(
     def stop() -> None:
         try:
             left_s, began = options.stop_s, time.monotonic()
-            if options.master is not None:
+            if drains and options.master is not None:
                 _drain(server, log, options.stop_s * DRAIN_SHARE)
                 left_s = max(0, left_s - (time.monotonic() - began))
             in_time = server.stop(int(left_s * 1e9))
@@ -285,6 +300,43 @@ def _log_events(server: _core.Server, log: Log) -> None:
         log.write(level, "notice", {"says": words})
 
 
+# ---- a pool that outlives the process ------------------------------------------------------------
+
+
+def _holder_failed(event: str, error: Exception, options: NodeOptions, log: Log) -> None:
+    why = getattr(error, "strerror", None) or error
+    log.write("warning", event, {"holder": options.keep_pool, "why": why})
+
+
+def _claim(holder: Holder | None, options: NodeOptions, log: Log) -> list[int]:
+    try:
+        return [] if holder is None else holder.claim()
+    except OSError as error:
+        _holder_failed("no pool claimed", error, options, log)
+        return []
+
+
+def _reach(holder: Holder, options: NodeOptions, log: Log) -> bool:
+    try:
+        holder.reach()
+    except OSError as error:
+        _holder_failed("pool not kept", error, options, log)
+        return False
+    return True
+
+
+def _hand_over(node: _core.Node, holder: Holder, options: NodeOptions, log: Log) -> None:
+    pool: tuple[int, ...] = ()
+    try:
+        pool = node.hand_over()
+        holder.hold(pool, options.keep_pool_s)
+        log.write("info", "pool kept", {"holder": options.keep_pool, "for_s": options.keep_pool_s})
+    except (OSError, NotEnoughMemory) as error:
+        _holder_failed("pool not kept", error, options, log)
+    finally:
+        close_all(pool)
+
+
 # ---- the unix socket -----------------------------------------------------------------------------
 
 
@@ -307,7 +359,7 @@ def _socket_path(options: NodeOptions, environment: Mapping[str, str], log: Log)
         if options.socket and not path.parent.is_dir():
             raise CannotListen(f"cannot listen on {path}: its folder does not exist; make it first")
         if options.socket:
-            _make_free(path)
+            make_free(path)
         yield str(path) if options.socket else ""
         return
     folder = _own_folder(environment)
@@ -318,7 +370,7 @@ def _socket_path(options: NodeOptions, environment: Mapping[str, str], log: Log)
                 log.write("info", "removed a socket nobody listens on", {"socket": path})
         port = split_address(options.listen[0], "listen")[1] if options.listen else 0
         path = folder / (f"{port}.sock" if port else f"pid-{os.getpid()}.sock")
-        _make_free(path)
+        make_free(path)
         yield str(path)
 
 
@@ -357,7 +409,7 @@ def _locked(folder: Path) -> Iterator[None]:
         os.close(descriptor)
 
 
-def _make_free(path: Path) -> None:
+def make_free(path: Path) -> None:
     """Removes a socket nobody listens on. Raises CannotListen if anything else is there."""
     try:
         mode = path.lstat().st_mode

@@ -56,7 +56,7 @@ PYTHON_FLOORS = [
 VENDOR_HEADERS = {
     r"pybind11/\w+\.h|Python\.h|cxxabi\.h": r"bindings\w*\.(h|cc)",
     r"sys/(mman|resource|syscall|stat)\.h|fcntl\.h": r"(segment|host_limits|mapping)\.cc|"
-    r"(interleave|liveness|sockets|disk_\w+)\.cc",
+    r"(interleave|liveness|manifest|sockets|disk_\w+)\.cc",
     r"linux/(capability|mempolicy|futex)\.h": r"(host_limits|interleave|liveness)\.cc",
     r"(sys/(socket|un)|netinet/\w+|arpa/inet|netdb)\.h": r"(sockets|socket_io|resolver)\.cc",
     r"ifaddrs\.h": r"resolver\.cc",
@@ -64,8 +64,9 @@ VENDOR_HEADERS = {
     r"(sys/epoll|pthread)\.h": r"(loop|sockets|disk_file|notices)\.cc",
     r"poll\.h": r"(sockets|socket_io|peers|ucx)\.cc",
     r"unistd\.h": r"(segment|transfers|node|mapping|sockets|loop|server|ucx\w*|disk_\w+)\.cc|"
-    r"(resolver|pool_pin|interleave|liveness)\.cc|bindings\w*\.(h|cc)",
+    r"(resolver|pool_pin|interleave|liveness|manifest)\.cc|bindings\w*\.(h|cc)",
     r"sys/(file|statvfs)\.h": r"disk_file\.cc",
+    r"sys/vfs\.h": r"segment\.cc",
     r"liburing\.h": r"disk_queue_uring\.cc",
     r"dlfcn\.h": r"(cuda_driver|ucx_library)\.cc",
     r"sys/eventfd\.h": r"sockets\.cc",
@@ -239,7 +240,8 @@ def test_no_wall_clock_in_the_product():
     """Leases and deadlines are judged by a monotonic clock only: field report G5."""
     pattern = r"\btime\.time(_ns)?\(|\bdatetime\.|system_clock|gettimeofday|CLOCK_REALTIME"
     product = [*CPP, *PRODUCT_PYTHON]
-    assert [name(path) for path in product if re.search(pattern, path.read_text())] == []
+    found = [name(path) for path in product if re.search(pattern, path.read_text())]
+    assert found == ["cpp/disk/disks.cc"]  # The ages of blocks on an SSD must outlive a reboot.
 
 
 def test_no_name_is_two_types():

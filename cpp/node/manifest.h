@@ -1,0 +1,115 @@
+// The file in which a stopping node describes its pool for the next process (docs/restarts.md), and
+// the locks by which that process learns when a client has let go of the pool.
+// Threads: an object belongs to one at a time.
+#pragma once
+
+#include "memory/pool.h"
+#include "values/records.h"
+#include "wire/sockets.h"
+#include "wire/wire_tenants.h"
+
+namespace kvstore {
+
+// A manifest has its head, then so many namespaces and holds, and then the blocks, the oldest first.
+struct ManifestHead {
+  uint64_t data_inode = 0;
+  uint64_t dram_bytes = 0;  // as it was asked for
+  uint64_t pool_id = 0;
+  uint64_t next_batch = 0;
+  Nanos written = 0, expires = 0;
+  uint32_t in_cluster = 0, populated_frames = 0, num_namespaces = 0, num_holds = 0;
+};
+
+struct ManifestNamespace {
+  std::string digest;
+  uint32_t version = 0;
+  wire::Label label;
+  bool fields(auto& c) {
+    return c.list(digest) && c(version) && c.list(label.tenant) && c.list(label.model);
+  }
+};
+
+// A slot that the clients with these locks may still read or write.
+struct ManifestHold {
+  Pool::Place place;
+  std::vector<uint64_t> locks;
+  bool fields(auto& c) {
+    return c(place.size_class) && c(place.length) && c.list(place.extents) && c.list(locks);
+  }
+};
+
+struct ManifestBlock {
+  Pool::Place place;
+  BlockKey key;
+  uint32_t name_space = 0;  // its number in the manifest
+  uint64_t part_bytes = 0;
+  Stamp stamp = 0;
+  uint8_t replicas = 1, flags = 0;
+  static constexpr uint8_t kKept = 1, kHotCopy = 2, kReused = 4;
+  Checksums parts;
+  std::string text;
+  bool fields(auto& c) {
+    return c(place.size_class) && c(place.length) && c.list(place.extents) && c(key) &&
+           c(name_space) && c(part_bytes) && c(stamp) && c(replicas) && c(flags) && c.list(parts) &&
+           c.list(text);
+  }
+};
+
+class ManifestWriter {
+ public:
+  explicit ManifestWriter(const ManifestHead& head);
+  void add(auto& record) {
+    record.fields(*this);
+    if (buffer_.size() >= kFlushBytes) flush();
+  }
+  Descriptor finish(std::string* error);  // It is empty after an error.
+
+  bool operator()(const auto& value) { return append_value(&buffer_, value), true; }
+  bool list(const auto& items) { return append_list(&buffer_, items), true; }
+
+ private:
+  static constexpr size_t kFlushBytes = 1 << 20;
+  void flush();
+  Descriptor file_;
+  std::string buffer_;
+  uint64_t bytes_ = 0;
+  uint32_t checksum_ = 0;
+  int error_ = 0;
+};
+
+class Manifest {
+ public:
+  // Each manifest can be claimed once, since the claimant changes the pool. Null with a reason.
+  static std::unique_ptr<Manifest> claim(const Descriptor& file, std::string* why);
+  ~Manifest();
+  Manifest(const Manifest&) = delete;
+  Manifest& operator=(const Manifest&) = delete;
+  const ManifestHead& head() const { return head_; }
+
+  // Reads the records after the head. A copy goes on from the same point.
+  class Cursor {
+   public:
+    explicit Cursor(std::string_view bytes) : reader_(bytes) {}
+    bool next(auto* record) { return record->fields(*this); }
+    bool operator()(auto& value) { return reader_.read(&value); }
+    bool list(auto& items) { return reader_.read_list(&items); }
+
+   private:
+    RecordReader reader_;
+  };
+  Cursor records() const;
+
+ private:
+  Manifest(char* mapped, uint64_t bytes) : mapped_(mapped), bytes_(bytes) {}
+  char* const mapped_;
+  const uint64_t bytes_;
+  ManifestHead head_;
+};
+
+uint64_t inode_of(int fd);
+// Opens the pool's file anew for one client, with a lock that has this number. The kernel keeps the
+// lock as long as anybody has that descriptor or a mapping of it. It is empty after an error.
+Descriptor open_with_lock(int data_fd, uint64_t lock);
+bool is_locked(int data_fd, uint64_t lock);
+
+}  // namespace kvstore

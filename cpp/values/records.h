@@ -1,0 +1,49 @@
+// Values one after the other in a string, as the SSD's journal and a kept pool's manifest have them.
+#pragma once
+
+#include <cstdint>
+#include <cstring>
+#include <string>
+#include <string_view>
+#include <type_traits>
+
+namespace kvstore {
+
+template <class Value>
+void append_value(std::string* bytes, const Value& value) {
+  static_assert(std::is_trivially_copyable_v<Value>);
+  bytes->append(reinterpret_cast<const char*>(&value), sizeof value);
+}
+
+// Appends the number of a list's items, or of a text's bytes, and then these.
+template <class List>
+void append_list(std::string* bytes, const List& list) {
+  append_value(bytes, static_cast<uint32_t>(list.size()));
+  bytes->append(reinterpret_cast<const char*>(list.data()), list.size() * sizeof list[0]);
+}
+
+class RecordReader {
+ public:
+  explicit RecordReader(std::string_view bytes) : left_(bytes) {}
+  template <class Value>
+  bool read(Value* value) {
+    if (left_.size() < sizeof *value) return false;
+    memcpy(value, left_.data(), sizeof *value);
+    left_.remove_prefix(sizeof *value);
+    return true;
+  }
+  template <class List>
+  bool read_list(List* list) {
+    uint32_t count = 0;
+    if (!read(&count) || left_.size() / sizeof(*list)[0] < count) return false;
+    list->resize(count);
+    for (auto& item : *list) read(&item);
+    return true;
+  }
+  bool done() const { return left_.empty(); }
+
+ private:
+  std::string_view left_;
+};
+
+}  // namespace kvstore

@@ -1,0 +1,38 @@
+"""`kvstore hold`."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from kvstore.cli.node import LogFormat, StopOnEof
+from kvstore.cli.shared import exits
+from kvstore.log import Log
+from kvstore.node.hold import run_holder
+from kvstore.node.options import NodeOptions
+
+
+def hold_command(
+    socket: Annotated[
+        Path, typer.Argument(metavar="SOCKET", help="The path that the node's --keep-pool names.")
+    ],
+    log_format: LogFormat = "text",
+    stop_on_eof: StopOnEof = False,
+) -> None:
+    """Hold a node's pool while that node restarts, so that its DRAM stays.
+
+    Run one for each node, on its host and as its user, and leave it running at upgrades. Under
+    systemd none is needed: give the node --keep-pool systemd.
+
+    \b
+    Example:
+      kvstore hold /run/kvstore-node/hold.sock &
+      kvstore node --dram 64GiB --keep-pool /run/kvstore-node/hold.sock
+    """
+    with exits():
+        checked = NodeOptions(keep_pool=str(socket.absolute()), log_format=log_format)
+        log = Log(sys.stderr, checked.log_format)
+        run_holder(socket.absolute(), out=sys.stdout, log=log, until_eof=stop_on_eof)

@@ -1,0 +1,143 @@
+"""Who holds a node's pool between two processes: systemd's fd store, or `kvstore hold`.
+
+A pool is two descriptors: its memory, and the manifest that says what is where (docs/restarts.md).
+"""
+
+from __future__ import annotations
+
+import os
+import select
+import socket
+import struct
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from typing import Final, Protocol
+
+from kvstore.errors import InvalidArgument
+
+SYSTEMD: Final = "systemd"
+TIMEOUT_S: Final = 5.0
+MESSAGE_BYTES: Final = 64
+CLAIM, HOLD, DONE = b"claim", b"hold", b"done"  # the messages of `kvstore hold`
+_NAMES: Final = ("kvstore-pool", "kvstore-manifest")  # in the fd store
+_FIRST_PASSED: Final = 3  # of the descriptors that systemd passes
+
+
+class Holder(Protocol):
+    """Its calls raise OSError."""
+
+    def claim(self) -> list[int]:
+        """Takes the pool that it holds: two descriptors, or none."""
+
+    def reach(self) -> None:
+        """Returns if it is there."""
+
+    def hold(self, pool: Sequence[int], seconds: float) -> None:
+        """Gives it a pool. The caller's descriptors stay open."""
+
+
+def holder_at(place: str, environment: Mapping[str, str]) -> Holder:
+    """For "systemd", or the socket of `kvstore hold`. Raises InvalidArgument."""
+    return _Systemd(environment) if place == SYSTEMD else _Process(place)
+
+
+def is_same_user(connection: socket.socket) -> bool:
+    """A pool has every tenant's blocks, so it goes to no other user."""
+    peer = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, struct.calcsize("3i"))
+    return bool(struct.unpack("3i", peer)[1] == os.geteuid())
+
+
+def receive(connection: socket.socket) -> tuple[bytes, list[int]]:
+    """A message, and the pool that came with it, if a whole one did."""
+    message, pool, _, _ = socket.recv_fds(connection, MESSAGE_BYTES, len(_NAMES))
+    if len(pool) == len(_NAMES):
+        return message, pool
+    close_all(pool)
+    return message, []
+
+
+def close_all(descriptors: Sequence[int]) -> None:
+    """Closes them."""
+    for descriptor in descriptors:
+        os.close(descriptor)
+
+
+class _Process:
+    def __init__(self, path: str) -> None:
+        self._path = path
+
+    @contextmanager
+    def _connected(self) -> Iterator[socket.socket]:
+        with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as connection:
+            connection.settimeout(TIMEOUT_S)
+            connection.connect(self._path)
+            if not is_same_user(connection):
+                raise PermissionError("its holder runs as another user")
+            yield connection
+
+    def claim(self) -> list[int]:
+        with self._connected() as connection:
+            connection.send(CLAIM)
+            return receive(connection)[1]
+
+    def reach(self) -> None:
+        self._tell(b"ping", [])
+
+    def hold(self, pool: Sequence[int], seconds: float) -> None:
+        self._tell(b"%s %f" % (HOLD, seconds), pool)
+
+    def _tell(self, message: bytes, pool: Sequence[int]) -> None:
+        with self._connected() as connection:
+            socket.send_fds(connection, [message], pool)
+            if connection.recv(MESSAGE_BYTES) != DONE:
+                raise ConnectionError("its holder has not confirmed")
+
+
+class _Systemd:
+    def __init__(self, environment: Mapping[str, str]) -> None:
+        address = environment.get("NOTIFY_SOCKET", "")
+        if not address.startswith(("/", "@")) or environment.get("FDSTORE") in ("0", "1"):
+            raise InvalidArgument(
+                "keep_pool=systemd needs a unit with NotifyAccess=main and FileDescriptorStoreMax=2"
+            )
+        self._address = "\0" + address[1:] if address[0] == "@" else address
+        ours = environment.get("LISTEN_PID") == str(os.getpid())
+        self._passed = environment.get("LISTEN_FDNAMES", "").split(":") if ours else []
+
+    def claim(self) -> list[int]:
+        found = {name: _FIRST_PASSED + i for i, name in enumerate(self._passed) if name in _NAMES}
+        for name in found:  # Else the store would keep this memory after a crash.
+            self._notify(f"FDSTOREREMOVE=1\nFDNAME={name}")
+        self._wait_until_read()
+        if len(found) == len(_NAMES):
+            return [found[name] for name in _NAMES]
+        close_all(list(found.values()))
+        return []
+
+    def reach(self) -> None:
+        self._wait_until_read()
+
+    def hold(self, pool: Sequence[int], seconds: float) -> None:  # noqa: ARG002 - the unit's stop frees it
+        for name, descriptor in zip(_NAMES, pool, strict=True):
+            self._notify(f"FDSTORE=1\nFDNAME={name}\nFDPOLL=0", descriptor)
+        self._wait_until_read()  # systemd may drop the message of a process that has ended.
+
+    def _notify(self, message: str, *descriptors: int) -> None:
+        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as connection:
+            connection.settimeout(TIMEOUT_S)
+            connection.connect(self._address)
+            socket.send_fds(connection, [message.encode()], descriptors)
+
+    def _wait_until_read(self) -> None:
+        ours, theirs = os.pipe()
+        try:
+            try:
+                self._notify("BARRIER=1", theirs)
+            finally:
+                os.close(theirs)
+            poller = select.poll()
+            poller.register(ours, select.POLLHUP)
+            if not poller.poll(TIMEOUT_S * 1000):
+                raise TimeoutError("systemd does not answer")
+        finally:
+            os.close(ours)
