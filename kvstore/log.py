@@ -6,11 +6,12 @@ import json
 import re
 import time
 from collections.abc import Mapping
+from datetime import datetime, timezone
 from typing import TextIO
 
 
 class Log:
-    """Writes one line an event: text for people (logfmt), or JSON with seconds since the start."""
+    """Writes one line an event: text for people (logfmt), or JSON. Both have the time in UTC."""
 
     def __init__(self, stream: TextIO, form: str, program: str = "node") -> None:
         self._stream, self._program = stream, program
@@ -19,14 +20,15 @@ class Log:
 
     def write(self, level: str, event: str, fields: Mapping[str, object]) -> None:
         """`fields` follow the event, in their order."""
+        now = datetime.now(timezone.utc).isoformat(timespec="milliseconds").replace("+00:00", "Z")
         if self._as_json:
             seconds = round(time.monotonic() - self._start_s, 3)
-            head = {"seconds": seconds, "level": level, "event": event}
+            head = {"seconds": seconds, "level": level, "event": event, "time": now}
             line = json.dumps({**head, **fields, **head}, default=str)  # head first, and it wins
         else:
             pairs = "".join(f" {name}={_logfmt(str(value))}" for name, value in fields.items())
             mark = "" if level == "info" else f"{level}: "
-            line = f"kvstore {self._program}: {mark}{event}{pairs}"
+            line = f"{now} kvstore {self._program}: {mark}{event}{pairs}"
         try:
             print(line, file=self._stream, flush=True)
         except OSError:  # who read the log is gone: no reason to stop serving, nowhere to say so

@@ -32,9 +32,11 @@ def check_tenant(name: object) -> str:
     return name
 
 
-def tenant_token(token: bytes, tenant: str) -> bytes:
-    """The token of this tenant in the cluster that has `token`. Raises InvalidArgument."""
-    return _core.tenant_token(_of_cluster(token), check_tenant(tenant))
+def tenant_token(token: bytes, tenant: str, generation: int = 0) -> bytes:
+    """The token of this tenant in the cluster that has `token`, after `generation` revocations.
+    Raises InvalidArgument.
+    """
+    return _core.tenant_token(_of_cluster(token), check_tenant(tenant), generation)
 
 
 def tenant_in(token: bytes) -> str:
@@ -74,12 +76,19 @@ class Token:
             return (_of_cluster(parse_token(source)),)
         return (parse_token(source),)
 
-    def tenant_of(self, authorization: str) -> str | None:
-        """Whose token the value of this header bears: "" for the cluster's, None for nobody's."""
+    def tenant_of(
+        self, authorization: str, generation_of: Callable[[str], int | None] = lambda _: 0
+    ) -> str | None:
+        """Whose token the value of this header bears: "" for the cluster's, None for nobody's.
+        `generation_of` says how often a tenant's token was revoked, or None if that is not known.
+        """
         given = authorization.encode(errors="replace")
         tenant = _core.tenant_in(given.removeprefix(b"Bearer ")).decode()
+        generation = generation_of(tenant) if tenant else 0
+        if generation is None:
+            return None
         for secret in filter(None, self.secrets):
-            token = _core.tenant_token(secret, tenant) if tenant else secret
+            token = _core.tenant_token(secret, tenant, generation) if tenant else secret
             if hmac.compare_digest(given, bearer(token).encode()):
                 return tenant
         return None

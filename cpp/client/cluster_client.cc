@@ -250,15 +250,17 @@ void ClusterClient::at_these(const Members& all, const char* consequence,
   const bool known =
       std::ranges::count(answers, Answer::kDead) > 0 &&
       map_.master().ask(wire::Nodes{}, &nodes, map_.master().default_wait(), true) == Io::kDone;
-  std::string silent;
+  std::string silent, remedy;
   for (size_t i = 0; i < all.size(); ++i) {
     const bool has_ssd = !known || std::ranges::any_of(nodes.nodes, [&](const auto& node) {
       return node.address == all[i]->node.address && node.counts.disk_id != 0;
     });
     if (answers[i] == Answer::kNone || (answers[i] == Answer::kDead && has_ssd))
       silent += (silent.empty() ? "" : ", ") + all[i]->node.address;
+    if (answers[i] == Answer::kDead && has_ssd && known)
+      remedy = "; run kvstore forget for a node that is gone for good";
   }
-  if (!silent.empty()) throw_unavailable("no answer from " + silent + "; " + consequence);
+  if (!silent.empty()) throw_unavailable("no answer from " + silent + "; " + consequence + remedy);
   if (std::ranges::count(answers, Answer::kNotJournaled) > 0) throw NotJournaled();
 }
 

@@ -15,7 +15,7 @@
 
 namespace kvstore {
 
-class ClusterClient final : public Transport {
+class ClusterClient : public Transport {
  public:
   using Keys = KeySpan;
   using MemberPtr = ClusterMap::MemberPtr;
@@ -25,7 +25,7 @@ class ClusterClient final : public Transport {
   ClusterClient(std::shared_ptr<NodeSession> master, std::shared_ptr<Keeper> keeper,
                 std::shared_ptr<Copier> copier)
       : map_(std::move(master), std::move(keeper), std::move(copier)) {}
-  ~ClusterClient() override { end(); }
+  ~ClusterClient() override { ClusterClient::end(); }
 
   const char* name() const override { return "cluster"; }
   bool local() const override { return false; }
@@ -75,6 +75,9 @@ class ClusterClient final : public Transport {
   void end() override {
     if (!ended_.exchange(true)) map_.end();
   }
+
+ protected:
+  ClusterMap& map() { return map_; }
 
  private:
   static constexpr std::chrono::milliseconds kRetryPause{10};

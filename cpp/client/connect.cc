@@ -1,11 +1,56 @@
 // Which client an address gets (client.h): that of a node, or that of a cluster.
+#include <algorithm>
+#include <mutex>
+#include <set>
 #include <system_error>
 
 #include "client/client.h"
 #include "client/cluster_client.h"
+#include "values/notices.h"
 
 namespace kvstore {
 namespace {
+
+// A put's `node` is only a wish, so a slip in it would go unnoticed. This warns once of each name.
+class CheckedClusterClient final : public ClusterClient {
+ public:
+  using ClusterClient::ClusterClient;
+  PutOutcome put(const PutRequest& request, const Memories& blocks,
+                 const CallLimits& limits) override {
+    check_node(request);
+    return ClusterClient::put(request, blocks, limits);
+  }
+  std::shared_ptr<GrantBatch> reserve(const PutRequest& request,
+                                      const CallLimits& limits) override {
+    check_node(request);
+    return ClusterClient::reserve(request, limits);
+  }
+
+ private:
+  static constexpr size_t kWarningsMax = 64;
+  void check_node(const PutRequest& request) {
+    const auto is_listed = [&] {
+      return std::ranges::any_of(map().members(), [&](const MemberPtr& member) {
+        return member->node.address == request.node;
+      });
+    };
+    if (request.node.empty() || is_listed() || !map().master().answers()) return;
+    const std::string name = shown(std::string(request.node).substr(0, 256));
+    std::unique_lock lock(mutex_);
+    if (warned_.size() == kWarningsMax || warned_.contains(name)) return;
+    lock.unlock();
+    map().refresh();  // It may have joined just now.
+    if (is_listed() || !map().settled()) return;
+    lock.lock();
+    if (warned_.size() == kWarningsMax || !warned_.insert(name).second) return;
+    add_notice("warning", "node=\"" + name +
+                              "\" is no node of this cluster, so the blocks go to another; kvstore "
+                              "stat lists the nodes' addresses");
+  }
+
+  std::mutex mutex_;
+  std::set<std::string> warned_;  // guarded by mutex_
+};
 
 // Nobody has answered at the address yet, so it is not known whether a node or a master will. It
 // acts as a node's client until the first handshake says otherwise.
@@ -115,7 +160,7 @@ class LateClient final : public Transport {
  private:
   const std::shared_ptr<NodeSession> session_;
   NodeClient node_;
-  ClusterClient cluster_;
+  CheckedClusterClient cluster_;
 };
 
 }  // namespace
@@ -130,7 +175,8 @@ std::unique_ptr<Transport> connect(const ClientOptions& options, unsigned copy_t
     return std::make_unique<LateClient>(session, std::move(keeper), copier);
   if (!session->master())
     return std::make_unique<NodeClient>(std::move(session), std::move(copier));
-  return std::make_unique<ClusterClient>(std::move(session), std::move(keeper), std::move(copier));
+  return std::make_unique<CheckedClusterClient>(std::move(session), std::move(keeper),
+                                                std::move(copier));
 }
 
 }  // namespace kvstore

@@ -45,6 +45,9 @@ std::unique_ptr<Link> Link::open(const Wanted& wanted, const Patience& patience,
   if (*failed == Io::kRefused) {
     *error += link->refusal_;
     if (why != nullptr) *why = link->why_;
+    // A server that does not know the revocations yet may take a tenant's token at the next try.
+    if (link->why_ == wire::Why::kStopping && !wire::tenant_in(wanted.token.get().current).empty())
+      *failed = Io::kLost;
   } else {
     *error +=
         *failed == Io::kLost
@@ -72,6 +75,8 @@ Io Link::greet(const Wanted& wanted, const Patience& patience) {
                    ? "the node wants a token; pass token=pathlib.Path(FILE), or --token-file FILE"
                    : "the node's token is another; token= takes the secret itself, or the "
                      "pathlib.Path of its file";
+    // An empty proof gives nothing away, and lets the server tell this from a client that hangs up.
+    if (challenge.version >= 3) say(wire::Proof{}, patience);
     return Io::kRefused;
   }
   if (challenge.version < hello.version_min || challenge.version > hello.version_max) {

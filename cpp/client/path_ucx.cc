@@ -280,7 +280,8 @@ class UcxPath final : public DataPath {
     const auto unsure = [&](Status status) {
       return status == Status::kCorrupt || (unseen && status == Status::kOk);
     };
-    if (std::ranges::none_of(slice(outcome->statuses, round.first, round.end), unsure)) return true;
+    const auto statuses = std::span(outcome->statuses).first(round.end).subspan(round.first);
+    if (std::ranges::none_of(statuses, unsure)) return true;
     const wire::Verify message{leases.id, static_cast<uint32_t>(first + round.first),
                                static_cast<uint32_t>(first + round.end)};
     wire::Verified seen;

@@ -11,6 +11,13 @@ constexpr Nanos kAsleep = 2'000 * kMillisecond;
 
 }  // namespace
 
+OtherMasters::Counts Directory::matched_in_cluster(Nanos now) const {
+  OtherMasters::Counts sum{requested(), hits()};
+  for (const auto& [digest, counts] : other_masters_.sums(now))
+    sum = {sum.requested + counts.requested, sum.hits + counts.hits};
+  return sum;
+}
+
 // ---- who is in ---------------------------------------------------------------------------------
 
 void Directory::admit(const Member& member, Nanos now) {
@@ -32,6 +39,7 @@ void Directory::admit(const Member& member, Nanos now) {
   known.counts = before.counts;
   known.heard = before.heard;
   known.state = before.state;
+  known.revocations_seen = before.revocations_seen;
   if (same) return;
   ++version_;
   if (reporting_[member.number] == nullptr)
@@ -164,14 +172,17 @@ std::optional<NodeNumber> Directory::joined(uint64_t name) {
 // ---- what nodes say ----------------------------------------------------------------------------
 
 bool Directory::hear(NodeNumber number, const wire::NodeCounts& counts, Nanos now,
-                     const wire::NodeState& state) {
+                     const wire::NodeState& state, std::optional<uint64_t> revocations_seen) {
   planner_.heard(number, now);
-  const uint64_t short_blocks = planner_.short_blocks(number);
+  // Only the leader counts them. The node passes its count on to the others.
+  const uint64_t short_blocks =
+      standing(now).leads ? planner_.short_blocks(number) : state.short_blocks;
   const std::lock_guard lock(mutex_);
   const auto at = members_.find(number);
   if (at == members_.end()) return false;
   at->second.counts = counts;
   at->second.heard = now;
+  at->second.revocations_seen = revocations_seen;
   const wire::NodeState before = std::exchange(at->second.state, state);
   at->second.state.short_blocks = short_blocks;
   if (before.route != state.route || before.load.draining != state.load.draining ||

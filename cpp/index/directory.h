@@ -22,9 +22,11 @@
 #include "index/follower.h"
 #include "index/index.h"
 #include "index/namespaces.h"
+#include "index/other_masters.h"
 #include "index/planner.h"
 #include "index/tenancy.h"
 #include "values/types.h"
+#include "wire/revocations.h"
 #include "wire/sockets.h"
 #include "wire/wire_cluster.h"
 
@@ -40,6 +42,7 @@ struct Member {
   wire::NodeCounts counts{};  // as it says itself
   Nanos heard = 0;
   wire::NodeState state{};
+  std::optional<uint64_t> revocations_seen{};  // A node before wire 3 takes none.
 };
 
 // A change of one stripe: events in their order, or a piece of all that it holds.
@@ -62,6 +65,9 @@ class Directory {
   Planner& planner() { return planner_; }
   Tenancy& tenancy() { return tenancy_; }
   Calls& calls() { return calls_; }
+  const std::shared_ptr<Revocations>& revocations() const { return revocations_; }
+  OtherMasters& other_masters() { return other_masters_; }
+  uint64_t name() const { return name_; }  // among masters; it is another after each start
   bool sweep() { return index_.sweep(); }
 
   // Blocks asked for by matches, and found.
@@ -71,6 +77,7 @@ class Directory {
   }
   uint64_t requested() const { return requested_.load(); }
   uint64_t hits() const { return hits_.load(); }
+  OtherMasters::Counts matched_in_cluster(Nanos now) const;  // at all masters
 
   // ---- who is in
   void admit(const Member& member,
@@ -118,7 +125,7 @@ class Directory {
   // ---- what nodes say
   enum class Taken : uint8_t { kYes, kStranger, kHalf };  // kHalf: the stripe was never told whole
   bool hear(NodeNumber number, const wire::NodeCounts& counts, Nanos now,
-            const wire::NodeState& state = {});
+            const wire::NodeState& state = {}, std::optional<uint64_t> revocations_seen = {});
   // All stripes of a message at once: the index then fetches what later keys need beside its work.
   // REQUIRES: each `stripe` < kStripes, and none told whole twice.
   Taken take(NodeNumber number, std::span<const StripeNews> news);
@@ -147,6 +154,9 @@ class Directory {
   Namespaces namespaces_;
   Tenancy tenancy_;
   Calls calls_;
+  OtherMasters other_masters_;
+  const std::shared_ptr<Revocations> revocations_ = std::make_shared<Revocations>();
+  const uint64_t name_ = random_id().high | 1;
   std::atomic<Nanos> settles_, awake_until_{kNever};
   std::atomic<bool> stores_versions_{false}, behind_{false};
   std::atomic<uint64_t> requested_{0}, hits_{0};

@@ -20,7 +20,8 @@ void Namespaces::raise(Space* space, uint32_t version) {
 
 void Namespaces::name(const std::string& digest, const std::string& record) {
   const std::lock_guard lock(mutex_);
-  if (Space* const space = find(digest)) space->record = record;
+  Space* const space = find(digest);
+  if (space != nullptr && !record.empty()) space->record = record;
 }
 
 void Namespaces::hear(NodeNumber node, const std::vector<wire::NamespaceVersion>& told) {

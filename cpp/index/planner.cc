@@ -13,6 +13,7 @@ constexpr uint64_t kWindowKeys = 16384, kWindowBytes = uint64_t{64} << 20;
 constexpr uint64_t kOrderBytes = uint64_t{8} << 20;
 constexpr uint64_t kQueuedKeysMax = 2 * kBatchBlocksMax;  // of one destination, for requests
 constexpr size_t kStretchKeys = 256;                      // that go to the same destination
+constexpr size_t kRecheckKeys = 16384;                    // in one tick, of all nodes
 constexpr unsigned kRoundsMax = 6;
 constexpr Nanos kRetryMin = 1'000 * kMillisecond, kRetryMax = 60'000 * kMillisecond;
 
@@ -124,6 +125,7 @@ void Planner::forget(NodeNumber number) {
 void Planner::tick(Nanos now) {
   const std::lock_guard lock(mutex_);
   for (auto& [number, peer] : peers_) {
+    recheck_short_blocks(peer, kRecheckKeys / peers_.size() + 1);
     if (peer.lost || !peer.member.suspect || now - peer.heard < repair_after_) continue;
     peer.lost = true;
     survey_all();
@@ -264,6 +266,7 @@ wire::CopyPlan Planner::observe(const wire::NodeState& state, const wire::CopyNe
   peer.state = state;
   peer.drain = news.drain;
   peer.progress = {};
+  peer.survey.short_blocks.clear();
   wire::CopyPlan plan;
   plan.orders = peer.orders;
   std::erase_if(plan.orders,
@@ -305,6 +308,7 @@ void Planner::advance(Peer& peer, bool settled, Nanos now) {
   survey.phase = Phase::kCounting;
   survey.number = next_number_++;
   survey.counted = survey.counted_only_here = 0;
+  survey.short_blocks.clear();
 }
 
 void Planner::end_count(Peer& peer, Nanos now) {
@@ -339,6 +343,23 @@ void Planner::end_count(Peer& peer, Nanos now) {
   survey.due = std::min(survey.due, now + survey.backoff);
 }
 
+// A block is no longer short once it has gone from this node, or a put has brought its replicas.
+void Planner::recheck_short_blocks(Peer& peer, size_t keys_max) {
+  std::deque<ShortBlock>& blocks = peer.survey.short_blocks;
+  if (blocks.empty() || peer.survey.phase != Phase::kIdle) return;
+  std::vector<BlockKey> keys(std::min(keys_max, blocks.size()));
+  for (size_t i = 0; i < keys.size(); ++i) keys[i] = blocks[i].key;
+  for (const Holders& found : index_.locate(keys, false)) {
+    const ShortBlock block = blocks.front();
+    blocks.pop_front();
+    const Peers holders = peers_of(found);
+    if (std::ranges::count(holders, &peer) > 0 &&
+        std::ranges::count_if(holders, &Peer::counts_as_replica) < block.replicas)
+      blocks.push_back(block);
+  }
+  peer.progress.left = blocks.size();
+}
+
 void Planner::take_offers(Peer& peer, const wire::CopyNews& news) {
   std::vector<BlockKey> keys;
   keys.reserve(news.offers.size());
@@ -359,6 +380,7 @@ void Planner::take_offers(Peer& peer, const wire::CopyNews& news) {
     if (holders.empty() || std::ranges::min(holders, {}, rank) != &peer) continue;
     if (survey.phase == Phase::kCounting) {
       ++survey.counted;
+      if (peer.drain == 0) survey.short_blocks.push_back({offer.key, offer.replicas});
       survey.counted_only_here += replicas == 0 ? 1 : 0;
       continue;
     }

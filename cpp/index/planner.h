@@ -8,12 +8,14 @@
 //
 // That ends when nothing is short or a round has not helped. Eviction starts no survey, so copies
 // stop when the membership stands still. All of it is soft state: a new master surveys anew.
+// The blocks that stay short are looked up again and again, so their count falls as they go.
 //
 // Threads: any. One call looks at one report's offers, so it holds nothing up for long. No clock,
 //   socket or thread in here: `now` is an argument.
 #pragma once
 
 #include <cstdint>
+#include <deque>
 #include <map>
 #include <mutex>
 #include <string>
@@ -55,6 +57,10 @@ class Planner {
 
  private:
   enum class Phase : uint8_t { kIdle, kWaiting, kCounting, kCopying };
+  struct ShortBlock {
+    BlockKey key;
+    uint8_t replicas = 0;  // wanted
+  };
   struct Surveying {
     Phase phase = Phase::kIdle;
     Nanos due = kNever;
@@ -68,7 +74,9 @@ class Planner {
     uint64_t keys_out = 0, bytes_out = 0;         // in orders that are not done
     // Since the last count: blocks have arrived, and an order failed or the membership changed.
     bool arrived = false, disturbed = false;
-    void restart() {  // It drops the pass that is running.
+    std::deque<ShortBlock> short_blocks;  // of the last count, unless the node drains
+    void restart() {                      // It drops the pass that is running.
+      short_blocks.clear();
       due = 0;
       phase = Phase::kIdle;
     }
@@ -108,6 +116,7 @@ class Planner {
   void advance(Peer& peer, bool settled, Nanos now);
   void take_offers(Peer& peer, const wire::CopyNews& news);
   void end_count(Peer& peer, Nanos now);
+  void recheck_short_blocks(Peer& peer, size_t keys_max);
   void take_hot(Peer& peer, const std::vector<wire::HotBlock>& hot);
   void order(Peer& source, Peer& destination, wire::CopyReason reason, const BlockKey& key,
              uint64_t bytes);

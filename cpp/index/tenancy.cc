@@ -101,4 +101,16 @@ std::vector<Tenancy::Summary> Tenancy::list() const {
   return all;
 }
 
+std::vector<wire::MatchCount> Tenancy::match_counts() const {
+  const std::lock_guard lock(mutex_);
+  std::vector<wire::MatchCount> all;
+  for (const auto& [digest, space] : spaces_) {
+    const uint64_t hits = space.matches->hits.load();  // It is read first, since it is raised last.
+    const uint64_t requested = space.matches->requested.load();
+    if (requested > 0 && all.size() < wire::kMatchCountsMax)
+      all.push_back({digest, space.sum.label, requested, hits});
+  }
+  return all;
+}
+
 }  // namespace kvstore

@@ -12,7 +12,7 @@
 #include <vector>
 
 #include "index/index.h"
-#include "wire/wire_tenants.h"
+#include "wire/wire_operators.h"
 
 namespace kvstore {
 
@@ -38,6 +38,7 @@ class Tenancy {
     uint64_t requested = 0, hits = 0;
   };
   std::vector<Summary> list() const;
+  std::vector<wire::MatchCount> match_counts() const;  // of the namespaces that have any
 
  private:
   struct Space {

@@ -139,6 +139,11 @@ bool Orders::offering(size_t master) const {
   return leader_ == master && plan_.wants_offers && plan_.survey == survey_.number();
 }
 
+uint64_t Orders::short_blocks() const {
+  const std::lock_guard lock(mutex_);
+  return plan_.drain.left;
+}
+
 wire::DrainProgress Orders::drain(Nanos deadline) {
   node_->replication().begin_drain(Replicas::Scope::kMemory);
   node_->report_rounds().wake();

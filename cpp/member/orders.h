@@ -40,6 +40,7 @@ class Orders {
   void on_wire1_reply(size_t master);  // Such a master gives no orders.
   bool busy(size_t master) const;      // The leader wants frequent reports.
   bool offering(size_t master) const;  // It wants the next offers at once.
+  uint64_t short_blocks() const;       // of this node, as the leader has counted them
 
   // Moves what only this node has in memory to other nodes, for as long as a leader answers
   // or may yet be elected.

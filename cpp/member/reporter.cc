@@ -71,13 +71,14 @@ void Reporter::run() {
   while (!ending_.load()) {
     uint32_t number = 0;
     std::string error;
+    const uint64_t token_changes = options_.token.changes();
     const auto link = join(&number, &error);
     if (link != nullptr) {
       options_.log("info", "joined",
                    {{"master", master_.text()},
                     {"node", std::to_string(number)},
                     {"advertised", advertised_.address}});
-      namespaces_reported_ = news_seen_ = 0;
+      namespaces_reported_ = news_seen_ = revocations_reported_ = revocations_seen_ = 0;
       uses_reported_.clear();
       while (report(*link, number, &error)) {
         if (!orders_.offering(index_)) rounds.wait(index_, monotonic_now() + kPause);
@@ -90,6 +91,8 @@ void Reporter::run() {
     }
     orders_.on_disconnect(index_);
     if (ending_.load()) return;
+    // The master has probably closed the connection of a token that is rotated out.
+    if (link != nullptr && options_.token.changes() != token_changes) continue;
     if (!error.empty() && (error != logged || monotonic_now() - logged_at > kLogAgain)) {
       options_.log("warning", "no master", {{"master", master_.text()}, {"why", error}});
       logged = error;
@@ -138,6 +141,7 @@ void Reporter::leave(Link& link, uint32_t number) {
   last.node = number;
   last.counts = counts_;
   last.state = state(number);
+  last.revocations_seen = revocations_seen_;
   last.copies.drain = drain_reported_;
   last.leaves = node_.ssd() == nullptr;
   for (uint32_t stripe = 0; !last.leaves && stripe < kStripes; ++stripe)
@@ -149,6 +153,7 @@ void Reporter::leave(Link& link, uint32_t number) {
 wire::NodeState Reporter::state(uint32_t number) const {
   wire::NodeState state{number, node_.load(), advertised_.route,
                         node_.replication().copied_bytes()};
+  state.short_blocks = orders_.short_blocks();
   state.disk_capacity_bytes = disks_.capacity_bytes;
   state.disks_off = static_cast<uint32_t>(disks_.disks_off);
   return state;
@@ -191,7 +196,10 @@ bool Reporter::report(Link& link, uint32_t number, std::string* error) {
     messages.back().copies = std::move(delta);
     if (link.version() >= 2 && (urgent || now - uses_reported_at_ > kOrdersPoll))
       add_uses(&messages.front());
+    messages.front().revocations = options_.revocations->all_if_changed(&revocations_reported_);
+    messages.front().matches = options_.matches->take(index_, now);
     for (wire::Report& message : messages) {
+      message.revocations_seen = revocations_seen_;
       message.node = number;
       message.state = state(number);
       message.counts = counts_;
@@ -232,7 +240,17 @@ void Reporter::add_uses(wire::Report* message) {
   uses_reported_at_ = monotonic_now();
 }
 
+// A master before wire 3 cannot revoke, so there is nothing to wait for.
+void Reporter::on_revocations(const wire::Reported& reported, uint16_t version) {
+  options_.revocations->merge(reported.revocations);
+  revocations_seen_ = reported.revocations_seen;
+  if (version < 3 || revocations_seen_ != 0) options_.revocations->set_known(true);
+}
+
 void Reporter::on_reply(wire::Reported reported, uint16_t version) {
+  on_revocations(reported, version);
+  if (reported.matches.master != 0)
+    options_.matches->add(index_, std::exchange(reported.matches, {}), monotonic_now());
   news_seen_ = reported.news_seen;
   for (const wire::NamespaceVersion& each : reported.namespaces)
     node_.clear_namespace(each.digest, each.version);

@@ -1,4 +1,5 @@
-// Reports a node's blocks to one master, and applies its replies: versions, quotas and orders.
+// Reports a node's blocks to one master, and applies its replies: versions, quotas,
+// revocations and orders.
 //
 // It joins, sends all blocks, and then sends the changes round after round. After a lost connection
 // it joins again and resyncs.
@@ -14,8 +15,10 @@
 
 #include "client/link.h"
 #include "client/route.h"
+#include "member/match_relay.h"
 #include "member/orders.h"
 #include "node/node.h"
+#include "wire/revocations.h"
 #include "wire/wire_cluster.h"
 
 namespace kvstore {
@@ -31,6 +34,8 @@ class Reporter {
     std::string advertise;        // If it is empty, one of `listen` is chosen at each join.
     LogEvent log;
     std::function<void()> reported;  // It is called after each round that somebody waits for.
+    std::shared_ptr<Revocations> revocations;  // of the node's server
+    std::shared_ptr<MatchRelay> matches = std::make_shared<MatchRelay>();
   };
   // `index` is below kMastersMax, and no other reporter's. The references outlive it.
   Reporter(const Options& options, Orders& orders, size_t index, Address master);
@@ -50,6 +55,7 @@ class Reporter {
   bool uses_are_urgent();
   void add_uses(wire::Report* message);
   void on_reply(wire::Reported reported, uint16_t version);
+  void on_revocations(const wire::Reported& reported, uint16_t version);
   void count();
   wire::NodeState state(uint32_t number) const;
   void leave(Link& link, uint32_t number);
@@ -61,8 +67,10 @@ class Reporter {
   const size_t index_;
   const Address master_;
   std::atomic<bool> ending_{false}, leaves_{false};
-  uint64_t namespaces_reported_ = 0;  // of the table's changes
-  uint64_t news_seen_ = 0;            // of the master's
+  uint64_t namespaces_reported_ = 0;   // of the table's changes
+  uint64_t news_seen_ = 0;             // of the master's
+  uint64_t revocations_reported_ = 0;  // of the node's changes
+  uint64_t revocations_seen_ = 0;      // of the master's
   wire::NodeCounts counts_;
   DiskUsage disks_;
   Nanos counted_ = 0;

@@ -214,9 +214,9 @@ std::vector<size_t> place_key(const py::bytes& key, const std::vector<DescribedN
   std::vector<Candidate> candidates;
   candidates.reserve(nodes.size());
   for (const auto& [epoch, bytes, at, suspect] : nodes) {
-    const DescribedLoad load =
-        candidates.size() < loads.size() ? loads[candidates.size()] : std::nullopt;
     candidates.push_back({epoch, bytes, host_id(at), suspect});
+    if (candidates.size() > loads.size()) continue;
+    const DescribedLoad& load = loads[candidates.size() - 1];
     if (load) candidates.back().load = {true, static_cast<Nanos>(load->first * 1e9), load->second};
   }
   return place(keys.front(), candidates, host_id(host));
@@ -273,6 +273,11 @@ void bind_blocks(DirectoryClass& directory) {
            })
       .def("matched",
            [](const Directory& self) { return py::make_tuple(self.requested(), self.hits()); })
+      .def("matched_in_cluster",
+           [](const Directory& self) {
+             const auto [requested, hits] = self.matched_in_cluster(monotonic_now());
+             return py::make_tuple(requested, hits);
+           })
       .def("usage", [](const Directory& self) {
         const IndexUsage usage = self.index().usage();
         return py::make_tuple(usage.keys, usage.bytes);

@@ -114,28 +114,78 @@ OpenService open_node(const std::shared_ptr<Node>& node, bool ucx) {
   return serve_node(node, std::move(exposure));
 }
 
+std::shared_ptr<Revocations> revocations_of_node(bool in_cluster) {
+  auto revocations = std::make_shared<Revocations>();
+  revocations->set_known(!in_cluster);
+  return revocations;
+}
+
+// A peer's names need not be UTF-8.
+py::object text_of_peer(const std::string& bytes) {
+  return py::bytes(bytes).attr("decode")("utf-8", "replace");
+}
+
+// Returns the sessions, and whether these are all.
+py::tuple sessions_at(const std::string& server, const std::string& token, int64_t timeout_ns) {
+  const Link::Wanted wanted = Link::without_namespace(to_address(server), Token(token));
+  const Patience patience{deadline_after(timeout_ns), nullptr, nullptr};
+  Io failed = Io::kDone;
+  std::string error;
+  const auto link =
+      without_gil_if(true, [&] { return Link::open(wanted, patience, &failed, &error); });
+  if (link == nullptr)
+    raise_error(failed == Io::kRefused ? "NodeRefused" : "NodeUnavailable", error);
+  if (link->version() < 3)
+    raise_error("NodeRefused", server + " is older than 0.3, and lists no sessions; upgrade it");
+  wire::SessionsAre answer;
+  failed = without_gil_if(true, [&] { return link->ask(wire::Sessions{}, &answer, patience); });
+  if (failed == Io::kRefused) raise_error("NodeRefused", server + ": " + link->refusal());
+  if (failed != Io::kDone) raise_error("NodeUnavailable", server + ": no answer in time");
+  py::list sessions;
+  for (const wire::ListedSession& session : answer.sessions) {
+    py::dict fields;
+    fields["session"] = text_of_peer(session.name);
+    fields["peer"] = text_of_peer(session.peer);
+    const bool of_tenant = !session.token_tenant.empty();
+    fields["token"] = of_tenant ? "tenant" : "cluster";
+    fields["tenant"] = text_of_peer(of_tenant ? session.token_tenant : session.label.tenant);
+    fields["model"] = text_of_peer(session.label.model);
+    fields["tool"] = session.of_tool;
+    fields["shared_memory"] = session.maps_memory;
+    fields["pid"] = session.pid == 0 ? std::nullopt : std::optional(session.pid);
+    fields["connections"] = session.connections;
+    fields["wire"] = session.version;
+    fields["age_s"] = static_cast<double>(session.age) / 1e9;
+    sessions.append(fields);
+  }
+  return py::make_tuple(sessions, answer.all);
+}
+
 // Serving ends with the object; a forked child leaves its parent's alone.
 class ServerHandle {
  public:
   ServerHandle(std::shared_ptr<Node> node, const std::vector<std::string>& listen,
                const std::string& socket, const Token& token, unsigned io_threads,
-               uint32_t connections_max, bool ucx, int64_t hello_ns, int64_t stall_ns)
-      : ServerHandle(open_node(node, ucx), listen, socket, token, io_threads, connections_max,
-                     hello_ns, stall_ns) {
+               uint32_t connections_max, bool ucx, int64_t hello_ns, int64_t stall_ns,
+               bool in_cluster)
+      : ServerHandle(open_node(node, ucx), revocations_of_node(in_cluster), listen, socket, token,
+                     io_threads, connections_max, hello_ns, stall_ns) {
     node_ = std::move(node);
   }
-  ServerHandle(std::shared_ptr<Directory> directory, const std::vector<std::string>& listen,
+  ServerHandle(const std::shared_ptr<Directory>& directory, const std::vector<std::string>& listen,
                const Token& token, uint32_t connections_max)
-      : ServerHandle(serve_master(std::move(directory)), listen, "", token, 0, connections_max, 0,
-                     0) {}
-  ServerHandle(OpenService open, const std::vector<std::string>& listen, const std::string& socket,
+      : ServerHandle(serve_master(directory), directory->revocations(), listen, "", token, 0,
+                     connections_max, 0, 0) {}
+  ServerHandle(OpenService open, std::shared_ptr<Revocations> revocations,
+               const std::vector<std::string>& listen, const std::string& socket,
                const Token& token, unsigned io_threads, uint32_t connections_max, int64_t hello_ns,
                int64_t stall_ns)
-      : pid_(getpid()) {
+      : pid_(getpid()), revocations_(std::move(revocations)) {
     ServerOptions options;
     for (const std::string& address : listen) options.listen.push_back(to_address(address));
     if (!socket.empty()) options.listen.push_back(to_address("unix:" + socket));
     options.token = token;
+    options.revocations = revocations_;
     options.io_threads = io_threads;
     options.connections_max = connections_max;
     if (hello_ns > 0) options.hello = hello_ns;
@@ -169,7 +219,7 @@ class ServerHandle {
     py::list events;
     for (const ServerEvent& event : server().take_events()) {
       py::dict fields;
-      for (const auto& [name, value] : event.fields) fields[name.c_str()] = value;
+      for (const auto& [name, value] : event.fields) fields[name.c_str()] = text_of_peer(value);
       events.append(py::make_tuple(event.level, event.event, fields));
     }
     return events;
@@ -216,7 +266,8 @@ class ServerHandle {
                               telling.addresses(),
                               advertise,
                               tell,
-                              [&telling] { telling.look_again(); }};
+                              [&telling] { telling.look_again(); },
+                              revocations_};
     std::erase_if(options.listen, [](const Address& bound) { return bound.local(); });
     if (options.listen.empty())
       raise_error("InvalidArgument", "a node of a cluster needs an address");
@@ -242,6 +293,7 @@ class ServerHandle {
     return *server_;
   }
   const pid_t pid_;
+  const std::shared_ptr<Revocations> revocations_;
   std::shared_ptr<Node> node_;  // null: a master's
   std::shared_ptr<Server> server_;
   std::shared_ptr<Membership> membership_;  // ends before the server
@@ -279,9 +331,12 @@ void bind_secrets(py::module_& m) {
            py::arg("current"), py::arg("also") = py::none())
       .def("set", set, py::arg("current"), py::arg("also") = py::none());
   py::implicitly_convertible<py::bytes, Token>();
-  m.def("tenant_token", [](const std::string& token, const std::string& tenant) {
-    return py::bytes(wire::tenant_token(token, tenant));
-  });
+  m.def(
+      "tenant_token",
+      [](const std::string& token, const std::string& tenant, uint32_t generation) {
+        return py::bytes(wire::tenant_token(token, tenant, generation));
+      },
+      py::arg("token"), py::arg("tenant"), py::arg("generation") = 0);
   m.def("tenant_in", [](const std::string& token) { return py::bytes(wire::tenant_in(token)); });
   py::class_<SaltedNamespace, std::shared_ptr<SaltedNamespace>>(m, "SaltedNamespace")
       .def(py::init([](std::string digest, std::string public_record, bool may_send_salt) {
@@ -324,12 +379,13 @@ void bind_remote(py::module_& m, StoreClass& store) {
         py::arg("wait"), py::arg("replicas"), py::arg("salted"), py::arg("local") = false);
   m.def("drain_at", &drain_at, py::arg("node"), py::arg("token"), py::arg("action"),
         py::arg("timeout_ns"));
+  m.def("sessions_at", &sessions_at, py::arg("server"), py::arg("token"), py::arg("timeout_ns"));
   py::class_<ServerHandle>(m, "Server")
       .def(py::init<std::shared_ptr<Node>, const std::vector<std::string>&, const std::string&,
-                    const Token&, unsigned, uint32_t, bool, int64_t, int64_t>(),
+                    const Token&, unsigned, uint32_t, bool, int64_t, int64_t, bool>(),
            py::arg("node"), py::kw_only(), py::arg("listen"), py::arg("socket"), py::arg("token"),
            py::arg("io_threads"), py::arg("connections_max"), py::arg("ucx") = false,
-           py::arg("hello_ns") = 0, py::arg("stall_ns") = 0)
+           py::arg("hello_ns") = 0, py::arg("stall_ns") = 0, py::arg("in_cluster") = false)
       .def(py::init<std::shared_ptr<Directory>, const std::vector<std::string>&, const Token&,
                     uint32_t>(),
            py::arg("directory"), py::kw_only(), py::arg("listen"), py::arg("token"),

@@ -36,8 +36,11 @@ py::bytes call_master(const std::string& master, const std::string& token, std::
   return called.answer;
 }
 
-py::list uses(Directory& directory) {
+// With `own`, the matches are only those that this master has answered.
+py::list uses(Directory& directory, bool own) {
   py::list all;
+  auto elsewhere = directory.other_masters().sums(monotonic_now());
+  if (own) elsewhere.clear();
   for (const auto& [sum, requested, hits] : directory.tenancy().list()) {
     py::dict counts;
     counts["blocks"] = sum.blocks;
@@ -46,8 +49,8 @@ py::list uses(Directory& directory) {
     counts["pinned_bytes"] = sum.use.pinned;
     counts["read_bytes"] = sum.read_bytes;
     counts["put_bytes"] = sum.put_bytes;
-    counts["requested"] = requested;
-    counts["hits"] = hits;
+    counts["requested"] = requested + elsewhere[sum.digest].requested;
+    counts["hits"] = hits + elsewhere[sum.digest].hits;
     all.append(py::make_tuple(py::bytes(sum.digest), py::bytes(sum.label.tenant),
                               py::bytes(sum.label.model), counts));
   }
@@ -82,12 +85,47 @@ py::tuple version_news(Directory& directory, uint64_t seen) {
   return py::make_tuple(seen, versions);
 }
 
+using Generations = std::map<std::string, uint32_t>;
+
+void bind_revocations(DirectoryClass& directory) {
+  directory.def("await_revocations", [](Directory& self) { self.revocations()->set_known(false); })
+      .def("merge_revocations",
+           [](Directory& self, const Generations& generations) {
+             std::vector<wire::Revocation> all;
+             all.reserve(generations.size());
+             for (const auto& [tenant, generation] : generations)
+               all.push_back({tenant, generation});
+             self.revocations()->merge(all);
+             self.revocations()->set_known(true);
+           })
+      .def("revocations",
+           [](const Directory& self) {
+             uint64_t changes = 0;
+             Generations generations;
+             for (const wire::Revocation& each : self.revocations()->all_if_changed(&changes))
+               generations[shown(each.tenant)] = each.generation;
+             return std::pair(changes, generations);
+           })
+      .def("generation",
+           [](const Directory& self, const std::string& tenant) {
+             const Revocations& revocations = *self.revocations();
+             return revocations.known() ? std::optional(revocations.generation(tenant))
+                                        : std::nullopt;
+           })
+      .def("revocations_seen", [](const Directory& self) {
+        std::map<NodeNumber, std::optional<uint64_t>> seen;
+        for (const Member& node : self.members()) seen[node.number] = node.revocations_seen;
+        return seen;
+      });
+}
+
 }  // namespace
 
 void bind_tenants(py::module_& m, DirectoryClass& directory) {
   m.def("call_master", &call_master);
   m.attr("TENANTS_MAX") = wire::kTenantsMax;
-  directory.def("uses", &uses)
+  bind_revocations(directory);
+  directory.def("uses", &uses, py::arg("own") = false)
       .def("set_quotas", &set_quotas)
       .def("calls_fd", [](Directory& self) { return self.calls().event_fd(); })
       .def("take_calls", &take_calls)

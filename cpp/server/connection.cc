@@ -3,6 +3,7 @@
 #include <algorithm>
 
 #include "wire/resolver.h"
+#include "wire/wire_operators.h"
 #include "wire/wire_tenants.h"
 
 namespace kvstore {
@@ -16,6 +17,8 @@ constexpr uint64_t kMessageTurn = uint64_t{64} << 10;  // what a message counts 
 constexpr size_t kPiecesMax = 1024;
 constexpr size_t kKeptInputBytes = size_t{16} << 10;  // a quiet connection keeps no more
 constexpr uint64_t kSlowestBytesPerSecond = uint64_t{64} << 10;
+constexpr Nanos kRevocationsWait = 2'000 * kMillisecond;  // of a tenant's hello, after a start
+constexpr Nanos kExpiryGrace = 1'000 * kMillisecond;      // for the request that is under way
 
 // The requests that stay within their session's namespace. A new one is refused until it is named.
 bool is_for_tenants(wire::Type type) {
@@ -41,21 +44,49 @@ Connection::~Connection() {
   if (sending_ && sending_->reply.sent) sending_->reply.sent();
   if (sending_ && sending_->reply.unheard) sending_->reply.unheard();
   if (unheard_) unheard_();
-  if (stage_ == Stage::kProof && !sending_) {
-    parts_.counters.refused.fetch_add(1);
-    parts_.tell("warning", "connection refused",
-                {{"peer", from_},
-                 {"connection", std::to_string(id_)},
-                 {"why", "the client left at the proof: its token is another, or it had no time"}});
-  }
+  if (stage_ == Stage::kProof && !sending_ && !ended_here_ && !stopping_)
+    log_unfinished_handshake();
   if (peer_ == nullptr) return;
   peer_->connections.fetch_sub(1);
   const bool told = over();
   const bool ended = parts_.peers.lost(*peer_, id_);
   if (!told && (ended || control_))
-    parts_.tell("info", ended ? "session ended" : "session without a connection",
-                {{"session", peer_->label()}});
+    parts_.tell("info", ended ? "session ended" : "session without a connection", peer_->named());
   if (ended) parts_.sweep();
+}
+
+// From wire 3 on, a client says so if its token is another; an older one only hangs up. At a unix
+// socket that is usual: clients look there for the nodes of other hosts, which have the same path.
+void Connection::log_unfinished_handshake() {
+  if (hello_.wants_memory) return;
+  if (version_ >= 3) {
+    parts_.tell("info", "connection closed", named("the client hung up during the handshake"));
+    return;
+  }
+  parts_.counters.refused.fetch_add(1);
+  parts_.tell("warning", "connection refused",
+              named("a client before 0.3 hung up during the handshake; if that repeats, compare "
+                    "its token"));
+}
+
+LogFields Connection::named(const std::string& why) const {
+  LogFields fields{{"peer", from_}, {"connection", std::to_string(id_)}};
+  const std::string& tenant = peer_ == nullptr ? hello_.tenant : peer_->owner();
+  if (!tenant.empty()) fields.emplace_back("tenant", tenant.substr(0, wire::kNameBytesShown));
+  if (!why.empty()) fields.emplace_back("why", why);
+  return fields;
+}
+
+bool Connection::token_expired(Nanos now) {
+  if (stage_ != Stage::kReady || expired_at_ != kNever) return expired_at_ != kNever;
+  const uint64_t changes = parts_.credentials.changes();
+  if (std::exchange(credentials_seen_, changes) == changes) return false;
+  if (std::ranges::count(parts_.credentials.accepted(hello_.tenant), secrets_.front()) > 0)
+    return false;
+  expired_at_ = now;
+  if (control_)
+    parts_.tell("info", "connection closed", named("its token was rotated out or revoked"));
+  return true;
 }
 
 Connection::Wants Connection::wants() const {
@@ -112,10 +143,11 @@ bool Connection::advance(Nanos now) {
 bool Connection::tick(Nanos now) {
   if (now >= std::min(deadline_, still_)) {
     parts_.counters.stalled.fetch_add(1);
-    parts_.tell("warning", "connection stalled",
-                {{"peer", from_}, {"connection", std::to_string(id_)}});
+    parts_.tell("warning", "connection stalled", named(""));
+    ended_here_ = true;
     return false;
   }
+  if (token_expired(now) && (idle() || now - expired_at_ > kExpiryGrace)) return false;
   if (again_ == nullptr) return true;
   std::optional<Reply> reply = again_();
   if (!reply) return true;
@@ -184,6 +216,8 @@ Connection::Step Connection::take_message(Nanos now, uint64_t* turn) {
   }
   const size_t whole = wire::kHeaderBytes + header_->body_bytes;
   if (waiting().size() < whole) return receive(turn);
+  // There is no refusal, so that a client with a newer token connects again by itself.
+  if (token_expired(now)) return Step::kOver;
   wire::FrameHeader header = *header_;
   header.version = version_;
   header_.reset();
@@ -268,26 +302,49 @@ void Connection::handle_hello(std::span<const uint8_t> body) {
   challenge_.version = version_ = std::min(hello_.version_max, wire::kVersionMax);
   challenge_.epoch = parts_.epoch;
   random_bytes(challenge_.nonce);
-  secrets_ = parts_.token.get();
-  if (!hello_.tenant.empty()) {
-    secrets_.current = wire::tenant_token(secrets_.current, hello_.tenant);
-    if (secrets_.also) secrets_.also = wire::tenant_token(*secrets_.also, hello_.tenant);
+  if (hello_.tenant.empty() || parts_.credentials.revocations->known()) {
+    send(challenge());
+    return;
   }
-  challenge_.proof = wire::prove(secrets_.current, true, hello_, challenge_);
-  if (secrets_.also)
-    challenge_.other_proofs = {wire::prove(*secrets_.also, true, hello_, challenge_)};
+  again_ = [this, until = now_ + kRevocationsWait]() -> std::optional<Reply> {
+    if (parts_.credentials.revocations->known()) return challenge();
+    if (monotonic_now() < until) return std::nullopt;
+    const std::string why =
+        "it takes no tenant's token until it knows which are revoked; a node waits for its "
+        "master, and a master for etcd";
+    parts_.tell("warning", "connection closed", named(why));
+    return refuse(wire::Why::kStopping, why);
+  };
+}
+
+// It proves a revoked token too, so that its client goes on and is told why it is refused.
+Reply Connection::challenge() {
+  credentials_seen_ = parts_.credentials.changes();
+  secrets_ = parts_.credentials.accepted(hello_.tenant);
+  revoked_secret_ = parts_.credentials.revoked(hello_.tenant);
+  const auto prove = [&](const std::string& secret) {
+    return wire::prove(secret, true, hello_, challenge_);
+  };
+  challenge_.proof = prove(secrets_.front());
+  if (secrets_.size() > 1) challenge_.other_proofs.push_back(prove(secrets_.back()));
+  if (!revoked_secret_.empty()) challenge_.other_proofs.push_back(prove(revoked_secret_));
   stage_ = Stage::kProof;
-  send(reply_with(challenge_));
+  return reply_with(challenge_);
 }
 
 void Connection::handle_proof(std::span<const uint8_t> body) {
   const auto proof = wire::decode<wire::Proof>(body, version_);
-  const Token::Secrets secrets = std::exchange(secrets_, {});
+  const std::string revoked = std::exchange(revoked_secret_, {});
   const auto proves = [&](const std::string& secret) {
     return proof && wire::equal(proof->proof, wire::prove(secret, false, hello_, challenge_));
   };
-  if (!proves(secrets.current) && !(secrets.also && proves(*secrets.also))) {
-    refuse_as(wire::Why::kToken, "the client's token is not this node's");
+  std::erase_if(secrets_, std::not_fn(proves));
+  if (secrets_.empty()) {
+    refuse_as(wire::Why::kToken,
+              !revoked.empty() && proves(revoked)
+                  ? "this token of the tenant " + hello_.tenant +
+                        " was revoked; kvstore tenants token --master HOST:PORT prints the new one"
+                  : "the client's token is not this node's");
     return;
   }
   if (hello_.data) {
@@ -323,7 +380,8 @@ void Connection::handle_proof(std::span<const uint8_t> body) {
 void Connection::welcome(PeerProcess process, bool maps_memory) {
   wire::Welcome welcome;
   if (!hello_.data) {
-    Peers::Entered entered = parts_.peers.enter(hello_, std::move(process), maps_memory, id_);
+    Peers::Entered entered =
+        parts_.peers.enter(hello_, std::move(process), maps_memory, id_, from_);
     if (entered.peer == nullptr) {
       refuse_as(entered.why, entered.refusal);
       return;
@@ -331,9 +389,10 @@ void Connection::welcome(PeerProcess process, bool maps_memory) {
     peer_ = entered.peer;
     control_ = true;
     welcome.taken_over = entered.taken_over;
+    LogFields fields = peer_->named();
+    fields.emplace_back("memory", maps_memory ? "mapped by " + peer_->process.name() : "no");
     parts_.tell("info", entered.taken_over ? "session taken over" : "session opened",
-                {{"session", peer_->label()},
-                 {"memory", maps_memory ? "mapped by " + peer_->process.name() : "no"}});
+                std::move(fields));
     if (maps_memory && !entered.taken_over) parts_.watch(peer_);
     parts_.sweep();  // who was ended by this has connections left
   }
@@ -362,6 +421,12 @@ void Connection::handle_request(const wire::FrameHeader& header, std::span<const
   }
   request_type_ = header.type;
   request_at_ = monotonic_now();
+  if (header.type == wire::Type::kSessions) {  // The server knows them, whatever it serves.
+    send(body.empty() && header.payload_bytes == 0
+             ? reply_with(parts_.peers.list(*peer_, now))
+             : refuse(wire::Why::kProtocol, "a body that is no message of its type"));
+    return;
+  }
   take(peer_->service->serve(header, body, now), header.payload_bytes, now);
 }
 
@@ -382,8 +447,8 @@ void Connection::take(Outcome outcome, uint64_t payload_bytes, Nanos now) {
 
 void Connection::refuse_as(wire::Why why, const std::string& message) {
   parts_.counters.refused.fetch_add(1);
-  parts_.tell("warning", "connection refused",
-              {{"peer", from_}, {"connection", std::to_string(id_)}, {"why", message}});
+  parts_.tell("warning", "connection refused", named(message));
+  ended_here_ = true;
   header_.reset();
   send(refuse(why, message));
 }
@@ -391,6 +456,7 @@ void Connection::refuse_as(wire::Why why, const std::string& message) {
 void Connection::send(Reply reply) {
   if (reply.none) return;
   if (version_ >= 2) reply.body.insert(reply.body.end(), reply.wire2.begin(), reply.wire2.end());
+  if (version_ >= 3) reply.body.insert(reply.body.end(), reply.wire3.begin(), reply.wire3.end());
   if (reply.body.size() > wire::kBodyBytesMax) {
     if (reply.sent) reply.sent();
     reply = refuse(wire::Why::kTooMany, "an answer beyond 64 MiB; ask for fewer blocks at once");

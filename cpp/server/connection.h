@@ -2,6 +2,7 @@
 //
 // Life: hello → challenge → proof → welcome, then requests, one at a time, each of them
 //   header → body → payload (into slots) → reply (from slots).
+// It ends when the token that it has proved is rotated out or revoked.
 // Threads: one, its loop's.
 // Owns: its socket, and what its request under way has begun; that ends with it.
 #pragma once
@@ -14,11 +15,11 @@
 #include <utility>
 #include <vector>
 
+#include "server/credentials.h"
 #include "server/latency.h"
 #include "server/peers.h"
 #include "server/service.h"
 #include "wire/sockets.h"
-#include "wire/token.h"
 #include "wire/wire.h"
 
 namespace kvstore {
@@ -32,7 +33,7 @@ struct ServerCounters {
 // What its connections need of a server.
 struct ServerParts {
   explicit ServerParts(Peers& clients) : peers(clients) {}
-  Token token;
+  Credentials credentials;
   std::string socket_path;
   uint64_t epoch = 0;
   uint32_t connections_of_a_peer = 0;
@@ -92,11 +93,15 @@ class Connection {
   void use(size_t bytes);
   void handle(const wire::FrameHeader& header, std::span<const uint8_t> body, Nanos now);
   void handle_hello(std::span<const uint8_t> body);
+  Reply challenge();
   void handle_proof(std::span<const uint8_t> body);
   void welcome(PeerProcess process, bool maps_memory);
   void handle_request(const wire::FrameHeader& header, std::span<const uint8_t> body, Nanos now);
   void take(Outcome outcome, uint64_t payload_bytes, Nanos now);
   void send(Reply reply);
+  bool token_expired(Nanos now);
+  void log_unfinished_handshake();
+  LogFields named(const std::string& why) const;  // for a line of the log
   void refuse_as(wire::Why why, const std::string& message);
   void expect_progress(Nanos now, uint64_t bytes);
   void has_moved();
@@ -106,7 +111,12 @@ class Connection {
   Descriptor socket_;
   ServerParts& parts_;
   const std::string from_;  // the peer's address
-  Token::Secrets secrets_;  // of the challenge, until the proof
+  std::vector<std::string>
+      secrets_;                    // of the challenge; from the proof on, the one that was proved
+  std::string revoked_secret_;     // until the proof
+  uint64_t credentials_seen_ = 0;  // their changes when `secrets_` was last compared
+  Nanos expired_at_ = kNever;
+  bool ended_here_ = false;  // This server has refused it, or has found it stalled.
   Stage stage_ = Stage::kHello;
   Nanos deadline_;        // of the message under way, or of the hello
   Nanos still_ = kNever;  // and until when something must have moved

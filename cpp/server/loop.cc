@@ -212,7 +212,9 @@ void Loop::on_event(uint64_t id, uint32_t events) {
     control(epoll_.fd(), EPOLL_CTL_DEL, peer->process.pidfd.fd(), id, 0);
     watched_.erase(watched);
     parts_.peers.died(*peer);
-    parts_.tell("info", "session ended", {{"session", peer->label()}, {"why", "its process died"}});
+    LogFields fields = peer->named();
+    fields.emplace_back("why", "its process died");
+    parts_.tell("info", "session ended", std::move(fields));
     parts_.sweep();
   } else {
     advance(id, [&](Connection& connection) {

@@ -2,6 +2,7 @@
 
 #include <poll.h>
 
+#include <algorithm>
 #include <stdexcept>
 
 #include "wire/wire_tenants.h"
@@ -16,7 +17,27 @@ bool dead(const PeerProcess& process) {
   return poll(&waiting, 1, 0) > 0;
 }
 
+wire::ListedSession describe(const Peer& peer, const wire::Hello& hello, const std::string& from) {
+  wire::ListedSession listed;
+  listed.name = peer.label();
+  listed.peer = from;
+  listed.token_tenant = hello.tenant.substr(0, wire::kNameBytesShown);
+  listed.label = wire::label_in(hello.record);
+  listed.label.tenant = listed.label.tenant.substr(0, wire::kNameBytesShown);
+  listed.of_tool = hello.record == wire::kRecordOfTools;
+  listed.maps_memory = peer.maps_memory;
+  listed.pid = static_cast<uint32_t>(peer.process.pid);
+  listed.version = std::min(hello.version_max, wire::kVersionMax);
+  return listed;
+}
+
 }  // namespace
+
+LogFields Peer::named() const {
+  LogFields fields{{"session", listed.name}, {"peer", listed.peer}};
+  if (!owner().empty()) fields.emplace_back("tenant", owner());
+  return fields;
+}
 
 std::string Peer::label() const {
   static constexpr char kHex[] = "0123456789abcdef";
@@ -26,7 +47,7 @@ std::string Peer::label() const {
 }
 
 Peers::Entered Peers::enter(const wire::Hello& hello, PeerProcess process, bool maps_memory,
-                            uint64_t connection) {
+                            uint64_t connection, const std::string& from) {
   Entered entered;
   const std::string digest = wire::digest_of(hello);
   const std::lock_guard lock(mutex_);
@@ -58,6 +79,8 @@ Peers::Entered Peers::enter(const wire::Hello& hello, PeerProcess process, bool 
   }
   entered.peer->process = std::move(process);
   entered.peer->tenant = hello.tenant;
+  entered.peer->listed = describe(*entered.peer, hello, from);
+  entered.peer->opened = monotonic_now();
   entered.peer->control = connection;
   peers_[entered.peer->id.high] = entered.peer;
   return entered;
@@ -115,6 +138,20 @@ void Peers::end(Peer& peer) {
 size_t Peers::size() const {
   const std::lock_guard lock(mutex_);
   return peers_.size();
+}
+
+wire::SessionsAre Peers::list(const Peer& asking, Nanos now) const {
+  wire::SessionsAre answer;
+  const std::lock_guard lock(mutex_);
+  for (const auto& [high, peer] : peers_) {
+    if (peer.get() == &asking) continue;
+    answer.all = answer.sessions.size() < wire::kSessionsMax;
+    if (!answer.all) break;
+    wire::ListedSession& listed = answer.sessions.emplace_back(peer->listed);
+    listed.connections = peer->connections.load();
+    listed.age = std::max<Nanos>(0, now - peer->opened);
+  }
+  return answer;
 }
 
 }  // namespace kvstore

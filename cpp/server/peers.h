@@ -15,13 +15,16 @@
 #include <set>
 #include <string>
 #include <unordered_map>
+#include <utility>
 #include <vector>
 
 #include "server/service.h"
 #include "wire/sockets.h"
-#include "wire/wire.h"
+#include "wire/wire_operators.h"
 
 namespace kvstore {
+
+using LogFields = std::vector<std::pair<std::string, std::string>>;
 
 struct Peer {
   Peer(Id name, std::string namespace_digest, std::unique_ptr<Service> served, bool maps)
@@ -35,11 +38,15 @@ struct Peer {
   const bool maps_memory;  // copies by itself: over a unix socket, from a process with a name here
   std::string tenant;      // of its token; constant once entered
   PeerProcess process;     // of a peer that maps; constant once entered
-  uint64_t watch = 0;      // its pidfd's name in the server
-  uint64_t control = 0;    // its control connection, guarded by Peers; zero: lost
+  wire::ListedSession listed;  // constant once entered
+  Nanos opened = 0;            // constant once entered
+  uint64_t watch = 0;          // its pidfd's name in the server
+  uint64_t control = 0;        // its control connection, guarded by Peers; zero: lost
   std::atomic<uint32_t> connections{0};
   std::atomic<bool> over{false};  // its connections are to be closed
   std::string label() const;      // in log lines
+  LogFields named() const;        // the session, its peer and its tenant, for a line of the log
+  const std::string& owner() const { return tenant.empty() ? listed.label.tenant : tenant; }
 };
 
 class Peers {
@@ -54,13 +61,14 @@ class Peers {
   };
   // A control connection. `maps_memory`: the client's process is known and wants to.
   Entered enter(const wire::Hello& hello, PeerProcess process, bool maps_memory,
-                uint64_t connection);
+                uint64_t connection, const std::string& from);
   std::shared_ptr<Peer> join(const Id& name);  // null: no such session
   // One of its connections has ended. True: so has the session.
   bool lost(Peer& peer, uint64_t connection);
   void died(Peer& peer);  // its process
   void end_all();
   size_t size() const;
+  wire::SessionsAre list(const Peer& asking, Nanos now) const;
 
  private:
   void end(Peer& peer);

@@ -50,10 +50,11 @@ Outcome locate(Directory& directory, const wire::Locate& message, Tenancy::Match
   return answer_with(located);
 }
 
-Outcome nodes(Directory& directory, const wire::Nodes&) {
+Outcome nodes(Directory& directory, Nanos now) {
+  const auto [requested, hits] = directory.matched_in_cluster(now);
   const IndexUsage usage = directory.index().usage();
   return answer_with(wire::NodesAre{nodes_of(directory.members()), usage.keys, usage.bytes,
-                                    directory.requested(), directory.hits(), directory.states()});
+                                    requested, hits, directory.states()});
 }
 
 // `joined` is told the number: this client's reports are under it alone.
@@ -76,9 +77,34 @@ Outcome join(const std::shared_ptr<Directory>& directory, wire::Join message,
   return outcome;
 }
 
-Outcome report(Directory& directory, const wire::Report& message, Nanos now) {
+// Revocations go both ways, so that a master whose state is lost learns them from the nodes.
+void exchange_wire3(Directory& directory, const wire::Report& message, wire::Reported* reported,
+                    Nanos now) {
+  Revocations& revocations = *directory.revocations();
+  revocations.merge(message.revocations);
+  if (revocations.known()) {
+    reported->revocations_seen = message.revocations_seen;
+    reported->revocations = revocations.all_if_changed(&reported->revocations_seen);
+  }
+  for (const wire::MasterMatches& matches : message.matches) {
+    // Its own come back if the node reaches it by another address now.
+    if (matches.master == directory.name()) continue;
+    for (const wire::MatchCount& count :
+         matches.counts) {  // No node may know one that only misses.
+      directory.namespaces().name(count.digest, "");
+      directory.tenancy().open(count.digest, count.label);
+    }
+    directory.other_masters().hear(matches, now);
+  }
+  if (directory.other_masters().is_time_to_send(now))
+    reported->matches = {directory.name(), directory.tenancy().match_counts()};
+}
+
+Outcome report(Directory& directory, const wire::Report& message, uint16_t version, Nanos now) {
   wire::Reported reported;
-  reported.known = directory.hear(message.node, message.counts, now, message.state);
+  reported.known =
+      directory.hear(message.node, message.counts, now, message.state,
+                     version >= 3 ? std::optional(message.revocations_seen) : std::nullopt);
   std::vector<StripeNews> news;
   news.reserve(message.stripes.size());
   for (const wire::StripeReport& stripe : message.stripes) {
@@ -108,6 +134,7 @@ Outcome report(Directory& directory, const wire::Report& message, Nanos now) {
                           ? planner.exchange(state, message.copies, directory.settled(now), now)
                           : planner.observe(state, message.copies);
     directory.tenancy().hear(message.node, message.uses);
+    if (version >= 3) exchange_wire3(directory, message, &reported, now);
   }
   if (auto quotas = message.wants_quotas ? directory.tenancy().quotas() : std::nullopt) {
     reported.has_quotas = true;
@@ -139,7 +166,7 @@ class MasterService final : public Service {
                     });
       case wire::Type::kNodes:
         return with(wire::decode<wire::Nodes>(body, header.version),
-                    [&](const wire::Nodes& message) { return nodes(*directory_, message); });
+                    [&](const wire::Nodes&) { return nodes(*directory_, now); });
       case wire::Type::kJoin:
         return with(wire::decode<wire::Join>(body, header.version), [&](wire::Join message) {
           return join(directory_, std::move(message), joined_);
@@ -147,7 +174,8 @@ class MasterService final : public Service {
       case wire::Type::kReport:
         return with(wire::decode<wire::Report>(body, header.version),
                     [&](const wire::Report& message) {
-                      if (message.node == joined_->load()) return report(*directory_, message, now);
+                      if (message.node == joined_->load())
+                        return report(*directory_, message, header.version, now);
                       wire::Reported stranger;
                       stranger.known = false;
                       return answer_with(stranger);

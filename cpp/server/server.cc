@@ -33,7 +33,7 @@ std::unique_ptr<Server> Server::start(OpenService open, const ServerOptions& opt
 
 Server::Server(OpenService open, const ServerOptions& options)
     : options_(options), peers_(std::move(open)), parts_(peers_) {
-  parts_.token = options.token;
+  parts_.credentials = {options.token, options.revocations};
   parts_.connections_of_a_peer = options.connections_of_a_peer;
   parts_.hello = options.hello;
   parts_.stall = options.stall;

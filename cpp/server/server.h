@@ -26,6 +26,7 @@ namespace kvstore {
 struct ServerOptions {
   std::vector<Address> listen;
   Token token;
+  std::shared_ptr<Revocations> revocations = std::make_shared<Revocations>();
   unsigned io_threads = 0;  // 0: chosen by the number of cores
   uint32_t connections_max = 4096;
   uint32_t connections_of_a_peer = 64;

@@ -19,6 +19,7 @@ struct Reply {
   wire::Type type{};
   std::vector<uint8_t> body;
   std::vector<uint8_t> wire2;  // A connection of wire 2 appends it to the body.
+  std::vector<uint8_t> wire3;  // One of wire 3 appends this too.
   std::vector<std::span<const uint8_t>> payload;
   std::function<void()> sent;  // called once the payload has left, or never will
   // Called if the connection ends before anything else comes on it: perhaps nobody has heard this.
@@ -34,6 +35,7 @@ Reply reply_with(const Message& message) {
   reply.type = Message::kType;
   reply.body = wire::encode(message);
   reply.wire2 = wire::encode_wire2(message);
+  reply.wire3 = wire::encode_wire3(message);
   return reply;
 }
 

@@ -2,6 +2,8 @@
 // Threads: any. Copies share one value.
 #pragma once
 
+#include <atomic>
+#include <cstdint>
 #include <memory>
 #include <mutex>
 #include <optional>
@@ -27,12 +29,15 @@ class Token {
   void set(Secrets secrets) {
     const std::lock_guard lock(shared_->mutex);
     shared_->secrets = std::move(secrets);
+    shared_->changes.fetch_add(1);
   }
+  uint64_t changes() const { return shared_->changes.load(); }
 
  private:
   struct Shared {
     std::mutex mutex;
     Secrets secrets;  // guarded by mutex
+    std::atomic<uint64_t> changes{0};
   };
   std::shared_ptr<Shared> shared_ = std::make_shared<Shared>();
 };

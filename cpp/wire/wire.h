@@ -5,7 +5,8 @@
 // known before the first of them is read. Numbers are little-endian. Every list and text has a
 // bound; what lies beyond it, is left over or is missing, makes the whole message invalid.
 //
-// Wire 2 only adds: new types, and fields at the end of a body, which a message names in fields2().
+// A later version only adds: new types, and fields at the end of a body, which a message names in
+// fields2() and fields3().
 #pragma once
 
 #include <array>
@@ -23,7 +24,7 @@ namespace kvstore::wire {
 
 inline constexpr uint32_t kMagic = 0x3153'564B;  // "KVS1" as bytes
 inline constexpr uint16_t kVersionMin = 1;
-inline constexpr uint16_t kVersionMax = 2;
+inline constexpr uint16_t kVersionMax = 3;
 inline constexpr uint32_t kHelloBytesMax = 64 << 10;  // a body before both sides are known
 inline constexpr uint32_t kBodyBytesMax = 64 << 20;
 inline constexpr uint64_t kPayloadBytesMax = kBlockBytesMax;
@@ -102,9 +103,15 @@ enum class Type : uint16_t {
   kReplicating,
   kCall,
   kCalled,
+  // Of wire 3.
+  kSessions,
+  kSessionsAre,
 };
-inline constexpr uint16_t kTypesEnd = static_cast<uint16_t>(Type::kCalled) + 1;
-inline uint16_t first_version(Type type) { return type >= Type::kPull ? 2 : 1; }
+inline constexpr uint16_t kTypesEnd = static_cast<uint16_t>(Type::kSessionsAre) + 1;
+inline uint16_t first_version(Type type) {
+  if (type >= Type::kSessions) return 3;
+  return type >= Type::kPull ? 2 : 1;
+}
 
 struct FrameHeader {
   Type type{};

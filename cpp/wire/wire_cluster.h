@@ -9,6 +9,7 @@
 #include "values/types.h"
 #include "wire/wire_copies.h"
 #include "wire/wire_messages.h"
+#include "wire/wire_operators.h"
 #include "wire/wire_tenants.h"
 
 namespace kvstore::wire {
@@ -138,6 +139,12 @@ struct Report {
   bool wants_quotas = false;
   std::vector<NamespaceUse> uses{};  // those that have changed
   void fields2(auto& c) { c(state)(copies)(wants_quotas).list(uses, kNamespacesMax, 60); }
+  std::vector<Revocation> revocations{};  // all that the node knows, if they have changed
+  uint64_t revocations_seen = 0;          // what `Reported` said last; these are in force
+  std::vector<MasterMatches> matches{};   // of other masters
+  void fields3(auto& c) {
+    c.list(revocations, kTenantsMax, 8)(revocations_seen).list(matches, kRelayedMastersMax, 12);
+  }
 };
 struct Reported {
   static constexpr Type kType = Type::kReported;
@@ -156,6 +163,10 @@ struct Reported {
     c(copies)(term)(leads)(knows_versions)(has_quotas)
         .list(quotas, kTenantsMax, 52)(capacity_bytes);
   }
+  std::vector<Revocation> revocations{};  // all, unless the node has seen them
+  uint64_t revocations_seen = 0;          // It is zero while this master does not know them.
+  MasterMatches matches{};                // for the other masters
+  void fields3(auto& c) { c.list(revocations, kTenantsMax, 8)(revocations_seen)(matches); }
 };
 
 }  // namespace kvstore::wire

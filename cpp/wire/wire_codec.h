@@ -179,6 +179,12 @@ void code_wire2(Message& message, Coder<Side>& coder) {
   if constexpr (requires { message.fields2(coder); }) message.fields2(coder);
 }
 
+// Those that wire 3 appends to these.
+template <class Message, class Side>
+void code_wire3(Message& message, Coder<Side>& coder) {
+  if constexpr (requires { message.fields3(coder); }) message.fields3(coder);
+}
+
 template <class Message>
 std::vector<uint8_t> encode(const Message& message, uint16_t version = 1) {
   Writer writer;
@@ -186,6 +192,7 @@ std::vector<uint8_t> encode(const Message& message, uint16_t version = 1) {
   auto& fields = const_cast<Message&>(message);  // a writing coder changes nothing
   fields.fields(coder);
   if (version >= 2) code_wire2(fields, coder);
+  if (version >= 3) code_wire3(fields, coder);
   return writer.take();
 }
 
@@ -198,6 +205,15 @@ std::vector<uint8_t> encode_wire2(const Message& message) {
   return writer.take();
 }
 
+// Returns only what wire 3 appends.
+template <class Message>
+std::vector<uint8_t> encode_wire3(const Message& message) {
+  Writer writer;
+  Coder<Writer> coder(writer);
+  code_wire3(const_cast<Message&>(message), coder);
+  return writer.take();
+}
+
 // None unless all of the bytes are one valid message of this wire version.
 template <class Message>
 std::optional<Message> decode(std::span<const uint8_t> bytes, uint16_t version) {
@@ -206,6 +222,7 @@ std::optional<Message> decode(std::span<const uint8_t> bytes, uint16_t version) 
   Coder<Reader> coder(reader);
   message.fields(coder);
   if (version >= 2) code_wire2(message, coder);
+  if (version >= 3) code_wire3(message, coder);
   if (!reader.finished()) return std::nullopt;
   return message;
 }

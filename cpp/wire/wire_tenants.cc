@@ -18,10 +18,13 @@ std::string hashed(const std::string& text) {
 
 }  // namespace
 
-std::string tenant_token(const std::string& cluster_token, const std::string& tenant) {
+std::string tenant_token(const std::string& cluster_token, const std::string& tenant,
+                         uint32_t generation) {
   static constexpr char kHex[] = "0123456789abcdef";
   std::string token = std::string(kTokenPrefix) + tenant + ":";
-  for (const uint8_t byte : hmac_sha256(cluster_token, token))
+  // Only the first generation's text ends with a colon, so no two tokens have the same text.
+  const std::string text = generation == 0 ? token : token + "\n" + std::to_string(generation);
+  for (const uint8_t byte : hmac_sha256(cluster_token, text))
     token += {kHex[byte >> 4], kHex[byte & 15]};
   return token;
 }

@@ -13,8 +13,9 @@ inline constexpr uint32_t kTenantsMax = 1 << 16;  // with a quota
 inline constexpr uint64_t kNoQuota = UINT64_MAX;
 inline constexpr std::string_view kRecordOfTools = "look";  // They put and get nothing.
 
-// A tenant's token follows from the cluster's, so servers need no list of tenants.
-std::string tenant_token(const std::string& cluster_token, const std::string& tenant);
+// A tenant's token follows from the cluster's, and from how often it was revoked.
+std::string tenant_token(const std::string& cluster_token, const std::string& tenant,
+                         uint32_t generation = 0);
 std::string tenant_in(const std::string& token);  // It is empty for a cluster's token.
 
 // Whose a namespace is. Both are empty if that is not known.

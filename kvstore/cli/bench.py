@@ -20,6 +20,7 @@ from kvstore.cli.shared import (
     print_json,
     progress_bar,
     times_text,
+    token_file_for,
 )
 from kvstore.config import size_text
 from kvstore.replay.bench import BenchOptions, BenchReport, TransferFigures, measure
@@ -98,7 +99,7 @@ def bench_transfer(
             total_bytes=total,
             rounds=rounds,
             connect=connect,
-            token_file=token_file,
+            token_file=token_file_for(connect, token_file),
         )
         note(
             f"{options.blocks:,} blocks of {size_text(block_bytes)}, "

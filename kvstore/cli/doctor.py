@@ -20,7 +20,7 @@ from rich.text import Text
 import kvstore
 from kvstore import _core
 from kvstore.cli.doctor_memory import Finding, examine_memory
-from kvstore.cli.shared import Connect, Json, TokenFile, exits, print_json
+from kvstore.cli.shared import Connect, Json, TokenFile, exits, print_json, token_file_for
 from kvstore.cli.tenants import masters_trouble
 from kvstore.config import (
     check_count,
@@ -353,7 +353,8 @@ def doctor_command(
 
     Exit code 1: something does not work. What is only slower, or not there, is a note.
     """
-    with exits():
+    with exits(as_json=as_json):
+        token_file = token_file_for(connect, token_file)
         given = None if token_file is None or connect is None else parse_token(token_file)
         node = None if connect is None else NodeAddress(connect, given or b"")
         dram_bytes = None if dram is None else kvstore.StoreOptions(dram=dram).dram_bytes

@@ -10,7 +10,7 @@ from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TimeElapsedColumn
 
 from kvstore import _core
-from kvstore.cli.shared import ClusterToken, Json, exits, note, print_json
+from kvstore.cli.shared import ClusterToken, Json, counted, exits, note, print_json
 from kvstore.config import parse_token
 from kvstore.errors import NodeUnavailable
 
@@ -46,11 +46,13 @@ def drain_command(
       kvstore drain 10.0.0.7:7400 --token-file token && systemctl restart kvstore-node
       kvstore drain 10.0.0.7:7400 --token-file token --cancel
     """
-    with exits():
+    with exits(as_json=as_json):
         token = parse_token(token_file)
         if cancel:
             _core.drain_at(node, token, "cancel", TIMEOUT_NS)
             note(f"{node} takes puts again")
+            if as_json:
+                print_json({"cancelled": True})
             return
         stage, moved, left, only_here = _follow(node, token)
         if stage != "done":
@@ -59,13 +61,15 @@ def drain_command(
         if as_json:
             print_json({"moved": moved, "left": left, "only_here": only_here})
             return
-        print(f"{node} is drained: {moved:,} blocks were copied")
+        print(f"{node} is drained: {counted(moved, 'block was', 'blocks were')} copied")
         if only_here:
-            print(f"{only_here:,} blocks are only there: too old for the other nodes")
+            print(f"{_are(only_here)} only there: too old for the other nodes")
         if left > only_here:
-            print(
-                f"{left - only_here:,} blocks are on other nodes, with fewer replicas than wanted"
-            )
+            print(f"{_are(left - only_here)} on other nodes, with fewer replicas than wanted")
+
+
+def _are(blocks: int) -> str:
+    return counted(blocks, "block is", "blocks are")
 
 
 def _follow(node: str, token: bytes) -> _core.DrainProgress:

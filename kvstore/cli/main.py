@@ -6,24 +6,45 @@ Exit codes: 0 done, 1 bytes came back wrong, 2 could not run as asked, 130 inter
 
 from __future__ import annotations
 
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
+from typer.core import TyperCommand
 
 import kvstore
 from kvstore.cli.bench import bench_app
 from kvstore.cli.conductor import conductor_app
 from kvstore.cli.doctor import doctor_command
 from kvstore.cli.drain import drain_command
+from kvstore.cli.forget import forget_command
 from kvstore.cli.master import master_command, stat_command
 from kvstore.cli.model_demo import DemoCommand
 from kvstore.cli.mooncake import mooncake_command
 from kvstore.cli.node import HELP as NODE_HELP
 from kvstore.cli.node import node_command
 from kvstore.cli.replay import demo_command, replay_command, trace_app
+from kvstore.cli.sessions import sessions_command
 from kvstore.cli.sim import sim_app
 from kvstore.cli.ssd import ssd_app
 from kvstore.cli.tenants import namespaces_app, tenants_app
+
+
+class NodeCommand(TyperCommand):
+    """Blames a wrong value on the variable or the file that it came from, not on its flag."""
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        """Only the error's hint differs."""
+        try:
+            return super().parse_args(ctx, args)
+        except typer.BadParameter as error:
+            name = getattr(error.param, "name", None) or ""
+            source = getattr(ctx.get_parameter_source(name), "name", "")
+            if source == "ENVIRONMENT":
+                error.param_hint = f"KVSTORE_{name.upper()}"
+            elif source == "DEFAULT_MAP":
+                error.param_hint = f"{name} in {ctx.params['config']}"
+            raise
+
 
 app = typer.Typer(
     no_args_is_help=True,
@@ -42,11 +63,14 @@ app.command(
     name="node",
     short_help="Serve a store to other processes.",
     help=NODE_HELP,
+    cls=NodeCommand,
     context_settings={"auto_envvar_prefix": "KVSTORE"},
 )(node_command)
 app.command(name="master", short_help="Serve a cluster's node map and index.")(master_command)
 app.command(name="stat", short_help="Show a cluster's nodes, usage and hit ratio.")(stat_command)
 app.command(name="drain", short_help="Move a node's blocks to the other nodes.")(drain_command)
+app.command(name="forget", short_help="Remove a node that is gone for good.")(forget_command)
+app.command(name="sessions", short_help="List who is connected.")(sessions_command)
 app.command(name="doctor", short_help="Check this host, and say what to fix.")(doctor_command)
 app.command(
     name="mooncake",

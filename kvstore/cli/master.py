@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import os
 import sys
 import time
 from collections import Counter
 from pathlib import Path
-from typing import Annotated, Any, Final
+from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 from rich.console import Console, Group
@@ -14,13 +15,25 @@ from rich.live import Live
 from rich.table import Table
 
 from kvstore import _core
-from kvstore.cli.shared import ClusterToken, Json, Metrics, StopOnEof, exits, note, print_json
+from kvstore.cli.shared import (
+    ClusterToken,
+    Json,
+    Metrics,
+    StopOnEof,
+    counted,
+    exits,
+    note,
+    print_json,
+)
 from kvstore.cli.tenants import call, masters_trouble, tenants_table
 from kvstore.config import parse_token, size_text
 from kvstore.errors import InvalidArgument, NodeUnavailable
 from kvstore.master.cluster import ETCD_PREFIX, GRPC_PORT, PORT, REPAIR_S, STRIKE_OFF_S, SUSPECT_S
 from kvstore.node.options import PORT as NODE_PORT
 from kvstore.remote import first_answer
+
+if TYPE_CHECKING:
+    from kvstore.master.etcd_client import EtcdUser
 
 STAT_TIMEOUT_S: Final = 2
 
@@ -89,7 +102,8 @@ def master_command(
     state: Annotated[
         Path | None,
         typer.Option(
-            metavar="FILE", help="Where a single master keeps quotas and what was cleared."
+            metavar="FILE",
+            help="Where a single master keeps quotas, revocations and what was cleared.",
         ),
     ] = None,
     etcd: Annotated[
@@ -111,6 +125,20 @@ def master_command(
     ] = None,
     etcd_key: Annotated[
         Path | None, typer.Option(metavar="PEM", help="The private key of that certificate.")
+    ] = None,
+    etcd_user: Annotated[
+        str | None,
+        typer.Option(
+            metavar="NAME",
+            help="This master's user in an etcd with authentication.",
+            show_default="ETCDCTL_USER, as NAME:PASSWORD or with ETCDCTL_PASSWORD",
+        ),
+    ] = None,
+    etcd_password_file: Annotated[
+        Path | None,
+        typer.Option(
+            metavar="PATH", help="The file of that user's password; others may not read it."
+        ),
     ] = None,
 ) -> None:
     """Serve a cluster's node map and index. Clients use the cluster by its address:
@@ -146,8 +174,24 @@ def master_command(
             etcd=tuple(url for given in etcd for url in given.split(",")),
             etcd_prefix=etcd_prefix,
             etcd_tls=(etcd_ca, etcd_cert, etcd_key),
+            etcd_user=_etcd_user(etcd_user, etcd_password_file, bool(etcd)),
         )
         run_master(options, out=sys.stdout, err=sys.stderr, until_eof=stop_on_eof)
+
+
+def _etcd_user(name: str | None, password_file: Path | None, has_etcd: bool) -> EtcdUser | None:
+    """Without flags it is the user that etcdctl would take."""
+    from kvstore.master.etcd_client import EtcdUser
+
+    if name is None and password_file is None:
+        name, _, password = os.environ.get("ETCDCTL_USER", "").partition(":")
+        password = password or os.environ.get("ETCDCTL_PASSWORD", "")
+        return EtcdUser(name, password) if name and password else None
+    if not name or ":" in name or password_file is None or not has_etcd:
+        raise InvalidArgument(
+            "--etcd-user NAME and --etcd-password-file PATH go together, and need --etcd"
+        )
+    return EtcdUser(name, password_file.absolute())
 
 
 def stat_command(
@@ -168,7 +212,7 @@ def stat_command(
       kvstore stat 10.0.0.1:7500 --token-file token --watch
       kvstore stat 127.0.0.1:7400
     """
-    with exits():
+    with exits(as_json=as_json):
         token = parse_token(token_file)
 
         def look() -> tuple[list[dict[str, Any]], dict[str, int]]:
@@ -218,13 +262,13 @@ def _nodes_table(
     nodes: list[dict[str, Any]], sums: dict[str, int], before: dict[int, int] | None
 ) -> Table:
     """`before`: blocks asked for a second ago, by node."""
-    caption = f"{sums['keys']:,} blocks" + ("" if sums["index_bytes"] else " in memory")
+    caption = counted(sums["keys"], "block") + ("" if sums["index_bytes"] else " in memory")
     if sums["index_bytes"]:
         caption += f" in an index of {size_text(sums['index_bytes'])}"
     if sums["requested"]:
         caption += f"; matches found {sums['hits'] / sums['requested']:.1%} of their blocks"
     if short := sum(node["short_blocks"] for node in nodes):
-        caption += f"\n{short:,} blocks are short of replicas"
+        caption += f"\n{counted(short, 'block is', 'blocks are')} short of replicas"
     copied = sum((Counter(node["copied_bytes"]) for node in nodes), Counter[str]())
     if copied:
         reasons = ", ".join(f"{size_text(size)} ({reason})" for reason, size in copied.items())

@@ -29,6 +29,7 @@ from kvstore.cli.shared import (
     print_json,
     progress_bar,
     times_text,
+    token_file_for,
 )
 from kvstore.config import parse_token, size_text
 from kvstore.errors import InvalidArgument
@@ -333,7 +334,7 @@ def _node(address: str | None, token_file: Path | None) -> NodeAddress | None:
         if token_file is not None:
             raise InvalidArgument("--token-file without --connect; name the node")
         return None
-    return NodeAddress(address, parse_token(token_file))
+    return NodeAddress(address, parse_token(token_file_for(address, token_file)))
 
 
 def _end(reports: Sequence[ReplayReport]) -> None:

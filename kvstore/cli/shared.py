@@ -6,6 +6,7 @@ Results go to stdout, everything else to stderr: progress, notes, errors.
 from __future__ import annotations
 
 import json
+import os
 import signal
 import sys
 from collections.abc import Callable, Iterator
@@ -54,7 +55,10 @@ Connect = Annotated[
 TokenFile = Annotated[
     Path | None,
     typer.Option(
-        "--token-file", metavar="PATH", help="The token of the node that --connect names."
+        "--token-file",
+        metavar="PATH",
+        help="The token of the node that --connect names.",
+        show_default="KVSTORE_TOKEN_FILE",
     ),
 ]
 ClusterToken = Annotated[
@@ -92,11 +96,12 @@ StopOnEof = Annotated[
 
 
 @contextmanager
-def exits(too_large: str = "") -> Iterator[None]:
+def exits(too_large: str = "", *, as_json: bool = False) -> Iterator[None]:
     """Turns what a command raises into one line on stderr and an exit code. SIGTERM ends it as an
     interrupt does: what it started and wrote for itself is cleared away.
 
-    `too_large`: what to do where memory does not suffice.
+    `too_large`: what to do where memory does not suffice. With `as_json`, an error is also the
+    one object on stdout.
     """
     before = signal.signal(signal.SIGTERM, _end)
     try:
@@ -109,6 +114,8 @@ def exits(too_large: str = "") -> Iterator[None]:
         raise typer.Exit(EXIT_COULD_NOT_RUN) from None
     except KvstoreError as error:
         note(f"kvstore: error: {error}")
+        if as_json:
+            print_json({"error": str(error)})
         raise typer.Exit(EXIT_COULD_NOT_RUN) from None
     finally:
         signal.signal(signal.SIGTERM, before)
@@ -117,6 +124,17 @@ def exits(too_large: str = "") -> Iterator[None]:
 def _end(number: int, _frame: object) -> None:
     signal.signal(number, signal.SIG_IGN)  # a second one would cut the clearing short
     raise SystemExit(128 + number)
+
+
+def token_file_for(connect: str | None, given: Path | None) -> Path | None:
+    """The file of --token-file. The environment's counts only with --connect."""
+    named = os.environ.get("KVSTORE_TOKEN_FILE")
+    return Path(named) if given is None and connect is not None and named else given
+
+
+def counted(number: int, one: str, several: str = "") -> str:
+    """For example "1 block", "2 blocks", or with `several` "2 blocks are"."""
+    return f"{number:,} {one if number == 1 else several or one + 's'}"
 
 
 def find_trace(trace: str | None, folder: Path | None) -> Path:

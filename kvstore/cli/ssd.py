@@ -11,7 +11,7 @@ from rich.console import Console
 from rich.table import Table
 
 from kvstore import _core
-from kvstore.cli.shared import Json, exits, print_json
+from kvstore.cli.shared import Json, counted, exits, print_json
 from kvstore.config import size_text
 from kvstore.errors import InvalidArgument
 from kvstore.journal import read_journal
@@ -47,7 +47,9 @@ def inspect(
     console = Console()
     console.print(shown)
     size = size_text(found["bytes"])
-    console.print(f"{found['blocks']:,} blocks, {size} in {found['regions']} regions")
+    console.print(
+        f"{counted(found['blocks'], 'block')}, {size} in {counted(found['regions'], 'region')}"
+    )
     if found["damaged_regions"]:
         console.print(
             f"{found['damaged_regions']} regions' tables are damaged: their blocks are lost"

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import json
+import socket
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from typing import Annotated, Any, Final
 
 import typer
@@ -12,8 +14,8 @@ from rich.table import Table
 from rich.text import Text
 
 from kvstore import _core
-from kvstore.cli.shared import ClusterToken, Json, exits, print_json
-from kvstore.config import parse_bytes, parse_token, show, size_text
+from kvstore.cli.shared import ClusterToken, Json, exits, note, print_json
+from kvstore.config import parse_bytes, parse_token, show, size_text, split_address
 from kvstore.errors import InvalidArgument, KvstoreError, NodeUnavailable
 from kvstore.master.cluster import PORT
 from kvstore.remote import first_answer
@@ -22,6 +24,7 @@ from kvstore.tokens import check_tenant, tenant_token
 ASK_S: Final = 3
 CHANGE_S: Final = 15
 ID_SHOWN: Final = 12
+BARE_BYTES_MIN: Final = 1 << 20  # A smaller number has more likely lost its unit.
 MASTER: Final = f"127.0.0.1:{PORT}"
 Master = Annotated[
     str, typer.Option(metavar="HOST:PORT", help="The master; several are separated by commas.")
@@ -29,7 +32,7 @@ Master = Annotated[
 TenantName = Annotated[str, typer.Argument(metavar="TENANT", help="As in BlockSpec(tenant=...).")]
 
 tenants_app = typer.Typer(
-    help="Show tenants, make their tokens, and set their quotas.",
+    help="Show tenants, make and revoke their tokens, and set their quotas.",
     no_args_is_help=True,
     rich_markup_mode=None,
 )
@@ -45,11 +48,27 @@ def call(masters: str, token: bytes, request: Mapping[str, Any], timeout_s: int 
         answer = json.loads(
             _core.call_master(master, token, json.dumps(request), timeout_s * 10**9)
         )
+        if answer.get("error") == "this is no request that the master knows":
+            raise InvalidArgument(f"{master} does not know this request; is it older than 0.3?")
         if "error" in answer:
             raise (NodeUnavailable if "again" in answer else InvalidArgument)(answer["error"])
         return answer
 
     return first_answer(masters, ask)
+
+
+def each_master(masters: str) -> list[str]:
+    """The addresses of a list. A name with several addresses stands for as many masters."""
+    each: list[str] = []
+    for master in (one.strip() for one in masters.split(",")):
+        found = []
+        with suppress(OSError, UnicodeError, InvalidArgument):  # A call to it says what is wrong.
+            host, port = split_address(master, "master")
+            ips = sorted({str(at[0]) for *_, at in socket.getaddrinfo(host, port)})
+            found = [f"{ip}:{port}" for ip in ips if ":" not in ip]
+            found = found or [f"[{ip}]:{port}" for ip in ips]
+        each += found if len(found) > 1 else [master]
+    return list(dict.fromkeys(each))
 
 
 def masters_trouble(masters: str, token: bytes) -> dict[str, str]:
@@ -78,7 +97,7 @@ def list_tenants(
     master: Master = MASTER, token_file: ClusterToken = None, as_json: Json = False
 ) -> None:
     """Show what each tenant uses of its quotas, and its hit ratio."""
-    with exits():
+    with exits(as_json=as_json):
         tenants = call(master, parse_token(token_file), {"do": "list"})["tenants"]
     if as_json:
         print_json({"tenants": tenants})
@@ -87,9 +106,20 @@ def list_tenants(
 
 
 @tenants_app.command()
-def token(tenant: TenantName, token_file: ClusterToken = None) -> None:
+def token(
+    tenant: TenantName,
+    token_file: ClusterToken = None,
+    master: Annotated[
+        str | None,
+        typer.Option(
+            metavar="HOST:PORT",
+            help="The master, which knows how often the tenant's token was revoked.",
+            show_default="none: the tenant's first token",
+        ),
+    ] = None,
+) -> None:
     """Print a token that opens only this tenant's namespaces. It follows from the cluster's token,
-    so masters and nodes accept it at once.
+    so masters and nodes accept it at once. After a revocation it needs --master.
 
     \b
     Example:
@@ -98,7 +128,49 @@ def token(tenant: TenantName, token_file: ClusterToken = None) -> None:
     with exits():
         if token_file is None:
             raise InvalidArgument("give --token-file with the cluster's token")
-        print(tenant_token(parse_token(token_file), tenant).decode())
+        secret, generation = parse_token(token_file), 0
+        if master is not None:
+            request = {"do": "generation", "tenant": check_tenant(tenant), "least": 0}
+            generation = call(master, secret, request, CHANGE_S)["generation"]
+        print(tenant_token(secret, tenant, generation).decode())
+        if master is None:
+            note(f"This is the first token of {tenant}. If that was revoked, give --master.")
+
+
+@tenants_app.command()
+def revoke(tenant: TenantName, master: Master = MASTER, token_file: ClusterToken = None) -> None:
+    """Revoke a tenant's token at all masters and nodes, and close its connections. Its blocks
+    stay. The master needs --state or --etcd to keep the revocation.
+
+    Exit code 2 names each node or master that has not taken it.
+
+    \b
+    Example:
+      kvstore tenants revoke bob
+      (umask 077; kvstore tenants token bob --master 127.0.0.1:7500 > bob.token)
+    """
+    with exits():
+        if token_file is None:
+            raise InvalidArgument("give --token-file with the cluster's token")
+        secret = parse_token(token_file)
+        done = call(master, secret, {"do": "revoke", "tenant": check_tenant(tenant)}, CHANGE_S)
+        behind = [f"node {node}: {why}" for node, why in done["behind"].items()]
+        if not done["settled"]:
+            behind.append("perhaps others: the master has not heard from all nodes")
+        confirm = {"do": "generation", "tenant": tenant, "least": done["generation"]}
+        for each in each_master(master):
+            try:
+                call(each, secret, confirm, CHANGE_S)
+            except KvstoreError as error:  # noqa: PERF203 - each is a round trip
+                behind.append(f"master {each}: {error}")
+        if behind:
+            raise NodeUnavailable(
+                f"the revocation is stored, but the token of {tenant} may still work at these, "
+                "until they are back or upgraded:\n  " + "\n  ".join(behind)
+            )
+    print(
+        f"{tenant}: the token is revoked; kvstore tenants token --master {master} prints the next"
+    )
 
 
 def _bound(what: str) -> Any:
@@ -138,7 +210,10 @@ def quota(
 def _size(text: str, name: str) -> int | None:
     if text.lower() in ("none", "0"):
         return 0 if text == "0" else None
-    return parse_bytes(text, name)
+    size = parse_bytes(text, name)
+    if size < BARE_BYTES_MIN and not text.rstrip()[-1].isalpha():
+        raise InvalidArgument(f"--{name} {text} has no unit; write {size}GiB, or {size}B for bytes")
+    return size
 
 
 @namespaces_app.command(name="list")
@@ -146,17 +221,17 @@ def list_namespaces(
     master: Master = MASTER, token_file: ClusterToken = None, as_json: Json = False
 ) -> None:
     """Show each namespace's tenant, model, use and hit ratio. A tenant's token shows its own."""
-    with exits():
+    with exits(as_json=as_json):
         spaces = call(master, parse_token(token_file), {"do": "list"})["namespaces"]
     if as_json:
         print_json({"namespaces": spaces})
         return
-    table = _table(("id", "tenant", "model"), ("version", "DRAM", "SSD", "pinned", "hits"))
+    table = table_of(("id", "tenant", "model"), ("version", "DRAM", "SSD", "pinned", "hits"))
     for space in sorted(spaces, key=lambda each: (each["tenant"], each["model"])):
         table.add_row(
             space["id"][:ID_SHOWN],
-            _plain(space["tenant"]),
-            _plain(space["model"]),
+            plain(space["tenant"]),
+            plain(space["model"]),
             str(space["version"]),
             *(size_text(space[f"{kind}_bytes"]) for kind in ("dram", "ssd", "pinned")),
             _hit_ratio(space),
@@ -211,17 +286,18 @@ def clear(
 
 def tenants_table(tenants: Iterable[Mapping[str, Any]]) -> Table:
     """A row for each tenant, as a master lists them."""
-    table = _table(("tenant",), ("DRAM", "SSD", "pinned", "hits"))
+    table = table_of(("tenant",), ("DRAM", "SSD", "pinned", "hits"))
     for each in tenants:
         uses = (
             size_text(each[f"{kind}_bytes"]) + ("" if most is None else f" of {size_text(most)}")
             for kind, most in each["quota"].items()
         )
-        table.add_row(_plain(each["tenant"] or "(none)"), *uses, _hit_ratio(each))
+        table.add_row(plain(each["tenant"] or "(none)"), *uses, _hit_ratio(each))
     return table
 
 
-def _table(names: Iterable[str], numbers: Iterable[str]) -> Table:
+def table_of(names: Iterable[str], numbers: Iterable[str]) -> Table:
+    """An empty table whose columns of names come before those of numbers."""
     table = Table(box=None)
     for title in names:
         table.add_column(title, overflow="fold", min_width=ID_SHOWN if title == "id" else None)
@@ -230,7 +306,7 @@ def _table(names: Iterable[str], numbers: Iterable[str]) -> Table:
     return table
 
 
-def _plain(name: str) -> Text:
+def plain(name: str) -> Text:
     """A user's name is neither markup nor a terminal's escape."""
     return Text(name if name.isprintable() else repr(name))
 

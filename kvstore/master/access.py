@@ -11,7 +11,7 @@ import grpc
 
 from kvstore.config import is_loopback
 from kvstore.log import Log
-from kvstore.tokens import Token
+from kvstore.tokens import Token, tenant_in
 
 HEALTH: Final = "/grpc.health.v1.Health/"
 # Those that change nothing, or only the caller's own namespaces.
@@ -20,6 +20,7 @@ FOR_TENANTS: Final = tuple(
     for name in ("ListNodes", "MatchPrefix", "Locate", "Place", "ListNamespaces", "ClearNamespace")
 )
 CALLER: Final = ContextVar("tenant", default="")  # whose token the call that is served has
+NAME_SHOWN: Final = 256
 KINDS: Final = ("unary_unary", "unary_stream", "stream_unary", "stream_stream")
 REFUSAL: Final = (
     "this master wants the cluster's token as metadata, authorization: Bearer TOKEN, or a client "
@@ -28,9 +29,14 @@ REFUSAL: Final = (
 
 
 class Access(grpc.aio.ServerInterceptor):  # type: ignore[misc]  # grpc has no types
-    """Checks every call but those of the health service. `loopback`: also from this host."""
+    """Checks every call but those of the health service. `loopback`: also from this host.
+    `generation_of` is as in `Token.tenant_of`.
+    """
 
-    def __init__(self, token: Token, log: Log, *, loopback: bool) -> None:
+    def __init__(
+        self, token: Token, generation_of: Callable[[str], int | None], log: Log, *, loopback: bool
+    ) -> None:
+        self._generation_of = generation_of
         self._token, self._log, self._loopback = token, log, loopback
         self.refused = 0
 
@@ -47,8 +53,12 @@ class Access(grpc.aio.ServerInterceptor):  # type: ignore[misc]  # grpc has no t
             return await serve(request, context)
 
         async def many(request: Any, context: Any) -> AsyncIterator[Any]:
+            secrets = self._token.secrets
             await self._check(details.method, context)
             async for reply in serve(request, context):
+                if secrets is not self._token.secrets:  # A stream ends with its token.
+                    secrets = self._token.secrets
+                    await self._check(details.method, context)
                 yield reply
 
         make = getattr(grpc, f"{kind}_rpc_method_handler")
@@ -59,7 +69,8 @@ class Access(grpc.aio.ServerInterceptor):  # type: ignore[misc]  # grpc has no t
         family, _, peer = unquote(context.peer()).partition(":")
         near = family not in ("ipv4", "ipv6") or is_loopback(peer.replace("[::ffff:", "["))
         given = [value for name, value in context.invocation_metadata() if name == "authorization"]
-        tenants = [each for each in map(self._token.tenant_of, given) if each is not None]
+        owners = (self._token.tenant_of(value, self._generation_of) for value in given)
+        tenants = [each for each in owners if each is not None]
         # Who shows a tenant's token is that tenant, also where no token is needed.
         is_open = (near and not self._loopback) or "x509_pem_cert" in context.auth_context()
         if is_open and not any("kvstore-tenant:" in value for value in given):
@@ -69,9 +80,16 @@ class Access(grpc.aio.ServerInterceptor):  # type: ignore[misc]  # grpc has no t
             return
         self.refused += 1
         why = "its token is another" if given else "it has no token"
+        fields = {"peer": peer, "method": method}
+        bearers = (value.removeprefix("Bearer ").encode(errors="replace") for value in given)
+        if claimed := next(filter(None, map(tenant_in, bearers)), ""):
+            fields["tenant"] = claimed[:NAME_SHOWN]
+            why = "its token is another, or was revoked"
+            if self._generation_of(claimed) is None:
+                why = "no tenant's token is taken until etcd has said which are revoked"
         if tenants:
             why = f"this needs the cluster's token, not that of the tenant {tenants[0]}"
-        self._log.write("warning", "call refused", {"peer": peer, "method": method, "why": why})
+        self._log.write("warning", "call refused", {**fields, "why": why})
         if tenants:
             await context.abort(grpc.StatusCode.PERMISSION_DENIED, why)
         await context.abort(grpc.StatusCode.UNAUTHENTICATED, REFUSAL)

@@ -2,58 +2,39 @@
 
 PREFIX/leader          the leader's address, under its lease; its create revision is the term
 PREFIX/masters/LEASE   how many nodes that master hears
-    PREFIX/versions/ID     a namespace's version, ten digits, so that etcd can compare it
+PREFIX/versions/ID     a namespace's version, ten digits, so that etcd can compare it
 PREFIX/quotas/TENANT   JSON
+PREFIX/revocations/TENANT   the generation of its token, ten digits
+PREFIX/writes          put with each of these three, so etcd's version of this key counts them
 """
 
 from __future__ import annotations
 
 import json
-import re
 import time
 from base64 import b64decode, b64encode
-from collections.abc import Sequence
-from dataclasses import asdict, replace
-from pathlib import Path
+from dataclasses import asdict
 from typing import Any, Final
-from urllib.parse import urlsplit
 
-from kvstore.config import show
-from kvstore.errors import InvalidArgument
+from kvstore.master.etcd_client import EtcdClient
 from kvstore.master.state import VERSION_MAX, Quota, StateUnavailable, Synced
 
 LEASE_S: Final = 5
 LEADS_NS: Final = 4 * 10**9  # from asking for the lease; the rest is for clocks that differ in rate
 HOLDS_NS: Final = 2 * 10**9
 BEHIND_NS: Final = 2_500_000_000  # Masters hear of a node, or miss it, at slightly different times.
-REQUEST_S: Final = 1.5
-PORT: Final = 2379
 
 
 class EtcdState:
-    """`tls`: the files of the CA, and of a certificate and its key. Raises InvalidArgument."""
+    """`name` is this master's, for who looks at etcd."""
 
-    def __init__(
-        self, urls: Sequence[str], prefix: str, name: str, tls: Sequence[Path | None]
-    ) -> None:
-        try:
-            from etcd3gw import Etcd3Client
-            from etcd3gw.exceptions import Etcd3Exception
-        except ImportError:
-            raise InvalidArgument("--etcd needs etcd3gw: pip install 'llm-kvstore[etcd]'") from None
-        for file in tls:
-            if file is not None and not file.is_file():
-                raise InvalidArgument(f"{file} is no file")
-        ca, cert, key = (None if file is None else str(file) for file in tls)
-        self._clients = [
-            Etcd3Client(*_split(url), ca, key, cert, REQUEST_S, api_path="/v3/") for url in urls
-        ]
-        for client in self._clients:
-            client.session.trust_env = False  # A proxy is for the internet.
-        self._failures = (Etcd3Exception, OSError, ValueError)
+    def __init__(self, client: EtcdClient, prefix: str, name: str) -> None:
+        self._post = client.post
         self._prefix, self._name = prefix.rstrip("/") + "/", name
         self._lease = ""
         self._revision = 0
+        self._writes = (0, 0)  # the counter's create revision, and its count
+        self._rewound = self._older = False  # until a sync has said so
         self._published = ("", 0)  # the lease, and the number of nodes
         self._level_ns = time.monotonic_ns()  # when no other master last heard more nodes
 
@@ -74,17 +55,20 @@ class EtcdState:
         reads = [
             {"key": self._key("leader")},
             self._range("masters"),
+            {"key": self._key("writes")},
             self._range("quotas"),
+            self._range("revocations"),
             {**self._range("versions"), "min_mod_revision": self._revision + 1},
         ]
         answer = self._post("kv/txn", {"success": [{"request_range": each} for each in reads]})
         revision = int(answer["header"]["revision"])
-        if revision < self._revision:  # This etcd was restored, or made anew.
-            self._revision = 0
-            return replace(self._sync(nodes), rewound=True)
-        leader, masters, quotas, versions = (
+        leader, masters, writes, quotas, generations, versions = (
             each["response_range"].get("kvs", []) for each in answer["responses"]
         )
+        if self._notice_restore(revision, writes):
+            return self._sync(nodes)
+        if not writes:  # Without it, the loss of what a master of 0.2 has stored would not show.
+            self._post("kv/txn", {"success": [self._count_write()]})
         if all(int(_value_in(kv)) <= nodes for kv in masters):
             self._level_ns = began
         behind = began - self._level_ns > BEHIND_NS
@@ -96,20 +80,33 @@ class EtcdState:
         synced = Synced(
             {bytes.fromhex(self._name_in(kv, "versions")): _version_in(kv) for kv in versions},
             {self._name_in(kv, "quotas"): Quota(**json.loads(_value_in(kv))) for kv in quotas},
+            {self._name_in(kv, "revocations"): _version_in(kv) for kv in generations},
             int(leader[0]["create_revision"]) if leader else 0,
             began + LEADS_NS if leads and not behind else 0,
             began + HOLDS_NS,
             whole=self._revision == 0,
+            rewound=self._rewound,
+            older=self._older,
             behind=behind,
         )
-        self._revision = revision
+        self._revision, self._rewound, self._older = revision, False, False
         return synced
+
+    def _notice_restore(self, revision: int, writes: Any) -> bool:
+        """Whether etcd was restored or made anew. Its revision need not fall by that: a restore may
+        bump it, and others may write there too.
+        """
+        created, count = self._writes
+        now = (int(writes[0]["create_revision"]), int(writes[0]["version"])) if writes else (0, 0)
+        self._writes = now
+        if revision >= self._revision and created in (0, now[0]) and now[1] >= count:
+            return False
+        self._revision, self._rewound, self._older = 0, True, self._older or now[1] < count
+        return True
 
     def _keep_lease(self) -> None:
         if self._lease:
             kept = self._post("lease/keepalive", {"ID": self._lease})
-            if "error" in kept:
-                raise StateUnavailable(f"etcd has not renewed the lease: {kept['error']}")
             if int(kept["result"].get("TTL", 0)) > 0:
                 return
         self._lease = self._post("lease/grant", {"TTL": LEASE_S})["ID"]
@@ -127,37 +124,33 @@ class EtcdState:
 
     def put_version(self, namespace: bytes, version: int) -> None:
         """See `State`."""
-        line = {
-            "key": self._key(f"versions/{namespace.hex()}"),
-            "value": _encoded(f"{version:010}"),
-        }
+        self._raise(f"versions/{namespace.hex()}", version)
+
+    def put_generation(self, tenant: str, generation: int) -> None:
+        """See `State`."""
+        self._raise(f"revocations/{tenant}", generation)
+
+    def _raise(self, name: str, number: int) -> None:
+        line = {"key": self._key(name), "value": _encoded(f"{number:010}")}
         higher = {**line, "target": "VALUE", "result": "GREATER"}  # It fails for a new key, too.
-        self._post("kv/txn", {"compare": [higher], "failure": [{"request_put": line}]})
+        writes = [{"request_put": line}, self._count_write()]
+        self._post("kv/txn", {"compare": [higher], "failure": writes})
 
     def put_quota(self, tenant: str, quota: Quota) -> None:
         """See `State`."""
         key = self._key(f"quotas/{tenant}")
+        write = {"request_put": {"key": key, "value": _encoded(json.dumps(asdict(quota)))}}
         if quota == Quota():
-            self._post("kv/deleterange", {"key": key})
-        else:
-            self._post("kv/put", {"key": key, "value": _encoded(json.dumps(asdict(quota)))})
+            write = {"request_delete_range": {"key": key}}
+        self._post("kv/txn", {"success": [write, self._count_write()]})
+
+    def _count_write(self) -> dict[str, Any]:
+        return {"request_put": {"key": self._key("writes")}}
 
     def close(self) -> None:
         """See `State`."""
         if self._lease:
             self._post("lease/revoke", {"ID": self._lease})
-
-    def _post(self, path: str, request: dict[str, Any]) -> Any:
-        """Tries each endpoint, beginning with the one that answered last."""
-        reasons = []
-        for _ in self._clients:
-            client = self._clients[0]
-            try:
-                return client.post(client.get_url(path), json=request)
-            except self._failures as error:
-                reasons.append(f"{client.base_url}: {_reason(error)}")
-                self._clients = [*self._clients[1:], client]
-        raise StateUnavailable("; ".join(sorted(reasons)))
 
     def _key(self, name: str) -> str:
         return _encoded(self._prefix + name)
@@ -167,28 +160,6 @@ class EtcdState:
 
     def _name_in(self, line: Any, folder: str) -> str:
         return b64decode(line["key"]).decode().removeprefix(f"{self._prefix}{folder}/")
-
-
-def _split(url: str) -> tuple[str, int, str]:
-    parts = urlsplit(url if "://" in url else f"http://{url}")
-    try:
-        if parts.hostname and parts.scheme in ("http", "https") and parts.path in ("", "/"):
-            if parts.username is None:
-                return parts.hostname, parts.port or PORT, parts.scheme
-            url = parts.hostname + " with a user"  # The error must not show a password.
-    except ValueError:
-        url = parts.netloc.rpartition("@")[2]
-    raise InvalidArgument(f"--etcd {show(url)} is no endpoint; write http://HOST:2379 or https://…")
-
-
-def _reason(error: Exception) -> str:
-    """The library's text has the addresses of objects, and would be new each time."""
-    text = str(getattr(error, "detail_text", None) or error)
-    if "Timeout" in type(error).__name__:
-        return "no answer in time"
-    if found := re.search(r"\[SSL[^]]*\] ([^(']*)", text):
-        return f"TLS: {found[1].strip()} (see --etcd-ca and --etcd-cert)"
-    return text.rpartition(">: ")[2].rpartition("Caused by ")[2].rstrip("'\")")[:200]
 
 
 def _encoded(text: str) -> str:

@@ -1,6 +1,6 @@
 """The master in a process of its own, from listening to stopped.
 
-What it loses with its process the nodes report again, except quotas: see state.py.
+What it loses with its process the nodes report again, but for what state.py keeps.
 """
 
 from __future__ import annotations
@@ -28,6 +28,7 @@ from kvstore.config import check_reach, connections_within_limit, is_loopback, p
 from kvstore.errors import CannotListen, InvalidArgument
 from kvstore.log import Log
 from kvstore.master.access import Access
+from kvstore.master.calls import Calls
 from kvstore.master.cluster import (
     ETCD_PREFIX,
     GRPC_PORT,
@@ -38,6 +39,7 @@ from kvstore.master.cluster import (
     Cluster,
 )
 from kvstore.master.etcd import EtcdState
+from kvstore.master.etcd_client import EtcdClient, EtcdUser
 from kvstore.master.service import Service
 from kvstore.master.standing import Standing
 from kvstore.master.state import FileState, State
@@ -76,9 +78,10 @@ class MasterOptions:
     suspect_s: silence after which a node is read last. strike_off_s: then it is forgotten.
     repair_s: silence after which a suspect's replicas are restored on other nodes.
     metrics_tenants: the metrics port shows tenants' names also without the token.
-    state: the file in which a single master keeps quotas and versions.
+    state: the file in which a single master keeps quotas, revocations and versions.
     etcd, etcd_prefix: endpoints and key prefix where several masters keep them.
     etcd_tls: PEM files of etcd's CA, and of this master's certificate and key.
+    etcd_user: who this master is to an etcd with authentication.
     """
 
     listen: tuple[str, ...] = (f"127.0.0.1:{PORT}",)
@@ -98,6 +101,7 @@ class MasterOptions:
     etcd: tuple[str, ...] = ()
     etcd_prefix: str = ETCD_PREFIX
     etcd_tls: tuple[Path | None, ...] = (None, None, None)
+    etcd_user: EtcdUser | None = None
 
     def __post_init__(self) -> None:
         parse_seconds(self.repair_s, "repair_s")
@@ -147,7 +151,7 @@ async def _run(options: MasterOptions, out: TextIO, log: Log, until_eof: bool) -
     token = Token(
         file, lambda level, words: log.write(level, "token", {"says": words}), server=True
     )
-    access = Access(token, log, loopback=options.grpc_auth_loopback)
+    access = Access(token, directory.generation, log, loopback=options.grpc_auth_loopback)
     checks = [access] if file is not None and not options.grpc_open else []
     server = _core.Server(
         directory,
@@ -158,7 +162,8 @@ async def _run(options: MasterOptions, out: TextIO, log: Log, until_eof: bool) -
     loop = asyncio.get_running_loop()
     loop.add_reader(directory.event_fd(), service.let_in)
     loop.add_reader(server.event_fd(), _log_events, server, log)
-    loop.add_reader(directory.calls_fd(), _answer_calls, directory, server, tenants, set())
+    calls = Calls(directory, cluster, standing, tenants, service.strike_off, log)
+    loop.add_reader(directory.calls_fd(), _answer_calls, directory, server, calls, set())
     syncing = asyncio.create_task(standing.run())
     addresses = server.addresses()
     face = await _serve_grpc(options, service, checks, addresses) if options.grpc else None
@@ -180,7 +185,7 @@ async def _run(options: MasterOptions, out: TextIO, log: Log, until_eof: bool) -
     def traffic() -> tuple[int, int, int, int]:
         counts = [of for *_, of in directory.uses()]
         read, put = (sum(of[name] for of in counts) for name in ("read_bytes", "put_bytes"))
-        return *directory.matched(), read, put
+        return *directory.matched_in_cluster(), read, put
 
     def tick() -> None:
         if syncing.done():
@@ -192,7 +197,7 @@ async def _run(options: MasterOptions, out: TextIO, log: Log, until_eof: bool) -
 
     private = Private(
         allows=lambda header: options.metrics_tenants or token.tenant_of(header) == "",
-        read=lambda: tenant_figures(tenants.summary()),
+        read=lambda: tenant_figures(tenants.summary(own=True)),
         page=lambda names: status_page(service.nodes(), tenants.summary(), history, names),
     )
     with serving(
@@ -213,18 +218,19 @@ async def _run(options: MasterOptions, out: TextIO, log: Log, until_eof: bool) -
 def _state_of(options: MasterOptions) -> State | None:
     if options.etcd:
         name = f"{socket.gethostname()} {options.listen[0]}"
-        return EtcdState(options.etcd, options.etcd_prefix, name, options.etcd_tls)
+        client = EtcdClient(options.etcd, options.etcd_tls, options.etcd_user)
+        return EtcdState(client, options.etcd_prefix, name)
     return None if options.state is None else FileState(options.state)
 
 
 def _answer_calls(
     directory: _core.Directory,
     server: _core.Server,
-    tenants: Tenants,
+    calls: Calls,
     running: set[asyncio.Task[None]],
 ) -> None:
     async def answer(name: int, tenant: bytes, namespace: bytes, request: bytes) -> None:
-        text = await tenants.answer(request, tenant.decode(errors="replace"), namespace)
+        text = await calls.answer(request, tenant.decode(errors="replace"), namespace)
         directory.answer_call(name, text)
         server.look_again()
 
@@ -242,11 +248,14 @@ async def _until_stopped(
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, stopping.set)
     if until_eof:
-        loop.add_reader(STDIN, _look_for_eof, stopping)
+        try:
+            loop.add_reader(STDIN, _look_for_eof, stopping)
+        except PermissionError:  # epoll refuses /dev/null and files, whose end is at hand.
+            stopping.set()
     while not stopping.is_set():
         tick()
-        for struck_off in service.tick():
-            log.write("warning", "node struck off", {"node": struck_off})
+        for node in service.tick():
+            log.write("warning", "node struck off", {"node": node.number, "address": node.address})
         try:
             await asyncio.wait_for(stopping.wait(), TICK_S)
         except asyncio.TimeoutError:

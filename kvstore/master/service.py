@@ -49,18 +49,19 @@ class Service(pb_grpc.MasterServicer):
         self._heard: dict[int, float] = {}
         self._ready = False
 
-    def tick(self) -> list[int]:
+    def tick(self) -> list[Node]:
         """Now and then: silence is noticed, the index forgets the dead. Who was struck off."""
         for number, heard_s, used_bytes, blocks in self._directory.heard():
             if heard_s > self._heard.get(number, 0.0):
                 self._heard[number] = heard_s
                 self._cluster.heard(heard_s, number, used_bytes, blocks)
+        before = self._cluster.nodes()
         gone = self._cluster.tick(self._clock())
         self._tell(gone)
         self._directory.plan()
         for _ in range(SWEEPS_A_TICK):
             self._directory.sweep()
-        return gone
+        return [node for node in before if node.number in gone]
 
     def figures(self) -> Iterator[Any]:
         """For Prometheus, from another thread: what is read here is replaced, never changed."""
@@ -92,8 +93,12 @@ class Service(pb_grpc.MasterServicer):
             node = self._join(epoch, address, host, capacity_bytes)
             self._directory.answer(name, node.number)
         for number in self._directory.take_leaving():
-            self._cluster.strike_off(number)
-            self._tell([number])
+            self.strike_off(number)
+
+    def strike_off(self, number: int) -> None:
+        """Removes a node from the map, and its blocks from the index."""
+        self._cluster.strike_off(number)
+        self._tell([number])
 
     def _join(self, epoch: int, address: str, host: str, capacity_bytes: int) -> Node:
         node, over = self._cluster.register(self._clock(), epoch, address, host, capacity_bytes)

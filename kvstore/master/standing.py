@@ -1,4 +1,5 @@
-"""Keeps a master's directory equal to the stored state: versions, quotas, and whether it leads.
+"""Keeps a master's directory equal to the stored state: versions, quotas, revocations, and
+whether it leads.
 
 Threads: the event loop, and one that waits for the state, so that a slow etcd holds nothing up.
 """
@@ -15,7 +16,7 @@ from kvstore import _core
 from kvstore.errors import InvalidArgument
 from kvstore.log import Log
 from kvstore.master.cluster import Cluster
-from kvstore.master.state import VERSION_MAX, Quota, State, StateUnavailable
+from kvstore.master.state import VERSION_MAX, Quota, State, StateUnavailable, Synced
 
 SYNC_S: Final = 0.5
 T = TypeVar("T")
@@ -32,6 +33,8 @@ class Standing:
         self._thread = ThreadPoolExecutor(1, "kvstore-state")
         self._changing = asyncio.Lock()
         self._stored: dict[bytes, int] = {}
+        self._generations: dict[str, int] = {}  # as they are stored
+        self._lost_quotas: dict[str, Quota] = {}  # until they are written back
         self._news_seen = 0
         self._told: tuple[int, bool] = (0, True)
         self.quotas: dict[str, Quota] = {}
@@ -42,6 +45,7 @@ class Standing:
             directory.set_quotas({})
         else:
             directory.stand(0, 0, 0)
+            directory.await_revocations()
 
     async def run(self) -> None:
         """Syncs until it is cancelled, and then lets another master lead."""
@@ -54,6 +58,7 @@ class Standing:
                     async with self._changing:
                         await self._sync(state)
                         await self._store_versions_of_nodes(state)
+                        await self._store_lost_generations(state)
                     self._tell("")
                 except StateUnavailable as error:
                     self._tell(str(error))
@@ -83,10 +88,7 @@ class Standing:
 
     async def set_quota(self, tenant: str, changes: dict[str, int | None]) -> Quota:
         """Changes the bounds that are named. Raises StateUnavailable and InvalidArgument."""
-        if (state := self._state) is None:
-            raise InvalidArgument(
-                "this master has nowhere to keep quotas; start it with --state FILE or --etcd URL"
-            )
+        state = self._state_for("quotas")
         self._check_available()
         async with self._changing:
             await self._sync(state)
@@ -96,6 +98,31 @@ class Standing:
             await self._wait_for(state.put_quota, tenant, quota)
             await self._sync(state)
         return quota
+
+    async def revoke(self, tenant: str) -> int:
+        """Returns the next generation of the tenant's token, once that is stored. Raises
+        StateUnavailable and InvalidArgument.
+        """
+        state = self._state_for("revocations")
+        self._check_available()
+        async with self._changing:
+            await self._sync(state)
+            _, generations = self._directory.revocations()
+            if tenant not in generations and len(generations) >= _core.TENANTS_MAX:
+                raise InvalidArgument(f"{_core.TENANTS_MAX} tenants were revoked; that is the most")
+            generation = generations.get(tenant, 0) + 1
+            if generation > VERSION_MAX:
+                raise InvalidArgument("the tenant has no tokens left")
+            await self._wait_for(state.put_generation, tenant, generation)
+            self._directory.merge_revocations({tenant: generation})
+        return generation
+
+    def _state_for(self, what: str) -> State:
+        if self._state is None:
+            raise InvalidArgument(
+                f"this master has nowhere to keep {what}; start it with --state FILE or --etcd URL"
+            )
+        return self._state
 
     def _check_available(self) -> None:
         """The caller may then try another master, and need not wait behind a sync that hangs."""
@@ -109,18 +136,20 @@ class Standing:
     async def _read(self, state: State) -> None:
         nodes = sum(not node.suspect for node in self._cluster.nodes())
         synced = await self._wait_for(state.sync, nodes)
-        lost = (
-            {name: of for name, of in self.quotas.items() if name not in synced.quotas}
-            if synced.rewound
-            else {}
-        )
+        lost = self._lost_quotas
+        if synced.rewound:
+            lost.update(_lost_quotas(self.quotas, synced))
+        self._generations = synced.generations
+        self._directory.merge_revocations(synced.generations)
         if synced.whole and synced.versions != self._stored:
             self._stored, self._news_seen = {}, 0
         for namespace, version in synced.versions.items():
             if self._stored.get(namespace) != version:
                 self._directory.raise_version(namespace, version)
         self._stored.update(synced.versions)
-        self.quotas, self.synced = {**lost, **synced.quotas}, True
+        quotas = {**synced.quotas, **lost}
+        self.quotas = {name: quota for name, quota in quotas.items() if quota != Quota()}
+        self.synced = True
         self._directory.set_quotas({name: astuple(quota) for name, quota in self.quotas.items()})
         self._directory.stand(synced.term, synced.leads_until, synced.holds_until)
         self._directory.set_behind(synced.behind)
@@ -129,8 +158,9 @@ class Standing:
         self.behind = synced.behind
         if synced.rewound:
             self._log.write("warning", "etcd has lost data", {"quotas_written_back": len(lost)})
-        for tenant, quota in lost.items():
+        for tenant, quota in list(lost.items()):
             await self._wait_for(state.put_quota, tenant, quota)
+            lost.pop(tenant, None)
 
     def unready(self) -> str:
         """Why this master should get no clients, if there is a reason."""
@@ -146,6 +176,12 @@ class Standing:
                 await self._wait_for(state.put_version, namespace, version)
         self._news_seen = seen
 
+    async def _store_lost_generations(self, state: State) -> None:
+        """This master or its nodes may remember revocations that the state has lost."""
+        for tenant, generation in self._directory.revocations()[1].items():
+            if generation > self._generations.get(tenant, 0):
+                await self._wait_for(state.put_generation, tenant, generation)
+
     async def _wait_for(self, work: Callable[..., T], *arguments: Any) -> T:
         return await asyncio.get_running_loop().run_in_executor(self._thread, work, *arguments)
 
@@ -159,3 +195,13 @@ class Standing:
         if term and (term, leads) != self._told:
             self._log.write("info", "leads" if leads else "stands by", {"term": term})
         self._told = (term, leads)
+
+
+def _lost_quotas(known: dict[str, Quota], synced: Synced) -> dict[str, Quota]:
+    """What to write back into a restored state. If that is not older than this master's knowledge,
+    others have written to it since, and it only gets the quotas that it lacks.
+    """
+    if not synced.older:
+        return {name: quota for name, quota in known.items() if name not in synced.quotas}
+    wanted = dict.fromkeys(synced.quotas, Quota()) | known
+    return {name: quota for name, quota in wanted.items() if quota != synced.quotas.get(name)}

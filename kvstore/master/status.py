@@ -139,7 +139,7 @@ def _charts(samples: deque[Sample]) -> str:
     ]
     if not steps:
         return "<p>The charts begin in a few seconds.</p>"
-    ratios = [(at, step.hits / step.requested) for at, step in steps if step.requested]
+    ratios = [(at, step.hits / step.requested) for at, step in steps if _counts(step)]
     reads = [(at, step.read_bytes / step.time_s) for at, step in steps]
     puts = [(at, step.put_bytes / step.time_s) for at, step in steps]
     top = max(1.0, *(rate for _, rate in reads + puts))
@@ -147,7 +147,7 @@ def _charts(samples: deque[Sample]) -> str:
     last = f"the last {span[1] - span[0]:.0f} s"
     now = f"{ratios[-1][1]:.1%}" if ratios else "no match yet"
     return _chart(
-        f"Hit ratio of matches here, {last}: <b class=first>{now}</b>", span, 1, ratios
+        f"Hit ratio of matches, {last}: <b class=first>{now}</b>", span, 1, ratios
     ) + _chart(
         f"Throughput, up to {size_text(int(top))}/s: "
         f"<b class=first>get {size_text(int(reads[-1][1]))}/s</b>, "
@@ -157,6 +157,11 @@ def _charts(samples: deque[Sample]) -> str:
         reads,
         puts,
     )
+
+
+def _counts(step: Sample) -> bool:
+    """Whether the step has a hit ratio. The sums fall when another master ends."""
+    return step.requested > 0 and 0 <= step.hits <= step.requested
 
 
 def _chart(

@@ -6,18 +6,16 @@ A caller's `tenant` is that of its token, and empty for the cluster's, which may
 from __future__ import annotations
 
 import asyncio
-import json
 from dataclasses import asdict
 from typing import Any, Final
 
 from kvstore import _core
 from kvstore.config import show
-from kvstore.errors import InvalidArgument, KvstoreError
+from kvstore.errors import InvalidArgument
 from kvstore.log import Log
 from kvstore.master.standing import Standing
 from kvstore.master.state import Quota, StateUnavailable
 from kvstore.spec import OWN_NAMESPACES, BlockSpec
-from kvstore.tokens import check_tenant
 
 CLEAR_S: Final = 10.0  # to wait for the nodes at most
 POLL_S: Final = 0.02
@@ -33,9 +31,11 @@ class Tenants:
     def __init__(self, directory: _core.Directory, standing: Standing, log: Log) -> None:
         self._directory, self._standing, self._log = directory, standing, log
 
-    def namespaces(self, tenant: str = "") -> list[dict[str, Any]]:
-        """Those that a node knows, or that were cleared."""
-        uses = {use[0]: use[1:] for use in self._directory.uses()}
+    def namespaces(self, tenant: str = "", *, own: bool = False) -> list[dict[str, Any]]:
+        """Those that a node knows, or that were cleared. The matches are those of all masters, or
+        with `own` only this one's.
+        """
+        uses = {use[0]: use[1:] for use in self._directory.uses(own)}
         found = []
         for name, record, version, nodes, _ in self._directory.namespaces():
             owner, model, counts = uses.get(name, (b"", b"", dict.fromkeys(COUNTS, 0)))
@@ -50,13 +50,14 @@ class Tenants:
             found.append({"id": name.hex(), **labels, **known, **counts})
         return found
 
-    def summary(self, tenant: str = "") -> dict[str, Any]:
+    def summary(self, tenant: str = "", *, own: bool = False) -> dict[str, Any]:
         """Namespaces, tenants with their sums and quotas, and this master's standing."""
-        spaces, quotas = self.namespaces(tenant), self._standing.quotas
-        names = {space["tenant"] for space in spaces} | quotas.keys()
+        spaces, quotas = self.namespaces(tenant, own=own), self._standing.quotas
+        _, revoked = self._directory.revocations()
+        names = {space["tenant"] for space in spaces} | quotas.keys() | revoked.keys()
         tenants = {
             name: {"tenant": name, **dict.fromkeys(COUNTS, 0)}
-            | {"quota": asdict(quotas.get(name, Quota()))}
+            | {"quota": asdict(quotas.get(name, Quota())), "revocations": revoked.get(name, 0)}
             for name in sorted(names)
             if tenant in ("", name)
         }
@@ -92,31 +93,3 @@ class Tenants:
 
     def _behind(self, name: bytes) -> list[int]:
         return next(behind for known, *_, behind in self._directory.namespaces() if known == name)
-
-    async def answer(self, request: bytes, tenant: str, namespace: bytes) -> str:
-        """The answer to a Call of the wire (docs/wire.md), from a session in this namespace."""
-        try:
-            return json.dumps(await self._do(json.loads(request), tenant, namespace))
-        except StateUnavailable as error:
-            self._log.write("warning", "call failed", {"why": error})
-            return json.dumps({"error": str(error), "again": True})
-        except KvstoreError as error:
-            return json.dumps({"error": str(error)})
-        except (ValueError, LookupError, TypeError, RecursionError, OverflowError):
-            return json.dumps({"error": "this is no request that the master knows"})
-
-    async def _do(self, request: Any, tenant: str, namespace: bytes) -> Any:
-        if request["do"] == "list":
-            return self.summary(tenant)
-        if request["do"] == "clear own":
-            return await self._standing.clear(namespace, int(request["least"]))
-        if request["do"] == "clear":
-            version, behind = await self.clear(bytes.fromhex(request["id"]), tenant, CLEAR_S)
-            return {"version": version, "behind": behind}
-        if request["do"] != "set quota":
-            raise KeyError(request["do"])
-        if tenant:
-            raise InvalidArgument("a quota is set with the cluster's token, not a tenant's")
-        quota = await self._standing.set_quota(check_tenant(request["tenant"]), request["quota"])
-        self._log.write("info", "quota set", {"tenant": request["tenant"], **asdict(quota)})
-        return asdict(quota)

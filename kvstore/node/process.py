@@ -168,6 +168,7 @@ def _listen(
                 io_threads=options.io_threads,
                 connections_max=connections,
                 ucx=options.ucx,
+                in_cluster=options.master is not None,
             )
         except CannotListen as error:
             raise CannotListen(

@@ -24,7 +24,7 @@ HELD = range(8)
 class Replicated(ExitStack):
     """Each master reaches etcd through a relay of its own."""
 
-    def __init__(self, folder, masters=3):
+    def __init__(self, folder, masters=3, *flags):
         super().__init__()
         self.folder = folder
         self.etcd = EtcdProcess(folder)
@@ -33,7 +33,8 @@ class Replicated(ExitStack):
         for number in range(masters):
             (folder / str(number)).mkdir()
             relay = self.enter_context(Relay(self.etcd.address))
-            master = MasterProcess(folder / str(number), "--etcd", relay.address, "--repair-s", "3")
+            own = ("--etcd", relay.address, "--repair-s", "3", *flags)
+            master = MasterProcess(folder / str(number), *own)
             self.callback(master.kill)
             self.masters.append(master)
             self.relays[master] = relay
@@ -235,6 +236,8 @@ def test_a_leader_that_stops_hands_over_at_once(cluster):
     [
         ("--etcd ftp://127.0.0.1", "is no endpoint"),
         ("--etcd http://me:secret@127.0.0.1:1", "with a user"),
+        ("--etcd 127.0.0.1:1 --etcd-user me:secret", "go together"),
+        ("--etcd 127.0.0.1:1 --etcd-user me --etcd-password-file none", "password-file"),
         ("--etcd 127.0.0.1:1 --state state", "give one"),
         ("--etcd 127.0.0.1:1 --etcd-ca ca.pem", "https://"),
         ("--etcd https://127.0.0.1:1 --etcd-ca none.pem", "is no file"),

@@ -115,9 +115,9 @@ def test_a_digest_that_stands_for_a_salt_cannot_be_another_tenants(pool):
 
 
 def greeted(address, token, tenant):
-    """A connection of wire 2, which goes on also if the server's proof is not by this token."""
+    """A connection of wire 3, which goes on also if the server's proof is not by this token."""
     record = replace(SPEC, tenant=tenant).canonical()
-    hello = raw.encode("Hello", **raw.hello_fields(version_min=2, version_max=2, record=record))
+    hello = raw.encode("Hello", **raw.hello_fields(version_min=2, version_max=3, record=record))
     hello += struct.pack("<II", 0, len(tenant)) + tenant.encode()
     line = raw.Line(address)
     line.socket.sendall(raw.frame("Hello", hello))
@@ -143,7 +143,7 @@ def test_every_wire_message_wants_a_token_and_a_tenant_sends_only_its_own(pool):
         MakeView Ticket Verify Complain Apply Clear List Usage Leave Settle Locate Nodes"""
     types = re.findall(r"^(\d\d| \d) ([A-Z]\w+)", raw.WIRE.read_text(), re.MULTILINE)
     numbers = {name: int(number) for number, name in types}
-    assert sorted(numbers.values()) == list(range(1, 67))
+    assert sorted(numbers.values()) == list(range(1, 69))
     node, alice = pool.node(""), pool.of("alice", ALICE)
     put(alice, 1)
     for address, (name, number) in product((node.address, pool.master.address), numbers.items()):

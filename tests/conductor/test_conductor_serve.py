@@ -187,6 +187,7 @@ def test_engines_that_go_and_come_are_named_once(monkeypatch: pytest.MonkeyPatch
         assert [figures[f"up@{i}"] for i in range(3)] == [0, 1, 1]
 
     lines = [line.partition(" engine=")[0] for line in run(test, dead=1).splitlines()]
+    lines = [line.partition(" ")[2] for line in lines]  # without the time
     away, back = "kvstore conductor: warning: engine is away", "kvstore conductor: engine is back"
     assert lines == [away, away, back]
 

@@ -37,7 +37,7 @@ namespace {
 // Decodes; what is a message must be the one encoding of itself.
 template <class Message>
 void codec(In body) {
-  for (const uint16_t version : {kVersionMin, kVersionMax}) {
+  for (uint16_t version = kVersionMin; version <= kVersionMax; ++version) {
     const auto message = decode<Message>(body, version);
     if (message && !std::ranges::equal(encode(*message, version), body))
       give_up("a message with two encodings");
@@ -64,7 +64,8 @@ void decode_all(In bytes) {
          ReserveMore, Granted, Write, Written, Commit, PutDone, Lookup, Redeem, Leased, Get, Read,
          Blocks, Release, Released, ViewMade, MakeView, TicketIs, Verified, Complain, Apply,
          Applied, Cleared, Listed, UsageIs, AuditIs, Settle, Settled, Left, Locate, Located,
-         NodesAre, Join, Report, Reported, Pull, Pulled, Drain, Replicate, Call, Called>(bytes);
+         NodesAre, Join, Report, Reported, Pull, Pulled, Drain, Replicate, Call, Called,
+         SessionsAre>(bytes);
 }
 
 }  // namespace

@@ -261,6 +261,16 @@ TEST_CASE("a full node is given only what is younger than its next victim") {
   CHECK(cluster.ordered == 3);
   CHECK(cluster.arrived.size() == 3);
   CHECK(cluster.directory->planner().short_blocks(2) == 7);
+
+  // The count falls when a put brings a replica, and when the short blocks are evicted.
+  cluster.put(cluster.hosts[2], 9, 1, 2);
+  cluster.run(kSecond);
+  CHECK(cluster.directory->planner().short_blocks(2) == 6);
+  for (uint32_t block = 1000; block < 1000 + PoolSimulation::kSlots; ++block)
+    cluster.put(cluster.hosts[1], block, 1, 1);
+  cluster.run(kSecond);
+  CHECK(cluster.directory->planner().short_blocks(2) == 0);
+  CHECK(cluster.ordered == 3);
 }
 
 TEST_CASE("eviction is no reason to repair") {

@@ -14,7 +14,8 @@ from pathlib import Path
 
 import pytest
 import versioned_client
-from builders import MIB, same_package
+from builders import MIB, same_package, write_private
+from command import run_process
 from etcd import EtcdProcess
 from etcd3gw import Etcd3Client
 from nodes import MasterProcess, NodeProcess, until
@@ -189,6 +190,31 @@ class TestMixedVersions:
             stack.enter_context(new := NodeProcess(tmp_path, **options))
             for each in (node, new):
                 until(lambda each=each: not may_pin(each.address), 30)
+
+    @pytest.mark.parametrize("version", ["0.2.0"])
+    def test_a_revocation_names_an_old_node_and_an_old_client_takes_the_next_token(
+        self, released, tmp_path
+    ):
+        file = write_private(tmp_path / "token", "secret")
+        master = MasterProcess(tmp_path, f"--state={tmp_path / 'state'}", f"--token-file={file}")
+        options = {"by_command": True, "master": master.address, "token_file": file}
+        with ExitStack() as stack:
+            stack.callback(master.kill)
+            old, new = (
+                stack.enter_context(NodeProcess(tmp_path, package=package, **options))
+                for package in (released, None)
+            )
+            until(lambda: "joined" in old.log() and "joined" in new.log(), 30)
+            flags = ("bob", "--master", master.address, "--token-file", file)
+            said = run_process("tenants", "revoke", *flags).stderr
+            assert f"node {old.address}: it is older than 0.3" in said
+            assert f"node {new.address}:" not in said
+            write = (
+                "import kvstore, sys; spec = kvstore.BlockSpec('m', tenant='bob', block_bytes=1); "
+                "store = kvstore.connect(sys.argv[1], spec, token=sys.argv[2], timeout_s=30); "
+                "assert store.put(['a'], [b'a']).ok"
+            )
+            run(released, "-c", write, new.address, run_process("tenants", "token", *flags).stdout)
 
 
 def may_pin(address):

@@ -80,7 +80,7 @@ VENDOR_MODULES = {
     "aiohttp": r"conductor\.(serve|endpoint|process|fleet|relay|prompts|dispatch)",
     "xxhash": r"keys|journal|integrations.vllm_lora_worker",
     "lmdb": r"journal",
-    "etcd3gw": r"master\.etcd",
+    "etcd3gw": r"master\.etcd_client",
     "torch": r"integrations\.\w+",
     "vllm": r"integrations\.vllm\w*",
     "sglang": r"integrations\.sglang(_weights)?",
@@ -236,10 +236,13 @@ def test_no_object_deserialisation_in_the_product():
 
 
 def test_no_wall_clock_in_the_product():
-    """Leases and deadlines are judged by a monotonic clock only: field report G5."""
+    """Leases and deadlines are judged by a monotonic clock only: field report G5. The log
+    only shows the time.
+    """
     pattern = r"\btime\.time(_ns)?\(|\bdatetime\.|system_clock|gettimeofday|CLOCK_REALTIME"
     product = [*CPP, *PRODUCT_PYTHON]
-    assert [name(path) for path in product if re.search(pattern, path.read_text())] == []
+    found = [name(path) for path in product if re.search(pattern, path.read_text())]
+    assert found == ["kvstore/log.py"]
 
 
 def test_no_name_is_two_types():

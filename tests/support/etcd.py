@@ -1,5 +1,6 @@
 """A real etcd on loopback."""
 
+import json
 import shutil
 import socket
 import subprocess
@@ -22,16 +23,16 @@ def free_port() -> int:
 class EtcdProcess(Server):
     """It skips the test where there is no etcd, and keeps its data when it is started again."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, *flags: str) -> None:
         if shutil.which("etcd") is None:
             pytest.skip("etcd is not installed: apt install etcd-server")
         self._folder = folder
         self.address = f"127.0.0.1:{free_port()}"
         self.url = f"http://{self.address}"
-        self.start()
+        self.start(*flags)
 
-    def start(self) -> None:
-        flags = ["--listen-client-urls", self.url, "--advertise-client-urls", self.url]
+    def start(self, *more: str) -> None:
+        flags = [*more, "--listen-client-urls", self.url, "--advertise-client-urls", self.url]
         flags += ["--listen-peer-urls", "http://127.0.0.1:0", "--data-dir", "etcd"]
         with (self._folder / "etcd.log").open("ab") as log:
             self.process = subprocess.Popen(["etcd", *flags], cwd=self._folder, stderr=log)
@@ -43,6 +44,10 @@ class EtcdProcess(Server):
         with suppress(OSError), DIRECT.open(f"{self.url}/health", timeout=5) as answer:
             return b'"true"' in answer.read()
         return False
+
+    def post(self, path: str, **request: object) -> dict:
+        with DIRECT.open(f"{self.url}/v3/{path}", json.dumps(request).encode(), 30) as answer:
+            return json.load(answer)
 
     def kill(self) -> None:
         self.process.kill()

@@ -9,6 +9,7 @@ import sys
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
+from datetime import datetime
 from pathlib import Path
 
 import pytest
@@ -82,9 +83,12 @@ def test_a_log_line_is_logfmt_or_json(capsys: pytest.CaptureFixture[str]) -> Non
     Log(sys.stderr, "json").write("error", "refused", fields)
     first, second, third = capsys.readouterr().err.splitlines()
     expected = r'peer=127.0.0.1:9 why="no \"token\"\n" none=""'
-    assert first == f"kvstore node: session opened {expected}"
-    assert second == "kvstore node: warning: refused n=1"
+    assert first.partition(" ")[2] == f"kvstore node: session opened {expected}"
+    assert second.partition(" ")[2] == "kvstore node: warning: refused n=1"
     got = json.loads(third)
+    for stamp in (first.partition(" ")[0], got.pop("time")):
+        written = datetime.strptime(stamp, "%Y-%m-%dT%H:%M:%S.%f%z")
+        assert abs(written.timestamp() - time.time()) < 60
     assert list(got)[:3] == ["seconds", "level", "event"]
     assert 0 <= got.pop("seconds") < 60
     assert got == {**fields, "level": "error", "event": "refused"}
@@ -151,7 +155,7 @@ def test_a_node_serves_until_it_is_told_to_stop(tmp_path: Path) -> None:
             assert store.exists(["a"]).all()
         code, lines = started.end(signal.SIGTERM)
     assert code == 0
-    assert lines[0].startswith(f"kvstore node: listening address={started.address},")
+    assert f"Z kvstore node: listening address={started.address}," in lines[0]
     for word in (f"socket={path}", "dram=8MiB", "token=no", f"pid={started.process.pid}"):
         assert word in lines[0]
     assert any("stopping reason=SIGTERM" in line for line in lines)
@@ -274,7 +278,7 @@ def test_a_second_signal_ends_it_at_once() -> None:
             time.sleep(0.1)
         _, stderr = process.communicate(timeout=30)
     assert process.returncode == 1
-    assert stderr.splitlines()[-1] == 'kvstore node: warning: ended at once reason="second signal"'
+    assert stderr.endswith('kvstore node: warning: ended at once reason="second signal"\n')
 
 
 def test_a_signal_that_comes_twice_at_once_is_one() -> None:

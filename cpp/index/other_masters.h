@@ -1,0 +1,68 @@
+// The match counts of a cluster's other masters. Each master answers only its own clients, and no
+// master connects to another, so the nodes carry the counts between them.
+// Threads: any. No clock in here: `now` is an argument.
+#pragma once
+
+#include <algorithm>
+#include <atomic>
+#include <cstdint>
+#include <map>
+#include <mutex>
+#include <string>
+
+#include "values/types.h"
+#include "wire/wire_operators.h"
+
+namespace kvstore {
+
+class OtherMasters {
+ public:
+  static constexpr Nanos kSendEvery = 500 * kMillisecond;
+  static constexpr Nanos kExpiry = 10'000 * kMillisecond;  // A master's counts end with it.
+  struct Counts {
+    uint64_t requested = 0, hits = 0;
+  };
+
+  // Returns true for one caller in each interval, whose node then carries this master's counts.
+  bool is_time_to_send(Nanos now) {
+    Nanos due = send_at_.load();
+    return now >= due && send_at_.compare_exchange_strong(due, now + kSendEvery);
+  }
+
+  // Two nodes may overtake each other, so the higher count stays.
+  void hear(const wire::MasterMatches& matches, Nanos now) {
+    const std::lock_guard lock(mutex_);
+    std::erase_if(masters_, [&](const auto& each) { return now - each.second.heard > kExpiry; });
+    Master& master = masters_[matches.master];
+    master.heard = now;
+    for (const wire::MatchCount& count : matches.counts) {
+      Counts& known = master.by_namespace[count.digest];
+      known = {std::max(known.requested, count.requested), std::max(known.hits, count.hits)};
+    }
+  }
+
+  // Returns their sums, by the namespaces' digests.
+  std::map<std::string, Counts> sums(Nanos now) const {
+    std::map<std::string, Counts> all;
+    const std::lock_guard lock(mutex_);
+    for (const auto& [name, master] : masters_) {
+      if (now - master.heard > kExpiry) continue;
+      for (const auto& [digest, counts] : master.by_namespace) {
+        all[digest].requested += counts.requested;
+        all[digest].hits += counts.hits;
+      }
+    }
+    return all;
+  }
+
+ private:
+  struct Master {
+    Nanos heard = 0;
+    std::map<std::string, Counts> by_namespace;
+  };
+  std::atomic<Nanos> send_at_{0};
+  mutable std::mutex mutex_;
+  std::map<uint64_t, Master> masters_;  // guarded by mutex_
+};
+
+}  // namespace kvstore

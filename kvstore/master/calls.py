@@ -1,0 +1,149 @@
+"""The master's answers to the command line: the wire's Call and Called (docs/wire.md).
+
+A caller's `tenant` is that of its token, and empty for the cluster's, which may do everything.
+Threads: the event loop.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import Callable
+from dataclasses import asdict
+from typing import Any, Final
+
+from kvstore import _core
+from kvstore.config import show
+from kvstore.errors import InvalidArgument, KvstoreError
+from kvstore.log import Log
+from kvstore.master.cluster import Cluster, Node
+from kvstore.master.standing import Standing
+from kvstore.master.state import StateUnavailable
+from kvstore.master.tenants import CLEAR_S, POLL_S, Tenants
+from kvstore.tokens import check_tenant
+
+NODES_S: Final = 5.0  # to wait for a node's answer, or for its silence
+OF_OPERATORS: Final = {
+    "set quota": "a quota is set",
+    "revoke": "a token is revoked",
+    "generation": "a token is made",
+    "forget": "a node is forgotten",
+}
+
+
+class Calls:
+    """`strike_off` removes a node from the map and from the index."""
+
+    def __init__(
+        self,
+        directory: _core.Directory,
+        cluster: Cluster,
+        standing: Standing,
+        tenants: Tenants,
+        strike_off: Callable[[int], None],
+        log: Log,
+    ) -> None:
+        self._directory, self._cluster, self._standing = directory, cluster, standing
+        self._tenants, self._strike_off, self._log = tenants, strike_off, log
+
+    async def answer(self, request: bytes, tenant: str, namespace: bytes) -> str:
+        """The answer to a Call of the wire (docs/wire.md), from a session in this namespace."""
+        try:
+            return json.dumps(await self._do(json.loads(request), tenant, namespace))
+        except StateUnavailable as error:
+            self._log.write("warning", "call failed", {"why": error})
+            return json.dumps({"error": str(error), "again": True})
+        except KvstoreError as error:
+            return json.dumps({"error": str(error)})
+        except (ValueError, LookupError, TypeError, RecursionError, OverflowError):
+            return json.dumps({"error": "this is no request that the master knows"})
+
+    async def _do(self, request: Any, tenant: str, namespace: bytes) -> Any:
+        verb = request["do"]
+        if tenant and verb in OF_OPERATORS:
+            raise InvalidArgument(f"{OF_OPERATORS[verb]} with the cluster's token, not a tenant's")
+        if verb == "list":
+            return self._tenants.summary(tenant)
+        if verb == "clear own":
+            return await self._standing.clear(namespace, int(request["least"]))
+        if verb == "clear":
+            name = bytes.fromhex(request["id"])
+            version, behind = await self._tenants.clear(name, tenant, CLEAR_S)
+            return {"version": version, "behind": behind}
+        if verb == "set quota":
+            return await self._set_quota(check_tenant(request["tenant"]), request["quota"])
+        if verb == "revoke":
+            return await self._revoke(check_tenant(request["tenant"]))
+        if verb == "generation":
+            return await self._generation(check_tenant(request["tenant"]), int(request["least"]))
+        if verb == "forget":
+            return await self._forget(str(request["node"]))
+        raise KeyError(verb)
+
+    async def _set_quota(self, tenant: str, changes: dict[str, int | None]) -> dict[str, Any]:
+        quota = asdict(await self._standing.set_quota(tenant, changes))
+        self._log.write("info", "quota set", {"tenant": tenant, **quota})
+        return quota
+
+    async def _revoke(self, tenant: str) -> dict[str, Any]:
+        """`behind` says of each node that has not confirmed it why not."""
+        generation = await self._standing.revoke(tenant)
+        self._log.write("info", "token revoked", {"tenant": tenant, "generation": generation})
+        changes, _ = self._directory.revocations()
+
+        def behind() -> list[tuple[Node, bool]]:
+            """Each comes with whether it speaks wire 3."""
+            seen = self._directory.revocations_seen()
+            return [
+                (node, seen.get(node.number) is not None)
+                for node in self._cluster.nodes()
+                if (seen.get(node.number) or 0) < changes
+            ]
+
+        await _until(
+            lambda: (
+                self._directory.settled()
+                and all(node.suspect or not able for node, able in behind())
+            )
+        )
+        reasons = {
+            node.address: "it does not answer" if able else "it is older than 0.3"
+            for node, able in behind()
+        }
+        return {"generation": generation, "behind": reasons, "settled": self._directory.settled()}
+
+    async def _generation(self, tenant: str, least: int) -> dict[str, int]:
+        """It waits for `least`, which another master may just have stored."""
+
+        def reached() -> bool:
+            generation = self._directory.generation(tenant)
+            return generation is not None and generation >= least
+
+        await _until(reached)
+        if not reached():
+            raise StateUnavailable("it has not read the revocations from etcd")
+        return {"generation": self._directory.generation(tenant) or 0}
+
+    async def _forget(self, address: str) -> dict[str, int]:
+        """A node that has only just stopped is not suspect yet; one that runs reports again."""
+
+        def named() -> list[Node]:
+            return [node for node in self._cluster.nodes() if node.address == address]
+
+        began_s = asyncio.get_running_loop().time()
+        await _until(lambda: all(node.suspect or node.heard_s > began_s for node in named()))
+        gone = [node for node in named() if node.suspect]
+        if named() and not gone:
+            raise InvalidArgument(f"the node {show(address)} is not suspect; stop it first")
+        for node in gone:
+            self._strike_off(node.number)
+            self._log.write("info", "node forgotten", {"node": node.number, "address": address})
+        return {"forgotten": len(gone)}
+
+
+async def _until(condition: Callable[[], bool]) -> None:
+    """Gives up after NODES_S."""
+    loop = asyncio.get_running_loop()
+    deadline = loop.time() + NODES_S
+    while not condition() and loop.time() < deadline:
+        await asyncio.sleep(POLL_S)
