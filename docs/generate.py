@@ -55,7 +55,7 @@ def _common(daemon: str) -> Iterator[Any]:
 
 def all_metrics() -> Iterator[str]:
     """A table for each daemon, from the functions that serve its page."""
-    zeros = dict.fromkeys([*metrics.NODE_GAUGES, *metrics.NODE_COUNTERS], 0)
+    zeros = dict.fromkeys([*metrics.NODE_GAUGES, *metrics.NODE_COUNTERS, "ssd_daily_bytes"], 0)
     member = SimpleNamespace(address="", **dict.fromkeys(metrics.MEMBER_GAUGES, 0))
     sums = dict.fromkeys(["keys", "index_bytes", "requested", "hits"], 0)
     state = {**dict.fromkeys(metrics.POOL_GAUGES, 0), "copied_bytes": {"": 0}}
@@ -69,6 +69,7 @@ def all_metrics() -> Iterator[str]:
         ],
         "master": [
             *metrics.master_figures([member], sums, {"": state}),
+            metrics.slow_figure({"": False}),
             *_common("master"),
             metrics.refusal_figure(0, 0),
             *metrics.standing_figures(0, True, True),

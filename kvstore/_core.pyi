@@ -157,6 +157,7 @@ class Directory:  # What a master knows. Keys stand one behind the other, 32 byt
     def list_table(self, table: int) -> list[Change]: ...  # one of INDEX_TABLES
     # Id, record (empty: unknown), version; the nodes that know it, those that are behind.
     def namespaces(self) -> list[tuple[bytes, bytes, int, list[int], list[int]]]: ...
+    def slow_nodes(self) -> list[int]: ...  # that clients have lately avoided
     def disk_bytes(self) -> dict[int, int]: ...
     # Tenants. A use is a namespace's id, tenant, model and counts.
     # With `own`, the matches are only those that this master has answered.

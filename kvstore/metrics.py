@@ -41,6 +41,9 @@ NODE_GAUGES: Final = {
     "ssd_on": "1: a disk of the SSD tier works; 0: none does, or the tier waits for the master",
     "ssd_disks": "Folders of the SSD tier",
     "ssd_disks_off": "Disks that have failed, or were missing at the start",
+    "ssd_drive_writes_per_day": "Writes a day over the tier's size, on average since the start",
+    "kept_blocks": "Blocks that the node has taken over in DRAM from the process before it",
+    "held_bytes": "Bytes out of use, since clients of an earlier process may still touch them",
     "connections": "Open connections",
     "sessions": "Connected clients",
 }
@@ -50,13 +53,14 @@ NODE_COUNTERS: Final = {
     "commits": "Blocks stored",
     "evictions": "Blocks evicted",
     "removals": "Blocks removed",
+    "compacted_bytes": "Payload moved within DRAM, so that other sizes find room under quotas",
     "corrupt": "Blocks dropped since their bytes had changed",
     "pins_refused": "Pins refused, since their tenant had reached --pin-fraction or its quota",
     "ssd_admitted_bytes": "Payload that the SSD tier has admitted",
     "ssd_written_bytes": "Bytes written to the disks, with rewrites and rounding",
     "ssd_read_bytes": "Bytes read from the disks",
     "ssd_passed_over": "Blocks evicted without demotion, since the disk was behind",
-    "ssd_refused": "Blocks not admitted: seen once by a full tier, or larger than a region",
+    "ssd_refused": "Blocks not admitted: by --ssd-admission, --ssd-write-budget, or their size",
     "ssd_errors": "Reads and writes of the disks that failed or hung",
     "requests": "Requests served",
     "bytes_in": "Bytes received",
@@ -120,8 +124,10 @@ def node_figures(
     values: Mapping[str, int], state: Mapping[str, Any] | None = None
 ) -> Iterator[Metric]:
     """Of one node. `state`: its state in the pool; a node without a master has no age."""
+    wear = values["ssd_daily_bytes"] / max(1, values["ssd_capacity_bytes"])
+    gauges = {**values, "ssd_drive_writes_per_day": wear}
     for name, words in NODE_GAUGES.items():
-        yield GaugeMetricFamily(f"kvstore_node_{name}", words, value=values[name])
+        yield GaugeMetricFamily(f"kvstore_node_{name}", words, value=gauges[name])
     for name, words in NODE_COUNTERS.items():
         yield CounterMetricFamily(f"kvstore_node_{name}", words, value=values[name])
     if state is not None and state["eviction_age_s"] is not None:
@@ -256,6 +262,15 @@ def tenant_figures(summary: Mapping[str, Any]) -> Iterator[Metric]:
             if most is not None:
                 quotas.add_metric([tenant["tenant"], name], most)
     yield quotas
+
+
+def slow_figure(slow: Mapping[str, bool]) -> Metric:
+    """Of a master, by the nodes' addresses."""
+    words = "1: clients of this master have found the node slow in the last 30 s, and avoid it"
+    family = GaugeMetricFamily("kvstore_member_slow", words, labels=["node"])
+    for address, is_slow in slow.items():
+        family.add_metric([address], is_slow)
+    return family
 
 
 def refusal_figure(wire: int, grpc: int) -> Metric:

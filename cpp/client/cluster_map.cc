@@ -217,6 +217,18 @@ Nanos ClusterMap::usual_elsewhere(const Member& member, Direction direction, uin
   return times.empty() ? 0 : times[times.size() / 2];
 }
 
+std::vector<uint32_t> ClusterMap::avoided() const {
+  const Nanos now = monotonic_now();
+  const uint64_t master = master_->epoch();
+  std::vector<uint32_t> numbers;
+  const std::lock_guard lock(mutex_);
+  for (const MemberPtr& member : members_) {
+    if (member->listed_by == master && (member->puts.avoided(now) || member->gets.avoided(now)))
+      numbers.push_back(member->node.number);
+  }
+  return numbers;
+}
+
 void ClusterMap::timed(Member& member, NodeClient& client, Direction direction, uint64_t bytes,
                        const std::function<uint64_t()>& call) {
   const Busy busy(member);
@@ -276,11 +288,12 @@ std::optional<wire::Located> ClusterMap::ask_master(std::span<const BlockKey> ke
                                                     bool counted) {
   const Nanos load_life =
       std::clamp(static_cast<Nanos>(size()) * kMillisecond, kLoadLifeMin, kLoadLifeMax / 2);
-  const wire::Locate message{{keys.begin(), keys.end()},
-                             run,
-                             counted,
-                             map_version_.load(),
-                             monotonic_now() - loads_at_.load() > load_life};
+  wire::Locate message{{keys.begin(), keys.end()},
+                       run,
+                       counted,
+                       map_version_.load(),
+                       monotonic_now() - loads_at_.load() > load_life};
+  if (message.wants_states) message.slow = avoided();
   wire::Located located;
   uint64_t answered_by = 0;  // Each master numbers the nodes in its own way.
   if (master_->silent() ||

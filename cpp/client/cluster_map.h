@@ -112,6 +112,7 @@ class ClusterMap {
   void update_members(const wire::Located& located, uint64_t asked_version);
   Members unheard(Nanos until);
   std::optional<wire::Located> ask_master(std::span<const BlockKey> keys, bool run, bool counted);
+  std::vector<uint32_t> avoided() const;  // for being slow
   Nanos usual_elsewhere(const Member& member, Direction direction, uint64_t bytes) const;
   std::tuple<bool, bool, bool, bool> distance(const Run& run, const MemberPtr& member) const;
   uint64_t tag_of(const BlockKey& key) const;

@@ -7,6 +7,7 @@ namespace kvstore {
 namespace {
 
 constexpr size_t kAnswersKept = 4096;
+constexpr Nanos kSlowFor = 30'000 * kMillisecond;  // after a client has said so last
 constexpr Nanos kAsleep = 2'000 * kMillisecond;
 
 }  // namespace
@@ -38,6 +39,7 @@ void Directory::admit(const Member& member, Nanos now) {
   const Member before = std::exchange(known, member);
   known.counts = before.counts;
   known.heard = before.heard;
+  known.slow_until = before.slow_until;
   known.state = before.state;
   known.revocations_seen = before.revocations_seen;
   if (same) return;
@@ -93,6 +95,24 @@ std::vector<wire::NodeState> Directory::states() const {
     state.load.draining = state.load.draining && !member.suspect;
   }
   return states;
+}
+
+void Directory::note_slow(std::span<const NodeNumber> nodes, Nanos now) {
+  if (nodes.empty()) return;
+  const std::lock_guard lock(mutex_);
+  for (const NodeNumber number : nodes) {
+    if (const auto at = members_.find(number); at != members_.end())
+      at->second.slow_until = now + kSlowFor;
+  }
+}
+
+std::vector<NodeNumber> Directory::slow_nodes(Nanos now) const {
+  std::vector<NodeNumber> slow;
+  const std::lock_guard lock(mutex_);
+  for (const auto& [number, member] : members_) {
+    if (now < member.slow_until) slow.push_back(number);
+  }
+  return slow;
 }
 
 uint64_t Directory::version(Nanos now) const {

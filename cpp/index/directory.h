@@ -42,6 +42,7 @@ struct Member {
   wire::NodeCounts counts{};  // as it says itself
   Nanos heard = 0;
   wire::NodeState state{};
+  Nanos slow_until = 0;
   std::optional<uint64_t> revocations_seen{};  // A node before wire 3 takes none.
 };
 
@@ -85,6 +86,8 @@ class Directory {
   void forget(NodeNumber number);  // with all it has reported
   std::vector<Member> members() const;
   std::vector<wire::NodeState> states() const;
+  void note_slow(std::span<const NodeNumber> nodes, Nanos now);  // as a client has found them
+  std::vector<NodeNumber> slow_nodes(Nanos now) const;
   // Another one with every change that clients should hear of.
   uint64_t version(Nanos now) const;
   // Whether it knows what every node holds: all had time to join, and have told everything.

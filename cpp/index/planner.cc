@@ -15,6 +15,7 @@ constexpr uint64_t kQueuedKeysMax = 2 * kBatchBlocksMax;  // of one destination,
 constexpr size_t kStretchKeys = 256;                      // that go to the same destination
 constexpr size_t kRecheckKeys = 16384;                    // in one tick, of all nodes
 constexpr unsigned kRoundsMax = 6;
+constexpr Nanos kAwayMax = 600'000 * kMillisecond;
 constexpr Nanos kRetryMin = 1'000 * kMillisecond, kRetryMax = 60'000 * kMillisecond;
 
 }  // namespace
@@ -117,18 +118,43 @@ void Planner::forget(NodeNumber number) {
   const auto at = peers_.find(number);
   if (at == peers_.end()) return;
   fail_orders_to(at->second);
-  const bool was_lost = at->second.lost;
+  const bool expected = at->second.lost || at->second.restarts;
   peers_.erase(at);
-  if (!was_lost) survey_all();
+  if (!expected) survey_all();
+}
+
+void Planner::note_restart(NodeNumber number, const wire::Restart& restart, uint64_t id,
+                           Nanos now) {
+  const std::lock_guard lock(mutex_);
+  const auto at = peers_.find(number);
+  if (at == peers_.end()) return;
+  Peer& peer = at->second;
+  std::erase_if(away_, [&](const Away& away) {
+    if (away.epoch == peer.member.epoch || (away.address != peer.member.address && away.id != id))
+      return false;
+    if (!peer.state.load.known) {  // This is its first report, and its join has asked for a survey.
+      peer.restarted = true;
+      peer.survey.due = kNever;
+    }
+    if (restart.restoring) return false;
+    if (restart.away_for <= 0 && !restart.has_kept) survey_all();
+    return true;
+  });
+  if (restart.away_for <= 0 || std::exchange(peer.restarts, true)) return;
+  away_.push_back({peer.member.address, id, peer.member.epoch,
+                   later(now, std::min(restart.away_for, kAwayMax))});
+  fail_orders_to(peer);
 }
 
 void Planner::tick(Nanos now) {
   const std::lock_guard lock(mutex_);
+  const auto overdue = [&](const Away& away) { return away.until <= now; };
+  if (std::erase_if(away_, overdue) > 0) survey_all();
   for (auto& [number, peer] : peers_) {
     recheck_short_blocks(peer, kRecheckKeys / peers_.size() + 1);
     if (peer.lost || !peer.member.suspect || now - peer.heard < repair_after_) continue;
     peer.lost = true;
-    survey_all();
+    if (!peer.restarts) survey_all();
   }
 }
 
@@ -227,8 +253,11 @@ wire::CopyPlan Planner::exchange(const wire::NodeState& state, const wire::CopyN
     peer.progress = {news.drain == 0 ? wire::DrainStage::kNone : wire::DrainStage::kRunning};
     peer.survey.restart();
     if (news.drain != 0) fail_orders_to(peer);
+    peer.restarted = false;
   }
-  if (peer.is_destination() && !was_destination) survey_all();
+  if (peer.is_destination() && !was_destination && !std::exchange(peer.restarted, false))
+    survey_all();
+  settled = settled && away_.empty();
   for (const wire::OrderDone& done : news.done) {
     const auto flight = flights_.find(done.order);
     if (flight == flights_.end() || flight->second.destination != state.number) continue;

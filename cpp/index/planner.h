@@ -42,6 +42,9 @@ class Planner {
   void rejoined(NodeNumber number);  // It has forgotten its orders and its survey.
   void forget(NodeNumber number);
   void tick(Nanos now);
+  // Nothing is repaired while a node restarts, nor afterwards if it is back in time with its pool.
+  // It comes before exchange() or observe(). `id` is the node's disk_id.
+  void note_restart(NodeNumber number, const wire::Restart& restart, uint64_t id, Nanos now);
 
   // ---- reports. `settled`: the index knows what every node holds.
   void heard(NodeNumber number, Nanos now);
@@ -90,13 +93,14 @@ class Planner {
     Nanos heard = 0;
     bool lost = false;
     bool joined_draining = false;
+    bool restarts = false, restarted = false;  // It has announced that; it follows one that has.
     Surveying survey;
     wire::DrainProgress progress;     // `left` counts short blocks, also without a drain
     std::vector<wire::Order> orders;  // not sent yet
     uint64_t keys_in = 0, bytes_in = 0;
 
     bool is_source() const { return state.load.known && !member.suspect; }
-    bool is_destination() const { return is_source() && drain == 0; }
+    bool is_destination() const { return is_source() && drain == 0 && !restarts; }
     bool counts_as_replica() const { return !lost && drain == 0; }
   };
   struct Flight {
@@ -104,6 +108,11 @@ class Planner {
     wire::CopyReason reason{};
     uint64_t keys = 0, bytes = 0;
     bool surveyed() const { return reason <= wire::CopyReason::kDrain; }
+  };
+  struct Away {
+    std::string address;
+    uint64_t id = 0, epoch = 0;
+    Nanos until = 0;
   };
   using Peers = std::vector<Peer*>;
   class Chooser;
@@ -126,6 +135,7 @@ class Planner {
   mutable std::mutex mutex_;
   // Guarded by mutex_.
   std::map<NodeNumber, Peer> peers_;
+  std::vector<Away> away_;
   std::unordered_map<uint64_t, Flight> flights_;  // by order
   uint64_t next_number_ = 1;                      // of an order or a survey
 };

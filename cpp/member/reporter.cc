@@ -134,8 +134,8 @@ std::unique_ptr<Link> Reporter::join(uint32_t* number, std::string* error) {
   return link;
 }
 
-// Reports that the node stops. A node with an SSD stays on the map with no blocks, because a client
-// that removes blocks must know that this node may bring them back.
+// Reports that the node stops. A node with an SSD or a kept pool stays on the map with no blocks,
+// because a client that removes blocks must know that this node may bring them back.
 void Reporter::leave(Link& link, uint32_t number) {
   wire::Report last;
   last.node = number;
@@ -143,7 +143,8 @@ void Reporter::leave(Link& link, uint32_t number) {
   last.state = state(number);
   last.revocations_seen = revocations_seen_;
   last.copies.drain = drain_reported_;
-  last.leaves = node_.ssd() == nullptr;
+  last.restart.away_for = node_.away_for();
+  last.leaves = node_.ssd() == nullptr && node_.away_for() == 0;
   for (uint32_t stripe = 0; !last.leaves && stripe < kStripes; ++stripe)
     last.stripes.push_back({stripe, true, true, {}, {}});
   wire::Reported reported;
@@ -168,6 +169,9 @@ void Reporter::count() {
     counts_.disk_bytes = disks_.bytes;
     counts_.disk_id = ssd->id();
     counts_.disk_on = ssd->on();
+  } else if (node_.keeps_pool()) {  // To clients of every version it is a disk of no size.
+    counts_.disk_id = node_.pool_id();
+    counts_.disk_on = true;
   }
   counted_ = monotonic_now();
 }
@@ -179,6 +183,10 @@ bool Reporter::report(Link& link, uint32_t number, std::string* error) {
   const uint64_t round = rounds.begin(index_);
   // An order is done only once its blocks are reported, so the delta is taken first and sent last.
   wire::CopyNews delta = orders_.delta(index_);
+  // The round after the last kept block's is the first to say that all are reported.
+  const bool pending = node_.inheritance().pending();
+  const wire::Restart restart{0, std::exchange(was_restoring_, pending) || pending,
+                              node_.blocks().table.counters().inherited.load() > 0};
   const auto reports = node_.blocks().take_changes(index_);
   const Nanos now = monotonic_now();
   if (now - counted_ > kHeartbeat) count();
@@ -200,6 +208,7 @@ bool Reporter::report(Link& link, uint32_t number, std::string* error) {
     messages.front().matches = options_.matches->take(index_, now);
     for (wire::Report& message : messages) {
       message.revocations_seen = revocations_seen_;
+      message.restart = restart;
       message.node = number;
       message.state = state(number);
       message.counts = counts_;
@@ -256,6 +265,7 @@ void Reporter::on_reply(wire::Reported reported, uint16_t version) {
     node_.clear_namespace(each.digest, each.version);
   // What was cleared elsewhere is known now.
   if (node_.ssd() != nullptr && reported.knows_versions) node_.ssd()->go_on();
+  if (reported.knows_versions) node_.versions_known();
   if (node_.ssd() != nullptr && !reported.knows_versions && !node_.ssd()->on() &&
       (ssd_warned_at_ == 0 || monotonic_now() - ssd_warned_at_ > kLogAgain)) {
     ssd_warned_at_ = monotonic_now();

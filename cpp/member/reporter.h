@@ -77,6 +77,7 @@ class Reporter {
   Nanos answered_ = 0;  // when the master last replied
   Advertised advertised_;
   uint32_t drain_reported_ = 0;
+  bool was_restoring_ = true;
   std::vector<wire::NamespaceUse> uses_reported_;
   Nanos uses_reported_at_ = 0;
   uint64_t uses_wanted_ = 0;

@@ -54,7 +54,7 @@ void take_node(const std::string& address, const wire::UsageIs& usage, wire::Nod
   node.capacity_bytes = count("pool_bytes");
   node.counts = {count("taken_bytes"), count("slots"), count("requested"), count("hits"),
                  count("ssd_bytes")};
-  node.counts.disk_id = count("ssd_capacity_bytes") > 0 ? 1 : 0;
+  node.counts.disk_id = count("ssd_capacity_bytes") + count("ssd_disks") > 0 ? 1 : 0;
   node.counts.disk_on = count("ssd_on") > 0;
   answer->states.emplace_back().disk_capacity_bytes = count("ssd_capacity_bytes");
   answer->states.back().disks_off = static_cast<uint32_t>(count("ssd_disks_off"));
@@ -99,7 +99,11 @@ py::tuple nodes_at(const std::string& master, const std::string& token, int64_t 
     fields["requested"] = node.counts.requested;
     fields["hits"] = node.counts.hits;
     fields["disk_bytes"] = node.counts.disk_bytes;
-    fields["disk"] = node.counts.disk_id == 0 ? "none" : node.counts.disk_on ? "on" : "off";
+    const bool only_kept_pool =
+        state.load.known && node.counts.disk_on && state.disk_capacity_bytes == 0;
+    const bool has_disk = node.counts.disk_id != 0 && !only_kept_pool;
+    fields["disk"] = !has_disk ? "none" : node.counts.disk_on ? "on" : "off";
+    fields["slow"] = std::ranges::count(answer.slow, node.number) > 0;
     fields["suspect"] = node.suspect && !state.load.draining;
     nodes.append(fields);
   }
@@ -187,6 +191,7 @@ void bind_copies(DirectoryClass& directory) {
                states[py::int_(state.number)] = to_python(state);
              return states;
            })
+      .def("slow_nodes", [](const Directory& self) { return self.slow_nodes(monotonic_now()); })
       .def("disk_bytes",
            [](const Directory& self) {
              std::map<uint32_t, uint64_t> bytes;

@@ -24,6 +24,7 @@ std::vector<wire::ClusterNode> nodes_of(const std::vector<Member>& members) {
 
 Outcome locate(Directory& directory, const wire::Locate& message, Tenancy::Matches& matches,
                Nanos now) {
+  directory.note_slow(message.slow, now);
   wire::Located located;
   located.settled = directory.settled(now);
   located.behind = directory.behind();
@@ -54,7 +55,8 @@ Outcome nodes(Directory& directory, Nanos now) {
   const auto [requested, hits] = directory.matched_in_cluster(now);
   const IndexUsage usage = directory.index().usage();
   return answer_with(wire::NodesAre{nodes_of(directory.members()), usage.keys, usage.bytes,
-                                    requested, hits, directory.states()});
+                                    requested, hits, directory.states(),
+                                    directory.slow_nodes(now)});
 }
 
 // `joined` is told the number: this client's reports are under it alone.
@@ -101,6 +103,7 @@ void exchange_wire3(Directory& directory, const wire::Report& message, wire::Rep
 }
 
 Outcome report(Directory& directory, const wire::Report& message, uint16_t version, Nanos now) {
+  directory.planner().note_restart(message.node, message.restart, message.counts.disk_id, now);
   wire::Reported reported;
   reported.known =
       directory.hear(message.node, message.counts, now, message.state,

@@ -53,6 +53,8 @@ struct Locate {
   void fields(auto& c) { c.list(keys)(run)(counted)(map_version); }
   bool wants_states = false;  // also if the nodes are the same
   void fields2(auto& c) { c(wants_states); }
+  std::vector<uint32_t> slow{};  // the nodes that the caller avoids
+  void fields3(auto& c) { c.list(slow, kNodesMax); }
 };
 struct HeldRun {
   uint32_t blocks = 0;
@@ -87,6 +89,8 @@ struct NodesAre {
   void fields(auto& c) { c.list(nodes, kNodesMax, 78)(keys)(index_bytes)(requested)(hits); }
   std::vector<NodeState> states{};  // one a node
   void fields2(auto& c) { c.list(states, kNodesMax, 91); }
+  std::vector<uint32_t> slow{};  // the nodes that clients have lately avoided
+  void fields3(auto& c) { c.list(slow, kNodesMax); }
 };
 
 // ---- namespaces --------------------------------------------------------------------------------
@@ -122,6 +126,13 @@ struct StripeReport {
   std::vector<uint8_t> held;  // one a key: 1 it has come, 0 it has gone
   void fields(auto& c) { c(stripe)(begins)(ends).list(keys).list(held, kReportKeysMax); }
 };
+// What a node says of a pool that outlives its process.
+struct Restart {
+  int64_t away_for = 0;  // In its last report: the next process has so long to come with the pool.
+  bool restoring = false;  // It has not reported all blocks of the last process yet.
+  bool has_kept = false;   // It has taken over such blocks.
+  void fields(auto& c) { c(away_for)(restoring)(has_kept); }
+};
 struct Report {
   static constexpr Type kType = Type::kReport;
   uint32_t node = 0;
@@ -142,8 +153,10 @@ struct Report {
   std::vector<Revocation> revocations{};  // all that the node knows, if they have changed
   uint64_t revocations_seen = 0;          // what `Reported` said last; these are in force
   std::vector<MasterMatches> matches{};   // of other masters
+  Restart restart{};
   void fields3(auto& c) {
     c.list(revocations, kTenantsMax, 8)(revocations_seen).list(matches, kRelayedMastersMax, 12);
+    c(restart);
   }
 };
 struct Reported {

@@ -28,7 +28,7 @@ spec:
       hostPID: true
       # The host's folders belong to root. The socket gets this group, which engines have too.
       securityContext: {runAsUser: 0, runAsGroup: 7400, fsGroup: 7400}
-      # It drains for up to --stop-s, and then writes its memory to the SSD for as long again.
+      # Unless its pool is kept, it drains for up to --stop-s, and then writes to the SSD as long.
       terminationGracePeriodSeconds: 1230
       containers:
         - name: node
@@ -45,6 +45,7 @@ spec:
             - --connections-max=65536
             - --pin-fraction=0.5
             - --stop-s=600
+            - --keep-pool=/run/kvstore-node/hold.sock
           env:
             - {name: KVSTORE_DRAM, value: 200GiB}
             - {name: KVSTORE_SSD_CAPACITY, value: 1TiB}

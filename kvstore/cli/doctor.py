@@ -296,12 +296,19 @@ def member(node: dict[str, Any], secret: bytes) -> Finding:
         return Finding(
             about, "broken", "it answers here, but the master does not hear from it", advice
         )
-    if usage.ssd_capacity_bytes and not usage.ssd_on:
+    if (usage.ssd_capacity_bytes or usage.ssd_disks) and not usage.ssd_on:
         return Finding(about, "broken", "its SSD tier is off", "Its log says why.")
     if usage.ssd_disks_off:
         off = f"{usage.ssd_disks_off} of its {usage.ssd_disks} disks are off"
         return Finding(about, "broken", off, "Its log says why.")
-    return Finding(about, "ok", f"a block went there and came back, by {way}")
+    if node.get("slow"):
+        advice = "Check its NIC, its cable and its disks. The clients' logs have the times."
+        return Finding(about, "note", "clients find it slow, and avoid it", advice)
+    found = f"a block went there and came back, by {way}"
+    if usage.ssd_capacity_bytes:
+        wear = usage.ssd_daily_bytes / usage.ssd_capacity_bytes
+        found += f"; its SSD tier has had {wear:,.1f} drive writes a day"
+    return Finding(about, "ok", found)
 
 
 def token(file: Path | None) -> Finding:

@@ -309,6 +309,8 @@ def _nodes_table(
 def _state_text(node: dict[str, Any]) -> str:
     if node["suspect"] or node["draining"]:
         return "suspect" if node["suspect"] else "draining"
+    if node["slow"]:
+        return "slow"
     return "a disk is off" if node["disks_off"] and node["disk"] == "on" else ""
 
 

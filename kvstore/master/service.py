@@ -23,7 +23,7 @@ from kvstore.master.access import CALLER
 from kvstore.master.cluster import Cluster, Node
 from kvstore.master.state import StateUnavailable
 from kvstore.master.tenants import CLEAR_S, COUNTS, Tenants
-from kvstore.metrics import master_figures
+from kvstore.metrics import master_figures, slow_figure
 from kvstore.types import KEY_BYTES
 
 KEYS_MAX: Final = 65536
@@ -71,7 +71,9 @@ class Service(pb_grpc.MasterServicer):
         nodes, states = self._cluster.nodes(), self._directory.states()
         told = {node.address: states.get(node.number, {}) for node in nodes}
         aged = {at: state for at, state in told.items() if state.get("eviction_age_s") is not None}
-        return master_figures(nodes, sums, aged)
+        yield from master_figures(nodes, sums, aged)
+        slow = self._directory.slow_nodes()
+        yield slow_figure({node.address: node.number in slow for node in nodes})
 
     def nodes(self) -> list[dict[str, Any]]:
         """For the status page, from another thread."""

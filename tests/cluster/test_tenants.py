@@ -317,7 +317,7 @@ def test_an_ssd_keeps_a_tenants_share_and_knows_it_after_a_restart(pool, tmp_pat
         for store, chains in ((alice, 30), (bob, 200)):
             for chain in range(chains):
                 put(store, chain)
-                read(store, chain)  # A full SSD admits only what was used again.
+        assert held(bob, range(182, 200)) >= 0.95  # He has replaced his own oldest blocks.
         assert held(alice, range(30)) >= 0.95
     node.stop()
     pool.master.kill()

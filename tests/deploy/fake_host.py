@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Any
 
 from etcd import DIRECT
+from fake_systemd import FakeFdStore
 from nodes import until
 
 import kvstore
@@ -123,7 +124,7 @@ def _host(pods: list[Object], secrets: dict[str, dict[str, str]], etcd: str) -> 
     subprocess.run(["sh", "-c", script], check=True)
     Path("/etc/hosts").write_text(HOSTS)
     named = {pod["containers"][0]["name"]: pod for pod in pods}
-    engine = named.pop("vllm")
+    engine, holder = named.pop("vllm"), named.pop("holder", None)
     daemons = {name: pod["containers"][0] for name, pod in named.items()}
     [token] = [files["token"] for files in secrets.values() if "token" in files]
     processes = []
@@ -147,6 +148,11 @@ def _host(pods: list[Object], secrets: dict[str, dict[str, str]], etcd: str) -> 
 
         if etcd:
             start("etcd", ["etcd", *etcd.split()])
+        os.environ["NOTIFY_SOCKET"] = FakeFdStore("/run/notify").path
+        if holder:
+            command = [sys.executable, "-m", "kvstore", *holder["containers"][0]["args"]]
+            start("holder", _in_pod(holder, secrets, command))
+            until(lambda: "listening" in Path("holder.log").read_text(), START_S)
         # The conductor comes last, so that its first call finds the master.
         for names in ({"node", "master"}, daemons.keys() & {"conductor"}):
             for name in names:

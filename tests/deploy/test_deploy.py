@@ -67,9 +67,11 @@ def test_the_programs_start_with_the_files_arguments_and_serve_the_metrics_in_us
     daemons = [
         PODS[name] if kind == "kubernetes" else unit_as_pod(name) for name in ("node", "master")
     ]
+    daemons += [PODS["holder"]] if kind == "kubernetes" else []
     secrets = {"kvstore-token": {"token": "secret"}, "kvstore-tls": certificate(tmp_path)}
     found = run_pods(tmp_path, [*daemons, PODS["vllm"]], secrets, etcd="--data-dir etcd")
     assert (found["transport"], found["ssd_disks"]) == ("shm", 1 if kind == "kubernetes" else 2)
+    assert "no pool claimed" not in found["logs"]["node"]  # It has reached its holder.
     served = "".join(found["metrics"].values())
     assert json.loads((DEPLOY / "grafana.json").read_text())["panels"]
     asked = (DEPLOY / "alerts.yaml").read_text() + (DEPLOY / "grafana.json").read_text()
@@ -86,7 +88,7 @@ def test_the_manifests_agree_with_themselves() -> None:
         [one], volumes = pod["containers"], pod["volumes"]
         assert one["image"].endswith(f":{kvstore.__version__}")
         assert [mount["name"] for mount in one["volumeMounts"]] == [v["name"] for v in volumes]
-        ports = {port["name"]: port["containerPort"] for port in one["ports"]}
+        ports = {port["name"]: port["containerPort"] for port in one.get("ports", [])}
         assert {one[key]["httpGet"]["port"] for key in one if key.endswith("Probe")} <= set(ports)
         mounts = tuple(mount["mountPath"] for mount in one["volumeMounts"])
         assert all(

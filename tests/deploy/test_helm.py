@@ -120,7 +120,8 @@ def template(values: str, release: str = "kvstore") -> subprocess.CompletedProce
 def rendered(values: str, kind: str) -> Object:
     done = template(values)
     assert done.returncode == 0, done.stderr
-    [found] = [each for each in yaml.safe_load_all(done.stdout) if each["kind"] == kind]
+    objects = [each for each in yaml.safe_load_all(done.stdout) if each["kind"] == kind]
+    [found] = [each for each in objects if not each["metadata"]["name"].endswith("-holder")]
     return dict(found)
 
 
@@ -128,10 +129,11 @@ def test_the_profile_host_is_admitted_and_shares_a_nodes_memory(
     plane: ControlPlane, tmp_path: Path
 ) -> None:
     assert install(plane, "host", "privileged", HOST) == ""
-    pods = created(plane, "host", master=3, node=2, conductor=1, engine=1)
+    pods = created(plane, "host", master=3, node=2, holder=2, conductor=1, engine=1)
     secrets = {"own-token": {"token": "secret"}, "certificate": certificate(tmp_path)}
     found = run_pods(tmp_path, pods, secrets, etcd=ETCD_WITH_TLS)
     assert (found["transport"], found["ssd_disks"]) == ("shm", 2)
+    assert "no pool claimed" not in found["logs"]["node"]
     assert '"policy": "2q"' in found["logs"]["node"]
     assert "kvstore_master_term 0" not in found["metrics"]["master"]  # etcd has elected it.
     assert "kvcache_centric" in found["logs"]["conductor"]
@@ -166,7 +168,7 @@ def test_the_profile_host_is_refused_under_baseline(plane: ControlPlane) -> None
             if "violates PodSecurity" in each["message"]
         }
 
-    until(lambda: set(refusals()) == {"node", "engine"}, CREATE_S)
+    until(lambda: set(refusals()) == {"node", "holder", "engine"}, CREATE_S)
     assert "hostNetwork=true, hostPID=true" in refusals()["node"]
     assert "hostPath volumes" in refusals()["engine"]
     created(plane, "refused", master=3, conductor=1)
@@ -174,7 +176,9 @@ def test_the_profile_host_is_refused_under_baseline(plane: ControlPlane) -> None
 
 def test_the_defaults_install_and_an_upgrade_keeps_the_tokens(plane: ControlPlane) -> None:
     install(plane, "defaults", "privileged", "{}")
-    created(plane, "defaults", master=1, node=1)  # It does not tolerate the hosts with GPUs.
+    created(
+        plane, "defaults", master=1, node=1, holder=1
+    )  # It does not tolerate the hosts with GPUs.
     rotating = json.dumps({"stringData": {"token.also": "next"}})
     plane.run("kubectl", "patch", "secret", "kvstore-token", "-n", "defaults", "-p", rotating)
     before = made_token(plane, "defaults")

@@ -340,3 +340,58 @@ def the_kernel_kills_the_node_and_its_clients_go_on():
         pipe.send("go on")
         client.join(PATIENCE_S)
         assert client.exitcode == 0
+
+
+# ---- restarts ------------------------------------------------------------------------------------
+
+
+def shared_mib():
+    return int(re.search(r"Shmem:\s+(\d+)", Path("/proc/meminfo").read_text())[1]) >> 10
+
+
+def systemd_keeps_the_pool_at_a_restart_and_frees_it_at_a_stop():
+    shipped = Path(__file__).parents[2] / "deploy/systemd/kvstore-node.service"
+    kept = "Restart|RestartKillSignal|KillSignal|NotifyAccess|FileDescriptorStoreMax"
+    settings = re.findall(rf"^(?:{kept})=.*", shipped.read_text(), re.MULTILINE)
+    node = f"{sys.executable} -m kvstore node --dram=256MiB --no-socket --keep-pool=systemd"
+    (log := Path("/run/node.log")).touch()
+    lines = ["[Service]", f"ExecStart={node}", f"StandardError=append:{log}", *settings]
+    for folder in ("/run/systemd/system", "/run/systemd/user"):
+        Path(folder).mkdir(parents=True, exist_ok=True)
+    Path("/run/systemd/user/node.service").write_text("\n".join(lines))
+    os.environ["XDG_RUNTIME_DIR"] = "/run"
+    subprocess.Popen(["/lib/systemd/systemd", "--user", "--log-level=err"])
+    until(Path("/run/systemd/private").exists)
+
+    def control(verb, starts):
+        subprocess.run(["systemctl", "--user", verb, "node"], check=True)
+        until(lambda: log.read_text().count("listening") == starts)
+
+    before = shared_mib()
+    control("start", 1)
+    store = connect("127.0.0.1:7400", wait=False)
+    until(lambda: round_trip(store) and store.usage().capacity_bytes == 256 * MIB)
+    control("restart", 2)
+    until(lambda: store.get(["a"], [bytearray(MIB)]).ok)
+    assert store.usage().kept_blocks == 1, log.read_text()
+    assert shared_mib() < before + 300
+    control("stop", 2)
+    assert "reason=SIGINT" in log.read_text()
+    until(lambda: shared_mib() < before + 30)
+
+
+def a_kept_pool_needs_no_room_in_the_next_cgroup_nor_further_huge_pages():
+    command = [sys.executable, "-m", "kvstore", "hold", "/run/hold.sock"]
+    assert subprocess.Popen(command, stdout=subprocess.PIPE).stdout.readline()
+    for pages, huge_mib in (("4", 0), ("hugetlb", 256)):
+        reserve_huge_pages(huge_mib)
+        for limit_mib in (600, 200):
+            enter_cgroup({"memory.max": limit_mib * MIB})
+            node, address = start_node("--dram=256MiB", "--keep-pool=/run/hold.sock")
+            with connect(address) as store:
+                assert store.settle(PATIENCE_S)
+                assert store.usage().pages.startswith(pages)
+                assert list(store.exists(["a"])) == [limit_mib == 200]
+                assert round_trip(store)
+            node.send_signal(signal.SIGTERM if limit_mib == 600 else signal.SIGINT)
+            assert node.wait(PATIENCE_S) == 0

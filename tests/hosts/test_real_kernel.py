@@ -26,6 +26,8 @@ OTHERS = [
     "a_seccomp_filter_costs_neither_the_interleaving_nor_the_ssd",
     "an_engine_that_is_not_root_shares_memory_by_its_group",
     "root_without_the_capability_has_a_limit_on_locked_memory",
+    "systemd_keeps_the_pool_at_a_restart_and_frees_it_at_a_stop",
+    "a_kept_pool_needs_no_room_in_the_next_cgroup_nor_further_huge_pages",
     "huge_pages_are_used_though_little_else_is_free",
 ]
 

@@ -6,6 +6,7 @@ import json
 import os
 import random
 import resource
+import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -112,8 +113,72 @@ def test_a_disk_that_was_cleared_has_room_for_everything_again(opened: Open) -> 
         store.audit()
 
 
-def test_a_full_disk_admits_what_is_put_a_second_time(opened: Open) -> None:
+def test_a_full_disk_admits_everything(opened: Open) -> None:
     with opened() as store:
+        put(store, names(700))
+        put(store, names(300, 1000))
+        assert held(store, names(300, 1000)) == names(300, 1000)
+        assert store.usage().ssd_refused == 0
+
+
+def test_a_write_budget_is_a_bound_within_which_reused_blocks_go_first(opened: Open) -> None:
+    bytes_a_second, began = 4 * MIB, time.monotonic()
+    with opened(ssd_write_budget=bytes_a_second * 86_400 / (32 * MIB)) as store:
+        time.sleep(1)
+        for number in range(
+            100
+        ):  # Ten times as much as the budget has, and a fifth of that reused.
+            put(store, names(10, 10 * number))
+            if number % 4 == 0:
+                store.touch(names(1, 10 * number))
+            time.sleep(0.01)
+        usage = store.usage()
+        assert usage.ssd_admitted_bytes <= bytes_a_second * (time.monotonic() - began)
+        assert usage.ssd_admitted_bytes > bytes_a_second
+        assert usage.ssd_daily_bytes > 0
+        assert store.exists(names(1000)[::40]).all()
+
+
+def test_pins_outlive_a_restart_and_an_unpin_outlives_the_next(opened: Open) -> None:
+    with opened() as store:
+        put(store, names(200))
+        assert store.pin([*names(5), *names(5, 195)], keep=True) == 10
+    with opened() as store:
+        put(store, names(900, 1000))
+        assert sorted(each.text for each in store.list() if each.kept) == sorted(
+            [*names(5), *names(5, 195)]
+        )
+        assert store.unpin(names(5)) == 5
+    with opened() as store:
+        assert sum(each.kept for each in store.list()) == 5
+        store.audit()
+
+
+@pytest.mark.parametrize("removes", [False, True])
+def test_a_node_whose_journal_cannot_be_opened_serves_dram(tmp_path: Path, removes: bool) -> None:
+    file = tmp_path / "ssd" / "journal" / "data.mdb"
+    with NodeProcess(tmp_path, ssd=str(tmp_path / "ssd"), ssd_capacity="32MiB") as node:
+        with kvstore.connect(node.address, SPEC, timeout_s=30) as store:
+            put(store, names(3))
+        node.stop()
+        journal = file.read_bytes()
+        file.write_bytes(journal[:100])
+        node.start()
+        assert "left out" in node.log()
+        with kvstore.connect(node.address, SPEC, timeout_s=30) as store:
+            put(store, names(1, 10))
+            assert (held(store, names(11)), store.usage().ssd_disks_off) == (names(1, 10), 1)
+            if removes:
+                store.remove(names(1))
+        node.stop()
+        file.write_bytes(journal)
+        node.start()
+        with kvstore.connect(node.address, SPEC, timeout_s=30) as store:
+            assert held(store, names(3)) == ([] if removes else names(3))
+
+
+def test_a_full_disk_can_admit_only_what_is_put_a_second_time(opened: Open) -> None:
+    with opened(ssd_admission="reused") as store:
         put(store, names(700))
         again = names(200, 1000)  # three times what memory holds
         put(store, again)

@@ -204,6 +204,19 @@ class NodeProcess(Server):
             print(f"---- log of the node at {self.address}\n{self.log()}")
 
 
+class Holder(subprocess.Popen):
+    """A `kvstore hold` with its socket and its log in `folder`."""
+
+    def __init__(self, folder: Path) -> None:
+        self.path = str(folder / f"hold-{len(list(folder.glob('hold-*.log')))}.sock")
+        self.log = Path(self.path).with_suffix(".log")
+        with self.log.open("w") as log:
+            words = [sys.executable, "-m", "kvstore", "hold", self.path, "--stop-on-eof"]
+            pipe, environment = subprocess.PIPE, same_package(dict(os.environ), None)
+            super().__init__(words, stdin=pipe, stdout=pipe, stderr=log, env=environment)
+        assert self.stdout.readline(), self.log.read_text()
+
+
 class MasterProcess(Server):
     """A `kvstore master` on loopback, started again at the same addresses: for clients and nodes,
     and of gRPC. Its log is a file in `folder`.

@@ -9,7 +9,7 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import numpy as np
-from nodes import MIB, MasterProcess, NodeProcess, until
+from nodes import MIB, Holder, MasterProcess, NodeProcess, until
 
 import kvstore
 from kvstore import _core
@@ -49,8 +49,21 @@ class Pool(ExitStack):
             **options,
         )
         self.callback(node.kill)
-        until(lambda: self.states().get(node.address, {}).get("eviction_age_s") is not None)
+        address = options.get("advertise", node.address)
+        until(lambda: self.states().get(address, {}).get("eviction_age_s") is not None)
         return node
+
+    def holder(self) -> str:
+        """The socket of a new `kvstore hold`."""
+        return self.enter_context(Holder(self.folder)).path
+
+    def restart(self, node: NodeProcess) -> None:
+        """By SIGTERM. The new process has joined when this returns, and serves what was kept."""
+        assert node.stop() == 0
+        before = node.log()
+        node.start()
+        kept = "pool kept" in before.rpartition("stopping")[2]
+        until(lambda: ("kept pool" if kept else "joined") in node.log().removeprefix(before))
 
     def store(self, address: str = "", **options) -> kvstore.Store:
         options = {"timeout_s": 10, "match_timeout_s": 2, "transport": "tcp", **options}

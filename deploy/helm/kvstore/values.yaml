@@ -45,8 +45,11 @@ node:
   # In the profile host, these are ports of the host.
   port: 7400
   metricsPort: 9400
-  # A node that is stopped drains for up to this long, and then writes its pool to the SSDs for as
-  # long again. Its pod's grace period follows from this.
+  # Profile host only: a holder on each host keeps the node's DRAM while its pod is replaced. Such a
+  # node does not drain when it is stopped, so run `kvstore drain` before a host leaves.
+  keepPool: true
+  # A node whose pool is not kept drains for up to this long when it is stopped, and then writes its
+  # pool to the SSDs for as long again. Its pod's grace period follows from this.
   stopSeconds: 600
   # Capabilities to add, such as IPC_LOCK for --lock-memory or --ucx (profile host only).
   capabilities: []

@@ -74,3 +74,16 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The SSD tier of {{ $labels.instance }} has failed, or waits for a master or etcd."
+      - alert: KvstoreSsdWear
+        # Set the bound to your drives' rating, times their size over --ssd-capacity.
+        expr: rate(kvstore_node_ssd_written_bytes_total[6h]) * 86400 / kvstore_node_ssd_capacity_bytes > 3
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "The SSDs of {{ $labels.instance }} take more than 3 drive writes a day. --ssd-write-budget bounds that."
+      - alert: KvstoreNodeSlow
+        expr: max by (node) (kvstore_member_slow) == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Clients find the node {{ $labels.node }} slow, and avoid it. Check its NIC and its disks."

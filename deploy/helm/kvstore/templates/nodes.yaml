@@ -53,7 +53,7 @@ spec:
           whenUnsatisfiable: ScheduleAnyway
           labelSelector: {matchLabels: {app: {{ $name }}-node}}
       {{- end }}
-      # It drains for up to --stop-s, and then writes its memory to the SSD for as long again.
+      # Unless its pool is kept, it drains for up to --stop-s, and then writes to the SSD as long.
       terminationGracePeriodSeconds: {{ add (mul 2 $node.stopSeconds) 30 }}
       containers:
         - name: node
@@ -71,6 +71,9 @@ spec:
             - --connections-max=65536
             - --pin-fraction=0.5
             - --stop-s={{ int $node.stopSeconds }}
+            {{- if and $host $node.keepPool }}
+            - --keep-pool={{ $socket }}/hold.sock
+            {{- end }}
             {{- range $node.extraArgs }}
             - {{ quote . }}
             {{- end }}
