@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import socket
+import sys
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from typing import Annotated, Any, Final
@@ -133,7 +134,7 @@ def token(
             request = {"do": "generation", "tenant": check_tenant(tenant), "least": 0}
             generation = call(master, secret, request, CHANGE_S)["generation"]
         print(tenant_token(secret, tenant, generation).decode())
-        if master is None:
+        if master is None and sys.stderr.isatty():  # A script may take both streams for the token.
             note(f"This is the first token of {tenant}. If that was revoked, give --master.")
 
 

@@ -1,6 +1,7 @@
 """What an operator sees of a cluster is true, and the commands act on it."""
 
 import json
+import re
 import subprocess
 
 import pytest
@@ -9,6 +10,7 @@ from builders import ANY, write_private
 from command import COMMAND, environment
 from nodes import NodeProcess, until
 from pool import CHAIN_BLOCKS, Pool, keys_of, put, read
+from test_copies import metrics_of
 from test_metrics import figures
 from test_standby import Replicated
 from test_tenants import BOB, SECRET, Shared
@@ -77,7 +79,7 @@ def test_only_a_wrong_token_counts_as_a_refusal(tmp_path):
 
 
 def test_removals_go_on_once_a_node_that_is_gone_is_forgotten(tmp_path):
-    with Pool(tmp_path, "--suspect-s", "2") as pool:
+    with Pool(tmp_path) as pool:
         pool.node("")
         leaving = pool.node("", ssd=str(tmp_path / "ssd"), ssd_capacity="32MiB")
         store, master = pool.store(), ("--master", pool.master.address)
@@ -118,11 +120,14 @@ def test_every_master_has_the_clusters_figures_and_revocations(tmp_path):
     with Replicated(tmp_path, 2, *flags) as cluster:
         cluster.node("", token_file=str(file))
         masters = [master.address for master in cluster.masters]
-        lucky = cluster.store(masters[0], token=SECRET, replicas=2)
+        lucky = cluster.store(masters[0], token=SECRET, replicas=3)
         unlucky = cluster.enter_context(
             kvstore.connect(masters[1], ANY, token=SECRET, timeout_s=10)
         )
         put(lucky, 1)
+        cluster.node(
+            "", token_file=str(file)
+        )  # Now the leader counts, and finds one replica short.
 
         def stat(master):
             nodes, sums = _core.nodes_at(master, SECRET, 10 * 10**9)
@@ -132,20 +137,23 @@ def test_every_master_has_the_clusters_figures_and_revocations(tmp_path):
             spaces = call(master, SECRET, {"do": "list"}, 10)["namespaces"]
             return tuple(sum(each[name] for each in spaces) for name in ("requested", "hits"))
 
-        def own():
-            pages = [figures(master.log()) for master in cluster.masters]
-            for page in pages:
-                assert page["kvstore_tenant_hits_total"] == page["kvstore_match_hits_total"]
-            names = ("kvstore_match_requested_total", "kvstore_match_hits_total")
-            return [tuple(page[name] for name in names) for page in pages]
+        def own(master):
+            page = metrics_of(master)
+            requested, hits, tenants_hits = (
+                sum(map(float, re.findall(rf"^kvstore_{name}_total.* (\S+)$", page, re.MULTILINE)))
+                for name in ("match_requested", "match_hits", "tenant_hits")
+            )
+            return requested, hits, tenants_hits
+
+        def agree():
+            (asked, hits, tenants_hits), (missed, *none) = map(own, cluster.masters)
+            shown = {stat(master)[1:] for master in masters} | set(map(listed, masters))
+            return shown == {(asked + missed, hits)} and (tenants_hits, none) == (hits, [0, 0])
 
         until(lambda: [stat(master)[0] for master in masters] == [CHAIN_BLOCKS] * 2, 30)
-        until(lambda: read(lucky, 1) and own()[0][0])
-        until(lambda: not unlucky.match_prefix(["never put"]).blocks and own()[1][0])
-        (asked, hits), (missed, none) = own()
-        assert (asked, none) == (hits, 0)
-        until(lambda: {stat(m)[1:] for m in masters} == {(asked + missed, hits)})
-        assert {listed(master) for master in masters} == {(asked + missed, hits)}
+        until(lambda: read(lucky, 1) and own(cluster.masters[0])[1])
+        until(lambda: not unlucky.match_prefix(["never put"]).blocks and own(cluster.masters[1])[0])
+        until(agree, 30)
 
         lucky.remove(keys_of(lucky, 1))
         until(lambda: [stat(master)[0] for master in masters] == [0, 0])
@@ -161,10 +169,3 @@ def test_a_master_whose_stdin_is_no_pipe_stops_in_order():
         words, stdin=subprocess.DEVNULL, capture_output=True, env=environment(), timeout=60
     )
     assert (done.returncode, done.stderr.endswith(b"kvstore master: stopped\n")) == (0, True)
-
-
-def test_a_wrong_option_is_blamed_on_where_it_came_from(tmp_path):
-    (file := tmp_path / "node.toml").write_text('[node]\nio-threads = "many"\n')
-    assert f"for io_threads in {file}:" in run("node", "--config", file, code=2).output
-    assert "for KVSTORE_IO_THREADS:" in run("node", code=2, KVSTORE_IO_THREADS="many").output
-    assert "for '--io-threads'" in run("node", "--io-threads", "many", code=2).output

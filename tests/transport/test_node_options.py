@@ -125,7 +125,7 @@ def test_disks_by_variables_and_by_the_file(
         ("node = 3\n", ["[node]"]),
         ("[node\n", ["is no TOML"]),
         ('[node]\ndram = "much"\n', ["dram='much' is no size"]),
-        ("[node]\nlock_memory = 7\n", ["--lock-memory"]),
+        ("[node]\nlock_memory = 7\n", ["lock_memory in", "wrong.toml"]),
         ("[node]\nlease_s = 0\n", ["lease_s=0"]),
     ],
 )
@@ -142,10 +142,10 @@ def test_mistakes_in_the_file_are_named(
     ("name", "text", "word"),
     [
         ("DRAM", "4 kilos", "is no size"),
-        ("IO_THREADS", "many", "--io-threads"),
+        ("IO_THREADS", "many", "KVSTORE_IO_THREADS"),
         ("IO_THREADS", "-1", "from 0"),
-        ("STOP_S", "soon", "--stop-s"),
-        ("LOCK_MEMORY", "perhaps", "--lock-memory"),
+        ("STOP_S", "soon", "KVSTORE_STOP_S"),
+        ("LOCK_MEMORY", "perhaps", "KVSTORE_LOCK_MEMORY"),
         ("LISTEN", "7400", "write HOST:PORT"),
         ("LOG_FORMAT", "xml", "text, json"),
     ],
