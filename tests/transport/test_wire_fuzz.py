@@ -5,6 +5,7 @@ accounts agree. What is never a message, and hellos, are in test_hostile.py.
 import multiprocessing
 import os
 import random
+import re
 import socket
 from collections.abc import Iterator
 from concurrent.futures import ProcessPoolExecutor
@@ -204,5 +205,5 @@ def test_the_page_and_this_client_agree_on_every_type(tmp_path: Path) -> None:
     listed = [name.removeprefix("k") for name in listed]
     assert listed[:58] == sorted(numbers, key=numbers.__getitem__)
     added = raw.WIRE.read_text().split("## Version 2")[1]
-    assert all(f"\n{number} {name} " in added for number, name in enumerate(listed[58:], 59))
+    assert all(re.search(rf"\n{at} {name}\s", added) for at, name in enumerate(listed[58:], 59))
     assert set(numbers) <= set(fields)
