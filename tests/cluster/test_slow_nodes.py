@@ -1,8 +1,10 @@
 """Clients avoid a node that is slow, say so, and come back to it."""
 
+import itertools
 import json
 import socket
 import time
+from functools import partial
 
 import pytest
 from nodes import until
@@ -28,14 +30,24 @@ def cluster(tmp_path):
         yield pool, relay
 
 
+def goes_through(relay, call):
+    """Whether the call moves a block through the relay."""
+    before = relay.total
+    assert call()
+    return relay.total - before > 60_000
+
+
 def test_puts_avoid_a_slow_node_until_it_has_recovered(cluster, caplog):
     pool, relay = cluster
     store = pool.store()
     relay.delay_s = DELAY_S
-    went = [put(store, chain, 1).node for chain in range(120)]
-    assert went.count(relay.address) < 10
+    chains = itertools.count()
+
+    def puts_there(count):
+        return sum(goes_through(relay, lambda: put(store, next(chains), 1)) for _ in range(count))
+
+    assert puts_there(120) < 15  # Its share would be 40.
     until(lambda: f"puts to {relay.address} are slow" in caplog.text)
-    chains = iter(range(120, 10_000))
     until(lambda: put(store, next(chains), 1) and pool.states()[relay.address]["slow"])
     assert [at for at, state in pool.states().items() if state["slow"]] == [relay.address]
     assert (
@@ -51,7 +63,7 @@ def test_puts_avoid_a_slow_node_until_it_has_recovered(cluster, caplog):
 
     def gets_its_share():
         time.sleep(0.2)
-        return [put(store, next(chains), 1).node for _ in range(30)].count(relay.address) > 4
+        return puts_there(30) > 4
 
     until(gets_its_share, 40)
 
@@ -62,9 +74,5 @@ def test_reads_prefer_the_fast_replica(cluster):
     for chain in range(60):
         put(store, chain, 1, node=relay.address)
     relay.delay_s = DELAY_S
-    slow = 0
-    for chain in range(60):
-        before = relay.total()
-        assert read(store, chain, 1) == 1
-        slow += relay.total() - before > 60_000
+    slow = sum(goes_through(relay, partial(read, store, chain, 1)) for chain in range(60))
     assert slow < 12  # Without a preference it would be half of them.

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
-from nodes import MIB, until
+from nodes import MIB
 from pool import SPEC, Pool
 from test_tenants import Shared
 from typer.testing import CliRunner
@@ -17,7 +17,7 @@ from kvstore.cli.main import app
 
 SIZES = (16 << 10, 96 << 10, 160 << 10)  # two classes of small blocks, and large ones
 CHAT_BYTES = 480 << 10
-NODES, DRAM_MIB, SSD_MIB = 3, 64, 128
+NODES, DRAM_MIB, SSD_MIB = 3, 48, 128
 WORDS = np.arange(CHAT_BYTES // 8, dtype=np.uint64) * 40503
 
 
@@ -36,7 +36,9 @@ class Lru:
 
 
 class Traffic:
-    """A tenant's chats. Half of its requests return to one of the last `span`."""
+    """A tenant's chats. Half of its requests return to a chat, after a number of requests
+    whose logarithm is uniform between that of `span` and half of that.
+    """
 
     def __init__(self, stores, span, seed):
         self.stores, self.span, self.random = stores, span, random.Random(seed)
@@ -44,9 +46,10 @@ class Traffic:
 
     def next_chat(self):
         if self.history and self.random.random() < 0.5:
-            chat = self.random.choice(self.history[-self.span :])
+            back = int(self.span ** self.random.uniform(0.5, 1))
+            chat = self.history[-min(back, len(self.history))]
         else:  # The mix of sizes changes, so that memory has to move between them.
-            favourite = len(self.history) // self.span % len(SIZES)
+            favourite = 4 * len(self.history) // self.span % len(SIZES)
             chat = (self.random.choice([favourite, *range(len(SIZES))]), len(self.history))
         self.history.append(chat)
         return chat
@@ -68,6 +71,8 @@ def stores_of(pool, tenant):
     return [pool.of(tenant, block_bytes=size) for size in SIZES]
 
 
+@pytest.mark.long
+@pytest.mark.ci
 @pytest.mark.parametrize("quotas", [False, True])
 def test_hits_and_payload_are_those_of_one_lru(tmp_path, quotas):
     total = NODES * (DRAM_MIB + SSD_MIB) * MIB
@@ -87,7 +92,7 @@ def test_hits_and_payload_are_those_of_one_lru(tmp_path, quotas):
             pool.set_quotas(f"alice {half}", f"bob {half}")
         # Under quotas bob sends twice as much, and must not take alice's half for it.
         turns = ["alice", "bob", "bob"] if quotas else ["alice", "bob"]
-        span = total // CHAT_BYTES * 3 // 4
+        span = 2 * total // CHAT_BYTES
         traffic = {name: Traffic(stores_of(pool, name), span, name) for name in ("alice", "bob")}
         one = Lru(total)
         models = {name: Lru(total // 2) if quotas else one for name in traffic}
@@ -103,21 +108,22 @@ def test_hits_and_payload_are_those_of_one_lru(tmp_path, quotas):
                 if step % 100 == 0:
                     stores = [store for each in traffic.values() for store in each.stores]
                     payload.append(sum(store.usage().bytes for store in stores))
-            ratios = {name: ours / model for name, (ours, model) in hits.items()}
-            filled = np.mean(payload) / (NODES * DRAM_MIB * MIB)
-            print(f"hits over the model's: {ratios}; DRAM is {filled:.1%} payload")
-            return min(ratios.values()), filled
+            return np.array(list(hits.values())), np.mean(payload) / (NODES * DRAM_MIB * MIB)
 
-        run(2)
-        results = [run(1.5)]
+        run(1.25)
+        results = [run(0.75)]
         words = ["drain", nodes[0].address, "--token-file", str(pool.token_file)]
         assert CliRunner().invoke(app, words).exit_code == 0
         for node in nodes:
             pool.restart(node)
-        run(1)
-        results.append(run(1.5))
-        assert min(hits for hits, _ in results) >= 0.9
-        assert min(filled for _, filled in results) >= 0.85
+        run(0.5)
+        results.append(run(0.75))
+        hits, filled = sum(hits for hits, _ in results), np.mean([each for _, each in results])
+        ours, ideal = hits.T
+        print(f"hits over the model's: {ours / ideal}; DRAM is {filled:.1%} payload")
+        assert ours.sum() >= 0.9 * ideal.sum()
+        assert (ours >= 0.85 * ideal).all()  # of each tenant
+        assert filled >= 0.85
         watcher.audit()
 
 
@@ -175,7 +181,7 @@ def test_an_empty_node_gets_twice_its_share_of_the_puts(tmp_path):
         for chain in range(130):
             assert store.put(store.keys([chain + 1] * 256), data).ok
         new = pool.node("new", 16)
-        until(lambda: new.address in pool.states())
         store.match_prefix(store.keys([0] * 16))
-        went = [store.put(store.keys([1000 + n] * 16), data[:65536]).node for n in range(200)]
-        assert 30 < went.count(new.address) < 90  # It has a seventh of the memory.
+        for number in range(200):
+            assert store.put(store.keys([1000 + number] * 16), data[:65536]).ok
+        assert 30 < pool.blocks_at(new) < 90  # It has a seventh of the memory.

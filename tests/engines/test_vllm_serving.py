@@ -11,6 +11,7 @@ import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
+from http.client import IncompleteRead
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from urllib.parse import urlsplit
@@ -271,10 +272,15 @@ def test_the_conductor_loses_no_request_when_an_engine_dies(tmp_path):
     """It stands before two real engines; one is killed while requests come."""
     conductor = [sys.executable, "-m", "kvstore", "conductor", "serve", "--explain"]
     conductor += ["--listen", "127.0.0.1:PORT"]
+    begun = []
 
     def ask(url, number):
         body = {"model": MODEL, "prompt": f"{number} " * 100, "max_tokens": 4, "stream": True}
-        return post(f"{url}/v1/completions", body).count(b"data: {")
+        try:
+            return post(f"{url}/v1/completions", body).count(b"data: {")
+        except IncompleteRead as cut:  # An answer that has begun cannot be repeated elsewhere.
+            begun.append(number)
+            return cut.partial.count(b"data: {")
 
     with ExitStack() as stack:
         engine = [*SERVER[:2], MODEL, *SERVER[2:]], vllm_environment()
@@ -286,3 +292,4 @@ def test_the_conductor_loses_no_request_when_an_engine_dies(tmp_path):
             until(lambda: sum(each.done() for each in asked) >= 10, 120)
             started[0][1]()
             assert all(each.result() > 0 for each in asked)
+            assert len(begun) <= 4

@@ -28,7 +28,8 @@ if __name__ == "__main__":
     store = kvstore.connect(sys.argv[1], SPEC, transport="shm", timeout_s=30, match_timeout_s=30)
     viewed, marker = os.urandom(SIZE), os.urandom(SIZE)
     assert store.put([sys.argv[2]], [viewed]).ok
-    hit = store.match_prefix([sys.argv[2]])
+    match = store.match_prefix([sys.argv[2]])
+    hit = match.__enter__()
     [[view]] = hit.views()
     writing = store.writing([f"{sys.argv[2]}, unfinished"])
     writing.part(0, [marker])
