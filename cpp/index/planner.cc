@@ -15,6 +15,7 @@ constexpr uint64_t kQueuedKeysMax = 2 * kBatchBlocksMax;  // of one destination,
 constexpr size_t kStretchKeys = 256;                      // that go to the same destination
 constexpr size_t kRecheckKeys = 16384;                    // in one tick, of all nodes
 constexpr unsigned kRoundsMax = 6;
+constexpr int kUsualReplicasMax = 3;
 constexpr Nanos kAwayMax = 600'000 * kMillisecond;
 constexpr Nanos kRetryMin = 1'000 * kMillisecond, kRetryMax = 60'000 * kMillisecond;
 
@@ -129,6 +130,7 @@ void Planner::note_restart(NodeNumber number, const wire::Restart& restart, uint
   const auto at = peers_.find(number);
   if (at == peers_.end()) return;
   Peer& peer = at->second;
+  bool needs_survey = false;
   std::erase_if(away_, [&](const Away& away) {
     if (away.epoch == peer.member.epoch || (away.address != peer.member.address && away.id != id))
       return false;
@@ -137,12 +139,17 @@ void Planner::note_restart(NodeNumber number, const wire::Restart& restart, uint
       peer.survey.due = kNever;
     }
     if (restart.restoring) return false;
-    if (restart.away_for <= 0 && !restart.has_kept) survey_all();
+    needs_survey |= away.needs_survey || !restart.has_kept;
     return true;
   });
+  if (needs_survey) survey_all();
   if (restart.away_for <= 0 || std::exchange(peer.restarts, true)) return;
+  // With so few nodes left, the puts of the meantime may stay short of replicas.
+  const auto takes = [](const auto& other) { return other.second.is_destination(); };
+  const bool few = std::ranges::count_if(peers_, takes) < kUsualReplicasMax;
   away_.push_back({peer.member.address, id, peer.member.epoch,
-                   later(now, std::min(restart.away_for, kAwayMax))});
+                   later(now, std::min(restart.away_for, kAwayMax)),
+                   few || peer.survey.due != kNever || peer.survey.phase != Phase::kIdle});
   fail_orders_to(peer);
 }
 
@@ -159,6 +166,7 @@ void Planner::tick(Nanos now) {
 }
 
 void Planner::survey_all() {
+  for (Away& away : away_) away.needs_survey = true;
   for (auto& [number, peer] : peers_) {
     peer.survey.due = peer.survey.backoff = 0;
     peer.survey.disturbed = true;

@@ -113,6 +113,7 @@ class Planner {
     std::string address;
     uint64_t id = 0, epoch = 0;
     Nanos until = 0;
+    bool needs_survey = false;  // Something else has happened, which only all nodes can make good.
   };
   using Peers = std::vector<Peer*>;
   class Chooser;

@@ -43,7 +43,8 @@ Connection::~Connection() {
   if (sink_) sink_->broken();
   if (sending_ && sending_->reply.sent) sending_->reply.sent();
   if (sending_ && sending_->reply.unheard) sending_->reply.unheard();
-  if (unheard_) unheard_();
+  // Only a client that hangs up shows that it has not heard. Another may be reading a view.
+  if (unheard_ && !stopping_ && expired_at_ == kNever) unheard_();
   if (stage_ == Stage::kProof && !sending_ && !ended_here_ && !stopping_)
     log_unfinished_handshake();
   if (peer_ == nullptr) return;

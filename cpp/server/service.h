@@ -22,7 +22,7 @@ struct Reply {
   std::vector<uint8_t> wire3;  // One of wire 3 appends this too.
   std::vector<std::span<const uint8_t>> payload;
   std::function<void()> sent;  // called once the payload has left, or never will
-  // Called if the connection ends before anything else comes on it: perhaps nobody has heard this.
+  // Called if the client ends the connection before it sends anything else: perhaps nobody has heard this.
   // A client ends no connection on which the last it heard was such an answer.
   std::function<void()> unheard;
   bool none = false;    // the request has no reply

@@ -304,8 +304,10 @@ class Objects:
 
         def remove_part(part: slice) -> list[int]:
             held = self._store.exists_async(names[part]).wait()
-            self._remove(names[part])
             left = {name for name, there in zip(names[part], held, strict=True) if there}
+            if left and self._store.touch(list(left)) < len(left):  # A master's index may be late.
+                left = {name for name in left if self._store.touch([name])}
+            self._remove(names[part])
             found = []
             for name in names[part]:  # Of a key that is named twice, the first removes it.
                 found.append(codes.OK if name in left else codes.NOT_FOUND)

@@ -42,6 +42,8 @@ class PrivateNode:
         if memory.ssd_folders:
             self._flags += [f"--ssd={folder}" for folder in memory.ssd_folders]
             self._flags.append(f"--ssd-capacity={memory.ssd_bytes}")
+            self._flags.append(f"--ssd-admission={memory.ssd_admission}")
+            self._flags.append(f"--ssd-write-budget={memory.ssd_write_budget}")
         self._run = _Run(self._flags)
         self.address = self._run.read_line()
         if not self.address:

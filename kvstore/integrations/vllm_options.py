@@ -13,7 +13,15 @@ from kvstore.integrations.options import CONNECTION_NAMES, AdapterOptions
 
 _CHECK: Final = kvstore.BlockSpec("kvstore connection check", block_bytes=None)
 _MATCH_TIMEOUT_S: Final = 0.1  # A request is not scheduled before its match has ended.
-_OF_PRIVATE_NODE: Final = ("dram", "ssd", "ssd_capacity", "huge_pages", "numa")
+_OF_PRIVATE_NODE: Final = (
+    "dram",
+    "ssd",
+    "ssd_capacity",
+    "ssd_admission",
+    "ssd_write_budget",
+    "huge_pages",
+    "numa",
+)
 _OF_OTHER_NODES: Final = ("token_file", "replicas", "placement", "send_salt", "node")
 _OWN: Final = (
     "node",

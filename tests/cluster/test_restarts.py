@@ -186,6 +186,10 @@ def test_a_kill_at_any_moment_of_a_restart_gives_no_wrong_byte(node, version, ki
             stop_s = time.monotonic() - began
             node.start()
             start_s = time.monotonic() - began - stop_s
+            check = churn(node, 2000 * turn + 1000)
+            assert client.wake()
+            check()
+            client.send_signal(signal.SIGSTOP)
             node.process.terminate()
             if turn % 2 == 0:
                 time.sleep(generator.uniform(0, stop_s))
@@ -201,7 +205,7 @@ def test_a_kill_at_any_moment_of_a_restart_gives_no_wrong_byte(node, version, ki
             node.start()
             with connect(node) as store:
                 kept += store.usage().kept_blocks > 0
-            check = churn(node, 1000 * turn)
+            check = churn(node, 2000 * turn)
             assert client.wake()
             check()
     print(f"{kept} of {kills} kills left the pool")
@@ -315,6 +319,7 @@ def test_kept_blocks_wait_for_a_master_and_miss_no_removal_or_clear(pool):
     assert pool.enter_context(direct.attach(other.spec)).list() == []
 
 
+@pytest.mark.long
 def test_a_node_that_is_not_back_in_time_is_repaired(tmp_path):
     with Pool(tmp_path, "--suspect-s", "0.5", "--repair-s", "0.5") as pool:
         away = pool.node("a", keep_pool=pool.holder(), keep_pool_s=4)
@@ -327,6 +332,20 @@ def test_a_node_that_is_not_back_in_time_is_repaired(tmp_path):
         assert time.monotonic() - began > 4
 
 
+def test_a_node_that_is_lost_during_a_restart_is_repaired_afterwards(tmp_path):
+    with Pool(tmp_path, "--suspect-s", "0.5", "--repair-s", "0.5") as pool:
+        away, lost = pool.node("a", keep_pool=pool.holder()), pool.node("b")
+        put(pool.store(replicas=2), 1)
+        pool.node("c"), pool.node("d")
+        time.sleep(2)
+        away.stop(), lost.kill()
+        until(lambda: pool.states()[lost.address]["suspect"])
+        away.start()
+        until(lambda: pool.copied("repair") == MIB, 20)
+
+
+@pytest.mark.long
+@pytest.mark.ci
 def test_four_full_nodes_restart_under_traffic_and_copy_nothing(tmp_path):
     with Pool(tmp_path, "--repair-s", "0.5") as pool, ExitStack() as stack:
         ssd = {"ssd_capacity": "32MiB", "hot_fraction": 0}

@@ -7,7 +7,7 @@ import grpc
 import pytest
 from builders import write_private
 from nodes import until
-from pool import CHAIN_BLOCKS, put, read
+from pool import CHAIN_BLOCKS, bytes_of, keys_of, put, read
 from test_access import NO_PROXY, code_of
 from test_tenants import ALICE, BOB, SECRET, Shared
 
@@ -111,3 +111,19 @@ def test_the_connections_of_a_rotated_out_token_end_and_those_of_its_successor_b
     with pytest.raises(grpc.RpcError) as ended:
         list(events)
     assert ended.value.code() is grpc.StatusCode.UNAUTHENTICATED
+
+
+def test_a_rotation_frees_no_view(pool):
+    node = pool.node("")
+    store = pool.of("", pool.token_file, node.address)
+    put(store, 0, 1)
+    for rotates in (False, True):  # The second view comes with its lookup, and nothing follows it.
+        with store.match_prefix(keys_of(store, 0, 1)) as hit:
+            [[view]] = hit.views()
+            if rotates:
+                write_private(pool.folder / "next", "the next token").replace(pool.token_file)
+                until(lambda: "rotated out" in node.log())
+                other = pool.of("", b"the next token", node.address)
+                for chain in range(1, 40):
+                    put(other, chain)
+            assert view == bytes_of(0, 1).tobytes()

@@ -28,12 +28,14 @@ if __name__ == "__main__":
     store = kvstore.connect(sys.argv[1], SPEC, transport="shm", timeout_s=30, match_timeout_s=30)
     viewed, marker = os.urandom(SIZE), os.urandom(SIZE)
     assert store.put([sys.argv[2]], [viewed]).ok
-    match = store.match_prefix([sys.argv[2]])
-    hit = match.__enter__()
-    [[view]] = hit.views()
     writing = store.writing([f"{sys.argv[2]}, unfinished"])
     writing.part(0, [marker])
     slot = address_of(marker)
+    with store.match_prefix([sys.argv[2]]) as hit:
+        hit.views()  # From now on a lookup asks for its view, and is the connection's last message.
+    match = store.match_prefix([sys.argv[2]])
+    hit = match.__enter__()
+    [[view]] = hit.views()
     print("holding", flush=True)
     for _ in sys.stdin:
         ctypes.memset(slot, 0xEE, SIZE)
