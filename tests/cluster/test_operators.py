@@ -8,7 +8,7 @@ import pytest
 import raw
 from builders import ANY, write_private
 from command import COMMAND, environment
-from nodes import NodeProcess, until
+from nodes import MIB, NodeProcess, until
 from pool import CHAIN_BLOCKS, Pool, keys_of, put, read
 from test_copies import metrics_of
 from test_metrics import figures
@@ -118,16 +118,17 @@ def test_every_master_has_the_clusters_figures_and_revocations(tmp_path):
     file = write_private(tmp_path / "token", SECRET.decode())
     flags = ("--token-file", str(file), "--metrics", "127.0.0.1:0", "--metrics-tenants")
     with Replicated(tmp_path, 2, *flags) as cluster:
-        cluster.node("", token_file=str(file))
+        _, lost = (cluster.node("", token_file=str(file)) for _ in range(2))
+        operator = ("--master", cluster.address, "--token-file", file)
         masters = [master.address for master in cluster.masters]
-        lucky = cluster.store(masters[0], token=SECRET, replicas=3)
+        lucky = cluster.store(masters[0], token=SECRET, replicas=2)
         unlucky = cluster.enter_context(
             kvstore.connect(masters[1], ANY, token=SECRET, timeout_s=10)
         )
-        put(lucky, 1)
-        cluster.node(
-            "", token_file=str(file)
-        )  # Now the leader counts, and finds one replica short.
+        until(lambda: lucky.usage().pool_bytes == 64 * MIB, 30)
+        assert put(lucky, 1).replicas == 2
+        lost.kill()
+        run("forget", lost.address, *operator)
 
         def stat(master):
             nodes, sums = _core.nodes_at(master, SECRET, 10 * 10**9)
@@ -151,13 +152,14 @@ def test_every_master_has_the_clusters_figures_and_revocations(tmp_path):
             return shown == {(asked + missed, hits)} and (tenants_hits, none) == (hits, [0, 0])
 
         until(lambda: [stat(master)[0] for master in masters] == [CHAIN_BLOCKS] * 2, 30)
+        until(lambda: unlucky.put(["a"], [b"a"]).ok)  # Only what a node knows is listed.
         until(lambda: read(lucky, 1) and own(cluster.masters[0])[1])
         until(lambda: not unlucky.match_prefix(["never put"]).blocks and own(cluster.masters[1])[0])
         until(agree, 30)
 
         lucky.remove(keys_of(lucky, 1))
         until(lambda: [stat(master)[0] for master in masters] == [0, 0])
-        run("tenants", "revoke", "bob", "--master", cluster.address, "--token-file", file)
+        run("tenants", "revoke", "bob", *operator)
         for master in masters:
             with pytest.raises(kvstore.NodeRefused, match="was revoked"):
                 cluster.store(master, token=BOB)
