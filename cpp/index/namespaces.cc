@@ -20,8 +20,7 @@ void Namespaces::raise(Space* space, uint32_t version) {
 
 void Namespaces::name(const std::string& digest, const std::string& record) {
   const std::lock_guard lock(mutex_);
-  Space* const space = find(digest);
-  if (space != nullptr && !record.empty()) space->record = record;
+  if (Space* const space = find(digest)) space->record = record;
 }
 
 void Namespaces::hear(NodeNumber node, const std::vector<wire::NamespaceVersion>& told) {

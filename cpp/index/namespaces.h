@@ -25,7 +25,7 @@ class Namespaces {
     std::vector<NodeNumber> behind;  // of them: not yet at this version
   };
 
-  void name(const std::string& digest, const std::string& record);  // It may be empty.
+  void name(const std::string& digest, const std::string& record);
   void hear(NodeNumber node, const std::vector<wire::NamespaceVersion>& told);
   void forget(NodeNumber node);
   // What has changed since `seen`, which becomes now.

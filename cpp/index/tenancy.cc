@@ -108,7 +108,7 @@ std::vector<wire::MatchCount> Tenancy::match_counts() const {
     const uint64_t hits = space.matches->hits.load();  // It is read first, since it is raised last.
     const uint64_t requested = space.matches->requested.load();
     if (requested > 0 && all.size() < wire::kMatchCountsMax)
-      all.push_back({digest, space.sum.label, requested, hits});
+      all.push_back({digest, requested, hits});
   }
   return all;
 }

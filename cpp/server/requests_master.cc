@@ -88,13 +88,7 @@ void exchange_wire3(Directory& directory, const wire::Report& message, wire::Rep
   }
   for (const wire::MasterMatches& matches : message.matches) {
     // Its own come back if the node reaches it by another address now.
-    if (matches.master == directory.name()) continue;
-    for (const wire::MatchCount& count :
-         matches.counts) {  // No node may know one that only misses.
-      directory.namespaces().name(count.digest, "");
-      directory.tenancy().open(count.digest, count.label);
-    }
-    directory.other_masters().hear(matches, now);
+    if (matches.master != directory.name()) directory.other_masters().hear(matches, now);
   }
   if (directory.other_masters().is_time_to_send(now))
     reported->matches = {directory.name(), directory.tenancy().match_counts()};

@@ -26,15 +26,14 @@ struct Revocation {
 // The blocks of one namespace that matches have asked for, and found.
 struct MatchCount {
   std::string digest;
-  Label label;
   uint64_t requested = 0, hits = 0;
-  void fields(auto& c) { c(digest, 32)(label)(requested)(hits); }
+  void fields(auto& c) { c(digest, 32)(requested)(hits); }
 };
 // What one master has counted since its start.
 struct MasterMatches {
   uint64_t master = 0;  // It is random for each start. Zero means that there are no counts here.
   std::vector<MatchCount> counts;
-  void fields(auto& c) { c(master).list(counts, kMatchCountsMax, 28); }
+  void fields(auto& c) { c(master).list(counts, kMatchCountsMax, 20); }
 };
 
 struct ListedSession {

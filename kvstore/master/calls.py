@@ -23,6 +23,7 @@ from kvstore.master.tenants import CLEAR_S, POLL_S, Tenants
 from kvstore.tokens import check_tenant
 
 NODES_S: Final = 5.0  # to wait for a node's answer, or for its silence
+LAST_REPORT_S: Final = 0.5  # A stopped node's last report may still be under way for so long.
 OF_OPERATORS: Final = {
     "set quota": "a quota is set",
     "revoke": "a token is revoked",
@@ -130,8 +131,8 @@ class Calls:
         def named() -> list[Node]:
             return [node for node in self._cluster.nodes() if node.address == address]
 
-        began_s = asyncio.get_running_loop().time()
-        await _until(lambda: all(node.suspect or node.heard_s > began_s for node in named()))
+        later_s = asyncio.get_running_loop().time() + LAST_REPORT_S
+        await _until(lambda: all(node.suspect or node.heard_s > later_s for node in named()))
         gone = [node for node in named() if node.suspect]
         if named() and not gone:
             raise InvalidArgument(f"the node {show(address)} is not suspect; stop it first")
