@@ -125,9 +125,9 @@ def node_figures(
 ) -> Iterator[Metric]:
     """Of one node. `state`: its state in the pool; a node without a master has no age."""
     wear = values["ssd_daily_bytes"] / max(1, values["ssd_capacity_bytes"])
-    gauges = {**values, "ssd_drive_writes_per_day": wear}
     for name, words in NODE_GAUGES.items():
-        yield GaugeMetricFamily(f"kvstore_node_{name}", words, value=gauges[name])
+        value = wear if name == "ssd_drive_writes_per_day" else values[name]
+        yield GaugeMetricFamily(f"kvstore_node_{name}", words, value=value)
     for name, words in NODE_COUNTERS.items():
         yield CounterMetricFamily(f"kvstore_node_{name}", words, value=values[name])
     if state is not None and state["eviction_age_s"] is not None:

@@ -74,8 +74,7 @@ std::shared_ptr<Mapping> Mapping::map(const Descriptor& data, const Descriptor& 
     return nullptr;
   }
   if (!has_liveness) return mapping;
-  const auto& tail =
-      *reinterpret_cast<const SegmentTail*>(mapping->headers_ + header_bytes / sizeof(SlotHeader));
+  const SegmentTail& tail = mapping->tail();
   try {
     mapping->watch_ = std::make_unique<LivenessWatch>(
         tail.liveness,
@@ -114,6 +113,7 @@ uint64_t Mapping::generation(uint32_t slot) const {
 #ifndef __SANITIZE_THREAD__                             // it does not know fences
   std::atomic_thread_fence(std::memory_order_acquire);  // what was copied was copied before
 #endif
+  if (node_ended() && tail().num_needs.load() == 0) return 0;  // Its pages may be freed already.
   return headers_[slot].generation.load(std::memory_order_acquire);
 }
 

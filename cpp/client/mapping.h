@@ -4,8 +4,8 @@
 // client that only matches has none. Views use a read-only one, which maps only what they touch.
 //
 // Threads: any.
-// Owns: its mappings, which no forked child inherits. Blocks under a view stay readable through it
-//   when the node is dead. Without any view, a dead node's pages are freed at once (SegmentTail).
+// Owns: its mappings, which no forked child inherits. Blocks under a hit or view stay readable
+//   when the node is dead. Without any, a dead node's pages are freed at once (SegmentTail).
 #pragma once
 
 #include <atomic>
@@ -36,7 +36,7 @@ class Mapping {
   bool begin_use() { return !used_.load() && !used_.exchange(true); }
   bool node_ended() const { return watch_ != nullptr && watch_->owner_ended(); }
   uint64_t bytes() const { return bytes_; }
-  // The slot's generation now; zero if there is no such slot.
+  // The slot's generation now; zero if there is no such slot, or if its pages may have been freed.
   uint64_t generation(uint32_t slot) const;
   bool contains(const Extent& extent) const {
     return extent.offset <= bytes_ && extent.bytes <= bytes_ - extent.offset;
@@ -53,6 +53,9 @@ class Mapping {
 
  private:
   Mapping();
+  const SegmentTail& tail() const {
+    return *reinterpret_cast<const SegmentTail*>(headers_ + header_bytes_ / sizeof(SlotHeader));
+  }
   const pid_t owner_;  // in a forked child these addresses are somebody else's
   uint8_t* memory_ = nullptr;
   uint8_t* for_views_ = nullptr;

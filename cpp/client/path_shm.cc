@@ -79,8 +79,7 @@ class ShmPath final : public DataPath {
             ? read_to_gpu(slots, client_.copier(), leases, first, blocks, range, limits)
             : read_blocks(memory, client_.copier(), leases, first, blocks, range, limits);
     for (size_t i = 0; i < blocks.size() && !outcome.too_small; ++i) {
-      const bool freed = outcome.statuses[i] == Status::kCorrupt && leases.mapping->node_ended();
-      if (freed || reused(leases, leases.items[first + i])) {  // The bytes may be another block's.
+      if (reused(leases, leases.items[first + i])) {  // The bytes may be another block's.
         wipe(blocks[i]);
         outcome.fail(i, Status::kUnavailable);
         outcome.revoked = true;

@@ -35,8 +35,9 @@ static_assert(sizeof(SlotHeader) == 64);
 // What follows the headers in their file. A client finds it by the file's size.
 struct SegmentTail {
   LivenessWord liveness;
-  // While this is zero, all reads of the pool are checksummed, and no process will get it after this
-  // one. Then a client may free its pages as soon as the node has died.
+  // If this is zero when the node dies, a client frees the pool's pages, and all clients discard what
+  // they copy from then on. It counts hits, views, clients that do not know this rule, a next process
+  // that will get the pool, and reserved huge pages, where touching a freed page can raise SIGBUS.
   std::atomic<uint32_t> num_needs;
 };
 
@@ -73,6 +74,7 @@ class Segment {
   uint32_t slots_max() const { return slots_max_; }
   uint64_t bytes() const { return uint64_t{num_frames_} * kFrameBytes; }
   const char* pages() const;  // "hugetlb", "transparent huge" or "4 KiB"
+  bool has_reserved_pages() const { return pages_ == Pages::kReservedHuge; }
   const std::string& numa() const { return interleave_.describe(); }
   int data_fd() const { return data_fd_; }
   int header_fd() const { return header_fd_; }

@@ -76,6 +76,7 @@ Node::Node(std::unique_ptr<Segment> segment, std::unique_ptr<Tier> tier, const N
   limits_.stuck_bytes_max = segment_->bytes() / 4;
   limits_.random = next_random;
   limits_.num_needs = &segment_->tail().num_needs;
+  if (segment_->has_reserved_pages()) keep_pages_after_death();
   const uint32_t kept_frames =
       kept == nullptr ? 0 : std::min(kept->head().populated_frames, segment_->num_frames());
   pool_.add_frames(0, kept_frames);
@@ -101,7 +102,7 @@ Node::~Node() {
 }
 
 void Node::stop() {
-  segment_->tail().num_needs.fetch_add(1);  // Clients free the pool only after a sudden death.
+  keep_pages_after_death();  // Clients free the pool only after a sudden death.
   {
     const std::lock_guard lock(mutex_);
     stopping_ = true;

@@ -56,6 +56,7 @@ class Node {
   void versions_known();  // A master has told what was cleared.
   // Returns a descriptor of the pool for this session's client alone. Throws length_error.
   Descriptor open_for_client(Session& session);
+  void keep_pages_after_death() { segment_->tail().num_needs.fetch_add(1); }
   // From now on a client that maps the pool keeps its slots when its session ends.
   void begin_handover();
   Nanos away_for() const { return limits_.handing_over.load() ? keep_pool_ns_ : 0; }

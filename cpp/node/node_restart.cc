@@ -71,7 +71,7 @@ Descriptor Node::open_for_client(Session& session) {
 }
 
 void Node::begin_handover() {
-  segment_->tail().num_needs.fetch_add(1);
+  keep_pages_after_death();
   const std::lock_guard lock(mutex_);
   for (const auto& session : sessions_) {
     if (auto held = session.lock()) handed_over_.push_back(std::move(held));

@@ -35,7 +35,7 @@ struct SessionLimits {
   uint64_t stuck_bytes_max = 0;  // per session; beyond it nothing more is granted
   std::function<uint64_t()> random;
   std::atomic<uint64_t> view_bytes{0};
-  std::atomic<uint32_t>* num_needs = nullptr;  // of the segment's tail; each view counts there
+  std::atomic<uint32_t>* num_needs = nullptr;  // of the segment's tail; hits and views count there
   // The pool goes to the next process, so clients that map it keep their slots beyond their sessions.
   std::atomic<bool> handing_over{false};
 };

@@ -408,6 +408,7 @@ OpenService serve_node(const std::shared_ptr<Node>& node, std::shared_ptr<Exposu
                            maps_memory};
     node->blocks().quotas.bind(*node->blocks().namespaces.open(digest),
                                wire::label_in(hello.record));
+    if (maps_memory && hello.version_max < 3) node->keep_pages_after_death();
     if (exposure != nullptr) context.reader = make_reader(exposure);
     return std::make_unique<NodeService>(std::move(context));
   };

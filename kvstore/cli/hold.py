@@ -8,8 +8,8 @@ from typing import Annotated
 
 import typer
 
-from kvstore.cli.node import LogFormat, StopOnEof
-from kvstore.cli.shared import exits
+from kvstore.cli.node import LogFormat
+from kvstore.cli.shared import StopOnEof, exits
 from kvstore.log import Log
 from kvstore.node.hold import run_holder
 from kvstore.node.options import NodeOptions

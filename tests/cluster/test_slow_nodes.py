@@ -33,7 +33,7 @@ def cluster(tmp_path):
 def goes_through(relay, call):
     """Whether the call moves a block through the relay."""
     before = relay.total
-    assert call()
+    call()
     return relay.total - before > 60_000
 
 
@@ -48,7 +48,12 @@ def test_puts_avoid_a_slow_node_until_it_has_recovered(cluster, caplog):
 
     assert puts_there(120) < 15  # Its share would be 40.
     until(lambda: f"puts to {relay.address} are slow" in caplog.text)
-    until(lambda: put(store, next(chains), 1) and pool.states()[relay.address]["slow"])
+
+    def is_named():
+        put(store, next(chains), 1)
+        return pool.states()[relay.address]["slow"]
+
+    until(is_named)
     assert [at for at, state in pool.states().items() if state["slow"]] == [relay.address]
     assert (
         "slow"

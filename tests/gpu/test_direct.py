@@ -107,7 +107,7 @@ def test_a_node_that_is_killed_during_a_load_leaves_no_wrong_page(gpu, tmp_path,
         gpu.fake_plant(b"")
         failed = engine.finish().failed_pages
         assert engine.right_pages() == set(range(128)) - failed
-        assert len(failed) == (0 if transport == "shm" else 64)  # A mapping outlives its node.
+        assert len(failed) == (128 if transport == "shm" else 64)  # A dead node's pages are freed.
 
         node.start()  # Its new pool is pinned in place of the old one.
         until(lambda: store.match_prefix(engine.keys).answered)

@@ -18,7 +18,7 @@ from builders import run_python, write_private
 import kvstore
 from kvstore.errors import CannotListen, InvalidArgument
 from kvstore.log import Log
-from kvstore.node.process import _make_free, _own_folder
+from kvstore.node.process import _own_folder, make_free
 
 ANY = kvstore.BlockSpec("any", block_bytes=None)
 
@@ -37,16 +37,16 @@ def bound(path: Path, listening: bool) -> Iterator[None]:
 
 def test_only_a_socket_nobody_listens_on_is_removed(tmp_path: Path) -> None:
     path = tmp_path / "node.sock"
-    _make_free(path)
+    make_free(path)
     with bound(path, listening=True), pytest.raises(CannotListen, match="in use"):
-        _make_free(path)
+        make_free(path)
     assert path.exists()
-    _make_free(path)
+    make_free(path)
     assert not path.exists()
     for make in (path.touch, path.mkdir):
         make()
         with pytest.raises(CannotListen, match="is no socket"):
-            _make_free(path)
+            make_free(path)
         path.rmdir() if path.is_dir() else path.unlink()
 
 

@@ -255,7 +255,8 @@ def test_every_option_of_the_core_has_its_name_in_python() -> None:
     """They are passed by name, so one that was renamed on one side would keep its default."""
     both = (NodeOptions(), kvstore.StoreOptions())
     unmatched = {name for name in NODE_DEFAULTS if not any(hasattr(each, name) for each in both)}
-    assert unmatched == {"lease_ns", "grant_ns", "io_uring", "host_root"}  # converted, or for tests
+    converted, for_tests = {"lease_ns", "grant_ns", "io_uring", "kept_pool"}, {"host_root"}
+    assert unmatched == converted | for_tests
 
 
 def test_a_token_is_not_shown() -> None:
