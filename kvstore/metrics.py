@@ -266,7 +266,7 @@ def tenant_figures(summary: Mapping[str, Any]) -> Iterator[Metric]:
 
 def slow_figure(slow: Mapping[str, bool]) -> Metric:
     """Of a master, by the nodes' addresses."""
-    words = "1: clients of this master have found the node slow in the last 30 s, and avoid it"
+    words = "1: clients have found the node slow in the last 30 s, and avoid it"
     family = GaugeMetricFamily("kvstore_member_slow", words, labels=["node"])
     for address, is_slow in slow.items():
         family.add_metric([address], is_slow)

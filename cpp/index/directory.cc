@@ -110,7 +110,17 @@ std::vector<NodeNumber> Directory::slow_nodes(Nanos now) const {
   std::vector<NodeNumber> slow;
   const std::lock_guard lock(mutex_);
   for (const auto& [number, member] : members_) {
-    if (now < member.slow_until) slow.push_back(number);
+    if (now < member.slow_until || other_masters_.find_slow(member.epoch, now))
+      slow.push_back(number);
+  }
+  return slow;
+}
+
+std::vector<uint64_t> Directory::own_slow_epochs(Nanos now) const {
+  std::vector<uint64_t> slow;
+  const std::lock_guard lock(mutex_);
+  for (const auto& [number, member] : members_) {
+    if (now < member.slow_until) slow.push_back(member.epoch);
   }
   return slow;
 }

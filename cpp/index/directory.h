@@ -87,7 +87,8 @@ class Directory {
   std::vector<Member> members() const;
   std::vector<wire::NodeState> states() const;
   void note_slow(std::span<const NodeNumber> nodes, Nanos now);  // as a client has found them
-  std::vector<NodeNumber> slow_nodes(Nanos now) const;
+  std::vector<NodeNumber> slow_nodes(Nanos now) const;           // by the clients of any master
+  std::vector<uint64_t> own_slow_epochs(Nanos now) const;
   // Another one with every change that clients should hear of.
   uint64_t version(Nanos now) const;
   // Whether it knows what every node holds: all had time to join, and have told everything.

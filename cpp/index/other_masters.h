@@ -1,5 +1,5 @@
-// The match counts of a cluster's other masters. Each master answers only its own clients, and no
-// master connects to another, so the nodes carry the counts between them.
+// The match counts and slow nodes of a cluster's other masters. Each master answers only its own
+// clients, and no master connects to another, so the nodes carry these between them.
 // Threads: any. No clock in here: `now` is an argument.
 #pragma once
 
@@ -9,6 +9,7 @@
 #include <map>
 #include <mutex>
 #include <string>
+#include <vector>
 
 #include "values/types.h"
 #include "wire/wire_operators.h"
@@ -35,6 +36,7 @@ class OtherMasters {
     std::erase_if(masters_, [&](const auto& each) { return now - each.second.heard > kExpiry; });
     Master& master = masters_[matches.master];
     master.heard = now;
+    master.slow = matches.slow;
     for (const wire::MatchCount& count : matches.counts) {
       Counts& known = master.by_namespace[count.digest];
       known = {std::max(known.requested, count.requested), std::max(known.hits, count.hits)};
@@ -55,10 +57,18 @@ class OtherMasters {
     return all;
   }
 
+  bool find_slow(uint64_t epoch, Nanos now) const {
+    const std::lock_guard lock(mutex_);
+    return std::ranges::any_of(masters_, [&](const auto& each) {
+      return now - each.second.heard <= kExpiry && std::ranges::count(each.second.slow, epoch) > 0;
+    });
+  }
+
  private:
   struct Master {
     Nanos heard = 0;
     std::map<std::string, Counts> by_namespace;
+    std::vector<uint64_t> slow;  // epochs
   };
   std::atomic<Nanos> send_at_{0};
   mutable std::mutex mutex_;

@@ -79,6 +79,7 @@ void Orders::on_reply(size_t master, const Address& address, wire::Reported repo
     answered_.store(monotonic_now());
     node_->replication().note_drain(drain, reported.copies.drain);
     plan_ = std::move(reported.copies);
+    short_blocks_ = plan_.drain.left;
   } else {
     unfollow(master);
     if (reported.leads && std::exchange(refused_term_, reported.term + 1) != reported.term + 1) {
@@ -141,7 +142,7 @@ bool Orders::offering(size_t master) const {
 
 uint64_t Orders::short_blocks() const {
   const std::lock_guard lock(mutex_);
-  return plan_.drain.left;
+  return short_blocks_;
 }
 
 wire::DrainProgress Orders::drain(Nanos deadline) {

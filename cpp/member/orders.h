@@ -61,7 +61,8 @@ class Orders {
   std::optional<size_t> leader_;
   uint64_t term_ = 0;
   uint64_t refused_term_ = 0;
-  wire::CopyPlan plan_;  // the last one, without its orders
+  wire::CopyPlan plan_;        // the last one, without its orders
+  uint64_t short_blocks_ = 0;  // The last leader's count stands while nobody leads.
   Survey survey_;
   std::future<Survey> next_survey_;
   bool next_survey_stale_ = false;  // An earlier leader wanted it.

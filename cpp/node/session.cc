@@ -206,7 +206,7 @@ void Session::keep(const std::shared_ptr<LeaseBatch>& batch, Nanos now) {
   const std::lock_guard lock(mutex_);
   leases_.emplace(batch->id, batch);
   num_asked_ += batch->weight();
-  if (batch->is_hit && limits_.num_needs != nullptr) limits_.num_needs->fetch_add(1);
+  if (batch->needs_pages && limits_.num_needs != nullptr) limits_.num_needs->fetch_add(1);
   if (!over_) return;
   batch->release_asked = true;
   if (batch->reading == 0) let_go(*batch, true);
@@ -216,7 +216,7 @@ std::shared_ptr<LeaseBatch> Session::lookup(std::span<const BlockKey> keys, size
                                             Nanos now, bool begin_read) {
   auto batch = std::make_shared<LeaseBatch>();
   batch->reading = begin_read ? 1 : 0;
-  batch->is_hit = run;
+  batch->needs_pages = run && maps_pool;
   const uint64_t number = blocks_.clock.next(now);
   blocks_.stripes.for_keys(keys.first(skip), space_, [&](size_t depth, const BlockName& name) {
     blocks_.table.touch(name, make_stamp(number, depth), false);
@@ -276,7 +276,7 @@ void Session::let_go(LeaseBatch& batch, bool revoked) {
   batch.ended = true;
   batch.revoked = revoked;
   if (batch.kind == LeaseKind::kView) limits_.view_bytes.fetch_sub(batch.bytes);
-  if (batch.is_hit && limits_.num_needs != nullptr) limits_.num_needs->fetch_sub(1);
+  if (batch.needs_pages && limits_.num_needs != nullptr) limits_.num_needs->fetch_sub(1);
   // The client of a revoked view may live, and go on reading.
   if (batch.kind == LeaseKind::kView && !revoked && limits_.num_needs != nullptr)
     limits_.num_needs->fetch_sub(1);
@@ -324,7 +324,7 @@ std::shared_ptr<LeaseBatch> Session::adopt(Session& issuer, LeaseBatch& source, 
   if (!issuer.begin_read(source)) return nullptr;
   auto batch = std::make_shared<LeaseBatch>();
   batch->items = source.items;
-  batch->is_hit = true;
+  batch->needs_pages = maps_pool;
   for (const auto& item : batch->items) {
     if (item) blocks_.table.lease_again(item->entry);
   }

@@ -117,7 +117,9 @@ class Session {
   // The same, if it holds no grant, view or pin; else false.
   bool end_all_if_idle();
 
-  // Its client maps the pool through a file with this lock (manifest.h). It is set before any use.
+  // Whether its client maps the pool, and the lock of that file if the pool is kept (manifest.h).
+  // Both are set before any use.
+  bool maps_pool = false;
   uint64_t mapping_lock = 0;
   std::vector<std::pair<SlotId, uint64_t>> slots() const;  // granted or leased, with their lengths
 

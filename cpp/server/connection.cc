@@ -59,8 +59,8 @@ Connection::~Connection() {
 // From wire 3 on, a client says so if its token is another; an older one only hangs up. At a unix
 // socket that is usual: clients look there for the nodes of other hosts, which have the same path.
 void Connection::log_unfinished_handshake() {
-  if (hello_.wants_memory) return;
-  if (version_ >= 3) {
+  if (hello_.wants_memory && version_ >= 3) return;
+  if (hello_.wants_memory || version_ >= 3) {
     parts_.tell("info", "connection closed", named("the client hung up during the handshake"));
     return;
   }

@@ -368,6 +368,7 @@ class NodeService final : public Service {
  public:
   explicit NodeService(RequestContext context) : context_(std::move(context)) {
     Node& node = context_.store->node();
+    context_.store->session().maps_pool = context_.maps_memory;
     if (context_.maps_memory && node.keeps_pool())
       data_ = node.open_for_client(context_.store->session());
   }

@@ -93,7 +93,8 @@ void exchange_wire3(Directory& directory, const wire::Report& message, wire::Rep
     if (matches.master != directory.name()) directory.other_masters().hear(matches, now);
   }
   if (directory.other_masters().is_time_to_send(now))
-    reported->matches = {directory.name(), directory.tenancy().match_counts()};
+    reported->matches = {directory.name(), directory.tenancy().match_counts(),
+                         directory.own_slow_epochs(now)};
 }
 
 Outcome report(Directory& directory, const wire::Report& message, uint16_t version, Nanos now) {

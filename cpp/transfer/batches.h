@@ -86,7 +86,7 @@ struct LeaseBatch {
   std::vector<std::optional<Found>> items;
   uint64_t bytes = 0;
   uint32_t reading = 0;
-  bool is_hit = false;  // The caller holds it, and not only one call.
+  bool needs_pages = false;  // It is a hit, which stays readable in a mapping when the node dies.
   bool release_asked = false;
   bool revoked = false;
   bool ended = false;

@@ -155,7 +155,7 @@ struct Report {
   std::vector<MasterMatches> matches{};   // of other masters
   Restart restart{};
   void fields3(auto& c) {
-    c.list(revocations, kTenantsMax, 8)(revocations_seen).list(matches, kRelayedMastersMax, 12);
+    c.list(revocations, kTenantsMax, 8)(revocations_seen).list(matches, kRelayedMastersMax, 16);
     c(restart);
   }
 };

@@ -14,6 +14,7 @@ namespace kvstore::wire {
 inline constexpr uint32_t kSessionsMax = 1 << 16;     // in one list
 inline constexpr uint32_t kMatchCountsMax = 1 << 16;  // of one master
 inline constexpr uint32_t kRelayedMastersMax = 8;
+inline constexpr uint32_t kSlowNodesMax = 1 << 16;
 inline constexpr uint32_t kNameBytesShown = 256;
 
 // Only the tenant's token of this generation is valid.
@@ -33,7 +34,8 @@ struct MatchCount {
 struct MasterMatches {
   uint64_t master = 0;  // It is random for each start. Zero means that there are no counts here.
   std::vector<MatchCount> counts;
-  void fields(auto& c) { c(master).list(counts, kMatchCountsMax, 20); }
+  std::vector<uint64_t> slow{};  // the epochs of the nodes that its clients find slow
+  void fields(auto& c) { c(master).list(counts, kMatchCountsMax, 20).list(slow, kSlowNodesMax, 8); }
 };
 
 struct ListedSession {

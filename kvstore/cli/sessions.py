@@ -66,7 +66,11 @@ def _sessions_at(server: str, token: bytes) -> tuple[list[dict[str, Any]], str]:
         sessions, whole = _core.sessions_at(server, token, TIMEOUT_NS)
     except KvstoreError as error:
         return [], str(error)
-    own = [{"server": server, **each} for each in sessions if not each.pop("tool")]
+    own = [
+        {"server": server, **each}
+        for each in sessions
+        if not each.pop("tool") or each["token"] == "tenant"
+    ]
     own.sort(key=lambda each: -each["age_s"])
     return own, "" if whole else f"{server} has more sessions than one answer holds"
 

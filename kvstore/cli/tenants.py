@@ -25,7 +25,7 @@ from kvstore.tokens import check_tenant, tenant_token
 ASK_S: Final = 3
 CHANGE_S: Final = 15
 ID_SHOWN: Final = 12
-BARE_BYTES_MIN: Final = 1 << 20  # A smaller number has more likely lost its unit.
+BARE_BYTES_MIN: Final = 4096  # A smaller number has more likely lost its unit.
 MASTER: Final = f"127.0.0.1:{PORT}"
 Master = Annotated[
     str, typer.Option(metavar="HOST:PORT", help="The master; several are separated by commas.")

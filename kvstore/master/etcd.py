@@ -6,6 +6,7 @@ PREFIX/versions/ID     a namespace's version, ten digits, so that etcd can compa
 PREFIX/quotas/TENANT   JSON
 PREFIX/revocations/TENANT   the generation of its token, ten digits
 PREFIX/writes          put with each of these three, so etcd's version of this key counts them
+PREFIX/restores        how many restores the masters have made good, ten digits
 """
 
 from __future__ import annotations
@@ -34,6 +35,7 @@ class EtcdState:
         self._lease = ""
         self._revision = 0
         self._writes = (0, 0)  # the counter's create revision, and its count
+        self._restores = 0
         self._rewound = self._older = False  # until a sync has said so
         self._published = ("", 0)  # the lease, and the number of nodes
         self._level_ns = time.monotonic_ns()  # when no other master last heard more nodes
@@ -56,16 +58,17 @@ class EtcdState:
             {"key": self._key("leader")},
             self._range("masters"),
             {"key": self._key("writes")},
+            {"key": self._key("restores")},
             self._range("quotas"),
             self._range("revocations"),
             {**self._range("versions"), "min_mod_revision": self._revision + 1},
         ]
         answer = self._post("kv/txn", {"success": [{"request_range": each} for each in reads]})
         revision = int(answer["header"]["revision"])
-        leader, masters, writes, quotas, generations, versions = (
+        leader, masters, writes, restores, quotas, generations, versions = (
             each["response_range"].get("kvs", []) for each in answer["responses"]
         )
-        if self._notice_restore(revision, writes):
+        if self._notice_restore(revision, writes, _version_in(restores[0]) if restores else 0):
             return self._sync(nodes)
         if not writes:  # Without it, the loss of what a master of 0.2 has stored would not show.
             self._post("kv/txn", {"success": [self._count_write()]})
@@ -92,16 +95,22 @@ class EtcdState:
         self._revision, self._rewound, self._older = revision, False, False
         return synced
 
-    def _notice_restore(self, revision: int, writes: Any) -> bool:
+    def _notice_restore(self, revision: int, writes: Any, restores: int) -> bool:
         """Whether etcd was restored or made anew. Its revision need not fall by that: a restore may
         bump it, and others may write there too.
         """
         created, count = self._writes
         now = (int(writes[0]["create_revision"]), int(writes[0]["version"])) if writes else (0, 0)
-        self._writes = now
-        if revision >= self._revision and created in (0, now[0]) and now[1] >= count:
+        # If another master has made a restore good, its lower count of writes is the newer one.
+        older = (restores, now[1]) < (self._restores, count)
+        if older:
+            restores = self._restores + 1
+            self._raise("restores", restores)
+        same = restores == self._restores and created in (0, now[0]) and now[1] >= count
+        self._writes, self._restores = now, restores
+        if (self._revision == 0 and not older) or (same and revision >= self._revision):
             return False
-        self._revision, self._rewound, self._older = 0, True, self._older or now[1] < count
+        self._revision, self._rewound, self._older = 0, True, self._older or older
         return True
 
     def _keep_lease(self) -> None:

@@ -35,6 +35,10 @@ def set_quota(master, tenant, dram):
     return ask(master, do="set quota", tenant=tenant, quota={"dram": dram})["dram"]
 
 
+def quotas_at(master):
+    return {each["tenant"]: each["quota"]["dram"] for each in ask(master, do="list")["tenants"]}
+
+
 @pytest.fixture
 def stack():
     with ExitStack() as entered:
@@ -103,3 +107,21 @@ def test_a_restore_is_noticed_although_the_revision_has_risen(stack, tmp_path):
     until(lambda: stored("quotas") == quota("changed", 2) | quota("new", 3), 30)
     until(lambda: list(stored("revocations").values()) == [encoded(f"{generation:010}")], 30)
     assert "etcd has lost data quotas_written_back=3" in master.log()
+
+
+def test_a_master_that_learns_of_a_restore_late_undoes_no_newer_quota(stack, tmp_path):
+    etcd = EtcdProcess(tmp_path)
+    stack.callback(etcd.kill)
+    early, late = (MasterProcess(tmp_path, "--etcd", etcd.url) for _ in range(2))
+    stack.callback(early.kill), stack.callback(late.kill)
+    for dram in range(1, 20):
+        set_quota(late, "alice", dram)
+    until(lambda: quotas_at(early) == {"alice": 19})
+    with late.paused():
+        etcd.kill()
+        shutil.rmtree(tmp_path / "etcd")
+        etcd.start()
+        until(lambda: "etcd has lost data" in early.log(), 30)
+        set_quota(early, "alice", 50), set_quota(early, "carol", 5)
+    until(lambda: "etcd has lost data" in late.log(), 30)
+    until(lambda: quotas_at(late) == quotas_at(early) == {"alice": 50, "carol": 5})

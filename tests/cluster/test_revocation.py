@@ -81,7 +81,9 @@ def test_a_node_that_misses_a_revocation_is_named_and_takes_it_later(pool):
         said = pool.run("tenants revoke bob", code=2)
     assert f"node {frozen.address}: it does not answer" in said
     assert f"node {quick.address}:" not in said
-    until(lambda: not served(bob), 30)
+    until(lambda: "bob" not in tenants_at(frozen), 30)
+    with pytest.raises(kvstore.NodeRefused, match="tenant bob was revoked"):
+        pool.of("bob", BOB, frozen.address)
 
     pool.master.kill()  # The nodes remember what its state has lost.
     (state := pool.folder / "state.json").unlink()

@@ -7,27 +7,34 @@ import time
 from functools import partial
 
 import pytest
-from nodes import until
+from nodes import MIB, until
 from pool import Pool, put, read
 from relay import Relay
+from test_standby import Replicated
 from typer.testing import CliRunner
 
+from kvstore import _core
 from kvstore.cli.main import app
 
 DELAY_S = 0.15
 
 
+def three_nodes(pool):
+    """Returns the relay through which clients reach the last one."""
+    port = pool.enter_context(socket.socket())
+    port.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    port.bind(("127.0.0.1", 0))  # The node can listen there beside it, and nobody else will.
+    address = f"127.0.0.1:{port.getsockname()[1]}"
+    relay = pool.enter_context(Relay(address))
+    pool.node("a", 64, hot_fraction=0), pool.node("b", 64, hot_fraction=0)
+    pool.node("c", 64, hot_fraction=0, listen=[address], advertise=relay.address)
+    return relay
+
+
 @pytest.fixture
 def cluster(tmp_path):
-    """Three nodes. Clients reach the last one through the relay."""
-    with Pool(tmp_path) as pool, socket.socket() as port:
-        port.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        port.bind(("127.0.0.1", 0))  # The node can listen there beside it, and nobody else will.
-        address = f"127.0.0.1:{port.getsockname()[1]}"
-        relay = pool.enter_context(Relay(address))
-        pool.node("a", 64, hot_fraction=0), pool.node("b", 64, hot_fraction=0)
-        pool.node("c", 64, hot_fraction=0, listen=[address], advertise=relay.address)
-        yield pool, relay
+    with Pool(tmp_path) as pool:
+        yield pool, three_nodes(pool)
 
 
 def goes_through(relay, call):
@@ -81,3 +88,19 @@ def test_reads_prefer_the_fast_replica(cluster):
     relay.delay_s = DELAY_S
     slow = sum(goes_through(relay, partial(read, store, chain, 1)) for chain in range(60))
     assert slow < 12  # Without a preference it would be half of them.
+
+
+def test_every_master_names_a_node_that_the_clients_of_one_find_slow(tmp_path):
+    with Replicated(tmp_path, 2) as pool:
+        relay = three_nodes(pool)
+        told, other = pool.masters
+        store, chains = pool.store(told.address), itertools.count()
+        until(lambda: store.usage().pool_bytes == 3 * 64 * MIB, 30)
+        relay.delay_s = DELAY_S
+
+        def named():
+            put(store, next(chains), 1)
+            nodes, _ = _core.nodes_at(other.address, b"", 10**10)
+            return [node["address"] for node in nodes if node["slow"]]
+
+        until(lambda: relay.address in named(), 30)

@@ -40,8 +40,8 @@ class Replicated(ExitStack):
             self.relays[master] = relay
         self.address = ",".join(master.address for master in self.masters)
 
-    def node(self, host, **options):
-        options = {"dram": 32 * MIB, "host": on_host(self.folder, host), **options}
+    def node(self, host, mib=32, **options):
+        options = {"dram": mib * MIB, "host": on_host(self.folder, host), **options}
         node = NodeProcess(self.folder, master=self.address, **options)
         self.callback(node.kill)
         until(lambda: node.log().count("joined") == len(self.masters))

@@ -248,6 +248,7 @@ class Server:
         self.addresses = lambda: ["there:1"]
         self.epoch = lambda: 7
         self.counts = dict
+        self.pool_state = lambda: {"draining": False}
     def event_fd(self):
         return self.events
     def take_events(self):

@@ -4,9 +4,11 @@ import os
 import re
 import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
+import raw
 from builders import write_private
 from nodes import CALL_TIMEOUT_S, MIB, MasterProcess, NodeProcess, until
 
@@ -85,6 +87,30 @@ def test_a_closed_hit_does_not_keep_a_dead_nodes_pool(node, viewed):
         pool = pool_of(node)
         node.kill()
         until(lambda: not mapped_mib(pool))
+
+
+@pytest.mark.parametrize("holder", ["nobody", "tcp", "shm", "wire 2"])
+def test_a_dead_nodes_pages_are_freed_unless_somebody_may_read_them(node, holder):
+    with connect(node) as store, ExitStack() as stack:
+        assert round_trip(store)
+        assert store.usage().blocks == 1  # The get's release has arrived.
+        if holder == "wire 2":
+            stack.enter_context(raw.Line(node.path)).greet(b"", version_max=2, wants_memory=True)
+        elif holder != "nobody":
+            other = stack.enter_context(connect(node, transport=holder))
+            hit = stack.enter_context(other.match_prefix(["a"]))
+        fds = Path(f"/proc/{node.pid}/fd").iterdir()
+        [data, *_] = [fd for fd in fds if "kvstore-data" in os.path.realpath(fd)]
+        file = stack.enter_context(data.open("rb"))  # Otherwise the last unmapping would free them.
+        node.kill()
+        if holder in ("nobody", "tcp"):
+            until(lambda: os.fstat(file.fileno()).st_blocks == 0)
+            return
+        time.sleep(0.5)
+        assert BLOCK in file.read()
+        if holder == "shm":
+            assert hit.read([back := bytearray(MIB)]).ok
+            assert back == BLOCK
 
 
 def test_a_clusters_client_warns_of_tcp_to_its_own_host_and_tries_again(tmp_path, caplog):
