@@ -88,7 +88,10 @@ class Journal:
 
     def close(self, patience_s: float = CLOSE_S) -> None:
         """Saves what is in memory, as far as the time goes."""
-        self._node.ssd_save(int(max(CLOSE_S, patience_s) * 1e9))
+        if lost := self._node.ssd_save(int(max(CLOSE_S, patience_s) * 1e9)):
+            self._hear(
+                f"{lost} pinned blocks are lost: the SSD tier had no time, room or write budget"
+            )
         self._over = True
         self._node.ssd_wake()
         for thread in self._threads:

@@ -17,6 +17,7 @@ class Admission {
   };
   Admission(const Options& options, uint64_t capacity_bytes, Nanos now);
   bool admits_all() const { return refused_.empty(); }
+  bool has_budget() const { return bytes_per_ns_ > 0; }
   // A block that was refused before counts as `reused`.
   bool admits(uint64_t name, bool reused, bool tier_full, Nanos now);
   // Takes bytes from the budget, if it has so many. Every write passes here.

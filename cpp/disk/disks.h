@@ -46,6 +46,7 @@ class Disks {
   std::optional<Regions::Room> reserve(uint64_t length, uint32_t stream, bool* later);
   bool admits(uint64_t name, bool reused);
   bool admits_all() const { return admission_->admits_all(); }
+  bool has_budget() const { return admission_->has_budget(); }
   uint64_t free_bytes() const;  // that it takes before it loses blocks
   Stamp next_victim() const;    // the last use of the region that is reused next
   bool behind() const;          // who asks for room is told `later`

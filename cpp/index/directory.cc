@@ -40,6 +40,7 @@ void Directory::admit(const Member& member, Nanos now) {
   known.counts = before.counts;
   known.heard = before.heard;
   known.slow_until = before.slow_until;
+  known.restarts_until = before.restarts_until;
   known.state = before.state;
   known.revocations_seen = before.revocations_seen;
   if (same) return;
@@ -114,6 +115,12 @@ std::vector<NodeNumber> Directory::slow_nodes(Nanos now) const {
       slow.push_back(number);
   }
   return slow;
+}
+
+void Directory::note_restart(NodeNumber number, Nanos until) {
+  const std::lock_guard lock(mutex_);
+  if (const auto at = members_.find(number); at != members_.end())
+    at->second.restarts_until = until;
 }
 
 std::vector<uint64_t> Directory::own_slow_epochs(Nanos now) const {

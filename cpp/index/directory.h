@@ -42,7 +42,7 @@ struct Member {
   wire::NodeCounts counts{};  // as it says itself
   Nanos heard = 0;
   wire::NodeState state{};
-  Nanos slow_until = 0;
+  Nanos slow_until = 0, restarts_until = 0;
   std::optional<uint64_t> revocations_seen{};  // A node before wire 3 takes none.
 };
 
@@ -89,6 +89,7 @@ class Directory {
   void note_slow(std::span<const NodeNumber> nodes, Nanos now);  // as a client has found them
   std::vector<NodeNumber> slow_nodes(Nanos now) const;           // by the clients of any master
   std::vector<uint64_t> own_slow_epochs(Nanos now) const;
+  void note_restart(NodeNumber number, Nanos until);
   // Another one with every change that clients should hear of.
   uint64_t version(Nanos now) const;
   // Whether it knows what every node holds: all had time to join, and have told everything.

@@ -107,7 +107,7 @@ NodeLoad Blocks::load(Nanos now) const {
   const TierStatus tier = tier_index.status();
   NodeLoad load{true, victim == kNoStamp ? 0 : clock.age_of(victim, now)};
   const uint64_t free_in_tier = tier_index.tier() == nullptr ? 0 : tier_index.tier()->free_bytes();
-  load.free_bytes = evictor.free_bytes() + free_in_tier;
+  load.free_bytes = evictor.free_bytes() + (tier.has_budget ? 0 : free_in_tier);
   if (tier.online && free_in_tier == 0) load.ssd_age = clock.age_of(tier.next_victim, now);
   if (tier.admits_all) load.eviction_age = std::max(load.eviction_age, load.ssd_age);
   load.excess_bytes = quotas.excess_bytes();

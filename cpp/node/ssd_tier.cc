@@ -209,7 +209,7 @@ void SsdTier::restore_pins() {
     disks_->disk(disk).note_changed_uses();
 }
 
-void SsdTier::save(Blocks& blocks, bool pool_is_kept, Nanos deadline) {
+uint64_t SsdTier::save(Blocks& blocks, bool pool_is_kept, Nanos deadline) {
   restore_pins();  // It waits for one that is under way, which would clear the pins that this sets.
   // It writes no more than the tier has room for, so that the oldest do not replace the youngest.
   const uint64_t last_generation = disks_->lives() + disks_->regions_to_save();
@@ -235,16 +235,19 @@ void SsdTier::save(Blocks& blocks, bool pool_is_kept, Nanos deadline) {
     while (monotonic_now() < deadline && disks_->on() && !blocks.evictor.write_back(ref, at_risk))
       std::this_thread::sleep_for(std::chrono::milliseconds(1));
   }
+  uint64_t lost_pins = 0;
   blocks.stripes.for_each([&](const LockedStripe& stripe) {
     stripe->for_each_live([&](uint32_t id, const Entry& entry) {
       const Namespace& space = blocks.namespaces.at(entry.name_space());
       const auto copy = blocks.tier_index.find(stripe, blocks.stripes.name(entry.key, space));
+      if (!copy && !pool_is_kept && entry.has(Entry::kKept)) ++lost_pins;
       if (!copy) return;
       touch(*copy, blocks.order.stamp_of(stripe, id), stripe->replicas[id], false);
       disk_of(*copy).set_kept(to_disk(*copy), entry.has(Entry::kKept));
     });
   });
   disks_->finish(std::max(deadline, monotonic_now() + kFinishTimeout));
+  return lost_pins;
 }
 
 }  // namespace kvstore

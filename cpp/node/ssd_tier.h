@@ -23,7 +23,8 @@ class SsdTier final : public Tier {
                                        const std::vector<std::optional<JournalTable>>& journals);
   // Writes what is in DRAM, the youngest first, until the deadline, so that a restart finds it.
   // If the pool is kept, only pinned blocks are written.
-  void save(Blocks& blocks, bool pool_is_kept, Nanos deadline);
+  // It returns how many pinned blocks are lost, since they were not written.
+  uint64_t save(Blocks& blocks, bool pool_is_kept, Nanos deadline);
 
   void start(TierIndex& index, Callback wake_evictor, Callback room_freed) override;
   bool admits(uint64_t fingerprint, bool reused) override;
@@ -38,7 +39,8 @@ class SsdTier final : public Tier {
             const std::function<bool()>& stopped, const std::function<size_t()>& prepare) override;
   int64_t erase(TierRef ref, bool persisted) override;
   TierStatus status() const override {
-    return {disks_->on(), disks_->catch_ups(), disks_->next_victim(), disks_->admits_all()};
+    return {disks_->on(), disks_->catch_ups(), disks_->next_victim(), disks_->admits_all(),
+            disks_->has_budget()};
   }
   bool behind() const override { return disks_->behind(); }
   uint64_t free_bytes() const override { return disks_->free_bytes(); }

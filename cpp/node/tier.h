@@ -34,6 +34,7 @@ struct TierStatus {
   uint64_t catch_ups = 0;  // It grows whenever behind() may have ended.
   Stamp next_victim = 0;   // the last use of what it evicts next
   bool admits_all = true;
+  bool has_budget = false;  // Then its free space takes no blocks at the speed at which they come.
 };
 
 class Tier {

@@ -85,9 +85,12 @@ void bind_disk(py::module_& m, NodeClass& node) {
       .def("ssd_save",
            [](Node& self, int64_t timeout_ns) {
              ssd_of(self);  // It raises if there is none.
+             uint64_t lost_pins = 0;
              without_gil_if(true, [&] {
-               self.ssd_tier()->save(self.blocks(), self.away_for() > 0, until(timeout_ns));
+               lost_pins =
+                   self.ssd_tier()->save(self.blocks(), self.away_for() > 0, until(timeout_ns));
              });
+             return lost_pins;
            })
       .def("ssd_hold_back", [](Node& self) { ssd_of(self).hold_back(); })
       .def("ssd_close", [](Node& self) { ssd_of(self).close(); })

@@ -104,6 +104,7 @@ py::tuple nodes_at(const std::string& master, const std::string& token, int64_t 
     const bool has_disk = node.counts.disk_id != 0 && !only_kept_pool;
     fields["disk"] = !has_disk ? "none" : node.counts.disk_on ? "on" : "off";
     fields["slow"] = std::ranges::count(answer.slow, node.number) > 0;
+    fields["restarting"] = std::ranges::count(answer.restarting, node.number) > 0;
     fields["suspect"] = node.suspect && !state.load.draining;
     nodes.append(fields);
   }

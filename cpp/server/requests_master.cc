@@ -54,9 +54,13 @@ Outcome locate(Directory& directory, const wire::Locate& message, Tenancy::Match
 Outcome nodes(Directory& directory, Nanos now) {
   const auto [requested, hits] = directory.matched_in_cluster(now);
   const IndexUsage usage = directory.index().usage();
-  return answer_with(wire::NodesAre{nodes_of(directory.members()), usage.keys, usage.bytes,
-                                    requested, hits, directory.states(),
-                                    directory.slow_nodes(now)});
+  const std::vector<Member> members = directory.members();
+  std::vector<NodeNumber> restarting;
+  for (const Member& member : members) {
+    if (now < member.restarts_until) restarting.push_back(member.number);
+  }
+  return answer_with(wire::NodesAre{nodes_of(members), usage.keys, usage.bytes, requested, hits,
+                                    directory.states(), directory.slow_nodes(now), restarting});
 }
 
 // `joined` is told the number: this client's reports are under it alone.
@@ -99,6 +103,8 @@ void exchange_wire3(Directory& directory, const wire::Report& message, wire::Rep
 
 Outcome report(Directory& directory, const wire::Report& message, uint16_t version, Nanos now) {
   directory.planner().note_restart(message.node, message.restart, message.counts.disk_id, now);
+  if (message.restart.away_for > 0)
+    directory.note_restart(message.node, later(now, message.restart.away_for));
   wire::Reported reported;
   reported.known =
       directory.hear(message.node, message.counts, now, message.state,

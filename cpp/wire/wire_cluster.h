@@ -89,8 +89,9 @@ struct NodesAre {
   void fields(auto& c) { c.list(nodes, kNodesMax, 78)(keys)(index_bytes)(requested)(hits); }
   std::vector<NodeState> states{};  // one a node
   void fields2(auto& c) { c.list(states, kNodesMax, 91); }
-  std::vector<uint32_t> slow{};  // the nodes that clients have lately avoided
-  void fields3(auto& c) { c.list(slow, kNodesMax); }
+  std::vector<uint32_t> slow{};        // the nodes that clients have lately avoided
+  std::vector<uint32_t> restarting{};  // the nodes that have kept their pools, and are not overdue
+  void fields3(auto& c) { c.list(slow, kNodesMax).list(restarting, kNodesMax); }
 };
 
 // ---- namespaces --------------------------------------------------------------------------------

@@ -43,6 +43,7 @@ SPEC: Final = kvstore.BlockSpec("kvstore doctor", block_bytes=BLOCK_BYTES)
 PROBE_BYTES: Final = 4096
 PROBE_SPEC: Final = kvstore.BlockSpec("kvstore doctor", block_bytes=PROBE_BYTES)
 MEMBER_TIMEOUT_S: Final = 5.0
+DRIVE_WRITES_MAX: Final = 3  # a day, as in the shipped alert
 MEMBERS_AT_ONCE: Final = 32
 STATES: Final = {"ok": "green", "note": "yellow", "broken": "red"}
 
@@ -275,6 +276,9 @@ def members(master: NodeAddress) -> Iterator[Finding]:
 def member(node: dict[str, Any], secret: bytes) -> Finding:
     """One node, as `_core.nodes_at` describes it. The block is removed again."""
     about, name = f"node {node['address']}", [os.urandom(16).hex()]
+    if node.get("restarting"):
+        advice = "Start it again. Repairs wait for it until its --keep-pool-s has passed."
+        return Finding(about, "note", "it has stopped for a restart, and its pool is kept", advice)
     block, back = os.urandom(PROBE_BYTES), bytearray(PROBE_BYTES)
     advice = "Clients on this host cannot use it. Check its log, its --advertise and the firewall."
     try:
@@ -307,7 +311,10 @@ def member(node: dict[str, Any], secret: bytes) -> Finding:
     found = f"a block went there and came back, by {way}"
     if usage.ssd_capacity_bytes:
         wear = usage.ssd_daily_bytes / usage.ssd_capacity_bytes
-        found += f"; its SSD tier has had {wear:,.1f} drive writes a day"
+        found += f"; its SSD tier has had {wear:,.1f} drive writes a day since its start"
+        if wear > DRIVE_WRITES_MAX:
+            advice = "If that lasts and exceeds the drives' rating, set --ssd-write-budget."
+            return Finding(about, "note", found, advice)
     return Finding(about, "ok", found)
 
 

@@ -34,5 +34,5 @@ def hold_command(
     """
     with exits():
         checked = NodeOptions(keep_pool=str(socket.absolute()), log_format=log_format)
-        log = Log(sys.stderr, checked.log_format)
+        log = Log(sys.stderr, checked.log_format, "hold")
         run_holder(socket.absolute(), out=sys.stdout, log=log, until_eof=stop_on_eof)

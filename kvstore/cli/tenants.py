@@ -154,7 +154,10 @@ def revoke(tenant: TenantName, master: Master = MASTER, token_file: ClusterToken
         if token_file is None:
             raise InvalidArgument("give --token-file with the cluster's token")
         secret = parse_token(token_file)
+        known = call(master, secret, {"do": "list"}, CHANGE_S)["tenants"]
         done = call(master, secret, {"do": "revoke", "tenant": check_tenant(tenant)}, CHANGE_S)
+        if all(each["tenant"] != tenant for each in known):
+            note(f"kvstore: warning: {tenant} has neither blocks nor a quota; is the name right?")
         behind = [f"node {node}: {why}" for node, why in done["behind"].items()]
         if not done["settled"]:
             behind.append("perhaps others: the master has not heard from all nodes")

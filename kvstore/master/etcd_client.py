@@ -85,6 +85,8 @@ class EtcdClient:
             try:
                 return self._post_as_user(client, path, request)
             except self._failures as error:
+                # A restored etcd never answers a request whose token is younger than its data.
+                client.session.headers.pop("Authorization", None)
                 reasons.append(f"{client.base_url}: {_reason(error)}")
                 self._clients = [*self._clients[1:], client]
         raise StateUnavailable("; ".join(sorted(reasons)))
@@ -132,6 +134,8 @@ def _reason(error: Exception) -> str:
         return advice
     if "Timeout" in type(error).__name__:
         return "no answer in time"
+    if found := re.search(r"\[Errno -?\d+\] ([^'\")]*)", text):
+        return found[1]
     if found := re.search(r"\[SSL[^]]*\] ([^(']*)", text):
         return f"TLS: {found[1].strip()} (see --etcd-ca and --etcd-cert)"
     return text.rpartition(">: ")[2].rpartition("Caused by ")[2].rstrip("'\")")[:200]

@@ -58,7 +58,7 @@ class _Held:
 def run_holder(path: Path, *, out: TextIO, log: Log, until_eof: bool = False) -> None:
     """Serves until SIGTERM or SIGINT, or the end of stdin. Raises CannotListen."""
     held = _Held(log)
-    make_free(path)
+    make_free(path, "another holder; stop it, or name another path")
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as server, stop_signals() as signals:
         umask = os.umask(0o077)
         try:

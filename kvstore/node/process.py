@@ -410,7 +410,9 @@ def _locked(folder: Path) -> Iterator[None]:
         os.close(descriptor)
 
 
-def make_free(path: Path) -> None:
+def make_free(
+    path: Path, rival: str = "another node; stop it, or give this one another --listen or --socket"
+) -> None:
     """Removes a socket nobody listens on. Raises CannotListen if anything else is there."""
     try:
         mode = path.lstat().st_mode
@@ -419,10 +421,7 @@ def make_free(path: Path) -> None:
     if not stat.S_ISSOCK(mode):
         raise CannotListen(f"{path} exists and is no socket; remove it, or name another path")
     if not _is_stale(path):
-        raise CannotListen(
-            f"{path} is in use by another node; "
-            "stop it, or give this one another --listen or --socket"
-        )
+        raise CannotListen(f"{path} is in use by {rival}")
     path.unlink(missing_ok=True)
 
 

@@ -304,6 +304,7 @@ def test_kept_blocks_wait_for_a_master_and_miss_no_removal_or_clear(pool):
     assert pool.states()[node.address]["disk"] == "none"
     time.sleep(3)  # A master that has just started clears nothing.
     node.stop()
+    assert [at for at, state in pool.states().items() if state["restarting"]] == [node.address]
     with pytest.raises(kvstore.NodeUnavailable, match=node.address):
         store.remove(keys_of(store, 0))
     with pytest.raises(kvstore.NodeUnavailable, match="when it is back"):
@@ -315,6 +316,7 @@ def test_kept_blocks_wait_for_a_master_and_miss_no_removal_or_clear(pool):
         direct.remove(keys_of(direct, 0))
         direct.audit()
     until(lambda: "kept pool serves 16 of its 64 blocks" in node.log())
+    assert not pool.states()[node.address]["restarting"]
     assert [read(direct, chain) for chain in range(2)] == [0, CHAIN_BLOCKS]
     assert pool.enter_context(direct.attach(other.spec)).list() == []
 

@@ -104,3 +104,11 @@ def test_every_master_names_a_node_that_the_clients_of_one_find_slow(tmp_path):
             return [node["address"] for node in nodes if node["slow"]]
 
         until(lambda: relay.address in named(), 30)
+
+
+def test_an_ssd_without_write_budget_left_is_no_room_for_puts(tmp_path):
+    with Pool(tmp_path) as pool:
+        ssd = {"ssd": tmp_path / "ssd", "ssd_capacity": "64MiB", "ssd_write_budget": 1}
+        node = pool.node("a", **ssd)
+        until(lambda: pool.states()[node.address]["disk"] == "on")
+        assert 0 < pool.states()[node.address]["free_bytes"] <= 16 * MIB

@@ -125,9 +125,7 @@ def test_a_write_budget_is_a_bound_within_which_reused_blocks_go_first(opened: O
     bytes_a_second, began = 4 * MIB, time.monotonic()
     with opened(ssd_write_budget=bytes_a_second * 86_400 / (32 * MIB)) as store:
         time.sleep(1)
-        for number in range(
-            100
-        ):  # Ten times as much as the budget has, and a fifth of that reused.
+        for number in range(100):  # This is ten times as much as the budget has.
             put(store, names(10, 10 * number))
             if number % 4 == 0:
                 store.touch(names(1, 10 * number))
@@ -137,6 +135,13 @@ def test_a_write_budget_is_a_bound_within_which_reused_blocks_go_first(opened: O
         assert usage.ssd_admitted_bytes > bytes_a_second
         assert usage.ssd_daily_bytes > 0
         assert store.exists(names(1000)[::40]).all()
+
+
+def test_a_stop_warns_of_pins_beyond_the_write_budget(opened: Open, caplog) -> None:
+    with opened(ssd_write_budget=1) as store:
+        put(store, names(8))
+        assert store.pin(names(3), keep=True) == 3
+    assert "3 pinned blocks are lost" in caplog.text
 
 
 def test_pins_outlive_a_restart_and_an_unpin_outlives_the_next(opened: Open) -> None:
