@@ -62,9 +62,11 @@ struct Tiers {
     return blocks.tier_index.find_demoted(blocks.stripes.name(key, store->session().space()))
         .has_value();
   }
-  void save() { node->ssd_tier()->save(node->blocks(), monotonic_now() + 10'000 * kMillisecond); }
+  void save() {
+    node->ssd_tier()->save(node->blocks(), false, monotonic_now() + 10'000 * kMillisecond);
+  }
   Disks::Restored restore(const JournalTable& journal) {
-    return node->ssd_tier()->restore(node->blocks(), {journal})[0];
+    return node->ssd_tier()->restore(node->blocks(), node->promoter(), {journal})[0];
   }
   static std::vector<BlockMemory> memory(std::vector<uint8_t>& bytes) {
     return {BlockMemory(reinterpret_cast<uintptr_t>(bytes.data()), bytes.size())};

@@ -279,7 +279,7 @@ struct Range {
 struct NaivePool {
   struct Live {
     SlotId slot;
-    uint64_t bytes;
+    uint64_t slot_bytes;
     std::vector<Range> ranges;
   };
   std::vector<Live> live;
@@ -324,6 +324,7 @@ void random_step(SmallPool& small, NaivePool& naive, std::mt19937_64& random, Ch
   const uint64_t bytes =
       random() % 2 == 0 ? kSizes[random() % std::size(kSizes)] : draw_bytes(random, 8 * kMiB);
   const uint32_t unused = naive.unused_frames(small.pool.num_frames());
+  const uint64_t before = small.pool.taken_bytes();
   const auto taken = small.pool.take(bytes);
   check(shape_of(bytes), unused, taken.has_value());
   if (!taken) return;
@@ -331,7 +332,9 @@ void random_step(SmallPool& small, NaivePool& naive, std::mt19937_64& random, Ch
   REQUIRE(bytes_of(extents) == bytes);
   REQUIRE_FALSE(naive.overlaps(extents));
   if (random() % 2 == 0) small.pool.commit(taken->slot, key_of(1), bytes, 0, 0);
-  NaivePool::Live block{taken->slot, bytes, {}};
+  NaivePool::Live block{taken->slot, small.pool.taken_bytes() - before, {}};
+  const bool borrowed = block.slot_bytes == shape_bytes(shape_in(kLargeClass, bytes));
+  REQUIRE((borrowed || block.slot_bytes == shape_bytes(shape_of(bytes))));
   for (const Extent& extent : extents) {
     block.ranges.push_back({extent.offset, extent.offset + extent.bytes});
   }
@@ -349,7 +352,7 @@ TEST_CASE("the pool agrees with a list of byte ranges") {
         if (unused >= frames_for(1, shape)) REQUIRE(taken);
       });
       uint64_t bytes = 0;
-      for (const auto& block : naive.live) bytes += shape_bytes(shape_of(block.bytes));
+      for (const auto& block : naive.live) bytes += block.slot_bytes;
       const PoolUsage usage = small.pool.usage();
       REQUIRE(usage.taken_bytes == bytes);
       REQUIRE(usage.slots == naive.live.size());
@@ -362,7 +365,7 @@ TEST_CASE("the pool agrees with a list of byte ranges") {
   }
 }
 
-TEST_CASE("free_slots says what take hands out") {
+TEST_CASE("free_slots says what a class hands out") {
   static constexpr uint64_t kSizes[] = {
       40, 3000, 300 * kKiB, kMiB, kFrameBytes, 3 * kMiB - 5, 2 * kFrameBytes + 3000};
   for (uint64_t seed = 1; seed <= 200; ++seed) {
@@ -379,7 +382,7 @@ TEST_CASE("free_slots says what take hands out") {
     const uint64_t said = small.pool.free_slots(shape, UINT64_MAX);
     CHECK(small.pool.free_slots(shape, 3) == std::min<uint64_t>(3, said));
     uint64_t got = 0;
-    while (small.pool.take(bytes)) ++got;
+    while (small.pool.take_in(shape.size_class, bytes)) ++got;
     CAPTURE(bytes);
     REQUIRE(said == got);
     REQUIRE(small.pool.free_slots(shape, 1) == 0);
