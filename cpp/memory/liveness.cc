@@ -20,8 +20,8 @@ void wake_all(const LivenessWord& word) { syscall(SYS_futex, &word, FUTEX_WAKE, 
 void LivenessMark::tie_to_this_thread(LivenessWord& word) {
   static_assert(sizeof head_ == sizeof(robust_list_head));
   entry_ = &head_;
-  head_ = {static_cast<void*>(&entry_),
-           reinterpret_cast<intptr_t>(&word) - reinterpret_cast<intptr_t>(&entry_), nullptr};
+  head_ = {&entry_, reinterpret_cast<intptr_t>(&word) - reinterpret_cast<intptr_t>(&entry_),
+           nullptr};
   word.store(static_cast<uint32_t>(syscall(SYS_gettid)) | FUTEX_WAITERS);
   syscall(SYS_set_robust_list, &head_, sizeof head_);
 }

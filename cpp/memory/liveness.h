@@ -24,7 +24,7 @@ class LivenessMark {
  private:
   void* entry_ = nullptr;  // the one entry of the kernel's list
   struct {                 // robust_list_head
-    void* first;
+    void** first;
     intptr_t word_offset;
     void* pending;
   } head_{};

@@ -200,7 +200,7 @@ def test_the_rendered_manifests_are_current_and_accepted(
     assert kept == {file.name: file.read_text() for file in tmp_path.iterdir()}
     plane.create("Namespace", {"name": "plain"})
     plane.run("kubectl", "apply", "--validate=strict", "-n", "plain", "-f", str(tmp_path))
-    created(plane, "plain", master=3, node=1, engine=1)
+    created(plane, "plain", master=3, node=1, holder=1, engine=1)
 
 
 def test_helm_finds_no_fault_in_the_chart() -> None:
@@ -239,7 +239,8 @@ def test_monitoring_has_the_rules_and_the_dashboard_and_selects_each_daemon() ->
     assert set(selector["values"]) == {
         pod["metadata"]["labels"][selector["key"]]
         for pod in filter(None, pods)
-        if endpoint["port"] in [port["name"] for port in pod["spec"]["containers"][0]["ports"]]
+        if endpoint["port"]
+        in [port["name"] for port in pod["spec"]["containers"][0].get("ports", [])]
     }
 
 
