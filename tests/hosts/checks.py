@@ -359,7 +359,7 @@ def systemd_keeps_the_pool_at_a_restart_and_frees_it_at_a_stop():
     for folder in ("/run/systemd/system", "/run/systemd/user"):
         Path(folder).mkdir(parents=True, exist_ok=True)
     Path("/run/systemd/user/node.service").write_text("\n".join(lines))
-    os.environ["XDG_RUNTIME_DIR"] = "/run"
+    os.environ.update(XDG_RUNTIME_DIR="/run", SYSTEMD_IGNORE_CHROOT="1")
     subprocess.Popen(["/lib/systemd/systemd", "--user", "--log-level=err"])
     until(Path("/run/systemd/private").exists)
 
