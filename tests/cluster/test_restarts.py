@@ -192,10 +192,10 @@ def test_a_kill_at_any_moment_of_a_restart_gives_no_wrong_byte(node, version, ki
             client.send_signal(signal.SIGSTOP)
             node.process.terminate()
             if turn % 2 == 0:
-                time.sleep(generator.uniform(0, stop_s))
+                time.sleep(stop_s * generator.random() ** 3)  # Most of a stop is Python's exit.
             else:
                 node.stop()
-                after_s = generator.uniform(0.5, 1) * start_s
+                after_s = generator.uniform(0.8, 1.05) * start_s  # Most of it is imports.
                 killer = threading.Timer(after_s, lambda started: started.process.kill(), [node])
                 killer.start()
                 with suppress(AssertionError):

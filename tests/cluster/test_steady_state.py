@@ -17,7 +17,7 @@ from kvstore.cli.main import app
 
 SIZES = (16 << 10, 96 << 10, 160 << 10)  # two classes of small blocks, and large ones
 CHAT_BYTES = 480 << 10
-NODES, DRAM_MIB, SSD_MIB = 3, 48, 128
+NODES, DRAM_MIB, SSD_MIB = 3, 64, 128
 WORDS = np.arange(CHAT_BYTES // 8, dtype=np.uint64) * 40503
 
 
