@@ -19,7 +19,7 @@ POLL_S: Final = 0.2
 MASTER_AWAY_S: Final = 10.0  # A master that restarts takes the drain up again.
 FAILURES: Final = {
     "no destination": "no other node of wire 2 answers and takes blocks; add one",
-    "no master": "no master of 0.2 or later both answers it and leads; kvstore stat says why",
+    "no master": "it has no master of 0.2 or later that answers and leads; kvstore stat says why",
     "failed": "copies from it have failed; the other nodes' logs say why (copy failed)",
     "none": "the drain was cancelled, or the node has restarted",
 }
