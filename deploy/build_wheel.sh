@@ -25,7 +25,7 @@ tools=$work/tools
 micromamba create --quiet --yes --prefix "$tools" --override-channels --channel conda-forge \
   "python=$version" pip gxx_impl_linux-64=13 sysroot_linux-64=2.28 liburing patchelf
 export PATH=$tools/bin:$PATH
-unset PYTHONPATH KVSTORE_DEBUG KVSTORE_SANITIZE CPPFLAGS CXXFLAGS
+unset PYTHONPATH KVSTORE_DEBUG KVSTORE_SANITIZE CPPFLAGS CXXFLAGS PIP_QUIET  # The build's log is read below.
 python -m pip install --quiet --root-user-action=ignore 'auditwheel>=6'
 
 # A copy, so that nothing from an earlier build in the clone gets into the wheel.
