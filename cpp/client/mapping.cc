@@ -113,7 +113,7 @@ uint64_t Mapping::generation(uint32_t slot) const {
 #ifndef __SANITIZE_THREAD__                             // it does not know fences
   std::atomic_thread_fence(std::memory_order_acquire);  // what was copied was copied before
 #endif
-  if (node_ended() && tail().num_needs.load() == 0) return 0;  // Its pages may be freed already.
+  if (pages_unneeded()) return 0;  // They may be freed already.
   return headers_[slot].generation.load(std::memory_order_acquire);
 }
 
@@ -123,6 +123,8 @@ bool Mapping::populate(uint64_t backed, const std::atomic<bool>& stopping) {
     // Reading makes entries that can be written too, at a quarter of the price of writing. It is a
     // hint: what does not come now comes with its first use.
     madvise(memory_ + done, step, MADV_POPULATE_READ);
+    // The node may have died during this step, which then has undone a part of the freeing.
+    if (pages_unneeded()) free_pages(memory_ + done, step);
     populated_.store(done += step);
   }
   return !needs_populating();

@@ -56,6 +56,7 @@ class Mapping {
   const SegmentTail& tail() const {
     return *reinterpret_cast<const SegmentTail*>(headers_ + header_bytes_ / sizeof(SlotHeader));
   }
+  bool pages_unneeded() const { return node_ended() && tail().num_needs.load() == 0; }
   const pid_t owner_;  // in a forked child these addresses are somebody else's
   uint8_t* memory_ = nullptr;
   uint8_t* for_views_ = nullptr;

@@ -93,7 +93,8 @@ def test_a_closed_hit_does_not_keep_a_dead_nodes_pool(node, viewed):
 def test_a_dead_nodes_pages_are_freed_unless_somebody_may_read_them(node, holder):
     with connect(node) as store, ExitStack() as stack:
         assert round_trip(store)
-        assert store.usage().blocks == 1  # The get's release has arrived.
+        # A dying node that still populates its pool can add a page after the freeing.
+        until(lambda: mapped_mib(pool_of(node)) == [0, 32])
         if holder == "wire 2":
             stack.enter_context(raw.Line(node.path)).greet(b"", version_max=2, wants_memory=True)
         elif holder != "nobody":
