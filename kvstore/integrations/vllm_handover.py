@@ -52,11 +52,13 @@ def announcement(
     trouble: str,
     engine: str,
     lora: str,
+    limits: dict[str, int],
     *,
     alone: bool,
 ) -> dict[str, Any] | None:
     """The prefill engine's answer. `trouble`: why no blocks will come, if so. Beside other
-    connectors (not `alone`) the handover may be theirs, and a name that two use ends the engine."""
+    connectors (not `alone`) the handover may be theirs, and a name that two use ends the engine.
+    The request's `limits` are repeated, since routers replace its parameters by this answer."""
     own: dict[str, Any] = {"kvstore_tokens": tokens, "kvstore_namespace": namespace}
     if lora:
         own["kvstore_lora"] = lora
@@ -64,4 +66,5 @@ def announcement(
         own |= {"kvstore_tokens": 0, "kvstore_trouble": trouble}
     if not alone:
         return own if handover.directed else None
-    return {"do_remote_prefill": True, "do_remote_decode": False, "remote_engine_id": engine} | own
+    usual = {"do_remote_prefill": True, "do_remote_decode": False, "remote_engine_id": engine}
+    return usual | own | limits

@@ -24,6 +24,7 @@ from vllm.platforms import current_platform
 import kvstore
 from kvstore.integrations.vllm_handover import Handover, announcement, read_handover
 from kvstore.integrations.vllm_keys import RequestKeys
+from kvstore.integrations.vllm_limits import Limits, read_limits
 from kvstore.integrations.vllm_link import Link
 from kvstore.integrations.vllm_lora_scheduler import Adapter, SchedulerAdapters
 from kvstore.integrations.vllm_options import Options
@@ -43,6 +44,7 @@ class _Tracked:
 
     request: Any
     handover: Handover
+    limits: Limits
     arrived_s: float
     awaits: bool  # blocks that were announced
     adapter: Adapter | None = None
@@ -112,7 +114,13 @@ class Scheduler:
     def begin(self, request: Any) -> _Tracked:
         """Starts the match, so that it is done when vLLM asks."""
         handover = read_handover(request.kv_transfer_params)
-        tracked = _Tracked(request, handover, time.monotonic(), handover.handed)
+        limits = read_limits(request.kv_transfer_params)
+        if limits.invalid and self._warnings.due("limits"):
+            _log.warning(
+                "%s of request %s is not a whole number of at least 0, so it counts as 0",
+                *(limits.invalid[0], request.request_id),
+            )
+        tracked = _Tracked(request, handover, limits, time.monotonic(), handover.handed)
         self._tracked[request.request_id] = tracked
         if request.lora_request is not None:
             tracked.adapter = self._adapters.begin(request.lora_request)
@@ -158,7 +166,7 @@ class Scheduler:
         # vLLM computes the last token of a prompt that is held whole again. A state would count it
         # twice, a window may have lost what it needs, and a step that loads needs work to do.
         whole = not self._options.sync and all(g.whole_prefix for _, g in self._link.groups)
-        limit = request.num_tokens - (not whole)
+        limit = tracked.limits.load_end(num_computed, request.num_tokens - (not whole))
         tokens = tracked.saved
         if num_computed or self._lookahead or tokens > limit:
             tokens = tracked.match.longest(
@@ -196,7 +204,8 @@ class Scheduler:
 
     def _waits(self, tracked: _Tracked, num_computed: int) -> bool:
         """Whether blocks that a prefill engine has announced are missing, and may still come."""
-        most = self._hit_most(tracked.request)
+        most = tracked.limits.load_end(num_computed, self._hit_most(tracked.request))
+        most -= most % self._unit
         wanted = min(tracked.handover.awaited, most)
         found = self._prompt_hit(tracked)
         now, why = time.monotonic(), ""
@@ -279,6 +288,7 @@ class Scheduler:
             trouble,
             self._engine,
             tracked.lora,
+            tracked.limits.given,
             alone=self.alone,
         )
 
@@ -376,10 +386,11 @@ class Scheduler:
         # What is computed again was lost, but for a prompt's last token (`matched`).
         start = tracked.saved = min(tracked.saved, (first + 1) // unit * unit)
         offers = state.boundary_state_offloads.get(name, [])
-        if end // unit * unit <= start and not offers:
+        if tracked.limits.save_end(end) // unit * unit <= start and not offers:
             return
         # The number of a token that was just drawn may be unknown, so its block has no key yet.
         keyed = self._extend_keys(tracked, max(end, *(tokens for _, _, tokens in offers), 0))
+        keyed = tracked.limits.save_end(keyed)
         tracked.saved = max(start, min(end, keyed) // unit * unit)
         tables, spans, last = state.get_block_ids(name), [], tracked.saved
         for number, (table, group) in enumerate(self._link.groups):

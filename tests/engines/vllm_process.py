@@ -248,12 +248,13 @@ class Calls:
         logits=False,
         adapter=None,
         prompt_logprobs=False,
+        params=None,
         **kind,
     ):
         """`reset`: vLLM forgets its own cache first, and with `erase` its pages' bytes.
         `logits`: True for all, or how many of each
         step's. `adapter`: the fields of a `LoRARequest`, or a list with those of each prompt.
-        `kind`: see `make_prompt`.
+        `params`: the `kv_transfer_params`. `kind`: see `make_prompt`.
         """
         if reset:
             assert self._llm.reset_prefix_cache()
@@ -263,6 +264,7 @@ class Calls:
         if logits > 1:
             wanted = {"logprob_token_ids": list(range(logits))}
         wanted |= {"prompt_logprobs": 0} if prompt_logprobs else {}
+        wanted |= {"extra_args": {"kv_transfer_params": params}} if params else {}
         how = SamplingParams(temperature=0.0, max_tokens=tokens, ignore_eos=True, **wanted)
         seen = range(2048 if logits is True else logits)
         given = [make_prompt(prompt, **kind) for prompt in prompts]

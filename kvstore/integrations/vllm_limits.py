@@ -1,0 +1,37 @@
+"""What one request may load and save, by the names of vLLM's offloading in `kv_transfer_params`.
+
+The parameters come from clients, so anything may stand in them. Pure values.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Final
+
+LOAD: Final = "max_load_tokens"
+OFFLOAD: Final = "max_offload_tokens"
+
+
+@dataclass(frozen=True, slots=True)
+class Limits:
+    """`given` has the limits that the request names. Those in `invalid` count as 0 there."""
+
+    given: dict[str, int] = field(default_factory=dict)
+    invalid: tuple[str, ...] = ()
+
+    def load_end(self, computed: int, end: int) -> int:
+        """Where a load up to `end` must stop, if vLLM's own cache has `computed` tokens."""
+        return min(end, computed + self.given.get(LOAD, end))
+
+    def save_end(self, end: int) -> int:
+        """Where a save up to `end` must stop."""
+        return min(end, self.given.get(OFFLOAD, end))
+
+
+def read_limits(params: object) -> Limits:
+    """A scheduler cannot refuse a request, and a mistyped limit must not let a prompt in."""
+    if not isinstance(params, dict):
+        return Limits()
+    given = {name: params[name] for name in (LOAD, OFFLOAD) if params.get(name) is not None}
+    invalid = tuple(name for name, value in given.items() if type(value) is not int or value < 0)
+    return Limits(given | dict.fromkeys(invalid, 0), invalid)
