@@ -101,7 +101,7 @@ class KvstoreConnector(KVConnectorBase_V1, SupportsHMA):
 
     def reset_cache(self) -> bool:
         """The store is not cleared, since other engines may still have the old weights."""
-        self._scheduler.forget_weights("vLLM has reset the connector's cache")
+        self._scheduler.weights.forget("vLLM has reset the connector's cache")
         return True
 
     def request_finished(self, request: Any, block_ids: Any) -> tuple[bool, Any]:

@@ -105,6 +105,12 @@ def fails_by_page(kv_cache_config: Any) -> bool:
     )
 
 
+def pool_is_empty(block_pool: Any) -> bool:
+    """Whether vLLM's own cache has no KV, and no request has a page."""
+    unused = block_pool.get_num_free_blocks() == block_pool.num_gpu_blocks - 1  # The null page.
+    return bool(unused and not len(block_pool.cached_block_hash_to_block))
+
+
 def _specs(kv_cache_config: Any) -> list[Any]:
     groups = kv_cache_config.kv_cache_groups
     return [spec for group in groups for spec in iter_layer_specs(group.kv_cache_spec)]

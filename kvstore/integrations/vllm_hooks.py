@@ -9,13 +9,13 @@ import functools
 import importlib
 import weakref
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
 from vllm.logger import init_logger
 
 from kvstore.integrations.vllm_lora_worker import DIGESTS
 from kvstore.integrations.vllm_plan import Plan
-from kvstore.integrations.vllm_scheduler import Scheduler
+from kvstore.integrations.vllm_versions import WeightVersion
 from kvstore.integrations.vllm_worker import Worker
 
 _log = init_logger("vllm.kvstore")
@@ -26,15 +26,28 @@ _LEAVE_WEIGHTS_ALONE: Final = (
     "supports_draft_weight_updates",
 )
 _MULTI: Final = "vllm.distributed.kv_transfer.kv_connector.v1.multi_connector"
-_schedulers: weakref.WeakSet[Scheduler] = weakref.WeakSet()
+_CORE: Final = ("vllm.v1.engine.core", "EngineCore")
+
+
+class Watcher(Protocol):
+    """What plans saves in an engine's scheduler."""
+
+    model_config: Any  # vLLM's, which tells its engine from others in the process
+    weights: WeightVersion
+    alone: bool  # No other connector gives the engine KV.
+
+
+_schedulers: weakref.WeakSet[Watcher] = weakref.WeakSet()
 _workers: weakref.WeakSet[Worker] = weakref.WeakSet()
 
 
-def watch_engine(scheduler: Scheduler) -> None:
-    """Tells the scheduler of calls to the workers that may replace weights, and of requests that
-    other connectors get too."""
+def watch_engine(scheduler: Watcher) -> None:
+    """Tells the scheduler of calls to the workers that may replace weights, of the versions that a
+    trainer names, and of requests that other connectors get too."""
     _schedulers.add(scheduler)
-    _hook("vllm.v1.engine.core", "EngineCore", "collective_rpc", _before_rpc)
+    _hook(*_CORE, "collective_rpc", _before_rpc)
+    _wrap(*_CORE, "set_weight_version", _with_version)
+    _wrap(*_CORE, "reset_encoder_cache", _with_encoder_reset)
     _hook(_MULTI, "MultiConnector", "on_new_request", _before_shared_request)
 
 
@@ -63,7 +76,25 @@ def _before_rpc(method: object, *_: Any, **__: Any) -> None:
     name = method if isinstance(method, str) else getattr(method, "__name__", "")
     if "weight" in name.lower() and name not in _LEAVE_WEIGHTS_ALONE:
         for scheduler in _schedulers:
-            scheduler.forget_weights(f"the workers were told to {name}")
+            scheduler.weights.forget(f"the workers were told to {name}")
+
+
+def _with_version(plain: Callable[..., Any], core: Any, weight_version: object) -> None:
+    plain(core, weight_version)
+    for weights in _weights_of(core):
+        cached = bool(core.scheduler.encoder_cache_manager.cached)
+        weights.name(weight_version, encoder_cached=cached)
+
+
+def _with_encoder_reset(plain: Callable[..., Any], core: Any) -> None:
+    plain(core)
+    for weights in _weights_of(core):
+        weights.encoder_outdated = False
+
+
+def _weights_of(core: Any) -> list[WeightVersion]:
+    config = core.vllm_config.model_config
+    return [each.weights for each in _schedulers if each.model_config is config]
 
 
 def _before_shared_request(*_: Any, **__: Any) -> None:

@@ -10,6 +10,7 @@ from kvstore.config import StoreOptions, split_address
 from kvstore.errors import InvalidArgument
 from kvstore.integrations.connection import Connection
 from kvstore.integrations.options import CONNECTION_NAMES, AdapterOptions
+from kvstore.integrations.vllm_versions import read_run
 
 _CHECK: Final = kvstore.BlockSpec("kvstore connection check", block_bytes=None)
 _MATCH_TIMEOUT_S: Final = 0.1  # A request is not scheduled before its match has ended.
@@ -32,6 +33,7 @@ _OWN: Final = (
     "weights",
     "draft",
     "fixed_weights",
+    "run",
     *_OF_PRIVATE_NODE,
 )
 NAMES: Final = (*CONNECTION_NAMES, *_OWN)
@@ -51,6 +53,7 @@ class Options:
     weights: str
     draft: str
     fixed_weights: bool
+    run: str
 
     def check_store(self) -> None:
         """Raises for a bad address or a wrong token now, while the engine is still starting."""
@@ -77,6 +80,7 @@ def read_options(vllm_config: Any) -> Options:
         weights=options.text("weights"),
         draft=_draft(vllm_config, options.text("draft")),
         fixed_weights=options.flag("fixed_weights"),
+        run=read_run(options),
     )
 
 

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import itertools
 import math
-import os
 import time
 from collections import Counter
 from collections.abc import Iterable
@@ -22,6 +21,7 @@ from vllm.logger import init_logger
 from vllm.platforms import current_platform
 
 import kvstore
+from kvstore.integrations.vllm_blocks import pool_is_empty
 from kvstore.integrations.vllm_handover import Handover, announcement, read_handover
 from kvstore.integrations.vllm_keys import RequestKeys
 from kvstore.integrations.vllm_limits import Limits, read_limits
@@ -30,6 +30,7 @@ from kvstore.integrations.vllm_lora_scheduler import Adapter, SchedulerAdapters
 from kvstore.integrations.vllm_options import Options
 from kvstore.integrations.vllm_plan import Move, Plan, Report
 from kvstore.integrations.vllm_reports import IDENTITY, Events, Stats, Throttle
+from kvstore.integrations.vllm_versions import WeightVersion
 from kvstore.keys import make_keys
 
 _log = init_logger("vllm.kvstore")
@@ -98,7 +99,10 @@ class Scheduler:
             self.events = Events(kv_cache_config)
         self.block_pool: Any = None  # vLLM's, once it is bound
         self.alone = True  # else it is one of a MultiConnector's
-        self._salt = b""  # of this engine alone, once its weights may have changed
+        self.model_config: Any = vllm_config.model_config
+        self.weights = WeightVersion(
+            options.run, fixed=options.fixed_weights, on_change=self._on_new_weights
+        )
         self._cache_outdated = False  # vLLM's own cache may hold KV of other weights
         self._tracked: dict[str, _Tracked] = {}
         self._loads: list[Move] = []
@@ -138,7 +142,7 @@ class Scheduler:
         """Further tokens that the store has, and whether they come in the background. None: vLLM
         shall ask again in the next step.
         """
-        if (self._cache_outdated or self._adapters.has_cached()) and self._cache_is_empty():
+        if (self._cache_outdated or self._adapters.has_cached()) and pool_is_empty(self.block_pool):
             self._cache_outdated = False
             self._adapters.on_empty_cache()
         if self._link.store is None:
@@ -176,7 +180,9 @@ class Scheduler:
 
     def _distrusts_hits(self, tracked: _Tracked) -> bool:
         """Whether KV that did not come from the store may be of other weights or adapter bytes.
-        Other connectors know an adapter by its name at most."""
+        Other connectors know an adapter by its name at most, and no weight version."""
+        if self.weights.named and not self.alone:
+            return True
         if tracked.adapter is not None and (
             not self.alone or self._adapters.is_mixed(tracked.adapter)
         ):
@@ -219,7 +225,7 @@ class Scheduler:
         elif max(found, num_computed) >= wanted:
             why = f"that engine could announce only {wanted} of {most} tokens"
         elif tracked.handover.namespace != self._namespace():
-            why = "the engines have different namespaces; compare their first log lines"
+            why = "the engines have different namespaces or weight versions; compare their logs"
         elif tracked.handover.lora != tracked.lora:
             why = "the engines have loaded different bytes for the LoRA adapter"
         elif tracked.asked_s - tracked.arrived_s >= self._options.handover_s:  # by a fresh match
@@ -254,8 +260,9 @@ class Scheduler:
     def _namespace(self) -> str:
         """Empty if no other engine can share its blocks: it has keys or a node of its own."""
         store = self._link.store
-        shares = not self._salt and self._options.private is None
-        return store.spec.namespace_id.hex() if store is not None and shares else ""
+        if store is None or self._options.private is not None:
+            return ""
+        return self.weights.shared_as(store.spec.namespace_id)
 
     def allocated(self, request: Any, tables: tuple[list[int], ...], num_tokens: int) -> Move:
         """Plans the load of the tokens that `matched` has offered."""
@@ -300,6 +307,8 @@ class Scheduler:
             return "its weights may have changed, so it has keys of its own"
         if not tracked.has_keys:
             return _NO_ADAPTER
+        if tracked.keys is None and self.weights.named:
+            return "its weights have changed during the request"
         if tracked.match is not None and self._prompt_hit(tracked) >= self._hit_most(
             tracked.request
         ):
@@ -367,6 +376,8 @@ class Scheduler:
         if tracked.starting and first > tracked.loaded and self._distrusts_hits(tracked):
             tracked.outdated = True
         tracked.starting = False
+        if self.weights.encoder_outdated and tracked.request.mm_features:
+            tracked.outdated = self._cache_outdated = True
 
     def _distrust_base_requests(self, names: Iterable[str]) -> None:
         """In a step with adapters, vLLM's CPU kernels apply one to the other requests too."""
@@ -460,25 +471,10 @@ class Scheduler:
 
     # ---- keys
 
-    def forget_weights(self, why: str) -> None:
-        """From now on this engine has keys of its own, since its weights may be others."""
-        if self._options.fixed_weights:
-            return
-        if not self._salt:
-            _log.warning(
-                "%s, so the weights may have changed: until it is restarted, this engine shares no "
-                'KV with others. If they never change, set "fixed_weights": true',
-                why,
-            )
-        self._salt = os.urandom(16)
+    def _on_new_weights(self) -> None:
         self._cache_outdated, self._introduced = True, False
         for tracked in self._tracked.values():
             tracked.keys = tracked.pending = tracked.match = None  # so running ones save nothing
-
-    def _cache_is_empty(self) -> bool:
-        pool = self.block_pool
-        unused = pool.get_num_free_blocks() == pool.num_gpu_blocks - 1  # but for the null page
-        return bool(unused and not len(pool.cached_block_hash_to_block))
 
     def _extend_keys(self, tracked: _Tracked, tokens: int) -> int:
         """Makes keys for that many tokens as far as it can; returns the tokens that have keys."""
@@ -500,7 +496,7 @@ class Scheduler:
         blocks = range(first, first + len(tokens) // size)
         extra = self._request_keys.extra(request, blocks, size, digest)
         if not known:
-            return store.keys(tokens, salt=self._salt, extra=extra)
+            return store.keys(tokens, salt=self.weights.salt, extra=extra)
         more = make_keys(store.spec, tokens, extra=extra, parent=bytes(known[first - 1]))
         return kvstore.Keys(
             np.concatenate([known.array, more.array]), known.version, known.namespace_id

@@ -106,6 +106,8 @@ def test_a_bad_option_is_refused_by_name(connects_with, given, words):
         ({"placement": "local"}, 'placement" is given without "address"'),
         ({"dram": "much"}, "dram='much'"),
         ({"draft": "eagle"}, "no draft model that keeps KV"),
+        ({"run": "a", "fixed_weights": True}, "leave out one of the two"),
+        ({"run": 7}, "pass text"),
         ({"layerwise": 1}, "pass true or false"),
     ],
 )

@@ -55,7 +55,7 @@ def test_new_weights_get_neither_the_old_kv_nor_the_old_keys(tmp_path, node):
     known, later = prompts(300, 300)
     with Engine(tmp_path, model="llama-tuned") as tuned:
         wanted, folder = tuned.generate([known], logits=True), tuned.make(model="llama-tuned")
-    with Engine(tmp_path, node.address) as engine:
+    with Engine(tmp_path, node.address, extra={"run": "a"}) as engine:
         old = engine.generate([known], logits=True)
         assert logits_differ_by(old, wanted) > 2
         engine.llm(call="collective_rpc", method="reload_weights", kwargs={"weights_path": folder})
@@ -66,11 +66,16 @@ def test_new_weights_get_neither_the_old_kv_nor_the_old_keys(tmp_path, node):
             assert new["cached"] == [cached]
             assert_same(new, wanted)
         engine.generate([later])
-    with Engine(tmp_path, node.address) as unchanged:
-        assert unchanged.generate([later])["cached"] == [0]
-        warm = unchanged.generate([known], logits=True)
-    assert warm["cached"] == [288]
-    assert_same(warm, old)
+        engine.llm(call="update_weight_version", new_version="2")
+        engine.generate([known], reset=True)
+    with Engine(tmp_path, node.address, extra={"run": "a"}) as replica:
+        assert replica.generate([later])["cached"] == [0]
+        behind = replica.generate([known], logits=True)
+        replica.update(model="llama-tuned", version="2")
+        level = replica.generate([known], logits=True, reset=True)
+    assert behind["cached"] == level["cached"] == [288]
+    assert_same(behind, old)
+    assert_same(level, wanted)
 
 
 @pytest.mark.parametrize("fixed_weights", [False, True])

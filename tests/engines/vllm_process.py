@@ -350,6 +350,25 @@ class Calls:
 
         self._llm.llm_engine.step = step_and_reload
 
+    def update(self, model, version=None):
+        """Loads that model's weights, as a trainer would send them, and names their version."""
+        self._llm.collective_rpc("reload_weights", kwargs={"weights_path": self.make(model)})
+        if version is not None:
+            self._llm.update_weight_version(version)
+
+    def update_at(self, tokens, model, version):
+        """The same, once the next request has computed so many tokens."""
+        scheduler, step = self._core.scheduler, self._llm.llm_engine.step
+
+        def step_and_update():
+            outputs = step()
+            if any(request.num_computed_tokens >= tokens for request in scheduler.running):
+                del self._llm.llm_engine.step
+                self.update(model, version)
+            return outputs
+
+        self._llm.llm_engine.step = step_and_update
+
     def tamper(self, fault, target=0):
         self.settle()
         self._llm.collective_rpc(tamper, args=(fault, target))
