@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import hashlib
 from dataclasses import dataclass
 from typing import Any, Final, NoReturn
@@ -32,6 +33,7 @@ _KINDS: Final = {
     MambaSpec: "state",
 }
 _WITHOUT: Final = "start this engine without --kv-transfer-config"
+_TIER: Final = "use KvstoreTier with vLLM's own offloading (docs/vllm-tier.md)"
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,13 +47,13 @@ class HeldGroup:
 # ---- what cannot be cached -----------------------------------------------------------------------
 
 
-def check_cacheable(vllm_config: Any, kv_cache_config: Any, *, sync: bool) -> None:
-    """Raises InvalidArgument that names what cannot be cached, and what the user can do."""
-    model, parallel = vllm_config.model_config, vllm_config.parallel_config
+def _refuse(vllm_config: Any, why: str, advice: str = _WITHOUT) -> NoReturn:
+    raise InvalidArgument(f"kvstore cannot cache {vllm_config.model_config.model}: {why}; {advice}")
 
-    def refuse(why: str, advice: str = _WITHOUT) -> NoReturn:
-        raise InvalidArgument(f"kvstore cannot cache {model.model}: {why}; {advice}")
 
+def check_causal(vllm_config: Any, kv_cache_config: Any) -> None:
+    """Raises InvalidArgument unless the KV of a prefix can stand in for computing it."""
+    model, refuse = vllm_config.model_config, functools.partial(_refuse, vllm_config)
     if model.pooler_config and not model.is_prefix_caching_supported:
         pooler = model.pooler_config
         refuse(
@@ -63,16 +65,24 @@ def check_cacheable(vllm_config: Any, kv_cache_config: Any, *, sync: bool) -> No
         refuse("it keeps no KV")
     if model.is_diffusion or any(getattr(spec, "non_causal", False) for spec in specs):
         refuse("its attention is non-causal, so a prefix's KV depends on the tokens after it")
-    for spec in specs:
+
+
+def check_cacheable(vllm_config: Any, kv_cache_config: Any, *, sync: bool) -> None:
+    """Raises InvalidArgument that names what cannot be cached, and what the user can do."""
+    parallel, refuse = vllm_config.parallel_config, functools.partial(_refuse, vllm_config)
+    check_causal(vllm_config, kv_cache_config)
+    for spec in _specs(kv_cache_config):
         if type(spec) not in _KINDS:
-            refuse(f"it keeps KV of the kind {type(spec).__name__}")
+            refuse(f"it keeps KV of the kind {type(spec).__name__}", f"{_TIER}, or {_WITHOUT}")
         if isinstance(spec, MambaSpec) and spec.mamba_cache_mode != "align":
             refuse("vLLM keeps no snapshots of its recurrent state", "add --enable-prefix-caching")
     if any(g.host_resident or not g.enable_kv_transfer for g in kv_cache_config.kv_cache_groups):
-        refuse("a part of its KV is kept outside the paged cache (HiSparse)")
+        refuse(
+            "a part of its KV is kept outside the paged cache (HiSparse)", f"{_TIER}, or {_WITHOUT}"
+        )
     for name in ("decode_context_parallel_size", "prefill_context_parallel_size"):
         if (size := getattr(parallel, name)) != 1:
-            refuse(f"{name} is {size}", f"leave out --{name.replace('_', '-')}")
+            refuse(f"{name} is {size}", f"leave out --{name.replace('_', '-')}, or {_TIER}")
     workers = parallel.tensor_parallel_size * parallel.pipeline_parallel_size
     if parallel.distributed_executor_backend == "external_launcher" and workers > 1:
         refuse(

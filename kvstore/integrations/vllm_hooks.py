@@ -1,6 +1,6 @@
 """Moments that vLLM's connector interface does not report, and that correctness depends on.
 
-Each hook wraps one method of vLLM, once in a process that has a connector.
+Each hook wraps one method of vLLM, once in a process that has a connector or a secondary tier.
 """
 
 from __future__ import annotations
@@ -26,6 +26,10 @@ _LEAVE_WEIGHTS_ALONE: Final = (
     "supports_draft_weight_updates",
 )
 _MULTI: Final = "vllm.distributed.kv_transfer.kv_connector.v1.multi_connector"
+_OFFLOADING: Final = (
+    "vllm.distributed.kv_transfer.kv_connector.v1.offloading_connector",
+    "OffloadingConnector",
+)
 _CORE: Final = ("vllm.v1.engine.core", "EngineCore")
 
 
@@ -37,6 +41,14 @@ class Watcher(Protocol):
     alone: bool  # No other connector gives the engine KV.
 
 
+class Tier(Watcher, Protocol):
+    """A secondary tier of vLLM's offloading."""
+
+    def bind(self, connector: Any, block_pool: Any) -> None: ...
+    def on_match(self, request: Any) -> None: ...
+
+
+_tiers: weakref.WeakSet[Tier] = weakref.WeakSet()
 _schedulers: weakref.WeakSet[Watcher] = weakref.WeakSet()
 _workers: weakref.WeakSet[Worker] = weakref.WeakSet()
 
@@ -49,6 +61,38 @@ def watch_engine(scheduler: Watcher) -> None:
     _wrap(*_CORE, "set_weight_version", _with_version)
     _wrap(*_CORE, "reset_encoder_cache", _with_encoder_reset)
     _hook(_MULTI, "MultiConnector", "on_new_request", _before_shared_request)
+
+
+def watch_offloading(tier: Tier) -> None:
+    """Shows a tier the connector that is making it, that connector's requests, and its resets."""
+    _tiers.add(tier)
+    _wrap(*_OFFLOADING, "bind_kv_cache_manager", _with_cache_manager)
+    _wrap(*_OFFLOADING, "get_num_new_matched_tokens", _with_match)
+    _wrap(*_OFFLOADING, "reset_cache", _with_reset)
+
+
+def _tiers_of(connector: Any) -> list[Tier]:
+    tiers = getattr(connector.scheduler.manager, "secondary_tiers", ())
+    return [tier for tier in tiers if tier in _tiers]
+
+
+def _with_cache_manager(plain: Callable[..., Any], connector: Any, kv_cache_manager: Any) -> None:
+    plain(connector, kv_cache_manager)
+    for tier in _tiers_of(connector):
+        tier.bind(connector, kv_cache_manager.block_pool)
+
+
+def _with_match(plain: Callable[..., Any], connector: Any, request: Any, *given: Any) -> Any:
+    for tier in _tiers_of(connector):
+        tier.on_match(request)
+    return plain(connector, request, *given)
+
+
+def _with_reset(plain: Callable[..., Any], connector: Any) -> Any:
+    done = plain(connector)
+    for tier in _tiers_of(connector):
+        tier.weights.forget("vLLM has reset the connector's cache")
+    return done
 
 
 def guard_pages(worker: Worker, *, runner_v2: bool) -> None:

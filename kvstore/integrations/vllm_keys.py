@@ -100,6 +100,16 @@ def media_are_counted(vllm_config: Any) -> bool:
     )
 
 
+def media_settings(vllm_config: Any) -> str:
+    """vLLM's hash of an image covers the request's settings, but not these of the engine."""
+    media = vllm_config.model_config.multimodal_config
+    settings = {name: getattr(media, name, None) for name in _MEDIA_SETTINGS}
+    if settings["video_pruning_rate"]:
+        settings["video_pruning_method"] = media.video_pruning_method
+    given = {name: value for name, value in settings.items() if value}
+    return json.dumps(given, sort_keys=True, default=str) if given else ""
+
+
 def extra_keys(request: Any, blocks: range, size: int) -> list[tuple[Any, ...] | None] | None:
     """By vLLM's own rule: salt, adapter, images and embeddings of each block of `size` tokens."""
     if (
@@ -123,13 +133,7 @@ class RequestKeys:
         self._media_counted = media_are_counted(vllm_config)
         lora = vllm_config.lora_config
         self._lora_changes_media = bool(lora and lora.enable_tower_connector_lora)
-        # vLLM's hash of an image covers the request's settings, but not the engine's.
-        media = vllm_config.model_config.multimodal_config
-        settings = {name: getattr(media, name, None) for name in _MEDIA_SETTINGS}
-        if settings["video_pruning_rate"]:
-            settings["video_pruning_method"] = media.video_pruning_method
-        given = {name: value for name, value in settings.items() if value}
-        self._media_settings = json.dumps(given, sort_keys=True, default=str) if given else ""
+        self._media_settings = media_settings(vllm_config)
 
     def end(self, request: Any) -> int | None:
         """The first token that keys cannot cover, if there is one. An encoder's output that an

@@ -1,4 +1,4 @@
-"""The connector's options: `kv_connector_extra_config`, checked once at the start."""
+"""The options of the connector and of the secondary tier, checked once at the start."""
 
 from __future__ import annotations
 
@@ -37,6 +37,8 @@ _OWN: Final = (
     *_OF_PRIVATE_NODE,
 )
 NAMES: Final = (*CONNECTION_NAMES, *_OWN)
+_OF_TIER: Final = ("model", "weights", "fixed_weights", "run")
+TIER_NAMES: Final = (*CONNECTION_NAMES, *_OF_TIER)
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,6 +64,29 @@ class Options:
     def connect(self, address: str, spec: kvstore.BlockSpec) -> kvstore.Store:
         """The node may come later; until then everything is a miss."""
         return replace(self.connection, address=address).connect(spec)
+
+
+@dataclass(frozen=True, slots=True)
+class TierOptions:
+    """docs/vllm-tier.md describes each."""
+
+    connection: Connection
+    model: str
+    weights: str
+    fixed_weights: bool
+    run: str
+
+
+def read_tier_options(given: dict[str, Any]) -> TierOptions:
+    """Raises InvalidArgument naming the option and what to do."""
+    options = AdapterOptions(given, "KvstoreTier's entry in secondary_tiers", _OF_TIER)
+    return TierOptions(
+        connection=options.connection(),
+        model=options.text("model"),
+        weights=options.text("weights"),
+        fixed_weights=options.flag("fixed_weights"),
+        run=read_run(options),
+    )
 
 
 def read_options(vllm_config: Any) -> Options:

@@ -109,6 +109,35 @@ def refusal(spec):
     return ""
 
 
+def tier_refusal(hosts=1, ray=False, hashes="sha256"):
+    """What the secondary tier says of such an engine."""
+    from kvstore.integrations.vllm_tier_spec import check_offloadable
+
+    config = mock.Mock(lora_config=None)
+    config.model_config.configure_mock(pooler_config=None, is_diffusion=False)
+    config.parallel_config.configure_mock(nnodes_within_dp=hosts, use_ray=ray)
+    config.cache_config.prefix_caching_hash_algo = hashes
+    groups = [interface.KVCacheGroupSpec(["a"], SPECS["bfloat16"])]
+    try:
+        check_offloadable(config, interface.KVCacheConfig(PAGES, [], groups))
+    except kvstore.InvalidArgument as error:
+        return str(error)
+    return ""
+
+
+def tier_chains(ends, window):
+    """For each chain the tokens at which its chunks end, and how many of them it saves."""
+    from kvstore.integrations.vllm_tier import _chains_of
+
+    group = SimpleNamespace(
+        group_idx=0, tokens_per_chunk=32, hashes_per_chunk=2, sliding_window_size_in_chunks=window
+    )
+    hashes = [bytes([end]) for end in range(16, 256, 16)]
+    chains = list(_chains_of(group, {end: (bytes([end]), end) for end in ends}, hashes))
+    assert all([name[0] for name in c.names[-len(c.rows) :]] == c.rows for c in chains)
+    return [[[name[0] for name in chain.names], len(chain.rows)] for chain in chains]
+
+
 def package():
     return str(Path(kvstore.__file__).parents[1])
 

@@ -91,6 +91,21 @@ def connector(address="", *, role="kv_both", **extra):
     }
 
 
+def offloading(*tiers, cpu_bytes=32 * MIB, **extra):
+    """The options of an `Engine` with vLLM's own offloading and these secondary tiers."""
+    extra |= {"spec_name": "CpuTiering", "spec_module_path": "vllm_cpu_tiering"}
+    extra |= {"cpu_bytes_to_use": cpu_bytes, "secondary_tiers": list(tiers)}
+    config = {"kv_connector": "OffloadingConnector", "kv_role": "kv_both"}
+    config["kv_connector_extra_config"] = extra
+    return {"kv_transfer_config": config, "prepare": "allow_tiered_offloading"}
+
+
+def tier(address, **options):
+    """An entry of `secondary_tiers` as the manual has it."""
+    named = {"type": "KvstoreTier", "module_path": "kvstore.integrations.vllm_tier"}
+    return named | {"address": address} | options
+
+
 class Engine:
     """`model` is one of vllm_models.py, or what vLLM takes; `options` are those of `vllm.LLM`.
     Without `address` or `kv_transfer_config` it has no store. With `model=None` the process

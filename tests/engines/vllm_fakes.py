@@ -1,6 +1,7 @@
 """What other connectors and modes need on vLLM's CPU build; see `Engine(prepare=...)`."""
 
 import runpy
+import sys
 from pathlib import Path
 from unittest import mock
 
@@ -14,6 +15,11 @@ def fake_cuda_events():
 
 def make_room_for_lmcache():
     runpy.run_path(Path(__file__).parents[2] / "examples/lmcache/cpu/sitecustomize.py")
+
+
+def allow_tiered_offloading():
+    """Its worker for a CPU is in bench/vllm_cpu_tiering.py."""
+    sys.path.append(str(Path(__file__).parents[2] / "bench"))
 
 
 def allow_async_scheduling():

@@ -373,6 +373,19 @@ class Calls:
         self.settle()
         self._llm.collective_rpc(tamper, args=(fault, target))
 
+    def stop_node_in_tier_load(self, pid, kill):
+        """The node is frozen just before the tier's next load, and perhaps killed after."""
+        (tier,) = self._core.scheduler.connector.scheduler.manager.secondary_tiers
+
+        def load(job):
+            del tier.submit_load
+            freeze(pid)
+            tier.submit_load(job)
+            if kill:
+                os.kill(pid, signal.SIGKILL)
+
+        tier.submit_load = load
+
     def fail_last_layer(self):
         self.settle()
         self._llm.collective_rpc(fail_last_layer)

@@ -103,6 +103,12 @@ def test_the_vllm_page_has_all_options_of_the_connector():
     assert set(table((DOCS / "vllm.md").read_text(), "option")) == set(NAMES)
 
 
+def test_the_tiers_page_has_all_its_options():
+    from kvstore.integrations.vllm_options import TIER_NAMES
+
+    assert set(table((DOCS / "vllm-tier.md").read_text(), "option")) == set(TIER_NAMES)
+
+
 def signature(name, function):
     """As the page writes it: without self and without types."""
     parameters = [p for p in inspect.signature(function).parameters.values() if p.name != "self"]

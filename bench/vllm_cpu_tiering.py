@@ -1,0 +1,92 @@
+"""vLLM's tiered offloading on a machine without a GPU, for bench/vllm_tier.py and the tests.
+
+vLLM refuses it there. Only the worker, which copies between pages and the shared region, needs a
+GPU; the scheduler's half, which drives the secondary tiers, is vLLM's own.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from vllm.v1.kv_offload.base import OffloadingWorker, TransferResult
+from vllm.v1.kv_offload.cpu.shared_offload_region import SharedOffloadRegion
+from vllm.v1.kv_offload.tiering.spec import TieringOffloadingSpec
+
+
+class RegionCopies(OffloadingWorker):
+    """Done when they are submitted."""
+
+    def __init__(self, kv_caches: Any, region: Any, blocks_per_chunk: int) -> None:
+        self._region, self._blocks_per_chunk = region, blocks_per_chunk
+        self._tensors = [
+            (
+                each.tensor.numpy(),
+                region.create_next_worker_view(each.page_size_bytes * blocks_per_chunk)
+                .unflatten(1, (blocks_per_chunk, -1))
+                .numpy(),
+            )
+            for each in kv_caches.tensors
+        ]
+        self._finished: list[TransferResult] = []
+
+    def submit_store(self, job_id: int, source: Any, target: Any) -> bool:
+        for page, chunk, place in self._places(source, target):
+            for pages, chunks in self._tensors:
+                chunks[chunk, place] = pages[page]
+        return self._finish(job_id)
+
+    def submit_load(self, job_id: int, source: Any, target: Any) -> bool:
+        for page, chunk, place in self._places(target, source):
+            for pages, chunks in self._tensors:
+                pages[page] = chunks[chunk, place]
+        return self._finish(job_id)
+
+    def _places(self, paged: Any, chunked: Any) -> list[tuple[int, int, int]]:
+        """Each page with its chunk and its place there. A group may begin within a chunk."""
+        chunks, places, used = [], [], 0
+        for count, first in zip(paged.group_sizes, paged.block_indices, strict=True):
+            if count:
+                blocks = first % self._blocks_per_chunk + np.arange(count)
+                numbers, within = np.divmod(blocks, self._blocks_per_chunk)
+                chunks += chunked.chunk_ids[used + numbers].tolist()
+                places += within.tolist()
+                used += int(numbers[-1]) + 1
+        assert used == len(chunked.chunk_ids)
+        return list(zip(paged.block_ids.tolist(), chunks, places, strict=True))
+
+    def _finish(self, job_id: int) -> bool:
+        self._finished.append(TransferResult(job_id, True))
+        return True
+
+    def get_finished(self) -> list[TransferResult]:
+        finished, self._finished = self._finished, []
+        return finished
+
+    def wait(self, job_ids: Any) -> None: ...
+
+    def shutdown(self) -> None:
+        self._tensors = []
+        self._region.cleanup()
+
+
+class CpuTiering(TieringOffloadingSpec):
+    def get_worker(self, kv_caches: Any) -> OffloadingWorker:
+        if self._worker is None:
+            region = SharedOffloadRegion(
+                engine_id=self._engine_id,
+                num_chunks=self.num_chunks,
+                rank=0 if self.replicated_layout else self.config.parallel.rank,
+                kv_bytes_per_chunk=self.kv_bytes_per_chunk,
+                cpu_page_size=self.cpu_page_size_per_worker,
+            )
+            self._worker = RegionCopies(kv_caches, region, self.blocks_per_chunk)
+        return self._worker
+
+    def get_manager(self) -> Any:
+        """All have mapped the region now. Without its name, a killed engine leaves no file."""
+        try:
+            return super().get_manager()
+        finally:
+            Path(f"/dev/shm/vllm_offload_{self._engine_id}.mmap").unlink(missing_ok=True)

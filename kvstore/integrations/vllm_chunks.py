@@ -1,0 +1,217 @@
+"""Moves the chunks of vLLM's CPU tier, which are rows of host memory, to and from a store.
+
+    lookup → flush → poll → lookup again        save | load → poll
+
+Nothing but `wait` and `close` blocks. A store that is away gives misses and failed jobs, never an
+exception. One thread.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+import numpy as np
+import numpy.typing as npt
+
+import kvstore
+from kvstore import _core
+from kvstore.integrations.connection import Warnings
+from kvstore.keys import text_keys
+
+_BYTES_PER_TIMEOUT: Final = 1 << 30  # A deadline covers the wait behind other transfers too.
+
+
+@dataclass(slots=True)
+class Lookups:
+    """What one request knows of the store. A name maps to None while its answer is awaited."""
+
+    salt: bytes
+    held: dict[bytes, bool | None] = field(default_factory=dict)
+
+
+@dataclass(frozen=True, slots=True)
+class Chain:
+    """The last of `names` are in these `rows`. Those before them are their prefix."""
+
+    names: Sequence[bytes]
+    rows: Sequence[int]
+
+
+@dataclass(frozen=True, slots=True)
+class Ended:
+    """A job whose rows are the caller's again. `loaded` has the names that came whole."""
+
+    job: int
+    ok: bool
+    loaded: list[bytes]
+    seconds: float
+    moved_bytes: int
+
+
+@dataclass(slots=True)
+class _Job:
+    number: int
+    lookups: Lookups | None  # of a load
+    names: Sequence[bytes] = ()
+    transfers: list[kvstore.Transfer[Any]] = field(default_factory=list)
+    num_rows: int = 0
+    raised: bool = False
+
+
+class Chunks:
+    """Owns `store`. `rows` is (chunk, byte), and each of its rows is one block of the store."""
+
+    def __init__(self, store: kvstore.Store, rows: npt.NDArray[Any], warnings: Warnings) -> None:
+        self._store, self._rows, self._warnings = store, rows, warnings
+        self._row_bytes: int = rows.strides[0]
+        self._unasked: list[tuple[Lookups, bytes]] = []
+        self._asked: list[tuple[list[tuple[Lookups, bytes]], kvstore.Transfer[Any]]] = []
+        self._jobs: list[_Job] = []
+
+    def _keys(self, salted: list[bytes]) -> kvstore.Keys:
+        return kvstore.Keys(text_keys(self._store.spec, salted))
+
+    # ---- lookup
+
+    def lookup(self, lookups: Lookups, name: bytes) -> bool | None:
+        """Whether the store has the chunk; None until `flush` has asked and `poll` has heard."""
+        if name not in lookups.held:
+            lookups.held[name] = None
+            self._unasked.append((lookups, name))
+        return lookups.held[name]
+
+    def flush(self) -> None:
+        """Asks about the new names of all requests at once."""
+        unasked, self._unasked = self._unasked, []
+        for at in range(0, len(unasked), _core.BATCH_BLOCKS_MAX):
+            batch = unasked[at : at + _core.BATCH_BLOCKS_MAX]
+            keys = self._keys([_salted(lookups.salt, name) for lookups, name in batch])
+            self._asked.append((batch, self._store.exists_async(keys)))
+
+    def _take_answers(self) -> None:
+        asked, self._asked = self._asked, []
+        for batch, transfer in asked:
+            if not transfer.done():
+                self._asked.append((batch, transfer))
+                continue
+            try:
+                answers = transfer.wait().tolist()
+                self._warnings.answered()
+            except kvstore.KvstoreError as error:
+                answers = [False] * len(batch)
+                self._warnings.away(error)
+            for (lookups, name), held in zip(batch, answers, strict=True):
+                lookups.held[name] = held
+
+    # ---- save and load
+
+    def save(self, number: int, salt: bytes, chains: Sequence[Chain]) -> None:
+        """Later chains are younger in the store."""
+        job = self._begin(_Job(number, None, num_rows=sum(len(each.rows) for each in chains)))
+        timeout = self._timeout_s()
+        try:
+            for chain in chains:
+                keys = self._keys([_salted(salt, name) for name in chain.names])
+                blocks, skip = [self._rows[row] for row in chain.rows], len(keys) - len(chain.rows)
+                put = self._store.put_async(keys, blocks, skip_blocks=skip, timeout=timeout)
+                job.transfers.append(put)
+        except kvstore.KvstoreError as error:
+            self._fail(job, error)
+
+    def load(
+        self, number: int, lookups: Lookups, names: Sequence[bytes], rows: Sequence[int]
+    ) -> None:
+        """Chunks that do not come are misses in `lookups` afterwards, so nobody asks for ever."""
+        job = self._begin(_Job(number, lookups, names, num_rows=len(rows)))
+        keys = self._keys([_salted(lookups.salt, name) for name in names])
+        try:
+            out = [self._rows[row] for row in rows]
+            job.transfers.append(self._store.get_async(keys, out, timeout=self._timeout_s()))
+        except kvstore.KvstoreError as error:
+            self._fail(job, error)
+
+    def _begin(self, job: _Job) -> _Job:
+        self._jobs.append(job)
+        return job
+
+    def _timeout_s(self) -> float:
+        under_way = sum(job.num_rows for job in self._jobs) * self._row_bytes
+        return self._store.options.timeout_s * (1 + under_way / _BYTES_PER_TIMEOUT)
+
+    def _fail(self, job: _Job, error: kvstore.KvstoreError) -> None:
+        job.raised = True
+        verb = "save" if job.lookups is None else "load"
+        self._warnings.say(verb, f"a {verb} has failed: {error}")
+
+    def poll(self) -> list[Ended]:
+        """Takes the answers to lookups, and returns each job once when it has ended."""
+        self._take_answers()
+        jobs, self._jobs, ended = self._jobs, [], []
+        for job in jobs:
+            if all(transfer.done() for transfer in job.transfers):
+                ended.append(self._end(job))
+            else:
+                self._jobs.append(job)
+        return ended
+
+    def _result(self, job: _Job, transfer: kvstore.Transfer[Any]) -> Any:
+        """None if the call has raised."""
+        try:
+            result = transfer.wait()
+        except kvstore.KvstoreError as error:
+            self._fail(job, error)
+            return None
+        self._warnings.check("saved" if job.lookups is None else "loaded", result)
+        return result
+
+    def _end(self, job: _Job) -> Ended:
+        outcomes = [self._result(job, transfer) for transfer in job.transfers]
+        results = [each for each in outcomes if each is not None]
+        loaded = []
+        if job.lookups is not None:
+            came = [False] * len(job.names)
+            if results:
+                whole = results[0].nbytes == self._row_bytes
+                came = (whole & (results[0].codes == kvstore.Status.OK)).tolist()
+            job.lookups.held.update(zip(job.names, came, strict=True))
+            loaded = [name for name, ok in zip(job.names, came, strict=True) if ok]
+        ok = not job.raised and all(result.ok for result in results)
+        return Ended(
+            job.number,
+            ok and len(loaded) == len(job.names),
+            loaded,
+            max((transfer.seconds for transfer in job.transfers), default=0.0),
+            sum(result.count(kvstore.Status.OK) for result in results) * self._row_bytes,
+        )
+
+    def busy(self) -> bool:
+        """Whether `flush` or `poll` has anything left to do."""
+        return bool(self._unasked or self._asked or self._jobs)
+
+    def wait(self) -> list[Ended]:
+        """Ends all jobs, each by its deadline at the latest, and returns them as `poll` does."""
+        jobs, self._jobs = self._jobs, []
+        return [self._end(job) for job in jobs]
+
+    def close(self) -> None:
+        """The last saves may end first. Afterwards nothing refers to the rows' memory."""
+        self.wait()
+        self._store.close()
+        self._rows = np.empty((0, 0), np.uint8)
+
+
+def _salted(salt: bytes, name: bytes) -> bytes:
+    return bytes([len(salt)]) + salt + name
+
+
+def runs_of(numbers: Sequence[int]) -> list[range]:
+    """Ascending numbers as runs without a gap."""
+    runs: list[range] = []
+    for number in numbers:
+        if runs and runs[-1].stop == number:
+            runs[-1] = range(runs[-1].start, number + 1)
+        else:
+            runs.append(range(number, number + 1))
+    return runs

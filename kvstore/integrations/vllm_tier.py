@@ -1,0 +1,233 @@
+"""A store as a secondary tier of vLLM's own offloading (docs/vllm-tier.md).
+
+    GPU ⇄ vLLM's CPU tier: vLLM copies        vLLM's CPU tier ⇄ store: vllm_chunks.py copies
+
+vLLM names a chunk by its block hash and KV group. The namespace adds model, weights and layout
+(vllm_tier_spec.py), and a salt adds the weights' version (vllm_versions.py). vLLM shows a tier
+neither the engine's configuration nor its requests, so hooks on its connector hand these over.
+
+After a change of the weights, vLLM's GPU cache and its CPU tier may answer with old KV, and a tier
+is not told of such hits. So nothing is saved until both have been empty. One thread.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+from vllm.logger import init_logger
+from vllm.v1.kv_offload.base import (
+    LookupResult,
+    Medium,
+    RequestOffloadingContext,
+    get_offload_group_idx,
+    make_offload_key,
+)
+from vllm.v1.kv_offload.tiering.base import JobResult, SecondaryTierManager
+from vllm.v1.metrics.cache_hit_source import CacheHitSource
+
+from kvstore.errors import KvstoreError
+from kvstore.integrations.connection import Warnings
+from kvstore.integrations.vllm_blocks import pool_is_empty
+from kvstore.integrations.vllm_chunks import Chain, Chunks, Ended, Lookups, runs_of
+from kvstore.integrations.vllm_hooks import watch_engine, watch_offloading
+from kvstore.integrations.vllm_options import read_tier_options
+from kvstore.integrations.vllm_tier_spec import check_offloadable, spec_of
+from kvstore.integrations.vllm_versions import WeightVersion
+
+__all__ = ["KvstoreTier"]
+
+_log = init_logger("vllm.kvstore")
+_RESULTS = {None: LookupResult.RETRY, True: LookupResult.HIT, False: LookupResult.MISS}
+
+
+@dataclass(slots=True)
+class _Tracked:
+    """A request since vLLM last looked for its prefix."""
+
+    request: Any
+    lookups: Lookups
+    outdated: bool  # its pages may hold KV of other weights
+
+
+class KvstoreTier(SecondaryTierManager):
+    """What vLLM calls; the names are its own. `given` is the tier's entry in `secondary_tiers`."""
+
+    medium = Medium.STORAGE
+    cache_hit_source = CacheHitSource.EXTERNAL_UNSPECIFIED  # The store has both DRAM and SSDs.
+
+    def __init__(
+        self,
+        offloading_spec: Any,
+        primary_kv_view: memoryview,
+        tier_type: str,
+        backpressure_detector: Any = None,
+        **given: Any,
+    ) -> None:
+        super().__init__(offloading_spec, primary_kv_view, tier_type, backpressure_detector)
+        self._options = options = read_tier_options(given)
+        self._warnings = Warnings(_log, options.connection.address)
+        self.weights = WeightVersion(
+            options.run, fixed=options.fixed_weights, on_change=self._on_new_weights
+        )
+        self.alone = len(offloading_spec.secondary_tier_configs) == 1
+        self.model_config: Any = None
+        self._opened: Chunks | None = None
+        self._caches_outdated = False
+        self._tracked: dict[str, _Tracked] = {}
+        self._ended: list[Ended] = []
+        watch_offloading(self)
+
+    # ---- what the hooks hand over
+
+    def bind(self, connector: Any, block_pool: Any) -> None:
+        """Opens the store while the engine starts. Raises InvalidArgument and NodeRefused."""
+        config, caches = connector._vllm_config, connector._kv_cache_config
+        check_offloadable(config, caches)
+        offloading = self._offloading_spec.config
+        spec = spec_of(config, caches, offloading, self._options, self.block_size_bytes)
+        self._groups = {g.group_idx: g for g in connector.scheduler.config.kv_group_configs}
+        self._block_pool, self._primary = block_pool, connector.scheduler.manager.primary_tier
+        store = self._options.connection.connect(spec)
+        rows = np.asarray(self._primary_kv_view).view(np.uint8)
+        self._opened = Chunks(store, rows, self._warnings)
+        self._warnings.connected(store, f"{spec.model} in chunks of {spec.block_bytes} bytes")
+        self.model_config = config.model_config
+        watch_engine(self)
+
+    @property
+    def _chunks(self) -> Chunks:
+        if self._opened is None:
+            raise KvstoreError(
+                "this vLLM has not shown KvstoreTier its configuration; 0.32 is the tested version"
+            )
+        return self._opened
+
+    def on_match(self, request: Any) -> None:
+        """vLLM is about to look for the request's prefix, also again after a preemption."""
+        if self._caches_outdated and self._caches_are_empty():
+            self._caches_outdated = False
+        if request.mm_features and self.weights.encoder_outdated:
+            self._distrust_caches()
+        tracked = self._tracked.get(request.request_id)
+        if tracked is None:
+            tracked = _Tracked(request, Lookups(self._salt_of(request)), outdated=False)
+            self._tracked[request.request_id] = tracked
+        tracked.outdated = self._caches_outdated
+
+    def _salt_of(self, request: Any) -> bytes:
+        """vLLM's hashes leave out which positions of a mixed prompt are embeddings."""
+        if mask := request.prompt_is_token_ids:
+            return self.weights.salt + hashlib.sha256(bytes(mask)).digest() + b"mask"
+        return self.weights.salt
+
+    def _on_new_weights(self) -> None:
+        self._distrust_caches()
+        for tracked in self._tracked.values():
+            tracked.lookups = Lookups(self._salt_of(tracked.request))
+
+    def _distrust_caches(self) -> None:
+        self._caches_outdated = True
+        for tracked in self._tracked.values():
+            tracked.outdated = True
+
+    def _caches_are_empty(self) -> bool:
+        """Other tiers and connectors keep their KV through a reset."""
+        unused = self._primary._get_num_free_chunks() == self._primary._num_chunks
+        return bool(self.alone and unused and pool_is_empty(self._block_pool))
+
+    # ---- lookup → load
+
+    def on_new_request(self, req_context: Any) -> Any:
+        return RequestOffloadingContext()
+
+    def lookup(self, key: bytes, req_context: Any) -> Any:
+        chunks, tracked = self._chunks, self._tracked.get(req_context.req_id)
+        if tracked is None:  # Another tier asks for a peer, whose weights are not known.
+            return LookupResult.MISS
+        return _RESULTS[chunks.lookup(tracked.lookups, key)]
+
+    def on_schedule_end(self, context: Any) -> None:
+        self._chunks.flush()
+        for name in context.preempted_req_ids:  # It has saved chunks that were misses before.
+            if (tracked := self._tracked.get(name)) is not None:
+                tracked.lookups = Lookups(tracked.lookups.salt)
+
+    def submit_load(self, job_metadata: Any) -> None:
+        job, context = job_metadata, job_metadata.req_context
+        rows = dict(zip(job.keys, job.chunk_ids.tolist(), strict=True))
+        names = sorted(rows, key=context.get_offload_key_position)  # Windows come in reverse.
+        lookups = self._tracked[context.req_id].lookups
+        self._chunks.load(job.job_id, lookups, names, [rows[name] for name in names])
+
+    # ---- save
+
+    def submit_store(self, job_metadata: Any) -> None:
+        job, tracked = job_metadata, self._tracked[job_metadata.req_context.req_id]
+        if not tracked.outdated:
+            self._chunks.save(job.job_id, tracked.lookups.salt, self._chains(job, tracked.request))
+            return
+        self._distrust_caches()  # The CPU tier has these chunks now.
+        self._ended.append(Ended(job.job_id, ok=False, loaded=[], seconds=0.0, moved_bytes=0))
+        self._warnings.say("outdated", self._why_outdated())
+
+    def _why_outdated(self) -> str:
+        why = "vLLM's own caches may have KV of earlier weights, so nothing is saved"
+        if not self.alone:
+            return f"{why}; beside other tiers or connectors, this lasts until a restart"
+        return f"{why} until reset_prefix_cache(reset_connector=True)"
+
+    def _chains(self, job: Any, request: Any) -> list[Chain]:
+        """A job is a set of chunks of all groups. The store evicts a chain from its tail and keeps
+        it on one node, so it needs their order, and with full attention their prefix."""
+        by_group: dict[int, dict[int, tuple[bytes, int]]] = defaultdict(dict)
+        for key, row in zip(job.keys, job.chunk_ids.tolist(), strict=True):
+            end = job.req_context.get_offload_key_position(key)
+            by_group[get_offload_group_idx(key)][end] = key, row
+        return [
+            chain
+            for group, by_end in sorted(by_group.items())
+            for chain in _chains_of(self._groups[group], by_end, request.block_hashes)
+        ]
+
+    # ---- ends
+
+    def get_finished_jobs(self) -> Iterable[Any]:
+        ended, self._ended = self._ended + self._chunks.poll(), []
+        return [
+            JobResult(each.job, each.ok, each.loaded or None, each.seconds, each.moved_bytes)
+            for each in ended
+        ]
+
+    def has_pending_work(self) -> bool:
+        return bool(self._ended) or self._chunks.busy()
+
+    def drain_jobs(self) -> None:
+        self._ended += self._chunks.wait()
+
+    def on_request_finished(self, req_context: Any) -> None:
+        self._tracked.pop(req_context.req_id, None)
+
+    def shutdown(self) -> None:
+        if self._opened is not None:
+            self._opened.close()
+
+
+def _chains_of(
+    group: Any, by_end: dict[int, tuple[bytes, int]], hashes: list[bytes]
+) -> Iterator[Chain]:
+    """`by_end` has one group's keys and rows, by the tokens at which their chunks end."""
+    size, step = group.tokens_per_chunk, group.hashes_per_chunk
+    whole = runs_of(sorted(end // size - 1 for end in by_end if end % size == 0))
+    runs = [(run.start, [(number + 1) * size for number in run]) for run in whole]
+    runs += [(end // size, [end]) for end in by_end if end % size]  # A prompt's partial tail.
+    for first, ends in runs:
+        before = hashes[step - 1 : first * step : step]
+        if group.sliding_window_size_in_chunks is not None:
+            before = []
+        names = [make_offload_key(each, group.group_idx) for each in before]
+        yield Chain(names + [by_end[end][0] for end in ends], [by_end[end][1] for end in ends])

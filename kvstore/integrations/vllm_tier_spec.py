@@ -1,0 +1,105 @@
+"""The namespace of the secondary tier's chunks, and the engines that it refuses.
+
+A chunk is a row of vLLM's CPU tier as it is: the pages of all ranks, in the order of the attention
+backend. So the namespace covers everything that may decide that order.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+from dataclasses import replace
+from typing import Any, NoReturn
+
+import torch
+import vllm
+from vllm import envs
+from vllm.platforms import current_platform
+
+import kvstore
+from kvstore.errors import InvalidArgument
+from kvstore.integrations.vllm_blocks import check_causal
+from kvstore.integrations.vllm_keys import media_are_counted, media_settings, weights_of
+from kvstore.integrations.vllm_options import TierOptions
+from kvstore.integrations.weights import model_name
+
+
+def check_offloadable(vllm_config: Any, kv_cache_config: Any) -> None:
+    """Raises InvalidArgument that names what the tier cannot cache, and what the user can do."""
+    parallel = vllm_config.parallel_config
+
+    def refuse(why: str, advice: str) -> NoReturn:
+        model = vllm_config.model_config.model
+        raise InvalidArgument(f"KvstoreTier cannot cache {model}: {why}; {advice}")
+
+    check_causal(vllm_config, kv_cache_config)
+    if parallel.nnodes_within_dp > 1 or parallel.use_ray:
+        refuse(
+            "its workers may run on several hosts, and the tier sees the memory of only one",
+            "use KvstoreConnector, or on one host --distributed-executor-backend mp",
+        )
+    if parallel.distributed_executor_backend == "external_launcher" and parallel.world_size > 1:
+        refuse(
+            "under external_launcher each rank has a scheduler, and they would see different hits",
+            "use --distributed-executor-backend mp",
+        )
+    if vllm_config.lora_config is not None:
+        refuse(
+            "vLLM's hashes know a LoRA adapter by its name and path, not by its content",
+            "use KvstoreConnector, or leave out --enable-lora",
+        )
+    if media_are_counted(vllm_config):
+        refuse(
+            "vLLM does not hash media with --no-enable-prefix-caching and "
+            "--mm-processor-cache-gb 0",
+            "drop one of the two",
+        )
+    if not (algorithm := vllm_config.cache_config.prefix_caching_hash_algo).startswith("sha256"):
+        refuse(
+            f"its keys are vLLM's hashes, and those of {algorithm} can be made to collide",
+            "leave out --prefix-caching-hash-algo",
+        )
+
+
+def spec_of(
+    vllm_config: Any, kv_cache_config: Any, offloading: Any, options: TierOptions, row_bytes: int
+) -> kvstore.BlockSpec:
+    """`offloading` is vLLM's `OffloadingConfig`. Raises InvalidArgument."""
+    facts = "\n".join(map(str, _layout_facts(vllm_config, kv_cache_config, offloading)))
+    return kvstore.BlockSpec(
+        options.model or model_name(vllm_config.model_config.model),
+        weights=weights_of(vllm_config, options.weights),
+        dtype="uint8",
+        layout=f"vllm-tier-{hashlib.sha256(facts.encode()).hexdigest()[:32]}",
+        block_tokens=offloading.groups[0].tokens_per_block * offloading.cache.blocks_per_chunk,
+        block_bytes=row_bytes,
+        tenant=options.connection.tenant,
+    )
+
+
+def _layout_facts(vllm_config: Any, kv_cache_config: Any, offloading: Any) -> list[object]:
+    """The workers choose the attention backend, by vLLM's version, the GPU and these options."""
+    cache = vllm_config.cache_config
+    of_any_replica = replace(
+        offloading.parallel,
+        rank=0,
+        data_parallel_index=0,
+        data_parallel_size=1,
+        data_parallel_rank_local=None,
+    )
+    facts: list[object] = [vllm.__version__, current_platform.get_device_name()]
+    if current_platform.is_cpu():
+        facts += [torch.backends.cpu.get_cpu_capability(), torch.cpu._is_amx_tile_supported()]
+    return [
+        *facts,
+        *(vllm_config.attention_config.compute_hash(), vllm_config.use_v2_model_runner),
+        *(vllm_config.model_config.dtype, offloading.model.dtype, envs.VLLM_SSM_CONV_STATE_LAYOUT),
+        *(group.kv_cache_spec for group in kv_cache_config.kv_cache_groups),
+        *(offloading.groups, offloading.cache, offloading.worker_kv_bytes_per_block),
+        *(offloading.kv_cache_layout, offloading.canonical_layout, offloading.replicated_layout),
+        *(of_any_replica, vllm_config.parallel_config.cp_kv_cache_interleave_size),
+        envs.VLLM_PP_LAYER_PARTITION,
+        media_settings(vllm_config),
+        # Other hashes share nothing anyway, but another namespace shows that in the log.
+        *(cache.prefix_caching_hash_algo, os.environ.get("PYTHONHASHSEED")),
+    ]
