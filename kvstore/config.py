@@ -29,7 +29,7 @@ CONNECTIONS_MAX: Final = 64  # of one client to one node
 REPLICAS_MAX: Final = 64
 PLACEMENTS: Final = ("age", "local")
 HUGE_PAGES: Final = ("auto", "on", "off")
-POLICIES: Final = ("lru", "2q", "lfu")
+POLICIES: Final = ("lru", "2q", "lfu", "adaptive")
 TRANSPORTS: Final = ("auto", "shm", "tcp", "ucx")
 
 
@@ -219,8 +219,9 @@ class StoreOptions:
     grow: memory is taken as blocks need it, not all at the start; it is not given back. While
         memory is short the pool does not grow, with a warning.
     policy: which block goes first when room is needed. "lru": the least recently used; "2q": of
-        those nobody asked for again, while they fill over half; docs/operations.md compares. "lfu"
-        is for studies.
+        those nobody asked for again, while they fill over half; "adaptive": the tail of the prompt
+        that promises the fewest hits, as learned from the traffic. docs/eviction.md compares them.
+        "lfu" is for studies.
     log_evictions: keep the keys of evicted blocks for `evicted()`; for studies of policies.
     ssd: a folder on each device that shall hold what memory has no room for; it is made if it is
         not there, and what is in it is found again by the next store that names it.

@@ -421,6 +421,12 @@ class Store:
         """Marks a chain as used, its head as the youngest; the number that are held."""
         return self._native.touch(self._resolve(keys)[0])
 
+    def begin_handovers(self) -> None:
+        """Says that this is a prefill engine's store: another one is about to read the chains that
+        it gets or puts from now on. The policy "adaptive", which may evict the newest prompt, then
+        keeps each until that read, for a minute at most. The other policies need no telling."""
+        self._native.begin_handovers()
+
     def pin(self, keys: KeysLike, *, keep: bool = False) -> int:
         """Protects blocks from eviction until as many `unpin` (65,535 at most) or until this store
         is closed, its process dies or its TCP connection breaks; the number held. With `keep` until

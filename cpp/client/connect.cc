@@ -90,6 +90,7 @@ class LateClient final : public Transport {
   Loans& loans() override { return node_.loans(); }
   void use_gpu(const Device& device) override { client().use_gpu(device); }
   std::string gpu_path() override { return client().gpu_path(); }
+  void begin_handovers() override { node_.begin_handovers(); }
 
   PutOutcome put(const PutRequest& request, const Memories& blocks,
                  const CallLimits& limits) override {

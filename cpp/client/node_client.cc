@@ -16,7 +16,7 @@ constexpr Nanos kWaitSlice = 50 * kMillisecond;  // A wait at the node can be ca
 constexpr Nanos kScanTimeout = 10'000 * kMillisecond;
 constexpr Nanos kCopyTimeout = 30'000 * kMillisecond;
 
-wire::Reserve reserve_message(const PutRequest& request, const ClientOptions& options) {
+wire::Reserve reserve_message(const PutRequest& request, const NodeSession& session) {
   wire::Reserve message;
   message.keys.assign(request.keys.begin(), request.keys.end());
   message.skip = static_cast<uint32_t>(request.skip);
@@ -24,7 +24,8 @@ wire::Reserve reserve_message(const PutRequest& request, const ClientOptions& op
   message.texts.assign(request.texts.begin(), request.texts.end());
   message.version = request.version;
   message.chain = request.chain;
-  message.replicas = static_cast<uint8_t>(options.replicas);
+  message.replicas = static_cast<uint8_t>(session.options().replicas);
+  message.hands_over = session.hands_over.load();
   return message;
 }
 
@@ -161,7 +162,7 @@ PutOutcome NodeClient::put_chunk(const PutRequest& request, const Memories& bloc
 // The message is never sent twice, because nobody knows what became of a lost one.
 PutOutcome NodeClient::put_inline(const PutRequest& request, const Memories& blocks,
                                   const CallLimits& limits) {
-  wire::Put message{reserve_message(request, session_->options())};
+  wire::Put message{reserve_message(request, *session_)};
   const uint64_t part_bytes = session_->options().part_bytes, bytes = total_bytes(blocks);
   const auto payload = std::make_unique_for_overwrite<uint8_t[]>(bytes);
   uint8_t* next = payload.get();
@@ -199,7 +200,7 @@ std::shared_ptr<GrantBatch> NodeClient::reserve(const PutRequest& request,
                                   grants->part_bytes);
   }
   grants->statuses.assign(grants->items.size(), Status::kOutOfSpace);
-  wire::Reserve message = reserve_message(request, session_->options());
+  wire::Reserve message = reserve_message(request, *session_);
   message.attempt = grants->id;
   wire::Granted granted;
   const Io io = session_->ask(message, &granted, reply_wait(limits), false, &grants->incarnation);
@@ -412,7 +413,7 @@ std::shared_ptr<RemoteLeases> NodeClient::lease(std::span<const BlockKey> keys, 
                                                 bool view) {
   wire::Lookup message{
       {keys.begin(), keys.end()}, static_cast<uint32_t>(skip), run, view, ssd_wait(wait),
-      session_->options().reader};
+      session_->options().reader, session_->hands_over.load()};
   wire::Leased answer;
   uint64_t incarnation = 0;
   *failed = session_->ask(message, &answer, wait, true, &incarnation);

@@ -89,6 +89,7 @@ class NodeClient final : public Transport, public std::enable_shared_from_this<N
   uint64_t view_bytes_max() override { return session_->view_bytes_max(); }
   Loans& loans() override { return loans_; }
   void use_gpu(const Device& device) override { session_->use_gpu(device); }
+  void begin_handovers() override { session_->hands_over.store(true); }
   std::string gpu_path() override {
     return session_->gpu() == nullptr ? "" : path().gpu_path(*session_->gpu());
   }

@@ -297,7 +297,8 @@ class TcpPath final : public DataPath {
       return wire::Get{{some.begin(), some.end()},
                        std::move(room),
                        ssd_wait(client_.reply_wait(limits)),
-                       session_.options().reader};
+                       session_.options().reader,
+                       session_.hands_over.load()};
     });
     for (size_t i = 0; i < keys.size(); ++i) {
       if (outcome.statuses[i] != Status::kCorrupt) continue;

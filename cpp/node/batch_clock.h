@@ -1,5 +1,6 @@
 // Numbers the batches of a node, from which stamps are made (policy.h). In a cluster the numbers
-// follow the time, one a microsecond, so that ages mean the same on every node.
+// follow the time, one a microsecond, so that ages mean the same on every node. So they do for the
+// adaptive policy, which learns from ages.
 // Threads: any. It reads no clock: `now` is an argument.
 #pragma once
 
@@ -12,11 +13,12 @@ namespace kvstore {
 class BatchClock {
  public:
   static constexpr Nanos kMicrosecond = 1'000;
-  explicit BatchClock(std::optional<Nanos> start) : start_(start) {}
+  explicit BatchClock(std::optional<Nanos> start, bool follows_time = false)
+      : start_(start), follows_time_(follows_time || start) {}
   bool timed() const { return start_.has_value(); }
   uint64_t current() const { return batch_.load(std::memory_order_relaxed); }
   uint64_t next(Nanos now = 0) {  // Returns a number larger than every one before.
-    if (!timed()) return batch_.fetch_add(1, std::memory_order_relaxed);
+    if (!follows_time_) return batch_.fetch_add(1, std::memory_order_relaxed);
     uint64_t least = current(), batch;
     do {
       batch = std::max(least, at(now));
@@ -41,6 +43,7 @@ class BatchClock {
   // The batch of time zero. A replica may be older than this host's monotonic clock.
   static constexpr uint64_t kBase = uint64_t{1} << 44;
   const std::optional<Nanos> start_;
+  const bool follows_time_;
   alignas(64) std::atomic<uint64_t> batch_{kFirstBatch};
 };
 

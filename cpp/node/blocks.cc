@@ -9,7 +9,7 @@ namespace {
 struct Census {
   std::map<NamespaceId, std::pair<int64_t, int64_t>> by_namespace;  // blocks, bytes
   std::vector<uint32_t> busy_by_frame;
-  uint64_t slots = 0, leases = 0, pinned = 0, in_tier = 0;
+  uint64_t slots = 0, blocks = 0, leases = 0, pinned = 0, in_tier = 0;
   int64_t evictable = 0;
 };
 
@@ -28,9 +28,11 @@ std::string audit_stripe(const LockedStripe& stripe, const Policy& policy, Censu
       return "a content id does not match its part table";
     if (!entry.live() && entry.num_leases == 0) return "a removed block without lease was kept";
     if (!entry.live()) continue;
+    ++census->blocks;
     if (!entry.has(Entry::kParked)) ++ordered;
     if (!entry.busy()) ++census->evictable;
-    if (!entry.busy() && entry.has(Entry::kParked)) return "an idle block is hidden from eviction";
+    if (!entry.busy() && entry.has(Entry::kParked | Entry::kSpared))
+      return "an idle block is hidden from eviction";
     if (entry.pinned()) ++census->pinned;
     census->by_namespace[entry.name_space()].first += 1;
     census->by_namespace[entry.name_space()].second += static_cast<int64_t>(header.length);
@@ -45,15 +47,18 @@ Blocks::Blocks(Segment& segment, Pool& pool, Tier* tier, const NodeOptions& opti
                Nanos now)
     : segment_(segment),
       pool_(pool),
-      clock(options.in_cluster ? std::optional(now) : std::nullopt),
+      clock(options.in_cluster ? std::optional(now) : std::nullopt,
+            options.policy == PolicyKind::kAdaptive),
       namespaces(tier),
       stripes(segment, seed),
       change_log(stripes, options.log_evictions),
       tier_index(tier, stripes, namespaces, change_log),
       order(segment.num_frames(), options.policy, clock.timed()),
+      adaptive(options.policy == PolicyKind::kAdaptive, stripes, clock, tier_index),
       quotas(stripes, namespaces, order, segment.bytes(), options.pin_fraction),
-      table(pool, stripes, namespaces, clock, order, quotas, tier_index, change_log, tombstones),
-      evictor(segment, pool, stripes, namespaces, clock, order, quotas, tier_index, table,
+      table(pool, stripes, namespaces, clock, order, adaptive, quotas, tier_index, change_log,
+            tombstones),
+      evictor(segment, pool, stripes, namespaces, clock, order, adaptive, quotas, tier_index, table,
               options.reserve_blocks),
       replicas(stripes, namespaces, clock, order, quotas, tier_index, tombstones, table, evictor),
       scrubber(segment, stripes, table) {}
@@ -140,6 +145,7 @@ std::string Blocks::audit(uint64_t grants, uint64_t leases) const {
     if (census.by_namespace[space->id] != std::pair(space->blocks.load(), space->bytes.load()))
       return "a namespace's usage is miscounted";
   }
+  if (std::string problem = adaptive.audit(census.blocks); !problem.empty()) return problem;
   const std::string problem = tier_index.tier() ? tier_index.tier()->audit(census.in_tier) : "";
   return problem.empty() ? pool_.audit() : problem;
 }

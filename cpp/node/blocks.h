@@ -36,6 +36,7 @@ class Blocks {
   PerStripe<Tombstones> tombstones;
   TierIndex tier_index;
   EvictionOrder order;
+  AdaptiveOrder adaptive;
   Quotas quotas;
   BlockTable table;
   Evictor evictor;

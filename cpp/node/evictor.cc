@@ -17,13 +17,15 @@ constexpr uint64_t kReserveShare = 16;
 
 Evictor::Evictor(Segment& segment, Pool& pool, const Stripes& stripes,
                  const NamespaceRegistry& namespaces, const BatchClock& clock, EvictionOrder& order,
-                 Quotas& quotas, TierIndex& tier_index, BlockTable& table, uint64_t reserve_blocks)
+                 AdaptiveOrder& adaptive, Quotas& quotas, TierIndex& tier_index, BlockTable& table,
+                 uint64_t reserve_blocks)
     : segment_(segment),
       pool_(pool),
       stripes_(stripes),
       namespaces_(namespaces),
       clock_(clock),
       order_(order),
+      adaptive_(adaptive),
       quotas_(quotas),
       tier_index_(tier_index),
       table_(table),
@@ -125,6 +127,14 @@ uint64_t Evictor::evict_of_tenant(Tenant& tenant, const EvictionLimits& limits) 
 }
 
 bool Evictor::evict_of_class(SizeClass size_class, const EvictionLimits& limits) {
+  const auto stamp_of = [this](auto& stripe, uint32_t id) { return order_.stamp_of(stripe, id); };
+  while (adaptive_.on()) {
+    EvictionLimits own = limits;
+    auto victim = adaptive_.next_victim(size_class, &own.stamp, stamp_of);
+    if (!victim) break;
+    const Outcome outcome = evict(victim->stripe, victim->id, own);
+    if (outcome != Outcome::kUsedMeanwhile) return outcome == Outcome::kGone;
+  }
   while (true) {
     const EvictionOrder::Victim victim = order_.next_victim(size_class, limits.stamp);
     if (victim.stamp >= limits.stamp) return false;
@@ -263,6 +273,11 @@ uint64_t Evictor::reserve_for(const Shape& shape) const {
 bool Evictor::reserve_full(const Shape& shape) const {
   const uint64_t reserve = reserve_for(shape);
   return reserve == 0 || pool_.free_slots(shape, reserve) >= reserve;
+}
+
+void Evictor::catch_up(const Shape& shape) {
+  if (adaptive_.on() && tier_index_.tier() == nullptr && pool_.free_slots(shape, 1) == 0)
+    refill_reserves();
 }
 
 // A frame of another size goes before a size's own oldest block if all of that frame is older.

@@ -17,8 +17,8 @@ struct EvictionLimits {
 class Evictor {
  public:
   Evictor(Segment& segment, Pool& pool, const Stripes& stripes, const NamespaceRegistry& namespaces,
-          const BatchClock& clock, EvictionOrder& order, Quotas& quotas, TierIndex& tier_index,
-          BlockTable& table, uint64_t reserve_blocks);
+          const BatchClock& clock, EvictionOrder& order, AdaptiveOrder& adaptive, Quotas& quotas,
+          TierIndex& tier_index, BlockTable& table, uint64_t reserve_blocks);
 
   // Takes a slot, and evicts for it within the limits. The second one applies a tenant's quota.
   std::optional<Pool::Taken> take_slot(uint64_t length, const EvictionLimits& limits);
@@ -27,6 +27,9 @@ class Evictor {
   // Evicts until every size in use has its reserve of free slots. Returns whether all have.
   bool refill_reserves();
   bool reserve_full(const Shape& shape) const;
+  // A put never evicts its own chain, which may be what the adaptive policy wants gone. So if the
+  // background is behind, the caller refills the reserve, unless that means writing to a tier.
+  void catch_up(const Shape& shape);
   uint64_t free_bytes() const;
   // While memory is still being populated nothing is evicted, since more room is coming.
   void set_growing(bool growing) { growing_.store(growing); }
@@ -59,6 +62,7 @@ class Evictor {
   const NamespaceRegistry& namespaces_;
   const BatchClock& clock_;
   EvictionOrder& order_;
+  AdaptiveOrder& adaptive_;
   Quotas& quotas_;
   TierIndex& tier_index_;
   BlockTable& table_;

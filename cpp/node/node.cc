@@ -258,7 +258,9 @@ void Node::room_freed() {
 }
 
 void Node::room_used(uint64_t length) {
-  if (!blocks_.evictor.reserve_full(shape_of(length))) wake_evictor();
+  if (blocks_.evictor.reserve_full(shape_of(length))) return;
+  blocks_.evictor.catch_up(shape_of(length));
+  wake_evictor();
 }
 
 void Node::wake_evictor() {

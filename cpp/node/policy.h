@@ -14,6 +14,7 @@
 //   lfu           a list for each number of uses; the fewest go first.
 //   length_aware  the same, but what stands late in a prompt counts as older. For studies: a put
 //                 that must make room itself finds the blocks it has just used first.
+//   adaptive      one list, which only stands behind adaptive.h.
 #pragma once
 
 #include <atomic>
@@ -38,8 +39,8 @@ inline constexpr uint64_t kBatchesPerBlock = 100;  // by which length_aware ages
 inline constexpr uint64_t kClockedBatchesPerBlock = 100'000;  // where a batch is a microsecond
 inline constexpr uint64_t kFirstBatch = kBatchesPerBlock << kDepthBits;  // so that all can be aged
 
-enum class PolicyKind : uint8_t { kLru, kTwoQueues, kLfu, kLengthAware };
-inline constexpr std::string_view kPolicies[] = {"lru", "2q", "lfu", "length_aware"};
+enum class PolicyKind : uint8_t { kLru, kTwoQueues, kLfu, kLengthAware, kAdaptive };
+inline constexpr std::string_view kPolicies[] = {"lru", "2q", "lfu", "length_aware", "adaptive"};
 
 // What all stripes of a table have in common. Any thread.
 class PolicyRule {

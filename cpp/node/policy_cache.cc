@@ -6,16 +6,28 @@ namespace kvstore {
 namespace {
 
 constexpr SizeClass kOnlyClass = 0;
+constexpr uint64_t kRequestMicroseconds = 64;  // between requests of the same time
+
+EntryRef entry_of(uint32_t id) { return id % kStripes << kEntryBits | id / kStripes; }
+uint32_t id_of(EntryRef entry) { return (entry & kEntryMask) * kStripes + (entry >> kEntryBits); }
+
+uint64_t scrambled(uint64_t name) {
+  name = (name + 1) * 0x9E3779B97F4A7C15ULL;
+  name = (name ^ name >> 29) * 0xBF58476D1CE4E5B9ULL;
+  return name ^ name >> 32;
+}
 
 }  // namespace
 
-PolicyCache::Used PolicyCache::use(std::span<const uint64_t> names) {
+PolicyCache::Used PolicyCache::use(std::span<const uint64_t> names, uint64_t time) {
   Used used;
   const auto missing =
       std::ranges::find_if(names, [this](uint64_t name) { return !ids_.contains(name); });
   used.hits = static_cast<size_t>(missing - names.begin());
   // As a client does it: a look-up, if there is something to read, then a put of the whole chain.
+  if (adaptive_) batch_ = std::max(batch_ + kRequestMicroseconds, kFirstBatch + time);
   if (used.hits > 0) ++batch_;
+  if (adaptive_) adaptive_->read(links_of(names.first(used.hits)), batch_, false);
   for (size_t depth = 0; depth < used.hits; ++depth)
     policy_.touch(ids_.at(names[depth]), kOnlyClass, make_stamp(batch_, depth), true);
   ++batch_;
@@ -36,15 +48,27 @@ PolicyCache::Used PolicyCache::use(std::span<const uint64_t> names) {
     }
     ids_.emplace(names[depth], id);
     policy_.insert(id, kOnlyClass, stamp, names[depth], false);
+    if (adaptive_) adaptive_->insert(entry_of(id), kOnlyClass, batch_);
   }
+  if (adaptive_) adaptive_->put(links_of(names), used.hits, batch_, false);
   while (ids_.size() > capacity_) evict(&used.evicted);
   return used;
+}
+
+std::vector<ChainLink> PolicyCache::links_of(std::span<const uint64_t> names) const {
+  std::vector<ChainLink> links(names.size());
+  std::ranges::transform(names, links.begin(), [this](uint64_t name) {
+    return ChainLink{scrambled(name), entry_of(ids_.at(name))};
+  });
+  return links;
 }
 
 void PolicyCache::evict(std::vector<uint64_t>* evicted) {
   unsigned list = rule_.first(kOnlyClass);
   while (!policy_.victim(kOnlyClass, list)) list = (list + 1) % rule_.num_lists();
-  const uint32_t id = *policy_.victim(kOnlyClass, list);
+  const auto worst = adaptive_ ? adaptive_->victim(kOnlyClass) : std::nullopt;
+  const uint32_t id = worst ? id_of(worst->entry) : *policy_.victim(kOnlyClass, list);
+  if (adaptive_) adaptive_->erase(entry_of(id), scrambled(names_[id]), true);
   policy_.erase(id, kOnlyClass);
   policy_.evicted(id, names_[id]);
   ids_.erase(names_[id]);

@@ -9,6 +9,7 @@
 #include <unordered_map>
 #include <vector>
 
+#include "node/adaptive.h"
 #include "node/policy.h"
 
 namespace kvstore {
@@ -16,21 +17,27 @@ namespace kvstore {
 class PolicyCache {
  public:
   PolicyCache(PolicyKind kind, size_t capacity)
-      : rule_(kind), policy_(rule_), capacity_(capacity) {}
+      : rule_(kind),
+        policy_(rule_),
+        capacity_(capacity),
+        adaptive_(kind == PolicyKind::kAdaptive ? std::make_unique<AdaptivePolicy>() : nullptr) {}
 
   struct Used {
     size_t hits = 0;                // leading blocks that were held
     std::vector<uint64_t> evicted;  // afterwards, down to the capacity
   };
-  // A request with this chain: its hits are read, the rest is put.
-  Used use(std::span<const uint64_t> names);
+  // A request with this chain: its hits are read, the rest is put. Only the adaptive policy looks
+  // at its time, in microseconds.
+  Used use(std::span<const uint64_t> names, uint64_t time = 0);
 
  private:
+  std::vector<ChainLink> links_of(std::span<const uint64_t> names) const;
   void evict(std::vector<uint64_t>* evicted);
 
   PolicyRule rule_;
   Policy policy_;
   const size_t capacity_;
+  const std::unique_ptr<AdaptivePolicy> adaptive_;
   uint64_t batch_ = kFirstBatch;
   std::unordered_map<uint64_t, uint32_t> ids_;
   std::vector<uint64_t> names_;  // by id

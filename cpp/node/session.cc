@@ -31,6 +31,7 @@ std::shared_ptr<GrantBatch> Session::reserve(const PutRequest& request, Nanos no
     return true;
   });
   const size_t count = request.keys.size() - request.skip;
+  if (blocks_.adaptive.on()) batch->skipped.reserve(request.keys.size());  // for tell_policy()
   batch->items.resize(count);
   batch->statuses.assign(count, Status::kOutOfSpace);
   for (size_t i = 0; i < count; ++i) {
@@ -43,7 +44,8 @@ std::shared_ptr<GrantBatch> Session::reserve(const PutRequest& request, Nanos no
     if (!request.texts.empty()) item.text = request.texts[depth];
   }
   if (stuck_bytes(now) <= limits_.stuck_bytes_max) grant_items(*batch, request.chain, false);
-  if (batch->lacks_room()) {
+  batch->chain = request.chain;
+  if (batch->lacks_room() || blocks_.adaptive.on()) {
     batch->skipped.assign(request.keys.begin(), request.keys.begin() + request.skip);
   }
   const std::lock_guard lock(mutex_);
@@ -165,7 +167,19 @@ std::optional<std::vector<Status>> Session::commit(const Id& id, size_t end, Sta
       results[i] = i < end ? Status::kCancelled : otherwise;
     }
   }
+  if (blocks_.adaptive.on()) tell_policy(*batch, results);
   return results;
+}
+
+void Session::tell_policy(GrantBatch& batch, std::span<const Status> results) {
+  const size_t skip = batch.skipped.size();
+  std::vector<BlockKey> keys = std::move(batch.skipped);
+  for (size_t i = 0; i < results.size(); ++i) {
+    if (results[i] == Status::kOk || results[i] == Status::kExists)
+      keys.push_back(batch.items[i].key);
+  }
+  if (!batch.chain) return blocks_.adaptive.touched(keys, space_);
+  blocks_.adaptive.put(keys, skip, space_, hands_over.load());
 }
 
 bool Session::abort(const Id& id) {
@@ -240,6 +254,7 @@ std::shared_ptr<LeaseBatch> Session::lookup(std::span<const BlockKey> keys, size
     blocks_.table.counters().hits.fetch_add(hits, std::memory_order_relaxed);
   }
   keep(batch, now);
+  blocks_.adaptive.read(keys.first(skip + batch->items.size()), space_, hands_over.load());
   return batch;
 }
 

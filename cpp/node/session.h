@@ -117,6 +117,8 @@ class Session {
   // The same, if it holds no grant, view or pin; else false.
   bool end_all_if_idle();
 
+  // Its client is a prefill engine, whose chains another one is about to read (adaptive.h).
+  std::atomic<bool> hands_over{false};
   // Whether its client maps the pool, and the lock of that file if the pool is kept (manifest.h).
   // Both are set before any use.
   bool maps_pool = false;
@@ -137,6 +139,7 @@ class Session {
   static constexpr size_t kPinsKept = 1024;  // before those of removed blocks are looked for
   std::shared_ptr<GrantBatch> find_grants(const Id& attempt) const;
   bool grant_items(GrantBatch& batch, bool chain, bool unwritten);
+  void tell_policy(GrantBatch& batch, std::span<const Status> results);
   void let_go(LeaseBatch& batch, bool revoked);
   void let_go_of(bool views);
   bool outlives_node() const { return mapping_lock != 0 && limits_.handing_over.load(); }

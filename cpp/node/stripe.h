@@ -57,6 +57,7 @@ struct Entry {
   static constexpr uint8_t kKept = 8;        // It has a pin that belongs to no session.
   static constexpr uint8_t kUsedAgain = 16;  // It was used after its put.
   static constexpr uint8_t kHotCopy = 32;    // It came as a further replica of a hot block.
+  static constexpr uint8_t kSpared = 64;     // The same as kParked, for the adaptive policy.
 
   NamespaceId name_space() const { return layout >> kPartSizeBits; }
   PartSizeId part_size() const { return layout & ((1U << kPartSizeBits) - 1); }
@@ -305,18 +306,20 @@ class Stripes {
     for (uint32_t number = 0; number < kStripes; ++number) visit(lock_number(number));
   }
 
-  // Says without the lock whether the block is in DRAM, or nothing if the index changed meanwhile.
-  // Locking took half of a match's time.
-  std::optional<bool> peek(const BlockName& name) const {
+  // Returns without the lock the block's entry in DRAM or kNoEntry, and nothing if the index changed
+  // meanwhile. Locking took half of a match's time.
+  std::optional<EntryRef> peek(const BlockName& name) const {
     const Stripe& stripe = at(number_of(name.hash));
     const uint32_t version = name.space.version.load();
     const uint32_t before = stripe.sequence_.load(std::memory_order_acquire);
     if (before % 2 != 0) return std::nullopt;
-    const int64_t found = stripe.probe(name.hash, [&](uint32_t id) {
-      return stripe.entry(id).is_named(name.key, name.space.id, version);
+    EntryRef found = kNoEntry;
+    stripe.probe(name.hash, [&](uint32_t id) {
+      if (stripe.entry(id).is_named(name.key, name.space.id, version)) found = stripe.ref(id);
+      return found != kNoEntry;
     });
     if (stripe.sequence_.load(std::memory_order_relaxed) != before) return std::nullopt;
-    return found >= 0;
+    return found;
   }
   // Calls use(i, name of key i) for each key until it returns false, and prefetches what the next
   // keys will read. Without that, 256 of a million keys wait for memory a third of their time.

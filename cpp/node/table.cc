@@ -6,13 +6,15 @@
 namespace kvstore {
 
 BlockTable::BlockTable(Pool& pool, const Stripes& stripes, NamespaceRegistry& namespaces,
-                       const BatchClock& clock, EvictionOrder& order, Quotas& quotas,
-                       TierIndex& tier_index, ChangeLog& log, PerStripe<Tombstones>& tombstones)
+                       const BatchClock& clock, EvictionOrder& order, AdaptiveOrder& adaptive,
+                       Quotas& quotas, TierIndex& tier_index, ChangeLog& log,
+                       PerStripe<Tombstones>& tombstones)
     : pool_(pool),
       stripes_(stripes),
       namespaces_(namespaces),
       clock_(clock),
       order_(order),
+      adaptive_(adaptive),
       quotas_(quotas),
       tier_index_(tier_index),
       log_(log),
@@ -80,6 +82,7 @@ Status BlockTable::insert(Committing& block, bool inherited, EntryRef* leased) {
   stripe->insert(name.hash, id);
   log_.add(stripe, block.key, TierKind::kMemory);
   order_.insert(stripe, id, block.stamp, name.hash, in_tier.has_value());
+  adaptive_.insert(stripe, id, block.stamp);
   quotas_.add(stripe, id, space);
   num_evictable_.fetch_add(1, std::memory_order_relaxed);
   space.blocks.fetch_add(1, std::memory_order_relaxed);
@@ -98,8 +101,8 @@ Status BlockTable::insert(Committing& block, bool inherited, EntryRef* leased) {
 
 TierKind BlockTable::tier_of(const BlockName& name) const {
   const auto seen = stripes_.peek(name);
-  if (seen == true) return TierKind::kMemory;
-  if (seen == false && tier_index_.tier() == nullptr) return TierKind::kNone;
+  if (seen && *seen != kNoEntry) return TierKind::kMemory;
+  if (seen && tier_index_.tier() == nullptr) return TierKind::kNone;
   const auto [stripe, id] = stripes_.find(name);
   if (id != kNotHere) return TierKind::kMemory;
   return tier_index_.find(stripe, name) ? TierKind::kDisk : TierKind::kNone;
@@ -279,6 +282,7 @@ void BlockTable::drop(const LockedStripe& stripe, uint32_t id, Reason reason) {
   if (entry.pinned()) quotas_.count_pin(stripe, id, space, -1);
   quotas_.remove(stripe, id);
   order_.erase(stripe, id, evicted);
+  adaptive_.erase(stripe, id, space, evicted);
   space.blocks.fetch_sub(1, std::memory_order_relaxed);
   space.bytes.fetch_sub(static_cast<int64_t>(length), std::memory_order_relaxed);
   auto& others = reason == Reason::kCorrupt ? counters_.corrupt : counters_.removals;
@@ -303,6 +307,7 @@ void BlockTable::become_idle(const LockedStripe& stripe, uint32_t id) {
   count_busy(stripe, id, -1);
   quotas_.list(stripe, id);
   if (stripe->entry(id).has(Entry::kParked)) order_.unpark(stripe, id);
+  adaptive_.became_idle(stripe, id);
 }
 
 void BlockTable::count_busy(const LockedStripe& stripe, uint32_t id, int change) {

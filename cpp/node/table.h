@@ -14,6 +14,7 @@
 //   freed when no lease is left and never before; entries of a cleared version are never answered.
 #pragma once
 
+#include "node/adaptive_order.h"
 #include "node/batch_clock.h"
 #include "node/eviction_order.h"
 #include "node/tier_index.h"
@@ -56,8 +57,8 @@ struct BlockCounters {
 class BlockTable {
  public:
   BlockTable(Pool& pool, const Stripes& stripes, NamespaceRegistry& namespaces,
-             const BatchClock& clock, EvictionOrder& order, Quotas& quotas, TierIndex& tier_index,
-             ChangeLog& log, PerStripe<Tombstones>& tombstones);
+             const BatchClock& clock, EvictionOrder& order, AdaptiveOrder& adaptive, Quotas& quotas,
+             TierIndex& tier_index, ChangeLog& log, PerStripe<Tombstones>& tombstones);
 
   // Unless it returns kOk, the slot is free again: kExists if another attempt was first, kStale
   // after a clear, kMiss if a promoted or copied block was removed meanwhile, or kOutOfSpace.
@@ -118,6 +119,7 @@ class BlockTable {
   NamespaceRegistry& namespaces_;
   const BatchClock& clock_;
   EvictionOrder& order_;
+  AdaptiveOrder& adaptive_;
   Quotas& quotas_;
   TierIndex& tier_index_;
   ChangeLog& log_;

@@ -176,6 +176,7 @@ Matched LocalTransport::match(KeySpan keys, size_t skip, uint16_t ranks) {
   });
   node_->blocks().table.counters().requested.fetch_add(asked.size(), std::memory_order_relaxed);
   node_->blocks().table.counters().hits.fetch_add(matched, std::memory_order_relaxed);
+  node_->blocks().adaptive.matched(keys.first(skip + matched), space);
   return {matched, on_disk, {}};
 }
 
@@ -308,6 +309,7 @@ size_t LocalTransport::apply(KeyOperation operation, KeySpan keys) {
     }
     held += done ? 1 : 0;
   }
+  if (operation == KeyOperation::kTouch) blocks.adaptive.touched(keys, space);
   if (held > 0) node_->room_freed();
   if (operation == KeyOperation::kRemove) wait_journaled();
   return held;

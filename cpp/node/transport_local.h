@@ -32,6 +32,7 @@ class LocalTransport final : public Transport {
   uint64_t view_bytes_max() override { return node_->limits().view_bytes_max; }
   Loans& loans() override { return node_->loans(); }
   void use_gpu(const Device& device) override;
+  void begin_handovers() override { session_->hands_over.store(true); }
   std::string gpu_path() override { return node_->pin().describe(); }
 
   PutOutcome put(const PutRequest& request, const Memories& blocks,

@@ -465,6 +465,7 @@ PYBIND11_MODULE(_core, m) {
              self.close();
            })
       .def("version", [](Store& self) { return Store::Call(self)->version(); })
+      .def("begin_handovers", [](Store& self) { Store::Call(self)->begin_handovers(); })
       .def("node", &Store::node)
       .def("put", &Store::put, py::arg("keys"), py::arg("buffers"), py::arg("skip"),
            py::arg("chain"), py::arg("version"), py::arg("texts"), py::arg("timeout_ns"),

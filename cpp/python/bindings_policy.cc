@@ -22,10 +22,13 @@ void bind_policy(py::module_& m) {
              return std::make_unique<PolicyCache>(policy_named(policy), capacity);
            }),
            py::arg("policy"), py::arg("capacity"))
-      .def("use", [](PolicyCache& self, const std::vector<uint64_t>& names) {
-        PolicyCache::Used used = self.use(names);
-        return py::make_tuple(used.hits, std::move(used.evicted));
-      });
+      .def(
+          "use",
+          [](PolicyCache& self, const std::vector<uint64_t>& names, uint64_t time_ms) {
+            PolicyCache::Used used = self.use(names, std::min(time_ms, uint64_t{1} << 36) * 1000);
+            return py::make_tuple(used.hits, std::move(used.evicted));
+          },
+          py::arg("names"), py::arg("time_ms") = 0);
 }
 
 }  // namespace kvstore

@@ -81,6 +81,7 @@ Outcome hand_over(const RequestContext& context, LeaseBatch& leases, bool view) 
 }
 
 Outcome lookup_until(const RequestContext& context, const wire::Lookup& message, Nanos deadline) {
+  if (message.hands_over) context.store->begin_handovers();
   const auto leases = context.store->lookup(message.keys, message.skip, message.run, {deadline});
   if (message.run && message.reader != 0) {  // The match before it has gone to the master.
     BlockCounters& counters = context.store->node().blocks().table.counters();
@@ -142,6 +143,7 @@ Reply blocks_of(LocalTransport& store, const LeaseBatch& leases, size_t first_it
 }
 
 Outcome get_until(const RequestContext& context, const wire::Get& message, Nanos deadline) {
+  if (message.hands_over) context.store->begin_handovers();
   LocalTransport& store = *context.store;
   const auto leases = store.lookup_to_read(message.keys, {deadline});
   if (!answerable(*leases)) {

@@ -33,6 +33,7 @@ bool well_formed(const wire::Reserve& message, uint64_t pool_bytes, uint64_t par
 }
 
 PutRequest put_request(const wire::Reserve& message, LocalTransport& store) {
+  if (message.hands_over) store.begin_handovers();
   return {message.keys,
           message.skip,
           message.lengths,

@@ -44,11 +44,12 @@ struct GrantBatch {
   uint32_t version = 0;
   Nanos deadline = kNever;
   bool parent_held = false;  // The last skipped block is stored, or none was skipped.
+  bool chain = true;
   uint64_t part_bytes = 0;
   uint8_t replicas = 1;
   std::vector<Status> statuses;
   std::vector<Item> items;
-  std::vector<BlockKey> skipped;  // They are kept while items lack room.
+  std::vector<BlockKey> skipped;  // They are kept while items lack room, or for the policy.
   uint32_t writing = 0;           // writers that are filling its slots
   bool given_up = false;          // The put is aborted when its last writer ends.
 

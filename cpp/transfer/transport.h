@@ -182,7 +182,9 @@ class Endpoint {
   // All calls take such blocks (BlockMemory::gpu). REQUIRES: the device is prepared.
   virtual void use_gpu(const Device& device) = 0;
   virtual std::string gpu_path() = 0;  // Describes how they move; it is empty before use_gpu().
-  virtual void wake() {}               // Makes sleeping calls check `cancelled` again.
+  // Says that from now on another client is about to read the chains that this one gets or puts.
+  virtual void begin_handovers() {}
+  virtual void wake() {}  // Makes sleeping calls check `cancelled` again.
   virtual void end() = 0;
 };
 

@@ -89,6 +89,8 @@ struct Reserve {
   }
   uint8_t replicas = 1;  // wanted in the cluster
   void fields2(auto& c) { c(replicas); }
+  bool hands_over = false;  // The session is a prefill engine's.
+  void fields3(auto& c) { c(hands_over); }
 };
 struct Put : Reserve {
   static constexpr Type kType = Type::kPut;
@@ -208,6 +210,8 @@ struct Lookup {
   void fields(auto& c) { c.list(keys)(skip)(run)(view)(wait_ns); }
   uint64_t reader = 0;  // the host_id() of a cluster's client
   void fields2(auto& c) { c(reader); }
+  bool hands_over = false;  // as in Reserve
+  void fields3(auto& c) { c(hands_over); }
 };
 struct Redeem {
   static constexpr Type kType = Type::kRedeem;
@@ -246,6 +250,8 @@ struct Get {
   void fields(auto& c) { c.list(keys).list(room, kBatchBlocksMax)(wait_ns); }
   uint64_t reader = 0;  // as in Lookup
   void fields2(auto& c) { c(reader); }
+  bool hands_over = false;  // as in Reserve
+  void fields3(auto& c) { c(hands_over); }
 };
 struct Read {
   static constexpr Type kType = Type::kRead;

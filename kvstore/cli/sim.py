@@ -82,6 +82,7 @@ def cache_command(
       2q            what was not asked for again
       lfu           what was used least often
       length_aware  as lfu, but blocks late in a prompt count as older
+      adaptive      the tail of the prompt that promises the fewest hits
       optimum       what is needed again the latest: nothing can do better
       ..._plain     as papers have it: a block may go before those after it
 

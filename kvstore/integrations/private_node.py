@@ -39,6 +39,7 @@ class PrivateNode:
         self._flags = ["--listen=", "--stop-on-eof", "--grow", "--log-format=json"]
         self._flags += [f"--dram={memory.dram_bytes}", f"--stop-s={_SAVE_S}"]
         self._flags += [f"--huge-pages={memory.huge_pages}", f"--numa={memory.numa}"]
+        self._flags.append(f"--policy={memory.policy}")
         if memory.ssd_folders:
             self._flags += [f"--ssd={folder}" for folder in memory.ssd_folders]
             self._flags.append(f"--ssd-capacity={memory.ssd_bytes}")

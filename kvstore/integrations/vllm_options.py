@@ -22,6 +22,7 @@ _OF_PRIVATE_NODE: Final = (
     "ssd_write_budget",
     "huge_pages",
     "numa",
+    "policy",
 )
 _OF_OTHER_NODES: Final = ("token_file", "replicas", "placement", "send_salt", "node")
 _OWN: Final = (

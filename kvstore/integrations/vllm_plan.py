@@ -86,6 +86,7 @@ class Plan(KVConnectorMetadata):
     loads: list[Move] = field(default_factory=list)
     saves: dict[int, Move] = field(default_factory=dict)  # by their numbers
     lora: LoraPlan | None = None  # None in an engine without LoRA
+    hands_over: bool = False  # this engine has had a request that another one decodes
 
 
 @dataclass(frozen=True, slots=True)

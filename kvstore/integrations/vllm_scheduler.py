@@ -106,6 +106,7 @@ class Scheduler:
         self._cache_outdated = False  # vLLM's own cache may hold KV of other weights
         self._tracked: dict[str, _Tracked] = {}
         self._loads: list[Move] = []
+        self._hands_over = False
         self._save_numbers = itertools.count()
         self._saves: dict[int, list[bool | None]] = {}  # under way, with the workers' answers
         self._save_failed = False  # the last one that has ended
@@ -366,6 +367,7 @@ class Scheduler:
                     first = computed.get(name, tracked.saved)
                     end = first + step.num_scheduled_tokens.get(name, 0)
                     self._plan_save(plan, state, tracked, first, end)
+        plan.hands_over = self._hands_over
         return plan
 
     def _note_step(self, tracked: _Tracked, first: int) -> None:
@@ -448,6 +450,7 @@ class Scheduler:
         keys = tracked.keys[: tokens // self._link.store.spec.block_tokens]
         node = tracked.handover.node or self._options.node
         ticket = tracked.adapter.ticket if tracked.adapter else 0
+        self._hands_over |= tracked.handover.announces
         return Move(tracked.request.request_id, keys, spans, node, ticket)
 
     def hear(self, report: Report) -> None:

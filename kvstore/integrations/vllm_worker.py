@@ -76,6 +76,8 @@ class Worker:
             self._report.workers = [WorkerGroups(stage, rank, socket.gethostname(), self._groups)]
         if plan.setup is not None:
             self._open(plan.setup)
+        if plan.hands_over and self._store is not None:
+            self._store.begin_handovers()
         if plan.lora is not None:
             self.adapters.begin_step(plan.lora)
         self._idle, self._handled = plan.idle, sys.exc_info()[1]

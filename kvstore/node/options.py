@@ -107,6 +107,11 @@ class NodeOptions:
             split_address(self.advertise or masters[0], "advertise")
             if not self.listen:
                 raise InvalidArgument("a node of a cluster needs an address; give listen")
+            if self.memory.policy == "adaptive":
+                raise InvalidArgument(
+                    "policy=adaptive needs to see whole prompts, and a node of a cluster sees only "
+                    "parts of them; use lru with a master"
+                )
         if self.metrics is not None:
             split_address(self.metrics, "metrics")
         for name in ("socket", "token_file", "keep_pool"):

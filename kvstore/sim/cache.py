@@ -26,7 +26,7 @@ DEPTHS: Final = 1 << 20  # more than blocks in a chain
 class Cache(Protocol):
     """What every policy answers to."""
 
-    def use(self, ids: Sequence[int]) -> tuple[int, list[int]]:
+    def use(self, ids: Sequence[int], time_ms: int = 0, /) -> tuple[int, list[int]]:
         """A request with this chain: blocks that were hit, and ids that were evicted after it."""
 
 
@@ -68,7 +68,7 @@ class RankedCache:
         self._counts: Counter[int] = Counter()
         self._order: list[tuple[int, int]] = []  # a heap of (rank, id); outdated ones are skipped
 
-    def use(self, ids: Sequence[int]) -> tuple[int, list[int]]:
+    def use(self, ids: Sequence[int], _time_ms: int = 0, /) -> tuple[int, list[int]]:
         """See `Cache`."""
         held, counts, order, rank = self._held, self._counts, self._order, self._rank
         hits = leading_run(held, ids)
@@ -142,7 +142,7 @@ def replay_cache(trace: Sequence[Request], policy: str, capacity_blocks: int) ->
     cache = make_cache(policy, capacity_blocks or NEVER, chains)
     hit_blocks = hit_tokens = 0
     for request in trace:
-        hits, _ = cache.use(request.hash_ids)
+        hits, _ = cache.use(request.hash_ids, request.timestamp_ms - trace[0].timestamp_ms)
         hit_blocks += hits
         hit_tokens += min(hits * BLOCK_TOKENS, request.input_length)
     return HitRatio(

@@ -50,7 +50,7 @@ def test_a_cache_holds_what_it_did_not_evict_and_never_too_much(policy: str) -> 
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("policy", config.POLICIES)
+@pytest.mark.parametrize("policy", ["lru", "2q", "lfu"])  # bench/eviction.py times "adaptive".
 def test_a_victim_among_ten_million_takes_under_a_microsecond(policy: str) -> None:
     held, more, batch = 10_000_000, 1_000_000, 10_000
     cache = _core.PolicyCache(policy, held)
@@ -112,7 +112,7 @@ def test_recorded_traces_hit_as_in_the_paper_study(
 
 
 def test_a_store_knows_the_policies_of_its_core() -> None:
-    assert (*config.POLICIES, "length_aware") == _core.POLICIES  # that one needs a large reserve
+    assert {*config.POLICIES, "length_aware"} == {*_core.POLICIES}  # It needs a large reserve.
     with pytest.raises(InvalidArgument, match="policy='fifo'; use one of lru, 2q"):
         kvstore.open(kvstore.BlockSpec("any", block_bytes=None), policy="fifo")
 

@@ -1,0 +1,160 @@
+#include "node/reuse_model.h"
+
+#include <algorithm>
+#include <cmath>
+#include <utility>
+
+namespace kvstore {
+namespace {
+
+constexpr Ticks kCohortShare = 16;  // A cohort spans at most this part of its age.
+
+}  // namespace
+
+void ReuseModel::begin_wait(Class of, Ticks since, int64_t blocks) {
+  if (classes_[of] == nullptr) classes_[of] = std::make_unique<OneClass>();
+  std::vector<Cohort>& cohorts = classes_[of]->cohorts;
+  if (!cohorts.empty() && cohorts.back().blocks == 0) cohorts.pop_back();
+  if (cohorts.empty() || cohorts.back().since < since) cohorts.push_back({since, 0});
+  cohorts.back().blocks += blocks;
+}
+
+void ReuseModel::end_wait(Class of, Ticks since, Ticks now, int64_t blocks, bool reused) {
+  if (classes_[of] == nullptr) return;
+  OneClass& one = *classes_[of];
+  const auto after = std::ranges::upper_bound(one.cohorts, since, {}, &Cohort::since);
+  if (after == one.cohorts.begin()) return;
+  std::prev(after)->blocks -= blocks;
+  count_wait(one, since, now, blocks);
+  if (reused) one.counts.reused[bin_of(now - since)] += static_cast<double>(blocks);
+}
+
+// Counts the part of a wait that lies after the last training.
+void ReuseModel::count_wait(OneClass& one, Ticks since, Ticks now, int64_t blocks) const {
+  const Ticks from = std::max(since, trained_at_) - since, to = now - since;
+  const unsigned first = bin_of(from), last = bin_of(to);
+  const auto weight = static_cast<double>(blocks);
+  one.crossing[first] += weight;
+  one.crossing[last] -= weight;
+  one.counts.waited[first] -= weight * static_cast<double>(from - start_of(first));
+  one.counts.waited[last] += weight * static_cast<double>(to - start_of(last));
+}
+
+// Brings a class's counts up to now, and merges its cohorts.
+void ReuseModel::settle(OneClass& one, Ticks now) const {
+  size_t kept = 0;
+  for (const Cohort cohort : one.cohorts) {
+    if (cohort.blocks <= 0) continue;
+    count_wait(one, cohort.since, now, cohort.blocks);
+    Cohort* const last = kept == 0 ? nullptr : &one.cohorts[kept - 1];
+    if (last != nullptr && (cohort.since - last->since) * kCohortShare < now - cohort.since) {
+      last->blocks += cohort.blocks;
+    } else {
+      one.cohorts[kept++] = cohort;
+    }
+  }
+  one.cohorts.resize(kept);
+  double blocks = 0;
+  for (unsigned bin = 0; bin < kBins; ++bin) {
+    blocks += std::exchange(one.crossing[bin], 0);
+    one.counts.waited[bin] += blocks * width_of(bin);
+  }
+}
+
+void ReuseModel::Counts::add(const Counts& other) {
+  for (unsigned bin = 0; bin < kBins; ++bin) {
+    reused[bin] += other.reused[bin];
+    waited[bin] += other.waited[bin];
+  }
+}
+
+ReuseModel::Bins ReuseModel::Counts::rates(const Bins& prior, double prior_blocks) const {
+  Bins result;
+  for (unsigned bin = 0; bin < kBins; ++bin) {
+    const double assumed = prior_blocks * width_of(bin);
+    result[bin] = (reused[bin] + assumed * prior[bin]) / (waited[bin] + assumed);
+  }
+  return result;
+}
+
+// A block's density is that of the best time for which it could be kept. From the oldest age down,
+// a stretch of ages takes in the next one while that is denser than itself.
+ReuseModel::Densities ReuseModel::densities(const Bins& rates) {
+  struct Stretch {
+    double hits, ticks;  // for each block that enters it
+  };
+  std::array<Stretch, kBins> later;
+  size_t num_later = 0;
+  Densities result;
+  for (unsigned bin = kBins; bin-- > 0;) {
+    const double hits = rates[bin] > 0 ? -std::expm1(-rates[bin] * width_of(bin)) : 0;
+    Stretch own{hits, hits > 0 ? hits / rates[bin] : width_of(bin)};
+    while (num_later > 0) {
+      const Stretch next = later[num_later - 1];
+      if (next.hits * own.ticks < own.hits * next.ticks) break;
+      own = {own.hits + (1 - own.hits) * next.hits, own.ticks + (1 - own.hits) * next.ticks};
+      --num_later;
+    }
+    later[num_later++] = own;
+    result[bin] = static_cast<float>(own.hits / own.ticks);
+  }
+  return result;
+}
+
+void ReuseModel::train(Ticks now, double prior_blocks, double keep) {
+  Counts all;
+  for (const auto& one : classes_) {
+    if (one == nullptr) continue;
+    settle(*one, now);
+    all.add(one->counts);
+  }
+  trained_at_ = now;
+  const Bins pooled = all.rates({}, 1);
+  pooled_density_ = densities(pooled);
+  for (unsigned first = 0; first < kClasses; first += kGroupClasses) {
+    const unsigned end = std::min(kClasses, first + kGroupClasses);
+    const auto used = [](const auto& one) { return one != nullptr; };
+    if (std::none_of(&classes_[first], &classes_[end - 1] + 1, used)) continue;
+    Counts group;
+    for (unsigned of = first; of < end; ++of) {
+      if (classes_[of] != nullptr) group.add(classes_[of]->counts);
+    }
+    const Bins prior = group.rates(pooled, prior_blocks);
+    for (unsigned of = first; of < end; ++of) {
+      if (classes_[of] == nullptr) continue;
+      OneClass& one = *classes_[of];
+      one.density = densities(one.counts.rates(prior, prior_blocks));
+      one.trained = true;
+      for (double& count : one.counts.reused) count *= keep;
+      for (double& count : one.counts.waited) count *= keep;
+    }
+  }
+}
+
+Ticks ReuseModel::lru_horizon(int64_t blocks) const {
+  std::array<Cohort, kBins> by_age{};
+  for (const auto& one : classes_) {
+    if (one == nullptr) continue;
+    for (const Cohort& cohort : one->cohorts) {
+      Cohort& sum = by_age[bin_of(trained_at_ - std::min(trained_at_, cohort.since))];
+      sum = {sum.blocks == 0 ? cohort.since : std::min(sum.since, cohort.since),
+             sum.blocks + cohort.blocks};
+    }
+  }
+  for (const Cohort& cohort : by_age) {
+    blocks -= cohort.blocks;
+    if (blocks <= 0 && cohort.blocks > 0) return cohort.since;
+  }
+  return 0;
+}
+
+int64_t ReuseModel::num_waiting() const {
+  int64_t blocks = 0;
+  for (const auto& one : classes_) {
+    if (one == nullptr) continue;
+    for (const Cohort& cohort : one->cohorts) blocks += cohort.blocks;
+  }
+  return blocks;
+}
+
+}  // namespace kvstore

@@ -1,0 +1,178 @@
+"""The policy adaptive: more hits than LRU, and what it must not evict."""
+
+import random
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from dataclasses import replace
+
+import pytest
+from nodes import CALL_TIMEOUT_S, NodeProcess
+from prompts import BLOCK_BYTES, SPEC, agents, blocks_of, keys_of, serve
+
+import kvstore
+from kvstore.node.options import NodeOptions
+from kvstore.replay.workload import make_trace, read_trace
+from kvstore.sim.cache import make_cache, replay_cache
+
+BLOCKS = 512  # one frame
+FRESH = 10**9  # ids that no agent has
+
+
+def gain(trace, capacity):
+    lru, adaptive = (replay_cache(trace, name, capacity) for name in ("lru", "adaptive"))
+    return adaptive.block_hit_ratio - lru.block_hit_ratio
+
+
+def open_store(**options):
+    return kvstore.open(
+        SPEC, dram=BLOCKS * BLOCK_BYTES, policy="adaptive", timeout_s=CALL_TIMEOUT_S, **options
+    )
+
+
+def run_agents(store, turns=12):
+    """Twice as many blocks as the store has. Returns the hit ratio."""
+    trace = agents(16, 60, turns)
+    hits = sum(serve(store, keys_of(request.hash_ids)) for request in trace)
+    return hits / sum(len(request.hash_ids) for request in trace)
+
+
+def prompt(number, blocks=40):
+    return keys_of(range(FRESH + number * 1000, FRESH + number * 1000 + blocks))
+
+
+@pytest.mark.parametrize("pause_ms", [20, 1000, 3_600_000])
+def test_agents_that_do_not_fit_hit_at_any_pace(pause_ms):
+    trace = agents(16, 60, 40, pause_ms)
+    assert replay_cache(trace, "lru", 600).block_hit_ratio < 0.05
+    assert gain(trace, 600) > 0.3
+
+
+def test_it_forgets_traffic_that_has_ended():
+    chats = make_trace(3, 1500)
+    later = agents(16, 60, 60, first_id=FRESH << 20, start_ms=chats[-1].timestamp_ms)
+    cache = make_cache("adaptive", 600, [])
+    hits = [cache.use(each.hash_ids, each.timestamp_ms)[0] for each in [*chats, *later]]
+    assert sum(hits[-300:]) > 0.3 * sum(len(each.hash_ids) for each in later[-300:])
+
+
+def test_no_block_goes_before_its_children():
+    cache, children, held = make_cache("adaptive", 300, []), {}, set()
+    for request in make_trace(5, 1000):
+        ids = request.hash_ids
+        for parent, child in zip(ids, ids[1:], strict=False):  # noqa: RUF007
+            children.setdefault(parent, set()).add(child)
+        held.update(ids)
+        for victim in cache.use(ids, request.timestamp_ms)[1]:
+            assert not children.get(victim, set()) & held
+            held.remove(victim)
+
+
+@pytest.mark.trace
+@pytest.mark.parametrize(
+    ("name", "capacity", "least"),
+    [
+        ("agent", 1000, 0.14),
+        ("agent", 2000, 0.14),
+        ("agent", 8000, -0.01),
+        ("conversation", 1827, 0.02),
+        ("conversation", 5483, 0.015),
+        ("synthetic", 1000, -0.01),
+    ],
+)
+def test_recorded_traces_hit_more_than_by_lru(trace_dir, name, capacity, least):
+    assert gain(list(read_trace(trace_dir / f"{name}_trace.jsonl.gz")), capacity) >= least
+
+
+def test_a_store_learns_from_prompts_that_are_put_in_steps():
+    with open_store() as store:
+        assert run_agents(store, 30) > 0.1  # It is about 0.35, and 0 by LRU.
+        assert store.settle()
+        store.audit()
+
+
+@pytest.mark.parametrize("transport", ["local", "shm", "tcp"])
+def test_a_handover_stays_until_it_is_read(transport, tmp_path):
+    with ExitStack() as stack:
+        if transport == "local":
+            decode = stack.enter_context(open_store())
+        else:
+            node = NodeProcess(tmp_path, dram=BLOCKS * BLOCK_BYTES, policy="adaptive")
+            timeouts = {"timeout_s": CALL_TIMEOUT_S, "match_timeout_s": CALL_TIMEOUT_S}
+            address = stack.enter_context(node).address
+            decode = stack.enter_context(
+                kvstore.connect(address, SPEC, transport=transport, **timeouts)
+            )
+        loaded = prompt(1)
+        serve(decode, loaded)
+        prefill = stack.enter_context(decode.attach(SPEC))
+        prefill.begin_handovers()
+        assert serve(prefill, loaded) == len(loaded)
+        serve(prefill, prompt(0))
+        run_agents(decode, 2)
+        assert [serve(decode, prompt(number)) for number in (0, 1)] == [40, 40]
+        for number in range(2, 30):  # It has been read, so it goes in the end.
+            serve(prefill, prompt(number))
+        assert not decode.exists(prompt(0))[-1]
+
+
+def test_a_handover_ends_with_its_pool_full_of_others():
+    with open_store() as store:
+        store.begin_handovers()
+        for number in range(30):
+            serve(store, prompt(number))
+        assert store.settle()
+        assert [store.match_prefix(prompt(number)).blocks for number in (0, 29)] == [0, 40]
+
+
+def test_objects_without_a_chain_go_as_by_lru():
+    with open_store() as store:
+        run_agents(store, 3)
+        objects = prompt(0, 4 * BLOCKS)
+        for first in range(0, len(objects), 8):
+            some = objects[first : first + 8]
+            assert store.put(some, blocks_of(some), chain=False).ok
+            assert store.get(objects[:1], blocks_of(objects[:1])).ok
+        assert store.settle()
+        held = list(store.exists(objects))
+        assert held[0]
+        assert all(held[-BLOCKS // 2 :])
+        assert not any(held[1 : 2 * BLOCKS])
+
+
+def test_a_pinned_tail_keeps_its_chain():
+    with open_store() as store:
+        keys = prompt(0)
+        serve(store, keys)
+        assert store.pin(keys[-1:]) == 1
+        run_agents(store, 3)
+        assert store.match_prefix(keys).blocks == len(keys)
+        assert store.unpin(keys[-1:]) == 1
+        assert store.settle()
+        store.audit()
+
+
+@pytest.mark.parametrize("with_ssd", [False, True])
+def test_threads_with_tangled_chains_leave_it_consistent(with_ssd, tmp_path):
+    def work(seed):
+        rng = random.Random(seed)
+        for _ in range(300):
+            first = rng.randrange(40) * 50
+            ids = [*range(first, first + rng.randrange(1, 40))]
+            if rng.random() < 0.2:
+                ids = rng.choices(ids, k=len(ids))  # Keys repeat, and come in another order.
+            keys = keys_of(ids)
+            rng.choice([store.remove, store.touch, lambda _: None])(keys[rng.randrange(40) :][:2])
+            serve(store, keys)
+
+    ssd = {"ssd": tmp_path, "ssd_capacity": "16MiB"} if with_ssd else {}
+    with open_store(**ssd) as store, ThreadPoolExecutor(3) as threads:
+        list(threads.map(work, range(3)))
+        assert store.settle()
+        assert store.usage().evictions > 0
+        store.audit()
+
+
+def test_a_node_of_a_cluster_refuses_it():
+    memory = replace(NodeOptions().memory, policy="adaptive")
+    with pytest.raises(kvstore.InvalidArgument, match="use lru with a master"):
+        NodeOptions(memory=memory, master="127.0.0.1:7500")

@@ -1,0 +1,64 @@
+"""Requests as an engine sends them to a store: a match, a get, and puts in steps."""
+
+import hashlib
+import random
+import time
+
+import numpy as np
+
+import kvstore
+from kvstore.replay.workload import BLOCK_TOKENS, Request
+
+BLOCK_BYTES = 4096
+SPEC = kvstore.BlockSpec("prompts", block_bytes=BLOCK_BYTES)
+STEP_BLOCKS = 4  # 2,048 tokens
+
+
+def key_of(number):
+    return hashlib.sha256(b"%d" % number).digest()[:28] + bytes(4)
+
+
+def keys_of(ids):
+    return np.frombuffer(b"".join(map(key_of, ids)), np.uint8).reshape(-1, 32)
+
+
+def blocks_of(keys):
+    return np.tile(keys, BLOCK_BYTES // 32)
+
+
+def serve(store, keys, step=STEP_BLOCKS):
+    """Returns the blocks that were hit, whose bytes it has checked."""
+    hits = store.match_prefix(keys).blocks
+    if hits:
+        back = np.empty((hits, BLOCK_BYTES), np.uint8)
+        hits = store.get(keys[:hits], back).blocks
+        assert (back[:hits] == blocks_of(keys[:hits])).all()
+    for first in range(hits, len(keys), step):
+        chain = keys[: first + step]
+        if not store.put(chain, blocks_of(chain[first:]), skip_blocks=first).ok:
+            break
+    return hits
+
+
+def hit_ratio(store, trace, speedup):
+    """A request waits for its time, unless the store is behind."""
+    known = {number: key_of(number) for request in trace for number in request.hash_ids}
+    hits, began = 0, time.monotonic()
+    for request in trace:
+        keys = np.frombuffer(b"".join(map(known.__getitem__, request.hash_ids)), np.uint8)
+        time.sleep(max(0, began + request.timestamp_ms / 1e3 / speedup - time.monotonic()))
+        hits += serve(store, keys.reshape(-1, 32))
+    return hits / sum(len(request.hash_ids) for request in trace)
+
+
+def agents(count, blocks, turns, pause_ms=1000, first_id=0, start_ms=0):
+    """Agents that take turns, each adding a block to its long prompt. A cache that is too small for
+    all of them gets no hit by LRU."""
+    rng, requests = random.Random(count), []
+    for agent in range(count):
+        first = first_id + agent * (blocks + turns)
+        for turn in range(turns):
+            at = start_ms + (turn + (agent + rng.random()) / count) * pause_ms
+            ids = tuple(range(first, first + blocks + turn))
+            requests.append(Request(int(at), len(ids) * BLOCK_TOKENS, 1, ids))
+    return sorted(requests, key=lambda request: request.timestamp_ms)
