@@ -236,7 +236,8 @@ void AdaptivePolicy::put(std::span<const ChainLink> chain, size_t skip, uint64_t
     }
     held->visited = true;
     set_parent(link.entry, std::exchange(parent, link.entry));
-    named.push_back({link, held, orphan && !handover, handover || held->handover});
+    const bool awaited = handover || held->handover;  // No block is both that and an orphan.
+    named.push_back({link, held, orphan && !awaited, awaited});
   }
   waits.flush();
   turn.last_name = chain.back().name;
@@ -320,7 +321,8 @@ std::optional<AdaptivePolicy::Victim> AdaptivePolicy::victim(SizeClass size_clas
       least = density;
     }
   }
-  if (worst == nullptr) worst = loose;
+  // Beside handovers alone, a loose block may be the newest one's, whose put is not told yet.
+  if (worst == nullptr && handovers.empty()) worst = loose;
   return worst == nullptr ? std::nullopt : std::optional(as_victim(worst->second));
 }
 
@@ -341,6 +343,7 @@ std::string AdaptivePolicy::audit() {
     for (const Block& one : stripe) {
       if (!one.held) continue;
       ++held;
+      if (one.orphan && one.handover) return "a handover is an orphan";
       leaves += one.is_leaf() ? 1 : 0;
       chained += one.of == kLoose ? 0 : 1;
       children += int64_t{one.num_children} - (parent_of(one) == nullptr ? 0 : 1);

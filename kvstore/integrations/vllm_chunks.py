@@ -29,6 +29,7 @@ class Lookups:
 
     salt: bytes
     held: dict[bytes, bool | None] = field(default_factory=dict)
+    loaded: set[bytes] = field(default_factory=set)
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,7 +124,7 @@ class Chunks:
     def load(
         self, number: int, lookups: Lookups, names: Sequence[bytes], rows: Sequence[int]
     ) -> None:
-        """Chunks that do not come are misses in `lookups` afterwards, so nobody asks for ever."""
+        """A chunk that does not come, or comes a second time, is a miss in `lookups` afterwards."""
         job = self._begin(_Job(number, lookups, names, num_rows=len(rows)))
         keys = self._keys([_salted(lookups.salt, name) for name in names])
         try:
@@ -177,6 +178,9 @@ class Chunks:
                 came = (whole & (results[0].codes == kvstore.Status.OK)).tolist()
             job.lookups.held.update(zip(job.names, came, strict=True))
             loaded = [name for name, ok in zip(job.names, came, strict=True) if ok]
+            # A hit that is larger than vLLM's CPU tier would push its own chunks out for ever.
+            job.lookups.held.update(dict.fromkeys(job.lookups.loaded.intersection(loaded), False))
+            job.lookups.loaded.update(loaded)
         ok = not job.raised and all(result.ok for result in results)
         return Ended(
             job.number,

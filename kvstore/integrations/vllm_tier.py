@@ -35,6 +35,7 @@ from kvstore.integrations.connection import Warnings
 from kvstore.integrations.vllm_blocks import pool_is_empty
 from kvstore.integrations.vllm_chunks import Chain, Chunks, Ended, Lookups, runs_of
 from kvstore.integrations.vllm_hooks import watch_engine, watch_offloading
+from kvstore.integrations.vllm_limits import read_limits
 from kvstore.integrations.vllm_options import read_tier_options
 from kvstore.integrations.vllm_tier_spec import check_offloadable, spec_of
 from kvstore.integrations.vllm_versions import WeightVersion
@@ -168,12 +169,13 @@ class KvstoreTier(SecondaryTierManager):
 
     def submit_store(self, job_metadata: Any) -> None:
         job, tracked = job_metadata, self._tracked[job_metadata.req_context.req_id]
-        if not tracked.outdated:
+        if tracked.outdated:
+            self._distrust_caches()  # The CPU tier has these chunks now.
+            self._warnings.say("outdated", self._why_outdated())
+        elif read_limits(tracked.request.kv_transfer_params).save_end(1):  # vLLM ignores a bad one.
             self._chunks.save(job.job_id, tracked.lookups.salt, self._chains(job, tracked.request))
             return
-        self._distrust_caches()  # The CPU tier has these chunks now.
         self._ended.append(Ended(job.job_id, ok=False, loaded=[], seconds=0.0, moved_bytes=0))
-        self._warnings.say("outdated", self._why_outdated())
 
     def _why_outdated(self) -> str:
         why = "vLLM's own caches may have KV of earlier weights, so nothing is saved"

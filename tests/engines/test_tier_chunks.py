@@ -57,6 +57,16 @@ def test_a_chunk_that_did_not_come_is_a_miss_from_then_on(chunks):
     assert [chunks.lookup(lookups, name) for name in NAMES[:2]] == [True, False]
 
 
+def test_a_request_loads_a_chunk_twice_at_most(chunks):
+    chunks.save(1, b"", [Chain(NAMES[:1], [0])])
+    chunks.wait()
+    lookups = Lookups(b"")
+    for job, again in ((2, True), (3, False)):
+        chunks.load(job, lookups, NAMES[:1], [4])
+        assert [each.ok for each in chunks.wait()] == [True]
+        assert chunks.lookup(lookups, NAMES[0]) is again
+
+
 def test_no_call_waits_for_a_frozen_node(chunks, node):
     lookups = Lookups(b"")
     with node.paused():

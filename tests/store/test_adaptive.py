@@ -124,6 +124,20 @@ def test_a_handover_ends_with_its_pool_full_of_others():
         assert [store.match_prefix(prompt(number)).blocks for number in (0, 29)] == [0, 40]
 
 
+def test_a_handover_behind_a_gap_blocks_no_eviction():
+    with open_store() as store, store.attach(SPEC) as prefill:
+        prefill.begin_handovers()
+        keys = prompt(0, 8)
+        serve(prefill, keys)
+        assert store.put(keys[:4], blocks_of(keys[:4])).ok
+        assert store.remove(keys[3:4]) == 1
+        assert store.put(keys, blocks_of(keys[4:]), skip_blocks=4).ok
+        assert store.settle()
+        store.audit()
+        run_agents(store, 1)
+        assert all(store.exists(keys[4:]))
+
+
 def test_objects_without_a_chain_go_as_by_lru():
     with open_store() as store:
         run_agents(store, 3)
@@ -162,10 +176,15 @@ def test_threads_with_tangled_chains_leave_it_consistent(with_ssd, tmp_path):
                 ids = rng.choices(ids, k=len(ids))  # Keys repeat, and come in another order.
             keys = keys_of(ids)
             rng.choice([store.remove, store.touch, lambda _: None])(keys[rng.randrange(40) :][:2])
-            serve(store, keys)
+            serve(prefill if rng.random() < 0.1 else store, keys)
 
     ssd = {"ssd": tmp_path, "ssd_capacity": "16MiB"} if with_ssd else {}
-    with open_store(**ssd) as store, ThreadPoolExecutor(3) as threads:
+    with (
+        open_store(**ssd) as store,
+        store.attach(SPEC) as prefill,
+        ThreadPoolExecutor(3) as threads,
+    ):
+        prefill.begin_handovers()
         list(threads.map(work, range(3)))
         assert store.settle()
         assert store.usage().evictions > 0
