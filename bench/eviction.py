@@ -1,12 +1,11 @@
 """The policy adaptive beside lru in real stores: `python bench/eviction.py hits TRACES | speed`.
 
-hits   Each prompt is matched, read, and put in steps of 2,048 tokens, at a multiple of its trace's
-       pace. TRACES is the folder with the agent, conversation and synthetic traces.
+hits   Each prompt is matched, read, and put in steps of 2,048 tokens, at 100 times its trace's
+       pace, which takes 25 minutes. TRACES is the folder of the three recorded traces.
 speed  Calls of a full store, the policy's memory, and an eviction among ten times the blocks.
 """
 
 import itertools
-import os
 import statistics
 import subprocess
 import sys
@@ -23,7 +22,7 @@ import kvstore
 from kvstore.replay.workload import read_trace
 
 POLICIES = ("lru", "adaptive")
-SECONDS = float(os.environ.get("SECONDS_PER_RUN", "10"))
+SPEEDUP = 100
 CAPACITIES = {  # in blocks; a pool grows by 512 of them
     "agent": (1024, 2048, 4096, 8192),
     "conversation": (2048, 5632, 18432),
@@ -51,7 +50,7 @@ def hits(folder: Path) -> None:
             ratios = []
             for policy in POLICIES:
                 with kvstore.open(SPEC, dram=blocks * SPEC.block_bytes, policy=policy) as store:
-                    ratios.append(hit_ratio(store, trace, trace[-1].timestamp_ms / 1e3 / SECONDS))
+                    ratios.append(hit_ratio(store, trace, SPEEDUP))
                     store.audit()
             print(f"{name}, {blocks} blocks: lru {ratios[0]:.3f}, adaptive {ratios[1]:.3f}")
 
