@@ -211,7 +211,7 @@ def test_sim_cache_shows_policies_by_capacity(run: Run, trace: Path) -> None:
     assert ratios[1]["block_hit_ratio"] <= ratios[3]["block_hit_ratio"]
     picture = trace.parent / "ratios.svg"
     assert "optimum" in run("sim", "cache", trace, "--plot", picture).stdout
-    assert picture.read_text().count("<rect") == 1 + 5 * 6
+    assert picture.read_text().count("<rect") == 1 + 6 * 6
     folder = trace.parent / "folder.svg"
     folder.mkdir()
     assert_refused(run("sim", "cache", trace, "--plot", folder), "directory")
