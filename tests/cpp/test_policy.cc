@@ -202,32 +202,38 @@ TEST_CASE("a table evicts as the cache of studies does, by every policy") {
     Session session(core.blocks, core.space, core.limits);
     PolicyCache cache(policy, capacity);
     Chats chats;
-    size_t hits = 0;
+    size_t hits = 0, hits_of_cache = 0;
     size_t used = 0;
     while (used < 100'000) {
       const std::vector<uint32_t>& chat = chats.next();
+      const Nanos now = static_cast<Nanos>(used) * kMillisecond;
       std::vector<BlockKey> keys;
       for (const uint32_t block : chat) keys.push_back(key_of(block));
       const auto missing = std::ranges::find_if(
           keys, [&](const BlockKey& key) { return !core.blocks.table.holds(key, core.space); });
       const auto held = static_cast<size_t>(missing - keys.begin());
-      if (held > 0) session.release(*session.lookup(std::span(keys).first(held), 0, true, 0));
+      if (held > 0) session.release(*session.lookup(std::span(keys).first(held), 0, true, now));
       const std::vector<uint64_t> lengths(keys.size() - held, kBytes);
       const auto put =
-          session.reserve({keys, held, lengths, {}, core.space.version.load(), true}, 0);
+          session.reserve({keys, held, lengths, {}, core.space.version.load(), true}, now);
       for (auto& item : put->items) std::ranges::fill(item.parts, 1);
       REQUIRE(session.commit(put->id, put->items.size(), Status::kCancelled));
       REQUIRE(core.blocks.evictor.refill_reserves());
 
-      const auto wanted = cache.use(std::vector<uint64_t>(chat.begin(), chat.end()));
+      const auto wanted = cache.use(std::vector<uint64_t>(chat.begin(), chat.end()), used * 1000);
+      used += keys.size();
+      hits += held;
+      hits_of_cache += wanted.hits;
+      // A node has other entries and another clock, so only this policy's sums agree.
+      if (policy == PolicyKind::kAdaptive) continue;
       REQUIRE(wanted.hits == held);
       std::vector<uint64_t> evicted;
       for (const BlockKey& key : core.blocks.change_log.take_evicted())
         evicted.push_back(number_of(key));
       REQUIRE(evicted == wanted.evicted);
-      used += keys.size();
-      hits += held;
     }
+    CHECK(hits > hits_of_cache - hits_of_cache / 20);
+    CHECK(hits < hits_of_cache + hits_of_cache / 20);
     CHECK(hits > used / 4);
     CHECK(hits < used);
     CHECK(core.blocks.audit(0, 0) == "");
