@@ -64,6 +64,10 @@ class FullStore:
         self.rng = np.random.default_rng(0)
         self.payload = self.rng.integers(0, 256, (chain_blocks, block_bytes), np.uint8)
         self.store.settle()
+        self.chains = self.rng.integers(0, 256, (8, chain_blocks, 32), np.uint8)
+        for keys in self.chains:  # They are pinned, since adaptive may evict any other.
+            assert self.store.put(keys, self.payload).ok
+            assert self.store.pin(keys) == chain_blocks
         self.puts(2 * blocks // chain_blocks)
 
     def puts(self, count: int) -> float:
@@ -72,7 +76,6 @@ class FullStore:
         for keys in chains:
             assert self.store.put(keys, self.payload).ok
         self.store.settle()
-        self.chains = chains.copy()[-8:]
         return time.perf_counter() - began
 
     def gets(self, count: int) -> float:
