@@ -4,6 +4,7 @@ import random
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from dataclasses import replace
+from itertools import pairwise
 
 import pytest
 from nodes import CALL_TIMEOUT_S, NodeProcess
@@ -59,7 +60,7 @@ def test_no_block_goes_before_its_children():
     cache, children, held = make_cache("adaptive", 300, []), {}, set()
     for request in make_trace(5, 1000):
         ids = request.hash_ids
-        for parent, child in zip(ids, ids[1:], strict=False):  # noqa: RUF007
+        for parent, child in pairwise(ids):
             children.setdefault(parent, set()).add(child)
         held.update(ids)
         for victim in cache.use(ids, request.timestamp_ms)[1]:
@@ -85,7 +86,7 @@ def test_recorded_traces_hit_more_than_by_lru(trace_dir, name, capacity, least):
 
 def test_a_store_learns_from_prompts_that_are_put_in_steps():
     with open_store() as store:
-        assert run_agents(store, 30) > 0.1  # It is about 0.35, and 0 by LRU.
+        assert run_agents(store, 30) > 0.1
         assert store.settle()
         store.audit()
 
