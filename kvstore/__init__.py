@@ -30,6 +30,7 @@ except ImportError as error:
         name="kvstore._core",
     ) from error
 from kvstore.config import ConnectOptions, StoreOptions
+from kvstore.demand import Demand, Explanation
 from kvstore.errors import (
     AuditFailed,
     BlockTooLarge,
@@ -71,9 +72,11 @@ __all__ = [
     "BufferBusy",
     "CannotListen",
     "ConnectOptions",
+    "Demand",
     "DeviceFailed",
     "DiskUnavailable",
     "Drained",
+    "Explanation",
     "ForkedStore",
     "GetResult",
     "GroupCache",

@@ -46,10 +46,11 @@ class _Store(Protocol):
 class GroupMatch:
     """Which blocks of each group were held when the store was asked. It is a hint, as `Match` is.
 
-    `answered` is false if nobody could be asked, which is a miss.
+    `answered` is false if nobody could be asked, which is a miss. `disk_tokens` of the leading
+    tokens were only on an SSD; a match that was made `again` does not know that.
     """
 
-    __slots__ = ("_keys", "_writers", "answered")
+    __slots__ = ("_keys", "_writers", "answered", "disk_tokens")
 
     def __init__(
         self, keys: GroupKeys, writers: list[npt.NDArray[np.uint16]], answered: bool
@@ -57,6 +58,7 @@ class GroupMatch:
         self._keys = keys
         self._writers = writers  # of each group and block, a size with all its shards, or 0
         self.answered = answered
+        self.disk_tokens = 0
 
     def longest(self, *, computed: int = 0, limit: int | None = None, lookahead: int = 0) -> int:
         """The most tokens, counted from the first, that every group can serve; 0 if that is no
@@ -155,7 +157,9 @@ class _Question:
 class PendingMatch:
     """A match over groups in the background. Made by `Store.match_groups_async`; one thread."""
 
-    def __init__(self, matcher: GroupMatcher, chain: KeyArray, store: _Store) -> None:
+    def __init__(
+        self, matcher: GroupMatcher, chain: KeyArray, store: _Store, again: bool = False
+    ) -> None:
         self._matcher, self._chain, self._store = matcher, chain, store
         keys, recent = matcher.keys, matcher.recent_sizes
         tokens = len(chain) * keys.spec.block_tokens
@@ -165,7 +169,8 @@ class PendingMatch:
         # A plain match is shorter than a key for each rank, and it counts in the store's hit ratio.
         # It ends at the first gap, which is enough unless another writer fills that gap.
         self._leading: Transfer[Match] | None = None
-        if keys.groups[keys.primary].whole_prefix:
+        self._disk_tokens = 0
+        if keys.groups[keys.primary].whole_prefix and not again:
             size = keys.own_size(keys.primary)
             (wanted,) = keys.of(chain, keys.primary, [0], size)
             self._leading = store.match_async(wanted, ranks=size)
@@ -249,6 +254,7 @@ class PendingMatch:
             match = self._leading.wait()
             self._answered &= match.answered
             self._writers[keys.primary][: match.blocks] = keys.own_size(keys.primary)
+            self._disk_tokens = match.on_disk * keys.groups[keys.primary].block_tokens
             self._leading = None
         if answers and self._answered and (more := self._take(np.concatenate(answers))):
             self._ask(self._about(more))
@@ -259,6 +265,7 @@ class PendingMatch:
             if matcher.other_sizes and found.any():
                 matcher.recent_sizes = [size for size in matcher.other_sizes if size in found]
             self._result = GroupMatch(keys, self._writers, self._answered)
+            self._result.disk_tokens = self._disk_tokens
 
     def _answer(self, transfer: Transfer[Held]) -> Held:
         try:

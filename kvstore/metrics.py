@@ -22,6 +22,7 @@ from prometheus_client.core import (
 from prometheus_client.registry import Collector, CollectorRegistry
 
 from kvstore.config import split_address
+from kvstore.demand import TIERS, Demand
 from kvstore.errors import CannotListen
 
 # What a node says of itself, by the names of `Usage` and of its server.
@@ -94,6 +95,8 @@ TENANT_COUNTERS: Final = {
     "read_bytes": "Payload that clients have read",
     "put_bytes": "Payload that clients have stored",
 }
+HIT_TOKENS: Final = "Tokens that prefix matches have found"
+MISSED_TOKENS: Final = "Tokens that prefix matches have missed, by the first missing block's cause"
 PAGE_HEADERS: Final = [
     ("Content-Type", "text/html; charset=utf-8"),
     ("Content-Security-Policy", "default-src 'none'; style-src 'unsafe-inline'"),
@@ -262,6 +265,52 @@ def tenant_figures(summary: Mapping[str, Any]) -> Iterator[Metric]:
             if most is not None:
                 quotas.add_metric([tenant["tenant"], name], most)
     yield quotas
+
+
+def demand_figures(demand: Demand) -> Iterator[Metric]:
+    """Of a master's own matches, or of those of a node without a master."""
+    yield _sums("kvstore_hit_tokens", HIT_TOKENS, ["tier"], demand.hit_tokens.items())
+    yield _sums("kvstore_missed_tokens", MISSED_TOKENS, ["cause"], demand.missed_tokens.items())
+    words = "The hit ratio that the store would have at this multiple of its size"
+    curve = GaugeMetricFamily("kvstore_curve_hit_ratio", words, labels=["size"])
+    for point in demand.curve.points:
+        curve.add_metric([f"{point.factor:g}"], point.hit_ratio)
+    yield curve
+
+
+def tenant_demand_figures(demand: Demand, spaces: Sequence[Mapping[str, Any]]) -> Iterator[Metric]:
+    """By tenant and model. `spaces` are the namespaces that a master lists."""
+    for name, words, label in (
+        ("hit_tokens", HIT_TOKENS, "tier"),
+        ("missed_tokens", MISSED_TOKENS, "cause"),
+    ):
+        rows = (
+            (space.tenant, space.model, *each)
+            for space in demand.namespaces
+            for each in getattr(space, name).items()
+        )
+        yield _sums(f"kvstore_tenant_{name}", words, ["tenant", "model", label], rows)
+    yield _sums(
+        "kvstore_tenant_evictions",
+        "Blocks evicted from a tier, of every replica; from DRAM they may go to an SSD",
+        ["tenant", "model", "tier"],
+        (
+            (of["tenant"], of["model"], tier, of[f"{tier}_evictions"])
+            for of in spaces
+            for tier in TIERS
+        ),
+    )
+
+
+def _sums(name: str, words: str, labels: list[str], rows: Iterable[Sequence[Any]]) -> Metric:
+    """Each row has the labels' values, and then a count."""
+    sums: Counter[tuple[str, ...]] = Counter()
+    for *values, count in rows:
+        sums[tuple(values)] += count
+    family = CounterMetricFamily(name, words, labels=labels)
+    for named, count in sums.items():
+        family.add_metric(named, count)
+    return family
 
 
 def slow_figure(slow: Mapping[str, bool]) -> Metric:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
-from dataclasses import replace
 from typing import TypeVar
 
 from kvstore import _core
@@ -28,7 +27,7 @@ class Remote:
         self._token = Token(options.token, _tell, server=False)
         self._salted = None
         if spec.salt:
-            public = replace(spec, salt=b"?").canonical()
+            public = spec.public_record()
             self._salted = _core.SaltedNamespace(spec.namespace_id, public, options.send_salt)
         self.native = _core.connect(
             address,

@@ -208,6 +208,10 @@ class BlockSpec:
             record += struct.pack("<BI", number, len(value)) + value
         return record
 
+    def public_record(self) -> bytes:
+        """The record with "?" in place of a secret salt."""
+        return (replace(self, salt=b"?") if self.salt else self).canonical()
+
     @staticmethod
     def describe(record: bytes) -> dict[str, str]:
         """The fields of a namespace record that say something, as text; none if it is no record."""

@@ -14,7 +14,7 @@ import os
 import time
 import weakref
 from collections.abc import Mapping, Sequence
-from dataclasses import fields
+from dataclasses import fields, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -24,10 +24,11 @@ import numpy.typing as npt
 from kvstore import _core
 from kvstore.arguments import KeysLike, buffers_of, check_skip, fixed_length, resolve_keys, sources
 from kvstore.config import ConnectOptions, StoreOptions, parse_seconds, show
+from kvstore.demand import Demand, Explanation, demand_of, other_namespaces
 from kvstore.errors import AuditFailed, InvalidArgument, NodeUnavailable
 from kvstore.group_cache import GroupCache
 from kvstore.group_match import GroupMatch, GroupMatcher, PendingMatch
-from kvstore.groups import GroupKeys
+from kvstore.groups import GroupKeys, GroupSpec
 from kvstore.hit import Hit, Match, Writing
 from kvstore.keys import Extra, Keys, TokenIds, make_keys
 from kvstore.local import make_node
@@ -161,6 +162,7 @@ class Store:
         self.spec = spec
         self.options = options
         self._native = native
+        self._native.set_block_tokens(_matched_tokens(spec))
         self._remote = remote
         self._place = place  # the node's address, "local" in process
         self._transfers = Transfers(self._native)
@@ -285,6 +287,20 @@ class Store:
             self.spec, native, array, skip_blocks, blocks, by_node, on_disk, timeout_ns, bool(found)
         )
 
+    def explain(self, keys: KeysLike, *, ranks: int = 1) -> Explanation:
+        """Where the prefix of these keys ends, and why: `print(store.explain(keys))`. It touches
+        and counts nothing. `ranks` is as in `match_prefix`.
+
+        Raises NodeUnavailable, and InvalidArgument if the node or master is older than 0.3.
+        """
+        array, _, _ = self._resolve(keys)
+        blocks, on_disk, cause, *rest = self._native.explain(array, self._ranks(ranks))
+        named = _core.CAUSES[cause] if blocks < len(array) else ""
+        why = Explanation(blocks, on_disk, named, *rest)
+        if why.blocks or why.cause != "not_stored":
+            return why
+        return replace(why, other_namespaces=other_namespaces(self.spec, self.demand()))
+
     def redeem(self, ticket: bytes) -> Hit | None:
         """The blocks behind a ticket (`Hit.ticket`) under leases of this store's own; None if the
         ticket's lease has ended.
@@ -389,9 +405,11 @@ class Store:
         """
         return self.match_groups_async(keys).wait()
 
-    def match_groups_async(self, keys: Keys) -> PendingMatch:
-        """`match_groups` in the background."""
-        return PendingMatch(self._matcher, self._resolve(keys)[0], self)
+    def match_groups_async(self, keys: Keys, *, again: bool = False) -> PendingMatch:
+        """`match_groups` in the background. With `again` the request was matched before, and the
+        store does not count it a second time.
+        """
+        return PendingMatch(self._matcher, self._resolve(keys)[0], self, again)
 
     @functools.cached_property
     def _matcher(self) -> GroupMatcher:
@@ -505,6 +523,12 @@ class Store:
         counts = self._native.usage()  # a node of another version may count more, or less
         return Usage(**{field.name: counts.get(field.name, 0) for field in fields(Usage)})
 
+    def demand(self) -> Demand:
+        """The tokens that matches have found and missed, by cause, and the hit ratio that other
+        sizes would have. It covers all namespaces, or with a tenant's token that tenant's.
+        """
+        return demand_of(self._native.demand())
+
     def audit(self) -> None:
         """Checks that table, allocator, policy and counts agree. Raises AuditFailed.
 
@@ -556,7 +580,15 @@ def _held(done: _core.Transfer) -> npt.NDArray[np.bool_]:
 
 
 def _attach(node: _core.Node, spec: BlockSpec) -> _core.Store:
+    node.describe(spec.namespace_id, spec.public_record())
     return _core.Store(node, spec.namespace_id, spec.parts.part_bytes)
+
+
+def _matched_tokens(spec: BlockSpec) -> int:
+    """The tokens that a key of a prefix match stands for."""
+    if not isinstance(spec, GroupSpec):
+        return spec.block_tokens
+    return spec.groups[GroupKeys(spec).primary].block_tokens
 
 
 def _check_spec(spec: BlockSpec) -> None:

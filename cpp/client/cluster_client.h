@@ -35,6 +35,7 @@ class ClusterClient : public Transport {
   uint64_t view_bytes_max() override;
   void use_gpu(const Device& device) override;
   std::string gpu_path() override;
+  void set_block_tokens(uint32_t tokens) override { map_.master().block_tokens.store(tokens); }
 
   PutOutcome put(const PutRequest& request, const Memories& blocks,
                  const CallLimits& limits) override;
@@ -52,6 +53,7 @@ class ClusterClient : public Transport {
   GetOutcome get(Keys keys, const Memories& blocks, ByteRange range,
                  const CallLimits& limits) override;
   Matched match(Keys keys, size_t skip, uint16_t ranks) override;
+  wire::Explained explain(Keys keys, uint16_t ranks) override;
   std::vector<bool> exists(Keys keys) override;
   std::vector<bool> match_each(Keys keys) override;
   // It always leases the leading run.
@@ -70,6 +72,9 @@ class ClusterClient : public Transport {
   uint32_t clear(uint32_t to) override;
   std::vector<Listed> list() override;
   UsageReport usage() override;
+  wire::DemandIs demand() override {
+    return ask_wire3<wire::DemandIs>(map_.master(), wire::AskDemand{});
+  }
   std::string audit() override;
   bool settle(Nanos deadline) override;
   void end() override {

@@ -21,6 +21,12 @@ size_t num_blocks(const std::vector<ClusterMap::Run>& runs) {
   return blocks;
 }
 
+std::vector<BlockKey> shards_of(KeySpan keys, uint16_t rank) {
+  std::vector<BlockKey> shards(keys.size());
+  for (size_t i = 0; i < keys.size(); ++i) shards[i] = with_rank(keys[i], rank);
+  return shards;
+}
+
 // A read that ran out of time was too slow for all that it wanted.
 uint64_t bytes_timed(const GetOutcome& outcome, const Memories& into) {
   if (std::ranges::count(outcome.statuses, Status::kTimedOut) > 0) return total_bytes(into);
@@ -79,13 +85,14 @@ bool fetch(ClusterClient& cluster, LeaseBatch& leases, LeasePiece& piece, Nanos 
 
 Matched ClusterClient::match(Keys keys, size_t skip, uint16_t ranks) {
   const Keys asked = keys.subspan(skip);
-  const std::vector<Run> runs = map_.locate(asked, true, true);
-  Matched matched{num_blocks(runs), 0, {}};
-  for (uint16_t rank = 0; ranks > 1 && rank < ranks && matched.blocks > 0; ++rank) {
-    std::vector<BlockKey> shards(matched.blocks);
-    for (size_t i = 0; i < shards.size(); ++i) shards[i] = with_rank(asked[i], rank);
-    matched.blocks = num_blocks(map_.locate(shards, true));
+  // The counted question comes last, so that the master knows how far all ranks go.
+  size_t held_max = asked.size();
+  for (uint16_t rank = 0; ranks > 1 && rank < ranks && held_max > 0; ++rank) {
+    if (rank == rank_of(asked.front())) continue;
+    held_max = num_blocks(map_.locate(shards_of(asked.first(held_max), rank), true));
   }
+  const std::vector<Run> runs = map_.locate(asked, true, held_max);
+  Matched matched{std::min(held_max, num_blocks(runs)), 0, {}};
   for (const Run& run : runs)
     matched.on_disk += run.on_disk.size() == run.holders.size() ? run.blocks : 0;
   matched.on_disk = std::min(matched.on_disk, matched.blocks);
@@ -98,6 +105,44 @@ Matched ClusterClient::match(Keys keys, size_t skip, uint16_t ranks) {
   std::ranges::stable_sort(matched.by_node, std::greater(),
                            [](const auto& node) { return node.second; });
   return matched;
+}
+
+// The holders are asked too: the index may be late, and has the keys of all namespaces.
+wire::Explained ClusterClient::explain(Keys keys, uint16_t ranks) {
+  size_t blocks = keys.size(), on_disk = 0;
+  bool denied = false;
+  for (uint16_t rank = 0; rank < ranks && blocks > 0; ++rank) {
+    const auto shards = shards_of(keys.first(blocks), rank);
+    const Keys asked = ranks == 1 ? keys : Keys(shards);
+    size_t held = 0, demoted = 0;
+    bool lacks = false;
+    for (const Run& run : map_.locate(asked, true)) {
+      size_t most = 0;
+      for (const MemberPtr& member : run.holders) {
+        const auto client = most < run.blocks ? map_.client_of(*member) : nullptr;
+        try {
+          if (client == nullptr) continue;
+          const std::vector<bool> here = client->exists(asked.subspan(held, run.blocks));
+          most = std::max(most, static_cast<size_t>(std::ranges::find(here, false) - here.begin()));
+          lacks = most < run.blocks;
+        } catch (const std::system_error&) {  // The master then says that the node is away.
+          continue;
+        }
+      }
+      held += most;
+      demoted += run.on_disk.size() == run.holders.size() ? most : 0;
+      if (most < run.blocks) break;
+    }
+    if (held < blocks) denied = lacks;
+    blocks = held;
+    on_disk = std::max(on_disk, demoted);
+  }
+  const Keys missing = keys.subspan(blocks);
+  auto why = ask_wire3<wire::Explained>(
+      map_.master(), wire::Explain{{missing.begin(), missing.end()}, ranks, denied});
+  why.blocks = static_cast<uint32_t>(blocks);
+  why.on_disk = static_cast<uint32_t>(std::min(on_disk, blocks));
+  return why;
 }
 
 std::vector<bool> ClusterClient::exists(Keys keys) {

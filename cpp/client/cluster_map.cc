@@ -252,13 +252,13 @@ void ClusterMap::timed(Member& member, NodeClient& client, Direction direction, 
 // ---- where blocks are, and where they go -------------------------------------------------------
 
 std::vector<ClusterMap::Run> ClusterMap::locate(std::span<const BlockKey> keys, bool run,
-                                                bool counted) {
+                                                Counted counted) {
   Nanos until = monotonic_now() + kLocateTimeout + master_->options().locate;
   std::optional<wire::Located> located = ask_master(keys, run, counted);
   // Unmapping a dead node's pool may have taken the time that its successor's connection needs.
   if (located) until = std::max(until, monotonic_now() + master_->options().locate);
   const Members others = located && located->settled ? unheard(until) : Members{};
-  if (!others.empty() && run) located = ask_master(keys, false, false);  // They may fill its gaps.
+  if (!others.empty() && run) located = ask_master(keys, false, {});  // They may fill its gaps.
   if (!located || !located->settled)
     return ask_nodes(keys, run, until, keys.empty() ? Members{} : targets(keys.front()), {});
   Members listed = members();
@@ -285,15 +285,17 @@ std::vector<ClusterMap::Run> ClusterMap::locate(std::span<const BlockKey> keys, 
 }
 
 std::optional<wire::Located> ClusterMap::ask_master(std::span<const BlockKey> keys, bool run,
-                                                    bool counted) {
+                                                    Counted counted) {
   const Nanos load_life =
       std::clamp(static_cast<Nanos>(size()) * kMillisecond, kLoadLifeMin, kLoadLifeMax / 2);
   wire::Locate message{{keys.begin(), keys.end()},
                        run,
-                       counted,
+                       counted.has_value(),
                        map_version_.load(),
                        monotonic_now() - loads_at_.load() > load_life};
   if (message.wants_states) message.slow = avoided();
+  message.block_tokens = master_->block_tokens.load();
+  message.held_max = static_cast<uint32_t>(counted.value_or(UINT32_MAX));
   wire::Located located;
   uint64_t answered_by = 0;  // Each master numbers the nodes in its own way.
   if (master_->silent() ||

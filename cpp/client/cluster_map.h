@@ -94,9 +94,10 @@ class ClusterMap {
   static void fan_out(size_t count, const std::function<void(size_t)>& work);
 
   // ---- where blocks are, and where they go
+  using Counted = std::optional<size_t>;
   // With `run` it stops at the first block that nobody holds. The master counts a `counted` call
-  // in its hit ratio.
-  std::vector<Run> locate(std::span<const BlockKey> keys, bool run, bool counted = false);
+  // in its hit ratio, with at most that many hits.
+  std::vector<Run> locate(std::span<const BlockKey> keys, bool run, Counted counted = {});
   // Returns the holder to read from, or null if all are in `failed`.
   MemberPtr choose(const Run& run, const Members& failed, const MemberPtr& previous) const;
   // Returns the members in the order in which a chain with this first new key tries them.
@@ -111,7 +112,8 @@ class ClusterMap {
  private:
   void update_members(const wire::Located& located, uint64_t asked_version);
   Members unheard(Nanos until);
-  std::optional<wire::Located> ask_master(std::span<const BlockKey> keys, bool run, bool counted);
+  std::optional<wire::Located> ask_master(std::span<const BlockKey> keys, bool run,
+                                          Counted counted);
   std::vector<uint32_t> avoided() const;  // for being slow
   Nanos usual_elsewhere(const Member& member, Direction direction, uint64_t bytes) const;
   std::tuple<bool, bool, bool, bool> distance(const Run& run, const MemberPtr& member) const;

@@ -91,6 +91,7 @@ class LateClient final : public Transport {
   void use_gpu(const Device& device) override { client().use_gpu(device); }
   std::string gpu_path() override { return client().gpu_path(); }
   void begin_handovers() override { node_.begin_handovers(); }
+  void set_block_tokens(uint32_t tokens) override { node_.set_block_tokens(tokens); }
 
   PutOutcome put(const PutRequest& request, const Memories& blocks,
                  const CallLimits& limits) override {
@@ -121,6 +122,9 @@ class LateClient final : public Transport {
   }
   Matched match(KeySpan keys, size_t skip, uint16_t ranks) override {
     return route(&Transport::match, keys, skip, ranks);
+  }
+  wire::Explained explain(KeySpan keys, uint16_t ranks) override {
+    return route(&Transport::explain, keys, ranks);
   }
   std::vector<bool> exists(KeySpan keys) override { return route(&Transport::exists, keys); }
   std::vector<bool> match_each(KeySpan keys) override {
@@ -154,6 +158,7 @@ class LateClient final : public Transport {
   uint32_t clear(uint32_t version) override { return route(&Transport::clear, version); }
   std::vector<Listed> list() override { return route(&Transport::list); }
   UsageReport usage() override { return route(&Transport::usage); }
+  wire::DemandIs demand() override { return route(&Transport::demand); }
   std::string audit() override { return route(&Transport::audit); }
   bool settle(Nanos deadline) override { return route(&Transport::settle, deadline); }
   void end() override { client().end(); }

@@ -317,7 +317,10 @@ PutOutcome NodeClient::outcome_of(wire::PutDone done, uint64_t incarnation) {
 // ---- get: lookup → read → release --------------------------------------------------------------
 
 Matched NodeClient::match(std::span<const BlockKey> keys, size_t skip, uint16_t ranks) {
-  wire::Match message{{keys.begin(), keys.end()}, static_cast<uint32_t>(skip), ranks};
+  wire::Match message{{keys.begin(), keys.end()},
+                      static_cast<uint32_t>(skip),
+                      ranks,
+                      session_->block_tokens.load()};
   uint64_t incarnation = 0;
   const auto matched = request<wire::Matched>(message, true, match_timeout(), &incarnation);
   session_->saw_version(matched.namespace_version, incarnation);
@@ -549,6 +552,14 @@ UsageReport NodeClient::usage() {
     report.counts.emplace_back(shown(std::move(count.name)), count.value);
   report.pages = shown(std::move(answer.pages));
   return report;
+}
+
+wire::Explained NodeClient::explain(KeySpan keys, uint16_t ranks) {
+  return ask_wire3<wire::Explained>(*session_, wire::Explain{{keys.begin(), keys.end()}, ranks});
+}
+
+wire::DemandIs NodeClient::demand() {
+  return ask_wire3<wire::DemandIs>(*session_, wire::AskDemand{});
 }
 
 std::string NodeClient::audit() {

@@ -90,6 +90,7 @@ class NodeClient final : public Transport, public std::enable_shared_from_this<N
   Loans& loans() override { return loans_; }
   void use_gpu(const Device& device) override { session_->use_gpu(device); }
   void begin_handovers() override { session_->hands_over.store(true); }
+  void set_block_tokens(uint32_t tokens) override { session_->block_tokens.store(tokens); }
   std::string gpu_path() override {
     return session_->gpu() == nullptr ? "" : path().gpu_path(*session_->gpu());
   }
@@ -111,6 +112,7 @@ class NodeClient final : public Transport, public std::enable_shared_from_this<N
   GetOutcome get(std::span<const BlockKey> keys, const Memories& blocks, ByteRange range,
                  const CallLimits& limits) override;
   Matched match(std::span<const BlockKey> keys, size_t skip, uint16_t ranks) override;
+  wire::Explained explain(KeySpan keys, uint16_t ranks) override;
   std::vector<bool> exists(std::span<const BlockKey> keys) override;
   std::vector<bool> match_each(std::span<const BlockKey> keys) override;
   std::shared_ptr<LeaseBatch> lookup(std::span<const BlockKey> keys, size_t skip,
@@ -131,6 +133,7 @@ class NodeClient final : public Transport, public std::enable_shared_from_this<N
   uint32_t clear(uint32_t to) override;
   std::vector<Listed> list() override;
   UsageReport usage() override;
+  wire::DemandIs demand() override;
   std::string audit() override;
   bool settle(Nanos deadline) override;
   void end() override;
@@ -179,6 +182,22 @@ class NodeClient final : public Transport, public std::enable_shared_from_this<N
   std::atomic<bool> views_likely_{false};
   std::atomic<bool> ended_{false};
 };
+
+// Asks a node or a master what only wire 3 knows. Throws system_error.
+template <class Answer>
+Answer ask_wire3(NodeSession& session, const auto& message) {
+  if (session.handshake_done() && session.wire_version() < 3) {
+    throw std::system_error(std::make_error_code(std::errc::operation_not_supported),
+                            "this node or master is older than 0.3, and knows no causes of misses");
+  }
+  Answer answer;
+  if (!session.handshake_done() ||
+      session.ask(message, &answer, session.default_wait(), true) != Io::kDone) {
+    throw std::system_error(std::make_error_code(std::errc::not_connected),
+                            "nobody answers: " + session.last_error());
+  }
+  return answer;
+}
 
 Status status_of(Io io);
 wire::Commit commit_message(const GrantBatch& grants, size_t end, Status otherwise);

@@ -12,6 +12,20 @@ constexpr Nanos kAsleep = 2'000 * kMillisecond;
 
 }  // namespace
 
+Directory::Directory(uint64_t seed, Nanos now, Nanos repair_after)
+    : index_(seed,
+             [this](auto& key) { demand_.add_unnamed(key, Cause::kNodeAway, monotonic_now()); }),
+      planner_(index_, repair_after),
+      departures_(now),
+      settles_(later(now, kSettling)) {}
+
+wire::DemandIs Directory::read_demand(bool own, Nanos now) const {
+  wire::DemandIs demand{demand_.spaces(), demand_.curve.read()};
+  if (own) return demand;
+  for (auto& spaces : other_masters_.demands(now)) Demand::merge(&demand.spaces, std::move(spaces));
+  return demand;
+}
+
 OtherMasters::Counts Directory::matched_in_cluster(Nanos now) const {
   OtherMasters::Counts sum{requested(), hits()};
   for (const auto& [digest, counts] : other_masters_.sums(now))
@@ -31,6 +45,7 @@ void Directory::admit(const Member& member, Nanos now) {
                   {}},
                  now);
   tenancy_.admit(member.number, member.capacity_bytes, member.suspect);
+  holdings_.admit(member.number, member.capacity_bytes, member.suspect);
   const std::lock_guard lock(mutex_);
   Member& known = members_[member.number];
   if (member.suspect) known.state.short_blocks = 0;  // Others answer for its blocks now.
@@ -75,6 +90,7 @@ void Directory::forget(NodeNumber number) {
   planner_.forget(number);
   namespaces_.forget(number);
   tenancy_.forget(number);
+  holdings_.forget(number);
   tell_followers([&](Follower& follower) { follower.tell({number, true, {}}); });
 }
 
@@ -211,6 +227,7 @@ std::optional<NodeNumber> Directory::joined(uint64_t name) {
 bool Directory::hear(NodeNumber number, const wire::NodeCounts& counts, Nanos now,
                      const wire::NodeState& state, std::optional<uint64_t> revocations_seen) {
   planner_.heard(number, now);
+  holdings_.hear(number, counts, state.disk_capacity_bytes);
   // Only the leader counts them. The node passes its count on to the others.
   const uint64_t short_blocks =
       standing(now).leads ? planner_.short_blocks(number) : state.short_blocks;

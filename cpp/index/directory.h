@@ -18,7 +18,9 @@
 #include <string>
 #include <vector>
 
+#include "demand/demand.h"
 #include "index/calls.h"
+#include "index/cluster_holdings.h"
 #include "index/follower.h"
 #include "index/index.h"
 #include "index/namespaces.h"
@@ -58,13 +60,17 @@ class Directory {
  public:
   // Nodes have kSettling to join a master that has started.
   static constexpr Nanos kSettling = 3'000 * kMillisecond;
-  Directory(uint64_t seed, Nanos now, Nanos repair_after = Planner::kRepairAfter)
-      : index_(seed), planner_(index_, repair_after), settles_(later(now, kSettling)) {}
+  Directory(uint64_t seed, Nanos now, Nanos repair_after = Planner::kRepairAfter);
+  ~Directory() { demand_.curve.stop(); }
 
   const Index& index() const { return index_; }
   Namespaces& namespaces() { return namespaces_; }
   Planner& planner() { return planner_; }
   Tenancy& tenancy() { return tenancy_; }
+  Departures& departures() { return departures_; }
+  ClusterHoldings& holdings() { return holdings_; }
+  Demand& demand() { return demand_; }
+  wire::DemandIs read_demand(bool own, Nanos now) const;  // of all masters, unless `own`
   Calls& calls() { return calls_; }
   const std::shared_ptr<Revocations>& revocations() const { return revocations_; }
   OtherMasters& other_masters() { return other_masters_; }
@@ -158,6 +164,9 @@ class Directory {
   Planner planner_;
   Namespaces namespaces_;
   Tenancy tenancy_;
+  Departures departures_;
+  ClusterHoldings holdings_{index_, tenancy_};
+  Demand demand_{holdings_, departures_, true};
   Calls calls_;
   OtherMasters other_masters_;
   const std::shared_ptr<Revocations> revocations_ = std::make_shared<Revocations>();

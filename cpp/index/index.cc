@@ -14,8 +14,9 @@ bool is_full(uint64_t keys, uint64_t capacity) { return keys * 5 > capacity * 4;
 
 }  // namespace
 
-Index::Index(uint64_t seed)
+Index::Index(uint64_t seed, OnLost on_lost)
     : seed_(seed),
+      on_lost_(std::move(on_lost)),
       tables_(std::make_unique<Table[]>(kTables)),
       lives_(std::make_unique<std::atomic<Life*>[]>(kLifeBlocksMax)) {}
 
@@ -100,6 +101,7 @@ void Index::rebuild(Table& table) {
   uint64_t keys = 1;
   for (size_t at = 0; at < table.tags.size(); ++at) {
     if (table.tags[at] != 0 && !held(table, table.entries[at])) {
+      if (on_lost_) on_lost_(table.entries[at].key);
       table.more.erase(table.entries[at].key);
       table.tags[at] = 0;
     }
@@ -246,6 +248,14 @@ Holders Index::holders(const BlockKey& key, uint64_t hashed) const {
   const std::lock_guard lock(table.mutex);
   const uint32_t at = find(table, hashed, key);
   return at == kNotHere ? Holders() : holders_at(table, at);
+}
+
+bool Index::is_lost(const BlockKey& key) const {
+  const uint64_t hashed = hash(key);
+  const Table& table = table_of(hashed);
+  const std::lock_guard lock(table.mutex);
+  const uint32_t at = find(table, hashed, key);
+  return at != kNotHere && !held(table, table.entries[at]);
 }
 
 std::vector<std::pair<BlockKey, Holders>> Index::list(size_t number) const {

@@ -14,6 +14,7 @@
 #include <atomic>
 #include <cstddef>
 #include <cstdint>
+#include <functional>
 #include <memory>
 #include <mutex>
 #include <span>
@@ -50,7 +51,9 @@ class Index {
  public:
   using Incarnation = uint32_t;
 
-  explicit Index(uint64_t seed);
+  // `on_lost` is called, under a lock, for each key that only the dead had when it is forgotten.
+  using OnLost = std::function<void(const BlockKey&)>;
+  explicit Index(uint64_t seed, OnLost on_lost = {});
   ~Index();
   Index(const Index&) = delete;
   Index& operator=(const Index&) = delete;
@@ -68,6 +71,7 @@ class Index {
 
   // The nodes of each key, in order, up to the first that nobody holds (`run`) or for all.
   std::vector<Holders> locate(std::span<const BlockKey> keys, bool run) const;
+  bool is_lost(const BlockKey& key) const;  // Only the dead had it, and it is not forgotten yet.
   // For every node that holds the first key, how far it goes; the longest first.
   std::vector<NodeRun> match(std::span<const BlockKey> keys) const;
 
@@ -132,6 +136,7 @@ class Index {
   void for_each(size_t count, KeyOf&& key_of, Use&& use) const;
 
   const uint64_t seed_;
+  const OnLost on_lost_;
   const std::unique_ptr<Table[]> tables_;
   size_t swept_ = 0;
   std::mutex lives_mutex_;  // guards the next two

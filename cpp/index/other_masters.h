@@ -8,6 +8,7 @@
 #include <cstdint>
 #include <map>
 #include <mutex>
+#include <numeric>
 #include <string>
 #include <vector>
 
@@ -37,6 +38,7 @@ class OtherMasters {
     Master& master = masters_[matches.master];
     master.heard = now;
     master.slow = matches.slow;
+    if (total(matches.demand) >= total(master.demand)) master.demand = matches.demand;
     for (const wire::MatchCount& count : matches.counts) {
       Counts& known = master.by_namespace[count.digest];
       known = {std::max(known.requested, count.requested), std::max(known.hits, count.hits)};
@@ -57,6 +59,20 @@ class OtherMasters {
     return all;
   }
 
+  bool any(Nanos now) const {
+    const std::lock_guard lock(mutex_);
+    return std::ranges::any_of(
+        masters_, [&](const auto& each) { return now - each.second.heard <= kExpiry; });
+  }
+  std::vector<std::vector<wire::SpaceDemand>> demands(Nanos now) const {
+    std::vector<std::vector<wire::SpaceDemand>> all;
+    const std::lock_guard lock(mutex_);
+    for (const auto& [name, master] : masters_) {
+      if (now - master.heard <= kExpiry) all.push_back(master.demand);
+    }
+    return all;
+  }
+
   bool find_slow(uint64_t epoch, Nanos now) const {
     const std::lock_guard lock(mutex_);
     return std::ranges::any_of(masters_, [&](const auto& each) {
@@ -69,7 +85,15 @@ class OtherMasters {
     Nanos heard = 0;
     std::map<std::string, Counts> by_namespace;
     std::vector<uint64_t> slow;  // epochs
+    std::vector<wire::SpaceDemand> demand;
   };
+  static uint64_t total(const std::vector<wire::SpaceDemand>& spaces) {
+    uint64_t blocks = 0;
+    for (const wire::SpaceDemand& space : spaces)
+      blocks +=
+          std::reduce(space.missed.begin(), space.missed.end(), space.dram_hits + space.ssd_hits);
+    return blocks;
+  }
   std::atomic<Nanos> send_at_{0};
   mutable std::mutex mutex_;
   std::map<uint64_t, Master> masters_;  // guarded by mutex_

@@ -52,8 +52,13 @@ void Tenancy::hear(NodeNumber node, std::span<const wire::NamespaceUse> uses) {
     const auto [known, is_new] = at->second.uses.try_emplace(use.digest);
     if (at->second.counts && !is_new) count(known->second, false);
     if (at->second.counts) count(use, true);
-    space->sum.read_bytes += use.read_bytes - std::min(use.read_bytes, known->second.read_bytes);
-    space->sum.put_bytes += use.put_bytes - std::min(use.put_bytes, known->second.put_bytes);
+    const auto since = [&](auto count) {
+      return use.*count - std::min(use.*count, known->second.*count);
+    };
+    using Use = wire::NamespaceUse;
+    for (const auto count :
+         {&Use::read_bytes, &Use::put_bytes, &Use::dram_evictions, &Use::ssd_evictions})
+      space->sum.*count += since(count);
     known->second = use;
   }
 }

@@ -27,8 +27,10 @@ class MatchRelay {
     std::vector<wire::MasterMatches> all;
     const std::lock_guard lock(mutex_);
     for (Waiting& each : waiting_[to]) {
-      if (each.matches != nullptr && now - each.since < kWaitMax) all.push_back(*each.matches);
-      each = {};
+      const auto [matches, since] = std::exchange(each, {});
+      if (matches == nullptr || now - since >= kWaitMax) continue;
+      for (wire::SampledMatch& match : all.emplace_back(*matches).samples.matches)
+        match.time = std::max(match.time, -kNever / 2) - (now - since);
     }
     return all;
   }

@@ -21,6 +21,8 @@ std::vector<wire::Report> messages_of(const std::vector<StripeChanges>& reports)
   std::vector<wire::Report> messages(1);
   size_t keys = 0;
   for (const StripeChanges& report : reports) {
+    std::ranges::copy(report.departures, std::back_inserter(messages.back().departures));
+    if (!report.whole && report.events.empty()) continue;
     size_t at = 0;
     do {
       const size_t end = std::min<size_t>(report.events.size(), at + wire::kReportKeysMax);
@@ -143,6 +145,7 @@ void Reporter::leave(Link& link, uint32_t number) {
   last.state = state(number);
   last.revocations_seen = revocations_seen_;
   last.copies.drain = drain_reported_;
+  last.policy = static_cast<uint8_t>(node_.policy());
   last.restart.away_for = node_.away_for();
   last.leaves = node_.ssd() == nullptr && node_.away_for() == 0;
   for (uint32_t stripe = 0; !last.leaves && stripe < kStripes; ++stripe)
@@ -209,6 +212,7 @@ bool Reporter::report(Link& link, uint32_t number, std::string* error) {
     for (wire::Report& message : messages) {
       message.revocations_seen = revocations_seen_;
       message.restart = restart;
+      message.policy = static_cast<uint8_t>(node_.policy());
       message.node = number;
       message.state = state(number);
       message.counts = counts_;

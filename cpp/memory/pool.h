@@ -60,9 +60,11 @@ uint64_t shape_bytes(const Shape& shape);
 uint64_t slots_in(uint64_t frames, const Shape& shape);
 uint64_t frames_for(uint64_t slots, const Shape& shape);
 
-// Which table entry a committed slot belongs to; opaque here.
+// Which table entry a committed slot belongs to: a stripe's number, and kEntryBits of an id in it.
 using EntryRef = uint32_t;
 inline constexpr EntryRef kNoEntry = UINT32_MAX;
+inline constexpr unsigned kEntryBits = 24;
+inline constexpr uint32_t kEntryMask = (1U << kEntryBits) - 1;
 
 struct PoolUsage {
   uint64_t capacity_bytes = 0;  // populated frames

@@ -4,9 +4,9 @@
 // Threads: any. Its mutex is taken inside a stripe's.
 #pragma once
 
-#include "node/adaptive.h"
 #include "node/batch_clock.h"
 #include "node/tier_index.h"
+#include "policy/adaptive.h"
 #include "transfer/batches.h"
 
 namespace kvstore {

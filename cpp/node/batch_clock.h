@@ -6,7 +6,7 @@
 
 #include <algorithm>
 
-#include "node/policy.h"
+#include "policy/policy.h"
 
 namespace kvstore {
 

@@ -51,7 +51,8 @@ Blocks::Blocks(Segment& segment, Pool& pool, Tier* tier, const NodeOptions& opti
             options.policy == PolicyKind::kAdaptive),
       namespaces(tier),
       stripes(segment, seed),
-      change_log(stripes, options.log_evictions),
+      departures(now),
+      change_log(stripes, departures, options.log_evictions),
       tier_index(tier, stripes, namespaces, change_log),
       order(segment.num_frames(), options.policy, clock.timed()),
       adaptive(options.policy == PolicyKind::kAdaptive, stripes, clock, tier_index),
@@ -71,6 +72,14 @@ Status Blocks::reserve(const BlockKey& key, const Namespace& space, uint32_t ver
   const auto slot = evictor.take_slot(space.tenant.load(), length, limits);
   if (slot) *taken = *slot;
   return slot ? Status::kOk : Status::kOutOfSpace;
+}
+
+void Blocks::note_refusal(const BlockKey& key, const Namespace& space) {
+  Tenant* const tenant = space.tenant.load();
+  const bool at_quota = tenant != nullptr && tenant->dram.has_quota() &&
+                        quotas.may_evict(*tenant, clock.current()) != Quotas::MayEvict::kAnyBlock;
+  change_log.add_departure(stripes.lock(stripes.hash(key)), key, space,
+                           at_quota ? Cause::kRefusedQuota : Cause::kRefusedFull);
 }
 
 std::vector<Listed> Blocks::list(const Namespace& space) const {
@@ -100,7 +109,8 @@ std::vector<StripeChanges> Blocks::take_changes(size_t master) {
         changes.events.push_back({one.key, TierKind::kDisk});
       });
     }
-    if (changes.whole || !changes.events.empty()) all.push_back(std::move(changes));
+    if (changes.whole || !changes.events.empty() || !changes.departures.empty())
+      all.push_back(std::move(changes));
   });
   return all;
 }

@@ -22,6 +22,7 @@ class Blocks {
   // Returns kOk with a granted slot, kExists after touching the block, kStale or kOutOfSpace.
   Status reserve(const BlockKey& key, const Namespace& space, uint32_t version, uint64_t length,
                  Stamp stamp, const EvictionLimits& limits, Pool::Taken* taken);
+  void note_refusal(const BlockKey& key, const Namespace& space);  // A put has found no room.
   std::vector<Listed> list(const Namespace& space) const;
   std::vector<StripeChanges> take_changes(size_t master);  // The first call is a resync.
   NodeLoad load(Nanos now) const;
@@ -32,6 +33,7 @@ class Blocks {
   BatchClock clock;
   NamespaceRegistry namespaces;
   Stripes stripes;
+  Departures departures;
   ChangeLog change_log;
   PerStripe<Tombstones> tombstones;
   TierIndex tier_index;

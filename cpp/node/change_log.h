@@ -1,7 +1,9 @@
 // The changes that each master has not been sent yet. A change is logged under the lock that covers
-// it, so a master's index can be late but does not stay wrong. Threads: any.
+// it, so a master's index can be late but does not stay wrong. It also notes why blocks
+// have gone, for this node and for the masters. Threads: any.
 #pragma once
 
+#include "demand/departures.h"
 #include "node/report.h"
 #include "node/stripe.h"
 
@@ -11,23 +13,35 @@ struct StripeChanges {
   uint32_t stripe = 0;
   bool whole = false;  // It is a resync: the events name all blocks of the stripe.
   std::vector<BlockEvent> events;
+  std::vector<Departure> departures{};
 };
 
 class ChangeLog {
  public:
-  ChangeLog(const Stripes& stripes, bool log_evictions)
-      : stripes_(stripes), log_evictions_(log_evictions) {}
+  ChangeLog(const Stripes& stripes, Departures& departures, bool log_evictions)
+      : stripes_(stripes), departures_(departures), log_evictions_(log_evictions) {}
 
   void add(const LockedStripe& stripe, const BlockKey& key, TierKind tier) {
     for (Log& log : logs_[stripe]) {
-      if (log.events.size() == kEventsMax) log = {};
+      if (log.events.size() == kEventsMax) log = {false, {}, std::move(log.departures)};
       if (log.synced) log.events.push_back({key, tier});
+    }
+  }
+  // The block has left the last tier, or was not let in.
+  void add_departure(const LockedStripe& stripe, const BlockKey& key, const Namespace& space,
+                     Cause cause) {
+    const Departure departure{block_name(key, space.seed), cause};
+    departures_.add(departure, monotonic_now());
+    for (Log& log : logs_[stripe]) {
+      const bool listens = log.synced || !log.departures.empty();
+      if (listens && log.departures.size() < kEventsMax) log.departures.push_back(departure);
     }
   }
   // If the result is `whole`, the caller adds the stripe's blocks before it releases the lock.
   StripeChanges take(const LockedStripe& stripe, size_t master) {
     Log& log = logs_[stripe][master];
-    return {stripe->number, !std::exchange(log.synced, true), std::exchange(log.events, {})};
+    return {stripe->number, !std::exchange(log.synced, true), std::exchange(log.events, {}),
+            std::exchange(log.departures, {})};
   }
   void resync(std::optional<size_t> master = std::nullopt) {  // Without a master it means all.
     stripes_.for_each([&](const LockedStripe& stripe) {
@@ -53,8 +67,10 @@ class ChangeLog {
   struct Log {
     bool synced = false;  // The master has everything that came before `events`.
     std::vector<BlockEvent> events;
+    std::vector<Departure> departures;
   };
   const Stripes& stripes_;
+  Departures& departures_;
   const bool log_evictions_;
   PerStripe<std::array<Log, kMastersMax>> logs_;
   std::mutex mutex_;

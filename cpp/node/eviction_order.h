@@ -3,8 +3,8 @@
 // Threads: any.
 #pragma once
 
-#include "node/policy.h"
 #include "node/stripe.h"
+#include "policy/policy.h"
 
 namespace kvstore {
 

@@ -13,7 +13,9 @@ Namespace* NamespaceRegistry::open(const std::string& digest) {
   Namespace* const space = by_id_.emplace_back(std::make_unique<Namespace>()).get();
   space->id = static_cast<NamespaceId>(by_id_.size() - 1);
   space->digest = digest;
+  space->seed = seed_of(digest);
   by_digest_.emplace(digest, space);
+  by_seed_.emplace(space->seed, space);
   num_changes_.fetch_add(1);
   return space;
 }
@@ -22,6 +24,12 @@ Namespace* NamespaceRegistry::find(const std::string& digest) const {
   const std::lock_guard lock(mutex_);
   const auto known = by_digest_.find(digest);
   return known == by_digest_.end() ? nullptr : known->second;
+}
+
+const Namespace* NamespaceRegistry::with_seed(uint64_t seed) const {
+  const std::lock_guard lock(mutex_);
+  const auto known = by_seed_.find(seed);
+  return known == by_seed_.end() ? nullptr : known->second;
 }
 
 Namespace& NamespaceRegistry::at(NamespaceId id) const {

@@ -8,7 +8,7 @@
 #include <mutex>
 #include <optional>
 
-#include "values/types.h"
+#include "values/causes.h"
 
 namespace kvstore {
 
@@ -23,9 +23,10 @@ inline constexpr uint32_t kNamespacesMax = 1U << (32 - kPartSizeBits);
 struct Namespace {
   NamespaceId id = 0;
   std::string digest;
+  uint64_t seed = 0;  // of the digest (values/causes.h)
   std::atomic<uint32_t> version{1};
   mutable std::atomic<int64_t> blocks{0}, bytes{0}, pinned_bytes{0}, ssd_bytes{0};
-  mutable std::atomic<uint64_t> read_bytes{0}, put_bytes{0};
+  mutable std::atomic<uint64_t> read_bytes{0}, put_bytes{0}, dram_evictions{0}, ssd_evictions{0};
   std::atomic<Tenant*> tenant{nullptr};  // It is null until bind().
   std::string model;                     // It is constant once there is a tenant.
 };
@@ -35,6 +36,7 @@ class NamespaceRegistry {
   explicit NamespaceRegistry(Tier* tier) : tier_(tier) { part_bytes_[0].store(kOpaquePartBytes); }
   Namespace* open(const std::string& digest);  // Returns null if there are kNamespacesMax already.
   Namespace* find(const std::string& digest) const;
+  const Namespace* with_seed(uint64_t seed) const;
   Namespace& at(NamespaceId id) const;
   std::vector<const Namespace*> all() const;  // by id
   // Returns all namespaces if one is new or was cleared since `*seen`, and updates that.
@@ -51,9 +53,10 @@ class NamespaceRegistry {
   Tier* const tier_;                                                     // It may be null.
   std::array<std::atomic<uint64_t>, 1U << kPartSizeBits> part_bytes_{};  // set under mutex_
   std::atomic<uint64_t> num_changes_{0};
-  mutable std::mutex mutex_;  // It guards the next two.
+  mutable std::mutex mutex_;  // It guards the rest.
   std::vector<std::unique_ptr<Namespace>> by_id_;
   std::map<std::string, Namespace*> by_digest_;
+  std::map<uint64_t, const Namespace*> by_seed_;
 };
 
 }  // namespace kvstore

@@ -64,6 +64,7 @@ Node::Node(std::unique_ptr<Segment> segment, std::unique_ptr<Tier> tier, const N
       tier_(std::move(tier)),
       pool_(*segment_),
       blocks_(*segment_, pool_, tier_.get(), options, random_id().high, monotonic_now()),
+      holdings_(*segment_, pool_, blocks_, options.policy),
       copier_(options.copy_threads),
       dram_bytes_(options.dram_bytes),
       pool_id_(kept != nullptr ? kept->head().pool_id : random_id().low | 1),
@@ -107,6 +108,7 @@ void Node::stop() {
     const std::lock_guard lock(mutex_);
     stopping_ = true;
   }
+  demand_.curve.stop();
   evict_.notify_all();
   room_.notify_all();
   scrub_.notify_all();

@@ -2,13 +2,15 @@
 // decided, is decided in pool, blocks and session.
 //
 // Threads: any. Its own: one populates the memory, one evicts in the background, one scrubs, one
-//   takes over a kept pool, and the copier's help with copies.
+//   takes over a kept pool, one works out the curve of hit ratios, and the copier's help with copies.
 // Owns: everything below it. It outlives its stores; a view keeps it alive.
 #pragma once
 
+#include "demand/demand.h"
 #include "gpu/pool_pin.h"
 #include "memory/copier.h"
 #include "node/inheritance.h"
+#include "node/node_holdings.h"
 #include "node/promoter.h"
 #include "node/replication.h"
 #include "node/session.h"
@@ -40,6 +42,8 @@ class Node {
   Pool& pool() { return pool_; }
   PoolPin& pin() { return pin_; }  // for a GPU of this process
   Blocks& blocks() { return blocks_; }
+  Demand& demand() { return demand_; }
+  PolicyKind policy() const { return holdings_.policy(); }
   Copier& copier() { return copier_; }
   SessionLimits& limits() { return limits_; }
   Loans& loans() { return loans_; }
@@ -109,6 +113,8 @@ class Node {
   Pool pool_;
   PoolPin pin_;  // It ends before the pool and the segment.
   Blocks blocks_;
+  NodeHoldings holdings_;
+  Demand demand_{holdings_, blocks_.departures, false};
   Promoter promoter_{*segment_, blocks_};
   SessionLimits limits_;
   Copier copier_;

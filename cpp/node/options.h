@@ -2,7 +2,7 @@
 // options by the names in fields(). kvstore/config.py and kvstore/node/options.py explain them.
 #pragma once
 
-#include "node/policy.h"
+#include "policy/policy.h"
 
 namespace kvstore {
 

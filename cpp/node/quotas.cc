@@ -59,7 +59,8 @@ std::vector<wire::NamespaceUse> Quotas::uses() {
     const wire::Use use{counted(space->bytes), counted(space->ssd_bytes),
                         counted(space->pinned_bytes)};
     all.push_back({space->digest, label_of(*space), use, counted(space->blocks),
-                   space->read_bytes.load(), space->put_bytes.load()});
+                   space->read_bytes.load(), space->put_bytes.load(), space->dram_evictions.load(),
+                   space->ssd_evictions.load()});
     if (Tenant* const tenant = space->tenant.load())
       on_ssd[tenant] += static_cast<int64_t>(use.ssd);
   }

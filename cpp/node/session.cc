@@ -155,8 +155,9 @@ std::optional<std::vector<Status>> Session::commit(const Id& id, size_t end, Sta
     if (results[i] == Status::kExists && batch->version != space_.version.load()) {
       results[i] = Status::kStale;  // what was held then has been cleared since
     }
-    if (results[i] != Status::kOk) continue;
     GrantBatch::Item& item = batch->items[i];
+    if (results[i] == Status::kOutOfSpace) blocks_.note_refusal(item.key, space_);
+    if (results[i] != Status::kOk) continue;
     Checksums parts = i < end ? item.written() : Checksums{};
     if (!parts.empty()) {
       results[i] = blocks_.table.commit(

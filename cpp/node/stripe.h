@@ -17,8 +17,6 @@
 
 namespace kvstore {
 
-inline constexpr unsigned kEntryBits = 24;
-inline constexpr uint32_t kEntryMask = (1U << kEntryBits) - 1;
 inline constexpr uint32_t kNotHere = UINT32_MAX;  // in place of an entry's id
 
 // Ends the process at a broken invariant, since going on could free memory under a reader.

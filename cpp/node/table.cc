@@ -248,6 +248,7 @@ bool BlockTable::remove(const BlockKey& key, const Namespace& space) {
     drop(stripe, id, Reason::kRemoved);
   } else if (in_tier) {
     log_.add(stripe, key, TierKind::kNone);
+    log_.add_departure(stripe, key, space, Cause::kRemoved);
     counters_.removals.fetch_add(1, std::memory_order_relaxed);
   }
   return id != kNotHere || in_tier;
@@ -278,6 +279,8 @@ void BlockTable::drop(const LockedStripe& stripe, uint32_t id, Reason reason) {
   if (entry.has(Entry::kHotCopy)) hot_bytes_.fetch_sub(length, std::memory_order_relaxed);
   evicting_.store(evicted, std::memory_order_relaxed);
   log_.add(stripe, entry.key, demoted ? TierKind::kDisk : TierKind::kNone);
+  if (!demoted) log_.add_departure(stripe, entry.key, space, cause_of(reason));
+  if (evicted) space.dram_evictions.fetch_add(1, std::memory_order_relaxed);
   if (!entry.busy()) num_evictable_.fetch_sub(1, std::memory_order_relaxed);
   if (entry.pinned()) quotas_.count_pin(stripe, id, space, -1);
   quotas_.remove(stripe, id);
@@ -293,6 +296,13 @@ void BlockTable::drop(const LockedStripe& stripe, uint32_t id, Reason reason) {
   if (entry.pinned()) count_busy(stripe, id, -1);
   pool_.free(entry.slot);
   stripe->free(id);
+}
+
+Cause BlockTable::cause_of(Reason reason) const {
+  if (reason == Reason::kEvicted)
+    return tier_index_.tier() == nullptr ? Cause::kEvictedDram : Cause::kRefusedSsd;
+  if (reason == Reason::kCorrupt) return Cause::kCorrupt;
+  return reason == Reason::kCleared ? Cause::kCleared : Cause::kRemoved;
 }
 
 void BlockTable::become_busy(const LockedStripe& stripe, uint32_t id) {

@@ -110,6 +110,7 @@ class BlockTable {
  private:
   Status insert(Committing& block, bool inherited = false, EntryRef* leased = nullptr);
   bool begin_pin(const LockedStripe& stripe, uint32_t id, const Namespace& space, bool moved);
+  Cause cause_of(Reason reason) const;
   void become_busy(const LockedStripe& stripe, uint32_t id);  // before a count is raised
   void become_idle(const LockedStripe& stripe, uint32_t id);  // after a count was lowered
   void count_busy(const LockedStripe& stripe, uint32_t id, int change);

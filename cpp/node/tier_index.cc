@@ -61,8 +61,9 @@ void TierIndex::erase_cleared(const LockedStripe& stripe, const Namespace& space
     const auto block = tier_->find(known.second, &space);
     if (!block || block->record.version >= space.version.load()) return false;
     count_tier_bytes(space, -tier_->erase(block->ref, true));
-    if (stripe->find(stripes_.name(block->record.key, space)) == kNotHere)
-      log_.add(stripe, block->record.key, TierKind::kNone);
+    if (stripe->find(stripes_.name(block->record.key, space)) != kNotHere) return true;
+    log_.add(stripe, block->record.key, TierKind::kNone);
+    log_.add_departure(stripe, block->record.key, space, Cause::kCleared);
     return true;
   });
 }
@@ -83,8 +84,11 @@ bool TierIndex::lose(const TierBlock& block, bool evicted) {
   if (at == refs_[stripe].end() || at->second != block.ref) return false;
   refs_[stripe].erase(at);
   count_tier_bytes(name.space, -tier_->erase(block.ref, evicted));
-  if (id == kNotHere) log_.add(stripe, name.key, TierKind::kNone);
-  if (id == kNotHere && evicted) log_.add_evicted(name.key);
+  if (evicted) name.space.ssd_evictions.fetch_add(1, std::memory_order_relaxed);
+  if (id != kNotHere) return true;
+  log_.add(stripe, name.key, TierKind::kNone);
+  log_.add_departure(stripe, name.key, name.space, evicted ? Cause::kEvictedSsd : Cause::kCorrupt);
+  if (evicted) log_.add_evicted(name.key);
   return true;
 }
 

@@ -18,7 +18,9 @@ constexpr Nanos kInterruptPoll = 100 * kMillisecond;  // Ctrl-C wakes no sleeper
 
 LocalTransport::LocalTransport(std::shared_ptr<Node> node, const std::string& namespace_digest,
                                uint64_t part_bytes)
-    : node_(std::move(node)), session_(node_->open_session(namespace_digest, part_bytes)) {
+    : node_(std::move(node)),
+      session_(node_->open_session(namespace_digest, part_bytes)),
+      demand_(node_->demand().open(namespace_digest)) {
   if (session_ == nullptr)
     throw std::length_error("this node has no names left for another namespace or size of parts");
 }
@@ -153,7 +155,7 @@ GetOutcome LocalTransport::get_whole(KeySpan keys, const Memories& blocks, ByteR
   return outcome;
 }
 
-Matched LocalTransport::match(KeySpan keys, size_t skip, uint16_t ranks) {
+Matched LocalTransport::leading_run(KeySpan keys, uint16_t ranks) {
   const Blocks& blocks = node_->blocks();
   const Namespace& space = session_->space();
   const auto lowest = [&](const BlockKey& key) {  // of all ranks' shards
@@ -164,20 +166,36 @@ Matched LocalTransport::match(KeySpan keys, size_t skip, uint16_t ranks) {
     }
     return lowest_yet;
   };
-  const KeySpan asked = keys.subspan(skip);
   size_t matched = 0;
   size_t on_disk = 0;
-  blocks.stripes.for_keys(asked, space, [&](size_t, const BlockName& name) {
+  blocks.stripes.for_keys(keys, space, [&](size_t, const BlockName& name) {
     const TierKind tier = ranks == 1 ? blocks.table.tier_of(name) : lowest(name.key);
     if (tier == TierKind::kNone) return false;
     ++matched;
     on_disk += tier == TierKind::kDisk ? 1 : 0;
     return true;
   });
-  node_->blocks().table.counters().requested.fetch_add(asked.size(), std::memory_order_relaxed);
-  node_->blocks().table.counters().hits.fetch_add(matched, std::memory_order_relaxed);
-  node_->blocks().adaptive.matched(keys.first(skip + matched), space);
   return {matched, on_disk, {}};
+}
+
+Matched LocalTransport::match(KeySpan keys, size_t skip, uint16_t ranks) {
+  Blocks& blocks = node_->blocks();
+  const KeySpan asked = keys.subspan(skip);
+  Matched matched = leading_run(asked, ranks);
+  blocks.table.counters().requested.fetch_add(asked.size(), std::memory_order_relaxed);
+  blocks.table.counters().hits.fetch_add(matched.blocks, std::memory_order_relaxed);
+  blocks.adaptive.matched(keys.first(skip + matched.blocks), session_->space());
+  node_->demand().count(*demand_, asked, matched.blocks, matched.on_disk, monotonic_now());
+  return matched;
+}
+
+wire::Explained LocalTransport::explain(KeySpan keys, uint16_t ranks) {
+  const Matched matched = leading_run(keys, ranks);
+  wire::Explained why =
+      node_->demand().explain(*demand_, keys.subspan(matched.blocks), true, monotonic_now());
+  why.blocks = static_cast<uint32_t>(matched.blocks);
+  why.on_disk = static_cast<uint32_t>(matched.on_disk);
+  return why;
 }
 
 std::vector<bool> LocalTransport::exists(KeySpan keys) {

@@ -33,6 +33,9 @@ class LocalTransport final : public Transport {
   Loans& loans() override { return node_->loans(); }
   void use_gpu(const Device& device) override;
   void begin_handovers() override { session_->hands_over.store(true); }
+  void set_block_tokens(uint32_t tokens) override {
+    if (tokens != 0 && tokens != demand_->block_tokens.load()) demand_->block_tokens.store(tokens);
+  }
   std::string gpu_path() override { return node_->pin().describe(); }
 
   PutOutcome put(const PutRequest& request, const Memories& blocks,
@@ -50,6 +53,7 @@ class LocalTransport final : public Transport {
   GetOutcome get(KeySpan keys, const Memories& blocks, ByteRange range,
                  const CallLimits& limits) override;
   Matched match(KeySpan keys, size_t skip, uint16_t ranks) override;
+  wire::Explained explain(KeySpan keys, uint16_t ranks) override;
   std::vector<bool> exists(KeySpan keys) override;
   std::shared_ptr<LeaseBatch> lookup(KeySpan keys, size_t skip, bool run) override;
   // Blocks in the SSD tier are promoted first, until the deadline.
@@ -75,6 +79,9 @@ class LocalTransport final : public Transport {
   uint32_t clear(uint32_t to) override;
   std::vector<Listed> list() override;
   UsageReport usage() override;
+  wire::DemandIs demand() override {
+    return {node_->demand().spaces(), node_->demand().curve.read()};
+  }
   std::string audit() override { return node_->audit(); }
   bool settle(Nanos deadline) override { return node_->settle(deadline); }
   std::vector<BlockKey> take_evicted() override {
@@ -91,10 +98,12 @@ class LocalTransport final : public Transport {
   GetOutcome get_whole(KeySpan keys, const Memories& blocks, ByteRange range,
                        const CallLimits& limits);
   GpuSlots gpu_slots() { return {node_->segment().data(), node_->pin().bytes()}; }
+  Matched leading_run(KeySpan keys, uint16_t ranks);
   void wait_journaled();
 
   const std::shared_ptr<Node> node_;
   const std::shared_ptr<Session> session_;
+  const std::shared_ptr<Demand::Space> demand_;
 };
 
 }  // namespace kvstore

@@ -490,4 +490,5 @@ PYBIND11_MODULE(_core, m) {
   kvstore::bind_views(m, store);
   kvstore::bind_async(m, store);
   kvstore::bind_remote(m, store);
+  kvstore::bind_demand(m, node, store);
 }

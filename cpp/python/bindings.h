@@ -292,8 +292,9 @@ void bind_policy(pybind11::module_& m);                    // policies without a
 class Directory;
 using DirectoryClass = pybind11::class_<Directory, std::shared_ptr<Directory>>;
 void bind_tenants(pybind11::module_& m, DirectoryClass& directory);
-void bind_index(pybind11::module_& m);                      // the master's directory
-void bind_disk(pybind11::module_& m, NodeClass& node);      // the SSD tier's journal
+void bind_index(pybind11::module_& m);                  // the master's directory
+void bind_disk(pybind11::module_& m, NodeClass& node);  // the SSD tier's journal
+void bind_demand(pybind11::module_& m, NodeClass& node, StoreClass& store);  // causes of misses
 void bind_remote(pybind11::module_& m, StoreClass& store);  // a node elsewhere, and serving one
 
 }  // namespace kvstore

@@ -1,7 +1,7 @@
 // Policies without a store, as studies run them.
 #include <pybind11/stl.h>
 
-#include "node/policy_cache.h"
+#include "policy/policy_cache.h"
 #include "python/bindings.h"
 
 namespace py = pybind11;

@@ -49,6 +49,8 @@ py::list uses(Directory& directory, bool own) {
     counts["pinned_bytes"] = sum.use.pinned;
     counts["read_bytes"] = sum.read_bytes;
     counts["put_bytes"] = sum.put_bytes;
+    counts["dram_evictions"] = sum.dram_evictions;
+    counts["ssd_evictions"] = sum.ssd_evictions;
     counts["requested"] = requested + elsewhere[sum.digest].requested;
     counts["hits"] = hits + elsewhere[sum.digest].hits;
     all.append(py::make_tuple(py::bytes(sum.digest), py::bytes(sum.label.tenant),

@@ -8,6 +8,7 @@
 #include <utility>
 
 #include "server/replies.h"
+#include "server/requests_demand.h"
 #include "values/crc32c.h"
 
 namespace kvstore {
@@ -206,9 +207,15 @@ Outcome match(const RequestContext& context, const wire::Match& message) {
   if (message.skip > message.keys.size() || message.ranks == 0)
     return refused("a match that skips beyond its keys, or asks no rank");
   LocalTransport& store = *context.store;
+  store.set_block_tokens(message.block_tokens);
   const Matched matched = store.match(message.keys, message.skip, message.ranks);
   return answer_with(wire::Matched{static_cast<uint32_t>(matched.blocks), store.version(),
                                    static_cast<uint32_t>(matched.on_disk)});
+}
+
+Outcome explain(const RequestContext& context, const wire::Explain& message) {
+  if (message.ranks == 0) return refused("a question that asks no rank");
+  return answer_with(context.store->explain(message.keys, message.ranks));
 }
 
 Outcome exists(const RequestContext& context, const wire::Exists& message) {
@@ -368,7 +375,10 @@ Handlers* handlers_of(auto... serve_one) {
 // A client of a node.
 class NodeService final : public Service {
  public:
-  explicit NodeService(RequestContext context) : context_(std::move(context)) {
+  NodeService(RequestContext context, const std::string& tenant)
+      : context_(std::move(context)),
+        demand_(context_.store->node().demand().recorder, tenant,
+                [this] { return context_.store->demand(); }) {
     Node& node = context_.store->node();
     context_.store->session().maps_pool = context_.maps_memory;
     if (context_.maps_memory && node.keeps_pool())
@@ -376,6 +386,7 @@ class NodeService final : public Service {
   }
   Outcome serve(const wire::FrameHeader& header, std::span<const uint8_t> body,
                 Nanos now) override {
+    if (DemandRequests::takes(header.type)) return demand_.serve(header, now);
     return kvstore::serve(context_, header, body, now);
   }
   std::vector<int> welcome(wire::Welcome* welcome) const override {
@@ -397,6 +408,7 @@ class NodeService final : public Service {
 
  private:
   const RequestContext context_;
+  DemandRequests demand_;
   Descriptor data_;  // the client's own, if the pool may outlive this process
 };
 
@@ -411,9 +423,10 @@ OpenService serve_node(const std::shared_ptr<Node>& node, std::shared_ptr<Exposu
                            maps_memory};
     node->blocks().quotas.bind(*node->blocks().namespaces.open(digest),
                                wire::label_in(hello.record));
+    node->demand().open(digest, hello.record);
     if (maps_memory && hello.version_max < 3) node->keep_pages_after_death();
     if (exposure != nullptr) context.reader = make_reader(exposure);
-    return std::make_unique<NodeService>(std::move(context));
+    return std::make_unique<NodeService>(std::move(context), hello.tenant);
   };
 }
 
@@ -445,7 +458,7 @@ Outcome serve(const RequestContext& context, const wire::FrameHeader& header,
   static const Handlers& handlers = *handlers_of(  // lives as long as any thread
       match, exists, serve_reserve, serve_reserve_more, serve_write, serve_commit, serve_put,
       lookup, redeem, get, read, release, make_view, ticket, verify, complain, apply, clear, list,
-      usage, audit, leave, settle, serve_reach, serve_fetch, serve_pull, serve_drain);
+      usage, audit, leave, settle, serve_reach, serve_fetch, serve_pull, serve_drain, explain);
   const bool carries = header.type == wire::Type::kWrite || header.type == wire::Type::kPut;
   if (!carries && header.payload_bytes > 0) return refused("a payload where none belongs");
   const auto type = static_cast<size_t>(header.type);

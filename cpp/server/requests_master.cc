@@ -5,6 +5,7 @@
 #include <utility>
 
 #include "server/replies.h"
+#include "server/requests_demand.h"
 #include "wire/wire_cluster.h"
 
 namespace kvstore {
@@ -22,8 +23,35 @@ std::vector<wire::ClusterNode> nodes_of(const std::vector<Member>& members) {
   return nodes;
 }
 
+// The hit ends where only silent nodes have the blocks, or where another rank lacks its shards.
+void count_demand(Directory& directory, const wire::Locate& message, const wire::Located& located,
+                  Demand::Space& space, Nanos now) {
+  size_t hits = 0, on_disk = 0;
+  for (const wire::HeldRun& run : located.runs) {
+    if (directory.holdings().are_silent(run.nodes)) break;
+    const size_t blocks = std::min<size_t>(run.blocks, message.held_max - hits);
+    hits += blocks;
+    on_disk += run.on_disk == run.nodes.size() ? blocks : 0;
+  }
+  if (message.block_tokens != 0) space.block_tokens.store(message.block_tokens);
+  directory.demand().count(space, message.keys, hits, on_disk, now);
+}
+
+// The index does not know namespaces. So a tenant is not told that a silent node has a key.
+Outcome explain_at_master(Directory& directory, const wire::Explain& message,
+                          const Demand::Space& space, bool of_tenant, Nanos now) {
+  Demand& demand = directory.demand();
+  wire::Explained why = demand.explain(space, message.keys, of_tenant || message.denied, now);
+  why.node_away = of_tenant && (directory.holdings().any_silent() || demand.lost_node_lately(now));
+  // Otherwise the caller cannot reach a node that the master still hears.
+  if (!of_tenant && !message.denied && !message.keys.empty() && why.cause != Cause::kNodeAway &&
+      directory.holdings().holds_all_shards(message.keys.front(), message.ranks))
+    why = {0, 0, Cause::kNodeAway, 1, -1, why.remembers};
+  return answer_with(why);
+}
+
 Outcome locate(Directory& directory, const wire::Locate& message, Tenancy::Matches& matches,
-               Nanos now) {
+               Demand::Space& space, Nanos now) {
   directory.note_slow(message.slow, now);
   wire::Located located;
   located.settled = directory.settled(now);
@@ -43,6 +71,7 @@ Outcome locate(Directory& directory, const wire::Locate& message, Tenancy::Match
     directory.count_match(message.keys.size(), held);
     matches.requested.fetch_add(message.keys.size(), std::memory_order_relaxed);
     matches.hits.fetch_add(held, std::memory_order_relaxed);
+    count_demand(directory, message, located, space, now);
   }
   located.map_version = directory.version(now);
   const bool changed = located.map_version != message.map_version;
@@ -94,11 +123,31 @@ void exchange_wire3(Directory& directory, const wire::Report& message, wire::Rep
   }
   for (const wire::MasterMatches& matches : message.matches) {
     // Its own come back if the node reaches it by another address now.
-    if (matches.master != directory.name()) directory.other_masters().hear(matches, now);
+    if (matches.master == directory.name()) continue;
+    directory.other_masters().hear(matches, now);
+    directory.demand().curve.hear(matches.samples, now);
   }
-  if (directory.other_masters().is_time_to_send(now))
-    reported->matches = {directory.name(), directory.tenancy().match_counts(),
-                         directory.own_slow_epochs(now)};
+  if (!directory.other_masters().is_time_to_send(now)) return;
+  reported->matches = {directory.name(), directory.tenancy().match_counts(),
+                       directory.own_slow_epochs(now)};
+  wire::Samples samples = directory.demand().curve.take_samples(now);
+  if (!directory.other_masters().any(now)) return;
+  reported->matches.demand = directory.demand().spaces();
+  reported->matches.samples = std::move(samples);
+}
+
+// They are noted before the index forgets the keys, so that no miss is without its cause.
+void note_departures(Directory& directory, const wire::Report& message,
+                     std::span<const StripeNews> news, uint16_t version, Nanos now) {
+  for (const Departure& departure : message.departures) directory.departures().add(departure, now);
+  if (message.policy < std::size(kPolicies))
+    directory.holdings().note_policy(message.node, static_cast<PolicyKind>(message.policy));
+  for (const StripeNews& stripe : version >= 3 ? news.first(0) : news) {
+    for (const BlockEvent& event : stripe.events) {
+      if (event.tier == TierKind::kNone)
+        directory.demand().add_unnamed(event.key, Cause::kOlderNode, now);
+    }
+  }
 }
 
 Outcome report(Directory& directory, const wire::Report& message, uint16_t version, Nanos now) {
@@ -121,6 +170,7 @@ Outcome report(Directory& directory, const wire::Report& message, uint16_t versi
     for (size_t i = 0; i < stripe.keys.size(); ++i)
       events.push_back({stripe.keys[i], static_cast<TierKind>(stripe.held[i])});
   }
+  if (reported.known) note_departures(directory, message, news, version, now);
   reported.known = reported.known && directory.take(message.node, news) == Directory::Taken::kYes;
   if (reported.known) directory.namespaces().hear(message.node, message.namespaces);
   const Directory::Standing standing =
@@ -155,7 +205,10 @@ class MasterService final : public Service {
       : directory_(std::move(directory)),
         digest_(std::move(digest)),
         tenant_(hello.tenant),
-        matches_(directory_->tenancy().open(digest_, wire::label_in(hello.record))) {}
+        matches_(directory_->tenancy().open(digest_, wire::label_in(hello.record))),
+        space_(directory_->demand().open(digest_, hello.record)),
+        demand_(directory_->demand().recorder, tenant_,
+                [this] { return directory_->read_demand(false, monotonic_now()); }) {}
   Outcome serve(const wire::FrameHeader& header, std::span<const uint8_t> body,
                 Nanos now) override {
     const auto with = [&]<class Message>(std::optional<Message> message, auto&& use) {
@@ -166,8 +219,16 @@ class MasterService final : public Service {
       case wire::Type::kLocate:
         return with(wire::decode<wire::Locate>(body, header.version),
                     [&](const wire::Locate& message) {
-                      return locate(*directory_, message, *matches_, now);
+                      return locate(*directory_, message, *matches_, *space_, now);
                     });
+      case wire::Type::kExplain:
+        return with(
+            wire::decode<wire::Explain>(body, header.version), [&](const wire::Explain& message) {
+              return explain_at_master(*directory_, message, *space_, !tenant_.empty(), now);
+            });
+      case wire::Type::kDemand:
+      case wire::Type::kRecord:
+        return demand_.serve(header, now);
       case wire::Type::kNodes:
         return with(wire::decode<wire::Nodes>(body, header.version),
                     [&](const wire::Nodes&) { return nodes(*directory_, now); });
@@ -244,6 +305,8 @@ class MasterService final : public Service {
   const std::string digest_;  // of the client's namespace
   const std::string tenant_;  // of its token
   const std::shared_ptr<Tenancy::Matches> matches_;
+  const std::shared_ptr<Demand::Space> space_;
+  DemandRequests demand_;
   const std::shared_ptr<std::atomic<NodeNumber>> joined_ =
       std::make_shared<std::atomic<NodeNumber>>();  // zero: nobody's
 };

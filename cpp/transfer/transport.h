@@ -26,6 +26,7 @@
 #include "memory/loans.h"
 #include "transfer/batches.h"
 #include "values/interrupt.h"
+#include "wire/wire_demand.h"
 
 namespace kvstore {
 
@@ -184,6 +185,7 @@ class Endpoint {
   virtual std::string gpu_path() = 0;  // Describes how they move; it is empty before use_gpu().
   // Says that from now on another client is about to read the chains that this one gets or puts.
   virtual void begin_handovers() {}
+  virtual void set_block_tokens(uint32_t tokens) = 0;  // that a matched key stands for
   virtual void wake() {}  // Makes sleeping calls check `cancelled` again.
   virtual void end() = 0;
 };
@@ -238,6 +240,8 @@ class KeyCalls {
   // Answers as `exists` does, for a scheduler that uses it in place of `match`: it also refreshes
   // version(), and it throws system_error if nobody could be asked.
   virtual std::vector<bool> match_each(KeySpan keys) { return exists(keys); }
+  // Says where the leading run ends, and why. Unlike a match, it is not counted.
+  virtual wire::Explained explain(KeySpan keys, uint16_t ranks) = 0;
   virtual size_t apply(KeyOperation operation, KeySpan keys) = 0;  // Returns how many were stored.
   // Has a cluster copy the blocks to the node at this address, or without one until they have their
   // replicas, and waits until the deadline. Returns how many are there then.
@@ -252,6 +256,7 @@ class AdminCalls {
   virtual uint32_t clear(uint32_t to) = 0;
   virtual std::vector<Listed> list() = 0;
   virtual UsageReport usage() = 0;
+  virtual wire::DemandIs demand() = 0;
   virtual std::string audit() = 0;
   virtual bool settle(Nanos deadline) = 0;
   virtual std::vector<BlockKey> take_evicted() { return {}; }

@@ -96,7 +96,7 @@ using Nanos = int64_t;
 inline constexpr Nanos kNever = INT64_MAX;
 inline constexpr Nanos kMillisecond = 1'000'000;
 
-using Stamp = uint64_t;                     // It orders blocks by their last use (node/policy.h).
+using Stamp = uint64_t;                     // It orders blocks by their last use (policy/policy.h).
 inline constexpr unsigned kDepthBits = 16;  // of a stamp, below its batch
 
 // What a lower tier keeps beside a block's bytes.

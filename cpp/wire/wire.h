@@ -106,8 +106,14 @@ enum class Type : uint16_t {
   // Of wire 3.
   kSessions,
   kSessionsAre,
+  kExplain,
+  kExplained,
+  kDemand,
+  kDemandIs,
+  kRecord,
+  kRecorded,
 };
-inline constexpr uint16_t kTypesEnd = static_cast<uint16_t>(Type::kSessionsAre) + 1;
+inline constexpr uint16_t kTypesEnd = static_cast<uint16_t>(Type::kRecorded) + 1;
 inline uint16_t first_version(Type type) {
   if (type >= Type::kSessions) return 3;
   return type >= Type::kPull ? 2 : 1;

@@ -16,6 +16,7 @@ namespace kvstore::wire {
 
 inline constexpr uint32_t kNodesMax = 1 << 16;
 inline constexpr uint32_t kReportKeysMax = kBatchBlocksMax;  // of one stripe, in one message
+inline constexpr uint32_t kDeparturesMax = 1 << 20;
 
 // What a node counts, for whoever looks at a cluster.
 struct NodeCounts {
@@ -54,7 +55,9 @@ struct Locate {
   bool wants_states = false;  // also if the nodes are the same
   void fields2(auto& c) { c(wants_states); }
   std::vector<uint32_t> slow{};  // the nodes that the caller avoids
-  void fields3(auto& c) { c.list(slow, kNodesMax); }
+  // Of a counted one: the tokens that a key stands for, and how far the other ranks' shards go.
+  uint32_t block_tokens = 0, held_max = UINT32_MAX;
+  void fields3(auto& c) { c.list(slow, kNodesMax)(block_tokens)(held_max); }
 };
 struct HeldRun {
   uint32_t blocks = 0;
@@ -155,9 +158,12 @@ struct Report {
   uint64_t revocations_seen = 0;          // what `Reported` said last; these are in force
   std::vector<MasterMatches> matches{};   // of other masters
   Restart restart{};
+  std::vector<Departure> departures{};
+  uint8_t policy = 0;
   void fields3(auto& c) {
     c.list(revocations, kTenantsMax, 8)(revocations_seen).list(matches, kRelayedMastersMax, 16);
-    c(restart);
+    c(restart).list(departures, kDeparturesMax, 9)(policy);
+    for (NamespaceUse& use : uses) c(use.dram_evictions)(use.ssd_evictions);
   }
 };
 struct Reported {

@@ -48,6 +48,8 @@ struct Match {
   uint32_t skip = 0;
   uint16_t ranks = 1;
   void fields(auto& c) { c.list(keys)(skip)(ranks); }
+  uint32_t block_tokens = 0;  // that a key stands for
+  void fields3(auto& c) { c(block_tokens); }
 };
 struct Matched {
   static constexpr Type kType = Type::kMatched;

@@ -6,8 +6,7 @@
 #include <string>
 #include <vector>
 
-#include "wire/wire_messages.h"
-#include "wire/wire_tenants.h"
+#include "wire/wire_demand.h"
 
 namespace kvstore::wire {
 
@@ -35,7 +34,12 @@ struct MasterMatches {
   uint64_t master = 0;  // It is random for each start. Zero means that there are no counts here.
   std::vector<MatchCount> counts;
   std::vector<uint64_t> slow{};  // the epochs of the nodes that its clients find slow
-  void fields(auto& c) { c(master).list(counts, kMatchCountsMax, 20).list(slow, kSlowNodesMax, 8); }
+  std::vector<SpaceDemand> demand{};
+  Samples samples{};  // since the last of these messages
+  void fields(auto& c) {
+    c(master).list(counts, kMatchCountsMax, 20).list(slow, kSlowNodesMax, 8);
+    c.list(demand, kDemandSpacesMax, 124)(samples);
+  }
 };
 
 struct ListedSession {

@@ -45,8 +45,9 @@ struct NamespaceUse {
   std::string digest;
   Label label;
   Use use;
-  uint64_t blocks = 0;                     // in DRAM
-  uint64_t read_bytes = 0, put_bytes = 0;  // by clients, since the node's start
+  uint64_t blocks = 0;                             // in DRAM
+  uint64_t read_bytes = 0, put_bytes = 0;          // by clients, since the node's start
+  uint64_t dram_evictions = 0, ssd_evictions = 0;  // These too; a Report of wire 3 has them.
   bool operator==(const NamespaceUse&) const = default;
   void fields(auto& c) { c(digest, 32)(label)(use)(blocks)(read_bytes)(put_bytes); }
 };

@@ -16,6 +16,7 @@ from kvstore.cli.bench import bench_app
 from kvstore.cli.conductor import conductor_app
 from kvstore.cli.doctor import doctor_command
 from kvstore.cli.drain import drain_command
+from kvstore.cli.explain import explain_command
 from kvstore.cli.forget import forget_command
 from kvstore.cli.hold import hold_command
 from kvstore.cli.master import master_command, stat_command
@@ -23,6 +24,7 @@ from kvstore.cli.model_demo import DemoCommand
 from kvstore.cli.mooncake import mooncake_command
 from kvstore.cli.node import HELP as NODE_HELP
 from kvstore.cli.node import node_command
+from kvstore.cli.plan import plan_command, record_command
 from kvstore.cli.replay import demo_command, replay_command, trace_app
 from kvstore.cli.sessions import sessions_command
 from kvstore.cli.sim import sim_app
@@ -53,6 +55,7 @@ app = typer.Typer(
     rich_markup_mode=None,
     context_settings={"help_option_names": ["-h", "--help"]},
 )
+trace_app.command(name="record", short_help="Record a running store's matches.")(record_command)
 app.add_typer(trace_app, name="trace")
 app.add_typer(bench_app, name="bench")
 app.add_typer(sim_app, name="sim")
@@ -70,6 +73,8 @@ app.command(
 app.command(name="hold", short_help="Hold a node's DRAM while it restarts.")(hold_command)
 app.command(name="master", short_help="Serve a cluster's node map and index.")(master_command)
 app.command(name="stat", short_help="Show a cluster's nodes, usage and hit ratio.")(stat_command)
+app.command(name="explain", short_help="Say why matches miss.")(explain_command)
+app.command(name="plan", short_help="Show what more memory would buy.")(plan_command)
 app.command(name="drain", short_help="Move a node's blocks to the other nodes.")(drain_command)
 app.command(name="forget", short_help="Remove a node that is gone for good.")(forget_command)
 app.command(name="sessions", short_help="List who is connected.")(sessions_command)
@@ -109,6 +114,7 @@ def top(
       kvstore replay my.jsonl.gz --capacity-blocks 2000
       kvstore node                              a store for kvstore.connect
       kvstore master, kvstore node --master …   a cluster; kvstore stat shows it
+      kvstore explain, kvstore plan             why it misses, and what to buy
       kvstore conductor serve --engine URL …    cache-aware routing to engines
       kvstore sim cache my.jsonl.gz             what other policies would hit
       kvstore bench transfer                    put and get throughput

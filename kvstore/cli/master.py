@@ -15,6 +15,7 @@ from rich.live import Live
 from rich.table import Table
 
 from kvstore import _core
+from kvstore.cli.explain import demand_at, demand_fields, split_warnings, summary_lines
 from kvstore.cli.shared import (
     ClusterToken,
     Json,
@@ -27,7 +28,8 @@ from kvstore.cli.shared import (
 )
 from kvstore.cli.tenants import call, masters_trouble, tenants_table
 from kvstore.config import parse_token, size_text
-from kvstore.errors import InvalidArgument, NodeUnavailable
+from kvstore.demand import Demand, duration_text
+from kvstore.errors import InvalidArgument, NodeRefused, NodeUnavailable
 from kvstore.master.cluster import ETCD_PREFIX, GRPC_PORT, PORT, REPAIR_S, STRIKE_OFF_S, SUSPECT_S
 from kvstore.node.options import PORT as NODE_PORT
 from kvstore.remote import first_answer
@@ -232,14 +234,24 @@ def stat_command(
             except InvalidArgument:  # A node, or a master of wire 1, knows none.
                 return []
 
+        def demand() -> Demand | None:
+            try:
+                return demand_at(master, token)
+            except NodeRefused:  # It is older than 0.3.
+                return None
+
         nodes, sums = look()
+        asked = demand()
+        for warning in split_warnings(asked) if asked else ():
+            note(f"warning: {warning}")
         for about, trouble in masters_trouble(master, token).items():
             if trouble:
                 note(f"warning: {about}: {trouble}")
         if as_json:
-            print_json({"nodes": nodes, **sums, "tenants": tenants()})
+            more = {"tenants": tenants(), "demand": asked and demand_fields(asked)}
+            print_json({"nodes": nodes, **sums, **more})
             return
-        table = _with_tenants(_nodes_table(nodes, sums, None), tenants())
+        table = _with_tenants(_nodes_table(nodes, sums, None), tenants(), asked)
         if not watch:
             Console().print(table)
             return
@@ -249,13 +261,15 @@ def stat_command(
                 before = {node["number"]: node["requested"] for node in nodes}
                 nodes, sums = look()
                 live.update(
-                    _with_tenants(_nodes_table(nodes, sums, before), tenants()), refresh=True
+                    _with_tenants(_nodes_table(nodes, sums, before), tenants(), demand()),
+                    refresh=True,
                 )
 
 
-def _with_tenants(nodes: Table, tenants: list[dict[str, Any]]) -> Group:
+def _with_tenants(nodes: Table, tenants: list[dict[str, Any]], demand: Demand | None) -> Group:
     named = any(each["tenant"] for each in tenants)
-    return Group(nodes, "", tenants_table(tenants)) if named else Group(nodes)
+    lines = summary_lines(demand) if demand else []
+    return Group(nodes, *lines, *(("", tenants_table(tenants)) if named else ()))
 
 
 def _nodes_table(
@@ -323,6 +337,4 @@ def _age_text(node: dict[str, Any]) -> str:
         return ""
     if node["free_bytes"]:
         return "has room"
-    if age_s < 120:
-        return f"{age_s:.1f} s"
-    return f"{age_s / 60:.0f} min" if age_s < 7200 else f"{age_s / 3600:.1f} h"
+    return duration_text(age_s)

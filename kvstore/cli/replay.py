@@ -46,7 +46,7 @@ from kvstore.replay.workload import (
 )
 
 trace_app = typer.Typer(
-    help="Make a trace, or count one.", no_args_is_help=True, rich_markup_mode=None
+    help="Make, record or count a trace.", no_args_is_help=True, rich_markup_mode=None
 )
 
 TOO_LARGE = "Try a smaller --block-bytes, or --capacity-blocks."

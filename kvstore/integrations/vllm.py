@@ -85,6 +85,17 @@ class KvstoreConnector(KVConnectorBase_V1, SupportsHMA):
             if self._sync:  # vLLM offers them to other requests already, also if the load fails
                 self._kv_cache_manager.evict_blocks(set(tables[0][load.spans[0].first :]))
 
+    def get_external_cache_hit_sources(
+        self, request: Any, num_external_tokens: int
+    ) -> dict[Any, int]:
+        """vLLM's "host" is DRAM, of whichever node."""
+        # Only a vLLM that calls this has the module.
+        from vllm.v1.metrics.cache_hit_source import CacheHitSource
+
+        disk = self._scheduler.disk_tokens(request, num_external_tokens)
+        tiers = {CacheHitSource.HOST: num_external_tokens - disk, CacheHitSource.DISK: disk}
+        return {tier: tokens for tier, tokens in tiers.items() if tokens}
+
     def build_connector_meta(self, scheduler_output: Any) -> Plan:
         return self._scheduler.plan(scheduler_output)
 

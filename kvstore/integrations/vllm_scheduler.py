@@ -52,6 +52,8 @@ class _Tracked:
     keys: kvstore.Keys | None = None  # of its full blocks so far
     pending: kvstore.PendingMatch | None = None
     match: kvstore.GroupMatch | None = None
+    counted: bool = False  # the store has answered a match of it, and so has counted it
+    on_disk: int = 0  # of that match's hit
     asked_s: float = 0.0
     asked_at: int = 0  # the request's number of preemptions when the match began
     loaded_at: int = -1  # and when its last load began
@@ -136,7 +138,8 @@ class Scheduler:
     def _ask(self, tracked: _Tracked) -> None:
         assert self._link.store is not None
         tracked.keys = self._more_keys(tracked, None)
-        tracked.pending, tracked.match = self._link.store.match_groups_async(tracked.keys), None
+        tracked.pending = self._link.store.match_groups_async(tracked.keys, again=tracked.counted)
+        tracked.match = None
         tracked.asked_s, tracked.asked_at = time.monotonic(), tracked.request.num_preemptions
 
     def matched(self, request: Any, num_computed: int) -> tuple[int | None, bool]:
@@ -199,6 +202,8 @@ class Scheduler:
                 if not tracked.pending.done():
                     return False
                 tracked.match = tracked.pending.wait()
+                if tracked.match.answered and not tracked.counted:
+                    tracked.counted, tracked.on_disk = True, tracked.match.disk_tokens
                 if tracked.keys:
                     self._link.note_match(answered=tracked.match.answered)
         except kvstore.KvstoreError as error:  # a node that came later refuses us, for example
@@ -276,6 +281,10 @@ class Scheduler:
             self._adapters.loads(tracked.adapter)
         self._loads.append(self._move(tracked, tracked.loaded, spans))
         return self._loads[-1]
+
+    def disk_tokens(self, request: Any, num_tokens: int) -> int:
+        """How many of the tokens that it loads were on an SSD. That is where a prefix's tail is."""
+        return min(num_tokens, self._tracked[request.request_id].on_disk)
 
     def end(self, request: Any) -> dict[str, Any] | None:
         """Its saves go on: the workers fence pages that others get. Returns the

@@ -25,6 +25,7 @@ import kvstore.master.kvstore_pb2 as pb
 import kvstore.master.kvstore_pb2_grpc as pb_grpc
 from kvstore import __version__, _core
 from kvstore.config import check_reach, connections_within_limit, is_loopback, parse_seconds
+from kvstore.demand import Demand, demand_of
 from kvstore.errors import CannotListen, InvalidArgument
 from kvstore.log import Log
 from kvstore.master.access import Access
@@ -43,14 +44,16 @@ from kvstore.master.etcd_client import EtcdClient, EtcdUser
 from kvstore.master.service import Service
 from kvstore.master.standing import Standing
 from kvstore.master.state import FileState, State
-from kvstore.master.status import History, status_page
+from kvstore.master.status import History, Sample, status_page
 from kvstore.master.tenants import Tenants
 from kvstore.metrics import (
     Private,
     daemon_figures,
+    demand_figures,
     refusal_figure,
     serving,
     standing_figures,
+    tenant_demand_figures,
     tenant_figures,
 )
 from kvstore.tokens import Token
@@ -174,18 +177,31 @@ async def _run(options: MasterOptions, out: TextIO, log: Log, until_eof: bool) -
     )
     print(*addresses, sep="\n", file=out, flush=True)
 
+    def demand(*, own: bool) -> Demand:
+        return demand_of(_core.cluster_demand(directory, own))
+
     def figures() -> Iterator[Any]:
         yield from service.figures()
         yield from daemon_figures(
             "master", __version__, _core.LATENCY_BOUNDS_NS, server.latencies()
         )
+        yield from demand_figures(demand(own=True))
         yield refusal_figure(server.counts()["refused"], access.refused)
         yield from standing_figures(*directory.standing()[:2], not standing.trouble)
 
-    def traffic() -> tuple[int, int, int, int]:
+    def private_figures() -> Iterator[Any]:
+        summary = tenants.summary(own=True)
+        yield from tenant_figures(summary)
+        yield from tenant_demand_figures(demand(own=True), summary["namespaces"])
+
+    def traffic(now: float) -> Sample:
         counts = [of for *_, of in directory.uses()]
         read, put = (sum(of[name] for of in counts) for name in ("read_bytes", "put_bytes"))
-        return *directory.matched_in_cluster(), read, put
+        full = [node for node in service.nodes() if not node["free_bytes"] and not node["suspect"]]
+        ages = [node["eviction_age_s"] for node in full if node["eviction_age_s"] is not None]
+        matches, _ = server.latencies()["match"]
+        matched = directory.matched_in_cluster()
+        return Sample(now, *matched, read, put, min(ages, default=None), matches)
 
     def tick() -> None:
         if syncing.done():
@@ -197,8 +213,10 @@ async def _run(options: MasterOptions, out: TextIO, log: Log, until_eof: bool) -
 
     private = Private(
         allows=lambda header: options.metrics_tenants or token.tenant_of(header) == "",
-        read=lambda: tenant_figures(tenants.summary(own=True)),
-        page=lambda names: status_page(service.nodes(), tenants.summary(), history, names),
+        read=private_figures,
+        page=lambda names: status_page(
+            service.nodes(), tenants.summary(), demand(own=False), history, names
+        ),
     )
     with serving(
         options.metrics, figures, lambda: standing.unready() or service.unready(), private

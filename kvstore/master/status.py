@@ -6,15 +6,17 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from html import escape
-from itertools import pairwise
+from itertools import accumulate, pairwise
 from typing import Any, Final, NamedTuple
 
-from kvstore import __version__
+from kvstore import __version__, _core
+from kvstore.charts import RATIO, Axis, Point, chart, from_zero
 from kvstore.config import size_text
+from kvstore.demand import CAUSES, Demand, difference_text, differences, duration_text
 
 SAMPLE_S: Final = 2.0
 SAMPLES: Final = 300
-WIDTH, HEIGHT = 520, 120
+SPLITS_SHOWN: Final = 5
 STYLE: Final = """
 body { font: 14px/1.4 system-ui, sans-serif; margin: 24px auto; max-width: 1100px; padding: 0 16px;
   color: #1d2430; background: #fff }
@@ -23,20 +25,24 @@ p, th, figcaption { color: #5b6575 } p { margin: 4px 0 } .bad { color: #b3261e }
 table { border-collapse: collapse; width: 100% } th { text-align: left; font-weight: 500 }
 td, th { padding: 4px 12px 4px 0; border-bottom: 1px solid #e3e6eb; overflow-wrap: anywhere }
 meter { width: 90px; margin-right: 8px } section { display: flex; flex-wrap: wrap; gap: 24px }
-figure { margin: 18px 0 0; flex: 1 1 400px } svg { width: 100%; background: #f5f6f8 }
-polyline { fill: none; stroke-width: 2; stroke: currentColor }
+figure { margin: 12px 0 0; flex: 1 1 420px; max-width: 538px } svg { width: 100% }
+article { flex: 1 1 300px } article > b { font-size: 26px }
+article td { border: 0; padding: 1px 8px 1px 0 }
+article td:first-child { white-space: nowrap; text-align: right; vertical-align: top; width: 1% }
 .first { color: #1f6feb } .second { color: #c2570c }
 """
 
 
 class Sample(NamedTuple):
-    """Counters at one moment."""
+    """Counters at one moment, and the lowest eviction age of the nodes that are full."""
 
     time_s: float
     requested: float
     hits: float
     read_bytes: float
     put_bytes: float
+    age_s: float | None
+    matches: Sequence[int]  # by the buckets of their latency
 
 
 class History:
@@ -45,11 +51,11 @@ class History:
     def __init__(self) -> None:
         self.samples: deque[Sample] = deque(maxlen=SAMPLES)
 
-    def tick(self, read: Callable[[], tuple[int, int, int, int]]) -> None:
+    def tick(self, read: Callable[[float], Sample]) -> None:
         """Takes a sample if one is due."""
         now = time.monotonic()
         if not self.samples or now - self.samples[-1].time_s >= SAMPLE_S:
-            self.samples.append(Sample(now, *read()))
+            self.samples.append(read(now))
 
 
 class Html(str):
@@ -59,7 +65,11 @@ class Html(str):
 
 
 def status_page(
-    nodes: Sequence[Mapping[str, Any]], summary: Mapping[str, Any], history: History, names: bool
+    nodes: Sequence[Mapping[str, Any]],
+    summary: Mapping[str, Any],
+    demand: Demand,
+    history: History,
+    names: bool,
 ) -> str:
     """`summary` is that of `Tenants`. Without `names`, tenants are numbered and models left out."""
     master = summary["master"]
@@ -71,9 +81,58 @@ def status_page(
     return f"""<!doctype html><html lang=en><meta charset=utf-8><meta http-equiv=refresh content=5>
 <meta name=viewport content="width=device-width"><title>kvstore</title><style>{STYLE}</style>
 <h1>kvstore</h1><p>This master (version {escape(__version__)}) {role}.</p>{trouble}
+<section>{_saved(demand)}{_missed(demand)}{_twice(demand)}</section>{_splits(demand, names)}
 <section>{_charts(history.samples.copy())}</section>
 <h2>Nodes</h2>{_nodes(nodes)}
 <h2>Tenants</h2>{_tenants(summary, names)}{hidden}</html>"""
+
+
+def _saved(demand: Demand) -> str:
+    if not demand.tokens:
+        return "<article><h2>What is saved</h2><p>No prefix has been matched yet.</p></article>"
+    hits = demand.hit_tokens
+    saved = sum(hits.values())
+    on_ssd = f" Of these, {hits['ssd'] / saved:.0%} came from an SSD." if hits["ssd"] else ""
+    return (
+        f"<article><h2>What is saved</h2><b>{saved / demand.tokens:.1%}</b> of the prefill"
+        f"<p>The store had {saved:,} of {demand.tokens:,} prompt tokens.{on_ssd}</p></article>"
+    )
+
+
+def _missed(demand: Demand) -> str:
+    rows = "".join(
+        f"<tr><td><b>{count / demand.tokens:.1%}</b></td><td>{CAUSES[cause]}</td></tr>"
+        for cause, count in sorted(demand.missed_tokens.items(), key=lambda each: -each[1])
+        if count
+    )
+    body = f"<table>{rows}</table>" if rows else "<p>Nothing has missed.</p>"
+    return f"<article><h2>Why the rest missed</h2>{body}</article>"
+
+
+def _twice(demand: Demand) -> str:
+    curve = demand.curve
+    today, twice = curve.at(1), curve.at(2)
+    body = "<p>The curve begins once matched blocks are stored.</p>"
+    if today and twice:
+        sizes = Axis([point.size_bytes for point in curve.points], _size, logarithmic=True)
+        ratios = [(point.size_bytes, point.hit_ratio) for point in curve.points]
+        early = "" if twice.filled else "<p>The traffic has not filled that size yet.</p>"
+        body = f"<b>{twice.hit_ratio:.1%}</b> in place of {today.hit_ratio:.1%}{early}" + chart(
+            sizes, RATIO, ratios, marks=[(today.size_bytes, "today")]
+        )
+    return f"<article><h2>What twice the memory would give</h2>{body}</article>"
+
+
+def _splits(demand: Demand, names: bool) -> str:
+    lines = []
+    for first, other in list(demand.split_models())[:SPLITS_SHOWN]:
+        fields = differences(first.spec, other.spec)
+        model = first.model if names else "one model"
+        how = (
+            f"some have {difference_text(fields)}" if names else f"their {', '.join(fields)} differ"
+        )
+        lines.append(f"<p class=bad>{escape(f'Engines of {model} share nothing: {how}.')}</p>")
+    return "".join(lines)
 
 
 def _nodes(nodes: Sequence[Mapping[str, Any]]) -> str:
@@ -132,48 +191,66 @@ def _table(heads: Iterable[str], rows: Iterable[Iterable[str]]) -> str:
     return f"<table>{line('th', heads)}{''.join(line('td', row) for row in rows)}</table>"
 
 
+def _size(num_bytes: float) -> str:
+    return size_text(int(num_bytes))
+
+
 def _charts(samples: deque[Sample]) -> str:
-    steps = [
-        (later.time_s, Sample(*(b - a for a, b in zip(earlier, later, strict=True))))
-        for earlier, later in pairwise(samples)
-    ]
-    if not steps:
+    if len(samples) < 2:
         return "<p>The charts begin in a few seconds.</p>"
-    ratios = [(at, step.hits / step.requested) for at, step in steps if _counts(step)]
-    reads = [(at, step.read_bytes / step.time_s) for at, step in steps]
-    puts = [(at, step.put_bytes / step.time_s) for at, step in steps]
-    top = max(1.0, *(rate for _, rate in reads + puts))
-    span = (samples[0].time_s, samples[-1].time_s)
-    last = f"the last {span[1] - span[0]:.0f} s"
-    now = f"{ratios[-1][1]:.1%}" if ratios else "no match yet"
-    return _chart(
-        f"Hit ratio of matches, {last}: <b class=first>{now}</b>", span, 1, ratios
-    ) + _chart(
-        f"Throughput, up to {size_text(int(top))}/s: "
-        f"<b class=first>get {size_text(int(reads[-1][1]))}/s</b>, "
-        f"<b class=second>put {size_text(int(puts[-1][1]))}/s</b>",
-        span,
-        top,
-        reads,
-        puts,
+    end = samples[-1].time_s
+    steps = [(later.time_s - end, earlier, later) for earlier, later in pairwise(samples)]
+    first = min(-1.0, steps[0][0])
+    times = Axis((first, first / 2, 0), lambda at: f"{duration_text(-at)} ago" if at else "now")
+
+    def rates(name: str) -> list[Point]:
+        return [
+            (at, max(0, getattr(b, name) - getattr(a, name)) / (b.time_s - a.time_s))
+            for at, a, b in steps
+        ]
+
+    def figure(
+        title: str, scale: Axis | int, label: Callable[[float], str], **series: list[Point]
+    ) -> str:
+        """A number for `scale` is the base of a round top."""
+        if not any(series.values()):
+            return f"<figure><figcaption>{title}: none so far</figcaption></figure>"
+        if isinstance(scale, int):
+            most = max(value for points in series.values() for _, value in points)
+            scale = from_zero(most or 2, label, scale)
+        latest = ", ".join(
+            f"<b class={color}>{f'{name} {label(points[-1][1])}'.strip()}</b>"
+            for color, (name, points) in zip(("first", "second"), series.items(), strict=False)
+        )
+        picture = chart(times, scale, *series.values())
+        return f"<figure><figcaption>{title}: {latest}</figcaption>{picture}</figure>"
+
+    ratios = [
+        (at, (b.hits - a.hits) / (b.requested - a.requested))
+        for at, a, b in steps
+        if b.requested > a.requested and 0 <= b.hits - a.hits <= b.requested - a.requested
+    ]  # The sums fall when another master ends.
+    ages = [(at, b.age_s) for at, _, b in steps if b.age_s is not None]
+    p50, p99 = (
+        [(at, _latency_s(a, b, share)) for at, a, b in steps if a.matches != b.matches]
+        for share in (0.5, 0.99)
+    )
+    return (
+        figure("Hit ratio of matches", RATIO, "{:.1%}".format, **{"": ratios})
+        + figure(
+            "Throughput",
+            2,
+            lambda rate: f"{_size(rate)}/s",
+            get=rates("read_bytes"),
+            put=rates("put_bytes"),
+        )
+        + figure("Eviction age of the full nodes", 10, duration_text, lowest=ages)
+        + figure("Latency of matches here", 10, lambda s: f"{s * 1000:g} ms", p50=p50, p99=p99)
     )
 
 
-def _counts(step: Sample) -> bool:
-    """Whether the step has a hit ratio. The sums fall when another master ends."""
-    return step.requested > 0 and 0 <= step.hits <= step.requested
-
-
-def _chart(
-    caption: str, span: tuple[float, float], top: float, *series: list[tuple[float, float]]
-) -> str:
-    def point(at: float, value: float) -> str:
-        x = (at - span[0]) / (span[1] - span[0]) * WIDTH
-        return f"{x:.1f},{HEIGHT - 4 - value / top * (HEIGHT - 8):.1f}"
-
-    lines = "".join(
-        f'<polyline class={color} points="{" ".join(point(*each) for each in points)}"/>'
-        for color, points in zip(("first", "second"), series, strict=False)
-    )
-    picture = f'<svg role=img viewBox="0 0 {WIDTH} {HEIGHT}">{lines}</svg>'
-    return f"<figure><figcaption>{caption}</figcaption>{picture}</figure>"
+def _latency_s(earlier: Sample, later: Sample, share: float) -> float:
+    """The bound of the bucket in which this share of the step's matches is reached."""
+    sums = list(accumulate(b - a for a, b in zip(earlier.matches, later.matches, strict=True)))
+    bucket = next(at for at, count in enumerate(sums) if count >= share * sums[-1])
+    return _core.LATENCY_BOUNDS_NS[min(bucket, len(_core.LATENCY_BOUNDS_NS) - 1)] / 1e9

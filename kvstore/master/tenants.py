@@ -23,6 +23,7 @@ COUNTS: Final = (
     *("blocks", "dram_bytes", "ssd_bytes", "pinned_bytes"),
     *("requested", "hits", "read_bytes", "put_bytes"),
 )
+SUMS: Final = (*COUNTS, "dram_evictions", "ssd_evictions")  # COUNTS are those that gRPC has too.
 
 
 class Tenants:
@@ -38,7 +39,7 @@ class Tenants:
         uses = {use[0]: use[1:] for use in self._directory.uses(own)}
         found = []
         for name, record, version, nodes, _ in self._directory.namespaces():
-            owner, model, counts = uses.get(name, (b"", b"", dict.fromkeys(COUNTS, 0)))
+            owner, model, counts = uses.get(name, (b"", b"", dict.fromkeys(SUMS, 0)))
             of_tools = name in OWN_NAMESPACES or record == b"look"
             if of_tools or tenant not in ("", owner.decode(errors="replace")):
                 continue
@@ -56,13 +57,13 @@ class Tenants:
         _, revoked = self._directory.revocations()
         names = {space["tenant"] for space in spaces} | quotas.keys() | revoked.keys()
         tenants = {
-            name: {"tenant": name, **dict.fromkeys(COUNTS, 0)}
+            name: {"tenant": name, **dict.fromkeys(SUMS, 0)}
             | {"quota": asdict(quotas.get(name, Quota())), "revocations": revoked.get(name, 0)}
             for name in sorted(names)
             if tenant in ("", name)
         }
         for space in spaces:
-            for count in COUNTS:
+            for count in SUMS:
                 tenants[space["tenant"]][count] += space[count]
         term, leads, _ = self._directory.standing()
         master = {

@@ -24,10 +24,17 @@ from typing import TYPE_CHECKING, Any, Final, TextIO
 
 from kvstore import __version__, _core
 from kvstore.config import StoreOptions, check_reach, connections_within_limit, split_address
+from kvstore.demand import demand_of
 from kvstore.errors import CannotListen, NotEnoughMemory
 from kvstore.local import look_for_ucx, make_node
 from kvstore.log import Log
-from kvstore.metrics import daemon_figures, master_link_figures, node_figures, serving
+from kvstore.metrics import (
+    daemon_figures,
+    demand_figures,
+    master_link_figures,
+    node_figures,
+    serving,
+)
 from kvstore.node.holders import Holder, close_all, holder_at
 from kvstore.node.options import NodeOptions, numa_cpus
 from kvstore.spec import OWN_NAMESPACE
@@ -142,6 +149,8 @@ def _figures(server: _core.Server, store: _core.Store, in_cluster: bool) -> Iter
     yield from daemon_figures("node", __version__, _core.LATENCY_BOUNDS_NS, server.latencies())
     if in_cluster:
         yield from master_link_figures(server.masters_up())
+    else:
+        yield from demand_figures(demand_of(store.demand()))
 
 
 def _unready(server: _core.Server, in_cluster: bool) -> str:

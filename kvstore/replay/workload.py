@@ -18,6 +18,7 @@ import os
 import re
 import zlib
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, fields
 from pathlib import Path
 from typing import IO, Any, Final, cast
@@ -247,8 +248,10 @@ def write_trace(path: str | os.PathLike[str], requests: Iterable[Request]) -> in
                     rows += 1
         os.replace(part, target)
     except OSError as error:
-        part.unlink(missing_ok=True)
         raise InvalidArgument(f"{target}: {error.strerror or error}") from error
+    finally:
+        with suppress(OSError):  # It has its name now, or was never made.
+            part.unlink()
     return rows
 
 

@@ -54,6 +54,7 @@ def test_a_browser_shows_nodes_charts_and_names_as_text(tmp_path):
         store, page = pool.of(NAME, model=NAME), page_of(pool)
         put(store, 1)
         until(lambda: read(store, 1) and ">100.0%</b>" in fetch(f"{page}/status"), 20)
+        until(lambda: read(store, 1) and "in place of" in fetch(f"{page}/status"), 20)
         flags = ["--no-sandbox", "--no-proxy-server", f"--user-data-dir={tmp_path / 'profile'}"]
         shown = subprocess.run(
             [browser, *flags, "--dump-dom", page], capture_output=True, text=True, timeout=90
@@ -61,6 +62,9 @@ def test_a_browser_shows_nodes_charts_and_names_as_text(tmp_path):
     assert "<title>kvstore</title>" in shown
     assert shown.count("&lt;script&gt;") == 2
     assert not re.search("<(script|img|link)", shown)
-    assert (shown.count("<polyline"), shown.count("<meter")) == (3, 2)
+    assert (shown.count("<polyline"), shown.count("<meter")) == (6, 2)
+    headings = re.findall("<h2>(.*?)</h2>", shown)[:3]
+    assert headings == ["What is saved", "Why the rest missed", "What twice the memory would give"]
+    assert {"50%", "96 MiB", "now"} <= set(re.findall(">([^<]*)</text>", shown))
     assert node.address in shown
     assert "1 MiB of 16 MiB" in shown

@@ -1,6 +1,6 @@
 // The order of eviction: by stamp, whatever the order of calls; and a random run against a sorted
 // map.
-#include "node/policy.h"
+#include "policy/policy.h"
 
 #include <doctest/doctest.h>
 
@@ -11,7 +11,7 @@
 #include <set>
 
 #include "core.h"
-#include "node/policy_cache.h"
+#include "policy/policy_cache.h"
 
 using namespace kvstore;
 

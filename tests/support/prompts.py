@@ -40,14 +40,14 @@ def serve(store, keys, step=STEP_BLOCKS):
     return hits
 
 
-def hit_ratio(store, trace, speedup):
+def hit_ratio(store, trace, speedup, step=STEP_BLOCKS):
     """A request waits for its time, unless the store is behind."""
     known = {number: key_of(number) for request in trace for number in request.hash_ids}
     hits, began = 0, time.monotonic()
     for request in trace:
         keys = np.frombuffer(b"".join(map(known.__getitem__, request.hash_ids)), np.uint8)
         time.sleep(max(0, began + request.timestamp_ms / 1e3 / speedup - time.monotonic()))
-        hits += serve(store, keys.reshape(-1, 32))
+        hits += serve(store, keys.reshape(-1, 32), step)
     return hits / sum(len(request.hash_ids) for request in trace)
 
 

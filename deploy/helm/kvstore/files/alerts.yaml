@@ -87,3 +87,12 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Clients find the node {{ $labels.node }} slow, and avoid it. Check its NIC and its disks."
+      - alert: KvstoreEvictsYoungBlocks
+        expr: >-
+          sum(rate(kvstore_missed_tokens_total{cause=~"evicted_dram|evicted_ssd|refused_ssd"}[15m]))
+          / (sum(rate(kvstore_missed_tokens_total[15m])) + sum(rate(kvstore_hit_tokens_total[15m]))) > 0.1
+          unless on () min(kvstore_member_eviction_age_seconds) > 600
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "Over a tenth of the prompt tokens miss because young blocks were evicted. kvstore plan says what more memory would buy."

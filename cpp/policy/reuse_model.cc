@@ -1,4 +1,4 @@
-#include "node/reuse_model.h"
+#include "policy/reuse_model.h"
 
 #include <algorithm>
 #include <cmath>

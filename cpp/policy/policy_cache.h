@@ -5,12 +5,13 @@
 
 #include <cstddef>
 #include <cstdint>
+#include <functional>
 #include <span>
 #include <unordered_map>
 #include <vector>
 
-#include "node/adaptive.h"
-#include "node/policy.h"
+#include "policy/adaptive.h"
+#include "policy/policy.h"
 
 namespace kvstore {
 
@@ -29,6 +30,8 @@ class PolicyCache {
   // A request with this chain: its hits are read, the rest is put. Only the adaptive policy looks
   // at its time, in microseconds.
   Used use(std::span<const uint64_t> names, uint64_t time = 0);
+  void set_capacity(size_t capacity) { capacity_ = capacity; }  // The next use evicts down to it.
+  void remove_if(const std::function<bool(uint64_t name)>& goes);
 
  private:
   std::vector<ChainLink> links_of(std::span<const uint64_t> names) const;
@@ -36,7 +39,7 @@ class PolicyCache {
 
   PolicyRule rule_;
   Policy policy_;
-  const size_t capacity_;
+  size_t capacity_;
   const std::unique_ptr<AdaptivePolicy> adaptive_;
   uint64_t batch_ = kFirstBatch;
   std::unordered_map<uint64_t, uint32_t> ids_;

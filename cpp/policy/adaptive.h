@@ -17,8 +17,8 @@
 #include <set>
 #include <span>
 
-#include "node/ghosts.h"
-#include "node/stripe.h"
+#include "memory/pool.h"
+#include "policy/ghosts.h"
 
 namespace kvstore {
 

@@ -1,4 +1,4 @@
-#include "node/adaptive.h"
+#include "policy/adaptive.h"
 
 #include <cmath>
 #include <ranges>

@@ -1,4 +1,4 @@
-#include "node/policy.h"
+#include "policy/policy.h"
 
 #include <algorithm>
 

@@ -1,4 +1,4 @@
-#include "node/policy_cache.h"
+#include "policy/policy_cache.h"
 
 #include <algorithm>
 
@@ -53,6 +53,17 @@ PolicyCache::Used PolicyCache::use(std::span<const uint64_t> names, uint64_t tim
   if (adaptive_) adaptive_->put(links_of(names), used.hits, batch_, false);
   while (ids_.size() > capacity_) evict(&used.evicted);
   return used;
+}
+
+void PolicyCache::remove_if(const std::function<bool(uint64_t name)>& goes) {
+  std::erase_if(ids_, [&](const auto& held) {
+    const auto [name, id] = held;
+    if (!goes(name)) return false;
+    if (adaptive_) adaptive_->erase(entry_of(id), scrambled(name), false);
+    policy_.erase(id, kOnlyClass);
+    vacant_.push_back(id);
+    return true;
+  });
 }
 
 std::vector<ChainLink> PolicyCache::links_of(std::span<const uint64_t> names) const {

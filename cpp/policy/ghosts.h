@@ -6,7 +6,7 @@
 #include <optional>
 #include <utility>
 
-#include "node/reuse_model.h"
+#include "policy/reuse_model.h"
 
 namespace kvstore {
 

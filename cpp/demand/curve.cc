@@ -1,0 +1,259 @@
+#include "demand/curve.h"
+
+#include <cmath>
+
+#include "values/notices.h"
+
+namespace kvstore {
+namespace {
+
+constexpr std::chrono::milliseconds kStep{250};
+constexpr Nanos kDelay = 500 * kMillisecond, kSharedDelay = 1'500 * kMillisecond;
+constexpr Nanos kWishLife = 10'000 * kMillisecond;
+constexpr Nanos kSaveWithin = 60'000 * kMillisecond;  // after a block's match
+constexpr Nanos kCalm = 600'000 * kMillisecond;       // before the sample grows again
+constexpr double kFadeNanos = 6 * 3600e9;             // Older matches count less.
+// Of the sampled keys that the store holds.
+constexpr size_t kHeldMin = 256, kHeldMax = 2048, kSeenMax = 8 * kHeldMax;
+
+// It begins with the key's lot, so that a smaller sample can be cut from a cache.
+uint64_t sample_name(const BlockKey& key, uint64_t seed) {
+  constexpr uint64_t kHashBits = (uint64_t{1} << 40) - 1;
+  return (lot_of(key) & ~kHashBits) | (block_name(key, seed) & kHashBits);
+}
+
+}  // namespace
+
+// ---- samples -----------------------------------------------------------------------------------
+
+void Curve::add(std::span<const BlockKey> keys, uint64_t seed, Nanos now) {
+  const unsigned shift = shift_.load(std::memory_order_relaxed);
+  wire::SampledMatch match{now, seed, keys.size(), {}};
+  for (const BlockKey& key : keys) {
+    if (!is_sampled(lot_of(key), shift)) [[likely]]
+      continue;
+    if (match.keys.empty()) match.keys.reserve(2 * (keys.size() >> shift) + 1);
+    match.keys.push_back(key);
+  }
+  if (match.keys.empty()) {
+    blocks_.fetch_add(keys.size(), std::memory_order_relaxed);
+    return;
+  }
+  match.blocks += blocks_.exchange(0, std::memory_order_relaxed);
+  const std::lock_guard lock(mutex_);
+  if (shared_ && num_in_outbox_ + match.keys.size() <= wire::kSamplesMax) {
+    outbox_.push_back(match);
+    num_in_outbox_ += match.keys.size();
+  }
+  enqueue(std::move(match));
+}
+
+void Curve::enqueue(wire::SampledMatch match) {
+  if (stopped_ || num_waiting_ >= wire::kSamplesMax) return;  // The next step thins the sample.
+  try {
+    if (!thread_.joinable()) thread_ = std::thread([this] { run(); });
+  } catch (const std::system_error&) {
+    stopped_ = true;
+    return add_notice("warning", "no thread could be started for the curve of hit ratios");
+  }
+  const size_t keys = match.keys.size();
+  arrived_.push_back(std::move(match));
+  if (std::exchange(num_waiting_, num_waiting_ + keys) == 0) wake_.notify_one();
+}
+
+wire::Samples Curve::take_samples(Nanos now) {
+  const std::lock_guard lock(mutex_);
+  wire::Samples samples{static_cast<uint8_t>(wish_.load()), std::exchange(outbox_, {})};
+  num_in_outbox_ = 0;
+  for (wire::SampledMatch& match : samples.matches) match.time -= now;
+  return samples;
+}
+
+void Curve::hear(const wire::Samples& samples, Nanos now) {
+  const std::lock_guard lock(mutex_);
+  wished_until_[std::min<unsigned>(samples.shift, kShiftMax)] = now + kWishLife;
+  for (wire::SampledMatch match : samples.matches) {
+    match.time = now + std::clamp<Nanos>(match.time, -kWishLife, 0);
+    if (!match.keys.empty()) enqueue(std::move(match));
+  }
+}
+
+wire::LiveCurve Curve::read() const {
+  const Holdings::Size size = holdings_.size();
+  const std::lock_guard lock(mutex_);
+  wire::LiveCurve curve = published_;
+  if (!curve.points.empty()) return curve;
+  return {
+      size.dram_bytes, size.ssd_bytes, std::string(kPolicies[size_t{uint8_t(size.policy)}]), {}};
+}
+
+// ---- the thread --------------------------------------------------------------------------------
+
+void Curve::stop() {
+  {
+    const std::lock_guard lock(mutex_);
+    stopped_ = true;
+  }
+  wake_.notify_one();
+  if (thread_.joinable()) thread_.join();
+}
+
+void Curve::run() {
+  std::unique_lock lock(mutex_);
+  while (!stopped_) {
+    auto arrived = std::exchange(arrived_, {});
+    const bool overloaded = num_waiting_ >= wire::kSamplesMax;
+    lock.unlock();
+    try {
+      step(std::move(arrived), overloaded, monotonic_now());
+    } catch (const std::bad_alloc&) {
+      shadows_.clear();
+      lock.lock();
+      published_.points.clear();
+      stopped_ = true;
+      return;
+    }
+    lock.lock();
+    num_waiting_ = 0;
+    for (const auto& [time, match] : waiting_) num_waiting_ += match.keys.size();
+    for (const wire::SampledMatch& match : arrived_) num_waiting_ += match.keys.size();
+    wake_.wait_for(lock, kStep, [&] { return stopped_; });
+    wake_.wait(lock, [&] { return stopped_ || num_waiting_ > 0; });
+  }
+}
+
+void Curve::step(std::vector<wire::SampledMatch> arrived, bool overloaded, Nanos now) {
+  const Holdings::Size size = holdings_.size();
+  departures_.fit(size.blocks);
+  // The SSD tier evicts by age, whatever the policy of DRAM.
+  const PolicyKind policy = size.ssd_bytes > size.dram_bytes ? PolicyKind::kLru : size.policy;
+  if (shadows_.empty() || policy != policy_) restart(size, policy, now);
+  for (wire::SampledMatch& match : arrived) {
+    for (const BlockKey& key : match.keys)
+      seen_.insert_or_assign(sample_name(key, match.seed), Seen{key, match.seed, now});
+    waiting_.emplace(match.time, std::move(match));
+  }
+  const unsigned before = shift_.load();
+  const size_t held = count_held(now);
+  measure(size, held);
+  choose_shift(held, overloaded, now);
+  const unsigned shift = shift_.load();
+  if (shift < before) restart(size, policy, now);  // The further keys would all miss.
+  const double sampled = capacity_ > 0 ? std::ldexp(capacity_, -static_cast<int>(shift)) : kHeldMax;
+  for (size_t i = 0; i < shadows_.size(); ++i) {
+    PolicyCache& cache = shadows_[i]->cache;
+    if (shift > before) cache.remove_if([&](uint64_t name) { return !is_sampled(name, shift); });
+    // Only a store that is far from full has more, and then no cache evicts what it holds.
+    cache.set_capacity(static_cast<size_t>(kFactors[i] * std::min<double>(sampled, 4 * kHeldMax)));
+  }
+  // Samples that wait are thinned at once, and an overload does not wait for the other masters.
+  const Nanos due = now - (overloaded ? 0 : shared_ ? kSharedDelay : kDelay);
+  for (; !waiting_.empty() && waiting_.begin()->first <= due; waiting_.erase(waiting_.begin()))
+    replay(waiting_.begin()->second);
+  publish(size, now);
+}
+
+void Curve::restart(const Holdings::Size& size, PolicyKind policy, Nanos now) {
+  shadows_.clear();
+  while (shadows_.size() < kFactors.size())
+    shadows_.push_back(std::unique_ptr<Shadow>(new Shadow{PolicyCache(policy, kHeldMax)}));
+  policy_ = policy;
+  asked_ = window_ = 0;
+  began_ = faded_ = now;
+  put_bytes_before_ = size.put_bytes;
+  evicted_before_ = departures_.num_evicted();
+}
+
+size_t Curve::count_held(Nanos now) {
+  const unsigned shift = shift_.load();
+  const Nanos saved_by = now - (seen_.size() > kSeenMax ? 0 : kSaveWithin);
+  size_t held = 0;
+  for (auto at = seen_.begin(); at != seen_.end();) {
+    const auto& [name, seen] = *at;
+    const bool holds = is_sampled(name, shift) && holdings_.holds(seen.key, seen.seed);
+    held += holds ? 1 : 0;
+    at = holds || (is_sampled(name, shift) && seen.time >= saved_by) ? std::next(at)
+                                                                     : seen_.erase(at);
+  }
+  return held;
+}
+
+// A store that is not full holds only a share of what it could. One that was filled before the
+// curve began holds blocks that were never seen here, until as many bytes have been put again.
+void Curve::measure(const Holdings::Size& size, size_t held) {
+  const auto bytes = static_cast<double>(size.dram_bytes + size.ssd_bytes);
+  const auto used = static_cast<double>(size.used_bytes);
+  const auto put =
+      static_cast<double>(size.put_bytes - std::min(size.put_bytes, put_bytes_before_));
+  if (held == 0 || used == 0 || bytes == 0) return;
+  full_ = departures_.num_evicted() > evicted_before_ && used > bytes / 2;
+  const double fill = full_ ? 1 : used / bytes;
+  const double seen = std::ldexp(static_cast<double>(held), static_cast<int>(shift_.load()));
+  double blocks = seen;
+  if (put < used) blocks = std::min(static_cast<double>(size.blocks), seen * used / (put + 1));
+  blocks = std::max(blocks, seen) / fill;
+  const bool steady = full_ && std::abs(blocks - capacity_) < blocks / 4;
+  capacity_ = steady ? capacity_ + (blocks - capacity_) / 4 : blocks;
+}
+
+void Curve::choose_shift(size_t held, bool overloaded, Nanos now) {
+  unsigned wish = wish_.load(), shift = shift_.load();
+  if (held > kHeldMax || overloaded) {
+    wish = std::min(kShiftMax, shift + std::max(1U, unsigned(std::bit_width(held / kHeldMax))));
+    raised_ = now;
+  } else if (held < kHeldMin && wish > 0 && now - std::max(raised_, began_) > kCalm &&
+             std::ldexp(capacity_, -static_cast<int>(shift)) < kHeldMin) {
+    wish -= std::min(wish, 2U);
+  }
+  wish_.store(wish);
+  const std::lock_guard lock(mutex_);
+  for (shift = kShiftMax; shift > wish && wished_until_[shift] <= now;) --shift;
+  shift_.store(shift);
+}
+
+// Misses are counted, not hits: whether a system prompt's few blocks are in the sample would move
+// the hits far more.
+void Curve::replay(const wire::SampledMatch& match) {
+  const unsigned shift = shift_.load();
+  std::vector<uint64_t> names;
+  for (const BlockKey& key : match.keys) {
+    if (is_sampled(lot_of(key), shift)) names.push_back(sample_name(key, match.seed));
+  }
+  asked_ += static_cast<double>(match.blocks);
+  if (names.empty()) return;
+  const auto microseconds = static_cast<uint64_t>(std::max<Nanos>(0, match.time - began_) / 1000);
+  for (const auto& shadow : shadows_) {
+    const PolicyCache::Used used = shadow->cache.use(names, microseconds);
+    shadow->misses += static_cast<double>((names.size() - used.hits) << shift);
+    shadow->filled |= !used.evicted.empty();
+  }
+}
+
+void Curve::publish(const Holdings::Size& size, Nanos now) {
+  const auto passed = static_cast<double>(now - std::exchange(faded_, now));
+  const double keep = std::exp(-passed / kFadeNanos);
+  window_ = window_ * keep + kFadeNanos * (1 - keep);
+  wire::LiveCurve curve{size.dram_bytes,
+                        size.ssd_bytes,
+                        std::string(kPolicies[size_t{uint8_t(policy_)}]),
+                        {},
+                        static_cast<uint64_t>(capacity_),
+                        static_cast<uint64_t>(std::round(asked_)),
+                        static_cast<int64_t>(window_),
+                        static_cast<uint8_t>(shift_.load())};
+  const auto bytes = static_cast<double>(size.dram_bytes + size.ssd_bytes);
+  for (size_t i = 0; i < shadows_.size(); ++i) {
+    Shadow& shadow = *shadows_[i];
+    if (capacity_ > 0 && asked_ > 0) {
+      const double hits = std::max(0.0, 1 - shadow.misses / asked_);
+      curve.points.push_back({static_cast<uint64_t>(kFactors[i] * bytes),
+                              static_cast<uint32_t>(hits * 1e6), shadow.filled});
+    }
+    shadow.misses *= keep;
+  }
+  asked_ *= keep;
+  const std::lock_guard lock(mutex_);
+  published_ = std::move(curve);
+}
+
+}  // namespace kvstore

@@ -1,0 +1,133 @@
+#include "demand/demand.h"
+
+#include <algorithm>
+
+namespace kvstore {
+namespace {
+
+constexpr size_t kRecordBytesMax = 4096;
+constexpr size_t kListBytesMax = size_t{2} << 20;
+constexpr Nanos kLately = 600'000 * kMillisecond;
+
+bool is_remembered_long(const BlockKey& key) { return is_sampled(lot_of(key), kLongShift); }
+
+}  // namespace
+
+std::shared_ptr<Demand::Space> Demand::open(const std::string& digest, const std::string& record) {
+  const std::lock_guard lock(mutex_);
+  if (spaces_.size() >= wire::kDemandSpacesMax && !spaces_.contains(digest))
+    return std::make_shared<Space>(digest);  // It is counted in no list.
+  auto at = spaces_.find(digest);
+  if (at == spaces_.end()) at = spaces_.emplace(digest, std::make_shared<Space>(digest)).first;
+  Space& space = *at->second;
+  if (space.record.empty() && record.size() <= kRecordBytesMax) space.record = record;
+  if (space.label == wire::Label{}) space.label = wire::label_in(record);
+  return at->second;
+}
+
+void Demand::count(Space& space, Keys keys, size_t hits, size_t on_disk, Nanos now) {
+  if (keys.empty()) return;
+  const auto add = [](std::atomic<uint64_t>& sum, uint64_t blocks) {
+    if (blocks > 0) sum.fetch_add(blocks, std::memory_order_relaxed);
+  };
+  add(space.dram_hits, hits - on_disk);
+  add(space.ssd_hits, on_disk);
+  if (hits < keys.size()) {
+    const wire::Explained why = explain(space, keys.subspan(hits), false, now);
+    add(space.missed[static_cast<size_t>(why.cause)], why.departed);
+    add(space.missed[static_cast<size_t>(Cause::kNotStored)], keys.size() - hits - why.departed);
+  }
+  curve.add(keys, space.seed, now);
+  recorder.add(keys, space.digest, space.seed, now);
+}
+
+void Demand::add_unnamed(const BlockKey& key, Cause cause, Nanos now) {
+  any_unnamed_.store(true, std::memory_order_relaxed);
+  if (cause == Cause::kNodeAway) lost_node_until_.store(now + kLately, std::memory_order_relaxed);
+  departures_.add({block_name(key, 0), cause}, now);
+}
+
+bool Demand::lost_node_lately(Nanos now) const { return now < lost_node_until_.load(); }
+
+std::optional<Departures::Known> Demand::find(const Space& space, const BlockKey& key,
+                                              bool named_only) const {
+  const auto named = departures_.find(block_name(key, space.seed));
+  if (named_only || !any_unnamed_.load(std::memory_order_relaxed)) return named;
+  const auto unnamed = departures_.find(block_name(key, 0));
+  return unnamed && (!named || unnamed->when > named->when) ? unnamed : named;
+}
+
+// A chain is stored from its head, so the blocks that the store has known come first. All of them
+// miss because the first one does, also those that are still held behind it.
+wire::Explained Demand::explain(const Space& space, Keys missing, bool named_only,
+                                Nanos now) const {
+  wire::Explained why;
+  if (missing.empty()) return why;
+  const Nanos horizon = departures_.horizon(false);
+  const auto sampled = std::ranges::find_if(missing, is_remembered_long);
+  why.remembers = now - (sampled == missing.end() ? horizon : departures_.horizon(true));
+  // The sample stands in only for what the full table may have forgotten.
+  const auto is_old = [&](const BlockKey& key) {
+    const auto known = find(space, key, named_only);
+    return known && known->when <= horizon;
+  };
+  if (!named_only && holdings_.is_away(missing.front())) {
+    why.cause = Cause::kNodeAway;
+  } else {
+    auto known = find(space, missing.front(), named_only);
+    if (!known && sampled != missing.end() && is_old(*sampled))
+      known = find(space, *sampled, named_only);
+    if (!known) return why;
+    why.cause = known->cause;
+    why.ago = std::max<Nanos>(0, now - known->when);
+  }
+  auto end = std::ranges::partition_point(missing.subspan(1), [&](const BlockKey& key) {
+    return find(space, key, named_only) || holdings_.holds(key, space.seed) ||
+           (!named_only && holdings_.is_away(key));
+  });
+  // Beyond these it goes from one sampled key to the next, and ends halfway to the first unknown.
+  for (const auto exact = end; end != missing.end();) {
+    const auto next = std::find_if(end, missing.end(), is_remembered_long);
+    if (next == missing.end() || !is_old(*next)) {
+      if (end != exact) end += (next - end) / 2;
+      break;
+    }
+    end = next + 1;
+  }
+  why.departed = static_cast<uint32_t>(end - missing.begin());
+  return why;
+}
+
+std::vector<wire::SpaceDemand> Demand::spaces() const {
+  std::vector<wire::SpaceDemand> all;
+  size_t bytes = 0;
+  const std::lock_guard lock(mutex_);
+  for (const auto& [digest, space] : spaces_) {
+    if (space->record == wire::kRecordOfTools) continue;
+    bytes += sizeof all[0] + space->label.tenant.size() + 2 * space->record.size();
+    if (bytes > kListBytesMax) break;
+    all.push_back({digest, space->label, space->record, space->block_tokens.load(),
+                   space->dram_hits.load(), space->ssd_hits.load()});
+    std::ranges::copy(space->missed, all.back().missed.begin());
+  }
+  return all;
+}
+
+void Demand::merge(std::vector<wire::SpaceDemand>* sums, std::vector<wire::SpaceDemand> more) {
+  std::map<std::string, size_t> places;
+  for (const wire::SpaceDemand& sum : *sums) places.emplace(sum.digest, places.size());
+  for (wire::SpaceDemand& space : more) {
+    const auto at = places.find(space.digest);
+    if (at == places.end()) {
+      if (sums->size() < wire::kDemandSpacesMax) sums->push_back(std::move(space));
+      continue;
+    }
+    wire::SpaceDemand& sum = (*sums)[at->second];
+    sum.block_tokens = std::max(sum.block_tokens, space.block_tokens);
+    sum.dram_hits += space.dram_hits;
+    sum.ssd_hits += space.ssd_hits;
+    for (size_t i = 0; i < kNumCauses; ++i) sum.missed[i] += space.missed[i];
+  }
+}
+
+}  // namespace kvstore

@@ -1,0 +1,58 @@
+// What matches ask of a node or a master: their hits by tier and misses by cause, for each
+// namespace. It passes each match on to the curve of hit ratios, and to whoever records a trace.
+// Threads: any. It reads no clock: `now` is an argument.
+#pragma once
+
+#include "demand/curve.h"
+#include "demand/recorder.h"
+
+namespace kvstore {
+
+class Demand {
+ public:
+  using Keys = std::span<const BlockKey>;
+  // `of_master`: other masters may see a part of the matches.
+  Demand(const Holdings& holdings, Departures& departures, bool of_master)
+      : curve(holdings, departures, of_master), holdings_(holdings), departures_(departures) {}
+
+  struct Space {
+    explicit Space(std::string its_digest) : digest(std::move(its_digest)), seed(seed_of(digest)) {}
+    const std::string digest;
+    const uint64_t seed;
+    std::atomic<uint32_t> block_tokens{0};
+    std::atomic<uint64_t> dram_hits{0}, ssd_hits{0};
+    std::array<std::atomic<uint64_t>, kNumCauses> missed{};
+    wire::Label label;   // It is guarded by Demand's mutex, as is the next one.
+    std::string record;  // The first one counts.
+  };
+  std::shared_ptr<Space> open(const std::string& digest, const std::string& record = {});
+
+  // The first `hits` of the keys were found, and `on_disk` of these on an SSD.
+  void count(Space& space, Keys keys, size_t hits, size_t on_disk, Nanos now);
+  // Says why the first key is missing. With `named_only` it uses only what is known to be of this
+  // namespace: a master does not know whose blocks a lost node had.
+  wire::Explained explain(const Space& space, Keys missing, bool named_only, Nanos now) const;
+  // Notes a key that has gone from a cluster, and whose namespace is not known.
+  void add_unnamed(const BlockKey& key, Cause cause, Nanos now);
+  bool lost_node_lately(Nanos now) const;
+
+  std::vector<wire::SpaceDemand> spaces() const;  // as far as one message has room
+  // Adds what other masters have counted.
+  static void merge(std::vector<wire::SpaceDemand>* sums, std::vector<wire::SpaceDemand> more);
+
+  Curve curve;
+  Recorder recorder;
+
+ private:
+  std::optional<Departures::Known> find(const Space& space, const BlockKey& key,
+                                        bool named_only) const;
+
+  const Holdings& holdings_;
+  Departures& departures_;
+  std::atomic<bool> any_unnamed_{false};
+  std::atomic<Nanos> lost_node_until_{0};
+  mutable std::mutex mutex_;
+  std::map<std::string, std::shared_ptr<Space>> spaces_;  // guarded by mutex_
+};
+
+}  // namespace kvstore

@@ -1,0 +1,24 @@
+// What a node or a master tells of its blocks to those who study the demand for them.
+// Threads: any.
+#pragma once
+
+#include "policy/policy.h"
+
+namespace kvstore {
+
+class Holdings {
+ public:
+  struct Size {
+    uint64_t dram_bytes = 0, ssd_bytes = 0;  // the capacities
+    uint64_t used_bytes = 0, blocks = 0;     // in both tiers
+    uint64_t put_bytes = 0;                  // It only grows.
+    PolicyKind policy = PolicyKind::kLru;    // of DRAM
+  };
+  virtual ~Holdings() = default;
+  virtual Size size() const = 0;
+  virtual bool holds(const BlockKey& key, uint64_t seed) const = 0;
+  // Says whether only nodes that are silent or gone have one of the block's shards.
+  virtual bool is_away(const BlockKey&) const { return false; }
+};
+
+}  // namespace kvstore

@@ -1,0 +1,39 @@
+// A node's blocks as the study of its demand sees them. Threads: any.
+#pragma once
+
+#include "demand/holdings.h"
+#include "node/blocks.h"
+#include "node/ssd_tier.h"
+
+namespace kvstore {
+
+class NodeHoldings final : public Holdings {
+ public:
+  NodeHoldings(const Segment& segment, const Pool& pool, const Blocks& blocks, PolicyKind policy)
+      : segment_(segment), pool_(pool), blocks_(blocks), policy_(policy) {}
+
+  Size size() const override {
+    const PoolUsage pool = pool_.usage();
+    auto* const ssd = dynamic_cast<SsdTier*>(blocks_.tier_index.tier());
+    const DiskUsage disk = ssd == nullptr ? DiskUsage() : ssd->disks().usage();
+    Size size{segment_.bytes(), disk.capacity_bytes, pool.taken_bytes + disk.bytes,
+              pool.slots + disk.blocks};
+    for (const Namespace* const space : blocks_.namespaces.all())
+      size.put_bytes += space->put_bytes;
+    size.policy = policy_;
+    return size;
+  }
+  bool holds(const BlockKey& key, uint64_t seed) const override {
+    const Namespace* const space = blocks_.namespaces.with_seed(seed);
+    return space != nullptr && blocks_.table.holds(key, *space);
+  }
+  PolicyKind policy() const { return policy_; }
+
+ private:
+  const Segment& segment_;
+  const Pool& pool_;
+  const Blocks& blocks_;
+  const PolicyKind policy_;
+};
+
+}  // namespace kvstore

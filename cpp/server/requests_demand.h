@@ -1,0 +1,48 @@
+// The requests about demand that a node and a master answer alike (wire/wire_demand.h).
+// Threads: any; it belongs to one session.
+#pragma once
+
+#include "demand/demand.h"
+#include "server/replies.h"
+
+namespace kvstore {
+
+class DemandRequests {
+ public:
+  using Read = std::function<wire::DemandIs()>;
+  // `tenant` is that of the session's token.
+  DemandRequests(Recorder& recorder, std::string tenant, Read read)
+      : recorder_(recorder), tenant_(std::move(tenant)), read_(std::move(read)) {}
+  static bool takes(wire::Type type) {
+    return type == wire::Type::kDemand || type == wire::Type::kRecord;
+  }
+  Outcome serve(const wire::FrameHeader& header, Nanos now) {
+    if (header.body_bytes > 0 || header.payload_bytes > 0)
+      return refused("a body that is no message of its type");
+    return header.type == wire::Type::kDemand ? demand() : record(now);
+  }
+
+ private:
+  Outcome demand() const {
+    wire::DemandIs answer = read_();
+    if (tenant_.empty()) return answer_with(answer);
+    std::erase_if(answer.spaces, [&](const auto& space) { return space.label.tenant != tenant_; });
+    answer.curve = {};
+    return answer_with(answer);
+  }
+  Outcome record(Nanos now) {
+    if (!tenant_.empty()) return refused("a trace is recorded with the cluster's token");
+    const std::lock_guard lock(mutex_);
+    if (recording_ == nullptr) recording_ = recorder_.begin();
+    if (recording_ == nullptr) return refused("four traces are being recorded already");
+    return answer_with(recorder_.take(*recording_, now));
+  }
+
+  Recorder& recorder_;
+  const std::string tenant_;
+  const Read read_;
+  std::mutex mutex_;
+  std::shared_ptr<Recorder::Recording> recording_;  // guarded by mutex_
+};
+
+}  // namespace kvstore

@@ -1,0 +1,72 @@
+// Why a block is not held, and the names under which departed blocks are remembered.
+// Threads: pure functions, any thread.
+#pragma once
+
+#include <bit>
+#include <string_view>
+
+#include "values/types.h"
+
+namespace kvstore {
+
+// Its numbers are those of messages. docs/misses.md explains each.
+enum class Cause : uint8_t {
+  kNotStored,
+  kEvictedDram,
+  kEvictedSsd,
+  kRefusedSsd,
+  kRefusedQuota,
+  kRefusedFull,
+  kRemoved,
+  kCleared,
+  kCorrupt,
+  kNodeAway,
+  kOlderNode,
+};
+inline constexpr std::array<std::string_view, 11> kCauseNames = {
+    "not_stored", "evicted_dram", "evicted_ssd", "refused_ssd", "refused_quota", "refused_full",
+    "removed",    "cleared",      "corrupt",     "node_away",   "older_node"};
+inline constexpr uint8_t kNumCauses = kCauseNames.size();
+
+struct Departure {
+  uint64_t name = 0;
+  Cause cause = Cause::kNotStored;
+  void fields(auto& c) { c(name)(cause, kNumCauses); }
+};
+
+// Sets a namespace's names apart. Zero stands for a namespace that is not known.
+inline uint64_t seed_of(std::string_view digest) {
+  uint64_t seed = 0xCBF29CE484222325ULL;
+  for (const char c : digest) seed = (seed ^ static_cast<uint8_t>(c)) * 0x100000001B3ULL;
+  return seed | 1;
+}
+
+// A sample of one in 2^shift keys has those whose lot begins with `shift` zero bits. It is the same
+// in every process and for every rank, and cheap enough for each key of a match.
+inline uint64_t lot_of(const BlockKey& key) {
+  const auto words = std::bit_cast<std::array<uint64_t, 4>>(key.bytes);
+  const uint64_t folded = words[0] ^ std::rotl(words[1], 17) ^ std::rotl(words[2], 41) ^
+                          static_cast<uint32_t>(words[3]);
+  return (folded + 1) * 0x9E3779B97F4A7C15ULL;
+}
+inline bool is_sampled(uint64_t lot, unsigned shift) { return lot <= UINT64_MAX >> shift; }
+
+inline uint16_t rank_of(const BlockKey& key) {
+  return static_cast<uint16_t>(key.bytes[kChainBytes] << 8 | key.bytes[kChainBytes + 1]);
+}
+inline uint16_t world_size_of(const BlockKey& key) {
+  return static_cast<uint16_t>(key.bytes[kChainBytes + 2] << 8 | key.bytes[kChainBytes + 3]);
+}
+
+// The departures of one in 2^kLongShift keys are remembered for longer. Their names have this bit.
+inline constexpr unsigned kLongShift = 5;
+inline constexpr uint64_t kLongBit = uint64_t{1} << 63;
+
+// All ranks' shards of a block have one name.
+inline uint64_t block_name(BlockKey key, uint64_t seed) {
+  if (rank_of(key) < world_size_of(key)) key.bytes[kChainBytes] = key.bytes[kChainBytes + 1] = 0;
+  const uint64_t mixed = hash_key(key, seed) * 0xBF58476D1CE4E5B9ULL;
+  return ((mixed ^ mixed >> 29) & ~kLongBit) | (is_sampled(lot_of(key), kLongShift) ? kLongBit : 0);
+}
+
+}  // namespace kvstore

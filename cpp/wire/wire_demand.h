@@ -1,0 +1,105 @@
+// Wire 3: what matches ask for, and why they miss (docs/wire.md).
+#pragma once
+
+#include "values/causes.h"
+#include "wire/wire_messages.h"
+#include "wire/wire_tenants.h"
+
+namespace kvstore::wire {
+
+inline constexpr uint32_t kDemandSpacesMax = 1 << 16;
+inline constexpr uint32_t kSamplesMax = 1 << 17;        // keys or matches that wait at one master
+inline constexpr uint32_t kRecordedNamesMax = 1 << 20;  // between two polls
+
+// A master is sent only the keys from the first missing one on.
+struct Explain {
+  static constexpr Type kType = Type::kExplain;
+  std::vector<BlockKey> keys;
+  uint16_t ranks = 1;
+  bool denied = false;  // The node that the master names for the first key does not have it.
+  void fields(auto& c) { c.list(keys)(ranks)(denied); }
+};
+struct Explained {
+  static constexpr Type kType = Type::kExplained;
+  uint32_t blocks = 0, on_disk = 0;  // that are held
+  Cause cause = Cause::kNotStored;   // of the next one
+  uint32_t departed = 0;             // how many of the missing blocks the store has known
+  int64_t ago = -1;                  // of the cause, unless that is not known
+  int64_t remembers = 0;             // how far back it would have known a cause
+  bool node_away = false;            // Only a tenant's token gets this in place of kNodeAway.
+  void fields(auto& c) {
+    c(blocks)(on_disk)(cause, kNumCauses)(departed)(ago)(remembers)(node_away);
+  }
+};
+
+// The blocks that one namespace's matches have found and missed.
+struct SpaceDemand {
+  std::string digest;
+  Label label;
+  std::string record;
+  uint32_t block_tokens = 0;  // of a matched key; zero if no client has told
+  uint64_t dram_hits = 0, ssd_hits = 0;
+  std::array<uint64_t, kNumCauses> missed{};
+  void fields(auto& c) {
+    c(digest, 32)(label)(record)(block_tokens)(dram_hits)(ssd_hits);
+    for (uint64_t& count : missed) c(count);
+  }
+};
+
+// The hit ratio that a store of another size would have had.
+struct CurvePoint {
+  uint64_t bytes = 0;
+  uint32_t hits_ppm = 0;
+  bool filled = false;  // Otherwise the ratio may still rise.
+  void fields(auto& c) { c(bytes)(hits_ppm)(filled); }
+};
+struct LiveCurve {
+  uint64_t dram_bytes = 0, ssd_bytes = 0;  // today's size
+  std::string policy;
+  std::vector<CurvePoint> points;  // There are none until matched blocks were stored.
+  uint64_t held_blocks = 0;        // how many matched blocks today's size holds
+  uint64_t blocks = 0;             // that were asked for during `window`
+  int64_t window = 0;
+  uint8_t shift = 0;  // The sample has one in 2^shift keys.
+  void fields(auto& c) {
+    c(dram_bytes)(ssd_bytes)(policy, 64).list(points, 64, 13)(held_blocks)(blocks)(window)(shift);
+  }
+};
+using AskDemand = Bare<Type::kDemand>;
+struct DemandIs {
+  static constexpr Type kType = Type::kDemandIs;
+  std::vector<SpaceDemand> spaces;
+  LiveCurve curve;  // It is empty for a tenant's token.
+  void fields(auto& c) { c.list(spaces, kDemandSpacesMax, 124)(curve); }
+};
+
+// The sampled keys of one match, as masters pass them to each other.
+struct SampledMatch {
+  int64_t time = 0;  // It is relative to the sending, and so not positive.
+  uint64_t seed = 0;
+  uint64_t blocks = 0;  // asked for since the sampled match before
+  std::vector<BlockKey> keys;
+  void fields(auto& c) { c(time)(seed)(blocks).list(keys); }
+};
+struct Samples {
+  uint8_t shift = 0;  // the least that the sender wants
+  std::vector<SampledMatch> matches;
+  void fields(auto& c) { c(shift).list(matches, kSamplesMax, 28); }
+};
+
+// The first of a session begins a recording, and each returns the matches since the last.
+using Record = Bare<Type::kRecord>;
+struct RecordedMatch {
+  int64_t time = 0;  // It is relative to the sending, and so not positive.
+  std::string digest;
+  std::vector<uint64_t> names;
+  void fields(auto& c) { c(time)(digest, 32).list(names, kBatchBlocksMax); }
+};
+struct Recorded {
+  static constexpr Type kType = Type::kRecorded;
+  std::vector<RecordedMatch> matches;
+  uint64_t lost = 0;  // matches that found the buffer full
+  void fields(auto& c) { c.list(matches, kRecordedNamesMax, 16)(lost); }
+};
+
+}  // namespace kvstore::wire

@@ -1,0 +1,223 @@
+"""`kvstore explain`: why a cluster's matches miss, or why one prompt's prefix ends."""
+
+from __future__ import annotations
+
+import json
+import sys
+from dataclasses import asdict
+from pathlib import Path
+from typing import Annotated, Any, Final
+
+import typer
+from rich.console import Console
+from rich.table import Table
+from rich.text import Text
+
+import kvstore
+from kvstore import _core
+from kvstore.cli.shared import ClusterToken, Json, exits, print_json
+from kvstore.cli.tenants import ASK_S, MASTER
+from kvstore.config import parse_token, show
+from kvstore.demand import (
+    CAUSES,
+    ID_SHOWN,
+    Demand,
+    Explanation,
+    NamespaceDemand,
+    demand_of,
+    difference_text,
+    differences,
+)
+from kvstore.errors import InvalidArgument
+from kvstore.group_match import WRITER_SIZES
+from kvstore.groups import shard_keys
+from kvstore.remote import first_answer
+from kvstore.text import encoding_of
+
+TOKENS_BYTES_MAX: Final = 64 << 20
+NAMESPACES_MAX: Final = 16
+Server = Annotated[
+    str, typer.Argument(metavar="[HOST:PORT]", help="A node, or masters separated by commas.")
+]
+
+
+def demand_at(servers: str, token: bytes) -> Demand:
+    """Of the first that answers. Raises NodeUnavailable and NodeRefused."""
+    return first_answer(
+        servers, lambda one: demand_of(_core.DemandLink(one, token, ASK_S * 10**9).demand())
+    )
+
+
+def explain_command(
+    server: Server = MASTER,
+    tokens: Annotated[
+        Path | None,
+        typer.Option(
+            metavar="FILE",
+            help="A prompt's token ids, as a JSON list or as vLLM's /tokenize answers; - is stdin.",
+        ),
+    ] = None,
+    namespace: Annotated[
+        str,
+        typer.Option(
+            metavar="ID|MODEL",
+            help="The start of a namespace's id, or a model's name.",
+            show_default="all",
+        ),
+    ] = "",
+    world_size: Annotated[
+        int | None,
+        typer.Option(
+            min=1,
+            max=1024,
+            metavar="N",
+            help="The tensor-parallel size of the engines that stored the prompt.",
+            show_default="the best of 1, 2, 4, 8 and 16",
+        ),
+    ] = None,
+    token_file: ClusterToken = None,
+    as_json: Json = False,
+) -> None:
+    """Say why matches miss: the tokens by cause for each tenant and model, and where engines of one
+    model use different namespaces. With --tokens, say where one prompt's prefix ends, and why.
+
+    \b
+    Examples:
+      kvstore explain
+      kvstore explain 127.0.0.1:7400 --tokens prompt.json
+      curl -s localhost:8000/tokenize --json '{"prompt": "..."}' \\
+        | kvstore explain --tokens -
+    """
+    with exits(as_json=as_json):
+        ids = None if tokens is None else _read_tokens(tokens)
+        token = parse_token(token_file)
+        everything = demand_at(server, token)
+        spaces = tuple(
+            space
+            for space in everything.namespaces
+            if space.id.startswith(namespace) or space.model == namespace
+        )
+        if namespace and not spaces:
+            raise InvalidArgument(
+                f"{show(namespace)} is no namespace or model here; kvstore explain lists them"
+            )
+        if ids is None:
+            _print_demand(Demand(spaces, everything.curve), as_json)
+            return
+        if not 0 < len(spaces) <= NAMESPACES_MAX:
+            raise InvalidArgument(
+                f"there are {len(spaces)} namespaces; connect an engine, or choose by --namespace"
+            )
+        sizes = WRITER_SIZES if world_size is None else (world_size,)
+        found = {space.id: _explain(server, token, space, ids, sizes) for space in spaces}
+    if as_json:
+        print_json({name: why and asdict(why) for name, why in found.items()})
+        return
+    for space in spaces:
+        why = found[space.id] or "Its keys cannot be made here; the engine can call store.explain."
+        print(f"{_title(space)}, in blocks of {space.block_tokens} tokens:\n  {why}")
+
+
+def _read_tokens(path: Path) -> list[int]:
+    try:
+        with sys.stdin.buffer if str(path) == "-" else path.open("rb") as file:
+            text = file.read(TOKENS_BYTES_MAX)
+        read = json.loads(text.decode(encoding_of(text[:4])))
+    except OSError as error:
+        raise InvalidArgument(f"--tokens {path}: {error.strerror}") from None
+    except (ValueError, RecursionError) as error:
+        raise InvalidArgument(f"--tokens {path} is no JSON: {error}") from None
+    ids = read.get("tokens") if isinstance(read, dict) else read
+    if not isinstance(ids, list) or any(type(each) is not int for each in ids):
+        raise InvalidArgument(f'--tokens {path} has neither [1, 2, ...] nor {{"tokens": [...]}}')
+    return ids
+
+
+def _explain(
+    server: str, token: bytes, space: NamespaceDemand, ids: list[int], sizes: tuple[int, ...]
+) -> Explanation | None:
+    """None if the namespace has a secret salt, or its record is not known."""
+    if not space.spec or "salt" in space.spec:
+        return None
+    if len(ids) < space.block_tokens:
+        raise InvalidArgument(
+            f"the prompt has {len(ids)} tokens, and only whole blocks of {space.block_tokens} are "
+            "stored"
+        )
+    found = []
+    for size in sizes:
+        heads = int(space.spec.get("kv_heads", size))
+        if len(sizes) > 1 and heads % size and size % heads:
+            continue
+        spec = kvstore.BlockSpec.described(space.spec, size)
+        with kvstore.connect(
+            server, spec, token=token or None, transport="tcp", timeout_s=ASK_S
+        ) as store:
+            step = max(1, space.block_tokens // spec.block_tokens)
+            (keys,) = shard_keys(store.keys(ids).array[step - 1 :: step], None, [0], size)
+            found.append(store.explain(keys, ranks=size))
+    return max(found, key=lambda why: (why.blocks, why.departed))
+
+
+def _title(space: NamespaceDemand) -> str:
+    tenant = f" of the tenant {show(space.tenant)}" if space.tenant else ""
+    return f"{show(space.model)}{tenant} ({space.id[:ID_SHOWN]})"
+
+
+def split_warnings(demand: Demand) -> list[str]:
+    """A sentence for each namespace that shares nothing with its model's busiest."""
+    return [
+        f"{_title(first)} shares nothing with the namespace {other.id[:ID_SHOWN]}, which has "
+        + difference_text(differences(first.spec, other.spec))
+        for first, other in demand.split_models()
+    ]
+
+
+def summary_lines(demand: Demand) -> list[str]:
+    """What is saved, why the rest missed, and what twice the memory would give."""
+    if not demand.tokens:
+        return []
+    saved = sum(demand.hit_tokens.values())
+    lines = [f"saved: the prefill of {saved:,} tokens ({saved / demand.tokens:.1%})"]
+    missed = sorted(demand.missed_tokens.items(), key=lambda each: -each[1])
+    if shares := [f"{cause} {count / demand.tokens:.1%}" for cause, count in missed if count]:
+        lines.append(f"missed: {', '.join(shares)}; see kvstore explain")
+    today, twice = demand.curve.at(1), demand.curve.at(2)
+    if today and twice:
+        lines.append(
+            f"twice the memory: {twice.hit_ratio:.1%} in place of {today.hit_ratio:.1%}; "
+            "see kvstore plan"
+        )
+    return lines
+
+
+def demand_fields(demand: Demand) -> dict[str, Any]:
+    """For --json."""
+    return {
+        "hit_tokens": demand.hit_tokens,
+        "missed_tokens": demand.missed_tokens,
+        **asdict(demand),
+    }
+
+
+def _print_demand(demand: Demand, as_json: bool) -> None:
+    if as_json:
+        print_json({**demand_fields(demand), "warnings": split_warnings(demand)})
+        return
+    if not demand.tokens:
+        print("No prefix has been matched yet.")
+    for space in sorted(demand.namespaces, key=lambda each: -each.tokens):
+        if not space.tokens:
+            continue
+        table = Table(box=None, show_header=False)
+        for justify in ("right", "right", "left", "left"):
+            table.add_column(justify=justify)
+        hits = space.hit_tokens
+        rows = [(hits["dram"], "hit", "was in DRAM"), (hits["ssd"], "hit", "was on an SSD")]
+        rows += [(count, cause, CAUSES[cause]) for cause, count in space.missed_tokens.items()]
+        for count, cause, words in rows:
+            if count:
+                table.add_row(f"{count:,}", f"{count / space.tokens:.1%}", cause, f"it {words}")
+        Console().print(Text(f"{_title(space)}: {space.tokens:,} tokens"), table)
+    for warning in split_warnings(demand):
+        print(f"{warning}.")

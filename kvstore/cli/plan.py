@@ -1,0 +1,296 @@
+"""`kvstore plan` and `kvstore trace record`: how much memory to buy, and the traffic to ask by."""
+
+from __future__ import annotations
+
+import signal
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import asdict
+from pathlib import Path
+from typing import Annotated, Any, Final
+
+import typer
+from rich.console import Console
+from rich.table import Table
+
+from kvstore import _core, charts
+from kvstore.cli.explain import demand_at
+from kvstore.cli.shared import (
+    ClusterToken,
+    Json,
+    counted,
+    exits,
+    find_trace,
+    note,
+    print_json,
+    progress_bar,
+)
+from kvstore.cli.tenants import ASK_S, MASTER, each_master
+from kvstore.config import POLICIES, parse_bytes, parse_seconds, parse_token, size_text
+from kvstore.errors import InvalidArgument, NodeUnavailable
+from kvstore.replay.record import Recording
+from kvstore.replay.workload import Request, read_trace, write_trace
+from kvstore.sim.plan import (
+    Plan,
+    Prices,
+    Size,
+    plan_of_store,
+    plan_of_trace,
+    sizes_for,
+    token_bytes_of,
+)
+
+BAR_WIDTH: Final = 12
+
+
+def _option(metavar: str, words: str) -> Any:
+    return typer.Option(metavar=metavar, help=words)
+
+
+def plan_command(
+    trace: Annotated[
+        str | None, typer.Argument(metavar="[TRACE]", help="A trace, in place of a running store.")
+    ] = None,
+    connect: Annotated[
+        str | None,
+        typer.Option(
+            metavar="HOST:PORT", help="A node, or masters separated by commas.", show_default=MASTER
+        ),
+    ] = None,
+    token_file: ClusterToken = None,
+    model: Annotated[
+        Path | None, _option("PATH", "For a trace: the model's config.json, or its folder.")
+    ] = None,
+    dtype: Annotated[
+        str | None, _option("NAME", "The dtype of that model's KV, if it is not the model's own.")
+    ] = None,
+    token_bytes: Annotated[
+        str | None,
+        _option("SIZE", "In place of --model: one token's KV, of all ranks and replicas."),
+    ] = None,
+    dram: Annotated[str | None, _option("SIZE", "For a trace: the DRAM that you have.")] = None,
+    ssd: Annotated[str | None, _option("SIZE", "For a trace: the SSD that you have.")] = None,
+    policy: Annotated[
+        str | None,
+        typer.Option(metavar="|".join(POLICIES), help="For a trace.", show_default="lru"),
+    ] = None,
+    dram_price: Annotated[float | None, _option("PRICE", "Of a GiB of DRAM for a month.")] = None,
+    ssd_price: Annotated[
+        float | None,
+        _option("PRICE", "Of a GiB of SSD for a month. Sizes beyond today's DRAM are then SSD."),
+    ] = None,
+    gpu_price: Annotated[float | None, _option("PRICE", "Of a GPU for an hour.")] = None,
+    prefill_speed: Annotated[
+        float | None, _option("TOKENS", "The prompt tokens that one GPU computes in a second.")
+    ] = None,
+    plot: Annotated[Path | None, _option("FILE.svg", "Draw the curve into this file, too.")] = None,
+    as_json: Json = False,
+) -> None:
+    """Show the hit ratio and the saved prefill for each size of the store, from a running cluster
+    or a trace. With your prices and prefill speed it names the cheapest size.
+
+    \b
+    Examples:
+      kvstore plan
+      kvstore plan --dram-price 0.4 --gpu-price 2.5 --prefill-speed 8000
+      kvstore plan my.jsonl.gz --model llama/config.json --dram 512GiB
+      kvstore plan my.jsonl.gz --token-bytes 128KiB --plot curve.svg
+    """
+    with exits(as_json=as_json):
+        if plot is not None and plot.suffix != ".svg":
+            raise InvalidArgument(f"--plot {plot}: only SVG is drawn; use a name that ends in .svg")
+        prices = _prices(dram_price, gpu_price, prefill_speed, ssd_price)
+        if trace is None:
+            if any(each is not None for each in (model, dtype, token_bytes, dram, ssd, policy)):
+                raise InvalidArgument(
+                    "--model, --dtype, --token-bytes, --dram, --ssd and --policy are for a trace; "
+                    "a running store knows its own"
+                )
+            demand = demand_at(connect or MASTER, parse_token(token_file))
+            plan = plan_of_store(demand, on_ssd=ssd_price is not None)
+        elif connect is not None:
+            raise InvalidArgument("give a trace or --connect, not both")
+        else:
+            size = _token_bytes(model, dtype, token_bytes)
+            plan = _replay(trace, policy or "lru", size, dram, ssd, on_ssd=ssd_price is not None)
+        if prices is not None and plan.hourly_tokens is None:
+            raise InvalidArgument("all requests came at one time, so prefill has no monthly cost")
+        costs = [
+            prices.monthly_cost(size, plan.hourly_tokens or 0) for size in plan.sizes if prices
+        ]
+        cheapest = plan.sizes[costs.index(min(costs))] if costs else None
+        if plot is not None:
+            _draw(plot, plan, cheapest)
+    if as_json:
+        print_json(_fields(plan, costs, cheapest))
+    else:
+        _print(plan, costs, cheapest)
+
+
+def _prices(
+    dram: float | None, gpu: float | None, speed: float | None, ssd: float | None
+) -> Prices | None:
+    if dram is not None and gpu is not None and speed is not None:
+        return Prices(dram, gpu, speed, ssd)
+    if (dram, gpu, speed, ssd) != (None,) * 4:
+        raise InvalidArgument("a cost needs all of --dram-price, --gpu-price and --prefill-speed")
+    return None
+
+
+def _token_bytes(model: Path | None, dtype: str | None, given: str | None) -> int:
+    if model is not None and given is None:
+        return token_bytes_of(model, dtype)
+    if given is None or model is not None or dtype is not None:
+        raise InvalidArgument(
+            "a trace does not say how large a token's KV is; give either --model PATH, with "
+            "--dtype if need be, or --token-bytes SIZE"
+        )
+    return parse_bytes(given, "--token-bytes")
+
+
+def _replay(
+    trace: str, policy: str, token_bytes: int, dram: str | None, ssd: str | None, *, on_ssd: bool
+) -> Plan:
+    if policy not in POLICIES:
+        raise InvalidArgument(f"--policy {policy}; use one of {', '.join(POLICIES)}")
+    if dram is None and (ssd is not None or on_ssd):
+        raise InvalidArgument("an SSD tier stands behind DRAM; give --dram too")
+    today = (parse_bytes(dram, "--dram") if dram else 0, parse_bytes(ssd, "--ssd") if ssd else 0)
+    path = find_trace(trace, None)
+    rows = list(read_trace(path))
+    with progress_bar(path.name, len(sizes_for(rows, token_bytes, sum(today)))) as advance:
+        return plan_of_trace(rows, policy, token_bytes, today, on_ssd=on_ssd, advance=advance)
+
+
+def _fields(plan: Plan, costs: list[float], cheapest: Size | None) -> dict[str, Any]:
+    sizes = [
+        asdict(size)
+        | {"saved_hourly_tokens": plan.hourly_tokens and size.hit_ratio * plan.hourly_tokens}
+        | {"monthly_cost": cost, "cheapest": size is cheapest}
+        for size, cost in zip(plan.sizes, costs or [None] * len(plan.sizes), strict=True)
+    ]
+    return {**asdict(plan), "sizes": sizes}
+
+
+def _marks(size: Size, cheapest: Size | None) -> str:
+    return ", ".join(["today"] * size.today + ["cheapest"] * (size is cheapest))
+
+
+def _count_text(count: float) -> str:
+    for unit, name in ((1e9, " G"), (1e6, " M"), (1e3, " k")):
+        if count >= unit:
+            return f"{count / unit:,.1f}{name}"
+    return f"{count:.0f}"
+
+
+def _print(plan: Plan, costs: list[float], cheapest: Size | None) -> None:
+    has_ssd = any(size.ssd_bytes for size in plan.sizes)
+    heads = ["DRAM", *["SSD"] * has_ssd, "hits", "", "saved/h", *["cost"] * bool(costs), ""]
+    table = Table(box=None, padding=(0, 1, 0, 0))
+    for head in heads:
+        table.add_column(head, justify="right" if head else "left", no_wrap=True)
+    for row, size in enumerate(plan.sizes):
+        table.add_row(
+            size_text(size.dram_bytes),
+            *[size_text(size.ssd_bytes) if size.ssd_bytes else ""] * has_ssd,
+            f"{size.hit_ratio:.1%}{' ' if size.filled else '+'}",
+            "#" * round(size.hit_ratio * BAR_WIDTH),
+            _count_text(size.hit_ratio * plan.hourly_tokens) if plan.hourly_tokens else "",
+            *([f"{costs[row]:,.0f}"] if costs else []),
+            _marks(size, cheapest),
+        )
+    Console().print(table)
+    print(
+        f"The policy is {plan.policy}, and a token takes {size_text(round(plan.token_bytes))}. "
+        "saved/h are the prompt tokens an hour that need no prefill."
+    )
+    if not all(size.filled for size in plan.sizes):
+        print("+: the traffic has not filled that size yet, so its hits may still rise.")
+    if cheapest is None:
+        print("With --dram-price, --gpu-price and --prefill-speed it names the cheapest size.")
+        return
+    print("cost is that of a month: the memory, and the GPU time of the prefill that is left.")
+    if cheapest in (plan.sizes[0], plan.sizes[-1]):
+        print("The cheapest size is at an end of the curve, so one beyond it may be cheaper still.")
+
+
+def _draw(file: Path, plan: Plan, cheapest: Size | None) -> None:
+    totals = [size.total_bytes for size in plan.sizes]
+    doublings = (totals[-1] // totals[0]).bit_length()
+    ticks = [totals[-1] >> shift for shift in range(0, doublings, 1 if doublings <= 6 else 2)]
+    if ticks[-1] > totals[0]:
+        ticks[-1 if len(ticks) > 1 else 1 :] = [totals[0]]
+    marks = [(size.total_bytes, _marks(size, cheapest)) for size in plan.sizes]
+    first_ssd = next((size for size in plan.sizes if size.ssd_bytes), None)
+    if first_ssd is not None and first_ssd.dram_bytes >= totals[0]:
+        marks.append((first_ssd.dram_bytes, "SSD from here"))
+    picture = charts.chart(
+        charts.Axis(ticks[::-1], lambda size: size_text(int(size)), logarithmic=True),
+        charts.RATIO,
+        [(size.total_bytes, size.hit_ratio) for size in plan.sizes],
+        marks=[mark for mark in marks if mark[1]],
+    )
+    try:
+        file.write_text(picture)
+    except OSError as error:
+        raise InvalidArgument(f"{file}: {error.strerror}") from None
+
+
+# ---- recording -----------------------------------------------------------------------------------
+
+
+def record_command(
+    out: Annotated[Path, typer.Argument(help="The file to write; .gz compresses it.")],
+    connect: Annotated[
+        str, _option("HOST:PORT", "A node, or all masters separated by commas.")
+    ] = MASTER,
+    seconds: Annotated[float, _option("S", "How long to record; Ctrl-C ends it sooner.")] = 3600,
+    token_file: ClusterToken = None,
+) -> None:
+    """Write the prefix matches of a running store as a trace: their times and lengths, and which
+    prefixes they share. It has no tokens, keys or names, and its output lengths are 0.
+
+    \b
+    Example:
+      kvstore trace record day.jsonl.gz --seconds 86400
+      kvstore plan day.jsonl.gz --token-bytes 128KiB
+    """
+    with exits():
+        until = time.monotonic() + parse_seconds(seconds, "--seconds")
+        token = parse_token(token_file)
+        servers = [connect] if "/" in connect else each_master(connect)
+        links = [_core.DemandLink(server, token, ASK_S * 10**9) for server in servers]
+        with _signals() as caught:
+            recording = Recording(
+                list({link.epoch(): link for link in links}.values()),
+                lambda: bool(caught) or time.monotonic() > until,
+            )
+            note(f"recording for {seconds:g} s; Ctrl-C ends it and keeps the trace")
+            rows = write_trace(out, _at_least_one(recording))
+        if recording.lost:
+            note(f"warning: {counted(recording.lost, 'match was', 'matches were')} lost")
+        print(f"{out}: {counted(rows, 'request')}")
+        if recording.failure:
+            raise NodeUnavailable(f"the recording ended early: {recording.failure}")
+
+
+def _at_least_one(recording: Recording) -> Iterator[Request]:
+    """An empty file is no trace, and must not replace one."""
+    request = None
+    for request in recording:
+        yield request
+    if request is None:
+        raise InvalidArgument(recording.failure or "no prefix was matched, so there is no trace")
+
+
+@contextmanager
+def _signals() -> Iterator[list[int]]:
+    caught: list[int] = []
+    numbers = (signal.SIGINT, signal.SIGTERM)
+    before = [signal.signal(each, lambda number, _: caught.append(number)) for each in numbers]
+    try:
+        yield caught
+    finally:
+        for number, handler in zip(numbers, before, strict=True):
+            signal.signal(number, handler)

@@ -1,0 +1,229 @@
+"""What matches ask of a store: why they miss, and what another size would hit (docs/misses.md).
+
+Pure values: any thread.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+from kvstore import _core
+from kvstore.spec import OWN_NAMESPACES, BlockSpec
+
+# Each completes the sentence "The block ...".
+CAUSES: Final = {
+    "not_stored": "was not stored",
+    "evicted_dram": "was evicted from DRAM",
+    "evicted_ssd": "was evicted from the SSD",
+    "refused_ssd": "left DRAM, and the SSD did not admit it",
+    "refused_quota": "was refused, since its tenant was at its quota",
+    "refused_full": "was refused, since pinned or leased blocks left no room",
+    "removed": "was removed",
+    "cleared": "was cleared with its namespace",
+    "corrupt": "was dropped, since its bytes or its disk had failed",
+    "node_away": "is on a node that is away",
+    "older_node": "left a node that is too old to say why",
+}
+TIERS: Final = ("dram", "ssd")
+ID_SHOWN: Final = 12
+
+
+def duration_text(seconds: float) -> str:
+    """For example "0.4 s", "12 min" or "3.5 h"."""
+    if seconds < 120:
+        return f"{seconds:.1f} s"
+    return f"{seconds / 60:.0f} min" if seconds < 7200 else f"{seconds / 3600:.1f} h"
+
+
+@dataclass(frozen=True, slots=True)
+class Explanation:
+    """Where a prefix ends, and why; `str()` says it in a sentence.
+
+    blocks, on_disk: the leading blocks that are held, and how many of these are on an SSD.
+    cause: why the next block is missing, a key of `kvstore.demand.CAUSES`; empty if all are held.
+    departed: about how many of the missing blocks the store has known. The others are new.
+    ago_s: the time since the cause; None where that is not known.
+    remembers_s: how far back the store would have known a cause.
+    node_away: a node is away, or was lately. A tenant's token is not told which keys it has.
+    other_namespaces: if the store knows nothing of the first block, the other namespaces of this
+        tenant and model by their ids, each with the fields that differ: {field: (ours, theirs)}.
+    """
+
+    blocks: int
+    on_disk: int
+    cause: str
+    departed: int
+    ago_s: float | None
+    remembers_s: float
+    node_away: bool = False
+    other_namespaces: Mapping[str, Mapping[str, tuple[str, str]]] = field(default_factory=dict)
+
+    def __str__(self) -> str:
+        on_disk = f", {self.on_disk:,} of them on an SSD" if self.on_disk else ""
+        if not self.cause:
+            return f"All {self.blocks:,} blocks are held{on_disk}."
+        why = CAUSES[self.cause]
+        if self.ago_s is not None:
+            why += f" ({duration_text(self.ago_s)} ago)"
+        elif self.cause == "not_stored":
+            why += f" in the last {duration_text(self.remembers_s)}, as far as the store remembers"
+        text = f"The prefix ends after {self.blocks:,} blocks{on_disk}: the next one {why}."
+        if self.node_away and self.cause == "not_stored":
+            text += " A node is away or was lost, and may have had it."
+        for name, fields in self.other_namespaces.items():
+            text += f" The namespace {name[:ID_SHOWN]} of this model has {difference_text(fields)}."
+        return text
+
+
+@dataclass(frozen=True, slots=True)
+class NamespaceDemand:
+    """The tokens that one namespace's matches have found, by tier, and missed, by cause."""
+
+    id: str
+    tenant: str
+    model: str
+    spec: Mapping[str, str]  # as `BlockSpec.describe` gives it
+    block_tokens: int
+    hit_tokens: Mapping[str, int]
+    missed_tokens: Mapping[str, int]
+
+    @property
+    def tokens(self) -> int:
+        """All that its matches have asked for."""
+        return sum(self.hit_tokens.values()) + sum(self.missed_tokens.values())
+
+
+@dataclass(frozen=True, slots=True)
+class CurvePoint:
+    """The hit ratio at `factor` times today's size. Until `filled`, it may still rise."""
+
+    factor: float
+    size_bytes: int
+    hit_ratio: float
+    filled: bool
+
+
+@dataclass(frozen=True, slots=True)
+class LiveCurve:
+    """The hit ratio over capacity. It has no points until matched blocks were stored.
+
+    held_blocks: how many matched blocks today's size holds.
+    blocks, window_s: the blocks that matches have asked for, and in what time.
+    sample: one in so many keys is looked at.
+    """
+
+    dram_bytes: int
+    ssd_bytes: int
+    policy: str
+    points: tuple[CurvePoint, ...]
+    held_blocks: int
+    blocks: int
+    window_s: float
+    sample: int
+
+    def at(self, factor: float) -> CurvePoint | None:
+        """The point of this factor, if there is one."""
+        return next((point for point in self.points if point.factor == factor), None)
+
+
+@dataclass(frozen=True, slots=True)
+class Demand:
+    """What a store, a node or a cluster's masters have counted since their start."""
+
+    namespaces: tuple[NamespaceDemand, ...]
+    curve: LiveCurve
+
+    @property
+    def hit_tokens(self) -> dict[str, int]:
+        """Of all namespaces, by tier."""
+        return {tier: sum(each.hit_tokens[tier] for each in self.namespaces) for tier in TIERS}
+
+    @property
+    def missed_tokens(self) -> dict[str, int]:
+        """Of all namespaces, by cause."""
+        return {why: sum(each.missed_tokens[why] for each in self.namespaces) for why in CAUSES}
+
+    @property
+    def tokens(self) -> int:
+        """All that matches have asked for."""
+        return sum(each.tokens for each in self.namespaces)
+
+    def split_models(self) -> Iterator[tuple[NamespaceDemand, NamespaceDemand]]:
+        """Pairs of namespaces that one tenant matches in under one model name, and that share
+        nothing. The first of each pair is the model's busiest.
+        """
+        by_model = defaultdict(list)
+        for space in sorted(self.namespaces, key=lambda each: -each.tokens):
+            if space.tokens and space.spec:
+                by_model[space.tenant, space.model].append(space)
+        for first, *others in by_model.values():
+            yield from ((first, other) for other in others)
+
+
+def differences(ours: Mapping[str, str], theirs: Mapping[str, str]) -> dict[str, tuple[str, str]]:
+    """The fields in which two namespaces differ. If none shows, it is their secret salts."""
+    pairs = {name: (ours.get(name, ""), theirs.get(name, "")) for name in {**ours, **theirs}}
+    found = {name: pair for name, pair in pairs.items() if pair[0] != pair[1]}
+    return found or {"salt": ("(secret)", "(another secret)")}
+
+
+def difference_text(fields: Mapping[str, tuple[str, str]]) -> str:
+    """For example "dtype 'float16' in place of 'bfloat16'"."""
+    return ", ".join(
+        f"{name} {theirs!r} in place of {ours!r}" for name, (ours, theirs) in fields.items()
+    )
+
+
+def demand_of(native: tuple[Iterable[Any], Any]) -> Demand:
+    """From what the core returns."""
+    spaces, (dram_bytes, ssd_bytes, policy, points, held, blocks, window_s, shift) = native
+    today = max(1, dram_bytes + ssd_bytes)
+    points = tuple(CurvePoint(round(size / today, 2), size, *rest) for size, *rest in points)
+    return Demand(
+        tuple(_namespace_of(*space) for space in spaces if space[0] not in OWN_NAMESPACES),
+        LiveCurve(dram_bytes, ssd_bytes, policy, points, held, blocks, window_s, 1 << shift),
+    )
+
+
+def _namespace_of(
+    name: bytes,
+    tenant: bytes,
+    model: bytes,
+    record: bytes,
+    block_tokens: int,
+    dram_hits: int,
+    ssd_hits: int,
+    missed: list[int],
+) -> NamespaceDemand:
+    spec = BlockSpec.describe(record)
+    told = spec.get("block_tokens", "")  # A client before wire 3 says it only in its record.
+    tokens = block_tokens or (int(told) if told.isdecimal() else 1)
+    return NamespaceDemand(
+        name.hex(),
+        tenant.decode(errors="replace"),
+        model.decode(errors="replace"),
+        spec,
+        tokens,
+        {"dram": dram_hits * tokens, "ssd": ssd_hits * tokens},
+        {cause: count * tokens for cause, count in zip(_core.CAUSES, missed, strict=True)},
+    )
+
+
+def other_namespaces(spec: BlockSpec, demand: Demand) -> dict[str, dict[str, tuple[str, str]]]:
+    """Those of the spec's tenant and model, each with the fields that differ from the spec's."""
+    ours = BlockSpec.describe(spec.canonical())
+    others = [
+        space
+        for space in demand.namespaces
+        if (space.tenant, space.spec.get("model")) == (spec.tenant, spec.model)
+        and space.id != spec.namespace_id.hex()
+    ]
+    # Under a tenant's token a salted namespace has another id, so one such is the spec's own.
+    alike = [space for space in others if space.spec == ours]
+    listed = any(space.id == spec.namespace_id.hex() for space in demand.namespaces)
+    if not listed and len(alike) == 1:
+        others.remove(alike[0])
+    return {space.id: differences(ours, space.spec) for space in others}

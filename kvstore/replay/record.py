@@ -1,0 +1,83 @@
+"""A running store's matches as a trace, without tokens or real keys.
+
+A server sends a hash of each key. The trace has only numbers, in the order of first appearance.
+"""
+
+from __future__ import annotations
+
+import heapq
+import itertools
+import time
+from collections.abc import Callable, Iterator, Sequence
+from typing import Final
+
+import numpy as np
+
+from kvstore import _core
+from kvstore.demand import demand_of
+from kvstore.errors import KvstoreError
+from kvstore.replay.workload import BLOCK_TOKENS, Request
+
+POLL_S: Final = 0.1
+
+
+class Recording:
+    """Iterating it yields the requests in the order of their times, until `over` says so.
+
+    `lost` counts the matches that a server had no room for. If a server fails, the recording
+    ends, and `failure` says why.
+    """
+
+    def __init__(self, links: Sequence[_core.DemandLink], over: Callable[[], bool]) -> None:
+        self._links, self._over = links, over
+        self._ids: dict[tuple[int, int], int] = {}
+        self._block_tokens: dict[bytes, int] = {}
+        self._arrivals = itertools.count()
+        self._began_s: float | None = None
+        self._last_ms = 0
+        self.lost, self.failure = 0, ""
+        for link in links:
+            link.record()
+
+    def __iter__(self) -> Iterator[Request]:
+        waiting: list[tuple[float, int, int, bytes]] = []
+        last = False
+        while not last:
+            last, polled_s = self._over(), time.monotonic()
+            try:
+                for link in self._links:
+                    for match in self._poll(link):
+                        heapq.heappush(waiting, match)
+            except KvstoreError as error:
+                self.failure, last = str(error), True
+            # Another server may still have matches from after this round began.
+            while waiting and (last or waiting[0][0] <= polled_s):
+                at_s, _, block_tokens, names = heapq.heappop(waiting)
+                yield self._request(at_s, block_tokens, names)
+            time.sleep(0 if last else POLL_S)
+
+    def _poll(self, link: _core.DemandLink) -> Iterator[tuple[float, int, int, bytes]]:
+        matches, lost = link.record()
+        self.lost += lost
+        if any(digest not in self._block_tokens for _, digest, _ in matches):
+            for space in demand_of(link.demand()).namespaces:
+                self._block_tokens[bytes.fromhex(space.id)] = space.block_tokens
+        for at_s, digest, names in matches:
+            if names and digest in self._block_tokens:
+                yield at_s, next(self._arrivals), self._block_tokens[digest], names
+            else:
+                self.lost += 1
+
+    def _request(self, at_s: float, block_tokens: int, hashes: bytes) -> Request:
+        """A trace's block is named by the store's block in which it ends, and by where it ends."""
+        names = np.frombuffer(hashes, "<u8")
+        tokens = len(names) * block_tokens
+        ends = [*range(BLOCK_TOKENS, tokens, BLOCK_TOKENS), tokens]
+        ids = (
+            self._ids.setdefault((int(names[(end - 1) // block_tokens]), end), len(self._ids))
+            for end in ends
+        )
+        if self._began_s is None:
+            self._began_s = at_s
+        self._last_ms = max(self._last_ms, round((at_s - self._began_s) * 1000))
+        return Request(self._last_ms, tokens, 0, tuple(ids))

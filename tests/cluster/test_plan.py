@@ -1,0 +1,234 @@
+"""The live curve beside real stores of other sizes, `kvstore plan`, and `kvstore trace record`."""
+
+import json
+import signal
+import subprocess
+import time
+from dataclasses import replace
+from xml.etree import ElementTree as ET
+
+import numpy as np
+import prompts
+import pytest
+from command import COMMAND, environment
+from nodes import MIB, MasterProcess, NodeProcess, until
+from pool import Pool
+from prompts import SPEC, hit_ratio, keys_of, serve
+from test_misses import run
+
+import kvstore
+from kvstore.replay.workload import Request, read_trace, write_trace
+from kvstore.sim.cache import replay_cache
+
+LLAMA = {"num_hidden_layers": 32, "num_attention_heads": 32, "hidden_size": 4096}
+LLAMA |= {"num_key_value_heads": 8, "torch_dtype": "bfloat16"}
+PRICES = ("--dram-price", 1, "--gpu-price", 2, "--prefill-speed", 1000)
+
+
+def chats(count, seed, requests):
+    """Each request draws one of `count` prompts of 16 blocks, so the curve is a straight line."""
+    lots = np.random.default_rng(seed).integers(0, count, requests)
+    return [
+        Request(at, 16 * 512, 1, tuple(range(16 * lot, 16 * lot + 16)))
+        for at, lot in enumerate(lots.tolist())
+    ]
+
+
+def curve_after(store, trace):
+    blocks = sum(len(request.hash_ids) for request in trace)
+    until(lambda: store.demand().curve.blocks >= 0.97 * blocks, 30)
+    time.sleep(2)
+    return store.demand().curve
+
+
+def assert_close(curve, trace, blocks, policy="lru", within=0.05):
+    for factor in (0.25, 0.5, 1, 2, 4, 8):
+        expected = replay_cache(trace, policy, int(factor * blocks)).block_hit_ratio
+        assert curve.at(factor).hit_ratio == pytest.approx(expected, abs=within), factor
+
+
+def test_a_store_samples_its_keys_and_measures_its_size_beside_other_ranks():
+    trace = chats(1200, 1, 6000)
+    with (
+        kvstore.open(SPEC, dram=64 * MIB) as store,
+        store.attach(replace(SPEC, model="unmatched")) as other,
+    ):
+        assert store.demand().curve.points == ()
+        for request in trace:
+            keys = keys_of(request.hash_ids)
+            serve(store, keys, step=16)
+            assert other.put(keys, prompts.blocks_of(keys)).ok
+        curve = curve_after(store, trace)
+    assert (curve.dram_bytes, curve.policy, curve.sample > 1) == (64 * MIB, "lru", True)
+    assert curve.held_blocks == pytest.approx(8192, rel=0.12)
+    assert_close(curve, trace, 8192, within=0.06)
+    assert [point.filled for point in curve.points] == [True] * 4 + [False] * 2
+
+
+class InTurn:
+    """Each match goes to the next store."""
+
+    def __init__(self, stores):
+        self.stores = stores
+
+    def match_prefix(self, keys):
+        self.stores.append(self.stores.pop(0))
+        return self.stores[0].match_prefix(keys)
+
+    def __getattr__(self, name):
+        return getattr(self.stores[0], name)
+
+
+def cluster(pool, masters, nodes, mib, **options):
+    """Returns a store at each master."""
+    addresses = [pool.master.address]
+    for number in range(1, masters):
+        (pool.folder / str(number)).mkdir()
+        master = MasterProcess(pool.folder / str(number))
+        pool.callback(master.kill)
+        addresses.append(master.address)
+    for _ in range(nodes):
+        node = NodeProcess(pool.folder, dram=mib * MIB, master=",".join(addresses), **options)
+        pool.callback(node.kill)
+    patient = {"timeout_s": 10, "match_timeout_s": 2}
+    stores = [pool.enter_context(kvstore.connect(at, SPEC, **patient)) for at in addresses]
+    until(lambda: all(store.usage().pool_bytes == nodes * mib * MIB for store in stores))
+    time.sleep(1.5)  # The masters hear of each other.
+    return addresses, stores
+
+
+def test_three_masters_have_one_curve_and_one_recording(tmp_path):
+    trace, file = chats(150, 2, 1200), tmp_path / "recorded.jsonl.gz"
+    with Pool(tmp_path) as pool:
+        addresses, stores = cluster(pool, 3, 2, 2)
+        assert "no curve yet" in run("plan", "--connect", addresses[0], code=2)
+        words = [*COMMAND, "trace", "record", str(file), "--connect", ",".join(addresses)]
+        recorder = subprocess.Popen(words, env=environment(), stderr=subprocess.PIPE, text=True)
+        pool.callback(recorder.kill)
+        pool.enter_context(recorder.stderr)
+        assert "recording" in recorder.stderr.readline()
+        in_turn = InTurn(list(stores))
+        for request in trace:
+            serve(in_turn, keys_of(request.hash_ids), step=16)
+        recorder.send_signal(signal.SIGINT)
+        assert recorder.wait(30) == 0
+        for store in stores:
+            assert_close(curve_after(store, trace), trace, 960)
+        plan = json.loads(run("plan", "--connect", addresses[1], "--json"))
+        assert "twice the memory" in run("stat", addresses[2])
+    assert [size["dram_bytes"] // MIB for size in plan["sizes"] if size["today"]] == [4]
+    assert plan["token_bytes"] == pytest.approx(4096 / 16, rel=0.15)
+
+    recorded = list(read_trace(file))  # 16 blocks of 16 tokens are one of a trace.
+    assert {(request.input_length, len(request.hash_ids)) for request in recorded} == {(256, 1)}
+    lots = sorted(np.unique([each.hash_ids[0] for each in trace], return_counts=True)[1])
+    ids, counts = np.unique([each.hash_ids[0] for each in recorded], return_counts=True)
+    assert (ids.tolist(), sorted(counts)) == (list(range(len(lots))), lots)
+
+
+@pytest.mark.parametrize("block_tokens", [16, 48, 1024])
+def test_a_recording_keeps_the_shared_prefixes_whatever_a_blocks_size(tmp_path, block_tokens):
+    spec, file = replace(SPEC, block_tokens=block_tokens), tmp_path / "t.jsonl"
+    with (
+        NodeProcess(tmp_path) as node,
+        kvstore.connect(node.address, spec, match_timeout_s=9) as store,
+    ):
+        words = [*COMMAND, "trace", "record", str(file), "--connect", node.address]
+        with subprocess.Popen(words, env=environment(), stderr=subprocess.PIPE) as recorder:
+            recorder.stderr.readline()
+            for tail in (2, 3):
+                store.match_prefix(store.keys([1] * 3072 + [tail] * 3072))
+            recorder.terminate()
+    first, second = read_trace(file)
+    assert first.hash_ids == tuple(range(12))
+    assert second.hash_ids == (*range(6), *range(12, 18))
+    with NodeProcess(tmp_path) as node:
+        asked = ["trace", "record", file, "--connect", node.address, "--seconds", 0.1]
+        assert "no prefix was matched" in run(*asked, code=2)
+    assert (len(list(read_trace(file))), list(tmp_path.glob("*.part"))) == (2, [])
+
+
+@pytest.fixture
+def trace(tmp_path):
+    write_trace(
+        tmp_path / "t.jsonl",
+        [replace(each, timestamp_ms=each.timestamp_ms * 1000) for each in chats(64, 3, 2001)],
+    )
+    return tmp_path / "t.jsonl"
+
+
+def test_a_plan_from_a_trace_names_the_cheapest_size(trace, tmp_path):
+    (tmp_path / "config.json").write_text(json.dumps(LLAMA), encoding="utf-8-sig")
+    asked = ["plan", trace, "--model", tmp_path, "--dram", "24GiB"]
+    plan = json.loads(run(*asked, *PRICES, "--json"))
+    assert plan["token_bytes"] == 128 << 10
+    assert plan["hourly_tokens"] == pytest.approx(8192 * 3600, rel=0.001)
+    (today,) = [size for size in plan["sizes"] if size["today"]]
+    assert today["hit_ratio"] == replay_cache(list(read_trace(trace)), "lru", 384).token_hit_ratio
+    gpus = 8.192 * (1 - today["hit_ratio"])
+    assert today["monthly_cost"] == pytest.approx(24 + gpus * 2 * 730, rel=0.001)
+    assert [size["dram_bytes"] >> 30 for size in plan["sizes"] if size["cheapest"]] == [64]
+
+    plan = json.loads(run(*asked, "--dram-price", 9000, *PRICES[2:], "--ssd-price", 1, "--json"))
+    assert (plan["sizes"][-1]["dram_bytes"] >> 30, plan["sizes"][-1]["ssd_bytes"] >> 30) == (24, 40)
+    assert plan["sizes"][0]["cheapest"]
+
+    shown = run(*asked, "--plot", tmp_path / "curve.svg")
+    assert ("today" in shown, "cost" in shown.splitlines()[0]) == (True, False)
+    words = [each.text for each in ET.parse(tmp_path / "curve.svg").iter()]
+    assert {"today", "64 GiB", "100%"} <= set(words)
+
+
+@pytest.mark.parametrize(
+    ("words", "error"),
+    [
+        ("", "give either --model"),
+        ("--token-bytes 1KiB --gpu-price 2", "needs all of"),
+        ("--token-bytes 1KiB --dram-price nan --gpu-price 2 --prefill-speed 1", "above 0"),
+        ("--token-bytes 1KiB --ssd 1GiB", "give --dram too"),
+        ("--token-bytes 1KiB --dram 1MiB --ssd 1GiB " + " ".join(map(str, PRICES)), "--ssd-price"),
+        ("--token-bytes 1KiB --connect 127.0.0.1:1", "not both"),
+        ("--token-bytes 1KiB --policy best", "use one of lru"),
+        ("--model nowhere", "No such file"),
+    ],
+)
+def test_a_plan_assumes_nothing(trace, words, error):
+    assert error in run("plan", trace, *words.split(), code=2)
+
+
+@pytest.mark.parametrize(
+    ("config", "answer"),
+    [
+        ({"text_config": LLAMA | {"head_dim": 64}}, "a token takes 64 KiB"),
+        (LLAMA | {"kv_lora_rank": 448, "qk_rope_head_dim": 64}, "a token takes 32 KiB"),
+        (LLAMA | {"layer_types": ["mamba"]}, "recurrent layers"),
+        (LLAMA | {"num_hidden_layers": "32"}, "num_hidden_layers is no number"),
+        (LLAMA | {"torch_dtype": None}, "give --dtype"),
+        ([], "give --token-bytes"),
+    ],
+)
+def test_a_tokens_size_by_a_models_config(trace, tmp_path, config, answer):
+    (tmp_path / "c.json").write_text(json.dumps(config))
+    code = 0 if "takes" in answer else 2
+    assert answer in run("plan", trace, "--model", tmp_path / "c.json", code=code)
+
+
+@pytest.mark.long
+@pytest.mark.trace
+@pytest.mark.parametrize("masters", [1, 3])
+@pytest.mark.parametrize(("name", "mib"), [("agent", 4), ("conversation", 12)])
+def test_the_curve_beside_real_clusters_of_half_and_twice_the_size(
+    tmp_path, trace_dir, name, mib, masters
+):
+    trace = list(read_trace(trace_dir / f"{name}_trace.jsonl.gz"))
+    ratios = {}
+    for factor in (1, 0.5, 2):
+        (tmp_path / f"x{factor}").mkdir()
+        with Pool(tmp_path / f"x{factor}") as pool:
+            _, stores = cluster(pool, masters if factor == 1 else 1, 2, int(mib * factor))
+            ratios[factor] = hit_ratio(InTurn(stores), trace, 1e6, step=64)
+            if factor == 1:
+                curve = curve_after(stores[0], trace)
+    print(name, masters, {of: (ratio, curve.at(of).hit_ratio) for of, ratio in ratios.items()})
+    for factor, ratio in ratios.items():
+        assert curve.at(factor).hit_ratio == pytest.approx(ratio, abs=0.04), factor
