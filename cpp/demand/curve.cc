@@ -13,6 +13,7 @@ constexpr Nanos kWishLife = 10'000 * kMillisecond;
 constexpr Nanos kSaveWithin = 60'000 * kMillisecond;  // after a block's match
 constexpr Nanos kCalm = 600'000 * kMillisecond;       // before the sample grows again
 constexpr double kFadeNanos = 6 * 3600e9;             // Older matches count less.
+constexpr size_t kUnlikely = 24;  // more sampled keys in a match than four times the mean
 // Of the sampled keys that the store holds.
 constexpr size_t kHeldMin = 256, kHeldMax = 2048, kSeenMax = 8 * kHeldMax;
 
@@ -35,6 +36,7 @@ void Curve::add(std::span<const BlockKey> keys, uint64_t seed, Nanos now) {
     if (match.keys.empty()) match.keys.reserve(2 * (keys.size() >> shift) + 1);
     match.keys.push_back(key);
   }
+  if (match.keys.size() > kUnlikely + 4 * (keys.size() >> shift)) return;  // They are not random.
   if (match.keys.empty()) {
     blocks_.fetch_add(keys.size(), std::memory_order_relaxed);
     return;
@@ -244,7 +246,7 @@ void Curve::publish(const Holdings::Size& size, Nanos now) {
   const auto bytes = static_cast<double>(size.dram_bytes + size.ssd_bytes);
   for (size_t i = 0; i < shadows_.size(); ++i) {
     Shadow& shadow = *shadows_[i];
-    if (capacity_ > 0 && asked_ > 0) {
+    if (capacity_ > 0 && asked_ > 0 && bytes > 0) {
       const double hits = std::max(0.0, 1 - shadow.misses / asked_);
       curve.points.push_back({static_cast<uint64_t>(kFactors[i] * bytes),
                               static_cast<uint32_t>(hits * 1e6), shadow.filled});

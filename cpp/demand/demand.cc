@@ -6,7 +6,7 @@ namespace kvstore {
 namespace {
 
 constexpr size_t kRecordBytesMax = 4096;
-constexpr size_t kListBytesMax = size_t{2} << 20;
+constexpr size_t kListBytesMax = size_t{4} << 20;
 constexpr Nanos kLately = 600'000 * kMillisecond;
 
 bool is_remembered_long(const BlockKey& key) { return is_sampled(lot_of(key), kLongShift); }
@@ -98,15 +98,24 @@ wire::Explained Demand::explain(const Space& space, Keys missing, bool named_onl
   return why;
 }
 
-std::vector<wire::SpaceDemand> Demand::spaces() const {
-  std::vector<wire::SpaceDemand> all;
-  size_t bytes = 0;
+std::vector<wire::SpaceDemand> Demand::spaces(const std::string& tenant) const {
+  std::vector<std::pair<uint64_t, const Space*>> by_blocks;
   const std::lock_guard lock(mutex_);
   for (const auto& [digest, space] : spaces_) {
-    if (space->record == wire::kRecordOfTools) continue;
-    bytes += sizeof all[0] + space->label.tenant.size() + 2 * space->record.size();
+    if (space->record == wire::kRecordOfTools || (!tenant.empty() && space->label.tenant != tenant))
+      continue;
+    uint64_t blocks = space->dram_hits.load() + space->ssd_hits.load();
+    for (const std::atomic<uint64_t>& missed : space->missed) blocks += missed.load();
+    by_blocks.emplace_back(blocks, space.get());
+  }
+  std::ranges::stable_sort(by_blocks, std::greater(), [](const auto& one) { return one.first; });
+  std::vector<wire::SpaceDemand> all;
+  size_t bytes = 0;
+  for (const auto& [blocks, space] : by_blocks) {
+    const std::string record = bytes < kListBytesMax / 4 ? space->record : "";
+    bytes += sizeof all[0] + space->label.tenant.size() + space->label.model.size() + record.size();
     if (bytes > kListBytesMax) break;
-    all.push_back({digest, space->label, space->record, space->block_tokens.load(),
+    all.push_back({space->digest, space->label, record, space->block_tokens.load(),
                    space->dram_hits.load(), space->ssd_hits.load()});
     std::ranges::copy(space->missed, all.back().missed.begin());
   }

@@ -15,8 +15,15 @@ class Demand {
   Demand(const Holdings& holdings, Departures& departures, bool of_master)
       : curve(holdings, departures, of_master), holdings_(holdings), departures_(departures) {}
 
+  static constexpr uint32_t kBlockTokensMax = 1 << 20;
   struct Space {
     explicit Space(std::string its_digest) : digest(std::move(its_digest)), seed(seed_of(digest)) {}
+    void note_block_tokens(
+        uint32_t tokens) {  // The first counts, so that sums of tokens only grow.
+      uint32_t none = 0;
+      if (block_tokens.load(std::memory_order_relaxed) == 0 && tokens <= kBlockTokensMax)
+        block_tokens.compare_exchange_strong(none, tokens);
+    }
     const std::string digest;
     const uint64_t seed;
     std::atomic<uint32_t> block_tokens{0};
@@ -36,7 +43,8 @@ class Demand {
   void add_unnamed(const BlockKey& key, Cause cause, Nanos now);
   bool lost_node_lately(Nanos now) const;
 
-  std::vector<wire::SpaceDemand> spaces() const;  // as far as one message has room
+  // Returns one tenant's or all, the busiest first, as far as one message has room.
+  std::vector<wire::SpaceDemand> spaces(const std::string& tenant = {}) const;
   // Adds what other masters have counted.
   static void merge(std::vector<wire::SpaceDemand>* sums, std::vector<wire::SpaceDemand> more);
 

@@ -19,8 +19,8 @@ Directory::Directory(uint64_t seed, Nanos now, Nanos repair_after)
       departures_(now),
       settles_(later(now, kSettling)) {}
 
-wire::DemandIs Directory::read_demand(bool own, Nanos now) const {
-  wire::DemandIs demand{demand_.spaces(), demand_.curve.read()};
+wire::DemandIs Directory::read_demand(bool own, Nanos now, const std::string& tenant) const {
+  wire::DemandIs demand{demand_.spaces(tenant), demand_.curve.read()};
   if (own) return demand;
   for (auto& spaces : other_masters_.demands(now)) Demand::merge(&demand.spaces, std::move(spaces));
   return demand;

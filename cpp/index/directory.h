@@ -70,7 +70,8 @@ class Directory {
   Departures& departures() { return departures_; }
   ClusterHoldings& holdings() { return holdings_; }
   Demand& demand() { return demand_; }
-  wire::DemandIs read_demand(bool own, Nanos now) const;  // of all masters, unless `own`
+  // Of all masters, unless `own`. With a tenant it may leave out the others'.
+  wire::DemandIs read_demand(bool own, Nanos now, const std::string& tenant = {}) const;
   Calls& calls() { return calls_; }
   const std::shared_ptr<Revocations>& revocations() const { return revocations_; }
   OtherMasters& other_masters() { return other_masters_; }
@@ -102,6 +103,8 @@ class Directory {
   bool settled(Nanos now) const {
     return now > settles_.load() && now < awake_until_.load() && all_told_.load() && !behind();
   }
+
+  bool has_all_reports() const { return all_told_.load(); }  // of the nodes that have joined
 
   // ---- its standing among masters. One that is told nothing leads for ever, in term 0.
   struct Standing {

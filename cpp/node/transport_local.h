@@ -33,9 +33,7 @@ class LocalTransport final : public Transport {
   Loans& loans() override { return node_->loans(); }
   void use_gpu(const Device& device) override;
   void begin_handovers() override { session_->hands_over.store(true); }
-  void set_block_tokens(uint32_t tokens) override {
-    if (tokens != 0 && tokens != demand_->block_tokens.load()) demand_->block_tokens.store(tokens);
-  }
+  void set_block_tokens(uint32_t tokens) override { demand_->note_block_tokens(tokens); }
   std::string gpu_path() override { return node_->pin().describe(); }
 
   PutOutcome put(const PutRequest& request, const Memories& blocks,

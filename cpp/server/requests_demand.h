@@ -10,7 +10,7 @@ namespace kvstore {
 class DemandRequests {
  public:
   using Read = std::function<wire::DemandIs()>;
-  // `tenant` is that of the session's token.
+  // `tenant` is that of the session's token, with which the server lets no Record through.
   DemandRequests(Recorder& recorder, std::string tenant, Read read)
       : recorder_(recorder), tenant_(std::move(tenant)), read_(std::move(read)) {}
   static bool takes(wire::Type type) {
@@ -28,10 +28,14 @@ class DemandRequests {
     if (tenant_.empty()) return answer_with(answer);
     std::erase_if(answer.spaces, [&](const auto& space) { return space.label.tenant != tenant_; });
     answer.curve = {};
+    // A master knows these causes by key alone, so they would tell of other tenants' blocks.
+    for (wire::SpaceDemand& space : answer.spaces) {
+      for (const Cause cause : {Cause::kNodeAway, Cause::kOlderNode})
+        space.missed[0] += std::exchange(space.missed[static_cast<size_t>(cause)], 0);
+    }
     return answer_with(answer);
   }
   Outcome record(Nanos now) {
-    if (!tenant_.empty()) return refused("a trace is recorded with the cluster's token");
     const std::lock_guard lock(mutex_);
     if (recording_ == nullptr) recording_ = recorder_.begin();
     if (recording_ == nullptr) return refused("four traces are being recorded already");

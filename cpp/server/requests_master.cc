@@ -33,7 +33,7 @@ void count_demand(Directory& directory, const wire::Locate& message, const wire:
     hits += blocks;
     on_disk += run.on_disk == run.nodes.size() ? blocks : 0;
   }
-  if (message.block_tokens != 0) space.block_tokens.store(message.block_tokens);
+  space.note_block_tokens(message.block_tokens);
   directory.demand().count(space, message.keys, hits, on_disk, now);
 }
 
@@ -71,7 +71,9 @@ Outcome locate(Directory& directory, const wire::Locate& message, Tenancy::Match
     directory.count_match(message.keys.size(), held);
     matches.requested.fetch_add(message.keys.size(), std::memory_order_relaxed);
     matches.hits.fetch_add(held, std::memory_order_relaxed);
-    count_demand(directory, message, located, space, now);
+    // While the index is being filled, the client goes by what the nodes say.
+    if (located.settled || directory.has_all_reports())
+      count_demand(directory, message, located, space, now);
   }
   located.map_version = directory.version(now);
   const bool changed = located.map_version != message.map_version;
@@ -208,7 +210,7 @@ class MasterService final : public Service {
         matches_(directory_->tenancy().open(digest_, wire::label_in(hello.record))),
         space_(directory_->demand().open(digest_, hello.record)),
         demand_(directory_->demand().recorder, tenant_,
-                [this] { return directory_->read_demand(false, monotonic_now()); }) {}
+                [this] { return directory_->read_demand(false, monotonic_now(), tenant_); }) {}
   Outcome serve(const wire::FrameHeader& header, std::span<const uint8_t> body,
                 Nanos now) override {
     const auto with = [&]<class Message>(std::optional<Message> message, auto&& use) {

@@ -1,1 +1,1 @@
-"""One file an inference engine: what it calls, in terms of a store."""
+"""The adapters of engines and other stores. The files of each begin with its name."""

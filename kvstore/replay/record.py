@@ -19,13 +19,14 @@ from kvstore.errors import KvstoreError
 from kvstore.replay.workload import BLOCK_TOKENS, Request
 
 POLL_S: Final = 0.1
+PROMPT_TOKENS_MAX: Final = 1 << 24
 
 
 class Recording:
     """Iterating it yields the requests in the order of their times, until `over` says so.
 
-    `lost` counts the matches that a server had no room for. If a server fails, the recording
-    ends, and `failure` says why.
+    `lost` counts the matches that a server had no room for, or that are longer than any prompt.
+    If a server fails, the recording ends, and `failure` says why.
     """
 
     def __init__(self, links: Sequence[_core.DemandLink], over: Callable[[], bool]) -> None:
@@ -63,7 +64,7 @@ class Recording:
             for space in demand_of(link.demand()).namespaces:
                 self._block_tokens[bytes.fromhex(space.id)] = space.block_tokens
         for at_s, digest, names in matches:
-            if names and digest in self._block_tokens:
+            if 0 < len(names) // 8 * self._block_tokens.get(digest, 0) <= PROMPT_TOKENS_MAX:
                 yield at_s, next(self._arrivals), self._block_tokens[digest], names
             else:
                 self.lost += 1

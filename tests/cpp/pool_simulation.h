@@ -140,7 +140,8 @@ class PoolSimulation {
       host.survey = Survey(host.plan.survey, blocks.replicas.offers(scope, now), now);
     }
     host.survey.offer(host.plan, now, &message.copies);
-    for (const auto& [stripe, whole, events] : blocks.take_changes(0)) {
+    for (const auto& [stripe, whole, events, departures] : blocks.take_changes(0)) {
+      if (!whole && events.empty()) continue;
       wire::StripeReport& told = message.stripes.emplace_back(stripe, whole, whole);
       for (const BlockEvent& event : events) {
         told.keys.push_back(event.key);
