@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # vLLM, SGLang, LMCache and Mooncake without a GPU: 4 GB, some minutes. To try things out and for the tests.
-#   bash examples/setup_engines_cpu.sh FOLDER [vllm | sglang | lmcache | mooncake]...
+#   bash examples/setup_engines_cpu.sh FOLDER [vllm | sglang | lmcache | mooncake | routers]...
 # FOLDER/vllm becomes a Python environment, unless it is one. The others pin packages against each
 # other, so each gets a folder beside it, to be named in PYTHONPATH: FOLDER/sglang, /lmcache, /mooncake.
 # Mooncake needs three libraries of the system (Debian: libibverbs1 librdmacm1 libnuma1).
@@ -29,8 +29,12 @@ for engine in "$@"; do
         opentelemetry-exporter-prometheus==0.61b0
       ;;
     mooncake) add mooncake --no-deps mooncake-transfer-engine-non-cuda==0.3.13.post1 ;;
+    routers) # Dynamo's runtime and vllm-router, in an environment of their own
+      "$folder/vllm/bin/python" -m venv "$folder/routers"
+      "$folder/routers/bin/pip" install --no-compile ai-dynamo-runtime==1.6.1 vllm-router==0.1.17
+      ;;
     *)
-      echo "$engine is none of vllm, sglang, lmcache and mooncake" >&2
+      echo "$engine is none of vllm, sglang, lmcache, mooncake and routers" >&2
       exit 2
       ;;
   esac

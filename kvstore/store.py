@@ -16,7 +16,7 @@ import weakref
 from collections.abc import Mapping, Sequence
 from dataclasses import fields, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
@@ -143,6 +143,13 @@ def connect(
         log = _log.warning if transport == "auto" and address.startswith(_NEAR) else _log.info
         log("%s: transport %s: %s", address, store.transport, why)
     return store
+
+
+class Watched(NamedTuple):
+    """What `Store.watch` returns."""
+
+    tiers: npt.NDArray[np.uint8]  # of each key: 0 if it is not on this host, 1 DRAM, 2 SSD
+    changed: Keys | None  # None if any key may have changed, as at the first call
 
 
 class Store:
@@ -430,6 +437,15 @@ class Store:
         """Which keys are held, each by itself. Nothing is touched."""
         array, _, _ = self._resolve(keys)
         return np.frombuffer(self._native.exists(array), np.bool_)
+
+    def watch(self, keys: KeysLike) -> Watched:
+        """The tiers of these keys on this host, and the namespace's keys whose tier there has
+        changed since the last call. It is for one thread, and touches nothing.
+
+        Raises NodeUnavailable, and InvalidArgument if a single node is older than 0.3.
+        """
+        tiers, changed, anew = self._native.watch(self._resolve(keys)[0])
+        return Watched(np.frombuffer(tiers, np.uint8), None if anew else Keys(changed))
 
     def remove(self, keys: KeysLike) -> int:
         """Removes blocks, pinned or not; the number held. Readers keep what they lease."""

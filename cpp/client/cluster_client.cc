@@ -54,6 +54,31 @@ uint64_t ClusterClient::pool_bytes() {
   return most == 0 ? UINT64_MAX : most;
 }
 
+// A node that does not answer, or is older than wire 3, has nothing. Its return is a change.
+wire::Watched ClusterClient::watch(Keys keys) {
+  constexpr auto kMemory = static_cast<uint8_t>(TierKind::kMemory);
+  map_.refresh_loads();
+  wire::Watched sum{std::vector<uint8_t>(keys.size()), {}};
+  uint64_t epochs = 0;
+  for (const MemberPtr& member : map_.members()) {
+    const auto client = map_.is_local(*member) ? map_.client_of(*member) : nullptr;
+    if (client == nullptr) continue;
+    try {
+      const wire::Watched here = client->watch(keys);
+      for (size_t i = 0; i < keys.size(); ++i) {
+        if (sum.tiers[i] != kMemory && here.tiers[i] != 0) sum.tiers[i] = here.tiers[i];
+      }
+      sum.changed.insert(sum.changed.end(), here.changed.begin(), here.changed.end());
+      sum.anew |= here.anew;
+      epochs += member->node.epoch;
+    } catch (const std::system_error&) {
+      continue;
+    }
+  }
+  sum.anew |= watched_.exchange(epochs) != epochs;
+  return sum;
+}
+
 // A key counts once, however many nodes hold it.
 size_t ClusterClient::apply(KeyOperation operation, Keys keys) {
   if (operation == KeyOperation::kRemove) return remove(keys);

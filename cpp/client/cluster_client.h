@@ -54,6 +54,7 @@ class ClusterClient : public Transport {
                  const CallLimits& limits) override;
   Matched match(Keys keys, size_t skip, uint16_t ranks) override;
   wire::Explained explain(Keys keys, uint16_t ranks) override;
+  wire::Watched watch(Keys keys) override;
   std::vector<bool> exists(Keys keys) override;
   std::vector<bool> match_each(Keys keys) override;
   // It always leases the leading run.
@@ -133,6 +134,7 @@ class ClusterClient : public Transport {
 
   ClusterMap map_;
   Loans loans_;
+  std::atomic<uint64_t> watched_{0};  // the sum of the epochs of the nodes that answered last
   std::atomic<bool> ended_{false};
   std::atomic<const Device*> gpu_{nullptr};
 };

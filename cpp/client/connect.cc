@@ -126,6 +126,7 @@ class LateClient final : public Transport {
   wire::Explained explain(KeySpan keys, uint16_t ranks) override {
     return route(&Transport::explain, keys, ranks);
   }
+  wire::Watched watch(KeySpan keys) override { return route(&Transport::watch, keys); }
   std::vector<bool> exists(KeySpan keys) override { return route(&Transport::exists, keys); }
   std::vector<bool> match_each(KeySpan keys) override {
     return route(&Transport::match_each, keys);

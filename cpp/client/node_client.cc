@@ -2,6 +2,7 @@
 
 #include <algorithm>
 #include <system_error>
+#include "values/placement.h"
 
 #include "gpu/gpu_call.h"
 #include "transfer/copy_blocks.h"
@@ -556,6 +557,15 @@ UsageReport NodeClient::usage() {
 
 wire::Explained NodeClient::explain(KeySpan keys, uint16_t ranks) {
   return ask_wire3<wire::Explained>(*session_, wire::Explain{{keys.begin(), keys.end()}, ranks});
+}
+
+wire::Watched NodeClient::watch(KeySpan keys) {
+  static const uint64_t host = host_id(machine_name());
+  auto watched = ask_wire3<wire::Watched>(
+      *session_, wire::Watch{{keys.begin(), keys.end()}, host, watch_seen_.load()});
+  watch_seen_.store(watched.number);
+  watched.tiers.resize(keys.size());
+  return watched;
 }
 
 wire::DemandIs NodeClient::demand() {

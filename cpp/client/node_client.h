@@ -113,6 +113,7 @@ class NodeClient final : public Transport, public std::enable_shared_from_this<N
                  const CallLimits& limits) override;
   Matched match(std::span<const BlockKey> keys, size_t skip, uint16_t ranks) override;
   wire::Explained explain(KeySpan keys, uint16_t ranks) override;
+  wire::Watched watch(KeySpan keys) override;
   std::vector<bool> exists(std::span<const BlockKey> keys) override;
   std::vector<bool> match_each(std::span<const BlockKey> keys) override;
   std::shared_ptr<LeaseBatch> lookup(std::span<const BlockKey> keys, size_t skip,
@@ -180,6 +181,7 @@ class NodeClient final : public Transport, public std::enable_shared_from_this<N
   std::atomic<uint64_t> views_{0};  // view leases that are not released
   // If the last hit was viewed, the next lookup asks for a view at once and saves a round trip.
   std::atomic<bool> views_likely_{false};
+  std::atomic<uint64_t> watch_seen_{0};
   std::atomic<bool> ended_{false};
 };
 
@@ -187,8 +189,9 @@ class NodeClient final : public Transport, public std::enable_shared_from_this<N
 template <class Answer>
 Answer ask_wire3(NodeSession& session, const auto& message) {
   if (session.handshake_done() && session.wire_version() < 3) {
-    throw std::system_error(std::make_error_code(std::errc::operation_not_supported),
-                            "this node or master is older than 0.3, and knows no causes of misses");
+    throw std::system_error(
+        std::make_error_code(std::errc::operation_not_supported),
+        "this node or master is older than 0.3, and cannot tell that; upgrade it");
   }
   Answer answer;
   if (!session.handshake_done() ||

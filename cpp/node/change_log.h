@@ -6,6 +6,7 @@
 #include "demand/departures.h"
 #include "node/report.h"
 #include "node/stripe.h"
+#include "node/watches.h"
 
 namespace kvstore {
 
@@ -21,7 +22,8 @@ class ChangeLog {
   ChangeLog(const Stripes& stripes, Departures& departures, bool log_evictions)
       : stripes_(stripes), departures_(departures), log_evictions_(log_evictions) {}
 
-  void add(const LockedStripe& stripe, const BlockKey& key, TierKind tier) {
+  void add(const LockedStripe& stripe, const BlockKey& key, const Namespace& space, TierKind tier) {
+    watches_.add(space, key);
     for (Log& log : logs_[stripe]) {
       if (log.events.size() == kEventsMax) log = {false, {}, std::move(log.departures)};
       if (log.synced) log.events.push_back({key, tier});
@@ -44,12 +46,15 @@ class ChangeLog {
             std::exchange(log.departures, {})};
   }
   void resync(std::optional<size_t> master = std::nullopt) {  // Without a master it means all.
+    if (!master) watches_.lose_all();
     stripes_.for_each([&](const LockedStripe& stripe) {
       for (size_t i = 0; i < kMastersMax; ++i) {
         if (master.value_or(i) == i) logs_[stripe][i] = {};
       }
     });
   }
+
+  Watches& watches() { return watches_; }
 
   // With NodeOptions::log_evictions it also keeps the keys that were evicted from the last tier.
   void add_evicted(const BlockKey& key) {
@@ -72,6 +77,7 @@ class ChangeLog {
   const Stripes& stripes_;
   Departures& departures_;
   const bool log_evictions_;
+  Watches watches_;
   PerStripe<std::array<Log, kMastersMax>> logs_;
   std::mutex mutex_;
   std::vector<BlockKey> evicted_;  // guarded by mutex_

@@ -27,8 +27,9 @@ struct Namespace {
   std::atomic<uint32_t> version{1};
   mutable std::atomic<int64_t> blocks{0}, bytes{0}, pinned_bytes{0}, ssd_bytes{0};
   mutable std::atomic<uint64_t> read_bytes{0}, put_bytes{0}, dram_evictions{0}, ssd_evictions{0};
-  std::atomic<Tenant*> tenant{nullptr};  // It is null until bind().
-  std::string model;                     // It is constant once there is a tenant.
+  mutable std::atomic<bool> watched{false};  // (watches.h)
+  std::atomic<Tenant*> tenant{nullptr};      // It is null until bind().
+  std::string model;                         // It is constant once there is a tenant.
 };
 
 class NamespaceRegistry {

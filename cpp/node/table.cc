@@ -80,7 +80,7 @@ Status BlockTable::insert(Committing& block, bool inherited, EntryRef* leased) {
   const uint32_t content_id = crc32c(0, entry.parts().data(), entry.parts().size_bytes());
   entry.size_class = pool_.commit(block.slot, block.key, block.length, content_id, stripe->ref(id));
   stripe->insert(name.hash, id);
-  log_.add(stripe, block.key, TierKind::kMemory);
+  log_.add(stripe, block.key, space, TierKind::kMemory);
   order_.insert(stripe, id, block.stamp, name.hash, in_tier.has_value());
   adaptive_.insert(stripe, id, block.stamp);
   quotas_.add(stripe, id, space);
@@ -247,7 +247,7 @@ bool BlockTable::remove(const BlockKey& key, const Namespace& space) {
   if (id != kNotHere) {
     drop(stripe, id, Reason::kRemoved);
   } else if (in_tier) {
-    log_.add(stripe, key, TierKind::kNone);
+    log_.add(stripe, key, space, TierKind::kNone);
     log_.add_departure(stripe, key, space, Cause::kRemoved);
     counters_.removals.fetch_add(1, std::memory_order_relaxed);
   }
@@ -278,7 +278,7 @@ void BlockTable::drop(const LockedStripe& stripe, uint32_t id, Reason reason) {
                                          order_.stamp_of(stripe, id), stripe->replicas[id], false);
   if (entry.has(Entry::kHotCopy)) hot_bytes_.fetch_sub(length, std::memory_order_relaxed);
   evicting_.store(evicted, std::memory_order_relaxed);
-  log_.add(stripe, entry.key, demoted ? TierKind::kDisk : TierKind::kNone);
+  log_.add(stripe, entry.key, space, demoted ? TierKind::kDisk : TierKind::kNone);
   if (!demoted) log_.add_departure(stripe, entry.key, space, cause_of(reason));
   if (evicted) space.dram_evictions.fetch_add(1, std::memory_order_relaxed);
   if (!entry.busy()) num_evictable_.fetch_sub(1, std::memory_order_relaxed);

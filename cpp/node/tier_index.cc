@@ -62,7 +62,7 @@ void TierIndex::erase_cleared(const LockedStripe& stripe, const Namespace& space
     if (!block || block->record.version >= space.version.load()) return false;
     count_tier_bytes(space, -tier_->erase(block->ref, true));
     if (stripe->find(stripes_.name(block->record.key, space)) != kNotHere) return true;
-    log_.add(stripe, block->record.key, TierKind::kNone);
+    log_.add(stripe, block->record.key, space, TierKind::kNone);
     log_.add_departure(stripe, block->record.key, space, Cause::kCleared);
     return true;
   });
@@ -86,7 +86,7 @@ bool TierIndex::lose(const TierBlock& block, bool evicted) {
   count_tier_bytes(name.space, -tier_->erase(block.ref, evicted));
   if (evicted) name.space.ssd_evictions.fetch_add(1, std::memory_order_relaxed);
   if (id != kNotHere) return true;
-  log_.add(stripe, name.key, TierKind::kNone);
+  log_.add(stripe, name.key, name.space, TierKind::kNone);
   log_.add_departure(stripe, name.key, name.space, evicted ? Cause::kEvictedSsd : Cause::kCorrupt);
   if (evicted) log_.add_evicted(name.key);
   return true;
@@ -104,7 +104,7 @@ bool TierIndex::restore(TierRef ref, const BlockRecord& record) {
   const LockedStripe stripe = stripes_.lock(name.hash);
   if (record.version != name.space.version.load()) return false;
   if (!refs_[stripe].try_emplace(name.fingerprint(), ref).second) return false;
-  log_.add(stripe, record.key, TierKind::kDisk);
+  log_.add(stripe, record.key, name.space, TierKind::kDisk);
   count_tier_bytes(name.space, static_cast<int64_t>(record.length));
   return true;
 }

@@ -198,6 +198,24 @@ wire::Explained LocalTransport::explain(KeySpan keys, uint16_t ranks) {
   return why;
 }
 
+// The changes are taken first, so that whatever happens after a key was looked at is in the next.
+wire::Watched LocalTransport::watch(KeySpan keys) {
+  Blocks& blocks = node_->blocks();
+  const std::lock_guard lock(watch_mutex_);
+  if (changes_ == nullptr) changes_ = blocks.change_log.watches().begin(session_->space());
+  auto [anew, changed] = blocks.change_log.watches().take(changes_.get());
+  wire::Watched watched{std::vector<uint8_t>(keys.size()), std::move(changed), anew,
+                        ++num_watches_};
+  for (size_t i = 0; i < keys.size(); ++i) {
+    const BlockName name = blocks.stripes.name(keys[i], session_->space());
+    const auto [stripe, id] = blocks.stripes.find(name);  // A change is logged under this lock.
+    const bool demoted = id == kNotHere && blocks.tier_index.find(stripe, name);
+    const TierKind tier = id != kNotHere ? TierKind::kMemory : TierKind::kNone;
+    watched.tiers[i] = static_cast<uint8_t>(demoted ? TierKind::kDisk : tier);
+  }
+  return watched;
+}
+
 std::vector<bool> LocalTransport::exists(KeySpan keys) {
   std::vector<bool> held(keys.size());
   const Blocks& blocks = node_->blocks();

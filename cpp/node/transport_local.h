@@ -52,6 +52,7 @@ class LocalTransport final : public Transport {
                  const CallLimits& limits) override;
   Matched match(KeySpan keys, size_t skip, uint16_t ranks) override;
   wire::Explained explain(KeySpan keys, uint16_t ranks) override;
+  wire::Watched watch(KeySpan keys) override;
   std::vector<bool> exists(KeySpan keys) override;
   std::shared_ptr<LeaseBatch> lookup(KeySpan keys, size_t skip, bool run) override;
   // Blocks in the SSD tier are promoted first, until the deadline.
@@ -102,6 +103,9 @@ class LocalTransport final : public Transport {
   const std::shared_ptr<Node> node_;
   const std::shared_ptr<Session> session_;
   const std::shared_ptr<Demand::Space> demand_;
+  std::mutex watch_mutex_;  // It guards the next two, since a peer may break the rule.
+  std::shared_ptr<Watches::Changes> changes_;
+  uint64_t num_watches_ = 0;
 };
 
 }  // namespace kvstore

@@ -364,6 +364,15 @@ py::bytes Store::exists(const py::buffer& keys) {
   return {std::string(held.begin(), held.end())};
 }
 
+py::tuple Store::watch(const py::buffer& keys) {
+  const Call call(*this);
+  const std::vector<BlockKey> wanted = to_keys(keys);
+  const wire::Watched watched = without_gil_if(true, [&] { return transport_->watch(wanted); });
+  const auto* const changed = reinterpret_cast<const char*>(watched.changed.data());
+  return py::make_tuple(py::bytes(std::string(watched.tiers.begin(), watched.tiers.end())),
+                        py::bytes(changed, watched.changed.size() * kKeyBytes), watched.anew);
+}
+
 uint32_t Store::clear() {
   const Call call(*this);
   return without_gil_if(true, [&] { return transport_->clear(0); });
@@ -473,6 +482,7 @@ PYBIND11_MODULE(_core, m) {
       .def("get", &Store::get)
       .def("match", &Store::match)
       .def("exists", &Store::exists)
+      .def("watch", &Store::watch)
       .def("remove", applies(KeyOperation::kRemove))
       .def("touch", applies(KeyOperation::kTouch))
       .def("pin",

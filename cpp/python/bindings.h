@@ -205,6 +205,7 @@ class Store {
   pybind11::tuple get(const pybind11::buffer& keys, const Buffers& buffers, int64_t timeout_ns);
   pybind11::object match(const pybind11::buffer& keys, size_t skip, uint16_t ranks);
   pybind11::bytes exists(const pybind11::buffer& keys);
+  pybind11::tuple watch(const pybind11::buffer& keys);
   size_t apply(KeyOperation operation, const pybind11::buffer& keys);
   uint32_t clear();
   pybind11::list list();

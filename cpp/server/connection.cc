@@ -24,9 +24,10 @@ constexpr Nanos kExpiryGrace = 1'000 * kMillisecond;      // for the request tha
 bool is_for_tenants(wire::Type type) {
   using enum wire::Type;
   static constexpr wire::Type kAllowed[] = {
-      kMatch, kExists, kReserve, kReserveMore, kWrite,  kCommit, kPut,      kLookup,  kRedeem,
-      kGet,   kRead,   kRelease, kMakeView,    kTicket, kVerify, kComplain, kApply,   kClear,
-      kList,  kUsage,  kLeave,   kSettle,      kLocate, kNodes,  kCall,     kExplain, kDemand};
+      kMatch,  kExists,   kReserve, kReserveMore, kWrite,   kCommit,   kPut,
+      kLookup, kRedeem,   kGet,     kRead,        kRelease, kMakeView, kTicket,
+      kVerify, kComplain, kApply,   kClear,       kList,    kUsage,    kLeave,
+      kSettle, kLocate,   kNodes,   kCall,        kExplain, kDemand,   kWatch};
   return std::ranges::count(kAllowed, type) > 0;
 }
 

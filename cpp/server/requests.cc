@@ -10,6 +10,7 @@
 #include "server/replies.h"
 #include "server/requests_demand.h"
 #include "values/crc32c.h"
+#include "values/placement.h"
 
 namespace kvstore {
 namespace {
@@ -216,6 +217,16 @@ Outcome match(const RequestContext& context, const wire::Match& message) {
 Outcome explain(const RequestContext& context, const wire::Explain& message) {
   if (message.ranks == 0) return refused("a question that asks no rank");
   return answer_with(context.store->explain(message.keys, message.ranks));
+}
+
+Outcome watch(const RequestContext& context, const wire::Watch& message) {
+  static const uint64_t host = host_id(machine_name());
+  if (message.host != host)
+    return answer_with(
+        wire::Watched{std::vector<uint8_t>(message.keys.size()), {}, message.seen != 0});
+  wire::Watched watched = context.store->watch(message.keys);
+  watched.anew |= watched.number != message.seen + 1;  // An answer was lost.
+  return answer_with(watched);
 }
 
 Outcome exists(const RequestContext& context, const wire::Exists& message) {
@@ -458,7 +469,8 @@ Outcome serve(const RequestContext& context, const wire::FrameHeader& header,
   static const Handlers& handlers = *handlers_of(  // lives as long as any thread
       match, exists, serve_reserve, serve_reserve_more, serve_write, serve_commit, serve_put,
       lookup, redeem, get, read, release, make_view, ticket, verify, complain, apply, clear, list,
-      usage, audit, leave, settle, serve_reach, serve_fetch, serve_pull, serve_drain, explain);
+      usage, audit, leave, settle, serve_reach, serve_fetch, serve_pull, serve_drain, explain,
+      watch);
   const bool carries = header.type == wire::Type::kWrite || header.type == wire::Type::kPut;
   if (!carries && header.payload_bytes > 0) return refused("a payload where none belongs");
   const auto type = static_cast<size_t>(header.type);

@@ -242,6 +242,9 @@ class KeyCalls {
   virtual std::vector<bool> match_each(KeySpan keys) { return exists(keys); }
   // Says where the leading run ends, and why. Unlike a match, it is not counted.
   virtual wire::Explained explain(KeySpan keys, uint16_t ranks) = 0;
+  // Returns the keys' tiers on this host, and the keys whose tier there has changed since the last
+  // call. REQUIRES: one caller at a time.
+  virtual wire::Watched watch(KeySpan keys) = 0;
   virtual size_t apply(KeyOperation operation, KeySpan keys) = 0;  // Returns how many were stored.
   // Has a cluster copy the blocks to the node at this address, or without one until they have their
   // replicas, and waits until the deadline. Returns how many are there then.

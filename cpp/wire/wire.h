@@ -112,8 +112,10 @@ enum class Type : uint16_t {
   kDemandIs,
   kRecord,
   kRecorded,
+  kWatch,
+  kWatched,
 };
-inline constexpr uint16_t kTypesEnd = static_cast<uint16_t>(Type::kRecorded) + 1;
+inline constexpr uint16_t kTypesEnd = static_cast<uint16_t>(Type::kWatched) + 1;
 inline uint16_t first_version(Type type) {
   if (type >= Type::kSessions) return 3;
   return type >= Type::kPull ? 2 : 1;

@@ -70,6 +70,24 @@ struct Held {
   void fields(auto& c) { c.list(held, kBatchBlocksMax); }
 };
 
+// Wire 3: the tiers of these keys, and the namespace's keys whose tier has changed since the
+// session's last Watch. A node on another host than the client's answers that it has nothing.
+struct Watch {
+  static constexpr Type kType = Type::kWatch;
+  std::vector<BlockKey> keys;
+  uint64_t host = 0;
+  uint64_t seen = 0;  // the number of the last answer that the client has got
+  void fields(auto& c) { c.list(keys)(host)(seen); }
+};
+struct Watched {
+  static constexpr Type kType = Type::kWatched;
+  std::vector<uint8_t> tiers;  // a TierKind for each key
+  std::vector<BlockKey> changed;
+  bool anew = false;  // Changes are lost, so any key may have changed.
+  uint64_t number = 0;
+  void fields(auto& c) { c.list(tiers, kBatchBlocksMax).list(changed)(anew)(number); }
+};
+
 // A put's reservation; in kPut the blocks' bytes follow as payload. The client names the attempt,
 // so that it can give up what it never heard the answer of.
 struct Reserve {

@@ -28,7 +28,7 @@ from vllm.distributed.kv_transfer.kv_connector.v1.base import (
 )
 
 from kvstore.integrations.vllm_blocks import check_cacheable, fails_by_page
-from kvstore.integrations.vllm_hooks import guard_pages, watch_adapters, watch_engine
+from kvstore.integrations.vllm_hooks import guard_pages, watch_adapters, watch_engine, watch_resets
 from kvstore.integrations.vllm_options import read_options
 from kvstore.integrations.vllm_plan import Move, Plan, Report
 from kvstore.integrations.vllm_reports import Metrics, Stats
@@ -69,6 +69,8 @@ class KvstoreConnector(KVConnectorBase_V1, SupportsHMA):
 
     def bind_gpu_block_pool(self, gpu_block_pool: Any) -> None:
         self._scheduler.block_pool = gpu_block_pool
+        if self._scheduler.events:
+            watch_resets(gpu_block_pool, self._scheduler.events)
 
     def on_new_request(self, request: Any) -> None:
         self._scheduler.begin(request)

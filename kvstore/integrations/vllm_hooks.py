@@ -13,6 +13,7 @@ from typing import Any, Final, Protocol
 
 from vllm.logger import init_logger
 
+from kvstore.integrations.vllm_events import SaveEvents
 from kvstore.integrations.vllm_lora_worker import DIGESTS
 from kvstore.integrations.vllm_plan import Plan
 from kvstore.integrations.vllm_versions import WeightVersion
@@ -48,6 +49,7 @@ class Tier(Watcher, Protocol):
     def on_match(self, request: Any) -> None: ...
 
 
+_events: weakref.WeakKeyDictionary[Any, SaveEvents] = weakref.WeakKeyDictionary()
 _tiers: weakref.WeakSet[Tier] = weakref.WeakSet()
 _schedulers: weakref.WeakSet[Watcher] = weakref.WeakSet()
 _workers: weakref.WeakSet[Worker] = weakref.WeakSet()
@@ -61,6 +63,19 @@ def watch_engine(scheduler: Watcher) -> None:
     _wrap(*_CORE, "set_weight_version", _with_version)
     _wrap(*_CORE, "reset_encoder_cache", _with_encoder_reset)
     _hook(_MULTI, "MultiConnector", "on_new_request", _before_shared_request)
+
+
+def watch_resets(block_pool: Any, events: SaveEvents) -> None:
+    """Tells the events when vLLM sends AllBlocksCleared, which routers apply to every medium."""
+    _events[block_pool] = events
+    _wrap("vllm.v1.core.block_pool", "BlockPool", "reset_prefix_cache", _with_pool_reset)
+
+
+def _with_pool_reset(plain: Callable[..., Any], block_pool: Any, *given: Any, **named: Any) -> Any:
+    done = plain(block_pool, *given, **named)
+    if done and block_pool in _events:
+        _events[block_pool].on_cleared()
+    return done
 
 
 def watch_offloading(tier: Tier) -> None:

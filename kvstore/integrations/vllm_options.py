@@ -30,6 +30,7 @@ _OWN: Final = (
     "load",
     "layerwise",
     "handover_s",
+    "kv_events",
     "model",
     "weights",
     "draft",
@@ -57,6 +58,7 @@ class Options:
     draft: str
     fixed_weights: bool
     run: str
+    kv_events: str = "host"
 
     def check_store(self) -> None:
         """Raises for a bad address or a wrong token now, while the engine is still starting."""
@@ -107,7 +109,14 @@ def read_options(vllm_config: Any) -> Options:
         draft=_draft(vllm_config, options.text("draft")),
         fixed_weights=options.flag("fixed_weights"),
         run=read_run(options),
+        kv_events=_kv_events(options.text("kv_events", "host")),
     )
+
+
+def _kv_events(kind: str) -> str:
+    if kind not in ("host", "saves"):
+        raise InvalidArgument(f'"kv_events" is {kind!r}; it is "host" or "saves"')
+    return kind
 
 
 def _draft(vllm_config: Any, draft: str) -> str:

@@ -1,19 +1,14 @@
-"""What vLLM tells others about the store: counts for its log and Prometheus, and KV events."""
+"""What vLLM tells others about the store: counts for its log and Prometheus."""
 
 from __future__ import annotations
 
 import time
 from typing import Any, Final
 
-from vllm.distributed.kv_events import MEDIUM_STORAGE, BlockStored
 from vllm.distributed.kv_transfer.kv_connector.v1.metrics import (
     KVConnectorPromMetrics,
     KVConnectorStats,
 )
-from vllm.v1.core.kv_cache_utils import maybe_convert_block_hash, to_event_extra_keys
-from vllm.v1.kv_cache_interface import get_kv_cache_spec_kind, get_kv_cache_spec_sliding_window
-
-from kvstore.integrations.vllm_keys import extra_keys
 
 _COUNTS: Final = {
     "blocks_asked_for": "Blocks whose load from the store was begun, over all ranks.",
@@ -134,49 +129,3 @@ class Throttle:
             return False
         self._next_s[kind] = now + self._seconds
         return True
-
-
-class Events:
-    """Blocks are announced once every worker has saved them. The scheduler's thread."""
-
-    def __init__(self, kv_cache_config: Any) -> None:
-        self._specs = [group.kv_cache_spec for group in kv_cache_config.kv_cache_groups]
-        self._hash_tokens = kv_cache_config.hash_block_size or self._specs[0].block_size
-        self._expected: dict[int, list[BlockStored]] = {}
-        self._ready: list[BlockStored] = []
-
-    def expect(self, save: int, request: Any, blocks: list[tuple[int, range]]) -> None:
-        """`blocks`: the number of one of vLLM's groups, and its blocks that are being saved."""
-        self._expected[save] = [self._event(request, *each) for each in dict.fromkeys(blocks)]
-
-    def _event(self, request: Any, group: int, blocks: range) -> BlockStored:
-        """Routers know blocks by vLLM's own hashes, not by the store's keys."""
-        spec, adapter = self._specs[group], request.lora_request
-        size = spec.block_size
-
-        def hash_of(block: int) -> Any:
-            last = (block + 1) * size // self._hash_tokens - 1
-            return maybe_convert_block_hash(request.block_hashes[last])
-
-        return BlockStored(
-            block_hashes=[hash_of(block) for block in blocks],
-            parent_block_hash=hash_of(blocks.start - 1) if blocks.start else None,
-            token_ids=request.all_token_ids[blocks.start * size : blocks.stop * size],
-            block_size=size,
-            lora_id=adapter.adapter_id if adapter else None,
-            lora_name=adapter.name if adapter else None,
-            medium=MEDIUM_STORAGE,
-            extra_keys=to_event_extra_keys(extra_keys(request, blocks, size)),
-            group_idx=group,
-            kv_cache_spec_kind=get_kv_cache_spec_kind(spec).value,
-            kv_cache_spec_sliding_window=get_kv_cache_spec_sliding_window(spec),
-        )
-
-    def ended(self, save: int, *, stored: bool) -> None:
-        events = self._expected.pop(save)
-        if stored:
-            self._ready += events
-
-    def take(self) -> list[BlockStored]:
-        ready, self._ready = self._ready, []
-        return ready

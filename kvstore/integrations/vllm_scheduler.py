@@ -22,6 +22,7 @@ from vllm.platforms import current_platform
 
 import kvstore
 from kvstore.integrations.vllm_blocks import pool_is_empty
+from kvstore.integrations.vllm_events import HostEvents, SaveEvents
 from kvstore.integrations.vllm_handover import Handover, announcement, read_handover
 from kvstore.integrations.vllm_keys import RequestKeys
 from kvstore.integrations.vllm_limits import Limits, read_limits
@@ -29,7 +30,7 @@ from kvstore.integrations.vllm_link import Link
 from kvstore.integrations.vllm_lora_scheduler import Adapter, SchedulerAdapters
 from kvstore.integrations.vllm_options import Options
 from kvstore.integrations.vllm_plan import Move, Plan, Report
-from kvstore.integrations.vllm_reports import IDENTITY, Events, Stats, Throttle
+from kvstore.integrations.vllm_reports import IDENTITY, Stats, Throttle
 from kvstore.integrations.vllm_versions import WeightVersion
 from kvstore.keys import make_keys
 
@@ -96,9 +97,10 @@ class Scheduler:
         self._adapters = SchedulerAdapters(self._link.num_workers)
         self._has_lora = vllm_config.lora_config is not None
         self._on_cpu = current_platform.is_cpu()
-        self.events: Events | None = None
+        self.events: SaveEvents | None = None
         if vllm_config.kv_events_config and vllm_config.kv_events_config.enable_kv_cache_events:
-            self.events = Events(kv_cache_config)
+            kind = SaveEvents if options.kv_events == "saves" else HostEvents
+            self.events = kind(kv_cache_config, self._link)
         self.block_pool: Any = None  # vLLM's, once it is bound
         self.alone = True  # else it is one of a MultiConnector's
         self.model_config: Any = vllm_config.model_config
@@ -280,6 +282,8 @@ class Scheduler:
         if tracked.adapter is not None:
             self._adapters.loads(tracked.adapter)
         self._loads.append(self._move(tracked, tracked.loaded, spans))
+        if self.events:
+            self.events.on_load(request, self._loads[-1])
         return self._loads[-1]
 
     def disk_tokens(self, request: Any, num_tokens: int) -> int:
@@ -436,11 +440,7 @@ class Scheduler:
             plan.saves[number] = self._move(tracked, last, spans)
             self._saves[number] = []
             if self.events:
-                blocks = [
-                    (self._link.groups[each.group][0], range(each.first, each.end))
-                    for each in spans
-                ]
-                self.events.expect(number, tracked.request, blocks)
+                self.events.on_save(number, tracked.request, plan.saves[number])
 
     def _is_snapshot(
         self, tracked: _Tracked, pages: list[int], page: int, tokens: int, size: int
@@ -475,16 +475,18 @@ class Scheduler:
                 del self._saves[number]
                 self._save_failed = False in answers
                 if self.events:
-                    self.events.ended(number, stored=all(answers))
+                    self.events.on_save_end(number, stored=all(answers))
 
     def busy(self) -> bool:
         """Whether the engine shall make further steps though it has no request."""
-        return bool(self._saves) or not self._link.ready
+        return bool(self._saves) or not self._link.ready or bool(self.events and self.events.busy())
 
     # ---- keys
 
     def _on_new_weights(self) -> None:
         self._cache_outdated, self._introduced = True, False
+        if self.events:
+            self.events.on_new_weights()
         for tracked in self._tracked.values():
             tracked.keys = tracked.pending = tracked.match = None  # so running ones save nothing
 
@@ -516,4 +518,6 @@ class Scheduler:
 
     def close(self) -> None:
         """Ends the store, and the private node."""
+        if self.events:
+            self.events.close()
         self._link.close()

@@ -133,6 +133,7 @@ def test_events_and_metrics_tell_what_reached_the_store(tmp_path, node, model, g
     publisher = {"enable_kv_cache_events": True, "endpoint": f"ipc://{tmp_path}/events"}
     options = {"model": model, "tensor_parallel_size": 2, "disable_log_stats": False}
     options["prefix_cache_retention_interval"] = None  # vLLM keeps and announces all blocks, too
+    options["extra"] = {"kv_events": "saves"}
     fields = ("group_idx", "kv_cache_spec_kind", "parent_block_hash", "block_hashes", "token_ids")
     with Engine(tmp_path, node.address, kv_events_config=publisher, **options) as engine:
 

@@ -1,6 +1,8 @@
 """What other connectors and modes need on vLLM's CPU build; see `Engine(prepare=...)`."""
 
+import ctypes
 import runpy
+import subprocess
 import sys
 from pathlib import Path
 from unittest import mock
@@ -11,6 +13,13 @@ import torch
 def fake_cuda_events():
     """vLLM's Mooncake connector records one before each save. A CPU has nothing to wait for."""
     torch.cuda.Event = mock.Mock
+
+
+def move_to_host(boot_id):
+    """From now on this process sees that file as its boot id, as the nodes of pool.py do."""
+    assert ctypes.CDLL(None).unshare(0x20000) == 0  # CLONE_NEWNS
+    subprocess.run(["mount", "--make-rprivate", "/"], check=True)
+    subprocess.run(["mount", "--bind", boot_id, "/proc/sys/kernel/random/boot_id"], check=True)
 
 
 def make_room_for_lmcache():

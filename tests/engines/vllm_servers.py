@@ -33,8 +33,10 @@ def metric(url, name):
 class Server:
     """`vllm serve`, forked like an `Engine`. `options` are its flags, as in max_num_seqs=4."""
 
-    def __init__(self, folder, model, address, extra, core=None, **options):
+    def __init__(self, folder, model, address, extra, core=None, boot_id=None, **options):
         self._process = Engine(folder, model=None)
+        if boot_id:
+            self._process.check(module="vllm_fakes", function="move_to_host", boot_id=boot_id)
         with socket.socket() as probe:
             probe.bind(("127.0.0.1", 0))
             port = probe.getsockname()[1]

@@ -1,0 +1,65 @@
+// The keys of one namespace whose tier has changed, for each session that watches it.
+// Threads: any. Its mutex is taken inside a stripe's.
+#pragma once
+
+#include <utility>
+
+#include "node/namespaces.h"
+
+namespace kvstore {
+
+class Watches {
+ public:
+  struct Changes {
+    bool anew = true;  // Some are lost, so any key may have changed.
+    std::vector<BlockKey> keys;
+  };
+  // It ends with its last owner. If the namespace has too many it is null, which is always `anew`.
+  std::shared_ptr<Changes> begin(const Namespace& space) {
+    auto changes = std::make_shared<Changes>();
+    const std::lock_guard lock(mutex_);
+    auto& all = by_namespace_[space.id];
+    std::erase_if(all, [](const auto& each) { return each.expired(); });
+    if (all.size() == kWatchesMax) return nullptr;
+    all.push_back(changes);
+    space.watched.store(true);
+    return changes;
+  }
+  Changes take(Changes* changes) {
+    const std::lock_guard lock(mutex_);
+    return changes == nullptr ? Changes{} : std::exchange(*changes, {false, {}});
+  }
+
+  void add(const Namespace& space, const BlockKey& key) {
+    if (!space.watched.load(std::memory_order_relaxed)) return;
+    const std::lock_guard lock(mutex_);
+    bool any = false;
+    for (const auto& each : by_namespace_.at(space.id)) {
+      const auto changes = each.lock();
+      any |= changes != nullptr;
+      if (changes == nullptr || changes->anew) continue;
+      try {
+        changes->keys.push_back(key);
+      } catch (const std::bad_alloc&) {
+        *changes = {};
+      }
+      if (changes->keys.size() > kBatchBlocksMax) *changes = {};
+    }
+    space.watched.store(any);
+  }
+  void lose_all() {
+    const std::lock_guard lock(mutex_);
+    for (const auto& [id, all] : by_namespace_) {
+      for (const auto& each : all) {
+        if (const auto changes = each.lock()) *changes = {};
+      }
+    }
+  }
+
+ private:
+  static constexpr size_t kWatchesMax = 64;
+  std::mutex mutex_;  // It guards the next one, and every Changes in it.
+  std::map<NamespaceId, std::vector<std::weak_ptr<Changes>>> by_namespace_;
+};
+
+}  // namespace kvstore

@@ -1,0 +1,99 @@
+"""Real routers follow the KV events of two real engines, each with a node on a host of its own."""
+
+import json
+import subprocess
+import time
+from contextlib import suppress
+from pathlib import Path
+
+from nodes import until
+from peers import ENGINES, NEEDS_PEERS, Program, free_port
+from pool import Pool
+from vllm_engine import MIB, prompts, vllm_environment
+from vllm_servers import NAME, Server, complete, metric, page
+
+pytestmark = NEEDS_PEERS
+ROUTERS = ENGINES / "routers" / "bin" / "python"
+CHATS = 20
+
+
+def start_dynamo(pool, sources):
+    """Returns what selects an engine's URL for a prompt."""
+    words = [ROUTERS, Path(__file__).with_name("dynamo_selection.py"), NAME, *sources]
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
+    process = pool.enter_context(subprocess.Popen(words, env=vllm_environment(), **pipes))
+    pool.callback(process.kill)
+    assert process.stdout.readline() == "ready\n"
+
+    def select(prompt):
+        print(json.dumps(prompt), file=process.stdin, flush=True)
+        return process.stdout.readline().strip()
+
+    return select
+
+
+def start_vllm_router(pool, urls, sources):
+    port = free_port()
+    words = [ROUTERS, "-m", "vllm_router.launch_router", "--host", "127.0.0.1", "--port", port]
+    words += ["--prometheus-host", "127.0.0.1", "--prometheus-port", free_port()]
+    words += ["--worker-startup-check-interval", 1, "--policy", "kv_aware"]
+    words += ["--kv-event-model", NAME, "--worker-urls", *urls]
+    words += [f"--kv-event-source={source}" for source in sources]
+    pool.enter_context(Program(pool.folder, words, vllm_environment()))
+
+    def ready():
+        with suppress(OSError):
+            return bool(page(f"http://127.0.0.1:{port}/health"))
+        return False
+
+    until(ready, 60)
+    return f"http://127.0.0.1:{port}"
+
+
+def test_later_turns_go_to_the_host_that_holds_them(tmp_path):
+    with Pool(tmp_path) as pool:
+        servers, sources = [], []
+        for host in ("near", "far"):
+            pool.node(host, 32)
+            events = {"enable_kv_cache_events": True, "endpoint": f"ipc://{pool.folder}/{host}"}
+            server = Server(
+                tmp_path,
+                "llama",
+                pool.master.address,
+                {"placement": "local"},
+                boot_id=str(tmp_path / f"{host}.boot"),
+                kv_events_config=json.dumps(events),
+                kv_cache_memory_bytes=8 * MIB,
+            )
+            pool.callback(server.kill)
+            servers.append(server)
+            sources.append(f"{server.url}={events['endpoint']}")
+        for server in servers:
+            server.wait()
+        urls = [server.url for server in servers]
+        select, router = start_dynamo(pool, sources), start_vllm_router(pool, urls, sources)
+        time.sleep(2)  # A subscriber of ZeroMQ misses what is sent before it has connected.
+
+        def flood(seed, count, **more):
+            for url in urls:
+                for number in range(count):
+                    complete(
+                        url, prompts(900, seed=seed + number + 50 * urls.index(url))[0], 1, **more
+                    )
+
+        flood(1000, 10)  # The nodes are full.
+        chats = [(urls[number % 2], prompts(330, seed=number)[0]) for number in range(CHATS)]
+        for url, prompt in chats:
+            complete(url, prompt, 1)
+        flood(2000, 3, kv_transfer_params={"max_offload_tokens": 0})  # The engines have forgotten.
+        assert all(node["free_bytes"] == 0 for node in pool.states().values())
+        time.sleep(1)
+
+        by_dynamo = sum(select([*prompt, 7, 8]) == url for url, prompt in chats)
+        by_router = 0
+        for url, prompt in chats:
+            before = metric(url, "vllm:kvstore_blocks_asked_for_total")
+            complete(router, [*prompt, 7, 8], 2)
+            by_router += metric(url, "vllm:kvstore_blocks_asked_for_total") == before + 10
+        print(f"of {CHATS} later turns: {by_dynamo} by Dynamo, {by_router} by vllm-router")
+        assert min(by_dynamo, by_router) >= 0.9 * CHATS
