@@ -7,7 +7,7 @@ the engine knows. A block is in the lowest tier of any of its shards. One thread
 from __future__ import annotations
 
 import itertools
-from collections.abc import Hashable
+from collections.abc import Hashable, Iterable
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -46,11 +46,12 @@ class HostBlocks:
         self._store, self._blocks_max = store, blocks_max
         self._blocks: dict[Hashable, Block] = {}  # the oldest first
         self._by_chain: dict[bytes, tuple[Block, ...]] = {}
-        # These three are sets that keep their order.
+        # These two are sets that keep their order.
         self._absent: dict[Block, None] = {}
         self._unsure: dict[Block, None] = {}
-        self._untold: dict[Block, None] = {}
+        self._untold: dict[Hashable, Block] = {}  # by name, also if it is forgotten
         self._answers = True
+        self._anew = False  # A node has come or gone, and what is absent now may return with it.
 
     def __len__(self) -> int:
         return len(self._blocks)
@@ -58,14 +59,21 @@ class HostBlocks:
     def add(self, block: Block) -> None:
         """It takes the place of a block of its name, and what was told of that."""
         if (known := self._blocks.get(block.name)) is not None:
-            block.tier, block.told = known.tier, known.told
+            block.tier = known.tier
             self._forget(known)
-            self._untold.pop(known, None)
+        if (told := self._untold.pop(block.name, None)) is not None:
+            block.told = told.told
         self._blocks[block.name] = block
         for chain in block.chains():
             self._by_chain[chain] = (*self._by_chain.get(chain, ()), block)
         self._set_tier(block, block.tier)
         self._unsure[block] = None
+
+    def touch(self, names: Iterable[Hashable]) -> None:
+        """They count as added now. Far below the bound the order is not worth the time."""
+        for name in names if 2 * len(self._blocks) > self._blocks_max else ():
+            if name in self._blocks:
+                self._blocks[name] = self._blocks.pop(name)
 
     def _forget(self, block: Block) -> None:
         del self._blocks[block.name]
@@ -83,8 +91,6 @@ class HostBlocks:
 
     def tell_again(self) -> None:
         """Whoever listens has forgotten everything."""
-        for block in self._untold:
-            block.told = ABSENT
         self._untold.clear()
         for block in self._blocks.values():
             block.told = ABSENT
@@ -93,9 +99,9 @@ class HostBlocks:
     def _set_tier(self, block: Block, tier: int) -> None:
         block.tier = tier
         if tier == block.told:
-            self._untold.pop(block, None)
+            self._untold.pop(block.name, None)
         else:
-            self._untold[block] = None
+            self._untold[block.name] = block
 
     def poll(self) -> None:
         """Brings the tiers up to date. While the node does not answer, all blocks are absent.
@@ -135,17 +141,18 @@ class HostBlocks:
             shards = tiers[at : at + len(block.keys) // KEY_BYTES]
             at += len(shards)
             self._set_tier(block, ABSENT if ABSENT in shards else max(shards))
-            if block.tier == ABSENT:
-                self._absent[block] = None
-            else:
+            if block.tier != ABSENT:
                 self._absent.pop(block, None)
+            elif not self._anew:
+                self._absent[block] = None
         self._unsure.clear()
+        self._anew = False
         for answer in answers:
             self._note(answer.changed)
 
     def _note(self, changed: kvstore.Keys | None) -> None:
         if changed is None:
-            self._unsure = dict.fromkeys(self._blocks.values())
+            self._unsure, self._anew = dict.fromkeys(self._blocks.values()), True
             return
         keys = changed.array.tobytes()
         for at in range(0, len(keys), KEY_BYTES):
@@ -154,7 +161,7 @@ class HostBlocks:
 
     def take_changes(self) -> list[tuple[Block, int]]:
         """The blocks whose tier is not the one that was told, each with that one."""
-        changes = [(block, block.told) for block in self._untold]
+        changes = [(block, block.told) for block in self._untold.values()]
         for block, _ in changes:
             block.told = block.tier
         self._untold.clear()

@@ -7,10 +7,11 @@ from __future__ import annotations
 
 import itertools
 import threading
+import time
 from array import array
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Final
 
 import numpy as np
@@ -31,6 +32,8 @@ _log = init_logger("vllm.kvstore")
 _MEDIA: Final = {DRAM: MEDIUM_CPU, SSD: MEDIUM_STORAGE}
 _LOCAL: Final = "LOCAL"
 _POLL_S: Final = 0.1
+_BUSY_S: Final = 1.0  # An engine without requests makes steps for events at most so long.
+_RUN_BLOCKS: Final = 32  # A block that is kept keeps its whole run.
 
 
 @dataclass(slots=True, eq=False)
@@ -44,6 +47,16 @@ class _Run:
     tokens: Sequence[int]
     adapter: Any
     extra: list[Any] | None
+
+    def piece(self, start: int, stop: int) -> _Run:
+        size = self.spec.block_size
+        return replace(
+            self,
+            first=self.first + start,
+            hashes=self.hashes[start : stop + 1],
+            tokens=array("q", self.tokens[start * size : stop * size]),
+            extra=self.extra and self.extra[start:stop],
+        )
 
     def hash_of(self, index: int) -> Any:
         known = self.hashes[index + 1]
@@ -74,6 +87,7 @@ class _Moved:
     run: _Run
     keys: kvstore.Keys
     spans: list[kvstore.Span]
+    hashes: list[Any]  # vLLM's, of the request; it only grows
 
 
 class SaveEvents:
@@ -91,7 +105,8 @@ class SaveEvents:
         for span in move.spans:
             by_blocks[self._link.groups[span.group][0], range(span.first, span.end)].append(span)
         return [
-            _Moved(self._run(request, *at), move.keys, spans) for at, spans in by_blocks.items()
+            _Moved(self._run(request, *at), move.keys, spans, request.block_hashes)
+            for at, spans in by_blocks.items()
         ]
 
     def _run(self, request: Any, group: int, blocks: range) -> _Run:
@@ -150,12 +165,15 @@ class HostEvents(SaveEvents):
         self._moved: list[_Moved] = []
         self._cleared = self._outdated = self._closed = False
         self._asked = self._done = 0  # rounds that the scheduler waits for
+        self._busy_until = 0.0  # It is the scheduler's own.
 
     def on_save_end(self, number: int, *, stored: bool) -> None:
         """The nodes know which of its blocks have arrived."""
+        self._busy_until = time.monotonic() + _BUSY_S
         self._add(self._saves.pop(number, []))
 
     def on_load(self, request: Any, move: Move) -> None:
+        self._busy_until = time.monotonic() + _BUSY_S
         self._add(self._runs(request, move))
 
     def on_cleared(self) -> None:
@@ -184,20 +202,25 @@ class HostEvents(SaveEvents):
         with self._lock:
             ready, self._ready = self._ready, []
         if ready:  # More may have changed meanwhile.
+            self._busy_until = time.monotonic() + _BUSY_S
             self._add([])
         return ready
 
     def busy(self) -> bool:
-        """Whether further steps would have events to tell."""
+        """Whether further steps would have events to tell. Once the engine is idle it stays so,
+        since it may be about to sleep."""
         with self._lock:
-            return bool(self._ready) or (self._done < self._asked and not self._closed)
+            more = bool(self._ready) or self._done < self._asked
+        if not more or time.monotonic() > self._busy_until:
+            self._busy_until = 0.0
+        return self._busy_until > 0
 
     def close(self) -> None:
         with self._lock:
             self._closed = True
         self._wake.set()
         if self._thread is not None:
-            self._thread.join()
+            self._thread.join(_BUSY_S)  # Closing the store ends a longer call.
 
     # ---- the other thread
 
@@ -232,6 +255,9 @@ class HostEvents(SaveEvents):
         for each in moved:
             for block in _blocks_of(each, keys):
                 blocks.add(block)
+            step = each.run.spec.block_size // self._hash_tokens
+            head = each.hashes[step - 1 : each.run.first * step : step]
+            blocks.touch((each.run.group, known) for known in reversed(head))
         try:
             blocks.poll()
         except (kvstore.InvalidArgument, kvstore.NodeRefused) as error:
@@ -245,8 +271,8 @@ class HostEvents(SaveEvents):
 
 
 def _blocks_of(moved: _Moved, keys: GroupKeys) -> Iterator[Block]:
-    run, count = moved.run, len(moved.run.hashes) - 1
-    run.tokens = array("q", run.tokens)
+    """The tail comes first, and so is forgotten first."""
+    count = len(moved.run.hashes) - 1
     shards = [b""] * count
     for span in moved.spans:
         writers = span.writers or [keys.own_size(span.group)] * count
@@ -255,8 +281,10 @@ def _blocks_of(moved: _Moved, keys: GroupKeys) -> Iterator[Block]:
             rows = np.ascontiguousarray(of_size[:, span.first : span.end].swapaxes(0, 1))
             for index in range(count):
                 shards[index] += rows[index].tobytes() if writers[index] == size else b""
-    for index in range(count):
-        yield Block((run.group, run.hashes[index + 1]), shards[index], run, index)
+    for start in reversed(range(0, count, _RUN_BLOCKS)):
+        run = moved.run.piece(start, min(count, start + _RUN_BLOCKS))
+        for index in reversed(range(len(run.hashes) - 1)):
+            yield Block((run.group, run.hashes[index + 1]), shards[start + index], run, index)
 
 
 def _events_of(changes: list[tuple[Block, int]]) -> Iterator[Any]:

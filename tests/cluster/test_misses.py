@@ -211,11 +211,14 @@ def test_older_nodes_and_masters(tmp_path):
 def test_tenants_have_their_own_counts_and_know_nothing_of_each_other(tmp_path):
     with Shared(tmp_path, "--metrics", "127.0.0.1:0") as pool:
         node = pool.node("", 8)
-        pool.set_quotas("bob --dram 0")
+        pool.set_quotas("bob --dram 256KiB")
         alice, bob = pool.of("alice", ALICE), pool.of("bob", BOB)
         for chain in range(16):
             put(alice, chain)
         assert_missed(alice, 0, "evicted_dram")
+        for chain in (2, 3):  # He is beyond his quota, and cannot make room with his own blocks.
+            bob.put(keys_of(bob, chain), bytes_of(chain), timeout=0)
+            bob.pin(keys_of(bob, chain))
         assert not bob.put(keys_of(bob, 1), bytes_of(1), timeout=0).ok
         assert_missed(bob, 1, "refused_quota")
 
@@ -233,7 +236,8 @@ def test_tenants_have_their_own_counts_and_know_nothing_of_each_other(tmp_path):
         line = 'kvstore_tenant_missed_tokens_total{cause="%s",model="pool",tenant="%s"} 256.0'
         assert line % ("evicted_dram", "alice") in metrics
         assert line % ("refused_quota", "bob") in metrics
-        until(lambda: pool.tenants()["alice"]["dram_evictions"] == alice.usage().evictions > 0)
+        evicted = 16 * CHAIN_BLOCKS - len(alice.list())
+        until(lambda: pool.tenants()["alice"]["dram_evictions"] == evicted)
         assert "alice" not in fetch(f"{page_of(pool)}/metrics")
 
         node.kill()

@@ -14,10 +14,12 @@ class Subscriber:
 
     def __init__(self, engine):
         self.engine, self.blocks, self.on_gpu = engine, {}, {}
+        time.sleep(1)  # ZeroMQ drops what is sent before a subscriber has connected.
 
     def listen(self):
-        time.sleep(0.3)  # An idle engine hears of the nodes ten times a second,
-        self.engine.settle()  # and tells it with its next step.
+        time.sleep(0.5)  # An idle engine hears of the nodes ten times a second,
+        self.engine.generate([[5, 6, 7]], tokens=1)  # and tells it with its next request.
+        self.engine.settle()
         for event in self.engine.events():
             if event["type"] == "AllBlocksCleared":
                 self.blocks.clear()

@@ -55,7 +55,7 @@ def test_later_turns_go_to_the_host_that_holds_them(tmp_path):
         servers, sources = [], []
         for host in ("near", "far"):
             pool.node(host, 32)
-            events = {"enable_kv_cache_events": True, "endpoint": f"ipc://{pool.folder}/{host}"}
+            events = {"enable_kv_cache_events": True, "endpoint": "tcp://*:0"}  # on VLLM_HOST_IP
             server = Server(
                 tmp_path,
                 "llama",
@@ -67,9 +67,10 @@ def test_later_turns_go_to_the_host_that_holds_them(tmp_path):
             )
             pool.callback(server.kill)
             servers.append(server)
-            sources.append(f"{server.url}={events['endpoint']}")
         for server in servers:
             server.wait()
+            told = json.loads(page(f"{server.url}/kv_event_sources"))
+            sources.append(f"{server.url}={told['0']['endpoint']}")
         urls = [server.url for server in servers]
         select, router = start_dynamo(pool, sources), start_vllm_router(pool, urls, sources)
         time.sleep(2)  # A subscriber of ZeroMQ misses what is sent before it has connected.

@@ -90,6 +90,13 @@ def test_in_a_cluster_only_the_own_hosts_nodes_count(tmp_path):
         beside.kill()
         assert listener.chains() == {0, 2}
 
+        few = Listener(pool.store(timeout_s=0.5), blocks_max=CHAIN_BLOCKS)
+        few.add(0)
+        until(lambda: few.chains() == {0})
+        with here.paused():
+            assert few.listed() == {}
+        until(lambda: len(few.listed()) == CHAIN_BLOCKS)
+
 
 def test_a_single_node_on_another_host_has_nothing_to_tell(tmp_path):
     with (
@@ -113,6 +120,9 @@ def test_a_block_needs_all_its_shards_and_memory_is_bounded():
         assert (listener.chains(), len(listener.blocks)) == (set(range(4, 12)), 8 * CHAIN_BLOCKS)
         second.remove(keys_of(second, 5))
         assert 5 not in listener.chains()
+        listener.blocks.forget_all()  # What comes again before that is told is no change.
+        listener.add(6, first, second)
+        assert listener.chains() == {6}
         listener.blocks.forget_all()
         assert (listener.listed(), len(listener.blocks)) == ({}, 0)
         second.close()
