@@ -37,7 +37,7 @@ def start_vllm_router(pool, urls, sources):
     words = [ROUTERS, "-m", "vllm_router.launch_router", "--host", "127.0.0.1", "--port", port]
     words += ["--prometheus-host", "127.0.0.1", "--prometheus-port", free_port()]
     words += ["--worker-startup-check-interval", 1, "--policy", "kv_aware"]
-    words += ["--kv-event-model", NAME, "--worker-urls", *urls]
+    words += ["--kv-event-model", NAME, "--kv-event-block-size", 32, "--worker-urls", *urls]
     words += [f"--kv-event-source={source}" for source in sources]
     pool.enter_context(Program(pool.folder, words, vllm_environment()))
 
