@@ -40,9 +40,14 @@ def from_zero(most: float, label: Callable[[float], str], base: int = 10) -> Axi
 
 
 def chart(
-    x: Axis, y: Axis, *series: Sequence[Point], marks: Sequence[tuple[float, str]] = ()
+    x: Axis,
+    y: Axis,
+    *series: Sequence[Point],
+    marks: Sequence[tuple[float, str]] = (),
+    title: str = "",
+    gap: float = math.inf,
 ) -> str:
-    """`marks` are upright lines with a word each."""
+    """`marks` are upright lines with a word each. A line breaks where x jumps by over `gap`."""
 
     def across(value: float) -> float:
         return round(LEFT + x.share(value) * (WIDTH - LEFT - RIGHT), 1)
@@ -54,6 +59,8 @@ def chart(
         return f'<text x="{at_x}" y="{at_y}" text-anchor="{anchor}">{escape(words)}</text>'
 
     parts = [f'<rect width="{WIDTH}" height="{HEIGHT}" fill="#fff"/>']
+    if title:
+        parts.append(text(LEFT, TOP - 4, "start", title))
     for tick in y.ticks:
         parts.append(f'<path d="M{LEFT} {down(tick)}H{WIDTH - RIGHT}" stroke="#e3e6eb"/>')
         parts.append(text(LEFT - 6, down(tick) + 4, "end", y.label(tick)))
@@ -64,10 +71,15 @@ def chart(
         line = f"M{across(value)} {TOP}V{HEIGHT - BOTTOM}"
         parts.append(f'<path d="{line}" stroke="#5b6575" stroke-dasharray="3 3"/>')
         side, anchor = (-4, "end") if x.share(value) > 0.8 else (4, "start")
-        parts.append(text(across(value) + side, TOP + 12 * (row + 1), anchor, word))
+        parts.append(text(across(value) + side, HEIGHT - BOTTOM - 4 - 12 * row, anchor, word))
     for color, points in zip(COLORS, series, strict=False):
-        places = " ".join(f"{across(at)},{down(value)}" for at, value in points)
-        parts.append(f'<polyline points="{places}" fill="none" stroke="{color}" stroke-width="2"/>')
+        steps, last = [], -math.inf
+        for at, value in points:
+            place = f"{across(at)},{down(value)}"
+            steps.append(f"L{place}" if steps and at - last <= gap else f"M{place}h0")
+            last = at
+        line = f'fill="none" stroke="{color}" stroke-width="2" stroke-linecap="round"'
+        parts.append(f'<path d="{"".join(steps)}" {line}/>')
     return (
         f'<svg xmlns="http://www.w3.org/2000/svg" role="img" viewBox="0 0 {WIDTH} {HEIGHT}" '
         f'font-family="system-ui, sans-serif" font-size="11" fill="#5b6575">{"".join(parts)}</svg>'

@@ -24,11 +24,12 @@ CAUSES: Final = {
     "removed": "was removed",
     "cleared": "was cleared with its namespace",
     "corrupt": "was dropped, since its bytes or its disk had failed",
-    "node_away": "is on a node that is away",
+    "node_away": "is on a node that is away, or was lost with it",
     "older_node": "left a node that is too old to say why",
 }
 TIERS: Final = ("dram", "ssd")
 ID_SHOWN: Final = 12
+NO_MATCHES: Final = "no prefix has been matched here; for a cluster, ask its master"
 
 
 def duration_text(seconds: float) -> str:

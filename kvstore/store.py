@@ -301,9 +301,10 @@ class Store:
         Raises NodeUnavailable, and InvalidArgument if the node or master is older than 0.3.
         """
         array, _, _ = self._resolve(keys)
-        blocks, on_disk, cause, *rest = self._native.explain(array, self._ranks(ranks))
+        found = self._native.explain(array, self._ranks(ranks))
+        blocks, on_disk, cause = found[:3]
         named = _core.CAUSES[cause] if blocks < len(array) else ""
-        why = Explanation(blocks, on_disk, named, *rest)
+        why = Explanation(blocks, on_disk, named, *found[3:])
         if why.blocks or why.cause != "not_stored":
             return why
         return replace(why, other_namespaces=other_namespaces(self.spec, self.demand()))

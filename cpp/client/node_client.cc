@@ -2,13 +2,13 @@
 
 #include <algorithm>
 #include <system_error>
-#include "values/placement.h"
 
 #include "gpu/gpu_call.h"
 #include "transfer/copy_blocks.h"
 #include "transfer/gpu_blocks.h"
 #include "transfer/gpu_staging.h"
 #include "values/crc32c.h"
+#include "values/placement.h"
 
 namespace kvstore {
 namespace {

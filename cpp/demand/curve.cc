@@ -27,9 +27,9 @@ uint64_t sample_name(const BlockKey& key, uint64_t seed) {
 
 // ---- samples -----------------------------------------------------------------------------------
 
-void Curve::add(std::span<const BlockKey> keys, uint64_t seed, Nanos now) {
+void Curve::add(std::span<const BlockKey> keys, size_t hits, uint64_t seed, Nanos now) {
   const unsigned shift = shift_.load(std::memory_order_relaxed);
-  wire::SampledMatch match{now, seed, keys.size(), {}};
+  wire::SampledMatch match{now, seed, keys.size(), keys.size() - hits, {}};
   for (const BlockKey& key : keys) {
     if (!is_sampled(lot_of(key), shift)) [[likely]]
       continue;
@@ -38,10 +38,12 @@ void Curve::add(std::span<const BlockKey> keys, uint64_t seed, Nanos now) {
   }
   if (match.keys.size() > kUnlikely + 4 * (keys.size() >> shift)) return;  // They are not random.
   if (match.keys.empty()) {
-    blocks_.fetch_add(keys.size(), std::memory_order_relaxed);
+    blocks_.fetch_add(match.blocks, std::memory_order_relaxed);
+    missed_.fetch_add(match.missed, std::memory_order_relaxed);
     return;
   }
   match.blocks += blocks_.exchange(0, std::memory_order_relaxed);
+  match.missed += missed_.exchange(0, std::memory_order_relaxed);
   const std::lock_guard lock(mutex_);
   if (shared_ && num_in_outbox_ + match.keys.size() <= wire::kSamplesMax) {
     outbox_.push_back(match);
@@ -127,6 +129,15 @@ void Curve::run() {
 void Curve::step(std::vector<wire::SampledMatch> arrived, bool overloaded, Nanos now) {
   const Holdings::Size size = holdings_.size();
   departures_.fit(size.blocks);
+  std::unique_lock lock(mutex_);
+  const auto bytes_before = static_cast<double>(published_.dram_bytes + published_.ssd_bytes);
+  lock.unlock();
+  // What was counted is of other sizes if nodes have come or gone.
+  const auto bytes = static_cast<double>(size.dram_bytes + size.ssd_bytes);
+  if (std::abs(bytes - bytes_before) > bytes / 8) {
+    for (const auto& shadow : shadows_) shadow->misses = 0;
+    asked_ = really_missed_ = window_ = 0;
+  }
   // The SSD tier evicts by age, whatever the policy of DRAM.
   const PolicyKind policy = size.ssd_bytes > size.dram_bytes ? PolicyKind::kLru : size.policy;
   if (shadows_.empty() || policy != policy_) restart(size, policy, now);
@@ -160,7 +171,7 @@ void Curve::restart(const Holdings::Size& size, PolicyKind policy, Nanos now) {
   while (shadows_.size() < kFactors.size())
     shadows_.push_back(std::unique_ptr<Shadow>(new Shadow{PolicyCache(policy, kHeldMax)}));
   policy_ = policy;
-  asked_ = window_ = 0;
+  asked_ = really_missed_ = window_ = 0;
   began_ = faded_ = now;
   put_bytes_before_ = size.put_bytes;
   evicted_before_ = departures_.num_evicted();
@@ -222,6 +233,7 @@ void Curve::replay(const wire::SampledMatch& match) {
     if (is_sampled(lot_of(key), shift)) names.push_back(sample_name(key, match.seed));
   }
   asked_ += static_cast<double>(match.blocks);
+  really_missed_ += static_cast<double>(match.missed);
   if (names.empty()) return;
   const auto microseconds = static_cast<uint64_t>(std::max<Nanos>(0, match.time - began_) / 1000);
   for (const auto& shadow : shadows_) {
@@ -229,6 +241,28 @@ void Curve::replay(const wire::SampledMatch& match) {
     shadow->misses += static_cast<double>((names.size() - used.hits) << shift);
     shadow->filled |= !used.evicted.empty();
   }
+}
+
+// A real store hits as a somewhat smaller cache does, since its nodes leave gaps in chains. So the
+// curve slides along the sizes until it meets today's real ratio, but by a fifth at most: what is
+// missed beyond that has other causes.
+Curve::Ratios Curve::calibrated(Ratios ratios) const {
+  constexpr size_t kToday = 2;
+  constexpr double kSlideMax = 0.3;  // of the way to the next point
+  const double real = 1 - really_missed_ / asked_;
+  const bool down = real < ratios[kToday];
+  Ratios next;
+  for (size_t i = 0; i < ratios.size(); ++i) {
+    const double smaller = i == 0 ? ratios[0] / 2 : ratios[i - 1];
+    next[i] = down ? smaller : ratios[std::min(i + 1, ratios.size() - 1)];
+  }
+  if (next[kToday] == ratios[kToday]) return ratios;
+  const double slide =
+      std::clamp((real - ratios[kToday]) / (next[kToday] - ratios[kToday]), 0.0, kSlideMax);
+  // Where the curve is flat at today's size, a small difference says nothing of the sizes.
+  const double trust = std::min(1.0, std::abs(next[kToday] - ratios[kToday]) / 0.05);
+  for (size_t i = 0; i < ratios.size(); ++i) ratios[i] += trust * slide * (next[i] - ratios[i]);
+  return ratios;
 }
 
 void Curve::publish(const Holdings::Size& size, Nanos now) {
@@ -244,16 +278,19 @@ void Curve::publish(const Holdings::Size& size, Nanos now) {
                         static_cast<int64_t>(window_),
                         static_cast<uint8_t>(shift_.load())};
   const auto bytes = static_cast<double>(size.dram_bytes + size.ssd_bytes);
-  for (size_t i = 0; i < shadows_.size(); ++i) {
-    Shadow& shadow = *shadows_[i];
-    if (capacity_ > 0 && asked_ > 0 && bytes > 0) {
-      const double hits = std::max(0.0, 1 - shadow.misses / asked_);
+  if (capacity_ > 0 && asked_ > 0 && bytes > 0) {
+    Ratios ratios;
+    for (size_t i = 0; i < ratios.size(); ++i)
+      ratios[i] = std::max(0.0, 1 - shadows_[i]->misses / asked_);
+    ratios = calibrated(ratios);
+    for (size_t i = 0; i < ratios.size(); ++i) {
       curve.points.push_back({static_cast<uint64_t>(kFactors[i] * bytes),
-                              static_cast<uint32_t>(hits * 1e6), shadow.filled});
+                              static_cast<uint32_t>(ratios[i] * 1e6), shadows_[i]->filled});
     }
-    shadow.misses *= keep;
   }
+  for (const auto& shadow : shadows_) shadow->misses *= keep;
   asked_ *= keep;
+  really_missed_ *= keep;
   const std::lock_guard lock(mutex_);
   published_ = std::move(curve);
 }

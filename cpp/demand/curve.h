@@ -31,7 +31,7 @@ class Curve {
   ~Curve() { stop(); }
   void stop();  // Afterwards it no longer looks at the holdings.
 
-  void add(std::span<const BlockKey> keys, uint64_t seed, Nanos now);
+  void add(std::span<const BlockKey> keys, size_t hits, uint64_t seed, Nanos now);
   wire::Samples take_samples(Nanos now);
   void hear(const wire::Samples& samples, Nanos now);
   wire::LiveCurve read() const;
@@ -39,6 +39,7 @@ class Curve {
  private:
   static constexpr std::array kFactors = {0.25, 0.5, 1.0, 2.0, 4.0, 8.0};
   static constexpr unsigned kShiftMax = 24;
+  using Ratios = std::array<double, kFactors.size()>;
   struct Shadow {
     PolicyCache cache;
     double misses = 0;
@@ -57,13 +58,14 @@ class Curve {
   void measure(const Holdings::Size& size, size_t held);
   void choose_shift(size_t held, bool overloaded, Nanos now);
   void replay(const wire::SampledMatch& match);
+  Ratios calibrated(Ratios ratios) const;
   void publish(const Holdings::Size& size, Nanos now);
 
   const Holdings& holdings_;
   Departures& departures_;
   const bool shared_;
   std::atomic<unsigned> shift_{0}, wish_{0};
-  std::atomic<uint64_t> blocks_{0};  // asked for since the last sampled match
+  std::atomic<uint64_t> blocks_{0}, missed_{0};  // since the last sampled match
 
   mutable std::mutex mutex_;
   // Guarded by mutex_.
@@ -80,8 +82,8 @@ class Curve {
   std::unordered_map<uint64_t, Seen> seen_;  // the sampled keys that are held, or may soon be
   std::vector<std::unique_ptr<Shadow>> shadows_;
   PolicyKind policy_ = PolicyKind::kLru;
-  double capacity_ = 0;            // today's size in matched blocks; zero while it is not known
-  double asked_ = 0, window_ = 0;  // These fade, as the misses do.
+  double capacity_ = 0;  // today's size in matched blocks; zero while it is not known
+  double asked_ = 0, really_missed_ = 0, window_ = 0;  // These fade, as the misses do.
   bool full_ = false;
   Nanos began_ = 0, faded_ = 0, raised_ = 0;
   uint64_t put_bytes_before_ = 0, evicted_before_ = 0;

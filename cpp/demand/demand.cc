@@ -37,7 +37,7 @@ void Demand::count(Space& space, Keys keys, size_t hits, size_t on_disk, Nanos n
     add(space.missed[static_cast<size_t>(why.cause)], why.departed);
     add(space.missed[static_cast<size_t>(Cause::kNotStored)], keys.size() - hits - why.departed);
   }
-  curve.add(keys, space.seed, now);
+  curve.add(keys, hits, space.seed, now);
   recorder.add(keys, space.digest, space.seed, now);
 }
 

@@ -48,12 +48,12 @@ Holdings::Size ClusterHoldings::size() const {
   std::array<uint64_t, std::size(kPolicies)> by_policy{};
   const std::lock_guard lock(mutex_);
   for (const auto& [number, node] : nodes_) {
-    if (node.silent) continue;
     sum.dram_bytes += node.size.dram_bytes;
     sum.ssd_bytes += node.size.ssd_bytes;
     sum.used_bytes += node.size.used_bytes;
     by_policy[static_cast<size_t>(node.size.policy)] += node.size.dram_bytes;
   }
+  if (any_silent()) sum.used_bytes = 0;  // So the curve keeps the size that it has measured.
   sum.policy = static_cast<PolicyKind>(std::ranges::max_element(by_policy) - by_policy.begin());
   return sum;
 }

@@ -77,14 +77,14 @@ struct DemandIs {
 struct SampledMatch {
   int64_t time = 0;  // It is relative to the sending, and so not positive.
   uint64_t seed = 0;
-  uint64_t blocks = 0;  // asked for since the sampled match before
+  uint64_t blocks = 0, missed = 0;  // of all matches since the sampled one before
   std::vector<BlockKey> keys;
-  void fields(auto& c) { c(time)(seed)(blocks).list(keys); }
+  void fields(auto& c) { c(time)(seed)(blocks)(missed).list(keys); }
 };
 struct Samples {
   uint8_t shift = 0;  // the least that the sender wants
   std::vector<SampledMatch> matches;
-  void fields(auto& c) { c(shift).list(matches, kSamplesMax, 28); }
+  void fields(auto& c) { c(shift).list(matches, kSamplesMax, 36); }
 };
 
 // The first of a session begins a recording, and each returns the matches since the last.

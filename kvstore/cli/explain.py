@@ -15,12 +15,13 @@ from rich.text import Text
 
 import kvstore
 from kvstore import _core
-from kvstore.cli.shared import ClusterToken, Json, exits, print_json
+from kvstore.cli.shared import ClusterToken, Json, exits, note, print_json
 from kvstore.cli.tenants import ASK_S, MASTER
 from kvstore.config import parse_token, show
 from kvstore.demand import (
     CAUSES,
     ID_SHOWN,
+    NO_MATCHES,
     Demand,
     Explanation,
     NamespaceDemand,
@@ -28,10 +29,9 @@ from kvstore.demand import (
     difference_text,
     differences,
 )
-from kvstore.errors import InvalidArgument
+from kvstore.errors import InvalidArgument, NodeRefused, NodeUnavailable
 from kvstore.group_match import WRITER_SIZES
 from kvstore.groups import shard_keys
-from kvstore.remote import first_answer
 from kvstore.text import encoding_of
 
 TOKENS_BYTES_MAX: Final = 64 << 20
@@ -42,10 +42,18 @@ Server = Annotated[
 
 
 def demand_at(servers: str, token: bytes) -> Demand:
-    """Of the first that answers. Raises NodeUnavailable and NodeRefused."""
-    return first_answer(
-        servers, lambda one: demand_of(_core.DemandLink(one, token, ASK_S * 10**9).demand())
-    )
+    """Of the one whose curve has seen the most. Raises NodeUnavailable and NodeRefused."""
+    answers, reasons = [], []
+    for server in [servers] if "/" in servers else servers.split(","):
+        try:
+            answers.append(
+                demand_of(_core.DemandLink(server.strip(), token, ASK_S * 10**9).demand())
+            )
+        except (NodeUnavailable, NodeRefused) as error:  # noqa: PERF203 - each is a round trip
+            reasons.append(error)
+    if not answers:
+        raise type(reasons[0])("; ".join(map(str, reasons)))
+    return max(answers, key=lambda demand: demand.curve.blocks)
 
 
 def explain_command(
@@ -84,7 +92,7 @@ def explain_command(
     \b
     Examples:
       kvstore explain
-      kvstore explain 127.0.0.1:7400 --tokens prompt.json
+      kvstore explain 10.0.0.1:7500 --tokens prompt.json
       curl -s localhost:8000/tokenize --json '{"prompt": "..."}' \\
         | kvstore explain --tokens -
     """
@@ -108,6 +116,8 @@ def explain_command(
             raise InvalidArgument(
                 f"there are {len(spaces)} namespaces; connect an engine, or choose by --namespace"
             )
+        if not everything.tokens:
+            note(f"warning: {NO_MATCHES}")
         sizes = WRITER_SIZES if world_size is None else (world_size,)
         found = {space.id: _explain(server, token, space, ids, sizes) for space in spaces}
     if as_json:
@@ -205,7 +215,7 @@ def _print_demand(demand: Demand, as_json: bool) -> None:
         print_json({**demand_fields(demand), "warnings": split_warnings(demand)})
         return
     if not demand.tokens:
-        print("No prefix has been matched yet.")
+        print(f"{NO_MATCHES.capitalize()}.")
     for space in sorted(demand.namespaces, key=lambda each: -each.tokens):
         if not space.tokens:
             continue

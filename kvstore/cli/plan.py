@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import signal
 import time
 from collections.abc import Iterator
@@ -14,7 +15,7 @@ import typer
 from rich.console import Console
 from rich.table import Table
 
-from kvstore import _core, charts
+from kvstore import charts
 from kvstore.cli.explain import demand_at
 from kvstore.cli.shared import (
     ClusterToken,
@@ -26,9 +27,10 @@ from kvstore.cli.shared import (
     print_json,
     progress_bar,
 )
-from kvstore.cli.tenants import ASK_S, MASTER, each_master
+from kvstore.cli.tenants import MASTER, each_master
 from kvstore.config import POLICIES, parse_bytes, parse_seconds, parse_token, size_text
-from kvstore.errors import InvalidArgument, NodeUnavailable
+from kvstore.demand import duration_text
+from kvstore.errors import InvalidArgument
 from kvstore.replay.record import Recording
 from kvstore.replay.workload import Request, read_trace, write_trace
 from kvstore.sim.plan import (
@@ -42,6 +44,7 @@ from kvstore.sim.plan import (
 )
 
 BAR_WIDTH: Final = 12
+SHORT_PROMPT_TOKENS: Final = 4096
 
 
 def _option(metavar: str, words: str) -> Any:
@@ -109,6 +112,8 @@ def plan_command(
                 )
             demand = demand_at(connect or MASTER, parse_token(token_file))
             plan = plan_of_store(demand, on_ssd=ssd_price is not None)
+        elif re.fullmatch(r"[^/]+:\d+", trace) and not Path(trace).exists():
+            raise InvalidArgument(f"{trace} is no trace; name a running store by --connect {trace}")
         elif connect is not None:
             raise InvalidArgument("give a trace or --connect, not both")
         else:
@@ -159,16 +164,22 @@ def _replay(
     today = (parse_bytes(dram, "--dram") if dram else 0, parse_bytes(ssd, "--ssd") if ssd else 0)
     path = find_trace(trace, None)
     rows = list(read_trace(path))
+    if sum(row.input_length for row in rows) < SHORT_PROMPT_TOKENS * len(rows):
+        note(
+            "warning: a trace shares prefixes only in whole blocks of 512 tokens, and these "
+            "prompts are short; a store with smaller blocks hits more than this plan says"
+        )
     with progress_bar(path.name, len(sizes_for(rows, token_bytes, sum(today)))) as advance:
         return plan_of_trace(rows, policy, token_bytes, today, on_ssd=on_ssd, advance=advance)
 
 
 def _fields(plan: Plan, costs: list[float], cheapest: Size | None) -> dict[str, Any]:
+    monthly: list[float | None] = [*costs] or [None] * len(plan.sizes)
     sizes = [
         asdict(size)
         | {"saved_hourly_tokens": plan.hourly_tokens and size.hit_ratio * plan.hourly_tokens}
         | {"monthly_cost": cost, "cheapest": size is cheapest}
-        for size, cost in zip(plan.sizes, costs or [None] * len(plan.sizes), strict=True)
+        for size, cost in zip(plan.sizes, monthly, strict=True)
     ]
     return {**asdict(plan), "sizes": sizes}
 
@@ -203,12 +214,14 @@ def _print(plan: Plan, costs: list[float], cheapest: Size | None) -> None:
     Console().print(table)
     print(
         f"The policy is {plan.policy}, and a token takes {size_text(round(plan.token_bytes))}. "
-        "saved/h are the prompt tokens an hour that need no prefill."
+        "saved/h are the prompt tokens an hour that need no prefill, by the traffic of "
+        f"{duration_text(plan.period_s)}."
     )
     if not all(size.filled for size in plan.sizes):
         print("+: the traffic has not filled that size yet, so its hits may still rise.")
     if cheapest is None:
-        print("With --dram-price, --gpu-price and --prefill-speed it names the cheapest size.")
+        flags = f"--dram-price{', --ssd-price' * has_ssd}, --gpu-price and --prefill-speed"
+        print(f"With {flags} it names the cheapest size.")
         return
     print("cost is that of a month: the memory, and the GPU time of the prefill that is left.")
     if cheapest in (plan.sizes[0], plan.sizes[-1]):
@@ -222,6 +235,8 @@ def _draw(file: Path, plan: Plan, cheapest: Size | None) -> None:
     if ticks[-1] > totals[0]:
         ticks[-1 if len(ticks) > 1 else 1 :] = [totals[0]]
     marks = [(size.total_bytes, _marks(size, cheapest)) for size in plan.sizes]
+    if unfilled := [size.total_bytes for size in plan.sizes if not size.filled]:
+        marks.append((unfilled[0], "may still rise"))
     first_ssd = next((size for size in plan.sizes if size.ssd_bytes), None)
     if first_ssd is not None and first_ssd.dram_bytes >= totals[0]:
         marks.append((first_ssd.dram_bytes, "SSD from here"))
@@ -229,7 +244,8 @@ def _draw(file: Path, plan: Plan, cheapest: Size | None) -> None:
         charts.Axis(ticks[::-1], lambda size: size_text(int(size)), logarithmic=True),
         charts.RATIO,
         [(size.total_bytes, size.hit_ratio) for size in plan.sizes],
-        marks=[mark for mark in marks if mark[1]],
+        marks=sorted(mark for mark in marks if mark[1]),
+        title=f"Hit ratio by the store's size, with {plan.policy}",
     )
     try:
         file.write_text(picture)
@@ -247,6 +263,7 @@ def record_command(
     ] = MASTER,
     seconds: Annotated[float, _option("S", "How long to record; Ctrl-C ends it sooner.")] = 3600,
     token_file: ClusterToken = None,
+    force: Annotated[bool, typer.Option("--force", help="Replace a file that exists.")] = False,
 ) -> None:
     """Write the prefix matches of a running store as a trace: their times and lengths, and which
     prefixes they share. It has no tokens, keys or names, and its output lengths are 0.
@@ -257,22 +274,23 @@ def record_command(
       kvstore plan day.jsonl.gz --token-bytes 128KiB
     """
     with exits():
+        if out.is_file() and not force:
+            raise InvalidArgument(f"{out} exists; --force replaces it")
         until = time.monotonic() + parse_seconds(seconds, "--seconds")
         token = parse_token(token_file)
         servers = [connect] if "/" in connect else each_master(connect)
-        links = [_core.DemandLink(server, token, ASK_S * 10**9) for server in servers]
         with _signals() as caught:
             recording = Recording(
-                list({link.epoch(): link for link in links}.values()),
+                servers,
+                token,
                 lambda: bool(caught) or time.monotonic() > until,
+                lambda words: note(f"warning: {words}"),
             )
             note(f"recording for {seconds:g} s; Ctrl-C ends it and keeps the trace")
             rows = write_trace(out, _at_least_one(recording))
         if recording.lost:
             note(f"warning: {counted(recording.lost, 'match was', 'matches were')} lost")
         print(f"{out}: {counted(rows, 'request')}")
-        if recording.failure:
-            raise NodeUnavailable(f"the recording ended early: {recording.failure}")
 
 
 def _at_least_one(recording: Recording) -> Iterator[Request]:
@@ -281,7 +299,7 @@ def _at_least_one(recording: Recording) -> Iterator[Request]:
     for request in recording:
         yield request
     if request is None:
-        raise InvalidArgument(recording.failure or "no prefix was matched, so there is no trace")
+        raise InvalidArgument("no prefix was matched, so there is no trace")
 
 
 @contextmanager

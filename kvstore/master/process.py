@@ -208,7 +208,8 @@ async def _run(options: MasterOptions, out: TextIO, log: Log, until_eof: bool) -
             syncing.result()  # A master that no longer follows its state must not go on.
         if options.etcd:
             directory.awake()
-        if options.metrics is not None:
+        # The nodes' first reports bring all bytes that they have ever moved.
+        if options.metrics is not None and not service.unready():
             history.tick(traffic)
 
     private = Private(

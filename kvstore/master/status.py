@@ -117,7 +117,8 @@ def _twice(demand: Demand) -> str:
         sizes = Axis([point.size_bytes for point in curve.points], _size, logarithmic=True)
         ratios = [(point.size_bytes, point.hit_ratio) for point in curve.points]
         early = "" if twice.filled else "<p>The traffic has not filled that size yet.</p>"
-        body = f"<b>{twice.hit_ratio:.1%}</b> in place of {today.hit_ratio:.1%}{early}" + chart(
+        body = f"<b>{twice.hit_ratio:.1%}</b> in place of {today.hit_ratio:.1%}, by the traffic of "
+            f"the last {duration_text(curve.window_s)}{early}" + chart(
             sizes, RATIO, ratios, marks=[(today.size_bytes, "today")]
         )
     return f"<article><h2>What twice the memory would give</h2>{body}</article>"
@@ -129,7 +130,9 @@ def _splits(demand: Demand, names: bool) -> str:
         fields = differences(first.spec, other.spec)
         model = first.model if names else "one model"
         how = (
-            f"some have {difference_text(fields)}" if names else f"their {', '.join(fields)} differ"
+            f"some have {difference_text(fields)}"
+            if names
+            else f"they differ in {', '.join(fields)}"
         )
         lines.append(f"<p class=bad>{escape(f'Engines of {model} share nothing: {how}.')}</p>")
     return "".join(lines)
@@ -222,7 +225,7 @@ def _charts(samples: deque[Sample]) -> str:
             f"<b class={color}>{f'{name} {label(points[-1][1])}'.strip()}</b>"
             for color, (name, points) in zip(("first", "second"), series.items(), strict=False)
         )
-        picture = chart(times, scale, *series.values())
+        picture = chart(times, scale, *series.values(), gap=2 * SAMPLE_S)
         return f"<figure><figcaption>{title}: {latest}</figcaption>{picture}</figure>"
 
     ratios = [

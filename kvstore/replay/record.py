@@ -19,6 +19,8 @@ from kvstore.errors import KvstoreError
 from kvstore.replay.workload import BLOCK_TOKENS, Request
 
 POLL_S: Final = 0.1
+RETRY_S: Final = 2.0
+ASK_NS: Final = 3 * 10**9
 PROMPT_TOKENS_MAX: Final = 1 << 24
 
 
@@ -26,36 +28,60 @@ class Recording:
     """Iterating it yields the requests in the order of their times, until `over` says so.
 
     `lost` counts the matches that a server had no room for, or that are longer than any prompt.
-    If a server fails, the recording ends, and `failure` says why.
+    A server that fails later is tried again, and `warn` is told once each time.
     """
 
-    def __init__(self, links: Sequence[_core.DemandLink], over: Callable[[], bool]) -> None:
-        self._links, self._over = links, over
+    def __init__(
+        self,
+        servers: Sequence[str],
+        token: bytes,
+        over: Callable[[], bool],
+        warn: Callable[[str], None],
+    ) -> None:
+        self._token, self._over, self._warn = token, over, warn
+        self._links: dict[str, _core.DemandLink] = {}
+        self._retry_s: dict[str, float] = {}  # of the servers that have failed
         self._ids: dict[tuple[int, int], int] = {}
         self._block_tokens: dict[bytes, int] = {}
         self._arrivals = itertools.count()
         self._began_s: float | None = None
         self._last_ms = 0
-        self.lost, self.failure = 0, ""
-        for link in links:
+        self.lost = 0
+        for server in servers:
+            self._connect(server)
+
+    def _connect(self, server: str) -> None:
+        link = _core.DemandLink(server, self._token, ASK_NS)
+        if all(link.epoch() != other.epoch() for other in self._links.values()):
             link.record()
+            self._links[server] = link
 
     def __iter__(self) -> Iterator[Request]:
         waiting: list[tuple[float, int, int, bytes]] = []
         last = False
         while not last:
             last, polled_s = self._over(), time.monotonic()
-            try:
-                for link in self._links:
-                    for match in self._poll(link):
-                        heapq.heappush(waiting, match)
-            except KvstoreError as error:
-                self.failure, last = str(error), True
+            for server in [*self._links, *self._retry_s]:
+                for match in self._poll_or_retry(server):
+                    heapq.heappush(waiting, match)
             # Another server may still have matches from after this round began.
             while waiting and (last or waiting[0][0] <= polled_s):
                 at_s, _, block_tokens, names = heapq.heappop(waiting)
                 yield self._request(at_s, block_tokens, names)
             time.sleep(0 if last else POLL_S)
+
+    def _poll_or_retry(self, server: str) -> list[tuple[float, int, int, bytes]]:
+        try:
+            if server in self._links:
+                return list(self._poll(self._links[server]))
+            if time.monotonic() >= self._retry_s[server]:
+                self._connect(server)
+                del self._retry_s[server]
+        except KvstoreError as error:
+            if self._links.pop(server, None) is not None:
+                self._warn(f"{error}; its matches are missing until it is back")
+            self._retry_s[server] = time.monotonic() + RETRY_S
+        return []
 
     def _poll(self, link: _core.DemandLink) -> Iterator[tuple[float, int, int, bytes]]:
         matches, lost = link.record()

@@ -12,7 +12,7 @@ from dataclasses import dataclass, fields
 from pathlib import Path
 from typing import Any, Final
 
-from kvstore.demand import Demand
+from kvstore.demand import NO_MATCHES, Demand
 from kvstore.errors import InvalidArgument
 from kvstore.replay.workload import BLOCK_TOKENS, Request, summarize
 from kvstore.sim.cache import replay_cache
@@ -49,6 +49,7 @@ class Plan:
     policy: str
     token_bytes: float
     hourly_tokens: float | None
+    period_s: float  # of the traffic
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,11 +85,12 @@ def _tiers(total_bytes: int, dram_bytes: int, on_ssd: bool) -> tuple[int, int]:
 def plan_of_store(demand: Demand, *, on_ssd: bool) -> Plan:
     """From the live curve. Raises InvalidArgument if there is none yet."""
     curve = demand.curve
-    if not curve.points or not demand.tokens:
-        raise InvalidArgument(
-            "there is no curve yet: it begins a few seconds after engines have matched and stored "
-            "blocks, and needs the cluster's token"
-        )
+    if not curve.policy:
+        raise InvalidArgument("a plan needs the cluster's token, not a tenant's")
+    if not demand.tokens:
+        raise InvalidArgument(f"there is no curve yet: {NO_MATCHES}")
+    if not curve.points:
+        raise InvalidArgument("there is no curve yet: it begins once matched blocks are stored")
     blocks = sum(space.tokens / space.block_tokens for space in demand.namespaces)
     block_tokens = demand.tokens / blocks
     sizes = tuple(
@@ -102,7 +104,7 @@ def plan_of_store(demand: Demand, *, on_ssd: bool) -> Plan:
     )
     token_bytes = (curve.dram_bytes + curve.ssd_bytes) / max(1, curve.held_blocks) / block_tokens
     hourly = curve.blocks * block_tokens / curve.window_s * 3600 if curve.window_s else None
-    return Plan(sizes, curve.policy, token_bytes, hourly)
+    return Plan(sizes, curve.policy, token_bytes, hourly, curve.window_s)
 
 
 def sizes_for(trace: Sequence[Request], token_bytes: int, today_bytes: int) -> list[int]:
@@ -132,7 +134,7 @@ def plan_of_trace(
         advance()
     summary = summarize(trace)
     hourly = summary.input_tokens / summary.duration_ms * 3.6e6 if summary.duration_ms else None
-    return Plan(tuple(sizes), policy, token_bytes, hourly)
+    return Plan(tuple(sizes), policy, token_bytes, hourly, summary.duration_ms / 1000)
 
 
 def token_bytes_of(model: Path, dtype: str | None) -> int:

@@ -17,6 +17,7 @@ from prompts import SPEC, hit_ratio, keys_of, serve
 from test_misses import run
 
 import kvstore
+from kvstore.replay.record import Recording
 from kvstore.replay.workload import Request, read_trace, write_trace
 from kvstore.sim.cache import replay_cache
 
@@ -144,8 +145,28 @@ def test_a_recording_keeps_the_shared_prefixes_whatever_a_blocks_size(tmp_path, 
     assert second.hash_ids == (*range(6), *range(12, 18))
     with NodeProcess(tmp_path) as node:
         asked = ["trace", "record", file, "--connect", node.address, "--seconds", 0.1]
-        assert "no prefix was matched" in run(*asked, code=2)
+        assert "--force replaces it" in run(*asked, code=2)
+        assert "no prefix was matched" in run(*asked, "--force", code=2)
     assert (len(list(read_trace(file))), list(tmp_path.glob("*.part"))) == (2, [])
+
+
+def test_a_recording_outlives_a_servers_restart(tmp_path):
+    with NodeProcess(tmp_path) as node:
+        warnings, rounds = [], []
+
+        def over():
+            rounds.append(time.monotonic())
+            if len(rounds) == 2:
+                node.restart()
+            with kvstore.connect(node.address, SPEC, timeout_s=9, match_timeout_s=9) as store:
+                store.match_prefix(store.keys([1] * 16 * (1 if len(rounds) == 1 else 2)))
+            return 32 in lengths or rounds[-1] - rounds[0] > 60
+
+        lengths = []
+        lengths.extend(
+            each.input_length for each in Recording([node.address], b"", over, warnings.append)
+        )
+    assert (lengths[0], lengths[-1], len(warnings)) == (16, 32, 1)
 
 
 @pytest.fixture

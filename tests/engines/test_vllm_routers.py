@@ -5,6 +5,7 @@ import subprocess
 import time
 from contextlib import suppress
 from pathlib import Path
+from urllib.request import Request
 
 from nodes import until
 from peers import ENGINES, NEEDS_PEERS, Program, free_port
@@ -94,7 +95,8 @@ def test_later_turns_go_to_the_host_that_holds_them(tmp_path):
         by_router = 0
         for url, prompt in chats:
             before = metric(url, "vllm:kvstore_blocks_asked_for_total")
-            complete(router, [*prompt, 7, 8], 2)
+            body = json.dumps({"model": NAME, "prompt": [*prompt, 7, 8], "max_tokens": 2}).encode()
+            page(Request(f"{router}/v1/completions", body, {"Content-Type": "application/json"}))
             by_router += metric(url, "vllm:kvstore_blocks_asked_for_total") == before + 10
         print(f"of {CHATS} later turns: {by_dynamo} by Dynamo, {by_router} by vllm-router")
         assert min(by_dynamo, by_router) >= 0.9 * CHATS
