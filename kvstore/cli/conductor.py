@@ -13,7 +13,7 @@ from kvstore.cli.shared import Metrics, exits, note, print_json
 from kvstore.conductor.admission import ADMISSIONS, Objectives
 from kvstore.conductor.cost import A800_LLAMA_70B, PRESETS, preset
 from kvstore.conductor.fit import DECODE_COLUMNS, PREFILL_COLUMNS, fit, read_samples
-from kvstore.conductor.options import LOCAL_TOKENS, ServeOptions
+from kvstore.conductor.options import BODY_MAX, LOCAL_TOKENS, REMEMBERED_BLOCKS, ServeOptions
 from kvstore.conductor.router import ROUTERS
 from kvstore.errors import InvalidArgument
 
@@ -71,7 +71,8 @@ Master = Annotated[
     str | None,
     typer.Option(
         metavar="HOST:PORT",
-        help="The gRPC address of the engines' master, which knows what each host stores.",
+        help="The gRPC address of the engines' master, which knows what each host stores. "
+        "Separate several masters by commas.",
     ),
 ]
 MasterCa = Annotated[
@@ -166,6 +167,15 @@ def serve_command(
     block_tokens: Annotated[
         int, typer.Option(min=1, help="Prompts are compared in steps of so many tokens.")
     ] = 16,
+    remembered_blocks: Annotated[
+        int,
+        typer.Option(
+            min=1, help="The size of the routing memory, in blocks of --block-tokens tokens."
+        ),
+    ] = REMEMBERED_BLOCKS,
+    body_max: Annotated[
+        str, typer.Option(metavar="SIZE", help="A request with a larger body gets 413.")
+    ] = BODY_MAX,
     drain_s: Annotated[
         float, typer.Option(help="Seconds that running answers get after a signal.")
     ] = DRAIN_S,
@@ -213,6 +223,8 @@ def serve_command(
             local_tokens=local_tokens,
             block_tokens=block_tokens,
             explain=note if explain else None,
+            body_max=body_max,
+            remembered_blocks=remembered_blocks,
         )
         run_conductor(options, listen=listen, metrics=metrics, drain_s=drain_s, err=sys.stderr)
 

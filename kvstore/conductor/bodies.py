@@ -7,9 +7,9 @@ import re
 from contextlib import suppress
 from typing import Any, Final
 
-RESPONSES: Final = "/v1/responses"
-MESSAGES: Final = "/v1/messages"
-GENERATING: Final = ("/v1/completions", "/v1/chat/completions", RESPONSES, MESSAGES)
+from kvstore.conductor.media import Piece, cut_at_media, pieces_of, text_of
+from kvstore.conductor.routes import MESSAGES, RESPONSES
+
 TOKENIZED: Final = (  # what an answer of /tokenize depends on
     *("model", "prompt", "messages", "tools", "chat_template", "chat_template_kwargs"),
     *("add_generation_prompt", "continue_final_message", "add_special_tokens"),
@@ -21,18 +21,31 @@ _RESPONSE: Final = re.compile(rb'"id":\s*"([\w-]{1,200})"')
 _GREETING: Final = re.compile(rb"event: response\.(?:created|queued|in_progress)\n[^\n]*\n\n")
 _BACKGROUND: Final = re.compile(rb'"background":\s*true')
 _ERROR: Final = re.compile(rb'(?:event: error\n)?data: (\{(?:"type": ?"error", ?)?"error".*)')
-_ERROR_TYPES: Final = {"internal_error": 500, "api_error": 500, "overloaded_error": 503}
+_ERROR_TYPES: Final = {
+    "internal_error": 500,
+    "api_error": 500,
+    "overloaded_error": 503,
+    "rate_limit_error": 429,
+}
 _FORM_MODEL: Final = re.compile(
     rb'; name="model"\r\n(?:[^\r]{1,200}\r\n){0,4}\r\n([^\r]{1,1000})\r\n'
 )
 Body = dict[str, Any]
 
 
-def to_tokenize(path: str, body: Body) -> Body:
-    """The request to /tokenize for the prompt; of several prompts, for the first."""
+def to_tokenize(path: str, body: Body) -> tuple[Body, list[Piece]]:
+    """The request to /tokenize for the prompt up to its first medium, and the pieces from there
+    on. Of several prompts it is for the first."""
     if path in (RESPONSES, MESSAGES):
-        return {"model": body.get("model"), "messages": _as_chat(path, body)}
+        head, tail = cut_at_media(_as_chat(path, body))
+        chat = [turn | {"content": text_of(pieces_of(turn["content"]))} for turn in head]
+        return {"model": body.get("model"), "messages": chat}, tail
     asked: Body = {name: body[name] for name in TOKENIZED if name in body}
+    tail = []
+    if isinstance(asked.get("messages"), list):
+        asked["messages"], tail = cut_at_media(asked["messages"])
+    elif body.get("prompt_embeds"):
+        tail = list(pieces_of({"prompt_embeds": body["prompt_embeds"]}))
     prompt = body.get("prompt")
     if isinstance(prompt, list) and prompt and isinstance(prompt[0], list | str):
         asked["prompt"] = prompt[0]
@@ -42,26 +55,18 @@ def to_tokenize(path: str, body: Body) -> Body:
         if "reasoning_effort" in more and "enable_thinking" not in given:
             more["enable_thinking"] = more["reasoning_effort"] != "none"
         asked["chat_template_kwargs"] = given | more
-    return asked
+    return asked, tail
 
 
 def _as_chat(path: str, body: Body) -> list[Body]:
-    """What is no text stands as its JSON, so that equal conversations still begin alike."""
+    """The turns of another dialect as messages, with their content as it is."""
     system = body.get("instructions" if path == RESPONSES else "system")
     turns = body.get("input" if path == RESPONSES else "messages")
-    chat: list[Body] = [{"role": "system", "content": _text(system)}] if system else []
+    chat: list[Body] = [{"role": "system", "content": system}] if system else []
     for turn in turns if isinstance(turns, list) else [turns]:
         spoken = turn if isinstance(turn, dict) and "role" in turn else {"content": turn}
-        chat.append({"role": spoken.get("role", "user"), "content": _text(spoken.get("content"))})
+        chat.append({"role": spoken.get("role", "user"), "content": spoken.get("content")})
     return chat
-
-
-def _text(content: Any) -> str:
-    if isinstance(content, list):
-        return "\n".join(map(_text, content))
-    if isinstance(content, dict) and isinstance(content.get("text"), str):
-        content = content["text"]
-    return content if isinstance(content, str) else json.dumps(content)
 
 
 def can_split(body: Body) -> bool:
@@ -73,14 +78,16 @@ def can_split(body: Body) -> bool:
     return not (several or any(map(body.get, own)) or body.get("prompt_logprobs") is not None)
 
 
-def truncated(body: Body, tokens: list[int], tokens_max: int | None) -> list[int]:
-    """Those of a prompt that an engine computes. `tokens_max`: its model's, if that is known."""
+def kept_span(body: Body, tokens: int, tokens_max: int | None) -> slice:
+    """The part of a prompt of so many tokens that is left after truncation. `tokens_max` is its
+    model's, if that is known."""
     kept = -1 if body.get("truncation") == "auto" else body.get("truncate_prompt_tokens")
     if kept == -1 and tokens_max is not None:
         kept = tokens_max - (answer_tokens(body) or 0)
     if type(kept) is not int or kept < 1:
-        return tokens
-    return tokens[:kept] if body.get("truncation_side") == "right" else tokens[-kept:]
+        return slice(tokens)
+    right = body.get("truncation_side") == "right"
+    return slice(kept) if right else slice(max(0, tokens - kept), tokens)
 
 
 def answer_tokens(body: Body) -> int | None:
@@ -107,13 +114,13 @@ def for_prefill(path: str, body: Body, node: str) -> bytes:
     return json.dumps(asked | {"stream": False, "kv_transfer_params": params}).encode()
 
 
-def announced(answer: bytes) -> Body | None:
-    """The `kv_transfer_params` of a prefill engine's answer."""
+def object_of(answer: bytes) -> Body:
+    """The JSON object that an engine has answered; empty if it is none."""
     try:
-        params = json.loads(answer)["kv_transfer_params"]
-    except (ValueError, KeyError, TypeError):
-        return None
-    return params if isinstance(params, dict) else None
+        found = json.loads(answer)
+    except ValueError:
+        return {}
+    return found if isinstance(found, dict) else {}
 
 
 def why_useless(params: Body | None, namespace: bytes | None) -> str:

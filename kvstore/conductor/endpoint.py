@@ -2,16 +2,19 @@
 
     begin() → the first bytes of an answer → more(), until there is none; or EngineFailed
 
-An engine that gives no sign of life hangs: look() finds that out, and lets go who waits for it.
+An engine that gives no sign of life hangs. probe() finds that out, and fails its requests.
 Threads: the event loop's.
 """
 
 from __future__ import annotations
 
 import asyncio
+import errno
+import io
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AsyncExitStack, suppress
+from enum import Enum, auto
 from typing import Any, Final, NamedTuple
 
 from aiohttp import (
@@ -42,6 +45,10 @@ NOT_PASSED_ON: Final = frozenset(  # they are about one connection, and bodies a
 CREDENTIALS: Final = ("Authorization", "X-Api-Key")
 TROUBLE: Final = (ClientError, asyncio.TimeoutError, OSError)
 NEVER_REACHED: Final = (ClientConnectorError, ServerTimeoutError)  # only connecting has a timeout
+# The conductor itself lacks descriptors, memory or ports.
+SHORTAGES: Final = (errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOBUFS, errno.EADDRNOTAVAIL)
+BUSY_STATUSES: Final = (429, 503, 529)
+WAIT_STEPS: Final = 10  # see `finishes_within`
 GREETING_BYTES_MAX: Final = 4 << 20  # held back; it repeats a request's instructions and tools
 Headers = Sequence[tuple[str, str]]
 
@@ -54,25 +61,41 @@ class Page(NamedTuple):
     headers: Headers = ()
 
 
-class EngineFailed(Exception):
-    """No answer comes, or no more of it. `reached`: the engine had the request, which may be the
-    reason. `answer`: what it said itself; then it is not the connection that failed."""
+class Failure(Enum):
+    """Why an engine gives no answer."""
 
-    def __init__(
-        self, reason: str, *, reached: bool = True, answer: web.Response | None = None
-    ) -> None:
+    UNREACHABLE = auto()  # The request never got there.
+    DISCONNECTED = auto()  # It had the request, and closed the connection or hangs.
+    ERROR = auto()  # It has answered with an error of its own.
+    BUSY = auto()  # It has answered that it has no room.
+    RECALLED = auto()  # It sleeps, so the conductor has taken the request back.
+    SHORTAGE = auto()  # The conductor could not open a connection.
+
+
+class EngineFailed(Exception):
+    """No answer comes, or no more of it. `answer` is what the engine said itself."""
+
+    def __init__(self, kind: Failure, reason: str, answer: web.Response | None = None) -> None:
         super().__init__(reason)
-        self.reached, self.answer = reached, answer
+        self.kind, self.answer = kind, answer
+
+    @property
+    def reached(self) -> bool:
+        """Whether the engine worked on the request, which so may be the reason."""
+        return self.kind in (Failure.DISCONNECTED, Failure.ERROR)
 
 
 class Endpoint:
-    """`url`: without a path."""
+    """`url` has no path."""
 
     def __init__(self, url: str, session: ClientSession) -> None:
         self._url, self._session = url.rstrip("/"), session
-        self._waiting: set[asyncio.Future[Any]] = set()  # for a first byte
+        # Requests that wait for a first byte, each with the future that can end it with a failure.
+        self._waiting: set[asyncio.Future[EngineFailed]] = set()
+        self._recallable: dict[asyncio.Future[EngineFailed], int] = {}  # of these, with numbers
         self._answering: set[ClientResponse] = set()
         self._signs = 0  # of life
+        self.sent = 0  # requests so far, which numbers them
         self.computes_health = False  # Its health check waits for the GPU's next token.
 
     @property
@@ -81,33 +104,43 @@ class Endpoint:
         return len(self._waiting) + len(self._answering)
 
     async def begin(
-        self, stack: AsyncExitStack, request: web.Request, body: bytes
+        self, stack: AsyncExitStack, request: web.Request, body: bytes, recallable: bool
     ) -> tuple[ClientResponse, bytes]:
         """Sends a request. The answer is open as long as `stack`. Raises EngineFailed."""
         begun = asyncio.ensure_future(self._first_bytes(stack, request, body))
-        self._waiting.add(begun)
+        ended: asyncio.Future[EngineFailed] = asyncio.get_running_loop().create_future()
+        self._waiting.add(ended)
+        if recallable:
+            self._recallable[ended] = self.sent
+        self.sent += 1
         try:
-            await asyncio.wait([begun])
-            if begun.cancelled():
-                raise EngineFailed("it hangs")
+            either: list[asyncio.Future[Any]] = [begun, ended]
+            await asyncio.wait(either, return_when=asyncio.FIRST_COMPLETED)
+            if not begun.done():
+                raise ended.result()
             upstream, first = begun.result()
         except TROUBLE as error:
-            reached = not isinstance(error, NEVER_REACHED)
-            raise EngineFailed(_reason(error), reached=reached) from None
+            raise _failure(error) from None
         finally:
-            self._waiting.remove(begun)
+            self._waiting.remove(ended)
+            self._recallable.pop(ended, None)
             begun.cancel()
         self._signs += 1
         self._answering.add(upstream)
         stack.callback(self._answering.remove, upstream)
-        if upstream.status >= 500 and upstream.status != 501:  # that is for what no engine does
+        if kind := _failure_of_status(upstream.status):
             with suppress(*TROUBLE):  # a part of it will do
                 first += await asyncio.wait_for(upstream.read(), SILENCE_S)
             answer = web.Response(status=upstream.status, body=first, headers=headers_of(upstream))
-            busy = upstream.status == 503
-            raise EngineFailed(f"status {upstream.status}", reached=not busy, answer=answer)
+            raise EngineFailed(kind, f"status {upstream.status}", answer)
         _check_event(first)
         return upstream, first
+
+    def recall(self, since: int) -> None:
+        """Takes back the requests from this number on that have no first byte yet."""
+        for ended, number in self._recallable.items():
+            if number >= since and not ended.done():
+                ended.set_result(EngineFailed(Failure.RECALLED, "it sleeps"))
 
     async def _first_bytes(
         self, stack: AsyncExitStack, request: web.Request, body: bytes
@@ -115,7 +148,7 @@ class Endpoint:
         asked = self._session.request(
             request.method,
             self._url + request.raw_path,
-            data=body or None,
+            data=io.BytesIO(body) if body else None,  # A large one is sent in pieces.
             headers=self._marked(forwarded(request)),
             skip_auto_headers=("Accept", "Accept-Encoding", "Content-Type", "User-Agent"),
             allow_redirects=False,
@@ -136,7 +169,7 @@ class Endpoint:
         try:
             return await upstream.content.readany()
         except TROUBLE as error:
-            raise EngineFailed(_reason(error)) from None
+            raise _failure(error) from None
         finally:
             self._signs += 1
 
@@ -154,66 +187,86 @@ class Endpoint:
                 self._url + path, headers=self._marked(headers), timeout=ClientTimeout(PAGE_S)
             ) as answer:
                 return Page(answer.status, await answer.read(), headers_of(answer))
-        except TROUBLE:  # `look` finds out why
+        except TROUBLE:  # `probe` finds out why
             return Page(0)
 
-    async def tokenize(
-        self, asked: dict[str, Any], limit_s: float, credentials: Headers = ()
-    ) -> list[int] | None:
-        """A prompt's tokens. None: the engine cannot say. Raises EngineFailed, and
+    async def tokenize(self, body: bytes, limit_s: float, credentials: Headers) -> list[int] | None:
+        """A prompt's tokens, or None if the engine cannot say. Raises EngineFailed, and
         asyncio.TimeoutError."""
-        limit = ClientTimeout(limit_s)
+        asked = asyncio.ensure_future(self._tokenize(body, credentials))
+        try:
+            if not await finishes_within(asked, limit_s):
+                raise asyncio.TimeoutError
+            return asked.result()
+        finally:
+            asked.cancel()
+
+    async def _tokenize(self, body: bytes, credentials: Headers) -> list[int] | None:
+        headers = [*credentials, ("Content-Type", "application/json")]
         try:
             async with self._session.post(
-                f"{self._url}/tokenize", json=asked, headers=credentials, timeout=limit
+                f"{self._url}/tokenize", data=io.BytesIO(body), headers=headers
             ) as answer:
                 if answer.status != 200:
                     return None
                 found = await answer.json(content_type=None)
                 self._signs += 1
                 return [int(token) for token in found["tokens"]]
-        except asyncio.TimeoutError:  # an OSError, too
-            raise
-        except (ValueError, KeyError, TypeError):  # it speaks otherwise
+        except TROUBLE as error:
+            raise _failure(error) from None
+        except (ValueError, KeyError, TypeError):  # Its answer has another form.
             return None
-        except (ClientError, OSError) as error:
-            reached = not isinstance(error, NEVER_REACHED)
-            raise EngineFailed(_reason(error), reached=reached) from None
 
-    async def look(self) -> str:
-        """Why it should get no requests now; empty: it is well. Who has stopped to listen may yet
-        finish its answers; who hangs will not."""
+    async def probe(self, late_s: float, on_late: Callable[[], None]) -> None:
+        """Checks its health, and calls `on_late` if that takes `late_s`. Raises EngineFailed. An
+        engine that has stopped listening may yet finish its answers; one that hangs will not."""
         signs, asked = self._signs, asyncio.ensure_future(self._health())
         try:
-            while not (await asyncio.wait([asked], timeout=SILENCE_S))[0]:
-                # Such a check waits as long as a prefill takes, while the engine's pages answer.
-                if not self.computes_health or not (await self.get("/v1/models")).status:
+            late_s = min(late_s, SILENCE_S)
+            if not await finishes_within(asked, late_s):
+                on_late()
+            waited_s, limit_s = late_s, SILENCE_S
+            while not await finishes_within(asked, limit_s - waited_s):
+                # SGLang's check waits as long as a prefill takes, while its other pages answer.
+                patient = self.computes_health and limit_s < COMPUTED_HEALTH_S
+                if not patient or not (await self.get("/v1/models")).status:
                     raise asyncio.TimeoutError
-            return asked.result()
+                waited_s, limit_s = limit_s, limit_s + SILENCE_S
+            asked.result()
         except asyncio.TimeoutError:
             if self._signs > signs:
-                return ""  # it only has much to do
-            for begun in self._waiting:
-                begun.cancel()
+                return  # It only has much to do.
+            for ended in self._waiting:
+                if not ended.done():
+                    ended.set_result(EngineFailed(Failure.DISCONNECTED, "it hangs"))
             for upstream in self._answering:
                 upstream.close()
-            return "it hangs"
+            raise EngineFailed(Failure.DISCONNECTED, "it hangs") from None
         finally:
             asked.cancel()
 
-    async def _health(self) -> str:
-        """Raises asyncio.TimeoutError."""
+    async def _health(self) -> None:
+        """Raises EngineFailed, and asyncio.TimeoutError."""
         try:
-            async with self._session.get(
-                f"{self._url}/health", timeout=ClientTimeout(COMPUTED_HEALTH_S)
-            ) as answer:
+            async with self._session.get(f"{self._url}/health", timeout=ClientTimeout()) as answer:
                 if answer.status == LOOP:
-                    return "its address leads back to this conductor"
-                return f"its health has status {answer.status}" if answer.status >= 500 else ""
+                    raise EngineFailed(Failure.ERROR, "its address leads back to this conductor")
+                if answer.status >= 500:
+                    raise EngineFailed(Failure.ERROR, f"its health has status {answer.status}")
         except asyncio.TimeoutError:  # an OSError, too
             raise
         except (ClientError, OSError) as error:
-            return _reason(error)
+            raise _failure(error) from None
+
+
+async def finishes_within(task: asyncio.Future[Any], limit_s: float) -> bool:
+    """Waits in steps. If the conductor itself stands still, that uses up only one of them, and the
+    engine whose answer waits to be read is not taken for late."""
+    for _ in range(WAIT_STEPS):
+        if task.done():
+            break
+        await asyncio.wait([task], timeout=limit_s / WAIT_STEPS)
+    return task.done()
 
 
 def headers_of(upstream: ClientResponse) -> Headers:
@@ -248,9 +301,22 @@ def _check_event(first: bytes) -> None:
     """vLLM has sent status 200 when it finds out that it cannot compute: the first event says so.
     Raises EngineFailed where that is the engine's fault."""
     status, said = first_error(first) or (0, {})
-    if 500 <= status <= 599:
-        answer = web.json_response(said, status=status)
-        raise EngineFailed(f"status {status}", reached=status != 503, answer=answer)
+    if kind := _failure_of_status(status):
+        raise EngineFailed(kind, f"status {status}", web.json_response(said, status=status))
+
+
+def _failure_of_status(status: int) -> Failure | None:
+    """None for an answer that any engine would give, such as 501 for what none implements."""
+    if status in BUSY_STATUSES:
+        return Failure.BUSY
+    return Failure.ERROR if 500 <= status <= 599 and status != 501 else None
+
+
+def _failure(error: BaseException) -> EngineFailed:
+    kind = Failure.UNREACHABLE if isinstance(error, NEVER_REACHED) else Failure.DISCONNECTED
+    if getattr(error, "errno", None) in SHORTAGES and not isinstance(error, ClientSSLError):
+        kind = Failure.SHORTAGE
+    return EngineFailed(kind, _reason(error))
 
 
 def _reason(error: BaseException) -> str:

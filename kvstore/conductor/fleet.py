@@ -1,7 +1,8 @@
 """The engines behind the proxy: who is there, who is well, what each serves, and how busy it is.
 
 Life of an engine: named by `Discovery` → watched → no longer named: it gets no more requests, and
-its running answers end as they would have. Threads: the event loop's.
+its running answers end as they would have. The routing memory keeps an engine's prefixes until it
+restarts, or has been down or unnamed for FORGET_S. Threads: the event loop's.
 """
 
 from __future__ import annotations
@@ -17,16 +18,31 @@ from aiohttp import ClientSession
 
 from kvstore.conductor.conductor import Conductor
 from kvstore.conductor.discovery import Discovery
-from kvstore.conductor.endpoint import TOKENIZE_S, Endpoint, Headers, Page
-from kvstore.conductor.health import Health, fittest
+from kvstore.conductor.endpoint import TOKENIZE_S, Endpoint, EngineFailed, Failure, Headers, Page
+from kvstore.conductor.health import Event, Health, State
 from kvstore.conductor.queues import Queue
-from kvstore.conductor.told import Identity, read_metrics, read_models
+from kvstore.conductor.scrape import (
+    SLEEP_PAGES,
+    EngineMetrics,
+    Identity,
+    read_metrics,
+    read_models,
+    read_sleep_page,
+)
 from kvstore.log import Log
 
-WATCH_S: Final = 2.0  # between two looks at an engine, and at the list of them
-GREET_S: Final = 1.0  # the start, or a request, waits no longer for what engines tell
+WATCH_S: Final = 2.0  # between two probes of an engine, and two readings of the list of them
+REPROBE_S: Final = 0.05  # A suspect engine is probed again after so long.
+FORGET_S: Final = 300.0  # An engine that was away for longer is taken to have an empty cache.
+GREET_S: Final = 1.0  # The start, or a request, waits no longer for the engines' pages.
 ASK_AGAIN_S: Final = 1.0  # between two questions for models on behalf of clients
 LOCKED_S: Final = 10.0  # a list of models that needs a client's key is kept so long
+# What the log says when an engine enters a state in which it does not compute.
+LOGGED: Final = {
+    State.STALLED: ("warning", "engine gives no first tokens, others are asked"),
+    State.ASLEEP: ("info", "engine sleeps, others are asked"),
+    State.DOWN: ("warning", "engine is away"),
+}
 
 
 @dataclass(slots=True, eq=False)
@@ -41,15 +57,30 @@ class Engine:
     queue: Queue = field(default_factory=Queue)
     models: dict[str, dict[str, Any]] | None = None
     listed_s: float = -math.inf
-    identity: Identity | None = None
-    listed: bool = True  # false once it is removed
+    metrics: EngineMetrics = field(default_factory=EngineMetrics)  # the latest that it has given
+    sleep_pages: Sequence[str] = SLEEP_PAGES  # those that it may have
+    says_asleep: bool = False
+    sent_while_awake: int = 0  # The requests before this number went there while it was awake.
+    suspected: asyncio.Event = field(default_factory=asyncio.Event)  # hastens its next probe
+    removed_s: float | None = None  # when it was taken off the list
+    passed_s: float = math.inf  # when it last passed a probe
+    sent_s: float = -math.inf  # when it last got a request
+    generating_s: float = -math.inf  # when its count of tokens was last seen to have risen
     # When its last prefill was in vain, by the request's path and the decode engine's namespace.
-    mute_s: dict[tuple[str, bytes | None], float] = field(default_factory=dict)
+    failed_handover_s: dict[tuple[str, bytes | None], float] = field(default_factory=dict)
     warned_s: float = -math.inf  # when the log last said that its prefills are of no use
-    generated: float = math.inf  # tokens, by its own count
-    generating_s: float = -math.inf  # when that was last seen to have risen
     done: int = 0  # requests
     failed: int = 0
+
+    @property
+    def listed(self) -> bool:
+        """Whether it is on the list of engines."""
+        return self.removed_s is None
+
+    @property
+    def identity(self) -> Identity | None:
+        """Where its blocks are, if it has said."""
+        return self.metrics.identity
 
     @property
     def namespace(self) -> bytes | None:
@@ -74,17 +105,18 @@ class Fleet:
     ) -> None:
         self._discovery, self._conductor, self._log, self._clock = discovery, conductor, log, clock
         self.engines: list[Engine] = []
+        self._known: dict[str, Engine] = {}  # by URL; the removed too, for FORGET_S
         self._watched: dict[Engine, asyncio.Future[None]] = {}  # the removed too, while they work
         self._following: asyncio.Future[None] | None = None
         self._asking: asyncio.Future[Any] | None = None
         self._asked_s = -math.inf
 
     async def start(self, session: ClientSession) -> None:
-        """Returns when the engines that are quick to answer have told of themselves."""
+        """Returns when the engines that are quick to answer have been scraped."""
         self._update(await self._discovery.engines(), session, quiet=True)
         self._following = asyncio.ensure_future(self._follow(session))
-        if surveys := [asyncio.ensure_future(self._survey(each)) for each in self.engines]:
-            for late in (await asyncio.wait(surveys, timeout=GREET_S))[1]:
+        if scrapes := [asyncio.ensure_future(self.scrape(each)) for each in self.engines]:
+            for late in (await asyncio.wait(scrapes, timeout=GREET_S))[1]:
                 late.cancel()
 
     def close(self) -> None:
@@ -100,9 +132,7 @@ class Fleet:
         engine may load an adapter when it is asked for, and says best why it cannot."""
         now = self._clock()
         known = any(model in (each.models or ()) for each in self.engines)
-        locked = any(
-            now - each.listed_s > LOCKED_S and not each.health.away for each in self.engines
-        )
+        locked = any(now - each.listed_s > LOCKED_S for each in self._reachable())
         if model and (not known or (locked and credentials)):
             if now - self._asked_s > ASK_AGAIN_S:
                 self._asked_s = now
@@ -110,40 +140,69 @@ class Fleet:
             if not known and self._asking is not None:
                 await asyncio.wait([self._asking], timeout=GREET_S)
         listing = [each for each in self.engines if model in (each.models or ())]
-        unknown = [each for each in self.engines if each.models is None and not each.health.away]
+        unknown = [each for each in self._reachable() if each.models is None]
         return (listing or unknown or self.engines) if model else self.engines
 
-    def present(self, engines: Sequence[Engine], without: Collection[Engine] = ()) -> list[Engine]:
-        """Of these the ones that are not away, or all if each is. The one with the fewest requests
-        is first, and of idle ones the one that was used longest ago."""
-        left = [each for each in engines if each.listed and each not in without]
-        left.sort(key=lambda each: (each.endpoint.running, each.health.sent_s))
-        healths = [each.health for each in left]
-        return [left[i] for i in fittest(healths, self._clock(), bool(without))]
+    def _reachable(self) -> list[Engine]:
+        return [each for each in self.engines if self.state(each) is not State.DOWN]
+
+    def state(self, engine: Engine) -> State:
+        """Its health now."""
+        return engine.health.state(self._clock())
+
+    def computes(self, engine: Engine) -> bool:
+        """Whether a request there is expected to be computed, or to show that it would be."""
+        return self.state(engine).rank.up
+
+    def untried(self, engines: Sequence[Engine], tried: Collection[Engine]) -> list[Engine]:
+        """Those that a request can still go to. It waits at a sleeping engine only if none is
+        awake, as when a trainer has paused them all; else the client gets the others' answer."""
+        listed = [each for each in engines if each.listed]
+        if any(map(self.computes, listed)):
+            listed = [each for each in listed if self.state(each) is not State.ASLEEP]
+        return [each for each in listed if each not in tried]
+
+    def choose(
+        self, engines: Sequence[Engine], *, avoid: str = "", retried: bool = False
+    ) -> list[Engine]:
+        """The engines in the best state. The one with the fewest requests is first, and of idle
+        ones the one that was used longest ago. Those with the role `avoid` count only if no other
+        computes. A request that was `retried` after an error goes where the fewest have failed."""
+
+        def preference(engine: Engine) -> tuple[bool, bool, State, int]:
+            errors = engine.health.errors if retried else 0
+            return not self.computes(engine), engine.role == avoid, self.state(engine).rank, errors
+
+        preferences = {each: preference(each) for each in engines if each.listed}
+        best = min(preferences.values(), default=None)
+        chosen = [each for each, found in preferences.items() if found == best]
+        return sorted(chosen, key=lambda each: (each.endpoint.running, each.sent_s))
 
     async def list_models(self, headers: Headers) -> list[Page]:
-        """Asks all that are not away, also slow ones, which may be a model's only engine."""
-        there = [each for each in self.engines if not each.health.away] or self.engines
-        return await asyncio.gather(*(self._list(each, headers) for each in there))
+        """Asks all that are not down, also slow ones, which may be a model's only engine."""
+        asked = self._reachable() or self.engines
+        return await asyncio.gather(*(self._list(each, headers) for each in asked))
 
     # ---- what becomes of them
 
-    def away(self, engine: Engine, reason: str) -> None:
-        """It does not answer: the others are asked. After a restart it is empty."""
-        if engine.health.failed(self._clock()):
-            self._conductor.prefixes.forget(engine.number)
-            self._log.write("warning", "engine is away", {"engine": engine.url, "reason": reason})
-
-    def back(self, engine: Engine) -> None:
-        """Tells the log."""
-        self._log.write("info", "engine is back", {"engine": engine.url})
-
-    def look_for_silence(self, engine: Engine) -> None:
-        """Sets it aside if it gives no first tokens."""
+    def observe(self, engine: Engine, event: Event, reason: str = "") -> None:
+        """Gives an event to the engine's health, and logs a change that operators should know."""
         now = self._clock()
-        if engine.health.silent(now, engine.queue.overdue(now)):
-            fields = {"engine": engine.url}
-            self._log.write("warning", "engine gives no first tokens, others are asked", fields)
+        before = engine.health.state(now)
+        engine.health.observe(event, now)
+        after, fields = engine.health.state(now), {"engine": engine.url}
+        if event is Event.SENT:
+            engine.sent_s = now
+        elif after is not before and after in LOGGED:
+            self._log.write(*LOGGED[after], fields | ({"reason": reason} if reason else {}))
+        elif after.up and not before.up:
+            self._log.write("info", "engine is back", fields)
+        elif after is State.SUSPECT:
+            engine.suspected.set()
+
+    def forget_cache(self, engine: Engine) -> None:
+        """Drops the engine's prefixes from the routing memory."""
+        self._conductor.prefixes.forget(engine.number)
 
     async def _follow(self, session: ClientSession) -> None:
         while True:
@@ -151,64 +210,120 @@ class Fleet:
             self._update(await self._discovery.engines(), session)
 
     def _update(self, roles: dict[str, str], session: ClientSession, quiet: bool = False) -> None:
-        for engine in [each for each in self._watched if not each.listed]:
-            if not engine.endpoint.running and not engine.queue.flights:
+        now = self._clock()
+        for engine in self.engines:
+            if engine.url not in roles:
+                engine.removed_s = now
+                self._log.write("info", "engine removed", {"engine": engine.url})
+        for engine in list(self._known.values()):
+            if engine.removed_s is None or engine.endpoint.running or engine.queue.flights:
+                continue
+            if engine in self._watched:
                 self._watched.pop(engine).cancel()
-        known = {engine.url: engine for engine in self.engines}
-        for url in known.keys() - roles.keys():
-            known[url].listed = False
-            self._log.write("info", "engine removed", {"engine": url})
+            if now - engine.removed_s > FORGET_S:
+                del self._known[engine.url]
         for url, role in roles.items():
-            if url not in known:
-                taken = {each.number for each in self._watched}
-                number = next(i for i in itertools.count() if i not in taken)
-                self._conductor.make_room(number)
-                self._conductor.prefixes.forget(number)
-                known[url] = Engine(number, url, role, Endpoint(url, session))
-                self._watched[known[url]] = asyncio.ensure_future(self._watch(known[url]))
-                if not quiet:
-                    self._log.write("info", "engine added", {"engine": url, "role": role})
-            elif known[url].role != role:
-                known[url].role = role
+            added = url not in self._known or not self._known[url].listed
+            engine = self._known.get(url) or self._create(url, role, session)
+            if added and not quiet:
+                self._log.write("info", "engine added", {"engine": url, "role": role})
+            elif engine.role != role:
                 self._log.write("info", "engine has another role", {"engine": url, "role": role})
-        self.engines = [known[url] for url in roles]
+            engine.role, engine.removed_s = role, None
+            if engine not in self._watched:
+                self._watched[engine] = asyncio.ensure_future(self._watch(engine))
+        self.engines = [self._known[url] for url in roles]
+
+    def _create(self, url: str, role: str, session: ClientSession) -> Engine:
+        taken = {each.number for each in self._known.values()}
+        number = next(i for i in itertools.count() if i not in taken)
+        self._conductor.make_room(number)
+        engine = self._known[url] = Engine(number, url, role, Endpoint(url, session))
+        self.forget_cache(engine)  # An earlier engine may have had its number.
+        return engine
 
     async def _watch(self, engine: Engine) -> None:
-        """An engine that is away gets no requests until it says that it is well. While it takes its
-        time to say so, others are preferred."""
-        loop, slow_s = asyncio.get_running_loop(), 0.0
+        """Probes and scrapes it every WATCH_S, and sooner when it becomes suspect."""
+        usual_s = 0.0  # SGLang's health check computes, and always takes a second.
         while True:
-            # SGLang's health check computes, and always takes a second.
-            began_s, soon = loop.time(), loop.call_later(TOKENIZE_S + slow_s, engine.health.late)
+            engine.suspected.clear()
+            began_s = self._clock()
             try:
-                trouble = await engine.endpoint.look()
-                soon.cancel()
-                if not trouble:
-                    slow_s = min(loop.time() - began_s, TOKENIZE_S)
-                    await self._survey(engine)
-            except Exception as error:  # nobody else would hear of it
-                trouble = f"its health cannot be asked for: {error!r}"
+                await engine.endpoint.probe(
+                    TOKENIZE_S + usual_s, lambda: self.observe(engine, Event.NO_ANSWER)
+                )
+                usual_s = min(self._clock() - began_s, TOKENIZE_S)
+                await self.scrape(engine)
+            except EngineFailed as error:
+                if error.kind is not Failure.SHORTAGE:
+                    engine.sleep_pages = SLEEP_PAGES  # It may come back with other flags.
+                    self.observe(engine, Event.FAILED, str(error))
+            except Exception as error:  # Nobody else would hear of it.
+                self.observe(engine, Event.FAILED, f"its health cannot be asked for: {error!r}")
+            else:
+                self._passed(engine)
+            await asyncio.sleep(min(REPROBE_S, WATCH_S))
+            woken = asyncio.ensure_future(engine.suspected.wait())
+            try:
+                await asyncio.wait([woken], timeout=max(0.0, WATCH_S - REPROBE_S))
             finally:
-                soon.cancel()
-            if trouble:
-                self.away(engine, trouble)
-            elif engine.health.recovered(self._clock()):
-                self.back(engine)
-            self.look_for_silence(engine)
-            await asyncio.sleep(WATCH_S)
+                woken.cancel()
 
-    async def _survey(self, engine: Engine) -> None:
-        """Reads what it tells of itself."""
-        ours, asked_s = engine.endpoint.running, self._clock()
-        page, _ = await asyncio.gather(engine.endpoint.get("/metrics"), self._list(engine, ()))
-        told = read_metrics(page.body if page.status == 200 else b"")
-        ours = max(ours, engine.endpoint.running) + (engine.health.sent_s > asked_s)
-        engine.queue.report(told.running, told.waiting, ours)
+    def _passed(self, engine: Engine) -> None:
+        now = self._clock()
+        if self.state(engine) is State.DOWN and now - engine.passed_s > FORGET_S:
+            self.forget_cache(engine)
+        engine.passed_s = now
+        self.observe(engine, Event.PROBE_PASSED)
+        if engine.says_asleep:  # It may have been down until now.
+            self.observe(engine, Event.SLEEPS)
+        if engine.queue.overdue(now):
+            self.observe(engine, Event.NO_TOKENS)
+
+    async def scrape(self, engine: Engine, credentials: Headers = ()) -> None:
+        """Reads its metrics, its models, and whether it sleeps."""
+        running, sent = engine.endpoint.running, engine.endpoint.sent
+        page, paused, _ = await asyncio.gather(
+            engine.endpoint.get("/metrics"), self._paused(engine), self._list(engine, credentials)
+        )
+        metrics = read_metrics(page.body if page.status == 200 else b"")
+        ours = max(running, engine.endpoint.running) + (engine.endpoint.sent > sent)
+        engine.queue.report(metrics.running, metrics.waiting, ours)
         if page.status:
-            engine.identity = told.identity
-            if told.generated > engine.generated:
+            if metrics.restarted_since(engine.metrics):
+                engine.sleep_pages = SLEEP_PAGES
+                self.forget_cache(engine)
+            elif metrics.generated_since(engine.metrics):
                 engine.generating_s = self._clock()
-            engine.generated = told.generated
+            engine.metrics = metrics
+        if paused or engine.metrics.asleep:
+            self._sleeps(engine)
+        elif paused is not None:
+            if engine.says_asleep:
+                engine.queue.resumed(self._clock())
+            engine.says_asleep, engine.sent_while_awake = False, sent
+            self.observe(engine, Event.AWAKE)
+
+    async def _paused(self, engine: Engine) -> bool | None:
+        """What its SLEEP_PAGES say, or None if one has not answered. A page that it lacks is not
+        asked for again, since that would fill its log."""
+        paths = engine.sleep_pages
+        pages = dict(
+            zip(paths, await asyncio.gather(*map(engine.endpoint.get, paths)), strict=True)
+        )
+        silent = [path for path, page in pages.items() if not 0 < page.status < 500]
+        said = {path: read_sleep_page(path, page.body) for path, page in pages.items()}
+        engine.sleep_pages = [path for path in paths if path in silent or said[path] is not None]
+        return True if any(said.values()) else None if silent else False
+
+    def _sleeps(self, engine: Engine) -> None:
+        """Requests that may have come after it fell asleep fail over, if another is awake."""
+        engine.says_asleep = True
+        self.observe(engine, Event.SLEEPS)
+        models = set(engine.models or ())
+        awake = [each for each in self.engines if self.state(each) is State.HEALTHY]
+        if any(not models or models & set(each.models or ()) for each in awake):
+            engine.endpoint.recall(engine.sent_while_awake)
 
     async def _list(self, engine: Engine, headers: Headers) -> Page:
         page = await engine.endpoint.get("/v1/models", headers)

@@ -1,102 +1,118 @@
-"""Whether an engine should get requests.
+"""An engine's health: one named state, and the table of its transitions.
 
-    failed() → others are asked → recovered()
-    silent() → others are asked, and now and then it → first_token()
+A request never marks an engine as down by itself, since the fault may be the request's. A broken
+connection makes the engine suspect until a probe has decided. An error counts against it only if
+another engine then answers the same request.
 
-Threads: one at a time.
+Pure: events and `now` go in, and states come out. Threads: one changes it, and any may read it.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping
+from enum import Enum, IntEnum, auto
 from typing import Final
 
-DOWN_S: Final = 10.0  # an engine that failed is left out so long at least
-REFUSED_MAX: Final = 3  # different requests in a row: then it is no request's fault
-LEFT_MAX: Final = 3  # clients in a row that waited in vain: then it is no client's haste
-RETRY_S: Final = 60.0  # between two requests to an engine that gives no first tokens
+BUSY_S: Final = 1.0  # An engine that has turned a request away is passed over for so long.
+DOWN_S: Final = 10.0  # An engine stays down for so long after its last failure.
+TRIAL_S: Final = 60.0  # A stalled engine gets one request in this time.
+STRIKES_MAX: Final = 3  # So many errors in a row, of requests that others answered, are a failure.
+ABANDONED_MAX: Final = 3  # So many clients in a row that wait in vain mean that it has stalled.
+
+
+class State(IntEnum):
+    """In the order in which engines are preferred."""
+
+    HEALTHY = auto()
+    ON_TRIAL = auto()  # It had stalled, and may have one request as if it were healthy.
+    BUSY = auto()  # It has just said that it has no room.
+    SUSPECT = auto()  # An answer was late or broke off, and no probe has passed since.
+    STALLED = auto()  # It passes its probes, but gives no first tokens.
+    ASLEEP = auto()  # It says that it sleeps or is paused, so requests would wait there.
+    DOWN = auto()  # It has failed a probe, or fails requests that others answer.
+
+    @property
+    def rank(self) -> State:
+        """Engines of the lowest rank get the requests."""
+        return State.HEALTHY if self is State.ON_TRIAL else self
+
+    @property
+    def up(self) -> bool:
+        """Whether the engine is expected to compute."""
+        return self in (State.HEALTHY, State.BUSY, State.SUSPECT)
+
+
+class Event(Enum):
+    """What is observed of an engine."""
+
+    PROBE_PASSED = auto()
+    FAILED = auto()  # A probe has failed, or the engine has STRIKES_MAX strikes.
+    NO_ANSWER = auto()  # An answer is late, or a connection has failed.
+    NO_ROOM = auto()
+    SLEEPS = auto()
+    AWAKE = auto()
+    NO_TOKENS = auto()  # A first token is far overdue, or ABANDONED_MAX clients have left.
+    SENT = auto()
+    FIRST_TOKEN = auto()
+
+
+# For each event, the states in which it has an effect, and the state that follows.
+TRANSITIONS: Final[Mapping[Event, tuple[set[State], State]]] = {
+    Event.PROBE_PASSED: ({State.SUSPECT, State.DOWN}, State.HEALTHY),
+    Event.FAILED: (set(State), State.DOWN),
+    Event.NO_ANSWER: ({State.HEALTHY, State.BUSY}, State.SUSPECT),
+    Event.NO_ROOM: ({State.HEALTHY, State.BUSY}, State.BUSY),
+    Event.SLEEPS: (set(State) - {State.DOWN}, State.ASLEEP),
+    Event.AWAKE: ({State.ASLEEP}, State.HEALTHY),
+    Event.NO_TOKENS: ({State.HEALTHY, State.BUSY, State.SUSPECT}, State.STALLED),
+    Event.SENT: ({State.ON_TRIAL, State.STALLED}, State.STALLED),
+    Event.FIRST_TOKEN: ({State.ON_TRIAL, State.STALLED}, State.HEALTHY),
+}
 
 
 class Health:
-    """Of one engine."""
+    """The state of one engine, and the counts that lead to events."""
 
     def __init__(self) -> None:
-        self.sent_s = -math.inf  # when a request went there
-        self._left = 0  # clients that waited in vain, since a first token came
-        self._silent_until_s: float | None = None  # it gives no first tokens; ask it again then
-        self._away_until_s: float | None = None  # it has failed, and stays out until then at least
-        self._late = False  # it has just not answered, and has given no sign of life since
-        self._refused = set[int]()  # requests, since one was answered
+        self._state, self._since_s = State.HEALTHY, -math.inf
+        self.errors = 0  # since its last good answer, whoever was at fault
+        self._strikes = 0  # those of them whose request another engine has answered
+        self._abandoned = 0  # clients that waited in vain since its last first token
 
-    @property
-    def away(self) -> bool:
-        """Whether it has failed, and has not recovered, or gives no first tokens."""
-        return self._away_until_s is not None or self._silent_until_s is not None
+    def state(self, now: float) -> State:
+        """Two states end with time alone."""
+        if self._state is State.BUSY and now >= self._since_s + BUSY_S:
+            return State.HEALTHY
+        if self._state is State.STALLED and now >= self._since_s + TRIAL_S:
+            return State.ON_TRIAL
+        return self._state
 
-    def doubts(self, now: float, retried: bool = False) -> tuple[bool, ...]:
-        """What speaks against it, the weightiest first. A request that was tried elsewhere should
-        go to an engine that has answered its last one."""
-        silent = self._silent_until_s is not None and now < self._silent_until_s
-        return self._away_until_s is not None, silent, self._late, retried and bool(self._refused)
+    def observe(self, event: Event, now: float) -> None:
+        """Makes the event's transition. Nothing else changes the state."""
+        state, (sources, target) = self.state(now), TRANSITIONS[event]
+        if event in (Event.FIRST_TOKEN, Event.FAILED, Event.SLEEPS):
+            self._abandoned = 0
+        too_early = event is Event.PROBE_PASSED and now < self._since_s + DOWN_S
+        if state in sources and not (state is State.DOWN and too_early):
+            self._state, self._since_s = target, now
 
-    def sent(self, now: float) -> None:
-        """A request goes there."""
-        self.sent_s = now
-        if self._silent_until_s is not None:
-            self._silent_until_s = now + RETRY_S
+    def count_answer(self) -> None:
+        """Records that it has computed an answer."""
+        self.errors = self._strikes = 0
 
-    def first_token(self) -> bool:
-        """One has come. Whether the engine was silent until now."""
-        silent, self._silent_until_s, self._left = self._silent_until_s is not None, None, 0
-        return silent
+    def count_error(self) -> None:
+        """Records that a request has failed there, perhaps by the request's own fault."""
+        self.errors += 1
 
-    def left(self) -> None:
-        """A client has left when its first token was due."""
-        self._left += 1
+    def count_strike(self) -> bool:
+        """Records that another engine has answered such a request. Returns whether that is FAILED.
+        An engine that has answered something since is not blamed."""
+        self._strikes = min(self._strikes + 1, self.errors)
+        return self._strikes >= STRIKES_MAX
 
-    def failed(self, now: float) -> bool:
-        """It does not answer. Whether that is news."""
-        news = self._away_until_s is None
-        self._late, self._away_until_s = False, now + DOWN_S
-        if news:
-            self._silent_until_s, self._left = None, 0
-        return news
-
-    def late(self) -> None:
-        """It has not answered a small question: others are preferred until it is looked at."""
-        self._late = True
-
-    def refused(self, request: int) -> bool:
-        """It has answered a request with an error of its own. Whether it should count as failed:
-        it did so with several, and has answered none. `request`: a number that tells them apart."""
-        if len(self._refused) < REFUSED_MAX:
-            self._refused.add(request)
-        return len(self._refused) == REFUSED_MAX
-
-    def answered(self) -> None:
-        """It has computed something."""
-        self._refused.clear()
-
-    def recovered(self, now: float) -> bool:
-        """It says that it is well. Whether it is back by that: not right after a failure."""
-        self._late = False
-        if self._away_until_s is None or self._away_until_s > now:
-            return False
-        self._away_until_s = None
-        return True
-
-    def silent(self, now: float, overdue: bool = False) -> bool:
-        """Whether it is news that it gives no first tokens, whatever else it answers. `overdue`:
-        one is far too late."""
-        if self.away or not (overdue or self._left >= LEFT_MAX):
-            return False
-        self._silent_until_s = now + RETRY_S
-        return True
-
-
-def fittest(healths: Sequence[Health], now: float, retried: bool = False) -> list[int]:
-    """The places of those with the least against them; all, if each is away."""
-    doubts = [health.doubts(now, retried) for health in healths]
-    least = min(doubts, default=())
-    return [i for i, each in enumerate(doubts) if each == least]
+    def count_abandoned(self) -> bool:
+        """Records that a client left when its first token was due. Returns whether that is
+        NO_TOKENS."""
+        self._abandoned += 1
+        return self._abandoned >= ABANDONED_MAX

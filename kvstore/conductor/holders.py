@@ -6,8 +6,6 @@ an engine's identity → its namespace's BlockSpec → keys → the run that eac
 from __future__ import annotations
 
 import asyncio
-import ssl
-import time
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -16,9 +14,9 @@ from typing import Any, Final
 import grpc
 
 import kvstore.master.kvstore_pb2 as pb
-import kvstore.master.kvstore_pb2_grpc as pb_grpc
-from kvstore.conductor.told import Identity
-from kvstore.config import bearer, is_loopback
+from kvstore.conductor.masters import Masters
+from kvstore.conductor.scrape import Identity
+from kvstore.config import bearer, is_loopback, split_addresses
 from kvstore.errors import InvalidArgument
 from kvstore.groups import shard_keys
 from kvstore.keys import make_keys
@@ -29,6 +27,7 @@ from kvstore.tokens import Token
 ANSWER_S: Final = 0.25  # a master that takes longer is away: routing goes on without it
 LOOK_S: Final = 5.0  # nodes and namespaces are as old as that
 LOOK_MOST_S: Final = 1.0
+RETRY_S: Final = 0.5  # between two looks while no master answers
 REPLICATE_S: Final = 10.0  # to order the copies
 REPLICATING_MAX: Final = 16  # prefixes at once; an engine loads any other from where it is
 TROUBLE: Final = (grpc.aio.AioRpcError, asyncio.TimeoutError)
@@ -43,9 +42,9 @@ class Held:
 
 
 class Holders:
-    """Made within an event loop. `master`: where it serves gRPC. `ca`: who signed its certificate;
-    None: it has none. `world_size`: of engines that do not say theirs. `log` is told when the
-    master is of no use, and when it is again."""
+    """Made within an event loop. `master` has the masters' gRPC addresses, separated by commas, and
+    `ca` is as in `Masters`. `world_size` is that of engines that do not say theirs. The log says
+    when no master is of use, and when one is again."""
 
     def __init__(
         self,
@@ -57,17 +56,18 @@ class Holders:
         token_file: Path | None = None,
     ) -> None:
         self._log, self._world_size = log, world_size
-        if token_file is not None and ca is None and not is_loopback(master):
+        addresses = split_addresses(master, "master")
+        if token_file is not None and ca is None and not all(map(is_loopback, addresses)):
             raise InvalidArgument("the token would go to the master unencrypted; give --master-ca")
         self._token = Token(
             token_file,
             lambda level, words: log.write(level, "token", {"says": words}),
             server=False,
         )
-        self._channel = _connect(master, ca)
-        self._master = pb_grpc.MasterStub(self._channel)
+        self._masters = Masters(addresses, ca, REPLICATE_S)
         self._trouble = self._copy_trouble = ""
-        self._next_look_s = 0.0
+        self._answers = False  # The current master has answered its last call.
+        self._following: asyncio.Future[None] | None = None
         self._specs: dict[bytes, BlockSpec] = {}  # by the namespace's id
         self._nodes: list[pb.Node] = []
         self._strays: set[str] = set()  # nodes that the log has named
@@ -80,27 +80,45 @@ class Holders:
         metadata = [("authorization", bearer(secret))] if secret else None
         return {"timeout": timeout_s, "metadata": metadata}
 
+    async def start(self) -> None:
+        """Looks once, and from then on in the background, so that no request waits for it."""
+        await self.look()
+        self._following = asyncio.ensure_future(self._follow())
+
     async def close(self) -> None:
         """Ends the connection."""
-        for task in list(self._replicating.values()):
-            task.cancel()
-        await self._channel.close()
+        for task in (self._following, *self._replicating.values()):
+            if task is not None:
+                task.cancel()
+        await self._masters.close()
+
+    async def _follow(self) -> None:
+        waited_s = 0.0
+        while True:
+            await asyncio.sleep(RETRY_S)
+            waited_s += RETRY_S
+            if waited_s >= LOOK_S or not self._answers:
+                waited_s = 0.0
+                await self.look()
 
     async def look(self) -> None:
-        """Which nodes there are, and whose blocks they hold; it asks only every few seconds."""
-        if time.monotonic() < self._next_look_s:
-            return
-        self._next_look_s = time.monotonic() + LOOK_S
-        try:
-            nodes, namespaces = await asyncio.gather(
-                self._master.ListNodes(pb.ListNodesRequest(), **self._within(LOOK_MOST_S)),
-                self._master.ListNamespaces(
-                    pb.ListNamespacesRequest(), **self._within(LOOK_MOST_S)
-                ),
-            )
-        except TROUBLE as error:
-            self._lose(error)
-            return
+        """Learns the nodes and the namespaces from the first master that answers."""
+        for left in reversed(range(len(self._masters.addresses))):
+            stub, within = self._masters.stub, self._within(LOOK_MOST_S)
+            try:
+                nodes = await stub.ListNodes(pb.ListNodesRequest(), **within)
+                namespaces = await stub.ListNamespaces(pb.ListNamespacesRequest(), **within)
+            except TROUBLE as error:
+                self._lose(stub, error, quiet=left > 0)
+            else:
+                if stub is self._masters.stub:
+                    self._learn(nodes, namespaces)
+                    return
+
+    def _learn(self, nodes: Any, namespaces: Any) -> None:
+        if not self._answers and len(self._masters.addresses) > 1:
+            self._log.write("info", "using a master", {"master": self._masters.address})
+        self._answers = True
         specs = {each.id: _readable(each) for each in namespaces.namespaces}
         self._specs = {name: spec for name, spec in specs.items() if spec is not None}
         self._nodes = list(nodes.nodes)
@@ -125,10 +143,12 @@ class Holders:
             return Held()
         self._name_strays(known)
         kinds = {(each.namespace, each.groups[:1]): each for each in known}
+        stub = self._masters.stub
         try:
-            found = await asyncio.gather(*(self._match(each, tokens) for each in kinds.values()))
+            found = await asyncio.gather(*(self._match(stub, e, tokens) for e in kinds.values()))
         except TROUBLE as error:
-            self._lose(error)
+            self._lose(stub, error)
+        if stub is not self._masters.stub:  # Each master numbers the nodes in its own way.
             return Held()
         self._tell("")
         runs = dict(zip(kinds, found, strict=True))
@@ -157,7 +177,7 @@ class Holders:
             for keys in chains:
                 asked = pb.ReplicateRequest(keys=keys, node=node)
                 ordered += (
-                    await self._master.Replicate(asked, **self._within(REPLICATE_S))
+                    await self._masters.stub.Replicate(asked, **self._within(REPLICATE_S))
                 ).ordered
         except grpc.aio.AioRpcError as error:
             if error.code().name != self._copy_trouble:
@@ -183,13 +203,13 @@ class Holders:
             )
         return found
 
-    async def _match(self, engine: Identity, tokens: Any) -> dict[int, int]:
+    async def _match(self, stub: Any, engine: Identity, tokens: Any) -> dict[int, int]:
         """Leading tokens by the number of each node."""
-        if engine.namespace not in self._specs:  # another request's look has just ended
+        if engine.namespace not in self._specs:  # A look has just ended.
             return {}
         size = self._groups(engine)[0][1]
         asked = pb.MatchPrefixRequest(keys=self._keys(engine, tokens, primary=True)[0].tobytes())
-        answer = await self._master.MatchPrefix(asked, **self._within(ANSWER_S))
+        answer = await stub.MatchPrefix(asked, **self._within(ANSWER_S))
         return {run.node: run.blocks * size for run in answer.runs}
 
     def _nodes_of(self, engine: Identity) -> list[pb.Node]:
@@ -205,8 +225,14 @@ class Holders:
                 fields = {"node": node, "known": " ".join(each.address for each in self._nodes)}
                 self._log.write("warning", "an engine names a node that the master lacks", fields)
 
-    def _lose(self, error: BaseException) -> None:
-        self._nodes = []  # until the next look, nobody waits for it
+    def _lose(self, stub: Any, error: BaseException, quiet: bool = False) -> None:
+        """Leaves the master whose call has failed, unless another call has left it already."""
+        if stub is not self._masters.stub:
+            return
+        self._masters.fail_over()
+        self._nodes, self._answers = [], False  # Until the next look, no request asks a master.
+        if quiet:
+            return
         why = error.details() if isinstance(error, grpc.aio.AioRpcError) else "it took too long"
         refused = isinstance(error, grpc.aio.AioRpcError) and error.code().name == "UNAUTHENTICATED"
         if refused and self._token.secrets[0]:
@@ -220,19 +246,6 @@ class Holders:
             level = "warning" if trouble else "info"
             self._log.write(level, trouble or "routing by the master's answers", {})
         self._trouble = trouble
-
-
-def _connect(master: str, ca: Path | None) -> grpc.aio.Channel:
-    if ca is None:
-        return grpc.aio.insecure_channel(master)
-    try:
-        signed_by = ca.read_bytes()
-        ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(ca)
-    except ssl.SSLError:
-        raise InvalidArgument(f"{ca} has no certificate in PEM form") from None
-    except OSError as error:
-        raise InvalidArgument(f"{ca}: {error.strerror}") from None
-    return grpc.aio.secure_channel(master, grpc.ssl_channel_credentials(signed_by))
 
 
 def _readable(namespace: pb.Namespace) -> BlockSpec | None:

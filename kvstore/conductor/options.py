@@ -10,12 +10,14 @@ from urllib.parse import urlsplit
 
 from kvstore.conductor.admission import Objectives
 from kvstore.conductor.cost import CostModel
-from kvstore.config import split_address
+from kvstore.config import parse_bytes, split_addresses
 from kvstore.errors import InvalidArgument
 
 ROLES: Final = ("engine", "prefill", "decode")  # the first does both
 DNS: Final = "dns+"  # before a URL: each address of its name is an engine
 LOCAL_TOKENS: Final = 256  # about as long as a few decode steps take
+BODY_MAX: Final = "64MiB"  # A body is held in memory and parsed at once, which stops all others.
+REMEMBERED_BLOCKS: Final = 1 << 20  # Each takes about 200 bytes.
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -28,7 +30,8 @@ class ServeOptions:
     block_tokens: prompts are compared in steps of so many. router: empty: the best one,
     kvcache_centric with a master, else cache_aware. admission, objectives, local_tokens: see
     `ConductorOptions`. cost: where learning starts; with None no request is refused until times
-    have been observed. explain: is given each decision with its reasons, a line each.
+    have been observed. explain: is given each decision with its reasons, a line each. body_max: the
+    size of the largest request. remembered_blocks: the size of the routing memory.
     """
 
     engines: tuple[str, ...] = ()
@@ -46,6 +49,8 @@ class ServeOptions:
     block_tokens: int = 16
     local_tokens: int = LOCAL_TOKENS
     explain: Callable[[str], None] | None = None
+    body_max: int | str = BODY_MAX
+    remembered_blocks: int = REMEMBERED_BLOCKS
 
     @property
     def named(self) -> list[tuple[str, str]]:
@@ -55,6 +60,9 @@ class ServeOptions:
 
     def __post_init__(self) -> None:
         check_engines(self.named)
+        parse_bytes(self.body_max, "body_max")
+        if self.remembered_blocks < 1:
+            raise InvalidArgument(f"remembered_blocks={self.remembered_blocks}; use 1 or more")
         if self.engines_file is None:
             if not self.named:
                 raise InvalidArgument(
@@ -76,7 +84,7 @@ class ServeOptions:
             if file is not None and self.master is None:
                 raise InvalidArgument(f"{flag} has an effect only with --master HOST:PORT")
         if self.master is not None:
-            split_address(self.master, "master")
+            split_addresses(self.master, "master")
         elif self.router == "kvcache_centric":
             raise InvalidArgument(
                 "router='kvcache_centric' is for engines that share blocks by a kvstore master; "

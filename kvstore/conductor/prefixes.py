@@ -22,7 +22,7 @@ class Prefixes:
         self._all = (1 << self._instances) - 1
 
     def add(self, instance: int, keys: Sequence[Hashable]) -> None:
-        """These are held there now."""
+        """Records that this instance caches these blocks."""
         bit = 1 << instance
         for key in reversed(keys):  # so that the head of a chain goes last
             self._holders[key] = self._holders.get(key, 0) | bit
@@ -31,7 +31,7 @@ class Prefixes:
             self._holders.popitem(last=False)
 
     def remove(self, instance: int, keys: Sequence[Hashable]) -> None:
-        """These are gone from there."""
+        """Records that this instance has dropped these blocks."""
         bit = 1 << instance
         for key in keys:
             left = self._holders.get(key, 0) & ~bit
@@ -41,8 +41,8 @@ class Prefixes:
                 self._holders.pop(key, None)
 
     def forget(self, instance: int) -> None:
-        """Nothing is held there any more."""
-        self.remove(instance, list(self._holders))
+        """Records that this instance caches nothing."""
+        self.remove(instance, [key for key, bits in self._holders.items() if bits >> instance & 1])
 
     def match(self, keys: Sequence[Hashable]) -> list[int]:
         """The leading run of blocks that each instance holds."""

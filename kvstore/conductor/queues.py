@@ -34,6 +34,7 @@ class Flight:
     due_s: float  # its first token
     timed: bool  # else nobody sees when its first token comes
     handed: bool = False  # another engine has computed its prompt
+    has_media: bool = False  # Its tokens are an estimate, and fetching may take any time.
     first_s: float | None = None
     generated: int | None = None  # if its answer is whole, and counts them
     alone: bool = True  # the engine had no other request meanwhile
@@ -78,7 +79,8 @@ class Queue:
         if not flight.timed:
             return
         if flight.handed:
-            flight.learner.handover.observe([1, flight.tokens], now - flight.sent_s)
+            if not flight.has_media:
+                flight.learner.handover.observe([1, flight.tokens], now - flight.sent_s)
             return
         burst = self._burst
         if burst is not None and now - self._last_s > BURST * (self._last_s - burst.began_s):
@@ -88,6 +90,8 @@ class Queue:
             self._burst = _Burst(flight.learner, max(sent_s, self._last_s))
         self._burst.terms.append(prefill_terms(flight.tokens, flight.cached, flight.copied))
         self._last_s = now
+        if flight.has_media:  # The burst is no sample then.
+            self._unseen_s = max(self._unseen_s, now)
         if not self._waiting(now):
             self._close_burst()
 
@@ -107,9 +111,19 @@ class Queue:
         elif flight.timed:
             if flight.steps or flight.stepped_s > flight.first_s:  # else it did not decode
                 flight.learner.decoded(now - flight.first_s)
-        elif flight.generated and flight.alone and not (flight.handed or self.others_running):
+        elif (
+            flight.generated
+            and flight.alone
+            and not (flight.handed or flight.has_media or self.others_running)
+        ):
             terms = prefill_terms(flight.tokens, flight.cached, flight.copied, flight.generated - 1)
             flight.learner.prefilled(terms, now - flight.sent_s)
+
+    def resumed(self, now: float) -> None:
+        """The engine has slept until now. That time is no sample, and makes no token overdue."""
+        for flight in self.flights:
+            flight.alone, flight.steps, flight.stepped_s = False, 0, now
+        self._last_s, self._unseen_s, self._burst = now, max(self._unseen_s, now), None
 
     def wait_s(self, now: float, cost: CostModel, usual_s: float) -> float:
         """Until it would begin with another prompt: those that wait, less what was done of
@@ -124,7 +138,8 @@ class Queue:
 
     def overdue(self, now: float) -> bool:
         """Whether a first token is so late that it will hardly come."""
-        first = next((each for each in self.flights if each.timed and each.first_s is None), None)
+        timed = (each for each in self.flights if each.timed and not each.has_media)
+        first = next((each for each in timed if each.first_s is None), None)
         if first is None:
             return False
         waited_s = now - max(first.sent_s, self._last_s)

@@ -1,10 +1,11 @@
 """An OpenAI-compatible proxy before several engines. This file says which request goes which way.
 
-    a prompt                       → `Prompts.read` → `Dispatcher`: by cache and queue
+    a prompt                       → `PromptReader` → `Dispatcher`: by cache and queue
     one that continues a response  → the engine that holds the response
     /v1/models                     → all engines, joined
-    an adapter is loaded, unloaded → all engines
-    anything else                  → the least busy engine that has its model
+    a change of an engine's state  → all engines, by `broadcast`
+    embeddings and scores          → the least busy engine, if possible none that only decodes
+    anything else                  → the least busy engine, if possible none that only prefills
 
 One event loop serves everybody: nothing here needs a lock.
 """
@@ -25,27 +26,29 @@ from urllib.parse import quote
 from aiohttp import ClientSession, ClientTimeout, DummyCookieJar, TCPConnector, web
 
 from kvstore.conductor.admission import Objectives
-from kvstore.conductor.bodies import GENERATING, RESPONSES, model_of, response_id
+from kvstore.conductor.bodies import model_of, response_id
+from kvstore.conductor.broadcast import broadcast
 from kvstore.conductor.conductor import Conductor, ConductorOptions
+from kvstore.conductor.context import FailedAttempts, RequestContext
 from kvstore.conductor.discovery import Discovery
-from kvstore.conductor.dispatch import Dispatcher, Trip
-from kvstore.conductor.endpoint import LOOP, EngineFailed, Page, credentials_of, forwarded
+from kvstore.conductor.dispatch import Dispatcher
+from kvstore.conductor.endpoint import LOOP, EngineFailed, credentials_of, forwarded
 from kvstore.conductor.figures import Figures
 from kvstore.conductor.fleet import Engine, Fleet
+from kvstore.conductor.health import Event
 from kvstore.conductor.holders import Holders
 from kvstore.conductor.options import ServeOptions
-from kvstore.conductor.prompts import Prompts
-from kvstore.conductor.relay import NUMBER, Losses, Relay, error_answer, shared_headers
-from kvstore.conductor.told import read_models
+from kvstore.conductor.prompts import PromptReader
+from kvstore.conductor.relay import NUMBER, Relay, error_answer, shared_headers
+from kvstore.conductor.routes import BROADCAST, PREFILL_ONLY, RESPONSES, SCHEDULED
+from kvstore.conductor.scrape import read_models
+from kvstore.config import parse_bytes, size_text
 from kvstore.errors import InvalidArgument
 from kvstore.log import Log
 
-FOR_ALL: Final = ("/v1/load_lora_adapter", "/v1/unload_lora_adapter")
-BODY_BYTES_MAX: Final = 64 << 20  # held in memory, and read at once: longer ones stop all others
 STALLED_S: Final = 60.0  # a client that takes nothing for so long is gone
 CONNECT_S: Final = 5.0  # more than a burst of long prompts keeps the event loop busy
 KEPT_S: Final = 2.0  # idle connections; uvicorn ends them after 5 s, perhaps under a request
-REMEMBERED_BLOCKS: Final = 1 << 20
 REMEMBERED_RESPONSES: Final = 1 << 16  # for an older one the engines are asked
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
@@ -67,13 +70,13 @@ class Proxy:
                 objectives=options.objectives or Objectives(),
                 block_tokens=options.block_tokens,
                 local_tokens=options.local_tokens,
-                remembered_blocks=REMEMBERED_BLOCKS,
+                remembered_blocks=options.remembered_blocks,
             )
         )
         self.fleet = Fleet(Discovery(options, log), conductor, log, clock)
         self._figures = Figures()
         self._relay = Relay(self.fleet, self._figures, log, options.explain)
-        self._prompts = Prompts(self.fleet, self._relay, options.block_tokens)
+        self._prompts = PromptReader(self.fleet, self._relay, options)
         self._dispatcher = Dispatcher(
             options, conductor, self.fleet, self._relay, self._figures, log, clock
         )
@@ -81,12 +84,14 @@ class Proxy:
         self._via = f"1.1 kvstore-{secrets.token_hex(4)}"  # by which it knows its own requests
         self.answers = 0  # that are on their way
         self.closing = False  # new requests are refused
-        self.app = web.Application(client_max_size=BODY_BYTES_MAX, middlewares=[self._let_in])
+        self._body_bytes = parse_bytes(options.body_max, "body_max")
+        self.app = web.Application(client_max_size=self._body_bytes, middlewares=[self._let_in])
         self.app.cleanup_ctx.append(self._with_connections)
-        for path in GENERATING:
+        for path in SCHEDULED:
             self.app.router.add_post(path, self._generate)
-        for path in FOR_ALL:
-            self.app.router.add_post(path, self._tell_all)
+        for path in BROADCAST:
+            for method in ("POST", "PUT", "DELETE", "GET"):  # SGLang takes many of them as a GET.
+                self.app.router.add_route(method, path, self._broadcast)
         self.app.router.add_get("/v1/models", self._models)
         self.app.router.add_route("*", "/{path:.*}", self._pass_on)
 
@@ -94,7 +99,7 @@ class Proxy:
         """For Prometheus, from another thread."""
         engines = {
             engine.url: {
-                "up": int(not engine.health.away),
+                "up": int(self.fleet.state(engine).up),
                 "running": engine.endpoint.running,
                 "done": engine.done,
                 "failed": engine.failed,
@@ -126,7 +131,7 @@ class Proxy:
                 )
                 stack.push_async_callback(holders.close)
                 self._prompts.holders = self._dispatcher.holders = holders
-                await holders.look()
+                await holders.start()
             await self.fleet.start(session)
             yield
 
@@ -149,45 +154,54 @@ class Proxy:
         except web.RequestPayloadError as error:
             return error_answer(400, f"the body cannot be read: {error}")
         except web.HTTPRequestEntityTooLarge:
-            return error_answer(413, f"the body is larger than {BODY_BYTES_MAX >> 20} MiB")
+            limit = size_text(self._body_bytes)
+            return error_answer(413, f"the body is larger than {limit}, the conductor's --body-max")
         finally:
             self.answers -= 1
 
     # ---- prompts
 
     async def _generate(self, request: web.Request) -> web.StreamResponse:
-        text, trip = await request.read(), None
+        text, context = await request.read(), None
 
-        def began(engine: Engine, first: bytes) -> None:
+        def on_first_bytes(engine: Engine, first: bytes) -> None:
             if request.path == RESPONSES and (name := response_id(first)):
                 self._remember(name, engine)
 
         try:
             try:
-                trip = await self._read(request, text, began)
+                context = await self._read(request, text, on_first_bytes)
             except (ValueError, RecursionError) as error:  # InvalidArgument is a ValueError
                 return error_answer(400, f"the body is no request: {error}")
-            return await self._dispatcher.serve(trip)
+            return await self._dispatcher.serve(context)
         except asyncio.CancelledError:  # a client has left, unless it is this server that ends
-            answered = trip is not None and trip.answered
+            answered = context is not None and context.answered
             self._figures.counts["abandoned"] += not (self.closing or answered)
             raise
 
     async def _read(
-        self, request: web.Request, text: bytes, began: Callable[[Engine, bytes], None]
-    ) -> Trip:
+        self, request: web.Request, text: bytes, on_first_bytes: Callable[[Engine, bytes], None]
+    ) -> RequestContext:
         """Raises ValueError and RecursionError."""
-        body, losses = json.loads(text), Losses(text)
+        body, failures = json.loads(text), FailedAttempts()
         if not isinstance(body, dict):
             raise InvalidArgument("it is no JSON object")
         holding = await self._holding(request, body.get("previous_response_id"))
         model = str(body.get("model") or "")
 
-        async def able() -> Sequence[Engine]:
+        async def find_engines() -> Sequence[Engine]:
             return holding or await self.fleet.serving(model, credentials_of(request))
 
-        asked = await self._prompts.read(request, body, await able(), losses)
-        return Trip(request, text, asked, losses, began, able)
+        engines = await find_engines()
+        return RequestContext(
+            request=request,
+            body=text,
+            prompt=await self._prompts.read(request, body, engines, failures),
+            failures=failures,
+            engines=engines,
+            find_engines=find_engines,
+            on_first_bytes=on_first_bytes,
+        )
 
     # ---- state that one engine holds
 
@@ -220,51 +234,27 @@ class Proxy:
         joined = {"object": "list", "data": list(cards.values())}
         return web.json_response(joined, headers=shared_headers(pages[0]))
 
-    async def _tell_all(self, request: web.Request) -> web.StreamResponse:
-        """It has succeeded if it has on each engine; else the answer says where it has not."""
-        body, engines = await request.read(), self.fleet.engines
-
-        async def tell(engine: Engine) -> Page:
-            try:
-                return await self._relay.fetch(request, body, engine)
-            except EngineFailed as error:
-                return Page(502, str(error).encode())
-
-        answers = await asyncio.gather(*map(tell, engines))
-        await self.fleet.list_models(credentials_of(request))
-        failed = [page for page in answers if page.status >= 400]
-        if not answers:
-            return self._relay.give_up(request, Losses(body))
-        if not failed:
-            return web.Response(
-                status=answers[0].status, body=answers[0].body, headers=answers[0].headers
-            )
-        said = failed[0].body.decode(errors="replace")
-        answer = error_answer(
-            failed[0].status, f"{len(failed)} of {len(engines)} engines failed: {said}"
-        )
-        answer.headers.extend(shared_headers(failed[0]))
-        return answer
+    async def _broadcast(self, request: web.Request) -> web.StreamResponse:
+        return await broadcast(self.fleet, self._relay, request)
 
     # ---- the rest
 
     async def _pass_on(self, request: web.Request) -> web.StreamResponse:
-        """Whatever else engines answer: from the least busy that does."""
-        body = await request.read()
-        losses = Losses(body)
-        while not losses.final and (
-            there := self.fleet.present(await self._able(request, body), losses.engines)
-        ):
-            # Embeddings and scores are all prefill, and would hold up those who decode.
-            engine = next((each for each in there if each.role != "decode"), there[0])
-            self._figures.counts["retried"] += bool(losses.engines)
+        """Sends any other request to the least busy engine that suits it."""
+        body, failures = await request.read(), FailedAttempts()
+        avoid = "decode" if request.path in PREFILL_ONLY else "prefill"
+        while not failures.exhausted:
+            left = self.fleet.untried(await self._able(request, body), failures.errors)
+            if not (chosen := self.fleet.choose(left, avoid=avoid, retried=bool(failures.reached))):
+                break
+            self._figures.counts["retried"] += bool(failures.errors)
             if body:
-                engine.health.sent(self._clock())
+                self.fleet.observe(chosen[0], Event.SENT)
             try:
-                return await self._relay.ask(request, body, engine)
+                return await self._relay.forward(request, body, chosen[0], failures)
             except EngineFailed as error:
-                self._relay.lose(losses, engine, error)
-        return self._relay.give_up(request, losses)
+                self._relay.record_failure(failures, chosen[0], error)
+        return self._relay.give_up(request, failures)
 
     async def _able(self, request: web.Request, body: bytes) -> Sequence[Engine]:
         """The engines that have the response or the model that a request names."""

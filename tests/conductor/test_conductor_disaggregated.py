@@ -10,8 +10,9 @@ import pytest
 from aiohttp import ClientSession
 from fake_engine import PROMPT, FakeEngine, ask, figures_of, run, soon
 
-from kvstore.conductor import dispatch, fleet
+from kvstore.conductor import fleet, planner
 from kvstore.conductor.admission import Objectives
+from kvstore.conductor.health import Event
 from kvstore.conductor.learn import UNKNOWN
 from kvstore.conductor.serve import Proxy
 
@@ -102,7 +103,7 @@ def test_a_prefill_engine_that_hands_nothing_over_is_only_tried_now_and_then(
     monkeypatch: pytest.MonkeyPatch, params: Any, why: str
 ) -> None:
     monkeypatch.setattr(fleet, "GREET_S", 30.0)
-    monkeypatch.setattr(dispatch, "MUTE_S", 3600.0)
+    monkeypatch.setattr(planner, "HANDOVER_COOLDOWN_S", 3600.0)
 
     def prepare(engines: list[FakeEngine]) -> None:
         engines[0].announces = {"kv_transfer_params": params}
@@ -112,7 +113,7 @@ def test_a_prefill_engine_that_hands_nothing_over_is_only_tried_now_and_then(
         for number in range(3):
             assert (await ask(client, url, [number] * 640))[0] == 200
         assert [engine.served for engine in engines] == [1, 3]
-        monkeypatch.setattr(dispatch, "MUTE_S", 0.0)
+        monkeypatch.setattr(planner, "HANDOVER_COOLDOWN_S", 0.0)
         assert (await ask(client, url, PROMPT))[0] == 200
         assert [engine.served for engine in engines] == [2, 4]
 
@@ -126,9 +127,9 @@ def test_a_decode_engine_that_goes_during_the_prefill_gets_no_request(how: str) 
         asked = asyncio.create_task(ask(client, url, PROMPT))
         await soon(lambda: engines[0].served)
         if how == "removed":
-            p.fleet.engines[1].listed = False
+            p.fleet.engines[1].removed_s = 0.0
         else:
-            p.fleet.away(p.fleet.engines[1], "it hangs")
+            p.fleet.observe(p.fleet.engines[1], Event.FAILED, "it hangs")
         engines[0].gate.set()
         assert await asked == (200, "data: c\n\n" * 3)
         assert [engine.served for engine in engines] == [1, 0, 1]
@@ -195,7 +196,7 @@ def test_a_decode_engine_with_a_private_node_keeps_no_other_from_its_prefills(
     monkeypatch: pytest.MonkeyPatch, by_nixl: bool
 ) -> None:
     monkeypatch.setattr(fleet, "GREET_S", 30.0)
-    monkeypatch.setattr(dispatch, "MUTE_S", 3600.0)
+    monkeypatch.setattr(planner, "HANDOVER_COOLDOWN_S", 3600.0)
 
     def prepare(engines: list[FakeEngine]) -> None:
         params = {"kvstore_namespace": "aa"} | ({"remote_block_ids": [1]} if by_nixl else {})

@@ -18,9 +18,10 @@ from kvstore import InvalidArgument
 from kvstore.conductor import endpoint, fleet
 from kvstore.conductor.cost import preset
 from kvstore.conductor.discovery import Discovery
+from kvstore.conductor.health import Event
 from kvstore.conductor.options import ServeOptions
+from kvstore.conductor.scrape import EngineMetrics, read_metrics
 from kvstore.conductor.serve import Proxy
-from kvstore.conductor.told import Told, read_metrics
 from kvstore.log import Log
 
 WORDS = "some words of a long document " * 100
@@ -64,14 +65,15 @@ def test_each_model_goes_to_the_engines_that_have_it(key: str) -> None:
 
 
 def test_an_adapter_is_loaded_on_all_engines_or_the_answer_says_so() -> None:
-    async def test(client: ClientSession, url: str, engines: list[FakeEngine], _: Proxy) -> None:
+    async def test(client: ClientSession, url: str, engines: list[FakeEngine], p: Proxy) -> None:
         answer = await whole(client.post, f"{url}/v1/load_lora_adapter", json={"lora_name": "x"})
         assert (answer.status, await answer.text()) == (200, "loaded")
         assert all("x" in engine.models for engine in engines)
         engines[0].broken = "full"
         answer = await whole(client.post, f"{url}/v1/load_lora_adapter", json={"lora_name": "y"})
         assert answer.status == 400
-        assert (await answer.json())["error"]["message"] == "1 of 2 engines failed: no room"
+        said = (await answer.json())["error"]["message"]
+        assert said == f"1 of 2 engines failed, such as {p.fleet.engines[0].url}: no room"
         for number in range(4):
             assert "data: b" in (await ask(client, url, [number], model="y"))[1]
 
@@ -171,7 +173,7 @@ def test_the_load_of_other_clients_counts(monkeypatch: pytest.MonkeyPatch) -> No
     ],
 )
 def test_metrics_that_make_no_sense_tell_nothing(page: bytes) -> None:
-    assert read_metrics(page) == Told()
+    assert read_metrics(page) == EngineMetrics()
 
 
 def test_engines_of_a_file_come_and_go_and_no_answer_is_cut(
@@ -294,7 +296,7 @@ def test_joined_answers_have_the_engines_headers_and_the_models_of_slow_ones() -
             answers.append(await whole(client.post, loading, json={"lora_name": "x"}, **page))
         allowed = [each.headers.get("Access-Control-Allow-Origin") for each in answers]
         assert allowed == ["http://page"] * 3
-        p.fleet.engines[1].health.late()
+        p.fleet.observe(p.fleet.engines[1], Event.NO_ANSWER)
         assert await listed(client, url) == ["m", "other", "x"]
 
     run(test, prepare=prepare)
@@ -356,7 +358,7 @@ def test_a_conductor_that_is_its_own_engine_says_so(
 
     async def test(client: ClientSession, url: str, _: list[FakeEngine], p: Proxy) -> None:
         file.write_text(url)
-        await soon(lambda: p.fleet.engines and p.fleet.engines[0].health.away)
+        await soon(lambda: p.fleet.engines and not figures_of(p)["up@0"])
         assert (await ask(client, url, PROMPT))[0] == 508
         assert figures_of(p)["requests_total"] == 1
 

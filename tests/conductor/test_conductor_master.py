@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import io
+import signal
 from collections.abc import Iterator
+from contextlib import ExitStack
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -110,6 +112,44 @@ def test_a_master_knows_what_no_request_has_told(tmp_path: Path, master: MasterP
 
         log = run(test, said, prepare=beside(first, second), master=master.addresses[1])
         assert log.count("the master does not answer") == 1
+
+
+@pytest.mark.parametrize("trouble", ["is dead", "hangs"])
+def test_the_conductor_leaves_a_master_for_the_next(
+    tmp_path: Path, master: MasterProcess, monkeypatch: pytest.MonkeyPatch, trouble: str
+) -> None:
+    """Only the second master has a node, so only it can know the prompt."""
+    monkeypatch.setattr(holders, "LOOK_S", 0.0)
+    (tmp_path / "first").mkdir()
+    first, said = MasterProcess(tmp_path / "first"), list[str]()
+
+    async def test(client: ClientSession, url: str, _: list[FakeEngine], p: Proxy) -> None:
+        if trouble == "hangs":
+            assert not p._prompts.holders._nodes
+            first.process.send_signal(signal.SIGSTOP)
+        await soon(lambda: p._prompts.holders._nodes)
+        monkeypatch.setattr(holders, "LOOK_MOST_S", 30.0)
+        monkeypatch.setattr(holders, "LOOK_S", 3600.0)
+        await p._prompts.holders.look()
+        await ask(client, url, PROMPT)
+        assert cached_in(said[-1]) == 640
+
+    with NodeProcess(tmp_path, master=master.address) as node, ExitStack() as stack:
+        stack.callback(first.kill)
+        put_prompt(node, master)
+        monkeypatch.setattr(holders, "LOOK_MOST_S", 3.0)
+        if trouble == "is dead":
+            first.process.kill()
+            first.process.wait()
+        both = f"{first.addresses[1]},{master.addresses[1]}"
+        log = run(test, said, count=1, prepare=beside(node), master=both)
+    assert f"using a master master={master.addresses[1]}" in log
+
+
+def test_the_token_goes_unencrypted_to_no_master_of_a_list(tmp_path: Path) -> None:
+    log = Log(io.StringIO(), "text")
+    with pytest.raises(kvstore.InvalidArgument, match="unencrypted"):
+        holders.Holders("127.0.0.1:1,master.invalid:1", token_file=tmp_path / "token", log=log)
 
 
 def test_the_primary_group_is_matched_in_its_own_blocks(

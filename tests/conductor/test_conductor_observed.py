@@ -1,4 +1,4 @@
-"""What the conductor makes of real engines, on virtual time: their health, queues and times."""
+"""What the conductor makes of real engines, on virtual time: their queues and times."""
 
 import random
 import statistics
@@ -8,7 +8,6 @@ import pytest
 
 from kvstore.conductor.conductor import STORE, Conductor, ConductorOptions, Outlook
 from kvstore.conductor.cost import A800_LLAMA_70B_SERVED, CostModel
-from kvstore.conductor.health import DOWN_S, LEFT_MAX, RETRY_S, Health, fittest
 from kvstore.conductor.learn import UNKNOWN, Learner
 from kvstore.conductor.queues import LATE_S, Flight, Queue
 
@@ -126,40 +125,20 @@ def test_real_engines_are_judged_by_what_they_hold_and_how_busy_they_are() -> No
     assert (far.route.source, far.route.cached_blocks) == (STORE, 80)
 
 
-def test_an_engine_that_failed_is_left_out_for_a_while() -> None:
-    healths = [Health(), Health()]
-    assert [healths[0].failed(20.0) for _ in range(2)] == [True, False]
-    assert not healths[0].recovered(25.0)
-    assert fittest(healths, 25.0) == [1]
-    assert fittest(healths[:1], 25.0) == [0]
-    assert healths[0].recovered(20.0 + DOWN_S)
-    assert fittest(healths, 31.0) == [0, 1]
+@pytest.mark.parametrize("timed", [True, False])
+def test_a_prompt_with_media_teaches_no_times_and_is_never_overdue(timed: bool) -> None:
+    learner, queue = Learner(None), Queue()
+    for now in range(0, 2000, 100):
+        queue.add(flight := replace(flight_of(learner, now), timed=timed, has_media=True))
+        assert not queue.overdue(now + 2 * LATE_S)
+        queue.first_token(now + 2 * LATE_S, flight)
+        flight.generated = 2
+        queue.ended(now + 2 * LATE_S, flight)
+    assert not learner.knows_ttft
 
 
-def test_an_engine_whose_clients_wait_in_vain_is_asked_now_and_then() -> None:
-    healths = silent, _ = [Health(), Health()]
-    for _ in range(LEFT_MAX):
-        assert not silent.silent(0.0)
-        silent.left()
-    assert [silent.silent(0.0) for _ in range(2)] == [True, False]
-    assert [fittest(healths, now) for now in (RETRY_S - 1, RETRY_S)] == [[1], [0, 1]]
-    silent.sent(RETRY_S)
-    assert fittest(healths, RETRY_S + 1) == [1]
-    assert silent.first_token()
-    assert not silent.away
-
-
-def test_an_engine_that_has_just_not_answered_is_back_with_a_sign_of_life() -> None:
-    healths = [Health(), Health()]
-    healths[0].late()
-    assert fittest(healths, 1.0) == [1]
-    assert not healths[0].recovered(2.0)  # it was never away
-    assert fittest(healths, 2.0) == [0, 1]
-
-
-def test_an_engine_that_refuses_everything_gets_no_request_that_was_tried_elsewhere() -> None:
-    healths = refusing, _ = [Health(), Health()]
-    assert not any(refusing.refused(request=7) for _ in range(9))  # one may be to blame
-    refusing.answered()
-    assert [refusing.refused(request) for request in range(4)] == [False, False, True, True]
-    assert [fittest(healths, 0.0, retried) for retried in (False, True)] == [[0, 1], [1]]
+def test_the_time_that_an_engine_slept_makes_no_token_overdue() -> None:
+    queue = Queue()
+    queue.add(flight_of(Learner(None), 0.0))
+    queue.resumed(1000.0)
+    assert [queue.overdue(1000.0 + waited) for waited in (1, LATE_S + 1)] == [False, True]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import re
+from typing import Any
 from urllib.parse import urlsplit
 
 import pytest
@@ -106,7 +107,7 @@ def test_a_request_that_engines_die_of_does_not_take_them_all(what: str) -> None
 
     log = run(test, count=3)
     assert log.count("request given up") == 1
-    assert log.count("engine is away") == 2
+    assert "engine is away" not in log  # Their probes pass.
 
 
 def test_what_an_engine_says_of_its_end_is_passed_on_once() -> None:
@@ -138,7 +139,7 @@ def test_engines_that_refuse_everything_hide_no_healthy_one(
             async with client.post(f"{url}/v1/{path}", json={"prompt": [number] * 100}) as answer:
                 found.append(answer.status)
         assert found == [500] + [200] * 29
-        assert [engine.asked for engine in engines] == [3, 3, 29]
+        assert [engine.asked for engine in engines] == [4, 4, 29]
         figures = figures_of(p)
         assert [figures[f"up@{i}"] for i in range(3)] == [0, 0, 1]
 
@@ -146,10 +147,10 @@ def test_engines_that_refuse_everything_hide_no_healthy_one(
 
 
 def test_engines_that_a_request_never_reached_do_not_count(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def unseen(_: endpoint.Endpoint) -> str:
-        return ""
+    async def unseen(*_: object) -> None:
+        await asyncio.sleep(3600)
 
-    monkeypatch.setattr(endpoint.Endpoint, "look", unseen)  # that they are away
+    monkeypatch.setattr(endpoint.Endpoint, "probe", unseen)  # that they are away
 
     async def test(client: ClientSession, url: str, _: list[FakeEngine], p: Proxy) -> None:
         assert await ask(client, url, PROMPT, model="") == (200, "data: a\n\n" * 3)
@@ -217,14 +218,14 @@ def test_what_is_no_engine_is_refused(engine: str) -> None:
 def test_an_engine_that_cannot_be_looked_at_is_named_and_left_out(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    look = endpoint.Endpoint.look
+    probe = endpoint.Endpoint.probe
 
-    async def fails(self: endpoint.Endpoint) -> str:
+    async def fails(self: endpoint.Endpoint, *arguments: Any) -> None:
         if HOSTS[0] in self._url:
             raise UnicodeError("label empty")
-        return await look(self)
+        await probe(self, *arguments)
 
-    monkeypatch.setattr(endpoint.Endpoint, "look", fails)
+    monkeypatch.setattr(endpoint.Endpoint, "probe", fails)
 
     async def test(client: ClientSession, url: str, engines: list[FakeEngine], p: Proxy) -> None:
         while figures_of(p)["up@0"]:
@@ -290,7 +291,6 @@ def test_who_takes_nothing_of_an_answer_is_let_go(monkeypatch: pytest.MonkeyPatc
 
 def test_long_requests_are_not_tokenised(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(prompts, "PROMPT_BYTES_MAX", 1000)
-    monkeypatch.setattr(serve, "BODY_BYTES_MAX", 10_000)
     said: list[str] = []
 
     async def test(client: ClientSession, url: str, engines: list[FakeEngine], _: Proxy) -> None:
@@ -300,9 +300,9 @@ def test_long_requests_are_not_tokenised(monkeypatch: pytest.MonkeyPatch) -> Non
         assert "larger than" in json.loads(answer[1])["error"]["message"]
         assert engines[0].asked == 3
 
-    run(test, said, count=1)
+    run(test, said, count=1, body_max=10_000)
     assert "100 tokens" in said[0]
-    assert "250 tokens" in said[-1]  # of the first 1,000 bytes each fourth
+    assert "250 tokens" in said[-1]  # one for four of the first 1,000 bytes
 
 
 @pytest.mark.parametrize(
@@ -367,14 +367,14 @@ def test_what_no_engine_can_meet_is_refused_for_good(objectives: Objectives, rea
 
 
 def test_plain_http_where_tls_is_expected_is_named() -> None:
-    async def look() -> str:
+    async def probe() -> None:
         runner, url = await start(FakeEngine("a").app)
         async with ClientSession() as session:
-            found = await endpoint.Endpoint(url.replace("http", "https"), session).look()
+            with pytest.raises(endpoint.EngineFailed, match="for plain HTTP write http://"):
+                await endpoint.Endpoint(url.replace("http", "https"), session).probe(1, list)
         await runner.cleanup()
-        return found
 
-    assert "for plain HTTP write http://" in asyncio.run(look())
+    asyncio.run(probe())
 
 
 def test_a_decision_names_its_request_and_what_each_engine_would_do() -> None:

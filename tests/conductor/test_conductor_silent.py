@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-import math
 import time
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 from dataclasses import replace
 from typing import Any
 
@@ -63,14 +62,13 @@ def test_an_engine_that_does_not_tokenise_in_time_gets_no_request(
 
     async def impatient(self: endpoint.Endpoint, asked: Any, *_: Any) -> list[int] | None:
         tried.append(self._url)
-        return await tokenize(self, asked, 0.01 if HOSTS[0] in self._url else 3600.0)
+        return await tokenize(self, asked, 0.01 if HOSTS[0] in self._url else 3600.0, ())
 
-    async def never(_: endpoint.Endpoint) -> str:
+    async def never(*_: object) -> None:
         await asyncio.sleep(3600)
-        return ""
 
     monkeypatch.setattr(endpoint.Endpoint, "tokenize", impatient)
-    monkeypatch.setattr(endpoint.Endpoint, "look", never)
+    monkeypatch.setattr(endpoint.Endpoint, "probe", never)
     said: list[str] = []
 
     async def test(client: ClientSession, url: str, engines: list[FakeEngine], _: Proxy) -> None:
@@ -110,7 +108,8 @@ def test_an_engine_that_still_answers_does_not_hang(alive: bool) -> None:
     answer = Answer()
     engine = endpoint.Endpoint("http://a:1", Session())  # type: ignore[arg-type]
     engine._answering.add(answer)  # type: ignore[arg-type]
-    assert asyncio.run(engine.look()) == ("" if alive else "it hangs")
+    with nullcontext() if alive else pytest.raises(endpoint.EngineFailed, match="it hangs"):
+        asyncio.run(engine.probe(1, list))
     assert answer.closed != alive
 
 
@@ -153,7 +152,7 @@ def test_an_engine_that_takes_its_time_is_avoided_before_it_counts_as_away(
 
     async def test(_: ClientSession, __: str, engines: list[FakeEngine], p: Proxy) -> None:
         engines[0].broken = "hangs"
-        while p.fleet.present(p.fleet.engines) != p.fleet.engines[1:]:
+        while p.fleet.choose(p.fleet.engines) != p.fleet.engines[1:]:
             await asyncio.sleep(0.001)
         assert figures_of(p)["up@0"] == 1
 
@@ -171,13 +170,14 @@ def test_clients_that_leave_a_whole_answer_in_the_making_blame_no_engine(
     async def test(client: ClientSession, url: str, engines: list[FakeEngine], p: Proxy) -> None:
         (engine,), (seen,) = engines, p.fleet.engines
         engine.gate.clear()
+        engine.metrics = "vllm:generation_tokens_total 0\n"
         for number in range(1, 4):
             asked = asyncio.create_task(ask(client, url, [number], max_tokens=max_tokens))
             await soon(lambda: engine.served > engine.left)
             if max_tokens == 1:
-                await soon(lambda: seen.generated < math.inf)
+                await soon(lambda: seen.metrics.generated is not None)
                 engine.metrics = f"vllm:generation_tokens_total {number}\n"
-                await soon(lambda: seen.generated == engine.served)
+                await soon(lambda: seen.metrics.generated == engine.served)
             await asyncio.sleep(0.01)
             asked.cancel()
             await soon(lambda: engine.served == engine.left)

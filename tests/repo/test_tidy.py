@@ -78,7 +78,8 @@ VENDOR_HEADERS = {
 VENDOR_MODULES = {
     "numpy": r"types|keys|arguments|store|hit|transfer|layers|paged|group\w*|"
     r"(conductor|replay|integrations)\.\w+|sim\.live_engine",
-    "aiohttp": r"conductor\.(serve|endpoint|process|fleet|relay|prompts|dispatch)",
+    "aiohttp": r"conductor\.(serve|endpoint|process|fleet|relay|prompts|dispatch)|"
+    r"conductor\.(context|broadcast)",
     "xxhash": r"keys|journal|integrations.vllm_lora_worker",
     "lmdb": r"journal",
     "etcd3gw": r"master\.etcd_client",
@@ -89,11 +90,11 @@ VENDOR_MODULES = {
     "huggingface_hub": r"integrations\.(vllm\w*|sglang_weights)",
     "modelscope": r"integrations\.vllm\w*",
     "typer": r"cli\.\w+",
-    "prometheus_client": r"metrics|conductor\.(figures|told)",
+    "prometheus_client": r"metrics|conductor\.(figures|scrape)",
     "rich": r"cli\.\w+",
     "tomli": r"text|cli\.node|sim\.experiments",  # what Python 3.10 has for tomllib
     "tomllib": r"text|cli\.node|sim\.experiments",
-    "grpc": r"master\.\w+|conductor\.holders",
+    "grpc": r"master\.\w+|conductor\.(holders|masters)",
     "grpc_health": r"master\.process",
     "grpc_reflection": r"master\.process",
     "google": r"master\.kvstore_pb2\w*",

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import io
+import json
+import socket
 import time
 from collections.abc import Awaitable, Callable
 from typing import Any
@@ -15,7 +17,7 @@ from kvstore.conductor.serve import Proxy
 from kvstore.log import Log
 
 PROMPT = list(range(1000, 1640))  # 40 blocks
-HOSTS = ("127.0.0.2", "127.0.0.3", "127.0.0.4")
+HOSTS = ("127.0.0.2", "127.0.0.3", "127.0.0.4", "127.0.0.5")
 
 
 class FakeEngine:
@@ -38,7 +40,14 @@ class FakeEngine:
         self.says = b""  # the whole of each answer of /v1/responses and /v1/messages, if not empty
         self.announces: dict[str, Any] = {}  # in the place of its usual answer to a prefill
         self.responses: list[str] = []  # that it holds
-        self.app = web.Application(middlewares=[self._let_in])
+        self.holds_responses = True  # Otherwise it answers /v1/responses like a completion.
+        self.usage: dict[str, Any] = {}  # at the end of its answers, if not empty
+        self.shows_sleep = ""  # where it says that its gate is shut: "metrics", or a page's name
+        self.on_wait: Callable[[], None] = lambda: None  # A request finds its gate shut.
+        self.paths: list[str] = []  # of all that it was asked
+        self.runner: web.AppRunner  # once it is served
+        self._port: socket.socket | None = None  # held while it does not listen
+        self.app = web.Application(middlewares=[self._let_in], client_max_size=64 << 20)
         for path in ("completions", "embeddings", "chat/completions", "messages"):
             self.app.router.add_post(f"/v1/{path}", self._complete)
         self.app.router.add_post("/v1/responses", self._respond)
@@ -49,9 +58,29 @@ class FakeEngine:
         self.app.router.add_post("/tokenize", self._tokenize)
         self.app.router.add_get("/v1/models", self._models)
         self.app.router.add_get("/health", self._health)
+        self.app.router.add_get("/{page:is_sleeping|is_paused}", self._sleep_page)
+        self.app.router.add_route("*", "/{path:.*}", self._other)
+
+    async def stop_listening(self) -> None:
+        """Its connections end, and new ones are refused."""
+        address = self.runner.addresses[0]
+        for site in self.runner.sites:
+            await site.stop()
+        self._port = socket.socket()
+        self._port.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        self._port.bind(address)
+        assert self.runner.server is not None
+        for connection in self.runner.server.connections:
+            connection.force_close()
+
+    async def listen_again(self) -> None:
+        port, self._port = self._port, None
+        assert port is not None
+        await web.SockSite(self.runner, port).start()
 
     @web.middleware
     async def _let_in(self, request: web.Request, handler: Any) -> Any:
+        self.paths.append(request.path)
         wrong = self.key and request.headers.get("Authorization") != f"Bearer {self.key}"
         if wrong and request.path not in ("/health", "/metrics"):
             return web.Response(status=401)
@@ -76,7 +105,38 @@ class FakeEngine:
         return answer
 
     async def _metrics(self, _: web.Request) -> web.Response:
-        return web.Response(text=self.metrics)
+        awake = f'vllm:engine_sleep_state{{sleep_state="awake"}} {int(self.gate.is_set())}\n'
+        return web.Response(text=self.metrics + awake * (self.shows_sleep == "metrics"))
+
+    async def _sleep_page(self, request: web.Request) -> web.Response:
+        if request.match_info["page"] != self.shows_sleep:
+            return web.Response(status=404)
+        return web.json_response({self.shows_sleep: not self.gate.is_set()})
+
+    async def _other(self, request: web.Request) -> web.Response:
+        if request.path == "/sleep":
+            self.gate.clear()
+        elif request.path == "/wake_up":
+            self.gate.set()
+        failure = self._failure(request, self.broken)
+        if failure is None:
+            return web.json_response({"success": self.broken != "declines"})
+        return failure
+
+    def _failure(self, request: web.Request, broken: str) -> web.Response | None:
+        if broken == "refuses":
+            return web.Response(status=500, text="too much")
+        if broken.isdigit():
+            return web.Response(status=int(broken), text="no such thing")
+        if broken.startswith("regrets"):  # as vLLM does, whose status 200 is already on its way
+            error = json.dumps({"error": {"message": "dead", "code": int(broken[8:] or 500)}})
+            said = f"data: {error}\n\ndata: [DONE]\n\n"
+            return web.Response(text=said, content_type="text/event-stream")
+        if broken == "cuts":
+            assert request.transport is not None
+            request.transport.close()
+            return web.Response()
+        return None
 
     async def _transcribe(self, _: web.Request) -> web.Response:
         return web.Response(text=self.name)
@@ -87,7 +147,9 @@ class FakeEngine:
         self.models[(await request.json())["lora_name"]] = "m"
         return web.Response(text="loaded")
 
-    async def _respond(self, request: web.Request) -> web.Response:
+    async def _respond(self, request: web.Request) -> web.StreamResponse:
+        if not self.holds_responses:
+            return await self._complete(request)
         name = request.match_info.get("id") or (await request.json()).get("previous_response_id")
         if name and name not in self.responses:
             return web.Response(status=404)
@@ -99,13 +161,8 @@ class FakeEngine:
         self.asked += 1
         body = await request.json()
         self.seen.append((request, body))
-        if self.broken == "refuses":
-            return web.Response(status=500, text="too much")
-        if self.broken in ("404", "501"):
-            return web.Response(status=int(self.broken), text="no such thing")
-        if self.broken == "regrets":  # as vLLM does, whose status 200 is already on its way
-            said = 'data: {"error": {"message": "dead", "code": 500}}\n\ndata: [DONE]\n\n'
-            return web.Response(text=said, content_type="text/event-stream")
+        if (failure := self._failure(request, self.broken or body.get("causes", ""))) is not None:
+            return failure
         if self.broken == "dies":  # within its answer
             answer = web.StreamResponse()
             await answer.prepare(request)
@@ -119,10 +176,6 @@ class FakeEngine:
             await answer.write(b"data: half")
             self.broken = "hangs"
             await asyncio.sleep(3600)
-        if self.broken == "cuts":
-            assert request.transport is not None
-            request.transport.close()
-            return web.Response()
         if self.broken == "hangs":
             await asyncio.sleep(3600)
         self.served += 1
@@ -137,15 +190,21 @@ class FakeEngine:
         if self.eager:
             await answer.write(f"data: {self.name}\n\n".encode())
         try:
+            if not self.gate.is_set():
+                self.on_wait()
             await self.gate.wait()
         except asyncio.CancelledError:
             self.left += 1
             raise
         if not body.get("stream"):
+            if self.usage:
+                return web.json_response({"usage": self.usage})
             await answer.prepare(request)
         for _ in range(body.get("max_tokens", 3)):
             await answer.write(f"data: {self.name}\n\n".encode())
             await asyncio.sleep(0.001)
+        if self.usage:
+            await answer.write(f"data: {json.dumps({'usage': self.usage})}\n\n".encode())
         await answer.write_eof()
         return answer
 
@@ -156,7 +215,9 @@ class FakeEngine:
         if self.broken == "hangs":
             await asyncio.sleep(3600)
         self.tokenized.append(body := await request.json())
-        words = (body.get("prompt") or " ".join(m["content"] for m in body["messages"])).split()
+        contents = [message["content"] for message in body.get("messages", ())]
+        texts = [c if isinstance(c, str) else " ".join(p["text"] for p in c) for c in contents]
+        words = (body.get("prompt") or " ".join(texts)).split()
         if self.broken == "cuts":
             assert request.transport is not None
             request.transport.close()
@@ -190,6 +251,10 @@ async def ask(client: ClientSession, url: str, prompt: Any, **more: Any) -> tupl
         return answer.status, await answer.text()
 
 
+def chat_body(path: str, turns: list[Any]) -> dict[str, Any]:
+    return {"model": "m", "input" if path == "/v1/responses" else "messages": turns}
+
+
 Test = Callable[[ClientSession, str, list[FakeEngine], Proxy], Awaitable[None]]
 
 
@@ -201,6 +266,7 @@ def run(
     dead: int = 0,
     roles: str = "",
     prepare: Callable[[list[FakeEngine]], None] = lambda _: None,
+    clock: Callable[[], float] = time.monotonic,
     **options: Any,
 ) -> str:
     """With a proxy before so many engines, each on a host of its own, after `dead` ones that cannot
@@ -209,9 +275,11 @@ def run(
     log = io.StringIO()
 
     async def scene() -> None:
-        engines = [FakeEngine(name) for name in "abc"[: len(roles) or count]]
+        engines = [FakeEngine(name) for name in "abcd"[: len(roles) or count]]
         prepare(engines)
         started = [await start(engine.app, HOSTS[i]) for i, engine in enumerate(engines)]
+        for engine, (runner, _) in zip(engines, started, strict=True):
+            engine.runner = runner
         explain = None if said is None else said.append
         urls = (*(f"http://127.0.0.1:{port + 1}" for port in range(dead)), *(u for _, u in started))
         named = {"engines": urls}
@@ -219,7 +287,7 @@ def run(
             by_role = list(zip(roles, urls, strict=True))
             named = {n: tuple(u for r, u in by_role if r == n[0]) for n in ("prefill", "decode")}
         proxy = Proxy(
-            ServeOptions(**named, explain=explain, **options), Log(log, "text", "conductor")
+            ServeOptions(**named, explain=explain, **options), Log(log, "text", "conductor"), clock
         )
         started.append(await start(proxy.app))
         try:
@@ -228,6 +296,9 @@ def run(
         finally:
             for runner, _ in reversed(started):
                 await runner.cleanup()
+            for engine in engines:
+                if engine._port is not None:
+                    engine._port.close()
 
     asyncio.run(scene())
     return log.getvalue()
@@ -238,6 +309,15 @@ async def soon(condition: Callable[[], Any]) -> None:
     while not condition():
         assert time.monotonic() < deadline, "waited in vain"
         await asyncio.sleep(0.005)
+
+
+async def probed(proxy: Proxy, number: int) -> None:
+    """Returns when the engine has passed a probe that began after this call."""
+    engine = proxy.fleet.engines[number]
+    for _ in range(2):  # One may be under way.
+        engine.passed_s = before = min(engine.passed_s, 1e18) - 1e-6
+        engine.suspected.set()
+        await soon(lambda before=before: engine.passed_s != before)
 
 
 def figures_of(proxy: Proxy) -> dict[str, float]:

@@ -1,0 +1,72 @@
+"""The conductor's gRPC channel to one of a cluster's masters, and its failover to the next.
+
+A channel stays with a connection that hangs, and backs off for up to two minutes from one that is
+refused. So a failover makes a new channel, also where there is only one address.
+Threads: the event loop's.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import ssl
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any, Final
+
+import grpc
+
+import kvstore.master.kvstore_pb2_grpc as pb_grpc
+from kvstore.errors import InvalidArgument
+
+# Without it, a new channel would share the old one's connection and backoff.
+OWN_CONNECTION: Final = (("grpc.use_local_subchannel_pool", 1),)
+
+
+class Masters:
+    """`stub` calls the master at `address`. `ca` has signed their certificates; None means that
+    they have none. No call takes longer than `call_s`. Raises InvalidArgument."""
+
+    def __init__(self, addresses: Sequence[str], ca: Path | None, call_s: float) -> None:
+        self.addresses, self._call_s = addresses, call_s
+        self._credentials = None if ca is None else _credentials(ca)
+        self._retired: dict[asyncio.Future[None], grpc.aio.Channel] = {}
+        self._connect(0)
+
+    def _connect(self, index: int) -> None:
+        self._index, self.address = index, self.addresses[index]
+        if self._credentials is None:
+            self._channel = grpc.aio.insecure_channel(self.address, OWN_CONNECTION)
+        else:
+            self._channel = grpc.aio.secure_channel(self.address, self._credentials, OWN_CONNECTION)
+        self.stub: Any = pb_grpc.MasterStub(self._channel)
+
+    def fail_over(self) -> None:
+        """Takes the next address. Calls that are under way end by their deadlines, since closing
+        their channel now would cancel the requests that wait for them."""
+
+        async def retire(channel: grpc.aio.Channel) -> None:
+            await asyncio.sleep(self._call_s)
+            await channel.close()
+
+        task = asyncio.ensure_future(retire(self._channel))
+        self._retired[task] = self._channel
+        task.add_done_callback(self._retired.pop)
+        self._connect((self._index + 1) % len(self.addresses))
+
+    async def close(self) -> None:
+        """Ends all connections."""
+        for task, channel in list(self._retired.items()):
+            task.cancel()
+            await channel.close()
+        await self._channel.close()
+
+
+def _credentials(ca: Path) -> grpc.ChannelCredentials:
+    try:
+        signed_by = ca.read_bytes()
+        ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(ca)
+    except ssl.SSLError:
+        raise InvalidArgument(f"{ca} has no certificate in PEM form") from None
+    except OSError as error:
+        raise InvalidArgument(f"{ca}: {error.strerror}") from None
+    return grpc.ssl_channel_credentials(signed_by)

@@ -1,0 +1,102 @@
+"""Shows the scheduler the real engines as they are now, for one request at a time.
+
+It decides which engines may prefill and which may decode, and holds each model's learned times.
+Threads: the event loop's.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from typing import Final
+
+from kvstore.conductor.admission import Objectives, hopeless
+from kvstore.conductor.conductor import Outlook
+from kvstore.conductor.context import ParsedPrompt, RequestContext
+from kvstore.conductor.fleet import Engine, Fleet
+from kvstore.conductor.learn import Learner
+from kvstore.conductor.options import ServeOptions
+
+HANDOVER_COOLDOWN_S: Final = 10.0  # between two tries of a prefill engine that hands no KV over
+
+
+class Planner:
+    """`learners` are by base model."""
+
+    def __init__(self, options: ServeOptions, objectives: Objectives, fleet: Fleet) -> None:
+        self._options, self._objectives, self._fleet = options, objectives, fleet
+        self.learners = defaultdict[str, Learner](lambda: Learner(options.cost))
+
+    def outlook(self, context: RequestContext, now: float) -> Outlook | None:
+        """None if no engine is left for the request."""
+        prompt, size = context.prompt, self._options.block_tokens
+        prefill, decode = self._pools(context, now)
+        if not prefill:
+            return None
+        learner, engines = self.learners[prompt.base_model], [*prefill, *decode]
+        cost, usual_s = learner.cost(), learner.usual_prefill_s
+        held = {
+            each.number: prompt.held.beside[each.identity] // size
+            for each in engines
+            if each.identity in prompt.held.beside
+        }
+        if context.transfer_params is not None:  # Whichever engine decodes will find the prompt.
+            held = {each.number: len(prompt.tokens) // size for each in engines}
+        # Idle engines take what they can, or a cost model that errs would never be corrected.
+        loaded = any(each.queue.flights or each.queue.others_running for each in engines)
+        judged = not context.attempts and (loaded or bool(self.why_never(prompt)))
+        return Outlook(
+            prefill=[each.number for each in prefill],
+            decode=[each.number for each in decode],
+            queues_s={each.number: each.queue.wait_s(now, cost, usual_s) for each in engines},
+            cost=cost,
+            others={each.number: each.queue.others_running for each in engines},
+            held=held,
+            stored=prompt.held.anywhere // size,
+            handover_s=learner.handover_s(len(prompt.tokens)) if decode else 0.0,
+            decode_s=learner.decode_s(),
+            judge_ttft=judged and learner.knows_ttft,
+            judge_tbt=judged and learner.knows_tbt,
+            compared=self._options.explain is not None,
+        )
+
+    def _pools(self, context: RequestContext, now: float) -> tuple[list[Engine], list[Engine]]:
+        """The engines that may compute the prompt, and those that may decode for them. Without
+        the latter, the former do both."""
+        left = self._fleet.untried(context.engines, context.failures.errors)
+        retried = context.attempts > 0 and bool(context.failures.reached)
+        decode = self._fleet.choose(left, avoid="prefill", retried=retried)
+        prefill = self._fleet.choose([e for e in left if e.role == "prefill"], retried=retried)
+        if (
+            not context.prompt.splittable
+            or context.prefill_engine is not None
+            or not (prefill and self._fleet.computes(prefill[0]))
+            or any(each.role == "prefill" for each in decode)
+        ):
+            return decode, []
+
+        def feeders_of(engine: Engine) -> list[Engine]:
+            pair = context.request.path, engine.namespace
+            since_s = now - HANDOVER_COOLDOWN_S
+            return [e for e in prefill if e.failed_handover_s.get(pair, -math.inf) <= since_s]
+
+        if all(feeders_of(each) == prefill for each in decode):
+            return prefill, decode
+        # A pair that hands no KV over computes a prompt twice, so it is seldom tried.
+        alike = [each for each in decode if each.namespace == decode[0].namespace]
+        return (feeders, alike) if (feeders := feeders_of(alike[0])) else (alike, [])
+
+    def why_never(self, prompt: ParsedPrompt, cached: int = 0) -> str:
+        """Why even an idle engine would miss an objective; empty if it would not. Media do not
+        count here, since nothing is refused for good by their estimate."""
+        tokens = len(prompt.tokens) - prompt.media_tokens
+        return self.why_never_for(prompt.base_model, tokens, min(cached, tokens))
+
+    def why_never_for(self, model: str, tokens: int, cached: int = 0) -> str:
+        """It takes a cost model from the operator, and learned times that agree with it."""
+        given = self._options.cost
+        if given is None or self._options.admission == "none":
+            return ""
+        return hopeless(self._objectives, given, tokens, cached) and hopeless(
+            self._objectives, self.learners[model].cost(), tokens, cached
+        )

@@ -1,0 +1,100 @@
+"""The routes of vLLM and SGLang, by where their requests belong.
+
+A route that is not named here may generate, so it goes to an engine that decodes.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+RESPONSES: Final = "/v1/responses"
+MESSAGES: Final = "/v1/messages"
+
+# The conductor reads their prompts, routes them by cache, and can disaggregate them.
+SCHEDULED: Final = ("/v1/completions", "/v1/chat/completions", RESPONSES, MESSAGES)
+
+# They are all prefill, and would hold up an engine that decodes.
+PREFILL_ONLY: Final = (
+    "/classify",
+    "/encode",
+    "/generative_scoring",
+    "/pooling",
+    "/rerank",
+    "/score",
+    "/v1/classify",
+    "/v1/embeddings",
+    "/v1/rerank",
+    "/v1/score",
+    "/v2/embed",
+    "/v2/rerank",
+)
+
+CACHE_RESETS: Final = ("/flush_cache", "/reset_prefix_cache")
+
+# They change an engine's state, so they go to all engines. These are aiohttp's patterns.
+BROADCAST: Final = (
+    # caches
+    *CACHE_RESETS,
+    "/hicache/storage-backend",
+    "/hicache/storage-backend/clear",
+    "/reset_encoder_cache",
+    "/reset_mm_cache",
+    # adapters
+    "/adapters",
+    "/adapters/{name}",
+    "/load_lora_adapter",
+    "/load_lora_adapter_from_tensors",
+    "/unload_lora_adapter",
+    "/v1/load_lora_adapter",
+    "/v1/unload_lora_adapter",
+    # sleep and pause
+    "/abort_request",
+    "/abort_requests",
+    "/continue_generation",
+    "/pause",
+    "/pause_generation",
+    "/release_kv_cache_memory",
+    "/release_memory_occupation",
+    "/resume",
+    "/resume_memory_occupation",
+    "/sleep",
+    "/wake_up",
+    # weights
+    "/begin_weight_update",
+    "/destroy_weights_update_group",
+    "/end_weight_update",
+    "/finish_weight_update",
+    "/init_weight_transfer_engine",
+    "/init_weights_send_group_for_remote_instance",
+    "/init_weights_update_group",
+    "/send_weights_to_remote_instance",
+    "/shutdown_weight_transfer_engine",
+    "/start_draft_weight_update",
+    "/start_weight_update",
+    "/update_weight_version",
+    "/update_weights",
+    "/update_weights_from_disk",
+    "/update_weights_from_distributed",
+    "/update_weights_from_ipc",
+    "/update_weights_from_tensor",
+    "/weight_checker",
+    "/weights_checker",
+    # settings and diagnosis
+    "/add_external_corpus",
+    "/collective_rpc",
+    "/configure_logging",
+    "/dump_expert_distribution_record",
+    "/dumper/{method}",
+    "/fault_tolerance/apply",
+    "/freeze_gc",
+    "/pd_role_switch",
+    "/remove_external_corpus",
+    "/scale_elastic_ep",
+    "/set_internal_state",
+    "/set_trace_level",
+    "/slow_down",
+    "/start_expert_distribution_record",
+    "/start_profile",
+    "/stop_expert_distribution_record",
+    "/stop_profile",
+)
