@@ -33,7 +33,7 @@ from kvstore.conductor.options import ServeOptions
 from kvstore.conductor.planner import Planner
 from kvstore.conductor.queues import Flight
 from kvstore.conductor.relay import Relay, error_answer
-from kvstore.conductor.usage import UsageRewriter, usage_of
+from kvstore.conductor.usage import REMOTE_CACHED, UsageRewriter, counts_first_choice, usage_of
 from kvstore.log import Log
 
 WARN_S: Final = 600.0  # between two warnings about one prefill engine
@@ -140,7 +140,8 @@ class Dispatcher:
         node, path = "", context.request.path
         if decode.identity is not None:
             node = self.holders.node_of(decode.identity) if self.holders else decode.identity.node
-        body = bodies.for_prefill(path, json.loads(context.body), node)
+        asked = json.loads(context.body)
+        body = bodies.for_prefill(path, asked, node)
         with self._in_flight(context, decision, engine, timed=True) as flight:
             page = await self._relay.fetch(context.request, body, engine)
             context.prefill_engine = engine
@@ -151,8 +152,11 @@ class Dispatcher:
             engine.health.count_answer()
             answer = bodies.object_of(page.body)
             if isinstance(params := answer.get("kv_transfer_params"), dict):
-                context.transfer_params, context.prefill_usage = params, usage_of(answer)
-                cached = params.get("remote_prefill_cached_tokens")
+                context.transfer_params, cached = params, params.get(REMOTE_CACHED)
+                if counts_first_choice(asked):
+                    context.prefill_usage = usage_of(answer)
+                else:
+                    params.pop(REMOTE_CACHED, None)
                 if isinstance(cached, int) and 0 <= cached <= flight.tokens:
                     flight.cached, flight.copied = cached, min(flight.copied, cached)
             self._first_token(context, engine, flight)

@@ -17,7 +17,7 @@ ROLES: Final = ("engine", "prefill", "decode")  # the first does both
 DNS: Final = "dns+"  # before a URL: each address of its name is an engine
 LOCAL_TOKENS: Final = 256  # about as long as a few decode steps take
 BODY_MAX: Final = "64MiB"  # A body is held in memory and parsed at once, which stops all others.
-REMEMBERED_BLOCKS: Final = 1 << 20  # Each takes about 200 bytes.
+REMEMBERED_BLOCKS: Final = 1 << 20  # Each takes about 150 bytes.
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -2,6 +2,9 @@
 
 A decode engine finds nearly all of the prompt in the store, so its counts of cached and of newly
 cached tokens say nothing about the request. They are replaced by those of the prefill engine.
+
+The exception is an answer with several choices that is not streamed. For that vLLM gives the counts
+of the last choice, which has found the first one's blocks, as a decode engine does by itself.
 """
 
 from __future__ import annotations
@@ -12,6 +15,7 @@ from typing import Any, Final
 _DETAILS: Final = ("prompt_tokens_details", "input_tokens_details")  # of OpenAI's routes
 # /v1/messages splits the prompt into these two and `input_tokens`.
 _CACHE_SHARES: Final = ("cache_read_input_tokens", "cache_creation_input_tokens")
+REMOTE_CACHED: Final = "remote_prefill_cached_tokens"  # vLLM reports it in place of its own count.
 Usage = dict[str, Any]
 
 
@@ -22,6 +26,11 @@ def usage_of(answer: Any) -> Usage | None:
             if isinstance(holder, dict) and isinstance(usage := holder.get("usage"), dict):
                 return usage
     return None
+
+
+def counts_first_choice(body: dict[str, Any]) -> bool:
+    """Whether the usage of this request tells what was cached before it came."""
+    return bool(body.get("stream")) or body.get("n") in (None, 1)
 
 
 def _prompt_tokens(usage: Usage) -> int:

@@ -135,3 +135,14 @@ def test_a_client_gets_that_usage_if_both_engines_count_one_prompt(
         assert json.loads(text.rpartition("data: ")[2]) == {"usage": wanted}
 
     run(test, roles="pd")
+
+
+def test_the_last_of_several_choices_is_counted_by_the_decode_engine() -> None:
+    async def test(client: ClientSession, url: str, engines: list[FakeEngine], _: Proxy) -> None:
+        params = {"do_remote_prefill": True, "remote_prefill_cached_tokens": 32}
+        engines[0].announces = {"usage": chat(32, 64, 1), "kv_transfer_params": params}
+        engines[1].usage = chat(96, 0)
+        assert json.loads((await ask(client, url, PROMPT, n=2))[1]) == {"usage": chat(96, 0)}
+        assert engines[1].seen[0][1]["kv_transfer_params"] == {"do_remote_prefill": True}
+
+    run(test, roles="pd")
