@@ -4,20 +4,22 @@
 
 `kvstore mooncake COMMAND` makes this module a program's `mooncake.store`. Names, arguments and
 codes are those of Mooncake 0.3.13. This file checks the form of arguments; mooncake_objects.py
-talks to the store. Threads: any.
+and mooncake_upserts.py talk to the store. Threads: any.
 """
 
 from __future__ import annotations
 
 import os
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 from kvstore.errors import InvalidArgument, KvstoreError
+from kvstore.integrations import mooncake_tensors as tensors
 from kvstore.integrations.mooncake_buffers import Buffers
 from kvstore.integrations.mooncake_objects import Key, Objects, log
 from kvstore.integrations.mooncake_ranges import Ranges, Rows
+from kvstore.integrations.mooncake_upserts import Upserts
 from kvstore.integrations.mooncake_values import (
     INVALID,
     OK,
@@ -46,6 +48,8 @@ __all__ = [
 
 _DEFAULT: Final = ReplicateConfig()
 _HEALTHY, _NOT_SET_UP, _UNREACHABLE = 0, 1, 2
+# A put or an upsert. Its blocks are None if the lists of a call differ in length.
+_Write = Callable[[Sequence[Key], list[Any] | None, ReplicateConfig | None], list[int]]
 
 
 class MooncakeDistributedStore:
@@ -56,14 +60,15 @@ class MooncakeDistributedStore:
         self._buffers = Buffers()
         self._objects: Objects | None = None
         self._ranges: Ranges | None = None
+        self._upserts: Upserts | None = None
 
     if not TYPE_CHECKING:
 
         def __getattr__(self, name):
             raise AttributeError(
-                f"kvstore's MooncakeDistributedStore has no {name!r}. It has put, get, exists and "
-                "remove in all their forms, but no upserts, tensors, tasks or segments; see "
-                "docs/mooncake.md"
+                f"kvstore's MooncakeDistributedStore has no {name!r}. It has put, upsert, get, "
+                "exists and remove, also of whole tensors, but no shards of tensors, tasks or "
+                "segments; see docs/mooncake.md"
             )
 
     def setup(
@@ -102,11 +107,13 @@ class MooncakeDistributedStore:
             given = {"address": master_server_addr, **_options_of_environment()}
             if tenant_id not in ("", "default"):
                 given["tenant"] = tenant_id
-            self._objects = Objects(AdapterOptions(given, "Mooncake's setup").connection())
+            connection = AdapterOptions(given, "Mooncake's setup").connection()
+            self._objects = Objects(connection)
         except KvstoreError as error:
             log.error("kvstore at %s: setup failed: %s", master_server_addr or "no address", error)
             return INVALID if isinstance(error, InvalidArgument) else UNAVAILABLE
         self._hostname, self._ranges = str(local_hostname), Ranges(self._objects, self._buffers)
+        self._upserts = Upserts(self._objects, connection)
         if str(global_segment_size) != "0" or enable_ssd_offload:
             self._objects.warnings.say(
                 "segment",
@@ -121,9 +128,10 @@ class MooncakeDistributedStore:
 
     def close(self) -> int:
         objects, self._objects, self._ranges = self._objects, None, None
-        self._buffers = Buffers()
-        if objects is not None:
-            objects.close()
+        upserts, self._upserts, self._buffers = self._upserts, None, Buffers()
+        for each in (upserts, objects):
+            if each is not None:
+                each.close()
         return OK
 
     def health_check(self) -> int:
@@ -164,16 +172,12 @@ class MooncakeDistributedStore:
         return self._put([key], [memoryview(value)], config)[0]
 
     def put_parts(self, key: Key, *parts: Any, config: ReplicateConfig | None = None) -> int:
-        views = [view for part in parts if (view := memoryview(part)).nbytes]
-        return self._put([key], [views], config)[0] if views else OK  # as Mooncake has it
+        return _write_parts(self._put, key, parts, config)
 
     def put_batch(
         self, keys: Sequence[Key], values: Sequence[Any], config: ReplicateConfig | None = None
     ) -> int:
-        views = [memoryview(value) for value in values]
-        if len(keys) != len(views) or not all(view.nbytes for view in views):
-            return INVALID
-        return next(filter(None, self._put(keys, views, config)), OK)
+        return _write_batch(self._put, keys, values, config)
 
     def put_from(
         self, key: Key, buffer_ptr: int, size: int, config: ReplicateConfig | None = None
@@ -229,6 +233,40 @@ class MooncakeDistributedStore:
 
     def batch_put_session_revoke(self, keys: Sequence[Key]) -> list[int]:
         return self._ranges.revoke_puts(keys) if self._ranges else [INVALID] * len(keys)
+
+    # ---- upsert
+
+    def _upsert(
+        self, keys: Sequence[Key], blocks: list[Any] | None, config: ReplicateConfig | None
+    ) -> list[int]:
+        if self._upserts is None or blocks is None:
+            return [INVALID] * len(keys)
+        return self._upserts.upsert(keys, blocks, config or _DEFAULT)
+
+    def upsert(self, key: Key, value: Any, config: ReplicateConfig | None = None) -> int:
+        return self._upsert([key], [memoryview(value)], config)[0]
+
+    def upsert_parts(self, key: Key, *parts: Any, config: ReplicateConfig | None = None) -> int:
+        return _write_parts(self._upsert, key, parts, config)
+
+    def upsert_batch(
+        self, keys: Sequence[Key], values: Sequence[Any], config: ReplicateConfig | None = None
+    ) -> int:
+        return _write_batch(self._upsert, keys, values, config)
+
+    def upsert_from(
+        self, key: Key, buffer_ptr: int, size: int, config: ReplicateConfig | None = None
+    ) -> int:
+        return self.batch_upsert_from([key], [buffer_ptr], [size], config)[0] if size else OK
+
+    def batch_upsert_from(
+        self,
+        keys: Sequence[Key],
+        buffer_ptrs: Sequence[int],
+        sizes: Sequence[int],
+        config: ReplicateConfig | None = None,
+    ) -> list[int]:
+        return self._upsert(keys, self._singles(len(keys), buffer_ptrs, sizes), config)
 
     # ---- get
 
@@ -315,6 +353,128 @@ class MooncakeDistributedStore:
     def batch_get_replica_desc(self, keys: Sequence[Key]) -> dict[Key, list[ReplicaDescriptor]]:
         return {key: found for key in keys if (found := self.get_replica_desc(key))}
 
+    # ---- tensors
+
+    def _or_none(self, convert: Callable[..., Any], *arguments: Any) -> Any:
+        """Mooncake's calls raise nothing for what is no tensor, so the log says why."""
+        try:
+            return convert(*arguments)
+        except InvalidArgument as error:
+            if self._objects is not None:
+                self._objects.warnings.say("tensor", str(error))
+            return None
+
+    def _host_memory(self, address: int, size: int) -> Any:
+        if self._buffers.on_gpu(int(address)):
+            raise InvalidArgument("the zero-copy calls for tensors take no GPU memory")
+        return tensors.memory_at(int(address), int(size))
+
+    def _write_tensors(
+        self,
+        write: _Write,
+        keys: Sequence[Key],
+        values: Sequence[Any],
+        config: ReplicateConfig | None,
+    ) -> list[int]:
+        if len(keys) != len(values):
+            return [INVALID] * len(keys)
+        # An item without pieces is refused by itself.
+        return write(
+            keys, [self._or_none(tensors.pieces_of, each) or [] for each in values], config
+        )
+
+    def _tensor_buffers(self, count: int, addresses: Sequence[int], sizes: Sequence[int]) -> Any:
+        """Their pieces, or None unless each of them holds a tensor's object."""
+
+        def checked() -> Any:
+            for address, size in zip(addresses, sizes, strict=False):
+                tensors.layout_of(self._host_memory(address, size))
+            return self._singles(count, addresses, sizes)
+
+        return self._or_none(checked)
+
+    def put_tensor(self, key: Key, tensor: Any) -> int:
+        return self.pub_tensor(key, tensor)
+
+    def pub_tensor(self, key: Key, tensor: Any, config: ReplicateConfig | None = None) -> int:
+        return self.batch_pub_tensor([key], [tensor], config)[0]
+
+    def batch_put_tensor(self, keys: Sequence[Key], tensors_list: Sequence[Any]) -> list[int]:
+        return self.batch_pub_tensor(keys, tensors_list)
+
+    def batch_pub_tensor(
+        self,
+        keys: Sequence[Key],
+        tensors_list: Sequence[Any],
+        config: ReplicateConfig | None = None,
+    ) -> list[int]:
+        return self._write_tensors(self._put, keys, tensors_list, config)
+
+    def put_tensor_from(self, key: Key, buffer_ptr: int, size: int) -> int:
+        return self.batch_put_tensor_from([key], [buffer_ptr], [size])[0]
+
+    def batch_put_tensor_from(
+        self, keys: Sequence[Key], buffer_ptrs: Sequence[int], sizes: Sequence[int]
+    ) -> list[int]:
+        return self._put(keys, self._tensor_buffers(len(keys), buffer_ptrs, sizes), None)
+
+    def upsert_tensor(self, key: Key, tensor: Any) -> int:
+        return self.upsert_pub_tensor(key, tensor)
+
+    def upsert_pub_tensor(
+        self, key: Key, tensor: Any, config: ReplicateConfig | None = None
+    ) -> int:
+        return self.batch_upsert_pub_tensor([key], [tensor], config)[0]
+
+    def batch_upsert_tensor(self, keys: Sequence[Key], tensors_list: Sequence[Any]) -> list[int]:
+        return self.batch_upsert_pub_tensor(keys, tensors_list)
+
+    def batch_upsert_pub_tensor(
+        self,
+        keys: Sequence[Key],
+        tensors_list: Sequence[Any],
+        config: ReplicateConfig | None = None,
+    ) -> list[int]:
+        return self._write_tensors(self._upsert, keys, tensors_list, config)
+
+    def upsert_tensor_from(self, key: Key, buffer_ptr: int, size: int) -> int:
+        return self.batch_upsert_tensor_from([key], [buffer_ptr], [size])[0]
+
+    def batch_upsert_tensor_from(
+        self, keys: Sequence[Key], buffer_ptrs: Sequence[int], sizes: Sequence[int]
+    ) -> list[int]:
+        return self._upsert(keys, self._tensor_buffers(len(keys), buffer_ptrs, sizes), None)
+
+    def get_tensor(self, key: Key) -> Any:
+        return self.batch_get_tensor([key])[0]
+
+    def batch_get_tensor(self, keys: Sequence[Key]) -> list[Any]:
+        values = self.batch_get_buffer(keys)
+        return [value and self._or_none(tensors.tensor_in, value) for value in values]
+
+    def get_tensor_into(self, key: Key, buffer_ptr: int, size: int) -> Any:
+        found = self.batch_get_tensor_into([key], [buffer_ptr], [size])[0]
+        return None if isinstance(found, int) else found
+
+    def batch_get_tensor_into(
+        self, keys: Sequence[Key], buffer_ptrs: Sequence[int], sizes: Sequence[int]
+    ) -> list[Any]:
+        """Each tensor shares its buffer's memory. Wrong arguments give a code for each key."""
+        pairs = zip(buffer_ptrs, sizes, strict=False)
+        memories = [self._or_none(self._host_memory, *pair) for pair in pairs]
+        if (
+            self._objects is None
+            or any(each is None for each in memories)
+            or not len(keys) == len(buffer_ptrs) == len(sizes)
+        ):
+            return [INVALID] * len(keys)
+        return [
+            self._or_none(tensors.tensor_in, memory[:count]) if count > 0 else None
+            for memory, count in zip(
+                memories, self.batch_get_into(keys, buffer_ptrs, sizes), strict=True
+            )
+        ]
+
     # ---- remove. A reader keeps what it has leased, so nothing needs `force`.
 
     def remove(self, key: Key, force: bool = False) -> int:
@@ -333,6 +493,22 @@ class MooncakeDistributedStore:
 
     def remove_all(self, force: bool = False) -> int:
         return self._objects.remove_matching(None) if self._objects else INVALID
+
+
+def _write_parts(
+    write: _Write, key: Key, parts: Sequence[Any], config: ReplicateConfig | None
+) -> int:
+    views = [view for part in parts if (view := memoryview(part)).nbytes]
+    return write([key], [views], config)[0] if views else OK  # as Mooncake has it
+
+
+def _write_batch(
+    write: _Write, keys: Sequence[Key], values: Sequence[Any], config: ReplicateConfig | None
+) -> int:
+    views = [memoryview(value) for value in values]
+    if len(keys) != len(views) or not all(view.nbytes for view in views):
+        return INVALID
+    return next(filter(None, write(keys, views, config)), OK)
 
 
 def _options_of_environment() -> dict[str, Any]:

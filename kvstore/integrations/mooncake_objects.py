@@ -50,6 +50,9 @@ _CODES: Final = {
     Status.OUTCOME_UNKNOWN: codes.UNAVAILABLE,
 }
 _CODE_OF: Final = [_CODES.get(each, codes.TRANSFER_FAILED) for each in Status]
+_EXCLUSIVE_CODE_OF: Final = [
+    codes.EXISTS if each is Status.EXISTS else _CODE_OF[each] for each in Status
+]
 
 log = logging.getLogger("kvstore.mooncake")
 
@@ -74,18 +77,24 @@ def _name(key: object) -> Key:
     return name.decode() if name.isascii() else name  # One key has one name, however it is given.
 
 
+def check_keys(keys: Sequence[Key]) -> None:
+    """Raises InvalidArgument if a put must not take one of them."""
+    if not all(keys):
+        raise InvalidArgument("a key is empty")
+
+
 class Objects:
     """Of one tenant. Raises InvalidArgument, and NodeRefused for a wrong token."""
 
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
         spec = kvstore.BlockSpec("mooncake", block_bytes=None, tenant=connection.tenant)
-        self._store = connection.connect(spec)
+        self.store = connection.connect(spec)
         self.warnings = Warnings(log, connection.address)
-        self.warnings.connected(self._store, "Mooncake's objects")
+        self.warnings.connected(self.store, "Mooncake's objects")
         self._guess_bytes = 4096
         self._lock = threading.Lock()  # guards the rest
-        self._writers = {(1, False): self._store}  # by replicas, and whether they stay on this host
+        self._writers = {(1, False): self.store}  # by replicas, and whether they stay on this host
         self._soft_pins = SoftPins()
         self._owed_removals: set[Key] = set()  # A node that is away may still have these.
         self._owed_pins: set[Key] = set()  # of objects that may be stored, but are not pinned
@@ -95,7 +104,7 @@ class Objects:
             for store in self._writers.values():
                 store.close()
 
-    def _batched(self, call: Callable[[slice], list[int]], first: int, end: int) -> list[int]:
+    def batched(self, call: Callable[[slice], list[int]], first: int, end: int) -> list[int]:
         """The store refuses a whole batch for one bad item, and Mooncake only that item. So a
         refused batch is halved until the item stands alone."""
         if first == end:
@@ -109,7 +118,7 @@ class Objects:
         except KvstoreError as error:
             return [self._code_of(error)] * (end - first)
         middle = (first + end) // 2
-        return self._batched(call, first, middle) + self._batched(call, middle, end)
+        return self.batched(call, first, middle) + self.batched(call, middle, end)
 
     def _code_of(self, error: KvstoreError) -> int:
         if isinstance(error, NodeUnavailable | kvstore.NodeRefused):
@@ -123,37 +132,56 @@ class Objects:
     def put(self, keys: Sequence[Key], blocks: list[Any], config: ReplicateConfig) -> list[int]:
         """`blocks`: one for each key, as `Store.put` takes them."""
         names = names_of(keys)
-        if fault := config.fault(len(names)):
-            self.warnings.say("config", fault)
+        if not self.accepts(config, len(names)):
             return [codes.INVALID] * len(names)
-        node = config.preferred_segment or next(iter(config.preferred_segments), "")
 
         def put_part(part: slice) -> list[int]:
-            if not all(keys[part]):
-                raise InvalidArgument("a key is empty")
+            check_keys(keys[part])
             if self._owed_removals:  # Else the old value would come back with its node.
                 self._remove([name for name in names[part] if name in self._owed_removals])
-            result = self._writer(config).put(names[part], blocks[part], chain=False, node=node)
-            self.warnings.check("saved", result)
-            found = _codes(result)
-            if config.with_hard_pin or config.with_soft_pin:
-                stored = self._to_pin(names[part], result)
-                pinned = self._pin([names[part.start + i] for i in stored], config)
-                with self._lock:
-                    self._owed_pins.difference_update(names[part.start + i] for i in stored)
-                for i, code in zip(stored, pinned, strict=True):
-                    found[i] = code
-            self._end_soft_pins(0 if codes.NO_SPACE in found else math.inf)
-            return found
+            return self._write(names[part], blocks[part], config, exclusive=False)
 
-        return self._batched(put_part, 0, len(names))
+        return self.batched(put_part, 0, len(names))
+
+    def accepts(self, config: ReplicateConfig, num_keys: int) -> bool:
+        """Whether a put of so many keys can follow it; the log says why not."""
+        if fault := config.fault(num_keys):
+            self.warnings.say("config", fault)
+        return not fault
+
+    def seem_new(self, names: list[Key], config: ReplicateConfig) -> bool:
+        """Whether a master's index has none of them. The put that follows then need not ask it.
+        A single node is not asked, since its put says so. Raises KvstoreError."""
+        writer = self._writer(config)
+        return writer.transport != "cluster" or not writer.exists(names).any()
+
+    def insert(self, names: list[Key], blocks: list[Any], config: ReplicateConfig) -> list[int]:
+        """A put that gives EXISTS where another writer has come between. Raises KvstoreError."""
+        return self._write(names, blocks, config, exclusive=True)
+
+    def _write(
+        self, names: list[Key], blocks: list[Any], config: ReplicateConfig, *, exclusive: bool
+    ) -> list[int]:
+        node = config.preferred_segment or next(iter(config.preferred_segments), "")
+        result = self._writer(config).put(names, blocks, chain=False, node=node)
+        self.warnings.check("saved", result)
+        found = _codes(result, _EXCLUSIVE_CODE_OF if exclusive else _CODE_OF)
+        if config.with_hard_pin or config.with_soft_pin:
+            stored = [i for i in self._to_pin(names, result) if found[i] == codes.OK]
+            pinned = self._pin([names[i] for i in stored], config, exclusive)
+            with self._lock:
+                self._owed_pins.difference_update(names[i] for i in stored)
+            for i, code in zip(stored, pinned, strict=True):
+                found[i] = code
+        self._end_soft_pins(0 if codes.NO_SPACE in found else math.inf)
+        return found
 
     def _writer(self, config: ReplicateConfig) -> kvstore.Store:
         replicas, local = min(config.replica_num, REPLICAS_MAX), config.prefer_alloc_in_same_node
         with self._lock:
             if (replicas, local) not in self._writers:
                 self._writers[replicas, local] = self._connection.connect(
-                    self._store.spec, replicas=replicas, placement="local" if local else "age"
+                    self.store.spec, replicas=replicas, placement="local" if local else "age"
                 )
             return self._writers[replicas, local]
 
@@ -165,33 +193,42 @@ class Objects:
                     self._owed_pins.add(name)
             return [i for i, status in enumerate(result) if status and names[i] in self._owed_pins]
 
-    def _pin(self, names: list[Key], config: ReplicateConfig) -> list[int]:
+    def _pin(self, names: list[Key], config: ReplicateConfig, exclusive: bool) -> list[int]:
         if not names:
             return []
         if not config.with_hard_pin:
             self._pin_softly(names, config.soft_pin_ttl_ms)
-        elif self._store.pin(names, keep=True) < len(names):
+        elif self.store.pin(names, keep=True) < len(names):
+            if exclusive:  # Another upsert may have removed some of them meanwhile.
+                lost = {name for name in names if not self.store.pin([name], keep=True)}
+                if not any(map(self._pin_is_refused, lost)):
+                    return [codes.EXISTS if name in lost else codes.OK for name in names]
             # An object that may be evicted must not pass for a pinned one.
             self.warnings.say("pin", "a hard pin was refused, so its batch was not stored")
-            self._store.remove(names)
+            self.store.remove(names)
             return [codes.NO_SPACE] * len(names)
         return [codes.OK] * len(names)
 
+    def _pin_is_refused(self, name: Key) -> bool:
+        """Whether the object is held and yet gets no pin, too often for a race with a writer."""
+        store = self.store
+        return all(not store.pin([name], keep=True) and store.touch([name]) for _ in range(4))
+
     def _pin_softly(self, names: list[Key], ttl_ms: int | None) -> None:
         deadline = time.monotonic() + (SOFT_PIN_S if ttl_ms is None else ttl_ms / 1000)
-        self._store.pin(names)
-        with self._store.match_prefix(names) as hit:
+        self.store.pin(names)
+        with self.store.match_prefix(names) as hit:
             lengths = hit.lengths + [0] * (len(names) - hit.blocks)
         with self._lock:
             for name, length in zip(names, lengths, strict=True):
                 self._soft_pins.add(name, length, deadline)
-        self._end_soft_pins(SOFT_PIN_FRACTION * self._store.usage().pool_bytes)
+        self._end_soft_pins(SOFT_PIN_FRACTION * self.store.usage().pool_bytes)
 
     def _end_soft_pins(self, bytes_max: float) -> None:
         with self._lock:
             ended = self._soft_pins.take_ended(time.monotonic(), bytes_max)
         for first in range(0, len(ended), BATCH_MAX):
-            self._store.unpin(ended[first : first + BATCH_MAX])
+            self.store.unpin(ended[first : first + BATCH_MAX])
 
     # ---- get
 
@@ -201,25 +238,25 @@ class Objects:
 
     def _held(self, names: list[Key]) -> list[int]:
         def ask(part: slice) -> list[int]:
-            held: list[int] = self._store.exists_async(names[part]).wait().view(np.uint8).tolist()
+            held: list[int] = self.store.exists_async(names[part]).wait().view(np.uint8).tolist()
             self.warnings.answered()
             return held
 
-        return self._batched(ask, 0, len(names))
+        return self.batched(ask, 0, len(names))
 
     def get_into(self, keys: Sequence[Key], targets: list[Any]) -> list[int]:
         """Each object's bytes, or a code. `targets`: one for each key, as `Store.get` has them."""
         names = names_of(keys)
 
         def get_part(part: slice) -> list[int]:
-            result = self._store.get(names[part], targets[part])
+            result = self.store.get(names[part], targets[part])
             sizes: list[int] = result.nbytes.tolist()
             if not any(result.codes.tobytes()):
                 return sizes
             self.warnings.check("loaded", result)
             return [code or size for code, size in zip(_codes(result), sizes, strict=True)]
 
-        found = self._batched(get_part, 0, len(names))
+        found = self.batched(get_part, 0, len(names))
         if codes.INVALID in found:  # A missing object is missing, however small its target is.
             refused = [i for i, code in enumerate(found) if code == codes.INVALID]
             for i, held in zip(refused, self._held([names[i] for i in refused]), strict=True):
@@ -250,7 +287,7 @@ class Objects:
         round trips of four. None if this one is longer."""
         value = BufferHandle(self._guess_bytes)
         try:
-            result = self._store.get(names, [value])
+            result = self.store.get(names, [value])
         except InvalidArgument:
             return None
         except KvstoreError as error:
@@ -263,15 +300,17 @@ class Objects:
         with self._match(names) as hit:
             values = [BufferHandle(length) for length in hit.lengths]
             result = hit.read(values)
+        for value, size in zip(values, result.nbytes.tolist(), strict=True):
+            del value[size:]  # A read that failed over may have met an upsert's shorter value.
         if values and len(values[-1]) <= GUESS_BYTES_MAX:
             self._guess_bytes = max(self._guess_bytes, len(values[-1]))
         self.warnings.check("loaded", result)
         return [code or value for code, value in zip(_codes(result), values, strict=True)]
 
     def _match(self, names: list[Key]) -> kvstore.Match:
-        match = self._store.match_prefix(names)
+        match = self.store.match_prefix(names)
         if not match.answered:
-            raise NodeUnavailable(self._store.transport_reason)
+            raise NodeUnavailable(self.store.transport_reason)
         return match
 
     def size(self, key: Key) -> int:
@@ -303,46 +342,54 @@ class Objects:
         names = names_of(keys)
 
         def remove_part(part: slice) -> list[int]:
-            held = self._store.exists_async(names[part]).wait()
+            held = self.store.exists_async(names[part]).wait()
             left = {name for name, there in zip(names[part], held, strict=True) if there}
-            if left and self._store.touch(list(left)) < len(left):  # A master's index may be late.
-                left = {name for name in left if self._store.touch([name])}
+            if left and self.store.touch(list(left)) < len(left):  # A master's index may be late.
+                left = {name for name in left if self.store.touch([name])}
             self._remove(names[part])
+            self._until_gone(names[part])  # The index may also have what was evicted just now.
             found = []
             for name in names[part]:  # Of a key that is named twice, the first removes it.
                 found.append(codes.OK if name in left else codes.NOT_FOUND)
                 left.discard(name)
             return found
 
-        return self._batched(remove_part, 0, len(names))
+        return self.batched(remove_part, 0, len(names))
 
     def _remove(self, names: list[Key]) -> None:
         if not names:
             return
         try:
-            self._store.remove(names)
+            self.remove_everywhere(names)
         except NodeUnavailable:
             with self._lock:
                 self._owed_removals.update(names)
             raise
+
+    def remove_everywhere(self, names: list[Key]) -> None:
+        """Returns when no node has them, and the master knows it. Raises KvstoreError."""
+        held = self.store.remove(names)
         with self._lock:
             self._owed_removals.difference_update(names)
             self._soft_pins.forget(names)  # Else their end would end the hard pin of a later put.
-        self._until_gone(names)
+        if held:
+            self._until_gone(names)
 
     def _until_gone(self, names: list[Key]) -> None:
         """A master hears of a removal with the nodes' next reports, and in Mooncake nobody finds
-        an object after its removal. The wait is bounded, since a key may be put again meanwhile."""
+        an object after its removal. The wait ends early if a key is put again meanwhile."""
         deadline = time.monotonic() + REPORT_S
-        while names and self._store.exists(names).any() and time.monotonic() < deadline:
+        while names and self.store.exists(names).any() and time.monotonic() < deadline:
+            if self.store.touch(names):
+                return
             time.sleep(0.002)
 
     def remove_matching(self, pattern: re.Pattern[str] | None) -> int:
         """How many were removed, or a code. None matches all."""
         try:
-            names = {each.text for each in self._store.list() if each.text}
+            names = {each.text for each in self.store.list() if each.text}
             if pattern is None:
-                self._store.clear()
+                self.store.clear()
                 with self._lock:
                     self._soft_pins = SoftPins()
                 self._until_gone(list(names)[:BATCH_MAX])
@@ -354,9 +401,9 @@ class Objects:
         return failed[0] if failed else found.count(codes.OK)
 
 
-def _codes(result: Statuses) -> list[int]:
+def _codes(result: Statuses, code_of: list[int] = _CODE_OF) -> list[int]:
     # After a copy has emptied the CPU's caches, each call of numpy takes longer than all this.
-    return [_CODE_OF[status] for status in result.codes.tobytes()]
+    return [code_of[status] for status in result.codes.tobytes()]
 
 
 def _text(name: Key) -> str:

@@ -1,12 +1,16 @@
 """Random calls of whichever `mooncake.store` is found; it prints each with what it gave.
 
-    python mooncake_calls.py ADDRESS SEED CALLS
+    python mooncake_calls.py ADDRESS SEED CALLS [tensors]
 
 With `-` for the address it starts the Mooncake wheel's own master. The calls depend on the seed
-alone, and leave out only what docs/mooncake.md lists as different.
+alone, and leave out only what docs/mooncake.md lists as different. Calls for tensors, which need
+PyTorch, are among them only with the last word.
 """
 
+import ctypes
+import importlib
 import json
+import math
 import random
 import socket
 import subprocess
@@ -21,6 +25,9 @@ from mooncake import store as mooncake
 
 KEYS = [*(f"key{number}" for number in range(20)), "ключ", "long" * 200]
 SIZES = (1, 2, 7, 100, 4096, 5000, 70000)
+SHAPES = ((), (1,), (7,), (0, 3), (3, 5), (2, 3, 64), (1,) * 8, (1,) * 9)
+DTYPES = ["float32", "float64", "float16", "bfloat16", "float8_e4m3fn", "float8_e5m2", "bool"]
+DTYPES += [f"{sign}int{bits}" for sign in ("", "u") for bits in (8, 16, 32, 64)]
 SLOT = 1 << 18  # of the target, for one item of a call
 
 
@@ -112,6 +119,25 @@ class Calls:
             found.append(self.store.batch_put_session_revoke(keys[:2]))
         return [*found, self.store.batch_put_session_end(keys)]
 
+    def upsert(self):
+        return self.store.upsert(self.key(), self.value(), self.config())
+
+    def upsert_parts(self):
+        parts = [self.value() for _ in range(self.random.randint(0, 3))]
+        return self.store.upsert_parts(self.key(), *parts, config=self.config())
+
+    def upsert_batch(self):
+        keys = [key for key in self.keys() if key]
+        return self.store.upsert_batch(keys, self.mostly([self.value() for _ in keys]))
+
+    def upsert_from(self):
+        return self.store.upsert_from(self.key(), self.start(), self.size(), self.config())
+
+    def batch_upsert_from(self):
+        keys = self.keys()
+        starts, sizes = self.mostly([self.start() for _ in keys]), [self.size() for _ in keys]
+        return self.store.batch_upsert_from(keys, starts, sizes, self.config())
+
     def is_exist(self):
         return self.store.is_exist(self.key()), self.store.batch_is_exist(self.keys())
 
@@ -192,8 +218,80 @@ class Calls:
         return [*found, self.store.unregister_buffer(start), self.store.unregister_buffer(start)]
 
 
-HELPERS = ("key", "keys", "size", "start", "value", "slot", "config", "mostly", "cut", "ranges")
-NAMES = [name for name in vars(Calls) if name[0] != "_" and name not in HELPERS]
+class TensorCalls(Calls):
+    """Gets of bytes read what these write, so the objects' headers are compared too."""
+
+    def __init__(self, store, seed):
+        super().__init__(store, seed)
+        self.torch = importlib.import_module("torch")
+
+    def tensor(self):
+        """Now and then it is none that Mooncake takes."""
+        draw, shape = self.random.random(), self.random.choice(SHAPES)
+        dtype = getattr(self.torch, "complex64" if draw < 0.03 else self.random.choice(DTYPES))
+        data = bytearray(self.random.randbytes(math.prod(shape) * dtype.itemsize))
+        if dtype == self.torch.bool:
+            data = bytearray(each & 1 for each in data)
+        if draw > 0.97:
+            return data
+        if not data:
+            return self.torch.empty(shape, dtype=dtype)
+        tensor = self.torch.frombuffer(data, dtype=dtype).reshape(shape)
+        return tensor.transpose(0, -1) if draw > 0.9 else tensor
+
+    def shown(self, tensor):
+        if not isinstance(tensor, self.torch.Tensor):
+            return tensor
+        data = ctypes.string_at(tensor.data_ptr(), tensor.nbytes)
+        return str(tensor.dtype), tensor.shape, data
+
+    def verb(self):
+        return self.random.choice(["put", "upsert"])
+
+    def write_tensor(self):
+        return getattr(self.store, f"{self.verb()}_tensor")(self.key(), self.tensor())
+
+    def pub_tensor(self):
+        call = self.random.choice([self.store.pub_tensor, self.store.upsert_pub_tensor])
+        return call(self.key(), self.tensor(), self.config())
+
+    def batch_write_tensor(self):
+        keys = self.keys()
+        tensors = self.mostly([self.tensor() for _ in keys])
+        return getattr(self.store, f"batch_{self.verb()}_tensor")(keys, tensors)
+
+    def batch_pub_tensor(self):
+        keys, store = self.keys(), self.store
+        call = self.random.choice([store.batch_pub_tensor, store.batch_upsert_pub_tensor])
+        return call(keys, self.mostly([self.tensor() for _ in keys]), self.config())
+
+    def get_tensor(self):
+        found = [self.store.get_tensor(self.key()), *self.store.batch_get_tensor(self.keys())]
+        return list(map(self.shown, found))
+
+    def get_tensor_into(self):
+        keys = self.keys()
+        slots = self.mostly([self.slot(i + 1) for i in range(len(keys))])
+        found = self.store.batch_get_tensor_into(keys, slots, [self.size() for _ in keys])
+        found.append(self.store.get_tensor_into(self.key(), self.slot(0), self.size()))
+        return list(map(self.shown, found))
+
+    def write_tensor_from(self):
+        """Of objects as they were read, which may be no tensors."""
+        keys = self.keys()[:2]
+        slots = [self.slot(i) for i in range(len(keys))]
+        sizes = [max(0, self.store.get_into(self.key(), slot, SLOT)) for slot in slots]
+        one = getattr(self.store, f"{self.verb()}_tensor_from")(self.key(), slots[0], sizes[0])
+        call = getattr(self.store, f"batch_{self.verb()}_tensor_from")
+        return one, call(keys, self.mostly(slots), sizes)
+
+
+HELPERS = {"key", "keys", "size", "start", "value", "slot", "config", "mostly", "cut", "ranges"}
+HELPERS |= {"tensor", "shown", "verb"}
+
+
+def names_in(kind):
+    return [name for name in vars(kind) if name[0] != "_" and name not in HELPERS]
 
 
 def start_master(stack):
@@ -210,15 +308,16 @@ def start_master(stack):
     return "127.0.0.1:50051"
 
 
-def main(address, seed, count):
+def main(address, seed, count, tensors=""):
     with ExitStack() as stack:
         store = mooncake.MooncakeDistributedStore()
         master = start_master(stack) if address == "-" else address
         assert store.setup("127.0.0.1", "P2PHANDSHAKE", 256 << 20, 64 << 20, "tcp", "", master) == 0
         stack.callback(store.close)
-        calls = Calls(store, int(seed))
+        calls = (TensorCalls if tensors else Calls)(store, int(seed))
+        names = names_in(Calls) + names_in(TensorCalls) * (4 if tensors else 0)
         for _ in range(int(count)):
-            name = calls.random.choice(NAMES)
+            name = calls.random.choice(names)
             result = [getattr(calls, name)()]
             if "into" in name or name == "get_session":
                 result.append(zlib.crc32(calls.target))

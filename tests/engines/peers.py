@@ -6,13 +6,15 @@ import socket
 import subprocess
 import sys
 import time
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 
 import pytest
 from builders import same_package
 from nodes import until
 from vllm_engine import ONE_THREAD, packages_in, vllm_environment
+
+from kvstore.integrations.mooncake import MooncakeDistributedStore
 
 EXAMPLES = Path(__file__).resolve().parents[2] / "examples"
 ENGINES = Path(os.environ.get("KVSTORE_ENGINES", ""))
@@ -38,14 +40,20 @@ def output_of(*command, environment=None, timeout=600):
     return done.stdout
 
 
-def mooncake_calls(address, seed, count):
+def mooncake_client(address, **more):
+    store = MooncakeDistributedStore()
+    assert store.setup("localhost", "P2PHANDSHAKE", 0, 0, "tcp", "", address, **more) == 0
+    return closing(store)
+
+
+def mooncake_calls(address, seed, count, *more):
     """The lines of mooncake_calls.py on kvstore, or without an address on Mooncake itself."""
     script = [sys.executable, Path(__file__).with_name("mooncake_calls.py")]
     if address:
-        return output_of(*AS_MOONCAKE, *script, address, seed, count).splitlines()
+        return output_of(*AS_MOONCAKE, *script, address, seed, count, *more).splitlines()
     alone = ["unshare", "-rn", "sh", "-c", 'ip link set lo up && exec "$@"', "-"]
     environment = os.environ | {"PYTHONPATH": str(ENGINES / "mooncake")}
-    return output_of(*alone, *script, "-", seed, count, environment=environment).splitlines()
+    return output_of(*alone, *script, "-", seed, count, *more, environment=environment).splitlines()
 
 
 def free_port():

@@ -13,6 +13,7 @@ import pytest
 from builders import same_package, write_private
 from nodes import MIB, NodeProcess, in_time, until
 from peers import AS_MOONCAKE, EXAMPLES, mooncake_calls, output_of
+from peers import mooncake_client as client
 
 import kvstore
 from kvstore.integrations.mooncake import (
@@ -21,13 +22,7 @@ from kvstore.integrations.mooncake import (
     ReplicateConfig,
 )
 
-RECORDED = Path(__file__).parents[1] / "golden" / "mooncake-0.3.13.txt"
-
-
-def client(address, **more):
-    store = MooncakeDistributedStore()
-    assert store.setup("localhost", "P2PHANDSHAKE", 0, 0, "tcp", "", address, **more) == 0
-    return closing(store)
+GOLDEN = Path(__file__).parents[1] / "golden"
 
 
 def flood(store, mib):
@@ -36,9 +31,27 @@ def flood(store, mib):
         assert store.put(f"flood {time.monotonic_ns()} {number}", bytes(MIB)) == 0
 
 
-def test_random_calls_give_what_mooncake_gave(cluster):
-    recorded = RECORDED.read_text().splitlines()
-    assert mooncake_calls(cluster.master.address, 0, len(recorded)) == recorded
+@pytest.mark.parametrize("more", [(), ("tensors",)], ids=["bytes", "tensors"])
+def test_random_calls_give_what_mooncake_gave(cluster, more):
+    if more:
+        pytest.importorskip("torch")
+    recorded = (
+        (GOLDEN / ("-".join(["mooncake", "0.3.13", *more]) + ".txt")).read_text().splitlines()
+    )
+    assert mooncake_calls(cluster.master.address, 0, len(recorded), *more) == recorded
+
+
+def test_a_tensor_keeps_its_values_whatever_its_strides_and_shares_the_buffer_it_is_read_into(node):
+    torch = pytest.importorskip("torch")
+    whole, buffer = torch.randn(6, 8, requires_grad=True).bfloat16(), np.zeros(4096, np.uint8)
+    with client(node.address) as store:
+        for tensor in (whole.T, whole[::2, 1:], whole[:1, 3], whole[0].expand(3, 8), whole):
+            assert store.upsert_tensor("key", tensor) == 0
+            assert torch.equal(store.get_tensor("key"), tensor)
+        shared = store.get_tensor_into("key", buffer.ctypes.data, buffer.nbytes)
+        assert (shared.data_ptr(), torch.equal(shared, whole)) == (buffer.ctypes.data + 304, True)
+        assert store.put_tensor_from("cut", buffer.ctypes.data, 304 + whole.nbytes - 2) == -600
+        assert store.put_tensor("sparse", torch.eye(3).to_sparse()) == -600
 
 
 def test_the_example_runs_by_the_command(node):
@@ -179,7 +192,7 @@ def test_what_the_page_lists_as_different(node):
         assert store.get_size("array") == 12
         anywhere = ReplicateConfig(replica_num=3, preferred_segment="a segment")  # on one node
         assert (store.put("once", b"1", anywhere), store.get("once")) == (0, b"1")
-        assert not hasattr(store, "upsert")
+        assert not hasattr(store, "put_tensor_with_tp")
 
 
 def test_a_node_may_come_late_hang_and_die(tmp_path, monkeypatch, caplog):

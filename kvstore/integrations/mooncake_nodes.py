@@ -1,0 +1,130 @@
+"""A cluster's nodes, each asked by itself, for what an upsert must know and the master cannot say.
+
+Threads: any.
+"""
+
+from __future__ import annotations
+
+import math
+import threading
+import time
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+from typing import Any, Final
+
+import numpy as np
+
+import kvstore
+from kvstore import _core
+from kvstore.arguments import resolve_keys
+from kvstore.config import parse_token
+from kvstore.errors import NodeUnavailable
+from kvstore.integrations.connection import MATCH_TIMEOUT_S, Connection
+from kvstore.remote import first_answer
+from kvstore.tokens import tenant_in
+
+MAP_S: Final = 0.25  # The list of nodes is as old as that, which is less than a restart takes.
+# So many nodes are asked by the caller's thread. For two that takes 0.6 of the time of transfers.
+DIRECT_MAX: Final = 2
+
+
+class Nodes:
+    """Those of the cluster at `connection`, or the single node there.
+
+    They are `settled` if none can have a block that it does not show, or is about to get one: none
+    has an SSD tier, is silent, restarts or drains, and no replicas are being repaired.
+    """
+
+    def __init__(self, connection: Connection, store: kvstore.Store) -> None:
+        self._connection, self._store, self._spec = connection, store, store.spec
+        self._lock = threading.Lock()  # guards the rest
+        self._masters = connection.address  # The one that answered last comes first.
+        self._asked_s = -math.inf
+        self._listed: set[str] = set()  # addresses
+        self._stores: dict[str, kvstore.Store] = {}  # of these, if there are several
+        self._durable: set[str] = set()  # nodes whose blocks outlive their process
+        self.settled = False
+
+    def close(self) -> None:
+        with self._lock:
+            for store in self._stores.values():
+                store.close()
+
+    def refresh(self) -> None:
+        """Renews the list if it is old. Raises NodeUnavailable if that fails, or if a node has left
+        it that may come back with blocks, since a removal waits only for listed nodes."""
+        with self._lock:
+            if time.monotonic() - self._asked_s >= MAP_S:
+                token = parse_token(self._connection.options.token)
+                if tenant_in(token) and self._store.transport not in ("cluster", "none yet"):
+                    return  # A single node does not describe itself to a tenant.
+                self._take(first_answer(self._masters, lambda master: self._ask(master, token)))
+            if forgotten := sorted(self._durable - self._listed):
+                raise NodeUnavailable(
+                    f"the master no longer lists {', '.join(forgotten)}, which may come back with "
+                    "older values; if it is gone for good, close this client and set it up again"
+                )
+
+    def _ask(self, master: str, token: bytes) -> list[dict[str, Any]]:
+        nodes, _ = _core.nodes_at(master, token, int(MATCH_TIMEOUT_S * 1e9))
+        others = [each for each in self._masters.split(",") if each.strip() != master]
+        self._masters = ",".join([master, *others])
+        return nodes
+
+    def _take(self, nodes: list[dict[str, Any]]) -> None:
+        stores = {}
+        for node in nodes:
+            address, direct = node["address"], replace(self._connection, address=node["reached_at"])
+            if len(nodes) > 1:
+                stores[address] = self._stores.get(address) or direct.connect(
+                    self._spec, transport="tcp", connections=1, wait=False
+                )
+            if node["disk"] != "none" or node["restarting"]:
+                self._durable.add(address)
+            elif node["eviction_age_s"] is not None:  # It has reported, so that is known.
+                self._durable.discard(address)
+        self._listed = {node["address"] for node in nodes}
+        self.settled = not self._durable and not any(
+            node["suspect"] or node["draining"] or node["short_blocks"] for node in nodes
+        )
+        # The store of a node that has left closes when the last call has let go of it.
+        self._stores, self._asked_s = stores, time.monotonic()
+
+    def disputed(self, names: list[Any], *, all_must_answer: bool) -> set[Any]:
+        """The names under which two nodes hold different bytes. Replicas are read for that.
+
+        If a node does not answer and `all_must_answer`, all names are disputed. That is not needed
+        after a removal, which has found the node dead or has left it no older value.
+        """
+        stores = list(self._stores.values())
+        if not stores:
+            return set()
+        keys, _, _ = resolve_keys(self._spec, names)
+        held = np.zeros((len(stores), len(names)), np.bool_)
+        others: list[Callable[[], Any]] = [
+            store.exists_async(keys).wait for store in stores[DIRECT_MAX:]
+        ]
+        direct: list[Callable[[], Any]] = [
+            partial(store.exists, keys) for store in stores[:DIRECT_MAX]
+        ]
+        for row, answer in zip(held, [*direct, *others], strict=True):
+            try:
+                row[:] = answer()
+            except NodeUnavailable:  # noqa: PERF203 - each is a round trip
+                if all_must_answer:
+                    return set(names)
+        found = set()
+        for i in np.flatnonzero(held.sum(axis=0) > 1).tolist():
+            values = (_value_at(stores[at], names[i]) for at in np.flatnonzero(held[:, i]))
+            first = next(values)
+            if first is None or any(value != first for value in values):
+                found.add(names[i])
+        return found
+
+
+def _value_at(store: kvstore.Store, name: Any) -> bytearray | None:
+    """None if it has gone meanwhile."""
+    with store.match_prefix([name]) as hit:
+        values = [bytearray(length) for length in hit.lengths]
+        return values[0] if values and hit.read(values).ok else None

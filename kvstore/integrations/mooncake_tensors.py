@@ -1,0 +1,104 @@
+"""PyTorch tensors as Mooncake's objects: a header of 304 bytes, and then the elements in row order.
+
+Programs see this layout, since the zero-copy calls take and fill buffers that have it. Only these
+calls import PyTorch. Threads: any.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import math
+import struct
+from dataclasses import dataclass
+from typing import Any, Final
+
+from kvstore.errors import InvalidArgument
+
+DIMS_MAX: Final = 8
+# Magic, version, the header's size, dtype, dimensions, whole or shard, flags, and the offset and
+# size of the elements. Then the whole shape, this object's shape, and the axes of a shard.
+HEADER: Final = struct.Struct(f"<IHHiiIIQQ{DIMS_MAX}q{DIMS_MAX}q136x")
+MAGIC, VERSION = 0x4D4F4F4E, 1
+DTYPES: Final = (  # by their numbers in the header, each with the bytes of an element
+    ("float32", 4),
+    ("float64", 8),
+    ("int8", 1),
+    ("uint8", 1),
+    ("int16", 2),
+    ("uint16", 2),
+    ("int32", 4),
+    ("uint32", 4),
+    ("int64", 8),
+    ("uint64", 8),
+    ("bool", 1),
+    ("float16", 2),
+    ("bfloat16", 2),
+    ("float8_e4m3fn", 1),
+    ("float8_e5m2", 1),
+)
+_ANY_MEMORY: Final = ctypes.c_ubyte * (1 << 48)
+_NUMBERS: Final = {f"torch.{name}": number for number, (name, _) in enumerate(DTYPES)}
+
+
+@dataclass(frozen=True, slots=True)
+class Layout:
+    """What a header says. The elements begin at `offset`, and end with the object."""
+
+    dtype: str
+    shape: tuple[int, ...]
+    offset: int
+
+
+def pieces_of(tensor: Any) -> list[Any]:
+    """The tensor's object as pieces for a put. Only a tensor that is on a GPU, or is not
+    contiguous, is copied for that. Raises InvalidArgument."""
+    import torch
+
+    if not isinstance(tensor, torch.Tensor):
+        raise InvalidArgument(f"a tensor is {type(tensor).__name__}; pass a torch.Tensor")
+    if str(tensor.dtype) not in _NUMBERS:
+        raise InvalidArgument(f"Mooncake's tensors have no dtype {tensor.dtype}")
+    if tensor.layout != torch.strided or tensor.is_meta or tensor.is_nested:
+        raise InvalidArgument("a tensor is sparse, nested or without data; pass a dense one")
+    if tensor.ndim > DIMS_MAX:
+        raise InvalidArgument(f"a tensor has {tensor.ndim} dimensions; the most is {DIMS_MAX}")
+    shape = (*tensor.shape, *[-1] * (DIMS_MAX - tensor.ndim))
+    kind = _NUMBERS[str(tensor.dtype)], tensor.ndim, 0, 0
+    header = HEADER.pack(MAGIC, VERSION, HEADER.size, *kind, HEADER.size, tensor.nbytes, *shape * 2)
+    if not tensor.nbytes:
+        return [header]
+    dense = tensor.detach().cpu().resolve_neg().contiguous()
+    return [header, dense.as_strided((dense.numel(),), (1,)).view(torch.uint8).numpy()]
+
+
+def layout_of(memory: Any) -> Layout:
+    """Reads the header of a whole object. Raises InvalidArgument if that is no tensor."""
+    if len(memory) >= HEADER.size:
+        magic, version, size, dtype, ndim, _, _, offset, nbytes, *dims = HEADER.unpack_from(memory)
+        known = (magic, version, size) == (MAGIC, VERSION, HEADER.size)
+        if known and 0 <= dtype < len(DTYPES) and 0 <= ndim <= DIMS_MAX:
+            (name, element_bytes), shape = DTYPES[dtype], tuple(dims[DIMS_MAX:][:ndim])
+            whole = nbytes == math.prod(shape) * element_bytes == len(memory) - offset
+            if whole and offset >= HEADER.size and min(shape, default=0) >= 0:
+                return Layout(name, shape, offset)
+    raise InvalidArgument("an object or buffer is no tensor: its header is missing or wrong")
+
+
+def tensor_in(memory: Any) -> Any:
+    """The tensor that shares this object's memory, and keeps it alive. Raises InvalidArgument."""
+    import torch
+
+    layout = layout_of(memory)
+    dtype = getattr(torch, layout.dtype)
+    if layout.offset == len(memory):
+        return torch.empty(layout.shape, dtype=dtype)
+    shape = layout.shape or (1,)  # as Mooncake returns a scalar
+    return torch.frombuffer(memory, dtype=dtype, offset=layout.offset).reshape(shape)
+
+
+def memory_at(address: int, size: int) -> Any:
+    """A caller's buffer on the host. Raises InvalidArgument."""
+    if address <= 0 or size < 0:
+        raise InvalidArgument(f"no buffer is at {address} with {size} bytes")
+    # A view of one array type, since ctypes would keep a type for each size.
+    return memoryview(_ANY_MEMORY.from_address(address)).cast("B")[:size]

@@ -1,0 +1,83 @@
+"""Mooncake's upserts, on a store whose blocks are immutable.
+
+    remove at every node → put → compare the nodes' values; again if another writer came between
+
+The removal fails while a node is away that may come back with an older value, and its tombstones
+stop the copies that are under way. Of two writers whose puts went to different nodes, the later one
+sees both values and begins again, so readers end up with one.
+
+The removal costs half as much as a put of 64 blocks of 64 KiB. So the first round leaves it out if
+the keys are new and the nodes are settled, and then every node must answer the comparison.
+Threads: any.
+"""
+
+from __future__ import annotations
+
+import random
+import time
+from collections.abc import Sequence
+from typing import Any, Final
+
+from kvstore.arguments import sources
+from kvstore.integrations import mooncake_values as codes
+from kvstore.integrations.connection import Connection
+from kvstore.integrations.mooncake_nodes import Nodes
+from kvstore.integrations.mooncake_objects import Key, Objects, check_keys, names_of
+from kvstore.integrations.mooncake_values import ReplicateConfig
+
+PAUSE_S: Final = 0.002  # A writer that has met another pauses for up to so long, and then longer.
+PAUSE_MAX_S: Final = 0.1
+
+
+class Upserts:
+    """One client's."""
+
+    def __init__(self, objects: Objects, connection: Connection) -> None:
+        self._objects, self._timeout_s = objects, connection.options.timeout_s
+        self._nodes = Nodes(connection, objects.store)
+        self._random = random.Random()  # The program's own seed must not put writers in step.
+
+    def close(self) -> None:
+        self._nodes.close()
+
+    def upsert(self, keys: Sequence[Key], blocks: list[Any], config: ReplicateConfig) -> list[int]:
+        """Takes what `Objects.put` takes. Of a key that is named twice, the last value wins."""
+        names = names_of(keys)
+        if not self._objects.accepts(config, len(names)):
+            return [codes.INVALID] * len(names)
+
+        def upsert_part(part: slice) -> list[int]:
+            check_keys(keys[part])
+            found = self._upsert(dict(zip(names[part], blocks[part], strict=True)), config)
+            return [found[name] for name in names[part]]
+
+        return self._objects.batched(upsert_part, 0, len(names))
+
+    def _upsert(self, blocks: dict[Key, Any], config: ReplicateConfig) -> dict[Key, int]:
+        """Raises KvstoreError."""
+        found: dict[Key, int] = {}
+        left, deadline, pause_s = list(blocks), time.monotonic() + self._timeout_s, PAUSE_S
+
+        def write(*, removed: bool) -> list[Key]:
+            """Returns the names that need another round."""
+            stored = self._objects.insert(left, [blocks[name] for name in left], config)
+            found.update(zip(left, stored, strict=True))
+            disputed = self._nodes.disputed(left, all_must_answer=not removed)
+            return [name for name in left if found[name] == codes.EXISTS or name in disputed]
+
+        self._nodes.refresh()
+        if self._nodes.settled and self._objects.seem_new(left, config):
+            if not (left := write(removed=False)):
+                return found
+        else:  # A value that the put would refuse must not remove the old one.
+            sources(self._objects.store.spec, list(blocks.values()), len(blocks), 0)
+        self._objects.remove_everywhere(left)
+        while left := write(removed=True):
+            time.sleep(self._random.uniform(0, pause_s))
+            pause_s = min(2 * pause_s, PAUSE_MAX_S)
+            self._nodes.refresh()
+            self._objects.remove_everywhere(left)  # also before giving up, to end the dispute
+            if time.monotonic() >= deadline:
+                self._objects.warnings.say("upsert", "other writers kept replacing the same keys")
+                return found | dict.fromkeys(left, codes.TIMED_OUT)
+        return found

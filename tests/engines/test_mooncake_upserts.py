@@ -1,0 +1,234 @@
+"""Mooncake's upserts over real nodes: no get after one gives an older value or a mix."""
+
+import sys
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import numpy as np
+import pytest
+from builders import write_private
+from nodes import MIB, NodeProcess, until
+from peers import mooncake_client as client
+from peers import output_of
+from pool import Pool
+
+import kvstore
+from kvstore.integrations import mooncake_nodes
+from kvstore.integrations.mooncake import ReplicateConfig
+from kvstore.integrations.mooncake_objects import Objects
+from kvstore.tokens import tenant_token
+
+
+def values_at(nodes, key):
+    """What each node holds by itself."""
+    found = []
+    for node in nodes:
+        with client(node.address) as direct:
+            found.append(direct.get(key))
+    return found
+
+
+def at(node, **more):
+    return ReplicateConfig(preferred_segment=node.address, **more)
+
+
+def payload(writer, number):
+    """Each word names its value, and the length differs from value to value."""
+    return np.full(500 + 300 * (number % 7), writer << 20 | number, np.uint32).tobytes()
+
+
+def test_an_upsert_replaces_every_replica(cluster):
+    first, second = cluster.nodes
+    with client(cluster.master.address) as writer, client(cluster.master.address) as reader:
+        assert writer.put("key", b"put", ReplicateConfig(replica_num=2)) == 0
+        for value, config, held in (
+            (b"at the first", at(first), [1, 0]),
+            (b"second", at(second), [0, 1]),
+            (b"at both of them", ReplicateConfig(replica_num=2), [1, 1]),
+        ):
+            assert reader.get("key") != value  # It remembers where the old value was.
+            assert writer.upsert("key", value, config) == 0
+            assert reader.get("key") == value
+            assert values_at(cluster.nodes, "key") == [value * each for each in held]
+
+
+def test_a_put_after_an_upsert_changes_nothing(cluster):
+    with client(cluster.master.address) as store:
+        for number in range(40):
+            here, there = cluster.nodes[:: 1 if number % 2 else -1]
+            assert store.upsert("key", b"upsert", at(here)) == 0
+            assert store.put("key", b"put", at(there)) == 0
+            assert len(store.get_replica_desc("key")) == 1
+
+
+def test_a_value_that_is_refused_leaves_the_old_one_and_the_last_of_two_wins(node):
+    with client(node.address) as store:
+        assert store.upsert_batch(["key", "key"], [b"first", b"last"]) == 0
+        assert store.upsert("key", b"") == store.upsert("", b"1") == -600
+        assert store.upsert("key", b"1", ReplicateConfig(replica_num=0)) == -600
+        assert store.get("key") == b"last"
+    assert store.upsert("key", b"closed") == -600
+
+
+@pytest.mark.parametrize("replicas", [1, 2])
+def test_a_value_that_comes_between_removal_and_put_does_not_stay(cluster, monkeypatch, replicas):
+    """It is on the second node, and the master has not heard of it yet."""
+    first, second = cluster.nodes
+    insert, calls = Objects.insert, []
+
+    def overtaken(objects, names, *more):
+        calls.append(codes := insert(objects, names, *more))
+        if len(calls) == 1:
+            with client(second.address) as rival:
+                rival.remove("key")
+                assert rival.put("key", b"rival") == 0
+        return codes
+
+    monkeypatch.setattr(Objects, "insert", overtaken)
+    with client(cluster.master.address) as store:
+        assert store.upsert("key", b"mine!", at(first, replica_num=replicas)) == 0
+    assert values_at(cluster.nodes, "key") == [b"mine!", b"mine!" * (replicas - 1)]
+
+
+def test_an_upsert_that_other_writers_always_overtake_fails_and_leaves_nothing(node, monkeypatch):
+    monkeypatch.setenv("KVSTORE_MOONCAKE_TIMEOUT_S", "2")
+    insert = Objects.insert
+    with client(node.address) as store, client(node.address) as rival:
+        monkeypatch.setattr(Objects, "insert", lambda *a: rival.put("key", b"1") or insert(*a))
+        assert (store.upsert("key", b"2"), store.get("key")) == (-901, b"")
+
+
+@pytest.mark.parametrize(("replicas", "pinned"), [(1, False), (1, True), (2, False)])
+def test_readers_beside_two_writers_get_whole_values_and_no_older_ones(
+    cluster, monkeypatch, replicas, pinned
+):
+    monkeypatch.setenv("KVSTORE_MOONCAKE_TIMEOUT_S", "60")
+    rounds, returned, barrier = 30, [0, 0], threading.Barrier(2, timeout=60)
+
+    def write(writer):
+        config = at(cluster.nodes[writer], replica_num=replicas, with_hard_pin=pinned)
+        with client(cluster.master.address) as store:
+            for number in range(1, rounds + 1):
+                barrier.wait()
+                assert store.upsert("key", payload(writer, number), config) == 0
+                returned[writer] = number
+                barrier.wait()
+                held = set(values_at(cluster.nodes, "key")) - {b""}
+                assert held in ({payload(0, number)}, {payload(1, number)})
+
+    target = np.zeros(2, np.uint32)
+    with ThreadPoolExecutor(2) as pool, client(cluster.master.address) as reader:
+        start = target.ctypes.data
+        assert reader.register_buffer(start, 8) == 0
+        writers, hits = [pool.submit(write, writer) for writer in range(2)], 0
+        while not all(each.done() for each in writers):
+            floor = max(returned)
+            for value in filter(None, (reader.get("key"), reader.get_batch(["key", "other"])[0])):
+                writer, number = divmod(int.from_bytes(value[:4], sys.byteorder), 1 << 20)
+                assert (value, number >= floor) == (payload(writer, number), True)
+                hits += 1
+            ranges = [[[0, 4]]], [[[0, 1996]]], [[[4, 4]]]
+            if reader.get_into_ranges([start], [["key"]], *ranges) == [[[4, 4]]]:
+                assert (target[0] == target[1], target[0] % (1 << 20) >= floor) == (True, True)
+        assert [each.result() for each in writers] == [None, None]
+        assert hits
+
+
+def test_a_read_that_fails_over_to_a_shorter_value_gives_only_that(cluster, monkeypatch):
+    first, second = cluster.nodes
+    read = kvstore.Hit.read
+    with client(cluster.master.address) as store:
+        assert store.upsert("key", b"the older and longer value", at(first)) == 0
+
+        def late(hit, *more):
+            monkeypatch.setattr(kvstore.Hit, "read", read)
+            assert store.upsert("key", b"short", at(second)) == 0
+            first.kill()
+            return read(hit, *more)
+
+        monkeypatch.setenv("KVSTORE_MOONCAKE_TRANSPORT", "tcp")
+        with client(cluster.master.address) as reader:
+            monkeypatch.setattr(kvstore.Hit, "read", late)
+            assert reader.get_batch(["key", "other"]) == [b"short", b""]
+
+
+@pytest.mark.parametrize("away", ["paused", "dead with an SSD", "forgotten"])
+def test_upserts_fail_while_a_node_may_come_back_with_an_older_value(
+    cluster, tmp_path, monkeypatch, caplog, away
+):
+    monkeypatch.setenv("KVSTORE_MOONCAKE_TIMEOUT_S", "1")
+    monkeypatch.setattr(mooncake_nodes, "MAP_S", 0.0)
+    holder = cluster.node("", ssd=tmp_path / "ssd", ssd_capacity=256 * MIB)
+    with client(cluster.master.address) as store:
+        until(lambda: store.upsert("key", b"old", at(holder)) == 0, 30)
+        if away == "paused":
+            holder.pause()
+        else:
+            assert holder.stop() == 0
+        if away == "forgotten":
+            forget = ["forget", holder.address, "--master", cluster.master.address]
+            output_of(sys.executable, "-m", "kvstore", *forget)
+        assert store.upsert("key", b"new") == store.upsert("new key", b"new") == -900
+        assert ("no longer lists" in caplog.text) == (away == "forgotten")
+        if away == "paused":
+            holder.resume()
+        else:
+            holder.start()
+        until(lambda: store.upsert("key", b"new") == 0, 60)
+    assert set(values_at([*cluster.nodes, holder], "key")) == {b"", b"new"}
+
+
+def test_a_key_is_not_taken_for_new_while_a_node_is_silent(cluster, monkeypatch):
+    """The index does not have the older value, and the client has just seen the node well."""
+    monkeypatch.setenv("KVSTORE_MOONCAKE_TIMEOUT_S", "1")
+    monkeypatch.setattr(mooncake_nodes, "MAP_S", 3600.0)
+    first, second = cluster.nodes
+    with client(cluster.master.address) as store:
+        until(lambda: store.upsert("key", b"old", at(second)) == 0, 30)
+        monkeypatch.setattr(store._upserts._nodes, "settled", True)
+        monkeypatch.setattr(Objects, "seem_new", lambda *_: True)
+        with second.paused():
+            assert store.upsert("key", b"new", at(first)) == -900
+
+
+def test_new_keys_cost_no_removal(cluster, monkeypatch):
+    removals, remove = [], kvstore.Store.remove
+    monkeypatch.setattr(kvstore.Store, "remove", lambda *a: removals.append(a[1]) or remove(*a))
+    with client(cluster.master.address) as store:
+
+        def costs_none():  # The first ones may find that not all nodes are connected yet.
+            before = len(removals)
+            assert store.upsert(f"key {before}", b"1") == 0
+            return len(removals) == before
+
+        until(costs_none, 30)
+
+
+def test_a_tenants_token_is_enough_for_upserts(tmp_path, monkeypatch):
+    token = write_private(tmp_path / "token", secret := "a secret of some length")
+    own = write_private(tmp_path / "own", tenant_token(secret.encode(), "a").decode())
+    monkeypatch.setenv("KVSTORE_TOKEN_FILE", str(own))
+    with Pool(tmp_path, "--token-file", str(token), token=secret.encode()) as pool:
+        nodes = [pool.node("", token_file=token) for _ in range(2)]
+        for address in (pool.master.address, nodes[0].address):
+            with client(address, tenant_id="a") as store:
+                for value in (b"1", b"2"):
+                    assert store.upsert("key", value, ReplicateConfig(replica_num=2)) == 0
+                    assert store.get("key") == value
+
+
+def test_a_dead_node_without_an_ssd_stops_no_upsert(cluster):
+    first, second = cluster.nodes
+    with client(cluster.master.address) as store:
+        assert store.upsert("key", b"old", at(first)) == 0
+        first.kill()
+        until(lambda: store.upsert("key", b"new") == 0, 30)
+    assert values_at([second], "key") == [b"new"]
+
+
+def test_upserts_with_a_hard_pin_keep_their_value_and_free_the_old_one(tmp_path):
+    config = ReplicateConfig(with_hard_pin=True)
+    with NodeProcess(tmp_path, dram=16 * MIB) as node, client(node.address) as store:
+        assert [store.upsert("key", bytes([n]) * MIB, config) for n in range(32)] == [0] * 32
+        assert [store.put(str(n), bytes(MIB)) for n in range(48)] == [0] * 48
+        assert store.get("key") == bytes([31]) * MIB
