@@ -1,1 +1,1 @@
-"""One file an inference engine: what it calls, in terms of a store."""
+"""The adapters, by engine or library: its calls in terms of a store. Each has a file prefix."""

@@ -1,5 +1,6 @@
-"""What is simulated, in pure Python on virtual time: no store, no clock, no thread.
+"""Simulations of caches and of a serving cluster.
 
-`cache` replays a trace through eviction policies. `cluster` serves one by prefill and decode
-instances around the conductor that a real cluster has, `engine` is one instance's batches.
+These run in pure Python on virtual time: `cache` replays a trace through eviction policies,
+`cluster` serves one by prefill and decode instances around the real conductor, and `engine` is one
+instance's batches. `live` runs the same cluster on real nodes, with engines that sleep.
 """
