@@ -45,7 +45,12 @@ def _corrections(decode: Usage, prefill: Usage) -> Usage:
     if any(decode.get(name) is not None for name in _CACHE_SHARES):
         shares = [name for name in _CACHE_SHARES if name in decode or name in prefill]
         return {name: prefill.get(name) or 0 for name in ("input_tokens", *shares)}
-    return {name: prefill[name] for name in _DETAILS if decode.get(name) and prefill.get(name)}
+    found = {}
+    for name in _DETAILS:
+        own, true = decode.get(name), prefill.get(name)
+        if isinstance(own, dict) and isinstance(true, dict):  # A stream leaves out what is null.
+            found[name] = own | {key: count for key, count in true.items() if count is not None}
+    return found
 
 
 class UsageRewriter:

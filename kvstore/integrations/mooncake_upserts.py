@@ -80,4 +80,6 @@ class Upserts:
             if time.monotonic() >= deadline:
                 self._objects.warnings.say("upsert", "other writers kept replacing the same keys")
                 return found | dict.fromkeys(left, codes.TIMED_OUT)
+        # The store remembers that nobody had them, and its next put would not look for a value.
+        self._objects.store.exists(list(blocks))
         return found

@@ -130,6 +130,7 @@ def test_a_client_gets_that_usage_if_both_engines_count_one_prompt(
 ) -> None:
     async def test(client: ClientSession, url: str, engines: list[FakeEngine], _: Proxy) -> None:
         engines[0].announces = {"usage": chat(32, 64, 1)}
+        engines[0].announces["usage"]["prompt_tokens_details"]["multimodal_tokens"] = None
         engines[1].usage = chat(96, 0, prompt=prompt)
         text = (await ask(client, url, PROMPT, stream=stream))[1]
         assert json.loads(text.rpartition("data: ")[2]) == {"usage": wanted}

@@ -57,8 +57,8 @@ def test_a_put_after_an_upsert_changes_nothing(cluster):
         for number in range(40):
             here, there = cluster.nodes[:: 1 if number % 2 else -1]
             assert store.upsert("key", b"upsert", at(here)) == 0
-            assert store.put("key", b"put", at(there)) == 0
-            assert len(store.get_replica_desc("key")) == 1
+            assert len(store.get_replica_desc("key")) == 1  # The index has no former holder.
+            assert (store.put("key", b"put", at(there)), store.get("key")) == (0, b"upsert")
 
 
 def test_a_value_that_is_refused_leaves_the_old_one_and_the_last_of_two_wins(node):
@@ -121,6 +121,8 @@ def test_readers_beside_two_writers_get_whole_values_and_no_older_ones(
         start = target.ctypes.data
         assert reader.register_buffer(start, 8) == 0
         writers, hits = [pool.submit(write, writer) for writer in range(2)], 0
+        for each in writers:  # One that fails must not leave the other waiting.
+            each.add_done_callback(lambda done: done.exception() and barrier.abort())
         while not all(each.done() for each in writers):
             floor = max(returned)
             for value in filter(None, (reader.get("key"), reader.get_batch(["key", "other"])[0])):
@@ -179,16 +181,15 @@ def test_upserts_fail_while_a_node_may_come_back_with_an_older_value(
 
 
 def test_a_key_is_not_taken_for_new_while_a_node_is_silent(cluster, monkeypatch):
-    """The index does not have the older value, and the client has just seen the node well."""
+    """The node may have a value that it has not reported, and the client has just seen it well."""
     monkeypatch.setenv("KVSTORE_MOONCAKE_TIMEOUT_S", "1")
     monkeypatch.setattr(mooncake_nodes, "MAP_S", 3600.0)
     first, second = cluster.nodes
     with client(cluster.master.address) as store:
         until(lambda: store.upsert("key", b"old", at(second)) == 0, 30)
         monkeypatch.setattr(store._upserts._nodes, "settled", True)
-        monkeypatch.setattr(Objects, "seem_new", lambda *_: True)
         with second.paused():
-            assert store.upsert("key", b"new", at(first)) == -900
+            assert store.upsert("other key", b"new", at(first)) == -900
 
 
 def test_new_keys_cost_no_removal(cluster, monkeypatch):

@@ -1,0 +1,76 @@
+"""Behind the conductor, real engines give the `usage` that one engine gives, on each route."""
+
+import json
+from urllib.request import Request, urlopen
+
+import pytest
+from test_vllm_disaggregated import pair
+from vllm_engine import NEEDS_VLLM
+from vllm_servers import NAME, conducted, deployed, metric
+
+pytestmark = [*NEEDS_VLLM, pytest.mark.long]
+STORY = "The river runs past the mill, and the road follows it to the sea. "
+CASES = [
+    (route, stream, n)
+    for route in ("chat/completions", "completions", "responses", "messages")
+    for stream in (False, True)
+    for n in ((1, 2) if route.endswith("completions") else (1,))  # The others have no `n`.
+]
+
+
+def body_of(route, stream, n, text):
+    body = {"model": NAME, "stream": stream, "temperature": 0}
+    if route == "responses":
+        return body | {"input": text, "max_output_tokens": 4, "ignore_eos": True}
+    body |= {"max_tokens": 4}
+    body |= (
+        {"prompt": text}
+        if route == "completions"
+        else {"messages": [{"role": "user", "content": text}]}
+    )
+    if route != "messages":
+        body |= {"n": n, "temperature": n - 1, "ignore_eos": True}
+        body |= {"stream_options": {"include_usage": True}} if stream else {}
+    return body
+
+
+def usages(url, route, body):
+    """All that an answer has, in order."""
+    headers = {"Content-Type": "application/json"}
+    with urlopen(
+        Request(f"{url}/v1/{route}", json.dumps(body).encode(), headers), timeout=600
+    ) as answer:
+        lines = answer.read().splitlines()
+    events = [json.loads(line.removeprefix(b"data: ")) for line in lines if line.endswith(b"}")]
+    holders = [event.get("response") or event.get("message") or event for event in events]
+    found = [holder["usage"] for holder in holders if holder.get("usage")]
+    assert found, lines
+    return found
+
+
+def all_usages(url, salt):
+    """Of each case, for a new prompt and for one that continues it."""
+    return {
+        (*case, turn): usages(
+            url, case[0], body_of(*case, STORY * 7 * turn) | {"cache_salt": f"{salt} {number}"}
+        )
+        for number, case in enumerate(CASES)
+        for turn in (1, 2)
+    }
+
+
+def test_usage_is_that_of_one_engine_colocated_and_disaggregated(tmp_path):
+    with deployed(tmp_path, "HuggingFaceTB/SmolLM2-135M-Instruct") as all_of:
+        wanted = all_usages(all_of.servers[1].url, "alone")
+        assert wanted["completions", False, 1, 2][0]["prompt_tokens_details"]["cached_tokens"] == 96
+        with conducted(tmp_path, *(f"--engine={each.url}" for each in all_of.servers)) as (url, _):
+            colocated = all_usages(url, "colocated")
+        with conducted(tmp_path, *pair(all_of), "--local-tokens=32") as (url, figures):
+            disaggregated = all_usages(url, "disaggregated")
+            assert metric(figures, "kvstore_conductor_disaggregated_total") == len(wanted)
+    for name, found in (("colocated", colocated), ("disaggregated", disaggregated)):
+        wrong = {
+            case: (found[case], wanted[case]) for case in wanted if found[case] != wanted[case]
+        }
+        print(name, *wrong.items(), sep="\n")
+        assert not wrong, name
