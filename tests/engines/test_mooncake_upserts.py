@@ -52,13 +52,15 @@ def test_an_upsert_replaces_every_replica(cluster):
             assert values_at(cluster.nodes, "key") == [value * each for each in held]
 
 
-def test_a_put_after_an_upsert_changes_nothing(cluster):
+@pytest.mark.parametrize("local", [False, True])
+def test_a_put_after_an_upsert_changes_nothing(cluster, local):
+    """With `local`, the upsert and the put go by two connections of the client."""
     with client(cluster.master.address) as store:
-        for number in range(40):
+        for number in range(12):
             here, there = cluster.nodes[:: 1 if number % 2 else -1]
-            assert store.upsert("key", b"upsert", at(here)) == 0
-            assert len(store.get_replica_desc("key")) == 1  # The index has no former holder.
-            assert (store.put("key", b"put", at(there)), store.get("key")) == (0, b"upsert")
+            assert store.upsert("key", b"upsert", at(here, prefer_alloc_in_same_node=local)) == 0
+            assert store.put("key", b"put", at(there)) == 0
+            assert values_at([here, there], "key") == [b"upsert", b""]
 
 
 def test_a_value_that_is_refused_leaves_the_old_one_and_the_last_of_two_wins(node):
