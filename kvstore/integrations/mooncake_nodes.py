@@ -11,6 +11,7 @@ import time
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
+from itertools import zip_longest
 from typing import Any, Final
 
 import numpy as np
@@ -114,17 +115,19 @@ class Nodes:
             except NodeUnavailable:  # noqa: PERF203 - each is a round trip
                 if all_must_answer:
                     return set(names)
-        found = set()
-        for i in np.flatnonzero(held.sum(axis=0) > 1).tolist():
-            values = (_value_at(stores[at], names[i]) for at in np.flatnonzero(held[:, i]))
-            first = next(values)
-            if first is None or any(value != first for value in values):
-                found.add(names[i])
+        found, first = set(), dict[Any, bytearray]()
+        for store, row in zip(stores, held & (held.sum(axis=0) > 1), strict=True):
+            shared = [names[i] for i in np.flatnonzero(row).tolist()]
+            for name, value in zip_longest(shared, _values_at(store, shared)):
+                if value is None or first.setdefault(name, value) != value:
+                    found.add(name)
         return found
 
 
-def _value_at(store: kvstore.Store, name: Any) -> bytearray | None:
-    """None if it has gone meanwhile."""
-    with store.match_prefix([name]) as hit:
+def _values_at(store: kvstore.Store, names: list[Any]) -> list[bytearray]:
+    """The values of the leading names, up to the first that has gone meanwhile."""
+    if not names:
+        return []
+    with store.match_prefix(names) as hit:
         values = [bytearray(length) for length in hit.lengths]
-        return values[0] if values and hit.read(values).ok else None
+        return values[: hit.read(values).blocks]
