@@ -1,1 +1,1 @@
-"""The adapters of engines and other stores. The files of each begin with its name."""
+"""The adapters, by engine or library: its calls in terms of a store. Each has a file prefix."""
