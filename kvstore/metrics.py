@@ -114,7 +114,7 @@ CONDUCTOR_TOKENS: Final = {
     "cached": "Prompt tokens that the chosen engine was expected to have cached",
 }
 ENGINE_GAUGES: Final = {
-    "up": "1: the engine gets requests; 0: it has failed, or gives no first tokens",
+    "up": "1: the engine gets requests; 0: it is down, asleep, or gives no first tokens",
     "running": "Requests that run on the engine",
 }
 ENGINE_COUNTERS: Final = {

@@ -80,7 +80,8 @@ bool ClusterHoldings::holds_all_shards(const BlockKey& key, uint16_t ranks) cons
 
 bool ClusterHoldings::is_away(const BlockKey& key) const {
   const bool sharded = rank_of(key) < world_size_of(key) && world_size_of(key) <= kShardsLookedAt;
-  for (uint16_t rank = 0; rank < (sharded ? world_size_of(key) : 1); ++rank) {
+  const uint16_t shards = sharded ? world_size_of(key) : uint16_t{1};
+  for (uint16_t rank = 0; rank < shards; ++rank) {
     const BlockKey shard = sharded ? with_rank(key, rank) : key;
     if (index_.is_lost(shard)) return true;
     if (!any_silent()) continue;

@@ -54,7 +54,7 @@ def test_a_browser_shows_nodes_charts_and_names_as_text(tmp_path):
         store, page = pool.of(NAME, model=NAME), page_of(pool)
         put(store, 1)
         until(lambda: read(store, 1) and ">100.0%</b>" in fetch(f"{page}/status"), 20)
-        until(lambda: read(store, 1) and "in place of" in fetch(f"{page}/status"), 20)
+        until(lambda: read(store, 1) and fetch(f"{page}/status").count("stroke-linecap") == 6, 30)
         flags = ["--no-sandbox", "--no-proxy-server", f"--user-data-dir={tmp_path / 'profile'}"]
         shown = subprocess.run(
             [browser, *flags, "--dump-dom", page], capture_output=True, text=True, timeout=90
