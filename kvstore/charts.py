@@ -73,7 +73,7 @@ def chart(
         side, anchor = (-4, "end") if x.share(value) > 0.8 else (4, "start")
         parts.append(text(across(value) + side, HEIGHT - BOTTOM - 4 - 12 * row, anchor, word))
     for color, points in zip(COLORS, series, strict=False):
-        steps, last = [], -math.inf
+        steps, last = list[str](), -math.inf
         for at, value in points:
             place = f"{across(at)},{down(value)}"
             steps.append(f"L{place}" if steps and at - last <= gap else f"M{place}h0")

@@ -60,6 +60,8 @@ class Engine:
     metrics: EngineMetrics = field(default_factory=EngineMetrics)  # the latest that it has given
     sleep_pages: Sequence[str] = SLEEP_PAGES  # those that it may have
     says_asleep: bool = False
+    scrapes_begun: int = 0
+    scrape_applied: int = 0  # One that began before it is out of date.
     sent_while_awake: int = 0  # The requests before this number went there while it was awake.
     suspected: asyncio.Event = field(default_factory=asyncio.Event)  # hastens its next probe
     removed_s: float | None = None  # when it was taken off the list
@@ -255,7 +257,8 @@ class Fleet:
                 usual_s = min(self._clock() - began_s, TOKENIZE_S)
                 await self.scrape(engine)
             except EngineFailed as error:
-                if error.kind is not Failure.SHORTAGE:
+                # An address of a family that this host lacks fails as a lack of ports does.
+                if error.kind is not Failure.SHORTAGE or engine.passed_s == math.inf:
                     engine.sleep_pages = SLEEP_PAGES  # It may come back with other flags.
                     self.observe(engine, Event.FAILED, str(error))
             except Exception as error:  # Nobody else would hear of it.
@@ -283,13 +286,17 @@ class Fleet:
     async def scrape(self, engine: Engine, credentials: Headers = ()) -> None:
         """Reads its metrics, its models, and whether it sleeps."""
         running, sent = engine.endpoint.running, engine.endpoint.sent
+        number = engine.scrapes_begun = engine.scrapes_begun + 1
         page, paused, _ = await asyncio.gather(
             engine.endpoint.get("/metrics"), self._paused(engine), self._list(engine, credentials)
         )
+        if number < engine.scrape_applied:
+            return
+        engine.scrape_applied = number
         metrics = read_metrics(page.body if page.status == 200 else b"")
         ours = max(running, engine.endpoint.running) + (engine.endpoint.sent > sent)
         engine.queue.report(metrics.running, metrics.waiting, ours)
-        if page.status:
+        if 0 < page.status < 500:
             if metrics.restarted_since(engine.metrics):
                 engine.sleep_pages = SLEEP_PAGES
                 self.forget_cache(engine)

@@ -44,6 +44,7 @@ class Nodes:
         self._asked_s = -math.inf
         self._listed: set[str] = set()  # addresses
         self._stores: dict[str, kvstore.Store] = {}  # of these, if there are several
+        self._suspects: set[str] = set()
         self._durable: set[str] = set()  # nodes whose blocks outlive their process
         self.settled = False
 
@@ -86,6 +87,7 @@ class Nodes:
             elif node["eviction_age_s"] is not None:  # It has reported, so that is known.
                 self._durable.discard(address)
         self._listed = {node["address"] for node in nodes}
+        self._suspects = {node["address"] for node in nodes if node["suspect"]}
         self.settled = not self._durable and not any(
             node["suspect"] or node["draining"] or node["short_blocks"] for node in nodes
         )
@@ -95,10 +97,11 @@ class Nodes:
     def disputed(self, names: list[Any], *, all_must_answer: bool) -> set[Any]:
         """The names under which two nodes hold different bytes. Replicas are read for that.
 
-        If a node does not answer and `all_must_answer`, all names are disputed. That is not needed
-        after a removal, which has found the node dead or has left it no older value.
+        If a node does not answer and `all_must_answer`, all names are disputed. After a removal
+        that is not needed of a suspect, which is dead or has no older value, and gets no puts.
         """
-        stores = list(self._stores.values())
+        by_address = self._stores
+        stores = list(by_address.values())
         if not stores:
             return set()
         keys, _, _ = resolve_keys(self._spec, names)
@@ -109,11 +112,11 @@ class Nodes:
         direct: list[Callable[[], Any]] = [
             partial(store.exists, keys) for store in stores[:DIRECT_MAX]
         ]
-        for row, answer in zip(held, [*direct, *others], strict=True):
+        for address, row, answer in zip(by_address, held, [*direct, *others], strict=True):
             try:
                 row[:] = answer()
             except NodeUnavailable:  # noqa: PERF203 - each is a round trip
-                if all_must_answer:
+                if all_must_answer or address not in self._suspects:
                     return set(names)
         found, first = set(), dict[Any, bytearray]()
         for store, row in zip(stores, held & (held.sum(axis=0) > 1), strict=True):

@@ -162,6 +162,7 @@ def test_upserts_fail_while_a_node_may_come_back_with_an_older_value(
 ):
     monkeypatch.setenv("KVSTORE_MOONCAKE_TIMEOUT_S", "1")
     monkeypatch.setattr(mooncake_nodes, "MAP_S", 0.0)
+    monkeypatch.setattr("kvstore.integrations.connection.REPEAT_S", 0.0)
     holder = cluster.node("", ssd=tmp_path / "ssd", ssd_capacity=256 * MIB)
     with client(cluster.master.address) as store:
         until(lambda: store.upsert("key", b"old", at(holder)) == 0, 30)
