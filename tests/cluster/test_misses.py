@@ -92,12 +92,12 @@ def test_what_is_held_new_removed_cleared_or_evicted(opened):
 
 def test_a_put_without_room_and_a_damaged_block(opened):
     store = opened()
-    for chain in range(8):
-        store.put(keys_of(store, chain), bytes_of(chain), timeout=0)
-        store.pin(keys_of(store, chain))
-    while store.put([f"{store.usage().commits}"], bytes_of(0, 1), timeout=0).ok:
-        store.pin([f"{store.usage().commits - 1}"])
+    assert store.settle()
+    put(store, 0)
+    assert store.pin(keys_of(store, 0)) == CHAIN_BLOCKS
+    writing = store.writing(keys_of(store, 1, 256), timeout=0)  # It takes all other room.
     assert not store.put(keys_of(store, 9), bytes_of(9), timeout=0).ok
+    writing.abort()
     assert_missed(store, 9, "refused_full")
 
     with store.match_prefix(keys_of(store, 0)) as hit:
@@ -213,12 +213,11 @@ def test_tenants_have_their_own_counts_and_know_nothing_of_each_other(tmp_path):
         node = pool.node("", 8)
         pool.set_quotas("bob --dram 256KiB")
         alice, bob = pool.of("alice", ALICE), pool.of("bob", BOB)
+        put(bob, 2)  # Beyond his quota he must make room with his own blocks, and cannot.
+        assert bob.pin(keys_of(bob, 2)) == CHAIN_BLOCKS
         for chain in range(16):
             put(alice, chain)
         assert_missed(alice, 0, "evicted_dram")
-        for chain in (2, 3):  # He is beyond his quota, and cannot make room with his own blocks.
-            bob.put(keys_of(bob, chain), bytes_of(chain), timeout=0)
-            bob.pin(keys_of(bob, chain))
         assert not bob.put(keys_of(bob, 1), bytes_of(1), timeout=0).ok
         assert_missed(bob, 1, "refused_quota")
 
