@@ -30,6 +30,7 @@ REPLICAS_MAX: Final = 64
 PLACEMENTS: Final = ("age", "local")
 HUGE_PAGES: Final = ("auto", "on", "off")
 POLICIES: Final = ("lru", "2q", "lfu", "adaptive")
+NODE_POLICY: Final = "adaptive"  # the default of `kvstore node` and of a private node
 TRANSPORTS: Final = ("auto", "shm", "tcp", "ucx")
 
 

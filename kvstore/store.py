@@ -429,8 +429,10 @@ class Store:
         layers: by the number of each group that this worker holds, its layers as `register_paged`
         takes them. Raises InvalidArgument, SpecMismatch.
         """
-        timeout_s = self.options.timeout_s
-        return GroupCache(GroupKeys(self.spec), self._native, self._transfers, timeout_s, layers)
+        keys, timeout_s = GroupKeys(self.spec), self.options.timeout_s
+        if len(keys.groups) > 1:  # A hit needs all groups, and no policy knows which go together.
+            self._native.evict_by_lru()
+        return GroupCache(keys, self._native, self._transfers, timeout_s, layers)
 
     # ---- one by one
 
@@ -445,8 +447,8 @@ class Store:
 
         Raises NodeUnavailable, and InvalidArgument if a single node is older than 0.3.
         """
-        tiers, changed, anew = self._native.watch(self._resolve(keys)[0])
-        return Watched(np.frombuffer(tiers, np.uint8), None if anew else Keys(changed))
+        tiers, changed, resync = self._native.watch(self._resolve(keys)[0])
+        return Watched(np.frombuffer(tiers, np.uint8), None if resync else Keys(changed))
 
     def remove(self, keys: KeysLike) -> int:
         """Removes blocks, pinned or not; the number held. Readers keep what they lease."""

@@ -6,6 +6,8 @@
 #include <thread>
 #include <unordered_set>
 
+#include "values/notices.h"
+
 namespace kvstore {
 namespace {
 
@@ -60,6 +62,7 @@ wire::Watched ClusterClient::watch(Keys keys) {
   map_.refresh_loads();
   wire::Watched sum{std::vector<uint8_t>(keys.size()), {}};
   uint64_t epochs = 0;
+  std::string failure;
   for (const MemberPtr& member : map_.members()) {
     const auto client = map_.is_local(*member) ? map_.client_of(*member) : nullptr;
     if (client == nullptr) continue;
@@ -69,13 +72,17 @@ wire::Watched ClusterClient::watch(Keys keys) {
         if (sum.tiers[i] != kMemory && here.tiers[i] != 0) sum.tiers[i] = here.tiers[i];
       }
       sum.changed.insert(sum.changed.end(), here.changed.begin(), here.changed.end());
-      sum.anew |= here.anew;
+      sum.resync |= here.resync;
       epochs += member->node.epoch;
-    } catch (const std::system_error&) {
-      continue;
+    } catch (const std::system_error& error) {
+      failure = shown(member->node.address) + ": " + error.what();
     }
   }
-  sum.anew |= watched_.exchange(epochs) != epochs;
+  if (watched_.exchange(epochs) == epochs) return sum;
+  sum.resync = true;
+  if (!failure.empty())
+    add_notice("warning",
+               "a node of this host counts as empty, since it cannot be watched: " + failure);
   return sum;
 }
 

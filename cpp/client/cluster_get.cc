@@ -91,7 +91,7 @@ Matched ClusterClient::match(Keys keys, size_t skip, uint16_t ranks) {
     if (rank == rank_of(asked.front())) continue;
     held_max = num_blocks(map_.locate(shards_of(asked.first(held_max), rank), true));
   }
-  const std::vector<Run> runs = map_.locate(asked, true, held_max);
+  const std::vector<Run> runs = map_.locate(asked, true, {{held_max, keys.first(skip)}});
   Matched matched{std::min(held_max, num_blocks(runs)), 0, {}};
   for (const Run& run : runs)
     matched.on_disk += run.on_disk.size() == run.holders.size() ? run.blocks : 0;

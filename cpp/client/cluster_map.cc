@@ -19,6 +19,7 @@ constexpr size_t kFanOutMax = 16;
 constexpr Nanos kLocationLife = 1'000 * kMillisecond;
 // The nodes' loads ride on a look-up if they are older than this: longer in a larger cluster.
 constexpr Nanos kLoadLifeMin = 50 * kMillisecond, kLoadLifeMax = 1'000 * kMillisecond;
+constexpr Nanos kNoRoomPause = 5 * kMillisecond;
 constexpr Nanos kDoubtMax = 60'000 * kMillisecond;  // of a new master that lacks a known node
 // A run is read from so many replicas at most, and so many blocks from each at least.
 constexpr size_t kReadersMax = 4, kReaderBlocksMin = 32;
@@ -80,10 +81,23 @@ size_t ClusterMap::size() const {
   return members_.size();
 }
 
-void ClusterMap::refresh_loads() {
-  if (master_->wire_version() >= 2 && monotonic_now() - loads_at_.load() > kLoadLifeMax &&
-      master_->answers())
-    refresh();
+bool ClusterMap::any_has_room(uint64_t bytes) const {
+  const std::lock_guard lock(mutex_);
+  return std::ranges::any_of(members_, [&](const MemberPtr& member) {
+    const NodeLoad load = member->load();
+    return !member->suspect.load() && std::max(load.free_bytes, load.spare_bytes) >= bytes;
+  });
+}
+
+void ClusterMap::refresh_loads(uint64_t bytes) {
+  const Nanos now = monotonic_now();
+  const bool lacks_room = bytes > 0 && now >= no_room_until_.load() && !any_has_room(bytes);
+  if (master_->wire_version() < 2 || (!lacks_room && now - loads_at_.load() <= kLoadLifeMax) ||
+      !master_->answers())
+    return;
+  loads_at_.store(0);
+  refresh();
+  if (lacks_room && !any_has_room(bytes)) no_room_until_.store(now + kNoRoomPause);
 }
 
 ClusterMap::Members ClusterMap::members() const {
@@ -189,7 +203,10 @@ std::shared_ptr<NodeClient> ClusterMap::client_of(Member& member, Nanos until) {
       return nullptr;
     }
   }
-  return member.client->session().answers() ? member.client : nullptr;
+  NodeSession& session = member.client->session();
+  if (master_->hands_over.load()) session.hands_over.store(true);
+  if (master_->by_lru.load()) session.by_lru.store(true);
+  return session.answers() ? member.client : nullptr;
 }
 
 std::string ClusterMap::last_error(Member& member) {
@@ -295,7 +312,10 @@ std::optional<wire::Located> ClusterMap::ask_master(std::span<const BlockKey> ke
                        monotonic_now() - loads_at_.load() > load_life};
   if (message.wants_states) message.slow = avoided();
   message.block_tokens = master_->block_tokens.load();
-  message.held_max = static_cast<uint32_t>(counted.value_or(UINT32_MAX));
+  if (counted) {
+    message.held_max = static_cast<uint32_t>(counted->hits_max);
+    message.head.assign(counted->head.begin(), counted->head.end());
+  }
   wire::Located located;
   uint64_t answered_by = 0;  // Each master numbers the nodes in its own way.
   if (master_->silent() ||
@@ -384,6 +404,7 @@ ClusterMap::Members ClusterMap::targets(const BlockKey& key, uint64_t bytes) con
   if (std::ranges::any_of(nodes, fits)) {
     for (Candidate& node : nodes) node.load.free_bytes = fits(node) ? node.load.free_bytes : 0;
   }
+  prefer_spare_room(nodes, bytes);
   ration_free_space(key, nodes, host_);
   Members order;
   for (const size_t index : place(key, nodes, host_, master_->options().placement))

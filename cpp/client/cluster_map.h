@@ -83,7 +83,9 @@ class ClusterMap {
   size_t size() const;
   bool is_local(const Member& member) const { return member.host == host_; }
   void refresh() { locate({}, true); }
-  void refresh_loads();                             // if they are older than a second
+  // It asks the master if they are older than a second, or no node is known to have room for
+  // `bytes` beside the blocks that the adaptive policy wants.
+  void refresh_loads(uint64_t bytes = 0);
   bool settled() const { return settled_.load(); }  // The master has heard from all nodes.
   // Returns null if the node does not answer, or if connecting would begin after `until`.
   std::shared_ptr<NodeClient> client_of(Member& member, Nanos until = kNever);
@@ -94,9 +96,13 @@ class ClusterMap {
   static void fan_out(size_t count, const std::function<void(size_t)>& work);
 
   // ---- where blocks are, and where they go
-  using Counted = std::optional<size_t>;
+  struct Match {
+    size_t hits_max = 0;
+    std::span<const BlockKey> head;  // of the chain, before the keys that are asked for
+  };
+  using Counted = std::optional<Match>;
   // With `run` it stops at the first block that nobody holds. The master counts a `counted` call
-  // in its hit ratio, with at most that many hits.
+  // in its hit ratio, and its adaptive policy learns from it.
   std::vector<Run> locate(std::span<const BlockKey> keys, bool run, Counted counted = {});
   // Returns the holder to read from, or null if all are in `failed`.
   MemberPtr choose(const Run& run, const Members& failed, const MemberPtr& previous) const;
@@ -112,6 +118,7 @@ class ClusterMap {
  private:
   void update_members(const wire::Located& located, uint64_t asked_version);
   Members unheard(Nanos until);
+  bool any_has_room(uint64_t bytes) const;
   std::optional<wire::Located> ask_master(std::span<const BlockKey> keys, bool run,
                                           Counted counted);
   std::vector<uint32_t> avoided() const;  // for being slow
@@ -129,6 +136,7 @@ class ClusterMap {
   std::atomic<bool> settled_{true};
   std::atomic<uint64_t> map_version_{0};
   std::atomic<Nanos> loads_at_{0};
+  std::atomic<Nanos> no_room_until_{0};  // The master knew of none either.
   std::atomic<Nanos> stays_until_{0};    // with this master, also if it is behind
   std::atomic<uint64_t> generation_{0};  // of the location cache
   mutable std::mutex mutex_;

@@ -122,8 +122,8 @@ ClusterClient::Members ClusterClient::targets(const PutRequest& request, size_t 
     if (map_.settled() || early_end(limits) != Status::kOk) break;
     std::this_thread::sleep_for(kRetryPause);
   }
-  map_.refresh_loads();
   const auto lengths = request.lengths.subspan(item);
+  map_.refresh_loads(lengths.front());
   Members order = map_.targets(request.keys[request.skip + item],
                                std::accumulate(lengths.begin(), lengths.end(), uint64_t{0}));
   const auto named = [&](const MemberPtr& member) { return member->node.address == request.node; };

@@ -91,6 +91,7 @@ class LateClient final : public Transport {
   void use_gpu(const Device& device) override { client().use_gpu(device); }
   std::string gpu_path() override { return client().gpu_path(); }
   void begin_handovers() override { node_.begin_handovers(); }
+  void evict_by_lru() override { node_.evict_by_lru(); }
   void set_block_tokens(uint32_t tokens) override { node_.set_block_tokens(tokens); }
 
   PutOutcome put(const PutRequest& request, const Memories& blocks,

@@ -27,6 +27,7 @@ wire::Reserve reserve_message(const PutRequest& request, const NodeSession& sess
   message.chain = request.chain;
   message.replicas = static_cast<uint8_t>(session.options().replicas);
   message.hands_over = session.hands_over.load();
+  message.by_lru = session.by_lru.load();
   return message;
 }
 
@@ -517,7 +518,8 @@ size_t NodeClient::apply(KeyOperation operation, std::span<const BlockKey> keys)
 size_t NodeClient::touch(std::span<const BlockKey> keys, const CallLimits& limits) {
   const wire::Apply message{static_cast<uint8_t>(KeyOperation::kTouch),
                             {keys.begin(), keys.end()},
-                            static_cast<uint8_t>(session_->options().replicas)};
+                            static_cast<uint8_t>(session_->options().replicas),
+                            session_->hands_over.load()};
   Patience wait = reply_wait(limits);
   wait.deadline = std::min(wait.deadline, session_->default_wait().deadline);
   wire::Applied applied;

@@ -63,6 +63,7 @@ class NodeSession {
 
   const ClientOptions& options() const { return options_; }
   std::atomic<bool> hands_over{false};    // Its puts and look-ups tell the node so.
+  std::atomic<bool> by_lru{false};        // Its puts tell the node so.
   std::atomic<uint32_t> block_tokens{0};  // Its matches say that a key stands for so many.
   bool handshake_done() const { return incarnation_.load() > 0; }
   bool master() const { return master_.load(); }

@@ -103,13 +103,18 @@ std::vector<Member> Directory::members() const {
 }
 
 std::vector<wire::NodeState> Directory::states() const {
-  const std::lock_guard lock(mutex_);
+  std::unique_lock lock(mutex_);
   std::vector<wire::NodeState> states;
   states.reserve(members_.size());
   for (const auto& [number, member] : members_) {
     wire::NodeState& state = states.emplace_back(member.state);
     state.number = number;
     state.load.draining = state.load.draining && !member.suspect;
+  }
+  lock.unlock();
+  for (wire::NodeState& state : states) {
+    if (state.load.spare_bytes != NodeLoad::kUnbounded)
+      state.load.spare_bytes += evictions_.coming_bytes(state.number);
   }
   return states;
 }

@@ -21,6 +21,7 @@
 #include "demand/demand.h"
 #include "index/calls.h"
 #include "index/cluster_holdings.h"
+#include "index/eviction_planner.h"
 #include "index/follower.h"
 #include "index/index.h"
 #include "index/namespaces.h"
@@ -66,6 +67,7 @@ class Directory {
   const Index& index() const { return index_; }
   Namespaces& namespaces() { return namespaces_; }
   Planner& planner() { return planner_; }
+  EvictionPlanner& evictions() { return evictions_; }
   Tenancy& tenancy() { return tenancy_; }
   Departures& departures() { return departures_; }
   ClusterHoldings& holdings() { return holdings_; }
@@ -165,6 +167,7 @@ class Directory {
 
   Index index_;
   Planner planner_;
+  EvictionPlanner evictions_{index_};
   Namespaces namespaces_;
   Tenancy tenancy_;
   Departures departures_;

@@ -130,6 +130,11 @@ wire::CopyNews Orders::delta(size_t master) {
   return delta;
 }
 
+bool Orders::follows(size_t master) const {
+  const std::lock_guard lock(mutex_);
+  return leader_ == master;
+}
+
 bool Orders::busy(size_t master) const {
   const std::lock_guard lock(mutex_);
   return leader_ == master && plan_.busy;

@@ -38,6 +38,7 @@ class Orders {
   wire::CopyNews delta(size_t master);  // Other masters than the leader get only the drain.
   void on_reply(size_t master, const Address& address, wire::Reported reported, uint32_t drain);
   void on_wire1_reply(size_t master);  // Such a master gives no orders.
+  bool follows(size_t master) const;   // It is the leader.
   bool busy(size_t master) const;      // The leader wants frequent reports.
   bool offering(size_t master) const;  // It wants the next offers at once.
   uint64_t short_blocks() const;       // of this node, as the leader has counted them

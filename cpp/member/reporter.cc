@@ -210,6 +210,7 @@ bool Reporter::report(Link& link, uint32_t number, std::string* error) {
     messages.front().revocations = options_.revocations->all_if_changed(&revocations_reported_);
     messages.front().matches = options_.matches->take(index_, now);
     for (wire::Report& message : messages) {
+      add_room(&message);
       message.revocations_seen = revocations_seen_;
       message.restart = restart;
       message.policy = static_cast<uint8_t>(node_.policy());
@@ -253,6 +254,13 @@ void Reporter::add_uses(wire::Report* message) {
   uses_reported_at_ = monotonic_now();
 }
 
+void Reporter::add_room(wire::Report* message) const {
+  if (!node_.blocks().planned.on() || node_.replication().draining()) return;
+  message->planned_bytes = node_.segment().bytes();
+  const uint64_t blocks = node_.blocks().order.num_blocks();
+  message->block_bytes = blocks == 0 ? 0 : node_.pool().taken_bytes() / blocks;
+}
+
 // A master before wire 3 cannot revoke, so there is nothing to wait for.
 void Reporter::on_revocations(const wire::Reported& reported, uint16_t version) {
   options_.revocations->merge(reported.revocations);
@@ -285,7 +293,9 @@ void Reporter::on_reply(wire::Reported reported, uint16_t version) {
     }
     node_.blocks().quotas.set(reported.quotas, own, reported.capacity_bytes);
   }
+  const wire::EvictionPlan evictions = std::move(reported.evictions);
   if (version >= 2) orders_.on_reply(index_, master_, std::move(reported), drain_reported_);
+  if (orders_.follows(index_)) node_.apply(evictions);
 }
 
 }  // namespace kvstore

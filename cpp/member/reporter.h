@@ -54,6 +54,7 @@ class Reporter {
   bool report(Link& link, uint32_t number, std::string* error);
   bool uses_are_urgent();
   void add_uses(wire::Report* message);
+  void add_room(wire::Report* message) const;
   void on_reply(wire::Reported reported, uint16_t version);
   void on_revocations(const wire::Reported& reported, uint16_t version);
   void count();

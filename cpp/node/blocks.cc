@@ -41,6 +41,11 @@ std::string audit_stripe(const LockedStripe& stripe, const Policy& policy, Censu
   return ordered == policy.size() ? policy.audit() : "policy and entries differ in number";
 }
 
+// With an SSD tier the hits depend on that tier's order, which needs blocks in the order of age.
+bool takes_plans(const NodeOptions& options, const Tier* tier) {
+  return options.policy == PolicyKind::kAdaptive && options.in_cluster && tier == nullptr;
+}
+
 }  // namespace
 
 Blocks::Blocks(Segment& segment, Pool& pool, Tier* tier, const NodeOptions& options, uint64_t seed,
@@ -54,13 +59,15 @@ Blocks::Blocks(Segment& segment, Pool& pool, Tier* tier, const NodeOptions& opti
       departures(now),
       change_log(stripes, departures, options.log_evictions),
       tier_index(tier, stripes, namespaces, change_log),
-      order(segment.num_frames(), options.policy, clock.timed()),
-      adaptive(options.policy == PolicyKind::kAdaptive, stripes, clock, tier_index),
+      order(segment.num_frames(), options.policy, clock.timed(), takes_plans(options, tier)),
+      adaptive(options.policy == PolicyKind::kAdaptive && !options.in_cluster, stripes, clock,
+               tier_index),
+      planned(takes_plans(options, tier), stripes, clock, order),
       quotas(stripes, namespaces, order, segment.bytes(), options.pin_fraction),
-      table(pool, stripes, namespaces, clock, order, adaptive, quotas, tier_index, change_log,
-            tombstones),
-      evictor(segment, pool, stripes, namespaces, clock, order, adaptive, quotas, tier_index, table,
-              options.reserve_blocks),
+      table(pool, stripes, namespaces, clock, order, adaptive, planned, quotas, tier_index,
+            change_log, tombstones),
+      evictor(segment, pool, stripes, namespaces, clock, order, adaptive, planned, quotas,
+              tier_index, table, options.reserve_blocks),
       replicas(stripes, namespaces, clock, order, quotas, tier_index, tombstones, table, evictor),
       scrubber(segment, stripes, table) {}
 
@@ -118,7 +125,10 @@ std::vector<StripeChanges> Blocks::take_changes(size_t master) {
 // Unless the tier admits every block, a new one may last only as long as it is in DRAM.
 NodeLoad Blocks::load(Nanos now) const {
   if (!clock.timed()) return {};
-  const Stamp victim = order.oldest_stamp();
+  // Under a plan a victim is worth as much as a block of the age at which LRU would evict.
+  const Stamp victim = planned.in_force(BatchClock::at(now))
+                           ? std::min(planned.oldest_overdue(), planned.horizon())
+                           : order.oldest_stamp();
   const TierStatus tier = tier_index.status();
   NodeLoad load{true, victim == kNoStamp ? 0 : clock.age_of(victim, now)};
   const uint64_t free_in_tier = tier_index.tier() == nullptr ? 0 : tier_index.tier()->free_bytes();
@@ -127,6 +137,12 @@ NodeLoad Blocks::load(Nanos now) const {
   if (tier.admits_all) load.eviction_age = std::max(load.eviction_age, load.ssd_age);
   load.excess_bytes = quotas.excess_bytes();
   return load;
+}
+
+uint64_t Blocks::spare_bytes(Nanos now) const {
+  const bool bounded =
+      planned.in_force(BatchClock::at(now)) && planned.oldest_overdue() == kNoStamp;
+  return bounded ? evictor.spare_bytes() : NodeLoad::kUnbounded;
 }
 
 std::string Blocks::audit(uint64_t grants, uint64_t leases) const {
@@ -156,6 +172,7 @@ std::string Blocks::audit(uint64_t grants, uint64_t leases) const {
       return "a namespace's usage is miscounted";
   }
   if (std::string problem = adaptive.audit(census.blocks); !problem.empty()) return problem;
+  if (std::string problem = planned.audit(); !problem.empty()) return problem;
   const std::string problem = tier_index.tier() ? tier_index.tier()->audit(census.in_tier) : "";
   return problem.empty() ? pool_.audit() : problem;
 }

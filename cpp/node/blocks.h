@@ -26,6 +26,7 @@ class Blocks {
   std::vector<Listed> list(const Namespace& space) const;
   std::vector<StripeChanges> take_changes(size_t master);  // The first call is a resync.
   NodeLoad load(Nanos now) const;
+  uint64_t spare_bytes(Nanos now) const;  // as in NodeLoad
   // Describes the first contradiction between the parts, given how many grants and leases the
   // sessions hold. It is exact only while nothing runs.
   std::string audit(uint64_t grants, uint64_t leases) const;
@@ -39,6 +40,7 @@ class Blocks {
   TierIndex tier_index;
   EvictionOrder order;
   AdaptiveOrder adaptive;
+  PlannedOrder planned;
   Quotas quotas;
   BlockTable table;
   Evictor evictor;

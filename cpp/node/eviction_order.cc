@@ -2,8 +2,8 @@
 
 namespace kvstore {
 
-EvictionOrder::EvictionOrder(uint32_t num_frames, PolicyKind kind, bool timed)
-    : rule_(kind, timed ? kClockedBatchesPerBlock : kBatchesPerBlock),
+EvictionOrder::EvictionOrder(uint32_t num_frames, PolicyKind kind, bool timed, bool planned)
+    : rule_(kind, timed ? kClockedBatchesPerBlock : kBatchesPerBlock, planned),
       frames_(std::make_unique<FrameUse[]>(num_frames)),
       oldest_(std::make_unique<std::atomic<Stamp>[]>(kStripes * rule_.num_lists() *
                                                      (kNumClasses + 1))) {
@@ -48,6 +48,18 @@ void EvictionOrder::unpark(const LockedStripe& stripe, uint32_t id, Stamp stamp,
   publish(stripe, entry.size_class);
 }
 
+void EvictionOrder::move(const LockedStripe& stripe, uint32_t id, unsigned list, Stamp stamp) {
+  Policy& policy = policies_[stripe];
+  const Entry& entry = stripe->entry(id);
+  if (policy.list_number(id) == list) return;
+  if (entry.has(Entry::kParked)) return policy.set_list(id, list);
+  stamp = std::max(stamp, stamp_of(stripe, id));
+  policy.erase(id, entry.size_class);
+  policy.set_list(id, list);
+  policy.put_back(id, entry.size_class, stamp, false);
+  note_use(stripe, id, stamp);
+}
+
 void EvictionOrder::publish(const LockedStripe& stripe, SizeClass size_class) {
   for (unsigned list = 0; list < rule_.num_lists(); ++list) {
     oldest(size_class, list, stripe->number)
@@ -75,12 +87,18 @@ void EvictionOrder::count_shape(const LockedStripe& stripe, uint32_t id, int cha
 EvictionOrder::Victim EvictionOrder::next_victim(SizeClass size_class, Stamp limit) const {
   Victim best;
   const unsigned first = rule_.first(size_class);
-  for (unsigned i = 0; i < rule_.num_lists() && best.stamp >= limit; ++i) {
-    const unsigned list = (first + i) % rule_.num_lists();
-    for (uint32_t stripe = 0; stripe < kStripes; ++stripe) {
-      const Stamp stamp = oldest(size_class, list, stripe).load(std::memory_order_relaxed);
-      if (stamp < best.stamp) best = {stamp, stripe, list};
-    }
+  for (unsigned i = 0; i < rule_.num_lists() && (best.stamp >= limit || rule_.planned); ++i) {
+    const Victim next = oldest_in(size_class, (first + i) % rule_.num_lists());
+    if (next.stamp < best.stamp) best = next;
+  }
+  return best;
+}
+
+EvictionOrder::Victim EvictionOrder::oldest_in(SizeClass size_class, unsigned list) const {
+  Victim best;
+  for (uint32_t stripe = 0; stripe < kStripes; ++stripe) {
+    const Stamp stamp = oldest(size_class, list, stripe).load(std::memory_order_relaxed);
+    if (stamp < best.stamp) best = {stamp, stripe, list};
   }
   return best;
 }
@@ -99,7 +117,7 @@ uint32_t EvictionOrder::confirm(const LockedStripe& stripe, SizeClass size_class
 Stamp EvictionOrder::oldest_stamp(std::optional<SizeClass> except) const {
   Stamp stamp = kNoStamp;
   for (SizeClass size_class = 0; size_class <= kLargeClass; ++size_class) {
-    if (size_class != except && num_of_class_[size_class].load(std::memory_order_relaxed) > 0)
+    if (size_class != except && has_blocks(size_class))
       stamp = std::min(stamp, next_victim(size_class).stamp);
   }
   return stamp;
@@ -113,6 +131,12 @@ std::vector<Shape> EvictionOrder::shapes_in_use() const {
   const std::lock_guard lock(mutex_);
   for (const auto& [shape, count] : num_of_large_shape_) shapes.push_back(shape);
   return shapes;
+}
+
+uint64_t EvictionOrder::num_blocks() const {
+  int64_t blocks = 0;
+  for (const auto& of_class : num_of_class_) blocks += of_class.load(std::memory_order_relaxed);
+  return static_cast<uint64_t>(std::max<int64_t>(0, blocks));
 }
 
 int64_t EvictionOrder::num_blocks(const Shape& shape) const {

@@ -10,7 +10,7 @@ namespace kvstore {
 
 class EvictionOrder {
  public:
-  EvictionOrder(uint32_t num_frames, PolicyKind kind, bool timed);
+  EvictionOrder(uint32_t num_frames, PolicyKind kind, bool timed, bool planned);
 
   // ---- what the table calls
   void insert(const LockedStripe& stripe, uint32_t id, Stamp stamp, uint64_t hash, bool promoted);
@@ -19,6 +19,9 @@ class EvictionOrder {
   void count_busy(const LockedStripe& stripe, uint32_t id, int change);
   void unpark(const LockedStripe& stripe, uint32_t id, Stamp stamp = 0, bool used = false);
   void note_use(const LockedStripe& stripe, uint32_t id, Stamp stamp);  // for the block's frame
+
+  // Puts a block into another list, with `stamp` if that is later than its own.
+  void move(const LockedStripe& stripe, uint32_t id, unsigned list, Stamp stamp);
 
   Stamp stamp_of(const LockedStripe& stripe, uint32_t id) const {
     return policies_[stripe].stamp_of(id);
@@ -31,6 +34,10 @@ class EvictionOrder {
     unsigned list = 0;
   };
   Victim next_victim(SizeClass size_class, Stamp limit = kNoStamp) const;
+  Victim oldest_in(SizeClass size_class, unsigned list) const;
+  bool has_blocks(SizeClass size_class) const {
+    return num_of_class_[size_class].load(std::memory_order_relaxed) > 0;
+  }
   // Returns its id, or kNotHere if it was used meanwhile or is busy. A busy one is parked.
   uint32_t confirm(const LockedStripe& stripe, SizeClass size_class, const Victim& victim);
   Stamp oldest_stamp(std::optional<SizeClass> except = std::nullopt) const;
@@ -42,6 +49,7 @@ class EvictionOrder {
   const FrameUse& frame(uint32_t number) const { return frames_[number]; }
   std::vector<Shape> shapes_in_use() const;
   int64_t num_blocks(const Shape& shape) const;
+  uint64_t num_blocks() const;
   const Policy& policy(const LockedStripe& stripe) const { return policies_[stripe]; }
 
  private:

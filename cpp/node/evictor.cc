@@ -12,13 +12,16 @@ constexpr uint64_t kStealAgeRatio = 2;
 constexpr uint64_t kReserveBytes = uint64_t{64} << 20;
 constexpr uint64_t kReserveSlotsMax = 256;
 constexpr uint64_t kReserveShare = 16;
+// The master's verdicts follow the put that needs them. So a wanted block goes only when no more
+// than this share of the reserve is left.
+constexpr uint64_t kLastReserveShare = 4;
 
 }  // namespace
 
 Evictor::Evictor(Segment& segment, Pool& pool, const Stripes& stripes,
                  const NamespaceRegistry& namespaces, const BatchClock& clock, EvictionOrder& order,
-                 AdaptiveOrder& adaptive, Quotas& quotas, TierIndex& tier_index, BlockTable& table,
-                 uint64_t reserve_blocks)
+                 AdaptiveOrder& adaptive, PlannedOrder& planned, Quotas& quotas,
+                 TierIndex& tier_index, BlockTable& table, uint64_t reserve_blocks)
     : segment_(segment),
       pool_(pool),
       stripes_(stripes),
@@ -26,6 +29,7 @@ Evictor::Evictor(Segment& segment, Pool& pool, const Stripes& stripes,
       clock_(clock),
       order_(order),
       adaptive_(adaptive),
+      planned_(planned),
       quotas_(quotas),
       tier_index_(tier_index),
       table_(table),
@@ -68,6 +72,9 @@ bool Evictor::evict_for(const Shape& shape, const EvictionLimits& limits) {
       static_cast<int64_t>(pool_.capacity_bytes()))
     return false;
   if (evict_over_quota(shape, limits)) return true;
+  // A copy evicts only what is older, and no put evicts an overdue block of its own chain.
+  const Stamp overdue = planned_.decides() ? planned_.oldest_overdue() : limits.stamp;
+  if ((overdue == kNoStamp || overdue < limits.stamp) && evict_by_plan(shape)) return true;
   const SizeClass own = shape.size_class;
   const Stamp own_oldest = order_.next_victim(own).stamp, other_oldest = order_.oldest_stamp(own);
   const uint64_t now = clock_.current();
@@ -115,6 +122,16 @@ bool Evictor::evict_over_quota(const Shape& shape, const EvictionLimits& limits)
   if (compacted != Compacted::kTooFewHoles) return compacted == Compacted::kFrameFreed;
   return std::ranges::any_of(quotas_.over_quota(),
                              [&](Tenant* tenant) { return evict_of_tenant(*tenant, limits) > 0; });
+}
+
+// As with a quota, a victim may be of any size. A node that takes plans has no tier.
+bool Evictor::evict_by_plan(const Shape& shape) {
+  if (!planned_.decides()) return false;
+  const Compacted compacted = compact_for(shape);
+  if (compacted != Compacted::kTooFewHoles) return compacted == Compacted::kFrameFreed;
+  const auto victim = planned_.next_victim();
+  if (victim) table_.drop(victim->stripe, victim->id, BlockTable::Reason::kEvicted);
+  return victim.has_value();
 }
 
 uint64_t Evictor::evict_of_tenant(Tenant& tenant, const EvictionLimits& limits) {
@@ -287,13 +304,27 @@ bool Evictor::refill_reserves() {
   bool all = true;
   for (const Shape& shape : order_.shapes_in_use()) {
     bool found = true;
-    while (found && !reserve_full(shape))
-      found = evict_over_quota(shape, {}) ||
-              evict_other_frame(shape.size_class, {order_.next_victim(shape.size_class).stamp}) ||
+    while (found && !reserve_full(shape)) {
+      if (evict_over_quota(shape, {}) || evict_by_plan(shape)) continue;
+      const uint64_t last = reserve_for(shape) / kLastReserveShare;
+      if (planned_.decides() && pool_.free_slots(shape, last + 1) > last) break;
+      found = evict_other_frame(shape.size_class, {order_.next_victim(shape.size_class).stamp}) ||
               evict_of_class(shape.size_class, {});
+    }
     all &= found;  // A size whose blocks are all busy does not starve the others.
   }
   return all;
+}
+
+uint64_t Evictor::spare_bytes() const {
+  uint64_t bytes = planned_.unwanted_bytes();
+  for (const Shape& shape : order_.shapes_in_use()) {
+    const uint64_t reserve = reserve_for(shape);
+    const uint64_t lacking =
+        reserve - std::min<uint64_t>(reserve, pool_.free_slots(shape, reserve));
+    bytes -= std::min(bytes, lacking * shape_bytes(shape));
+  }
+  return bytes;
 }
 
 // The reserve is not free space. Nor is what a node that evicts has left over in its frames.

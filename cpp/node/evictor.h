@@ -17,8 +17,9 @@ struct EvictionLimits {
 class Evictor {
  public:
   Evictor(Segment& segment, Pool& pool, const Stripes& stripes, const NamespaceRegistry& namespaces,
-          const BatchClock& clock, EvictionOrder& order, AdaptiveOrder& adaptive, Quotas& quotas,
-          TierIndex& tier_index, BlockTable& table, uint64_t reserve_blocks);
+          const BatchClock& clock, EvictionOrder& order, AdaptiveOrder& adaptive,
+          PlannedOrder& planned, Quotas& quotas, TierIndex& tier_index, BlockTable& table,
+          uint64_t reserve_blocks);
 
   // Takes a slot, and evicts for it within the limits. The second one applies a tenant's quota.
   std::optional<Pool::Taken> take_slot(uint64_t length, const EvictionLimits& limits);
@@ -31,6 +32,7 @@ class Evictor {
   // background is behind, the caller refills the reserve, unless that means writing to a tier.
   void catch_up(const Shape& shape);
   uint64_t free_bytes() const;
+  uint64_t spare_bytes() const;  // of unwanted blocks, beyond those that the reserves are to take
   // While memory is still being populated nothing is evicted, since more room is coming.
   void set_growing(bool growing) { growing_.store(growing); }
   bool growing() const { return growing_.load(); }
@@ -45,6 +47,7 @@ class Evictor {
   enum class Compacted : uint8_t { kFrameFreed, kTooFewHoles, kStuck };
   Compacted compact_for(const Shape& shape);
   bool evict_over_quota(const Shape& shape, const EvictionLimits& limits);
+  bool evict_by_plan(const Shape& shape);
   uint64_t evict_of_tenant(Tenant& tenant, const EvictionLimits& limits);  // Returns the bytes.
   bool evict_of_class(SizeClass size_class, const EvictionLimits& limits);
   bool evict_other_frame(SizeClass own, const EvictionLimits& limits);
@@ -63,6 +66,7 @@ class Evictor {
   const BatchClock& clock_;
   EvictionOrder& order_;
   AdaptiveOrder& adaptive_;
+  PlannedOrder& planned_;
   Quotas& quotas_;
   TierIndex& tier_index_;
   BlockTable& table_;

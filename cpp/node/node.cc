@@ -136,7 +136,13 @@ NodeLoad Node::load() {
     load_expires_ = now + kMillisecond;
   }
   load_.draining = replication_.draining();
+  load_.spare_bytes = blocks_.spare_bytes(now);
   return load_;
+}
+
+void Node::apply(const wire::EvictionPlan& plan) {
+  blocks_.planned.apply(plan, monotonic_now());
+  if (!std::ranges::all_of(plan.verdicts, &wire::Verdict::wanted)) wake_evictor();
 }
 
 std::shared_ptr<Session> Node::open_session(const std::string& namespace_digest,

@@ -50,6 +50,7 @@ class Node {
   ReportRounds& report_rounds() { return report_rounds_; }
   ReplicationState& replication() { return replication_; }
   NodeLoad load();
+  void apply(const wire::EvictionPlan& plan);  // of the leading master
 
   // ---- restarts (node_restart.cc)
   bool keeps_pool() const { return keep_pool_ns_ > 0; }
@@ -64,6 +65,9 @@ class Node {
   // From now on a client that maps the pool keeps its slots when its session ends.
   void begin_handover();
   Nanos away_for() const { return limits_.handing_over.load() ? keep_pool_ns_ : 0; }
+  // Removes the blocks that a finished drain has moved. On the SSD they would come back as
+  // duplicates, and take the room of other blocks. REQUIRES: no server uses the node.
+  void forget_drained();
   // Ends the node's work, and returns the manifest. REQUIRES: no server or store uses the node.
   Descriptor hand_over(std::string* error);
 

@@ -79,6 +79,10 @@ void Node::begin_handover() {
   limits_.handing_over.store(true);
 }
 
+void Node::forget_drained() {
+  for (const auto& [key, space] : replication_.take_moved()) blocks_.table.remove(key, *space);
+}
+
 Descriptor Node::hand_over(std::string* error) {
   stop();
   const Nanos now = monotonic_now();

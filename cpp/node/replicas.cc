@@ -67,7 +67,7 @@ void Replicas::lend(const BlockKey& key, Nanos now, std::vector<LentBlock>* lent
     const Namespace& space = namespaces_.at(entry.name_space());
     if (entry.key != key || entry.version != space.version.load()) return false;
     lent->push_back({describe(table_.record(stripe, id, space), space, entry.has(Entry::kKept)),
-                     stripe->ref(id), table_.found(stripe, id).extents, std::nullopt});
+                     stripe->ref(id), table_.found(stripe, id).extents, std::nullopt, &space});
     table_.lease(stripe, id);
     num_lent_.fetch_add(1);
     return false;  // Another namespace may have the same key.
@@ -76,7 +76,7 @@ void Replicas::lend(const BlockKey& key, Nanos now, std::vector<LentBlock>* lent
   for (const Namespace* const space : namespaces_.all()) {
     const auto ref = tier_index_.find(stripe, {key, *space, hash});
     if (const auto block = ref ? tier_index_.tier()->find(*ref) : std::nullopt)
-      lent->push_back({describe(block->record, *space, false), kNoEntry, {}, block});
+      lent->push_back({describe(block->record, *space, false), kNoEntry, {}, block, space});
   }
 }
 

@@ -13,6 +13,7 @@ struct LentBlock {
   EntryRef entry = kNoEntry;  // It is under a lease, unless it is demoted.
   Extents extents;
   std::optional<TierBlock> demoted;
+  const Namespace* space = nullptr;
 };
 
 class Replicas {

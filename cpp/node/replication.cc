@@ -83,12 +83,33 @@ void ReplicationState::begin_drain(Replicas::Scope scope) {
 void ReplicationState::cancel_drain() {
   const std::lock_guard lock(mutex_);
   drain_ = {};
+  sent_ = moved_ = {};
   draining_.store(false);
 }
 
 void ReplicationState::note_drain(uint32_t number, const wire::DrainProgress& progress) {
   const std::lock_guard lock(mutex_);
-  if (number != 0 && number == drain_.number) drain_.progress = progress;
+  if (number == 0 || number != drain_.number) return;
+  drain_.progress = progress;
+  if (progress.stage != wire::DrainStage::kDone) return;
+  moved_.insert(moved_.end(), sent_.begin(), sent_.end());
+  sent_ = {};
+}
+
+// A pinned block is left out, since the destination may have refused it.
+void ReplicationState::note_sent(std::span<const LentBlock> blocks) {
+  if (!draining()) return;
+  const std::lock_guard lock(mutex_);
+  if (drain_.scope != Replicas::Scope::kAll || drain_.progress.stage != wire::DrainStage::kRunning)
+    return;
+  for (const LentBlock& block : blocks) {
+    if (!block.about.kept) sent_.push_back({block.about.key, block.space});
+  }
+}
+
+std::vector<ReplicationState::Moved> ReplicationState::take_moved() {
+  const std::lock_guard lock(mutex_);
+  return std::exchange(moved_, {});
 }
 
 }  // namespace kvstore

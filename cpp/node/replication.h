@@ -53,6 +53,13 @@ class ReplicationState {
   void begin_drain(Replicas::Scope scope);
   void cancel_drain();
   void note_drain(uint32_t number, const wire::DrainProgress& progress);
+  // An operator's drain notes the blocks that it sends. They can be taken once it has finished.
+  struct Moved {
+    BlockKey key;
+    const Namespace* space;
+  };
+  void note_sent(std::span<const LentBlock> blocks);
+  std::vector<Moved> take_moved();
 
  private:
   static constexpr size_t kCounters = size_t{1} << 16;
@@ -70,6 +77,7 @@ class ReplicationState {
   std::vector<wire::HotBlock> hot_;
   Drain drain_;
   uint32_t num_drains_ = 0;
+  std::vector<Moved> sent_, moved_;
 };
 
 }  // namespace kvstore

@@ -30,6 +30,7 @@ std::shared_ptr<GrantBatch> Session::reserve(const PutRequest& request, Nanos no
     batch->parent_held = blocks_.table.touch(name, make_stamp(number, depth), false);
     return true;
   });
+  if (hands_over.load()) blocks_.planned.hand_over(request.keys, space_);
   const size_t count = request.keys.size() - request.skip;
   if (blocks_.adaptive.on()) batch->skipped.reserve(request.keys.size());  // for tell_policy()
   batch->items.resize(count);
@@ -160,9 +161,11 @@ std::optional<std::vector<Status>> Session::commit(const Id& id, size_t end, Sta
     if (results[i] != Status::kOk) continue;
     Checksums parts = i < end ? item.written() : Checksums{};
     if (!parts.empty()) {
-      results[i] = blocks_.table.commit(
-          {item.key, &space_, batch->version, item.taken.slot, item.length, item.stamp,
-           std::move(parts), std::move(item.text), part_size_, std::nullopt, batch->replicas});
+      Committing block{item.key,    &space_,      batch->version,   item.taken.slot,
+                       item.length, item.stamp,   std::move(parts), std::move(item.text),
+                       part_size_,  std::nullopt, batch->replicas};
+      block.exemption = exemption_of(*batch);
+      results[i] = blocks_.table.commit(std::move(block));
     } else {
       blocks_.table.abort(item.taken.slot);
       results[i] = i < end ? Status::kCancelled : otherwise;
@@ -172,6 +175,11 @@ std::optional<std::vector<Status>> Session::commit(const Id& id, size_t end, Sta
   return results;
 }
 
+Exemption Session::exemption_of(const GrantBatch& batch) const {
+  if (!batch.chain || by_lru.load()) return Exemption::kUnchained;
+  return hands_over.load() ? Exemption::kHandover : Exemption::kNone;
+}
+
 void Session::tell_policy(GrantBatch& batch, std::span<const Status> results) {
   const size_t skip = batch.skipped.size();
   std::vector<BlockKey> keys = std::move(batch.skipped);
@@ -179,7 +187,7 @@ void Session::tell_policy(GrantBatch& batch, std::span<const Status> results) {
     if (results[i] == Status::kOk || results[i] == Status::kExists)
       keys.push_back(batch.items[i].key);
   }
-  if (!batch.chain) return blocks_.adaptive.touched(keys, space_);
+  if (exemption_of(batch) == Exemption::kUnchained) return blocks_.adaptive.touched(keys, space_);
   blocks_.adaptive.put(keys, skip, space_, hands_over.load());
 }
 
@@ -255,7 +263,9 @@ std::shared_ptr<LeaseBatch> Session::lookup(std::span<const BlockKey> keys, size
     blocks_.table.counters().hits.fetch_add(hits, std::memory_order_relaxed);
   }
   keep(batch, now);
-  blocks_.adaptive.read(keys.first(skip + batch->items.size()), space_, hands_over.load());
+  const auto read = keys.first(skip + batch->items.size());
+  blocks_.adaptive.read(read, space_, hands_over.load());
+  if (hands_over.load()) blocks_.planned.hand_over(read, space_);
   return batch;
 }
 

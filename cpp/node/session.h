@@ -119,6 +119,7 @@ class Session {
 
   // Its client is a prefill engine, whose chains another one is about to read (adaptive.h).
   std::atomic<bool> hands_over{false};
+  std::atomic<bool> by_lru{false};  // The adaptive policy treats its chains as single objects.
   // Whether its client maps the pool, and the lock of that file if the pool is kept (manifest.h).
   // Both are set before any use.
   bool maps_pool = false;
@@ -139,6 +140,7 @@ class Session {
   static constexpr size_t kPinsKept = 1024;  // before those of removed blocks are looked for
   std::shared_ptr<GrantBatch> find_grants(const Id& attempt) const;
   bool grant_items(GrantBatch& batch, bool chain, bool unwritten);
+  Exemption exemption_of(const GrantBatch& batch) const;
   void tell_policy(GrantBatch& batch, std::span<const Status> results);
   void let_go(LeaseBatch& batch, bool revoked);
   void let_go_of(bool views);

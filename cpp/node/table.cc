@@ -7,7 +7,7 @@ namespace kvstore {
 
 BlockTable::BlockTable(Pool& pool, const Stripes& stripes, NamespaceRegistry& namespaces,
                        const BatchClock& clock, EvictionOrder& order, AdaptiveOrder& adaptive,
-                       Quotas& quotas, TierIndex& tier_index, ChangeLog& log,
+                       PlannedOrder& planned, Quotas& quotas, TierIndex& tier_index, ChangeLog& log,
                        PerStripe<Tombstones>& tombstones)
     : pool_(pool),
       stripes_(stripes),
@@ -15,6 +15,7 @@ BlockTable::BlockTable(Pool& pool, const Stripes& stripes, NamespaceRegistry& na
       clock_(clock),
       order_(order),
       adaptive_(adaptive),
+      planned_(planned),
       quotas_(quotas),
       tier_index_(tier_index),
       log_(log),
@@ -66,6 +67,7 @@ Status BlockTable::insert(Committing& block, bool inherited, EntryRef* leased) {
   // A copy on an offline device may have other bytes, so it must not come back.
   if (!in_tier) tier_index_.erase(stripe, name);
   const uint32_t id = stripe->add();
+  planned_.insert(stripe, id, block.exemption);
   Entry& entry = stripe->entry(id);
   entry.set_name(block.key, space.id << kPartSizeBits | block.part_size, block.version);
   entry.slot = block.slot;
@@ -130,6 +132,7 @@ std::optional<Found> BlockTable::lease(const BlockName& name, Stamp stamp, bool 
   if (id == kNotHere) return std::nullopt;
   lease(stripe, id);
   order_.touch(stripe, id, stamp, used);
+  planned_.read(stripe, id);
   return found(stripe, id);
 }
 
@@ -286,6 +289,7 @@ void BlockTable::drop(const LockedStripe& stripe, uint32_t id, Reason reason) {
   quotas_.remove(stripe, id);
   order_.erase(stripe, id, evicted);
   adaptive_.erase(stripe, id, space, evicted);
+  planned_.erase(stripe, id);
   space.blocks.fetch_sub(1, std::memory_order_relaxed);
   space.bytes.fetch_sub(static_cast<int64_t>(length), std::memory_order_relaxed);
   auto& others = reason == Reason::kCorrupt ? counters_.corrupt : counters_.removals;

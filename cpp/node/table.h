@@ -17,6 +17,7 @@
 #include "node/adaptive_order.h"
 #include "node/batch_clock.h"
 #include "node/eviction_order.h"
+#include "node/planned_order.h"
 #include "node/tier_index.h"
 #include "node/tombstones.h"
 #include "transfer/batches.h"
@@ -42,6 +43,7 @@ struct Committing {
   uint64_t put_at = 0;     // For a copy of a put that followed a removal: the batch of that put.
   bool hot = false;        // It counts against the share of hot copies.
   bool reused = false;     // It was used after its put, in an earlier process.
+  Exemption exemption = Exemption::kNone;
 };
 
 // They only grow, and are read without a lock.
@@ -57,8 +59,9 @@ struct BlockCounters {
 class BlockTable {
  public:
   BlockTable(Pool& pool, const Stripes& stripes, NamespaceRegistry& namespaces,
-             const BatchClock& clock, EvictionOrder& order, AdaptiveOrder& adaptive, Quotas& quotas,
-             TierIndex& tier_index, ChangeLog& log, PerStripe<Tombstones>& tombstones);
+             const BatchClock& clock, EvictionOrder& order, AdaptiveOrder& adaptive,
+             PlannedOrder& planned, Quotas& quotas, TierIndex& tier_index, ChangeLog& log,
+             PerStripe<Tombstones>& tombstones);
 
   // Unless it returns kOk, the slot is free again: kExists if another attempt was first, kStale
   // after a clear, kMiss if a promoted or copied block was removed meanwhile, or kOutOfSpace.
@@ -121,6 +124,7 @@ class BlockTable {
   const BatchClock& clock_;
   EvictionOrder& order_;
   AdaptiveOrder& adaptive_;
+  PlannedOrder& planned_;
   Quotas& quotas_;
   TierIndex& tier_index_;
   ChangeLog& log_;

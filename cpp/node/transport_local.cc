@@ -203,8 +203,8 @@ wire::Watched LocalTransport::watch(KeySpan keys) {
   Blocks& blocks = node_->blocks();
   const std::lock_guard lock(watch_mutex_);
   if (changes_ == nullptr) changes_ = blocks.change_log.watches().begin(session_->space());
-  auto [anew, changed] = blocks.change_log.watches().take(changes_.get());
-  wire::Watched watched{std::vector<uint8_t>(keys.size()), std::move(changed), anew,
+  auto [resync, changed] = blocks.change_log.watches().take(changes_.get());
+  wire::Watched watched{std::vector<uint8_t>(keys.size()), std::move(changed), resync,
                         ++num_watches_};
   for (size_t i = 0; i < keys.size(); ++i) {
     const BlockName name = blocks.stripes.name(keys[i], session_->space());
@@ -346,6 +346,8 @@ size_t LocalTransport::apply(KeyOperation operation, KeySpan keys) {
     held += done ? 1 : 0;
   }
   if (operation == KeyOperation::kTouch) blocks.adaptive.touched(keys, space);
+  if (operation == KeyOperation::kTouch && session_->hands_over.load())
+    blocks.planned.hand_over(keys, space);
   if (held > 0) node_->room_freed();
   if (operation == KeyOperation::kRemove) wait_journaled();
   return held;

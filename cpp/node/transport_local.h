@@ -33,6 +33,7 @@ class LocalTransport final : public Transport {
   Loans& loans() override { return node_->loans(); }
   void use_gpu(const Device& device) override;
   void begin_handovers() override { session_->hands_over.store(true); }
+  void evict_by_lru() override { session_->by_lru.store(true); }
   void set_block_tokens(uint32_t tokens) override { demand_->note_block_tokens(tokens); }
   std::string gpu_path() override { return node_->pin().describe(); }
 

@@ -11,10 +11,10 @@ namespace kvstore {
 class Watches {
  public:
   struct Changes {
-    bool anew = true;  // Some are lost, so any key may have changed.
+    bool resync = true;  // Some are lost, so any key may have changed.
     std::vector<BlockKey> keys;
   };
-  // It ends with its last owner. If the namespace has too many it is null, which is always `anew`.
+  // It ends with its last owner. If the namespace has too many it is null, which is always `resync`.
   std::shared_ptr<Changes> begin(const Namespace& space) {
     auto changes = std::make_shared<Changes>();
     const std::lock_guard lock(mutex_);
@@ -37,7 +37,7 @@ class Watches {
     for (const auto& each : by_namespace_.at(space.id)) {
       const auto changes = each.lock();
       any |= changes != nullptr;
-      if (changes == nullptr || changes->anew) continue;
+      if (changes == nullptr || changes->resync) continue;
       try {
         changes->keys.push_back(key);
       } catch (const std::bad_alloc&) {

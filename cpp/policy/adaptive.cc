@@ -336,6 +336,15 @@ bool AdaptivePolicy::unchanged(const Victim& victim) {
   return leaf.is_leaf() && !leaf.handover && as_victim(victim.entry) == victim;
 }
 
+Ticks AdaptivePolicy::oldest_use() const {
+  Ticks oldest = now_;
+  for (const auto& [size_class, size] : sizes_) {
+    for (const Leaves& leaves : size.queues)
+      oldest = leaves.empty() ? oldest : std::min(oldest, leaves.begin()->first);
+  }
+  return oldest;
+}
+
 std::string AdaptivePolicy::audit() {
   size_t held = 0, leaves = 0;
   int64_t chained = 0, children = 0, waiting = model_.num_waiting();

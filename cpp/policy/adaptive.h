@@ -29,6 +29,12 @@ struct ChainLink {
   bool demoted = false;       // It is in the lower tier.
 };
 
+// For a caller that numbers its blocks from zero, and has no stripes.
+inline EntryRef dense_entry(uint32_t id) { return id % kStripes << kEntryBits | id / kStripes; }
+inline uint32_t dense_id(EntryRef entry) {
+  return (entry & kEntryMask) * kStripes + (entry >> kEntryBits);
+}
+
 class AdaptivePolicy {
  public:
   // ---- blocks
@@ -54,6 +60,8 @@ class AdaptivePolicy {
   std::optional<Victim> victim(SizeClass size_class, std::span<const EntryRef> passed = {});
   bool unchanged(const Victim& victim);
   size_t size() const { return num_held_; }
+  Ticks horizon() const { return horizon_; }  // It is zero until something has been learned.
+  Ticks oldest_use() const;                   // of any leaf
   std::string audit();
 
  private:

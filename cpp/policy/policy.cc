@@ -10,6 +10,7 @@ constexpr unsigned kUsesMax = 15;  // that are told apart
 }  // namespace
 
 unsigned PolicyRule::num_lists() const {
+  if (planned) return 2;
   if (kind == PolicyKind::kLru || kind == PolicyKind::kAdaptive) return 1;
   return kind == PolicyKind::kTwoQueues ? 2 : kUsesMax;
 }
@@ -62,7 +63,7 @@ void Policy::insert(uint32_t id, SizeClass size_class, Stamp stamp, uint64_t nam
 }
 
 void Policy::put_back(uint32_t id, SizeClass size_class, Stamp stamp, bool used) {
-  if (used && list_numbers_[id] + 1U < num_lists_) ++list_numbers_[id];
+  if (rises(id, used)) ++list_numbers_[id];
   List& list = list_of(id, size_class);
   const uint32_t newer = place_before(list, order(stamp));
   const uint32_t older = newer == kNone ? list.newest : nodes_[newer].older;
@@ -75,8 +76,7 @@ void Policy::put_back(uint32_t id, SizeClass size_class, Stamp stamp, bool used)
 }
 
 void Policy::touch(uint32_t id, SizeClass size_class, Stamp stamp, bool used) {
-  const bool moves = used && list_numbers_[id] + 1U < num_lists_;
-  if (stamp <= nodes_[id].stamp && !moves) return;
+  if (stamp <= nodes_[id].stamp && !rises(id, used)) return;
   erase(id, size_class);
   put_back(id, size_class, std::max(stamp, nodes_[id].stamp), used);
 }

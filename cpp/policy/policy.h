@@ -14,7 +14,8 @@
 //   lfu           a list for each number of uses; the fewest go first.
 //   length_aware  the same, but what stands late in a prompt counts as older. For studies: a put
 //                 that must make room itself finds the blocks it has just used first.
-//   adaptive      one list, which only stands behind adaptive.h.
+//   adaptive      one list, which only stands behind adaptive.h. In a cluster a block is moved
+//                 between two, by the master's verdicts (node/planned_order.h).
 #pragma once
 
 #include <atomic>
@@ -45,14 +46,15 @@ inline constexpr std::string_view kPolicies[] = {"lru", "2q", "lfu", "length_awa
 // What all stripes of a table have in common. Any thread.
 class PolicyRule {
  public:
-  explicit PolicyRule(PolicyKind of, uint64_t aging = kBatchesPerBlock)
-      : kind(of), batches_per_block(aging) {}
+  explicit PolicyRule(PolicyKind of, uint64_t aging = kBatchesPerBlock, bool has_plan = false)
+      : kind(of), batches_per_block(aging), planned(has_plan) {}
   unsigned num_lists() const;
   // The list from which a block goes; if it has none, the next ones in turn.
   unsigned first(SizeClass size_class) const;
 
   const PolicyKind kind;
   const uint64_t batches_per_block;
+  const bool planned;
 
  private:
   friend class Policy;
@@ -75,6 +77,10 @@ class Policy {
   void touch(uint32_t id, SizeClass size_class, Stamp stamp, bool used);
   void erase(uint32_t id, SizeClass size_class);
   void put_back(uint32_t id, SizeClass size_class, Stamp stamp, bool used);  // after erase()
+  void set_list(uint32_t id, unsigned list) {  // between erase() and put_back()
+    list_numbers_[id] = static_cast<uint8_t>(list);
+  }
+  unsigned list_number(uint32_t id) const { return list_numbers_[id]; }
   void evicted(uint32_t id, uint64_t name);  // and erased: it may come back
 
   // The one to evict first of a list, and its stamp; kNoStamp if there is none.
@@ -99,6 +105,9 @@ class Policy {
   };
   List& list_of(uint32_t id, SizeClass size_class) {
     return lists_[size_class * num_lists_ + list_numbers_[id]];
+  }
+  bool rises(uint32_t id, bool used) const {  // to the next list
+    return used && list_numbers_[id] + 1U < num_lists_ && !rule_.planned;
   }
   Stamp order(Stamp stamp) const;  // by which a list is sorted
   uint32_t place_before(const List& list, Stamp order) const;

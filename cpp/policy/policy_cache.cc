@@ -8,9 +8,6 @@ namespace {
 constexpr SizeClass kOnlyClass = 0;
 constexpr uint64_t kRequestMicroseconds = 64;  // between requests of the same time
 
-EntryRef entry_of(uint32_t id) { return id % kStripes << kEntryBits | id / kStripes; }
-uint32_t id_of(EntryRef entry) { return (entry & kEntryMask) * kStripes + (entry >> kEntryBits); }
-
 uint64_t scrambled(uint64_t name) {
   name = (name + 1) * 0x9E3779B97F4A7C15ULL;
   name = (name ^ name >> 29) * 0xBF58476D1CE4E5B9ULL;
@@ -48,7 +45,7 @@ PolicyCache::Used PolicyCache::use(std::span<const uint64_t> names, uint64_t tim
     }
     ids_.emplace(names[depth], id);
     policy_.insert(id, kOnlyClass, stamp, names[depth], false);
-    if (adaptive_) adaptive_->insert(entry_of(id), kOnlyClass, batch_);
+    if (adaptive_) adaptive_->insert(dense_entry(id), kOnlyClass, batch_);
   }
   if (adaptive_) adaptive_->put(links_of(names), used.hits, batch_, false);
   while (ids_.size() > capacity_) evict(&used.evicted);
@@ -59,7 +56,7 @@ void PolicyCache::remove_if(const std::function<bool(uint64_t name)>& goes) {
   std::erase_if(ids_, [&](const auto& held) {
     const auto [name, id] = held;
     if (!goes(name)) return false;
-    if (adaptive_) adaptive_->erase(entry_of(id), scrambled(name), false);
+    if (adaptive_) adaptive_->erase(dense_entry(id), scrambled(name), false);
     policy_.erase(id, kOnlyClass);
     vacant_.push_back(id);
     return true;
@@ -69,7 +66,7 @@ void PolicyCache::remove_if(const std::function<bool(uint64_t name)>& goes) {
 std::vector<ChainLink> PolicyCache::links_of(std::span<const uint64_t> names) const {
   std::vector<ChainLink> links(names.size());
   std::ranges::transform(names, links.begin(), [this](uint64_t name) {
-    return ChainLink{scrambled(name), entry_of(ids_.at(name))};
+    return ChainLink{scrambled(name), dense_entry(ids_.at(name))};
   });
   return links;
 }
@@ -78,8 +75,8 @@ void PolicyCache::evict(std::vector<uint64_t>* evicted) {
   unsigned list = rule_.first(kOnlyClass);
   while (!policy_.victim(kOnlyClass, list)) list = (list + 1) % rule_.num_lists();
   const auto worst = adaptive_ ? adaptive_->victim(kOnlyClass) : std::nullopt;
-  const uint32_t id = worst ? id_of(worst->entry) : *policy_.victim(kOnlyClass, list);
-  if (adaptive_) adaptive_->erase(entry_of(id), scrambled(names_[id]), true);
+  const uint32_t id = worst ? dense_id(worst->entry) : *policy_.victim(kOnlyClass, list);
+  if (adaptive_) adaptive_->erase(dense_entry(id), scrambled(names_[id]), true);
   policy_.erase(id, kOnlyClass);
   policy_.evicted(id, names_[id]);
   ids_.erase(names_[id]);

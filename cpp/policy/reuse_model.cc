@@ -2,12 +2,15 @@
 
 #include <algorithm>
 #include <cmath>
+#include <numeric>
 #include <utility>
 
 namespace kvstore {
 namespace {
 
 constexpr Ticks kCohortShare = 16;  // A cohort spans at most this part of its age.
+// Fewer reuses than one in so many waits teach nothing, since ghosts are mistaken now and then.
+constexpr double kNoiseShare = 1000;
 
 }  // namespace
 
@@ -17,6 +20,7 @@ void ReuseModel::begin_wait(Class of, Ticks since, int64_t blocks) {
   if (!cohorts.empty() && cohorts.back().blocks == 0) cohorts.pop_back();
   if (cohorts.empty() || cohorts.back().since < since) cohorts.push_back({since, 0});
   cohorts.back().blocks += blocks;
+  num_waits_ += static_cast<double>(blocks);
 }
 
 void ReuseModel::end_wait(Class of, Ticks since, Ticks now, int64_t blocks, bool reused) {
@@ -109,7 +113,9 @@ void ReuseModel::train(Ticks now, double prior_blocks, double keep) {
     all.add(one->counts);
   }
   trained_at_ = now;
-  const Bins pooled = all.rates({}, 1);
+  const bool noise = std::reduce(all.reused.begin(), all.reused.end()) * kNoiseShare < num_waits_;
+  num_waits_ *= keep;
+  const Bins pooled = noise ? Bins{} : all.rates({}, 1);
   pooled_density_ = densities(pooled);
   for (unsigned first = 0; first < kClasses; first += kGroupClasses) {
     const unsigned end = std::min(kClasses, first + kGroupClasses);
@@ -123,7 +129,7 @@ void ReuseModel::train(Ticks now, double prior_blocks, double keep) {
     for (unsigned of = first; of < end; ++of) {
       if (classes_[of] == nullptr) continue;
       OneClass& one = *classes_[of];
-      one.density = densities(one.counts.rates(prior, prior_blocks));
+      one.density = noise ? Densities{} : densities(one.counts.rates(prior, prior_blocks));
       one.trained = true;
       for (double& count : one.counts.reused) count *= keep;
       for (double& count : one.counts.waited) count *= keep;

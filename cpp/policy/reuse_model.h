@@ -76,6 +76,7 @@ class ReuseModel {
 
   std::array<std::unique_ptr<OneClass>, kClasses> classes_;
   Densities pooled_density_{};
+  double num_waits_ = 0;  // It fades as the counts do.
   Ticks trained_at_ = 0;  // Waits are counted up to here.
 };
 

@@ -370,7 +370,7 @@ py::tuple Store::watch(const py::buffer& keys) {
   const wire::Watched watched = without_gil_if(true, [&] { return transport_->watch(wanted); });
   const auto* const changed = reinterpret_cast<const char*>(watched.changed.data());
   return py::make_tuple(py::bytes(std::string(watched.tiers.begin(), watched.tiers.end())),
-                        py::bytes(changed, watched.changed.size() * kKeyBytes), watched.anew);
+                        py::bytes(changed, watched.changed.size() * kKeyBytes), watched.resync);
 }
 
 uint32_t Store::clear() {
@@ -452,6 +452,8 @@ PYBIND11_MODULE(_core, m) {
       .def("numa", [](Node& self) { return self.segment().numa(); })
       .def("failure", &Node::failure)
       .def("inherit", [](Node& self) { kvstore::without_gil_if(true, [&] { self.inherit(); }); })
+      .def("forget_drained",
+           [](Node& self) { kvstore::without_gil_if(true, [&] { self.forget_drained(); }); })
       .def("begin_handover", &Node::begin_handover)
       .def("hand_over", &kvstore::hand_over);
   m.def("host_memory", &kvstore::host_memory, py::arg("root") = "");
@@ -475,6 +477,7 @@ PYBIND11_MODULE(_core, m) {
            })
       .def("version", [](Store& self) { return Store::Call(self)->version(); })
       .def("begin_handovers", [](Store& self) { Store::Call(self)->begin_handovers(); })
+      .def("evict_by_lru", [](Store& self) { Store::Call(self)->evict_by_lru(); })
       .def("node", &Store::node)
       .def("put", &Store::put, py::arg("keys"), py::arg("buffers"), py::arg("skip"),
            py::arg("chain"), py::arg("version"), py::arg("texts"), py::arg("timeout_ns"),

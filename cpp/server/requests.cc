@@ -225,7 +225,7 @@ Outcome watch(const RequestContext& context, const wire::Watch& message) {
     return answer_with(
         wire::Watched{std::vector<uint8_t>(message.keys.size()), {}, message.seen != 0});
   wire::Watched watched = context.store->watch(message.keys);
-  watched.anew |= watched.number != message.seen + 1;  // An answer was lost.
+  watched.resync |= watched.number != message.seen + 1;  // An answer was lost.
   return answer_with(watched);
 }
 
@@ -262,6 +262,7 @@ Outcome complain(const RequestContext& context, const wire::Complain& message) {
 Outcome apply(const RequestContext& context, const wire::Apply& message) {
   if (message.operation > static_cast<uint8_t>(KeyOperation::kPrefetch))
     return refused("an operation that is none");
+  if (message.hands_over) context.store->begin_handovers();
   if (message.replicas > 1) {
     for (const BlockKey& key : message.keys) {
       context.store->node().blocks().replicas.want(key, context.store->session().space(),

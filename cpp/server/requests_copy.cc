@@ -56,6 +56,7 @@ Outcome lend(const RequestContext& context, const wire::Pull& message) {
     while (counted < lending->blocks.size()) bytes += lending->blocks[counted++].about.length;
   }
   lending->read_ssd(now + kSsdReadTimeout);
+  if (node.tier() != nullptr) node.replication().note_sent(lending->blocks);
   std::vector<std::span<const uint8_t>> payload;
   for (size_t i = 0; i < lending->blocks.size(); ++i) {
     const LentBlock& block = lending->blocks[i];

@@ -74,6 +74,12 @@ Outcome locate(Directory& directory, const wire::Locate& message, Tenancy::Match
     // While the index is being filled, the client goes by what the nodes say.
     if (located.settled || directory.has_all_reports())
       count_demand(directory, message, located, space, now);
+    if (directory.evictions().has_nodes() &&
+        message.head.size() + message.keys.size() <= kBatchBlocksMax) {
+      wire::Prompt prompt{message.head};
+      prompt.keys.insert(prompt.keys.end(), message.keys.begin(), message.keys.end());
+      directory.evictions().matched(std::move(prompt), now);
+    }
   }
   located.map_version = directory.version(now);
   const bool changed = located.map_version != message.map_version;
@@ -128,11 +134,14 @@ void exchange_wire3(Directory& directory, const wire::Report& message, wire::Rep
     if (matches.master == directory.name()) continue;
     directory.other_masters().hear(matches, now);
     directory.demand().curve.hear(matches.samples, now);
+    if (!reported->leads) continue;
+    for (const wire::Prompt& prompt : matches.prompts) directory.evictions().matched(prompt, now);
   }
   if (!directory.other_masters().is_time_to_send(now)) return;
   reported->matches = {directory.name(), directory.tenancy().match_counts(),
                        directory.own_slow_epochs(now)};
   wire::Samples samples = directory.demand().curve.take_samples(now);
+  if (!reported->leads) reported->matches.prompts = directory.evictions().take_prompts();
   if (!directory.other_masters().any(now)) return;
   reported->matches.demand = directory.demand().spaces();
   reported->matches.samples = std::move(samples);
@@ -150,6 +159,19 @@ void note_departures(Directory& directory, const wire::Report& message,
         directory.demand().add_unnamed(event.key, Cause::kOlderNode, now);
     }
   }
+}
+
+wire::EvictionPlan plan_evictions(Directory& directory, const wire::Report& message,
+                                  std::span<const StripeNews> news, bool leads, Nanos now) {
+  std::vector<BlockKey> arrived;
+  for (const StripeNews& stripe : news) {
+    for (const BlockEvent& event : stripe.events) {
+      if (event.tier == TierKind::kMemory) arrived.push_back(event.key);
+    }
+  }
+  return directory.evictions().exchange(
+      message.node, {message.planned_bytes, message.block_bytes, message.state.load}, arrived,
+      leads, now);
 }
 
 Outcome report(Directory& directory, const wire::Report& message, uint16_t version, Nanos now) {
@@ -191,6 +213,8 @@ Outcome report(Directory& directory, const wire::Report& message, uint16_t versi
                           : planner.observe(state, message.copies);
     directory.tenancy().hear(message.node, message.uses);
     if (version >= 3) exchange_wire3(directory, message, &reported, now);
+    if (message.planned_bytes > 0)
+      reported.evictions = plan_evictions(directory, message, news, standing.leads, now);
   }
   if (auto quotas = message.wants_quotas ? directory.tenancy().quotas() : std::nullopt) {
     reported.has_quotas = true;

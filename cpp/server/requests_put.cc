@@ -34,6 +34,7 @@ bool well_formed(const wire::Reserve& message, uint64_t pool_bytes, uint64_t par
 
 PutRequest put_request(const wire::Reserve& message, LocalTransport& store) {
   if (message.hands_over) store.begin_handovers();
+  if (message.by_lru) store.evict_by_lru();
   return {message.keys,
           message.skip,
           message.lengths,
@@ -205,6 +206,7 @@ Outcome once_reported(const RequestContext& context, wire::PutDone message) {
     message.visible = told.done(round);
     if (!message.visible && monotonic_now() < until) return std::nullopt;
     if (!message.visible) message.visible = told.give_up(round);
+    message.load = context.store->node().load();  // The master may have named victims.
     return reply_with(message);
   };
   return outcome;

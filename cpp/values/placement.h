@@ -86,6 +86,18 @@ inline void ration_free_space(const BlockKey& key, std::span<Candidate> nodes, u
   }
 }
 
+// A node that would evict a block that the adaptive policy wants counts as evicting at once, while
+// another has spare room for the whole put, or else for more of it.
+inline void prefer_spare_room(std::span<Candidate> nodes, uint64_t bytes) {
+  uint64_t most = 0;
+  for (const Candidate& node : nodes) {
+    if (!node.suspect && !node.slow) most = std::max(most, node.load.spare_bytes);
+  }
+  for (Candidate& node : nodes) {
+    if (node.load.spare_bytes < std::min(bytes, most)) node.load.eviction_age = 0;
+  }
+}
+
 // The groups of nodes for one put, the best first, and each node's weight within its group.
 class PlacementRule {
  public:

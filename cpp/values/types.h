@@ -123,6 +123,9 @@ struct NodeLoad {
   Nanos ssd_age = 0;
   uint64_t excess_bytes = 0;  // of tenants beyond their quota, which go first whatever their age
   void fields(auto& c) { c(known)(eviction_age)(free_bytes)(draining)(ssd_age)(excess_bytes); }
+  // Wire 3: what it takes before it evicts a block that the adaptive policy wants to keep.
+  static constexpr uint64_t kUnbounded = UINT64_MAX;
+  uint64_t spare_bytes = kUnbounded;
 };
 
 inline Nanos later(Nanos now, Nanos wait) { return wait >= kNever - now ? kNever : now + wait; }

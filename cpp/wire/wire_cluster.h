@@ -8,6 +8,7 @@
 
 #include "values/types.h"
 #include "wire/wire_copies.h"
+#include "wire/wire_eviction.h"
 #include "wire/wire_messages.h"
 #include "wire/wire_operators.h"
 #include "wire/wire_tenants.h"
@@ -57,7 +58,9 @@ struct Locate {
   std::vector<uint32_t> slow{};  // the nodes that the caller avoids
   // Of a counted one: the tokens that a key stands for, and how far the other ranks' shards go.
   uint32_t block_tokens = 0, held_max = UINT32_MAX;
-  void fields3(auto& c) { c.list(slow, kNodesMax)(block_tokens)(held_max); }
+  std::vector<BlockKey>
+      head{};  // of a counted one: the chain before `keys`, which is not asked for
+  void fields3(auto& c) { c.list(slow, kNodesMax)(block_tokens)(held_max).list(head); }
 };
 struct HeldRun {
   uint32_t blocks = 0;
@@ -79,6 +82,9 @@ struct Located {
   std::vector<NodeState> states{};  // of all nodes, or none
   bool behind = false;              // Another master hears more of the nodes.
   void fields2(auto& c) { c.list(states, kNodesMax, 91)(behind); }
+  void fields3(auto& c) {
+    for (NodeState& state : states) c(state.load.spare_bytes);
+  }
 };
 
 using Nodes = Bare<Type::kNodes>;
@@ -160,9 +166,12 @@ struct Report {
   Restart restart{};
   std::vector<Departure> departures{};
   uint8_t policy = 0;
+  // Of a node that takes eviction plans: its memory, and the mean size of its blocks. Else zero.
+  uint64_t planned_bytes = 0, block_bytes = 0;
   void fields3(auto& c) {
     c.list(revocations, kTenantsMax, 8)(revocations_seen).list(matches, kRelayedMastersMax, 16);
     c(restart).list(departures, kDeparturesMax, 9)(policy);
+    c(planned_bytes)(block_bytes)(state.load.spare_bytes);
     for (NamespaceUse& use : uses) c(use.dram_evictions)(use.ssd_evictions);
   }
 };
@@ -186,7 +195,10 @@ struct Reported {
   std::vector<Revocation> revocations{};  // all, unless the node has seen them
   uint64_t revocations_seen = 0;          // It is zero while this master does not know them.
   MasterMatches matches{};                // for the other masters
-  void fields3(auto& c) { c.list(revocations, kTenantsMax, 8)(revocations_seen)(matches); }
+  EvictionPlan evictions{};
+  void fields3(auto& c) {
+    c.list(revocations, kTenantsMax, 8)(revocations_seen)(matches)(evictions);
+  }
 };
 
 }  // namespace kvstore::wire

@@ -83,9 +83,9 @@ struct Watched {
   static constexpr Type kType = Type::kWatched;
   std::vector<uint8_t> tiers;  // a TierKind for each key
   std::vector<BlockKey> changed;
-  bool anew = false;  // Changes are lost, so any key may have changed.
+  bool resync = false;  // Changes are lost, so any key may have changed.
   uint64_t number = 0;
-  void fields(auto& c) { c.list(tiers, kBatchBlocksMax).list(changed)(anew)(number); }
+  void fields(auto& c) { c.list(tiers, kBatchBlocksMax).list(changed)(resync)(number); }
 };
 
 // A put's reservation; in kPut the blocks' bytes follow as payload. The client names the attempt,
@@ -110,7 +110,8 @@ struct Reserve {
   uint8_t replicas = 1;  // wanted in the cluster
   void fields2(auto& c) { c(replicas); }
   bool hands_over = false;  // The session is a prefill engine's.
-  void fields3(auto& c) { c(hands_over); }
+  bool by_lru = false;      // Its chains are of no use alone, so no policy may choose among them.
+  void fields3(auto& c) { c(hands_over)(by_lru); }
 };
 struct Put : Reserve {
   static constexpr Type kType = Type::kPut;
@@ -218,6 +219,7 @@ struct PutDone {
   }
   NodeLoad load{};
   void fields2(auto& c) { c(load); }
+  void fields3(auto& c) { c(load.spare_bytes); }
 };
 
 struct Lookup {
@@ -355,6 +357,8 @@ struct Apply {
   void fields(auto& c) { c(operation).list(keys); }
   uint8_t replicas = 1;  // A touch raises the blocks' wanted count to it.
   void fields2(auto& c) { c(replicas); }
+  bool hands_over = false;  // as in Reserve
+  void fields3(auto& c) { c(hands_over); }
 };
 struct Applied {
   static constexpr Type kType = Type::kApplied;

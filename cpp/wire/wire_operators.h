@@ -7,6 +7,7 @@
 #include <vector>
 
 #include "wire/wire_demand.h"
+#include "wire/wire_eviction.h"
 
 namespace kvstore::wire {
 
@@ -35,10 +36,11 @@ struct MasterMatches {
   std::vector<MatchCount> counts;
   std::vector<uint64_t> slow{};  // the epochs of the nodes that its clients find slow
   std::vector<SpaceDemand> demand{};
-  Samples samples{};  // since the last of these messages
+  Samples samples{};              // since the last of these messages
+  std::vector<Prompt> prompts{};  // a standby's since then, for the leader's eviction plan
   void fields(auto& c) {
     c(master).list(counts, kMatchCountsMax, 20).list(slow, kSlowNodesMax, 8);
-    c.list(demand, kDemandSpacesMax, 124)(samples);
+    c.list(demand, kDemandSpacesMax, 124)(samples).list(prompts, kPromptKeysMax, 4);
   }
 };
 

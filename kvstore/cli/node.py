@@ -20,8 +20,8 @@ from kvstore.node.options import NodeOptions
 from kvstore.node.process import run_node
 from kvstore.text import plain_name, read_toml
 
-MEMORY: Final = StoreOptions()
 NODE: Final = NodeOptions()
+MEMORY: Final = NODE.memory
 
 
 def read_config(context: typer.Context, path: Path | None) -> Path | None:

@@ -40,8 +40,7 @@ Policy = Annotated[
     typer.Option(
         metavar="|".join(POLICIES),
         help="The eviction policy: lru evicts the least recently used block, 2q those that were "
-        "never reused, lfu the least frequently used. adaptive learns which prompts come back; "
-        "it is for a store without a master.",
+        "never reused, lfu the least frequently used. adaptive learns which prompts come back.",
     ),
 ]
 Json = Annotated[bool, typer.Option("--json", help="Print one JSON object and nothing else.")]

@@ -6,7 +6,7 @@ from dataclasses import dataclass, replace
 from typing import Any, Final
 
 import kvstore
-from kvstore.config import StoreOptions, split_address
+from kvstore.config import NODE_POLICY, StoreOptions, split_address
 from kvstore.errors import InvalidArgument
 from kvstore.integrations.connection import Connection
 from kvstore.integrations.options import CONNECTION_NAMES, AdapterOptions
@@ -162,7 +162,7 @@ def _private_node(vllm_config: Any, given: dict[str, Any], address: str) -> Stor
         )
     if given.get("transport", "shm") not in ("auto", "shm"):
         raise InvalidArgument('a private node is reached by shared memory; leave out "transport"')
-    memory: dict[str, Any] = {"dram": "4GiB"}
+    memory: dict[str, Any] = {"dram": "4GiB", "policy": NODE_POLICY}
     memory |= {name: given[name] for name in _OF_PRIVATE_NODE if name in given}
     options = StoreOptions(**memory)
     if rank := vllm_config.parallel_config.data_parallel_index:  # each has its own node

@@ -9,6 +9,7 @@ from typing import Final
 
 from kvstore._core import NODE_DEFAULTS
 from kvstore.config import (
+    NODE_POLICY,
     StoreOptions,
     check_count,
     parse_bytes,
@@ -57,7 +58,7 @@ class NodeOptions:
     keep_pool_s: how long the pool is held, and the master puts off repairs.
     """
 
-    memory: StoreOptions = field(default_factory=StoreOptions)
+    memory: StoreOptions = field(default_factory=lambda: StoreOptions(policy=NODE_POLICY))
     listen: tuple[str, ...] = (f"127.0.0.1:{PORT}",)
     socket: str | None = None
     token_file: str | None = None
@@ -107,11 +108,6 @@ class NodeOptions:
             split_address(self.advertise or masters[0], "advertise")
             if not self.listen:
                 raise InvalidArgument("a node of a cluster needs an address; give listen")
-            if self.memory.policy == "adaptive":
-                raise InvalidArgument(
-                    "policy=adaptive needs to see whole prompts, and a node of a cluster sees only "
-                    "parts of them; use lru with a master"
-                )
         if self.metrics is not None:
             split_address(self.metrics, "metrics")
         for name in ("socket", "token_file", "keep_pool"):

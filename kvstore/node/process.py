@@ -126,7 +126,7 @@ def run_node(
             then = {"then": "the pool is kept for the next process"}
             node.begin_handover()
         log.write("info", "stopping", {"reason": reason, "within_s": options.stop_s, **then})
-        in_time = _stop(server, journal, log, signals, options, path, drains=holder is None)
+        in_time = _stop(node, server, journal, log, signals, options, path, drains=holder is None)
         if holder:
             _hand_over(node, holder, options, log)
         level = "info" if in_time else "warning"
@@ -236,6 +236,7 @@ def _serve(node: _core.Node, server: _core.Server, log: Log, signals: int, until
 
 
 def _stop(
+    node: _core.Node,
     server: _core.Server,
     journal: Journal | None,
     log: Log,
@@ -259,6 +260,7 @@ def _stop(
                 left_s = max(0, left_s - (time.monotonic() - began))
             in_time = server.stop(int(left_s * 1e9))
             if journal is not None:
+                node.forget_drained()
                 journal.close(options.stop_s)
             outcome.append(in_time)
         except BaseException as error:  # raised again by the caller

@@ -153,6 +153,25 @@ def test_a_drained_node_gets_no_puts_until_the_drain_is_cancelled(pool):
     assert read(pool.store(own.address), 3) == CHAIN_BLOCKS
 
 
+@pytest.mark.parametrize("ending", ["drained", "cancelled", "stopped"])
+def test_only_a_finished_drain_takes_its_blocks_off_the_ssd(pool, tmp_path, ending):
+    own = pool.node("", ssd=tmp_path / "ssd", ssd_capacity="64MiB")
+    other, store = pool.node("b"), pool.store()
+    put(store, 1, node=own.address)
+    put(store, 2, node=own.address)
+    assert store.pin(keys_of(store, 2), keep=True) == CHAIN_BLOCKS
+    if ending != "stopped":
+        assert command("drain", own.address).returncode == 0
+    if ending == "cancelled":
+        assert command("drain", own.address, "--cancel").returncode == 0
+    assert own.stop() == 0
+    own.start()
+    returned = pool.store(own.address)
+    until(lambda: read(returned, 2) == CHAIN_BLOCKS)
+    assert read(returned, 1) == (0 if ending == "drained" else CHAIN_BLOCKS)
+    assert read(pool.store(other.address), 1) == CHAIN_BLOCKS
+
+
 def test_a_drain_that_cannot_work_says_why(pool, tmp_path):
     only = pool.node("a")
     with NodeProcess(tmp_path) as alone:

@@ -3,7 +3,6 @@
 import random
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
-from dataclasses import replace
 from itertools import pairwise
 
 import pytest
@@ -192,7 +191,14 @@ def test_threads_with_tangled_chains_leave_it_consistent(with_ssd, tmp_path):
         store.audit()
 
 
-def test_a_node_of_a_cluster_refuses_it():
-    memory = replace(NodeOptions().memory, policy="adaptive")
-    with pytest.raises(kvstore.InvalidArgument, match="use lru with a master"):
-        NodeOptions(memory=memory, master="127.0.0.1:7500")
+def test_it_is_the_default_of_a_node_and_not_of_an_embedded_store():
+    assert NodeOptions().memory.policy == "adaptive"
+    with kvstore.open(SPEC, dram="2MiB") as store:
+        assert store.options.policy == "lru"
+
+
+def test_traffic_without_any_reuse_keeps_the_newest_prompts():
+    cache = make_cache("adaptive", 4000, [])
+    for number in range(20000):
+        evicted = cache.use(range(number * 32, number * 32 + 32), number)[1]
+        assert all(block < (number - 100) * 32 for block in evicted)

@@ -65,9 +65,9 @@ class Pool(ExitStack):
         kept = "pool kept" in before.rpartition("stopping")[2]
         until(lambda: ("kept pool" if kept else "joined") in node.log().removeprefix(before))
 
-    def store(self, address: str = "", **options) -> kvstore.Store:
+    def store(self, address: str = "", spec=SPEC, **options) -> kvstore.Store:
         options = {"timeout_s": 10, "match_timeout_s": 2, "transport": "tcp", **options}
-        return self.enter_context(kvstore.connect(address or self.master.address, SPEC, **options))
+        return self.enter_context(kvstore.connect(address or self.master.address, spec, **options))
 
     def states(self) -> dict[str, dict]:
         """What the master says of each node, by address."""

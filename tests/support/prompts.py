@@ -7,10 +7,12 @@ import time
 import numpy as np
 
 import kvstore
+from kvstore.keys import keys_from_ids
 from kvstore.replay.workload import BLOCK_TOKENS, Request
 
 BLOCK_BYTES = 4096
 SPEC = kvstore.BlockSpec("prompts", block_bytes=BLOCK_BYTES)
+SHARD_BYTES = 8192  # 256 of them fill the smallest pool
 STEP_BLOCKS = 4  # 2,048 tokens
 
 
@@ -62,3 +64,44 @@ def agents(count, blocks, turns, pause_ms=1000, first_id=0, start_ms=0):
             ids = tuple(range(first, first + blocks + turn))
             requests.append(Request(int(at), len(ids) * BLOCK_TOKENS, 1, ids))
     return sorted(requests, key=lambda request: request.timestamp_ms)
+
+
+class Ranks:
+    """An engine of two ranks. Each stores a shard of every block, and rank 0 matches for both."""
+
+    SPEC = kvstore.BlockSpec("ranks", block_bytes=SHARD_BYTES)
+    SPECS = (SPEC.with_rank(0, 2), SPEC.with_rank(1, 2))
+
+    def __init__(self, stores):
+        self.stores = stores
+
+    def keys(self, ids):
+        return [np.asarray(keys_from_ids(spec, ids)) for spec in self.SPECS]
+
+    def shards_of(self, keys):
+        return np.tile(keys, SHARD_BYTES // 32)
+
+    def match(self, ids, skip=0):
+        return self.stores[0].match_prefix(self.keys(ids)[0], skip_blocks=skip, ranks=2).blocks
+
+    def serve(self, ids, step=STEP_BLOCKS):
+        """As `serve`."""
+        hits, ranks = self.match(ids), list(zip(self.stores, self.keys(ids), strict=True))
+        for store, keys in ranks:
+            back = np.empty((hits, SHARD_BYTES), np.uint8)
+            hits = store.get(keys[:hits], back).blocks if hits else 0
+            assert (back[:hits] == self.shards_of(keys[:hits])).all()
+        for first in range(hits, len(ids), step):
+            for store, keys in ranks:
+                chain = keys[: first + step]
+                if not store.put(chain, self.shards_of(chain[first:]), skip_blocks=first).ok:
+                    return hits
+        return hits
+
+    def hit_ratio(self, trace, speedup, step=STEP_BLOCKS):
+        """As `hit_ratio`."""
+        hits, began = 0, time.monotonic()
+        for request in trace:
+            time.sleep(max(0, began + request.timestamp_ms / 1e3 / speedup - time.monotonic()))
+            hits += self.serve(request.hash_ids, step)
+        return hits / sum(len(request.hash_ids) for request in trace)

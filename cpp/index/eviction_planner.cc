@@ -1,0 +1,229 @@
+#include "index/eviction_planner.h"
+
+#include "values/causes.h"
+#include "values/chain.h"
+
+namespace kvstore {
+namespace {
+
+// Victims are named ahead for this share of the nodes' memory, since verdicts take time to arrive.
+constexpr uint64_t kAheadShare = 48;
+// No more than this share of one node counts as spare, because one NIC cannot take all puts.
+constexpr uint64_t kNodeShare = 8;
+constexpr size_t kKeysPerExchange = 16384;  // of matches, and as many victims
+constexpr size_t kUnwantedMax = 1 << 16;    // in one generation
+// Matches that no put follows leave blocks in the plan, so it may be larger than the nodes.
+constexpr uint64_t kPlanFactor = 2, kPlanBlocksMin = 1 << 16;
+constexpr Nanos kPeerSilence = 1'000 * kMillisecond;
+constexpr SizeClass kAnySize = 0;
+constexpr uint16_t kShardsMax = 256;
+
+// A key that a program has made itself may end in any bytes, and then stands alone.
+bool is_shard(const BlockKey& key) {
+  return rank_of(key) < world_size_of(key) && world_size_of(key) <= kShardsMax;
+}
+
+uint64_t batch_at(Nanos time) { return static_cast<uint64_t>(time / 1'000); }
+Nanos time_of(Ticks ticks) { return static_cast<Nanos>(ticks << kTickBits) * 1'000; }
+
+}  // namespace
+
+// ---- matches -----------------------------------------------------------------------------------
+
+void EvictionPlanner::matched(wire::Prompt prompt, Nanos now) {
+  if (prompt.keys.size() < 2) return;  // A single key is an object, not a chain.
+  const std::lock_guard lock(queue_mutex_);
+  if (num_queued_ + prompt.keys.size() > wire::kPromptKeysMax) return;
+  num_queued_ += prompt.keys.size();
+  queue_.push_back({std::move(prompt), now});
+}
+
+std::vector<wire::Prompt> EvictionPlanner::take_prompts() {
+  const std::lock_guard lock(queue_mutex_);
+  std::vector<wire::Prompt> prompts;
+  for (Queued& each : std::exchange(queue_, {})) prompts.push_back(std::move(each.prompt));
+  num_queued_ = 0;
+  return prompts;
+}
+
+void EvictionPlanner::take_matches() {
+  for (size_t keys = 0; keys < kKeysPerExchange;) {
+    std::unique_lock lock(queue_mutex_);
+    if (queue_.empty()) return;
+    const Queued next = std::move(queue_.front());
+    queue_.pop_front();
+    num_queued_ -= next.prompt.keys.size();
+    lock.unlock();
+    keys += next.prompt.keys.size();
+    enter(next.prompt.keys, next.time);
+  }
+}
+
+uint64_t EvictionPlanner::name_of(const BlockKey& key) const {
+  const uint64_t mixed =
+      hash_key(is_shard(key) ? with_rank(key, 0) : key, seed_) * 0xBF58476D1CE4E5B9ULL;
+  return mixed ^ mixed >> 29;
+}
+
+// To the policy a match is a read of the known blocks, and a put of the rest.
+void EvictionPlanner::enter(std::span<const BlockKey> chain, Nanos time) {
+  Plan& plan = *plan_;
+  // A router, an engine and its ranks match the same request before it is put. That is no reuse.
+  if (plan.ids.contains(name_of(chain.back())) && index_.locate(chain.last(1), true).empty())
+    return;
+  std::vector<ChainLink> links;
+  links.reserve(chain.size());
+  size_t known = 0;
+  for (const BlockKey& key : chain) {
+    ChainLink& link = links.emplace_back(name_of(key));
+    const auto at = plan.ids.find(link.name);
+    if (at == plan.ids.end()) continue;
+    link.entry = dense_entry(at->second);
+    known += known + 1 == links.size() ? 1 : 0;
+  }
+  plan.policy.read(std::span(links).first(known), batch_at(time), false);
+  std::vector<BlockKey> added;
+  for (size_t i = known; i < chain.size(); ++i) {
+    const auto [at, is_new] = plan.ids.try_emplace(links[i].name);
+    if (is_new) {
+      if (plan.vacant.empty()) {
+        plan.vacant.push_back(static_cast<uint32_t>(plan.keys.size()));
+        plan.keys.emplace_back();
+      }
+      at->second = plan.vacant.back();
+      plan.vacant.pop_back();
+      plan.keys[at->second] = added.emplace_back(chain[i]);
+      plan.policy.insert(dense_entry(at->second), kAnySize, batch_at(time));
+    }
+    links[i].entry = dense_entry(at->second);
+  }
+  plan.policy.put(links, known, batch_at(time), false);
+  plan.policy.matched(links.back().name);
+  tell_holders(added, true);
+}
+
+// ---- verdicts ----------------------------------------------------------------------------------
+
+uint64_t EvictionPlanner::Peer::spare_bytes() const {
+  const uint64_t most = room.capacity_bytes / kNodeShare;
+  const uint64_t free = std::min(room.load.free_bytes, room.capacity_bytes);
+  return free + std::min(most, std::min(most, room.load.spare_bytes) + coming_bytes());
+}
+
+uint64_t EvictionPlanner::Peer::blocks() const {
+  return room.block_bytes == 0 ? 0 : room.capacity_bytes / room.block_bytes;
+}
+
+void EvictionPlanner::change(Peer& peer, auto&& edit) {
+  capacity_bytes_ -= peer.room.capacity_bytes;
+  spare_bytes_ -= peer.spare_bytes();
+  blocks_ -= peer.blocks();
+  edit();
+  capacity_bytes_ += peer.room.capacity_bytes;
+  spare_bytes_ += peer.spare_bytes();
+  blocks_ += peer.blocks();
+}
+
+// A verdict that finds no room is lost. The node then evicts that block by its age.
+void EvictionPlanner::tell(Peer& peer, const BlockKey& key, bool wanted) {
+  if (peer.verdicts.size() == wire::kVerdictsMax) return;
+  peer.verdicts.push_back({key, wanted});
+  if (!wanted) change(peer, [&] { ++peer.num_unsent; });
+}
+
+// Returns whether all shards of these blocks are held.
+bool EvictionPlanner::tell_holders(std::span<const BlockKey> blocks, bool wanted) {
+  std::vector<BlockKey> shards;
+  for (const BlockKey& key : blocks) {
+    if (!is_shard(key)) shards.push_back(key);
+    for (uint16_t rank = 0; is_shard(key) && rank < world_size_of(key); ++rank)
+      shards.push_back(with_rank(key, rank));
+  }
+  bool all_held = true;
+  const std::vector<Holders> found = index_.locate(shards, false);
+  for (size_t i = 0; i < shards.size(); ++i) {
+    all_held &= !found[i].nodes.empty();
+    for (const NodeNumber number : found[i].nodes) {
+      if (const auto at = peers_.find(number); at != peers_.end())
+        tell(at->second, shards[i], wanted);
+    }
+  }
+  return all_held;
+}
+
+void EvictionPlanner::note_arrival(Peer& peer, const BlockKey& key) {
+  const uint64_t name = name_of(key);
+  if (plan_->ids.contains(name)) return tell(peer, key, true);
+  if (plan_->unwanted.contains(name) || plan_->unwanted_before.contains(name))
+    tell(peer, key, false);
+}
+
+bool EvictionPlanner::evict_one() {
+  Plan& plan = *plan_;
+  const auto victim = plan.policy.victim(kAnySize);
+  if (!victim) return false;
+  const uint32_t id = dense_id(victim->entry);
+  const uint64_t name = name_of(plan.keys[id]);
+  plan.policy.erase(victim->entry, name, true);
+  plan.ids.erase(name);
+  plan.vacant.push_back(id);
+  if (tell_holders({&plan.keys[id], 1}, false)) return true;
+  if (plan.unwanted.size() == kUnwantedMax) plan.unwanted_before = std::exchange(plan.unwanted, {});
+  plan.unwanted.insert(name);
+  return true;
+}
+
+// ---- reports -----------------------------------------------------------------------------------
+
+void EvictionPlanner::forget_silent(Nanos now) {
+  if (now - swept_ < kPeerSilence) return;
+  swept_ = now;
+  for (auto at = peers_.begin(); at != peers_.end();) {
+    const bool silent = now - at->second.heard > kPeerSilence;
+    if (silent) change(at->second, [&] { at->second = {}; });
+    at = silent ? peers_.erase(at) : std::next(at);
+  }
+}
+
+wire::EvictionPlan EvictionPlanner::exchange(NodeNumber number, const NodeRoom& room,
+                                             std::span<const BlockKey> arrived, bool leads,
+                                             Nanos now) {
+  has_nodes_.store(true, std::memory_order_relaxed);
+  const std::lock_guard lock(mutex_);
+  if (!leads) {
+    plan_.reset();
+    peers_.clear();
+    capacity_bytes_ = spare_bytes_ = blocks_ = 0;
+    return {};
+  }
+  if (plan_ == nullptr) plan_ = std::make_unique<Plan>();
+  Peer& peer = peers_[number];
+  change(peer, [&] {
+    peer.room = room;
+    peer.heard = now;
+    peer.num_sent = 0;
+  });
+  forget_silent(now);
+  take_matches();
+  for (const BlockKey& key : arrived) note_arrival(peer, key);
+  for (size_t victims = 0; victims < kKeysPerExchange; ++victims) {
+    const bool too_large = plan_->ids.size() > kPlanFactor * blocks_ + kPlanBlocksMin;
+    if (!(too_large || spare_bytes_ < capacity_bytes_ / kAheadShare) || !evict_one()) break;
+  }
+  peer.num_sent = std::exchange(peer.num_unsent, 0);
+  wire::EvictionPlan reply{std::exchange(peer.verdicts, {})};
+  const Ticks horizon = plan_->policy.horizon();
+  if (horizon == 0) return reply;
+  reply.in_force = true;
+  reply.horizon = std::max<Nanos>(0, now - time_of(horizon));
+  reply.oldest = std::max<Nanos>(0, now - time_of(plan_->policy.oldest_use()));
+  return reply;
+}
+
+uint64_t EvictionPlanner::coming_bytes(NodeNumber number) const {
+  const std::lock_guard lock(mutex_);
+  const auto at = peers_.find(number);
+  return at == peers_.end() ? 0 : at->second.coming_bytes();
+}
+
+}  // namespace kvstore

@@ -1,0 +1,148 @@
+#include "node/planned_order.h"
+
+namespace kvstore {
+namespace {
+
+// Both are in batches, which are microseconds.
+constexpr uint64_t kPlanLife = 2'000'000;
+constexpr uint64_t kHandoverLife = 60'000'000;
+// A match that a standby has passed on reaches the leader after the puts that followed it.
+constexpr Nanos kRelayDelay = 2'000 * kMillisecond;
+// An older block enters a list as the youngest, since finding its place would take too long.
+constexpr uint64_t kRecent = 250'000;
+
+}  // namespace
+
+void PlannedOrder::insert(const LockedStripe& stripe, uint32_t id, Exemption exemption) {
+  if (!on_) return;
+  std::vector<Mark>& marks = marks_[stripe];
+  if (id >= marks.size()) marks.resize(id + 1);
+  marks[id].exemption = exemption;
+}
+
+void PlannedOrder::erase(const LockedStripe& stripe, uint32_t id) {
+  if (on_) set_unwanted(stripe, id, false);
+}
+
+void PlannedOrder::read(const LockedStripe& stripe, uint32_t id) {
+  if (!on_) return;
+  Mark& mark = marks_[stripe][id];
+  if (mark.exemption == Exemption::kHandover) mark.exemption = Exemption::kNone;
+  if (mark.unwanted) make_loose(stripe, id);
+}
+
+void PlannedOrder::hand_over(KeySpan keys, const Namespace& space) {
+  if (!on_) return;
+  for (const BlockKey& key : keys) {
+    const auto [stripe, id] = stripes_.find(stripes_.name(key, space));
+    if (id == kNotHere || marks_[stripe][id].exemption != Exemption::kNone) continue;
+    marks_[stripe][id].exemption = Exemption::kHandover;
+    make_loose(stripe, id);
+  }
+}
+
+void PlannedOrder::make_loose(const LockedStripe& stripe, uint32_t id) {
+  set_unwanted(stripe, id, false);
+  order_.move(stripe, id, kLoose, 0);
+}
+
+void PlannedOrder::set_unwanted(const LockedStripe& stripe, uint32_t id, bool unwanted) {
+  Mark& mark = marks_[stripe][id];
+  if (mark.unwanted == unwanted) return;
+  if (unwanted && !mark.queued) {
+    const std::lock_guard lock(mutex_);
+    queue_.push_back(stripe->ref(id));
+    mark.queued = true;
+  }
+  mark.unwanted = unwanted;
+  const uint64_t bytes = shape_bytes(shape_of(stripe->header(id).length));
+  unwanted_bytes_.fetch_add(unwanted ? bytes : -bytes, std::memory_order_relaxed);
+}
+
+// ---- the master's plan -------------------------------------------------------------------------
+
+// The index has no namespaces, so a verdict holds for the key in all of them.
+void PlannedOrder::apply(const wire::EvictionPlan& plan, Nanos now) {
+  if (!on_) return;
+  const uint64_t batch = BatchClock::at(now);
+  size_t place = 0;
+  for (const wire::Verdict& verdict : plan.verdicts) {
+    const uint64_t hash = stripes_.hash(verdict.key);
+    const LockedStripe stripe = stripes_.lock(hash);
+    stripe->find_if(hash, [&](uint32_t id) {
+      if (stripe->entry(id).key == verdict.key) judge(stripe, id, verdict.wanted, batch, place);
+      return false;
+    });
+    place = std::min<size_t>(place + 1, kBatchBlocksMax - 1);
+  }
+  const auto before = [&](Nanos age) { return BatchClock::at(now, age) << kDepthBits; };
+  overdue_before_[kLoose].store(before(plan.horizon), std::memory_order_relaxed);
+  overdue_before_[kJudged].store(before(later(kRelayDelay, plan.oldest)),
+                                 std::memory_order_relaxed);
+  until_.store(plan.in_force ? batch + kPlanLife : 0, std::memory_order_relaxed);
+}
+
+void PlannedOrder::judge(const LockedStripe& stripe, uint32_t id, bool wanted, uint64_t batch,
+                         size_t place) {
+  const uint64_t used = order_.stamp_of(stripe, id) >> kDepthBits;
+  const Exemption exemption = marks_[stripe][id].exemption;
+  if (exemption == Exemption::kUnchained ||
+      (exemption == Exemption::kHandover && used + kHandoverLife > batch))
+    return;
+  set_unwanted(stripe, id, !wanted);
+  order_.move(stripe, id, kJudged, used + kRecent > batch ? 0 : make_stamp(batch, place));
+}
+
+// ---- who goes ----------------------------------------------------------------------------------
+
+PlannedOrder::Overdue PlannedOrder::overdue() const {
+  Overdue oldest;
+  for (SizeClass size_class = 0; size_class <= kLargeClass; ++size_class) {
+    if (!order_.has_blocks(size_class)) continue;
+    for (const unsigned list : {kLoose, kJudged}) {
+      const EvictionOrder::Victim first = order_.oldest_in(size_class, list);
+      if (first.stamp < std::min(oldest.victim.stamp, overdue_before_[list].load()))
+        oldest = {size_class, first};
+    }
+  }
+  return oldest;
+}
+
+bool PlannedOrder::decides() const {
+  return in_force(clock_.current()) && oldest_overdue() > order_.oldest_stamp();
+}
+
+std::optional<LockedEntry> PlannedOrder::next_victim() {
+  for (Overdue next = overdue(); next.victim.stamp != kNoStamp; next = overdue()) {
+    LockedStripe stripe = stripes_.lock_number(next.victim.stripe);
+    const uint32_t id = order_.confirm(stripe, next.size_class, next.victim);
+    if (id != kNotHere) return LockedEntry{std::move(stripe), id};
+  }
+  while (true) {
+    std::unique_lock lock(mutex_);
+    if (queue_.empty()) return std::nullopt;
+    const EntryRef ref = queue_.front();
+    queue_.pop_front();
+    lock.unlock();
+    LockedEntry found = stripes_.lock_entry(ref);
+    Mark& mark = marks_[found.stripe][found.id];
+    mark.queued = false;
+    if (!mark.unwanted) continue;
+    set_unwanted(found.stripe, found.id, false);
+    if (!found.stripe->entry(found.id).busy()) return found;
+    make_loose(found.stripe, found.id);
+  }
+}
+
+std::string PlannedOrder::audit() const {
+  if (!on_) return "";
+  uint64_t bytes = 0;
+  stripes_.for_each([&](const LockedStripe& stripe) {
+    stripe->for_each_live([&](uint32_t id, const Entry&) {
+      if (marks_[stripe][id].unwanted) bytes += shape_bytes(shape_of(stripe->header(id).length));
+    });
+  });
+  return bytes == unwanted_bytes() ? "" : "unwanted blocks are miscounted";
+}
+
+}  // namespace kvstore

@@ -1,0 +1,83 @@
+// The adaptive policy on a node of a cluster, where the leading master runs it and sends verdicts
+// (index/eviction_planner.h). A block is one of these:
+//
+//   loose     No verdict holds for it. It goes when LRU would have evicted it: it is then *overdue*.
+//   wanted    It stays however old it is. It is overdue if the master has forgotten it.
+//   unwanted  It goes when room is needed and nothing is overdue. A read makes it loose again.
+//
+// The eviction order has a list for the loose blocks and one for the others. Without a recent plan,
+// and when this order has no victim, the oldest block of both goes. With another policy every call
+// returns at once.
+// Threads: any. Its mutex is taken inside a stripe's.
+#pragma once
+
+#include <deque>
+
+#include "node/batch_clock.h"
+#include "node/eviction_order.h"
+#include "transfer/batches.h"
+#include "wire/wire_eviction.h"
+
+namespace kvstore {
+
+// Why a block stays loose whatever the master says.
+enum class Exemption : uint8_t {
+  kNone,
+  kUnchained,  // No chain decides about its use.
+  kHandover,   // It waits for its first read, for a minute at most.
+};
+
+class PlannedOrder {
+ public:
+  PlannedOrder(bool on, const Stripes& stripes, const BatchClock& clock, EvictionOrder& order)
+      : on_(on), stripes_(stripes), clock_(clock), order_(order) {}
+  bool on() const { return on_; }
+
+  // ---- what the table calls
+  void insert(const LockedStripe& stripe, uint32_t id, Exemption exemption);
+  void erase(const LockedStripe& stripe, uint32_t id);
+  void read(const LockedStripe& stripe, uint32_t id);
+
+  // REQUIRES (both): no stripe is locked.
+  void hand_over(KeySpan keys, const Namespace& space);  // A prefill engine has used them.
+  void apply(const wire::EvictionPlan& plan, Nanos now);
+
+  // ---- who goes
+  bool in_force(uint64_t batch) const { return batch < until_.load(std::memory_order_relaxed); }
+  // Whether the plan changes who goes next. It does not while the oldest block is overdue.
+  bool decides() const;
+  Stamp oldest_overdue() const { return overdue().victim.stamp; }  // or kNoStamp
+  Stamp horizon() const { return overdue_before_[kLoose].load(std::memory_order_relaxed); }
+  uint64_t unwanted_bytes() const { return unwanted_bytes_.load(std::memory_order_relaxed); }
+  std::optional<LockedEntry> next_victim();  // an idle block of any size
+  std::string audit() const;
+
+ private:
+  static constexpr unsigned kLoose = 0, kJudged = 1;  // the lists
+  struct Mark {
+    Exemption exemption : 2 = Exemption::kNone;
+    bool unwanted : 1 = false;
+    bool queued : 1 = false;  // Its entry is in the queue, perhaps from an earlier block.
+  };
+  struct Overdue {
+    SizeClass size_class = 0;
+    EvictionOrder::Victim victim;
+  };
+  Overdue overdue() const;
+  void judge(const LockedStripe& stripe, uint32_t id, bool wanted, uint64_t batch, size_t place);
+  void make_loose(const LockedStripe& stripe, uint32_t id);
+  void set_unwanted(const LockedStripe& stripe, uint32_t id, bool unwanted);
+
+  const bool on_;
+  const Stripes& stripes_;
+  const BatchClock& clock_;
+  EvictionOrder& order_;
+  PerStripe<std::vector<Mark>> marks_;                  // by id
+  std::atomic<uint64_t> until_{0};                      // the batch at which the last plan ends
+  std::array<std::atomic<Stamp>, 2> overdue_before_{};  // by list
+  std::atomic<uint64_t> unwanted_bytes_{0};
+  std::mutex mutex_;
+  std::deque<EntryRef> queue_;  // of the unwanted blocks; guarded by mutex_
+};
+
+}  // namespace kvstore

@@ -1,0 +1,154 @@
+"""The policy adaptive in a cluster: the leading master names the victims, and the nodes evict."""
+
+import itertools
+import time
+
+import numpy as np
+import pytest
+from nodes import until
+from pool import Pool
+from prompts import SHARD_BYTES, Ranks, agents
+from test_standby import Replicated
+
+import kvstore
+
+NODES = 4  # of 2 MiB, which together hold 480 blocks of two shards beside their reserves
+AGENTS, PROMPT_BLOCKS = 16, 50
+FRESH = 10**9  # ids that no agent has
+
+
+@pytest.fixture
+def pool(tmp_path):
+    with Pool(tmp_path) as running:
+        yield running
+
+
+def engine(pool, address=""):
+    return Ranks([pool.store(address, spec=spec) for spec in Ranks.SPECS])
+
+
+def start(pool, policies=("adaptive",) * NODES):
+    """Returns the nodes once the master answers matches from its index."""
+    nodes = [pool.node("", 2, policy=policy) for policy in policies]
+    time.sleep(3)
+    return nodes
+
+
+def run_agents(serve, turns=16):
+    """They need twice the cluster's room. Returns the hit ratio of the later half."""
+    trace = agents(AGENTS, PROMPT_BLOCKS, turns)
+    hits = [serve(request.hash_ids) for request in trace][len(trace) // 2 :]
+    return sum(hits) / sum(len(request.hash_ids) for request in trace[len(trace) // 2 :])
+
+
+def prompt(number, blocks=20):
+    return range(FRESH + number * 1000, FRESH + number * 1000 + blocks)
+
+
+def assert_consistent(pool):
+    store = pool.store()
+    assert store.settle()
+    store.audit()
+
+
+@pytest.mark.parametrize(("policy", "least", "most"), [("lru", 0, 0.1), ("adaptive", 0.25, 1)])
+def test_agents_that_do_not_fit_hit(pool, policy, least, most):
+    start(pool, [policy] * NODES)
+    assert least <= run_agents(engine(pool).serve) <= most
+    assert_consistent(pool)
+
+
+def test_a_request_that_a_router_matches_first_counts_once(pool):
+    start(pool)
+    ranks = engine(pool)
+
+    def serve(ids):
+        ranks.match(ids)
+        ranks.match(ids, skip=10)
+        return ranks.serve(ids)
+
+    assert run_agents(serve) > 0.25
+
+
+def test_nodes_with_lru_keep_their_share_of_the_puts(pool):
+    nodes = start(pool, ["adaptive", "adaptive", "adaptive", "lru"])
+    run_agents(engine(pool).serve, 8)
+    evictions = [pool.store(node.address).usage().evictions for node in nodes]
+    assert min(evictions) > sum(evictions) / 40
+
+
+def test_a_handover_stays_until_it_is_read(pool):
+    start(pool)
+    prefill, decode = engine(pool), engine(pool)
+    for store in prefill.stores:
+        store.begin_handovers()
+    run_agents(decode.serve, 10)
+    for number in range(6):  # The policy has learned that new prompts are the first to go.
+        prefill.serve(prompt(number))
+        decode.serve(prompt(100 + number, 60))
+        assert decode.serve(prompt(number)) == len(prompt(number))
+    assert_consistent(pool)
+
+
+def test_objects_without_a_chain_go_as_by_lru_also_if_they_are_matched(pool):
+    start(pool)
+    ranks = engine(pool)
+    run_agents(ranks.serve, 10)
+    store, (objects, _) = ranks.stores[0], ranks.keys(prompt(0, 4096))
+    for first in range(0, len(objects), 8):
+        some = objects[first : first + 8]
+        store.match_prefix(some)
+        assert store.put(some, ranks.shards_of(some), chain=False).ok
+        assert store.get(objects[:1], np.empty((1, SHARD_BYTES), np.uint8)).ok
+        assert store.exists(objects[max(0, first - 64) : first + 8]).all()
+    assert not store.exists(objects[1:1024]).any()
+    assert_consistent(pool)
+
+
+def test_blocks_that_a_dead_master_wanted_go_in_the_end(pool):
+    start(pool)
+    ranks = engine(pool)
+    run_agents(ranks.serve, 10)
+    kept = [request.hash_ids for request in agents(AGENTS, PROMPT_BLOCKS, 1)]
+    assert any(ranks.match(ids) for ids in kept)
+    pool.master.kill()
+    pool.master.start()
+    until(lambda: len(pool.states()) == NODES)
+    ranks, numbers = engine(pool), itertools.count()
+
+    def all_gone():
+        ranks.serve(prompt(next(numbers)))
+        return not any(ranks.stores[0].exists(ranks.keys(ids)[0]).any() for ids in kept)
+
+    until(all_gone, 60)
+    assert_consistent(pool)
+
+
+def test_a_pinned_block_stays_although_it_is_unwanted(pool):
+    start(pool)
+    ranks = engine(pool)
+    ranks.serve(prompt(0))
+    keys = ranks.keys(prompt(0))[0]
+    assert ranks.stores[0].pin(keys) == len(keys)
+    run_agents(ranks.serve, 6)
+    assert ranks.stores[0].exists(keys).all()
+    assert ranks.stores[0].unpin(keys) == len(keys)
+    assert_consistent(pool)
+
+
+@pytest.mark.long
+def test_the_leader_learns_from_the_matches_of_a_standby(tmp_path):
+    with Replicated(tmp_path, 2) as cluster:
+        for _ in range(NODES):
+            cluster.node("", 2)
+        (standby,) = set(cluster.masters) - {cluster.leader()}
+        time.sleep(3)
+        options = {"timeout_s": 10, "match_timeout_s": 2}
+        stores = [kvstore.connect(standby.address, spec, **options) for spec in Ranks.SPECS]
+        ranks = Ranks([cluster.enter_context(store) for store in stores])
+
+        def serve(ids):  # A standby passes its matches on twice a second.
+            time.sleep(0.25)
+            return ranks.serve(ids)
+
+        assert run_agents(serve) > 0.2
