@@ -46,7 +46,10 @@ std::vector<wire::Prompt> EvictionPlanner::take_prompts() {
   return prompts;
 }
 
+// A router, an engine and its ranks match the same request before it is put. That is no reuse, so
+// a prompt counts once among those that have waited together, and not while its end is awaited.
 void EvictionPlanner::take_matches() {
+  std::unordered_set<uint64_t> ends;
   for (size_t keys = 0; keys < kKeysPerExchange;) {
     std::unique_lock lock(queue_mutex_);
     if (queue_.empty()) return;
@@ -54,8 +57,12 @@ void EvictionPlanner::take_matches() {
     queue_.pop_front();
     num_queued_ -= next.prompt.keys.size();
     lock.unlock();
-    keys += next.prompt.keys.size();
-    enter(next.prompt.keys, next.time);
+    const std::span<const BlockKey> chain = next.prompt.keys;
+    const uint64_t end = name_of(chain.back());
+    if (!ends.insert(end).second) continue;
+    keys += chain.size();
+    if (!plan_->ids.contains(end) || !index_.locate(chain.last(1), true).empty())
+      enter(chain, next.time);
   }
 }
 
@@ -68,9 +75,6 @@ uint64_t EvictionPlanner::name_of(const BlockKey& key) const {
 // To the policy a match is a read of the known blocks, and a put of the rest.
 void EvictionPlanner::enter(std::span<const BlockKey> chain, Nanos time) {
   Plan& plan = *plan_;
-  // A router, an engine and its ranks match the same request before it is put. That is no reuse.
-  if (plan.ids.contains(name_of(chain.back())) && index_.locate(chain.last(1), true).empty())
-    return;
   std::vector<ChainLink> links;
   links.reserve(chain.size());
   size_t known = 0;

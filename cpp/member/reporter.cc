@@ -44,6 +44,11 @@ std::vector<wire::Report> messages_of(const std::vector<StripeChanges>& reports)
   return messages;
 }
 
+uint8_t policy_in_use(Node& node) {
+  const bool by_lru = node.policy() == PolicyKind::kAdaptive && !node.blocks().planned.on();
+  return static_cast<uint8_t>(by_lru ? PolicyKind::kLru : node.policy());
+}
+
 }  // namespace
 
 Reporter::Reporter(const Options& options, Orders& orders, size_t index, Address master)
@@ -145,7 +150,7 @@ void Reporter::leave(Link& link, uint32_t number) {
   last.state = state(number);
   last.revocations_seen = revocations_seen_;
   last.copies.drain = drain_reported_;
-  last.policy = static_cast<uint8_t>(node_.policy());
+  last.policy = policy_in_use(node_);
   last.restart.away_for = node_.away_for();
   last.leaves = node_.ssd() == nullptr && node_.away_for() == 0;
   for (uint32_t stripe = 0; !last.leaves && stripe < kStripes; ++stripe)
@@ -213,7 +218,7 @@ bool Reporter::report(Link& link, uint32_t number, std::string* error) {
       add_room(&message);
       message.revocations_seen = revocations_seen_;
       message.restart = restart;
-      message.policy = static_cast<uint8_t>(node_.policy());
+      message.policy = policy_in_use(node_);
       message.node = number;
       message.state = state(number);
       message.counts = counts_;

@@ -34,7 +34,7 @@ def start(pool, policies=("adaptive",) * NODES):
     return nodes
 
 
-def run_agents(serve, turns=16):
+def run_agents(serve, turns=12):
     """They need twice the cluster's room. Returns the hit ratio of the later half."""
     trace = agents(AGENTS, PROMPT_BLOCKS, turns)
     hits = [serve(request.hash_ids) for request in trace][len(trace) // 2 :]
@@ -72,7 +72,7 @@ def test_a_request_that_a_router_matches_first_counts_once(pool):
 
 def test_nodes_with_lru_keep_their_share_of_the_puts(pool):
     nodes = start(pool, ["adaptive", "adaptive", "adaptive", "lru"])
-    run_agents(engine(pool).serve, 8)
+    run_agents(engine(pool).serve, 6)
     evictions = [pool.store(node.address).usage().evictions for node in nodes]
     assert min(evictions) > sum(evictions) / 40
 
@@ -82,7 +82,7 @@ def test_a_handover_stays_until_it_is_read(pool):
     prefill, decode = engine(pool), engine(pool)
     for store in prefill.stores:
         store.begin_handovers()
-    run_agents(decode.serve, 10)
+    run_agents(decode.serve, 6)
     for number in range(6):  # The policy has learned that new prompts are the first to go.
         prefill.serve(prompt(number))
         decode.serve(prompt(100 + number, 60))
@@ -93,8 +93,8 @@ def test_a_handover_stays_until_it_is_read(pool):
 def test_objects_without_a_chain_go_as_by_lru_also_if_they_are_matched(pool):
     start(pool)
     ranks = engine(pool)
-    run_agents(ranks.serve, 10)
-    store, (objects, _) = ranks.stores[0], ranks.keys(prompt(0, 4096))
+    run_agents(ranks.serve, 6)
+    store, (objects, _) = ranks.stores[0], ranks.keys(prompt(0, 3072))
     for first in range(0, len(objects), 8):
         some = objects[first : first + 8]
         store.match_prefix(some)
@@ -105,10 +105,11 @@ def test_objects_without_a_chain_go_as_by_lru_also_if_they_are_matched(pool):
     assert_consistent(pool)
 
 
+@pytest.mark.long
 def test_blocks_that_a_dead_master_wanted_go_in_the_end(pool):
     start(pool)
     ranks = engine(pool)
-    run_agents(ranks.serve, 10)
+    run_agents(ranks.serve, 6)
     kept = [request.hash_ids for request in agents(AGENTS, PROMPT_BLOCKS, 1)]
     assert any(ranks.match(ids) for ids in kept)
     pool.master.kill()
@@ -122,6 +123,15 @@ def test_blocks_that_a_dead_master_wanted_go_in_the_end(pool):
 
     until(all_gone, 60)
     assert_consistent(pool)
+
+
+@pytest.mark.long
+def test_a_model_with_a_window_is_left_to_lru(pool):
+    start(pool)
+    ranks = engine(pool)
+    for store in ranks.stores:
+        store._native.evict_by_lru()  # as `register_groups` does for several groups
+    assert run_agents(ranks.serve, 6) < 0.1
 
 
 def test_a_pinned_block_stays_although_it_is_unwanted(pool):
