@@ -9,6 +9,7 @@ next belong to another. Threads: any.
 from __future__ import annotations
 
 import functools
+import itertools
 from collections.abc import Hashable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
@@ -41,14 +42,42 @@ class _Share:
 
 
 class _GroupPages:
-    """One group's memory on this rank, and where each writer's shards go in it."""
+    """One group's memory on this rank, and where each writer's shards go in it.
+
+    The rank holds all of the group's layers, or one run of them. Layers follow each other in a
+    block, so such a run is one range of its bytes.
+    """
 
     def __init__(self, group: KVGroup, layers: Any, rank: int, size: int, part_bytes: int) -> None:
-        self._group, self._rank, self._size, self._part_bytes = group, rank, size, part_bytes
-        self._form = group.block_spec(size)
+        self._rank, self._size, self._part_bytes = rank, size, part_bytes
+        self._before = self._after = 0  # layers that this rank does not hold
+        if isinstance(layers, list | tuple) and any(layer is None for layer in layers):
+            held = _held_run(group, layers)
+            self._before, self._after = held.start, len(layers) - held.stop
+            group = replace(
+                group,
+                layers=group.layers and len(held),
+                block_bytes=group.block_bytes // len(layers) * len(held),
+            )
+            layers = layers[held.start : held.stop]
+        self._group, self._form = group, group.block_spec(size)
         self._views = layer_views(self._form, layers)
         self.pages = describe_pages(self._form, self._views)
-        self._shares = {size: [_Share(rank, self.pages, None)]}
+        self._shares = {size: [_Share(rank, self.pages, self._layer_range(size))]}
+
+    @property
+    def whole(self) -> bool:
+        return not (self._before or self._after)
+
+    def _layer_range(self, writers: int) -> tuple[int, int, int] | None:
+        """Where this rank's layers are in the block of one rank of such a writer."""
+        if self.whole:
+            return None
+        held_bytes = self._group.block_spec(writers).block_bytes
+        assert held_bytes is not None  # a group's blocks have a size
+        layer_bytes = held_bytes // len(self._views)
+        first = self._before * layer_bytes
+        return first, held_bytes, first + held_bytes + self._after * layer_bytes
 
     @functools.cached_property
     def bands(self) -> list[Band]:
@@ -78,11 +107,34 @@ class _GroupPages:
                 [array[:, wanted] if len(arrays) > 1 else array[:, :, wanted] for array in arrays]
                 for arrays in self._views
             ]
-            pages = describe_pages(replace(self._group, kv_heads=high - low).block_spec(1), views)
-            first, count = low - shard * theirs, high - low
-            strided = (first * head_bytes, count * head_bytes, theirs * head_bytes)
-            rank = shard * copies + self._rank % copies
-            yield _Share(rank, pages, strided if count < theirs else None)
+            rank, layer_range = shard * copies + self._rank % copies, self._layer_range(writers)
+            first, count, stride = (
+                n * head_bytes for n in (low - shard * theirs, high - low, theirs)
+            )
+            if count == stride or layer_range is None:
+                form = replace(self._group, kv_heads=high - low).block_spec(1)
+                strided = layer_range if count == stride else (first, count, stride)
+                yield _Share(rank, describe_pages(form, views), strided)
+                continue
+            # A strided read goes on to the block's end, so each K and V needs a read of its own.
+            start, _, block_bytes = layer_range
+            halves = [a if len(a) > 1 else [a[0][:, 0], a[0][:, 1]] for a in views]
+            for number, half in enumerate(itertools.chain.from_iterable(halves)):
+                pages = _core.Pages([[half]], count, self._form.dtype)
+                yield _Share(rank, pages, (start + number * stride + first, count, block_bytes))
+
+
+def _held_run(group: KVGroup, layers: Sequence[Any]) -> range:
+    """The numbers of the layers that are not None. Raises InvalidArgument."""
+    held = [number for number, layer in enumerate(layers) if layer is not None]
+    if not held or held[-1] - held[0] >= len(held):
+        raise InvalidArgument(f"layers {held} of a group are given; pass one run without a gap")
+    if group.layers not in (0, len(layers)) or group.block_bytes % len(layers):
+        raise InvalidArgument(
+            f"{len(layers)} equal layers do not make a block of this group; pass a view or None "
+            "for each of its layers"
+        )
+    return range(held[0], held[-1] + 1)
 
 
 class GroupCache(PageTransfers):
@@ -101,8 +153,11 @@ class GroupCache(PageTransfers):
         transfers: Transfers,
         timeout_s: float,
         layers: Mapping[int, Any],
+        beside: GroupCache | None = None,
     ) -> None:
         super().__init__(native, transfers, timeout_s)
+        if beside is not None:
+            self._join(beside)
         if not isinstance(layers, Mapping):
             raise InvalidArgument(
                 f"layers are {type(layers).__name__}; pass a dict: group number to its layers"
@@ -178,6 +233,7 @@ class GroupCache(PageTransfers):
         recent: list[_Put] = []
         for span, numbers in self._own(spans, len(chain)):
             group, size = self._keys.groups[span.group], self._keys.own_size(span.group)
+            self._check_whole(span.group)
             if spec.rank >= size:
                 continue
             (row,) = self._keys.of(chain, span.group, [spec.rank], size)
@@ -228,6 +284,7 @@ class GroupCache(PageTransfers):
         chain, _, _ = resolve_keys(self._keys.spec, keys)
         gets = []
         for span, numbers in self._own(spans, len(chain)):
+            self._check_whole(span.group)
             size = self._keys.own_size(span.group)
             if set(span.writers) - {size}:
                 raise InvalidArgument("blocks of another number of ranks come whole; use load()")
@@ -255,6 +312,12 @@ class GroupCache(PageTransfers):
                 )
             if span.group in self._held and len(numbers):
                 yield span, numbers
+
+    def _check_whole(self, group: int) -> None:
+        if not self._held[group].whole:
+            raise InvalidArgument(
+                f"this worker holds only some layers of group {group}, so only load() takes it"
+            )
 
     def _checked(self, group: int) -> int:
         return check_int("a group's number", group, 0, len(self._keys.groups) - 1)

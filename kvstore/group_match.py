@@ -7,6 +7,8 @@ Writers of other tensor-parallel sizes are looked for in the same message, by th
 group. If one of them has more, a second message asks about all its ranks and groups, and later
 matches ask so from the start.
 
+With `gaps`, blocks after a missing one are found too, since another namespace may have that one.
+
 A long prompt on many ranks would need hundreds of thousands of keys for its windows. Then these are
 asked in a message of their own, only about the last thousands of tokens of the full groups' prefix.
 """
@@ -59,6 +61,10 @@ class GroupMatch:
         self._writers = writers  # of each group and block, a size with all its shards, or 0
         self.answered = answered
         self.disk_tokens = 0
+
+    def writers(self, group: int) -> npt.NDArray[np.uint16]:
+        """For each of the group's blocks, a tensor-parallel size that holds it whole, or 0."""
+        return self._writers[group]
 
     def longest(self, *, computed: int = 0, limit: int | None = None, lookahead: int = 0) -> int:
         """The most tokens, counted from the first, that every group can serve; 0 if that is no
@@ -158,9 +164,14 @@ class PendingMatch:
     """A match over groups in the background. Made by `Store.match_groups_async`; one thread."""
 
     def __init__(
-        self, matcher: GroupMatcher, chain: KeyArray, store: _Store, again: bool = False
+        self,
+        matcher: GroupMatcher,
+        chain: KeyArray,
+        store: _Store,
+        again: bool = False,
+        gaps: bool = False,
     ) -> None:
-        self._matcher, self._chain, self._store = matcher, chain, store
+        self._matcher, self._chain, self._store, self._gaps = matcher, chain, store, gaps
         keys, recent = matcher.keys, matcher.recent_sizes
         tokens = len(chain) * keys.spec.block_tokens
         self._writers = [np.zeros(tokens // g.block_tokens, np.uint16) for g in keys.groups]
@@ -177,7 +188,7 @@ class PendingMatch:
         own = [
             _Question(group, keys.own_size(group))
             for group in range(len(keys.groups))
-            if group != keys.primary or self._leading is None
+            if group != keys.primary or self._leading is None or gaps
         ]
         # Of a long prompt, windows and states are asked last, and only about this many tokens.
         count = sum(q.ranks * len(self._writers[q.group]) for q in own if self._can_wait(q))
@@ -225,7 +236,10 @@ class PendingMatch:
     def _ask_about_tails(self) -> None:
         """Asks the waiting groups about the blocks before the end of the primary group's prefix."""
         keys, held = self._matcher.keys, self._writers[self._matcher.keys.primary]
-        blocks = len(held) if held.all() else int((held == 0).argmax())
+        if self._gaps:
+            blocks = int(np.flatnonzero(held).max(initial=-1)) + 1
+        else:
+            blocks = len(held) if held.all() else int((held == 0).argmax())
         end = blocks * keys.groups[keys.primary].block_tokens
         start = max(0, end - max(self._tail_tokens or 0, 2 * keys.unit))
         questions, self._waiting = self._waiting, []

@@ -110,6 +110,11 @@ class PageTransfers:
         self._layer_reserves = ThreadPoolExecutor(1, "kvstore-reserve")
         self._layer_loads = ThreadPoolExecutor(1, "kvstore-load")
 
+    def _join(self, other: PageTransfers) -> None:
+        """From now on both follow the same transfers. This one must have had none yet."""
+        self._lock, self._under_way = other._lock, other._under_way
+        self._layer_wise = other._layer_wise
+
     def _start_save(
         self,
         tag: Hashable,
@@ -247,7 +252,7 @@ class PageTransfers:
         with self._lock:
             unfinished = {(t.loads, t.tag) for t in self._under_way if not t.done()}
             ended = [t for t in self._under_way if (t.loads, t.tag) not in unfinished]
-            self._under_way = [t for t in self._under_way if (t.loads, t.tag) in unfinished]
+            self._under_way[:] = [t for t in self._under_way if (t.loads, t.tag) in unfinished]
         drained = Drained(set(), set(), set(), set())
         loaded_bytes = saved_bytes = 0
         for transfer in ended:
@@ -284,7 +289,7 @@ class PageTransfers:
             under_way = [t for t in under_way if np.isin(t.pages, wanted).any()]
         for one in under_way:  # All go first, or other saves would get in between.
             if isinstance(one.transfer, Transfer):
-                self._native.hurry(one.transfer._native)
+                one.transfer._transfers.native.hurry(one.transfer._native)
         for one in under_way:
             assert one.transfer is not None  # it was not done
             with contextlib.suppress(Exception):  # `drain` tells of it

@@ -413,24 +413,31 @@ class Store:
         """
         return self.match_groups_async(keys).wait()
 
-    def match_groups_async(self, keys: Keys, *, again: bool = False) -> PendingMatch:
+    def match_groups_async(
+        self, keys: Keys, *, again: bool = False, gaps: bool = False
+    ) -> PendingMatch:
         """`match_groups` in the background. With `again` the request was matched before, and the
-        store does not count it a second time.
+        store does not count it a second time. With `gaps` it also finds blocks after a missing one.
         """
-        return PendingMatch(self._matcher, self._resolve(keys)[0], self, again)
+        return PendingMatch(self._matcher, self._resolve(keys)[0], self, again, gaps)
 
     @functools.cached_property
     def _matcher(self) -> GroupMatcher:
         return GroupMatcher(GroupKeys(self.spec))
 
-    def register_groups(self, layers: Mapping[int, Any]) -> GroupCache:
+    def register_groups(
+        self, layers: Mapping[int, Any], *, beside: GroupCache | None = None
+    ) -> GroupCache:
         """An engine's paged KV memory with several groups over one pool of pages.
 
         layers: by the number of each group that this worker holds, its layers as `register_paged`
-        takes them. Raises InvalidArgument, SpecMismatch.
+        takes them. A worker that only loads may hold one run of a group's equally large layers,
+        and gives None for the others.
+        beside: another store's cache over the same pages. `fence` and `drain` of either cover both.
+        Raises InvalidArgument, SpecMismatch.
         """
-        timeout_s = self.options.timeout_s
-        return GroupCache(GroupKeys(self.spec), self._native, self._transfers, timeout_s, layers)
+        keys, timeout_s = GroupKeys(self.spec), self.options.timeout_s
+        return GroupCache(keys, self._native, self._transfers, timeout_s, layers, beside)
 
     # ---- one by one
 

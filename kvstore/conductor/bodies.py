@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any, Final
 
@@ -123,20 +124,24 @@ def object_of(answer: bytes) -> Body:
     return found if isinstance(found, dict) else {}
 
 
-def why_useless(params: Body | None, namespace: bytes | None) -> str:
-    """Why an engine of this namespace will get no KV by an announcement; empty if it may.
-    `namespace` is None if the engine has not said, and empty if it shares no blocks."""
+def why_useless(params: Body | None, readable: Sequence[bytes]) -> str:
+    """Why an engine that loads from these namespaces will get no KV by an announcement; empty if it
+    may. There are none if the engine has not said; the first is empty if it shares no blocks."""
     if params is None:
         return "does it have the kvstore connector?"
     if "remote_block_ids" in params:  # another connector hands it over, such as NIXL
         return ""
     if trouble := params.get("kvstore_trouble"):
         return str(trouble)[:200]
-    if namespace is None or params.get("kvstore_namespace", namespace.hex()) == namespace.hex():
+    names = [namespace.hex() for namespace in readable]
+    if not names or params.get("kvstore_namespace", names[0]) in names:
         return ""
-    if not namespace:
+    if not names[0]:
         return "the decode engine has a private node, or weights that may have changed"
-    return "its namespace is not the decode engine's; compare their first log lines"
+    return (
+        "its namespace is not the decode engine's; compare their first log lines. If their "
+        'pipeline stages differ, name both splits in "pipeline_splits"'
+    )
 
 
 def for_decode(text: bytes, params: Body) -> bytes:

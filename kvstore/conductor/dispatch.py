@@ -130,7 +130,8 @@ class Dispatcher:
         if decision.route.source is None or self.holders is None or engine.identity is None:
             return
         if held.beside.get(engine.identity, held.anywhere) < held.anywhere:
-            self.holders.replicate(engine.identity, context.prompt.tokens[: held.anywhere])
+            engines = [each.identity for each in context.engines]
+            self.holders.replicate(engine.identity, engines, context.prompt.tokens[: held.anywhere])
 
     async def _prefill(
         self, context: RequestContext, decision: Decision, engine: Engine, decode: Engine
@@ -162,8 +163,8 @@ class Dispatcher:
             self._first_token(context, engine, flight)
         context.prefill_tokens = flight.tokens - flight.cached
         self._figures.more["disaggregated"] += 1
-        if why := bodies.why_useless(context.transfer_params, decode.namespace):
-            engine.failed_handover_s[path, decode.namespace] = self._clock()
+        if why := bodies.why_useless(context.transfer_params, decode.readable):
+            engine.failed_handover_s[path, decode.readable] = self._clock()
             self._warn(engine, f"a prefill engine hands no KV over, and is seldom asked: {why}")
 
     def _warn(self, engine: Engine, message: str) -> None:

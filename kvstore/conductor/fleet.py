@@ -68,8 +68,8 @@ class Engine:
     passed_s: float = math.inf  # when it last passed a probe
     sent_s: float = -math.inf  # when it last got a request
     generating_s: float = -math.inf  # when its count of tokens was last seen to have risen
-    # When its last prefill was in vain, by the request's path and the decode engine's namespace.
-    failed_handover_s: dict[tuple[str, bytes | None], float] = field(default_factory=dict)
+    # When its last prefill was in vain, by the request's path and the decode engine's namespaces.
+    failed_handover_s: dict[tuple[str, tuple[bytes, ...]], float] = field(default_factory=dict)
     warned_s: float = -math.inf  # when the log last said that its prefills are of no use
     done: int = 0  # requests
     failed: int = 0
@@ -85,9 +85,9 @@ class Engine:
         return self.metrics.identity
 
     @property
-    def namespace(self) -> bytes | None:
-        """None if it has not said; empty if it shares no blocks."""
-        return self.identity.namespace if self.identity else None
+    def readable(self) -> tuple[bytes, ...]:
+        """The namespaces that it loads from, as `Identity` has them; none if it has not said."""
+        return self.identity.readable if self.identity else ()
 
     def adapter_of(self, model: str) -> str:
         """The model that this one adapts here; empty if it is none's adapter."""

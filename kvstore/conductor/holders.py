@@ -133,7 +133,7 @@ class Holders:
         """What the master knows of a prompt in these engines' namespaces; perhaps nothing."""
         if not self._nodes:
             return Held()
-        known = {each for each in engines if each and each.namespace in self._specs}
+        known = {each for each in engines if each and self._sources(each, engines)}
         if not any(each and each.namespace for each in engines):
             self._tell(
                 "no engine names a namespace, routing by history. Engines need the kvstore "
@@ -142,10 +142,12 @@ class Holders:
         if not known:  # the master hears of a namespace with its first block
             return Held()
         self._name_strays(known)
-        kinds = {(each.namespace, each.groups[:1]): each for each in known}
+        sources = {each: self._sources(each, engines) for each in known}
+        kind_of = {e: tuple((s.namespace, s.groups[:1]) for s in sources[e]) for e in known}
+        kinds = {kind_of[each]: sources[each] for each in known}
         stub = self._masters.stub
         try:
-            found = await asyncio.gather(*(self._match(stub, e, tokens) for e in kinds.values()))
+            found = await asyncio.gather(*(self._match(stub, s, tokens) for s in kinds.values()))
         except TROUBLE as error:
             self._lose(stub, error)
         if stub is not self._masters.stub:  # Each master numbers the nodes in its own way.
@@ -153,18 +155,29 @@ class Holders:
         self._tell("")
         runs = dict(zip(kinds, found, strict=True))
         beside = {
-            each: max(runs[each.namespace, each.groups[:1]].get(node.number, 0) for node in nodes)
+            each: max(runs[kind_of[each]].get(node.number, 0) for node in nodes)
             for each in known
             if (nodes := self._nodes_of(each))
         }
         return Held(beside, min(max(each.values(), default=0) for each in found))
 
-    def replicate(self, engine: Identity, tokens: Any) -> None:
-        """Has this prefix copied to the engine's node, in the background."""
-        node = self.node_of(engine)
-        if not node or engine.namespace not in self._specs:
+    def _sources(self, engine: Identity, engines: Sequence[Identity | None]) -> list[Identity]:
+        """For each known namespace that it loads from, who stores blocks there. Where none of these
+        engines does, the primary group is taken to be like its own."""
+        writers = {each.namespace: each for each in (*engines, engine) if each}
+        return [
+            writers.get(name) or Identity(name, "", "", engine.groups[:1])
+            for name in engine.readable
+            if name in self._specs
+        ]
+
+    def replicate(self, engine: Identity, engines: Sequence[Identity | None], tokens: Any) -> None:
+        """Has this prefix copied to the node of one of these engines, in the background."""
+        node, sources = self.node_of(engine), self._sources(engine, engines)
+        if not node or not sources:
             return
-        chains = [row.tobytes() for group in self._keys(engine, tokens) for row in group]
+        groups = [group for source in sources for group in self._keys(source, tokens)]
+        chains = [row.tobytes() for group in groups for row in group]
         name = node, chains[0][-32:]
         if chains[0] and name not in self._replicating and len(self._replicating) < REPLICATING_MAX:
             task = asyncio.ensure_future(self._replicate(chains, node))
@@ -203,14 +216,25 @@ class Holders:
             )
         return found
 
-    async def _match(self, stub: Any, engine: Identity, tokens: Any) -> dict[int, int]:
-        """Leading tokens by the number of each node."""
-        if engine.namespace not in self._specs:  # A look has just ended.
+    async def _match(self, stub: Any, sources: Sequence[Identity], tokens: Any) -> dict[int, int]:
+        """Leading tokens by the number of each node. A chain may alternate between the sources."""
+        sources = [
+            each for each in sources if each.namespace in self._specs
+        ]  # A look may have ended.
+        if not sources:
             return {}
-        size = self._groups(engine)[0][1]
-        asked = pb.MatchPrefixRequest(keys=self._keys(engine, tokens, primary=True)[0].tobytes())
-        answer = await stub.MatchPrefix(asked, **self._within(ANSWER_S))
-        return {run.node: run.blocks * size for run in answer.runs}
+        size, within = self._groups(sources[0])[0][1], self._within(ANSWER_S)
+        chains = [
+            self._keys(each, tokens, primary=True)[0].tobytes()
+            for each in sources
+            if self._groups(each)[0][1] == size
+        ]
+        if len(chains) == 1:
+            answer = await stub.MatchPrefix(pb.MatchPrefixRequest(keys=chains[0]), **within)
+            return {run.node: run.blocks * size for run in answer.runs}
+        asked = (stub.Locate(pb.LocateRequest(keys=keys), **within) for keys in chains)
+        runs = _leading_runs([answer.keys for answer in await asyncio.gather(*asked)])
+        return {node: blocks * size for node, blocks in runs.items()}
 
     def _nodes_of(self, engine: Identity) -> list[pb.Node]:
         if engine.node:
@@ -246,6 +270,17 @@ class Holders:
             level = "warning" if trouble else "info"
             self._log.write(level, trouble or "routing by the master's answers", {})
         self._trouble = trouble
+
+
+def _leading_runs(chains: Sequence[Any]) -> dict[int, int]:
+    """How many leading blocks each node holds, each in any of these located chains."""
+    runs: dict[int, int] = {}
+    for block, located in enumerate(zip(*chains, strict=True)):
+        going_on = {node for each in located for node in each.nodes if runs.get(node, 0) == block}
+        if not going_on:
+            break
+        runs |= dict.fromkeys(going_on, block + 1)
+    return runs
 
 
 def _readable(namespace: pb.Namespace) -> BlockSpec | None:

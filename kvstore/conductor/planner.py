@@ -76,14 +76,14 @@ class Planner:
             return decode, []
 
         def feeders_of(engine: Engine) -> list[Engine]:
-            pair = context.request.path, engine.namespace
+            pair = context.request.path, engine.readable
             since_s = now - HANDOVER_COOLDOWN_S
             return [e for e in prefill if e.failed_handover_s.get(pair, -math.inf) <= since_s]
 
         if all(feeders_of(each) == prefill for each in decode):
             return prefill, decode
         # A pair that hands no KV over computes a prompt twice, so it is seldom tried.
-        alike = [each for each in decode if each.namespace == decode[0].namespace]
+        alike = [each for each in decode if each.readable == decode[0].readable]
         return (feeders, alike) if (feeders := feeders_of(alike[0])) else (alike, [])
 
     def why_never(self, prompt: ParsedPrompt, cached: int = 0) -> str:

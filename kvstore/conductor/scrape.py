@@ -14,6 +14,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from kvstore.conductor.bodies import object_of
 
 IDENTITY: Final = "vllm:kvstore_info"
+SPLITS: Final = "vllm:kvstore_splits_info"
 RUNNING: Final = ("vllm:num_requests_running", "sglang:num_running_reqs")
 WAITING: Final = ("vllm:num_requests_waiting", "sglang:num_queue_reqs")
 GENERATED: Final = ("vllm:generation_tokens_total", "sglang:generation_tokens_total")
@@ -21,7 +22,7 @@ SLEEP_STATE: Final = "vllm:engine_sleep_state"
 STARTED: Final = "process_start_time_seconds"
 _WANTED: Final = tuple(
     name.encode() + end
-    for name in (IDENTITY, SLEEP_STATE, STARTED, *RUNNING, *WAITING, *GENERATED)
+    for name in (IDENTITY, SPLITS, SLEEP_STATE, STARTED, *RUNNING, *WAITING, *GENERATED)
     for end in (b"{", b" ")
 )
 SLEEP_PAGES: Final = ("/is_sleeping", "/is_paused")  # Each answers {"its name": true or false}.
@@ -34,13 +35,20 @@ class Identity:
 
     namespace: its id. node: the address of its node, if it was given one; else that is any node on
     its `host`. groups: number, tokens of a block and shards of each KV group, the primary first;
-    empty if it has one plain group.
+    empty if it has one plain group. other_splits: the namespaces of other splits into pipeline
+    stages, from which it loads too.
     """
 
     namespace: bytes
     node: str
     host: str
     groups: tuple[tuple[int, int, int], ...]
+    other_splits: tuple[bytes, ...] = ()
+
+    @property
+    def readable(self) -> tuple[bytes, ...]:
+        """All namespaces that it loads from, its own first."""
+        return self.namespace, *self.other_splits
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,11 +80,12 @@ def read_metrics(page: bytes) -> EngineMetrics:
         families = text_string_to_metric_families(b"\n".join(lines).decode())
         samples = [sample for family in families for sample in family.samples]
         named = [each.labels for each in samples if each.name == IDENTITY and each.value]
+        splits = [each.labels for each in samples if each.name == SPLITS and each.value]
         generated = [each.value for each in samples if each.name in GENERATED]
         return EngineMetrics(
             running=int(sum(each.value for each in samples if each.name in RUNNING)),
             waiting=int(sum(each.value for each in samples if each.name in WAITING)),
-            identity=_identity(named[0]) if named else None,
+            identity=_identity(named[0] | (splits[0] if splits else {})) if named else None,
             generated=sum(generated) if generated else None,
             started_s=next((each.value for each in samples if each.name == STARTED), None),
             asleep=any(
@@ -97,7 +106,10 @@ def _identity(labels: dict[str, str]) -> Identity:
             raise ValueError(group)
         groups.append((number, tokens, shards))
     namespace = bytes.fromhex(labels.get("namespace", ""))
-    return Identity(namespace, labels.get("node", ""), labels.get("host", ""), tuple(groups))
+    others = tuple(map(bytes.fromhex, labels.get("namespaces", "").split()))
+    return Identity(
+        namespace, labels.get("node", ""), labels.get("host", ""), tuple(groups), others
+    )
 
 
 def read_models(page: bytes) -> dict[str, dict[str, Any]] | None:

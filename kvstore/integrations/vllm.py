@@ -85,7 +85,8 @@ class KvstoreConnector(KVConnectorBase_V1, SupportsHMA):
             tables = blocks.get_block_ids()
             load = self._scheduler.allocated(request, tables, num_external_tokens)
             if self._sync:  # vLLM offers them to other requests already, also if the load fails
-                self._kv_cache_manager.evict_blocks(set(tables[0][load.spans[0].first :]))
+                first = min(span.first for span in load.all_spans())
+                self._kv_cache_manager.evict_blocks(set(tables[0][first:]))
 
     def get_external_cache_hit_sources(
         self, request: Any, num_external_tokens: int

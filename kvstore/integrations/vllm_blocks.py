@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import functools
 import hashlib
-from dataclasses import dataclass
 from typing import Any, Final, NoReturn
 
 import torch
@@ -23,6 +22,7 @@ from vllm.v1.kv_cache_interface import (
 
 from kvstore import KVGroup
 from kvstore.errors import InvalidArgument
+from kvstore.integrations.splits import group_name
 
 # By exact type: a subclass has rules of its own about what a hit needs.
 _KINDS: Final = {
@@ -34,14 +34,6 @@ _KINDS: Final = {
 }
 _WITHOUT: Final = "start this engine without --kv-transfer-config"
 _TIER: Final = "use KvstoreTier with vLLM's own offloading (docs/vllm-tier.md)"
-
-
-@dataclass(frozen=True, slots=True)
-class HeldGroup:
-    """A group of the store that a worker holds, and the number of vLLM's page table for it."""
-
-    table: int
-    group: KVGroup
 
 
 # ---- what cannot be cached -----------------------------------------------------------------------
@@ -172,7 +164,7 @@ def describe(
             "layout": _opaque_layout(vllm_config, spec, next(iter(layers)), views[0]),
         }
         views = [view.view(torch.uint8) for view in views]
-    name = _digest(*layers)
+    name = group_name(list(layers))
     return KVGroup(
         kind, block_tokens=spec.block_size, window_tokens=window, name=name, **form
     ), views

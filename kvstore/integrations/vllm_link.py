@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import socket
 from collections import Counter
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
@@ -19,6 +20,7 @@ import kvstore
 from kvstore.errors import InvalidArgument, KvstoreError
 from kvstore.groups import GroupKeys
 from kvstore.integrations.private_node import PrivateNode
+from kvstore.integrations.splits import HeldGroup, Splits, groups_of_split
 from kvstore.integrations.vllm_keys import media_are_counted, weights_of
 from kvstore.integrations.vllm_options import Options
 from kvstore.integrations.vllm_plan import Setup, WorkerGroups
@@ -49,6 +51,8 @@ class Link:
         self._answers = True
         self.store: kvstore.Store | None = None
         self.groups: list[tuple[int, kvstore.KVGroup]] = []  # each with vLLM's page table
+        self.others: list[kvstore.Store] = []  # of the other splits into pipeline stages
+        self.splits: Splits | None = None  # if there are such
 
     @property
     def ready(self) -> bool:
@@ -60,10 +64,11 @@ class Link:
         self._workers |= {(worker.stage, worker.rank): worker for worker in workers}
         if self.store is not None or len(self._workers) < self.num_workers:
             return
-        first_groups = []
+        first_groups, own = [], list[HeldGroup]()
         for stage in range(self._stages):
-            first_groups.append(len(self.groups))
-            self.groups += [(held.table, held.group) for held in self._workers[stage, 0].groups]
+            first_groups.append(len(own))
+            own += self._workers[stage, 0].groups
+        self.groups = [(held.table, held.group) for held in own]
         self._check_workers()
         spec = kvstore.GroupSpec(
             self._options.model or model_name(self._config.model_config.model),
@@ -73,9 +78,32 @@ class Link:
             tenant=self._options.connection.tenant,
         )
         address = self._node.address if self._node else self._options.connection.address
+        others = self._other_splits(spec, own)
         self.store = self._options.connect(address, spec)
-        self._setup = Setup(address, spec, first_groups)
+        self._setup = Setup(address, spec, first_groups, list(others.values()))
         self._announce(self.store)
+        for split, (other, _) in others.items():
+            self.others.append(self.store.attach(other))
+            _log.info(
+                "it also loads what engines with stages of %s layers have saved (namespace %s)",
+                *(", ".join(map(str, split)), other.namespace_id[:4].hex()),
+            )
+        if others:
+            groups = [own, *(groups for _, groups in others.values())]
+            self.splits = Splits([self.store, *self.others], groups)
+
+    def _other_splits(
+        self, spec: kvstore.GroupSpec, own: list[HeldGroup]
+    ) -> dict[tuple[int, ...], tuple[kvstore.GroupSpec, list[HeldGroup]]]:
+        """Each differs from our own spec only in its groups. The option may name our own too."""
+        others, known = {}, {spec.namespace_id}
+        for split in self._options.pipeline_splits:
+            groups = groups_of_split(own, split)
+            other = replace(spec, groups=[held.group for held in groups])
+            if other.namespace_id not in known:
+                known.add(other.namespace_id)
+                others[split] = other, groups
+        return others
 
     def _check_workers(self) -> None:
         for (stage, rank), worker in self._workers.items():
@@ -163,7 +191,8 @@ class Link:
     def tend(self) -> None:
         """Once a step: collects matches that nobody waits for, and relays the node's log."""
         if self.store is not None:
-            self.store.drain()
+            for store in (self.store, *self.others):
+                store.drain()
         elif (steps := self._steps_waited + 1) < _DESCRIBE_STEPS_MAX:
             self._steps_waited = steps
         else:  # else every request would wait for ever
@@ -185,7 +214,8 @@ class Link:
     def close(self) -> None:
         """Ends the private node too."""
         if self.store is not None:
-            self.store.close()
+            for store in (self.store, *self.others):
+                store.close()
         if self._node is not None:
             self._node.close()
 

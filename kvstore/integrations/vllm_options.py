@@ -10,6 +10,7 @@ from kvstore.config import StoreOptions, split_address
 from kvstore.errors import InvalidArgument
 from kvstore.integrations.connection import Connection
 from kvstore.integrations.options import CONNECTION_NAMES, AdapterOptions
+from kvstore.integrations.splits import read_splits
 from kvstore.integrations.vllm_versions import read_run
 
 _CHECK: Final = kvstore.BlockSpec("kvstore connection check", block_bytes=None)
@@ -24,12 +25,20 @@ _OF_PRIVATE_NODE: Final = (
     "numa",
     "policy",
 )
-_OF_OTHER_NODES: Final = ("token_file", "replicas", "placement", "send_salt", "node")
+_OF_OTHER_NODES: Final = (
+    "token_file",
+    "replicas",
+    "placement",
+    "send_salt",
+    "node",
+    "pipeline_splits",
+)
 _OWN: Final = (
     "node",
     "load",
     "layerwise",
     "handover_s",
+    "pipeline_splits",
     "kv_events",
     "model",
     "weights",
@@ -59,6 +68,7 @@ class Options:
     fixed_weights: bool
     run: str
     kv_events: str = "host"
+    pipeline_splits: tuple[tuple[int, ...], ...] = ()  # the layers in each stage of each
 
     def check_store(self) -> None:
         """Raises for a bad address or a wrong token now, while the engine is still starting."""
@@ -110,7 +120,21 @@ def read_options(vllm_config: Any) -> Options:
         fixed_weights=options.flag("fixed_weights"),
         run=read_run(options),
         kv_events=_kv_events(options.text("kv_events", "host")),
+        pipeline_splits=_pipeline_splits(vllm_config, options.given),
     )
+
+
+def _pipeline_splits(vllm_config: Any, given: dict[str, Any]) -> tuple[tuple[int, ...], ...]:
+    if "pipeline_splits" not in given:
+        return ()
+    num_layers = vllm_config.model_config.get_total_num_hidden_layers()
+    splits = read_splits(given["pipeline_splits"], num_layers)
+    speculation = vllm_config.speculative_config
+    if splits and speculation is not None and speculation.uses_draft_kv_cache():
+        raise InvalidArgument(
+            '"pipeline_splits" does not work with a draft model that keeps KV; leave it out'
+        )
+    return tuple(splits)
 
 
 def _kv_events(kind: str) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any, TypeAlias
 
@@ -11,7 +12,7 @@ from vllm.distributed.kv_transfer.kv_connector.v1.base import (
 )
 
 import kvstore
-from kvstore.integrations.vllm_blocks import HeldGroup
+from kvstore.integrations.splits import HeldGroup, SplitLoad
 
 LoraName: TypeAlias = tuple[str, str]  # An adapter as vLLM's own cache knows it: name and path.
 
@@ -58,6 +59,8 @@ class Setup:
     address: str
     spec: kvstore.GroupSpec
     first_groups: list[int]  # of each stage, the number of its first group
+    # The other splits into pipeline stages that the engine loads from, each with its groups.
+    other_splits: list[tuple[kvstore.GroupSpec, list[HeldGroup]]] = field(default_factory=list)
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,10 +72,15 @@ class Move:
     spans: list[kvstore.Span]
     node: str = ""  # that a save asks first
     lora_ticket: int = 0  # 0 without an adapter
+    others: Sequence[SplitLoad] = ()  # what a load takes from other splits
+
+    def all_spans(self) -> list[kvstore.Span]:
+        """Of all splits."""
+        return self.spans + [span for load in self.others for span in load.spans]
 
     def pages(self) -> list[int]:
         """Of all groups."""
-        return [page for span in self.spans for page in span.pages]
+        return [page for span in self.all_spans() for page in span.pages]
 
 
 @dataclass

@@ -26,6 +26,7 @@ _TIMES: Final = {
 }
 _BUCKETS_S: Final = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10)
 IDENTITY: Final = "identity"  # in the scheduler's stats: the labels of vllm:kvstore_info
+OTHER_SPLITS: Final = "other_splits"  # within that: the namespaces of vllm:kvstore_splits_info
 _IDENTITY_LABELS: Final = ("namespace", "node", "host", "groups")
 
 
@@ -79,7 +80,13 @@ class Metrics(KVConnectorPromMetrics):
             labelnames=[*self._labelnames, *_IDENTITY_LABELS],
             multiprocess_mode="mostrecent",
         )
-        self._told: dict[int, Any] = {}  # by engine
+        self._splits_info = self._gauge_cls(
+            name="vllm:kvstore_splits_info",
+            documentation="1: the namespaces of other pipeline splits that the engine loads from.",
+            labelnames=[*self._labelnames, "namespaces"],
+            multiprocess_mode="mostrecent",
+        )
+        self._told: dict[int, list[Any]] = {}  # by engine
         self._counters = {}
         for name, meaning in _COUNTS.items():
             counter = self._counter_cls(
@@ -109,11 +116,15 @@ class Metrics(KVConnectorPromMetrics):
                 self._counters[name, engine_idx].inc(value)
 
     def _tell(self, engine: int, identity: dict[str, str]) -> None:
-        if engine in self._told:
-            self._told[engine].set(0)
-        ours = (identity[label] for label in _IDENTITY_LABELS)
-        self._told[engine] = self._info.labels(*self.per_engine_labelvalues[engine], *ours)
-        self._told[engine].set(1)
+        for gauge in self._told.get(engine, ()):
+            gauge.set(0)
+        labels = self.per_engine_labelvalues[engine]
+        told = [self._info.labels(*labels, *(identity[label] for label in _IDENTITY_LABELS))]
+        if others := identity.get(OTHER_SPLITS):
+            told.insert(0, self._splits_info.labels(*labels, others))
+        for gauge in told:
+            gauge.set(1)
+        self._told[engine] = told
 
 
 class Throttle:

@@ -13,7 +13,7 @@ import math
 import time
 from collections import Counter
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Final
 
 import numpy as np
@@ -21,6 +21,7 @@ from vllm.logger import init_logger
 from vllm.platforms import current_platform
 
 import kvstore
+from kvstore.integrations.splits import PendingSplitMatch, SplitMatch
 from kvstore.integrations.vllm_blocks import pool_is_empty
 from kvstore.integrations.vllm_events import HostEvents, SaveEvents
 from kvstore.integrations.vllm_handover import Handover, announcement, read_handover
@@ -30,7 +31,7 @@ from kvstore.integrations.vllm_link import Link
 from kvstore.integrations.vllm_lora_scheduler import Adapter, SchedulerAdapters
 from kvstore.integrations.vllm_options import Options
 from kvstore.integrations.vllm_plan import Move, Plan, Report
-from kvstore.integrations.vllm_reports import IDENTITY, Stats, Throttle
+from kvstore.integrations.vllm_reports import IDENTITY, OTHER_SPLITS, Stats, Throttle
 from kvstore.integrations.vllm_versions import WeightVersion
 from kvstore.keys import make_keys
 
@@ -51,7 +52,7 @@ class _Tracked:
     awaits: bool  # blocks that were announced
     adapter: Adapter | None = None
     keys: kvstore.Keys | None = None  # of its full blocks so far
-    pending: kvstore.PendingMatch | None = None
+    pending: kvstore.PendingMatch | PendingSplitMatch | None = None
     match: kvstore.GroupMatch | None = None
     counted: bool = False  # the store has answered a match of it, and so has counted it
     on_disk: int = 0  # of that match's hit
@@ -138,9 +139,14 @@ class Scheduler:
         return tracked
 
     def _ask(self, tracked: _Tracked) -> None:
-        assert self._link.store is not None
-        tracked.keys = self._more_keys(tracked, None)
-        tracked.pending = self._link.store.match_groups_async(tracked.keys, again=tracked.counted)
+        store, again = self._link.store, tracked.counted
+        assert store is not None
+        tracked.keys = self._more_keys(store, tracked, None)
+        if self._link.splits is None:
+            tracked.pending = store.match_groups_async(tracked.keys, again=again)
+        else:
+            others = [self._more_keys(other, tracked, None) for other in self._link.others]
+            tracked.pending = self._link.splits.match_async([tracked.keys, *others], again=again)
         tracked.match = None
         tracked.asked_s, tracked.asked_at = time.monotonic(), tracked.request.num_preemptions
 
@@ -232,8 +238,11 @@ class Scheduler:
             why = 'this engine has a private node; give both engines the same "address"'
         elif max(found, num_computed) >= wanted:
             why = f"that engine could announce only {wanted} of {most} tokens"
-        elif tracked.handover.namespace != self._namespace():
-            why = "the engines have different namespaces or weight versions; compare their logs"
+        elif tracked.handover.namespace not in (self._namespace(), *self._other_namespaces()):
+            why = (
+                "the engines have different namespaces or weight versions; compare their logs. "
+                'If their pipeline stages differ, name both splits in "pipeline_splits"'
+            )
         elif tracked.handover.lora != tracked.lora:
             why = "the engines have loaded different bytes for the LoRA adapter"
         elif tracked.asked_s - tracked.arrived_s >= self._options.handover_s:  # by a fresh match
@@ -272,6 +281,11 @@ class Scheduler:
             return ""
         return self.weights.shared_as(store.spec.namespace_id)
 
+    def _other_namespaces(self) -> list[str]:
+        """Those of the other splits that it loads from, named in the same way."""
+        names = (self.weights.shared_as(store.spec.namespace_id) for store in self._link.others)
+        return [name for name in names if name]
+
     def allocated(self, request: Any, tables: tuple[list[int], ...], num_tokens: int) -> Move:
         """Plans the load of the tokens that `matched` has offered."""
         tracked = self._tracked[request.request_id]
@@ -281,10 +295,14 @@ class Scheduler:
         spans = tracked.match.spans(tracked.loaded, of_groups, computed=tracked.local)
         if tracked.adapter is not None:
             self._adapters.loads(tracked.adapter)
-        self._loads.append(self._move(tracked, tracked.loaded, spans))
+        load = self._move(tracked, tracked.loaded, spans)
+        if isinstance(tracked.match, SplitMatch):
+            others = tracked.match.other_loads(tracked.loaded, of_groups, computed=tracked.local)
+            load = replace(load, others=others)
+        self._loads.append(load)
         if self.events:
-            self.events.on_load(request, self._loads[-1])
-        return self._loads[-1]
+            self.events.on_load(request, load)
+        return load
 
     def disk_tokens(self, request: Any, num_tokens: int) -> int:
         """How many of the tokens that it loads were on an SSD. That is where a prefix's tail is."""
@@ -338,6 +356,7 @@ class Scheduler:
         if not self._introduced and self._link.store is not None:
             self._introduced = True
             data[IDENTITY] = self._link.identity() | {"namespace": self._namespace()}
+            data[IDENTITY][OTHER_SPLITS] = " ".join(self._other_namespaces())
         return Stats(data=data) if data else None
 
     # ---- a step
@@ -496,13 +515,14 @@ class Scheduler:
         assert tracked.keys is not None
         size = self._link.store.spec.block_tokens
         if tokens // size > len(tracked.keys):
-            tracked.keys = self._more_keys(tracked, tracked.keys)
+            tracked.keys = self._more_keys(self._link.store, tracked, tracked.keys)
         return len(tracked.keys) * size
 
-    def _more_keys(self, tracked: _Tracked, known: kvstore.Keys | None) -> kvstore.Keys:
+    def _more_keys(
+        self, store: kvstore.Store, tracked: _Tracked, known: kvstore.Keys | None
+    ) -> kvstore.Keys:
         """Keys of all full blocks of a request, of which some are known."""
-        store, request = self._link.store, tracked.request
-        assert store is not None
+        request = tracked.request
         assert tracked.has_keys
         size, first = store.spec.block_tokens, len(known or ())
         tokens = request.all_token_ids[first * size : self._request_keys.end(request)]

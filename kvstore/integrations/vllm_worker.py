@@ -15,7 +15,8 @@ from vllm.distributed.parallel_state import get_pp_group, get_tp_group
 from vllm.logger import init_logger
 
 import kvstore
-from kvstore.integrations.vllm_blocks import HeldGroup, describe, layers_by_spec
+from kvstore.integrations.splits import HeldGroup, layers_to_load
+from kvstore.integrations.vllm_blocks import describe, layers_by_spec
 from kvstore.integrations.vllm_layers import StepLayers
 from kvstore.integrations.vllm_lora_worker import WorkerAdapters
 from kvstore.integrations.vllm_options import Options
@@ -47,6 +48,8 @@ class Worker:
         self._idle = False
         self._store: kvstore.Store | None = None
         self._cache: kvstore.GroupCache | None = None
+        # Of the other splits. The first cache's `fence` and `drain` cover their loads too.
+        self._others: list[tuple[kvstore.Store, kvstore.GroupCache]] = []
         self._report = Report([], [])
         self._loaded: set[str] = set()  # requests whose load has ended, well or not
         self._failed_loads: set[str] = set()
@@ -66,7 +69,7 @@ class Worker:
         for table, spec, names in self._layers:
             layers = {name: kv_caches[name] for name in names}
             group, views = describe(self._config, spec, layers, self._num_pages)
-            self._groups.append(HeldGroup(table, group))
+            self._groups.append(HeldGroup(table, group, tuple(names)))
             self._views.append(views)
 
     def begin_step(self, plan: Plan) -> None:
@@ -90,6 +93,15 @@ class Worker:
         _show_library_log()
         self._store = self._options.connect(setup.address, spec)
         self._cache = self._store.register_groups(dict(enumerate(self._views, first)))
+        by_name = {
+            name: view
+            for held, views in zip(self._groups, self._views, strict=True)
+            for name, view in zip(held.layers, views, strict=True)
+        }
+        for other, groups in setup.other_splits:
+            store = self._store.attach(other.with_rank(spec.rank, spec.world_size))
+            cache = store.register_groups(layers_to_load(groups, by_name), beside=self._cache)
+            self._others.append((store, cache))
         if "GPU: " in (reason := self._store.transport_reason):
             _log.info("%s", reason)
         self.layers.name({i: names for i, (_, _, names) in enumerate(self._layers, first)})
@@ -112,6 +124,9 @@ class Worker:
                     blocks = len(move.pages())
                 else:
                     blocks = self._cache.load(move.keys, move.spans, tag=move.request)
+                for other in move.others:
+                    _, cache = self._others[other.split]
+                    blocks += cache.load(other.keys, other.spans, tag=move.request)
                 self._stats.add("blocks_asked_for", blocks)
             except Exception as error:  # of whatever kind: vLLM computes instead
                 self._give_up("load", move, error)
@@ -123,13 +138,14 @@ class Worker:
         self._spoiled = self._wait_for(loads) if waits else set()
 
     def _loads_by_layer(self, loads: list[Move]) -> bool:
-        """Shards of another tensor-parallel size come whole."""
+        """Shards of another tensor-parallel size, and blocks of another split, come whole."""
         if not (self._options.layerwise and self._options.sync and loads and self.layers.hooked):
             return False
         assert self._store is not None
         size = 1 if self._groups[0].group.kind == "latent" else self._store.spec.world_size
         writers = {writer for move in loads for span in move.spans for writer in span.writers}
-        return len(self._groups) == 1 and writers <= {size}
+        own = writers <= {size} and not any(move.others for move in loads)
+        return len(self._groups) == 1 and own
 
     def _end_layer_loads(self) -> None:
         """After the forward pass, and before anything of it is saved."""
@@ -269,4 +285,6 @@ class Worker:
         """The last saves may end first; each has its deadline."""
         if self._store is not None:
             self.fence(None)
+            for store, _ in self._others:
+                store.close()
             self._store.close()

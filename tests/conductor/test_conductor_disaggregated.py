@@ -120,6 +120,28 @@ def test_a_prefill_engine_that_hands_nothing_over_is_only_tried_now_and_then(
     assert run(test, roles="pd", prepare=prepare).count(why) == 1
 
 
+def test_a_prefill_engine_of_another_split_feeds_the_decode_engine_that_names_it(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(fleet, "GREET_S", 30.0)
+    monkeypatch.setattr(planner, "HANDOVER_COOLDOWN_S", 3600.0)
+
+    def prepare(engines: list[FakeEngine]) -> None:
+        engines[0].announces = {"kv_transfer_params": {"kvstore_namespace": "aa"}}
+        engines[1].metrics = engines[2].metrics = 'vllm:kvstore_info{namespace="bb"} 1\n'
+        engines[1].metrics += 'vllm:kvstore_splits_info{namespaces="aa"} 0\n'  # It no longer holds.
+        engines[2].metrics += 'vllm:kvstore_splits_info{namespaces="cc aa"} 1\n'
+
+    async def test(client: ClientSession, url: str, engines: list[FakeEngine], p: Proxy) -> None:
+        for number in range(6):
+            assert (await ask(client, url, [number] * 640))[0] == 200
+            await soon(lambda: not p.answers)
+        handed = [["kv_transfer_params" in body for _, body in each.seen] for each in engines[1:]]
+        assert handed == [[True, False, False], [True] * 3]
+
+    assert run(test, roles="pdd", prepare=prepare).count("name both splits") == 1
+
+
 @pytest.mark.parametrize("how", ["removed", "away"])
 def test_a_decode_engine_that_goes_during_the_prefill_gets_no_request(how: str) -> None:
     async def test(client: ClientSession, url: str, engines: list[FakeEngine], p: Proxy) -> None:

@@ -1,0 +1,234 @@
+"""One model under several splits into pipeline stages: their groups, and one match over them all.
+
+Each stage stores groups of its own, so each split is a namespace. A *family* is the layers with one
+page table and one form of KV, whichever stages hold them, and is the same under every split:
+
+    family          layers 0 1 2 3 4 5
+    one stage              [ group 0 ]
+    two stages             [ 0 ] [ 1 ]
+
+A family's block is held if one split has all its groups of that block, so a chain may alternate
+between splits. Another split's groups follow from the engine's own groups and the layers' names.
+Nothing that a request says takes part. One thread.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import itertools
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Any, Final
+
+import numpy as np
+import numpy.typing as npt
+
+import kvstore
+from kvstore import KVGroup, Span
+from kvstore.errors import InvalidArgument
+from kvstore.groups import GroupKeys
+
+SPLITS_MAX: Final = 4  # Each costs every process a connection, and every request a match.
+_OPTION: Final = '"pipeline_splits"'
+
+
+@dataclass(frozen=True, slots=True)
+class HeldGroup:
+    """A group of the store that a stage holds, the number of the engine's page table for it, and
+    the names of its layers in the order of a block's bytes."""
+
+    table: int
+    group: KVGroup
+    layers: tuple[str, ...]
+
+    @property
+    def family(self) -> tuple[int, KVGroup]:
+        """The table, and the form of one layer."""
+        return self.table, _resized(self.group, len(self.layers), 1, "")
+
+
+@dataclass(frozen=True, slots=True)
+class SplitLoad:
+    """What a hit takes from one other split, which is named by its place among them."""
+
+    split: int
+    keys: kvstore.Keys
+    spans: list[Span]
+
+
+def group_name(layers: Sequence[str]) -> str:
+    """It enters the namespace, so blocks of other layers, or in another order, never match."""
+    return hashlib.sha256("\n".join(layers).encode()).hexdigest()[:16]
+
+
+def _resized(group: KVGroup, layers: int, wanted: int, name: str) -> KVGroup:
+    block_bytes = group.block_bytes // layers * wanted
+    return replace(group, layers=group.layers and wanted, block_bytes=block_bytes, name=name)
+
+
+# ---- the groups of another split -----------------------------------------------------------------
+
+
+def read_splits(given: object, num_layers: int) -> list[tuple[int, ...]]:
+    """The layers in each stage of each split that the option names. Raises InvalidArgument."""
+    if not isinstance(given, list) or len(given) > SPLITS_MAX:
+        raise InvalidArgument(
+            f"{_OPTION} is {given!r}; pass a list of at most {SPLITS_MAX} splits, such as [1, 2]"
+        )
+    splits = []
+    for split in given:
+        if type(split) is int and 1 <= split <= num_layers:
+            splits.append(_even_split(num_layers, split))
+        elif (
+            isinstance(split, list)
+            and all(type(count) is int and count > 0 for count in split)
+            and sum(split) == num_layers
+        ):
+            splits.append(tuple(split))
+        else:
+            raise InvalidArgument(
+                f"{_OPTION} has {split!r}; a split is a number of stages, or a list of the layers "
+                f"in each stage, of which this model has {num_layers}"
+            )
+    return splits
+
+
+def _even_split(num_layers: int, stages: int) -> tuple[int, ...]:
+    """As in vLLM, layers that are left over go to the stages just before the last."""
+    each, left = divmod(num_layers, stages)
+    return (each,) * (stages - 1 - left) + (each + 1,) * left + (each,)
+
+
+def groups_of_split(own: Sequence[HeldGroup], split: Sequence[int]) -> list[HeldGroup]:
+    """The groups of an engine with so many layers in each stage, from those of all our stages.
+    Raises InvalidArgument if the layers' names do not say which stage has them."""
+    families: dict[tuple[int, KVGroup], list[str]] = {}
+    for held in sorted(own, key=lambda held: held.table):
+        families.setdefault(held.family, []).extend(held.layers)
+    numbers = {family: _layer_numbers(names, sum(split)) for family, names in families.items()}
+    groups = []
+    for first, end in itertools.pairwise([0, *itertools.accumulate(split)]):
+        for (table, form), names in families.items():
+            numbered = zip(names, numbers[table, form], strict=True)
+            if layers := tuple(name for name, number in numbered if first <= number < end):
+                group = _resized(form, 1, len(layers), group_name(layers))
+                groups.append(HeldGroup(table, group, layers))
+    return groups
+
+
+def _layer_numbers(names: Sequence[str], num_layers: int) -> list[int]:
+    """They must rise: the namespace of a single full group does not cover its layers' order."""
+    numbers = [-1]
+    for name in names:
+        number = next((int(word) for word in name.split(".") if word.isdecimal()), -1)
+        if not numbers[-1] < number < num_layers:
+            raise InvalidArgument(
+                f"the name {name} does not say where that layer is among the model's {num_layers}, "
+                f"so its stage in another split is not known; leave out {_OPTION}"
+            )
+        numbers.append(number)
+    return numbers[1:]
+
+
+def layers_to_load(groups: Sequence[HeldGroup], views: Mapping[str, Any]) -> dict[int, list[Any]]:
+    """What `register_groups` takes for another split, from a worker's memory by layer name."""
+    return {
+        number: [views.get(name) for name in held.layers]
+        for number, held in enumerate(groups)
+        if any(name in views for name in held.layers)
+    }
+
+
+# ---- one match over all splits -------------------------------------------------------------------
+
+
+class Splits:
+    """A scheduler's stores: its own split's first, and then the others, each with its groups."""
+
+    def __init__(
+        self, stores: Sequence[kvstore.Store], groups: Sequence[Sequence[HeldGroup]]
+    ) -> None:
+        self.stores, self.own_keys = stores, GroupKeys(stores[0].spec)
+        numbers = {family: i for i, family in enumerate({held.family: 0 for held in groups[0]})}
+        self.num_families = len(numbers)
+        self.families = [[numbers[held.family] for held in split] for split in groups]
+
+    def match_async(self, keys: Sequence[kvstore.Keys], *, again: bool) -> PendingSplitMatch:
+        """`keys` has the prompt's chain in each store. Only the first store counts the request."""
+        pending = [
+            store.match_groups_async(chain, again=again or split > 0, gaps=True)
+            for split, (store, chain) in enumerate(zip(self.stores, keys, strict=True))
+        ]
+        return PendingSplitMatch(self, keys, pending)
+
+
+@dataclass(frozen=True, slots=True)
+class PendingSplitMatch:
+    """As `PendingMatch`, over all splits."""
+
+    splits: Splits
+    keys: Sequence[kvstore.Keys]
+    pending: Sequence[kvstore.PendingMatch]
+
+    def done(self) -> bool:
+        """Each is polled, since that sends its next message."""
+        return False not in [each.done() for each in self.pending]
+
+    def wait(self) -> SplitMatch:
+        """Raises as `PendingMatch.wait`."""
+        return SplitMatch(self.splits, self.keys, [each.wait() for each in self.pending])
+
+
+class SplitMatch(kvstore.GroupMatch):
+    """`longest` counts the blocks of all splits. `spans` names those that come from the engine's
+    own split, which is preferred, and `other_loads` the rest."""
+
+    def __init__(
+        self, splits: Splits, keys: Sequence[kvstore.Keys], matches: Sequence[kvstore.GroupMatch]
+    ) -> None:
+        self._families, self._chains, self._matches = splits.families, keys, matches
+        self._sources = [self._source_of(family) for family in range(splits.num_families)]
+        held = [(self._sources[family] >= 0).astype(np.uint16) for family in self._families[0]]
+        super().__init__(splits.own_keys, held, all(match.answered for match in matches))
+        self.disk_tokens = matches[0].disk_tokens
+
+    def _groups_of(self, split: int, family: int) -> list[int]:
+        return [group for group, of in enumerate(self._families[split]) if of == family]
+
+    def _source_of(self, family: int) -> npt.NDArray[np.intp]:
+        """For each block, the first split that has all its layers, or -1."""
+        held = np.array(
+            [
+                np.all([match.writers(group) for group in self._groups_of(split, family)], axis=0)
+                for split, match in enumerate(self._matches)
+            ]
+        )
+        return np.where(held.any(axis=0), held.argmax(axis=0), -1)
+
+    def spans(
+        self, tokens: int, tables: Sequence[Sequence[int]], *, computed: int = 0
+    ) -> list[Span]:
+        """As `GroupMatch.spans`, without the blocks that other splits serve."""
+        return list(self._spans_from(0, super().spans(tokens, tables, computed=computed)))
+
+    def other_loads(
+        self, tokens: int, tables: Sequence[Sequence[int]], *, computed: int = 0
+    ) -> list[SplitLoad]:
+        """The rest of that hit. `tables` are by the engine's own groups here too."""
+        needed = super().spans(tokens, tables, computed=computed)
+        return [
+            SplitLoad(split - 1, self._chains[split], spans)
+            for split in range(1, len(self._matches))
+            if (spans := list(self._spans_from(split, needed)))
+        ]
+
+    def _spans_from(self, split: int, needed: Sequence[Span]) -> Iterator[Span]:
+        """All groups of a family need the same blocks, in the same pages."""
+        for family, span in {self._families[0][span.group]: span for span in needed}.items():
+            served = self._sources[family][span.first : span.end] == split
+            edges = np.flatnonzero(np.diff(served, prepend=False, append=False))
+            for start, stop in edges.reshape(-1, 2).tolist():
+                blocks = slice(span.first + start, span.first + stop)
+                for group in self._groups_of(split, family):
+                    writers = self._matches[split].writers(group)[blocks].tolist()
+                    yield Span(group, blocks.start, span.pages[start:stop], writers)
