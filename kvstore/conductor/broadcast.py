@@ -26,7 +26,7 @@ async def broadcast(fleet: Fleet, relay: Relay, request: web.Request) -> web.Str
 
     async def call(engine: Engine) -> Page:
         try:
-            page = await relay.fetch(request, body, engine, recallable=False)
+            page = await relay.fetch(request, body, engine, recall_for=None)
         except EngineFailed as error:
             if error.answer is None:
                 return Page(502, str(error).encode())

@@ -67,6 +67,7 @@ class RequestContext:
     failures: FailedAttempts
     engines: Sequence[Engine]  # that have its model, or the response that it continues
     find_engines: Callable[[], Awaitable[Sequence[Engine]]]  # gives these again for a failover
+    recall_for: str | None  # its model; None if it continues a response, which one engine holds
     on_first_bytes: Callable[[Engine, bytes], None]
     attempts: int = 0
     prefill_engine: Engine | None = None  # that was asked for the prompt alone, and has answered

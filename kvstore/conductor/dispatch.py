@@ -144,7 +144,9 @@ class Dispatcher:
         asked = json.loads(context.body)
         body = bodies.for_prefill(path, asked, node)
         with self._in_flight(context, decision, engine, timed=True) as flight:
-            page = await self._relay.fetch(context.request, body, engine)
+            page = await self._relay.fetch(
+                context.request, body, engine, recall_for=context.recall_for
+            )
             context.prefill_engine = engine
             if page.status >= 400:
                 context.prefill_refusal = page.status
@@ -192,7 +194,13 @@ class Dispatcher:
         with self._in_flight(context, decision, engine, timed=streamed) as flight:
             headers = self._headers(context, decision, engine)
             answer = await self._relay.forward(
-                context.request, body, engine, context.failures, on_piece, headers
+                context.request,
+                body,
+                engine,
+                context.failures,
+                on_piece,
+                headers,
+                recall_for=context.recall_for,
             )
             flight.generated = bodies.generated_tokens(tail)
             return answer

@@ -92,7 +92,8 @@ class Endpoint:
         self._url, self._session = url.rstrip("/"), session
         # Requests that wait for a first byte, each with the future that can end it with a failure.
         self._waiting: set[asyncio.Future[EngineFailed]] = set()
-        self._recallable: dict[asyncio.Future[EngineFailed], int] = {}  # of these, with numbers
+        # Those of them that another engine may take over, each with its number and its model.
+        self._recallable: dict[asyncio.Future[EngineFailed], tuple[int, str]] = {}
         self._answering: set[ClientResponse] = set()
         self._signs = 0  # of life
         self.sent = 0  # requests so far, which numbers them
@@ -104,14 +105,16 @@ class Endpoint:
         return len(self._waiting) + len(self._answering)
 
     async def begin(
-        self, stack: AsyncExitStack, request: web.Request, body: bytes, recallable: bool
+        self, stack: AsyncExitStack, request: web.Request, body: bytes, recall_for: str | None
     ) -> tuple[ClientResponse, bytes]:
-        """Sends a request. The answer is open as long as `stack`. Raises EngineFailed."""
+        """Sends a request. The answer is open as long as `stack`. `recall_for` is the model that
+        another engine must serve to take it over, or None if none can. Raises EngineFailed.
+        """
         begun = asyncio.ensure_future(self._first_bytes(stack, request, body))
         ended: asyncio.Future[EngineFailed] = asyncio.get_running_loop().create_future()
         self._waiting.add(ended)
-        if recallable:
-            self._recallable[ended] = self.sent
+        if recall_for is not None:
+            self._recallable[ended] = self.sent, recall_for
         self.sent += 1
         try:
             either: list[asyncio.Future[Any]] = [begun, ended]
@@ -136,10 +139,11 @@ class Endpoint:
         _check_event(first)
         return upstream, first
 
-    def recall(self, since: int) -> None:
-        """Takes back the requests from this number on that have no first byte yet."""
-        for ended, number in self._recallable.items():
-            if number >= since and not ended.done():
+    def recall(self, since: int, served_elsewhere: Callable[[str], bool]) -> None:
+        """Takes back the requests from this number on that have no first byte yet, and whose model
+        another engine can serve."""
+        for ended, (number, model) in self._recallable.items():
+            if number >= since and not ended.done() and served_elsewhere(model):
                 ended.set_result(EngineFailed(Failure.RECALLED, "it sleeps"))
 
     async def _first_bytes(

@@ -141,6 +141,9 @@ class Fleet:
                 self._asking = asyncio.ensure_future(self.list_models(credentials))
             if not known and self._asking is not None:
                 await asyncio.wait([self._asking], timeout=GREET_S)
+        return self._known_to_serve(model)
+
+    def _known_to_serve(self, model: str) -> list[Engine]:
         listing = [each for each in self.engines if model in (each.models or ())]
         unknown = [each for each in self._reachable() if each.models is None]
         return (listing or unknown or self.engines) if model else self.engines
@@ -165,15 +168,23 @@ class Fleet:
         return [each for each in listed if each not in tried]
 
     def choose(
-        self, engines: Sequence[Engine], *, avoid: str = "", retried: bool = False
+        self,
+        engines: Sequence[Engine],
+        *,
+        avoid: str = "",
+        retried: bool = False,
+        trial: bool = True,
     ) -> list[Engine]:
         """The engines in the best state. The one with the fewest requests is first, and of idle
         ones the one that was used longest ago. Those with the role `avoid` count only if no other
-        computes. A request that was `retried` after an error goes where the fewest have failed."""
+        computes. A request that was `retried` after an error goes where the fewest have failed.
+        A request whose first token is not observed is no `trial` of a stalled engine."""
 
         def preference(engine: Engine) -> tuple[bool, bool, State, int]:
             errors = engine.health.errors if retried else 0
-            return not self.computes(engine), engine.role == avoid, self.state(engine).rank, errors
+            state = self.state(engine)
+            rank = State.STALLED if state is State.ON_TRIAL and not trial else state.rank
+            return not rank.up, engine.role == avoid, rank, errors
 
         preferences = {each: preference(each) for each in engines if each.listed}
         best = min(preferences.values(), default=None)
@@ -324,13 +335,15 @@ class Fleet:
         return True if any(said.values()) else None if silent else False
 
     def _sleeps(self, engine: Engine) -> None:
-        """Requests that may have come after it fell asleep fail over, if another is awake."""
+        """Requests that may have come after it fell asleep fail over, if an engine that is awake
+        can serve them. Any other would only be sent to it again."""
+
+        def served_elsewhere(model: str) -> bool:
+            return any(self.state(each) is State.HEALTHY for each in self._known_to_serve(model))
+
         engine.says_asleep = True
         self.observe(engine, Event.SLEEPS)
-        models = set(engine.models or ())
-        awake = [each for each in self.engines if self.state(each) is State.HEALTHY]
-        if any(not models or models & set(each.models or ()) for each in awake):
-            engine.endpoint.recall(engine.sent_while_awake)
+        engine.endpoint.recall(engine.sent_while_awake, served_elsewhere)
 
     async def _list(self, engine: Engine, headers: Headers) -> Page:
         page = await engine.endpoint.get("/v1/models", headers)

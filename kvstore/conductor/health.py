@@ -16,7 +16,7 @@ from typing import Final
 
 BUSY_S: Final = 1.0  # An engine that has turned a request away is passed over for so long.
 DOWN_S: Final = 10.0  # An engine stays down for so long after its last failure.
-TRIAL_S: Final = 60.0  # A stalled engine gets one request in this time.
+TRIAL_S: Final = 60.0  # A stalled engine gets one prompt in this time.
 STRIKES_MAX: Final = 3  # So many errors in a row, of requests that others answered, are a failure.
 ABANDONED_MAX: Final = 3  # So many clients in a row that wait in vain mean that it has stalled.
 
@@ -25,7 +25,7 @@ class State(IntEnum):
     """In the order in which engines are preferred."""
 
     HEALTHY = auto()
-    ON_TRIAL = auto()  # It had stalled, and may have one request as if it were healthy.
+    ON_TRIAL = auto()  # It had stalled, and may have one prompt as if it were healthy.
     BUSY = auto()  # It has just said that it has no room.
     SUSPECT = auto()  # An answer was late or broke off, and no probe has passed since.
     STALLED = auto()  # It passes its probes, but gives no first tokens.
@@ -53,7 +53,7 @@ class Event(Enum):
     SLEEPS = auto()
     AWAKE = auto()
     NO_TOKENS = auto()  # A first token is far overdue, or ABANDONED_MAX clients have left.
-    SENT = auto()
+    SENT = auto()  # It has got a prompt whose first token will be observed.
     FIRST_TOKEN = auto()
 
 

@@ -27,6 +27,7 @@ from kvstore.tokens import Token
 ANSWER_S: Final = 0.25  # a master that takes longer is away: routing goes on without it
 LOOK_S: Final = 5.0  # nodes and namespaces are as old as that
 LOOK_MOST_S: Final = 1.0
+COMPARE_S: Final = 5.0  # between two comparisons of how many nodes each master hears
 RETRY_S: Final = 0.5  # between two looks while no master answers
 REPLICATE_S: Final = 10.0  # to order the copies
 REPLICATING_MAX: Final = 16  # prefixes at once; an engine loads any other from where it is
@@ -67,7 +68,7 @@ class Holders:
         self._masters = Masters(addresses, ca, REPLICATE_S)
         self._trouble = self._copy_trouble = ""
         self._answers = False  # The current master has answered its last call.
-        self._following: asyncio.Future[None] | None = None
+        self._background: list[asyncio.Future[None]] = []
         self._specs: dict[bytes, BlockSpec] = {}  # by the namespace's id
         self._nodes: list[pb.Node] = []
         self._strays: set[str] = set()  # nodes that the log has named
@@ -83,13 +84,14 @@ class Holders:
     async def start(self) -> None:
         """Looks once, and from then on in the background, so that no request waits for it."""
         await self.look()
-        self._following = asyncio.ensure_future(self._follow())
+        self._background.append(asyncio.ensure_future(self._follow()))
+        if len(self._masters.addresses) > 1:
+            self._background.append(asyncio.ensure_future(self._compare()))
 
     async def close(self) -> None:
         """Ends the connection."""
-        for task in (self._following, *self._replicating.values()):
-            if task is not None:
-                task.cancel()
+        for task in (*self._background, *self._replicating.values()):
+            task.cancel()
         await self._masters.close()
 
     async def _follow(self) -> None:
@@ -100,6 +102,23 @@ class Holders:
             if waited_s >= LOOK_S or not self._answers:
                 waited_s = 0.0
                 await self.look()
+
+    async def _compare(self) -> None:
+        """A master that is cut off from nodes still answers, with an index that is out of date."""
+        while True:
+            await asyncio.sleep(COMPARE_S)
+            stub = self._masters.stub
+            better = await self._masters.find_better(self._within(LOOK_MOST_S))
+            if better is not None and stub is self._masters.stub:
+                fields = {"left": self._masters.address}
+                self._log.write("warning", "another master hears more of the nodes", fields)
+                self._leave(better)
+                await self.look()
+
+    def _leave(self, index: int | None = None) -> None:
+        """Until the next look, no request asks a master."""
+        self._masters.fail_over(index)
+        self._nodes, self._answers = [], False
 
     async def look(self) -> None:
         """Learns the nodes and the namespaces from the first master that answers."""
@@ -253,8 +272,7 @@ class Holders:
         """Leaves the master whose call has failed, unless another call has left it already."""
         if stub is not self._masters.stub:
             return
-        self._masters.fail_over()
-        self._nodes, self._answers = [], False  # Until the next look, no request asks a master.
+        self._leave()
         if quiet:
             return
         why = error.details() if isinstance(error, grpc.aio.AioRpcError) else "it took too long"

@@ -9,12 +9,13 @@ from __future__ import annotations
 
 import asyncio
 import ssl
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
 import grpc
 
+import kvstore.master.kvstore_pb2 as pb
 import kvstore.master.kvstore_pb2_grpc as pb_grpc
 from kvstore.errors import InvalidArgument
 
@@ -34,15 +35,34 @@ class Masters:
 
     def _connect(self, index: int) -> None:
         self._index, self.address = index, self.addresses[index]
-        if self._credentials is None:
-            self._channel = grpc.aio.insecure_channel(self.address, OWN_CONNECTION)
-        else:
-            self._channel = grpc.aio.secure_channel(self.address, self._credentials, OWN_CONNECTION)
+        self._channel = self._open(self.address)
         self.stub: Any = pb_grpc.MasterStub(self._channel)
 
-    def fail_over(self) -> None:
-        """Takes the next address. Calls that are under way end by their deadlines, since closing
-        their channel now would cancel the requests that wait for them."""
+    def _open(self, address: str) -> grpc.aio.Channel:
+        if self._credentials is None:
+            return grpc.aio.insecure_channel(address, OWN_CONNECTION)
+        return grpc.aio.secure_channel(address, self._credentials, OWN_CONNECTION)
+
+    async def find_better(self, within: Mapping[str, Any]) -> int | None:
+        """The index of the master that hears the most nodes, if the current one answers and hears
+        fewer. `within` has the arguments of a call."""
+        current = self._index
+        heard = await asyncio.gather(*(self._nodes_heard(each, within) for each in self.addresses))
+        return heard.index(max(heard)) if 0 <= heard[current] < max(heard) else None
+
+    async def _nodes_heard(self, address: str, within: Mapping[str, Any]) -> int:
+        """-1 if that master does not answer."""
+        async with self._open(address) as channel:
+            stub: Any = pb_grpc.MasterStub(channel)
+            try:
+                answer = await stub.ListNodes(pb.ListNodesRequest(), **within)
+            except grpc.aio.AioRpcError:
+                return -1
+        return sum(not node.suspect for node in answer.nodes)
+
+    def fail_over(self, index: int | None = None) -> None:
+        """Takes this address, or else the next. Calls that are under way end by their deadlines,
+        since closing their channel now would cancel the requests that wait for them."""
 
         async def retire(channel: grpc.aio.Channel) -> None:
             await asyncio.sleep(self._call_s)
@@ -51,7 +71,7 @@ class Masters:
         task = asyncio.ensure_future(retire(self._channel))
         self._retired[task] = self._channel
         task.add_done_callback(self._retired.pop)
-        self._connect((self._index + 1) % len(self.addresses))
+        self._connect((self._index + 1) % len(self.addresses) if index is None else index)
 
     async def close(self) -> None:
         """Ends all connections."""

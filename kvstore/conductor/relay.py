@@ -40,11 +40,12 @@ class Relay:
         self._fleet, self._figures, self._log, self._explain = fleet, figures, log, explain
 
     async def fetch(
-        self, request: web.Request, body: bytes, engine: Engine, *, recallable: bool = True
+        self, request: web.Request, body: bytes, engine: Engine, *, recall_for: str | None
     ) -> Page:
-        """An answer that the client does not get as it is. Raises EngineFailed."""
+        """An answer that the client does not get as it is. `recall_for` is as in `Endpoint.begin`.
+        Raises EngineFailed."""
         async with AsyncExitStack() as stack:
-            upstream, first = await engine.endpoint.begin(stack, request, body, recallable)
+            upstream, first = await engine.endpoint.begin(stack, request, body, recall_for)
             whole = await engine.endpoint.rest(upstream, first)
         engine.done += 1
         return Page(upstream.status, whole, headers_of(upstream))
@@ -57,12 +58,14 @@ class Relay:
         failures: FailedAttempts,
         on_piece: OnPiece = bytes,
         headers: Headers = (),
+        *,
+        recall_for: str | None,
     ) -> web.StreamResponse:
         """Streams one engine's answer with further `headers`. Unless it is an error, `on_piece` is
         given each piece and at last an empty one, and returns what the client gets. Raises
         EngineFailed if nothing of the answer has come."""
         async with AsyncExitStack() as stack:
-            upstream, first = await engine.endpoint.begin(stack, request, body, bool(body))
+            upstream, first = await engine.endpoint.begin(stack, request, body, recall_for)
             answer = web.StreamResponse(
                 status=upstream.status, headers=[*headers_of(upstream), *headers]
             )

@@ -35,7 +35,6 @@ from kvstore.conductor.dispatch import Dispatcher
 from kvstore.conductor.endpoint import LOOP, EngineFailed, credentials_of, forwarded
 from kvstore.conductor.figures import Figures
 from kvstore.conductor.fleet import Engine, Fleet
-from kvstore.conductor.health import Event
 from kvstore.conductor.holders import Holders
 from kvstore.conductor.options import ServeOptions
 from kvstore.conductor.prompts import PromptReader
@@ -200,6 +199,7 @@ class Proxy:
             failures=failures,
             engines=engines,
             find_engines=find_engines,
+            recall_for=None if holding else model,
             on_first_bytes=on_first_bytes,
         )
 
@@ -244,24 +244,29 @@ class Proxy:
         body, failures = await request.read(), FailedAttempts()
         avoid = "decode" if request.path in PREFILL_ONLY else "prefill"
         while not failures.exhausted:
-            left = self.fleet.untried(await self._able(request, body), failures.errors)
-            if not (chosen := self.fleet.choose(left, avoid=avoid, retried=bool(failures.reached))):
+            able, recall_for = await self._able(request, body)
+            left, retried = self.fleet.untried(able, failures.errors), bool(failures.reached)
+            if not (chosen := self.fleet.choose(left, avoid=avoid, retried=retried, trial=False)):
                 break
             self._figures.counts["retried"] += bool(failures.errors)
             if body:
-                self.fleet.observe(chosen[0], Event.SENT)
+                chosen[0].sent_s = self._clock()
             try:
-                return await self._relay.forward(request, body, chosen[0], failures)
+                return await self._relay.forward(
+                    request, body, chosen[0], failures, recall_for=recall_for if body else None
+                )
             except EngineFailed as error:
                 self._relay.record_failure(failures, chosen[0], error)
         return self._relay.give_up(request, failures)
 
-    async def _able(self, request: web.Request, body: bytes) -> Sequence[Engine]:
-        """The engines that have the response or the model that a request names."""
+    async def _able(self, request: web.Request, body: bytes) -> tuple[Sequence[Engine], str | None]:
+        """The engines that have the response or the model that a request names, and that model, or
+        None for a response."""
         model = ""
         if request.path.startswith(f"{RESPONSES}/"):
             if holding := await self._holding(request, request.path.split("/")[3]):
-                return holding
+                return holding, None
         elif request.path.startswith("/v1/models/"):
             model = request.path.removeprefix("/v1/models/")
-        return await self.fleet.serving(model_of(body) or model, credentials_of(request))
+        model = model_of(body) or model
+        return await self.fleet.serving(model, credentials_of(request)), model

@@ -120,6 +120,70 @@ def test_a_request_at_an_engine_that_fell_asleep_moves_unless_all_sleep(all_slee
     run(test, prepare=prepare)
 
 
+@pytest.mark.parametrize(
+    ("path", "body"),
+    [
+        ("/v1/completions", {"model": "my-lora", "prompt": PROMPT}),
+        ("/v1/embeddings", {"model": "my-lora", "input": "text"}),
+        ("/v1/responses", {"model": "m", "input": "text", "previous_response_id": "resp_a"}),
+    ],
+    ids=["adapter", "embedding", "response"],
+)
+def test_a_request_that_only_a_sleeping_engine_can_serve_is_sent_once(path: str, body: Any) -> None:
+    def prepare(engines: list[FakeEngine]) -> None:
+        engines[0].shows_sleep, engines[0].holds_responses = "metrics", False
+        engines[0].models["my-lora"] = "m"
+
+    async def test(client: ClientSession, url: str, engines: list[FakeEngine], p: Proxy) -> None:
+        p._remember("resp_a", p.fleet.engines[0])
+        engines[0].gate.clear()
+        asked = asyncio.ensure_future(client.post(url + path, json=body))
+        await soon(lambda: engines[0].served)
+        for _ in range(2):
+            await probed(p, 0)
+        assert p.fleet.state(p.fleet.engines[0]) is State.ASLEEP
+        engines[0].gate.set()
+        async with await asked as answer:
+            assert "data: a" in await answer.text()
+        assert [engine.served for engine in engines] == [1, 0]
+
+    run(test, prepare=prepare)
+
+
+def test_a_request_at_a_sleeping_engine_moves_when_another_gets_its_adapter() -> None:
+    def prepare(engines: list[FakeEngine]) -> None:
+        engines[0].shows_sleep, engines[0].models["my-lora"] = "metrics", "m"
+
+    async def test(client: ClientSession, url: str, engines: list[FakeEngine], p: Proxy) -> None:
+        engines[0].gate.clear()
+        asked = asyncio.create_task(ask(client, url, PROMPT, model="my-lora"))
+        await soon(lambda: engines[0].served)
+        engines[1].models["my-lora"] = "m"
+        await probed(p, 1)
+        await probed(p, 0)
+        assert "data: b" in (await asyncio.wait_for(asked, 30))[1]
+
+    run(test, prepare=prepare)
+
+
+@pytest.mark.parametrize("model", ["m", "only-a"])
+def test_other_routes_leave_a_stalled_engines_trial_to_a_prompt(model: str) -> None:
+    """They show no first token. They go there only if no other engine has their model."""
+    now = [0.0]
+
+    async def test(client: ClientSession, url: str, _: list[FakeEngine], p: Proxy) -> None:
+        stalled = p.fleet.engines[0]
+        p.fleet.observe(stalled, Event.NO_TOKENS)
+        for now[0] in (TRIAL_S / 2, TRIAL_S, TRIAL_S + 1):
+            async with client.post(f"{url}/v1/embeddings", json={"model": model}) as answer:
+                assert (await answer.text())[6] == ("b" if model == "m" else "a")
+        assert p.fleet.state(stalled) is State.ON_TRIAL
+        assert (await ask(client, url, PROMPT, model="only-a"))[0] == 200
+        assert p.fleet.state(stalled) is State.HEALTHY
+
+    run(test, prepare=lambda each: each[0].models.update({"only-a": None}), clock=lambda: now[0])
+
+
 def test_a_page_that_an_engine_lacks_is_not_asked_for_again() -> None:
     async def test(_: ClientSession, __: str, engines: list[FakeEngine], p: Proxy) -> None:
         await probed(p, 0)

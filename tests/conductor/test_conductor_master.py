@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 import io
 import signal
 from collections.abc import Iterator
 from contextlib import ExitStack
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -15,6 +17,7 @@ import pytest
 from aiohttp import ClientSession
 from fake_engine import PROMPT, FakeEngine, ask, figures_of, run, soon
 from nodes import MasterProcess, NodeProcess, until
+from relay import Relay
 
 import kvstore
 from kvstore import _core
@@ -66,6 +69,7 @@ def _patient(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(holders, "ANSWER_S", 30.0)
     monkeypatch.setattr(holders, "LOOK_MOST_S", 30.0)
     monkeypatch.setattr(holders, "LOOK_S", 3600.0)
+    monkeypatch.setattr(holders, "COMPARE_S", 3600.0)
     monkeypatch.setattr(fleet, "GREET_S", 30.0)
 
 
@@ -146,6 +150,36 @@ def test_the_conductor_leaves_a_master_for_the_next(
     assert f"using a master master={master.addresses[1]}" in log
 
 
+def test_the_conductor_leaves_a_master_that_is_cut_off_from_a_node(
+    tmp_path: Path, master: MasterProcess, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The first master goes on answering, but no longer hears what the node stores."""
+    monkeypatch.setattr(holders, "COMPARE_S", 0.05)
+    (tmp_path / "first").mkdir()
+    first, said = MasterProcess(tmp_path / "first", "--suspect-s", "1"), list[str]()
+
+    async def test(client: ClientSession, url: str, _: list[FakeEngine], p: Proxy) -> None:
+        asked = p._prompts.holders
+        relay.freeze()
+        await asyncio.to_thread(put_prompt, node, master)
+        await soon(lambda: asked._masters.address == master.addresses[1] and asked._nodes)
+        await ask(client, url, PROMPT)
+        assert cached_in(said[-1]) == 640
+
+    with ExitStack() as stack:
+        stack.callback(first.kill)
+        relay = stack.enter_context(Relay(first.address))
+        node = stack.enter_context(
+            NodeProcess(tmp_path, master=f"{relay.address},{master.address}")
+        )
+        until(lambda: node.log().count("joined") == 2)
+        with kvstore.connect(master.address, SPEC, timeout_s=10) as store:  # It learns the spec.
+            assert store.put(store.keys([1] * 16), [bytes(SPEC.block_bytes or 0)]).ok
+        both = f"{first.addresses[1]},{master.addresses[1]}"
+        log = run(test, said, count=1, prepare=beside(node), master=both)
+    assert "another master hears more of the nodes" in log
+
+
 def test_the_token_goes_unencrypted_to_no_master_of_a_list(tmp_path: Path) -> None:
     log = Log(io.StringIO(), "text")
     with pytest.raises(kvstore.InvalidArgument, match="unencrypted"):
@@ -174,6 +208,45 @@ def test_the_primary_group_is_matched_in_its_own_blocks(
 
         prepare = beside(node, spec=spec, groups="1:64:2 0:16:2")
         run(test, said, count=1, prepare=prepare, master=master.addresses[1])
+
+
+def test_a_chain_that_alternates_between_splits_is_found_and_replicated(
+    tmp_path: Path, master: MasterProcess
+) -> None:
+    other = replace(SPEC, layout="another split")
+    pieces = [(other, 0, 10), (SPEC, 10, 20), (other, 20, 30), (SPEC, 31, 40)]
+
+    def prepare(engines: list[FakeEngine]) -> None:
+        beside(first, second)(engines)
+        for engine in engines:
+            engine.metrics += (
+                f'vllm:kvstore_splits_info{{namespaces="{other.namespace_id.hex()}"}} 1\n'
+            )
+        engines[0].metrics += "vllm:num_requests_waiting 50\n"
+
+    async def test(client: ClientSession, url: str, _: list[FakeEngine], p: Proxy) -> None:
+        held = await p._prompts.holders.find([each.identity for each in p.fleet.engines], PROMPT)
+        assert [held.beside[each.identity] for each in p.fleet.engines] == [480, 0]
+        assert "data: b" in (await ask(client, url, PROMPT))[1]
+        await soon(lambda: figures_of(p)["replicated_total"] == 1)
+        for spec, start, stop in pieces[:3]:
+            with kvstore.connect(second.address, spec, timeout_s=10) as there:
+                assert there.wait(there.keys(PROMPT)[start:stop], 30)
+
+    with (
+        NodeProcess(tmp_path, master=master.address) as first,
+        NodeProcess(tmp_path, master=master.address) as second,
+    ):
+        until(lambda: len(_core.nodes_at(master.address, b"", 10**10)[0]) == 2)
+        for spec, start, stop in pieces:
+            with kvstore.connect(master.address, spec, timeout_s=10) as store:
+                keys, blocks = (
+                    store.keys(PROMPT)[:stop],
+                    [bytes(spec.block_bytes or 0)] * (stop - start),
+                )
+                assert store.put(keys, blocks, skip_blocks=start, node=first.address).ok
+                assert store.wait(keys[start:], 30)
+        assert not run(test, prepare=prepare, master=master.addresses[1])
 
 
 def test_engines_that_say_nothing_are_routed_as_without_a_master(
