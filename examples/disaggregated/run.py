@@ -3,6 +3,7 @@
 It starts a master, two nodes, the engines and the conductor, sends a few chats, and prints where
 each turn ran. It needs `llm-kvstore[serve]`, and vLLM with kvstore installed beside it. With two
 GPUs each engine takes one, a single GPU is shared, and on a CPU each has half of the cores.
+With `--prefill-stages 2` the prefill engine is a pipeline, which takes a GPU for each stage.
 """
 
 import argparse
@@ -88,21 +89,33 @@ def free_addresses(count: int) -> list[str]:
         return [f"127.0.0.1:{each.getsockname()[1]}" for each in bound]
 
 
-def hardware(engine: int, gpus: int) -> tuple[list[str], dict[str, str]]:
-    """Flags and environment that give engine 0 or 1 its share."""
+def hardware(engine: int, gpus: int, prefill_stages: int) -> tuple[list[str], dict[str, str]]:
+    """Flags and environment that give engine 0 (prefill) or 1 (decode) its share."""
+    stages = 1 if engine else prefill_stages
+    flags = [f"--pipeline-parallel-size={stages}"] if stages > 1 else []
     if gpus:
-        visible = os.environ.get("CUDA_VISIBLE_DEVICES", "0,1").split(",")
-        flags = ["--gpu-memory-utilization=0.4"] if gpus == 1 else []
-        return flags, {"CUDA_VISIBLE_DEVICES": visible[engine % gpus]}
+        visible = os.environ.get("CUDA_VISIBLE_DEVICES", ",".join(map(str, range(gpus)))).split(",")
+        taken = [visible[prefill_stages % gpus]] if engine else visible[:stages]
+        flags += ["--gpu-memory-utilization=0.4"] if gpus == prefill_stages else []
+        return flags, {"CUDA_VISIBLE_DEVICES": ",".join(taken)}
     cores = sorted(os.sched_getaffinity(0))
     half = max(1, len(cores) // 2)
     own = ",".join(map(str, cores[-half:] if engine else cores[:half]))
-    flags = ["--enforce-eager", "--dtype=float32", "--kv-cache-memory-bytes=1G"]
-    return flags, {"VLLM_CPU_OMP_THREADS_BIND": own, "TORCHDYNAMO_DISABLE": "1"}
+    flags += ["--enforce-eager", "--dtype=float32", "--kv-cache-memory-bytes=1G"]
+    environment = {"VLLM_CPU_OMP_THREADS_BIND": "|".join([own] * stages)}  # Stages share cores.
+    environment |= {"VLLM_SERVER_DEV_MODE": "1"} if stages > 1 else {}  # for `warm_up`
+    return flags, environment | {"TORCHDYNAMO_DISABLE": "1"}
+
+
+def warm_up(url: str) -> None:
+    """vLLM's CPU build skips the run in which later stages allocate their inputs."""
+    body = json.dumps({"method": "execute_dummy_batch"}).encode()
+    request = Request(f"{url}/collective_rpc", body, {"Content-Type": "application/json"})
+    urlopen(request, timeout=600).close()
 
 
 def deploy(
-    processes: Processes, python: str, model: str, dram: str, more: list[str]
+    processes: Processes, python: str, model: str, dram: str, stages: int, more: list[str]
 ) -> tuple[str, dict[str, str]]:
     """The conductor's URL, and the engines' roles by theirs."""
     count = "import torch; print(torch.cuda.device_count())"
@@ -110,6 +123,8 @@ def deploy(
     if asked.returncode:
         sys.exit(f"{python} has no torch; name the Python that has vLLM by --vllm-python")
     gpus = int(asked.stdout)
+    if 0 < gpus < stages:
+        sys.exit(f"{stages} prefill stages need as many GPUs, and this host has {gpus}")
     master, grpc, front, *others = free_addresses(7)
     processes.start("master", [*KVSTORE, "master", f"--listen={master}", f"--grpc={grpc}"])
     processes.wait_for("master", "listening")
@@ -118,22 +133,25 @@ def deploy(
         node, engine = others[2 * number : 2 * number + 2]
         flags = [f"--listen={node}", f"--master={master}", f"--dram={dram}"]
         processes.start(f"{role} node", [*KVSTORE, "node", *flags])
+        options = {"address": master, "node": node}  # "node": two nodes share this host.
+        options |= {"pipeline_splits": [1, stages]} if stages > 1 else {}
         connector = {
             "kv_connector": "KvstoreConnector",
             "kv_role": "kv_both",
             "kv_load_failure_policy": "recompute",
-            # "node" is needed only because two nodes share this host.
-            "kv_connector_extra_config": {"address": master, "node": node},
+            "kv_connector_extra_config": options,
         }
-        flags, environment = hardware(number, gpus)
+        flags, environment = hardware(number, gpus, stages)
         flags += ["--host=127.0.0.1", f"--port={engine.partition(':')[2]}", "--max-model-len=2048"]
         flags += ["--enable-prompt-tokens-details", f"--kv-transfer-config={json.dumps(connector)}"]
         processes.start(f"{role} engine", [python, *VLLM, model, *flags, *more], **environment)
         roles[f"http://{engine}"] = role
-        if gpus == 1:  # vLLM measures the GPU's memory as it starts, and nobody else may take any
+        if gpus == stages:  # vLLM measures a GPU's memory as it starts, and nobody may take any
             processes.wait_for(f"{role} engine", READY)
     for role in roles.values():
         processes.wait_for(f"{role} engine", READY)
+    if stages > 1 and not gpus:
+        warm_up(next(iter(roles)))
     flags = [f"--{role}={url}" for url, role in roles.items()]
     flags += [f"--master={grpc}", f"--listen={front}", "--explain"]
     processes.start("conductor", [*KVSTORE, "conductor", "serve", *flags])
@@ -174,13 +192,23 @@ def main() -> None:
     parser.add_argument("--model", default="HuggingFaceTB/SmolLM2-135M-Instruct")
     parser.add_argument("--vllm-python", default=sys.executable, help="if vLLM is in another one")
     parser.add_argument("--dram", default="1GiB", help="the memory of each node")
+    parser.add_argument("--prefill-stages", type=int, default=1, help="of its pipeline")
     parser.add_argument("--stay", action="store_true", help="go on serving until Ctrl-C")
     options, more = parser.parse_known_args()
+    if options.prefill_stages < 1:
+        parser.error("--prefill-stages must be at least 1")
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     folder = Path(tempfile.mkdtemp(prefix="kvstore-disaggregated-"))
     print(f"logs are in {folder}", file=sys.stderr)
     with suppress(KeyboardInterrupt), Processes(folder) as processes:
-        url, roles = deploy(processes, options.vllm_python, options.model, options.dram, more)
+        url, roles = deploy(
+            processes,
+            options.vllm_python,
+            options.model,
+            options.dram,
+            options.prefill_stages,
+            more,
+        )
         print("chat          turn tokens  cached  prompt on  answer on  TTFT ms  TBT ms  answer")
         for name, questions in CHATS.items():
             messages = []

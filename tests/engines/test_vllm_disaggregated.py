@@ -264,7 +264,8 @@ def test_layers_move_while_the_step_computes(tmp_path, node, model, load, cached
 
 
 @pytest.mark.long
-def test_the_example_shows_where_each_turn_ran(tmp_path):
+@pytest.mark.parametrize("stages", [1, 2])
+def test_the_example_shows_where_each_turn_ran(tmp_path, stages):
     script = Path(__file__).parents[2] / "examples" / "disaggregated" / "run.py"
     environment = vllm_environment() | {
         "PYTHONPATH": str(packages_in(tmp_path)),
@@ -272,7 +273,7 @@ def test_the_example_shows_where_each_turn_ran(tmp_path):
         "VLLM_RPC_BASE_PATH": tempfile.gettempdir(),  # A socket's path has at most 107 bytes.
     }
     done = subprocess.run(
-        [sys.executable, script, f"--vllm-python={PYTHON}"],
+        [sys.executable, script, f"--vllm-python={PYTHON}", f"--prefill-stages={stages}"],
         env=environment,
         capture_output=True,
         text=True,
@@ -282,3 +283,5 @@ def test_the_example_shows_where_each_turn_ran(tmp_path):
     rows = [line[18:].split() for line in done.stdout.splitlines()[1:]]
     assert [row[2] for row in rows] == ["prefill", "decode", "decode", "prefill", "decode"]
     assert [int(row[1]) > 0 for row in rows] == [False, True, True, False, False]
+    (log,) = tmp_path.glob("kvstore-disaggregated-*/decode engine.log")
+    assert "computed again" not in log.read_text()

@@ -34,7 +34,9 @@ class Server:
     """`vllm serve`, forked like an `Engine`. `options` are its flags, as in max_num_seqs=4."""
 
     def __init__(self, folder, model, address, extra, core=None, boot_id=None, **options):
-        self._process = Engine(folder, model=None)
+        self._pipelined = options.get("pipeline_parallel_size", 1) > 1
+        environment = {"VLLM_SERVER_DEV_MODE": "1"} if self._pipelined else {}  # for the warm-up
+        self._process = Engine(folder, model=None, environment=environment)
         if boot_id:
             self._process.check(module="vllm_fakes", function="move_to_host", boot_id=boot_id)
         with socket.socket() as probe:
@@ -73,6 +75,9 @@ class Server:
             return False
 
         until(ready, 400)
+        if self._pipelined:  # The CPU build skips this warm-up, which later stages need.
+            body = json.dumps({"method": "execute_dummy_batch"}).encode()
+            page(Request(f"{self.url}/collective_rpc", body, {"Content-Type": "application/json"}))
 
     def log(self):
         return self._process.log()
