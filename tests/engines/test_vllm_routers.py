@@ -10,27 +10,37 @@ from urllib.request import Request
 from nodes import until
 from peers import ENGINES, NEEDS_PEERS, Program, free_port
 from pool import Pool
-from vllm_engine import MIB, prompts, vllm_environment
+from vllm_engine import MIB, PYTHON, prompts, vllm_environment
 from vllm_servers import NAME, Server, complete, metric, page
+
+import kvstore
+from kvstore.cli.tenants import call
 
 pytestmark = NEEDS_PEERS
 ROUTERS = ENGINES / "routers" / "bin" / "python"
 CHATS = 20
 
 
-def start_dynamo(pool, sources):
-    """Returns what selects an engine's URL for a prompt."""
-    words = [ROUTERS, Path(__file__).with_name("dynamo_selection.py"), NAME, *sources]
+def start_script(pool, python, script, *words):
+    """Returns what gives the script a line of JSON, and takes a line from it."""
+    words = [python, Path(__file__).with_name(script), *words]
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
     process = pool.enter_context(subprocess.Popen(words, env=vllm_environment(), **pipes))
     pool.callback(process.kill)
     assert process.stdout.readline() == "ready\n"
 
-    def select(prompt):
-        print(json.dumps(prompt), file=process.stdin, flush=True)
+    def ask(question):
+        print(json.dumps(question), file=process.stdin, flush=True)
         return process.stdout.readline().strip()
 
-    return select
+    return ask
+
+
+def difference(node, spec, listed):
+    """The share of the node's blocks by which a subscriber's list differs from them."""
+    with kvstore.connect(node.address, spec, transport="tcp", timeout_s=10) as store:
+        held = {each.key for each in store.list()}
+        return len(held ^ {store.keys(tokens)[-1] for tokens in listed}) / len(held)
 
 
 def start_vllm_router(pool, urls, sources):
@@ -53,9 +63,9 @@ def start_vllm_router(pool, urls, sources):
 
 def test_later_turns_go_to_the_host_that_holds_them(tmp_path):
     with Pool(tmp_path) as pool:
-        servers, sources = [], []
+        nodes, servers, endpoints = [], [], []
         for host in ("near", "far"):
-            pool.node(host, 32)
+            nodes.append(pool.node(host, 32))
             events = {"enable_kv_cache_events": True, "endpoint": "tcp://*:0"}  # on VLLM_HOST_IP
             server = Server(
                 tmp_path,
@@ -71,9 +81,12 @@ def test_later_turns_go_to_the_host_that_holds_them(tmp_path):
         for server in servers:
             server.wait()
             told = json.loads(page(f"{server.url}/kv_event_sources"))
-            sources.append(f"{server.url}={told['0']['endpoint']}")
+            endpoints.append(told["0"]["endpoint"])
         urls = [server.url for server in servers]
-        select, router = start_dynamo(pool, sources), start_vllm_router(pool, urls, sources)
+        sources = [f"{url}={endpoint}" for url, endpoint in zip(urls, endpoints, strict=True)]
+        select = start_script(pool, ROUTERS, "dynamo_selection.py", NAME, *sources)
+        router = start_vllm_router(pool, urls, sources)
+        subscribers = [start_script(pool, PYTHON, "vllm_subscriber.py", at) for at in endpoints]
         time.sleep(2)  # A subscriber of ZeroMQ misses what is sent before it has connected.
 
         def flood(seed, count, **more):
@@ -100,3 +113,13 @@ def test_later_turns_go_to_the_host_that_holds_them(tmp_path):
             by_router += metric(url, "vllm:kvstore_blocks_asked_for_total") == before + 10
         print(f"of {CHATS} later turns: {by_dynamo} by Dynamo, {by_router} by vllm-router")
         assert min(by_dynamo, by_router) >= 0.9 * CHATS
+
+        # With local placement, a node holds only what the engine on its host has saved.
+        (namespace,) = call(pool.master.address, b"", {"do": "list"}, 10)["namespaces"]
+        spec = kvstore.BlockSpec.described(namespace["spec"])
+        for url, node, subscriber in zip(urls, nodes, subscribers, strict=True):
+            time.sleep(0.5)  # An idle engine hears of its node ten times a second,
+            complete(url, [5, 6, 7], 4)  # and announces that with its next request.
+            differs = difference(node, spec, json.loads(subscriber(None)))
+            print(f"a subscriber's list differs from its node's blocks by {differs:.1%}")
+            assert differs <= 0.05

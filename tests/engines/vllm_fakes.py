@@ -22,6 +22,13 @@ def move_to_host(boot_id):
     subprocess.run(["mount", "--bind", boot_id, "/proc/sys/kernel/random/boot_id"], check=True)
 
 
+def leave_out_store_events():
+    """The engine publishes only vLLM's own KV events."""
+    from kvstore.integrations import vllm_scheduler
+
+    vllm_scheduler.HostEvents = lambda *_: None
+
+
 def make_room_for_lmcache():
     runpy.run_path(Path(__file__).parents[2] / "examples/lmcache/cpu/sitecustomize.py")
 
