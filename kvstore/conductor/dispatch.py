@@ -130,7 +130,8 @@ class Dispatcher:
         if decision.route.source is None or self.holders is None or engine.identity is None:
             return
         if held.beside.get(engine.identity, held.anywhere) < held.anywhere:
-            self.holders.replicate(engine.identity, context.prompt.tokens[: held.anywhere])
+            engines = [each.identity for each in context.engines]
+            self.holders.replicate(engine.identity, engines, context.prompt.tokens[: held.anywhere])
 
     async def _prefill(
         self, context: RequestContext, decision: Decision, engine: Engine, decode: Engine
@@ -143,7 +144,9 @@ class Dispatcher:
         asked = json.loads(context.body)
         body = bodies.for_prefill(path, asked, node)
         with self._in_flight(context, decision, engine, timed=True) as flight:
-            page = await self._relay.fetch(context.request, body, engine)
+            page = await self._relay.fetch(
+                context.request, body, engine, recall_for=context.recall_for
+            )
             context.prefill_engine = engine
             if page.status >= 400:
                 context.prefill_refusal = page.status
@@ -162,8 +165,8 @@ class Dispatcher:
             self._first_token(context, engine, flight)
         context.prefill_tokens = flight.tokens - flight.cached
         self._figures.more["disaggregated"] += 1
-        if why := bodies.why_useless(context.transfer_params, decode.namespace):
-            engine.failed_handover_s[path, decode.namespace] = self._clock()
+        if why := bodies.why_useless(context.transfer_params, decode.readable):
+            engine.failed_handover_s[path, decode.readable] = self._clock()
             self._warn(engine, f"a prefill engine hands no KV over, and is seldom asked: {why}")
 
     def _warn(self, engine: Engine, message: str) -> None:
@@ -191,7 +194,13 @@ class Dispatcher:
         with self._in_flight(context, decision, engine, timed=streamed) as flight:
             headers = self._headers(context, decision, engine)
             answer = await self._relay.forward(
-                context.request, body, engine, context.failures, on_piece, headers
+                context.request,
+                body,
+                engine,
+                context.failures,
+                on_piece,
+                headers,
+                recall_for=context.recall_for,
             )
             flight.generated = bodies.generated_tokens(tail)
             return answer

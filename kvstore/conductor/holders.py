@@ -27,6 +27,7 @@ from kvstore.tokens import Token
 ANSWER_S: Final = 0.25  # a master that takes longer is away: routing goes on without it
 LOOK_S: Final = 5.0  # nodes and namespaces are as old as that
 LOOK_MOST_S: Final = 1.0
+COMPARE_S: Final = 5.0  # between two comparisons of how many nodes each master hears
 RETRY_S: Final = 0.5  # between two looks while no master answers
 REPLICATE_S: Final = 10.0  # to order the copies
 REPLICATING_MAX: Final = 16  # prefixes at once; an engine loads any other from where it is
@@ -67,7 +68,7 @@ class Holders:
         self._masters = Masters(addresses, ca, REPLICATE_S)
         self._trouble = self._copy_trouble = ""
         self._answers = False  # The current master has answered its last call.
-        self._following: asyncio.Future[None] | None = None
+        self._background: list[asyncio.Future[None]] = []
         self._specs: dict[bytes, BlockSpec] = {}  # by the namespace's id
         self._nodes: list[pb.Node] = []
         self._strays: set[str] = set()  # nodes that the log has named
@@ -83,13 +84,14 @@ class Holders:
     async def start(self) -> None:
         """Looks once, and from then on in the background, so that no request waits for it."""
         await self.look()
-        self._following = asyncio.ensure_future(self._follow())
+        self._background.append(asyncio.ensure_future(self._follow()))
+        if len(self._masters.addresses) > 1:
+            self._background.append(asyncio.ensure_future(self._compare()))
 
     async def close(self) -> None:
         """Ends the connection."""
-        for task in (self._following, *self._replicating.values()):
-            if task is not None:
-                task.cancel()
+        for task in (*self._background, *self._replicating.values()):
+            task.cancel()
         await self._masters.close()
 
     async def _follow(self) -> None:
@@ -100,6 +102,23 @@ class Holders:
             if waited_s >= LOOK_S or not self._answers:
                 waited_s = 0.0
                 await self.look()
+
+    async def _compare(self) -> None:
+        """A master that is cut off from nodes still answers, with an index that is out of date."""
+        while True:
+            await asyncio.sleep(COMPARE_S)
+            stub = self._masters.stub
+            better = await self._masters.find_better(self._within(LOOK_MOST_S))
+            if better is not None and stub is self._masters.stub:
+                fields = {"left": self._masters.address}
+                self._log.write("warning", "another master hears more of the nodes", fields)
+                self._leave(better)
+                await self.look()
+
+    def _leave(self, index: int | None = None) -> None:
+        """Until the next look, no request asks a master."""
+        self._masters.fail_over(index)
+        self._nodes, self._answers = [], False
 
     async def look(self) -> None:
         """Learns the nodes and the namespaces from the first master that answers."""
@@ -133,7 +152,7 @@ class Holders:
         """What the master knows of a prompt in these engines' namespaces; perhaps nothing."""
         if not self._nodes:
             return Held()
-        known = {each for each in engines if each and each.namespace in self._specs}
+        known = {each for each in engines if each and self._sources(each, engines)}
         if not any(each and each.namespace for each in engines):
             self._tell(
                 "no engine names a namespace, routing by history. Engines need the kvstore "
@@ -142,10 +161,12 @@ class Holders:
         if not known:  # the master hears of a namespace with its first block
             return Held()
         self._name_strays(known)
-        kinds = {(each.namespace, each.groups[:1]): each for each in known}
+        sources = {each: self._sources(each, engines) for each in known}
+        kind_of = {e: tuple((s.namespace, s.groups[:1]) for s in sources[e]) for e in known}
+        kinds = {kind_of[each]: sources[each] for each in known}
         stub = self._masters.stub
         try:
-            found = await asyncio.gather(*(self._match(stub, e, tokens) for e in kinds.values()))
+            found = await asyncio.gather(*(self._match(stub, s, tokens) for s in kinds.values()))
         except TROUBLE as error:
             self._lose(stub, error)
         if stub is not self._masters.stub:  # Each master numbers the nodes in its own way.
@@ -153,18 +174,29 @@ class Holders:
         self._tell("")
         runs = dict(zip(kinds, found, strict=True))
         beside = {
-            each: max(runs[each.namespace, each.groups[:1]].get(node.number, 0) for node in nodes)
+            each: max(runs[kind_of[each]].get(node.number, 0) for node in nodes)
             for each in known
             if (nodes := self._nodes_of(each))
         }
         return Held(beside, min(max(each.values(), default=0) for each in found))
 
-    def replicate(self, engine: Identity, tokens: Any) -> None:
-        """Has this prefix copied to the engine's node, in the background."""
-        node = self.node_of(engine)
-        if not node or engine.namespace not in self._specs:
+    def _sources(self, engine: Identity, engines: Sequence[Identity | None]) -> list[Identity]:
+        """For each known namespace that it loads from, who stores blocks there. Where none of these
+        engines does, the primary group is taken to be like its own."""
+        writers = {each.namespace: each for each in (*engines, engine) if each}
+        return [
+            writers.get(name) or Identity(name, "", "", engine.groups[:1])
+            for name in engine.readable
+            if name in self._specs
+        ]
+
+    def replicate(self, engine: Identity, engines: Sequence[Identity | None], tokens: Any) -> None:
+        """Has this prefix copied to the node of one of these engines, in the background."""
+        node, sources = self.node_of(engine), self._sources(engine, engines)
+        if not node or not sources:
             return
-        chains = [row.tobytes() for group in self._keys(engine, tokens) for row in group]
+        groups = [group for source in sources for group in self._keys(source, tokens)]
+        chains = [row.tobytes() for group in groups for row in group]
         name = node, chains[0][-32:]
         if chains[0] and name not in self._replicating and len(self._replicating) < REPLICATING_MAX:
             task = asyncio.ensure_future(self._replicate(chains, node))
@@ -203,14 +235,25 @@ class Holders:
             )
         return found
 
-    async def _match(self, stub: Any, engine: Identity, tokens: Any) -> dict[int, int]:
-        """Leading tokens by the number of each node."""
-        if engine.namespace not in self._specs:  # A look has just ended.
+    async def _match(self, stub: Any, sources: Sequence[Identity], tokens: Any) -> dict[int, int]:
+        """Leading tokens by the number of each node. A chain may alternate between the sources."""
+        sources = [
+            each for each in sources if each.namespace in self._specs
+        ]  # A look may have ended.
+        if not sources:
             return {}
-        size = self._groups(engine)[0][1]
-        asked = pb.MatchPrefixRequest(keys=self._keys(engine, tokens, primary=True)[0].tobytes())
-        answer = await stub.MatchPrefix(asked, **self._within(ANSWER_S))
-        return {run.node: run.blocks * size for run in answer.runs}
+        size, within = self._groups(sources[0])[0][1], self._within(ANSWER_S)
+        chains = [
+            self._keys(each, tokens, primary=True)[0].tobytes()
+            for each in sources
+            if self._groups(each)[0][1] == size
+        ]
+        if len(chains) == 1:
+            answer = await stub.MatchPrefix(pb.MatchPrefixRequest(keys=chains[0]), **within)
+            return {run.node: run.blocks * size for run in answer.runs}
+        asked = (stub.Locate(pb.LocateRequest(keys=keys), **within) for keys in chains)
+        runs = _leading_runs([answer.keys for answer in await asyncio.gather(*asked)])
+        return {node: blocks * size for node, blocks in runs.items()}
 
     def _nodes_of(self, engine: Identity) -> list[pb.Node]:
         if engine.node:
@@ -229,8 +272,7 @@ class Holders:
         """Leaves the master whose call has failed, unless another call has left it already."""
         if stub is not self._masters.stub:
             return
-        self._masters.fail_over()
-        self._nodes, self._answers = [], False  # Until the next look, no request asks a master.
+        self._leave()
         if quiet:
             return
         why = error.details() if isinstance(error, grpc.aio.AioRpcError) else "it took too long"
@@ -246,6 +288,17 @@ class Holders:
             level = "warning" if trouble else "info"
             self._log.write(level, trouble or "routing by the master's answers", {})
         self._trouble = trouble
+
+
+def _leading_runs(chains: Sequence[Any]) -> dict[int, int]:
+    """How many leading blocks each node holds, each in any of these located chains."""
+    runs: dict[int, int] = {}
+    for block, located in enumerate(zip(*chains, strict=True)):
+        going_on = {node for each in located for node in each.nodes if runs.get(node, 0) == block}
+        if not going_on:
+            break
+        runs |= dict.fromkeys(going_on, block + 1)
+    return runs
 
 
 def _readable(namespace: pb.Namespace) -> BlockSpec | None:
