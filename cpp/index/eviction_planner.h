@@ -19,6 +19,7 @@
 
 #include "index/index.h"
 #include "policy/adaptive.h"
+#include "values/system.h"
 #include "wire/wire_eviction.h"
 
 namespace kvstore {

@@ -80,7 +80,7 @@ void AdaptivePolicy::enqueue(EntryRef entry) {
   if (!leaf.is_leaf()) return;
   Size& size = sizes_[leaf.size_class];
   const uint8_t queue = queue_of(leaf);
-  size.queues[queue].emplace_hint(size.queues[queue].end(), leaf.since, entry);
+  size.queues[queue].emplace_hint(size.queues[queue].end(), leaf, entry);
   if (queue >= kLoose || size.listed[queue]) return;
   size.classes.push_back(queue);
   size.listed[queue] = true;
@@ -88,7 +88,7 @@ void AdaptivePolicy::enqueue(EntryRef entry) {
 
 void AdaptivePolicy::dequeue(EntryRef entry) {
   const Block& leaf = block(entry);
-  if (leaf.is_leaf()) sizes_[leaf.size_class].queues[queue_of(leaf)].erase({leaf.since, entry});
+  if (leaf.is_leaf()) sizes_[leaf.size_class].queues[queue_of(leaf)].erase({leaf, entry});
 }
 
 void AdaptivePolicy::change(EntryRef entry, auto&& edit) {
@@ -151,6 +151,13 @@ void AdaptivePolicy::add_ghost(uint64_t name, Wait wait) {
 
 Ticks AdaptivePolicy::advance(uint64_t batch) { return now_ = std::max(now_, batch >> kTickBits); }
 
+void AdaptivePolicy::use_loose(EntryRef entry, size_t place) {
+  change(entry, [&](Block& one) {
+    one.since = now_;
+    one.place = static_cast<uint16_t>(std::min<size_t>(place, UINT16_MAX));
+  });
+}
+
 // Returns the wait of a block that is named now, and removes its ghost.
 std::optional<Wait> AdaptivePolicy::take_wait(const ChainLink& link, Block* held) {
   if (held == nullptr) return ghosts_.take(link.name, now_);
@@ -174,7 +181,7 @@ void AdaptivePolicy::read(std::span<const ChainLink> blocks, uint64_t batch, boo
     if (held == nullptr || held->visited) continue;
     const auto wait = take_wait(link, held);
     if (!wait) {
-      change(link.entry, [&](Block& one) { one.since = now; });
+      use_loose(link.entry, static_cast<size_t>(&link - blocks.data()));
       continue;
     }
     // A block that was just promoted has no relatives yet.
@@ -196,12 +203,14 @@ void AdaptivePolicy::touched(std::span<const ChainLink> blocks, uint64_t batch) 
   Waits waits(model_, now);
   for (const ChainLink& link : blocks) {
     const Block* const held = held_block(link.entry);
-    if (held == nullptr || held->since == now) continue;
-    if (held->of != kLoose) {
+    if (held == nullptr) continue;
+    if (held->of == kLoose) {
+      use_loose(link.entry, static_cast<size_t>(&link - blocks.data()));
+    } else if (held->since != now) {
       waits.end({held->of, held->since}, false);
       model_.begin_wait(held->of, now, 1);
+      change(link.entry, [&](Block& one) { one.since = now; });
     }
-    change(link.entry, [&](Block& one) { one.since = now; });
   }
   waits.flush();
   end_call(false);
@@ -266,6 +275,7 @@ void AdaptivePolicy::begin_waits(std::span<const Named> named, const Turn& turn)
       num_chained_ += one.of == kLoose ? 1 : 0;
       one.of = of;
       one.since = now_;
+      one.place = 0;
       one.visited = false;
       one.orphan = each.orphan;
       one.handover = each.handover;
@@ -296,18 +306,17 @@ std::optional<AdaptivePolicy::Victim> AdaptivePolicy::victim(SizeClass size_clas
   Size& size = sizes_[size_class];
   if (!std::exchange(evicting_, true) || new_evictions_ > kEvictionsPerTraining) train();
   Leaves& handovers = size.queues[kHandovers];
-  while (!handovers.empty() && handovers.begin()->first + kHandoverTicks < now_)
-    change(handovers.begin()->second, [](Block& one) { one.handover = false; });
-  using Leaf = Leaves::value_type;
+  while (!handovers.empty() && handovers.begin()->since + kHandoverTicks < now_)
+    change(handovers.begin()->entry, [](Block& one) { one.handover = false; });
   const auto first_of = [&](const auto& leaves) -> const Leaf* {
     const auto at = std::ranges::find_if(
-        leaves, [&](const Leaf& leaf) { return std::ranges::count(passed, leaf.second) == 0; });
+        leaves, [&](const Leaf& leaf) { return std::ranges::count(passed, leaf.entry) == 0; });
     return at == leaves.end() ? nullptr : &*at;
   };
   const Leaf* worst = first_of(size.queues[kOrphans]);
   const Leaf* const loose = first_of(size.queues[kLoose]);
-  if (worst == nullptr && loose != nullptr && loose->first < horizon_) worst = loose;
-  if (worst != nullptr) return as_victim(worst->second);
+  if (worst == nullptr && loose != nullptr && loose->since < horizon_) worst = loose;
+  if (worst != nullptr) return as_victim(worst->entry);
   std::erase_if(size.classes,
                 [&](Class of) { return !(size.listed[of] = !size.queues[of].empty()); });
   float least = 0;
@@ -315,7 +324,7 @@ std::optional<AdaptivePolicy::Victim> AdaptivePolicy::victim(SizeClass size_clas
     for (const Leaf* const leaf :
          {first_of(size.queues[of]), first_of(std::views::reverse(size.queues[of]))}) {
       if (leaf == nullptr) continue;
-      const float density = model_.density(of, now_ - leaf->first);
+      const float density = model_.density(of, now_ - leaf->since);
       if (worst != nullptr && std::pair(least, *worst) <= std::pair(density, *leaf)) continue;
       worst = leaf;
       least = density;
@@ -323,7 +332,7 @@ std::optional<AdaptivePolicy::Victim> AdaptivePolicy::victim(SizeClass size_clas
   }
   // Beside handovers alone, a loose block may be the newest one's, whose put is not told yet.
   if (worst == nullptr && handovers.empty()) worst = loose;
-  return worst == nullptr ? std::nullopt : std::optional(as_victim(worst->second));
+  return worst == nullptr ? std::nullopt : std::optional(as_victim(worst->entry));
 }
 
 AdaptivePolicy::Victim AdaptivePolicy::as_victim(EntryRef entry) {
@@ -340,7 +349,7 @@ Ticks AdaptivePolicy::oldest_use() const {
   Ticks oldest = now_;
   for (const auto& [size_class, size] : sizes_) {
     for (const Leaves& leaves : size.queues)
-      oldest = leaves.empty() ? oldest : std::min(oldest, leaves.begin()->first);
+      oldest = leaves.empty() ? oldest : std::min(oldest, leaves.begin()->since);
   }
   return oldest;
 }

@@ -69,7 +69,8 @@ class AdaptivePolicy {
   // Leaves are queued by their class, or else in one of these.
   enum Queue : uint8_t { kLoose = ReuseModel::kClasses, kOrphans, kHandovers, kQueues };
   struct Block {
-    Ticks since = 0;
+    Ticks since : 48 = 0;
+    uint16_t place = 0;  // of a loose block in the call that used it last
     EntryRef parent = kNoEntry;
     uint32_t num_children = 0;
     uint16_t generation = 0, parent_generation = 0;  // An entry is reused; its children stay.
@@ -84,7 +85,15 @@ class AdaptivePolicy {
     bool visited : 1 = false;   // by the running call
     bool is_leaf() const { return held && !parked && num_children == 0; }
   };
-  using Leaves = std::set<std::pair<Ticks, EntryRef>>;
+  struct Leaf {
+    Leaf(const Block& leaf, EntryRef ref)
+        : since(leaf.since), rank(UINT16_MAX - leaf.place), entry(ref) {}
+    auto operator<=>(const Leaf&) const = default;
+    Ticks since;
+    uint16_t rank;  // As with LRU, the last block of a call goes first.
+    EntryRef entry;
+  };
+  using Leaves = std::set<Leaf>;
   struct Size {
     std::array<Leaves, kQueues> queues;
     std::vector<Class> classes;  // whose queues may have leaves
@@ -111,6 +120,7 @@ class AdaptivePolicy {
   void dequeue(EntryRef entry);
   void change(EntryRef entry, auto&& edit);
   void set_parent(EntryRef entry, EntryRef parent);
+  void use_loose(EntryRef entry, size_t place);
   Ticks advance(uint64_t batch);
   Turn& turn_at(uint64_t name) { return turns_[(name >> 20) % turns_.size()]; }
   std::optional<Wait> take_wait(const ChainLink& link, Block* held);

@@ -476,6 +476,8 @@ Outcome serve(const RequestContext& context, const wire::FrameHeader& header,
   if (!carries && header.payload_bytes > 0) return refused("a payload where none belongs");
   const auto type = static_cast<size_t>(header.type);
   if (type >= handlers.size() || !handlers[type]) return refused("a message that is no request");
+  // An older client can say neither that it hands over, nor that its chains are of no use alone.
+  if (header.version < 3) context.store->evict_by_lru();
   return handlers[type](context, body, {now, header.payload_bytes, header.version});
 }
 

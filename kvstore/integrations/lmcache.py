@@ -48,6 +48,7 @@ class KvstoreL2Connector:
         )
         self._require_salt = options.flag("require_salt")
         self._store = connection.connect(spec)
+        self._store._native.evict_by_lru()  # A save does not name the chunks before its own.
         self._warnings = Warnings(_log, connection.address)
         self._warnings.connected(self._store, "LMCache's chunks")
         if not self._require_salt:

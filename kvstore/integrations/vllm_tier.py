@@ -94,6 +94,8 @@ class KvstoreTier(SecondaryTierManager):
         self._groups = {g.group_idx: g for g in connector.scheduler.config.kv_group_configs}
         self._block_pool, self._primary = block_pool, connector.scheduler.manager.primary_tier
         store = self._options.connection.connect(spec)
+        if len(self._groups) > 1:  # A hit needs the chains of all groups.
+            store._native.evict_by_lru()
         rows = np.asarray(self._primary_kv_view).view(np.uint8)
         self._opened = Chunks(store, rows, self._warnings)
         self._warnings.connected(store, f"{spec.model} in chunks of {spec.block_bytes} bytes")

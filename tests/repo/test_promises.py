@@ -123,6 +123,19 @@ class TestMixedVersions:
             for transport in ("shm", "tcp", "ucx"):
                 exchange(released, node.address, transport)
 
+    def test_an_old_clients_newest_prompt_outlives_the_older_ones(self, released, tmp_path):
+        """It may be a handover, which such a client cannot say."""
+        take_turns = """if True:
+            import kvstore, sys
+            store = kvstore.connect(sys.argv[1], kvstore.BlockSpec("m", block_bytes=4096), timeout_s=30)
+            prompts = [store.keys(range(agent, agent + 60 * 16)) for agent in range(16)]
+            for turn in range(12 * 16):
+                assert store.put(prompts[turn % 16], [bytes(4096)] * 60).ok
+                assert turn == 0 or all(store.exists(prompts[(turn - 1) % 16])), turn
+        """
+        with NodeProcess(tmp_path, dram=2 * MIB, by_command=True) as node:
+            run(released, "-c", take_turns, node.address)
+
     @pytest.mark.parametrize("version", ["0.1.0"])
     def test_a_salt_goes_to_an_old_node_with_a_warning_or_not_at_all(
         self, released, tmp_path, caplog

@@ -153,6 +153,21 @@ def test_objects_without_a_chain_go_as_by_lru():
         assert not any(held[1 : 2 * BLOCKS])
 
 
+@pytest.mark.parametrize("read", [False, True])
+def test_of_objects_that_one_call_has_used_the_last_goes_first(read):
+    with open_store() as store:
+        objects, later = prompt(0, BLOCKS // 2), prompt(1, 3 * BLOCKS // 4)
+        assert store.put(objects, blocks_of(objects), chain=False).ok
+        if read:
+            objects = objects[::-1].copy()
+            assert store.get(objects, blocks_of(objects)).ok
+        assert store.put(later, blocks_of(later), chain=False).ok
+        assert store.settle()
+        held = store.exists(objects).tolist()
+        assert (held[0], held[-1]) == (True, False)
+        assert held == sorted(held, reverse=True)
+
+
 def test_a_pinned_tail_keeps_its_chain():
     with open_store() as store:
         keys = prompt(0)

@@ -259,11 +259,12 @@ def test_opaque_shards_are_not_offered_to_another_size():
 # ---- growing old ---------------------------------------------------------------------------------
 
 
-def test_blocks_that_no_hit_needs_are_evicted_first():
+@pytest.mark.parametrize("policy", ["lru", "adaptive"])
+def test_blocks_that_no_hit_needs_are_evicted_first(policy):
     """An old chat is hit again, and others then push out as much as its window has passed."""
     big = {"layers": 2, "kv_heads": 4, "head_dim": 256, "dtype": "float32"}  # 256 KiB a block
     groups = [KVGroup("full", **big), KVGroup("window", window_tokens=2 * B, **big)]
-    with opened(GroupSpec("m", groups=groups), dram=16 * MIB) as store:
+    with opened(GroupSpec("m", groups=groups), dram=16 * MIB, policy=policy) as store:
         worker, chat = Worker(store), store.keys(range(20 * B))
         worker.save(chat, {0: range(20), 1: range(20)})
         worker.load(chat, store.match_groups(chat), 20 * B)
