@@ -10,7 +10,7 @@ namespace {
 constexpr uint64_t kAheadShare = 48;
 // No more than this share of one node counts as spare, because one NIC cannot take all puts.
 constexpr uint64_t kNodeShare = 8;
-constexpr size_t kKeysPerExchange = 16384;  // of matches, and as many victims
+constexpr size_t kWorkPerExchange = 16384;  // on matches, and as much on victims
 constexpr size_t kUnwantedMax = 1 << 16;    // in one generation
 // Matches that no put follows leave blocks in the plan, so it may be larger than the nodes.
 constexpr uint64_t kPlanFactor = 2, kPlanBlocksMin = 1 << 16;
@@ -23,6 +23,9 @@ bool is_shard(const BlockKey& key) {
   return rank_of(key) < world_size_of(key) && world_size_of(key) <= kShardsMax;
 }
 
+// A key stands for all shards of its block, and each of them is looked up.
+size_t work_for(const BlockKey& key) { return is_shard(key) ? (world_size_of(key) + 7U) / 8 : 1; }
+
 uint64_t batch_at(Nanos time) { return static_cast<uint64_t>(time / 1'000); }
 Nanos time_of(Ticks ticks) { return static_cast<Nanos>(ticks << kTickBits) * 1'000; }
 
@@ -31,11 +34,15 @@ Nanos time_of(Ticks ticks) { return static_cast<Nanos>(ticks << kTickBits) * 1'0
 // ---- matches -----------------------------------------------------------------------------------
 
 void EvictionPlanner::matched(wire::Prompt prompt, Nanos now) {
+  size_t work = 0;
+  std::erase_if(prompt.keys,
+                [&](const BlockKey& key) { return (work += work_for(key)) > kBatchBlocksMax; });
   if (prompt.keys.size() < 2) return;  // A single key is an object, not a chain.
+  const bool whole = !index_.locate({&prompt.keys.back(), 1}, true).empty();
   const std::lock_guard lock(queue_mutex_);
   if (num_queued_ + prompt.keys.size() > wire::kPromptKeysMax) return;
   num_queued_ += prompt.keys.size();
-  queue_.push_back({std::move(prompt), now});
+  queue_.push_back({std::move(prompt), now, whole});
 }
 
 std::vector<wire::Prompt> EvictionPlanner::take_prompts() {
@@ -50,7 +57,7 @@ std::vector<wire::Prompt> EvictionPlanner::take_prompts() {
 // a prompt counts once among those that have waited together, and not while its end is awaited.
 void EvictionPlanner::take_matches() {
   std::unordered_set<uint64_t> ends;
-  for (size_t keys = 0; keys < kKeysPerExchange;) {
+  for (size_t work = 0; work < kWorkPerExchange;) {
     std::unique_lock lock(queue_mutex_);
     if (queue_.empty()) return;
     const Queued next = std::move(queue_.front());
@@ -60,9 +67,8 @@ void EvictionPlanner::take_matches() {
     const std::span<const BlockKey> chain = next.prompt.keys;
     const uint64_t end = name_of(chain.back());
     if (!ends.insert(end).second) continue;
-    keys += chain.size();
-    if (!plan_->ids.contains(end) || !index_.locate(chain.last(1), true).empty())
-      enter(chain, next.time);
+    for (const BlockKey& key : chain) work += work_for(key);
+    if (next.whole || std::exchange(plan_->awaited_at(end), end) != end) enter(chain, next.time);
   }
 }
 
@@ -157,24 +163,28 @@ bool EvictionPlanner::tell_holders(std::span<const BlockKey> blocks, bool wanted
 
 void EvictionPlanner::note_arrival(Peer& peer, const BlockKey& key) {
   const uint64_t name = name_of(key);
+  if (plan_->awaited_at(name) == name) plan_->awaited_at(name) = 0;
   if (plan_->ids.contains(name)) return tell(peer, key, true);
   if (plan_->unwanted.contains(name) || plan_->unwanted_before.contains(name))
     tell(peer, key, false);
 }
 
-bool EvictionPlanner::evict_one() {
+// Returns the work done, which is zero if there is no victim.
+size_t EvictionPlanner::evict_one() {
   Plan& plan = *plan_;
   const auto victim = plan.policy.victim(kAnySize);
-  if (!victim) return false;
+  if (!victim) return 0;
   const uint32_t id = dense_id(victim->entry);
   const uint64_t name = name_of(plan.keys[id]);
   plan.policy.erase(victim->entry, name, true);
   plan.ids.erase(name);
   plan.vacant.push_back(id);
-  if (tell_holders({&plan.keys[id], 1}, false)) return true;
-  if (plan.unwanted.size() == kUnwantedMax) plan.unwanted_before = std::exchange(plan.unwanted, {});
-  plan.unwanted.insert(name);
-  return true;
+  if (!tell_holders({&plan.keys[id], 1}, false)) {
+    if (plan.unwanted.size() == kUnwantedMax)
+      plan.unwanted_before = std::exchange(plan.unwanted, {});
+    plan.unwanted.insert(name);
+  }
+  return work_for(plan.keys[id]);
 }
 
 // ---- reports -----------------------------------------------------------------------------------
@@ -210,9 +220,9 @@ wire::EvictionPlan EvictionPlanner::exchange(NodeNumber number, const NodeRoom& 
   forget_silent(now);
   take_matches();
   for (const BlockKey& key : arrived) note_arrival(peer, key);
-  for (size_t victims = 0; victims < kKeysPerExchange; ++victims) {
+  for (size_t work = 0, last = 1; last > 0 && work < kWorkPerExchange; work += last) {
     const bool too_large = plan_->ids.size() > kPlanFactor * blocks_ + kPlanBlocksMin;
-    if (!(too_large || spare_bytes_ < capacity_bytes_ / kAheadShare) || !evict_one()) break;
+    last = too_large || spare_bytes_ < capacity_bytes_ / kAheadShare ? evict_one() : 0;
   }
   peer.num_sent = std::exchange(peer.num_unsent, 0);
   wire::EvictionPlan reply{std::exchange(peer.verdicts, {})};

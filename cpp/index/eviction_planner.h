@@ -61,10 +61,14 @@ class EvictionPlanner {
     std::vector<uint32_t> vacant;
     // The names of victims that were not put yet, in two generations.
     std::unordered_set<uint64_t> unwanted, unwanted_before;
+    // The last blocks of prompts that are matched and not put yet. A later name overwrites one.
+    std::vector<uint64_t> awaited = std::vector<uint64_t>(1 << 14);
+    uint64_t& awaited_at(uint64_t name) { return awaited[name % awaited.size()]; }
   };
   struct Queued {
     wire::Prompt prompt;
     Nanos time;
+    bool whole;  // Its last block was held at that time.
   };
 
   // REQUIRES (all): mutex_ held.
@@ -74,7 +78,7 @@ class EvictionPlanner {
   void take_matches();
   void enter(std::span<const BlockKey> chain, Nanos time);
   void note_arrival(Peer& peer, const BlockKey& key);
-  bool evict_one();
+  size_t evict_one();
   bool tell_holders(std::span<const BlockKey> blocks, bool wanted);
   void tell(Peer& peer, const BlockKey& key, bool wanted);
 

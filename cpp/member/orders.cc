@@ -78,6 +78,8 @@ void Orders::on_reply(size_t master, const Address& address, wire::Reported repo
   if (leads && leader_ == master) {
     answered_.store(monotonic_now());
     node_->replication().note_drain(drain, reported.copies.drain);
+    const bool another = reported.copies.survey != 0 && reported.copies.survey != plan_.survey;
+    if (another && !reported.copies.counts) node_->replication().note_copy_round();
     plan_ = std::move(reported.copies);
     short_blocks_ = plan_.drain.left;
   } else {

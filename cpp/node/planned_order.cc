@@ -35,7 +35,7 @@ void PlannedOrder::hand_over(KeySpan keys, const Namespace& space) {
   if (!on_) return;
   for (const BlockKey& key : keys) {
     const auto [stripe, id] = stripes_.find(stripes_.name(key, space));
-    if (id == kNotHere || marks_[stripe][id].exemption != Exemption::kNone) continue;
+    if (id == kNotHere || marks_[stripe][id].exemption == Exemption::kUnchained) continue;
     marks_[stripe][id].exemption = Exemption::kHandover;
     make_loose(stripe, id);
   }

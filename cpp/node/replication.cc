@@ -1,6 +1,7 @@
 #include "node/replication.h"
 
 #include <algorithm>
+#include <unordered_set>
 #include <utility>
 
 namespace kvstore {
@@ -77,13 +78,15 @@ ReplicationState::Drain ReplicationState::drain() const {
 void ReplicationState::begin_drain(Replicas::Scope scope) {
   const std::lock_guard lock(mutex_);
   drain_ = {++num_drains_, scope, {wire::DrainStage::kRunning}};
+  if (scope == Replicas::Scope::kAll) outcome_ = Outcome::kOpen;
   draining_.store(true);
 }
 
 void ReplicationState::cancel_drain() {
   const std::lock_guard lock(mutex_);
   drain_ = {};
-  sent_ = moved_ = {};
+  sent_ = {};
+  round_begin_ = 0;
   draining_.store(false);
 }
 
@@ -91,9 +94,19 @@ void ReplicationState::note_drain(uint32_t number, const wire::DrainProgress& pr
   const std::lock_guard lock(mutex_);
   if (number == 0 || number != drain_.number) return;
   drain_.progress = progress;
-  if (progress.stage != wire::DrainStage::kDone) return;
-  moved_.insert(moved_.end(), sent_.begin(), sent_.end());
-  sent_ = {};
+  using enum wire::DrainStage;
+  // The drain of a stop covers only DRAM. It can show that the copies are gone, and no more.
+  const bool whole = drain_.scope == Replicas::Scope::kAll;
+  if (whole && progress.stage == kDone) {
+    outcome_ = progress.left == 0 ? Outcome::kAllMoved : Outcome::kSomeLeft;
+  } else if (whole || progress.stage == kNoDestination || progress.stage == kFailed) {
+    outcome_ = Outcome::kOpen;
+  }
+}
+
+void ReplicationState::note_copy_round() {
+  const std::lock_guard lock(mutex_);
+  if (drain_.scope == Replicas::Scope::kAll) round_begin_ = sent_.size();
 }
 
 // A pinned block is left out, since the destination may have refused it.
@@ -107,9 +120,17 @@ void ReplicationState::note_sent(std::span<const LentBlock> blocks) {
   }
 }
 
+// Each round orders again what has not arrived. So if blocks are left, the last round names them.
 std::vector<ReplicationState::Moved> ReplicationState::take_moved() {
   const std::lock_guard lock(mutex_);
-  return std::exchange(moved_, {});
+  std::vector<Moved> moved = std::exchange(sent_, {});
+  const size_t earlier = std::exchange(round_begin_, 0);
+  if (outcome_ == Outcome::kOpen) return {};
+  if (outcome_ == Outcome::kAllMoved) return moved;
+  std::unordered_set<uint64_t> left;
+  for (const Moved& block : std::span(moved).subspan(earlier)) left.insert(hash_key(block.key, 0));
+  std::erase_if(moved, [&](const Moved& block) { return left.contains(hash_key(block.key, 0)); });
+  return moved;
 }
 
 }  // namespace kvstore

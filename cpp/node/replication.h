@@ -59,6 +59,7 @@ class ReplicationState {
     const Namespace* space;
   };
   void note_sent(std::span<const LentBlock> blocks);
+  void note_copy_round();  // The master begins to order what is still short.
   std::vector<Moved> take_moved();
 
  private:
@@ -77,7 +78,9 @@ class ReplicationState {
   std::vector<wire::HotBlock> hot_;
   Drain drain_;
   uint32_t num_drains_ = 0;
-  std::vector<Moved> sent_, moved_;
+  std::vector<Moved> sent_;
+  size_t round_begin_ = 0;  // in sent_
+  enum class Outcome : uint8_t { kOpen, kSomeLeft, kAllMoved } outcome_ = Outcome::kOpen;
 };
 
 }  // namespace kvstore

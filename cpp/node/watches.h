@@ -14,7 +14,7 @@ class Watches {
     bool resync = true;  // Some are lost, so any key may have changed.
     std::vector<BlockKey> keys;
   };
-  // It ends with its last owner. If the namespace has too many it is null, which is always `resync`.
+  // It ends with its last owner. If the namespace has too many it is null, which means `resync`.
   std::shared_ptr<Changes> begin(const Namespace& space) {
     auto changes = std::make_shared<Changes>();
     const std::lock_guard lock(mutex_);

@@ -185,7 +185,7 @@ class Endpoint {
   virtual std::string gpu_path() = 0;  // Describes how they move; it is empty before use_gpu().
   // Says that from now on another client is about to read the chains that this one gets or puts.
   virtual void begin_handovers() {}
-  // Says that its chains are of use only together, so that the adaptive policy must leave them to LRU.
+  // Says that its chains are of use only together, so the adaptive policy leaves them to LRU.
   virtual void evict_by_lru() {}
   virtual void set_block_tokens(uint32_t tokens) = 0;  // that a matched key stands for
   virtual void wake() {}  // Makes sleeping calls check `cancelled` again.

@@ -38,12 +38,13 @@ def drain_command(
     """Move a node's blocks to the other nodes, the youngest first, before it is stopped. From now
     on it gets no puts, and is read last.
 
-    In a full cluster the blocks that are older than all others stay behind. Ctrl-C ends only the
-    progress bar. Exit code 0: drained; 2: it could not drain.
+    In a full cluster the blocks that are older than all others stay behind. When the node stops
+    after a finished drain, it removes the moved blocks from its SSD. Ctrl-C ends only the progress
+    bar. Exit code 0: drained; 2: it could not drain.
 
     \b
     Examples:
-      kvstore drain 10.0.0.7:7400 --token-file token && systemctl restart kvstore-node
+      kvstore drain 10.0.0.7:7400 --token-file token && systemctl stop kvstore-node
       kvstore drain 10.0.0.7:7400 --token-file token --cancel
     """
     with exits(as_json=as_json):

@@ -93,6 +93,8 @@ class KvstoreHiCache(HiCacheStorage):
             replicated=config.is_mla_model and not isinstance(host_pool, _SHARDED),
             split=config.tp_lcm_size // config.tp_size if splits else 1,
         )
+        if len(self._pools) > 1:  # A hit needs the chains of all pools.
+            self._store._native.evict_by_lru()
 
     def _stale(self) -> bool:
         if updates() == self._updates:

@@ -172,6 +172,26 @@ def test_only_a_finished_drain_takes_its_blocks_off_the_ssd(pool, tmp_path, endi
     assert read(pool.store(other.address), 1) == CHAIN_BLOCKS
 
 
+@pytest.mark.parametrize("fate", ["is full of pins", "dies"])
+def test_a_drained_node_keeps_what_its_destination_does_not_hold(pool, tmp_path, fate):
+    own = pool.node("", ssd=tmp_path / "ssd", ssd_capacity="64MiB")
+    other, store = pool.node("b", 2, pin_fraction=1), pool.store()
+    if fate == "is full of pins":
+        direct = pool.store(other.address)
+        for number in range(2 * MIB // BLOCK_BYTES - 1):
+            assert direct.put([str(number)], [bytes(BLOCK_BYTES)]).ok
+            direct.pin([str(number)])
+    put(store, 1, node=own.address)
+    assert command("drain", own.address).returncode == 0
+    if fate == "dies":
+        other.kill()
+        until(lambda: pool.states().get(other.address, {"suspect": True})["suspect"])
+    assert own.stop() == 0
+    own.start()
+    until(lambda: store.exists(keys_of(store, 1)).all())
+    assert read(pool.store(), 1) == CHAIN_BLOCKS
+
+
 def test_a_drain_that_cannot_work_says_why(pool, tmp_path):
     only = pool.node("a")
     with NodeProcess(tmp_path) as alone:

@@ -1,6 +1,7 @@
 // Eviction plans: the master's verdicts, and what a node makes of them.
 #include "core.h"
 #include "index/eviction_planner.h"
+#include "values/chain.h"
 
 namespace kvstore {
 namespace {
@@ -86,6 +87,16 @@ TEST_CASE("the master names tails first, and only while the nodes lack room") {
   CHECK((victims[0].key == chain[95] && victims[1].key == chain[94] && !victims[0].wanted));
   CHECK(planner.coming_bytes(1) == 2 * kBlockBytes);
   CHECK(!planner.exchange(1, room, {}, false, kStart).in_force);
+}
+
+TEST_CASE("a match counts by its shards, so that one cannot hold the master for long") {
+  Index index(0);
+  EvictionPlanner planner(index);
+  std::vector<BlockKey> chain = keys_of(0, 4096);
+  for (BlockKey& key : chain)  // rank 0 of 256
+    std::ranges::copy(std::array<uint8_t, 4>{0, 0, 1, 0}, key.bytes.begin() + kChainBytes);
+  planner.matched({chain}, kStart);
+  CHECK(planner.take_prompts().at(0).keys.size() == 2048);
 }
 
 }  // namespace
