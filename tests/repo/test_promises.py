@@ -127,7 +127,8 @@ class TestMixedVersions:
         """It may be a handover, which such a client cannot say."""
         take_turns = """if True:
             import kvstore, sys
-            store = kvstore.connect(sys.argv[1], kvstore.BlockSpec("m", block_bytes=4096), timeout_s=30)
+            spec = kvstore.BlockSpec("m", block_bytes=4096)
+            store = kvstore.connect(sys.argv[1], spec, timeout_s=30)
             prompts = [store.keys(range(agent, agent + 60 * 16)) for agent in range(16)]
             for turn in range(12 * 16):
                 assert store.put(prompts[turn % 16], [bytes(4096)] * 60).ok
