@@ -59,7 +59,7 @@ Blocks::Blocks(Segment& segment, Pool& pool, Tier* tier, const NodeOptions& opti
       departures(now),
       change_log(stripes, departures, options.log_evictions),
       tier_index(tier, stripes, namespaces, change_log),
-      order(segment.num_frames(), options.policy, clock.timed(), takes_plans(options, tier)),
+      order(segment.num_frames(), options.policy, clock, takes_plans(options, tier)),
       adaptive(options.policy == PolicyKind::kAdaptive && !options.in_cluster, stripes, clock,
                tier_index),
       planned(takes_plans(options, tier), stripes, clock, order),

@@ -2,8 +2,10 @@
 
 namespace kvstore {
 
-EvictionOrder::EvictionOrder(uint32_t num_frames, PolicyKind kind, bool timed, bool planned)
-    : rule_(kind, timed ? kClockedBatchesPerBlock : kBatchesPerBlock, planned),
+EvictionOrder::EvictionOrder(uint32_t num_frames, PolicyKind kind, const BatchClock& clock,
+                             bool planned)
+    : clock_(clock),
+      rule_(kind, clock.timed() ? kClockedBatchesPerBlock : kBatchesPerBlock, planned),
       frames_(std::make_unique<FrameUse[]>(num_frames)),
       oldest_(std::make_unique<std::atomic<Stamp>[]>(kStripes * rule_.num_lists() *
                                                      (kNumClasses + 1))) {
@@ -33,6 +35,7 @@ void EvictionOrder::erase(const LockedStripe& stripe, uint32_t id, bool evicted)
   if (evicted) policies_[stripe].evicted(id, stripe->hash(id));
   publish(stripe, entry.size_class);
   count_shape(stripe, id, -1);
+  count_awaited(stripe, id, -1);
 }
 
 void EvictionOrder::count_busy(const LockedStripe& stripe, uint32_t id, int change) {
@@ -52,12 +55,25 @@ void EvictionOrder::move(const LockedStripe& stripe, uint32_t id, unsigned list,
   Policy& policy = policies_[stripe];
   const Entry& entry = stripe->entry(id);
   if (policy.list_number(id) == list) return;
-  if (entry.has(Entry::kParked)) return policy.set_list(id, list);
-  stamp = std::max(stamp, stamp_of(stripe, id));
-  policy.erase(id, entry.size_class);
+  const bool parked = entry.has(Entry::kParked);
+  if (!parked) policy.erase(id, entry.size_class);
+  count_awaited(stripe, id, -1);
   policy.set_list(id, list);
+  count_awaited(stripe, id, 1);
+  if (parked) return;
+  stamp = std::max(stamp, stamp_of(stripe, id));
   policy.put_back(id, entry.size_class, stamp, false);
   note_use(stripe, id, stamp);
+}
+
+void EvictionOrder::count_awaited(const LockedStripe& stripe, uint32_t id, int change) {
+  if (rule_.planned && policies_[stripe].list_number(id) == kAwaited)
+    num_awaited_[stripe->entry(id).size_class].fetch_add(change, std::memory_order_relaxed);
+}
+
+Stamp EvictionOrder::awaited_since() const {
+  constexpr uint64_t kHandoverBatches = 60'000'000;
+  return (std::max(clock_.current(), kHandoverBatches) - kHandoverBatches) << kDepthBits;
 }
 
 void EvictionOrder::publish(const LockedStripe& stripe, SizeClass size_class) {
@@ -89,7 +105,11 @@ EvictionOrder::Victim EvictionOrder::next_victim(SizeClass size_class, Stamp lim
   const unsigned first = rule_.first(size_class);
   for (unsigned i = 0; i < rule_.num_lists() && (best.stamp >= limit || rule_.planned); ++i) {
     const Victim next = oldest_in(size_class, (first + i) % rule_.num_lists());
-    if (next.stamp < best.stamp) best = next;
+    if (next.stamp >= best.stamp) continue;
+    const bool spared = rule_.planned && next.list == kAwaited && best.stamp < limit &&
+                        next.stamp >= awaited_since() &&
+                        2 * num_awaited_[size_class] <= num_of_class_[size_class];
+    if (!spared) best = next;
   }
   return best;
 }

@@ -3,6 +3,7 @@
 // Threads: any.
 #pragma once
 
+#include "node/batch_clock.h"
 #include "node/stripe.h"
 #include "policy/policy.h"
 
@@ -10,7 +11,11 @@ namespace kvstore {
 
 class EvictionOrder {
  public:
-  EvictionOrder(uint32_t num_frames, PolicyKind kind, bool timed, bool planned);
+  EvictionOrder(uint32_t num_frames, PolicyKind kind, const BatchClock& clock, bool planned);
+
+  // The lists of a node that takes plans (planned_order.h).
+  static constexpr unsigned kLoose = 0, kJudged = 1, kAwaited = 2;
+  Stamp awaited_since() const;  // A handover that was last used before this is over.
 
   // ---- what the table calls
   void insert(const LockedStripe& stripe, uint32_t id, Stamp stamp, uint64_t hash, bool promoted);
@@ -27,7 +32,7 @@ class EvictionOrder {
     return policies_[stripe].stamp_of(id);
   }
   // The next victim of a size class: its stamp, stripe and list. If it is not older than the
-  // limit, no block of the class is.
+  // limit, no block of the class is. Handovers come last, unless they are most of the blocks.
   struct Victim {
     Stamp stamp = kNoStamp;
     uint32_t stripe = 0;
@@ -58,12 +63,15 @@ class EvictionOrder {
   }
   void publish(const LockedStripe& stripe, SizeClass size_class);
   void count_shape(const LockedStripe& stripe, uint32_t id, int change);
+  void count_awaited(const LockedStripe& stripe, uint32_t id, int change);
 
+  const BatchClock& clock_;
   PolicyRule rule_;
   alignas(64) PerStripe<Policy> policies_{rule_};
   const std::unique_ptr<FrameUse[]> frames_;
   const std::unique_ptr<std::atomic<Stamp>[]> oldest_;  // Each is written under its stripe's lock.
   alignas(64) std::atomic<int64_t> num_of_class_[kNumClasses + 1] = {};
+  std::atomic<int64_t> num_awaited_[kNumClasses + 1] = {};
   mutable std::mutex mutex_;
   std::map<Shape, int64_t> num_of_large_shape_;  // guarded by mutex_
 };

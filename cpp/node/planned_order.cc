@@ -3,9 +3,7 @@
 namespace kvstore {
 namespace {
 
-// Both are in batches, which are microseconds.
-constexpr uint64_t kPlanLife = 2'000'000;
-constexpr uint64_t kHandoverLife = 60'000'000;
+constexpr uint64_t kPlanLife = 2'000'000;  // in batches, which are microseconds
 // A match that a standby has passed on reaches the leader after the puts that followed it.
 constexpr Nanos kRelayDelay = 2'000 * kMillisecond;
 // An older block enters a list as the youngest, since finding its place would take too long.
@@ -13,11 +11,16 @@ constexpr uint64_t kRecent = 250'000;
 
 }  // namespace
 
-void PlannedOrder::insert(const LockedStripe& stripe, uint32_t id, Exemption exemption) {
+void PlannedOrder::make_room(const LockedStripe& stripe, uint32_t id) {
+  if (on_ && id >= marks_[stripe].size()) marks_[stripe].resize(id + 1);
+}
+
+void PlannedOrder::exempt(const LockedStripe& stripe, uint32_t id, Exemption exemption) {
   if (!on_) return;
-  std::vector<Mark>& marks = marks_[stripe];
-  if (id >= marks.size()) marks.resize(id + 1);
-  marks[id].exemption = exemption;
+  marks_[stripe][id].exemption = exemption;
+  if (exemption != Exemption::kHandover) return;
+  set_unwanted(stripe, id, false);
+  order_.move(stripe, id, kAwaited, 0);
 }
 
 void PlannedOrder::erase(const LockedStripe& stripe, uint32_t id) {
@@ -27,8 +30,9 @@ void PlannedOrder::erase(const LockedStripe& stripe, uint32_t id) {
 void PlannedOrder::read(const LockedStripe& stripe, uint32_t id) {
   if (!on_) return;
   Mark& mark = marks_[stripe][id];
-  if (mark.exemption == Exemption::kHandover) mark.exemption = Exemption::kNone;
-  if (mark.unwanted) make_loose(stripe, id);
+  const bool awaited = mark.exemption == Exemption::kHandover;
+  if (awaited) mark.exemption = Exemption::kNone;
+  if (awaited || mark.unwanted) make_loose(stripe, id);
 }
 
 void PlannedOrder::hand_over(KeySpan keys, const Namespace& space) {
@@ -36,8 +40,7 @@ void PlannedOrder::hand_over(KeySpan keys, const Namespace& space) {
   for (const BlockKey& key : keys) {
     const auto [stripe, id] = stripes_.find(stripes_.name(key, space));
     if (id == kNotHere || marks_[stripe][id].exemption == Exemption::kUnchained) continue;
-    marks_[stripe][id].exemption = Exemption::kHandover;
-    make_loose(stripe, id);
+    exempt(stripe, id, Exemption::kHandover);
   }
 }
 
@@ -84,10 +87,11 @@ void PlannedOrder::apply(const wire::EvictionPlan& plan, Nanos now) {
 
 void PlannedOrder::judge(const LockedStripe& stripe, uint32_t id, bool wanted, uint64_t batch,
                          size_t place) {
-  const uint64_t used = order_.stamp_of(stripe, id) >> kDepthBits;
+  const Stamp stamp = order_.stamp_of(stripe, id);
+  const uint64_t used = stamp >> kDepthBits;
   const Exemption exemption = marks_[stripe][id].exemption;
   if (exemption == Exemption::kUnchained ||
-      (exemption == Exemption::kHandover && used + kHandoverLife > batch))
+      (exemption == Exemption::kHandover && stamp >= order_.awaited_since()))
     return;
   set_unwanted(stripe, id, !wanted);
   order_.move(stripe, id, kJudged, used + kRecent > batch ? 0 : make_stamp(batch, place));
@@ -97,12 +101,13 @@ void PlannedOrder::judge(const LockedStripe& stripe, uint32_t id, bool wanted, u
 
 PlannedOrder::Overdue PlannedOrder::overdue() const {
   Overdue oldest;
+  const Stamp before[] = {horizon(), overdue_before_[kJudged].load(std::memory_order_relaxed),
+                          std::min(horizon(), order_.awaited_since())};
   for (SizeClass size_class = 0; size_class <= kLargeClass; ++size_class) {
     if (!order_.has_blocks(size_class)) continue;
-    for (const unsigned list : {kLoose, kJudged}) {
+    for (const unsigned list : {kLoose, kJudged, kAwaited}) {
       const EvictionOrder::Victim first = order_.oldest_in(size_class, list);
-      if (first.stamp < std::min(oldest.victim.stamp, overdue_before_[list].load()))
-        oldest = {size_class, first};
+      if (first.stamp < std::min(oldest.victim.stamp, before[list])) oldest = {size_class, first};
     }
   }
   return oldest;

@@ -4,10 +4,11 @@
 //   loose     No verdict holds for it. It goes when LRU would have evicted it: it is then *overdue*.
 //   wanted    It stays however old it is. It is overdue if the master has forgotten it.
 //   unwanted  It goes when room is needed and nothing is overdue. A read makes it loose again.
+//   awaited   A handover. It is loose after its first read, and not overdue for a minute.
 //
-// The eviction order has a list for the loose blocks and one for the others. Without a recent plan,
-// and when this order has no victim, the oldest block of both goes. With another policy every call
-// returns at once.
+// The eviction order has lists for the loose, the awaited and the other blocks. It names the victim
+// without a recent plan, and when this order has none. With another policy every call returns at
+// once.
 // Threads: any. Its mutex is taken inside a stripe's.
 #pragma once
 
@@ -20,7 +21,7 @@
 
 namespace kvstore {
 
-// Why a block stays loose whatever the master says.
+// Why the master's verdicts do not hold for a block.
 enum class Exemption : uint8_t {
   kNone,
   kUnchained,  // No chain decides about its use.
@@ -34,7 +35,8 @@ class PlannedOrder {
   bool on() const { return on_; }
 
   // ---- what the table calls
-  void insert(const LockedStripe& stripe, uint32_t id, Exemption exemption);
+  void make_room(const LockedStripe& stripe, uint32_t id);  // It may throw; exempt() does not.
+  void exempt(const LockedStripe& stripe, uint32_t id, Exemption exemption);
   void erase(const LockedStripe& stripe, uint32_t id);
   void read(const LockedStripe& stripe, uint32_t id);
 
@@ -53,7 +55,8 @@ class PlannedOrder {
   std::string audit() const;
 
  private:
-  static constexpr unsigned kLoose = 0, kJudged = 1;  // the lists
+  static constexpr unsigned kLoose = EvictionOrder::kLoose, kJudged = EvictionOrder::kJudged,
+                            kAwaited = EvictionOrder::kAwaited;
   struct Mark {
     Exemption exemption : 2 = Exemption::kNone;
     bool unwanted : 1 = false;

@@ -67,7 +67,7 @@ Status BlockTable::insert(Committing& block, bool inherited, EntryRef* leased) {
   // A copy on an offline device may have other bytes, so it must not come back.
   if (!in_tier) tier_index_.erase(stripe, name);
   const uint32_t id = stripe->add();
-  planned_.insert(stripe, id, block.exemption);
+  planned_.make_room(stripe, id);
   Entry& entry = stripe->entry(id);
   entry.set_name(block.key, space.id << kPartSizeBits | block.part_size, block.version);
   entry.slot = block.slot;
@@ -85,6 +85,7 @@ Status BlockTable::insert(Committing& block, bool inherited, EntryRef* leased) {
   log_.add(stripe, block.key, space, TierKind::kMemory);
   order_.insert(stripe, id, block.stamp, name.hash, in_tier.has_value());
   adaptive_.insert(stripe, id, block.stamp);
+  planned_.exempt(stripe, id, block.exemption);
   quotas_.add(stripe, id, space);
   num_evictable_.fetch_add(1, std::memory_order_relaxed);
   space.blocks.fetch_add(1, std::memory_order_relaxed);

@@ -10,7 +10,7 @@ constexpr unsigned kUsesMax = 15;  // that are told apart
 }  // namespace
 
 unsigned PolicyRule::num_lists() const {
-  if (planned) return 2;
+  if (planned) return 3;
   if (kind == PolicyKind::kLru || kind == PolicyKind::kAdaptive) return 1;
   return kind == PolicyKind::kTwoQueues ? 2 : kUsesMax;
 }

@@ -15,7 +15,7 @@
 //   length_aware  the same, but what stands late in a prompt counts as older. For studies: a put
 //                 that must make room itself finds the blocks it has just used first.
 //   adaptive      one list, which only stands behind adaptive.h. In a cluster a block is moved
-//                 between two, by the master's verdicts (node/planned_order.h).
+//                 between three, by the master's verdicts (node/planned_order.h).
 #pragma once
 
 #include <atomic>

@@ -90,6 +90,40 @@ def test_a_handover_stays_until_it_is_read(pool):
     assert_consistent(pool)
 
 
+def test_a_handover_outlasts_puts_of_several_times_the_memory_but_not_its_read(pool):
+    start(pool)
+    prefill, decode = engine(pool), engine(pool)
+    for store in prefill.stores:
+        store.begin_handovers()
+    prefill.serve(prompt(0))
+    run_agents(decode.serve, 4)
+    assert decode.serve(prompt(0)) == len(prompt(0))
+    for store in decode.stores:
+        store._native.evict_by_lru()
+    numbers = itertools.count(1)
+
+    def gone():
+        decode.serve(prompt(next(numbers), 100))
+        return not decode.stores[0].exists(decode.keys(prompt(0))[0]).any()
+
+    until(gone, 30)
+    assert_consistent(pool)
+
+
+def test_handovers_that_nobody_reads_leave_room_for_new_objects(pool):
+    start(pool)
+    prefill, store = engine(pool), engine(pool).stores[0]
+    for each in prefill.stores:
+        each.begin_handovers()
+    for number in range(40):
+        prefill.serve(prompt(number, 40))
+    objects = prefill.keys(prompt(100))[0]
+    assert store.put(objects, prefill.shards_of(objects), chain=False).ok
+    prefill.serve(prompt(101, 40))
+    assert store.exists(objects).all()
+    assert_consistent(pool)
+
+
 def test_objects_without_a_chain_go_as_by_lru_also_if_they_are_matched(pool):
     start(pool)
     ranks = engine(pool)

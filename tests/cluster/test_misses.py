@@ -25,10 +25,11 @@ CHAIN_TOKENS = CHAIN_BLOCKS * 16
 
 @pytest.fixture(params=["embedded", "node", "cluster"])
 def opened(request, tmp_path):
-    """It makes a store of 8 MiB, with further options of its node."""
+    """It makes a store of 8 MiB, with further options of its node. LRU tells which block goes."""
     with ExitStack() as stack:
 
         def make(**options):
+            options.setdefault("policy", "lru")
             if request.param == "embedded":
                 return stack.enter_context(
                     kvstore.open(SPEC, dram=8 * MIB, timeout_s=10, **options)
@@ -88,6 +89,15 @@ def test_what_is_held_new_removed_cleared_or_evicted(opened):
         put(store, chain)
     assert_missed(store, 2, "evicted_dram", new=4)
     assert 0 <= store.explain(keys_of(store, 2)).ago_s < 120
+
+
+def test_what_adaptive_evicts_is_named(opened):
+    store = opened(policy="adaptive")
+    for chain in range(20):
+        put(store, chain)
+    assert store.settle()
+    chain = min(range(20), key=lambda each: store.exists(keys_of(store, each)).sum())
+    assert_missed(store, chain, "evicted_dram")
 
 
 def test_a_put_without_room_and_a_damaged_block(opened):
