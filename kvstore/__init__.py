@@ -60,7 +60,7 @@ from kvstore.paged import Drained, PagedCache
 from kvstore.spec import BlockSpec
 from kvstore.store import Store, connect, open  # noqa: A004 - `kvstore.open` is the name
 from kvstore.transfer import Transfer
-from kvstore.types import BlockKey, GetResult, Listed, PutResult, Status, Usage
+from kvstore.types import BlockKey, GetResult, Listed, NetworkPath, PutResult, Status, Usage
 
 __version__: str = _core.__version__
 
@@ -92,6 +92,7 @@ __all__ = [
     "LeaseRevoked",
     "Listed",
     "Match",
+    "NetworkPath",
     "NodeRefused",
     "NodeUnavailable",
     "NotEnoughMemory",

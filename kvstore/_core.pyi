@@ -51,6 +51,10 @@ class Buffers:  # Memories of a call's blocks, and the hold on the objects they 
     def release(self) -> None: ...
 
 # GPUs' names, the driver's version (1000 * major + 10 * minor), and why there are none.
+def gpu_bus_ids() -> list[str]: ...
+
+# This host's physical NICs in groups, from the nearest to that GPU on, with what makes them near.
+def nics_near(gpu: str, root: str = "") -> list[tuple[str, list[str]]]: ...
 def devices() -> tuple[list[str], int, str]: ...
 
 # Runs a GPU's self-test. Returns why it takes the staged path, or ""; raises DeviceFailed.
@@ -251,6 +255,7 @@ class Server:  # Serves a node, or a master's directory, to other processes.
         hello_ns: int = 0,  # until both sides are known; 0: 5 s
         stall_ns: int = 0,  # without progress, in the middle of a message; 0: 30 s
         in_cluster: bool = False,  # Tenants' tokens wait for a master's revocations.
+        advertise: str = "",
     ) -> None: ...
     # These four are a node's.
     def report_to(
@@ -270,6 +275,7 @@ class Server:  # Serves a node, or a master's directory, to other processes.
     def event_fd(self) -> int: ...  # readable while events wait
     def take_events(self) -> list[tuple[str, str, dict[str, str]]]: ...  # level, event, fields
     def counts(self) -> dict[str, int]: ...
+    def paths(self) -> dict[str, dict[str, int]]: ...  # of a node with several, by address
     def latencies(self) -> dict[str, tuple[list[int], float]]: ...  # by kind: buckets, seconds
     def stop(self, timeout_ns: int) -> bool: ...  # whether all ended in time
 
@@ -289,6 +295,7 @@ def connect(
     replicas: int,
     salted: SaltedNamespace | None,
     local: bool = False,  # the placement
+    nics: list[str] = ...,
 ) -> Store: ...
 
 class Leases:  # Blocks under lease.
@@ -340,6 +347,7 @@ class Store:  # One namespace's store. `keys`: n * 32 bytes; a version of 0 is t
     ) -> tuple[int, int, int, int, float | None, float, bool]: ...
     def demand(self) -> _Demand: ...
     def transport(self) -> str: ...  # "local", "shm", "tcp" or "none yet"
+    def paths(self) -> list[tuple[str, str, str, str, str, int, int, int]]: ...
     def reason(self) -> str: ...  # that it is not shm
     def version(self) -> int: ...
     def put(

@@ -6,6 +6,7 @@ import ipaddress
 import os
 import re
 import resource
+import socket
 import stat
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
@@ -334,6 +335,9 @@ class ConnectOptions:
         as the others, so that all memory is one pool; "local" always prefers this host.
     send_salt: whether the spec's secret salt may go to a node or master of wire 1, which cannot do
         without it; that is logged as a warning. Newer ones never get it.
+    nics: this host's NICs, as in "eth1,eth2", whose paths carry the calls to a node with several
+        addresses while one of them is up. None takes KVSTORE_NICS, or else the NICs nearest to
+        this process's GPU or socket.
     """
 
     token: str | bytes | Path | None = field(default=None, repr=False)
@@ -346,6 +350,20 @@ class ConnectOptions:
     replicas: int = 1
     placement: str = "age"
     send_salt: bool = True
+    nics: str | None = None
+
+    @property
+    def nic_names(self) -> list[str]:
+        """Those of `nics` or KVSTORE_NICS. Raises InvalidArgument unless this host has them all."""
+        given = os.environ.get("KVSTORE_NICS", "") if self.nics is None else self.nics
+        name = "KVSTORE_NICS" if self.nics is None else "nics"
+        if not isinstance(given, str):
+            raise InvalidArgument(f'{name}={show(given)}; use text such as "eth1,eth2"')
+        wanted = [nic.strip() for nic in given.split(",") if nic.strip()]
+        there = [nic for _, nic in socket.if_nameindex()] if wanted else []
+        if not set(wanted) <= set(there):
+            raise InvalidArgument(f"{name}={show(given)}; this host has {', '.join(there)}")
+        return wanted
 
     def __post_init__(self) -> None:
         if not isinstance(self.token, Path):  # a file is read when it is needed

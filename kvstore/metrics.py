@@ -137,6 +137,20 @@ def node_figures(
         yield from _pool_figures("node", [], {(): state}, without="short_blocks")
 
 
+def path_figures(paths: Mapping[str, Mapping[str, int]]) -> Iterator[Metric]:
+    """Of a node, by the addresses that it advertises. With one address they have no samples."""
+    for name, kind, words in (
+        ("bytes_in", CounterMetricFamily, "Bytes received over a path"),
+        ("bytes_out", CounterMetricFamily, "Bytes sent over a path"),
+        ("failures", CounterMetricFamily, "Clients that have failed over from a path"),
+        ("down", GaugeMetricFamily, "1: a client has failed over, and nothing has come since"),
+    ):
+        family = kind(f"kvstore_node_path_{name}", words, labels=["path"])
+        for address, counts in paths.items():
+            family.add_metric([address], counts[name])
+        yield family
+
+
 def _pool_figures(
     prefix: str,
     labels: list[str],

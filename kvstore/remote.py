@@ -23,7 +23,7 @@ class Remote:
     def __init__(self, address: str, spec: BlockSpec, options: ConnectOptions) -> None:
         if options.transport == "ucx":
             look_for_ucx()
-        self._address = address
+        self._address, nics = address, options.nic_names
         self._token = Token(options.token, _tell, server=False)
         self._salted = None
         if spec.salt:
@@ -43,6 +43,7 @@ class Remote:
             options.replicas,
             self._salted,
             options.placement == "local",
+            nics,
         )
         self.warn_of_salt()
 

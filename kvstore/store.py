@@ -37,7 +37,7 @@ from kvstore.paged import PagedCache
 from kvstore.remote import Remote
 from kvstore.spec import BlockSpec
 from kvstore.transfer import Transfer, Transfers
-from kvstore.types import BlockKey, GetResult, Listed, PutResult, Usage, shown_text
+from kvstore.types import BlockKey, GetResult, Listed, NetworkPath, PutResult, Usage, shown_text
 
 if TYPE_CHECKING:
     from kvstore.journal import Journal
@@ -110,6 +110,7 @@ def connect(
     replicas: int = 1,
     placement: str = "age",
     send_salt: bool = True,
+    nics: str | None = None,
 ) -> Store:
     """A store in another process, a `kvstore node`; its calls are those of an embedded one. At the
     address of a `kvstore master` it is that of the whole cluster. Several masters are separated by
@@ -131,6 +132,7 @@ def connect(
         replicas=replicas,
         placement=placement,
         send_salt=send_salt,
+        nics=nics,
     )
     _check_spec(spec)
     if not isinstance(address, str) or not address or "://" in address:
@@ -534,6 +536,10 @@ class Store:
         a GPU, "GPU: " and the path of those blocks follow.
         """
         return self._native.reason()
+
+    def paths(self) -> tuple[NetworkPath, ...]:
+        """The TCP paths to the nodes in use that advertise several addresses."""
+        return tuple(NetworkPath(*path) for path in self._native.paths())
 
     def list(self) -> list[Listed]:
         """The namespace's blocks, in no order."""

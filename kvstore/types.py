@@ -159,6 +159,26 @@ class Listed:
 
 
 @dataclass(frozen=True, slots=True)
+class NetworkPath:
+    """One of `store.paths()`. Its counts begin anew when the store connects to the node again.
+
+    state: "active"; "standby" while a nearer path is up; "probing" before its first use and after
+        one failure; or "down".
+    near: why its NIC is preferred: "choice" for one of `nics`, "switch" for the GPU's PCIe switch,
+        "socket", or empty.
+    """
+
+    node: str
+    address: str
+    nic: str  # of this host; it is empty until the path has worked
+    state: str
+    near: str
+    sent_bytes: int
+    received_bytes: int
+    failures: int
+
+
+@dataclass(frozen=True, slots=True)
 class Usage:
     """Memory and counts of a node. Bytes unless said otherwise; counters only grow."""
 

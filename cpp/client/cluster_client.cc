@@ -50,6 +50,15 @@ std::string ClusterClient::gpu_path() {
   return text.empty() ? gpu_.load()->describe("no node is in use") : text;
 }
 
+std::vector<PathReport> ClusterClient::paths() {
+  std::vector<PathReport> all;
+  for (const MemberPtr& member : map_.members()) {
+    if (const auto client = map_.client_of(*member, 0))
+      std::ranges::move(client->paths(), std::back_inserter(all));
+  }
+  return all;
+}
+
 uint64_t ClusterClient::pool_bytes() {
   uint64_t most = 0;
   for (const MemberPtr& member : map_.members()) most = std::max(most, member->node.capacity_bytes);

@@ -35,6 +35,7 @@ class ClusterClient : public Transport {
   uint64_t view_bytes_max() override;
   void use_gpu(const Device& device) override;
   std::string gpu_path() override;
+  std::vector<PathReport> paths() override;
   // The sessions with the nodes take these two from the master's.
   void begin_handovers() override { map_.master().hands_over.store(true); }
   void evict_by_lru() override { map_.master().by_lru.store(true); }

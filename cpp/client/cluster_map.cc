@@ -191,6 +191,10 @@ std::shared_ptr<NodeClient> ClusterMap::client_of(Member& member, Nanos until) {
     ClientOptions options = master_->options();
     options.address = *address;
     options.masters.clear();
+    for (const std::string& path : member.node.paths) {
+      const auto other = Address::parse(path, &error);
+      if (other && !other->local()) options.paths.push_back(*other);
+    }
     options.reader = host_;
     options.on_this_host = is_local(member);
     options.wait = false;  // The node may come back.

@@ -90,6 +90,7 @@ class LateClient final : public Transport {
   Loans& loans() override { return node_.loans(); }
   void use_gpu(const Device& device) override { client().use_gpu(device); }
   std::string gpu_path() override { return client().gpu_path(); }
+  std::vector<PathReport> paths() override { return client().paths(); }
   void begin_handovers() override { node_.begin_handovers(); }
   void evict_by_lru() override { node_.evict_by_lru(); }
   void set_block_tokens(uint32_t tokens) override { node_.set_block_tokens(tokens); }

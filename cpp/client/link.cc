@@ -31,7 +31,10 @@ Link::Wanted Link::without_namespace(const Address& address, const Token& token)
 
 std::unique_ptr<Link> Link::open(const Wanted& wanted, const Patience& patience, Io* failed,
                                  std::string* error, wire::Why* why) {
-  Descriptor socket = connect_to(wanted.address, patience, error);
+  Patience connecting = patience;
+  if (wanted.stall > 0)
+    connecting.deadline = std::min(patience.deadline, monotonic_now() + wanted.stall);
+  Descriptor socket = connect_to(wanted.address, connecting, error);
   if (!socket) {
     const Io over = patience_over(patience);
     *failed = over == Io::kDone ? Io::kLost : over;
@@ -39,7 +42,9 @@ std::unique_ptr<Link> Link::open(const Wanted& wanted, const Patience& patience,
     return nullptr;
   }
   std::unique_ptr<Link> link(new Link(std::move(socket)));
+  link->watch(wanted.stall);
   *failed = link->greet(wanted, patience);
+  link->ready_ = true;
   if (*failed == Io::kDone) return link;
   *error = wanted.address.text() + ": ";
   if (*failed == Io::kRefused) {
@@ -50,7 +55,7 @@ std::unique_ptr<Link> Link::open(const Wanted& wanted, const Patience& patience,
       *failed = Io::kLost;
   } else {
     *error +=
-        *failed == Io::kLost
+        *failed == Io::kLost && !link->has_stalled_
             ? "the connection ended before the node had said who it is: a port for something else?"
             : "no answer in time";
   }
@@ -112,11 +117,11 @@ Io Link::send(wire::Type type, const std::vector<uint8_t>& body, uint64_t payloa
   wire::encode(header, head);
   iovec pieces[] = {piece_of(head.data(), head.size()), piece_of(body.data(), body.size()),
                     piece_of(payload.data(), payload.size())};
-  return noted(send_all(socket_.fd(), pieces, patience));
+  return noted(send_all(socket_.fd(), pieces, watched(patience, false)));
 }
 
 Io Link::send_payload(std::span<iovec> pieces, const Patience& patience) {
-  return noted(send_all(socket_.fd(), pieces, patience));
+  return noted(send_all(socket_.fd(), pieces, watched(patience, false)));
 }
 
 // What came with the head first.
@@ -127,7 +132,7 @@ Io Link::receive_payload(std::span<iovec> pieces, const Patience& patience) {
     ahead_ = ahead_.subspan(bytes);
     pieces = skip_front(pieces, bytes);
   }
-  return noted(receive_all(socket_.fd(), pieces, patience));
+  return noted(receive_all(socket_.fd(), pieces, watched(patience, true)));
 }
 
 // Until `ahead_` has so many bytes; the buffer is larger.
@@ -136,11 +141,59 @@ Io Link::look_ahead(size_t bytes, const Patience& patience) {
   std::copy(ahead_.begin(), ahead_.end(), buffer_.begin());
   size_t received = 0;
   const Io io = receive_some_of(socket_.fd(), std::span(buffer_).subspan(ahead_.size()),
-                                bytes - ahead_.size(), patience,
+                                bytes - ahead_.size(), watched(patience, true),
                                 takes_descriptors_ ? &descriptors_ : nullptr, &received);
   ahead_ = std::span(buffer_).first(ahead_.size() + received);
   return noted(io);
 }
+
+// ---- stalls ------------------------------------------------------------------------------------
+
+void Link::take_rail(size_t rail, uint8_t number) {
+  rail_ = rail;
+  path_ = number;
+  ping();
+}
+
+// REQUIRES: no message is half sent, and the socket's buffer is empty.
+void Link::ping() {
+  std::vector<uint8_t> body = wire::encode(wire::Ping{path_, false});
+  std::array<uint8_t, wire::kHeaderBytes> head;
+  wire::encode({wire::Type::kPing, static_cast<uint32_t>(body.size())}, head);
+  const iovec pieces[] = {piece_of(head.data(), head.size()), piece_of(body.data(), body.size())};
+  send_some(socket_.fd(), pieces);  // The next step finds out if the connection is lost.
+  awaited_since_ = monotonic_now();
+}
+
+Patience Link::watched(const Patience& patience, bool receives) {
+  if (stall_ == 0) return patience;
+  looked_at_ = monotonic_now();
+  if (!receives) awaited_since_ = looked_at_;
+  may_ping_ = receives && ready_;
+  return {patience.deadline, patience.cancelled, patience.interrupt, this};
+}
+
+// Who only receives has nothing that must be acknowledged, and so pings when all is quiet.
+bool Link::stalled() {
+  const Nanos now = monotonic_now();
+  if (now - looked_at_ < kIoSlice / 2) return false;
+  looked_at_ = now;
+  const Delivery delivery = delivery_of(socket_.fd());
+  if (delivery.drained && may_ping_ && delivery.quiet >= kIoSlice / 2) ping();
+  // The kernel counts the quiet time in ticks of up to 10 ms.
+  const Nanos waited = std::min(delivery.quiet + 10 * kMillisecond, now - awaited_since_);
+  return has_stalled_ = delivery.awaited && waited >= std::max(stall_, 4 * delivery.round_trip);
+}
+
+bool Link::idle_and_stalled(Nanos stall) {
+  const Nanos waited = monotonic_now() - awaited_since_;
+  if (waited < stall) return false;
+  const Delivery delivery = delivery_of(socket_.fd());
+  if (delivery.drained) ping();
+  return delivery.awaited;
+}
+
+// ---- replies -----------------------------------------------------------------------------------
 
 Io Link::noted(Io io) {
   unanswered_ = unanswered_ || io == Io::kTimedOut || io == Io::kCancelled;

@@ -16,19 +16,21 @@
 #include "wire/token.h"
 #include "wire/wire.h"
 #include "wire/wire_messages.h"
+#include "wire/wire_paths.h"
 
 namespace kvstore {
 
 // A text of the node's, as a person may be shown it: other bytes are question marks.
 std::string shown(std::string text);
 
-class Link {
+class Link final : StallWatch {
  public:
   struct Wanted {
     Address address;
     Token token;
     wire::Hello hello;        // but for its nonce
     uint64_t only_epoch = 0;  // another node answers there: kLost; zero: any
+    Nanos stall = 0;          // as in watch(); it also bounds the connecting
   };
   // For nodes and tools, which put and get nothing.
   static Wanted without_namespace(const Address& address, const Token& token);
@@ -39,12 +41,23 @@ class Link {
   const wire::Welcome& welcome() const { return welcome_; }
   uint16_t version() const { return version_; }  // of the wire
   std::string own_ip() const { return local_ip(socket_.fd()); }
+  std::string own_nic() const { return nic_with(own_ip()); }
+  std::string peer() const { return peer_name(socket_.fd()); }
   std::vector<Descriptor>& descriptors() { return descriptors_; }  // passed with the welcome
   bool idle_and_alive() const { return kvstore::idle_and_alive(socket_.fd()); }
   const std::string& refusal() const { return refusal_; }
   // When something came or went last, if what was next has not before the caller's patience was
   // over; else zero.
   Nanos silent_since() const { return unanswered_ ? moved_at_ : 0; }
+
+  // ---- on one of several paths
+  void take_rail(size_t rail, uint8_t number);  // It tells the node the path's number.
+  size_t rail() const { return rail_; }
+  // A step ends as kLost if the path acknowledges nothing for so long. Zero turns that off.
+  void watch(Nanos stall) { stall_ = stall; }
+  bool has_stalled() const { return has_stalled_; }
+  bool idle_and_stalled(Nanos stall);  // It pings, and a later call tells the result.
+  uint64_t said() const { return said_; }
 
   // ---- one exchange: say, and hear
   template <class Message>
@@ -83,6 +96,9 @@ class Link {
   Io receive(wire::Type expected, const Patience& patience);
   Io look_ahead(size_t bytes, const Patience& patience);
   Io noted(Io io);
+  Patience watched(const Patience& patience, bool receives);
+  bool stalled() override;
+  void ping();
 
   Descriptor socket_;
   wire::Welcome welcome_;
@@ -101,6 +117,11 @@ class Link {
   std::array<uint8_t, 4096> buffer_;  // a short reply comes whole with its header
   std::span<uint8_t> ahead_;          // come, not yet used
   bool spin_paid_ = true;
+  size_t rail_ = 0;
+  uint8_t path_ = wire::kNoPath;
+  Nanos stall_ = 0;
+  Nanos awaited_since_ = 0, looked_at_ = 0;
+  bool ready_ = false, may_ping_ = false, has_stalled_ = false;
 };
 
 }  // namespace kvstore

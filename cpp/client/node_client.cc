@@ -161,7 +161,7 @@ PutOutcome NodeClient::put_chunk(const PutRequest& request, const Memories& bloc
   return outcome;
 }
 
-// The message is never sent twice, because nobody knows what became of a lost one.
+// The message is sent again only if the node says that it never came.
 PutOutcome NodeClient::put_inline(const PutRequest& request, const Memories& blocks,
                                   const CallLimits& limits) {
   wire::Put message{reserve_message(request, *session_)};
@@ -177,12 +177,14 @@ PutOutcome NodeClient::put_inline(const PutRequest& request, const Memories& blo
   }
   wire::PutDone done;
   Exchange exchange(*session_, reply_wait(limits));
-  const bool sent = exchange.send(message, std::span<const uint8_t>(payload.get(), bytes));
-  if (exchange.receive(&done) && done.statuses.size() != blocks.size()) exchange.fail();
+  exchange.call(message, &done, false, std::span<const uint8_t>(payload.get(), bytes));
+  if (done.statuses.size() != blocks.size()) exchange.fail();
+  exchange.moved(Flow::kOut, bytes);
   const Io io = exchange.finish();
   if (io == Io::kDone) return outcome_of(std::move(done), exchange.incarnation());
   // The node commits nothing unless it has received the whole message.
-  const Status failed = sent && io != Io::kRefused ? Status::kOutcomeUnknown : status_of(io);
+  const Status failed =
+      exchange.sent() && io != Io::kRefused ? Status::kOutcomeUnknown : status_of(io);
   return PutOutcome::all(blocks.size(), failed,
                          failed == Status::kUnavailable ? session_->last_error() : "");
 }
@@ -342,10 +344,13 @@ std::vector<bool> NodeClient::match_each(std::span<const BlockKey> keys) {
   wire::Held held;
   wire::Matched matched;
   Exchange exchange(*session_, session_->default_wait(match_timeout()));
-  exchange.send(wire::Exists{{keys.begin(), keys.end()}});
-  exchange.send(wire::Match{});
-  if (exchange.receive(&held) && held.held.size() != keys.size()) exchange.fail();
-  if (!exchange.receive(&matched)) fail(exchange.finish());
+  do {
+    exchange.send(wire::Exists{{keys.begin(), keys.end()}});
+    exchange.send(wire::Match{});
+    if (exchange.receive(&held) && held.held.size() != keys.size()) exchange.fail();
+    exchange.receive(&matched);
+  } while (exchange.fail_over());
+  if (!exchange.ok()) fail(exchange.finish());
   session_->saw_version(matched.namespace_version, exchange.incarnation());
   return {held.held.begin(), held.held.end()};
 }

@@ -95,6 +95,10 @@ class NodeClient final : public Transport, public std::enable_shared_from_this<N
   std::string gpu_path() override {
     return session_->gpu() == nullptr ? "" : path().gpu_path(*session_->gpu());
   }
+  std::vector<PathReport> paths() override {
+    const auto rails = session_->rails();
+    return rails == nullptr ? std::vector<PathReport>() : rails->report();
+  }
 
   PutOutcome put(const PutRequest& request, const Memories& blocks,
                  const CallLimits& limits) override;

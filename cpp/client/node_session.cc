@@ -48,6 +48,7 @@ std::shared_ptr<NodeSession> NodeSession::connect(const ClientOptions& options,
     if (!session->install(std::move(opened), error)) return nullptr;
   }
   session->keeper_->add(session.get(), [self = session.get()] { return self->upkeep(); });
+  if (session->rails() != nullptr) session->wake_keeper();  // It probes the other paths.
   return session;
 }
 
@@ -126,21 +127,25 @@ std::unique_ptr<Link> NodeSession::open_control(Link::Wanted wanted, const Patie
   return Link::open(wanted, wait, failed, error, why);
 }
 
-// Of several masters each gets a share of the time, beginning with the one that answered last.
+// Of several masters each gets a share of the time, beginning with the one that answered last. So
+// does each path of a node.
 NodeSession::Handshake NodeSession::handshake(const Patience& wait, Io* failed,
                                               std::string* error) {
   bool resolved = false;
-  const std::vector<Address> all = each_master(options_.masters, wait, &resolved);
-  several_.store(all.size() > 1);
+  std::vector<Address> all = each_master(options_.masters, wait, &resolved);
+  const bool masters = all.size() > 1;
+  several_.store(masters);
+  if (!masters) all = known_paths();
   if (all.size() <= 1) return handshake_at(options_.address, wait, failed, error);
+  std::atomic<uint64_t>& turn = masters ? turn_ : path_turn_;
   std::string errors;
   bool refused = false;
-  for (size_t left = all.size(); left > 0; --left, ++turn_) {
+  for (size_t left = all.size(); left > 0; --left, ++turn) {
     Patience share = wait;
     const Nanos now = monotonic_now();
-    if (left > 1)
-      share.deadline = now + std::min(kMasterTry, (wait.deadline - now) / static_cast<Nanos>(left));
-    Handshake opened = handshake_at(all[turn_ % all.size()], share, failed, error);
+    const auto shares = static_cast<Nanos>(masters ? left : 2);
+    if (left > 1) share.deadline = now + std::min(kMasterTry, (wait.deadline - now) / shares);
+    Handshake opened = handshake_at(all[turn % all.size()], share, failed, error);
     if (opened.control != nullptr) return opened;
     refused = refused || *failed == Io::kRefused;
     errors += (errors.empty() ? "" : "; ") + *error;
@@ -248,6 +253,8 @@ bool NodeSession::install(Handshake opened, std::string* error) {
     if (mapping == nullptr) return false;
   }
   opened.control->descriptors().clear();
+  std::shared_ptr<Rails> rails = rails_of(opened);
+  if (rails != nullptr) path_turn_.store(0);
   const std::lock_guard lock(mutex_);
   master_.store(welcome.master);  // Who sees the handshake as done must see these too.
   wire_version_.store(opened.control->version());
@@ -268,6 +275,8 @@ bool NodeSession::install(Handshake opened, std::string* error) {
     version_.store(welcome.namespace_version);
     retire_mapping();
     window_ = std::move(opened.window);
+    rails_ = std::move(rails);
+    if (rails_ != nullptr) wake_keeper();
     idle_.clear();
   }
   mapping_ = std::move(mapping);
@@ -332,23 +341,31 @@ void NodeSession::retire_mapping() {
   wake_keeper();
 }
 
+Link::Wanted NodeSession::data_connection() const {
+  Link::Wanted wanted{address_, options_.token, {}};
+  wanted.hello.data = true;
+  wanted.hello.session = session_;
+  wanted.only_epoch = epoch_;
+  return wanted;
+}
+
 NodeSession::Connection NodeSession::open_connection(const Patience& wait, Io* failed,
-                                                     wire::Why* why) {
-  Connection connection;
-  if (!ensure_session(wait, failed)) return connection;
-  Link::Wanted next;
-  next.token = options_.token;
-  {
-    const std::lock_guard lock(mutex_);
-    next.address = address_;
-    next.hello.data = true;
-    next.hello.session = session_;
-    next.only_epoch = epoch_;
-    connection.incarnation = incarnation_.load();
-  }
+                                                     wire::Why* why, std::optional<size_t> rail) {
+  if (!ensure_session(wait, failed)) return {};
+  std::unique_lock lock(mutex_);
+  Link::Wanted next = data_connection();
+  Connection connection{nullptr, incarnation_.load(), rails_};
+  lock.unlock();
   std::string error;
   const Nanos began = monotonic_now();
-  connection.link = Link::open(next, wait, failed, &error, why);
+  Rails* const rails = connection.rails.get();
+  if (rails == nullptr) connection.link = Link::open(next, wait, failed, &error, why);
+  while (rails != nullptr) {
+    const size_t way = rails->pick(rail);
+    connection.link = open_on(*rails, way, next, wait, failed, &error, why);
+    if (connection || *failed != Io::kLost || !rails->fail(way, "no connection")) break;
+    wake_keeper();
+  }
   // If the socket's file has gone under a live session, messages take TCP. The mapping stays.
   const bool other_node = *failed == Io::kRefused && *why == wire::Why::kSession;
   const bool by_tcp = !connection && (*failed == Io::kLost || other_node) && next.address.local() &&
@@ -357,7 +374,7 @@ NodeSession::Connection NodeSession::open_connection(const Patience& wait, Io* f
     next.address = options_.address;
     connection.link = Link::open(next, wait, failed, &error, why);
   }
-  const std::lock_guard lock(mutex_);
+  lock.lock();
   if (by_tcp && connection && !std::exchange(warned_of_socket_, true)) {
     add_notice("warning", options_.address.text() + ": its unix socket " + address_.text() +
                               " is gone, and new connections go over TCP");
@@ -391,7 +408,7 @@ bool NodeSession::probe() {
   }
   Io failed = Io::kDone;
   wire::Why why{};
-  Connection connection = open_connection(default_wait(timeout), &failed, &why);
+  Connection connection = open_connection(default_wait(timeout), &failed, &why, std::nullopt);
   {
     const std::lock_guard lock(mutex_);
     if (failed == Io::kTimedOut) {
@@ -460,6 +477,7 @@ void NodeSession::use_gpu(const Device& device) {
   const Device* none = nullptr;
   if (!gpu_.compare_exchange_strong(none, &device)) return;
   if (const auto mapped = mapping(incarnation())) mapped->pin_for(device);
+  if (const auto several = rails()) several->set_gpu(device.bus_id());
   wake_keeper();
 }
 
@@ -473,7 +491,30 @@ void NodeSession::saw_version(uint32_t version, uint64_t incarnation) {
 
 // ---- connections -------------------------------------------------------------------------------
 
-NodeSession::Connection NodeSession::take(const Patience& wait, Io* failed, bool check) {
+NodeSession::Connection NodeSession::take_idle(bool check, std::optional<size_t> rail) {
+  if (rails_ != nullptr)
+    std::erase_if(idle_, [&](auto& link) { return !rails_->up(link->rail()); });
+  const size_t way = rails_ == nullptr ? 0 : rails_->pick(rail);
+  for (auto at = idle_.end(); at != idle_.begin();) {
+    if ((*--at)->rail() != way) continue;
+    Connection connection{std::move(*at), incarnation_.load(), rails_};
+    at = idle_.erase(at);
+    if (!check || connection.link->idle_and_alive()) return connection;
+  }
+  // Those of the other rails must not use up the node's bound.
+  if (!idle_.empty() && idle_.size() + num_out_ >= kConnectionsMax) idle_.erase(idle_.begin());
+  return {};
+}
+
+NodeSession::Connection NodeSession::take(const Patience& wait, Io* failed, bool check,
+                                          std::optional<size_t> rail) {
+  const auto watched = [&](Connection connection) {
+    if (connection.rails != nullptr) {
+      const bool has_other = connection.rails->has_other(connection.link->rail());
+      connection.link->watch(has_other ? stall_within(wait) : 0);
+    }
+    return connection;
+  };
   bool tried_again = false;
   wire::Why why{};
   std::unique_lock lock(mutex_);
@@ -482,12 +523,9 @@ NodeSession::Connection NodeSession::take(const Patience& wait, Io* failed, bool
       *failed = Io::kLost;
       return {};
     }
-    while (silent_since_ == 0 && !idle_.empty()) {
-      Connection connection{std::move(idle_.back()), incarnation_.load()};
-      idle_.pop_back();
-      if (check && !connection.link->idle_and_alive()) continue;
+    if (Connection connection = silent_since_ == 0 ? take_idle(check, rail) : Connection{}) {
       ++num_out_;
-      return connection;
+      return watched(std::move(connection));
     }
     if (over(wait, lock, failed)) return {};
     if (silent_since_ != 0 || num_out_ >= kConnectionsMax) {
@@ -496,9 +534,9 @@ NodeSession::Connection NodeSession::take(const Patience& wait, Io* failed, bool
     }
     ++num_out_;
     lock.unlock();
-    Connection connection = open_connection(wait, failed, &why);
+    Connection connection = open_connection(wait, failed, &why, rail);
     lock.lock();
-    if (connection) return connection;
+    if (connection) return watched(std::move(connection));
     --num_out_;
     given_.notify_all();
     // If the session has ended or the node has restarted, a new session gets one more try.
@@ -511,12 +549,20 @@ NodeSession::Connection NodeSession::take(const Patience& wait, Io* failed, bool
 
 void NodeSession::give(Connection connection, bool reusable) {
   if (!connection) return;
+  // A path that loses only large packets acknowledges pings, and shows as a silent node.
+  const Nanos since = reusable ? 0 : connection.link->silent_since();
+  const bool stalled = connection.link->has_stalled();
+  if (connection.rails != nullptr && connection.rails->up(connection.link->rail()) &&
+      (stalled || (since != 0 && monotonic_now() - since >= 2 * kSilence))) {
+    connection.rails->fail(connection.link->rail(), stalled ? "it has stalled" : "no answer");
+    wake_keeper();
+  }
   {
     const std::lock_guard lock(mutex_);
     --num_out_;
     if (!reusable) {
       if (!connection.link->refusal().empty()) last_error_ = connection.link->refusal();
-      if (const Nanos since = connection.link->silent_since()) suspect(since);
+      if (since != 0) suspect(since);
     } else if (connection.incarnation == incarnation_.load() && !ending_.load()) {
       idle_.push_back(std::move(connection.link));
     }
@@ -593,6 +639,7 @@ bool NodeSession::pay_debts(const Patience& wait) {
 Keeper::State NodeSession::upkeep() {
   if (ending_.load()) return Keeper::State::kIdle;
   unmap_retired();
+  tend_rails();
   Io failed = Io::kDone;
   const bool answers = probe() || fail_over();
   const bool connected = answers && ensure_session(default_wait(), &failed);

@@ -6,6 +6,7 @@
 //   grants of an older one are gone. A node that misses a deadline is *silent* until the keeper has
 //   had an answer. Meanwhile matches skip it, and other calls wait until it has been silent for a
 //   call's usual timeout; then the circuit opens and they fail at once.
+//   Where the node has several paths, an exchange fails over between them (rails.h).
 // Threads: any; the keeper's threads do the upkeep.
 // Owns: its connections, and the mapping, which leases and views hold too.
 #pragma once
@@ -20,6 +21,7 @@
 #include "client/keeper.h"
 #include "client/link.h"
 #include "client/mapping.h"
+#include "client/rails.h"
 #include "client/window.h"
 #include "values/placement.h"
 
@@ -49,8 +51,10 @@ struct ClientOptions {
   bool wait = true;                       // If false, the node may come up after connect().
   unsigned replicas = 1;                  // in a cluster: how many nodes each put goes to
   Placement placement = Placement::kAge;  // in a cluster
-  uint64_t reader = 0;        // in a cluster: the host_id() by which nodes count hot blocks
-  bool on_this_host = false;  // in a cluster: the node is, so TCP deserves a warning
+  uint64_t reader = 0;              // in a cluster: the host_id() by which nodes count hot blocks
+  bool on_this_host = false;        // in a cluster: the node is, so TCP deserves a warning
+  std::vector<Address> paths{};     // in a cluster: the node's addresses, if it has several
+  std::vector<std::string> nics{};  // of this host, to be preferred
 };
 
 class NodeSession {
@@ -100,6 +104,7 @@ class NodeSession {
   // These two return null if that incarnation is over, or uses another path.
   std::shared_ptr<Mapping> mapping(uint64_t incarnation) const;
   std::shared_ptr<Window> window(uint64_t incarnation) const;
+  std::shared_ptr<Rails> rails() const;  // It is null unless the node has several paths.
   void wake_keeper() { keeper_->wake(this); }
   // This mapping and those of later incarnations are pinned for the GPU.
   void use_gpu(const Device& device);
@@ -115,6 +120,7 @@ class NodeSession {
   struct Connection {
     std::unique_ptr<Link> link;
     uint64_t incarnation = 0;
+    std::shared_ptr<Rails> rails{};
     explicit operator bool() const { return link != nullptr; }
   };
   struct Debt {
@@ -140,8 +146,11 @@ class NodeSession {
   Io open_window(Handshake* opened, const Patience& wait, std::string* error);
   bool install(Handshake opened, std::string* error);
   bool ensure_session(const Patience& wait, Io* failed);
-  Connection open_connection(const Patience& wait, Io* failed, wire::Why* why);
-  Connection take(const Patience& wait, Io* failed, bool check);
+  Link::Wanted data_connection() const;  // REQUIRES: mutex_
+  Connection open_connection(const Patience& wait, Io* failed, wire::Why* why,
+                             std::optional<size_t> rail);
+  Connection take_idle(bool check, std::optional<size_t> rail);  // REQUIRES: mutex_
+  Connection take(const Patience& wait, Io* failed, bool check, std::optional<size_t> rail);
   void give(Connection connection, bool reusable);
   void retire_mapping();                    // REQUIRES: mutex_
   void suspect(Nanos since);                // REQUIRES: mutex_
@@ -152,6 +161,15 @@ class NodeSession {
   void unmap_retired();
   bool pay_debts(const Patience& wait);
   bool populate();
+  // In node_session_rails.cc.
+  static Nanos stall_within(const Patience& wait);
+  std::shared_ptr<Rails> rails_of(Handshake& opened) const;
+  std::vector<Address> known_paths() const;
+  static std::unique_ptr<Link> open_on(Rails& rails, size_t rail, Link::Wanted wanted,
+                                       const Patience& wait, Io* failed, std::string* error,
+                                       wire::Why* why);
+  void tend_rails();
+  void move_control(uint64_t incarnation);
 
   const ClientOptions options_;
   const std::shared_ptr<Keeper> keeper_;
@@ -162,6 +180,7 @@ class NodeSession {
   std::atomic<bool> ending_{false};
   std::atomic<bool> several_{false};                  // There are other masters.
   std::atomic<uint64_t> turn_{random_id().low >> 1};  // which of them is tried first
+  std::atomic<uint64_t> path_turn_{0};                // the same for the paths of a node
   std::atomic<uint64_t> incarnation_{0};
   std::atomic<uint64_t> pool_bytes_{UINT64_MAX};  // until the handshake
   std::atomic<uint64_t> view_bytes_max_{0};
@@ -184,6 +203,7 @@ class NodeSession {
   Address address_;
   std::shared_ptr<Mapping> mapping_;
   std::shared_ptr<Window> window_;
+  std::shared_ptr<Rails> rails_;
   std::vector<std::shared_ptr<Mapping>> retired_;  // of nodes that are dead
   Nanos retired_at_ = 0;
   bool warned_of_socket_ = false;  // in this incarnation
@@ -201,8 +221,11 @@ class NodeSession {
 class Exchange {
  public:
   // `check` passes over connections that the node has closed; who retries need not pay for that.
-  Exchange(NodeSession& session, const Patience& patience, bool check = true)
-      : wait(patience), session_(session), connection_(session.take(wait, &io_, check)) {
+  // `rail` is taken if it is up.
+  Exchange(NodeSession& session, const Patience& patience, bool check = true,
+           std::optional<size_t> rail = std::nullopt)
+      : wait(patience), session_(session), connection_(session.take(wait, &io_, check, rail)) {
+    if (connection_.rails != nullptr) began_ = monotonic_now();
     if (connection_) {
       io_ = Io::kDone;  // take() may have succeeded at its second try.
     } else {
@@ -215,7 +238,9 @@ class Exchange {
 
   template <class Message, class... Payload>
   bool send(const Message& message, Payload... payload) {
-    return ok() && step(connection_.link->say(message, wait, payload...));
+    const bool whole = ok() && step(connection_.link->say(message, wait, payload...));
+    sent_ = sent_ || whole;
+    return whole;
   }
   bool send_payload(std::span<iovec> pieces) {
     return ok() && step(connection_.link->send_payload(pieces, wait));
@@ -227,22 +252,65 @@ class Exchange {
   bool receive_payload(std::span<iovec> pieces) {
     return ok() && step(connection_.link->receive_payload(pieces, wait));
   }
+  // One request and its reply, with failover. Unless it is `repeatable`, the node serves it once.
+  template <class Message, class Answer, class... Payload>
+  bool call(const Message& message, Answer* answer, bool repeatable, Payload... payload) {
+    do {
+      send(message, payload...);
+      receive(answer);
+    } while (fail_over() && (repeatable || !was_served(answer)));
+    return ok();
+  }
+
+  // If the connection is lost and the node has several paths, this takes another connection and has
+  // the node end the lost one. It returns true if the steps can be made again.
+  bool fail_over();
+  // After a failover: whether the node had served the last request. Then its reply is in `answer`,
+  // or the exchange has failed.
+  template <class Answer>
+  bool was_served(Answer* answer) {
+    if (!served_) return false;
+    const std::span body(reinterpret_cast<const uint8_t*>(severed_.reply.data()),
+                         severed_.reply.size());
+    auto kept = wire::decode<Answer>(body, connection_.link->version());
+    if (kept && severed_.reply_type == static_cast<uint16_t>(Answer::kType)) {
+      *answer = std::move(*kept);
+    } else {
+      fail();
+    }
+    return true;
+  }
+  void moved(Flow flow, uint64_t bytes);  // It counts the payload, and takes the rail's rate.
+
   uint64_t payload_bytes() const { return connection_.link->payload_bytes(); }
-  uint64_t incarnation() const { return connection_.incarnation; }
+  uint64_t incarnation() const { return incarnation_; }
+  bool sent() const { return sent_; }  // Some message has left whole.
+  Io io() const { return io_; }
   bool ok() const { return io_ == Io::kDone; }
   void fail() { io_ = ok() ? Io::kLost : io_; }  // The reply makes no sense.
   Io finish() {
-    session_.give({std::move(connection_.link), incarnation()}, ok());
+    lost_ = false;
+    session_.give(std::exchange(connection_, {}), ok());
     return io_;
   }
 
   Patience wait;  // It bounds the steps from now on.
 
  private:
-  bool step(Io io) { return (io_ = io) == Io::kDone; }
+  bool step(Io io) {
+    lost_ = io == Io::kLost;
+    return (io_ = io) == Io::kDone;
+  }
   NodeSession& session_;
   Io io_ = Io::kDone;
   NodeSession::Connection connection_;
+  const uint64_t incarnation_ = connection_.incarnation;
+  bool sent_ = false, lost_ = false;
+  // Of an exchange on one of several paths.
+  Nanos began_ = 0;
+  size_t failovers_ = 0;
+  wire::Severed severed_;
+  bool served_ = false;
 };
 
 template <class Message, class Answer>
@@ -251,8 +319,7 @@ Io NodeSession::ask(const Message& message, Answer* answer, const Patience& wait
   Exchange exchange(*this, wait, !retry);
   if (!exchange.ok()) return exchange.finish();
   if (incarnation != nullptr) *incarnation = exchange.incarnation();
-  exchange.send(message);
-  exchange.receive(answer);
+  exchange.call(message, answer, retry);
   const Io io = exchange.finish();
   return io == Io::kLost && retry ? ask(message, answer, wait, false, incarnation) : io;
 }

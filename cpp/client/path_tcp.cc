@@ -2,9 +2,11 @@
 //
 // put: a large put goes in chunks. A chunk is reserve → the granted blocks, with the commit right
 //   behind them.
-// get: one request and its reply. A large batch is spread over several connections.
+// get: one request and its reply. A large batch is spread over several connections, and over
+//   the node's rails if it has several.
 #include <algorithm>
 #include <memory>
+#include <numeric>
 #include <thread>
 
 #include "client/node_client.h"
@@ -16,6 +18,7 @@ namespace {
 
 constexpr uint64_t kSliceBytes = uint64_t{1} << 20;          // One system call moves this much.
 constexpr uint64_t kConnectionBytesMin = uint64_t{4} << 20;  // Less is not worth another one.
+constexpr uint64_t kRailBytesMin = uint64_t{512} << 10;      // the same for another rail
 constexpr uint64_t kPutChunkBytesMin = uint64_t{2} << 20;
 constexpr uint64_t kPutChunkBytesMax = uint64_t{64} << 20;
 // Requests that are sent ahead must fit the socket's buffer, or both sides would block in sending.
@@ -33,7 +36,6 @@ class Payload {
     uint64_t part_bytes;
     uint64_t offset = 0;
   };
-  enum class Flow { kOut, kIn };
   Payload(Flow flow, std::vector<Block> blocks) : flow_(flow), blocks_(std::move(blocks)) {}
 
   bool finished() const { return at_ == blocks_.size(); }
@@ -146,8 +148,7 @@ bool send_blocks(Exchange& exchange, GrantBatch& grants, std::span<const uint32_
         {&blocks[item], range.first, range.end(grants.items[item].length), grants.part_bytes});
   exchange.send(wire::Write{grants.id, {items.begin(), items.end()}, range.first, range.bytes},
                 bytes_of(grants, items, range));
-  for (Payload payload(Payload::Flow::kOut, std::move(sent));
-       exchange.ok() && !payload.finished();) {
+  for (Payload payload(Flow::kOut, std::move(sent)); exchange.ok() && !payload.finished();) {
     limits.yield_to_loads();
     const std::span<iovec> pieces = payload.next();
     payload.check([&](size_t block, uint64_t part, uint32_t crc) {
@@ -183,17 +184,17 @@ void receive_blocks(Exchange& exchange, std::span<const BlockMemory> blocks, Byt
   }
   if (!valid || exchange.payload_bytes() != bytes) {
     exchange.fail();
-    std::ranges::fill(outcome->statuses, status_of(exchange.finish()));
+    std::ranges::fill(outcome->statuses, status_of(exchange.io()));
     return;
   }
   if (answer.any_too_small && answer.too_small < blocks.size())
     outcome->too_small = {answer.too_small, answer.blocks[answer.too_small].length};
   for (const size_t i : whose) outcome->bytes[i] += range.size(answer.blocks[i].length);
   exchange.wait = copy_wait;
-  for (Payload payload(Payload::Flow::kIn, std::move(coming)); !payload.finished();) {
+  for (Payload payload(Flow::kIn, std::move(coming)); !payload.finished();) {
     const size_t incomplete = payload.block();
     if (!exchange.receive_payload(payload.next())) {
-      const Status failed = status_of(exchange.finish());
+      const Status failed = status_of(exchange.io());
       for (const size_t i : std::span(whose).subspan(incomplete)) outcome->statuses[i] = failed;
       return;
     }
@@ -243,17 +244,24 @@ class TcpPath final : public DataPath {
   PutOutcome write_and_commit(RemoteGrants& grants, const Memories& blocks,
                               const CallLimits& limits) override {
     const std::vector<uint32_t> items = granted_items(grants);
+    const uint64_t bytes = bytes_of(grants, items, {});
     if (items.empty() || early_end(limits) != Status::kOk ||
-        num_connections(bytes_of(grants, items, {}), items.size()) > 1)
+        spread_of(Flow::kOut, bytes, items.size()).workers > 1)
       return DataPath::write_and_commit(grants, blocks, limits);
     wire::Written written;
     wire::PutDone done;
     Exchange exchange(session_, client_.copy_wait(limits));
-    bool committing = send_blocks(exchange, grants, items, blocks, {}, limits);
-    if (committing) exchange.send(commit_message(grants, blocks.size(), Status::kCancelled));
-    exchange.wait.deadline += CallLimits::kLate;
-    exchange.receive(&written);
-    exchange.receive(&done);
+    const Nanos deadline = exchange.wait.deadline;
+    bool committing = false;
+    do {
+      exchange.wait.deadline = deadline;
+      committing = send_blocks(exchange, grants, items, blocks, {}, limits);
+      if (committing) exchange.send(commit_message(grants, blocks.size(), Status::kCancelled));
+      exchange.wait.deadline += CallLimits::kLate;
+      exchange.receive(&written);
+      exchange.moved(Flow::kOut, bytes);
+      exchange.receive(&done);
+    } while (exchange.fail_over() && !(committing && exchange.was_served(&done)));
     const Io io = exchange.finish();
     if (io == Io::kTimedOut && committing) {  // An abort that overtakes the commit settles it.
       const Patience brief{monotonic_now() + CallLimits::kLate, limits.cancelled};
@@ -273,12 +281,17 @@ class TcpPath final : public DataPath {
     const uint64_t bytes = bytes_of(grants, items, range);
     limits.yield_to_loads();
     CallLimits own = limits;  // Loads need the copy threads too, so a save must not pause on them.
-    if (num_connections(bytes, items.size()) > 1) own.yield_until = 0;
-    spread(bytes, items.size(), [&](size_t first, size_t count) {
+    const Spread spread = spread_of(Flow::kOut, bytes, items.size());
+    if (spread.workers > 1) own.yield_until = 0;
+    run(spread, [&](size_t first, size_t count, std::optional<size_t> rail) {
+      const auto some = std::span(items).subspan(first, count);
       wire::Written written;
-      Exchange exchange(session_, wait);
-      send_blocks(exchange, grants, std::span(items).subspan(first, count), blocks, range, own);
-      if (exchange.receive(&written) && written.status != Status::kOk) exchange.fail();
+      Exchange exchange(session_, wait, true, rail);
+      do {
+        send_blocks(exchange, grants, some, blocks, range, own);
+        if (exchange.receive(&written) && written.status != Status::kOk) exchange.fail();
+      } while (exchange.fail_over());
+      exchange.moved(Flow::kOut, bytes_of(grants, some, range));
       if (!exchange.ok()) failed.store(exchange.finish());
     });
     if (failed.load() == Io::kDone) return Status::kOk;
@@ -364,18 +377,45 @@ class TcpPath final : public DataPath {
     }
   }
 
-  size_t num_connections(uint64_t bytes, size_t items) const {
+  // How a transfer is spread over connections.
+  struct Spread {
+    Flow flow;
+    uint64_t bytes;
+    size_t items, workers = 1;
+    std::shared_ptr<Rails> rails{};  // It is null unless the transfer takes several.
+    std::vector<size_t> ways{};      // each worker's rail
+  };
+  Spread spread_of(Flow flow, uint64_t bytes, size_t items) const {
     static const size_t cores = std::max(1U, std::thread::hardware_concurrency() / 2);
-    const size_t most = std::min<size_t>(cores, session_.options().connections);
-    return std::clamp<size_t>(std::min<size_t>(bytes / kConnectionBytesMin, items), 1, most);
+    const auto worth = [&](uint64_t least, size_t most) {
+      return std::clamp<size_t>(std::min<size_t>(bytes / least, items), 1, most);
+    };
+    Spread spread{flow, bytes, items};
+    spread.workers =
+        worth(kConnectionBytesMin, std::min<size_t>(cores, session_.options().connections));
+    auto rails = worth(kRailBytesMin, 2) > 1 ? session_.rails() : nullptr;
+    const std::vector<size_t> near = rails ? rails->for_slices(flow) : std::vector<size_t>();
+    if (near.size() < 2) return spread;
+    spread.workers = std::max(spread.workers, worth(kRailBytesMin, near.size()));
+    for (size_t i = 0; i < spread.workers; ++i) spread.ways.push_back(near[i % near.size()]);
+    spread.rails = std::move(rails);
+    return spread;
   }
 
-  // Calls work(first, count) for each connection's share of the items, in parallel.
-  void spread(uint64_t bytes, size_t items, const std::function<void(size_t, size_t)>& work) {
-    const size_t shares = num_connections(bytes, items);
-    client_.copier().run(shares, shares == 1, [&](size_t share) {
-      const size_t first = items * share / shares, end = items * (share + 1) / shares;
-      if (first < end) work(first, end - first);
+  // Calls work(first, count, rail) for each slice of the items, in parallel.
+  void run(const Spread& spread,
+           const std::function<void(size_t, size_t, std::optional<size_t>)>& work) {
+    const size_t items = spread.items, shares = spread.workers;
+    if (spread.rails == nullptr) {
+      return client_.copier().run(shares, shares == 1, [&](size_t share) {
+        const size_t first = items * share / shares, end = items * (share + 1) / shares;
+        if (first < end) work(first, end - first, std::nullopt);
+      });
+    }
+    Slicer slicer(*spread.rails, spread.flow, spread.ways, items, spread.bytes);
+    client_.copier().for_sockets().run(shares, false, [&](size_t worker) {
+      for (auto slice = slicer.next(worker); slice.count > 0; slice = slicer.next(worker))
+        work(slice.first, slice.count, spread.ways[worker]);
     });
   }
 
@@ -388,18 +428,26 @@ class TcpPath final : public DataPath {
     const Patience copy_wait = client_.copy_wait(limits);
     const std::vector<uint64_t> room = lengths_of(blocks);
     std::mutex merging;
-    spread(total_bytes(blocks), blocks.size(), [&](size_t first, size_t count) {
+    const Spread spread = spread_of(Flow::kIn, total_bytes(blocks), blocks.size());
+    run(spread, [&](size_t first, size_t count, std::optional<size_t> rail) {
       const auto own = std::span(blocks).subspan(first, count);
-      GetOutcome part = GetOutcome::all(count, Status::kOk);
+      GetOutcome part;
       Patience wait = copy_wait;  // The reply's time starts here: the share may have had to wait.
       wait.deadline = std::min(wait.deadline, client_.reply_wait(limits).deadline);
-      Exchange exchange(session_, wait);
+      Exchange exchange(session_, wait, true, rail);
       const uint64_t ahead = 1 + kPipelineBytes / (64 + count * sizeof(uint64_t));
-      for (uint64_t k = 0, sent = 0; k < ranges; ++k) {
-        for (; sent < std::min(ranges, k + ahead); ++sent)
-          exchange.send(request(first, slice(room, first, first + count), range.nth(sent)));
-        receive_blocks(exchange, own, range.nth(k), k * range.bytes, copy_wait, &part);
-      }
+      do {
+        for (size_t i = 0; i < part.bytes.size(); ++i) {  // It may be gone at the next try.
+          if (part.bytes[i] > 0) zero(own[i]);
+        }
+        part = GetOutcome::all(count, Status::kOk);
+        for (uint64_t k = 0, sent = 0; k < ranges; ++k) {
+          for (; sent < std::min(ranges, k + ahead); ++sent)
+            exchange.send(request(first, slice(room, first, first + count), range.nth(sent)));
+          receive_blocks(exchange, own, range.nth(k), k * range.bytes, copy_wait, &part);
+        }
+      } while (exchange.fail_over());
+      exchange.moved(Flow::kIn, std::reduce(part.bytes.begin(), part.bytes.end()));
       exchange.finish();
       for (size_t i = 0; i < count; ++i) {  // A block that is not whole is not handed out.
         if (part.statuses[i] != Status::kOk && std::exchange(part.bytes[i], 0) > 0) zero(own[i]);

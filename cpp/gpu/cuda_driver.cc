@@ -21,6 +21,7 @@ bool find_all(void* library, CudaDriver* driver) {
          find(library, "cuGetErrorString", &driver->error_text) &&
          find(library, "cuDeviceGetCount", &driver->count) &&
          find(library, "cuDeviceGetName", &driver->name) &&
+         find(library, "cuDeviceGetPCIBusId", &driver->bus_id) &&
          find(library, "cuDevicePrimaryCtxRetain", &driver->retain_context) &&
          find(library, "cuDevicePrimaryCtxRelease_v2", &driver->release_context) &&
          find(library, "cuCtxPushCurrent_v2", &driver->push_context) &&

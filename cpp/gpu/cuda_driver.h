@@ -63,6 +63,7 @@ struct CudaDriver {
   int (*launch)(void* kernel, unsigned grid_x, unsigned grid_y, unsigned grid_z, unsigned block_x,
                 unsigned block_y, unsigned block_z, unsigned shared_bytes, void* stream,
                 void** arguments, void** extra);
+  int (*bus_id)(char* text, int bytes, int device);
   // Drivers since CUDA 11.3; else null.
   int (*see_card)(int target, int scope);
   // Drivers since CUDA 12.8; else null.

@@ -67,6 +67,15 @@ bool read_settings(GpuPaths* paths, std::string* error) {
 
 }  // namespace
 
+static std::string bus_id_of(const CudaDriver& driver, int number) {
+  std::array<char, 32> text{};
+  if (driver.bus_id(text.data(), text.size() - 1, number) != cuda::kSuccess) return "";
+  for (char& letter : text) letter = static_cast<char>(std::tolower(letter));
+  return text.data();
+}
+
+std::string Device::bus_id() const { return bus_id_of(driver_, number_); }
+
 DeviceReport report_devices() {
   DeviceReport report;
   const CudaDriver* const driver = CudaDriver::open(&report.error);
@@ -83,6 +92,7 @@ DeviceReport report_devices() {
       return report;
     }
     report.names.emplace_back(name.data());
+    report.bus_ids.push_back(bus_id_of(*driver, number));
   }
   return report;
 }

@@ -28,7 +28,7 @@ namespace kvstore {
 // What a machine has, for people. `error`: why there is nothing.
 struct DeviceReport {
   int driver_version = 0;  // 1000 * major + 10 * minor
-  std::vector<std::string> names;
+  std::vector<std::string> names, bus_ids;
   std::string error;
 };
 DeviceReport report_devices();
@@ -133,6 +133,7 @@ class Device {
   // Says for people how blocks move, given the words for a device that passed its self-test.
   std::string describe(const std::string& direct) const;
 
+  std::string bus_id() const;  // as sysfs has it, or empty
   const CudaDriver& driver() const { return driver_; }
   // `stream`: CUDA's handle, or 1 and 2 for its default streams. These three return null, with why.
   std::unique_ptr<DeviceMark> mark(uintptr_t stream, std::string* error) const;

@@ -42,7 +42,8 @@ void Directory::admit(const Member& member, Nanos now) {
                   member.host,
                   member.capacity_bytes,
                   member.suspect,
-                  {}},
+                  {},
+                  member.paths},
                  now);
   tenancy_.admit(member.number, member.capacity_bytes, member.suspect);
   holdings_.admit(member.number, member.capacity_bytes, member.suspect);

@@ -47,6 +47,7 @@ struct Member {
   wire::NodeState state{};
   Nanos slow_until = 0, restarts_until = 0;
   std::optional<uint64_t> revocations_seen{};  // A node before wire 3 takes none.
+  std::vector<std::string> paths{};            // its addresses, if it has several
 };
 
 // A change of one stripe: events in their order, or a piece of all that it holds.

@@ -198,8 +198,13 @@ void Planner::order(Peer& source, Peer& destination, CopyReason reason, const Bl
   if (open == destination.orders.end()) {
     const uint64_t id = next_number_++;
     flights_[id] = {source.member.number, destination.member.number, reason};
-    open = destination.orders.insert(
-        open, {id, reason, source.member.address, source.state.route, source.member.epoch, {}});
+    open = destination.orders.insert(open, {id,
+                                            reason,
+                                            source.member.address,
+                                            source.state.route,
+                                            source.member.epoch,
+                                            {},
+                                            source.member.paths});
   }
   open->keys.push_back(key);
   Flight& flight = flights_.at(open->id);

@@ -9,6 +9,7 @@ namespace kvstore {
 namespace {
 
 constexpr Nanos kPullTimeout = 2'000 * kMillisecond;  // without progress
+constexpr Nanos kPullStall = 500 * kMillisecond;      // of one of several paths
 constexpr Nanos kRoomTimeout = 500 * kMillisecond;
 constexpr Nanos kPauseMax = 10'000 * kMillisecond;  // that a source may ask for
 constexpr std::chrono::seconds kLinkIdle{2};
@@ -191,11 +192,14 @@ Link* Puller::link_to(const wire::Order& order, std::string* error) {
   if (const auto at = links_.find(order.epoch); at != links_.end() && at->second->idle_and_alive())
     return at->second.get();
   if (links_.size() >= kLinksMax) links_.clear();
-  const auto address = Address::parse(order.source, error);
-  if (!address) return nullptr;
+  const bool several = order.paths.size() > 1;
+  const auto address =
+      Address::parse(several ? order.paths[turn_ % order.paths.size()] : order.source, error);
+  if (!address || (several && address->local())) return nullptr;
   Link::Wanted wanted = Link::without_namespace(*address, options_.token);
   wanted.hello.version_min = 2;
   wanted.only_epoch = order.epoch;
+  wanted.stall = several ? kPullStall : 0;
   Io failed = Io::kDone;
   auto link = Link::open(wanted, {monotonic_now() + kPullTimeout, &ending_}, &failed, error);
   return link == nullptr ? nullptr : (links_[order.epoch] = std::move(link)).get();
@@ -216,6 +220,7 @@ std::optional<Nanos> Puller::step(Work& work) {
   const Nanos asked_at = monotonic_now();
   const uint64_t bytes_max =
       std::min(node_->replication().pull_bytes(), node_->segment().bytes() / 16);
+  const bool had_failed = work.done.failed;
   wire::Pulled pulled;
   if (link == nullptr ||
       link->ask(wire::Pull{keys, bytes_max}, &pulled, {asked_at + kPullTimeout, &ending_}) !=
@@ -223,8 +228,13 @@ std::optional<Nanos> Puller::step(Work& work) {
       !is_sound(pulled, keys, link->payload_bytes()) || !receive(*link, pulled, asked_at, work)) {
     links_.erase(work.order.epoch);
     if (!ending_.load()) warn_(shown(work.order.source), error);
-    return std::nullopt;
+    if (work.order.paths.size() < 2 || work.failovers++ == work.order.paths.size())
+      return std::nullopt;
+    ++turn_;
+    work.done.failed = had_failed;
+    return 0;
   }
+  work.failovers = 0;
   keys.erase(keys.begin(), keys.begin() + pulled.keys);
   const Nanos now = monotonic_now();
   const Nanos of_source = std::clamp<Nanos>(pulled.pause, 0, kPauseMax) - (now - asked_at);

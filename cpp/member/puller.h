@@ -46,6 +46,7 @@ class Puller {
   struct Work {
     wire::Order order;  // Its keys are those that are left.
     wire::OrderDone done;
+    size_t failovers = 0;  // since its last progress
   };
   void run();
   void finish(const Work& work);  // REQUIRES: mutex_ held.
@@ -60,6 +61,7 @@ class Puller {
   const Warn warn_;
   std::atomic<bool> ending_{false};
   std::map<uint64_t, std::unique_ptr<Link>> links_;  // by the source's epoch; the thread's own
+  size_t turn_ = random_id().low >> 1;  // the path that new links take; the thread's own
   std::mutex mutex_;
   // Guarded by mutex_.
   std::deque<Work> queue_;

@@ -129,6 +129,7 @@ std::unique_ptr<Link> Reporter::join(uint32_t* number, std::string* error) {
   wire::Join message;
   message.self.epoch = options_.epoch;
   message.self.address = advertised_.address;
+  message.self.paths = options_.paths;
   message.self.host = machine_name();
   message.self.capacity_bytes = node_.segment().bytes();
   wire::Joined joined;

@@ -1,6 +1,7 @@
 #include "memory/copier.h"
 
 #include <algorithm>
+#include <system_error>
 
 #include "values/interrupt.h"
 
@@ -10,6 +11,7 @@ namespace {
 // Four threads saturate one socket's memory on the machines we know; more only take cores from the
 // engine.
 constexpr unsigned kThreadsMax = 4;
+constexpr unsigned kSocketThreads = 16;
 constexpr std::chrono::milliseconds kLook{50};
 
 }  // namespace
@@ -54,6 +56,16 @@ void Copier::run(size_t num_units, bool alone, const std::function<void(size_t)>
     Interrupt::look();  // the helpers' work sees it, and ends
     lock.lock();
   }
+}
+
+Copier& Copier::for_sockets() {
+  const std::lock_guard lock(mutex_);
+  try {
+    if (for_sockets_ == nullptr) for_sockets_ = std::make_unique<Copier>(kSocketThreads);
+  } catch (const std::system_error&) {  // The system has no threads left.
+    return *this;
+  }
+  return *for_sockets_;
 }
 
 void Copier::help() {

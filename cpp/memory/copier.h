@@ -29,6 +29,8 @@ class Copier {
   // Calls work(i) once for each i below `num_units`, and returns when all have returned. With
   // `alone` no helper is woken: below a few hundred KiB waking one costs more than it brings.
   void run(size_t num_units, bool alone, const std::function<void(size_t)>& work);
+  // More threads, for work that mostly waits for the network. They start at the first call.
+  Copier& for_sockets();
 
  private:
   struct Job {
@@ -44,6 +46,7 @@ class Copier {
   // Guarded by mutex_.
   std::deque<Job*> jobs_;
   bool stopping_ = false;
+  std::unique_ptr<Copier> for_sockets_;
   std::condition_variable wake_;
   std::condition_variable left_;
   std::vector<std::thread> helpers_;

@@ -89,6 +89,7 @@ void bind_device(py::module_& m) {
     const DeviceReport report = report_devices();
     return py::make_tuple(report.names, report.driver_version, report.error);
   });
+  m.def("gpu_bus_ids", [] { return report_devices().bus_ids; });
   m.def("test_device", [](int number) {
     std::string error;
     const auto device = Device::open(number, &error);

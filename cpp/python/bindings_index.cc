@@ -92,6 +92,9 @@ py::tuple nodes_at(const std::string& master, const std::string& token, int64_t 
     fields["address"] = shown(node.address);
     const auto dialled = dial_address(node.address, state.route, *address);
     fields["reached_at"] = shown(dialled ? dialled->text() : node.address);
+    py::list paths;
+    for (const std::string& path : node.paths) paths.append(shown(path));
+    fields["paths"] = paths;
     fields["host"] = shown(node.host);
     fields["capacity_bytes"] = node.capacity_bytes;
     fields["used_bytes"] = node.counts.used_bytes;

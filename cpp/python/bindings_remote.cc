@@ -35,7 +35,8 @@ std::shared_ptr<Store> connect_store(const std::string& address, const Token& to
                                      const std::string& transport, unsigned connections,
                                      unsigned copy_threads, int64_t timeout_ns,
                                      int64_t match_timeout_ns, bool wait, unsigned replicas,
-                                     std::shared_ptr<SaltedNamespace> salted, bool local) {
+                                     std::shared_ptr<SaltedNamespace> salted, bool local,
+                                     std::vector<std::string> nics) {
   ClientOptions options;
   options.masters = to_addresses(address);
   options.address = options.masters.front();
@@ -48,6 +49,7 @@ std::shared_ptr<Store> connect_store(const std::string& address, const Token& to
   options.locate = match_timeout_ns;
   options.wait = wait;
   options.replicas = replicas;
+  options.nics = std::move(nics);
   options.placement = local ? Placement::kLocal : Placement::kAge;
   if (transport == "shm") {
     options.path = PathKind::kShm;
@@ -161,30 +163,43 @@ py::tuple sessions_at(const std::string& server, const std::string& token, int64
   return py::make_tuple(sessions, answer.all);
 }
 
+// Returns this host's physical NICs with what makes each near, in groups from the nearest on.
+py::list nics_near(const std::string& gpu, const std::string& root) {
+  const Home home{{}, gpu, root};
+  std::map<Nearness, py::list> groups;
+  for (const std::string& nic : home.physical_nics())
+    groups[home.nearness(nic)].append(text_of_peer(nic));
+  py::list ordered;
+  for (const auto& [nearness, nics] : groups) ordered.append(py::make_tuple(nearness.name(), nics));
+  return ordered;
+}
+
 // Serving ends with the object; a forked child leaves its parent's alone.
 class ServerHandle {
  public:
   ServerHandle(std::shared_ptr<Node> node, const std::vector<std::string>& listen,
                const std::string& socket, const Token& token, unsigned io_threads,
                uint32_t connections_max, bool ucx, int64_t hello_ns, int64_t stall_ns,
-               bool in_cluster)
+               bool in_cluster, const std::string& advertise)
       : ServerHandle(open_node(node, ucx), revocations_of_node(in_cluster), listen, socket, token,
-                     io_threads, connections_max, hello_ns, stall_ns) {
+                     io_threads, connections_max, hello_ns, stall_ns,
+                     advertise.empty() ? std::vector<Address>() : to_addresses(advertise)) {
     node_ = std::move(node);
   }
   ServerHandle(const std::shared_ptr<Directory>& directory, const std::vector<std::string>& listen,
                const Token& token, uint32_t connections_max)
       : ServerHandle(serve_master(directory), directory->revocations(), listen, "", token, 0,
-                     connections_max, 0, 0) {}
+                     connections_max, 0, 0, std::nullopt) {}
   ServerHandle(OpenService open, std::shared_ptr<Revocations> revocations,
                const std::vector<std::string>& listen, const std::string& socket,
                const Token& token, unsigned io_threads, uint32_t connections_max, int64_t hello_ns,
-               int64_t stall_ns)
+               int64_t stall_ns, std::optional<std::vector<Address>> advertise)
       : pid_(getpid()), revocations_(std::move(revocations)) {
     ServerOptions options;
     for (const std::string& address : listen) options.listen.push_back(to_address(address));
     if (!socket.empty()) options.listen.push_back(to_address("unix:" + socket));
     options.token = token;
+    options.advertise = std::move(advertise);
     options.revocations = revocations_;
     options.io_threads = io_threads;
     options.connections_max = connections_max;
@@ -229,6 +244,16 @@ class ServerHandle {
     for (const auto& [name, value] : server().counts()) counts[name.c_str()] = value;
     return counts;
   }
+  py::dict paths() const {
+    py::dict paths;
+    for (const PathCounters& path : server().paths()) {
+      using py::literals::operator""_a;
+      paths[text_of_peer(path.address)] =
+          py::dict("bytes_in"_a = path.bytes_in.load(), "bytes_out"_a = path.bytes_out.load(),
+                   "failures"_a = path.failures.load(), "down"_a = path.down.load());
+    }
+    return paths;
+  }
   // By kind of request: the counts of the buckets, and the sum in seconds.
   py::dict latencies() const {
     py::dict kinds;
@@ -268,6 +293,7 @@ class ServerHandle {
                               tell,
                               [&telling] { telling.look_again(); },
                               revocations_};
+    for (const PathCounters& path : telling.paths()) options.paths.push_back(path.address);
     std::erase_if(options.listen, [](const Address& bound) { return bound.local(); });
     if (options.listen.empty())
       raise_error("InvalidArgument", "a node of a cluster needs an address");
@@ -376,16 +402,29 @@ void bind_remote(py::module_& m, StoreClass& store) {
   m.def("connect", &connect_store, py::arg("address"), py::arg("token"), py::arg("record"),
         py::arg("part_bytes"), py::arg("transport"), py::arg("connections"),
         py::arg("copy_threads"), py::arg("timeout_ns"), py::arg("match_timeout_ns"),
-        py::arg("wait"), py::arg("replicas"), py::arg("salted"), py::arg("local") = false);
+        py::arg("wait"), py::arg("replicas"), py::arg("salted"), py::arg("local") = false,
+        py::arg("nics") = std::vector<std::string>());
+  store.def("paths", [](Store& self) {
+    const Store::Call call(self);
+    py::list paths;
+    for (const PathReport& path : without_gil_if(true, [&] { return call->paths(); })) {
+      paths.append(py::make_tuple(path.node, path.address, path.nic, path.state, path.near,
+                                  path.sent_bytes, path.received_bytes, path.failures));
+    }
+    return paths;
+  });
+  m.def("nics_near", &nics_near, py::arg("gpu"), py::arg("root") = "");
   m.def("drain_at", &drain_at, py::arg("node"), py::arg("token"), py::arg("action"),
         py::arg("timeout_ns"));
   m.def("sessions_at", &sessions_at, py::arg("server"), py::arg("token"), py::arg("timeout_ns"));
   py::class_<ServerHandle>(m, "Server")
       .def(py::init<std::shared_ptr<Node>, const std::vector<std::string>&, const std::string&,
-                    const Token&, unsigned, uint32_t, bool, int64_t, int64_t, bool>(),
+                    const Token&, unsigned, uint32_t, bool, int64_t, int64_t, bool,
+                    const std::string&>(),
            py::arg("node"), py::kw_only(), py::arg("listen"), py::arg("socket"), py::arg("token"),
            py::arg("io_threads"), py::arg("connections_max"), py::arg("ucx") = false,
-           py::arg("hello_ns") = 0, py::arg("stall_ns") = 0, py::arg("in_cluster") = false)
+           py::arg("hello_ns") = 0, py::arg("stall_ns") = 0, py::arg("in_cluster") = false,
+           py::arg("advertise") = "")
       .def(py::init<std::shared_ptr<Directory>, const std::vector<std::string>&, const Token&,
                     uint32_t>(),
            py::arg("directory"), py::kw_only(), py::arg("listen"), py::arg("token"),
@@ -399,6 +438,7 @@ void bind_remote(py::module_& m, StoreClass& store) {
       .def("event_fd", &ServerHandle::event_fd)
       .def("take_events", &ServerHandle::take_events)
       .def("counts", &ServerHandle::counts)
+      .def("paths", &ServerHandle::paths)
       .def("latencies", &ServerHandle::latencies)
       .def("masters_up", &ServerHandle::masters_up)
       .def("look_again", &ServerHandle::look_again)

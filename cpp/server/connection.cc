@@ -24,10 +24,10 @@ constexpr Nanos kExpiryGrace = 1'000 * kMillisecond;      // for the request tha
 bool is_for_tenants(wire::Type type) {
   using enum wire::Type;
   static constexpr wire::Type kAllowed[] = {
-      kMatch,  kExists,   kReserve, kReserveMore, kWrite,   kCommit,   kPut,
-      kLookup, kRedeem,   kGet,     kRead,        kRelease, kMakeView, kTicket,
-      kVerify, kComplain, kApply,   kClear,       kList,    kUsage,    kLeave,
-      kSettle, kLocate,   kNodes,   kCall,        kExplain, kDemand,   kWatch};
+      kMatch,  kExists,  kReserve, kReserveMore, kWrite,    kCommit, kPut,    kLookup,
+      kRedeem, kGet,     kRead,    kRelease,     kMakeView, kTicket, kVerify, kComplain,
+      kApply,  kClear,   kList,    kUsage,       kLeave,    kSettle, kLocate, kNodes,
+      kCall,   kExplain, kDemand,  kWatch,       kSever};
   return std::ranges::count(kAllowed, type) > 0;
 }
 
@@ -51,6 +51,7 @@ Connection::~Connection() {
   if (peer_ == nullptr) return;
   peer_->connections.fetch_sub(1);
   const bool told = over();
+  peer_->trails.ended(id_, std::move(last_));
   const bool ended = parts_.peers.lost(*peer_, id_);
   if (!told && (ended || control_))
     parts_.tell("info", ended ? "session ended" : "session without a connection", peer_->named());
@@ -180,7 +181,7 @@ Connection::Step Connection::receive(uint64_t* turn) {
   const Moved moved = receive_some(socket_.fd(), {&piece, 1});
   if (moved.kind == Moved::kNothing) return Step::kWait;
   if (moved.kind == Moved::kOver) return Step::kOver;
-  parts_.counters.bytes_in.fetch_add(moved.bytes, std::memory_order_relaxed);
+  count_in(moved.bytes);
   *turn -= std::min<uint64_t>(*turn, moved.bytes);
   has_moved();
   unheard_ = nullptr;
@@ -253,7 +254,7 @@ Connection::Step Connection::fill(uint64_t* turn) {
     const Moved moved = receive_some(socket_.fd(), pieces);
     if (moved.kind == Moved::kNothing) return Step::kWait;
     if (moved.kind == Moved::kOver) return Step::kOver;
-    parts_.counters.bytes_in.fetch_add(moved.bytes, std::memory_order_relaxed);
+    count_in(moved.bytes);
     has_moved();
     cursor_->advance(moved.bytes);
     *turn -= std::min<uint64_t>(*turn, moved.bytes);
@@ -262,6 +263,7 @@ Connection::Step Connection::fill(uint64_t* turn) {
   sink_.reset();
   cursor_.reset();
   at_rest();
+  note_served();
   take(sink.full(), 0, now_);
   return Step::kOn;
 }
@@ -399,13 +401,17 @@ void Connection::welcome(PeerProcess process, bool maps_memory) {
     parts_.sweep();  // who was ended by this has connections left
   }
   peer_->connections.fetch_add(1);
+  if (!parts_.paths.empty()) peer_->trails.opened(id_);
   stage_ = Stage::kReady;
   at_rest();
   std::vector<int> descriptors = peer_->service->welcome(&welcome);
   welcome.session = peer_->id;
   welcome.epoch = parts_.epoch;
   welcome.socket = parts_.socket_path;
-  if (!control_) {
+  welcome.connection = id_;
+  if (control_) {
+    for (const PathCounters& path : parts_.paths) welcome.paths.push_back(path.address);
+  } else {
     descriptors.clear();
     welcome.header_bytes = 0;
   }
@@ -415,6 +421,9 @@ void Connection::welcome(PeerProcess process, bool maps_memory) {
 
 void Connection::handle_request(const wire::FrameHeader& header, std::span<const uint8_t> body,
                                 Nanos now) {
+  const bool is_ping = header.type == wire::Type::kPing && header.payload_bytes == 0;
+  if (const auto ping = is_ping ? wire::decode<wire::Ping>(body, version_) : std::nullopt)
+    return handle_ping(*ping);
   parts_.counters.requests.fetch_add(1, std::memory_order_relaxed);
   if (!peer_->tenant.empty() && !is_for_tenants(header.type)) {
     refuse_as(wire::Why::kToken,
@@ -429,7 +438,12 @@ void Connection::handle_request(const wire::FrameHeader& header, std::span<const
              : refuse(wire::Why::kProtocol, "a body that is no message of its type"));
     return;
   }
-  take(peer_->service->serve(header, body, now), header.payload_bytes, now);
+  const bool is_sever = header.type == wire::Type::kSever && header.payload_bytes == 0;
+  const auto sever = is_sever ? wire::decode<wire::Sever>(body, version_) : std::nullopt;
+  Outcome outcome =
+      sever ? handle_sever(sever->connection) : peer_->service->serve(header, body, now);
+  if (!outcome.sink) note_served();
+  take(std::move(outcome), header.payload_bytes, now);
 }
 
 void Connection::take(Outcome outcome, uint64_t payload_bytes, Nanos now) {
@@ -463,6 +477,7 @@ void Connection::send(Reply reply) {
     if (reply.sent) reply.sent();
     reply = refuse(wire::Why::kTooMany, "an answer beyond 64 MiB; ask for fewer blocks at once");
   }
+  keep_reply(reply);
   Sending& sending = sending_.emplace();
   uint64_t payload_bytes = 0;
   for (const auto piece : reply.payload) payload_bytes += piece.size();
@@ -501,7 +516,7 @@ Connection::Step Connection::flush(uint64_t* turn) {
     if (moved.kind == Moved::kNothing) return Step::kWait;
     if (moved.kind == Moved::kOver) return Step::kOver;
     out.descriptors.clear();
-    parts_.counters.bytes_out.fetch_add(moved.bytes, std::memory_order_relaxed);
+    count_out(moved.bytes);
     has_moved();
     *turn -= std::min<uint64_t>(*turn, moved.bytes);
     uint64_t rest = moved.bytes;

@@ -41,6 +41,7 @@ struct ServerParts {
   Nanos stall = 0;  // without progress, in the middle of a message
   Peers& peers;
   ServerCounters counters;
+  std::deque<PathCounters> paths;  // of a node with several; the list is constant once it serves
   std::function<void(const std::string& level, const std::string& event,
                      std::vector<std::pair<std::string, std::string>> fields)>
       tell;
@@ -79,7 +80,9 @@ class Connection {
   bool parked() const { return again_ != nullptr; }
   bool unfinished() const { return unfinished_; }  // it is another's turn: advance() it again
   bool idle() const;                               // between two messages
-  bool over() const { return peer_ != nullptr && peer_->over.load(); }
+  bool over() const {
+    return peer_ != nullptr && (peer_->over.load() || peer_->trails.severed(id_));
+  }
   void stop_after_reply(Nanos now);  // waits no more for room, and takes no more requests
 
  private:
@@ -106,6 +109,13 @@ class Connection {
   void expect_progress(Nanos now, uint64_t bytes);
   void has_moved();
   void at_rest();
+  // In connection_paths.cc.
+  void count_in(uint64_t bytes);
+  void count_out(uint64_t bytes);
+  void handle_ping(const wire::Ping& ping);
+  Outcome handle_sever(uint64_t other);
+  void note_served();
+  void keep_reply(const Reply& reply);
 
   const uint64_t id_;
   Descriptor socket_;
@@ -127,6 +137,8 @@ class Connection {
   wire::Hello hello_;
   wire::Challenge challenge_;
   std::shared_ptr<Peer> peer_;
+  PathCounters* path_ = nullptr;  // once its client has named it
+  wire::Severed last_{0, 0, {}};  // what a client hears who severs it
 
   bool unfinished_ = false;
   std::vector<uint8_t> input_;  // come

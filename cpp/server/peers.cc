@@ -117,6 +117,13 @@ bool Peers::lost(Peer& peer, uint64_t connection) {
   return true;
 }
 
+bool Peers::move_control(Peer& peer, uint64_t from, uint64_t to) {
+  const std::lock_guard lock(mutex_);
+  if (from == 0 || peer.control != from) return false;
+  peer.control = to;
+  return true;
+}
+
 void Peers::died(Peer& peer) {
   const std::lock_guard lock(mutex_);
   end(peer);

@@ -18,6 +18,7 @@
 #include <utility>
 #include <vector>
 
+#include "server/paths.h"
 #include "server/service.h"
 #include "wire/sockets.h"
 #include "wire/wire_operators.h"
@@ -42,6 +43,7 @@ struct Peer {
   Nanos opened = 0;            // constant once entered
   uint64_t watch = 0;          // its pidfd's name in the server
   uint64_t control = 0;        // its control connection, guarded by Peers; zero: lost
+  Trails trails;               // It is empty unless the server has several paths.
   std::atomic<uint32_t> connections{0};
   std::atomic<bool> over{false};  // its connections are to be closed
   std::string label() const;      // in log lines
@@ -65,7 +67,8 @@ class Peers {
   std::shared_ptr<Peer> join(const Id& name);  // null: no such session
   // One of its connections has ended. True: so has the session.
   bool lost(Peer& peer, uint64_t connection);
-  void died(Peer& peer);  // its process
+  bool move_control(Peer& peer, uint64_t from, uint64_t to);  // false if `from` does not have it
+  void died(Peer& peer);                                      // its process
   void end_all();
   size_t size() const;
   wire::SessionsAre list(const Peer& asking, Nanos now) const;

@@ -18,7 +18,7 @@ std::vector<wire::ClusterNode> nodes_of(const std::vector<Member>& members) {
   for (const Member& member : members) {
     nodes.push_back({member.number, member.epoch, member.address, member.host,
                      member.capacity_bytes, member.suspect || member.state.load.draining,
-                     member.counts});
+                     member.counts, member.paths});
   }
   return nodes;
 }
@@ -107,8 +107,9 @@ Outcome join(const std::shared_ptr<Directory>& directory, wire::Join message,
   std::string error;
   if (self.epoch == 0 || self.host.empty() || !Address::parse(self.address, &error))
     return refused("a node without an epoch, a machine or an address");
-  const uint64_t name = directory->ask_to_join(
-      {0, self.epoch, std::move(self.address), std::move(self.host), self.capacity_bytes});
+  Member member{0, self.epoch, std::move(self.address), std::move(self.host), self.capacity_bytes};
+  member.paths = std::move(self.paths);
+  const uint64_t name = directory->ask_to_join(std::move(member));
   Outcome outcome;
   outcome.again = [directory, name, joined]() -> std::optional<Reply> {
     const auto number = directory->joined(name);

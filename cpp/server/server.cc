@@ -23,6 +23,7 @@ std::unique_ptr<Server> Server::start(OpenService open, const ServerOptions& opt
   try {
     std::unique_ptr<Server> server(new Server(std::move(open), options));
     if (!server->listen(error)) return nullptr;
+    server->choose_paths();
     server->start_threads();
     return server;
   } catch (const std::system_error& failed) {
@@ -68,6 +69,18 @@ bool Server::listen(std::string* error) {
     listeners_.push_back(std::move(listener));
   }
   return true;
+}
+
+void Server::choose_paths() {
+  if (!options_.advertise) return;
+  std::vector<Address> paths = *options_.advertise;
+  if (paths.empty()) {
+    std::ranges::copy_if(bound_, std::back_inserter(paths), [](const Address& bound) {
+      return !bound.local() && !is_loopback(bound.host) && !is_wildcard(bound.host);
+    });
+  }
+  paths.resize(paths.size() < 2 ? 0 : std::min<size_t>(paths.size(), wire::kPathsMax));
+  for (const Address& path : paths) parts_.paths.emplace_back(path.text());
 }
 
 void Server::start_threads() {

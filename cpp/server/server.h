@@ -25,6 +25,8 @@ namespace kvstore {
 
 struct ServerOptions {
   std::vector<Address> listen;
+  // A node's addresses for its clients. Empty: those of `listen` that name a NIC. A master has none.
+  std::optional<std::vector<Address>> advertise;
   Token token;
   std::shared_ptr<Revocations> revocations = std::make_shared<Revocations>();
   unsigned io_threads = 0;  // 0: chosen by the number of cores
@@ -50,6 +52,7 @@ class Server {
   Server& operator=(const Server&) = delete;
 
   const std::vector<Address>& addresses() const { return bound_; }
+  const std::deque<PathCounters>& paths() const { return parts_.paths; }  // several, or none
   uint64_t epoch() const { return parts_.epoch; }
   std::vector<std::pair<std::string, uint64_t>> counts() const;
   const Latencies& latencies() const { return parts_.counters.latencies; }
@@ -70,6 +73,7 @@ class Server {
 
   Server(OpenService open, const ServerOptions& options);
   bool listen(std::string* error);
+  void choose_paths();
   void start_threads();
   void admit(Descriptor socket);
   Loop& loop_of(uint64_t connection);

@@ -167,6 +167,12 @@ struct UsageReport {
   std::string pages;
 };
 
+// One network path to a node that has several, as `kvstore.NetworkPath` describes it.
+struct PathReport {
+  std::string node, address, nic, state, near;
+  uint64_t sent_bytes = 0, received_bytes = 0, failures = 0;
+};
+
 // What is known of the connection to a node, and how it ends.
 class Endpoint {
  public:
@@ -183,6 +189,7 @@ class Endpoint {
   // All calls take such blocks (BlockMemory::gpu). REQUIRES: the device is prepared.
   virtual void use_gpu(const Device& device) = 0;
   virtual std::string gpu_path() = 0;  // Describes how they move; it is empty before use_gpu().
+  virtual std::vector<PathReport> paths() { return {}; }
   // Says that from now on another client is about to read the chains that this one gets or puts.
   virtual void begin_handovers() {}
   // Says that its chains are of use only together, so the adaptive policy leaves them to LRU.

@@ -141,14 +141,22 @@ std::string peer_name(int socket) {
   return Address{ip_text(address), ntohs(port), {}}.text();
 }
 
+std::string nic_with(const std::string& ip) {
+  ifaddrs* all = nullptr;
+  if (ip.empty() || getifaddrs(&all) != 0) return {};
+  const std::unique_ptr<ifaddrs, void (*)(ifaddrs*)> owner(all, freeifaddrs);
+  for (const ifaddrs* each = all; each != nullptr; each = each->ifa_next) {
+    if (ip_text(each->ifa_addr) == ip) return each->ifa_name;
+  }
+  return {};
+}
+
 std::string own_ip(bool ipv6, const std::string& beside) {
   ifaddrs* all = nullptr;
   if (getifaddrs(&all) != 0) return {};
   const std::unique_ptr<ifaddrs, void (*)(ifaddrs*)> owner(all, freeifaddrs);
-  std::string nic, any;
-  for (const ifaddrs* each = all; each != nullptr; each = each->ifa_next) {
-    if (ip_text(each->ifa_addr) == beside) nic = each->ifa_name;
-  }
+  const std::string nic = nic_with(beside);
+  std::string any;
   for (const ifaddrs* each = all; each != nullptr; each = each->ifa_next) {
     std::string ip = ip_text(each->ifa_addr);
     const bool link_local = ip.starts_with("fe80:") || ip.starts_with("169.254.");

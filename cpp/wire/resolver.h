@@ -19,7 +19,8 @@ inline bool is_wildcard(const std::string& ip) { return ip == "0.0.0.0" || ip ==
 bool is_loopback(const std::string& host);  // It looks no name up.
 
 std::string local_ip(int socket);
-std::string peer_name(int socket);  // It is the peer's IP address and port, for a log.
+std::string nic_with(const std::string& ip);  // It is empty if no NIC of this host has it.
+std::string peer_name(int socket);            // It is the peer's IP address and port, for a log.
 // Returns an address of this family that other hosts may reach, if possible on the NIC that has
 // `beside`. It is empty if there is none.
 std::string own_ip(bool ipv6, const std::string& beside);

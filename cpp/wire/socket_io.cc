@@ -1,4 +1,6 @@
 // How bytes move through a socket (sockets.h).
+#include <netinet/in.h>
+#include <netinet/tcp.h>
 #include <poll.h>
 #include <sys/socket.h>
 
@@ -140,6 +142,22 @@ bool spin_for_input(int fd, Nanos spin) {
 bool idle_and_alive(int fd) {
   char byte;
   return recv(fd, &byte, 1, MSG_PEEK | MSG_DONTWAIT) < 0 && would_block(errno);
+}
+
+Delivery delivery_of(int fd) {
+  // The kernel's tcp_info is longer than the C library's. Linux has these two from 5.4 on.
+  constexpr size_t kNotSentAt = 144 / sizeof(uint32_t), kWindowAt = 228 / sizeof(uint32_t);
+  uint32_t words[kWindowAt + 1] = {};
+  socklen_t bytes = sizeof words;
+  if (getsockopt(fd, IPPROTO_TCP, TCP_INFO, words, &bytes) != 0) return {};
+  tcp_info info{};
+  memcpy(&info, words, std::min(sizeof info, sizeof words));
+  const uint32_t not_sent = words[kNotSentAt];
+  // Without a route, bytes stay unsent although the window is open.
+  const bool stuck = not_sent > 0 && words[kWindowAt] >= std::min(not_sent, info.tcpi_snd_mss);
+  return {info.tcpi_unacked == 0 && not_sent == 0, info.tcpi_unacked > 0 || stuck,
+          std::min(info.tcpi_last_ack_recv, info.tcpi_last_data_recv) * kMillisecond,
+          Nanos{info.tcpi_rtt} * 1000};
 }
 
 // ---- the server's side -------------------------------------------------------------------------

@@ -124,7 +124,7 @@ Io patience_over(const Patience& patience) {
   if (patience.cancelled != nullptr && patience.cancelled->load()) return Io::kCancelled;
   if (patience.interrupt != nullptr && patience.interrupt->seen()) return Io::kCancelled;
   if (patience.deadline != kNever && monotonic_now() >= patience.deadline) return Io::kTimedOut;
-  return Io::kDone;
+  return patience.watch != nullptr && patience.watch->stalled() ? Io::kLost : Io::kDone;
 }
 
 // ---- Descriptor --------------------------------------------------------------------------------

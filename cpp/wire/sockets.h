@@ -65,14 +65,24 @@ struct Address {
   std::string text() const;
 };
 
+// Somebody who is asked now and then, during a wait, whether the connection's path has failed.
+class StallWatch {
+ public:
+  virtual bool stalled() = 0;
+
+ protected:
+  ~StallWatch() = default;
+};
+
 // How long, and for whom, one call waits.
 struct Patience {
   Nanos deadline = kNever;
   const std::atomic<bool>* cancelled = nullptr;
   Interrupt* interrupt = Interrupt::mine;
+  StallWatch* watch = nullptr;  // A stall ends the wait as kLost.
 };
 
-// A call looks at all three this often while it waits.
+// A call looks at all of these this often while it waits.
 inline constexpr Nanos kIoSlice = 50 * kMillisecond;
 
 enum class Io : uint8_t { kDone, kTimedOut, kCancelled, kLost, kRefused };  // by the peer's words
@@ -96,6 +106,16 @@ Io receive_some_of(int fd, std::span<uint8_t> out, size_t least, const Patience&
 bool spin_for_input(int fd, Nanos spin);
 // Whether the peer has gone, or has said something nobody asked for; at once.
 bool idle_and_alive(int fd);
+
+// What the kernel knows of a TCP connection. A peer's kernel acknowledges bytes also while its
+// process is slow or frozen, so this tells a failed path from a busy peer.
+struct Delivery {
+  bool drained = true;   // All that was written is acknowledged.
+  bool awaited = false;  // An acknowledgement is due; none is while the peer's window is closed.
+  Nanos quiet = 0;       // since the last packet came
+  Nanos round_trip = 0;
+};
+Delivery delivery_of(int fd);
 
 // ---- the server's side: never waits ------------------------------------------------------------
 

@@ -27,6 +27,7 @@ inline constexpr uint16_t kVersionMin = 1;
 inline constexpr uint16_t kVersionMax = 3;
 inline constexpr uint32_t kHelloBytesMax = 64 << 10;  // a body before both sides are known
 inline constexpr uint32_t kBodyBytesMax = 64 << 20;
+inline constexpr uint32_t kPathsMax = 16, kAddressBytesMax = 1024;
 inline constexpr uint64_t kPayloadBytesMax = kBlockBytesMax;
 
 using TraceId = std::array<uint8_t, 16>;
@@ -114,8 +115,11 @@ enum class Type : uint16_t {
   kRecorded,
   kWatch,
   kWatched,
+  kPing,  // no reply
+  kSever,
+  kSevered,
 };
-inline constexpr uint16_t kTypesEnd = static_cast<uint16_t>(Type::kWatched) + 1;
+inline constexpr uint16_t kTypesEnd = static_cast<uint16_t>(Type::kSevered) + 1;
 inline uint16_t first_version(Type type) {
   if (type >= Type::kSessions) return 3;
   return type >= Type::kPull ? 2 : 1;
@@ -198,6 +202,9 @@ struct Welcome {
     c(session)(epoch)(namespace_version)(lease_ns)(pool_bytes)(header_bytes);
     c(view_bytes_max)(taken_over)(socket)(master);
   }
+  uint64_t connection = 0;           // by which a Sever names this one
+  std::vector<std::string> paths{};  // the node's addresses, if it has several
+  void fields3(auto& c) { c(connection).list(paths, kPathsMax, 4, kAddressBytesMax); }
 };
 
 enum class Why : uint8_t {

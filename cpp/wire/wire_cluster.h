@@ -42,6 +42,8 @@ struct ClusterNode {
   void fields(auto& c) {
     c(number)(epoch)(address, 1024)(host, 1024)(capacity_bytes)(suspect)(counts);
   }
+  std::vector<std::string> paths{};  // as in Welcome
+  void fields3(auto& c) { c.list(paths, kPathsMax, 4, kAddressBytesMax); }
 };
 
 // ---- where it is -------------------------------------------------------------------------------
@@ -84,6 +86,7 @@ struct Located {
   void fields2(auto& c) { c.list(states, kNodesMax, 91)(behind); }
   void fields3(auto& c) {
     for (NodeState& state : states) c(state.load.spare_bytes);
+    for (ClusterNode& node : nodes) node.fields3(c);
   }
 };
 
@@ -100,7 +103,10 @@ struct NodesAre {
   void fields2(auto& c) { c.list(states, kNodesMax, 91); }
   std::vector<uint32_t> slow{};        // the nodes that clients have lately avoided
   std::vector<uint32_t> restarting{};  // the nodes that have kept their pools, and are not overdue
-  void fields3(auto& c) { c.list(slow, kNodesMax).list(restarting, kNodesMax); }
+  void fields3(auto& c) {
+    c.list(slow, kNodesMax).list(restarting, kNodesMax);
+    for (ClusterNode& node : nodes) node.fields3(c);
+  }
 };
 
 // ---- namespaces --------------------------------------------------------------------------------
@@ -119,6 +125,7 @@ struct Join {
   static constexpr Type kType = Type::kJoin;
   ClusterNode self;
   void fields(auto& c) { c(self); }
+  void fields3(auto& c) { self.fields3(c); }
 };
 struct Joined {
   static constexpr Type kType = Type::kJoined;
@@ -198,6 +205,7 @@ struct Reported {
   EvictionPlan evictions{};
   void fields3(auto& c) {
     c.list(revocations, kTenantsMax, 8)(revocations_seen)(matches)(evictions);
+    for (Order& order : copies.orders) c.list(order.paths, kPathsMax, 4, kAddressBytesMax);
   }
 };
 

@@ -90,6 +90,7 @@ struct Order {
   Route route = Route::kDirect;
   uint64_t epoch = 0;  // of the source
   std::vector<BlockKey> keys;
+  std::vector<std::string> paths{};  // of the source, if it has several; Reported carries them
   void fields(auto& c) {
     c(id)(reason, kCopyReasons)(source, 1024)(route, kRoutes)(epoch).list(keys);
   }

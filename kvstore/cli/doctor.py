@@ -20,6 +20,7 @@ from rich.text import Text
 import kvstore
 from kvstore import _core
 from kvstore.cli.doctor_memory import Finding, examine_memory
+from kvstore.cli.doctor_paths import nearest_nics, tried_paths
 from kvstore.cli.shared import Connect, Json, TokenFile, exits, print_json, token_file_for
 from kvstore.cli.tenants import masters_trouble
 from kvstore.config import (
@@ -56,6 +57,7 @@ def examine(
     yield from examine_memory(dram_bytes, ranks)
     yield disk()
     yield devices()
+    yield from nearest_nics(_core.gpu_bus_ids())
     yield from transports()
     if node is None:
         for port, of in (
@@ -243,6 +245,7 @@ def reach(node: NodeAddress) -> Iterator[Finding]:
         yield from members(node)
         return
     yield member({"address": about, "reached_at": about}, node.token)
+    yield from tried_paths(about, _own(PROBE_SPEC, node.token), node.token)
     try:
         with kvstore.connect(
             about, _own(SPEC, node.token), token=node.token or None, transport="ucx", timeout_s=10.0
@@ -271,6 +274,10 @@ def members(master: NodeAddress) -> Iterator[Finding]:
         yield Finding("nodes", "broken", "none has joined", "Start one: kvstore node --master ...")
     with ThreadPoolExecutor(MEMBERS_AT_ONCE) as threads:
         yield from threads.map(lambda node: member(node, master.token), nodes)
+        spec = _own(PROBE_SPEC, master.token)
+        several = [node["paths"] for node in nodes if node["paths"] and not node["restarting"]]
+        for found in threads.map(lambda at: tried_paths(",".join(at), spec, master.token), several):
+            yield from found
 
 
 def member(node: dict[str, Any], secret: bytes) -> Finding:

@@ -213,8 +213,9 @@ Advertise = Annotated[
     str | None,
     typer.Option(
         metavar="HOST:PORT",
-        help="The address at which the cluster's clients reach this node.",
-        show_default="the first --listen beyond loopback; for 0.0.0.0, the IP towards the master",
+        help="The address at which the cluster's clients reach this node. Give several, with "
+        "commas between them, and transfers use all of these NICs and fail over between them.",
+        show_default="each --listen beyond loopback; for 0.0.0.0, the IP towards the master",
     ),
 ]
 CopyRate = Annotated[

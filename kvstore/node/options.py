@@ -22,6 +22,7 @@ from kvstore.errors import InvalidArgument
 
 PORT: Final = 7400
 SOCKET_PATH_BYTES_MAX: Final = 107  # what an address of a unix socket holds
+PATHS_MAX: Final = 16
 COPY_RATE_MIN: Final = 1 << 20
 KEEP_POOL_S_MAX: Final = 600.0  # By default a master forgets a silent node after this.
 LOG_FORMATS: Final = ("text", "json")
@@ -43,6 +44,7 @@ class NodeOptions:
         by commas, and a name with several IP addresses stands for as many.
     advertise: address by which the cluster's clients reach this node. None: the first of `listen`
         that other hosts can reach; for a wildcard, this machine's address on the way to the master.
+        Several are separated by commas, one for each NIC, and the first is the node's name.
     copy_rate: bytes a second for copies to and from other nodes; 0 has no bound.
     hot_fraction: share of the memory that further replicas of hot blocks may take.
     pin_fraction: share of the memory that one tenant may pin.
@@ -91,6 +93,11 @@ class NodeOptions:
         return self.master is not None
 
     @property
+    def advertised(self) -> list[str]:
+        """The addresses of `advertise`."""
+        return split_addresses(self.advertise, "advertise") if self.advertise else []
+
+    @property
     def keep_pool_ns(self) -> int:
         """It is 0 if the pool is not kept."""
         return int(self.keep_pool_s * 1e9) if self.keep_pool else 0
@@ -104,10 +111,14 @@ class NodeOptions:
         for address in self.listen:
             split_address(address, "listen")
         if self.master is not None:
-            masters = split_addresses(self.master, "master")
-            split_address(self.advertise or masters[0], "advertise")
+            split_addresses(self.master, "master")
             if not self.listen:
                 raise InvalidArgument("a node of a cluster needs an address; give listen")
+        paths = self.advertised
+        if len(set(paths)) < len(paths) or len(paths) > PATHS_MAX:
+            raise InvalidArgument(
+                f"advertise={show(self.advertise)}; give up to {PATHS_MAX} addresses, each once"
+            )
         if self.metrics is not None:
             split_address(self.metrics, "metrics")
         for name in ("socket", "token_file", "keep_pool"):

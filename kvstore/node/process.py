@@ -33,6 +33,7 @@ from kvstore.metrics import (
     demand_figures,
     master_link_figures,
     node_figures,
+    path_figures,
     serving,
 )
 from kvstore.node.holders import Holder, close_all, holder_at
@@ -113,7 +114,7 @@ def run_node(
                 server.report_to(
                     options.master,
                     token.native,
-                    options.advertise or "",
+                    next(iter(options.advertised), ""),
                     options.copy_rate_bytes,
                     options.hot_fraction,
                 )
@@ -146,6 +147,7 @@ def _set_oom_score(adjustment: int, log: Log) -> None:
 
 def _figures(server: _core.Server, store: _core.Store, in_cluster: bool) -> Iterator[Any]:
     yield from node_figures({**server.counts(), **store.usage()}, server.pool_state())
+    yield from path_figures(server.paths())
     yield from daemon_figures("node", __version__, _core.LATENCY_BOUNDS_NS, server.latencies())
     if in_cluster:
         yield from master_link_figures(server.masters_up())
@@ -191,6 +193,7 @@ def _listen(
                 connections_max=connections,
                 ucx=options.ucx,
                 in_cluster=options.master is not None,
+                advertise=options.advertise or "",
             )
         except CannotListen as error:
             raise CannotListen(

@@ -105,6 +105,10 @@ int cuDeviceGetName(char* name, int bytes, int) {
   strncpy(name, "a stand-in for a GPU", static_cast<size_t>(bytes));
   return 0;
 }
+int cuDeviceGetPCIBusId(char* text, int bytes, int) {
+  strncpy(text, "0000:1B:00.0", static_cast<size_t>(bytes));
+  return 0;
+}
 int cuDevicePrimaryCtxRetain(void** context, int) {
   *context = &gpu();
   return 0;

@@ -10,6 +10,7 @@
 #include "values/sha256.h"
 #include "wire/ucx_library.h"
 #include "wire/wire_cluster.h"
+#include "wire/wire_paths.h"
 
 namespace kvstore::wire {
 namespace {
@@ -23,7 +24,7 @@ using Messages =
                Verified, Complain, Apply, Applied, Clear, Cleared, List, Listed, Usage, UsageIs,
                Audit, AuditIs, Settle, Settled, Locate, Located, Nodes, NodesAre, Join, Joined,
                Report, Reported, Pull, Pulled, Drain, Draining, Replicate, Replicating, Call,
-               Called>;
+               Called, Ping, Sever, Severed>;
 
 template <class Use>
 void for_each_message(Use&& use) {

@@ -87,6 +87,12 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Clients find the node {{ $labels.node }} slow, and avoid it. Check its NIC and its disks."
+      - alert: KvstorePathDown
+        expr: kvstore_node_path_down == 1
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "Clients cannot reach {{ $labels.instance }} at {{ $labels.path }}, and use its other NICs. Check that link."
       - alert: KvstoreEvictsYoungBlocks
         expr: >-
           sum(rate(kvstore_missed_tokens_total{cause=~"evicted_dram|evicted_ssd|refused_ssd"}[15m]))

@@ -1,0 +1,145 @@
+// A session's failover between the paths to its node (node_session.h, rails.h).
+#include <algorithm>
+
+#include "client/node_session.h"
+#include "gpu/device.h"
+
+namespace kvstore {
+namespace {
+
+// A path has stalled if nothing was acknowledged for an eighth of the call's time, within these
+// bounds. The kernel may delay an acknowledgement by 40 ms.
+constexpr Nanos kStallMin = 50 * kMillisecond, kStallMax = 200 * kMillisecond;
+constexpr Nanos kControlStall = 900 * kMillisecond;  // between two rounds of the keeper
+
+}  // namespace
+
+Nanos NodeSession::stall_within(const Patience& wait) {
+  return std::clamp((wait.deadline - monotonic_now()) / 8, kStallMin, kStallMax);
+}
+
+std::shared_ptr<Rails> NodeSession::rails() const {
+  const std::lock_guard lock(mutex_);
+  return rails_;
+}
+
+std::shared_ptr<Rails> NodeSession::rails_of(Handshake& opened) const {
+  const wire::Welcome& welcome = opened.control->welcome();
+  if (welcome.paths.size() < 2 || opened.address.local() || opened.window != nullptr) return {};
+  const Device* const device = gpu();
+  auto rails = std::make_shared<Rails>(
+      options_.address.text(), welcome.paths, opened.address, opened.control->peer(),
+      Home{options_.nics, device == nullptr ? "" : device->bus_id(), ""});
+  opened.control->take_rail(rails->first(), rails->number(rails->first()));
+  rails->works(rails->first(), opened.control->own_nic());
+  return rails;
+}
+
+// Those that have worked in the last incarnation come first, and then those that a master has named.
+std::vector<Address> NodeSession::known_paths() const {
+  const std::shared_ptr<Rails> last = rails();
+  std::vector<Address> all = last == nullptr ? std::vector<Address>() : last->proven();
+  const auto add = [&](const Address& address) {
+    if (std::ranges::count(all, address.text(), &Address::text) == 0) all.push_back(address);
+  };
+  add(options_.address);
+  std::ranges::for_each(options_.paths, add);
+  return all;
+}
+
+std::unique_ptr<Link> NodeSession::open_on(Rails& rails, size_t rail, Link::Wanted wanted,
+                                           const Patience& wait, Io* failed, std::string* error,
+                                           wire::Why* why) {
+  wanted.address = rails.address(rail);
+  wanted.stall = rails.has_other(rail) ? stall_within(wait) : 0;
+  auto link = Link::open(wanted, wait, failed, error, why);
+  if (link != nullptr) link->take_rail(rail, rails.number(rail));
+  return link;
+}
+
+// It runs before the probe of a silent node, whose last rail may be the one that has failed.
+void NodeSession::tend_rails() {
+  std::unique_lock lock(mutex_);
+  const std::shared_ptr<Rails> rails = rails_;
+  if (rails == nullptr || control_ == nullptr || !control_->idle_and_alive()) return;
+  const size_t of_control = control_->rail();
+  const bool stalled = control_->idle_and_stalled(kControlStall);
+  const Link::Wanted wanted = data_connection();
+  const uint64_t incarnation = incarnation_.load();
+  lock.unlock();
+  if (stalled && rails->up(of_control)) rails->fail(of_control, "it has stalled");
+  for (const size_t rail : rails->due()) {
+    Io failed = Io::kDone;
+    std::string error;
+    const Patience wait = default_wait(8 * kStallMax);
+    auto link = open_on(*rails, rail, wanted, wait, &failed, &error, nullptr);
+    if (failed == Io::kCancelled) return;
+    if (link == nullptr) {
+      rails->fail(rail, error.substr(rails->address(rail).text().size() + 2));
+      continue;
+    }
+    rails->works(rail, link->own_nic());
+    lock.lock();
+    if (incarnation == incarnation_.load()) idle_.push_back(std::move(link));
+    lock.unlock();
+  }
+  if (!rails->up(of_control)) move_control(incarnation);
+  for (const uint8_t number : rails->take_unreported())
+    Exchange(*this, default_wait()).send(wire::Ping{number, true});
+}
+
+// The node ends a session with its control connection, so that must leave a failed rail.
+void NodeSession::move_control(uint64_t incarnation) {
+  Io failed = Io::kDone;
+  Connection next = take(default_wait(), &failed, true, std::nullopt);
+  std::unique_lock lock(mutex_);
+  const bool wanted = next && next.incarnation == incarnation && control_ && !connecting_;
+  const wire::Sever message{wanted ? control_->welcome().connection : 0};
+  connecting_ |= wanted;  // Nobody takes the old one's end for the session's.
+  lock.unlock();
+  if (!wanted) return give(std::move(next), true);
+  wire::Severed severed;
+  const bool moved = next.link->ask(message, &severed, default_wait()) == Io::kDone;
+  lock.lock();
+  connecting_ = false;
+  if (moved && control_ != nullptr && incarnation == incarnation_.load()) {
+    control_ = std::move(next.link);
+    --num_out_;
+  }
+  lock.unlock();
+  give(std::move(next), false);
+  given_.notify_all();
+}
+
+// ---- an exchange that goes on over another rail ------------------------------------------------
+
+bool Exchange::fail_over() {
+  const std::shared_ptr<Rails> rails = connection_.rails;
+  if (!lost_ || rails == nullptr) return false;
+  const wire::Sever message{connection_.link->welcome().connection};
+  const uint64_t last_request = connection_.link->said();
+  const bool sent = sent_;
+  while (std::exchange(lost_, false) && failovers_++ < rails->size()) {
+    session_.give(std::exchange(connection_, {}), false);
+    connection_ = session_.take(wait, &io_, true, std::nullopt);
+    if (connection_ && connection_.incarnation != incarnation_) {  // What was begun is gone.
+      session_.give(std::exchange(connection_, {}), true);
+      io_ = Io::kLost;
+    }
+    if (!connection_) return false;
+    io_ = Io::kDone;
+    send(message);
+    receive(&severed_);
+  }
+  sent_ = sent;
+  served_ = severed_.served >= last_request;
+  began_ = monotonic_now();
+  return ok();
+}
+
+void Exchange::moved(Flow flow, uint64_t bytes) {
+  if (ok() && connection_.rails != nullptr)
+    connection_.rails->moved(connection_.link->rail(), flow, bytes, monotonic_now() - began_);
+}
+
+}  // namespace kvstore

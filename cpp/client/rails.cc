@@ -1,0 +1,240 @@
+#include "client/rails.h"
+
+#include <algorithm>
+#include <cmath>
+
+#include "client/link.h"
+#include "values/notices.h"
+
+namespace kvstore {
+namespace {
+
+constexpr Nanos kFirstRest = 250 * kMillisecond;  // It doubles with each failure.
+constexpr unsigned kRestDoublings = 5;            // up to 8 s
+constexpr Nanos kLongWork = 30'000 * kMillisecond;
+constexpr Nanos kRateLife = 10'000 * kMillisecond;  // Then a slow rail gets a slice again.
+constexpr uint64_t kMeasuredBytesMin = 128 << 10;
+constexpr double kTrialBytes = 512 << 10;         // the slice of a rail without a rate
+constexpr double kLastSliceBytes = 1 << 20;       // A smaller share is not halved.
+constexpr double kSliceTime = 50 * kMillisecond;  // at most, so that a rail may slow down
+
+size_t index_of(Flow flow) { return static_cast<size_t>(flow); }
+
+}  // namespace
+
+Rails::Rails(std::string node, std::span<const std::string> advertised, const Address& dialled,
+             const std::string& peer, Home home)
+    : node_(std::move(node)), home_(std::move(home)) {
+  for (size_t number = 0; number < advertised.size(); ++number) {
+    std::string error;
+    const auto address = Address::parse(advertised[number], &error);
+    if (address && !address->local()) rails_.push_back({*address, static_cast<uint8_t>(number)});
+  }
+  const auto same = std::ranges::find_if(rails_, [&](const Rail& rail) {
+    return rail.address.text() == dialled.text() || rail.address.text() == peer;
+  });
+  first_ = static_cast<size_t>(same - rails_.begin());
+  if (first_ == rails_.size()) rails_.push_back({dialled});
+}
+
+void Rails::set_gpu(std::string gpu) {
+  const std::lock_guard lock(mutex_);
+  home_.gpu = std::move(gpu);
+  for (Rail& rail : rails_) rail.nearness = home_.nearness(rail.nic);
+}
+
+// ---- which to use ------------------------------------------------------------------------------
+
+bool Rails::up(size_t rail) const {
+  const std::lock_guard lock(mutex_);
+  return rails_[rail].up;
+}
+
+bool Rails::has_other(size_t rail) const {
+  const std::lock_guard lock(mutex_);
+  return other_is_up(rail);
+}
+
+bool Rails::other_is_up(size_t rail) const {
+  return std::ranges::count(rails_, true, &Rail::up) > (rails_[rail].up ? 1 : 0);
+}
+
+std::vector<size_t> Rails::nearest() const {
+  std::vector<size_t> found;
+  for (size_t step = 0; step < rails_.size(); ++step) {
+    const size_t at = (turn_ + step) % rails_.size();
+    if (!rails_[at].up) continue;
+    if (!found.empty() && rails_[at].nearness < rails_[found[0]].nearness) found.clear();
+    if (found.empty() || rails_[at].nearness == rails_[found[0]].nearness) found.push_back(at);
+  }
+  return found;
+}
+
+double Rails::fresh_rate(const Rail& rail, Flow flow) {
+  const bool fresh = monotonic_now() - rail.measured_at[index_of(flow)] < kRateLife;
+  return fresh ? rail.rate[index_of(flow)] : 0;
+}
+
+// Small calls keep to one rail, unless it has less than half the rate of another.
+size_t Rails::pick(std::optional<size_t> wanted) const {
+  const std::lock_guard lock(mutex_);
+  if (wanted && *wanted < rails_.size() && rails_[*wanted].up) return *wanted;
+  const std::vector<size_t> near = nearest();
+  const auto is_slower = [&](size_t one, size_t other) {
+    return std::ranges::any_of(std::array{Flow::kOut, Flow::kIn}, [&](Flow flow) {
+      const double rate = rails_[one].rate[index_of(flow)];
+      return rate > 0 && 2 * rate < rails_[other].rate[index_of(flow)];
+    });
+  };
+  size_t best = near.front();
+  for (const size_t at : near) best = is_slower(best, at) ? at : best;
+  return best;
+}
+
+std::vector<size_t> Rails::for_slices(Flow flow) const {
+  const std::lock_guard lock(mutex_);
+  std::vector<size_t> near = nearest();
+  std::vector<double> order(rails_.size());
+  for (const size_t at : near) {
+    const double rate = fresh_rate(rails_[at], flow);
+    order[at] = rate == 0 ? 0 : 1 / rate;
+  }
+  std::ranges::stable_sort(near, {}, [&](size_t at) { return order[at]; });
+  return near;
+}
+
+double Rails::rate(size_t rail, Flow flow) const {
+  const std::lock_guard lock(mutex_);
+  return fresh_rate(rails_[rail], flow);
+}
+
+std::vector<Address> Rails::proven() const {
+  const std::lock_guard lock(mutex_);
+  std::vector<Address> addresses;
+  for (const Rail& rail : rails_) {
+    if (rail.proven) addresses.insert(rail.up ? addresses.begin() : addresses.end(), rail.address);
+  }
+  return addresses;
+}
+
+// ---- what has happened -------------------------------------------------------------------------
+
+void Rails::moved(size_t rail, Flow flow, uint64_t bytes, Nanos took) {
+  const std::lock_guard lock(mutex_);
+  Rail& one = rails_[rail];
+  one.bytes[index_of(flow)] += bytes;
+  if (bytes < kMeasuredBytesMin) return;
+  // Times are averaged, not rates, so that one slow slice counts much.
+  const double before = fresh_rate(one, flow);
+  const double time = static_cast<double>(took + 1) / static_cast<double>(bytes);
+  one.rate[index_of(flow)] = before == 0 ? 1 / time : 2 / (time + 1 / before);
+  one.measured_at[index_of(flow)] = monotonic_now();
+}
+
+// One lost packet may look like a stall. So the first probe comes at once, and only a second
+// failure is worth a warning.
+bool Rails::fail(size_t rail, const std::string& why) {
+  const std::lock_guard lock(mutex_);
+  if (!other_is_up(rail)) return false;
+  Rail& one = rails_[rail];
+  const Nanos now = monotonic_now();
+  if (one.up && now - one.up_since > kLongWork) one.rests = 0;
+  one.failures += one.up ? 1 : 0;
+  one.up = false;
+  one.probe_at =
+      one.rests == 0 ? now : now + (kFirstRest << std::min(one.rests - 1, kRestDoublings));
+  if (++one.rests < 2 || std::exchange(one.warned, true)) return true;
+  one.unreported = true;
+  add_notice("warning", shown(node_ + ": the path " + one.address.text() +
+                              (one.nic.empty() ? "" : " by " + one.nic) + " is down (" + why +
+                              "), and calls fail over to its other paths"));
+  return true;
+}
+
+void Rails::works(size_t rail, const std::string& nic) {
+  const std::lock_guard lock(mutex_);
+  Rail& one = rails_[rail];
+  if (std::exchange(one.up, true)) return;
+  one.proven = true;
+  one.unreported = false;
+  one.up_since = monotonic_now();
+  one.rate = {};
+  one.nic = nic;
+  one.nearness = home_.nearness(nic);
+  if (std::exchange(one.warned, false))
+    add_notice("info", shown(node_ + ": the path " + one.address.text() + " is up again"));
+}
+
+std::vector<size_t> Rails::due() const {
+  const std::lock_guard lock(mutex_);
+  std::vector<size_t> found;
+  for (size_t at = 0; at < rails_.size(); ++at) {
+    if (!rails_[at].up && rails_[at].probe_at <= monotonic_now()) found.push_back(at);
+  }
+  return found;
+}
+
+std::vector<uint8_t> Rails::take_unreported() {
+  const std::lock_guard lock(mutex_);
+  std::vector<uint8_t> numbers;
+  for (Rail& rail : rails_) {
+    if (std::exchange(rail.unreported, false)) numbers.push_back(rail.number);
+  }
+  return numbers;
+}
+
+std::vector<PathReport> Rails::report() const {
+  const std::lock_guard lock(mutex_);
+  const std::vector<size_t> near = nearest();
+  std::vector<PathReport> reports;
+  for (size_t at = 0; at < rails_.size(); ++at) {
+    const Rail& rail = rails_[at];
+    const char* const working = std::ranges::count(near, at) > 0 ? "active" : "standby";
+    const char* const resting = rail.warned ? "down" : "probing";
+    reports.push_back({shown(node_), shown(rail.address.text()), shown(rail.nic),
+                       rail.up ? working : resting, rail.nearness.name(), rail.bytes[0],
+                       rail.bytes[1], rail.failures});
+  }
+  return reports;
+}
+
+// ---- slices ------------------------------------------------------------------------------------
+
+Slicer::Slicer(const Rails& rails, Flow flow, std::vector<size_t> ways, size_t items,
+               uint64_t bytes)
+    : rails_(rails),
+      flow_(flow),
+      items_(items),
+      item_bytes_(static_cast<double>(bytes) / static_cast<double>(items)),
+      ways_(ways.begin(), ways.end()) {}
+
+Slicer::Slice Slicer::next(size_t worker) {
+  const std::lock_guard lock(mutex_);
+  const std::optional<size_t> way = std::exchange(ways_[worker], std::nullopt);
+  if (!way || dealt_ == items_) return {};
+  const double rate = rails_.rate(*way, flow_);
+  double workers = 1, all = rate, fastest = rate;
+  for (const std::optional<size_t>& other : ways_) {
+    if (!other) continue;
+    const double theirs = rails_.rate(*other, flow_);
+    workers += 1;
+    all += theirs == 0 ? rate : theirs;
+    fastest = std::max(fastest, theirs);
+  }
+  const double left = static_cast<double>(items_ - dealt_) * item_bytes_;
+  double bytes = std::min(kTrialBytes, left / workers);
+  if (rate > 0) {
+    const double share = left * rate / all;
+    // The others will be done before this rail has moved one item.
+    if (2 * rate < fastest && 2 * share < item_bytes_) return {};
+    bytes = std::min(share > kLastSliceBytes ? share / 2 : share, rate * kSliceTime);
+  }
+  if (workers > 1 && !rails_.up(*way)) return {};
+  const auto count = static_cast<size_t>(std::max(1.0, std::round(bytes / item_bytes_)));
+  const Slice slice{dealt_, std::min(count, items_ - dealt_)};
+  dealt_ += slice.count;
+  ways_[worker] = way;
+  return slice;
+}
+
+}  // namespace kvstore

@@ -1,0 +1,105 @@
+// The network paths to one node that advertises several addresses. The code calls such a path a
+// *rail*, since a DataPath is a kind of transport.
+//
+//   untried → (a probe in the background) → up → (it stalls) → resting → (a probe) → up
+//
+// Calls use the nearest rails that are up. The last one that is up never rests.
+// Threads: any; its mutex is innermost.
+#pragma once
+
+#include <array>
+#include <mutex>
+#include <optional>
+
+#include "client/topology.h"
+#include "transfer/transport.h"
+#include "wire/sockets.h"
+#include "wire/wire_paths.h"
+
+namespace kvstore {
+
+enum class Flow : uint8_t { kOut, kIn };
+
+class Rails {
+ public:
+  // `dialled` is the address of the handshake, and `peer` what it has resolved to.
+  Rails(std::string node, std::span<const std::string> advertised, const Address& dialled,
+        const std::string& peer, Home home);
+
+  size_t size() const { return rails_.size(); }
+  size_t first() const { return first_; }  // that of the handshake
+  const Address& address(size_t rail) const { return rails_[rail].address; }
+  uint8_t number(size_t rail) const { return rails_[rail].number; }  // in the node's list
+  void set_gpu(std::string gpu);
+
+  // ---- which to use
+  bool up(size_t rail) const;
+  bool has_other(size_t rail) const;  // that is up
+  size_t pick(std::optional<size_t> wanted) const;
+  std::vector<size_t> for_slices(Flow flow) const;  // Those without a rate come first.
+  double rate(size_t rail, Flow flow) const;        // in bytes a nanosecond; zero is unknown
+  std::vector<Address> proven() const;
+
+  // ---- what has happened
+  void moved(size_t rail, Flow flow, uint64_t bytes, Nanos took);
+  bool fail(size_t rail, const std::string& why);  // It returns false for the last one.
+  void works(size_t rail, const std::string& nic);
+  std::vector<size_t> due() const;  // for a probe
+  std::vector<uint8_t> take_unreported();
+
+  std::vector<PathReport> report() const;
+
+ private:
+  struct Rail {
+    // These two are constant.
+    Address address;
+    uint8_t number = wire::kNoPath;
+    std::string nic{};  // of this host; it is known once the rail has worked
+    Nearness nearness{};
+    bool up = false, proven = false, warned = false, unreported = false;
+    unsigned rests = 0;  // since it last worked for long
+    Nanos up_since = 0, probe_at = 0;
+    uint64_t failures = 0;
+    // By flow.
+    std::array<uint64_t, 2> bytes{};
+    std::array<double, 2> rate{};
+    std::array<Nanos, 2> measured_at{};
+  };
+  // REQUIRES (all): mutex_ held.
+  std::vector<size_t> nearest() const;
+  bool other_is_up(size_t rail) const;
+  static double fresh_rate(const Rail& rail, Flow flow);
+
+  const std::string node_;
+  const size_t turn_ = random_id().low >> 1;  // Clients begin at different rails.
+  size_t first_ = 0;
+  mutable std::mutex mutex_;
+  // Guarded by mutex_.
+  Home home_;
+  std::vector<Rail> rails_;
+};
+
+// Deals the items of one transfer to workers, one or more on each rail. A slice is sized by its
+// rail's rate and by what is left, so that all workers end at about the same time.
+// Threads: any.
+class Slicer {
+ public:
+  // `ways` has each worker's rail.
+  Slicer(const Rails& rails, Flow flow, std::vector<size_t> ways, size_t items, uint64_t bytes);
+  struct Slice {
+    size_t first = 0, count = 0;
+  };
+  Slice next(size_t worker);  // After an empty one that worker is done.
+
+ private:
+  const Rails& rails_;
+  const Flow flow_;
+  const size_t items_;
+  const double item_bytes_;
+  std::mutex mutex_;
+  // Guarded by mutex_.
+  std::vector<std::optional<size_t>> ways_;  // Those of workers that are done are empty.
+  size_t dealt_ = 0;
+};
+
+}  // namespace kvstore

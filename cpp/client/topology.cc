@@ -1,0 +1,94 @@
+#include "client/topology.h"
+
+#include <algorithm>
+#include <filesystem>
+#include <fstream>
+#include <optional>
+
+#include "memory/host_limits.h"
+
+namespace kvstore {
+namespace {
+
+namespace fs = std::filesystem;
+
+std::vector<std::string> names_in(const fs::path& folder) {
+  std::vector<std::string> names;
+  std::error_code failed;
+  for (fs::directory_iterator at(folder, failed), end; !failed && at != end; at.increment(failed))
+    names.push_back(at->path().filename());
+  std::ranges::sort(names);
+  return names;
+}
+
+// A VLAN or a bond is where its first lower device is. The path is empty for a virtual NIC.
+fs::path device_of(const fs::path& nic, int levels = 4) {
+  std::error_code failed;
+  fs::path device = fs::canonical(nic / "device", failed);
+  if (!failed) return device;
+  for (const std::string& name : names_in(nic)) {
+    if (levels > 0 && name.starts_with("lower_")) return device_of(nic / name, levels - 1);
+  }
+  return {};
+}
+
+int numa_node_of(fs::path device) {  // A virtio NIC has it one level up.
+  for (int node = 0; device.has_relative_path(); device = device.parent_path()) {
+    if (std::ifstream(device / "numa_node") >> node) return node;
+  }
+  return -1;
+}
+
+// Returns the one of several sockets to which the process is bound, or -1.
+int own_socket(const std::string& root) {
+  const HostLimits host(root);
+  const std::string field = "Cpus_allowed_list:\t";
+  std::ifstream status(root + "/proc/self/status");
+  std::string line;
+  while (std::getline(status, line) && !line.starts_with(field)) {
+  }
+  const IdList cpus = status ? parse_id_list(line.substr(field.size())) : IdList{};
+  const IdList sockets = host.socket_nodes();
+  for (const unsigned socket : sockets) {
+    if (sockets.size() > 1 && !cpus.empty() && std::ranges::includes(host.cpus_of(socket), cpus))
+      return static_cast<int>(socket);
+  }
+  return -1;
+}
+
+// Two devices are behind one switch if they share a root port: "pci0000:16/0000:16:02.0/...".
+std::optional<int> switches_apart(const fs::path& gpu, const fs::path& nic) {
+  const auto [rest, other] = std::mismatch(gpu.begin(), gpu.end(), nic.begin(), nic.end());
+  const auto is_bus = [](const fs::path& part) { return part.string().starts_with("pci"); };
+  if (std::distance(std::find_if(gpu.begin(), rest, is_bus), rest) < 2) return std::nullopt;
+  return static_cast<int>(std::distance(rest, gpu.end()));
+}
+
+}  // namespace
+
+const char* Nearness::name() const {
+  static constexpr const char* kNames[] = {"choice", "switch", "socket", ""};
+  return kNames[static_cast<size_t>(by)];
+}
+
+Nearness Home::nearness(const std::string& nic) const {
+  using By = Nearness::By;
+  if (!nics.empty()) return {std::ranges::count(nics, nic) > 0 ? By::kChoice : By::kNothing};
+  const fs::path device = nic.empty() ? "" : device_of(root + "/sys/class/net/" + nic);
+  if (device.empty()) return {};
+  std::error_code failed;
+  const fs::path card =
+      gpu.empty() ? "" : fs::canonical(root + "/sys/bus/pci/devices/" + gpu, failed);
+  if (const auto apart = switches_apart(card, device)) return {By::kSwitch, *apart};
+  const int socket = card.empty() ? own_socket(root) : numa_node_of(card);
+  return {socket >= 0 && socket == numa_node_of(device) ? By::kSocket : By::kNothing};
+}
+
+std::vector<std::string> Home::physical_nics() const {
+  const fs::path folder = root + "/sys/class/net";
+  std::vector<std::string> names = names_in(folder);
+  std::erase_if(names, [&](const std::string& nic) { return device_of(folder / nic, 0).empty(); });
+  return names;
+}
+
+}  // namespace kvstore

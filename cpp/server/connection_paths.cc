@@ -1,0 +1,64 @@
+// A connection's part in failover between paths (connection.h, paths.h).
+#include "server/connection.h"
+
+namespace kvstore {
+
+void Connection::count_in(uint64_t bytes) {
+  parts_.counters.bytes_in.fetch_add(bytes, std::memory_order_relaxed);
+  if (path_ == nullptr) return;
+  path_->bytes_in.fetch_add(bytes, std::memory_order_relaxed);
+  if (path_->down.load(std::memory_order_relaxed) && path_->down.exchange(false))
+    parts_.tell("info", "path is back", {{"path", path_->address}, {"peer", from_}});
+}
+
+void Connection::count_out(uint64_t bytes) {
+  parts_.counters.bytes_out.fetch_add(bytes, std::memory_order_relaxed);
+  if (path_ != nullptr) path_->bytes_out.fetch_add(bytes, std::memory_order_relaxed);
+}
+
+void Connection::handle_ping(const wire::Ping& ping) {
+  if (ping.path >= parts_.paths.size()) return;
+  PathCounters& path = parts_.paths[ping.path];
+  if (!ping.failed) {
+    path_ = &path;
+    return count_in(0);
+  }
+  path.failures.fetch_add(1, std::memory_order_relaxed);
+  if (path.down.exchange(true)) return;
+  LogFields fields = named("");
+  fields.emplace(fields.begin(), "path", path.address);
+  parts_.tell("warning", "path failed", std::move(fields));
+}
+
+Outcome Connection::handle_sever(uint64_t other) {
+  Outcome outcome;
+  if (other == id_) {
+    outcome.reply = refuse(wire::Why::kProtocol, "a connection cannot sever itself");
+    return outcome;
+  }
+  control_ = parts_.peers.move_control(*peer_, other, id_) || control_;
+  peer_->trails.sever(other);
+  if (peer_->trails.severed(other)) parts_.sweep();
+  outcome.again = [peer = peer_, other]() -> std::optional<Reply> {
+    const auto last = peer->trails.outcome(other);
+    return last ? std::optional(reply_with(*last)) : std::nullopt;
+  };
+  return outcome;
+}
+
+void Connection::note_served() {
+  last_.served = request_;
+  last_.reply_type = 0;
+}
+
+// These answer the requests that a client must not send twice.
+void Connection::keep_reply(const Reply& reply) {
+  using enum wire::Type;
+  const bool once = reply.type == kGranted || reply.type == kPutDone || reply.type == kApplied ||
+                    reply.type == kCleared;
+  if (!once || parts_.paths.empty() || reply.body.size() > wire::kKeptReplyBytesMax) return;
+  last_.reply.assign(reply.body.begin(), reply.body.end());
+  last_.reply_type = static_cast<uint16_t>(reply.type);
+}
+
+}  // namespace kvstore

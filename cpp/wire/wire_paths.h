@@ -1,0 +1,37 @@
+// Wire 3: what a client says to a node that has several paths (client/rails.h).
+#pragma once
+
+#include "wire/wire.h"
+
+namespace kvstore::wire {
+
+inline constexpr uint8_t kNoPath = UINT8_MAX;
+inline constexpr uint32_t kKeptReplyBytesMax = 256 << 10;
+
+// It has no reply: the kernel's acknowledgement shows that the path works. `path` counts in the
+// welcome's list. It is that of this connection, or with `failed` one that the client cannot use.
+struct Ping {
+  static constexpr Type kType = Type::kPing;
+  uint8_t path = kNoPath;
+  bool failed = false;
+  void fields(auto& c) { c(path)(failed); }
+};
+
+// Ends another connection of the session, so that what is still on its way there has no effect.
+// If that is the control connection, this one takes its place.
+struct Sever {
+  static constexpr Type kType = Type::kSever;
+  uint64_t connection = 0;
+  void fields(auto& c) { c(connection); }
+};
+// It is sent once that connection has ended.
+struct Severed {
+  static constexpr Type kType = Type::kSevered;
+  uint64_t served = UINT64_MAX;  // its last request that came whole; the default says "perhaps all"
+  // The reply to that request, if it is made and the request must not be repeated. Else zero.
+  uint16_t reply_type = 0;
+  std::string reply;
+  void fields(auto& c) { c(served)(reply_type)(reply, kKeptReplyBytesMax); }
+};
+
+}  // namespace kvstore::wire

@@ -1,0 +1,45 @@
+"""What `kvstore doctor` says of NICs: which are near each GPU, and which paths to a node work."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator, Sequence
+from typing import Final
+
+import kvstore
+from kvstore import _core
+from kvstore.cli.doctor_memory import Finding
+from kvstore.errors import KvstoreError
+
+PROBES_S: Final = 10.0
+NEAR: Final = {"switch": "on its PCIe switch", "socket": "on its socket", "": "not near it"}
+
+
+def nearest_nics(gpus: Sequence[str], root: str = "") -> Iterator[Finding]:
+    """A row for each GPU, given by its PCI address, with the NICs in the order of their use."""
+    for number, gpu in enumerate(gpus):
+        groups = [f"{', '.join(nics)} {NEAR[near]}" for near, nics in _core.nics_near(gpu, root)]
+        found = "; then ".join(groups) or "sysfs shows no physical NIC, so all paths count alike"
+        yield Finding(f"NICs of GPU {number}", "ok" if groups else "note", found)
+
+
+def tried_paths(addresses: str, spec: kvstore.BlockSpec, secret: bytes) -> list[Finding]:
+    """Connects over each path of the node that is at one of these addresses, if it has several."""
+    try:
+        with kvstore.connect(
+            addresses, spec, token=secret or None, transport="tcp", timeout_s=PROBES_S / 2
+        ) as store:
+            deadline = time.monotonic() + PROBES_S
+            while time.monotonic() < deadline and any(p.state == "probing" for p in store.paths()):
+                time.sleep(0.05)
+            return [_about(path) for path in store.paths()]
+    except KvstoreError as error:
+        return [Finding(f"paths {addresses}", "broken", str(error), "None of them answers.")]
+
+
+def _about(path: kvstore.NetworkPath) -> Finding:
+    about = f"path {path.address}"
+    if path.state in ("active", "standby"):
+        return Finding(about, "ok", f"it answers, by {path.nic or 'an unknown NIC'}")
+    advice = "Check that link, this host's route to it, and the node's --advertise."
+    return Finding(about, "broken", "it does not answer, so clients use the node's others", advice)
