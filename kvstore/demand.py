@@ -28,6 +28,7 @@ CAUSES: Final = {
     "older_node": "left a node that is too old to say why",
 }
 TIERS: Final = ("dram", "ssd")
+CURVE_ERROR_MAX: Final = 0.04
 ID_SHOWN: Final = 12
 NO_MATCHES: Final = "no prefix has been matched here; for a cluster, ask its master"
 
@@ -114,6 +115,7 @@ class LiveCurve:
     held_blocks: how many matched blocks today's size holds.
     blocks, window_s: the blocks that matches have asked for, and in what time.
     sample: one in so many keys is looked at.
+    real_hit_ratio: that of the store itself, in that time.
     """
 
     dram_bytes: int
@@ -124,6 +126,18 @@ class LiveCurve:
     blocks: int
     window_s: float
     sample: int
+    real_hit_ratio: float
+
+    @property
+    def doubt(self) -> str:
+        """A warning if the simulated caches are far from what the store really hits, else empty."""
+        today = self.at(1)
+        if today is None or abs(today.hit_ratio - self.real_hit_ratio) <= CURVE_ERROR_MAX:
+            return ""
+        return (
+            f"The curve is not to be trusted: it has {today.hit_ratio:.1%} at today's size, and "
+            f"the store has hit {self.real_hit_ratio:.1%}. It knows no quotas, pins or lost nodes."
+        )
 
     def at(self, factor: float) -> CurvePoint | None:
         """The point of this factor, if there is one."""
@@ -180,12 +194,12 @@ def difference_text(fields: Mapping[str, tuple[str, str]]) -> str:
 
 def demand_of(native: tuple[Iterable[Any], Any]) -> Demand:
     """From what the core returns."""
-    spaces, (dram_bytes, ssd_bytes, policy, points, held, blocks, window_s, shift) = native
+    spaces, (dram_bytes, ssd_bytes, policy, points, held, blocks, window_s, shift, real) = native
     today = max(1, dram_bytes + ssd_bytes)
     points = tuple(CurvePoint(round(size / today, 2), size, *rest) for size, *rest in points)
     return Demand(
         tuple(_namespace_of(*space) for space in spaces if space[0] not in OWN_NAMESPACES),
-        LiveCurve(dram_bytes, ssd_bytes, policy, points, held, blocks, window_s, 1 << shift),
+        LiveCurve(dram_bytes, ssd_bytes, policy, points, held, blocks, window_s, 1 << shift, real),
     )
 
 

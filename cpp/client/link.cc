@@ -155,9 +155,8 @@ void Link::take_rail(size_t rail, uint8_t number) {
   ping();
 }
 
-// REQUIRES: no message is half sent, and the socket's buffer is empty.
 void Link::ping() {
-  std::vector<uint8_t> body = wire::encode(wire::Ping{path_, false});
+  std::vector<uint8_t> body = wire::encode(wire::Ping{path_, false, heard_});
   std::array<uint8_t, wire::kHeaderBytes> head;
   wire::encode({wire::Type::kPing, static_cast<uint32_t>(body.size())}, head);
   const iovec pieces[] = {piece_of(head.data(), head.size()), piece_of(body.data(), body.size())};

@@ -58,6 +58,8 @@ class Link final : StallWatch {
   bool has_stalled() const { return has_stalled_; }
   bool idle_and_stalled(Nanos stall);  // It pings, and a later call tells the result.
   uint64_t said() const { return said_; }
+  wire::Sever severing() const { return {welcome_.connection, heard_}; }
+  void ping();  // REQUIRES: no message is half sent, and the socket's buffer has room.
 
   // ---- one exchange: say, and hear
   template <class Message>
@@ -98,7 +100,6 @@ class Link final : StallWatch {
   Io noted(Io io);
   Patience watched(const Patience& patience, bool receives);
   bool stalled() override;
-  void ping();
 
   Descriptor socket_;
   wire::Welcome welcome_;

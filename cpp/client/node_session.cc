@@ -85,6 +85,8 @@ void NodeSession::end() {
     }
     if (control_ != nullptr) send_releases(*control_);
     idle_.clear();
+    stranded_.clear();
+    claimants_.clear();
     control_.reset();
   });
 }
@@ -139,7 +141,7 @@ NodeSession::Handshake NodeSession::handshake(const Patience& wait, Io* failed,
   if (all.size() <= 1) return handshake_at(options_.address, wait, failed, error);
   std::atomic<uint64_t>& turn = masters ? turn_ : path_turn_;
   std::string errors;
-  bool refused = false;
+  bool refused = false, slow = false;
   for (size_t left = all.size(); left > 0; --left, ++turn) {
     Patience share = wait;
     const Nanos now = monotonic_now();
@@ -148,9 +150,11 @@ NodeSession::Handshake NodeSession::handshake(const Patience& wait, Io* failed,
     Handshake opened = handshake_at(all[turn % all.size()], share, failed, error);
     if (opened.control != nullptr) return opened;
     refused = refused || *failed == Io::kRefused;
+    slow = slow || (!masters && *failed == Io::kTimedOut);
     errors += (errors.empty() ? "" : "; ") + *error;
   }
   *error = errors;
+  if (slow) *failed = Io::kTimedOut;  // The node may well be there.
   if (refused) *failed = Io::kRefused;
   return {};
 }
@@ -277,6 +281,8 @@ bool NodeSession::install(Handshake opened, std::string* error) {
     window_ = std::move(opened.window);
     rails_ = std::move(rails);
     if (rails_ != nullptr) wake_keeper();
+    stranded_.clear();
+    claimants_.clear();
     idle_.clear();
   }
   mapping_ = std::move(mapping);
@@ -492,8 +498,10 @@ void NodeSession::saw_version(uint32_t version, uint64_t incarnation) {
 // ---- connections -------------------------------------------------------------------------------
 
 NodeSession::Connection NodeSession::take_idle(bool check, std::optional<size_t> rail) {
-  if (rails_ != nullptr)
-    std::erase_if(idle_, [&](auto& link) { return !rails_->up(link->rail()); });
+  for (std::unique_ptr<Link>& link : rails_ == nullptr ? std::span(idle_).first(0) : idle_) {
+    if (!rails_->up(link->rail())) stranded_.push_back(std::move(link));
+  }
+  if (!stranded_.empty()) std::erase(idle_, nullptr);
   const size_t way = rails_ == nullptr ? 0 : rails_->pick(rail);
   for (auto at = idle_.end(); at != idle_.begin();) {
     if ((*--at)->rail() != way) continue;
@@ -502,7 +510,10 @@ NodeSession::Connection NodeSession::take_idle(bool check, std::optional<size_t>
     if (!check || connection.link->idle_and_alive()) return connection;
   }
   // Those of the other rails must not use up the node's bound.
-  if (!idle_.empty() && idle_.size() + num_out_ >= kConnectionsMax) idle_.erase(idle_.begin());
+  if (!idle_.empty() && idle_.size() + num_out_ >= kConnectionsMax) {
+    idle_.front()->ping();  // The node keeps the leases that it has told of there.
+    idle_.erase(idle_.begin());
+  }
   return {};
 }
 
@@ -547,8 +558,8 @@ NodeSession::Connection NodeSession::take(const Patience& wait, Io* failed, bool
   }
 }
 
-void NodeSession::give(Connection connection, bool reusable) {
-  if (!connection) return;
+std::unique_ptr<Link> NodeSession::give(Connection connection, bool reusable) {
+  if (!connection) return nullptr;
   // A path that loses only large packets acknowledges pings, and shows as a silent node.
   const Nanos since = reusable ? 0 : connection.link->silent_since();
   const bool stalled = connection.link->has_stalled();
@@ -568,6 +579,7 @@ void NodeSession::give(Connection connection, bool reusable) {
     }
   }
   given_.notify_all();
+  return std::move(connection.link);
 }
 
 // ---- what is owed ------------------------------------------------------------------------------
@@ -581,6 +593,10 @@ Patience NodeSession::cleanup_wait() const {
 
 void NodeSession::send_release(uint64_t lease, uint64_t incarnation) {
   if (incarnation != incarnation_.load()) return;  // The lease has ended with its node.
+  if (rails() != nullptr) {  // A release without a reply might be lost on a rail that fails.
+    owe_release(lease, incarnation);
+    return wake_keeper();
+  }
   if (!silent()) {
     // A view may end in any Python thread at any time, so this must not wait long.
     Exchange exchange(*this, {monotonic_now() + std::min(options_.timeout, kGoodbyeTimeout)});
@@ -639,11 +655,12 @@ bool NodeSession::pay_debts(const Patience& wait) {
 Keeper::State NodeSession::upkeep() {
   if (ending_.load()) return Keeper::State::kIdle;
   unmap_retired();
-  tend_rails();
+  probe_rails();
   Io failed = Io::kDone;
   const bool answers = probe() || fail_over();
   const bool connected = answers && ensure_session(default_wait(), &failed);
   if (!answers) return Keeper::State::kSilent;
+  if (connected) leave_failed_rails();
   if (connected && pay_debts(default_wait()) && populate() && !silent())
     return Keeper::State::kIdle;
   return silent() ? Keeper::State::kSilent : Keeper::State::kPending;

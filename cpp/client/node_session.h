@@ -151,10 +151,10 @@ class NodeSession {
                              std::optional<size_t> rail);
   Connection take_idle(bool check, std::optional<size_t> rail);  // REQUIRES: mutex_
   Connection take(const Patience& wait, Io* failed, bool check, std::optional<size_t> rail);
-  void give(Connection connection, bool reusable);
-  void retire_mapping();                    // REQUIRES: mutex_
-  void suspect(Nanos since);                // REQUIRES: mutex_
-  void send_releases(Link& control) const;  // REQUIRES: mutex_
+  std::unique_ptr<Link> give(Connection connection, bool reusable);  // It returns one that is not.
+  void retire_mapping();                                             // REQUIRES: mutex_
+  void suspect(Nanos since);                                         // REQUIRES: mutex_
+  void send_releases(Link& control) const;                           // REQUIRES: mutex_
   // The keeper's round, and its steps.
   Keeper::State upkeep();
   bool probe();
@@ -168,8 +168,9 @@ class NodeSession {
   static std::unique_ptr<Link> open_on(Rails& rails, size_t rail, Link::Wanted wanted,
                                        const Patience& wait, Io* failed, std::string* error,
                                        wire::Why* why);
-  void tend_rails();
-  void move_control(uint64_t incarnation);
+  void probe_rails();
+  void leave_failed_rails();
+  void move_control();
 
   const ClientOptions options_;
   const std::shared_ptr<Keeper> keeper_;
@@ -208,6 +209,8 @@ class NodeSession {
   Nanos retired_at_ = 0;
   bool warned_of_socket_ = false;  // in this incarnation
   std::vector<std::unique_ptr<Link>> idle_;
+  std::vector<std::unique_ptr<Link>> stranded_;   // They were idle on a rail that has failed.
+  std::vector<std::unique_ptr<Link>> claimants_;  // The node may have made one the control one.
   unsigned num_out_ = 0;
   std::vector<Debt> debts_;
   std::string last_error_;
@@ -258,27 +261,27 @@ class Exchange {
     do {
       send(message, payload...);
       receive(answer);
-    } while (fail_over() && (repeatable || !was_served(answer)));
+    } while (fail_over() && !was_served(answer, repeatable));
     return ok();
   }
 
   // If the connection is lost and the node has several paths, this takes another connection and has
   // the node end the lost one. It returns true if the steps can be made again.
   bool fail_over();
-  // After a failover: whether the node had served the last request. Then its reply is in `answer`,
-  // or the exchange has failed.
+  // After a failover: whether the last request needs no repeating. Then its reply is in `answer`, or
+  // the exchange has failed.
   template <class Answer>
-  bool was_served(Answer* answer) {
+  bool was_served(Answer* answer, bool repeatable) {
     if (!served_) return false;
     const std::span body(reinterpret_cast<const uint8_t*>(severed_.reply.data()),
                          severed_.reply.size());
     auto kept = wire::decode<Answer>(body, connection_.link->version());
     if (kept && severed_.reply_type == static_cast<uint16_t>(Answer::kType)) {
       *answer = std::move(*kept);
-    } else {
-      fail();
+      return true;
     }
-    return true;
+    if (!repeatable) fail();
+    return !repeatable;
   }
   void moved(Flow flow, uint64_t bytes);  // It counts the payload, and takes the rail's rate.
 

@@ -58,7 +58,7 @@ std::unique_ptr<Link> NodeSession::open_on(Rails& rails, size_t rail, Link::Want
 }
 
 // It runs before the probe of a silent node, whose last rail may be the one that has failed.
-void NodeSession::tend_rails() {
+void NodeSession::probe_rails() {
   std::unique_lock lock(mutex_);
   const std::shared_ptr<Rails> rails = rails_;
   if (rails == nullptr || control_ == nullptr || !control_->idle_and_alive()) return;
@@ -72,8 +72,15 @@ void NodeSession::tend_rails() {
     Io failed = Io::kDone;
     std::string error;
     const Patience wait = default_wait(8 * kStallMax);
-    auto link = open_on(*rails, rail, wanted, wait, &failed, &error, nullptr);
+    wire::Why why{};
+    auto link = open_on(*rails, rail, wanted, wait, &failed, &error, &why);
     if (failed == Io::kCancelled) return;
+    // The node has restarted or ended the session, which a dead control connection does not show.
+    if (failed == Io::kRefused && why == wire::Why::kSession && rails->has_worked(rail)) {
+      lock.lock();
+      if (incarnation == incarnation_.load()) control_.reset();
+      return;
+    }
     if (link == nullptr) {
       rails->fail(rail, error.substr(rails->address(rail).text().size() + 2));
       continue;
@@ -83,31 +90,48 @@ void NodeSession::tend_rails() {
     if (incarnation == incarnation_.load()) idle_.push_back(std::move(link));
     lock.unlock();
   }
-  if (!rails->up(of_control)) move_control(incarnation);
+}
+
+void NodeSession::leave_failed_rails() {
+  std::unique_lock lock(mutex_);
+  const std::shared_ptr<Rails> rails = rails_;
+  if (rails == nullptr || control_ == nullptr || silent_since_ != 0) return;
+  const bool moves = !rails->up(control_->rail()) || !claimants_.empty();
+  const auto stranded = std::exchange(stranded_, {});
+  lock.unlock();
+  if (moves) move_control();
+  wire::Severed severed;
+  for (const auto& link : stranded) {  // Those that are left end by TCP's keepalive.
+    if (ask(link->severing(), &severed, default_wait(), true) != Io::kDone) return;
+  }
   for (const uint8_t number : rails->take_unreported())
     Exchange(*this, default_wait()).send(wire::Ping{number, true});
 }
 
-// The node ends a session with its control connection, so that must leave a failed rail.
-void NodeSession::move_control(uint64_t incarnation) {
+// The node ends a session with its control connection, so that must leave a failed rail. A
+// connection that has claimed its place without an answer stays open until another has it.
+void NodeSession::move_control() {
   Io failed = Io::kDone;
   Connection next = take(default_wait(), &failed, true, std::nullopt);
   std::unique_lock lock(mutex_);
-  const bool wanted = next && next.incarnation == incarnation && control_ && !connecting_;
-  const wire::Sever message{wanted ? control_->welcome().connection : 0};
-  connecting_ |= wanted;  // Nobody takes the old one's end for the session's.
+  if (!next || next.incarnation != incarnation_.load() || control_ == nullptr || connecting_) {
+    lock.unlock();
+    give(std::move(next), true);
+    return;
+  }
+  std::vector<wire::Sever> messages{control_->severing()};
+  for (const auto& link : claimants_) messages.push_back(link->severing());
+  connecting_ = true;  // Nobody takes the old one's end for the session's.
   lock.unlock();
-  if (!wanted) return give(std::move(next), true);
-  wire::Severed severed;
-  const bool moved = next.link->ask(message, &severed, default_wait()) == Io::kDone;
+  const bool moved = std::ranges::all_of(messages, [&](const wire::Sever& message) {
+    wire::Severed severed;
+    return next.link->ask(message, &severed, default_wait()) == Io::kDone;
+  });
+  auto link = give(std::move(next), false);
   lock.lock();
   connecting_ = false;
-  if (moved && control_ != nullptr && incarnation == incarnation_.load()) {
-    control_ = std::move(next.link);
-    --num_out_;
-  }
-  lock.unlock();
-  give(std::move(next), false);
+  if (moved) claimants_.clear();
+  if (control_ != nullptr) (moved ? control_ : claimants_.emplace_back()) = std::move(link);
   given_.notify_all();
 }
 
@@ -116,21 +140,26 @@ void NodeSession::move_control(uint64_t incarnation) {
 bool Exchange::fail_over() {
   const std::shared_ptr<Rails> rails = connection_.rails;
   if (!lost_ || rails == nullptr) return false;
-  const wire::Sever message{connection_.link->welcome().connection};
+  const wire::Sever message = connection_.link->severing();
+  std::vector<std::unique_ptr<Link>> lost;  // They stay open until the node has heard why.
   const uint64_t last_request = connection_.link->said();
   const bool sent = sent_;
   while (std::exchange(lost_, false) && failovers_++ < rails->size()) {
-    session_.give(std::exchange(connection_, {}), false);
+    lost.push_back(session_.give(std::exchange(connection_, {}), false));
     connection_ = session_.take(wait, &io_, true, std::nullopt);
     if (connection_ && connection_.incarnation != incarnation_) {  // What was begun is gone.
       session_.give(std::exchange(connection_, {}), true);
       io_ = Io::kLost;
     }
-    if (!connection_) return false;
+    if (!connection_) {
+      fail();
+      break;
+    }
     io_ = Io::kDone;
     send(message);
     receive(&severed_);
   }
+  if (io_ == Io::kRefused) io_ = Io::kLost;  // It is not the request that was refused.
   sent_ = sent;
   served_ = severed_.served >= last_request;
   began_ = monotonic_now();

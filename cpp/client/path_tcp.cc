@@ -261,7 +261,7 @@ class TcpPath final : public DataPath {
       exchange.receive(&written);
       exchange.moved(Flow::kOut, bytes);
       exchange.receive(&done);
-    } while (exchange.fail_over() && !(committing && exchange.was_served(&done)));
+    } while (exchange.fail_over() && !(committing && exchange.was_served(&done, false)));
     const Io io = exchange.finish();
     if (io == Io::kTimedOut && committing) {  // An abort that overtakes the commit settles it.
       const Patience brief{monotonic_now() + CallLimits::kLate, limits.cancelled};

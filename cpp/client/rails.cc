@@ -50,6 +50,11 @@ bool Rails::up(size_t rail) const {
   return rails_[rail].up;
 }
 
+bool Rails::has_worked(size_t rail) const {
+  const std::lock_guard lock(mutex_);
+  return rails_[rail].proven;
+}
+
 bool Rails::has_other(size_t rail) const {
   const std::lock_guard lock(mutex_);
   return other_is_up(rail);

@@ -34,6 +34,7 @@ class Rails {
 
   // ---- which to use
   bool up(size_t rail) const;
+  bool has_worked(size_t rail) const;
   bool has_other(size_t rail) const;  // that is up
   size_t pick(std::optional<size_t> wanted) const;
   std::vector<size_t> for_slices(Flow flow) const;  // Those without a rate come first.

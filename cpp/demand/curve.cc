@@ -283,6 +283,7 @@ void Curve::publish(const Holdings::Size& size, Nanos now) {
     for (size_t i = 0; i < ratios.size(); ++i)
       ratios[i] = std::max(0.0, 1 - shadows_[i]->misses / asked_);
     ratios = calibrated(ratios);
+    curve.real_hits_ppm = static_cast<uint32_t>(std::max(0.0, 1 - really_missed_ / asked_) * 1e6);
     for (size_t i = 0; i < ratios.size(); ++i) {
       curve.points.push_back({static_cast<uint64_t>(kFactors[i] * bytes),
                               static_cast<uint32_t>(ratios[i] * 1e6), shadows_[i]->filled});

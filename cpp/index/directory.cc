@@ -35,7 +35,15 @@ OtherMasters::Counts Directory::matched_in_cluster(Nanos now) const {
 
 // ---- who is in ---------------------------------------------------------------------------------
 
-void Directory::admit(const Member& member, Nanos now) {
+void Directory::admit(Member member, Nanos now) {
+  {
+    const std::lock_guard lock(mutex_);
+    if (auto joining = joining_paths_.extract(member.epoch)) {
+      member.paths = std::move(joining.mapped());
+    } else if (const auto known = members_.find(member.number); known != members_.end()) {
+      member.paths = known->second.paths;
+    }
+  }
   planner_.admit({member.number,
                   member.epoch,
                   member.address,
@@ -188,6 +196,7 @@ uint64_t Directory::ask_to_join(Member member) {
   {
     const std::lock_guard lock(mutex_);
     name = next_joining_++;
+    if (!member.paths.empty()) joining_paths_[member.epoch] = member.paths;
     joining_.push_back({name, std::move(member)});
   }
   asked_.signal();

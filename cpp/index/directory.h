@@ -91,7 +91,7 @@ class Directory {
   OtherMasters::Counts matched_in_cluster(Nanos now) const;  // at all masters
 
   // ---- who is in
-  void admit(const Member& member,
+  void admit(Member member,
              Nanos now = 0);       // or what has changed of it, but for its own words
   void forget(NodeNumber number);  // with all it has reported
   std::vector<Member> members() const;
@@ -194,6 +194,7 @@ class Directory {
   Nanos leads_until_ = kNever, knows_versions_until_ = kNever;
   uint64_t next_joining_ = 1;
   std::vector<Joining> joining_;
+  std::map<uint64_t, std::vector<std::string>> joining_paths_;  // by epoch, until admit()
   std::map<uint64_t, NodeNumber> joined_;
   std::vector<NodeNumber> leaving_;
 };

@@ -226,9 +226,11 @@ std::optional<Nanos> Puller::step(Work& work) {
       link->ask(wire::Pull{keys, bytes_max}, &pulled, {asked_at + kPullTimeout, &ending_}) !=
           Io::kDone ||
       !is_sound(pulled, keys, link->payload_bytes()) || !receive(*link, pulled, asked_at, work)) {
+    // A source that is merely silent would be so on every path.
+    const bool path_failed = link ? link->has_stalled() : asked_at - began < kPullTimeout;
     links_.erase(work.order.epoch);
     if (!ending_.load()) warn_(shown(work.order.source), error);
-    if (work.order.paths.size() < 2 || work.failovers++ == work.order.paths.size())
+    if (!path_failed || work.order.paths.size() < 2 || work.failovers++ == work.order.paths.size())
       return std::nullopt;
     ++turn_;
     work.done.failed = had_failed;

@@ -148,6 +148,7 @@ void Reporter::leave(Link& link, uint32_t number) {
   wire::Report last;
   last.node = number;
   last.counts = counts_;
+  last.counts.used_bytes = last.counts.blocks = last.counts.disk_bytes = 0;  // It serves none.
   last.state = state(number);
   last.revocations_seen = revocations_seen_;
   last.copies.drain = drain_reported_;

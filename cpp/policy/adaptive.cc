@@ -320,16 +320,20 @@ std::optional<AdaptivePolicy::Victim> AdaptivePolicy::victim(SizeClass size_clas
   std::erase_if(size.classes,
                 [&](Class of) { return !(size.listed[of] = !size.queues[of].empty()); });
   float least = 0;
+  bool loose_is_oldest = loose != nullptr;
   for (const Class of : size.classes) {
     for (const Leaf* const leaf :
          {first_of(size.queues[of]), first_of(std::views::reverse(size.queues[of]))}) {
       if (leaf == nullptr) continue;
+      loose_is_oldest = loose_is_oldest && loose->since < leaf->since;
       const float density = model_.density(of, now_ - leaf->since);
       if (worst != nullptr && std::pair(least, *worst) <= std::pair(density, *leaf)) continue;
       worst = leaf;
       least = density;
     }
   }
+  // LRU would have evicted it, which the horizon shows only after the next training.
+  if (worst != nullptr && loose_is_oldest) worst = loose;
   // Beside handovers alone, a loose block may be the newest one's, whose put is not told yet.
   if (worst == nullptr && handovers.empty()) worst = loose;
   return worst == nullptr ? std::nullopt : std::optional(as_victim(worst->entry));

@@ -24,9 +24,9 @@ py::tuple demand_to_python(const wire::DemandIs& demand) {
   for (const wire::CurvePoint& point : curve.points)
     points.append(py::make_tuple(point.bytes, point.hits_ppm / 1e6, point.filled));
   return py::make_tuple(
-      spaces,
-      py::make_tuple(curve.dram_bytes, curve.ssd_bytes, shown(curve.policy), points,
-                     curve.held_blocks, curve.blocks, in_seconds(curve.window), curve.shift));
+      spaces, py::make_tuple(curve.dram_bytes, curve.ssd_bytes, shown(curve.policy), points,
+                             curve.held_blocks, curve.blocks, in_seconds(curve.window), curve.shift,
+                             curve.real_hits_ppm / 1e6));
 }
 
 // A tool's connection to a node or a master of wire 3.

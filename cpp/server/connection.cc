@@ -44,6 +44,7 @@ Connection::~Connection() {
   if (sink_) sink_->broken();
   if (sending_ && sending_->reply.sent) sending_->reply.sent();
   if (sending_ && sending_->reply.unheard) sending_->reply.unheard();
+  if (unheard_ && peer_->trails.severed(id_) >= last_.served) unheard_ = nullptr;
   // Only a client that hangs up shows that it has not heard. Another may be reading a view.
   if (unheard_ && !stopping_ && expired_at_ == kNever) unheard_();
   if (stage_ == Stage::kProof && !sending_ && !ended_here_ && !stopping_)
@@ -184,7 +185,7 @@ Connection::Step Connection::receive(uint64_t* turn) {
   count_in(moved.bytes);
   *turn -= std::min<uint64_t>(*turn, moved.bytes);
   has_moved();
-  unheard_ = nullptr;
+  if (parts_.paths.empty()) unheard_ = nullptr;  // Else these bytes may be a ping.
   input_.erase(input_.begin(), input_.begin() + static_cast<ptrdiff_t>(used_));
   used_ = 0;
   input_.insert(input_.end(), scratch.begin(),
@@ -424,6 +425,7 @@ void Connection::handle_request(const wire::FrameHeader& header, std::span<const
   const bool is_ping = header.type == wire::Type::kPing && header.payload_bytes == 0;
   if (const auto ping = is_ping ? wire::decode<wire::Ping>(body, version_) : std::nullopt)
     return handle_ping(*ping);
+  if (!parts_.paths.empty()) unheard_ = nullptr;
   parts_.counters.requests.fetch_add(1, std::memory_order_relaxed);
   if (!peer_->tenant.empty() && !is_for_tenants(header.type)) {
     refuse_as(wire::Why::kToken,
@@ -440,8 +442,7 @@ void Connection::handle_request(const wire::FrameHeader& header, std::span<const
   }
   const bool is_sever = header.type == wire::Type::kSever && header.payload_bytes == 0;
   const auto sever = is_sever ? wire::decode<wire::Sever>(body, version_) : std::nullopt;
-  Outcome outcome =
-      sever ? handle_sever(sever->connection) : peer_->service->serve(header, body, now);
+  Outcome outcome = sever ? handle_sever(*sever) : peer_->service->serve(header, body, now);
   if (!outcome.sink) note_served();
   take(std::move(outcome), header.payload_bytes, now);
 }

@@ -113,7 +113,7 @@ class Connection {
   void count_in(uint64_t bytes);
   void count_out(uint64_t bytes);
   void handle_ping(const wire::Ping& ping);
-  Outcome handle_sever(uint64_t other);
+  Outcome handle_sever(const wire::Sever& message);
   void note_served();
   void keep_reply(const Reply& reply);
 

@@ -3,6 +3,8 @@
 
 namespace kvstore {
 
+constexpr Nanos kReportPause = 5'000 * kMillisecond;
+
 void Connection::count_in(uint64_t bytes) {
   parts_.counters.bytes_in.fetch_add(bytes, std::memory_order_relaxed);
   if (path_ == nullptr) return;
@@ -17,6 +19,7 @@ void Connection::count_out(uint64_t bytes) {
 }
 
 void Connection::handle_ping(const wire::Ping& ping) {
+  if (ping.heard >= last_.served) unheard_ = nullptr;
   if (ping.path >= parts_.paths.size()) return;
   PathCounters& path = parts_.paths[ping.path];
   if (!ping.failed) {
@@ -24,20 +27,22 @@ void Connection::handle_ping(const wire::Ping& ping) {
     return count_in(0);
   }
   path.failures.fetch_add(1, std::memory_order_relaxed);
-  if (path.down.exchange(true)) return;
+  if (now_ < path.quiet_until.load() || path.down.exchange(true)) return;
+  path.quiet_until.store(now_ + kReportPause);
   LogFields fields = named("");
   fields.emplace(fields.begin(), "path", path.address);
   parts_.tell("warning", "path failed", std::move(fields));
 }
 
-Outcome Connection::handle_sever(uint64_t other) {
+Outcome Connection::handle_sever(const wire::Sever& message) {
+  const uint64_t other = message.connection;
   Outcome outcome;
   if (other == id_) {
     outcome.reply = refuse(wire::Why::kProtocol, "a connection cannot sever itself");
     return outcome;
   }
   control_ = parts_.peers.move_control(*peer_, other, id_) || control_;
-  peer_->trails.sever(other);
+  peer_->trails.sever(message);
   if (peer_->trails.severed(other)) parts_.sweep();
   outcome.again = [peer = peer_, other]() -> std::optional<Reply> {
     const auto last = peer->trails.outcome(other);
@@ -49,13 +54,14 @@ Outcome Connection::handle_sever(uint64_t other) {
 void Connection::note_served() {
   last_.served = request_;
   last_.reply_type = 0;
+  last_.reply.clear();
 }
 
 // These answer the requests that a client must not send twice.
 void Connection::keep_reply(const Reply& reply) {
   using enum wire::Type;
   const bool once = reply.type == kGranted || reply.type == kPutDone || reply.type == kApplied ||
-                    reply.type == kCleared;
+                    reply.type == kCleared || reply.type == kReleased;
   if (!once || parts_.paths.empty() || reply.body.size() > wire::kKeptReplyBytesMax) return;
   last_.reply.assign(reply.body.begin(), reply.body.end());
   last_.reply_type = static_cast<uint16_t>(reply.type);

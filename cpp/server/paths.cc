@@ -6,30 +6,35 @@ constexpr size_t kEndedKept = 32;
 
 void Trails::opened(uint64_t connection) {
   const std::lock_guard lock(mutex_);
-  open_[connection] = false;
+  open_[connection] = std::nullopt;
 }
 
 // A destructor calls this. Without memory the outcome is unknown, as that of an old connection is.
 void Trails::ended(uint64_t connection, wire::Severed last) {
   const std::lock_guard lock(mutex_);
   if (open_.erase(connection) == 0) return;
-  if (ended_.size() == kEndedKept) ended_.pop_front();
+  while (!ended_.empty() && (ended_.size() == kEndedKept ||
+                             kept_bytes_ + last.reply.size() > wire::kKeptReplyBytesMax)) {
+    kept_bytes_ -= ended_.front().second.reply.size();
+    ended_.pop_front();
+  }
   try {
-    ended_.emplace_back(connection, std::move(last));
+    last.reply.shrink_to_fit();
+    kept_bytes_ += ended_.emplace_back(connection, std::move(last)).second.reply.size();
   } catch (const std::bad_alloc&) {
     return;
   }
 }
 
-void Trails::sever(uint64_t connection) {
+void Trails::sever(const wire::Sever& message) {
   const std::lock_guard lock(mutex_);
-  if (const auto at = open_.find(connection); at != open_.end()) at->second = true;
+  if (const auto at = open_.find(message.connection); at != open_.end()) at->second = message.heard;
 }
 
-bool Trails::severed(uint64_t connection) const {
+std::optional<uint64_t> Trails::severed(uint64_t connection) const {
   const std::lock_guard lock(mutex_);
   const auto at = open_.find(connection);
-  return at != open_.end() && at->second;
+  return at == open_.end() ? std::nullopt : at->second;
 }
 
 std::optional<wire::Severed> Trails::outcome(uint64_t connection) const {

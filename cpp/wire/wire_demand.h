@@ -60,9 +60,11 @@ struct LiveCurve {
   uint64_t held_blocks = 0;        // how many matched blocks today's size holds
   uint64_t blocks = 0;             // that were asked for during `window`
   int64_t window = 0;
-  uint8_t shift = 0;  // The sample has one in 2^shift keys.
+  uint8_t shift = 0;           // The sample has one in 2^shift keys.
+  uint32_t real_hits_ppm = 0;  // during `window`
   void fields(auto& c) {
     c(dram_bytes)(ssd_bytes)(policy, 64).list(points, 64, 13)(held_blocks)(blocks)(window)(shift);
+    c(real_hits_ppm);
   }
 };
 using AskDemand = Bare<Type::kDemand>;

@@ -14,7 +14,8 @@ struct Ping {
   static constexpr Type kType = Type::kPing;
   uint8_t path = kNoPath;
   bool failed = false;
-  void fields(auto& c) { c(path)(failed); }
+  uint64_t heard = 0;  // the last request on this connection whose reply the client has
+  void fields(auto& c) { c(path)(failed)(heard); }
 };
 
 // Ends another connection of the session, so that what is still on its way there has no effect.
@@ -22,7 +23,8 @@ struct Ping {
 struct Sever {
   static constexpr Type kType = Type::kSever;
   uint64_t connection = 0;
-  void fields(auto& c) { c(connection); }
+  uint64_t heard = 0;  // there, as in Ping
+  void fields(auto& c) { c(connection)(heard); }
 };
 // It is sent once that connection has ended.
 struct Severed {

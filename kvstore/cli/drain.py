@@ -39,8 +39,9 @@ def drain_command(
     on it gets no puts, and is read last.
 
     In a full cluster the blocks that are older than all others stay behind. When the node stops
-    after a finished drain, it removes the moved blocks from its SSD. Ctrl-C ends only the progress
-    bar. Exit code 0: drained; 2: it could not drain.
+    after a finished drain, it removes the moved blocks from its SSD. If a node with an SSD is gone
+    for good, run kvstore forget afterwards. Ctrl-C ends only the progress bar.
+    Exit code 0: drained; 2: it could not drain.
 
     \b
     Examples:

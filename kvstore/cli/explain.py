@@ -198,6 +198,8 @@ def summary_lines(demand: Demand) -> list[str]:
             f"twice the memory: {twice.hit_ratio:.1%} in place of {today.hit_ratio:.1%}; "
             "see kvstore plan"
         )
+    if demand.curve.doubt:
+        lines.append(demand.curve.doubt)
     return lines
 
 

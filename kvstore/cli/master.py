@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
-from rich.console import Console, Group
+from rich.console import Group
 from rich.live import Live
 from rich.table import Table
 
@@ -25,6 +25,7 @@ from kvstore.cli.shared import (
     exits,
     note,
     print_json,
+    print_table,
 )
 from kvstore.cli.tenants import call, masters_trouble, tenants_table
 from kvstore.config import parse_token, size_text
@@ -253,7 +254,7 @@ def stat_command(
             return
         table = _with_tenants(_nodes_table(nodes, sums, None), tenants(), asked)
         if not watch:
-            Console().print(table)
+            print_table(table)
             return
         with Live(table, auto_refresh=False) as live:
             while True:

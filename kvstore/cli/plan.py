@@ -127,6 +127,8 @@ def plan_command(
         cheapest = plan.sizes[costs.index(min(costs))] if costs else None
         if plot is not None:
             _draw(plot, plan, cheapest)
+    if plan.doubt:
+        note(f"warning: {plan.doubt}")
     if as_json:
         print_json(_fields(plan, costs, cheapest))
     else:

@@ -6,11 +6,18 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Annotated, Any, Final
 
 import typer
-from rich.console import Console
 from rich.table import Table
 
 from kvstore import _core
-from kvstore.cli.shared import EXIT_COULD_NOT_RUN, ClusterToken, Json, exits, note, print_json
+from kvstore.cli.shared import (
+    EXIT_COULD_NOT_RUN,
+    ClusterToken,
+    Json,
+    exits,
+    note,
+    print_json,
+    print_table,
+)
 from kvstore.cli.tenants import ASK_S, MASTER, each_master, plain, table_of
 from kvstore.config import parse_token
 from kvstore.errors import InvalidArgument, KvstoreError
@@ -53,7 +60,7 @@ def sessions_command(
     if as_json:
         print_json({"sessions": sessions, "missing": missing})
     else:
-        Console().print(_table(sessions) if sessions else "No client is connected.")
+        print_table(_table(sessions) if sessions else "No client is connected.")
     for why in missing.values():
         note(f"kvstore: error: {why}")
     if missing:

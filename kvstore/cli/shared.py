@@ -15,13 +15,14 @@ from pathlib import Path
 from typing import Annotated, Any, Final
 
 import typer
-from rich.console import Console
+from rich.console import Console, RenderableType
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
 
 from kvstore.config import POLICIES, parse_bytes
 from kvstore.errors import InvalidArgument, KvstoreError, NotEnoughMemory
 from kvstore.replay.replay import Percentiles
 
+PIPE_COLUMNS: Final = 240
 EXIT_WRONG_BYTES: Final = 1
 EXIT_COULD_NOT_RUN: Final = 2
 EXIT_INTERRUPTED: Final = 130
@@ -165,6 +166,14 @@ def find_trace(trace: str | None, folder: Path | None) -> Path:
     if len(found) > 1:
         note(f"{folder} holds {len(found)} traces; taking the first")
     return found[0]
+
+
+def print_table(table: RenderableType) -> None:
+    """Into a pipe or file a table is as wide as it needs, so that grep finds whole words."""
+    console = Console()
+    if not console.is_terminal and "COLUMNS" not in os.environ:
+        console.width = PIPE_COLUMNS
+    console.print(table)
 
 
 @contextmanager

@@ -10,12 +10,11 @@ from contextlib import suppress
 from typing import Annotated, Any, Final
 
 import typer
-from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
 from kvstore import _core
-from kvstore.cli.shared import ClusterToken, Json, exits, note, print_json
+from kvstore.cli.shared import ClusterToken, Json, exits, note, print_json, print_table
 from kvstore.config import parse_bytes, parse_token, show, size_text, split_address
 from kvstore.errors import InvalidArgument, KvstoreError, NodeUnavailable
 from kvstore.master.cluster import PORT
@@ -103,7 +102,7 @@ def list_tenants(
     if as_json:
         print_json({"tenants": tenants})
     else:
-        Console().print(tenants_table(tenants) if tenants else "No block has been put.")
+        print_table(tenants_table(tenants) if tenants else "No block has been put.")
 
 
 @tenants_app.command()
@@ -240,7 +239,7 @@ def list_namespaces(
             *(size_text(space[f"{kind}_bytes"]) for kind in ("dram", "ssd", "pinned")),
             _hit_ratio(space),
         )
-    Console().print(table if spaces else "No block has been put.")
+    print_table(table if spaces else "No block has been put.")
 
 
 @namespaces_app.command()

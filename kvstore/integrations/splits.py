@@ -153,11 +153,12 @@ class Splits:
         self.num_families = len(numbers)
         self.families = [[numbers[held.family] for held in split] for split in groups]
 
-    def match_async(self, keys: Sequence[kvstore.Keys], *, again: bool) -> PendingSplitMatch:
-        """`keys` has the prompt's chain in each store. Only the first store counts the request."""
+    def match_async(self, keys: Sequence[kvstore.Keys]) -> PendingSplitMatch:
+        """`keys` has the prompt's chain in each store. No store counts the request, since each
+        would count the hits in the others as its own misses."""
         pending = [
-            store.match_groups_async(chain, again=again or split > 0, gaps=True)
-            for split, (store, chain) in enumerate(zip(self.stores, keys, strict=True))
+            store.match_groups_async(chain, again=True, gaps=True)
+            for store, chain in zip(self.stores, keys, strict=True)
         ]
         return PendingSplitMatch(self, keys, pending)
 

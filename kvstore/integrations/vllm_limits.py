@@ -5,11 +5,13 @@ The parameters come from clients, so anything may stand in them. Pure values.
 
 from __future__ import annotations
 
+import difflib
 from dataclasses import dataclass, field
 from typing import Final
 
 LOAD: Final = "max_load_tokens"
 OFFLOAD: Final = "max_offload_tokens"
+SLIP: Final = 0.9  # A name that is so like a limit's is taken for it, with an invalid value.
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,5 +35,9 @@ def read_limits(params: object) -> Limits:
     if not isinstance(params, dict):
         return Limits()
     given = {name: params[name] for name in (LOAD, OFFLOAD) if params.get(name) is not None}
+    for name in params.keys() - {LOAD, OFFLOAD}:
+        if isinstance(name, str) and name.startswith("max_"):
+            meant = difflib.get_close_matches(name[:64], (LOAD, OFFLOAD), 1, SLIP)
+            given = dict.fromkeys(meant) | given
     invalid = tuple(name for name, value in given.items() if type(value) is not int or value < 0)
     return Limits(given | dict.fromkeys(invalid, 0), invalid)

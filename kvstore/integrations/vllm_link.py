@@ -85,8 +85,8 @@ class Link:
         for split, (other, _) in others.items():
             self.others.append(self.store.attach(other))
             _log.info(
-                "it also loads what engines with stages of %s layers have saved (namespace %s)",
-                *(", ".join(map(str, split)), other.namespace_id[:4].hex()),
+                "it also loads what engines with the pipeline split %s have saved (namespace %s)",
+                *(list(split), other.namespace_id[:4].hex()),
             )
         if others:
             groups = [own, *(groups for _, groups in others.values())]

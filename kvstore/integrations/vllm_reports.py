@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import time
 from typing import Any, Final
 
@@ -116,14 +117,19 @@ class Metrics(KVConnectorPromMetrics):
                 self._counters[name, engine_idx].inc(value)
 
     def _tell(self, engine: int, identity: dict[str, str]) -> None:
-        for gauge in self._told.get(engine, ()):
-            gauge.set(0)
         labels = self.per_engine_labelvalues[engine]
-        told = [self._info.labels(*labels, *(identity[label] for label in _IDENTITY_LABELS))]
+        told = [(self._info, [*labels, *(identity[label] for label in _IDENTITY_LABELS)])]
         if others := identity.get(OTHER_SPLITS):
-            told.insert(0, self._splits_info.labels(*labels, others))
-        for gauge in told:
-            gauge.set(1)
+            told.insert(0, (self._splits_info, [*labels, others]))
+        for gauge, values in told:
+            gauge.labels(*values).set(1)
+        for gauge, values in self._told.get(engine, ()):
+            if (gauge, values) in told:
+                continue
+            gauge.labels(*values).set(0)
+            # Each weight version would leave a series. Ray and several API servers keep it.
+            if hasattr(gauge, "remove") and "PROMETHEUS_MULTIPROC_DIR" not in os.environ:
+                gauge.remove(*values)
         self._told[engine] = told
 
 

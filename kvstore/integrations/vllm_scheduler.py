@@ -127,7 +127,7 @@ class Scheduler:
         limits = read_limits(request.kv_transfer_params)
         if limits.invalid and self._warnings.due("limits"):
             _log.warning(
-                "%s of request %s is not a whole number of at least 0, so it counts as 0",
+                "%s of request %s is misspelt, or no whole number of at least 0, so it counts as 0",
                 *(limits.invalid[0], request.request_id),
             )
         tracked = _Tracked(request, handover, limits, time.monotonic(), handover.handed)
@@ -146,7 +146,7 @@ class Scheduler:
             tracked.pending = store.match_groups_async(tracked.keys, again=again)
         else:
             others = [self._more_keys(other, tracked, None) for other in self._link.others]
-            tracked.pending = self._link.splits.match_async([tracked.keys, *others], again=again)
+            tracked.pending = self._link.splits.match_async([tracked.keys, *others])
         tracked.match = None
         tracked.asked_s, tracked.asked_at = time.monotonic(), tracked.request.num_preemptions
 

@@ -117,6 +117,7 @@ def _twice(demand: Demand) -> str:
         sizes = Axis([point.size_bytes for point in curve.points], _size, logarithmic=True)
         ratios = [(point.size_bytes, point.hit_ratio) for point in curve.points]
         early = "" if twice.filled else "<p>The traffic has not filled that size yet.</p>"
+        early += f"<p>{curve.doubt}</p>" if curve.doubt else ""
         body = (
             f"<b>{twice.hit_ratio:.1%}</b> in place of {today.hit_ratio:.1%}, by the traffic of "
             f"the last {duration_text(curve.window_s)}{early}"

@@ -50,6 +50,7 @@ class Plan:
     token_bytes: float
     hourly_tokens: float | None
     period_s: float  # of the traffic
+    doubt: str = ""  # as `LiveCurve.doubt`
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,7 +105,7 @@ def plan_of_store(demand: Demand, *, on_ssd: bool) -> Plan:
     )
     token_bytes = (curve.dram_bytes + curve.ssd_bytes) / max(1, curve.held_blocks) / block_tokens
     hourly = curve.blocks * block_tokens / curve.window_s * 3600 if curve.window_s else None
-    return Plan(sizes, curve.policy, token_bytes, hourly, curve.window_s)
+    return Plan(sizes, curve.policy, token_bytes, hourly, curve.window_s, curve.doubt)
 
 
 def sizes_for(trace: Sequence[Request], token_bytes: int, today_bytes: int) -> list[int]:

@@ -15,6 +15,7 @@ from nodes import MIB, MasterProcess, NodeProcess, until
 from pool import Pool
 from prompts import SPEC, hit_ratio, keys_of, serve
 from test_misses import run
+from test_standby import Replicated
 
 import kvstore
 from kvstore.replay.record import Recording
@@ -236,20 +237,46 @@ def test_a_tokens_size_by_a_models_config(trace, tmp_path, config, answer):
 
 @pytest.mark.long
 @pytest.mark.trace
-@pytest.mark.parametrize("masters", [1, 3])
+@pytest.mark.parametrize("policy", ["lru", "adaptive"])
 @pytest.mark.parametrize(("name", "mib"), [("agent", 4), ("conversation", 12)])
 def test_the_curve_beside_real_clusters_of_half_and_twice_the_size(
-    tmp_path, trace_dir, name, mib, masters
+    tmp_path, trace_dir, name, mib, policy
 ):
     trace = list(read_trace(trace_dir / f"{name}_trace.jsonl.gz"))
-    ratios = {}
-    for factor in (1, 0.5, 2):
-        (tmp_path / f"x{factor}").mkdir()
-        with Pool(tmp_path / f"x{factor}") as pool:
-            _, stores = cluster(pool, masters if factor == 1 else 1, 2, int(mib * factor))
-            ratios[factor] = hit_ratio(InTurn(stores), trace, 1e6, step=64)
-            if factor == 1:
-                curve = curve_after(stores[0], trace)
-    print(name, masters, {of: (ratio, curve.at(of).hit_ratio) for of, ratio in ratios.items()})
-    for factor, ratio in ratios.items():
-        assert curve.at(factor).hit_ratio == pytest.approx(ratio, abs=0.04), factor
+
+    def replay(factor, masters):
+        folder, patient = tmp_path / f"{factor}-{masters}", {"timeout_s": 10, "match_timeout_s": 2}
+        folder.mkdir()
+        with Replicated(folder, masters) as pool:
+            for _ in range(2):
+                pool.node("", int(mib * factor), policy=policy)
+            pool.leader()
+            time.sleep(3)  # The masters settle, and hear of each other.
+            stores = [kvstore.connect(each.address, SPEC, **patient) for each in pool.masters]
+            stores = [pool.enter_context(store) for store in stores]
+            # Under adaptive, a put that is large beside a node's spare room evicts by LRU.
+            ratio = hit_ratio(InTurn(stores), trace, 1e6, step=64 if policy == "lru" else 12)
+            return ratio, curve_after(stores[0], trace)
+
+    real = {factor: replay(factor, 1)[0] for factor in (0.5, 2)}
+    errors = []
+    for masters in (1, 3):
+        real[1], curve = replay(1, masters)
+        found = {factor: (ratio, curve.at(factor).hit_ratio) for factor, ratio in real.items()}
+        print(name, policy, masters, found)
+        errors += [abs(ratio - told) for ratio, told in found.values()]
+    assert max(errors) <= 0.04
+
+
+def test_a_curve_that_is_far_from_the_real_hits_says_so(tmp_path):
+    trace = chats(20, 3, 600)
+    with NodeProcess(tmp_path, policy="lru") as node:
+        with kvstore.connect(node.address, SPEC, timeout_s=10, match_timeout_s=10) as store:
+            hit_ratio(store, trace[:200], 1e6)
+            assert curve_after(store, trace[:200]).doubt == ""
+            for request in trace[200:]:  # The simulated caches do not know of removals.
+                store.remove(keys_of(request.hash_ids))
+                serve(store, keys_of(request.hash_ids))
+            assert curve_after(store, trace).real_hit_ratio == pytest.approx(0.3, abs=0.05)
+        assert "not to be trusted" in run("plan", "--connect", node.address)
+        assert "not to be trusted" in run("stat", node.address)

@@ -215,7 +215,7 @@ def test_the_conductor_routes_chats_by_cache_and_fails_over_to_a_hit(tmp_path, c
 @pytest.mark.ci
 def test_the_backend_moves_the_pages_of_sglangs_host_pools(tmp_path):
     """What a CPU cannot compute with: sglang_pools.py runs in SGLang's Python."""
-    with NodeProcess(tmp_path, dram=32 * MIB) as node:
+    with NodeProcess(tmp_path, dram=32 * MIB, policy="lru") as node:  # One check knows its order.
         script, environment = (
             Path(__file__).with_name("sglang_pools.py"),
             environment_with(tmp_path, "sglang"),

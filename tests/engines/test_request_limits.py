@@ -22,3 +22,8 @@ def test_a_limit_that_is_no_count_lets_nothing_through(value):
     limits = read_limits({"max_offload_tokens": value})
     assert (limits.save_end(300), limits.invalid) == (0, ("max_offload_tokens",))
     assert limits.load_end(0, 300) == 300
+
+
+def test_a_slip_in_a_limits_name_lets_no_prompt_in():
+    limits = read_limits({"max_offload_token": 500, "max_tokens": 5, 7: 1})
+    assert (limits.given, limits.invalid) == ({"max_offload_tokens": 0}, ("max_offload_tokens",))

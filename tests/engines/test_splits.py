@@ -116,7 +116,7 @@ class Engine:
 
     def match(self, blocks):
         self.keys = [store.keys(range(blocks * B)) for store in self.stores]
-        return self.splits.match_async(self.keys, again=False).wait()
+        return self.splits.match_async(self.keys).wait()
 
     def begin_load(self, match, blocks, computed=0):
         """Returns the blocks that come from each split."""

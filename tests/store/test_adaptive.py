@@ -1,6 +1,7 @@
 """The policy adaptive: more hits than LRU, and what it must not evict."""
 
 import random
+import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from itertools import pairwise
@@ -217,3 +218,15 @@ def test_traffic_without_any_reuse_keeps_the_newest_prompts():
     for number in range(20000):
         evicted = cache.use(range(number * 32, number * 32 + 32), number)[1]
         assert all(block < (number - 100) * 32 for block in evicted)
+
+
+def test_a_new_chain_replaces_older_objects_before_anything_is_learned():
+    with kvstore.open(SPEC, dram=2 << 20, policy="adaptive") as store:
+        for number in range(700):
+            keys = keys_of([number])
+            assert store.put(keys, blocks_of(keys)).ok
+        time.sleep(0.01)
+        chain = keys_of(range(1000, 1100))
+        serve(store, chain)
+        assert store.settle()
+        assert serve(store, chain) == len(chain)

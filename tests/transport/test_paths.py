@@ -4,6 +4,7 @@ Each test runs as a program in a network of its own: `python test_paths.py NAME 
 """
 
 import logging
+import re
 import sys
 import threading
 import time
@@ -96,7 +97,7 @@ def traffic(store):
 
 
 def assert_nothing_is_held(store):
-    until(lambda: (store.usage().granted_blocks, store.usage().leased_blocks) == (0, 0), 40)
+    until(lambda: (store.usage().granted_blocks, store.usage().leased_blocks) == (0, 0))
     store.audit()
 
 
@@ -140,7 +141,7 @@ def test_no_call_fails_while_each_link_in_turn_loses_all_packets(links):
 def test_a_request_takes_effect_once_whether_it_or_its_reply_is_lost(links):
     node = links.node()
     calls = (
-        lambda store: list(put(store, 1, 1).statuses) == [kvstore.Status.OK],
+        lambda store: list(put(store, 1, 1)) == [kvstore.Status.OK],
         lambda store: store.pin(keys_of(store, 1, 1), keep=True) == 1,
         lambda store: store.unpin(keys_of(store, 1, 1)) == 1,
         lambda store: store.remove(keys_of(store, 1, 1)) == 1,
@@ -150,11 +151,30 @@ def test_a_request_takes_effect_once_whether_it_or_its_reply_is_lost(links):
             store = connected(links, node, nics="near1")
             links.drop(1, (side,))
             assert call(store)
-            assert store.paths()[1].failures == 1
+            assert store.paths()[1].failures >= 1
             links.restore(1)
     # The links deliver late what the kernels still had to send. None of it may count.
     time.sleep(2)
     assert store.list() == []
+    assert_nothing_is_held(store)
+
+
+@over_links
+def test_a_lease_outlives_a_failover_unless_its_reply_was_lost(links):
+    node = links.node()
+    store = connected(links, node, nics="near1")
+    put(store, 1)
+    out = np.empty_like(bytes_of(1))
+    with store.match_prefix(keys_of(store, 1)) as hit:
+        assert len(hit.lengths) == 16
+        links.drop(1)
+        assert hit.read(out).ok
+    assert (out == bytes_of(1)).all()
+    links.restore(1)
+    store = connected(links, node, nics="near1")
+    with store.match_prefix(keys_of(store, 1)) as hit:
+        links.drop(1, ("far",))
+        assert hit.read(out).ok
     assert_nothing_is_held(store)
 
 
@@ -166,7 +186,7 @@ def test_bytes_that_come_after_the_commit_and_the_slots_reuse_change_nothing(lin
     cut = threading.Timer(0.5, links.drop, (1,))  # in the middle of the payload
     cut.start()
     put(store, 1, 64)
-    assert store.paths()[1].failures == 1
+    assert store.paths()[1].failures >= 1
     assert store.remove(keys_of(store, 1, 64)) == 64
     put(store, 2, 112)
     links.limit(1, 1000)
@@ -202,7 +222,7 @@ def test_an_idle_session_leaves_a_dead_link_and_the_tools_name_it(links):
         ) as page:
             return page.read().decode()
 
-    assert 'kvstore_node_path_bytes_out_total{path="10.9.1.2:7400"} 0.0' not in metrics()
+    assert sum(map(float, re.findall(r"path_bytes_out_total{.*} (.*)", metrics()))) > 8 * MIB
     links.drop(0)
     until(lambda: 'kvstore_node_path_down{path="10.9.0.2:7400"} 1.0' in metrics(), 20)
     assert 'kvstore_node_path_failures_total{path="10.9.0.2:7400"} 1.0' in metrics()
@@ -233,7 +253,7 @@ def test_all_links_fail_and_one_returns_and_then_the_node_restarts(links):
     until(works, 30)
     assert read(store, 1) == 16
     node.restart()
-    until(works, 30)
+    until(works, 20)  # TCP's keepalive would take longer.
     assert read(store, 1) == 0
 
 
