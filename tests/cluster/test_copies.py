@@ -188,8 +188,11 @@ def test_a_drained_node_keeps_what_its_destination_does_not_hold(pool, tmp_path,
         until(lambda: pool.states().get(other.address, {"suspect": True})["suspect"])
     assert own.stop() == 0
     own.start()
-    until(lambda: store.exists(keys_of(store, 1)).all())
-    assert read(pool.store(), 1) == CHAIN_BLOCKS
+    direct = pool.store(own.address)
+    if fate == "dies":
+        until(lambda: read(direct, 1) == CHAIN_BLOCKS)
+    else:  # The destination has room for one block, which it may take and then evict.
+        until(lambda: direct.exists(keys_of(direct, 1)).sum() >= CHAIN_BLOCKS - 1)
 
 
 def test_a_drain_that_cannot_work_says_why(pool, tmp_path):

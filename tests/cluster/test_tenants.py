@@ -140,10 +140,11 @@ def refusal_of(line, number):
 
 def test_every_wire_message_wants_a_token_and_a_tenant_sends_only_its_own(pool):
     own = """Match Exists Reserve ReserveMore Write Commit Put Lookup Redeem Get Read Release
-        MakeView Ticket Verify Complain Apply Clear List Usage Leave Settle Locate Nodes"""
+        MakeView Ticket Verify Complain Apply Clear List Usage Leave Settle Locate Nodes
+        Call Explain Demand Watch Sever"""
     types = re.findall(r"^(\d\d| \d) ([A-Z]\w+)", raw.WIRE.read_text(), re.MULTILINE)
     numbers = {name: int(number) for number, name in types}
-    assert sorted(numbers.values()) == list(range(1, 77))
+    assert sorted(numbers.values()) == list(range(1, 80))
     node, alice = pool.node(""), pool.of("alice", ALICE)
     put(alice, 1)
     for address, (name, number) in product((node.address, pool.master.address), numbers.items()):
@@ -151,7 +152,7 @@ def test_every_wire_message_wants_a_token_and_a_tenant_sends_only_its_own(pool):
         for token, tenant in ((b"", ""), (b"another", ""), (BOB, ""), (BOB, "alice")):
             assert refusal_of(greeted(address, token, tenant), number) == raw.Why.TOKEN
         refused = refusal_of(greeted(address, BOB, "bob"), number) == raw.Why.TOKEN
-        assert refused == (name not in (*own.split(), "Call", "Explain", "Demand", "Watch")), name
+        assert refused == (name not in own.split()), name
     assert read(alice, 1) == CHAIN_BLOCKS
 
 

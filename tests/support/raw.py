@@ -167,6 +167,8 @@ def decode(name: str, data: bytes) -> SimpleNamespace:
     if name == "Challenge" and got.version >= 2:  # Of wire 2, this client knows only the handshake.
         assert data[reader.at :] == bytes(4), "the node has further tokens"
         return got
+    if name == "Welcome" and reader.at < len(data):  # as wire 3 has it
+        got.connection, got.paths = reader.read("u64"), reader.read("[text]")
     assert reader.at == len(data), "a message with bytes left over"
     return got
 
@@ -325,6 +327,7 @@ class Line:
             "Proof", "Welcome", proof=prove(token, CLIENT, hello, challenge.body)
         )
         assert self.welcome.epoch == challenge.epoch
+        assert hasattr(self.welcome, "paths") == (challenge.version >= 3)
         return self.welcome
 
     def at_end(self) -> bool:
