@@ -90,6 +90,16 @@ void ReplicationState::cancel_drain() {
   draining_.store(false);
 }
 
+// Each round orders again what has not arrived, so the last round names such blocks. But it orders
+// nothing for a destination without room, and so only as many of the youngest count as were copied.
+static void keep_arrived(std::vector<ReplicationState::Moved>& sent, size_t last_round,
+                         uint64_t copied) {
+  std::unordered_set<uint64_t> left;
+  for (const auto& block : std::span(sent).subspan(last_round)) left.insert(hash_key(block.key, 0));
+  std::erase_if(sent, [&](const auto& block) { return left.contains(hash_key(block.key, 0)); });
+  if (sent.size() > copied) sent.erase(sent.begin() + static_cast<ptrdiff_t>(copied), sent.end());
+}
+
 void ReplicationState::note_drain(uint32_t number, const wire::DrainProgress& progress) {
   const std::lock_guard lock(mutex_);
   if (number == 0 || number != drain_.number) return;
@@ -98,6 +108,8 @@ void ReplicationState::note_drain(uint32_t number, const wire::DrainProgress& pr
   // The drain of a stop covers only DRAM. It can show that the copies are gone, and no more.
   const bool whole = drain_.scope == Replicas::Scope::kAll;
   if (whole && progress.stage == kDone) {
+    if (progress.left > 0 && outcome_ == Outcome::kOpen)
+      keep_arrived(sent_, std::exchange(round_begin_, 0), progress.moved);
     outcome_ = progress.left == 0 ? Outcome::kAllMoved : Outcome::kSomeLeft;
   } else if (whole || progress.stage == kNoDestination || progress.stage == kFailed) {
     outcome_ = Outcome::kOpen;
@@ -120,16 +132,11 @@ void ReplicationState::note_sent(std::span<const LentBlock> blocks) {
   }
 }
 
-// Each round orders again what has not arrived. So if blocks are left, the last round names them.
 std::vector<ReplicationState::Moved> ReplicationState::take_moved() {
   const std::lock_guard lock(mutex_);
   std::vector<Moved> moved = std::exchange(sent_, {});
-  const size_t earlier = std::exchange(round_begin_, 0);
+  round_begin_ = 0;
   if (outcome_ == Outcome::kOpen) return {};
-  if (outcome_ == Outcome::kAllMoved) return moved;
-  std::unordered_set<uint64_t> left;
-  for (const Moved& block : std::span(moved).subspan(earlier)) left.insert(hash_key(block.key, 0));
-  std::erase_if(moved, [&](const Moved& block) { return left.contains(hash_key(block.key, 0)); });
   return moved;
 }
 

@@ -181,6 +181,7 @@ def test_a_drained_node_keeps_what_its_destination_does_not_hold(pool, tmp_path,
         for number in range(2 * MIB // BLOCK_BYTES - 1):
             assert direct.put([str(number)], [bytes(BLOCK_BYTES)]).ok
             direct.pin([str(number)])
+        pool.callback(direct.writing(["the last slot"]).abort)  # It would take one after another.
     put(store, 1, node=own.address)
     assert command("drain", own.address).returncode == 0
     if fate == "dies":
@@ -188,11 +189,8 @@ def test_a_drained_node_keeps_what_its_destination_does_not_hold(pool, tmp_path,
         until(lambda: pool.states().get(other.address, {"suspect": True})["suspect"])
     assert own.stop() == 0
     own.start()
-    direct = pool.store(own.address)
-    if fate == "dies":
-        until(lambda: read(direct, 1) == CHAIN_BLOCKS)
-    else:  # The destination has room for one block, which it may take and then evict.
-        until(lambda: direct.exists(keys_of(direct, 1)).sum() >= CHAIN_BLOCKS - 1)
+    restarted = pool.store(own.address)
+    until(lambda: read(restarted, 1) == CHAIN_BLOCKS)
 
 
 def test_a_drain_that_cannot_work_says_why(pool, tmp_path):
