@@ -11,7 +11,7 @@ from typing import Final
 
 LOAD: Final = "max_load_tokens"
 OFFLOAD: Final = "max_offload_tokens"
-SLIP: Final = 0.9  # A name that is so like a limit's is taken for it, with an invalid value.
+SLIP: Final = 0.9  # A name at least this similar to a limit's is a typo, and counts as 0.
 
 
 @dataclass(frozen=True, slots=True)
