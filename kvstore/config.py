@@ -361,7 +361,8 @@ class ConnectOptions:
             raise InvalidArgument(f'{name}={show(given)}; use text such as "eth1,eth2"')
         wanted = [nic.strip() for nic in given.split(",") if nic.strip()]
         there = [nic for _, nic in socket.if_nameindex()] if wanted else []
-        if not set(wanted) <= set(there):
+        there += sorted(rdma.name for rdma in Path("/sys/class/infiniband").glob("*"))
+        if not {nic.partition(":")[0] for nic in wanted} <= set(there):  # "mlx5_0:1" is a port.
             raise InvalidArgument(f"{name}={show(given)}; this host has {', '.join(there)}")
         return wanted
 

@@ -138,7 +138,7 @@ def node_figures(
 
 
 def path_figures(paths: Mapping[str, Mapping[str, int]]) -> Iterator[Metric]:
-    """Of a node, by the addresses that it advertises. With one address they have no samples."""
+    """Of a node, by its RDMA NICs and by the addresses that it advertises, if those are several."""
     for name, kind, words in (
         ("bytes_in", CounterMetricFamily, "Bytes received over a path"),
         ("bytes_out", CounterMetricFamily, "Bytes sent over a path"),

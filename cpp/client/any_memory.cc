@@ -11,30 +11,34 @@ namespace {
 constexpr std::chrono::microseconds kEventPoll{50};
 
 // Waits until the GPU has done the work that was submitted before the call.
-Status wait_for_streams(const DeviceUse& gpu, const CallLimits& limits, std::string* error) {
+Status wait_for_streams(const DeviceUse& gpu, const CallLimits& limits, bool* waited,
+                        std::string* error) {
   for (const auto& event : gpu.marks) {
     while (!event->done(error)) {
       if (!error->empty()) return Status::kUnavailable;
       if (const Status early = early_end(limits); early != Status::kOk) return early;
+      *waited = true;
       std::this_thread::sleep_for(kEventPoll);
     }
   }
   return Status::kOk;
 }
 
-// Calls `move` with the marked blocks and returns kOk, or else says why it was not called.
+// Calls `move` with the marked blocks and returns kOk, or else says why nothing has moved. A save
+// waits for the engine first, so that it holds no slots meanwhile.
 Status call_on_gpu(Endpoint& transport, std::vector<BlockMemory> blocks, const DeviceUse& gpu,
-                   const CallLimits& limits, std::string* error,
+                   GpuFlow flow, const CallLimits& limits, std::string* error,
                    const std::function<void(const Memories&)>& move) {
   const Device::Current current(*gpu.device);
   if (!current.entered(error) || !gpu.device->prepare(error)) return Status::kUnavailable;
   transport.use_gpu(*gpu.device);
-  if (const Status ready = wait_for_streams(gpu, limits, error); ready != Status::kOk) return ready;
   GpuCall call(*gpu.device, total_bytes(blocks));
+  call.set_engine_wait(
+      [&](bool* waited, std::string* why) { return wait_for_streams(gpu, limits, waited, why); });
   for (BlockMemory& block : blocks) block.set_gpu(&call);
-  move(blocks);
+  if (flow == GpuFlow::kToGpu || call.await_engine()) move(blocks);
   *error = call.error();
-  return Status::kOk;
+  return call.gave_up();
 }
 
 }  // namespace
@@ -45,9 +49,9 @@ PutOutcome put_blocks(Transport& transport, const PutRequest& request, const Mem
   if (gpu != nullptr) {
     PutOutcome outcome;
     std::string error;
-    const Status ready = call_on_gpu(transport, blocks, *gpu, limits, &error, [&](auto& marked) {
-      outcome = transport.put(request, marked, limits);
-    });
+    const Status ready =
+        call_on_gpu(transport, blocks, *gpu, GpuFlow::kFromGpu, limits, &error,
+                    [&](auto& marked) { outcome = transport.put(request, marked, limits); });
     if (ready != Status::kOk) outcome = PutOutcome::all(blocks.size(), ready);
     outcome.device_error = std::move(error);
     return outcome;
@@ -68,7 +72,7 @@ Status write_blocks(Transport& transport, GrantBatch& grants, const Memories& bl
   if (gpu == nullptr) return transport.write(grants, blocks, range, limits);
   Status written = Status::kOk;
   const Status ready =
-      call_on_gpu(transport, blocks, *gpu, limits, device_error,
+      call_on_gpu(transport, blocks, *gpu, GpuFlow::kFromGpu, limits, device_error,
                   [&](auto& marked) { written = transport.write(grants, marked, range, limits); });
   return ready == Status::kOk ? written : ready;
 }
@@ -85,7 +89,7 @@ GetOutcome fill_blocks(Endpoint& transport, const Memories& blocks, const Device
   if (gpu != nullptr) {
     GetOutcome outcome;
     std::string error;
-    const Status ready = call_on_gpu(transport, blocks, *gpu, limits, &error,
+    const Status ready = call_on_gpu(transport, blocks, *gpu, GpuFlow::kToGpu, limits, &error,
                                      [&](auto& marked) { outcome = fetch(0, marked, limits); });
     if (ready != Status::kOk) outcome = GetOutcome::all(blocks.size(), ready);
     outcome.device_error = std::move(error);

@@ -1,7 +1,8 @@
 // Puts and gets of blocks in any memory, as the bindings make them.
 //
-// Blocks on a GPU first wait for the engine's streams. Then they go to the transport whole, marked
-// with their GpuCall, and each node's data path moves its share in its own way. Blocks in host
+// Blocks on a GPU go to the transport whole, marked with their GpuCall, and each node's data path
+// moves its share in its own way. A save first waits for the engine's streams. A load looks up and
+// fetches meanwhile, and waits only before its first copy to the GPU. Blocks in host
 // memory go to the transport as they are, in chunks only if the call has an idle timeout.
 // Threads: any.
 #pragma once

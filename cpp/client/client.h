@@ -15,7 +15,7 @@ namespace kvstore {
 
 // Returns the client of whoever answers at the address, a node or a master. Returns null, with
 // `failed` (kRefused, or another reason) and a message for the user.
-std::unique_ptr<Transport> connect(const ClientOptions& options, unsigned copy_threads, Io* failed,
+std::unique_ptr<Transport> connect(ClientOptions options, unsigned copy_threads, Io* failed,
                                    std::string* error);
 
 }  // namespace kvstore

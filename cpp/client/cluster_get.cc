@@ -4,6 +4,7 @@
 #include <numeric>
 
 #include "client/cluster_client.h"
+#include "gpu/gpu_call.h"
 #include "transfer/copy_blocks.h"
 #include "values/chain.h"
 
@@ -27,8 +28,10 @@ std::vector<BlockKey> shards_of(KeySpan keys, uint16_t rank) {
   return shards;
 }
 
-// A read that ran out of time was too slow for all that it wanted.
+// A read that ran out of time was too slow for all that it wanted. One that has waited for the
+// engine says nothing of its node.
 uint64_t bytes_timed(const GetOutcome& outcome, const Memories& into) {
+  if (gpu_of(into) != nullptr && gpu_of(into)->has_waited()) return 0;
   if (std::ranges::count(outcome.statuses, Status::kTimedOut) > 0) return total_bytes(into);
   return std::accumulate(outcome.bytes.begin(), outcome.bytes.end(), uint64_t{0});
 }

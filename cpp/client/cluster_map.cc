@@ -196,6 +196,7 @@ std::shared_ptr<NodeClient> ClusterMap::client_of(Member& member, Nanos until) {
       if (other && !other->local()) options.paths.push_back(*other);
     }
     options.reader = host_;
+    options.member = true;
     options.on_this_host = is_local(member);
     options.wait = false;  // The node may come back.
     Io failed = Io::kDone;

@@ -174,8 +174,16 @@ class LateClient final : public Transport {
 
 }  // namespace
 
-std::unique_ptr<Transport> connect(const ClientOptions& options, unsigned copy_threads, Io* failed,
+std::unique_ptr<Transport> connect(ClientOptions options, unsigned copy_threads, Io* failed,
                                    std::string* error) {
+  if (options.path == PathKind::kUcx) {  // That may take seconds, which count against no deadline.
+    options.fabrics = Fabric::open_all(error);
+    *failed = Io::kRefused;
+    if (options.fabrics.empty()) {
+      *error += "; transport=\"tcp\" works";
+      return nullptr;
+    }
+  }
   auto keeper = std::make_shared<Keeper>();
   auto session = NodeSession::connect(options, keeper, failed, error);
   if (session == nullptr) return nullptr;

@@ -144,11 +144,14 @@ PutOutcome DataPath::put(const PutRequest& request, const Memories& blocks,
 
 PutOutcome NodeClient::put_chunk(const PutRequest& request, const Memories& blocks,
                                  const CallLimits& limits) {
-  if (!path().inlines(blocks)) return PutCalls::put(request, blocks, limits);
-  PutOutcome outcome = put_inline(request, blocks, limits);
+  std::optional<PutOutcome> at_once = path().inlines(blocks)
+                                          ? put_inline(request, blocks, limits)
+                                          : path().put_unasked(request, blocks, limits);
+  if (!at_once) return PutCalls::put(request, blocks, limits);
+  PutOutcome outcome = std::move(*at_once);
   const auto left = std::ranges::find(outcome.statuses, Status::kOutOfSpace);
   if (left == outcome.statuses.end() || !limits.waits) return outcome;
-  // A Put message never waits for room, so the blocks that found none are put again in steps.
+  // Such a put never waits for room, so the blocks that found none are put again in steps.
   const auto first = static_cast<size_t>(left - outcome.statuses.begin());
   const PutOutcome rest = PutCalls::put(slice(request, first, blocks.size()),
                                         slice(blocks, first, blocks.size()), limits);
@@ -189,8 +192,8 @@ PutOutcome NodeClient::put_inline(const PutRequest& request, const Memories& blo
                          failed == Status::kUnavailable ? session_->last_error() : "");
 }
 
-std::shared_ptr<GrantBatch> NodeClient::reserve(const PutRequest& request,
-                                                const CallLimits& limits) {
+std::pair<std::shared_ptr<RemoteGrants>, wire::Reserve> NodeClient::begin_put(
+    const PutRequest& request) const {
   auto grants = std::make_shared<RemoteGrants>();
   grants->id = random_id();
   grants->version = request.version;
@@ -206,6 +209,12 @@ std::shared_ptr<GrantBatch> NodeClient::reserve(const PutRequest& request,
   grants->statuses.assign(grants->items.size(), Status::kOutOfSpace);
   wire::Reserve message = reserve_message(request, *session_);
   message.attempt = grants->id;
+  return {std::move(grants), std::move(message)};
+}
+
+std::shared_ptr<GrantBatch> NodeClient::reserve(const PutRequest& request,
+                                                const CallLimits& limits) {
+  const auto [grants, message] = begin_put(request);
   wire::Granted granted;
   const Io io = session_->ask(message, &granted, reply_wait(limits), false, &grants->incarnation);
   take_granted(*grants, io, std::move(granted));

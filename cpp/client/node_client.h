@@ -45,6 +45,11 @@ class DataPath {
   }
   virtual PutOutcome put(const PutRequest& request, const Memories& blocks,
                          const CallLimits& limits);
+  // Puts without waiting for the grant or for room, or returns nothing if that does not pay here.
+  virtual std::optional<PutOutcome> put_unasked(const PutRequest&, const Memories&,
+                                                const CallLimits&) {
+    return std::nullopt;
+  }
   virtual PutOutcome write_and_commit(RemoteGrants& grants, const Memories& blocks,
                                       const CallLimits& limits);
   virtual Status write(RemoteGrants& grants, const Memories& blocks, ByteRange range,
@@ -95,10 +100,7 @@ class NodeClient final : public Transport, public std::enable_shared_from_this<N
   std::string gpu_path() override {
     return session_->gpu() == nullptr ? "" : path().gpu_path(*session_->gpu());
   }
-  std::vector<PathReport> paths() override {
-    const auto rails = session_->rails();
-    return rails == nullptr ? std::vector<PathReport>() : rails->report();
-  }
+  std::vector<PathReport> paths() override { return session_->paths(); }
 
   PutOutcome put(const PutRequest& request, const Memories& blocks,
                  const CallLimits& limits) override;
@@ -153,6 +155,10 @@ class NodeClient final : public Transport, public std::enable_shared_from_this<N
   Patience reply_wait(const CallLimits& limits) const;
   // Puts in one message if the path inlines the blocks, else by reserve → write → commit.
   PutOutcome put_chunk(const PutRequest& request, const Memories& blocks, const CallLimits& limits);
+  // Returns a put's grants as they are before the node's answer, and the message that asks for it.
+  std::pair<std::shared_ptr<RemoteGrants>, wire::Reserve> begin_put(
+      const PutRequest& request) const;
+  bool take_granted(RemoteGrants& grants, Io io, wire::Granted granted) const;
   PutOutcome commit_by(Nanos deadline, RemoteGrants& grants, size_t end, Status otherwise);
   // Ends a put whose commit of `end` items had this result.
   PutOutcome finish_put(RemoteGrants& grants, size_t end, Io io, wire::PutDone done);
@@ -174,7 +180,6 @@ class NodeClient final : public Transport, public std::enable_shared_from_this<N
   [[noreturn]] void fail(Io io) const;
   PutOutcome put_inline(const PutRequest& request, const Memories& blocks,
                         const CallLimits& limits);
-  bool take_granted(RemoteGrants& grants, Io io, wire::Granted granted) const;
   PutOutcome outcome_of(wire::PutDone done, uint64_t incarnation);
   std::shared_ptr<RemoteLeases> leases_of(wire::Leased answer, uint64_t incarnation);
 

@@ -88,6 +88,8 @@ void NodeSession::end() {
     stranded_.clear();
     claimants_.clear();
     control_.reset();
+    const auto window = std::move(window_);
+    lock.unlock();  // Its probes end.
   });
 }
 
@@ -176,15 +178,11 @@ NodeSession::Handshake NodeSession::handshake_at(const Address& address, const P
                                                  Io* failed, std::string* error) {
   Handshake opened;
   opened.address = address;
-  const bool by_socket = options_.path == PathKind::kTcp || options_.path == PathKind::kUcx;
+  const bool ucx = options_.path == PathKind::kUcx;
+  const bool by_socket = options_.path == PathKind::kTcp || (ucx && !options_.member);
   wire::Why why{};
   opened.control = open_control(wanted(address, !by_socket), wait, failed, error, &why);
   if (opened.control == nullptr || opened.control->welcome().master) return opened;
-  if (options_.path == PathKind::kUcx) {
-    *failed = open_window(&opened, wait, error);
-    if (*failed != Io::kDone) opened.control.reset();
-    return opened;
-  }
   opened.reason = "the node cannot tell which process this is: another container?";
   if (!by_socket && !wire::tenant_in(options_.token.get().current).empty()) {
     opened.reason = "a tenant's token gets no shared memory";
@@ -212,32 +210,16 @@ NodeSession::Handshake NodeSession::handshake_at(const Address& address, const P
     }
   }
   opened.shares_memory = opened.control->welcome().header_bytes > 0;
+  if (ucx && !opened.shares_memory) {
+    *failed = open_window(&opened, wait, error);
+    if (*failed != Io::kDone) opened.control.reset();
+  }
   if (options_.path != PathKind::kShm || opened.shares_memory) return opened;
   *failed = Io::kRefused;
   *error = options_.address.text() + ": the node's memory cannot be shared with this process (" +
            opened.reason + "); transport=\"tcp\" works";
   opened.control.reset();
   return opened;
-}
-
-// Client and node exchange their UCX addresses.
-Io NodeSession::open_window(Handshake* opened, const Patience& wait, std::string* error) {
-  auto fabric = Fabric::open(error);
-  wire::Reached node;
-  Io failed = Io::kRefused;
-  if (fabric != nullptr) {
-    failed = opened->control->ask(Window::greeting(*fabric), &node, wait);
-    if (failed != Io::kDone) *error = "no answer to how it is reached over UCX";
-    if (failed == Io::kRefused) *error = opened->control->refusal();
-  }
-  if (failed == Io::kDone)
-    opened->window = Window::open(std::move(fabric), std::move(node), wait, &failed, error);
-  if (opened->window == nullptr) {
-    *error = options_.address.text() + ": " + *error + "; transport=\"tcp\" works";
-    return failed;
-  }
-  opened->reason = opened->window->lanes();
-  return Io::kDone;
 }
 
 bool NodeSession::install(Handshake opened, std::string* error) {
@@ -278,7 +260,7 @@ bool NodeSession::install(Handshake opened, std::string* error) {
     incarnation_.fetch_add(1);
     version_.store(welcome.namespace_version);
     retire_mapping();
-    window_ = std::move(opened.window);
+    window_.swap(opened.window);  // The old one's probes are waited for without the lock.
     rails_ = std::move(rails);
     if (rails_ != nullptr) wake_keeper();
     stranded_.clear();
@@ -347,11 +329,12 @@ void NodeSession::retire_mapping() {
   wake_keeper();
 }
 
-Link::Wanted NodeSession::data_connection() const {
-  Link::Wanted wanted{address_, options_.token, {}};
+Link::Wanted NodeSession::data_connection(const Address& address, const Id& session,
+                                          uint64_t epoch) const {
+  Link::Wanted wanted{address, options_.token, {}};
   wanted.hello.data = true;
-  wanted.hello.session = session_;
-  wanted.only_epoch = epoch_;
+  wanted.hello.session = session;
+  wanted.only_epoch = epoch;
   return wanted;
 }
 
@@ -359,7 +342,7 @@ NodeSession::Connection NodeSession::open_connection(const Patience& wait, Io* f
                                                      wire::Why* why, std::optional<size_t> rail) {
   if (!ensure_session(wait, failed)) return {};
   std::unique_lock lock(mutex_);
-  Link::Wanted next = data_connection();
+  Link::Wanted next = data_connection(address_, session_, epoch_);
   Connection connection{nullptr, incarnation_.load(), rails_};
   lock.unlock();
   std::string error;
@@ -484,6 +467,7 @@ void NodeSession::use_gpu(const Device& device) {
   if (!gpu_.compare_exchange_strong(none, &device)) return;
   if (const auto mapped = mapping(incarnation())) mapped->pin_for(device);
   if (const auto several = rails()) several->set_gpu(device.bus_id());
+  if (const auto rdma = window(incarnation())) rdma->rails().set_gpu(device.bus_id());
   wake_keeper();
 }
 
@@ -661,6 +645,7 @@ Keeper::State NodeSession::upkeep() {
   const bool connected = answers && ensure_session(default_wait(), &failed);
   if (!answers) return Keeper::State::kSilent;
   if (connected) leave_failed_rails();
+  if (connected) tend_window();
   if (connected && pay_debts(default_wait()) && populate() && !silent())
     return Keeper::State::kIdle;
   return silent() ? Keeper::State::kSilent : Keeper::State::kPending;

@@ -52,9 +52,11 @@ struct ClientOptions {
   unsigned replicas = 1;                  // in a cluster: how many nodes each put goes to
   Placement placement = Placement::kAge;  // in a cluster
   uint64_t reader = 0;              // in a cluster: the host_id() by which nodes count hot blocks
+  bool member = false;              // The node is one of a cluster's.
   bool on_this_host = false;        // in a cluster: the node is, so TCP deserves a warning
   std::vector<Address> paths{};     // in a cluster: the node's addresses, if it has several
   std::vector<std::string> nics{};  // of this host, to be preferred
+  Fabrics fabrics{};                // of PathKind::kUcx; connect() opens them
 };
 
 class NodeSession {
@@ -105,6 +107,7 @@ class NodeSession {
   std::shared_ptr<Mapping> mapping(uint64_t incarnation) const;
   std::shared_ptr<Window> window(uint64_t incarnation) const;
   std::shared_ptr<Rails> rails() const;  // It is null unless the node has several paths.
+  std::vector<PathReport> paths() const;
   void wake_keeper() { keeper_->wake(this); }
   // This mapping and those of later incarnations are pinned for the GPU.
   void use_gpu(const Device& device);
@@ -143,10 +146,9 @@ class NodeSession {
   Handshake handshake(const Patience& wait, Io* failed, std::string* error);
   Handshake handshake_at(const Address& address, const Patience& wait, Io* failed,
                          std::string* error);
-  Io open_window(Handshake* opened, const Patience& wait, std::string* error);
   bool install(Handshake opened, std::string* error);
   bool ensure_session(const Patience& wait, Io* failed);
-  Link::Wanted data_connection() const;  // REQUIRES: mutex_
+  Link::Wanted data_connection(const Address& address, const Id& session, uint64_t epoch) const;
   Connection open_connection(const Patience& wait, Io* failed, wire::Why* why,
                              std::optional<size_t> rail);
   Connection take_idle(bool check, std::optional<size_t> rail);  // REQUIRES: mutex_
@@ -163,6 +165,9 @@ class NodeSession {
   bool populate();
   // In node_session_rails.cc.
   static Nanos stall_within(const Patience& wait);
+  Home home() const;
+  Io open_window(Handshake* opened, const Patience& wait, std::string* error) const;
+  void tend_window();
   std::shared_ptr<Rails> rails_of(Handshake& opened) const;
   std::vector<Address> known_paths() const;
   static std::unique_ptr<Link> open_on(Rails& rails, size_t rail, Link::Wanted wanted,
@@ -284,6 +289,11 @@ class Exchange {
     return !repeatable;
   }
   void moved(Flow flow, uint64_t bytes);  // It counts the payload, and takes the rail's rate.
+
+  // The node may have sent the last reply out of its slots, and then waits for this.
+  void confirm() {
+    if (ok()) connection_.link->ping();
+  }
 
   uint64_t payload_bytes() const { return connection_.link->payload_bytes(); }
   uint64_t incarnation() const { return incarnation_; }

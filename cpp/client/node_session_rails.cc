@@ -23,13 +23,23 @@ std::shared_ptr<Rails> NodeSession::rails() const {
   return rails_;
 }
 
+std::vector<PathReport> NodeSession::paths() const {
+  std::vector<PathReport> all;
+  if (const auto rdma = window(incarnation())) all = rdma->rails().report();
+  if (const auto tcp = rails()) std::ranges::move(tcp->report(), std::back_inserter(all));
+  return all;
+}
+
+Home NodeSession::home() const {
+  const Device* const device = gpu();
+  return {options_.nics, device == nullptr ? "" : device->bus_id(), ""};
+}
+
 std::shared_ptr<Rails> NodeSession::rails_of(Handshake& opened) const {
   const wire::Welcome& welcome = opened.control->welcome();
-  if (welcome.paths.size() < 2 || opened.address.local() || opened.window != nullptr) return {};
-  const Device* const device = gpu();
-  auto rails = std::make_shared<Rails>(
-      options_.address.text(), welcome.paths, opened.address, opened.control->peer(),
-      Home{options_.nics, device == nullptr ? "" : device->bus_id(), ""});
+  if (welcome.paths.size() < 2 || opened.address.local()) return {};
+  auto rails = std::make_shared<Rails>(options_.address.text(), welcome.paths, opened.address,
+                                       opened.control->peer(), home());
   opened.control->take_rail(rails->first(), rails->number(rails->first()));
   rails->works(rails->first(), opened.control->own_nic());
   return rails;
@@ -64,7 +74,7 @@ void NodeSession::probe_rails() {
   if (rails == nullptr || control_ == nullptr || !control_->idle_and_alive()) return;
   const size_t of_control = control_->rail();
   const bool stalled = control_->idle_and_stalled(kControlStall);
-  const Link::Wanted wanted = data_connection();
+  const Link::Wanted wanted = data_connection(address_, session_, epoch_);
   const uint64_t incarnation = incarnation_.load();
   lock.unlock();
   if (stalled && rails->up(of_control)) rails->fail(of_control, "it has stalled");
@@ -104,8 +114,8 @@ void NodeSession::leave_failed_rails() {
   for (const auto& link : stranded) {  // Those that are left end by TCP's keepalive.
     if (ask(link->severing(), &severed, default_wait(), true) != Io::kDone) return;
   }
-  for (const uint8_t number : rails->take_unreported())
-    Exchange(*this, default_wait()).send(wire::Ping{number, true});
+  for (const size_t rail : rails->take_unreported())
+    Exchange(*this, default_wait()).send(wire::Ping{rails->number(rail), true});
 }
 
 // The node ends a session with its control connection, so that must leave a failed rail. A
@@ -133,6 +143,36 @@ void NodeSession::move_control() {
   if (moved) claimants_.clear();
   if (control_ != nullptr) (moved ? control_ : claimants_.emplace_back()) = std::move(link);
   given_.notify_all();
+}
+
+// ---- RDMA --------------------------------------------------------------------------------------
+
+// Only connect() waits for a rail. After any other handshake, blocks go over TCP until one is up.
+Io NodeSession::open_window(Handshake* opened, const Patience& wait, std::string* error) const {
+  Io io = Io::kDone;
+  opened->window = Window::open(
+      *opened->control, {options_.address.text(), options_.fabrics, home(), options_.timeout}, wait,
+      &io, error);
+  if (opened->window != nullptr) {
+    const wire::Welcome& welcome = opened->control->welcome();
+    opened->window->probe(data_connection(opened->address, welcome.session, welcome.epoch));
+    if (options_.wait && !handshake_done())
+      io = opened->window->wait_for_rail(default_wait(), error);
+  }
+  if (io != Io::kDone)
+    *error = options_.address.text() + ": " + *error + "; transport=\"tcp\" works";
+  return io;
+}
+
+void NodeSession::tend_window() {
+  std::unique_lock lock(mutex_);
+  const std::shared_ptr<Window> window = window_;
+  if (window == nullptr) return;
+  const Address& address = rails_ == nullptr ? address_ : rails_->address(rails_->pick({}));
+  const Link::Wanted wanted = data_connection(address, session_, epoch_);
+  lock.unlock();
+  window->probe(wanted);
+  for (const wire::Ping& ping : window->take_news()) Exchange(*this, default_wait()).send(ping);
 }
 
 // ---- an exchange that goes on over another rail ------------------------------------------------

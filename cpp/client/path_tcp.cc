@@ -1,7 +1,7 @@
 // The TCP path: bytes go through sockets, straight between the node's slots and the caller's memory.
 //
 // put: a large put goes in chunks. A chunk is reserve → the granted blocks, with the commit right
-//   behind them.
+//   behind them. In a cluster a small chunk's blocks do not wait for the grant.
 // get: one request and its reply. A large batch is spread over several connections, and over
 //   the node's rails if it has several.
 #include <algorithm>
@@ -21,6 +21,8 @@ constexpr uint64_t kConnectionBytesMin = uint64_t{4} << 20;  // Less is not wort
 constexpr uint64_t kRailBytesMin = uint64_t{512} << 10;      // the same for another rail
 constexpr uint64_t kPutChunkBytesMin = uint64_t{2} << 20;
 constexpr uint64_t kPutChunkBytesMax = uint64_t{64} << 20;
+constexpr uint64_t kConfirmedBytesMin = uint64_t{2} << 20;  // Less is not worth one more message.
+constexpr size_t kUnaskedBlocksMax = 512;                   // Their grant fits the socket's buffer.
 // Requests that are sent ahead must fit the socket's buffer, or both sides would block in sending.
 constexpr uint64_t kPipelineBytes = 4096;
 
@@ -140,14 +142,16 @@ uint64_t bytes_of(const GrantBatch& grants, std::span<const uint32_t> items, Byt
 
 // Sends a Write and its payload and notes the checksums; it does not wait for the reply.
 bool send_blocks(Exchange& exchange, GrantBatch& grants, std::span<const uint32_t> items,
-                 const Memories& blocks, ByteRange range, const CallLimits& limits) {
+                 const Memories& blocks, ByteRange range, const CallLimits& limits,
+                 bool unasked = false) {
   std::vector<Payload::Block> sent;
   sent.reserve(items.size());
   for (const uint32_t item : items)
     sent.push_back(
         {&blocks[item], range.first, range.end(grants.items[item].length), grants.part_bytes});
-  exchange.send(wire::Write{grants.id, {items.begin(), items.end()}, range.first, range.bytes},
-                bytes_of(grants, items, range));
+  exchange.send(
+      wire::Write{grants.id, {items.begin(), items.end()}, range.first, range.bytes, unasked},
+      bytes_of(grants, items, range));
   for (Payload payload(Flow::kOut, std::move(sent)); exchange.ok() && !payload.finished();) {
     limits.yield_to_loads();
     const std::span<iovec> pieces = payload.next();
@@ -240,6 +244,34 @@ class TcpPath final : public DataPath {
                          });
   }
 
+  // A cluster's client has heard from the master that these blocks are new, so it seldom sends them
+  // in vain. The grant arrives while they leave, and nothing is committed without it.
+  std::optional<PutOutcome> put_unasked(const PutRequest& request, const Memories& blocks,
+                                        const CallLimits& limits) override {
+    const uint64_t bytes = total_bytes(blocks);
+    if (!session_.options().member || session_.wire_version() < 3 ||
+        bytes > wire::kUnaskedBytesMax || blocks.size() > kUnaskedBlocksMax ||
+        limits.deadline == kNever || limits.must_yield() || session_.rails() != nullptr)
+      return std::nullopt;
+    const auto [grants, reserve] = client_.begin_put(request);
+    std::vector<uint32_t> items(blocks.size());
+    std::iota(items.begin(), items.end(), 0);
+    wire::Granted granted;
+    Exchange exchange(session_, client_.copy_wait(limits));
+    grants->incarnation = exchange.incarnation();
+    exchange.send(reserve);
+    send_blocks(exchange, *grants, items, blocks, {}, limits, true);
+    exchange.receive(&granted);
+    if (!client_.take_granted(*grants, exchange.io(), std::move(granted))) {
+      exchange.fail();
+      exchange.finish();
+      return client_.finish_put(*grants, 0, Io::kDone, {});
+    }
+    wire::PutDone done;
+    commit_behind(exchange, *grants, bytes, &done);
+    return end_put(exchange, *grants, true, std::move(done), limits);
+  }
+
   // On a single connection the commit follows the bytes without waiting for their reply.
   PutOutcome write_and_commit(RemoteGrants& grants, const Memories& blocks,
                               const CallLimits& limits) override {
@@ -248,7 +280,6 @@ class TcpPath final : public DataPath {
     if (items.empty() || early_end(limits) != Status::kOk ||
         spread_of(Flow::kOut, bytes, items.size()).workers > 1)
       return DataPath::write_and_commit(grants, blocks, limits);
-    wire::Written written;
     wire::PutDone done;
     Exchange exchange(session_, client_.copy_wait(limits));
     const Nanos deadline = exchange.wait.deadline;
@@ -256,20 +287,9 @@ class TcpPath final : public DataPath {
     do {
       exchange.wait.deadline = deadline;
       committing = send_blocks(exchange, grants, items, blocks, {}, limits);
-      if (committing) exchange.send(commit_message(grants, blocks.size(), Status::kCancelled));
-      exchange.wait.deadline += CallLimits::kLate;
-      exchange.receive(&written);
-      exchange.moved(Flow::kOut, bytes);
-      exchange.receive(&done);
+      commit_behind(exchange, grants, bytes, &done);
     } while (exchange.fail_over() && !(committing && exchange.was_served(&done, false)));
-    const Io io = exchange.finish();
-    if (io == Io::kTimedOut && committing) {  // An abort that overtakes the commit settles it.
-      const Patience brief{monotonic_now() + CallLimits::kLate, limits.cancelled};
-      wire::Commit abort;
-      abort.attempt = grants.id;
-      committing = session_.ask(abort, &done, brief, false) != Io::kDone || !done.known;
-    }
-    return client_.finish_put(grants, committing ? blocks.size() : 0, io, std::move(done));
+    return end_put(exchange, grants, committing, std::move(done), limits);
   }
 
   Status write(RemoteGrants& grants, const Memories& blocks, ByteRange range,
@@ -348,6 +368,29 @@ class TcpPath final : public DataPath {
   }
 
  private:
+  // Sends the commit behind a Write of so many bytes, and reads both replies.
+  static void commit_behind(Exchange& exchange, const RemoteGrants& grants, uint64_t bytes,
+                            wire::PutDone* done) {
+    wire::Written written;
+    exchange.send(commit_message(grants, grants.items.size(), Status::kCancelled));
+    exchange.wait.deadline += CallLimits::kLate;
+    exchange.receive(&written);
+    exchange.moved(Flow::kOut, bytes);
+    exchange.receive(done);
+  }
+
+  PutOutcome end_put(Exchange& exchange, RemoteGrants& grants, bool committing, wire::PutDone done,
+                     const CallLimits& limits) {
+    const Io io = exchange.finish();
+    if (io == Io::kTimedOut && committing) {  // An abort that overtakes the commit settles it.
+      const Patience brief{monotonic_now() + CallLimits::kLate, limits.cancelled};
+      wire::Commit abort;
+      abort.attempt = grants.id;
+      committing = session_.ask(abort, &done, brief, false) != Io::kDone || !done.known;
+    }
+    return client_.finish_put(grants, committing ? grants.items.size() : 0, io, std::move(done));
+  }
+
   // Returns zero unless all leased blocks have one length.
   static uint64_t common_length(const RemoteLeases& leases) {
     uint64_t length = 0;
@@ -435,6 +478,8 @@ class TcpPath final : public DataPath {
       Patience wait = copy_wait;  // The reply's time starts here: the share may have had to wait.
       wait.deadline = std::min(wait.deadline, client_.reply_wait(limits).deadline);
       Exchange exchange(session_, wait, true, rail);
+      const bool confirms =
+          ranges == 1 && std::reduce(&room[first], &room[first] + count) >= kConfirmedBytesMin;
       const uint64_t ahead = 1 + kPipelineBytes / (64 + count * sizeof(uint64_t));
       do {
         for (size_t i = 0; i < part.bytes.size(); ++i) {  // It may be gone at the next try.
@@ -442,10 +487,14 @@ class TcpPath final : public DataPath {
         }
         part = GetOutcome::all(count, Status::kOk);
         for (uint64_t k = 0, sent = 0; k < ranges; ++k) {
-          for (; sent < std::min(ranges, k + ahead); ++sent)
-            exchange.send(request(first, slice(room, first, first + count), range.nth(sent)));
+          for (; sent < std::min(ranges, k + ahead); ++sent) {
+            auto message = request(first, slice(room, first, first + count), range.nth(sent));
+            message.confirms = confirms;
+            exchange.send(message);
+          }
           receive_blocks(exchange, own, range.nth(k), k * range.bytes, copy_wait, &part);
         }
+        if (confirms && session_.wire_version() >= 3) exchange.confirm();
       } while (exchange.fail_over());
       exchange.moved(Flow::kIn, std::reduce(part.bytes.begin(), part.bytes.end()));
       exchange.finish();

@@ -8,8 +8,10 @@
 // GPU the buffer is pinned, and the GPU copies while the CPU only checks. With GPUDirect the buffer is
 // on the GPU: the client never sees those bytes, so the node takes and checks the checksums, and only
 // the NICs' own guard the transit.
+// Rounds are dealt to the window's rails. One whose rail fails goes again on another, and then over TCP.
 #include <algorithm>
 #include <atomic>
+#include <numeric>
 #include <optional>
 
 #include "client/node_client.h"
@@ -19,6 +21,8 @@
 
 namespace kvstore {
 namespace {
+
+constexpr uint64_t kRoundBytesMin = uint64_t{512} << 10;  // Less is not worth another rail.
 
 // What passes through the staging buffer at once: the range of items [first, end), or some whole
 // parts of one item that is longer than the buffer.
@@ -31,11 +35,14 @@ struct Round {
 
 // `sizes` has the size of each item's range, or zero for an item that does not move.
 template <class PartBytes>
-std::vector<Round> plan_rounds(const std::vector<uint64_t>& sizes, ByteRange range,
+std::vector<Round> plan_rounds(const std::vector<uint64_t>& sizes, ByteRange range, size_t rails,
                                PartBytes&& part_bytes_of) {
+  const uint64_t share = std::reduce(sizes.begin(), sizes.end()) / (2 * std::max<size_t>(rails, 1));
+  const uint64_t round_bytes =
+      rails < 2 ? kPassageBytes : std::clamp(share, kRoundBytesMin, kPassageBytes);
   std::vector<Round> rounds;
   for (size_t first = 0, end = 0; first < sizes.size(); first = end) {
-    end = chunk_end(sizes, first, kPassageBytes);
+    end = chunk_end(sizes, first, round_bytes);
     uint64_t bytes = 0;
     for (size_t i = first; i < end; ++i) bytes += sizes[i];
     if (bytes > 0 && bytes <= kPassageBytes) rounds.push_back({first, end, range, 0, bytes});
@@ -85,13 +92,54 @@ void take_checksums(std::span<const uint32_t> checksums, ByteRange range, uint64
   }
 }
 
+// How the rounds of one call travel. After two rails have failed, the rest of its time goes to TCP.
+// Threads: any.
+class Routing {
+ public:
+  Routing(NodeSession& session, Window& to, Flow flow)
+      : window(to), session_(session), flow_(flow) {}
+
+  // Calls move(rail, patience, &on_gpu) until it has not failed by its rail; TCP has no rail.
+  template <class Move>
+  Io run(uint64_t bytes, const Patience& wait, Move&& move) {
+    while (const auto rail =
+               failures_.load() < 2 ? window.rails().deal(flow_, bytes) : std::nullopt) {
+      const Nanos began = monotonic_now();
+      bool on_gpu = false;
+      const Io io = move(rail, Window::one_try(wait), &on_gpu);
+      if (io == Io::kDone) window.rails().moved(*rail, flow_, bytes, monotonic_now() - began);
+      if (io != Io::kLost && io != Io::kTimedOut) return io;
+      if (const Io over = patience_over(wait); over != Io::kDone) return over;
+      if (on_gpu) {
+        window.lose_gpus();
+      } else if (window.rails().up(*rail)) {
+        window.rails().fail(*rail,
+                            io == Io::kLost ? "its connection has failed" : "it has stalled");
+        failures_.fetch_add(1);
+        session_.wake_keeper();
+      }
+    }
+    bool on_gpu = false;
+    return move(std::nullopt, wait, &on_gpu);
+  }
+
+  Window& window;
+
+ private:
+  NodeSession& session_;
+  const Flow flow_;
+  std::atomic<unsigned> failures_{0};
+};
+
 class UcxPath final : public DataPath {
  public:
   using DataPath::DataPath;
   const char* name() const override { return "ucx"; }
   std::string reason() const override {
     const auto window = session_.window(session_.incarnation());
-    return session_.reason() + (window == nullptr ? "" : window->gpus());
+    if (window == nullptr) return session_.reason();
+    const std::string lanes = window->lanes();
+    return lanes.empty() ? "no path over UCX is up, so blocks go over TCP" : lanes + window->gpus();
   }
 
   // Only the CPU picks a reader's share of the heads out of whole blocks.
@@ -113,16 +161,19 @@ class UcxPath final : public DataPath {
                const CallLimits& limits) override {
     const auto window = session_.window(grants.incarnation);
     if (window == nullptr) return Status::kUnavailable;  // The node that granted them is gone.
+    const size_t rails = window->rails().for_slices(Flow::kOut).size();
+    if (rails == 0 && gpu_of(blocks) == nullptr) return tcp_->write(grants, blocks, range, limits);
+    Routing routing(session_, *window, Flow::kOut);
     std::vector<uint64_t> sizes(blocks.size());
     for (size_t i = 0; i < sizes.size(); ++i)
       sizes[i] = grants.statuses[i] == Status::kOk ? range.size(grants.items[i].length) : 0;
     CallLimits own = limits;  // Loads need the copy threads too, so a save must not pause on them.
     own.yield_until = 0;
     std::atomic<Status> failed{Status::kOk};
-    overlap(plan_rounds(sizes, range, [&](size_t) { return grants.part_bytes; }), blocks, limits,
-            [&](std::span<const Round> rounds) {
+    overlap(plan_rounds(sizes, range, rails, [&](size_t) { return grants.part_bytes; }), blocks,
+            limits, [&](std::span<const Round> rounds) {
               for (size_t i = 0; i < rounds.size() && failed.load() == Status::kOk; ++i) {
-                const Status status = write_round(*window, grants, rounds[i], blocks, own);
+                const Status status = write_round(routing, grants, rounds[i], blocks, own);
                 if (status != Status::kOk) failed.store(status);
               }
             });
@@ -136,30 +187,36 @@ class UcxPath final : public DataPath {
     if (outcome.too_small) return outcome;
     const auto items = std::span(leases.items).subspan(first, blocks.size());
     const auto window = leases.ended ? nullptr : session_.window(leases.incarnation);
+    const size_t rails = window == nullptr ? 0 : window->rails().for_slices(Flow::kIn).size();
+    if (window != nullptr && rails == 0 && gpu_of(blocks) == nullptr)
+      return tcp_->read(leases, first, blocks, range, limits);
     for (size_t i = 0; i < items.size(); ++i) {
       if (!items[i]) continue;
       outcome.statuses[i] = window == nullptr ? Status::kUnavailable : Status::kOk;
       if (window != nullptr) outcome.bytes[i] = range.size(items[i]->length);
     }
+    outcome.revoked = window == nullptr && !blocks.empty();
+    if (window == nullptr) return outcome;
+    Routing routing(session_, *window, Flow::kIn);
     std::atomic<Io> failed{Io::kDone};  // After one round has failed, the others are not tried.
-    std::atomic<bool> revoked{window == nullptr && !blocks.empty()};
-    overlap(plan_rounds(outcome.bytes, range, [&](size_t i) { return items[i]->part_bytes; }),
-            blocks, limits, [&](std::span<const Round> rounds) {
-              bool unseen = false;
-              for (const Round& round : rounds) {
-                if (round.offset == 0 || outcome.statuses[round.first] == Status::kOk)
-                  unseen |= read_round(*window, items, round, blocks, limits, &failed, &outcome);
-              }
-              if (!verify_at_node(leases, first, rounds[0], unseen, blocks, limits, &outcome))
-                revoked.store(true);
-            });
+    std::atomic<bool> revoked{false};
+    overlap(
+        plan_rounds(outcome.bytes, range, rails, [&](size_t i) { return items[i]->part_bytes; }),
+        blocks, limits, [&](std::span<const Round> rounds) {
+          bool unseen = false;
+          for (const Round& round : rounds) {
+            if (round.offset == 0 || outcome.statuses[round.first] == Status::kOk)
+              unseen |=
+                  read_round(routing, leases, first, round, blocks, limits, &failed, &outcome);
+          }
+          if (!verify_at_node(leases, first, rounds[0], unseen, blocks, limits, &outcome))
+            revoked.store(true);
+        });
     outcome.revoked = revoked.load();
     return outcome;
   }
 
  private:
-  using Items = std::span<const std::optional<Found>>;
-
   // Calls `work` on the copy threads with each run of rounds that has the same items. A save
   // pauses for loads between them, and leaves the threads free meanwhile.
   void overlap(const std::vector<Round>& rounds, const Memories& blocks, const CallLimits& limits,
@@ -181,10 +238,29 @@ class UcxPath final : public DataPath {
     }
   }
 
-  Status write_round(Window& window, GrantBatch& grants, const Round& round, const Memories& blocks,
-                     const CallLimits& limits) {
-    const auto buffer = buffers_.take(window, round.bytes, gpu_of(blocks), session_.default_wait());
-    if (!buffer) return Status::kUnavailable;
+  Status write_round(Routing& routing, GrantBatch& grants, const Round& round,
+                     const Memories& blocks, const CallLimits& limits) {
+    Status status = Status::kOk;
+    const Io io = routing.run(
+        round.bytes, client_.copy_wait(limits), [&](auto rail, const Patience& wait, bool* on_gpu) {
+          const auto buffer =
+              buffers_.take(routing.window, rail, round.bytes, gpu_of(blocks), wait);
+          *on_gpu = buffer.slots.on_gpu;
+          Io moved = Io::kRefused;
+          status = buffer ? write_from(buffer, routing.window, rail, wait, grants, round, blocks,
+                                       limits, &moved)
+                          : Status::kUnavailable;
+          return moved;
+        });
+    return status != Status::kOk ? status : status_of(io);
+  }
+
+  // `moved` is set if the node has answered, and says how its read has ended. The node has ended a
+  // read that failed, so the round may go again.
+  Status write_from(const UcxBuffers::Buffer& buffer, Window& window, std::optional<size_t> rail,
+                    const Patience& one_try, GrantBatch& grants, const Round& round,
+                    const Memories& blocks, const CallLimits& limits, Io* moved) {
+    const Nanos try_ns = one_try.deadline - monotonic_now();  // It counts from the end of the copy.
     wire::Fetch message;
     message.attempt = grants.id;
     message.first = round.range.first;
@@ -203,60 +279,89 @@ class UcxPath final : public DataPath {
       at += size;
     }
     const Memories sources = slice(blocks, round.first, round.end);
-    Status status = gpu_of(blocks) != nullptr
-                        ? write_from_gpu(buffer.slots, client_.copier(), grants.part_bytes, staged,
-                                         sources, round.range, limits, round.offset)
-                        : write_blocks(buffer.slots.memory, client_.copier(), grants.part_bytes,
-                                       staged, sources, round.range, limits, round.offset);
-    // Without a reply the node may still read the buffer when another put has it. That is harmless,
-    // because these items are then never committed.
+    const Status copied =
+        gpu_of(blocks) != nullptr
+            ? write_from_gpu(buffer.slots, client_.copier(), grants.part_bytes, staged, sources,
+                             round.range, limits, round.offset)
+            : write_blocks(buffer.slots.memory, client_.copier(), grants.part_bytes, staged,
+                           sources, round.range, limits, round.offset);
+    if (copied != Status::kOk) return copied;
+    const Patience wait = client_.copy_wait(limits);
     wire::Fetched fetched;
-    fetched.status = Status::kOk;  // It changes only if the node replies.
-    if (status == Status::kOk) status = let_node_read(message, &fetched, limits);
-    if (buffer.slots.on_gpu) {
-      if (fetched.status != Status::kOk && !limits.passed()) window.lose_gpus();
-      take_checksums(fetched.checksums, round.range, grants.part_bytes, &staged);
+    Io io = Io::kDone;
+    if (rail) {
+      window.address(*rail, &message);
+      message.wait_ns = std::min(try_ns, wait.deadline - monotonic_now());
+      // Without a reply the node may still read the buffer when another put has it. That is
+      // harmless, because these items are then never committed.
+      io = session_.ask(message, &fetched, wait, false);
+    } else {
+      io = send_round(message, {buffer.slots.memory, round.bytes}, wait);
     }
-    for (size_t i = round.first; status == Status::kOk && i < round.end; ++i)
+    if (io != Io::kDone) return status_of(io);
+    *moved = fetched.status == Status::kOk ? Io::kDone : Io::kLost;
+    if (*moved != Io::kDone) return Status::kOk;
+    if (buffer.slots.on_gpu)
+      take_checksums(fetched.checksums, round.range, grants.part_bytes, &staged);
+    for (size_t i = round.first; i < round.end; ++i)
       grants.items[i].parts = std::move(staged.items[i - round.first].parts);
-    return status;
+    return Status::kOk;
   }
 
-  Status let_node_read(wire::Fetch& message, wire::Fetched* fetched, const CallLimits& limits) {
-    const Patience wait = client_.copy_wait(limits);
-    message.wait_ns = wait.deadline - monotonic_now();
-    const Io io = session_.ask(message, fetched, wait, false);
-    if (io != Io::kDone) return status_of(io);
-    // The node gives up at the same deadline, and its answer may overtake our own timeout.
-    const bool late = fetched->status == Status::kUnavailable && monotonic_now() >= wait.deadline;
-    return late ? Status::kTimedOut : fetched->status;
+  Io send_round(const wire::Write& message, std::span<const uint8_t> bytes, const Patience& wait) {
+    wire::Written written;
+    Exchange exchange(session_, wait);
+    if (exchange.call(message, &written, true, bytes) && written.status != Status::kOk)
+      exchange.fail();
+    exchange.moved(Flow::kOut, bytes.size());
+    return exchange.finish();
+  }
+
+  // The node sends what a read would bring. Anything else means that the lease has ended.
+  Io receive_round(const wire::Read& message, std::span<uint8_t> bytes, const Patience& wait) {
+    wire::Blocks answer;
+    Exchange exchange(session_, wait);
+    do {
+      iovec piece{bytes.data(), bytes.size()};
+      exchange.send(message);
+      if (exchange.receive(&answer) && exchange.payload_bytes() != bytes.size()) exchange.fail();
+      exchange.receive_payload({&piece, 1});
+    } while (exchange.fail_over());
+    exchange.moved(Flow::kIn, bytes.size());
+    return exchange.finish();
   }
 
   // Returns whether the bytes went to the GPU without the client's check.
-  bool read_round(Window& window, Items items, const Round& round, const Memories& blocks,
-                  const CallLimits& limits, std::atomic<Io>* failed, GetOutcome* outcome) {
+  bool read_round(Routing& routing, const RemoteLeases& leases, size_t first, const Round& round,
+                  const Memories& blocks, const CallLimits& limits, std::atomic<Io>* failed,
+                  GetOutcome* outcome) {
     GpuCall* const gpu = gpu_of(blocks);
-    Io io = failed->load();
-    const auto buffer = io != Io::kDone
-                            ? UcxBuffers::Buffer{}
-                            : buffers_.take(window, round.bytes, gpu, session_.default_wait());
+    UcxBuffers::Buffer buffer;
     LeaseBatch staged;  // It has the same items, with slots in the buffer.
-    staged.items.assign(&items[round.first], &items[round.first] + (round.end - round.first));
-    std::vector<Window::Piece> pieces;
-    uint64_t at = 0;
-    for (auto& item : staged.items) {
-      if (!item || !buffer) continue;
-      const uint64_t size = add_reads(*item, round.range, buffer.slots.memory + at, &pieces);
-      item->extents = staged_extents(at, round.range, size);
-      at += size;
-    }
-    if (io == Io::kDone) io = buffer ? window.read(pieces, client_.copy_wait(limits)) : Io::kLost;
+    const auto move = [&](std::optional<size_t> rail, const Patience& wait, bool* on_gpu) {
+      buffer = {};
+      buffer = buffers_.take(routing.window, rail, round.bytes, gpu, wait);
+      if (!buffer) return Io::kRefused;
+      *on_gpu = buffer.slots.on_gpu;
+      staged.items = slice(leases.items, first + round.first, first + round.end);
+      std::vector<Window::Piece> pieces;
+      uint64_t at = 0;
+      for (auto& item : staged.items) {
+        if (!item) continue;
+        const uint64_t size = add_reads(*item, round.range, buffer.slots.memory + at, &pieces);
+        item->extents = staged_extents(at, round.range, size);
+        at += size;
+      }
+      if (rail) return routing.window.read(*rail, pieces, wait);
+      return receive_round(
+          {leases.id, static_cast<uint32_t>(first + round.first),
+           std::vector(staged.items.size(), round.bytes), round.range.first, round.range.bytes},
+          {buffer.slots.memory, round.bytes}, wait);
+    };
+    Io io = failed->load();
+    if (io == Io::kDone) io = routing.run(round.bytes, client_.copy_wait(limits), move);
     if (io != Io::kDone) failed->store(io);
-    if (buffer.slots.on_gpu) {
-      std::string error;
-      if (status_of(io) == Status::kUnavailable) window.lose_gpus();
-      if (!gpu->device().see_card(&error)) gpu->fail(error);
-    }
+    if (std::string error; buffer.slots.on_gpu && !gpu->device().see_card(&error)) gpu->fail(error);
     const Memories targets = slice(blocks, round.first, round.end);
     GetOutcome some = GetOutcome::all(targets.size(), status_of(io));
     if (io == Io::kDone) {
@@ -266,7 +371,7 @@ class UcxPath final : public DataPath {
                                           round.range, limits, round.offset);
     }
     for (size_t i = round.first; i < round.end; ++i) {
-      if (!items[i] || some.statuses[i - round.first] == Status::kOk) continue;
+      if (!leases.items[first + i] || some.statuses[i - round.first] == Status::kOk) continue;
       outcome->fail(i, some.statuses[i - round.first]);
       if (round.offset > 0) wipe(blocks[i]);  // Earlier rounds have filled some of it.
     }
@@ -299,6 +404,7 @@ class UcxPath final : public DataPath {
   }
 
   UcxBuffers buffers_;
+  const std::unique_ptr<DataPath> tcp_ = make_tcp_path(client_);
 };
 
 }  // namespace

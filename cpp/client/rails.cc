@@ -37,6 +37,12 @@ Rails::Rails(std::string node, std::span<const std::string> advertised, const Ad
   if (first_ == rails_.size()) rails_.push_back({dialled});
 }
 
+Rails::Rails(std::string node, const std::vector<std::string>& nics, Home home)
+    : node_(std::move(node)), rdma_(true), home_(std::move(home)) {
+  for (const std::string& nic : nics)
+    rails_.push_back({{}, wire::kNoPath, wire::nic_path(nic), nic, home_.nearness(nic)});
+}
+
 void Rails::set_gpu(std::string gpu) {
   const std::lock_guard lock(mutex_);
   home_.gpu = std::move(gpu);
@@ -96,6 +102,25 @@ size_t Rails::pick(std::optional<size_t> wanted) const {
   return best;
 }
 
+// A rail without a rate counts as the fastest, so that it gets one.
+std::optional<size_t> Rails::deal(Flow flow, uint64_t bytes) {
+  const std::lock_guard lock(mutex_);
+  const std::vector<size_t> near = nearest();
+  if (near.empty()) return std::nullopt;
+  double fastest = 0;
+  for (const size_t at : near) fastest = std::max(fastest, fresh_rate(rails_[at], flow));
+  const auto ahead = [&](size_t at) -> double& { return rails_[at].ahead[index_of(flow)]; };
+  const auto end = [&](size_t at) {
+    const double rate = fresh_rate(rails_[at], flow);
+    return ahead(at) + static_cast<double>(bytes) * (rate == 0 ? 1 : fastest / rate);
+  };
+  const size_t best = std::ranges::min(near, {}, end);
+  ahead(best) = end(best);
+  const double least = ahead(std::ranges::min(near, {}, ahead));
+  for (const size_t at : near) ahead(at) -= least;
+  return best;
+}
+
 std::vector<size_t> Rails::for_slices(Flow flow) const {
   const std::lock_guard lock(mutex_);
   std::vector<size_t> near = nearest();
@@ -137,22 +162,26 @@ void Rails::moved(size_t rail, Flow flow, uint64_t bytes, Nanos took) {
 }
 
 // One lost packet may look like a stall. So the first probe comes at once, and only a second
-// failure is worth a warning.
-bool Rails::fail(size_t rail, const std::string& why) {
+// failure is worth a warning. An RDMA NIC repeats packets itself, and its probe takes long.
+bool Rails::fail(size_t rail, const std::string& why, bool hopeless) {
   const std::lock_guard lock(mutex_);
-  if (!other_is_up(rail)) return false;
+  if (!rdma_ && !other_is_up(rail)) return false;
   Rail& one = rails_[rail];
   const Nanos now = monotonic_now();
   if (one.up && now - one.up_since > kLongWork) one.rests = 0;
   one.failures += one.up ? 1 : 0;
   one.up = false;
   one.probe_at =
-      one.rests == 0 ? now : now + (kFirstRest << std::min(one.rests - 1, kRestDoublings));
-  if (++one.rests < 2 || std::exchange(one.warned, true)) return true;
+      one.rests == 0
+          ? now
+          : now + (kFirstRest << std::min(one.rests - 1, (hopeless ? 2 : 1) * kRestDoublings));
+  if (++one.rests < (rdma_ && !one.nic.empty() ? 1U : 2U) || std::exchange(one.warned, true))
+    return true;
   one.unreported = true;
-  add_notice("warning", shown(node_ + ": the path " + one.address.text() +
-                              (one.nic.empty() ? "" : " by " + one.nic) + " is down (" + why +
-                              "), and calls fail over to its other paths"));
+  add_notice("warning",
+             shown(node_ + ": the path " + one.name + (one.nic.empty() ? "" : " by " + one.nic) +
+                   " is down (" + why + "), and calls fail over to " +
+                   (other_is_up(rail) ? "its other paths" : "TCP")));
   return true;
 }
 
@@ -163,11 +192,16 @@ void Rails::works(size_t rail, const std::string& nic) {
   one.proven = true;
   one.unreported = false;
   one.up_since = monotonic_now();
-  one.rate = {};
+  one.rate = one.ahead = {};
   one.nic = nic;
   one.nearness = home_.nearness(nic);
   if (std::exchange(one.warned, false))
-    add_notice("info", shown(node_ + ": the path " + one.address.text() + " is up again"));
+    add_notice("info", shown(node_ + ": the path " + one.name + " is up again"));
+}
+
+void Rails::rename(size_t rail, std::string name) {
+  const std::lock_guard lock(mutex_);
+  rails_[rail].name = std::move(name);
 }
 
 std::vector<size_t> Rails::due() const {
@@ -179,13 +213,13 @@ std::vector<size_t> Rails::due() const {
   return found;
 }
 
-std::vector<uint8_t> Rails::take_unreported() {
+std::vector<size_t> Rails::take_unreported() {
   const std::lock_guard lock(mutex_);
-  std::vector<uint8_t> numbers;
-  for (Rail& rail : rails_) {
-    if (std::exchange(rail.unreported, false)) numbers.push_back(rail.number);
+  std::vector<size_t> found;
+  for (size_t at = 0; at < rails_.size(); ++at) {
+    if (std::exchange(rails_[at].unreported, false)) found.push_back(at);
   }
-  return numbers;
+  return found;
 }
 
 std::vector<PathReport> Rails::report() const {
@@ -196,9 +230,8 @@ std::vector<PathReport> Rails::report() const {
     const Rail& rail = rails_[at];
     const char* const working = std::ranges::count(near, at) > 0 ? "active" : "standby";
     const char* const resting = rail.warned ? "down" : "probing";
-    reports.push_back({shown(node_), shown(rail.address.text()), shown(rail.nic),
-                       rail.up ? working : resting, rail.nearness.name(), rail.bytes[0],
-                       rail.bytes[1], rail.failures});
+    reports.push_back({shown(node_), shown(rail.name), shown(rail.nic), rail.up ? working : resting,
+                       rail.nearness.name(), rail.bytes[0], rail.bytes[1], rail.failures});
   }
   return reports;
 }

@@ -1,9 +1,9 @@
-// The network paths to one node that advertises several addresses. The code calls such a path a
-// *rail*, since a DataPath is a kind of transport.
+// The network paths of one kind to one node: its addresses if it advertises several, or this host's
+// RDMA NICs. The code calls such a path a *rail*, since a DataPath is a kind of transport.
 //
 //   untried → (a probe in the background) → up → (it stalls) → resting → (a probe) → up
 //
-// Calls use the nearest rails that are up. The last one that is up never rests.
+// Calls use the nearest rails that are up. The last TCP rail that is up never rests.
 // Threads: any; its mutex is innermost.
 #pragma once
 
@@ -25,6 +25,8 @@ class Rails {
   // `dialled` is the address of the handshake, and `peer` what it has resolved to.
   Rails(std::string node, std::span<const std::string> advertised, const Address& dialled,
         const std::string& peer, Home home);
+  // RDMA rails, one for each of these NICs. All of them may rest, since TCP stands behind them.
+  Rails(std::string node, const std::vector<std::string>& nics, Home home);
 
   size_t size() const { return rails_.size(); }
   size_t first() const { return first_; }  // that of the handshake
@@ -37,16 +39,20 @@ class Rails {
   bool has_worked(size_t rail) const;
   bool has_other(size_t rail) const;  // that is up
   size_t pick(std::optional<size_t> wanted) const;
+  // Returns the rail for the next so many bytes, so that each carries a share by its rate.
+  std::optional<size_t> deal(Flow flow, uint64_t bytes);
   std::vector<size_t> for_slices(Flow flow) const;  // Those without a rate come first.
   double rate(size_t rail, Flow flow) const;        // in bytes a nanosecond; zero is unknown
   std::vector<Address> proven() const;
 
   // ---- what has happened
   void moved(size_t rail, Flow flow, uint64_t bytes, Nanos took);
-  bool fail(size_t rail, const std::string& why);  // It returns false for the last one.
+  // It returns false for the last TCP rail. One that is `hopeless` comes to rest for minutes.
+  bool fail(size_t rail, const std::string& why, bool hopeless = false);
   void works(size_t rail, const std::string& nic);
-  std::vector<size_t> due() const;  // for a probe
-  std::vector<uint8_t> take_unreported();
+  void rename(size_t rail, std::string name);
+  std::vector<size_t> due() const;        // for a probe
+  std::vector<size_t> take_unreported();  // the rails that have gone down
 
   std::vector<PathReport> report() const;
 
@@ -55,7 +61,8 @@ class Rails {
     // These two are constant.
     Address address;
     uint8_t number = wire::kNoPath;
-    std::string nic{};  // of this host; it is known once the rail has worked
+    std::string name = address.text();  // of the node's end
+    std::string nic{};                  // of this host; a TCP rail's is known once it has worked
     Nearness nearness{};
     bool up = false, proven = false, warned = false, unreported = false;
     unsigned rests = 0;  // since it last worked for long
@@ -65,6 +72,7 @@ class Rails {
     std::array<uint64_t, 2> bytes{};
     std::array<double, 2> rate{};
     std::array<Nanos, 2> measured_at{};
+    std::array<double, 2> ahead{};  // what deal() has given it beyond others, weighted by its rate
   };
   // REQUIRES (all): mutex_ held.
   std::vector<size_t> nearest() const;
@@ -72,6 +80,7 @@ class Rails {
   static double fresh_rate(const Rail& rail, Flow flow);
 
   const std::string node_;
+  const bool rdma_ = false;
   const size_t turn_ = random_id().low >> 1;  // Clients begin at different rails.
   size_t first_ = 0;
   mutable std::mutex mutex_;

@@ -73,8 +73,13 @@ const char* Nearness::name() const {
 
 Nearness Home::nearness(const std::string& nic) const {
   using By = Nearness::By;
-  if (!nics.empty()) return {std::ranges::count(nics, nic) > 0 ? By::kChoice : By::kNothing};
-  const fs::path device = nic.empty() ? "" : device_of(root + "/sys/class/net/" + nic);
+  const std::string name = nic.substr(0, nic.find(':'));  // An RDMA NIC comes with its port.
+  if (!nics.empty())
+    return {std::ranges::count(nics, nic) + std::ranges::count(nics, name) > 0 ? By::kChoice
+                                                                               : By::kNothing};
+  if (nic.empty()) return {};
+  fs::path device = device_of(root + "/sys/class/net/" + name);
+  if (device.empty()) device = device_of(root + "/sys/class/infiniband/" + name);
   if (device.empty()) return {};
   std::error_code failed;
   const fs::path card =
@@ -85,9 +90,13 @@ Nearness Home::nearness(const std::string& nic) const {
 }
 
 std::vector<std::string> Home::physical_nics() const {
-  const fs::path folder = root + "/sys/class/net";
-  std::vector<std::string> names = names_in(folder);
-  std::erase_if(names, [&](const std::string& nic) { return device_of(folder / nic, 0).empty(); });
+  std::vector<std::string> names;
+  for (const char* const kind : {"net", "infiniband"}) {
+    const fs::path folder = root + "/sys/class/" + kind;
+    for (std::string& nic : names_in(folder)) {
+      if (!device_of(folder / nic, 0).empty()) names.push_back(std::move(nic));
+    }
+  }
   return names;
 }
 

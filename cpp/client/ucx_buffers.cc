@@ -6,13 +6,13 @@
 
 namespace kvstore {
 
-UcxBuffers::Buffer UcxBuffers::take(Window& window, uint64_t bytes, GpuCall* gpu,
-                                    const Patience& wait) {
-  if (gpu != nullptr && window.reaches_gpus() && bytes <= kPassageBytes) {
-    if (Buffer buffer = take_on_gpu(window, gpu->device(), wait)) return buffer;
+UcxBuffers::Buffer UcxBuffers::take(Window& window, std::optional<size_t> rail, uint64_t bytes,
+                                    GpuCall* gpu, const Patience& wait) {
+  if (gpu != nullptr && rail && window.reaches_gpus() && bytes <= kPassageBytes) {
+    if (Buffer buffer = take_on_gpu(window, *rail, gpu->device(), wait)) return buffer;
   }
   std::string error;
-  Fabric& fabric = window.fabric();
+  Fabric& fabric = window.fabric(rail.value_or(0));
   Fabric::Passage* const passage = fabric.take_passage(bytes, &error);
   if (passage == nullptr) return {};
   std::shared_ptr<void> loan(passage,
@@ -27,15 +27,16 @@ UcxBuffers::Buffer UcxBuffers::take(Window& window, uint64_t bytes, GpuCall* gpu
           std::move(loan)};
 }
 
-UcxBuffers::Buffer UcxBuffers::take_on_gpu(Window& window, const Device& device,
+UcxBuffers::Buffer UcxBuffers::take_on_gpu(Window& window, size_t rail, const Device& device,
                                            const Patience& wait) {
   std::unique_lock lock(mutex_);
-  const auto idle = std::ranges::find_if(
-      on_gpu_, [&](const auto& one) { return !one->used && &one->memory->device() == &device; });
+  const auto idle = std::ranges::find_if(on_gpu_, [&](const auto& one) {
+    return !one->used && one->fabric == &window.fabric(rail) && &one->memory->device() == &device;
+  });
   OnGpu* one = idle == on_gpu_.end() ? nullptr : idle->get();
   if (one == nullptr) {
     lock.unlock();
-    auto made = make_on_gpu(window, device, wait);
+    auto made = make_on_gpu(window, rail, device, wait);
     if (made == nullptr) return {};
     lock.lock();
     one = on_gpu_.emplace_back(std::move(made)).get();
@@ -50,7 +51,8 @@ UcxBuffers::Buffer UcxBuffers::take_on_gpu(Window& window, const Device& device,
 }
 
 // Returns null, and ends GPUDirect, if the GPU is full or the NIC cannot reach it.
-std::unique_ptr<UcxBuffers::OnGpu> UcxBuffers::make_on_gpu(Window& window, const Device& device,
+std::unique_ptr<UcxBuffers::OnGpu> UcxBuffers::make_on_gpu(Window& window, size_t rail,
+                                                           const Device& device,
                                                            const Patience& wait) {
   std::string error;
   auto made = std::make_unique<OnGpu>();
@@ -59,9 +61,10 @@ std::unique_ptr<UcxBuffers::OnGpu> UcxBuffers::make_on_gpu(Window& window, const
     window.lose_gpus("the GPU has no room for a buffer");
     return nullptr;
   }
-  made->region = window.fabric().lend(made->memory->bytes(), &error);
+  made->fabric = &window.fabric(rail);
+  made->region = window.fabric(rail).lend(made->memory->bytes(), &error);
   const Window::Piece some{made->memory->bytes().data(), {0, 8}};
-  const Io io = made->region == nullptr ? Io::kLost : window.read({&some, 1}, wait);
+  const Io io = made->region == nullptr ? Io::kLost : window.read(rail, {&some, 1}, wait);
   if (io == Io::kDone && device.see_card(&error)) return made;
   if (io != Io::kCancelled) window.lose_gpus();
   return nullptr;

@@ -23,19 +23,22 @@ class UcxBuffers {
     std::shared_ptr<void> loan{};  // It gives the memory back.
     explicit operator bool() const { return slots.memory != nullptr; }
   };
-  // `gpu` is null for host memory. The result is false if there is no memory to be had.
+  // `gpu` is null for host memory, and `rail` is empty for TCP.
+  // The result is false if there is no memory to be had.
   // REQUIRES: the GPU's context is current; UCX 1.16 to 1.18 takes GPU memory for the host's without.
-  Buffer take(Window& window, uint64_t bytes, GpuCall* gpu, const Patience& wait);
+  Buffer take(Window& window, std::optional<size_t> rail, uint64_t bytes, GpuCall* gpu,
+              const Patience& wait);
 
  private:
   struct OnGpu {
     ~OnGpu();
     std::unique_ptr<DeviceMemory> memory;
     std::unique_ptr<Fabric::Region> region;
+    const Fabric* fabric = nullptr;
     bool used = false;
   };
-  Buffer take_on_gpu(Window& window, const Device& device, const Patience& wait);
-  static std::unique_ptr<OnGpu> make_on_gpu(Window& window, const Device& device,
+  Buffer take_on_gpu(Window& window, size_t rail, const Device& device, const Patience& wait);
+  static std::unique_ptr<OnGpu> make_on_gpu(Window& window, size_t rail, const Device& device,
                                             const Patience& wait);
 
   std::atomic<bool> pins_refused_{false};

@@ -3,6 +3,7 @@
 #include <algorithm>
 #include <array>
 #include <string_view>
+#include <system_error>
 #include <utility>
 #include <vector>
 
@@ -11,50 +12,245 @@
 namespace kvstore {
 namespace {
 
-constexpr Nanos kFirstReadPatience = 3'000 * kMillisecond;
+// A probe waits so long. A rail's first ones get the calls' timeout if that is longer.
+constexpr Nanos kProbeTimeout = 10'000 * kMillisecond;
+constexpr Nanos kTryMin = 50 * kMillisecond, kTryMax = 5'000 * kMillisecond;
+
+std::vector<std::string> nics_in(const Fabrics& fabrics) {
+  std::vector<std::string> nics;
+  for (const auto& fabric : fabrics) nics.push_back(fabric->nic());
+  return nics;
+}
+
+// Where either side has no NIC, or the node is older than 0.3, UCX chooses the lanes.
+bool let_ucx_choose(Fabrics* fabrics, Patience* patience, std::string* error) {
+  const Nanos began = monotonic_now();
+  *fabrics = {Fabric::open(error)};
+  if (patience->deadline != kNever) patience->deadline += monotonic_now() - began;
+  return fabrics->front() != nullptr;
+}
 
 }  // namespace
 
-wire::Reach Window::greeting(const Fabric& fabric) {
-  return {fabric.address(), ucx_settings(kUcxMustAgree)};
-}
-
-std::shared_ptr<Window> Window::open(std::shared_ptr<Fabric> fabric, wire::Reached node,
-                                     const Patience& patience, Io* failed, std::string* error) {
-  if (!node.why.empty()) {
-    *failed = Io::kRefused;
-    *error = "the node refuses UCX: " + node.why;
+std::shared_ptr<Window> Window::open(Link& node, Options options, const Patience& patience,
+                                     Io* failed, std::string* error) {
+  Patience wait = patience;
+  *failed = Io::kRefused;
+  if (node.version() < 3 && !let_ucx_choose(&options.fabrics, &wait, error)) return nullptr;
+  const Fabric& first = *options.fabrics.front();
+  const wire::Reach message{first.address(), ucx_settings(kUcxMustAgree), !first.nic().empty()};
+  wire::Reached reached;
+  if (const Io io = node.ask(message, &reached, wait); io != Io::kDone) {
+    *failed = io;
+    *error = io == Io::kRefused ? node.refusal() : "no answer to how it is reached over UCX";
     return nullptr;
   }
-  std::shared_ptr<Window> window(new Window());
-  window->fabric_ = std::move(fabric);
-  window->node_ = std::move(node);
-  Patience brief = patience;
-  brief.deadline = std::min(patience.deadline, monotonic_now() + kFirstReadPatience);
+  if (!reached.why.empty()) {
+    *error = "the node refuses UCX: " + shown(reached.why);
+    return nullptr;
+  }
+  if (reached.nics.empty()) {
+    if (!let_ucx_choose(&options.fabrics, &wait, error)) return nullptr;
+    reached.nics.push_back({"", reached.address, reached.key});
+  }
+  *failed = Io::kDone;
+  return std::shared_ptr<Window>(
+      new Window(std::move(options), std::move(reached), node.version() >= 3));
+}
+
+Window::Window(Options options, wire::Reached node, bool reads_back)
+    : options_(std::move(options)),
+      node_(std::move(node)),
+      reads_back_(reads_back),
+      rails_(options_.node, nics_in(options_.fabrics), options_.home),
+      pairs_(options_.fabrics.size()) {
+  // NOLINTNEXTLINE(concurrency-mt-unsafe): nobody changes the environment meanwhile
+  const char* const wanted = getenv("KVSTORE_GPUDIRECT");
+  if (wanted != nullptr && std::string_view(wanted) == "1")
+    no_gpus_ = fabric(0).knows_gpus() ? nullptr : "UCX is older than 1.16 or knows no CUDA";
+}
+
+Window::~Window() {
+  ending_.store(true);
+  for (Pair& pair : pairs_) {
+    if (pair.probe.joinable()) pair.probe.join();
+  }
+}
+
+// ---- probes ------------------------------------------------------------------------------------
+
+void Window::probe(const std::optional<Link::Wanted>& node) {
+  const std::lock_guard lock(mutex_);
+  for (const size_t rail : rails_.due()) {
+    Pair& pair = pairs_[rail];
+    if (pair.probing) continue;
+    if (pair.probe.joinable()) pair.probe.join();
+    try {
+      pair.probe =
+          std::thread([this, rail, node, probes = pair.probes] { connect(rail, probes, node); });
+      pair.probing = true;
+    } catch (const std::system_error& no_thread) {
+      pair.error = std::string("no thread for a probe: ") + no_thread.what();
+      rails_.fail(rail, pair.error);
+    }
+  }
+}
+
+// Hosts of one kind are cabled NIC to NIC. Other clients spread over the node's NICs by chance.
+size_t Window::first_choice(size_t rail) const {
+  if (node_.nics.size() != pairs_.size()) return (turn_ + rail) % node_.nics.size();
+  const auto same = std::ranges::find(node_.nics, fabric(rail).nic(), &wire::Nic::name);
+  return same == node_.nics.end() ? rail : static_cast<size_t>(same - node_.nics.begin());
+}
+
+// It tries the first choice, and then the others in turn until a second one has taken its time.
+void Window::connect(size_t rail, size_t probes, const std::optional<Link::Wanted>& node) {
+  Pair& pair = pairs_[rail];
+  const size_t count = node_.nics.size(), first = first_choice(rail);
+  const size_t blamed = rails_.has_worked(rail) ? pair.theirs.load() : first;
+  std::string lanes, why;
+  bool routed = false;
+  Io io = Io::kLost;
+  for (size_t step = 0, slow = 0; step < count && slow < 2 && io != Io::kDone && !ending_.load();
+       ++step) {
+    pair.theirs.store(step == 0 ? first : (first + 1 + (probes + step) % (count - 1)) % count);
+    std::string error;
+    io = try_pair(rail, node, &lanes, &error);
+    if (why.empty() || io == Io::kTimedOut) why = std::move(error);
+    routed = routed || !lanes.empty();
+    slow += io == Io::kTimedOut ? 1 : 0;
+  }
+  const std::lock_guard lock(mutex_);
+  if (io != Io::kDone) pair.theirs.store(blamed);
+  rails_.rename(rail, wire::nic_path(node_.nics[pair.theirs.load()].name));
+  if (io == Io::kDone) {
+    pair.lanes = std::move(lanes);
+    rails_.moved(rail, Flow::kIn, 1, 0);  // So the node hears that its NIC works.
+    rails_.works(rail, fabric(rail).nic());
+  } else if (!ending_.load()) {
+    // Such a NIC is on another network. UCX logs an error at each try.
+    rails_.fail(rail, why, !routed && !rails_.has_worked(rail));
+  }
+  pair.error = std::move(why);
+  pair.probing = false;
+  ++pair.probes;
+  probed_.notify_all();
+}
+
+Io Window::try_pair(size_t rail, const std::optional<Link::Wanted>& node, std::string* lanes,
+                    std::string* error) {
+  const Nanos timeout = std::max(kProbeTimeout, rails_.has_worked(rail) ? 0 : options_.timeout);
+  bool emulated = false;
+  *lanes = fabric(rail).lanes(node_.nics[pairs_[rail].theirs.load()].address, &emulated);
+  if (lanes->empty()) {
+    *error = "UCX finds no route to its memory";
+    return Io::kLost;
+  }
   std::array<uint8_t, 8> some;
   const Piece first{some.data(), {0, some.size()}};
-  *failed = window->read({&first, 1}, brief);
-  bool emulated = false;
-  window->lanes_ = window->fabric_->lanes(window->node_.address, &emulated);
-  if (*failed == Io::kDone) {
-    // NOLINTNEXTLINE(concurrency-mt-unsafe): nobody changes the environment meanwhile
-    const char* const wanted = getenv("KVSTORE_GPUDIRECT");
-    if (wanted != nullptr && std::string_view(wanted) == "1") {
-      window->no_gpus_ = nullptr;
-      if (!window->fabric_->knows_gpus())
-        window->no_gpus_ = "UCX is older than 1.16 or knows no CUDA";
-      if (emulated) window->no_gpus_ = "no NIC reads by itself";
-    }
-    return window;
+  Io io = read(rail, {&first, 1}, {monotonic_now() + timeout, &ending_});
+  *error = "its memory cannot be read by " + *lanes;
+  if (io == Io::kDone && node && reads_back_) {
+    io = let_node_read_back(rail, *node, {monotonic_now() + timeout, &ending_});
+    *error = "it cannot read this process's memory by " + *lanes;
   }
-  // It answers over TCP: it is the way that is wrong.
-  if (*failed == Io::kTimedOut && monotonic_now() < patience.deadline) *failed = Io::kLost;
-  const std::string settings = ucx_settings();
-  *error = window->lanes_.empty() ? "UCX finds no route to its memory"
-                                  : "its memory cannot be read by " + window->lanes_;
-  if (!settings.empty()) *error += " (with " + settings + ")";
+  if (io == Io::kTimedOut)
+    *error += ": no answer in " + std::to_string(timeout / (1000 * kMillisecond)) + " s";
+  if (io == Io::kDone && emulated && reaches_gpus()) lose_gpus("no NIC reads by itself");
+  return io;
+}
+
+Io Window::let_node_read_back(size_t rail, const Link::Wanted& node, const Patience& patience) {
+  std::string error;
+  Io io = Io::kLost;
+  std::array<uint8_t, 8> some{};
+  const auto region = fabric(rail).lend(some, &error);
+  const auto link = region == nullptr ? nullptr : Link::open(node, patience, &io, &error);
+  if (link == nullptr) return io;
+  wire::Fetch message;
+  address(rail, &message);
+  message.source = reinterpret_cast<uintptr_t>(some.data());
+  message.key = region->key();
+  message.wait_ns = patience.deadline - monotonic_now();
+  wire::Fetched fetched;
+  io = link->ask(message, &fetched, patience);
+  return io == Io::kDone && fetched.status != Status::kOk ? Io::kLost : io;
+}
+
+Io Window::wait_for_rail(const Patience& patience, std::string* error) {
+  std::unique_lock lock(mutex_);
+  Io io = Io::kDone;
+  while (!works() && io == Io::kDone && std::ranges::any_of(pairs_, &Pair::probing)) {
+    probed_.wait_until(lock,
+                       to_time_point(std::min(patience.deadline, monotonic_now() + kIoSlice)));
+    lock.unlock();
+    io = patience_over(patience);
+    lock.lock();
+  }
+  if (works()) return Io::kDone;
+  if (io != Io::kDone) {
+    *error = "UCX has not connected within timeout_s. A first connection may take seconds";
+  } else {
+    *error = pairs_.front().error;
+  }
+  if (const std::string settings = ucx_settings(); !settings.empty())
+    *error += " (with " + settings + ")";
   *error += "; UCX_NET_DEVICES and UCX_TLS, on both sides, choose another route";
-  return nullptr;
+  return io == Io::kDone ? Io::kLost : io;
+}
+
+std::string Window::lanes() const {
+  const std::lock_guard lock(mutex_);
+  std::string lanes;
+  for (size_t rail = 0; rail < pairs_.size(); ++rail) {
+    if (rails_.up(rail)) lanes += (lanes.empty() ? "" : ", ") + pairs_[rail].lanes;
+  }
+  return lanes;
+}
+
+std::vector<wire::Ping> Window::take_news() {
+  std::vector<wire::Ping> news;
+  if (node_.nics.front().name.empty()) return news;
+  const std::lock_guard lock(mutex_);
+  const std::vector<PathReport> reports = rails_.report();
+  const std::vector<size_t> failed = rails_.take_unreported();
+  for (size_t rail = 0; rail < pairs_.size(); ++rail) {
+    Pair& pair = pairs_[rail];
+    wire::Ping ping{static_cast<uint8_t>(wire::kFirstNic + pair.theirs.load())};
+    // A NIC here that has never led to the node says nothing of the node's.
+    ping.failed = std::ranges::count(failed, rail) > 0 && rails_.has_worked(rail);
+    if (!ping.failed && !rails_.up(rail)) continue;
+    const PathReport& now = reports[rail];
+    ping.sent_bytes = now.sent_bytes - std::exchange(pair.told_sent, now.sent_bytes);
+    ping.received_bytes =
+        now.received_bytes - std::exchange(pair.told_received, now.received_bytes);
+    if (ping.failed || ping.sent_bytes + ping.received_bytes > 0) news.push_back(ping);
+  }
+  return news;
+}
+
+// ---- moving bytes ------------------------------------------------------------------------------
+
+Patience Window::one_try(Patience call) {
+  const Nanos now = monotonic_now();
+  call.deadline =
+      std::min(call.deadline, now + std::clamp((call.deadline - now) / 4, kTryMin, kTryMax));
+  return call;
+}
+
+Io Window::read(size_t rail, std::span<const Piece> pieces, const Patience& patience) {
+  std::vector<Fabric::Copy> copies;
+  copies.reserve(pieces.size());
+  for (const Piece& piece : pieces)
+    copies.push_back({piece.target, node_.blocks + piece.source.offset, piece.source.bytes});
+  const wire::Nic& nic = node_.nics[pairs_[rail].theirs.load()];
+  return fabric(rail).read(nic.address, nic.key, copies, patience);
+}
+
+void Window::address(size_t rail, wire::Fetch* message) const {
+  const size_t theirs = pairs_[rail].theirs.load();
+  message->nic = node_.nics[theirs].name.empty() ? wire::kNoNic : static_cast<uint8_t>(theirs);
+  message->address = fabric(rail).address();
 }
 
 std::string Window::gpus() const {
@@ -67,14 +263,6 @@ std::string Window::gpus() const {
 std::string Window::why_no_gpudirect() const {
   const char* const why = no_gpus_.load();
   return why == nullptr || *why == '\0' ? "" : " (no GPUDirect: " + std::string(why) + ")";
-}
-
-Io Window::read(std::span<const Piece> pieces, const Patience& patience) {
-  std::vector<Fabric::Copy> copies;
-  copies.reserve(pieces.size());
-  for (const Piece& piece : pieces)
-    copies.push_back({piece.target, node_.blocks + piece.source.offset, piece.source.bytes});
-  return fabric_->read(node_.address, node_.key, copies, patience);
 }
 
 }  // namespace kvstore

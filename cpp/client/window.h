@@ -1,16 +1,22 @@
-// A node's memory as a client reads it over UCX, and the client's own memory that the node reads:
-// registering what each caller has would cost more than a copy, and checksums want a pass anyway.
+// A node's memory as this process reads it over UCX: a rail for each NIC here (rails.h), which is
+// paired with one of the node's.
 //
-// Threads: any.
+// A rail carries reads only after a probe has connected it, so no call waits for a connection.
+// Threads: any. Each probe has one of its own.
+// Owns: its probes, which end with it.
 #pragma once
 
 #include <atomic>
+#include <condition_variable>
 #include <cstdint>
 #include <memory>
+#include <optional>
 #include <span>
 #include <string>
+#include <thread>
 
-#include "values/types.h"
+#include "client/link.h"
+#include "client/rails.h"
 #include "wire/ucx.h"
 #include "wire/wire_messages.h"
 
@@ -18,35 +24,74 @@ namespace kvstore {
 
 class Window {
  public:
-  static wire::Reach greeting(const Fabric& fabric);
-  // What `node` has answered to it. Null, with why: among others if a first read does not come
-  // through, since UCX may choose a way that leads nowhere.
-  static std::shared_ptr<Window> open(std::shared_ptr<Fabric> fabric, wire::Reached node,
-                                      const Patience& patience, Io* failed, std::string* error);
+  struct Options {
+    std::string node;
+    Fabrics fabrics;  // as Fabric::open_all gives them
+    Home home;
+    Nanos timeout = 0;  // of the calls; a probe waits at least as long
+  };
+  // Asks the node how it is reached. Null, with why.
+  static std::shared_ptr<Window> open(Link& node, Options options, const Patience& patience,
+                                      Io* failed, std::string* error);
+  ~Window();
 
-  // Bytes of the node's segment. After anything but kDone nothing more is read.
+  // ---- which rails work
+  // Begins the probes that are due. With `node` they also have it read back, as it does in a put.
+  void probe(const std::optional<Link::Wanted>& node);
+  // Waits until a rail is up, or none can be.
+  Io wait_for_rail(const Patience& patience, std::string* error);
+  Rails& rails() { return rails_; }
+  bool works() const { return !rails_.for_slices(Flow::kIn).empty(); }
+  std::string lanes() const;
+  std::vector<wire::Ping> take_news();  // for the node's metrics
+
+  // ---- moving bytes
+  // Bounds one try, and leaves time for another rail and for TCP.
+  static Patience one_try(Patience call);
   struct Piece {
     uint8_t* target;
-    Extent source;
+    Extent source;  // in the node's segment
   };
-  Io read(std::span<const Piece> pieces, const Patience& patience);
+  // After anything but kDone nothing more is read.
+  Io read(size_t rail, std::span<const Piece> pieces, const Patience& patience);
+  void address(size_t rail, wire::Fetch* message) const;  // The node is to read over this rail.
+  Fabric& fabric(size_t rail) const { return *options_.fabrics[rail]; }
 
-  const std::string& lanes() const { return lanes_; }
-
-  // Whether cards move a GPU's memory without the host's (GPUDirect). The user has to ask for it,
+  // Whether NICs move a GPU's memory without the host's (GPUDirect). The user has to ask for it,
   // and the first transfer that fails ends it.
   bool reaches_gpus() const { return no_gpus_.load() == nullptr; }
   void lose_gpus(const char* why = "a NIC could not reach it") { no_gpus_ = why; }
   std::string gpus() const;              // in words, behind the lanes
   std::string why_no_gpudirect() const;  // in brackets; empty if nobody asked for it
-  Fabric& fabric() const { return *fabric_; }
 
  private:
-  Window() = default;
-  std::shared_ptr<Fabric> fabric_;
-  wire::Reached node_;
-  std::string lanes_;
+  struct Pair {
+    std::atomic<size_t> theirs{0};  // the node's NIC
+    // Guarded by mutex_.
+    std::thread probe;
+    bool probing = false;
+    size_t probes = 0;  // that have ended
+    std::string lanes;
+    std::string error;  // of the last probe
+    uint64_t told_sent = 0, told_received = 0;
+  };
+  Window(Options options, wire::Reached node, bool reads_back);
+  void connect(size_t rail, size_t probes, const std::optional<Link::Wanted>& node);
+  Io try_pair(size_t rail, const std::optional<Link::Wanted>& node, std::string* lanes,
+              std::string* error);
+  Io let_node_read_back(size_t rail, const Link::Wanted& node, const Patience& patience);
+  size_t first_choice(size_t rail) const;
+
+  const Options options_;
+  const wire::Reached node_;  // It has at least one NIC, which has no name if UCX chooses.
+  const bool reads_back_;     // The node knows the probe for that.
+  const size_t turn_ = random_id().low >> 1;
+  Rails rails_;
+  std::vector<Pair> pairs_;
+  std::atomic<bool> ending_{false};
   std::atomic<const char*> no_gpus_{""};  // why; empty: nobody asked; null: it does
+  mutable std::mutex mutex_;
+  std::condition_variable probed_;
 };
 
 }  // namespace kvstore

@@ -3,6 +3,8 @@
 #pragma once
 
 #include <algorithm>
+#include <atomic>
+#include <functional>
 #include <memory>
 #include <mutex>
 #include <span>
@@ -12,6 +14,7 @@
 #include "gpu/device.h"
 #include "gpu/lane.h"
 #include "gpu/pool_pin.h"
+#include "values/status.h"
 
 namespace kvstore {
 
@@ -32,6 +35,25 @@ class GpuCall {
   // and short, since the last one is checksummed with nothing beside it.
   uint64_t save_slice_bytes() const { return std::max(uint64_t{4} << 20, bytes_ / 20); }
 
+  // Sets what waits for the work that the engine has submitted before the call. It says whether it
+  // had to wait. REQUIRES: no other thread has the call yet.
+  using EngineWait = std::function<Status(bool* waited, std::string* error)>;
+  void set_engine_wait(EngineWait wait) { engine_wait_ = std::move(wait); }
+  // Returns whether the engine's pages may be touched. REQUIRES: the device's context is current.
+  bool await_engine() {
+    if (engine_wait_ == nullptr || engine_done_.load()) return true;
+    std::string error;
+    bool waited = false;
+    const Status status = engine_wait_(&waited, &error);
+    if (waited) waited_.store(true);
+    fail(error);
+    if (status != Status::kOk) gave_up_.store(status);
+    if (!failed()) engine_done_.store(true);
+    return !failed();
+  }
+  bool has_waited() const { return waited_.load(); }
+  Status gave_up() const { return gave_up_.load(); }  // why that wait has ended; else kOk
+
   // After the first error nothing moves any more.
   void fail(const std::string& error) {
     const std::lock_guard lock(mutex_);
@@ -41,11 +63,14 @@ class GpuCall {
     const std::lock_guard lock(mutex_);
     return error_;
   }
-  bool failed() const { return !error().empty(); }
+  bool failed() const { return gave_up() != Status::kOk || !error().empty(); }
 
  private:
   const Device& device_;
   const uint64_t bytes_;
+  EngineWait engine_wait_;
+  std::atomic<bool> engine_done_{false}, waited_{false};
+  std::atomic<Status> gave_up_{Status::kOk};
   mutable std::mutex mutex_;
   std::string error_;  // guarded by mutex_
 };
@@ -75,10 +100,12 @@ class CallLane {
     return memory;
   }
   bool copy(std::span<const DeviceCopy> copies, GpuFlow flow) {
-    return ok_ && noted(lane_->copy(copies, flow, &error_));
+    return ok_ && (copies.empty() || call_.await_engine()) &&
+           noted(lane_->copy(copies, flow, &error_));
   }
   bool move(std::span<const BlockSpan> spans, FlatStride flat, GpuFlow flow) {
-    return ok_ && noted(lane_->move(spans, flat, flow, &error_));
+    return ok_ && (spans.empty() || call_.await_engine()) &&
+           noted(lane_->move(spans, flat, flow, &error_));
   }
   bool wait() { return ok_ && noted(lane_->wait(&error_)); }
 

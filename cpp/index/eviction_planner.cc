@@ -33,16 +33,16 @@ Nanos time_of(Ticks ticks) { return static_cast<Nanos>(ticks << kTickBits) * 1'0
 
 // ---- matches -----------------------------------------------------------------------------------
 
-void EvictionPlanner::matched(wire::Prompt prompt, Nanos now) {
+void EvictionPlanner::matched(wire::Prompt prompt, Nanos now, bool at_standby) {
   size_t work = 0;
   std::erase_if(prompt.keys,
                 [&](const BlockKey& key) { return (work += work_for(key)) > kBatchBlocksMax; });
   if (prompt.keys.size() < 2) return;  // A single key is an object, not a chain.
-  const bool whole = !index_.locate({&prompt.keys.back(), 1}, true).empty();
+  if (!at_standby) prompt.whole = !index_.locate({&prompt.keys.back(), 1}, true).empty();
   const std::lock_guard lock(queue_mutex_);
   if (num_queued_ + prompt.keys.size() > wire::kPromptKeysMax) return;
   num_queued_ += prompt.keys.size();
-  queue_.push_back({std::move(prompt), now, whole});
+  queue_.push_back({std::move(prompt), now});
 }
 
 std::vector<wire::Prompt> EvictionPlanner::take_prompts() {
@@ -68,7 +68,8 @@ void EvictionPlanner::take_matches() {
     const uint64_t end = name_of(chain.back());
     if (!ends.insert(end).second) continue;
     for (const BlockKey& key : chain) work += work_for(key);
-    if (next.whole || std::exchange(plan_->awaited_at(end), end) != end) enter(chain, next.time);
+    if (next.prompt.whole || std::exchange(plan_->awaited_at(end), end) != end)
+      enter(chain, next.time);
   }
 }
 

@@ -29,7 +29,7 @@ class EvictionPlanner {
   explicit EvictionPlanner(const Index& index) : index_(index) {}
 
   bool has_nodes() const { return has_nodes_.load(std::memory_order_relaxed); }
-  void matched(wire::Prompt prompt, Nanos now);
+  void matched(wire::Prompt prompt, Nanos now, bool at_standby = false);
   std::vector<wire::Prompt> take_prompts();  // A standby passes them on to the leader.
 
   // What a node that takes plans says of itself.
@@ -68,7 +68,6 @@ class EvictionPlanner {
   struct Queued {
     wire::Prompt prompt;
     Nanos time;
-    bool whole;  // Its last block was held at that time.
   };
 
   // REQUIRES (all): mutex_ held.

@@ -1,8 +1,10 @@
-// Carries one master's match counts to a node's other masters (index/other_masters.h).
+// Carries one master's match counts to a node's other masters (index/other_masters.h), and the
+// standbys' prompts to the leader (index/eviction_planner.h).
 // Threads: any; each master is named by its index below kMastersMax.
 #pragma once
 
 #include <array>
+#include <deque>
 #include <memory>
 #include <mutex>
 #include <utility>
@@ -35,6 +37,23 @@ class MatchRelay {
     return all;
   }
 
+  // Without a leader nobody takes them, and the newest stay.
+  void add_prompts(std::vector<wire::Prompt> prompts) {
+    const std::lock_guard lock(mutex_);
+    for (wire::Prompt& prompt : prompts)
+      num_keys_ += 1 + prompts_.emplace_back(std::move(prompt)).keys.size();
+    for (; num_keys_ > wire::kPromptKeysMax; prompts_.pop_front())
+      num_keys_ -= 1 + prompts_.front().keys.size();
+  }
+  std::vector<wire::Prompt> take_prompts() {
+    const std::lock_guard lock(mutex_);
+    std::vector<wire::Prompt> all(std::move_iterator(prompts_.begin()),
+                                  std::move_iterator(prompts_.end()));
+    prompts_.clear();
+    num_keys_ = 0;
+    return all;
+  }
+
  private:
   static_assert(kMastersMax <= wire::kRelayedMastersMax);
   static constexpr Nanos kWaitMax = 1'000 * kMillisecond;
@@ -43,7 +62,10 @@ class MatchRelay {
     Nanos since = 0;
   };
   std::mutex mutex_;
-  std::array<std::array<Waiting, kMastersMax>, kMastersMax> waiting_;  // guarded by mutex_
+  // Guarded by mutex_.
+  std::array<std::array<Waiting, kMastersMax>, kMastersMax> waiting_;
+  std::deque<wire::Prompt> prompts_;
+  size_t num_keys_ = 0;  // and one for each prompt
 };
 
 }  // namespace kvstore

@@ -17,7 +17,7 @@ Membership::Membership(std::vector<Address> masters, Reporter::Options options, 
                        double hot_fraction)
     : masters_(std::move(masters)),
       options_(std::move(options)),
-      orders_(options_.node, {options_.token, hot_fraction}, options_.log) {
+      orders_(options_.node, {options_.token, hot_fraction, options_.nics}, options_.log) {
   options_.node->replication().join(host_id(machine_name()), copy_rate);
   options_.node->report_rounds().set_in_cluster(true);
   thread_ = std::thread([this] { run(); });

@@ -30,15 +30,16 @@ bool is_sound(const wire::Pulled& pulled, std::span<const BlockKey> asked, uint6
       return false;
     bytes += block.length;
   }
+  for (const Extent& extent : pulled.extents) payload_bytes += extent.bytes;
   return bytes == payload_bytes;
 }
 
 // Receives a payload into pieces of memory, many with one system call, and checks their parts.
 class PayloadReceiver {
  public:
-  PayloadReceiver(Link& link, const std::atomic<bool>& ending,
-                  const std::vector<wire::CopiedBlock>& blocks)
-      : link_(link), ending_(ending), blocks_(blocks), intact_(blocks.size(), true) {}
+  using Fill = std::function<Io(std::span<iovec>)>;  // with the payload's next bytes
+  PayloadReceiver(Fill fill, const std::vector<wire::CopiedBlock>& blocks)
+      : fill_(std::move(fill)), blocks_(blocks), intact_(blocks.size(), true) {}
 
   // `part` is set on the piece that ends one.
   void add(size_t block, std::span<uint8_t> memory, std::optional<uint64_t> part) {
@@ -82,13 +83,9 @@ class PayloadReceiver {
     std::span<uint8_t> memory;
     std::optional<uint64_t> ends;
   };
-  void receive(std::span<iovec> pieces) {
-    ok_ = ok_ &&
-          link_.receive_payload(pieces, {monotonic_now() + kPullTimeout, &ending_}) == Io::kDone;
-  }
+  void receive(std::span<iovec> pieces) { ok_ = ok_ && fill_(pieces) == Io::kDone; }
 
-  Link& link_;
-  const std::atomic<bool>& ending_;
+  const Fill fill_;
   const std::vector<wire::CopiedBlock>& blocks_;
   std::vector<bool> intact_;
   std::vector<Piece> pieces_;
@@ -97,6 +94,20 @@ class PayloadReceiver {
   uint32_t checksum_ = 0;
   bool ok_ = true;
 };
+
+// Takes the reads that fill these pieces off the front of the extents, which are long enough.
+std::vector<Window::Piece> take_reads(std::span<iovec> pieces, std::deque<Extent>* extents) {
+  std::vector<Window::Piece> reads;
+  while (!(pieces = skip_front(pieces, 0)).empty()) {
+    Extent& from = extents->front();
+    const uint64_t bytes = std::min<uint64_t>(from.bytes, pieces.front().iov_len);
+    reads.push_back({static_cast<uint8_t*>(pieces.front().iov_base), {from.offset, bytes}});
+    pieces = skip_front(pieces, bytes);
+    from = {from.offset + bytes, from.bytes - bytes};
+    if (from.bytes == 0) extents->pop_front();
+  }
+  return reads;
+}
 
 }  // namespace
 
@@ -158,7 +169,7 @@ void Puller::run() {
   std::unique_lock lock(mutex_);
   while (!ending_.load()) {
     if (!changed_.wait_for(lock, kLinkIdle, [this] { return ending_.load() || !queue_.empty(); }))
-      links_.clear();
+      sources_.clear();
     if (queue_.empty()) continue;
     Work work = std::move(queue_.front());
     queue_.pop_front();
@@ -188,10 +199,11 @@ void Puller::run() {
   }
 }
 
-Link* Puller::link_to(const wire::Order& order, std::string* error) {
-  if (const auto at = links_.find(order.epoch); at != links_.end() && at->second->idle_and_alive())
-    return at->second.get();
-  if (links_.size() >= kLinksMax) links_.clear();
+Puller::Source* Puller::source_of(const wire::Order& order, std::string* error) {
+  if (const auto at = sources_.find(order.epoch);
+      at != sources_.end() && at->second.link->idle_and_alive())
+    return &at->second;
+  if (sources_.size() >= kLinksMax) sources_.clear();
   const bool several = order.paths.size() > 1;
   const auto address =
       Address::parse(several ? order.paths[turn_ % order.paths.size()] : order.source, error);
@@ -201,8 +213,15 @@ Link* Puller::link_to(const wire::Order& order, std::string* error) {
   wanted.only_epoch = order.epoch;
   wanted.stall = several ? kPullStall : 0;
   Io failed = Io::kDone;
-  auto link = Link::open(wanted, {monotonic_now() + kPullTimeout, &ending_}, &failed, error);
-  return link == nullptr ? nullptr : (links_[order.epoch] = std::move(link)).get();
+  const Patience wait{monotonic_now() + kPullTimeout, &ending_};
+  Source source{Link::open(wanted, wait, &failed, error), nullptr};
+  if (source.link == nullptr) return nullptr;
+  if (!options_.nics.empty() && source.link->version() >= 3) {
+    std::string why;  // A source without --ucx sends its blocks over TCP.
+    source.window = Window::open(*source.link, {order.source, options_.nics, {}, kPullTimeout},
+                                 wait, &failed, &why);
+  }
+  return &(sources_[order.epoch] = std::move(source));
 }
 
 std::optional<Nanos> Puller::step(Work& work) {
@@ -216,19 +235,38 @@ std::optional<Nanos> Puller::step(Work& work) {
   if (node_->replication().draining()) keys.clear();
   if (keys.empty()) return 0;
   std::string error = "the connection was lost, or made no progress";
-  Link* const link = link_to(work.order, &error);
+  Source* const source = source_of(work.order, &error);
+  Link* const link = source == nullptr ? nullptr : source->link.get();
   const Nanos asked_at = monotonic_now();
   const uint64_t bytes_max =
       std::min(node_->replication().pull_bytes(), node_->segment().bytes() / 16);
   const bool had_failed = work.done.failed;
+  std::optional<size_t> rail;
+  if (link != nullptr && source->window != nullptr) {
+    source->window->probe(std::nullopt);
+    rail = source->window->rails().deal(Flow::kIn, bytes_max);
+  }
   wire::Pulled pulled;
-  if (link == nullptr ||
-      link->ask(wire::Pull{keys, bytes_max}, &pulled, {asked_at + kPullTimeout, &ending_}) !=
-          Io::kDone ||
-      !is_sound(pulled, keys, link->payload_bytes()) || !receive(*link, pulled, asked_at, work)) {
+  const bool answered = link != nullptr &&
+                        link->ask(wire::Pull{keys, bytes_max, true, rail.has_value()}, &pulled,
+                                  {asked_at + kPullTimeout, &ending_}) == Io::kDone &&
+                        is_sound(pulled, keys, link->payload_bytes()) &&
+                        (pulled.extents.empty() || (rail && link->payload_bytes() == 0));
+  const bool whole = answered && receive(*source, rail, pulled, asked_at, work);
+  if (answered && link->version() >= 3) link->ping();
+  if (answered && !pulled.extents.empty()) {
+    for (const wire::Ping& news : source->window->take_news())  // The next pull shows a failure.
+      link->say(news, {monotonic_now() + kPullTimeout, &ending_});
+  }
+  if (answered && !whole &&
+      !pulled.extents.empty()) {  // Its rail rests, and another or TCP is next.
+    work.done.failed = had_failed;
+    return 0;
+  }
+  if (!whole) {
     // A source that is merely silent would be so on every path.
     const bool path_failed = link ? link->has_stalled() : asked_at - began < kPullTimeout;
-    links_.erase(work.order.epoch);
+    sources_.erase(work.order.epoch);
     if (!ending_.load()) warn_(shown(work.order.source), error);
     if (!path_failed || work.order.paths.size() < 2 || work.failovers++ == work.order.paths.size())
       return std::nullopt;
@@ -240,7 +278,9 @@ std::optional<Nanos> Puller::step(Work& work) {
   keys.erase(keys.begin(), keys.begin() + pulled.keys);
   const Nanos now = monotonic_now();
   const Nanos of_source = std::clamp<Nanos>(pulled.pause, 0, kPauseMax) - (now - asked_at);
-  return std::max(node_->replication().pace(link->payload_bytes(), now), of_source);
+  uint64_t bytes = 0;
+  for (const wire::CopiedBlock& block : pulled.blocks) bytes += block.length;
+  return std::max(node_->replication().pace(bytes, now), of_source);
 }
 
 // It waits only for what ends by itself: memory still to be populated, and an SSD that is behind.
@@ -254,12 +294,28 @@ std::optional<Pool::Taken> Puller::take_slot(const wire::CopiedBlock& block, Nan
   }
 }
 
-bool Puller::receive(Link& link, const wire::Pulled& pulled, Nanos asked_at, Work& work) {
+bool Puller::receive(Source& source, std::optional<size_t> rail, const wire::Pulled& pulled,
+                     Nanos asked_at, Work& work) {
   const RoomChange change(*node_);
   const bool hot = work.order.reason == wire::CopyReason::kHot;
   uint64_t room = hot ? hot_room_bytes() : UINT64_MAX;
   std::vector<std::optional<Pool::Taken>> slots;
-  PayloadReceiver receiver(link, ending_, pulled.blocks);
+  std::deque<Extent> extents(pulled.extents.begin(), pulled.extents.end());
+  const auto fill = [&](std::span<iovec> pieces) {
+    const Nanos began = monotonic_now();
+    if (!rail || pulled.extents.empty())
+      return source.link->receive_payload(pieces, {began + kPullTimeout, &ending_});
+    const std::vector<Window::Piece> reads = take_reads(pieces, &extents);
+    const Io io = source.window->read(*rail, reads, {began + kPullStall, &ending_});
+    uint64_t bytes = 0;
+    for (const Window::Piece& read : reads) bytes += read.source.bytes;
+    if (io == Io::kDone)
+      source.window->rails().moved(*rail, Flow::kIn, bytes, monotonic_now() - began);
+    if (io == Io::kLost || io == Io::kTimedOut)
+      source.window->rails().fail(*rail, "a copy has stalled");
+    return io;
+  };
+  PayloadReceiver receiver(fill, pulled.blocks);
   for (const wire::CopiedBlock& block : pulled.blocks) {
     const size_t item = slots.size();
     const auto& slot =

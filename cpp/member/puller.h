@@ -17,7 +17,7 @@
 #include <thread>
 #include <vector>
 
-#include "client/link.h"
+#include "client/window.h"
 #include "node/node.h"
 #include "wire/wire_copies.h"
 
@@ -28,6 +28,7 @@ class Puller {
   struct Options {
     Token token;
     double hot_fraction = 0;  // of the pool that hot copies may take
+    Fabrics nics{};           // With these it reads by RDMA from sources that offer it.
   };
   // `warn` is called with the reason why a source could not be pulled from.
   using Warn = std::function<void(const std::string& source, const std::string& why)>;
@@ -48,19 +49,24 @@ class Puller {
     wire::OrderDone done;
     size_t failovers = 0;  // since its last progress
   };
+  struct Source {
+    std::unique_ptr<Link> link;
+    std::shared_ptr<Window> window;  // It is null without RDMA.
+  };
   void run();
   void finish(const Work& work);  // REQUIRES: mutex_ held.
   // Pulls the next keys of an order. Returns the pause that follows, or nothing if the source failed.
   std::optional<Nanos> step(Work& work);
-  Link* link_to(const wire::Order& order, std::string* error);
-  bool receive(Link& link, const wire::Pulled& pulled, Nanos asked_at, Work& work);
+  Source* source_of(const wire::Order& order, std::string* error);
+  bool receive(Source& source, std::optional<size_t> rail, const wire::Pulled& pulled,
+               Nanos asked_at, Work& work);
   std::optional<Pool::Taken> take_slot(const wire::CopiedBlock& block, Nanos asked_at);
 
   const std::shared_ptr<Node> node_;
   const Options options_;
   const Warn warn_;
   std::atomic<bool> ending_{false};
-  std::map<uint64_t, std::unique_ptr<Link>> links_;  // by the source's epoch; the thread's own
+  std::map<uint64_t, Source> sources_;  // by epoch; the thread's own
   size_t turn_ = random_id().low >> 1;  // the path that new links take; the thread's own
   std::mutex mutex_;
   // Guarded by mutex_.

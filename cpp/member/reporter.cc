@@ -205,8 +205,11 @@ bool Reporter::report(Link& link, uint32_t number, std::string* error) {
                    orders_.busy(index_) || delta.drain != drain_reported_ || !delta.done.empty() ||
                    !delta.hot.empty() || delta.survey != 0;
   const auto namespaces = node_.blocks().namespaces.all_if_changed(&namespaces_reported_);
-  if (!reports.empty() || !namespaces.empty() || due) {
+  std::vector<wire::Prompt> prompts;
+  if (orders_.follows(index_)) prompts = options_.matches->take_prompts();
+  if (!reports.empty() || !namespaces.empty() || !prompts.empty() || due) {
     std::vector<wire::Report> messages = messages_of(reports);
+    messages.front().prompts = std::move(prompts);
     for (const Namespace* const space : namespaces)
       messages.front().namespaces.push_back({space->digest, space->version.load()});
     drain_reported_ = delta.drain;
@@ -279,6 +282,7 @@ void Reporter::on_reply(wire::Reported reported, uint16_t version) {
   on_revocations(reported, version);
   if (reported.matches.master != 0)
     options_.matches->add(index_, std::exchange(reported.matches, {}), monotonic_now());
+  if (!reported.prompts.empty()) options_.matches->add_prompts(std::move(reported.prompts));
   news_seen_ = reported.news_seen;
   for (const wire::NamespaceVersion& each : reported.namespaces)
     node_.clear_namespace(each.digest, each.version);

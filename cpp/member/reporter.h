@@ -37,6 +37,7 @@ class Reporter {
     std::shared_ptr<Revocations> revocations;  // of the node's server
     std::shared_ptr<MatchRelay> matches = std::make_shared<MatchRelay>();
     std::vector<std::string> paths{};  // of its server
+    Fabrics nics{};                    // the same
   };
   // `index` is below kMastersMax, and no other reporter's. The references outlive it.
   Reporter(const Options& options, Orders& orders, size_t index, Address master);

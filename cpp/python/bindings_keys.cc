@@ -224,7 +224,9 @@ void bind_keys(py::module_& m) {
   m.def("sha256_path", &sha256_path);
   m.def("crc32c_path", &crc32c_path);
   if (copy_loop_name() == nullptr)
-    throw py::import_error("KVSTORE_COPY_LOOP must be streaming or cached");
+    throw py::import_error(
+        "KVSTORE_COPY_LOOP must be streaming or cached, or avx512 on a CPU with AVX-512 and "
+        "VPCLMULQDQ");
   m.def("copy_loop", &copy_loop_name);
 }
 

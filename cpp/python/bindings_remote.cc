@@ -107,13 +107,19 @@ py::tuple drain_at(const std::string& node, const std::string& token, const std:
   return drain_to_python(answer.progress);
 }
 
-OpenService open_node(const std::shared_ptr<Node>& node, bool ucx) {
-  if (!ucx) return serve_node(node);
+// What a server serves, and the RDMA NICs by which it is read.
+struct Serving {
+  OpenService open;
+  Fabrics nics{};
+};
+
+Serving open_node(const std::shared_ptr<Node>& node, bool ucx) {
+  if (!ucx) return {serve_node(node)};
   std::string error;
   std::shared_ptr<Exposure> exposure;
   without_gil_if(true, [&] { exposure = expose(node, &error); });
   if (exposure == nullptr) raise_error("InvalidArgument", "ucx: " + error);
-  return serve_node(node, std::move(exposure));
+  return {serve_node(node, exposure), nics_of(*exposure)};
 }
 
 std::shared_ptr<Revocations> revocations_of_node(bool in_cluster) {
@@ -188,9 +194,9 @@ class ServerHandle {
   }
   ServerHandle(const std::shared_ptr<Directory>& directory, const std::vector<std::string>& listen,
                const Token& token, uint32_t connections_max)
-      : ServerHandle(serve_master(directory), directory->revocations(), listen, "", token, 0,
-                     connections_max, 0, 0, std::nullopt) {}
-  ServerHandle(OpenService open, std::shared_ptr<Revocations> revocations,
+      : ServerHandle(Serving{serve_master(directory)}, directory->revocations(), listen, "", token,
+                     0, connections_max, 0, 0, std::nullopt) {}
+  ServerHandle(Serving serving, std::shared_ptr<Revocations> revocations,
                const std::vector<std::string>& listen, const std::string& socket,
                const Token& token, unsigned io_threads, uint32_t connections_max, int64_t hello_ns,
                int64_t stall_ns, std::optional<std::vector<Address>> advertise)
@@ -198,6 +204,10 @@ class ServerHandle {
     ServerOptions options;
     for (const std::string& address : listen) options.listen.push_back(to_address(address));
     if (!socket.empty()) options.listen.push_back(to_address("unix:" + socket));
+    for (const auto& nic : serving.nics) {
+      options.nics.push_back(nic->nic());
+      nics_.push_back(nic);
+    }
     options.token = token;
     options.advertise = std::move(advertise);
     options.revocations = revocations_;
@@ -208,8 +218,8 @@ class ServerHandle {
     if (options.listen.empty()) raise_error("InvalidArgument", "a server listens somewhere");
     std::string error;
     without_gil_if(true, [&] {
-      server_ = std::shared_ptr<Server>(Server::start(std::move(open), options, &error).release(),
-                                        ForkAware{pid_});
+      server_ = std::shared_ptr<Server>(
+          Server::start(std::move(serving.open), options, &error).release(), ForkAware{pid_});
     });
     if (server_ == nullptr) raise_error("CannotListen", error);
   }
@@ -246,12 +256,14 @@ class ServerHandle {
   }
   py::dict paths() const {
     py::dict paths;
-    for (const PathCounters& path : server().paths()) {
+    const auto add = [&](const PathCounters& path) {
       using py::literals::operator""_a;
       paths[text_of_peer(path.address)] =
           py::dict("bytes_in"_a = path.bytes_in.load(), "bytes_out"_a = path.bytes_out.load(),
                    "failures"_a = path.failures.load(), "down"_a = path.down.load());
-    }
+    };
+    std::ranges::for_each(server().paths(), add);
+    std::ranges::for_each(server().nics(), add);
     return paths;
   }
   // By kind of request: the counts of the buckets, and the sum in seconds.
@@ -294,6 +306,7 @@ class ServerHandle {
                               [&telling] { telling.look_again(); },
                               revocations_};
     for (const PathCounters& path : telling.paths()) options.paths.push_back(path.address);
+    for (const auto& nic : nics_) options.nics.push_back(nic.lock());
     std::erase_if(options.listen, [](const Address& bound) { return bound.local(); });
     if (options.listen.empty())
       raise_error("InvalidArgument", "a node of a cluster needs an address");
@@ -320,7 +333,8 @@ class ServerHandle {
   }
   const pid_t pid_;
   const std::shared_ptr<Revocations> revocations_;
-  std::shared_ptr<Node> node_;  // null: a master's
+  std::shared_ptr<Node> node_;               // null: a master's
+  std::vector<std::weak_ptr<Fabric>> nics_;  // The server owns them.
   std::shared_ptr<Server> server_;
   std::shared_ptr<Membership> membership_;  // ends before the server
 };

@@ -15,6 +15,7 @@ constexpr uint64_t kFlushBytes = uint64_t{4} << 20;  // in one call
 constexpr uint64_t kTurnBytes = uint64_t{8} << 20;   // then it is another connection's turn
 constexpr uint64_t kMessageTurn = uint64_t{64} << 10;  // what a message counts at least
 constexpr size_t kPiecesMax = 1024;
+constexpr size_t kLoansMax = 16;
 constexpr size_t kKeptInputBytes = size_t{16} << 10;  // a quiet connection keeps no more
 constexpr uint64_t kSlowestBytesPerSecond = uint64_t{64} << 10;
 constexpr Nanos kRevocationsWait = 2'000 * kMillisecond;  // of a tenant's hello, after a start
@@ -42,6 +43,7 @@ Connection::Connection(uint64_t id, Descriptor socket, ServerParts& parts, Nanos
 
 Connection::~Connection() {
   if (sink_) sink_->broken();
+  end_loans(UINT64_MAX);
   if (sending_ && sending_->reply.sent) sending_->reply.sent();
   if (sending_ && sending_->reply.unheard) sending_->reply.unheard();
   if (unheard_ && peer_->trails.severed(id_) >= last_.served) unheard_ = nullptr;
@@ -145,7 +147,7 @@ bool Connection::advance(Nanos now) {
 }
 
 bool Connection::tick(Nanos now) {
-  if (now >= std::min(deadline_, still_)) {
+  if (now >= std::min({deadline_, still_, loans_.empty() ? kNever : loans_.front().deadline})) {
     parts_.counters.stalled.fetch_add(1);
     parts_.tell("warning", "connection stalled", named(""));
     ended_here_ = true;
@@ -432,6 +434,10 @@ void Connection::handle_request(const wire::FrameHeader& header, std::span<const
               "this needs the cluster's token, not that of the tenant " + peer_->tenant);
     return;
   }
+  if (loans_.size() > kLoansMax) {
+    refuse_as(wire::Why::kTooMany, "too many replies are not confirmed");
+    return;
+  }
   request_type_ = header.type;
   request_at_ = monotonic_now();
   if (header.type == wire::Type::kSessions) {  // The server knows them, whatever it serves.
@@ -493,27 +499,46 @@ void Connection::send(Reply reply) {
   expect_progress(monotonic_now(), payload_bytes);
 }
 
+void Connection::end_loans(uint64_t heard) {
+  std::erase_if(loans_, [&](const Loan& loan) {
+    if (loan.request <= heard) loan.end();
+    return loan.request <= heard;
+  });
+}
+
+Moved Connection::send_next() {
+  Sending& out = *sending_;
+  const Reply& reply = out.reply;
+  thread_local std::vector<iovec> pieces;
+  pieces.clear();
+  if (out.head < out.header.size())
+    pieces.push_back({out.header.data() + out.head, out.header.size() - out.head});
+  const size_t of_body = std::max(out.head, out.header.size()) - out.header.size();
+  if (of_body < reply.body.size())
+    pieces.push_back(
+        {const_cast<uint8_t*>(reply.body.data()) + of_body, reply.body.size() - of_body});
+  if (reply.file >= 0 && pieces.empty()) {
+    const auto piece = reply.payload[out.piece].subspan(out.used);
+    return lend_some(socket_.fd(), reply.file, static_cast<uint64_t>(piece.data() - reply.mapped),
+                     std::min<uint64_t>(piece.size(), kFlushBytes));
+  }
+  uint64_t asked = 0;
+  for (size_t at = out.piece, used = out.used; reply.file < 0 && at < reply.payload.size();
+       ++at, used = 0) {
+    if (pieces.size() == kPiecesMax || asked >= kFlushBytes) break;
+    const auto piece = reply.payload[at].subspan(used);
+    pieces.push_back({const_cast<uint8_t*>(piece.data()), piece.size()});
+    asked += piece.size();
+  }
+  return send_some(socket_.fd(), pieces, out.descriptors);
+}
+
 Connection::Step Connection::flush(uint64_t* turn) {
   Sending& out = *sending_;
-  const std::vector<uint8_t>& body = out.reply.body;
-  thread_local std::vector<iovec> pieces;
-  const size_t head = out.header.size() + body.size();
+  const size_t head = out.header.size() + out.reply.body.size();
   while (out.head < head || out.piece < out.reply.payload.size()) {
     if (*turn == 0) return Step::kWait;
-    pieces.clear();
-    if (out.head < out.header.size())
-      pieces.push_back({out.header.data() + out.head, out.header.size() - out.head});
-    const size_t of_body = std::max(out.head, out.header.size()) - out.header.size();
-    if (of_body < body.size())
-      pieces.push_back({const_cast<uint8_t*>(body.data()) + of_body, body.size() - of_body});
-    uint64_t asked = 0;
-    for (size_t at = out.piece, used = out.used; at < out.reply.payload.size(); ++at, used = 0) {
-      if (pieces.size() == kPiecesMax || asked >= kFlushBytes) break;
-      const auto piece = out.reply.payload[at].subspan(used);
-      pieces.push_back({const_cast<uint8_t*>(piece.data()), piece.size()});
-      asked += piece.size();
-    }
-    const Moved moved = send_some(socket_.fd(), pieces, out.descriptors);
+    const Moved moved = send_next();
     if (moved.kind == Moved::kNothing) return Step::kWait;
     if (moved.kind == Moved::kOver) return Step::kOver;
     out.descriptors.clear();
@@ -538,7 +563,11 @@ Connection::Step Connection::flush(uint64_t* turn) {
   const bool closes = out.reply.closes;
   if (request_at_ != 0)
     parts_.counters.latencies.count(request_type_, monotonic_now() - request_at_);
-  if (out.reply.sent) out.reply.sent();
+  if (out.reply.lent) {
+    loans_.push_back({request_, now_ + parts_.stall, std::move(out.reply.sent)});
+  } else if (out.reply.sent) {
+    out.reply.sent();
+  }
   unheard_ = std::move(out.reply.unheard);
   sending_.reset();
   at_rest();

@@ -42,6 +42,7 @@ struct ServerParts {
   Peers& peers;
   ServerCounters counters;
   std::deque<PathCounters> paths;  // of a node with several; the list is constant once it serves
+  std::deque<PathCounters> nics;   // the same for RDMA
   std::function<void(const std::string& level, const std::string& event,
                      std::vector<std::pair<std::string, std::string>> fields)>
       tell;
@@ -89,6 +90,7 @@ class Connection {
   enum class Stage : uint8_t { kHello, kProof, kReady };
   enum class Step : uint8_t { kOn, kWait, kOver };
   Step flush(uint64_t* turn);
+  Moved send_next();
   Step fill(uint64_t* turn);
   Step take_message(Nanos now, uint64_t* turn);
   Step receive(uint64_t* turn);
@@ -113,6 +115,8 @@ class Connection {
   void count_in(uint64_t bytes);
   void count_out(uint64_t bytes);
   void handle_ping(const wire::Ping& ping);
+  void note_path(PathCounters& path, bool failed);
+  void end_loans(uint64_t heard);
   Outcome handle_sever(const wire::Sever& message);
   void note_served();
   void keep_reply(const Reply& reply);
@@ -155,6 +159,12 @@ class Connection {
   bool slow_ = false;
   std::optional<Sending> sending_;
   std::function<void()> unheard_;  // of the last reply
+  struct Loan {                    // of a reply that has left, and is not confirmed
+    uint64_t request;
+    Nanos deadline;
+    std::function<void()> end;
+  };
+  std::vector<Loan> loans_;
 };
 
 }  // namespace kvstore

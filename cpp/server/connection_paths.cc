@@ -9,8 +9,7 @@ void Connection::count_in(uint64_t bytes) {
   parts_.counters.bytes_in.fetch_add(bytes, std::memory_order_relaxed);
   if (path_ == nullptr) return;
   path_->bytes_in.fetch_add(bytes, std::memory_order_relaxed);
-  if (path_->down.load(std::memory_order_relaxed) && path_->down.exchange(false))
-    parts_.tell("info", "path is back", {{"path", path_->address}, {"peer", from_}});
+  note_path(*path_, false);
 }
 
 void Connection::count_out(uint64_t bytes) {
@@ -20,11 +19,23 @@ void Connection::count_out(uint64_t bytes) {
 
 void Connection::handle_ping(const wire::Ping& ping) {
   if (ping.heard >= last_.served) unheard_ = nullptr;
-  if (ping.path >= parts_.paths.size()) return;
-  PathCounters& path = parts_.paths[ping.path];
-  if (!ping.failed) {
-    path_ = &path;
-    return count_in(0);
+  end_loans(ping.heard);
+  const size_t nic = size_t{ping.path} - wire::kFirstNic;
+  if (nic < parts_.nics.size() && peer_->tenant.empty()) {
+    parts_.nics[nic].bytes_in.fetch_add(ping.sent_bytes, std::memory_order_relaxed);
+    parts_.nics[nic].bytes_out.fetch_add(ping.received_bytes, std::memory_order_relaxed);
+    note_path(parts_.nics[nic], ping.failed);
+  } else if (ping.path < parts_.paths.size()) {
+    if (!ping.failed) path_ = &parts_.paths[ping.path];
+    note_path(parts_.paths[ping.path], ping.failed);
+  }
+}
+
+void Connection::note_path(PathCounters& path, bool failed) {
+  if (!failed) {
+    if (path.down.load(std::memory_order_relaxed) && path.down.exchange(false))
+      parts_.tell("info", "path is back", {{"path", path.address}, {"peer", from_}});
+    return;
   }
   path.failures.fetch_add(1, std::memory_order_relaxed);
   if (now_ < path.quiet_until.load() || path.down.exchange(true)) return;

@@ -16,6 +16,8 @@ namespace kvstore {
 namespace {
 
 constexpr Nanos kUsesPatience = 100 * kMillisecond;
+// Shorter pieces are copied faster than the kernel takes references to their pages.
+constexpr uint64_t kLentPieceBytesMin = uint64_t{128} << 10;
 constexpr uint64_t kAnswerPartsMax = wire::kBodyBytesMax / 8;
 
 // ---- get: lookup → read → release --------------------------------------------------------------
@@ -112,10 +114,21 @@ Outcome redeem(const RequestContext& context, const wire::Redeem& message) {
   return hand_over(context, *leases, false);
 }
 
+void append_piece(std::span<const uint8_t> piece, std::vector<std::span<const uint8_t>>* pieces) {
+  if (pieces->empty() || pieces->back().data() + pieces->back().size() != piece.data()) {
+    pieces->push_back(piece);
+  } else {
+    pieces->back() = {pieces->back().data(), pieces->back().size() + piece.size()};
+  }
+}
+
 // Of items [first_item, first_item + room.size()) of what is leased and being read, the range.
-// `done` is called when the bytes have left.
-Reply blocks_of(LocalTransport& store, const LeaseBatch& leases, size_t first_item,
-                const std::vector<uint64_t>& room, ByteRange range, std::function<void()> done) {
+// `done` is called when the slots are no longer needed.
+Reply blocks_of(const RequestContext& context, const LeaseBatch& leases, size_t first_item,
+                const std::vector<uint64_t>& room, ByteRange range, bool confirms,
+                std::function<void()> done) {
+  const Segment& segment = context.store->node().segment();
+  uint64_t bytes = 0;
   wire::Blocks message;
   message.blocks.resize(room.size());
   std::vector<std::span<const uint8_t>> payload;
@@ -131,14 +144,22 @@ Reply blocks_of(LocalTransport& store, const LeaseBatch& leases, size_t first_it
       message.any_too_small = true;
       message.too_small = static_cast<uint32_t>(i);
     }
-    for_each_piece(store.node().segment().data(), item->extents, range.first, end, item->part_bytes,
+    bytes += end - range.first;
+    for_each_piece(segment.data(), item->extents, range.first, end, item->part_bytes,
                    [&](uint64_t part, std::span<uint8_t> memory, bool ends_part) {
-                     payload.emplace_back(memory);
+                     append_piece(memory, &payload);
                      if (ends_part) block.parts.push_back(item->parts[part]);
                    });
   }
   if (message.any_too_small) payload.clear();
   Reply reply = reply_with(message);
+  // The kernel cannot send reserved huge pages from their file.
+  reply.lent = confirms && context.trusted && !segment.has_reserved_pages() && !payload.empty() &&
+               bytes / payload.size() >= kLentPieceBytesMin;
+  if (reply.lent) {
+    reply.file = segment.data_fd();
+    reply.mapped = segment.data();
+  }
   reply.payload = std::move(payload);
   reply.sent = std::move(done);
   return reply;
@@ -154,11 +175,12 @@ Outcome get_until(const RequestContext& context, const wire::Get& message, Nanos
     return too_many_parts();
   }
   count_reads(store.node(), message.keys, *leases, message.reader);
-  return answer(blocks_of(store, *leases, 0, message.room, {}, [context, leases] {
-    LocalTransport& own = *context.store;
-    own.end_read(*leases);
-    own.release(*leases);
-  }));
+  return answer(
+      blocks_of(context, *leases, 0, message.room, {}, message.confirms, [context, leases] {
+        LocalTransport& own = *context.store;
+        own.end_read(*leases);
+        own.release(*leases);
+      }));
 }
 
 Outcome get(const RequestContext& context, wire::Get message, const Arrival& arrival) {
@@ -189,7 +211,8 @@ Outcome read(const RequestContext& context, const wire::Read& message) {
     store.end_read(*leases);
     return refused("a read of less than whole parts");
   }
-  return answer(blocks_of(store, *leases, message.first_item, message.room, range,
+  return answer(blocks_of(context, *leases, message.first_item, message.room, range,
+                          message.confirms,
                           [context, leases] { context.store->end_read(*leases); }));
 }
 
@@ -437,6 +460,7 @@ OpenService serve_node(const std::shared_ptr<Node>& node, std::shared_ptr<Exposu
                                wire::label_in(hello.record));
     node->demand().open(digest, hello.record);
     if (maps_memory && hello.version_max < 3) node->keep_pages_after_death();
+    context.trusted = hello.tenant.empty();
     if (exposure != nullptr) context.reader = make_reader(exposure);
     return std::make_unique<NodeService>(std::move(context), hello.tenant);
   };

@@ -9,6 +9,7 @@
 #include "index/directory.h"
 #include "node/transport_local.h"
 #include "server/service.h"
+#include "wire/ucx.h"
 
 namespace kvstore {
 
@@ -20,6 +21,7 @@ struct RequestContext {
   bool maps_memory = false;                  // the client copies by itself
   uint64_t leases_max = uint64_t{1} << 20;   // blocks it may ask for and not release
   std::shared_ptr<Reader> reader = nullptr;  // reads over UCX, once it has asked for that
+  bool trusted = false;  // It has the cluster's token, so a socket may refer to the pool's pages.
 };
 
 Outcome serve(const RequestContext& context, const wire::FrameHeader& header,
@@ -28,6 +30,7 @@ Outcome serve(const RequestContext& context, const wire::FrameHeader& header,
 // For clients that read the memory over UCX; null, with why. Its ports know no token. A card locks
 // all of the memory, which takes a while.
 std::shared_ptr<Exposure> expose(std::shared_ptr<Node> node, std::string* error);
+Fabrics nics_of(const Exposure& exposure);  // It is empty if the node has no NIC.
 
 OpenService serve_node(const std::shared_ptr<Node>& node,
                        std::shared_ptr<Exposure> exposure = nullptr);

@@ -9,7 +9,7 @@ namespace {
 
 constexpr Nanos kSsdReadTimeout = 1'000 * kMillisecond;
 
-// The blocks of one answer. They stay in place until it has left.
+// The blocks of one answer. They stay in place until the destination has them.
 struct Lending {
   explicit Lending(std::shared_ptr<LocalTransport> from)
       : store(std::move(from)), change(store->node()) {}
@@ -68,7 +68,16 @@ Outcome lend(const RequestContext& context, const wire::Pull& message) {
                    [&](uint64_t, std::span<uint8_t> piece, bool) { payload.emplace_back(piece); });
   }
   pulled.pause = node.replication().pace(bytes, now);
+  const bool by_rdma =
+      message.confirms && message.by_rdma && sees_slots(context) && !payload.empty() &&
+      std::ranges::none_of(lending->blocks, [](auto& block) { return block.demoted.has_value(); });
+  if (by_rdma) {
+    for (const auto piece : std::exchange(payload, {}))
+      pulled.extents.push_back(
+          {static_cast<uint64_t>(piece.data() - node.segment().data()), piece.size()});
+  }
   Reply reply = reply_with(pulled);
+  reply.lent = message.confirms;
   reply.payload = std::move(payload);
   reply.sent = [held = lending]() mutable { held.reset(); };
   return answer(std::move(reply));

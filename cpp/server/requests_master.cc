@@ -135,14 +135,18 @@ void exchange_wire3(Directory& directory, const wire::Report& message, wire::Rep
     if (matches.master == directory.name()) continue;
     directory.other_masters().hear(matches, now);
     directory.demand().curve.hear(matches.samples, now);
-    if (!reported->leads) continue;
-    for (const wire::Prompt& prompt : matches.prompts) directory.evictions().matched(prompt, now);
+  }
+  // The plan is of use only if it knows a prompt while that is being put, so prompts do not wait.
+  if (reported->leads) {
+    for (const wire::Prompt& prompt : message.prompts)
+      directory.evictions().matched(prompt, now, true);
+  } else if (message.planned_bytes > 0) {
+    reported->prompts = directory.evictions().take_prompts();
   }
   if (!directory.other_masters().is_time_to_send(now)) return;
   reported->matches = {directory.name(), directory.tenancy().match_counts(),
                        directory.own_slow_epochs(now)};
   wire::Samples samples = directory.demand().curve.take_samples(now);
-  if (!reported->leads) reported->matches.prompts = directory.evictions().take_prompts();
   if (!directory.other_masters().any(now)) return;
   reported->matches.demand = directory.demand().spaces();
   reported->matches.samples = std::move(samples);

@@ -1,6 +1,7 @@
 // put: reserve → write → commit | abort (requests.h).
 #include <algorithm>
 #include <functional>
+#include <numeric>
 #include <utility>
 
 #include "server/replies.h"
@@ -114,10 +115,11 @@ Outcome serve_reserve_more(const RequestContext& context, const wire::ReserveMor
 
 namespace {
 
-// One piece of memory for what nobody wants: blocks of an inline put that were held already.
-std::span<uint8_t> nowhere(uint64_t bytes) {
+// Adds memory for what nobody wants: blocks that came unasked, and were not granted.
+void add_nowhere(uint64_t bytes, std::vector<Sink::Piece>* pieces) {
   thread_local std::vector<uint8_t> memory(wire::kInlineBytesMax);
-  return std::span(memory).first(std::min<uint64_t>(bytes, memory.size()));
+  for (; bytes > 0; bytes -= pieces->back().memory.size())
+    pieces->push_back({std::span(memory).first(std::min(bytes, memory.size())), nullptr, false});
 }
 
 void add_block(LocalTransport& store, GrantBatch& grants, size_t item, ByteRange range,
@@ -137,6 +139,11 @@ Outcome begin_write(const RequestContext& context, const wire::Write& message,
                     std::optional<uint64_t> payload_bytes) {
   LocalTransport& store = *context.store;
   const auto grants = context.store->session().grants(message.attempt);
+  const auto add_length = [](uint64_t bytes, const auto& item) { return bytes + item.length; };
+  if (grants != nullptr && message.unasked &&
+      std::accumulate(grants->items.begin(), grants->items.end(), uint64_t{0}, add_length) >
+          wire::kUnaskedBytesMax)
+    return refused("a write that is too long to come unasked");
   if (grants == nullptr || !store.session().begin_write(*grants))
     return refused("a write to a put that is over");
   Outcome outcome;
@@ -145,11 +152,16 @@ Outcome begin_write(const RequestContext& context, const wire::Write& message,
   bool valid = std::ranges::adjacent_find(message.items, std::greater_equal()) ==
                message.items.end();  // each once
   for (const uint32_t item : message.items) {
-    valid = valid && item < grants->items.size() && grants->statuses[item] == Status::kOk &&
+    valid = valid && item < grants->items.size() &&
+            (grants->statuses[item] == Status::kOk || message.unasked) &&
             range.first < grants->items[item].length &&
             !range.cuts_parts(grants->items[item].length, grants->part_bytes);
     if (!valid) break;
-    add_block(store, *grants, item, range, &sink.pieces);
+    if (grants->statuses[item] == Status::kOk) {
+      add_block(store, *grants, item, range, &sink.pieces);
+    } else {
+      add_nowhere(range.size(grants->items[item].length), &sink.pieces);
+    }
   }
   if (!valid || sum(sink.pieces) != payload_bytes.value_or(sum(sink.pieces))) {
     store.end_write(*grants);
@@ -260,7 +272,7 @@ Outcome serve_put(const RequestContext& context, wire::Put message, const Arriva
     if (grants->statuses[i] == Status::kOk) {
       add_block(store, *grants, i, {}, &sink.pieces);
     } else {
-      sink.pieces.push_back({nowhere(message.lengths[i]), nullptr, false});
+      add_nowhere(message.lengths[i], &sink.pieces);
     }
   }
   sink.full = [context, grants, parts = std::move(message.parts)] {

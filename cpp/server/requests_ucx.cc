@@ -10,45 +10,71 @@
 namespace kvstore {
 namespace {
 
-// Longer is nobody waited for: others want this thread.
-constexpr Nanos kReadPatience = 2'000 * kMillisecond;
+// Longer is nobody waited for: others want this thread. A probe has to make the connection.
+constexpr Nanos kReadPatience = 5'000 * kMillisecond, kProbePatience = 30'000 * kMillisecond;
 
 }  // namespace
 
-// The node's memory, shown to whoever has proved the token.
+// The node's memory, shown to whoever has proved the token. Threads: any.
 class Exposure {
  public:
-  Exposure(std::shared_ptr<Node> node, std::shared_ptr<Fabric> fabric,
-           std::unique_ptr<Fabric::Region> region)
-      : node_(std::move(node)), fabric_(std::move(fabric)), region_(std::move(region)) {}
+  struct Port {
+    std::shared_ptr<Fabric> fabric;
+    std::unique_ptr<Fabric::Region> region;
+  };
+  explicit Exposure(std::shared_ptr<Node> node) : node_(std::move(node)) {}
 
-  Fabric& fabric() const { return *fabric_; }
-  wire::Reached reached() const {
-    const auto blocks = reinterpret_cast<uintptr_t>(node_->segment().data());
-    return {fabric_->address(), blocks, region_->key(), ""};
+  // REQUIRES: nobody else uses this yet.
+  bool open(const Fabrics& fabrics, std::string* error) {
+    for (const auto& fabric :
+         std::span(fabrics).first(std::min<size_t>(fabrics.size(), wire::kNicsMax))) {
+      if (!lend(fabric, fabric->nic().empty() ? &general_ : &nics_.emplace_back(), error))
+        return false;
+    }
+    return true;
+  }
+  const std::vector<Port>& nics() const { return nics_; }
+  uint64_t blocks() const { return reinterpret_cast<uintptr_t>(node_->segment().data()); }
+
+  // The port in which UCX chooses, for older clients and those without a NIC. It registers the pool
+  // once more, so a node with NICs opens it for the first of them. Null, with why.
+  const Port* general(std::string* error) {
+    const std::lock_guard lock(mutex_);
+    if (general_.region != nullptr) return &general_;
+    const auto fabric = Fabric::open(error);
+    return fabric != nullptr && lend(fabric, &general_, error) ? &general_ : nullptr;
   }
 
  private:
-  // In this order: the region ends before the memory it is of.
-  const std::shared_ptr<Node> node_;
-  const std::shared_ptr<Fabric> fabric_;
-  const std::unique_ptr<Fabric::Region> region_;
+  bool lend(const std::shared_ptr<Fabric>& fabric, Port* port, std::string* error) const {
+    const Segment& segment = node_->segment();
+    *port = {fabric, fabric->lend({segment.data(), segment.bytes()}, error)};
+    if (port->region != nullptr) return true;
+    if (const uint64_t lockable = HostLimits().lockable_bytes(); lockable != UINT64_MAX) {
+      *error += "; the limit on locked memory is " + mib_text(lockable) + " and each NIC locks " +
+                mib_text(segment.bytes()) + ", so raise it (ulimit -l), or give CAP_IPC_LOCK";
+    }
+    return false;
+  }
+
+  const std::shared_ptr<Node> node_;  // It comes first: the regions end before its memory.
+  std::vector<Port> nics_;
+  std::mutex mutex_;
+  Port general_;  // guarded by mutex_, and constant once it has a region
 };
 
 std::shared_ptr<Exposure> expose(std::shared_ptr<Node> node, std::string* error) {
-  const Segment& segment = node->segment();
-  auto fabric = Fabric::open(error);
-  if (fabric == nullptr) return nullptr;
+  const Fabrics fabrics = Fabric::open_all(error);
+  if (fabrics.empty()) return nullptr;
   node->settle(kNever);  // Else registering would populate the pool, and on this thread's socket.
-  auto region = fabric->lend({segment.data(), segment.bytes()}, error);
-  if (region == nullptr) {
-    if (const uint64_t lockable = HostLimits().lockable_bytes(); lockable < segment.bytes()) {
-      *error += "; the limit on locked memory is " + mib_text(lockable) + " and the pool has " +
-                mib_text(segment.bytes()) + ", so raise it (ulimit -l), or give CAP_IPC_LOCK";
-    }
-    return nullptr;
-  }
-  return std::make_shared<Exposure>(std::move(node), std::move(fabric), std::move(region));
+  auto exposure = std::make_shared<Exposure>(std::move(node));
+  return exposure->open(fabrics, error) ? exposure : nullptr;
+}
+
+Fabrics nics_of(const Exposure& exposure) {
+  Fabrics fabrics;
+  for (const Exposure::Port& port : exposure.nics()) fabrics.push_back(port.fabric);
+  return fabrics;
 }
 
 // One client's side of it.
@@ -56,27 +82,41 @@ class Reader {
  public:
   explicit Reader(std::shared_ptr<Exposure> node) : node_(std::move(node)) {}
 
-  wire::Reached reach(const std::string& address) {
+  wire::Reached reach(const wire::Reach& message) {
+    wire::Reached reached;
+    reached.blocks = node_->blocks();
+    if (message.by_nic && !node_->nics().empty()) {
+      for (const auto& [fabric, region] : node_->nics())
+        reached.nics.push_back({fabric->nic(), fabric->address(), region->key()});
+    } else if (const Exposure::Port* const port = node_->general(&reached.why)) {
+      reached.address = port->fabric->address();
+      reached.key = port->region->key();
+    }
     const std::lock_guard lock(mutex_);
-    if (client_.empty()) client_ = address;
-    return node_->reached();
+    if (client_.empty()) client_ = message.address;
+    return reached;
   }
   std::string client() const {  // empty: it has not said how it is reached
     const std::lock_guard lock(mutex_);
     return client_;
   }
-  // Fills a sink from the client's memory.
-  Io fill(const Sink& sink, const wire::Fetch& message) const {
+  // Fills the pieces from the client's memory.
+  Io fill(std::span<const Sink::Piece> pieces, const wire::Fetch& message, Nanos most) const {
     const std::string client = this->client();
+    std::string error;
     if (client.empty()) return Io::kLost;
+    const Exposure::Port* const port =
+        message.nic < node_->nics().size() ? &node_->nics()[message.nic] : node_->general(&error);
+    if (port == nullptr) return Io::kLost;
     std::vector<Fabric::Copy> copies;
     uint64_t source = message.source;
-    for (const Sink::Piece& piece : sink.pieces) {
+    for (const Sink::Piece& piece : pieces) {
       copies.push_back({piece.memory.data(), source, piece.memory.size()});
       source += piece.memory.size();
     }
-    const Nanos patience = std::clamp<Nanos>(message.wait_ns, 0, kReadPatience);
-    return node_->fabric().read(client, message.key, copies, {monotonic_now() + patience});
+    return port->fabric->read(message.address.empty() ? client : message.address, message.key,
+                              copies,
+                              {monotonic_now() + std::clamp<Nanos>(message.wait_ns, 0, most)});
   }
 
  private:
@@ -105,15 +145,25 @@ Outcome serve_reach(const RequestContext& context, const wire::Reach& message) {
                "\", the client \"" + message.settings + "\"";
     return answer_with(none);
   }
-  return answer_with(context.reader->reach(message.address));
+  return on_another_thread(
+      [context, message] { return answer_with(context.reader->reach(message)); });
 }
 
 Outcome serve_fetch(const RequestContext& context, const wire::Fetch& message) {
+  if (message.items.empty() && context.reader != nullptr) {
+    return on_another_thread([context, message] {
+      std::array<uint8_t, 8> some;
+      const Sink::Piece piece{some, nullptr, false};
+      const Io io = context.reader->fill({&piece, 1}, message, kProbePatience);
+      return answer_with(wire::Fetched{io == Io::kDone ? Status::kOk : Status::kUnavailable, {}});
+    });
+  }
   Outcome begun = begin_write(context, message, std::nullopt);
   if (!begun.sink) return begun;
   auto sink = std::make_shared<Sink>(std::move(*begun.sink));
   return on_another_thread([context, message, sink] {
-    if (context.reader == nullptr || context.reader->fill(*sink, message) != Io::kDone) {
+    if (context.reader == nullptr ||
+        context.reader->fill(sink->pieces, message, kReadPatience) != Io::kDone) {
       sink->broken();
       return answer_with(wire::Fetched{Status::kUnavailable, {}});
     }

@@ -72,6 +72,7 @@ bool Server::listen(std::string* error) {
 }
 
 void Server::choose_paths() {
+  for (const std::string& nic : options_.nics) parts_.nics.emplace_back(wire::nic_path(nic));
   if (!options_.advertise) return;
   std::vector<Address> paths = *options_.advertise;
   if (paths.empty()) {

@@ -27,6 +27,7 @@ struct ServerOptions {
   std::vector<Address> listen;
   // A node's addresses for its clients. Empty: those of `listen` that name a NIC. A master has none.
   std::optional<std::vector<Address>> advertise;
+  std::vector<std::string> nics;  // that clients read over by RDMA
   Token token;
   std::shared_ptr<Revocations> revocations = std::make_shared<Revocations>();
   unsigned io_threads = 0;  // 0: chosen by the number of cores
@@ -53,6 +54,7 @@ class Server {
 
   const std::vector<Address>& addresses() const { return bound_; }
   const std::deque<PathCounters>& paths() const { return parts_.paths; }  // several, or none
+  const std::deque<PathCounters>& nics() const { return parts_.nics; }
   uint64_t epoch() const { return parts_.epoch; }
   std::vector<std::pair<std::string, uint64_t>> counts() const;
   const Latencies& latencies() const { return parts_.counters.latencies; }

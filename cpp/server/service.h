@@ -25,6 +25,11 @@ struct Reply {
   // Called if the client ends the connection before it sends anything else: perhaps nobody has heard this.
   // A client ends no connection on which the last it heard was such an answer.
   std::function<void()> unheard;
+  // `sent` waits until the client has confirmed the reply by a Ping, or its connection has ended.
+  bool lent = false;
+  // The payload of a lent reply lies in this file, which is mapped there. It is sent without a copy.
+  int file = -1;
+  const uint8_t* mapped = nullptr;
   bool none = false;    // the request has no reply
   bool closes = false;  // a refusal: the connection ends behind it
 };

@@ -20,6 +20,11 @@ CopyChoice choose_copy_loop() {
     for (const CopyChoice& choice : kCopyChoices) {
       if (std::string_view(forced) == choice.name) return choice;
     }
+#if defined(__x86_64__)
+    if (std::string_view(forced) == "avx512" && __builtin_cpu_supports("avx512f") &&
+        __builtin_cpu_supports("vpclmulqdq"))
+      return {CopyLoop::kAvx512, "avx512"};
+#endif
     return {CopyLoop::kCached, nullptr};
   }
 #if defined(__x86_64__)

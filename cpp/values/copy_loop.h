@@ -1,4 +1,4 @@
-// Which loop copies blocks on this CPU. Both give the same bytes and checksums on any machine.
+// Which loop copies blocks on this CPU. All give the same bytes and checksums on any machine.
 // Threads: any. The choice is made once.
 #pragma once
 
@@ -11,12 +11,15 @@ enum class CopyLoop : uint8_t {
   kStreaming,
   // Ordinary stores, and prefetches into L2. They are 2.2 times as fast on Intel Skylake.
   kCached,
+  // One stream of whole lines, stored past the cache and folded by carry-less multiplication. No CPU
+  // takes it by default, since its speed has not been measured.
+  kAvx512,
 };
 
-// Returns the loop that KVSTORE_COPY_LOOP names ("streaming" or "cached"); without that variable,
-// streaming on AMD and cached on every other CPU.
+// Returns the loop that KVSTORE_COPY_LOOP names ("streaming", "cached" or "avx512"); without that
+// variable, streaming on AMD and cached on every other CPU.
 CopyLoop copy_loop();
-// Returns the loop's name, or null if the variable names none.
+// Returns the loop's name, or null if the variable names none that this CPU can run.
 const char* copy_loop_name();
 
 }  // namespace kvstore

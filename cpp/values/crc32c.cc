@@ -350,6 +350,35 @@ uint32_t copy_crc32c_avx(uint32_t crc, void* target, const void* source, size_t 
                                   : copy_avx<false, kPrefetchNta>(crc, to, from, bytes);
 }
 
+// A line is four lanes of 128 bits. Each is multiplied by x^512 and added to the next line's, so the
+// last line leaves 64 bytes with the checksum of all. A product carries a factor x^33 (kShifts).
+__attribute__((target("sse4.2,pclmul,avx512f,vpclmulqdq"))) uint32_t
+copy_crc32c_avx512(uint32_t crc, void* target, const void* source, size_t bytes) {
+  if (bytes < kStreamBytesMin)
+    return copy_crc32c_avx<CopyLoop::kCached>(crc, target, source, bytes);
+  auto* to = static_cast<uint8_t*>(target);
+  auto* from = static_cast<const uint8_t*>(source);
+  const size_t head = -reinterpret_cast<uintptr_t>(to) % kLineBytes;
+  uint64_t sum = copy_end(~crc, to, from, head);
+  to += head, from += head, bytes -= head;
+  constexpr int64_t kEarly = power_of_x(512 + 64 - 33), kLate = power_of_x(512 - 33);
+  const __m512i shift = {kEarly, kLate, kEarly, kLate, kEarly, kLate, kEarly, kLate};
+  __m512i carry = {static_cast<int64_t>(sum)}, folded = {};
+  for (; bytes >= kLineBytes; to += kLineBytes, from += kLineBytes, bytes -= kLineBytes) {
+    __builtin_prefetch(from + kReadAheadBytes, 0, kPrefetchT1);
+    const __m512i line = _mm512_loadu_si512(from);
+    _mm512_stream_si512(reinterpret_cast<__m512i*>(to), line);
+    folded = line ^ carry;
+    carry = _mm512_clmulepi64_epi128(folded, shift, 0x00) ^
+            _mm512_clmulepi64_epi128(folded, shift, 0x11);
+  }
+  sum = 0;
+  for (int word = 0; word < 8; ++word) sum = add8(sum, static_cast<uint64_t>(folded[word]));
+  sum = copy_end(sum, to, from, bytes);
+  _mm_sfence();
+  return ~static_cast<uint32_t>(sum);
+}
+
 #endif
 
 // ---- choice ------------------------------------------------------------------------------------
@@ -364,6 +393,8 @@ struct CrcPath {
 CrcPath choose_crc_path() {
 #if defined(__x86_64__)
   if (__builtin_cpu_supports("sse4.2") && __builtin_cpu_supports("pclmul")) {
+    if (copy_loop() == CopyLoop::kAvx512)
+      return {"sse4.2", crc32c_lanes, copy_crc32c_avx512, three_lanes};
     const auto fused = copy_loop() == CopyLoop::kStreaming ? copy_crc32c_avx<CopyLoop::kStreaming>
                                                            : copy_crc32c_avx<CopyLoop::kCached>;
     return {"sse4.2", crc32c_lanes,

@@ -2,6 +2,7 @@
 #include <netinet/in.h>
 #include <netinet/tcp.h>
 #include <poll.h>
+#include <sys/sendfile.h>
 #include <sys/socket.h>
 
 #include <algorithm>
@@ -189,6 +190,16 @@ Moved send_some(int fd, std::span<const iovec> pieces, std::span<const int> desc
     if (sent >= 0) return {Moved::kSome, static_cast<size_t>(sent)};
     if (errno == EINTR) continue;
     return {would_block(errno) ? Moved::kNothing : Moved::kOver, 0};
+  }
+}
+
+Moved lend_some(int fd, int file, uint64_t offset, size_t bytes) {
+  auto at = static_cast<off_t>(offset);
+  while (true) {
+    const ssize_t sent = sendfile(fd, file, &at, bytes);
+    if (sent > 0) return {Moved::kSome, static_cast<size_t>(sent)};
+    if (sent < 0 && errno == EINTR) continue;
+    return {sent < 0 && would_block(errno) ? Moved::kNothing : Moved::kOver, 0};
   }
 }
 

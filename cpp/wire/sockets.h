@@ -125,6 +125,8 @@ struct Moved {
 };
 Moved receive_some(int fd, std::span<iovec> pieces);
 Moved send_some(int fd, std::span<const iovec> pieces, std::span<const int> descriptors = {});
+// The socket refers to the file's pages until its peer has read them. REQUIRES: SIGPIPE is blocked.
+Moved lend_some(int fd, int file, uint64_t offset, size_t bytes);
 // None: nobody waits. `exhausted`: this process, or the machine, has no descriptors left.
 std::optional<Descriptor> accept_from(int listener, bool* exhausted);
 

@@ -1,7 +1,9 @@
-// Memory of other processes and machines, read over UCX: by RDMA where there is a card for it, by
+// Memory of other processes and machines, read over UCX: by RDMA where there is a NIC for it, by
 // shared memory or TCP elsewhere. The library is opened at run time: without it everything else
-// works. ucx.cc alone calls it.
+// works. Only ucx.cc (contexts and memory) and ucx_reads.cc (connections and reads) call it.
 //
+// Each NIC has a fabric of its own, because UCX fails a whole connection with one of its lanes, and
+//   then chooses the dead NIC again.
 // Who receives bytes reads them; nobody writes into another's memory. So nothing comes late: once
 //   read() has returned, nobody touches its targets.
 // Threads: any. A fabric has one of its own, which also helps others to read where a way has no
@@ -10,6 +12,7 @@
 #pragma once
 
 #include <atomic>
+#include <chrono>
 #include <cstdint>
 #include <deque>
 #include <map>
@@ -31,16 +34,22 @@ struct MessageOrigin;
 // Blocks on their way pass through so much at once.
 inline constexpr uint64_t kPassageBytes = uint64_t{8} << 20;
 
+class Fabric;
+using Fabrics = std::vector<std::shared_ptr<Fabric>>;
+
 class Fabric : public std::enable_shared_from_this<Fabric> {
  public:
   // Path of a library to take if the system has none. Before the first open().
   static void look_at(const std::string& path);
-  // This process's. Null, with why.
-  static std::shared_ptr<Fabric> open(std::string* error);
+  // This process's for one NIC, or without `nic` the one in which UCX chooses. Null, with why.
+  static std::shared_ptr<Fabric> open(std::string* error, const std::string& nic = "");
+  // One for each NIC, or the one in which UCX chooses if there is no NIC. Empty, with why.
+  static Fabrics open_all(std::string* error);
   ~Fabric();
   Fabric(const Fabric&) = delete;
   Fabric& operator=(const Fabric&) = delete;
 
+  const std::string& nic() const { return nic_; }          // "mlx5_0:1"
   const std::string& address() const { return address_; }  // by which others reach it
   const std::string& version() const { return version_; }  // of the library
 
@@ -86,7 +95,9 @@ class Fabric : public std::enable_shared_from_this<Fabric> {
     uint64_t source;  // its address there
     uint64_t bytes;
   };
-  // All of them, or not kDone.
+  // All of them, or not kDone. Reads that a NIC has begun get kToEnd beyond the patience, since only
+  // the end of their connection can stop them.
+  static constexpr Nanos kToEnd = 50 * kMillisecond;
   Io read(const std::string& address, const std::string& key, std::span<const Copy> copies,
           const Patience& patience);
 
@@ -95,17 +106,18 @@ class Fabric : public std::enable_shared_from_this<Fabric> {
     uint64_t source;
     uint64_t bytes;
   };
-  // A connection to another fabric. Each read under way has one, since cutting it short may take
-  // its connection with it.
+  // A connection to another fabric. One over a NIC takes long to make, so all reads share it.
+  // Without a NIC each read under way has its own.
   struct Line {
     const UcxLibrary& library;
     const std::string address;
-    void* worker = nullptr;
+    void* worker = nullptr;  // It is null once the line is closed.
     void* endpoint = nullptr;
     std::string lanes;
     bool reads = false;  // a lane does by itself
     bool lost = false;
     bool used = false;
+    size_t users = 0;
     size_t posted = 0;      // requests that the library has not ended
     size_t awaited = 0;     // answers
     size_t owed = 0;        // the same, with those that nobody waits for any more
@@ -115,10 +127,19 @@ class Fabric : public std::enable_shared_from_this<Fabric> {
     std::vector<Copy> asked;
     std::map<std::string, void*> keys;  // as the endpoint wants them
   };
+  struct Reading {  // one call's share of a line's requests
+    Line& line;
+    size_t posted = 0;
+  };
   struct Answer;
-  explicit Fabric(const UcxLibrary& library);
+  static constexpr unsigned kQuestion = 1, kAnswer = 2;  // messages
+  static constexpr int kStepsMax = 64;  // of the library, while nobody else may call it
+  static constexpr std::chrono::microseconds kLookAtReads{20};
+
+  Fabric(const UcxLibrary& library, std::string nic);
   bool start(std::string* error);
-  bool open_context(bool has_rails, std::string* error);
+  bool open_context(std::string* error);
+  bool list_nics(std::vector<std::string>* nics, std::string* error);
   using Handler = int8_t(void* of, const void* header, size_t header_bytes, void* data,
                          size_t bytes, const MessageOrigin* origin);
   // Its messages of this id go to `handle`.
@@ -129,22 +150,31 @@ class Fabric : public std::enable_shared_from_this<Fabric> {
   void progress();
   Io read_once(const std::string& address, const std::string& key, std::span<const Copy> copies,
                const Patience& patience, bool* used_before);
+  Io read_by_lane(std::unique_lock<std::mutex>& lock, Line& line, const std::string& key,
+                  std::span<const Copy> copies, const Patience& patience);
+  Io read_by_messages(std::unique_lock<std::mutex>& lock, Line& line, std::span<const Copy> copies,
+                      const Patience& patience);
+  Io pause(std::unique_lock<std::mutex>& lock, bool idle, const Patience& patience);
   std::unique_lock<std::mutex> turn();
   // REQUIRES (all): mutex_
-  std::unique_ptr<Line> take_line(const std::string& address);  // null: there is none
-  void give_line(std::unique_ptr<Line> line);
+  std::shared_ptr<Line> take_line(const std::string& address);  // null: there is none
+  std::shared_ptr<Line> open_line(const std::string& address);
+  void give_line(std::shared_ptr<Line> line);
   bool drain();  // false: there is more to come
   bool outlives_idling(Line& line);
   void close(Line& line);
   void* key_of(Line& line, const std::string& packed);
   // Begin to read the first of them; how many.
-  size_t post(Line& line, const std::string& key, std::span<const Copy> copies);
+  size_t post(Reading& reading, const std::string& key, std::span<const Copy> copies);
   size_t ask(Line& line, std::span<const Copy> copies);
-  static void posted_done(void* request, int8_t status, void* of);
+  static void posted_done(void* request, int8_t status, void* of);  // of a line
+  static void read_done(void* request, int8_t status, void* of);    // of a reading
   static Handler answer, take_answer;
 
   const UcxLibrary& library_;
   const pid_t owner_;
+  const std::string nic_;
+  std::pair<unsigned, unsigned> release_;
   std::string address_;
   std::string version_;
   bool knows_gpus_ = false;
@@ -156,7 +186,7 @@ class Fabric : public std::enable_shared_from_this<Fabric> {
   bool stopping_ = false;
   std::map<uint64_t, uint64_t> lent_;        // memory that others may read: begin, bytes
   size_t answering_ = 0;                     // answers that have not left
-  std::deque<std::unique_ptr<Line>> lines_;  // idle, the last used at the end
+  std::deque<std::shared_ptr<Line>> lines_;  // idle or shared, the last used at the end
   std::vector<std::unique_ptr<Passage>> passages_;
   std::vector<Passage*> idle_;
   std::thread thread_;

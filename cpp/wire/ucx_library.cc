@@ -5,6 +5,8 @@
 
 #include <algorithm>
 #include <array>
+#include <cstdlib>
+#include <sstream>
 #include <string_view>
 
 namespace kvstore {
@@ -25,6 +27,7 @@ bool find_all(void* from, UcxLibrary* ucx) {
          find(from, "ucp_init_version", &ucx->open_context) &&
          find(from, "ucp_cleanup", &ucx->close_context) &&
          find(from, "ucp_context_query", &ucx->ask_context) &&
+         find(from, "ucp_context_print_info", &ucx->print_context) &&
          find(from, "ucp_worker_create", &ucx->open_worker) &&
          find(from, "ucp_worker_destroy", &ucx->close_worker) &&
          find(from, "ucp_worker_get_address", &ucx->worker_address) &&
@@ -63,6 +66,31 @@ std::unique_ptr<const UcxLibrary> UcxLibrary::open(const std::string& beside, st
   if (find_all(library, found.get())) return found;
   *error = "this UCX is too old: it lacks functions of version 1.10";
   return nullptr;
+}
+
+std::string printed_by(const std::function<void(FILE*)>& print) {
+  char* text = nullptr;
+  size_t bytes = 0;
+  FILE* const memory = open_memstream(&text, &bytes);
+  if (memory == nullptr) throw std::bad_alloc();
+  print(memory);
+  fclose(memory);
+  const std::unique_ptr<char, void (*)(void*)> owned(text, free);
+  return {text, bytes};
+}
+
+std::vector<std::string> devices_in(const std::string& printed, bool rdma) {
+  std::vector<std::string> devices;
+  std::istringstream lines(printed);
+  for (std::string line; std::getline(lines, line);) {
+    const std::string last = line.substr(line.rfind(' ') + 1);
+    const std::string device = last.substr(last.find('/') + 1);
+    const bool wanted =
+        rdma ? last.starts_with("rc_") || last.starts_with("dc_") || last.starts_with("srd/")
+             : last.starts_with("tcp/");
+    if (wanted && std::ranges::count(devices, device) == 0) devices.push_back(device);
+  }
+  return devices;
 }
 
 std::string lanes_in(const std::string& printed, bool* reading) {

@@ -4,8 +4,10 @@
 #include <cstddef>
 #include <cstdint>
 #include <cstdio>
+#include <functional>
 #include <memory>
 #include <string>
+#include <vector>
 
 namespace kvstore {
 
@@ -41,6 +43,8 @@ struct MemoryOptions {
   uint64_t mask;
   void* address;
   size_t bytes;
+  unsigned flags;
+  unsigned access;
 };
 struct RequestOptions {
   uint32_t mask;
@@ -78,6 +82,7 @@ struct UcxLibrary {
                          const void* config, void** context);
   void (*close_context)(void* context);
   int8_t (*ask_context)(void* context, ContextReport* report);
+  void (*print_context)(void* context, FILE* to);
   int8_t (*open_worker)(void* context, const WorkerOptions* options, void** worker);
   void (*close_worker)(void* worker);
   int8_t (*worker_address)(void* worker, void** address, size_t* bytes);
@@ -106,6 +111,20 @@ struct UcxLibrary {
   // The system's, or else the one at this path. Null, with why. It stays open.
   static std::unique_ptr<const UcxLibrary> open(const std::string& beside, std::string* error);
 };
+
+// The library answers with a request, with null where it is done already, or with an error in place
+// of an address.
+inline bool is_failure(const void* request) {
+  const auto number = reinterpret_cast<intptr_t>(request);
+  return number < 0 && number >= -100;
+}
+inline bool is_under_way(const void* request) { return request != nullptr && !is_failure(request); }
+
+std::string printed_by(const std::function<void(FILE*)>& print);
+
+// Returns a context's RDMA NICs, or without `rdma` its TCP devices. `printed` is what UCX says of
+// the context, in lines like "resource 3  :  md 2  dev 1  flags -- rc_verbs/mlx5_0:1".
+std::vector<std::string> devices_in(const std::string& printed, bool rdma);
 
 // Names a connection's lanes that read the other side's memory by themselves. If there is none,
 // names all its lanes, and `*reading` is false. `printed` is what UCX says of the connection, in

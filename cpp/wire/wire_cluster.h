@@ -175,11 +175,13 @@ struct Report {
   uint8_t policy = 0;
   // Of a node that takes eviction plans: its memory, and the mean size of its blocks. Else zero.
   uint64_t planned_bytes = 0, block_bytes = 0;
+  std::vector<Prompt> prompts{};  // of standbys, for the leader
   void fields3(auto& c) {
     c.list(revocations, kTenantsMax, 8)(revocations_seen).list(matches, kRelayedMastersMax, 16);
     c(restart).list(departures, kDeparturesMax, 9)(policy);
     c(planned_bytes)(block_bytes)(state.load.spare_bytes);
     for (NamespaceUse& use : uses) c(use.dram_evictions)(use.ssd_evictions);
+    c.list(prompts, kPromptKeysMax, 5);
   }
 };
 struct Reported {
@@ -203,9 +205,11 @@ struct Reported {
   uint64_t revocations_seen = 0;          // It is zero while this master does not know them.
   MasterMatches matches{};                // for the other masters
   EvictionPlan evictions{};
+  std::vector<Prompt> prompts{};  // a standby's since its last reply
   void fields3(auto& c) {
     c.list(revocations, kTenantsMax, 8)(revocations_seen)(matches)(evictions);
     for (Order& order : copies.orders) c.list(order.paths, kPathsMax, 4, kAddressBytesMax);
+    c.list(prompts, kPromptKeysMax, 5);
   }
 };
 

@@ -125,6 +125,11 @@ struct Pull {
   std::vector<BlockKey> keys;
   uint64_t bytes_max = 0;  // The answer ends with the block that reaches it.
   void fields(auto& c) { c.list(keys)(bytes_max); }
+  // The destination sends a Ping after its commit, and the source evicts none of the blocks until
+  // then. So one of the two always shows a block that is being copied.
+  bool confirms = false;
+  bool by_rdma = false;  // It also would read the slots itself.
+  void fields3(auto& c) { c(confirms)(by_rdma); }
 };
 // All that a copy keeps of its block.
 struct CopiedBlock {
@@ -153,6 +158,8 @@ struct Pulled {
   std::vector<CopiedBlock> blocks;
   Nanos pause = 0;  // before the next pull, so that the source keeps its copy rate
   void fields(auto& c) { c(keys).list(blocks, kBatchBlocksMax, 92)(pause); }
+  std::vector<Extent> extents{};  // of the source's memory, in place of the payload
+  void fields3(auto& c) { c.list(extents, kExtentsMax); }
 };
 
 // ---- from clients and tools ----------------------------------------------------------------------

@@ -15,7 +15,8 @@ inline constexpr uint32_t kPromptKeysMax = 1 << 17;  // of the prompts in one me
 // The keys of one match, from the first block of its chain on.
 struct Prompt {
   std::vector<BlockKey> keys;
-  void fields(auto& c) { c.list(keys); }
+  bool whole = false;  // Its last block was held at the match.
+  void fields(auto& c) { c.list(keys)(whole); }
 };
 
 struct Verdict {

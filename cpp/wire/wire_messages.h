@@ -16,6 +16,9 @@ inline constexpr uint32_t kPartsMax = 1 << 22;         // of one block
 inline constexpr uint32_t kExtentsMax = 1 << 20;       // of one block
 inline constexpr uint32_t kCountsMax = 256;            // of a usage report
 inline constexpr uint64_t kInlineBytesMax = 64 << 10;  // of a put that is one message
+inline constexpr uint64_t kUnaskedBytesMax = 4 << 20;  // of a put that does not wait for its grant
+inline constexpr uint32_t kNicsMax = 64;
+inline constexpr uint8_t kNoNic = UINT8_MAX;  // UCX chooses.
 
 // ---- the data's way ----------------------------------------------------------------------------
 
@@ -153,6 +156,9 @@ struct Write {
   uint64_t first = 0;
   uint64_t bytes = 0;  // of each; beyond its end: to the end
   void fields(auto& c) { c(attempt).list(items, kBatchBlocksMax)(first)(bytes); }
+  // It is sent before the answer to its Reserve. The node drops what it has not granted.
+  bool unasked = false;
+  void fields3(auto& c) { c(unasked); }
 };
 struct Written {
   static constexpr Type kType = Type::kWritten;
@@ -167,6 +173,14 @@ struct Reach {
   std::string address;
   std::string settings;
   void fields(auto& c) { c(address)(settings); }
+  bool by_nic = false;  // The client has a fabric for each NIC, and asks for the node's.
+  void fields3(auto& c) { c(by_nic); }
+};
+struct Nic {
+  std::string name;
+  std::string address;
+  std::string key;
+  void fields(auto& c) { c(name, 64)(address)(key); }
 };
 struct Reached {
   static constexpr Type kType = Type::kReached;
@@ -175,8 +189,11 @@ struct Reached {
   std::string key;
   std::string why;
   void fields(auto& c) { c(address)(blocks)(key)(why); }
+  std::vector<Nic> nics{};  // in place of `address` and `key`
+  void fields3(auto& c) { c.list(nics, kNicsMax, 12); }
 };
-// As a write whose payload the node reads out of the client's memory, from `source` on.
+// As a write whose payload the node reads out of the client's memory, from `source` on. From wire 3
+// on, one without items is a probe: the node reads a few bytes, and drops them.
 struct Fetch : Write {
   static constexpr Type kType = Type::kFetch;
   uint64_t source = 0;
@@ -186,6 +203,9 @@ struct Fetch : Write {
     Write::fields(c);
     c(source)(key)(wait_ns);
   }
+  uint8_t nic = kNoNic;   // by which the node reads, counted in Reached
+  std::string address{};  // of the client's fabric
+  void fields3(auto& c) { c(nic)(address); }
 };
 // The checksums of every part that has come: a client whose card has read them from a GPU has none.
 struct Fetched {
@@ -273,7 +293,9 @@ struct Get {
   uint64_t reader = 0;  // as in Lookup
   void fields2(auto& c) { c(reader); }
   bool hands_over = false;  // as in Reserve
-  void fields3(auto& c) { c(hands_over); }
+  // The client sends a Ping once it has the payload. Until then the socket may refer to the slots.
+  bool confirms = false;
+  void fields3(auto& c) { c(hands_over)(confirms); }
 };
 struct Read {
   static constexpr Type kType = Type::kRead;
@@ -283,6 +305,8 @@ struct Read {
   uint64_t first = 0;
   uint64_t bytes = 0;
   void fields(auto& c) { c(lease)(first_item).list(room, kBatchBlocksMax)(first)(bytes); }
+  bool confirms = false;  // as in Get
+  void fields3(auto& c) { c(confirms); }
 };
 struct SentBlock {
   Status status = Status::kMiss;

@@ -36,11 +36,10 @@ struct MasterMatches {
   std::vector<MatchCount> counts;
   std::vector<uint64_t> slow{};  // the epochs of the nodes that its clients find slow
   std::vector<SpaceDemand> demand{};
-  Samples samples{};              // since the last of these messages
-  std::vector<Prompt> prompts{};  // a standby's since then, for the leader's eviction plan
+  Samples samples{};  // since the last of these messages
   void fields(auto& c) {
     c(master).list(counts, kMatchCountsMax, 20).list(slow, kSlowNodesMax, 8);
-    c.list(demand, kDemandSpacesMax, 124)(samples).list(prompts, kPromptKeysMax, 4);
+    c.list(demand, kDemandSpacesMax, 124)(samples);
   }
 };
 

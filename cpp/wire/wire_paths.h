@@ -6,7 +6,10 @@
 namespace kvstore::wire {
 
 inline constexpr uint8_t kNoPath = UINT8_MAX;
+inline constexpr uint8_t kFirstNic = 128;  // Paths from this number on count in Reached.
 inline constexpr uint32_t kKeptReplyBytesMax = 256 << 10;
+
+inline std::string nic_path(const std::string& nic) { return nic.empty() ? "ucx" : "ucx:" + nic; }
 
 // It has no reply: the kernel's acknowledgement shows that the path works. `path` counts in the
 // welcome's list. It is that of this connection, or with `failed` one that the client cannot use.
@@ -15,7 +18,9 @@ struct Ping {
   uint8_t path = kNoPath;
   bool failed = false;
   uint64_t heard = 0;  // the last request on this connection whose reply the client has
-  void fields(auto& c) { c(path)(failed)(heard); }
+  // Of a NIC, since the last such ping. The node's processor does not see the reads.
+  uint64_t sent_bytes = 0, received_bytes = 0;
+  void fields(auto& c) { c(path)(failed)(heard)(sent_bytes)(received_bytes); }
 };
 
 // Ends another connection of the session, so that what is still on its way there has no effect.

@@ -20,7 +20,7 @@ from rich.text import Text
 import kvstore
 from kvstore import _core
 from kvstore.cli.doctor_memory import Finding, examine_memory
-from kvstore.cli.doctor_paths import nearest_nics, tried_paths
+from kvstore.cli.doctor_paths import nearest_nics, tried_nics, tried_paths
 from kvstore.cli.shared import Connect, Json, TokenFile, exits, print_json, token_file_for
 from kvstore.cli.tenants import masters_trouble
 from kvstore.config import (
@@ -246,13 +246,7 @@ def reach(node: NodeAddress) -> Iterator[Finding]:
         return
     yield member({"address": about, "reached_at": about}, node.token)
     yield from tried_paths(about, _own(PROBE_SPEC, node.token), node.token)
-    try:
-        with kvstore.connect(
-            about, _own(SPEC, node.token), token=node.token or None, transport="ucx", timeout_s=10.0
-        ) as store:
-            yield Finding(f"UCX to {about}", "ok", f"answers, by {store.transport_reason}")
-    except KvstoreError as error:
-        yield Finding(f"UCX to {about}", "note", str(error), "Needed for RDMA only.")
+    yield from tried_nics(about, _own(SPEC, node.token), node.token)
 
 
 def _own(spec: kvstore.BlockSpec, secret: bytes) -> kvstore.BlockSpec:

@@ -29,12 +29,29 @@ def tried_paths(addresses: str, spec: kvstore.BlockSpec, secret: bytes) -> list[
         with kvstore.connect(
             addresses, spec, token=secret or None, transport="tcp", timeout_s=PROBES_S / 2
         ) as store:
-            deadline = time.monotonic() + PROBES_S
-            while time.monotonic() < deadline and any(p.state == "probing" for p in store.paths()):
-                time.sleep(0.05)
-            return [_about(path) for path in store.paths()]
+            return _probed(store)
     except KvstoreError as error:
         return [Finding(f"paths {addresses}", "broken", str(error), "None of them answers.")]
+
+
+def tried_nics(address: str, spec: kvstore.BlockSpec, secret: bytes) -> list[Finding]:
+    """Connects to a node over UCX, by each RDMA NIC of this host."""
+    try:
+        with kvstore.connect(
+            address, spec, token=secret or None, transport="ucx", timeout_s=PROBES_S
+        ) as store:
+            nics = [each for each in _probed(store) if each.about.startswith("path ucx:")]
+            lanes = store.transport_reason
+    except KvstoreError as error:
+        return [Finding(f"UCX to {address}", "note", str(error), "Needed for RDMA only.")]
+    return [Finding(f"UCX to {address}", "ok", f"answers, by {lanes}"), *nics]
+
+
+def _probed(store: kvstore.Store) -> list[Finding]:
+    deadline = time.monotonic() + PROBES_S
+    while time.monotonic() < deadline and any(p.state == "probing" for p in store.paths()):
+        time.sleep(0.05)
+    return [_about(path) for path in store.paths()]
 
 
 def _about(path: kvstore.NetworkPath) -> Finding:
@@ -42,4 +59,6 @@ def _about(path: kvstore.NetworkPath) -> Finding:
     if path.state in ("active", "standby"):
         return Finding(about, "ok", f"it answers, by {path.nic or 'an unknown NIC'}")
     advice = "Check that link, this host's route to it, and the node's --advertise."
+    if path.address.startswith("ucx:"):
+        advice = f"Check the link of {path.nic}, or leave it out of UCX_NET_DEVICES."
     return Finding(about, "broken", "it does not answer, so clients use the node's others", advice)

@@ -1,8 +1,10 @@
-// A stand-in for UCX with an RDMA card that reaches a GPU's memory (GPUDirect), built as
+// A stand-in for UCX with two RDMA cards that reach a GPU's memory (GPUDirect), built as
 // libucp.so.0. Everybody is in one process, where "remote" memory is read by a copy.
 //
 // As by a card: a read is done later, while its worker is progressed; it sees lent memory only; a
 //   GPU's memory (fake_cuda.cc) is read and written without the host's. Reads may fail, on demand.
+// As on Soft-RoCE: each card leads only to its like, and reads over a link that is down neither end
+//   nor fail.
 // What it cannot show: speed, what real cards refuse, and whether our declarations fit UCX's.
 #include <sys/eventfd.h>
 #include <unistd.h>
@@ -36,11 +38,13 @@ struct Read {
 struct Worker {
   int wake = eventfd(0, EFD_NONBLOCK);
   std::deque<Read*> reads;
+  char nic = '0';  // its number, which is also its address
 };
 
 std::atomic<int> endpoints_made{0};
+std::atomic<bool> link_down[2];
 std::mutex mutex;
-std::map<uint64_t, size_t> lent;  // by address, which is its key; guarded by mutex
+std::multimap<uint64_t, size_t> lent;  // by address, which is its key; guarded by mutex
 
 // As a card copies: in step with nobody. Readers find out afterwards whether a slot was given away
 // meanwhile, so the thread sanitizer does not look.
@@ -88,6 +92,7 @@ void end(Read* read, int8_t status) {
 extern "C" {
 
 int fake_endpoints_made() { return endpoints_made.load(); }
+void fake_set_link_down(int nic, bool down) { link_down[nic].store(down); }
 
 void ucp_get_version(unsigned* major, unsigned* minor, unsigned* release) {
   *major = 1;
@@ -100,34 +105,40 @@ int8_t ucp_config_read(const char*, const char*, void** config) {
   return 0;
 }
 int8_t ucp_config_modify(void* config, const char* name, const char* value) {
-  *static_cast<std::string*>(config) += std::string(name) + "=" + value;
+  if (std::string(name) == "NET_DEVICES") *static_cast<std::string*>(config) = value;
   return 0;
 }
 void ucp_config_release(void* config) { delete static_cast<std::string*>(config); }
 int8_t ucp_init_version(unsigned, unsigned, const void*, const void* config, void** context) {
-  if (getenv("UCX_MAX_RMA_RAILS") == nullptr &&
-      *static_cast<const std::string*>(config) != "MAX_RMA_RAILS=2")
-    fake_fault("UCX was left to read over one NIC");
-  *context = new char;
+  *context = new char(*static_cast<const std::string*>(config) == "stand_in_1:1" ? '1' : '0');
   return 0;
 }
 void ucp_cleanup(void* context) { delete static_cast<char*>(context); }
+void ucp_context_print_info(void*, FILE* to) {
+  fputs(
+      "#  resource 0  :  md 0  dev 0  flags -- tcp/eth0\n"
+      "#  resource 1  :  md 1  dev 1  flags -- rc_verbs/stand_in_0:1\n"
+      "#  resource 2  :  md 1  dev 1  flags -- ud_verbs/stand_in_0:1\n"
+      "#  resource 3  :  md 2  dev 2  flags -- rc_verbs/stand_in_1:1\n",
+      to);
+}
 int8_t ucp_context_query(void*, ContextReport* report) {
   report->memory_kinds = 3;  // the host's, CUDA's
   return 0;
 }
-int8_t ucp_worker_create(void*, const void*, void** worker) {
-  *worker = new Worker();
+int8_t ucp_worker_create(void* context, const void*, void** worker) {
+  auto* const made = new Worker();
+  made->nic = *static_cast<char*>(context);
+  *worker = made;
   return 0;
 }
 void ucp_worker_destroy(void* worker) {
   close(static_cast<Worker*>(worker)->wake);
   delete static_cast<Worker*>(worker);
 }
-int8_t ucp_worker_get_address(void*, void** address, size_t* bytes) {
-  static char here[] = "here";
-  *address = here;
-  *bytes = sizeof here;
+int8_t ucp_worker_get_address(void* worker, void** address, size_t* bytes) {
+  *address = &static_cast<Worker*>(worker)->nic;
+  *bytes = 1;
   return 0;
 }
 void ucp_worker_release_address(void*, void*) {}
@@ -141,13 +152,15 @@ int8_t ucp_worker_signal(void* worker) {
 }
 unsigned ucp_worker_progress(void* worker) {
   auto& reads = static_cast<Worker*>(worker)->reads;
-  if (reads.empty()) return 0;
+  if (reads.empty() || link_down[static_cast<Worker*>(worker)->nic - '0'].load()) return 0;
   Read* const read = reads.front();
   reads.pop_front();
   end(read, copy(*read));
   return 1;
 }
-int8_t ucp_ep_create(void* worker, const void*, void** endpoint) {
+int8_t ucp_ep_create(void* worker, const kvstore::EndpointOptions* options, void** endpoint) {
+  if (*static_cast<const char*>(options->address) != static_cast<Worker*>(worker)->nic)
+    return kFailed;
   *endpoint = worker;
   ++endpoints_made;
   return 0;
@@ -168,14 +181,20 @@ int8_t ucp_mem_map(void*, const MemoryOptions* options, void** memory) {
   want_context(options->address);
   const auto address = reinterpret_cast<uintptr_t>(options->address);
   const std::lock_guard lock(mutex);
-  lent[address] = options->bytes;
+  constexpr unsigned kAccess = 8, kRemoteWrite = 512;
+  if ((options->mask & kAccess) == 0 || (options->access & kRemoteWrite) != 0)
+    fake_fault("memory was registered for remote writes");
+  lent.emplace(address, options->bytes);
   *memory = options->address;
   return 0;
 }
 int8_t ucp_mem_unmap(void*, void* memory) {
   want_context(memory);
   const std::lock_guard lock(mutex);
-  return lent.erase(reinterpret_cast<uintptr_t>(memory)) == 1 ? 0 : kFailed;
+  const auto own = lent.find(reinterpret_cast<uintptr_t>(memory));
+  if (own == lent.end()) return kFailed;
+  lent.erase(own);
+  return 0;
 }
 int8_t ucp_rkey_pack(void*, void* memory, void** key, size_t* bytes) {
   *bytes = sizeof memory;

@@ -8,7 +8,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 from builders import MIB
-from gpu import counted, vllm_layers, wait_until_pinned
+from gpu import DeviceArray, counted, vllm_layers, wait_until_pinned
 from nodes import NodeProcess, until
 from pool import Pool
 
@@ -227,3 +227,25 @@ def test_a_bad_setting_is_an_error_that_names_it(gpu, variable):
     done = run(gpu, "-c", FIRST_USE, **{variable: "4GiB"})
     assert f"DeviceFailed: {variable} must be" in done.stderr
     assert "'broken'" in run(gpu, "-c", DOCTOR, **{variable: "4GiB"}).stdout
+
+
+@pytest.mark.parametrize("transport", ["shm", "tcp"])
+def test_a_load_looks_up_while_the_engines_step_runs_and_copies_after_it(gpu, tmp_path, transport):
+    block = np.arange(1 << 17, dtype=np.uint16).reshape(1, -1)
+    spec = kvstore.BlockSpec("any", block_bytes=block.nbytes)
+    page, other = (DeviceArray.zeros(gpu, block.shape, "u2") for _ in range(2))
+    other.stream = page.stream
+    with (
+        NodeProcess(tmp_path) as node,
+        kvstore.connect(node.address, spec, transport=transport, timeout_s=30) as store,
+    ):
+        assert store.put(["a"], block).ok
+        assert store.get(["a"], page).ok  # The GPU tests itself.
+        page.compute(np.ones_like(block), after_us=3_000_000)
+        load = store.get_async(["a"], page)
+        assert list(store.get(["none"], other, timeout=1)) == [kvstore.Status.MISS]
+        assert list(store.get(["a"], other, timeout=1)) == [kvstore.Status.TIMED_OUT]
+        assert store.remove(["a"]) == 1  # The load has its block by now.
+        assert load.wait().ok
+        gpu.fake_settle()
+        assert (page.there == block).all()

@@ -1,9 +1,12 @@
-"""Debian's kernel under QEMU's emulation, with this machine's files read-only and no network.
+"""Debian's kernel under QEMU's emulation, with this machine's files read-only.
+
+A guest has no network but its links to another guest, which are pairs of sockets.
 
 The guest runs agent.py, which takes the name of a check from the console and answers there.
 It shows behaviour, never speed. Needs Debian's qemu-system-x86, busybox-static, cpio and kmod.
 """
 
+import itertools
 import os
 import re
 import selectors
@@ -18,7 +21,8 @@ import kvstore
 
 HERE = Path(__file__).parent
 BOOT_S = CHECK_S = 600
-MODULES = ("virtio_pci", "virtio_blk", "9pnet_virtio", "9p")
+MODULES = ("virtio_pci", "virtio_blk", "virtio_net", "9pnet_virtio", "9p")
+MODULES += ("crc32_generic", "ib_uverbs", "rdma_rxe")
 INIT = """#!/bin/busybox sh
 /bin/busybox --install -s /bin
 mount -t proc proc /proc
@@ -28,6 +32,8 @@ mount -t proc proc /host/proc
 mount -t sysfs sys /host/sys
 mount -t devtmpfs dev /host/dev
 mount -t tmpfs none /host/run
+mkdir /host/dev/shm
+mount -t tmpfs none /host/dev/shm
 groups=/host/sys/fs/cgroup
 if [ $kvstore_cgroups = 2 ]; then
   mount -t cgroup2 none $groups
@@ -40,10 +46,11 @@ else
   done
 fi
 ip link set lo up
+ulimit -l unlimited
 stty -echo
 cd /
 chroot /host /usr/bin/env -i PATH=/usr/sbin:/usr/bin HOME=/run TMPDIR=/run \\
-  XDG_RUNTIME_DIR=/run {agent}
+  XDG_RUNTIME_DIR=/run LD_LIBRARY_PATH=$kvstore_libraries {agent} $kvstore_checks
 poweroff -f
 """
 TWO_SOCKETS = [
@@ -51,6 +58,7 @@ TWO_SOCKETS = [
     *("-object", "memory-backend-ram,id=a,size=1G", "-numa", "node,cpus=0,memdev=a"),
     *("-object", "memory-backend-ram,id=b,size=1G", "-numa", "node,cpus=1,memdev=b"),
 ]
+_NUMBERS = itertools.count(1)
 
 
 def _run(*words, **options):
@@ -81,41 +89,50 @@ def prepare(folder):
 
 
 class Guest:
-    """A host with two sockets of 1 GiB, a disk of zeros, and cgroups of version 1 or 2."""
+    """A host with a disk of zeros, and cgroups of version 1 or 2.
 
-    def __init__(self, folder, cgroups):
-        disk = folder / f"disk-{cgroups}"
+    Without `links` it has two sockets of 1 GiB. `libraries` is a folder that is searched first.
+    """
+
+    def __init__(self, folder, cgroups=2, *, checks="checks", links=(), libraries=""):
+        number = next(_NUMBERS)
+        disk = folder / f"disk-{number}"
         with disk.open("wb") as file:
             file.truncate(1 << 30)
+        machine = ["-m", "2G"] if links else list(TWO_SOCKETS)
+        for n, link in enumerate(links):
+            nic = f"virtio-net-pci,netdev=n{n},romfile=,mac=52:54:00:00:{n:02x}:{number:02x}"
+            machine += ["-netdev", f"socket,id=n{n},fd={link.fileno()}", "-device", nic]
+        told = f"kvstore_{cgroups=} kvstore_checks={checks} kvstore_libraries={libraries}"
         shared = "local,path=/,mount_tag=host,security_model=none,readonly=on,multidevs=remap"
         self._process = subprocess.Popen(
             [
-                *("qemu-system-x86_64", "-accel", "tcg", "-cpu", "max", *TWO_SOCKETS),
+                *("qemu-system-x86_64", "-accel", "tcg", "-cpu", "max", *machine),
                 *("-nodefaults", "-no-reboot", "-display", "none", "-serial", "stdio"),
                 *("-kernel", next(folder.glob("kernel/boot/vmlinuz-*"))),
                 *("-initrd", folder / "initrd", "-virtfs", shared),
                 *("-drive", f"file={disk},if=virtio,format=raw"),
-                *(
-                    "-append",
-                    f"console=ttyS0 loglevel=1 panic=-1 mitigations=off kvstore_{cgroups=}",
-                ),
+                *("-append", f"console=ttyS0 loglevel=1 panic=-1 mitigations=off {told}"),
             ],
+            pass_fds=[link.fileno() for link in links],
             bufsize=0,
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
         )
-        try:
+        self._booted = False
+
+    def begin(self, name):
+        """Starts a function of its checks in a process of its own."""
+        if not self._booted:
             self._read_answer(BOOT_S)
-        except BaseException:
-            self.close()
-            raise
+            self._booted = True
+        self._process.stdin.write(f"{name}\n".encode())
 
     def check(self, name):
-        """Runs a function of checks.py in a process of its own, and shows what it has printed."""
-        self._process.stdin.write(f"{name}\n".encode())
+        """Runs such a function, and shows what it has printed."""
+        self.begin(name)
         said, code = self._read_answer(CHECK_S)
-        sys.stdout.write(said)
         assert code == 0, said
 
     def _read_answer(self, within_s):
@@ -127,9 +144,11 @@ class Guest:
                     4096
                 )
                 assert more, f"the guest has ended or is silent: {said}"
-                said += more.decode(errors="replace").replace("\r", "")
+                text = more.decode(errors="replace").replace("\r", "")
+                print(text, end="", flush=True)
+                said += text
         return said[: end.start()], int(end[1])
 
     def close(self):
         self._process.kill()
-        self._process.communicate()
+        sys.stdout.write(self._process.communicate()[0].decode(errors="replace"))

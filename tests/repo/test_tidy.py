@@ -58,6 +58,7 @@ VENDOR_HEADERS = {
     r"(interleave|liveness|manifest|sockets|disk_\w+)\.cc",
     r"linux/(capability|mempolicy|futex)\.h": r"(host_limits|interleave|liveness)\.cc",
     r"(sys/(socket|un)|netinet/\w+|arpa/inet|netdb)\.h": r"(sockets|socket_io|resolver)\.cc",
+    r"sys/sendfile\.h": r"socket_io\.cc",
     r"ifaddrs\.h": r"resolver\.cc",
     r"sys/(types|uio)\.h": r"sockets\.h",
     r"(sys/epoll|pthread)\.h": r"(loop|sockets|disk_file|notices)\.cc",

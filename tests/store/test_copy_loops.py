@@ -1,4 +1,4 @@
-"""Both copy loops give the same bytes on any CPU; a variable forces one, and `doctor` names it."""
+"""All copy loops give the same bytes on any CPU; a variable forces one, and `doctor` names it."""
 
 from pathlib import Path
 
@@ -37,6 +37,15 @@ def test_a_forced_loop_is_exact_and_named(loop, monkeypatch):
     done = run_python(ROUND_TRIPS)
     assert done.returncode == 0, done.stderr
     assert f"copies by the {loop} loop" in done.stdout
+
+
+def test_the_avx512_loop_is_exact_or_refused_on_a_cpu_without_it(monkeypatch):
+    monkeypatch.setenv("KVSTORE_COPY_LOOP", "avx512")
+    done = run_python(ROUND_TRIPS)
+    if {"avx512f", "vpclmulqdq"} <= set(Path("/proc/cpuinfo").read_text().split()):
+        assert "copies by the avx512 loop" in done.stdout, done.stderr
+    else:
+        assert "on a CPU with AVX-512" in done.stderr
 
 
 def test_the_default_follows_the_cpu(monkeypatch):

@@ -4,18 +4,23 @@ The program itself is the near host, in namespaces of its own (`in_own_network`)
 `near{n}` here, and the address 10.9.n.2 at the far host.
 """
 
+import logging
 import subprocess
 import sys
-from contextlib import ExitStack
+import threading
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
+import numpy as np
 from builders import same_package
 from nodes import NodeProcess
+from pool import bytes_of, keys_of, put, read
 
 import kvstore
 
 TOKEN = "s" * 40
 PORT = 7400
+BLOCKS = 128  # 8 MiB
 FAR = ("ip", "netns", "exec", "far")
 
 
@@ -46,6 +51,7 @@ class Links(ExitStack):
         (folder / "token").write_text(TOKEN)
         (folder / "token").chmod(0o600)
         run("mount -t tmpfs none /run")
+        run("mount -t sysfs none /sys")  # It shows the NICs of this network.
         run("ip netns add far")
         for n in range(count):
             run(f"ip link add near{n} type veth peer name far{n} netns far")
@@ -54,6 +60,11 @@ class Links(ExitStack):
             for n in range(count):
                 run(f"ip address add 10.9.{n}.{host}/24 dev {side}{n}", far=host == 2)
                 run(f"ip link set {side}{n} up", far=host == 2)
+
+    def are_up(self) -> bool:
+        """The kernel says so up to a second after they are."""
+        shown = [subprocess.check_output([*host, "ip", "link"], text=True) for host in ((), FAR)]
+        return all(each.count("state UP") == self.count for each in shown)
 
     def addresses(self, port: int = PORT, host: int = 2) -> list[str]:
         return [f"10.9.{n}.{host}:{port}" for n in range(self.count)]
@@ -85,3 +96,76 @@ class Links(ExitStack):
         for side in ("near", "far"):
             run(f"ip neighbour flush dev {side}{n} nud all", far=side == "far")
             run(f"ip link set {side}{n} up", far=side == "far")
+
+
+class Programs:
+    """Marks a file's tests. Each runs in a network of its own, as `python FILE NAME FOLDER`."""
+
+    def __init__(self, file: str) -> None:
+        self._file, self._tests, self.warnings = file, {}, []
+
+    def __call__(self, test):
+        self._tests[test.__name__] = test
+
+        def run_it(tmp_path):
+            in_own_network(self._file, test.__name__, tmp_path)
+
+        return run_it
+
+    def main(self, words: list[str], links: int) -> None:
+        handler = logging.StreamHandler()
+        handler.addFilter(lambda line: self.warnings.append(line.getMessage()) or True)
+        logging.getLogger("kvstore").addHandler(handler)
+        with Links(Path(words[1]), links) as made:
+            self._tests[words[0]](made)
+
+
+def states(store):
+    return [path.state for path in store.paths()]
+
+
+def carried(store, call):
+    """Returns each path's share of the call's bytes."""
+    before = store.paths()
+    call()
+    moved = [
+        now.sent_bytes + now.received_bytes - then.sent_bytes - then.received_bytes
+        for then, now in zip(before, store.paths(), strict=True)
+    ]
+    return [each / sum(moved) for each in moved]
+
+
+def round_trip(store, chain, blocks=BLOCKS):
+    put(store, chain, blocks)
+    assert read(store, chain, blocks) == blocks
+    out = np.empty_like(bytes_of(chain, blocks))
+    assert store.get(keys_of(store, chain, blocks), out).ok
+    assert (out == bytes_of(chain, blocks)).all()
+    assert store.remove(keys_of(store, chain, blocks)) == blocks
+
+
+@contextmanager
+def traffic(store):
+    """Calls of all sizes run meanwhile, and none may fail."""
+    failures, stop = [], threading.Event()
+
+    def work(first, blocks):
+        try:
+            for chain in range(first, first + 100_000):
+                round_trip(store, chain, blocks)
+                if stop.is_set():
+                    return
+        except Exception as error:
+            failures.append(error)
+
+    threads = [threading.Thread(target=work, args=(n * 100_000, n)) for n in (1, 4, BLOCKS)]
+    for thread in threads:
+        thread.start()
+    try:
+        yield
+    finally:
+        stop.set()
+        for thread in threads:
+            thread.join()
+        if failures:
+            raise failures[0]

@@ -3,18 +3,15 @@
 Each test runs as a program in a network of its own: `python test_paths.py NAME FOLDER`.
 """
 
-import logging
 import re
 import sys
 import threading
 import time
 import urllib.request
-from contextlib import contextmanager
-from pathlib import Path
 
 import numpy as np
 import pytest
-from links import TOKEN, Links, in_own_network, run
+from links import BLOCKS, TOKEN, Programs, carried, round_trip, run, states, traffic
 from nodes import MIB, MasterProcess, until
 from pool import SPEC, bytes_of, keys_of, put, read
 
@@ -24,76 +21,15 @@ from kvstore.cli.doctor import reach
 from kvstore.replay.processes import NodeAddress
 
 LINKS = 3
-BLOCKS = 128  # 8 MiB
 PATIENT = {"timeout_s": 10, "match_timeout_s": 5}
-PROGRAMS = {}
-WARNINGS = []
-
-
-def over_links(test):
-    PROGRAMS[test.__name__] = test
-
-    def run_it(tmp_path):
-        in_own_network(__file__, test.__name__, tmp_path)
-
-    return run_it
-
-
-def states(store):
-    return [path.state for path in store.paths()]
+over_links = Programs(__file__)
+WARNINGS = over_links.warnings
 
 
 def connected(links, node, **options):
     store = links.connect(node.address, SPEC, **PATIENT, **options)
     until(lambda: set(states(store)) <= {"active", "standby"})
     return store
-
-
-def carried(store, call):
-    """Returns each path's share of the call's bytes."""
-    before = store.paths()
-    call()
-    moved = [
-        now.sent_bytes + now.received_bytes - then.sent_bytes - then.received_bytes
-        for then, now in zip(before, store.paths(), strict=True)
-    ]
-    return [each / sum(moved) for each in moved]
-
-
-def round_trip(store, chain, blocks=BLOCKS):
-    put(store, chain, blocks)
-    assert read(store, chain, blocks) == blocks
-    out = np.empty_like(bytes_of(chain, blocks))
-    assert store.get(keys_of(store, chain, blocks), out).ok
-    assert (out == bytes_of(chain, blocks)).all()
-    assert store.remove(keys_of(store, chain, blocks)) == blocks
-
-
-@contextmanager
-def traffic(store):
-    """Calls of all sizes run meanwhile, and none may fail."""
-    failures, stop = [], threading.Event()
-
-    def work(first, blocks):
-        try:
-            for chain in range(first, first + 100_000):
-                round_trip(store, chain, blocks)
-                if stop.is_set():
-                    return
-        except Exception as error:
-            failures.append(error)
-
-    threads = [threading.Thread(target=work, args=(n * 100_000, n)) for n in (1, 4, BLOCKS)]
-    for thread in threads:
-        thread.start()
-    try:
-        yield
-    finally:
-        stop.set()
-        for thread in threads:
-            thread.join()
-        if failures:
-            raise failures[0]
 
 
 def assert_nothing_is_held(store):
@@ -293,8 +229,4 @@ def test_a_tenant_keeps_to_its_chosen_nic_until_that_fails(links):
 
 
 if __name__ == "__main__":
-    handler = logging.StreamHandler()
-    handler.addFilter(lambda line: WARNINGS.append(line.getMessage()) or True)
-    logging.getLogger("kvstore").addHandler(handler)
-    with Links(Path(sys.argv[2]), LINKS) as made:
-        PROGRAMS[sys.argv[1]](made)
+    over_links.main(sys.argv[1:], LINKS)

@@ -1,0 +1,344 @@
+// A fabric's connections, and the reads over them (ucx.h).
+#include <algorithm>
+#include <array>
+#include <cstdlib>
+#include <cstring>
+#include <iterator>
+#include <utility>
+
+#include "wire/ucx.h"
+#include "wire/ucx_library.h"
+
+namespace kvstore {
+namespace {
+
+constexpr size_t kInFlightMax = 256;  // reads of one call
+constexpr size_t kIdleLinesMax = 256;
+constexpr Nanos kIdleMax = 5'000 * kMillisecond;
+constexpr size_t kKeysMax = 1024;                 // of a connection
+constexpr size_t kAnswersMax = 65536;             // not sent yet
+constexpr Nanos kToDrain = 2'000 * kMillisecond;  // without a sign of the other side
+
+// The library reads keys and addresses by what they say, which came from elsewhere.
+std::string padded_copy(const std::string& packed) {
+  constexpr size_t kPadding = 1024;
+  return packed + std::string(kPadding, '\0');
+}
+
+}  // namespace
+
+// ---- connections -------------------------------------------------------------------------------
+
+std::shared_ptr<Fabric::Line> Fabric::take_line(const std::string& address) {
+  std::shared_ptr<Line> line;
+  for (size_t i = lines_.size(); line == nullptr && i-- > 0;) {
+    if (lines_[i]->address != address) continue;
+    line = std::move(lines_[i]);
+    lines_.erase(lines_.begin() + static_cast<ptrdiff_t>(i));
+    if (line->lost || (line->owed > 0 && monotonic_now() - line->moved >= kToDrain))
+      close(*std::exchange(line, nullptr));
+  }
+  if (line == nullptr && !address.empty()) line = open_line(address);
+  if (line == nullptr) return nullptr;
+  if (line->reads) lines_.push_back(line);
+  ++line->users;
+  return line;
+}
+
+std::shared_ptr<Fabric::Line> Fabric::open_line(const std::string& address) {
+  constexpr uint64_t kAddress = 1, kErrorMode = 2, kErrorHandler = 4;
+  constexpr int kPeersMayFail = 1;
+  auto line = std::make_shared<Line>(library_, address);
+  const std::string padded = padded_copy(address);
+  const auto failed = [](void* of, void*, int8_t) { static_cast<Line*>(of)->lost = true; };
+  const EndpointOptions options{kAddress | kErrorMode | kErrorHandler, padded.data(), kPeersMayFail,
+                                failed, line.get()};
+  std::string error;
+  if (!open_worker(&line->worker, kAnswer, take_answer, line.get(), &error)) return nullptr;
+  if (library_.open_endpoint(line->worker, &options, &line->endpoint) != kUcxDone) {
+    library_.close_worker(line->worker);
+    return nullptr;
+  }
+  line->lanes = lanes_in(printed_by([&](FILE* to) { library_.print_endpoint(line->endpoint, to); }),
+                         &line->reads);
+  // Tests: as if a lane read by itself.
+  // NOLINTNEXTLINE(concurrency-mt-unsafe): it is set before the first connection, if at all
+  line->reads |= getenv("KVSTORE_UCX_READS") != nullptr;
+  return line;
+}
+
+void Fabric::give_line(std::shared_ptr<Line> line) {
+  --line->users;
+  if (line->owed == 0) line->moved = monotonic_now();
+  if (line->lost) close(*line);
+  if (!line->reads && !line->lost) lines_.push_back(std::move(line));
+  drain();
+}
+
+// Takes the answers that idle connections still get, and then closes those that are too old or too
+// many. An answer to a closed connection fails, and that ends the other process if it has UCX 1.13.
+bool Fabric::drain() {
+  const Nanos now = monotonic_now();
+  const auto busy = [&](const std::shared_ptr<Line>& line) {
+    return line->users == 0 && line->owed + line->posted > 0 && !line->lost &&
+           now - line->moved < kToDrain;
+  };
+  for (const auto& line : lines_) {
+    if (busy(line)) library_.progress(line->worker);
+  }
+  bool drained = true;
+  for (auto line = lines_.begin(); line != lines_.end();) {
+    const bool goes =
+        (*line)->users == 0 && ((*line)->lost || lines_.size() > kIdleLinesMax ||
+                                (now - (*line)->moved > kIdleMax && !outlives_idling(**line)));
+    drained &= !busy(*line);
+    if (busy(*line) || !goes) {
+      ++line;
+    } else {
+      close(**line);
+      line = lines_.erase(line);
+    }
+  }
+  return drained;
+}
+
+// A connection over a NIC takes long to make, so it stays while its peer lives. The library's
+// keepalive runs only in progress, once in 32 steps.
+bool Fabric::outlives_idling(Line& line) {
+  if (!line.reads || line.posted > 0) return false;
+  for (int step = 0; step < kStepsMax && !line.lost; ++step) library_.progress(line.worker);
+  line.moved = monotonic_now();
+  return !line.lost;
+}
+
+// Afterwards every read over it has ended, well or not. An endpoint alone, closed, would leave its
+// sockets open on both sides: they end with the worker.
+void Fabric::close(Line& line) {
+  if (line.worker == nullptr) return;
+  line.lost = true;
+  const RequestOptions options{kFlagsField, kCloseAtOnce, nullptr, nullptr, 0, nullptr};
+  void* const request = library_.close_endpoint(line.endpoint, &options);
+  if (is_under_way(request)) {
+    while (library_.request_status(request) == kUcxUnderWay) library_.progress(line.worker);
+    library_.free_request(request);
+  }
+  while (line.posted > 0) library_.progress(line.worker);
+  for (const auto& [packed, key] : line.keys) library_.free_key(key);  // no read uses them now
+  library_.close_worker(std::exchange(line.worker, nullptr));
+}
+
+// Null: it opens nothing.
+void* Fabric::key_of(Line& line, const std::string& packed) {
+  const auto known = line.keys.find(packed);
+  if (known != line.keys.end()) return known->second;
+  void* key = nullptr;
+  if (packed.empty() || line.keys.size() >= kKeysMax ||
+      library_.unpack_key(line.endpoint, padded_copy(packed).data(), &key) != kUcxDone) {
+    return nullptr;
+  }
+  return line.keys[packed] = key;
+}
+
+std::string Fabric::lanes(const std::string& address, bool* emulated) {
+  const auto lock = turn();
+  std::shared_ptr<Line> line = take_line(address);
+  if (line == nullptr) return "";
+  const std::string lanes = line->lanes;
+  *emulated = !line->reads;
+  give_line(std::move(line));
+  return lanes;
+}
+
+// ---- reads -------------------------------------------------------------------------------------
+
+Io Fabric::read(const std::string& address, const std::string& key, std::span<const Copy> copies,
+                const Patience& patience) {
+  bool used_before = false;
+  const Io ended = read_once(address, key, copies, patience, &used_before);
+  if (ended != Io::kLost || !used_before) return ended;
+  {  // Idle connections may end unnoticed: once more by a new one.
+    const auto lock = turn();
+    for (const auto& line : lines_) line->lost |= !line->reads && line->address == address;
+  }
+  return read_once(address, key, copies, patience, &used_before);
+}
+
+Io Fabric::read_once(const std::string& address, const std::string& key,
+                     std::span<const Copy> copies, const Patience& patience, bool* used_before) {
+  auto lock = turn();
+  std::shared_ptr<Line> line = take_line(address);
+  if (line == nullptr) return Io::kLost;
+  *used_before = std::exchange(line->used, true);
+  const Io ended = line->reads ? read_by_lane(lock, *line, key, copies, patience)
+                               : read_by_messages(lock, *line, copies, patience);
+  give_line(std::move(line));
+  return ended;
+}
+
+// Others' reads, and the handlers of signals, get their turn.
+Io Fabric::pause(std::unique_lock<std::mutex>& lock, bool idle, const Patience& patience) {
+  lock.unlock();
+  if (idle) std::this_thread::sleep_for(kLookAtReads);
+  const Io ended = patience_over(patience);
+  lock = turn();
+  return ended;
+}
+
+// Nobody writes into the targets afterwards: what a lane does by itself ends with its connection.
+Io Fabric::read_by_lane(std::unique_lock<std::mutex>& lock, Line& line, const std::string& key,
+                        std::span<const Copy> copies, const Patience& patience) {
+  Reading reading{line};
+  Io ended = Io::kDone;
+  for (Nanos until = kNever; !line.lost;) {
+    if (ended == Io::kDone) copies = copies.subspan(post(reading, key, copies));
+    const unsigned moved = library_.progress(line.worker) + library_.progress(server_);
+    if (reading.posted == 0 && (copies.empty() || ended != Io::kDone)) break;
+    if (moved == 0 && monotonic_now() > until) break;
+    const Io over = pause(lock, moved == 0, patience);
+    if (ended != Io::kDone || over == Io::kDone) continue;
+    ended = over;
+    until = monotonic_now() + kToEnd;
+  }
+  if (!line.lost && reading.posted == 0) return copies.empty() ? Io::kDone : ended;
+  close(line);
+  return ended == Io::kDone ? Io::kLost : ended;
+}
+
+// Nobody writes into the targets afterwards: late answers find no place.
+Io Fabric::read_by_messages(std::unique_lock<std::mutex>& lock, Line& line,
+                            std::span<const Copy> copies, const Patience& patience) {
+  Io ended = Io::kDone;
+  while (ended == Io::kDone && (line.posted + line.awaited > 0 || !copies.empty())) {
+    copies = copies.subspan(ask(line, copies));
+    const unsigned moved = library_.progress(line.worker) + library_.progress(server_);
+    if (line.lost) ended = Io::kLost;
+    if (line.posted + line.owed > 0 && !line.lost) ended = pause(lock, moved == 0, patience);
+  }
+  line.asked.clear();
+  line.awaited = 0;
+  return ended;
+}
+
+// With a lane that reads by itself: the other side's processor knows nothing of it.
+size_t Fabric::post(Reading& reading, const std::string& key, std::span<const Copy> copies) {
+  Line& line = reading.line;
+  const RequestOptions options{kCallbackField | kOfField, 0, nullptr, read_done, 0, &reading};
+  void* const own_key = key_of(line, key);
+  line.lost |= own_key == nullptr;
+  size_t next = 0;
+  while (!line.lost && next < copies.size() && reading.posted < kInFlightMax) {
+    const auto& [target, source, bytes] = copies[next++];
+    void* const request = library_.read(line.endpoint, target, bytes, source, own_key, &options);
+    line.posted += is_under_way(request) ? 1 : 0;
+    reading.posted += is_under_way(request) ? 1 : 0;
+    line.lost |= is_failure(request);
+  }
+  return next;
+}
+
+void Fabric::read_done(void* request, int8_t status, void* of) {
+  auto& reading = *static_cast<Reading*>(of);
+  --reading.posted;
+  posted_done(request, status, &reading.line);
+}
+
+void Fabric::posted_done(void* request, int8_t status, void* of) {
+  auto& line = *static_cast<Line*>(of);
+  --line.posted;
+  line.lost |= status != kUcxDone;
+  line.library.free_request(request);
+}
+
+// Without: a question, and an answer for each range. The library has such reads too, but a reader
+// that dies during one takes the other side with it. While answers come that earlier calls did not
+// wait for, nothing more is asked: the queue would only grow.
+size_t Fabric::ask(Line& line, std::span<const Copy> copies) {
+  if (copies.empty() || line.posted + line.owed > 0) return 0;
+  const auto some = copies.first(std::min(copies.size(), kInFlightMax));
+  line.asked.assign(some.begin(), some.end());
+  line.ranges.clear();
+  for (const Copy& copy : some) line.ranges.push_back({copy.source, copy.bytes});
+  line.awaited = some.size();
+  line.owed += some.size();
+  ++line.question;
+  line.moved = monotonic_now();
+  const RequestOptions options{kCallbackField | kOfField | kFlagsField,
+                               kWithOrigin | kEager,
+                               nullptr,
+                               posted_done,
+                               0,
+                               &line};
+  void* const request =
+      library_.send(line.endpoint, kQuestion, &line.question, sizeof line.question,
+                    line.ranges.data(), line.ranges.size() * sizeof(Range), &options);
+  line.posted += is_under_way(request) ? 1 : 0;
+  line.lost |= is_failure(request);
+  return some.size();
+}
+
+struct Fabric::Answer {
+  struct Header {
+    uint32_t question;
+    uint32_t range;  // kInFlightMax: it is not lent
+  };
+  Fabric& fabric;
+  Header header;
+  static void sent(void* request, int8_t, void* of) {
+    const std::unique_ptr<Answer> answer(static_cast<Answer*>(of));
+    --answer->fabric.answering_;
+    if (request != nullptr) answer->fabric.library_.free_request(request);
+  }
+};
+
+// On the other side: what is lent, and nothing else.
+int8_t Fabric::answer(void* of, const void* header, size_t header_bytes, void* data, size_t bytes,
+                      const MessageOrigin* origin) {
+  auto& fabric = *static_cast<Fabric*>(of);
+  uint32_t question = 0;
+  if ((origin->mask & (kOriginThere | kStillToCome)) != kOriginThere ||
+      header_bytes != sizeof question || fabric.answering_ > kAnswersMax) {
+    return kUcxDone;
+  }
+  std::memcpy(&question, header, sizeof question);
+  std::array<Range, kInFlightMax> ranges;
+  const size_t count = std::min(bytes / sizeof(Range), ranges.size());
+  std::memcpy(ranges.data(), data, count * sizeof(Range));
+  for (size_t i = 0; i < count; ++i) {
+    const auto [source, length] = ranges[i];
+    const auto after = fabric.lent_.upper_bound(source);
+    const bool lent = after != fabric.lent_.begin() && length <= std::prev(after)->second &&
+                      source - std::prev(after)->first <= std::prev(after)->second - length;
+    const auto number = static_cast<uint32_t>(lent ? i : kInFlightMax);
+    auto answer = std::make_unique<Answer>(fabric, Answer::Header{question, number});
+    const RequestOptions options{
+        kCallbackField | kOfField | kFlagsField, kEager, nullptr, Answer::sent, 0, answer.get()};
+    ++fabric.answering_;
+    void* const request = fabric.library_.send(
+        origin->endpoint, kAnswer, &answer->header, sizeof answer->header,
+        lent ? reinterpret_cast<const void*>(source) : nullptr, lent ? length : 0, &options);
+    Answer* const left = answer.release();  // sent() frees it
+    if (!is_under_way(request)) Answer::sent(nullptr, kUcxDone, left);
+  }
+  return kUcxDone;
+}
+
+int8_t Fabric::take_answer(void* of, const void* header, size_t header_bytes, void* data,
+                           size_t bytes, const MessageOrigin* origin) {
+  auto& line = *static_cast<Line*>(of);
+  line.owed -= std::min<size_t>(line.owed, 1);
+  line.moved = monotonic_now();
+  Answer::Header about{};
+  if (header_bytes == sizeof about) std::memcpy(&about, header, sizeof about);
+  if (about.question != line.question || line.asked.empty()) return kUcxDone;  // nobody waits
+  const bool whole = (origin->mask & kStillToCome) == 0;
+  if (whole && about.range < line.asked.size() && line.asked[about.range].bytes == bytes) {
+    std::memcpy(line.asked[about.range].target, data, bytes);
+    line.asked[about.range].bytes = UINT64_MAX;  // once
+    --line.awaited;
+  } else {
+    line.lost = true;
+  }
+  return kUcxDone;
+}
+
+}  // namespace kvstore

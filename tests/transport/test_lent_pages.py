@@ -1,0 +1,110 @@
+"""A node sends large blocks straight from its pool, so a socket refers to the slots' pages."""
+
+import struct
+from dataclasses import replace
+
+import numpy as np
+import pytest
+import raw
+from nodes import MIB, NodeProcess, until
+
+import kvstore
+from kvstore import _core
+
+TOKEN = b"s" * 40
+SPEC = kvstore.BlockSpec("lent", block_bytes=MIB, tenant="alice")
+BLOCK = bytes(range(256)) * (MIB // 256)
+KEY = raw.key("read")
+PING = 77
+
+
+@pytest.fixture
+def node(tmp_path):
+    (token := tmp_path / "token").touch(0o600)
+    token.write_bytes(TOKEN)
+    with NodeProcess(tmp_path, token_file=token, policy="lru") as running:
+        yield running
+
+
+@pytest.fixture
+def store(node):
+    with kvstore.connect(node.address, SPEC, token=TOKEN, transport="tcp", timeout_s=20) as opened:
+        assert opened.put(as_keys(KEY), [BLOCK]).ok
+        yield opened
+
+
+def as_keys(*keys):
+    return np.frombuffer(b"".join(keys), np.uint8).reshape(-1, 32)
+
+
+def reader(node, tenant=""):
+    """It speaks wire 3, and its kernel takes a whole block that it does not read."""
+    line = raw.Line(node.path)
+    fields = raw.hello_fields(version_min=2, version_max=3, record=SPEC.canonical())
+    hello = raw.encode("Hello", **fields) + struct.pack("<II", 0, len(tenant)) + tenant.encode()
+    line.socket.sendall(raw.frame("Hello", hello))
+    token = _core.tenant_token(TOKEN, tenant) if tenant else TOKEN
+    proof = raw.prove(token, raw.CLIENT, hello, line.receive("Challenge").body)
+    line.ask("Proof", "Welcome", proof=proof)
+    return line
+
+
+def ask_for_block(line, request=7):
+    body = raw.encode("Get", keys=[KEY], room=[MIB], wait_ns=0) + struct.pack("<Q??", 0, 0, 1)
+    line.socket.sendall(raw.frame("Get", body, request=request))
+    return line.receive_head("Blocks")
+
+
+def confirm(line, request):
+    body = struct.pack("<B?QQQ", 255, 0, request, 0, 0)
+    line.socket.sendall(raw.HEADER.pack(raw.MAGIC, PING, 0, len(body), 0, 0, 0, bytes(16)) + body)
+
+
+def reuse_every_slot(store):
+    store.remove(as_keys(KEY))
+    for number in range(24):
+        assert store.put(as_keys(raw.key(number)), [bytes(MIB)]).ok
+
+
+@pytest.mark.parametrize("tenant", ["", "alice"], ids=["cluster", "tenant"])
+def test_a_reader_that_stops_before_the_end_never_gets_a_reused_slots_bytes(node, store, tenant):
+    with reader(node, tenant) as line:
+        ask_for_block(line)
+        most = line.read(MIB - 32768)  # The node has handed the rest to the kernel by now.
+        if tenant:
+            until(lambda: store.usage().leased_blocks == 0)
+        reuse_every_slot(store)
+        assert most + line.read(32768) == BLOCK
+
+
+@pytest.mark.parametrize("end", ["confirms", "hangs up"])
+def test_the_lease_lasts_until_the_reader(node, store, end):
+    with reader(node) as line:
+        assert line.read(ask_for_block(line).payload_bytes) == BLOCK
+        confirm(line, 6)
+        line.ask("Usage", "UsageIs")
+        assert store.usage().leased_blocks == 1
+        confirm(line, 7) if end == "confirms" else line.close()
+        until(lambda: store.usage().leased_blocks == 0)
+
+
+def test_a_reader_that_never_confirms_is_refused(node, store):
+    def read_many(line):
+        for request in range(7, 40):
+            line.read(ask_for_block(line, request).payload_bytes)
+
+    with reader(node) as line, pytest.raises(raw.Refused, match="not confirmed"):
+        read_many(line)
+    until(lambda: store.usage().leased_blocks == 0)
+
+
+def test_the_client_confirms(node):
+    spec, back = replace(SPEC, model="other"), [bytearray(MIB) for _ in range(4)]
+    with kvstore.connect(node.address, spec, token=TOKEN, transport="tcp", timeout_s=20) as store:
+        assert store.put(list("abcd"), [BLOCK] * 4).ok
+        for _ in range(20):
+            assert store.get(list("abcd"), back).ok
+        with store.match_prefix(list("abcd")) as hit:
+            assert hit.read(back).ok
+        assert back == [BLOCK] * 4
+        until(lambda: store.usage().leased_blocks == 0, 10)
