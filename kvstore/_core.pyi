@@ -191,8 +191,11 @@ class Directory:  # What a master knows. Keys stand one behind the other, 32 byt
 
 # A cluster as its master sees it: nodes, and sums of its own.
 def nodes_at(
-    master: str, token: bytes, timeout_ns: int
+    master: str, token: bytes, timeout_ns: int, with_map: bool = False
 ) -> tuple[list[dict[str, Any]], dict[str, int]]: ...
+def raise_fence(
+    nodes: list[str], token: bytes, record: bytes, digest: bytes, timeout_ns: int
+) -> None: ...
 def place(  # The nodes' indices, best first. A node is (epoch, capacity_bytes, host, suspect).
     key: bytes,
     nodes: list[tuple[int, int, str, bool]],

@@ -335,8 +335,8 @@ class ConnectOptions:
         as the others, so that all memory is one pool; "local" always prefers this host.
     send_salt: whether the spec's secret salt may go to a node or master of wire 1, which cannot do
         without it; that is logged as a warning. Newer ones never get it.
-    nics: this host's NICs, as in "eth1,eth2", whose paths carry the calls to a node with several
-        addresses while one of them is up. None takes KVSTORE_NICS, or else the NICs nearest to
+    nics: this host's NICs, as in "eth1,mlx5_0", whose paths carry the calls to a node with several
+        paths while one of them is up. None takes KVSTORE_NICS, or else the NICs nearest to
         this process's GPU or socket.
     """
 

@@ -138,6 +138,8 @@ std::unique_ptr<Link> Reporter::join(uint32_t* number, std::string* error) {
     return nullptr;
   }
   if (link->ask(message, &joined, patience(kJoinTimeout)) != Io::kDone) return nullptr;
+  for (const wire::NamespaceVersion& each : joined.namespaces)
+    node_.clear_namespace(each.digest, each.version);
   *number = joined.node;
   return link;
 }

@@ -73,6 +73,11 @@ void Inheritance::note_removal(KeySpan keys, const Namespace& space) {
   for (const BlockKey& key : keys) removed_.insert(blocks_.stripes.name(key, space).fingerprint());
 }
 
+void Inheritance::note_removal_of_all(const Namespace& space) {
+  const std::lock_guard lock(mutex_);
+  for (auto& [own, known] : namespaces_) own = own == &space ? nullptr : own;
+}
+
 bool Inheritance::commit_one(ManifestBlock& block, SlotId slot, EntryRef* lease) {
   const auto part_size = blocks_.namespaces.part_size(block.part_bytes);
   if (!part_size || block.name_space >= namespaces_.size()) return false;

@@ -24,6 +24,7 @@ class Inheritance {
   void restore_namespaces();  // It comes after the SSD's journals, and before any client.
   bool pending() const { return pending_.load(); }
   void note_removal(KeySpan keys, const Namespace& space);  // It comes before the removal.
+  void note_removal_of_all(const Namespace& space);         // the same
   // These two end pending(), and return the number of blocks that the manifest had.
   uint64_t commit() { return settle(true); }
   uint64_t drop() { return settle(false); }

@@ -122,9 +122,21 @@ void Node::stop() {
 void Node::clear_namespace(const std::string& digest, uint32_t version) {
   Namespace* const space = blocks_.namespaces.open(digest);
   if (space == nullptr) return;  // nobody can put anything under it either
+  clear(*space, version);
+}
+
+uint32_t Node::clear(Namespace& space, uint32_t to) {
   const RoomChange change(*this);
-  blocks_.table.clear(*space, version);
+  const Namespace* const fenced = blocks_.namespaces.find(fence_of(space.digest));
+  if (fenced != nullptr && to > space.version.load() + uint64_t{1}) {
+    inheritance_.note_removal_of_all(*fenced);
+    if (blocks_.table.remove_all(*fenced) > 0)
+      add_notice("warning",
+                 "this node has missed upserts, so it has dropped the objects of their namespace");
+  }
+  const uint32_t version = blocks_.table.clear(space, to);
   room_freed();
+  return version;
 }
 
 // Every reply to a put and every report carries it, so it is worked out once a millisecond.

@@ -15,6 +15,7 @@
 #include "node/replication.h"
 #include "node/session.h"
 #include "node/ssd_tier.h"
+#include "values/fence.h"
 
 namespace kvstore {
 
@@ -29,6 +30,8 @@ class Node {
 
   // Forgets what a namespace had before this version, as all nodes of the cluster do.
   void clear_namespace(const std::string& digest, uint32_t version);
+  // As BlockTable::clear. A fence that skips a version also empties its namespace (values/fence.h).
+  uint32_t clear(Namespace& space, uint32_t to);
   // Null if more namespaces, or sizes of parts, are in use than a node can name.
   std::shared_ptr<Session> open_session(const std::string& namespace_digest, uint64_t part_bytes);
   // Leases of a ticket any session of this node has issued, for `session`.

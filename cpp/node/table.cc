@@ -258,6 +258,19 @@ bool BlockTable::remove(const BlockKey& key, const Namespace& space) {
   return id != kNotHere || in_tier;
 }
 
+size_t BlockTable::remove_all(const Namespace& space) {
+  std::vector<BlockKey> keys;
+  stripes_.for_each([&](const LockedStripe& stripe) {
+    stripe->for_each_live([&](uint32_t, const Entry& entry) {
+      if (entry.name_space() == space.id) keys.push_back(entry.key);
+    });
+    tier_index_.add_keys(stripe, space, &keys);
+  });
+  size_t removed = 0;
+  for (const BlockKey& key : keys) removed += remove(key, space) ? 1 : 0;
+  return removed;
+}
+
 uint32_t BlockTable::clear(Namespace& space, uint32_t to) {
   const uint32_t version = namespaces_.raise_version(space, to);
   if (version == 0) return space.version.load();

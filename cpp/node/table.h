@@ -90,6 +90,7 @@ class BlockTable {
   // the pin is refused, or there was none to end. A `moved` pin has come with a copy.
   bool keep(const BlockKey& key, const Namespace& space, bool kept, bool moved = false);
   bool remove(const BlockKey& key, const Namespace& space);
+  size_t remove_all(const Namespace& space);  // Returns how many; the version stays.
   // Raises the version by one, or to `to` if that is not zero. Returns the version.
   uint32_t clear(Namespace& space, uint32_t to = 0);
 

@@ -56,6 +56,13 @@ bool TierIndex::erase(const LockedStripe& stripe, const BlockName& name) {
   return true;
 }
 
+void TierIndex::add_keys(const LockedStripe& stripe, const Namespace& space,
+                         std::vector<BlockKey>* keys) const {
+  for (const auto& [fingerprint, ref] : refs_[stripe]) {
+    if (const auto block = tier_->find(ref, &space)) keys->push_back(block->record.key);
+  }
+}
+
 void TierIndex::erase_cleared(const LockedStripe& stripe, const Namespace& space) {
   std::erase_if(refs_[stripe], [&](const auto& known) {
     const auto block = tier_->find(known.second, &space);

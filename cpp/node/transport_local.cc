@@ -354,9 +354,7 @@ size_t LocalTransport::apply(KeyOperation operation, KeySpan keys) {
 }
 
 uint32_t LocalTransport::clear(uint32_t to) {
-  const RoomChange change(*node_);
-  const uint32_t version = node_->blocks().table.clear(session_->space(), to);
-  node_->room_freed();
+  const uint32_t version = node_->clear(session_->space(), to);
   wait_journaled();
   return version;
 }

@@ -11,6 +11,7 @@
 #include "client/route.h"
 #include "index/directory.h"
 #include "python/bindings.h"
+#include "values/fence.h"
 #include "values/placement.h"
 #include "wire/wire_cluster.h"
 
@@ -64,7 +65,8 @@ void take_node(const std::string& address, const wire::UsageIs& usage, wire::Nod
 }
 
 // What a master says of its cluster, for whoever looks at it; or a node of itself.
-py::tuple nodes_at(const std::string& master, const std::string& token, int64_t timeout_ns) {
+py::tuple nodes_at(const std::string& master, const std::string& token, int64_t timeout_ns,
+                   bool with_map) {
   std::string error;
   const auto address = Address::parse(master, &error);
   if (!address) raise_error("InvalidArgument", error);
@@ -72,12 +74,14 @@ py::tuple nodes_at(const std::string& master, const std::string& token, int64_t 
   wire::NodesAre answer;
   const Interruptible here;
   wire::UsageIs usage;
+  uint64_t epoch = 0;
   const bool heard = without_gil_if(true, [&] {
     Io failed = Io::kDone;
     const Patience patience{monotonic_now() + timeout_ns, nullptr};
     const auto link = Link::open(wanted, patience, &failed, &error);
     if (link == nullptr) return false;
     error = "it does not answer";
+    epoch = link->welcome().epoch;
     if (link->welcome().master) return link->ask(wire::Nodes{}, &answer, patience) == Io::kDone;
     return link->ask(wire::Usage{}, &usage, patience) == Io::kDone;
   });
@@ -116,7 +120,50 @@ py::tuple nodes_at(const std::string& master, const std::string& token, int64_t 
   sums["index_bytes"] = answer.index_bytes;
   sums["requested"] = answer.requested;
   sums["hits"] = answer.hits;
+  if (with_map) {
+    sums["epoch"] = epoch;
+    sums["map_version"] = answer.map_version;
+  }
   return py::make_tuple(nodes, sums);
+}
+
+// Raises a namespace's fence at these nodes (values/fence.h). It first brings all of them to
+// the highest version, since another client may be halfway through.
+void raise_fence(const std::vector<std::string>& nodes, const std::string& token,
+                 const std::string& record, const std::string& digest, int64_t timeout_ns) {
+  std::string error;
+  const Interruptible here;
+  const bool raised = without_gil_if(true, [&] {
+    const Patience patience{monotonic_now() + timeout_ns};
+    std::vector<std::unique_ptr<Link>> links;
+    for (const std::string& node : nodes) {
+      const auto address = Address::parse(node, &error);
+      if (!address) return false;
+      Link::Wanted wanted = Link::without_namespace(*address, Token(token));
+      wanted.hello.version_min = 2;
+      wanted.hello.record = record;
+      wanted.hello.digest = fence_of(digest);
+      Io failed = Io::kDone;
+      wire::Why why{};
+      auto link = Link::open(wanted, patience, &failed, &error, &why);
+      if (link == nullptr && why != wire::Why::kVersion) return false;
+      if (link != nullptr) links.push_back(std::move(link));  // Wire 1 cannot name a fence.
+    }
+    uint32_t highest = 1;
+    const auto raise_to = [&](uint32_t version) {
+      return std::ranges::all_of(links, [&](const auto& link) {
+        wire::Cleared cleared;
+        error = shown(link->peer()) + " does not answer";
+        const Io io = link->ask(wire::Clear{version}, &cleared, patience);
+        highest = std::max(highest, cleared.namespace_version);
+        return io == Io::kDone;
+      });
+    };
+    if (!raise_to(1)) return false;  // It only reads the versions.
+    const uint32_t from = highest;
+    return raise_to(from) && raise_to(from + 1) && raise_to(from + 2);
+  });
+  if (!raised) raise_error("NodeUnavailable", error);
 }
 
 // (node, gone, keys, held): as in proto/kvstore.proto, `Change`.
@@ -312,7 +359,10 @@ py::dict to_python(const wire::NodeState& state) {
 }
 
 void bind_index(py::module_& m) {
-  m.def("nodes_at", &nodes_at, py::arg("master"), py::arg("token"), py::arg("timeout_ns"));
+  m.def("nodes_at", &nodes_at, py::arg("master"), py::arg("token"), py::arg("timeout_ns"),
+        py::arg("with_map") = false);
+  m.def("raise_fence", &raise_fence, py::arg("nodes"), py::arg("token"), py::arg("record"),
+        py::arg("digest"), py::arg("timeout_ns"));
   m.def("place", &place_key, py::arg("key"), py::arg("nodes"), py::arg("host"),
         py::arg("loads") = std::vector<DescribedLoad>());
   m.attr("INDEX_TABLES") = Index::kTables;

@@ -397,8 +397,8 @@ void bind_remote(py::module_& m, StoreClass& store) {
   m.def("look_for_ucx_at", &Fabric::look_at);
   m.def("ucx_version", [] {
     std::string error;
-    const auto fabric = without_gil_if(true, [&] { return Fabric::open(&error); });
-    return std::pair(fabric == nullptr ? "" : fabric->version(), error);
+    const Fabrics fabrics = without_gil_if(true, [&] { return Fabric::open_all(&error); });
+    return std::pair(fabrics.empty() ? "" : fabrics.front()->version(), error);
   });
   py::register_exception_translator(translate_lost_node);
   store.def("transport", &Store::way).def("reason", [](Store& self) {

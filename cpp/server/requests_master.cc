@@ -91,13 +91,15 @@ Outcome locate(Directory& directory, const wire::Locate& message, Tenancy::Match
 Outcome nodes(Directory& directory, Nanos now) {
   const auto [requested, hits] = directory.matched_in_cluster(now);
   const IndexUsage usage = directory.index().usage();
+  const uint64_t map_version = directory.version(now);
   const std::vector<Member> members = directory.members();
   std::vector<NodeNumber> restarting;
   for (const Member& member : members) {
     if (now < member.restarts_until) restarting.push_back(member.number);
   }
   return answer_with(wire::NodesAre{nodes_of(members), usage.keys, usage.bytes, requested, hits,
-                                    directory.states(), directory.slow_nodes(now), restarting});
+                                    directory.states(), directory.slow_nodes(now), restarting,
+                                    map_version});
 }
 
 // `joined` is told the number: this client's reports are under it alone.
@@ -116,7 +118,8 @@ Outcome join(const std::shared_ptr<Directory>& directory, wire::Join message,
     if (!number) return std::nullopt;
     joined->store(*number);
     directory->planner().rejoined(*number);
-    return reply_with(wire::Joined{*number});
+    uint64_t seen = 0;
+    return reply_with(wire::Joined{*number, directory->namespaces().news(&seen)});
   };
   return outcome;
 }

@@ -81,6 +81,13 @@ bool Fabric::list_nics(std::vector<std::string>* nics, std::string* error) {
   if (!open_context(error)) return false;
   const std::string printed = printed_by([&](FILE* to) { library_.print_context(context_, to); });
   *nics = devices_in(printed, true);
+  if (!nics->empty() &&
+      release_ < kRecent) {  // 1.13 asserts when a connection that is not yet made is closed.
+    *error = "UCX " + version_ +
+             " can end this process when an RDMA link fails, so it is refused for " +
+             nics->front() + "; install UCX 1.16 or later (conda-forge has it), or set UCX_TLS=tcp";
+    return false;
+  }
   if (nics->empty() && ucx_settings("_NET_DEVICES").find(',') != std::string::npos)
     *nics = devices_in(printed, false);
   return true;

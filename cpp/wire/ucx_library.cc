@@ -58,8 +58,9 @@ std::unique_ptr<const UcxLibrary> UcxLibrary::open(const std::string& beside, st
     library = dlopen(beside.c_str(), RTLD_NOW | RTLD_LOCAL);
   if (library == nullptr) {
     *error =
-        "UCX is not installed on this machine (libucp.so.0): apt-get install libucx0, or, without "
-        "RDMA, pip install libucx-cu12";
+        "UCX is not installed on this machine (libucp.so.0): install 1.16 or later from your "
+        "system or "
+        "conda-forge, or, without RDMA, pip install libucx-cu12";
     return nullptr;
   }
   auto found = std::make_unique<UcxLibrary>();

@@ -103,9 +103,12 @@ struct NodesAre {
   void fields2(auto& c) { c.list(states, kNodesMax, 91); }
   std::vector<uint32_t> slow{};        // the nodes that clients have lately avoided
   std::vector<uint32_t> restarting{};  // the nodes that have kept their pools, and are not overdue
+  uint64_t map_version =
+      1;  // as in Located. It is even while nodes may still be joining a new master.
   void fields3(auto& c) {
     c.list(slow, kNodesMax).list(restarting, kNodesMax);
     for (ClusterNode& node : nodes) node.fields3(c);
+    c(map_version);
   }
 };
 
@@ -131,6 +134,9 @@ struct Joined {
   static constexpr Type kType = Type::kJoined;
   uint32_t node = 0;
   void fields(auto& c) { c(node); }
+  std::vector<NamespaceVersion>
+      namespaces{};  // as in Reported, but before the node reports a block
+  void fields3(auto& c) { c.list(namespaces, kNamespacesMax, 8); }
 };
 
 // What has changed in one stripe of a node's table, in its order; or a piece of all it holds, from

@@ -193,8 +193,8 @@ def _ucx(node: NodeAddress, version: str, missing: str) -> Finding:
         "UCX",
         "note",
         f"{version}: {moved.found}",
-        "No RDMA NIC is in use, so UCX is slower than TCP. If this host has one, install the "
-        "system's UCX (libucx0), which has the RDMA verbs; see docs/gpu-rdma.md.",
+        "No RDMA NIC is in use, so UCX is slower than TCP. If this host has one, install a "
+        "UCX of 1.16 or later with the RDMA verbs; see docs/gpu-rdma.md.",
     )
 
 

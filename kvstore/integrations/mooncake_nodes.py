@@ -26,6 +26,7 @@ from kvstore.remote import first_answer
 from kvstore.tokens import tenant_in
 
 MAP_S: Final = 0.25  # The list of nodes is as old as that, which is less than a restart takes.
+JOIN_PAUSE_S: Final = 0.05
 # So many nodes are asked by the caller's thread. For two that takes 0.6 of the time of transfers.
 DIRECT_MAX: Final = 2
 
@@ -42,10 +43,11 @@ class Nodes:
         self._lock = threading.Lock()  # guards the rest
         self._masters = connection.address  # The one that answered last comes first.
         self._asked_s = -math.inf
-        self._listed: set[str] = set()  # addresses
-        self._stores: dict[str, kvstore.Store] = {}  # of these, if there are several
+        self._stores: dict[str, kvstore.Store] = {}  # by address, if there are several
         self._suspects: set[str] = set()
-        self._durable: set[str] = set()  # nodes whose blocks outlive their process
+        self._healthy: list[str] = []  # where they are reached
+        self._map = (0, 0)  # the master's epoch, and the version of its list
+        self._fenced: tuple[int, int] | None = None  # the list on which the fence was last raised
         self.settled = False
 
     def close(self) -> None:
@@ -54,25 +56,48 @@ class Nodes:
                 store.close()
 
     def refresh(self) -> None:
-        """Renews the list if it is old. Raises NodeUnavailable if that fails, or if a node has left
-        it that may come back with blocks, since a removal waits only for listed nodes."""
+        """Renews the list if it is old. Raises NodeUnavailable if that fails, or if the nodes of a
+        new master are still joining it at the end of the timeout."""
+        deadline = time.monotonic() + self._connection.options.timeout_s
         with self._lock:
-            if time.monotonic() - self._asked_s >= MAP_S:
+            while time.monotonic() - self._asked_s >= MAP_S:
                 token = parse_token(self._connection.options.token)
                 if tenant_in(token) and self._store.transport not in ("cluster", "none yet"):
                     return  # A single node does not describe itself to a tenant.
-                self._take(first_answer(self._masters, lambda master: self._ask(master, token)))
-            if forgotten := sorted(self._durable - self._listed):
-                raise NodeUnavailable(
-                    f"the master no longer lists {', '.join(forgotten)}, which may come back with "
-                    "older values; if it is gone for good, close this client and set it up again"
-                )
+                nodes, about = first_answer(self._masters, partial(self._ask, token=token))
+                if about["map_version"] % 2:
+                    self._map = about["epoch"], about["map_version"]
+                    self._take(nodes)
+                    return
+                if time.monotonic() >= deadline:
+                    raise NodeUnavailable("the master has just started, and waits for its nodes")
+                time.sleep(JOIN_PAUSE_S)
 
-    def _ask(self, master: str, token: bytes) -> list[dict[str, Any]]:
-        nodes, _ = _core.nodes_at(master, token, int(MATCH_TIMEOUT_S * 1e9))
+    def fence(self) -> None:
+        """Sees to it that a node which is not on the list drops its objects when it comes back
+        (cpp/values/fence.h). Raises NodeUnavailable.
+
+        REQUIRES: the nodes are settled, or a removal has just reached them all. Otherwise a suspect
+        would lose its objects for an upsert that fails.
+        """
+        with self._lock:
+            if self._fenced == self._map or self._store.transport != "cluster":
+                return
+            options, named = self._connection.options, replace(self._spec, model="mooncake fence")
+            _core.raise_fence(
+                self._healthy,
+                parse_token(options.token),
+                named.canonical(),
+                self._spec.namespace_id,
+                int(options.timeout_s * 1e9),
+            )
+            self._fenced = self._map
+
+    def _ask(self, master: str, token: bytes) -> tuple[list[dict[str, Any]], dict[str, int]]:
+        answer = _core.nodes_at(master, token, int(MATCH_TIMEOUT_S * 1e9), with_map=True)
         others = [each for each in self._masters.split(",") if each.strip() != master]
         self._masters = ",".join([master, *others])
-        return nodes
+        return answer
 
     def _take(self, nodes: list[dict[str, Any]]) -> None:
         stores = {}
@@ -82,15 +107,9 @@ class Nodes:
                 stores[address] = self._stores.get(address) or direct.connect(
                     self._spec, transport="tcp", connections=1, wait=False
                 )
-            if node["disk"] != "none" or node["restarting"]:
-                self._durable.add(address)
-            elif node["eviction_age_s"] is not None:  # It has reported, so that is known.
-                self._durable.discard(address)
-        self._listed = {node["address"] for node in nodes}
         self._suspects = {node["address"] for node in nodes if node["suspect"]}
-        self.settled = not self._durable and not any(
-            node["suspect"] or node["draining"] or node["short_blocks"] for node in nodes
-        )
+        self._healthy = [node["reached_at"] for node in nodes if not node["suspect"]]
+        self.settled = all(map(_is_settled, nodes))
         # The store of a node that has left closes when the last call has let go of it.
         self._stores, self._asked_s = stores, time.monotonic()
 
@@ -125,6 +144,12 @@ class Nodes:
                 if value is None or first.setdefault(name, value) != value:
                     found.add(name)
         return found
+
+
+def _is_settled(node: dict[str, Any]) -> bool:
+    has_reported = node["eviction_age_s"] is not None
+    busy = any(node[name] for name in ("suspect", "restarting", "draining", "short_blocks"))
+    return has_reported and node["disk"] == "none" and not busy
 
 
 def _values_at(store: kvstore.Store, names: list[Any]) -> list[bytearray]:

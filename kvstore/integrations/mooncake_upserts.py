@@ -2,9 +2,10 @@
 
     remove at every node → put → compare the nodes' values; again if another writer came between
 
-The removal fails while a node is away that may come back with an older value, and its tombstones
-stop the copies that are under way. Of two writers whose puts went to different nodes, the later one
-sees both values and begins again, so readers end up with one.
+The removal fails while a listed node is away that may come back with an older value, and its
+tombstones stop the copies that are under way. A node that is no longer listed meets a fence when it
+comes back. Of two writers whose puts went to different nodes, the later one sees both values and
+begins again, so readers end up with one.
 
 The removal costs half as much as a put of 64 blocks of 64 KiB. So the first round leaves it out if
 the keys are new and the nodes are settled, and then every node must answer the comparison.
@@ -60,6 +61,7 @@ class Upserts:
 
         def write(*, removed: bool) -> list[Key]:
             """Returns the names that need another round."""
+            self._nodes.fence()
             stored = self._objects.insert(left, [blocks[name] for name in left], config)
             found.update(zip(left, stored, strict=True))
             disputed = self._nodes.disputed(left, all_must_answer=not removed)

@@ -9,8 +9,7 @@ import pytest
 from builders import write_private
 from nodes import MIB, NodeProcess, until
 from peers import mooncake_client as client
-from peers import output_of
-from pool import Pool
+from pool import SPEC, Pool, put, read
 
 import kvstore
 from kvstore.integrations import mooncake_nodes
@@ -156,31 +155,65 @@ def test_a_read_that_fails_over_to_a_shorter_value_gives_only_that(cluster, monk
             assert reader.get_batch(["key", "other"]) == [b"short", b""]
 
 
-@pytest.mark.parametrize("away", ["paused", "dead with an SSD", "forgotten"])
+@pytest.mark.parametrize("away", ["paused", "dead with an SSD"])
 def test_upserts_fail_while_a_node_may_come_back_with_an_older_value(
-    cluster, tmp_path, monkeypatch, caplog, away
+    cluster, tmp_path, monkeypatch, away
 ):
     monkeypatch.setenv("KVSTORE_MOONCAKE_TIMEOUT_S", "1")
     monkeypatch.setattr(mooncake_nodes, "MAP_S", 0.0)
-    monkeypatch.setattr("kvstore.integrations.connection.REPEAT_S", 0.0)
     holder = cluster.node("", ssd=tmp_path / "ssd", ssd_capacity=256 * MIB)
     with client(cluster.master.address) as store:
         until(lambda: store.upsert("key", b"old", at(holder)) == 0, 30)
+        assert store.put("other", b"stays", at(holder, with_hard_pin=True)) == 0
         if away == "paused":
             holder.pause()
         else:
             assert holder.stop() == 0
-        if away == "forgotten":
-            forget = ["forget", holder.address, "--master", cluster.master.address]
-            output_of(sys.executable, "-m", "kvstore", *forget)
         assert store.upsert("key", b"new") == store.upsert("new key", b"new") == -900
-        assert ("no longer lists" in caplog.text) == (away == "forgotten")
         if away == "paused":
             holder.resume()
         else:
             holder.start()
         until(lambda: store.upsert("key", b"new") == 0, 60)
     assert set(values_at([*cluster.nodes, holder], "key")) == {b"", b"new"}
+    if away == "paused":
+        assert values_at([holder], "other") == [b"stays"]
+
+
+@pytest.mark.parametrize("upserts", [True, False], ids=["upserts", "none"])
+@pytest.mark.parametrize("keeps", ["ssd", "pool", "running"])
+def test_a_forgotten_node_comes_back_without_its_objects_if_it_has_missed_upserts(
+    cluster, tmp_path, keeps, upserts
+):
+    options = {"ssd": tmp_path / "ssd", "ssd_capacity": 256 * MIB} if keeps == "ssd" else {}
+    options |= {"keep_pool": cluster.holder()} if keeps == "pool" else {}
+    holder, address = cluster.node("", **options), cluster.master.address
+    with client(address) as store, kvstore.connect(holder.address, SPEC, timeout_s=10) as blocks:
+        until(lambda: store.upsert("key", b"old", at(holder)) == 0, 30)
+        put(blocks, 1)
+    holder.pause() if keeps == "running" else holder.stop()
+    cluster.master.kill()
+    cluster.master.start()
+    until(lambda: len(cluster.states()) == 2)
+    with client(address) as stranger:  # It has never seen that node.
+        if upserts:
+            until(lambda: stranger.upsert("key", b"new") == 0, 30)
+        holder.resume() if keeps == "running" else holder.start()
+        store = cluster.store()
+        until(lambda: read(store, 1) == 16, 30)  # Other namespaces stay.
+        assert stranger.get("key") == (b"new" if upserts else b"old")
+    assert values_at([holder], "key") == [b"" if upserts else b"old"]
+
+
+def test_clients_that_begin_to_upsert_together_cost_no_node_its_objects(cluster):
+    def upsert(number):
+        with client(cluster.master.address) as store:
+            return store.upsert(f"key {number}", b"1")
+
+    with client(cluster.master.address) as store, ThreadPoolExecutor(8) as threads:
+        assert store.put("kept", b"1", ReplicateConfig(replica_num=2)) == 0
+        assert list(threads.map(upsert, range(16))) == [0] * 16
+    assert values_at(cluster.nodes, "kept") == [b"1"] * 2
 
 
 def test_a_key_is_not_taken_for_new_while_a_node_is_silent(cluster, monkeypatch):

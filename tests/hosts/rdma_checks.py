@@ -81,12 +81,13 @@ def serve():
     (node := FORK.Process(target=_node)).start()
     with socket.create_server(SUPERVISOR) as server:
         while True:
-            with server.accept()[0] as peer, suppress(ConnectionError):  # of a mere look
+            with server.accept()[0] as peer, suppress(OSError):  # of a mere look
                 if peer.recv(64) == b"restart":
                     node.kill()
                     node.join()
                     (node := FORK.Process(target=_node)).start()
                 peer.sendall(f"{node.is_alive()}\n{LOG.read_text()}".encode())
+                peer.shutdown(socket.SHUT_WR)  # A new node has inherited it.
 
 
 # ---- the client's host ---------------------------------------------------------------------------
@@ -250,3 +251,16 @@ def a_killed_node_leaves_the_client_running():
         until(lambda: states(store) == ["active"] * 2 and results[-3:] == [0] * 3)
     assert not any(isinstance(each, AssertionError) for each in results)
     assert_node_runs()
+
+
+def an_old_ucx_is_refused_with_advice():
+    join_links(1)
+    (node := FORK.Process(target=_node)).start()
+    node.join()
+    try:
+        connect()
+    except kvstore.NodeRefused as error:
+        said = str(error)
+    assert node.exitcode != 0
+    assert "install UCX 1.16 or later" in said
+    assert "install UCX 1.16 or later" in LOG.read_text()

@@ -6,7 +6,7 @@ conda-forge's UCX, and Debian's is the system's.
 
 import os
 import socket
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, contextmanager
 
 import pytest
 from guest import Guest, prepare
@@ -28,20 +28,25 @@ def folder(tmp_path_factory):
     return made
 
 
-@pytest.fixture(scope="module", params=["conda-forge", "debian"])
-def client(request, folder):
-    libraries = os.environ["KVSTORE_UCX_FOLDER"] if request.param == "conda-forge" else ""
-    with ExitStack() as stack:
-        ends = zip(*(map(stack.enter_context, socket.socketpair()) for _ in range(3)), strict=True)
-        node, client = (
-            stack.enter_context(
-                closing(Guest(folder, checks="rdma_checks", links=links, libraries=libraries))
-            )
-            for links in ends
-        )
+@pytest.fixture(scope="module")
+def client(folder):
+    with two_guests(folder, os.environ["KVSTORE_UCX_FOLDER"]) as (node, client):
         node.begin("serve")
         client.check("join")
         yield client
+
+
+@contextmanager
+def two_guests(folder, libraries):
+    with ExitStack() as stack:
+        ends = zip(*(map(stack.enter_context, socket.socketpair()) for _ in range(3)), strict=True)
+        guests = (Guest(folder, checks="rdma_checks", links=at, libraries=libraries) for at in ends)
+        yield [stack.enter_context(closing(guest)) for guest in guests]
+
+
+def test_debians_ucx_is_refused_for_a_nic(folder):
+    with two_guests(folder, "") as (first, _):
+        first.check("an_old_ucx_is_refused_with_advice")
 
 
 @pytest.mark.parametrize("name", CHECKS)
