@@ -194,7 +194,7 @@ def nodes_at(
     master: str, token: bytes, timeout_ns: int, with_map: bool = False
 ) -> tuple[list[dict[str, Any]], dict[str, int]]: ...
 def raise_fence(
-    nodes: list[str], token: bytes, record: bytes, digest: bytes, timeout_ns: int
+    nodes: list[tuple[str, bool]], token: bytes, record: bytes, timeout_ns: int
 ) -> None: ...
 def place(  # The nodes' indices, best first. A node is (epoch, capacity_bytes, host, suspect).
     key: bytes,

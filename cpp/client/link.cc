@@ -155,8 +155,8 @@ void Link::take_rail(size_t rail, uint8_t number) {
   ping();
 }
 
-void Link::ping() {
-  std::vector<uint8_t> body = wire::encode(wire::Ping{path_, false, heard_});
+void Link::ping(uint64_t heard) {
+  std::vector<uint8_t> body = wire::encode(wire::Ping{path_, false, heard});
   std::array<uint8_t, wire::kHeaderBytes> head;
   wire::encode({wire::Type::kPing, static_cast<uint32_t>(body.size())}, head);
   const iovec pieces[] = {piece_of(head.data(), head.size()), piece_of(body.data(), body.size())};
@@ -178,7 +178,8 @@ bool Link::stalled() {
   if (now - looked_at_ < kIoSlice / 2) return false;
   looked_at_ = now;
   const Delivery delivery = delivery_of(socket_.fd());
-  if (delivery.drained && may_ping_ && delivery.quiet >= kIoSlice / 2) ping();
+  if (delivery.drained && may_ping_ && delivery.quiet >= kIoSlice / 2)
+    ping(header_.payload_bytes > 0 ? heard_ - 1 : heard_);  // That payload may still be on its way.
   // The kernel counts the quiet time in ticks of up to 10 ms.
   const Nanos waited = std::min(delivery.quiet + 10 * kMillisecond, now - awaited_since_);
   return has_stalled_ = delivery.awaited && waited >= std::max(stall_, 4 * delivery.round_trip);

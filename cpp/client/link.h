@@ -59,7 +59,9 @@ class Link final : StallWatch {
   bool idle_and_stalled(Nanos stall);  // It pings, and a later call tells the result.
   uint64_t said() const { return said_; }
   wire::Sever severing() const { return {welcome_.connection, heard_}; }
-  void ping();  // REQUIRES: no message is half sent, and the socket's buffer has room.
+  // It confirms all replies that were heard, with their payloads.
+  // REQUIRES: no message is half sent, and the socket's buffer has room.
+  void ping() { ping(heard_); }
 
   // ---- one exchange: say, and hear
   template <class Message>
@@ -97,6 +99,7 @@ class Link final : StallWatch {
           const Patience& patience, std::span<const uint8_t> payload = {});
   Io receive(wire::Type expected, const Patience& patience);
   Io look_ahead(size_t bytes, const Patience& patience);
+  void ping(uint64_t heard);
   Io noted(Io io);
   Patience watched(const Patience& patience, bool receives);
   bool stalled() override;

@@ -49,6 +49,10 @@ std::shared_ptr<Window> Window::open(Link& node, Options options, const Patience
     *error = "the node refuses UCX: " + shown(reached.why);
     return nullptr;
   }
+  if (reached.nics.empty() && options.only_nics) {
+    *error = "the node has no RDMA NIC";
+    return nullptr;
+  }
   if (reached.nics.empty()) {
     if (!let_ucx_choose(&options.fabrics, &wait, error)) return nullptr;
     reached.nics.push_back({"", reached.address, reached.key});
@@ -171,9 +175,14 @@ Io Window::let_node_read_back(size_t rail, const Link::Wanted& node, const Patie
   address(rail, &message);
   message.source = reinterpret_cast<uintptr_t>(some.data());
   message.key = region->key();
-  message.wait_ns = patience.deadline - monotonic_now();
   wire::Fetched fetched;
-  io = link->ask(message, &fetched, patience);
+  while (true) {
+    message.wait_ns = patience.deadline - monotonic_now();
+    io = link->ask(message, &fetched, patience);
+    if (io != Io::kDone || fetched.status != Status::kOutOfSpace) break;
+    std::this_thread::sleep_for(std::chrono::nanoseconds(kIoSlice));  // It has too many probes.
+    if (io = patience_over(patience); io != Io::kDone) break;
+  }
   return io == Io::kDone && fetched.status != Status::kOk ? Io::kLost : io;
 }
 

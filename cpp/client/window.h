@@ -28,7 +28,8 @@ class Window {
     std::string node;
     Fabrics fabrics;  // as Fabric::open_all gives them
     Home home;
-    Nanos timeout = 0;  // of the calls; a probe waits at least as long
+    Nanos timeout = 0;       // of the calls; a probe waits at least as long
+    bool only_nics = false;  // A node without one is refused.
   };
   // Asks the node how it is reached. Null, with why.
   static std::shared_ptr<Window> open(Link& node, Options options, const Patience& patience,

@@ -217,9 +217,9 @@ Puller::Source* Puller::source_of(const wire::Order& order, std::string* error) 
   Source source{Link::open(wanted, wait, &failed, error), nullptr};
   if (source.link == nullptr) return nullptr;
   if (!options_.nics.empty() && source.link->version() >= 3) {
-    std::string why;  // A source without --ucx sends its blocks over TCP.
-    source.window = Window::open(*source.link, {order.source, options_.nics, {}, kPullTimeout},
-                                 wait, &failed, &why);
+    std::string why;  // A source without --ucx or a NIC sends its blocks over TCP.
+    source.window = Window::open(
+        *source.link, {order.source, options_.nics, {}, kPullTimeout, true}, wait, &failed, &why);
   }
   return &(sources_[order.epoch] = std::move(source));
 }

@@ -365,6 +365,14 @@ void LocalTransport::wait_journaled() {
     throw NotJournaled();
 }
 
+uint32_t LocalTransport::raise_fence(uint32_t to) {
+  Namespace* const fence = node_->blocks().namespaces.open(fence_of(session_->space().digest));
+  if (fence == nullptr) throw NotJournaled();  // The node has no names left.
+  const uint32_t version = node_->clear(*fence, to);
+  wait_journaled();
+  return version;
+}
+
 std::vector<Listed> LocalTransport::list() { return node_->blocks().list(session_->space()); }
 
 namespace {

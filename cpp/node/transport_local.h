@@ -77,6 +77,7 @@ class LocalTransport final : public Transport {
 
   size_t apply(KeyOperation operation, KeySpan keys) override;
   uint32_t clear(uint32_t to) override;
+  uint32_t raise_fence(uint32_t to);  // as clear(), for the namespace's fence
   std::vector<Listed> list() override;
   UsageReport usage() override;
   wire::DemandIs demand() override {

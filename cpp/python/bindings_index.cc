@@ -11,7 +11,6 @@
 #include "client/route.h"
 #include "index/directory.h"
 #include "python/bindings.h"
-#include "values/fence.h"
 #include "values/placement.h"
 #include "wire/wire_cluster.h"
 
@@ -128,40 +127,39 @@ py::tuple nodes_at(const std::string& master, const std::string& token, int64_t 
 }
 
 // Raises a namespace's fence at these nodes (values/fence.h). It first brings all of them to
-// the highest version, since another client may be halfway through.
-void raise_fence(const std::vector<std::string>& nodes, const std::string& token,
-                 const std::string& record, const std::string& digest, int64_t timeout_ns) {
+// the highest version, since another client may be halfway through. Each node is its address, and
+// whether it is passed over if nobody listens there.
+void raise_fence(const std::vector<std::pair<std::string, bool>>& nodes, const std::string& token,
+                 const std::string& record, int64_t timeout_ns) {
   std::string error;
   const Interruptible here;
   const bool raised = without_gil_if(true, [&] {
     const Patience patience{monotonic_now() + timeout_ns};
     std::vector<std::unique_ptr<Link>> links;
-    for (const std::string& node : nodes) {
+    for (const auto& [node, may_be_dead] : nodes) {
       const auto address = Address::parse(node, &error);
       if (!address) return false;
       Link::Wanted wanted = Link::without_namespace(*address, Token(token));
-      wanted.hello.version_min = 2;
       wanted.hello.record = record;
-      wanted.hello.digest = fence_of(digest);
       Io failed = Io::kDone;
-      wire::Why why{};
-      auto link = Link::open(wanted, patience, &failed, &error, &why);
-      if (link == nullptr && why != wire::Why::kVersion) return false;
-      if (link != nullptr) links.push_back(std::move(link));  // Wire 1 cannot name a fence.
+      auto link = Link::open(wanted, patience, &failed, &error);
+      if (link == nullptr && !(may_be_dead && error.ends_with(errno_text(ECONNREFUSED))))
+        return false;
+      if (link != nullptr && link->version() >= 3) links.push_back(std::move(link));
     }
     uint32_t highest = 1;
     const auto raise_to = [&](uint32_t version) {
       return std::ranges::all_of(links, [&](const auto& link) {
         wire::Cleared cleared;
         error = shown(link->peer()) + " does not answer";
-        const Io io = link->ask(wire::Clear{version}, &cleared, patience);
+        const Io io = link->ask(wire::Clear{version, true}, &cleared, patience);
         highest = std::max(highest, cleared.namespace_version);
-        return io == Io::kDone;
+        return io == Io::kDone && cleared.lasts;
       });
     };
     if (!raise_to(1)) return false;  // It only reads the versions.
     const uint32_t from = highest;
-    return raise_to(from) && raise_to(from + 1) && raise_to(from + 2);
+    return raise_to(from) && raise_to(from + 1) && raise_to(from + 2) && raise_to(from + 3);
   });
   if (!raised) raise_error("NodeUnavailable", error);
 }
@@ -362,7 +360,7 @@ void bind_index(py::module_& m) {
   m.def("nodes_at", &nodes_at, py::arg("master"), py::arg("token"), py::arg("timeout_ns"),
         py::arg("with_map") = false);
   m.def("raise_fence", &raise_fence, py::arg("nodes"), py::arg("token"), py::arg("record"),
-        py::arg("digest"), py::arg("timeout_ns"));
+        py::arg("timeout_ns"));
   m.def("place", &place_key, py::arg("key"), py::arg("nodes"), py::arg("host"),
         py::arg("loads") = std::vector<DescribedLoad>());
   m.attr("INDEX_TABLES") = Index::kTables;

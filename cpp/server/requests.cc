@@ -363,9 +363,11 @@ Outcome verify(const RequestContext& context, const wire::Verify& message) {
 }
 
 Outcome clear(const RequestContext& context, const wire::Clear& message) {
-  return on_another_thread([context, to = message.to] {
+  return on_another_thread([context, message] {
     try {
-      return answer_with(wire::Cleared{context.store->clear(to)});
+      LocalTransport& store = *context.store;
+      return answer_with(
+          wire::Cleared{message.fence ? store.raise_fence(message.to) : store.clear(message.to)});
     } catch (const NotJournaled&) {
       return answer_with(wire::Cleared{context.store->version(), false});
     }

@@ -280,8 +280,10 @@ class MasterService final : public Service {
                       return answer_with(stranger);
                     });
       case wire::Type::kClear:
-        return with(wire::decode<wire::Clear>(body, header.version),
-                    [&](const wire::Clear& message) { return clear(message.to); });
+        return with(
+            wire::decode<wire::Clear>(body, header.version), [&](const wire::Clear& message) {
+              return message.fence ? refused("a fence is raised at the nodes") : clear(message.to);
+            });
       case wire::Type::kCall:
         return with(wire::decode<wire::Call>(body, header.version), [&](wire::Call message) {
           return call(std::move(message.request),

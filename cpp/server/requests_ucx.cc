@@ -12,6 +12,7 @@ namespace {
 
 // Longer is nobody waited for: others want this thread. A probe has to make the connection.
 constexpr Nanos kReadPatience = 5'000 * kMillisecond, kProbePatience = 30'000 * kMillisecond;
+constexpr unsigned kProbesMax = 8;  // at once, since each takes a thread that puts and the SSD need
 
 }  // namespace
 
@@ -33,6 +34,7 @@ class Exposure {
     }
     return true;
   }
+  std::atomic<unsigned> num_probes{0};
   const std::vector<Port>& nics() const { return nics_; }
   uint64_t blocks() const { return reinterpret_cast<uintptr_t>(node_->segment().data()); }
 
@@ -100,6 +102,16 @@ class Reader {
     const std::lock_guard lock(mutex_);
     return client_;
   }
+  Status probe(const wire::Fetch& message) const {
+    std::array<uint8_t, 8> some;
+    const Sink::Piece piece{some, nullptr, false};
+    Status status = Status::kOutOfSpace;
+    if (node_->num_probes.fetch_add(1) < kProbesMax)
+      status = fill({&piece, 1}, message, kProbePatience) == Io::kDone ? Status::kOk
+                                                                       : Status::kUnavailable;
+    node_->num_probes.fetch_sub(1);
+    return status;
+  }
   // Fills the pieces from the client's memory.
   Io fill(std::span<const Sink::Piece> pieces, const wire::Fetch& message, Nanos most) const {
     const std::string client = this->client();
@@ -152,10 +164,7 @@ Outcome serve_reach(const RequestContext& context, const wire::Reach& message) {
 Outcome serve_fetch(const RequestContext& context, const wire::Fetch& message) {
   if (message.items.empty() && context.reader != nullptr) {
     return on_another_thread([context, message] {
-      std::array<uint8_t, 8> some;
-      const Sink::Piece piece{some, nullptr, false};
-      const Io io = context.reader->fill({&piece, 1}, message, kProbePatience);
-      return answer_with(wire::Fetched{io == Io::kDone ? Status::kOk : Status::kUnavailable, {}});
+      return answer_with(wire::Fetched{context.reader->probe(message), {}});
     });
   }
   Outcome begun = begin_write(context, message, std::nullopt);

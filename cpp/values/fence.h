@@ -2,8 +2,8 @@
 //
 // A namespace's *fence* is another namespace, which never has blocks. Only its version counts, and
 // journals, kept pools and masters keep that as they do any version. Before a client upserts on a
-// new list of nodes, it raises the fence twice, each time at all of them. So a listed node never
-// skips a version, and one that does was absent and may have older values.
+// new list of nodes, it raises the fence three times, each time at all of them. So a listed node
+// never skips a version. One that was absent does, even if a raise that failed has left it one ahead.
 #pragma once
 
 #include <string>

@@ -395,6 +395,8 @@ struct Clear {
   static constexpr Type kType = Type::kClear;
   uint32_t to = 0;
   void fields(auto& c) { c(to); }
+  bool fence = false;  // At a node: it is meant for the namespace's fence (values/fence.h).
+  void fields3(auto& c) { c(fence); }
 };
 struct Cleared {
   static constexpr Type kType = Type::kCleared;

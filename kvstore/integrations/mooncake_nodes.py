@@ -27,6 +27,7 @@ from kvstore.tokens import tenant_in
 
 MAP_S: Final = 0.25  # The list of nodes is as old as that, which is less than a restart takes.
 JOIN_PAUSE_S: Final = 0.05
+NOT_JOINED: Final = "the master has just started, and waits for its nodes"
 # So many nodes are asked by the caller's thread. For two that takes 0.6 of the time of transfers.
 DIRECT_MAX: Final = 2
 
@@ -45,7 +46,6 @@ class Nodes:
         self._asked_s = -math.inf
         self._stores: dict[str, kvstore.Store] = {}  # by address, if there are several
         self._suspects: set[str] = set()
-        self._healthy: list[str] = []  # where they are reached
         self._map = (0, 0)  # the master's epoch, and the version of its list
         self._fenced: tuple[int, int] | None = None  # the list on which the fence was last raised
         self.settled = False
@@ -70,27 +70,23 @@ class Nodes:
                     self._take(nodes)
                     return
                 if time.monotonic() >= deadline:
-                    raise NodeUnavailable("the master has just started, and waits for its nodes")
+                    raise NodeUnavailable(NOT_JOINED)
                 time.sleep(JOIN_PAUSE_S)
 
     def fence(self) -> None:
         """Sees to it that a node which is not on the list drops its objects when it comes back
-        (cpp/values/fence.h). Raises NodeUnavailable.
-
-        REQUIRES: the nodes are settled, or a removal has just reached them all. Otherwise a suspect
-        would lose its objects for an upsert that fails.
-        """
+        (cpp/values/fence.h). Raises NodeUnavailable."""
         with self._lock:
             if self._fenced == self._map or self._store.transport != "cluster":
                 return
-            options, named = self._connection.options, replace(self._spec, model="mooncake fence")
-            _core.raise_fence(
-                self._healthy,
-                parse_token(options.token),
-                named.canonical(),
-                self._spec.namespace_id,
-                int(options.timeout_s * 1e9),
-            )
+            # A node that is left out loses its objects, so the list must be of this moment.
+            options = self._connection.options
+            token = parse_token(options.token)
+            nodes, about = first_answer(self._masters, partial(self._ask, token=token))
+            if not about["map_version"] % 2:
+                raise NodeUnavailable(NOT_JOINED)
+            listed = [(node["reached_at"], node["suspect"]) for node in nodes]
+            _core.raise_fence(listed, token, self._spec.canonical(), int(options.timeout_s * 1e9))
             self._fenced = self._map
 
     def _ask(self, master: str, token: bytes) -> tuple[list[dict[str, Any]], dict[str, int]]:
@@ -108,7 +104,6 @@ class Nodes:
                     self._spec, transport="tcp", connections=1, wait=False
                 )
         self._suspects = {node["address"] for node in nodes if node["suspect"]}
-        self._healthy = [node["reached_at"] for node in nodes if not node["suspect"]]
         self.settled = all(map(_is_settled, nodes))
         # The store of a node that has left closes when the last call has let go of it.
         self._stores, self._asked_s = stores, time.monotonic()

@@ -205,6 +205,19 @@ def test_a_forgotten_node_comes_back_without_its_objects_if_it_has_missed_upsert
     assert values_at([holder], "key") == [b"" if upserts else b"old"]
 
 
+def test_a_suspect_that_answers_during_an_upsert_keeps_its_objects(cluster, monkeypatch):
+    monkeypatch.setenv("KVSTORE_MOONCAKE_TIMEOUT_S", "30")
+    first, _ = cluster.nodes
+    with client(cluster.master.address) as store:
+        assert store.put("kept", b"1", at(first)) == 0
+        first.pause()
+        until(lambda: cluster.states()[first.address]["suspect"], 30)
+        threading.Timer(0.5, first.resume).start()
+        assert store.upsert("key", b"1") == 0
+        assert store.put("later", b"1", at(first)) == 0  # The node has heard its master by now.
+        assert store.get("kept") == b"1"
+
+
 def test_clients_that_begin_to_upsert_together_cost_no_node_its_objects(cluster):
     def upsert(number):
         with client(cluster.master.address) as store:
@@ -252,6 +265,13 @@ def test_a_tenants_token_is_enough_for_upserts(tmp_path, monkeypatch):
                 for value in (b"1", b"2"):
                     assert store.upsert("key", value, ReplicateConfig(replica_num=2)) == 0
                     assert store.get("key") == value
+        nodes[0].pause()
+        pool.master.kill()
+        pool.master.start()
+        with client(pool.master.address, tenant_id="a") as store:
+            until(lambda: store.upsert("key", b"3") == 0, 30)
+        nodes[0].resume()
+        until(lambda: "missed upserts" in nodes[0].log(), 30)
 
 
 def test_a_dead_node_without_an_ssd_stops_no_upsert(cluster):
