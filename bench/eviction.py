@@ -2,13 +2,15 @@
 
 hits   Each prompt is matched, read, and put in steps of 2,048 tokens, at 100 times its trace's
        pace, which takes 25 minutes. TRACES is the folder of the three recorded traces.
-speed  Calls of a full store, the policy's memory, and an eviction among ten times the blocks.
+speed  Calls of a full store, the policy's memory at a store and a master, and an eviction among
+       ten times the blocks.
 """
 
 import itertools
 import statistics
 import subprocess
 import sys
+import tempfile
 import time
 from dataclasses import replace
 from pathlib import Path
@@ -16,6 +18,7 @@ from pathlib import Path
 import numpy as np
 
 sys.path.insert(0, str(Path(__file__).parents[1] / "tests" / "support"))
+from pool import Pool
 from prompts import SPEC, hit_ratio
 
 import kvstore
@@ -104,11 +107,27 @@ def ratio(first: FullStore, second: FullStore, call: str, count: int) -> float:
     return statistics.median(ratios)
 
 
-def resident_bytes_a_block(policy: str) -> None:
-    def private_bytes() -> int:
-        status = Path("/proc/self/status").read_text()
-        return int(status.split("RssAnon:")[1].split()[0]) << 10
+def private_bytes(pid: object = "self") -> int:
+    status = Path(f"/proc/{pid}/status").read_text()
+    return int(status.split("RssAnon:")[1].split()[0]) << 10
 
+
+def master_bytes_a_block(policy: str) -> float:
+    """Its node has been filled twice, by prompts that were matched first."""
+    spec, rng = kvstore.BlockSpec("speed", block_bytes=1024), np.random.default_rng(0)
+    with tempfile.TemporaryDirectory() as folder, Pool(Path(folder)) as pool:
+        pool.node("", 512, policy=policy)
+        store, payload = pool.store(spec=spec), np.zeros((256, 1024), np.uint8)
+        before = private_bytes(pool.master.pid)
+        for _ in range(4096):
+            keys = rng.integers(0, 256, (256, 32), np.uint8)
+            keys[:, 28:] = 0
+            store.match_prefix(keys)
+            assert store.put(keys, payload).ok
+        return (private_bytes(pool.master.pid) - before) / store.usage().blocks
+
+
+def resident_bytes_a_block(policy: str) -> None:
     before = private_bytes()
     full = FullStore(policy, 1024, 1 << 19, 32)
     print((private_bytes() - before) / full.store.usage().blocks)
@@ -124,6 +143,8 @@ def speed() -> None:
     print(f"puts among ten times the blocks: {ratio(*stores, 'puts', 5000):.2f} times as long")
     sizes = [float(subprocess.check_output([sys.executable, __file__, each])) for each in POLICIES]
     print(f"bytes beside a block: lru {sizes[0]:.0f}, adaptive {sizes[1]:.0f}")
+    sizes = [master_bytes_a_block(policy) for policy in POLICIES]
+    print(f"a master's bytes for a block: lru {sizes[0]:.0f}, adaptive {sizes[1]:.0f}")
 
 
 if __name__ == "__main__":

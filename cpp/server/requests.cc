@@ -17,7 +17,7 @@ namespace {
 
 constexpr Nanos kUsesPatience = 100 * kMillisecond;
 // Shorter pieces are copied faster than the kernel takes references to their pages.
-constexpr uint64_t kLentPieceBytesMin = uint64_t{128} << 10;
+constexpr uint64_t kLentPieceBytesMin = uint64_t{64} << 10;
 constexpr uint64_t kAnswerPartsMax = wire::kBodyBytesMax / 8;
 
 // ---- get: lookup → read → release --------------------------------------------------------------

@@ -132,7 +132,7 @@ def running(name: str, folder: Path, module: str, *arguments: str) -> Iterator[C
 def _secret(folder: Path) -> Iterator[tuple[bytes, tuple[str, ...]]]:
     """A token, and the flags that name its file, which is gone when all have read it."""
     token = secrets.token_hex(32)
-    token_file = folder / "token"
+    token_file = folder / f"token-{secrets.token_hex(4)}"  # An earlier server follows its file.
     token_file.touch(mode=0o600)
     token_file.write_text(token)
     yield token.encode(), ("--token-file", str(token_file), "--stop-on-eof")
