@@ -163,7 +163,7 @@ class NetworkPath:
     """One of `store.paths()`. Its counts begin anew when the store connects to the node again.
 
     state: "active"; "standby" while a nearer path is up; "probing" before its first use and after
-        one failure; or "down".
+        one failure; or "down", as are all paths of a cluster's node that does not answer.
     near: why its NIC is preferred: "choice" for one of `nics`, "switch" for the GPU's PCIe switch,
         "socket", or empty.
     """

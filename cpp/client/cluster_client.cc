@@ -53,8 +53,13 @@ std::string ClusterClient::gpu_path() {
 std::vector<PathReport> ClusterClient::paths() {
   std::vector<PathReport> all;
   for (const MemberPtr& member : map_.members()) {
-    if (const auto client = map_.client_of(*member, 0))
-      std::ranges::move(client->paths(), std::back_inserter(all));
+    const std::lock_guard lock(member->mutex);
+    if (member->client == nullptr) continue;
+    const bool answers = member->client->session().answers();
+    for (PathReport& path : member->client->paths()) {
+      if (!answers) path.state = "down";
+      all.push_back(std::move(path));
+    }
   }
   return all;
 }

@@ -294,7 +294,12 @@ class UcxPath final : public DataPath {
       message.wait_ns = std::min(try_ns, wait.deadline - monotonic_now());
       // Without a reply the node may still read the buffer when another put has it. That is
       // harmless, because these items are then never committed.
-      io = session_.ask(message, &fetched, wait, false);
+      Exchange exchange(session_, wait);
+      exchange.send(message);
+      exchange.receive(&fetched);
+      // The message's link is often the NIC's. After a failover the node has ended the read.
+      if (exchange.fail_over()) fetched.status = Status::kUnavailable;
+      io = exchange.finish();
     } else {
       io = send_round(message, {buffer.slots.memory, round.bytes}, wait);
     }

@@ -68,6 +68,8 @@ Window::Window(Options options, wire::Reached node, bool reads_back)
       reads_back_(reads_back),
       rails_(options_.node, nics_in(options_.fabrics), options_.home),
       pairs_(options_.fabrics.size()) {
+  for (size_t rail = 0; rail < pairs_.size(); ++rail)
+    rails_.rename(rail, wire::nic_path(node_.nics[first_choice(rail)].name));
   // NOLINTNEXTLINE(concurrency-mt-unsafe): nobody changes the environment meanwhile
   const char* const wanted = getenv("KVSTORE_GPUDIRECT");
   if (wanted != nullptr && std::string_view(wanted) == "1")

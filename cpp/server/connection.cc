@@ -54,7 +54,12 @@ Connection::~Connection() {
   if (peer_ == nullptr) return;
   peer_->connections.fetch_sub(1);
   const bool told = over();
-  peer_->trails.ended(id_, std::move(last_));
+  // A client that severs this connection sends its slice again, so a read must have ended by then.
+  std::shared_ptr<void> ending(nullptr, [peer = peer_, id = id_, last = std::move(last_)](void*) {
+    peer->trails.ended(id, last);
+  });
+  if (const auto fetch = fetching_.lock()) *fetch = std::move(ending);
+  ending.reset();
   const bool ended = parts_.peers.lost(*peer_, id_);
   if (!told && (ended || control_))
     parts_.tell("info", ended ? "session ended" : "session without a connection", peer_->named());
@@ -462,7 +467,10 @@ void Connection::take(Outcome outcome, uint64_t payload_bytes, Nanos now) {
     expect_progress(now, payload_bytes);
   } else if (outcome.slow) {
     slow_ = true;
-    parts_.run_slowly(id_, std::move(outcome.again));
+    const auto share =
+        request_type_ == wire::Type::kFetch ? std::make_shared<std::shared_ptr<void>>() : nullptr;
+    fetching_ = share;
+    parts_.run_slowly(id_, [work = std::move(outcome.again), share] { return work(); });
   } else {
     again_ = std::move(outcome.again);
   }

@@ -157,6 +157,8 @@ class Connection {
   std::optional<SinkCursor> cursor_;
   std::function<std::optional<Reply>()> again_;
   bool slow_ = false;
+  // A Fetch holds this while it reads into slots on another thread, and ends what is put there.
+  std::weak_ptr<std::shared_ptr<void>> fetching_;
   std::optional<Sending> sending_;
   std::function<void()> unheard_;  // of the last reply
   struct Loan {                    // of a reply that has left, and is not confirmed

@@ -284,7 +284,7 @@ def member(node: dict[str, Any], secret: bytes) -> Finding:
     advice = "Clients on this host cannot use it. Check its log, its --advertise and the firewall."
     try:
         with kvstore.connect(
-            node["reached_at"],
+            ",".join(node.get("paths", ())) or node["reached_at"],
             _own(PROBE_SPEC, secret),
             token=secret or None,
             timeout_s=MEMBER_TIMEOUT_S,

@@ -261,8 +261,8 @@ Config = Annotated[
 
 HELP: Final = """\
 Serve a store to other processes: kvstore.connect("127.0.0.1:7400", spec). Ends on
-Ctrl-C or SIGTERM, when it has drained into its cluster and the running requests are done;
-a second one ends it at once.
+Ctrl-C or SIGTERM, when the running requests are done and, without --keep-pool, it has drained
+into its cluster; a second one ends it at once.
 
 \b
 Examples:

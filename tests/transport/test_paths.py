@@ -212,6 +212,7 @@ def test_a_cluster_reaches_and_copies_from_a_node_whose_first_link_is_dead(links
     assert store.replicate(keys_of(store, 1), node=near.address, timeout=20) == 16
     found = {each.about: each.state for each in reach(NodeAddress(master.address, TOKEN.encode()))}
     assert [found[f"path {at}"] for at in links.addresses()] == ["broken", "broken", "ok"]
+    assert found["node 10.9.0.2:7400"] == "ok"
 
 
 @over_links

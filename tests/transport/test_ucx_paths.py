@@ -3,9 +3,11 @@
 Link 0 is the node's address, and links 1 and 2 are UCX's. tests/hosts/test_rdma.py has real verbs.
 """
 
+import itertools
 import os
 import re
 import sys
+import threading
 import time
 import urllib.request
 
@@ -98,6 +100,21 @@ def test_a_long_block_goes_on_over_tcp_within_its_call(links):
 
 
 @over_links
+def test_a_put_goes_on_when_the_link_of_its_messages_and_its_nic_dies_under_it(links):
+    until(links.are_up)
+    os.environ["UCX_NET_DEVICES"] = "near1,near2"
+    told = {"KVSTORE_UCX": "1", "UCX_NET_DEVICES": "far1,far2"}
+    node = links.node(listen=links.addresses()[1:], dram=32 * MIB, environment=told)
+    store = links.connect(node.address, SPEC, nics="near1", **PATIENT)
+    until(lambda: states(store) == ["active", "standby"] * 2, 30)
+    links.limit(1, 8)
+    threading.Timer(0.3, links.drop, (1,)).start()
+    put(store, 1, 32)
+    assert [path.failures > 0 for path in store.paths()] == [True, False] * 2
+    assert read(store, 1, 32) == 32
+
+
+@over_links
 def test_a_slow_first_connection_gets_the_whole_timeout(links):
     node = far_node(links)
     links.drop(1)
@@ -138,12 +155,13 @@ def test_a_cluster_shares_memory_on_its_own_host_and_copies_over_the_nics(links)
         assert read(direct, chain) == 16
         return metric("bytes_out_total", "far1") + metric("bytes_out_total", "far2")
 
-    assert any(copy(chain) > MIB for chain in range(1, 40))  # The first ones go over TCP.
+    chains = itertools.count(1)
+    until(lambda: copy(next(chains)) > MIB, 30)  # The first ones go over TCP.
     links.drop(1)
     links.drop(2)
     store.close()
     store = links.connect(master.address, SPEC, **PATIENT | {"transport": "tcp"})
-    copy(40)
+    copy(next(chains))
 
 
 if __name__ == "__main__":
