@@ -144,14 +144,14 @@ PutOutcome DataPath::put(const PutRequest& request, const Memories& blocks,
 
 PutOutcome NodeClient::put_chunk(const PutRequest& request, const Memories& blocks,
                                  const CallLimits& limits) {
-  std::optional<PutOutcome> at_once = path().inlines(blocks)
-                                          ? put_inline(request, blocks, limits)
-                                          : path().put_unasked(request, blocks, limits);
-  if (!at_once) return PutCalls::put(request, blocks, limits);
-  PutOutcome outcome = std::move(*at_once);
+  if (!path().inlines(blocks)) {
+    std::optional<PutOutcome> outcome = path().put_unasked(request, blocks, limits);
+    return outcome ? std::move(*outcome) : PutCalls::put(request, blocks, limits);
+  }
+  PutOutcome outcome = put_inline(request, blocks, limits);
   const auto left = std::ranges::find(outcome.statuses, Status::kOutOfSpace);
   if (left == outcome.statuses.end() || !limits.waits) return outcome;
-  // Such a put never waits for room, so the blocks that found none are put again in steps.
+  // A Put message never waits for room, so the blocks that found none are put again in steps.
   const auto first = static_cast<size_t>(left - outcome.statuses.begin());
   const PutOutcome rest = PutCalls::put(slice(request, first, blocks.size()),
                                         slice(blocks, first, blocks.size()), limits);

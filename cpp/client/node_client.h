@@ -45,7 +45,7 @@ class DataPath {
   }
   virtual PutOutcome put(const PutRequest& request, const Memories& blocks,
                          const CallLimits& limits);
-  // Puts without waiting for the grant or for room, or returns nothing if that does not pay here.
+  // Sends the blocks without waiting for their grant. Returns nothing if that does not pay here.
   virtual std::optional<PutOutcome> put_unasked(const PutRequest&, const Memories&,
                                                 const CallLimits&) {
     return std::nullopt;

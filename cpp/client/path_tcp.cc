@@ -267,6 +267,16 @@ class TcpPath final : public DataPath {
       exchange.finish();
       return client_.finish_put(*grants, 0, Io::kDone, {});
     }
+    if (grants->lacks_room()) {
+      // It waits for room before it commits, or its later blocks would evict its earlier ones.
+      wire::Written written;
+      exchange.receive(&written);
+      exchange.finish();
+      client_.reserve_more(*grants, request.chain, limits.for_chunk());
+      PutOutcome outcome = write_and_commit(*grants, blocks, limits.for_copy());
+      if (limits.stopped()) outcome.cancel_rest();
+      return outcome;
+    }
     wire::PutDone done;
     commit_behind(exchange, *grants, bytes, &done);
     return end_put(exchange, *grants, true, std::move(done), limits);

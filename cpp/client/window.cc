@@ -12,7 +12,7 @@
 namespace kvstore {
 namespace {
 
-// A probe waits so long. A rail's first ones get the calls' timeout if that is longer.
+// The timeout of a probe. Until a rail has worked once, the calls' timeout applies if it is longer.
 constexpr Nanos kProbeTimeout = 10'000 * kMillisecond;
 constexpr Nanos kTryMin = 50 * kMillisecond, kTryMax = 5'000 * kMillisecond;
 
@@ -109,7 +109,7 @@ size_t Window::first_choice(size_t rail) const {
   return same == node_.nics.end() ? rail : static_cast<size_t>(same - node_.nics.begin());
 }
 
-// It tries the first choice, and then the others in turn until a second one has taken its time.
+// Tries the node's NICs, beginning with the first choice, until one works or two have timed out.
 void Window::connect(size_t rail, size_t probes, const std::optional<Link::Wanted>& node) {
   Pair& pair = pairs_[rail];
   const size_t count = node_.nics.size(), first = first_choice(rail);
@@ -228,7 +228,7 @@ std::vector<wire::Ping> Window::take_news() {
   for (size_t rail = 0; rail < pairs_.size(); ++rail) {
     Pair& pair = pairs_[rail];
     wire::Ping ping{static_cast<uint8_t>(wire::kFirstNic + pair.theirs.load())};
-    // A NIC here that has never led to the node says nothing of the node's.
+    // A local NIC that has never reached the node is not reported as a failure of the node's NIC.
     ping.failed = std::ranges::count(failed, rail) > 0 && rails_.has_worked(rail);
     if (!ping.failed && !rails_.up(rail)) continue;
     const PathReport& now = reports[rail];

@@ -37,7 +37,7 @@ class MatchRelay {
     return all;
   }
 
-  // Without a leader nobody takes them, and the newest stay.
+  // The queue is bounded. While there is no leader, it drops the oldest prompts.
   void add_prompts(std::vector<wire::Prompt> prompts) {
     const std::lock_guard lock(mutex_);
     for (wire::Prompt& prompt : prompts)

@@ -258,8 +258,8 @@ std::optional<Nanos> Puller::step(Work& work) {
     for (const wire::Ping& news : source->window->take_news())  // The next pull shows a failure.
       link->say(news, {monotonic_now() + kPullTimeout, &ending_});
   }
-  if (answered && !whole &&
-      !pulled.extents.empty()) {  // Its rail rests, and another or TCP is next.
+  // An RDMA read has failed. The next step takes another NIC, or TCP.
+  if (answered && !whole && !pulled.extents.empty()) {
     work.done.failed = had_failed;
     return 0;
   }

@@ -81,8 +81,8 @@ bool Fabric::list_nics(std::vector<std::string>* nics, std::string* error) {
   if (!open_context(error)) return false;
   const std::string printed = printed_by([&](FILE* to) { library_.print_context(context_, to); });
   *nics = devices_in(printed, true);
-  if (!nics->empty() &&
-      release_ < kRecent) {  // 1.13 asserts when a connection that is not yet made is closed.
+  // UCX 1.13 aborts when an endpoint is closed before it has connected.
+  if (!nics->empty() && release_ < kRecent) {
     *error = "UCX " + version_ +
              " can end this process when an RDMA link fails, so it is refused for " +
              nics->front() + "; install UCX 1.16 or later (conda-forge has it), or set UCX_TLS=tcp";
@@ -116,7 +116,7 @@ bool Fabric::open_context(std::string* error) {
   if (!nic_.empty() &&
       !worked(library_.modify_config(config, "NET_DEVICES", nic_.c_str()), "choose a NIC", error))
     return false;
-  // By default its TCP blocks in connect(), for minutes if packets are lost, and with our mutex held.
+  // UCX's TCP connect blocks by default. If packets are lost, it would hold our mutex for minutes.
   const std::string kinds = ucx_settings("_TLS");
   const bool has_tcp = nic_.find(':') == std::string::npos &&
                        (kinds.empty() || kinds.find("=tcp") != std::string::npos ||
@@ -125,7 +125,8 @@ bool Fabric::open_context(std::string* error) {
   if (has_tcp &&
       !worked(library_.modify_config(config, no_block, "y"), "connect without blocking", error))
     return false;
-  // UCX 1.22 looks up every RoCE NIC's routes at the first one's netdev. Our probes try the way.
+  // UCX 1.22 checks every RoCE NIC's routes against the first NIC's netdev, and so finds the others
+  // unreachable. That check is turned off, since a probe tests each path anyway.
   const bool checks_routes = release_ >= std::pair(1U, 19U) && nic_.find(':') != std::string::npos;
   if (checks_routes && ucx_settings("_REACHABILITY_MODE").empty() &&
       !worked(library_.modify_config(config, "IB_ROCE_REACHABILITY_MODE", "all"), "try all routes",

@@ -74,7 +74,7 @@ class Nodes:
                 time.sleep(JOIN_PAUSE_S)
 
     def fence(self) -> None:
-        """Sees to it that a node which is not on the list drops its objects when it comes back
+        """Makes any node that is not on the list drop its objects when it comes back
         (cpp/values/fence.h). Raises NodeUnavailable."""
         with self._lock:
             if self._fenced == self._map or self._store.transport != "cluster":

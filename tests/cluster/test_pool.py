@@ -182,3 +182,18 @@ def test_a_long_prefix_is_read_from_its_replicas_at_the_same_time(pool):
             frozen.resume()
             in_time(reader.join, 10)
         assert (out == bytes_of(1, 128)).all()
+
+
+def test_a_put_that_does_not_wait_for_its_grant_stores_only_what_finds_room(tmp_path):
+    with Pool(tmp_path) as pool:
+        pool.node("", 8)
+        store = pool.store()
+        put(store, 1, 104)
+        with store.match_prefix(keys_of(store, 1, 104)) as hit:
+            assert len(hit.lengths) == 104  # They are leased, so only 24 slots are left.
+            result = store.put(keys_of(store, 2, 31), bytes_of(2, 31), timeout=2)
+            assert list(result) == [kvstore.Status.OK] * 24 + [kvstore.Status.OUT_OF_SPACE] * 7
+            assert read(store, 2, 31) > 0  # The node has evicted the tail for its reserve.
+        assert read(store, 1, 104) == 104
+        assert store.usage().granted_blocks == 0
+        store.audit()

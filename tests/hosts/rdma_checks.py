@@ -153,7 +153,7 @@ def traffic(store):
         for _ in itertools.takewhile(lambda _: not stop.is_set(), range(10_000)):
             try:
                 results.append(round_trip(store))
-            except (AssertionError, kvstore.KvstoreError) as error:  # noqa: PERF203
+            except (AssertionError, kvstore.KvstoreError) as error:  # noqa: PERF203 - a round trip
                 results.append(error)
 
     (thread := threading.Thread(target=work)).start()

@@ -9,7 +9,7 @@ import socket
 from contextlib import ExitStack, closing, contextmanager
 
 import pytest
-from guest import Guest, prepare
+from guest import Guest
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(1500)]
 
@@ -20,12 +20,6 @@ CHECKS = [
     "a_killed_client_leaves_the_node_running",
     "a_killed_node_leaves_the_client_running",
 ]
-
-
-@pytest.fixture(scope="module")
-def folder(tmp_path_factory):
-    prepare(made := tmp_path_factory.mktemp("guests"))
-    return made
 
 
 @pytest.fixture(scope="module")

@@ -6,7 +6,7 @@ checks.py has what runs in the guests. tests/store/test_host_memory.py has the q
 from contextlib import closing
 
 import pytest
-from guest import Guest, prepare
+from guest import Guest
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(1500)]
 
@@ -30,12 +30,6 @@ OTHERS = [
     "a_kept_pool_needs_no_room_in_the_next_cgroup_nor_further_huge_pages",
     "huge_pages_are_used_though_little_else_is_free",
 ]
-
-
-@pytest.fixture(scope="module")
-def folder(tmp_path_factory):
-    prepare(made := tmp_path_factory.mktemp("guests"))
-    return made
 
 
 @pytest.fixture(scope="class")
