@@ -142,13 +142,15 @@ void Curve::step(std::vector<wire::SampledMatch> arrived, bool overloaded, Nanos
   const PolicyKind policy = size.ssd_bytes > size.dram_bytes ? PolicyKind::kLru : size.policy;
   if (shadows_.empty() || policy != policy_) restart(size, policy, now);
   for (wire::SampledMatch& match : arrived) {
-    for (const BlockKey& key : match.keys)
-      seen_.insert_or_assign(sample_name(key, match.seed), Seen{key, match.seed, now});
+    for (const BlockKey& key : match.keys) {
+      if (seen_.insert_or_assign(sample_name(key, match.seed), Seen{key, match.seed, now}).second)
+        count_late(key, match);
+    }
     waiting_.emplace(match.time, std::move(match));
   }
   const unsigned before = shift_.load();
   const size_t held = count_held(now);
-  measure(size, held);
+  measure(size);
   choose_shift(held, overloaded, now);
   const unsigned shift = shift_.load();
   if (shift < before) restart(size, policy, now);  // The further keys would all miss.
@@ -177,6 +179,23 @@ void Curve::restart(const Holdings::Size& size, PolicyKind policy, Nanos now) {
   evicted_before_ = departures_.num_evicted();
 }
 
+// Another master's key arrives late, so the counts since its match have missed it. In a store that
+// replaces its blocks within seconds, that is a large share of the keys.
+void Curve::count_late(const BlockKey& key, const wire::SampledMatch& match) {
+  const unsigned shift = shift_.load();
+  if (counts_.empty() || counts_.back().time < match.time || !is_sampled(lot_of(key), shift))
+    return;
+  Nanos held_until = kNever;
+  if (!holdings_.holds(key, match.seed)) {
+    const auto departed = departures_.find(block_name(key, match.seed));
+    if (!departed) return;
+    held_until = departed->when + Departures::kTick / 2;
+  }
+  for (Count& count : counts_) {
+    if (match.time <= count.time && count.time < held_until) count.blocks += uint64_t{1} << shift;
+  }
+}
+
 size_t Curve::count_held(Nanos now) {
   const unsigned shift = shift_.load();
   const Nanos saved_by = now - (seen_.size() > kSeenMax ? 0 : kSaveWithin);
@@ -188,20 +207,24 @@ size_t Curve::count_held(Nanos now) {
     at = holds || (is_sampled(name, shift) && seen.time >= saved_by) ? std::next(at)
                                                                      : seen_.erase(at);
   }
+  counts_.push_back({now, held << shift});
+  while (counts_.front().time < now - (shared_ ? kSharedDelay : 0)) counts_.pop_front();
   return held;
 }
 
 // A store that is not full holds only a share of what it could. One that was filled before the
 // curve began holds blocks that were never seen here, until as many bytes have been put again.
-void Curve::measure(const Holdings::Size& size, size_t held) {
+void Curve::measure(const Holdings::Size& size) {
   const auto bytes = static_cast<double>(size.dram_bytes + size.ssd_bytes);
   const auto used = static_cast<double>(size.used_bytes);
   const auto put =
       static_cast<double>(size.put_bytes - std::min(size.put_bytes, put_bytes_before_));
-  if (held == 0 || used == 0 || bytes == 0) return;
+  if (used == 0 || bytes == 0) return;
   full_ = departures_.num_evicted() > evicted_before_ && used > bytes / 2;
   const double fill = full_ ? 1 : used / bytes;
-  const double seen = std::ldexp(static_cast<double>(held), static_cast<int>(shift_.load()));
+  const auto seen =
+      static_cast<double>(std::max(counts_.back().blocks, full_ ? counts_.front().blocks : 0));
+  if (seen == 0) return;
   double blocks = seen;
   if (put < used) blocks = std::min(static_cast<double>(size.blocks), seen * used / (put + 1));
   blocks = std::max(blocks, seen) / fill;

@@ -12,6 +12,7 @@
 #pragma once
 
 #include <condition_variable>
+#include <deque>
 #include <map>
 #include <span>
 #include <thread>
@@ -50,12 +51,17 @@ class Curve {
     uint64_t seed;
     Nanos time;
   };
+  struct Count {  // of the blocks that the store held at one step, estimated from the sample
+    Nanos time;
+    uint64_t blocks;
+  };
   void enqueue(wire::SampledMatch match);  // REQUIRES: mutex_ held.
   void run();
   void step(std::vector<wire::SampledMatch> arrived, bool overloaded, Nanos now);
   void restart(const Holdings::Size& size, PolicyKind policy, Nanos now);
+  void count_late(const BlockKey& key, const wire::SampledMatch& match);
   size_t count_held(Nanos now);
-  void measure(const Holdings::Size& size, size_t held);
+  void measure(const Holdings::Size& size);
   void choose_shift(size_t held, bool overloaded, Nanos now);
   void replay(const wire::SampledMatch& match);
   Ratios calibrated(Ratios ratios) const;
@@ -80,6 +86,7 @@ class Curve {
   // The thread's own.
   std::multimap<Nanos, wire::SampledMatch> waiting_;
   std::unordered_map<uint64_t, Seen> seen_;  // the sampled keys that are held, or may soon be
+  std::deque<Count> counts_;                 // of the last `delay`, the oldest first
   std::vector<std::unique_ptr<Shadow>> shadows_;
   PolicyKind policy_ = PolicyKind::kLru;
   double capacity_ = 0;  // today's size in matched blocks; zero while it is not known

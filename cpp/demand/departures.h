@@ -14,6 +14,7 @@ namespace kvstore {
 
 class Departures {
  public:
+  static constexpr Nanos kTick = 100 * kMillisecond;  // Times are rounded down to it.
   explicit Departures(Nanos now) : start_(now) {}
   void add(Departure departure, Nanos now);
   struct Known {
@@ -28,7 +29,6 @@ class Departures {
 
  private:
   static constexpr size_t kParts = 16, kWays = 8;
-  static constexpr Nanos kTick = 100 * kMillisecond;
   struct alignas(64) Bucket {
     std::array<uint64_t, kWays> words{};  // tag (28 bits), cause (4), tick (32)
   };

@@ -128,6 +128,17 @@ def test_three_masters_have_one_curve_and_one_recording(tmp_path):
     assert (ids.tolist(), sorted(counts)) == (list(range(len(lots))), lots)
 
 
+def test_a_master_counts_the_blocks_that_are_evicted_before_it_hears_of_them(tmp_path):
+    with Pool(tmp_path) as pool:
+        _, (idle, busy) = cluster(pool, 2, 1, 2, policy="lru")
+        sizes = []
+        for prompt in range(600):  # The node replaces its 512 blocks about twice a second.
+            serve(busy, keys_of(range(16 * prompt, 16 * prompt + 16)), step=16)
+            sizes.append(idle.demand().curve.held_blocks)
+            time.sleep(0.01)
+    assert np.median(sizes[300:]) == pytest.approx(500, rel=0.25)
+
+
 @pytest.mark.parametrize("block_tokens", [16, 48, 1024])
 def test_a_recording_keeps_the_shared_prefixes_whatever_a_blocks_size(tmp_path, block_tokens):
     spec, file = replace(SPEC, block_tokens=block_tokens), tmp_path / "t.jsonl"
