@@ -11,6 +11,9 @@ namespace {
 constexpr Ticks kCohortShare = 16;  // A cohort spans at most this part of its age.
 // Fewer reuses than one in so many waits teach nothing, since ghosts are mistaken now and then.
 constexpr double kNoiseShare = 1000;
+// A hit at twice the age counts for a fifth less. So where the rates hardly depend on the age, the
+// oldest block goes, as under LRU, and their noise does not decide.
+constexpr double kDiscountPerBin = 0.946;
 
 }  // namespace
 
@@ -85,22 +88,25 @@ ReuseModel::Bins ReuseModel::Counts::rates(const Bins& prior, double prior_block
 // a stretch of ages takes in the next one while that is denser than itself.
 ReuseModel::Densities ReuseModel::densities(const Bins& rates) {
   struct Stretch {
-    double hits, ticks;  // for each block that enters it
+    double hits, worth, ticks;  // for each block that enters it
   };
   std::array<Stretch, kBins> later;
   size_t num_later = 0;
   Densities result;
-  for (unsigned bin = kBins; bin-- > 0;) {
+  double weight = 1;
+  for (unsigned bin = kBins; bin-- > 0; weight /= kDiscountPerBin) {
     const double hits = rates[bin] > 0 ? -std::expm1(-rates[bin] * width_of(bin)) : 0;
-    Stretch own{hits, hits > 0 ? hits / rates[bin] : width_of(bin)};
+    Stretch own{hits, hits * weight, hits > 0 ? hits / rates[bin] : width_of(bin)};
     while (num_later > 0) {
       const Stretch next = later[num_later - 1];
-      if (next.hits * own.ticks < own.hits * next.ticks) break;
-      own = {own.hits + (1 - own.hits) * next.hits, own.ticks + (1 - own.hits) * next.ticks};
+      if (next.worth * own.ticks < own.worth * next.ticks) break;
+      const double left = 1 - own.hits;
+      own = {own.hits + left * next.hits, own.worth + left * next.worth,
+             own.ticks + left * next.ticks};
       --num_later;
     }
     later[num_later++] = own;
-    result[bin] = static_cast<float>(own.hits / own.ticks);
+    result[bin] = static_cast<float>(own.worth / own.ticks);
   }
   return result;
 }

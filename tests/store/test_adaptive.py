@@ -78,6 +78,7 @@ def test_no_block_goes_before_its_children():
         ("conversation", 1827, 0.02),
         ("conversation", 5483, 0.015),
         ("synthetic", 1000, -0.01),
+        ("synthetic", 1500, -0.01),
     ],
 )
 def test_recorded_traces_hit_more_than_by_lru(trace_dir, name, capacity, least):
