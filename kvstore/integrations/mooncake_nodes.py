@@ -31,6 +31,8 @@ NOT_JOINED: Final = "the master has just started, and waits for its nodes"
 # So many nodes are asked by the caller's thread. For two that takes 0.6 of the time of transfers.
 DIRECT_MAX: Final = 2
 
+MapVersion = tuple[int, int]  # a master's epoch, and the version of its list of nodes
+
 
 class Nodes:
     """Those of the cluster at `connection`, or the single node there.
@@ -46,8 +48,8 @@ class Nodes:
         self._asked_s = -math.inf
         self._stores: dict[str, kvstore.Store] = {}  # by address, if there are several
         self._suspects: set[str] = set()
-        self._map = (0, 0)  # the master's epoch, and the version of its list
-        self._fenced: tuple[int, int] | None = None  # the list on which the fence was last raised
+        self._map: MapVersion = (0, 0)
+        self._fenced: MapVersion | None = None  # the list on which the fence was last raised
         self.settled = False
 
     def close(self) -> None:
@@ -55,39 +57,46 @@ class Nodes:
             for store in self._stores.values():
                 store.close()
 
-    def refresh(self) -> None:
-        """Renews the list if it is old. Raises NodeUnavailable if that fails, or if the nodes of a
-        new master are still joining it at the end of the timeout."""
+    def refresh(self) -> MapVersion:
+        """Renews the list if it is old, and returns its version. Raises NodeUnavailable if that
+        fails, or if the nodes of a new master are still joining it at the end of the timeout."""
         deadline = time.monotonic() + self._connection.options.timeout_s
         with self._lock:
             while time.monotonic() - self._asked_s >= MAP_S:
                 token = parse_token(self._connection.options.token)
                 if tenant_in(token) and self._store.transport not in ("cluster", "none yet"):
-                    return  # A single node does not describe itself to a tenant.
+                    break  # A single node does not describe itself to a tenant.
                 nodes, about = first_answer(self._masters, partial(self._ask, token=token))
                 if about["map_version"] % 2:
                     self._map = about["epoch"], about["map_version"]
                     self._take(nodes)
-                    return
+                    break
                 if time.monotonic() >= deadline:
                     raise NodeUnavailable(NOT_JOINED)
                 time.sleep(JOIN_PAUSE_S)
+            return self._map
 
-    def fence(self) -> None:
+    def fence(self, listed: MapVersion, *, removed: bool) -> bool:
         """Makes any node that is not on the list drop its objects when it comes back
-        (cpp/values/fence.h). Raises NodeUnavailable."""
+        (cpp/values/fence.h). Raises NodeUnavailable.
+
+        Returns False if the list has changed since `listed`, so that the caller may have missed a
+        node. A removal takes its own list, so after one the master is always asked.
+        """
         with self._lock:
-            if self._fenced == self._map or self._store.transport != "cluster":
-                return
-            # A node that is left out loses its objects, so the list must be of this moment.
+            if self._store.transport != "cluster" or (self._fenced == listed and not removed):
+                return True
             options = self._connection.options
             token = parse_token(options.token)
             nodes, about = first_answer(self._masters, partial(self._ask, token=token))
-            if not about["map_version"] % 2:
-                raise NodeUnavailable(NOT_JOINED)
-            listed = [(node["reached_at"], node["suspect"]) for node in nodes]
-            _core.raise_fence(listed, token, self._spec.canonical(), int(options.timeout_s * 1e9))
-            self._fenced = self._map
+            if (about["epoch"], about["map_version"]) != listed:
+                self._asked_s = -math.inf
+                return False
+            if self._fenced != listed:
+                at = [(node["reached_at"], node["suspect"]) for node in nodes]
+                _core.raise_fence(at, token, self._spec.canonical(), int(options.timeout_s * 1e9))
+                self._fenced = listed
+            return True
 
     def _ask(self, master: str, token: bytes) -> tuple[list[dict[str, Any]], dict[str, int]]:
         answer = _core.nodes_at(master, token, int(MATCH_TIMEOUT_S * 1e9), with_map=True)

@@ -61,26 +61,27 @@ class Upserts:
 
         def write(*, removed: bool) -> list[Key]:
             """Returns the names that need another round."""
-            self._nodes.fence()
+            if not self._nodes.fence(listed, removed=removed):
+                return left
             stored = self._objects.insert(left, [blocks[name] for name in left], config)
             found.update(zip(left, stored, strict=True))
             disputed = self._nodes.disputed(left, all_must_answer=not removed)
             return [name for name in left if found[name] == codes.EXISTS or name in disputed]
 
-        self._nodes.refresh()
-        if self._nodes.settled and self._objects.seem_new(left, config):
-            if not (left := write(removed=False)):
-                return found
-        else:  # A value that the put would refuse must not remove the old one.
-            sources(self._objects.store.spec, list(blocks.values()), len(blocks), 0)
+        listed = self._nodes.refresh()
+        are_new = self._nodes.settled and self._objects.seem_new(left, config)
+        if are_new and not (left := write(removed=False)):
+            return found
+        # A value that the put would refuse must not remove the old one.
+        sources(self._objects.store.spec, list(blocks.values()), len(blocks), 0)
         self._objects.remove_everywhere(left)
         while left := write(removed=True):
             time.sleep(self._random.uniform(0, pause_s))
             pause_s = min(2 * pause_s, PAUSE_MAX_S)
-            self._nodes.refresh()
+            listed = self._nodes.refresh()
             self._objects.remove_everywhere(left)  # also before giving up, to end the dispute
             if time.monotonic() >= deadline:
-                self._objects.warnings.say("upsert", "other writers kept replacing the same keys")
+                self._objects.warnings.say("upsert", "other writers or changing nodes kept interfering")
                 return found | dict.fromkeys(left, codes.TIMED_OUT)
         # The store remembers that nobody had them, and its next put would not look for a value.
         self._objects.store.exists(list(blocks))

@@ -205,6 +205,30 @@ def test_a_forgotten_node_comes_back_without_its_objects_if_it_has_missed_upsert
     assert values_at([holder], "key") == [b"" if upserts else b"old"]
 
 
+def test_a_forgotten_node_that_returns_during_an_upsert_keeps_no_older_value(cluster, monkeypatch):
+    monkeypatch.setenv("KVSTORE_MOONCAKE_TIMEOUT_S", "60")
+    first, holder = cluster.nodes
+    with client(cluster.master.address) as store:
+        assert store.upsert("key", b"old", at(holder)) == 0
+    holder.pause()
+    cluster.master.kill()
+    cluster.master.start()
+    fence = mooncake_nodes.Nodes.fence
+
+    def after_the_return(*given, **named):
+        holder.resume()
+        until(lambda: holder.address in cluster.states(), 30)
+        return fence(*given, **named)
+
+    monkeypatch.setattr(mooncake_nodes.Nodes, "fence", after_the_return)
+    until(lambda: first.address in cluster.states(), 30)
+    with client(cluster.master.address) as store, client(first.address) as direct:
+        # The put does not see the older value, as when that node has not reported it yet.
+        monkeypatch.setattr(Objects, "insert", lambda *_: [direct.put("key", b"new")])
+        assert store.upsert("key", b"new") == 0
+    assert values_at(cluster.nodes, "key") == [b"new", b""]
+
+
 def test_a_suspect_that_answers_during_an_upsert_keeps_its_objects(cluster, monkeypatch):
     monkeypatch.setenv("KVSTORE_MOONCAKE_TIMEOUT_S", "30")
     first, _ = cluster.nodes
