@@ -267,7 +267,7 @@ class TcpPath final : public DataPath {
       exchange.finish();
       return client_.finish_put(*grants, 0, Io::kDone, {});
     }
-    if (grants->lacks_room()) {
+    if (limits.waits && grants->lacks_room()) {
       // It waits for room before it commits, or its later blocks would evict its earlier ones.
       wire::Written written;
       exchange.receive(&written);

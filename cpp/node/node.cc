@@ -139,13 +139,18 @@ uint32_t Node::clear(Namespace& space, uint32_t to) {
   return version;
 }
 
-// Every reply to a put and every report carries it, so it is worked out once a millisecond.
+// Every reply to a put and every report carries it, so it is worked out once a millisecond. The room
+// is always current, or a client's next put would overfill this node while others have free space.
 NodeLoad Node::load() {
   const Nanos now = monotonic_now();
   const std::lock_guard lock(load_mutex_);
   if (now >= load_expires_) {
+    load_taken_ = pool_.taken_bytes();
     load_ = blocks_.load(now);
     load_expires_ = now + kMillisecond;
+  } else if (load_.free_bytes > 0) {
+    const uint64_t taken = std::max(load_taken_, pool_.taken_bytes());
+    load_.free_bytes -= std::min(load_.free_bytes, taken - std::exchange(load_taken_, taken));
   }
   load_.draining = replication_.draining();
   load_.spare_bytes = blocks_.spare_bytes(now);

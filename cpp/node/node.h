@@ -135,6 +135,7 @@ class Node {
   std::mutex load_mutex_;
   // Guarded by load_mutex_.
   NodeLoad load_;
+  uint64_t load_taken_ = 0;  // the pool's taken bytes that load_ accounts for
   Nanos load_expires_ = 0;
 
   mutable std::mutex mutex_;

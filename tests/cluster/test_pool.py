@@ -51,6 +51,7 @@ def test_placement_follows_eviction_age_and_free_space(nodes, expected):
 def test_a_working_set_larger_than_the_own_node_fills_the_others(pool):
     nodes = [pool.node("", 8), pool.node("b", 8), pool.node("c", 24)]
     store = pool.store()
+    assert store.settle()  # A put does not wait at a node whose pool is still being populated.
     for chain in range(30):
         put(store, chain)
     assert sum(read(store, chain) for chain in range(30)) == 30 * CHAIN_BLOCKS

@@ -50,6 +50,24 @@ struct Chain {
 
 }  // namespace
 
+TEST_CASE("a node's free space counts the put that has just ended") {
+  NodeOptions options;
+  options.dram_bytes = kFrameBytes;
+  options.in_cluster = true;
+  std::string error;
+  const auto node = Node::open(options, &error);
+  REQUIRE(node->settle(a_minute().deadline));
+  LocalTransport store(node, "space", kFrameBytes);
+  for (uint32_t block = 0; block < 15; ++block) {
+    Chain one(block, 1);
+    one.lengths = {4096};
+    one.blocks = {BlockMemory(reinterpret_cast<uintptr_t>(one.bytes.data()), 4096)};
+    const uint64_t before = node->load().free_bytes;
+    REQUIRE(store.put(one.request(store), one.blocks, a_minute()).statuses[0] == Status::kOk);
+    CHECK(node->load().free_bytes == before - 4096);
+  }
+}
+
 TEST_CASE("two puts that each hold half of the pool do not wait for one another") {
   const auto node = open_node();
   LocalTransport first(node, "space", kFrameBytes);
