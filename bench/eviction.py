@@ -29,7 +29,7 @@ SPEEDUP = 100
 CAPACITIES = {  # in blocks; a pool grows by 512 of them
     "agent": (1024, 2048, 4096, 8192),
     "conversation": (2048, 5632, 18432),
-    "synthetic": (1024, 3072, 10240),
+    "synthetic": (512, 1024, 1536, 3072, 10240),
     "chats, then agents": (1536, 8192),
 }
 ROUNDS = 5

@@ -106,7 +106,7 @@ class Routing {
                failures_.load() < 2 ? window.rails().deal(flow_, bytes) : std::nullopt) {
       const Nanos began = monotonic_now();
       bool on_gpu = false;
-      const Io io = move(rail, Window::one_try(wait), &on_gpu);
+      const Io io = move(rail, wait, &on_gpu);
       if (io == Io::kDone) window.rails().moved(*rail, flow_, bytes, monotonic_now() - began);
       if (io != Io::kLost && io != Io::kTimedOut) return io;
       if (const Io over = patience_over(wait); over != Io::kDone) return over;
@@ -246,10 +246,9 @@ class UcxPath final : public DataPath {
           const auto buffer =
               buffers_.take(routing.window, rail, round.bytes, gpu_of(blocks), wait);
           *on_gpu = buffer.slots.on_gpu;
+          if (!buffer) return Io::kLost;
           Io moved = Io::kRefused;
-          status = buffer ? write_from(buffer, routing.window, rail, wait, grants, round, blocks,
-                                       limits, &moved)
-                          : Status::kUnavailable;
+          status = write_from(buffer, routing.window, rail, grants, round, blocks, limits, &moved);
           return moved;
         });
     return status != Status::kOk ? status : status_of(io);
@@ -258,9 +257,8 @@ class UcxPath final : public DataPath {
   // `moved` is set if the node has answered, and says how its read has ended. The node has ended a
   // read that failed, so the round may go again.
   Status write_from(const UcxBuffers::Buffer& buffer, Window& window, std::optional<size_t> rail,
-                    const Patience& one_try, GrantBatch& grants, const Round& round,
-                    const Memories& blocks, const CallLimits& limits, Io* moved) {
-    const Nanos try_ns = one_try.deadline - monotonic_now();  // It counts from the end of the copy.
+                    GrantBatch& grants, const Round& round, const Memories& blocks,
+                    const CallLimits& limits, Io* moved) {
     wire::Fetch message;
     message.attempt = grants.id;
     message.first = round.range.first;
@@ -291,7 +289,7 @@ class UcxPath final : public DataPath {
     Io io = Io::kDone;
     if (rail) {
       window.address(*rail, &message);
-      message.wait_ns = std::min(try_ns, wait.deadline - monotonic_now());
+      message.wait_ns = Window::one_try(wait).deadline - monotonic_now();
       // Without a reply the node may still read the buffer when another put has it. That is
       // harmless, because these items are then never committed.
       Exchange exchange(session_, wait);
@@ -346,7 +344,7 @@ class UcxPath final : public DataPath {
     const auto move = [&](std::optional<size_t> rail, const Patience& wait, bool* on_gpu) {
       buffer = {};
       buffer = buffers_.take(routing.window, rail, round.bytes, gpu, wait);
-      if (!buffer) return Io::kRefused;
+      if (!buffer) return Io::kLost;
       *on_gpu = buffer.slots.on_gpu;
       staged.items = slice(leases.items, first + round.first, first + round.end);
       std::vector<Window::Piece> pieces;
@@ -357,7 +355,7 @@ class UcxPath final : public DataPath {
         item->extents = staged_extents(at, round.range, size);
         at += size;
       }
-      if (rail) return routing.window.read(*rail, pieces, wait);
+      if (rail) return routing.window.read(*rail, pieces, Window::one_try(wait));
       return receive_round(
           {leases.id, static_cast<uint32_t>(first + round.first),
            std::vector(staged.items.size(), round.bytes), round.range.first, round.range.bytes},

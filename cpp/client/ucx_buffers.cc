@@ -14,7 +14,10 @@ UcxBuffers::Buffer UcxBuffers::take(Window& window, std::optional<size_t> rail, 
   std::string error;
   Fabric& fabric = window.fabric(rail.value_or(0));
   Fabric::Passage* const passage = fabric.take_passage(bytes, &error);
-  if (passage == nullptr) return {};
+  if (passage == nullptr) {
+    if (rail) window.rails().fail(*rail, "no buffer could be registered: " + error);
+    return {};
+  }
   std::shared_ptr<void> loan(passage,
                              [&fabric](Fabric::Passage* one) { fabric.give_passage(one); });
   if (gpu != nullptr && passage->pin == nullptr && !pins_refused_.load()) {
@@ -64,7 +67,8 @@ std::unique_ptr<UcxBuffers::OnGpu> UcxBuffers::make_on_gpu(Window& window, size_
   made->fabric = &window.fabric(rail);
   made->region = window.fabric(rail).lend(made->memory->bytes(), &error);
   const Window::Piece some{made->memory->bytes().data(), {0, 8}};
-  const Io io = made->region == nullptr ? Io::kLost : window.read(rail, {&some, 1}, wait);
+  const Io io =
+      made->region == nullptr ? Io::kLost : window.read(rail, {&some, 1}, Window::one_try(wait));
   if (io == Io::kDone && device.see_card(&error)) return made;
   if (io != Io::kCancelled) window.lose_gpus();
   return nullptr;
