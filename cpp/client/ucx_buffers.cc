@@ -14,9 +14,13 @@ UcxBuffers::Buffer UcxBuffers::take(Window& window, std::optional<size_t> rail, 
   std::string error;
   Fabric& fabric = window.fabric(rail.value_or(0));
   Fabric::Passage* const passage = fabric.take_passage(bytes, &error);
-  if (passage == nullptr) {
-    if (rail) window.rails().fail(*rail, "no buffer could be registered: " + error);
+  if (passage == nullptr && rail) {
+    window.rails().fail(*rail, "no buffer could be registered: " + error);
     return {};
+  }
+  if (passage == nullptr) {  // TCP needs no registration.
+    const auto plain = std::make_shared<std::vector<uint8_t>>(bytes);
+    return {{plain->data(), 0}, {}, plain};
   }
   std::shared_ptr<void> loan(passage,
                              [&fabric](Fabric::Passage* one) { fabric.give_passage(one); });

@@ -24,7 +24,7 @@ class UcxBuffers {
     explicit operator bool() const { return slots.memory != nullptr; }
   };
   // `gpu` is null for host memory, and `rail` is empty for TCP.
-  // The result is false if there is no memory to be had.
+  // The result is false, and the rail has failed, if its NIC registers no more memory.
   // REQUIRES: the GPU's context is current; UCX 1.16 to 1.18 takes GPU memory for the host's without.
   Buffer take(Window& window, std::optional<size_t> rail, uint64_t bytes, GpuCall* gpu,
               const Patience& wait);

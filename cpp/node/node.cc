@@ -139,8 +139,8 @@ uint32_t Node::clear(Namespace& space, uint32_t to) {
   return version;
 }
 
-// Every reply to a put and every report carries it, so it is worked out once a millisecond. The room
-// is always current, or a client's next put would overfill this node while others have free space.
+// Every reply to a put and every report carries it, so it is worked out once a millisecond. Its
+// free space is always current, or a client's next put would overfill this node.
 NodeLoad Node::load() {
   const Nanos now = monotonic_now();
   const std::lock_guard lock(load_mutex_);

@@ -43,8 +43,8 @@ class Nodes:
 
     def __init__(self, connection: Connection, store: kvstore.Store) -> None:
         self._connection, self._store, self._spec = connection, store, store.spec
-        self._lock = threading.Lock()  # guards the rest
         self._masters = connection.address  # The one that answered last comes first.
+        self._lock = threading.Lock()  # guards changes of the rest
         self._asked_s = -math.inf
         self._stores: dict[str, kvstore.Store] = {}  # by address, if there are several
         self._suspects: set[str] = set()
@@ -83,12 +83,12 @@ class Nodes:
         Returns False if the list has changed since `listed`, so that the caller may have missed a
         node. A removal takes its own list, so after one the master is always asked.
         """
+        if self._store.transport != "cluster" or (self._fenced == listed and not removed):
+            return True
+        options = self._connection.options
+        token = parse_token(options.token)
+        nodes, about = first_answer(self._masters, partial(self._ask, token=token))
         with self._lock:
-            if self._store.transport != "cluster" or (self._fenced == listed and not removed):
-                return True
-            options = self._connection.options
-            token = parse_token(options.token)
-            nodes, about = first_answer(self._masters, partial(self._ask, token=token))
             if (about["epoch"], about["map_version"]) != listed:
                 self._asked_s = -math.inf
                 return False

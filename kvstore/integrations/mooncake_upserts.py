@@ -81,7 +81,7 @@ class Upserts:
             listed = self._nodes.refresh()
             self._objects.remove_everywhere(left)  # also before giving up, to end the dispute
             if time.monotonic() >= deadline:
-                self._objects.warnings.say("upsert", "other writers or changing nodes kept interfering")
+                self._objects.warnings.say("upsert", "the keys or the list of nodes kept changing")
                 return found | dict.fromkeys(left, codes.TIMED_OUT)
         # The store remembers that nobody had them, and its next put would not look for a value.
         self._objects.store.exists(list(blocks))

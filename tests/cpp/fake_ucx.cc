@@ -42,7 +42,7 @@ struct Worker {
 };
 
 std::atomic<int> endpoints_made{0};
-std::atomic<bool> link_down[2];
+std::atomic<bool> link_down[2], refuses_memory;
 std::mutex mutex;
 std::multimap<uint64_t, size_t> lent;  // by address, which is its key; guarded by mutex
 
@@ -92,6 +92,7 @@ void end(Read* read, int8_t status) {
 extern "C" {
 
 int fake_endpoints_made() { return endpoints_made.load(); }
+void fake_refuse_memory(bool refuses) { refuses_memory.store(refuses); }
 void fake_set_link_down(int nic, bool down) { link_down[nic].store(down); }
 
 void ucp_get_version(unsigned* major, unsigned* minor, unsigned* release) {
@@ -178,6 +179,7 @@ void ucp_ep_print_info(void*, FILE* to) {
   fputs("#  lane[0]:  0:rc_mlx5/stand_in:1.0 md[0] -> addr[0].md[0]/ib rma_bw#0\n", to);
 }
 int8_t ucp_mem_map(void*, const MemoryOptions* options, void** memory) {
+  if (refuses_memory.load()) return kOutOfMemory;
   want_context(options->address);
   const auto address = reinterpret_cast<uintptr_t>(options->address);
   const std::lock_guard lock(mutex);

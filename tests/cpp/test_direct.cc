@@ -264,6 +264,23 @@ TEST_CASE("a connection over a NIC stays while it is idle") {
   CHECK(made() == before);
 }
 
+TEST_CASE("a client that can register no more memory goes on over TCP") {
+  const DirectStore direct;
+  const auto refuse = of_card<void(bool)>("fake_refuse_memory");
+  const Pages engine;
+  const Batch batch = batch_of_pages(1);
+  refuse(true);
+  engine.compute(batch.data);
+  CHECK(direct.put(engine, batch) == direct.kAllOk);
+  const Batch other = batch_of_pages(50);
+  engine.compute(other.data);
+  CHECK(direct.get(engine, batch).statuses == direct.kAllOk);
+  refuse(false);
+  for (uint32_t i = 0; i < kPages; ++i) CHECK(engine.read(i) == batch.data[i]);
+  CHECK(direct.store->paths()[0].failures > 0);
+  on_gpu::take_warnings();
+}
+
 TEST_CASE("both NICs carry a call, and those that stall leave it to the other and to TCP") {
   setenv("KVSTORE_GPUDIRECT", "0", 1);
   const DirectStore direct;
@@ -286,8 +303,11 @@ TEST_CASE("both NICs carry a call, and those that stall leave it to the other an
   }
   for (const int nic : {0, 1}) {
     set_down(nic, true);
-    round_trip();
-    CHECK(direct.store->paths()[nic].state == "down");
+    // A NIC that has seemed slow may get no slice until its speed is forgotten.
+    for (const Nanos until = soon().deadline; direct.store->paths()[nic].state != "down";) {
+      REQUIRE(monotonic_now() < until);
+      round_trip();
+    }
   }
   for (const int nic : {0, 1}) set_down(nic, false);
   direct.await_nics(2);

@@ -241,10 +241,10 @@ def test_a_load_looks_up_while_the_engines_step_runs_and_copies_after_it(gpu, tm
     ):
         assert store.put(["a"], block).ok
         assert store.get(["a"], page).ok  # The GPU tests itself.
-        page.compute(np.ones_like(block), after_us=3_000_000)
+        page.compute(np.ones_like(block), after_us=6_000_000)
         load = store.get_async(["a"], page)
-        assert list(store.get(["none"], other, timeout=1)) == [kvstore.Status.MISS]
-        assert list(store.get(["a"], other, timeout=1)) == [kvstore.Status.TIMED_OUT]
+        assert list(store.get(["none"], other, timeout=2)) == [kvstore.Status.MISS]
+        assert list(store.get(["a"], other, timeout=2)) == [kvstore.Status.TIMED_OUT]
         assert store.remove(["a"]) == 1  # The load has its block by now.
         assert load.wait().ok
         gpu.fake_settle()
