@@ -294,7 +294,8 @@ void AdaptivePolicy::train() {
   turn_blocks_ += (static_cast<double>(new_blocks_) - turns * turn_blocks_) / (turns + 256);
   const double half_life =
       std::max(kHalfLifeTurns, static_cast<double>(num_chained_) / turn_blocks_);
-  model_.train(now_, kPriorTurns * turn_blocks_, std::exp2(-turns / half_life));
+  model_.train(now_, kPriorTurns * turn_blocks_, std::exp2(-turns / half_life),
+               (now_ - horizon_) / 2);
   horizon_ = model_.lru_horizon(static_cast<int64_t>(num_chained_));
   new_turns_ = new_calls_ = new_blocks_ = new_evictions_ = 0;
 }

@@ -11,9 +11,10 @@ namespace {
 constexpr Ticks kCohortShare = 16;  // A cohort spans at most this part of its age.
 // Fewer reuses than one in so many waits teach nothing, since ghosts are mistaken now and then.
 constexpr double kNoiseShare = 1000;
-// A hit at twice the age counts for a fifth less. So where the rates hardly depend on the age, the
-// oldest block goes, as under LRU, and their noise does not decide.
+// A late hit counts for a fifth less with each doubling of its age. So where the rates hardly depend
+// on the age, the oldest block goes, as under LRU, and their noise does not decide.
 constexpr double kDiscountPerBin = 0.946;
+constexpr unsigned kSmoothBins = 3;  // A rate is averaged over so many bins on each side.
 
 }  // namespace
 
@@ -79,14 +80,21 @@ ReuseModel::Bins ReuseModel::Counts::rates(const Bins& prior, double prior_block
   Bins result;
   for (unsigned bin = 0; bin < kBins; ++bin) {
     const double assumed = prior_blocks * width_of(bin);
-    result[bin] = (reused[bin] + assumed * prior[bin]) / (waited[bin] + assumed);
+    double reuses = assumed * prior[bin], ticks = assumed;
+    const unsigned end = std::min(kBins, bin + kSmoothBins + 1);
+    for (unsigned other = bin - std::min(bin, kSmoothBins); other < end; ++other) {
+      const double weight = 1 - (std::max(bin, other) - std::min(bin, other)) / (kSmoothBins + 1.0);
+      reuses += weight * reused[other];
+      ticks += weight * waited[other];
+    }
+    result[bin] = reuses / ticks;
   }
   return result;
 }
 
 // A block's density is that of the best time for which it could be kept. From the oldest age down,
 // a stretch of ages takes in the next one while that is denser than itself.
-ReuseModel::Densities ReuseModel::densities(const Bins& rates) {
+ReuseModel::Densities ReuseModel::densities(const Bins& rates, Ticks late) {
   struct Stretch {
     double hits, worth, ticks;  // for each block that enters it
   };
@@ -94,7 +102,8 @@ ReuseModel::Densities ReuseModel::densities(const Bins& rates) {
   size_t num_later = 0;
   Densities result;
   double weight = 1;
-  for (unsigned bin = kBins; bin-- > 0; weight /= kDiscountPerBin) {
+  for (unsigned bin = kBins; bin-- > 0;) {
+    if (bin >= bin_of(late)) weight /= kDiscountPerBin;
     const double hits = rates[bin] > 0 ? -std::expm1(-rates[bin] * width_of(bin)) : 0;
     Stretch own{hits, hits * weight, hits > 0 ? hits / rates[bin] : width_of(bin)};
     while (num_later > 0) {
@@ -111,7 +120,7 @@ ReuseModel::Densities ReuseModel::densities(const Bins& rates) {
   return result;
 }
 
-void ReuseModel::train(Ticks now, double prior_blocks, double keep) {
+void ReuseModel::train(Ticks now, double prior_blocks, double keep, Ticks late) {
   Counts all;
   for (const auto& one : classes_) {
     if (one == nullptr) continue;
@@ -122,7 +131,7 @@ void ReuseModel::train(Ticks now, double prior_blocks, double keep) {
   const bool noise = std::reduce(all.reused.begin(), all.reused.end()) * kNoiseShare < num_waits_;
   num_waits_ *= keep;
   const Bins pooled = noise ? Bins{} : all.rates({}, 1);
-  pooled_density_ = densities(pooled);
+  pooled_density_ = densities(pooled, late);
   for (unsigned first = 0; first < kClasses; first += kGroupClasses) {
     const unsigned end = std::min(kClasses, first + kGroupClasses);
     const auto used = [](const auto& one) { return one != nullptr; };
@@ -135,7 +144,7 @@ void ReuseModel::train(Ticks now, double prior_blocks, double keep) {
     for (unsigned of = first; of < end; ++of) {
       if (classes_[of] == nullptr) continue;
       OneClass& one = *classes_[of];
-      one.density = noise ? Densities{} : densities(one.counts.rates(prior, prior_blocks));
+      one.density = noise ? Densities{} : densities(one.counts.rates(prior, prior_blocks), late);
       one.trained = true;
       for (double& count : one.counts.reused) count *= keep;
       for (double& count : one.counts.waited) count *= keep;

@@ -28,8 +28,8 @@ class ReuseModel {
   void begin_wait(Class of, Ticks since, int64_t blocks);  // REQUIRES: `since` never falls.
   void end_wait(Class of, Ticks since, Ticks now, int64_t blocks, bool reused);
   // Works out the densities. A class with fewer than `prior_blocks` leans on its group and on all.
-  // Afterwards the counts are multiplied by `keep`.
-  void train(Ticks now, double prior_blocks, double keep);
+  // Afterwards the counts are multiplied by `keep`. Hits beyond the age `late` are discounted.
+  void train(Ticks now, double prior_blocks, double keep, Ticks late);
   float density(Class of, Ticks age) const {
     return (classes_[of] != nullptr && classes_[of]->trained ? classes_[of]->density
                                                              : pooled_density_)[bin_of(age)];
@@ -72,7 +72,7 @@ class ReuseModel {
   };
   void count_wait(OneClass& one, Ticks since, Ticks now, int64_t blocks) const;
   void settle(OneClass& one, Ticks now) const;
-  static Densities densities(const Bins& rates);
+  static Densities densities(const Bins& rates, Ticks late);
 
   std::array<std::unique_ptr<OneClass>, kClasses> classes_;
   Densities pooled_density_{};
