@@ -4,6 +4,7 @@
 #include <unistd.h>
 
 #include <algorithm>
+#include <fstream>
 #include <utility>
 
 #include "wire/ucx_library.h"
@@ -35,6 +36,13 @@ Opened& opened_here() {
 bool has_library(Opened& process, std::string* error) {
   if (process.library == nullptr) process.library = UcxLibrary::open(process.beside, error);
   return process.library != nullptr;
+}
+
+// Returns the netdev under a Soft-RoCE NIC, and nothing for any other.
+std::string soft_roce_netdev(const std::string& nic) {
+  std::string netdev;
+  std::ifstream("/sys/class/infiniband/" + nic.substr(0, nic.find(':')) + "/parent") >> netdev;
+  return netdev;
 }
 
 }  // namespace
@@ -113,8 +121,15 @@ bool Fabric::open_context(std::string* error) {
   if (!worked(library_.read_config(nullptr, nullptr, &config), "read its settings", error))
     return false;
   const std::unique_ptr<void, void (*)(void*)> owned(config, library_.free_config);
+  const auto set = [&](const char* name, const std::string& value, const char* what) {
+    return worked(library_.modify_config(config, name, value.c_str()), what, error);
+  };
+  // Soft-RoCE fails a queue pair that sends while its link is down, and UCX aborts if that is one
+  // for datagrams (UD). So its connection setup and its keepalives go over TCP on the same link.
+  const std::string netdev = soft_roce_netdev(nic_);
+  if (!netdev.empty() && !set("TLS", "\\rc_verbs,tcp:aux", "do without datagrams")) return false;
   if (!nic_.empty() &&
-      !worked(library_.modify_config(config, "NET_DEVICES", nic_.c_str()), "choose a NIC", error))
+      !set("NET_DEVICES", netdev.empty() ? nic_ : nic_ + "," + netdev, "choose a NIC"))
     return false;
   // UCX's TCP connect blocks by default. If packets are lost, it would hold our mutex for minutes.
   const std::string kinds = ucx_settings("_TLS");
@@ -122,15 +137,12 @@ bool Fabric::open_context(std::string* error) {
                        (kinds.empty() || kinds.find("=tcp") != std::string::npos ||
                         kinds.find(",tcp") != std::string::npos);
   const char* const no_block = release_ >= kRecent ? "TCP_CONN_NB" : "CONN_NB";
-  if (has_tcp &&
-      !worked(library_.modify_config(config, no_block, "y"), "connect without blocking", error))
-    return false;
+  if ((has_tcp || !netdev.empty()) && !set(no_block, "y", "connect without blocking")) return false;
   // UCX 1.22 checks every RoCE NIC's routes against the first NIC's netdev, and so finds the others
   // unreachable. That check is turned off, since a probe tests each path anyway.
   const bool checks_routes = release_ >= std::pair(1U, 19U) && nic_.find(':') != std::string::npos;
   if (checks_routes && ucx_settings("_REACHABILITY_MODE").empty() &&
-      !worked(library_.modify_config(config, "IB_ROCE_REACHABILITY_MODE", "all"), "try all routes",
-              error))
+      !set("IB_ROCE_REACHABILITY_MODE", "all", "try all routes"))
     return false;
   const ContextOptions options{kFeatures, kReads | kWakeup | kMessages};
   return worked(library_.open_context(kMajor, kMinor, &options, config, &context_), "start", error);

@@ -177,7 +177,7 @@ def restore(n):
 def both_nics_carry_the_packets():
     with connect() as store:
         until(lambda: states(store) == ["active"] * 2)
-        assert "rc_verbs/rxe1" in store.transport_reason
+        assert "rc_verbs/rxe1" in store.transport_reason, store.transport_reason
         before = packets()
         assert sum(round_trip(store) for _ in range(4)) == 0
         shares = (packets() - before) / sum(packets() - before)
@@ -200,6 +200,7 @@ def one_link_fails_then_both_and_they_return():
                 count = len(results)
                 until(lambda count=count: len(results) > count + 2)
             assert "over TCP" in store.transport_reason
+            time.sleep(45)  # UCX sends a keepalive every 20 s, also over a link that is down.
             restore(1)
             restore(2)
             print("back after", until(lambda: states(store) == ["active"] * 2, 30), "s")
