@@ -30,7 +30,7 @@ CAUSES: Final = {
 TIERS: Final = ("dram", "ssd")
 CURVE_ERROR_MAX: Final = 0.04
 ID_SHOWN: Final = 12
-NO_MATCHES: Final = "no prefix has been matched here; for a cluster, ask its master"
+NO_MATCHES: Final = "no prefix has been matched here; in a cluster, only masters see matches"
 
 
 def duration_text(seconds: float) -> str:

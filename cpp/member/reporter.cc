@@ -8,6 +8,8 @@ namespace {
 
 constexpr Nanos kPause = 10 * kMillisecond;  // between rounds nobody waits for
 constexpr Nanos kHeartbeat = 500 * kMillisecond;
+// By default a master suspects a node after 3 s of silence, and a new one waits as long for nodes.
+constexpr Nanos kListedFor = 2'900 * kMillisecond;
 constexpr Nanos kOrdersPoll = 100 * kMillisecond;  // Orders ride on the answers to reports.
 constexpr Nanos kLeaveTimeout = 200 * kMillisecond;
 constexpr Nanos kRetry = 1'000 * kMillisecond;
@@ -238,6 +240,8 @@ bool Reporter::report(Link& link, uint32_t number, std::string* error) {
       *error = "it has forgotten this node; has another one the same address?";
       if (!reported.known) return false;
       on_reply(std::move(reported), link.version());
+      std::atomic<Nanos>& listed_until = node_.limits().listed_until;
+      listed_until.store(std::max(listed_until.load(), now + kListedFor));
     }
   }
   if (link.version() < 2) orders_.on_wire1_reply(index_);

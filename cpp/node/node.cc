@@ -76,6 +76,7 @@ Node::Node(std::unique_ptr<Segment> segment, std::unique_ptr<Tier> tier, const N
       static_cast<uint64_t>(options.view_fraction * static_cast<double>(segment_->bytes()));
   limits_.stuck_bytes_max = segment_->bytes() / 4;
   limits_.random = next_random;
+  if (options.in_cluster) limits_.listed_until.store(0);
   limits_.num_needs = &segment_->tail().num_needs;
   if (segment_->has_reserved_pages()) keep_pages_after_death();
   const uint32_t kept_frames =

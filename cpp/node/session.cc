@@ -2,6 +2,8 @@
 
 #include <algorithm>
 
+#include "values/fence.h"
+
 namespace kvstore {
 
 Session::~Session() { end(); }
@@ -235,6 +237,11 @@ void Session::keep(const std::shared_ptr<LeaseBatch>& batch, Nanos now) {
   if (batch->reading == 0) let_go(*batch, true);
 }
 
+bool Session::may_have_missed_upserts(Nanos now) const {
+  return now > limits_.listed_until.load() &&
+         blocks_.namespaces.find(fence_of(space_.digest)) != nullptr;
+}
+
 std::shared_ptr<LeaseBatch> Session::lookup(std::span<const BlockKey> keys, size_t skip, bool run,
                                             Nanos now, bool begin_read) {
   auto batch = std::make_shared<LeaseBatch>();
@@ -246,10 +253,11 @@ std::shared_ptr<LeaseBatch> Session::lookup(std::span<const BlockKey> keys, size
     return true;
   });
   if (!run) batch->items.reserve(keys.size() - skip);
+  const bool fenced = may_have_missed_upserts(now);
   size_t hits = 0;
   blocks_.stripes.for_keys(keys.subspan(skip), space_, [&](size_t i, const BlockName& name) {
     const Stamp stamp = make_stamp(number, skip + i);
-    batch->items.push_back(blocks_.table.lease(name, stamp));
+    batch->items.push_back(fenced ? std::nullopt : blocks_.table.lease(name, stamp));
     if (batch->items.back()) {
       ++hits;
     } else if (run) {

@@ -38,6 +38,8 @@ struct SessionLimits {
   std::atomic<uint32_t>* num_needs = nullptr;  // of the segment's tail; hits and views count there
   // The pool goes to the next process, so clients that map it keep their slots beyond their sessions.
   std::atomic<bool> handing_over{false};
+  std::atomic<Nanos> listed_until{
+      kNever};  // Later, upserts may pass this node by (values/fence.h).
 };
 
 class Session {
@@ -144,6 +146,7 @@ class Session {
   void tell_policy(GrantBatch& batch, std::span<const Status> results);
   void let_go(LeaseBatch& batch, bool revoked);
   void let_go_of(bool views);
+  bool may_have_missed_upserts(Nanos now) const;
   bool outlives_node() const { return mapping_lock != 0 && limits_.handing_over.load(); }
   void abort_slots(const GrantBatch& batch);
   void give_up(GrantBatch& batch);

@@ -4,6 +4,7 @@
 // journals, kept pools and masters keep that as they do any version. Before a client upserts on a
 // new list of nodes, it raises the fence three times, each time at all of them. So a listed node
 // never skips a version. One that was absent does, even if a raise that failed has left it one ahead.
+// A node that reaches no master cannot learn that, so it serves no namespace that has a fence.
 #pragma once
 
 #include <string>

@@ -10,6 +10,7 @@ from builders import write_private
 from nodes import MIB, NodeProcess, until
 from peers import mooncake_client as client
 from pool import SPEC, Pool, put, read
+from relay import Relay
 
 import kvstore
 from kvstore.integrations import mooncake_nodes
@@ -227,6 +228,25 @@ def test_a_forgotten_node_that_returns_during_an_upsert_keeps_no_older_value(clu
         monkeypatch.setattr(Objects, "insert", lambda *_: [direct.put("key", b"new")])
         assert store.upsert("key", b"new") == 0
     assert values_at(cluster.nodes, "key") == [b"new", b""]
+
+
+def test_a_node_that_reaches_no_master_serves_no_upserted_objects(cluster, tmp_path):
+    address = cluster.master.address
+    with Relay(address) as link, NodeProcess(tmp_path, master=link.address) as holder:
+        until(lambda: holder.address in cluster.states(), 30)
+        put(blocks := cluster.store(holder.address), 1)
+        with client(address) as reader:
+            until(lambda: reader.upsert("key", b"old", at(holder)) == 0, 30)
+            assert values_at([holder], "key") == [b"old"]
+            link.refuse()
+            cluster.master.kill()
+            cluster.master.start()
+            with client(address) as stranger:
+                until(lambda: stranger.upsert("key", b"new") == 0, 30)
+            assert values_at([holder], "key") == [b""]
+            assert reader.get("key") != b"old"
+            until(lambda: reader.get("key") == b"new", 30)
+        assert read(blocks, 1) == 16
 
 
 def test_a_suspect_that_answers_during_an_upsert_keeps_its_objects(cluster, monkeypatch):
