@@ -91,6 +91,7 @@ std::vector<std::string> devices_in(const std::string& printed, bool rdma) {
              : last.starts_with("tcp/");
     if (wanted && std::ranges::count(devices, device) == 0) devices.push_back(device);
   }
+  std::ranges::sort(devices);  // NICs pair by their place, and UCX 1.13 lists them in no order.
   return devices;
 }
 
