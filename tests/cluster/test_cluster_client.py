@@ -10,7 +10,7 @@ from typing import Any
 
 import numpy as np
 import pytest
-from nodes import MIB, MasterProcess, NodeProcess, in_time, until
+from nodes import MIB, MasterProcess, NodeProcess, connect_patiently, in_time, until
 
 import kvstore
 from kvstore import _core
@@ -177,7 +177,7 @@ def test_nothing_is_said_to_be_removed_that_may_come_back(cluster: Running) -> N
     store = cluster.store()
     keys = chain(store, 1, 8)
     assert store.put(keys, bytes_of(1, 8)).ok
-    hasty = kvstore.connect(cluster.master.address, SPEC, timeout_s=0.5)
+    hasty = connect_patiently(cluster.master.address, SPEC, timeout_s=0.5)
     with cluster.nodes[2].paused():
         for call in (hasty.clear, lambda: hasty.remove(keys)):
             with pytest.raises(kvstore.NodeUnavailable, match=cluster.nodes[2].address):

@@ -13,7 +13,7 @@ import sys
 import time
 import weakref
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -286,11 +286,17 @@ def assert_node_idle(store: kvstore.Store, timeout_s: float = 10.0) -> None:
 
 def connect_patiently(address: str, spec: kvstore.BlockSpec, **options: Any) -> kvstore.Store:
     """A short `timeout_s` is meant for a test's calls: on a busy machine connecting takes more."""
-    deadline = time.monotonic() + CALL_TIMEOUT_S
-    while options["timeout_s"] < 1 and time.monotonic() < deadline:
-        with suppress(kvstore.NodeUnavailable):
-            return kvstore.connect(address, spec, **options)
-    return kvstore.connect(address, spec, **options)
+    hasty = options["timeout_s"] < 1
+    with ExitStack() as stack:
+        if hasty and options.get("transport") == "ucx":
+            # Each try would open UCX's workers anew. A patient store opens them, and shares them.
+            patient = options | {"timeout_s": CALL_TIMEOUT_S}
+            stack.enter_context(kvstore.connect(address, spec, **patient))
+        deadline = time.monotonic() + CALL_TIMEOUT_S
+        while hasty and time.monotonic() < deadline:
+            with suppress(kvstore.NodeUnavailable):
+                return kvstore.connect(address, spec, **options)
+        return kvstore.connect(address, spec, **options)
 
 
 @contextmanager

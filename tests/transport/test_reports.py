@@ -19,7 +19,16 @@ import numpy as np
 import pytest
 import raw
 from builders import ANY, MIB, block, blocks, is_block, names, run_python
-from nodes import CALL_TIMEOUT_S, GRACE_S, SHORT_S, NodeProcess, connected, in_time, until
+from nodes import (
+    CALL_TIMEOUT_S,
+    GRACE_S,
+    SHORT_S,
+    NodeProcess,
+    connect_patiently,
+    connected,
+    in_time,
+    until,
+)
 from relay import Relay
 from small_node import TOKEN, small_node
 from ways import REMOTE, SEED, Nodes, Way, has_ipv6
@@ -174,7 +183,8 @@ def test_a_node_that_is_gone_costs_its_callers_nothing(tmp_path: Path) -> None:
 def test_a_node_that_hangs_costs_its_first_callers_their_timeout(tmp_path: Path) -> None:
     with NodeProcess(tmp_path) as node:
         stores = [
-            kvstore.connect(node.address, ANY, transport=each, timeout_s=SHORT_S) for each in REMOTE
+            connect_patiently(node.address, ANY, transport=each, timeout_s=SHORT_S)
+            for each in REMOTE
         ]
         for number, store in enumerate(stores):
             assert store.put([f"{number}"], [b"x"], timeout=10).ok
@@ -310,7 +320,7 @@ except socket.gaierror:
     pass
 import kvstore
 from builders import ANY
-from nodes import NodeProcess
+from nodes import connect_patiently, NodeProcess
 listen = ["127.0.0.1:0"] + (["[::1]:0"] if sys.argv[1:] else [])
 with NodeProcess(folder, listen=listen) as node:
     for number, address in enumerate(node.addresses):
