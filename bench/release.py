@@ -5,6 +5,7 @@ a node and a client of its own. They take turns, 5 rounds of 512 MiB each way, a
 compared. The last line is this version's shared memory beside memcpy, both with one thread.
 """
 
+import itertools
 import json
 import os
 import statistics
@@ -23,14 +24,18 @@ from kvstore.replay.processes import running_node
 
 ROUNDS, BYTES = 5, 512 << 20
 BATCHES = ((1 << 20, 32), (64 << 10, 64))  # bytes of a block, blocks in a batch
+IN_PAGE = {"PyTorch": 64, "NumPy": 16}  # where in a page their large arrays begin
 
 
-def one_round(node, pid: int, transport: str, block_bytes: int, batch: int) -> dict[str, float]:
+def one_round(
+    node, pid: int, transport: str, block_bytes: int, batch: int, in_page: int
+) -> dict[str, float]:
     """Returns seconds."""
     spec = kvstore.BlockSpec("release", block_bytes=block_bytes)
     source = np.random.default_rng().integers(0, 1 << 63, BYTES // 8).view(np.uint8)
     source = source.reshape(-1, block_bytes)
-    target, keys = np.ones_like(source), [str(n) for n in range(len(source))]
+    memory, keys = np.ones(BYTES + 8192, np.uint8), [str(n) for n in range(len(source))]
+    target = memory[-memory.ctypes.data % 4096 + in_page :][:BYTES].reshape(source.shape)
     options = {"transport": transport, "copy_threads": 1, "timeout_s": 30, "token": node.token}
     took = {}
     with kvstore.connect(node.address, spec, **options) as store:
@@ -69,15 +74,19 @@ def main(release: str) -> None:
         return json.loads(side.stdout.readline())
 
     with start({}) as new, start({"PYTHONPATH": str(Path(release).resolve())}) as old:
-        for size, batch in BATCHES:
+        for (size, batch), (library, in_page) in itertools.product(BATCHES, IN_PAGE.items()):
+            print(f"TCP, {size >> 10} KiB x {batch}, targets aligned as by {library}:")
             rounds = [
-                {side: ask(side, "tcp", size, batch) for side in (new, old)[:: (-1) ** turn]}
+                {
+                    side: ask(side, "tcp", size, batch, in_page)
+                    for side in (new, old)[:: (-1) ** turn]
+                }
                 for turn in range(ROUNDS)
             ]
             for what in ("put", "get", "node's CPU in gets"):
                 ratio = statistics.median(each[new][what] / each[old][what] for each in rounds)
-                print(f"TCP, {size >> 10} KiB x {batch}, {what}: {ratio:.2f} of the release's time")
-        rounds = [ask(new, "shm", 2 << 20, 16) for _ in range(ROUNDS)]
+                print(f"  {what}: {ratio:.2f} of the release's time")
+        rounds = [ask(new, "shm", 2 << 20, 16, IN_PAGE["NumPy"]) for _ in range(ROUNDS)]
         for what in ("put", "get"):
             ratio = statistics.median(each["memcpy"] / each[what] for each in rounds)
             print(f"shared memory, 2 MiB x 16, {what}: {ratio:.2f} of memcpy's speed")

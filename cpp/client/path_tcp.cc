@@ -11,6 +11,7 @@
 
 #include "client/node_client.h"
 #include "transfer/copy_blocks.h"
+#include "values/copy_loop.h"
 #include "values/crc32c.h"
 
 namespace kvstore {
@@ -84,6 +85,9 @@ class Payload {
     uint64_t part;
     bool ends_part;
   };
+  struct alignas(64) Bounce {  // See kernel_copies_slowly_to.
+    uint8_t bytes[kSliceBytes];
+  };
   // These bytes arrive in the bounce buffer and are scattered from there.
   struct Gathered {
     MemoryCursor theirs;
@@ -101,9 +105,9 @@ class Payload {
   }
   // A system call with thousands of tiny pieces is slow, so they go through a bounce buffer.
   uint64_t add_gathered(const Block& block, uint64_t used) {
-    if (!bounce_) bounce_ = std::make_unique_for_overwrite<uint8_t[]>(kSliceBytes);
+    if (!bounce_) bounce_ = std::make_unique_for_overwrite<Bounce>();
     const uint64_t bytes = std::min(block.end - position_, kSliceBytes - used);
-    std::span<uint8_t> ours(&bounce_[used], bytes);
+    std::span<uint8_t> ours(&bounce_->bytes[used], bytes);
     MemoryCursor theirs(*block.memory, block.offset + position_ - block.first);
     if (flow_ == Flow::kOut) {
       theirs.gather(ours.data(), bytes);
@@ -122,9 +126,21 @@ class Payload {
   std::vector<iovec> pieces_, given_;  // The socket calls consume `given_`.
   std::vector<Piece> slice_;
   std::vector<Gathered> gathered_;
-  std::unique_ptr<uint8_t[]> bounce_;
+  std::unique_ptr<Bounce> bounce_;
   uint32_t crc_ = 0;
 };
+
+// Whether the node should send from its pool's pages. If it runs on this kernel, as in another
+// container, those pages are what the kernel copies to the targets.
+bool gains_from_zero_copy(std::span<const BlockMemory> targets) {
+  uint64_t bytes = 0, slow_bytes = 0;
+  for (const BlockMemory& target : targets) {
+    bytes += target.bytes();
+    const auto first = reinterpret_cast<uintptr_t>(MemoryCursor(target, 0).next(1).data());
+    if (!target.in_small_pieces() && kernel_copies_slowly_to(first)) slow_bytes += target.bytes();
+  }
+  return bytes >= kConfirmedBytesMin && slow_bytes <= bytes / 8;
+}
 
 std::vector<uint32_t> granted_items(const GrantBatch& grants) {
   std::vector<uint32_t> items;
@@ -488,8 +504,7 @@ class TcpPath final : public DataPath {
       Patience wait = copy_wait;  // The reply's time starts here: the share may have had to wait.
       wait.deadline = std::min(wait.deadline, client_.reply_wait(limits).deadline);
       Exchange exchange(session_, wait, true, rail);
-      const bool confirms =
-          ranges == 1 && std::reduce(&room[first], &room[first] + count) >= kConfirmedBytesMin;
+      const bool confirms = ranges == 1 && gains_from_zero_copy(own);
       const uint64_t ahead = 1 + kPipelineBytes / (64 + count * sizeof(uint64_t));
       do {
         for (size_t i = 0; i < part.bytes.size(); ++i) {  // It may be gone at the next try.

@@ -3,6 +3,10 @@
 #include <cstdlib>
 #include <string_view>
 
+#if defined(__x86_64__)
+#include <cpuid.h>
+#endif
+
 namespace kvstore {
 namespace {
 
@@ -38,9 +42,26 @@ const CopyChoice& copy_choice() {
   return chosen;
 }
 
+bool is_amd_with_fsrm() {
+#if defined(__x86_64__)
+  constexpr unsigned kFsrm = 1U << 4;
+  unsigned eax = 0, ebx = 0, ecx = 0, edx = 0;
+  return __builtin_cpu_is("amd") && __get_cpuid_count(7, 0, &eax, &ebx, &ecx, &edx) &&
+         (edx & kFsrm) != 0;
+#else
+  return false;
+#endif
+}
+
 }  // namespace
 
 CopyLoop copy_loop() { return copy_choice().loop; }
 const char* copy_loop_name() { return copy_choice().name; }
+
+bool kernel_copies_slowly_to(uintptr_t target) {
+  static const bool affected = is_amd_with_fsrm();
+  const uintptr_t in_page = target % 4096;
+  return affected && in_page > 0 && in_page < 32;
+}
 
 }  // namespace kvstore

@@ -22,4 +22,8 @@ CopyLoop copy_loop();
 // Returns the loop's name, or null if the variable names none that this CPU can run.
 const char* copy_loop_name();
 
+// Whether the kernel is slow to copy from the start of a page to `target`. It uses `rep movsb`, which
+// crawls on AMD's CPUs with FSRM if the target lies 1 to 31 bytes into its page, as malloc's do.
+bool kernel_copies_slowly_to(uintptr_t target);
+
 }  // namespace kvstore

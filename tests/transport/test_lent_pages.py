@@ -2,6 +2,7 @@
 
 import struct
 from dataclasses import replace
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -98,13 +99,33 @@ def test_a_reader_that_never_confirms_is_refused(node, store):
     until(lambda: store.usage().leased_blocks == 0)
 
 
+def targets(in_page):
+    memory = np.zeros(5 * MIB, np.uint8)
+    return memory[-memory.ctypes.data % 4096 + in_page :][: 4 * MIB].reshape(4, MIB)
+
+
+@pytest.mark.parametrize("in_page", [0, 16, 32])
+def test_targets_to_which_the_kernel_copies_pages_slowly_get_copies(node, store, in_page):
+    def sent_from_files():  # The kernel counts sendfile here, and not sendmsg.
+        return int(Path(f"/proc/{node.pid}/io").read_text().split("wchar:")[1].split()[0])
+
+    cpu = set(Path("/proc/cpuinfo").read_text().split())
+    slow = in_page == 16 and {"AuthenticAMD", "fsrm"} <= cpu
+    assert store.put(list("abcd"), [BLOCK] * 4).ok
+    before, back = sent_from_files(), targets(in_page)
+    assert store.get(list("abcd"), back).ok
+    assert back.tobytes() == BLOCK * 4
+    until(lambda: store.usage().leased_blocks == 0)
+    assert (sent_from_files() - before) // MIB == (0 if slow else 4)
+
+
 def test_the_client_confirms(node):
-    spec, back = replace(SPEC, model="other"), [bytearray(MIB) for _ in range(4)]
+    spec, back = replace(SPEC, model="other"), targets(0)
     with kvstore.connect(node.address, spec, token=TOKEN, transport="tcp", timeout_s=20) as store:
         assert store.put(list("abcd"), [BLOCK] * 4).ok
         for _ in range(20):
             assert store.get(list("abcd"), back).ok
         with store.match_prefix(list("abcd")) as hit:
             assert hit.read(back).ok
-        assert back == [BLOCK] * 4
+        assert back.tobytes() == BLOCK * 4
         until(lambda: store.usage().leased_blocks == 0, 10)
