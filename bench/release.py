@@ -1,7 +1,7 @@
 """This version beside a release, over one path: `python bench/release.py FOLDER`.
 
 FOLDER has the release's package: `pip install --no-deps --target FOLDER SOURCE`. Each version has
-a node and a client of its own. They take turns, 5 rounds of 512 MiB each way, and every payload is
+a node and a client of its own. They take turns, 15 rounds of 512 MiB each way, and all bytes are
 compared. The last line is this version's shared memory beside memcpy, both with one thread.
 """
 
@@ -22,7 +22,7 @@ import kvstore
 from kvstore.replay.bench import process_cpu_s
 from kvstore.replay.processes import running_node
 
-ROUNDS, BYTES = 5, 512 << 20
+ROUNDS, BYTES = 15, 512 << 20
 BATCHES = ((1 << 20, 32), (64 << 10, 64))  # bytes of a block, blocks in a batch
 IN_PAGE = {"PyTorch": 64, "NumPy": 16}  # where in a page their large arrays begin
 
