@@ -8,8 +8,6 @@ namespace {
 
 constexpr Nanos kPause = 10 * kMillisecond;  // between rounds nobody waits for
 constexpr Nanos kHeartbeat = 500 * kMillisecond;
-// By default a master suspects a node after 3 s of silence, and a new one waits as long for nodes.
-constexpr Nanos kListedFor = 2'900 * kMillisecond;
 constexpr Nanos kOrdersPoll = 100 * kMillisecond;  // Orders ride on the answers to reports.
 constexpr Nanos kLeaveTimeout = 200 * kMillisecond;
 constexpr Nanos kRetry = 1'000 * kMillisecond;
@@ -59,12 +57,14 @@ Reporter::Reporter(const Options& options, Orders& orders, size_t index, Address
       orders_(orders),
       index_(index),
       master_(std::move(master)) {
+  options_.listing->expect(node_, index_);
   thread_ = std::thread([this] { run(); });
 }
 
 Reporter::~Reporter() {
   end(leaves_.load());
   thread_.join();
+  options_.listing->drop(index_);
 }
 
 void Reporter::end(bool leaves) {
@@ -118,7 +118,10 @@ std::unique_ptr<Link> Reporter::join(uint32_t* number, std::string* error) {
   auto link = Link::open(wanted, patience(kJoinTimeout), &failed, error);
   if (link == nullptr) return nullptr;
   error->clear();
-  if (!orders_.on_connect(index_, link->welcome().epoch)) return nullptr;
+  if (!orders_.on_connect(index_, link->welcome().epoch)) {
+    options_.listing->drop(index_);
+    return nullptr;
+  }
   *error = "it did not let this node in";
   const Advertised before = std::exchange(
       advertised_, options_.advertise.empty() ? advertise(options_.listen, link->own_ip())
@@ -233,15 +236,16 @@ bool Reporter::report(Link& link, uint32_t number, std::string* error) {
       message.counts = counts_;
       message.news_seen = news_seen_;
       wire::Reported reported;
+      const Nanos asked_at = monotonic_now();
       const Io io = link.ask(message, &reported, patience(kReportTimeout));
       if (io == Io::kTimedOut) *error = "it has not answered for 3 s";
       if (io != Io::kDone) return false;
       answered_ = monotonic_now();
       *error = "it has forgotten this node; has another one the same address?";
       if (!reported.known) return false;
+      const bool knows_versions = reported.knows_versions;
       on_reply(std::move(reported), link.version());
-      std::atomic<Nanos>& listed_until = node_.limits().listed_until;
-      listed_until.store(std::max(listed_until.load(), now + kListedFor));
+      options_.listing->on_reply(node_, index_, asked_at, knows_versions);
     }
   }
   if (link.version() < 2) orders_.on_wire1_reply(index_);

@@ -15,6 +15,7 @@
 
 #include "client/link.h"
 #include "client/route.h"
+#include "member/listing.h"
 #include "member/match_relay.h"
 #include "member/orders.h"
 #include "node/node.h"
@@ -38,6 +39,7 @@ class Reporter {
     std::shared_ptr<MatchRelay> matches = std::make_shared<MatchRelay>();
     std::vector<std::string> paths{};  // of its server
     Fabrics nics{};                    // the same
+    std::shared_ptr<Listing> listing = std::make_shared<Listing>();
   };
   // `index` is below kMastersMax, and no other reporter's. The references outlive it.
   Reporter(const Options& options, Orders& orders, size_t index, Address master);

@@ -38,8 +38,8 @@ struct SessionLimits {
   std::atomic<uint32_t>* num_needs = nullptr;  // of the segment's tail; hits and views count there
   // The pool goes to the next process, so clients that map it keep their slots beyond their sessions.
   std::atomic<bool> handing_over{false};
-  std::atomic<Nanos> listed_until{
-      kNever};  // Later, upserts may pass this node by (values/fence.h).
+  // Later, upserts may pass this node by (member/listing.h).
+  std::atomic<Nanos> listed_until{kNever};
 };
 
 class Session {

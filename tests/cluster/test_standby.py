@@ -3,7 +3,7 @@
 import itertools
 import threading
 import time
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 
 import pytest
 from etcd import EtcdProcess
@@ -16,6 +16,7 @@ import kvstore
 from kvstore import _core
 from kvstore.cli.main import app
 from kvstore.cli.tenants import call
+from kvstore.integrations.mooncake import MooncakeDistributedStore
 
 TIMEOUT_S = 5
 HELD = range(8)
@@ -222,6 +223,24 @@ def test_what_was_cleared_stays_cleared_when_everything_restarts(cluster, tmp_pa
         assert read(store, 1) == 0
     for master in cluster.masters:
         until(lambda at=master.address: "bob" in str(call(at, b"", {"do": "list"})["tenants"]))
+
+
+def test_without_etcd_a_node_serves_upserted_objects_only_while_all_masters_answer(cluster):
+    def client(address):
+        store = cluster.enter_context(closing(MooncakeDistributedStore()))
+        assert store.setup("localhost", master_server_addr=address) == 0
+        return store
+
+    direct, writer = client(cluster.node("a").address), client(cluster.address)
+    until(lambda: writer.upsert("key", b"value") == 0, 30)
+    other = cluster.masters[0]
+    other.kill()
+    time.sleep(3)  # Its last reply counts for so long.
+    until(lambda: direct.get("key") == b"value", 30)
+    cluster.etcd.kill()  # For all the node knows, these two go on with upserts elsewhere.
+    until(lambda: direct.get("key") == b"", 30)
+    other.start()
+    until(lambda: direct.get("key") == b"value", 30)
 
 
 def test_a_leader_that_stops_hands_over_at_once(cluster):

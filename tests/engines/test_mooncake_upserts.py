@@ -237,7 +237,7 @@ def test_a_node_that_reaches_no_master_serves_no_upserted_objects(cluster, tmp_p
         put(blocks := cluster.store(holder.address), 1)
         with client(address) as reader:
             until(lambda: reader.upsert("key", b"old", at(holder)) == 0, 30)
-            assert values_at([holder], "key") == [b"old"]
+            until(lambda: values_at([holder], "key") == [b"old"], 30)
             link.refuse()
             cluster.master.kill()
             cluster.master.start()

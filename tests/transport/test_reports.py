@@ -320,7 +320,7 @@ except socket.gaierror:
     pass
 import kvstore
 from builders import ANY
-from nodes import connect_patiently, NodeProcess
+from nodes import NodeProcess
 listen = ["127.0.0.1:0"] + (["[::1]:0"] if sys.argv[1:] else [])
 with NodeProcess(folder, listen=listen) as node:
     for number, address in enumerate(node.addresses):

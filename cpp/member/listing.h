@@ -1,0 +1,51 @@
+// Until when a node can be sure that no upsert has gone on without it (values/fence.h).
+//
+// One master's reply is enough if that master knows the namespaces' versions. A master without etcd
+// may be cut off together with this node, so then every master has to reply.
+// Threads: any.
+#pragma once
+
+#include <algorithm>
+#include <map>
+#include <mutex>
+
+#include "node/node.h"
+
+namespace kvstore {
+
+class Listing {
+ public:
+  // `master` is a reporter's index.
+  void expect(Node& node, size_t master) {
+    const std::lock_guard lock(mutex_);
+    by_master_.try_emplace(master, 0);
+    publish(node);
+  }
+  void drop(size_t master) {
+    const std::lock_guard lock(mutex_);
+    by_master_.erase(master);
+  }
+  void on_reply(Node& node, size_t master, Nanos asked_at, bool knows_versions) {
+    const std::lock_guard lock(mutex_);
+    by_master_[master] = asked_at + kListedFor;
+    if (knows_versions) by_versions_ = std::max(by_versions_, asked_at + kListedFor);
+    publish(node);
+  }
+
+ private:
+  // By default a master suspects a node after 3 s of silence, and a new one waits as long for nodes.
+  static constexpr Nanos kListedFor = 2'900 * kMillisecond;
+
+  // REQUIRES: mutex_, and at least one master.
+  void publish(Node& node) const {
+    Nanos by_all = kNever;
+    for (const auto& [master, until] : by_master_) by_all = std::min(by_all, until);
+    node.limits().listed_until.store(std::max(by_versions_, by_all));
+  }
+
+  std::mutex mutex_;
+  std::map<size_t, Nanos> by_master_;
+  Nanos by_versions_ = 0;
+};
+
+}  // namespace kvstore
