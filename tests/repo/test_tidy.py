@@ -71,7 +71,8 @@ VENDOR_HEADERS = {
     r"dlfcn\.h": r"(cuda_driver|ucx_library)\.cc",
     r"sys/eventfd\.h": r"sockets\.cc",
     r"sys/random\.h": r"system\.h",
-    r"(immintrin|cpuid|arm_acle|arm_neon|sys/auxv)\.h": r"(crc32c|sha256|piece_matrix)\.cc",
+    r"(immintrin|arm_acle|arm_neon|sys/auxv)\.h": r"(crc32c|sha256|piece_matrix)\.cc",
+    r"cpuid\.h": r"(copy_loop|sha256)\.cc",
 }
 
 # Which modules of ours import what is neither Python's nor ours.
