@@ -20,6 +20,8 @@ constexpr Nanos kMasterTry = 1'000 * kMillisecond;  // while others are left to 
 constexpr Nanos kSilence = 100 * kMillisecond;      // A node may only have been busy.
 constexpr Nanos kCallsEnd = 100 * kMillisecond;  // Copies from a dead node's pool end within this.
 
+thread_local const NodeSession* kept_here = nullptr;  // This thread runs its keeper's round.
+
 bool over(const Patience& wait, std::unique_lock<std::mutex>& lock, Io* failed) {
   lock.unlock();
   const Io io = patience_over(wait);
@@ -47,7 +49,12 @@ std::shared_ptr<NodeSession> NodeSession::connect(const ClientOptions& options,
     *failed = Io::kLost;
     if (!session->install(std::move(opened), error)) return nullptr;
   }
-  session->keeper_->add(session.get(), [self = session.get()] { return self->upkeep(); });
+  session->keeper_->add(session.get(), [self = session.get()] {
+    kept_here = self;
+    const Keeper::State state = self->upkeep();
+    kept_here = nullptr;
+    return state;
+  });
   if (session->rails() != nullptr) session->wake_keeper();  // It probes the other paths.
   return session;
 }
@@ -523,6 +530,15 @@ NodeSession::Connection NodeSession::take(const Patience& wait, Io* failed, bool
       return watched(std::move(connection));
     }
     if (over(wait, lock, failed)) return {};
+    if (silent_since_ != 0 && kept_here == this) {  // Nobody else would probe.
+      lock.unlock();
+      if (!probe()) {
+        *failed = Io::kTimedOut;
+        return {};
+      }
+      lock.lock();
+      continue;
+    }
     if (silent_since_ != 0 || num_out_ >= kConnectionsMax) {
       given_.wait_until(lock, slice_end(wait));
       continue;

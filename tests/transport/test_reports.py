@@ -285,12 +285,29 @@ def test_a_short_deadline_does_not_make_a_node_look_hung(tmp_path: Path) -> None
 
                 with ThreadPoolExecutor(1) as pool:
                     hurrying = pool.submit(hurry)
-                    for number in range(100):
-                        assert store.put([f"{number}"], [b"x"]).ok
-                        assert store.get([f"{number}"], [bytearray(1)]).ok
-                    stop.set()
+                    try:
+                        for number in range(100):
+                            assert store.put([f"{number}"], [b"x"]).ok
+                            assert store.get([f"{number}"], [bytearray(1)]).ok
+                    finally:
+                        stop.set()
                     assert hurrying.result(10) > 0
                 store.clear()
+
+
+def test_a_timeout_amid_the_keepers_round_does_not_stall_other_calls(tmp_path: Path) -> None:
+    """Calls that time out leave the keeper releases and aborts to send, and make it probe."""
+    with NodeProcess(tmp_path) as node, connected(node, ANY, transport="shm") as store:
+        assert store.put(["held"], [b"x"]).ok
+
+        def hurry(thread: int) -> None:
+            for number in range(300):
+                store.put([f"{thread}.{number}"], [b"x"], timeout=0.00005)
+                store.get(["held"], [bytearray(1)], timeout=0.00005)
+                assert store.get(["held"], [bytearray(1)]).ok
+
+        with ThreadPoolExecutor(4) as pool:
+            list(pool.map(hurry, range(4)))
 
 
 # ---- connections ---------------------------------------------------------------------------------
