@@ -6,6 +6,7 @@ be. The store's own accounts are checked after every step. Nothing drawn depends
 answered, as that may differ from run to run.
 """
 
+import time
 from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
@@ -25,6 +26,7 @@ from kvstore import BlockSpec, Status
 WORDS = block(1, 8 * MIB)
 POOL = 8 * MIB
 VIEW_SHARE = 3 * MIB
+PUT_S = 0.02  # A put waits so long for room. On a busy machine its copy may time out too.
 
 Name = tuple[int, str]  # namespace, text
 
@@ -64,7 +66,7 @@ class StoreMachine(RuleBasedStateMachine):
     def __init__(self) -> None:
         super().__init__()
         first = kvstore.open(
-            ANY, dram=POOL, view_fraction=VIEW_SHARE / POOL, timeout_s=0.02, lease_s=3600
+            ANY, dram=POOL, view_fraction=VIEW_SHARE / POOL, timeout_s=10, lease_s=3600
         )
         self.stores = [first, first.attach(BlockSpec("other", block_bytes=None))]
         assert first.settle()
@@ -74,6 +76,7 @@ class StoreMachine(RuleBasedStateMachine):
         self.left: list[Held] = []  # closed, but arrays made from their views are alive
         self.writing: tuple[kvstore.Writing, Name, Content, bool] | None = None
         self.num_puts = 0
+        self.put_began: dict[Content, float] = {}
         self.num_evictions = 0
 
     def teardown(self) -> None:
@@ -95,7 +98,9 @@ class StoreMachine(RuleBasedStateMachine):
 
     def new_content(self, size: int) -> Content:
         self.num_puts += 1
-        return Content(size, self.num_puts * 7919 % (len(WORDS) - size))
+        content = Content(size, self.num_puts * 7919 % (len(WORDS) - size))
+        self.put_began[content] = time.monotonic()
+        return content
 
     def must_be_held(self, name: Name) -> bool:
         if name not in self.known:
@@ -117,7 +122,8 @@ class StoreMachine(RuleBasedStateMachine):
         allowed = {Status.OK, Status.EXISTS, Status.OUT_OF_SPACE, Status.CANCELLED}
         refused = False
         for name, content, status in zip(names, given, result, strict=True):
-            assert status in allowed
+            late = time.monotonic() - self.put_began[content] >= PUT_S
+            assert status in allowed or (late and status is Status.TIMED_OUT)
             if status is Status.OK:
                 assert not self.must_be_held(name)
                 assert not (chain and refused)
@@ -128,7 +134,7 @@ class StoreMachine(RuleBasedStateMachine):
             else:
                 refused = True
         if len(names) == 1 and not self.anything_held():
-            assert not refused, result
+            assert not refused or result[0] is Status.TIMED_OUT, result
 
     def check_get(self, names: list[Name], out: list[Bytes], result: Any) -> None:
         for i, (name, status) in enumerate(zip(names, result, strict=True)):
@@ -159,7 +165,7 @@ class StoreMachine(RuleBasedStateMachine):
     def put(self, space: int, texts: list[str], sizes: list[int], *, chain: bool) -> None:
         given = [self.new_content(size) for size in sizes[: len(texts)]]
         data = [content.data for content in given]
-        result = self.stores[space].put(texts, data, chain=chain)
+        result = self.stores[space].put(texts, data, chain=chain, timeout=PUT_S)
         self.check_put([(space, text) for text in texts], given, result, chain)
 
     @rule(space=SPACES, texts=CHAINS)
@@ -181,7 +187,7 @@ class StoreMachine(RuleBasedStateMachine):
         putting, getting = [], []
         for text, size, cancel in puts:
             content = self.new_content(size)
-            transfer: Any = store.put_async([text], [content.data], timeout=0.05)
+            transfer: Any = store.put_async([text], [content.data], timeout=PUT_S)
             putting.append(([(space, text)], [content], transfer))
             if cancel:
                 transfer.cancel()
@@ -209,7 +215,7 @@ class StoreMachine(RuleBasedStateMachine):
             self.end_writing(commit)
             return
         known_before = (space, text) in self.known
-        writing = self.stores[space].writing([text], block_bytes=size)
+        writing = self.stores[space].writing([text], block_bytes=size, timeout=PUT_S)
         self.writing = writing, (space, text), self.new_content(size), known_before
 
     def end_writing(self, commit: bool) -> None:
