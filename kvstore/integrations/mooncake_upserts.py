@@ -7,7 +7,7 @@ tombstones stop the copies that are under way. A node that is no longer listed m
 comes back. Of two writers whose puts went to different nodes, the later one sees both values and
 begins again, so readers end up with one.
 
-The removal costs half as much as a put of 64 blocks of 64 KiB. So the first round leaves it out if
+The removal costs a round trip to every node, also for new keys. So the first round leaves it out if
 the keys are new and the nodes are settled, and then every node must answer the comparison.
 Threads: any.
 """
