@@ -7,13 +7,9 @@
 #include <unordered_set>
 
 #include "values/notices.h"
+#include "values/timing.h"
 
 namespace kvstore {
-namespace {
-
-constexpr Nanos kMasterPause = 50 * kMillisecond;  // before the next master is asked
-
-}  // namespace
 
 CallLimits ClusterClient::share(CallLimits limits, bool others) {
   const Nanos now = monotonic_now();
@@ -167,7 +163,7 @@ size_t ClusterClient::replicate(Keys keys, const std::string& node, const CallLi
     }
     if (coming == 0 || answer.ordered == 0 || !limits.waits || early_end(limits) != Status::kOk)
       return there;
-    std::this_thread::sleep_for(kRetryPause);
+    std::this_thread::sleep_for(std::chrono::nanoseconds(timing.cluster_retry));
   }
 }
 
@@ -184,9 +180,9 @@ uint32_t ClusterClient::clear(uint32_t) {
     for (Io io; (io = master.ask(wire::Clear{newest + 1}, &next, wait, true)) != Io::kDone;) {
       const std::string why =
           io == Io::kRefused ? master.last_error() : "the master does not answer";
-      if (monotonic_now() + kMasterPause >= wait.deadline || !master.fail_over())
+      if (monotonic_now() + timing.next_master >= wait.deadline || !master.fail_over())
         throw_unavailable("nothing was cleared: " + why);
-      std::this_thread::sleep_for(std::chrono::nanoseconds(kMasterPause));
+      std::this_thread::sleep_for(std::chrono::nanoseconds(timing.next_master));
     }
     at_all("its blocks were not cleared; it clears them when it is back", [&](NodeClient& client) {
       const uint32_t here = client.clear(next.namespace_version);
@@ -281,7 +277,7 @@ void ClusterClient::at_these(const Members& all, const char* consequence,
       std::shared_ptr<NodeClient> client;
       while (!(client = map_.client_of(*all[i])) && !ClusterMap::is_dead(*all[i]) &&
              monotonic_now() < until)
-        std::this_thread::sleep_for(kRetryPause);
+        std::this_thread::sleep_for(std::chrono::nanoseconds(timing.cluster_retry));
       if (client != nullptr) call(*client);
       if (client != nullptr) answers[i] = Answer::kYes;
     } catch (const NotJournaled&) {

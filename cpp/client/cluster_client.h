@@ -90,7 +90,6 @@ class ClusterClient : public Transport {
   ClusterMap& map() { return map_; }
 
  private:
-  static constexpr std::chrono::milliseconds kRetryPause{10};
   static constexpr const char* kNoNode =
       "no node of the cluster answers; kvstore stat shows them, kvstore node --master adds one";
   [[noreturn]] static void throw_unavailable(const std::string& message) {

@@ -8,19 +8,14 @@
 
 #include "client/route.h"
 #include "values/notices.h"
+#include "values/timing.h"
 
 namespace kvstore {
 namespace {
 
 constexpr Nanos kLocateTimeout = 50 * kMillisecond;
-constexpr Nanos kMasterStay = 500 * kMillisecond;
 constexpr size_t kNodesAskedMax = 32;  // when the master does not answer
 constexpr size_t kFanOutMax = 16;
-constexpr Nanos kLocationLife = 1'000 * kMillisecond;
-// The nodes' loads ride on a look-up if they are older than this: longer in a larger cluster.
-constexpr Nanos kLoadLifeMin = 50 * kMillisecond, kLoadLifeMax = 1'000 * kMillisecond;
-constexpr Nanos kNoRoomPause = 5 * kMillisecond;
-constexpr Nanos kDoubtMax = 60'000 * kMillisecond;  // of a new master that lacks a known node
 // A run is read from so many replicas at most, and so many blocks from each at least.
 constexpr size_t kReadersMax = 4, kReaderBlocksMin = 32;
 
@@ -92,12 +87,12 @@ bool ClusterMap::any_has_room(uint64_t bytes) const {
 void ClusterMap::refresh_loads(uint64_t bytes) {
   const Nanos now = monotonic_now();
   const bool lacks_room = bytes > 0 && now >= no_room_until_.load() && !any_has_room(bytes);
-  if (master_->wire_version() < 2 || (!lacks_room && now - loads_at_.load() <= kLoadLifeMax) ||
-      !master_->answers())
+  if (master_->wire_version() < 2 ||
+      (!lacks_room && now - loads_at_.load() <= timing.load_life_max) || !master_->answers())
     return;
   loads_at_.store(0);
   refresh();
-  if (lacks_room && !any_has_room(bytes)) no_room_until_.store(now + kNoRoomPause);
+  if (lacks_room && !any_has_room(bytes)) no_room_until_.store(now + timing.no_room_pause);
 }
 
 ClusterMap::Members ClusterMap::members() const {
@@ -152,7 +147,8 @@ void ClusterMap::update_members(const wire::Located& located, uint64_t asked_ver
       fresh.push_back(member);
       unheard_.push_back(member);
     }
-    if (std::exchange(master_epoch_, master) != master) doubt_ends_ = monotonic_now() + kDoubtMax;
+    if (std::exchange(master_epoch_, master) != master)
+      doubt_ends_ = monotonic_now() + timing.master_doubt;
     members_.swap(fresh);
     map_version_.store(located.map_version);
   }
@@ -308,8 +304,8 @@ std::vector<ClusterMap::Run> ClusterMap::locate(std::span<const BlockKey> keys, 
 
 std::optional<wire::Located> ClusterMap::ask_master(std::span<const BlockKey> keys, bool run,
                                                     Counted counted) {
-  const Nanos load_life =
-      std::clamp(static_cast<Nanos>(size()) * kMillisecond, kLoadLifeMin, kLoadLifeMax / 2);
+  const Nanos load_life = std::clamp(static_cast<Nanos>(size()) * kMillisecond,
+                                     timing.load_life_min, timing.load_life_max / 2);
   wire::Locate message{{keys.begin(), keys.end()},
                        run,
                        counted.has_value(),
@@ -330,7 +326,7 @@ std::optional<wire::Located> ClusterMap::ask_master(std::span<const BlockKey> ke
     return std::nullopt;
   update_members(located, message.map_version);
   if (located.behind && monotonic_now() > stays_until_.load()) {
-    stays_until_.store(monotonic_now() + kMasterStay);
+    stays_until_.store(monotonic_now() + timing.master_stay);
     master_->fail_over();
   }
   return located;
@@ -421,7 +417,7 @@ ClusterMap::Members ClusterMap::targets(const BlockKey& key, uint64_t bytes) con
 
 // While the master is away, what is remembered is the best that there is.
 void ClusterMap::expire() {
-  const auto generation = static_cast<uint64_t>(monotonic_now() / kLocationLife);
+  const auto generation = static_cast<uint64_t>(monotonic_now() / timing.location_life);
   if (generation != generation_.load(std::memory_order_relaxed) && master_->answers())
     generation_.store(generation, std::memory_order_relaxed);
 }

@@ -6,6 +6,7 @@
 #include <thread>
 
 #include "client/cluster_client.h"
+#include "values/timing.h"
 
 namespace kvstore {
 namespace {
@@ -120,7 +121,7 @@ ClusterClient::Members ClusterClient::targets(const PutRequest& request, size_t 
   while (map_.size() == 0) {  // A master that has just started may not know its nodes yet.
     map_.refresh();
     if (map_.settled() || early_end(limits) != Status::kOk) break;
-    std::this_thread::sleep_for(kRetryPause);
+    std::this_thread::sleep_for(std::chrono::nanoseconds(timing.cluster_retry));
   }
   const auto lengths = request.lengths.subspan(item);
   map_.refresh_loads(lengths.front());

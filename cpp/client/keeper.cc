@@ -1,10 +1,9 @@
 #include "client/keeper.h"
 
 #include <algorithm>
+#include "values/timing.h"
 
 namespace kvstore {
-
-constexpr Nanos kPendingPause = 100 * kMillisecond, kIdlePause = 1'000 * kMillisecond;
 
 Keeper::~Keeper() {
   std::unique_lock lock(mutex_);
@@ -18,7 +17,7 @@ void Keeper::add(const void* session, std::function<State()> round) {
   const std::lock_guard lock(mutex_);
   if (threads_.size() < std::min(entries_.size() + 1, kThreadsMax))
     threads_.emplace_back([this] { work(); });
-  entries_.push_back({session, std::move(round), monotonic_now() + kPendingPause});
+  entries_.push_back({session, std::move(round), monotonic_now() + timing.keeper_busy});
   changed_.notify_all();
 }
 
@@ -59,7 +58,7 @@ void Keeper::work() {
     num_silent_running_ -= next->silent ? 1 : 0;
     next->running = false;
     next->silent = state == State::kSilent;
-    const Nanos pause = state == State::kIdle ? kIdlePause : kPendingPause;
+    const Nanos pause = state == State::kIdle ? timing.keeper_idle : timing.keeper_busy;
     next->due = std::min(next->due, monotonic_now() + pause);
     changed_.notify_all();
   }

@@ -9,13 +9,10 @@
 #include "transfer/gpu_staging.h"
 #include "values/crc32c.h"
 #include "values/placement.h"
+#include "values/timing.h"
 
 namespace kvstore {
 namespace {
-
-constexpr Nanos kWaitSlice = 50 * kMillisecond;  // A wait at the node can be cancelled this often.
-constexpr Nanos kScanTimeout = 10'000 * kMillisecond;
-constexpr Nanos kCopyTimeout = 30'000 * kMillisecond;
 
 wire::Reserve reserve_message(const PutRequest& request, const NodeSession& session) {
   wire::Reserve message;
@@ -92,11 +89,11 @@ Nanos NodeClient::match_timeout() const {
 
 // Bounds a request that walks through the node's whole table.
 Nanos NodeClient::scan_timeout() const {
-  return std::max(kScanTimeout, session_->options().timeout);
+  return std::max(timing.scan, session_->options().timeout);
 }
 
 Patience NodeClient::copy_wait(const CallLimits& limits) const {
-  const Nanos most = monotonic_now() + std::max(kCopyTimeout, session_->options().timeout);
+  const Nanos most = monotonic_now() + std::max(timing.copy, session_->options().timeout);
   return {std::min(limits.for_chunk().deadline, most), limits.cancelled};
 }
 
@@ -246,13 +243,14 @@ void NodeClient::reserve_more(GrantBatch& batch, bool chain, const CallLimits& l
   auto& grants = static_cast<RemoteGrants&>(batch);
   const Nanos began = monotonic_now();
   while (limits.waits && grants.lacks_room() && early_end(limits) == Status::kOk) {
-    wire::ReserveMore message{grants.id, chain, kWaitSlice, disk_is_late(began, limits.deadline)};
+    wire::ReserveMore message{grants.id, chain, timing.room_slice,
+                              disk_is_late(began, limits.deadline)};
     if (limits.deadline != kNever)
-      message.wait_ns = std::min(kWaitSlice, limits.deadline - monotonic_now());
+      message.wait_ns = std::min(timing.room_slice, limits.deadline - monotonic_now());
     wire::Granted granted;
     // The node answers after the slice at the latest; the round trip takes a little longer.
-    Nanos until = monotonic_now() + kWaitSlice + session_->options().timeout;
-    if (limits.deadline != kNever) until = std::min(until, limits.deadline + 2 * kWaitSlice);
+    Nanos until = monotonic_now() + timing.room_slice + session_->options().timeout;
+    if (limits.deadline != kNever) until = std::min(until, limits.deadline + 2 * timing.room_slice);
     const Io io = session_->ask(message, &granted, {until, limits.cancelled}, true);
     const bool more = granted.more;
     if (!take_granted(grants, io, std::move(granted)) || !more) return;
@@ -286,7 +284,7 @@ PutOutcome NodeClient::commit_by(Nanos deadline, RemoteGrants& grants, size_t en
   if (grants.given_up) return finish_put(grants, 0, Io::kDone, {});
   Patience wait = end == 0 ? session_->cleanup_wait() : session_->default_wait();
   if (deadline < wait.deadline)
-    wait.deadline = std::max(deadline, monotonic_now()) + CallLimits::kLate;
+    wait.deadline = std::max(deadline, monotonic_now()) + timing.late_commit;
   wire::PutDone done;
   const Io io = session_->ask(commit_message(grants, end, otherwise), &done, wait, false);
   return finish_put(grants, end, io, std::move(done));
@@ -595,9 +593,10 @@ std::string NodeClient::audit() {
 bool NodeClient::settle(Nanos deadline) {
   while (true) {
     const Nanos left = deadline - monotonic_now();
-    if (request<wire::Settled>(wire::Settle{std::clamp<Nanos>(left, 0, kWaitSlice)}, true).settled)
+    if (request<wire::Settled>(wire::Settle{std::clamp<Nanos>(left, 0, timing.room_slice)}, true)
+            .settled)
       return true;
-    if (left <= kWaitSlice) return false;
+    if (left <= timing.room_slice) return false;
   }
 }
 

@@ -6,19 +6,15 @@
 
 #include "client/route.h"
 #include "values/notices.h"
+#include "values/timing.h"
 #include "wire/wire_tenants.h"
 
 namespace kvstore {
 namespace {
 
 constexpr unsigned kConnectionsMax = 32;
-constexpr Nanos kFirstBackoff = 10 * kMillisecond;  // It doubles with each failure.
-constexpr unsigned kBackoffDoublings = 7;           // up to 1.28 s
-constexpr Nanos kGoodbyeTimeout = 100 * kMillisecond;
-constexpr size_t kLastReleasesMax = 64;             // So many fit into a socket that nobody reads.
-constexpr Nanos kMasterTry = 1'000 * kMillisecond;  // while others are left to try
-constexpr Nanos kSilence = 100 * kMillisecond;      // A node may only have been busy.
-constexpr Nanos kCallsEnd = 100 * kMillisecond;  // Copies from a dead node's pool end within this.
+constexpr unsigned kBackoffDoublings = 7;  // up to 1.28 s
+constexpr size_t kLastReleasesMax = 64;    // So many fit into a socket that nobody reads.
 
 thread_local const NodeSession* kept_here = nullptr;  // This thread runs its keeper's round.
 
@@ -87,7 +83,7 @@ void NodeSession::end() {
     silent_since_ = 0;  // The keeper, which would have probed the node, is gone.
     if (control_ != nullptr) {
       lock.unlock();
-      pay_debts({monotonic_now() + std::min(options_.timeout, kGoodbyeTimeout)});
+      pay_debts({monotonic_now() + std::min(options_.timeout, timing.goodbye)});
       lock.lock();
     }
     if (control_ != nullptr) send_releases(*control_);
@@ -155,7 +151,8 @@ NodeSession::Handshake NodeSession::handshake(const Patience& wait, Io* failed,
     Patience share = wait;
     const Nanos now = monotonic_now();
     const auto shares = static_cast<Nanos>(masters ? left : 2);
-    if (left > 1) share.deadline = now + std::min(kMasterTry, (wait.deadline - now) / shares);
+    if (left > 1)
+      share.deadline = now + std::min(timing.next_address, (wait.deadline - now) / shares);
     Handshake opened = handshake_at(all[turn % all.size()], share, failed, error);
     if (opened.control != nullptr) return opened;
     refused = refused || *failed == Io::kRefused;
@@ -312,8 +309,9 @@ bool NodeSession::ensure_session(const Patience& wait, Io* failed) {
   const bool connected = opened.control != nullptr && install(std::move(opened), &error);
   lock.lock();
   connecting_ = false;
-  next_try_ =
-      connected ? 0 : monotonic_now() + (kFirstBackoff << std::min(failures_, kBackoffDoublings));
+  next_try_ = connected ? 0
+                        : monotonic_now() +
+                              (timing.first_backoff << std::min(failures_, kBackoffDoublings));
   failures_ = connected ? 0 : failures_ + 1;
   refused_ = !connected && *failed == Io::kRefused;
   if (!connected) last_error_ = std::move(error);
@@ -387,7 +385,7 @@ void NodeSession::suspect(Nanos since) {
   if (silent_since_ != 0) return;
   silent_since_ = since;
   probed_ = false;
-  circuit_opens_at_ = std::max(since + options_.timeout, monotonic_now() + kSilence);
+  circuit_opens_at_ = std::max(since + options_.timeout, monotonic_now() + timing.silence);
   last_error_ = options_.address.text() + ": no answer in time; nothing is asked until it answers";
   wake_keeper();
 }
@@ -564,7 +562,7 @@ std::unique_ptr<Link> NodeSession::give(Connection connection, bool reusable) {
   const Nanos since = reusable ? 0 : connection.link->silent_since();
   const bool stalled = connection.link->has_stalled();
   if (connection.rails != nullptr && connection.rails->up(connection.link->rail()) &&
-      (stalled || (since != 0 && monotonic_now() - since >= 2 * kSilence))) {
+      (stalled || (since != 0 && monotonic_now() - since >= 2 * timing.silence))) {
     connection.rails->fail(connection.link->rail(), stalled ? "it has stalled" : "no answer");
     wake_keeper();
   }
@@ -599,7 +597,7 @@ void NodeSession::send_release(uint64_t lease, uint64_t incarnation) {
   }
   if (!silent()) {
     // A view may end in any Python thread at any time, so this must not wait long.
-    Exchange exchange(*this, {monotonic_now() + std::min(options_.timeout, kGoodbyeTimeout)});
+    Exchange exchange(*this, {monotonic_now() + std::min(options_.timeout, timing.goodbye)});
     if (exchange.incarnation() == incarnation && exchange.send(wire::Release{lease, true})) return;
   }
   owe_release(lease, incarnation);
@@ -674,7 +672,7 @@ void NodeSession::unmap_retired() {
   std::unique_lock lock(mutex_);
   if (mapping_ != nullptr && mapping_->node_ended()) retire_mapping();
   const auto used = [](const auto& mapping) { return mapping.use_count() > 1; };
-  while (std::ranges::any_of(retired_, used) && monotonic_now() < retired_at_ + kCallsEnd)
+  while (std::ranges::any_of(retired_, used) && monotonic_now() < retired_at_ + timing.unmap_wait)
     given_.wait_for(lock, std::chrono::milliseconds(1));
   const auto first = std::partition(retired_.begin(), retired_.end(), used);
   unused.assign(std::move_iterator(first), std::move_iterator(retired_.end()));

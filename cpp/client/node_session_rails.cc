@@ -3,19 +3,12 @@
 
 #include "client/node_session.h"
 #include "gpu/device.h"
+#include "values/timing.h"
 
 namespace kvstore {
-namespace {
-
-// A path has stalled if nothing was acknowledged for an eighth of the call's time, within these
-// bounds. The kernel may delay an acknowledgement by 40 ms.
-constexpr Nanos kStallMin = 50 * kMillisecond, kStallMax = 200 * kMillisecond;
-constexpr Nanos kControlStall = 900 * kMillisecond;  // between two rounds of the keeper
-
-}  // namespace
 
 Nanos NodeSession::stall_within(const Patience& wait) {
-  return std::clamp((wait.deadline - monotonic_now()) / 8, kStallMin, kStallMax);
+  return std::clamp((wait.deadline - monotonic_now()) / 8, timing.stall_min, timing.stall_max);
 }
 
 std::shared_ptr<Rails> NodeSession::rails() const {
@@ -73,7 +66,7 @@ void NodeSession::probe_rails() {
   const std::shared_ptr<Rails> rails = rails_;
   if (rails == nullptr || control_ == nullptr || !control_->idle_and_alive()) return;
   const size_t of_control = control_->rail();
-  const bool stalled = control_->idle_and_stalled(kControlStall);
+  const bool stalled = control_->idle_and_stalled(timing.control_stall);
   const Link::Wanted wanted = data_connection(address_, session_, epoch_);
   const uint64_t incarnation = incarnation_.load();
   lock.unlock();
@@ -81,7 +74,7 @@ void NodeSession::probe_rails() {
   for (const size_t rail : rails->due()) {
     Io failed = Io::kDone;
     std::string error;
-    const Patience wait = default_wait(8 * kStallMax);
+    const Patience wait = default_wait(8 * timing.stall_max);
     wire::Why why{};
     auto link = open_on(*rails, rail, wanted, wait, &failed, &error, &why);
     if (failed == Io::kCancelled) return;

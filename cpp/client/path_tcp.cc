@@ -13,6 +13,7 @@
 #include "transfer/copy_blocks.h"
 #include "values/copy_loop.h"
 #include "values/crc32c.h"
+#include "values/timing.h"
 
 namespace kvstore {
 namespace {
@@ -399,7 +400,7 @@ class TcpPath final : public DataPath {
                             wire::PutDone* done) {
     wire::Written written;
     exchange.send(commit_message(grants, grants.items.size(), Status::kCancelled));
-    exchange.wait.deadline += CallLimits::kLate;
+    exchange.wait.deadline += timing.late_commit;
     exchange.receive(&written);
     exchange.moved(Flow::kOut, bytes);
     exchange.receive(done);
@@ -409,7 +410,7 @@ class TcpPath final : public DataPath {
                      const CallLimits& limits) {
     const Io io = exchange.finish();
     if (io == Io::kTimedOut && committing) {  // An abort that overtakes the commit settles it.
-      const Patience brief{monotonic_now() + CallLimits::kLate, limits.cancelled};
+      const Patience brief{monotonic_now() + timing.late_commit, limits.cancelled};
       wire::Commit abort;
       abort.attempt = grants.id;
       committing = session_.ask(abort, &done, brief, false) != Io::kDone || !done.known;

@@ -5,14 +5,12 @@
 
 #include "client/link.h"
 #include "values/notices.h"
+#include "values/timing.h"
 
 namespace kvstore {
 namespace {
 
-constexpr Nanos kFirstRest = 250 * kMillisecond;  // It doubles with each failure.
-constexpr unsigned kRestDoublings = 5;            // up to 8 s
-constexpr Nanos kLongWork = 30'000 * kMillisecond;
-constexpr Nanos kRateLife = 10'000 * kMillisecond;  // Then a slow rail gets a slice again.
+constexpr unsigned kRestDoublings = 5;  // up to 8 s
 constexpr uint64_t kMeasuredBytesMin = 128 << 10;
 constexpr double kTrialBytes = 512 << 10;         // the slice of a rail without a rate
 constexpr double kLastSliceBytes = 1 << 20;       // A smaller share is not halved.
@@ -82,7 +80,7 @@ std::vector<size_t> Rails::nearest() const {
 }
 
 double Rails::fresh_rate(const Rail& rail, Flow flow) {
-  const bool fresh = monotonic_now() - rail.measured_at[index_of(flow)] < kRateLife;
+  const bool fresh = monotonic_now() - rail.measured_at[index_of(flow)] < timing.path_rate_life;
   return fresh ? rail.rate[index_of(flow)] : 0;
 }
 
@@ -168,13 +166,12 @@ bool Rails::fail(size_t rail, const std::string& why, bool hopeless) {
   if (!rdma_ && !other_is_up(rail)) return false;
   Rail& one = rails_[rail];
   const Nanos now = monotonic_now();
-  if (one.up && now - one.up_since > kLongWork) one.rests = 0;
+  if (one.up && now - one.up_since > timing.path_healed) one.rests = 0;
   one.failures += one.up ? 1 : 0;
   one.up = false;
-  one.probe_at =
-      one.rests == 0
-          ? now
-          : now + (kFirstRest << std::min(one.rests - 1, (hopeless ? 2 : 1) * kRestDoublings));
+  one.probe_at = one.rests == 0 ? now
+                                : now + (timing.path_rest << std::min(
+                                             one.rests - 1, (hopeless ? 2 : 1) * kRestDoublings));
   if (++one.rests < (rdma_ && !one.nic.empty() ? 1U : 2U) || std::exchange(one.warned, true))
     return true;
   one.unreported = true;

@@ -2,6 +2,7 @@
 
 #include <algorithm>
 #include <bit>
+#include "values/timing.h"
 
 namespace kvstore {
 namespace {
@@ -10,7 +11,6 @@ constexpr Nanos kSlowFactor = 8;
 constexpr unsigned kStrikes = 4;
 constexpr double kNewShare = 1.0 / 8;      // of a moving average
 constexpr uint64_t kCallBytes = 16 << 10;  // A call costs about as much as so many bytes.
-constexpr Nanos kPauseMin = 1'000 * kMillisecond, kPauseMax = 16'000 * kMillisecond;
 
 }  // namespace
 
@@ -28,7 +28,7 @@ void Speed::begin(uint64_t bytes, Nanos now) {
   if (!slow() || avoided(now)) return;
   const std::lock_guard lock(mutex_);
   if (!slow() || size_of(bytes) < slow_size_) return;
-  pause_ = std::min(2 * pause_, kPauseMax);
+  pause_ = std::min(2 * pause_, timing.avoid_max);
   avoided_until_.store(now + pause_);
 }
 
@@ -50,7 +50,7 @@ bool Speed::end(uint64_t bytes, Nanos took, Nanos elsewhere, Nanos now) {
   if (elsewhere == 0 || ++strikes_[size] < kStrikes) return false;
   const bool before = slow_.exchange(true);
   slow_size_ = before ? std::min(slow_size_, size) : size;
-  if (!before) pause_ = kPauseMin;
+  if (!before) pause_ = timing.avoid_min;
   if (!avoided(now)) avoided_until_.store(now + pause_);
   return !before;
 }

@@ -9,6 +9,7 @@
 #include <atomic>
 #include <mutex>
 
+#include "values/timing.h"
 #include "values/types.h"
 
 namespace kvstore {
@@ -21,13 +22,12 @@ class Speed {
   Nanos usual(uint64_t bytes) const;
 
   void begin(uint64_t bytes, Nanos now);  // While one call tries a slow node, the others avoid it.
-  static bool may_be_slow(Nanos took) { return took >= kSlowMin; }
+  static bool may_be_slow(Nanos took) { return took >= timing.slow_call; }
   // `elsewhere` is what the other nodes usually take, or 0. It matters only if the call may be slow.
   // Returns whether slow() has changed.
   bool end(uint64_t bytes, Nanos took, Nanos elsewhere, Nanos now);
 
  private:
-  static constexpr Nanos kSlowMin = 10 * kMillisecond;  // A busy host alone delays a call so much.
   static constexpr size_t kSizes = 8;
   static size_t size_of(uint64_t bytes);
 

@@ -21,7 +21,7 @@ CallLimits Transfers::in_background(CallLimits limits, Kind kind, bool idle) {
   const Nanos now = monotonic_now(), timeout = limits.deadline - now;
   limits.traffic = &traffic_;
   if (kind == Kind::kSave && limits.waits)
-    limits.yield_until = now + std::min(timeout / 4, kYieldMax);
+    limits.yield_until = now + std::min(timeout / 4, timing.save_yield);
   if (idle && limits.waits) limits.idle_timeout = timeout;
   return limits;
 }

@@ -7,14 +7,11 @@
 #include <utility>
 #include <vector>
 
+#include "values/timing.h"
 #include "wire/ucx_library.h"
 
 namespace kvstore {
 namespace {
-
-// The timeout of a probe. Until a rail has worked once, the calls' timeout applies if it is longer.
-constexpr Nanos kProbeTimeout = 10'000 * kMillisecond;
-constexpr Nanos kTryMin = 50 * kMillisecond, kTryMax = 5'000 * kMillisecond;
 
 std::vector<std::string> nics_in(const Fabrics& fabrics) {
   std::vector<std::string> nics;
@@ -145,7 +142,7 @@ void Window::connect(size_t rail, size_t probes, const std::optional<Link::Wante
 
 Io Window::try_pair(size_t rail, const std::optional<Link::Wanted>& node, std::string* lanes,
                     std::string* error) {
-  const Nanos timeout = std::max(kProbeTimeout, rails_.has_worked(rail) ? 0 : options_.timeout);
+  const Nanos timeout = std::max(timing.rdma_probe, rails_.has_worked(rail) ? 0 : options_.timeout);
   bool emulated = false;
   *lanes = fabric(rail).lanes(node_.nics[pairs_[rail].theirs.load()].address, &emulated);
   if (lanes->empty()) {
@@ -244,8 +241,9 @@ std::vector<wire::Ping> Window::take_news() {
 
 Patience Window::one_try(Patience call) {
   const Nanos now = monotonic_now();
-  call.deadline =
-      std::min(call.deadline, now + std::clamp((call.deadline - now) / 4, kTryMin, kTryMax));
+  call.deadline = std::min(
+      call.deadline,
+      now + std::clamp((call.deadline - now) / 4, timing.rdma_try_min, timing.rdma_try_max));
   return call;
 }
 

@@ -2,13 +2,12 @@
 
 #include <algorithm>
 #include <utility>
+#include "values/timing.h"
 
 namespace kvstore {
 namespace {
 
 constexpr size_t kAnswersKept = 4096;
-constexpr Nanos kSlowFor = 30'000 * kMillisecond;  // after a client has said so last
-constexpr Nanos kAsleep = 2'000 * kMillisecond;
 
 }  // namespace
 
@@ -17,7 +16,7 @@ Directory::Directory(uint64_t seed, Nanos now, Nanos repair_after)
              [this](auto& key) { demand_.add_unnamed(key, Cause::kNodeAway, monotonic_now()); }),
       planner_(index_, repair_after),
       departures_(now),
-      settles_(later(now, kSettling)) {}
+      settles_(later(now, timing.settling)) {}
 
 wire::DemandIs Directory::read_demand(bool own, Nanos now, const std::string& tenant) const {
   wire::DemandIs demand{demand_.spaces(tenant), demand_.curve.read()};
@@ -133,7 +132,7 @@ void Directory::note_slow(std::span<const NodeNumber> nodes, Nanos now) {
   const std::lock_guard lock(mutex_);
   for (const NodeNumber number : nodes) {
     if (const auto at = members_.find(number); at != members_.end())
-      at->second.slow_until = now + kSlowFor;
+      at->second.slow_until = now + timing.slow_node_life;
   }
 }
 
@@ -185,8 +184,8 @@ void Directory::stand(uint64_t term, Nanos leads_until, Nanos knows_versions_unt
 }
 
 void Directory::awake(Nanos now) {
-  if (now >= awake_until_.load()) settles_.store(later(now, kSettling));
-  awake_until_.store(later(now, kAsleep));
+  if (now >= awake_until_.load()) settles_.store(later(now, timing.settling));
+  awake_until_.store(later(now, timing.master_asleep));
 }
 
 // ---- who wants to be ---------------------------------------------------------------------------

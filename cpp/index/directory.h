@@ -60,8 +60,6 @@ struct StripeNews {
 
 class Directory {
  public:
-  // Nodes have kSettling to join a master that has started.
-  static constexpr Nanos kSettling = 3'000 * kMillisecond;
   Directory(uint64_t seed, Nanos now, Nanos repair_after = Planner::kRepairAfter);
   ~Directory() { demand_.curve.stop(); }
 

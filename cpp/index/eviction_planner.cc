@@ -2,6 +2,7 @@
 
 #include "values/causes.h"
 #include "values/chain.h"
+#include "values/timing.h"
 
 namespace kvstore {
 namespace {
@@ -14,7 +15,6 @@ constexpr size_t kWorkPerExchange = 16384;  // on matches, and as much on victim
 constexpr size_t kUnwantedMax = 1 << 16;    // in one generation
 // Matches that no put follows leave blocks in the plan, so it may be larger than the nodes.
 constexpr uint64_t kPlanFactor = 2, kPlanBlocksMin = 1 << 16;
-constexpr Nanos kPeerSilence = 1'000 * kMillisecond;
 constexpr SizeClass kAnySize = 0;
 constexpr uint16_t kShardsMax = 256;
 
@@ -191,10 +191,10 @@ size_t EvictionPlanner::evict_one() {
 // ---- reports -----------------------------------------------------------------------------------
 
 void EvictionPlanner::forget_silent(Nanos now) {
-  if (now - swept_ < kPeerSilence) return;
+  if (now - swept_ < timing.plan_silence) return;
   swept_ = now;
   for (auto at = peers_.begin(); at != peers_.end();) {
-    const bool silent = now - at->second.heard > kPeerSilence;
+    const bool silent = now - at->second.heard > timing.plan_silence;
     if (silent) change(at->second, [&] { at->second = {}; });
     at = silent ? peers_.erase(at) : std::next(at);
   }

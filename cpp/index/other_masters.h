@@ -12,6 +12,7 @@
 #include <string>
 #include <vector>
 
+#include "values/timing.h"
 #include "values/types.h"
 #include "wire/wire_operators.h"
 
@@ -19,8 +20,6 @@ namespace kvstore {
 
 class OtherMasters {
  public:
-  static constexpr Nanos kSendEvery = 500 * kMillisecond;
-  static constexpr Nanos kExpiry = 10'000 * kMillisecond;  // A master's counts end with it.
   struct Counts {
     uint64_t requested = 0, hits = 0;
   };
@@ -28,13 +27,15 @@ class OtherMasters {
   // Returns true for one caller in each interval, whose node then carries this master's counts.
   bool is_time_to_send(Nanos now) {
     Nanos due = send_at_.load();
-    return now >= due && send_at_.compare_exchange_strong(due, now + kSendEvery);
+    return now >= due && send_at_.compare_exchange_strong(due, now + timing.share_counts);
   }
 
   // Two nodes may overtake each other, so the higher count stays.
   void hear(const wire::MasterMatches& matches, Nanos now) {
     const std::lock_guard lock(mutex_);
-    std::erase_if(masters_, [&](const auto& each) { return now - each.second.heard > kExpiry; });
+    std::erase_if(masters_, [&](const auto& each) {
+      return now - each.second.heard > timing.shared_counts_life;
+    });
     Master& master = masters_[matches.master];
     master.heard = now;
     master.slow = matches.slow;
@@ -50,7 +51,7 @@ class OtherMasters {
     std::map<std::string, Counts> all;
     const std::lock_guard lock(mutex_);
     for (const auto& [name, master] : masters_) {
-      if (now - master.heard > kExpiry) continue;
+      if (now - master.heard > timing.shared_counts_life) continue;
       for (const auto& [digest, counts] : master.by_namespace) {
         all[digest].requested += counts.requested;
         all[digest].hits += counts.hits;
@@ -61,14 +62,15 @@ class OtherMasters {
 
   bool any(Nanos now) const {
     const std::lock_guard lock(mutex_);
-    return std::ranges::any_of(
-        masters_, [&](const auto& each) { return now - each.second.heard <= kExpiry; });
+    return std::ranges::any_of(masters_, [&](const auto& each) {
+      return now - each.second.heard <= timing.shared_counts_life;
+    });
   }
   std::vector<std::vector<wire::SpaceDemand>> demands(Nanos now) const {
     std::vector<std::vector<wire::SpaceDemand>> all;
     const std::lock_guard lock(mutex_);
     for (const auto& [name, master] : masters_) {
-      if (now - master.heard <= kExpiry) all.push_back(master.demand);
+      if (now - master.heard <= timing.shared_counts_life) all.push_back(master.demand);
     }
     return all;
   }
@@ -76,7 +78,8 @@ class OtherMasters {
   bool find_slow(uint64_t epoch, Nanos now) const {
     const std::lock_guard lock(mutex_);
     return std::ranges::any_of(masters_, [&](const auto& each) {
-      return now - each.second.heard <= kExpiry && std::ranges::count(each.second.slow, epoch) > 0;
+      return now - each.second.heard <= timing.shared_counts_life &&
+             std::ranges::count(each.second.slow, epoch) > 0;
     });
   }
 

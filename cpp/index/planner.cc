@@ -2,6 +2,7 @@
 
 #include <algorithm>
 #include <utility>
+#include "values/timing.h"
 
 namespace kvstore {
 namespace {
@@ -16,8 +17,6 @@ constexpr size_t kStretchKeys = 256;                      // that go to the same
 constexpr size_t kRecheckKeys = 16384;                    // in one tick, of all nodes
 constexpr unsigned kRoundsMax = 6;
 constexpr int kUsualReplicasMax = 3;
-constexpr Nanos kAwayMax = 600'000 * kMillisecond;
-constexpr Nanos kRetryMin = 1'000 * kMillisecond, kRetryMax = 60'000 * kMillisecond;
 
 }  // namespace
 
@@ -148,7 +147,7 @@ void Planner::note_restart(NodeNumber number, const wire::Restart& restart, uint
   const auto takes = [](const auto& other) { return other.second.is_destination(); };
   const bool few = std::ranges::count_if(peers_, takes) < kUsualReplicasMax;
   away_.push_back({peer.member.address, id, peer.member.epoch,
-                   later(now, std::min(restart.away_for, kAwayMax)),
+                   later(now, std::min(restart.away_for, timing.restart_max)),
                    few || peer.survey.due != kNever || peer.survey.phase != Phase::kIdle});
   fail_orders_to(peer);
 }
@@ -358,7 +357,7 @@ void Planner::end_count(Peer& peer, Nanos now) {
   // A copy may make its destination the one that answers for a block that is still short.
   if (survey.arrived && survey.disturbed) {
     for (auto& [number, other] : peers_) {
-      if (&other != &peer) other.survey.due = std::min(other.survey.due, now + kRetryMin);
+      if (&other != &peer) other.survey.due = std::min(other.survey.due, now + timing.survey_min);
     }
   }
   survey.arrived = survey.disturbed = false;
@@ -381,7 +380,7 @@ void Planner::end_count(Peer& peer, Nanos now) {
   if (peer.drain != 0)
     peer.progress.stage = failed ? wire::DrainStage::kFailed : wire::DrainStage::kDone;
   if (!failed) return;
-  survey.backoff = std::clamp(2 * survey.backoff, kRetryMin, kRetryMax);
+  survey.backoff = std::clamp(2 * survey.backoff, timing.survey_min, timing.survey_max);
   survey.due = std::min(survey.due, now + survey.backoff);
 }
 

@@ -10,6 +10,7 @@
 #include <mutex>
 
 #include "node/node.h"
+#include "values/timing.h"
 
 namespace kvstore {
 
@@ -27,15 +28,12 @@ class Listing {
   }
   void on_reply(Node& node, size_t master, Nanos asked_at, bool knows_versions) {
     const std::lock_guard lock(mutex_);
-    by_master_[master] = asked_at + kListedFor;
-    if (knows_versions) by_versions_ = std::max(by_versions_, asked_at + kListedFor);
+    by_master_[master] = asked_at + timing.listed_for;
+    if (knows_versions) by_versions_ = std::max(by_versions_, asked_at + timing.listed_for);
     publish(node);
   }
 
  private:
-  // By default a master suspects a node after 3 s of silence, and a new one waits as long for nodes.
-  static constexpr Nanos kListedFor = 2'900 * kMillisecond;
-
   // REQUIRES: mutex_, and at least one master.
   void publish(Node& node) const {
     Nanos by_all = kNever;

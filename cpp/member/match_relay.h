@@ -11,6 +11,7 @@
 #include <vector>
 
 #include "node/node.h"
+#include "values/timing.h"
 #include "wire/wire_operators.h"
 
 namespace kvstore {
@@ -30,7 +31,7 @@ class MatchRelay {
     const std::lock_guard lock(mutex_);
     for (Waiting& each : waiting_[to]) {
       const auto [matches, since] = std::exchange(each, {});
-      if (matches == nullptr || now - since >= kWaitMax) continue;
+      if (matches == nullptr || now - since >= timing.relay_life) continue;
       for (wire::SampledMatch& match : all.emplace_back(*matches).samples.matches)
         match.time = std::max(match.time, -kNever / 2) - (now - since);
     }
@@ -56,7 +57,6 @@ class MatchRelay {
 
  private:
   static_assert(kMastersMax <= wire::kRelayedMastersMax);
-  static constexpr Nanos kWaitMax = 1'000 * kMillisecond;
   struct Waiting {
     std::shared_ptr<const wire::MasterMatches> matches;
     Nanos since = 0;

@@ -4,14 +4,9 @@
 #include <system_error>
 
 #include "values/placement.h"
+#include "values/timing.h"
 
 namespace kvstore {
-namespace {
-
-constexpr Nanos kLookUp = 1'000 * kMillisecond;
-constexpr std::chrono::seconds kLookUpAgain{2};
-
-}  // namespace
 
 Membership::Membership(std::vector<Address> masters, Reporter::Options options, uint64_t copy_rate,
                        double hot_fraction)
@@ -40,7 +35,8 @@ Membership::~Membership() {
 void Membership::run() {
   for (bool first = true; !ending_.load(); first = false) {
     bool resolved = false;
-    auto masters = each_master(masters_, {monotonic_now() + kLookUp, &ending_}, &resolved);
+    auto masters =
+        each_master(masters_, {monotonic_now() + timing.master_lookup, &ending_}, &resolved);
     try {
       if (first || resolved)
         report_to(std::move(masters));  // A resolver that is down ends nothing.
@@ -48,7 +44,8 @@ void Membership::run() {
       options_.log("warning", "no thread for a master", {{"why", no_thread.what()}});
     }
     std::unique_lock lock(mutex_);
-    ended_.wait_for(lock, kLookUpAgain, [this] { return ending_.load(); });
+    ended_.wait_for(lock, std::chrono::nanoseconds(timing.master_lookup_again),
+                    [this] { return ending_.load(); });
   }
 }
 

@@ -5,12 +5,11 @@
 #include <thread>
 
 #include "client/route.h"
+#include "values/timing.h"
 
 namespace kvstore {
 namespace {
 
-constexpr Nanos kDrainSilence = 1'000 * kMillisecond;
-constexpr Nanos kElection = 10'000 * kMillisecond;
 constexpr std::chrono::milliseconds kDrainPoll{10};
 
 }  // namespace
@@ -19,7 +18,7 @@ Orders::Orders(std::shared_ptr<Node> node, Puller::Options options, LogEvent log
     : node_(std::move(node)),
       log_(std::move(log)),
       puller_(node_, std::move(options), [this](const std::string& source, const std::string& why) {
-        if (warned_at_ != 0 && monotonic_now() - warned_at_ < kLogAgain) return;
+        if (warned_at_ != 0 && monotonic_now() - warned_at_ < timing.warn_again) return;
         warned_at_ = monotonic_now();
         log_("warning", "copy failed", {{"source", source}, {"why", why}});
       }) {}
@@ -159,11 +158,11 @@ wire::DrainProgress Orders::drain(Nanos deadline) {
     wire::DrainProgress progress = node_->replication().drain().progress;
     const Nanos now = monotonic_now();
     const Nanos silence = now - answered_.load();
-    if (progress.stage == wire::DrainStage::kRunning && silence > kDrainSilence)
+    if (progress.stage == wire::DrainStage::kRunning && silence > timing.drain_silence)
       progress.stage = wire::DrainStage::kNoMaster;
     std::unique_lock lock(mutex_);
-    const bool electing = progress.stage == wire::DrainStage::kNoMaster && silence < kElection &&
-                          std::ranges::max(terms_) > 0;
+    const bool electing = progress.stage == wire::DrainStage::kNoMaster &&
+                          silence < timing.drain_election && std::ranges::max(terms_) > 0;
     lock.unlock();
     if ((progress.stage != wire::DrainStage::kRunning && !electing) || now >= deadline)
       return progress;

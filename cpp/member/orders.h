@@ -26,7 +26,6 @@ namespace kvstore {
 // Writes an event to the node's log.
 using LogEvent = std::function<void(const std::string& level, const std::string& event,
                                     std::vector<std::pair<std::string, std::string>> fields)>;
-inline constexpr Nanos kLogAgain = 60'000 * kMillisecond;  // before the same warning is repeated
 
 class Orders {
  public:

@@ -4,15 +4,11 @@
 #include <utility>
 
 #include "values/crc32c.h"
+#include "values/timing.h"
 
 namespace kvstore {
 namespace {
 
-constexpr Nanos kPullTimeout = 2'000 * kMillisecond;  // without progress
-constexpr Nanos kPullStall = 500 * kMillisecond;      // of one of several paths
-constexpr Nanos kRoomTimeout = 500 * kMillisecond;
-constexpr Nanos kPauseMax = 10'000 * kMillisecond;  // that a source may ask for
-constexpr std::chrono::seconds kLinkIdle{2};
 constexpr size_t kLinksMax = 32;
 constexpr uint64_t kReceiveBytes = uint64_t{256} << 10;  // They are checked while in the cache.
 constexpr size_t kReceivePieces = 512;
@@ -168,7 +164,8 @@ void Puller::finish(const Work& work) {
 void Puller::run() {
   std::unique_lock lock(mutex_);
   while (!ending_.load()) {
-    if (!changed_.wait_for(lock, kLinkIdle, [this] { return ending_.load() || !queue_.empty(); }))
+    if (!changed_.wait_for(lock, std::chrono::nanoseconds(timing.pull_idle),
+                           [this] { return ending_.load() || !queue_.empty(); }))
       sources_.clear();
     if (queue_.empty()) continue;
     Work work = std::move(queue_.front());
@@ -211,15 +208,15 @@ Puller::Source* Puller::source_of(const wire::Order& order, std::string* error) 
   Link::Wanted wanted = Link::without_namespace(*address, options_.token);
   wanted.hello.version_min = 2;
   wanted.only_epoch = order.epoch;
-  wanted.stall = several ? kPullStall : 0;
+  wanted.stall = several ? timing.pull_stall : 0;
   Io failed = Io::kDone;
-  const Patience wait{monotonic_now() + kPullTimeout, &ending_};
+  const Patience wait{monotonic_now() + timing.pull, &ending_};
   Source source{Link::open(wanted, wait, &failed, error), nullptr};
   if (source.link == nullptr) return nullptr;
   if (!options_.nics.empty() && source.link->version() >= 3) {
     std::string why;  // A source without --ucx or a NIC sends its blocks over TCP.
-    source.window = Window::open(
-        *source.link, {order.source, options_.nics, {}, kPullTimeout, true}, wait, &failed, &why);
+    source.window = Window::open(*source.link, {order.source, options_.nics, {}, timing.pull, true},
+                                 wait, &failed, &why);
   }
   return &(sources_[order.epoch] = std::move(source));
 }
@@ -249,14 +246,14 @@ std::optional<Nanos> Puller::step(Work& work) {
   wire::Pulled pulled;
   const bool answered = link != nullptr &&
                         link->ask(wire::Pull{keys, bytes_max, true, rail.has_value()}, &pulled,
-                                  {asked_at + kPullTimeout, &ending_}) == Io::kDone &&
+                                  {asked_at + timing.pull, &ending_}) == Io::kDone &&
                         is_sound(pulled, keys, link->payload_bytes()) &&
                         (pulled.extents.empty() || (rail && link->payload_bytes() == 0));
   const bool whole = answered && receive(*source, rail, pulled, asked_at, work);
   if (answered && link->version() >= 3) link->ping();
   if (answered && !pulled.extents.empty()) {
     for (const wire::Ping& news : source->window->take_news())  // The next pull shows a failure.
-      link->say(news, {monotonic_now() + kPullTimeout, &ending_});
+      link->say(news, {monotonic_now() + timing.pull, &ending_});
   }
   // An RDMA read has failed. The next step takes another NIC, or TCP.
   if (answered && !whole && !pulled.extents.empty()) {
@@ -265,7 +262,7 @@ std::optional<Nanos> Puller::step(Work& work) {
   }
   if (!whole) {
     // A source that is merely silent would be so on every path.
-    const bool path_failed = link ? link->has_stalled() : asked_at - began < kPullTimeout;
+    const bool path_failed = link ? link->has_stalled() : asked_at - began < timing.pull;
     sources_.erase(work.order.epoch);
     if (!ending_.load()) warn_(shown(work.order.source), error);
     if (!path_failed || work.order.paths.size() < 2 || work.failovers++ == work.order.paths.size())
@@ -277,7 +274,8 @@ std::optional<Nanos> Puller::step(Work& work) {
   work.failovers = 0;
   keys.erase(keys.begin(), keys.begin() + pulled.keys);
   const Nanos now = monotonic_now();
-  const Nanos of_source = std::clamp<Nanos>(pulled.pause, 0, kPauseMax) - (now - asked_at);
+  const Nanos of_source =
+      std::clamp<Nanos>(pulled.pause, 0, timing.pull_pause_max) - (now - asked_at);
   uint64_t bytes = 0;
   for (const wire::CopiedBlock& block : pulled.blocks) bytes += block.length;
   return std::max(node_->replication().pace(bytes, now), of_source);
@@ -289,7 +287,8 @@ std::optional<Pool::Taken> Puller::take_slot(const wire::CopiedBlock& block, Nan
   while (true) {
     const bool later = node_->populating() || node_->blocks().tier_index.behind();
     auto slot = node_->blocks().replicas.reserve(block, asked_at);
-    if (slot || !later || ending_.load() || monotonic_now() > asked_at + kRoomTimeout) return slot;
+    if (slot || !later || ending_.load() || monotonic_now() > asked_at + timing.pull_room)
+      return slot;
     std::this_thread::sleep_for(std::chrono::milliseconds(1));
   }
 }
@@ -304,9 +303,9 @@ bool Puller::receive(Source& source, std::optional<size_t> rail, const wire::Pul
   const auto fill = [&](std::span<iovec> pieces) {
     const Nanos began = monotonic_now();
     if (!rail || pulled.extents.empty())
-      return source.link->receive_payload(pieces, {began + kPullTimeout, &ending_});
+      return source.link->receive_payload(pieces, {began + timing.pull, &ending_});
     const std::vector<Window::Piece> reads = take_reads(pieces, &extents);
-    const Io io = source.window->read(*rail, reads, {began + kPullStall, &ending_});
+    const Io io = source.window->read(*rail, reads, {began + timing.pull_stall, &ending_});
     uint64_t bytes = 0;
     for (const Window::Piece& read : reads) bytes += read.source.bytes;
     if (io == Io::kDone)
@@ -336,7 +335,7 @@ bool Puller::receive(Source& source, std::optional<size_t> rail, const wire::Pul
     const std::optional<Pool::Taken>& slot = slots[i];
     const wire::CopiedBlock& block = pulled.blocks[i];
     if (!slot) continue;
-    if (!whole || !receiver.intact(i) || monotonic_now() - asked_at > kCopyLifetime) {
+    if (!whole || !receiver.intact(i) || monotonic_now() - asked_at > timing.copy_life) {
       node_->blocks().replicas.abort(slot->slot);
       work.done.failed = true;
     } else {

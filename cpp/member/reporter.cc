@@ -2,17 +2,11 @@
 
 #include <algorithm>
 #include <utility>
+#include "values/timing.h"
 
 namespace kvstore {
 namespace {
 
-constexpr Nanos kPause = 10 * kMillisecond;  // between rounds nobody waits for
-constexpr Nanos kHeartbeat = 500 * kMillisecond;
-constexpr Nanos kOrdersPoll = 100 * kMillisecond;  // Orders ride on the answers to reports.
-constexpr Nanos kLeaveTimeout = 200 * kMillisecond;
-constexpr Nanos kRetry = 1'000 * kMillisecond;
-constexpr Nanos kJoinTimeout = 2'000 * kMillisecond;
-constexpr Nanos kReportTimeout = 3'000 * kMillisecond;  // Another master may have its name by then.
 constexpr uint64_t kBurstShare = 64;
 constexpr size_t kKeysInMessage = 4 * size_t{wire::kReportKeysMax};
 
@@ -90,7 +84,7 @@ void Reporter::run() {
       namespaces_reported_ = news_seen_ = revocations_reported_ = revocations_seen_ = 0;
       uses_reported_.clear();
       while (report(*link, number, &error)) {
-        if (!orders_.offering(index_)) rounds.wait(index_, monotonic_now() + kPause);
+        if (!orders_.offering(index_)) rounds.wait(index_, monotonic_now() + timing.report_pause);
       }
       rounds.lose(index_);
       options_.reported();  // The other masters may have acknowledged the round.
@@ -102,12 +96,13 @@ void Reporter::run() {
     if (ending_.load()) return;
     // The master has probably closed the connection of a token that is rotated out.
     if (link != nullptr && options_.token.changes() != token_changes) continue;
-    if (!error.empty() && (error != logged || monotonic_now() - logged_at > kLogAgain)) {
+    if (!error.empty() && (error != logged || monotonic_now() - logged_at > timing.warn_again)) {
       options_.log("warning", "no master", {{"master", master_.text()}, {"why", error}});
       logged = error;
       logged_at = monotonic_now();
     }
-    for (const Nanos until = monotonic_now() + kRetry; !ending_.load() && monotonic_now() < until;)
+    for (const Nanos until = monotonic_now() + timing.join_again;
+         !ending_.load() && monotonic_now() < until;)
       rounds.wait(index_, until);
   }
 }
@@ -115,7 +110,7 @@ void Reporter::run() {
 std::unique_ptr<Link> Reporter::join(uint32_t* number, std::string* error) {
   const Link::Wanted wanted = Link::without_namespace(master_, options_.token);
   Io failed = Io::kDone;
-  auto link = Link::open(wanted, patience(kJoinTimeout), &failed, error);
+  auto link = Link::open(wanted, patience(timing.join), &failed, error);
   if (link == nullptr) return nullptr;
   error->clear();
   if (!orders_.on_connect(index_, link->welcome().epoch)) {
@@ -142,7 +137,7 @@ std::unique_ptr<Link> Reporter::join(uint32_t* number, std::string* error) {
     *error = "a node answers there, not a master";
     return nullptr;
   }
-  if (link->ask(message, &joined, patience(kJoinTimeout)) != Io::kDone) return nullptr;
+  if (link->ask(message, &joined, patience(timing.join)) != Io::kDone) return nullptr;
   for (const wire::NamespaceVersion& each : joined.namespaces)
     node_.clear_namespace(each.digest, each.version);
   *number = joined.node;
@@ -165,7 +160,7 @@ void Reporter::leave(Link& link, uint32_t number) {
   for (uint32_t stripe = 0; !last.leaves && stripe < kStripes; ++stripe)
     last.stripes.push_back({stripe, true, true, {}, {}});
   wire::Reported reported;
-  link.ask(last, &reported, {monotonic_now() + kLeaveTimeout});
+  link.ask(last, &reported, {monotonic_now() + timing.leave});
 }
 
 wire::NodeState Reporter::state(uint32_t number) const {
@@ -206,11 +201,12 @@ bool Reporter::report(Link& link, uint32_t number, std::string* error) {
                               node_.blocks().table.counters().inherited.load() > 0};
   const auto reports = node_.blocks().take_changes(index_);
   const Nanos now = monotonic_now();
-  if (now - counted_ > kHeartbeat) count();
+  if (now - counted_ > timing.heartbeat) count();
   const bool urgent = link.version() >= 2 && uses_are_urgent();
-  const bool due = urgent || now - answered_ > (link.version() >= 2 ? kOrdersPoll : kHeartbeat) ||
-                   orders_.busy(index_) || delta.drain != drain_reported_ || !delta.done.empty() ||
-                   !delta.hot.empty() || delta.survey != 0;
+  const bool due =
+      urgent || now - answered_ > (link.version() >= 2 ? timing.orders_poll : timing.heartbeat) ||
+      orders_.busy(index_) || delta.drain != drain_reported_ || !delta.done.empty() ||
+      !delta.hot.empty() || delta.survey != 0;
   const auto namespaces = node_.blocks().namespaces.all_if_changed(&namespaces_reported_);
   std::vector<wire::Prompt> prompts;
   if (orders_.follows(index_)) prompts = options_.matches->take_prompts();
@@ -222,7 +218,7 @@ bool Reporter::report(Link& link, uint32_t number, std::string* error) {
     drain_reported_ = delta.drain;
     for (wire::Report& message : messages) message.copies.drain = delta.drain;
     messages.back().copies = std::move(delta);
-    if (link.version() >= 2 && (urgent || now - uses_reported_at_ > kOrdersPoll))
+    if (link.version() >= 2 && (urgent || now - uses_reported_at_ > timing.orders_poll))
       add_uses(&messages.front());
     messages.front().revocations = options_.revocations->all_if_changed(&revocations_reported_);
     messages.front().matches = options_.matches->take(index_, now);
@@ -237,8 +233,8 @@ bool Reporter::report(Link& link, uint32_t number, std::string* error) {
       message.news_seen = news_seen_;
       wire::Reported reported;
       const Nanos asked_at = monotonic_now();
-      const Io io = link.ask(message, &reported, patience(kReportTimeout));
-      if (io == Io::kTimedOut) *error = "it has not answered for 3 s";
+      const Io io = link.ask(message, &reported, patience(timing.report));
+      if (io == Io::kTimedOut) *error = "it has not answered in time";
       if (io != Io::kDone) return false;
       answered_ = monotonic_now();
       *error = "it has forgotten this node; has another one the same address?";
@@ -300,7 +296,7 @@ void Reporter::on_reply(wire::Reported reported, uint16_t version) {
   if (node_.ssd() != nullptr && reported.knows_versions) node_.ssd()->go_on();
   if (reported.knows_versions) node_.versions_known();
   if (node_.ssd() != nullptr && !reported.knows_versions && !node_.ssd()->on() &&
-      (ssd_warned_at_ == 0 || monotonic_now() - ssd_warned_at_ > kLogAgain)) {
+      (ssd_warned_at_ == 0 || monotonic_now() - ssd_warned_at_ > timing.warn_again)) {
     ssd_warned_at_ = monotonic_now();
     options_.log(
         "warning", "ssd waits",

@@ -4,12 +4,11 @@
 #include "node/node.h"
 #include "values/notices.h"
 #include "values/system.h"
+#include "values/timing.h"
 
 namespace kvstore {
 namespace {
 
-// Meanwhile the kept blocks fill the pool, and are of no use.
-constexpr std::chrono::seconds kWaitForMaster{60};
 constexpr std::chrono::milliseconds kLookAtHolds{200};
 
 }  // namespace
@@ -40,8 +39,8 @@ void Node::commit_inheritance() {
 void Node::inherit_in_background() {
   std::unique_lock lock(mutex_);
   if (inheritance_.pending()) {
-    const bool in_time =
-        inherit_.wait_for(lock, kWaitForMaster, [this] { return stopping_ || versions_known_; });
+    const bool in_time = inherit_.wait_for(lock, std::chrono::nanoseconds(timing.restore_wait),
+                                           [this] { return stopping_ || versions_known_; });
     if (stopping_) return;
     lock.unlock();
     if (in_time) {

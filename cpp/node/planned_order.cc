@@ -1,11 +1,9 @@
 #include "node/planned_order.h"
+#include "values/timing.h"
 
 namespace kvstore {
 namespace {
 
-constexpr uint64_t kPlanLife = 2'000'000;  // in batches, which are microseconds
-// A match that a standby has passed on reaches the leader after the puts that followed it.
-constexpr Nanos kRelayDelay = 2'000 * kMillisecond;
 // An older block enters a list as the youngest, since finding its place would take too long.
 constexpr uint64_t kRecent = 250'000;
 
@@ -80,9 +78,10 @@ void PlannedOrder::apply(const wire::EvictionPlan& plan, Nanos now) {
   }
   const auto before = [&](Nanos age) { return BatchClock::at(now, age) << kDepthBits; };
   overdue_before_[kLoose].store(before(plan.horizon), std::memory_order_relaxed);
-  overdue_before_[kJudged].store(before(later(kRelayDelay, plan.oldest)),
+  overdue_before_[kJudged].store(before(later(timing.relay_delay, plan.oldest)),
                                  std::memory_order_relaxed);
-  until_.store(plan.in_force ? batch + kPlanLife : 0, std::memory_order_relaxed);
+  until_.store(plan.in_force ? BatchClock::at(now + timing.plan_life) : 0,
+               std::memory_order_relaxed);
 }
 
 void PlannedOrder::judge(const LockedStripe& stripe, uint32_t id, bool wanted, uint64_t batch,

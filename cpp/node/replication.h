@@ -18,8 +18,6 @@ namespace kvstore {
 class ReplicationState {
  public:
   // A block is hot for a host that reads it kHotReads times within a window, and hot in all if
-  // other hosts read it kBusyReads times.
-  static constexpr Nanos kHotWindow = 2'000 * kMillisecond;
   static constexpr uint32_t kHotReads = 4, kBusyReads = 16;
 
   // Without this call the node is in no cluster. A rate of zero has no bound.

@@ -5,22 +5,20 @@
 #include <unordered_map>
 #include <utility>
 
+#include "values/timing.h"
 #include "values/types.h"
 
 namespace kvstore {
 
-// A copy from another node is committed within this time after it was asked for, or never.
-inline constexpr Nanos kCopyLifetime = 30'000 * kMillisecond;
-
 class Tombstones {
  public:
   void add(uint64_t fingerprint, uint64_t now) {
-    if (now >= young_since_ + kLifetime) {
+    if (now >= young_since_ + lifetime()) {
       old_ = std::exchange(young_, {});
       old_until_ = young_until_;
       young_since_ = now;
     }
-    young_until_ = now + kLifetime;
+    young_until_ = now + lifetime();
     if (young_.size() < kKeysMax) {
       young_[fingerprint] = {now};
     } else {
@@ -45,7 +43,7 @@ class Tombstones {
   }
 
  private:
-  static constexpr uint64_t kLifetime = 2 * kCopyLifetime / 1'000;
+  static uint64_t lifetime() { return static_cast<uint64_t>(2 * timing.copy_life / 1'000); }
   static constexpr size_t kKeysMax = 16384;
   struct Times {
     uint64_t removed = 0, put_again = 0;

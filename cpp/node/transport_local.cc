@@ -6,11 +6,11 @@
 #include "gpu/gpu_call.h"
 #include "transfer/copy_blocks.h"
 #include "values/chain.h"
+#include "values/timing.h"
 
 namespace kvstore {
 namespace {
 
-constexpr Nanos kDiskPatience = 750 * kMillisecond;  // of a look-up, whose caller names no end
 constexpr Nanos kCopyShare = 4;
 constexpr Nanos kInterruptPoll = 100 * kMillisecond;  // Ctrl-C wakes no sleeper.
 
@@ -234,7 +234,7 @@ std::shared_ptr<LeaseBatch> LocalTransport::lookup_to_read(KeySpan keys, const C
 }
 
 std::shared_ptr<LeaseBatch> LocalTransport::lookup(KeySpan keys, size_t skip, bool run) {
-  return lookup(keys, skip, run, {monotonic_now() + kDiskPatience});
+  return lookup(keys, skip, run, {monotonic_now() + timing.ssd_promote});
 }
 
 std::shared_ptr<LeaseBatch> LocalTransport::lookup(KeySpan keys, size_t skip, bool run,
@@ -317,7 +317,7 @@ size_t LocalTransport::apply(KeyOperation operation, KeySpan keys) {
   const uint64_t batch = operation <= KeyOperation::kTouch ? blocks.clock.next(monotonic_now()) : 0;
   const bool promotes = operation == KeyOperation::kPin || operation == KeyOperation::kKeep ||
                         operation == KeyOperation::kPrefetch;
-  const CallLimits limits{monotonic_now() + kDiskPatience};
+  const CallLimits limits{monotonic_now() + timing.ssd_promote};
   const auto promoted =
       node_->promoter().promote(promotes ? keys : keys.first(0), space, false, limits);
   if (operation == KeyOperation::kRemove) node_->inheritance().note_removal(keys, space);

@@ -436,6 +436,7 @@ PYBIND11_MODULE(_core, m) {
   kvstore::bind_device(m);
   kvstore::bind_paged(m);
   kvstore::bind_policy(m);
+  kvstore::bind_timing(m);
 
   m.attr("BATCH_BLOCKS_MAX") = kvstore::kBatchBlocksMax;
   m.attr("FRAME_BYTES") = kvstore::kFrameBytes;

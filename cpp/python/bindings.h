@@ -289,7 +289,8 @@ void bind_views(pybind11::module_& m, StoreClass& store);  // leases and grants
 void bind_async(pybind11::module_& m, StoreClass& store);  // transfers
 void bind_paged(pybind11::module_& m);                     // an engine's own pages
 PolicyKind policy_named(const std::string& name);          // raises InvalidArgument
-void bind_policy(pybind11::module_& m);                    // policies without a store
+void bind_timing(pybind11::module_& m);
+void bind_policy(pybind11::module_& m);  // policies without a store
 class Directory;
 using DirectoryClass = pybind11::class_<Directory, std::shared_ptr<Directory>>;
 void bind_tenants(pybind11::module_& m, DirectoryClass& directory);

@@ -2,6 +2,7 @@
 
 #include <algorithm>
 
+#include "values/timing.h"
 #include "wire/resolver.h"
 #include "wire/wire_operators.h"
 #include "wire/wire_tenants.h"
@@ -18,8 +19,6 @@ constexpr size_t kPiecesMax = 1024;
 constexpr size_t kLoansMax = 16;
 constexpr size_t kKeptInputBytes = size_t{16} << 10;  // a quiet connection keeps no more
 constexpr uint64_t kSlowestBytesPerSecond = uint64_t{64} << 10;
-constexpr Nanos kRevocationsWait = 2'000 * kMillisecond;  // of a tenant's hello, after a start
-constexpr Nanos kExpiryGrace = 1'000 * kMillisecond;      // for the request that is under way
 
 // The requests that stay within their session's namespace. A new one is refused until it is named.
 bool is_for_tenants(wire::Type type) {
@@ -158,7 +157,7 @@ bool Connection::tick(Nanos now) {
     ended_here_ = true;
     return false;
   }
-  if (token_expired(now) && (idle() || now - expired_at_ > kExpiryGrace)) return false;
+  if (token_expired(now) && (idle() || now - expired_at_ > timing.token_grace)) return false;
   if (again_ == nullptr) return true;
   std::optional<Reply> reply = again_();
   if (!reply) return true;
@@ -318,7 +317,7 @@ void Connection::handle_hello(std::span<const uint8_t> body) {
     send(challenge());
     return;
   }
-  again_ = [this, until = now_ + kRevocationsWait]() -> std::optional<Reply> {
+  again_ = [this, until = now_ + timing.revocations_wait]() -> std::optional<Reply> {
     if (parts_.credentials.revocations->known()) return challenge();
     if (monotonic_now() < until) return std::nullopt;
     const std::string why =

@@ -1,9 +1,8 @@
 // A connection's part in failover between paths (connection.h, paths.h).
 #include "server/connection.h"
+#include "values/timing.h"
 
 namespace kvstore {
-
-constexpr Nanos kReportPause = 5'000 * kMillisecond;
 
 void Connection::count_in(uint64_t bytes) {
   parts_.counters.bytes_in.fetch_add(bytes, std::memory_order_relaxed);
@@ -39,7 +38,7 @@ void Connection::note_path(PathCounters& path, bool failed) {
   }
   path.failures.fetch_add(1, std::memory_order_relaxed);
   if (now_ < path.quiet_until.load() || path.down.exchange(true)) return;
-  path.quiet_until.store(now_ + kReportPause);
+  path.quiet_until.store(now_ + timing.path_log);
   LogFields fields = named("");
   fields.emplace(fields.begin(), "path", path.address);
   parts_.tell("warning", "path failed", std::move(fields));

@@ -9,16 +9,15 @@
 #include <csignal>
 #include <new>
 #include <system_error>
+#include "values/timing.h"
 
 namespace kvstore {
 namespace {
 
 constexpr int kEventsAtOnce = 64;
-constexpr Nanos kLook = 250 * kMillisecond;         // at all deadlines
-constexpr Nanos kAcceptPause = 100 * kMillisecond;  // while there are no descriptors
-constexpr Nanos kSpin = kMillisecond / 20;          // where cores are free
-constexpr int kParkedPause = 1;  // ms; requests that wait for room ask this often
-constexpr uint64_t kWakeId = 0;  // then the listeners, from 1
+constexpr Nanos kSpin = kMillisecond / 20;  // where cores are free
+constexpr int kParkedPause = 1;             // ms; requests that wait for room ask this often
+constexpr uint64_t kWakeId = 0;             // then the listeners, from 1
 constexpr uint64_t kFirstWatch = uint64_t{1} << 31;  // then the connections, from 1 << 32
 
 uint32_t interest(Connection::Wants wants) {
@@ -249,7 +248,7 @@ void Loop::accept_all(Descriptor& listener) {
     spare_ = nullptr;  // the next one waits, then
   }
   if (refused) return;
-  accept_again_ = monotonic_now() + kAcceptPause;
+  accept_again_ = monotonic_now() + timing.accept_pause;
   for (size_t i = 0; i < listeners_.size(); ++i)
     control(epoll_.fd(), EPOLL_CTL_MOD, listeners_[i].fd(), i + 1, 0);
 }
@@ -257,7 +256,7 @@ void Loop::accept_all(Descriptor& listener) {
 void Loop::tick(Nanos now) {
   std::vector<uint64_t> ids(parked_.begin(), parked_.end());
   if (now >= next_look_) {
-    next_look_ = now + kLook;
+    next_look_ = now + timing.deadline_check;
     ids.clear();
     for (const auto& [id, served] : connections_) ids.push_back(id);
   }

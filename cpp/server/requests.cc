@@ -11,11 +11,11 @@
 #include "server/requests_demand.h"
 #include "values/crc32c.h"
 #include "values/placement.h"
+#include "values/timing.h"
 
 namespace kvstore {
 namespace {
 
-constexpr Nanos kUsesPatience = 100 * kMillisecond;
 // Shorter pieces are copied faster than the kernel takes references to their pages.
 constexpr uint64_t kLentPieceBytesMin = uint64_t{64} << 10;
 constexpr uint64_t kAnswerPartsMax = wire::kBodyBytesMax / 8;
@@ -301,9 +301,9 @@ Outcome apply(const RequestContext& context, const wire::Apply& message) {
   auto work = [context, message, operation, pins_in_quota] {
     ReportRounds& rounds = context.store->node().report_rounds();
     try {
-      if (pins_in_quota) rounds.exchange_uses(monotonic_now() + kUsesPatience);
+      if (pins_in_quota) rounds.exchange_uses(monotonic_now() + timing.pin_report);
       const size_t held = context.store->apply(operation, message.keys);
-      if (pins_in_quota) rounds.exchange_uses(monotonic_now() + kUsesPatience);
+      if (pins_in_quota) rounds.exchange_uses(monotonic_now() + timing.pin_report);
       return answer_with(wire::Applied{static_cast<uint32_t>(held)});
     } catch (const NotJournaled&) {
       return answer_with(wire::Applied{0, false});

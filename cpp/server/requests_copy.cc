@@ -3,11 +3,10 @@
 #include <utility>
 
 #include "server/replies.h"
+#include "values/timing.h"
 
 namespace kvstore {
 namespace {
-
-constexpr Nanos kSsdReadTimeout = 1'000 * kMillisecond;
 
 // The blocks of one answer. They stay in place until the destination has them.
 struct Lending {
@@ -55,7 +54,7 @@ Outcome lend(const RequestContext& context, const wire::Pull& message) {
     node.blocks().replicas.lend(message.keys[pulled.keys++], now, &lending->blocks);
     while (counted < lending->blocks.size()) bytes += lending->blocks[counted++].about.length;
   }
-  lending->read_ssd(now + kSsdReadTimeout);
+  lending->read_ssd(now + timing.pull_ssd);
   if (node.tier() != nullptr) node.replication().note_sent(lending->blocks);
   std::vector<std::span<const uint8_t>> payload;
   for (size_t i = 0; i < lending->blocks.size(); ++i) {

@@ -4,14 +4,13 @@
 #include <utility>
 
 #include "server/replies.h"
+#include "values/timing.h"
 #include "wire/ucx.h"
 #include "wire/ucx_library.h"
 
 namespace kvstore {
 namespace {
 
-// Longer is nobody waited for: others want this thread. A probe has to make the connection.
-constexpr Nanos kReadPatience = 5'000 * kMillisecond, kProbePatience = 30'000 * kMillisecond;
 constexpr unsigned kProbesMax = 8;  // at once, since each takes a thread that puts and the SSD need
 
 }  // namespace
@@ -107,8 +106,9 @@ class Reader {
     const Sink::Piece piece{some, nullptr, false};
     Status status = Status::kOutOfSpace;
     if (node_->num_probes.fetch_add(1) < kProbesMax)
-      status = fill({&piece, 1}, message, kProbePatience) == Io::kDone ? Status::kOk
-                                                                       : Status::kUnavailable;
+      status = fill({&piece, 1}, message, timing.rdma_node_probe) == Io::kDone
+                   ? Status::kOk
+                   : Status::kUnavailable;
     node_->num_probes.fetch_sub(1);
     return status;
   }
@@ -172,7 +172,7 @@ Outcome serve_fetch(const RequestContext& context, const wire::Fetch& message) {
   auto sink = std::make_shared<Sink>(std::move(*begun.sink));
   return on_another_thread([context, message, sink] {
     if (context.reader == nullptr ||
-        context.reader->fill(sink->pieces, message, kReadPatience) != Io::kDone) {
+        context.reader->fill(sink->pieces, message, timing.rdma_node_read) != Io::kDone) {
       sink->broken();
       return answer_with(wire::Fetched{Status::kUnavailable, {}});
     }

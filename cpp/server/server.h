@@ -19,6 +19,7 @@
 #include "server/connection.h"
 #include "server/loop.h"
 #include "server/peers.h"
+#include "values/timing.h"
 #include "wire/sockets.h"
 
 namespace kvstore {
@@ -33,8 +34,8 @@ struct ServerOptions {
   unsigned io_threads = 0;  // 0: chosen by the number of cores
   uint32_t connections_max = 4096;
   uint32_t connections_of_a_peer = 64;
-  Nanos hello = 5'000 * kMillisecond;
-  Nanos stall = 30'000 * kMillisecond;
+  Nanos hello = timing.hello;
+  Nanos stall = timing.stalled_peer;
 };
 
 struct ServerEvent {

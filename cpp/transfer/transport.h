@@ -41,7 +41,6 @@ struct Traffic {
 
 // The deadline and the cancellation of one call.
 struct CallLimits {
-  static constexpr Nanos kLate = 200 * kMillisecond;
   Nanos deadline = kNever;
   const std::atomic<bool>* cancelled = nullptr;
   bool waits = true;           // A put waits for room until the deadline.
@@ -49,7 +48,7 @@ struct CallLimits {
   Nanos yield_until = 0;       // A save pauses for loads until then.
   Nanos idle_timeout = 0;      // If set, the deadline is this long after the last progress.
 
-  // Returns the limits for copying: blocks that were granted by the deadline get kLate more.
+  // Returns the limits for copying: blocks that were granted by the deadline get timing.late_commit more.
   CallLimits for_copy() const;
   // Returns the limits of a chunk that begins now. Its own deadline is fixed.
   CallLimits for_chunk() const;

@@ -15,11 +15,10 @@
 #include <mutex>
 #include <system_error>
 #include <thread>
+#include "values/timing.h"
 
 namespace kvstore {
 namespace {
-
-constexpr Nanos kSlowLookup = 50 * kMillisecond;
 
 std::string ip_text(const sockaddr* address) {
   if (address == nullptr || (address->sa_family != AF_INET && address->sa_family != AF_INET6))
@@ -98,7 +97,7 @@ std::vector<std::string> resolve_host(const std::string& host, const Patience& p
     return name.ips;
   }
   const Nanos began = monotonic_now();
-  const Nanos slow_at = began + std::min(kSlowLookup, (patience.deadline - began) / 2);
+  const Nanos slow_at = began + std::min(timing.slow_lookup, (patience.deadline - began) / 2);
   for (const uint64_t before = name.answers; name.answers == before;) {
     const Nanos now = monotonic_now();
     if (!name.ips.empty() && now >= slow_at) return name.ips;

@@ -6,6 +6,7 @@
 #include <iterator>
 #include <utility>
 
+#include "values/timing.h"
 #include "wire/ucx.h"
 #include "wire/ucx_library.h"
 
@@ -14,10 +15,8 @@ namespace {
 
 constexpr size_t kInFlightMax = 256;  // reads of one call
 constexpr size_t kIdleLinesMax = 256;
-constexpr Nanos kIdleMax = 5'000 * kMillisecond;
-constexpr size_t kKeysMax = 1024;                 // of a connection
-constexpr size_t kAnswersMax = 65536;             // not sent yet
-constexpr Nanos kToDrain = 2'000 * kMillisecond;  // without a sign of the other side
+constexpr size_t kKeysMax = 1024;      // of a connection
+constexpr size_t kAnswersMax = 65536;  // not sent yet
 
 // The library reads keys and addresses by what they say, which came from elsewhere.
 std::string padded_copy(const std::string& packed) {
@@ -35,7 +34,7 @@ std::shared_ptr<Fabric::Line> Fabric::take_line(const std::string& address) {
     if (lines_[i]->address != address) continue;
     line = std::move(lines_[i]);
     lines_.erase(lines_.begin() + static_cast<ptrdiff_t>(i));
-    if (line->lost || (line->owed > 0 && monotonic_now() - line->moved >= kToDrain))
+    if (line->lost || (line->owed > 0 && monotonic_now() - line->moved >= timing.rdma_drain))
       close(*std::exchange(line, nullptr));
   }
   if (line == nullptr && !address.empty()) line = open_line(address);
@@ -81,16 +80,16 @@ bool Fabric::drain() {
   const Nanos now = monotonic_now();
   const auto busy = [&](const std::shared_ptr<Line>& line) {
     return line->users == 0 && line->owed + line->posted > 0 && !line->lost &&
-           now - line->moved < kToDrain;
+           now - line->moved < timing.rdma_drain;
   };
   for (const auto& line : lines_) {
     if (busy(line)) library_.progress(line->worker);
   }
   bool drained = true;
   for (auto line = lines_.begin(); line != lines_.end();) {
-    const bool goes =
-        (*line)->users == 0 && ((*line)->lost || lines_.size() > kIdleLinesMax ||
-                                (now - (*line)->moved > kIdleMax && !outlives_idling(**line)));
+    const bool goes = (*line)->users == 0 &&
+                      ((*line)->lost || lines_.size() > kIdleLinesMax ||
+                       (now - (*line)->moved > timing.rdma_idle && !outlives_idling(**line)));
     drained &= !busy(*line);
     if (busy(*line) || !goes) {
       ++line;
@@ -197,7 +196,7 @@ Io Fabric::read_by_lane(std::unique_lock<std::mutex>& lock, Line& line, const st
     const Io over = pause(lock, moved == 0, patience);
     if (ended != Io::kDone || over == Io::kDone) continue;
     ended = over;
-    until = monotonic_now() + kToEnd;
+    until = monotonic_now() + timing.rdma_finish;
   }
   if (!line.lost && reading.posted == 0) return copies.empty() ? Io::kDone : ended;
   close(line);

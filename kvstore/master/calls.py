@@ -19,11 +19,9 @@ from kvstore.log import Log
 from kvstore.master.cluster import Cluster, Node
 from kvstore.master.standing import Standing
 from kvstore.master.state import StateUnavailable
-from kvstore.master.tenants import CLEAR_S, POLL_S, Tenants
+from kvstore.master.tenants import POLL_S, Tenants
 from kvstore.tokens import check_tenant
 
-NODES_S: Final = 5.0  # to wait for a node's answer, or for its silence
-LAST_REPORT_S: Final = 0.5  # A stopped node's last report may still be under way for so long.
 OF_OPERATORS: Final = {
     "set quota": "a quota is set",
     "revoke": "a token is revoked",
@@ -69,7 +67,7 @@ class Calls:
             return await self._standing.clear(namespace, int(request["least"]))
         if verb == "clear":
             name = bytes.fromhex(request["id"])
-            version, behind = await self._tenants.clear(name, tenant, CLEAR_S)
+            version, behind = await self._tenants.clear(name, tenant, _core.timing_s("admin_clear"))
             return {"version": version, "behind": behind}
         if verb == "set quota":
             return await self._set_quota(check_tenant(request["tenant"]), request["quota"])
@@ -131,7 +129,7 @@ class Calls:
         def named() -> list[Node]:
             return [node for node in self._cluster.nodes() if node.address == address]
 
-        later_s = asyncio.get_running_loop().time() + LAST_REPORT_S
+        later_s = asyncio.get_running_loop().time() + _core.timing_s("last_report")
         await _until(lambda: all(node.suspect or node.heard_s > later_s for node in named()))
         gone = [node for node in named() if node.suspect]
         if named() and not gone:
@@ -143,8 +141,8 @@ class Calls:
 
 
 async def _until(condition: Callable[[], bool]) -> None:
-    """Gives up after NODES_S."""
+    """Gives up after the wait `admin_nodes`."""
     loop = asyncio.get_running_loop()
-    deadline = loop.time() + NODES_S
+    deadline = loop.time() + _core.timing_s("admin_nodes")
     while not condition() and loop.time() < deadline:
         await asyncio.sleep(POLL_S)

@@ -23,7 +23,6 @@ ETCD_PREFIX: Final = "/kvstore"
 SUSPECT_S: Final = 3.0
 REPAIR_S: Final = 5.0  # of silence; then the replicas that it held are restored elsewhere
 STRIKE_OFF_S: Final = 600.0  # it still has its blocks, and may come back with them
-ASLEEP_S: Final = 1.0  # a gap between two ticks in which nobody could be heard
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,7 +90,9 @@ class Cluster:
         """Notices silence; the numbers of nodes that are struck off now."""
         asleep = 0.0 if self._ticked_s is None else now - self._ticked_s
         self._ticked_s = now
-        if asleep > ASLEEP_S:  # it was this process that slept: nobody is to blame
+        if asleep > _core.timing_s(
+            "tick_gap"
+        ):  # it was this process that slept: nobody is to blame
             for node in self.nodes():
                 self._set(replace(node, heard_s=node.heard_s + asleep), changed=False)
         gone: list[int] = []

@@ -15,15 +15,11 @@ import json
 import time
 from base64 import b64decode, b64encode
 from dataclasses import asdict
-from typing import Any, Final
+from typing import Any
 
+from kvstore import _core
 from kvstore.master.etcd_client import EtcdClient
 from kvstore.master.state import VERSION_MAX, Quota, StateUnavailable, Synced
-
-LEASE_S: Final = 5
-LEADS_NS: Final = 4 * 10**9  # from asking for the lease; the rest is for clocks that differ in rate
-HOLDS_NS: Final = 2 * 10**9
-BEHIND_NS: Final = 2_500_000_000  # Masters hear of a node, or miss it, at slightly different times.
 
 
 class EtcdState:
@@ -74,7 +70,7 @@ class EtcdState:
             self._post("kv/txn", {"success": [self._count_write()]})
         if all(int(_value_in(kv)) <= nodes for kv in masters):
             self._level_ns = began
-        behind = began - self._level_ns > BEHIND_NS
+        behind = began - self._level_ns > int(_core.timing_s("etcd_behind") * 1e9)
         if not leader and not behind:
             leader = self._stand_for_leader()
         leads = bool(leader) and leader[0].get("lease") == self._lease
@@ -85,8 +81,8 @@ class EtcdState:
             {self._name_in(kv, "quotas"): Quota(**json.loads(_value_in(kv))) for kv in quotas},
             {self._name_in(kv, "revocations"): _version_in(kv) for kv in generations},
             int(leader[0]["create_revision"]) if leader else 0,
-            began + LEADS_NS if leads and not behind else 0,
-            began + HOLDS_NS,
+            began + int(_core.timing_s("etcd_leads") * 1e9) if leads and not behind else 0,
+            began + int(_core.timing_s("etcd_holds") * 1e9),
             whole=self._revision == 0,
             rewound=self._rewound,
             older=self._older,
@@ -118,7 +114,7 @@ class EtcdState:
             kept = self._post("lease/keepalive", {"ID": self._lease})
             if int(kept["result"].get("TTL", 0)) > 0:
                 return
-        self._lease = self._post("lease/grant", {"TTL": LEASE_S})["ID"]
+        self._lease = self._post("lease/grant", {"TTL": round(_core.timing_s("etcd_lease"))})["ID"]
 
     def _stand_for_leader(self) -> Any:
         key = self._key("leader")

@@ -12,11 +12,11 @@ from pathlib import Path
 from typing import Any, Final
 from urllib.parse import urlsplit
 
+from kvstore import _core
 from kvstore.config import parse_token, show
 from kvstore.errors import InvalidArgument
 from kvstore.master.state import StateUnavailable
 
-REQUEST_S: Final = 1.5
 PORT: Final = 2379
 # These are etcd's answers to a request without a token, or with one that has expired.
 WANTS_LOGIN: Final = ("user name is empty", "invalid auth token", "revision of auth store is old")
@@ -66,7 +66,10 @@ class EtcdClient:
                 raise InvalidArgument(f"{file} is no file")
         ca, cert, key = (None if file is None else str(file) for file in tls)
         self._clients = [
-            Etcd3Client(*_split(url), ca, key, cert, REQUEST_S, api_path="/v3/") for url in urls
+            Etcd3Client(
+                *_split(url), ca, key, cert, _core.timing_s("etcd_request"), api_path="/v3/"
+            )
+            for url in urls
         ]
         for client in self._clients:
             client.session.trust_env = False  # A proxy is for the internet.

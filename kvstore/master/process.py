@@ -58,7 +58,6 @@ from kvstore.metrics import (
 )
 from kvstore.tokens import Token
 
-TICK_S: Final = 0.25
 STOP_S: Final = 1.0
 STDIN: Final = 0
 CONNECTIONS_MAX: Final = 65536
@@ -276,7 +275,7 @@ async def _until_stopped(
         for node in service.tick():
             log.write("warning", "node struck off", {"node": node.number, "address": node.address})
         try:
-            await asyncio.wait_for(stopping.wait(), TICK_S)
+            await asyncio.wait_for(stopping.wait(), _core.timing_s("master_tick"))
         except asyncio.TimeoutError:
             continue
 

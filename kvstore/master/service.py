@@ -22,7 +22,7 @@ from kvstore.errors import InvalidArgument
 from kvstore.master.access import CALLER
 from kvstore.master.cluster import Cluster, Node
 from kvstore.master.state import StateUnavailable
-from kvstore.master.tenants import CLEAR_S, COUNTS, Tenants
+from kvstore.master.tenants import COUNTS, Tenants
 from kvstore.metrics import master_figures, slow_figure
 from kvstore.types import KEY_BYTES
 
@@ -218,7 +218,7 @@ class Service(pb_grpc.MasterServicer):
 
     async def ClearNamespace(self, request: Any, context: Context) -> Any:
         """All nodes forget a namespace's blocks; those that do not answer, when they are back."""
-        within_s = min(CLEAR_S, context.time_remaining() or CLEAR_S) - ANSWER_S
+        within_s = (context.time_remaining() or _core.timing_s("admin_clear")) - ANSWER_S
         try:
             version, behind = await self._tenants.clear(request.id, CALLER.get(), within_s)
         except InvalidArgument as error:

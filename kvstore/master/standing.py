@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import astuple, replace
-from typing import Any, Final, TypeVar
+from typing import Any, TypeVar
 
 from kvstore import _core
 from kvstore.errors import InvalidArgument
@@ -18,7 +18,6 @@ from kvstore.log import Log
 from kvstore.master.cluster import Cluster
 from kvstore.master.state import VERSION_MAX, Quota, State, StateUnavailable, Synced
 
-SYNC_S: Final = 0.5
 T = TypeVar("T")
 
 
@@ -62,7 +61,7 @@ class Standing:
                     self._tell("")
                 except StateUnavailable as error:
                     self._tell(str(error))
-                await asyncio.sleep(SYNC_S)
+                await asyncio.sleep(_core.timing_s("etcd_sync"))
         finally:
             self._directory.stand(self._told[0], 0, 0)
             try:

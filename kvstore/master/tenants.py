@@ -17,7 +17,6 @@ from kvstore.master.standing import Standing
 from kvstore.master.state import Quota, StateUnavailable
 from kvstore.spec import OWN_NAMESPACES, BlockSpec
 
-CLEAR_S: Final = 10.0  # to wait for the nodes at most
 POLL_S: Final = 0.02
 COUNTS: Final = (
     *("blocks", "dram_bytes", "ssd_bytes", "pinned_bytes"),
@@ -87,7 +86,7 @@ class Tenants:
         version = await self._standing.clear(name)
         self._log.write("info", "namespace cleared", {"id": name.hex(), "version": version})
         loop = asyncio.get_running_loop()
-        until = loop.time() + min(CLEAR_S, within_s)
+        until = loop.time() + within_s
         while (behind := self._behind(name)) and loop.time() < until:
             await asyncio.sleep(POLL_S)
         return version, behind

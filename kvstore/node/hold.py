@@ -13,9 +13,10 @@ import time
 from pathlib import Path
 from typing import TextIO
 
+from kvstore import _core
 from kvstore.errors import CannotListen
 from kvstore.log import Log
-from kvstore.node.holders import CLAIM, DONE, HOLD, TIMEOUT_S, close_all, is_same_user, receive
+from kvstore.node.holders import CLAIM, DONE, HOLD, close_all, is_same_user, receive
 from kvstore.node.options import KEEP_POOL_S_MAX
 from kvstore.node.process import STDIN, make_free, stop_signals
 
@@ -36,7 +37,7 @@ class _Held:
         self._pool = []
 
     def serve(self, connection: socket.socket) -> None:
-        connection.settimeout(TIMEOUT_S)
+        connection.settimeout(_core.timing_s("pool_holder"))
         if not is_same_user(connection):
             raise PermissionError("it runs as another user")
         message, pool = receive(connection)

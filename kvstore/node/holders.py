@@ -13,10 +13,10 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Final, Protocol
 
+from kvstore import _core
 from kvstore.errors import InvalidArgument
 
 SYSTEMD: Final = "systemd"
-TIMEOUT_S: Final = 5.0
 MESSAGE_BYTES: Final = 64
 CLAIM, HOLD, DONE = b"claim", b"hold", b"done"  # the messages of `kvstore hold`
 _NAMES: Final = ("kvstore-pool", "kvstore-manifest")  # in the fd store
@@ -69,7 +69,7 @@ class _Process:
     @contextmanager
     def _connected(self) -> Iterator[socket.socket]:
         with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as connection:
-            connection.settimeout(TIMEOUT_S)
+            connection.settimeout(_core.timing_s("pool_holder"))
             connection.connect(self._path)
             if not is_same_user(connection):
                 raise PermissionError("its holder runs as another user")
@@ -124,7 +124,7 @@ class _Systemd:
 
     def _notify(self, message: str, *descriptors: int) -> None:
         with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as connection:
-            connection.settimeout(TIMEOUT_S)
+            connection.settimeout(_core.timing_s("pool_holder"))
             connection.connect(self._address)
             socket.send_fds(connection, [message.encode()], descriptors)
 
@@ -137,7 +137,7 @@ class _Systemd:
                 os.close(theirs)
             poller = select.poll()
             poller.register(ours, select.POLLHUP)
-            if not poller.poll(TIMEOUT_S * 1000):
+            if not poller.poll(_core.timing_s("pool_holder") * 1000):
                 raise TimeoutError("systemd does not answer")
         finally:
             os.close(ours)

@@ -306,8 +306,8 @@ TEST_CASE("more removals than there are tombstones stop every copy for a while")
   CHECK(!core.blocks.replicas.refuses(key_of(1), kSecond));
   for (uint32_t block = 2; block < 1'200'000; ++block)
     core.blocks.table.remove(key_of(block), core.space);
-  CHECK(core.blocks.replicas.refuses(key_of(1'199'999), kSecond + kCopyLifetime));
-  CHECK(!core.blocks.replicas.refuses(key_of(1'199'999), kSecond + 3 * kCopyLifetime));
+  CHECK(core.blocks.replicas.refuses(key_of(1'199'999), kSecond + timing.copy_life));
+  CHECK(!core.blocks.replicas.refuses(key_of(1'199'999), kSecond + 3 * timing.copy_life));
 }
 
 TEST_CASE("the copy rate spaces copies, and an idle time earns little credit") {
@@ -325,7 +325,7 @@ TEST_CASE("a block is hot once a window, for one host and for all") {
   CHECK(!state.is_remote(1));
   for (uint32_t read = 1; read < ReplicationState::kHotReads; ++read)
     state.count_read(key_of(1), 9, 3, 0);
-  state.count_read(key_of(1), 9, 3, ReplicationState::kHotWindow);
+  state.count_read(key_of(1), 9, 3, timing.hot_window);
   CHECK(state.take_hot().empty());
   for (int read = 0; read < 1000; ++read) state.count_read(key_of(2), 9, 3, 0);
   const std::vector<wire::HotBlock> hot = state.take_hot();
