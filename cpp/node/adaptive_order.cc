@@ -5,12 +5,12 @@
 namespace kvstore {
 
 AdaptiveOrder::AdaptiveOrder(bool on, const Stripes& stripes, const BatchClock& clock,
-                             TierIndex& tier_index)
+                             TierIndex& tier_index, uint64_t pool_bytes)
     : on_(on),
       stripes_(stripes),
       clock_(clock),
       tier_index_(tier_index),
-      policy_(on ? std::make_unique<AdaptivePolicy>() : nullptr) {}
+      policy_(on ? std::make_unique<AdaptivePolicy>(pool_bytes) : nullptr) {}
 
 void AdaptiveOrder::give_up() {
   policy_.reset();
@@ -94,9 +94,33 @@ void AdaptiveOrder::read(KeySpan keys, const Namespace& space, bool handover) {
        [&](auto& policy, auto& links, uint64_t now) { policy.read(links, now, handover); });
 }
 
-void AdaptiveOrder::put(KeySpan chain, size_t skip, const Namespace& space, bool handover) {
-  tell(chain, space,
-       [&](auto& policy, auto& links, uint64_t now) { policy.put(links, skip, now, handover); });
+void AdaptiveOrder::put(KeySpan chain, size_t skip, const Namespace& space, bool handover,
+                        uint64_t bytes) {
+  tell(chain, space, [&](auto& policy, auto& links, uint64_t now) {
+    policy.put(links, skip, now, handover);
+    const auto last = std::find_if(links.rbegin(), links.rend(),
+                                   [](const ChainLink& link) { return link.entry != kNoEntry; });
+    if (links.size() > 1 && last != links.rend()) policy.protect(last->entry);
+    policy.committed(bytes, now);
+  });
+}
+
+void AdaptiveOrder::begin_put(KeySpan chain, size_t skip, const Namespace& space) {
+  if (!on_ || chain.size() < 2) return;
+  EntryRef last = kNoEntry;
+  for (const BlockKey& key : chain.subspan(skip > 0 ? skip - 1 : 0)) {
+    const auto [stripe, id] = stripes_.find(stripes_.name(key, space));
+    if (id == kNotHere) break;
+    last = stripe->ref(id);
+  }
+  with_policy([&](AdaptivePolicy& policy) { policy.protect(last); });
+}
+
+void AdaptiveOrder::put_loose(KeySpan keys, const Namespace& space, uint64_t bytes) {
+  tell(keys, space, [&](auto& policy, auto& links, uint64_t now) {
+    policy.touched(links, now);
+    policy.committed(bytes, now);
+  });
 }
 
 std::string AdaptiveOrder::audit(uint64_t blocks) const {

@@ -13,7 +13,8 @@ namespace kvstore {
 
 class AdaptiveOrder {
  public:
-  AdaptiveOrder(bool on, const Stripes& stripes, const BatchClock& clock, TierIndex& tier_index);
+  AdaptiveOrder(bool on, const Stripes& stripes, const BatchClock& clock, TierIndex& tier_index,
+                uint64_t pool_bytes);
   bool on() const { return on_; }
 
   // ---- what the table calls
@@ -25,7 +26,10 @@ class AdaptiveOrder {
   void matched(KeySpan found, const Namespace& space);
   void touched(KeySpan keys, const Namespace& space);
   void read(KeySpan keys, const Namespace& space, bool handover);
-  void put(KeySpan chain, size_t skip, const Namespace& space, bool handover);
+  // The held head of a chain gets a grace at a put's start, and the whole chain one at its end.
+  void begin_put(KeySpan chain, size_t skip, const Namespace& space);
+  void put(KeySpan chain, size_t skip, const Namespace& space, bool handover, uint64_t bytes);
+  void put_loose(KeySpan keys, const Namespace& space, uint64_t bytes);
 
   // Returns an idle block. One that was used since `limit` is passed over, unless it is an orphan,
   // for which the limit is lifted.

@@ -30,7 +30,7 @@ void PlannedOrder::read(const LockedStripe& stripe, uint32_t id) {
   Mark& mark = marks_[stripe][id];
   const bool awaited = mark.exemption == Exemption::kHandover;
   if (awaited) mark.exemption = Exemption::kNone;
-  if (awaited || mark.unwanted) make_loose(stripe, id);
+  if (awaited || mark.unwanted || mark.deferred) make_loose(stripe, id);
 }
 
 void PlannedOrder::hand_over(KeySpan keys, const Namespace& space) {
@@ -49,15 +49,71 @@ void PlannedOrder::make_loose(const LockedStripe& stripe, uint32_t id) {
 
 void PlannedOrder::set_unwanted(const LockedStripe& stripe, uint32_t id, bool unwanted) {
   Mark& mark = marks_[stripe][id];
-  if (mark.unwanted == unwanted) return;
-  if (unwanted && !mark.queued) {
+  if (!unwanted) mark.deferred = false;
+  if (mark.unwanted == unwanted || mark.deferred) return;
+  if (unwanted) {
     const std::lock_guard lock(mutex_);
-    queue_.push_back(stripe->ref(id));
+    const uint64_t put = grace_.next() - ((grace_.next() - mark.put) & kPutMask);
+    if (grace_.covers(put)) {
+      if (!mark.in_grace) grace_.hold(put, stripe->ref(id));
+      mark.in_grace = mark.deferred = true;
+      return;
+    }
+    if (!mark.queued) queue_.push_back(stripe->ref(id));
     mark.queued = true;
   }
   mark.unwanted = unwanted;
   const uint64_t bytes = shape_bytes(shape_of(stripe->header(id).length));
   unwanted_bytes_.fetch_add(unwanted ? bytes : -bytes, std::memory_order_relaxed);
+}
+
+// ---- grace -------------------------------------------------------------------------------------
+
+void PlannedOrder::protect(const LockedStripe& stripe, uint32_t id) {
+  if (!on_) return;
+  Mark& mark = marks_[stripe][id];
+  mark.put = next_put_.load() & kPutMask;
+  if (mark.unwanted) judge_again(stripe, id);
+}
+
+// Other puts may have ended since this one began, so its blocks get their number only now.
+void PlannedOrder::end_put(KeySpan chain, const Namespace& space, uint64_t bytes) {
+  const std::lock_guard one_at_a_time(ending_put_);
+  stripes_.for_keys(chain, space, [&](size_t, const BlockName& name) {
+    const auto [stripe, id] = stripes_.find(name);
+    if (id != kNotHere) protect(stripe, id);
+    return true;
+  });
+  try {
+    advance_grace(bytes, clock_.current());
+  } catch (const std::bad_alloc&) {
+    return;  // The put has succeeded, and its grace only lasts longer.
+  }
+}
+
+void PlannedOrder::advance_grace(uint64_t put_bytes, uint64_t batch) {
+  std::vector<EntryRef> ended;
+  {
+    const std::lock_guard lock(mutex_);
+    grace_.commit(put_bytes, batch, [&](EntryRef ref, uint64_t) { ended.push_back(ref); });
+    next_put_.store(grace_.next());
+  }
+  for (const EntryRef ref : ended) {
+    const LockedEntry found = stripes_.lock_entry(ref);
+    Mark& mark = marks_[found.stripe][found.id];
+    mark.in_grace = false;
+    if (mark.deferred) judge_again(found.stripe, found.id);
+  }
+}
+
+// Makes a block that the master does not want deferred or unwanted, as its grace says now.
+void PlannedOrder::judge_again(const LockedStripe& stripe, uint32_t id) {
+  set_unwanted(stripe, id, false);
+  try {
+    set_unwanted(stripe, id, true);
+  } catch (const std::bad_alloc&) {
+    return;  // As when a verdict is lost, the block goes by its age.
+  }
 }
 
 // ---- the master's plan -------------------------------------------------------------------------
@@ -66,6 +122,7 @@ void PlannedOrder::set_unwanted(const LockedStripe& stripe, uint32_t id, bool un
 void PlannedOrder::apply(const wire::EvictionPlan& plan, Nanos now) {
   if (!on_) return;
   const uint64_t batch = BatchClock::at(now);
+  if (const std::unique_lock no_put{ending_put_, std::try_to_lock}) advance_grace(0, batch);
   size_t place = 0;
   for (const wire::Verdict& verdict : plan.verdicts) {
     const uint64_t hash = stripes_.hash(verdict.key);

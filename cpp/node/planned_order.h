@@ -4,6 +4,7 @@
 //   loose     No verdict holds for it. It goes when LRU would have evicted it: it is then *overdue*.
 //   wanted    It stays however old it is. It is overdue if the master has forgotten it.
 //   unwanted  It goes when room is needed and nothing is overdue. A read makes it loose again.
+//   deferred  It is unwanted once its grace has ended (policy/grace.h), and no spare room till then.
 //   awaited   A handover. It is loose after its first read, and not overdue for a minute.
 //
 // The eviction order has lists for the loose, the awaited and the other blocks. It names the victim
@@ -16,6 +17,7 @@
 
 #include "node/batch_clock.h"
 #include "node/eviction_order.h"
+#include "policy/grace.h"
 #include "transfer/batches.h"
 #include "wire/wire_eviction.h"
 
@@ -30,8 +32,9 @@ enum class Exemption : uint8_t {
 
 class PlannedOrder {
  public:
-  PlannedOrder(bool on, const Stripes& stripes, const BatchClock& clock, EvictionOrder& order)
-      : on_(on), stripes_(stripes), clock_(clock), order_(order) {}
+  PlannedOrder(bool on, const Stripes& stripes, const BatchClock& clock, EvictionOrder& order,
+               uint64_t pool_bytes)
+      : on_(on), stripes_(stripes), clock_(clock), order_(order), grace_(pool_bytes) {}
   bool on() const { return on_; }
 
   // ---- what the table calls
@@ -39,8 +42,11 @@ class PlannedOrder {
   void exempt(const LockedStripe& stripe, uint32_t id, Exemption exemption);
   void erase(const LockedStripe& stripe, uint32_t id);
   void read(const LockedStripe& stripe, uint32_t id);
+  // The block shares the grace of the next put. A put touches its head, also on other nodes.
+  void protect(const LockedStripe& stripe, uint32_t id);
 
-  // REQUIRES (both): no stripe is locked.
+  // REQUIRES (all): no stripe is locked.
+  void end_put(KeySpan chain, const Namespace& space, uint64_t bytes);
   void hand_over(KeySpan keys, const Namespace& space);  // A prefill engine has used them.
   void apply(const wire::EvictionPlan& plan, Nanos now);
 
@@ -57,10 +63,15 @@ class PlannedOrder {
  private:
   static constexpr unsigned kLoose = EvictionOrder::kLoose, kJudged = EvictionOrder::kJudged,
                             kAwaited = EvictionOrder::kAwaited;
+  static constexpr unsigned kPutBits = 26;
+  static constexpr uint64_t kPutMask = (1U << kPutBits) - 1;
   struct Mark {
     Exemption exemption : 2 = Exemption::kNone;
     bool unwanted : 1 = false;
     bool queued : 1 = false;  // Its entry is in the queue, perhaps from an earlier block.
+    bool deferred : 1 = false;
+    bool in_grace : 1 = false;    // Its entry is held by grace_, perhaps from an earlier block.
+    uint32_t put : kPutBits = 0;  // the low bits of the put whose grace it has
   };
   struct Overdue {
     SizeClass size_class = 0;
@@ -70,6 +81,8 @@ class PlannedOrder {
   void judge(const LockedStripe& stripe, uint32_t id, bool wanted, uint64_t batch, size_t place);
   void make_loose(const LockedStripe& stripe, uint32_t id);
   void set_unwanted(const LockedStripe& stripe, uint32_t id, bool unwanted);
+  void advance_grace(uint64_t put_bytes, uint64_t batch);
+  void judge_again(const LockedStripe& stripe, uint32_t id);
 
   const bool on_;
   const Stripes& stripes_;
@@ -81,6 +94,9 @@ class PlannedOrder {
   std::atomic<uint64_t> unwanted_bytes_{0};
   std::mutex mutex_;
   std::deque<EntryRef> queue_;  // of the unwanted blocks; guarded by mutex_
+  Grace grace_;                 // guarded by mutex_
+  std::atomic<uint64_t> next_put_{grace_.next()};
+  std::mutex ending_put_;  // It is taken outside a stripe's.
 };
 
 }  // namespace kvstore

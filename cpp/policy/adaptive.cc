@@ -127,6 +127,7 @@ void AdaptivePolicy::erase(EntryRef entry, uint64_t name, bool evicted) {
   Block* const gone = held_block(entry);
   if (gone == nullptr) return;
   change(entry, [](Block& one) { one.held = false; });
+  set_in_grace(entry, false);
   --num_held_;
   set_parent(entry, kNoEntry);
   new_evictions_ += evicted ? 1 : 0;
@@ -300,10 +301,53 @@ void AdaptivePolicy::train() {
   new_turns_ = new_calls_ = new_blocks_ = new_evictions_ = 0;
 }
 
+// ---- grace -------------------------------------------------------------------------------------
+
+void AdaptivePolicy::protect(EntryRef entry) {
+  if (held_block(entry) == nullptr) return;
+  set_in_grace(entry, true);
+  if (std::exchange(protected_[entry], grace_.next()) != grace_.next())
+    grace_.hold(grace_.next(), entry);
+}
+
+void AdaptivePolicy::committed(uint64_t size, uint64_t batch) {
+  grace_.commit(size, batch, [this](EntryRef entry, uint64_t put) { release(entry, put); });
+}
+
+void AdaptivePolicy::release(EntryRef entry, uint64_t put) {
+  const auto at = protected_.find(entry);
+  if (at == protected_.end() || at->second != put) return;
+  protected_.erase(at);
+  set_in_grace(entry, false);
+}
+
+void AdaptivePolicy::set_in_grace(EntryRef entry, bool in_grace) {
+  if (block(entry).in_grace == in_grace) return;
+  sizes_[block(entry).size_class].num_in_grace += in_grace ? 1 : -1;
+  change(entry, [&](Block& one) { one.in_grace = in_grace; });
+}
+
 // ---- who goes ----------------------------------------------------------------------------------
 
+// Small puts onto long chains can put a whole pool in grace. The oldest graces then end early, since
+// LRU would take handovers and the heads of pinned blocks first.
 std::optional<AdaptivePolicy::Victim> AdaptivePolicy::victim(SizeClass size_class,
                                                              std::span<const EntryRef> passed) {
+  const Size& size = sizes_[size_class];
+  const Leaves& loose = size.queues[kLoose];
+  while (true) {
+    const auto found = worst_leaf(size_class, passed);
+    const auto oldest = grace_.oldest();
+    if (found || size.num_in_grace == 0 || !oldest) return found;
+    if (!loose.empty() && loose.begin()->since < *oldest >> kTickBits &&
+        std::ranges::count(passed, loose.begin()->entry) == 0)
+      return as_victim(loose.begin()->entry);
+    grace_.end_oldest([this](EntryRef entry, uint64_t put) { release(entry, put); });
+  }
+}
+
+std::optional<AdaptivePolicy::Victim> AdaptivePolicy::worst_leaf(SizeClass size_class,
+                                                                 std::span<const EntryRef> passed) {
   Size& size = sizes_[size_class];
   if (!std::exchange(evicting_, true) || new_evictions_ > kEvictionsPerTraining) train();
   Leaves& handovers = size.queues[kHandovers];
@@ -335,8 +379,8 @@ std::optional<AdaptivePolicy::Victim> AdaptivePolicy::victim(SizeClass size_clas
   }
   // LRU would have evicted it, which the horizon shows only after the next training.
   if (worst != nullptr && loose_is_oldest) worst = loose;
-  // Beside handovers alone, a loose block may be the newest one's, whose put is not told yet.
-  if (worst == nullptr && handovers.empty()) worst = loose;
+  // Beside protected chains alone, a loose block may be the newest one's, whose put is not told yet.
+  if (worst == nullptr && handovers.empty() && size.num_in_grace == 0) worst = loose;
   return worst == nullptr ? std::nullopt : std::optional(as_victim(worst->entry));
 }
 

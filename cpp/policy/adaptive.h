@@ -2,7 +2,8 @@
 //
 // Puts name whole chains, so the held blocks form trees, and only a leaf is a victim: tails go before
 // heads. The victim is the leaf that promises the fewest hits (reuse_model.h), which may be that of
-// the newest prompt. Of each class only the oldest and the newest leaf are compared.
+// a new prompt whose grace has ended (grace.h). Of each class only the oldest and the newest leaf
+// are compared.
 //
 // A request reaches a node as several calls: a match, a get, and puts that each extend the one
 // before. Together they are a *turn*. A block's class is that of its last turn: the pause before it,
@@ -16,9 +17,11 @@
 #include <map>
 #include <set>
 #include <span>
+#include <unordered_map>
 
 #include "memory/pool.h"
 #include "policy/ghosts.h"
+#include "policy/grace.h"
 
 namespace kvstore {
 
@@ -37,6 +40,8 @@ inline uint32_t dense_id(EntryRef entry) {
 
 class AdaptivePolicy {
  public:
+  explicit AdaptivePolicy(uint64_t pool_size = 0) : grace_(pool_size) {}
+
   // ---- blocks
   void insert(EntryRef entry, SizeClass size_class, uint64_t batch);
   void erase(EntryRef entry, uint64_t name, bool evicted);
@@ -48,6 +53,11 @@ class AdaptivePolicy {
   // The blocks of a `handover` stay until a read that is none, for a minute at most.
   void read(std::span<const ChainLink> blocks, uint64_t batch, bool handover);
   void put(std::span<const ChainLink> chain, size_t skip, uint64_t batch, bool handover);
+
+  // ---- grace
+  void protect(EntryRef entry);  // It and its ancestors share the grace of the next commit.
+  void resize(uint64_t pool_size) { grace_.resize(pool_size); }
+  void committed(uint64_t size, uint64_t batch);
 
   // ---- who goes
   struct Victim {
@@ -83,7 +93,8 @@ class AdaptivePolicy {
         false;  // An ancestor was evicted while the chain was put: no match gets here.
     bool handover : 1 = false;  // It waits for its first read.
     bool visited : 1 = false;   // by the running call
-    bool is_leaf() const { return held && !parked && num_children == 0; }
+    bool in_grace : 1 = false;
+    bool is_leaf() const { return held && !parked && !in_grace && num_children == 0; }
   };
   struct Leaf {
     Leaf(const Block& leaf, EntryRef ref)
@@ -98,6 +109,7 @@ class AdaptivePolicy {
     std::array<Leaves, kQueues> queues;
     std::vector<Class> classes;  // whose queues may have leaves
     std::bitset<ReuseModel::kClasses> listed;
+    int64_t num_in_grace = 0;
   };
   struct Turn {
     uint64_t last_name = 0;
@@ -128,11 +140,16 @@ class AdaptivePolicy {
   void begin_waits(std::span<const Named> named, const Turn& turn);
   void end_call(bool begins_turn);
   void train();
+  void release(EntryRef entry, uint64_t put);
+  void set_in_grace(EntryRef entry, bool in_grace);
+  std::optional<Victim> worst_leaf(SizeClass size_class, std::span<const EntryRef> passed);
   Victim as_victim(EntryRef entry);
 
   std::array<std::vector<Block>, kStripes> blocks_;  // by entry
   std::map<SizeClass, Size> sizes_;
   std::vector<Turn> turns_ = std::vector<Turn>(4096);  // by their last block
+  Grace grace_;
+  std::unordered_map<EntryRef, uint64_t> protected_;  // by which put
   Ghosts ghosts_;
   ReuseModel model_;
   Ticks now_ = 0;

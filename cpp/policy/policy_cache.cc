@@ -47,7 +47,12 @@ PolicyCache::Used PolicyCache::use(std::span<const uint64_t> names, uint64_t tim
     policy_.insert(id, kOnlyClass, stamp, names[depth], false);
     if (adaptive_) adaptive_->insert(dense_entry(id), kOnlyClass, batch_);
   }
-  if (adaptive_) adaptive_->put(links_of(names), used.hits, batch_, false);
+  if (adaptive_) {
+    adaptive_->put(links_of(names), used.hits, batch_, false);
+    if (used.hits < names.size()) adaptive_->protect(dense_entry(ids_.at(names.back())));
+    adaptive_->resize(capacity_);
+    adaptive_->committed(names.size() - used.hits, batch_);
+  }
   while (ids_.size() > capacity_) evict(&used.evicted);
   return used;
 }

@@ -28,10 +28,7 @@ def engine(pool, address=""):
 
 
 def start(pool, policies=("adaptive",) * NODES):
-    """Returns the nodes once the master answers matches from its index."""
-    nodes = [pool.node("", 2, policy=policy) for policy in policies]
-    time.sleep(3)
-    return nodes
+    return [pool.node("", 2, policy=policy) for policy in policies]
 
 
 def run_agents(serve, turns=12):
@@ -51,6 +48,7 @@ def assert_consistent(pool):
     store.audit()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("policy", "least", "most"), [("lru", 0, 0.1), ("adaptive", 0.25, 1)])
 def test_agents_that_do_not_fit_hit(pool, policy, least, most):
     start(pool, [policy] * NODES)
@@ -58,6 +56,7 @@ def test_agents_that_do_not_fit_hit(pool, policy, least, most):
     assert_consistent(pool)
 
 
+@pytest.mark.slow
 def test_a_request_that_a_router_matches_first_counts_once(pool):
     start(pool)
     ranks = engine(pool)
@@ -70,6 +69,7 @@ def test_a_request_that_a_router_matches_first_counts_once(pool):
     assert run_agents(serve) > 0.25
 
 
+@pytest.mark.slow
 def test_nodes_with_lru_keep_their_share_of_the_puts(pool):
     nodes = start(pool, ["adaptive", "adaptive", "adaptive", "lru"])
     run_agents(engine(pool).serve, 6)
@@ -77,6 +77,7 @@ def test_nodes_with_lru_keep_their_share_of_the_puts(pool):
     assert min(evictions) > sum(evictions) / 40
 
 
+@pytest.mark.slow
 def test_a_handover_stays_until_it_is_read(pool):
     start(pool)
     prefill, decode = engine(pool), engine(pool)
@@ -124,6 +125,7 @@ def test_handovers_that_nobody_reads_leave_room_for_new_objects(pool):
     assert_consistent(pool)
 
 
+@pytest.mark.slow
 def test_objects_without_a_chain_go_as_by_lru_also_if_they_are_matched(pool):
     start(pool)
     ranks = engine(pool)
@@ -168,6 +170,7 @@ def test_a_model_with_a_window_is_left_to_lru(pool):
     assert run_agents(ranks.serve, 6) < 0.1
 
 
+@pytest.mark.slow
 def test_a_pinned_block_stays_although_it_is_unwanted(pool):
     start(pool)
     ranks = engine(pool)
@@ -181,12 +184,12 @@ def test_a_pinned_block_stays_although_it_is_unwanted(pool):
 
 
 @pytest.mark.long
-def test_the_leader_learns_from_the_matches_of_a_standby(tmp_path):
+def test_the_leader_learns_from_the_matches_of_a_standby(tmp_path, set_timing):
+    set_timing(settling=0)
     with Replicated(tmp_path, 2) as cluster:
         for _ in range(NODES):
             cluster.node("", 2)
         (standby,) = set(cluster.masters) - {cluster.leader()}
-        time.sleep(3)
         options = {"timeout_s": 10, "match_timeout_s": 2}
         stores = [kvstore.connect(standby.address, spec, **options) for spec in Ranks.SPECS]
         ranks = Ranks([cluster.enter_context(store) for store in stores])
@@ -196,3 +199,17 @@ def test_the_leader_learns_from_the_matches_of_a_standby(tmp_path):
             return ranks.serve(ids)
 
         assert run_agents(serve) > 0.2
+
+
+@pytest.mark.parametrize("nodes", [1, NODES])
+def test_what_was_just_put_can_be_read_although_the_master_does_not_want_it(pool, nodes):
+    for _ in range(nodes):
+        pool.node("", 2 * NODES // nodes)
+    ranks = engine(pool)
+    for request in agents(AGENTS, PROMPT_BLOCKS, 8):
+        ranks.serve(request.hash_ids)
+        store, keys = ranks.stores[-1], ranks.keys(request.hash_ids)[-1]
+        assert store.put(keys, ranks.shards_of(keys)).ok
+        assert store.settle()
+        assert store.get(keys, ranks.shards_of(keys)).ok
+    assert_consistent(pool)

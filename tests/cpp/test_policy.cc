@@ -250,3 +250,22 @@ TEST_CASE("what comes back soon after it went outlives what came once") {
 }
 
 }  // namespace
+
+TEST_CASE("a grace ends by time or by later puts, but not that of the latest put") {
+  constexpr uint64_t kOneSecond = 1'000'000;
+  using Ended = std::vector<EntryRef>;
+  Grace grace(3200);
+  const auto put = [&](EntryRef entry, uint64_t size, uint64_t seconds) {
+    Ended ended;
+    grace.hold(grace.next(), entry);
+    grace.commit(size, seconds * kOneSecond, [&](EntryRef one, uint64_t) { ended.push_back(one); });
+    return ended;
+  };
+  CHECK(put(1, 500, 0).empty());
+  CHECK(put(2, 99, 2).empty());
+  CHECK(put(3, 1, 2) == Ended{1});
+  CHECK(put(4, 1, 4).empty());
+  CHECK(put(5, 0, 5) == Ended{2, 3});
+  CHECK(put(6, 0, 100) == Ended{5});
+  CHECK(put(7, 1, 100) == Ended{4});
+}

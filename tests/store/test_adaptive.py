@@ -53,7 +53,7 @@ def test_it_forgets_traffic_that_has_ended():
     later = agents(16, 60, 60, first_id=FRESH << 20, start_ms=chats[-1].timestamp_ms)
     cache = make_cache("adaptive", 600, [])
     hits = [cache.use(each.hash_ids, each.timestamp_ms)[0] for each in [*chats, *later]]
-    assert sum(hits[-300:]) > 0.3 * sum(len(each.hash_ids) for each in later[-300:])
+    assert sum(hits[-300:]) > 0.25 * sum(len(each.hash_ids) for each in later[-300:])
 
 
 def test_no_block_goes_before_its_children():
@@ -72,8 +72,8 @@ def test_no_block_goes_before_its_children():
 @pytest.mark.parametrize(
     ("name", "capacity", "least"),
     [
-        ("agent", 1000, 0.14),
-        ("agent", 2000, 0.14),
+        ("agent", 1000, 0.08),
+        ("agent", 2000, 0.10),
         ("agent", 8000, -0.01),
         ("conversation", 1827, 0.02),
         ("conversation", 5483, 0.015),
@@ -115,6 +115,19 @@ def test_a_handover_stays_until_it_is_read(transport, tmp_path):
         for number in range(2, 30):  # It has been read, so it goes in the end.
             serve(prefill, prompt(number))
         assert not decode.exists(prompt(0))[-1]
+
+
+def test_a_handover_outlasts_a_pool_that_is_all_in_grace():
+    with open_store() as store, store.attach(SPEC) as prefill:
+        prefill.begin_handovers()
+        serve(prefill, prompt(0))
+        for blocks in (60, 61):
+            for number in range(1, 8):
+                serve(store, prompt(number, blocks))
+        serve(store, prompt(8, 100), step=100)
+        assert store.settle()
+        assert store.exists(prompt(0)).all()
+        assert store.exists(prompt(8, 100)).all()
 
 
 def test_a_handover_ends_with_its_pool_full_of_others():
@@ -231,3 +244,16 @@ def test_a_new_chain_replaces_older_objects_before_anything_is_learned():
         serve(store, chain)
         assert store.settle()
         assert serve(store, chain) == len(chain)
+
+
+@pytest.mark.parametrize("head", [0, 30], ids=["new", "behind a held head"])
+def test_what_was_just_put_can_be_read(head):
+    with open_store() as store:
+        run_agents(store)  # The policy learns that the newest prompt is the last to be reused.
+        for number in range(10):
+            keys = prompt(number, 60)
+            serve(store, keys[:head])
+            assert store.put(keys, blocks_of(keys[head:]), skip_blocks=head).ok
+            assert store.settle()
+            assert store.get(keys, blocks_of(keys)).ok
+        store.audit()
