@@ -25,7 +25,8 @@ import numpy as np
 
 sys.path.insert(0, str(Path(__file__).parents[1] / "tests" / "support"))
 from nodes import MIB, NodeProcess, until
-from pool import BLOCK_BYTES, BOOT_ID, CHAIN_BLOCKS, Pool, bytes_of, keys_of, put, read
+from pool import BLOCK_BYTES, CHAIN_BLOCKS, Pool, bytes_of, keys_of, put, read
+from warm import BOOT_ID
 
 import kvstore
 from kvstore import _core

@@ -320,7 +320,8 @@ class ConnectOptions:
 
     token: the cluster's secret: str or bytes, or the pathlib.Path of its file, which is
         read again each second. Only the file's owner and group may read it.
-    timeout_s: how long a call may take, connecting included, unless the call says otherwise.
+    timeout_s: how long a call may take, unless the call says otherwise. Connecting may take as
+        long, and at least 5 s.
     match_timeout_s: the same for `match_prefix` and `exists`: a scheduler cannot wait for a node
         that hangs. One that has not answered is not asked again before it does.
     transport: "shm" maps the node's memory and needs it on this machine; "tcp" goes everywhere;

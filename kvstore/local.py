@@ -45,6 +45,7 @@ def make_node(
         if hasattr(source, name)
     }
     given["lease_ns"] = int(options.lease_s * 1e9)
+    given["timeout_ns"] = int(options.timeout_s * 1e9)
     given["ssd"] = [str(folder) for folder in options.ssd_folders]
     node = _core.Node(**given, kept_pool=list(kept_pool))
     if not options.ssd_folders:

@@ -20,6 +20,18 @@ CallLimits ClusterClient::share(CallLimits limits, bool others) {
   return limits;
 }
 
+std::string ClusterClient::why_unknown() const {
+  return "the cluster's nodes are not known yet: " +
+         (map_.master().answers() && map_.has_map()
+              ? "the master has just started, and no node has joined it; kvstore node --master "
+                "adds one"
+              : map_.master().last_error());
+}
+
+void ClusterClient::require_known(const Patience& wait, const char* consequence) {
+  if (!map_.await_known(wait)) throw_unavailable(why_unknown() + "; " + consequence);
+}
+
 // A node of this host that joins later is pinned from its first call on.
 void ClusterClient::use_gpu(const Device& device) {
   if (gpu_.exchange(&device) != nullptr) return;
@@ -69,7 +81,7 @@ uint64_t ClusterClient::pool_bytes() {
 // A node that does not answer, or is older than wire 3, has nothing. Its return is a change.
 wire::Watched ClusterClient::watch(Keys keys) {
   constexpr auto kMemory = static_cast<uint8_t>(TierKind::kMemory);
-  map_.refresh_loads();
+  map_.refresh_loads(map_.master().default_wait());
   wire::Watched sum{std::vector<uint8_t>(keys.size()), {}};
   uint64_t epochs = 0;
   std::string failure;
@@ -101,7 +113,10 @@ size_t ClusterClient::apply(KeyOperation operation, Keys keys) {
   if (operation == KeyOperation::kRemove) return remove(keys);
   std::map<Members, std::vector<BlockKey>> by_holders;
   Keys left = keys;
-  for (Run& run : map_.locate(keys, false)) {
+  const Patience wait = map_.master().default_wait();
+  require_known(wait, "nothing was changed");
+  for (Run& run : map_.locate_all(keys, wait)) {
+    if (run.holders.empty()) run.holders = std::move(run.late);
     std::ranges::copy(left.first(run.blocks),
                       std::back_inserter(by_holders[std::move(run.holders)]));
     left = left.subspan(run.blocks);
@@ -109,6 +124,7 @@ size_t ClusterClient::apply(KeyOperation operation, Keys keys) {
   size_t count = 0;
   for (const auto& [holders, group] : by_holders) {
     size_t most = 0;
+    map_.await_any(holders, wait);
     for (const MemberPtr& member : holders) {
       if (const auto client = map_.client_of(*member))
         most = std::max(most, client->apply(operation, group));
@@ -120,7 +136,12 @@ size_t ClusterClient::apply(KeyOperation operation, Keys keys) {
 
 // A removal goes to all nodes, because the index may be late.
 size_t ClusterClient::remove(Keys keys) {
-  const std::vector<bool> held = exists(keys);
+  const Patience wait = map_.master().default_wait();
+  require_known(wait, "nothing was removed");
+  std::vector<bool> held;
+  for (const Run& run : map_.locate(keys, false, wait))
+    held.insert(held.end(), run.blocks, !run.holders.empty() || !run.late.empty());
+  held.resize(keys.size());
   std::atomic<size_t> removed{0};
   at_all("blocks there were not removed",
          [&](NodeClient& client) { removed += client.apply(KeyOperation::kRemove, keys); });
@@ -147,16 +168,17 @@ size_t ClusterClient::replicate(Keys keys, const std::string& node, const CallLi
   const Nanos asked_by =
       std::max(limits.waits ? limits.deadline : 0, monotonic_now() + master.options().locate);
   if (node.empty() && wanted > 1) take_census(keys, false, {asked_by, limits.cancelled});
+  const auto asking = [&] {
+    return Patience{std::max(asked_by, map_.match_wait().deadline), limits.cancelled};
+  };
   wire::Replicating answer;
-  if (master.ask(message, &answer,
-                 {std::max(asked_by, monotonic_now() + master.options().locate), limits.cancelled},
-                 true) != Io::kDone)
+  if (master.ask(message, &answer, asking(), true) != Io::kDone)
     throw_unavailable("nothing was replicated: the master does not answer");
   if (!answer.refusal.empty()) refuse("node=\"" + shown(node) + "\" " + shown(answer.refusal));
   const auto is_named = [&](const MemberPtr& member) { return member->node.address == node; };
   while (true) {
     size_t there = 0, coming = 0;
-    for (const Run& run : map_.locate(keys, false)) {
+    for (const Run& run : map_.locate(keys, false, asking())) {
       const bool done = node.empty() ? run.holders.size() >= std::min<size_t>(wanted, map_.size())
                                      : std::ranges::any_of(run.holders, is_named);
       (done ? there : coming) += run.holders.empty() ? 0 : run.blocks;
@@ -176,7 +198,7 @@ uint32_t ClusterClient::clear(uint32_t) {
   do {
     NodeSession& master = map_.master();
     const Patience wait = master.default_wait();
-    map_.refresh();  // A silent master is noticed here, in time to ask another.
+    map_.refresh(wait);  // A silent master is noticed here, in time to ask another.
     for (Io io; (io = master.ask(wire::Clear{newest + 1}, &next, wait, true)) != Io::kDone;) {
       const std::string why =
           io == Io::kRefused ? master.last_error() : "the master does not answer";
@@ -195,6 +217,7 @@ uint32_t ClusterClient::clear(uint32_t) {
 
 std::vector<Listed> ClusterClient::list() {
   std::map<std::array<uint8_t, kKeyBytes>, Listed> blocks;
+  require_known(map_.master().default_wait(), "nothing can be listed");
   at_reachable([&](NodeClient& client) {
     for (Listed& block : client.list()) {
       Listed& known = blocks[block.key.bytes];
@@ -241,10 +264,18 @@ bool ClusterClient::settle(Nanos deadline) {
   return settled;
 }
 
-// Calls the nodes that answer, one after the other.
-void ClusterClient::at_reachable(const std::function<void(NodeClient&)>& call) {
-  map_.refresh();
-  for (const MemberPtr& member : map_.members()) {
+// Calls the nodes that answer, one after the other, until `done`. Late ones come last.
+void ClusterClient::at_reachable(const std::function<void(NodeClient&)>& call,
+                                 const std::function<bool()>& done) {
+  const Patience wait = map_.master().default_wait();
+  map_.refresh(wait);
+  if (!map_.has_map()) throw_unavailable(why_unknown());
+  Members members = map_.members();
+  std::ranges::stable_partition(
+      members, [&](const MemberPtr& one) { return map_.client_of(*one) != nullptr; });
+  for (const MemberPtr& member : members) {
+    if (done && done()) return;
+    map_.await_any({&member, 1}, wait);
     const auto client = map_.client_of(*member);
     try {
       if (client != nullptr) call(*client);
@@ -256,8 +287,12 @@ void ClusterClient::at_reachable(const std::function<void(NodeClient&)>& call) {
 
 // A node that joins meanwhile is called too, because it may have copied blocks from the others.
 void ClusterClient::at_all(const char* consequence, const std::function<void(NodeClient&)>& call) {
+  const NodeSession& master = map_.master();
+  bool answers = true;  // A master that is away is not waited for long, and not twice.
   for (std::unordered_set<uint64_t> called;;) {
-    map_.refresh();
+    answers = answers && map_.fetch(master.answers() || master.late() ? master.default_wait()
+                                                                      : map_.match_wait());
+    if (!map_.has_map()) throw_unavailable(why_unknown());
     Members left = map_.members();
     std::erase_if(left,
                   [&](const MemberPtr& one) { return !called.insert(one->node.epoch).second; });

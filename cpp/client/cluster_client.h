@@ -95,6 +95,8 @@ class ClusterClient : public Transport {
   [[noreturn]] static void throw_unavailable(const std::string& message) {
     throw std::system_error(std::make_error_code(std::errc::not_connected), message);
   }
+  std::string why_unknown() const;  // REQUIRES: the map is not known().
+  void require_known(const Patience& wait, const char* consequence);
   // A node gets half of the time that is left if there are others to fail over to.
   static CallLimits share(CallLimits limits, bool others);
   static PutCalls& home_of(GrantBatch& grants) { return *static_cast<RemoteGrants&>(grants).home; }
@@ -122,7 +124,9 @@ class ClusterClient : public Transport {
   struct Plan;
   Plan plan_from_cache(Keys keys);
   Plan plan_from_master(Keys keys, const std::vector<size_t>& items,
-                        const std::vector<Members>& failed);
+                        const std::vector<Members>& failed, const CallLimits& limits);
+  std::vector<bool> located(Keys keys, const Patience& wait);
+  void require_answer();
   // These two return a holder of the first key, or null, and how many of the keys it may have.
   std::pair<MemberPtr, size_t> cached_holder(Keys keys);
   std::pair<MemberPtr, size_t> located_holder(Keys keys, const Members& failed);
@@ -130,7 +134,8 @@ class ClusterClient : public Transport {
   bool has_local_node();
   // cluster_client.cc
   size_t remove(Keys keys);
-  void at_reachable(const std::function<void(NodeClient&)>& call);
+  void at_reachable(const std::function<void(NodeClient&)>& call,
+                    const std::function<bool()>& done = {});
   void at_all(const char* consequence, const std::function<void(NodeClient&)>& call);
   void at_these(const Members& all, const char* consequence,
                 const std::function<void(NodeClient&)>& call);

@@ -92,9 +92,12 @@ Matched ClusterClient::match(Keys keys, size_t skip, uint16_t ranks) {
   size_t held_max = asked.size();
   for (uint16_t rank = 0; ranks > 1 && rank < ranks && held_max > 0; ++rank) {
     if (rank == rank_of(asked.front())) continue;
-    held_max = num_blocks(map_.locate(shards_of(asked.first(held_max), rank), true));
+    held_max =
+        num_blocks(map_.locate(shards_of(asked.first(held_max), rank), true, map_.match_wait()));
   }
-  const std::vector<Run> runs = map_.locate(asked, true, {{held_max, keys.first(skip)}});
+  const std::vector<Run> runs =
+      map_.locate(asked, true, map_.match_wait(), {{held_max, keys.first(skip)}});
+  if (runs.empty()) require_answer();
   Matched matched{std::min(held_max, num_blocks(runs)), 0, {}};
   for (const Run& run : runs)
     matched.on_disk += run.on_disk.size() == run.holders.size() ? run.blocks : 0;
@@ -119,7 +122,7 @@ wire::Explained ClusterClient::explain(Keys keys, uint16_t ranks) {
     const Keys asked = ranks == 1 ? keys : Keys(shards);
     size_t held = 0, demoted = 0;
     bool lacks = false;
-    for (const Run& run : map_.locate(asked, true)) {
+    for (const Run& run : map_.locate(asked, true, map_.master().default_wait())) {
       size_t most = 0;
       for (const MemberPtr& member : run.holders) {
         const auto client = most < run.blocks ? map_.client_of(*member) : nullptr;
@@ -148,21 +151,33 @@ wire::Explained ClusterClient::explain(Keys keys, uint16_t ranks) {
   return why;
 }
 
-std::vector<bool> ClusterClient::exists(Keys keys) {
+std::vector<bool> ClusterClient::located(Keys keys, const Patience& wait) {
   std::vector<bool> held;
-  for (const Run& run : map_.locate(keys, false))
+  for (const Run& run : map_.locate(keys, false, wait))
     held.insert(held.end(), run.blocks, !run.holders.empty());
   held.resize(keys.size());
   return held;
 }
 
-std::vector<bool> ClusterClient::match_each(Keys keys) {
-  std::vector<bool> held = exists(keys);
+// Throws system_error if the last look-up has found nothing only because nobody could be asked.
+void ClusterClient::require_answer() {
+  if (!map_.known()) throw_unavailable(why_unknown());
   const auto answers = [&](const MemberPtr& member) {
     return map_.client_of(*member, 0) != nullptr;
   };
   if (!map_.master().answers() && std::ranges::none_of(map_.members(), answers))
     throw_unavailable(kNoNode);
+}
+
+std::vector<bool> ClusterClient::exists(Keys keys) {
+  std::vector<bool> held = located(keys, map_.match_wait());
+  if (!map_.known()) throw_unavailable(why_unknown());
+  return held;
+}
+
+std::vector<bool> ClusterClient::match_each(Keys keys) {
+  std::vector<bool> held = located(keys, map_.match_wait());
+  require_answer();
   return held;
 }
 
@@ -176,20 +191,24 @@ struct ClusterClient::Plan {
 };
 
 // The first round follows the location cache. Each later one asks the master, and then the next
-// holder of each block that is still missing.
+// holder of each block that is still missing. A late node is waited for when no other is left.
 GetOutcome ClusterClient::get(Keys keys, const Memories& blocks, ByteRange range,
                               const CallLimits& limits) {
   map_.expire();
+  if (!map_.await_known(map_.wait_of(limits)))
+    return GetOutcome::all(keys.size(), Status::kUnavailable);
   GetOutcome outcome = GetOutcome::all(keys.size(), Status::kMiss);
   std::vector<Members> failed(keys.size());
   const bool parallel = total_bytes(blocks) >= kParallelBytes;
-  for (Plan plan = plan_from_cache(keys);; plan = plan_from_master(keys, plan.left, failed)) {
+  for (Plan plan = plan_from_cache(keys);;
+       plan = plan_from_master(keys, plan.left, failed, limits)) {
     const std::vector<std::pair<MemberPtr, std::vector<size_t>>> shares(
         std::move_iterator(plan.by_node.begin()), std::move_iterator(plan.by_node.end()));
     std::vector<GetOutcome> got(shares.size());
     at_nodes(shares.size(), parallel, [&](size_t i) {
       const auto& [member, items] = shares[i];
       const CallLimits own = share(limits, plan.others || (!parallel && i + 1 < shares.size()));
+      if (limits.waits) map_.await_any({&member, 1}, map_.wait_of(own));
       const auto client = map_.client_of(*member);
       got[i] = GetOutcome::all(items.size(), Status::kUnavailable);
       if (client == nullptr) return;
@@ -235,20 +254,32 @@ ClusterClient::Plan ClusterClient::plan_from_cache(Keys keys) {
 }
 
 ClusterClient::Plan ClusterClient::plan_from_master(Keys keys, const std::vector<size_t>& items,
-                                                    const std::vector<Members>& failed) {
-  Plan plan;
+                                                    const std::vector<Members>& failed,
+                                                    const CallLimits& limits) {
+  Plan plan, last_resort;
   size_t at = 0;
   MemberPtr holder;
-  for (const Run& run : map_.locate(pick(keys, items), false)) {
+  const std::vector<BlockKey> asked = pick(keys, items);
+  const Patience wait = map_.wait_of(limits);
+  for (const Run& run :
+       limits.waits ? map_.locate_all(asked, wait) : map_.locate(asked, false, wait)) {
     for (size_t i = 0; i < run.blocks; ++i, ++at) {
       const Members& tried = failed[items[at]];
       holder = tried.empty() ? run.reader_of(i) : map_.choose(run, tried, holder);
-      if (holder == nullptr) continue;
+      if (holder == nullptr) {
+        const auto late = std::ranges::find_if(
+            run.late, [&](const MemberPtr& one) { return std::ranges::count(tried, one) == 0; });
+        if (late == run.late.end()) continue;
+        last_resort.by_node[*late].push_back(items[at]);
+        last_resort.others |= run.late.size() > 1;
+        plan.left.push_back(items[at]);
+        continue;
+      }
       plan.by_node[holder].push_back(items[at]);
       plan.others = plan.others || run.holders.size() > tried.size() + 1;
     }
   }
-  return plan;
+  return plan.by_node.empty() ? last_resort : plan;
 }
 
 // ---- leases ------------------------------------------------------------------------------------
@@ -291,7 +322,7 @@ std::pair<ClusterClient::MemberPtr, size_t> ClusterClient::cached_holder(Keys ke
 
 std::pair<ClusterClient::MemberPtr, size_t> ClusterClient::located_holder(Keys keys,
                                                                           const Members& failed) {
-  const std::vector<Run> runs = map_.locate(keys, true);
+  const std::vector<Run> runs = map_.locate(keys, true, map_.master().default_wait());
   if (runs.empty()) return {};
   const Run& run = runs.front();
   if (failed.empty()) return {run.reader_of(0), run.blocks_per_reader()};
@@ -417,11 +448,13 @@ std::shared_ptr<LeaseBatch> ClusterClient::redeem(const Id& ticket) {
   auto leases = std::make_shared<ClusterLeases>();
   const auto add = [&](const Id& name) {
     const size_t before = leases->pieces.size();
-    at_reachable([&](NodeClient& client) {
-      const auto piece = leases->pieces.size() == before ? client.redeem(name) : nullptr;
-      if (piece != nullptr) leases->add(nullptr, client.shared_from_this(), piece);
-    });
-    return leases->pieces.size() > before;
+    const auto found = [&] { return leases->pieces.size() > before; };
+    const auto ask = [&](NodeClient& client) {
+      if (const auto piece = client.redeem(name))
+        leases->add(nullptr, client.shared_from_this(), piece);
+    };
+    at_reachable(ask, found);
+    return found();
   };
   const uint64_t last = (ticket.low & kPieceMask) == 0 ? ticket.low >> kPieceBits & kPieceMask : 0;
   for (uint64_t i = 0; i <= last; ++i) {

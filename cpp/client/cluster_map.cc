@@ -3,6 +3,7 @@
 #include <algorithm>
 #include <random>
 #include <system_error>
+#include <thread>
 #include <unordered_map>
 #include <utility>
 
@@ -13,7 +14,6 @@
 namespace kvstore {
 namespace {
 
-constexpr Nanos kLocateTimeout = 50 * kMillisecond;
 constexpr size_t kNodesAskedMax = 32;  // when the master does not answer
 constexpr size_t kFanOutMax = 16;
 // A run is read from so many replicas at most, and so many blocks from each at least.
@@ -35,7 +35,7 @@ uint64_t first_word(const BlockKey& key) {
 ClusterMap::ClusterMap(std::shared_ptr<NodeSession> master, std::shared_ptr<Keeper> keeper,
                        std::shared_ptr<Copier> copier)
     : master_(std::move(master)), keeper_(std::move(keeper)), copier_(std::move(copier)) {
-  if (master_->master()) refresh();
+  if (master_->master()) fetch(master_->default_wait(master_->options().connect_timeout()));
 }
 
 void ClusterMap::end() {
@@ -47,6 +47,7 @@ void ClusterMap::end() {
     if (client != nullptr) client->end();
   });
   master_->end();
+  keeper_->remove(this);
 }
 
 void ClusterMap::fan_out(size_t count, const std::function<void(size_t)>& work) {
@@ -84,14 +85,52 @@ bool ClusterMap::any_has_room(uint64_t bytes) const {
   });
 }
 
-void ClusterMap::refresh_loads(uint64_t bytes) {
+Patience ClusterMap::wait_of(const CallLimits& limits) const {
+  if (limits.deadline == kNever) return {master_->default_wait().deadline, limits.cancelled};
+  return {limits.for_chunk().deadline, limits.cancelled};
+}
+
+bool ClusterMap::await_known(const Patience& wait) {
+  while (!known() && ask_master({}, true, {}, wait) && !known() && patience_over(wait) == Io::kDone)
+    std::this_thread::sleep_for(std::chrono::nanoseconds(timing.cluster_retry));
+  return known();
+}
+
+void ClusterMap::await_any(std::span<const MemberPtr> members, const Patience& wait) {
+  const auto answers = [&](const MemberPtr& one) {
+    return client_of(*one, wait.deadline) != nullptr;
+  };
+  const auto late = [](const MemberPtr& one) { return is_late(*one); };
+  while (std::ranges::none_of(members, answers) && std::ranges::any_of(members, late) &&
+         patience_over(wait) == Io::kDone)
+    std::this_thread::sleep_for(std::chrono::nanoseconds(timing.cluster_retry));
+}
+
+void ClusterMap::fetch_in_background() {
+  const auto round = [this] {
+    if (fetch_wanted_.exchange(false))
+      fetch(master_->default_wait(master_->options().reconnect_timeout()));
+    return master_->answers() ? Keeper::State::kIdle : Keeper::State::kSilent;
+  };
+  const std::lock_guard lock(mutex_);
+  if (fetch_wanted_.exchange(true)) return;
+  try {
+    if (!kept_) keeper_->add(this, round);
+    kept_ = true;
+    if (master_->answers()) keeper_->wake(this);
+  } catch (const std::system_error&) {  // There is no thread; the next look-up tries again.
+    fetch_wanted_.store(false);
+  }
+}
+
+void ClusterMap::refresh_loads(const Patience& wait, uint64_t bytes) {
   const Nanos now = monotonic_now();
   const bool lacks_room = bytes > 0 && now >= no_room_until_.load() && !any_has_room(bytes);
   if (master_->wire_version() < 2 ||
       (!lacks_room && now - loads_at_.load() <= timing.load_life_max) || !master_->answers())
     return;
   loads_at_.store(0);
-  refresh();
+  refresh(wait);
   if (lacks_room && !any_has_room(bytes)) no_room_until_.store(now + timing.no_room_pause);
 }
 
@@ -109,7 +148,6 @@ ClusterMap::MemberPtr ClusterMap::member(uint32_t number) const {
 // A node is known by its epoch, because a master that has restarted gives it another number. Nodes
 // that a new master has not heard from stay members.
 void ClusterMap::update_members(const wire::Located& located, uint64_t asked_version) {
-  settled_.store(located.settled);
   const uint64_t master = master_->epoch();
   Members fresh;  // It ends with the old members, whose sessions close after the lock is released.
   const std::lock_guard lock(mutex_);
@@ -221,6 +259,11 @@ bool ClusterMap::is_dead(Member& member) {
   return member.client != nullptr && member.client->session().nobody_there();
 }
 
+bool ClusterMap::is_late(Member& member) {
+  const std::lock_guard lock(member.mutex);
+  return member.client != nullptr && member.client->session().late();
+}
+
 // ---- how fast members are ----------------------------------------------------------------------
 
 // The median, of nodes that are not slow themselves. Shared memory is no measure for a network.
@@ -269,14 +312,57 @@ void ClusterMap::timed(Member& member, NodeClient& client, Direction direction, 
 
 // ---- where blocks are, and where they go -------------------------------------------------------
 
+// While the nodes can answer instead, the master has half of a match's time, or more if its last
+// answer needed that. It has no turn if it is away, or too far away for this call.
+std::optional<Patience> ClusterMap::turn_within(const Patience& wait) const {
+  const Nanos now = monotonic_now(), left = wait.deadline - now, usual = round_trip_.load();
+  const bool silent = master_->late() || master_->silent();
+  // As at a single node, a match does not wait for a server that is silent already.
+  if (size() == 0 && (!silent || left > master_->options().locate)) return wait;
+  if (!master_->answers() || usual >= left) return std::nullopt;
+  Patience turn = wait;
+  turn.deadline =
+      now + std::min(left, std::max(std::min(left, master_->options().locate) / 2, 2 * usual));
+  return turn;
+}
+
+// The nodes' word on a missing block is not final: one may be new, and of many only some are asked.
+std::vector<ClusterMap::Run> ClusterMap::locate_all(std::span<const BlockKey> keys,
+                                                    const Patience& wait) {
+  bool by_nodes = false;
+  std::vector<Run> runs = locate_by(keys, false, wait, {}, turn_within(wait), &by_nodes);
+  if (!by_nodes || !(master_->late() || master_->answers()) ||
+      std::ranges::none_of(runs, [](const Run& run) { return run.holders.empty(); }))
+    return runs;
+  Patience half = wait;  // The caller needs the rest for the blocks.
+  half.deadline -= (wait.deadline - monotonic_now()) / 2;
+  return locate_by(keys, false, wait, {}, half, &by_nodes);
+}
+
 std::vector<ClusterMap::Run> ClusterMap::locate(std::span<const BlockKey> keys, bool run,
-                                                Counted counted) {
-  Nanos until = monotonic_now() + kLocateTimeout + master_->options().locate;
-  std::optional<wire::Located> located = ask_master(keys, run, counted);
+                                                const Patience& wait, Counted counted) {
+  bool by_nodes = false;
+  return locate_by(keys, run, wait, counted, turn_within(wait), &by_nodes);
+}
+
+std::vector<ClusterMap::Run> ClusterMap::locate_by(std::span<const BlockKey> keys, bool run,
+                                                   const Patience& wait, Counted counted,
+                                                   const std::optional<Patience>& first_turn,
+                                                   bool* by_nodes) {
+  const auto ask = [&](bool leading, Counted counts, const std::optional<Patience>& turn) {
+    const Nanos began = monotonic_now();
+    auto answer = turn ? ask_master(keys, leading, counts, *turn) : std::nullopt;
+    if (!answer && turn && master_->late()) round_trip_.store(turn->deadline - began);
+    if (!answer) fetch_in_background();
+    return answer;
+  };
+  std::optional<wire::Located> located = ask(run, counted, first_turn);
   // Unmapping a dead node's pool may have taken the time that its successor's connection needs.
-  if (located) until = std::max(until, monotonic_now() + master_->options().locate);
+  const Nanos until = std::max(wait.deadline, match_wait().deadline);
   const Members others = located && located->settled ? unheard(until) : Members{};
-  if (!others.empty() && run) located = ask_master(keys, false, {});  // They may fill its gaps.
+  if (!others.empty() && run)
+    located = ask(false, {}, turn_within(wait));  // They may fill its gaps.
+  *by_nodes = !located;
   if (!located || !located->settled)
     return ask_nodes(keys, run, until, keys.empty() ? Members{} : targets(keys.front()), {});
   Members listed = members();
@@ -290,7 +376,11 @@ std::vector<ClusterMap::Run> ClusterMap::locate(std::span<const BlockKey> keys, 
     left -= next.blocks;
     for (const MemberPtr& member : listed) {
       const auto at = std::ranges::find(held.nodes, member->node.number);
-      if (at == held.nodes.end() || client_of(*member, until) == nullptr) continue;
+      if (at == held.nodes.end()) continue;
+      if (client_of(*member, until) == nullptr) {
+        if (is_late(*member)) next.late.push_back(member);
+        continue;
+      }
       next.holders.push_back(member);
       if (at >= on_disk) next.on_disk.push_back(member);
     }
@@ -303,7 +393,7 @@ std::vector<ClusterMap::Run> ClusterMap::locate(std::span<const BlockKey> keys, 
 }
 
 std::optional<wire::Located> ClusterMap::ask_master(std::span<const BlockKey> keys, bool run,
-                                                    Counted counted) {
+                                                    Counted counted, const Patience& wait) {
   const Nanos load_life = std::clamp(static_cast<Nanos>(size()) * kMillisecond,
                                      timing.load_life_min, timing.load_life_max / 2);
   wire::Locate message{{keys.begin(), keys.end()},
@@ -319,12 +409,18 @@ std::optional<wire::Located> ClusterMap::ask_master(std::span<const BlockKey> ke
   }
   wire::Located located;
   uint64_t answered_by = 0;  // Each master numbers the nodes in its own way.
-  if (master_->silent() ||
-      master_->ask(message, &located, {monotonic_now() + kLocateTimeout}, true, &answered_by) !=
-          Io::kDone ||
+  Nanos took = 0;
+  if (master_->ask(message, &located, wait, true, &answered_by, &took) != Io::kDone ||
       answered_by != master_->incarnation())
     return std::nullopt;
   update_members(located, message.map_version);
+  settled_.store(
+      located.settled);  // It follows the members, so that no thread sees an empty cluster.
+  has_map_.store(true);
+  // A question without keys does not show that one with keys is quick again.
+  const Nanos least =
+      keys.empty() ? std::min(round_trip_.load(), master_->options().locate / 2) : 0;
+  round_trip_.store(std::max(took, least));
   if (located.behind && monotonic_now() > stays_until_.load()) {
     stays_until_.store(monotonic_now() + timing.master_stay);
     master_->fail_over();
@@ -352,10 +448,12 @@ std::vector<ClusterMap::Run> ClusterMap::ask_nodes(std::span<const BlockKey> key
       continue;
     }
   }
+  std::erase_if(asked, [](const MemberPtr& member) { return !is_late(*member); });
   std::vector<Run> runs;
   for (Members& members : holders) {
     if (run && members.empty()) break;
-    if (runs.empty() || runs.back().holders != members) runs.push_back({0, std::move(members), {}});
+    if (runs.empty() || runs.back().holders != members)
+      runs.push_back({0, std::move(members), {}, {}, asked});
     ++runs.back().blocks;
   }
   assign_readers(keys, runs);

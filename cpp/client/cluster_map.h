@@ -1,6 +1,7 @@
 // What a client knows of a cluster: its members, and where blocks are.
 //
-// The master is asked where blocks are, but only briefly; without its answer the nodes are asked.
+// The master is asked where blocks are. It has all of the caller's time while no node is known, and
+// otherwise its turn (turn_within()); then the nodes are asked, and the keeper fetches the map.
 // The location cache remembers where a block was last seen. A wrong entry costs a miss at that
 // node, after which the master is asked. All entries expire each second, so that new replicas are
 // found.
@@ -63,6 +64,7 @@ class ClusterMap {
     Members holders;
     Members on_disk;    // the holders that have to promote the blocks first
     Members readers{};  // the holders to read from, each an equal share in turn
+    Members late{};     // These may hold the blocks too, but have just missed a deadline.
 
     size_t blocks_per_reader() const {
       return (blocks - 1) / std::max<size_t>(1, readers.size()) + 1;
@@ -74,6 +76,7 @@ class ClusterMap {
 
   ClusterMap(std::shared_ptr<NodeSession> master, std::shared_ptr<Keeper> keeper,
              std::shared_ptr<Copier> copier);
+  ~ClusterMap() { keeper_->remove(this); }
   void end();
 
   // ---- members
@@ -82,15 +85,27 @@ class ClusterMap {
   MemberPtr member(uint32_t number) const;  // It is null for kUnknown and kNobody, too.
   size_t size() const;
   bool is_local(const Member& member) const { return member.host == host_; }
-  void refresh() { locate({}, true); }
+  // A match's wait, and that of a call with these limits.
+  Patience match_wait() const { return master_->default_wait(master_->options().locate); }
+  Patience wait_of(const CallLimits& limits) const;
+  void refresh(const Patience& wait) { locate({}, true, wait); }
+  // It gives the master all of the time, for a call that must not leave a new node out.
+  bool fetch(const Patience& wait) { return ask_master({}, true, {}, wait).has_value(); }
+  bool has_map() const { return has_map_.load(); }  // A master has answered once.
+  // An empty map counts only once the nodes have had their time to join.
+  bool known() const { return settled() || size() > 0; }
+  bool await_known(const Patience& wait);
+  // Returns once one of them answers, or none is late any more.
+  void await_any(std::span<const MemberPtr> members, const Patience& wait);
   // It asks the master if they are older than a second, or no node is known to have room for
   // `bytes` beside the blocks that the adaptive policy wants.
-  void refresh_loads(uint64_t bytes = 0);
+  void refresh_loads(const Patience& wait, uint64_t bytes = 0);
   bool settled() const { return settled_.load(); }  // The master has heard from all nodes.
   // Returns null if the node does not answer, or if connecting would begin after `until`.
   std::shared_ptr<NodeClient> client_of(Member& member, Nanos until = kNever);
   static std::string last_error(Member& member);  // why it does not answer, if that is known
   static bool is_dead(Member& member);
+  static bool is_late(Member& member);
   // Calls work(i) for each i below `count` on up to 16 threads, so that the timeouts of frozen
   // nodes overlap.
   static void fan_out(size_t count, const std::function<void(size_t)>& work);
@@ -103,7 +118,10 @@ class ClusterMap {
   using Counted = std::optional<Match>;
   // With `run` it stops at the first block that nobody holds. The master counts a `counted` call
   // in its hit ratio, and its adaptive policy learns from it.
-  std::vector<Run> locate(std::span<const BlockKey> keys, bool run, Counted counted = {});
+  std::vector<Run> locate(std::span<const BlockKey> keys, bool run, const Patience& wait,
+                          Counted counted = {});
+  // It goes back to a master that has missed its turn, if the nodes do not have all blocks.
+  std::vector<Run> locate_all(std::span<const BlockKey> keys, const Patience& wait);
   // Returns the holder to read from, or null if all are in `failed`.
   MemberPtr choose(const Run& run, const Members& failed, const MemberPtr& previous) const;
   // Returns the members in the order in which a chain with this first new key tries them.
@@ -119,8 +137,13 @@ class ClusterMap {
   void update_members(const wire::Located& located, uint64_t asked_version);
   Members unheard(Nanos until);
   bool any_has_room(uint64_t bytes) const;
-  std::optional<wire::Located> ask_master(std::span<const BlockKey> keys, bool run,
-                                          Counted counted);
+  std::optional<wire::Located> ask_master(std::span<const BlockKey> keys, bool run, Counted counted,
+                                          const Patience& wait);
+  std::optional<Patience> turn_within(const Patience& wait) const;
+  std::vector<Run> locate_by(std::span<const BlockKey> keys, bool run, const Patience& wait,
+                             Counted counted, const std::optional<Patience>& first_turn,
+                             bool* by_nodes);
+  void fetch_in_background();
   std::vector<uint32_t> avoided() const;  // for being slow
   Nanos usual_elsewhere(const Member& member, Direction direction, uint64_t bytes) const;
   std::tuple<bool, bool, bool, bool> distance(const Run& run, const MemberPtr& member) const;
@@ -133,7 +156,9 @@ class ClusterMap {
   const std::shared_ptr<Keeper> keeper_;
   const std::shared_ptr<Copier> copier_;
   const uint64_t host_ = host_id(machine_name());
-  std::atomic<bool> settled_{true};
+  std::atomic<bool> has_map_{false}, settled_{false};
+  std::atomic<Nanos> round_trip_{0};  // of the master's last answer
+  std::atomic<bool> fetch_wanted_{false};
   std::atomic<uint64_t> map_version_{0};
   std::atomic<Nanos> loads_at_{0};
   std::atomic<Nanos> no_room_until_{0};  // The master knew of none either.
@@ -145,6 +170,7 @@ class ClusterMap {
   Members unheard_;  // of the members: those that the master has not heard from
   uint64_t master_epoch_ = 0;
   Nanos doubt_ends_ = 0;
+  bool kept_ = false;  // The keeper has a round for this map.
   // An entry has 40 bits of a key and 24 of a node's number. A later key overwrites an earlier one.
   std::vector<std::atomic<uint64_t>> locations_ = std::vector<std::atomic<uint64_t>>(1 << 16);
 };

@@ -3,7 +3,6 @@
 // that are held already get their missing replicas by copies, because the first writer's bytes stand.
 #include <algorithm>
 #include <numeric>
-#include <thread>
 
 #include "client/cluster_client.h"
 #include "values/timing.h"
@@ -32,6 +31,11 @@ PutOutcome put_items(NodeClient& client, const PutRequest& request, const Memori
 PutOutcome ClusterClient::put(const PutRequest& request, const Memories& blocks,
                               const CallLimits& limits) {
   map_.expire();
+  if (!map_.await_known(map_.wait_of(limits))) {
+    PutOutcome none = PutOutcome::all(blocks.size(), Status::kUnavailable, why_unknown());
+    none.replicas = 0;
+    return none;
+  }
   PutOutcome outcome = PutOutcome::all(blocks.size(), Status::kExists);
   Census census = take_census(request.keys.subspan(request.skip), request.chain, limits);
   outcome.replicas = census.replicas;
@@ -52,7 +56,8 @@ ClusterClient::Census ClusterClient::take_census(Keys keys, bool chain, const Ca
   const unsigned wanted = map_.master().options().replicas;
   Census census{{}, {}, wanted};
   size_t at = 0;
-  for (const Run& run : all_new ? std::vector<Run>{} : map_.locate(keys, chain)) {
+  for (const Run& run :
+       all_new ? std::vector<Run>{} : map_.locate(keys, chain, map_.wait_of(limits))) {
     const Keys some = keys.subspan(at, run.blocks);
     const MemberPtr first = map_.choose(run, {}, nullptr);
     const std::vector<bool> held = touch(first, some, limits);
@@ -102,7 +107,7 @@ void ClusterClient::touch_head(Keys head, const std::string& except, const CallL
   const auto unknown = [&](const BlockKey& key) {
     return map_.cached(key) == ClusterMap::kUnknown;
   };
-  if (std::ranges::any_of(head, unknown)) map_.locate(head, false);
+  if (std::ranges::any_of(head, unknown)) map_.locate(head, false, map_.wait_of(limits));
   std::map<uint32_t, std::vector<BlockKey>> by_node;
   for (const BlockKey& key : head) by_node[map_.cached(key)].push_back(key);
   for (const auto& [number, keys] : by_node) {
@@ -118,13 +123,10 @@ void ClusterClient::touch_head(Keys head, const std::string& except, const CallL
 // other node is healthy.
 ClusterClient::Members ClusterClient::targets(const PutRequest& request, size_t item,
                                               const CallLimits& limits) {
-  while (map_.size() == 0) {  // A master that has just started may not know its nodes yet.
-    map_.refresh();
-    if (map_.settled() || early_end(limits) != Status::kOk) break;
-    std::this_thread::sleep_for(std::chrono::nanoseconds(timing.cluster_retry));
-  }
+  const Patience wait = map_.wait_of(limits);
+  if (map_.size() == 0) map_.refresh(wait);
   const auto lengths = request.lengths.subspan(item);
-  map_.refresh_loads(lengths.front());
+  map_.refresh_loads(wait, lengths.front());
   Members order = map_.targets(request.keys[request.skip + item],
                                std::accumulate(lengths.begin(), lengths.end(), uint64_t{0}));
   const auto named = [&](const MemberPtr& member) { return member->node.address == request.node; };
@@ -134,6 +136,7 @@ ClusterClient::Members ClusterClient::targets(const PutRequest& request, size_t 
   if (!order.empty() && !order.front()->suspect.load() && !drains(order.front()))
     std::erase_if(order, drains);
   std::ranges::stable_partition(order, named);
+  if (limits.waits) map_.await_any(order, wait);
   return order;
 }
 
@@ -151,8 +154,9 @@ uint32_t ClusterClient::put_fresh(const PutRequest& request, const Memories& blo
       outcome->message = once.message;
       outcome->stale = once.stale;
       outcome->node = once.node;
-      outcome->parent_held = once.parent_held || items.front() > 0 || request.skip == 0 ||
-                             exists(request.keys.subspan(request.skip - 1, 1)).front();
+      outcome->parent_held =
+          once.parent_held || items.front() > 0 || request.skip == 0 ||
+          located(request.keys.subspan(request.skip - 1, 1), map_.match_wait()).front();
     }
     if (!std::ranges::all_of(items, [&](size_t item) { return is_held(once.statuses[item]); }))
       break;
@@ -231,6 +235,7 @@ PutOutcome ClusterClient::put_replica(const PutRequest& request, const Memories&
 std::shared_ptr<GrantBatch> ClusterClient::reserve(const PutRequest& request,
                                                    const CallLimits& limits) {
   map_.expire();
+  require_known(map_.wait_of(limits), "nothing was reserved");
   const Members order = request.lengths.empty() ? map_.members() : targets(request, 0, limits);
   for (const MemberPtr& member : order) {
     const auto client = map_.client_of(*member);

@@ -17,18 +17,18 @@ class CheckedClusterClient final : public ClusterClient {
   using ClusterClient::ClusterClient;
   PutOutcome put(const PutRequest& request, const Memories& blocks,
                  const CallLimits& limits) override {
-    check_node(request);
+    check_node(request, limits);
     return ClusterClient::put(request, blocks, limits);
   }
   std::shared_ptr<GrantBatch> reserve(const PutRequest& request,
                                       const CallLimits& limits) override {
-    check_node(request);
+    check_node(request, limits);
     return ClusterClient::reserve(request, limits);
   }
 
  private:
   static constexpr size_t kWarningsMax = 64;
-  void check_node(const PutRequest& request) {
+  void check_node(const PutRequest& request, const CallLimits& limits) {
     const auto is_listed = [&] {
       return std::ranges::any_of(map().members(), [&](const MemberPtr& member) {
         return member->node.address == request.node;
@@ -39,7 +39,7 @@ class CheckedClusterClient final : public ClusterClient {
     std::unique_lock lock(mutex_);
     if (warned_.size() == kWarningsMax || warned_.contains(name)) return;
     lock.unlock();
-    map().refresh();  // It may have joined just now.
+    map().refresh(map().wait_of(limits));  // It may have joined just now.
     if (is_listed() || !map().settled()) return;
     lock.lock();
     if (warned_.size() == kWarningsMax || !warned_.insert(name).second) return;

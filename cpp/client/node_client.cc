@@ -93,8 +93,8 @@ Nanos NodeClient::scan_timeout() const {
 }
 
 Patience NodeClient::copy_wait(const CallLimits& limits) const {
-  const Nanos most = monotonic_now() + std::max(timing.copy, session_->options().timeout);
-  return {std::min(limits.for_chunk().deadline, most), limits.cancelled};
+  if (limits.deadline != kNever) return {limits.for_chunk().deadline, limits.cancelled};
+  return {monotonic_now() + std::max(timing.copy, session_->options().timeout), limits.cancelled};
 }
 
 Patience NodeClient::reply_wait(const CallLimits& limits) const {
@@ -250,7 +250,7 @@ void NodeClient::reserve_more(GrantBatch& batch, bool chain, const CallLimits& l
     wire::Granted granted;
     // The node answers after the slice at the latest; the round trip takes a little longer.
     Nanos until = monotonic_now() + timing.room_slice + session_->options().timeout;
-    if (limits.deadline != kNever) until = std::min(until, limits.deadline + 2 * timing.room_slice);
+    if (limits.deadline != kNever) until = later(limits.deadline, 2 * timing.room_slice);
     const Io io = session_->ask(message, &granted, {until, limits.cancelled}, true);
     const bool more = granted.more;
     if (!take_granted(grants, io, std::move(granted)) || !more) return;
@@ -263,7 +263,7 @@ PutOutcome DataPath::write_and_commit(RemoteGrants& grants, const Memories& bloc
   const size_t kept = grants.num_kept(written);
   if (kept == 0 && written == Status::kTimedOut)
     return client_.finish_put(grants, 0, Io::kTimedOut, {});
-  return client_.commit_by(limits.for_chunk().deadline, grants, kept, written);
+  return client_.commit_by(limits, grants, kept, written);
 }
 
 wire::Commit commit_message(const GrantBatch& grants, size_t end, Status otherwise) {
@@ -279,12 +279,17 @@ wire::Commit commit_message(const GrantBatch& grants, size_t end, Status otherwi
 }
 
 // A commit is sent once. Without a reply its outcome is unknown.
-PutOutcome NodeClient::commit_by(Nanos deadline, RemoteGrants& grants, size_t end,
+PutOutcome NodeClient::commit_by(const CallLimits& limits, RemoteGrants& grants, size_t end,
                                  Status otherwise) {
   if (grants.given_up) return finish_put(grants, 0, Io::kDone, {});
   Patience wait = end == 0 ? session_->cleanup_wait() : session_->default_wait();
-  if (deadline < wait.deadline)
+  const Nanos deadline = limits.for_chunk().deadline;
+  if (deadline < wait.deadline) {
     wait.deadline = std::max(deadline, monotonic_now()) + timing.late_commit;
+  } else if (end > 0 &&
+             deadline != kNever) {  // The caller allows more than usual, and may cancel that.
+    wait = reply_wait(limits);
+  }
   wire::PutDone done;
   const Io io = session_->ask(commit_message(grants, end, otherwise), &done, wait, false);
   return finish_put(grants, end, io, std::move(done));
@@ -532,10 +537,9 @@ size_t NodeClient::touch(std::span<const BlockKey> keys, const CallLimits& limit
                             {keys.begin(), keys.end()},
                             static_cast<uint8_t>(session_->options().replicas),
                             session_->hands_over.load()};
-  Patience wait = reply_wait(limits);
-  wait.deadline = std::min(wait.deadline, session_->default_wait().deadline);
   wire::Applied applied;
-  return session_->ask(message, &applied, wait, true) == Io::kDone ? applied.count : 0;
+  return session_->ask(message, &applied, reply_wait(limits), true) == Io::kDone ? applied.count
+                                                                                 : 0;
 }
 
 uint32_t NodeClient::clear(uint32_t to) {

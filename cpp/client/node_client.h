@@ -109,7 +109,7 @@ class NodeClient final : public Transport, public std::enable_shared_from_this<N
   Status write(GrantBatch& grants, const Memories& blocks, ByteRange range,
                const CallLimits& limits) override;
   PutOutcome commit(GrantBatch& grants, size_t end, Status otherwise) override {
-    return commit_by(kNever, static_cast<RemoteGrants&>(grants), end, otherwise);
+    return commit_by({}, static_cast<RemoteGrants&>(grants), end, otherwise);
   }
   PutOutcome write_and_commit(GrantBatch& grants, const Memories& blocks,
                               const CallLimits& limits) override {
@@ -159,7 +159,8 @@ class NodeClient final : public Transport, public std::enable_shared_from_this<N
   std::pair<std::shared_ptr<RemoteGrants>, wire::Reserve> begin_put(
       const PutRequest& request) const;
   bool take_granted(RemoteGrants& grants, Io io, wire::Granted granted) const;
-  PutOutcome commit_by(Nanos deadline, RemoteGrants& grants, size_t end, Status otherwise);
+  PutOutcome commit_by(const CallLimits& limits, RemoteGrants& grants, size_t end,
+                       Status otherwise);
   // Ends a put whose commit of `end` items had this result.
   PutOutcome finish_put(RemoteGrants& grants, size_t end, Io io, wire::PutDone done);
   std::shared_ptr<RemoteLeases> lease(std::span<const BlockKey> keys, size_t skip, bool run,

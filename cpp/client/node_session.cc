@@ -36,10 +36,14 @@ std::shared_ptr<NodeSession> NodeSession::connect(const ClientOptions& options,
                                                   std::shared_ptr<Keeper> keeper, Io* failed,
                                                   std::string* error) {
   std::shared_ptr<NodeSession> session(new NodeSession(options, std::move(keeper)));
-  const Nanos until = monotonic_now() + (options.wait ? options.timeout : options.locate);
+  const Nanos began = monotonic_now(), until = later(began, options.connect_timeout());
   Handshake opened = session->handshake({until, &session->ending_}, failed, error);
   if (opened.control == nullptr && (options.wait || *failed == Io::kRefused)) return nullptr;
   if (opened.control == nullptr) {
+    if (options.member && *failed == Io::kTimedOut) {  // Calls with more time wait for it.
+      session->suspect(began);
+      session->probed_ = true;
+    }
     session->last_error_ = *error;
   } else {
     *failed = Io::kLost;
@@ -51,7 +55,7 @@ std::shared_ptr<NodeSession> NodeSession::connect(const ClientOptions& options,
     kept_here = nullptr;
     return state;
   });
-  if (session->rails() != nullptr) session->wake_keeper();  // It probes the other paths.
+  if (session->rails() != nullptr || session->late()) session->wake_keeper();  // It probes.
   return session;
 }
 
@@ -393,7 +397,7 @@ void NodeSession::suspect(Nanos since) {
 // Returns false if the node stays silent. The first probe is short, because the keeper limits the
 // threads of silent sessions only once it knows them.
 bool NodeSession::probe() {
-  Nanos timeout = options_.timeout;
+  Nanos timeout = options_.reconnect_timeout();
   {
     const std::lock_guard lock(mutex_);
     if (silent_since_ == 0) return true;
@@ -445,6 +449,11 @@ bool NodeSession::silent() const {
 bool NodeSession::answers() const {
   const std::lock_guard lock(mutex_);
   return control_ != nullptr && failures_ == 0 && silent_since_ == 0;
+}
+
+bool NodeSession::late() const {
+  const std::lock_guard lock(mutex_);
+  return silent_since_ != 0 && monotonic_now() < circuit_opens_at_;
 }
 
 bool NodeSession::nobody_there() const {
@@ -656,7 +665,8 @@ Keeper::State NodeSession::upkeep() {
   probe_rails();
   Io failed = Io::kDone;
   const bool answers = probe() || fail_over();
-  const bool connected = answers && ensure_session(default_wait(), &failed);
+  const bool connected =
+      answers && ensure_session(default_wait(options_.reconnect_timeout()), &failed);
   if (!answers) return Keeper::State::kSilent;
   if (connected) leave_failed_rails();
   if (connected) tend_window();

@@ -24,6 +24,7 @@
 #include "client/rails.h"
 #include "client/window.h"
 #include "values/placement.h"
+#include "values/timing.h"
 
 namespace kvstore {
 
@@ -57,6 +58,10 @@ struct ClientOptions {
   std::vector<Address> paths{};     // in a cluster: the node's addresses, if it has several
   std::vector<std::string> nics{};  // of this host, to be preferred
   Fabrics fabrics{};                // of PathKind::kUcx; connect() opens them
+
+  // Without `wait`, the keeper goes on with a handshake that takes longer than a match.
+  Nanos connect_timeout() const { return wait ? std::max(timeout, timing.connect) : locate; }
+  Nanos reconnect_timeout() const { return std::max(timeout, timing.reconnect); }
 };
 
 class NodeSession {
@@ -82,6 +87,7 @@ class NodeSession {
   bool refused() const;        // The node has refused every handshake so far.
   bool silent() const;         // for longer than a match may take
   bool answers() const;        // as far as is known
+  bool late() const;           // It has missed a deadline, but its circuit is not open yet.
   bool nobody_there() const;   // Nobody listens at its address any more.
   std::string last_error() const;
   // Bounds a call that has no deadline of its own.
@@ -92,9 +98,10 @@ class NodeSession {
   Patience cleanup_wait() const;
 
   // Sends one request and reads its reply. With `retry` it is sent again if the connection is lost.
+  // `took` gets the round trip's time, without that of connecting.
   template <class Message, class Answer>
   Io ask(const Message& message, Answer* answer, const Patience& wait, bool retry,
-         uint64_t* incarnation = nullptr);
+         uint64_t* incarnation = nullptr, Nanos* took = nullptr);
 
   void send_release(uint64_t lease, uint64_t incarnation);  // It stays owed if it cannot be sent.
   void owe_release(uint64_t lease, uint64_t incarnation);
@@ -328,13 +335,15 @@ class Exchange {
 
 template <class Message, class Answer>
 Io NodeSession::ask(const Message& message, Answer* answer, const Patience& wait, bool retry,
-                    uint64_t* incarnation) {
+                    uint64_t* incarnation, Nanos* took) {
   Exchange exchange(*this, wait, !retry);
   if (!exchange.ok()) return exchange.finish();
   if (incarnation != nullptr) *incarnation = exchange.incarnation();
+  const Nanos began = took == nullptr ? 0 : monotonic_now();
   exchange.call(message, answer, retry);
+  if (took != nullptr) *took = monotonic_now() - began;
   const Io io = exchange.finish();
-  return io == Io::kLost && retry ? ask(message, answer, wait, false, incarnation) : io;
+  return io == Io::kLost && retry ? ask(message, answer, wait, false, incarnation, took) : io;
 }
 
 }  // namespace kvstore

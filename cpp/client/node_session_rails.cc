@@ -7,6 +7,7 @@
 
 namespace kvstore {
 
+// A path has stalled if nothing was acknowledged for an eighth of the call's time, within bounds.
 Nanos NodeSession::stall_within(const Patience& wait) {
   return std::clamp((wait.deadline - monotonic_now()) / 8, timing.stall_min, timing.stall_max);
 }
@@ -150,7 +151,7 @@ Io NodeSession::open_window(Handshake* opened, const Patience& wait, std::string
     const wire::Welcome& welcome = opened->control->welcome();
     opened->window->probe(data_connection(opened->address, welcome.session, welcome.epoch));
     if (options_.wait && !handshake_done())
-      io = opened->window->wait_for_rail(default_wait(), error);
+      io = opened->window->wait_for_rail(default_wait(options_.connect_timeout()), error);
   }
   if (io != Io::kDone)
     *error = options_.address.text() + ": " + *error + "; transport=\"tcp\" works";

@@ -142,6 +142,7 @@ void Window::connect(size_t rail, size_t probes, const std::optional<Link::Wante
 
 Io Window::try_pair(size_t rail, const std::optional<Link::Wanted>& node, std::string* lanes,
                     std::string* error) {
+  // Until a rail has worked once, the calls' timeout applies if it is longer.
   const Nanos timeout = std::max(timing.rdma_probe, rails_.has_worked(rail) ? 0 : options_.timeout);
   bool emulated = false;
   *lanes = fabric(rail).lanes(node_.nics[pairs_[rail].theirs.load()].address, &emulated);

@@ -60,7 +60,8 @@ std::shared_ptr<Node> Node::open(const NodeOptions& options, std::string* error,
 
 Node::Node(std::unique_ptr<Segment> segment, std::unique_ptr<Tier> tier, const NodeOptions& options,
            std::unique_ptr<Manifest> kept)
-    : segment_(std::move(segment)),
+    : ssd_wait_(std::max(timing.ssd_promote, options.timeout_ns / 4 * 3)),
+      segment_(std::move(segment)),
       tier_(std::move(tier)),
       pool_(*segment_),
       blocks_(*segment_, pool_, tier_.get(), options, random_id().high, monotonic_now()),

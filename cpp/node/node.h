@@ -46,6 +46,7 @@ class Node {
   PoolPin& pin() { return pin_; }  // for a GPU of this process
   Blocks& blocks() { return blocks_; }
   Demand& demand() { return demand_; }
+  Nanos ssd_wait() const { return ssd_wait_; }  // of a call that carries no deadline
   PolicyKind policy() const { return holdings_.policy(); }
   Copier& copier() { return copier_; }
   SessionLimits& limits() { return limits_; }
@@ -115,6 +116,7 @@ class Node {
   void wake_evictor();
   std::vector<std::shared_ptr<Session>> sessions();
 
+  const Nanos ssd_wait_;
   std::unique_ptr<Segment> segment_;
   std::unique_ptr<Tier> tier_;
   Pool pool_;

@@ -18,6 +18,7 @@ struct NodeOptions {
   double pin_fraction = 1;      // of the pool, for each tenant
   Nanos lease_ns = 30'000 * kMillisecond;
   Nanos grant_ns = 60'000 * kMillisecond;  // An older grant counts as stuck; 0 means the default.
+  Nanos timeout_ns = 0;                    // of the calls in this process that name none
   unsigned copy_threads = 0;
   bool log_evictions = false;
   PolicyKind policy = PolicyKind::kLru;
@@ -39,7 +40,7 @@ struct NodeOptions {
     c("copy_threads", copy_threads)("log_evictions", log_evictions)("policy", policy);
     c("in_cluster", in_cluster)("ssd", ssd)("ssd_bytes", ssd_bytes)("io_uring", io_uring);
     c("ssd_admission", ssd_admission)("ssd_write_budget", ssd_write_budget);
-    c("keep_pool_ns", keep_pool_ns)("kept_pool", kept_pool);
+    c("keep_pool_ns", keep_pool_ns)("kept_pool", kept_pool)("timeout_ns", timeout_ns);
   }
 };
 

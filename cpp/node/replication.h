@@ -18,6 +18,7 @@ namespace kvstore {
 class ReplicationState {
  public:
   // A block is hot for a host that reads it kHotReads times within a window, and hot in all if
+  // other hosts read it kBusyReads times.
   static constexpr uint32_t kHotReads = 4, kBusyReads = 16;
 
   // Without this call the node is in no cluster. A rate of zero has no bound.

@@ -33,8 +33,11 @@ std::shared_ptr<GrantBatch> Session::reserve(const PutRequest& request, Nanos no
     return true;
   });
   if (hands_over.load()) blocks_.planned.hand_over(request.keys, space_);
+  if (request.chain && !by_lru.load())
+    blocks_.adaptive.begin_put(request.keys, request.skip, space_);
+  const bool tells = blocks_.adaptive.on() || blocks_.planned.on();
   const size_t count = request.keys.size() - request.skip;
-  if (blocks_.adaptive.on()) batch->skipped.reserve(request.keys.size());  // for tell_policy()
+  if (tells) batch->skipped.reserve(request.keys.size());  // for tell_policy()
   batch->items.resize(count);
   batch->statuses.assign(count, Status::kOutOfSpace);
   for (size_t i = 0; i < count; ++i) {
@@ -48,7 +51,7 @@ std::shared_ptr<GrantBatch> Session::reserve(const PutRequest& request, Nanos no
   }
   if (stuck_bytes(now) <= limits_.stuck_bytes_max) grant_items(*batch, request.chain, false);
   batch->chain = request.chain;
-  if (batch->lacks_room() || blocks_.adaptive.on()) {
+  if (batch->lacks_room() || tells) {
     batch->skipped.assign(request.keys.begin(), request.keys.begin() + request.skip);
   }
   const std::lock_guard lock(mutex_);
@@ -173,7 +176,7 @@ std::optional<std::vector<Status>> Session::commit(const Id& id, size_t end, Sta
       results[i] = i < end ? Status::kCancelled : otherwise;
     }
   }
-  if (blocks_.adaptive.on()) tell_policy(*batch, results);
+  if (blocks_.adaptive.on() || blocks_.planned.on()) tell_policy(*batch, results);
   return results;
 }
 
@@ -185,12 +188,18 @@ Exemption Session::exemption_of(const GrantBatch& batch) const {
 void Session::tell_policy(GrantBatch& batch, std::span<const Status> results) {
   const size_t skip = batch.skipped.size();
   std::vector<BlockKey> keys = std::move(batch.skipped);
+  uint64_t bytes = 0;
   for (size_t i = 0; i < results.size(); ++i) {
+    if (results[i] == Status::kOk) bytes += shape_bytes(shape_of(batch.items[i].length));
     if (results[i] == Status::kOk || results[i] == Status::kExists)
       keys.push_back(batch.items[i].key);
   }
-  if (exemption_of(batch) == Exemption::kUnchained) return blocks_.adaptive.touched(keys, space_);
-  blocks_.adaptive.put(keys, skip, space_, hands_over.load());
+  if (blocks_.planned.on()) return blocks_.planned.end_put(keys, space_, bytes);
+  if (exemption_of(batch) == Exemption::kUnchained) {
+    blocks_.adaptive.put_loose(keys, space_, bytes);
+  } else {
+    blocks_.adaptive.put(keys, skip, space_, hands_over.load(), bytes);
+  }
 }
 
 bool Session::abort(const Id& id) {

@@ -86,6 +86,7 @@ Status BlockTable::insert(Committing& block, bool inherited, EntryRef* leased) {
   order_.insert(stripe, id, block.stamp, name.hash, in_tier.has_value());
   adaptive_.insert(stripe, id, block.stamp);
   planned_.exempt(stripe, id, block.exemption);
+  planned_.protect(stripe, id);
   quotas_.add(stripe, id, space);
   num_evictable_.fetch_add(1, std::memory_order_relaxed);
   space.blocks.fetch_add(1, std::memory_order_relaxed);
@@ -125,6 +126,7 @@ bool BlockTable::touch(const BlockName& name, Stamp stamp, bool used) {
   const auto [stripe, id] = stripes_.find(name);
   if (id == kNotHere) return tier_index_.touch(stripe, name, stamp, 1, true);
   order_.touch(stripe, id, stamp, used);
+  planned_.protect(stripe, id);
   return true;
 }
 

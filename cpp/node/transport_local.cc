@@ -6,7 +6,6 @@
 #include "gpu/gpu_call.h"
 #include "transfer/copy_blocks.h"
 #include "values/chain.h"
-#include "values/timing.h"
 
 namespace kvstore {
 namespace {
@@ -89,6 +88,8 @@ Status LocalTransport::write(GrantBatch& grants, const Memories& blocks, ByteRan
 
 PutOutcome LocalTransport::commit(GrantBatch& grants, size_t end, Status otherwise) {
   const RoomChange change(*node_);
+  // The grace counts from now, however long the writing has taken.
+  if (node_->policy() == PolicyKind::kAdaptive) node_->blocks().clock.next(monotonic_now());
   PutOutcome outcome;
   if (auto results = session_->commit(grants.id, end, otherwise)) {
     outcome.statuses = std::move(*results);
@@ -234,7 +235,7 @@ std::shared_ptr<LeaseBatch> LocalTransport::lookup_to_read(KeySpan keys, const C
 }
 
 std::shared_ptr<LeaseBatch> LocalTransport::lookup(KeySpan keys, size_t skip, bool run) {
-  return lookup(keys, skip, run, {monotonic_now() + timing.ssd_promote});
+  return lookup(keys, skip, run, {later(monotonic_now(), node_->ssd_wait())});
 }
 
 std::shared_ptr<LeaseBatch> LocalTransport::lookup(KeySpan keys, size_t skip, bool run,
@@ -317,7 +318,7 @@ size_t LocalTransport::apply(KeyOperation operation, KeySpan keys) {
   const uint64_t batch = operation <= KeyOperation::kTouch ? blocks.clock.next(monotonic_now()) : 0;
   const bool promotes = operation == KeyOperation::kPin || operation == KeyOperation::kKeep ||
                         operation == KeyOperation::kPrefetch;
-  const CallLimits limits{monotonic_now() + timing.ssd_promote};
+  const CallLimits limits{later(monotonic_now(), node_->ssd_wait())};
   const auto promoted =
       node_->promoter().promote(promotes ? keys : keys.first(0), space, false, limits);
   if (operation == KeyOperation::kRemove) node_->inheritance().note_removal(keys, space);

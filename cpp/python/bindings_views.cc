@@ -156,13 +156,16 @@ class Leases {
                                         (way == "tcp" ? "TCP" : "UCX") +
                                         ", only copies; use read()");
       }
-      if (!view_granted && call->view_bytes_max() == 0 && way == "cluster") {
+      const uint64_t bytes_max = view_granted ? 0 : without_gil_if(store_->gives_up_lock(0), [&] {
+        return call->view_bytes_max();
+      });
+      if (!view_granted && bytes_max == 0 && way == "cluster") {
         raise_error("ViewsRefused", "no node shares memory for views with this client; use read()");
       }
       if (!view_granted) {
         raise_error("ViewsRefused",
                     "the lease has ended, or views would hold " + std::to_string(batch->bytes) +
-                        " more bytes, the limit is " + std::to_string(call->view_bytes_max()) +
+                        " more bytes, the limit is " + std::to_string(bytes_max) +
                         " in all; use read(), close other views, or open with a larger "
                         "view_fraction");
       }

@@ -95,7 +95,8 @@ class Fabric : public std::enable_shared_from_this<Fabric> {
     uint64_t source;  // its address there
     uint64_t bytes;
   };
-  // All of them, or not kDone. Reads that a NIC has begun get timing.rdma_finish beyond the patience, since only
+  // All of them, or not kDone. Reads that a NIC has begun get timing.rdma_finish beyond the
+  // deadline, since only the end of their connection can stop them.
   Io read(const std::string& address, const std::string& key, std::span<const Copy> copies,
           const Patience& patience);
 

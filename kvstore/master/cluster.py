@@ -90,9 +90,7 @@ class Cluster:
         """Notices silence; the numbers of nodes that are struck off now."""
         asleep = 0.0 if self._ticked_s is None else now - self._ticked_s
         self._ticked_s = now
-        if asleep > _core.timing_s(
-            "tick_gap"
-        ):  # it was this process that slept: nobody is to blame
+        if asleep > _core.timing_s("tick_gap"):  # This process has slept, and no node.
             for node in self.nodes():
                 self._set(replace(node, heard_s=node.heard_s + asleep), changed=False)
         gone: list[int] = []

@@ -1,0 +1,122 @@
+"""A call has all of its timeout, and a cluster that is not known is not taken for empty."""
+
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import numpy as np
+import pytest
+from etcd import free_port
+from nodes import MasterProcess, NodeProcess, assert_within, until
+from pool import CHAIN_BLOCKS, SPEC, Pool, bytes_of, keys_of, put, read
+from relay import Relay
+
+import kvstore
+from kvstore import Status, _core
+
+DELAY_S = 0.06  # each way, so a round trip is longer than a match by default
+
+
+@pytest.fixture
+def pool(tmp_path):
+    with Pool(tmp_path) as made:
+        yield made
+
+
+def far(pool, address):
+    return pool.enter_context(Relay(address, delay_s=DELAY_S)).address
+
+
+def gets(store, chain):
+    out = np.zeros_like(bytes_of(chain))
+    return store.get(keys_of(store, chain), out).ok and (out == bytes_of(chain)).all()
+
+
+def test_a_far_master_answers_within_the_callers_timeouts(pool):
+    node = pool.node("")
+    store = pool.store(far(pool, pool.master.address), match_timeout_s=10)
+    put(store, 1)
+    assert read(store, 1) == CHAIN_BLOCKS
+    assert _core.nodes_at(pool.master.address, b"", 10**10)[1]["hits"] == CHAIN_BLOCKS
+    assert store.remove(keys_of(store, 1)) == CHAIN_BLOCKS
+    assert pool.blocks_at(node) == 0
+
+
+def test_matches_find_a_new_node_although_the_master_is_too_far_for_them(pool):
+    pool.node("")
+    store = pool.store(far(pool, pool.master.address), match_timeout_s=0.1)
+    put(pool.store(pool.node("").address), 1)
+    until(lambda: store.match_prefix(keys_of(store, 1)).blocks == CHAIN_BLOCKS)
+
+
+def test_a_get_goes_back_to_a_master_that_has_missed_its_turn(pool):
+    pool.node("")
+    relay = pool.enter_context(Relay(pool.master.address))
+    store = pool.store(relay.address, match_timeout_s=0.1)
+    put(pool.store(pool.node("").address), 1)
+    relay.delay_s = DELAY_S
+    assert gets(store, 1)
+
+
+def test_the_first_call_to_a_far_node_has_its_own_timeout_and_not_that_of_a_match(pool):
+    address = f"127.0.0.1:{free_port()}"
+    pool.node("", listen=[address], advertise=far(pool, address))
+
+    def new():
+        return pool.store(match_timeout_s=0.1)
+
+    keys = keys_of(new(), 1)
+    put(new(), 1)
+    assert gets(new(), 1)
+    assert len(new().list()) == new().touch(keys) == new().remove(keys) == CHAIN_BLOCKS
+
+
+def test_connecting_has_its_own_timeout(pool, set_timing):
+    address = far(pool, pool.node("").address)
+    pool.store(address, timeout_s=DELAY_S)
+    set_timing(connect=0)
+    with pytest.raises(kvstore.NodeUnavailable, match="in time"):
+        pool.store(address, timeout_s=DELAY_S)
+
+
+def test_a_calls_own_timeout_outlasts_that_of_its_store(pool):
+    store = pool.store(far(pool, pool.node("").address), timeout_s=DELAY_S, transport="tcp")
+    put(store, 1, timeout=30)
+
+
+def test_a_new_master_without_nodes_is_no_empty_cluster(tmp_path, set_timing, request):
+    set_timing(settling=3600)
+    master = MasterProcess(tmp_path)
+    request.addfinalizer(master.kill)
+    with kvstore.connect(master.address, SPEC, timeout_s=0.1) as store:
+        keys = keys_of(store, 1)
+        assert not store.match_prefix(keys).answered
+        assert store.get(keys, bytes_of(1))[0] is Status.UNAVAILABLE
+        assert "not known yet" in store.put(keys, bytes_of(1)).message
+        for call in (store.remove, store.unpin, store.exists, lambda _: store.list()):
+            with pytest.raises(kvstore.NodeUnavailable, match="not known yet"):
+                call(keys)
+    with (
+        kvstore.connect(master.address, SPEC, timeout_s=60) as store,
+        ThreadPoolExecutor() as other,
+    ):
+        waiting = other.submit(put, store, 1)
+        with NodeProcess(tmp_path, master=master.address):
+            assert waiting.result().ok
+
+
+def test_a_settled_master_without_nodes_is_an_empty_cluster(pool):
+    store = pool.store()
+    assert store.match_prefix(keys_of(store, 1)).answered
+    assert (store.remove(keys_of(store, 1)), store.list()) == (0, [])
+
+
+@pytest.mark.deadline
+def test_a_frozen_master_costs_one_match_half_of_its_timeout(pool):
+    pool.node("")
+    store = pool.store(match_timeout_s=2)
+    put(store, 1)
+    with pool.master.paused():
+        for most_s in (1.8, 0.5, 0.5):
+            began = time.monotonic()
+            assert read(store, 1) == CHAIN_BLOCKS
+            assert_within(time.monotonic() - began, most_s)
