@@ -44,7 +44,7 @@ spec:
       securityContext: {fsGroup: 7400}
       containers:
         - name: vllm
-          image: "vllm-with-kvstore:0.3.0"
+          image: "vllm-with-kvstore:0.4.0"
           imagePullPolicy: IfNotPresent
           command: [vllm, serve]
           args:

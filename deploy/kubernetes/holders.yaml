@@ -27,7 +27,7 @@ spec:
       securityContext: {runAsUser: 0, runAsGroup: 7400, fsGroup: 7400}
       containers:
         - name: holder
-          image: "kvstore:0.3.0"
+          image: "kvstore:0.4.0"
           imagePullPolicy: IfNotPresent
           args: [hold, /run/kvstore-node/hold.sock]
           securityContext:

@@ -66,7 +66,7 @@ spec:
           labelSelector: {matchLabels: {app: kvstore-master}}
       containers:
         - name: master
-          image: "kvstore:0.3.0"
+          image: "kvstore:0.4.0"
           imagePullPolicy: IfNotPresent
           args:
             - master

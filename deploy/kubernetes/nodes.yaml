@@ -32,7 +32,7 @@ spec:
       terminationGracePeriodSeconds: 1230
       containers:
         - name: node
-          image: "kvstore:0.3.0"
+          image: "kvstore:0.4.0"
           imagePullPolicy: IfNotPresent
           args:
             - node

@@ -7,6 +7,7 @@
 #include <tuple>
 #include <vector>
 
+#include "values/crc32c.h"
 #include "values/sha256.h"
 #include "wire/ucx_library.h"
 #include "wire/wire_cluster.h"
@@ -24,7 +25,10 @@ using Messages =
                Verified, Complain, Apply, Applied, Clear, Cleared, List, Listed, Usage, UsageIs,
                Audit, AuditIs, Settle, Settled, Locate, Located, Nodes, NodesAre, Join, Joined,
                Report, Reported, Pull, Pulled, Drain, Draining, Replicate, Replicating, Call,
-               Called, Ping, Sever, Severed>;
+               Called, Ping, Sever, Severed, Put, Leave, Left, Reach, Reached, Fetch, Fetched,
+               Sessions, SessionsAre, Explain, Explained, AskDemand, DemandIs, Record, Recorded,
+               Watch, Watched>;
+static_assert(std::tuple_size_v<Messages> == kTypesEnd - 1);
 
 template <class Use>
 void for_each_message(Use&& use) {
@@ -80,7 +84,7 @@ class Filler {
   std::mt19937_64 random_;
 };
 
-uint16_t version_of(uint64_t seed) { return seed % 3 == 0 ? 1 : 2; }
+uint16_t version_of(uint64_t seed) { return static_cast<uint16_t>(1 + seed % 3); }
 
 template <class Message>
 Bytes filled(uint64_t seed) {
@@ -88,6 +92,7 @@ Bytes filled(uint64_t seed) {
   Filler filler(seed);
   message.fields(filler);
   if constexpr (requires { message.fields2(filler); }) message.fields2(filler);
+  if constexpr (requires { message.fields3(filler); }) message.fields3(filler);
   return encode(message, version_of(seed));
 }
 
@@ -104,6 +109,24 @@ TEST_CASE("every message comes back as it went") {
       CHECK(encode(*decoded, version_of(seed)) == bytes);
     }
   });
+}
+
+// The sums are those of release 0.3.0. A new message or field belongs to the next version.
+TEST_CASE("wires 1 to 3 are frozen") {
+  std::array<uint32_t, 3> sums{};
+  for_each_message([&](auto example) {
+    using Message = decltype(example);
+    const auto type = static_cast<uint16_t>(Message::kType);
+    for (uint64_t seed = 0; seed < 60; ++seed) {
+      if (version_of(seed) < first_version(Message::kType)) continue;
+      const Bytes bytes = filled<Message>(seed);
+      uint32_t& sum = sums[version_of(seed) - 1];
+      sum = crc32c(crc32c(sum, &type, sizeof type), bytes.data(), bytes.size());
+    }
+  });
+  CHECK(sums[0] == 3164021456U);
+  CHECK(sums[1] == 402397814U);
+  CHECK(sums[2] == 2802671857U);
 }
 
 TEST_CASE("a message cut short or with something behind it is none") {

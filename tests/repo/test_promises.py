@@ -14,16 +14,20 @@ from pathlib import Path
 
 import pytest
 import versioned_client
+import yaml
 from builders import MIB, same_package, write_private
 from command import run_process
 from etcd import EtcdProcess
 from etcd3gw import Etcd3Client
-from nodes import MasterProcess, NodeProcess, until
-from releases import COMMITS, package_of
+from nodes import Holder, MasterProcess, NodeProcess, until
+from releases import COMMITS, LATEST, package_of
 
 import kvstore
 
 GOLDEN = Path(__file__).resolve().parents[1] / "golden"
+CHART = GOLDEN.parents[1] / "deploy/helm/kvstore"
+IN_CI = pytest.param(LATEST, marks=pytest.mark.ci)
+RELEASES = [*list(COMMITS)[:-1], IN_CI]
 
 
 def promised(version):
@@ -36,9 +40,31 @@ def test_every_released_name_argument_flag_route_metric_and_field_is_still_there
         assert (version, sorted(set(promised(version)) - today)) == (version, [])
 
 
+def chart_values(schema, defaults, name="values"):
+    """One line for each key that the chart takes, and for each of its types and choices."""
+    yield name
+    for word in ("type", "$ref", "enum"):
+        allowed = schema.get(word, [])
+        yield from (
+            f"{name} takes {each!r}"
+            for each in ([allowed] if isinstance(allowed, str) else allowed)
+        )
+    for key, below in schema.get("properties", {}).items():
+        if key in defaults:
+            yield f"{name}.{key} has a default"
+        yield from chart_values(below, defaults.get(key) or {}, f"{name}.{key}")
+
+
+def test_every_released_value_of_the_chart_is_still_there():
+    schema = json.loads((CHART / "values.schema.json").read_text())
+    today = set(chart_values(schema, yaml.safe_load((CHART / "values.yaml").read_text())))
+    assert sorted(set((GOLDEN / "chart-0.3.0.txt").read_text().splitlines()) - today) == []
+
+
 @pytest.mark.filterwarnings("ignore:Python 3.14 will:DeprecationWarning")  # The archive is ours.
 @pytest.mark.parametrize(
-    ("version", "folders"), [("0.1.0", "ssd"), ("0.2.0", "one two"), ("0.2.0", "two one")]
+    ("version", "folders"),
+    [("0.1.0", "ssd"), ("0.2.0", "one two"), ("0.2.0", "two one"), ("0.3.0", "one two")],
 )
 def test_the_ssd_folders_of_a_release_open_whole(tmp_path, version, folders):
     with tarfile.open(GOLDEN / f"ssd-{version}.tar.xz") as archive:
@@ -46,36 +72,50 @@ def test_the_ssd_folders_of_a_release_open_whole(tmp_path, version, folders):
     ssd = [tmp_path / name for name in folders.split()]
     with kvstore.open(versioned_client.SPEC, ssd=ssd, **versioned_client.SSD) as store:
         usage, fillers = store.usage(), versioned_client.fillers() if len(ssd) > 1 else {}
-        assert (usage.slots, usage.ssd_blocks) == (0, versioned_client.BLOCKS + 4 + len(fillers))
+        assert usage.ssd_blocks == versioned_client.BLOCKS + 4 + len(fillers)
+        pins = int(version >= "0.3.0")
+        until(lambda: store.usage().pinned_blocks == pins)
+        assert store.usage().slots == pins
         versioned_client.read(store)
         with store.attach(versioned_client.NAMED) as named:
-            for name, block in fillers.items():
-                assert named.get([name], [out := bytearray(MIB)]).ok
-                assert out == block.tobytes()
+            assert_holds(named, fillers)
         store.audit()
 
 
 @pytest.mark.parametrize("place", ["file", "etcd"])
-def test_a_master_starts_with_the_state_that_the_release_has_stored(tmp_path, place):
-    """The release has cleared a namespace twice, and has set two tenants' quotas."""
+@pytest.mark.parametrize("version", ["0.2.0", "0.3.0"])
+def test_a_master_starts_with_the_state_that_the_release_has_stored(tmp_path, place, version):
+    """The release has cleared a namespace twice, and has set two tenants' quotas.
+    0.3.0 has also revoked alice's first token.
+    """
+    file = write_private(tmp_path / "token", "secret")
     with ExitStack() as stack:
         if place == "file":
-            flag = f"--state={shutil.copy(GOLDEN / 'master-state-0.2.0.json', tmp_path)}"
+            flag = f"--state={shutil.copy(GOLDEN / f'master-state-{version}.json', tmp_path)}"
         else:
             etcd = EtcdProcess(tmp_path)
             stack.callback(etcd.kill)
             client = Etcd3Client(*etcd.address.split(":"), api_path="/v3/")
             stack.callback(client.session.close)
             client.session.trust_env = False
-            for key, value in json.loads((GOLDEN / "etcd-0.2.0.json").read_text()).items():
+            for key, value in json.loads((GOLDEN / f"etcd-{version}.json").read_text()).items():
                 client.put(key, value)
             flag = f"--etcd={etcd.url}"
-        master = MasterProcess(tmp_path, flag)
+        master = MasterProcess(tmp_path, flag, f"--token-file={file}")
         stack.callback(master.kill)
-        node = stack.enter_context(NodeProcess(tmp_path, master=master.address))
-        with kvstore.connect(node.address, versioned_client.SPEC, timeout_s=30) as store:
+        node = stack.enter_context(NodeProcess(tmp_path, master=master.address, token_file=file))
+        with kvstore.connect(
+            node.address, versioned_client.SPEC, token=file, timeout_s=30
+        ) as store:
             until(lambda: store.usage().version == 3, 30)
-        said = run(None, "-m", "kvstore", "tenants", "list", "--json", "--master", master.address)
+        flags = ("--master", master.address, "--token-file", file)
+        said = run_process("tenants", "list", "--json", *flags).stdout
+        first, second = (GOLDEN / "tokens-0.3.0.txt").read_text().split()
+        spec = kvstore.BlockSpec("m", tenant="alice", block_bytes=1)
+        kvstore.connect(node.address, spec, token=first if version == "0.2.0" else second).close()
+        if version != "0.2.0":
+            with pytest.raises(kvstore.NodeRefused, match="revoked"):
+                kvstore.connect(node.address, spec, token=first)
     assert {each["tenant"]: each["quota"] for each in json.loads(said)["tenants"]} == {
         "": {"dram": None, "ssd": None, "pinned": None},
         "alice": {"dram": 1 << 30, "ssd": 2 << 40, "pinned": MIB},
@@ -83,7 +123,7 @@ def test_a_master_starts_with_the_state_that_the_release_has_stored(tmp_path, pl
     }
 
 
-@pytest.fixture(params=COMMITS)
+@pytest.fixture(params=RELEASES)
 def version(request):
     return request.param
 
@@ -107,7 +147,6 @@ def run(package, *arguments):
 
 
 @pytest.mark.long
-@pytest.mark.ci
 class TestMixedVersions:
     def test_the_list_is_the_releases_own(self, version, released):
         assert run(released, "-c", "import kvstore; print(kvstore.__file__)").startswith(
@@ -123,6 +162,43 @@ class TestMixedVersions:
             for transport in ("shm", "tcp", "ucx"):
                 exchange(released, node.address, transport)
 
+    @pytest.mark.parametrize("version", [IN_CI])
+    @pytest.mark.parametrize("upgrade", [True, False], ids=["upgrade", "way back"])
+    def test_a_node_takes_over_the_pool_and_the_ssd_of_the_other(self, released, tmp_path, upgrade):
+        before, after = (released, None) if upgrade else (None, released)
+        fillers = versioned_client.fillers()  # They exceed the pool, so some are only on the SSD.
+        with Holder(tmp_path, before) as holder, ExitStack() as stack:
+
+            def start(package):
+                tiers = {"dram": 16 * MIB, "ssd": tmp_path / "ssd", "ssd_capacity": "128MiB"}
+                node = NodeProcess(
+                    tmp_path, by_command=True, package=package, keep_pool=holder.path, **tiers
+                )
+                stack.enter_context(node)
+                store = stack.enter_context(versioned_client.connect(node.address, "shm"))
+                return store, stack.enter_context(store.attach(versioned_client.NAMED))
+
+            def listed():
+                return sorted([*store.list(), *named.list()], key=lambda block: block.key)
+
+            store, named = start(before)
+            versioned_client.write(store)
+            assert named.pin([versioned_client.PINNED], keep=True) == 1
+            assert all(named.put([name], [block]).ok for name, block in fillers.items())
+            assert store.settle(30)
+            held, in_dram = listed(), store.usage().slots
+            assert 0 < in_dram < len(held) == versioned_client.BLOCKS + 4 + len(fillers)
+            stack.close()
+
+            store, named = start(after)
+            assert listed() == held
+            assert (
+                store.usage().kept_blocks >= in_dram - 1
+            )  # The SSD may bring the pinned one first.
+            versioned_client.read(store)
+            assert_holds(named, fillers)
+
+    @pytest.mark.parametrize("version", ["0.1.0", "0.2.0"])
     def test_an_old_clients_newest_prompt_outlives_the_older_ones(self, released, tmp_path):
         """It may be a handover, which such a client cannot say."""
         take_turns = """if True:
@@ -177,7 +253,7 @@ class TestMixedVersions:
                     run(reader, "-m", "versioned_client", "read", master.address, "tcp")
                 clear(master.address)
 
-    @pytest.mark.parametrize("version", ["0.2.0"])
+    @pytest.mark.parametrize("version", RELEASES[1:])
     @pytest.mark.parametrize("old_master", [True, False], ids=["old master", "new master"])
     def test_blocks_and_quotas_cross_between_nodes_of_both(self, released, tmp_path, old_master):
         """An upgrade and its way back: each node is drained into one of the other version."""
@@ -229,6 +305,12 @@ class TestMixedVersions:
                 "assert store.put(['a'], [b'a']).ok"
             )
             run(released, "-c", write, new.address, run_process("tenants", "token", *flags).stdout)
+
+
+def assert_holds(store, blocks):
+    for name, block in blocks.items():
+        assert store.get([name], [out := bytearray(MIB)]).ok
+        assert out == block.tobytes()
 
 
 def may_pin(address):

@@ -1,4 +1,4 @@
-"""The released versions, built from git history: `python releases.py` builds them all beforehand.
+"""The released versions, built from git history: `python releases.py` builds the latest one.
 
 Each is built once, and kept in the folder KVSTORE_RELEASES, by default a temporary one.
 """
@@ -11,7 +11,8 @@ import tempfile
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
-COMMITS = {"0.1.0": "8dadf6c", "0.2.0": "71d643a"}
+COMMITS = {"0.1.0": "8dadf6c", "0.2.0": "71d643a", "0.3.0": "1d9a157"}
+LATEST = list(COMMITS)[-1]  # CI builds it; the others are left to .ci/long.
 
 
 def package_of(version):
@@ -43,5 +44,4 @@ def _build(commit, folder):
 
 
 if __name__ == "__main__":
-    for each in COMMITS:
-        print(package_of(each))
+    print(package_of(LATEST))

@@ -91,17 +91,20 @@ def flags(command, name="kvstore"):
         yield from flags(below, f"{name} {word}")
 
 
+def described(*families):
+    return (f"metric {each.name} {each.type} {list(each._labelnames)}" for each in families)
+
+
 def metrics_and_routes():
     zeros = collections.defaultdict(int)
     proxy = Proxy(ServeOptions(engines=("http://127.0.0.1:1",)), Log(sys.stderr, "text"))
     for route in proxy.app.router.routes():
         yield f"route {route.method} {route.resource.canonical}"
-    for family in (
+    yield from described(
         *metrics.node_figures(zeros),
         *metrics.master_figures([], zeros),
         *proxy.figures(),
-    ):
-        yield f"metric {family.name} {family.type} {list(family._labelnames)}"
+    )
 
 
 def grpc():
@@ -131,15 +134,14 @@ def fields(scope, messages, enums):
 def metrics_of_daemons():
     """Those that need no other figures to be listed."""
     state = collections.defaultdict(int, copied_bytes={})
-    for family in (
+    yield from described(
         *metrics.node_figures(collections.defaultdict(int), state),
         *(each for name in ("node", "master") for each in metrics.daemon_figures(name, "", [], {})),
         *metrics.master_link_figures(1),
         *metrics.standing_figures(1, True, True),
         *metrics.tenant_figures({"namespaces": [], "tenants": []}),
         metrics.refusal_figure(0, 0),
-    ):
-        yield f"metric {family.name} {family.type} {list(family._labelnames)}"
+    )
 
 
 class Absent(type):
@@ -212,10 +214,30 @@ def adapters():
     yield from made
 
 
+def since_0_3():
+    """REQUIRES: adapters() has run, so that the engines are not needed."""
+    from kvstore.integrations import vllm_options, vllm_tier
+
+    yield from members("kvstore.integrations.vllm_tier.KvstoreTier", vllm_tier.KvstoreTier)
+    for name in known_options(lambda: vllm_options.read_tier_options({"unknown": ""})):
+        yield f"option of vllm_tier {name}"
+    with kvstore.open(kvstore.BlockSpec("m", block_bytes=1), dram="2MiB") as store:
+        demand = store.demand()
+    yield from (f"cause of a miss {cause}" for cause in demand.missed_tokens)
+    yield from described(
+        *metrics.path_figures({"a:1": collections.defaultdict(int)}),
+        *metrics.demand_figures(demand),
+        *metrics.tenant_demand_figures(demand, []),
+        metrics.slow_figure({}),
+    )
+
+
 def surface():
     lines = {*library(), *flags(typer.main.get_command(app)), *metrics_and_routes(), *grpc()}
     if kvstore.__version__ != "0.1.0":
         lines |= {*metrics_of_daemons(), *adapters()}
+    if kvstore.__version__ not in ("0.1.0", "0.2.0"):
+        lines |= {*since_0_3()}
     return sorted(lines)
 
 

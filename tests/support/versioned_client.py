@@ -13,6 +13,7 @@ import kvstore
 SPEC = kvstore.BlockSpec("promise", dtype="float16", layers=2, kv_heads=2, head_dim=64)
 NAMED = kvstore.BlockSpec("promise names", block_bytes=None)
 SIZES = {"tiny": 1, "inline": 5000, "odd": 300_001, "parts": (1 << 20) + 3}
+PINNED = "odd"  # Since 0.3.0 an SSD keeps the pin.
 BLOCKS = 40
 FILLERS = 20  # of a MiB each, so that several folders all get blocks
 SSD = {"dram": "16MiB", "ssd_capacity": "128MiB", "timeout_s": 30}
@@ -74,3 +75,4 @@ if __name__ == "__main__":
         if action == "write-ssd" and "," in place:
             with opened.attach(NAMED) as named:
                 assert all(named.put([name], [block]).ok for name, block in fillers().items())
+                assert named.pin([PINNED], keep=True) == 1
