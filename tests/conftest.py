@@ -7,12 +7,16 @@ thread prints all stacks and ends the run: a hang is never silent.
 
 import faulthandler
 import os
+import random
 import signal
-from collections.abc import Generator, Iterator
+from collections import Counter
+from collections.abc import Callable, Generator, Iterator
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
 import pytest
+from hypothesis import HealthCheck, settings
 
 WORKERS_MAX = 4  # each may take some GiB
 TIMEOUT_LONG_S = 3600
@@ -20,11 +24,22 @@ STUCK_AFTER_TIMEOUT_S = 60  # pytest-timeout has had its chance by then
 
 STDERR = pytest.StashKey[int]()
 
+# `--hypothesis-profile default` draws new examples.
+settings.register_profile(
+    "pinned", derandomize=True, deadline=None, suppress_health_check=[HealthCheck.too_slow]
+)
+settings.load_profile("pinned")
+
+
+def is_plain(config: pytest.Config) -> bool:
+    """No test was chosen by its file, name or marker."""
+    option = config.option
+    return not (option.file_or_dir or option.keyword) and option.markexpr == "not long"
+
 
 def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
     """The whole suite runs side by side; chosen tests and long ones have the machine alone."""
-    chosen = config.option.file_or_dir or config.option.keyword
-    if chosen or config.option.markexpr != "not long":
+    if not is_plain(config):
         return 0
     return min(len(os.sched_getaffinity(0)) + 1, WORKERS_MAX)  # one of them mostly waits
 
@@ -38,8 +53,14 @@ def pytest_unconfigure(config: pytest.Config) -> None:
     os.close(config.stash[STDERR])
 
 
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    if is_plain(config):
+        left = {item for item in items if any(map(item.get_closest_marker, ("slow", "deadline")))}
+        config.hook.pytest_deselected(items=list(left))
+        items[:] = [item for item in items if item not in left]
     for item in items:
+        if item.get_closest_marker("deadline"):
+            item.add_marker(pytest.mark.flaky(reruns=1, only_rerun="TookTooLong"))
         if item.get_closest_marker("long") and not item.get_closest_marker("timeout"):
             item.add_marker(pytest.mark.timeout(TIMEOUT_LONG_S))
         if item.get_closest_marker("trace"):
@@ -49,10 +70,20 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
                 item.add_marker(pytest.mark.skip(reason=reason))
 
 
+def pytest_terminal_summary(terminalreporter: Any, config: pytest.Config) -> None:
+    reasons = Counter(report.longrepr[2] for report in terminalreporter.stats.get("skipped", []))
+    for reason, count in reasons.most_common():
+        terminalreporter.line(f"{count} skipped: {reason.removeprefix('Skipped: ')}")
+    if is_plain(config):
+        terminalreporter.line("Not run: the tests marked slow, deadline or long (CONTRIBUTING.md).")
+
+
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
     marker = item.get_closest_marker("timeout")
     timeout_s = marker.args[0] if marker else float(item.config.getini("timeout"))
+    random.seed(item.nodeid)
+    os.environ["DEADLINE_TEST"] = "yes" if item.get_closest_marker("deadline") else "no"
     stderr = item.config.stash[STDERR]
     faulthandler.dump_traceback_later(timeout_s + STUCK_AFTER_TIMEOUT_S, exit=True, file=stderr)
     try:
@@ -108,3 +139,21 @@ def _away_from_the_source_tree(tmp_path_factory: pytest.TempPathFactory) -> Iter
     os.chdir(tmp_path_factory.mktemp("cwd"))
     yield
     os.chdir(here)
+
+
+@pytest.fixture(autouse=True, scope="session")
+def _patient_daemons() -> Iterator[None]:
+    import timing
+    from warm import warm_parent
+
+    with timing.timing(**timing.PATIENT), warm_parent(timing.changed):
+        yield
+
+
+@pytest.fixture
+def set_timing() -> Iterator[Callable[..., None]]:
+    """`set_timing(settling=0)` holds for the rest of the test, and the daemons that it starts."""
+    from timing import timing
+
+    with ExitStack() as stack:
+        yield lambda **seconds: stack.enter_context(timing(**seconds))

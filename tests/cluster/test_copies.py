@@ -2,14 +2,12 @@
 
 import json
 import socket
-import subprocess
-import sys
 import time
 import urllib.request
 
 import grpc
 import pytest
-from builders import same_package
+from command import run_process
 from nodes import MIB, NodeProcess, until
 from pool import BLOCK_BYTES, CHAIN_BLOCKS, SPEC, Pool, bytes_of, keys_of, put, read
 
@@ -26,13 +24,7 @@ def pool(tmp_path):
 
 
 def command(*words):
-    return subprocess.run(
-        [sys.executable, "-m", "kvstore", *words],
-        env={**same_package(), "COLUMNS": "120"},
-        capture_output=True,
-        text=True,
-        timeout=60,
-    )
+    return run_process(*words, COLUMNS="120")
 
 
 def metrics_of(process):
@@ -44,6 +36,7 @@ def metrics_of(process):
 # ---- repair --------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_replicas_come_back_after_each_kill(pool):
     nodes = [pool.node(host) for host in "abcd"]
     store = pool.store(replicas=2)

@@ -75,6 +75,7 @@ def test_a_master_logs_in_to_etcd_and_again_when_its_token_has_expired(stack, tm
     assert "secret" not in master.log()
 
 
+@pytest.mark.slow
 def test_a_restore_is_noticed_although_the_revision_has_risen(stack, tmp_path):
     etcd = EtcdProcess(tmp_path)
     stack.callback(etcd.kill)
@@ -109,6 +110,7 @@ def test_a_restore_is_noticed_although_the_revision_has_risen(stack, tmp_path):
     assert "etcd has lost data quotas_written_back=3" in master.log()
 
 
+@pytest.mark.slow
 def test_a_master_that_learns_of_a_restore_late_undoes_no_newer_quota(stack, tmp_path):
     etcd = EtcdProcess(tmp_path)
     stack.callback(etcd.kill)

@@ -66,7 +66,7 @@ def joined(folder: Path, master: Master, **options: Any) -> NodeProcess:
 @pytest.mark.parametrize(
     "seconds",
     [
-        pytest.param(30, marks=[pytest.mark.long, pytest.mark.ci, pytest.mark.timeout(240)]),
+        pytest.param(30, marks=[pytest.mark.long, pytest.mark.timeout(240)]),
         pytest.param(300, marks=pytest.mark.long),
     ],
 )
@@ -225,6 +225,7 @@ def test_who_follows_the_events_knows_what_every_node_holds(tmp_path: Path, mast
     assert not thread.is_alive()
 
 
+@pytest.mark.slow
 def test_a_namespace_is_cleared_at_every_node_also_one_that_was_away(
     tmp_path: Path, master: Master
 ) -> None:

@@ -144,6 +144,7 @@ def test_an_ssd_that_admits_nothing(opened, tmp_path):
     assert_missed(store, 65, "refused_ssd")
 
 
+@pytest.mark.slow
 def test_old_departures_are_known_by_a_sample_and_the_oldest_are_forgotten():
     spec = replace(PROMPTS, block_bytes=64)
     rng, payload = np.random.default_rng(1), np.zeros((1024, 64), np.uint8)
@@ -190,6 +191,7 @@ def test_the_field_in_which_another_namespace_of_the_model_differs(opened):
     assert "has weights '' in place of 'b'" in str(why)
 
 
+@pytest.mark.slow
 def test_a_node_that_is_silent_and_then_gone(tmp_path):
     with Pool(tmp_path, "--suspect-s", "1.5", "--strike-off-s", "5") as pool:
         away, _ = pool.node(""), pool.node("")
@@ -204,7 +206,6 @@ def test_a_node_that_is_silent_and_then_gone(tmp_path):
 
 
 @pytest.mark.long
-@pytest.mark.ci
 def test_older_nodes_and_masters(tmp_path):
     with Pool(tmp_path) as pool:
         old = pool.node("", 8, package=package_of("0.2.0"), by_command=True)

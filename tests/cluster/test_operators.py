@@ -29,6 +29,7 @@ def run(*words, code=0, **variables):
     return result
 
 
+@pytest.mark.slow
 def test_sessions_are_listed_and_logged_with_peer_and_tenant(tmp_path):
     with Shared(tmp_path) as pool:
         node, token = pool.node(""), {"KVSTORE_TOKEN_FILE": str(pool.token_file)}
@@ -114,6 +115,7 @@ def test_a_put_to_a_node_that_does_not_exist_warns_once(tmp_path, caplog):
         assert (warnings("typo:7400"), warnings(node.address)) == (1, 0)
 
 
+@pytest.mark.slow
 def test_every_master_has_the_clusters_figures_and_revocations(tmp_path):
     file = write_private(tmp_path / "token", SECRET.decode())
     flags = ("--token-file", str(file), "--metrics", "127.0.0.1:0", "--metrics-tenants")

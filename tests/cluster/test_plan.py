@@ -49,6 +49,7 @@ def assert_close(curve, trace, blocks, policy="lru", within=0.05):
         assert curve.at(factor).hit_ratio == pytest.approx(expected, abs=within), factor
 
 
+@pytest.mark.slow
 def test_a_store_samples_its_keys_and_measures_its_size_beside_other_ranks():
     trace = chats(1200, 1, 6000)
     with (
@@ -99,6 +100,7 @@ def cluster(pool, masters, nodes, mib, **options):
     return addresses, stores
 
 
+@pytest.mark.slow
 def test_three_masters_have_one_curve_and_one_recording(tmp_path):
     trace, file = chats(150, 2, 1200), tmp_path / "recorded.jsonl.gz"
     with Pool(tmp_path) as pool:
@@ -128,6 +130,7 @@ def test_three_masters_have_one_curve_and_one_recording(tmp_path):
     assert (ids.tolist(), sorted(counts)) == (list(range(len(lots))), lots)
 
 
+@pytest.mark.slow
 def test_a_master_counts_the_blocks_that_are_evicted_before_it_hears_of_them(tmp_path):
     with Pool(tmp_path) as pool:
         _, (idle, busy) = cluster(pool, 2, 1, 2, policy="lru")
@@ -279,6 +282,7 @@ def test_the_curve_beside_real_clusters_of_half_and_twice_the_size(
     assert max(errors) <= 0.04
 
 
+@pytest.mark.slow
 def test_a_curve_that_is_far_from_the_real_hits_says_so(tmp_path):
     trace = chats(20, 3, 600)
     with NodeProcess(tmp_path, policy="lru") as node:

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from nodes import in_time, until
+from nodes import until
 from pool import BLOCK_BYTES, CHAIN_BLOCKS, SPEC, Pool, bytes_of, keys_of, put, read
 
 import kvstore
@@ -153,6 +153,7 @@ def served(pool, nodes):
     return [pool.store(node.address).usage().hits for node in nodes]
 
 
+@pytest.mark.slow
 def test_reads_spread_over_replicas_and_find_a_new_one(pool):
     nodes = [pool.node(host, hot_fraction=0) for host in "ab"]
     store, out = pool.store(), np.zeros((CHAIN_BLOCKS, BLOCK_BYTES), np.uint8)
@@ -181,7 +182,7 @@ def test_a_long_prefix_is_read_from_its_replicas_at_the_same_time(pool):
             until(lambda: out[63].any() or out[127].any(), 4)  # The frozen one is given 5 s.
             assert not (out[63].any() and out[127].any())
             frozen.resume()
-            in_time(reader.join, 10)
+            reader.join()
         assert (out == bytes_of(1, 128)).all()
 
 

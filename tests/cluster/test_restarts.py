@@ -20,7 +20,7 @@ from builders import same_package
 from fake_systemd import FakeFdStore
 from nodes import MIB, Holder, NodeProcess, until
 from pool import CHAIN_BLOCKS, SPEC, Pool, keys_of, put, read
-from releases import package_of
+from releases import LATEST, package_of
 
 import kvstore
 from kvstore.node.holders import close_all, holder_at
@@ -175,7 +175,7 @@ def test_a_living_client_lets_go_with_its_last_view(node):
 @pytest.mark.long
 @pytest.mark.parametrize(
     ("version", "kills"),
-    [pytest.param("0.2.0", 3, marks=pytest.mark.ci), ("0.2.0", 20), (None, 20)],
+    [pytest.param(LATEST, 3, marks=pytest.mark.ci), ("0.2.0", 20), (None, 20)],
 )
 def test_a_kill_at_any_moment_of_a_restart_gives_no_wrong_byte(node, version, kills):
     generator, kept = random.Random(kills), 0
@@ -264,6 +264,7 @@ def test_an_unclaimed_pool_is_freed_and_the_holder_outlives_bad_peers(tmp_path, 
     )
 
 
+@pytest.mark.slow
 def test_systemds_fd_store_holds_the_pool_and_sigint_leaves_none(tmp_path):
     words = [sys.executable, "-m", "kvstore", "node", "--listen=127.0.0.1:0", "--no-socket"]
     words += ["--dram=16MiB", "--keep-pool=systemd"]
@@ -302,7 +303,6 @@ def test_kept_blocks_wait_for_a_master_and_miss_no_removal_or_clear(pool):
     for chain in range(2):
         put(store, chain, node=node.address), put(other, chain, node=node.address)
     assert pool.states()[node.address]["disk"] == "none"
-    time.sleep(3)  # A master that has just started clears nothing.
     node.stop()
     assert [at for at, state in pool.states().items() if state["restarting"]] == [node.address]
     with pytest.raises(kvstore.NodeUnavailable, match=node.address):
@@ -327,7 +327,6 @@ def test_a_node_that_is_not_back_in_time_is_repaired(tmp_path):
         away = pool.node("a", keep_pool=pool.holder(), keep_pool_s=4)
         pool.node("b"), pool.node("c")
         put(pool.store(replicas=2), 1, node=away.address)
-        time.sleep(2)  # Until then the master orders no copy.
         began = time.monotonic()
         away.stop()
         until(lambda: pool.copied("repair") == MIB, 20)
@@ -339,7 +338,6 @@ def test_a_node_that_is_lost_during_a_restart_is_repaired_afterwards(tmp_path):
         away, lost = pool.node("a", keep_pool=pool.holder()), pool.node("b")
         put(pool.store(replicas=2), 1)
         pool.node("c"), pool.node("d")
-        time.sleep(2)
         away.stop(), lost.kill()
         until(lambda: pool.states()[lost.address]["suspect"])
         away.start()

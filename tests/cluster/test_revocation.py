@@ -73,6 +73,7 @@ def test_a_revocation_ends_one_tenants_connections_and_outlives_a_restart_of_eve
         put(pool.of("bob", renewed, address), 2)
 
 
+@pytest.mark.slow
 def test_a_node_that_misses_a_revocation_is_named_and_takes_it_later(pool):
     quick, frozen = pool.node(""), pool.node("")
     bob = pool.of("bob", BOB, frozen.address)

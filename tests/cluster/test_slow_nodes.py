@@ -44,6 +44,7 @@ def goes_through(relay, call):
     return relay.total - before > 60_000
 
 
+@pytest.mark.slow
 def test_puts_avoid_a_slow_node_until_it_has_recovered(cluster, caplog):
     pool, relay = cluster
     store = pool.store()
@@ -80,6 +81,7 @@ def test_puts_avoid_a_slow_node_until_it_has_recovered(cluster, caplog):
     until(gets_its_share, 40)
 
 
+@pytest.mark.slow
 def test_reads_prefer_the_fast_replica(cluster):
     pool, relay = cluster
     store = pool.store(replicas=2)
@@ -90,6 +92,7 @@ def test_reads_prefer_the_fast_replica(cluster):
     assert slow < 12  # Without a preference it would be half of them.
 
 
+@pytest.mark.slow
 def test_every_master_names_a_node_that_the_clients_of_one_find_slow(tmp_path):
     with Replicated(tmp_path, 2) as pool:
         relay = three_nodes(pool)

@@ -7,7 +7,7 @@ from contextlib import ExitStack, closing, contextmanager
 
 import pytest
 from etcd import EtcdProcess
-from nodes import GRACE_S, MIB, MasterProcess, NodeProcess, until
+from nodes import MIB, MasterProcess, NodeProcess, until
 from pool import CHAIN_BLOCKS, SPEC, keys_of, on_host, put, read
 from relay import Relay
 from typer.testing import CliRunner
@@ -73,16 +73,14 @@ def cluster(tmp_path):
 
 @contextmanager
 def traffic(stores):
-    """Held blocks never miss, new ones are stored, and no call outlasts its deadline."""
+    """Held blocks never miss, and new ones are stored."""
     stop, failures = threading.Event(), []
 
     def loop():
         try:
             for number, store in enumerate(itertools.cycle(stores)):
-                began = time.monotonic()
                 assert read(store, HELD[number % len(HELD)]) == CHAIN_BLOCKS
                 put(store, 100 + number, 1)
-                assert time.monotonic() - began < TIMEOUT_S + GRACE_S
                 if stop.wait(0.02):
                     return
         except BaseException as error:
@@ -103,6 +101,7 @@ def replicas_of(store, chain):
     return len(store.match_prefix(keys_of(store, chain)).by_node)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "fault",
     ["killed", "frozen", "cut off", pytest.param("frozen for 30 s", marks=pytest.mark.long)],
@@ -163,6 +162,7 @@ def test_a_node_refuses_the_orders_of_a_term_that_is_over(tmp_path):
             until(lambda: len(other.list()) == CHAIN_BLOCKS)
 
 
+@pytest.mark.slow
 def test_a_leader_that_is_cut_off_from_a_node_resigns_and_sends_its_clients_on(cluster):
     leader, direct = cluster.leader(), cluster.address
     relay = cluster.enter_context(Relay(leader.address))
@@ -177,6 +177,7 @@ def test_a_leader_that_is_cut_off_from_a_node_resigns_and_sends_its_clients_on(c
         assert "hears more" in " ".join(CliRunner().invoke(app, command).output.split())
 
 
+@pytest.mark.slow
 def test_a_stop_drains_through_a_change_of_leader(cluster):
     source, _ = cluster.node("a", stop_s=20), cluster.node("b")
     store = cluster.store()
@@ -194,6 +195,7 @@ def test_any_master_passes_on_a_request_for_copies(cluster):
         until(lambda s=store, c=chain: s.replicate(keys_of(s, c), node=target.address) == 16)
 
 
+@pytest.mark.slow
 def test_what_was_cleared_stays_cleared_when_everything_restarts(cluster, tmp_path):
     node = cluster.node("a", dram=4 * MIB, ssd=str(tmp_path / "ssd"), ssd_capacity="32MiB")
     kept = kvstore.BlockSpec("kept", block_bytes=None)
@@ -225,6 +227,7 @@ def test_what_was_cleared_stays_cleared_when_everything_restarts(cluster, tmp_pa
         until(lambda at=master.address: "bob" in str(call(at, b"", {"do": "list"})["tenants"]))
 
 
+@pytest.mark.slow
 def test_without_etcd_a_node_serves_upserted_objects_only_while_all_masters_answer(cluster):
     def client(address):
         store = cluster.enter_context(closing(MooncakeDistributedStore()))

@@ -15,6 +15,7 @@ import pytest
 from builders import same_package
 from nodes import MasterProcess, NodeProcess, in_time, until
 from pool import CHAIN_BLOCKS, SPEC, Pool, bytes_of, keys_of, put, read
+from timing import timing
 
 import kvstore
 from kvstore import _core
@@ -76,6 +77,7 @@ def advertised(master):
     return [node["address"] for node in _core.nodes_at(master, TOKEN.encode(), 10**10)[0]]
 
 
+@pytest.mark.slow
 @in_own_network
 def test_all_start_before_the_masters_name_resolves(folder, stack):
     node = start_node(folder, stack, "master.test:7500", "0.0.0.0:7400")
@@ -87,11 +89,12 @@ def test_all_start_before_the_masters_name_resolves(folder, stack):
     assert advertised("10.9.0.1:7500") == ["10.9.0.1:7400"]
 
 
+@pytest.mark.deadline
 @in_own_network
 def test_a_silent_name_server_holds_no_call_up(folder, stack):
     silent = stack.enter_context(socket.socket(socket.AF_INET, socket.SOCK_DGRAM))
     silent.bind(("127.0.0.1", 53))
-    with pytest.raises(kvstore.NodeUnavailable, match="name server"):
+    with timing(connect=0), pytest.raises(kvstore.NodeUnavailable, match="name server"):
         in_time(lambda: connect(stack, "unknown.test:7400", timeout_s=0.2))
     start_node(folder, stack, None, "127.0.0.1:7400")
     (folder / "hosts").write_text("127.0.0.1 node.test\n")
@@ -100,6 +103,7 @@ def test_a_silent_name_server_holds_no_call_up(folder, stack):
     in_time(lambda: put(connect(stack, "node.test:7400"), 1), 3)  # by the last answer
 
 
+@pytest.mark.slow
 @in_own_network
 def test_a_master_that_moves_costs_no_hit(folder, stack):
     (folder / "hosts").write_text("127.0.0.2 master.test\n")
@@ -119,6 +123,7 @@ def test_a_master_that_moves_costs_no_hit(folder, stack):
     assert read(store, 1) == CHAIN_BLOCKS
 
 
+@pytest.mark.slow
 @in_own_network
 def test_a_name_with_several_addresses_is_several_masters_or_one_host(folder, stack):
     hosts = "127.0.0.2 masters.test\n127.0.0.3 masters.test\n"
@@ -132,6 +137,7 @@ def test_a_name_with_several_addresses_is_several_masters_or_one_host(folder, st
             assert read(connect(stack, "masters.test:7500"), 1) == CHAIN_BLOCKS
 
 
+@pytest.mark.slow
 @in_own_network
 def test_a_node_advertises_what_its_clients_can_use(folder, stack):
     start_master(folder, stack, "0.0.0.0:7500")
@@ -143,6 +149,7 @@ def test_a_node_advertises_what_its_clients_can_use(folder, stack):
     until(lambda: "other hosts cannot reach this node" in lonely.log())
 
 
+@pytest.mark.slow
 @in_own_network
 def test_a_node_beside_its_master_is_reached_at_the_masters_host(folder, stack):
     start_master(folder, stack, "0.0.0.0:7500")

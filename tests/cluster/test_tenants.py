@@ -207,7 +207,6 @@ def test_the_commands_list_and_clear_by_tenant_and_model(pool):
     assert "give an ID" in pool.run("namespaces clear", code=2)
     stat = ["stat", pool.master.address, "--token-file", str(pool.token_file)]
     assert "alice" in CliRunner().invoke(app, stat).output
-    time.sleep(3)  # A master that has just started clears nothing.
     assert "at version 2" in pool.run("namespaces clear --model pool", BOB)
     assert [read(store, 1) for store in stores] == [CHAIN_BLOCKS, 0, CHAIN_BLOCKS]
     made = CliRunner().invoke(app, ["tenants", "token", "bob", *stat[2:]])
@@ -217,6 +216,7 @@ def test_the_commands_list_and_clear_by_tenant_and_model(pool):
 # ---- quotas --------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("nodes", [1, 4])
 def test_a_tenant_that_writes_ten_pools_leaves_the_other_its_blocks(pool, nodes):
     for number in range(nodes):
@@ -236,6 +236,7 @@ def test_a_tenant_that_writes_ten_pools_leaves_the_other_its_blocks(pool, nodes)
     pool.of("").audit()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("block_bytes", "aims"), [(16 << 10, False), (MIB, False), (64 << 10, True)]
 )
@@ -311,6 +312,7 @@ def test_pins_are_bounded_by_the_fraction_and_by_the_quota(pool):
     pool.of("", address=node.address).audit()
 
 
+@pytest.mark.slow
 def test_an_ssd_keeps_a_tenants_share_and_knows_it_after_a_restart(pool, tmp_path):
     node = pool.node("", 8, ssd=str(tmp_path / "ssd"), ssd_capacity="64MiB")
     pool.set_quotas("bob --ssd 16MiB")
@@ -332,7 +334,6 @@ def test_a_copy_keeps_its_tenant(pool):
     first = pool.node("one")
     put(pool.of("alice", ALICE), 1)
     pool.node("two")
-    time.sleep(3)  # Until then the master orders no copy.
     first.stop()
     pool.master.kill()
     pool.master.start()

@@ -135,6 +135,7 @@ class Scene:
         chat.engine = name
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [1, *(pytest.param(n, marks=pytest.mark.long) for n in (2, 3, 4))])
 def test_no_request_is_refused_while_an_engine_has_room_and_chats_keep_theirs(
     monkeypatch: pytest.MonkeyPatch, seed: int

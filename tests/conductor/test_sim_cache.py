@@ -100,6 +100,7 @@ def best_hits(keys: list[int], capacity: int) -> int:
     return best
 
 
+@pytest.mark.slow
 @pytest.mark.trace
 @pytest.mark.parametrize(("trace_name", "policy"), RECORDED)
 def test_recorded_traces_hit_as_in_the_paper_study(
@@ -117,6 +118,7 @@ def test_a_store_knows_the_policies_of_its_core() -> None:
         kvstore.open(kvstore.BlockSpec("any", block_bytes=None), policy="fifo")
 
 
+@pytest.mark.slow
 def test_two_queues_hit_more_where_memory_is_short() -> None:
     trace = make_trace(3, 2000)
     ratios = [

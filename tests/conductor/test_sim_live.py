@@ -10,6 +10,7 @@ from kvstore.errors import InvalidArgument
 from kvstore.sim.live import ROUTERS, Compared, LiveOptions, compare
 
 
+@pytest.mark.slow
 def test_blocks_move_between_real_nodes_and_each_request_is_served() -> None:
     advanced = []
     found = compare(

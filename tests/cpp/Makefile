@@ -2,7 +2,7 @@
 #   make -C tests/cpp -j2 check                                run them
 #   make -C tests/cpp -j2 check SANITIZE=address,undefined     also: thread
 #   make -C tests/cpp -j2 check TESTS='-tc="*churn*"'          some of them (doctest's options)
-#   make -C tests/cpp -j2 fuzz                                 damaged messages, by libFuzzer (needs clang++)
+#   make -C tests/cpp -j2 fuzz                                 damaged messages, by libFuzzer (needs Clang 16)
 #   make -C tests/cpp -j2 check ARCH=aarch64                   cross-compiled, under qemu-user
 # With KVSTORE_UCX_LIBRARY=.../libucp.so.0 the serving tests run over UCX, too.
 # Each SANITIZE has its own folder under build/. Needs doctest (Debian: doctest-dev) and a C++20 compiler.
@@ -65,10 +65,9 @@ export UCX_MEM_EVENTS ?= n
 
 fuzz_build := build/fuzz
 fuzzer := $(fuzz_build)/fuzz_wire
-fuzz_sources := $(filter-out %/connection.cc %/loop.cc %/server.cc,$(sources))  # clang 14 cannot read these
-fuzz_objects := $(fuzz_sources:$(root)/cpp/%.cc=$(fuzz_build)/%.o) $(fuzz_build)/fuzz_wire.o
+fuzz_objects := $(sources:$(root)/cpp/%.cc=$(fuzz_build)/%.o) $(fuzz_build)/fuzz_wire.o
 FUZZ_SECONDS ?= 60
-CLANGXX ?= clang++
+CLANGXX ?= $(if $(shell command -v clang++-16),clang++-16,clang++)
 FUZZ_FLAGS := -std=c++20 -O1 -g -fno-omit-frame-pointer -pthread -DKVSTORE_FUZZ -I$(root)/cpp -MMD -MP
 
 .PHONY: all check fuzz clean

@@ -311,11 +311,10 @@ TEST_CASE("a disk that hangs costs a call its time, then nothing") {
   const CallLimits soon{began + 200 * kMillisecond};
   CHECK(tiers.store->get(keys_of(0, 1), Tiers::memory(bytes), {}, soon).statuses[0] ==
         Status::kMiss);
-  CHECK(monotonic_now() - began < 2'000 * kMillisecond);
+  CHECK(ssd.on());  // The call has not waited until the disk was given up.
   REQUIRE(wait_until([&] { return tiers.get(0) == Status::kMiss && !ssd.on(); }));
-  const Nanos off = monotonic_now();
-  CHECK(tiers.get(1) == Status::kMiss);
-  CHECK(monotonic_now() - off < 2'000 * kMillisecond);
+  CHECK(tiers.store->get(keys_of(1, 1), Tiers::memory(bytes), {}, {kNever}).statuses[0] ==
+        Status::kMiss);
   for (uint32_t number = 1000; number < 1100; ++number) REQUIRE(tiers.put(number) == Status::kOk);
   disk.go_on();
   REQUIRE(wait_until([&] { return ssd.on(); }));

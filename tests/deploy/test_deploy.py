@@ -59,6 +59,7 @@ def unit_as_pod(name: str) -> Object:
     return {"containers": [container], "volumes": [PODS[name]["volumes"][0], *volumes]}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["kubernetes", "systemd"])
 def test_the_programs_start_with_the_files_arguments_and_serve_the_metrics_in_use(
     kind: str, tmp_path: Path

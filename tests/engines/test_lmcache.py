@@ -79,6 +79,7 @@ def test_eviction_takes_the_tail_of_a_prompt_first(tmp_path):
     assert any(0 < sum(held) < 4 for held in seen)
 
 
+@pytest.mark.deadline
 def test_every_task_ends_in_time_while_the_node_hangs_or_is_dead(node, caplog):
     def assert_misses():
         for submit in (

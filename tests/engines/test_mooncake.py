@@ -31,6 +31,7 @@ def flood(store, mib):
         assert store.put(f"flood {time.monotonic_ns()} {number}", bytes(MIB)) == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("more", [(), ("tensors",)], ids=["bytes", "tensors"])
 def test_random_calls_give_what_mooncake_gave(cluster, more):
     if more:
@@ -60,6 +61,7 @@ def test_the_example_runs_by_the_command(node):
     assert said.endswith("the same bytes: True\nremoved: 9\n")
 
 
+@pytest.mark.slow
 def test_only_the_command_replaces_an_installed_mooncake_and_only_its_store(tmp_path):
     (installed := tmp_path / "mooncake").mkdir()
     for name in ("__init__", "store", "engine"):
@@ -195,6 +197,7 @@ def test_what_the_page_lists_as_different(node):
         assert not hasattr(store, "put_tensor_with_tp")
 
 
+@pytest.mark.deadline
 def test_a_node_may_come_late_hang_and_die(tmp_path, monkeypatch, caplog):
     monkeypatch.setenv("KVSTORE_MOONCAKE_TIMEOUT_S", "0.5")
     with socket.socket() as probe:
@@ -251,6 +254,7 @@ def test_the_allocator_gives_memory_until_it_is_freed():
     assert (allocator.free(address), allocator.free(address)) == (0, -600)
 
 
+@pytest.mark.slow
 def test_registered_memory_of_a_gpu_is_put_and_got(node, tmp_path):
     """In a process of its own, since the fake driver cannot be unloaded."""
     code = f"""

@@ -100,6 +100,7 @@ def test_an_upsert_that_other_writers_always_overtake_fails_and_leaves_nothing(n
         assert (store.upsert("key", b"2"), store.get("key")) == (-901, b"")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("replicas", "pinned"), [(1, False), (1, True), (2, False)])
 def test_readers_beside_two_writers_get_whole_values_and_no_older_ones(
     cluster, monkeypatch, replicas, pinned
@@ -181,6 +182,7 @@ def test_upserts_fail_while_a_node_may_come_back_with_an_older_value(
         assert values_at([holder], "other") == [b"stays"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("upserts", [True, False], ids=["upserts", "none"])
 @pytest.mark.parametrize("keeps", ["ssd", "pool", "running"])
 def test_a_forgotten_node_comes_back_without_its_objects_if_it_has_missed_upserts(
@@ -206,6 +208,7 @@ def test_a_forgotten_node_comes_back_without_its_objects_if_it_has_missed_upsert
     assert values_at([holder], "key") == [b"" if upserts else b"old"]
 
 
+@pytest.mark.slow
 def test_a_forgotten_node_that_returns_during_an_upsert_keeps_no_older_value(cluster, monkeypatch):
     monkeypatch.setenv("KVSTORE_MOONCAKE_TIMEOUT_S", "60")
     first, holder = cluster.nodes

@@ -256,6 +256,7 @@ def test_a_chain_alternates_between_splits_and_the_own_one_is_preferred(stack, s
     assert two.load(two.match(9), 7, computed=4) == {0: [5], 1: [4, 6]}
 
 
+@pytest.mark.slow
 @settings(deadline=None, max_examples=25)
 @given(st.lists(st.tuples(*(st.integers(0, most) for most in (2, 2, 5))), max_size=40))
 def test_the_hit_is_the_longest_that_the_splits_can_serve_together(lost):

@@ -210,6 +210,7 @@ def torch_on_gpu(gpu: Any, monkeypatch: pytest.MonkeyPatch) -> Any:
     return put_there
 
 
+@pytest.mark.slow
 def test_an_engines_pages_on_a_gpu(torch_on_gpu: Any, gpu: Any) -> None:
     """vLLM's: page, token, head, and K apart from V: heads and tokens are woven into each other."""
     kv, pages = some_kv(), 12

@@ -60,6 +60,7 @@ class Engine:
         assert not self.finish().failed_pages
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("ranks", "head_dim"),
     [(1, 8), (8, 32), *(pytest.param(ranks, 128, marks=pytest.mark.long) for ranks in (1, 8))],
@@ -90,6 +91,7 @@ def test_8000_tokens_take_at_most_100_driver_calls_and_no_copy_by_the_cpu(
         assert len(engine.right_pages()) == 500
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("transport", ["shm", "tcp"])
 def test_a_node_that_is_killed_during_a_load_leaves_no_wrong_page(gpu, tmp_path, transport):
     node = NodeProcess(tmp_path, dram=64 * MIB)

@@ -75,6 +75,7 @@ class Rank:
             assert view.tobytes() == expected.tobytes()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", ["local", "shm", "tcp", "ucx"], indirect=True)
 def test_any_engine_reads_what_any_other_has_saved(way, gpu):
     @settings(max_examples=60 if way.local else 15, deadline=None)

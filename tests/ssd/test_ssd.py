@@ -16,7 +16,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 from builders import same_package
-from nodes import CALL_TIMEOUT_S, NodeProcess
+from nodes import CALL_TIMEOUT_S, NodeProcess, assert_within
 from ssd_blocks import BLOCK, MIB, SPEC, Open, block, held, names, put
 
 import kvstore
@@ -122,6 +122,7 @@ def test_prefetch_and_pin_bring_blocks_up(reopen: Open) -> None:
     assert store.usage().pinned_blocks == 10
 
 
+@pytest.mark.slow
 def test_a_full_disk_forgets_its_oldest_and_keeps_what_is_used(reopen: Open) -> None:
     store = reopen(ssd_capacity="32MiB")
     put(store, names(2000))
@@ -156,6 +157,7 @@ def test_a_block_larger_than_a_region_stays_in_memory_alone(reopen: Open) -> Non
     store.audit()
 
 
+@pytest.mark.deadline
 def test_a_block_that_finds_no_room_is_a_miss_at_once(reopen: Open) -> None:
     store = reopen()
     put(store, names(600))
@@ -164,7 +166,7 @@ def test_a_block_that_finds_no_room_is_a_miss_at_once(reopen: Open) -> None:
     assert sum(store.pin([name]) for name in pinned) == 256  # all that memory has room for
     began = time.monotonic()
     assert held(store, names(3)) == []
-    assert time.monotonic() - began < 5
+    assert_within(time.monotonic() - began, 5)
     assert store.unpin(pinned) == 256
     assert held(store, names(3)) == names(3)
 
@@ -376,6 +378,7 @@ def test_a_journal_that_was_cut_short_is_refused(reopen: Open, tmp_path: Path) -
 # ---- a node --------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("transport", ["shm", "tcp"])
 def test_clients_of_a_node_read_its_disk(tmp_path: Path, transport: str) -> None:
     """A node that was killed, too, serves what its disk had."""
@@ -434,6 +437,7 @@ def test_options_that_mean_nothing(options: dict[str, object], words: str) -> No
         kvstore.open(SPEC, **options)  # type: ignore[arg-type]
 
 
+@pytest.mark.slow
 def test_several_devices(tmp_path: Path) -> None:
     folders = [tmp_path / "one", tmp_path / "two"]
     wanted = names(1500)

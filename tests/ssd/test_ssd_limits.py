@@ -259,6 +259,7 @@ def test_a_journal_that_grows_and_shrinks_never_seems_cut(tmp_path: Path) -> Non
             assert journal._write(table, changes) == ""
 
 
+@pytest.mark.slow
 def test_a_journal_that_cannot_be_written_is_told_and_turns_the_tier_off(
     opened: Open, tmp_path: Path
 ) -> None:

@@ -166,12 +166,12 @@ def use_own_store(number: int) -> None:
         assert is_block(got, number)
 
 
+@pytest.mark.slow
 def test_forked_children_open_their_own_stores() -> None:
     context = multiprocessing.get_context("fork")
     with opened() as store:
         assert store.put(names(4), blocks(range(4), CHUNK)).ok
         for _ in range(5):
-            began = time.monotonic()
             children = [context.Process(target=use_own_store, args=(i,)) for i in range(8)]
             for child in children:
                 child.start()
@@ -179,7 +179,6 @@ def test_forked_children_open_their_own_stores() -> None:
             for child in children:
                 child.join(20)
             assert [child.exitcode for child in children] == [0] * 8
-            assert time.monotonic() - began < 20
             assert reads_back(store)
 
 

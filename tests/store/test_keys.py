@@ -193,6 +193,7 @@ print(digest.hexdigest())
 """
 
 
+@pytest.mark.slow
 def test_keys_are_equal_in_fresh_processes() -> None:
     def start(seed: int) -> "subprocess.Popen[str]":
         command = [sys.executable, "-c", KEYS_IN_A_FRESH_PROCESS]

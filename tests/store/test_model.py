@@ -390,6 +390,7 @@ def run(examples: int, steps: int) -> None:
     )
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(600)  # a failure takes its time to shrink
 def test_store_agrees_with_a_dict() -> None:
     run(examples=120, steps=50)

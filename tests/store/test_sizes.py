@@ -147,6 +147,7 @@ def churn(puts: int, seed: int, audit_every: int) -> None:
         assert store.usage().evictions > puts // 2
 
 
+@pytest.mark.slow
 def test_mixed_size_churn_never_fails_while_frames_suffice() -> None:
     churn(50_000, seed=1, audit_every=5_000)
 
@@ -156,6 +157,7 @@ def test_mixed_size_churn_for_long() -> None:
     churn(1_000_000, seed=2, audit_every=50_000)
 
 
+@pytest.mark.slow
 def test_a_growing_pool_takes_memory_as_blocks_need_it() -> None:
     def resident_mib() -> int:
         status = Path("/proc/self/status").read_text()

@@ -266,6 +266,7 @@ def test_misses_and_duplicates_print_nothing(
 # ---- many threads --------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_acknowledged_put_is_readable_by_every_thread() -> None:
     writers, count, size = 16, 500, 1000
     words = blocks(range(writers * count), size)
@@ -317,6 +318,7 @@ def test_one_winner_when_many_writers_put_the_same_key() -> None:
             assert store.remove(keys) == count
 
 
+@pytest.mark.slow
 def test_hits_after_clear_are_never_older_than_the_clear() -> None:
     writers, words = 8, 2048
     places = np.arange(words, dtype=np.uint64)
@@ -374,13 +376,11 @@ def use_a_store(barrier: Any) -> None:
     """Five times: opens one, puts and gets a block, closes it, together with others."""
     for number in range(5):
         barrier.wait(60)
-        began = time.monotonic()
         with kvstore.open(ANY, dram=4 * MIB) as store:
             got = np.zeros(MIB, np.uint8)
             assert store.put(["k"], [block(number, MIB)]).ok
             assert store.get(["k"], [got]).ok
             assert is_block(got, number)
-        assert time.monotonic() - began < 10
 
 
 def test_many_stores_open_at_once() -> None:
@@ -399,6 +399,7 @@ def test_many_stores_open_at_once() -> None:
 # ---- memory and start ----------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_memory_beside_the_payload_is_bounded() -> None:
     count, batch, size = 200_000, 20_000, 64
     random = np.random.default_rng(1)

@@ -4,6 +4,9 @@ import os
 import subprocess
 import sys
 
+from builders import same_package
+from warm import WarmPython
+
 COMMAND = [sys.executable, "-m", "kvstore"]
 
 
@@ -12,13 +15,13 @@ def environment(**changes: str) -> dict[str, str]:
     return {**kept, "COLUMNS": "80", **changes}
 
 
-def run_process(*arguments: object) -> subprocess.CompletedProcess[str]:
+def run_process(*arguments: object, **variables: str) -> subprocess.CompletedProcess[str]:
     """The command in a process of its own."""
-    return subprocess.run(
-        [*COMMAND, *map(str, arguments)],
-        capture_output=True,
-        text=True,
-        env=environment(),
-        timeout=60,
-        check=False,
-    )
+    pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True}
+    words = ["-m", "kvstore", *arguments]
+    with WarmPython(words, env=same_package(environment(**variables)), **pipes) as process:
+        try:
+            said = process.communicate(timeout=60)
+        finally:
+            process.kill()
+    return subprocess.CompletedProcess(process.args, process.returncode, *said)

@@ -9,15 +9,15 @@ import os
 import selectors
 import signal
 import subprocess
-import sys
 import time
 import weakref
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
 from builders import same_package
+from warm import WarmPython
 
 import kvstore
 
@@ -29,7 +29,7 @@ GRACE_S = 1.0  # beyond a call's own timeout
 MIB = 1 << 20
 
 
-def until(condition: Callable[[], bool], timeout_s: float = 10.0) -> None:
+def until(condition: Callable[[], bool], timeout_s: float = 30.0) -> None:
     """Waits for what nobody announces: another process's state."""
     deadline = time.monotonic() + timeout_s
     while not condition():
@@ -37,14 +37,26 @@ def until(condition: Callable[[], bool], timeout_s: float = 10.0) -> None:
         time.sleep(0.002)
 
 
+class TookTooLong(AssertionError):
+    """The only failure after which a test is repeated (tests/conftest.py)."""
+
+
+def assert_within(took_s: float, most_s: float) -> None:
+    assert os.environ.get("DEADLINE_TEST") != "no", "a test that bounds a time is marked `deadline`"
+    if took_s >= most_s:
+        raise TookTooLong(f"took {took_s:.3f} s, not less than {most_s} s")
+
+
 def in_time(call: Callable[[], Any], timeout_s: float = SHORT_S) -> Any:
     """Its result; it took no longer than its timeout and a second."""
     began = time.monotonic()
     try:
-        return call()
-    finally:
-        took = time.monotonic() - began
-        assert took < timeout_s + GRACE_S, f"took {took:.2f} s"
+        result = call()
+    except kvstore.NodeUnavailable:  # No other error is hidden by a repeat.
+        assert_within(time.monotonic() - began, timeout_s + GRACE_S)
+        raise
+    assert_within(time.monotonic() - began, timeout_s + GRACE_S)
+    return result
 
 
 class Server:
@@ -119,8 +131,9 @@ class NodeProcess(Server):
     def start(self) -> None:
         """Starts it; at the address it had, if it ran before."""
         with self._log.open("ab") as log:
-            self.process = subprocess.Popen(
-                [*self._host, sys.executable, *self._words()],
+            self.process = WarmPython(
+                self._words(),
+                host=self._host,
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 stderr=log,
@@ -204,15 +217,15 @@ class NodeProcess(Server):
             print(f"---- log of the node at {self.address}\n{self.log()}")
 
 
-class Holder(subprocess.Popen):
+class Holder(WarmPython):
     """A `kvstore hold` with its socket and its log in `folder`."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, package: Path | None = None) -> None:
         self.path = str(folder / f"hold-{len(list(folder.glob('hold-*.log')))}.sock")
         self.log = Path(self.path).with_suffix(".log")
         with self.log.open("w") as log:
-            words = [sys.executable, "-m", "kvstore", "hold", self.path, "--stop-on-eof"]
-            pipe, environment = subprocess.PIPE, same_package(dict(os.environ), None)
+            words = ["-m", "kvstore", "hold", self.path, "--stop-on-eof"]
+            pipe, environment = subprocess.PIPE, same_package(package=package)
             super().__init__(words, stdin=pipe, stdout=pipe, stderr=log, env=environment)
         assert self.stdout.readline(), self.log.read_text()
 
@@ -235,8 +248,8 @@ class MasterProcess(Server):
         listen, face = self.addresses
         command = ["-m", "kvstore", "master", "--listen", listen, "--grpc", face, *self._flags]
         with self._log.open("ab") as log:
-            self.process = subprocess.Popen(
-                [sys.executable, *command],
+            self.process = WarmPython(
+                command,
                 stdout=subprocess.PIPE,
                 stderr=log,
                 env=same_package(package=self._package),
@@ -273,7 +286,7 @@ def held(usage: kvstore.Usage) -> dict[str, int]:
     return {name: getattr(usage, name) for name in kept if getattr(usage, name)}
 
 
-def assert_node_idle(store: kvstore.Store, timeout_s: float = 10.0) -> None:
+def assert_node_idle(store: kvstore.Store, timeout_s: float = 30.0) -> None:
     """Nothing is held at the node, soon, and its accounts agree: a client's last word may be on
     its way.
     """
@@ -282,21 +295,6 @@ def assert_node_idle(store: kvstore.Store, timeout_s: float = 10.0) -> None:
         assert time.monotonic() < deadline, f"the node still holds {left}"
         time.sleep(0.002)
     store.audit()
-
-
-def connect_patiently(address: str, spec: kvstore.BlockSpec, **options: Any) -> kvstore.Store:
-    """A short `timeout_s` is meant for a test's calls: on a busy machine connecting takes more."""
-    hasty = options["timeout_s"] < 1
-    with ExitStack() as stack:
-        if hasty and options.get("transport") == "ucx":
-            # Each try would open UCX's workers anew. A patient store opens them, and shares them.
-            patient = options | {"timeout_s": CALL_TIMEOUT_S}
-            stack.enter_context(kvstore.connect(address, spec, **patient))
-        deadline = time.monotonic() + CALL_TIMEOUT_S
-        while hasty and time.monotonic() < deadline:
-            with suppress(kvstore.NodeUnavailable):
-                return kvstore.connect(address, spec, **options)
-        return kvstore.connect(address, spec, **options)
 
 
 @contextmanager
@@ -314,9 +312,7 @@ def connected(
     """
     place = address or node.address
     options.setdefault("match_timeout_s", timeout_s)
-    with connect_patiently(
-        place, spec, transport=transport, timeout_s=timeout_s, **options
-    ) as store:
+    with kvstore.connect(place, spec, transport=transport, timeout_s=timeout_s, **options) as store:
         yield store
         assert_node_idle(store)
     with kvstore.connect(node.address, spec, transport="tcp", timeout_s=CALL_TIMEOUT_S) as other:

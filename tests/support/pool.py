@@ -4,12 +4,13 @@ A host is a boot id: each node sees another, in a mount namespace of its own. Th
 of the test itself.
 """
 
-import shlex
 from contextlib import ExitStack
 from pathlib import Path
 
 import numpy as np
 from nodes import MIB, Holder, MasterProcess, NodeProcess, until
+from timing import timing
+from warm import OtherHost
 
 import kvstore
 from kvstore import _core
@@ -17,7 +18,6 @@ from kvstore import _core
 BLOCK_BYTES = 65536
 CHAIN_BLOCKS = 16  # so a chain has 1 MiB
 SPEC = kvstore.BlockSpec("pool", block_bytes=BLOCK_BYTES)
-BOOT_ID = "/proc/sys/kernel/random/boot_id"
 
 
 def on_host(folder: Path, host: str) -> list[str]:
@@ -26,8 +26,7 @@ def on_host(folder: Path, host: str) -> list[str]:
         return []
     boot_id = folder / f"{host}.boot"
     boot_id.write_text(f"{host}\n")
-    bind = f'mount --bind {shlex.quote(str(boot_id))} {BOOT_ID} && exec "$@"'
-    return ["unshare", "-rm", "sh", "-c", bind, "-"]
+    return OtherHost(boot_id)
 
 
 class Pool(ExitStack):
@@ -36,7 +35,8 @@ class Pool(ExitStack):
     def __init__(self, folder: Path, *flags: str, token: bytes = b"") -> None:
         super().__init__()
         self.folder, self.token = folder, token
-        self.master = MasterProcess(folder, *flags)
+        with timing(settling=0):  # No node is older than it.
+            self.master = MasterProcess(folder, *flags)
         self.callback(self.master.kill)
 
     def node(self, host: str, mib: int = 16, **options) -> NodeProcess:

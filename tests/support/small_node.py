@@ -15,7 +15,6 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from nodes import connect_patiently
 from told import Told, num_descriptors, rss_anon, serve_lines, tell_parent, wait_for
 
 import kvstore
@@ -76,7 +75,7 @@ class SmallNode(Told):
         """A real client."""
         patient = {"timeout_s": 5.0, "match_timeout_s": 5.0}
         options = {"token": TOKEN, "transport": transport, **patient, **options}
-        return connect_patiently(self.address(transport), ANY, **options)
+        return kvstore.connect(self.address(transport), ANY, **options)
 
     def descriptors(self) -> int:
         return num_descriptors(self.pid)

@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from builders import same_package
+from warm import WarmPython
 
 HERE = Path(__file__).parent
 ANSWER_TIMEOUT_S = 30.0
@@ -33,8 +34,8 @@ class Told:
         environment: Mapping[str, str] = os.environ,
     ) -> None:
         self.log = log.open("w+b")
-        self.process = subprocess.Popen(
-            [sys.executable, str(HERE / file), json.dumps(options)],
+        self.process = WarmPython(
+            [str(HERE / file), json.dumps(options)],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=self.log,

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from builders import ANY, MIB
-from nodes import CALL_TIMEOUT_S, NodeProcess, assert_node_idle, connect_patiently, offers_ucx
+from nodes import CALL_TIMEOUT_S, NodeProcess, assert_node_idle, offers_ucx
 from relay import Relay
 
 import kvstore
@@ -138,7 +138,7 @@ class Way:
                 relay = stack.enter_context(Relay(node.address, rate=100e6, pieces=pieces))
                 address = relay.address
             yield stack.enter_context(
-                connect_patiently(address, spec, transport=transport, **options)
+                kvstore.connect(address, spec, transport=transport, **options)
             )
 
 

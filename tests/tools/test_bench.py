@@ -162,6 +162,7 @@ def test_an_error_in_a_thread_ends_them_all(monkeypatch: pytest.MonkeyPatch):
 # ---- over a node ---------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_all_transports_are_measured_and_the_node_is_stopped(
     run: Run, monkeypatch: pytest.MonkeyPatch
 ):
@@ -210,6 +211,7 @@ def commands() -> list[str]:
     return found
 
 
+@pytest.mark.slow
 def test_a_node_that_runs_is_measured_and_left_as_it_was(run: Run, tmp_path: Path):
     with running_node(tmp_path, "--dram", "16MiB", "--socket", str(tmp_path / "sock")) as (node, _):
         secret = write_private(tmp_path / "secret", node.token.decode())

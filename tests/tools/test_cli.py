@@ -134,6 +134,7 @@ def test_demo_as_json_prints_one_object(run: Run) -> None:
     assert unlimited["ok"] is bounded["ok"] is True
 
 
+@pytest.mark.slow
 def test_several_clients_are_processes_over_a_node(run: Run) -> None:
     small = ["--requests", 40, "--block-bytes", 512, "--capacity-blocks", 80, "--clients", 2]
     done = run("demo", *small, "--json")
@@ -145,6 +146,7 @@ def test_several_clients_are_processes_over_a_node(run: Run) -> None:
     assert unlimited["ok"] is bounded["ok"] is True
 
 
+@pytest.mark.slow
 def test_a_running_node_is_replayed_through(run: Run, trace: Path, tmp_path: Path) -> None:
     with running_node(tmp_path, "--dram", "64MiB") as (node, _):
         there = ["--connect", node.address, "--token-file"]
@@ -163,6 +165,7 @@ def test_a_running_node_is_replayed_through(run: Run, trace: Path, tmp_path: Pat
     assert_refused(run("replay", trace, "--token-file", right), "--connect")
 
 
+@pytest.mark.slow
 def test_made_traces_replay(run: Run, tmp_path: Path) -> None:
     path = tmp_path / "made.jsonl.gz"
     made = run("trace", "make", path, "--seed", 5, "--requests", 40, "--tool-share", 0.5)
@@ -228,6 +231,7 @@ def test_sim_cache_explains_its_figures(run: Run, trace: Path) -> None:
     assert {name for name in ALL_POLICIES if not name.endswith("_plain")} <= set(lines)
 
 
+@pytest.mark.slow
 def test_sim_live_says_when_the_machine_does_not_keep_up(
     run: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -338,6 +342,7 @@ def test_interrupting_ends_clean_with_130(tmp_path: Path, clients: int) -> None:
     assert "Traceback" not in rest
 
 
+@pytest.mark.slow
 def test_a_terminated_command_leaves_no_folders_and_no_processes(tmp_path: Path) -> None:
     deadline = time.monotonic() + 60
     with subprocess.Popen(

@@ -6,6 +6,7 @@ import subprocess
 from pathlib import Path
 from typing import Any
 
+import pytest
 from builders import write_private
 from command import run_process
 from nodes import NodeProcess, until
@@ -19,6 +20,7 @@ def findings(result: subprocess.CompletedProcess[str]) -> dict[str, dict[str, An
     return {finding["about"]: finding for finding in json.loads(result.stdout)["findings"]}
 
 
+@pytest.mark.slow
 def test_each_line_says_what_was_found_and_what_to_do(tmp_path: Path) -> None:
     token = write_private(tmp_path / "token", "secret")
     result = run_process("doctor", "--json", "--token-file", token)
@@ -32,6 +34,7 @@ def test_each_line_says_what_was_found_and_what_to_do(tmp_path: Path) -> None:
     assert all(finding["advice"] for finding in found.values() if finding["state"] == "note")
 
 
+@pytest.mark.slow
 def test_what_does_not_work_is_an_exit_code_and_advice(tmp_path: Path) -> None:
     with socket.socket() as nobody:
         nobody.bind(("127.0.0.1", 0))
@@ -55,6 +58,7 @@ def test_a_port_in_use_is_a_note() -> None:
     assert (finding.state, "--listen" in finding.advice) == ("note", True)
 
 
+@pytest.mark.slow
 def test_each_node_of_a_cluster_is_tried_and_those_that_fail_are_named(tmp_path: Path) -> None:
     with Pool(tmp_path) as pool, socket.socket() as nobody:
         master = NodeAddress(pool.master.address, b"")

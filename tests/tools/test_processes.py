@@ -59,6 +59,7 @@ def node(tmp_path: Path) -> Iterator[NodeAddress]:
 # ---- figures -------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_two_clients_read_only_what_was_put() -> None:
     calls: list[None] = []
     options = ReplayOptions(block_bytes=4096, clients=2)
@@ -75,6 +76,7 @@ def test_two_clients_read_only_what_was_put() -> None:
     assert report.block_hit_ratio == pytest.approx(alone.block_hit_ratio, abs=0.05)
 
 
+@pytest.mark.slow
 def test_eviction_stops_at_the_capacity() -> None:
     options = ReplayOptions(block_bytes=4096, clients=2, capacity_blocks=200)
     report = replay_by_processes(TRACE, options)
@@ -85,6 +87,7 @@ def test_eviction_stops_at_the_capacity() -> None:
     assert report.block_hit_ratio == pytest.approx(alone.block_hit_ratio, abs=0.1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kill_node", [False, True])
 def test_with_two_replicas_a_cluster_hits_as_one_store_does(kill_node: bool) -> None:
     options = ReplayOptions(block_bytes=4096, nodes=3, replicas=2, kill_node=kill_node)
@@ -94,6 +97,7 @@ def test_with_two_replicas_a_cluster_hits_as_one_store_does(kill_node: bool) -> 
     assert report.block_hit_ratio == alone.block_hit_ratio
 
 
+@pytest.mark.slow
 @pytest.mark.trace
 def test_a_recorded_trace_over_a_cluster(trace_dir: Path) -> None:
     rows = list(read_trace(trace_dir / "conversation_trace.jsonl.gz"))
@@ -103,6 +107,7 @@ def test_a_recorded_trace_over_a_cluster(trace_dir: Path) -> None:
     assert report.block_hit_ratio == pytest.approx(0.3664, abs=0.01)
 
 
+@pytest.mark.slow
 @pytest.mark.trace
 @pytest.mark.parametrize(("capacity", "alone"), [(0, 0.3664), (10_000, 0.2116)])
 def test_four_clients_hit_a_recorded_trace_as_one_does(
@@ -125,6 +130,7 @@ def test_speed_paces_all_clients() -> None:
     assert report.late_ms_max is not None
 
 
+@pytest.mark.slow
 def test_a_running_node_is_used_and_left_as_it_was(node: NodeAddress) -> None:
     options = ReplayOptions(block_bytes=1024, clients=2)
     inner: list[ReplayReport] = []
@@ -324,6 +330,7 @@ def gone(pids: list[int]) -> bool:
     return not any(Path(f"/proc/{pid}").exists() for pid in pids)
 
 
+@pytest.mark.slow
 def test_a_killed_client_ends_the_command_with_2(tmp_path: Path) -> None:
     with command(tmp_path) as process:
         pids = children(process.pid)

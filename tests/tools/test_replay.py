@@ -94,6 +94,7 @@ def test_bounded_replay_equals_the_model(capacity_blocks: int) -> None:
     assert report.blocks_left == capacity_blocks
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("nodes", [1, 2])
 def test_with_an_ssd_little_memory_hits_like_much(nodes: int, tmp_path: Path) -> None:
     (tmp_path / "ssd").mkdir()
@@ -107,6 +108,7 @@ def test_with_an_ssd_little_memory_hits_like_much(nodes: int, tmp_path: Path) ->
     assert list((tmp_path / "ssd").iterdir()) == []
 
 
+@pytest.mark.slow
 def test_capacity_is_exact_for_blocks_of_more_than_a_frame() -> None:
     trace = TRACE[:12]
     for block_bytes in (_core.FRAME_BYTES, _core.FRAME_BYTES + 5, 2 * _core.FRAME_BYTES + 700_000):
@@ -140,6 +142,7 @@ TRACE_RATIOS = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.trace
 @pytest.mark.parametrize(("name", "capacity_blocks", "ratio"), TRACE_RATIOS)
 def test_recorded_traces_hit_as_their_authors_lru(

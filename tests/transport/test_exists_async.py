@@ -5,7 +5,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 from builders import ANY, blocks
-from nodes import CALL_TIMEOUT_S, MasterProcess, NodeProcess, connect_patiently, in_time, until
+from nodes import CALL_TIMEOUT_S, MasterProcess, NodeProcess, in_time, until
 
 import kvstore
 from kvstore import _core
@@ -53,10 +53,11 @@ def test_the_version_follows_a_clear_by_another_client(tmp_path: Path):
         assert store._native.version() == version
 
 
+@pytest.mark.deadline
 def test_a_frozen_or_dead_node_gives_none_within_the_deadline_of_a_match(tmp_path: Path):
     with (
         NodeProcess(tmp_path) as node,
-        connect_patiently(node.address, ANY, timeout_s=30, match_timeout_s=0.1) as store,
+        kvstore.connect(node.address, ANY, timeout_s=30, match_timeout_s=0.1) as store,
     ):
         with node.paused():
             assert in_time(lambda: held(store, ["a"])) is None

@@ -25,6 +25,7 @@ def lease(store: kvstore.Store) -> kvstore.Hit:
     return next(match for match in matches if match.blocks).__enter__()
 
 
+@pytest.mark.deadline
 @pytest.mark.parametrize("transport", REMOTE)
 @pytest.mark.parametrize("closes", [False, True])
 def test_a_silent_node_gets_everything_back_and_is_not_waited_for(
@@ -59,6 +60,7 @@ def test_a_view_that_outlives_its_store_goes_back_after_a_stall(tmp_path: Path) 
             assert_node_idle(other)
 
 
+@pytest.mark.deadline
 @pytest.mark.parametrize("transport", REMOTE)
 def test_a_match_does_not_wait_behind_puts_that_hang(transport: str, tmp_path: Path) -> None:
     with NodeProcess(tmp_path) as node, connect(node, transport) as store, node.paused():
@@ -95,6 +97,7 @@ def test_the_memory_of_a_dead_node_is_free_before_the_next_one_starts(tmp_path: 
         until(lambda: store.put(["b"], [bytes(MIB)]).ok)
 
 
+@pytest.mark.deadline
 def test_a_put_ends_at_its_deadline_if_the_node_freezes_before_the_commit(tmp_path: Path) -> None:
     with (
         NodeProcess(tmp_path, dram=256 * MIB) as node,

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 import raw
 from builders import MIB, block, is_block
+from nodes import assert_within
 from raw import Line, Refused, Why
 from small_node import ANY, TOKEN, SmallNode, small_node
 from told import wait_for
@@ -360,6 +361,7 @@ def drip(line: Line, data: bytes, pause_s: float = 0.02) -> float:
     return time.monotonic() - began
 
 
+@pytest.mark.deadline
 def test_a_slow_hello_is_cut_off(address: str, node: SmallNode) -> None:
     stalled = node.ask("counts")["stalled"]
     hello = raw.frame("Hello", raw.encode("Hello", **raw.hello_fields()))
@@ -373,10 +375,11 @@ def test_a_slow_hello_is_cut_off(address: str, node: SmallNode) -> None:
             line.socket.sendall(hello[:sent])
             began = time.monotonic()
             assert line.at_end()
-            assert time.monotonic() - began < SOON_S
+            assert_within(time.monotonic() - began, SOON_S)
     assert node.ask("counts")["stalled"] == stalled + 7
 
 
+@pytest.mark.deadline
 def test_a_slow_request_is_cut_off(address: str, node: SmallNode) -> None:
     exists = raw.frame("Exists", raw.encode("Exists", keys=KEYS * 3))
     with known(address) as line:
@@ -386,14 +389,14 @@ def test_a_slow_request_is_cut_off(address: str, node: SmallNode) -> None:
             line.socket.sendall(exists[:sent])
             began = time.monotonic()
             assert line.at_end()
-            assert time.monotonic() - began < SOON_S
+            assert_within(time.monotonic() - began, SOON_S)
     with known(address) as line:
         line.ask("Reserve", "Granted", **{**RESERVE, "attempt": (1, 2)})
         head = raw.frame("Write", raw.encode("Write", **REQUESTS["Write"]), 11)
         line.socket.sendall(head + b"12345")
         began = time.monotonic()
         assert line.at_end()
-        assert time.monotonic() - began < SOON_S
+        assert_within(time.monotonic() - began, SOON_S)
 
 
 def test_a_quiet_client_is_no_slow_one(address: str, node: SmallNode) -> None:

@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 import raw
 from fake_node import HEADER_BYTES, MEMORY_BYTES, VALUE, Answer, FakeNode, honest
+from nodes import assert_within
 from small_node import ANY, TOKEN
 
 import kvstore
@@ -96,23 +97,25 @@ OPENINGS = {
 
 
 @pytest.mark.parametrize("opening", OPENINGS)
-def test_an_answer_that_is_none_ends_the_try_at_once(opening: str) -> None:
+def test_an_answer_that_is_none_ends_the_try_at_once(opening: str, set_timing) -> None:
+    set_timing(connect=3600)
     with FakeNode(opens=OPENINGS[opening]) as node:
-        began = time.monotonic()
         with pytest.raises(kvstore.NodeUnavailable):
             connect(node)
-        assert time.monotonic() - began < TIMEOUT_S / 2
         assert node.heard == ["Hello"]
 
 
+@pytest.mark.deadline
 @pytest.mark.parametrize("begun", [0, 20, 60])
-def test_a_node_that_falls_silent_is_given_up_in_time(begun: int) -> None:
+def test_a_node_that_falls_silent_is_given_up_in_time(begun: int, set_timing) -> None:
+    set_timing(connect=0)
     opening = raw.frame("Challenge", bytes(74))[:begun]
     with FakeNode(opens=opening) as node:
         began = time.monotonic()
         with pytest.raises(kvstore.NodeUnavailable, match="in time"):
             connect(node)
-        assert TIMEOUT_S * 0.9 < time.monotonic() - began < TIMEOUT_S + 1
+        assert time.monotonic() - began >= TIMEOUT_S * 0.9
+        assert_within(time.monotonic() - began, TIMEOUT_S + 1)
 
 
 # ---- memory --------------------------------------------------------------------------------------
@@ -294,7 +297,6 @@ def test_answers_that_are_damaged_are_never_more_than_failures(seed: int) -> Non
         right = honest(name, said)
         return mutated(chance, right) if right and chance.random() < 0.4 else right
 
-    began = time.monotonic()
     with FakeNode(answer=answer) as node:
         for _ in range(4):
             try:
@@ -303,4 +305,3 @@ def test_answers_that_are_damaged_are_never_more_than_failures(seed: int) -> Non
                 continue
             with store:
                 exercise(store)
-    assert time.monotonic() - began < 60

@@ -9,7 +9,15 @@ import numpy as np
 import pytest
 from builders import ANY, MIB, block, blocks, fill, is_block, names, opened
 from gpu import DeviceArray, stand_in
-from nodes import CALL_TIMEOUT_S, MasterProcess, NodeProcess, connected, in_time, until
+from nodes import (
+    CALL_TIMEOUT_S,
+    MasterProcess,
+    NodeProcess,
+    assert_within,
+    connected,
+    in_time,
+    until,
+)
 from relay import Relay
 
 import kvstore
@@ -49,6 +57,7 @@ def test_a_load_passes_saves_that_wait_for_room():
         assert all(each.wait(60).ok for each in saves)
 
 
+@pytest.mark.deadline
 def test_a_fence_beside_queued_loads_waits_only_for_its_own_save(tmp_path):
     """A round trip takes 20 ms, so the loads keep two workers busy for half a minute."""
     spec = kvstore.BlockSpec("fence", dtype="float16", layers=1, kv_heads=16, head_dim=64)
@@ -70,12 +79,13 @@ def test_a_fence_beside_queued_loads_waits_only_for_its_own_save(tmp_path):
             waits_s.append(time.monotonic() - began)
         drained = cache.drain()
         assert not loads[-1].done()
-    assert np.median(waits_s) < 0.5  # A save that nobody waits for pauses for a second.
+    assert_within(np.median(waits_s), 0.5)  # A save that nobody waits for pauses for a second.
     assert drained.saved >= {11, 23, 35, 47, 59}
     assert (drained.failed_saves, drained.save_seconds.keys()) == (set(), drained.saved)
     assert drained.saved_bytes == len(drained.saved) * spec.block_bytes
 
 
+@pytest.mark.deadline
 @pytest.mark.parametrize("direction", ["save", "load"])
 def test_progress_renews_the_timeout_of_long_and_of_queued_transfers(tmp_path, direction):
     """At this rate 16 MiB take a quarter of the timeout, and all blocks take longer than it."""
@@ -113,6 +123,7 @@ def test_progress_renews_the_timeout_of_long_and_of_queued_transfers(tmp_path, d
         assert time.monotonic() - began > timeout_s
 
 
+@pytest.mark.deadline
 def test_without_progress_all_queued_transfers_end_after_one_timeout():
     with opened() as store:
         with store.match_prefix(fill(store)):
@@ -121,6 +132,7 @@ def test_without_progress_all_queued_transfers_end_after_one_timeout():
         assert {result[0] for result in results} <= {Status.OUT_OF_SPACE, Status.TIMED_OUT}
 
 
+@pytest.mark.deadline
 def test_a_frozen_node_ends_a_load_with_an_idle_timeout(tmp_path):
     keys, source = names(40), blocks(range(40), MIB)
     with NodeProcess(tmp_path, dram=64 * MIB) as node, connected(node, ANY) as store:
@@ -130,6 +142,7 @@ def test_a_frozen_node_ends_a_load_with_an_idle_timeout(tmp_path):
         assert set(result) == {Status.TIMED_OUT}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", ["local", "shm", "tcp"], indirect=True)
 def test_held_blocks_do_not_leave_the_gpu(way, tmp_path_factory):
     gpu = stand_in(tmp_path_factory.getbasetemp())
@@ -166,6 +179,7 @@ def test_held_blocks_do_not_cross_the_network(tmp_path):
         assert relay.so_far()["up"] - before < 16 << 10
 
 
+@pytest.mark.slow
 def test_a_clients_threads_do_not_grow_with_the_cluster_and_a_save_stays_on_one_node(tmp_path):
     def threads():
         return len(list(Path("/proc/self/task").iterdir())) - threading.active_count()

@@ -163,6 +163,7 @@ def test_a_node_serves_until_it_is_told_to_stop(tmp_path: Path) -> None:
     assert not path.exists()
 
 
+@pytest.mark.slow
 def test_an_interrupt_and_the_end_of_stdin_stop_it_too(tmp_path: Path) -> None:
     with node(tmp_path, *FREE) as started:
         code, lines = started.end(signal.SIGINT)
@@ -188,6 +189,7 @@ def test_a_token_is_proved_by_both(tmp_path: Path) -> None:
                 assert store.attach(ANY).list() == []
 
 
+@pytest.mark.slow
 def test_no_start_is_one_line_and_exit_code_2(tmp_path: Path) -> None:
     with node(tmp_path, *FREE, "--socket", tmp_path / "s") as first:
         taken = refused(tmp_path, "--listen", first.address)
@@ -206,6 +208,7 @@ def test_no_start_is_one_line_and_exit_code_2(tmp_path: Path) -> None:
     )
 
 
+@pytest.mark.slow
 def test_sockets_of_nodes_that_died_are_removed(tmp_path: Path) -> None:
     with node(tmp_path, *FREE) as killed:
         killed.process.kill()
@@ -220,6 +223,7 @@ def test_sockets_of_nodes_that_died_are_removed(tmp_path: Path) -> None:
     assert any(str(stale) in line and "removed" in line for line in lines)
 
 
+@pytest.mark.slow
 def test_a_node_without_a_port_or_without_a_socket(tmp_path: Path) -> None:
     path = tmp_path / "s"
     with node(tmp_path, "--listen", "", "--socket", path) as started:

@@ -92,6 +92,7 @@ VALUES: dict[str, tuple[str, str, Any]] = {  # as a variable, as TOML, and what 
 }
 
 
+@pytest.mark.slow
 def test_every_option_has_a_variable_and_a_place_in_the_file(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
@@ -255,7 +256,8 @@ def test_every_option_of_the_core_has_its_name_in_python() -> None:
     """They are passed by name, so one that was renamed on one side would keep its default."""
     both = (NodeOptions(), kvstore.StoreOptions())
     unmatched = {name for name in NODE_DEFAULTS if not any(hasattr(each, name) for each in both)}
-    converted, for_tests = {"lease_ns", "grant_ns", "io_uring", "kept_pool"}, {"host_root"}
+    converted = {"lease_ns", "grant_ns", "timeout_ns", "io_uring", "kept_pool"}
+    for_tests = {"host_root"}
     assert unmatched == converted | for_tests
 
 

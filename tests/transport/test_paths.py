@@ -50,6 +50,7 @@ def test_slices_follow_the_links_speeds(links):
     assert read(store, 1, BLOCKS) == BLOCKS
 
 
+@pytest.mark.slow
 @over_links
 def test_no_call_fails_while_each_link_in_turn_loses_all_packets(links):
     node = links.node(dram=32 * MIB)
@@ -73,6 +74,7 @@ def test_no_call_fails_while_each_link_in_turn_loses_all_packets(links):
     assert_nothing_is_held(store)
 
 
+@pytest.mark.slow
 @over_links
 def test_a_request_takes_effect_once_whether_it_or_its_reply_is_lost(links):
     node = links.node()
@@ -114,6 +116,7 @@ def test_a_lease_outlives_a_failover_unless_its_reply_was_lost(links):
     assert_nothing_is_held(store)
 
 
+@pytest.mark.slow
 @over_links
 def test_bytes_that_come_after_the_commit_and_the_slots_reuse_change_nothing(links):
     node = links.node(dram=8 * MIB)
@@ -133,6 +136,7 @@ def test_bytes_that_come_after_the_commit_and_the_slots_reuse_change_nothing(lin
     assert_nothing_is_held(store)
 
 
+@pytest.mark.slow
 @over_links
 def test_a_frozen_node_is_no_failed_path(links):
     node = links.node(dram=32 * MIB)
@@ -146,6 +150,7 @@ def test_a_frozen_node_is_no_failed_path(links):
     assert WARNINGS == []
 
 
+@pytest.mark.slow
 @over_links
 def test_an_idle_session_leaves_a_dead_link_and_the_tools_name_it(links):
     node = links.node(metrics="10.9.2.2:9400")
@@ -169,6 +174,7 @@ def test_an_idle_session_leaves_a_dead_link_and_the_tools_name_it(links):
     until(lambda: 'kvstore_node_path_down{path="10.9.0.2:7400"} 0.0' in metrics(), 20)
 
 
+@pytest.mark.slow
 @over_links
 def test_all_links_fail_and_one_returns_and_then_the_node_restarts(links):
     node = links.node(dram=32 * MIB)
@@ -193,6 +199,7 @@ def test_all_links_fail_and_one_returns_and_then_the_node_restarts(links):
     assert read(store, 1) == 0
 
 
+@pytest.mark.slow
 @over_links
 def test_a_cluster_reaches_and_copies_from_a_node_whose_first_link_is_dead(links):
     flags = ("--token-file", str(links.folder / "token"))

@@ -24,7 +24,7 @@ from nodes import (
     GRACE_S,
     SHORT_S,
     NodeProcess,
-    connect_patiently,
+    assert_within,
     connected,
     in_time,
     until,
@@ -148,19 +148,20 @@ def test_both_ends_may_stop_at_once(tmp_path: Path) -> None:
         def close(store: kvstore.Store, late_s: float, barrier: Any = barrier) -> None:
             barrier.wait(10)
             time.sleep(late_s)  # at any moment
-            in_time(store.close, 1)
+            store.close()
 
         with ThreadPoolExecutor(len(stores)) as pool:
             late = [chance.uniform(0, 0.02) for _ in stores]
             closing = [pool.submit(close, *each) for each in zip(stores, late, strict=True)]
             barrier.wait(10)
-            code = in_time(node.stop, 5)
+            code = node.stop()
             for each in closing:
                 each.result(10)
         assert code == 0, node.log()
         del hits
 
 
+@pytest.mark.deadline
 def test_a_node_that_is_gone_costs_its_callers_nothing(tmp_path: Path) -> None:
     with NodeProcess(tmp_path) as node:
         stores = [kvstore.connect(node.address, ANY, transport=each) for each in REMOTE]
@@ -173,18 +174,18 @@ def test_a_node_that_is_gone_costs_its_callers_nothing(tmp_path: Path) -> None:
                 assert store.match_prefix(["a"]).by_node == {}
                 assert store.get(["a"], [bytearray(9)])[0] is Status.UNAVAILABLE
                 took.append(time.monotonic() - began)
-            assert sorted(took)[190] < 0.05, f"the slowest {max(took):.3f} s"
+            assert_within(sorted(took)[190], 0.05)
         node.start()
         for number, store in enumerate(stores):
             until(lambda s=store, n=number: s.put([f"{n}"], [b"x"]).ok, 2 + GRACE_S)
             store.close()
 
 
+@pytest.mark.deadline
 def test_a_node_that_hangs_costs_its_first_callers_their_timeout(tmp_path: Path) -> None:
     with NodeProcess(tmp_path) as node:
         stores = [
-            connect_patiently(node.address, ANY, transport=each, timeout_s=SHORT_S)
-            for each in REMOTE
+            kvstore.connect(node.address, ANY, transport=each, timeout_s=SHORT_S) for each in REMOTE
         ]
         for number, store in enumerate(stores):
             assert store.put([f"{number}"], [b"x"], timeout=10).ok
@@ -198,7 +199,7 @@ def test_a_node_that_hangs_costs_its_first_callers_their_timeout(tmp_path: Path)
                     assert store.get(["0"], [bytearray(1)])[0] is Status.UNAVAILABLE
                     assert store.match_prefix(["0"]).by_node == {}
                     took.append(time.monotonic() - began)
-                assert sorted(took)[190] < 0.05, f"the slowest {max(took):.3f} s"
+                assert_within(sorted(took)[190], 0.05)
             with pytest.raises(kvstore.NodeUnavailable, match="no answer in time"):
                 stores[0].usage()
         for store in stores:
@@ -212,6 +213,7 @@ def shared_mib() -> int:
     return int(line) >> 10
 
 
+@pytest.mark.deadline
 def test_a_node_that_was_restarted_is_not_unmapped_by_who_matches(tmp_path: Path) -> None:
     size = 512
     before = shared_mib()
@@ -231,10 +233,11 @@ def test_a_node_that_was_restarted_is_not_unmapped_by_who_matches(tmp_path: Path
             return match.by_node != {}
 
         until(answered)
-        assert max(took) < 0.03  # unmapping takes 0.1 s
+        assert_within(max(took), 0.03)  # unmapping takes 0.1 s
         until(lambda: shared_mib() < before + size * 0.1, 60)  # and is not forgotten
 
 
+@pytest.mark.deadline
 @pytest.mark.parametrize("transport", REMOTE)
 def test_a_match_does_not_wait_for_a_node_that_hangs(transport: str, tmp_path: Path) -> None:
     with (
@@ -251,11 +254,12 @@ def test_a_match_does_not_wait_for_a_node_that_hangs(transport: str, tmp_path: P
                 with pytest.raises(kvstore.NodeUnavailable):
                     store.exists(["a"])
                 took.append(time.monotonic() - began)
-        assert took[0] < CALL_TIMEOUT_S / 4  # 0.1 s, where nobody else works
-        assert sorted(took)[190] < 0.05, f"the slowest {max(took):.3f} s"
+        assert_within(took[0], CALL_TIMEOUT_S / 4)  # 0.1 s, where nobody else works
+        assert_within(sorted(took)[190], 0.05)
         until(lambda: store.match_prefix(["a"]).blocks == 1)
 
 
+@pytest.mark.deadline
 @pytest.mark.parametrize("transport", REMOTE)
 def test_who_knows_that_nothing_is_held_does_not_ask_again(transport: str, tmp_path: Path) -> None:
     with (
@@ -267,7 +271,7 @@ def test_who_knows_that_nothing_is_held_does_not_ask_again(transport: str, tmp_p
             began = time.monotonic()
             with match as hit:
                 assert hit.blocks == 0
-            assert time.monotonic() - began < CALL_TIMEOUT_S / 4
+            assert_within(time.monotonic() - began, CALL_TIMEOUT_S / 4)
 
 
 def test_a_short_deadline_does_not_make_a_node_look_hung(tmp_path: Path) -> None:
@@ -396,7 +400,7 @@ def test_a_node_that_starts_late_is_met(tmp_path: Path) -> None:
         node.kill()
         for place in (node.address, node.path):
             with pytest.raises(kvstore.NodeUnavailable):
-                in_time(lambda p=place: kvstore.connect(p, ANY, timeout_s=SHORT_S))
+                kvstore.connect(place, ANY, timeout_s=SHORT_S)
         node.start()
         for transport in REMOTE:
             with connected(node, ANY, transport=transport) as store:

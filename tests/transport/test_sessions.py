@@ -28,6 +28,7 @@ def test_a_release_that_comes_behind_the_end_ends_the_session(tmp_path: Path) ->
         client.leave()
 
 
+@pytest.mark.slow
 def test_look_ups_of_absent_keys_cost_no_memory_and_are_counted(tmp_path: Path) -> None:
     absent = [raw.key(f"absent {number}") for number in range(5000)]
     held = raw.key("held")

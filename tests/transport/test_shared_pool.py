@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 import raw
 from builders import write_private
-from nodes import CALL_TIMEOUT_S, MIB, MasterProcess, NodeProcess, until
+from nodes import CALL_TIMEOUT_S, MIB, MasterProcess, NodeProcess, assert_within, until
 
 import kvstore
 
@@ -62,6 +62,7 @@ def test_page_tables_are_those_of_one_mapping_and_none_for_matching(node):
         until(lambda: mapped_mib(pool_of(node)) == [0, 32])
 
 
+@pytest.mark.deadline
 def test_an_idle_client_unmaps_a_dead_nodes_pool_at_once(node):
     """Without the liveness word it would wait for the keeper's round, which comes each second."""
     took = []
@@ -75,7 +76,7 @@ def test_an_idle_client_unmaps_a_dead_nodes_pool_at_once(node):
             until(lambda pool=pool: not mapped_mib(pool))
             took.append(time.monotonic() - began)
             node.start()
-    assert min(took) <= 0.3
+    assert_within(min(took), 0.3)
 
 
 @pytest.mark.parametrize("viewed", [False, True])

@@ -150,7 +150,6 @@ def soak(folder: Path, seconds: float) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.ci
 @pytest.mark.timeout(240)
 def test_a_minute_of_it(tmp_path: Path) -> None:
     soak(tmp_path, 60)

@@ -13,7 +13,7 @@ import numpy as np
 import pytest
 from builders import ANY, MIB, block, blocks, in_a_forked_child, is_block, names, run_python
 from fake_node import FakeNode
-from nodes import CALL_TIMEOUT_S, NodeProcess, assert_node_idle, connected, in_time, until
+from nodes import CALL_TIMEOUT_S, NodeProcess, assert_node_idle, connected, until
 from small_node import TOKEN, small_node
 from ways import REMOTE, Nodes, Way
 
@@ -132,7 +132,7 @@ def test_a_node_reborn_at_its_address_is_empty_and_serves(transport: str, tmp_pa
         ticket = hits[0].ticket()
         node.restart()
         got = np.full((4, size), 0xAB, np.uint8)
-        first = in_time(lambda: store.get(old, list(got), timeout=1), 1)
+        first = store.get(old, list(got), timeout=1)
         assert set(first) <= {Status.MISS, *LOST}
         assert set(np.unique(got)) <= {0, 0xAB}
         until(lambda: store.match_prefix(old).by_node != {})

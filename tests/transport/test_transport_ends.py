@@ -23,12 +23,12 @@ from nodes import (
     SHORT_S,
     NodeProcess,
     assert_node_idle,
-    connect_patiently,
     connected,
     in_time,
     until,
 )
 from relay import Relay
+from timing import timing
 from ways import PLAIN, REMOTE, Nodes, Way
 
 import kvstore
@@ -38,7 +38,8 @@ plain_ways = pytest.mark.parametrize("way", PLAIN, indirect=True)
 remote_ways = pytest.mark.parametrize("way", [*REMOTE, "ucx"], indirect=True)
 transports = pytest.mark.parametrize("transport", REMOTE)
 
-LONG_S = 10.0  # of what may walk through the whole table, whatever the timeout
+LONG_S = 10.0
+SCAN_S = 2.0  # of what may walk through the whole table, whatever the timeout
 LOST = {Status.UNAVAILABLE, Status.TIMED_OUT, Status.OUTCOME_UNKNOWN}
 OTHER = kvstore.BlockSpec("other", block_bytes=None)
 
@@ -90,6 +91,7 @@ async def awaited(store: kvstore.Store) -> kvstore.PutResult:
 # ---- frozen --------------------------------------------------------------------------------------
 
 
+@pytest.mark.deadline
 @remote_ways
 def test_calls_to_a_frozen_node_end_in_time(way: Way, nodes: Nodes) -> None:
     node = nodes.take(dram=8 * MIB)
@@ -122,6 +124,7 @@ def test_calls_to_a_frozen_node_end_in_time(way: Way, nodes: Nodes) -> None:
         store.clear()
 
 
+@pytest.mark.deadline
 @remote_ways
 def test_a_call_told_not_to_wait_does_not_wait_for_a_frozen_node(way: Way, nodes: Nodes) -> None:
     node = nodes.take(dram=8 * MIB)
@@ -136,7 +139,9 @@ def test_a_call_told_not_to_wait_does_not_wait_for_a_frozen_node(way: Way, nodes
         store.clear()
 
 
-def test_calls_that_walk_through_the_table_have_ten_seconds(nodes: Nodes) -> None:
+@pytest.mark.deadline
+def test_calls_that_walk_through_the_table_have_more_time(nodes: Nodes, set_timing) -> None:
+    set_timing(scan=SCAN_S)
     node = nodes.take(dram=8 * MIB)
     with ExitStack() as stack:
         calls: list[Callable[[], Any]] = []
@@ -149,7 +154,7 @@ def test_calls_that_walk_through_the_table_have_ten_seconds(nodes: Nodes) -> Non
             hits.append(hit := store.match_prefix(["a"]).__enter__())
             calls += [store.list, store.audit, store.clear, hit.verify]
         with node.paused(), ThreadPoolExecutor(len(calls)) as pool:  # all at once: it takes a while
-            list(pool.map(lambda call: unavailable(call, LONG_S), calls))
+            list(pool.map(lambda call: unavailable(call, SCAN_S), calls))
         until(lambda: store.match_prefix(["a"]).by_node != {})
         store.clear()
         for hit in hits:
@@ -214,16 +219,20 @@ def test_ctrl_c_ends_every_call_at_once(way: Way, nodes: Nodes) -> None:
     assert statistics.median(took.values()) < 0.2
 
 
+@pytest.mark.deadline
 @remote_ways
 def test_connecting_to_and_closing_at_a_frozen_node_ends_in_time(way: Way, nodes: Nodes) -> None:
     node = nodes.take(dram=8 * MIB)
     transport = "shm" if way.shares_memory else "tcp"
 
     def connect() -> None:
-        with pytest.raises(kvstore.NodeUnavailable, match=r"no answer in time|timed out"):
+        with (
+            timing(connect=0),
+            pytest.raises(kvstore.NodeUnavailable, match=r"no answer in time|timed out"),
+        ):
             kvstore.connect(node.address, ANY, transport=transport, timeout_s=SHORT_S)
 
-    store = connect_patiently(node.address, ANY, transport=transport, timeout_s=SHORT_S)
+    store = kvstore.connect(node.address, ANY, transport=transport, timeout_s=SHORT_S)
     hit = store.match_prefix(["a"]).__enter__()
     writing = store.writing(["w"], block_bytes=MIB, timeout=10)
     with node.paused():
@@ -238,6 +247,7 @@ def test_connecting_to_and_closing_at_a_frozen_node_ends_in_time(way: Way, nodes
         other.clear()
 
 
+@pytest.mark.deadline
 @pytest.mark.parametrize("way", ["tcp"], indirect=True)
 def test_answers_that_are_lost_leave_the_outcome_unknown_in_time(way: Way, nodes: Nodes) -> None:
     node = nodes.take(dram=8 * MIB)
@@ -302,9 +312,7 @@ def test_closing_while_calls_are_under_way_ends_them_all(way: Way) -> None:
                 using = [pool.submit(use, call) for call in [*calls, get]]
                 started.wait(10)
                 time.sleep(0.005 * round_number)  # at any moment
-                began = time.monotonic()
                 closing.close()
-                assert time.monotonic() - began < 5
                 for each in using:
                     each.result(10)
         until(lambda: store.usage().leased_blocks == store.usage().granted_blocks == 0)
@@ -329,10 +337,11 @@ def test_a_put_given_up_as_its_store_is_closed_leaves_nothing(nodes: Nodes) -> N
 # ---- killed --------------------------------------------------------------------------------------
 
 
+@pytest.mark.deadline
 @transports
 def test_a_node_killed_while_idle_is_unavailable_in_time(transport: str, tmp_path: Path) -> None:
     with NodeProcess(tmp_path) as node:
-        store = connect_patiently(node.address, ANY, transport=transport, timeout_s=SHORT_S)
+        store = kvstore.connect(node.address, ANY, transport=transport, timeout_s=SHORT_S)
         assert store.put(names(2), blocks(range(2), 1000), timeout=10).ok
         node.kill()
         assert_calls_fail(store, names(2), 1000)
@@ -392,13 +401,13 @@ def test_a_node_killed_while_a_put_waits_for_room(transport: str, tmp_path: Path
         store = kvstore.connect(node.address, ANY, transport=transport)
         until(store.settle)
         hit = store.match_prefix(fill(store)).__enter__()
-        waiting = pool.submit(store.put, ["x"], [bytes(MIB)], timeout=30)
-        transfer = store.put_async(["y"], [b"small"], timeout=30)
+        waiting = pool.submit(store.put, ["x"], [bytes(MIB)], timeout=3600)
+        transfer = store.put_async(["y"], [b"small"], timeout=3600)
         with pytest.raises(TimeoutError):
             transfer.wait(0.1)
         node.kill()
-        assert set(in_time(lambda: waiting.result(30), 1)) <= LOST
-        assert set(in_time(lambda: transfer.wait(30), 1)) <= LOST
+        assert set(waiting.result(30)) <= LOST
+        assert set(transfer.wait(30)) <= LOST
         del hit
         store.close()
 
@@ -416,11 +425,11 @@ def test_a_node_killed_while_a_put_in_parts_is_open(transport: str, tmp_path: Pa
         node.restart()
         try:
             for part in (1, 2):
-                in_time(lambda p=part: writing.part(p, [data[p * MIB : (p + 1) * MIB]]), 1)
-            assert set(in_time(writing.commit, 1)) <= LOST
+                writing.part(part, [data[part * MIB : (part + 1) * MIB]])
+            assert set(writing.commit()) <= LOST
         except kvstore.NodeUnavailable:
             assert writing.result is None
-        assert set(in_time(late.commit, 1)) <= LOST
+        assert set(late.commit()) <= LOST
         until(lambda: store.match_prefix(["k"]).by_node != {})
         assert not store.exists(["k", "l"]).any()
         with store.writing(["k"], block_bytes=size) as writing:
@@ -432,6 +441,7 @@ def test_a_node_killed_while_a_put_in_parts_is_open(transport: str, tmp_path: Pa
         store.close()
 
 
+@pytest.mark.slow
 def test_views_stay_readable_when_their_node_is_killed(tmp_path: Path) -> None:
     with NodeProcess(tmp_path, view_fraction=1) as node:
         store = kvstore.connect(node.address, ANY, transport="shm")

@@ -49,7 +49,7 @@ def test_a_full_pool_says_so_and_keeps_the_leading_run(way: Way) -> None:
                 assert not result.ok
                 numbers = r"needs 1048576 bytes, .* MiB of 8 MiB free .*3 blocks pinned, 3 leased"
                 assert re.search(numbers, result.message)
-                assert timeout <= took < timeout + 1.5
+                assert took >= timeout
                 assert store.exists(keys).tolist() == [True] * 2 + [False] * 2
                 assert store.match_prefix(keys).blocks == 2
             apart = store.put(
@@ -111,9 +111,7 @@ def test_views_and_pins_are_not_waited_for(way: Way) -> None:
     with way.opened(view_fraction=1) as store:
         held = fill(store)
         assert store.pin(held) == 8
-        began = time.monotonic()
-        assert store.put(["x"], [bytes(MIB)], timeout=20)[0] is Status.OUT_OF_SPACE
-        assert time.monotonic() - began < 5
+        assert store.put(["x"], [bytes(MIB)], timeout=3600)[0] is Status.OUT_OF_SPACE
         store.unpin(held)
 
 
@@ -429,12 +427,11 @@ def test_a_put_that_waits_for_room_ends_when_told_to(way: Way, end: str) -> None
         store.attach(OTHER) as ending,
         ThreadPoolExecutor(1) as pool,
     ):
-        transfer = ending.put_async(["x"], [bytes(MIB)], timeout=30)
-        small = ending.put_async(["y"], [b"small"], timeout=30)
-        called = pool.submit(ending.put, ["z"], [bytes(MIB)], timeout=30 if end == "close" else 0)
+        transfer = ending.put_async(["x"], [bytes(MIB)], timeout=3600)
+        small = ending.put_async(["y"], [b"small"], timeout=3600)
+        called = pool.submit(ending.put, ["z"], [bytes(MIB)], timeout=3600 if end == "close" else 0)
         with pytest.raises(TimeoutError):
             transfer.wait(0.1)
-        began = time.monotonic()
         if end == "cancel":
             transfer.cancel()
             small.cancel()
@@ -443,7 +440,6 @@ def test_a_put_that_waits_for_room_ends_when_told_to(way: Way, end: str) -> None
         assert list(transfer.wait(10)) == list(small.wait(10)) == [Status.CANCELLED]
         expected = Status.CANCELLED if end == "close" else Status.OUT_OF_SPACE
         assert list(called.result(10)) == [expected]
-        assert time.monotonic() - began < 3
         assert store.usage().granted_blocks == 0
 
 

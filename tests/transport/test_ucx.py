@@ -110,6 +110,7 @@ def test_a_node_without_ucx_says_how_to_have_it(tmp_path: Path, node: NodeProces
         connected(plain)
 
 
+@pytest.mark.deadline
 def test_a_frozen_node_costs_a_call_its_time_and_no_more(node: NodeProcess) -> None:
     with connected(node, timeout_s=2.0) as store:
         assert store.put(names(COUNT), blocks(range(COUNT), SIZE), timeout=CALL_TIMEOUT_S).ok
@@ -152,6 +153,7 @@ def test_a_call_without_time_takes_nobody_else_with_it(node: NodeProcess) -> Non
         assert store.put(["after"], [block(1, SIZE)]).ok
 
 
+@pytest.mark.slow
 def test_gets_that_are_cut_short_do_not_hold_up_the_next(node: NodeProcess) -> None:
     size = 8 * MIB
     with connected(node) as store:
@@ -179,6 +181,7 @@ def test_a_client_that_tells_ucx_something_else_is_refused(node: NodeProcess) ->
         assert store.put(names(1), blocks([0], SIZE)).ok
 
 
+@pytest.mark.slow
 def test_a_client_that_dies_while_it_reads_takes_nobody_with_it(node: NodeProcess) -> None:
     with connected(node) as store:
         assert store.put(names(COUNT), blocks(range(COUNT), SIZE)).ok
@@ -274,6 +277,7 @@ def hosts() -> Iterator[list[list[str]]]:
             subprocess.run(["ip", "netns", "delete", name], check=False)
 
 
+@pytest.mark.slow
 def test_of_several_networks_the_one_that_leads_there(
     tmp_path: Path, hosts: list[list[str]]
 ) -> None:

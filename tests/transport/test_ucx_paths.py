@@ -46,6 +46,7 @@ def metric(name, nic):
         return float(re.search(rf'_path_{name}{{path="ucx:{nic}"}} (.*)', page.read().decode())[1])
 
 
+@pytest.mark.slow
 @over_links
 def test_rounds_follow_the_nics_speeds_and_the_users_choice(links):
     links.limit(1, 200)
@@ -63,6 +64,7 @@ def test_rounds_follow_the_nics_speeds_and_the_users_choice(links):
     assert carried(chosen, lambda: round_trip(chosen, 3)) == [1, 0]
 
 
+@pytest.mark.slow
 @over_links
 def test_no_call_fails_while_one_nic_fails_then_both_and_they_return(links):
     node = far_node(links)
@@ -83,6 +85,7 @@ def test_no_call_fails_while_one_nic_fails_then_both_and_they_return(links):
     store.audit()
 
 
+@pytest.mark.slow
 @over_links
 def test_a_long_block_goes_on_over_tcp_within_its_call(links):
     node = far_node(links)
@@ -99,6 +102,7 @@ def test_a_long_block_goes_on_over_tcp_within_its_call(links):
     assert (back[1] == block[:99_999]).all()
 
 
+@pytest.mark.slow
 @over_links
 def test_a_put_goes_on_when_the_link_of_its_messages_and_its_nic_dies_under_it(links):
     until(links.are_up)
@@ -114,6 +118,7 @@ def test_a_put_goes_on_when_the_link_of_its_messages_and_its_nic_dies_under_it(l
     assert read(store, 1, 32) == 32
 
 
+@pytest.mark.slow
 @over_links
 def test_a_slow_first_connection_gets_the_whole_timeout(links):
     node = far_node(links)
@@ -128,6 +133,7 @@ def test_a_slow_first_connection_gets_the_whole_timeout(links):
     assert (found["path ucx:far1"], found["path ucx:far2"]) == ("broken", "ok")
 
 
+@pytest.mark.slow
 @over_links
 def test_a_cluster_shares_memory_on_its_own_host_and_copies_over_the_nics(links):
     master = MasterProcess(

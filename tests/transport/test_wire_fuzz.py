@@ -159,6 +159,7 @@ def serves(store: kvstore.Store, number: int) -> None:
     assert is_block(got, number)
 
 
+@pytest.mark.slow
 def test_damaged_messages_harm_nobody(node: SmallNode) -> None:
     tried = 0
     # In a process of its own: a view that a message happens to ask for lives as long as its client.

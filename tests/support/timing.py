@@ -1,0 +1,26 @@
+"""Sets the protocol's waits (cpp/values/timing.h), here and in the daemons that start later."""
+
+from contextlib import contextmanager
+
+from kvstore import _core
+
+# On a busy machine the defaults of these pass by chance.
+PATIENT = {"connect": 20, "put_report": 2, "pin_report": 2, "ssd_promote": 5}
+
+changed = {}
+
+
+@contextmanager
+def timing(**seconds):
+    before = {name: _core.timing_s(name) for name in seconds}
+    _set(seconds)
+    try:
+        yield
+    finally:
+        _set(before)
+
+
+def _set(seconds):
+    changed.update(seconds)
+    for name, value in seconds.items():
+        _core.set_timing_s(name, value)
