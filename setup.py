@@ -53,7 +53,7 @@ IO_URING_LIBRARY = "-luring" if os.environ.get("KVSTORE_SHARED_LIBURING") else "
 PROBE_FAILED = """
 
 kvstore is built from C++ and found no usable compiler. It needs
-  - GCC 11, Clang 14 or newer (C++20), and
+  - GCC 11, Clang 16 or newer (C++20), and
   - Python's headers (Python.h) for this interpreter, {python}.
 Debian, Ubuntu:  apt-get install g++ python3-dev
 Fedora, RHEL:    dnf install gcc-c++ python3-devel

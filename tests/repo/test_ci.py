@@ -7,12 +7,13 @@ import sys
 from pathlib import Path
 
 import pytest
+from nodes import until
 
 CI = Path(__file__).resolve().parents[2] / ".ci"
 # The real main() and its helpers run; the work of each step is replaced.
 STEPS = """install_system install_python lint_python lint_cpp type_check analyse_cpp native
-readme_tests ucx_over_memory checked_pytest build_packages wheel_without_compiler oldest_protobuf
-demo bash python install_debian install_package micromamba"""
+readme_tests checked_pytest build_packages wheel_without_compiler oldest_protobuf
+demo bash python install_debian install_package micromamba test_with"""
 
 
 def run_ci(broken="", script="run", parts=""):
@@ -45,6 +46,29 @@ def test_a_failed_step_fails_it_also_in_the_background(broken, monkeypatch):
     assert "all passed" not in done.stdout
 
 
+def test_one_run_names_every_failed_test_step_but_a_quick_check_ends_it():
+    broken = "readme_tests() { false; echo went on; }; demo() { false; }"
+    done = run_ci(broken)
+    assert re.findall("FAILED: (.*)", done.stdout) == ["README's test command", "demo"]
+    assert (done.returncode, "went on" in done.stdout) == (1, False)
+    assert "README" not in run_ci("type_check() { false; }").stdout
+
+
+def test_a_failed_run_leaves_nothing_running(tmp_path):
+    (pids := tmp_path / "pids").touch()
+    done = run_ci(f"""
+        prepare() {{ env -i sleep 100 & echo $! >>'{pids}'; wait; }}
+        analyse_cpp() {{
+            (setsid sh -c 'echo $$; exec sleep 100' >>'{pids}' 2>&1 &)
+            until [ "$(wc -l <'{pids}')" = 2 ]; do sleep 0.01; done
+            false
+        }}""")
+    assert done.returncode == 1
+    for pid in pids.read_text().split():
+        until(lambda pid=pid: not os.path.exists(f"/proc/{pid}/exe"))
+
+
+@pytest.mark.slow
 def test_the_long_check_runs_all_parts_or_those_that_are_named():
     def steps(done):
         assert done.returncode == 0, done.stderr
