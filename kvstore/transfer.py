@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import threading
+import weakref
 from collections.abc import Callable, Generator
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
@@ -17,6 +18,12 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 _FOREVER_NS = (1 << 63) - 1
+_Steps = Generator[Any, None, Any]
+# Transfers whose await was cancelled, and which may still touch their memory. It spans all stores.
+_ending: set[Transfer[Any]] = set()
+os.register_at_fork(after_in_child=_ending.clear)
+# How far each task has come whose coroutine is a transfer itself.
+_steps_by_task: weakref.WeakKeyDictionary[Any, _Steps] = weakref.WeakKeyDictionary()
 
 
 class Transfer(Generic[T]):
@@ -25,6 +32,9 @@ class Transfer(Generic[T]):
     Memory given to it belongs to the store until it is done: reading a target earlier, or changing
     a source, gives what it gives (a source changed while it is copied is stored as it was seen, and
     proves itself as that). Collect each transfer, by `wait`, `await` or `Store.drain`.
+
+    An `await` that is cancelled or times out, and a `wait` that Ctrl-C interrupts, cancel the
+    transfer, and raise only once the memory is the caller's again.
     """
 
     __slots__ = (
@@ -66,13 +76,18 @@ class Transfer(Generic[T]):
 
     def wait(self, timeout: float | None = None) -> T:
         """The result. Raises TimeoutError if it is not done in `timeout` seconds (None: for ever),
-        and what the call itself would have raised.
+        after which it goes on, and what the call itself would have raised.
         """
         nanos = _FOREVER_NS
         if timeout is not None:
             nanos = int(parse_seconds(timeout, "timeout", zero=True) * 1e9)
         if self._finish is not None:
-            if not self._transfers.native.wait(self._native, nanos):
+            try:
+                done = self._transfers.native.wait(self._native, nanos)
+            except BaseException:  # A signal handler has raised it.
+                self._abandon_now()
+                raise
+            if not done:
                 raise TimeoutError(f"transfer {self.id} is not done after {timeout} s")
             self._collect()
         if self._error is not None:
@@ -93,15 +108,74 @@ class Transfer(Generic[T]):
             buffers.release()  # finalizers may run here: no lock is held
 
     def __await__(self) -> Generator[Any, None, T]:
+        try:
+            yield from self._until_done()
+        except GeneratorExit:  # No loop will run it again.
+            self._abandon_now()
+            raise
+        except BaseException as error:
+            yield from self._abandon(error)
+        return self.wait()
+
+    def _until_done(self) -> _Steps:
         if not self.done():
             future = self._transfers.awaiting(self)
             try:
                 yield from future
-            except BaseException:
-                self._transfers.native.abandon(self._native)
+            finally:
                 self._transfers.forget(future)
-                raise
-        return self.wait()
+
+    def _abandon_now(self) -> None:
+        """Cancels it, and blocks until it has let go of its memory."""
+        self._transfers.native.abandon(self._native)
+        if self._buffers is not None:
+            self._transfers.native.wait(self._native, _FOREVER_NS)
+            self._collect()
+
+    def _abandon(self, error: BaseException) -> _Steps:
+        """Cancels it, and raises `error` once it has let go of its memory.
+
+        A cancelled `gather` ends with the first of its tasks. So each task lets the others cancel
+        their transfers first, and then waits for those too.
+        """
+        import asyncio
+
+        self._transfers.native.abandon(self._native)
+        if self._buffers is not None:
+            _ending.add(self)
+        try:
+            with contextlib.suppress(asyncio.CancelledError):
+                yield
+            for transfer in _ending.copy():
+                while not transfer.done():
+                    with contextlib.suppress(asyncio.CancelledError):  # It is ending already.
+                        yield from transfer._until_done()
+        finally:
+            self._abandon_now()
+            _ending.discard(self)
+        raise error
+
+    # With these three it is a coroutine. asyncio would wrap a mere awaitable in a coroutine of its
+    # own, which never comes to `__await__` if its task is cancelled first, as by `wait_for(..., 0)`.
+
+    def send(self, value: None) -> Any:
+        """Is called by the asyncio task that runs it."""
+        import asyncio
+
+        return _steps_by_task.setdefault(asyncio.current_task(), self.__await__()).send(value)
+
+    def throw(self, error: BaseException) -> Any:
+        """Is called by the asyncio task that runs it, to cancel it."""
+        import asyncio
+
+        task = asyncio.current_task()
+        if task in _steps_by_task:
+            return _steps_by_task[task].throw(error)
+        return next(_steps_by_task.setdefault(task, self._abandon(error)))
+
+    def close(self) -> None:
+        """Cancels it, and waits until the memory is the caller's again."""
+        self._abandon_now()
 
     def __repr__(self) -> str:
         return f"Transfer({self.id}, {'done' if self.done() else 'under way'})"

@@ -128,6 +128,22 @@ int Transfers::event_fd() {
   return finished_event_.fd();
 }
 
+void Transfers::cancel(Transfer& transfer) {
+  transfer.cancelled.store(true);
+  std::unique_lock lock(mutex_);
+  auto& waiting =
+      queues_[static_cast<size_t>(transfer.is_save ? Kind::kSave : Kind::kLoad)].waiting;
+  const auto at = std::ranges::find(waiting, &transfer, [](auto& each) { return each.get(); });
+  if (at == waiting.end()) return;
+  const std::shared_ptr<Transfer> queued = *at;
+  waiting.erase(at);
+  running_.push_back(queued);
+  lock.unlock();
+  queued->work(*queued);  // It only notes the result.
+  finish(queued);
+  if (!transfer.is_save) traffic_.loads.fetch_sub(1);
+}
+
 void Transfers::cancel_all() {
   const std::lock_guard lock(mutex_);
   for (const Queue& queue : queues_) {

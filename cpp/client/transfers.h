@@ -74,6 +74,8 @@ class Transfers {
   bool wait(Transfer& transfer, Nanos deadline);
   // Finished and not collected, in order of finishing.
   std::vector<std::shared_ptr<Transfer>> drain();
+  // A load or save that is still queued ends before this returns, since all workers may be stalled.
+  void cancel(Transfer& transfer);
   void cancel_all();
   size_t num_unfinished() const;
 

@@ -173,7 +173,7 @@ void Store::hurry(Transfer& transfer) {
 
 void Store::cancel(Transfer& transfer) {
   check_fork(pid_);
-  transfer.cancelled.store(true);
+  transfers_->cancel(transfer);
   calls_.fetch_add(1);
   if (!closed_.load()) transport_->wake();
   calls_.fetch_sub(1);
