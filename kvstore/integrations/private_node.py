@@ -8,6 +8,7 @@ and the node must first write its pool to the SSD tier. Its memory is taken as b
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import json
 import os
 import select
@@ -23,6 +24,9 @@ from kvstore.errors import NodeUnavailable
 
 _START_S: Final = 120.0  # a large SSD tier is read first
 _SAVE_S: Final = 20.0  # for writing the pool to the SSD tier
+# The Pythons of conda and uv may lack these two calls. Their numbers are the same on x86 and Arm.
+_PIDFD_SEND_SIGNAL: Final = 424
+_PIDFD_OPEN: Final = 434
 _DETACH: Final = """
 import os, runpy
 if child := os.fork():
@@ -101,7 +105,7 @@ class _Run:
             self._out = stack.enter_context(starter).stdout
             starter.wait()
             try:
-                self.pidfd = os.pidfd_open(int(self.read_line()))
+                self.pidfd = _system_call(_PIDFD_OPEN, int(self.read_line()), 0)
             except (ValueError, OSError) as error:
                 said = "; ".join(self.read_log()) or error
                 raise NodeUnavailable(f"the engine's private node did not start: {said}") from None
@@ -119,6 +123,13 @@ class _Run:
         text = text[: text.rfind(b"\n") + 1]
         self._log_read += 0 if again else len(text)
         return text.decode(errors="replace").splitlines()
+
+
+def _system_call(*numbers: int) -> int:
+    result: int = ctypes.CDLL(None, use_errno=True).syscall(*map(ctypes.c_long, numbers))
+    if result < 0:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    return result
 
 
 def _readable(descriptor: int, timeout_s: float) -> bool:
@@ -139,6 +150,7 @@ def _stop(pidfd: int, files: contextlib.ExitStack, owner: int) -> None:
         return
     with files, contextlib.suppress(ProcessLookupError):  # it has ended by itself
         files.callback(os.close, pidfd)
-        signal.pidfd_send_signal(pidfd, signal.SIGTERM)  # a forked child may hold the pipe open
+        # A forked child may hold the pipe open.
+        _system_call(_PIDFD_SEND_SIGNAL, pidfd, signal.SIGTERM, 0, 0)
         if not _readable(pidfd, 2 * _SAVE_S):
-            signal.pidfd_send_signal(pidfd, signal.SIGKILL)
+            _system_call(_PIDFD_SEND_SIGNAL, pidfd, signal.SIGKILL, 0, 0)

@@ -44,6 +44,7 @@ from kvstore.tokens import Token
 if TYPE_CHECKING:
     from kvstore.journal import Journal
 
+SOCKET_PATH_MAX: Final = 107  # bytes, in Linux's sockaddr_un
 LOCK_TIMEOUT_S: Final = 5.0
 SOCKET_TIMEOUT_S: Final = 1.0
 DRAIN_SHARE: Final = 0.9  # of stop_s; the requests under way get the rest
@@ -389,10 +390,21 @@ def _socket_path(options: NodeOptions, environment: Mapping[str, str], log: Log)
         yield str(path)
 
 
+def _takes_sockets(runtime: Path) -> bool:
+    """After `su`, and in some containers, the runtime folder is another user's or read-only."""
+    longest = os.fsencode(runtime / "kvstore" / "pid-4194304.sock")
+    return (
+        runtime.is_absolute()
+        and len(longest) <= SOCKET_PATH_MAX
+        and os.path.isdir(runtime)
+        and os.access(runtime, os.W_OK | os.X_OK)
+        and runtime.stat().st_uid == os.getuid()
+    )
+
+
 def _own_folder(environment: Mapping[str, str]) -> Path:
     runtime = Path(environment.get("XDG_RUNTIME_DIR", ""))
-    in_runtime = runtime.is_absolute() and runtime.is_dir()
-    folder = runtime / "kvstore" if in_runtime else Path(f"/tmp/kvstore-{os.getuid()}")
+    folder = runtime / "kvstore" if _takes_sockets(runtime) else Path(f"/tmp/kvstore-{os.getuid()}")
     remedy = "give --socket PATH, or --no-socket"
     try:
         folder.mkdir(mode=0o700, exist_ok=True)
