@@ -467,7 +467,7 @@ class Store:
 
     def begin_handovers(self) -> None:
         """Says that this is a prefill engine's store: another one is about to read the chains that
-        it gets or puts from now on. The policy "adaptive", which may evict the newest prompt, then
+        it gets or puts from now on. The policy "adaptive", which may evict a new prompt early, then
         keeps each until that read, for a minute at most. The other policies need no telling."""
         self._native.begin_handovers()
 

@@ -445,6 +445,7 @@ Id ClusterClient::ticket(LeaseBatch& leases) {
 }
 
 std::shared_ptr<LeaseBatch> ClusterClient::redeem(const Id& ticket) {
+  require_known(map_.master().default_wait(), "the ticket was not redeemed");
   auto leases = std::make_shared<ClusterLeases>();
   const auto add = [&](const Id& name) {
     const size_t before = leases->pieces.size();

@@ -108,8 +108,7 @@ void ClusterMap::await_any(std::span<const MemberPtr> members, const Patience& w
 
 void ClusterMap::fetch_in_background() {
   const auto round = [this] {
-    if (fetch_wanted_.exchange(false))
-      fetch(master_->default_wait(master_->options().reconnect_timeout()));
+    if (fetch_wanted_.exchange(false)) fetch(master_->keeper_wait());
     return master_->answers() ? Keeper::State::kIdle : Keeper::State::kSilent;
   };
   const std::lock_guard lock(mutex_);
@@ -312,8 +311,8 @@ void ClusterMap::timed(Member& member, NodeClient& client, Direction direction, 
 
 // ---- where blocks are, and where they go -------------------------------------------------------
 
-// While the nodes can answer instead, the master has half of a match's time, or more if its last
-// answer needed that. It has no turn if it is away, or too far away for this call.
+// While the nodes can answer instead, the master has a short turn, or more if its last answer needed
+// that. It has no turn if it is away, or too far away for this call.
 std::optional<Patience> ClusterMap::turn_within(const Patience& wait) const {
   const Nanos now = monotonic_now(), left = wait.deadline - now, usual = round_trip_.load();
   const bool silent = master_->late() || master_->silent();
@@ -321,8 +320,7 @@ std::optional<Patience> ClusterMap::turn_within(const Patience& wait) const {
   if (size() == 0 && (!silent || left > master_->options().locate)) return wait;
   if (!master_->answers() || usual >= left) return std::nullopt;
   Patience turn = wait;
-  turn.deadline =
-      now + std::min(left, std::max(std::min(left, master_->options().locate) / 2, 2 * usual));
+  turn.deadline = now + std::min(left, std::max(std::min(left / 2, least_turn()), 2 * usual));
   return turn;
 }
 
@@ -418,8 +416,7 @@ std::optional<wire::Located> ClusterMap::ask_master(std::span<const BlockKey> ke
       located.settled);  // It follows the members, so that no thread sees an empty cluster.
   has_map_.store(true);
   // A question without keys does not show that one with keys is quick again.
-  const Nanos least =
-      keys.empty() ? std::min(round_trip_.load(), master_->options().locate / 2) : 0;
+  const Nanos least = keys.empty() ? std::min(round_trip_.load(), least_turn()) : 0;
   round_trip_.store(std::max(took, least));
   if (located.behind && monotonic_now() > stays_until_.load()) {
     stays_until_.store(monotonic_now() + timing.master_stay);

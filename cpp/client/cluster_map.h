@@ -139,6 +139,7 @@ class ClusterMap {
   bool any_has_room(uint64_t bytes) const;
   std::optional<wire::Located> ask_master(std::span<const BlockKey> keys, bool run, Counted counted,
                                           const Patience& wait);
+  Nanos least_turn() const { return std::min(master_->options().locate / 2, timing.master_turn); }
   std::optional<Patience> turn_within(const Patience& wait) const;
   std::vector<Run> locate_by(std::span<const BlockKey> keys, bool run, const Patience& wait,
                              Counted counted, const std::optional<Patience>& first_turn,

@@ -397,16 +397,17 @@ void NodeSession::suspect(Nanos since) {
 // Returns false if the node stays silent. The first probe is short, because the keeper limits the
 // threads of silent sessions only once it knows them.
 bool NodeSession::probe() {
-  Nanos timeout = options_.reconnect_timeout();
+  Patience wait = keeper_wait();
   {
     const std::lock_guard lock(mutex_);
     if (silent_since_ == 0) return true;
-    if (!std::exchange(probed_, true)) timeout = std::min(timeout, options_.locate);
+    if (!std::exchange(probed_, true))
+      wait.deadline = std::min(wait.deadline, default_wait(options_.locate).deadline);
     ++num_out_;
   }
   Io failed = Io::kDone;
   wire::Why why{};
-  Connection connection = open_connection(default_wait(timeout), &failed, &why, std::nullopt);
+  Connection connection = open_connection(wait, &failed, &why, std::nullopt);
   {
     const std::lock_guard lock(mutex_);
     if (failed == Io::kTimedOut) {
@@ -665,8 +666,7 @@ Keeper::State NodeSession::upkeep() {
   probe_rails();
   Io failed = Io::kDone;
   const bool answers = probe() || fail_over();
-  const bool connected =
-      answers && ensure_session(default_wait(options_.reconnect_timeout()), &failed);
+  const bool connected = answers && ensure_session(keeper_wait(), &failed);
   if (!answers) return Keeper::State::kSilent;
   if (connected) leave_failed_rails();
   if (connected) tend_window();

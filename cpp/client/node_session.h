@@ -61,7 +61,6 @@ struct ClientOptions {
 
   // Without `wait`, the keeper goes on with a handshake that takes longer than a match.
   Nanos connect_timeout() const { return wait ? std::max(timeout, timing.connect) : locate; }
-  Nanos reconnect_timeout() const { return std::max(timeout, timing.reconnect); }
 };
 
 class NodeSession {
@@ -93,6 +92,11 @@ class NodeSession {
   // Bounds a call that has no deadline of its own.
   Patience default_wait(Nanos timeout = 0) const {
     return {monotonic_now() + (timeout > 0 ? timeout : options_.timeout), &ending_};
+  }
+  // Bounds a step of the keeper, which may have to make the first handshake.
+  Patience keeper_wait() const {
+    return default_wait(
+        std::max(options_.timeout, handshake_done() ? timing.reconnect : timing.connect));
   }
   // Bounds a release or an abort: a node that is silent already is not waited for again.
   Patience cleanup_wait() const;

@@ -237,6 +237,7 @@ bool Reporter::report(Link& link, uint32_t number, std::string* error) {
       if (io == Io::kTimedOut) *error = "it has not answered in time";
       if (io != Io::kDone) return false;
       answered_ = monotonic_now();
+      rounds.note_round_trip(index_, answered_ - asked_at);
       *error = "it has forgotten this node; has another one the same address?";
       if (!reported.known) return false;
       const bool knows_versions = reported.knows_versions;

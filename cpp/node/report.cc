@@ -4,6 +4,8 @@
 #include <thread>
 #include <utility>
 
+#include "values/timing.h"
+
 namespace kvstore {
 
 void ReportRounds::publish() {
@@ -41,6 +43,20 @@ bool ReportRounds::give_up(uint64_t round) {
   for (Master& master : masters_) master.answers = master.answers && master.done >= round;
   if (state() != State::kNoMaster) publish();
   return state() == State::kAnswers;
+}
+
+Nanos ReportRounds::put_wait() const {
+  const std::lock_guard lock(mutex_);
+  Nanos longest = 0;
+  for (const Master& master : masters_) {
+    if (master.answers) longest = std::max(longest, master.round_trip);
+  }
+  return timing.put_report + std::min(2 * longest, timing.put_report_far);
+}
+
+void ReportRounds::note_round_trip(size_t master, Nanos took) {
+  const std::lock_guard lock(mutex_);
+  masters_[master].round_trip = took;
 }
 
 uint64_t ReportRounds::begin(size_t master) {

@@ -34,7 +34,11 @@ class ReportRounds {
   // Masters that have not done it are not waited for until they answer. Returns whether any has.
   bool give_up(uint64_t round);
 
+  // Returns how long a put waits for its round, which may begin only after the one under way.
+  Nanos put_wait() const;
+
   uint64_t begin(size_t master);
+  void note_round_trip(size_t master, Nanos took);
   bool end(size_t master, uint64_t round);  // true: somebody waits for it
   void lose(size_t master);
   // Until somebody waits for a round that could be told, or the time is over.
@@ -46,6 +50,7 @@ class ReportRounds {
     bool answers = false;
     bool woken = false;
     uint64_t begun = 0, done = 0;
+    Nanos round_trip = 0;  // of its last report
   };
   void publish();  // REQUIRES: mutex_
 

@@ -212,7 +212,7 @@ Outcome once_reported(const RequestContext& context, wire::PutDone message) {
   if (!any || rounds.state() != ReportRounds::State::kAnswers) return answer_with(message);
   Outcome outcome;
   outcome.again = [context, message = std::move(message), round = rounds.next(),
-                   until = monotonic_now() + timing.put_report]() mutable -> std::optional<Reply> {
+                   until = monotonic_now() + rounds.put_wait()]() mutable -> std::optional<Reply> {
     ReportRounds& told = context.store->node().report_rounds();
     message.visible = told.done(round);
     if (!message.visible && monotonic_now() < until) return std::nullopt;

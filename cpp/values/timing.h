@@ -14,7 +14,7 @@ struct Timing {
   // ---- a client's session
   // The first handshake may take this long, or timeout_s: it needs several round trips.
   Nanos connect = 5'000 * kMillisecond;
-  // The same for the keeper's handshakes, which are repeated.
+  // The same for the keeper's later handshakes and probes, which are repeated.
   Nanos reconnect = 1'000 * kMillisecond;
   // A handshake then tries the next master or path, if there is one.
   Nanos next_address = 1'000 * kMillisecond;
@@ -48,6 +48,8 @@ struct Timing {
   // ---- a client in a cluster
   // A call that waits for a node or a copy looks this often.
   Nanos cluster_retry = 10 * kMillisecond;
+  // The nodes are then asked in place of a master whose answers have been quicker.
+  Nanos master_turn = 50 * kMillisecond;
   // A clear pauses before it asks the next master, which may be elected.
   Nanos next_master = 50 * kMillisecond;
   // A client leaves a master that is behind no more often.
@@ -116,6 +118,8 @@ struct Timing {
   Nanos token_grace = 1'000 * kMillisecond;
   // A put then returns with visible=False: a dead master must not stall it.
   Nanos put_report = 50 * kMillisecond;
+  // A distant master gets two of its round trips more, up to this; the sum is below late_commit.
+  Nanos put_report_far = 145 * kMillisecond;
   // A pin waits for the cluster's sums, and then goes by the last ones.
   Nanos pin_report = 100 * kMillisecond;
   // A call that carries no deadline waits for the SSD: 3/4 of the default one.

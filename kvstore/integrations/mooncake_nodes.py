@@ -99,8 +99,9 @@ class Nodes:
             return True
 
     def _ask(self, master: str, token: bytes) -> tuple[list[dict[str, Any]], dict[str, int]]:
-        answer = _core.nodes_at(master, token, int(MATCH_TIMEOUT_S * 1e9), with_map=True)
         others = [each for each in self._masters.split(",") if each.strip() != master]
+        share_s = max(MATCH_TIMEOUT_S, self._connection.options.timeout_s / (len(others) + 1))
+        answer = _core.nodes_at(master, token, int(share_s * 1e9), with_map=True)
         self._masters = ",".join([master, *others])
         return answer
 

@@ -1,5 +1,6 @@
 """A call has all of its timeout, and a cluster that is not known is not taken for empty."""
 
+import itertools
 import time
 from concurrent.futures import ThreadPoolExecutor
 
@@ -78,6 +79,21 @@ def test_connecting_has_its_own_timeout(pool, set_timing):
         pool.store(address, timeout_s=DELAY_S)
 
 
+@pytest.mark.slow
+def test_a_first_handshake_in_the_background_has_the_time_of_connecting(pool, set_timing):
+    set_timing(reconnect=DELAY_S)
+    address = far(pool, pool.node("").address)
+    store = pool.store(address, timeout_s=DELAY_S, match_timeout_s=DELAY_S, wait=False)
+    until(lambda: store.put(keys_of(store, 1), bytes_of(1), timeout=30).ok)
+
+
+def test_a_put_waits_for_a_master_that_is_far_from_its_node(pool, set_timing):
+    set_timing(put_report=DELAY_S, put_report_far=30)
+    with NodeProcess(pool.folder, master=far(pool, pool.master.address)) as node:
+        store, chains = pool.store(node.address), itertools.count()
+        until(lambda: "joined" in node.log() and put(store, next(chains)).visible)
+
+
 def test_a_calls_own_timeout_outlasts_that_of_its_store(pool):
     store = pool.store(far(pool, pool.node("").address), timeout_s=DELAY_S, transport="tcp")
     put(store, 1, timeout=30)
@@ -92,6 +108,8 @@ def test_a_new_master_without_nodes_is_no_empty_cluster(tmp_path, set_timing, re
         assert not store.match_prefix(keys).answered
         assert store.get(keys, bytes_of(1))[0] is Status.UNAVAILABLE
         assert "not known yet" in store.put(keys, bytes_of(1)).message
+        with pytest.raises(kvstore.NodeUnavailable, match="not known yet"):
+            store.redeem(bytes(16))
         for call in (store.remove, store.unpin, store.exists, lambda _: store.list()):
             with pytest.raises(kvstore.NodeUnavailable, match="not known yet"):
                 call(keys)
@@ -111,12 +129,15 @@ def test_a_settled_master_without_nodes_is_an_empty_cluster(pool):
 
 
 @pytest.mark.deadline
-def test_a_frozen_master_costs_one_match_half_of_its_timeout(pool):
+@pytest.mark.parametrize("match_timeout_s", [0.1, 2], ids=["default", "patient"])
+def test_a_frozen_master_costs_one_match_its_turn(pool, set_timing, match_timeout_s):
+    set_timing(master_turn=0.05)
     pool.node("")
-    store = pool.store(match_timeout_s=2)
+    store = pool.store(match_timeout_s=match_timeout_s)
     put(store, 1)
     with pool.master.paused():
-        for most_s in (1.8, 0.5, 0.5):
+        for most_s in (0.1, 0.05, 0.05):
             began = time.monotonic()
-            assert read(store, 1) == CHAIN_BLOCKS
+            held = store.match_prefix(keys_of(store, 1)).blocks
             assert_within(time.monotonic() - began, most_s)
+            assert held == CHAIN_BLOCKS

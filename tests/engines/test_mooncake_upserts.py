@@ -288,6 +288,13 @@ def test_a_key_is_not_taken_for_new_while_a_node_is_silent(cluster, monkeypatch)
             assert store.upsert("other key", b"new", at(first)) == -900
 
 
+def test_an_upsert_gives_a_far_master_its_timeout(cluster, monkeypatch):
+    monkeypatch.setenv("KVSTORE_MOONCAKE_TIMEOUT_S", "30")
+    monkeypatch.setattr(mooncake_nodes, "MATCH_TIMEOUT_S", 0.05)
+    with Relay(cluster.master.address, delay_s=0.03) as far, client(far.address) as store:
+        assert (store.upsert("key", b"new"), store.get("key")) == (0, b"new")
+
+
 def test_new_keys_cost_no_removal(cluster, monkeypatch):
     removals, remove = [], kvstore.Store.remove
     monkeypatch.setattr(kvstore.Store, "remove", lambda *a: removals.append(a[1]) or remove(*a))

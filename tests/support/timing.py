@@ -5,7 +5,7 @@ from contextlib import contextmanager
 from kvstore import _core
 
 # On a busy machine the defaults of these pass by chance.
-PATIENT = {"connect": 20, "put_report": 2, "pin_report": 2, "ssd_promote": 5}
+PATIENT = {"connect": 20, "master_turn": 5, "put_report": 2, "pin_report": 2, "ssd_promote": 5}
 
 changed = {}
 

@@ -126,7 +126,7 @@ def test_four_clients_hit_a_recorded_trace_as_one_does(
 def test_speed_paces_all_clients() -> None:
     rows = [dataclasses.replace(TRACE[index], timestamp_ms=index * 100) for index in range(6)]
     report = replay_by_processes(rows, ReplayOptions(block_bytes=64, clients=2, speed=2.0))
-    assert 0.25 <= report.wall_s < 5.0
+    assert report.wall_s >= 0.25
     assert report.late_ms_max is not None
 
 

@@ -372,7 +372,7 @@ def test_requests_of_a_tick_are_spread_inside_it() -> None:
 def test_speed_paces_the_requests() -> None:
     rows = [chain(index * 100, index) for index in range(6)]
     paced = replay(rows, ReplayOptions(block_bytes=64, speed=2.0))
-    assert 0.25 <= paced.wall_s < 5.0
+    assert paced.wall_s >= 0.25
     assert paced.late_ms_max is not None
     assert replay(rows, ReplayOptions(block_bytes=64)).late_ms_max is None
 

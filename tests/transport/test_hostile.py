@@ -366,10 +366,12 @@ def test_a_slow_hello_is_cut_off(address: str, node: SmallNode) -> None:
     stalled = node.ask("counts")["stalled"]
     hello = raw.frame("Hello", raw.encode("Hello", **raw.hello_fields()))
     with Line(address) as line:
-        assert HELLO_NS / 1e9 <= drip(line, hello) < SOON_S
+        took_s = drip(line, hello)
+        assert took_s >= HELLO_NS / 1e9
+        assert_within(took_s, SOON_S)
     with Line(address) as line:
         begin(line)
-        assert drip(line, raw.frame("Proof", bytes(32)), 0.05) < SOON_S
+        assert_within(drip(line, raw.frame("Proof", bytes(32)), 0.05), SOON_S)
     for sent in (0, 1, 47, 48, 100):  # and then nothing more
         with Line(address) as line:
             line.socket.sendall(hello[:sent])
@@ -383,7 +385,7 @@ def test_a_slow_hello_is_cut_off(address: str, node: SmallNode) -> None:
 def test_a_slow_request_is_cut_off(address: str, node: SmallNode) -> None:
     exists = raw.frame("Exists", raw.encode("Exists", keys=KEYS * 3))
     with known(address) as line:
-        assert drip(line, exists) < SOON_S
+        assert_within(drip(line, exists), SOON_S)
     for sent in (1, 47, 48, 60):
         with known(address) as line:
             line.socket.sendall(exists[:sent])

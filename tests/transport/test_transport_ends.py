@@ -23,6 +23,7 @@ from nodes import (
     SHORT_S,
     NodeProcess,
     assert_node_idle,
+    assert_within,
     connected,
     in_time,
     until,
@@ -193,6 +194,7 @@ def interrupt(call: Callable[[], Any]) -> float:
     return time.monotonic() - pressed[0]
 
 
+@pytest.mark.deadline
 @remote_ways
 @pytest.mark.usefixtures("interruptible")
 def test_ctrl_c_ends_every_call_at_once(way: Way, nodes: Nodes) -> None:
@@ -215,8 +217,8 @@ def test_ctrl_c_ends_every_call_at_once(way: Way, nodes: Nodes) -> None:
         assert_node_idle(store)
         store.clear()
     print(took)  # 0.05 s, where nobody else works
-    assert max(took.values()) < 2
-    assert statistics.median(took.values()) < 0.2
+    assert_within(max(took.values()), 2)
+    assert_within(statistics.median(took.values()), 0.2)
 
 
 @pytest.mark.deadline
