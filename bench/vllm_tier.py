@@ -23,7 +23,7 @@ import numpy as np
 
 import kvstore
 from kvstore.integrations.connection import Warnings
-from kvstore.integrations.vllm_chunks import Chain, Chunks, Lookups
+from kvstore.integrations.vllm.chunks import Chain, Chunks, Lookups
 
 TESTS = Path(__file__).parents[1] / "tests"
 sys.path[:0] = [str(TESTS / "support"), str(TESTS / "engines")]

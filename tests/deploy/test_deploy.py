@@ -100,7 +100,7 @@ def test_the_manifests_agree_with_themselves() -> None:
         assert listens <= set(ports.values())
     option = PODS["vllm"]["containers"][0]["args"][1]
     connector = json.loads(option.partition("=")[2])["kv_connector"]
-    assert connector in (ROOT / "kvstore" / "integrations" / "vllm_plugin.py").read_text()
+    assert connector in (ROOT / "kvstore" / "integrations" / "vllm" / "plugin.py").read_text()
 
 
 def test_the_chart_has_the_version_of_the_package() -> None:

@@ -8,7 +8,7 @@ from builders import write_private
 
 from kvstore.errors import InvalidArgument
 from kvstore.integrations.lmcache import KvstoreL2Connector
-from kvstore.integrations.vllm_options import read_options
+from kvstore.integrations.vllm.options import read_options
 from kvstore.tokens import tenant_token
 
 

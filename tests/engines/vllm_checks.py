@@ -16,8 +16,8 @@ from vllm.v1 import kv_cache_interface as interface
 from vllm.v1.kv_cache_layout import KVCacheLayout
 
 import kvstore
-from kvstore.integrations import vllm_blocks, vllm_hooks
-from kvstore.integrations.vllm_plan import Plan
+from kvstore.integrations.vllm import blocks, hooks
+from kvstore.integrations.vllm.plan import Plan
 
 PAGES, TOKENS, HEADS, LAYERS = 6, 32, 4, 2
 ATTENTION = {"block_size": TOKENS, "num_kv_heads": HEADS, "head_size": 64}
@@ -55,10 +55,8 @@ def gpu_pages(spec, layout, kernel_block):
         cache_config=SimpleNamespace(cache_dtype="test", kv_cache_layout=layout.name),
         compilation_config=SimpleNamespace(static_forward_context=dict.fromkeys(names, backend)),
     )
-    with mock.patch.object(vllm_blocks, "current_platform", GPU):
-        group, views = vllm_blocks.describe(
-            config, spec, dict(zip(names, layers, strict=True)), PAGES
-        )
+    with mock.patch.object(blocks, "current_platform", GPU):
+        group, views = blocks.describe(config, spec, dict(zip(names, layers, strict=True)), PAGES)
     return kvstore.GroupSpec("test", groups=[group]), views, layers
 
 
@@ -103,7 +101,7 @@ def refusal(spec):
     config = SimpleNamespace(model_config=model, parallel_config=None)
     caches = interface.KVCacheConfig(PAGES, [], [interface.KVCacheGroupSpec(["a"], specs[spec])])
     try:
-        vllm_blocks.check_cacheable(config, caches, sync=False)
+        blocks.check_cacheable(config, caches, sync=False)
     except kvstore.InvalidArgument as error:
         return str(error)
     return ""
@@ -111,7 +109,7 @@ def refusal(spec):
 
 def tier_refusal(hosts=1, ray=False, hashes="sha256"):
     """What the secondary tier says of such an engine."""
-    from kvstore.integrations.vllm_tier_spec import check_offloadable
+    from kvstore.integrations.vllm.tier_spec import check_offloadable
 
     config = mock.Mock(lora_config=None)
     config.model_config.configure_mock(pooler_config=None, is_diffusion=False)
@@ -127,7 +125,7 @@ def tier_refusal(hosts=1, ray=False, hashes="sha256"):
 
 def tier_chains(ends, window):
     """For each chain the tokens at which its chunks end, and how many of them it saves."""
-    from kvstore.integrations.vllm_tier import _chains_of
+    from kvstore.integrations.vllm.tier import _chains_of
 
     group = SimpleNamespace(
         group_idx=0, tokens_per_chunk=32, hashes_per_chunk=2, sliding_window_size_in_chunks=window
@@ -144,22 +142,22 @@ def package():
 
 def trust_timestamps_after(nanoseconds):
     """Returns the time that was set before."""
-    from kvstore.integrations import vllm_lora_worker
+    from kvstore.integrations.vllm import lora_worker
 
-    before, vllm_lora_worker._SETTLED_NS = vllm_lora_worker._SETTLED_NS, nanoseconds
+    before, lora_worker._SETTLED_NS = lora_worker._SETTLED_NS, nanoseconds
     return before
 
 
 def adapter_loads():
     """Of this process so far."""
-    from kvstore.integrations.vllm_lora_worker import DIGESTS
+    from kvstore.integrations.vllm.lora_worker import DIGESTS
 
     return next(copy.copy(DIGESTS._numbers))
 
 
 def weights_differ(folder, **changes):
     """Whether an engine with these arguments has another fingerprint than one without."""
-    from kvstore.integrations.vllm_keys import weights_of
+    from kvstore.integrations.vllm.keys import weights_of
 
     usual = {"model": folder, "skip_tokenizer_init": True, "dtype": "bfloat16"}
     configs = [EngineArgs(**usual | given).create_engine_config() for given in ({}, changes)]
@@ -169,7 +167,7 @@ def weights_differ(folder, **changes):
 def keys_of_a_prompt(media=None, tower_lora=False, mask=None):
     """The extra keys of three blocks with an adapter, an image in the second and embeddings, and
     the first token that has no key."""
-    from kvstore.integrations.vllm_keys import RequestKeys
+    from kvstore.integrations.vllm.keys import RequestKeys
 
     config = SimpleNamespace(
         model_config=SimpleNamespace(multimodal_config=MultiModalConfig(**media or {})),
@@ -201,6 +199,6 @@ def order_in_runner_v2():
     step.kv_cache_block_copies = None
     runner.req_states.num_computed_tokens_np = runner.req_states.prefill_len.np = np.zeros(1)
     runner.req_states.num_computed_prefill_tokens = np.zeros(1)
-    vllm_hooks.guard_pages(worker, runner_v2=True)
+    hooks.guard_pages(worker, runner_v2=True)
     GPUModelRunner.update_requests(runner, step)
     return seen

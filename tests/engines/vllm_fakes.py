@@ -24,9 +24,9 @@ def move_to_host(boot_id):
 
 def leave_out_store_events():
     """The engine publishes only vLLM's own KV events."""
-    from kvstore.integrations import vllm_scheduler
+    from kvstore.integrations.vllm import scheduler
 
-    vllm_scheduler.HostEvents = lambda *_: None
+    scheduler.HostEvents = lambda *_: None
 
 
 def make_room_for_lmcache():

@@ -98,13 +98,13 @@ def test_a_table_of_options_has_all_of_them_with_their_defaults(title, call):
 
 
 def test_the_vllm_page_has_all_options_of_the_connector():
-    from kvstore.integrations.vllm_options import NAMES
+    from kvstore.integrations.vllm.options import NAMES
 
     assert set(table((DOCS / "vllm.md").read_text(), "option")) == set(NAMES)
 
 
 def test_the_tiers_page_has_all_its_options():
-    from kvstore.integrations.vllm_options import TIER_NAMES
+    from kvstore.integrations.vllm.options import TIER_NAMES
 
     assert set(table((DOCS / "vllm-tier.md").read_text(), "option")) == set(TIER_NAMES)
 

@@ -78,18 +78,18 @@ VENDOR_HEADERS = {
 # Which modules of ours import what is neither Python's nor ours.
 VENDOR_MODULES = {
     "numpy": r"types|keys|arguments|store|hit|transfer|layers|paged|group\w*|"
-    r"(conductor|replay|integrations)\.\w+|sim\.live_engine",
+    r"(conductor|replay|integrations)\.[\w.]+|sim\.live_engine",
     "aiohttp": r"conductor\.(serve|endpoint|process|fleet|relay|prompts|dispatch)|"
     r"conductor\.(context|broadcast)",
-    "xxhash": r"keys|journal|integrations.vllm_lora_worker",
+    "xxhash": r"keys|journal|integrations\.vllm\.lora_worker",
     "lmdb": r"journal",
     "etcd3gw": r"master\.etcd_client",
-    "torch": r"integrations\.\w+",
-    "vllm": r"integrations\.vllm\w*",
+    "torch": r"integrations\.[\w.]+",
+    "vllm": r"integrations\.vllm\.\w+",
     "sglang": r"integrations\.sglang(_weights)?",
     "transformers": r"integrations\.transformers\w*",
-    "huggingface_hub": r"integrations\.(vllm\w*|sglang_weights)",
-    "modelscope": r"integrations\.vllm\w*",
+    "huggingface_hub": r"integrations\.(vllm\.\w+|sglang_weights)",
+    "modelscope": r"integrations\.vllm\.\w+",
     "typer": r"cli\.\w+",
     "prometheus_client": r"metrics|conductor\.(figures|scrape)",
     "rich": r"cli\.\w+",

@@ -11,7 +11,7 @@ from kvstore.errors import InvalidArgument
 from kvstore.integrations.connection import Connection
 from kvstore.integrations.options import CONNECTION_NAMES, AdapterOptions
 from kvstore.integrations.splits import read_splits
-from kvstore.integrations.vllm_versions import read_run
+from kvstore.integrations.vllm.versions import read_run
 
 _CHECK: Final = kvstore.BlockSpec("kvstore connection check", block_bytes=None)
 _MATCH_TIMEOUT_S: Final = 0.1  # A request is not scheduled before its match has ended.

@@ -4,14 +4,14 @@
                a step is planned → Plan: which pages to load, and to save once they are computed
     worker:    load → forward → save, page by page, between vLLM's own memory and the store
 
-vLLM makes one `KvstoreConnector` in its scheduler (vllm_scheduler.py) and one in each worker
-(vllm_worker.py). They share nothing but the messages of vllm_plan.py. Everything goes on in the
+vLLM makes one `KvstoreConnector` in its scheduler (scheduler.py) and one in each worker
+(worker.py). They share nothing but the messages of plan.py. Everything goes on in the
 background: a match that is not done yet defers its request, and so does a load. Pages are fenced
 before they are written again.
 
 With `"load": "sync"` a step loads and computes at once, so it may compute from blocks that did not
 come. Nobody else may see that: the pages are kept out of vLLM's prefix cache, and are not saved.
-With `"layerwise": true` these loads, and saves, go on between the layers (vllm_layers.py).
+With `"layerwise": true` these loads, and saves, go on between the layers (layers.py).
 """
 
 from __future__ import annotations
@@ -27,15 +27,15 @@ from vllm.distributed.kv_transfer.kv_connector.v1.base import (
     SupportsHMA,
 )
 
-from kvstore.integrations.vllm_blocks import check_cacheable, fails_by_page
-from kvstore.integrations.vllm_hooks import guard_pages, watch_adapters, watch_engine, watch_resets
-from kvstore.integrations.vllm_options import read_options
-from kvstore.integrations.vllm_plan import Move, Plan, Report
-from kvstore.integrations.vllm_reports import Metrics, Stats
-from kvstore.integrations.vllm_scheduler import Scheduler
-from kvstore.integrations.vllm_worker import Worker
+from kvstore.integrations.vllm.blocks import check_cacheable, fails_by_page
+from kvstore.integrations.vllm.hooks import guard_pages, watch_adapters, watch_engine, watch_resets
+from kvstore.integrations.vllm.options import read_options
+from kvstore.integrations.vllm.plan import Plan, Report
+from kvstore.integrations.vllm.reports import Metrics, Stats
+from kvstore.integrations.vllm.scheduler import Scheduler
+from kvstore.integrations.vllm.worker import Worker
 
-__all__ = ["KvstoreConnector", "Move", "Plan"]
+__all__ = ["KvstoreConnector"]
 
 
 class KvstoreConnector(KVConnectorBase_V1, SupportsHMA):

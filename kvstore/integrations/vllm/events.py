@@ -23,10 +23,10 @@ from vllm.v1.kv_cache_interface import get_kv_cache_spec_kind, get_kv_cache_spec
 import kvstore
 from kvstore.groups import GroupKeys
 from kvstore.integrations.host_blocks import DRAM, SSD, Block, HostBlocks
-from kvstore.integrations.vllm_keys import extra_keys
-from kvstore.integrations.vllm_link import Link
-from kvstore.integrations.vllm_plan import Move
-from kvstore.integrations.vllm_reports import Throttle
+from kvstore.integrations.vllm.keys import extra_keys
+from kvstore.integrations.vllm.link import Link
+from kvstore.integrations.vllm.plan import Move
+from kvstore.integrations.vllm.reports import Throttle
 
 _log = init_logger("vllm.kvstore")
 _MEDIA: Final = {DRAM: MEDIUM_CPU, SSD: MEDIUM_STORAGE}

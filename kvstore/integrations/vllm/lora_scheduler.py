@@ -3,7 +3,7 @@
 vLLM's own cache knows an adapter by its name and path. Once other bytes have run under these, a hit
 there may have KV of the earlier ones, and what is computed on top of it must not be saved.
 
-vllm_lora_worker.py is the other side. One thread.
+lora_worker.py is the other side. One thread.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from typing import Any
 
 from vllm.logger import init_logger
 
-from kvstore.integrations.vllm_plan import LoraName, LoraPlan, LoraReport, lora_name
+from kvstore.integrations.vllm.plan import LoraName, LoraPlan, LoraReport, lora_name
 
 _log = init_logger("vllm.kvstore")
 

@@ -13,11 +13,11 @@ from typing import Any, Final, Protocol
 
 from vllm.logger import init_logger
 
-from kvstore.integrations.vllm_events import SaveEvents
-from kvstore.integrations.vllm_lora_worker import DIGESTS
-from kvstore.integrations.vllm_plan import Plan
-from kvstore.integrations.vllm_versions import WeightVersion
-from kvstore.integrations.vllm_worker import Worker
+from kvstore.integrations.vllm.events import SaveEvents
+from kvstore.integrations.vllm.lora_worker import DIGESTS
+from kvstore.integrations.vllm.plan import Plan
+from kvstore.integrations.vllm.versions import WeightVersion
+from kvstore.integrations.vllm.worker import Worker
 
 _log = init_logger("vllm.kvstore")
 _LEAVE_WEIGHTS_ALONE: Final = (

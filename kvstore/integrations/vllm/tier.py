@@ -1,9 +1,9 @@
 """A store as a secondary tier of vLLM's own offloading (docs/vllm-tier.md).
 
-    GPU ⇄ vLLM's CPU tier: vLLM copies        vLLM's CPU tier ⇄ store: vllm_chunks.py copies
+    GPU ⇄ vLLM's CPU tier: vLLM copies        vLLM's CPU tier ⇄ store: chunks.py copies
 
 vLLM names a chunk by its block hash and KV group. The namespace adds model, weights and layout
-(vllm_tier_spec.py), and a salt adds the weights' version (vllm_versions.py). vLLM shows a tier
+(tier_spec.py), and a salt adds the weights' version (versions.py). vLLM shows a tier
 neither the engine's configuration nor its requests, so hooks on its connector hand these over.
 
 After a change of the weights, vLLM's GPU cache and its CPU tier may answer with old KV, and a tier
@@ -32,13 +32,13 @@ from vllm.v1.metrics.cache_hit_source import CacheHitSource
 
 from kvstore.errors import KvstoreError
 from kvstore.integrations.connection import Warnings
-from kvstore.integrations.vllm_blocks import pool_is_empty
-from kvstore.integrations.vllm_chunks import Chain, Chunks, Ended, Lookups, runs_of
-from kvstore.integrations.vllm_hooks import watch_engine, watch_offloading
-from kvstore.integrations.vllm_limits import read_limits
-from kvstore.integrations.vllm_options import read_tier_options
-from kvstore.integrations.vllm_tier_spec import check_offloadable, spec_of
-from kvstore.integrations.vllm_versions import WeightVersion
+from kvstore.integrations.vllm.blocks import pool_is_empty
+from kvstore.integrations.vllm.chunks import Chain, Chunks, Ended, Lookups, runs_of
+from kvstore.integrations.vllm.hooks import watch_engine, watch_offloading
+from kvstore.integrations.vllm.limits import read_limits
+from kvstore.integrations.vllm.options import read_tier_options
+from kvstore.integrations.vllm.tier_spec import check_offloadable, spec_of
+from kvstore.integrations.vllm.versions import WeightVersion
 
 __all__ = ["KvstoreTier"]
 

@@ -12,7 +12,7 @@ import contextlib
 from collections.abc import Mapping, Sequence
 
 import kvstore
-from kvstore.integrations.vllm_plan import Move
+from kvstore.integrations.vllm.plan import Move
 
 
 class StepLayers:

@@ -18,9 +18,9 @@ from vllm.platforms import current_platform
 
 import kvstore
 from kvstore.errors import InvalidArgument
-from kvstore.integrations.vllm_blocks import check_causal
-from kvstore.integrations.vllm_keys import media_are_counted, media_settings, weights_of
-from kvstore.integrations.vllm_options import TierOptions
+from kvstore.integrations.vllm.blocks import check_causal
+from kvstore.integrations.vllm.keys import media_are_counted, media_settings, weights_of
+from kvstore.integrations.vllm.options import TierOptions
 from kvstore.integrations.weights import model_name
 
 

@@ -21,10 +21,10 @@ from kvstore.errors import InvalidArgument, KvstoreError
 from kvstore.groups import GroupKeys
 from kvstore.integrations.private_node import PrivateNode
 from kvstore.integrations.splits import HeldGroup, Splits, groups_of_split
-from kvstore.integrations.vllm_keys import media_are_counted, weights_of
-from kvstore.integrations.vllm_options import Options
-from kvstore.integrations.vllm_plan import Setup, WorkerGroups
-from kvstore.integrations.vllm_reports import Throttle
+from kvstore.integrations.vllm.keys import media_are_counted, weights_of
+from kvstore.integrations.vllm.options import Options
+from kvstore.integrations.vllm.plan import Setup, WorkerGroups
+from kvstore.integrations.vllm.reports import Throttle
 from kvstore.integrations.weights import model_name
 
 _log = init_logger("vllm.kvstore")  # below "vllm", whose lines are shown

@@ -16,12 +16,12 @@ from vllm.logger import init_logger
 
 import kvstore
 from kvstore.integrations.splits import HeldGroup, layers_to_load
-from kvstore.integrations.vllm_blocks import describe, layers_by_spec
-from kvstore.integrations.vllm_layers import StepLayers
-from kvstore.integrations.vllm_lora_worker import WorkerAdapters
-from kvstore.integrations.vllm_options import Options
-from kvstore.integrations.vllm_plan import Move, Plan, Report, Setup, WorkerGroups
-from kvstore.integrations.vllm_reports import Stats, Throttle
+from kvstore.integrations.vllm.blocks import describe, layers_by_spec
+from kvstore.integrations.vllm.layers import StepLayers
+from kvstore.integrations.vllm.lora_worker import WorkerAdapters
+from kvstore.integrations.vllm.options import Options
+from kvstore.integrations.vllm.plan import Move, Plan, Report, Setup, WorkerGroups
+from kvstore.integrations.vllm.reports import Stats, Throttle
 
 _log = init_logger("vllm.kvstore")
 _IDLE_WAIT_S: Final = 0.005  # so long a new request may wait for an empty step to end

@@ -8,7 +8,7 @@ in every step of a request with `load_inplace`. Each load may read other bytes. 
 3. Each step compares the adapters that it runs with against those answers, and so does each load.
    Once they differ, the ticket is outdated, and nothing more is loaded or saved under it.
 
-vllm_lora_scheduler.py is the other side. One thread.
+lora_scheduler.py is the other side. One thread.
 """
 
 from __future__ import annotations
@@ -29,8 +29,8 @@ from vllm.distributed.parallel_state import get_pp_group, get_tp_group
 from vllm.logger import init_logger
 
 from kvstore.errors import KvstoreError
-from kvstore.integrations.vllm_plan import LoraName, LoraPlan, LoraReport, Move, lora_name
-from kvstore.integrations.vllm_reports import Throttle
+from kvstore.integrations.vllm.plan import LoraName, LoraPlan, LoraReport, Move, lora_name
+from kvstore.integrations.vllm.reports import Throttle
 
 _log = init_logger("vllm.kvstore")
 _FOLDERS_MAX: Final = 4096

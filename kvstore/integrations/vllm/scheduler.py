@@ -22,17 +22,17 @@ from vllm.platforms import current_platform
 
 import kvstore
 from kvstore.integrations.splits import PendingSplitMatch, SplitMatch
-from kvstore.integrations.vllm_blocks import pool_is_empty
-from kvstore.integrations.vllm_events import HostEvents, SaveEvents
-from kvstore.integrations.vllm_handover import Handover, announcement, read_handover
-from kvstore.integrations.vllm_keys import RequestKeys
-from kvstore.integrations.vllm_limits import Limits, read_limits
-from kvstore.integrations.vllm_link import Link
-from kvstore.integrations.vllm_lora_scheduler import Adapter, SchedulerAdapters
-from kvstore.integrations.vllm_options import Options
-from kvstore.integrations.vllm_plan import Move, Plan, Report
-from kvstore.integrations.vllm_reports import IDENTITY, OTHER_SPLITS, Stats, Throttle
-from kvstore.integrations.vllm_versions import WeightVersion
+from kvstore.integrations.vllm.blocks import pool_is_empty
+from kvstore.integrations.vllm.events import HostEvents, SaveEvents
+from kvstore.integrations.vllm.handover import Handover, announcement, read_handover
+from kvstore.integrations.vllm.keys import RequestKeys
+from kvstore.integrations.vllm.limits import Limits, read_limits
+from kvstore.integrations.vllm.link import Link
+from kvstore.integrations.vllm.lora_scheduler import Adapter, SchedulerAdapters
+from kvstore.integrations.vllm.options import Options
+from kvstore.integrations.vllm.plan import Move, Plan, Report
+from kvstore.integrations.vllm.reports import IDENTITY, OTHER_SPLITS, Stats, Throttle
+from kvstore.integrations.vllm.versions import WeightVersion
 from kvstore.keys import make_keys
 
 _log = init_logger("vllm.kvstore")

@@ -1,0 +1,31 @@
+"""vLLM keeps its KV in a store: by a connector (connector.py), or by a secondary tier (tier.py).
+
+internals.py has every name of vLLM that is not its public interface. This file imports nothing of
+vLLM until a name is asked for, since the plugin imports it in every vLLM of the environment.
+"""
+
+from __future__ import annotations
+
+import importlib
+from typing import TYPE_CHECKING, Any, Final
+
+if TYPE_CHECKING:
+    from kvstore.integrations.vllm.connector import KvstoreConnector
+    from kvstore.integrations.vllm.plan import Move, Plan
+
+__all__ = ["KvstoreConnector", "Move", "Plan"]
+
+_MODULES: Final = {
+    "KvstoreConnector": "connector",
+    "Metrics": "reports",
+    "Move": "plan",
+    "Plan": "plan",
+    "Report": "plan",
+    "Stats": "reports",
+}
+
+
+def __getattr__(name: str) -> Any:
+    if name not in _MODULES:
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    return getattr(importlib.import_module(f"{__name__}.{_MODULES[name]}"), name)
