@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # vLLM, SGLang, LMCache and Mooncake without a GPU: 4 GB, some minutes. To try things out and for the tests.
-#   bash examples/setup_engines_cpu.sh FOLDER [vllm | sglang | lmcache | mooncake | routers]...
+#   bash examples/setup_engines_cpu.sh FOLDER [vllm | sglang | sglang-VERSION | lmcache | mooncake | routers]...
 # FOLDER/vllm becomes a Python environment, unless it is one. The others pin packages against each
 # other, so each gets a folder beside it, to be named in PYTHONPATH: FOLDER/sglang, /lmcache, /mooncake.
 # Mooncake needs three libraries of the system (Debian: libibverbs1 librdmacm1 libnuma1).
@@ -19,10 +19,13 @@ add() {  # add NAME PIP_ARGUMENTS...
 for engine in "$@"; do
   case $engine in
     vllm) ;;
-    sglang)
-      add sglang --no-deps sglang==0.5.23 orjson gguf pybase64 setproctitle uvloop zstandard soundfile==0.13.1
-      add sglang IPython
-      (cd "$folder/sglang" && rm -rf triton triton-* && ln -s ../vllm/interpreter/triton* .)
+    sglang | sglang-*)
+      version=${engine#sglang-}
+      [ "$engine" != sglang ] || version=1.0.1
+      add "$engine" --no-deps "sglang==$version" orjson 'meteorjson<4' gguf pybase64 setproctitle uvloop \
+        zstandard soundfile==0.13.1
+      add "$engine" IPython
+      (cd "$folder/$engine" && rm -rf triton triton-* && ln -s ../vllm/interpreter/triton* .)
       ;;
     lmcache)
       add lmcache --no-deps lmcache==0.5.6 sortedcontainers aiofile caio aiofiles nvtx redis \

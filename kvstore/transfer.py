@@ -156,7 +156,7 @@ class Transfer(Generic[T]):
         raise error
 
     # With these three it is a coroutine. asyncio would wrap a mere awaitable in a coroutine of its
-    # own, which never comes to `__await__` if its task is cancelled first, as by `wait_for(..., 0)`.
+    # own, which never reaches `__await__` if its task is cancelled first, as by `wait_for(..., 0)`.
 
     def send(self, value: None) -> Any:
         """Is called by the asyncio task that runs it."""

@@ -5,6 +5,7 @@
 It covers what SGLang cannot compute on a CPU: every layout, MLA, ranks, stages and several pools.
 """
 
+import contextlib
 import gc
 import runpy
 import sys
@@ -12,14 +13,18 @@ import uuid
 from array import array
 from pathlib import Path
 from types import SimpleNamespace
+from unittest import mock
 
+import msgspec
 import torch
 
 runpy.run_path(Path(__file__).parents[2] / "examples/sglang/serve_cpu.py")["fake_cuda"]()
 
+import sglang
 from sglang.srt.lora.lora import LoRAAdapter
 from sglang.srt.lora.lora_manager import LoRAManager
 from sglang.srt.lora.lora_registry import LoRARef
+from sglang.srt.managers.scheduler_components.weight_updater import SchedulerWeightUpdaterManager
 from sglang.srt.mem_cache import device_pool_info as infos
 from sglang.srt.mem_cache.hicache_storage import (
     HiCacheStorageConfig,
@@ -35,22 +40,28 @@ from sglang.srt.mem_cache.pool_host.mla import MLATokenToKVPoolHost
 from sglang.srt.mem_cache.radix_cache import RadixKey
 from sglang.srt.mem_cache.storage import StorageBackendFactory
 from sglang.srt.mem_cache.utils import compute_node_hash_values
+from sglang.srt.model_executor.model_runner_components.weight_updater import WeightUpdater
+from sglang.srt.runtime_context import get_context
+from sglang.srt.server_args import ServerArgs
 
 import kvstore
-from kvstore.integrations import sglang_weights
+from kvstore.integrations.sglang import internals, settings
 
 PAGE, CPU = 16, torch.device("cpu")
-SETTINGS = SimpleNamespace(  # in place of a running server's
-    **dict.fromkeys([*sglang_weights._SETTINGS, "revision", "download_dir", "context_length"]),
-    weight_version="default",
-    speculative_algorithm=None,
-    load_format="auto",
-    lora_paths=None,
-    lora_target_modules=None,
-    model_path="model",
-)
-sglang_weights.get_model = sglang_weights.get_spec = sglang_weights.get_serving = lambda: SETTINGS
-sglang_weights.get_lora = lambda: SETTINGS
+OLDEST = sglang.__version__ == "0.5.23"
+
+
+def serving(kind=ServerArgs, **arguments):
+    """Publishes them as a running server has."""
+    get_context().set_server_args(kind(**{"model_path": "model", **arguments}))
+
+
+def refusal(pool, **more):
+    try:
+        backend(pool, **more)
+    except kvstore.InvalidArgument as error:
+        return str(error)
+    raise AssertionError("it was not refused")
 
 
 def scrambled(pool, *buffers):
@@ -270,19 +281,14 @@ def loaded_adapter(seed, lora_alpha=8):
 
 def check_keys_follow_the_adapters_that_were_loaded_also_where_the_weights_are_named():
     keys, pool = hashes(1), mha("page_first")
-    SETTINGS.lora_paths = [SimpleNamespace(lora_id="id", lora_path="/no/such/folder")]
-    try:
-        backend(pool)
-    except kvstore.InvalidArgument as error:
-        refusal = str(error)
-    assert "adapters that SGLang has loaded are not found" in refusal
+    serving(lora_paths=[SimpleNamespace(lora_id="id", lora_path="/no/such/folder")])
+    assert "adapters that SGLang has loaded are not found" in refusal(pool)
     manager = object.__new__(LoRAManager)
     gc.freeze()  # as SGLang does once it has started
     for given, known in (((1,), False), ((1,), True), ((2,), False), ((1, 16), False)):
         manager.loras = {"id": loaded_adapter(*given), uuid.uuid4().hex: loaded_adapter(3)}
         assert backend(pool).exists(keys[0]) == known, given
         save(backend(pool), keys, 1)
-    SETTINGS.lora_paths = None
 
 
 def check_sglangs_hash_covers_the_adapters_id_and_the_salt():
@@ -298,33 +304,112 @@ def check_sglangs_hash_covers_the_adapters_id_and_the_salt():
 def check_keys_follow_the_weight_files_and_the_settings():
     keys, pool, folder = hashes(1), mha("page_first"), Path(sys.argv[2], "model")
     folder.mkdir()
-    SETTINGS.model_path = str(folder)
-    try:
-        backend(pool, extra={})
-    except kvstore.InvalidArgument as error:
-        refusal = str(error)
-    assert 'by "weights"' in refusal
+    serving(model_path=str(folder))
+    assert 'by "weights"' in refusal(pool, extra={})
     (folder / "config.json").write_text("{}")
     (folder / "model.safetensors").write_bytes(b"weights")
     save(backend(pool, extra={}), keys, 1)
     assert backend(pool, extra={}).exists(keys[0])
-    SETTINGS.kv_cache_dtype = "fp8_e5m2"
+    serving(model_path=str(folder), kv_cache_dtype="fp8_e5m2")
     assert not backend(pool, extra={}).exists(keys[0])
-    SETTINGS.kv_cache_dtype = None
+    serving(model_path=str(folder))
     (folder / "model.safetensors").write_bytes(b"trained")
     assert not backend(pool, extra={}).exists(keys[0])
 
-    sglang_weights.SchedulerWeightUpdaterManager._observe_weight_load.kvstore_updates += 1
-    try:
-        backend(pool)
-    except kvstore.InvalidArgument as error:
-        refusal = str(error)
-    assert 'updated since they were named "named"' in refusal
+
+def check_only_the_oldest_release_has_the_keys_of_0_3_0():
+    made = [backend(pool) for pool in (mha("page_first"), mla("page_first"))]
+    names = [name for each in made for name in each._pools["kv"].names([""])]
+    released = (
+        "4061c11f884650854b8d9d7581a05f8b",
+        ["a700cba1c15e5faf289bf855:", "12095303745850374ab77bb4:"],
+    )
+    assert (made[0]._store.spec.weights == released[0]) == OLDEST
+    assert names == released[1] or not OLDEST
+
+
+def check_every_argument_is_classified():
+    listed = [*settings.KEYED, *settings.SEPARATING, *settings.NEUTRAL]
+    assert len(listed) == len(set(listed))
+    assert not (unlisted := set(ServerArgs.__struct_fields__) - set(listed)), unlisted
+
+
+def check_unknown_settings_and_releases_separate_and_roles_do_not():
+    keys, pool = hashes(1), mha("page_first")
+    newer = msgspec.defstruct("Newer", [("made_up", int, 0)], bases=(ServerArgs,), kw_only=True)
+    save(backend(pool), keys, 1)
+    role = {"disaggregation_mode": "decode", "port": 1, "random_seed": 1, "hicache_size": 1}
+    for arguments, shares in (
+        ({"schedule_policy": "lpm", "disable_cuda_graph": True, **role}, True),
+        ({"kind": newer}, True),
+        ({"kind": newer, "made_up": 1}, False),
+        ({"enable_mis": True}, False),
+    ):
+        serving(**arguments)
+        assert backend(pool).exists(keys[0]) == shares, arguments
+    serving()
+    with mock.patch.object(sglang, "__version__", "1.99.0"):
+        assert OLDEST or not backend(pool).exists(keys[0])
+        assert not OLDEST or "is_rank_replicated" in refusal(pool)
+
+
+def check_ranks_of_an_mla_model_with_a_drafts_heads_are_kept_apart():
+    keys, pool = hashes(1), mla("page_first")
+    with contextlib.ExitStack() as stack:
+        if OLDEST:  # It says this by is_mla_model, so a later release is made up.
+            stack.enter_context(mock.patch.object(sglang, "__version__", "1.0.0"))
+        stack.enter_context(
+            mock.patch.object(HiCacheStorageConfig, "is_rank_replicated", False, create=True)
+        )
+        save(backend(pool, tp_size=2), keys, 1)
+        found = [backend(pool, tp_size=2, tp_rank=rank).exists(keys[0]) for rank in range(2)]
+    assert found == [True, False]
+
+
+def check_a_release_that_is_too_old_or_lacks_a_guard_is_refused():
+    heads, latents = mha("page_first"), mla("page_first")
+    with mock.patch.object(sglang, "__version__", "0.5.22"):
+        assert "SGLang 0.5.22, which is too old; install SGLang 0.5.23 to 1.0" in refusal(heads)
+    for pool, owner, name in (
+        (heads, SchedulerWeightUpdaterManager, "_observe_weight_load"),
+        (heads, WeightUpdater, "begin_weight_update"),
+        (heads, WeightUpdater, "end_weight_update"),
+        (heads, sys.modules["sglang.srt.runtime_context"], "get_server_args"),
+        (heads, heads, "_buffer_infos"),
+        (latents, latents, "_layer_shard_enabled"),
+    ):
+        kept = vars(owner)[name]
+        delattr(owner, name)
+        said = refusal(pool)
+        setattr(owner, name, kept)
+        assert name in said
+        assert f"SGLang {sglang.__version__}, which lacks" in said
+
+
+def check_every_sign_of_new_weights_ends_the_hits():
+    """It comes last, since no backend without a name for its weights starts afterwards."""
+    keys, pool = hashes(1), mha("page_first")
+    runner = mock.MagicMock(device="cpu", get_model=torch.nn.Identity)
+    for number, update in enumerate(
+        (
+            lambda: get_context().override("a trainer", weight_version="2"),
+            lambda: SchedulerWeightUpdaterManager._observe_weight_load(None, "disk"),
+            lambda: WeightUpdater.begin_weight_update(runner),
+            lambda: WeightUpdater.end_weight_update(runner, run_post_load=False),
+        )
+    ):
+        made = backend(pool, extra={"weights": f"step {number}"})
+        save(made, keys, 1)
+        update()
+        assert not made.exists(keys[0]), number
+    assert 'updated since they were named "named"' in refusal(pool)
+    assert internals.updates() == 3
 
 
 if __name__ == "__main__":
     checks = [call for name, call in list(globals().items()) if name.startswith("check_")]
     for check in checks:
+        serving()
         check()
         print(check.__name__)
     print(f"all {len(checks)} checks passed")

@@ -1,6 +1,7 @@
 """SGLang's real server over a cluster of two nodes (examples/sglang/serve_cpu.py has the fakes)."""
 
 import json
+import os
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
@@ -23,6 +24,7 @@ from vllm_engine import MIB, PYTHON, Engine, prompts, usage
 from vllm_servers import conducted, metric
 
 pytestmark = NEEDS_PEERS
+SGLANG = os.environ.get("KVSTORE_SGLANG", "sglang")  # a folder in KVSTORE_ENGINES
 TIMEOUT_S = 2
 KEY = "an API key"
 CHAT_MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
@@ -58,7 +60,7 @@ class Server(Program):
         command += ["--hicache-storage-backend-extra-config", json.dumps(extra), *flags]
         command += [] if model == CHAT_MODEL else ["--skip-tokenizer-init"]
         before = AS_MOONCAKE if name == "mooncake" else []
-        super().__init__(folder, [*before, *command], environment_with(folder, "sglang"))
+        super().__init__(folder, [*before, *command], environment_with(folder, SGLANG))
 
     def ready(self):
         self.wait_for("ready to roll")
@@ -116,6 +118,7 @@ def test_a_server_starts_before_its_node_and_never_mixes_weights(tmp_path, model
     with Server(tmp_path, models[0], ours(address), *flags) as server:
         server.ready().generate(asked[0])
         assert "no answer" in server.log()
+        assert "shares pages only" not in server.log()  # No default counts as a setting.
         with NodeProcess(tmp_path, dram=256 * MIB, listen=[address]) as node:
             until(
                 lambda: server.generate(prompts(40, seed=time.time_ns())[0]) and commits([node]), 60
@@ -154,6 +157,17 @@ def test_a_server_starts_before_its_node_and_never_mixes_weights(tmp_path, model
             post(f"{server.url}/flush_cache?timeout=30", {})
             again = server.generate(asked[1])
             assert (again["cached"], again["tokens"]) == (288, tuned["tokens"])
+
+            # A trainer writes in place, as by RDMA. The checker overwrites the input norms.
+            kept = ["proj", "embed", "lm_head", "rotary", "post_attention", "model.norm"]
+            post(f"{server.url}/flush_cache?timeout=30", {})
+            post(f"{server.url}/begin_weight_update", {})
+            write = {"action": "reset_tensors", "skip_tensor_list": kept}
+            post(f"{server.url}/weights_checker", write)
+            post(f"{server.url}/end_weight_update", {})
+            written = server.generate(asked[1])
+            assert written["cached"] == 0
+            assert written["tokens"] != tuned["tokens"]
 
 
 def test_an_adapter_that_is_trained_again_misses_after_a_restart(tmp_path, node, models):
@@ -213,13 +227,14 @@ def test_the_conductor_routes_chats_by_cache_and_fails_over_to_a_hit(tmp_path, c
 
 
 @pytest.mark.ci
-def test_the_backend_moves_the_pages_of_sglangs_host_pools(tmp_path):
+@pytest.mark.parametrize("sglang", sorted({SGLANG, "sglang-0.5.23"}))
+def test_the_backend_moves_the_pages_of_sglangs_host_pools(tmp_path, sglang):
     """What a CPU cannot compute with: sglang_pools.py runs in SGLang's Python."""
     with NodeProcess(tmp_path, dram=32 * MIB, policy="lru") as node:  # One check knows its order.
         script, environment = (
             Path(__file__).with_name("sglang_pools.py"),
-            environment_with(tmp_path, "sglang"),
+            environment_with(tmp_path, sglang),
         )
         said = output_of(PYTHON, script, node.address, tmp_path, environment=environment)
     print(said)
-    assert said.endswith("all 10 checks passed\n")
+    assert said.endswith("all 16 checks passed\n")

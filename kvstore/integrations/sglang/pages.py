@@ -1,8 +1,8 @@
 """The pages of SGLang's host pools as blocks, and the prefixes that several pools can restore.
 
 A block's name is its pool's tag and SGLang's hash of the page. The tag covers all that the page's
-bytes depend on in this process: pool, layout, dtype, sizes, layers, and the rank's shard. Nothing
-of SGLang is imported here. Threads: any.
+bytes depend on in this process: pool, layout, dtype, sizes, layers, and the rank's shard.
+Threads: any.
 """
 
 from __future__ import annotations
@@ -16,17 +16,19 @@ import numpy.typing as npt
 import torch
 
 from kvstore.errors import InvalidArgument
+from kvstore.integrations.sglang.internals import pool_facts
 
 TAG_DIGITS: Final = 24
 
 
 class Pages:
-    """Of one host pool. `config`: SGLang's HiCacheStorageConfig. `replicated`: all tensor-parallel
-    ranks hold the same bytes. `split`: the blocks that a page is cut into by its heads, so that
-    engines of other tensor-parallel sizes find them. Raises InvalidArgument.
+    """Of one host pool. `config`: SGLang's HiCacheStorageConfig. `split`: the blocks that a page
+    is cut into by its heads, so that engines of other tensor-parallel sizes find them. Raises
+    InvalidArgument.
     """
 
-    def __init__(self, name: str, pool: Any, config: Any, *, replicated: bool, split: int) -> None:
+    def __init__(self, name: str, pool: Any, config: Any, *, split: int) -> None:
+        facts = pool_facts(pool, config)
         self._pool, self.split = pool, split
         self._page_tokens: int = getattr(pool, "logical_page_size", pool.page_size)
         try:
@@ -40,19 +42,18 @@ class Pages:
         self.block_bytes = int(sum(sizes)) // split
         self._by_page = self._view() if pool.layout == "layer_first" and self.block_bytes else None
         # Context-parallel ranks have the same latents unless they split the layers or the tokens.
-        alike = replicated and config.dcp_size == 1 and not _splits_layers(pool)
+        alike = facts.replicated and config.dcp_size == 1 and not facts.splits_layers
         context_shard = None if alike else (config.attn_cp_rank, config.attn_cp_size)
         form = (
             *(name, type(pool).__name__, pool.layout, str(getattr(pool, "dtype", ""))),
-            *(getattr(pool, "storage_format_tag", None), str(getattr(pool, "temporal_dtype", ""))),
-            [str(each.buffers.layout) for each in getattr(pool, "_buffer_infos", ())],
+            *facts.formats,
             *(self._page_tokens, [int(size) for size in sizes[: self._num_pieces]]),
             *(config.pp_rank, config.pp_size),
             *(getattr(pool, "start_layer", None), getattr(pool, "end_layer", None)),
             *(context_shard, config.dcp_rank, config.dcp_size),
         )
         shards = [(config.tp_rank * split + i, config.tp_size * split) for i in range(split)]
-        texts = [repr((form, None if replicated else shard)) for shard in shards]
+        texts = [repr((form, None if facts.replicated else shard)) for shard in shards]
         self._tags = [hashlib.sha256(text.encode()).hexdigest()[:TAG_DIGITS] for text in texts]
 
     def _meta(self, indices: Any) -> tuple[list[int], list[int]]:
@@ -103,14 +104,6 @@ class Pages:
     def whole(self, flags: npt.NDArray[np.bool_]) -> npt.NDArray[np.bool_]:
         """For each page, whether all its blocks have the flag."""
         return np.asarray(flags.reshape(-1, self.split).all(axis=1))
-
-
-def _splits_layers(pool: Any) -> bool:
-    on_device = getattr(pool, "device_pool", None)
-    return bool(
-        getattr(pool, "_layer_shard_enabled", False)
-        or getattr(on_device, "layer_shard_enabled", False)
-    )
 
 
 def restorable(held: npt.NDArray[np.bool_], window: int | None) -> npt.NDArray[np.bool_]:

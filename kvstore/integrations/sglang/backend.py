@@ -23,16 +23,14 @@ from sglang.srt.mem_cache.hicache_storage import (
     PoolName,
     PoolTransferResult,
 )
-from sglang.srt.mem_cache.pool_host.mamba import MambaPoolHost
-from sglang.srt.mem_cache.pool_host.mha import MHATokenToKOnlyPoolHost, MHATokenToKVPoolHost
-from sglang.srt.observability.metrics_collector import StorageMetrics
 
 import kvstore
-from kvstore.errors import InvalidArgument, KvstoreError, NodeRefused, NodeUnavailable
+from kvstore.errors import KvstoreError, NodeRefused, NodeUnavailable
 from kvstore.integrations.connection import Warnings
 from kvstore.integrations.options import AdapterOptions
-from kvstore.integrations.sglang_pages import Pages, restorable
-from kvstore.integrations.sglang_weights import identify, updates
+from kvstore.integrations.sglang.internals import guarded, storage_metrics
+from kvstore.integrations.sglang.pages import Pages, restorable
+from kvstore.integrations.sglang.weights import generation, identify
 from kvstore.types import Status
 
 _log = logging.getLogger("kvstore.sglang")
@@ -41,13 +39,14 @@ _OF_SGLANG: Final = (  # It takes some of these out first, but not for the decod
     *("hicache_storage_pass_prefix_keys", "tp_lcm_size", "allocator", "prefetch_threshold"),
     *("prefetch_timeout_base", "prefetch_timeout_per_ki_token"),
 )
-_SHARDED: Final = (MHATokenToKVPoolHost, MHATokenToKOnlyPoolHost, MambaPoolHost)  # also beside MLA
 _CALL_BLOCKS_MAX: Final = 65536
 _SAMPLES_MAX: Final = 4096  # of batches, until the metrics collect them
 
 
 class KvstoreHiCache(HiCacheStorage):
     """SGLang makes it from its configuration. Raises InvalidArgument and NodeRefused."""
+
+    rank_keyed_mha_drafts = True  # Every rank of an MLA model then saves its heads of a draft.
 
     def __init__(self, storage_config: Any, arguments: Any = None) -> None:
         self._config = storage_config
@@ -58,7 +57,9 @@ class KvstoreHiCache(HiCacheStorage):
         )
         connection = options.connection()
         extra["interface_v1"] = 1  # SGLang reads it next, and then passes addresses, not copies.
-        model, weights = identify(options.text("weights"))
+        with guarded():
+            model, weights = identify(options.text("weights"))
+            self._generation = generation()
         spec = kvstore.BlockSpec(
             options.text("model") or model,
             weights=weights,
@@ -66,7 +67,6 @@ class KvstoreHiCache(HiCacheStorage):
             tenant=connection.tenant,
             block_bytes=None,
         )
-        self._updates = updates()
         self._store = connection.connect(spec)
         self._warnings = Warnings(_log, connection.address)
         self._warnings.connected(self._store, spec.model)
@@ -82,22 +82,16 @@ class KvstoreHiCache(HiCacheStorage):
 
     def register_mem_host_pool_v2(self, host_pool: Any, host_pool_name: Any) -> None:
         super().register_mem_host_pool_v2(host_pool, host_pool_name)
-        if hasattr(host_pool, "placement"):  # Its slots are not the rows of its memory.
-            raise InvalidArgument("kvstore does not take pages that are interleaved over ranks")
         name, config = str(host_pool_name), self._config
-        splits = config.should_split_heads and host_pool_name == PoolName.KV
-        self._pools[name] = Pages(
-            name,
-            host_pool,
-            config,
-            replicated=config.is_mla_model and not isinstance(host_pool, _SHARDED),
-            split=config.tp_lcm_size // config.tp_size if splits else 1,
-        )
+        with guarded():
+            splits = config.should_split_heads and host_pool_name == PoolName.KV
+            split = config.tp_lcm_size // config.tp_size if splits else 1
+            self._pools[name] = Pages(name, host_pool, config, split=split)
         if len(self._pools) > 1:  # A hit needs the chains of all pools.
             self._store._native.evict_by_lru()
 
     def _stale(self) -> bool:
-        if updates() == self._updates:
+        if generation() == self._generation:
             return False
         self._warnings.say(
             "weights",
@@ -245,7 +239,7 @@ class KvstoreHiCache(HiCacheStorage):
         self._store.close()
 
     def get_stats(self) -> Any:
-        stats = StorageMetrics()
+        stats = storage_metrics()
         for samples, pages, speeds in (
             (self._loads, stats.prefetch_pgs, stats.prefetch_bandwidth),
             (self._saves, stats.backup_pgs, stats.backup_bandwidth),

@@ -1,0 +1,216 @@
+"""Every name of SGLang that is not its storage interface, in our own terms.
+
+No fact in here has a default, since each guards against wrong KV. Under `guarded`, a name that a
+release lacks refuses that release.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import gc
+import hashlib
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from typing import Any
+
+from kvstore.errors import InvalidArgument
+from kvstore.integrations.sglang.versions import SGLANG, is_oldest
+
+
+def version() -> str:
+    """Of the SGLang in this process."""
+    import sglang
+
+    return str(sglang.__version__)
+
+
+@contextlib.contextmanager
+def guarded() -> Iterator[None]:
+    """Raises InvalidArgument in place of the error that a missing name gives."""
+    try:
+        yield
+    except (ImportError, AttributeError) as error:
+        SGLANG.check(version())
+        raise SGLANG.refusal(version(), f"lacks what guards the KV ({error})") from error
+
+
+# ---- settings ------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True)
+class Weights:
+    """Where the server has its weights from, and the resolved settings that change their values."""
+
+    sources: list[tuple[str, str | None]]  # path and revision of the model, and of its draft
+    download_dir: str | None
+    load_format: str
+    context_length: int | None
+    settings: list[str]
+
+
+def weights() -> Weights:
+    """As they are now."""
+    from sglang.srt.runtime_context import get_model, get_spec
+
+    model, draft = get_model(), get_spec()
+    sources = [(model.model_path, model.revision)]
+    if draft.speculative_algorithm and draft.speculative_draft_model_path:
+        sources.append((draft.speculative_draft_model_path, draft.speculative_draft_model_revision))
+    settings = [
+        *(model.dtype, model.kv_cache_dtype, model.quantization, model.quantization_param_path),
+        *(model.modelopt_quant, model.json_model_override_args),
+        *(weight_version(), draft.speculative_algorithm),
+    ]
+    return Weights(
+        sources, model.download_dir, model.load_format, model.context_length, [*map(str, settings)]
+    )
+
+
+def weight_version() -> str:
+    """A trainer may change it while the server runs."""
+    from sglang.srt.runtime_context import get_serving
+
+    return str(get_serving().weight_version)
+
+
+def arguments() -> tuple[dict[str, object], dict[str, object]]:
+    """The server's arguments as they were given, and their defaults."""
+    import msgspec
+    from sglang.srt.runtime_context import get_server_args
+
+    given = get_server_args()
+    values, defaults = {}, {}
+    for field in msgspec.structs.fields(given):
+        values[field.name] = getattr(given, field.name)
+        if not field.required:
+            by_call = field.default is msgspec.NODEFAULT
+            defaults[field.name] = field.default_factory() if by_call else field.default
+    return values, defaults
+
+
+# ---- weight updates and LoRA ---------------------------------------------------------------------
+
+
+def updates() -> int:
+    """How many steps of weight updates this process has begun since the first call.
+
+    SGLang tells a storage backend nothing of them, and goes on asking it for the same pages. So the
+    methods are wrapped through which it loads weights, and those between which a trainer writes
+    them in place. The scheduler's own begin and end are bound before a backend is attached.
+    """
+    from sglang.srt.managers.scheduler_components import weight_updater as of_scheduler
+    from sglang.srt.model_executor.model_runner_components import weight_updater as of_runner
+
+    return (
+        _calls(of_scheduler.SchedulerWeightUpdaterManager, "_observe_weight_load")
+        + _calls(of_runner.WeightUpdater, "begin_weight_update")
+        + _calls(of_runner.WeightUpdater, "end_weight_update")
+    )
+
+
+def _calls(owner: type, name: str) -> int:
+    method: Callable[..., Any] = getattr(owner, name)
+    if not hasattr(method, "kvstore_calls"):
+
+        @functools.wraps(method)
+        def counted(*given: Any, **named: Any) -> Any:
+            vars(counted)["kvstore_calls"] += 1
+            return method(*given, **named)
+
+        vars(counted)["kvstore_calls"] = 0
+        setattr(owner, name, counted)
+    return int(getattr(owner, name).kvstore_calls)
+
+
+def lora_facts() -> list[str]:
+    """SGLang's hash knows the adapters of --lora-paths by name and path, which a retrained one
+    keeps. So the bytes that it has loaded for them count. One that it loads later, also one of
+    these again, gets a random id, and so shares nothing."""
+    from sglang.srt.runtime_context import get_lora
+
+    settings = get_lora()
+    if not settings.lora_paths:
+        return []
+    from sglang.srt.lora.lora_manager import LoRAManager
+
+    # SGLang gives a backend no way to its model runner, and freezes its objects after the start.
+    frozen = gc.get_freeze_count()
+    gc.unfreeze()
+    managers = [each for each in gc.get_objects() if issubclass(type(each), LoRAManager)]
+    if frozen:
+        gc.freeze()
+    if not managers:
+        raise InvalidArgument(
+            "the LoRA adapters that SGLang has loaded are not found in this process; load them "
+            "by /load_lora_adapter in place of --lora-paths"
+        )
+    loaded = {name: adapter for manager in managers for name, adapter in manager.loras.items()}
+    ids = sorted(loaded.keys() & {ref.lora_id for ref in settings.lora_paths})
+    return [
+        *ids,
+        *(_digest(loaded[each]) for each in ids),
+        str(sorted(settings.lora_target_modules or ())),
+    ]
+
+
+def _digest(adapter: Any) -> str:
+    import torch
+
+    digest = hashlib.sha256(repr(adapter.scaling).encode())
+    of_layers = [layer.weights for layer in adapter.layers]
+    for tensors in (*of_layers, adapter.embedding_layers, adapter.added_tokens_embeddings):
+        for name, tensor in sorted(tensors.items()):
+            digest.update(repr((name, tensor.dtype, tensor.shape)).encode())
+            digest.update(tensor.detach().contiguous().view(torch.uint8).numpy())
+    return digest.hexdigest()
+
+
+# ---- host pools ----------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True)
+class PoolFacts:
+    """What a page's bytes depend on beside the pool's sizes."""
+
+    formats: tuple[object, ...]  # Their text is part of the keys.
+    replicated: bool  # All tensor-parallel ranks hold the same bytes.
+    splits_layers: bool  # among the context-parallel ranks
+
+
+def pool_facts(pool: Any, config: Any) -> PoolFacts:
+    """`config` is SGLang's HiCacheStorageConfig. Raises InvalidArgument."""
+    from sglang.srt.mem_cache.pool_host.mamba import MambaPoolHost
+    from sglang.srt.mem_cache.pool_host.mha import MHATokenToKOnlyPoolHost, MHATokenToKVPoolHost
+    from sglang.srt.mem_cache.pool_host.mla import MLATokenToKVPoolHost
+    from sglang.srt.mem_cache.pool_host.page_interleave import PageInterleaveHostPool
+
+    def own(kind: type, name: str, otherwise: object) -> Any:
+        """That kind of pool must have it, and the others may."""
+        return getattr(pool, name) if type(pool) is kind else getattr(pool, name, otherwise)
+
+    if isinstance(pool, PageInterleaveHostPool) or hasattr(pool, "placement"):
+        raise InvalidArgument("kvstore does not take pages that are interleaved over ranks")
+    # From 1.0 on an MLA model's pages may hold a draft's heads too, which differ among the ranks.
+    replicated = config.is_mla_model if is_oldest(version()) else config.is_rank_replicated
+    sharded = isinstance(pool, MHATokenToKVPoolHost | MHATokenToKOnlyPoolHost | MambaPoolHost)
+    on_device = getattr(pool, "device_pool", None)
+    return PoolFacts(
+        formats=(
+            own(MHATokenToKVPoolHost, "storage_format_tag", None),
+            str(own(MambaPoolHost, "temporal_dtype", "")),
+            [str(each.buffers.layout) for each in own(MHATokenToKVPoolHost, "_buffer_infos", ())],
+        ),
+        replicated=replicated and not sharded,
+        splits_layers=bool(
+            own(MLATokenToKVPoolHost, "_layer_shard_enabled", False)
+            or getattr(on_device, "layer_shard_enabled", False)
+        ),
+    )
+
+
+def storage_metrics() -> Any:
+    """An empty one of SGLang's."""
+    from sglang.srt.observability.metrics_collector import StorageMetrics
+
+    return StorageMetrics()

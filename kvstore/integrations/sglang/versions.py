@@ -1,0 +1,37 @@
+"""The releases of SGLang that the backend accepts. Before 1.0 the third number names a release."""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+from kvstore.integrations.releases import Releases, minor_of
+
+_OLDEST: Final = (0, 5, 23)  # It keeps the namespace that it had in kvstore 0.3.0.
+
+
+def _numbers(version: str) -> tuple[int, ...]:
+    return tuple(map(int, re.findall(r"\d+", version)[:3]))
+
+
+def is_oldest(version: str) -> bool:
+    """Whether it is the oldest tested release."""
+    return _numbers(version) == _OLDEST and ".dev" not in version
+
+
+class _SglangReleases(Releases):
+    @property
+    def tested(self) -> str:
+        return "{}.{}.{} to {}.{}".format(*_OLDEST, *self.newest)
+
+    def check(self, version: str) -> None:
+        if _numbers(version) < _OLDEST:
+            raise self.refusal(version, "is too old")
+
+    def namespace_facts(self, version: str) -> list[str]:
+        if minor_of(version) == self.oldest and not is_oldest(version):
+            return [f"{self.engine} {version}"]
+        return super().namespace_facts(version)
+
+
+SGLANG: Final = _SglangReleases("KvstoreHiCache", "SGLang", (0, 5), (1, 0), shared_until=(0, 5))

@@ -1,0 +1,80 @@
+"""What SGLang's KV depends on beside its tokens: the weights, the release and the settings."""
+
+from __future__ import annotations
+
+import logging
+from pathlib import Path
+from typing import Final
+
+from kvstore.errors import InvalidArgument
+from kvstore.integrations.releases import unknown_settings
+from kvstore.integrations.sglang import internals
+from kvstore.integrations.sglang.internals import updates
+from kvstore.integrations.sglang.settings import KEYED, NEUTRAL
+from kvstore.integrations.sglang.versions import SGLANG
+from kvstore.integrations.weights import fingerprint, model_name
+
+_log = logging.getLogger("kvstore.sglang")
+_ADVICE: Final = 'name the weights yourself, by "weights" in the backend\'s extra config'
+_updates_by_name: dict[str, int] = {}  # how many updates had begun when a name was first given
+
+
+def identify(named: str) -> tuple[str, str]:
+    """The model's name, and a fingerprint of its weights, which are `named` unless that is empty.
+    It covers the release and the settings too. Raises InvalidArgument."""
+    of_server, weights = _of_server(), internals.weights()
+    more = list(weights.settings)
+    if named and _updates_by_name.setdefault(named, updates()) != updates():
+        raise InvalidArgument(f'the weights have been updated since they were named "{named}"')
+    if named:
+        more += [named, str(weights.context_length)]
+        more += [model_name(path) for path, _ in weights.sources]
+    elif updates():
+        raise InvalidArgument(f"the weights have been updated since the start; {_ADVICE}")
+    elif weights.load_format == "dummy":
+        raise InvalidArgument(f"--load-format dummy reads no weight files; {_ADVICE}")
+    else:
+        for path, revision in weights.sources:
+            more += _of_files(_folder(path, revision, weights.download_dir), weights.context_length)
+    more += [*internals.lora_facts(), *of_server]
+    return model_name(weights.sources[0][0]), fingerprint(None, *more)
+
+
+def generation() -> tuple[int, str]:
+    """It changes whenever the weights may have."""
+    return updates(), internals.weight_version()
+
+
+def _of_server() -> list[str]:
+    version = internals.version()
+    SGLANG.check(version)
+    if warning := SGLANG.warning(version):
+        _log.warning("%s", warning)
+    settings = unknown_settings(*internals.arguments(), known=KEYED | NEUTRAL)
+    if settings:  # A value is not logged, since it may be a secret.
+        names = ", ".join(each.partition("=")[0] for each in settings)
+        _log.warning("kvstore shares pages only with servers that agree in %s", names)
+    return [*SGLANG.namespace_facts(version), *settings]
+
+
+def _of_files(folder: Path, context_length: int | None) -> list[str]:
+    try:
+        config = (folder / "config.json").read_text()
+        # LongRoPE chooses its factors by the context's length.
+        return [fingerprint(folder), config, str(context_length if "longrope" in config else "")]
+    except (InvalidArgument, OSError):
+        raise InvalidArgument(f"{folder} lacks config.json or weight files; {_ADVICE}") from None
+
+
+def _folder(path: str, revision: str | None, download_dir: str | None) -> Path:
+    """Where SGLang has the files. Nothing is downloaded."""
+    if Path(path).is_dir():
+        return Path(path)
+    from huggingface_hub import snapshot_download
+
+    where = {"revision": revision, "cache_dir": download_dir, "local_files_only": True}
+    try:
+        # The hub lists files that SGLang leaves out, and would call the snapshot incomplete.
+        return Path(snapshot_download(path, ignore_patterns="*", **where))
+    except (OSError, ValueError) as error:
+        raise InvalidArgument(f"the files of {path} are not found ({error}); {_ADVICE}") from error
