@@ -18,7 +18,7 @@ from kvstore.errors import InvalidArgument
 from kvstore.integrations.sglang.versions import SGLANG, is_oldest
 
 
-def version() -> str:
+def sglang_version() -> str:
     """Of the SGLang in this process."""
     import sglang
 
@@ -31,8 +31,8 @@ def guarded() -> Iterator[None]:
     try:
         yield
     except (ImportError, AttributeError) as error:
-        SGLANG.check(version())
-        raise SGLANG.refusal(version(), f"lacks what guards the KV ({error})") from error
+        SGLANG.check(sglang_version())
+        raise SGLANG.refusal(sglang_version(), f"lacks what guards the KV ({error})") from error
 
 
 # ---- settings ------------------------------------------------------------------------------------
@@ -49,7 +49,7 @@ class Weights:
     settings: list[str]
 
 
-def weights() -> Weights:
+def served_weights() -> Weights:
     """As they are now."""
     from sglang.srt.runtime_context import get_model, get_spec
 
@@ -192,7 +192,7 @@ def pool_facts(pool: Any, config: Any) -> PoolFacts:
     if isinstance(pool, PageInterleaveHostPool) or hasattr(pool, "placement"):
         raise InvalidArgument("kvstore does not take pages that are interleaved over ranks")
     # From 1.0 on an MLA model's pages may hold a draft's heads too, which differ among the ranks.
-    replicated = config.is_mla_model if is_oldest(version()) else config.is_rank_replicated
+    replicated = config.is_mla_model if is_oldest(sglang_version()) else config.is_rank_replicated
     sharded = isinstance(pool, MHATokenToKVPoolHost | MHATokenToKOnlyPoolHost | MambaPoolHost)
     on_device = getattr(pool, "device_pool", None)
     return PoolFacts(

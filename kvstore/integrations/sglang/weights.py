@@ -8,8 +8,14 @@ from typing import Final
 
 from kvstore.errors import InvalidArgument
 from kvstore.integrations.releases import unknown_settings
-from kvstore.integrations.sglang import internals
-from kvstore.integrations.sglang.internals import updates
+from kvstore.integrations.sglang.internals import (
+    arguments,
+    lora_facts,
+    served_weights,
+    sglang_version,
+    updates,
+    weight_version,
+)
 from kvstore.integrations.sglang.settings import KEYED, NEUTRAL
 from kvstore.integrations.sglang.versions import SGLANG
 from kvstore.integrations.weights import fingerprint, model_name
@@ -22,7 +28,7 @@ _updates_by_name: dict[str, int] = {}  # how many updates had begun when a name 
 def identify(named: str) -> tuple[str, str]:
     """The model's name, and a fingerprint of its weights, which are `named` unless that is empty.
     It covers the release and the settings too. Raises InvalidArgument."""
-    of_server, weights = _of_server(), internals.weights()
+    of_server, weights = _of_server(), served_weights()
     more = list(weights.settings)
     if named and _updates_by_name.setdefault(named, updates()) != updates():
         raise InvalidArgument(f'the weights have been updated since they were named "{named}"')
@@ -36,21 +42,21 @@ def identify(named: str) -> tuple[str, str]:
     else:
         for path, revision in weights.sources:
             more += _of_files(_folder(path, revision, weights.download_dir), weights.context_length)
-    more += [*internals.lora_facts(), *of_server]
+    more += [*lora_facts(), *of_server]
     return model_name(weights.sources[0][0]), fingerprint(None, *more)
 
 
 def generation() -> tuple[int, str]:
     """It changes whenever the weights may have."""
-    return updates(), internals.weight_version()
+    return updates(), weight_version()
 
 
 def _of_server() -> list[str]:
-    version = internals.version()
+    version = sglang_version()
     SGLANG.check(version)
     if warning := SGLANG.warning(version):
         _log.warning("%s", warning)
-    settings = unknown_settings(*internals.arguments(), known=KEYED | NEUTRAL)
+    settings = unknown_settings(*arguments(), known=KEYED | NEUTRAL)
     if settings:  # A value is not logged, since it may be a secret.
         names = ", ".join(each.partition("=")[0] for each in settings)
         _log.warning("kvstore shares pages only with servers that agree in %s", names)
