@@ -340,8 +340,10 @@ def test_without_their_master_puts_and_gets_go_on(cluster: Running) -> None:
 @pytest.mark.deadline
 @pytest.mark.long
 @pytest.mark.parametrize("who", ["master", "node"])
-def test_a_minute_of_frost_loses_nothing(cluster: Running, who: str) -> None:
+def test_a_minute_of_frost_loses_nothing(request, set_timing, who: str) -> None:
     """No call outlasts its timeout meanwhile; afterwards every block is there, and is found."""
+    set_timing(put_report=0.05, master_turn=0.05)  # the defaults
+    cluster = request.getfixturevalue("cluster")
     store, frozen = cluster.store(), cluster.master if who == "master" else cluster.nodes[0]
     told = []
 
