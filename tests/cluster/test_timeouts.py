@@ -82,8 +82,9 @@ def test_connecting_has_its_own_timeout(pool, set_timing):
 @pytest.mark.slow
 def test_a_first_handshake_in_the_background_has_the_time_of_connecting(pool, set_timing):
     set_timing(reconnect=DELAY_S)
-    address = far(pool, pool.node("").address)
-    store = pool.store(address, timeout_s=DELAY_S, match_timeout_s=DELAY_S, wait=False)
+    address = f"127.0.0.1:{free_port()}"
+    pool.node("", listen=[address], advertise=far(pool, address))
+    store = pool.store(timeout_s=DELAY_S, match_timeout_s=DELAY_S)
     until(lambda: store.put(keys_of(store, 1), bytes_of(1), timeout=30).ok)
 
 
