@@ -12,6 +12,7 @@ from typing import Final
 
 # By package, the modules PACKAGE.NAME that release 0.3.0 had as PACKAGE_NAME.
 _MOVED: Final = {
+    "mooncake": "buffers nodes objects pins ranges tensors upserts values",
     "sglang": "pages weights",
     "vllm": "blocks chunks events handover hooks keys layers limits link lora_scheduler "
     "lora_worker options plan plugin reports scheduler tier tier_spec versions worker",

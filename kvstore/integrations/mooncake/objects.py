@@ -17,12 +17,12 @@ from typing import Any, Final, TypeAlias
 import numpy as np
 
 import kvstore
+import kvstore.integrations.mooncake.values as codes
 from kvstore.config import REPLICAS_MAX
 from kvstore.errors import InvalidArgument, KvstoreError, NodeUnavailable
-from kvstore.integrations import mooncake_values as codes
 from kvstore.integrations.connection import Connection, Warnings
-from kvstore.integrations.mooncake_pins import SoftPins
-from kvstore.integrations.mooncake_values import (
+from kvstore.integrations.mooncake.pins import SoftPins
+from kvstore.integrations.mooncake.values import (
     BufferHandle,
     Descriptor,
     ReplicaDescriptor,

@@ -1,10 +1,5 @@
-"""Mooncake's Python store API over a kvstore node or cluster (docs/mooncake.md).
-
-    from kvstore.integrations.mooncake import MooncakeDistributedStore, ReplicateConfig
-
-`kvstore mooncake COMMAND` makes this module a program's `mooncake.store`. Names, arguments and
-codes are those of Mooncake 0.3.13. This file checks the form of arguments; mooncake_objects.py
-and mooncake_upserts.py talk to the store. Threads: any.
+"""Mooncake's client. This file checks the form of arguments; objects.py and upserts.py talk to the
+store. Threads: any.
 """
 
 from __future__ import annotations
@@ -14,37 +9,22 @@ import re
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
+import kvstore.integrations.mooncake.tensors as tensors
 from kvstore.errors import InvalidArgument, KvstoreError
-from kvstore.integrations import mooncake_tensors as tensors
-from kvstore.integrations.mooncake_buffers import Buffers
-from kvstore.integrations.mooncake_objects import Key, Objects, log
-from kvstore.integrations.mooncake_ranges import Ranges, Rows
-from kvstore.integrations.mooncake_upserts import Upserts
-from kvstore.integrations.mooncake_values import (
+from kvstore.integrations.mooncake.buffers import Buffers
+from kvstore.integrations.mooncake.objects import Key, Objects, log
+from kvstore.integrations.mooncake.ranges import Ranges, Rows
+from kvstore.integrations.mooncake.upserts import Upserts
+from kvstore.integrations.mooncake.values import (
     INVALID,
     OK,
     TRANSFER_FAILED,
     UNAVAILABLE,
     BufferHandle,
-    MooncakeHostMemAllocator,
-    ObjectDataType,
     ReplicaDescriptor,
-    ReplicaStatus,
     ReplicateConfig,
-    SoftPinAction,
 )
 from kvstore.integrations.options import AdapterOptions
-
-__all__ = [
-    "BufferHandle",
-    "MooncakeDistributedStore",
-    "MooncakeHostMemAllocator",
-    "ObjectDataType",
-    "ReplicaDescriptor",
-    "ReplicaStatus",
-    "ReplicateConfig",
-    "SoftPinAction",
-]
 
 _DEFAULT: Final = ReplicateConfig()
 _HEALTHY, _NOT_SET_UP, _UNREACHABLE = 0, 1, 2

@@ -19,12 +19,12 @@ import time
 from collections.abc import Sequence
 from typing import Any, Final
 
+import kvstore.integrations.mooncake.values as codes
 from kvstore.arguments import sources
-from kvstore.integrations import mooncake_values as codes
 from kvstore.integrations.connection import Connection
-from kvstore.integrations.mooncake_nodes import Nodes
-from kvstore.integrations.mooncake_objects import Key, Objects, check_keys, names_of
-from kvstore.integrations.mooncake_values import ReplicateConfig
+from kvstore.integrations.mooncake.nodes import Nodes
+from kvstore.integrations.mooncake.objects import Key, Objects, check_keys, names_of
+from kvstore.integrations.mooncake.values import ReplicateConfig
 
 PAUSE_S: Final = 0.002  # A writer that has met another pauses for up to so long, and then longer.
 PAUSE_MAX_S: Final = 0.1

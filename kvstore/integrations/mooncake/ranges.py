@@ -12,10 +12,10 @@ import ctypes
 from collections.abc import Sequence
 from typing import TypeAlias
 
-from kvstore.integrations import mooncake_values as codes
-from kvstore.integrations.mooncake_buffers import Buffers
-from kvstore.integrations.mooncake_objects import Key, Objects
-from kvstore.integrations.mooncake_values import BufferHandle, ReplicateConfig
+import kvstore.integrations.mooncake.values as codes
+from kvstore.integrations.mooncake.buffers import Buffers
+from kvstore.integrations.mooncake.objects import Key, Objects
+from kvstore.integrations.mooncake.values import BufferHandle, ReplicateConfig
 
 Rows: TypeAlias = Sequence[Sequence[int]]
 

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from kvstore.integrations.mooncake_values import INVALID, OK
+from kvstore.integrations.mooncake.values import INVALID, OK
 
 
 class _OnGpu:

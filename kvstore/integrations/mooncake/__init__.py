@@ -1,0 +1,29 @@
+"""Mooncake's Python store API over a kvstore node or cluster (docs/mooncake.md).
+
+    from kvstore.integrations.mooncake import MooncakeDistributedStore, ReplicateConfig
+
+`kvstore mooncake COMMAND` makes this package a program's `mooncake.store`. Names, arguments and
+codes are those of Mooncake 0.3.13.
+"""
+
+from kvstore.integrations.mooncake.store import MooncakeDistributedStore
+from kvstore.integrations.mooncake.values import (
+    BufferHandle,
+    MooncakeHostMemAllocator,
+    ObjectDataType,
+    ReplicaDescriptor,
+    ReplicaStatus,
+    ReplicateConfig,
+    SoftPinAction,
+)
+
+__all__ = [
+    "BufferHandle",
+    "MooncakeDistributedStore",
+    "MooncakeHostMemAllocator",
+    "ObjectDataType",
+    "ReplicaDescriptor",
+    "ReplicaStatus",
+    "ReplicateConfig",
+    "SoftPinAction",
+]
