@@ -159,7 +159,10 @@ template <typename Item>
 Item item_of(size_t position, PyObject* item) {
   py::object number;  // holds what __index__ returned
   if (!PyLong_CheckExact(item)) {
-    if (!PyBool_Check(item)) number = py::reinterpret_steal<py::object>(PyNumber_Index(item));
+    // NumPy's bool has an __index__ before 2.3.
+    const bool is_bool =
+        PyBool_Check(item) || std::string_view(Py_TYPE(item)->tp_name).starts_with("numpy.bool");
+    if (!is_bool) number = py::reinterpret_steal<py::object>(PyNumber_Index(item));
     if (PyErr_Occurred() && !PyErr_ExceptionMatches(PyExc_TypeError)) throw py::error_already_set();
     PyErr_Clear();
     if (!number) refuse_item<Item>(position, item);
