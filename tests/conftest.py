@@ -6,6 +6,7 @@ thread prints all stacks and ends the run: a hang is never silent.
 """
 
 import faulthandler
+import functools
 import os
 import random
 import signal
@@ -20,6 +21,7 @@ from hypothesis import HealthCheck, settings
 
 WORKERS_MAX = 4  # each may take some GiB
 TIMEOUT_LONG_S = 3600
+MATCH_TIMEOUT_S = 2
 STUCK_AFTER_TIMEOUT_S = 60  # pytest-timeout has had its chance by then
 
 STDERR = pytest.StashKey[int]()
@@ -147,6 +149,24 @@ def _patient_daemons() -> Iterator[None]:
     from warm import warm_parent
 
     with timing.timing(**timing.PATIENT), warm_parent(timing.changed):
+        yield
+
+
+@pytest.fixture(autouse=True, scope="session")
+def _patient_matches() -> Iterator[None]:
+    """On a busy machine a match's default timeout passes by chance. `deadline` tests keep it."""
+    import kvstore
+
+    connect = kvstore.connect
+
+    @functools.wraps(connect)
+    def patient(*given: Any, **options: Any) -> kvstore.Store:
+        if os.environ["DEADLINE_TEST"] == "no":
+            options.setdefault("match_timeout_s", MATCH_TIMEOUT_S)
+        return connect(*given, **options)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(kvstore, "connect", patient)
         yield
 
 

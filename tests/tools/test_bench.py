@@ -2,7 +2,6 @@
 
 import json
 import os
-import select
 import signal
 import socket
 import subprocess
@@ -16,6 +15,7 @@ from typing import Any
 import numpy as np
 import pytest
 from builders import write_private
+from nodes import until
 
 import kvstore
 from kvstore.cli import main as cli
@@ -237,6 +237,13 @@ def test_a_node_that_runs_is_measured_and_left_as_it_was(run: Run, tmp_path: Pat
         assert "has the node room" in done.stderr
 
 
+def has_ended(pid):
+    try:
+        return "\nState:\tZ" in Path(f"/proc/{pid}/status").read_text()
+    except (FileNotFoundError, ProcessLookupError):
+        return True
+
+
 @pytest.mark.usefixtures("interruptible")
 def test_interrupting_stops_the_node_and_exits_130():
     options = ("--transport", "tcp", "--rounds", "10000", "--total", "1MiB")
@@ -250,17 +257,13 @@ def test_interrupting_stops_the_node_and_exits_130():
         while not (child := children.read_text().strip()):
             assert process.poll() is None
             time.sleep(0.01)
-        node = os.pidfd_open(int(child))
         process.send_signal(signal.SIGINT)
         out, err = process.communicate(timeout=30)
     assert process.returncode == 130
     assert out == ""
     assert "interrupted" in err
     assert "Traceback" not in err
-    ended = select.poll()
-    ended.register(node, select.POLLIN)
-    assert ended.poll(30_000)
-    os.close(node)
+    until(lambda: has_ended(child))
 
 
 def test_nobody_there_is_said(run: Run, monkeypatch: pytest.MonkeyPatch):

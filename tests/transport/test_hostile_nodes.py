@@ -120,13 +120,13 @@ def test_a_node_that_falls_silent_is_given_up_in_time(begun: int, set_timing) ->
 
 # ---- memory --------------------------------------------------------------------------------------
 
-SEALS = fcntl.F_SEAL_SHRINK | fcntl.F_SEAL_GROW
+F_ADD_SEALS, SEALS = 1033, 2 | 4  # F_SEAL_SHRINK and F_SEAL_GROW; conda's Python lacks the names
 
 
 def memory(length: int, seals: int = SEALS) -> int:
     made = os.memfd_create("fake", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
     os.ftruncate(made, length)
-    fcntl.fcntl(made, fcntl.F_ADD_SEALS, seals)
+    fcntl.fcntl(made, F_ADD_SEALS, seals)
     return made
 
 
