@@ -6,10 +6,12 @@ GPU; the scheduler's half, which drives the secondary tiers, is vLLM's own.
 
 from __future__ import annotations
 
+import ctypes
 from pathlib import Path
 from typing import Any
 
 import numpy as np
+from vllm.v1.kv_offload import base
 from vllm.v1.kv_offload.base import OffloadingWorker, TransferResult
 from vllm.v1.kv_offload.cpu.shared_offload_region import SharedOffloadRegion
 from vllm.v1.kv_offload.tiering.spec import TieringOffloadingSpec
@@ -44,9 +46,14 @@ class RegionCopies(OffloadingWorker):
         return self._finish(job_id)
 
     def _places(self, paged: Any, chunked: Any) -> list[tuple[int, int, int]]:
-        """Each page with its chunk and its place there. A group may begin within a chunk."""
+        """Each page with its chunk and its place there."""
+        slots = self._slots(paged.group_sizes, paged.block_indices, chunked)
+        return [(page, *slot) for page, slot in zip(paged.block_ids.tolist(), slots, strict=True)]
+
+    def _slots(self, counts: Any, firsts: Any, chunked: Any) -> list[tuple[int, int]]:
+        """The chunk and the place of each block. A group may begin within a chunk."""
         chunks, places, used = [], [], 0
-        for count, first in zip(paged.group_sizes, paged.block_indices, strict=True):
+        for count, first in zip(counts, firsts, strict=True):
             if count:
                 blocks = first % self._blocks_per_chunk + np.arange(count)
                 numbers, within = np.divmod(blocks, self._blocks_per_chunk)
@@ -54,7 +61,9 @@ class RegionCopies(OffloadingWorker):
                 places += within.tolist()
                 used += int(numbers[-1]) + 1
         assert used == len(chunked.chunk_ids)
-        return list(zip(paged.block_ids.tolist(), chunks, places, strict=True))
+        return list(zip(chunks, places, strict=True))
+
+    def make_compute_wait(self, job_ids: Any) -> None: ...
 
     def _finish(self, job_id: int) -> bool:
         self._finished.append(TransferResult(job_id, True))
@@ -71,6 +80,35 @@ class RegionCopies(OffloadingWorker):
         self._region.cleanup()
 
 
+class PointerCopies(RegionCopies):
+    """From vLLM 0.34 on a job has the pages' addresses: by group, then tensor, then block."""
+
+    def __init__(self, kv_caches: Any, region: Any, blocks_per_chunk: int) -> None:
+        super().__init__(kv_caches, region, blocks_per_chunk)
+        self._refs = kv_caches.group_data_refs
+
+    def submit_store(self, job_id: int, source: Any, target: Any) -> bool:
+        for page, slot, size in self._pieces(source, target):
+            ctypes.memmove(slot, page, size)
+        return self._finish(job_id)
+
+    def submit_load(self, job_id: int, source: Any, target: Any, *_: Any, **__: Any) -> bool:
+        for page, slot, size in self._pieces(target, source):
+            ctypes.memmove(page, slot, size)
+        return self._finish(job_id)
+
+    def _pieces(self, pointers: Any, chunked: Any) -> list[tuple[int, int, int]]:
+        """Each page's address with that of its place in a chunk, and its size."""
+        counts, slots = pointers.group_block_counts, []
+        places = iter(self._slots(counts, pointers.block_indices, chunked))
+        for count, refs in zip(counts, self._refs, strict=True):
+            of_group = [next(places) for _ in range(count)]
+            slots += [
+                self._tensors[ref.tensor_idx][1][at].ctypes.data for ref in refs for at in of_group
+            ]
+        return list(zip(pointers.ptrs.tolist(), slots, pointers.sizes.tolist(), strict=True))
+
+
 class CpuTiering(TieringOffloadingSpec):
     def get_worker(self, kv_caches: Any) -> OffloadingWorker:
         if self._worker is None:
@@ -81,7 +119,8 @@ class CpuTiering(TieringOffloadingSpec):
                 kv_bytes_per_chunk=self.kv_bytes_per_chunk,
                 cpu_page_size=self.cpu_page_size_per_worker,
             )
-            self._worker = RegionCopies(kv_caches, region, self.blocks_per_chunk)
+            kind = PointerCopies if hasattr(base, "DevicePointers") else RegionCopies
+            self._worker = kind(kv_caches, region, self.blocks_per_chunk)
         return self._worker
 
     def get_manager(self) -> Any:

@@ -11,7 +11,18 @@ from pathlib import Path
 import numpy as np
 import pytest
 from nodes import MasterProcess, NodeProcess, until
-from vllm_engine import MIB, NEEDS_VLLM, Engine, assert_same, connector, packages_in, prompts, usage
+from vllm_engine import (
+    MIB,
+    NEEDS_OLD_KEYS,
+    NEEDS_VLLM,
+    RELEASE,
+    Engine,
+    assert_same,
+    connector,
+    packages_in,
+    prompts,
+    usage,
+)
 
 pytestmark = NEEDS_VLLM
 BLOCK = 32  # tokens
@@ -28,6 +39,7 @@ def spoil(pid):
     raise AssertionError("the node has no memory for blocks")
 
 
+@NEEDS_OLD_KEYS
 def test_blocks_that_the_released_connector_wrote_to_an_ssd_still_hit(tmp_path):
     today = packages_in(tmp_path) / "kvstore"
     released = tmp_path / "released" / "kvstore"
@@ -102,7 +114,7 @@ def test_fresh_engines_read_it_over_all_ranks(tmp_path, node, ranks):
     options["kv_cache_memory_bytes"] = 128 * MIB
     with Engine(tmp_path, node.address, **options) as first:
         cold = first.generate(asked, logits=True)
-    for load, held in {"async": [1472, 256], "sync": [1472, 256 - BLOCK]}.items():
+    for load, held in {"async": [1472, 256], "sync": [1472, 256 - BLOCK * (RELEASE <= 33)]}.items():
         with Engine(tmp_path, node.address, extra={"load": load}, **options) as second:
             fresh = second.generate(asked, logits=True)
         assert fresh["cached"] == held

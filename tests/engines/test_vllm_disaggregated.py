@@ -13,6 +13,7 @@ import openai
 import pytest
 from nodes import until
 from vllm_engine import (
+    NEEDS_SYNC,
     NEEDS_VLLM,
     PYTHON,
     Engine,
@@ -239,10 +240,10 @@ def test_openais_client_works_through_the_conductor(tmp_path):
 @pytest.mark.parametrize(
     ("model", "load", "cached"),
     [
-        ("llama", "sync", 288),
+        pytest.param("llama", "sync", 288, marks=NEEDS_SYNC),
         ("granite", "async", 256),
         pytest.param("gemma3", "async", 288, marks=pytest.mark.long),
-        pytest.param("deepseek3", "sync", 288, marks=pytest.mark.long),
+        pytest.param("deepseek3", "sync", 288, marks=[pytest.mark.long, NEEDS_SYNC]),
     ],
 )
 def test_layers_move_while_the_step_computes(tmp_path, node, model, load, cached):

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 import pytest
 from nodes import until
 from peers import free_port
-from vllm_engine import NEEDS_VLLM, Engine, assert_same, logits_differ_by, prompts, usage
+from vllm_engine import NEEDS_VLLM, Engine, assert_same, logits_differ_by, needs_v2, prompts, usage
 from vllm_servers import Server, complete, metric
 
 pytestmark = NEEDS_VLLM
@@ -83,7 +83,7 @@ def test_an_engine_with_the_store_computes_as_one_without(tmp_path, node, name):
     with Engine(tmp_path, node.address, disable_log_stats=False, **options) as engine:
         assert engine.mode() == {
             "async": options.get("async_scheduling", False),
-            "v2": options.get("v2", False),
+            "v2": options.get("v2", needs_v2(options)),
         }
         assert check(engine.generate([base], **how), wanted[0]) == [0]
         engine.settle()

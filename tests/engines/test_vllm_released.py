@@ -2,10 +2,10 @@
 
 import pytest
 from releases import package_of
-from vllm_engine import NEEDS_VLLM, Engine, assert_same, connector, prompts
+from vllm_engine import NEEDS_OLD_KEYS, NEEDS_VLLM, Engine, assert_same, connector, prompts
 from vllm_models import IMAGE
 
-pytestmark = [*NEEDS_VLLM, pytest.mark.long, pytest.mark.ci]
+pytestmark = [*NEEDS_VLLM, NEEDS_OLD_KEYS, pytest.mark.long, pytest.mark.ci]
 (TEXT,) = prompts(300)
 DRAFT = {"method": "eagle", "model": "eagle", "num_speculative_tokens": 1}
 # The engine's options, and requests with the tokens that they must find.

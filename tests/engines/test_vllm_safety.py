@@ -9,6 +9,7 @@ import pytest
 from builders import write_private
 from nodes import NodeProcess, until
 from vllm_engine import (
+    NEEDS_SYNC,
     NEEDS_VLLM,
     Engine,
     EngineFailed,
@@ -139,7 +140,7 @@ def test_settings_that_change_the_kv_change_the_keys(tmp_path):
         assert differs(model_weights="/elsewhere")
         assert differs(code_revision="other")
         assert differs(model_class_overrides={"Other": "vllm.model_executor.models.llama:Other"})
-        assert differs(quantization_config={"ignore": ["lm_head"]})
+        assert differs(quantization_config={"linear": "fp8_per_tensor", "ignore": ["lm_head"]})
 
         def changed_blocks(**given):
             usual, other = (
@@ -220,7 +221,7 @@ MEAN = {"runner": "pooling", "convert": "embed", "pooler_config": {"pooling_type
     [
         (MEAN, {}, "its pooling .MEAN.*start this engine without --kv-transfer-config"),
         ({"model": "granite", "enable_prefix_caching": False}, {}, "add --enable-prefix-caching"),
-        ({"model": "mistral"}, {"load": "sync"}, 'leave out "load"'),
+        pytest.param({"model": "mistral"}, {"load": "sync"}, 'leave out "load"', marks=NEEDS_SYNC),
         ({}, {"address": "host:port"}, "is no address"),
         ({}, {"ssd": "/dev/null/ssd", "ssd_capacity": "1GiB"}, "did not start.*/dev/null/ssd"),
     ],
@@ -253,4 +254,4 @@ def test_an_engine_with_a_tenants_token_saves_and_loads_as_that_tenant(tmp_path)
 def test_non_causal_and_unknown_kinds_of_kv_are_refused_by_name(tmp_path):
     with Engine(tmp_path, model=None) as python:
         assert "non-causal" in python.check(function="refusal", spec="non-causal")
-        assert "SinkFullAttentionSpec" in python.check(function="refusal", spec="unknown")
+        assert "SinkFullAttention" in python.check(function="refusal", spec="unknown")

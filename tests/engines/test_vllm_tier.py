@@ -1,6 +1,7 @@
 """The store as a secondary tier of real vLLM's offloading, whose copies are numpy's here."""
 
 import pytest
+from nodes import until
 from vllm_engine import (
     NEEDS_VLLM,
     Engine,
@@ -86,6 +87,17 @@ def test_a_node_that_stops_during_a_load_is_a_miss(tmp_path, node, model):
                 node.resume()
         assert again["cached"] == [0]
         assert_same(again, cold)
+
+
+def test_a_prefix_that_the_store_has_lost_is_saved_again(tmp_path, node):
+    (chat,) = prompts(500)
+    with Engine(tmp_path, **offloading(tier(node.address, fixed_weights=True))) as engine:
+        cold = answer(engine, chat, salt="cold")
+        answer(engine, chat[:200])
+        node.restart()
+        until(lambda: answer(engine, chat[:400]) and usage(node).commits == 12, 60)
+        reset(engine)
+        assert_hit(engine, chat, 384, cold)
 
 
 def test_a_requests_limits_hold(tmp_path, node):

@@ -4,32 +4,38 @@ They run in vLLM's Python, by `Engine.check`.
 """
 
 import copy
+import dataclasses
+import importlib
 from pathlib import Path
 from types import SimpleNamespace
 from unittest import mock
 
 import numpy as np
 import torch
+import vllm
 from vllm import EngineArgs
 from vllm.config import MultiModalConfig
 from vllm.v1 import kv_cache_interface as interface
+from vllm.v1.core import single_type_kv_cache_manager as managers
 from vllm.v1.kv_cache_layout import KVCacheLayout
 
 import kvstore
-from kvstore.integrations.vllm import blocks, hooks
+from kvstore.integrations.vllm import blocks, hooks, internals, settings
 from kvstore.integrations.vllm.plan import Plan
 
 PAGES, TOKENS, HEADS, LAYERS = 6, 32, 4, 2
 ATTENTION = {"block_size": TOKENS, "num_kv_heads": HEADS, "head_size": 64}
 PACKED = {**ATTENTION, "dtype": torch.uint8}
 QUANT = interface.KVQuantMode
+BY_MANAGER = hasattr(interface, "ManagerConfig")  # from 0.35 on
+Full = interface.AttentionSpec if BY_MANAGER else interface.FullAttentionSpec
 SPECS = {
-    "bfloat16": interface.FullAttentionSpec(**ATTENTION, dtype=torch.bfloat16),
-    "fp8": interface.FullAttentionSpec(**PACKED, kv_quant_mode=QUANT.FP8_PER_TENSOR),
-    "per-token-head": interface.FullAttentionSpec(
+    "bfloat16": Full(**ATTENTION, dtype=torch.bfloat16),
+    "fp8": Full(**PACKED, kv_quant_mode=QUANT.FP8_PER_TENSOR),
+    "per-token-head": Full(
         **PACKED, kv_quant_mode=QUANT.FP8_PER_TOKEN_HEAD, state_content_bytes=2 * (64 + 4)
     ),
-    "nvfp4": interface.FullAttentionSpec(
+    "nvfp4": Full(
         **PACKED, kv_quant_mode=QUANT.NVFP4, num_head_slots=2 * HEADS, state_content_bytes=36
     ),
     "fp8-mla": interface.MLAAttentionSpec(
@@ -37,6 +43,23 @@ SPECS = {
     ),
 }
 GPU = SimpleNamespace(is_cpu=lambda: False, device_type="cuda")
+
+
+def caches_of(spec, manager="FullAttentionManager", **rules):
+    """vLLM's KV cache configuration for one such layer."""
+    if BY_MANAGER:
+        kind = getattr(managers, manager)
+        config = interface.ManagerConfig(kind, kind.Params(**rules))
+        group = interface.KVCacheGroup({"a": spec}, config, spec.block_size)
+    else:
+        group = interface.KVCacheGroupSpec(["a"], spec)
+    return interface.KVCacheConfig(PAGES, [], [group])
+
+
+def causal_engine():
+    config = mock.MagicMock(lora_config=None)
+    config.model_config.configure_mock(pooler_config=None, is_diffusion=False)
+    return config
 
 
 def gpu_pages(spec, layout, kernel_block):
@@ -55,8 +78,9 @@ def gpu_pages(spec, layout, kernel_block):
         cache_config=SimpleNamespace(cache_dtype="test", kv_cache_layout=layout.name),
         compilation_config=SimpleNamespace(static_forward_context=dict.fromkeys(names, backend)),
     )
+    (form,) = internals.layers_of(caches_of(spec))
     with mock.patch.object(blocks, "current_platform", GPU):
-        group, views = blocks.describe(config, spec, dict(zip(names, layers, strict=True)), PAGES)
+        group, views = blocks.describe(config, form, dict(zip(names, layers, strict=True)), PAGES)
     return kvstore.GroupSpec("test", groups=[group]), views, layers
 
 
@@ -93,13 +117,19 @@ def crosses(form, writer, reader):
 
 def refusal(spec):
     """What the connector says of a model with this kind of KV."""
-    specs = {
-        "non-causal": interface.FullAttentionSpec(**PACKED, non_causal=True),
-        "unknown": interface.SinkFullAttentionSpec(**PACKED, sink_len=4),
-    }
-    model = SimpleNamespace(model="test", pooler_config=None, is_diffusion=False)
-    config = SimpleNamespace(model_config=model, parallel_config=None)
-    caches = interface.KVCacheConfig(PAGES, [], [interface.KVCacheGroupSpec(["a"], specs[spec])])
+    config = causal_engine()
+    if not BY_MANAGER:
+        unknown = interface.SinkFullAttentionSpec(**PACKED, sink_len=4)
+        caches = caches_of(unknown if spec == "unknown" else Full(**PACKED, non_causal=True))
+    elif spec == "unknown":
+        caches = caches_of(Full(**PACKED), "SinkFullAttentionManager", sink_len=4)
+    else:
+        from vllm.model_executor.layers.attention import PrefillPrefixLMAttention
+
+        caches = caches_of(Full(**PACKED))
+        config.compilation_config.static_forward_context = {
+            "a": mock.Mock(spec=PrefillPrefixLMAttention)
+        }
     try:
         blocks.check_cacheable(config, caches, sync=False)
     except kvstore.InvalidArgument as error:
@@ -111,13 +141,11 @@ def tier_refusal(hosts=1, ray=False, hashes="sha256"):
     """What the secondary tier says of such an engine."""
     from kvstore.integrations.vllm.tier_spec import check_offloadable
 
-    config = mock.Mock(lora_config=None)
-    config.model_config.configure_mock(pooler_config=None, is_diffusion=False)
+    config = causal_engine()
     config.parallel_config.configure_mock(nnodes_within_dp=hosts, use_ray=ray)
     config.cache_config.prefix_caching_hash_algo = hashes
-    groups = [interface.KVCacheGroupSpec(["a"], SPECS["bfloat16"])]
     try:
-        check_offloadable(config, interface.KVCacheConfig(PAGES, [], groups))
+        check_offloadable(config, caches_of(SPECS["bfloat16"]))
     except kvstore.InvalidArgument as error:
         return str(error)
     return ""
@@ -188,9 +216,10 @@ def keys_of_a_prompt(media=None, tower_lora=False, mask=None):
 
 
 def order_in_runner_v2():
-    """What happens when the V2 runner, which needs a GPU or Triton, begins a step."""
-    from vllm.v1.worker.gpu.model_runner import GPUModelRunner
-
+    """What happens when the last runner that writes pages before `handle_preemptions` begins a
+    step: the V2 runner, which needs a GPU or Triton, or from 0.34 on the one for CPUs."""
+    config = SimpleNamespace(use_v2_model_runner=True)
+    method = internals.early_page_writers(config)[-1]
     seen = []
     worker, runner, step = mock.Mock(), mock.MagicMock(), mock.MagicMock()
     worker.fence = lambda pages: seen.append(["fence", pages])
@@ -198,7 +227,108 @@ def order_in_runner_v2():
     step.kv_connector_metadata, step.new_block_ids_to_zero = Plan(fresh=[7]), [7]
     step.kv_cache_block_copies = None
     runner.req_states.num_computed_tokens_np = runner.req_states.prefill_len.np = np.zeros(1)
+    runner.req_states.prefill_len_np = np.zeros(1)
     runner.req_states.num_computed_prefill_tokens = np.zeros(1)
-    hooks.guard_pages(worker, runner_v2=True)
-    GPUModelRunner.update_requests(runner, step)
+    hooks.guard_pages(worker, config)
+    method.find()[1](runner, step)
     return seen
+
+
+def unlisted_settings():
+    """The fields of this vLLM's configurations that the connector has not classified."""
+    return [
+        f"{name}.{field.name}"
+        for name, listed in settings.SETTINGS.items()
+        for field in dataclasses.fields(getattr(vllm.config, name))
+        if field.name not in " ".join(dataclasses.astuple(listed)).split()
+    ]
+
+
+def fingerprints(folder, engines):
+    """One for each engine, which has this `version` and this value of a `made_up` setting."""
+    from kvstore.integrations.vllm.keys import weights_of
+
+    config = EngineArgs(model=folder, skip_tokenizer_init=True).create_engine_config()
+    newer = dataclasses.make_dataclass(
+        "Newer", [("made_up", int, 0)], bases=(type(config.cache_config),)
+    )
+    usual, found = config.cache_config, []
+    for engine in engines:
+        config.cache_config = copy.copy(usual)
+        if "made_up" in engine:
+            config.cache_config.__class__, config.cache_config.made_up = newer, engine["made_up"]
+        with mock.patch.object(vllm, "__version__", engine.get("version", vllm.__version__)):
+            found.append(weights_of(config, ""))
+    return found
+
+
+def pretend_version(version):
+    vllm.__version__ = version
+
+
+def take_away(guard):
+    """From now on vLLM lacks that method of `internals`."""
+    if guard == "update_requests":
+        method = internals.early_page_writers(SimpleNamespace(use_v2_model_runner=True))[-1]
+    else:
+        method = getattr(internals, guard)
+    for owner in method.find()[0].__mro__:
+        if method.name in vars(owner):
+            delattr(owner, method.name)
+    return method.name
+
+
+def drop_tags():
+    """From now on vLLM's extra keys have no tags, as in 0.30."""
+    hashes = importlib.import_module("vllm.v1.core.kv_cache_utils")
+    plain = hashes.generate_block_hash_extra_keys
+
+    def untagged(*given):
+        keys, media = plain(*given)
+        return keys and tuple(key[1:] for key in keys), media
+
+    hashes.generate_block_hash_extra_keys = untagged
+
+
+def start_adapter(folder, role, lora=False):
+    """Makes the connector of that role, or the tier, without an engine. Returns its refusal."""
+    from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorRole
+
+    store = {"address": "127.0.0.1:1"}
+    try:
+        if role == "TIER":
+            from kvstore.integrations.vllm_tier import KvstoreTier
+
+            with mock.patch.object(KvstoreTier.__base__, "__init__", return_value=None):
+                KvstoreTier._offloading_spec = mock.MagicMock()
+                KvstoreTier(**store)
+            return ""
+        from kvstore.integrations.vllm import KvstoreConnector
+
+        transfer = vllm.config.KVTransferConfig(
+            kv_connector="KvstoreConnector",
+            kv_connector_module_path="kvstore.integrations.vllm",
+            kv_role="kv_both",
+            kv_connector_extra_config=store,
+        )
+        config = EngineArgs(
+            model=folder, skip_tokenizer_init=True, enable_lora=lora, kv_transfer_config=transfer
+        ).create_engine_config()
+        with (
+            mock.patch.object(internals, "runner_v2", return_value=True),
+            mock.patch("kvstore.integrations.vllm.options.Options.check_store"),
+        ):
+            KvstoreConnector(config, KVConnectorRole[role], caches_of(SPECS["bfloat16"]))
+    except kvstore.InvalidArgument as error:
+        return str(error)
+    return ""
+
+
+def register_without_a_factory():
+    """The plugin, in a vLLM whose way to register connectors has changed."""
+    from vllm.distributed.kv_transfer.kv_connector.factory import KVConnectorFactory
+
+    from kvstore.integrations.vllm_plugin import register
+
+    del KVConnectorFactory.register_connector
+    register()

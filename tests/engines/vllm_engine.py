@@ -24,6 +24,10 @@ from vllm_models import OPTIONS
 import kvstore
 
 PYTHON = os.environ.get("KVSTORE_VLLM_PYTHON", "")
+_ABOUT = Path(PYTHON).parent.parent.glob("lib/*/site-packages/vllm-*.dist-info") if PYTHON else ()
+RELEASE = next((int(about.name.split(".")[1]) for about in _ABOUT), 32)  # its vLLM's minor release
+NEEDS_SYNC = pytest.mark.skipif(RELEASE > 33, reason="this vLLM cannot load within a step")
+NEEDS_OLD_KEYS = pytest.mark.skipif(RELEASE != 32, reason="earlier kvstores need vLLM 0.32")
 NEEDS_VLLM = [
     pytest.mark.skipif(not PYTHON, reason="KVSTORE_VLLM_PYTHON names no Python with vLLM"),
     pytest.mark.timeout(900),
@@ -106,6 +110,11 @@ def tier(address, **options):
     return named | {"address": address} | options
 
 
+def needs_v2(options):
+    """From 0.34 on vLLM's runner for CPUs has neither drafts nor embeddings."""
+    return RELEASE > 33 and bool({"speculative_config", "enable_prompt_embeds"} & options.keys())
+
+
 class Engine:
     """`model` is one of vllm_models.py, or what vLLM takes; `options` are those of `vllm.LLM`.
     Without `address` or `kv_transfer_config` it has no store. With `model=None` the process
@@ -133,6 +142,7 @@ class Engine:
     ):
         if address:
             options["kv_transfer_config"] = connector(address, role=role, **(extra or {}))
+        v2 = v2 or needs_v2(options)
         usual = {
             "enforce_eager": True,
             "dtype": "float32",

@@ -121,6 +121,7 @@ CONFIGS = {
         "num_experts_per_tok": 0,
         "shared_intermediate_size": 512,
     },
+    "hrm": {"model_type": "hrm_text", "head_dim": 64, "num_key_value_heads": 4},
     "eagle": {"made_from": "llama", "draft": "eagle"},
     "eagle-tuned": {"made_from": "llama-tuned", "draft": "eagle"},
     "qwen3-next-mtp": {"made_from": "qwen3-next", "draft": "mtp"},
@@ -176,7 +177,7 @@ def make_llava(text_config, folder):
     return transformers.LlavaForConditionalGeneration(config).float()
 
 
-def train_adapter(folder, seed, **changes):
+def train_adapter(folder, seed, embeddings=False, **changes):
     """Writes a LoRA adapter that changes the small Llama's values. It overwrites files in place."""
     import torch
     from safetensors.torch import save
@@ -188,6 +189,9 @@ def train_adapter(folder, seed, **changes):
         weights |= {name.format("A"): torch.randn(8, 256), name.format("B"): torch.randn(128, 8)}
         name = name.replace("v_proj", "q_proj")  # SGLang takes no values without queries.
         weights |= {name.format("A"): torch.zeros(8, 256), name.format("B"): torch.zeros(256, 8)}
+    if embeddings:
+        name = "base_model.model.model.embed_tokens.lora_embedding_{}"
+        weights |= {name.format("A"): torch.randn(8, 2048), name.format("B"): torch.randn(256, 8)}
     config = {
         "peft_type": "LORA",
         "r": 8,

@@ -212,6 +212,19 @@ def test_vendor_modules_stand_in_the_modules_named_for_them():
     assert strays == []
 
 
+def test_vllms_unstable_modules_stand_in_one_of_ours():
+    stable = (
+        r"vllm\.(logger|platforms|distributed\.(kv_events|parallel_state|.*\.v1\.(base|metrics)))"
+    )
+    strays = [
+        f"{name(path)}: {target}"
+        for path in PRODUCT_PYTHON
+        for target in imports(path)
+        if target.split(".")[0] == "vllm" and not re.fullmatch(stable, target)
+    ]
+    assert strays == []  # integrations.vllm.internals imports them by name, when they are needed.
+
+
 def test_exceptions_stay_in_the_bindings():
     """Below them only for memory, threads, descriptors or disks that the system has not got."""
     ends = "std::(bad_alloc|system_error|length_error)|NotJournaled"

@@ -165,6 +165,8 @@ class AbsentEngines:
 
     def exec_module(self, module):
         module.__getattr__ = functools.partial(getattr, Absent("absent", (), {}))
+        if module.__name__ == "vllm":
+            module.__version__ = "0.32.0"
 
 
 def known_options(start):

@@ -50,6 +50,28 @@ def test_what_does_not_work_is_an_exit_code_and_advice(tmp_path: Path) -> None:
     assert findings(result)["token"]["state"] == "broken"
 
 
+@pytest.mark.parametrize(
+    ("version", "connector", "tier"),
+    [
+        ("0.30.0", "is refused", "is refused"),
+        ("0.31.0+cpu", "is a tested release", "is refused"),
+        ("0.36.1", "is a tested release", "is a tested release"),
+        ("0.99.0", "is not tested", "is not tested"),
+    ],
+)
+def test_it_says_whether_the_installed_vllm_fits(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, version: str, connector: str, tier: str
+) -> None:
+    about = tmp_path / f"vllm-{version}.dist-info"
+    about.mkdir()
+    (about / "METADATA").write_text(f"Name: vllm\nVersion: {version}\n")
+    monkeypatch.syspath_prepend(tmp_path)
+    found = {finding.about: finding for finding in doctor.engines()}
+    for adapter, words in (("KvstoreConnector", connector), ("KvstoreTier", tier)):
+        assert found[adapter].found == f"vLLM {version} {words}"
+        assert ("to 0.36" in found[adapter].advice) == (found[adapter].state == "note")
+
+
 def test_a_port_in_use_is_a_note() -> None:
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))

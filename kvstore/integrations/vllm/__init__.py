@@ -9,6 +9,8 @@ from __future__ import annotations
 import importlib
 from typing import TYPE_CHECKING, Any, Final
 
+from kvstore.integrations.releases import VLLM
+
 if TYPE_CHECKING:
     from kvstore.integrations.vllm.connector import KvstoreConnector
     from kvstore.integrations.vllm.plan import Move, Plan
@@ -28,4 +30,5 @@ _MODULES: Final = {
 def __getattr__(name: str) -> Any:
     if name not in _MODULES:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return getattr(importlib.import_module(f"{__name__}.{_MODULES[name]}"), name)
+    with importlib.import_module(f"{__name__}.internals").starting(VLLM):
+        return getattr(importlib.import_module(f"{__name__}.{_MODULES[name]}"), name)

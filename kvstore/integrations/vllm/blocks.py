@@ -7,31 +7,14 @@ import hashlib
 from typing import Any, Final, NoReturn
 
 import torch
-from vllm import envs
 from vllm.platforms import current_platform
-from vllm.v1.kv_cache_interface import (
-    ChunkedLocalAttentionSpec,
-    FullAttentionSpec,
-    KVQuantMode,
-    MambaSpec,
-    MLAAttentionSpec,
-    SlidingWindowSpec,
-    group_kernel_blocks,
-    iter_layer_specs,
-)
 
 from kvstore import KVGroup
 from kvstore.errors import InvalidArgument
 from kvstore.integrations.splits import group_name
+from kvstore.integrations.vllm import internals
+from kvstore.integrations.vllm.internals import Layer
 
-# By exact type: a subclass has rules of its own about what a hit needs.
-_KINDS: Final = {
-    FullAttentionSpec: "full",
-    MLAAttentionSpec: "latent",
-    SlidingWindowSpec: "window",
-    ChunkedLocalAttentionSpec: "chunk",
-    MambaSpec: "state",
-}
 _WITHOUT: Final = "start this engine without --kv-transfer-config"
 _TIER: Final = "use KvstoreTier with vLLM's own offloading (docs/vllm-tier.md)"
 
@@ -52,10 +35,9 @@ def check_causal(vllm_config: Any, kv_cache_config: Any) -> None:
             f"its pooling ({pooler.seq_pooling_type}, {pooler.tok_pooling_type}) over "
             f"{model.attn_type} attention needs every token to be computed"
         )
-    specs = _specs(kv_cache_config)
-    if not specs:
+    if not kv_cache_config.kv_cache_groups:
         refuse("it keeps no KV")
-    if model.is_diffusion or any(getattr(spec, "non_causal", False) for spec in specs):
+    if not internals.is_causal(vllm_config, kv_cache_config):
         refuse("its attention is non-causal, so a prefix's KV depends on the tokens after it")
 
 
@@ -63,10 +45,10 @@ def check_cacheable(vllm_config: Any, kv_cache_config: Any, *, sync: bool) -> No
     """Raises InvalidArgument that names what cannot be cached, and what the user can do."""
     parallel, refuse = vllm_config.parallel_config, functools.partial(_refuse, vllm_config)
     check_causal(vllm_config, kv_cache_config)
-    for spec in _specs(kv_cache_config):
-        if type(spec) not in _KINDS:
-            refuse(f"it keeps KV of the kind {type(spec).__name__}", f"{_TIER}, or {_WITHOUT}")
-        if isinstance(spec, MambaSpec) and spec.mamba_cache_mode != "align":
+    for layer in internals.layers_of(kv_cache_config):
+        if layer.kind is None:
+            refuse(f"it keeps KV of the kind {layer.name}", f"{_TIER}, or {_WITHOUT}")
+        if layer.kind == "state" and not layer.has_snapshots:
             refuse("vLLM keeps no snapshots of its recurrent state", "add --enable-prefix-caching")
     if any(g.host_resident or not g.enable_kv_transfer for g in kv_cache_config.kv_cache_groups):
         refuse(
@@ -82,12 +64,12 @@ def check_cacheable(vllm_config: Any, kv_cache_config: Any, *, sync: bool) -> No
             "use --distributed-executor-backend mp or ray",
         )
     if parallel.pipeline_parallel_size > 1:
-        if parallel.use_ray and not envs.VLLM_USE_RAY_V2_EXECUTOR_BACKEND:
+        if parallel.use_ray and internals.ray_compiles_graph():
             refuse(
                 "Ray's compiled graph drops what all stages but the last report",
                 "unset VLLM_USE_RAY_V2_EXECUTOR_BACKEND",
             )
-        if vllm_config.speculative_config and not vllm_config.use_v2_model_runner:
+        if vllm_config.speculative_config and not internals.runner_v2(vllm_config):
             refuse(
                 "with speculative decoding the V1 model runner lets only the last stage save",
                 "set VLLM_USE_V2_MODEL_RUNNER=1",
@@ -103,51 +85,35 @@ def check_cacheable(vllm_config: Any, kv_cache_config: Any, *, sync: bool) -> No
 def fails_by_page(kv_cache_config: Any) -> bool:
     """Whether vLLM can go on from the first page that did not come. Else it must start again."""
     return len(kv_cache_config.kv_cache_groups) == 1 and all(
-        isinstance(spec, FullAttentionSpec) for spec in _specs(kv_cache_config)
+        layer.kind in ("full", "latent") for layer in internals.layers_of(kv_cache_config)
     )
-
-
-def pool_is_empty(block_pool: Any) -> bool:
-    """Whether vLLM's own cache has no KV, and no request has a page."""
-    unused = block_pool.get_num_free_blocks() == block_pool.num_gpu_blocks - 1  # The null page.
-    return bool(unused and not len(block_pool.cached_block_hash_to_block))
-
-
-def _specs(kv_cache_config: Any) -> list[Any]:
-    groups = kv_cache_config.kv_cache_groups
-    return [spec for group in groups for spec in iter_layer_specs(group.kv_cache_spec)]
 
 
 # ---- a worker's groups ---------------------------------------------------------------------------
 
 
-def layers_by_spec(kv_cache_config: Any) -> list[tuple[int, Any, list[str]]]:
-    """Page table, spec and layer names. Layers of one table but of other shapes are set apart."""
+def layers_by_spec(kv_cache_config: Any) -> list[tuple[int, Layer, list[str]]]:
+    """Page table, form and layer names. Layers of one table but of other shapes are set apart."""
     found = []
     for table, group in enumerate(kv_cache_config.kv_cache_groups):
-        of_layer = getattr(group.kv_cache_spec, "kv_cache_specs", {})
-        names: dict[Any, list[str]] = {}
-        for name in group.layer_names:
-            names.setdefault(of_layer.get(name, group.kv_cache_spec), []).append(name)
-        found += [(table, spec, layers) for spec, layers in names.items()]
+        names: dict[Layer, list[str]] = {}
+        for name, layer in internals.named_layers(group).items():
+            names.setdefault(layer, []).append(name)
+        found += [(table, layer, layers) for layer, layers in names.items()]
     return found
 
 
 def describe(
-    vllm_config: Any, spec: Any, layers: dict[str, torch.Tensor], num_pages: int
+    vllm_config: Any, each: Layer, layers: dict[str, torch.Tensor], num_pages: int
 ) -> tuple[KVGroup, list[Any]]:
     """The store's group for these layers, and their memory as `register_groups` takes it."""
-    kind = _KINDS[type(spec)]
+    kind: Any = each.kind
+    spec, window = each.spec, each.window_tokens
     if kind == "latent" and spec.max_tp_shards != 1:
         kind = "full"  # vLLM does not promise that all ranks hold the same
-    window = 0
-    if kind == "window":
-        window = spec.sliding_window + spec.extra_retained_tokens
-    elif kind == "chunk":
-        window = spec.attention_chunk_size
-    views = [group_kernel_blocks(layer, num_pages) for layer in layers.values()]
+    views = [internals.pages_of(layer, num_pages) for layer in layers.values()]
     form: dict[str, Any]
-    if _has_plain_heads(spec, views[0]):
+    if each.kind not in ("state", "latent") and _has_plain_heads(spec, views[0]):
         form = {
             "layers": len(views),
             "kv_heads": _total_heads(vllm_config, spec),
@@ -161,7 +127,7 @@ def describe(
         form = {
             "block_bytes": sum(view[0].nbytes for view in views),
             "dtype": "uint8",
-            "layout": _opaque_layout(vllm_config, spec, next(iter(layers)), views[0]),
+            "layout": _opaque_layout(vllm_config, each, next(iter(layers)), views[0]),
         }
         views = [view.view(torch.uint8) for view in views]
     name = group_name(list(layers))
@@ -173,8 +139,7 @@ def describe(
 def _has_plain_heads(spec: Any, view: torch.Tensor) -> bool:
     """Whether a page is K and V of equal size for each head and token, without scales."""
     return bool(
-        not isinstance(spec, MambaSpec | MLAAttentionSpec)
-        and spec.kv_quant_mode in (KVQuantMode.NONE, KVQuantMode.FP8_PER_TENSOR)
+        internals.is_unscaled(spec)
         and spec.head_size_v == spec.head_size
         and spec.tokens_per_state == 1
         and (view.shape[-3], view.shape[-1]) == (spec.num_kv_heads, 2 * spec.head_size)
@@ -186,7 +151,7 @@ def _total_heads(vllm_config: Any, spec: Any) -> int:
     configuration leaves that in doubt, each rank's heads count as its own, which is always safe.
     """
     models, speculation = [vllm_config.model_config], vllm_config.speculative_config
-    if speculation is not None and speculation.uses_draft_kv_cache():
+    if internals.draft_keeps_kv(vllm_config):
         models.append(speculation.draft_model_config)
     ranks: int = vllm_config.parallel_config.tensor_parallel_size
     totals = {model.get_total_num_kv_heads() for model in models}
@@ -198,31 +163,25 @@ def _cpu_layout(vllm_config: Any, spec: Any, view: torch.Tensor) -> str:
     """Empty where the order of the bytes is known, and shared with all engines."""
     if not current_platform.is_cpu():
         return ""
-    from vllm.v1.attention.backends.cpu_attn import _get_attn_isa
-
-    cache_dtype = vllm_config.cache_config.cache_dtype
-    isa = _get_attn_isa(spec.dtype, spec.block_size, spec.head_size, cache_dtype)
+    isa = internals.cpu_attention_isa(spec, vllm_config.cache_config.cache_dtype)
     if isa == "vec":
         return ""
     return f"vllm-cpu-{isa}" + (f"-{view.shape[-2]}" if view.dim() == 5 else "")
 
 
-def _opaque_layout(vllm_config: Any, spec: Any, layer: str, view: torch.Tensor) -> str:
+def _opaque_layout(vllm_config: Any, each: Layer, layer: str, view: torch.Tensor) -> str:
     """A name for everything that decides the order of the bytes in a page that is kept as it is."""
-    device = current_platform.device_type
+    device, spec = current_platform.device_type, each.spec
     facts: list[object] = [device]
     if current_platform.is_cpu():
         facts += [torch.backends.cpu.get_cpu_capability(), torch.cpu._is_amx_tile_supported()]
-    if isinstance(spec, MambaSpec):
-        from vllm.model_executor.layers.mamba.mamba_utils import get_conv_state_layout
-
-        facts += [spec.mamba_type.name, spec.shapes, spec.dtypes, get_conv_state_layout()]
-    elif isinstance(spec, MLAAttentionSpec) and spec.dtype.itemsize > 1:
+    if each.kind == "state":
+        facts += [spec.mamba_type.name, spec.shapes, spec.dtypes, internals.conv_state_layout()]
+    elif each.kind == "latent" and spec.dtype.itemsize > 1:
         facts += [spec.dtype, view.shape[-1]]  # one vector a token, whatever the backend
     else:
-        module = vllm_config.compilation_config.static_forward_context[layer]
-        cache = vllm_config.cache_config
-        facts += [module.get_attn_backend().get_name(), cache.cache_dtype, cache.kv_cache_layout]
+        backend, cache = internals.attention_backend(vllm_config, layer), vllm_config.cache_config
+        facts += [backend, cache.cache_dtype, cache.kv_cache_layout]
         facts += [spec.kv_quant_mode.name, spec.dtype, tuple(view.shape[1:])]
     return f"vllm-{device}-{_digest(*facts)}"
 

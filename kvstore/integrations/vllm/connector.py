@@ -26,7 +26,10 @@ from vllm.distributed.kv_transfer.kv_connector.v1.base import (
     KVConnectorTransferResults,
     SupportsHMA,
 )
+from vllm.logger import init_logger
 
+from kvstore.integrations.releases import VLLM
+from kvstore.integrations.vllm import internals
 from kvstore.integrations.vllm.blocks import check_cacheable, fails_by_page
 from kvstore.integrations.vllm.hooks import guard_pages, watch_adapters, watch_engine, watch_resets
 from kvstore.integrations.vllm.options import read_options
@@ -35,7 +38,7 @@ from kvstore.integrations.vllm.reports import Metrics, Stats
 from kvstore.integrations.vllm.scheduler import Scheduler
 from kvstore.integrations.vllm.worker import Worker
 
-__all__ = ["KvstoreConnector"]
+_log = init_logger("vllm.kvstore")
 
 
 class KvstoreConnector(KVConnectorBase_V1, SupportsHMA):
@@ -43,15 +46,22 @@ class KvstoreConnector(KVConnectorBase_V1, SupportsHMA):
 
     def __init__(self, vllm_config: Any, role: KVConnectorRole, kv_cache_config: Any) -> None:
         super().__init__(vllm_config, role, kv_cache_config)
+        with internals.starting(VLLM):
+            self._start(vllm_config, role, kv_cache_config)
+
+    def _start(self, vllm_config: Any, role: KVConnectorRole, kv_cache_config: Any) -> None:
         options = read_options(vllm_config)
         check_cacheable(vllm_config, kv_cache_config, sync=options.sync)
         self._sync, self._fails_by_page = options.sync, fails_by_page(kv_cache_config)
         if role == KVConnectorRole.SCHEDULER:
+            internals.check_scheduler()
+            if untested := VLLM.warning(internals.version()):
+                _log.warning("%s", untested)
             self._scheduler = Scheduler(vllm_config, kv_cache_config, options)
             watch_engine(self._scheduler)
         else:
             self._worker = Worker(vllm_config, kv_cache_config, options)
-            guard_pages(self._worker, runner_v2=vllm_config.use_v2_model_runner)
+            guard_pages(self._worker, vllm_config)
             if vllm_config.lora_config is not None:
                 watch_adapters()
 
@@ -68,6 +78,8 @@ class KvstoreConnector(KVConnectorBase_V1, SupportsHMA):
     # ---- scheduler
 
     def bind_gpu_block_pool(self, gpu_block_pool: Any) -> None:
+        with internals.starting(VLLM):
+            internals.pool_is_empty(gpu_block_pool)  # Else it would fail after a weight update.
         self._scheduler.block_pool = gpu_block_pool
         if self._scheduler.events:
             watch_resets(gpu_block_pool, self._scheduler.events)
@@ -86,17 +98,15 @@ class KvstoreConnector(KVConnectorBase_V1, SupportsHMA):
             load = self._scheduler.allocated(request, tables, num_external_tokens)
             if self._sync:  # vLLM offers them to other requests already, also if the load fails
                 first = min(span.first for span in load.all_spans())
-                self._kv_cache_manager.evict_blocks(set(tables[0][first:]))
+                internals.uncache_pages(self, set(tables[0][first:]))
 
     def get_external_cache_hit_sources(
         self, request: Any, num_external_tokens: int
     ) -> dict[Any, int]:
         """vLLM's "host" is DRAM, of whichever node."""
-        # Only a vLLM that calls this has the module.
-        from vllm.v1.metrics.cache_hit_source import CacheHitSource
-
+        source = internals.hit_sources()
         disk = self._scheduler.disk_tokens(request, num_external_tokens)
-        tiers = {CacheHitSource.HOST: num_external_tokens - disk, CacheHitSource.DISK: disk}
+        tiers = {source.HOST: num_external_tokens - disk, source.DISK: disk}
         return {tier: tokens for tier, tokens in tiers.items() if tokens}
 
     def build_connector_meta(self, scheduler_output: Any) -> Plan:
@@ -127,7 +137,12 @@ class KvstoreConnector(KVConnectorBase_V1, SupportsHMA):
     # ---- worker
 
     def register_kv_caches(self, kv_caches: dict[str, torch.Tensor]) -> None:
-        self._worker.register(kv_caches)
+        with internals.starting(VLLM):
+            self._worker.register(kv_caches)
+
+    def unregister_kv_caches(self) -> None:
+        """vLLM unmaps the pages next, to sleep or to make room for a weight update."""
+        self._worker.fence(None)
 
     def handle_preemptions(self, kv_connector_metadata: Plan) -> None:
         self._worker.begin_step(kv_connector_metadata)

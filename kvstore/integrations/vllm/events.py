@@ -17,12 +17,11 @@ from typing import Any, Final
 import numpy as np
 from vllm.distributed.kv_events import MEDIUM_CPU, MEDIUM_STORAGE, BlockRemoved, BlockStored
 from vllm.logger import init_logger
-from vllm.v1.core.kv_cache_utils import maybe_convert_block_hash, to_event_extra_keys
-from vllm.v1.kv_cache_interface import get_kv_cache_spec_kind, get_kv_cache_spec_sliding_window
 
 import kvstore
 from kvstore.groups import GroupKeys
 from kvstore.integrations.host_blocks import DRAM, SSD, Block, HostBlocks
+from kvstore.integrations.vllm import internals
 from kvstore.integrations.vllm.keys import extra_keys
 from kvstore.integrations.vllm.link import Link
 from kvstore.integrations.vllm.plan import Move
@@ -41,7 +40,7 @@ class _Run:
     """Neighbouring blocks of one of vLLM's groups, with all that an event says of them."""
 
     group: int
-    spec: Any
+    spec: internals.EventGroup
     first: int
     hashes: list[Any]  # The first is that of their parent, or None.
     tokens: Sequence[int]
@@ -60,7 +59,7 @@ class _Run:
 
     def hash_of(self, index: int) -> Any:
         known = self.hashes[index + 1]
-        return None if known is None else maybe_convert_block_hash(known)
+        return None if known is None else internals.event_hash(known)
 
     def stored(self, blocks: range, medium: str, locality: str | None = None) -> BlockStored:
         size, extra = self.spec.block_size, self.extra and self.extra[blocks.start : blocks.stop]
@@ -72,10 +71,10 @@ class _Run:
             lora_id=self.adapter.adapter_id if self.adapter else None,
             lora_name=self.adapter.name if self.adapter else None,
             medium=medium,
-            extra_keys=to_event_extra_keys(extra),
+            extra_keys=internals.event_extra_keys(extra),
             group_idx=self.group,
-            kv_cache_spec_kind=get_kv_cache_spec_kind(self.spec).value,
-            kv_cache_spec_sliding_window=get_kv_cache_spec_sliding_window(self.spec),
+            kv_cache_spec_kind=self.spec.kind,
+            kv_cache_spec_sliding_window=self.spec.window,
             locality=locality,
         )
 
@@ -95,7 +94,7 @@ class SaveEvents:
 
     def __init__(self, kv_cache_config: Any, link: Link) -> None:
         self._link = link
-        self._specs = [group.kv_cache_spec for group in kv_cache_config.kv_cache_groups]
+        self._specs = internals.event_groups(kv_cache_config)
         self._hash_tokens = kv_cache_config.hash_block_size or self._specs[0].block_size
         self._saves: dict[int, list[_Moved]] = {}
         self._ready: list[Any] = []
@@ -128,8 +127,8 @@ class SaveEvents:
 
     def on_save_end(self, number: int, *, stored: bool) -> None:
         for moved in self._saves.pop(number):
-            if stored:
-                blocks = range(len(moved.run.hashes) - 1)
+            # With a draft, vLLM has a block's hash only once it knows the next token.
+            if stored and (blocks := range(len(moved.run.hashes) - 1)):
                 self._ready.append(moved.run.stored(blocks, MEDIUM_STORAGE))
 
     def on_load(self, request: Any, move: Move) -> None:

@@ -6,13 +6,15 @@ import json
 from pathlib import Path
 from typing import Any, Final
 
-from vllm import envs
-from vllm.config.quantization import resolve_quantization_config
-from vllm.v1.core.kv_cache_utils import generate_block_hash_extra_keys
+from vllm.logger import init_logger
 
 from kvstore.errors import InvalidArgument
+from kvstore.integrations.releases import VLLM
+from kvstore.integrations.vllm import internals
+from kvstore.integrations.vllm.settings import separating_settings
 from kvstore.integrations.weights import fingerprint, model_name
 
+_log = init_logger("vllm.kvstore")
 _VOLATILE: Final = ("transformers_version", "_name_or_path")  # of a model's config
 _MEDIA_SETTINGS: Final = ("mm_processor_kwargs", "media_io_kwargs", "video_pruning_rate")
 
@@ -28,9 +30,13 @@ def weights_of(vllm_config: Any, named: str, draft_name: str = "") -> str:
     more = [config, str(model.quantization), str(vllm_config.cache_config.cache_dtype)]
     if "longrope" in config:  # it chooses its factors by this
         more.append(str(model.max_model_len))
-    more += _overrides(model)
-    speculation = vllm_config.speculative_config
-    if speculation is not None and speculation.uses_draft_kv_cache():
+    more += _overrides(model) + VLLM.namespace_facts(internals.version())
+    if settings := separating_settings(vllm_config):
+        names = ", ".join(setting.partition("=")[0] for setting in settings)  # Some are secret.
+        _log.info("only engines with the same %s share this one's blocks", names)
+        more += settings
+    if internals.draft_keeps_kv(vllm_config):
+        speculation = vllm_config.speculative_config
         draft = speculation.draft_model_config  # its layers' KV is stored with the model's
         draft_config = _config_text(draft, nested_paths=not draft_name)
         more += [speculation.method, draft_name or model_name(draft.model), draft_config]
@@ -46,7 +52,7 @@ def weights_of(vllm_config: Any, named: str, draft_name: str = "") -> str:
 def _overrides(model: Any) -> list[str]:
     """Rare settings. Each counts only where it is set, so that all other keys stay as they are."""
     settings = {name: getattr(model, name) for name in ("code_revision", "model_class_overrides")}
-    if model.quantization_config != resolve_quantization_config(model.quantization, None):
+    if model.quantization_config != internals.default_quantization(model):
         settings["quantization_config"] = model.quantization_config
     return [f"{name}={value!r}" for name, value in settings.items() if value]
 
@@ -75,7 +81,7 @@ def _folder(model: Any, load: Any) -> Path:
         return Path(model.model)
     where = {"revision": model.revision, "cache_dir": load.download_dir, "local_files_only": True}
     try:
-        if envs.VLLM_USE_MODELSCOPE:
+        if internals.environment("VLLM_USE_MODELSCOPE"):
             from modelscope.hub.snapshot_download import snapshot_download as in_modelscope
 
             return Path(in_modelscope(model.model, **where))
@@ -103,7 +109,9 @@ def media_are_counted(vllm_config: Any) -> bool:
 def media_settings(vllm_config: Any) -> str:
     """vLLM's hash of an image covers the request's settings, but not these of the engine."""
     media = vllm_config.model_config.multimodal_config
-    settings = {name: getattr(media, name, None) for name in _MEDIA_SETTINGS}
+    if media is None:
+        return ""
+    settings = {name: getattr(media, name) for name in _MEDIA_SETTINGS}
     if settings["video_pruning_rate"]:
         settings["video_pruning_method"] = media.video_pruning_method
     given = {name: value for name, value in settings.items() if value}
@@ -119,9 +127,7 @@ def extra_keys(request: Any, blocks: range, size: int) -> list[tuple[Any, ...] |
         return None
     extra, media = [], 0
     for block in blocks:
-        keys, media = generate_block_hash_extra_keys(
-            request, block * size, (block + 1) * size, media
-        )
+        keys, media = internals.block_extra_keys(request, block * size, (block + 1) * size, media)
         extra.append(keys)
     return extra
 

@@ -29,6 +29,7 @@ from vllm.distributed.parallel_state import get_pp_group, get_tp_group
 from vllm.logger import init_logger
 
 from kvstore.errors import KvstoreError
+from kvstore.integrations.vllm import internals
 from kvstore.integrations.vllm.plan import LoraName, LoraPlan, LoraReport, Move, lora_name
 from kvstore.integrations.vllm.reports import Throttle
 
@@ -105,6 +106,8 @@ def _load_of(adapter: Any) -> Load:
 
 
 def _files_of(request: Any) -> object:
+    if not internals.comes_from_files(request):
+        return None
     files = []
     with contextlib.suppress(OSError):
         for path in sorted(Path(request.lora_path).glob("adapter_*")):
@@ -187,10 +190,7 @@ class WorkerAdapters:
             self._report.read_only.append(ticket)
 
     def _resident(self, lora_id: int) -> Any:
-        """It leaves the order of vLLM's LRU alone, which must be the same in all workers."""
-        if self.manager is None:
-            return None
-        return self.manager._adapter_manager._registered_adapters.cache.get(lora_id)
+        return None if self.manager is None else internals.resident_adapter(self.manager, lora_id)
 
     def _without_reading(self, request: Any) -> Load | None:
         """What vLLM would compute this request with now. None if only its files can tell."""
@@ -203,7 +203,7 @@ class WorkerAdapters:
         why = "this executor does not show the connector where vLLM keeps its adapters"
         try:
             if self.manager is not None:
-                return Load(_load_of(self.manager._load_adapter(request)).digest)
+                return Load(_load_of(internals.read_adapter(self.manager, request)).digest)
         except Exception as error:  # of whatever kind: vLLM meets it too, and deals with it
             why = repr(error)
         if self._warnings.due("load"):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
@@ -11,8 +12,10 @@ from kvstore.errors import InvalidArgument
 from kvstore.integrations.connection import Connection
 from kvstore.integrations.options import CONNECTION_NAMES, AdapterOptions
 from kvstore.integrations.splits import read_splits
+from kvstore.integrations.vllm import internals
 from kvstore.integrations.vllm.versions import read_run
 
+_log = logging.getLogger("vllm.kvstore")
 _CHECK: Final = kvstore.BlockSpec("kvstore connection check", block_bytes=None)
 _MATCH_TIMEOUT_S: Final = 0.1  # A request is not scheduled before its match has ended.
 _OF_PRIVATE_NODE: Final = (
@@ -129,8 +132,7 @@ def _pipeline_splits(vllm_config: Any, given: dict[str, Any]) -> tuple[tuple[int
         return ()
     num_layers = vllm_config.model_config.get_total_num_hidden_layers()
     splits = read_splits(given["pipeline_splits"], num_layers)
-    speculation = vllm_config.speculative_config
-    if splits and speculation is not None and speculation.uses_draft_kv_cache():
+    if splits and internals.draft_keeps_kv(vllm_config):
         raise InvalidArgument(
             '"pipeline_splits" does not work with a draft model that keeps KV; leave it out'
         )
@@ -144,8 +146,7 @@ def _kv_events(kind: str) -> str:
 
 
 def _draft(vllm_config: Any, draft: str) -> str:
-    speculation = vllm_config.speculative_config
-    if draft and (speculation is None or not speculation.uses_draft_kv_cache()):
+    if draft and not internals.draft_keeps_kv(vllm_config):
         raise InvalidArgument(
             '"draft" is given, but this engine has no draft model that keeps KV; leave it out'
         )
@@ -198,10 +199,18 @@ def _private_node(vllm_config: Any, given: dict[str, Any], address: str) -> Stor
 def _loads_in_step(vllm_config: Any, load: str) -> bool:
     if load not in ("async", "sync"):
         raise InvalidArgument(f'"load" is {load!r}; it is "async" or "sync"')
-    runs_ahead = vllm_config.scheduler_config.async_scheduling or vllm_config.use_v2_model_runner
-    if load == "sync" and runs_ahead:
+    if load == "async":
+        return False
+    if not internals.has_v1_runner():
+        _log.warning(
+            '"load": "sync" needs the V1 model runner, which vLLM %s no longer has, so requests '
+            "wait for their blocks in the background, and loads do not go layer by layer",
+            internals.version(),
+        )
+        return False
+    if vllm_config.scheduler_config.async_scheduling or internals.runner_v2(vllm_config):
         raise InvalidArgument(
             '"load": "sync" needs --no-async-scheduling and VLLM_USE_V2_MODEL_RUNNER=0: else vLLM '
             "goes on computing from blocks whose load has failed"
         )
-    return load == "sync"
+    return True

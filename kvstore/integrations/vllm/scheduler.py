@@ -8,6 +8,7 @@ Page 0 is vLLM's null page. It stands in a table for a block that has been given
 
 from __future__ import annotations
 
+import enum
 import itertools
 import math
 import time
@@ -22,7 +23,7 @@ from vllm.platforms import current_platform
 
 import kvstore
 from kvstore.integrations.splits import PendingSplitMatch, SplitMatch
-from kvstore.integrations.vllm.blocks import pool_is_empty
+from kvstore.integrations.vllm import internals
 from kvstore.integrations.vllm.events import HostEvents, SaveEvents
 from kvstore.integrations.vllm.handover import Handover, announcement, read_handover
 from kvstore.integrations.vllm.keys import RequestKeys
@@ -41,6 +42,15 @@ _AGAIN_S: Final = (0.002, 0.05)  # the least and the most between two matches fo
 _NO_ADAPTER: Final = "its LoRA adapter has changed, or cannot be read"
 
 
+class _State(enum.Enum):
+    """A request begins in one of the first two. A preemption leads back to STARTING."""
+
+    AWAITING = enum.auto()  # It is matched until the blocks that a prefill engine announced come.
+    MATCHING = enum.auto()  # It waits for its adapter's digest, or for the store's answer.
+    STARTING = enum.auto()  # vLLM has been told its hit and may load it; no step has computed it.
+    RUNNING = enum.auto()  # Steps compute it, and its full blocks are saved.
+
+
 @dataclass(slots=True)
 class _Tracked:
     """A request between its arrival and its end. All counts are of tokens."""
@@ -49,7 +59,7 @@ class _Tracked:
     handover: Handover
     limits: Limits
     arrived_s: float
-    awaits: bool  # blocks that were announced
+    state: _State
     adapter: Adapter | None = None
     keys: kvstore.Keys | None = None  # of its full blocks so far
     pending: kvstore.PendingMatch | PendingSplitMatch | None = None
@@ -59,7 +69,6 @@ class _Tracked:
     asked_s: float = 0.0
     asked_at: int = 0  # the request's number of preemptions when the match began
     loaded_at: int = -1  # and when its last load began
-    starting: bool = False  # it has been matched, and no step has computed it since
     renewed: bool = False  # the match is a second one, and no third is made before its answer
     local: int = 0  # found in vLLM's own cache
     loaded: int = 0  # where the last load ended
@@ -89,10 +98,10 @@ class Scheduler:
         self._request_keys = RequestKeys(vllm_config)
         self._speculation = vllm_config.speculative_config
         # A draft's KV depends on the next token, so a hit needs the block after its end.
-        self._lookahead = int(bool(self._speculation and self._speculation.use_eagle_block_drop()))
+        self._lookahead = int(internals.draft_looks_ahead(vllm_config))
         parallel = vllm_config.parallel_config
         self._steps_alone = parallel.pipeline_parallel_size == parallel.data_parallel_size == 1
-        self._table_tokens = [g.kv_cache_spec.block_size for g in kv_cache_config.kv_cache_groups]
+        self._table_tokens = [internals.block_tokens(g) for g in kv_cache_config.kv_cache_groups]
         self._unit = math.lcm(*self._table_tokens)
         self._link = Link(vllm_config, options)
         self._adapters = SchedulerAdapters(self._link.num_workers)
@@ -101,7 +110,10 @@ class Scheduler:
         self.events: SaveEvents | None = None
         if vllm_config.kv_events_config and vllm_config.kv_events_config.enable_kv_cache_events:
             kind = SaveEvents if options.kv_events == "saves" else HostEvents
-            self.events = kind(kv_cache_config, self._link)
+            try:
+                self.events = kind(kv_cache_config, self._link)
+            except (ImportError, AttributeError) as error:
+                _log.warning("this vLLM lacks a name (%s), so the store has no KV events", error)
         self.block_pool: Any = None  # vLLM's, once it is bound
         self.alone = True  # else it is one of a MultiConnector's
         self.model_config: Any = vllm_config.model_config
@@ -130,7 +142,8 @@ class Scheduler:
                 "%s of request %s is misspelt, or no whole number of at least 0, so it counts as 0",
                 *(limits.invalid[0], request.request_id),
             )
-        tracked = _Tracked(request, handover, limits, time.monotonic(), handover.handed)
+        state = _State.AWAITING if handover.handed else _State.MATCHING
+        tracked = _Tracked(request, handover, limits, time.monotonic(), state)
         self._tracked[request.request_id] = tracked
         if request.lora_request is not None:
             tracked.adapter = self._adapters.begin(request.lora_request)
@@ -154,23 +167,24 @@ class Scheduler:
         """Further tokens that the store has, and whether they come in the background. None: vLLM
         shall ask again in the next step.
         """
-        if (self._cache_outdated or self._adapters.has_cached()) and pool_is_empty(self.block_pool):
+        in_doubt = self._cache_outdated or self._adapters.has_cached()
+        if in_doubt and internals.pool_is_empty(self.block_pool):
             self._cache_outdated = False
             self._adapters.on_empty_cache()
         if self._link.store is None:
             return None, False
         tracked = self._tracked.get(request.request_id) or self.begin(request)
-        adapter = tracked.adapter
+        adapter, awaits = tracked.adapter, tracked.state is _State.AWAITING
         if adapter is not None and not adapter.digest:
-            if adapter.digest is not None and tracked.awaits:
+            if adapter.digest is not None and awaits:
                 self._end_handover(tracked, _NO_ADAPTER)
             return None if adapter.digest is None else 0, False
         failed = tracked.loaded_at == request.num_preemptions  # vLLM asks again after a failure
-        if not self._answered(tracked) or (tracked.awaits and self._waits(tracked, num_computed)):
+        if not self._answered(tracked) or (awaits and self._waits(tracked, num_computed)):
             return None, False
         tracked.outdated = num_computed > 0 and self._distrusts_hits(tracked)
         tracked.outdated |= adapter is not None and adapter.read_only
-        tracked.starting = True
+        tracked.state = _State.STARTING
         tracked.local, tracked.saved, tracked.loaded = num_computed, 0, 0
         if failed or tracked.match is None:
             return 0, False
@@ -257,7 +271,7 @@ class Scheduler:
 
     def _end_handover(self, tracked: _Tracked, why: str) -> None:
         """`why` it was missed, if so."""
-        tracked.awaits = False
+        tracked.state = _State.MATCHING
         self._stats.update(handovers=1, handovers_missed=int(bool(why)))
         if why and self._warnings.due("handover"):
             _log.warning("a prompt that another engine has computed is computed again: %s", why)
@@ -407,9 +421,10 @@ class Scheduler:
         if tracked.adapter is not None:
             self._adapters.computes(tracked.adapter)
         # `matched` is not told of a hit within a block, or of one by another connector.
-        if tracked.starting and first > tracked.loaded and self._distrusts_hits(tracked):
+        starts = tracked.state is _State.STARTING
+        if starts and first > tracked.loaded and self._distrusts_hits(tracked):
             tracked.outdated = True
-        tracked.starting = False
+        tracked.state = _State.RUNNING
         if self.weights.encoder_outdated and tracked.request.mm_features:
             tracked.outdated = self._cache_outdated = True
 

@@ -20,19 +20,10 @@ from typing import Any
 
 import numpy as np
 from vllm.logger import init_logger
-from vllm.v1.kv_offload.base import (
-    LookupResult,
-    Medium,
-    RequestOffloadingContext,
-    get_offload_group_idx,
-    make_offload_key,
-)
-from vllm.v1.kv_offload.tiering.base import JobResult, SecondaryTierManager
-from vllm.v1.metrics.cache_hit_source import CacheHitSource
 
-from kvstore.errors import KvstoreError
 from kvstore.integrations.connection import Warnings
-from kvstore.integrations.vllm.blocks import pool_is_empty
+from kvstore.integrations.releases import VLLM_TIER
+from kvstore.integrations.vllm import internals
 from kvstore.integrations.vllm.chunks import Chain, Chunks, Ended, Lookups, runs_of
 from kvstore.integrations.vllm.hooks import watch_engine, watch_offloading
 from kvstore.integrations.vllm.limits import read_limits
@@ -43,7 +34,12 @@ from kvstore.integrations.vllm.versions import WeightVersion
 __all__ = ["KvstoreTier"]
 
 _log = init_logger("vllm.kvstore")
-_RESULTS = {None: LookupResult.RETRY, True: LookupResult.HIT, False: LookupResult.MISS}
+with internals.starting(VLLM_TIER):
+    _vllm = internals.tiering()
+    _sources = internals.hit_sources()
+_Base: Any = _vllm.SecondaryTierManager
+_Lookup = _vllm.LookupResult
+_RESULTS = {None: _Lookup.RETRY, True: _Lookup.HIT, False: _Lookup.MISS}
 
 
 @dataclass(slots=True)
@@ -55,59 +51,53 @@ class _Tracked:
     outdated: bool  # its pages may hold KV of other weights
 
 
-class KvstoreTier(SecondaryTierManager):
+class KvstoreTier(_Base):
     """What vLLM calls; the names are its own. `given` is the tier's entry in `secondary_tiers`."""
 
-    medium = Medium.STORAGE
-    cache_hit_source = CacheHitSource.EXTERNAL_UNSPECIFIED  # The store has both DRAM and SSDs.
+    medium = _vllm.Medium.STORAGE
+    cache_hit_source = _sources.EXTERNAL_UNSPECIFIED  # The store has both DRAM and SSDs.
 
-    def __init__(
-        self,
-        offloading_spec: Any,
-        primary_kv_view: memoryview,
-        tier_type: str,
-        backpressure_detector: Any = None,
-        **given: Any,
-    ) -> None:
-        super().__init__(offloading_spec, primary_kv_view, tier_type, backpressure_detector)
+    def __init__(self, *for_base: Any, **given: Any) -> None:
+        super().__init__(*for_base, **internals.take_tier_arguments(given))
         self._options = options = read_tier_options(given)
         self._warnings = Warnings(_log, options.connection.address)
         self.weights = WeightVersion(
             options.run, fixed=options.fixed_weights, on_change=self._on_new_weights
         )
-        self.alone = len(offloading_spec.secondary_tier_configs) == 1
         self.model_config: Any = None
         self._opened: Chunks | None = None
         self._caches_outdated = False
         self._tracked: dict[str, _Tracked] = {}
         self._ended: list[Ended] = []
-        watch_offloading(self)
+        with internals.starting(VLLM_TIER):
+            self.alone = internals.is_only_tier(self)
+            watch_offloading(self)
+        if untested := VLLM_TIER.warning(internals.version()):
+            _log.warning("%s", untested)
 
     # ---- what the hooks hand over
 
     def bind(self, connector: Any, block_pool: Any) -> None:
         """Opens the store while the engine starts. Raises InvalidArgument and NodeRefused."""
-        config, caches = connector._vllm_config, connector._kv_cache_config
-        check_offloadable(config, caches)
-        offloading = self._offloading_spec.config
-        spec = spec_of(config, caches, offloading, self._options, self.block_size_bytes)
-        self._groups = {g.group_idx: g for g in connector.scheduler.config.kv_group_configs}
-        self._block_pool, self._primary = block_pool, connector.scheduler.manager.primary_tier
+        with internals.starting(VLLM_TIER):
+            self._offloading = offloading = internals.offloading_of(connector, self)
+            config, caches = offloading.vllm_config, offloading.kv_cache_config
+            check_offloadable(config, caches)
+            spec = spec_of(config, caches, offloading.config, self._options, self.block_size_bytes)
+            self._block_pool, self.model_config = block_pool, config.model_config
+            self._caches_are_empty()  # Else it would fail after a weight update.
+            watch_engine(self)
         store = self._options.connection.connect(spec)
-        if len(self._groups) > 1:  # A hit needs the chains of all groups.
+        if len(offloading.groups) > 1:  # A hit needs the chains of all groups.
             store._native.evict_by_lru()
-        rows = np.asarray(self._primary_kv_view).view(np.uint8)
+        rows = np.asarray(offloading.rows).view(np.uint8)
         self._opened = Chunks(store, rows, self._warnings)
         self._warnings.connected(store, f"{spec.model} in chunks of {spec.block_bytes} bytes")
-        self.model_config = config.model_config
-        watch_engine(self)
 
     @property
     def _chunks(self) -> Chunks:
         if self._opened is None:
-            raise KvstoreError(
-                "this vLLM has not shown KvstoreTier its configuration; 0.32 is the tested version"
-            )
+            raise VLLM_TIER.refusal(internals.version(), "has not shown it its configuration")
         return self._opened
 
     def on_match(self, request: Any) -> None:
@@ -140,18 +130,20 @@ class KvstoreTier(SecondaryTierManager):
 
     def _caches_are_empty(self) -> bool:
         """Other tiers and connectors keep their KV through a reset."""
-        unused = self._primary._get_num_free_chunks() == self._primary._num_chunks
-        return bool(self.alone and unused and pool_is_empty(self._block_pool))
+        empty = self._offloading.cpu_tier_is_empty(), internals.pool_is_empty(self._block_pool)
+        return self.alone and all(empty)
 
     # ---- lookup → load
 
     def on_new_request(self, req_context: Any) -> Any:
-        return RequestOffloadingContext()
+        """By this policy vLLM also offers the chunks that its CPU tier had already. The store may
+        have lost them, and takes no bytes of those that it has."""
+        return _vllm.RequestContext(policy=_vllm.OffloadPolicy.REQUEST_LEVEL)
 
     def lookup(self, key: bytes, req_context: Any) -> Any:
         chunks, tracked = self._chunks, self._tracked.get(req_context.req_id)
         if tracked is None:  # Another tier asks for a peer, whose weights are not known.
-            return LookupResult.MISS
+            return _Lookup.MISS
         return _RESULTS[chunks.lookup(tracked.lookups, key)]
 
     def on_schedule_end(self, context: Any) -> None:
@@ -162,6 +154,9 @@ class KvstoreTier(SecondaryTierManager):
 
     def submit_load(self, job_metadata: Any) -> None:
         job, context = job_metadata, job_metadata.req_context
+        if not internals.claim_rows(job):
+            self._fail(job)
+            return
         rows = dict(zip(job.keys, job.chunk_ids.tolist(), strict=True))
         names = sorted(rows, key=context.get_offload_key_position)  # Windows come in reverse.
         lookups = self._tracked[context.req_id].lookups
@@ -177,6 +172,9 @@ class KvstoreTier(SecondaryTierManager):
         elif read_limits(tracked.request.kv_transfer_params).save_end(1):  # vLLM ignores a bad one.
             self._chunks.save(job.job_id, tracked.lookups.salt, self._chains(job, tracked.request))
             return
+        self._fail(job)
+
+    def _fail(self, job: Any) -> None:
         self._ended.append(Ended(job.job_id, ok=False, loaded=[], seconds=0.0, moved_bytes=0))
 
     def _why_outdated(self) -> str:
@@ -191,11 +189,11 @@ class KvstoreTier(SecondaryTierManager):
         by_group: dict[int, dict[int, tuple[bytes, int]]] = defaultdict(dict)
         for key, row in zip(job.keys, job.chunk_ids.tolist(), strict=True):
             end = job.req_context.get_offload_key_position(key)
-            by_group[get_offload_group_idx(key)][end] = key, row
+            by_group[_vllm.get_offload_group_idx(key)][end] = key, row
         return [
             chain
             for group, by_end in sorted(by_group.items())
-            for chain in _chains_of(self._groups[group], by_end, request.block_hashes)
+            for chain in _chains_of(self._offloading.groups[group], by_end, request.block_hashes)
         ]
 
     # ---- ends
@@ -203,7 +201,7 @@ class KvstoreTier(SecondaryTierManager):
     def get_finished_jobs(self) -> Iterable[Any]:
         ended, self._ended = self._ended + self._chunks.poll(), []
         return [
-            JobResult(each.job, each.ok, each.loaded or None, each.seconds, each.moved_bytes)
+            _vllm.JobResult(each.job, each.ok, each.loaded or None, each.seconds, each.moved_bytes)
             for each in ended
         ]
 
@@ -233,5 +231,5 @@ def _chains_of(
         before = hashes[step - 1 : first * step : step]
         if group.sliding_window_size_in_chunks is not None:
             before = []
-        names = [make_offload_key(each, group.group_idx) for each in before]
+        names = [_vllm.make_offload_key(each, group.group_idx) for each in before]
         yield Chain(names + [by_end[end][0] for end in ends], [by_end[end][1] for end in ends])

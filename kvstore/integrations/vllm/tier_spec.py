@@ -12,12 +12,11 @@ from dataclasses import replace
 from typing import Any, NoReturn
 
 import torch
-import vllm
-from vllm import envs
 from vllm.platforms import current_platform
 
 import kvstore
 from kvstore.errors import InvalidArgument
+from kvstore.integrations.vllm import internals
 from kvstore.integrations.vllm.blocks import check_causal
 from kvstore.integrations.vllm.keys import media_are_counted, media_settings, weights_of
 from kvstore.integrations.vllm.options import TierOptions
@@ -87,18 +86,19 @@ def _layout_facts(vllm_config: Any, kv_cache_config: Any, offloading: Any) -> li
         data_parallel_size=1,
         data_parallel_rank_local=None,
     )
-    facts: list[object] = [vllm.__version__, current_platform.get_device_name()]
+    facts: list[object] = [internals.version(), current_platform.get_device_name()]
     if current_platform.is_cpu():
         facts += [torch.backends.cpu.get_cpu_capability(), torch.cpu._is_amx_tile_supported()]
     return [
         *facts,
-        *(vllm_config.attention_config.compute_hash(), vllm_config.use_v2_model_runner),
-        *(vllm_config.model_config.dtype, offloading.model.dtype, envs.VLLM_SSM_CONV_STATE_LAYOUT),
-        *(group.kv_cache_spec for group in kv_cache_config.kv_cache_groups),
+        *(internals.attention_facts(vllm_config), internals.runner_v2(vllm_config)),
+        *(vllm_config.model_config.dtype, offloading.model.dtype),
+        internals.environment("VLLM_SSM_CONV_STATE_LAYOUT"),
+        *(internals.group_facts(group) for group in kv_cache_config.kv_cache_groups),
         *(offloading.groups, offloading.cache, offloading.worker_kv_bytes_per_block),
         *(offloading.kv_cache_layout, offloading.canonical_layout, offloading.replicated_layout),
         *(of_any_replica, vllm_config.parallel_config.cp_kv_cache_interleave_size),
-        envs.VLLM_PP_LAYER_PARTITION,
+        internals.environment("VLLM_PP_LAYER_PARTITION"),
         media_settings(vllm_config),
         # Other hashes share nothing anyway, but another namespace shows that in the log.
         *(cache.prefix_caching_hash_algo, os.environ.get("PYTHONHASHSEED")),

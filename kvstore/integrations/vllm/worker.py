@@ -66,9 +66,9 @@ class Worker:
 
     def register(self, kv_caches: dict[str, torch.Tensor]) -> None:
         """Describes vLLM's memory. The store is opened when the scheduler has named it."""
-        for table, spec, names in self._layers:
+        for table, form, names in self._layers:
             layers = {name: kv_caches[name] for name in names}
-            group, views = describe(self._config, spec, layers, self._num_pages)
+            group, views = describe(self._config, form, layers, self._num_pages)
             self._groups.append(HeldGroup(table, group, tuple(names)))
             self._views.append(views)
 

@@ -1,0 +1,101 @@
+"""Operations of the CPU runner of vLLM 0.34 to 0.36 that the kernels of 0.32 lack.
+
+They know neither drafts nor seeds. setup_release.sh makes vLLM import this file.
+"""
+
+import torch
+from vllm.platforms import current_platform
+
+
+def operation(function):
+    """Puts the function among vLLM's compiled operations."""
+    setattr(torch.ops._C, function.__name__, function)
+
+
+def requests(rows, starts):
+    """Each request's row in the runner's tables, and where its tokens lie in the batch."""
+    starts = starts.tolist()
+    return zip(rows.tolist(), starts, starts[1:], strict=False)
+
+
+@operation
+def prepare_prefill_inputs_cpu(inputs, _for_drafts, rows, starts, tokens, prefill, computed):
+    """Copies the next tokens of each prompt into the batch."""
+    for row, start, end in requests(rows, starts):
+        if (done := int(computed[row])) < prefill[row]:
+            inputs[start:end] = tokens[row, done : done + end - start]
+
+
+@operation
+def prepare_pos_seq_lens_cpu(rows, starts, computed, positions, lengths):
+    """Fills in each token's position, and each request's length after this step."""
+    lengths.zero_()
+    for at, (row, start, end) in enumerate(requests(rows, starts)):
+        positions[start:end] = computed[row] + torch.arange(end - start)
+        lengths[at] = computed[row] + end - start
+
+
+@operation
+def combine_sampled_and_draft_tokens_cpu(inputs, rows, last, starts, lengths, prefill, *_):
+    """Puts the last sampled tokens into the batch; returns where logits are wanted."""
+    for at, (row, _, end) in enumerate(requests(rows, starts)):
+        if lengths[at] > prefill[row]:
+            inputs[end - 1] = int(last[row])
+    return starts[1 : len(rows) + 1].long() - 1
+
+
+@operation
+def gather_block_table_cpu(table, out, rows, counts, _padded):
+    """Copies the page tables of the batch's requests."""
+    for at, row in enumerate(rows.tolist()):
+        out[at, : counts[row]] = table[row, : counts[row]]
+
+
+@operation
+def compute_slot_mapping_cpu(table, slots, rows, starts, positions, size, enabled, nowhere):
+    """Fills in where each token's KV goes."""
+    slots.fill_(nowhere)
+    for row, start, end in requests(rows, starts) if enabled else ():
+        at = positions[start:end]
+        slots[start:end] = table[row, at // size].long() * size + at % size
+
+
+@operation
+def gumbel_sample_cpu(logits, rows, temperatures, _seeds, _positions, unscaled, *_):
+    """Draws a token for each request; at temperature 0, the likeliest."""
+    heat = temperatures[rows.long()].unsqueeze(1)
+    noise = -torch.empty(logits.shape).exponential_().clamp_(min=1e-20).log()
+    return (logits + noise * (heat if unscaled else heat > 0)).argmax(-1)
+
+
+@operation
+def post_update_cpu(rows, computed, last, seen, sampled, counts, rejected, starts, tokens, lengths):
+    """Appends the sampled tokens, and counts the computed ones."""
+    for at, row in enumerate(rows.tolist()):
+        if row < 0:
+            continue
+        for token in sampled[at, : counts[at]].tolist():
+            tokens[row, lengths[row]] = last[row] = token
+            lengths[row] += 1
+            if seen is not None:
+                seen[row, token] += 1
+        computed[row] += (0 if starts is None else starts[at + 1] - starts[at]) - rejected[at]
+
+
+current_platform.import_kernels()
+scan = torch.ops._C.mamba_chunk_scan_fwd_cpu
+
+
+@operation
+def mamba_chunk_scan_fwd_cpu(out, states, x, dt, a, b, c, d, z, starts, at_ends=None, chunks=None):
+    """0.32's kernel, called once a chunk where the state at each chunk's end is wanted."""
+    if at_ends is None:
+        scan(out, states, x, dt, a, b, c, d, z, starts)
+        return
+    for number, first, end in requests(torch.arange(len(at_ends)), chunks):
+        row, part = int((starts <= first).sum()) - 1, slice(first, end)
+        span, gate = starts.new_tensor([0, end - first]), None if z is None else z[part]
+        scan(
+            out[part], states[row : row + 1], x[part], dt[part], a, b[part], c[part], d, gate, span
+        )
+        at_ends[number] = states[row]
