@@ -82,12 +82,21 @@ def post_update_cpu(rows, computed, last, seen, sampled, counts, rejected, start
         computed[row] += (0 if starts is None else starts[at + 1] - starts[at]) - rejected[at]
 
 
+@operation
+def get_prompt_logprobs_token_ids_cpu(count, starts, rows, computed, tokens):
+    """The token that follows each of the batch's."""
+    following = torch.empty(count, dtype=torch.int64)
+    for row, start, end in requests(rows, starts):
+        first = int(computed[row]) + 1
+        following[start:end] = tokens[row, first : first + end - start]
+    return following
+
+
 current_platform.import_kernels()
 scan = torch.ops._C.mamba_chunk_scan_fwd_cpu
 
 
-@operation
-def mamba_chunk_scan_fwd_cpu(out, states, x, dt, a, b, c, d, z, starts, at_ends=None, chunks=None):
+def scan_by_chunks(out, states, x, dt, a, b, c, d, z, starts, at_ends=None, chunks=None):
     """0.32's kernel, called once a chunk where the state at each chunk's end is wanted."""
     if at_ends is None:
         scan(out, states, x, dt, a, b, c, d, z, starts)
@@ -99,3 +108,18 @@ def mamba_chunk_scan_fwd_cpu(out, states, x, dt, a, b, c, d, z, starts, at_ends=
             out[part], states[row : row + 1], x[part], dt[part], a, b[part], c[part], d, gate, span
         )
         at_ends[number] = states[row]
+
+
+class Scan:
+    """Stands in for the compiled operation, whose attributes torch looks through."""
+
+    __call__ = staticmethod(scan_by_chunks)
+
+    def __getattr__(self, name):
+        return getattr(scan, name)
+
+    def __iter__(self):
+        return iter(scan)
+
+
+torch.ops._C.mamba_chunk_scan_fwd_cpu = Scan()

@@ -8,6 +8,7 @@ from nodes import NodeProcess, until
 from vllm_engine import (
     MIB,
     NEEDS_VLLM,
+    RELEASE,
     Engine,
     assert_same,
     connector,
@@ -151,7 +152,7 @@ def test_what_a_cpu_computes_for_the_base_model_beside_an_adapter_is_not_saved(s
     turn = head + mixed["tokens"][1] + OTHER[20:]
     wanted = engine.generate([turn], logits=16, salt="alone")
     spoiled = engine.generate([turn], logits=16)  # from vLLM's own cache
-    assert logits_differ_by(spoiled, wanted) > 0.01
+    assert logits_differ_by(spoiled, wanted) > 0.01 or RELEASE > 33  # Later runners do not.
     after_reset = engine.generate([turn], logits=16, reset=True)
     assert after_reset["cached"] == [0]
     assert_same(after_reset, wanted, 1e-3)

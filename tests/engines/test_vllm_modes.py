@@ -8,7 +8,16 @@ from dataclasses import dataclass, field
 import pytest
 from nodes import until
 from peers import free_port
-from vllm_engine import NEEDS_VLLM, Engine, assert_same, logits_differ_by, needs_v2, prompts, usage
+from vllm_engine import (
+    NEEDS_VLLM,
+    RELEASE,
+    Engine,
+    assert_same,
+    logits_differ_by,
+    needs_v2,
+    prompts,
+    usage,
+)
 from vllm_servers import Server, complete, metric
 
 pytestmark = NEEDS_VLLM
@@ -60,6 +69,8 @@ LONG_MODES = {
     "name", [*MODES, *(pytest.param(name, marks=pytest.mark.long) for name in LONG_MODES)]
 )
 def test_an_engine_with_the_store_computes_as_one_without(tmp_path, node, name):
+    if name == "ngram" and RELEASE > 33:
+        pytest.skip("Triton's interpreter cannot run this vLLM's ngram kernel")
     mode = (MODES | LONG_MODES)[name]
     options = {"model": mode.model, "max_model_len": 256, "max_num_batched_tokens": 128}
     options |= {"max_num_batched_tokens": 64} if mode.model == "granite" else {}
