@@ -39,7 +39,7 @@ def engine_of_the_release(folder, address, **options):
 def test_todays_engine_hits_what_the_releases_has_saved(tmp_path, node, kind):
     options, requests = KINDS[kind]
     with engine_of_the_release(tmp_path, node.address, **options) as old:
-        assert old.check(function="package") == str(package_of("0.2.0"))
+        assert old.package() == str(package_of("0.2.0"))
         cold = [
             old.generate([prompt], tokens=2, logits=True, **more) for prompt, more, _ in requests
         ]

@@ -6,7 +6,6 @@ They run in vLLM's Python, by `Engine.check`.
 import copy
 import dataclasses
 import importlib
-from pathlib import Path
 from types import SimpleNamespace
 from unittest import mock
 
@@ -162,10 +161,6 @@ def tier_chains(ends, window):
     chains = list(_chains_of(group, {end: (bytes([end]), end) for end in ends}, hashes))
     assert all([name[0] for name in c.names[-len(c.rows) :]] == c.rows for c in chains)
     return [[[name[0] for name in chain.names], len(chain.rows)] for chain in chains]
-
-
-def package():
-    return str(Path(kvstore.__file__).parents[1])
 
 
 def trust_timestamps_after(nanoseconds):

@@ -140,7 +140,11 @@ def imports(path: Path) -> Iterator[str]:
                 yield from (f"kvstore.{ours_name}" for ours_name in ours)
                 if len(ours) == len(node.names):
                     continue
-            yield node.module
+            package = ROOT.joinpath(*node.module.split("."))
+            if all((package / f"{alias.name}.py").exists() for alias in node.names):
+                yield from (f"{node.module}.{alias.name}" for alias in node.names)
+            else:
+                yield node.module
 
 
 def includes(path: Path) -> Iterator[tuple[str, str]]:
