@@ -109,7 +109,7 @@ def test_without_an_address_the_environment_names_the_store(tmp_path, node):
     options = {"kv_transfer_config": connector(), "environment": {"KVSTORE_ADDRESS": node.address}}
     with Engine(tmp_path, model="gemma3", **options) as engine:
         engine.generate(prompts(300))
-        ours = [line for line in engine.log().splitlines() if "[vllm_" in line]
+        ours = [line for line in engine.log().splitlines() if "[link.py:" in line]
     assert usage(node).slots == 27
     assert "caches gemma3 (KV groups: 2 window of 64 tokens, 1 full; blocks of 32 tokens" in ours[0]
     assert ours[0].endswith(f"in {node.address} (transport shm)")
