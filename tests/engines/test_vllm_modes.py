@@ -8,7 +8,16 @@ from dataclasses import dataclass, field
 import pytest
 from nodes import until
 from peers import free_port
-from vllm_engine import NEEDS_VLLM, Engine, assert_same, logits_differ_by, prompts, usage
+from vllm_engine import (
+    NEEDS_VLLM,
+    RELEASE,
+    Engine,
+    assert_same,
+    logits_differ_by,
+    needs_v2,
+    prompts,
+    usage,
+)
 from vllm_servers import Server, complete, metric
 
 pytestmark = NEEDS_VLLM
@@ -60,6 +69,8 @@ LONG_MODES = {
     "name", [*MODES, *(pytest.param(name, marks=pytest.mark.long) for name in LONG_MODES)]
 )
 def test_an_engine_with_the_store_computes_as_one_without(tmp_path, node, name):
+    if name == "ngram" and RELEASE > 33:
+        pytest.skip("Triton's interpreter cannot run this vLLM's ngram kernel")
     mode = (MODES | LONG_MODES)[name]
     options = {"model": mode.model, "max_model_len": 256, "max_num_batched_tokens": 128}
     options |= {"max_num_batched_tokens": 64} if mode.model == "granite" else {}
@@ -83,7 +94,7 @@ def test_an_engine_with_the_store_computes_as_one_without(tmp_path, node, name):
     with Engine(tmp_path, node.address, disable_log_stats=False, **options) as engine:
         assert engine.mode() == {
             "async": options.get("async_scheduling", False),
-            "v2": options.get("v2", False),
+            "v2": options.get("v2", needs_v2(options)),
         }
         assert check(engine.generate([base], **how), wanted[0]) == [0]
         engine.settle()

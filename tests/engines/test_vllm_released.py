@@ -2,10 +2,10 @@
 
 import pytest
 from releases import package_of
-from vllm_engine import NEEDS_VLLM, Engine, assert_same, connector, prompts
+from vllm_engine import NEEDS_OLD_KEYS, NEEDS_VLLM, Engine, assert_same, connector, prompts
 from vllm_models import IMAGE
 
-pytestmark = [*NEEDS_VLLM, pytest.mark.long, pytest.mark.ci]
+pytestmark = [*NEEDS_VLLM, NEEDS_OLD_KEYS, pytest.mark.long, pytest.mark.ci]
 (TEXT,) = prompts(300)
 DRAFT = {"method": "eagle", "model": "eagle", "num_speculative_tokens": 1}
 # The engine's options, and requests with the tokens that they must find.
@@ -39,7 +39,7 @@ def engine_of_the_release(folder, address, **options):
 def test_todays_engine_hits_what_the_releases_has_saved(tmp_path, node, kind):
     options, requests = KINDS[kind]
     with engine_of_the_release(tmp_path, node.address, **options) as old:
-        assert old.check(function="package") == str(package_of("0.2.0"))
+        assert old.package() == str(package_of("0.2.0"))
         cold = [
             old.generate([prompt], tokens=2, logits=True, **more) for prompt, more, _ in requests
         ]

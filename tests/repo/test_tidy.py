@@ -141,7 +141,11 @@ def imports(path: Path) -> Iterator[str]:
                 yield from (f"kvstore.{ours_name}" for ours_name in ours)
                 if len(ours) == len(node.names):
                     continue
-            yield node.module
+            package = ROOT.joinpath(*node.module.split("."))
+            if all((package / f"{alias.name}.py").exists() for alias in node.names):
+                yield from (f"{node.module}.{alias.name}" for alias in node.names)
+            else:
+                yield node.module
 
 
 def includes(path: Path) -> Iterator[tuple[str, str]]:
@@ -211,6 +215,19 @@ def test_vendor_modules_stand_in_the_modules_named_for_them():
             if not re.fullmatch(VENDOR_MODULES.get(top, "(?!)"), module(path)):
                 strays.append(f"{name(path)}: {target}")
     assert strays == []
+
+
+def test_vllms_unstable_modules_stand_in_one_of_ours():
+    stable = (
+        r"vllm\.(logger|platforms|distributed\.(kv_events|parallel_state|.*\.v1\.(base|metrics)))"
+    )
+    strays = [
+        f"{name(path)}: {target}"
+        for path in PRODUCT_PYTHON
+        for target in imports(path)
+        if target.split(".")[0] == "vllm" and not re.fullmatch(stable, target)
+    ]
+    assert strays == []  # integrations.vllm.internals imports them by name, when they are needed.
 
 
 def test_exceptions_stay_in_the_bindings():
