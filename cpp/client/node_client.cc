@@ -260,6 +260,7 @@ void NodeClient::reserve_more(GrantBatch& batch, bool chain, const CallLimits& l
 PutOutcome DataPath::write_and_commit(RemoteGrants& grants, const Memories& blocks,
                                       const CallLimits& limits) {
   const Status written = write(grants, blocks, {}, limits);
+  if (limits.is_cancelled()) return client_.commit_by(limits, grants, 0, Status::kCancelled);
   const size_t kept = grants.num_kept(written);
   if (kept == 0 && written == Status::kTimedOut)
     return client_.finish_put(grants, 0, Io::kTimedOut, {});

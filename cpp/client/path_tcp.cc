@@ -295,7 +295,7 @@ class TcpPath final : public DataPath {
       return outcome;
     }
     wire::PutDone done;
-    commit_behind(exchange, *grants, bytes, &done);
+    commit_behind(exchange, *grants, bytes, limits, &done);
     return end_put(exchange, *grants, true, std::move(done), limits);
   }
 
@@ -314,7 +314,7 @@ class TcpPath final : public DataPath {
     do {
       exchange.wait.deadline = deadline;
       committing = send_blocks(exchange, grants, items, blocks, {}, limits);
-      commit_behind(exchange, grants, bytes, &done);
+      commit_behind(exchange, grants, bytes, limits, &done);
     } while (exchange.fail_over() && !(committing && exchange.was_served(&done, false)));
     return end_put(exchange, grants, committing, std::move(done), limits);
   }
@@ -397,9 +397,10 @@ class TcpPath final : public DataPath {
  private:
   // Sends the commit behind a Write of so many bytes, and reads both replies.
   static void commit_behind(Exchange& exchange, const RemoteGrants& grants, uint64_t bytes,
-                            wire::PutDone* done) {
+                            const CallLimits& limits, wire::PutDone* done) {
     wire::Written written;
-    exchange.send(commit_message(grants, grants.items.size(), Status::kCancelled));
+    const size_t end = limits.is_cancelled() ? 0 : grants.items.size();
+    exchange.send(commit_message(grants, end, Status::kCancelled));
     exchange.wait.deadline += timing.late_commit;
     exchange.receive(&written);
     exchange.moved(Flow::kOut, bytes);

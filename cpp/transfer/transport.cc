@@ -102,6 +102,7 @@ PutOutcome PutCalls::put(const PutRequest& request, const Memories& blocks,
 PutOutcome PutCalls::write_and_commit(GrantBatch& grants, const Memories& blocks,
                                       const CallLimits& limits) {
   const Status written = write(grants, blocks, {}, limits);
+  if (limits.is_cancelled()) return commit(grants, 0, Status::kCancelled);
   return commit(grants, grants.num_kept(written), written);
 }
 

@@ -63,10 +63,9 @@ struct CallLimits {
     return deadline != kNever && monotonic_now() > deadline &&
            (idle_timeout == 0 || for_chunk().passed());
   }
-  bool stopped() const {
-    return (cancelled != nullptr && cancelled->load(std::memory_order_relaxed)) ||
-           Interrupt::look();
-  }
+  // A put then commits nothing more, since its caller may have changed the bytes already.
+  bool is_cancelled() const { return cancelled != nullptr && cancelled->load(); }
+  bool stopped() const { return is_cancelled() || Interrupt::look(); }
 };
 
 // Returns kCancelled or kTimedOut if the call is over, else kOk.

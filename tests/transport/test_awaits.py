@@ -121,6 +121,22 @@ def test_a_signal_ends_the_transfer_that_is_waited_for(stalled):
         signal.signal(signal.SIGUSR1, before)
 
 
+@pytest.mark.parametrize("transport", ["shm", "tcp"])
+def test_a_cancelled_put_stores_nothing_that_is_written_afterwards(node, transport):
+    source, back = np.ones((2, 2, MIB), np.uint8)
+    with connected(node, ANY, transport=transport) as store:
+        for spins in range(200):
+            source[:], keys = 1, names(2, f"{transport} {spins}.")
+            transfer = store.put_async(keys, list(source))
+            sum(range(100 * spins))
+            transfer.cancel()
+            source[::-1, -1] = 2
+            transfer.wait()
+            found = store.get(keys, list(back))
+            assert all(back[i, -1] == 1 for i in range(2) if found[i] is Status.OK)
+            store.remove(keys)
+
+
 def test_a_transfer_is_a_tasks_coroutine(node):
     async def use(store):
         out = np.zeros((1, MIB), np.uint8)
