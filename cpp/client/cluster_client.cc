@@ -22,7 +22,7 @@ CallLimits ClusterClient::share(CallLimits limits, bool others) {
 
 std::string ClusterClient::why_unknown() const {
   return "the cluster's nodes are not known yet: " +
-         (map_.master().answers() && map_.has_map()
+         ((map_.master().answers() || map_.master().late()) && map_.has_map()
               ? "the master has just started, and no node has joined it; kvstore node --master "
                 "adds one"
               : map_.master().last_error());
@@ -81,6 +81,7 @@ uint64_t ClusterClient::pool_bytes() {
 // A node that does not answer, or is older than wire 3, has nothing. Its return is a change.
 wire::Watched ClusterClient::watch(Keys keys) {
   constexpr auto kMemory = static_cast<uint8_t>(TierKind::kMemory);
+  require_known(map_.match_wait(), "nothing can be watched");
   map_.refresh_loads(map_.master().default_wait());
   wire::Watched sum{std::vector<uint8_t>(keys.size()), {}};
   uint64_t epochs = 0;
@@ -162,6 +163,7 @@ size_t ClusterClient::replicate(Keys keys, const std::string& node, const CallLi
     refuse("replicate needs the cluster's token, not a tenant's");
   if (master.wire_version() < 2)
     refuse("this master speaks wire 1, which has no copies; upgrade it");
+  require_known(map_.wait_of(limits), "nothing was replicated");
   const unsigned wanted = master.options().replicas;
   const wire::Replicate message{{keys.begin(), keys.end()}, node, static_cast<uint8_t>(wanted)};
   // Asking takes no longer than the call may, or else than a match.

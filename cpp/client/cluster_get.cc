@@ -115,6 +115,7 @@ Matched ClusterClient::match(Keys keys, size_t skip, uint16_t ranks) {
 
 // The holders are asked too: the index may be late, and has the keys of all namespaces.
 wire::Explained ClusterClient::explain(Keys keys, uint16_t ranks) {
+  require_known(map_.master().default_wait(), "nothing can be explained");
   size_t blocks = keys.size(), on_disk = 0;
   bool denied = false;
   for (uint16_t rank = 0; rank < ranks && blocks > 0; ++rank) {

@@ -111,7 +111,8 @@ def test_a_new_master_without_nodes_is_no_empty_cluster(tmp_path, set_timing, re
         assert "not known yet" in store.put(keys, bytes_of(1)).message
         with pytest.raises(kvstore.NodeUnavailable, match="not known yet"):
             store.redeem(bytes(16))
-        for call in (store.remove, store.unpin, store.exists, lambda _: store.list()):
+        calls = (store.remove, store.unpin, store.exists, store.explain, store.replicate)
+        for call in (*calls, store.watch, lambda _: store.list()):
             with pytest.raises(kvstore.NodeUnavailable, match="not known yet"):
                 call(keys)
     with (
