@@ -146,3 +146,14 @@ def test_loads_within_a_step_fall_back_with_a_warning(tmp_path, node):
         assert '"load": "sync" needs the V1 model runner' in engine.log()
     assert warm["cached"] == [288]
     assert_same(warm, cold)
+
+
+@pytest.mark.long
+@pytest.mark.skipif(RELEASE < 36, reason="this vLLM has every state in a block table")
+def test_a_state_from_amid_a_prefill_is_fenced_and_saved(tmp_path, node):
+    with Engine(tmp_path, node.address, model="granite", max_num_batched_tokens=128) as engine:
+        engine.check(function="follow_checkpoints")
+        cold, warm = (engine.generate(prompts(100), logits=True, reset=True) for _ in range(2))
+        assert set(engine.check(function="fenced_checkpoints")) == {True}
+    assert (cold["cached"], warm["cached"]) == ([0], [64])
+    assert_same(warm, cold)

@@ -327,3 +327,37 @@ def register_without_a_factory():
 
     del KVConnectorFactory.register_connector
     register()
+
+
+FENCED = []  # for each checkpoint amid a prefill, whether its page was fenced
+
+
+def fake_checkpoint_kernel(exporter, checkpoint, *, raw_qkv, conv_state, cu_seqlens, **recurrent):
+    """vLLM's own runs only on a GPU."""
+    for row, page in enumerate(checkpoint.state_indices.tolist()):
+        if offset := int(checkpoint.checkpoint_offsets[row]):
+            end, taps = int(cu_seqlens[row]) + offset, exporter.state_len
+            conv_state[page, :, :taps] = raw_qkv[end - taps : end].T
+            state = recurrent["recurrent_checkpoint"][recurrent["recurrent_rows"][row]]
+            recurrent["recurrent_state"][page] = state
+
+
+def follow_checkpoints():
+    from vllm.model_executor.layers.mamba.checkpoint import MambaPrefillCheckpointExporter
+
+    from kvstore.integrations.vllm.scheduler import Scheduler
+
+    MambaPrefillCheckpointExporter.export = fake_checkpoint_kernel
+    plan = Scheduler.plan
+
+    def followed(self, step):
+        made = plan(self, step)
+        for table in (step.mamba_prefill_checkpoints or {}).values():
+            FENCED.extend(page in made.fresh for _, page in table.values())
+        return made
+
+    Scheduler.plan = followed
+
+
+def fenced_checkpoints():
+    return FENCED

@@ -66,6 +66,8 @@ def check_scheduler() -> None:
     """Looks for what the scheduler reads only once it serves."""
     for name in ("kv_connector_block_state", "new_block_ids_to_zero", "kv_cache_block_copies"):
         _require_field("vllm.v1.core.sched.output", "SchedulerOutput", name)
+    if _since(36):
+        _require_field("vllm.v1.core.sched.output", "SchedulerOutput", "mamba_prefill_checkpoints")
     media = SimpleNamespace(identifier="id", mm_position=SimpleNamespace(offset=0, length=1))
     request = SimpleNamespace(
         mm_features=[media],
@@ -76,6 +78,17 @@ def check_scheduler() -> None:
     # Without these tags a key would not get an adapter's digest, nor the settings for media.
     if missing := {"lora", "mm"} - {key[0] for key in block_extra_keys(request, 0, 1, 0)[0] or ()}:
         raise AttributeError(f"generate_block_hash_extra_keys has no tag {min(missing)!r}")
+
+
+def checkpoints(step: Any) -> dict[int, tuple[str, int]]:
+    """The pages outside all block tables into which this step writes a state from amid a prefill.
+    Each has its request, and after how many of the step's tokens the state is taken."""
+    by_table = (step.mamba_prefill_checkpoints or {}) if _since(36) else {}
+    return {
+        page: (name, tokens)
+        for table in by_table.values()
+        for name, (tokens, page) in table.items()
+    }
 
 
 # ---- methods that hooks.py wraps -----------------------------------------------------------------

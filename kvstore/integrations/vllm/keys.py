@@ -26,6 +26,11 @@ def weights_of(vllm_config: Any, named: str, draft_name: str = "") -> str:
     Only the scheduler calls it: building a model changes the configuration in the workers.
     """
     model, load = vllm_config.model_config, vllm_config.load_config
+    if load.load_format == "model_share" and not named:
+        raise InvalidArgument(
+            "the weights come from another engine, which may have updated them; name them "
+            'yourself, by "weights" in kv_connector_extra_config'
+        )
     config = _config_text(model)
     more = [config, str(model.quantization), str(vllm_config.cache_config.cache_dtype)]
     if "longrope" in config:  # it chooses its factors by this

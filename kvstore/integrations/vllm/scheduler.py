@@ -123,6 +123,7 @@ class Scheduler:
         self._cache_outdated = False  # vLLM's own cache may hold KV of other weights
         self._tracked: dict[str, _Tracked] = {}
         self._loads: list[Move] = []
+        self._checkpoints: dict[int, tuple[str, int]] = {}  # of the step that is planned
         self._hands_over = False
         self._save_numbers = itertools.count()
         self._saves: dict[int, list[bool | None]] = {}  # under way, with the workers' answers
@@ -385,6 +386,8 @@ class Scheduler:
             plan.fresh += load.pages()
         plan.fresh += step.new_block_ids_to_zero or []
         plan.fresh += [copy.dst_block_id for copy in step.kv_cache_block_copies or []]
+        self._checkpoints = internals.checkpoints(step)
+        plan.fresh += self._checkpoints
         computed = {}
         for new in step.scheduled_new_reqs:
             computed[new.req_id] = new.num_computed_tokens
@@ -464,7 +467,10 @@ class Scheduler:
             if start < first == tracked.local:  # vLLM's own cache had what the store has not
                 snapshots.append((pages[first // size - 1], first))
             for page, tokens in snapshots:
-                if tokens <= keyed and self._is_snapshot(tracked, pages, page, tokens, size):
+                # A page that the request has given back may be another's in this very step.
+                own = pages[tokens // size - 1 : tokens // size] == [page]
+                own |= self._checkpoints.get(page) == (name, tokens - first)
+                if own and page and tokens <= keyed and self._is_snapshot(tracked, tokens):
                     spans.append(kvstore.Span(number, tokens // size - 1, [page]))
                     last = max(last, tokens)
                     if tokens < tracked.request.num_prompt_tokens:
@@ -476,16 +482,12 @@ class Scheduler:
             if self.events:
                 self.events.on_save(number, tracked.request, plan.saves[number])
 
-    def _is_snapshot(
-        self, tracked: _Tracked, pages: list[int], page: int, tokens: int, size: int
-    ) -> bool:
-        """Whether the page has the state at `tokens` after this step, and a hit can use it."""
-        if tokens % self._unit or tokens == tracked.loaded or not page:
+    def _is_snapshot(self, tracked: _Tracked, tokens: int) -> bool:
+        """Whether the state at `tokens` is final after this step, and a hit can use it."""
+        if tokens % self._unit or tokens == tracked.loaded:
             return False
-        if self._speculation is not None and tokens >= tracked.request.num_prompt_tokens:
-            return False  # among drafted tokens a snapshot is put right only after sampling
-        # A page that the request has given back may be another's in this very step.
-        return pages[tokens // size - 1 : tokens // size] == [page]
+        # Among drafted tokens a snapshot is put right only after sampling.
+        return self._speculation is None or tokens < tracked.request.num_prompt_tokens
 
     def _move(self, tracked: _Tracked, tokens: int, spans: list[kvstore.Span]) -> Move:
         assert self._link.store is not None

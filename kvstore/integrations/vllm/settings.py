@@ -32,8 +32,7 @@ SETTINGS: Final = {
         "logging_config mamba_config num_hash_lookahead_tokens observability_config "
         "offload_config optimization_level performance_mode profiler_config "
         "reasoning_config scheduler_config shutdown_timeout structured_outputs_config "
-        "watchdog_config watermark_config weight_transfer_config",
-        separating="model_share_config",
+        "watchdog_config watermark_config weight_transfer_config model_share_config",
     ),
     "ModelConfig": Settings(
         keyed="code_revision config_format disable_sliding_window dtype hf_config hf_config_path "
