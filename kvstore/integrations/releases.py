@@ -57,8 +57,11 @@ class Releases:
 
     def warning(self, version: str) -> str:
         """What to tell the user of a version that is accepted but not tested; else empty."""
-        if minor_of(version) <= self.newest and ".dev" not in version:
-            return ""
+        tested = minor_of(version) <= self.newest and ".dev" not in version
+        return "" if tested else self.untested(version)
+
+    def untested(self, version: str) -> str:
+        """The words of that warning."""
         return (
             f"{self.adapter} is tested with the releases {self.tested} of {self.engine}, not with "
             f"{version}; its blocks get a namespace of their own"

@@ -344,6 +344,8 @@ def check_unknown_settings_and_releases_separate_and_roles_do_not():
         ({"kind": newer}, True),
         ({"kind": newer, "made_up": 1}, False),
         ({"enable_mis": True}, False),
+        ({"ep_dispatch_algorithm": "lp", "model_loader_extra_config": '{"num_threads": 2}'}, True),
+        ({"ep_dispatch_algorithm": "fake"}, False),
     ):
         serving(**arguments)
         assert backend(pool).exists(keys[0]) == shares, arguments

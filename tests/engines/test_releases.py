@@ -8,6 +8,7 @@ import pytest
 
 from kvstore import InvalidArgument
 from kvstore.integrations.releases import VLLM, VLLM_TIER, unknown_settings
+from kvstore.integrations.sglang.versions import SGLANG
 
 
 @pytest.mark.parametrize("version", ["0.30.1", "0.9.2", "dev"])
@@ -32,6 +33,15 @@ def test_each_later_minor_release_has_its_own_namespace():
     assert VLLM.namespace_facts("0.34.0") == VLLM.namespace_facts("0.34.2+cpu") == ["vLLM 0.34"]
     versions = ("0.33.0", "0.33.1.dev7", "0.34.0", "0.35.0", "0.36.0", "0.37.0", "1.0.0")
     assert len({tuple(VLLM.namespace_facts(each)) for each in versions}) == len(versions)
+
+
+def test_sglangs_third_number_names_a_release_before_1_0():
+    with pytest.raises(InvalidArgument, match=r"install SGLang 0\.5\.23 to 1\.0"):
+        SGLANG.check("0.5.22")
+    versions = ("0.5.23", "0.5.23.post1", "0.5.24", "1.0.1", "1.1.0")
+    assert [bool(SGLANG.warning(each)) for each in versions] == [False, False, True, False, True]
+    facts = [[], [], ["SGLang 0.5.24"], ["SGLang 1.0"], ["SGLang 1.1"]]
+    assert [SGLANG.namespace_facts(each) for each in versions] == facts
 
 
 def test_only_unknown_settings_without_their_default_separate():

@@ -6,7 +6,20 @@ one does too. A test fails on an argument that none of the three lists has.
 
 from __future__ import annotations
 
-from typing import Final
+import json
+from collections.abc import Mapping
+from typing import Any, Final
+
+
+def neutral_by_value(values: Mapping[str, Any]) -> set[str]:
+    """The separating arguments that have one of their usual values, which leave the KV alone."""
+    loader = values.get("model_loader_extra_config") or {}
+    loader = json.loads(loader) if isinstance(loader, str) else loader
+    neutral = {
+        "model_loader_extra_config": set(loader) <= {"enable_multithread_load", "num_threads"},
+        "ep_dispatch_algorithm": values.get("ep_dispatch_algorithm") in ("static", "dynamic", "lp"),
+    }
+    return {name for name, is_neutral in neutral.items() if is_neutral}
 
 
 def _names(text: str) -> frozenset[str]:

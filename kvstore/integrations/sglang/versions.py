@@ -28,6 +28,10 @@ class _SglangReleases(Releases):
         if _numbers(version) < _OLDEST:
             raise self.refusal(version, "is too old")
 
+    def warning(self, version: str) -> str:
+        untested = minor_of(version) == self.oldest and not is_oldest(version)
+        return self.untested(version) if untested else super().warning(version)
+
     def namespace_facts(self, version: str) -> list[str]:
         if minor_of(version) == self.oldest and not is_oldest(version):
             return [f"{self.engine} {version}"]

@@ -16,7 +16,7 @@ from kvstore.integrations.sglang.internals import (
     updates,
     weight_version,
 )
-from kvstore.integrations.sglang.settings import KEYED, NEUTRAL
+from kvstore.integrations.sglang.settings import KEYED, NEUTRAL, neutral_by_value
 from kvstore.integrations.sglang.versions import SGLANG
 from kvstore.integrations.weights import fingerprint, model_name
 
@@ -56,7 +56,8 @@ def _of_server() -> list[str]:
     SGLANG.check(version)
     if warning := SGLANG.warning(version):
         _log.warning("%s", warning)
-    settings = unknown_settings(*arguments(), known=KEYED | NEUTRAL)
+    values, defaults = arguments()
+    settings = unknown_settings(values, defaults, known=KEYED | NEUTRAL | neutral_by_value(values))
     if settings:  # A value is not logged, since it may be a secret.
         names = ", ".join(each.partition("=")[0] for each in settings)
         _log.warning("kvstore shares pages only with servers that agree in %s", names)
