@@ -79,6 +79,10 @@ def test_the_long_check_runs_all_parts_or_those_that_are_named():
     assert steps(run_ci(script="long")) == {"engines", "peers", "soaks", "hosts", "aarch64"}
     assert steps(run_ci(script="long", parts="peers aarch64")) == {"peers", "aarch64"}
     assert run_ci("checked_pytest() { return 1; }", "long", "soaks").returncode == 1
+    for engine in ("vllm", "sglang"):
+        for status in (0, 1):
+            tests = f"pytest() {{ return {status}; }}; checked_pytest() {{ pytest; }}"
+            assert run_ci(tests, "long", f"release {engine} 9.9.9").returncode == status
     unknown = run_ci(script="long", parts="peers pears")
     assert (unknown.returncode, unknown.stdout, "one of: engines" in unknown.stderr) == (
         2,
