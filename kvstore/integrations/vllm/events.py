@@ -92,10 +92,10 @@ class _Moved:
 class SaveEvents:
     """Each save is told as STORAGE once all workers have it, and never taken back. One thread."""
 
-    def __init__(self, kv_cache_config: Any, link: Link) -> None:
+    def __init__(self, vllm_config: Any, kv_cache_config: Any, link: Link) -> None:
         self._link = link
         self._specs = internals.event_groups(kv_cache_config)
-        self._hash_tokens = kv_cache_config.hash_block_size or self._specs[0].block_size
+        self._hash_tokens = internals.hash_tokens(vllm_config, kv_cache_config)
         self._saves: dict[int, list[_Moved]] = {}
         self._ready: list[Any] = []
 
@@ -156,8 +156,8 @@ class HostEvents(SaveEvents):
     asks the nodes. It makes no events while some wait, so an idle engine piles none up.
     """
 
-    def __init__(self, kv_cache_config: Any, link: Link) -> None:
-        super().__init__(kv_cache_config, link)
+    def __init__(self, vllm_config: Any, kv_cache_config: Any, link: Link) -> None:
+        super().__init__(vllm_config, kv_cache_config, link)
         self._thread: threading.Thread | None = None
         self._wake = threading.Event()
         self._lock = threading.Lock()  # It guards the rest, and `_ready`.

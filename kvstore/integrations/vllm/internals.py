@@ -389,6 +389,13 @@ def _event_group(group: Any) -> EventGroup:
     return EventGroup(block_tokens(group), kind.value, window)
 
 
+def hash_tokens(vllm_config: Any, kv_cache_config: Any) -> int:
+    """How many tokens each of a request's block hashes covers."""
+    if not _since(32):
+        return int(_name(_HASHES, "resolve_kv_cache_block_sizes")(kv_cache_config, vllm_config)[1])
+    return int(kv_cache_config.hash_block_size or block_tokens(kv_cache_config.kv_cache_groups[0]))
+
+
 def event_hash(block_hash: Any) -> Any:
     """As vLLM's own events have it."""
     return _name(_HASHES, "maybe_convert_block_hash")(block_hash)

@@ -111,7 +111,7 @@ class Scheduler:
         if vllm_config.kv_events_config and vllm_config.kv_events_config.enable_kv_cache_events:
             kind = SaveEvents if options.kv_events == "saves" else HostEvents
             try:
-                self.events = kind(kv_cache_config, self._link)
+                self.events = kind(vllm_config, kv_cache_config, self._link)
             except (ImportError, AttributeError) as error:
                 _log.warning("this vLLM lacks a name (%s), so the store has no KV events", error)
         self.block_pool: Any = None  # vLLM's, once it is bound

@@ -97,7 +97,7 @@ class KvstoreTier(_Base):
     @property
     def _chunks(self) -> Chunks:
         if self._opened is None:
-            raise VLLM_TIER.refusal(internals.version(), "has not shown it its configuration")
+            raise VLLM_TIER.refusal(internals.version(), "has not bound its KV cache manager")
         return self._opened
 
     def on_match(self, request: Any) -> None:
