@@ -5,13 +5,14 @@ import sys
 from fnmatch import fnmatchcase
 from xml.etree import ElementTree as ET
 
-# These need what a container may not give. A pattern for `module::test[parameters]` maps to
-# how the message of its skip begins.
+# These need what a container or an engine may not give. A pattern for
+# `module::test[parameters]` maps to how the message of its skip begins.
 ALLOWED = {
     "test_*::*[[]*tcp6*": "this machine has no [::1]",
     "test_bad_input::test_a_locked_pool_is_locked": "no privilege to lock",
     "test_hostile_limits::test_a_pool_beyond_the_cgroup_is_an_error_*": "no mounts of one's own",
     "test_reports::test_numeric_addresses_need_no_names": "the machine's names cannot be",
+    "test_vllm_releases::*": "this vLLM ",  # It is too old for the feature; the newest runs them.
 }
 
 
