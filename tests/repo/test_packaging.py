@@ -115,7 +115,8 @@ def test_extension_links_only_the_allowed_libraries():
     sanitizers = {name for name in section[1] if re.match(r"lib[atu]b?san\.", name)}
     assert "libc.so.6" in section[1]
     assert set(section[1]) - LIBRARIES - sanitizers == set()
-    assert (section[15], section[29]) == ([], []), "no search path of the building machine"
+    pythons = {sysconfig.get_config_var("LIBDIR")}  # conda's Python links every extension so.
+    assert {*section[15], *section[29]} <= pythons, "no search path of the building machine"
 
 
 @pytest.mark.long

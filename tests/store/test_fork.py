@@ -137,9 +137,10 @@ def test_dropping_everything_in_a_forked_child_does_nothing() -> None:
 
 def test_a_forked_child_that_exits_normally_leaves_the_parent_alone() -> None:
     code = """
-import os, sys
+import os, sys, warnings
 import kvstore
 from builders import ANY, MIB, block, is_block
+warnings.filterwarnings("ignore", "This process .* is multi-threaded")  # from Python 3.12 on
 store = kvstore.open(ANY, dram=8 * MIB)
 assert store.put(["k"], [block(1, MIB)]).ok
 transfer = store.get_async(["k"], [bytearray(MIB)])

@@ -1,6 +1,7 @@
 """What a client makes of a node that is none, or that lies: it refuses, or fails in typed ways."""
 
 import contextlib
+import ctypes
 import fcntl
 import os
 import random
@@ -120,11 +121,13 @@ def test_a_node_that_falls_silent_is_given_up_in_time(begun: int, set_timing) ->
 
 # ---- memory --------------------------------------------------------------------------------------
 
-F_ADD_SEALS, SEALS = 1033, 2 | 4  # F_SEAL_SHRINK and F_SEAL_GROW; conda's Python lacks the names
+# conda's Python lacks these names, and memfd_create.
+F_ADD_SEALS, F_SEAL_SHRINK, F_SEAL_GROW, MFD_CLOEXEC, MFD_ALLOW_SEALING = 1033, 2, 4, 1, 2
+SEALS = F_SEAL_SHRINK | F_SEAL_GROW
 
 
 def memory(length: int, seals: int = SEALS) -> int:
-    made = os.memfd_create("fake", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
+    made = ctypes.CDLL(None).memfd_create(b"fake", MFD_CLOEXEC | MFD_ALLOW_SEALING)
     os.ftruncate(made, length)
     fcntl.fcntl(made, F_ADD_SEALS, seals)
     return made
