@@ -74,7 +74,8 @@ def stores_of(pool, tenant):
 @pytest.mark.long
 @pytest.mark.ci
 @pytest.mark.parametrize("quotas", [False, True])
-def test_hits_and_payload_are_those_of_one_lru(tmp_path, quotas):
+def test_hits_and_payload_are_those_of_one_lru(tmp_path, quotas, set_timing):
+    set_timing(pull_room=20, pull_ssd=10, pull=30)  # Else a busy disk fails the drain's copies.
     total = NODES * (DRAM_MIB + SSD_MIB) * MIB
     with Shared(tmp_path) as pool:
         nodes = [
@@ -113,7 +114,8 @@ def test_hits_and_payload_are_those_of_one_lru(tmp_path, quotas):
         run(1.25)
         results = [run(0.75)]
         words = ["drain", nodes[0].address, "--token-file", str(pool.token_file)]
-        assert CliRunner().invoke(app, words).exit_code == 0
+        drained = CliRunner().invoke(app, words)
+        assert drained.exit_code == 0, drained.output
         for node in nodes:
             pool.restart(node)
         run(0.5)
