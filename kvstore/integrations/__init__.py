@@ -28,6 +28,7 @@ class _AliasImporter:
     """Imports a released name as the very module that has its code now."""
 
     def find_spec(self, name: str, *_: object) -> ModuleSpec | None:
+        # mypy wants a subclass of Loader, but Python needs only the two methods below.
         return ModuleSpec(name, self) if name in _ALIASES else None  # type: ignore[arg-type]
 
     def create_module(self, spec: ModuleSpec) -> None:
