@@ -526,7 +526,8 @@ void NodeClient::complain(const RemoteLeases& leases, size_t item) {
 size_t NodeClient::apply(KeyOperation operation, std::span<const BlockKey> keys) {
   // A pin, an unpin or a removal whose answer was lost is not asked again: it may count twice.
   const bool retry = operation == KeyOperation::kTouch;
-  const wire::Apply message{static_cast<uint8_t>(operation), {keys.begin(), keys.end()}};
+  wire::Apply message{static_cast<uint8_t>(operation), {keys.begin(), keys.end()}};
+  message.wait_ns = ssd_wait(session_->default_wait());
   const bool reads_disk = operation == KeyOperation::kPrefetch;
   const auto applied = request<wire::Applied>(message, retry, reads_disk ? scan_timeout() : 0);
   if (!applied.lasts) throw NotJournaled();

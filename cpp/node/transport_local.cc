@@ -310,7 +310,7 @@ std::vector<Status> LocalTransport::verify(LeaseBatch& leases, size_t first, siz
 
 // ---- the rest ----------------------------------------------------------------------------------
 
-size_t LocalTransport::apply(KeyOperation operation, KeySpan keys) {
+size_t LocalTransport::apply(KeyOperation operation, KeySpan keys, Nanos ssd_wait) {
   const RoomChange change(*node_);
   Blocks& blocks = node_->blocks();
   const Namespace& space = session_->space();
@@ -318,7 +318,7 @@ size_t LocalTransport::apply(KeyOperation operation, KeySpan keys) {
   const uint64_t batch = operation <= KeyOperation::kTouch ? blocks.clock.next(monotonic_now()) : 0;
   const bool promotes = operation == KeyOperation::kPin || operation == KeyOperation::kKeep ||
                         operation == KeyOperation::kPrefetch;
-  const CallLimits limits{later(monotonic_now(), node_->ssd_wait())};
+  const CallLimits limits{later(monotonic_now(), std::max(ssd_wait, node_->ssd_wait()))};
   const auto promoted =
       node_->promoter().promote(promotes ? keys : keys.first(0), space, false, limits);
   if (operation == KeyOperation::kRemove) node_->inheritance().note_removal(keys, space);

@@ -75,7 +75,8 @@ class LocalTransport final : public Transport {
   Id ticket(LeaseBatch& leases) override { return session_->ticket(leases); }
   std::shared_ptr<LeaseBatch> redeem(const Id& ticket) override;
 
-  size_t apply(KeyOperation operation, KeySpan keys) override;
+  size_t apply(KeyOperation operation, KeySpan keys) override { return apply(operation, keys, 0); }
+  size_t apply(KeyOperation operation, KeySpan keys, Nanos ssd_wait);  // or the node's, if longer
   uint32_t clear(uint32_t to) override;
   uint32_t raise_fence(uint32_t to);  // as clear(), for the namespace's fence
   std::vector<Listed> list() override;

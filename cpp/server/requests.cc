@@ -302,7 +302,7 @@ Outcome apply(const RequestContext& context, const wire::Apply& message) {
     ReportRounds& rounds = context.store->node().report_rounds();
     try {
       if (pins_in_quota) rounds.exchange_uses(monotonic_now() + timing.pin_report);
-      const size_t held = context.store->apply(operation, message.keys);
+      const size_t held = context.store->apply(operation, message.keys, message.wait_ns);
       if (pins_in_quota) rounds.exchange_uses(monotonic_now() + timing.pin_report);
       return answer_with(wire::Applied{static_cast<uint32_t>(held)});
     } catch (const NotJournaled&) {

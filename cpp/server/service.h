@@ -36,6 +36,9 @@ struct Reply {
 
 template <class Message>
 Reply reply_with(const Message& message) {
+  static_assert(
+      !requires(Message all, wire::Coder<wire::Writer> coder) { all.fields4(coder); },
+      "a Reply does not carry fields of wire 4 yet");
   Reply reply;
   reply.type = Message::kType;
   reply.body = wire::encode(message);

@@ -122,7 +122,7 @@ struct Timing {
   Nanos put_report_far = 145 * kMillisecond;
   // A pin waits for the cluster's sums, and then goes by the last ones.
   Nanos pin_report = 100 * kMillisecond;
-  // A call that carries no deadline waits for the SSD: 3/4 of the default one.
+  // The least wait of a pin or prefetch for the SSD; before wire 4 they carry no deadline.
   Nanos ssd_promote = 750 * kMillisecond;
 
   // ---- a node and its masters

@@ -185,6 +185,12 @@ void code_wire3(Message& message, Coder<Side>& coder) {
   if constexpr (requires { message.fields3(coder); }) message.fields3(coder);
 }
 
+// Those that wire 4 appends to these.
+template <class Message, class Side>
+void code_wire4(Message& message, Coder<Side>& coder) {
+  if constexpr (requires { message.fields4(coder); }) message.fields4(coder);
+}
+
 template <class Message>
 std::vector<uint8_t> encode(const Message& message, uint16_t version = 1) {
   Writer writer;
@@ -193,6 +199,7 @@ std::vector<uint8_t> encode(const Message& message, uint16_t version = 1) {
   fields.fields(coder);
   if (version >= 2) code_wire2(fields, coder);
   if (version >= 3) code_wire3(fields, coder);
+  if (version >= 4) code_wire4(fields, coder);
   return writer.take();
 }
 
@@ -223,6 +230,7 @@ std::optional<Message> decode(std::span<const uint8_t> bytes, uint16_t version) 
   message.fields(coder);
   if (version >= 2) code_wire2(message, coder);
   if (version >= 3) code_wire3(message, coder);
+  if (version >= 4) code_wire4(message, coder);
   if (!reader.finished()) return std::nullopt;
   return message;
 }

@@ -383,6 +383,8 @@ struct Apply {
   void fields2(auto& c) { c(replicas); }
   bool hands_over = false;  // as in Reserve
   void fields3(auto& c) { c(hands_over); }
+  Nanos wait_ns = 0;  // as in Lookup; the node waits at least Timing::ssd_promote
+  void fields4(auto& c) { c(wait_ns); }
 };
 struct Applied {
   static constexpr Type kType = Type::kApplied;

@@ -93,6 +93,7 @@ Bytes filled(uint64_t seed) {
   message.fields(filler);
   if constexpr (requires { message.fields2(filler); }) message.fields2(filler);
   if constexpr (requires { message.fields3(filler); }) message.fields3(filler);
+  if constexpr (requires { message.fields4(filler); }) message.fields4(filler);
   return encode(message, version_of(seed));
 }
 
@@ -109,6 +110,13 @@ TEST_CASE("every message comes back as it went") {
       CHECK(encode(*decoded, version_of(seed)) == bytes);
     }
   });
+}
+
+TEST_CASE("only wire 4 carries the wait of an Apply") {
+  const Apply sent{.operation = 2, .keys = {}, .wait_ns = 7};
+  CHECK(decode<Apply>(encode(sent, 4), 4).value().wait_ns == 7);
+  CHECK(decode<Apply>(encode(sent, 3), 3).value().wait_ns == 0);
+  CHECK_FALSE(decode<Apply>(encode(sent, 3), 4).has_value());
 }
 
 // The sums are those of release 0.3.0. A new message or field belongs to the next version.

@@ -404,6 +404,20 @@ def test_clients_of_a_node_read_its_disk(tmp_path: Path, transport: str) -> None
             store.audit()
 
 
+def test_pin_and_prefetch_wait_for_a_nodes_disk_as_their_timeout_allows(tmp_path, set_timing):
+    set_timing(ssd_promote=0)
+    wanted = names(600)
+    with (
+        NodeProcess(tmp_path, dram=16 * MIB, ssd=tmp_path / "ssd", ssd_capacity="128MiB") as node,
+        kvstore.connect(node.address, SPEC, timeout_s=CALL_TIMEOUT_S) as store,
+    ):
+        put(store, wanted)
+        assert store.match_prefix(wanted[:20]).on_disk == 20
+        assert store.pin(wanted[:10]) == 10
+        store.prefetch(wanted[10:20])
+        assert store.match_prefix(wanted[:20]).on_disk == 0
+
+
 # ---- what cannot be ------------------------------------------------------------------------------
 
 
