@@ -74,12 +74,16 @@ class LayerCall:
 
 
 class _Steps(Generic[T]):
-    """A call that goes on in steps, and ends once: with a result or with what a step raised."""
+    """A call that goes on in steps, and ends once: with a result or with what a step raised.
+
+    Ctrl-C in a wait cancels it, and is raised once the pages are the caller's again.
+    """
 
     def __init__(self, call: LayerCall) -> None:
         self._thread, self._bands, self._pages = call.thread, call.bands, call.pages
         self._timeout_ns = call.timeout_ns
         self._began_s = time.monotonic()
+        self._cancelled = False
         self._changed = threading.Condition()  # guards the three below
         self._ended_s: float | None = None
         self._result: T | None = None
@@ -106,8 +110,14 @@ class _Steps(Generic[T]):
         if timeout is not None:
             timeout = parse_seconds(timeout, "timeout", zero=True)
         with self._changed:
-            if not self._changed.wait_for(reached, timeout):
-                raise TimeoutError(f"the transfer has not come so far after {timeout} s")
+            try:
+                in_time = self._changed.wait_for(reached, timeout)
+            except BaseException:  # A signal handler has raised it.
+                self._cancelled = True
+                self._changed.wait_for(self.done)
+                raise
+        if not in_time:
+            raise TimeoutError(f"the transfer has not come so far after {timeout} s")
 
     def _checked(self, layer: int) -> int:
         return check_int("layer", layer, 0, self._bands[-1].layers[-1])
@@ -120,7 +130,7 @@ class _Steps(Generic[T]):
             return
         result, error = None, None
         try:
-            result = step(*given)
+            result = self._failed(Status.CANCELLED) if self._cancelled else step(*given)
         except Exception as raised:  # of whatever kind: `wait` raises it
             error = raised
         if result is not None or error is not None:
@@ -133,6 +143,10 @@ class _Steps(Generic[T]):
                 self._ended_s = time.monotonic()
             self._result, self._error = result, error
             self._changed.notify_all()
+
+    def _failed(self, status: Status) -> T:
+        """The result if all blocks end so."""
+        raise NotImplementedError
 
     def _let_go(self) -> None:
         """Gives back what it still holds at a node."""
@@ -276,8 +290,7 @@ class LayerLoad(_Steps[GetResult]):
         try:
             self._leases = lookup()
         except NodeUnavailable:
-            self._codes[:] = Status.UNAVAILABLE
-            return self._outcome()
+            return self._failed(Status.UNAVAILABLE)
         whole = self._bands[-1].first + self._bands[-1].length
         lengths = self._leases.lengths()
         self._good = next((i for i, length in enumerate(lengths) if length != whole), len(lengths))
@@ -305,6 +318,10 @@ class LayerLoad(_Steps[GetResult]):
             return self._outcome()
         self._then(self._read, number + 1)
         return None
+
+    def _failed(self, status: Status) -> GetResult:
+        self._codes[:], self._good = status, 0
+        return self._outcome()
 
     def _outcome(self) -> GetResult:
         whole = self._bands[-1].first + self._bands[-1].length

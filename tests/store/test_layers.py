@@ -1,6 +1,8 @@
 """Pages saved and loaded layer by layer, in the background."""
 
+import signal
 import threading
+from contextlib import ExitStack, contextmanager
 
 import numpy as np
 import pytest
@@ -213,3 +215,49 @@ def test_groups_with_opaque_layers_of_any_size(sizes):
             for number, layer in enumerate(layers[group]):
                 assert load.wait_layer(number) == len(OTHERS)
                 assert same(layer[OTHERS], layer[PAGES])
+
+
+@pytest.mark.parametrize("direction", ["load", "save"])
+def test_ctrl_c_in_a_wait_is_raised_once_the_call_has_let_go_of_its_pages(tmp_path, direction):
+    with (
+        NodeProcess(tmp_path) as node,
+        kvstore.connect(node.address, SPEC, timeout_s=60) as store,
+        ExitStack() as frozen,
+    ):
+        cache, keys = store.register_paged(list(memory())), store.keys(TOKENS)
+        assert give_all(cache.save_layers(keys, PAGES)).wait().ok
+        frozen.enter_context(node.paused())
+        if direction == "load":
+            call = cache.load_layers(keys, OTHERS)
+        else:
+            call = give_all(cache.save_layers(store.keys(range(1, 81)), OTHERS))
+        thaw = threading.Timer(0.2, frozen.close)
+        with pytest.raises(KeyboardInterrupt), interrupted_in("wait_for", then=thaw.start):
+            call.wait()
+        assert call.done()
+        thaw.join()
+
+
+@contextmanager
+def interrupted_in(function, then):
+    """Sends signals until one finds this thread below that function; that one is a Ctrl-C."""
+    ended, thread = threading.Event(), threading.get_ident()
+
+    def handle(_, frame):
+        if frame.f_back.f_code.co_name == function and not ended.is_set():
+            ended.set()
+            then()
+            raise KeyboardInterrupt
+
+    def send():
+        while not ended.wait(0.05):
+            signal.pthread_kill(thread, signal.SIGUSR1)
+
+    before = signal.signal(signal.SIGUSR1, handle)
+    (sender := threading.Thread(target=send)).start()
+    try:
+        yield
+    finally:
+        ended.set()
+        sender.join()
+        signal.signal(signal.SIGUSR1, before)
