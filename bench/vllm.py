@@ -3,7 +3,7 @@
 A real vLLM on this machine's CPU, 79 M parameters, over a node in another process.
 KVSTORE_VLLM_PYTHON names the Python that has vLLM (docs/vllm.md). "computed": nobody has the
 prompt. "own cache": a second vLLM, without a store, has it itself. "CPU tier": vLLM's own, in its
-process (bench/vllm_cpu_tier.py). "match ms" is the time that the scheduler spends in the connector
+process (bench/vllm_cpu_tiering.py). "match ms" is the time that the scheduler spends in the connector
 to match a prompt and plan its load: in its longest step, and in all. Medians of --rounds, in turn.
 """
 
@@ -23,7 +23,7 @@ import numpy as np
 TESTS = Path(__file__).parents[1] / "tests"
 sys.path[:0] = [str(TESTS / "support"), str(TESTS / "engines")]
 from nodes import NodeProcess  # noqa: E402 - after the path
-from vllm_engine import Engine, packages_in  # noqa: E402 - after the path
+from vllm_engine import RELEASE, Engine, offloading  # noqa: E402 - after the path
 
 # None is a prompt of whole blocks, of which vLLM's own cache computes a whole block again.
 LENGTHS = (1500, 8016)
@@ -31,7 +31,7 @@ MODELS = {"llama": "llama-large", "gemma3": "gemma3-large"}  # the second has fo
 KV_BYTES = 512 << 20
 OURS = {
     "shm": {"transport": "shm"},
-    "shm, sync": {"transport": "shm", "load": "sync"},
+    **({"shm, sync": {"transport": "shm", "load": "sync"}} if RELEASE <= 33 else {}),
     "tcp": {"transport": "tcp"},
 }
 
@@ -64,17 +64,7 @@ def open_engine(folder: Path, address: str, holder: str, model: str, longest: in
         "one_thread": False,
     }
     if holder == "CPU tier":
-        tier = Path(__file__).with_name("vllm_cpu_tier.py")
-        (packages_in(folder) / tier.name).symlink_to(tier)
-        options["kv_transfer_config"] = {
-            "kv_connector": "OffloadingConnector",
-            "kv_role": "kv_both",
-            "kv_connector_extra_config": {
-                "spec_name": "CpuTier",
-                "spec_module_path": tier.stem,
-                "cpu_bytes_to_use": 2 * KV_BYTES,
-            },
-        }
+        options |= offloading(cpu_bytes=KV_BYTES)
     if holder in OURS:
         return Engine(folder, address, extra=OURS[holder], **options)
     return Engine(folder, **options)

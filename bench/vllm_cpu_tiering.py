@@ -1,4 +1,4 @@
-"""vLLM's tiered offloading on a machine without a GPU, for bench/vllm_tier.py and the tests.
+"""vLLM's tiered offloading on a machine without a GPU, for the benchmarks and the tests.
 
 vLLM refuses it there. Only the worker, which copies between pages and the shared region, needs a
 GPU; the scheduler's half, which drives the secondary tiers, is vLLM's own.

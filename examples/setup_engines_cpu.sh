@@ -28,7 +28,7 @@ for engine in "$@"; do
       (cd "$folder/$engine" && rm -rf triton triton-* && ln -s ../vllm/interpreter/triton* .)
       ;;
     lmcache)
-      add lmcache --no-deps lmcache==0.5.6 sortedcontainers aiofile caio aiofiles nvtx redis \
+      add lmcache --no-deps lmcache==0.5.7.post1 sortedcontainers aiofile caio aiofiles nvtx redis \
         opentelemetry-exporter-prometheus==0.61b0
       ;;
     mooncake) add mooncake --no-deps mooncake-transfer-engine-non-cuda==0.3.13.post1 ;;

@@ -55,5 +55,5 @@ fi
 
 for_gpus='torch|nvidia|flashinfer|pynv|nvtx|tilelang|apache-tvm|fastsafetensors|instanttensor|quack|tokenspeed|humming|xgrammar'
 sed -n 's/^Requires-Dist: //p' "$about/METADATA" | grep -viE "extra ==|^($for_gpus)" >"$folder/requirements.txt"
-pip install --no-compile --no-warn-conflicts -r "$folder/requirements.txt" torch==2.13.0
+pip install --no-compile --no-warn-conflicts --upgrade -r "$folder/requirements.txt" torch==2.13.0
 "$folder/bin/python" -c 'import vllm; print("vLLM", vllm.__version__, "is ready")'

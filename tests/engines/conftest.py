@@ -1,6 +1,12 @@
 import pytest
 from nodes import NodeProcess
 from pool import Pool
+from vllm_engine import RELEASE
+
+
+def pytest_runtest_setup(item):
+    if item.get_closest_marker("old_vllm") and RELEASE > 33:
+        pytest.skip("this vLLM is too new for it")
 
 
 @pytest.fixture

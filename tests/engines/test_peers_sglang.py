@@ -13,6 +13,7 @@ import pytest
 from nodes import NodeProcess, until
 from peers import (
     AS_MOONCAKE,
+    ENGINES,
     EXAMPLES,
     NEEDS_PEERS,
     Program,
@@ -20,10 +21,11 @@ from peers import (
     free_port,
     output_of,
 )
-from vllm_engine import MIB, PYTHON, Engine, prompts, usage
+from vllm_engine import MIB, Engine, prompts, usage
 from vllm_servers import conducted, metric
 
 pytestmark = NEEDS_PEERS
+PYTHON = ENGINES / "vllm/bin/python"  # SGLang needs that environment's packages.
 SGLANG = os.environ.get("KVSTORE_SGLANG", "sglang")  # a folder in KVSTORE_ENGINES
 TIMEOUT_S = 2
 KEY = "an API key"

@@ -13,8 +13,8 @@ import pytest
 from nodes import MasterProcess, NodeProcess, until
 from vllm_engine import (
     MIB,
-    NEEDS_OLD_KEYS,
     NEEDS_VLLM,
+    OLD_VLLM,
     RELEASE,
     Engine,
     assert_same,
@@ -39,7 +39,7 @@ def spoil(pid):
     raise AssertionError("the node has no memory for blocks")
 
 
-@NEEDS_OLD_KEYS
+@OLD_VLLM
 def test_blocks_that_the_released_connector_wrote_to_an_ssd_still_hit(tmp_path):
     today = packages_in(tmp_path) / "kvstore"
     released = tmp_path / "released" / "kvstore"
@@ -182,7 +182,7 @@ def test_events_and_metrics_tell_what_reached_the_store(tmp_path, node, model, g
     ("model", "load"),
     [
         pytest.param("llama", "async", marks=pytest.mark.long),
-        pytest.param("llama", "sync", marks=pytest.mark.long),
+        pytest.param("llama", "sync", marks=[pytest.mark.long, OLD_VLLM]),
         ("gemma3", "async"),
     ],
 )
@@ -219,7 +219,10 @@ def test_whatever_breaks_the_tokens_are_the_same(tmp_path, node, model, load):
         until(lambda: again()["cached"] == held, 60)
 
 
-@pytest.mark.parametrize(("load", "ranks"), [("async", 1), ("sync", 1), ("sync", 2)])
+@pytest.mark.parametrize(
+    ("load", "ranks"),
+    [("async", 1), *(pytest.param("sync", ranks, marks=OLD_VLLM) for ranks in (1, 2))],
+)
 @pytest.mark.parametrize("layerwise", [False, True])
 def test_what_was_computed_from_bad_blocks_is_not_kept(tmp_path, node, load, ranks, layerwise):
     """Two requests begin alike; one block of that beginning is damaged, of one rank."""

@@ -13,8 +13,8 @@ import openai
 import pytest
 from nodes import until
 from vllm_engine import (
-    NEEDS_SYNC,
     NEEDS_VLLM,
+    OLD_VLLM,
     PYTHON,
     Engine,
     assert_same,
@@ -240,10 +240,10 @@ def test_openais_client_works_through_the_conductor(tmp_path):
 @pytest.mark.parametrize(
     ("model", "load", "cached"),
     [
-        pytest.param("llama", "sync", 288, marks=NEEDS_SYNC),
+        pytest.param("llama", "sync", 288, marks=OLD_VLLM),
         ("granite", "async", 256),
         pytest.param("gemma3", "async", 288, marks=pytest.mark.long),
-        pytest.param("deepseek3", "sync", 288, marks=[pytest.mark.long, NEEDS_SYNC]),
+        pytest.param("deepseek3", "sync", 288, marks=[pytest.mark.long, OLD_VLLM]),
     ],
 )
 def test_layers_move_while_the_step_computes(tmp_path, node, model, load, cached):

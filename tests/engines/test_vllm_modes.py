@@ -10,7 +10,7 @@ from nodes import until
 from peers import free_port
 from vllm_engine import (
     NEEDS_VLLM,
-    RELEASE,
+    OLD_VLLM,
     Engine,
     assert_same,
     logits_differ_by,
@@ -52,9 +52,10 @@ MODES = {
     "gemma3-async": Mode("gemma3", ASYNC, pages=28),
     "llama-v2": Mode("llama", V2, pages=10),
     "gemma3-v2": Mode("gemma3", V2, pages=28),
-    "ngram": Mode("llama", drafting(NGRAM, 3), pages=10),
     "eagle-async": Mode("llama", drafting(EAGLE) | ASYNC, hit=160, pages=10),
 }
+# Triton's interpreter cannot run the ngram kernel of later releases.
+OLD_MODES = {"ngram": Mode("llama", drafting(NGRAM, 3), pages=10)}
 LONG_MODES = {
     "eagle-v2": Mode("llama", drafting(EAGLE) | V2, hit=160, pages=10),
     "granite-async": Mode("granite", ASYNC, pages=14),
@@ -66,12 +67,15 @@ LONG_MODES = {
 
 
 @pytest.mark.parametrize(
-    "name", [*MODES, *(pytest.param(name, marks=pytest.mark.long) for name in LONG_MODES)]
+    "name",
+    [
+        *MODES,
+        *(pytest.param(name, marks=OLD_VLLM) for name in OLD_MODES),
+        *(pytest.param(name, marks=pytest.mark.long) for name in LONG_MODES),
+    ],
 )
 def test_an_engine_with_the_store_computes_as_one_without(tmp_path, node, name):
-    if name == "ngram" and RELEASE > 33:
-        pytest.skip("Triton's interpreter cannot run this vLLM's ngram kernel")
-    mode = (MODES | LONG_MODES)[name]
+    mode = (MODES | OLD_MODES | LONG_MODES)[name]
     options = {"model": mode.model, "max_model_len": 256, "max_num_batched_tokens": 128}
     options |= {"max_num_batched_tokens": 64} if mode.model == "granite" else {}
     options |= mode.options

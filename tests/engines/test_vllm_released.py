@@ -1,11 +1,11 @@
-"""The connector of release 0.2.0 and today's make the same keys, for each kind of model."""
+"""The connectors of the releases and today's make the same keys, for each kind of model."""
 
 import pytest
-from releases import package_of
-from vllm_engine import NEEDS_OLD_KEYS, NEEDS_VLLM, Engine, assert_same, connector, prompts
+from releases import LATEST, package_of
+from vllm_engine import NEEDS_VLLM, OLD_VLLM, Engine, assert_same, connector, prompts
 from vllm_models import IMAGE
 
-pytestmark = [*NEEDS_VLLM, NEEDS_OLD_KEYS, pytest.mark.long, pytest.mark.ci]
+pytestmark = [*NEEDS_VLLM, OLD_VLLM, pytest.mark.long]
 (TEXT,) = prompts(300)
 DRAFT = {"method": "eagle", "model": "eagle", "num_speculative_tokens": 1}
 # The engine's options, and requests with the tokens that they must find.
@@ -30,16 +30,17 @@ KINDS = {
 }
 
 
-def engine_of_the_release(folder, address, **options):
+def engine_of(release, folder, address, **options):
     config = connector(address) | {"kv_connector_module_path": "kvstore.integrations.vllm"}
-    return Engine(folder, kv_transfer_config=config, packages=package_of("0.2.0"), **options)
+    return Engine(folder, kv_transfer_config=config, packages=package_of(release), **options)
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_todays_engine_hits_what_the_releases_has_saved(tmp_path, node, kind):
+@pytest.mark.parametrize("release", ["0.2.0", pytest.param(LATEST, marks=pytest.mark.ci)])
+def test_todays_engine_hits_what_a_release_has_saved(tmp_path, node, release, kind):
     options, requests = KINDS[kind]
-    with engine_of_the_release(tmp_path, node.address, **options) as old:
-        assert old.package() == str(package_of("0.2.0"))
+    with engine_of(release, tmp_path, node.address, **options) as old:
+        assert old.package() == str(package_of(release))
         cold = [
             old.generate([prompt], tokens=2, logits=True, **more) for prompt, more, _ in requests
         ]
@@ -51,13 +52,17 @@ def test_todays_engine_hits_what_the_releases_has_saved(tmp_path, node, kind):
             assert_same(warm, wanted)
 
 
-def test_what_the_release_has_saved_for_a_lora_adapter_is_a_miss(tmp_path, node):
-    """Its keys had the adapter's name and path, so any of these blocks may be another's."""
-    with engine_of_the_release(tmp_path, node.address, enable_lora=True) as old:
+@pytest.mark.parametrize(
+    ("release", "cached"), [("0.2.0", 0), pytest.param(LATEST, 288, marks=pytest.mark.ci)]
+)
+def test_an_adapters_blocks_hit_if_their_keys_cover_its_bytes(tmp_path, node, release, cached):
+    """Keys of 0.2.0 had the adapter's name and path, so any of these blocks may be another's."""
+    with engine_of(release, tmp_path, node.address, enable_lora=True) as old:
         adapter = {"lora_name": "sql", "lora_int_id": 1, "lora_path": str(tmp_path / "sql")}
         old.train(folder=adapter["lora_path"], seed=1)
         for each in (None, adapter):
             old.generate([TEXT], tokens=1, adapter=each)
+        old.settle()
     with Engine(tmp_path, node.address, enable_lora=True) as new:
         found = [new.generate([TEXT], tokens=1, adapter=each)["cached"] for each in (None, adapter)]
-    assert found == [[288], [0]]
+    assert found == [[288], [cached]]

@@ -114,14 +114,12 @@ def test_a_handover_works_between_engines_that_differ_in_all_but_the_kv(tmp_path
     assert (counts["external_prefix_cache_hits"], counts["kvstore_handovers_missed"]) == (288, 0)
 
 
-@pytest.mark.long
 def test_a_model_whose_prompt_attends_to_later_tokens_is_refused(tmp_path, node):
     """From 0.35 on the specs of its layers no longer say so."""
     with pytest.raises(EngineFailed, match=r"kvstore\.errors.*its attention is non-causal"):
         Engine(tmp_path, node.address, model="hrm", load_format="dummy", max_model_len=128)
 
 
-@pytest.mark.long
 @pytest.mark.skipif(RELEASE < 35, reason="this vLLM always applies an adapter's embeddings")
 def test_an_engine_that_applies_an_adapters_embeddings_shares_with_none_that_does_not(
     tmp_path, node
@@ -138,7 +136,6 @@ def test_an_engine_that_applies_an_adapters_embeddings_shares_with_none_that_doe
     assert logits_differ_by(cold, plain) > 1
 
 
-@pytest.mark.long
 @pytest.mark.skipif(RELEASE < 34, reason="this vLLM can load within a step")
 def test_loads_within_a_step_fall_back_with_a_warning(tmp_path, node):
     with Engine(tmp_path, node.address, extra={"load": "sync", "layerwise": True}) as engine:
@@ -148,7 +145,6 @@ def test_loads_within_a_step_fall_back_with_a_warning(tmp_path, node):
     assert_same(warm, cold)
 
 
-@pytest.mark.long
 @pytest.mark.skipif(RELEASE < 36, reason="this vLLM has every state in a block table")
 def test_a_state_from_amid_a_prefill_is_fenced_and_saved(tmp_path, node):
     with Engine(tmp_path, node.address, model="granite", max_num_batched_tokens=128) as engine:

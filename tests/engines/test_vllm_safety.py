@@ -9,8 +9,8 @@ import pytest
 from builders import write_private
 from nodes import NodeProcess, until
 from vllm_engine import (
-    NEEDS_SYNC,
     NEEDS_VLLM,
+    OLD_VLLM,
     Engine,
     EngineFailed,
     assert_same,
@@ -221,7 +221,7 @@ MEAN = {"runner": "pooling", "convert": "embed", "pooler_config": {"pooling_type
     [
         (MEAN, {}, "its pooling .MEAN.*start this engine without --kv-transfer-config"),
         ({"model": "granite", "enable_prefix_caching": False}, {}, "add --enable-prefix-caching"),
-        pytest.param({"model": "mistral"}, {"load": "sync"}, 'leave out "load"', marks=NEEDS_SYNC),
+        pytest.param({"model": "mistral"}, {"load": "sync"}, 'leave out "load"', marks=OLD_VLLM),
         ({}, {"address": "host:port"}, "is no address"),
         ({}, {"ssd": "/dev/null/ssd", "ssd_capacity": "1GiB"}, "did not start.*/dev/null/ssd"),
     ],

@@ -406,9 +406,9 @@ def test_clients_of_a_node_read_its_disk(tmp_path: Path, transport: str) -> None
 
 def test_pin_and_prefetch_wait_for_a_nodes_disk_as_their_timeout_allows(tmp_path, set_timing):
     set_timing(ssd_promote=0)
-    wanted = names(600)
+    wanted, disk = names(600), {"ssd": tmp_path / "ssd", "ssd_capacity": "128MiB"}
     with (
-        NodeProcess(tmp_path, dram=16 * MIB, ssd=tmp_path / "ssd", ssd_capacity="128MiB") as node,
+        NodeProcess(tmp_path, dram=16 * MIB, timeout_s=0, **disk) as node,  # no wait of its own
         kvstore.connect(node.address, SPEC, timeout_s=CALL_TIMEOUT_S) as store,
     ):
         put(store, wanted)
