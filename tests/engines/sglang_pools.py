@@ -315,6 +315,10 @@ def check_keys_follow_the_weight_files_and_the_settings():
     serving(model_path=str(folder))
     (folder / "model.safetensors").write_bytes(b"trained")
     assert not backend(pool, extra={}).exists(keys[0])
+    for from_others in ({"load_format": "remote_instance"}, {"weight_cache_mode": "client"}):
+        serving(model_path=str(folder), **from_others)
+        assert "reads no weight files" in refusal(pool, extra={})
+        backend(pool, extra={"weights": "step 7"})
 
 
 def check_only_the_oldest_release_has_the_keys_of_0_3_0():

@@ -8,6 +8,7 @@ from functools import partial
 
 import pytest
 from vllm_engine import (
+    HAS_TIER,
     NEEDS_VLLM,
     RELEASE,
     Engine,
@@ -19,7 +20,6 @@ from vllm_engine import (
 
 pytestmark = NEEDS_VLLM
 ADVICE = r"; install vLLM 0\.3[12] to 0\.36, or a kvstore that is tested with yours"
-HAS_TIER = pytest.mark.skipif(RELEASE < 32, reason="the tier needs vLLM 0.32")
 
 
 def start(python, role, **more):
@@ -42,6 +42,15 @@ def test_a_made_up_setting_or_version_gets_another_namespace(tmp_path):
         assert "the same CacheConfig.made_up share" in python.log()
     assert others[0] == usual
     assert len(set(others)) == len(others)
+
+
+def test_weights_from_another_process_need_a_name(tmp_path):
+    with Engine(tmp_path, model=None) as python:
+        check = partial(python.check, function="fingerprints", folder=python.make(model="llama"))
+        for name in ("ipc_cache", "model_share", "modelexpress"):
+            with pytest.raises(EngineFailed, match=f"{name} takes the weights from another"):
+                check(engines=[{"load_format": name}])
+            assert check(engines=[{"load_format": name, "weights": "step 7"}])
 
 
 @pytest.mark.parametrize(

@@ -3,6 +3,7 @@
 import pytest
 from nodes import until
 from vllm_engine import (
+    HAS_TIER,
     NEEDS_VLLM,
     Engine,
     EngineFailed,
@@ -14,7 +15,7 @@ from vllm_engine import (
     usage,
 )
 
-pytestmark = [*NEEDS_VLLM, pytest.mark.long]
+pytestmark = [*NEEDS_VLLM, HAS_TIER, pytest.mark.long]
 MODELS = ["llama", "gemma3"]
 
 
@@ -89,6 +90,7 @@ def test_a_node_that_stops_during_a_load_is_a_miss(tmp_path, node, model):
         assert_same(again, cold)
 
 
+@pytest.mark.ci
 def test_a_prefix_that_the_store_has_lost_is_saved_again(tmp_path, node):
     (chat,) = prompts(500)
     with Engine(tmp_path, **offloading(tier(node.address, fixed_weights=True))) as engine:
@@ -109,6 +111,7 @@ def test_a_requests_limits_hold(tmp_path, node):
         assert answer(engine, asked, params={"max_load_tokens": 64})["cached"] == [64]
 
 
+@pytest.mark.ci
 def test_keys_change_with_the_weights_and_old_kv_is_never_saved_under_new_ones(tmp_path, node):
     across, before = prompts(500, 300)
     with Engine(tmp_path, model="llama-tuned") as tuned:

@@ -240,7 +240,8 @@ def unlisted_settings():
 
 
 def fingerprints(folder, engines):
-    """One for each engine, which has this `version` and this value of a `made_up` setting."""
+    """One for each engine, which has this `version`, `load_format`, name for its `weights` and
+    value of a `made_up` setting."""
     from kvstore.integrations.vllm.keys import weights_of
 
     config = EngineArgs(model=folder, skip_tokenizer_init=True).create_engine_config()
@@ -250,10 +251,11 @@ def fingerprints(folder, engines):
     usual, found = config.cache_config, []
     for engine in engines:
         config.cache_config = copy.copy(usual)
+        config.load_config.load_format = engine.get("load_format", "auto")
         if "made_up" in engine:
             config.cache_config.__class__, config.cache_config.made_up = newer, engine["made_up"]
         with mock.patch.object(vllm, "__version__", engine.get("version", vllm.__version__)):
-            found.append(weights_of(config, ""))
+            found.append(weights_of(config, engine.get("weights", "")))
     return found
 
 

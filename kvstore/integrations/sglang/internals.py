@@ -44,7 +44,7 @@ class Weights:
 
     sources: list[tuple[str, str | None]]  # path and revision of the model, and of its draft
     download_dir: str | None
-    load_format: str
+    unread_because: str  # the argument by which it does not read these files; else empty
     context_length: int | None
     settings: list[str]
 
@@ -62,9 +62,10 @@ def served_weights() -> Weights:
         *(model.modelopt_quant, model.json_model_override_args),
         *(weight_version(), draft.speculative_algorithm),
     ]
-    return Weights(
-        sources, model.download_dir, model.load_format, model.context_length, [*map(str, settings)]
-    )
+    unread = "--weight-cache-mode client" if model.weight_cache_mode == "client" else ""
+    if model.load_format in ("dummy", "remote_instance"):
+        unread = f"--load-format {model.load_format}"
+    return Weights(sources, model.download_dir, unread, model.context_length, [*map(str, settings)])
 
 
 def weight_version() -> str:

@@ -37,8 +37,8 @@ def identify(named: str) -> tuple[str, str]:
         more += [model_name(path) for path, _ in weights.sources]
     elif updates():
         raise InvalidArgument(f"the weights have been updated since the start; {_ADVICE}")
-    elif weights.load_format == "dummy":
-        raise InvalidArgument(f"--load-format dummy reads no weight files; {_ADVICE}")
+    elif weights.unread_because:
+        raise InvalidArgument(f"{weights.unread_because} reads no weight files; {_ADVICE}")
     else:
         for path, revision in weights.sources:
             more += _of_files(_folder(path, revision, weights.download_dir), weights.context_length)

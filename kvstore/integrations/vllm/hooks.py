@@ -165,8 +165,7 @@ def _before_pause() -> None:
 
 def _before_step(scheduler_output: Any) -> None:
     """The runner zeroes and copies pages before it calls `handle_preemptions`."""
-    given = scheduler_output.kv_connector_metadata
-    for plan in getattr(given, "metadata", (given,)):  # a MultiConnector has several
+    for plan in internals.plans_of(scheduler_output):
         if isinstance(plan, Plan):
             for worker in _workers:
                 worker.fence(plan.fresh)

@@ -12,7 +12,7 @@ import contextlib
 import dataclasses
 import functools
 import importlib
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from types import SimpleNamespace
 from typing import Any, Final
@@ -66,6 +66,7 @@ def check_scheduler() -> None:
     """Looks for what the scheduler reads only once it serves."""
     for name in ("kv_connector_block_state", "new_block_ids_to_zero", "kv_cache_block_copies"):
         _require_field("vllm.v1.core.sched.output", "SchedulerOutput", name)
+    _require_field(SHARE_REQUEST.module, "MultiKVConnectorMetadata", "metadata")
     if _since(36):
         _require_field("vllm.v1.core.sched.output", "SchedulerOutput", "mamba_prefill_checkpoints")
     media = SimpleNamespace(identifier="id", mm_position=SimpleNamespace(offset=0, length=1))
@@ -145,6 +146,13 @@ def early_page_writers(vllm_config: Any) -> list[Method]:
     if _since(34) and _name("vllm.platforms", "current_platform").is_cpu():
         runners.append(("vllm.v1.worker.cpu.standalone_model_runner", "StandaloneCPUModelRunner"))
     return [Method(*runner, "update_requests") for runner in runners]
+
+
+def plans_of(step: Any) -> Sequence[object]:
+    """What each connector has sent its workers for this step; a MultiConnector has several."""
+    given = step.kv_connector_metadata
+    several = isinstance(given, _name(SHARE_REQUEST.module, "MultiKVConnectorMetadata"))
+    return given.metadata if several else [given]
 
 
 # ---- the engine's configuration ------------------------------------------------------------------

@@ -16,6 +16,7 @@ from kvstore.integrations.weights import fingerprint, model_name
 
 _log = init_logger("vllm.kvstore")
 _VOLATILE: Final = ("transformers_version", "_name_or_path")  # of a model's config
+_FROM_OTHER_PROCESSES: Final = ("ipc_cache", "model_share", "modelexpress")  # load formats
 _MEDIA_SETTINGS: Final = ("mm_processor_kwargs", "media_io_kwargs", "video_pruning_rate")
 
 
@@ -26,10 +27,10 @@ def weights_of(vllm_config: Any, named: str, draft_name: str = "") -> str:
     Only the scheduler calls it: building a model changes the configuration in the workers.
     """
     model, load = vllm_config.model_config, vllm_config.load_config
-    if load.load_format == "model_share" and not named:
+    if load.load_format in _FROM_OTHER_PROCESSES and not named:
         raise InvalidArgument(
-            "the weights come from another engine, which may have updated them; name them "
-            'yourself, by "weights" in kv_connector_extra_config'
+            f"--load-format {load.load_format} takes the weights from another process, so the "
+            'files may not be theirs; name them yourself, by the option "weights"'
         )
     config = _config_text(model)
     more = [config, str(model.quantization), str(vllm_config.cache_config.cache_dtype)]
