@@ -3,8 +3,9 @@
 A real vLLM on this machine's CPU, 79 M parameters, over a node in another process.
 KVSTORE_VLLM_PYTHON names the Python that has vLLM (docs/vllm.md). "computed": nobody has the
 prompt. "own cache": a second vLLM, without a store, has it itself. "CPU tier": vLLM's own, in its
-process (bench/vllm_cpu_tiering.py). "match ms" is the time that the scheduler spends in the connector
-to match a prompt and plan its load: in its longest step, and in all. Medians of --rounds, in turn.
+process (bench/vllm_cpu_tiering.py). "match ms" is the time that the scheduler spends in the
+connector to match a prompt and plan its load: in its longest step, and in all. Medians of
+--rounds, in turn.
 """
 
 from __future__ import annotations

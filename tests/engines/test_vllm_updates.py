@@ -51,6 +51,7 @@ def test_replicas_share_after_the_same_update_and_not_with_one_that_is_behind(tm
         assert theirs["kvstore_namespace"] == params["kvstore_namespace"] != ""
 
 
+@pytest.mark.ci
 def test_kv_from_across_or_before_an_update_is_stored_under_no_version(tmp_path, node):
     across, before = asked = prompts(500, 300)
     old, new = (cold_answers(tmp_path, model, asked) for model in ("llama", "llama-tuned"))

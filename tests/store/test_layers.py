@@ -231,11 +231,13 @@ def test_ctrl_c_in_a_wait_is_raised_once_the_call_has_let_go_of_its_pages(tmp_pa
             call = cache.load_layers(keys, OTHERS)
         else:
             call = give_all(cache.save_layers(store.keys(range(1, 81)), OTHERS))
-        thaw = threading.Timer(0.2, frozen.close)
+        thaw = threading.Thread(target=lambda: until(lambda: call._cancelled) or frozen.close())
         with pytest.raises(KeyboardInterrupt), interrupted_in("wait_for", then=thaw.start):
             call.wait()
         assert call.done()
         thaw.join()
+        assert set(call.wait().codes) == {Status.CANCELLED}
+        assert store.usage().commits == len(PAGES)
 
 
 @contextmanager
