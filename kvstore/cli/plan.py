@@ -28,11 +28,14 @@ from kvstore.cli.shared import (
     progress_bar,
 )
 from kvstore.cli.tenants import MASTER, each_master
-from kvstore.config import POLICIES, parse_bytes, parse_seconds, parse_token, size_text
+from kvstore.cli.traces import BlockTokens, Rate, TimeUnit, note_found, open_trace
+from kvstore.config import NODE_POLICY, POLICIES, parse_bytes, parse_seconds, parse_token, size_text
 from kvstore.demand import duration_text
 from kvstore.errors import InvalidArgument
+from kvstore.replay.model_files import ModelFiles
 from kvstore.replay.record import Recording
-from kvstore.replay.workload import Request, read_trace, write_trace
+from kvstore.replay.workload import Request, write_trace
+from kvstore.sim.model import ModelBytes, model_bytes
 from kvstore.sim.plan import (
     Plan,
     Prices,
@@ -40,11 +43,12 @@ from kvstore.sim.plan import (
     plan_of_store,
     plan_of_trace,
     sizes_for,
-    token_bytes_of,
+    token_bytes_in,
 )
 
 BAR_WIDTH: Final = 12
-SHORT_PROMPT_TOKENS: Final = 4096
+SHORT_PROMPT_BLOCKS: Final = 8
+ENGINE_BLOCK_TOKENS: Final = 16
 
 
 def _option(metavar: str, words: str) -> Any:
@@ -63,20 +67,34 @@ def plan_command(
     ] = None,
     token_file: ClusterToken = None,
     model: Annotated[
-        Path | None, _option("PATH", "For a trace: the model's config.json, or its folder.")
+        str | None,
+        _option("NAME", "For a trace: the model's name on the hub, its folder or its config.json."),
     ] = None,
     dtype: Annotated[
-        str | None, _option("NAME", "The dtype of that model's KV, if it is not the model's own.")
+        str | None,
+        typer.Option(
+            metavar="NAME",
+            help="The dtype of that model's KV, as vLLM names it: bfloat16, fp8, nvfp4 and others.",
+            show_default="auto",
+        ),
     ] = None,
     token_bytes: Annotated[
         str | None,
-        _option("SIZE", "In place of --model: one token's KV, of all ranks and replicas."),
+        _option("SIZE", "In place of the model's own: one token's KV, of all ranks and replicas."),
     ] = None,
+    block_tokens: BlockTokens = None,
+    time_unit: TimeUnit = None,
+    rate: Rate = None,
     dram: Annotated[str | None, _option("SIZE", "For a trace: the DRAM that you have.")] = None,
     ssd: Annotated[str | None, _option("SIZE", "For a trace: the SSD that you have.")] = None,
     policy: Annotated[
         str | None,
-        typer.Option(metavar="|".join(POLICIES), help="For a trace.", show_default="lru"),
+        typer.Option(
+            metavar="|".join(POLICIES),
+            help=f"For a trace: the policy of the costs. The hits of {NODE_POLICY}, the nodes' "
+            "default, are shown beside those of lru, and lru's beside any other's.",
+            show_default="lru",
+        ),
     ] = None,
     dram_price: Annotated[float | None, _option("PRICE", "Of a GiB of DRAM for a month.")] = None,
     ssd_price: Annotated[
@@ -97,7 +115,8 @@ def plan_command(
     Examples:
       kvstore plan
       kvstore plan --dram-price 0.4 --gpu-price 2.5 --prefill-speed 8000
-      kvstore plan my.jsonl.gz --model llama/config.json --dram 512GiB
+      kvstore plan my.jsonl.gz --model Qwen/Qwen3-8B --dram 512GiB
+      kvstore plan sharegpt.json --model Qwen/Qwen3-8B --dtype fp8 --rate 2
       kvstore plan my.jsonl.gz --token-bytes 128KiB --plot curve.svg
     """
     with exits(as_json=as_json):
@@ -105,10 +124,11 @@ def plan_command(
             raise InvalidArgument(f"--plot {plot}: only SVG is drawn; use a name that ends in .svg")
         prices = _prices(dram_price, gpu_price, prefill_speed, ssd_price)
         if trace is None:
-            if any(each is not None for each in (model, dtype, token_bytes, dram, ssd, policy)):
+            given = (model, dtype, token_bytes, dram, ssd, policy, block_tokens, time_unit, rate)
+            if any(each is not None for each in given):
                 raise InvalidArgument(
-                    "--model, --dtype, --token-bytes, --dram, --ssd and --policy are for a trace; "
-                    "a running store knows its own"
+                    "--model, --dtype, --token-bytes, --dram, --ssd, --policy, --block-tokens, "
+                    "--time-unit and --rate are for a trace; a running store knows its own"
                 )
             demand = demand_at(connect or MASTER, parse_token(token_file))
             plan = plan_of_store(demand, on_ssd=ssd_price is not None)
@@ -117,8 +137,14 @@ def plan_command(
         elif connect is not None:
             raise InvalidArgument("give a trace or --connect, not both")
         else:
-            size = _token_bytes(model, dtype, token_bytes)
-            plan = _replay(trace, policy or "lru", size, dram, ssd, on_ssd=ssd_price is not None)
+            size, on_ssd = _model_bytes(model, dtype, token_bytes), ssd_price is not None
+            if policy not in (None, *POLICIES):
+                raise InvalidArgument(f"--policy {policy}; use one of {', '.join(POLICIES)}")
+            today = _today(dram, ssd, on_ssd=on_ssd)
+            path = find_trace(trace, None)
+            read = open_trace(path, block_tokens, time_unit, rate, model)
+            note_found(path, read)
+            plan = _replay(path.name, read.requests, policy or "lru", size, today, on_ssd=on_ssd)
         if prices is not None and plan.hourly_tokens is None:
             raise InvalidArgument("all requests came at one time, so prefill has no monthly cost")
         costs = [
@@ -145,33 +171,50 @@ def _prices(
     return None
 
 
-def _token_bytes(model: Path | None, dtype: str | None, given: str | None) -> int:
+def _model_bytes(model: str | None, dtype: str | None, given: str | None) -> ModelBytes:
     if model is not None and given is None:
-        return token_bytes_of(model, dtype)
-    if given is None or model is not None or dtype is not None:
+        return model_bytes(ModelFiles(model), dtype or "auto")
+    if given is None or dtype is not None:
         raise InvalidArgument(
-            "a trace does not say how large a token's KV is; give either --model PATH, with "
+            "a trace does not say how large a token's KV is; give either --model NAME, with "
             "--dtype if need be, or --token-bytes SIZE"
         )
-    return parse_bytes(given, "--token-bytes")
+    return ModelBytes(parse_bytes(given, "--token-bytes"))
+
+
+def _today(dram: str | None, ssd: str | None, *, on_ssd: bool) -> tuple[int, int]:
+    if dram is None and (ssd is not None or on_ssd):
+        raise InvalidArgument("an SSD tier stands behind DRAM; give --dram too")
+    return parse_bytes(dram, "--dram") if dram else 0, parse_bytes(ssd, "--ssd") if ssd else 0
 
 
 def _replay(
-    trace: str, policy: str, token_bytes: int, dram: str | None, ssd: str | None, *, on_ssd: bool
+    title: str,
+    rows: list[Request],
+    policy: str,
+    model: ModelBytes,
+    today: tuple[int, int],
+    *,
+    on_ssd: bool,
 ) -> Plan:
-    if policy not in POLICIES:
-        raise InvalidArgument(f"--policy {policy}; use one of {', '.join(POLICIES)}")
-    if dram is None and (ssd is not None or on_ssd):
-        raise InvalidArgument("an SSD tier stands behind DRAM; give --dram too")
-    today = (parse_bytes(dram, "--dram") if dram else 0, parse_bytes(ssd, "--ssd") if ssd else 0)
-    path = find_trace(trace, None)
-    rows = list(read_trace(path))
-    if sum(row.input_length for row in rows) < SHORT_PROMPT_TOKENS * len(rows):
+    token_bytes, block_tokens = token_bytes_in(rows, model), rows[0].block_tokens
+    for words in model.warnings:
+        note(f"warning: {words}")
+    if model.state_bytes:
         note(
-            "warning: a trace shares prefixes only in whole blocks of 512 tokens, and these "
-            "prompts are short; a store with smaller blocks hits more than this plan says"
+            "warning: the model has recurrent layers. Its attention keeps "
+            f"{size_text(model.token_bytes)} a token, and this plan adds one snapshot of "
+            f"{size_text(model.state_bytes)} for each prompt of over {model.state_tokens} tokens. "
+            "It lets a hit end at any block, but a real one ends at a snapshot, so prompts that "
+            "fork hit less"
         )
-    with progress_bar(path.name, len(sizes_for(rows, token_bytes, sum(today)))) as advance:
+    mean_tokens = sum(row.input_length for row in rows) / len(rows)
+    if block_tokens > ENGINE_BLOCK_TOKENS and mean_tokens < SHORT_PROMPT_BLOCKS * block_tokens:
+        note(
+            f"warning: a trace shares prefixes only in whole blocks of {block_tokens} tokens, and "
+            "these prompts are short; a store with smaller blocks hits more than this plan says"
+        )
+    with progress_bar(title, len(sizes_for(rows, token_bytes, sum(today)))) as advance:
         return plan_of_trace(rows, policy, token_bytes, today, on_ssd=on_ssd, advance=advance)
 
 
@@ -199,7 +242,8 @@ def _count_text(count: float) -> str:
 
 def _print(plan: Plan, costs: list[float], cheapest: Size | None) -> None:
     has_ssd = any(size.ssd_bytes for size in plan.sizes)
-    heads = ["DRAM", *["SSD"] * has_ssd, "hits", "", "saved/h", *["cost"] * bool(costs), ""]
+    heads = ["DRAM", *["SSD"] * has_ssd, "hits", "", "saved/h", *["cost"] * bool(costs)]
+    heads += [plan.other_policy, ""] if plan.other_policy else [""]
     table = Table(box=None, padding=(0, 1, 0, 0))
     for head in heads:
         table.add_column(head, justify="right" if head else "left", no_wrap=True)
@@ -211,6 +255,7 @@ def _print(plan: Plan, costs: list[float], cheapest: Size | None) -> None:
             "#" * round(size.hit_ratio * BAR_WIDTH),
             _count_text(size.hit_ratio * plan.hourly_tokens) if plan.hourly_tokens else "",
             *([f"{costs[row]:,.0f}"] if costs else []),
+            *([f"{size.other_hit_ratio:.1%}"] if plan.other_policy else []),
             _marks(size, cheapest),
         )
     Console().print(table)
@@ -219,6 +264,11 @@ def _print(plan: Plan, costs: list[float], cheapest: Size | None) -> None:
         "saved/h are the prompt tokens an hour that need no prefill, by the traffic of "
         f"{duration_text(plan.period_s)}."
     )
+    if plan.other_policy:
+        print(
+            f"The column {plan.other_policy} has the hits with that policy. "
+            f"Nodes take {NODE_POLICY} by default."
+        )
     if not all(size.filled for size in plan.sizes):
         print("+: the traffic has not filled that size yet, so its hits may still rise.")
     if cheapest is None:

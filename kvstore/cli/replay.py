@@ -31,6 +31,7 @@ from kvstore.cli.shared import (
     times_text,
     token_file_for,
 )
+from kvstore.cli.traces import BlockTokens, Rate, TimeUnit, TokenizerModel, note_found, open_trace
 from kvstore.config import parse_token, size_text
 from kvstore.errors import InvalidArgument
 from kvstore.replay.processes import NodeAddress, replay_by_processes
@@ -40,7 +41,6 @@ from kvstore.replay.workload import (
     TraceSummary,
     Workload,
     make_trace,
-    read_trace,
     summarize,
     write_trace,
 )
@@ -214,9 +214,13 @@ def replay_command(
     ] = 0.0,
     connect: Connect = None,
     token_file: TokenFile = None,
+    block_tokens: BlockTokens = None,
+    time_unit: TimeUnit = None,
+    rate: Rate = None,
+    model: TokenizerModel = None,
     as_json: Json = False,
 ) -> None:
-    """Replay a trace (.jsonl or .jsonl.gz), one put per request after one prefix match and
+    """Replay a trace or a log of requests, one put per request after one prefix match and
     read. Every byte read is checked.
 
     \b
@@ -245,13 +249,15 @@ def replay_command(
             ssd=ssd,
         )
         path = find_trace(trace, folder)
-        rows = list(read_trace(path))
+        read = open_trace(path, block_tokens, time_unit, rate, model)
+        rows = read.requests
         pool = size_text(pool_size(options, summarize(rows)).dram_bytes)
         where = f"a pool of {pool}" if node is None else f"the node at {node.address}"
         note(f"{path}: {len(rows):,} requests; blocks of {size_text(block_bytes)}, {where}")
+        note_found(path, read)
         report = _replay(rows, options, node)
         if as_json:
-            print_json({"trace": str(path), **report.as_dict()})
+            print_json({"trace": str(path), "block_tokens": read.block_tokens, **report.as_dict()})
         else:
             _print_reports(path.name, [report], node)
         _end([report])
@@ -289,7 +295,13 @@ def trace_make(
 
 @trace_app.command(name="stat", short_help="Count a trace without replaying it.")
 def trace_stat(
-    trace: TraceArgument = None, folder: TraceFolder = None, as_json: Json = False
+    trace: TraceArgument = None,
+    folder: TraceFolder = None,
+    block_tokens: BlockTokens = None,
+    time_unit: TimeUnit = None,
+    rate: Rate = None,
+    model: TokenizerModel = None,
+    as_json: Json = False,
 ) -> None:
     """Count a trace without replaying it.
 
@@ -299,7 +311,9 @@ def trace_stat(
     """
     with exits(TOO_LARGE):
         path = find_trace(trace, folder)
-        summary = summarize(list(read_trace(path)))
+        read = open_trace(path, block_tokens, time_unit, rate, model)
+        note_found(path, read)
+        summary = summarize(read.requests)
         if as_json:
             ratio = {"hit_ratio_max": summary.hit_ratio_max}
             print_json({"trace": str(path), **asdict(summary), **ratio})

@@ -22,8 +22,10 @@ from kvstore.cli.shared import (
     print_json,
     progress_bar,
 )
+from kvstore.cli.traces import BlockTokens, Rate, TimeUnit, TokenizerModel, note_found, open_trace
+from kvstore.config import size_text
 from kvstore.errors import InvalidArgument
-from kvstore.replay.workload import BLOCK_TOKENS, read_trace, summarize
+from kvstore.replay.workload import summarize
 from kvstore.sim.cache import ALL_POLICIES, POLICIES, HitRatio, replay_cache
 from kvstore.sim.experiments import (
     Experiment,
@@ -71,10 +73,15 @@ def cache_command(
         Path | None,
         typer.Option(metavar="FILE.svg", help="Draw the hit ratios into this file, too."),
     ] = None,
+    block_tokens: BlockTokens = None,
+    time_unit: TimeUnit = None,
+    rate: Rate = None,
+    model: TokenizerModel = None,
     as_json: Json = False,
 ) -> None:
     """Show which share of a trace's blocks a cache would have, by policy and capacity. The cache
-    starts empty. A block is 512 tokens: 64 MiB where a model keeps 128 KiB for each.
+    starts empty. A block is 512 tokens in Mooncake's traces: 64 MiB where a model keeps 128 KiB
+    for each.
 
     \b
     Policies, by what they evict first:
@@ -95,7 +102,9 @@ def cache_command(
         if plot is not None and plot.suffix != ".svg":
             raise InvalidArgument(f"--plot {plot}: only SVG is drawn; use a name that ends in .svg")
         path = find_trace(trace, folder)
-        rows = list(read_trace(path))
+        read = open_trace(path, block_tokens, time_unit, rate, model)
+        note_found(path, read)
+        rows = read.requests
         ratios: list[HitRatio] = []
         if not capacity_blocks:
             distinct = summarize(rows).distinct_blocks
@@ -108,7 +117,8 @@ def cache_command(
         if plot is not None:
             _draw_ratios(plot, path.name, ratios)
         if as_json:
-            print_json({"trace": str(path), "ratios": [asdict(ratio) for ratio in ratios]})
+            listed = [asdict(ratio) for ratio in ratios]
+            print_json({"trace": str(path), "block_tokens": read.block_tokens, "ratios": listed})
             return
         table = Table(title=Text(f"{path.name}: block hit ratio"), title_justify="left")
         table.add_column("blocks")
@@ -118,7 +128,10 @@ def cache_command(
         for name in policy:
             table.add_row(name, *(f"{next(found).block_hit_ratio:.3f}" for _ in capacity_blocks))
         Console().print(table)
-        print(f"A block is {BLOCK_TOKENS} tokens: 64 MiB where a model keeps 128 KiB for each.")
+        size = size_text(read.block_tokens * (128 << 10))
+        print(
+            f"A block is {read.block_tokens} tokens: {size} where a model keeps 128 KiB for each."
+        )
         print("kvstore sim cache --help explains the policies.")
 
 

@@ -2,5 +2,5 @@
 
 `workload` and `checkers` are pure (requests and payloads as values). `client` sends them to a
 store; `replay` has an embedded one, `processes` a node and clients in processes of their own.
-`bench` measures transfers beside what the machine allows.
+`trace` reads the files that people have. `bench` measures transfers beside what the machine allows.
 """

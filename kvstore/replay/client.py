@@ -35,7 +35,7 @@ from kvstore.replay.checkers import (
     first_difference,
     make_payload,
 )
-from kvstore.replay.workload import BLOCK_TOKENS
+from kvstore.replay.request import BLOCK_TOKENS
 from kvstore.spec import BlockSpec
 from kvstore.types import Status
 
@@ -68,6 +68,7 @@ class Work:
     chain_blocks_max: int
     salt: str  # hex; of the namespace: a node's replays are strangers to each other
     replicas: int = 1
+    block_tokens: int = BLOCK_TOKENS
 
     @property
     def spec(self) -> BlockSpec:
@@ -75,7 +76,7 @@ class Work:
         return BlockSpec(
             model="trace replay",
             salt=bytes.fromhex(self.salt),
-            block_tokens=BLOCK_TOKENS,
+            block_tokens=self.block_tokens,
             block_bytes=self.block_bytes,
         )
 
@@ -181,7 +182,7 @@ class Client:
         tally.ssd_blocks += match.on_disk
         num_hit = self._read(match, task.index, ids) if match.blocks else 0
         tally.hit_blocks += num_hit
-        hit_tokens = min(num_hit * BLOCK_TOKENS, task.input_length)
+        hit_tokens = min(num_hit * self.work.block_tokens, task.input_length)
         tally.hit_tokens += hit_tokens
         tally.saved_gpu_s += SAVED_BY.saved(task.input_length, hit_tokens)
 

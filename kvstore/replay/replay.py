@@ -25,7 +25,7 @@ from kvstore import _core
 from kvstore.errors import InvalidArgument
 from kvstore.replay.checkers import OrphanCounter
 from kvstore.replay.client import MISMATCHES_MAX, SAVED_BY, Client, Mismatch, Tally, Task, Work
-from kvstore.replay.workload import BLOCK_TOKENS, Request, TraceSummary, summarize
+from kvstore.replay.workload import Request, TraceSummary, summarize
 
 UNLIMITED_RESERVE: Final = 1  # the smallest; 0 would let the store choose one
 DISK_ALIGN: Final = 4096
@@ -38,7 +38,7 @@ NODES_MAX: Final = 64
 class ReplayOptions:
     """How a trace is replayed. Checked when made: raises InvalidArgument."""
 
-    block_bytes: int = 64 << 10  # bytes of each 512-token block; real KV has more, ratios are equal
+    block_bytes: int = 64 << 10  # bytes of each block; real KV has more, ratios are equal
     capacity_blocks: int = 0  # blocks left before each lookup once the pool is full; 0 = unlimited
     clients: int = 1  # more are processes over one node; the turns of a chat stay on one, in order
     speed: float = 0.0  # trace seconds per second; 0 = as fast as possible
@@ -214,7 +214,7 @@ def deal(requests: Sequence[Request], clients: int) -> list[list[int]]:
     for index, request in enumerate(requests):
         end = next((each for each in reversed(request.hash_ids) if each in client_of_end), None)
         client = load.index(min(load)) if end is None else client_of_end.pop(end)
-        num_whole = request.input_length // BLOCK_TOKENS
+        num_whole = request.input_length // request.block_tokens
         if num_whole:
             client_of_end[request.hash_ids[num_whole - 1]] = client
         dealt[client].append(index)
@@ -233,6 +233,7 @@ def plan(
         chain_blocks_max=summary.chain_blocks_max,
         salt=salt.hex(),
         replicas=options.replicas,
+        block_tokens=requests[0].block_tokens,
     )
     due_s = due_times_s(requests, options.speed) if options.speed else None
     tasks = [

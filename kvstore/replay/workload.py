@@ -1,9 +1,7 @@
-"""Requests: what a replay asks of a store, read from a trace or made from a seed.
+"""Workloads: requests that are made from a seed, counted, and written as a trace.
 
-A trace is a sequence of `Request`. On disk it has the JSONL form of the Mooncake project's open
-traces: one object a line, `timestamp` (ms from the start), `input_length` and `output_length`
-(tokens), and `hash_ids`: one id per 512-token block of the input, the last block possibly partial.
-An id stands for the block and everything before it, so an equal id means an equal prefix.
+A written trace has the JSONL form of the Mooncake project's open traces: one object a line, with
+`timestamp` (ms from the start), `input_length`, `output_length` and `hash_ids`, as in `Request`.
 
 Pure: no store, clock or thread. Equal seeds give equal traces, as long as numpy draws alike.
 """
@@ -12,40 +10,23 @@ from __future__ import annotations
 
 import bisect
 import gzip
-import io
 import json
 import os
-import re
-import zlib
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, fields
 from pathlib import Path
-from typing import IO, Any, Final, cast
+from typing import Any, Final
 
 import numpy as np
 
 from kvstore.config import show
 from kvstore.errors import InvalidArgument
-from kvstore.text import encoding_of
+from kvstore.replay.request import BLOCK_TOKENS as BLOCK_TOKENS
+from kvstore.replay.request import Request as Request
+from kvstore.replay.trace.reader import TraceOptions, load_trace
 
-BLOCK_TOKENS: Final = 512  # the traces' block, fixed by their form
 REQUESTS_MAX: Final = 100_000_000  # of a made trace
-NUMBER_MAX: Final = 1 << 53  # of tokens or milliseconds
-LINE_BYTES_MAX: Final = 16 << 20  # a longer line is no trace: an id costs under 20 bytes
-ARRAY_BYTES_MAX: Final = 256 << 20  # a trace that is one JSON array is parsed at once
-ID_MAX: Final = (1 << 63) - 1
-_BEFORE_ROW: Final = re.compile(r"\s*[\[,]\s*")
-
-
-@dataclass(frozen=True, slots=True)
-class Request:
-    """One request of a trace. Lengths in tokens; `len(hash_ids) == ceil(input_length / 512)`."""
-
-    timestamp_ms: int
-    input_length: int
-    output_length: int
-    hash_ids: tuple[int, ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,133 +69,11 @@ def summarize(requests: Sequence[Request]) -> TraceSummary:
 
 
 def read_trace(path: str | os.PathLike[str]) -> Iterator[Request]:
-    """Yields a trace's requests in order, one line in memory at a time; gzip is told by its magic.
-    Empty lines are skipped, and one JSON array of all rows is a trace too.
+    """The requests of a trace with blocks of 512 tokens, which the cluster simulator needs.
 
-    Raises InvalidArgument, naming file and line, for an unreadable, truncated or empty file, a line
-    that is no JSON object, a missing or ill-typed field, ids that do not fit the input length,
-    repeat within a row or leave 0..2^63-1, and a timestamp that goes back.
+    Raises InvalidArgument as `load_trace` does.
     """
-    name = os.fspath(path)
-    line_number = 0
-    last_ms = 0
-    try:
-        with _open_trace(name) as raw:
-            encoding = encoding_of(raw.read(4))
-            raw.seek(0)
-            with io.TextIOWrapper(raw, encoding, errors="replace") as lines:
-                for line_number, row in _rows(lines, name):
-                    request = _parse_row(row, f"{name}:{line_number}")
-                    if request.timestamp_ms < last_ms:
-                        raise InvalidArgument(
-                            f"{name}:{line_number}: timestamp {request.timestamp_ms} ms after "
-                            f"{last_ms} ms: rows must be in order of arrival"
-                        )
-                    last_ms = request.timestamp_ms
-                    yield request
-    except (EOFError, zlib.error, gzip.BadGzipFile) as error:
-        raise InvalidArgument(
-            f"{name}: gzip data is truncated or damaged after line {line_number}: {error}"
-        ) from error
-    except OSError as error:
-        raise InvalidArgument(f"{name}: {error.strerror or error}") from error
-    if line_number == 0:
-        raise InvalidArgument(f"{name}: empty trace: no row to replay")
-
-
-def _open_trace(name: str) -> IO[bytes]:
-    raw = open(name, "rb")  # noqa: SIM115 (the caller's `with` closes it)
-    if raw.read(2) == b"\x1f\x8b":
-        raw.close()
-        return cast("IO[bytes]", gzip.open(name, "rb"))
-    raw.seek(0)
-    return raw
-
-
-def _rows(lines: IO[str], name: str) -> Iterator[tuple[int, Any]]:
-    """Each JSON value of the file, with the number of the line on which it begins."""
-    number, first = 0, True
-    while line := lines.readline(LINE_BYTES_MAX + 1):
-        number += 1
-        if first and line.lstrip().startswith("["):
-            text = "\n" * (number - 1) + line + lines.read(ARRAY_BYTES_MAX)
-            if lines.read(1):
-                raise InvalidArgument(
-                    f"{name}: a JSON array over {ARRAY_BYTES_MAX} bytes; save one row a line"
-                )
-            yield from _array_rows(text, name)
-            return
-        if len(line) > LINE_BYTES_MAX:
-            raise InvalidArgument(f"{name}:{number}: line over {LINE_BYTES_MAX} bytes")
-        if text := line.replace("\ufeff", " ").rstrip():  # files that were joined keep their marks
-            first = False
-            yield number, _json(text, name, number)
-
-
-def _array_rows(text: str, name: str) -> Iterator[tuple[int, Any]]:
-    at, number, decoder = 0, 1, json.JSONDecoder()
-    for row in _json(text, name, 1):
-        between = _BEFORE_ROW.match(text, at)
-        assert between is not None  # the whole array has been parsed
-        number += text.count("\n", at, between.end())
-        yield number, row
-        at = decoder.raw_decode(text, between.end())[1]
-        number += text.count("\n", between.end(), at)
-
-
-def _json(text: str, name: str, first_line: int) -> Any:
-    try:
-        return json.loads(text)
-    except json.JSONDecodeError as error:
-        raise InvalidArgument(
-            f"{name}:{first_line + error.lineno - 1}: not JSON at column {error.colno}: "
-            f"{error.msg}; a trace has one object on each line, or is one array of them"
-        ) from error
-    except (ValueError, RecursionError) as error:
-        raise InvalidArgument(f"{name}:{first_line}: not JSON: {error}") from error
-
-
-def _parse_row(row: Any, where: str) -> Request:
-    if not isinstance(row, dict):
-        raise InvalidArgument(f"{where}: a row is a JSON object, not {type(row).__name__}")
-    timestamp_ms = _whole_number(row, "timestamp", where)
-    input_length = _whole_number(row, "input_length", where)
-    output_length = _whole_number(row, "output_length", where)
-    ids = row.get("hash_ids")
-    if not isinstance(ids, list):
-        problem = "is missing" if ids is None else "must be a list"
-        raise InvalidArgument(f"{where}: hash_ids {problem}")
-    ids = [each if type(each) is int else _exact(each) for each in ids]
-    if any(type(each) is not int or not 0 <= each <= ID_MAX for each in ids):
-        raise InvalidArgument(f"{where}: hash_ids must be whole numbers in 0..2^63-1")
-    if input_length == 0:
-        raise InvalidArgument(f"{where}: input_length is 0: a request has at least one token")
-    expected = -(-input_length // BLOCK_TOKENS)
-    if len(ids) != expected:
-        raise InvalidArgument(
-            f"{where}: {len(ids)} hash_ids, but {input_length} input tokens make {expected} "
-            f"blocks of {BLOCK_TOKENS}"
-        )
-    if len(set(ids)) != len(ids):
-        raise InvalidArgument(
-            f"{where}: hash_ids repeat an id: an id includes all blocks before it"
-        )
-    return Request(timestamp_ms, input_length, output_length, tuple(ids))
-
-
-def _exact(value: Any) -> Any:
-    """1024.0 is 1024. From 2^53 on a float has lost digits, and stays a float."""
-    whole = isinstance(value, float) and value.is_integer() and abs(value) < NUMBER_MAX
-    return int(value) if whole else value
-
-
-def _whole_number(row: dict[str, Any], name: str, where: str) -> int:
-    value = _exact(row.get(name))
-    if value is None:
-        raise InvalidArgument(f"{where}: {name} is missing")
-    if type(value) is not int or not 0 <= value <= NUMBER_MAX:  # bool is an int, and no count
-        raise InvalidArgument(f"{where}: {name} must be a whole number >= 0, not {show(value)}")
-    return value
+    yield from load_trace(path, TraceOptions(block_tokens=BLOCK_TOKENS)).requests
 
 
 def write_trace(path: str | os.PathLike[str], requests: Iterable[Request]) -> int:
@@ -244,6 +103,8 @@ def write_trace(path: str | os.PathLike[str], requests: Iterable[Request]) -> in
                         "output_length": request.output_length,
                         "hash_ids": list(request.hash_ids),
                     }
+                    if request.block_tokens != BLOCK_TOKENS:
+                        row["block_size"] = request.block_tokens
                     out.write(json.dumps(row).encode() + b"\n")
                     rows += 1
         os.replace(part, target)

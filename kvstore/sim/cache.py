@@ -17,7 +17,7 @@ from typing import Final, Protocol
 
 from kvstore import _core
 from kvstore.errors import InvalidArgument
-from kvstore.replay.workload import BLOCK_TOKENS, Request
+from kvstore.replay.workload import Request
 
 NEVER: Final = 1 << 40  # the next use of a block that is not used again
 DEPTHS: Final = 1 << 20  # more than blocks in a chain
@@ -144,7 +144,7 @@ def replay_cache(trace: Sequence[Request], policy: str, capacity_blocks: int) ->
     for request in trace:
         hits, _ = cache.use(request.hash_ids, request.timestamp_ms - trace[0].timestamp_ms)
         hit_blocks += hits
-        hit_tokens += min(hits * BLOCK_TOKENS, request.input_length)
+        hit_tokens += min(hits * request.block_tokens, request.input_length)
     return HitRatio(
         policy,
         capacity_blocks,

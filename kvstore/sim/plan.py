@@ -5,23 +5,20 @@ The curve comes from a running store, or from a trace and a model. Pure: no stor
 
 from __future__ import annotations
 
-import json
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, fields
-from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
+from kvstore.config import NODE_POLICY
 from kvstore.demand import NO_MATCHES, Demand
 from kvstore.errors import InvalidArgument
-from kvstore.replay.workload import BLOCK_TOKENS, Request, summarize
+from kvstore.replay.workload import Request, summarize
 from kvstore.sim.cache import replay_cache
-from kvstore.spec import DTYPE_BYTES
-from kvstore.text import encoding_of
+from kvstore.sim.model import ModelBytes
 
 GIB: Final = 1 << 30
 MONTH_HOURS: Final = 730
-CONFIG_BYTES_MAX: Final = 16 << 20
 SIZES: Final = 9  # of a trace: a power of two that holds all its blocks, and each half of that
 
 
@@ -34,6 +31,7 @@ class Size:
     hit_ratio: float
     today: bool = False
     filled: bool = True
+    other_hit_ratio: float | None = None  # with `Plan.other_policy`
 
     @property
     def total_bytes(self) -> int:
@@ -51,6 +49,7 @@ class Plan:
     hourly_tokens: float | None
     period_s: float  # of the traffic
     doubt: str = ""  # as `LiveCurve.doubt`
+    other_policy: str | None = None  # of a trace: shown beside `policy`
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,7 +109,7 @@ def plan_of_store(demand: Demand, *, on_ssd: bool) -> Plan:
 
 def sizes_for(trace: Sequence[Request], token_bytes: int, today_bytes: int) -> list[int]:
     """The sizes at which a trace is replayed."""
-    block_bytes = token_bytes * BLOCK_TOKENS
+    block_bytes = token_bytes * trace[0].block_tokens
     most = 1 << (summarize(trace).distinct_blocks * block_bytes - 1).bit_length()
     halves = [most >> shift for shift in range(SIZES) if most >> shift >= block_bytes]
     return sorted({*halves, today_bytes} - {0})
@@ -126,60 +125,32 @@ def plan_of_trace(
     advance: Callable[[], None] = lambda: None,
 ) -> Plan:
     """`today` are the bytes of DRAM and of SSD, or zeros. An SSD tier evicts as lru does."""
+    other = NODE_POLICY if policy == "lru" else "lru"
     sizes = []
     for total in sizes_for(trace, token_bytes, sum(today)):
         dram, ssd = _tiers(total, today[0], on_ssd or today[1] > 0)
-        blocks = max(1, total // (token_bytes * BLOCK_TOKENS))
-        ratio = replay_cache(trace, "lru" if ssd > dram else policy, blocks).token_hit_ratio
-        sizes.append(Size(dram, ssd, ratio, total == sum(today)))
+        blocks = max(1, total // (token_bytes * trace[0].block_tokens))
+        names = ("lru", "lru") if ssd > dram else (policy, other)
+        ratios = {name: replay_cache(trace, name, blocks).token_hit_ratio for name in set(names)}
+        ratio, beside = (ratios[name] for name in names)
+        sizes.append(Size(dram, ssd, ratio, total == sum(today), other_hit_ratio=beside))
         advance()
     summary = summarize(trace)
     hourly = summary.input_tokens / summary.duration_ms * 3.6e6 if summary.duration_ms else None
-    return Plan(tuple(sizes), policy, token_bytes, hourly, summary.duration_ms / 1000)
+    period_s = summary.duration_ms / 1000
+    return Plan(tuple(sizes), policy, token_bytes, hourly, period_s, other_policy=other)
 
 
-def token_bytes_of(model: Path, dtype: str | None) -> int:
-    """One token's KV bytes, by a model's config.json or its folder. Raises InvalidArgument."""
-    path = model / "config.json" if model.is_dir() else model
-    try:
-        with path.open("rb") as file:
-            text = file.read(CONFIG_BYTES_MAX)
-        whole = json.loads(text.decode(encoding_of(text[:4])))
-        config = {**whole, **whole.get("text_config", {})}
-        return _elements_of(config) * _element_bytes(dtype, config)
-    except InvalidArgument:
-        raise
-    except OSError as error:
-        raise InvalidArgument(
-            f"{path}: {error.strerror}; name a model's config.json, or give --token-bytes"
-        ) from None
-    except (ValueError, LookupError, TypeError, AttributeError, RecursionError) as error:
-        raise InvalidArgument(
-            f"{path} does not say how large the model's KV is ({error}); give --token-bytes"
-        ) from None
+def token_bytes_in(trace: Sequence[Request], model: ModelBytes) -> int:
+    """One stored token's bytes, with its share of the snapshots of a recurrent state.
 
-
-def _element_bytes(dtype: str | None, config: dict[str, Any]) -> int:
-    name = dtype or config.get("dtype") or config.get("torch_dtype")
-    if name not in DTYPE_BYTES:
-        raise InvalidArgument(f"the KV's dtype is {name!r}; give --dtype {'|'.join(DTYPE_BYTES)}")
-    return DTYPE_BYTES[name]
-
-
-def _elements_of(config: dict[str, Any]) -> int:
-    """The connector saves every block of a window's layers too, so all layers count."""
-
-    def number(name: str) -> int:
-        if type(config[name]) is not int or config[name] < 1:
-            raise ValueError(f"{name} is no number above 0")
-        return int(config[name])
-
-    kinds = config.get("layer_types") or ()
-    if "state_size" in config or any("mamba" in kind or "linear" in kind for kind in kinds):
-        raise ValueError("it has recurrent layers")
-    if config.get("kv_lora_rank"):
-        return number("num_hidden_layers") * (number("kv_lora_rank") + number("qk_rope_head_dim"))
-    heads = number("num_attention_heads")
-    head_dim = number("head_dim") if config.get("head_dim") else number("hidden_size") // heads
-    kv_heads = number("num_key_value_heads") if config.get("num_key_value_heads") else heads
-    return 2 * number("num_hidden_layers") * kv_heads * max(1, head_dim)
+    Each prompt leaves one snapshot, at its last boundary of the engine's blocks.
+    """
+    if not model.state_bytes:
+        return model.token_bytes
+    block_tokens, snapshots = trace[0].block_tokens, set()
+    for request in trace:
+        if end := (request.input_length - 1) // model.state_tokens * model.state_tokens:
+            snapshots.add((end, request.hash_ids[(end - 1) // block_tokens]))
+    tokens = summarize(trace).distinct_blocks * block_tokens
+    return model.token_bytes + round(len(snapshots) * model.state_bytes / tokens)

@@ -19,11 +19,11 @@ from test_standby import Replicated
 
 import kvstore
 from kvstore.replay.record import Recording
-from kvstore.replay.workload import Request, read_trace, write_trace
+from kvstore.replay.workload import Request, make_trace, read_trace, write_trace
 from kvstore.sim.cache import replay_cache
 
 LLAMA = {"num_hidden_layers": 32, "num_attention_heads": 32, "hidden_size": 4096}
-LLAMA |= {"num_key_value_heads": 8, "torch_dtype": "bfloat16"}
+LLAMA |= {"num_key_value_heads": 8, "torch_dtype": "bfloat16", "model_type": "llama"}
 PRICES = ("--dram-price", 1, "--gpu-price", 2, "--prefill-speed", 1000)
 
 
@@ -196,7 +196,7 @@ def trace(tmp_path):
 def test_a_plan_from_a_trace_names_the_cheapest_size(trace, tmp_path):
     (tmp_path / "config.json").write_text(json.dumps(LLAMA), encoding="utf-8-sig")
     asked = ["plan", trace, "--model", tmp_path, "--dram", "24GiB"]
-    plan = json.loads(run(*asked, *PRICES, "--json"))
+    plan = json.loads(run(*asked, *PRICES, "--json").splitlines()[-1])
     assert plan["token_bytes"] == 128 << 10
     assert plan["hourly_tokens"] == pytest.approx(8192 * 3600, rel=0.001)
     (today,) = [size for size in plan["sizes"] if size["today"]]
@@ -205,14 +205,29 @@ def test_a_plan_from_a_trace_names_the_cheapest_size(trace, tmp_path):
     assert today["monthly_cost"] == pytest.approx(24 + gpus * 2 * 730, rel=0.001)
     assert [size["dram_bytes"] >> 30 for size in plan["sizes"] if size["cheapest"]] == [64]
 
-    plan = json.loads(run(*asked, "--dram-price", 9000, *PRICES[2:], "--ssd-price", 1, "--json"))
+    shown = run(*asked, "--dram-price", 9000, *PRICES[2:], "--ssd-price", 1, "--json")
+    plan = json.loads(shown.splitlines()[-1])
     assert (plan["sizes"][-1]["dram_bytes"] >> 30, plan["sizes"][-1]["ssd_bytes"] >> 30) == (24, 40)
     assert plan["sizes"][0]["cheapest"]
 
     shown = run(*asked, "--plot", tmp_path / "curve.svg")
-    assert ("today" in shown, "cost" in shown.splitlines()[0]) == (True, False)
+    assert ("today" in shown, "cost" in shown.splitlines()[1]) == (True, False)
     words = [each.text for each in ET.parse(tmp_path / "curve.svg").iter()]
     assert {"today", "64 GiB", "100%"} <= set(words)
+
+
+def test_a_plan_shows_the_nodes_policy_beside_lru(tmp_path):
+    requests = make_trace(1, 800)
+    write_trace(tmp_path / "t.jsonl", requests)
+    lru, adaptive = (
+        replay_cache(requests, name, 128).token_hit_ratio for name in ("lru", "adaptive")
+    )
+    assert f"{lru:.1%}" != f"{adaptive:.1%}"
+    asked = ["plan", tmp_path / "t.jsonl", "--token-bytes", "2KiB", "--dram", "128MiB"]
+    assert f"{adaptive:.1%} today" in run(*asked)
+    plan = json.loads(run(*asked, "--policy", "adaptive", "--json").splitlines()[-1])
+    (today,) = [size for size in plan["sizes"] if size["today"]]
+    assert (today["hit_ratio"], today["other_hit_ratio"]) == (adaptive, lru)
 
 
 @pytest.mark.parametrize(
@@ -230,23 +245,6 @@ def test_a_plan_from_a_trace_names_the_cheapest_size(trace, tmp_path):
 )
 def test_a_plan_assumes_nothing(trace, words, error):
     assert error in run("plan", trace, *words.split(), code=2)
-
-
-@pytest.mark.parametrize(
-    ("config", "answer"),
-    [
-        ({"text_config": LLAMA | {"head_dim": 64}}, "a token takes 64 KiB"),
-        (LLAMA | {"kv_lora_rank": 448, "qk_rope_head_dim": 64}, "a token takes 32 KiB"),
-        (LLAMA | {"layer_types": ["mamba"]}, "recurrent layers"),
-        (LLAMA | {"num_hidden_layers": "32"}, "num_hidden_layers is no number"),
-        (LLAMA | {"torch_dtype": None}, "give --dtype"),
-        ([], "give --token-bytes"),
-    ],
-)
-def test_a_tokens_size_by_a_models_config(trace, tmp_path, config, answer):
-    (tmp_path / "c.json").write_text(json.dumps(config))
-    code = 0 if "takes" in answer else 2
-    assert answer in run("plan", trace, "--model", tmp_path / "c.json", code=code)
 
 
 @pytest.mark.long

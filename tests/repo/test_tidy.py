@@ -89,7 +89,8 @@ VENDOR_MODULES = {
     "sglang": r"integrations\.sglang\.(internals|backend)",
     "msgspec": r"integrations\.sglang\.internals",
     "transformers": r"integrations\.transformers\w*",
-    "huggingface_hub": r"integrations\.(vllm\.\w+|sglang\.weights)",
+    "huggingface_hub": r"integrations\.(vllm\.\w+|sglang\.weights)|replay\.model_files",
+    "tokenizers": r"replay\.trace\.text",
     "modelscope": r"integrations\.vllm\.\w+",
     "typer": r"cli\.\w+",
     "prometheus_client": r"metrics|conductor\.(figures|scrape)",
@@ -260,7 +261,8 @@ def test_no_wall_clock_in_the_product():
     """Leases and deadlines are judged by a monotonic clock only: field report G5. The log
     only shows the time.
     """
-    pattern = r"\btime\.time(_ns)?\(|\bdatetime\.|system_clock|gettimeofday|CLOCK_REALTIME"
+    pattern = r"\btime\.time(_ns)?\(|system_clock|gettimeofday|CLOCK_REALTIME"
+    pattern += r"|\bdatetime\.(?!fromisoformat)"  # Parsing a trace's dates reads no clock.
     product = [*CPP, *PRODUCT_PYTHON]
     found = [name(path) for path in product if re.search(pattern, path.read_text())]
     # The ages of blocks on an SSD must outlive a reboot.

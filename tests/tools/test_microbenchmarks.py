@@ -1,9 +1,11 @@
-"""Micro-benchmarks of keys, match, copy and codec. In a plain run each is a test that runs once.
+"""Micro-benchmarks of keys, match, copy, codec and traces. In a plain run each runs once.
 
     pytest tests/tools/test_microbenchmarks.py --benchmark-enable
 
 `--benchmark-autosave` and `--benchmark-compare` set two builds beside each other.
 """
+
+import json
 
 import numpy as np
 import pytest
@@ -13,6 +15,7 @@ from nodes import NodeProcess, connected
 import kvstore
 from kvstore import _core
 from kvstore.keys import make_keys
+from kvstore.replay.trace.reader import load_trace
 
 SPEC = kvstore.BlockSpec("micro", block_tokens=16, block_bytes=64)
 BLOCKS = 1024
@@ -81,3 +84,15 @@ def test_lookup_over_a_unix_socket(benchmark, tmp_path, count):
     with NodeProcess(tmp_path) as node, connected(node, SPEC, transport="shm") as store:
         keys = filled(store).array[:count]
         assert benchmark(lookup) == [64] * count
+
+
+@pytest.mark.benchmark(group="trace")
+@pytest.mark.parametrize("count", [2000, 20_000])
+def test_reading_a_trace(benchmark, tmp_path, count):
+    """Ten times the rows should take at most 12 times as long. Each prompt comes four times."""
+    with (tmp_path / "trace").open("w") as file:
+        for at in range(count):
+            ids = [*range(at // 4 * 16, at // 4 * 16 + 16)]
+            row = {"timestamp": at, "input_length": 8192, "output_length": 1, "hash_ids": ids}
+            print(json.dumps(row), file=file)
+    assert len(benchmark(load_trace, tmp_path / "trace").requests) == count

@@ -138,38 +138,30 @@ def test_gzip_is_recognised_without_its_suffix(tmp_path: Path) -> None:
     assert list(read_trace(path)) == [Request(5, 600, 3, (0, 1))]
 
 
-def test_rows_stream_before_the_end_is_read(tmp_path: Path) -> None:
-    path = tmp_path / "trace.jsonl"
-    path.write_bytes(GOOD + b"broken\n")
-    rows = read_trace(path)
-    assert next(rows).hash_ids == (0, 1)
-    with pytest.raises(InvalidArgument):
-        next(rows)
-
-
 @pytest.mark.parametrize(
     ("line", "reason"),
     [
         (b"{not json\n", "not JSON"),
-        (b'{"timestamp": "\xff"}\n', "must be a whole number"),
+        (b'{"timestamp": "\xff"}\n', "hash_ids is missing"),
         (b"[" * 100_000 + b"\n", "not JSON"),
         (b"[1, 2]\n", "JSON object"),
         (row_without("timestamp"), "timestamp is missing"),
         (row_without("input_length"), "input_length is missing"),
         (row_without("output_length"), "output_length is missing"),
         (row_without("hash_ids"), "hash_ids is missing"),
-        (row_with(timestamp=4), "in order of arrival"),
-        (row_with(timestamp=1.5), "timestamp must be a whole number"),
+        (row_with(timestamp=-1), "timestamp must be a number"),
+        (row_with(timestamp="01/02/2026 08:00"), "or a date such as"),
+        (row_with(timestamp="2026-02-30 08:00:00"), "timestamp is no date"),
+        (row_with(timestamp="2026-02-03 08:00:00"), "another form than on line 1"),
+        (row_with(block_size=300), "its blocks have 300 tokens"),
         (row_with(input_length=True), "input_length must be a whole number"),
         (row_with(output_length=-1), "output_length must be a whole number"),
         (row_with(input_length=0, hash_ids=[]), "input_length is 0"),
         (row_with(hash_ids=[0]), "1 hash_ids, but 600 input tokens make 2 blocks"),
         (row_with(hash_ids=[0, 1, 2]), "3 hash_ids"),
         (row_with(hash_ids="01"), "must be a list"),
-        (row_with(hash_ids=[0, "1"]), "whole numbers"),
-        (row_with(hash_ids=[0, -1]), "whole numbers"),
-        (row_with(hash_ids=[0, 1 << 63]), "whole numbers"),
-        (row_with(hash_ids=[7, 7]), "repeat"),
+        (row_with(hash_ids=[0, "one"]), "whole numbers"),
+        (row_with(hash_ids=[0, 1.5]), "whole numbers"),
     ],
 )
 def test_malformed_rows_are_named_by_file_and_line(

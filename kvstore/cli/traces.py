@@ -1,0 +1,64 @@
+"""What the commands that read a trace share: the reader's flags, its bar and its notes."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from kvstore.cli.shared import note, progress_bar
+from kvstore.replay.model_files import ModelFiles
+from kvstore.replay.trace.reader import Trace, TraceOptions, load_trace
+from kvstore.replay.trace.rows import PROGRESS_STEPS
+from kvstore.replay.trace.times import UNIT_MS
+
+BlockTokens = Annotated[
+    int | None,
+    typer.Option(
+        metavar="N",
+        help="The tokens of a block of the trace.",
+        show_default="the file's own, and 16 for a log of requests",
+    ),
+]
+TimeUnit = Annotated[
+    str | None,
+    typer.Option(
+        metavar="|".join(UNIT_MS),
+        help="The unit of the trace's times and delays.",
+        show_default="the file's own",
+    ),
+]
+Rate = Annotated[
+    float | None,
+    typer.Option(
+        metavar="N", help="For a trace without times: the requests or sessions that begin a second."
+    ),
+]
+TokenizerModel = Annotated[
+    str | None,
+    typer.Option(
+        "--model",
+        metavar="NAME",
+        help="For a log of prompts: the model whose tokenizer reads them, as a folder or a name on "
+        "the hub.",
+        show_default="an estimate",
+    ),
+]
+
+
+def open_trace(
+    path: Path, block_tokens: int | None, unit: str | None, rate: float | None, model: str | None
+) -> Trace:
+    """Reads the file with a progress bar. Raises InvalidArgument."""
+    files = None if model is None else ModelFiles(model)
+    options = TraceOptions(block_tokens=block_tokens, time_unit=unit, rate=rate, model=files)
+    with progress_bar("reading, %", PROGRESS_STEPS) as advance:
+        return load_trace(path, options, advance)
+
+
+def note_found(path: Path, trace: Trace) -> None:
+    """Says how the file was read, and what had to be assumed."""
+    note(f"{path}: {trace.found}")
+    for words in trace.warnings:
+        note(f"warning: {words}")

@@ -1,0 +1,92 @@
+"""Reads a trace of any form that `docs/traces.md` lists."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from kvstore.errors import InvalidArgument
+from kvstore.replay.model_files import ModelFiles
+from kvstore.replay.request import Request
+from kvstore.replay.trace.blocks import BLOCK_TOKENS_MAX, Chains, block_tokens_of
+from kvstore.replay.trace.fields import BadRow
+from kvstore.replay.trace.forms import COLUMNS, Forms, Turn
+from kvstore.replay.trace.rows import read_rows
+from kvstore.replay.trace.text import Tokens
+from kvstore.replay.trace.times import UNIT_MS, arrivals_ms
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class TraceOptions:
+    """What a file may not say itself. Checked when made: raises InvalidArgument."""
+
+    block_tokens: int | None = None
+    time_unit: str | None = None  # of times and delays that are numbers
+    rate: float | None = None  # requests or sessions that begin in a second, without times
+    model: ModelFiles | None = None  # whose tokenizer reads prompts
+
+    def __post_init__(self) -> None:
+        if self.block_tokens is not None and not 1 <= self.block_tokens <= BLOCK_TOKENS_MAX:
+            raise InvalidArgument(f"--block-tokens must be within 1..{BLOCK_TOKENS_MAX}")
+        if self.time_unit not in (None, *UNIT_MS):
+            raise InvalidArgument(f"--time-unit {self.time_unit}; use one of {', '.join(UNIT_MS)}")
+        if self.rate is not None and not 1e-6 <= self.rate <= 1e9:
+            raise InvalidArgument(f"--rate must be within 1e-6..1e9, not {self.rate}")
+
+
+@dataclass(frozen=True, slots=True)
+class Trace:
+    """At least one request, in the order of arrival. `found` names form, block size and unit."""
+
+    requests: list[Request]
+    block_tokens: int
+    found: str
+    warnings: tuple[str, ...]
+
+
+def load_trace(
+    path: str | os.PathLike[str],
+    options: TraceOptions | None = None,
+    advance: Callable[[], None] = lambda: None,
+) -> Trace:
+    """Reads the file once. `advance` is as for `read_rows`.
+
+    Raises InvalidArgument with the file, the line and the cause, or with the flag that is needed.
+    """
+    name, options = os.fspath(path), options or TraceOptions()
+    warnings: dict[str, None] = {}
+    warn = warnings.setdefault
+    turns = _turns(name, options, advance, warn)
+    block_tokens = block_tokens_of(name, turns, options.block_tokens)
+    arrivals, times = arrivals_ms(name, turns, options.time_unit, options.rate, warn)
+    forms = " and ".join(dict.fromkeys(turn.form for turn in turns))
+    chains, requests = Chains(name, block_tokens), []
+    for index in sorted(range(len(turns)), key=arrivals.__getitem__):
+        turn = turns[index]
+        tokens, ids = chains.next(turn)
+        requests.append(Request(arrivals[index], tokens, turn.output_length, ids, block_tokens))
+        turn.ids = ()  # The file's ids take most of the memory.
+    found = f"{forms}, blocks of {block_tokens} tokens, {times}"
+    return Trace(requests, block_tokens, found, tuple(warnings))
+
+
+def _turns(
+    name: str, options: TraceOptions, advance: Callable[[], None], warn: Callable[[str], None]
+) -> list[Turn]:
+    forms, turns = Forms(Tokens(options.model, warn), options.block_tokens), []
+    for line, row in read_rows(name, COLUMNS, advance):
+        try:
+            found = [turn for turn in forms.turns(row) if turn.input_length]
+        except BadRow as error:
+            raise InvalidArgument(f"{name}:{line}: {error}") from None
+        except RecursionError:
+            raise InvalidArgument(f"{name}:{line}: the row is nested too deeply") from None
+        if not found:
+            warn("rows with an empty prompt are left out")
+        for turn in found:
+            turn.line = line
+        turns += found
+    if not turns:
+        raise InvalidArgument(f"{name}: empty trace: no row to replay")
+    return turns

@@ -1,0 +1,198 @@
+"""A file as a stream of rows: JSON objects in sequence or in one array, or a CSV table.
+
+One row is in memory at a time. Gzip is told by its magic, and the encoding by its mark.
+"""
+
+from __future__ import annotations
+
+import csv
+import gzip
+import io
+import itertools
+import json
+import os
+import re
+import zlib
+from collections.abc import Callable, Collection, Iterator
+from typing import IO, Any, Final, TypeAlias
+
+from kvstore.errors import InvalidArgument
+from kvstore.text import encoding_of, plain_name
+
+PROGRESS_STEPS: Final = 100
+CHUNK_CHARS: Final = 1 << 16
+ROW_CHARS_MAX: Final = 128 << 20
+TITLE_LINES_MAX: Final = 20
+NO_PREFIXES: Final = (
+    "it has no block ids, token ids or prompts, so nothing tells which requests share a prefix"
+)
+_VISIBLE: Final = re.compile(r"[^\s\ufeff]")  # Files that were joined keep their marks.
+_DECIMAL_COMMA: Final = re.compile(r"\d+,\d+")
+_EITHER_WAY: Final = re.compile(r"[1-9]\d{0,2}\.\d{3}")
+
+Row: TypeAlias = dict[str, Any]
+
+
+class Cell(str):
+    """A table's cell. Only the field's reader knows whether it is text, a number or JSON."""
+
+    __slots__ = ()
+
+
+def read_rows(
+    name: str, columns: Collection[str], advance: Callable[[], None]
+) -> Iterator[tuple[int, Row]]:
+    """Each row, with the line on which it begins. A table's header names one of `columns`.
+
+    `advance` is called PROGRESS_STEPS times in all. Raises InvalidArgument.
+    """
+    line = steps = 0
+    try:
+        with open(name, "rb") as raw:
+            size = max(1, os.fstat(raw.fileno()).st_size)
+            data: Any = gzip.GzipFile(fileobj=raw) if raw.peek(2)[:2] == b"\x1f\x8b" else raw
+            with io.TextIOWrapper(data, encoding_of(data.peek(4)), errors="replace") as text:
+                is_json = _Json(text, name).peek() in ("{", "[", "")
+                text.seek(0)
+                rows = _Json(text, name).rows() if is_json else _table(text, name, columns)
+                for line, row in rows:
+                    yield line, row
+                    while steps < PROGRESS_STEPS * min(size, raw.tell()) // size:
+                        steps += 1
+                        advance()
+    except (EOFError, zlib.error, gzip.BadGzipFile) as error:
+        raise InvalidArgument(
+            f"{name}: gzip data is truncated or damaged after line {line}: {error}"
+        ) from None
+    except OSError as error:
+        raise InvalidArgument(f"{name}: {error.strerror or error}") from None
+
+
+class _Json:
+    """A window on the text. `_line` and `_column` are the place of `_at` in the file."""
+
+    def __init__(self, text: IO[str], name: str) -> None:
+        self._text, self._name = text, name
+        self._decoder = json.JSONDecoder()
+        self._window, self._at = "", 0
+        self._line = self._column = 1
+
+    def rows(self) -> Iterator[tuple[int, Row]]:
+        if self._take("[") and not self._take("]"):
+            yield self._row()
+            while not self._take("]"):
+                if not self._take(","):
+                    raise self._not_json("Expecting ',' or ']'")
+                yield self._row()
+        while self.peek():
+            yield self._row()
+
+    def peek(self) -> str:
+        """Moves to the next visible character and returns it, or nothing at the file's end."""
+        while not (found := _VISIBLE.search(self._window, self._at)):
+            self._move(len(self._window))
+            if not self._widen():
+                return ""
+        self._move(found.start())
+        return found[0]
+
+    def _take(self, mark: str) -> bool:
+        found = self.peek() == mark
+        self._move(self._at + found)
+        return found
+
+    def _row(self) -> tuple[int, Row]:
+        self.peek()
+        line = self._line
+        while True:
+            try:
+                row, end = self._decoder.raw_decode(self._window, self._at)
+                break
+            except json.JSONDecodeError as error:
+                # Only an error in the window's last line can come from the window's end.
+                if self._window.find("\n", error.pos) < 0 and self._widen():
+                    continue
+                self._move(error.pos)
+                begun = f", in the row from line {line}" * (self._line != line)
+                raise self._not_json(error.msg + begun) from None
+            except (ValueError, RecursionError):
+                raise self._not_json("an endless number, or endless nesting") from None
+        if not isinstance(row, dict):
+            raise InvalidArgument(
+                f"{self._name}:{line}: a row is a JSON object, not {type(row).__name__}"
+            )
+        self._move(end)
+        return line, row
+
+    def _widen(self) -> bool:
+        """Doubles what is unread, so that a long row is parsed in linear time."""
+        unread = len(self._window) - self._at
+        if unread > ROW_CHARS_MAX:
+            raise InvalidArgument(f"{self._name}:{self._line}: a row over {ROW_CHARS_MAX} bytes")
+        if more := self._text.read(max(CHUNK_CHARS, unread)):
+            self._window, self._at = self._window[self._at :] + more, 0
+        return bool(more)
+
+    def _move(self, to: int) -> None:
+        if breaks := self._window.count("\n", self._at, to):
+            self._line += breaks
+            self._column = to - self._window.rfind("\n", self._at, to)
+        else:
+            self._column += to - self._at
+        self._at = to
+
+    def _not_json(self, why: str) -> InvalidArgument:
+        return InvalidArgument(
+            f"{self._name}:{self._line}: not JSON at column {self._column}: {why}; a trace has "
+            "one object on each line, or is one array of them"
+        )
+
+
+def _table(text: IO[str], name: str, columns: Collection[str]) -> Iterator[tuple[int, Row]]:
+    lines = iter(lambda: text.readline(ROW_CHARS_MAX), "")
+    before = csv.field_size_limit(ROW_CHARS_MAX)
+    line = 1
+    try:
+        header, separator, names = _header(lines, name, columns)
+        reader = csv.reader(lines, delimiter=separator, skipinitialspace=True, strict=True)
+        line = header + 1
+        for cells in reader:
+            if any(cells[len(names) :]):
+                raise csv.Error(f"it has {len(cells)} cells, and the header {len(names)}")
+            if any(map(str.strip, cells)) and _names(cells) != names:  # Joined files repeat it.
+                pairs = zip(names, cells, strict=False)
+                yield line, {column: _cell(each, separator) for column, each in pairs if each}
+            line = header + reader.line_num + 1
+    except csv.Error as error:
+        raise InvalidArgument(f"{name}:{line}: not a row of a CSV table: {error}") from None
+    finally:
+        csv.field_size_limit(before)
+
+
+def _header(
+    lines: Iterator[str], name: str, columns: Collection[str]
+) -> tuple[int, str, list[str]]:
+    """The header's line, its separator and its names."""
+    for number, line in enumerate(itertools.islice(lines, TITLE_LINES_MAX), 1):
+        if line.startswith('{"'):
+            raise InvalidArgument(f"{name}:1: not JSON; remove what comes before line {number}")
+        for separator in ",;\t|":
+            names = _names(line.split(separator))
+            if any(each in columns for each in names):
+                return number, separator, names
+    raise InvalidArgument(
+        f"{name}: not JSON, and as a table {NO_PREFIXES}; it needs one of the columns "
+        f"{', '.join(columns)}"
+    )
+
+
+def _names(cells: list[str]) -> list[str]:
+    return [plain_name(cell[:100].strip('\ufeff" \n')) for cell in cells]
+
+
+def _cell(text: str, separator: str) -> Cell:
+    """Spreadsheets that write semicolons write decimal commas too."""
+    if separator == ";" and _EITHER_WAY.fullmatch(text):
+        raise csv.Error(f"{text} may be a fraction or thousands; save it with commas as separators")
+    decimal = separator == ";" and _DECIMAL_COMMA.fullmatch(text)
+    return Cell(text.replace(",", ".") if decimal else text)

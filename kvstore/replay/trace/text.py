@@ -1,0 +1,110 @@
+"""Prompts and chats as tokens, by the model's tokenizer or by an estimate.
+
+Chats are laid out as ChatML does it. Another template differs by a few tokens a message.
+"""
+
+from __future__ import annotations
+
+import functools
+import hashlib
+import json
+import re
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, Final
+
+import numpy as np
+
+from kvstore.errors import InvalidArgument
+from kvstore.replay.model_files import INSTALL, ModelFiles
+from kvstore.replay.trace.fields import BadRow
+
+ESTIMATED_TOKEN_BYTES: Final = 4
+_BEGIN: Final = [-3]  # A template's own tokens, which no tokenizer has.
+_END: Final = [-4, -5]
+_MEDIA: Final = re.compile("image|audio|video|file")
+
+
+class Tokens:
+    """The tokenizer is loaded at the first text. What is assumed goes to `warn`."""
+
+    def __init__(self, model: ModelFiles | None, warn: Callable[[str], None]) -> None:
+        self._model, self._warn = model, warn
+
+    def of_text(self, text: str) -> list[int]:
+        """Without special tokens."""
+        return self._encode(text.encode(errors="replace"))  # JSON may have lone surrogates.
+
+    def of_message(self, role: str, content: Any) -> list[int]:
+        """`content` is text, or a list of OpenAI's parts, or any other JSON."""
+        parts = content if isinstance(content, list) else [content]
+        return self.opening(role) + self.of_text("".join(map(self._part, parts))) + _END
+
+    def of_chat(self, messages: Any, preamble: list[Any]) -> list[int]:
+        """The prompt that asks for the next answer. `preamble` has tools and instructions."""
+        if not isinstance(messages, list) or not all(isinstance(each, dict) for each in messages):
+            raise BadRow("messages must be a list of objects")
+        tokens = self.of_message("system", preamble) if preamble else []
+        for message in messages:
+            content = message.get("content") if "role" in message else message
+            parts = content if isinstance(content, list) else [content]
+            role = str(message.get("role", "tool"))
+            tokens += self.of_message(role, [*parts, message.get("tool_calls") or None])
+        return tokens + self.opening("assistant")
+
+    def opening(self, role: str) -> list[int]:
+        """How a message of that role begins."""
+        return _BEGIN + self.of_text(role + "\n")
+
+    def _part(self, part: Any) -> str:
+        if isinstance(part, dict) and isinstance(part.get("text"), str):
+            part = part["text"]
+        if part is None or isinstance(part, str):
+            return part or ""
+        text = json.dumps(part, ensure_ascii=False, sort_keys=True)
+        if not (isinstance(part, dict) and _MEDIA.search(str(part.get("type")))):
+            return text
+        self._warn("images, audio and files count as a few tokens each, so such prompts are longer")
+        return hashlib.sha256(text.encode(errors="replace")).hexdigest()[:16]
+
+    @functools.cached_property
+    def _encode(self) -> Callable[[bytes], list[int]]:
+        if self._model is None:
+            why = "--model names the model whose tokenizer counts them"
+        elif (file := self._model.find("tokenizer.json")) is None:
+            why = f"{self._model.name} has no tokenizer.json"
+        else:
+            try:
+                return _load(file)
+            except ImportError:
+                why = f"for the model's tokenizer, {INSTALL}"
+        self._warn(f"tokens are estimated at {ESTIMATED_TOKEN_BYTES} bytes of UTF-8 each; {why}")
+        return _estimate
+
+
+def _estimate(text: bytes) -> list[int]:
+    padded = text + bytes(-len(text) % ESTIMATED_TOKEN_BYTES)
+    return list(np.frombuffer(padded, f"<u{ESTIMATED_TOKEN_BYTES}").tolist())
+
+
+def _load(file: Path) -> Callable[[bytes], list[int]]:
+    import tokenizers
+
+    try:
+        tokenizer: Any = tokenizers.Tokenizer.from_file(str(file))
+        if hasattr(tokenizer, "compile"):  # from its release 1.0 on
+            tokenizer.truncation = tokenizer.padding = None
+            tokenizer = tokenizer.compile()
+        else:
+            tokenizer.no_truncation()
+            tokenizer.no_padding()
+    except Exception as error:  # Before 1.0 it raises no narrower type.
+        raise InvalidArgument(f"{file} is no tokenizer: {error}") from None
+
+    def encode(text: bytes) -> list[int]:
+        try:
+            return list(tokenizer.encode(text.decode(), add_special_tokens=False).ids)
+        except Exception:  # Its message may quote the prompt.
+            raise BadRow(f"{file} cannot encode this row's text") from None
+
+    return encode

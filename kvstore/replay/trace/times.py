@@ -1,0 +1,93 @@
+"""When each request arrives: by its own time, after its session's last turn, or at a given rate."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from datetime import datetime
+from typing import Final
+
+from kvstore.errors import InvalidArgument
+from kvstore.replay.trace.fields import NUMBER_MAX
+from kvstore.replay.trace.forms import Turn
+
+UNIT_MS: Final = {"s": 1e3, "ms": 1.0, "us": 1e-3, "ns": 1e-6}
+TURN_GAP_S: Final = 60  # between a session's turns, where the file does not say
+_UNIX_MS: Final = (1e12, 4e12)  # the years 2001 to 2096
+_SERIAL_DAYS: Final = (36_526, 73_051)  # 2000 to 2099, as spreadsheets count days
+
+
+def arrivals_ms(
+    name: str,
+    turns: Sequence[Turn],
+    unit: str | None,
+    rate: float | None,
+    warn: Callable[[str], None],
+) -> tuple[list[int], str]:
+    """The time of each turn, and in words how it was found. Raises InvalidArgument."""
+    timed = [turn for turn in turns if turn.time is not None]
+    if timed and rate is not None:
+        raise InvalidArgument(f"{name} has times of its own; leave out --rate")
+    scale_ms, words = _scale(name, timed, unit, warn) if timed else (0.0, "no times")
+    arrivals: list[int] = []
+    sessions: dict[str | None, float] = {}
+    begun = 0
+    for turn in turns:
+        if isinstance(turn.time, datetime):
+            at_ms = turn.time.timestamp() * 1e3
+        elif turn.time is not None:
+            at_ms = turn.time * scale_ms
+        elif turn.session in sessions and turn.delay is not None:
+            at_ms = sessions[turn.session] + turn.delay * UNIT_MS[unit or "ms"]
+        elif turn.session in sessions:
+            at_ms = sessions[turn.session] + TURN_GAP_S * 1e3
+            warn(f"turns without a time or a delay are taken to come {TURN_GAP_S} s apart")
+        elif rate is not None:
+            at_ms, begun = begun * 1e3 / rate, begun + 1
+        else:
+            advice = "; --rate says how many requests or sessions begin in a second" * (not timed)
+            raise InvalidArgument(f"{name}:{turn.line}: timestamp is missing{advice}")
+        if at_ms > NUMBER_MAX:
+            raise InvalidArgument(f"{name}:{turn.line}: timestamp is too large; see --time-unit")
+        if turn.session is not None:
+            sessions[turn.session] = at_ms
+        arrivals.append(round(at_ms))
+    if any(turn.delay is not None for turn in turns):
+        words += f", sessions with delays in {unit or 'ms'}"
+    return arrivals, words
+
+
+def _scale(
+    name: str, timed: Sequence[Turn], given: str | None, warn: Callable[[str], None]
+) -> tuple[float, str]:
+    """The milliseconds of the file's unit, and its name."""
+    first = timed[0]
+    for turn in timed:
+        if (type(turn.time), turn.unit) != (type(first.time), first.unit):
+            raise InvalidArgument(
+                f"{name}:{turn.line}: timestamp has another form than on line {first.line}"
+            )
+    numbers = [turn.time for turn in timed if isinstance(turn.time, float)]
+    if not numbers:
+        return 0.0, "times as dates"
+    if unit := given or first.unit:
+        return UNIT_MS[unit], f"times in {unit}"
+    least, most = min(numbers), max(numbers)
+    for unit, scale_ms in UNIT_MS.items():
+        if _UNIX_MS[0] <= least * scale_ms <= most * scale_ms < _UNIX_MS[1]:
+            return scale_ms, f"Unix times in {unit}"
+    unit = first.usual_unit
+    if not unit:
+        raise InvalidArgument(
+            f"{name}: its times run from {least:g} to {most:g}, which does not tell their unit; "
+            f"give --time-unit {'|'.join(UNIT_MS)}"
+        )
+    if unit == "ms" and not all(number.is_integer() for number in numbers):
+        if _SERIAL_DAYS[0] <= least <= most < _SERIAL_DAYS[1]:
+            raise InvalidArgument(
+                f"{name}: its times may be a spreadsheet's days; save them as dates such as "
+                "2026-01-31T08:00:00Z, or give --time-unit"
+            )
+        warn(
+            "the times have fractions, and are read as ms; if they are seconds, give --time-unit s"
+        )
+    return UNIT_MS[unit], f"times in {unit}"
