@@ -31,6 +31,7 @@ void* map_shared(int fd, uint64_t bytes, int access) {
   void* const mapped = mmap(nullptr, bytes, access, MAP_SHARED | MAP_NORESERVE, fd, 0);
   if (mapped == MAP_FAILED) return nullptr;
   madvise(mapped, bytes, MADV_DONTFORK);
+  madvise(mapped, bytes, MADV_DONTDUMP);  // It is huge, and has other clients' blocks.
   madvise(mapped, bytes, MADV_HUGEPAGE);  // where the node's memory has them
   return mapped;
 }

@@ -181,6 +181,7 @@ bool Segment::map_data(std::string* error) {
   }
   data_ = aligned;
   madvise(data_, bytes, MADV_DONTFORK);
+  madvise(data_, bytes, MADV_DONTDUMP);
   if (pages_ == Pages::kTransparentHuge) madvise(data_, bytes, MADV_HUGEPAGE);
   interleave_.apply({data_, bytes});
   return true;
@@ -205,10 +206,12 @@ bool Segment::map_headers(std::string* error) {
   }
   headers_ = static_cast<SlotHeader*>(mapped);
   madvise(mapped, file_bytes, MADV_DONTFORK);
+  madvise(mapped, file_bytes, MADV_DONTDUMP);
   // From here on nobody, this process included, can map the headers writable again.
   if (fcntl(header_fd_, F_ADD_SEALS,
             F_SEAL_FUTURE_WRITE | F_SEAL_SHRINK | F_SEAL_GROW | F_SEAL_SEAL) != 0) {
-    *error = with_errno("cannot seal the headers");
+    *error = errno == EINVAL ? "kvstore needs Linux 5.1 or later, to seal the pool's headers"
+                             : with_errno("cannot seal the headers");
     return false;
   }
   return true;
