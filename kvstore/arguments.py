@@ -13,7 +13,7 @@ import numpy as np
 import numpy.typing as npt
 
 from kvstore import _core
-from kvstore.config import show
+from kvstore.config import as_int, show
 from kvstore.errors import InvalidArgument, SpecMismatch
 from kvstore.keys import Keys, text_keys
 from kvstore.spec import DTYPE_BYTES, BlockSpec
@@ -77,6 +77,7 @@ def _listed(keys: Any) -> list[Any]:
 
 def check_skip(skip_blocks: int, count: int) -> int:
     """How many leading keys have no block. Raises InvalidArgument."""
+    skip_blocks = as_int(skip_blocks)
     if isinstance(skip_blocks, bool) or not isinstance(skip_blocks, int):
         raise InvalidArgument(f"skip_blocks={skip_blocks!r} is no int")
     if not 0 <= skip_blocks <= count:
@@ -86,7 +87,7 @@ def check_skip(skip_blocks: int, count: int) -> int:
 
 def fixed_length(spec: BlockSpec, block_bytes: int | None) -> int:
     """Bytes of a block: the spec's, or those given where it leaves them open."""
-    fixed = spec.block_bytes
+    fixed, block_bytes = spec.block_bytes, as_int(block_bytes)
     if block_bytes is None:
         if fixed is None:
             raise InvalidArgument("the spec leaves the block size open; give block_bytes=")

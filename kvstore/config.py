@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import ipaddress
+import operator
 import os
 import re
 import resource
 import socket
 import stat
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, fields
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from kvstore._core import NODE_DEFAULTS
 from kvstore.errors import InvalidArgument
@@ -41,6 +42,25 @@ def show(value: object) -> str:
         return f"an integer of {value.bit_length()} bits"
     text = repr(value)
     return text if len(text) <= 100 else f"a {type(value).__name__} of {len(text)} characters"
+
+
+def as_int(value: Any) -> Any:
+    """An integer of NumPy or torch as Python's, which cannot overflow. Other values stay."""
+    if isinstance(value, int) or not hasattr(value, "__index__"):
+        return value
+    if getattr(value, "ndim", 0) or "bool" in str(getattr(value, "dtype", "")):
+        return value
+    try:
+        return operator.index(value)
+    except TypeError:  # An array of floats has the method too.
+        return value
+
+
+def set_ints(options: Any) -> None:
+    """Applies `as_int` to the given fields of a frozen dataclass."""
+    for each in fields(options):
+        if each.init:
+            object.__setattr__(options, each.name, as_int(getattr(options, each.name)))
 
 
 def parse_bytes(value: int | str, name: str) -> int:
@@ -77,6 +97,7 @@ def size_text(num_bytes: int) -> str:
 
 def parse_seconds(value: float, name: str, *, zero: bool = False) -> float:
     """Seconds, finite and positive (or zero, where that means something)."""
+    value = as_int(value)
     if isinstance(value, bool) or not isinstance(value, (int, float)):
         raise InvalidArgument(f"{name}={value!r} is no number of seconds")
     # In this order: an int may be too long for a float, and not a number is in no range.
@@ -256,6 +277,7 @@ class StoreOptions:
     ssd_write_budget: float = NODE_DEFAULTS["ssd_write_budget"]
 
     def __post_init__(self) -> None:
+        set_ints(self)
         if self.dram_bytes < _DRAM_MIN:
             raise InvalidArgument(f"dram={show(self.dram)}; use at least 1MiB, with a unit: 64GiB")
         if bool(self.ssd_folders) != (self.ssd_capacity is not None):
@@ -368,6 +390,7 @@ class ConnectOptions:
         return wanted
 
     def __post_init__(self) -> None:
+        set_ints(self)
         if not isinstance(self.token, Path):  # a file is read when it is needed
             parse_token(self.token)
         parse_seconds(self.timeout_s, "timeout_s")

@@ -78,8 +78,8 @@ class GroupMatch:
             whose KV depends on the next token.
         """
         unit, groups = self._keys.unit, self._keys.groups
-        check_int("computed", computed, 0, _TOKENS_MAX)
-        check_int("lookahead", lookahead, 0, _TOKENS_MAX)
+        computed = check_int("computed", computed, 0, _TOKENS_MAX)
+        lookahead = check_int("lookahead", lookahead, 0, _TOKENS_MAX)
         most = min(len(row) * g.block_tokens for row, g in zip(self._writers, groups, strict=True))
         most -= -(-lookahead // unit) * unit
         if limit is not None:
@@ -104,7 +104,8 @@ class GroupMatch:
         groups = self._keys.groups
         if len(tables) != len(groups):
             raise InvalidArgument(f"{len(tables)} page tables for {len(groups)} groups")
-        if check_int("tokens", tokens, 0, _TOKENS_MAX) % self._keys.unit:
+        computed = check_int("computed", computed, 0, _TOKENS_MAX)
+        if (tokens := check_int("tokens", tokens, 0, _TOKENS_MAX)) % self._keys.unit:
             raise InvalidArgument(f"tokens is {tokens}; a hit is a multiple of {self._keys.unit}")
         spans = []
         for number, (group, table) in enumerate(zip(groups, tables, strict=True)):

@@ -24,6 +24,7 @@ import numpy as np
 import numpy.typing as npt
 
 from kvstore import _core
+from kvstore.config import set_ints
 from kvstore.errors import InvalidArgument
 from kvstore.spec import (
     CHAIN_BYTES,
@@ -69,6 +70,7 @@ class KVGroup:
     name: str = ""
 
     def __post_init__(self) -> None:
+        set_ints(self)
         if self.kind not in KINDS:
             raise InvalidArgument(f"kind is {self.kind!r}; use one of {', '.join(KINDS)}")
         if self.kind in ("window", "chunk"):
@@ -188,6 +190,9 @@ class Span:
     first: int
     pages: Sequence[int]
     writers: Sequence[int] = ()
+
+    def __post_init__(self) -> None:
+        set_ints(self)
 
     @property
     def end(self) -> int:

@@ -10,6 +10,7 @@ import numpy.typing as npt
 
 from kvstore import _core
 from kvstore.arguments import check_shape
+from kvstore.config import as_int
 from kvstore.errors import InvalidArgument, NodeUnavailable, StoreClosed
 from kvstore.spec import BlockSpec
 from kvstore.types import GetResult, PutResult, Status
@@ -144,6 +145,7 @@ class Hit:
     def _read(
         self, out: Any, first: int, start: int, length: int, block_bytes: int | None
     ) -> GetResult:
+        first = as_int(first)
         if isinstance(first, bool) or not isinstance(first, int) or not 0 <= first <= self.blocks:
             raise InvalidArgument(f"first={first!r}; the hit has {self.blocks} blocks")
         room = _num_blocks(out, block_bytes)
@@ -290,7 +292,7 @@ class Writing:
 
 def _part_range(spec: BlockSpec, part: int, lengths: list[int]) -> tuple[int, int]:
     shortest = min(lengths, default=0)
-    most = spec.parts.count(shortest)
+    most, part = spec.parts.count(shortest), as_int(part)
     if isinstance(part, bool) or not isinstance(part, int) or not 0 <= part < most:
         raise InvalidArgument(f"part={part!r}; the blocks have parts 0 to {most - 1}")
     start = part * spec.parts.part_bytes
@@ -300,6 +302,7 @@ def _part_range(spec: BlockSpec, part: int, lengths: list[int]) -> tuple[int, in
 def _layer_range(spec: BlockSpec, layer: int) -> tuple[int, int]:
     if spec.opaque or spec.block_bytes is None:
         raise InvalidArgument("the spec is opaque: its blocks have parts but no layers")
+    layer = as_int(layer)
     if isinstance(layer, bool) or not isinstance(layer, int) or not 0 <= layer < spec.layers:
         raise InvalidArgument(f"layer={layer!r}; the spec has layers 0 to {spec.layers - 1}")
     length = spec.block_bytes // spec.layers

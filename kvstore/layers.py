@@ -183,7 +183,7 @@ class LayerSave(_Steps[PutResult]):
         """This layer of the pages is computed, and stays as it is until the save is done. Raises
         InvalidArgument if it was given before, or the save has been committed or aborted; and
         DeviceFailed, after which the layer is still missing."""
-        if not self._open or self._checked(layer) not in self._missing:
+        if not self._open or (layer := self._checked(layer)) not in self._missing:
             why = "it was given before" if self._open else "the save is committed or aborted"
             raise InvalidArgument(f"layer {layer} cannot be saved: {why}")
         band = self._band_of[layer]
@@ -280,7 +280,7 @@ class LayerLoad(_Steps[GetResult]):
         """Waits until this layer and all before it have come; for how many leading blocks they
         have. A later layer may still fail, so only `wait` says that a page is whole. Raises
         TimeoutError after `timeout` seconds, and what `get` raises."""
-        self._checked(layer)
+        layer = self._checked(layer)
         self._wait_for(lambda: self._arrived > layer or self.done(), timeout)
         if self._error is not None:
             raise self._error

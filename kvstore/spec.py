@@ -14,6 +14,7 @@ from dataclasses import KW_ONLY, dataclass, field, replace
 from typing import Any, Final
 
 from kvstore import _core
+from kvstore.config import as_int, set_ints
 from kvstore.errors import InvalidArgument
 
 CHAIN_BYTES: Final = 28  # the chain hash in a key; the other 4 are the shard
@@ -116,6 +117,7 @@ class BlockSpec:
     # layer, K | V, head, token, element; None if opaque, or in an order of its own (layout)
 
     def __post_init__(self) -> None:
+        set_ints(self)
         _check_dtype(self.dtype)
         for name in ("model", "weights", "adapter", "dtype", "layout", "tenant", "hash"):
             _check_string(name, getattr(self, name))
@@ -253,7 +255,8 @@ class BlockSpec:
 
 
 def check_int(name: str, value: object, lowest: int, highest: int) -> int:
-    """The value, if it is an int in range; else InvalidArgument."""
+    """The value as an int, if it is an integer in range; else InvalidArgument."""
+    value = as_int(value)
     if isinstance(value, bool) or not isinstance(value, int):
         raise InvalidArgument(f"{name} is {value!r}; pass an int")
     if not lowest <= value <= highest:

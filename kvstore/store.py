@@ -12,7 +12,6 @@ import functools
 import logging
 import os
 import time
-import weakref
 from collections.abc import Mapping, Sequence
 from dataclasses import fields, replace
 from pathlib import Path
@@ -23,9 +22,10 @@ import numpy.typing as npt
 
 from kvstore import _core
 from kvstore.arguments import KeysLike, buffers_of, check_skip, fixed_length, resolve_keys, sources
-from kvstore.config import ConnectOptions, StoreOptions, parse_seconds, show
+from kvstore.config import ConnectOptions, StoreOptions, as_int, parse_seconds, show
 from kvstore.demand import Demand, Explanation, demand_of, other_namespaces
 from kvstore.errors import AuditFailed, InvalidArgument, NodeUnavailable
+from kvstore.finalize import Finalizer
 from kvstore.group_cache import GroupCache
 from kvstore.group_match import GroupMatch, GroupMatcher, PendingMatch
 from kvstore.groups import GroupKeys, GroupSpec
@@ -176,8 +176,8 @@ class Store:
         self._place = place  # the node's address, "local" in process
         self._transfers = Transfers(self._native)
         self._journal = None if journal is None else journal.join()
-        self._close = weakref.finalize(
-            self, _close_native, self._native, os.getpid(), journal, remote
+        self._close = Finalizer(
+            self, functools.partial(_close_native, self._native, os.getpid(), journal, remote)
         )
 
     def attach(self, spec: BlockSpec) -> Store:
@@ -242,7 +242,8 @@ class Store:
         Raises InvalidArgument, SpecMismatch, BlockTooLarge, StaleKeys, BufferBusy.
         """
         array, version, texts = self._resolve(keys)
-        count = len(array) - check_skip(skip_blocks, len(array))
+        skip_blocks = check_skip(skip_blocks, len(array))
+        count = len(array) - skip_blocks
         buffers = sources(self.spec, blocks, count, skip_blocks)
         timeout_ns = self._timeout_ns(timeout)
         return PutResult(
@@ -266,7 +267,8 @@ class Store:
         `node` is as in `put`.
         """
         array, version, texts = self._resolve(keys)
-        count = len(array) - check_skip(skip_blocks, len(array))
+        skip_blocks = check_skip(skip_blocks, len(array))
+        count = len(array) - skip_blocks
         length = fixed_length(self.spec, block_bytes)
         timeout_ns = self._timeout_ns(timeout)
         grants = self._native.reserve(
@@ -283,7 +285,7 @@ class Store:
         `ranks=world_size` asks for all ranks' shards at once: a block counts if every rank has it.
         """
         array, _, _ = self._resolve(keys)
-        check_skip(skip_blocks, len(array))
+        skip_blocks = check_skip(skip_blocks, len(array))
         matched = self._native.match(array, skip_blocks, self._ranks(ranks))
         return self._match(array, skip_blocks, matched)
 
@@ -343,7 +345,8 @@ class Store:
     ) -> Transfer[PutResult]:
         """`put` in the background. The blocks' memory is the store's until the transfer is done."""
         array, version, texts = self._resolve(keys)
-        count = len(array) - check_skip(skip_blocks, len(array))
+        skip_blocks = check_skip(skip_blocks, len(array))
+        count = len(array) - skip_blocks
         buffers = sources(self.spec, blocks, count, skip_blocks)
         timeout_ns = self._timeout_ns(timeout)
         transfer = Transfer(self._transfers, buffers, lambda done: PutResult(*done.put_result()))
@@ -369,7 +372,7 @@ class Store:
     ) -> Transfer[Match]:
         """`match_prefix` as a transfer: it does not wait behind puts and gets."""
         array, _, _ = self._resolve(keys)
-        check_skip(skip_blocks, len(array))
+        skip_blocks = check_skip(skip_blocks, len(array))
         checked_ranks = self._ranks(ranks)
         transfer = Transfer(
             self._transfers, None, lambda done: self._match(array, skip_blocks, done.matched)
@@ -596,6 +599,7 @@ class Store:
         return int(parse_seconds(timeout, "timeout", zero=True) * 1e9)
 
     def _ranks(self, ranks: int) -> int:
+        ranks = as_int(ranks)
         if not isinstance(ranks, int) or ranks not in (1, self.spec.world_size):
             raise InvalidArgument(
                 f"ranks={ranks!r}; use 1, or the spec's world_size ({self.spec.world_size})"

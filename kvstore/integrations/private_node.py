@@ -16,11 +16,12 @@ import signal
 import subprocess
 import sys
 import tempfile
-import weakref
+from functools import partial
 from typing import Final
 
 from kvstore.config import StoreOptions
 from kvstore.errors import NodeUnavailable
+from kvstore.finalize import Finalizer
 
 _START_S: Final = 120.0  # a large SSD tier is read first
 _SAVE_S: Final = 20.0  # for writing the pool to the SSD tier
@@ -109,7 +110,7 @@ class _Run:
             except (ValueError, OSError) as error:
                 said = "; ".join(self.read_log()) or error
                 raise NodeUnavailable(f"the engine's private node did not start: {said}") from None
-            self.stop = weakref.finalize(self, _stop, self.pidfd, stack.pop_all(), os.getpid())
+            self.stop = Finalizer(self, partial(_stop, self.pidfd, stack.pop_all(), os.getpid()))
 
     def read_line(self) -> str:
         """The next line of its output; empty if it has ended or is silent."""

@@ -14,6 +14,7 @@ from kvstore.config import (
     check_count,
     parse_bytes,
     parse_seconds,
+    set_ints,
     show,
     split_address,
     split_addresses,
@@ -108,6 +109,7 @@ class NodeOptions:
         return 0 if self.copy_rate in (0, "0") else parse_bytes(self.copy_rate, "copy_rate")
 
     def __post_init__(self) -> None:
+        set_ints(self)
         for address in self.listen:
             split_address(address, "listen")
         if self.master is not None:
