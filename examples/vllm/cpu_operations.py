@@ -94,6 +94,7 @@ def get_prompt_logprobs_token_ids_cpu(count, starts, rows, computed, tokens):
 
 current_platform.import_kernels()
 scan = torch.ops._C.mamba_chunk_scan_fwd_cpu
+delta_rule = torch.ops._C.chunk_gated_delta_rule_cpu
 
 
 def scan_by_chunks(out, states, x, dt, a, b, c, d, z, starts, at_ends=None, chunks=None):
@@ -110,16 +111,35 @@ def scan_by_chunks(out, states, x, dt, a, b, c, d, z, starts, at_ends=None, chun
         at_ends[number] = states[row]
 
 
-class Scan:
-    """Stands in for the compiled operation, whose attributes torch looks through."""
+def delta_rule_with_checkpoints(*given):
+    """0.32's kernel, called once more for each state that is wanted from amid a prompt."""
+    *inputs, states, final, starts, head_first, normalize, rows, eps = given[:12]
+    offsets, slots = given[12:] or (None, None)
+    for at, offset in enumerate([] if offsets is None else offsets.tolist()):
+        if offset:
+            states[slots[at]] = states[rows[at]]
+            head = [each[:, starts[at] : starts[at] + offset].contiguous() for each in inputs]
+            span, slot = starts.new_tensor([0, offset]), slots[at : at + 1].to(rows.dtype)
+            delta_rule(*head, states, final, span, head_first, normalize, slot, eps)
+    return delta_rule(*given[:12])
 
-    __call__ = staticmethod(scan_by_chunks)
+
+class StandIn:
+    """Stands in for a compiled operation, whose attributes torch looks through."""
+
+    def __init__(self, compiled, function):
+        self._compiled, self._function = compiled, function
+
+    def __call__(self, *given):
+        """Calls the function in its place."""
+        return self._function(*given)
 
     def __getattr__(self, name):
-        return getattr(scan, name)
+        return getattr(self._compiled, name)
 
     def __iter__(self):
-        return iter(scan)
+        return iter(self._compiled)
 
 
-torch.ops._C.mamba_chunk_scan_fwd_cpu = Scan()
+torch.ops._C.mamba_chunk_scan_fwd_cpu = StandIn(scan, scan_by_chunks)
+torch.ops._C.chunk_gated_delta_rule_cpu = StandIn(delta_rule, delta_rule_with_checkpoints)

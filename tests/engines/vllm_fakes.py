@@ -59,6 +59,7 @@ def fake_fp8_attention_without_avx512():
         return
     from vllm.v1.attention.backends import cpu_attn
 
+    cpu_attn.CPUAttentionBackend.supports_kv_cache_dtype = lambda _: True
     isa_of, kind = cpu_attn._get_attn_isa, cpu_attn.CPUAttentionBackendImpl
     cpu_attn._get_attn_isa = lambda dtype, block_size, head_size, *_, **__: isa_of(
         dtype, block_size, head_size

@@ -36,6 +36,7 @@ class Server:
     def __init__(self, folder, model, address, extra, core=None, boot_id=None, **options):
         self._pipelined = options.get("pipeline_parallel_size", 1) > 1
         environment = {"VLLM_SERVER_DEV_MODE": "1"} if self._pipelined else {}  # for the warm-up
+        environment["VLLM_CPU_SIM_MULTI_NUMA"] = "0"  # If it is set, replicas may share a socket.
         self._process = Engine(folder, model=None, environment=environment)
         if boot_id:
             self._process.check(module="vllm_fakes", function="move_to_host", boot_id=boot_id)
