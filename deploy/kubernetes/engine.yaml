@@ -41,7 +41,10 @@ spec:
       # Kubernetes would make variables KVSTORE_* of the Services, and the node reads such variables.
       enableServiceLinks: false
       # With this group, any user can read the token and open the node's socket.
-      securityContext: {fsGroup: 7400}
+      # Without the policy, each start would change the group of every file on the pod's claims.
+      securityContext:
+        fsGroup: 7400
+        fsGroupChangePolicy: OnRootMismatch
       containers:
         - name: vllm
           image: "vllm-with-kvstore:0.4.0"

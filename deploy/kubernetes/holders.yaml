@@ -24,7 +24,10 @@ spec:
       automountServiceAccountToken: false
       # Kubernetes would make variables KVSTORE_* of the Services, and the node reads such variables.
       enableServiceLinks: false
-      securityContext: {runAsUser: 0, runAsGroup: 7400, fsGroup: 7400}
+      securityContext:
+        fsGroup: 7400
+        runAsGroup: 7400
+        runAsUser: 0
       containers:
         - name: holder
           image: "kvstore:0.4.0"
@@ -32,7 +35,9 @@ spec:
           args: [hold, /run/kvstore-node/hold.sock]
           securityContext:
             allowPrivilegeEscalation: false
-            capabilities: {drop: [ALL]}
+            capabilities:
+              drop:
+              - ALL
           # It never touches the pool, so none of that is charged to it.
           resources:
             requests: {cpu: 10m, memory: 128Mi}

@@ -58,7 +58,11 @@ spec:
       automountServiceAccountToken: false
       # Kubernetes would make variables KVSTORE_* of the Services, and the node reads such variables.
       enableServiceLinks: false
-      securityContext: {runAsNonRoot: true, runAsUser: 7400, runAsGroup: 7400, fsGroup: 7400}
+      securityContext:
+        fsGroup: 7400
+        runAsGroup: 7400
+        runAsNonRoot: true
+        runAsUser: 7400
       topologySpreadConstraints:
         - maxSkew: 1
           topologyKey: kubernetes.io/hostname
@@ -84,7 +88,11 @@ spec:
             - {name: metrics, containerPort: 9500}
           livenessProbe: {httpGet: {path: /healthz, port: metrics}, timeoutSeconds: 5}
           readinessProbe: {httpGet: {path: /readyz, port: metrics}, timeoutSeconds: 5}
-          securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
+          securityContext:
+            allowPrivilegeEscalation: false
+            capabilities:
+              drop:
+              - ALL
           resources:
             requests:
               cpu: 2

@@ -27,7 +27,10 @@ spec:
       # Before Linux 6.5, a node shares its memory only with processes that it can see.
       hostPID: true
       # The host's folders belong to root. The socket gets this group, which engines have too.
-      securityContext: {runAsUser: 0, runAsGroup: 7400, fsGroup: 7400}
+      securityContext:
+        fsGroup: 7400
+        runAsGroup: 7400
+        runAsUser: 0
       # Unless its pool is kept, it drains for up to --stop-s, and then writes to the SSD as long.
       terminationGracePeriodSeconds: 1230
       containers:
@@ -37,6 +40,8 @@ spec:
           args:
             - node
             - --listen=0.0.0.0:7400
+            # Its address on the way to a master's pod is one of the overlay network.
+            - --advertise=$(ADVERTISED_IP):7400
             - --socket=/run/kvstore-node/node.sock
             - --master=kvstore-master:7500
             - --token-file=/etc/kvstore/token
@@ -47,6 +52,7 @@ spec:
             - --stop-s=600
             - --keep-pool=/run/kvstore-node/hold.sock
           env:
+            - {name: ADVERTISED_IP, valueFrom: {fieldRef: {fieldPath: status.hostIP}}}
             - {name: KVSTORE_DRAM, value: 200GiB}
             - {name: KVSTORE_SSD_CAPACITY, value: 1TiB}
           ports:
@@ -66,7 +72,9 @@ spec:
           readinessProbe: {httpGet: {path: /readyz, port: metrics}, timeoutSeconds: 5}
           securityContext:
             allowPrivilegeEscalation: false
-            capabilities: {drop: [ALL]}
+            capabilities:
+              drop:
+              - ALL
           # The memory is that of the pool, its page tables and the bookkeeping.
           resources:
             requests:

@@ -11,6 +11,7 @@ import secrets
 import subprocess
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
@@ -20,7 +21,7 @@ from fake_host import Object
 from nodes import until
 
 START_S = 180
-CONTROLLERS = "deployment,replicaset,daemonset,statefulset,serviceaccount"
+CONTROLLERS = "deployment,replicaset,daemonset,statefulset,serviceaccount,garbagecollector"
 
 
 def tool(name: str) -> Path:
@@ -51,6 +52,19 @@ class ControlPlane:
     def create(self, kind: str, metadata: Object, api: str = "v1", **fields: object) -> None:
         whole = {"apiVersion": api, "kind": kind, "metadata": metadata, **fields}
         self.run("kubectl", "create", "-f", "-", text=json.dumps(whole))
+
+    def with_ready_pods(self, namespace: str, *words: str, text: str = "") -> None:
+        """Runs Helm, and meanwhile marks the namespace's pods ready, as a kubelet would."""
+        status = {"phase": "Running", "conditions": [{"type": "Ready", "status": "True"}]}
+        patch = ["--subresource=status", "--type=merge", "-p", json.dumps({"status": status})]
+        with ThreadPoolExecutor(1) as thread:
+            helm = thread.submit(self.run, "helm", *words, "-n", namespace, text=text)
+            while not wait([helm], timeout=1).done:
+                for pod in self.get("pods", namespace):
+                    if pod["status"]["phase"] == "Pending":  # It may be gone again by now.
+                        name = pod["metadata"]["name"]
+                        self.attempt("kubectl", "patch", "pod", name, "-n", namespace, *patch)
+            helm.result()
 
     def get(self, kind: str, namespace: str) -> list[Object]:
         time.sleep(0.2)  # Callers poll, and the controllers need the CPU.

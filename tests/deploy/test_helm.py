@@ -3,6 +3,7 @@
 import json
 import os
 import re
+import shutil
 import subprocess
 from base64 import b64decode
 from collections import Counter
@@ -14,17 +15,22 @@ import yaml
 from control_plane import ControlPlane, control_plane, tool
 from fake_host import Object, certificate, run_pods
 from nodes import until
+from releases import COMMITS, ROOT
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
 DEPLOY = Path(__file__).parents[2] / "deploy"
 CHART = str(DEPLOY / "helm" / "kvstore")
 CREATE_S = 120
+WAIT = ("--wait", f"--timeout={CREATE_S}s")
+DIGEST = "sha256:" + "ab" * 32
 
 # Between them, the two switch on all that the chart has.
 HOST = """
 profile: host
 token: {existingSecret: own-token}
+commonLabels: {team: serving}
+serviceAccount: {create: true, annotations: {role: cache}}
 node:
   dram: 200Gi
   hugePages: true
@@ -49,6 +55,9 @@ image: {repository: registry.example/kvstore, tag: "1", pullSecrets: [registry]}
 node:
   ssd: {disks: [{storageClass: nvme}, {size: 2TiB}, {}]}
   podAnnotations: {owner: serving}
+  podLabels: {tier: cache}
+  podSecurityContext: {seccompProfile: {type: RuntimeDefault}}
+  securityContext: {readOnlyRootFilesystem: true}
 master: {persistence: {enabled: true, storageClass: nvme}}
 conductor:
   enabled: true
@@ -135,6 +144,7 @@ def test_the_profile_host_is_admitted_and_shares_a_nodes_memory(
     assert (found["transport"], found["ssd_disks"]) == ("shm", 2)
     assert "no pool claimed" not in found["logs"]["node"]
     assert '"policy": "2q"' in found["logs"]["node"]
+    assert 'kvstore_member_suspect{node="127.0.0.9:7410"}' in found["metrics"]["master"]
     assert "kvstore_master_term 0" not in found["metrics"]["master"]  # etcd has elected it.
     assert "kvcache_centric" in found["logs"]["conductor"]
     # A busy machine may make the master late, but a wrong name, CA or token fails at once.
@@ -188,6 +198,150 @@ def test_the_defaults_install_and_an_upgrade_keeps_the_tokens(plane: ControlPlan
         words = ["upgrade", "kvstore", CHART, "-n", "defaults", "--reset-values", "-f-"]
         plane.run("helm", *words, text=values)
         assert made_token(plane, "defaults") == before
+
+
+def rotate(plane: ControlPlane, namespace: str, token: str) -> None:
+    patch = json.dumps({"stringData": {"token": token}})
+    plane.run("kubectl", "patch", "secret", "kvstore-token", "-n", namespace, "-p", patch)
+
+
+def running(plane: ControlPlane, namespace: str, kind: str) -> Object:
+    [pod] = [each for each in plane.get("pods", namespace) if component(each) == kind]
+    return pod
+
+
+def image(pod: Object) -> str:
+    return str(pod["spec"]["containers"][0]["image"])
+
+
+def test_upgrades_and_rollbacks_that_wait_keep_the_holders_and_a_rotated_token(
+    plane: ControlPlane,
+) -> None:
+    def helm(*words: str) -> None:
+        plane.with_ready_pods("days", *words, *WAIT)
+
+    helm("install", "kvstore", CHART, "--create-namespace", "--set=image.tag=first")
+    holder = running(plane, "days", "holder")["metadata"]["uid"]
+    rotate(plane, "days", "rotated")
+    changes = "--set=image.tag=next,node.podAnnotations.restart=now,commonLabels.version=next"
+    for words, tag in (
+        (["upgrade", "kvstore", CHART, changes], "next"),
+        (["rollback", "kvstore"], "first"),
+    ):
+        helm(*words)
+        assert image(running(plane, "days", "node")) == f"kvstore:{tag}"
+        assert running(plane, "days", "holder")["metadata"]["uid"] == holder
+        assert made_token(plane, "days") == {"token": "rotated"}
+    helm("upgrade", "kvstore", CHART, "--set=image.tag=last,node.replaceHolders=true")
+    assert image(running(plane, "days", "holder")) == "kvstore:last"
+    helm("rollback", "kvstore", "1")
+    assert image(running(plane, "days", "holder")) == "kvstore:first"
+    helm("upgrade", "kvstore", CHART, "--set=node.nodeSelector.gpus=no")
+    assert running(plane, "days", "holder")["spec"]["nodeSelector"] == {"gpus": "no"}
+
+
+def test_holders_that_never_started_get_the_corrected_image(plane: ControlPlane) -> None:
+    install(plane, "typo", "privileged", "image: {tag: typo}")
+    created(plane, "typo", master=1, node=1, holder=1)
+    plane.run("helm", "upgrade", "kvstore", CHART, "-n", "typo", "--set=image.tag=right")
+    until(lambda: {*map(image, plane.get("pods", "typo"))} == {"kvstore:right"}, CREATE_S)
+
+
+def test_the_chart_of_0_3_upgrades_to_this_one_and_keeps_its_token_and_holders(
+    plane: ControlPlane, tmp_path: Path
+) -> None:
+    def helm(*words: str) -> None:
+        plane.with_ready_pods("released", *words, *WAIT)
+
+    archive = ["git", "-C", ROOT, "archive", f"{COMMITS['0.3.0']}:deploy/helm/kvstore"]
+    subprocess.run(
+        ["tar", "-x", "-C", tmp_path], input=subprocess.check_output(archive), check=True
+    )
+    helm("install", "kvstore", str(tmp_path), "--create-namespace")
+    token, holder = made_token(plane, "released"), running(plane, "released", "holder")
+    # With --reuse-values, the values that are newer than that chart have no defaults.
+    upgrade = ["upgrade", "kvstore", CHART, "--reuse-values"]
+    for words in (upgrade, ["rollback", "kvstore"], upgrade):
+        helm(*words)
+        assert made_token(plane, "released") == token
+        assert running(plane, "released", "holder")["metadata"]["uid"] == holder["metadata"]["uid"]
+    assert image(running(plane, "released", "node")) != image(holder)
+    rotate(plane, "released", "rotated")
+    helm(*upgrade, "--set=image.tag=next")
+    helm("rollback", "kvstore")
+    assert made_token(plane, "released") == {"token": "rotated"}
+
+
+def test_other_claims_are_refused_before_anything_changes_and_the_named_steps_work(
+    plane: ControlPlane,
+) -> None:
+    values = "{profile: baseline, node: {ssd: {disks: [{storageClass: nvme}, {size: 4096GiB}]}}}"
+    install(plane, "claims", "baseline", values)
+    upgrade = ["upgrade", "kvstore", CHART, "-n", "claims", "--reuse-values"]
+    plane.run("helm", *upgrade, "--set=image.tag=same")
+    larger = "--set=image.tag=next,node.ssd.capacity=2TiB"
+    for change in ("--set-json=node.ssd.disks=[]", "--set-json=node.ssd.disks=[{},{}]", larger):
+        refusal = plane.attempt("helm", *upgrade, change).stderr
+        assert "from (1069611Mi of nvme, 4194304Mi of the default class)" in refusal
+    [masters] = plane.get("deployments", "claims")
+    assert image(masters["spec"]["template"]) == "kvstore:same"
+    [step] = re.findall(r"`(kubectl .*)`", refusal)
+    plane.run(*step.split())
+    plane.run("helm", *upgrade, larger)
+    [nodes] = plane.get("statefulsets", "claims")
+    first = nodes["spec"]["volumeClaimTemplates"][0]
+    assert first["spec"]["resources"]["requests"] == {"storage": "2139159Mi"}
+
+
+def test_the_chart_is_a_dependency_that_a_condition_switches(tmp_path: Path) -> None:
+    shutil.copytree(CHART, tmp_path / "charts" / "kvstore")
+    needs = {"name": "kvstore", "version": "*", "condition": "kvstore.enabled"}
+    stack = {"apiVersion": "v2", "name": "stack", "version": "1.0.0", "dependencies": [needs]}
+    (tmp_path / "Chart.yaml").write_text(json.dumps(stack))
+    for enabled in (True, False):
+        command = [tool("helm"), "template", "stack", tmp_path, f"--set=kvstore.enabled={enabled}"]
+        assert ("stack-kvstore-node" in subprocess.check_output(command, text=True)) == enabled
+
+
+def test_the_usual_values_reach_every_pod() -> None:
+    own = {
+        "podLabels": {"tier": "cache"},
+        "podSecurityContext": {"runAsNonRoot": False, "seccompProfile": {"type": "RuntimeDefault"}},
+        "securityContext": {"readOnlyRootFilesystem": True},
+    }
+    values = yaml.safe_load(HOST) | {"image": {"tag": 20240101, "digest": DIGEST}}
+    for name in ("node", "master", "conductor", "exampleEngine"):
+        values[name] |= own
+    objects = list(yaml.safe_load_all(template(json.dumps(values)).stdout))
+    assert {each["metadata"]["labels"]["team"] for each in objects} == {"serving"}
+    [account] = [each["metadata"] for each in objects if each["kind"] == "ServiceAccount"]
+    assert account["annotations"] == {"role": "cache"}
+    pods = [each["spec"]["template"] for each in objects if "template" in each.get("spec", {})]
+    assert Counter(map(image, pods)) == {
+        f"kvstore:20240101@{DIGEST}": 4,
+        "vllm-with-kvstore:20240101": 1,
+    }
+    for pod in pods:
+        spec, labels = pod["spec"], pod["metadata"]["labels"]
+        assert (labels["team"], labels["tier"]) == ("serving", "cache")
+        assert spec["serviceAccountName"] == account["name"]
+        assert spec["securityContext"] | own["podSecurityContext"] == spec["securityContext"]
+        assert spec["securityContext"]["fsGroup"] == 7400
+        context = spec["containers"][0]["securityContext"]
+        assert context["readOnlyRootFilesystem"]
+        assert component(pod) == "engine" or context["capabilities"]["drop"] == ["ALL"]
+
+
+@pytest.mark.parametrize(
+    "node",
+    [
+        "{extraEnv: [{name: KVSTORE_ADVERTISE, value: 'a:7400'}]}",
+        "{extraArgs: ['--listen=a:7401']}",
+        "{extraArgs: [--advertise, 'a:7400']}",
+    ],
+)
+def test_a_node_with_addresses_of_the_users_does_not_advertise_the_hosts(node: str) -> None:
+    assert "ADVERTISED_IP" not in json.dumps(rendered(f"node: {node}", "DaemonSet"))
 
 
 def test_the_rendered_manifests_are_current_and_accepted(
@@ -260,6 +414,10 @@ def test_monitoring_has_the_rules_and_the_dashboard_and_selects_each_daemon() ->
         ("{profile: baseline, node: {ssd: {disks: [{hostPath: /a}]}}}", "allows no hostPath"),
         ("{profile: baseline, node: {ssd: {disks: [{size: 1TiB}]}}}", "must be above"),
         ("{profile: baseline, node: {capabilities: [IPC_LOCK]}}", "needs the profile host"),
+        ("image: {tag: 1.10}", "image.tag.*string"),
+        ("image: {digest: latest}", "image.digest.*sha256"),
+        ("commonLabels: {app: mine}", "commonLabels has the label app,"),
+        ("node: {podLabels: {app: mine}}", "node.podLabels has the label app,"),
         ("master: {replicas: 3}", "give etcd.endpoints"),
         ("master: {replicas: 7}", "master.replicas.*6"),
         (

@@ -1,5 +1,8 @@
 # Sizes are whole numbers of MiB, GiB or TiB; Mi, Gi and Ti mean the same.
 
+# For the `condition` of a chart that depends on this one. This chart does not read it.
+enabled: true
+
 # host:     a node on each host (a DaemonSet), whose memory the engines of that host share. It needs
 #           hostNetwork, hostPID and hostPath, so its namespace must allow privileged pods.
 # baseline: node.replicas nodes (a StatefulSet) that engines reach over TCP. It passes the Pod
@@ -11,17 +14,29 @@ image:
   repository: kvstore
   # By default the chart's appVersion.
   tag: ""
+  # Such as sha256:0123... It decides the daemons' image, whatever the tag is.
+  digest: ""
   pullPolicy: IfNotPresent
   # Names of secrets.
   pullSecrets: []
+
+# Labels of all objects and pods.
+commonLabels: {}
+
+# The account of all pods. They never call Kubernetes, so it needs no rights.
+serviceAccount:
+  create: false
+  # By default it is named after the release if it is created; otherwise it is the namespace's own.
+  name: ""
+  annotations: {}
 
 # The group that may read the token and open a node's socket. Give engines' pods this fsGroup.
 group: 7400
 
 token:
   # A secret with the key "token", and "token.also" while you rotate it. Without one, the chart makes
-  # a random token and keeps it at upgrades. Name one if you use `helm template` or a tool that
-  # does, since the token would be a new one each time.
+  # a random token, which upgrades, rollbacks and `helm uninstall` leave alone. Name one if you use
+  # Argo CD or `helm template`, since the token would be a new one each time.
   existingSecret: ""
 
 node:
@@ -48,6 +63,9 @@ node:
   # Profile host only: a holder on each host keeps the node's DRAM while its pod is replaced. Such a
   # node does not drain when it is stopped, so run `kvstore drain` before a host leaves.
   keepPool: true
+  # Holders that run keep their image, labels and annotations at an upgrade. With this they get the
+  # release's, and a host whose node is replaced at the same moment may begin with empty DRAM.
+  replaceHolders: false
   # A node whose pool is not kept drains for up to this long when it is stopped, and then writes its
   # pool to the SSDs for as long again. Its pod's grace period follows from this.
   stopSeconds: 600
@@ -64,6 +82,10 @@ node:
   affinity: {}
   priorityClassName: ""
   podAnnotations: {}
+  podLabels: {}
+  # Here and below, these two are merged over the chart's settings of the pod and of its container.
+  podSecurityContext: {}
+  securityContext: {}
 
 master:
   # More than one needs etcd.endpoints. Nodes report to at most seven, and an upgrade adds one.
@@ -86,6 +108,9 @@ master:
   affinity: {}
   priorityClassName: ""
   podAnnotations: {}
+  podLabels: {}
+  podSecurityContext: {}
+  securityContext: {}
 
 # The chart does not install etcd.
 etcd:
@@ -117,6 +142,9 @@ conductor:
   affinity: {}
   priorityClassName: ""
   podAnnotations: {}
+  podLabels: {}
+  podSecurityContext: {}
+  securityContext: {}
 
 monitoring:
   # These two need the Prometheus operator. The rules assume one release for each Prometheus.
@@ -147,3 +175,6 @@ exampleEngine:
   affinity: {}
   priorityClassName: ""
   podAnnotations: {}
+  podLabels: {}
+  podSecurityContext: {}
+  securityContext: {}

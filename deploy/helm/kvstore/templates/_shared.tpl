@@ -14,6 +14,9 @@ app: {{ include "kvstore.name" $root }}-{{ last . }}
 app.kubernetes.io/name: kvstore
 app.kubernetes.io/instance: {{ $root.Release.Name | quote }}
 app.kubernetes.io/component: {{ last . }}
+{{- with $root.Values.commonLabels }}
+{{ toYaml . }}
+{{- end }}
 {{- end -}}
 
 {{/* Takes (list $ COMPONENT). */}}
@@ -29,12 +32,17 @@ labels:
 {{- $own := last . -}}
 metadata:
   labels:
-    {{- include "kvstore.labels" (initial .) | nindent 4 }}
+    {{- $labels := include "kvstore.labels" (initial .) }}
+    {{- with $own.podLabels }}{{ $labels = mergeOverwrite (fromYaml $labels) . | toYaml }}{{ end }}
+    {{- $labels | nindent 4 }}
   {{- with $own.podAnnotations }}
   annotations:
     {{- toYaml . | nindent 4 }}
   {{- end }}
 spec:
+  {{- with include "kvstore.account" $root }}
+  serviceAccountName: {{ quote . }}
+  {{- end }}
   automountServiceAccountToken: false
   # Kubernetes would make variables KVSTORE_* of the Services, and the node reads such variables.
   enableServiceLinks: false
@@ -51,17 +59,51 @@ spec:
   {{- end }}
 {{- end -}}
 
-{{/* Takes (list $ REPOSITORY). */}}
-{{- define "kvstore.image" -}}
-{{- $root := first . -}}
-image: {{ printf "%s:%s" (last .) ($root.Values.image.tag | default $root.Chart.AppVersion) | quote }}
-imagePullPolicy: {{ $root.Values.image.pullPolicy }}
+{{/* Empty for the namespace's default. After --reuse-values, newer values are missing. */}}
+{{- define "kvstore.account" -}}
+{{- $account := .Values.serviceAccount | default dict -}}
+{{- if $account.name }}{{ $account.name }}{{ else if $account.create }}{{ include "kvstore.name" . }}{{ end -}}
 {{- end -}}
 
-{{/* The securityContext of a daemon's pod. */}}
-{{- define "kvstore.notRoot" -}}
-{{- $id := int .Values.group -}}
-{runAsNonRoot: true, runAsUser: {{ $id }}, runAsGroup: {{ $id }}, fsGroup: {{ $id }}}
+{{/* Helm reads a tag of digits as a number, and would print a long one with an exponent. */}}
+{{- define "kvstore.tag" -}}
+{{- $tag := .Values.image.tag -}}
+{{- if or (kindIs "float64" $tag) (kindIs "int64" $tag) -}}
+{{- int64 $tag -}}
+{{- else -}}
+{{- $tag | default .Chart.AppVersion -}}
+{{- end -}}
+{{- end -}}
+
+{{/* The daemons' image. */}}
+{{- define "kvstore.image" -}}
+{{- $image := .Values.image -}}
+image: "{{ $image.repository }}:{{ include "kvstore.tag" . }}{{ with $image.digest }}@{{ . }}{{ end }}"
+imagePullPolicy: {{ $image.pullPolicy }}
+{{- end -}}
+
+{{/* Takes (list $ ITS_VALUES USER): the securityContext of a daemon's pod. USER is "root" or "own". */}}
+{{- define "kvstore.podSecurity" -}}
+{{- $id := int (first .).Values.group -}}
+{{- $context := dict "runAsUser" 0 "runAsGroup" $id "fsGroup" $id -}}
+{{- if ne (last .) "root" -}}
+{{- $_ := mergeOverwrite $context (dict "runAsNonRoot" true "runAsUser" $id) -}}
+{{- end -}}
+{{- include "kvstore.security" (list $context (index . 1).podSecurityContext) -}}
+{{- end -}}
+
+{{/* Takes (list ITS_VALUES CAPABILITIES): the securityContext of a daemon's container. */}}
+{{- define "kvstore.containerSecurity" -}}
+{{- $capabilities := dict "drop" (list "ALL") -}}
+{{- with last . }}{{ $_ := set $capabilities "add" . }}{{ end -}}
+{{- $context := dict "allowPrivilegeEscalation" false "capabilities" $capabilities -}}
+{{- include "kvstore.security" (list $context (first .).securityContext) -}}
+{{- end -}}
+
+{{/* Takes (list DEFAULTS GIVEN). */}}
+{{- define "kvstore.security" -}}
+securityContext:
+  {{- mergeOverwrite (first .) (last . | default dict) | toYaml | nindent 2 }}
 {{- end -}}
 
 {{- define "kvstore.tokenSecret" -}}
@@ -96,4 +138,30 @@ imagePullPolicy: {{ $root.Values.image.pullPolicy }}
 {{- $limits = dict "memory" (printf "%dMi" $overhead) "hugepages-2Mi" (printf "%dMi" $pool) -}}
 {{- end -}}
 {{- merge $limits .extraResources | toYaml -}}
+{{- end -}}
+
+{{/* Takes the values of node.ssd: the volumeClaimTemplates of the profile baseline. */}}
+{{- define "kvstore.claims" -}}
+{{- $capacity := include "kvstore.mib" .capacity | atoi -}}
+{{- range $index, $disk := .disks }}
+{{- $size := add $capacity (div $capacity 50) 64 }}
+{{- with $disk.size }}{{ $size = include "kvstore.mib" . }}{{ end }}
+- metadata: {name: ssd-{{ $index }}}
+  spec:
+    accessModes: [ReadWriteOnce]
+    {{- with $disk.storageClass }}
+    storageClassName: {{ quote . }}
+    {{- end }}
+    resources: {requests: {storage: {{ $size }}Mi}}
+{{- end }}
+{{- end -}}
+
+{{/* Takes volumeClaimTemplates: their sizes and classes, as text that can be compared. */}}
+{{- define "kvstore.claimSizes" -}}
+{{- $sizes := list -}}
+{{- range . -}}
+{{- $mib := include "kvstore.mib" .spec.resources.requests.storage -}}
+{{- $sizes = append $sizes (printf "%sMi of %s" $mib (.spec.storageClassName | default "the default class")) -}}
+{{- end -}}
+{{- join ", " $sizes | default "none" -}}
 {{- end -}}

@@ -1,6 +1,18 @@
 {{- /* The rules between values. values.schema.json checks each value by itself. */ -}}
 {{- $host := eq .Values.profile "host" -}}
 
+{{- $labels := dict "commonLabels" .Values.commonLabels -}}
+{{- range list "node" "master" "conductor" "exampleEngine" -}}
+{{- $_ := set $labels (printf "%s.podLabels" .) (get $.Values .).podLabels -}}
+{{- end -}}
+{{- range $value, $given := $labels -}}
+{{- range $key, $_ := $given -}}
+{{- if regexMatch "^app(\\.kubernetes\\.io/(name|instance|component))?$" $key -}}
+{{- fail (printf "%s has the label %s, which the chart sets itself" $value $key) -}}
+{{- end -}}
+{{- end -}}
+{{- end -}}
+
 {{- with .Values.node -}}
 {{- range .ssd.disks -}}
 {{- if and $host (or (not .hostPath) .storageClass .size) -}}
@@ -23,6 +35,16 @@
 {{- end -}}
 {{- if eq (int .port) (int .metricsPort) -}}
 {{- fail "node.port and node.metricsPort must differ" -}}
+{{- end -}}
+{{- end -}}
+
+{{- /* Kubernetes would refuse this only after Helm has changed the other objects. */ -}}
+{{- $nodes := printf "%s-node" (include "kvstore.name" .) -}}
+{{- with and (not $host) (lookup "apps/v1" "StatefulSet" .Release.Namespace $nodes) -}}
+{{- $has := include "kvstore.claimSizes" .spec.volumeClaimTemplates -}}
+{{- $wants := include "kvstore.claimSizes" (include "kvstore.claims" $.Values.node.ssd | fromYamlArray) -}}
+{{- if ne $has $wants -}}
+{{- fail (printf "node.ssd would change each node's claims from (%s) to (%s), which a StatefulSet does not allow. Nothing was changed. Resize the claims ssd-*-%s-* that exist, run `kubectl -n %s delete statefulset %s --cascade=orphan`, which leaves the pods running, and upgrade again" $has $wants $nodes $.Release.Namespace $nodes) -}}
 {{- end -}}
 {{- end -}}
 

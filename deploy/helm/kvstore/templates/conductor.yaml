@@ -21,11 +21,11 @@ spec:
   selector: {matchLabels: {app: {{ $name }}-conductor}}
   template:
     {{- include "kvstore.pod" (list $ "conductor" $conductor) | nindent 4 }}
-      securityContext: {{ include "kvstore.notRoot" . }}
+      {{- include "kvstore.podSecurity" (list $ $conductor "own") | nindent 6 }}
       terminationGracePeriodSeconds: {{ add $conductor.drainSeconds 10 }}
       containers:
         - name: conductor
-          {{- include "kvstore.image" (list $ .Values.image.repository) | nindent 10 }}
+          {{- include "kvstore.image" . | nindent 10 }}
           args:
             - conductor
             - serve
@@ -57,7 +57,7 @@ spec:
             - {name: metrics, containerPort: 9600}
           livenessProbe: {httpGet: {path: /healthz, port: metrics}, timeoutSeconds: 5}
           readinessProbe: {tcpSocket: {port: http}}
-          securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
+          {{- include "kvstore.containerSecurity" (list $conductor list) | nindent 10 }}
           resources:
             {{- toYaml $conductor.resources | nindent 12 }}
           {{- if $tls }}

@@ -24,10 +24,16 @@ spec:
   template:
     {{- include "kvstore.pod" (list $ "engine" $engine) | nindent 4 }}
       # With this group, any user can read the token{{ if $host }} and open the node's socket{{ end }}.
-      securityContext: {fsGroup: {{ int .Values.group }}}
+      # Without the policy, each start would change the group of every file on the pod's claims.
+      {{- $group := dict "fsGroup" (int .Values.group) "fsGroupChangePolicy" "OnRootMismatch" }}
+      {{- include "kvstore.security" (list $group $engine.podSecurityContext) | nindent 6 }}
       containers:
         - name: vllm
-          {{- include "kvstore.image" (list $ $engine.repository) | nindent 10 }}
+          image: "{{ $engine.repository }}:{{ include "kvstore.tag" . }}"
+          imagePullPolicy: {{ .Values.image.pullPolicy }}
+          {{- with $engine.securityContext }}
+          {{- include "kvstore.security" (list dict .) | nindent 10 }}
+          {{- end }}
           command: [vllm, serve]
           args:
             - {{ quote $engine.model }}

@@ -57,7 +57,7 @@ spec:
   selector: {matchLabels: {app: {{ $name }}-master}}
   template:
     {{- include "kvstore.pod" (list $ "master" $master) | nindent 4 }}
-      securityContext: {{ include "kvstore.notRoot" . }}
+      {{- include "kvstore.podSecurity" (list $ $master "own") | nindent 6 }}
       topologySpreadConstraints:
         - maxSkew: 1
           topologyKey: kubernetes.io/hostname
@@ -65,7 +65,7 @@ spec:
           labelSelector: {matchLabels: {app: {{ $name }}-master}}
       containers:
         - name: master
-          {{- include "kvstore.image" (list $ .Values.image.repository) | nindent 10 }}
+          {{- include "kvstore.image" . | nindent 10 }}
           args:
             - master
             - --listen=0.0.0.0:7500
@@ -110,7 +110,7 @@ spec:
             - {name: metrics, containerPort: 9500}
           livenessProbe: {httpGet: {path: /healthz, port: metrics}, timeoutSeconds: 5}
           readinessProbe: {httpGet: {path: /readyz, port: metrics}, timeoutSeconds: 5}
-          securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
+          {{- include "kvstore.containerSecurity" (list $master list) | nindent 10 }}
           resources:
             {{- toYaml $master.resources | nindent 12 }}
           volumeMounts:

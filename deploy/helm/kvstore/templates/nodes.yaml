@@ -3,7 +3,9 @@
 {{- $node := .Values.node }}
 {{- $socket := include "kvstore.socketFolder" . }}
 {{- $limits := include "kvstore.nodeLimits" $node }}
-{{- $capacity := include "kvstore.mib" $node.ssd.capacity | atoi }}
+{{- /* The flag would override the addresses that these two give. */}}
+{{- $addressed := regexMatch "\"(--listen|--advertise|KVSTORE_ADVERTISE)[=\"]" (toJson (list $node.extraArgs $node.extraEnv)) }}
+{{- $advertises := and $host (not $addressed) }}
 {{- if not $host }}
 apiVersion: v1
 kind: Service
@@ -44,9 +46,9 @@ spec:
       # Before Linux 6.5, a node shares its memory only with processes that it can see.
       hostPID: true
       # The host's folders belong to root. The socket gets this group, which engines have too.
-      securityContext: {runAsUser: 0, runAsGroup: {{ int .Values.group }}, fsGroup: {{ int .Values.group }}}
+      {{- include "kvstore.podSecurity" (list $ $node "root") | nindent 6 }}
       {{- else }}
-      securityContext: {{ include "kvstore.notRoot" . }}
+      {{- include "kvstore.podSecurity" (list $ $node "own") | nindent 6 }}
       topologySpreadConstraints:
         - maxSkew: 1
           topologyKey: kubernetes.io/hostname
@@ -57,10 +59,14 @@ spec:
       terminationGracePeriodSeconds: {{ add (mul 2 $node.stopSeconds) 30 }}
       containers:
         - name: node
-          {{- include "kvstore.image" (list $ .Values.image.repository) | nindent 10 }}
+          {{- include "kvstore.image" . | nindent 10 }}
           args:
             - node
             - --listen=0.0.0.0:{{ int $node.port }}
+            {{- if $advertises }}
+            # Its address on the way to a master's pod is one of the overlay network.
+            - --advertise=$(ADVERTISED_IP):{{ int $node.port }}
+            {{- end }}
             - {{ ternary (printf "--socket=%s/node.sock" $socket) "--no-socket" $host }}
             - --master={{ $name }}-master:7500
             - --token-file=/etc/kvstore/token
@@ -78,6 +84,9 @@ spec:
             - {{ quote . }}
             {{- end }}
           env:
+            {{- if $advertises }}
+            - {name: ADVERTISED_IP, valueFrom: {fieldRef: {fieldPath: status.hostIP}}}
+            {{- end }}
             - {name: KVSTORE_DRAM, value: {{ trimSuffix "B" $node.dram }}B}
             {{- if $node.ssd.disks }}
             - {name: KVSTORE_SSD_CAPACITY, value: {{ trimSuffix "B" $node.ssd.capacity }}B}
@@ -100,9 +109,7 @@ spec:
             timeoutSeconds: 5
             terminationGracePeriodSeconds: 30
           readinessProbe: {httpGet: {path: /readyz, port: metrics}, timeoutSeconds: 5}
-          securityContext:
-            allowPrivilegeEscalation: false
-            capabilities: {drop: [ALL]{{ with $node.capabilities }}, add: {{ toJson . }}{{ end }}}
+          {{- include "kvstore.containerSecurity" (list $node $node.capabilities) | nindent 10 }}
           # The memory is that of the pool, its page tables and the bookkeeping.
           resources:
             requests:
@@ -128,15 +135,5 @@ spec:
         {{- end }}
   {{- if and (not $host) $node.ssd.disks }}
   volumeClaimTemplates:
-    {{- range $index, $disk := $node.ssd.disks }}
-    {{- $size := add $capacity (div $capacity 50) 64 }}
-    {{- with $disk.size }}{{ $size = include "kvstore.mib" . }}{{ end }}
-    - metadata: {name: ssd-{{ $index }}}
-      spec:
-        accessModes: [ReadWriteOnce]
-        {{- with $disk.storageClass }}
-        storageClassName: {{ quote . }}
-        {{- end }}
-        resources: {requests: {storage: {{ $size }}Mi}}
-    {{- end }}
+    {{- include "kvstore.claims" $node.ssd | trim | nindent 4 }}
   {{- end }}
