@@ -21,9 +21,10 @@ from prometheus_client.core import (
 )
 from prometheus_client.registry import Collector, CollectorRegistry
 
-from kvstore.config import split_address
+from kvstore.config import is_loopback, split_address
 from kvstore.demand import TIERS, Demand
 from kvstore.errors import CannotListen
+from kvstore.log import Log
 
 # What a node says of itself, by the names of `Usage` and of its server.
 NODE_GAUGES: Final = {
@@ -102,6 +103,7 @@ PAGE_HEADERS: Final = [
     ("Content-Security-Policy", "default-src 'none'; style-src 'unsafe-inline'"),
     ("Cache-Control", "no-store"),
 ]
+WARNED_PEERS_MAX: Final = 64
 CONDUCTOR_COUNTERS: Final = {
     "requests": "Requests that have arrived",
     "refused": "Requests that early rejection has refused",
@@ -406,12 +408,30 @@ def _with_probes(metrics: Callable[..., Any], unready: Callable[[], str]) -> Cal
     return app
 
 
+def _with_token_warning(inner: Callable[..., Any], log: Log) -> Callable[..., Any]:
+    """This port has no TLS. The log names each host once that sends a token to it."""
+    warned: set[str] = set()
+
+    def app(request: dict[str, Any], respond: Callable[..., Any]) -> Any:
+        peer = request["REMOTE_ADDR"].removeprefix("::ffff:")
+        is_new = peer not in warned and len(warned) < WARNED_PEERS_MAX
+        if is_new and request.get("HTTP_AUTHORIZATION") and not is_loopback(f"[{peer}]:0"):
+            warned.add(peer)
+            remedy = "send none and give the master --metrics-tenants, or encrypt the network"
+            log.write("warning", "token sent in clear", {"peer": peer, "remedy": remedy})
+        return inner(request, respond)
+
+    return app
+
+
 @contextmanager
 def serving(
     address: str | None,
     read: Callable[[], Iterable[Metric]],
     unready: Callable[[], str] = str,
     private: Private | None = None,
+    *,
+    log: Log,
 ) -> Iterator[str | None]:
     """Answers each request with what `read` gives, in a thread of its own; where. None: nowhere.
     `unready` says why /readyz fails, or nothing.
@@ -429,7 +449,7 @@ def serving(
     app = make_wsgi_app(registry)
     if private is not None:
         app = _with_private(app, registry, private)
-    server.set_app(_with_probes(app, unready))
+    server.set_app(_with_token_warning(_with_probes(app, unready), log))
     try:
         yield f"{address.rpartition(':')[0]}:{server.server_port}"
     finally:

@@ -21,6 +21,8 @@ from kvstore.errors import InvalidArgument
 
 LOOK_S: Final = 1.0
 ALSO: Final = ".also"  # A server accepts the token in FILE.also too.
+# Whoever records one handshake can try guesses against its HMAC, without a limit on their rate.
+SAFE_BYTES_MIN: Final = 16
 
 
 def check_tenant(name: object) -> str:
@@ -53,8 +55,8 @@ def _of_cluster(token: bytes) -> bytes:
 class Token:
     """A secret, or the file of one; that is watched until this object is closed or dropped.
 
-    `tell(level, words)` hears of each change, and why a changed file cannot be used. Raises
-    InvalidArgument.
+    `tell(level, words)` hears of each change, why a changed file cannot be used, and of a server's
+    token that is too short. Raises InvalidArgument.
     """
 
     def __init__(
@@ -65,6 +67,7 @@ class Token:
         self._trouble = ""
         self.secrets = self._read(source)  # The current one comes first.
         self.native = _core.Token(*self.secrets)
+        self._warn_if_short()
         if isinstance(source, Path):
             _watcher.add(self)
 
@@ -75,6 +78,14 @@ class Token:
                 return _of_cluster(parse_token(source)), _of_cluster(parse_token(also))
             return (_of_cluster(parse_token(source)),)
         return (parse_token(source),)
+
+    def _warn_if_short(self) -> None:
+        if self._server and any(0 < len(secret) < SAFE_BYTES_MIN for secret in self.secrets):
+            self._tell(
+                "warning",
+                f"a token of under {SAFE_BYTES_MIN} bytes can be guessed from one recorded "
+                "handshake; rotate to one from `openssl rand -hex 32`",
+            )
 
     def tenant_of(
         self, authorization: str, generation_of: Callable[[str], int | None] = lambda _: 0
@@ -114,6 +125,7 @@ class Token:
             self.native.set(*secrets)
             accepted = f", and that in its {ALSO} file is accepted" if len(secrets) > 1 else ""
             self._tell("info", f"the token file was read again{accepted}")
+            self._warn_if_short()
 
 
 class _Watcher:

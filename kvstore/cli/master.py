@@ -179,7 +179,9 @@ def master_command(
             etcd_tls=(etcd_ca, etcd_cert, etcd_key),
             etcd_user=_etcd_user(etcd_user, etcd_password_file, bool(etcd)),
         )
-        run_master(options, out=sys.stdout, err=sys.stderr, until_eof=stop_on_eof)
+        run_master(
+            options, environment=os.environ, out=sys.stdout, err=sys.stderr, until_eof=stop_on_eof
+        )
 
 
 def _etcd_user(name: str | None, password_file: Path | None, has_etcd: bool) -> EtcdUser | None:

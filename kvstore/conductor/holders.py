@@ -65,7 +65,7 @@ class Holders:
             lambda level, words: log.write(level, "token", {"says": words}),
             server=False,
         )
-        self._masters = Masters(addresses, ca, REPLICATE_S)
+        self._masters = Masters(addresses, ca, REPLICATE_S, log)
         self._trouble = self._copy_trouble = ""
         self._answers = False  # The current master has answered its last call.
         self._background: list[asyncio.Future[None]] = []

@@ -18,6 +18,7 @@ import grpc
 import kvstore.master.kvstore_pb2 as pb
 import kvstore.master.kvstore_pb2_grpc as pb_grpc
 from kvstore.errors import InvalidArgument
+from kvstore.log import Log
 
 # Without it, a new channel would share the old one's connection and backoff.
 OWN_CONNECTION: Final = (("grpc.use_local_subchannel_pool", 1),)
@@ -27,8 +28,9 @@ class Masters:
     """`stub` calls the master at `address`. `ca` has signed their certificates; None means that
     they have none. No call takes longer than `call_s`. Raises InvalidArgument."""
 
-    def __init__(self, addresses: Sequence[str], ca: Path | None, call_s: float) -> None:
+    def __init__(self, addresses: Sequence[str], ca: Path | None, call_s: float, log: Log) -> None:
         self.addresses, self._call_s = addresses, call_s
+        self._ca, self._log, self._trouble = ca, log, ""
         self._credentials = None if ca is None else _credentials(ca)
         self._retired: dict[asyncio.Future[None], grpc.aio.Channel] = {}
         self._connect(0)
@@ -39,8 +41,14 @@ class Masters:
         self.stub: Any = pb_grpc.MasterStub(self._channel)
 
     def _open(self, address: str) -> grpc.aio.Channel:
-        if self._credentials is None:
+        if self._ca is None:
             return grpc.aio.insecure_channel(address, OWN_CONNECTION)
+        try:  # A renewal may have replaced the CA too.
+            self._credentials, self._trouble = _credentials(self._ca), ""
+        except InvalidArgument as error:
+            if str(error) != self._trouble:
+                self._log.write("warning", "CA not renewed", {"why": error})
+            self._trouble = str(error)
         return grpc.aio.secure_channel(address, self._credentials, OWN_CONNECTION)
 
     async def find_better(self, within: Mapping[str, Any]) -> int | None:

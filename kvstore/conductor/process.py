@@ -52,7 +52,7 @@ async def _run(
         handler_cancellation=True,  # an engine does not compute for who has left
         shutdown_timeout=CUT_S,
     )
-    with serving(metrics, proxy.figures) as page:
+    with serving(metrics, proxy.figures, log=log) as page:
         await runner.setup()
         try:
             host, port = split_address(listen, "listen")

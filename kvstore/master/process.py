@@ -11,7 +11,7 @@ import secrets
 import signal
 import socket
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -30,6 +30,7 @@ from kvstore.errors import CannotListen, InvalidArgument
 from kvstore.log import Log
 from kvstore.master.access import Access
 from kvstore.master.calls import Calls
+from kvstore.master.certificates import Certificates
 from kvstore.master.cluster import (
     ETCD_PREFIX,
     GRPC_PORT,
@@ -56,6 +57,7 @@ from kvstore.metrics import (
     tenant_demand_figures,
     tenant_figures,
 )
+from kvstore.systemd import notify_ready
 from kvstore.tokens import Token
 
 STOP_S: Final = 1.0
@@ -71,7 +73,7 @@ class MasterOptions:
     listen: for clients and nodes; port 0 takes a free one.
     token_file: file of the secret they prove; required beyond loopback.
     grpc: where gRPC is served, for tools, routers and other languages; empty: nowhere.
-    tls_cert, tls_key: PEM files for gRPC; needed beyond loopback.
+    tls_cert, tls_key: PEM files for gRPC, which may be renewed; needed beyond loopback.
     tls_client_ca: PEM file of who signs callers' certificates. Every caller then needs one, and no
         token.
     grpc_auth_loopback: gRPC wants the token from this host too.
@@ -134,16 +136,23 @@ class MasterOptions:
 
 
 def run_master(
-    options: MasterOptions, *, out: TextIO, err: TextIO, until_eof: bool = False
+    options: MasterOptions,
+    *,
+    environment: Mapping[str, str],
+    out: TextIO,
+    err: TextIO,
+    until_eof: bool = False,
 ) -> None:
     """Serves until SIGTERM or SIGINT, or the end of stdin (`until_eof`).
 
     `out` gets the addresses, one a line, that of gRPC last, once they are listened on.
     """
-    asyncio.run(_run(options, out, Log(err, "text", "master"), until_eof))
+    asyncio.run(_run(options, environment, out, Log(err, "text", "master"), until_eof))
 
 
-async def _run(options: MasterOptions, out: TextIO, log: Log, until_eof: bool) -> None:
+async def _run(
+    options: MasterOptions, environment: Mapping[str, str], out: TextIO, log: Log, until_eof: bool
+) -> None:
     directory = _core.Directory(secrets.randbits(64), int(options.repair_s * 1e9))
     cluster = Cluster(options.suspect_s, options.strike_off_s)
     standing = Standing(_state_of(options), directory, cluster, log)
@@ -168,7 +177,7 @@ async def _run(options: MasterOptions, out: TextIO, log: Log, until_eof: bool) -
     loop.add_reader(directory.calls_fd(), _answer_calls, directory, server, calls, set())
     syncing = asyncio.create_task(standing.run())
     addresses = server.addresses()
-    face = await _serve_grpc(options, service, checks, addresses) if options.grpc else None
+    face = await _serve_grpc(options, service, checks, addresses, log) if options.grpc else None
     if options.grpc and not (is_loopback(options.grpc) or checks or options.tls_client_ca):
         log.write("warning", "gRPC checks no caller", {"address": options.grpc})
     log.write(
@@ -219,10 +228,12 @@ async def _run(options: MasterOptions, out: TextIO, log: Log, until_eof: bool) -
         ),
     )
     with serving(
-        options.metrics, figures, lambda: standing.unready() or service.unready(), private
+        options.metrics, figures, lambda: standing.unready() or service.unready(), private, log=log
     ) as page:
         if page is not None:
             log.write("info", "metrics", {"page": f"http://{page}/metrics"})
+        if not until_eof:  # Such a master is a child of another program, whose unit this is.
+            notify_ready(environment, log)
         await _until_stopped(service, tick, log, until_eof)
     syncing.cancel()
     with suppress(asyncio.CancelledError):
@@ -291,7 +302,7 @@ def _log_events(server: _core.Server, log: Log) -> None:
 
 
 async def _serve_grpc(
-    options: MasterOptions, service: Service, checks: list[Access], addresses: list[str]
+    options: MasterOptions, service: Service, checks: list[Access], addresses: list[str], log: Log
 ) -> grpc.aio.Server:
     """Adds its address to the others."""
     face = grpc.aio.server(
@@ -306,22 +317,18 @@ async def _serve_grpc(
     health_pb2_grpc.add_HealthServicer_to_server(alive, face)
     name = pb.DESCRIPTOR.services_by_name["Master"].full_name
     reflection.enable_server_reflection((name, health.SERVICE_NAME, reflection.SERVICE_NAME), face)
-    addresses.append(f"{options.grpc.rpartition(':')[0]}:{_listen(face, options)}")
+    addresses.append(f"{options.grpc.rpartition(':')[0]}:{_listen(face, options, log)}")
     await face.start()
     for served in ("", name):
         await alive.set(served, health_pb2.HealthCheckResponse.SERVING)
     return face
 
 
-def _listen(server: grpc.aio.Server, options: MasterOptions) -> int:
+def _listen(server: grpc.aio.Server, options: MasterOptions, log: Log) -> int:
     try:
         if options.tls_cert is None or options.tls_key is None:
             return int(server.add_insecure_port(options.grpc))
-        pair = (options.tls_key.read_bytes(), options.tls_cert.read_bytes())
-        ca = None if options.tls_client_ca is None else options.tls_client_ca.read_bytes()
-        credentials = grpc.ssl_server_credentials([pair], ca, require_client_auth=ca is not None)
-        return int(server.add_secure_port(options.grpc, credentials))
-    except OSError as error:
-        raise InvalidArgument(f"{error.filename}: {error.strerror}") from None
+        files = Certificates(options.tls_cert, options.tls_key, options.tls_client_ca, log)
+        return int(server.add_secure_port(options.grpc, files.credentials()))
     except RuntimeError as error:  # gRPC's word for a port that is taken
         raise CannotListen(f"cannot listen on {options.grpc}: {error}") from None

@@ -15,6 +15,7 @@ from typing import Final, Protocol
 
 from kvstore import _core
 from kvstore.errors import InvalidArgument
+from kvstore.systemd import notify, notify_address
 
 SYSTEMD: Final = "systemd"
 MESSAGE_BYTES: Final = 64
@@ -95,19 +96,18 @@ class _Process:
 
 class _Systemd:
     def __init__(self, environment: Mapping[str, str]) -> None:
-        address = environment.get("NOTIFY_SOCKET", "")
-        if not address.startswith(("/", "@")) or environment.get("FDSTORE") in ("0", "1"):
+        self._address = notify_address(environment)
+        if not self._address or environment.get("FDSTORE") in ("0", "1"):
             raise InvalidArgument(
                 "keep_pool=systemd needs a unit with NotifyAccess=main and FileDescriptorStoreMax=2"
             )
-        self._address = "\0" + address[1:] if address[0] == "@" else address
         ours = environment.get("LISTEN_PID") == str(os.getpid())
         self._passed = environment.get("LISTEN_FDNAMES", "").split(":") if ours else []
 
     def claim(self) -> list[int]:
         found = {name: _FIRST_PASSED + i for i, name in enumerate(self._passed) if name in _NAMES}
         for name in found:  # Else the store would keep this memory after a crash.
-            self._notify(f"FDSTOREREMOVE=1\nFDNAME={name}")
+            notify(self._address, f"FDSTOREREMOVE=1\nFDNAME={name}")
         self._wait_until_read()
         if len(found) == len(_NAMES):
             return [found[name] for name in _NAMES]
@@ -119,20 +119,14 @@ class _Systemd:
 
     def hold(self, pool: Sequence[int], seconds: float) -> None:  # noqa: ARG002 - the unit's stop frees it
         for name, descriptor in zip(_NAMES, pool, strict=True):
-            self._notify(f"FDSTORE=1\nFDNAME={name}\nFDPOLL=0", descriptor)
+            notify(self._address, f"FDSTORE=1\nFDNAME={name}\nFDPOLL=0", descriptor)
         self._wait_until_read()  # systemd may drop the message of a process that has ended.
-
-    def _notify(self, message: str, *descriptors: int) -> None:
-        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as connection:
-            connection.settimeout(_core.timing_s("pool_holder"))
-            connection.connect(self._address)
-            socket.send_fds(connection, [message.encode()], descriptors)
 
     def _wait_until_read(self) -> None:
         ours, theirs = os.pipe()
         try:
             try:
-                self._notify("BARRIER=1", theirs)
+                notify(self._address, "BARRIER=1", theirs)
             finally:
                 os.close(theirs)
             poller = select.poll()

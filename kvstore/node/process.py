@@ -39,6 +39,7 @@ from kvstore.metrics import (
 from kvstore.node.holders import Holder, close_all, holder_at
 from kvstore.node.options import NodeOptions, numa_cpus
 from kvstore.spec import OWN_NAMESPACE
+from kvstore.systemd import notify_ready
 from kvstore.tokens import Token
 
 if TYPE_CHECKING:
@@ -107,6 +108,7 @@ def run_node(
             options.metrics,
             lambda: _figures(server, figures, options.in_cluster),
             lambda: node.failure() or _unready(server, options.in_cluster),
+            log=log,
         ) as page:
             if page is not None:
                 log.write("info", "metrics", {"page": f"http://{page}/metrics"})
@@ -119,6 +121,8 @@ def run_node(
                     options.copy_rate_bytes,
                     options.hot_fraction,
                 )
+            if not until_eof:  # Such a node is a child of another program, whose unit this is.
+                notify_ready(environment, log)
             reason = _serve(node, server, log, signals, until_eof)
         figures.close()
         stays = reason == "SIGTERM" and not server.pool_state()["draining"]

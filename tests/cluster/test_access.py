@@ -21,8 +21,10 @@ import kvstore
 import kvstore.master.kvstore_pb2 as pb
 from kvstore import tokens
 from kvstore.conductor.holders import Holders
+from kvstore.conductor.masters import Masters
 from kvstore.config import bearer, parse_token
 from kvstore.log import Log
+from kvstore.master.certificates import Certificates
 from kvstore.master.process import MasterOptions
 
 SECRET = "the token of this cluster"
@@ -129,6 +131,56 @@ def test_a_client_certificate_stands_for_the_token(stack, tmp_path):
         assert (code is grpc.StatusCode.OK) == served, code
 
 
+def test_renewed_certificates_are_served_without_a_restart_once_they_are_whole(stack, tmp_path):
+    (key, pem), (new_key, new_pem), first, second = (certificate(tmp_path, n) for n in "mnab")
+    old, new, signers = pem.read_bytes(), new_pem.read_bytes(), tmp_path / "signers"
+    signers.write_bytes(first[1].read_bytes())
+    flags = ["--tls-key", key, "--tls-cert", pem, "--tls-client-ca", signers]
+    master = start_master(stack, tmp_path, *flags)
+
+    def served(trusted, own):
+        trust = grpc.ssl_channel_credentials(trusted, *(each.read_bytes() for each in own))
+        with grpc.secure_channel(master.addresses[1], trust, NO_PROXY) as channel:
+            return code_of(channel, "/kvstore.v1.Master/ListNodes") is grpc.StatusCode.OK
+
+    new_pem.replace(pem)
+    assert [served(old, first), served(old, first)] == [True, True]
+    assert master.log().count("warning: certificate not renewed") == 1
+    new_key.replace(key)
+    assert [served(new, first), served(old, first)] == [True, False]
+    signers.write_bytes(second[1].read_bytes())
+    assert [served(new, second), served(new, first)] == [True, False]
+
+
+def test_unusable_tls_files_are_refused_by_name(tmp_path):
+    (key, pem), (other, _) = certificate(tmp_path, "m"), certificate(tmp_path, "other")
+    for files, words in (
+        ((pem, other, None), "other.key are not a certificate and its key"),
+        ((pem, tmp_path / "missing", None), "missing: No such file"),
+        ((pem, key, other), "other.key has no certificate"),
+    ):
+        with pytest.raises(kvstore.InvalidArgument, match=words):
+            Certificates(*files, Log(io.StringIO(), "text"))
+
+
+def test_the_conductor_takes_a_renewed_ca_at_its_next_connection(stack, tmp_path):
+    (key, pem), (_, ca) = certificate(tmp_path, "m"), certificate(tmp_path, "old")
+    master = start_master(stack, tmp_path, "--tls-key", key, "--tls-cert", pem)
+
+    async def calls():
+        masters = Masters(master.addresses[1:], ca, 10, Log(log := io.StringIO(), "text"))
+        with pytest.raises(grpc.aio.AioRpcError):
+            await masters.stub.ListNodes(pb.ListNodesRequest(), timeout=10)
+        for text in (pem.read_text(), "half written", "half written"):
+            ca.write_text(text)
+            masters.fail_over()
+            await masters.stub.ListNodes(pb.ListNodesRequest(), timeout=10)
+        await masters.close()
+        return log.getvalue()
+
+    assert asyncio.run(calls()).count("warning: CA not renewed") == 1
+
+
 def test_a_token_that_is_no_text_is_sent_in_hex():
     assert (bearer(b"a b"), bearer(b"\xff\n1")) == ("Bearer a b", "Bearer ff0a31")
 
@@ -145,6 +197,20 @@ def test_a_refusal_names_the_peer(tmp_path):
 
 def test_a_token_file_may_be_read_by_its_group(tmp_path):
     assert parse_token(write_private(tmp_path / "token", SECRET, 0o440)) == SECRET.encode()
+
+
+def test_a_server_warns_of_a_short_token_at_its_start_and_at_a_rotation(tmp_path):
+    def warnings(text, also=None, *, server=True):
+        told, file = [], write_private(tmp_path / "token", text)
+        with closing(tokens.Token(file, lambda *words: told.append(words), server=server)) as token:
+            if also:
+                write_private(tmp_path / "next", also).replace(tmp_path / "token.also")
+                token.reload()
+                until(lambda: any(level == "warning" for level, _ in told))
+        return {words.partition(" can be")[0] for level, words in told if level == "warning"}
+
+    assert warnings("x" * 16) == warnings("x", server=False) == set()
+    assert warnings("x" * 15) == warnings("x" * 16, "x") == {"a token of under 16 bytes"}
 
 
 def test_a_token_is_rotated_under_a_running_cluster(stack, tmp_path):

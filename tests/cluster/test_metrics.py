@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import io
 import json
 import re
+import subprocess
+import sys
 import urllib.error
 import urllib.request
 from pathlib import Path
 
 import pytest
+from builders import same_package
 from nodes import MasterProcess, NodeProcess, until
 from prometheus_client.parser import text_string_to_metric_families
 from typer.testing import CliRunner
@@ -16,6 +20,7 @@ from typer.testing import CliRunner
 import kvstore
 from kvstore.cli.main import app
 from kvstore.errors import CannotListen
+from kvstore.log import Log
 from kvstore.metrics import serving
 
 
@@ -59,12 +64,36 @@ def test_a_single_node_is_looked_at_as_a_cluster_is(tmp_path: Path) -> None:
 
 
 def test_a_port_that_is_taken_is_named() -> None:
-    with serving("127.0.0.1:0", list) as page:
+    log = Log(io.StringIO(), "text")
+    with serving("127.0.0.1:0", list, log=log) as page:
         assert page is not None
-        with pytest.raises(CannotListen, match=page), serving(page, list):
+        with pytest.raises(CannotListen, match=page), serving(page, list, log=log):
             pass
-    with serving(None, list) as nowhere:
+    with serving(None, list, log=log) as nowhere:
         assert nowhere is None
+
+
+SCRAPES = """
+import http.client, subprocess, sys
+from kvstore.log import Log
+from kvstore.metrics import serving
+addresses = "PATH=$PATH:/usr/sbin; ip link set lo up; ip addr add 192.0.2.1/24 dev lo"
+subprocess.run(["sh", "-ec", addresses], check=True)
+token = {"Authorization": "Bearer secret"}
+with serving("0.0.0.0:9400", list, log=Log(sys.stdout, "json")):
+    for peer, headers in (("127.0.0.1", token), ("192.0.2.1", {}), *[("192.0.2.2", token)] * 2):
+        link = http.client.HTTPConnection("127.0.0.1", 9400, source_address=(peer, 0))
+        link.request("GET", "/metrics", headers=headers)
+        assert link.getresponse().status == 200
+"""
+
+
+def test_a_host_that_sends_a_token_in_clear_is_named_once() -> None:
+    command = ["unshare", "-rn", sys.executable, "-c", SCRAPES]
+    said = subprocess.check_output(command, env=same_package(), text=True)
+    [line] = map(json.loads, said.splitlines())
+    assert (line["event"], line["peer"]) == ("token sent in clear", "192.0.2.2")
+    assert "secret" not in said
 
 
 def probe(log: str, path: str) -> tuple[int, str]:

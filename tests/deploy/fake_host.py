@@ -7,6 +7,7 @@ images, limits or users; the sizes, which pods give as variables, are made small
 
 import json
 import os
+import re
 import shlex
 import socket
 import subprocess
@@ -27,6 +28,7 @@ import kvstore
 Object = dict[str, Any]  # of Kubernetes
 
 SMALL = {"KVSTORE_DRAM": "16MiB", "KVSTORE_SSD_CAPACITY": "16MiB"}
+FIELDS = {"status.hostIP": "127.0.0.9"}
 HOSTS = """127.0.0.1 localhost etcd etcd.example master-1.example kvstore-engine
 127.0.0.2 kvstore-master master-2.example
 127.0.0.3 kvstore-master master-3.example
@@ -89,9 +91,16 @@ def _in_pod(pod: Object, secrets: dict[str, dict[str, str]], command: list[str])
 
 def _variables(container: Object) -> dict[str, str]:
     given = {
-        each["name"]: SMALL.get(each["name"], each["value"]) for each in container.get("env", [])
+        each["name"]: each.get("value") or FIELDS[each["valueFrom"]["fieldRef"]["fieldPath"]]
+        for each in container.get("env", [])
     }
-    return os.environ | given
+    return os.environ | {name: SMALL.get(name, value) for name, value in given.items()}
+
+
+def _command(container: Object) -> list[str]:
+    variables = _variables(container)
+    words = [re.sub(r"\$\((\w+)\)", lambda name: variables[name[1]], w) for w in container["args"]]
+    return [sys.executable, "-m", "kvstore", *words]
 
 
 def _url(container: Object, port: str, path: str) -> str:
@@ -148,17 +157,19 @@ def _host(pods: list[Object], secrets: dict[str, dict[str, str]], etcd: str) -> 
 
         if etcd:
             start("etcd", ["etcd", *etcd.split()])
-        os.environ["NOTIFY_SOCKET"] = FakeFdStore("/run/notify").path
+        systemd = FakeFdStore("/run/notify")
+        os.environ["NOTIFY_SOCKET"] = systemd.path
         if holder:
-            command = [sys.executable, "-m", "kvstore", *holder["containers"][0]["args"]]
+            command = _command(holder["containers"][0])
             start("holder", _in_pod(holder, secrets, command))
             until(lambda: "listening" in Path("holder.log").read_text(), START_S)
         # The conductor comes last, so that its first call finds the master.
         for names in ({"node", "master"}, daemons.keys() & {"conductor"}):
             for name in names:
-                command = [sys.executable, "-m", "kvstore", *daemons[name]["args"]]
+                command = _command(daemons[name])
                 start(name, _in_pod(named[name], secrets, command), _variables(daemons[name]))
             until(lambda names=names: all(map(ready, names)), START_S)
+        until(lambda: systemd.ready == 2, START_S)  # The node and the master have said so.
         client = _in_pod(engine, secrets, [sys.executable, __file__, "client"])
         variables = _variables(engine["containers"][0])
         with subprocess.Popen(

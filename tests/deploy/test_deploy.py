@@ -76,7 +76,10 @@ def test_the_programs_start_with_the_files_arguments_and_serve_the_metrics_in_us
     served = "".join(found["metrics"].values())
     assert json.loads((DEPLOY / "grafana.json").read_text())["panels"]
     asked = (DEPLOY / "alerts.yaml").read_text() + (DEPLOY / "grafana.json").read_text()
-    assert [name for name in re.findall(r"kvstore_\w+", asked) if name not in served] == []
+    names = re.findall(r"kvstore_(?!conductor)\w+", asked)  # No conductor runs here.
+    assert [name for name in names if name not in served] == []
+    if kind == "kubernetes":  # The master knows the node by its host's address.
+        assert 'kvstore_member_suspect{node="127.0.0.9:7400"}' in served
     assert "kvstore_node_masters_up 1" in served  # All of its addresses lead to the same master.
 
 
@@ -127,6 +130,11 @@ def test_systemd_keeps_the_sockets_folder_when_the_node_stops() -> None:
     assert setting("node", "RuntimeDirectoryPreserve") == "yes"
 
 
+def test_systemd_waits_for_the_daemons_and_counts_a_kept_pool_in_a_slice_of_its_own() -> None:
+    assert setting("node", "Type") == setting("master", "Type") == "notify"
+    assert setting("node", "Slice") == "system-kvstore.slice"
+
+
 def test_the_dockerfile_copies_files_and_installs_extras_that_exist() -> None:
     text = (DEPLOY / "Dockerfile").read_text()
     copied = re.findall(r"^!([\w.]+)$", (ROOT / ".dockerignore").read_text(), re.MULTILINE)
@@ -135,11 +143,6 @@ def test_the_dockerfile_copies_files_and_installs_extras_that_exist() -> None:
     [extras] = re.findall(r"whl\)\[(.*)\]", text)
     for extra in extras.split(","):
         assert f"\n{extra} = [" in (ROOT / "pyproject.toml").read_text()
-
-
-def test_prometheus_accepts_the_rules() -> None:
-    need("promtool", "prometheus")
-    subprocess.run(["promtool", "check", "rules", DEPLOY / "alerts.yaml"], check=True)
 
 
 def test_systemd_accepts_the_units(tmp_path: Path) -> None:

@@ -37,7 +37,7 @@ PYTHON_FLOORS = [
     ["text"],
     ["_core"],
     ["types", "config", "log", "notices", "charts"],
-    ["spec", "tokens"],
+    ["spec", "tokens", "systemd"],
     ["keys", "demand"],
     ["groups", "metrics"],
     ["arguments"],

@@ -1,4 +1,7 @@
-"""A fake of systemd's fd store for one service. tests/hosts has the real one."""
+"""A fake of systemd's fd store for one service. It also counts who says that it is ready.
+
+tests/hosts has the real one.
+"""
 
 import os
 import socket
@@ -16,7 +19,7 @@ os.execve(sys.argv[2], sys.argv[2:], {**os.environ, "LISTEN_PID": str(os.getpid(
 
 class FakeFdStore:
     def __init__(self, path):
-        self.path, self.stored = str(path), {}
+        self.path, self.stored, self.ready = str(path), {}, 0
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
         self._socket.bind(self.path)
         self._thread = threading.Thread(target=self._serve, daemon=True)
@@ -26,6 +29,7 @@ class FakeFdStore:
         while (received := socket.recv_fds(self._socket, 4096, 4))[0]:
             said = dict(line.split("=") for line in received[0].decode().splitlines())
             closing = received[1]
+            self.ready += said.get("READY") == "1"
             if "FDSTORE" in said:
                 self.stored[said["FDNAME"]] = closing.pop()
             if "FDSTOREREMOVE" in said:

@@ -8,6 +8,18 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "No master leads, so lost replicas are not restored. Check the masters and etcd."
+      - alert: KvstoreDaemonDown
+        # A target is ours by its job's name, or by what it has served. The alert's own series keeps
+        # that known for as long as the target is down.
+        expr: >-
+          up{job=~".*kvstore.*"} == 0
+          or up == 0 and on (job, instance) (
+          last_over_time({__name__=~"kvstore_node_build_info|kvstore_master_build_info|kvstore_conductor_requests_total"}[1h])
+          or last_over_time(ALERTS{alertname="KvstoreDaemonDown"}[1h]))
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "The daemon {{ $labels.instance }} does not answer. Start it, or remove it from the targets."
       - alert: KvstoreStateUnavailable
         expr: kvstore_master_state_up == 0
         for: 2m
