@@ -351,7 +351,7 @@ def shared_mib():
 
 def systemd_keeps_the_pool_at_a_restart_and_frees_it_at_a_stop():
     shipped = Path(__file__).parents[2] / "deploy/systemd/kvstore-node.service"
-    kept = "Restart|RestartKillSignal|KillSignal|NotifyAccess|FileDescriptorStoreMax"
+    kept = "Type|Slice|Restart|RestartKillSignal|KillSignal|NotifyAccess|FileDescriptorStoreMax"
     settings = re.findall(rf"^(?:{kept})=.*", shipped.read_text(), re.MULTILINE)
     node = f"{sys.executable} -m kvstore node --dram=256MiB --no-socket --keep-pool=systemd"
     (log := Path("/run/node.log")).touch()
@@ -365,7 +365,7 @@ def systemd_keeps_the_pool_at_a_restart_and_frees_it_at_a_stop():
 
     def control(verb, starts):
         subprocess.run(["systemctl", "--user", verb, "node"], check=True)
-        until(lambda: log.read_text().count("listening") == starts)
+        assert log.read_text().count("listening") == starts  # systemctl has waited for that.
 
     before = shared_mib()
     control("start", 1)
@@ -375,6 +375,8 @@ def systemd_keeps_the_pool_at_a_restart_and_frees_it_at_a_stop():
     until(lambda: store.get(["a"], [bytearray(MIB)]).ok)
     assert store.usage().kept_blocks == 1, log.read_text()
     assert shared_mib() < before + 300
+    [charged] = GROUPS.glob("**/system-kvstore.slice/memory.stat")
+    assert int(re.search(r"^shmem (\d+)", charged.read_text(), re.MULTILINE)[1]) >= 256 * MIB
     control("stop", 2)
     assert "reason=SIGINT" in log.read_text()
     until(lambda: shared_mib() < before + 30)
