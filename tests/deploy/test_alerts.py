@@ -10,8 +10,8 @@ from fake_host import Object
 from test_deploy import DEPLOY, need
 
 [GROUP] = yaml.safe_load((DEPLOY / "alerts.yaml").read_text())["groups"]
-STEP_MINUTES = 2
-BEFORE, DURING, AFTER = 6, 240, 190  # steps; a cause outlasts the longest window of a rule
+STEP_MINUTES = 4
+BEFORE, DURING, AFTER = 6, 95, 60  # steps; a cause outlasts the longest window of a rule
 
 NODE, OF_NODE = '{job="cache",instance="node"}', '{job="cache",instance="master",node="n"}'
 # For each alert, its series with their values while all is well, and while its cause lasts.
@@ -34,7 +34,7 @@ CAUSES: dict[str, dict[str, tuple[float | None, float | None]]] = {
     },
     "KvstoreSsdTierOff": {"kvstore_node_ssd_disks": (1, 1), "kvstore_node_ssd_on": (1, 0)},
     "KvstoreSsdWear": {
-        "kvstore_node_ssd_written_bytes_total": (1, 8),
+        "kvstore_node_ssd_written_bytes_total": (1, 16),
         "kvstore_node_ssd_capacity_bytes": (1000, 1000),
     },
     "KvstoreNodeSlow": {f"kvstore_member_slow{OF_NODE}": (0, 1)},
@@ -95,17 +95,17 @@ def test_an_alert_fires_alone_for_as_long_as_its_cause_and_then_resolves(
 
 
 def test_a_dead_target_is_ours_by_its_job_or_by_what_it_has_served(tmp_path: Path) -> None:
-    series = {'up{job="serving/kvstore-monitoring",instance="never-up"}': "0x90"}
+    series = {'up{job="serving/kvstore-monitoring",instance="never-up"}': "0x45"}
     for instance, metric in (
         ("master", "kvstore_master_build_info"),
         ("conductor", "kvstore_conductor_requests_total"),
         ("database", "database_build_info"),
     ):
         target = f'{{job="pods",instance="{instance}"}}'
-        series |= {f"up{target}": "1 0x89", f"{metric}{target}": "1 stale"}
+        series |= {f"up{target}": "1 0x44", f"{metric}{target}": "1 stale"}
     down = 'count by (instance) (ALERTS{alertname="KvstoreDaemonDown",alertstate="firing"})'
     ours = {f'{{instance="{name}"}}': 1.0 for name in ("never-up", "master", "conductor")}
-    promtool(tmp_path, series, [answer(down, 90, ours)])
+    promtool(tmp_path, series, [answer(down, 45, ours)])
 
 
 def test_the_dashboard_counts_each_node_once_beside_three_masters(tmp_path: Path) -> None:
