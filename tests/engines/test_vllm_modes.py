@@ -11,6 +11,7 @@ from peers import free_port
 from vllm_engine import (
     NEEDS_VLLM,
     OLD_VLLM,
+    RELEASE,
     Engine,
     assert_same,
     logits_differ_by,
@@ -26,6 +27,7 @@ V2 = {"v2": True, **ASYNC}  # vLLM's default on a GPU
 NGRAM = {"method": "ngram", "prompt_lookup_min": 1, "prompt_lookup_max": 3}
 EAGLE = {"method": "eagle", "model": "eagle"}
 MTP = {"method": "mtp"}
+MTP_HIT = 128 if RELEASE < 35 else 192  # of 200 tokens: where vLLM takes its snapshot
 FP8 = {"dtype": "bfloat16", "kv_cache_dtype": "fp8", "kv_cache_memory_bytes": 1 << 20}
 FP8 |= {"prepare": "fake_fp8_attention_without_avx512"}
 BFLOAT16_ATOL = 1.0  # as in test_vllm_models.py
@@ -61,7 +63,9 @@ LONG_MODES = {
     "granite-async": Mode("granite", ASYNC, pages=14),
     "qwen3-next-async": Mode("qwen3-next", ASYNC, pages=18, bfloat16=True),
     "qwen3-next-v2": Mode("qwen3-next", V2, bfloat16=True),
-    "qwen3-next-mtp": Mode("qwen3-next-mtp", {"triton": True, **drafting(MTP)}, 128, bfloat16=True),
+    "qwen3-next-mtp": Mode(
+        "qwen3-next-mtp", {"triton": True, **drafting(MTP)}, MTP_HIT, bfloat16=True
+    ),
     "fp8": Mode("llama", FP8, pages=10, bfloat16=True),
 }
 
@@ -139,7 +143,7 @@ def test_a_draft_with_a_name_shares_from_any_path_unless_its_weights_differ(tmp_
     ("name", "hits"),
     [
         ("eagle-async", {200: 160, 224: 192}),
-        pytest.param("qwen3-next-mtp", {200: 128, 256: 192}, marks=pytest.mark.long),
+        pytest.param("qwen3-next-mtp", {200: MTP_HIT, 256: 192}, marks=pytest.mark.long),
     ],
 )
 def test_a_handover_with_a_draft_announces_what_will_be_loaded(tmp_path, node, name, hits):

@@ -205,13 +205,14 @@ def draft_keeps_kv(vllm_config: Any) -> bool:
     return bool(speculation.uses_draft_kv_cache())
 
 
-def draft_looks_ahead(vllm_config: Any) -> bool:
-    """Whether a draft's KV of a token depends on the tokens after it."""
+def draft_looks_ahead(vllm_config: Any, *, has_state: bool) -> bool:
+    """Whether a hit needs the block after its end, since a draft's KV depends on the next token.
+    From 0.35 on vLLM snapshots a state at the prompt's last boundary, which no block follows."""
     speculation = vllm_config.speculative_config
     if speculation is None:
         return False
     if _since(35):
-        return bool(vllm_config.num_hash_lookahead_tokens)
+        return bool(vllm_config.num_hash_lookahead_tokens) and not has_state
     return bool(speculation.use_eagle_block_drop())
 
 

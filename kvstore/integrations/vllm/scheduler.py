@@ -96,9 +96,7 @@ class Scheduler:
         self._reads = vllm_config.kv_transfer_config.is_kv_consumer
         self._writes = vllm_config.kv_transfer_config.is_kv_producer
         self._request_keys = RequestKeys(vllm_config)
-        self._speculation = vllm_config.speculative_config
-        # A draft's KV depends on the next token, so a hit needs the block after its end.
-        self._lookahead = int(internals.draft_looks_ahead(vllm_config))
+        self._config, self._speculation = vllm_config, vllm_config.speculative_config
         parallel = vllm_config.parallel_config
         self._steps_alone = parallel.pipeline_parallel_size == parallel.data_parallel_size == 1
         self._table_tokens = [internals.block_tokens(g) for g in kv_cache_config.kv_cache_groups]
@@ -282,6 +280,15 @@ class Scheduler:
         left = self._unit if self._lookahead else 1
         return max(0, int(request.num_prompt_tokens) - left) // self._unit * self._unit
 
+    @property
+    def _has_state(self) -> bool:
+        return any(group.kind == "state" for _, group in self._link.groups)
+
+    @property
+    def _lookahead(self) -> int:
+        """1 if a hit needs the block after its end."""
+        return int(internals.draft_looks_ahead(self._config, has_state=self._has_state))
+
     def _prompt_hit(self, tracked: _Tracked) -> int:
         """How much of that the store had at the last match."""
         if tracked.match is None:
@@ -332,7 +339,7 @@ class Scheduler:
         if tracked is None or not tracked.handover.announces:
             return None
         tokens = min(max(0, tracked.saved - self._lookahead * self._unit), self._hit_most(request))
-        if any(group.kind == "state" for _, group in self._link.groups):
+        if self._has_state:
             tokens = min(tokens, tracked.snapshot)
         namespace, trouble = self._namespace(), self._trouble(tracked)
         return announcement(
