@@ -138,16 +138,16 @@ class MasterOptions:
 def run_master(
     options: MasterOptions,
     *,
-    environment: Mapping[str, str],
     out: TextIO,
     err: TextIO,
     until_eof: bool = False,
+    environment: Mapping[str, str] | None = None,
 ) -> None:
     """Serves until SIGTERM or SIGINT, or the end of stdin (`until_eof`).
 
     `out` gets the addresses, one a line, that of gRPC last, once they are listened on.
     """
-    asyncio.run(_run(options, environment, out, Log(err, "text", "master"), until_eof))
+    asyncio.run(_run(options, environment or {}, out, Log(err, "text", "master"), until_eof))
 
 
 async def _run(
