@@ -392,23 +392,22 @@ TEST_CASE("no block leaves the disk before the journal has forgotten its region"
   Tiers tiers(open_disks(folder, kDiskBytes, false, nullptr, true));
   Disks& ssd = *tiers.node->ssd();
   tiers.restore({});
-  for (uint32_t number = 0; number < 400; ++number)
-    tiers.put(number);  // more than there is room for
+  uint64_t forgotten = 0;  // by the journal's change of this number
+  // Further puts would each wait for the full disk.
+  for (uint32_t number = 0; forgotten == 0; ++number) {
+    REQUIRE(number < 400);
+    tiers.put(number);
+    const Regions::News news = ssd.disk(0).news(monotonic_now());
+    const auto goes = [](const JournalChange& change) { return !change.value; };
+    if (std::ranges::any_of(news.changes, goes)) forgotten = news.number;
+  }
   // Looked for, not read: what was read lately is written again elsewhere.
   const auto on_disk = [&](uint32_t end) {
     uint32_t held = 0;
     for (uint32_t number = 0; number < end; ++number) held += tiers.demoted(number);
     return held;
   };
-  REQUIRE(on_disk(20) == 20);
-  uint64_t forgotten = 0;  // by the journal's change of this number
-  while (forgotten == 0) {
-    const Regions::News news = ssd.disk(0).news(monotonic_now() + 10'000 * kMillisecond);
-    REQUIRE(news.number > 0);
-    const auto goes = [](const JournalChange& change) { return !change.value; };
-    if (std::ranges::any_of(news.changes, goes)) forgotten = news.number;
-  }
-  CHECK(on_disk(5) == 5);
+  CHECK(on_disk(20) == 20);
   ssd.disk(0).journaled(forgotten);
   CHECK(wait_until([&] { return on_disk(5) == 0; }));
   CHECK(tiers.node->audit() == "");
