@@ -25,7 +25,7 @@ import kvstore
 
 PYTHON = os.environ.get("KVSTORE_VLLM_PYTHON", "")
 _ABOUT = Path(PYTHON).parent.parent.glob("lib/*/site-packages/vllm-*.dist-info") if PYTHON else ()
-RELEASE = next((int(about.name.split(".")[1]) for about in _ABOUT), 32)  # its vLLM's minor release
+RELEASE = next((int(about.name.split(".")[1]) for about in _ABOUT), 36)  # its vLLM's minor release
 HAS_TIER = pytest.mark.skipif(RELEASE < 32, reason="this vLLM is too old for the tier")
 OLD_VLLM = pytest.mark.old_vllm
 NEEDS_VLLM = [
