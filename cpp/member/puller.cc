@@ -282,13 +282,21 @@ std::optional<Nanos> Puller::step(Work& work) {
 }
 
 // It waits only for what ends by itself: memory still to be populated, and an SSD that is behind.
-std::optional<Pool::Taken> Puller::take_slot(const wire::CopiedBlock& block, Nanos asked_at) {
+// The order has failed only if that wait runs out; a full node may refuse a block for its age.
+std::optional<Pool::Taken> Puller::take_slot(const wire::CopiedBlock& block, Nanos asked_at,
+                                             Work& work) {
   if (shape_bytes(shape_of(block.length)) > node_->segment().bytes()) return std::nullopt;
+  const auto room_comes = [&] {
+    return node_->populating() || node_->blocks().tier_index.behind();
+  };
   while (true) {
-    const bool later = node_->populating() || node_->blocks().tier_index.behind();
+    const bool later = room_comes();
     auto slot = node_->blocks().replicas.reserve(block, asked_at);
-    if (slot || !later || ending_.load() || monotonic_now() > asked_at + timing.pull_room)
-      return slot;
+    if (slot || !(later || room_comes())) return slot;  // Its evictions may put the SSD behind.
+    if (ending_.load() || monotonic_now() > asked_at + timing.pull_room) {
+      work.done.failed = true;
+      return std::nullopt;
+    }
     std::this_thread::sleep_for(std::chrono::milliseconds(1));
   }
 }
@@ -318,9 +326,8 @@ bool Puller::receive(Source& source, std::optional<size_t> rail, const wire::Pul
   for (const wire::CopiedBlock& block : pulled.blocks) {
     const size_t item = slots.size();
     const auto& slot =
-        slots.emplace_back(block.length > room ? std::nullopt : take_slot(block, asked_at));
+        slots.emplace_back(block.length > room ? std::nullopt : take_slot(block, asked_at, work));
     if (!slot) {
-      work.done.failed |= node_->populating() || node_->blocks().tier_index.behind();
       receiver.skip(block.length);
       continue;
     }

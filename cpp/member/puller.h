@@ -60,7 +60,7 @@ class Puller {
   Source* source_of(const wire::Order& order, std::string* error);
   bool receive(Source& source, std::optional<size_t> rail, const wire::Pulled& pulled,
                Nanos asked_at, Work& work);
-  std::optional<Pool::Taken> take_slot(const wire::CopiedBlock& block, Nanos asked_at);
+  std::optional<Pool::Taken> take_slot(const wire::CopiedBlock& block, Nanos asked_at, Work& work);
 
   const std::shared_ptr<Node> node_;
   const Options options_;
