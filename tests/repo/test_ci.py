@@ -13,7 +13,7 @@ CI = Path(__file__).resolve().parents[2] / ".ci"
 # The real main() and its helpers run; the work of each step is replaced.
 STEPS = """install_system install_python lint_python lint_cpp type_check analyse_cpp native
 readme_tests checked_pytest build_packages wheel_without_compiler oldest_protobuf
-demo bash python install_debian install_package micromamba test_with"""
+demo bash pytest python install_debian install_package micromamba test_with"""
 
 
 def run_ci(broken="", script="run", parts=""):
