@@ -11,9 +11,9 @@ from typing import Any
 
 import typer.main
 
-from kvstore import metrics
 from kvstore.cli.main import app
 from kvstore.conductor.figures import Figures
+from kvstore.daemon import metrics
 from kvstore.demand import CAUSES, demand_of
 
 REGION = re.compile(

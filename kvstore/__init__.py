@@ -50,13 +50,13 @@ from kvstore.errors import (
     StoreClosed,
     ViewsRefused,
 )
-from kvstore.group_cache import GroupCache
-from kvstore.group_match import GroupMatch, PendingMatch
-from kvstore.groups import GroupSpec, KVGroup, Span
 from kvstore.hit import Hit, Match, Writing
 from kvstore.keys import Keys
-from kvstore.layers import LayerLoad, LayerSave
-from kvstore.paged import Drained, PagedCache
+from kvstore.paged.cache import Drained, PagedCache
+from kvstore.paged.group_cache import GroupCache
+from kvstore.paged.group_match import GroupMatch, PendingMatch
+from kvstore.paged.groups import GroupSpec, KVGroup, Span
+from kvstore.paged.layers import LayerLoad, LayerSave
 from kvstore.spec import BlockSpec
 from kvstore.store import Store, connect, open  # noqa: A004 - `kvstore.open` is the name
 from kvstore.transfer import Transfer

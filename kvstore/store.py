@@ -26,14 +26,14 @@ from kvstore.config import ConnectOptions, StoreOptions, as_int, parse_seconds, 
 from kvstore.demand import Demand, Explanation, demand_of, other_namespaces
 from kvstore.errors import AuditFailed, InvalidArgument, NodeUnavailable
 from kvstore.finalize import Finalizer
-from kvstore.group_cache import GroupCache
-from kvstore.group_match import GroupMatch, GroupMatcher, PendingMatch
-from kvstore.groups import GroupKeys, GroupSpec
 from kvstore.hit import Hit, Match, Writing
 from kvstore.keys import Extra, Keys, TokenIds, make_keys
 from kvstore.local import make_node
 from kvstore.notices import log_notices
-from kvstore.paged import PagedCache
+from kvstore.paged.cache import PagedCache
+from kvstore.paged.group_cache import GroupCache
+from kvstore.paged.group_match import GroupMatch, GroupMatcher, PendingMatch
+from kvstore.paged.groups import GroupKeys, GroupSpec
 from kvstore.remote import Remote
 from kvstore.spec import BlockSpec
 from kvstore.transfer import Transfer, Transfers

@@ -30,8 +30,8 @@ from kvstore.demand import (
     differences,
 )
 from kvstore.errors import InvalidArgument, NodeRefused, NodeUnavailable
-from kvstore.group_match import WRITER_SIZES
-from kvstore.groups import shard_keys
+from kvstore.paged.group_match import WRITER_SIZES
+from kvstore.paged.groups import shard_keys
 from kvstore.text import encoding_of
 
 TOKENS_BYTES_MAX: Final = 64 << 20

@@ -10,7 +10,7 @@ import typer
 
 from kvstore.cli.node import LogFormat
 from kvstore.cli.shared import StopOnEof, exits
-from kvstore.log import Log
+from kvstore.daemon.log import Log
 from kvstore.node.hold import run_holder
 from kvstore.node.options import NodeOptions
 

@@ -15,7 +15,6 @@ import typer
 from rich.console import Console
 from rich.table import Table
 
-from kvstore import charts
 from kvstore.cli.explain import demand_at
 from kvstore.cli.shared import (
     ClusterToken,
@@ -30,6 +29,7 @@ from kvstore.cli.shared import (
 from kvstore.cli.tenants import MASTER, each_master
 from kvstore.cli.traces import BlockTokens, Rate, TimeUnit, note_found, open_trace
 from kvstore.config import NODE_POLICY, POLICIES, parse_bytes, parse_seconds, parse_token, size_text
+from kvstore.daemon import charts
 from kvstore.demand import duration_text
 from kvstore.errors import InvalidArgument
 from kvstore.replay.model_files import ModelFiles

@@ -12,8 +12,8 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 from kvstore.conductor.options import DNS, ROLES, ServeOptions, check_engines
+from kvstore.daemon.log import Log
 from kvstore.errors import InvalidArgument
-from kvstore.log import Log
 from kvstore.text import read_text
 
 

@@ -34,7 +34,7 @@ from kvstore.conductor.planner import Planner
 from kvstore.conductor.queues import Flight
 from kvstore.conductor.relay import Relay, error_answer
 from kvstore.conductor.usage import REMOTE_CACHED, UsageRewriter, counts_first_choice, usage_of
-from kvstore.log import Log
+from kvstore.daemon.log import Log
 
 WARN_S: Final = 600.0  # between two warnings about one prefill engine
 TAIL_BYTES: Final = 4096  # An answer's usage is within so many of its last bytes.

@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from prometheus_client.core import CounterMetricFamily, HistogramMetricFamily
 
-from kvstore.metrics import CONDUCTOR_COUNTERS, CONDUCTOR_TOKENS, conductor_figures
+from kvstore.daemon.metrics import CONDUCTOR_COUNTERS, CONDUCTOR_TOKENS, conductor_figures
 
 MORE_COUNTERS: Final = {
     "disaggregated": "Requests whose prompt a prefill engine has computed for another engine",

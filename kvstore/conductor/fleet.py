@@ -29,7 +29,7 @@ from kvstore.conductor.scrape import (
     read_models,
     read_sleep_page,
 )
-from kvstore.log import Log
+from kvstore.daemon.log import Log
 
 WATCH_S: Final = 2.0  # between two probes of an engine, and two readings of the list of them
 REPROBE_S: Final = 0.05  # A suspect engine is probed again after so long.

@@ -17,10 +17,10 @@ import kvstore.master.kvstore_pb2 as pb
 from kvstore.conductor.masters import Masters
 from kvstore.conductor.scrape import Identity
 from kvstore.config import bearer, is_loopback, split_addresses
+from kvstore.daemon.log import Log
 from kvstore.errors import InvalidArgument
-from kvstore.groups import shard_keys
 from kvstore.keys import make_keys
-from kvstore.log import Log
+from kvstore.paged.groups import shard_keys
 from kvstore.spec import BlockSpec
 from kvstore.tokens import Token
 

@@ -17,8 +17,8 @@ import grpc
 
 import kvstore.master.kvstore_pb2 as pb
 import kvstore.master.kvstore_pb2_grpc as pb_grpc
+from kvstore.daemon.log import Log
 from kvstore.errors import InvalidArgument
-from kvstore.log import Log
 
 # Without it, a new channel would share the old one's connection and backoff.
 OWN_CONNECTION: Final = (("grpc.use_local_subchannel_pool", 1),)

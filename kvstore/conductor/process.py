@@ -18,9 +18,9 @@ from aiohttp.http import HttpProcessingError
 from kvstore.conductor.options import ServeOptions
 from kvstore.conductor.serve import Proxy
 from kvstore.config import parse_seconds, split_address
+from kvstore.daemon.log import Log
+from kvstore.daemon.metrics import serving
 from kvstore.errors import CannotListen
-from kvstore.log import Log
-from kvstore.metrics import serving
 
 TICK_S: Final = 0.1
 TOLD_S: Final = 10.0  # between two lines that say how many answers are waited for

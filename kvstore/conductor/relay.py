@@ -19,7 +19,7 @@ from kvstore.conductor.endpoint import EngineFailed, Failure, Headers, Page, hea
 from kvstore.conductor.figures import Figures
 from kvstore.conductor.fleet import Engine, Fleet
 from kvstore.conductor.health import Event
-from kvstore.log import Log
+from kvstore.daemon.log import Log
 
 NUMBER: Final = ContextVar("NUMBER", default=0)  # of the request that is being answered
 # What a failed attempt shows of the engine. The other kinds may not be its fault.

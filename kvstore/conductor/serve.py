@@ -42,8 +42,8 @@ from kvstore.conductor.relay import NUMBER, Relay, error_answer, shared_headers
 from kvstore.conductor.routes import BROADCAST, PREFILL_ONLY, RESPONSES, SCHEDULED
 from kvstore.conductor.scrape import read_models
 from kvstore.config import parse_bytes, size_text
+from kvstore.daemon.log import Log
 from kvstore.errors import InvalidArgument
-from kvstore.log import Log
 
 STALLED_S: Final = 60.0  # a client that takes nothing for so long is gone
 CONNECT_S: Final = 5.0  # more than a burst of long prompts keeps the event loop busy

@@ -26,7 +26,7 @@ import numpy.typing as npt
 import kvstore
 from kvstore import KVGroup, Span
 from kvstore.errors import InvalidArgument
-from kvstore.groups import GroupKeys
+from kvstore.paged.groups import GroupKeys
 
 SPLITS_MAX: Final = 4  # Each costs every process a connection, and every request a match.
 _OPTION: Final = '"pipeline_splits"'

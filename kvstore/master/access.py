@@ -10,7 +10,7 @@ from urllib.parse import unquote
 import grpc
 
 from kvstore.config import is_loopback
-from kvstore.log import Log
+from kvstore.daemon.log import Log
 from kvstore.tokens import Token, tenant_in
 
 HEALTH: Final = "/grpc.health.v1.Health/"

@@ -14,8 +14,8 @@ from typing import Any, Final
 
 from kvstore import _core
 from kvstore.config import show
+from kvstore.daemon.log import Log
 from kvstore.errors import InvalidArgument, KvstoreError
-from kvstore.log import Log
 from kvstore.master.cluster import Cluster, Node
 from kvstore.master.standing import Standing
 from kvstore.master.state import StateUnavailable

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import grpc
 
+from kvstore.daemon.log import Log
 from kvstore.errors import InvalidArgument
-from kvstore.log import Log
 
 
 class Certificates:

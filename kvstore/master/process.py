@@ -25,9 +25,20 @@ import kvstore.master.kvstore_pb2 as pb
 import kvstore.master.kvstore_pb2_grpc as pb_grpc
 from kvstore import __version__, _core
 from kvstore.config import check_reach, connections_within_limit, is_loopback, parse_seconds
+from kvstore.daemon.log import Log
+from kvstore.daemon.metrics import (
+    Private,
+    daemon_figures,
+    demand_figures,
+    refusal_figure,
+    serving,
+    standing_figures,
+    tenant_demand_figures,
+    tenant_figures,
+)
+from kvstore.daemon.systemd import notify_ready
 from kvstore.demand import Demand, demand_of
 from kvstore.errors import CannotListen, InvalidArgument
-from kvstore.log import Log
 from kvstore.master.access import Access
 from kvstore.master.calls import Calls
 from kvstore.master.certificates import Certificates
@@ -47,17 +58,6 @@ from kvstore.master.standing import Standing
 from kvstore.master.state import FileState, State
 from kvstore.master.status import History, Sample, status_page
 from kvstore.master.tenants import Tenants
-from kvstore.metrics import (
-    Private,
-    daemon_figures,
-    demand_figures,
-    refusal_figure,
-    serving,
-    standing_figures,
-    tenant_demand_figures,
-    tenant_figures,
-)
-from kvstore.systemd import notify_ready
 from kvstore.tokens import Token
 
 STOP_S: Final = 1.0

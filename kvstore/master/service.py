@@ -18,12 +18,12 @@ import kvstore.master.kvstore_pb2 as pb
 import kvstore.master.kvstore_pb2_grpc as pb_grpc
 from kvstore import _core
 from kvstore.config import show, split_address
+from kvstore.daemon.metrics import master_figures, slow_figure
 from kvstore.errors import InvalidArgument
 from kvstore.master.access import CALLER
 from kvstore.master.cluster import Cluster, Node
 from kvstore.master.state import StateUnavailable
 from kvstore.master.tenants import COUNTS, Tenants
-from kvstore.metrics import master_figures, slow_figure
 from kvstore.types import KEY_BYTES
 
 KEYS_MAX: Final = 65536

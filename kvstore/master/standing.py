@@ -13,8 +13,8 @@ from dataclasses import astuple, replace
 from typing import Any, TypeVar
 
 from kvstore import _core
+from kvstore.daemon.log import Log
 from kvstore.errors import InvalidArgument
-from kvstore.log import Log
 from kvstore.master.cluster import Cluster
 from kvstore.master.state import VERSION_MAX, Quota, State, StateUnavailable, Synced
 

@@ -10,8 +10,8 @@ from itertools import accumulate, pairwise
 from typing import Any, Final, NamedTuple
 
 from kvstore import __version__, _core
-from kvstore.charts import RATIO, Axis, Point, chart, from_zero
 from kvstore.config import size_text
+from kvstore.daemon.charts import RATIO, Axis, Point, chart, from_zero
 from kvstore.demand import CAUSES, Demand, difference_text, differences, duration_text
 
 SAMPLE_S: Final = 2.0

@@ -11,8 +11,8 @@ from typing import Any, Final
 
 from kvstore import _core
 from kvstore.config import show
+from kvstore.daemon.log import Log
 from kvstore.errors import InvalidArgument
-from kvstore.log import Log
 from kvstore.master.standing import Standing
 from kvstore.master.state import Quota, StateUnavailable
 from kvstore.spec import OWN_NAMESPACES, BlockSpec

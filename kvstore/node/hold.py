@@ -14,8 +14,8 @@ from pathlib import Path
 from typing import TextIO
 
 from kvstore import _core
+from kvstore.daemon.log import Log
 from kvstore.errors import CannotListen
-from kvstore.log import Log
 from kvstore.node.holders import CLAIM, DONE, HOLD, close_all, is_same_user, receive
 from kvstore.node.options import KEEP_POOL_S_MAX
 from kvstore.node.process import STDIN, make_free, stop_signals

@@ -14,8 +14,8 @@ from contextlib import contextmanager
 from typing import Final, Protocol
 
 from kvstore import _core
+from kvstore.daemon.systemd import notify, notify_address
 from kvstore.errors import InvalidArgument
-from kvstore.systemd import notify, notify_address
 
 SYSTEMD: Final = "systemd"
 MESSAGE_BYTES: Final = 64

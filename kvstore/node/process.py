@@ -24,11 +24,8 @@ from typing import TYPE_CHECKING, Any, Final, TextIO
 
 from kvstore import __version__, _core
 from kvstore.config import StoreOptions, check_reach, connections_within_limit, split_address
-from kvstore.demand import demand_of
-from kvstore.errors import CannotListen, NotEnoughMemory
-from kvstore.local import look_for_ucx, make_node
-from kvstore.log import Log
-from kvstore.metrics import (
+from kvstore.daemon.log import Log
+from kvstore.daemon.metrics import (
     daemon_figures,
     demand_figures,
     master_link_figures,
@@ -36,10 +33,13 @@ from kvstore.metrics import (
     path_figures,
     serving,
 )
+from kvstore.daemon.systemd import notify_ready
+from kvstore.demand import demand_of
+from kvstore.errors import CannotListen, NotEnoughMemory
+from kvstore.local import look_for_ucx, make_node
 from kvstore.node.holders import Holder, close_all, holder_at
 from kvstore.node.options import NodeOptions, numa_cpus
 from kvstore.spec import OWN_NAMESPACE
-from kvstore.systemd import notify_ready
 from kvstore.tokens import Token
 
 if TYPE_CHECKING:

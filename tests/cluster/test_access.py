@@ -23,7 +23,7 @@ from kvstore import tokens
 from kvstore.conductor.holders import Holders
 from kvstore.conductor.masters import Masters
 from kvstore.config import bearer, parse_token
-from kvstore.log import Log
+from kvstore.daemon.log import Log
 from kvstore.master.certificates import Certificates
 from kvstore.master.process import MasterOptions
 

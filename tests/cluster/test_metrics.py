@@ -19,9 +19,9 @@ from typer.testing import CliRunner
 
 import kvstore
 from kvstore.cli.main import app
+from kvstore.daemon.log import Log
+from kvstore.daemon.metrics import serving
 from kvstore.errors import CannotListen
-from kvstore.log import Log
-from kvstore.metrics import serving
 
 
 def figures(log: str) -> dict[str, float]:
@@ -75,8 +75,8 @@ def test_a_port_that_is_taken_is_named() -> None:
 
 SCRAPES = """
 import http.client, subprocess, sys
-from kvstore.log import Log
-from kvstore.metrics import serving
+from kvstore.daemon.log import Log
+from kvstore.daemon.metrics import serving
 addresses = "PATH=$PATH:/usr/sbin; ip link set lo up; ip addr add 192.0.2.1/24 dev lo"
 subprocess.run(["sh", "-ec", addresses], check=True)
 token = {"Authorization": "Bearer secret"}

@@ -22,7 +22,7 @@ from kvstore.conductor.health import Event
 from kvstore.conductor.options import ServeOptions
 from kvstore.conductor.scrape import EngineMetrics, read_metrics
 from kvstore.conductor.serve import Proxy
-from kvstore.log import Log
+from kvstore.daemon.log import Log
 
 WORDS = "some words of a long document " * 100
 

@@ -23,7 +23,7 @@ import kvstore
 from kvstore import _core
 from kvstore.conductor import fleet, holders
 from kvstore.conductor.serve import Proxy
-from kvstore.log import Log
+from kvstore.daemon.log import Log
 
 SPEC = kvstore.BlockSpec("m", layers=2, kv_heads=2, head_dim=32)
 

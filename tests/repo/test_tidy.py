@@ -36,19 +36,17 @@ PYTHON_FLOORS = [
     ["errors", "finalize"],
     ["text"],
     ["_core"],
-    ["types", "config", "log", "notices", "charts"],
-    ["spec", "tokens", "systemd"],
+    ["types", "config", "notices"],
+    ["spec", "tokens"],
     ["keys", "demand"],
-    ["groups", "metrics"],
     ["arguments"],
-    ["hit", "transfer", "journal", "layers"],
+    ["hit", "transfer", "journal"],
     ["paged", "local"],
-    ["group_match", "remote"],
-    ["group_cache"],
+    ["remote"],
     ["store"],
     [""],
-    *(["integrations"], ["compat", "master"], ["node"], ["conductor"], ["replay"], ["sim"]),
-    *(["cli"], ["__main__"]),
+    *(["integrations", "daemon"], ["compat", "master"], ["node"], ["conductor"], ["replay"]),
+    *(["sim"], ["cli"], ["__main__"]),
 ]
 
 # Who includes what of the outside world. C++'s own headers have no ".h"; every other one is here.
@@ -77,7 +75,7 @@ VENDOR_HEADERS = {
 
 # Which modules of ours import what is neither Python's nor ours.
 VENDOR_MODULES = {
-    "numpy": r"types|keys|arguments|store|hit|transfer|layers|paged|group\w*|"
+    "numpy": r"types|keys|arguments|store|hit|transfer|paged\.\w+|"
     r"(conductor|replay|integrations)\.[\w.]+|sim\.live_engine",
     "aiohttp": r"conductor\.(serve|endpoint|process|fleet|relay|prompts|dispatch)|"
     r"conductor\.(context|broadcast)",
@@ -93,7 +91,7 @@ VENDOR_MODULES = {
     "tokenizers": r"replay\.trace\.text",
     "modelscope": r"integrations\.vllm\.\w+",
     "typer": r"cli\.\w+",
-    "prometheus_client": r"metrics|conductor\.(figures|scrape)",
+    "prometheus_client": r"daemon\.metrics|conductor\.(figures|scrape)",
     "rich": r"cli\.\w+",
     "tomli": r"text|cli\.node|sim\.experiments",  # what Python 3.10 has for tomllib
     "tomllib": r"text|cli\.node|sim\.experiments",
@@ -266,7 +264,7 @@ def test_no_wall_clock_in_the_product():
     product = [*CPP, *PRODUCT_PYTHON]
     found = [name(path) for path in product if re.search(pattern, path.read_text())]
     # The ages of blocks on an SSD must outlive a reboot.
-    assert sorted(found) == ["cpp/disk/disks.cc", "kvstore/log.py"]
+    assert sorted(found) == ["cpp/disk/disks.cc", "kvstore/daemon/log.py"]
 
 
 def test_no_name_is_two_types():

@@ -14,7 +14,7 @@ from aiohttp import ClientSession, TCPConnector, web
 
 from kvstore.conductor.options import ServeOptions
 from kvstore.conductor.serve import Proxy
-from kvstore.log import Log
+from kvstore.daemon.log import Log
 
 PROMPT = list(range(1000, 1640))  # 40 blocks
 HOSTS = ("127.0.0.2", "127.0.0.3", "127.0.0.4", "127.0.0.5")

@@ -12,17 +12,24 @@ import importlib.machinery
 import inspect
 import sys
 import types
+from pathlib import Path
 
 import typer
 from google.protobuf import descriptor_pb2
 
 import kvstore
-from kvstore import keys, metrics
+from kvstore import keys
 from kvstore.cli.main import app
 from kvstore.conductor.options import ServeOptions
 from kvstore.conductor.serve import Proxy
-from kvstore.log import Log
 from kvstore.master import kvstore_pb2
+
+if Path(kvstore.__file__).with_name("daemon").is_dir():
+    from kvstore.daemon import metrics
+    from kvstore.daemon.log import Log
+else:  # a release up to 0.3
+    from kvstore import metrics
+    from kvstore.log import Log
 
 ADAPTERS = {  # with the names that users write; none stands for the module's __all__
     "integrations.vllm": (),

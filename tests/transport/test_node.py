@@ -16,8 +16,8 @@ import pytest
 from builders import run_python, write_private
 
 import kvstore
+from kvstore.daemon.log import Log
 from kvstore.errors import CannotListen, InvalidArgument
-from kvstore.log import Log
 from kvstore.node.process import _own_folder, make_free
 
 ANY = kvstore.BlockSpec("any", block_bytes=None)

@@ -18,7 +18,6 @@ from vllm.logger import init_logger
 
 import kvstore
 from kvstore.errors import InvalidArgument, KvstoreError
-from kvstore.groups import GroupKeys
 from kvstore.integrations.private_node import PrivateNode
 from kvstore.integrations.splits import HeldGroup, Splits, groups_of_split
 from kvstore.integrations.vllm.keys import media_are_counted, weights_of
@@ -26,6 +25,7 @@ from kvstore.integrations.vllm.options import Options
 from kvstore.integrations.vllm.plan import Setup, WorkerGroups
 from kvstore.integrations.vllm.reports import Throttle
 from kvstore.integrations.weights import model_name
+from kvstore.paged.groups import GroupKeys
 
 _log = init_logger("vllm.kvstore")  # below "vllm", whose lines are shown
 _DESCRIBE_STEPS_MAX: Final = 1000  # one is enough, or one for each pipeline stage

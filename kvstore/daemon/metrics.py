@@ -22,9 +22,9 @@ from prometheus_client.core import (
 from prometheus_client.registry import Collector, CollectorRegistry
 
 from kvstore.config import is_loopback, split_address
+from kvstore.daemon.log import Log
 from kvstore.demand import TIERS, Demand
 from kvstore.errors import CannotListen
-from kvstore.log import Log
 
 # What a node says of itself, by the names of `Usage` and of its server.
 NODE_GAUGES: Final = {

@@ -20,11 +20,11 @@ import numpy.typing as npt
 from kvstore import _core
 from kvstore.arguments import resolve_keys
 from kvstore.errors import InvalidArgument
-from kvstore.groups import GroupKeys, KVGroup, Span
 from kvstore.keys import Keys
-from kvstore.layers import Band, LayerLoad, LayerSave, bands_of
 from kvstore.notices import follow_notices
-from kvstore.paged import PageTransfers, describe_pages, layer_views, page_numbers
+from kvstore.paged.cache import PageTransfers, describe_pages, layer_views, page_numbers
+from kvstore.paged.groups import GroupKeys, KVGroup, Span
+from kvstore.paged.layers import Band, LayerLoad, LayerSave, bands_of
 from kvstore.spec import check_int
 from kvstore.transfer import Transfers
 

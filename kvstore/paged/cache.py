@@ -27,8 +27,8 @@ from kvstore import _core
 from kvstore.arguments import KeysLike, check_skip, resolve_keys
 from kvstore.config import parse_seconds
 from kvstore.errors import BufferBusy, InvalidArgument, SpecMismatch
-from kvstore.layers import Band, LayerCall, LayerLoad, LayerSave, bands_of
 from kvstore.notices import follow_notices
+from kvstore.paged.layers import Band, LayerCall, LayerLoad, LayerSave, bands_of
 from kvstore.spec import DTYPE_BYTES, BlockSpec
 from kvstore.transfer import Transfer, Transfers
 from kvstore.types import GetResult, PutResult, Status

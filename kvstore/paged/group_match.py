@@ -1,7 +1,7 @@
 """One match over all KV groups, ranks and stages: the longest prefix that all of them can serve.
 
 It is no prefix search: with a window or a state, T tokens may be usable while fewer are not. So the
-store is asked about each block, and the rule of `kvstore.groups` is applied to the answers.
+store is asked about each block, and the rule of `kvstore.paged.groups` is applied to the answers.
 
 Writers of other tensor-parallel sizes are looked for in the same message, by their rank 0 in one
 group. If one of them has more, a second message asks about all its ranks and groups, and later
@@ -24,8 +24,8 @@ import numpy.typing as npt
 
 from kvstore import _core
 from kvstore.errors import InvalidArgument, NodeUnavailable
-from kvstore.groups import GroupKeys, Span
 from kvstore.hit import Match
+from kvstore.paged.groups import GroupKeys, Span
 from kvstore.spec import check_int
 from kvstore.transfer import Transfer
 from kvstore.types import KEY_BYTES

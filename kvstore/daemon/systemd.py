@@ -6,7 +6,7 @@ import socket
 from collections.abc import Mapping
 
 from kvstore import _core
-from kvstore.log import Log
+from kvstore.daemon.log import Log
 
 
 def notify_address(environment: Mapping[str, str]) -> str:

@@ -1,0 +1,1 @@
+"""What the programs share to tell their operators: the log, metrics, charts and systemd."""
