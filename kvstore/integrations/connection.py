@@ -6,7 +6,6 @@ An absent store is a miss for them, never an error. Threads: any.
 from __future__ import annotations
 
 import logging
-import math
 import os
 import re
 import threading
@@ -55,25 +54,38 @@ def token_of_environment() -> Path | None:
     return Path(named) if (named := os.environ.get("KVSTORE_TOKEN_FILE")) else None
 
 
+class Throttle:
+    """Lets each kind of message through once in so many seconds."""
+
+    def __init__(self, seconds: float = REPEAT_S) -> None:
+        self._seconds = seconds
+        self._lock = threading.Lock()
+        self._next_s: dict[str, float] = {}
+
+    def due(self, kind: str) -> bool:
+        """Whether this kind may be said now. If so, its pause begins."""
+        with self._lock:
+            now = time.monotonic()
+            if now < self._next_s.get(kind, now):
+                return False
+            self._next_s[kind] = now + self._seconds
+            return True
+
+
 class Warnings:
     """Logs each kind of trouble once a minute, and that the store is back."""
 
     def __init__(self, log: logging.Logger, address: str) -> None:
         self._log, self._address = log, address
-        self._lock = threading.Lock()
-        self._next_s: dict[str, float] = {}
+        self._throttle = Throttle()
         self._away = False
 
     def say(self, kind: str, message: str) -> None:
         """Unless something of this kind was said within a minute."""
         if (advised := _with_advice(message)) != message:  # An absent store must not hide this.
             kind, message = "token", advised
-        with self._lock:
-            now = time.monotonic()
-            if now < self._next_s.get(kind, -math.inf):
-                return
-            self._next_s[kind] = now + REPEAT_S
-        self._log.warning("kvstore at %s: %s", self._address, message)
+        if self._throttle.due(kind):
+            self._log.warning("kvstore at %s: %s", self._address, message)
 
     def away(self, why: object = "") -> None:
         """The store could not be asked."""

@@ -19,12 +19,12 @@ from vllm.distributed.kv_events import MEDIUM_CPU, MEDIUM_STORAGE, BlockRemoved,
 from vllm.logger import init_logger
 
 import kvstore
+from kvstore.integrations.connection import Throttle
 from kvstore.integrations.host_blocks import DRAM, SSD, Block, HostBlocks
 from kvstore.integrations.vllm import internals
 from kvstore.integrations.vllm.keys import extra_keys
 from kvstore.integrations.vllm.link import Link
 from kvstore.integrations.vllm.plan import Move
-from kvstore.integrations.vllm.reports import Throttle
 from kvstore.paged.groups import GroupKeys
 
 _log = init_logger("vllm.kvstore")

@@ -18,12 +18,12 @@ from vllm.logger import init_logger
 
 import kvstore
 from kvstore.errors import InvalidArgument, KvstoreError
+from kvstore.integrations.connection import Throttle
 from kvstore.integrations.private_node import PrivateNode
 from kvstore.integrations.splits import HeldGroup, Splits, groups_of_split
 from kvstore.integrations.vllm.keys import media_are_counted, weights_of
 from kvstore.integrations.vllm.options import Options
 from kvstore.integrations.vllm.plan import Setup, WorkerGroups
-from kvstore.integrations.vllm.reports import Throttle
 from kvstore.integrations.weights import model_name
 from kvstore.paged.groups import GroupKeys
 

@@ -29,9 +29,9 @@ from vllm.distributed.parallel_state import get_pp_group, get_tp_group
 from vllm.logger import init_logger
 
 from kvstore.errors import KvstoreError
+from kvstore.integrations.connection import Throttle
 from kvstore.integrations.vllm import internals
 from kvstore.integrations.vllm.plan import LoraName, LoraPlan, LoraReport, Move, lora_name
-from kvstore.integrations.vllm.reports import Throttle
 
 _log = init_logger("vllm.kvstore")
 _FOLDERS_MAX: Final = 4096

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import time
 from typing import Any, Final
 
 from vllm.distributed.kv_transfer.kv_connector.v1.metrics import (
@@ -131,18 +130,3 @@ class Metrics(KVConnectorPromMetrics):
             if hasattr(gauge, "remove") and "PROMETHEUS_MULTIPROC_DIR" not in os.environ:
                 gauge.remove(*values)
         self._told[engine] = told
-
-
-class Throttle:
-    """Lets each kind of message through once in so many seconds."""
-
-    def __init__(self, seconds: float = 60.0) -> None:
-        self._seconds = seconds
-        self._next_s: dict[str, float] = {}
-
-    def due(self, kind: str) -> bool:
-        now = time.monotonic()
-        if now < self._next_s.get(kind, now):
-            return False
-        self._next_s[kind] = now + self._seconds
-        return True

@@ -22,6 +22,7 @@ from vllm.logger import init_logger
 from vllm.platforms import current_platform
 
 import kvstore
+from kvstore.integrations.connection import Throttle
 from kvstore.integrations.splits import PendingSplitMatch, SplitMatch
 from kvstore.integrations.vllm import internals
 from kvstore.integrations.vllm.events import HostEvents, SaveEvents
@@ -32,7 +33,7 @@ from kvstore.integrations.vllm.link import Link
 from kvstore.integrations.vllm.lora_scheduler import Adapter, SchedulerAdapters
 from kvstore.integrations.vllm.options import Options
 from kvstore.integrations.vllm.plan import Move, Plan, Report
-from kvstore.integrations.vllm.reports import IDENTITY, OTHER_SPLITS, Stats, Throttle
+from kvstore.integrations.vllm.reports import IDENTITY, OTHER_SPLITS, Stats
 from kvstore.integrations.vllm.versions import WeightVersion
 from kvstore.keys import make_keys
 

@@ -15,13 +15,14 @@ from vllm.distributed.parallel_state import get_pp_group, get_tp_group
 from vllm.logger import init_logger
 
 import kvstore
+from kvstore.integrations.connection import Throttle
 from kvstore.integrations.splits import HeldGroup, layers_to_load
 from kvstore.integrations.vllm.blocks import describe, layers_by_spec
 from kvstore.integrations.vllm.layers import StepLayers
 from kvstore.integrations.vllm.lora_worker import WorkerAdapters
 from kvstore.integrations.vllm.options import Options
 from kvstore.integrations.vllm.plan import Move, Plan, Report, Setup, WorkerGroups
-from kvstore.integrations.vllm.reports import Stats, Throttle
+from kvstore.integrations.vllm.reports import Stats
 
 _log = init_logger("vllm.kvstore")
 _IDLE_WAIT_S: Final = 0.005  # so long a new request may wait for an empty step to end
