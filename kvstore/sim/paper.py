@@ -4,15 +4,13 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Sequence
-from html import escape
 from pathlib import Path
 from typing import Final
 
+from kvstore.daemon import charts
 from kvstore.sim.experiments import CAVEATS, NEAR, Experiment, Outcome, Plot
 from kvstore.sim.figures import Figures
 
-WIDTH, HEIGHT, LEFT, TOP, BOTTOM = 680, 300, 60, 48, 36
-COLOURS: Final = ("#1f77b4", "#d62728", "#2ca02c", "#9467bd", "#ff7f0e", "#8c564b")
 LEAST_LOG: Final = 1e-3
 
 
@@ -63,74 +61,28 @@ def draw(plot: Plot, figures: Figures) -> str:
     values = [v for each in (*ours, *(s.paper for s in plot.series)) for v in each if v == v]
     top = max(values) * 1.05 or 1.0
     least = max(LEAST_LOG, min(values)) * 0.8
-
-    def up(value: float) -> float:
-        share = value / top
-        if plot.log:
-            share = math.log(max(value, least) / least) / math.log(top / least)
-        return HEIGHT - BOTTOM - share * (HEIGHT - BOTTOM - TOP)
-
-    marks = [f'<text x="{LEFT}" y="16" font-weight="bold">{escape(plot.title)}</text>']
-    steps = [least * (top / least) ** (i / 4) for i in range(5)] if plot.log else []
-    marks += [
-        f'<path d="M{LEFT} {up(value):.1f}H{WIDTH}" stroke="#ddd"/>'
-        f'<text x="{LEFT - 6}" y="{up(value) + 4:.1f}" text-anchor="end">'
-        f"{number_text(value)}</text>"
-        for value in steps or [top * i / 4 for i in range(5)]
-    ]
-    for number, series in enumerate(plot.series):
-        colour = COLOURS[number % len(COLOURS)]
-        at = LEFT + number * (WIDTH - LEFT) / len(plot.series)
-        marks.append(f'<text x="{at:.0f}" y="34" fill="{colour}">{escape(series.name)}</text>')
-        mark = _bars if isinstance(plot.x[0], str) else _lines
-        for pale, each in ((True, series.paper), (False, ours[number])):
-            marks += mark(plot, number, [(v, up(v)) for v in each], colour, pale)
-    marks += _places(plot)
-    return (
-        f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {HEIGHT}" '
-        f'font-family="sans-serif" font-size="12">\n<rect width="{WIDTH}" height="{HEIGHT}" '
-        'fill="white"/>\n' + "\n".join(marks) + "\n</svg>\n"
-    )
-
-
-def _across(plot: Plot, place: int) -> float:
-    """The middle of a place on the axis."""
+    if plot.log:
+        ticks = [least * (top / least) ** (step / 4) for step in range(5)]
+    else:
+        ticks = [top * step / 4 for step in range(5)]
     if isinstance(plot.x[0], str):
-        return LEFT + (place + 0.5) * (WIDTH - LEFT) / len(plot.x)
-    x = [float(each) for each in plot.x]
-    return LEFT + 8 + (x[place] - x[0]) / (x[-1] - x[0]) * (WIDTH - LEFT - 24)
+        x = charts.categories([str(word) for word in plot.x])
+    else:
+        x = charts.Axis([float(place) for place in plot.x], "{:g}".format)
 
+    def points(each: Sequence[float]) -> list[charts.Point]:
+        placed = zip(x.ticks, each, strict=False)
+        return [(at, max(value, ticks[0])) for at, value in placed if not math.isnan(value)]
 
-def _places(plot: Plot) -> list[str]:
-    shown = range(0, len(plot.x), max(1, len(plot.x) // 12))
-    return [
-        f'<text x="{_across(plot, i):.1f}" y="{HEIGHT - 14}" text-anchor="middle">'
-        f"{escape(str(plot.x[i]))}</text>"
-        for i in shown
-    ]
-
-
-def _bars(
-    plot: Plot, number: int, points: Sequence[tuple[float, float]], colour: str, pale: bool
-) -> list[str]:
-    width = 0.8 * (WIDTH - LEFT) / len(plot.x) / len(plot.series) / 2
-    begin = (number - len(plot.series) / 2) * 2 * width + (0 if pale else width)
-    return [
-        f'<rect x="{_across(plot, i) + begin:.1f}" y="{y:.1f}" width="{width:.1f}" '
-        f'height="{HEIGHT - BOTTOM - y:.1f}" fill="{colour}" opacity="{0.35 if pale else 1}"/>'
-        for i, (value, y) in enumerate(points)
-        if value == value
-    ]
-
-
-def _lines(
-    plot: Plot, _number: int, points: Sequence[tuple[float, float]], colour: str, pale: bool
-) -> list[str]:
-    path = " ".join(
-        f"{_across(plot, i):.1f},{y:.1f}" for i, (value, y) in enumerate(points) if value == value
+    return charts.chart(
+        x,
+        charts.Axis(ticks, number_text, logarithmic=plot.log),
+        *map(points, ours),
+        title=plot.title,
+        names=[each.name for each in plot.series],
+        references=[points(each.paper) for each in plot.series],
+        size=charts.LARGE,
     )
-    dashes = ' stroke-dasharray="5 4"' if pale else ""
-    return [f'<polyline points="{path}" fill="none" stroke="{colour}" stroke-width="2"{dashes}/>']
 
 
 HEADING: Final = f"""# The papers' results, and ours
