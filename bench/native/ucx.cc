@@ -1,4 +1,4 @@
-// Reads of another process's memory by UCX's own calls: the base that bench/ucx.py compares with.
+// Reads of another process's memory by UCX's own calls: the base of the workload `ucx`.
 //
 //   ucx serve BYTES                      prints its address, its key, and where its memory begins
 //   ucx read ADDRESS KEY BEGIN BYTES     then, a line each: BLOCK_BYTES BATCH, and BATCH numbers of

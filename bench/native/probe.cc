@@ -1,4 +1,4 @@
-// What the kernel's sockets give without a store: the base that bench/wire.py compares with.
+// What the kernel's sockets give without a store: the base that the workload `wire` compares with.
 //
 //   probe serve PATH BYTES        listens on 127.0.0.1 and on the unix socket PATH, prints the port
 //   probe drive PORT PATH BYTES   connects to both and does what standard input asks, a line each:

@@ -1,0 +1,227 @@
+"""A node in another process, beside memcpy and bare sockets (native/probe.cc)."""
+
+from __future__ import annotations
+
+import itertools
+import os
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
+
+import numpy as np
+from harness import (
+    GIB,
+    LARGE,
+    MEDIUM,
+    MIB,
+    SMALL,
+    TRANSPORTS,
+    Array,
+    Blocks,
+    Memcpy,
+    Ours,
+    Run,
+    aligned,
+    compiled,
+    connect,
+    latency_us,
+    shape_name,
+    spec_of,
+    talking,
+    timed,
+)
+from nodes import NodeProcess, until
+
+import kvstore
+from kvstore.replay.processes import NodeAddress, running_node
+from workloads.embedded import prompts_in, viewer
+
+MATCH_BYTES, VIEW_BYTES = (256 * 32 + 70, 56), (300, 300)  # of a request and its reply, about
+BASES = {"shm": "shared memory, times memcpy", "tcp": "TCP, times the bare stream"}
+TARGETS = {  # the least ratios of put and get
+    LARGE: {"shm": (0.75, 0.85), "tcp": (0.75, 0.75)},
+    MEDIUM: {"shm": (0.7, 0.7), "tcp": (0.5, 0.5)},
+    SMALL: {"tcp": (0.4, 0.4)},
+}
+
+
+class Node:
+    def __init__(self, place: NodeAddress, socket: str, pid: int) -> None:
+        self.places, self.pid = {"tcp": place, "shm": NodeAddress(socket, place.token)}, pid
+
+    def connect(self, size: int, transport: str, **options: object) -> kvstore.Store:
+        return connect(self.places[transport], spec_of(size), transport=transport, **options)
+
+
+@contextmanager
+def node_for(run: Run, payload_bytes: int) -> Iterator[Node]:
+    socket = str(run.folder / "node.sock")
+    flags = ("--dram", str(payload_bytes + 64 * MIB), "--reserve-blocks", "1", "--socket", socket)
+    with running_node(run.folder, *flags) as (place, child):
+        yield Node(place, socket, child.process.pid)
+
+
+class Probe:
+    """Bare sockets between two processes."""
+
+    def __init__(self, stack: ExitStack, run: Run, total: int) -> None:
+        program, path = compiled(run.folder, "probe"), run.folder / "probe.sock"
+        self.server, said = stack.enter_context(talking(program, "serve", path, total))
+        self.driver, self.ask = stack.enter_context(talking(program, "drive", said(), path, total))
+        assert self.ask() == "ready"
+
+    def stream(self, blocks: Blocks, seconds: dict[str, float], numbers: Array) -> None:
+        """Adds the seconds of sending these blocks, for each kind of stream."""
+        words = (blocks.source.shape[1], blocks.batch, len(numbers))
+        for kind in seconds:
+            places = blocks.random.permutation(numbers)
+            seconds[kind] += float(self.ask("stream", kind, *words, *numbers, *places))
+
+    def trips_us(self, socket: str, sizes: tuple[int, int], count: int) -> Array:
+        """p50 and p99."""
+        nanoseconds = np.array(self.ask("trips", socket, *sizes, count).split(), float)
+        return np.percentile(nanoseconds / 1e3, (50, 99))
+
+
+def transfers(run: Run, probe: Probe, blocks: Blocks, transport: str) -> None:
+    size = blocks.source.shape[1]
+    shape = shape_name(size, blocks.batch)
+    with node_for(run, blocks.source.nbytes) as node, node.connect(size, transport) as store:
+        sides = {"store": Ours(store, pid=node.pid)}
+        sides |= {"memcpy": Memcpy(run, blocks)} if transport == "shm" else {}
+        for _ in run.rounds():
+            bare = {"acked": 0.0, "free": 0.0} if transport == "tcp" else {}
+            spent = blocks.round(run.in_turn(sides), beside=partial(probe.stream, blocks, bare))
+            ours, base = spent["store"], bare.get("acked") or spent["memcpy"].wall
+            run.record("put / get", shape, {BASES[transport]: base / ours.wall})
+            details = {
+                "ratio": base / ours.wall,
+                "target, at least": TARGETS[size, blocks.batch][transport],
+                "GB/s": blocks.gb / ours.wall,
+                "the base's GB/s": blocks.gb / base,
+                "client's CPU s/GB": ours.client / blocks.gb,
+                "node's CPU s/GB": ours.server / blocks.gb,
+            }
+            details |= {"bare GB/s without acks": blocks.gb / bare["free"]} if bare else {}
+            run.record("in detail, put / get", f"{shape}, {TRANSPORTS[transport]}", details)
+
+
+def first_passes(run: Run, blocks: Blocks, transport: str) -> None:
+    """A new node, a new writer and a new reader, whose own memory was touched before."""
+    for _ in run.rounds(warm=0):
+        with (
+            node_for(run, blocks.source.nbytes) as node,
+            node.connect(MIB, transport) as writer,
+            node.connect(MIB, transport) as reader,
+        ):
+            first, second = (blocks.round([("", Ours(writer, reader))])[""].wall for _ in range(2))
+        figures = {"ratio": second / first, "target, at least": 0.5, "GB/s": blocks.gb / first}
+        run.record("the first pass ÷ the second, put / get", TRANSPORTS[transport], figures)
+
+
+def pin(cores: set[int], *pids: int) -> None:
+    for pid in pids:
+        for task in os.listdir(f"/proc/{pid}/task"):
+            with suppress(ProcessLookupError):  # It has ended meanwhile.
+                os.sched_setaffinity(int(task), cores)
+
+
+def trips(
+    run: Run, probe: Probe, node: Node, transport: str, what: str, call: Callable[[], object]
+) -> None:
+    """A bare round trip takes ten times as long on two cores as on one, so all are pinned."""
+    sizes, target = (VIEW_BYTES, 3.0) if "view" in what else (MATCH_BYTES, 2.5)
+    everywhere, way = os.sched_getaffinity(0), TRANSPORTS[transport]
+    first, *others = sorted(everywhere)
+    layouts = {**({"a core each": others[0]} if others else {}), "one core": first}
+    socket, count = "unix" if transport == "shm" else "tcp", run.scaled(500, 20)
+    for layout, core in layouts.items():
+        pin({first}, os.getpid(), probe.driver)
+        pin({core}, node.pid, probe.server)
+        for _ in run.rounds():
+            turns = [
+                (latency_us(call, count), probe.trips_us(socket, sizes, count)) for _ in range(4)
+            ]
+            ours, bare = np.median(turns, axis=0)
+            details = {"µs": ours, "bare µs": bare, "ratio at p50": ours[0] / bare[0]}
+            if core != first:
+                details["target, at most"] = target
+                run.record("p50, µs / round trips", what, {way: (ours[0], ours[0] / bare[0])})
+            run.record("in detail, p50 / p99", f"{what}, {way}, {layout}", details)
+    pin(everywhere, os.getpid(), node.pid)
+
+
+def wire(run: Run, gib: float = 1.0, keys: int = 1_000_000) -> None:
+    """A node beside one thread's memcpy and bare sockets. It needs a compiler, and 7 times --gib.
+
+    Missing a target is a figure like any other, and no failure.
+    """
+    total, keys = run.scaled(gib * GIB, 32 * MIB), run.scaled(keys)
+    with ExitStack() as stack:
+        probe = Probe(stack, run, total)
+        for shape, targets in TARGETS.items():
+            blocks = Blocks(*shape, total, scattered=True)
+            for transport in targets:
+                transfers(run, probe, blocks, transport)
+                if shape == LARGE:
+                    first_passes(run, blocks, transport)
+        with node_for(run, 64 * MIB) as node, node.connect(16 * MIB, "shm") as store:
+            trips(run, probe, node, "shm", "opening and closing a view of 16 MiB", viewer(store))
+        node = stack.enter_context(node_for(run, keys * 64))
+        prompts = prompts_in(stack.enter_context(node.connect(64, "shm")), keys)
+        for transport in TRANSPORTS:
+            store = stack.enter_context(node.connect(64, transport))
+
+            def match(store: kvstore.Store = store) -> bool:
+                return store.match_prefix(next(prompts)).blocks == 256
+
+            trips(run, probe, node, transport, f"`match_prefix` of 256 among {keys:,} keys", match)
+
+
+def release(run: Run) -> None:
+    """One TCP path with one copy thread, for --against, whose flag may be left out here.
+
+    A node sends without a copy to targets that are aligned as by PyTorch. The last table has shared
+    memory beside memcpy. It needs 2 GiB for each commit.
+    """
+    total = run.scaled(512 * MIB, 32 * MIB)
+    with node_for(run, total) as node:
+        ways = {"sent without a copy": 64, "sent as a copy": 16}
+        for (size, batch), (way, in_page) in itertools.product((LARGE, MEDIUM), ways.items()):
+            blocks = Blocks(size, batch, total)
+            blocks.target = aligned(blocks.source.shape, in_page=in_page)
+            with node.connect(size, "tcp", copy_threads=1) as store:
+                for _ in run.rounds():
+                    spent = blocks.round([("", Ours(store, pid=node.pid))])[""]
+                    put, get = spent.wall
+                    figures = {
+                        "put": put,
+                        "get": get,
+                        "the node's CPU time in gets": spent.server[1],
+                    }
+                    run.record("seconds", f"{shape_name(size, batch)}, {way}", figures)
+        blocks = Blocks(2 * MIB, 16, total, scattered=True)
+        with node.connect(2 * MIB, "shm", copy_threads=1) as store:
+            sides = {"store": Ours(store), "memcpy": Memcpy(run, blocks)}
+            for _ in run.rounds():
+                spent = blocks.round(run.in_turn(sides))
+                ratio = spent["memcpy"].wall / spent["store"].wall
+                run.record("times memcpy", "2 MiB x 16, shared memory", {"put / get": ratio})
+
+
+def restart(run: Run) -> None:
+    """A client's first match after a node whose 2 GiB it has mapped was killed and restarted."""
+    with (
+        NodeProcess(run.folder, dram=run.scaled(2 * GIB, 8 * MIB)) as node,
+        kvstore.connect(node.address, spec_of(64), transport="shm", timeout_s=30) as store,
+    ):
+        answers: list[bool] = []
+        for _ in run.rounds(warm=0):
+            until(lambda: bool(store.match_prefix(["a"]).by_node))  # It pauses after a refusal.
+            assert store.settle(60)
+            time.sleep(1)  # The client maps the pages in the background.
+            node.restart()
+            seconds = timed(lambda: answers.append(bool(store.match_prefix(["a"]).by_node)))
+            figures = {"ms": 1e3 * seconds, "answered by the new node": answers[-1]}
+            run.record("after a restart", "the first match", figures)
