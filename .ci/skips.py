@@ -34,7 +34,8 @@ def main() -> int:
     failed = not cases
     for case in cases:
         skipped = case.find("skipped")
-        if skipped is None:
+        # The report lists an expected failure as a skip, although the test has run.
+        if skipped is None or skipped.get("type") == "pytest.xfail":
             continue
         path = case.get("classname", "").split(".")
         module = next((part for part in path if part.startswith("test_")), "")
