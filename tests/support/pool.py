@@ -49,7 +49,7 @@ class Pool(ExitStack):
             **options,
         )
         self.callback(node.kill)
-        address = options.get("advertise", node.address)
+        address = options.get("advertise", node.address).partition(",")[0]
         until(lambda: self.states().get(address, {}).get("eviction_age_s") is not None)
         return node
 
