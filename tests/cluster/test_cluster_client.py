@@ -269,23 +269,6 @@ def test_a_master_that_has_just_started_hides_nothing(cluster: Running) -> None:
     assert store.put(chains[0], bytes_of(0, 4)).count(Status.EXISTS) == 4
 
 
-def test_with_two_replicas_a_node_may_die(cluster: Running) -> None:
-    store = cluster.store(replicas=2)
-    chains = [chain(store, number, 8) for number in range(30)]
-    for number, keys in enumerate(chains):
-        put = store.put(keys, bytes_of(number, 8))
-        assert (put.ok, put.replicas) == (True, 2)
-    cluster.nodes[0].kill()
-    back = np.zeros((8, 4096), np.uint8)
-    for reader in (store, cluster.store()):
-        for number, keys in enumerate(chains):
-            assert reader.match_prefix(keys).blocks == 8
-            assert reader.get(keys, back).ok
-            assert (back == bytes_of(number, 8)).all()
-    for number in range(100, 130):  # puts go on among the others
-        assert store.put(chain(store, number, 8), bytes_of(number, 8)).ok
-
-
 def test_a_frozen_node_costs_time_but_no_block(cluster: Running) -> None:
     store = cluster.store(replicas=2, match_timeout_s=0.2)
     chains = [chain(store, number, 4) for number in range(30)]

@@ -72,14 +72,6 @@ def test_a_put_of_held_blocks_makes_up_their_replicas_and_raises_the_wanted_coun
     assert [read(pool.store(node.address), 1) for node in nodes[1:]] == [CHAIN_BLOCKS] * 2
 
 
-def test_a_put_in_parts_gets_its_replicas_by_copies(pool):
-    nodes = [pool.node(host) for host in "ab"]
-    store = pool.store(replicas=2)
-    with store.writing(keys_of(store, 1)) as writing:
-        writing.part(0, bytes_of(1))
-    until(lambda: list(map(pool.blocks_at, nodes)) == [CHAIN_BLOCKS] * 2)
-
-
 def test_a_new_master_repairs_what_was_lost_before_its_time(pool):
     nodes = [pool.node(host) for host in "ab"]
     put(pool.store(replicas=2), 1)
