@@ -6,7 +6,7 @@ from __future__ import annotations
 
 import importlib.util
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -29,14 +29,14 @@ def make_node(
     options: StoreOptions,
     say: Callable[[str], None],
     daemon: object = None,
-    kept_pool: Sequence[int] = (),
+    claim_pool: Callable[[], list[int]] | None = None,
 ) -> tuple[_core.Node, Journal | None]:
     """Opens a node, to which stores attach or which a server serves.
 
     The core gets each of its options that `options` or `daemon` (those of `kvstore node`) has under
     the same name. An SSD tier is restored from its journal, and `say` is called when a disk fails.
     In a cluster, its blocks are served only after a master has said what was cleared meanwhile.
-    The node closes the descriptors of `kept_pool`.
+    `claim_pool` returns the descriptors of a kept pool, which the node closes.
     """
     given = {
         name: getattr(source, name)
@@ -47,7 +47,7 @@ def make_node(
     given["lease_ns"] = int(options.lease_s * 1e9)
     given["timeout_ns"] = int(options.timeout_s * 1e9)
     given["ssd"] = [str(folder) for folder in options.ssd_folders]
-    node = _core.Node(**given, kept_pool=list(kept_pool))
+    node = _core.Node(claim_pool, **given)
     if not options.ssd_folders:
         return node, None
     if given.get("in_cluster"):

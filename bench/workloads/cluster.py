@@ -93,27 +93,27 @@ def index(run: Run, keys: int = 10_000_000) -> None:
     """The master's index by itself: memory a key, time to load, time of a locate and of a match."""
     nodes, stripes, batch = 16, 64, 4096
     batches, chooser = run.scaled(keys / batch, 2), np.random.default_rng(1)
-    directory = _core.Directory(1)
-    for node in range(nodes):
-        directory.admit(node, 1, "a:1", "host", 1, False)
+    master = _core.Master(1)
+    numbers = [master.join(1 + i, f"a:{1 + i}", "host", 1) for i in range(nodes)]
+    for node in numbers:
         for stripe in range(stripes):
-            directory.take(node, stripe, True, b"", b"")
+            master.on_stripe(node, stripe, True, b"", b"")
     known: list[bytes] = []
     before, peak, spent_s = resident_bytes("VmRSS"), 0.0, 0.0
     for number in range(batches):
         some = chooser.bytes(batch * 32)
         if number % 100 == 0:
             known += [some[32 * at : 32 * at + 32] for at in range(64)]
-        place = (number % nodes, number // nodes % stripes)
+        place = (numbers[number % nodes], number // nodes % stripes)
         began = time.perf_counter()
-        directory.take(*place, False, some, b"\1" * batch)
+        master.on_stripe(*place, False, some, b"\1" * batch)
         spent_s += time.perf_counter() - began
         if number > batches // 10 and (number % 64 == 0 or number == batches - 1):
             peak = max(peak, (resident_bytes("VmRSS") - before) / ((number + 1) * batch))
-    row = f"{directory.usage()[0]:,} keys"
+    row = f"{master.usage()[0]:,} keys"
     run.record("the index", row, {"loaded in s": spent_s, "resident bytes a key, at most": peak})
     for _ in run.rounds():
-        for name, ask in run.in_turn({"locate": directory.locate, "match": directory.match}):
+        for name, ask in run.in_turn({"locate": master.locate, "match": master.match}):
             asked = [
                 b"".join(known[i] for i in chooser.integers(0, len(known), 256)) for _ in range(60)
             ]

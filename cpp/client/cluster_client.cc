@@ -4,7 +4,6 @@
 #include <algorithm>
 #include <map>
 #include <thread>
-#include <unordered_set>
 
 #include "values/notices.h"
 #include "values/timing.h"
@@ -18,18 +17,6 @@ CallLimits ClusterClient::share(CallLimits limits, bool others) {
     limits.idle_timeout /= 2;
   }
   return limits;
-}
-
-std::string ClusterClient::why_unknown() const {
-  return "the cluster's nodes are not known yet: " +
-         ((map_.master().answers() || map_.master().late()) && map_.has_map()
-              ? "the master has just started, and no node has joined it; kvstore node --master "
-                "adds one"
-              : map_.master().last_error());
-}
-
-void ClusterClient::require_known(const Patience& wait, const char* consequence) {
-  if (!map_.await_known(wait)) throw_unavailable(why_unknown() + "; " + consequence);
 }
 
 // A node of this host that joins later is pinned from its first call on.
@@ -81,7 +68,7 @@ uint64_t ClusterClient::pool_bytes() {
 // A node that does not answer, or is older than wire 3, has nothing. Its return is a change.
 wire::Watched ClusterClient::watch(Keys keys) {
   constexpr auto kMemory = static_cast<uint8_t>(TierKind::kMemory);
-  require_known(map_.match_wait(), "nothing can be watched");
+  map_.require_known(map_.match_wait(), "nothing can be watched");
   map_.refresh_loads(map_.master().default_wait());
   wire::Watched sum{std::vector<uint8_t>(keys.size()), {}};
   uint64_t epochs = 0;
@@ -111,11 +98,12 @@ wire::Watched ClusterClient::watch(Keys keys) {
 
 // A key counts once, however many nodes hold it.
 size_t ClusterClient::apply(KeyOperation operation, Keys keys) {
-  if (operation == KeyOperation::kRemove) return remove(keys);
+  if (operation == KeyOperation::kRemove) return remove(keys).count;
+  if (operation == KeyOperation::kUnpin) return all_nodes_.unpin(keys);
   std::map<Members, std::vector<BlockKey>> by_holders;
   Keys left = keys;
-  const Patience wait = map_.master().default_wait();
-  require_known(wait, "nothing was changed");
+  const Deadline wait = map_.master().default_wait();
+  map_.require_known(wait, "nothing was changed");
   for (Run& run : map_.locate_all(keys, wait)) {
     if (run.holders.empty()) run.holders = std::move(run.late);
     std::ranges::copy(left.first(run.blocks),
@@ -135,25 +123,6 @@ size_t ClusterClient::apply(KeyOperation operation, Keys keys) {
   return count;
 }
 
-// A removal goes to all nodes, because the index may be late.
-size_t ClusterClient::remove(Keys keys) {
-  const Patience wait = map_.master().default_wait();
-  require_known(wait, "nothing was removed");
-  std::vector<bool> held;
-  for (const Run& run : map_.locate(keys, false, wait))
-    held.insert(held.end(), run.blocks, !run.holders.empty() || !run.late.empty());
-  held.resize(keys.size());
-  std::atomic<size_t> removed{0};
-  at_all("blocks there were not removed",
-         [&](NodeClient& client) { removed += client.apply(KeyOperation::kRemove, keys); });
-  std::unordered_set<BlockKey, HashKey> distinct;
-  for (size_t i = 0; i < keys.size(); ++i) {
-    map_.remember(keys[i], ClusterMap::kUnknown);
-    if (held[i]) distinct.insert(keys[i]);
-  }
-  return std::min(distinct.size(), removed.load());
-}
-
 size_t ClusterClient::replicate(Keys keys, const std::string& node, const CallLimits& limits) {
   NodeSession& master = map_.master();
   const auto refuse = [](const std::string& message) {
@@ -163,7 +132,7 @@ size_t ClusterClient::replicate(Keys keys, const std::string& node, const CallLi
     refuse("replicate needs the cluster's token, not a tenant's");
   if (master.wire_version() < 2)
     refuse("this master speaks wire 1, which has no copies; upgrade it");
-  require_known(map_.wait_of(limits), "nothing was replicated");
+  map_.require_known(map_.wait_of(limits), "nothing was replicated");
   const unsigned wanted = master.options().replicas;
   const wire::Replicate message{{keys.begin(), keys.end()}, node, static_cast<uint8_t>(wanted)};
   // Asking takes no longer than the call may, or else than a match.
@@ -171,7 +140,7 @@ size_t ClusterClient::replicate(Keys keys, const std::string& node, const CallLi
       std::max(limits.waits ? limits.deadline : 0, monotonic_now() + master.options().locate);
   if (node.empty() && wanted > 1) take_census(keys, false, {asked_by, limits.cancelled});
   const auto asking = [&] {
-    return Patience{std::max(asked_by, map_.match_wait().deadline), limits.cancelled};
+    return Deadline{std::max(asked_by, map_.match_wait().deadline), limits.cancelled};
   };
   wire::Replicating answer;
   if (master.ask(message, &answer, asking(), true) != Io::kDone)
@@ -191,35 +160,9 @@ size_t ClusterClient::replicate(Keys keys, const std::string& node, const CallLi
   }
 }
 
-// The master chooses the next version, so that all nodes have the same. A master that has just
-// started may be behind the nodes, and is then asked again.
-uint32_t ClusterClient::clear(uint32_t) {
-  wire::Cleared next;
-  std::mutex mutex;
-  uint32_t newest = 0;
-  do {
-    NodeSession& master = map_.master();
-    const Patience wait = master.default_wait();
-    map_.refresh(wait);  // A silent master is noticed here, in time to ask another.
-    for (Io io; (io = master.ask(wire::Clear{newest + 1}, &next, wait, true)) != Io::kDone;) {
-      const std::string why =
-          io == Io::kRefused ? master.last_error() : "the master does not answer";
-      if (monotonic_now() + timing.next_master >= wait.deadline || !master.fail_over())
-        throw_unavailable("nothing was cleared: " + why);
-      std::this_thread::sleep_for(std::chrono::nanoseconds(timing.next_master));
-    }
-    at_all("its blocks were not cleared; it clears them when it is back", [&](NodeClient& client) {
-      const uint32_t here = client.clear(next.namespace_version);
-      const std::lock_guard lock(mutex);
-      newest = std::max(newest, here);
-    });
-  } while (newest > next.namespace_version);
-  return next.namespace_version;
-}
-
 std::vector<Listed> ClusterClient::list() {
   std::map<std::array<uint8_t, kKeyBytes>, Listed> blocks;
-  require_known(map_.master().default_wait(), "nothing can be listed");
+  map_.require_known(map_.master().default_wait(), "nothing can be listed");
   at_reachable([&](NodeClient& client) {
     for (Listed& block : client.list()) {
       Listed& known = blocks[block.key.bytes];
@@ -269,9 +212,9 @@ bool ClusterClient::settle(Nanos deadline) {
 // Calls the nodes that answer, one after the other, until `done`. Late ones come last.
 void ClusterClient::at_reachable(const std::function<void(NodeClient&)>& call,
                                  const std::function<bool()>& done) {
-  const Patience wait = map_.master().default_wait();
+  const Deadline wait = map_.master().default_wait();
   map_.refresh(wait);
-  if (!map_.has_map()) throw_unavailable(why_unknown());
+  if (!map_.has_map()) throw_unavailable(map_.why_unknown());
   Members members = map_.members();
   std::ranges::stable_partition(
       members, [&](const MemberPtr& one) { return map_.client_of(*one) != nullptr; });
@@ -285,62 +228,6 @@ void ClusterClient::at_reachable(const std::function<void(NodeClient&)>& call,
       if (client->session().answers()) throw;  // Otherwise it has gone meanwhile.
     }
   }
-}
-
-// A node that joins meanwhile is called too, because it may have copied blocks from the others.
-void ClusterClient::at_all(const char* consequence, const std::function<void(NodeClient&)>& call) {
-  const NodeSession& master = map_.master();
-  bool answers = true;  // A master that is away is not waited for long, and not twice.
-  for (std::unordered_set<uint64_t> called;;) {
-    answers = answers && map_.fetch(master.answers() || master.late() ? master.default_wait()
-                                                                      : map_.match_wait());
-    if (!map_.has_map()) throw_unavailable(why_unknown());
-    Members left = map_.members();
-    std::erase_if(left,
-                  [&](const MemberPtr& one) { return !called.insert(one->node.epoch).second; });
-    if (left.empty()) return;
-    at_these(left, consequence, call);
-  }
-}
-
-// Calls the nodes in parallel. Throws system_error, naming those that do not answer in time.
-void ClusterClient::at_these(const Members& all, const char* consequence,
-                             const std::function<void(NodeClient&)>& call) {
-  const Nanos until = map_.master().default_wait().deadline;
-  enum class Answer : uint8_t { kNone, kYes, kDead, kNotJournaled };
-  std::vector<Answer> answers(all.size());
-  ClusterMap::fan_out(all.size(), [&](size_t i) {
-    try {
-      std::shared_ptr<NodeClient> client;
-      while (!(client = map_.client_of(*all[i])) && !ClusterMap::is_dead(*all[i]) &&
-             monotonic_now() < until)
-        std::this_thread::sleep_for(std::chrono::nanoseconds(timing.cluster_retry));
-      if (client != nullptr) call(*client);
-      if (client != nullptr) answers[i] = Answer::kYes;
-    } catch (const NotJournaled&) {
-      answers[i] = Answer::kNotJournaled;
-    } catch (const std::system_error&) {
-      answers[i] = Answer::kNone;  // It is reported below.
-    }
-    if (answers[i] == Answer::kNone && ClusterMap::is_dead(*all[i])) answers[i] = Answer::kDead;
-  });
-  // A dead node's DRAM is gone, but the blocks on its SSD come back with it.
-  wire::NodesAre nodes;
-  const bool known =
-      std::ranges::count(answers, Answer::kDead) > 0 &&
-      map_.master().ask(wire::Nodes{}, &nodes, map_.master().default_wait(), true) == Io::kDone;
-  std::string silent, remedy;
-  for (size_t i = 0; i < all.size(); ++i) {
-    const bool has_ssd = !known || std::ranges::any_of(nodes.nodes, [&](const auto& node) {
-      return node.address == all[i]->node.address && node.counts.disk_id != 0;
-    });
-    if (answers[i] == Answer::kNone || (answers[i] == Answer::kDead && has_ssd))
-      silent += (silent.empty() ? "" : ", ") + all[i]->node.address;
-    if (answers[i] == Answer::kDead && has_ssd && known)
-      remedy = "; run kvstore forget for a node that is gone for good";
-  }
-  if (!silent.empty()) throw_unavailable("no answer from " + silent + "; " + consequence + remedy);
-  if (std::ranges::count(answers, Answer::kNotJournaled) > 0) throw NotJournaled();
 }
 
 }  // namespace kvstore

@@ -1,7 +1,7 @@
 // The client of a cluster: replication and failover over the nodes of a ClusterMap.
 //   cluster_put.cc     blocks go where placement says, until `replicas` nodes have them
 //   cluster_get.cc     each block comes from a node that holds it, and fails over to the others
-//   cluster_client.cc  the calls that go to many nodes
+//   cluster_client.cc  the calls that go to many nodes; all_nodes.h has those that must reach all
 // Threads: any.
 #pragma once
 
@@ -11,7 +11,8 @@
 #include <system_error>
 #include <vector>
 
-#include "client/cluster_map.h"
+#include "client/all_nodes.h"
+#include "client/put_plan.h"
 
 namespace kvstore {
 
@@ -45,13 +46,9 @@ class ClusterClient : public Transport {
                  const CallLimits& limits) override;
   // A put in parts stays with the node that has granted it; its replicas are copied from there.
   std::shared_ptr<GrantBatch> reserve(const PutRequest& request, const CallLimits& limits) override;
-  void reserve_more(GrantBatch& grants, bool chain, const CallLimits& limits) override {
-    home_of(grants).reserve_more(grants, chain, limits);
-  }
+  void reserve_more(GrantBatch& grants, bool chain, const CallLimits& limits) override;
   Status write(GrantBatch& grants, const Memories& blocks, ByteRange range,
-               const CallLimits& limits) override {
-    return home_of(grants).write(grants, blocks, range, limits);
-  }
+               const CallLimits& limits) override;
   PutOutcome commit(GrantBatch& grants, size_t end, Status otherwise) override;
 
   GetOutcome get(Keys keys, const Memories& blocks, ByteRange range,
@@ -74,7 +71,9 @@ class ClusterClient : public Transport {
 
   size_t apply(KeyOperation operation, Keys keys) override;
   size_t replicate(Keys keys, const std::string& node, const CallLimits& limits) override;
-  uint32_t clear(uint32_t to) override;
+  Removed remove(Keys keys) override { return all_nodes_.remove(keys); }
+  AllNodes* all_nodes() override { return &all_nodes_; }
+  uint32_t clear(uint32_t) override { return all_nodes_.clear(); }
   std::vector<Listed> list() override;
   UsageReport usage() override;
   wire::DemandIs demand() override {
@@ -92,14 +91,8 @@ class ClusterClient : public Transport {
  private:
   static constexpr const char* kNoNode =
       "no node of the cluster answers; kvstore stat shows them, kvstore node --master adds one";
-  [[noreturn]] static void throw_unavailable(const std::string& message) {
-    throw std::system_error(std::make_error_code(std::errc::not_connected), message);
-  }
-  std::string why_unknown() const;  // REQUIRES: the map is not known().
-  void require_known(const Patience& wait, const char* consequence);
   // A node gets half of the time that is left if there are others to fail over to.
   static CallLimits share(CallLimits limits, bool others);
-  static PutCalls& home_of(GrantBatch& grants) { return *static_cast<RemoteGrants&>(grants).home; }
 
   // cluster_put.cc
   // What the cluster has of a put's blocks.
@@ -113,11 +106,11 @@ class ClusterClient : public Transport {
   std::vector<bool> touch(const MemberPtr& member, Keys keys, const CallLimits& limits);
   void touch_head(Keys head, const std::string& except, const CallLimits& limits);
   Members targets(const PutRequest& request, size_t item, const CallLimits& limits);
-  uint32_t put_fresh(const PutRequest& request, const Memories& blocks,
-                     const std::vector<size_t>& items, const CallLimits& limits,
-                     PutOutcome* outcome);
-  PutOutcome put_replica(const PutRequest& request, const Memories& blocks,
-                         std::vector<size_t> items, const CallLimits& limits, Members* order);
+  // The part that a put and a put in parts share. `send` gives some items to a node.
+  using Send = std::function<PutOutcome(const MemberPtr&, NodeClient&, std::span<const size_t>,
+                                        const CallLimits&)>;
+  PutOutcome place(const PutRequest& request, bool in_parts, const CallLimits& limits,
+                   const Send& send);
   size_t chain_share(const PutRequest& request, std::span<const size_t> items,
                      const ClusterMap::Member& member);
   // cluster_get.cc
@@ -125,7 +118,7 @@ class ClusterClient : public Transport {
   Plan plan_from_cache(Keys keys);
   Plan plan_from_master(Keys keys, const std::vector<size_t>& items,
                         const std::vector<Members>& failed, const CallLimits& limits);
-  std::vector<bool> located(Keys keys, const Patience& wait);
+  std::vector<bool> located(Keys keys, const Deadline& wait);
   void require_answer();
   // These two return a holder of the first key, or null, and how many of the keys it may have.
   std::pair<MemberPtr, size_t> cached_holder(Keys keys);
@@ -133,14 +126,11 @@ class ClusterClient : public Transport {
   void fail_over(Keys keys, const Memories& blocks, const CallLimits& limits, GetOutcome* outcome);
   bool has_local_node();
   // cluster_client.cc
-  size_t remove(Keys keys);
   void at_reachable(const std::function<void(NodeClient&)>& call,
                     const std::function<bool()>& done = {});
-  void at_all(const char* consequence, const std::function<void(NodeClient&)>& call);
-  void at_these(const Members& all, const char* consequence,
-                const std::function<void(NodeClient&)>& call);
 
   ClusterMap map_;
+  AllNodes all_nodes_{map_};
   Loans loans_;
   std::atomic<uint64_t> watched_{0};  // the sum of the epochs of the nodes that answered last
   std::atomic<bool> ended_{false};

@@ -115,7 +115,7 @@ Matched ClusterClient::match(Keys keys, size_t skip, uint16_t ranks) {
 
 // The holders are asked too: the index may be late, and has the keys of all namespaces.
 wire::Explained ClusterClient::explain(Keys keys, uint16_t ranks) {
-  require_known(map_.master().default_wait(), "nothing can be explained");
+  map_.require_known(map_.master().default_wait(), "nothing can be explained");
   size_t blocks = keys.size(), on_disk = 0;
   bool denied = false;
   for (uint16_t rank = 0; rank < ranks && blocks > 0; ++rank) {
@@ -152,7 +152,7 @@ wire::Explained ClusterClient::explain(Keys keys, uint16_t ranks) {
   return why;
 }
 
-std::vector<bool> ClusterClient::located(Keys keys, const Patience& wait) {
+std::vector<bool> ClusterClient::located(Keys keys, const Deadline& wait) {
   std::vector<bool> held;
   for (const Run& run : map_.locate(keys, false, wait))
     held.insert(held.end(), run.blocks, !run.holders.empty());
@@ -162,7 +162,7 @@ std::vector<bool> ClusterClient::located(Keys keys, const Patience& wait) {
 
 // Throws system_error if the last look-up has found nothing only because nobody could be asked.
 void ClusterClient::require_answer() {
-  if (!map_.known()) throw_unavailable(why_unknown());
+  if (!map_.known()) throw_unavailable(map_.why_unknown());
   const auto answers = [&](const MemberPtr& member) {
     return map_.client_of(*member, 0) != nullptr;
   };
@@ -172,7 +172,7 @@ void ClusterClient::require_answer() {
 
 std::vector<bool> ClusterClient::exists(Keys keys) {
   std::vector<bool> held = located(keys, map_.match_wait());
-  if (!map_.known()) throw_unavailable(why_unknown());
+  if (!map_.known()) throw_unavailable(map_.why_unknown());
   return held;
 }
 
@@ -261,7 +261,7 @@ ClusterClient::Plan ClusterClient::plan_from_master(Keys keys, const std::vector
   size_t at = 0;
   MemberPtr holder;
   const std::vector<BlockKey> asked = pick(keys, items);
-  const Patience wait = map_.wait_of(limits);
+  const Deadline wait = map_.wait_of(limits);
   for (const Run& run :
        limits.waits ? map_.locate_all(asked, wait) : map_.locate(asked, false, wait)) {
     for (size_t i = 0; i < run.blocks; ++i, ++at) {
@@ -446,7 +446,7 @@ Id ClusterClient::ticket(LeaseBatch& leases) {
 }
 
 std::shared_ptr<LeaseBatch> ClusterClient::redeem(const Id& ticket) {
-  require_known(map_.master().default_wait(), "the ticket was not redeemed");
+  map_.require_known(map_.master().default_wait(), "the ticket was not redeemed");
   auto leases = std::make_shared<ClusterLeases>();
   const auto add = [&](const Id& name) {
     const size_t before = leases->pieces.size();

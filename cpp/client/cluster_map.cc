@@ -85,24 +85,60 @@ bool ClusterMap::any_has_room(uint64_t bytes) const {
   });
 }
 
-Patience ClusterMap::wait_of(const CallLimits& limits) const {
+Deadline ClusterMap::wait_of(const CallLimits& limits) const {
   if (limits.deadline == kNever) return {master_->default_wait().deadline, limits.cancelled};
   return {limits.for_chunk().deadline, limits.cancelled};
 }
 
-bool ClusterMap::await_known(const Patience& wait) {
-  while (!known() && ask_master({}, true, {}, wait) && !known() && patience_over(wait) == Io::kDone)
+bool ClusterMap::await_known(const Deadline& wait) {
+  while (!known() && ask_master({}, true, {}, wait) && !known() &&
+         check_deadline(wait) == Io::kDone)
     std::this_thread::sleep_for(std::chrono::nanoseconds(timing.cluster_retry));
   return known();
 }
 
-void ClusterMap::await_any(std::span<const MemberPtr> members, const Patience& wait) {
+void ClusterMap::require_known(const Deadline& wait, const char* consequence) {
+  if (!await_known(wait)) throw_unavailable(why_unknown() + "; " + consequence);
+}
+
+std::string ClusterMap::why_unknown() const {
+  return "the cluster's nodes are not known yet: " +
+         ((master_->answers() || master_->late()) && has_map()
+              ? "the master has just started, and no node has joined it; kvstore node --master "
+                "adds one"
+              : master_->last_error());
+}
+
+// Only a fresh list of a master before wire 4 says which nodes keep blocks.
+MemberList ClusterMap::member_list(const std::optional<wire::Located>& roster,
+                                   Members* members) const {
+  const std::lock_guard lock(mutex_);
+  *members = members_;
+  MemberList list{{}, roster.has_value(), master_->wire_version() >= 4, roster_, any_forgotten_, 0,
+                  {}};
+  if (roster) {
+    list.roster = roster->roster;
+    list.complete_in = roster->complete_in;
+    list.forgotten = roster->forgotten;
+    // Another thread has had another list meanwhile.
+    if (roster->map_version != map_version_.load())
+      list.complete_in = std::max<Nanos>(list.complete_in, 1);
+  }
+  for (const MemberPtr& member : members_) {
+    list.nodes.push_back({member->node.epoch, shown(member->node.address),
+                          member->keeps.load() || (!list.fresh && !list.defers),
+                          member->suspect.load()});
+  }
+  return list;
+}
+
+void ClusterMap::await_any(std::span<const MemberPtr> members, const Deadline& wait) {
   const auto answers = [&](const MemberPtr& one) {
     return client_of(*one, wait.deadline) != nullptr;
   };
   const auto late = [](const MemberPtr& one) { return is_late(*one); };
   while (std::ranges::none_of(members, answers) && std::ranges::any_of(members, late) &&
-         patience_over(wait) == Io::kDone)
+         check_deadline(wait) == Io::kDone)
     std::this_thread::sleep_for(std::chrono::nanoseconds(timing.cluster_retry));
 }
 
@@ -122,7 +158,7 @@ void ClusterMap::fetch_in_background() {
   }
 }
 
-void ClusterMap::refresh_loads(const Patience& wait, uint64_t bytes) {
+void ClusterMap::refresh_loads(const Deadline& wait, uint64_t bytes) {
   const Nanos now = monotonic_now();
   const bool lacks_room = bytes > 0 && now >= no_room_until_.load() && !any_has_room(bytes);
   if (master_->wire_version() < 2 ||
@@ -152,22 +188,23 @@ void ClusterMap::update_members(const wire::Located& located, uint64_t asked_ver
   const std::lock_guard lock(mutex_);
   const bool changed =
       located.map_version != asked_version && located.map_version != map_version_.load();
-  if (located.states.empty() && !changed) return;
+  if (located.states.empty() && located.nodes.empty() && !changed) return;
   std::unordered_map<uint32_t, const wire::NodeState*> states;
   for (const wire::NodeState& state : located.states) states[state.number] = &state;
+  const auto epoch_of = [](const MemberPtr& member) { return member->node.epoch; };
   if (changed) {
-    const auto epoch_of = [](const MemberPtr& member) { return member->node.epoch; };
     for (const wire::ClusterNode& node : located.nodes) {
       const wire::Route route =
           states.contains(node.number) ? states[node.number]->route : wire::Route{};
       const auto same = std::ranges::find(members_, node.epoch, epoch_of);
       MemberPtr member = same == members_.end() || (*same)->route != route ? nullptr : *same;
-      if (member == nullptr || member->node.number != node.number) {
+      if (member == nullptr || member->node.number != node.number ||
+          member->node.version != node.version) {
         const MemberPtr before = std::exchange(member, std::make_shared<Member>());
         member->node = node;
         member->route = route;
         member->host = host_id(node.host);
-        if (before != nullptr) {
+        if (before != nullptr && before->node.address == node.address) {
           const std::lock_guard open(before->mutex);
           member->client = before->client;
         }
@@ -178,7 +215,8 @@ void ClusterMap::update_members(const wire::Located& located, uint64_t asked_ver
     }
     unheard_.clear();
     for (const MemberPtr& member : members_) {
-      if (member->listed_by == master ||
+      // A master with durable members lists all that may come back.
+      if (member->listed_by == master || located.durable ||
           std::ranges::count(fresh, member->node.epoch, epoch_of) > 0)
         continue;
       fresh.push_back(member);
@@ -187,7 +225,13 @@ void ClusterMap::update_members(const wire::Located& located, uint64_t asked_ver
     if (std::exchange(master_epoch_, master) != master)
       doubt_ends_ = monotonic_now() + timing.master_doubt;
     members_.swap(fresh);
+    roster_ = located.roster;
+    any_forgotten_ = located.any_forgotten;
     map_version_.store(located.map_version);
+  }
+  for (const wire::ClusterNode& node : located.nodes) {
+    const auto at = std::ranges::find(members_, node.epoch, epoch_of);
+    if (at != members_.end()) (*at)->keeps.store(node.keeps || node.counts.disk_id != 0);
   }
   for (const MemberPtr& member : members_) {
     const auto state = states.find(member->node.number);
@@ -232,9 +276,9 @@ std::shared_ptr<NodeClient> ClusterMap::client_of(Member& member, Nanos until) {
     options.member = true;
     options.on_this_host = is_local(member);
     options.wait = false;  // The node may come back.
-    Io failed = Io::kDone;
+    Failure failure;
     try {
-      auto session = NodeSession::connect(options, keeper_, &failed, &error);
+      auto session = NodeSession::connect(options, keeper_, &failure);
       if (session == nullptr) return nullptr;
       member.client = std::make_shared<NodeClient>(std::move(session), copier_);
     } catch (const std::system_error&) {  // The system has no threads left.
@@ -255,7 +299,8 @@ std::string ClusterMap::last_error(Member& member) {
 // A dead node's memory is gone: another process at its address would be another node.
 bool ClusterMap::is_dead(Member& member) {
   const std::lock_guard lock(member.mutex);
-  return member.client != nullptr && member.client->session().nobody_there();
+  return member.client != nullptr &&
+         member.client->session().cause() == Health::Cause::kNobodyListens;
 }
 
 bool ClusterMap::is_late(Member& member) {
@@ -313,41 +358,41 @@ void ClusterMap::timed(Member& member, NodeClient& client, Direction direction, 
 
 // While the nodes can answer instead, the master has a short turn, or more if its last answer needed
 // that. It has no turn if it is away, or too far away for this call.
-std::optional<Patience> ClusterMap::turn_within(const Patience& wait) const {
+std::optional<Deadline> ClusterMap::turn_within(const Deadline& wait) const {
   const Nanos now = monotonic_now(), left = wait.deadline - now, usual = round_trip_.load();
   const bool silent = master_->late() || master_->silent();
   // As at a single node, a match does not wait for a server that is silent already.
   if (size() == 0 && (!silent || left > master_->options().locate)) return wait;
   if (!master_->answers() || usual >= left) return std::nullopt;
-  Patience turn = wait;
+  Deadline turn = wait;
   turn.deadline = now + std::min(left, std::max(std::min(left / 2, least_turn()), 2 * usual));
   return turn;
 }
 
 // The nodes' word on a missing block is not final: one may be new, and of many only some are asked.
 std::vector<ClusterMap::Run> ClusterMap::locate_all(std::span<const BlockKey> keys,
-                                                    const Patience& wait) {
+                                                    const Deadline& wait) {
   bool by_nodes = false;
   std::vector<Run> runs = locate_by(keys, false, wait, {}, turn_within(wait), &by_nodes);
   if (!by_nodes || !(master_->late() || master_->answers()) ||
       std::ranges::none_of(runs, [](const Run& run) { return run.holders.empty(); }))
     return runs;
-  Patience half = wait;  // The caller needs the rest for the blocks.
+  Deadline half = wait;  // The caller needs the rest for the blocks.
   half.deadline -= (wait.deadline - monotonic_now()) / 2;
   return locate_by(keys, false, wait, {}, half, &by_nodes);
 }
 
 std::vector<ClusterMap::Run> ClusterMap::locate(std::span<const BlockKey> keys, bool run,
-                                                const Patience& wait, Counted counted) {
+                                                const Deadline& wait, Counted counted) {
   bool by_nodes = false;
   return locate_by(keys, run, wait, counted, turn_within(wait), &by_nodes);
 }
 
 std::vector<ClusterMap::Run> ClusterMap::locate_by(std::span<const BlockKey> keys, bool run,
-                                                   const Patience& wait, Counted counted,
-                                                   const std::optional<Patience>& first_turn,
+                                                   const Deadline& wait, Counted counted,
+                                                   const std::optional<Deadline>& first_turn,
                                                    bool* by_nodes) {
-  const auto ask = [&](bool leading, Counted counts, const std::optional<Patience>& turn) {
+  const auto ask = [&](bool leading, Counted counts, const std::optional<Deadline>& turn) {
     const Nanos began = monotonic_now();
     auto answer = turn ? ask_master(keys, leading, counts, *turn) : std::nullopt;
     if (!answer && turn && master_->late()) round_trip_.store(turn->deadline - began);
@@ -391,7 +436,8 @@ std::vector<ClusterMap::Run> ClusterMap::locate_by(std::span<const BlockKey> key
 }
 
 std::optional<wire::Located> ClusterMap::ask_master(std::span<const BlockKey> keys, bool run,
-                                                    Counted counted, const Patience& wait) {
+                                                    Counted counted, const Deadline& wait,
+                                                    bool wants_roster) {
   const Nanos load_life = std::clamp(static_cast<Nanos>(size()) * kMillisecond,
                                      timing.load_life_min, timing.load_life_max / 2);
   wire::Locate message{{keys.begin(), keys.end()},
@@ -399,6 +445,8 @@ std::optional<wire::Located> ClusterMap::ask_master(std::span<const BlockKey> ke
                        counted.has_value(),
                        map_version_.load(),
                        monotonic_now() - loads_at_.load() > load_life};
+  message.wants_roster = wants_roster;
+  if (wants_roster && master_->wire_version() < 4) message.map_version = 0;  // for the disks' ids
   if (message.wants_states) message.slow = avoided();
   message.block_tokens = master_->block_tokens.load();
   if (counted) {

@@ -17,10 +17,15 @@
 #include <vector>
 
 #include "client/node_client.h"
+#include "client/removal.h"
 #include "client/speeds.h"
 #include "wire/wire_cluster.h"
 
 namespace kvstore {
+
+[[noreturn]] inline void throw_unavailable(const std::string& message) {
+  throw std::system_error(std::make_error_code(std::errc::not_connected), message);
+}
 
 class ClusterMap {
  public:
@@ -30,6 +35,7 @@ class ClusterMap {
     wire::Route route{};               // This too.
     uint64_t host = 0;                 // This too.
     std::atomic<bool> suspect{false};  // or draining
+    std::atomic<bool> keeps{false};    // as in wire::ClusterNode
     std::atomic<uint32_t> busy{0};     // this client's calls that are under way there
     Speed puts, gets;
     std::atomic<bool> mapped{false};  // Its last call went through shared memory.
@@ -86,20 +92,26 @@ class ClusterMap {
   size_t size() const;
   bool is_local(const Member& member) const { return member.host == host_; }
   // A match's wait, and that of a call with these limits.
-  Patience match_wait() const { return master_->default_wait(master_->options().locate); }
-  Patience wait_of(const CallLimits& limits) const;
-  void refresh(const Patience& wait) { locate({}, true, wait); }
+  Deadline match_wait() const { return master_->default_wait(master_->options().locate); }
+  Deadline wait_of(const CallLimits& limits) const;
+  void refresh(const Deadline& wait) { locate({}, true, wait); }
   // It gives the master all of the time, for a call that must not leave a new node out.
-  bool fetch(const Patience& wait) { return ask_master({}, true, {}, wait).has_value(); }
+  std::optional<wire::Located> fetch_roster(std::span<const BlockKey> keys, const Deadline& wait) {
+    return ask_master(keys, false, {}, wait, true);
+  }
+  // Describes the members, with the roster if a master has just given it. `members` gets them too.
+  MemberList member_list(const std::optional<wire::Located>& roster, Members* members) const;
   bool has_map() const { return has_map_.load(); }  // A master has answered once.
   // An empty map counts only once the nodes have had their time to join.
   bool known() const { return settled() || size() > 0; }
-  bool await_known(const Patience& wait);
+  bool await_known(const Deadline& wait);
+  void require_known(const Deadline& wait, const char* consequence);  // Throws system_error.
+  std::string why_unknown() const;  // REQUIRES: the map is not known().
   // Returns once one of them answers, or none is late any more.
-  void await_any(std::span<const MemberPtr> members, const Patience& wait);
+  void await_any(std::span<const MemberPtr> members, const Deadline& wait);
   // It asks the master if they are older than a second, or no node is known to have room for
   // `bytes` beside the blocks that the adaptive policy wants.
-  void refresh_loads(const Patience& wait, uint64_t bytes = 0);
+  void refresh_loads(const Deadline& wait, uint64_t bytes = 0);
   bool settled() const { return settled_.load(); }  // The master has heard from all nodes.
   // Returns null if the node does not answer, or if connecting would begin after `until`.
   std::shared_ptr<NodeClient> client_of(Member& member, Nanos until = kNever);
@@ -118,10 +130,10 @@ class ClusterMap {
   using Counted = std::optional<Match>;
   // With `run` it stops at the first block that nobody holds. The master counts a `counted` call
   // in its hit ratio, and its adaptive policy learns from it.
-  std::vector<Run> locate(std::span<const BlockKey> keys, bool run, const Patience& wait,
+  std::vector<Run> locate(std::span<const BlockKey> keys, bool run, const Deadline& wait,
                           Counted counted = {});
   // It goes back to a master that has missed its turn, if the nodes do not have all blocks.
-  std::vector<Run> locate_all(std::span<const BlockKey> keys, const Patience& wait);
+  std::vector<Run> locate_all(std::span<const BlockKey> keys, const Deadline& wait);
   // Returns the holder to read from, or null if all are in `failed`.
   MemberPtr choose(const Run& run, const Members& failed, const MemberPtr& previous) const;
   // Returns the members in the order in which a chain with this first new key tries them.
@@ -138,11 +150,12 @@ class ClusterMap {
   Members unheard(Nanos until);
   bool any_has_room(uint64_t bytes) const;
   std::optional<wire::Located> ask_master(std::span<const BlockKey> keys, bool run, Counted counted,
-                                          const Patience& wait);
+                                          const Deadline& wait, bool wants_roster = false);
+  void fetch(const Deadline& wait) { ask_master({}, true, {}, wait); }
   Nanos least_turn() const { return std::min(master_->options().locate / 2, timing.master_turn); }
-  std::optional<Patience> turn_within(const Patience& wait) const;
-  std::vector<Run> locate_by(std::span<const BlockKey> keys, bool run, const Patience& wait,
-                             Counted counted, const std::optional<Patience>& first_turn,
+  std::optional<Deadline> turn_within(const Deadline& wait) const;
+  std::vector<Run> locate_by(std::span<const BlockKey> keys, bool run, const Deadline& wait,
+                             Counted counted, const std::optional<Deadline>& first_turn,
                              bool* by_nodes);
   void fetch_in_background();
   std::vector<uint32_t> avoided() const;  // for being slow
@@ -170,6 +183,8 @@ class ClusterMap {
   Members members_;
   Members unheard_;  // of the members: those that the master has not heard from
   uint64_t master_epoch_ = 0;
+  uint64_t roster_ = 0;  // These two are as in wire::Located, and belong to members_.
+  bool any_forgotten_ = false;
   Nanos doubt_ends_ = 0;
   bool kept_ = false;  // The keeper has a round for this map.
   // An entry has 40 bits of a key and 24 of a node's number. A later key overwrites an earlier one.

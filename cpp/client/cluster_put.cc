@@ -1,6 +1,6 @@
-// Puts into a cluster (cluster_client.h). Blocks go to the first node that placement names, and
-// what fails there fails over to the next. That is repeated until `replicas` nodes have them. Blocks
-// that are held already get their missing replicas by copies, because the first writer's bytes stand.
+// Puts into a cluster (cluster_client.h): a census finds the new blocks, and a PutPlan says where
+// they go. Blocks that are held already get their missing replicas by copies, because the first
+// writer's bytes stand.
 #include <algorithm>
 #include <numeric>
 
@@ -10,38 +10,114 @@
 namespace kvstore {
 namespace {
 
-bool is_held(Status status) { return status == Status::kOk || status == Status::kExists; }
+// Some of a request's blocks. REQUIRES: in a chain, the items are consecutive.
+struct PartOfRequest {
+  PartOfRequest(const PutRequest& whole, std::span<const size_t> items) : request(whole) {
+    if (items.size() == whole.lengths.size()) return;
+    if (whole.chain) {
+      request = slice(whole, items.front(), items.back() + 1);
+      return;
+    }
+    keys = pick(whole.keys.subspan(whole.skip), items);
+    lengths = pick(whole.lengths, items);
+    if (!whole.texts.empty()) texts = pick(whole.texts.subspan(whole.skip), items);
+    request = {keys, 0, lengths, texts, whole.version, false};
+  }
+  PartOfRequest(const PartOfRequest&) = delete;
+  PartOfRequest& operator=(const PartOfRequest&) = delete;
 
-// Puts some of a request's blocks. REQUIRES: in a chain, the items are consecutive.
-PutOutcome put_items(NodeClient& client, const PutRequest& request, const Memories& blocks,
-                     std::span<const size_t> items, const CallLimits& limits) {
-  if (items.size() == blocks.size()) return client.put(request, blocks, limits);
-  const Memories some = pick(std::span(blocks), items);
-  if (request.chain)
-    return client.put(slice(request, items.front(), items.back() + 1), some, limits);
-  const auto keys = pick(request.keys.subspan(request.skip), items);
-  const auto lengths = pick(request.lengths, items);
+  std::vector<BlockKey> keys;
+  std::vector<uint64_t> lengths;
   std::vector<std::string> texts;
-  if (!request.texts.empty()) texts = pick(request.texts.subspan(request.skip), items);
-  return client.put({keys, 0, lengths, texts, request.version, false}, some, limits);
-}
+  PutRequest request;
+};
+
+// A put in parts. One node has granted its new blocks.
+struct ClusterGrants : RemoteGrants {
+  void take_statuses() {
+    for (size_t i = 0; i < granted.size(); ++i) statuses[granted[i]] = at_home->statuses[i];
+  }
+  std::shared_ptr<NodeClient> home;  // It is null if all blocks are held already.
+  std::shared_ptr<GrantBatch> at_home;
+  std::vector<size_t> granted;  // the items that `at_home` has
+};
 
 }  // namespace
 
 PutOutcome ClusterClient::put(const PutRequest& request, const Memories& blocks,
                               const CallLimits& limits) {
-  map_.expire();
   if (!map_.await_known(map_.wait_of(limits))) {
-    PutOutcome none = PutOutcome::all(blocks.size(), Status::kUnavailable, why_unknown());
+    PutOutcome none = PutOutcome::all(blocks.size(), Status::kUnavailable, map_.why_unknown());
     none.replicas = 0;
     return none;
   }
-  PutOutcome outcome = PutOutcome::all(blocks.size(), Status::kExists);
+  const auto send = [&](const MemberPtr& member, NodeClient& client, std::span<const size_t> items,
+                        const CallLimits& own) {
+    uint64_t bytes = 0;
+    for (const size_t item : items) bytes += request.lengths[item];
+    PutOutcome here;
+    map_.timed(*member, client, &ClusterMap::Member::puts, bytes, [&] {
+      here = items.size() == blocks.size() ? client.put(request, blocks, own)
+                                           : client.put(PartOfRequest(request, items).request,
+                                                        pick(std::span(blocks), items), own);
+      const Status last = here.statuses.back();
+      return last == Status::kOk || last == Status::kTimedOut || last == Status::kOutcomeUnknown
+                 ? bytes
+                 : 0;
+    });
+    if (here.load.known) member->set_load(here.load);
+    for (size_t i = 0; i < items.size(); ++i) {
+      if (is_held(here.statuses[i]))
+        map_.remember(request.keys[request.skip + items[i]], member->node.number);
+    }
+    return here;
+  };
+  return place(request, false, limits, send);
+}
+
+// The first copy gives the put its outcome. A put in parts makes only that one, at one node.
+PutOutcome ClusterClient::place(const PutRequest& request, bool in_parts, const CallLimits& limits,
+                                const Send& send) {
+  map_.expire();
+  PutOutcome outcome = PutOutcome::all(request.lengths.size(), Status::kExists);
   Census census = take_census(request.keys.subspan(request.skip), request.chain, limits);
   outcome.replicas = census.replicas;
-  if (!census.fresh.empty())
-    outcome.replicas =
-        std::min(census.replicas, put_fresh(request, blocks, census.fresh, limits, &outcome));
+  if (!census.fresh.empty()) {
+    const size_t first = census.fresh.front();
+    for (const size_t item : census.fresh) outcome.statuses[item] = Status::kUnavailable;
+    outcome.message = kNoNode;
+    outcome.parent_held = false;
+    const Members order = targets(request, first, limits);
+    PutPlan plan(order.size(), std::move(census.fresh),
+                 in_parts ? 1 : map_.master().options().replicas, request.chain);
+    while (const auto step = plan.next()) {
+      const MemberPtr& member = order[step->node];
+      const auto client = map_.client_of(*member);
+      const std::string why = client == nullptr ? ClusterMap::last_error(*member) : "";
+      if (outcome.message == kNoNode && !why.empty()) outcome.message += " (" + why + ")";
+      std::span<const size_t> items = step->items;
+      if (request.chain && step->has_others && !in_parts)
+        items = items.first(chain_share(request, items, *member));
+      if (client == nullptr || items.empty()) continue;
+      CallLimits own = share(limits, step->has_others);
+      own.waits = limits.waits && (step->waits || in_parts);
+      const PutOutcome here = send(member, *client, items, own);
+      plan.on_result(*step, here.statuses);
+      outcome.visible = outcome.visible && here.visible;
+      if (step->is_first_copy) {
+        for (size_t i = 0; i < items.size(); ++i) outcome.statuses[items[i]] = here.statuses[i];
+        if (outcome.node.empty()) outcome.parent_held = here.parent_held;
+        outcome.node = member->node.address;
+        outcome.message = here.message;
+        outcome.stale = here.stale;
+      }
+      if (here.stale || early_end(limits) != Status::kOk) break;
+    }
+    outcome.replicas = std::min(outcome.replicas, plan.replicas());
+    outcome.parent_held =
+        outcome.parent_held || first > 0 || request.skip == 0 ||
+        located(request.keys.subspan(request.skip - 1, 1), map_.match_wait()).front();
+  }
   if (request.chain) touch_head(request.keys.first(request.skip), outcome.node, limits);
   ask_for_replicas(std::move(census.short_keys));
   return outcome;
@@ -77,11 +153,14 @@ ClusterClient::Census ClusterClient::take_census(Keys keys, bool chain, const Ca
   return census;
 }
 
-// Without an answer the replicas come with the next repair.
+// This only hastens the copies, which the nodes' reports of the put bring about too. A tenant may
+// not ask for them, since the index has the keys of all tenants.
 void ClusterClient::ask_for_replicas(std::vector<BlockKey> keys) {
   NodeSession& master = map_.master();
   const auto replicas = static_cast<uint8_t>(master.options().replicas);
-  if (keys.empty() || replicas < 2 || master.wire_version() < 2 || !master.answers()) return;
+  if (keys.empty() || replicas < 2 || master.wire_version() < 2 || !master.answers() ||
+      !wire::tenant_in(master.options().token.get().current).empty())
+    return;
   wire::Replicating answer;
   master.ask(wire::Replicate{std::move(keys), {}, replicas}, &answer,
              master.default_wait(master.options().locate), true);
@@ -123,7 +202,7 @@ void ClusterClient::touch_head(Keys head, const std::string& except, const CallL
 // other node is healthy.
 ClusterClient::Members ClusterClient::targets(const PutRequest& request, size_t item,
                                               const CallLimits& limits) {
-  const Patience wait = map_.wait_of(limits);
+  const Deadline wait = map_.wait_of(limits);
   if (map_.size() == 0) map_.refresh(wait);
   const auto lengths = request.lengths.subspan(item);
   map_.refresh_loads(wait, lengths.front());
@@ -140,30 +219,6 @@ ClusterClient::Members ClusterClient::targets(const PutRequest& request, size_t 
   return order;
 }
 
-// Returns how many nodes have all of the items afterwards. The first copy gives the put its outcome.
-uint32_t ClusterClient::put_fresh(const PutRequest& request, const Memories& blocks,
-                                  const std::vector<size_t>& items, const CallLimits& limits,
-                                  PutOutcome* outcome) {
-  uint32_t replicas = 0;
-  Members order = targets(request, items.front(), limits);
-  do {
-    const PutOutcome once = put_replica(request, blocks, items, limits, &order);
-    outcome->visible = outcome->visible && once.visible;
-    if (replicas == 0) {
-      for (const size_t item : items) outcome->statuses[item] = once.statuses[item];
-      outcome->message = once.message;
-      outcome->stale = once.stale;
-      outcome->node = once.node;
-      outcome->parent_held =
-          once.parent_held || items.front() > 0 || request.skip == 0 ||
-          located(request.keys.subspan(request.skip - 1, 1), map_.match_wait()).front();
-    }
-    if (!std::ranges::all_of(items, [&](size_t item) { return is_held(once.statuses[item]); }))
-      break;
-  } while (++replicas < map_.master().options().replicas && !order.empty());
-  return replicas;
-}
-
 // Returns how many of the items a node should get. If one chain filled it, its background eviction
 // would take the last of them, and leave a gap before those that go to the next node.
 size_t ClusterClient::chain_share(const PutRequest& request, std::span<const size_t> items,
@@ -177,86 +232,71 @@ size_t ClusterClient::chain_share(const PutRequest& request, std::span<const siz
   return std::min(most, items.size());
 }
 
-// Puts one copy of each item at the first node of `order` that takes it. The nodes that were tried
-// are removed from `order`.
-PutOutcome ClusterClient::put_replica(const PutRequest& request, const Memories& blocks,
-                                      std::vector<size_t> items, const CallLimits& limits,
-                                      Members* order) {
-  PutOutcome outcome = PutOutcome::all(blocks.size(), Status::kUnavailable, kNoNode);
-  outcome.parent_held = false;
-  while (!items.empty() && !order->empty()) {
-    const MemberPtr member = order->front();
-    order->erase(order->begin());
-    const auto client = map_.client_of(*member);
-    if (client == nullptr) {
-      const std::string why = ClusterMap::last_error(*member);
-      if (outcome.message == kNoNode && !why.empty()) outcome.message += " (" + why + ")";
-      continue;
-    }
-    CallLimits own = share(limits, !order->empty());
-    own.waits = limits.waits && order->empty();  // Only the last node is waited at for room.
-    const size_t count =
-        request.chain && !order->empty() ? chain_share(request, items, *member) : items.size();
-    if (count == 0) continue;
-    const std::vector<size_t> later = slice(items, count, items.size());
-    const std::vector<size_t> tried = slice(std::exchange(items, {}), 0, count);
-    uint64_t bytes = 0;
-    for (const size_t item : tried) bytes += request.lengths[item];
-    PutOutcome here;
-    map_.timed(*member, *client, &ClusterMap::Member::puts, bytes, [&] {
-      here = put_items(*client, request, blocks, tried, own);
-      const Status last = here.statuses.back();
-      return last == Status::kOk || last == Status::kTimedOut || last == Status::kOutcomeUnknown
-                 ? bytes
-                 : 0;
-    });
-    if (here.load.known) member->set_load(here.load);
-    if (outcome.node.empty()) outcome.parent_held = here.parent_held;
-    outcome.node = member->node.address;
-    outcome.message = here.message;
-    outcome.stale = here.stale;
-    outcome.visible = outcome.visible && here.visible;
-    for (size_t i = 0; i < tried.size(); ++i) {
-      const Status status = outcome.statuses[tried[i]] = here.statuses[i];
-      if (is_held(status))
-        map_.remember(request.keys[request.skip + tried[i]], member->node.number);
-      const bool retry = status == Status::kOutOfSpace || status == Status::kUnavailable ||
-                         status == Status::kOutcomeUnknown || status == Status::kTimedOut;
-      if (retry || (request.chain && !items.empty())) items.push_back(tried[i]);
-    }
-    items.insert(items.end(), later.begin(), later.end());
-    if (here.stale || early_end(limits) != Status::kOk) break;
-  }
-  return outcome;
-}
-
 // ---- in parts ----------------------------------------------------------------------------------
 
 std::shared_ptr<GrantBatch> ClusterClient::reserve(const PutRequest& request,
                                                    const CallLimits& limits) {
-  map_.expire();
-  require_known(map_.wait_of(limits), "nothing was reserved");
-  const Members order = request.lengths.empty() ? map_.members() : targets(request, 0, limits);
-  for (const MemberPtr& member : order) {
-    const auto client = map_.client_of(*member);
-    if (client == nullptr) continue;
-    auto grants = client->reserve(request, share(limits, member != order.back()));
-    static_cast<RemoteGrants&>(*grants).home = client;
-    if (grants->given_up && member != order.back()) continue;
-    if (request.chain) touch_head(request.keys.first(request.skip), member->node.address, limits);
-    return grants;
+  map_.require_known(map_.wait_of(limits), "nothing was reserved");
+  const auto grants = std::make_shared<ClusterGrants>();
+  const auto send = [&](const MemberPtr&, NodeClient& client, std::span<const size_t> items,
+                        const CallLimits& own) {
+    grants->home = client.shared_from_this();
+    grants->at_home = client.reserve(PartOfRequest(request, items).request, own);
+    grants->granted.assign(items.begin(), items.end());
+    // A node that has answered keeps the put, and is waited at for room.
+    PutOutcome here = PutOutcome::all(
+        items.size(), grants->at_home->given_up ? Status::kUnavailable : Status::kOk);
+    here.parent_held = grants->at_home->parent_held;
+    return here;
+  };
+  PutOutcome placed = place(request, true, limits, send);
+  if (grants->home == nullptr && !std::ranges::all_of(placed.statuses, is_held))
+    throw_unavailable(placed.message);
+  grants->of_cluster = true;
+  grants->part_bytes = map_.master().options().part_bytes;
+  grants->parent_held = placed.parent_held;
+  grants->replicas = static_cast<uint8_t>(placed.replicas);
+  grants->statuses = std::move(placed.statuses);
+  grants->items.resize(request.lengths.size());
+  for (size_t i = 0; i < grants->items.size(); ++i) {
+    grants->items[i].key = request.keys[request.skip + i];
+    grants->items[i].length = request.lengths[i];
   }
-  throw_unavailable(kNoNode);
+  grants->take_statuses();
+  return grants;
 }
 
-PutOutcome ClusterClient::commit(GrantBatch& grants, size_t end, Status otherwise) {
-  PutOutcome outcome = home_of(grants).commit(grants, end, otherwise);
-  std::vector<BlockKey> held;
-  for (size_t i = 0; i < outcome.statuses.size(); ++i) {
-    if (is_held(outcome.statuses[i])) held.push_back(grants.items[i].key);
+void ClusterClient::reserve_more(GrantBatch& batch, bool chain, const CallLimits& limits) {
+  auto& grants = static_cast<ClusterGrants&>(batch);
+  if (grants.home != nullptr) grants.home->reserve_more(*grants.at_home, chain, limits);
+  grants.take_statuses();
+}
+
+Status ClusterClient::write(GrantBatch& batch, const Memories& blocks, ByteRange range,
+                            const CallLimits& limits) {
+  auto& grants = static_cast<ClusterGrants&>(batch);
+  if (grants.home == nullptr) return Status::kOk;
+  return grants.home->write(*grants.at_home, pick(std::span(blocks), grants.granted), range,
+                            limits);
+}
+
+PutOutcome ClusterClient::commit(GrantBatch& batch, size_t end, Status otherwise) {
+  auto& grants = static_cast<ClusterGrants&>(batch);
+  PutOutcome outcome;
+  std::vector<BlockKey> stored;
+  if (grants.home != nullptr) {
+    const auto before = std::ranges::lower_bound(grants.granted, end) - grants.granted.begin();
+    outcome = grants.home->commit(*grants.at_home, static_cast<size_t>(before), otherwise);
+    for (size_t i = 0; i < grants.granted.size(); ++i) {
+      grants.statuses[grants.granted[i]] = outcome.statuses[i];
+      if (is_held(outcome.statuses[i])) stored.push_back(grants.items[grants.granted[i]].key);
+    }
   }
-  for (const BlockKey& key : held) map_.remember(key, ClusterMap::kUnknown);
-  ask_for_replicas(std::move(held));
+  outcome.statuses = grants.statuses;
+  outcome.parent_held = grants.parent_held;
+  outcome.replicas = grants.replicas;
+  for (const BlockKey& key : stored) map_.remember(key, ClusterMap::kUnknown);
+  ask_for_replicas(std::move(stored));
   return outcome;
 }
 

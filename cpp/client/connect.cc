@@ -64,7 +64,8 @@ class LateClient final : public Transport {
  private:
   Transport& client() { return session_->master() ? static_cast<Transport&>(cluster_) : node_; }
   PutCalls& client(GrantBatch& grants) {
-    return static_cast<RemoteGrants&>(grants).home ? static_cast<Transport&>(cluster_) : node_;
+    return static_cast<RemoteGrants&>(grants).of_cluster ? static_cast<Transport&>(cluster_)
+                                                         : node_;
   }
   // A call whose own handshake has met a master has moved nothing, and is made again.
   template <class Call, class... Arguments>
@@ -154,6 +155,11 @@ class LateClient final : public Transport {
   size_t apply(KeyOperation operation, KeySpan keys) override {
     return route(&Transport::apply, operation, keys);
   }
+  Removed remove(KeySpan keys) override { return route(&Transport::remove, keys); }
+  AllNodes* all_nodes() override {
+    if (!session_->handshake_done()) usage();  // It throws while nobody answers.
+    return client().all_nodes();
+  }
   size_t replicate(KeySpan keys, const std::string& node, const CallLimits& limits) override {
     if (!session_->handshake_done()) usage();  // It throws while nobody answers.
     return client().replicate(keys, node, limits);
@@ -174,18 +180,17 @@ class LateClient final : public Transport {
 
 }  // namespace
 
-std::unique_ptr<Transport> connect(ClientOptions options, unsigned copy_threads, Io* failed,
-                                   std::string* error) {
+std::unique_ptr<Transport> connect(ClientOptions options, unsigned copy_threads, Failure* failure) {
   if (options.path == PathKind::kUcx) {  // That may take seconds, which count against no deadline.
-    options.fabrics = Fabric::open_all(error);
-    *failed = Io::kRefused;
+    options.fabrics = Fabric::open_all(&failure->detail);
+    failure->io = Io::kRefused;
     if (options.fabrics.empty()) {
-      *error += "; transport=\"tcp\" works";
+      failure->detail += "; transport=\"tcp\" works";
       return nullptr;
     }
   }
   auto keeper = std::make_shared<Keeper>();
-  auto session = NodeSession::connect(options, keeper, failed, error);
+  auto session = NodeSession::connect(options, keeper, failure);
   if (session == nullptr) return nullptr;
   auto copier = std::make_shared<Copier>(copy_threads);
   if (!session->handshake_done())

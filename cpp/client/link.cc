@@ -29,47 +29,46 @@ Link::Wanted Link::without_namespace(const Address& address, const Token& token)
   return wanted;
 }
 
-std::unique_ptr<Link> Link::open(const Wanted& wanted, const Patience& patience, Io* failed,
-                                 std::string* error, wire::Why* why) {
-  Patience connecting = patience;
+std::unique_ptr<Link> Link::open(const Wanted& wanted, const Deadline& wait, Failure* failure) {
+  *failure = {.peer = wanted.address.text()};
+  Deadline connecting = wait;
   if (wanted.stall > 0)
-    connecting.deadline = std::min(patience.deadline, monotonic_now() + wanted.stall);
-  Descriptor socket = connect_to(wanted.address, connecting, error);
+    connecting.deadline = std::min(wait.deadline, monotonic_now() + wanted.stall);
+  Descriptor socket =
+      connect_to(wanted.address, connecting, &failure->detail, &failure->nobody_listens);
   if (!socket) {
-    const Io over = patience_over(patience);
-    *failed = over == Io::kDone ? Io::kLost : over;
-    *error = wanted.address.text() + ": " + *error;
+    const Io over = check_deadline(wait);
+    failure->io = over == Io::kDone ? Io::kLost : over;
     return nullptr;
   }
   std::unique_ptr<Link> link(new Link(std::move(socket)));
   link->watch(wanted.stall);
-  *failed = link->greet(wanted, patience);
+  failure->io = link->greet(wanted, wait);
   link->ready_ = true;
-  if (*failed == Io::kDone) return link;
-  *error = wanted.address.text() + ": ";
-  if (*failed == Io::kRefused) {
-    *error += link->refusal_;
-    if (why != nullptr) *why = link->why_;
+  if (failure->io == Io::kDone) return link;
+  if (failure->io == Io::kRefused) {
+    failure->detail = link->refusal_;
+    failure->why = link->why_;
     // A server that does not know the revocations yet may take a tenant's token at the next try.
     if (link->why_ == wire::Why::kStopping && !wire::tenant_in(wanted.token.get().current).empty())
-      *failed = Io::kLost;
+      failure->io = Io::kLost;
   } else {
-    *error +=
-        *failed == Io::kLost && !link->has_stalled_
+    failure->detail =
+        failure->io == Io::kLost && !link->has_stalled_
             ? "the connection ended before the node had said who it is: a port for something else?"
             : "no answer in time";
   }
   return nullptr;
 }
 
-Io Link::greet(const Wanted& wanted, const Patience& patience) {
+Io Link::greet(const Wanted& wanted, const Deadline& wait) {
   wire::Hello hello = wanted.hello;
   random_bytes(hello.nonce);
   const std::string token = wanted.token.get().current;
   hello.tenant = wire::tenant_in(token);
   if (!hello.tenant.empty()) hello.version_min = 2;
   wire::Challenge challenge;
-  Io io = ask(hello, &challenge, patience);
+  Io io = ask(hello, &challenge, wait);
   if (io == Io::kRefused && why_ == wire::Why::kVersion && !hello.tenant.empty())
     refusal_ += "; a tenant's token needs wire 2";
   if (io != Io::kDone) return io;
@@ -81,7 +80,7 @@ Io Link::greet(const Wanted& wanted, const Patience& patience) {
                    : "the node's token is another; token= takes the secret itself, or the "
                      "pathlib.Path of its file";
     // An empty proof gives nothing away, and lets the server tell this from a client that hangs up.
-    if (challenge.version >= 3) say(wire::Proof{}, patience);
+    if (challenge.version >= 3) say(wire::Proof{}, wait);
     return Io::kRefused;
   }
   if (challenge.version < hello.version_min || challenge.version > hello.version_max) {
@@ -99,7 +98,7 @@ Io Link::greet(const Wanted& wanted, const Patience& patience) {
   version_ = challenge.version;
   const wire::Proof proof{wire::prove(token, false, hello, challenge)};
   takes_descriptors_ = hello.wants_memory;
-  io = ask(proof, &welcome_, patience);
+  io = ask(proof, &welcome_, wait);
   takes_descriptors_ = false;
   body_bytes_max_ = wire::kBodyBytesMax;
   if (io == Io::kDone && welcome_.epoch != challenge.epoch) return Io::kLost;
@@ -107,7 +106,7 @@ Io Link::greet(const Wanted& wanted, const Patience& patience) {
 }
 
 Io Link::send(wire::Type type, const std::vector<uint8_t>& body, uint64_t payload_bytes,
-              const Patience& patience, std::span<const uint8_t> payload) {
+              const Deadline& wait, std::span<const uint8_t> payload) {
   wire::FrameHeader header;
   header.type = type;
   header.body_bytes = static_cast<uint32_t>(body.size());
@@ -117,31 +116,31 @@ Io Link::send(wire::Type type, const std::vector<uint8_t>& body, uint64_t payloa
   wire::encode(header, head);
   iovec pieces[] = {piece_of(head.data(), head.size()), piece_of(body.data(), body.size()),
                     piece_of(payload.data(), payload.size())};
-  return noted(send_all(socket_.fd(), pieces, watched(patience, false)));
+  return noted(send_all(socket_.fd(), pieces, watched(wait, false)));
 }
 
-Io Link::send_payload(std::span<iovec> pieces, const Patience& patience) {
-  return noted(send_all(socket_.fd(), pieces, watched(patience, false)));
+Io Link::send_payload(std::span<iovec> pieces, const Deadline& wait) {
+  return noted(send_all(socket_.fd(), pieces, watched(wait, false)));
 }
 
 // What came with the head first.
-Io Link::receive_payload(std::span<iovec> pieces, const Patience& patience) {
+Io Link::receive_payload(std::span<iovec> pieces, const Deadline& wait) {
   while (!ahead_.empty() && !pieces.empty()) {
     const size_t bytes = std::min(ahead_.size(), pieces.front().iov_len);
     memcpy(pieces.front().iov_base, ahead_.data(), bytes);
     ahead_ = ahead_.subspan(bytes);
     pieces = skip_front(pieces, bytes);
   }
-  return noted(receive_all(socket_.fd(), pieces, watched(patience, true)));
+  return noted(receive_all(socket_.fd(), pieces, watched(wait, true)));
 }
 
 // Until `ahead_` has so many bytes; the buffer is larger.
-Io Link::look_ahead(size_t bytes, const Patience& patience) {
+Io Link::look_ahead(size_t bytes, const Deadline& wait) {
   if (ahead_.size() >= bytes) return Io::kDone;
   std::copy(ahead_.begin(), ahead_.end(), buffer_.begin());
   size_t received = 0;
   const Io io = receive_some_of(socket_.fd(), std::span(buffer_).subspan(ahead_.size()),
-                                bytes - ahead_.size(), watched(patience, true),
+                                bytes - ahead_.size(), watched(wait, true),
                                 takes_descriptors_ ? &descriptors_ : nullptr, &received);
   ahead_ = std::span(buffer_).first(ahead_.size() + received);
   return noted(io);
@@ -164,12 +163,12 @@ void Link::ping(uint64_t heard) {
   awaited_since_ = monotonic_now();
 }
 
-Patience Link::watched(const Patience& patience, bool receives) {
-  if (stall_ == 0) return patience;
+Deadline Link::watched(const Deadline& wait, bool receives) {
+  if (stall_ == 0) return wait;
   looked_at_ = monotonic_now();
   if (!receives) awaited_since_ = looked_at_;
   may_ping_ = receives && ready_;
-  return {patience.deadline, patience.cancelled, patience.interrupt, this};
+  return {wait.deadline, wait.cancelled, wait.interrupt, this};
 }
 
 // Who only receives has nothing that must be acknowledged, and so pings when all is quiet.
@@ -201,11 +200,11 @@ Io Link::noted(Io io) {
   return io;
 }
 
-Io Link::receive(wire::Type expected, const Patience& patience) {
+Io Link::receive(wire::Type expected, const Deadline& wait) {
   static const bool may_spin = std::thread::hardware_concurrency() > 2;
   if (may_spin && spin_paid_) spin_paid_ = spin_for_input(socket_.fd(), kSpin);
   const Nanos began = may_spin && !spin_paid_ ? monotonic_now() : 0;
-  Io io = look_ahead(wire::kHeaderBytes, patience);
+  Io io = look_ahead(wire::kHeaderBytes, wait);
   if (io != Io::kDone) return io;
   if (began != 0) spin_paid_ = monotonic_now() - began < kSpin;
   const auto header = wire::decode_header(ahead_.first<wire::kHeaderBytes>(), body_bytes_max_);
@@ -214,7 +213,7 @@ Io Link::receive(wire::Type expected, const Patience& patience) {
   header_ = *header;
   body_.resize(header_.body_bytes);
   iovec piece = piece_of(body_.data(), body_.size());
-  io = receive_payload({&piece, 1}, patience);
+  io = receive_payload({&piece, 1}, wait);
   if (io != Io::kDone) return io;
   if (header_.type == wire::Type::kRefusal) {
     auto refusal = wire::decode<wire::Refusal>(body_, wire::kVersionMin);

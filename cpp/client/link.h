@@ -23,6 +23,17 @@ namespace kvstore {
 // A text of the node's, as a person may be shown it: other bytes are question marks.
 std::string shown(std::string text);
 
+// Why a connection or a session could not be opened.
+struct Failure {
+  Io io = Io::kDone;
+  bool nobody_listens = false;
+  wire::Why why{};     // of a refusal
+  std::string peer{};  // its address, unless the detail has it
+  std::string detail{};
+  std::string text() const { return peer.empty() ? detail : peer + ": " + detail; }
+  bool is_refusal(wire::Why kind) const { return io == Io::kRefused && why == kind; }
+};
+
 class Link final : StallWatch {
  public:
   struct Wanted {
@@ -34,9 +45,8 @@ class Link final : StallWatch {
   };
   // For nodes and tools, which put and get nothing.
   static Wanted without_namespace(const Address& address, const Token& token);
-  // Null, with `failed` and why.
-  static std::unique_ptr<Link> open(const Wanted& wanted, const Patience& patience, Io* failed,
-                                    std::string* error, wire::Why* why = nullptr);
+  // Returns null after a failure.
+  static std::unique_ptr<Link> open(const Wanted& wanted, const Deadline& wait, Failure* failure);
 
   const wire::Welcome& welcome() const { return welcome_; }
   uint16_t version() const { return version_; }  // of the wire
@@ -46,7 +56,7 @@ class Link final : StallWatch {
   std::vector<Descriptor>& descriptors() { return descriptors_; }  // passed with the welcome
   bool idle_and_alive() const { return kvstore::idle_and_alive(socket_.fd()); }
   const std::string& refusal() const { return refusal_; }
-  // When something came or went last, if what was next has not before the caller's patience was
+  // When something came or went last, if what was next has not before the caller's deadline was
   // over; else zero.
   Nanos silent_since() const { return unanswered_ ? moved_at_ : 0; }
 
@@ -65,18 +75,18 @@ class Link final : StallWatch {
 
   // ---- one exchange: say, and hear
   template <class Message>
-  Io say(const Message& message, const Patience& patience, uint64_t payload_bytes = 0) {
-    return send(Message::kType, wire::encode(message, version_), payload_bytes, patience);
+  Io say(const Message& message, const Deadline& wait, uint64_t payload_bytes = 0) {
+    return send(Message::kType, wire::encode(message, version_), payload_bytes, wait);
   }
   template <class Message>  // This one sends a short payload in the same system call.
-  Io say(const Message& message, const Patience& patience, std::span<const uint8_t> payload) {
-    return send(Message::kType, wire::encode(message, version_), payload.size(), patience, payload);
+  Io say(const Message& message, const Deadline& wait, std::span<const uint8_t> payload) {
+    return send(Message::kType, wire::encode(message, version_), payload.size(), wait, payload);
   }
-  Io send_payload(std::span<iovec> pieces, const Patience& patience);
+  Io send_payload(std::span<iovec> pieces, const Deadline& wait);
   // The reply but for its payload.
   template <class Answer>
-  Io hear(Answer* answer, const Patience& patience) {
-    const Io io = receive(Answer::kType, patience);
+  Io hear(Answer* answer, const Deadline& wait) {
+    const Io io = receive(Answer::kType, wait);
     if (io != Io::kDone) return io;
     auto decoded = wire::decode<Answer>(body_, version_);
     if (!decoded) return Io::kLost;
@@ -84,24 +94,24 @@ class Link final : StallWatch {
     return Io::kDone;
   }
   uint64_t payload_bytes() const { return header_.payload_bytes; }  // that follow what was heard
-  Io receive_payload(std::span<iovec> pieces, const Patience& patience);
+  Io receive_payload(std::span<iovec> pieces, const Deadline& wait);
 
   template <class Message, class Answer>
-  Io ask(const Message& message, Answer* answer, const Patience& patience) {
-    const Io io = say(message, patience);
-    return io == Io::kDone ? hear(answer, patience) : io;
+  Io ask(const Message& message, Answer* answer, const Deadline& wait) {
+    const Io io = say(message, wait);
+    return io == Io::kDone ? hear(answer, wait) : io;
   }
 
  private:
   explicit Link(Descriptor socket) : socket_(std::move(socket)) {}
-  Io greet(const Wanted& wanted, const Patience& patience);
+  Io greet(const Wanted& wanted, const Deadline& wait);
   Io send(wire::Type type, const std::vector<uint8_t>& body, uint64_t payload_bytes,
-          const Patience& patience, std::span<const uint8_t> payload = {});
-  Io receive(wire::Type expected, const Patience& patience);
-  Io look_ahead(size_t bytes, const Patience& patience);
+          const Deadline& wait, std::span<const uint8_t> payload = {});
+  Io receive(wire::Type expected, const Deadline& wait);
+  Io look_ahead(size_t bytes, const Deadline& wait);
   void ping(uint64_t heard);
   Io noted(Io io);
-  Patience watched(const Patience& patience, bool receives);
+  Deadline watched(const Deadline& wait, bool receives);
   bool stalled() override;
 
   Descriptor socket_;

@@ -65,8 +65,8 @@ void NodeClient::fail(Io io) const {
   if (io == Io::kCancelled)
     throw std::system_error(std::make_error_code(std::errc::operation_canceled),
                             place + ": the store was closed meanwhile");
-  const std::errc why =
-      session_->refused() ? std::errc::permission_denied : std::errc::not_connected;
+  const bool refused = !session_->handshake_done() && session_->cause() == Health::Cause::kRefused;
+  const std::errc why = refused ? std::errc::permission_denied : std::errc::not_connected;
   throw std::system_error(std::make_error_code(why), session_->last_error());
 }
 
@@ -92,12 +92,12 @@ Nanos NodeClient::scan_timeout() const {
   return std::max(timing.scan, session_->options().timeout);
 }
 
-Patience NodeClient::copy_wait(const CallLimits& limits) const {
+Deadline NodeClient::copy_wait(const CallLimits& limits) const {
   if (limits.deadline != kNever) return {limits.for_chunk().deadline, limits.cancelled};
   return {monotonic_now() + std::max(timing.copy, session_->options().timeout), limits.cancelled};
 }
 
-Patience NodeClient::reply_wait(const CallLimits& limits) const {
+Deadline NodeClient::reply_wait(const CallLimits& limits) const {
   if (limits.deadline != kNever) return copy_wait(limits);
   return {session_->default_wait().deadline, limits.cancelled};
 }
@@ -283,7 +283,7 @@ wire::Commit commit_message(const GrantBatch& grants, size_t end, Status otherwi
 PutOutcome NodeClient::commit_by(const CallLimits& limits, RemoteGrants& grants, size_t end,
                                  Status otherwise) {
   if (grants.given_up) return finish_put(grants, 0, Io::kDone, {});
-  Patience wait = end == 0 ? session_->cleanup_wait() : session_->default_wait();
+  Deadline wait = end == 0 ? session_->cleanup_wait() : session_->default_wait();
   const Nanos deadline = limits.for_chunk().deadline;
   if (deadline < wait.deadline) {
     wait.deadline = std::max(deadline, monotonic_now()) + timing.late_commit;
@@ -432,7 +432,7 @@ std::shared_ptr<RemoteLeases> NodeClient::leases_of(wire::Leased answer, uint64_
 }
 
 std::shared_ptr<RemoteLeases> NodeClient::lease(std::span<const BlockKey> keys, size_t skip,
-                                                bool run, const Patience& wait, Io* failed,
+                                                bool run, const Deadline& wait, Io* failed,
                                                 bool view) {
   wire::Lookup message{
       {keys.begin(), keys.end()}, static_cast<uint32_t>(skip), run, view, ssd_wait(wait),
@@ -524,14 +524,23 @@ void NodeClient::complain(const RemoteLeases& leases, size_t item) {
 // ---- the rest ----------------------------------------------------------------------------------
 
 size_t NodeClient::apply(KeyOperation operation, std::span<const BlockKey> keys) {
+  if (operation == KeyOperation::kRemove) return remove(keys).count;
+  return try_apply(operation, keys).count;
+}
+
+Removed NodeClient::remove(KeySpan keys) {
+  wire::Applied applied = try_apply(KeyOperation::kRemove, keys);
+  if (!applied.lasts) throw NotJournaled();
+  return {applied.count, std::move(applied.results)};
+}
+
+wire::Applied NodeClient::try_apply(KeyOperation operation, KeySpan keys) {
   // A pin, an unpin or a removal whose answer was lost is not asked again: it may count twice.
   const bool retry = operation == KeyOperation::kTouch;
   wire::Apply message{static_cast<uint8_t>(operation), {keys.begin(), keys.end()}};
   message.wait_ns = ssd_wait(session_->default_wait());
   const bool reads_disk = operation == KeyOperation::kPrefetch;
-  const auto applied = request<wire::Applied>(message, retry, reads_disk ? scan_timeout() : 0);
-  if (!applied.lasts) throw NotJournaled();
-  return applied.count;
+  return request<wire::Applied>(message, retry, reads_disk ? scan_timeout() : 0);
 }
 
 size_t NodeClient::touch(std::span<const BlockKey> keys, const CallLimits& limits) {
@@ -551,6 +560,12 @@ uint32_t NodeClient::clear(uint32_t to) {
   session_->saw_version(version, incarnation);
   if (!cleared.lasts) throw NotJournaled();
   return version;
+}
+
+uint32_t NodeClient::raise_upsert_counter(uint32_t to) {
+  const auto cleared = request<wire::Cleared>(wire::Clear{to, true}, true);
+  if (!cleared.lasts) throw NotJournaled();
+  return cleared.namespace_version;
 }
 
 std::vector<Listed> NodeClient::list() {

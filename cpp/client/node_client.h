@@ -10,7 +10,7 @@
 #include <string>
 #include <vector>
 
-#include "client/node_session.h"
+#include "client/exchange.h"
 #include "memory/copier.h"
 #include "transfer/transport.h"
 
@@ -21,7 +21,7 @@ class NodeClient;
 // What a node has granted or leased, and in which incarnation.
 struct RemoteGrants : GrantBatch {
   uint64_t incarnation = 0;
-  std::shared_ptr<PutCalls> home;  // in a cluster: the node that has granted
+  bool of_cluster = false;  // (cluster_put.cc)
 };
 struct RemoteLeases : LeaseBatch {
   uint64_t incarnation = 0;
@@ -136,9 +136,12 @@ class NodeClient final : public Transport, public std::enable_shared_from_this<N
   std::shared_ptr<LeaseBatch> redeem(const Id& ticket) override;
 
   size_t apply(KeyOperation operation, std::span<const BlockKey> keys) override;
+  Removed remove(KeySpan keys) override;
+  wire::Applied try_apply(KeyOperation operation, KeySpan keys);  // It may not last.
   // As apply(kTouch), within the limits; it returns zero if the node does not answer.
   size_t touch(std::span<const BlockKey> keys, const CallLimits& limits);
   uint32_t clear(uint32_t to) override;
+  uint32_t raise_upsert_counter(uint32_t to);  // Returns its value.
   std::vector<Listed> list() override;
   UsageReport usage() override;
   wire::DemandIs demand() override;
@@ -150,9 +153,9 @@ class NodeClient final : public Transport, public std::enable_shared_from_this<N
   NodeSession& session() const { return *session_; }
   Copier& copier() const { return *copier_; }
   // Bounds the moving of bytes. A call without a deadline still ends.
-  Patience copy_wait(const CallLimits& limits) const;
+  Deadline copy_wait(const CallLimits& limits) const;
   // Bounds a request that moves few bytes or none.
-  Patience reply_wait(const CallLimits& limits) const;
+  Deadline reply_wait(const CallLimits& limits) const;
   // Puts in one message if the path inlines the blocks, else by reserve → write → commit.
   PutOutcome put_chunk(const PutRequest& request, const Memories& blocks, const CallLimits& limits);
   // Returns a put's grants as they are before the node's answer, and the message that asks for it.
@@ -164,7 +167,7 @@ class NodeClient final : public Transport, public std::enable_shared_from_this<N
   // Ends a put whose commit of `end` items had this result.
   PutOutcome finish_put(RemoteGrants& grants, size_t end, Io io, wire::PutDone done);
   std::shared_ptr<RemoteLeases> lease(std::span<const BlockKey> keys, size_t skip, bool run,
-                                      const Patience& wait, Io* failed, bool view = false);
+                                      const Deadline& wait, Io* failed, bool view = false);
   // Asks the node to check a block whose checksum did not match here.
   void complain(const RemoteLeases& leases, size_t item);
 
@@ -216,7 +219,7 @@ Answer ask_wire3(NodeSession& session, const auto& message) {
 Status status_of(Io io);
 wire::Commit commit_message(const GrantBatch& grants, size_t end, Status otherwise);
 // Returns how long a node may wait for its SSD; the reply needs the rest of the time.
-inline Nanos ssd_wait(const Patience& wait) {
+inline Nanos ssd_wait(const Deadline& wait) {
   return std::max<Nanos>(0, wait.deadline - monotonic_now()) / 4 * 3;
 }
 

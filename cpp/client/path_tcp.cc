@@ -183,7 +183,7 @@ bool send_blocks(Exchange& exchange, GrantBatch& grants, std::span<const uint32_
 // Receives one Blocks reply into `blocks`, at `offset` of each, and adds it to `outcome`, whose
 // statuses begin as kOk. The reply must begin within `exchange.wait`, and end within `copy_wait`.
 void receive_blocks(Exchange& exchange, std::span<const BlockMemory> blocks, ByteRange range,
-                    uint64_t offset, const Patience& copy_wait, GetOutcome* outcome) {
+                    uint64_t offset, const Deadline& copy_wait, GetOutcome* outcome) {
   wire::Blocks answer;
   std::vector<Payload::Block> coming;
   std::vector<size_t> whose;
@@ -323,7 +323,7 @@ class TcpPath final : public DataPath {
                const CallLimits& limits) override {
     if (const Status early = early_end(limits); early != Status::kOk) return early;
     const std::vector<uint32_t> items = granted_items(grants);
-    const Patience wait = client_.copy_wait(limits);
+    const Deadline wait = client_.copy_wait(limits);
     std::atomic<Io> failed{Io::kDone};
     const uint64_t bytes = bytes_of(grants, items, range);
     limits.yield_to_loads();
@@ -411,7 +411,7 @@ class TcpPath final : public DataPath {
                      const CallLimits& limits) {
     const Io io = exchange.finish();
     if (io == Io::kTimedOut && committing) {  // An abort that overtakes the commit settles it.
-      const Patience brief{monotonic_now() + timing.late_commit, limits.cancelled};
+      const Deadline brief{monotonic_now() + timing.late_commit, limits.cancelled};
       wire::Commit abort;
       abort.attempt = grants.id;
       committing = session_.ask(abort, &done, brief, false) != Io::kDone || !done.known;
@@ -496,14 +496,14 @@ class TcpPath final : public DataPath {
   GetOutcome fetch(const Memories& blocks, ByteRange range, uint64_t ranges,
                    const CallLimits& limits, MakeRequest&& request) {
     GetOutcome outcome = GetOutcome::all(blocks.size(), Status::kUnavailable);
-    const Patience copy_wait = client_.copy_wait(limits);
+    const Deadline copy_wait = client_.copy_wait(limits);
     const std::vector<uint64_t> room = lengths_of(blocks);
     std::mutex merging;
     const Spread spread = spread_of(Flow::kIn, total_bytes(blocks), blocks.size());
     run(spread, [&](size_t first, size_t count, std::optional<size_t> rail) {
       const auto own = std::span(blocks).subspan(first, count);
       GetOutcome part;
-      Patience wait = copy_wait;  // The reply's time starts here: the share may have had to wait.
+      Deadline wait = copy_wait;  // The reply's time starts here: the share may have had to wait.
       wait.deadline = std::min(wait.deadline, client_.reply_wait(limits).deadline);
       Exchange exchange(session_, wait, true, rail);
       const bool confirms = ranges == 1 && gains_from_zero_copy(own);

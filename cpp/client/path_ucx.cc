@@ -99,9 +99,9 @@ class Routing {
   Routing(NodeSession& session, Window& to, Flow flow)
       : window(to), session_(session), flow_(flow) {}
 
-  // Calls move(rail, patience, &on_gpu) until it has not failed by its rail; TCP has no rail.
+  // Calls move(rail, wait, &on_gpu) until it has not failed by its rail; TCP has no rail.
   template <class Move>
-  Io run(uint64_t bytes, const Patience& wait, Move&& move) {
+  Io run(uint64_t bytes, const Deadline& wait, Move&& move) {
     while (const auto rail =
                failures_.load() < 2 ? window.rails().deal(flow_, bytes) : std::nullopt) {
       const Nanos began = monotonic_now();
@@ -109,7 +109,7 @@ class Routing {
       const Io io = move(rail, wait, &on_gpu);
       if (io == Io::kDone) window.rails().moved(*rail, flow_, bytes, monotonic_now() - began);
       if (io != Io::kLost && io != Io::kTimedOut) return io;
-      if (const Io over = patience_over(wait); over != Io::kDone) return over;
+      if (const Io over = check_deadline(wait); over != Io::kDone) return over;
       if (on_gpu) {
         window.lose_gpus();
       } else if (window.rails().up(*rail)) {
@@ -242,7 +242,7 @@ class UcxPath final : public DataPath {
                      const Memories& blocks, const CallLimits& limits) {
     Status status = Status::kOk;
     const Io io = routing.run(
-        round.bytes, client_.copy_wait(limits), [&](auto rail, const Patience& wait, bool* on_gpu) {
+        round.bytes, client_.copy_wait(limits), [&](auto rail, const Deadline& wait, bool* on_gpu) {
           const auto buffer =
               buffers_.take(routing.window, rail, round.bytes, gpu_of(blocks), wait);
           *on_gpu = buffer.slots.on_gpu;
@@ -284,7 +284,7 @@ class UcxPath final : public DataPath {
             : write_blocks(buffer.slots.memory, client_.copier(), grants.part_bytes, staged,
                            sources, round.range, limits, round.offset);
     if (copied != Status::kOk) return copied;
-    const Patience wait = client_.copy_wait(limits);
+    const Deadline wait = client_.copy_wait(limits);
     wire::Fetched fetched;
     Io io = Io::kDone;
     if (rail) {
@@ -311,7 +311,7 @@ class UcxPath final : public DataPath {
     return Status::kOk;
   }
 
-  Io send_round(const wire::Write& message, std::span<const uint8_t> bytes, const Patience& wait) {
+  Io send_round(const wire::Write& message, std::span<const uint8_t> bytes, const Deadline& wait) {
     wire::Written written;
     Exchange exchange(session_, wait);
     if (exchange.call(message, &written, true, bytes) && written.status != Status::kOk)
@@ -321,7 +321,7 @@ class UcxPath final : public DataPath {
   }
 
   // The node sends what a read would bring. Anything else means that the lease has ended.
-  Io receive_round(const wire::Read& message, std::span<uint8_t> bytes, const Patience& wait) {
+  Io receive_round(const wire::Read& message, std::span<uint8_t> bytes, const Deadline& wait) {
     wire::Blocks answer;
     Exchange exchange(session_, wait);
     do {
@@ -341,7 +341,7 @@ class UcxPath final : public DataPath {
     GpuCall* const gpu = gpu_of(blocks);
     UcxBuffers::Buffer buffer;
     LeaseBatch staged;  // It has the same items, with slots in the buffer.
-    const auto move = [&](std::optional<size_t> rail, const Patience& wait, bool* on_gpu) {
+    const auto move = [&](std::optional<size_t> rail, const Deadline& wait, bool* on_gpu) {
       buffer = {};
       buffer = buffers_.take(routing.window, rail, round.bytes, gpu, wait);
       if (!buffer) return Io::kLost;

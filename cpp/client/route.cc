@@ -43,7 +43,7 @@ std::vector<Address> parse_addresses(const std::string& text, std::string* error
   return addresses;
 }
 
-std::vector<Address> each_master(std::span<const Address> masters, const Patience& patience,
+std::vector<Address> each_master(std::span<const Address> masters, const Deadline& wait,
                                  bool* resolved) {
   std::vector<Address> each;
   const auto add = [&](const Address& master) {
@@ -52,7 +52,7 @@ std::vector<Address> each_master(std::span<const Address> masters, const Patienc
   for (const Address& master : masters) {
     std::string error;
     std::vector<std::string> ips;
-    if (!master.local()) ips = resolve_host(master.host, patience, &error);
+    if (!master.local()) ips = resolve_host(master.host, wait, &error);
     if (master.local() || !ips.empty()) *resolved = true;
     std::ranges::sort(ips);
     ips.erase(std::unique(ips.begin(), ips.end()), ips.end());

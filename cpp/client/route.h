@@ -26,7 +26,7 @@ std::vector<Address> parse_addresses(const std::string& text, std::string* error
 
 // A name with several IPv4 addresses, or else IPv6 ones, stands for as many masters. Other names stay names.
 // `resolved` becomes true if any look-up succeeds.
-std::vector<Address> each_master(std::span<const Address> masters, const Patience& patience,
+std::vector<Address> each_master(std::span<const Address> masters, const Deadline& wait,
                                  bool* resolved);
 
 // Returns where a node is dialled by who reaches the master at `master`.

@@ -7,7 +7,7 @@
 namespace kvstore {
 
 UcxBuffers::Buffer UcxBuffers::take(Window& window, std::optional<size_t> rail, uint64_t bytes,
-                                    GpuCall* gpu, const Patience& wait) {
+                                    GpuCall* gpu, const Deadline& wait) {
   if (gpu != nullptr && rail && window.reaches_gpus() && bytes <= kPassageBytes) {
     if (Buffer buffer = take_on_gpu(window, *rail, gpu->device(), wait)) return buffer;
   }
@@ -35,7 +35,7 @@ UcxBuffers::Buffer UcxBuffers::take(Window& window, std::optional<size_t> rail, 
 }
 
 UcxBuffers::Buffer UcxBuffers::take_on_gpu(Window& window, size_t rail, const Device& device,
-                                           const Patience& wait) {
+                                           const Deadline& wait) {
   std::unique_lock lock(mutex_);
   const auto idle = std::ranges::find_if(on_gpu_, [&](const auto& one) {
     return !one->used && one->fabric == &window.fabric(rail) && &one->memory->device() == &device;
@@ -60,7 +60,7 @@ UcxBuffers::Buffer UcxBuffers::take_on_gpu(Window& window, size_t rail, const De
 // Returns null, and ends GPUDirect, if the GPU is full or the NIC cannot reach it.
 std::unique_ptr<UcxBuffers::OnGpu> UcxBuffers::make_on_gpu(Window& window, size_t rail,
                                                            const Device& device,
-                                                           const Patience& wait) {
+                                                           const Deadline& wait) {
   std::string error;
   auto made = std::make_unique<OnGpu>();
   made->memory = device.allocate(kPassageBytes, &error);

@@ -27,7 +27,7 @@ class UcxBuffers {
   // The result is false, and the rail has failed, if its NIC registers no more memory.
   // REQUIRES: the GPU's context is current; UCX 1.16 to 1.18 takes GPU memory for the host's without.
   Buffer take(Window& window, std::optional<size_t> rail, uint64_t bytes, GpuCall* gpu,
-              const Patience& wait);
+              const Deadline& wait);
 
  private:
   struct OnGpu {
@@ -37,9 +37,9 @@ class UcxBuffers {
     const Fabric* fabric = nullptr;
     bool used = false;
   };
-  Buffer take_on_gpu(Window& window, size_t rail, const Device& device, const Patience& wait);
+  Buffer take_on_gpu(Window& window, size_t rail, const Device& device, const Deadline& wait);
   static std::unique_ptr<OnGpu> make_on_gpu(Window& window, size_t rail, const Device& device,
-                                            const Patience& wait);
+                                            const Deadline& wait);
 
   std::atomic<bool> pins_refused_{false};
   std::mutex mutex_;

@@ -20,18 +20,17 @@ std::vector<std::string> nics_in(const Fabrics& fabrics) {
 }
 
 // Where either side has no NIC, or the node is older than 0.3, UCX chooses the lanes.
-bool let_ucx_choose(Fabrics* fabrics, Patience* patience, std::string* error) {
+bool let_ucx_choose(Fabrics* fabrics, Deadline* wait, std::string* error) {
   const Nanos began = monotonic_now();
   *fabrics = {Fabric::open(error)};
-  if (patience->deadline != kNever) patience->deadline += monotonic_now() - began;
+  if (wait->deadline != kNever) wait->deadline += monotonic_now() - began;
   return fabrics->front() != nullptr;
 }
 
 }  // namespace
 
-std::shared_ptr<Window> Window::open(Link& node, Options options, const Patience& patience,
-                                     Io* failed, std::string* error) {
-  Patience wait = patience;
+std::shared_ptr<Window> Window::open(Link& node, Options options, Deadline wait, Io* failed,
+                                     std::string* error) {
   *failed = Io::kRefused;
   if (node.version() < 3 && !let_ucx_choose(&options.fabrics, &wait, error)) return nullptr;
   const Fabric& first = *options.fabrics.front();
@@ -164,12 +163,13 @@ Io Window::try_pair(size_t rail, const std::optional<Link::Wanted>& node, std::s
   return io;
 }
 
-Io Window::let_node_read_back(size_t rail, const Link::Wanted& node, const Patience& patience) {
+Io Window::let_node_read_back(size_t rail, const Link::Wanted& node, const Deadline& wait) {
   std::string error;
-  Io io = Io::kLost;
+  Failure failure{Io::kLost};
   std::array<uint8_t, 8> some{};
   const auto region = fabric(rail).lend(some, &error);
-  const auto link = region == nullptr ? nullptr : Link::open(node, patience, &io, &error);
+  const auto link = region == nullptr ? nullptr : Link::open(node, wait, &failure);
+  Io io = failure.io;
   if (link == nullptr) return io;
   wire::Fetch message;
   address(rail, &message);
@@ -177,23 +177,22 @@ Io Window::let_node_read_back(size_t rail, const Link::Wanted& node, const Patie
   message.key = region->key();
   wire::Fetched fetched;
   while (true) {
-    message.wait_ns = patience.deadline - monotonic_now();
-    io = link->ask(message, &fetched, patience);
+    message.wait_ns = wait.deadline - monotonic_now();
+    io = link->ask(message, &fetched, wait);
     if (io != Io::kDone || fetched.status != Status::kOutOfSpace) break;
     std::this_thread::sleep_for(std::chrono::nanoseconds(kIoSlice));  // It has too many probes.
-    if (io = patience_over(patience); io != Io::kDone) break;
+    if (io = check_deadline(wait); io != Io::kDone) break;
   }
   return io == Io::kDone && fetched.status != Status::kOk ? Io::kLost : io;
 }
 
-Io Window::wait_for_rail(const Patience& patience, std::string* error) {
+Io Window::wait_for_rail(const Deadline& wait, std::string* error) {
   std::unique_lock lock(mutex_);
   Io io = Io::kDone;
   while (!works() && io == Io::kDone && std::ranges::any_of(pairs_, &Pair::probing)) {
-    probed_.wait_until(lock,
-                       to_time_point(std::min(patience.deadline, monotonic_now() + kIoSlice)));
+    probed_.wait_until(lock, to_time_point(std::min(wait.deadline, monotonic_now() + kIoSlice)));
     lock.unlock();
-    io = patience_over(patience);
+    io = check_deadline(wait);
     lock.lock();
   }
   if (works()) return Io::kDone;
@@ -240,7 +239,7 @@ std::vector<wire::Ping> Window::take_news() {
 
 // ---- moving bytes ------------------------------------------------------------------------------
 
-Patience Window::one_try(Patience call) {
+Deadline Window::one_try(Deadline call) {
   const Nanos now = monotonic_now();
   call.deadline = std::min(
       call.deadline,
@@ -248,13 +247,13 @@ Patience Window::one_try(Patience call) {
   return call;
 }
 
-Io Window::read(size_t rail, std::span<const Piece> pieces, const Patience& patience) {
+Io Window::read(size_t rail, std::span<const Piece> pieces, const Deadline& wait) {
   std::vector<Fabric::Copy> copies;
   copies.reserve(pieces.size());
   for (const Piece& piece : pieces)
     copies.push_back({piece.target, node_.blocks + piece.source.offset, piece.source.bytes});
   const wire::Nic& nic = node_.nics[pairs_[rail].theirs.load()];
-  return fabric(rail).read(nic.address, nic.key, copies, patience);
+  return fabric(rail).read(nic.address, nic.key, copies, wait);
 }
 
 void Window::address(size_t rail, wire::Fetch* message) const {

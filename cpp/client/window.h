@@ -32,15 +32,15 @@ class Window {
     bool only_nics = false;  // A node without one is refused.
   };
   // Asks the node how it is reached. Null, with why.
-  static std::shared_ptr<Window> open(Link& node, Options options, const Patience& patience,
-                                      Io* failed, std::string* error);
+  static std::shared_ptr<Window> open(Link& node, Options options, Deadline wait, Io* failed,
+                                      std::string* error);
   ~Window();
 
   // ---- which rails work
   // Begins the probes that are due. With `node` they also have it read back, as it does in a put.
   void probe(const std::optional<Link::Wanted>& node);
   // Waits until a rail is up, or none can be.
-  Io wait_for_rail(const Patience& patience, std::string* error);
+  Io wait_for_rail(const Deadline& wait, std::string* error);
   Rails& rails() { return rails_; }
   bool works() const { return !rails_.for_slices(Flow::kIn).empty(); }
   std::string lanes() const;
@@ -48,13 +48,13 @@ class Window {
 
   // ---- moving bytes
   // Bounds one try, and leaves time for another rail and for TCP.
-  static Patience one_try(Patience call);
+  static Deadline one_try(Deadline call);
   struct Piece {
     uint8_t* target;
     Extent source;  // in the node's segment
   };
   // After anything but kDone nothing more is read.
-  Io read(size_t rail, std::span<const Piece> pieces, const Patience& patience);
+  Io read(size_t rail, std::span<const Piece> pieces, const Deadline& wait);
   void address(size_t rail, wire::Fetch* message) const;  // The node is to read over this rail.
   Fabric& fabric(size_t rail) const { return *options_.fabrics[rail]; }
 
@@ -80,7 +80,7 @@ class Window {
   void connect(size_t rail, size_t probes, const std::optional<Link::Wanted>& node);
   Io try_pair(size_t rail, const std::optional<Link::Wanted>& node, std::string* lanes,
               std::string* error);
-  Io let_node_read_back(size_t rail, const Link::Wanted& node, const Patience& patience);
+  Io let_node_read_back(size_t rail, const Link::Wanted& node, const Deadline& wait);
   size_t first_choice(size_t rail) const;
 
   const Options options_;

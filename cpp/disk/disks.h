@@ -100,8 +100,7 @@ class Disks {
   void wake();
   void look_after();  // A disk that does not answer goes off; one that does goes on again.
   DiskUsage usage() const;
-  std::string name() const { return disks_[0]->name(); }          // of the way to the disks
-  uint64_t id() const { return disks_[0]->file().id().low | 1; }  // outlives a restart; never 0
+  std::string name() const { return disks_[0]->name(); }  // of the way to the disks
   uint64_t region_bytes() const { return disks_[0]->file().region_bytes(); }
   std::string audit(uint64_t known) const;  // blocks by the table
 

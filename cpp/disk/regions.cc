@@ -297,14 +297,16 @@ std::optional<DiskFound> Regions::find(DiskRef ref, const std::string* space) co
   return DiskFound{ref, found->offset, found->record};
 }
 
-void Regions::touch(DiskRef ref, Stamp used, uint8_t replicas, bool hit) {
+RecordUse Regions::touch(DiskRef ref, Stamp used, uint8_t replicas, bool hit) {
   const std::lock_guard lock(mutex_);
-  if (place(ref) == nullptr) return;
+  if (place(ref) == nullptr) return {};
   Place& found = regions_[ref.region].places[ref.position];
+  const RecordUse before{found.record.used, found.record.length, found.record.replicas};
   found.used |= hit;
   regions_[ref.region].uses_changed |= used > found.record.used || replicas > found.record.replicas;
   found.record.used = std::max(found.record.used, used);
   found.record.replicas = std::max(found.record.replicas, replicas);
+  return before;
 }
 
 void Regions::set_kept(DiskRef ref, bool kept) {

@@ -37,7 +37,7 @@
 namespace kvstore {
 
 // After so long a transaction counts as hung: nobody waits, and the disk is off until it ends.
-inline constexpr Nanos kJournalPatience = 8'000 * kMillisecond;
+inline constexpr Nanos kJournalTimeout = 8'000 * kMillisecond;
 
 inline constexpr size_t kFreeAhead = 2;      // regions forgotten before they are needed
 inline constexpr uint32_t kStreamsMax = 16;  // Each fills a region of its own.
@@ -134,7 +134,7 @@ class Regions {
   bool holds(DiskRef ref, const BlockKey& key, const std::string* space, uint32_t version) const;
   std::optional<DiskFound> find(DiskRef ref, const std::string* space) const;  // null: of any
   // Raises the record's stamp and replicas. A block with a hit is worth writing again.
-  void touch(DiskRef ref, Stamp used, uint8_t replicas, bool hit);
+  RecordUse touch(DiskRef ref, Stamp used, uint8_t replicas, bool hit);
   void set_kept(DiskRef ref, bool kept);  // note_changed_uses() takes it to the journal.
   // Says whether the block, last used then, has spent more than half of its time here already.
   bool expiring(DiskRef ref, Stamp used) const;

@@ -162,7 +162,7 @@ void Regions::journaled(uint64_t number) {
 }
 
 bool Regions::journal_hangs() const {
-  return journaled_ < taken_ && taken_at_ < monotonic_now() - kJournalPatience;
+  return journaled_ < taken_ && taken_at_ < monotonic_now() - kJournalTimeout;
 }
 
 bool Regions::wait_journaled(Nanos deadline, bool all, const std::function<bool()>& given_up) {

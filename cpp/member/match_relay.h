@@ -1,5 +1,5 @@
-// Carries one master's match counts to a node's other masters (index/other_masters.h), and the
-// standbys' prompts to the leader (index/eviction_planner.h).
+// Carries one master's match counts to a node's other masters (master/other_masters.h), and the
+// standbys' prompts to the leader (master/eviction_planner.h).
 // Threads: any; each master is named by its index below kMastersMax.
 #pragma once
 

@@ -3,64 +3,214 @@
 #include <algorithm>
 #include <system_error>
 
-#include "values/placement.h"
 #include "values/timing.h"
 
 namespace kvstore {
 
-Membership::Membership(std::vector<Address> masters, Reporter::Options options, uint64_t copy_rate,
-                       double hot_fraction)
-    : masters_(std::move(masters)),
-      options_(std::move(options)),
-      orders_(options_.node, {options_.token, hot_fraction, options_.nics}, options_.log) {
-  options_.node->replication().join(host_id(machine_name()), copy_rate);
-  options_.node->report_rounds().set_in_cluster(true);
-  thread_ = std::thread([this] { run(); });
+// The connection to one master, and the thread that runs its reporter.
+class Membership::MasterLink {
+ public:
+  MasterLink(const Options& options, Agent& agent, size_t index, const Address& master)
+      : options_(options),
+        rounds_(agent.node.report_rounds()),
+        index_(index),
+        name_(master.text()),
+        reporter_(agent, index, master),
+        thread_([this] { run(); }) {}
+  ~MasterLink() {
+    end(std::nullopt);
+    thread_.join();
+  }
+  MasterLink(const MasterLink&) = delete;
+  MasterLink& operator=(const MasterLink&) = delete;
+
+  const std::string& name() const { return name_; }
+  // It does not wait. With `stays` it sends a last report; the first call counts.
+  void end(std::optional<bool> stays) {
+    if (stopping_.exchange(true)) return;
+    stays_ = stays;
+    ending_.store(true);
+    rounds_.wake();
+  }
+
+ private:
+  Deadline within(Nanos most) const { return {monotonic_now() + most, &ending_}; }
+
+  void run() {
+    while (!ending_.load()) {
+      const uint64_t token_changes = options_.token.changes();
+      std::string error;
+      const auto link = join(&error);
+      if (link != nullptr) error = report(*link);
+      if (link != nullptr && ending_.load() && stays_) {
+        wire::Reported reply;
+        link->ask(reporter_.last_report(*stays_, monotonic_now()), &reply,
+                  {monotonic_now() + timing.leave});
+      }
+      // The master has probably closed the connection of a token that is rotated out.
+      const bool rotated = link != nullptr && options_.token.changes() != token_changes;
+      const Nanos again =
+          reporter_.on_lost(rotated || ending_.load() ? "" : error, monotonic_now());
+      while (!rotated && !ending_.load() && monotonic_now() < again) rounds_.wait(index_, again);
+    }
+  }
+
+  std::unique_ptr<Link> join(std::string* error) {
+    Link::Wanted wanted = Link::without_namespace(reporter_.dial(), options_.token);
+    if (reporter_.has_other_addresses()) wanted.stall = timing.pull_stall;
+    Failure failure;
+    auto link = Link::open(wanted, within(timing.join), &failure);
+    if (link == nullptr || !link->welcome().master) {
+      *error = link == nullptr ? failure.text() : "a node answers there, not a master";
+      return nullptr;
+    }
+    const auto join = reporter_.on_connected(link->welcome().epoch, link->version(),
+                                             options_.advertise.empty()
+                                                 ? advertise(options_.listen, link->own_ip())
+                                                 : Advertised{options_.advertise});
+    if (!join) return nullptr;
+    wire::Joined joined;
+    if (link->ask(*join, &joined, within(timing.join)) != Io::kDone) {
+      *error = "it did not let this node in";
+      return nullptr;
+    }
+    if (joined.paths.size() > 1) link->watch(timing.pull_stall);
+    reporter_.on_joined(joined, monotonic_now());
+    return link;
+  }
+
+  // Returns why the connection has ended.
+  std::string report(Link& link) {
+    while (!ending_.load()) {
+      const auto report = reporter_.next_report(monotonic_now());
+      if (!report) {
+        if (const Nanos pause = reporter_.pause()) rounds_.wait(index_, monotonic_now() + pause);
+        continue;
+      }
+      wire::Reported reply;
+      const Io io = link.ask(*report, &reply, within(timing.report));
+      if (io == Io::kTimedOut) return "it has not answered in time";
+      if (io != Io::kDone) break;
+      if (!reporter_.on_reply(std::move(reply), monotonic_now()))
+        return "it has forgotten this node; has another one the same address?";
+    }
+    return "the connection was lost";
+  }
+
+  const Options& options_;
+  ReportRounds& rounds_;
+  const size_t index_;
+  const std::string name_;
+  Reporter reporter_;
+  std::atomic<bool> stopping_{false}, ending_{false};
+  std::optional<bool> stays_;  // It is written before ending_.
+  std::thread thread_;
+};
+
+Membership::Membership(Options options, AgentOptions agent)
+    : options_(std::move(options)), agent_(std::move(agent), [this] { wake(); }, monotonic_now()) {
+  try {
+    for (const auto work : {&Membership::pull, &Membership::do_chores, &Membership::follow_names})
+      threads_.emplace_back(work, this);
+  } catch (const std::system_error&) {
+    stop_threads();
+    throw;
+  }
 }
 
 Membership::~Membership() {
-  {
-    const std::lock_guard lock(mutex_);
-    ending_.store(true);
+  stop_threads();
+  const bool stays = agent_.prepare_stop(monotonic_now());
+  for (const auto& link : links_) {
+    if (link != nullptr) link->end(stays);
   }
-  ended_.notify_all();
-  thread_.join();
-  for (const auto& reporter : reporters_) {
-    if (reporter != nullptr) reporter->end(true);
-  }
-  reporters_ = {};
-  options_.node->report_rounds().set_in_cluster(false);
+  links_ = {};
 }
 
-void Membership::run() {
+void Membership::stop_threads() {
+  ending_.store(true);
+  wake();
+  for (std::thread& thread : threads_) thread.join();
+}
+
+void Membership::wake() {
+  const std::lock_guard lock(mutex_);
+  ++wakes_;
+  woken_.notify_all();
+}
+
+void Membership::sleep(Nanos until, uint64_t* wakes_seen) {
+  std::unique_lock lock(mutex_);
+  woken_.wait_until(lock, to_time_point(until), [&] {
+    return ending_.load() || (wakes_seen != nullptr && *wakes_seen != wakes_);
+  });
+  if (wakes_seen != nullptr) *wakes_seen = wakes_;
+}
+
+void Membership::pull() {
+  Puller puller(agent_, options_.token, options_.nics, ending_);
+  Nanos idle_at = kNever;
+  for (uint64_t seen = 0; !ending_.load();) {
+    if (auto next = agent_.pulls.next(monotonic_now())) {
+      puller.run(std::move(*next));
+      idle_at = monotonic_now() + timing.pull_idle;
+    } else if (monotonic_now() >= idle_at) {
+      puller.close_connections();
+      idle_at = kNever;
+    } else {
+      sleep(std::min(agent_.pulls.due(), idle_at), &seen);
+    }
+  }
+}
+
+void Membership::do_chores() {
+  for (uint64_t seen = 0; !ending_.load();) {
+    try {
+      sleep(agent_.do_chores(monotonic_now()), &seen);
+    } catch (const std::bad_alloc&) {
+      agent_.options.log("warning", "no memory to list the blocks", {});
+      sleep(monotonic_now() + timing.survey_max, nullptr);
+    }
+  }
+}
+
+wire::DrainProgress Membership::drain(Nanos deadline) {
+  agent_.node.replication().begin_drain(Replicas::Scope::kMemory);
+  agent_.node.report_rounds().wake();
+  while (true) {
+    const auto [progress, goes_on] = agent_.orders.drain_progress(monotonic_now());
+    if (!goes_on || monotonic_now() >= deadline) return progress;
+    sleep(monotonic_now() + timing.report_pause, nullptr);
+  }
+}
+
+void Membership::follow_names() {
   for (bool first = true; !ending_.load(); first = false) {
     bool resolved = false;
-    auto masters =
-        each_master(masters_, {monotonic_now() + timing.master_lookup, &ending_}, &resolved);
+    auto masters = each_master(options_.masters, {monotonic_now() + timing.master_lookup, &ending_},
+                               &resolved);
     try {
       if (first || resolved)
         report_to(std::move(masters));  // A resolver that is down ends nothing.
     } catch (const std::system_error& no_thread) {
-      options_.log("warning", "no thread for a master", {{"why", no_thread.what()}});
+      agent_.options.log("warning", "no thread for a master", {{"why", no_thread.what()}});
     }
-    std::unique_lock lock(mutex_);
-    ended_.wait_for(lock, std::chrono::nanoseconds(timing.master_lookup_again),
-                    [this] { return ending_.load(); });
+    sleep(monotonic_now() + timing.master_lookup_again, nullptr);
   }
 }
 
 void Membership::report_to(std::vector<Address> masters) {
-  for (auto& reporter : reporters_) {
-    const auto is_its = [&](const Address& one) { return one.text() == reporter->master().text(); };
-    if (reporter != nullptr && std::erase_if(masters, is_its) == 0) reporter.reset();
+  for (auto& link : links_) {
+    const auto is_its = [&](const Address& one) { return one.text() == link->name(); };
+    if (link != nullptr && std::erase_if(masters, is_its) == 0) link.reset();
   }
   for (size_t index = 0; index < kMastersMax && !masters.empty(); ++index) {
-    if (reporters_[index] != nullptr) continue;
-    reporters_[index] = std::make_unique<Reporter>(options_, orders_, index, masters.back());
+    if (links_[index] != nullptr) continue;
+    links_[index] = std::make_unique<MasterLink>(options_, agent_, index, masters.back());
     masters.pop_back();
   }
   if (!masters.empty() && !std::exchange(warned_too_many_, true))
-    options_.log("warning", "too many masters", {{"most", std::to_string(kMastersMax)}});
+    agent_.options.log("warning", "too many masters", {{"most", std::to_string(kMastersMax)}});
 }
 
 }  // namespace kvstore

@@ -1,6 +1,7 @@
 #include "member/puller.h"
 
 #include <algorithm>
+#include <thread>
 #include <utility>
 
 #include "values/crc32c.h"
@@ -12,23 +13,6 @@ namespace {
 constexpr size_t kLinksMax = 32;
 constexpr uint64_t kReceiveBytes = uint64_t{256} << 10;  // They are checked while in the cache.
 constexpr size_t kReceivePieces = 512;
-
-bool is_sound(const wire::Pulled& pulled, std::span<const BlockKey> asked, uint64_t payload_bytes) {
-  if (pulled.keys == 0 || pulled.keys > asked.size()) return false;
-  auto next = asked.begin();
-  const auto end = asked.begin() + pulled.keys;
-  uint64_t bytes = 0;
-  for (const wire::CopiedBlock& block : pulled.blocks) {
-    next = std::find(next, end, block.key);
-    if (next == end || block.length == 0 || block.length > kBlockBytesMax ||
-        block.part_bytes == 0 || block.parts.size() != (block.length - 1) / block.part_bytes + 1 ||
-        block.digest.size() != kKeyBytes || block.replicas == 0)
-      return false;
-    bytes += block.length;
-  }
-  for (const Extent& extent : pulled.extents) payload_bytes += extent.bytes;
-  return bytes == payload_bytes;
-}
 
 // Receives a payload into pieces of memory, many with one system call, and checks their parts.
 class PayloadReceiver {
@@ -107,206 +91,75 @@ std::vector<Window::Piece> take_reads(std::span<iovec> pieces, std::deque<Extent
 
 }  // namespace
 
-Puller::Puller(std::shared_ptr<Node> node, Options options, Warn warn)
-    : node_(std::move(node)),
-      options_(std::move(options)),
-      warn_(std::move(warn)),
-      thread_([this] { run(); }) {}
-
-Puller::~Puller() {
-  {
-    const std::lock_guard lock(mutex_);
-    ending_.store(true);
-  }
-  changed_.notify_all();
-  thread_.join();
-}
-
-// Somebody waits for a hot block or a request, so these go before repairs and drains.
-void Puller::add(std::vector<wire::Order> orders) {
-  if (orders.empty()) return;
-  const auto can_wait = [](const Work& work) {
-    return work.order.reason <= wire::CopyReason::kDrain;
-  };
-  const std::lock_guard lock(mutex_);
-  for (wire::Order& order : orders) {
-    const uint64_t id = order.id;
-    Work work{std::move(order), {id}};
-    const auto at = can_wait(work) ? queue_.end() : std::ranges::find_if(queue_, can_wait);
-    queue_.insert(at, std::move(work));
-  }
-  changed_.notify_all();
-}
-
-void Puller::forget() {
-  const std::lock_guard lock(mutex_);
-  queue_.clear();
-  done_.clear();
-  ++generation_;
-}
-
-std::vector<wire::OrderDone> Puller::take_done() {
-  const std::lock_guard lock(mutex_);
-  return std::exchange(done_, {});
-}
-
-uint64_t Puller::hot_room_bytes() const {
-  const auto share =
-      static_cast<uint64_t>(options_.hot_fraction * static_cast<double>(node_->segment().bytes()));
-  return share - std::min(share, node_->blocks().table.hot_bytes());
-}
-
-void Puller::finish(const Work& work) {
-  if (work.order.id != 0) done_.push_back(work.done);  // Else no master waits for it.
-  node_->report_rounds().wake();
-}
-
-void Puller::run() {
-  std::unique_lock lock(mutex_);
-  while (!ending_.load()) {
-    if (!changed_.wait_for(lock, std::chrono::nanoseconds(timing.pull_idle),
-                           [this] { return ending_.load() || !queue_.empty(); }))
-      sources_.clear();
-    if (queue_.empty()) continue;
-    Work work = std::move(queue_.front());
-    queue_.pop_front();
-    const uint64_t generation = generation_;
-    lock.unlock();
-    const std::optional<Nanos> pause = step(work);
-    lock.lock();
-    if (generation != generation_) continue;
-    if (!pause) {  // The other orders from this source would each wait for it in vain.
-      const uint64_t source = work.order.epoch;
-      queue_.push_front(std::move(work));
-      const auto failed = std::ranges::stable_partition(
-          queue_, [&](const Work& other) { return other.order.epoch != source; });
-      for (Work& other : failed) {
-        other.done.failed = true;
-        finish(other);
-      }
-      queue_.erase(failed.begin(), failed.end());
-      continue;
-    }
-    if (work.order.keys.empty()) {
-      finish(work);
-    } else {
-      queue_.push_front(std::move(work));
-    }
-    changed_.wait_for(lock, std::chrono::nanoseconds(*pause), [this] { return ending_.load(); });
-  }
-}
-
-Puller::Source* Puller::source_of(const wire::Order& order, std::string* error) {
+Puller::Source* Puller::source_of(const Pulls::Pull& pull, std::string* error) {
+  const wire::Order& order = pull.order;
   if (const auto at = sources_.find(order.epoch);
       at != sources_.end() && at->second.link->idle_and_alive())
     return &at->second;
   if (sources_.size() >= kLinksMax) sources_.clear();
-  const bool several = order.paths.size() > 1;
-  const auto address =
-      Address::parse(several ? order.paths[turn_ % order.paths.size()] : order.source, error);
-  if (!address || (several && address->local())) return nullptr;
-  Link::Wanted wanted = Link::without_namespace(*address, options_.token);
+  const auto address = Address::parse(pull.address, error);
+  if (!address || (pull.has_other_paths() && address->local())) return nullptr;
+  Link::Wanted wanted = Link::without_namespace(*address, token_);
   wanted.hello.version_min = 2;
   wanted.only_epoch = order.epoch;
-  wanted.stall = several ? timing.pull_stall : 0;
-  Io failed = Io::kDone;
-  const Patience wait{monotonic_now() + timing.pull, &ending_};
-  Source source{Link::open(wanted, wait, &failed, error), nullptr};
-  if (source.link == nullptr) return nullptr;
-  if (!options_.nics.empty() && source.link->version() >= 3) {
-    std::string why;  // A source without --ucx or a NIC sends its blocks over TCP.
-    source.window = Window::open(*source.link, {order.source, options_.nics, {}, timing.pull, true},
-                                 wait, &failed, &why);
+  wanted.stall = pull.has_other_paths() ? timing.pull_stall : 0;
+  Failure failure;
+  const Deadline wait{monotonic_now() + timing.pull, &ending_};
+  Source source{Link::open(wanted, wait, &failure), nullptr};
+  if (source.link == nullptr) {
+    *error = failure.text();
+    return nullptr;
+  }
+  if (!nics_.empty() && source.link->version() >= 3) {
+    // A source without --ucx or a NIC sends its blocks over TCP.
+    source.window = Window::open(*source.link, {order.source, nics_, {}, timing.pull, true}, wait,
+                                 &failure.io, &failure.detail);
   }
   return &(sources_[order.epoch] = std::move(source));
 }
 
-std::optional<Nanos> Puller::step(Work& work) {
-  std::vector<BlockKey>& keys = work.order.keys;
-  Blocks& blocks = node_->blocks();
-  const Nanos began = monotonic_now();
-  if (std::erase_if(keys,
-                    [&](const BlockKey& key) { return blocks.replicas.refuses(key, began); }) > 0)
-    work.done.failed = true;  // It is copied once the tombstones are gone.
-  std::erase_if(keys, [&](const BlockKey& key) { return blocks.replicas.holds_in_memory(key); });
-  if (node_->replication().draining()) keys.clear();
-  if (keys.empty()) return 0;
+void Puller::run(Pulls::Pull pull) {
+  const Nanos began = pull.asked_at;
   std::string error = "the connection was lost, or made no progress";
-  Source* const source = source_of(work.order, &error);
+  Source* const source = source_of(pull, &error);
   Link* const link = source == nullptr ? nullptr : source->link.get();
-  const Nanos asked_at = monotonic_now();
-  const uint64_t bytes_max =
-      std::min(node_->replication().pull_bytes(), node_->segment().bytes() / 16);
-  const bool had_failed = work.done.failed;
+  pull.asked_at = monotonic_now();
   std::optional<size_t> rail;
   if (link != nullptr && source->window != nullptr) {
     source->window->probe(std::nullopt);
-    rail = source->window->rails().deal(Flow::kIn, bytes_max);
+    rail = source->window->rails().deal(Flow::kIn, pull.bytes_max);
   }
   wire::Pulled pulled;
-  const bool answered = link != nullptr &&
-                        link->ask(wire::Pull{keys, bytes_max, true, rail.has_value()}, &pulled,
-                                  {asked_at + timing.pull, &ending_}) == Io::kDone &&
-                        is_sound(pulled, keys, link->payload_bytes()) &&
-                        (pulled.extents.empty() || (rail && link->payload_bytes() == 0));
-  const bool whole = answered && receive(*source, rail, pulled, asked_at, work);
+  const bool answered =
+      link != nullptr &&
+      link->ask(wire::Pull{pull.order.keys, pull.bytes_max, true, rail.has_value()}, &pulled,
+                {pull.asked_at + timing.pull, &ending_}) == Io::kDone &&
+      Pulls::is_sound(pull, pulled, link->payload_bytes()) &&
+      (pulled.extents.empty() || (rail && link->payload_bytes() == 0));
+  const RoomChange change(agent_.node);
+  const bool whole = answered && receive(*source, rail, pulled, pull);
   if (answered && link->version() >= 3) link->ping();
+  Pulls::End end = Pulls::End::kWhole;
   if (answered && !pulled.extents.empty()) {
-    for (const wire::Ping& news : source->window->take_news())  // The next pull shows a failure.
-      link->say(news, {monotonic_now() + timing.pull, &ending_});
-  }
-  // An RDMA read has failed. The next step takes another NIC, or TCP.
-  if (answered && !whole && !pulled.extents.empty()) {
-    work.done.failed = had_failed;
-    return 0;
-  }
-  if (!whole) {
+    for (const wire::Ping& ping : source->window->take_news())  // The next pull shows a failure.
+      link->say(ping, {monotonic_now() + timing.pull, &ending_});
+    if (!whole) end = Pulls::End::kRdmaFailed;
+  } else if (!whole) {
     // A source that is merely silent would be so on every path.
-    const bool path_failed = link ? link->has_stalled() : asked_at - began < timing.pull;
-    sources_.erase(work.order.epoch);
-    if (!ending_.load()) warn_(shown(work.order.source), error);
-    if (!path_failed || work.order.paths.size() < 2 || work.failovers++ == work.order.paths.size())
-      return std::nullopt;
-    ++turn_;
-    work.done.failed = had_failed;
-    return 0;
-  }
-  work.failovers = 0;
-  keys.erase(keys.begin(), keys.begin() + pulled.keys);
-  const Nanos now = monotonic_now();
-  const Nanos of_source =
-      std::clamp<Nanos>(pulled.pause, 0, timing.pull_pause_max) - (now - asked_at);
-  uint64_t bytes = 0;
-  for (const wire::CopiedBlock& block : pulled.blocks) bytes += block.length;
-  return std::max(node_->replication().pace(bytes, now), of_source);
-}
-
-// It waits only for what ends by itself: memory still to be populated, and an SSD that is behind.
-// The order has failed only if that wait runs out; a full node may refuse a block for its age.
-std::optional<Pool::Taken> Puller::take_slot(const wire::CopiedBlock& block, Nanos asked_at,
-                                             Work& work) {
-  if (shape_bytes(shape_of(block.length)) > node_->segment().bytes()) return std::nullopt;
-  const auto room_comes = [&] {
-    return node_->populating() || node_->blocks().tier_index.behind();
-  };
-  while (true) {
-    const bool later = room_comes();
-    auto slot = node_->blocks().replicas.reserve(block, asked_at);
-    if (slot || !(later || room_comes())) return slot;  // Its evictions may put the SSD behind.
-    if (ending_.load() || monotonic_now() > asked_at + timing.pull_room) {
-      work.done.failed = true;
-      return std::nullopt;
+    const bool path_failed = link ? link->has_stalled() : pull.asked_at - began < timing.pull;
+    end = path_failed ? Pulls::End::kPathFailed : Pulls::End::kSourceFailed;
+    sources_.erase(pull.order.epoch);
+    if (!ending_.load() && (warned_at_ == 0 || monotonic_now() - warned_at_ >= timing.warn_again)) {
+      warned_at_ = monotonic_now();
+      agent_.options.log("warning", "copy failed",
+                         {{"source", shown(pull.order.source)}, {"why", error}});
     }
-    std::this_thread::sleep_for(std::chrono::milliseconds(1));
   }
+  agent_.pulls.end(std::move(pull), end, pulled, monotonic_now());
 }
 
 bool Puller::receive(Source& source, std::optional<size_t> rail, const wire::Pulled& pulled,
-                     Nanos asked_at, Work& work) {
-  const RoomChange change(*node_);
-  const bool hot = work.order.reason == wire::CopyReason::kHot;
-  uint64_t room = hot ? hot_room_bytes() : UINT64_MAX;
-  std::vector<std::optional<Pool::Taken>> slots;
+                     Pulls::Pull& pull) {
   std::deque<Extent> extents(pulled.extents.begin(), pulled.extents.end());
   const auto fill = [&](std::span<iovec> pieces) {
     const Nanos began = monotonic_now();
@@ -323,38 +176,27 @@ bool Puller::receive(Source& source, std::optional<size_t> rail, const wire::Pul
     return io;
   };
   PayloadReceiver receiver(fill, pulled.blocks);
-  for (const wire::CopiedBlock& block : pulled.blocks) {
-    const size_t item = slots.size();
-    const auto& slot =
-        slots.emplace_back(block.length > room ? std::nullopt : take_slot(block, asked_at, work));
-    if (!slot) {
+  std::vector<Pulls::Slot> slots(pulled.blocks.size());
+  for (size_t i = 0; i < slots.size(); ++i) {
+    const wire::CopiedBlock& block = pulled.blocks[i];
+    while ((slots[i] = agent_.pulls.take_slot(pull, block, monotonic_now())).later)
+      std::this_thread::sleep_for(std::chrono::milliseconds(1));
+    const std::optional<Pool::Taken>& taken = slots[i].taken;
+    if (!taken) {
       receiver.skip(block.length);
       continue;
     }
-    room -= block.length;
-    for_each_piece(node_->segment().data(), slot->extents, 0, block.length, block.part_bytes,
+    for_each_piece(agent_.node.segment().data(), taken->extents, 0, block.length, block.part_bytes,
                    [&](uint64_t part, std::span<uint8_t> memory, bool ends_part) {
-                     receiver.add(item, memory, ends_part ? std::optional(part) : std::nullopt);
+                     receiver.add(i, memory, ends_part ? std::optional(part) : std::nullopt);
                    });
   }
   const bool whole = receiver.flush();
   for (size_t i = 0; i < slots.size(); ++i) {
-    const std::optional<Pool::Taken>& slot = slots[i];
-    const wire::CopiedBlock& block = pulled.blocks[i];
-    if (!slot) continue;
-    if (!whole || !receiver.intact(i) || monotonic_now() - asked_at > timing.copy_life) {
-      node_->blocks().replicas.abort(slot->slot);
-      work.done.failed = true;
-    } else {
-      const Status status = node_->blocks().replicas.commit(block, slot->slot, hot, asked_at);
-      work.done.failed |= status == Status::kMiss;
-      work.done.copied += status == Status::kOk ? 1 : 0;
-      if (status == Status::kOk) node_->replication().count_copied(work.order.reason, block.length);
-    }
-    if (i + 1 == slots.size() || block.length != pulled.blocks[i + 1].length)
-      node_->room_used(block.length);
+    if (const std::optional<Pool::Taken>& taken = slots[i].taken)
+      agent_.pulls.commit(pull, pulled.blocks[i], taken->slot, whole && receiver.intact(i),
+                          monotonic_now());
   }
-  node_->room_freed();
   return whole;
 }
 

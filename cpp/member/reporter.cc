@@ -11,8 +11,8 @@ constexpr uint64_t kBurstShare = 64;
 constexpr size_t kKeysInMessage = 4 * size_t{wire::kReportKeysMax};
 
 // Cuts the reports into messages of a bounded size. A stripe's resync may take several.
-std::vector<wire::Report> messages_of(const std::vector<StripeChanges>& reports) {
-  std::vector<wire::Report> messages(1);
+std::deque<wire::Report> messages_of(const std::vector<StripeChanges>& reports) {
+  std::deque<wire::Report> messages(1);
   size_t keys = 0;
   for (const StripeChanges& report : reports) {
     std::ranges::copy(report.departures, std::back_inserter(messages.back().departures));
@@ -45,209 +45,189 @@ uint8_t policy_in_use(Node& node) {
 
 }  // namespace
 
-Reporter::Reporter(const Options& options, Orders& orders, size_t index, Address master)
-    : options_(options),
-      node_(*options.node),
-      orders_(orders),
-      index_(index),
-      master_(std::move(master)) {
-  options_.listing->expect(node_, index_);
-  thread_ = std::thread([this] { run(); });
+Reporter::Reporter(Agent& agent, size_t index, Address master)
+    : agent_(agent), node_(agent.node), index_(index), addresses_{std::move(master)} {
+  agent_.lease.expect(node_, index_);
 }
 
-Reporter::~Reporter() {
-  end(leaves_.load());
-  thread_.join();
-  options_.listing->drop(index_);
+// ---- joining -----------------------------------------------------------------------------------
+
+std::optional<wire::Join> Reporter::on_connected(uint64_t master_epoch, uint16_t version,
+                                                 Advertised advertised) {
+  if (!agent_.orders.on_connect(index_, master_epoch)) {
+    agent_.lease.drop(index_);
+    return std::nullopt;
+  }
+  connection_.version = version;
+  if (advertised.route == wire::Route::kOwnHost && advertised_.route != advertised.route) {
+    agent_.options.log(
+        "warning", "other hosts cannot reach this node",
+        {{"advertised", advertised.address},
+         {"remedy", "give --listen 0.0.0.0:PORT with --token-file, or --advertise"}});
+  }
+  advertised_ = std::move(advertised);
+  wire::Join join;
+  join.self.epoch = agent_.options.epoch;
+  join.self.address = advertised_.address;
+  join.self.paths = agent_.options.paths;
+  join.self.host = agent_.options.host;
+  join.self.capacity_bytes = node_.segment().bytes();
+  if (node_.tier() != nullptr) join.storage = node_.tier()->ids();
+  if (node_.keeps_pool()) join.storage.push_back(node_.pool_id());
+  return join;
 }
 
-void Reporter::end(bool leaves) {
-  leaves_.store(leaves);
-  ending_.store(true);
-  node_.report_rounds().wake();
-}
-
-void Reporter::run() {
-  ReportRounds& rounds = node_.report_rounds();
-  std::string logged;  // the last error
-  Nanos logged_at = 0;
-  while (!ending_.load()) {
-    uint32_t number = 0;
+void Reporter::on_joined(const wire::Joined& joined, Nanos now) {
+  agent_.options.log("info", "joined",
+                     {{"master", dial().text()},
+                      {"node", std::to_string(joined.node)},
+                      {"advertised", advertised_.address}});
+  connection_.number = joined.node;
+  logged_.clear();
+  for (const std::string& path : joined.paths) {
     std::string error;
-    const uint64_t token_changes = options_.token.changes();
-    const auto link = join(&number, &error);
-    if (link != nullptr) {
-      options_.log("info", "joined",
-                   {{"master", master_.text()},
-                    {"node", std::to_string(number)},
-                    {"advertised", advertised_.address}});
-      namespaces_reported_ = news_seen_ = revocations_reported_ = revocations_seen_ = 0;
-      uses_reported_.clear();
-      while (report(*link, number, &error)) {
-        if (!orders_.offering(index_)) rounds.wait(index_, monotonic_now() + timing.report_pause);
-      }
-      rounds.lose(index_);
-      options_.reported();  // The other masters may have acknowledged the round.
-      node_.blocks().change_log.resync(index_);
-      logged.clear();
-      if (leaves_.load()) leave(*link, number);
+    const auto address = Address::parse(path, &error);
+    if (address && !address->local() && addresses_.size() <= wire::kPathsMax &&
+        std::ranges::count(addresses_, path, &Address::text) == 0) {
+      turn_ %= addresses_.size();
+      addresses_.push_back(*address);
     }
-    orders_.on_disconnect(index_);
-    if (ending_.load()) return;
-    // The master has probably closed the connection of a token that is rotated out.
-    if (link != nullptr && options_.token.changes() != token_changes) continue;
-    if (!error.empty() && (error != logged || monotonic_now() - logged_at > timing.warn_again)) {
-      options_.log("warning", "no master", {{"master", master_.text()}, {"why", error}});
-      logged = error;
-      logged_at = monotonic_now();
-    }
-    for (const Nanos until = monotonic_now() + timing.join_again;
-         !ending_.load() && monotonic_now() < until;)
-      rounds.wait(index_, until);
   }
+  apply(joined.namespaces, joined.missed, now);
 }
 
-std::unique_ptr<Link> Reporter::join(uint32_t* number, std::string* error) {
-  const Link::Wanted wanted = Link::without_namespace(master_, options_.token);
-  Io failed = Io::kDone;
-  auto link = Link::open(wanted, patience(timing.join), &failed, error);
-  if (link == nullptr) return nullptr;
-  error->clear();
-  if (!orders_.on_connect(index_, link->welcome().epoch)) {
-    options_.listing->drop(index_);
-    return nullptr;
+// The master's other addresses are tried at once, each one time.
+Nanos Reporter::on_lost(const std::string& error, Nanos now) {
+  if (std::exchange(connection_, {}).number != 0) {
+    node_.report_rounds().lose(index_);
+    agent_.options.on_reported();  // The other masters may have acknowledged the round.
+    node_.blocks().change_log.resync(index_);
   }
-  *error = "it did not let this node in";
-  const Advertised before = std::exchange(
-      advertised_, options_.advertise.empty() ? advertise(options_.listen, link->own_ip())
-                                              : Advertised{options_.advertise});
-  if (advertised_.route == wire::Route::kOwnHost && before.route != advertised_.route) {
-    options_.log("warning", "other hosts cannot reach this node",
-                 {{"advertised", advertised_.address},
-                  {"remedy", "give --listen 0.0.0.0:PORT with --token-file, or --advertise"}});
+  agent_.orders.on_disconnect(index_);
+  if (!error.empty() && (error != logged_ || now - logged_at_ > timing.warn_again) &&
+      (failovers_left_ > 0 || turn_ % addresses_.size() == 0)) {
+    agent_.options.log("warning", "no master", {{"master", dial().text()}, {"why", error}});
+    logged_ = error;
+    logged_at_ = now;
   }
-  wire::Join message;
-  message.self.epoch = options_.epoch;
-  message.self.address = advertised_.address;
-  message.self.paths = options_.paths;
-  message.self.host = machine_name();
-  message.self.capacity_bytes = node_.segment().bytes();
-  wire::Joined joined;
-  if (!link->welcome().master) {
-    *error = "a node answers there, not a master";
-    return nullptr;
+  ++turn_;
+  if (failovers_left_ > 0) {
+    --failovers_left_;
+    return now;
   }
-  if (link->ask(message, &joined, patience(timing.join)) != Io::kDone) return nullptr;
-  for (const wire::NamespaceVersion& each : joined.namespaces)
-    node_.clear_namespace(each.digest, each.version);
-  *number = joined.node;
-  return link;
+  return now + timing.join_again / std::ssize(addresses_);
 }
 
-// Reports that the node stops. A node with an SSD or a kept pool stays on the map with no blocks,
-// because a client that removes blocks must know that this node may bring them back.
-void Reporter::leave(Link& link, uint32_t number) {
+// ---- reports -----------------------------------------------------------------------------------
+
+std::optional<wire::Report> Reporter::next_report(Nanos now) {
+  if (!connection_.round) begin_round(now);
+  if (connection_.unsent.empty()) {
+    const uint64_t round = std::exchange(connection_.round, std::nullopt).value_or(0);
+    if (node_.report_rounds().end(index_, round)) agent_.options.on_reported();
+    return std::nullopt;
+  }
+  wire::Report report = std::move(connection_.unsent.front());
+  connection_.unsent.pop_front();
+  describe(&report, now);
+  if (node_.blocks().planned.on() && !node_.replication().draining()) {
+    const uint64_t blocks = node_.blocks().order.num_blocks();
+    report.planned_bytes = node_.segment().bytes();
+    report.block_bytes = blocks == 0 ? 0 : node_.pool().taken_bytes() / blocks;
+  }
+  connection_.asked_at = now;
+  return report;
+}
+
+Nanos Reporter::pause() const { return agent_.orders.offering(index_) ? 0 : timing.report_pause; }
+
+void Reporter::begin_round(Nanos now) {
+  Connection& sent = connection_;
+  sent.round = node_.report_rounds().begin(index_);
+  // An order is done only once its blocks are reported, so the delta is taken first and sent last.
+  wire::CopyDelta delta = agent_.orders.delta(index_, now);
+  const auto durable = std::ranges::partition(
+      sent.unacknowledged, [&](uint64_t name) { return !agent_.restoration.is_durable(name); });
+  std::vector<uint64_t> applied(durable.begin(), durable.end());
+  sent.unacknowledged.erase(durable.begin(), durable.end());
+  // The round after the last restored block's is the first to say that all are reported.
+  const bool restoring = node_.is_restoring(),
+             was_restoring = std::exchange(was_restoring_, restoring);
+  const wire::Restart restart{0, was_restoring || restoring,
+                              node_.blocks().table.counters().inherited.load() > 0};
+  const auto changes = node_.blocks().take_changes(index_);
+  if (now - counted_at_ > timing.heartbeat) count(now);
+  const bool urgent = sent.version >= 2 && uses_are_urgent();
+  const bool due =
+      urgent || now - replied_at_ > (sent.version >= 2 ? timing.orders_poll : timing.heartbeat) ||
+      agent_.orders.busy(index_) || delta.drain != drain_reported_ || !delta.done.empty() ||
+      !delta.hot.empty() || delta.survey != 0 ||
+      (sent.version >= 4 && (!delta.used.empty() || delta.uses_lost)) || !applied.empty();
+  const auto namespaces = node_.blocks().namespaces.all_if_changed(&sent.namespaces_reported);
+  std::vector<wire::Prompt> prompts;
+  if (agent_.orders.follows(index_)) prompts = agent_.matches.take_prompts();
+  if (changes.empty() && namespaces.empty() && prompts.empty() && !due) return;
+
+  sent.unsent = messages_of(changes);
+  for (wire::Report& report : sent.unsent) {
+    report.restart = restart;
+    report.copies.drain = drain_reported_ = delta.drain;
+    report.copies.drains_all = delta.drains_all;
+  }
+  wire::Report& first = sent.unsent.front();
+  first.prompts = std::move(prompts);
+  for (const Namespace* const space : namespaces)
+    first.namespaces.push_back({space->digest, space->version.load()});
+  if (sent.version >= 2 && (urgent || now - uses_reported_at_ > timing.orders_poll))
+    add_uses(&first, now);
+  first.revocations = agent_.options.revocations->all_if_changed(&sent.revocations_reported);
+  first.matches = agent_.matches.take(index_, now);
+  sent.unsent.back().copies = std::move(delta);
+  sent.unsent.back().applied = std::move(applied);
+}
+
+void Reporter::describe(wire::Report* report, Nanos now) const {
+  report->node = connection_.number;
+  report->counts = counts_;
+  report->state = {connection_.number,
+                   node_.load(now),
+                   advertised_.route,
+                   node_.replication().copied_bytes(),
+                   agent_.orders.short_blocks(),
+                   tier_.capacity_bytes,
+                   tier_.devices_off};
+  report->policy = policy_in_use(node_);
+  report->news_seen = connection_.versions_seen;
+  report->revocations_seen = connection_.revocations_seen;
+}
+
+wire::Report Reporter::last_report(bool stays, Nanos now) {
   wire::Report last;
-  last.node = number;
-  last.counts = counts_;
+  describe(&last, now);
   last.counts.used_bytes = last.counts.blocks = last.counts.disk_bytes = 0;  // It serves none.
-  last.state = state(number);
-  last.revocations_seen = revocations_seen_;
   last.copies.drain = drain_reported_;
-  last.policy = policy_in_use(node_);
+  last.copies.drains_all = node_.replication().drain().scope == Replicas::Scope::kAll;
   last.restart.away_for = node_.away_for();
-  last.leaves = node_.ssd() == nullptr && node_.away_for() == 0;
-  for (uint32_t stripe = 0; !last.leaves && stripe < kStripes; ++stripe)
+  last.leaves = !stays;
+  for (uint32_t stripe = 0; stays && stripe < kStripes; ++stripe)
     last.stripes.push_back({stripe, true, true, {}, {}});
-  wire::Reported reported;
-  link.ask(last, &reported, {monotonic_now() + timing.leave});
+  return last;
 }
 
-wire::NodeState Reporter::state(uint32_t number) const {
-  wire::NodeState state{number, node_.load(), advertised_.route,
-                        node_.replication().copied_bytes()};
-  state.short_blocks = orders_.short_blocks();
-  state.disk_capacity_bytes = disks_.capacity_bytes;
-  state.disks_off = static_cast<uint32_t>(disks_.disks_off);
-  return state;
-}
-
-void Reporter::count() {
+void Reporter::count(Nanos now) {
   const PoolUsage usage = node_.pool().usage();
   const BlockCounters& counters = node_.blocks().table.counters();
   counts_ = {usage.taken_bytes, usage.slots, counters.requested.load(), counters.hits.load()};
-  if (const Disks* const ssd = node_.ssd()) {
-    disks_ = ssd->usage();
-    counts_.disk_bytes = disks_.bytes;
-    counts_.disk_id = ssd->id();
-    counts_.disk_on = ssd->on();
+  if (const Tier* const tier = node_.tier(); tier != nullptr && !tier->ids().empty()) {
+    tier_ = tier->usage();
+    counts_.disk_bytes = tier_.bytes;
+    counts_.disk_id = tier->ids().front();
+    counts_.disk_on = tier->status().online;
   } else if (node_.keeps_pool()) {  // To clients of every version it is a disk of no size.
     counts_.disk_id = node_.pool_id();
     counts_.disk_on = true;
   }
-  counted_ = monotonic_now();
-}
-
-bool Reporter::report(Link& link, uint32_t number, std::string* error) {
-  *error = "the connection was lost";
-  if (ending_.load()) return false;
-  ReportRounds& rounds = node_.report_rounds();
-  const uint64_t round = rounds.begin(index_);
-  // An order is done only once its blocks are reported, so the delta is taken first and sent last.
-  wire::CopyNews delta = orders_.delta(index_);
-  // The round after the last kept block's is the first to say that all are reported.
-  const bool pending = node_.inheritance().pending();
-  const wire::Restart restart{0, std::exchange(was_restoring_, pending) || pending,
-                              node_.blocks().table.counters().inherited.load() > 0};
-  const auto reports = node_.blocks().take_changes(index_);
-  const Nanos now = monotonic_now();
-  if (now - counted_ > timing.heartbeat) count();
-  const bool urgent = link.version() >= 2 && uses_are_urgent();
-  const bool due =
-      urgent || now - answered_ > (link.version() >= 2 ? timing.orders_poll : timing.heartbeat) ||
-      orders_.busy(index_) || delta.drain != drain_reported_ || !delta.done.empty() ||
-      !delta.hot.empty() || delta.survey != 0;
-  const auto namespaces = node_.blocks().namespaces.all_if_changed(&namespaces_reported_);
-  std::vector<wire::Prompt> prompts;
-  if (orders_.follows(index_)) prompts = options_.matches->take_prompts();
-  if (!reports.empty() || !namespaces.empty() || !prompts.empty() || due) {
-    std::vector<wire::Report> messages = messages_of(reports);
-    messages.front().prompts = std::move(prompts);
-    for (const Namespace* const space : namespaces)
-      messages.front().namespaces.push_back({space->digest, space->version.load()});
-    drain_reported_ = delta.drain;
-    for (wire::Report& message : messages) message.copies.drain = delta.drain;
-    messages.back().copies = std::move(delta);
-    if (link.version() >= 2 && (urgent || now - uses_reported_at_ > timing.orders_poll))
-      add_uses(&messages.front());
-    messages.front().revocations = options_.revocations->all_if_changed(&revocations_reported_);
-    messages.front().matches = options_.matches->take(index_, now);
-    for (wire::Report& message : messages) {
-      add_room(&message);
-      message.revocations_seen = revocations_seen_;
-      message.restart = restart;
-      message.policy = policy_in_use(node_);
-      message.node = number;
-      message.state = state(number);
-      message.counts = counts_;
-      message.news_seen = news_seen_;
-      wire::Reported reported;
-      const Nanos asked_at = monotonic_now();
-      const Io io = link.ask(message, &reported, patience(timing.report));
-      if (io == Io::kTimedOut) *error = "it has not answered in time";
-      if (io != Io::kDone) return false;
-      answered_ = monotonic_now();
-      rounds.note_round_trip(index_, answered_ - asked_at);
-      *error = "it has forgotten this node; has another one the same address?";
-      if (!reported.known) return false;
-      const bool knows_versions = reported.knows_versions;
-      on_reply(std::move(reported), link.version());
-      options_.listing->on_reply(node_, index_, asked_at, knows_versions);
-    }
-  }
-  if (link.version() < 2) orders_.on_wire1_reply(index_);
-  if (rounds.end(index_, round)) options_.reported();
-  return true;
+  counted_at_ = now;
 }
 
 // A pin waits for the cluster's sums, or a burst has filled a share of this node.
@@ -259,61 +239,61 @@ bool Reporter::uses_are_urgent() {
          committed >= node_.segment().bytes() / kBurstShare;
 }
 
-void Reporter::add_uses(wire::Report* message) {
+void Reporter::add_uses(wire::Report* report, Nanos now) {
   std::vector<wire::NamespaceUse> uses = node_.blocks().quotas.uses();
+  const std::vector<wire::NamespaceUse>& before = connection_.uses_reported;
   for (size_t i = 0; i < uses.size(); ++i) {
-    if (i >= uses_reported_.size() || uses[i] != uses_reported_[i])
-      message->uses.push_back(uses[i]);
+    if (i >= before.size() || uses[i] != before[i]) report->uses.push_back(uses[i]);
   }
-  message->wants_quotas = true;
+  report->wants_quotas = true;
   committed_reported_ = node_.blocks().table.counters().committed_bytes.load();
-  uses_reported_ = std::move(uses);
-  uses_reported_at_ = monotonic_now();
+  connection_.uses_reported = std::move(uses);
+  uses_reported_at_ = now;
 }
 
-void Reporter::add_room(wire::Report* message) const {
-  if (!node_.blocks().planned.on() || node_.replication().draining()) return;
-  message->planned_bytes = node_.segment().bytes();
-  const uint64_t blocks = node_.blocks().order.num_blocks();
-  message->block_bytes = blocks == 0 ? 0 : node_.pool().taken_bytes() / blocks;
-}
+// ---- replies -----------------------------------------------------------------------------------
 
-// A master before wire 3 cannot revoke, so there is nothing to wait for.
-void Reporter::on_revocations(const wire::Reported& reported, uint16_t version) {
-  options_.revocations->merge(reported.revocations);
-  revocations_seen_ = reported.revocations_seen;
-  if (version < 3 || revocations_seen_ != 0) options_.revocations->set_known(true);
-}
-
-void Reporter::on_reply(wire::Reported reported, uint16_t version) {
-  on_revocations(reported, version);
-  if (reported.matches.master != 0)
-    options_.matches->add(index_, std::exchange(reported.matches, {}), monotonic_now());
-  if (!reported.prompts.empty()) options_.matches->add_prompts(std::move(reported.prompts));
-  news_seen_ = reported.news_seen;
-  for (const wire::NamespaceVersion& each : reported.namespaces)
+void Reporter::apply(std::span<const wire::NamespaceVersion> versions,
+                     std::span<const wire::Missed> missed, Nanos now) {
+  for (const wire::NamespaceVersion& each : versions)
     node_.clear_namespace(each.digest, each.version);
-  // What was cleared elsewhere is known now.
-  if (node_.ssd() != nullptr && reported.knows_versions) node_.ssd()->go_on();
-  if (reported.knows_versions) node_.versions_known();
-  if (node_.ssd() != nullptr && !reported.knows_versions && !node_.ssd()->on() &&
-      (ssd_warned_at_ == 0 || monotonic_now() - ssd_warned_at_ > timing.warn_again)) {
-    ssd_warned_at_ = monotonic_now();
-    options_.log(
-        "warning", "ssd waits",
-        {{"master", master_.text()}, {"why", "without etcd it cannot say what was cleared"}});
-  }
-  if (reported.has_quotas) {
+  if (agent_.restoration.on_missed(missed, now)) agent_.wake();
+  for (const wire::Missed& each : missed) connection_.unacknowledged.push_back(each.name);
+}
+
+bool Reporter::on_reply(wire::Reported reply, Nanos now) {
+  Connection& sent = connection_;
+  replied_at_ = now;
+  node_.report_rounds().note_round_trip(index_, now - sent.asked_at);
+  if (!reply.known) return false;
+  failovers_left_ = addresses_.size() - 1;
+  Revocations& revocations = *agent_.options.revocations;
+  revocations.merge(reply.revocations);
+  sent.revocations_seen = reply.revocations_seen;
+  // A master before wire 3 cannot revoke, so there is nothing to wait for.
+  if (sent.version < 3 || sent.revocations_seen != 0) revocations.set_known(true);
+  if (reply.matches.master != 0) agent_.matches.add(index_, std::exchange(reply.matches, {}), now);
+  if (!reply.prompts.empty()) agent_.matches.add_prompts(std::move(reply.prompts));
+  sent.versions_seen = reply.news_seen;
+  apply(reply.namespaces, reply.missed, now);
+  if (reply.roster != 0) node_.replication().roster.store(reply.roster);
+  bool has_work = agent_.restoration.on_reply(
+      sent.version >= 4 ? reply.recorded : reply.knows_versions, dial(), now);
+  if (reply.has_quotas) {
     Quotas::Uses own;
-    for (const wire::NamespaceUse& each : uses_reported_) {
+    for (const wire::NamespaceUse& each : sent.uses_reported) {
       wire::Use& sum = own[each.label.tenant];
       sum = {sum.dram + each.use.dram, sum.ssd + each.use.ssd, sum.pinned + each.use.pinned};
     }
-    node_.blocks().quotas.set(reported.quotas, own, reported.capacity_bytes);
+    node_.blocks().quotas.set(reply.quotas, own, reply.capacity_bytes);
   }
-  const wire::EvictionPlan evictions = std::move(reported.evictions);
-  if (version >= 2) orders_.on_reply(index_, master_, std::move(reported), drain_reported_);
-  if (orders_.follows(index_)) node_.apply(evictions);
+  agent_.lease.on_reply(node_, index_, sent.asked_at, reply.knows_versions);
+  const wire::EvictionPlan evictions = std::move(reply.evictions);
+  has_work |=
+      agent_.orders.on_reply(index_, dial(), std::move(reply), sent.version, drain_reported_, now);
+  if (agent_.orders.follows(index_)) node_.apply(evictions, now);
+  if (has_work) agent_.wake();
+  return true;
 }
 
 }  // namespace kvstore

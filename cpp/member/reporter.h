@@ -1,94 +1,81 @@
-// Reports a node's blocks to one master, and applies its replies: versions, quotas,
-// revocations and orders.
+// Reports a node's blocks to one master, and applies its replies. It is a step machine:
 //
-// It joins, sends all blocks, and then sends the changes round after round. After a lost connection
-// it joins again and resyncs.
-// Threads: one of its own.
+//   dial() → on_connected() → on_joined() → next_report() → on_reply() → next_report() ...
+//   on_lost(), after any of these → dial() ...
+//
+// After each join it sends all blocks, and then the changes round after round.
+// Threads: one. No clock or socket in here: `now` is an argument.
 #pragma once
 
-#include <atomic>
-#include <functional>
-#include <memory>
-#include <string>
-#include <thread>
-#include <vector>
+#include <deque>
 
-#include "client/link.h"
 #include "client/route.h"
-#include "member/listing.h"
-#include "member/match_relay.h"
-#include "member/orders.h"
-#include "node/node.h"
-#include "wire/revocations.h"
-#include "wire/wire_cluster.h"
+#include "member/agent.h"
 
 namespace kvstore {
 
 class Reporter {
  public:
-  // What the reporters of a node have in common.
-  struct Options {
-    std::shared_ptr<Node> node;
-    Token token;
-    uint64_t epoch = 0;
-    std::vector<Address> listen;  // as bound
-    std::string advertise;        // If it is empty, one of `listen` is chosen at each join.
-    LogEvent log;
-    std::function<void()> reported;  // It is called after each round that somebody waits for.
-    std::shared_ptr<Revocations> revocations;  // of the node's server
-    std::shared_ptr<MatchRelay> matches = std::make_shared<MatchRelay>();
-    std::vector<std::string> paths{};  // of its server
-    Fabrics nics{};                    // the same
-    std::shared_ptr<Listing> listing = std::make_shared<Listing>();
-  };
-  // `index` is below kMastersMax, and no other reporter's. The references outlive it.
-  Reporter(const Options& options, Orders& orders, size_t index, Address master);
-  ~Reporter();
+  // `index` is below kMastersMax, and no other reporter's.
+  Reporter(Agent& agent, size_t index, Address master);
+  ~Reporter() { agent_.lease.drop(index_); }
   Reporter(const Reporter&) = delete;
   Reporter& operator=(const Reporter&) = delete;
 
-  const Address& master() const { return master_; }
-  void end(bool leaves);  // It does not wait. With `leaves` it reports that the node is gone.
+  const Address& dial() const { return addresses_[turn_ % addresses_.size()]; }
+  bool has_other_addresses() const { return addresses_.size() > 1; }
+  // Returns nothing if another reporter serves this master.
+  std::optional<wire::Join> on_connected(uint64_t master_epoch, uint16_t version,
+                                         Advertised advertised);
+  void on_joined(const wire::Joined& joined, Nanos now);
+
+  // Returns nothing when the round is over. The next one is due after pause(), or when somebody
+  // waits for it (node/report.h).
+  std::optional<wire::Report> next_report(Nanos now);
+  bool on_reply(wire::Reported reply, Nanos now);  // False: the master does not know this node.
+  Nanos pause() const;
+
+  // Returns when to dial again. An empty error is not logged.
+  Nanos on_lost(const std::string& error, Nanos now);
+  // A node that `stays` remains a member, with no blocks, since it may bring them back.
+  wire::Report last_report(bool stays, Nanos now);
 
  private:
-  void run();
-  // Returns null and an error, which is empty if another reporter serves this master.
-  std::unique_ptr<Link> join(uint32_t* number, std::string* error);
-  // Sends one round, if there is anything to report. Returns false when the connection has ended.
-  bool report(Link& link, uint32_t number, std::string* error);
+  // What one connection has been sent.
+  struct Connection {
+    uint32_t number = 0;  // of this node there; zero until it has joined
+    uint16_t version = 0;
+    std::optional<uint64_t> round;
+    std::deque<wire::Report> unsent;  // of that round
+    Nanos asked_at = 0;
+    uint64_t namespaces_reported = 0, versions_seen = 0;
+    uint64_t revocations_reported = 0, revocations_seen = 0;
+    std::vector<wire::NamespaceUse> uses_reported;
+    std::vector<uint64_t> unacknowledged;  // the names of missed removals
+  };
+  void begin_round(Nanos now);
+  void describe(wire::Report* report, Nanos now) const;
+  void count(Nanos now);
   bool uses_are_urgent();
-  void add_uses(wire::Report* message);
-  void add_room(wire::Report* message) const;
-  void on_reply(wire::Reported reported, uint16_t version);
-  void on_revocations(const wire::Reported& reported, uint16_t version);
-  void count();
-  wire::NodeState state(uint32_t number) const;
-  void leave(Link& link, uint32_t number);
-  Patience patience(Nanos most) const { return {monotonic_now() + most, &ending_}; }
+  void add_uses(wire::Report* report, Nanos now);
+  void apply(std::span<const wire::NamespaceVersion> versions, std::span<const wire::Missed> missed,
+             Nanos now);
 
-  const Options& options_;
+  Agent& agent_;
   Node& node_;
-  Orders& orders_;
   const size_t index_;
-  const Address master_;
-  std::atomic<bool> ending_{false}, leaves_{false};
-  uint64_t namespaces_reported_ = 0;   // of the table's changes
-  uint64_t news_seen_ = 0;             // of the master's
-  uint64_t revocations_reported_ = 0;  // of the node's changes
-  uint64_t revocations_seen_ = 0;      // of the master's
-  wire::NodeCounts counts_;
-  DiskUsage disks_;
-  Nanos counted_ = 0;
-  Nanos answered_ = 0;  // when the master last replied
+  std::vector<Address> addresses_;  // the one that was given, and then those that the master names
+  size_t turn_ = 0, failovers_left_ = 0;
+  Connection connection_;
   Advertised advertised_;
+  wire::NodeCounts counts_;
+  TierUsage tier_;
+  Nanos counted_at_ = 0, replied_at_ = 0, uses_reported_at_ = 0;
   uint32_t drain_reported_ = 0;
   bool was_restoring_ = true;
-  std::vector<wire::NamespaceUse> uses_reported_;
-  Nanos uses_reported_at_ = 0;
-  uint64_t uses_wanted_ = 0;
-  uint64_t committed_reported_ = 0;  // bytes
-  Nanos ssd_warned_at_ = 0;
-  std::thread thread_;
+  uint64_t uses_wanted_ = 0, committed_reported_ = 0;
+  std::string logged_;  // the last error
+  Nanos logged_at_ = 0;
 };
 
 }  // namespace kvstore

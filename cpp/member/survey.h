@@ -19,9 +19,10 @@ class Survey {
   uint64_t number() const { return number_; }
 
   // Adds the next batch to a report, if the master wants one of this survey.
-  void offer(const wire::CopyPlan& plan, Nanos now, wire::CopyNews* delta) {
+  void offer(const wire::CopyPlan& plan, Nanos now, wire::CopyDelta* delta) {
     if (number_ == 0 || plan.survey != number_ || !plan.wants_offers) return;
     delta->survey = number_;
+    last_ = next_;
     for (uint64_t bytes = 0; next_ < offers_.size() && delta->offers.size() < wire::kOffersMax &&
                              (plan.counts || bytes < kBatchBytes);) {
       wire::Offer& next = delta->offers.emplace_back(offers_[next_++]);
@@ -30,13 +31,21 @@ class Survey {
     }
     delta->survey_ends = next_ == offers_.size();
   }
+  // Returns those keys of the last batch whose flag is set.
+  std::vector<BlockKey> pick_offered(std::span<const uint8_t> flags) const {
+    std::vector<BlockKey> keys;
+    for (size_t i = 0; flags.size() == next_ - last_ && i < flags.size(); ++i) {
+      if (flags[i] != 0) keys.push_back(offers_[last_ + i].key);
+    }
+    return keys;
+  }
 
  private:
   static constexpr uint64_t kBatchBytes = uint64_t{32} << 20;
   uint64_t number_ = 0;
   std::vector<wire::Offer> offers_;
   Nanos began_ = 0;
-  size_t next_ = 0;
+  size_t last_ = 0, next_ = 0;  // where the last batch began, and the next one does
 };
 
 }  // namespace kvstore

@@ -65,7 +65,7 @@ Blocks::Blocks(Segment& segment, Pool& pool, Tier* tier, const NodeOptions& opti
       planned(takes_plans(options, tier), stripes, clock, order, segment.bytes()),
       quotas(stripes, namespaces, order, segment.bytes(), options.pin_fraction),
       table(pool, stripes, namespaces, clock, order, adaptive, planned, quotas, tier_index,
-            change_log, tombstones),
+            change_log, tombstones, uses),
       evictor(segment, pool, stripes, namespaces, clock, order, adaptive, planned, quotas,
               tier_index, table, options.reserve_blocks),
       replicas(stripes, namespaces, clock, order, quotas, tier_index, tombstones, table, evictor),

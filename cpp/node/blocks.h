@@ -37,6 +37,7 @@ class Blocks {
   Departures departures;
   ChangeLog change_log;
   PerStripe<Tombstones> tombstones;
+  UseLog uses{clock};
   TierIndex tier_index;
   EvictionOrder order;
   AdaptiveOrder adaptive;

@@ -54,6 +54,10 @@ void Inheritance::take_slots(std::unique_ptr<Manifest> manifest) {
                           : held_at.find(block.place.extents.front().offset);
     slots_.push_back(held != held_at.end() ? held->second
                                            : pool_.adopt(block.place).value_or(kNoSlot));
+    if ((block.flags & ManifestBlock::kKept) == 0 || block.name_space >= namespaces_.size())
+      continue;
+    if (const Namespace* const space = namespaces_[block.name_space].first)
+      pinned_.insert(blocks_.stripes.name(block.key, *space).fingerprint());
   }
   pending_.store(true);
 }
@@ -67,10 +71,11 @@ void Inheritance::restore_namespaces() {
   }
 }
 
-void Inheritance::note_removal(KeySpan keys, const Namespace& space) {
-  if (!pending()) return;
+bool Inheritance::note_removal(const BlockKey& key, const Namespace& space) {
+  if (!pending()) return false;
+  const uint64_t fingerprint = blocks_.stripes.name(key, space).fingerprint();
   const std::lock_guard lock(mutex_);
-  for (const BlockKey& key : keys) removed_.insert(blocks_.stripes.name(key, space).fingerprint());
+  return removed_.insert(fingerprint).second && pinned_.contains(fingerprint);
 }
 
 void Inheritance::note_removal_of_all(const Namespace& space) {
@@ -122,6 +127,7 @@ uint64_t Inheritance::settle(bool commits) {
   manifest_.reset();
   namespaces_ = {};
   removed_ = {};
+  pinned_ = {};
   slots_ = std::vector<SlotId>();
   return std::exchange(num_settled_, 0);
 }
@@ -166,9 +172,9 @@ std::pair<uint64_t, uint64_t> Inheritance::grants_and_leases() const {
   return {holds_.size() - leases + waiting, leases};
 }
 
-Descriptor Inheritance::bequeath(ManifestHead head,
-                                 std::span<const std::shared_ptr<Session>> sessions,
-                                 std::string* error) {
+Descriptor Inheritance::write_manifest(ManifestHead head,
+                                       std::span<const std::shared_ptr<Session>> sessions,
+                                       std::string* error) {
   commit();  // The next process waits for a master in its turn.
   const std::lock_guard lock(mutex_);
   std::unordered_map<SlotId, Hold> holds = holds_;

@@ -23,8 +23,9 @@ class Inheritance {
   void take_slots(std::unique_ptr<Manifest> manifest);  // REQUIRES: nobody uses the pool yet.
   void restore_namespaces();  // It comes after the SSD's journals, and before any client.
   bool pending() const { return pending_.load(); }
-  void note_removal(KeySpan keys, const Namespace& space);  // It comes before the removal.
-  void note_removal_of_all(const Namespace& space);         // the same
+  // It comes before the removal, and returns whether a block that is still to come had a pin.
+  bool note_removal(const BlockKey& key, const Namespace& space);
+  void note_removal_of_all(const Namespace& space);  // the same
   // These two end pending(), and return the number of blocks that the manifest had.
   uint64_t commit() { return settle(true); }
   uint64_t drop() { return settle(false); }
@@ -33,8 +34,8 @@ class Inheritance {
   std::pair<uint64_t, uint64_t> grants_and_leases() const;  // for an audit
 
   // Describes the table, the holds, and the slots of these sessions. REQUIRES: nothing else runs.
-  Descriptor bequeath(ManifestHead head, std::span<const std::shared_ptr<Session>> sessions,
-                      std::string* error);
+  Descriptor write_manifest(ManifestHead head, std::span<const std::shared_ptr<Session>> sessions,
+                            std::string* error);
 
  private:
   struct Hold {
@@ -55,7 +56,7 @@ class Inheritance {
   std::vector<std::pair<Namespace*, ManifestNamespace>> namespaces_;
   std::vector<SlotId> slots_;  // of the manifest's blocks; kNoSlot where there is none
   size_t num_settled_ = 0;
-  std::unordered_set<uint64_t> removed_;  // fingerprints
+  std::unordered_set<uint64_t> removed_, pinned_;  // fingerprints
   std::unordered_map<SlotId, Hold> holds_;
 };
 

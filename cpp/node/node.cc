@@ -84,6 +84,13 @@ Node::Node(std::unique_ptr<Segment> segment, std::unique_ptr<Tier> tier, const N
       kept == nullptr ? 0 : std::min(kept->head().populated_frames, segment_->num_frames());
   pool_.add_frames(0, kept_frames);
   if (kept != nullptr) inheritance_.take_slots(std::move(kept));
+  if (!options.threads) {
+    limits_.random = [] { return random_id().high; };
+    demand_.curve.stop();
+    pool_.add_frames(kept_frames, segment_->num_frames() - kept_frames);
+    if (tier_ != nullptr) tier_->start(blocks_.tier_index, [] {}, [] {});
+    return;
+  }
   blocks_.evictor.set_growing(kept_frames < segment_->num_frames());
   try {
     populator_ = std::thread([this, kept_frames] { populate(kept_frames); });
@@ -129,10 +136,10 @@ void Node::clear_namespace(const std::string& digest, uint32_t version) {
 
 uint32_t Node::clear(Namespace& space, uint32_t to) {
   const RoomChange change(*this);
-  const Namespace* const fenced = blocks_.namespaces.find(fence_of(space.digest));
-  if (fenced != nullptr && to > space.version.load() + uint64_t{1}) {
-    inheritance_.note_removal_of_all(*fenced);
-    if (blocks_.table.remove_all(*fenced) > 0)
+  const Namespace* const counted = blocks_.namespaces.find(upsert_counter_of(space.digest));
+  if (counted != nullptr && to > space.version.load() + uint64_t{1}) {
+    inheritance_.note_removal_of_all(*counted);
+    if (blocks_.table.remove_all(*counted) > 0)
       add_notice("warning",
                  "this node has missed upserts, so it has dropped the objects of their namespace");
   }
@@ -143,8 +150,7 @@ uint32_t Node::clear(Namespace& space, uint32_t to) {
 
 // Every reply to a put and every report carries it, so it is worked out once a millisecond. Its
 // free space is always current, or a client's next put would overfill this node.
-NodeLoad Node::load() {
-  const Nanos now = monotonic_now();
+NodeLoad Node::load(Nanos now) {
   const std::lock_guard lock(load_mutex_);
   if (now >= load_expires_) {
     load_taken_ = pool_.taken_bytes();
@@ -159,8 +165,8 @@ NodeLoad Node::load() {
   return load_;
 }
 
-void Node::apply(const wire::EvictionPlan& plan) {
-  blocks_.planned.apply(plan, monotonic_now());
+void Node::apply(const wire::EvictionPlan& plan, Nanos now) {
+  blocks_.planned.apply(plan, now);
   if (!std::ranges::all_of(plan.verdicts, &wire::Verdict::wanted)) wake_evictor();
 }
 
@@ -173,7 +179,7 @@ std::shared_ptr<Session> Node::open_session(const std::string& namespace_digest,
   const std::lock_guard lock(mutex_);
   std::erase_if(sessions_, [](const auto& gone) { return gone.expired(); });
   sessions_.push_back(session);
-  if (limits_.handing_over.load()) handed_over_.push_back(session);
+  if (limits_.keeping_pool.load()) kept_sessions_.push_back(session);
   return session;
 }
 
@@ -296,6 +302,11 @@ void Node::wake_evictor() {
     ++refills_wanted_;
   }
   evict_.notify_one();
+}
+
+void Node::step() {
+  if (std::exchange(refills_done_, refills_wanted_) != refills_wanted_)
+    blocks_.evictor.refill_reserves();
 }
 
 void Node::evict_in_background() {

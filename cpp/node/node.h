@@ -2,7 +2,7 @@
 // decided, is decided in pool, blocks and session.
 //
 // Threads: any. Its own: one populates the memory, one evicts in the background, one scrubs, one
-//   takes over a kept pool, one works out the curve of hit ratios, and the copier's help with copies.
+//   frees the slots of a kept pool's clients, one works out the curve of hit ratios, and the copier's help with copies.
 // Owns: everything below it. It outlives its stores; a view keeps it alive.
 #pragma once
 
@@ -15,7 +15,7 @@
 #include "node/replication.h"
 #include "node/session.h"
 #include "node/ssd_tier.h"
-#include "values/fence.h"
+#include "values/upsert_counter.h"
 
 namespace kvstore {
 
@@ -30,7 +30,7 @@ class Node {
 
   // Forgets what a namespace had before this version, as all nodes of the cluster do.
   void clear_namespace(const std::string& digest, uint32_t version);
-  // As BlockTable::clear. A fence that skips a version also empties its namespace (values/fence.h).
+  // As BlockTable::clear. An upsert counter that skips a version also empties its namespace (values/upsert_counter.h).
   uint32_t clear(Namespace& space, uint32_t to);
   // Null if more namespaces, or sizes of parts, are in use than a node can name.
   std::shared_ptr<Session> open_session(const std::string& namespace_digest, uint64_t part_bytes);
@@ -53,31 +53,31 @@ class Node {
   Loans& loans() { return loans_; }
   ReportRounds& report_rounds() { return report_rounds_; }
   ReplicationState& replication() { return replication_; }
-  NodeLoad load();
-  void apply(const wire::EvictionPlan& plan);  // of the leading master
+  NodeLoad load(Nanos now);
+  void apply(const wire::EvictionPlan& plan, Nanos now);  // of the leading master
 
   // ---- restarts (node_restart.cc)
   bool keeps_pool() const { return keep_pool_ns_ > 0; }
   uint64_t pool_id() const { return pool_id_; }  // It is never 0, and stays with a kept pool.
   Inheritance& inheritance() { return inheritance_; }
-  // Serves the kept blocks: at once without a cluster, and else after versions_known().
+  Nanos keeps_pool_for() const { return keep_pool_ns_; }
+  // Without a cluster it serves the kept blocks at once. In one, member/restoration.h decides.
   void inherit();
-  void versions_known();  // A master has told what was cleared.
+  void serve_kept_blocks();
+  bool is_restoring() const { return inheritance_.pending() || (tier_ && tier_->held_back()); }
   // Returns a descriptor of the pool for this session's client alone. Throws length_error.
   Descriptor open_for_client(Session& session);
   void keep_pages_after_death() { segment_->tail().num_needs.fetch_add(1); }
   // From now on a client that maps the pool keeps its slots when its session ends.
-  void begin_handover();
-  Nanos away_for() const { return limits_.handing_over.load() ? keep_pool_ns_ : 0; }
-  // Removes the blocks that a finished drain has moved. On the SSD they would come back as
-  // duplicates, and take the room of other blocks. REQUIRES: no server uses the node.
-  void forget_drained();
+  void begin_keeping_pool();
+  Nanos away_for() const { return limits_.keeping_pool.load() ? keep_pool_ns_ : 0; }
   // Ends the node's work, and returns the manifest. REQUIRES: no server or store uses the node.
-  Descriptor hand_over(std::string* error);
+  Descriptor write_manifest(std::string* error);
 
   // After anything that may have made room; after a put of blocks of `length` bytes.
   void room_freed();
   void room_used(uint64_t length);
+  void step();  // Without threads, this does the eviction that they would have done meanwhile.
   // Until eviction has caught up and all memory is populated; false at the deadline.
   bool settle(Nanos deadline);
   bool populating() const { return blocks_.evictor.growing(); }
@@ -106,8 +106,7 @@ class Node {
   }
   void stop();
   void populate(uint32_t kept_frames);
-  void inherit_in_background();
-  void commit_inheritance();
+  void free_holds_in_background();
   bool wait_for_need();
   bool wait_for_memory(std::string* error);
   void stop_growing(std::string why);
@@ -143,8 +142,7 @@ class Node {
   mutable std::mutex mutex_;
   // Guarded by mutex_.
   std::vector<std::weak_ptr<Session>> sessions_;
-  std::vector<std::shared_ptr<Session>> handed_over_;  // They outlive their clients' connections.
-  bool versions_known_ = false;
+  std::vector<std::shared_ptr<Session>> kept_sessions_;  // They outlive their clients' connections.
   std::string population_error_;
   uint64_t refills_wanted_ = 0;
   uint64_t refills_done_ = 0;
@@ -164,7 +162,7 @@ class Node {
   std::thread evictor_;
   std::condition_variable scrub_;  // only to stop
   std::thread scrubber_;
-  std::condition_variable inherit_;  // The versions are known, or the node stops.
+  std::condition_variable inherit_;  // only to stop
   std::thread heir_;
 };
 

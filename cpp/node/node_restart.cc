@@ -4,7 +4,6 @@
 #include "node/node.h"
 #include "values/notices.h"
 #include "values/system.h"
-#include "values/timing.h"
 
 namespace kvstore {
 namespace {
@@ -16,18 +15,12 @@ constexpr std::chrono::milliseconds kLookAtHolds{200};
 void Node::inherit() {
   if (!inheritance_.pending()) return;
   inheritance_.restore_namespaces();
-  if (!blocks_.clock.timed()) commit_inheritance();
-  heir_ = std::thread([this] { inherit_in_background(); });
+  if (!blocks_.clock.timed()) serve_kept_blocks();
+  if (inheritance_.held_bytes() > 0) heir_ = std::thread([this] { free_holds_in_background(); });
 }
 
-void Node::versions_known() {
+void Node::serve_kept_blocks() {
   if (!inheritance_.pending()) return;
-  const std::lock_guard lock(mutex_);
-  versions_known_ = true;
-  inherit_.notify_all();
-}
-
-void Node::commit_inheritance() {
   const RoomChange change(*this);
   const uint64_t offered = inheritance_.commit();
   add_notice("info", "the kept pool serves " +
@@ -36,21 +29,8 @@ void Node::commit_inheritance() {
   room_freed();
 }
 
-void Node::inherit_in_background() {
+void Node::free_holds_in_background() {
   std::unique_lock lock(mutex_);
-  if (inheritance_.pending()) {
-    const bool in_time = inherit_.wait_for(lock, std::chrono::nanoseconds(timing.restore_wait),
-                                           [this] { return stopping_ || versions_known_; });
-    if (stopping_) return;
-    lock.unlock();
-    if (in_time) {
-      commit_inheritance();
-    } else {
-      add_notice("warning", "no master has told what was cleared, so the kept pool's " +
-                                std::to_string(inheritance_.drop()) + " blocks are dropped");
-    }
-    lock.lock();
-  }
   for (bool holds = true; holds && !stopping_;) {
     lock.unlock();
     holds = inheritance_.free_holds();
@@ -69,27 +49,23 @@ Descriptor Node::open_for_client(Session& session) {
   return file;
 }
 
-void Node::begin_handover() {
+void Node::begin_keeping_pool() {
   keep_pages_after_death();
   const std::lock_guard lock(mutex_);
   for (const auto& session : sessions_) {
-    if (auto held = session.lock()) handed_over_.push_back(std::move(held));
+    if (auto held = session.lock()) kept_sessions_.push_back(std::move(held));
   }
-  limits_.handing_over.store(true);
+  limits_.keeping_pool.store(true);
 }
 
-void Node::forget_drained() {
-  for (const auto& [key, space] : replication_.take_moved()) blocks_.table.remove(key, *space);
-}
-
-Descriptor Node::hand_over(std::string* error) {
+Descriptor Node::write_manifest(std::string* error) {
   stop();
   const Nanos now = monotonic_now();
-  return inheritance_.bequeath({.dram_bytes = dram_bytes_,
-                                .pool_id = pool_id_,
-                                .written = now,
-                                .expires = later(now, keep_pool_ns_)},
-                               handed_over_, error);
+  return inheritance_.write_manifest({.dram_bytes = dram_bytes_,
+                                      .pool_id = pool_id_,
+                                      .written = now,
+                                      .expires = later(now, keep_pool_ns_)},
+                                     kept_sessions_, error);
 }
 
 }  // namespace kvstore

@@ -31,6 +31,7 @@ struct NodeOptions {
   Nanos keep_pool_ns = 0;  // The pool can be handed to a process that starts within this time.
   // The memory and the manifest of the last process's pool, or none. The node closes them.
   std::vector<int> kept_pool;
+  bool threads = true;  // A simulation has none, and calls Node::step() instead.
 
   void fields(auto& c) {
     c("dram_bytes", dram_bytes)("lock_memory", lock_memory)("grow", grow);
@@ -40,7 +41,7 @@ struct NodeOptions {
     c("copy_threads", copy_threads)("log_evictions", log_evictions)("policy", policy);
     c("in_cluster", in_cluster)("ssd", ssd)("ssd_bytes", ssd_bytes)("io_uring", io_uring);
     c("ssd_admission", ssd_admission)("ssd_write_budget", ssd_write_budget);
-    c("keep_pool_ns", keep_pool_ns)("kept_pool", kept_pool)("timeout_ns", timeout_ns);
+    c("keep_pool_ns", keep_pool_ns)("timeout_ns", timeout_ns);
   }
 };
 

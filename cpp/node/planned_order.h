@@ -1,5 +1,5 @@
 // The adaptive policy on a node of a cluster, where the leading master runs it and sends verdicts
-// (index/eviction_planner.h). A block is one of these:
+// (master/eviction_planner.h). A block is one of these:
 //
 //   loose     No verdict holds for it. It goes when LRU would have evicted it: it is then *overdue*.
 //   wanted    It stays however old it is. It is overdue if the master has forgotten it.

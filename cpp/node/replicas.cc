@@ -15,11 +15,28 @@ Replicas::Replicas(const Stripes& stripes, NamespaceRegistry& namespaces, const 
       table_(table),
       evictor_(evictor) {}
 
-void Replicas::want(const BlockKey& key, const Namespace& space, uint8_t replicas) {
-  const BlockName name = stripes_.name(key, space);
-  const auto [stripe, id] = stripes_.find(name);
-  if (id == kNotHere) tier_index_.touch(stripe, name, 0, replicas, false);
-  if (id != kNotHere) stripe->replicas[id] = std::max(stripe->replicas[id], replicas);
+void Replicas::refresh(std::span<const wire::UsedBlock> used, Nanos now) {
+  if (used.empty()) return;
+  for (const Namespace* const space : namespaces_.all()) {
+    if (space->blocks.load() == 0 && space->ssd_bytes.load() == 0) continue;
+    for (const auto& [block, depth] : used) {
+      table_.refresh(stripes_.name(block.key, *space),
+                     make_stamp(BatchClock::at(now, block.age), depth), block.replicas);
+    }
+  }
+}
+
+void Replicas::remove_moved(std::span<const BlockKey> keys) {
+  for (const Namespace* const space : namespaces_.all()) {
+    if (space->blocks.load() == 0 && space->ssd_bytes.load() == 0) continue;
+    for (const BlockKey& key : keys) {
+      const auto is_kept = [&] {
+        const auto [stripe, id] = stripes_.find(stripes_.name(key, *space));
+        return id != kNotHere && stripe->entry(id).has(Entry::kKept);
+      };
+      if (table_.holds(key, *space) && !is_kept()) table_.remove(key, *space);
+    }
+  }
 }
 
 std::vector<wire::Offer> Replicas::offers(Scope scope, Nanos now) const {
@@ -126,7 +143,10 @@ Status Replicas::commit(const wire::CopiedBlock& block, SlotId slot, bool hot, N
                                        block.parts, block.text, *part_size, std::nullopt,
                                        block.replicas, BatchClock::at(asked_at), put_at, hot});
   num_reserved_.fetch_sub(1);
-  if (status == Status::kOk && block.kept && !hot) table_.keep(block.key, *space, true, true);
+  if (status != Status::kOk || !block.kept || hot) return status;
+  table_.keep(block.key, *space, true, true);
+  if (table_.unkept_since(block.key, *space, BatchClock::at(asked_at)))
+    table_.keep(block.key, *space, false);
   return status;
 }
 

@@ -23,7 +23,6 @@ class Replicas {
            PerStripe<Tombstones>& tombstones, BlockTable& table, Evictor& evictor);
 
   // ---- the source
-  void want(const BlockKey& key, const Namespace& space, uint8_t replicas);  // at least so many
   // The blocks that want more than one replica, those in DRAM, or all.
   enum class Scope : uint8_t { kReplicated, kMemory, kAll };
   std::vector<wire::Offer> offers(Scope scope, Nanos now) const;  // the youngest first
@@ -31,6 +30,11 @@ class Replicas {
   void lend(const BlockKey& key, Nanos now, std::vector<LentBlock>* lent);
   void end_loan(const LentBlock& lent);
   uint64_t num_lent() const { return num_lent_.load(); }
+
+  // ---- by key alone, as the master names blocks
+  void refresh(std::span<const wire::UsedBlock> used, Nanos now);  // They were used elsewhere.
+  // Removes blocks that a drain has moved. Pinned ones stay, since the copy may have lost its pin.
+  void remove_moved(std::span<const BlockKey> keys);
 
   // ---- the destination
   bool holds_in_memory(const BlockKey& key) const;     // in any namespace

@@ -1,7 +1,6 @@
 #include "node/replication.h"
 
 #include <algorithm>
-#include <unordered_set>
 #include <utility>
 
 namespace kvstore {
@@ -77,67 +76,49 @@ ReplicationState::Drain ReplicationState::drain() const {
 
 void ReplicationState::begin_drain(Replicas::Scope scope) {
   const std::lock_guard lock(mutex_);
-  drain_ = {++num_drains_, scope, {wire::DrainStage::kRunning}};
-  if (scope == Replicas::Scope::kAll) outcome_ = Outcome::kOpen;
+  drain_ = {++num_drains_, std::max(scope, drain_.scope), {wire::DrainStage::kRunning}};
+  moved_ = {};
   draining_.store(true);
 }
 
 void ReplicationState::cancel_drain() {
   const std::lock_guard lock(mutex_);
   drain_ = {};
-  sent_ = {};
-  round_begin_ = 0;
+  moved_ = {};
   draining_.store(false);
-}
-
-// Each round orders again what has not arrived, so the last round names such blocks. But it orders
-// nothing for a destination without room, and so only as many of the youngest count as were copied.
-static void keep_arrived(std::vector<ReplicationState::Moved>& sent, size_t last_round,
-                         uint64_t copied) {
-  std::unordered_set<uint64_t> left;
-  for (const auto& block : std::span(sent).subspan(last_round)) left.insert(hash_key(block.key, 0));
-  std::erase_if(sent, [&](const auto& block) { return left.contains(hash_key(block.key, 0)); });
-  if (sent.size() > copied) sent.erase(sent.begin() + static_cast<ptrdiff_t>(copied), sent.end());
 }
 
 void ReplicationState::note_drain(uint32_t number, const wire::DrainProgress& progress) {
   const std::lock_guard lock(mutex_);
-  if (number == 0 || number != drain_.number) return;
-  drain_.progress = progress;
-  using enum wire::DrainStage;
-  // The drain of a stop covers only DRAM. It can show that the copies are gone, and no more.
-  const bool whole = drain_.scope == Replicas::Scope::kAll;
-  if (whole && progress.stage == kDone) {
-    if (progress.left > 0 && outcome_ == Outcome::kOpen)
-      keep_arrived(sent_, std::exchange(round_begin_, 0), progress.moved);
-    outcome_ = progress.left == 0 ? Outcome::kAllMoved : Outcome::kSomeLeft;
-  } else if (whole || progress.stage == kNoDestination || progress.stage == kFailed) {
-    outcome_ = Outcome::kOpen;
-  }
+  if (number != 0 && number == drain_.number) drain_.progress = progress;
 }
 
-void ReplicationState::note_copy_round() {
+void ReplicationState::note_moved(uint64_t survey, std::span<const BlockKey> keys) {
   const std::lock_guard lock(mutex_);
-  if (drain_.scope == Replicas::Scope::kAll) round_begin_ = sent_.size();
+  if (drain_.scope != Replicas::Scope::kAll) return;
+  if (std::exchange(moved_in_survey_, survey) != survey) moved_.clear();
+  moved_.insert(moved_.end(), keys.begin(), keys.end());
 }
 
-// A pinned block is left out, since the destination may have refused it.
-void ReplicationState::note_sent(std::span<const LentBlock> blocks) {
-  if (!draining()) return;
+std::vector<BlockKey> ReplicationState::take_moved() {
   const std::lock_guard lock(mutex_);
-  if (drain_.scope != Replicas::Scope::kAll || drain_.progress.stage != wire::DrainStage::kRunning)
-    return;
-  for (const LentBlock& block : blocks) {
-    if (!block.about.kept) sent_.push_back({block.about.key, block.space});
-  }
+  return std::exchange(moved_, {});
 }
 
-std::vector<ReplicationState::Moved> ReplicationState::take_moved() {
+ReplicationState::DryRun ReplicationState::dry_run() const {
   const std::lock_guard lock(mutex_);
-  std::vector<Moved> moved = std::exchange(sent_, {});
-  round_begin_ = 0;
-  if (outcome_ == Outcome::kOpen) return {};
-  return moved;
+  return dry_run_;
+}
+
+void ReplicationState::begin_dry_run() {
+  const std::lock_guard lock(mutex_);
+  dry_run_ = {++num_drains_, wire::DrainStage::kRunning};
+}
+
+void ReplicationState::end_dry_run(wire::DrainStage stage, const wire::DryRun& result) {
+  const std::lock_guard lock(mutex_);
+  if (dry_run_.number != 0 && (result.number == 0 || result.number == dry_run_.number))
+    dry_run_ = {0, stage, result};
 }
 
 }  // namespace kvstore

@@ -49,17 +49,24 @@ class ReplicationState {
   };
   Drain drain() const;
   bool draining() const { return draining_.load(std::memory_order_relaxed); }
-  void begin_drain(Replicas::Scope scope);
+  void begin_drain(Replicas::Scope scope);  // That of a drain under way may be wider, and stays.
   void cancel_drain();
   void note_drain(uint32_t number, const wire::DrainProgress& progress);
-  // An operator's drain notes the blocks that it sends. They can be taken once it has finished.
-  struct Moved {
-    BlockKey key;
-    const Namespace* space;
+  // The master names the blocks that other nodes have taken over, anew in each survey of the drain.
+  void note_moved(uint64_t survey, std::span<const BlockKey> keys);
+  std::vector<BlockKey> take_moved();  // There are none unless an operator has begun the drain.
+
+  // ---- a dry run of a drain
+  struct DryRun {
+    uint32_t number = 0;  // It is zero unless one is under way.
+    wire::DrainStage stage = wire::DrainStage::kNone;
+    wire::DryRun result{};
   };
-  void note_sent(std::span<const LentBlock> blocks);
-  void note_copy_round();  // The master begins to order what is still short.
-  std::vector<Moved> take_moved();
+  DryRun dry_run() const;
+  void begin_dry_run();
+  void end_dry_run(wire::DrainStage stage, const wire::DryRun& result = {});
+
+  std::atomic<uint64_t> roster{0};  // as in the last reply of a master
 
  private:
   static constexpr size_t kCounters = size_t{1} << 16;
@@ -77,9 +84,9 @@ class ReplicationState {
   std::vector<wire::HotBlock> hot_;
   Drain drain_;
   uint32_t num_drains_ = 0;
-  std::vector<Moved> sent_;
-  size_t round_begin_ = 0;  // in sent_
-  enum class Outcome : uint8_t { kOpen, kSomeLeft, kAllMoved } outcome_ = Outcome::kOpen;
+  DryRun dry_run_;
+  uint64_t moved_in_survey_ = 0;
+  std::vector<BlockKey> moved_;
 };
 
 }  // namespace kvstore

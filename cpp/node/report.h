@@ -1,5 +1,5 @@
-// When the masters have heard of what has happened here: in rounds, each telling all that came
-// before it. Who wants to know whether a put is visible waits for the next one to be done.
+// The rounds in which a node reports its changes. Each covers all that came before it, so a put is
+// visible once the next round is done.
 //
 // Threads: any. What names a master, by its place below kMastersMax, is its reporter's.
 #pragma once

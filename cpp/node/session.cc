@@ -2,7 +2,7 @@
 
 #include <algorithm>
 
-#include "values/fence.h"
+#include "values/upsert_counter.h"
 
 namespace kvstore {
 
@@ -132,7 +132,7 @@ bool Session::grant_items(GrantBatch& batch, bool chain, bool unwritten) {
     batch.statuses[i] = blocks_.reserve(item.key, space_, batch.version, item.length, item.stamp,
                                         {limit, unwritten}, &item.taken);
     if (batch.statuses[i] == Status::kExists && batch.replicas > 1)
-      blocks_.replicas.want(item.key, space_, batch.replicas);
+      blocks_.table.want(blocks_.stripes.name(item.key, space_), batch.replicas);
     if (batch.statuses[i] != Status::kOutOfSpace) {
       any = true;
     } else if (chain) {
@@ -248,7 +248,7 @@ void Session::keep(const std::shared_ptr<LeaseBatch>& batch, Nanos now) {
 
 bool Session::may_have_missed_upserts(Nanos now) const {
   return now > limits_.listed_until.load() &&
-         blocks_.namespaces.find(fence_of(space_.digest)) != nullptr;
+         blocks_.namespaces.find(upsert_counter_of(space_.digest)) != nullptr;
 }
 
 std::shared_ptr<LeaseBatch> Session::lookup(std::span<const BlockKey> keys, size_t skip, bool run,
@@ -262,11 +262,11 @@ std::shared_ptr<LeaseBatch> Session::lookup(std::span<const BlockKey> keys, size
     return true;
   });
   if (!run) batch->items.reserve(keys.size() - skip);
-  const bool fenced = may_have_missed_upserts(now);
+  const bool unsure = may_have_missed_upserts(now);
   size_t hits = 0;
   blocks_.stripes.for_keys(keys.subspan(skip), space_, [&](size_t i, const BlockName& name) {
     const Stamp stamp = make_stamp(number, skip + i);
-    batch->items.push_back(fenced ? std::nullopt : blocks_.table.lease(name, stamp));
+    batch->items.push_back(unsure ? std::nullopt : blocks_.table.lease(name, stamp));
     if (batch->items.back()) {
       ++hits;
     } else if (run) {
@@ -394,7 +394,7 @@ bool Session::pin(const BlockKey& key, bool keep) {
   return true;
 }
 
-bool Session::unpin(const BlockKey& key) {
+bool Session::unpin(const BlockKey& key, bool* was_kept) {
   {
     const std::lock_guard lock(mutex_);
     const auto at = pins_.find(key);
@@ -404,7 +404,9 @@ bool Session::unpin(const BlockKey& key) {
       if (unpinned) return true;
     }
   }
-  return blocks_.table.keep(key, space_, false);
+  const bool ended = blocks_.table.keep(key, space_, false);
+  if (was_kept != nullptr) *was_kept = ended;
+  return ended;
 }
 
 // ---- time and end ------------------------------------------------------------------------------

@@ -37,8 +37,8 @@ struct SessionLimits {
   std::atomic<uint64_t> view_bytes{0};
   std::atomic<uint32_t>* num_needs = nullptr;  // of the segment's tail; hits and views count there
   // The pool goes to the next process, so clients that map it keep their slots beyond their sessions.
-  std::atomic<bool> handing_over{false};
-  // Later, upserts may pass this node by (member/listing.h).
+  std::atomic<bool> keeping_pool{false};
+  // Later, upserts may pass this node by (member/membership_lease.h).
   std::atomic<Nanos> listed_until{kNever};
 };
 
@@ -105,7 +105,7 @@ class Session {
   // ---- pins: they end with the session, unless they are to be kept
   bool pin(const BlockKey& key, bool keep);
   // One of the session's own, else the one that was to be kept, whoever asked for it.
-  bool unpin(const BlockKey& key);
+  bool unpin(const BlockKey& key, bool* was_kept = nullptr);
 
   // ---- time and end
   // Ends copying leases whose deadline has passed; the number of blocks let go.
@@ -147,7 +147,7 @@ class Session {
   void let_go(LeaseBatch& batch, bool revoked);
   void let_go_of(bool views);
   bool may_have_missed_upserts(Nanos now) const;
-  bool outlives_node() const { return mapping_lock != 0 && limits_.handing_over.load(); }
+  bool outlives_node() const { return mapping_lock != 0 && limits_.keeping_pool.load(); }
   void abort_slots(const GrantBatch& batch);
   void give_up(GrantBatch& batch);
   void keep(const std::shared_ptr<LeaseBatch>& batch, Nanos now);

@@ -71,8 +71,8 @@ std::optional<TierBlock> SsdTier::find(TierRef ref, const Namespace* only) const
   return TierBlock{ref, found->offset, std::move(found->record), disk_of(ref).on()};
 }
 
-void SsdTier::touch(TierRef ref, Stamp stamp, uint8_t replicas, bool hit) {
-  disk_of(ref).touch(to_disk(ref), stamp, replicas, hit);
+RecordUse SsdTier::touch(TierRef ref, Stamp stamp, uint8_t replicas, bool hit) {
+  return disk_of(ref).touch(to_disk(ref), stamp, replicas, hit);
 }
 
 void SsdTier::read(std::span<const TierBlock> blocks, Nanos deadline, const Take& take,
@@ -89,6 +89,29 @@ int64_t SsdTier::erase(TierRef ref, bool persisted) {
   return disk_of(ref).erase(to_disk(ref), persisted);
 }
 
+TierUsage SsdTier::usage() const {
+  const DiskUsage all = disks_->usage();
+  return {all.capacity_bytes, all.bytes, static_cast<uint32_t>(all.disks_off)};
+}
+
+std::vector<uint64_t> SsdTier::ids() const {
+  std::vector<uint64_t> all(disks_->size());
+  for (size_t i = 0; i < all.size(); ++i) all[i] = disks_->disk(i).file().id().low | 1;
+  return all;
+}
+
+void SsdTier::hold_back() {
+  start_.store(Start::kHeldBack);
+  disks_->hold_back();
+}
+
+void SsdTier::release() {
+  if (start_.load() != Start::kHeldBack) return;
+  disks_->go_on();
+  start_.store(Start::kReleased);
+  disks_->want_work();
+}
+
 void SsdTier::persist(const Namespace& space, Change change) {
   if (change == Change::kVersion) return disks_->note_version(space.digest, space.version);
   const std::vector<uint8_t> label = wire::encode(label_of(space));
@@ -102,6 +125,7 @@ void SsdTier::start(TierIndex& index, Callback wake_evictor, Callback room_freed
           disks_->wait_for_work(later(monotonic_now(), kUpkeep));
           if (stopping_.load()) return;
           wake();
+          const bool released = start_.load() == Start::kReleased;
           try {
             restore_pins();
             while (const auto leaving = disks_->leaving(index.over_quota()))
@@ -111,6 +135,7 @@ void SsdTier::start(TierIndex& index, Callback wake_evictor, Callback room_freed
             continue;  // The next round may find memory.
           }
           if (std::exchange(switches, disks_->switches()) != disks_->switches()) index.resync();
+          if (released) start_.store(Start::kServing);
           freed();
         }
       });
@@ -199,7 +224,7 @@ void SsdTier::restore_pins() {
       if (stopping_.load()) return;
       const KeySpan some = left.first(std::min(left.size(), kPinsAtOnce));
       left = left.subspan(some.size());
-      const CallLimits limits{later(monotonic_now(), kJournalPatience), &stopping_};
+      const CallLimits limits{later(monotonic_now(), kJournalTimeout), &stopping_};
       const auto promoted = promoter_->promote(some, *space, false, limits);
       for (const BlockKey& key : some) blocks_->table.keep(key, *space, true, true);
     }

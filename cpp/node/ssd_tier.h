@@ -34,7 +34,7 @@ class SsdTier final : public Tier {
   void abort(TierRef ref) override;
   Held holds(TierRef ref, const BlockKey& key, const Namespace& space) const override;
   std::optional<TierBlock> find(TierRef ref, const Namespace* only) const override;
-  void touch(TierRef ref, Stamp stamp, uint8_t replicas, bool hit) override;
+  RecordUse touch(TierRef ref, Stamp stamp, uint8_t replicas, bool hit) override;
   void read(std::span<const TierBlock> blocks, Nanos deadline, const Take& take,
             const std::function<bool()>& stopped, const std::function<size_t()>& prepare) override;
   int64_t erase(TierRef ref, bool persisted) override;
@@ -45,7 +45,13 @@ class SsdTier final : public Tier {
   bool behind() const override { return disks_->behind(); }
   uint64_t free_bytes() const override { return disks_->free_bytes(); }
   std::string audit(uint64_t num_indexed) const override { return disks_->audit(num_indexed); }
+  TierUsage usage() const override;
+  std::vector<uint64_t> ids() const override;
   void persist(const Namespace& space, Change change) override;
+  bool wait_durable(Nanos deadline) override { return disks_->wait_journaled(deadline); }
+  void hold_back();
+  void release() override;
+  bool held_back() const override { return start_.load() != Start::kServing; }
 
  private:
   Regions& disk_of(TierRef ref) const;
@@ -58,6 +64,8 @@ class SsdTier final : public Tier {
   std::vector<TierRef> pins_;  // of the last process, which are still to be restored
   Blocks* blocks_ = nullptr;
   Promoter* promoter_ = nullptr;
+  enum class Start : uint8_t { kHeldBack, kReleased, kServing };
+  std::atomic<Start> start_{Start::kServing};
   std::atomic<bool> stopping_{false};
   std::thread thread_;
 };

@@ -8,7 +8,7 @@ namespace kvstore {
 BlockTable::BlockTable(Pool& pool, const Stripes& stripes, NamespaceRegistry& namespaces,
                        const BatchClock& clock, EvictionOrder& order, AdaptiveOrder& adaptive,
                        PlannedOrder& planned, Quotas& quotas, TierIndex& tier_index, ChangeLog& log,
-                       PerStripe<Tombstones>& tombstones)
+                       PerStripe<Tombstones>& tombstones, UseLog& uses)
     : pool_(pool),
       stripes_(stripes),
       namespaces_(namespaces),
@@ -19,7 +19,8 @@ BlockTable::BlockTable(Pool& pool, const Stripes& stripes, NamespaceRegistry& na
       quotas_(quotas),
       tier_index_(tier_index),
       log_(log),
-      tombstones_(tombstones) {}
+      tombstones_(tombstones),
+      uses_(uses) {}
 
 Status BlockTable::commit(Committing block) {
   Status status;
@@ -93,6 +94,10 @@ Status BlockTable::insert(Committing& block, bool inherited, EntryRef* leased) {
   space.bytes.fetch_add(static_cast<int64_t>(block.length), std::memory_order_relaxed);
   if (!block.from && !copied && !inherited)
     space.put_bytes.fetch_add(block.length, std::memory_order_relaxed);
+  if (block.replicas > 1) {
+    const UseLog::Use use{block.key, block.length, block.stamp, block.replicas};
+    copied || inherited ? uses_.turn_on() : block.from ? uses_.add_use(use) : uses_.add_put(use);
+  }
   if (block.hot) hot_bytes_.fetch_add(block.length, std::memory_order_relaxed);
   counters_.committed_bytes.fetch_add(block.length, std::memory_order_relaxed);
   (inherited ? counters_.inherited : counters_.commits).fetch_add(1, std::memory_order_relaxed);
@@ -124,16 +129,50 @@ bool BlockTable::any_demoted(KeySpan keys, const Namespace& space, bool run) con
 
 bool BlockTable::touch(const BlockName& name, Stamp stamp, bool used) {
   const auto [stripe, id] = stripes_.find(name);
-  if (id == kNotHere) return tier_index_.touch(stripe, name, stamp, 1, true);
+  if (id == kNotHere) {
+    const auto before = tier_index_.touch(stripe, name, stamp, 1, true);
+    if (before && before->replicas > 1 && (uses_.is_due(before->used) || !uses_.is_on()))
+      uses_.add_use({name.key, before->length, stamp, before->replicas});
+    return before.has_value();
+  }
+  note_use(stripe, id, stamp);
   order_.touch(stripe, id, stamp, used);
   planned_.protect(stripe, id);
   return true;
+}
+
+void BlockTable::note_use(const LockedStripe& stripe, uint32_t id, Stamp stamp) {
+  if (uses_.is_on() && stripe->replicas[id] > 1 && uses_.is_due(order_.stamp_of(stripe, id)))
+    uses_.add_use({stripe->entry(id).key, stripe->header(id).length, stamp, stripe->replicas[id]});
+}
+
+void BlockTable::want(const BlockName& name, uint8_t replicas) {
+  const auto [stripe, id] = stripes_.find(name);
+  const std::optional<RecordUse> before =
+      id == kNotHere ? tier_index_.touch(stripe, name, 0, replicas, false)
+                     : RecordUse{0, stripe->header(id).length, stripe->replicas[id]};
+  if (!before || before->replicas >= replicas) return;
+  if (id != kNotHere) stripe->replicas[id] = replicas;
+  uses_.add_put({name.key, before->length, make_stamp(clock_.current(), 0), replicas});
+}
+
+void BlockTable::refresh(const BlockName& name, Stamp stamp, uint8_t replicas) {
+  const auto [stripe, id] = stripes_.find(name);
+  if (id == kNotHere) {
+    tier_index_.touch(stripe, name, stamp, replicas, true);
+  } else if (stamp > order_.stamp_of(stripe, id)) {
+    uses_.turn_on();
+    stripe->replicas[id] = std::max(stripe->replicas[id], replicas);
+    order_.touch(stripe, id, stamp, true);
+    planned_.read(stripe, id);
+  }
 }
 
 std::optional<Found> BlockTable::lease(const BlockName& name, Stamp stamp, bool used) {
   const auto [stripe, id] = stripes_.find(name);
   if (id == kNotHere) return std::nullopt;
   lease(stripe, id);
+  note_use(stripe, id, stamp);
   order_.touch(stripe, id, stamp, used);
   planned_.read(stripe, id);
   return found(stripe, id);
@@ -245,9 +284,29 @@ bool BlockTable::keep(const BlockKey& key, const Namespace& space, bool kept, bo
   return true;
 }
 
-bool BlockTable::remove(const BlockKey& key, const Namespace& space) {
+// The pin's tombstone has the block's fingerprint, inverted.
+bool BlockTable::unkeep(const BlockKey& key, const Namespace& space) {
+  const BlockName name = stripes_.name(key, space);
+  if (clock_.timed())
+    tombstones_[stripes_.lock(name.hash)].add(~name.fingerprint(), clock_.current());
+  return keep(key, space, false);
+}
+
+bool BlockTable::unkept_since(const BlockKey& key, const Namespace& space, uint64_t batch) {
+  const BlockName name = stripes_.name(key, space);
+  return tombstones_[stripes_.lock(name.hash)].added_since(~name.fingerprint(), batch);
+}
+
+bool BlockTable::remove(const BlockKey& key, const Namespace& space, bool* was_kept) {
   const BlockName name = stripes_.name(key, space);
   const auto [stripe, id] = stripes_.find(name);
+  if (was_kept != nullptr && id != kNotHere) {
+    *was_kept = stripe->entry(id).has(Entry::kKept);
+  } else if (was_kept != nullptr) {
+    const auto ref = tier_index_.find(stripe, name, Tier::Held::kOffline);
+    const auto demoted = ref ? tier_index_.tier()->find(*ref) : std::nullopt;
+    *was_kept = demoted && demoted->record.kept;
+  }
   if (clock_.timed()) tombstones_[stripe].add(name.fingerprint(), clock_.current());
   const bool in_tier = tier_index_.erase(stripe, name);
   if (id != kNotHere) {
@@ -293,8 +352,10 @@ void BlockTable::drop(const LockedStripe& stripe, uint32_t id, Reason reason) {
   const uint64_t length = stripe->header(id).length;
   const bool evicted = reason == Reason::kEvicted;
   stripe->erase(id);
-  const bool demoted = tier_index_.touch(stripe, stripes_.name(entry.key, space),
-                                         order_.stamp_of(stripe, id), stripe->replicas[id], false);
+  const bool demoted = tier_index_
+                           .touch(stripe, stripes_.name(entry.key, space),
+                                  order_.stamp_of(stripe, id), stripe->replicas[id], false)
+                           .has_value();
   if (entry.has(Entry::kHotCopy)) hot_bytes_.fetch_sub(length, std::memory_order_relaxed);
   evicting_.store(evicted, std::memory_order_relaxed);
   log_.add(stripe, entry.key, space, demoted ? TierKind::kDisk : TierKind::kNone);

@@ -20,6 +20,7 @@
 #include "node/planned_order.h"
 #include "node/tier_index.h"
 #include "node/tombstones.h"
+#include "node/use_log.h"
 #include "transfer/batches.h"
 
 namespace kvstore {
@@ -61,7 +62,7 @@ class BlockTable {
   BlockTable(Pool& pool, const Stripes& stripes, NamespaceRegistry& namespaces,
              const BatchClock& clock, EvictionOrder& order, AdaptiveOrder& adaptive,
              PlannedOrder& planned, Quotas& quotas, TierIndex& tier_index, ChangeLog& log,
-             PerStripe<Tombstones>& tombstones);
+             PerStripe<Tombstones>& tombstones, UseLog& uses);
 
   // Unless it returns kOk, the slot is free again: kExists if another attempt was first, kStale
   // after a clear, kMiss if a promoted or copied block was removed meanwhile, or kOutOfSpace.
@@ -80,6 +81,9 @@ class BlockTable {
   // A block that is not `used` is only kept younger than its children.
   bool touch(const BlockName& name, Stamp stamp, bool used);
   std::optional<Found> lease(const BlockName& name, Stamp stamp, bool used = true);  // It touches.
+  void want(const BlockName& name, uint8_t replicas);  // at least so many
+  // Marks a block as used at another node. Unlike a touch, that is not reported.
+  void refresh(const BlockName& name, Stamp stamp, uint8_t replicas);
   void lease_again(EntryRef ref);  // REQUIRES: a lease on it is open.
   void release(EntryRef ref);
 
@@ -89,7 +93,10 @@ class BlockTable {
   // Sets or ends the one pin that belongs to no session. Returns false if the block is not in DRAM,
   // the pin is refused, or there was none to end. A `moved` pin has come with a copy.
   bool keep(const BlockKey& key, const Namespace& space, bool kept, bool moved = false);
-  bool remove(const BlockKey& key, const Namespace& space);
+  // Ends that pin, also for a copy that was asked for before (unkept_since).
+  bool unkeep(const BlockKey& key, const Namespace& space);
+  bool unkept_since(const BlockKey& key, const Namespace& space, uint64_t batch);
+  bool remove(const BlockKey& key, const Namespace& space, bool* was_kept = nullptr);
   size_t remove_all(const Namespace& space);  // Returns how many; the version stays.
   // Raises the version by one, or to `to` if that is not zero. Returns the version.
   uint32_t clear(Namespace& space, uint32_t to = 0);
@@ -113,6 +120,7 @@ class BlockTable {
 
  private:
   Status insert(Committing& block, bool inherited = false, EntryRef* leased = nullptr);
+  void note_use(const LockedStripe& stripe, uint32_t id, Stamp stamp);  // before the touch
   bool begin_pin(const LockedStripe& stripe, uint32_t id, const Namespace& space, bool moved);
   Cause cause_of(Reason reason) const;
   void become_busy(const LockedStripe& stripe, uint32_t id);  // before a count is raised
@@ -130,6 +138,7 @@ class BlockTable {
   TierIndex& tier_index_;
   ChangeLog& log_;
   PerStripe<Tombstones>& tombstones_;
+  UseLog& uses_;
   alignas(64) std::atomic<int64_t> num_evictable_{0};
   std::atomic<int64_t> busy_bytes_{0};
   std::atomic<uint64_t> num_leased_{0}, hot_bytes_{0};

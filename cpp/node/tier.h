@@ -37,6 +37,11 @@ struct TierStatus {
   bool has_budget = false;  // Then its free space takes no blocks at the speed at which they come.
 };
 
+struct TierUsage {
+  uint64_t capacity_bytes = 0, bytes = 0;
+  uint32_t devices_off = 0;
+};
+
 class Tier {
  public:
   virtual ~Tier() = default;
@@ -62,8 +67,8 @@ class Tier {
   // Says whether `ref` is this key in the namespace's current version.
   virtual Held holds(TierRef ref, const BlockKey& key, const Namespace& space) const = 0;
   virtual std::optional<TierBlock> find(TierRef ref, const Namespace* only = nullptr) const = 0;
-  // Raises the record's stamp and replicas. `hit`: a client asked for the block.
-  virtual void touch(TierRef ref, Stamp stamp, uint8_t replicas, bool hit) = 0;
+  // Raises the record's stamp and replicas, and returns what they were. `hit`: a client asked for it.
+  virtual RecordUse touch(TierRef ref, Stamp stamp, uint8_t replicas, bool hit) = 0;
   // Calls take(i, bytes, lost) once for each block, on this thread and in any order; without bytes
   // if the block is lost or late. Before that, prepare() says how many of the first are wanted.
   using Take = std::function<void(size_t, std::span<const uint8_t>, bool lost)>;
@@ -77,8 +82,18 @@ class Tier {
   virtual bool behind() const = 0;          // reserve() has no room now, but will have.
   virtual uint64_t free_bytes() const = 0;  // that it takes before it evicts
   virtual std::string audit(uint64_t num_indexed) const = 0;  // Describes a contradiction, if any.
+  virtual TierUsage usage() const { return {}; }
+
+  // ---- for a tier that outlives a restart
+  virtual std::vector<uint64_t> ids() const { return {}; }  // of its devices; none is zero
   enum class Change : uint8_t { kVersion, kTenant };
-  virtual void persist(const Namespace&, Change) {}  // for a tier that outlives a restart
+  virtual void persist(const Namespace&, Change) {}
+  // Waits until a restart cannot undo what was erased. Returns false at the deadline.
+  virtual bool wait_durable(Nanos) { return true; }
+  // In a cluster it starts offline, since its blocks may have been removed elsewhere. Some time
+  // after release(), its blocks are in the change log and its pins are restored.
+  virtual void release() {}
+  virtual bool held_back() const { return false; }
 };
 
 }  // namespace kvstore

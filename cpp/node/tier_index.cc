@@ -29,11 +29,10 @@ void TierIndex::for_each_demoted(const LockedStripe& stripe, const Namespace* on
   }
 }
 
-bool TierIndex::touch(const LockedStripe& stripe, const BlockName& name, Stamp stamp,
-                      uint8_t replicas, bool hit) {
+std::optional<RecordUse> TierIndex::touch(const LockedStripe& stripe, const BlockName& name,
+                                          Stamp stamp, uint8_t replicas, bool hit) {
   const auto ref = find(stripe, name);
-  if (ref) tier_->touch(*ref, stamp, replicas, hit);
-  return ref.has_value();
+  return ref ? std::optional(tier_->touch(*ref, stamp, replicas, hit)) : std::nullopt;
 }
 
 void TierIndex::commit(const LockedStripe& stripe, const BlockName& name, TierRef ref,

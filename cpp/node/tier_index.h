@@ -23,9 +23,9 @@ class TierIndex {
   std::optional<TierBlock> find_demoted(const BlockName& name) const;
   void for_each_demoted(const LockedStripe& stripe, const Namespace* only,
                         const std::function<void(const BlockRecord&)>& visit) const;
-  // As Tier::touch(); it returns whether the block is readable there.
-  bool touch(const LockedStripe& stripe, const BlockName& name, Stamp stamp, uint8_t replicas,
-             bool hit);
+  // As Tier::touch(); it returns nothing unless the block is readable there.
+  std::optional<RecordUse> touch(const LockedStripe& stripe, const BlockName& name, Stamp stamp,
+                                 uint8_t replicas, bool hit);
   // Commits reserved room. It replaces an older copy, or the block of a cleared version.
   void commit(const LockedStripe& stripe, const BlockName& name, TierRef ref, BlockRecord record,
               bool rewrite);

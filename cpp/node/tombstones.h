@@ -37,6 +37,10 @@ class Tombstones {
     times->put_again = put_at;
     return true;
   }
+  bool added_since(uint64_t fingerprint, uint64_t since) {
+    const Times* const times = find(fingerprint, since);
+    return times != nullptr && times->removed >= since;
+  }
   uint64_t put_again(uint64_t fingerprint, uint64_t now) {  // Returns that put's batch, or 0.
     const Times* const times = find(fingerprint, now);
     return times == nullptr ? 0 : times->put_again;

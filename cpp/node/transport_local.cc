@@ -310,25 +310,29 @@ std::vector<Status> LocalTransport::verify(LeaseBatch& leases, size_t first, siz
 
 // ---- the rest ----------------------------------------------------------------------------------
 
-size_t LocalTransport::apply(KeyOperation operation, KeySpan keys, Nanos ssd_wait) {
+size_t LocalTransport::apply(KeyOperation operation, KeySpan keys, Nanos ssd_wait,
+                             std::vector<uint8_t>* results) {
   const RoomChange change(*node_);
   Blocks& blocks = node_->blocks();
   const Namespace& space = session_->space();
   // A removal takes a batch too, which dates its tombstones.
-  const uint64_t batch = operation <= KeyOperation::kTouch ? blocks.clock.next(monotonic_now()) : 0;
+  const bool dated = operation <= KeyOperation::kTouch || operation == KeyOperation::kUnkeep;
+  const uint64_t batch = dated ? blocks.clock.next(monotonic_now()) : 0;
   const bool promotes = operation == KeyOperation::kPin || operation == KeyOperation::kKeep ||
                         operation == KeyOperation::kPrefetch;
   const CallLimits limits{later(monotonic_now(), std::max(ssd_wait, node_->ssd_wait()))};
   const auto promoted =
       node_->promoter().promote(promotes ? keys : keys.first(0), space, false, limits);
-  if (operation == KeyOperation::kRemove) node_->inheritance().note_removal(keys, space);
   size_t held = 0;
   for (size_t depth = 0; depth < keys.size(); ++depth) {
-    bool done = false;
+    bool done = false, was_kept = false;
     switch (operation) {
-      case KeyOperation::kRemove:
-        done = blocks.table.remove(keys[depth], space);
+      case KeyOperation::kRemove: {
+        const bool comes_pinned = node_->inheritance().note_removal(keys[depth], space);
+        done = blocks.table.remove(keys[depth], space, &was_kept);
+        was_kept = was_kept || comes_pinned;
         break;
+      }
       case KeyOperation::kTouch:
         done = blocks.table.touch(blocks.stripes.name(keys[depth], space), make_stamp(batch, depth),
                                   true);
@@ -338,13 +342,19 @@ size_t LocalTransport::apply(KeyOperation operation, KeySpan keys, Nanos ssd_wai
         done = session_->pin(keys[depth], operation == KeyOperation::kKeep);
         break;
       case KeyOperation::kUnpin:
-        done = session_->unpin(keys[depth]);
+        done = session_->unpin(keys[depth], &was_kept);
+        break;
+      case KeyOperation::kUnkeep:
+        done = was_kept = blocks.table.unkeep(keys[depth], space);
         break;
       case KeyOperation::kPrefetch:
         done = blocks.table.holds(keys[depth], space);
         break;
     }
     held += done ? 1 : 0;
+    if (results != nullptr)
+      results->push_back((done ? wire::Applied::kDone : 0) |
+                         (was_kept ? wire::Applied::kWasKept : 0));
   }
   if (operation == KeyOperation::kTouch) blocks.adaptive.touched(keys, space);
   if (operation == KeyOperation::kTouch && session_->hands_over.load())
@@ -362,14 +372,15 @@ uint32_t LocalTransport::clear(uint32_t to) {
 
 // What went must not come back with a restart.
 void LocalTransport::wait_journaled() {
-  if (node_->ssd() != nullptr && !node_->ssd()->wait_journaled(monotonic_now() + kJournalPatience))
+  if (node_->tier() != nullptr && !node_->tier()->wait_durable(monotonic_now() + kJournalTimeout))
     throw NotJournaled();
 }
 
-uint32_t LocalTransport::raise_fence(uint32_t to) {
-  Namespace* const fence = node_->blocks().namespaces.open(fence_of(session_->space().digest));
-  if (fence == nullptr) throw NotJournaled();  // The node has no names left.
-  const uint32_t version = node_->clear(*fence, to);
+uint32_t LocalTransport::raise_upsert_counter(uint32_t to) {
+  Namespace* const counter =
+      node_->blocks().namespaces.open(upsert_counter_of(session_->space().digest));
+  if (counter == nullptr) throw NotJournaled();  // The node has no names left.
+  const uint32_t version = node_->clear(*counter, to);
   wait_journaled();
   return version;
 }

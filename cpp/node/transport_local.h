@@ -76,9 +76,11 @@ class LocalTransport final : public Transport {
   std::shared_ptr<LeaseBatch> redeem(const Id& ticket) override;
 
   size_t apply(KeyOperation operation, KeySpan keys) override { return apply(operation, keys, 0); }
-  size_t apply(KeyOperation operation, KeySpan keys, Nanos ssd_wait);  // or the node's, if longer
+  // It waits for the SSD that long, or as the node does. `results` are as in wire::Applied.
+  size_t apply(KeyOperation operation, KeySpan keys, Nanos ssd_wait,
+               std::vector<uint8_t>* results = nullptr);
   uint32_t clear(uint32_t to) override;
-  uint32_t raise_fence(uint32_t to);  // as clear(), for the namespace's fence
+  uint32_t raise_upsert_counter(uint32_t to);  // as clear(), for the namespace's counter
   std::vector<Listed> list() override;
   UsageReport usage() override;
   wire::DemandIs demand() override {

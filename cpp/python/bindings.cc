@@ -130,7 +130,10 @@ PutArguments::PutArguments(Endpoint& store, const py::buffer& key_bytes,
     raise_error("InvalidArgument", "keys and blocks differ in number");
   if (!texts.empty() && texts.size() != keys.size())
     raise_error("InvalidArgument", "keys and texts differ in number");
-  const uint64_t pool_bytes = store.pool_bytes();
+  check_lengths(lengths, store.pool_bytes());
+}
+
+void check_lengths(std::span<const uint64_t> lengths, uint64_t pool_bytes) {
   const uint64_t most = std::min(pool_bytes, kBlockBytesMax);
   for (size_t i = 0; i < lengths.size(); ++i) {
     if (lengths[i] == 0)
@@ -168,15 +171,16 @@ struct OptionCoder {
 };
 
 // Returns descriptors of the pool and of its manifest, which the caller closes.
-std::pair<int, int> hand_over(Node& node) {
+std::pair<int, int> write_manifest(Node& node) {
   std::string error;
-  const Descriptor manifest = without_gil_if(true, [&] { return node.hand_over(&error); });
+  const Descriptor manifest = without_gil_if(true, [&] { return node.write_manifest(&error); });
   if (!manifest) raise_error("NotEnoughMemory", error);
   const py::object duplicate = py::module_::import("os").attr("dup");
   return {duplicate(node.segment().data_fd()).cast<int>(), duplicate(manifest.fd()).cast<int>()};
 }
 
-std::shared_ptr<Node> open_node(const py::kwargs& given) {
+// `claim_pool` returns the descriptors of a kept pool. It is not called if the disks do not open.
+std::shared_ptr<Node> open_node(const py::object& claim_pool, const py::kwargs& given) {
   NodeOptions options;
   OptionCoder coder{given.attr("copy")(), {}};
   options.fields(coder);
@@ -191,6 +195,7 @@ std::shared_ptr<Node> open_node(const py::kwargs& given) {
     if (disks == nullptr) raise_error("DiskUnavailable", error);
     tier = std::make_unique<SsdTier>(std::move(disks));
   }
+  if (!claim_pool.is_none()) options.kept_pool = claim_pool().cast<std::vector<int>>();
   std::shared_ptr<Node> node;
   try {
     node = Node::open(options, &error, std::move(tier));
@@ -448,21 +453,19 @@ PYBIND11_MODULE(_core, m) {
   });
 
   kvstore::NodeClass node(m, "Node");
-  node.def(py::init(&kvstore::open_node))
+  node.def(py::init(&kvstore::open_node), py::arg("claim_pool") = py::none())
       .def("pages", [](Node& self) { return self.segment().pages(); })
       .def("numa", [](Node& self) { return self.segment().numa(); })
       .def("failure", &Node::failure)
       .def("inherit", [](Node& self) { kvstore::without_gil_if(true, [&] { self.inherit(); }); })
-      .def("forget_drained",
-           [](Node& self) { kvstore::without_gil_if(true, [&] { self.forget_drained(); }); })
-      .def("begin_handover", &Node::begin_handover)
-      .def("hand_over", &kvstore::hand_over);
+      .def("begin_keeping_pool", &Node::begin_keeping_pool)
+      .def("write_manifest", &kvstore::write_manifest);
   m.def("host_memory", &kvstore::host_memory, py::arg("root") = "");
   kvstore::OptionCoder coder;
   kvstore::NodeOptions().fields(coder);
   m.attr("NODE_DEFAULTS") = coder.defaults;
   kvstore::bind_disk(m, node);
-  kvstore::bind_index(m);
+  kvstore::bind_master(m);
 
   const auto applies = [](KeyOperation operation) {
     return [=](Store& self, const py::buffer& keys) { return self.apply(operation, keys); };
@@ -504,5 +507,6 @@ PYBIND11_MODULE(_core, m) {
   kvstore::bind_views(m, store);
   kvstore::bind_async(m, store);
   kvstore::bind_remote(m, store);
+  kvstore::bind_admin(m, store);
   kvstore::bind_demand(m, node, store);
 }

@@ -18,6 +18,7 @@
 #include "client/transfers.h"
 #include "node/transport_local.h"
 #include "python/bindings_memory.h"
+#include "wire/sockets.h"
 
 namespace kvstore {
 
@@ -142,6 +143,10 @@ pybind11::tuple to_python(const PutOutcome& outcome);
 pybind11::object to_python(const std::optional<Matched>& matched);
 pybind11::tuple to_python(const GetOutcome& outcome, const std::vector<BlockMemory>& blocks);
 pybind11::dict to_python(const wire::NodeState& state);
+pybind11::tuple to_python(const wire::DrainProgress& progress);
+pybind11::object text_of_peer(const std::string& bytes);     // A peer's names need not be UTF-8.
+std::vector<Address> to_addresses(const std::string& text);  // raises InvalidArgument
+void check_lengths(std::span<const uint64_t> lengths, uint64_t pool_bytes);  // the same
 void check_fork(pid_t owner);
 
 // Memory lent to a call. Raises BufferBusy.
@@ -291,10 +296,11 @@ void bind_paged(pybind11::module_& m);                     // an engine's own pa
 PolicyKind policy_named(const std::string& name);          // raises InvalidArgument
 void bind_timing(pybind11::module_& m);
 void bind_policy(pybind11::module_& m);  // policies without a store
-class Directory;
-using DirectoryClass = pybind11::class_<Directory, std::shared_ptr<Directory>>;
-void bind_tenants(pybind11::module_& m, DirectoryClass& directory);
-void bind_index(pybind11::module_& m);                  // the master's directory
+class Master;
+using MasterClass = pybind11::class_<Master, std::shared_ptr<Master>>;
+void bind_tenants(pybind11::module_& m, MasterClass& master);
+void bind_master(pybind11::module_& m);
+void bind_admin(pybind11::module_& m, StoreClass& store);
 void bind_disk(pybind11::module_& m, NodeClass& node);  // the SSD tier's journal
 void bind_demand(pybind11::module_& m, NodeClass& node, StoreClass& store);  // causes of misses
 void bind_remote(pybind11::module_& m, StoreClass& store);  // a node elsewhere, and serving one

@@ -1,8 +1,8 @@
 // Causes of misses, the live curve and recordings as Python sees them (kvstore/demand.py).
 #include <pybind11/stl.h>
 
-#include "client/link.h"
-#include "index/directory.h"
+#include "client/admin.h"
+#include "master/master.h"
 #include "python/bindings.h"
 
 namespace py = pybind11;
@@ -29,28 +29,27 @@ py::tuple demand_to_python(const wire::DemandIs& demand) {
                              curve.real_hits_ppm / 1e6));
 }
 
+template <class Work>
+auto interruptibly(Work&& work) {
+  const Interruptible here;
+  return without_gil_if(true, work);
+}
+
 // A tool's connection to a node or a master of wire 3.
 class DemandLink {
  public:
-  DemandLink(std::string server, const std::string& token, int64_t timeout_ns)
-      : server_(std::move(server)), timeout_ns_(timeout_ns) {
-    std::string error;
-    const auto address = Address::parse(server_, &error);
-    if (!address) raise_error("InvalidArgument", error);
-    const Link::Wanted wanted = Link::without_namespace(*address, Token(token));
-    const Interruptible here;
-    Io failed = Io::kDone;
-    link_ = without_gil_if(
-        true, [&] { return Link::open(wanted, {deadline_after(timeout_ns_)}, &failed, &error); });
-    if (link_ == nullptr)
-      raise_error(failed == Io::kRefused ? "NodeRefused" : "NodeUnavailable", error);
-    if (link_->version() < 3)
-      raise_error("NodeRefused", server_ + " is older than 0.3, and counts no causes; upgrade it");
+  DemandLink(const std::string& server, const std::string& token, int64_t timeout_ns)
+      : admin_(interruptibly([&, addresses = to_addresses(server)] {
+          return AdminClient(addresses, Token(token), timeout_ns);
+        })) {}
+  uint64_t epoch() const { return epoch_; }
+  py::tuple demand() {
+    return demand_to_python(interruptibly([&] { return admin_.demand(); }));
   }
-  uint64_t epoch() const { return link_->welcome().epoch; }
-  py::tuple demand() { return demand_to_python(ask<wire::DemandIs>(wire::AskDemand{})); }
   py::tuple record() {
-    const auto recorded = ask<wire::Recorded>(wire::Record{});
+    const auto recorded = interruptibly([&] { return admin_.record(); });
+    if (admin_.session().epoch() != epoch_)
+      raise_error("NodeUnavailable", admin_.name() + " has restarted");
     const Nanos now = monotonic_now();
     py::list matches;
     for (const wire::RecordedMatch& match : recorded.matches) {
@@ -63,20 +62,8 @@ class DemandLink {
   }
 
  private:
-  template <class Answer>
-  Answer ask(const auto& message) {
-    Answer answer;
-    const Interruptible here;
-    const Io io = without_gil_if(
-        true, [&] { return link_->ask(message, &answer, {deadline_after(timeout_ns_)}); });
-    if (io == Io::kRefused) raise_error("NodeRefused", server_ + ": " + link_->refusal());
-    if (io != Io::kDone) raise_error("NodeUnavailable", server_ + " does not answer");
-    return answer;
-  }
-
-  const std::string server_;
-  const int64_t timeout_ns_;
-  std::unique_ptr<Link> link_;
+  AdminClient admin_;
+  const uint64_t epoch_ = admin_.session().epoch();
 };
 
 py::tuple explain_keys(Store& store, const py::buffer& keys, uint16_t ranks) {
@@ -99,9 +86,9 @@ void bind_demand(py::module_& m, NodeClass& node, StoreClass& store) {
       .def("epoch", &DemandLink::epoch)
       .def("demand", &DemandLink::demand)
       .def("record", &DemandLink::record);
-  m.def("cluster_demand", [](Directory& directory, bool own) {
+  m.def("cluster_demand", [](Master& master, bool own) {
     return demand_to_python(
-        without_gil_if(true, [&] { return directory.read_demand(own, monotonic_now()); }));
+        without_gil_if(true, [&] { return master.read_demand(own, monotonic_now()); }));
   });
   node.def("describe", [](Node& self, const std::string& digest, const std::string& record) {
     self.demand().open(digest, record);

@@ -92,7 +92,11 @@ void bind_disk(py::module_& m, NodeClass& node) {
              });
              return lost_pins;
            })
-      .def("ssd_hold_back", [](Node& self) { ssd_of(self).hold_back(); })
+      .def("ssd_hold_back",
+           [](Node& self) {
+             ssd_of(self);  // It raises if there is none.
+             self.ssd_tier()->hold_back();
+           })
       .def("ssd_close", [](Node& self) { ssd_of(self).close(); })
       .def("ssd_wake", [](Node& self) { ssd_of(self).wake(); })
       .def("ssd_way", [](Node& self) { return ssd_of(self).name(); });

@@ -5,6 +5,7 @@
 #include <utility>
 
 #include "client/client.h"
+#include "master/service.h"
 #include "member/membership.h"
 #include "python/bindings.h"
 #include "server/requests.h"
@@ -21,13 +22,6 @@ Address to_address(const std::string& text) {
   const auto address = Address::parse(text, &error);
   if (!address) raise_error("InvalidArgument", error);
   return *address;
-}
-
-std::vector<Address> to_addresses(const std::string& text) {
-  std::string error;
-  std::vector<Address> addresses = parse_addresses(text, &error);
-  if (addresses.empty()) raise_error("InvalidArgument", error);
-  return addresses;
 }
 
 std::shared_ptr<Store> connect_store(const std::string& address, const Token& token,
@@ -60,51 +54,21 @@ std::shared_ptr<Store> connect_store(const std::string& address, const Token& to
   } else if (transport != "auto") {
     raise_error("InvalidArgument", "transport=\"" + transport + "\"; use auto, shm, tcp or ucx");
   }
-  Io failed = Io::kDone;
+  Failure failure;
   std::string error;
   std::unique_ptr<Transport> store;
   const Interruptible here;
   without_gil_if(true, [&] {
     try {
-      store = connect(options, copy_threads, &failed, &error);
+      store = connect(options, copy_threads, &failure);
+      error = failure.text();
     } catch (const std::system_error& no_thread) {
       error = std::string("no threads for a connection: ") + no_thread.what();
     }
   });
   if (store == nullptr)
-    raise_error(failed == Io::kRefused ? "NodeRefused" : "NodeUnavailable", error);
+    raise_error(failure.io == Io::kRefused ? "NodeRefused" : "NodeUnavailable", error);
   return std::make_shared<Store>(std::move(store));
-}
-
-// Returns the stage by name, and the blocks moved, left, and held only there.
-py::tuple drain_to_python(const wire::DrainProgress& progress) {
-  static constexpr const char* kStages[] = {"none",           "running",   "done",
-                                            "no destination", "no master", "failed"};
-  return py::make_tuple(kStages[static_cast<size_t>(progress.stage)], progress.moved, progress.left,
-                        progress.only_here);
-}
-
-py::tuple drain_at(const std::string& node, const std::string& token, const std::string& action,
-                   int64_t timeout_ns) {
-  using Action = wire::Drain::Action;
-  const wire::Drain message{action == "begin"    ? Action::kBegin
-                            : action == "cancel" ? Action::kCancel
-                                                 : Action::kLook};
-  const Link::Wanted wanted = Link::without_namespace(to_address(node), Token(token));
-  const Patience patience{deadline_after(timeout_ns), nullptr, nullptr};
-  Io failed = Io::kDone;
-  std::string error;
-  const auto link =
-      without_gil_if(true, [&] { return Link::open(wanted, patience, &failed, &error); });
-  if (link == nullptr)
-    raise_error(failed == Io::kRefused ? "NodeRefused" : "NodeUnavailable", error);
-  if (link->welcome().master)
-    raise_error("InvalidArgument", node + " is a master; name a node, as kvstore stat lists them");
-  if (link->version() < 2) raise_error("NodeRefused", node + " speaks wire 1, which cannot drain");
-  wire::Draining answer;
-  if (without_gil_if(true, [&] { return link->ask(message, &answer, patience); }) != Io::kDone)
-    raise_error("NodeUnavailable", node + ": no answer in time");
-  return drain_to_python(answer.progress);
 }
 
 // What a server serves, and the RDMA NICs by which it is read.
@@ -126,47 +90,6 @@ std::shared_ptr<Revocations> revocations_of_node(bool in_cluster) {
   auto revocations = std::make_shared<Revocations>();
   revocations->set_known(!in_cluster);
   return revocations;
-}
-
-// A peer's names need not be UTF-8.
-py::object text_of_peer(const std::string& bytes) {
-  return py::bytes(bytes).attr("decode")("utf-8", "replace");
-}
-
-// Returns the sessions, and whether these are all.
-py::tuple sessions_at(const std::string& server, const std::string& token, int64_t timeout_ns) {
-  const Link::Wanted wanted = Link::without_namespace(to_address(server), Token(token));
-  const Patience patience{deadline_after(timeout_ns), nullptr, nullptr};
-  Io failed = Io::kDone;
-  std::string error;
-  const auto link =
-      without_gil_if(true, [&] { return Link::open(wanted, patience, &failed, &error); });
-  if (link == nullptr)
-    raise_error(failed == Io::kRefused ? "NodeRefused" : "NodeUnavailable", error);
-  if (link->version() < 3)
-    raise_error("NodeRefused", server + " is older than 0.3, and lists no sessions; upgrade it");
-  wire::SessionsAre answer;
-  failed = without_gil_if(true, [&] { return link->ask(wire::Sessions{}, &answer, patience); });
-  if (failed == Io::kRefused) raise_error("NodeRefused", server + ": " + link->refusal());
-  if (failed != Io::kDone) raise_error("NodeUnavailable", server + ": no answer in time");
-  py::list sessions;
-  for (const wire::ListedSession& session : answer.sessions) {
-    py::dict fields;
-    fields["session"] = text_of_peer(session.name);
-    fields["peer"] = text_of_peer(session.peer);
-    const bool of_tenant = !session.token_tenant.empty();
-    fields["token"] = of_tenant ? "tenant" : "cluster";
-    fields["tenant"] = text_of_peer(of_tenant ? session.token_tenant : session.label.tenant);
-    fields["model"] = text_of_peer(session.label.model);
-    fields["tool"] = session.of_tool;
-    fields["shared_memory"] = session.maps_memory;
-    fields["pid"] = session.pid == 0 ? std::nullopt : std::optional(session.pid);
-    fields["connections"] = session.connections;
-    fields["wire"] = session.version;
-    fields["age_s"] = static_cast<double>(session.age) / 1e9;
-    sessions.append(fields);
-  }
-  return py::make_tuple(sessions, answer.all);
 }
 
 // Returns this host's physical NICs with what makes each near, in groups from the nearest on.
@@ -192,10 +115,10 @@ class ServerHandle {
                      advertise.empty() ? std::vector<Address>() : to_addresses(advertise)) {
     node_ = std::move(node);
   }
-  ServerHandle(const std::shared_ptr<Directory>& directory, const std::vector<std::string>& listen,
+  ServerHandle(const std::shared_ptr<Master>& master, const std::vector<std::string>& listen,
                const Token& token, uint32_t connections_max)
-      : ServerHandle(Serving{serve_master(directory)}, directory->revocations(), listen, "", token,
-                     0, connections_max, 0, 0, std::nullopt) {}
+      : ServerHandle(Serving{serve_master(master)}, master->revocations, listen, "", token, 0,
+                     connections_max, 0, 0, std::nullopt) {}
   ServerHandle(Serving serving, std::shared_ptr<Revocations> revocations,
                const std::vector<std::string>& listen, const std::string& socket,
                const Token& token, unsigned io_threads, uint32_t connections_max, int64_t hello_ns,
@@ -284,9 +207,10 @@ class ServerHandle {
   void look_again() { server().look_again(); }
   bool stop(int64_t timeout_ns) {
     Server& stopping = server();
+    auto leaving = std::move(membership_);  // With the GIL, since other threads ask it.
     return without_gil_if(true, [&] {
       const bool in_time = stopping.stop(deadline_after(timeout_ns));
-      membership_.reset();
+      leaving.reset();
       return in_time;
     });
   }
@@ -297,33 +221,32 @@ class ServerHandle {
     const auto tell = [&telling](const std::string& level, const std::string& event, auto fields) {
       telling.tell(level, event, std::move(fields));
     };
-    Reporter::Options options{node_,
-                              token,
-                              epoch(),
-                              telling.addresses(),
-                              advertise,
-                              tell,
-                              [&telling] { telling.look_again(); },
-                              revocations_};
-    for (const PathCounters& path : telling.paths()) options.paths.push_back(path.address);
+    AgentOptions agent{node_,        epoch(),   machine_name(),
+                       {},           copy_rate, hot_fraction,
+                       revocations_, tell,      [&telling] { telling.look_again(); }};
+    for (const PathCounters& path : telling.paths()) agent.paths.push_back(path.address);
+    Membership::Options options{to_addresses(master), token, telling.addresses(), advertise};
     for (const auto& nic : nics_) options.nics.push_back(nic.lock());
     std::erase_if(options.listen, [](const Address& bound) { return bound.local(); });
     if (options.listen.empty())
       raise_error("InvalidArgument", "a node of a cluster needs an address");
-    membership_ = std::shared_ptr<Membership>(
-        new Membership(to_addresses(master), std::move(options), copy_rate, hot_fraction),
-        ForkAware{pid_});
+    membership_ = std::shared_ptr<Membership>(new Membership(std::move(options), std::move(agent)),
+                                              ForkAware{pid_});
+  }
+  std::string why_unready() const {
+    check_fork(pid_);
+    return membership_ == nullptr ? "the master does not answer" : membership_->why_unready();
   }
   py::tuple drain(int64_t timeout_ns) {
     check_fork(pid_);
-    if (membership_ == nullptr)
-      return drain_to_python(wire::DrainProgress{wire::DrainStage::kNoMaster});
-    return drain_to_python(
+    if (membership_ == nullptr) return to_python(wire::DrainProgress{wire::DrainStage::kNoMaster});
+    return to_python(
         without_gil_if(true, [&] { return membership_->drain(deadline_after(timeout_ns)); }));
   }
   py::dict pool_state() const {
     check_fork(pid_);
-    return to_python(wire::NodeState{0, node_->load(), {}, node_->replication().copied_bytes()});
+    return to_python(
+        wire::NodeState{0, node_->load(monotonic_now()), {}, node_->replication().copied_bytes()});
   }
 
  private:
@@ -391,6 +314,17 @@ void bind_secrets(py::module_& m) {
 
 }  // namespace
 
+std::vector<Address> to_addresses(const std::string& text) {
+  std::string error;
+  std::vector<Address> addresses = parse_addresses(text, &error);
+  if (addresses.empty()) raise_error("InvalidArgument", error);
+  return addresses;
+}
+
+py::object text_of_peer(const std::string& bytes) {
+  return py::bytes(bytes).attr("decode")("utf-8", "replace");
+}
+
 void bind_remote(py::module_& m, StoreClass& store) {
   bind_secrets(m);
   m.attr("LATENCY_BOUNDS_NS") = Latencies::kBounds;
@@ -428,9 +362,6 @@ void bind_remote(py::module_& m, StoreClass& store) {
     return paths;
   });
   m.def("nics_near", &nics_near, py::arg("gpu"), py::arg("root") = "");
-  m.def("drain_at", &drain_at, py::arg("node"), py::arg("token"), py::arg("action"),
-        py::arg("timeout_ns"));
-  m.def("sessions_at", &sessions_at, py::arg("server"), py::arg("token"), py::arg("timeout_ns"));
   py::class_<ServerHandle>(m, "Server")
       .def(py::init<std::shared_ptr<Node>, const std::vector<std::string>&, const std::string&,
                     const Token&, unsigned, uint32_t, bool, int64_t, int64_t, bool,
@@ -439,9 +370,9 @@ void bind_remote(py::module_& m, StoreClass& store) {
            py::arg("io_threads"), py::arg("connections_max"), py::arg("ucx") = false,
            py::arg("hello_ns") = 0, py::arg("stall_ns") = 0, py::arg("in_cluster") = false,
            py::arg("advertise") = "")
-      .def(py::init<std::shared_ptr<Directory>, const std::vector<std::string>&, const Token&,
+      .def(py::init<std::shared_ptr<Master>, const std::vector<std::string>&, const Token&,
                     uint32_t>(),
-           py::arg("directory"), py::kw_only(), py::arg("listen"), py::arg("token"),
+           py::arg("master"), py::kw_only(), py::arg("listen"), py::arg("token"),
            py::arg("connections_max") = 1024)
       .def("report_to", &ServerHandle::report_to, py::arg("master"), py::arg("token"),
            py::arg("advertise"), py::arg("copy_rate") = 0, py::arg("hot_fraction") = 0.0)
@@ -454,6 +385,7 @@ void bind_remote(py::module_& m, StoreClass& store) {
       .def("counts", &ServerHandle::counts)
       .def("paths", &ServerHandle::paths)
       .def("latencies", &ServerHandle::latencies)
+      .def("why_unready", &ServerHandle::why_unready)
       .def("masters_up", &ServerHandle::masters_up)
       .def("look_again", &ServerHandle::look_again)
       .def("stop", &ServerHandle::stop);

@@ -24,7 +24,7 @@ constexpr std::array kWaits{
     WAIT(token_grace), WAIT(put_report), WAIT(pin_report), WAIT(ssd_promote), WAIT(master_lookup),
     WAIT(master_lookup_again), WAIT(join), WAIT(join_again), WAIT(report_pause),
     WAIT(orders_poll), WAIT(heartbeat), WAIT(report), WAIT(leave), WAIT(listed_for),
-    WAIT(restore_wait), WAIT(pool_holder), WAIT(relay_life), WAIT(relay_delay), WAIT(plan_life),
+    WAIT(replica_wait), WAIT(use_period_max), WAIT(pool_holder), WAIT(relay_life), WAIT(relay_delay), WAIT(plan_life),
     WAIT(warn_again), WAIT(pull), WAIT(pull_stall), WAIT(pull_room), WAIT(pull_ssd),
     WAIT(pull_pause_max), WAIT(pull_idle), WAIT(copy_life), WAIT(hot_window), WAIT(drain_silence),
     WAIT(drain_election), WAIT(settling), WAIT(master_tick), WAIT(tick_gap), WAIT(master_asleep),

@@ -27,7 +27,7 @@ bool is_for_tenants(wire::Type type) {
       kMatch,  kExists,  kReserve, kReserveMore, kWrite,    kCommit, kPut,    kLookup,
       kRedeem, kGet,     kRead,    kRelease,     kMakeView, kTicket, kVerify, kComplain,
       kApply,  kClear,   kList,    kUsage,       kLeave,    kSettle, kLocate, kNodes,
-      kCall,   kExplain, kDemand,  kWatch,       kSever};
+      kCall,   kExplain, kDemand,  kWatch,       kSever,    kDefer};
   return std::ranges::count(kAllowed, type) > 0;
 }
 
@@ -485,8 +485,7 @@ void Connection::refuse_as(wire::Why why, const std::string& message) {
 
 void Connection::send(Reply reply) {
   if (reply.none) return;
-  if (version_ >= 2) reply.body.insert(reply.body.end(), reply.wire2.begin(), reply.wire2.end());
-  if (version_ >= 3) reply.body.insert(reply.body.end(), reply.wire3.begin(), reply.wire3.end());
+  reply.append_fields(version_);
   if (reply.body.size() > wire::kBodyBytesMax) {
     if (reply.sent) reply.sent();
     reply = refuse(wire::Why::kTooMany, "an answer beyond 64 MiB; ask for fewer blocks at once");

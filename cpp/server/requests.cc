@@ -282,35 +282,38 @@ Outcome complain(const RequestContext& context, const wire::Complain& message) {
   return answer(std::move(nothing));
 }
 
-Outcome apply(const RequestContext& context, const wire::Apply& message) {
-  if (message.operation > static_cast<uint8_t>(KeyOperation::kPrefetch))
-    return refused("an operation that is none");
+Outcome apply(const RequestContext& context, const wire::Apply& message, const Arrival& arrival) {
+  const KeyOperation last = arrival.version < 4 ? KeyOperation::kPrefetch : KeyOperation::kUnkeep;
+  if (message.operation > static_cast<uint8_t>(last)) return refused("an operation that is none");
   if (message.hands_over) context.store->begin_handovers();
-  if (message.replicas > 1) {
-    for (const BlockKey& key : message.keys) {
-      context.store->node().blocks().replicas.want(key, context.store->session().space(),
-                                                   message.replicas);
-    }
-  }
+  Blocks& blocks = context.store->node().blocks();
+  for (const BlockKey& key : message.replicas > 1 ? KeySpan(message.keys) : KeySpan())
+    blocks.table.want(blocks.stripes.name(key, context.store->session().space()), message.replicas);
   const auto operation = static_cast<KeyOperation>(message.operation);
+  const bool unpins = operation == KeyOperation::kUnpin || operation == KeyOperation::kUnkeep;
   // So that a client's pins at one node count when it comes to the next.
   const Tenant* const tenant = context.store->session().space().tenant.load();
   const bool pins_in_quota = tenant != nullptr && tenant->pinned.has_quota() &&
                              (operation == KeyOperation::kPin || operation == KeyOperation::kKeep ||
                               operation == KeyOperation::kUnpin);
-  auto work = [context, message, operation, pins_in_quota] {
-    ReportRounds& rounds = context.store->node().report_rounds();
+  auto work = [context, message, operation, unpins, pins_in_quota, version = arrival.version] {
+    Node& node = context.store->node();
+    wire::Applied applied;
+    // Pins that are still to be restored would stay. An older client cannot be told so.
+    applied.lasts = !unpins || version < 4 || !node.is_restoring();
+    applied.roster = node.replication().roster.load();
+    auto* const results = unpins || operation == KeyOperation::kRemove ? &applied.results : nullptr;
     try {
-      if (pins_in_quota) rounds.exchange_uses(monotonic_now() + timing.pin_report);
-      const size_t held = context.store->apply(operation, message.keys, message.wait_ns);
-      if (pins_in_quota) rounds.exchange_uses(monotonic_now() + timing.pin_report);
-      return answer_with(wire::Applied{static_cast<uint32_t>(held)});
+      if (pins_in_quota) node.report_rounds().exchange_uses(monotonic_now() + timing.pin_report);
+      applied.count = static_cast<uint32_t>(
+          context.store->apply(operation, message.keys, message.wait_ns, results));
+      if (pins_in_quota) node.report_rounds().exchange_uses(monotonic_now() + timing.pin_report);
     } catch (const NotJournaled&) {
-      return answer_with(wire::Applied{0, false});
+      applied.lasts = false;
     }
+    return answer_with(applied);
   };
-  const bool waits = operation != KeyOperation::kTouch && operation != KeyOperation::kUnpin &&
-                     !context.store->quick();
+  const bool waits = operation != KeyOperation::kTouch && !unpins && !context.store->quick();
   return waits || pins_in_quota ? on_another_thread(std::move(work)) : work();
 }
 
@@ -366,8 +369,8 @@ Outcome clear(const RequestContext& context, const wire::Clear& message) {
   return on_another_thread([context, message] {
     try {
       LocalTransport& store = *context.store;
-      return answer_with(
-          wire::Cleared{message.fence ? store.raise_fence(message.to) : store.clear(message.to)});
+      return answer_with(wire::Cleared{message.of_counter ? store.raise_upsert_counter(message.to)
+                                                          : store.clear(message.to)});
     } catch (const NotJournaled&) {
       return answer_with(wire::Cleared{context.store->version(), false});
     }
@@ -387,7 +390,7 @@ using Handler = std::function<Outcome(const RequestContext& context, std::span<c
                                       const Arrival& arrival)>;
 using Handlers = std::array<Handler, wire::kTypesEnd>;  // by type; none: it is no request
 
-// Enters who serves the messages it takes.
+// Registers a handler for the type of message that it takes.
 template <class Argument, class... More>
 void enter(Handlers& handlers, Outcome (*serve_one)(const RequestContext&, Argument, More...)) {
   using Message = std::remove_cvref_t<Argument>;

@@ -6,7 +6,6 @@
 #include <memory>
 #include <span>
 
-#include "index/directory.h"
 #include "node/transport_local.h"
 #include "server/service.h"
 #include "wire/ucx.h"
@@ -34,7 +33,5 @@ Fabrics nics_of(const Exposure& exposure);  // It is empty if the node has no NI
 
 OpenService serve_node(const std::shared_ptr<Node>& node,
                        std::shared_ptr<Exposure> exposure = nullptr);
-// A master's: where blocks are, who is in, and what nodes report (requests_master.cc).
-OpenService serve_master(std::shared_ptr<Directory> directory);
 
 }  // namespace kvstore

@@ -55,7 +55,6 @@ Outcome lend(const RequestContext& context, const wire::Pull& message) {
     while (counted < lending->blocks.size()) bytes += lending->blocks[counted++].about.length;
   }
   lending->read_ssd(now + timing.pull_ssd);
-  if (node.tier() != nullptr) node.replication().note_sent(lending->blocks);
   std::vector<std::span<const uint8_t>> payload;
   for (size_t i = 0; i < lending->blocks.size(); ++i) {
     const LentBlock& block = lending->blocks[i];
@@ -95,6 +94,12 @@ Outcome serve_drain(const RequestContext& context, const wire::Drain& message) {
   Node& node = context.store->node();
   if (!node.replication().joined())
     return answer_with(wire::Draining{{wire::DrainStage::kNoMaster}});
+  if (message.dry_run) {
+    if (message.action == wire::Drain::Action::kBegin) node.replication().begin_dry_run();
+    node.report_rounds().wake();
+    const ReplicationState::DryRun dry_run = node.replication().dry_run();
+    return answer_with(wire::Draining{{dry_run.stage}, dry_run.result});
+  }
   if (message.action == wire::Drain::Action::kBegin)
     node.replication().begin_drain(Replicas::Scope::kAll);
   if (message.action == wire::Drain::Action::kCancel) node.replication().cancel_drain();

@@ -217,7 +217,8 @@ Outcome once_reported(const RequestContext& context, wire::PutDone message) {
     message.visible = told.done(round);
     if (!message.visible && monotonic_now() < until) return std::nullopt;
     if (!message.visible) message.visible = told.give_up(round);
-    message.load = context.store->node().load();  // The master may have named victims.
+    message.load =
+        context.store->node().load(monotonic_now());  // The master may have named victims.
     return reply_with(message);
   };
   return outcome;
@@ -234,7 +235,7 @@ Outcome put_done(const RequestContext& context, GrantBatch& grants, size_t end, 
   message.stale = outcome.stale;
   message.namespace_version = store.version();
   message.message = std::move(outcome.message);
-  message.load = store.node().load();
+  message.load = store.node().load(monotonic_now());
   return once_reported(context, std::move(message));
 }
 

@@ -20,6 +20,12 @@ struct Reply {
   std::vector<uint8_t> body;
   std::vector<uint8_t> wire2;  // A connection of wire 2 appends it to the body.
   std::vector<uint8_t> wire3;  // One of wire 3 appends this too.
+  std::vector<uint8_t> wire4;  // And so on.
+  void append_fields(uint16_t version) {
+    if (version >= 2) body.insert(body.end(), wire2.begin(), wire2.end());
+    if (version >= 3) body.insert(body.end(), wire3.begin(), wire3.end());
+    if (version >= 4) body.insert(body.end(), wire4.begin(), wire4.end());
+  }
   std::vector<std::span<const uint8_t>> payload;
   std::function<void()> sent;  // called once the payload has left, or never will
   // Called if the client ends the connection before it sends anything else: perhaps nobody has heard this.
@@ -36,14 +42,12 @@ struct Reply {
 
 template <class Message>
 Reply reply_with(const Message& message) {
-  static_assert(
-      !requires(Message all, wire::Coder<wire::Writer> coder) { all.fields4(coder); },
-      "a Reply does not carry fields of wire 4 yet");
   Reply reply;
   reply.type = Message::kType;
   reply.body = wire::encode(message);
   reply.wire2 = wire::encode_wire2(message);
   reply.wire3 = wire::encode_wire3(message);
+  reply.wire4 = wire::encode_wire4(message);
   return reply;
 }
 

@@ -149,7 +149,14 @@ struct Matched {
   std::vector<std::pair<std::string, size_t>> by_node;  // in a cluster: how far each node holds it
 };
 
-enum class KeyOperation : uint8_t { kRemove, kTouch, kPin, kUnpin, kKeep, kPrefetch };
+// kUnkeep, of wire 4, ends only the pin that belongs to no session.
+enum class KeyOperation : uint8_t { kRemove, kTouch, kPin, kUnpin, kKeep, kPrefetch, kUnkeep };
+
+struct Removed {
+  size_t count = 0;
+  std::vector<uint8_t> results{};  // as in wire::Applied; nodes before wire 4 give none
+};
+class AllNodes;  // (client/all_nodes.h)
 
 struct Listed {
   BlockKey key;
@@ -253,6 +260,8 @@ class KeyCalls {
   // call. REQUIRES: one caller at a time.
   virtual wire::Watched watch(KeySpan keys) = 0;
   virtual size_t apply(KeyOperation operation, KeySpan keys) = 0;  // Returns how many were stored.
+  virtual Removed remove(KeySpan keys) { return {apply(KeyOperation::kRemove, keys)}; }
+  virtual AllNodes* all_nodes() { return nullptr; }  // Only a cluster has them.
   // Has a cluster copy the blocks to the node at this address, or without one until they have their
   // replicas, and waits until the deadline. Returns how many are there then.
   virtual size_t replicate(KeySpan keys, const std::string& node, const CallLimits& limits);

@@ -16,6 +16,8 @@ inline std::string mib_text(uint64_t bytes) { return std::to_string(bytes >> 20)
 
 // From the kernel: names and nonces nobody guesses.
 inline void random_bytes(std::span<uint8_t> out) {
+  for (; simulated != nullptr && !out.empty(); out = out.subspan(1))
+    out[0] = static_cast<uint8_t>(mix(++simulated->random_state));
   while (!out.empty()) {
     const ssize_t got = getrandom(out.data(), out.size(), 0);
     if (got > 0) out = out.subspan(static_cast<size_t>(got));

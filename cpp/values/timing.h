@@ -146,8 +146,6 @@ struct Timing {
   Nanos leave = 200 * kMillisecond;
   // Upserted objects are served after a report; it is below settling and --suspect-s.
   Nanos listed_for = 2'900 * kMillisecond;
-  // A kept pool waits for a master to say what was cleared.
-  Nanos restore_wait = 60'000 * kMillisecond;
   // The holder of a kept pool, which is on the same host, must answer within this.
   Nanos pool_holder = 5'000 * kMillisecond;
   // Match counts for another master are then dropped as stale.
@@ -162,7 +160,7 @@ struct Timing {
   // ---- copies between nodes
   // A pull without progress then fails, and is planned again.
   Nanos pull = 2'000 * kMillisecond;
-  // A pull on one of several paths then fails over.
+  // A pull or a report on one of several paths then fails over.
   Nanos pull_stall = 500 * kMillisecond;
   // A pull waits for the SSD to make room.
   Nanos pull_room = 500 * kMillisecond;
@@ -174,6 +172,10 @@ struct Timing {
   Nanos pull_idle = 2'000 * kMillisecond;
   // An older copy is refused, so tombstones need not last for ever.
   Nanos copy_life = 30'000 * kMillisecond;
+  // A put is reported as a use after this, by when its client has put the other replicas.
+  Nanos replica_wait = 1'000 * kMillisecond;
+  // A block that is in use is marked so on its other nodes at least this often.
+  Nanos use_period_max = 60'000 * kMillisecond;
   // Reads are counted over this, to find hot blocks.
   Nanos hot_window = 2'000 * kMillisecond;
   // A drain without orders then says that it has no master.

@@ -58,6 +58,14 @@ inline uint64_t hash_key(const BlockKey& key, uint64_t seed) {
   return mixed;
 }
 
+// Spreads the bits of a number (SplitMix64).
+inline uint64_t mix(uint64_t number) {
+  number *= 0x9E3779B97F4A7C15ULL;
+  number = (number ^ number >> 30) * 0xBF58476D1CE4E5B9ULL;
+  number = (number ^ number >> 27) * 0x94D049BB133111EBULL;
+  return number ^ number >> 31;
+}
+
 struct HashKey {
   size_t operator()(const BlockKey& key) const { return hash_key(key, 0); }
 };
@@ -113,6 +121,13 @@ struct BlockRecord {
   bool kept = false;     // It had a pin without a session when its node stopped.
 };
 
+// What a record had before it was touched.
+struct RecordUse {
+  Stamp used = 0;
+  uint64_t length = 0;
+  uint8_t replicas = 1;
+};
+
 // How soon a node evicts what it is given (placement.h).
 struct NodeLoad {
   bool known = false;       // A node of wire 1 does not tell.
@@ -130,7 +145,16 @@ struct NodeLoad {
 
 inline Nanos later(Nanos now, Nanos wait) { return wait >= kNever - now ? kNever : now + wait; }
 
+// A simulation sets this before it makes any object, to replace the clock and the random numbers.
+struct Simulated {
+  Nanos now = 0;
+  uint64_t random_state = 0;
+};
+inline constinit Simulated* simulated = nullptr;
+
 inline Nanos monotonic_now() {
+  if (simulated != nullptr) [[unlikely]]
+    return simulated->now;
   return std::chrono::duration_cast<std::chrono::nanoseconds>(
              std::chrono::steady_clock::now().time_since_epoch())
       .count();

@@ -82,7 +82,7 @@ struct Lookups {
 
 }  // namespace
 
-std::vector<std::string> resolve_host(const std::string& host, const Patience& patience,
+std::vector<std::string> resolve_host(const std::string& host, const Deadline& wait,
                                       std::string* error) {
   std::vector<std::string> ips;
   if (ask_system(host, AI_NUMERICHOST, &ips) == 0) return ips;
@@ -97,18 +97,18 @@ std::vector<std::string> resolve_host(const std::string& host, const Patience& p
     return name.ips;
   }
   const Nanos began = monotonic_now();
-  const Nanos slow_at = began + std::min(timing.slow_lookup, (patience.deadline - began) / 2);
+  const Nanos slow_at = began + std::min(timing.slow_lookup, (wait.deadline - began) / 2);
   for (const uint64_t before = name.answers; name.answers == before;) {
     const Nanos now = monotonic_now();
     if (!name.ips.empty() && now >= slow_at) return name.ips;
     lock.unlock();
-    const bool over = patience_over(patience) != Io::kDone;
+    const bool over = check_deadline(wait) != Io::kDone;
     lock.lock();
     if (over) {
       *error = "the name server has not answered for " + host + " in time";
       return {};
     }
-    const Nanos until = std::min(name.ips.empty() ? now + kIoSlice : slow_at, patience.deadline);
+    const Nanos until = std::min(name.ips.empty() ? now + kIoSlice : slow_at, wait.deadline);
     lookups.answered.wait_until(lock, to_time_point(until), [&] { return name.answers != before; });
   }
   if (name.ips.empty()) *error = host + ": " + gai_strerror(name.failed);

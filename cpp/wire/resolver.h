@@ -11,7 +11,7 @@ namespace kvstore {
 
 // Returns the host's IP addresses, or none with the reason. The system's resolver has no deadline,
 // so it runs on a thread of its own, one for each name. While it is slow, the last answer serves.
-std::vector<std::string> resolve_host(const std::string& host, const Patience& patience,
+std::vector<std::string> resolve_host(const std::string& host, const Deadline& wait,
                                       std::string* error);
 
 inline bool is_ipv6(const std::string& ip) { return ip.find(':') != std::string::npos; }

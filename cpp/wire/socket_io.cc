@@ -20,13 +20,13 @@ constexpr size_t kDescriptorsMax = 4;  // passed beside one message
 bool would_block(int error) { return error == EAGAIN || error == EWOULDBLOCK; }
 
 // Flags for the next call: the socket's own slice bounds it, unless the deadline is closer.
-int wait_if_close(int fd, short events, const Patience& patience) {
-  if (patience.deadline == kNever) return 0;
-  const Nanos left = patience.deadline - monotonic_now();
+int wait_if_close(int fd, short events, const Deadline& wait) {
+  if (wait.deadline == kNever) return 0;
+  const Nanos left = wait.deadline - monotonic_now();
   if (left >= kIoSlice) return 0;
   pollfd waiting{fd, events, 0};
-  const timespec wait{0, std::max<Nanos>(left, 0)};
-  ppoll(&waiting, 1, &wait, nullptr);
+  const timespec slice{0, std::max<Nanos>(left, 0)};
+  ppoll(&waiting, 1, &slice, nullptr);
   return MSG_DONTWAIT;
 }
 
@@ -69,15 +69,15 @@ std::span<iovec> skip_front(std::span<iovec> pieces, size_t bytes) {
 
 // ---- whole messages ----------------------------------------------------------------------------
 
-Io send_all(int fd, std::span<iovec> pieces, const Patience& patience) {
+Io send_all(int fd, std::span<iovec> pieces, const Deadline& wait) {
   pieces = skip_front(pieces, 0);
   while (!pieces.empty()) {
     const msghdr message = message_of(pieces);
-    const ssize_t sent = sendmsg(fd, &message, MSG_NOSIGNAL | wait_if_close(fd, POLLOUT, patience));
+    const ssize_t sent = sendmsg(fd, &message, MSG_NOSIGNAL | wait_if_close(fd, POLLOUT, wait));
     if (sent > 0) pieces = skip_front(pieces, static_cast<size_t>(sent));
     if (sent < 0 && !would_block(errno) && errno != EINTR) return Io::kLost;
     if (pieces.empty()) break;
-    if (const Io over = patience_over(patience); over != Io::kDone) return over;
+    if (const Io over = check_deadline(wait); over != Io::kDone) return over;
   }
   return Io::kDone;
 }
@@ -101,32 +101,32 @@ Io receive_once(int fd, std::span<const iovec> pieces, int flags,
 
 }  // namespace
 
-Io receive_all(int fd, std::span<iovec> pieces, const Patience& patience) {
+Io receive_all(int fd, std::span<iovec> pieces, const Deadline& wait) {
   pieces = skip_front(pieces, 0);
   while (!pieces.empty()) {
     size_t received = 0;
-    const int flags = MSG_WAITALL | wait_if_close(fd, POLLIN, patience);
+    const int flags = MSG_WAITALL | wait_if_close(fd, POLLIN, wait);
     const Io io = receive_once(fd, pieces, flags, nullptr, &received);
     if (io != Io::kDone) return io;
     pieces = skip_front(pieces, received);
     if (pieces.empty()) break;
-    if (const Io over = patience_over(patience); over != Io::kDone) return over;
+    if (const Io over = check_deadline(wait); over != Io::kDone) return over;
   }
   return Io::kDone;
 }
 
-Io receive_some_of(int fd, std::span<uint8_t> out, size_t least, const Patience& patience,
+Io receive_some_of(int fd, std::span<uint8_t> out, size_t least, const Deadline& wait,
                    std::vector<Descriptor>* descriptors, size_t* received) {
   *received = 0;
   while (*received < least) {
     const iovec piece{out.data() + *received, out.size() - *received};
     size_t now = 0;
-    const int flags = wait_if_close(fd, POLLIN, patience);
+    const int flags = wait_if_close(fd, POLLIN, wait);
     const Io io = receive_once(fd, {&piece, 1}, flags, descriptors, &now);
     if (io != Io::kDone) return io;
     *received += now;
     if (*received >= least) break;
-    if (const Io over = patience_over(patience); over != Io::kDone) return over;
+    if (const Io over = check_deadline(wait); over != Io::kDone) return over;
   }
   return Io::kDone;
 }

@@ -120,11 +120,11 @@ void limit_calls(int fd) {
 
 }  // namespace
 
-Io patience_over(const Patience& patience) {
-  if (patience.cancelled != nullptr && patience.cancelled->load()) return Io::kCancelled;
-  if (patience.interrupt != nullptr && patience.interrupt->seen()) return Io::kCancelled;
-  if (patience.deadline != kNever && monotonic_now() >= patience.deadline) return Io::kTimedOut;
-  return patience.watch != nullptr && patience.watch->stalled() ? Io::kLost : Io::kDone;
+Io check_deadline(const Deadline& wait) {
+  if (wait.cancelled != nullptr && wait.cancelled->load()) return Io::kCancelled;
+  if (wait.interrupt != nullptr && wait.interrupt->seen()) return Io::kCancelled;
+  if (wait.deadline != kNever && monotonic_now() >= wait.deadline) return Io::kTimedOut;
+  return wait.watch != nullptr && wait.watch->stalled() ? Io::kLost : Io::kDone;
 }
 
 // ---- Descriptor --------------------------------------------------------------------------------
@@ -201,22 +201,19 @@ std::string Address::text() const {
 
 namespace {
 
-bool finish_connect(int fd, const Patience& patience, std::string* error) {
+// Returns the connection's errno, which is ETIMEDOUT or ECANCELED if the wait has ended.
+int finish_connect(int fd, const Deadline& wait) {
   while (true) {
-    const Io over = patience_over(patience);
-    if (over != Io::kDone) {
-      *error = over == Io::kCancelled ? "cancelled" : "no answer in time";
-      return false;
-    }
-    const Nanos left = patience.deadline == kNever ? kIoSlice : patience.deadline - monotonic_now();
+    const Io over = check_deadline(wait);
+    if (over != Io::kDone) return over == Io::kCancelled ? ECANCELED : ETIMEDOUT;
+    const Nanos left = wait.deadline == kNever ? kIoSlice : wait.deadline - monotonic_now();
     const timespec slice{0, std::clamp<Nanos>(left, 0, kIoSlice)};
     pollfd waiting{fd, POLLOUT, 0};
     if (ppoll(&waiting, 1, &slice, nullptr) <= 0) continue;
     int failed = 0;
     socklen_t bytes = sizeof failed;
     getsockopt(fd, SOL_SOCKET, SO_ERROR, &failed, &bytes);
-    if (failed != 0) *error = errno_text(failed);
-    return failed == 0;
+    return failed;
   }
 }
 
@@ -226,15 +223,21 @@ Descriptor open_socket(int family, std::string* error) {
   return socket;
 }
 
-Descriptor connect_one(int family, const sockaddr* address, socklen_t bytes,
-                       const Patience& patience, std::string* error) {
+Descriptor connect_one(int family, const sockaddr* address, socklen_t bytes, const Deadline& wait,
+                       std::string* error, bool* nobody_listens) {
+  *nobody_listens = false;
   Descriptor socket = open_socket(family, error);
   if (!socket) return {};
   if (family != AF_UNIX) tune_tcp(socket.fd());
-  if (connect(socket.fd(), address, bytes) != 0) {
-    // A unix socket whose backlog is full says EAGAIN; a later try finds room.
-    if (errno != EINPROGRESS) *error = errno_text(errno);
-    if (errno != EINPROGRESS || !finish_connect(socket.fd(), patience, error)) return {};
+  // A unix socket whose backlog is full says EAGAIN; a later try finds room.
+  int failed = connect(socket.fd(), address, bytes) == 0 ? 0 : errno;
+  if (failed == EINPROGRESS) failed = finish_connect(socket.fd(), wait);
+  if (failed != 0) {
+    *error = failed == ETIMEDOUT   ? "no answer in time"
+             : failed == ECANCELED ? "cancelled"
+                                   : errno_text(failed);
+    *nobody_listens = failed == ECONNREFUSED;
+    return {};
   }
   fcntl(socket.fd(), F_SETFL, fcntl(socket.fd(), F_GETFL) & ~O_NONBLOCK);
   limit_calls(socket.fd());
@@ -263,26 +266,30 @@ bool answers(const sockaddr_un& address) {
 
 }  // namespace
 
-Descriptor connect_to(const Address& address, const Patience& patience, std::string* error) {
+Descriptor connect_to(const Address& address, const Deadline& wait, std::string* error,
+                      bool* nobody_listens) {
+  *nobody_listens = false;
   if (address.local()) {
     sockaddr_un name;
     if (!fill_unix(address.path, &name, error)) return {};
-    return connect_one(AF_UNIX, reinterpret_cast<const sockaddr*>(&name), sizeof name, patience,
-                       error);
+    return connect_one(AF_UNIX, reinterpret_cast<const sockaddr*>(&name), sizeof name, wait, error,
+                       nobody_listens);
   }
-  const std::vector<std::string> ips = resolve_host(address.host, patience, error);
+  const std::vector<std::string> ips = resolve_host(address.host, wait, error);
+  size_t num_refused = 0;
   for (size_t i = 0; i < ips.size(); ++i) {
     const Resolved found = resolve({ips[i], address.port, {}}, false, error);
     if (found == nullptr) continue;
-    Patience own =
-        patience;  // An address that is silent leaves the others their share of the time.
+    Deadline own = wait;  // An address that is silent leaves the others their share of the time.
     const Nanos now = monotonic_now();
     if (own.deadline != kNever)
       own.deadline = now + (own.deadline - now) / std::ssize(std::span(ips).subspan(i));
-    Descriptor socket =
-        connect_one(found->ai_family, found->ai_addr, found->ai_addrlen, own, error);
+    Descriptor socket = connect_one(found->ai_family, found->ai_addr, found->ai_addrlen, own, error,
+                                    nobody_listens);
     if (socket) return socket;
+    num_refused += *nobody_listens ? 1 : 0;
   }
+  *nobody_listens = num_refused > 0 && num_refused == ips.size();
   return {};
 }
 

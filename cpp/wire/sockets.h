@@ -75,7 +75,7 @@ class StallWatch {
 };
 
 // How long, and for whom, one call waits.
-struct Patience {
+struct Deadline {
   Nanos deadline = kNever;
   const std::atomic<bool>* cancelled = nullptr;
   Interrupt* interrupt = Interrupt::mine;
@@ -88,19 +88,21 @@ inline constexpr Nanos kIoSlice = 50 * kMillisecond;
 enum class Io : uint8_t { kDone, kTimedOut, kCancelled, kLost, kRefused };  // by the peer's words
 
 // kDone: not yet. REQUIRES: no lock is held.
-Io patience_over(const Patience& patience);
+Io check_deadline(const Deadline& wait);
 
-// Blocking sockets whose system calls return after kIoSlice at most.
-Descriptor connect_to(const Address& address, const Patience& patience, std::string* error);
+// Blocking sockets whose system calls return after kIoSlice at most. `nobody_listens` says
+// whether the host itself has refused the connection, at each of its addresses.
+Descriptor connect_to(const Address& address, const Deadline& wait, std::string* error,
+                      bool* nobody_listens);
 // Not blocking, and its address as bound (a port of 0 is chosen by the system).
 Descriptor listen_on(const Address& address, Address* bound, std::string* error);
 
 // Sends, or fills, all of it. `pieces` are used up.
-Io send_all(int fd, std::span<iovec> pieces, const Patience& patience);
-Io receive_all(int fd, std::span<iovec> pieces, const Patience& patience);
+Io send_all(int fd, std::span<iovec> pieces, const Deadline& wait);
+Io receive_all(int fd, std::span<iovec> pieces, const Deadline& wait);
 // Receives at least `least` bytes into `out`, and what else is there by then. `descriptors`: those
 // passed beside the bytes, or null.
-Io receive_some_of(int fd, std::span<uint8_t> out, size_t least, const Patience& patience,
+Io receive_some_of(int fd, std::span<uint8_t> out, size_t least, const Deadline& wait,
                    std::vector<Descriptor>* descriptors, size_t* received);
 // Waits for the first byte without sleeping, up to `spin`; true if it came.
 bool spin_for_input(int fd, Nanos spin);

@@ -98,7 +98,7 @@ class Fabric : public std::enable_shared_from_this<Fabric> {
   // All of them, or not kDone. Reads that a NIC has begun get timing.rdma_finish beyond the
   // deadline, since only the end of their connection can stop them.
   Io read(const std::string& address, const std::string& key, std::span<const Copy> copies,
-          const Patience& patience);
+          const Deadline& wait);
 
  private:
   struct Range {
@@ -148,12 +148,12 @@ class Fabric : public std::enable_shared_from_this<Fabric> {
   bool map(std::span<uint8_t> memory, void** handle, std::string* key, std::string* error);
   void progress();
   Io read_once(const std::string& address, const std::string& key, std::span<const Copy> copies,
-               const Patience& patience, bool* used_before);
+               const Deadline& wait, bool* used_before);
   Io read_by_lane(std::unique_lock<std::mutex>& lock, Line& line, const std::string& key,
-                  std::span<const Copy> copies, const Patience& patience);
+                  std::span<const Copy> copies, const Deadline& wait);
   Io read_by_messages(std::unique_lock<std::mutex>& lock, Line& line, std::span<const Copy> copies,
-                      const Patience& patience);
-  Io pause(std::unique_lock<std::mutex>& lock, bool idle, const Patience& patience);
+                      const Deadline& wait);
+  Io pause(std::unique_lock<std::mutex>& lock, bool idle, const Deadline& wait);
   std::unique_lock<std::mutex> turn();
   // REQUIRES (all): mutex_
   std::shared_ptr<Line> take_line(const std::string& address);  // null: there is none

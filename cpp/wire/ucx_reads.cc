@@ -151,41 +151,41 @@ std::string Fabric::lanes(const std::string& address, bool* emulated) {
 // ---- reads -------------------------------------------------------------------------------------
 
 Io Fabric::read(const std::string& address, const std::string& key, std::span<const Copy> copies,
-                const Patience& patience) {
+                const Deadline& wait) {
   bool used_before = false;
-  const Io ended = read_once(address, key, copies, patience, &used_before);
+  const Io ended = read_once(address, key, copies, wait, &used_before);
   if (ended != Io::kLost || !used_before) return ended;
   {  // Idle connections may end unnoticed: once more by a new one.
     const auto lock = turn();
     for (const auto& line : lines_) line->lost |= !line->reads && line->address == address;
   }
-  return read_once(address, key, copies, patience, &used_before);
+  return read_once(address, key, copies, wait, &used_before);
 }
 
 Io Fabric::read_once(const std::string& address, const std::string& key,
-                     std::span<const Copy> copies, const Patience& patience, bool* used_before) {
+                     std::span<const Copy> copies, const Deadline& wait, bool* used_before) {
   auto lock = turn();
   std::shared_ptr<Line> line = take_line(address);
   if (line == nullptr) return Io::kLost;
   *used_before = std::exchange(line->used, true);
-  const Io ended = line->reads ? read_by_lane(lock, *line, key, copies, patience)
-                               : read_by_messages(lock, *line, copies, patience);
+  const Io ended = line->reads ? read_by_lane(lock, *line, key, copies, wait)
+                               : read_by_messages(lock, *line, copies, wait);
   give_line(std::move(line));
   return ended;
 }
 
 // Others' reads, and the handlers of signals, get their turn.
-Io Fabric::pause(std::unique_lock<std::mutex>& lock, bool idle, const Patience& patience) {
+Io Fabric::pause(std::unique_lock<std::mutex>& lock, bool idle, const Deadline& wait) {
   lock.unlock();
   if (idle) std::this_thread::sleep_for(kLookAtReads);
-  const Io ended = patience_over(patience);
+  const Io ended = check_deadline(wait);
   lock = turn();
   return ended;
 }
 
 // Nobody writes into the targets afterwards: what a lane does by itself ends with its connection.
 Io Fabric::read_by_lane(std::unique_lock<std::mutex>& lock, Line& line, const std::string& key,
-                        std::span<const Copy> copies, const Patience& patience) {
+                        std::span<const Copy> copies, const Deadline& wait) {
   Reading reading{line};
   Io ended = Io::kDone;
   for (Nanos until = kNever; !line.lost;) {
@@ -193,7 +193,7 @@ Io Fabric::read_by_lane(std::unique_lock<std::mutex>& lock, Line& line, const st
     const unsigned moved = library_.progress(line.worker) + library_.progress(server_);
     if (reading.posted == 0 && (copies.empty() || ended != Io::kDone)) break;
     if (moved == 0 && monotonic_now() > until) break;
-    const Io over = pause(lock, moved == 0, patience);
+    const Io over = pause(lock, moved == 0, wait);
     if (ended != Io::kDone || over == Io::kDone) continue;
     ended = over;
     until = monotonic_now() + timing.rdma_finish;
@@ -205,13 +205,13 @@ Io Fabric::read_by_lane(std::unique_lock<std::mutex>& lock, Line& line, const st
 
 // Nobody writes into the targets afterwards: late answers find no place.
 Io Fabric::read_by_messages(std::unique_lock<std::mutex>& lock, Line& line,
-                            std::span<const Copy> copies, const Patience& patience) {
+                            std::span<const Copy> copies, const Deadline& wait) {
   Io ended = Io::kDone;
   while (ended == Io::kDone && (line.posted + line.awaited > 0 || !copies.empty())) {
     copies = copies.subspan(ask(line, copies));
     const unsigned moved = library_.progress(line.worker) + library_.progress(server_);
     if (line.lost) ended = Io::kLost;
-    if (line.posted + line.owed > 0 && !line.lost) ended = pause(lock, moved == 0, patience);
+    if (line.posted + line.owed > 0 && !line.lost) ended = pause(lock, moved == 0, wait);
   }
   line.asked.clear();
   line.awaited = 0;

@@ -118,9 +118,13 @@ enum class Type : uint16_t {
   kPing,  // no reply
   kSever,
   kSevered,
+  // Of wire 4.
+  kDefer,
+  kDeferred,
 };
-inline constexpr uint16_t kTypesEnd = static_cast<uint16_t>(Type::kSevered) + 1;
+inline constexpr uint16_t kTypesEnd = static_cast<uint16_t>(Type::kDeferred) + 1;
 inline uint16_t first_version(Type type) {
+  if (type >= Type::kDefer) return 4;
   if (type >= Type::kSessions) return 3;
   return type >= Type::kPull ? 2 : 1;
 }

@@ -44,6 +44,9 @@ struct ClusterNode {
   }
   std::vector<std::string> paths{};  // as in Welcome
   void fields3(auto& c) { c.list(paths, kPathsMax, 4, kAddressBytesMax); }
+  uint16_t version = 0;  // of the wire that it speaks; zero: unknown
+  bool keeps = false;    // Blocks may outlive its process, on a disk or in a kept pool.
+  void fields4(auto& c) { c(version)(keeps); }
 };
 
 // ---- where it is -------------------------------------------------------------------------------
@@ -63,6 +66,8 @@ struct Locate {
   std::vector<BlockKey>
       head{};  // of a counted one: the chain before `keys`, which is not asked for
   void fields3(auto& c) { c.list(slow, kNodesMax)(block_tokens)(held_max).list(head); }
+  bool wants_roster = false;  // for a removal or an upsert
+  void fields4(auto& c) { c(wants_roster); }
 };
 struct HeldRun {
   uint32_t blocks = 0;
@@ -87,6 +92,18 @@ struct Located {
   void fields3(auto& c) {
     for (NodeState& state : states) c(state.load.spare_bytes);
     for (ClusterNode& node : nodes) node.fields3(c);
+  }
+  uint64_t roster = 0;         // a digest of the members, which all masters compute alike
+  bool any_forgotten = false;  // Removals must be deferred for some.
+  bool durable = false;        // The members are stored and read, and all speak wire 4.
+  // The rest is set if the roster was wanted.
+  Nanos complete_in = 0;  // So much longer may members be missing from `nodes`.
+  std::vector<uint64_t>
+      forgotten{};     // the epochs of members to defer this namespace's removals for
+  bool quiet = false;  // No member can have a block that it does not show, or is about to get one.
+  void fields4(auto& c) {
+    for (ClusterNode& node : nodes) node.fields4(c);
+    c(roster)(any_forgotten)(durable)(complete_in).list(forgotten, kNodesMax)(quiet);
   }
 };
 
@@ -122,6 +139,33 @@ struct NamespaceVersion {
   void fields(auto& c) { c(digest, 32)(version); }
 };
 
+// ---- removals for members that are away (wire 4) -----------------------------------------------
+
+// The master stores it, and hands it to each of these members when it returns.
+struct Defer {
+  static constexpr Type kType = Type::kDefer;
+  bool unpins = false;  // It ends the keys' pins that belong to no session, and removes nothing.
+  std::vector<BlockKey> keys;
+  std::vector<uint64_t> members;  // their epochs
+  void fields(auto& c) { c(unpins).list(keys).list(members, kNodesMax); }
+};
+struct Deferred {
+  static constexpr Type kType = Type::kDeferred;
+  std::string error;    // It is empty if the removal is stored.
+  uint64_t roster = 0;  // as in Located, and read after that
+  void fields(auto& c) { c(error)(roster); }
+};
+// A deferred removal on its way to a member.
+struct Missed {
+  uint64_t name = 0;
+  std::string digest;  // of the namespace
+  bool unpins = false;
+  bool all = false;  // It stands for too many to keep, and applies to all of the namespace's keys.
+  std::vector<BlockKey> keys;
+  void fields(auto& c) { c(name)(digest, 32)(unpins)(all).list(keys); }
+};
+inline constexpr uint32_t kMissedMax = 1 << 20, kStorageIdsMax = 512;
+
 // ---- what a node says --------------------------------------------------------------------------
 
 struct Join {
@@ -129,6 +173,8 @@ struct Join {
   ClusterNode self;
   void fields(auto& c) { c(self); }
   void fields3(auto& c) { self.fields3(c); }
+  std::vector<uint64_t> storage{};  // the ids of its disks, and of its pool if that is kept
+  void fields4(auto& c) { c.list(storage, kStorageIdsMax); }
 };
 struct Joined {
   static constexpr Type kType = Type::kJoined;
@@ -137,6 +183,11 @@ struct Joined {
   std::vector<NamespaceVersion>
       namespaces{};  // as in Reported, but before the node reports a block
   void fields3(auto& c) { c.list(namespaces, kNamespacesMax, 8); }
+  std::vector<std::string> paths{};  // the master's addresses, if it has several
+  std::vector<Missed> missed{};      // It applies these before it reports a block.
+  void fields4(auto& c) {
+    c.list(paths, kPathsMax, 4, kAddressBytesMax).list(missed, kMissedMax, 18);
+  }
 };
 
 // What has changed in one stripe of a node's table, in its order; or a piece of all it holds, from
@@ -169,7 +220,7 @@ struct Report {
     c.list(namespaces, kNamespacesMax, 8)(news_seen);
   }
   NodeState state{};
-  CopyNews copies{};
+  CopyDelta copies{};
   bool wants_quotas = false;
   std::vector<NamespaceUse> uses{};  // those that have changed
   void fields2(auto& c) { c(state)(copies)(wants_quotas).list(uses, kNamespacesMax, 60); }
@@ -188,6 +239,11 @@ struct Report {
     c(planned_bytes)(block_bytes)(state.load.spare_bytes);
     for (NamespaceUse& use : uses) c(use.dram_evictions)(use.ssd_evictions);
     c.list(prompts, kPromptKeysMax, 5);
+  }
+  std::vector<uint64_t> applied{};  // the names of missed removals that a restart cannot undo
+  void fields4(auto& c) {
+    c.list(applied, kMissedMax);
+    copies.fields4(c);
   }
 };
 struct Reported {
@@ -216,6 +272,14 @@ struct Reported {
     c.list(revocations, kTenantsMax, 8)(revocations_seen)(matches)(evictions);
     for (Order& order : copies.orders) c.list(order.paths, kPathsMax, 4, kAddressBytesMax);
     c.list(prompts, kPromptKeysMax, 5);
+  }
+  uint64_t roster = 0;  // as in Located
+  // The node is a stored member, and has now been sent every removal and clear that it has missed.
+  bool recorded = false;
+  std::vector<Missed> missed{};
+  void fields4(auto& c) {
+    c(roster)(recorded).list(missed, kMissedMax, 18);
+    copies.fields4(c);
   }
 };
 

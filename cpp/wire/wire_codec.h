@@ -221,6 +221,15 @@ std::vector<uint8_t> encode_wire3(const Message& message) {
   return writer.take();
 }
 
+// Returns only what wire 4 appends.
+template <class Message>
+std::vector<uint8_t> encode_wire4(const Message& message) {
+  Writer writer;
+  Coder<Writer> coder(writer);
+  code_wire4(const_cast<Message&>(message), coder);
+  return writer.take();
+}
+
 // None unless all of the bytes are one valid message of this wire version.
 template <class Message>
 std::optional<Message> decode(std::span<const uint8_t> bytes, uint16_t version) {

@@ -14,6 +14,7 @@
 namespace kvstore::wire {
 
 inline constexpr uint32_t kOffersMax = 2048;     // in one report
+inline constexpr uint32_t kUsesMax = 16384;      // in one report or reply
 inline constexpr uint32_t kOrderKeysMax = 1024;  // of one order
 inline constexpr uint32_t kOrdersMax = 1 << 16;  // in one message
 
@@ -56,6 +57,12 @@ struct Offer {
   uint8_t replicas = 1;  // wanted
   void fields(auto& c) { c(key)(bytes)(age)(replicas); }
 };
+// Wire 4: a block that wants replicas has been put or used.
+struct UsedBlock {
+  Offer block;
+  uint16_t depth = 0;  // in its chain
+  void fields(auto& c) { c(block)(depth); }
+};
 // A block that other hosts read often.
 struct HotBlock {
   BlockKey key;
@@ -69,7 +76,7 @@ struct OrderDone {
   bool failed = false;  // Another try may bring more.
   void fields(auto& c) { c(order)(copied)(failed); }
 };
-struct CopyNews {
+struct CopyDelta {
   uint32_t drain = 0;  // It is another number for each drain, and zero if the node does not drain.
   uint64_t hot_room_bytes = 0;
   uint64_t survey = 0;  // that the offers belong to
@@ -81,6 +88,11 @@ struct CopyNews {
     c(drain)(hot_room_bytes)(survey).list(offers, kOffersMax, 49)(survey_ends);
     c.list(hot, kOffersMax, 48).list(done, kOrdersMax, 13);
   }
+  std::vector<UsedBlock> used{};
+  bool uses_lost = false;   // There were too many to keep.
+  bool drains_all = false;  // The drain covers the lower tier too.
+  uint32_t dry_run = 0;     // It is another number for each dry run, and zero without one.
+  void fields4(auto& c) { c.list(used, kUsesMax, 51)(uses_lost)(drains_all)(dry_run); }
 };
 
 struct Order {
@@ -105,6 +117,15 @@ struct DrainProgress {
     c(stage, static_cast<uint8_t>(DrainStage::kFailed) + 1)(moved)(left)(only_here);
   }
 };
+// Wire 4: what the cluster would lack without a node.
+struct DryRun {
+  uint32_t number = 0;  // It is zero until the count has ended.
+  uint64_t blocks = 0;  // that the node holds
+  uint64_t only_here = 0, only_here_bytes = 0;
+  uint64_t young = 0;         // of these: they are younger than what any node evicts
+  uint64_t short_blocks = 0;  // Other nodes have them, but fewer than are wanted.
+  void fields(auto& c) { c(number)(blocks)(only_here)(only_here_bytes)(young)(short_blocks); }
+};
 struct CopyPlan {
   uint64_t survey = 0;  // that the node is to answer; zero: none
   bool counts = false;  // The offers are only counted, so their bytes do not bound a report.
@@ -114,6 +135,14 @@ struct CopyPlan {
   DrainProgress drain;  // of the drain that the report named
   void fields(auto& c) {
     c(survey)(counts)(wants_offers)(busy).list(orders, kOrdersMax, 26)(drain);
+  }
+  bool surveys_all = false;          // The survey is for a dry run, and so of all blocks.
+  std::vector<uint8_t> elsewhere{};  // For each offer of a drain: 1 if other nodes have taken over.
+  std::vector<UsedBlock> used{};     // at other nodes
+  Nanos eviction_age_min = kNever;   // of the full nodes
+  DryRun dry_run{};
+  void fields4(auto& c) {
+    c(surveys_all).list(elsewhere, kOffersMax).list(used, kUsesMax, 51)(eviction_age_min)(dry_run);
   }
 };
 
@@ -170,11 +199,15 @@ struct Drain {
   enum class Action : uint8_t { kLook, kBegin, kCancel };
   Action action = Action::kLook;
   void fields(auto& c) { c(action, static_cast<uint8_t>(Action::kCancel) + 1); }
+  bool dry_run = false;  // It only counts what would be lost.
+  void fields4(auto& c) { c(dry_run); }
 };
 struct Draining {
   static constexpr Type kType = Type::kDraining;
   DrainProgress progress;
   void fields(auto& c) { c(progress); }
+  DryRun dry_run{};
+  void fields4(auto& c) { c(dry_run); }
 };
 
 // To the master: copy these blocks to `node`, or without one until `replicas` nodes have them.

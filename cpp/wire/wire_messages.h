@@ -391,14 +391,19 @@ struct Applied {
   uint32_t count = 0;
   bool lasts = true;  // else a restart may undo it: the disk has failed
   void fields(auto& c) { c(count)(lasts); }
+  // Of a removal or an unpin: these bits for each key.
+  static constexpr uint8_t kDone = 1, kWasKept = 2;  // The second: it had a pin without a session.
+  std::vector<uint8_t> results{};
+  uint64_t roster = 0;  // as the node has last had it in Reported
+  void fields4(auto& c) { c.list(results, kBatchBlocksMax)(roster); }
 };
 // Zero: the next version; a master takes it as the least. Else this one, if it is newer.
 struct Clear {
   static constexpr Type kType = Type::kClear;
   uint32_t to = 0;
   void fields(auto& c) { c(to); }
-  bool fence = false;  // At a node: it is meant for the namespace's fence (values/fence.h).
-  void fields3(auto& c) { c(fence); }
+  bool of_counter = false;  // At a node: it raises the upsert counter (values/upsert_counter.h).
+  void fields3(auto& c) { c(of_counter); }
 };
 struct Cleared {
   static constexpr Type kType = Type::kCleared;

@@ -37,7 +37,6 @@ from kvstore.local import look_for_ucx
 from kvstore.master.cluster import GRPC_PORT
 from kvstore.master.cluster import PORT as MASTER_PORT
 from kvstore.node.options import PORT as NODE_PORT
-from kvstore.remote import first_answer
 from kvstore.replay.processes import NodeAddress, running_node
 from kvstore.tokens import tenant_in
 
@@ -281,10 +280,7 @@ def _own(spec: kvstore.BlockSpec, secret: bytes) -> kvstore.BlockSpec:
 def members(master: NodeAddress) -> Iterator[Finding]:
     """A block goes to each node of a cluster and comes back."""
     try:
-        nodes, _ = first_answer(
-            master.address,
-            lambda one: _core.nodes_at(one, master.token, int(MEMBER_TIMEOUT_S * 1e9)),
-        )
+        nodes, _ = _core.nodes_at(master.address, master.token, int(MEMBER_TIMEOUT_S * 1e9))
     except KvstoreError as error:
         yield Finding("nodes", "broken", str(error), "The master has stopped answering.")
         return

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from contextlib import nullcontext
 from typing import Annotated, Final
 
 import typer
@@ -11,8 +12,8 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TimeElapsedCo
 
 from kvstore import _core
 from kvstore.cli.shared import ClusterToken, Json, counted, exits, note, print_json
-from kvstore.config import parse_token
-from kvstore.errors import NodeUnavailable
+from kvstore.config import parse_token, size_text
+from kvstore.errors import InvalidArgument, NodeUnavailable
 
 TIMEOUT_NS: Final = 5 * 10**9
 POLL_S: Final = 0.2
@@ -33,23 +34,33 @@ def drain_command(
     cancel: Annotated[
         bool, typer.Option("--cancel", help="End the drain, so that the node gets puts again.")
     ] = False,
+    dry_run: Annotated[
+        bool, typer.Option("--dry-run", help="Only say what would be lost if the node stopped now.")
+    ] = False,
     as_json: Json = False,
 ) -> None:
     """Move a node's blocks to the other nodes, the youngest first, before it is stopped. From now
     on it gets no puts, and is read last.
 
-    In a full cluster the blocks that are older than all others stay behind. When the node stops
-    after a finished drain, it removes the moved blocks from its SSD. If a node with an SSD is gone
-    for good, run kvstore forget afterwards. Ctrl-C ends only the progress bar.
-    Exit code 0: drained; 2: it could not drain.
+    Each block is copied once. In a full cluster those are given up that are older than all others.
+    A drained node that stops removes the moved blocks from its SSD, and leaves the cluster unless
+    blocks are left there; then run kvstore forget if it is gone for good. Ctrl-C ends only the
+    progress bar.
+    Exit code 0: drained, or safe to stop; 1: --dry-run has found blocks that only this node has,
+    and that a drain would save; 2: it could not drain or count.
 
     \b
     Examples:
+      kvstore drain 10.0.0.7:7400 --token-file token --dry-run
       kvstore drain 10.0.0.7:7400 --token-file token && systemctl stop kvstore-node
       kvstore drain 10.0.0.7:7400 --token-file token --cancel
     """
     with exits(as_json=as_json):
         token = parse_token(token_file)
+        if cancel and dry_run:
+            raise InvalidArgument("--cancel and --dry-run exclude each other; give one")
+        if dry_run:
+            raise typer.Exit(_dry_run(node, token, as_json=as_json))
         if cancel:
             _core.drain_at(node, token, "cancel", TIMEOUT_NS)
             note(f"{node} takes puts again")
@@ -63,7 +74,8 @@ def drain_command(
         if as_json:
             print_json({"moved": moved, "left": left, "only_here": only_here})
             return
-        print(f"{node} is drained: {counted(moved, 'block was', 'blocks were')} copied")
+        copied = counted(moved, "block was", "blocks were")
+        print(f"{node} is drained: {copied} copied, {left:,} given up")
         if only_here:
             print(f"{_are(only_here)} only there: too old for the other nodes")
         if left > only_here:
@@ -72,6 +84,35 @@ def drain_command(
 
 def _are(blocks: int) -> str:
     return counted(blocks, "block is", "blocks are")
+
+
+def _dry_run(node: str, token: bytes, *, as_json: bool) -> int:
+    """Returns the exit code."""
+    stage, found = _core.dry_run_at(node, token, "begin", TIMEOUT_NS)
+    console = Console(stderr=True)
+    with console.status("counting") if console.is_terminal else nullcontext():
+        while stage == "running":
+            time.sleep(POLL_S)
+            stage, found = _core.dry_run_at(node, token, "look", TIMEOUT_NS)
+    if stage != "done":
+        why = "it has no master of 0.4 or later that answers and leads; kvstore stat says why"
+        raise NodeUnavailable(
+            f"{node} was not counted: {why if stage == 'no master' else 'it has restarted'}"
+        )
+    safe = not found["young"]
+    if as_json:
+        print_json({"safe": safe, **found})
+    else:
+        print(f"{node} is {'safe to stop' if safe else 'not safe to stop; drain it first'}")
+        lost = f"{found['only_here']:,} ({size_text(found['only_here_bytes'])})"
+        print(
+            f"It holds {counted(found['blocks'], 'block', 'blocks')}, of which {lost} would be lost"
+        )
+        if old := found["only_here"] - found["young"]:
+            print(f"{_are(old)} older than what the other nodes evict, so no drain saves them")
+        if found["short"]:
+            print(f"{_are(found['short'])} on other nodes, with fewer replicas than wanted")
+    return 0 if safe else 1
 
 
 def _follow(node: str, token: bytes) -> _core.DrainProgress:

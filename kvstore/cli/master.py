@@ -33,7 +33,6 @@ from kvstore.demand import Demand, duration_text
 from kvstore.errors import InvalidArgument, NodeRefused, NodeUnavailable
 from kvstore.master.cluster import ETCD_PREFIX, GRPC_PORT, PORT, REPAIR_S, STRIKE_OFF_S, SUSPECT_S
 from kvstore.node.options import PORT as NODE_PORT
-from kvstore.remote import first_answer
 
 if TYPE_CHECKING:
     from kvstore.master.etcd_client import EtcdUser
@@ -222,9 +221,7 @@ def stat_command(
 
         def look() -> tuple[list[dict[str, Any]], dict[str, int]]:
             try:
-                return first_answer(
-                    master, lambda one: _core.nodes_at(one, token, STAT_TIMEOUT_S * 10**9)
-                )
+                return _core.nodes_at(master, token, STAT_TIMEOUT_S * 10**9)
             except NodeUnavailable as error:
                 raise NodeUnavailable(
                     f"{error}; a node without a master is asked by its own address: "

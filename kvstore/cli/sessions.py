@@ -21,7 +21,6 @@ from kvstore.cli.shared import (
 from kvstore.cli.tenants import ASK_S, MASTER, each_master, plain, table_of
 from kvstore.config import parse_token
 from kvstore.errors import InvalidArgument, KvstoreError
-from kvstore.remote import first_answer
 from kvstore.tokens import tenant_in
 
 SERVERS_AT_ONCE: Final = 32
@@ -49,12 +48,14 @@ def sessions_command(
         token = parse_token(token_file)
         if tenant_in(token):
             raise InvalidArgument("sessions are listed with the cluster's token, not a tenant's")
-        nodes, _ = first_answer(address, lambda one: _core.nodes_at(one, token, TIMEOUT_NS))
+        nodes, _ = _core.nodes_at(address, token, TIMEOUT_NS)
         # A node that is asked directly describes itself, without a number.
-        members = [node["reached_at"] for node in nodes if node["number"]]
+        members = {node["reached_at"]: ",".join(node["paths"]) for node in nodes if node["number"]}
         servers = [*each_master(address), *sorted(members)]
         with ThreadPoolExecutor(SERVERS_AT_ONCE) as threads:
-            answers = list(threads.map(lambda server: _sessions_at(server, token), servers))
+            answers = list(
+                threads.map(lambda at: _sessions_at(at, members.get(at) or at, token), servers)
+            )
     sessions = [each for some, _ in answers for each in some if tenant in (None, each["tenant"])]
     missing = {server: why for server, (_, why) in zip(servers, answers, strict=True) if why}
     if as_json:
@@ -67,10 +68,10 @@ def sessions_command(
         raise typer.Exit(EXIT_COULD_NOT_RUN)
 
 
-def _sessions_at(server: str, token: bytes) -> tuple[list[dict[str, Any]], str]:
+def _sessions_at(server: str, paths: str, token: bytes) -> tuple[list[dict[str, Any]], str]:
     """Returns those of clients, the oldest first, and why some are missing."""
     try:
-        sessions, whole = _core.sessions_at(server, token, TIMEOUT_NS)
+        sessions, whole = _core.sessions_at(paths, token, TIMEOUT_NS)
     except KvstoreError as error:
         return [], str(error)
     own = [

@@ -16,8 +16,8 @@ from kvstore import _core
 from kvstore.config import show
 from kvstore.daemon.log import Log
 from kvstore.errors import InvalidArgument, KvstoreError
-from kvstore.master.cluster import Cluster, Node
-from kvstore.master.standing import Standing
+from kvstore.master.cluster import Node, members
+from kvstore.master.leadership import Leadership
 from kvstore.master.state import StateUnavailable
 from kvstore.master.tenants import POLL_S, Tenants
 from kvstore.tokens import check_tenant
@@ -31,19 +31,12 @@ OF_OPERATORS: Final = {
 
 
 class Calls:
-    """`strike_off` removes a node from the map and from the index."""
+    """One master's."""
 
     def __init__(
-        self,
-        directory: _core.Directory,
-        cluster: Cluster,
-        standing: Standing,
-        tenants: Tenants,
-        strike_off: Callable[[int], None],
-        log: Log,
+        self, master: _core.Master, leadership: Leadership, tenants: Tenants, log: Log
     ) -> None:
-        self._directory, self._cluster, self._standing = directory, cluster, standing
-        self._tenants, self._strike_off, self._log = tenants, strike_off, log
+        self._master, self._leadership, self._tenants, self._log = master, leadership, tenants, log
 
     async def answer(self, request: bytes, tenant: str, namespace: bytes) -> str:
         """The answer to a Call of the wire (docs/wire.md), from a session in this namespace."""
@@ -64,7 +57,7 @@ class Calls:
         if verb == "list":
             return self._tenants.summary(tenant)
         if verb == "clear own":
-            return await self._standing.clear(namespace, int(request["least"]))
+            return await self._leadership.clear(namespace, int(request["least"]))
         if verb == "clear":
             name = bytes.fromhex(request["id"])
             version, behind = await self._tenants.clear(name, tenant, _core.timing_s("admin_clear"))
@@ -80,62 +73,60 @@ class Calls:
         raise KeyError(verb)
 
     async def _set_quota(self, tenant: str, changes: dict[str, int | None]) -> dict[str, Any]:
-        quota = asdict(await self._standing.set_quota(tenant, changes))
+        quota = asdict(await self._leadership.set_quota(tenant, changes))
         self._log.write("info", "quota set", {"tenant": tenant, **quota})
         return quota
 
     async def _revoke(self, tenant: str) -> dict[str, Any]:
         """`behind` says of each node that has not confirmed it why not."""
-        generation = await self._standing.revoke(tenant)
+        generation = await self._leadership.revoke(tenant)
         self._log.write("info", "token revoked", {"tenant": tenant, "generation": generation})
-        changes, _ = self._directory.revocations()
+        changes, _ = self._master.revocations()
 
         def behind() -> list[tuple[Node, bool]]:
             """Each comes with whether it speaks wire 3."""
-            seen = self._directory.revocations_seen()
             return [
-                (node, seen.get(node.number) is not None)
-                for node in self._cluster.nodes()
-                if (seen.get(node.number) or 0) < changes
+                (node, node.revocations_seen is not None)
+                for node in members(self._master)
+                if (node.revocations_seen or 0) < changes
             ]
 
         await _until(
             lambda: (
-                self._directory.settled()
-                and all(node.suspect or not able for node, able in behind())
+                self._master.settled() and all(node.suspect or not able for node, able in behind())
             )
         )
         reasons = {
             node.address: "it does not answer" if able else "it is older than 0.3"
             for node, able in behind()
         }
-        return {"generation": generation, "behind": reasons, "settled": self._directory.settled()}
+        return {"generation": generation, "behind": reasons, "settled": self._master.settled()}
 
     async def _generation(self, tenant: str, least: int) -> dict[str, int]:
         """It waits for `least`, which another master may just have stored."""
 
         def reached() -> bool:
-            generation = self._directory.generation(tenant)
+            generation = self._master.generation(tenant)
             return generation is not None and generation >= least
 
         await _until(reached)
         if not reached():
             raise StateUnavailable("it has not read the revocations from etcd")
-        return {"generation": self._directory.generation(tenant) or 0}
+        return {"generation": self._master.generation(tenant) or 0}
 
     async def _forget(self, address: str) -> dict[str, int]:
         """A node that has only just stopped is not suspect yet; one that runs reports again."""
 
         def named() -> list[Node]:
-            return [node for node in self._cluster.nodes() if node.address == address]
+            return [node for node in members(self._master) if node.address == address]
 
         later_s = asyncio.get_running_loop().time() + _core.timing_s("last_report")
-        await _until(lambda: all(node.suspect or node.heard_s > later_s for node in named()))
+        await _until(lambda: all(node.suspect or node.reported_s > later_s for node in named()))
         gone = [node for node in named() if node.suspect]
         if named() and not gone:
             raise InvalidArgument(f"the node {show(address)} is not suspect; stop it first")
         for node in gone:
-            self._strike_off(node.number)
+            self._master.forget(node.number)
             self._log.write("info", "node forgotten", {"node": node.number, "address": address})
         return {"forgotten": len(gone)}
 

@@ -10,7 +10,6 @@ import os
 import secrets
 import signal
 import socket
-import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
@@ -49,18 +48,18 @@ from kvstore.master.cluster import (
     REPAIR_S,
     STRIKE_OFF_S,
     SUSPECT_S,
-    Cluster,
 )
 from kvstore.master.etcd import EtcdState
 from kvstore.master.etcd_client import EtcdClient, EtcdUser
+from kvstore.master.leadership import Leadership
 from kvstore.master.service import Service
-from kvstore.master.standing import Standing
 from kvstore.master.state import FileState, State
 from kvstore.master.status import History, Sample, status_page
 from kvstore.master.tenants import Tenants
 from kvstore.tokens import Token
 
 STOP_S: Final = 1.0
+NEVER_S: Final = 2.0**32
 STDIN: Final = 0
 CONNECTIONS_MAX: Final = 65536
 MESSAGE_BYTES_MAX: Final = 64 << 20
@@ -109,6 +108,11 @@ class MasterOptions:
 
     def __post_init__(self) -> None:
         parse_seconds(self.repair_s, "repair_s")
+        if not 0 < self.suspect_s <= self.strike_off_s:
+            raise InvalidArgument(
+                f"suspect_s={self.suspect_s}, strike_off_s={self.strike_off_s}; the first is above "
+                "0 and not above the second"
+            )
         if (self.tls_cert is None) != (self.tls_key is None):
             raise InvalidArgument("tls_cert and tls_key go together; give both")
         if self.tls_client_ca is not None and self.tls_cert is None:
@@ -153,29 +157,30 @@ def run_master(
 async def _run(
     options: MasterOptions, environment: Mapping[str, str], out: TextIO, log: Log, until_eof: bool
 ) -> None:
-    directory = _core.Directory(secrets.randbits(64), int(options.repair_s * 1e9))
-    cluster = Cluster(options.suspect_s, options.strike_off_s)
-    standing = Standing(_state_of(options), directory, cluster, log)
-    tenants, history = Tenants(directory, standing, log), History()
-    service = Service(cluster, directory, tenants, time.monotonic)
+    limits = (options.suspect_s, options.repair_s, options.strike_off_s)
+    master = _core.Master(
+        secrets.randbits(64), *(int(min(limit, NEVER_S) * 1e9) for limit in limits)
+    )
+    leadership = Leadership(_state_of(options), master, log)
+    tenants, history = Tenants(master, leadership, log), History()
+    service = Service(master, tenants)
     file = options.token_file
     token = Token(
         file, lambda level, words: log.write(level, "token", {"says": words}), server=True
     )
-    access = Access(token, directory.generation, log, loopback=options.grpc_auth_loopback)
+    access = Access(token, master.generation, log, loopback=options.grpc_auth_loopback)
     checks = [access] if file is not None and not options.grpc_open else []
     server = _core.Server(
-        directory,
+        master,
         listen=list(options.listen),
         token=token.native,
         connections_max=connections_within_limit(CONNECTIONS_MAX),
     )
     loop = asyncio.get_running_loop()
-    loop.add_reader(directory.event_fd(), service.let_in)
     loop.add_reader(server.event_fd(), _log_events, server, log)
-    calls = Calls(directory, cluster, standing, tenants, service.strike_off, log)
-    loop.add_reader(directory.calls_fd(), _answer_calls, directory, server, calls, set())
-    syncing = asyncio.create_task(standing.run())
+    calls = Calls(master, leadership, tenants, log)
+    loop.add_reader(master.calls_fd(), _answer_calls, master, server, calls, set())
+    syncing = asyncio.create_task(leadership.run())
     addresses = server.addresses()
     face = await _serve_grpc(options, service, checks, addresses, log) if options.grpc else None
     if options.grpc and not (is_loopback(options.grpc) or checks or options.tls_client_ca):
@@ -186,7 +191,7 @@ async def _run(
     print(*addresses, sep="\n", file=out, flush=True)
 
     def demand(*, own: bool) -> Demand:
-        return demand_of(_core.cluster_demand(directory, own))
+        return demand_of(_core.cluster_demand(master, own))
 
     def figures() -> Iterator[Any]:
         yield from service.figures()
@@ -195,7 +200,7 @@ async def _run(
         )
         yield from demand_figures(demand(own=True))
         yield refusal_figure(server.counts()["refused"], access.refused)
-        yield from standing_figures(*directory.standing()[:2], not standing.trouble)
+        yield from standing_figures(*master.leadership()[:2], not leadership.trouble)
 
     def private_figures() -> Iterator[Any]:
         summary = tenants.summary(own=True)
@@ -203,19 +208,21 @@ async def _run(
         yield from tenant_demand_figures(demand(own=True), summary["namespaces"])
 
     def traffic(now: float) -> Sample:
-        counts = [of for *_, of in directory.uses()]
+        counts = [of for *_, of in master.uses()]
         read, put = (sum(of[name] for of in counts) for name in ("read_bytes", "put_bytes"))
-        full = [node for node in service.nodes() if not node["free_bytes"] and not node["suspect"]]
+        full = [node for node in master.members() if not node["free_bytes"] and not node["suspect"]]
         ages = [node["eviction_age_s"] for node in full if node["eviction_age_s"] is not None]
         matches, _ = server.latencies()["match"]
-        matched = directory.matched_in_cluster()
+        matched = master.matched_in_cluster()
         return Sample(now, *matched, read, put, min(ages, default=None), matches)
 
     def tick() -> None:
         if syncing.done():
             syncing.result()  # A master that no longer follows its state must not go on.
         if options.etcd:
-            directory.awake()
+            master.note_awake()
+        for number, address in master.tick():
+            log.write("warning", "node struck off", {"node": number, "address": address})
         # The nodes' first reports bring all bytes that they have ever moved.
         if options.metrics is not None and not service.unready():
             history.tick(traffic)
@@ -224,17 +231,21 @@ async def _run(
         allows=lambda header: options.metrics_tenants or token.tenant_of(header) == "",
         read=private_figures,
         page=lambda names: status_page(
-            service.nodes(), tenants.summary(), demand(own=False), history, names
+            master.members(), tenants.summary(), demand(own=False), history, names
         ),
     )
     with serving(
-        options.metrics, figures, lambda: standing.unready() or service.unready(), private, log=log
+        options.metrics,
+        figures,
+        lambda: leadership.unready() or service.unready(),
+        private,
+        log=log,
     ) as page:
         if page is not None:
             log.write("info", "metrics", {"page": f"http://{page}/metrics"})
         if not until_eof:  # Such a master is a child of another program, whose unit this is.
             notify_ready(environment, log)
-        await _until_stopped(service, tick, log, until_eof)
+        await _until_stopped(tick, until_eof)
     syncing.cancel()
     with suppress(asyncio.CancelledError):
         await syncing
@@ -253,25 +264,23 @@ def _state_of(options: MasterOptions) -> State | None:
 
 
 def _answer_calls(
-    directory: _core.Directory,
+    master: _core.Master,
     server: _core.Server,
     calls: Calls,
     running: set[asyncio.Task[None]],
 ) -> None:
     async def answer(name: int, tenant: bytes, namespace: bytes, request: bytes) -> None:
         text = await calls.answer(request, tenant.decode(errors="replace"), namespace)
-        directory.answer_call(name, text)
+        master.answer_call(name, text)
         server.look_again()
 
-    for call in directory.take_calls():
+    for call in master.take_calls():
         task = asyncio.create_task(answer(*call))
         running.add(task)  # The loop keeps only weak references.
         task.add_done_callback(running.discard)
 
 
-async def _until_stopped(
-    service: Service, tick: Callable[[], None], log: Log, until_eof: bool
-) -> None:
+async def _until_stopped(tick: Callable[[], None], until_eof: bool) -> None:
     loop = asyncio.get_running_loop()
     stopping = asyncio.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
@@ -283,8 +292,6 @@ async def _until_stopped(
             stopping.set()
     while not stopping.is_set():
         tick()
-        for node in service.tick():
-            log.write("warning", "node struck off", {"node": node.number, "address": node.address})
         try:
             await asyncio.wait_for(stopping.wait(), _core.timing_s("master_tick"))
         except asyncio.TimeoutError:

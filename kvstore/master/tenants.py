@@ -13,7 +13,7 @@ from kvstore import _core
 from kvstore.config import show
 from kvstore.daemon.log import Log
 from kvstore.errors import InvalidArgument
-from kvstore.master.standing import Standing
+from kvstore.master.leadership import Leadership
 from kvstore.master.state import Quota, StateUnavailable
 from kvstore.spec import OWN_NAMESPACES, BlockSpec
 
@@ -28,16 +28,16 @@ SUMS: Final = (*COUNTS, "dram_evictions", "ssd_evictions")  # COUNTS are those t
 class Tenants:
     """What reads may be called from any thread."""
 
-    def __init__(self, directory: _core.Directory, standing: Standing, log: Log) -> None:
-        self._directory, self._standing, self._log = directory, standing, log
+    def __init__(self, master: _core.Master, leadership: Leadership, log: Log) -> None:
+        self._master, self._leadership, self._log = master, leadership, log
 
     def namespaces(self, tenant: str = "", *, own: bool = False) -> list[dict[str, Any]]:
         """Those that a node knows, or that were cleared. The matches are those of all masters, or
         with `own` only this one's.
         """
-        uses = {use[0]: use[1:] for use in self._directory.uses(own)}
+        uses = {use[0]: use[1:] for use in self._master.uses(own)}
         found = []
-        for name, record, version, nodes, _ in self._directory.namespaces():
+        for name, record, version, nodes, _ in self._master.namespaces():
             owner, model, counts = uses.get(name, (b"", b"", dict.fromkeys(SUMS, 0)))
             of_tools = name in OWN_NAMESPACES or record == b"look"
             if of_tools or tenant not in ("", owner.decode(errors="replace")):
@@ -52,8 +52,8 @@ class Tenants:
 
     def summary(self, tenant: str = "", *, own: bool = False) -> dict[str, Any]:
         """Namespaces, tenants with their sums and quotas, and this master's standing."""
-        spaces, quotas = self.namespaces(tenant, own=own), self._standing.quotas
-        _, revoked = self._directory.revocations()
+        spaces, quotas = self.namespaces(tenant, own=own), self._leadership.quotas
+        _, revoked = self._master.revocations()
         names = {space["tenant"] for space in spaces} | quotas.keys() | revoked.keys()
         tenants = {
             name: {"tenant": name, **dict.fromkeys(SUMS, 0)}
@@ -64,12 +64,12 @@ class Tenants:
         for space in spaces:
             for count in SUMS:
                 tenants[space["tenant"]][count] += space[count]
-        term, leads, _ = self._directory.standing()
+        term, leads, _ = self._master.leadership()
         master = {
             "term": term,
             "leads": leads,
-            "state_up": not self._standing.trouble,
-            "behind": self._standing.behind,
+            "state_up": not self._leadership.trouble,
+            "behind": self._leadership.behind,
         }
         return {"namespaces": spaces, "tenants": list(tenants.values()), "master": master}
 
@@ -79,11 +79,11 @@ class Tenants:
         """
         if name.hex() not in [space["id"] for space in self.namespaces(tenant)]:
             raise InvalidArgument(f"id {show(name.hex())} is no namespace's; list them")
-        if not self._directory.settled():
+        if not self._master.settled():
             raise StateUnavailable(
                 "the master has just started, or misses nodes; again in some seconds"
             )
-        version = await self._standing.clear(name)
+        version = await self._leadership.clear(name)
         self._log.write("info", "namespace cleared", {"id": name.hex(), "version": version})
         loop = asyncio.get_running_loop()
         until = loop.time() + within_s
@@ -92,4 +92,4 @@ class Tenants:
         return version, behind
 
     def _behind(self, name: bytes) -> list[int]:
-        return next(behind for known, *_, behind in self._directory.namespaces() if known == name)
+        return next(behind for known, *_, behind in self._master.namespaces() if known == name)

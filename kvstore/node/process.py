@@ -18,7 +18,7 @@ import stat
 import threading
 import time
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, TextIO
 
@@ -80,15 +80,26 @@ def run_node(
         os.sched_setaffinity(0, numa_cpus(options.numa_node))  # threads started from here on
     _set_oom_score(options.oom_score_adj, log)
     holder = holder_at(options.keep_pool, environment) if options.keep_pool else None
-    with stop_signals() as signals:
+    claimed: list[int] = []
+
+    def claim() -> list[int]:
+        claimed.extend(_claim(holder, options, log))
+        return claimed
+
+    with stop_signals() as signals, ExitStack() as if_start_fails:
         node, journal = make_node(
             options.pool,
             lambda words: log.write("warning", "ssd", {"says": words}),
             options,
-            _claim(holder, options, log),
+            claim,
         )
         node.inherit()
+        if holder and claimed:
+            if_start_fails.callback(_hand_over, node, holder, options, log)
         server, path = _listen(node, options, token.native, environment, log)
+        if_start_fails.callback(server.stop, 0)
+        if holder and claimed:
+            if_start_fails.callback(node.begin_keeping_pool)
         addresses = server.addresses()[: len(options.listen)]  # the socket comes last
         fields = {
             "address": ",".join(addresses) or "none",
@@ -107,7 +118,7 @@ def run_node(
         with serving(
             options.metrics,
             lambda: _figures(server, figures, options.in_cluster),
-            lambda: node.failure() or _unready(server, options.in_cluster),
+            lambda: node.failure() or (server.why_unready() if options.in_cluster else ""),
             log=log,
         ) as page:
             if page is not None:
@@ -121,6 +132,7 @@ def run_node(
                     options.copy_rate_bytes,
                     options.hot_fraction,
                 )
+            if_start_fails.pop_all()
             if not until_eof:  # Such a node is a child of another program, whose unit this is.
                 notify_ready(environment, log)
             reason = _serve(node, server, log, signals, until_eof)
@@ -130,9 +142,9 @@ def run_node(
         then = {} if journal is None else {"then": "memory is written to the SSD"}
         if holder:
             then = {"then": "the pool is kept for the next process"}
-            node.begin_handover()
+            node.begin_keeping_pool()
         log.write("info", "stopping", {"reason": reason, "within_s": options.stop_s, **then})
-        in_time = _stop(node, server, journal, log, signals, options, path, drains=holder is None)
+        in_time = _stop(server, journal, log, signals, options, path, drains=holder is None)
         if holder:
             _hand_over(node, holder, options, log)
         level = "info" if in_time else "warning"
@@ -158,12 +170,6 @@ def _figures(server: _core.Server, store: _core.Store, in_cluster: bool) -> Iter
         yield from master_link_figures(server.masters_up())
     else:
         yield from demand_figures(demand_of(store.demand()))
-
-
-def _unready(server: _core.Server, in_cluster: bool) -> str:
-    if in_cluster and not server.masters_up():
-        return "the master does not answer"
-    return "draining" if server.pool_state()["draining"] else ""
 
 
 def _about_ssd(node: _core.Node, memory: StoreOptions) -> dict[str, str]:
@@ -244,7 +250,6 @@ def _serve(node: _core.Node, server: _core.Server, log: Log, signals: int, until
 
 
 def _stop(
-    node: _core.Node,
     server: _core.Server,
     journal: Journal | None,
     log: Log,
@@ -268,7 +273,6 @@ def _stop(
                 left_s = max(0, left_s - (time.monotonic() - began))
             in_time = server.stop(int(left_s * 1e9))
             if journal is not None:
-                node.forget_drained()
                 journal.close(options.stop_s)
             outcome.append(in_time)
         except BaseException as error:  # raised again by the caller
@@ -348,7 +352,7 @@ def _reach(holder: Holder, options: NodeOptions, log: Log) -> bool:
 def _hand_over(node: _core.Node, holder: Holder, options: NodeOptions, log: Log) -> None:
     pool: tuple[int, ...] = ()
     try:
-        pool = node.hand_over()
+        pool = node.write_manifest()
         holder.hold(pool, options.keep_pool_s)
         log.write("info", "pool kept", {"holder": options.keep_pool, "for_s": options.keep_pool_s})
     except (OSError, NotEnoughMemory) as error:

@@ -135,20 +135,15 @@ def test_another_master_leads_and_no_call_notices(cluster, fault):
 
 def test_a_node_refuses_the_orders_of_a_term_that_is_over(tmp_path):
     """The old leader still believes in its lease. In a later term, its orders are taken."""
-    masters = [_core.Directory(seed) for seed in (1, 2)]
-    masters[0].stand(5, 2**62, 2**62)
-    masters[1].stand(6, 0, 2**62)
+    masters = [_core.Master(seed) for seed in (1, 2)]
+    masters[0].set_leadership(5, 2**62, 2**62)
+    masters[1].set_leadership(6, 0, 2**62)
     servers = [_core.Server(each, listen=["127.0.0.1:0"], token=b"") for each in masters]
     address = ",".join(server.addresses()[0] for server in servers)
     with NodeProcess(tmp_path, master=address) as one, NodeProcess(tmp_path, master=address) as two:
 
         def admitted():
-            for master in masters:
-                for name, epoch, at, host, capacity in master.take_joining():
-                    number = 1 + (at == two.address)
-                    master.admit(number, epoch, at, host, capacity, False)
-                    master.answer(name, number)
-            return all(master.settled() and len(master.states()) == 2 for master in masters)
+            return all(master.settled() and len(master.members()) == 2 for master in masters)
 
         until(admitted, 30)
         with kvstore.connect(one.address, SPEC, timeout_s=10) as store:
@@ -158,7 +153,7 @@ def test_a_node_refuses_the_orders_of_a_term_that_is_over(tmp_path):
             time.sleep(1.5)
             assert other.list() == []
             assert "orders refused master=" in one.log()
-            masters[0].stand(7, 2**62, 2**62)
+            masters[0].set_leadership(7, 2**62, 2**62)
             until(lambda: len(other.list()) == CHAIN_BLOCKS)
 
 

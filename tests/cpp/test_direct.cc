@@ -51,9 +51,9 @@ struct DirectStore {
     await_nics(2);
   }
   void await_nics(long count) const {
-    const Nanos patience = monotonic_now() + 30'000 * kMillisecond;
+    const Nanos wait = monotonic_now() + 30'000 * kMillisecond;
     while (std::ranges::count(store->paths(), "active", &PathReport::state) != count) {
-      REQUIRE(monotonic_now() < patience);
+      REQUIRE(monotonic_now() < wait);
       std::this_thread::sleep_for(std::chrono::milliseconds(1));
     }
   }
@@ -196,8 +196,8 @@ TEST_CASE("a node that comes back where no card reaches the GPU is not read from
   setenv("KVSTORE_GPUDIRECT", "0", 1);
   direct.served.serve();
   fake_card_bytes();
-  const Nanos patience = monotonic_now() + 10'000 * kMillisecond;  // until it is met again
-  while (direct.get(engine, batch).statuses != direct.kAllOk) REQUIRE(monotonic_now() < patience);
+  const Nanos wait = monotonic_now() + 10'000 * kMillisecond;  // until it is met again
+  while (direct.get(engine, batch).statuses != direct.kAllOk) REQUIRE(monotonic_now() < wait);
   setenv("KVSTORE_GPUDIRECT", "1", 1);
   CHECK(fake_card_bytes() == 0);
   for (uint32_t i = 0; i < kPages; ++i) CHECK(engine.read(i) == batch.data[i]);

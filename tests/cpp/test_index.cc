@@ -8,7 +8,7 @@
 #include <thread>
 
 #include "core.h"
-#include "index/index.h"
+#include "master/index.h"
 
 namespace kvstore {
 namespace {

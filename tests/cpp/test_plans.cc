@@ -1,6 +1,6 @@
 // Eviction plans: the master's verdicts, and what a node makes of them.
 #include "core.h"
-#include "index/eviction_planner.h"
+#include "master/eviction_planner.h"
 #include "values/chain.h"
 
 namespace kvstore {

@@ -73,11 +73,11 @@ TEST_CASE("a node that went and came back is the next incarnation") {
     CHECK(served.node->audit() == "");
     CHECK(served.node->blocks().table.num_leased() == 0);
     served.serve();  // the same blocks, another epoch: as another node with the same address
-    const Nanos patience = monotonic_now() + 10'000 * kMillisecond;
+    const Nanos wait = monotonic_now() + 10'000 * kMillisecond;
     GetOutcome outcome;
     do {
       outcome = store->get(batch.keys, batch.targets, {}, soon());
-    } while (outcome.statuses != kFourOk && monotonic_now() < patience);
+    } while (outcome.statuses != kFourOk && monotonic_now() < wait);
     CHECK(outcome.statuses == kFourOk);
     CHECK(batch.got == batch.data);
     if (way == PathKind::kTcp) {

@@ -162,7 +162,6 @@ def test_upserts_fail_while_a_node_may_come_back_with_an_older_value(
     cluster, tmp_path, monkeypatch, away
 ):
     monkeypatch.setenv("KVSTORE_MOONCAKE_TIMEOUT_S", "1")
-    monkeypatch.setattr(mooncake_nodes, "MAP_S", 0.0)
     holder = cluster.node("", ssd=tmp_path / "ssd", ssd_capacity=256 * MIB)
     with client(cluster.master.address) as store:
         until(lambda: store.upsert("key", b"old", at(holder)) == 0, 30)
@@ -217,14 +216,14 @@ def test_a_forgotten_node_that_returns_during_an_upsert_keeps_no_older_value(clu
     holder.pause()
     cluster.master.kill()
     cluster.master.start()
-    fence = mooncake_nodes.Nodes.fence
+    raise_counter = mooncake_nodes.Nodes.raise_counter
 
     def after_the_return(*given, **named):
         holder.resume()
         until(lambda: holder.address in cluster.states(), 30)
-        return fence(*given, **named)
+        return raise_counter(*given, **named)
 
-    monkeypatch.setattr(mooncake_nodes.Nodes, "fence", after_the_return)
+    monkeypatch.setattr(mooncake_nodes.Nodes, "raise_counter", after_the_return)
     until(lambda: first.address in cluster.states(), 30)
     with client(cluster.master.address) as store, client(first.address) as direct:
         # The put does not see the older value, as when that node has not reported it yet.
@@ -279,25 +278,22 @@ def test_clients_that_begin_to_upsert_together_cost_no_node_its_objects(cluster)
 def test_a_key_is_not_taken_for_new_while_a_node_is_silent(cluster, monkeypatch):
     """The node may have a value that it has not reported, and the client has just seen it well."""
     monkeypatch.setenv("KVSTORE_MOONCAKE_TIMEOUT_S", "1")
-    monkeypatch.setattr(mooncake_nodes, "MAP_S", 3600.0)
     first, second = cluster.nodes
     with client(cluster.master.address) as store:
         until(lambda: store.upsert("key", b"old", at(second)) == 0, 30)
-        monkeypatch.setattr(store._upserts._nodes, "settled", True)
         with second.paused():
             assert store.upsert("other key", b"new", at(first)) == -900
 
 
 def test_an_upsert_gives_a_far_master_its_timeout(cluster, monkeypatch):
     monkeypatch.setenv("KVSTORE_MOONCAKE_TIMEOUT_S", "30")
-    monkeypatch.setattr(mooncake_nodes, "MATCH_TIMEOUT_S", 0.05)
     with Relay(cluster.master.address, delay_s=0.03) as far, client(far.address) as store:
         assert (store.upsert("key", b"new"), store.get("key")) == (0, b"new")
 
 
 def test_new_keys_cost_no_removal(cluster, monkeypatch):
-    removals, remove = [], kvstore.Store.remove
-    monkeypatch.setattr(kvstore.Store, "remove", lambda *a: removals.append(a[1]) or remove(*a))
+    removals, remove = [], mooncake_nodes.Nodes.remove
+    monkeypatch.setattr(mooncake_nodes.Nodes, "remove", lambda *a: removals.append(a) or remove(*a))
     with client(cluster.master.address) as store:
 
         def costs_none():  # The first ones may find that not all nodes are connected yet.

@@ -24,8 +24,9 @@ CPP_FLOORS = [
         ["memory", "disk", "wire"],
         ["gpu", "policy"],
         ["transfer", "demand"],
-        ["node", "index", "client"],
+        ["node", "client"],
         ["member", "server"],
+        ["master"],
         ["python"],
     ),
 ]

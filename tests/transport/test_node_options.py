@@ -256,7 +256,7 @@ def test_every_option_of_the_core_has_its_name_in_python() -> None:
     """They are passed by name, so one that was renamed on one side would keep its default."""
     both = (NodeOptions(), kvstore.StoreOptions())
     unmatched = {name for name in NODE_DEFAULTS if not any(hasattr(each, name) for each in both)}
-    converted = {"lease_ns", "grant_ns", "timeout_ns", "io_uring", "kept_pool"}
+    converted = {"lease_ns", "grant_ns", "timeout_ns", "io_uring"}
     for_tests = {"host_root"}
     assert unmatched == converted | for_tests
 

@@ -21,6 +21,7 @@ import kvstore.integrations.mooncake.values as codes
 from kvstore.config import REPLICAS_MAX
 from kvstore.errors import InvalidArgument, KvstoreError, NodeUnavailable
 from kvstore.integrations.connection import Connection, Warnings
+from kvstore.integrations.mooncake.nodes import Nodes
 from kvstore.integrations.mooncake.pins import SoftPins
 from kvstore.integrations.mooncake.values import (
     BufferHandle,
@@ -95,6 +96,7 @@ class Objects:
         self._guess_bytes = 4096
         self._lock = threading.Lock()  # guards the rest
         self._writers = {(1, False): self.store}  # by replicas, and whether they stay on this host
+        self._nodes = {self.store: Nodes(self.store)}
         self._soft_pins = SoftPins()
         self._owed_removals: set[Key] = set()  # A node that is away may still have these.
         self._owed_pins: set[Key] = set()  # of objects that may be stored, but are not pinned
@@ -149,11 +151,16 @@ class Objects:
             self.warnings.say("config", fault)
         return not fault
 
-    def seem_new(self, names: list[Key], config: ReplicateConfig) -> bool:
-        """Whether a master's index has none of them. The put that follows then need not ask it.
-        A single node is not asked, since its put says so. Raises KvstoreError."""
+    def nodes(self, config: ReplicateConfig) -> Nodes:
+        """Returns them as the store sees them that puts with this configuration."""
         writer = self._writer(config)
-        return writer.transport != "cluster" or not writer.exists(names).any()
+        return self._nodes.get(writer) or self._nodes.setdefault(writer, Nodes(writer))
+
+    def note_upserted(self, names: list[Key], nodes: Nodes) -> None:
+        """If another store has put them, this one remembers from the removal that nobody has them,
+        and its next put would not look for a value."""
+        if nodes is not self._nodes[self.store]:
+            self.store.exists(names)
 
     def insert(self, names: list[Key], blocks: list[Any], config: ReplicateConfig) -> list[int]:
         """A put that gives EXISTS where another writer has come between. Raises KvstoreError."""
@@ -360,20 +367,22 @@ class Objects:
         if not names:
             return
         try:
-            self.remove_everywhere(names)
+            self.remove_everywhere(names, self._nodes[self.store])
         except NodeUnavailable:
             with self._lock:
                 self._owed_removals.update(names)
             raise
 
-    def remove_everywhere(self, names: list[Key]) -> None:
-        """Returns when no node has them, and the master knows it. Raises KvstoreError."""
-        held = self.store.remove(names)
+    def remove_everywhere(self, names: list[Key], nodes: Nodes) -> list[bool]:
+        """Returns which had a hard pin, once no node has them and the master knows it. Raises
+        KvstoreError."""
+        held, was_pinned = nodes.remove(nodes.keys(names))
         with self._lock:
             self._owed_removals.difference_update(names)
             self._soft_pins.forget(names)  # Else their end would end the hard pin of a later put.
         if held:
             self._until_gone(names)
+        return was_pinned
 
     def _until_gone(self, names: list[Key]) -> None:
         """A master hears of a removal with the nodes' next reports, and in Mooncake nobody finds

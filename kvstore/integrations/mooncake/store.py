@@ -108,10 +108,9 @@ class MooncakeDistributedStore:
 
     def close(self) -> int:
         objects, self._objects, self._ranges = self._objects, None, None
-        upserts, self._upserts, self._buffers = self._upserts, None, Buffers()
-        for each in (upserts, objects):
-            if each is not None:
-                each.close()
+        self._upserts, self._buffers = None, Buffers()
+        if objects is not None:
+            objects.close()
         return OK
 
     def health_check(self) -> int:

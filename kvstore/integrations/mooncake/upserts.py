@@ -1,45 +1,28 @@
-"""Mooncake's upserts, on a store whose blocks are immutable.
-
-    remove at every node → put → compare the nodes' values; again if another writer came between
-
-The removal fails while a listed node is away that may come back with an older value, and its
-tombstones stop the copies that are under way. A node that is no longer listed meets a fence when it
-comes back. Of two writers whose puts went to different nodes, the later one sees both values and
-begins again, so readers end up with one.
-
-The removal costs a round trip to every node, also for new keys. So the first round leaves it out if
-the keys are new and the nodes are settled, and then every node must answer the comparison.
-Threads: any.
+"""Mooncake's upserts, on a store whose blocks are immutable. The core decides on the steps
+(cpp/client/upsert.h), and this file carries them out. Threads: any.
 """
 
 from __future__ import annotations
 
-import random
 import time
 from collections.abc import Sequence
-from typing import Any, Final
+from copy import copy
+from typing import Any
 
 import kvstore.integrations.mooncake.values as codes
-from kvstore.arguments import sources
+from kvstore import _core
 from kvstore.integrations.connection import Connection
-from kvstore.integrations.mooncake.nodes import Nodes
 from kvstore.integrations.mooncake.objects import Key, Objects, check_keys, names_of
 from kvstore.integrations.mooncake.values import ReplicateConfig
 
-PAUSE_S: Final = 0.002  # A writer that has met another pauses for up to so long, and then longer.
-PAUSE_MAX_S: Final = 0.1
+Step = _core.UpsertStep
 
 
 class Upserts:
     """One client's."""
 
     def __init__(self, objects: Objects, connection: Connection) -> None:
-        self._objects, self._timeout_s = objects, connection.options.timeout_s
-        self._nodes = Nodes(connection, objects.store)
-        self._random = random.Random()  # The program's own seed must not put writers in step.
-
-    def close(self) -> None:
-        self._nodes.close()
+        self._objects, self._timeout_ns = objects, int(connection.options.timeout_s * 1e9)
 
     def upsert(self, keys: Sequence[Key], blocks: list[Any], config: ReplicateConfig) -> list[int]:
         """Takes what `Objects.put` takes. Of a key that is named twice, the last value wins."""
@@ -56,33 +39,48 @@ class Upserts:
 
     def _upsert(self, blocks: dict[Key, Any], config: ReplicateConfig) -> dict[Key, int]:
         """Raises KvstoreError."""
+        nodes, upsert = self._objects.nodes(config), _core.Upsert(len(blocks), self._timeout_ns)
         found: dict[Key, int] = {}
-        left, deadline, pause_s = list(blocks), time.monotonic() + self._timeout_s, PAUSE_S
-
-        def write(*, removed: bool) -> list[Key]:
-            """Returns the names that need another round."""
-            if not self._nodes.fence(listed, removed=removed):
-                return left
-            stored = self._objects.insert(left, [blocks[name] for name in left], config)
-            found.update(zip(left, stored, strict=True))
-            disputed = self._nodes.disputed(left, all_must_answer=not removed)
-            return [name for name in left if found[name] == codes.EXISTS or name in disputed]
-
-        listed = self._nodes.refresh()
-        are_new = self._nodes.settled and self._objects.seem_new(left, config)
-        if are_new and not (left := write(removed=False)):
-            return found
-        # A value that the put would refuse must not remove the old one.
-        sources(self._objects.store.spec, list(blocks.values()), len(blocks), 0)
-        self._objects.remove_everywhere(left)
-        while left := write(removed=True):
-            time.sleep(self._random.uniform(0, pause_s))
-            pause_s = min(2 * pause_s, PAUSE_MAX_S)
-            listed = self._nodes.refresh()
-            self._objects.remove_everywhere(left)  # also before giving up, to end the dispute
-            if time.monotonic() >= deadline:
+        left = names = list(blocks)
+        keys, items, listed = nodes.keys(left), upsert.items(), 0
+        while (step := upsert.step()) != Step.DONE:
+            if step == Step.LOOK:
+                if len(items := upsert.items()) < len(left):
+                    keys = nodes.keys(left := [names[i] for i in items])
+                view, listed = nodes.look(keys)
+                upsert.on_look(*view)
+            elif step == Step.PUT:
+                pinned = [names[i] for i in items if upsert.has_removed() and upsert.was_pinned(i)]
+                found |= self._insert({name: blocks[name] for name in left}, pinned, config)
+                upsert.on_put([found[name] == codes.EXISTS for name in left])
+            elif step == Step.COMPARE:
+                upsert.on_compared(nodes.disputed(keys, after_removal=upsert.has_removed()))
+            elif step == Step.CHECK:
+                nodes.check([blocks[name] for name in left])
+                upsert.on_checked()
+            elif step == Step.REMOVE:
+                upsert.on_removed(self._objects.remove_everywhere(left, nodes))
+            elif step == Step.RAISE_COUNTER:
+                upsert.on_counter(nodes.raise_counter(listed))
+            elif step == Step.PAUSE:
+                time.sleep(upsert.take_pause_ns() / 1e9)
+            else:
                 self._objects.warnings.say("upsert", "the keys or the list of nodes kept changing")
                 return found | dict.fromkeys(left, codes.TIMED_OUT)
-        # The store remembers that nobody had them, and its next put would not look for a value.
-        self._objects.store.exists(list(blocks))
+        if upsert.has_removed():
+            self._objects.note_upserted(names, nodes)
+        return found
+
+    def _insert(
+        self, blocks: dict[Key, Any], pinned: list[Key], config: ReplicateConfig
+    ) -> dict[Key, int]:
+        """Those of `pinned` keep the hard pin of their old value."""
+        found: dict[Key, int] = {}
+        if pinned and not config.with_hard_pin:
+            with_pin = copy(config)
+            with_pin.with_hard_pin = True
+            found = self._insert({name: blocks.pop(name) for name in pinned}, [], with_pin)
+        if blocks:
+            stored = self._objects.insert(list(blocks), list(blocks.values()), config)
+            found.update(zip(blocks, stored, strict=True))
         return found

@@ -1,0 +1,45 @@
+// The calls that must reach every member of a cluster. It does the I/O for the step machines of
+// removal.h and upsert.h, on the sessions that all other calls use.
+// Its calls throw system_error. Threads: any.
+#pragma once
+
+#include "client/cluster_map.h"
+#include "client/removal.h"
+#include "client/upsert.h"
+
+namespace kvstore {
+
+class AllNodes {
+ public:
+  explicit AllNodes(ClusterMap& map) : map_(map) {}
+
+  Removed remove(KeySpan keys);
+  size_t unpin(KeySpan keys);
+  uint32_t clear();
+
+  // ---- the steps of an upsert
+  struct Look {
+    Upsert::View view;
+    uint64_t list = 0;  // It is another for each list of nodes.
+  };
+  Look look(KeySpan keys);
+  void check() { apply(Removal::Kind::kRemove, KeyOperation::kRemove, {}); }
+  bool raise_counter(uint64_t list);  // Returns false, and raises nothing, if the list has changed.
+  // Says under which keys two nodes hold different bytes. If a node does not answer, all are
+  // disputed. After a removal a suspect need not answer: it has no older value, and gets no puts.
+  std::vector<bool> disputed(KeySpan keys, bool after_removal);
+
+ private:
+  using MemberPtr = ClusterMap::MemberPtr;
+  using Call = std::function<Removal::Answer(NodeClient&)>;
+  Removed apply(Removal::Kind kind, KeyOperation operation, KeySpan keys);
+  void run(Removal::Kind kind, KeySpan keys, const char* consequence, const Call& call);
+  std::vector<Removal::Answer> call_each(const ClusterMap::Members& members, Nanos until,
+                                         bool waits_for_suspects, const Call& call);
+  wire::Located settled_list(KeySpan keys);
+
+  ClusterMap& map_;
+  std::atomic<uint64_t> counter_raised_on_{0};
+};
+
+}  // namespace kvstore

@@ -1,0 +1,56 @@
+// The data connections of a session: those that are idle, and the count of those in use.
+// Threads: one at a time; the session's mutex guards it.
+#pragma once
+
+#include <memory>
+#include <vector>
+
+#include "client/link.h"
+#include "client/rails.h"
+
+namespace kvstore {
+
+class ConnectionPool {
+ public:
+  using Links = std::vector<std::unique_ptr<Link>>;
+
+  // Returns an idle connection on the path that `rails` picks, or null. With `check` it passes over
+  // those that the node has closed.
+  std::unique_ptr<Link> take_idle(const Rails* rails, std::optional<size_t> rail, bool check) {
+    for (std::unique_ptr<Link>& link : rails == nullptr ? std::span(idle_).first(0) : idle_) {
+      if (!rails->up(link->rail())) stranded_.push_back(std::move(link));
+    }
+    if (!stranded_.empty()) std::erase(idle_, nullptr);
+    const size_t way = rails == nullptr ? 0 : rails->pick(rail);
+    for (auto at = idle_.end(); at != idle_.begin();) {
+      if ((*--at)->rail() != way) continue;
+      std::unique_ptr<Link> link = std::move(*at);
+      at = idle_.erase(at);
+      if (!check || link->idle_and_alive()) return link;
+    }
+    // Those of the other paths must not use up the node's bound.
+    if (!idle_.empty() && idle_.size() + num_in_use_ >= kConnectionsMax) {
+      idle_.front()->ping();  // The node keeps the leases that it has granted there.
+      idle_.erase(idle_.begin());
+    }
+    return nullptr;
+  }
+  void add_idle(std::unique_ptr<Link> link) { idle_.push_back(std::move(link)); }
+  Links take_stranded() { return std::exchange(stranded_, {}); }  // Their path has failed.
+  void close_idle() {
+    idle_.clear();
+    stranded_.clear();
+  }
+
+  // A connection is in use also while it is being opened.
+  void begin_use() { ++num_in_use_; }
+  void end_use() { --num_in_use_; }
+  bool is_exhausted() const { return num_in_use_ >= kConnectionsMax; }
+
+ private:
+  static constexpr size_t kConnectionsMax = 32;
+  Links idle_, stranded_;
+  size_t num_in_use_ = 0;
+};
+
+}  // namespace kvstore

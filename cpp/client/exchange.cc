@@ -1,0 +1,39 @@
+#include "client/exchange.h"
+
+namespace kvstore {
+
+bool Exchange::fail_over() {
+  const std::shared_ptr<Rails> rails = connection_.rails;
+  if (!lost_ || rails == nullptr) return false;
+  const wire::Sever message = connection_.link->severing();
+  std::vector<std::unique_ptr<Link>> lost;  // They stay open until the node has heard why.
+  const uint64_t last_request = connection_.link->said();
+  const bool sent = sent_;
+  while (std::exchange(lost_, false) && failovers_++ < rails->size()) {
+    lost.push_back(session_.give(std::exchange(connection_, {}), false));
+    connection_ = session_.take(wait, &io_, true, std::nullopt);
+    if (connection_ && connection_.incarnation != incarnation_) {  // What was begun is gone.
+      session_.give(std::exchange(connection_, {}), true);
+      io_ = Io::kLost;
+    }
+    if (!connection_) {
+      fail();
+      break;
+    }
+    io_ = Io::kDone;
+    send(message);
+    receive(&severed_);
+  }
+  if (io_ == Io::kRefused) io_ = Io::kLost;  // It is not the request that was refused.
+  sent_ = sent;
+  served_ = severed_.served >= last_request;
+  began_ = monotonic_now();
+  return ok();
+}
+
+void Exchange::moved(Flow flow, uint64_t bytes) {
+  if (ok() && connection_.rails != nullptr)
+    connection_.rails->moved(connection_.link->rail(), flow, bytes, monotonic_now() - began_);
+}
+
+}  // namespace kvstore

@@ -1,0 +1,58 @@
+// Opens a session's control connection. It fails over between masters or a node's addresses, and
+// chooses how blocks will move: through shared memory, over UCX or over TCP.
+// Threads: one handshake at a time; the other calls are for any thread.
+#pragma once
+
+#include "client/link.h"
+#include "client/options.h"
+#include "client/window.h"
+
+namespace kvstore {
+
+struct Handshake {
+  std::unique_ptr<Link> control;  // It is null after a failure.
+  Address address;                // of the data connections
+  bool shares_memory = false;
+  std::string reason;  // why not
+  std::shared_ptr<Window> window;
+};
+
+class Handshaker {
+ public:
+  Handshaker(const ClientOptions& options, const std::atomic<bool>& ending)
+      : options_(options), ending_(ending) {}
+
+  // What a session has of its last handshake.
+  struct Previous {
+    Id session;
+    uint64_t epoch = 0;           // It is zero before the first.
+    std::vector<Address> proven;  // the node's addresses that have worked
+    Home home;
+  };
+  Handshake open(const Previous& previous, const Deadline& wait, Failure* failure);
+  bool has_other_masters() const { return has_other_masters_.load(); }
+  void skip_master() { ++master_turn_; }
+
+  Link::Wanted data_connection(const Address& address, const Id& session, uint64_t epoch) const;
+
+ private:
+  Handshake open_at(const Address& address, const Previous& previous, const Deadline& wait,
+                    Failure* failure);
+  bool move_to_unix_socket(Handshake* opened, const Previous& previous, const Deadline& wait,
+                           Failure* failure) const;
+  Link::Wanted control_connection(const Address& address, const Previous& previous,
+                                  bool wants_memory) const;
+  std::unique_ptr<Link> open_control(Link::Wanted wanted, const Deadline& wait,
+                                     Failure* failure) const;
+  bool open_window(Handshake* opened, const Previous& previous, const Deadline& wait,
+                   Failure* failure) const;
+
+  const ClientOptions& options_;
+  const std::atomic<bool>& ending_;
+  std::atomic<bool> has_other_masters_{false};
+  std::atomic<uint64_t> master_turn_{options_.masters_in_order ? 0 : random_id().low >> 1};
+  uint64_t path_turn_ = 0;
+  bool ever_shared_ = false;
+};
+
+}  // namespace kvstore

@@ -1,0 +1,113 @@
+#include "client/path_upkeep.h"
+
+#include <algorithm>
+
+#include "client/exchange.h"
+
+namespace kvstore {
+
+Nanos stall_within(const Deadline& wait) {
+  return std::clamp((wait.deadline - monotonic_now()) / 8, timing.stall_min, timing.stall_max);
+}
+
+std::unique_ptr<Link> open_on_path(Rails& rails, size_t rail, Link::Wanted wanted,
+                                   const Deadline& wait, Failure* failure) {
+  wanted.address = rails.address(rail);
+  wanted.stall = rails.has_other(rail) ? stall_within(wait) : 0;
+  auto link = Link::open(wanted, wait, failure);
+  if (link != nullptr) link->take_rail(rail, rails.number(rail));
+  return link;
+}
+
+void PathUpkeep::probe() {
+  std::unique_lock lock(session_.mutex_);
+  std::unique_ptr<Link>& control = session_.control_;
+  const std::shared_ptr<Rails> rails = session_.current_.rails;
+  if (rails == nullptr || control == nullptr || !control->idle_and_alive()) return;
+  const size_t of_control = control->rail();
+  const bool stalled = control->idle_and_stalled(timing.control_stall);
+  const Link::Wanted wanted = session_.data_connection();
+  const uint64_t incarnation = session_.incarnation();
+  lock.unlock();
+  if (stalled && rails->up(of_control)) rails->fail(of_control, "it has stalled");
+  for (const size_t rail : rails->due()) {
+    Failure failure;
+    auto link =
+        open_on_path(*rails, rail, wanted, session_.default_wait(8 * timing.stall_max), &failure);
+    if (failure.io == Io::kCancelled) return;
+    // The node has restarted or ended the session, which a dead control connection does not show.
+    if (failure.is_refusal(wire::Why::kSession) && rails->has_worked(rail)) {
+      lock.lock();
+      if (incarnation == session_.incarnation()) control.reset();
+      return;
+    }
+    if (link == nullptr) {
+      rails->fail(rail, failure.detail);
+      continue;
+    }
+    rails->works(rail, link->own_nic());
+    lock.lock();
+    if (incarnation == session_.incarnation()) session_.pool_.add_idle(std::move(link));
+    lock.unlock();
+  }
+}
+
+void PathUpkeep::leave_failed() {
+  std::unique_lock lock(session_.mutex_);
+  const std::shared_ptr<Rails> rails = session_.current_.rails;
+  if (rails == nullptr || session_.control_ == nullptr || session_.health_.is_silent()) return;
+  const bool moves = !rails->up(session_.control_->rail()) || !claimants_.empty();
+  const ConnectionPool::Links stranded = session_.pool_.take_stranded();
+  lock.unlock();
+  if (moves) move_control();
+  wire::Severed severed;
+  for (const auto& link : stranded) {  // Those that are left end by TCP's keepalive.
+    if (session_.ask(link->severing(), &severed, session_.default_wait(), true) != Io::kDone)
+      return;
+  }
+  for (const size_t rail : rails->take_unreported())
+    Exchange(session_, session_.default_wait()).send(wire::Ping{rails->number(rail), true});
+}
+
+// The node ends a session with its control connection, so that must leave a failed path. A
+// connection that has claimed its place without an answer stays open until another has it.
+void PathUpkeep::move_control() {
+  Io failed = Io::kDone;
+  NodeSession::Connection next = session_.take(session_.default_wait(), &failed, true, {});
+  std::unique_lock lock(session_.mutex_);
+  std::unique_ptr<Link>& control = session_.control_;
+  if (!next || next.incarnation != session_.incarnation() || control == nullptr ||
+      session_.connecting_) {
+    lock.unlock();
+    session_.give(std::move(next), true);
+    return;
+  }
+  std::vector<wire::Sever> messages{control->severing()};
+  for (const auto& link : claimants_) messages.push_back(link->severing());
+  session_.connecting_ = true;  // Nobody takes the old one's end for the session's.
+  lock.unlock();
+  const bool moved = std::ranges::all_of(messages, [&](const wire::Sever& message) {
+    wire::Severed severed;
+    return next.link->ask(message, &severed, session_.default_wait()) == Io::kDone;
+  });
+  auto link = session_.give(std::move(next), false);
+  lock.lock();
+  session_.connecting_ = false;
+  if (moved) claimants_.clear();
+  if (control != nullptr) (moved ? control : claimants_.emplace_back()) = std::move(link);
+  session_.changed_.notify_all();
+}
+
+void PathUpkeep::probe_rdma() {
+  std::unique_lock lock(session_.mutex_);
+  const std::shared_ptr<Window> window = session_.current_.window;
+  if (window == nullptr) return;
+  Link::Wanted wanted = session_.data_connection();
+  if (const auto& rails = session_.current_.rails) wanted.address = rails->address(rails->pick({}));
+  lock.unlock();
+  window->probe(wanted);
+  for (const wire::Ping& ping : window->take_news())
+    Exchange(session_, session_.default_wait()).send(ping);
+}
+
+}  // namespace kvstore

@@ -1,0 +1,34 @@
+// The background work on a session's paths (rails.h, window.h): it probes those that rest, and moves
+// the session off those that have failed.
+// Threads: the keeper's, one round at a time. It takes the session's mutex.
+#pragma once
+
+#include "client/connection_pool.h"
+
+namespace kvstore {
+
+class NodeSession;
+
+class PathUpkeep {
+ public:
+  explicit PathUpkeep(NodeSession& session) : session_(session) {}
+
+  void probe();  // It runs before the probe of a silent node, whose last path may have failed.
+  void leave_failed();
+  void probe_rdma();
+  void forget_session() { claimants_.clear(); }  // REQUIRES: the session's mutex is held.
+
+ private:
+  void move_control();
+
+  NodeSession& session_;
+  // The node may have made one of these the control connection. The session's mutex guards them.
+  ConnectionPool::Links claimants_;
+};
+
+// A path has stalled if nothing was acknowledged for an eighth of the call's time, within bounds.
+Nanos stall_within(const Deadline& wait);
+std::unique_ptr<Link> open_on_path(Rails& rails, size_t rail, Link::Wanted wanted,
+                                   const Deadline& wait, Failure* failure);
+
+}  // namespace kvstore

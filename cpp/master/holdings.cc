@@ -1,0 +1,65 @@
+#include "master/holdings.h"
+
+#include <algorithm>
+
+#include "values/chain.h"
+
+namespace kvstore {
+namespace {
+
+constexpr uint16_t kShardsLookedAt = 64;
+
+}  // namespace
+
+Holdings::Size ClusterHoldings::size() const {
+  Size sum;
+  sum.blocks = index_.usage().keys;
+  for (const Tenancy::Summary& space : tenancy_.list()) sum.put_bytes += space.sum.put_bytes;
+  std::array<uint64_t, std::size(kPolicies)> by_policy{};
+  const auto lock = members_.lock();
+  for (const auto& [number, member] : members_.table()) {
+    const wire::ClusterNode& node = member->node;
+    sum.dram_bytes += node.capacity_bytes;
+    sum.ssd_bytes += member->state.disk_capacity_bytes;
+    sum.used_bytes += node.counts.used_bytes + node.counts.disk_bytes;
+    by_policy[static_cast<size_t>(member->policy)] += node.capacity_bytes;
+  }
+  if (any_silent()) sum.used_bytes = 0;  // So the curve keeps the size that it has measured.
+  sum.policy = static_cast<PolicyKind>(std::ranges::max_element(by_policy) - by_policy.begin());
+  return sum;
+}
+
+bool ClusterHoldings::are_silent(std::span<const NodeNumber> nodes) const {
+  if (!any_silent()) return nodes.empty();
+  const auto lock = members_.lock();
+  return std::ranges::all_of(nodes, [&](NodeNumber number) {
+    const Member* const member = members_.find(number);
+    return member == nullptr || member->node.suspect;
+  });
+}
+
+bool ClusterHoldings::holds(const BlockKey& key, uint64_t) const {
+  return !are_silent(index_.locate({&key, 1}, false).front().nodes);
+}
+
+bool ClusterHoldings::holds_all_shards(const BlockKey& key, uint16_t ranks) const {
+  for (uint16_t rank = 0; rank < ranks; ++rank) {
+    if (!holds(ranks == 1 ? key : with_rank(key, rank), 0)) return false;
+  }
+  return true;
+}
+
+bool ClusterHoldings::is_away(const BlockKey& key) const {
+  const bool sharded = rank_of(key) < world_size_of(key) && world_size_of(key) <= kShardsLookedAt;
+  const uint16_t shards = sharded ? world_size_of(key) : uint16_t{1};
+  for (uint16_t rank = 0; rank < shards; ++rank) {
+    const BlockKey shard = sharded ? with_rank(key, rank) : key;
+    if (index_.is_lost(shard)) return true;
+    if (!any_silent()) continue;
+    const std::vector<NodeNumber> nodes = index_.locate({&shard, 1}, false).front().nodes;
+    if (!nodes.empty() && are_silent(nodes)) return true;
+  }
+  return false;
+}
+
+}  // namespace kvstore

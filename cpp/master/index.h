@@ -1,0 +1,149 @@
+// Who holds which block: key → replicas. The master's soft state, fed by the nodes' reports.
+//
+// A node reports stripe by stripe of its table. Each life of a stripe here is an *incarnation*:
+//   begin() → apply(), at first a snapshot, then events → end(), once a new one is complete.
+//   strike_off() ends all of a node's at once.
+// The entries of an ended incarnation are ignored, until an insertion reuses them or sweep() runs.
+//
+// Threads: any. The table is many small ones, each under a mutex of its own, so that growing costs
+//   little memory and nobody waits for long.
+// Owns: its memory only; it never touches a block.
+#pragma once
+
+#include <array>
+#include <atomic>
+#include <cstddef>
+#include <cstdint>
+#include <functional>
+#include <memory>
+#include <mutex>
+#include <span>
+#include <unordered_map>
+#include <utility>
+#include <vector>
+
+#include "values/types.h"
+
+namespace kvstore {
+
+using NodeNumber = uint32_t;  // of a node in the master's map; never used again for another
+
+// How many leading blocks of a request one node holds.
+struct NodeRun {
+  NodeNumber node = 0;
+  uint32_t blocks = 0;
+};
+
+// The nodes of a block: first those that have it in memory, then `on_disk` others.
+struct Holders {
+  std::vector<NodeNumber> nodes;
+  uint32_t on_disk = 0;
+  bool operator==(const Holders&) const = default;
+};
+
+struct IndexUsage {
+  uint64_t keys = 0;      // with entries of the dead that nobody has passed yet
+  uint64_t replicas = 0;  // beyond the first three of a key
+  uint64_t bytes = 0;
+};
+
+class Index {
+ public:
+  using Incarnation = uint32_t;
+
+  // `on_lost` is called, under a lock, for each key that only the dead had when it is forgotten.
+  using OnLost = std::function<void(const BlockKey&)>;
+  explicit Index(uint64_t seed, OnLost on_lost = {});
+  ~Index();
+  Index(const Index&) = delete;
+  Index& operator=(const Index&) = delete;
+
+  static constexpr Incarnation kNone = UINT32_MAX;
+  Incarnation begin(NodeNumber node);  // kNone: there have been too many
+  void end(Incarnation incarnation);
+  void strike_off(NodeNumber node);
+  struct Event {
+    BlockEvent block;
+    Incarnation incarnation = kNone;
+  };
+  // In the order in which they happened. Those of a dead incarnation change nothing.
+  void apply(std::span<const Event> events);
+
+  // The nodes of each key, in order, up to the first that nobody holds (`run`) or for all.
+  std::vector<Holders> locate(std::span<const BlockKey> keys, bool run) const;
+  bool is_lost(const BlockKey& key) const;  // Only the dead had it, and it is not forgotten yet.
+  // For every node that holds the first key, how far it goes; the longest first.
+  std::vector<NodeRun> match(std::span<const BlockKey> keys) const;
+
+  // All of one table, for who goes through all kTables of them.
+  static constexpr size_t kTables = 1024;
+  std::vector<std::pair<BlockKey, Holders>> list(size_t table) const;
+
+  // Drops the entries of dead nodes from the next table. Returns true after the last table.
+  bool sweep();
+  IndexUsage usage() const;
+
+ private:
+  static constexpr size_t kReplicas = 3;
+  // In a replica's incarnation: on a disk, not in memory.
+  static constexpr Incarnation kOnDisk = Incarnation{1} << 31;
+  struct Entry {
+    BlockKey key;
+    std::array<Incarnation, kReplicas> replicas;
+  };
+  static_assert(sizeof(Entry) == 44);
+  struct alignas(64) Table {
+    mutable std::mutex mutex;
+    // To prefetch by, without the lock; what stands there may be gone.
+    std::atomic<const uint8_t*> tags_at{nullptr};
+    std::atomic<const Entry*> entries_at{nullptr};
+    std::atomic<uint32_t> capacity{0};
+    // Guarded by mutex. Open addressing; the tags say in a line or two whether a key is there.
+    std::vector<uint8_t> tags;  // zero: free
+    std::vector<Entry> entries;
+    uint32_t num_keys = 0;
+    std::unordered_map<BlockKey, std::vector<Incarnation>, HashKey> more;  // replicas of the few
+  };
+  struct Life {
+    std::atomic<bool> live{false};
+    NodeNumber node = 0;
+  };
+  static constexpr size_t kLivesInBlock = 4096;
+  static constexpr size_t kLifeBlocksMax = 65536;
+  static_assert(kLivesInBlock * kLifeBlocksMax <= kOnDisk);
+
+  uint64_t hash(const BlockKey& key) const;
+  Table& table_of(uint64_t hash) const { return tables_[hash >> 54]; }
+  static uint32_t home(uint64_t hash, uint32_t capacity);
+  static uint8_t tag_of(uint64_t hash) { return static_cast<uint8_t>(hash) | 1U; }
+  Life& life(Incarnation incarnation) const;
+  bool live(Incarnation incarnation) const;
+  uint32_t find(const Table& table, uint64_t hash, const BlockKey& key) const;
+  static void place(Table& table, uint64_t hash, const Entry& entry);
+  void rebuild(Table& table);
+  void erase(Table& table, uint32_t at);
+  void add(Table& table, uint64_t hash, const BlockKey& key, Incarnation incarnation,
+           TierKind tier);
+  void remove(Table& table, uint64_t hash, const BlockKey& key, Incarnation incarnation);
+  bool held(const Table& table, const Entry& entry) const;
+  static bool is_of(Incarnation replica, Incarnation incarnation) {
+    return replica != kNone && (replica & ~kOnDisk) == incarnation;
+  }
+  Holders holders(const BlockKey& key, uint64_t hash) const;
+  Holders holders_at(const Table& table, uint32_t at) const;
+  void prefetch_entry(uint64_t hashed) const;
+  template <class KeyOf, class Use>
+  void for_each(size_t count, KeyOf&& key_of, Use&& use) const;
+
+  const uint64_t seed_;
+  const OnLost on_lost_;
+  const std::unique_ptr<Table[]> tables_;
+  size_t swept_ = 0;
+  std::mutex lives_mutex_;  // guards the next two
+  Incarnation num_lives_ = 0;
+  std::unordered_map<NodeNumber, std::vector<Incarnation>> lives_of_;
+  // Blocks never move, so that they are read without a lock.
+  const std::unique_ptr<std::atomic<Life*>[]> lives_;
+};
+
+}  // namespace kvstore

@@ -1,0 +1,65 @@
+#include "master/index_feed.h"
+
+namespace kvstore {
+
+IndexFeed::Applied IndexFeed::apply(Member& member, std::span<const StripeDelta> deltas) {
+  const NodeNumber number = member.node.number;
+  const std::lock_guard lock(member.stripes.mutex);
+  if (member.stripes.ended) return Applied::kUnknownNode;
+  std::vector<Index::Event> events;
+  for (const StripeDelta& delta : deltas) {
+    MemberStripes::Stripe& stripe = member.stripes.stripes[delta.stripe];
+    if (delta.begins) {
+      if (stripe.filling) index_.end(*stripe.filling);
+      stripe.filling = index_.begin(number);
+    }
+    const auto incarnation = stripe.filling ? stripe.filling : stripe.current;
+    if (!incarnation) return Applied::kNeedsResync;
+    for (const BlockEvent& event : delta.events) events.push_back({event, *incarnation});
+  }
+  index_.apply(events);
+  for (const StripeDelta& delta : deltas) {
+    if (!delta.events.empty())
+      for_followers([&](Follower& follower) { follower.add({number, false, delta.events}); });
+    if (delta.ends) complete(member.stripes, delta.stripe);
+  }
+  return Applied::kYes;
+}
+
+// The stripe is resynchronised, so what was known of it before has gone.
+void IndexFeed::complete(MemberStripes& member, uint32_t number) {
+  MemberStripes::Stripe& stripe = member.stripes[number];
+  if (!stripe.filling) return;
+  if (stripe.current) {
+    index_.end(*stripe.current);
+    for_followers([](Follower& follower) { follower.lose(); });
+  } else if (++member.num_complete == kStripes) {
+    member.all_complete.store(true);
+  }
+  stripe.current = std::exchange(stripe.filling, std::nullopt);
+}
+
+void IndexFeed::end(Member& member) {
+  const std::lock_guard lock(member.stripes.mutex);
+  member.stripes.ended = true;
+  index_.strike_off(member.node.number);
+  for_followers([&](Follower& follower) { follower.add({member.node.number, true, {}}); });
+}
+
+std::shared_ptr<Follower> IndexFeed::follow() {
+  auto follower = std::make_shared<Follower>();
+  const std::lock_guard lock(mutex_);
+  followers_.push_back(follower);
+  return follower;
+}
+
+void IndexFeed::for_followers(const std::function<void(Follower&)>& visit) {
+  const std::lock_guard lock(mutex_);
+  std::erase_if(followers_, [&](const std::weak_ptr<Follower>& each) {
+    const auto follower = each.lock();
+    if (follower != nullptr) visit(*follower);
+    return follower == nullptr;
+  });
+}
+
+}  // namespace kvstore

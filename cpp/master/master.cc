@@ -1,0 +1,283 @@
+#include "master/master.h"
+
+#include <algorithm>
+
+namespace kvstore {
+namespace {
+
+constexpr int kSweepsPerTick = 16;
+
+}  // namespace
+
+Master::Master(uint64_t seed, const SilenceLimits& limits, Nanos now)
+    : index(seed,
+            [this](auto& key) { demand.add_unnamed(key, Cause::kNodeAway, monotonic_now()); }),
+      leadership(now),
+      departures(now),
+      members_(limits, [this](Member& member, Members::Event event) { on_event(member, event); }) {}
+
+// ---- members -----------------------------------------------------------------------------------
+
+void Master::on_event(Member& member, Members::Event event) {
+  using enum Members::Event;
+  tenancy.set_counted(member, event != kGone && !member.node.suspect);
+  if (event == kSuspect) member.state.short_blocks = 0;  // Others answer for its blocks now.
+  if (event == kGone) {
+    feed_.end(member);
+    namespaces.forget(member.node.number);
+  }
+  copies_.on_event(member, event);
+}
+
+NodeNumber Master::join(wire::ClusterNode self, Nanos now) {
+  const auto lock = members_.lock();
+  return members_.join(std::move(self), now).node.number;
+}
+
+void Master::forget(NodeNumber number) {
+  const auto lock = members_.lock();
+  members_.remove(number);
+}
+
+std::vector<wire::ClusterNode> Master::tick(Nanos now) {
+  std::vector<wire::ClusterNode> struck_off;
+  auto lock = members_.lock();
+  for (const NodeNumber number : members_.tick(now)) {
+    struck_off.push_back(members_.find(number)->node);
+    members_.remove(number);
+  }
+  copies_.tick(now);
+  lock.unlock();
+  for (int i = 0; i < kSweepsPerTick; ++i) index.sweep();
+  return struck_off;
+}
+
+std::vector<MemberStatus> Master::members(Nanos now) const {
+  std::vector<MemberStatus> all;
+  const auto lock = members_.lock();
+  all.reserve(members_.table().size());
+  for (const auto& [number, member] : members_.table()) {
+    const bool slow = now < member->slow_until || other_masters.find_slow(member->node.epoch, now);
+    all.push_back({member->node, member->state, member->reported_at, slow,
+                   now < member->restarts_until, member->revocations_seen});
+    NodeLoad& load = all.back().state.load;
+    load.draining = load.draining && !member->node.suspect;
+    if (load.spare_bytes != NodeLoad::kUnbounded)
+      load.spare_bytes += member->verdicts.coming_bytes.load();
+  }
+  return all;
+}
+
+uint64_t Master::map_version(Nanos now) const {
+  return (name_ + members_.changes()) << 1 | (settled(now) ? 1 : 0);
+}
+
+void Master::note_slow(std::span<const NodeNumber> nodes, Nanos now) {
+  if (nodes.empty()) return;
+  const auto lock = members_.lock();
+  for (const NodeNumber number : nodes) {
+    if (Member* const member = members_.find(number))
+      member->slow_until = now + timing.slow_node_life;
+  }
+}
+
+void Master::describe_roster(wire::Located* located) const {
+  const auto lock = members_.lock();
+  located->quiet = std::ranges::all_of(members_.table(), [](const auto& row) {
+    const Member& member = *row.second;
+    return member.state.load.known && !member.node.suspect && member.restarts_until == 0 &&
+           !member.state.load.draining && member.state.short_blocks == 0 &&
+           member.state.disk_capacity_bytes == 0 && member.state.disks_off == 0;
+  });
+}
+
+std::vector<NodeNumber> Master::place(const BlockKey& key, size_t replicas, const std::string& host,
+                                      Nanos now) const {
+  const std::vector<MemberStatus> all = members(now);
+  std::vector<Candidate> candidates;
+  candidates.reserve(all.size());
+  for (const MemberStatus& member : all) {
+    candidates.push_back({member.node.epoch, member.node.capacity_bytes, host_id(member.node.host),
+                          member.node.suspect || member.state.load.draining, member.state.load});
+  }
+  std::vector<NodeNumber> chosen;
+  for (const size_t at : kvstore::place(key, candidates, host_id(host))) {
+    if (chosen.size() < replicas && !candidates[at].suspect) chosen.push_back(all[at].node.number);
+  }
+  return chosen;
+}
+
+// ---- reports -----------------------------------------------------------------------------------
+
+wire::Reported Master::on_report(const wire::Report& report, std::span<const StripeDelta> deltas,
+                                 uint16_t version, Nanos now) {
+  wire::Reported reply;
+  reply.known = false;
+  auto lock = members_.lock();
+  const std::shared_ptr<const MemberTable> table = members_.snapshot();
+  Member* const member = members_.find(report.node);
+  if (member == nullptr) return reply;
+  update(*member, report, version, now);
+  lock.unlock();
+
+  note_departures(report, deltas, version, now);
+  const bool was_complete = member->stripes.all_complete.load();
+  if (feed_.apply(*member, deltas) != IndexFeed::Applied::kYes) return reply;
+  const Leadership::State state = leadership.state(now);  // before the versions it vouches for
+  reply.term = state.term;
+  reply.leads = state.leads;
+  reply.recorded = reply.knows_versions = state.knows_versions;
+
+  lock.lock();
+  reply.known = members_.find(report.node) != nullptr;
+  if (!reply.known) return reply;
+  if (!was_complete) members_.publish();
+  namespaces.on_report(report.node, report.namespaces);
+  reply.news_seen = report.news_seen;
+  reply.namespaces = namespaces.changed_since(&reply.news_seen);
+  reply.copies = state.leads ? copies_.exchange(*member, report.copies, settled(now), now)
+                             : copies_.observe(*member, report.copies);
+  // Only the leader counts them. The node passes its count on to the others.
+  if (state.leads) member->state.short_blocks = member->copies.progress.left;
+  tenancy.on_report(*member, report.uses);
+  if (report.leaves) members_.remove(report.node);
+  lock.unlock();
+
+  if (version >= 3) relay(report, &reply, now);
+  if (report.planned_bytes > 0) {
+    std::vector<BlockKey> arrived;
+    for (const StripeDelta& delta : deltas) {
+      for (const BlockEvent& event : delta.events) {
+        if (event.tier == TierKind::kMemory) arrived.push_back(event.key);
+      }
+    }
+    reply.evictions = evictions.exchange(
+        *table, report.node, {report.planned_bytes, report.block_bytes, report.state.load}, arrived,
+        state.leads, now);
+  }
+  if (auto quotas = report.wants_quotas ? tenancy.quotas() : std::nullopt) {
+    reply.has_quotas = true;
+    reply.quotas = std::move(*quotas);
+    reply.capacity_bytes = tenancy.capacity_bytes();
+  }
+  return reply;
+}
+
+void Master::update(Member& member, const wire::Report& report, uint16_t version, Nanos now) {
+  copies_.note_restart(member, report.restart, report.counts.disk_id, now);
+  if (report.restart.away_for > 0) member.restarts_until = later(now, report.restart.away_for);
+  members_.on_report(member, now);
+  member.node.counts = report.counts;
+  member.revocations_seen = version >= 3 ? std::optional(report.revocations_seen) : std::nullopt;
+  if (report.policy < std::size(kPolicies)) member.policy = static_cast<PolicyKind>(report.policy);
+  const wire::NodeState before = std::exchange(member.state, report.state);
+  member.state.number = member.node.number;
+  const bool kept_before = std::exchange(member.node.keeps, report.counts.disk_id != 0);
+  if (before.route != report.state.route || before.load.draining != report.state.load.draining ||
+      before.load.known != report.state.load.known || kept_before != member.node.keeps)
+    members_.note_change();
+  if (report.counts.disk_id == 0) return;
+  // The same disk was an earlier member's, under another address.
+  for (const auto all = members_.snapshot(); const auto& [number, other] : *all) {
+    if (number < member.node.number && other->node.suspect &&
+        other->node.counts.disk_id == report.counts.disk_id)
+      members_.remove(number);
+  }
+}
+
+// They are noted before the index forgets the keys, so that no miss is without its cause.
+void Master::note_departures(const wire::Report& report, std::span<const StripeDelta> deltas,
+                             uint16_t version, Nanos now) {
+  for (const Departure& departure : report.departures) departures.add(departure, now);
+  for (const StripeDelta& delta : version >= 3 ? deltas.first(0) : deltas) {
+    for (const BlockEvent& event : delta.events) {
+      if (event.tier == TierKind::kNone) demand.add_unnamed(event.key, Cause::kOlderNode, now);
+    }
+  }
+}
+
+// The nodes carry revocations, match counts and prompts between masters. Revocations go both ways,
+// so that a master whose state is lost learns them again.
+void Master::relay(const wire::Report& report, wire::Reported* reply, Nanos now) {
+  revocations->merge(report.revocations);
+  if (revocations->known()) {
+    reply->revocations_seen = report.revocations_seen;
+    reply->revocations = revocations->all_if_changed(&reply->revocations_seen);
+  }
+  for (const wire::MasterMatches& matches : report.matches) {
+    // Its own come back if the node reaches it by another address now.
+    if (matches.master == name_) continue;
+    other_masters.add(matches, now);
+    demand.curve.hear(matches.samples, now);
+  }
+  // The plan is of use only if it knows a prompt while that is being put, so prompts do not wait.
+  if (reply->leads) {
+    for (const wire::Prompt& prompt : report.prompts) evictions.matched(prompt, now, true);
+  } else if (report.planned_bytes > 0) {
+    reply->prompts = evictions.take_prompts();
+  }
+  if (!other_masters.is_time_to_send(now)) return;
+  reply->matches = {name_, tenancy.match_counts()};
+  for (const auto lock = members_.lock(); const auto& [number, member] : members_.table()) {
+    if (now < member->slow_until) reply->matches.slow.push_back(member->node.epoch);
+  }
+  wire::Samples samples = demand.curve.take_samples(now);
+  if (!other_masters.any(now)) return;
+  reply->matches.demand = demand.spaces();
+  reply->matches.samples = std::move(samples);
+}
+
+bool Master::on_counts(NodeNumber number, const wire::NodeCounts& counts, Nanos now) {
+  const auto lock = members_.lock();
+  Member* const member = members_.find(number);
+  if (member == nullptr) return false;
+  member->node.counts = counts;
+  members_.on_report(*member, now);
+  return true;
+}
+
+IndexFeed::Applied Master::on_stripes(NodeNumber number, std::span<const StripeDelta> deltas) {
+  auto lock = members_.lock();
+  const auto table = members_.snapshot();
+  lock.unlock();
+  if (!table->contains(number)) return IndexFeed::Applied::kUnknownNode;
+  const IndexFeed::Applied applied = feed_.apply(*table->at(number), deltas);
+  lock.lock();
+  members_.publish();
+  return applied;
+}
+
+// ---- the rest ----------------------------------------------------------------------------------
+
+wire::Replicating Master::replicate(const wire::Replicate& request) {
+  wire::Replicating answer;
+  for (std::span keys(request.keys); !keys.empty() && answer.refusal.empty();) {
+    const auto some = keys.first(std::min<size_t>(keys.size(), wire::kOffersMax));
+    keys = keys.subspan(some.size());
+    const auto lock = members_.lock();
+    copies_.replicate(some, request.node, request.replicas, &answer);
+  }
+  return answer;
+}
+
+void Master::set_leadership(uint64_t term, Nanos leads_until, Nanos knows_versions_until,
+                            Nanos now) {
+  const auto lock = members_.lock();
+  if (leadership.set(term, leads_until, knows_versions_until, now)) copies_.begin_term();
+}
+
+wire::DemandIs Master::read_demand(bool own, Nanos now, const std::string& tenant) const {
+  wire::DemandIs all{demand.spaces(tenant), demand.curve.read()};
+  if (own) return all;
+  for (auto& spaces : other_masters.demands(now)) Demand::merge(&all.spaces, std::move(spaces));
+  return all;
+}
+
+OtherMasters::Counts Master::matched_in_cluster(Nanos now) const {
+  OtherMasters::Counts sum{requested.load(), hits.load()};
+  for (const auto& [digest, counts] : other_masters.sums(now))
+    sum = {sum.requested + counts.requested, sum.hits + counts.hits};
+  return sum;
+}
+
+}  // namespace kvstore

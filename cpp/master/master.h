@@ -1,0 +1,106 @@
+// A master: its parts, wired together. This is the folder's entry point.
+//   members.h           the one table of members; member.h has a row
+//   index.h             which members hold a key; index_feed.h fills it from their reports
+//   copy_planner.h      repair, drains and other copies between nodes
+//   eviction_planner.h  the adaptive policy for a cluster
+//   tenancy.h           what tenants use, and their quotas
+//   namespaces.h        the namespaces' versions
+//   leadership.h        whether this master leads
+//   service.h           the wire's messages as calls of this class
+// Python (kvstore/master/) adds gRPC, etcd, the status page and the flags.
+//
+// Threads: any. It has no socket, and only the curve of hit ratios has a thread. `now` is an argument.
+#pragma once
+
+#include "demand/demand.h"
+#include "master/calls.h"
+#include "master/copy_planner.h"
+#include "master/eviction_planner.h"
+#include "master/holdings.h"
+#include "master/index_feed.h"
+#include "master/leadership.h"
+#include "master/members.h"
+#include "master/namespaces.h"
+#include "master/other_masters.h"
+#include "master/tenancy.h"
+#include "wire/revocations.h"
+
+namespace kvstore {
+
+// A copy of what the table has of one member.
+struct MemberStatus {
+  wire::ClusterNode node;
+  wire::NodeState state;
+  Nanos reported_at = 0;
+  bool slow = false;  // as the clients of any master find it
+  bool restarting = false;
+  std::optional<uint64_t> revocations_seen;
+};
+
+class Master {
+ public:
+  Master(uint64_t seed, const SilenceLimits& limits, Nanos now);
+  ~Master() { demand.curve.stop(); }
+
+  // ---- members
+  NodeNumber join(wire::ClusterNode self, Nanos now);
+  void forget(NodeNumber number);  // with all that it has reported
+  // It notices silence and sweeps the index, and returns the members that it has struck off.
+  std::vector<wire::ClusterNode> tick(Nanos now);
+  std::vector<MemberStatus> members(Nanos now) const;
+  uint64_t member_changes() const { return members_.changes(); }
+  // It is another after each change that clients should learn of, and odd while settled().
+  uint64_t map_version(Nanos now) const;
+  // It knows what every node holds: all have had the time to join, and have reported everything.
+  bool settled(Nanos now) const { return leadership.settled(now) && has_all_reports(); }
+  bool has_all_reports() const { return members_.all_reported(); }
+  void note_slow(std::span<const NodeNumber> nodes, Nanos now);
+  void describe_roster(wire::Located* located) const;  // for a removal or an upsert
+  // Where a client on this host would put a chain with this first new key.
+  std::vector<NodeNumber> place(const BlockKey& key, size_t replicas, const std::string& host,
+                                Nanos now) const;
+
+  // ---- reports
+  wire::Reported on_report(const wire::Report& report, std::span<const StripeDelta> deltas,
+                           uint16_t version, Nanos now);
+  // A node that uses gRPC reports by these two.
+  bool on_counts(NodeNumber number, const wire::NodeCounts& counts, Nanos now);
+  IndexFeed::Applied on_stripes(NodeNumber number, std::span<const StripeDelta> deltas);
+
+  // ---- the rest
+  wire::Replicating replicate(const wire::Replicate& request);
+  void set_leadership(uint64_t term, Nanos leads_until, Nanos knows_versions_until, Nanos now);
+  std::shared_ptr<Follower> follow() { return feed_.follow(); }
+  // Of all masters, unless `own`. With a tenant it may leave out the others'.
+  wire::DemandIs read_demand(bool own, Nanos now, const std::string& tenant = {}) const;
+  OtherMasters::Counts matched_in_cluster(Nanos now) const;
+
+  // The parts that have a lock of their own.
+  Index index;
+  Leadership leadership;
+  Namespaces namespaces;
+  Tenancy tenancy;
+  EvictionPlanner evictions{index};
+  Departures departures;
+  ClusterHoldings holdings{index, tenancy, members_};
+  Demand demand{holdings, departures, true};
+  Calls calls;
+  OtherMasters other_masters;
+  const std::shared_ptr<Revocations> revocations = std::make_shared<Revocations>();
+  std::atomic<uint64_t> requested{0}, hits{0};  // blocks, by the matches at this master
+
+ private:
+  // REQUIRES (both): the members' lock is held.
+  void on_event(Member& member, Members::Event event);
+  void update(Member& member, const wire::Report& report, uint16_t version, Nanos now);
+  void note_departures(const wire::Report& report, std::span<const StripeDelta> deltas,
+                       uint16_t version, Nanos now);
+  void relay(const wire::Report& report, wire::Reported* reply, Nanos now);
+
+  const uint64_t name_ = random_id().high | 1;  // among masters; it is another after each start
+  Members members_;
+  IndexFeed feed_{index};
+  CopyPlanner copies_{index, members_};
+};
+
+}  // namespace kvstore

@@ -1,0 +1,107 @@
+#include "master/members.h"
+
+#include <algorithm>
+
+#include "values/placement.h"
+#include "values/timing.h"
+#include "wire/resolver.h"
+
+namespace kvstore {
+namespace {
+
+// Nodes on two hosts may both have a loopback address, or the path of a unix socket.
+bool share_address(const wire::ClusterNode& one, const wire::ClusterNode& other) {
+  if (one.address != other.address) return false;
+  std::string error;
+  const auto address = Address::parse(one.address, &error);
+  return one.host == other.host || (address && !address->local() && !is_loopback(address->host));
+}
+
+}  // namespace
+
+Member* Members::find(NodeNumber number) const {
+  const auto at = table_->find(number);
+  return at == table_->end() ? nullptr : at->second.get();
+}
+
+Member& Members::join(wire::ClusterNode self, Nanos now) {
+  Member* same = nullptr;
+  for (const auto all = snapshot(); const auto& [number, member] : *all) {
+    const bool here = share_address(member->node, self);
+    if (here && member->node.epoch == self.epoch) {
+      same = member.get();
+    } else if (here || (member->node.epoch == self.epoch && member->node.host == self.host)) {
+      remove(number);
+    }
+  }
+  if (same != nullptr) {
+    on_report(*same, now);
+    on_event_(*same, Event::kRejoined);
+    return *same;
+  }
+  const auto member = std::make_shared<Member>();
+  member->node = std::move(self);
+  member->node.number = member->state.number = next_number_++;
+  member->node.suspect = false;
+  member->host = host_id(member->node.host);
+  member->reported_at = now;
+  auto table = std::make_shared<MemberTable>(*table_);
+  table->emplace(member->node.number, member);
+  table_ = std::move(table);
+  on_event_(*member, Event::kJoined);
+  note_change();
+  return *member;
+}
+
+void Members::on_report(Member& member, Nanos now) {
+  member.reported_at = now;
+  if (!std::exchange(member.node.suspect, false)) return;
+  on_event_(member, Event::kBack);
+  member.lost = false;
+  note_change();
+}
+
+std::vector<NodeNumber> Members::tick(Nanos now) {
+  const Nanos gap = now - std::exchange(ticked_at_, now).value_or(now);
+  std::vector<NodeNumber> struck_off;
+  for (const auto& [number, member] : *table_) {
+    // After such a gap it is this process that has slept, and no node.
+    if (gap > timing.tick_gap) member->reported_at = std::min(now, member->reported_at + gap);
+    const Nanos silence = now - member->reported_at;
+    if (silence > limits_.struck_off) {
+      struck_off.push_back(number);
+      continue;
+    }
+    if (silence > limits_.suspect && !std::exchange(member->node.suspect, true)) {
+      on_event_(*member, Event::kSuspect);
+      note_change();
+    }
+    if (member->node.suspect && silence >= limits_.lost && !std::exchange(member->lost, true))
+      on_event_(*member, Event::kLost);
+  }
+  return struck_off;
+}
+
+void Members::remove(NodeNumber number) {
+  auto table = std::make_shared<MemberTable>(*table_);
+  const auto gone = table->extract(number);
+  if (gone.empty()) return;
+  table_ = std::move(table);
+  on_event_(*gone.mapped(), Event::kGone);
+  note_change();
+}
+
+void Members::note_change() {
+  publish();
+  changes_.fetch_add(1);
+}
+
+void Members::publish() {
+  const auto is_suspect = [](const auto& row) { return row.second->node.suspect; };
+  any_suspect_.store(std::ranges::any_of(*table_, is_suspect));
+  all_reported_.store(std::ranges::all_of(*table_, [&](const auto& row) {
+    return is_suspect(row) || row.second->stripes.all_complete.load();
+  }));
+}
+
+}  // namespace kvstore

@@ -1,0 +1,87 @@
+#include "master/namespaces.h"
+
+#include <algorithm>
+
+namespace kvstore {
+
+// REQUIRES: mutex_ held. Null if there are too many.
+Namespaces::Space* Namespaces::find(const std::string& digest) {
+  const auto at = spaces_.find(digest);
+  if (at != spaces_.end()) return &at->second;
+  return spaces_.size() < wire::kNamespacesMax ? &spaces_[digest] : nullptr;
+}
+
+// REQUIRES: mutex_ held.
+void Namespaces::raise(Space* space, uint32_t version) {
+  if (version <= space->version) return;
+  space->version = version;
+  space->changed = ++changes_;
+}
+
+void Namespaces::name(const std::string& digest, const std::string& record) {
+  const std::lock_guard lock(mutex_);
+  if (Space* const space = find(digest)) space->record = record;
+}
+
+void Namespaces::on_report(NodeNumber node, const std::vector<wire::NamespaceVersion>& reported) {
+  const std::lock_guard lock(mutex_);
+  for (const wire::NamespaceVersion& each : reported) {
+    Space* const space = find(each.digest);
+    if (space == nullptr) continue;
+    space->nodes[node] = each.version;
+    raise(space, each.version);
+  }
+}
+
+void Namespaces::forget(NodeNumber node) {
+  const std::lock_guard lock(mutex_);
+  for (auto& [digest, space] : spaces_) space.nodes.erase(node);
+}
+
+std::vector<wire::NamespaceVersion> Namespaces::changed_since(uint64_t* seen) const {
+  const std::lock_guard lock(mutex_);
+  std::vector<wire::NamespaceVersion> changed;
+  if (*seen == changes_) return changed;
+  for (const auto& [digest, space] : spaces_) {
+    if (space.version > 1 && space.changed > *seen)  // every namespace begins with the first
+      changed.push_back({digest, space.version});
+  }
+  *seen = changes_;
+  return changed;
+}
+
+std::optional<uint32_t> Namespaces::clear(const std::string& digest, uint32_t least) {
+  const std::lock_guard lock(mutex_);
+  Space* const space = find(digest);
+  if (space == nullptr) return std::nullopt;
+  // A node that has reported nothing yet has version 1.
+  raise(space, std::max({space->version + 1, least, 2U}));
+  return space->version;
+}
+
+uint32_t Namespaces::version(const std::string& digest) const {
+  const std::lock_guard lock(mutex_);
+  const auto at = spaces_.find(digest);
+  return at == spaces_.end() ? 1 : std::max(at->second.version, 1U);
+}
+
+void Namespaces::raise(const std::string& digest, uint32_t version) {
+  const std::lock_guard lock(mutex_);
+  if (Space* const space = find(digest)) raise(space, version);
+}
+
+std::vector<Namespaces::Known> Namespaces::list() const {
+  const std::lock_guard lock(mutex_);
+  std::vector<Known> all;
+  for (const auto& [digest, space] : spaces_) {
+    if (space.version == 0) continue;  // a client has named it, no more
+    Known& known = all.emplace_back(Known{digest, space.record, space.version, {}, {}});
+    for (const auto& [node, version] : space.nodes) {
+      known.nodes.push_back(node);
+      if (version < space.version) known.behind.push_back(node);
+    }
+  }
+  return all;
+}
+
+}  // namespace kvstore

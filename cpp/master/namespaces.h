@@ -1,0 +1,55 @@
+// Which version of each namespace counts in a cluster: the highest that a node has reported, or that a
+// clear has made. A node that is behind learns of it with its next report, and drops what is older.
+// Threads: any.
+#pragma once
+
+#include <cstdint>
+#include <map>
+#include <mutex>
+#include <optional>
+#include <string>
+#include <vector>
+
+#include "master/index.h"
+#include "wire/wire_cluster.h"
+
+namespace kvstore {
+
+class Namespaces {
+ public:
+  struct Known {
+    std::string digest;
+    std::string record;  // empty: no client of the cluster has used it yet
+    uint32_t version = 0;
+    std::vector<NodeNumber> nodes;   // that know it
+    std::vector<NodeNumber> behind;  // of them: not yet at this version
+  };
+
+  void name(const std::string& digest, const std::string& record);
+  void on_report(NodeNumber node, const std::vector<wire::NamespaceVersion>& reported);
+  void forget(NodeNumber node);
+  // What has changed since `seen`, which becomes now.
+  std::vector<wire::NamespaceVersion> changed_since(uint64_t* seen) const;
+  // Its new version, at least `least`; none if too many are known already.
+  std::optional<uint32_t> clear(const std::string& digest, uint32_t least);
+  uint32_t version(const std::string& digest) const;        // 1 if it is not known
+  void raise(const std::string& digest, uint32_t version);  // It was stored elsewhere.
+  std::vector<Known> list() const;
+
+ private:
+  struct Space {
+    std::string record;
+    uint32_t version = 0;
+    uint64_t changed = 0;  // when, in changes
+    std::map<NodeNumber, uint32_t> nodes;
+  };
+  Space* find(const std::string& digest);
+  void raise(Space* space, uint32_t version);
+
+  mutable std::mutex mutex_;
+  // Guarded by mutex_.
+  std::map<std::string, Space> spaces_;
+  uint64_t changes_ = 0;
+};
+
+}  // namespace kvstore

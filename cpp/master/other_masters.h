@@ -1,0 +1,105 @@
+// The match counts and slow nodes of a cluster's other masters. Each master answers only its own
+// clients, and no master connects to another, so the nodes carry these between them.
+// Threads: any. No clock in here: `now` is an argument.
+#pragma once
+
+#include <algorithm>
+#include <atomic>
+#include <cstdint>
+#include <map>
+#include <mutex>
+#include <numeric>
+#include <string>
+#include <vector>
+
+#include "values/timing.h"
+#include "values/types.h"
+#include "wire/wire_operators.h"
+
+namespace kvstore {
+
+class OtherMasters {
+ public:
+  struct Counts {
+    uint64_t requested = 0, hits = 0;
+  };
+
+  // Returns true for one caller in each interval, whose node then carries this master's counts.
+  bool is_time_to_send(Nanos now) {
+    Nanos due = send_at_.load();
+    return now >= due && send_at_.compare_exchange_strong(due, now + timing.share_counts);
+  }
+
+  // Two nodes may overtake each other, so the higher count stays.
+  void add(const wire::MasterMatches& matches, Nanos now) {
+    const std::lock_guard lock(mutex_);
+    std::erase_if(masters_, [&](const auto& each) {
+      return now - each.second.heard > timing.shared_counts_life;
+    });
+    Master& master = masters_[matches.master];
+    master.heard = now;
+    master.slow = matches.slow;
+    if (total(matches.demand) >= total(master.demand)) master.demand = matches.demand;
+    for (const wire::MatchCount& count : matches.counts) {
+      Counts& known = master.by_namespace[count.digest];
+      known = {std::max(known.requested, count.requested), std::max(known.hits, count.hits)};
+    }
+  }
+
+  // Returns their sums, by the namespaces' digests.
+  std::map<std::string, Counts> sums(Nanos now) const {
+    std::map<std::string, Counts> all;
+    const std::lock_guard lock(mutex_);
+    for (const auto& [name, master] : masters_) {
+      if (now - master.heard > timing.shared_counts_life) continue;
+      for (const auto& [digest, counts] : master.by_namespace) {
+        all[digest].requested += counts.requested;
+        all[digest].hits += counts.hits;
+      }
+    }
+    return all;
+  }
+
+  bool any(Nanos now) const {
+    const std::lock_guard lock(mutex_);
+    return std::ranges::any_of(masters_, [&](const auto& each) {
+      return now - each.second.heard <= timing.shared_counts_life;
+    });
+  }
+  std::vector<std::vector<wire::SpaceDemand>> demands(Nanos now) const {
+    std::vector<std::vector<wire::SpaceDemand>> all;
+    const std::lock_guard lock(mutex_);
+    for (const auto& [name, master] : masters_) {
+      if (now - master.heard <= timing.shared_counts_life) all.push_back(master.demand);
+    }
+    return all;
+  }
+
+  bool find_slow(uint64_t epoch, Nanos now) const {
+    const std::lock_guard lock(mutex_);
+    return std::ranges::any_of(masters_, [&](const auto& each) {
+      return now - each.second.heard <= timing.shared_counts_life &&
+             std::ranges::count(each.second.slow, epoch) > 0;
+    });
+  }
+
+ private:
+  struct Master {
+    Nanos heard = 0;
+    std::map<std::string, Counts> by_namespace;
+    std::vector<uint64_t> slow;  // epochs
+    std::vector<wire::SpaceDemand> demand;
+  };
+  static uint64_t total(const std::vector<wire::SpaceDemand>& spaces) {
+    uint64_t blocks = 0;
+    for (const wire::SpaceDemand& space : spaces)
+      blocks +=
+          std::reduce(space.missed.begin(), space.missed.end(), space.dram_hits + space.ssd_hits);
+    return blocks;
+  }
+  std::atomic<Nanos> send_at_{0};
+  mutable std::mutex mutex_;
+  std::map<uint64_t, Master> masters_;  // guarded by mutex_
+};
+
+}  // namespace kvstore

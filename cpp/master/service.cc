@@ -1,0 +1,262 @@
+#include "master/service.h"
+
+#include <charconv>
+
+#include "server/replies.h"
+#include "server/requests_demand.h"
+#include "wire/wire_cluster.h"
+
+namespace kvstore {
+namespace {
+
+// A draining node passes as a suspect, so that clients of wire 1 use it last too.
+std::vector<wire::ClusterNode> nodes_of(const std::vector<MemberStatus>& members) {
+  std::vector<wire::ClusterNode> nodes;
+  nodes.reserve(members.size());
+  for (const MemberStatus& member : members)
+    nodes.emplace_back(member.node).suspect |= member.state.load.draining;
+  return nodes;
+}
+
+std::vector<wire::NodeState> states_of(const std::vector<MemberStatus>& members) {
+  std::vector<wire::NodeState> states(members.size());
+  std::ranges::transform(members, states.begin(), &MemberStatus::state);
+  return states;
+}
+
+// The hit ends where only silent nodes have the blocks, or where another rank lacks its shards.
+void count_demand(Master& master, const wire::Locate& message, const wire::Located& located,
+                  Demand::Space& space, Nanos now) {
+  size_t hits = 0, on_disk = 0;
+  for (const wire::HeldRun& run : located.runs) {
+    if (master.holdings.are_silent(run.nodes)) break;
+    const size_t blocks = std::min<size_t>(run.blocks, message.held_max - hits);
+    hits += blocks;
+    on_disk += run.on_disk == run.nodes.size() ? blocks : 0;
+  }
+  space.note_block_tokens(message.block_tokens);
+  master.demand.count(space, message.keys, hits, on_disk, now);
+}
+
+// The index does not know namespaces. So a tenant is not told that a silent node has a key.
+Outcome explain_at_master(Master& master, const wire::Explain& message, const Demand::Space& space,
+                          bool of_tenant, Nanos now) {
+  Demand& demand = master.demand;
+  wire::Explained why = demand.explain(space, message.keys, of_tenant || message.denied, now);
+  why.node_away = of_tenant && (master.holdings.any_silent() || demand.lost_node_lately(now));
+  // Otherwise the caller cannot reach a node that the master still hears.
+  if (!of_tenant && !message.denied && !message.keys.empty() && why.cause != Cause::kNodeAway &&
+      master.holdings.holds_all_shards(message.keys.front(), message.ranks))
+    why = {0, 0, Cause::kNodeAway, 1, -1, why.remembers};
+  return answer_with(why);
+}
+
+Outcome locate(Master& master, const wire::Locate& message, Tenancy::Matches& matches,
+               Demand::Space& space, Nanos now) {
+  master.note_slow(message.slow, now);
+  wire::Located located;
+  located.settled = master.settled(now);
+  located.behind = master.leadership.behind();
+  for (Holders& found : master.index.locate(message.keys, message.run)) {
+    const bool again = !located.runs.empty() && located.runs.back().nodes == found.nodes &&
+                       located.runs.back().on_disk == found.on_disk;
+    if (again) {
+      ++located.runs.back().blocks;
+    } else {
+      located.runs.push_back({1, std::move(found.nodes), found.on_disk});
+    }
+  }
+  if (message.counted) {
+    uint64_t held = 0;
+    for (const wire::HeldRun& run : located.runs) held += run.blocks;
+    master.requested.fetch_add(message.keys.size(), std::memory_order_relaxed);
+    master.hits.fetch_add(held, std::memory_order_relaxed);
+    matches.requested.fetch_add(message.keys.size(), std::memory_order_relaxed);
+    matches.hits.fetch_add(held, std::memory_order_relaxed);
+    // While the index is being filled, the client goes by what the nodes say.
+    if (located.settled || master.has_all_reports())
+      count_demand(master, message, located, space, now);
+    if (master.evictions.has_nodes() &&
+        message.head.size() + message.keys.size() <= kBatchBlocksMax) {
+      wire::Prompt prompt{message.head};
+      prompt.keys.insert(prompt.keys.end(), message.keys.begin(), message.keys.end());
+      master.evictions.matched(std::move(prompt), now);
+    }
+  }
+  located.map_version = master.map_version(now);
+  if (message.wants_roster) master.describe_roster(&located);
+  const bool changed = located.map_version != message.map_version;
+  if (changed || message.wants_states) {
+    const std::vector<MemberStatus> members = master.members(now);
+    if (changed) located.nodes = nodes_of(members);
+    located.states = states_of(members);
+  }
+  return answer_with(located);
+}
+
+Outcome nodes(Master& master, Nanos now) {
+  const auto [requested, hits] = master.matched_in_cluster(now);
+  const IndexUsage usage = master.index.usage();
+  const uint64_t map_version = master.map_version(now);
+  const std::vector<MemberStatus> members = master.members(now);
+  wire::NodesAre answer{nodes_of(members), usage.keys, usage.bytes,
+                        requested,         hits,       states_of(members)};
+  for (const MemberStatus& member : members) {
+    if (member.slow) answer.slow.push_back(member.node.number);
+    if (member.restarting) answer.restarting.push_back(member.node.number);
+  }
+  answer.map_version = map_version;
+  return answer_with(answer);
+}
+
+Outcome report(Master& master, const wire::Report& message, uint16_t version, Nanos now) {
+  std::vector<StripeDelta> deltas;
+  deltas.reserve(message.stripes.size());
+  for (const wire::StripeReport& stripe : message.stripes) {
+    const auto is_tier = [](uint8_t tier) { return tier <= static_cast<uint8_t>(TierKind::kDisk); };
+    if (stripe.stripe >= kStripes || stripe.keys.size() != stripe.held.size() ||
+        !std::ranges::all_of(stripe.held, is_tier))
+      return refused("a malformed stripe in a Report");
+    auto& events = deltas.emplace_back(stripe.stripe, stripe.begins, stripe.ends).events;
+    events.reserve(stripe.keys.size());
+    for (size_t i = 0; i < stripe.keys.size(); ++i)
+      events.push_back({stripe.keys[i], static_cast<TierKind>(stripe.held[i])});
+  }
+  return answer_with(master.on_report(message, deltas, version, now));
+}
+
+class MasterService final : public Service {
+ public:
+  MasterService(std::shared_ptr<Master> master, std::string digest, const wire::Hello& hello)
+      : master_(std::move(master)),
+        digest_(std::move(digest)),
+        tenant_(hello.tenant),
+        matches_(master_->tenancy.open(digest_, wire::label_in(hello.record))),
+        space_(master_->demand.open(digest_, hello.record)),
+        demand_(master_->demand.recorder, tenant_,
+                [this] { return master_->read_demand(false, monotonic_now(), tenant_); }) {}
+  Outcome serve(const wire::FrameHeader& header, std::span<const uint8_t> body,
+                Nanos now) override {
+    const auto with = [&]<class Message>(std::optional<Message> message, auto&& use) {
+      return message ? use(std::move(*message)) : refused("a malformed message");
+    };
+    if (header.payload_bytes > 0) return refused("a payload where none belongs");
+    switch (header.type) {
+      case wire::Type::kLocate:
+        return with(wire::decode<wire::Locate>(body, header.version),
+                    [&](const wire::Locate& message) {
+                      return locate(*master_, message, *matches_, *space_, now);
+                    });
+      case wire::Type::kExplain:
+        return with(wire::decode<wire::Explain>(body, header.version),
+                    [&](const wire::Explain& message) {
+                      return explain_at_master(*master_, message, *space_, !tenant_.empty(), now);
+                    });
+      case wire::Type::kDemand:
+      case wire::Type::kRecord:
+        return demand_.serve(header, now);
+      case wire::Type::kNodes:
+        return with(wire::decode<wire::Nodes>(body, header.version),
+                    [&](const wire::Nodes&) { return nodes(*master_, now); });
+      case wire::Type::kJoin:
+        return with(wire::decode<wire::Join>(body, header.version), [&](wire::Join message) {
+          return join(std::move(message), header.version, now);
+        });
+      case wire::Type::kReport:
+        return with(wire::decode<wire::Report>(body, header.version),
+                    [&](const wire::Report& message) {
+                      if (message.node == joined_.load())
+                        return report(*master_, message, header.version, now);
+                      wire::Reported stranger;
+                      stranger.known = false;
+                      return answer_with(stranger);
+                    });
+      case wire::Type::kClear:
+        return with(
+            wire::decode<wire::Clear>(body, header.version), [&](const wire::Clear& message) {
+              return message.of_counter ? refused("an upsert counter is raised at the nodes")
+                                        : clear(message.to);
+            });
+      case wire::Type::kCall:
+        return with(wire::decode<wire::Call>(body, header.version), [&](wire::Call message) {
+          return call(std::move(message.request),
+                      [](std::string text) { return reply_with(wire::Called{std::move(text)}); });
+        });
+      case wire::Type::kReplicate:
+        return with(wire::decode<wire::Replicate>(body, header.version),
+                    [&](wire::Replicate message) {
+                      return on_another_thread([master = master_, message = std::move(message)] {
+                        return answer_with(master->replicate(message));
+                      });
+                    });
+      default:
+        return refused("a master holds no blocks; it answers where they are");
+    }
+  }
+  std::vector<int> welcome(wire::Welcome* welcome) const override {
+    welcome->master = true;
+    return {};
+  }
+  void lost() override {}
+  bool end_if_idle() override { return true; }
+  void end() override {}
+
+ private:
+  Outcome join(wire::Join message, uint16_t version, Nanos now) {
+    wire::ClusterNode& self = message.self;
+    std::string error;
+    if (self.epoch == 0 || self.host.empty() || !Address::parse(self.address, &error))
+      return refused("a node without an epoch, a machine or an address");
+    self.version = version;
+    self.counts = {};
+    joined_.store(master_->join(std::move(self), now));
+    uint64_t seen = 0;
+    return answer_with(wire::Joined{joined_.load(), master_->namespaces.changed_since(&seen)});
+  }
+  Outcome call(std::string request, Reply (*reply)(std::string)) {
+    Outcome outcome;
+    outcome.again = [master = master_, reply,
+                     name = master_->calls.ask(
+                         {0, tenant_, digest_, std::move(request)})]() -> std::optional<Reply> {
+      auto text = master->calls.answered(name);
+      return text ? std::optional(reply(std::move(*text))) : std::nullopt;
+    };
+    return outcome;
+  }
+  // Where versions are stored, the Python side answers once this one is: with a number, or why not.
+  Outcome clear(uint32_t least) {
+    if (!master_->leadership.has_state()) {
+      const auto version = master_->namespaces.clear(digest_, least);
+      return version ? answer_with(wire::Cleared{*version}) : refused("too many namespaces");
+    }
+    return call(R"({"do": "clear own", "least": )" + std::to_string(least) + "}", [](std::string
+                                                                                         text) {
+      uint32_t version = 0;
+      std::from_chars(text.data(), text.data() + text.size(), version);
+      return version > 0
+                 ? reply_with(wire::Cleared{version})
+                 : refuse(
+                       wire::Why::kStopping,
+                       "the master could not store the namespace's next version; its log says why");
+    });
+  }
+
+  const std::shared_ptr<Master> master_;
+  const std::string digest_;  // of the client's namespace
+  const std::string tenant_;  // of its token
+  const std::shared_ptr<Tenancy::Matches> matches_;
+  const std::shared_ptr<Demand::Space> space_;
+  DemandRequests demand_;
+  std::atomic<NodeNumber> joined_{0};  // Its reports count for this member alone.
+};
+
+}  // namespace
+
+OpenService serve_master(std::shared_ptr<Master> master) {
+  return [master = std::move(master)](const std::string& digest, const wire::Hello& hello, bool) {
+    master->namespaces.name(digest, hello.record);
+    return std::make_unique<MasterService>(master, digest, hello);
+  };
+}
+
+}  // namespace kvstore

@@ -1,0 +1,106 @@
+#include "master/tenancy.h"
+
+#include <utility>
+
+#include "wire/wire_cluster.h"
+
+namespace kvstore {
+
+Tenancy::Space* Tenancy::find(const std::string& digest, const wire::Label& label) {
+  if (spaces_.size() >= wire::kNamespacesMax && !spaces_.contains(digest)) return nullptr;
+  Space& space = spaces_[digest];
+  space.sum.digest = digest;
+  if (space.sum.label == wire::Label{}) space.sum.label = label;
+  return &space;
+}
+
+std::shared_ptr<Tenancy::Matches> Tenancy::open(const std::string& digest,
+                                                const wire::Label& label) {
+  const std::lock_guard lock(mutex_);
+  const Space* const space = find(digest, label);
+  return space == nullptr ? std::make_shared<Matches>() : space->matches;
+}
+
+void Tenancy::count(const wire::NamespaceUse& use, bool adds) {
+  const auto move = [adds](uint64_t& sum, uint64_t amount) {
+    sum = adds ? sum + amount : sum - amount;
+  };
+  wire::NamespaceUse& of_space = spaces_.at(use.digest).sum;
+  move(of_space.blocks, use.blocks);
+  for (wire::Use* const sum : {&of_space.use, &tenants_[use.label.tenant]}) {
+    move(sum->dram, use.use.dram);
+    move(sum->ssd, use.use.ssd);
+    move(sum->pinned, use.use.pinned);
+  }
+}
+
+void Tenancy::set_counted(Member& member, bool counted) {
+  if (std::exchange(member.uses.counted, counted) == counted) return;
+  const std::lock_guard lock(mutex_);
+  const uint64_t bytes = member.node.capacity_bytes;
+  capacity_bytes_ = counted ? capacity_bytes_ + bytes : capacity_bytes_ - bytes;
+  for (const auto& [digest, use] : member.uses.by_namespace) count(use, counted);
+}
+
+void Tenancy::on_report(Member& member, std::span<const wire::NamespaceUse> uses) {
+  if (uses.empty()) return;
+  const std::lock_guard lock(mutex_);
+  for (const wire::NamespaceUse& use : uses) {
+    Space* const space = find(use.digest, use.label);
+    if (space == nullptr) continue;
+    const auto [known, is_new] = member.uses.by_namespace.try_emplace(use.digest);
+    if (member.uses.counted && !is_new) count(known->second, false);
+    if (member.uses.counted) count(use, true);
+    const auto since = [&](auto count) {
+      return use.*count - std::min(use.*count, known->second.*count);
+    };
+    using Use = wire::NamespaceUse;
+    for (const auto count :
+         {&Use::read_bytes, &Use::put_bytes, &Use::dram_evictions, &Use::ssd_evictions})
+      space->sum.*count += since(count);
+    known->second = use;
+  }
+}
+
+void Tenancy::set_quotas(std::vector<wire::Quota> quotas) {
+  const std::lock_guard lock(mutex_);
+  quotas_ = std::move(quotas);
+}
+
+std::optional<std::vector<wire::Quota>> Tenancy::quotas() const {
+  const std::lock_guard lock(mutex_);
+  auto quotas = quotas_;
+  if (!quotas) return quotas;
+  for (wire::Quota& quota : *quotas) {
+    if (const auto at = tenants_.find(quota.tenant); at != tenants_.end()) quota.used = at->second;
+  }
+  return quotas;
+}
+
+uint64_t Tenancy::capacity_bytes() const {
+  const std::lock_guard lock(mutex_);
+  return capacity_bytes_;
+}
+
+std::vector<Tenancy::Summary> Tenancy::list() const {
+  const std::lock_guard lock(mutex_);
+  std::vector<Summary> all;
+  all.reserve(spaces_.size());
+  for (const auto& [digest, space] : spaces_)
+    all.push_back({space.sum, space.matches->requested.load(), space.matches->hits.load()});
+  return all;
+}
+
+std::vector<wire::MatchCount> Tenancy::match_counts() const {
+  const std::lock_guard lock(mutex_);
+  std::vector<wire::MatchCount> all;
+  for (const auto& [digest, space] : spaces_) {
+    const uint64_t hits = space.matches->hits.load();  // It is read first, since it is raised last.
+    const uint64_t requested = space.matches->requested.load();
+    if (requested > 0 && all.size() < wire::kMatchCountsMax)
+      all.push_back({digest, requested, hits});
+  }
+  return all;
+}
+
+}  // namespace kvstore

@@ -1,0 +1,18 @@
+#include "member/agent.h"
+
+namespace kvstore {
+
+bool Agent::prepare_stop(Nanos now) {
+  Tier* const tier = node.tier();
+  if (node.away_for() > 0 || tier == nullptr) return node.away_for() > 0;
+  if (node.replication().drain().scope != Replicas::Scope::kAll) return true;
+  Blocks& blocks = node.blocks();
+  blocks.clock.next(now);
+  blocks.replicas.remove_moved(node.replication().take_moved());
+  // A disk that is off may have blocks too.
+  return node.is_restoring() || tier->usage().devices_off > 0 ||
+         !blocks.replicas.offers(Replicas::Scope::kAll, now).empty() ||
+         !tier->wait_durable(now + kJournalTimeout);
+}
+
+}  // namespace kvstore

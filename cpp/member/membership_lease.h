@@ -1,0 +1,50 @@
+// Until when a node can be sure that it is still a member, so that no upsert has gone on without it
+// (values/upsert_counter.h).
+//
+// One master's reply is enough if that master knows the namespaces' versions. A master without etcd
+// may be cut off together with this node, so then every master has to reply.
+// Threads: any.
+#pragma once
+
+#include <algorithm>
+#include <map>
+#include <mutex>
+
+#include "node/node.h"
+#include "values/timing.h"
+
+namespace kvstore {
+
+class MembershipLease {
+ public:
+  // `master` is a reporter's index.
+  void expect(Node& node, size_t master) {
+    const std::lock_guard lock(mutex_);
+    by_master_.try_emplace(master, 0);
+    publish(node);
+  }
+  void drop(size_t master) {
+    const std::lock_guard lock(mutex_);
+    by_master_.erase(master);
+  }
+  void on_reply(Node& node, size_t master, Nanos asked_at, bool knows_versions) {
+    const std::lock_guard lock(mutex_);
+    by_master_[master] = asked_at + timing.listed_for;
+    if (knows_versions) by_versions_ = std::max(by_versions_, asked_at + timing.listed_for);
+    publish(node);
+  }
+
+ private:
+  // REQUIRES: mutex_, and at least one master.
+  void publish(Node& node) const {
+    Nanos by_all = kNever;
+    for (const auto& [master, until] : by_master_) by_all = std::min(by_all, until);
+    node.limits().listed_until.store(std::max(by_versions_, by_all));
+  }
+
+  std::mutex mutex_;
+  std::map<size_t, Nanos> by_master_;
+  Nanos by_versions_ = 0;
+};
+
+}  // namespace kvstore

@@ -1,0 +1,163 @@
+#include "member/pulls.h"
+
+#include <algorithm>
+
+#include "values/timing.h"
+
+namespace kvstore {
+
+// Somebody waits for a hot block or a request, so these go before repairs and drains.
+void Pulls::add(std::vector<wire::Order> orders) {
+  const auto can_wait = [](const Pull& pull) {
+    return pull.order.reason <= wire::CopyReason::kDrain;
+  };
+  const std::lock_guard lock(mutex_);
+  for (wire::Order& order : orders) {
+    const uint64_t id = order.id;
+    Pull pull{std::move(order), {id}};
+    const auto at = can_wait(pull) ? queue_.end() : std::ranges::find_if(queue_, can_wait);
+    queue_.insert(at, std::move(pull));
+  }
+}
+
+void Pulls::forget() {
+  const std::lock_guard lock(mutex_);
+  queue_.clear();
+  done_.clear();
+  ++generation_;
+}
+
+std::vector<wire::OrderDone> Pulls::take_done() {
+  const std::lock_guard lock(mutex_);
+  return std::exchange(done_, {});
+}
+
+uint64_t Pulls::hot_room_bytes() const {
+  const auto share =
+      static_cast<uint64_t>(hot_fraction_ * static_cast<double>(node_.segment().bytes()));
+  return share - std::min(share, node_.blocks().table.hot_bytes());
+}
+
+void Pulls::finish(const Pull& pull) {
+  if (pull.order.id != 0) done_.push_back(pull.done);  // Else no master waits for it.
+  node_.report_rounds().wake();
+}
+
+Nanos Pulls::due() const {
+  const std::lock_guard lock(mutex_);
+  return queue_.empty() ? kNever : paused_until_;
+}
+
+std::optional<Pulls::Pull> Pulls::next(Nanos now) {
+  const Replicas& replicas = node_.blocks().replicas;
+  const std::lock_guard lock(mutex_);
+  while (!queue_.empty() && now >= paused_until_) {
+    Pull pull = std::move(queue_.front());
+    queue_.pop_front();
+    std::vector<BlockKey>& keys = pull.order.keys;
+    if (std::erase_if(keys, [&](const BlockKey& key) { return replicas.refuses(key, now); }) > 0)
+      pull.done.failed = true;  // It is copied once the tombstones are gone.
+    std::erase_if(keys, [&](const BlockKey& key) { return replicas.holds_in_memory(key); });
+    if (keys.empty() || node_.replication().draining()) {
+      finish(pull);
+      continue;
+    }
+    const std::vector<std::string>& paths = pull.order.paths;
+    pull.address = pull.has_other_paths() ? paths[path_turn_ % paths.size()] : pull.order.source;
+    pull.bytes_max = std::min(node_.replication().pull_bytes(), node_.segment().bytes() / 16);
+    pull.room_bytes = pull.order.reason == wire::CopyReason::kHot ? hot_room_bytes() : UINT64_MAX;
+    pull.asked_at = now;
+    pull.generation = generation_;
+    pull.lost_blocks = false;
+    return pull;
+  }
+  return std::nullopt;
+}
+
+bool Pulls::is_sound(const Pull& pull, const wire::Pulled& pulled, uint64_t payload_bytes) {
+  if (pulled.keys == 0 || pulled.keys > pull.order.keys.size()) return false;
+  auto next = pull.order.keys.begin();
+  const auto end = next + pulled.keys;
+  uint64_t bytes = 0;
+  for (const wire::CopiedBlock& block : pulled.blocks) {
+    next = std::find(next, end, block.key);
+    if (next == end || block.length == 0 || block.length > kBlockBytesMax ||
+        block.part_bytes == 0 || block.parts.size() != (block.length - 1) / block.part_bytes + 1 ||
+        block.digest.size() != kKeyBytes || block.replicas == 0)
+      return false;
+    bytes += block.length;
+  }
+  for (const Extent& extent : pulled.extents) payload_bytes += extent.bytes;
+  return bytes == payload_bytes;
+}
+
+// It waits only for what ends by itself: memory still to be populated, and an SSD that is behind.
+// The order has failed only if that wait runs out; a full node may refuse a block for its age.
+Pulls::Slot Pulls::take_slot(Pull& pull, const wire::CopiedBlock& block, Nanos now) {
+  if (block.length > pull.room_bytes ||
+      shape_bytes(shape_of(block.length)) > node_.segment().bytes())
+    return {};
+  const auto room_comes = [&] { return node_.populating() || node_.blocks().tier_index.behind(); };
+  const bool later = room_comes();
+  if (auto taken = node_.blocks().replicas.reserve(block, pull.asked_at)) {
+    pull.room_bytes -= block.length;
+    return {std::move(taken)};
+  }
+  if (!later && !room_comes()) return {};  // Its own evictions may have put the SSD behind.
+  if (now <= pull.asked_at + timing.pull_room) return {std::nullopt, true};
+  pull.lost_blocks = true;
+  return {};
+}
+
+void Pulls::commit(Pull& pull, const wire::CopiedBlock& block, SlotId slot, bool intact,
+                   Nanos now) {
+  Replicas& replicas = node_.blocks().replicas;
+  if (!intact || now - pull.asked_at > timing.copy_life) {
+    replicas.abort(slot);
+    pull.lost_blocks = true;
+    return;
+  }
+  const bool hot = pull.order.reason == wire::CopyReason::kHot;
+  const Status status = replicas.commit(block, slot, hot, pull.asked_at);
+  pull.lost_blocks = pull.lost_blocks || status == Status::kMiss;
+  if (status != Status::kOk) return;
+  ++pull.done.copied;
+  node_.replication().count_copied(pull.order.reason, block.length);
+}
+
+void Pulls::end(Pull pull, End end, const wire::Pulled& pulled, Nanos now) {
+  uint64_t bytes = 0, last_length = 0;
+  for (const auto& block :
+       std::span(pulled.blocks).first(end == End::kWhole ? pulled.blocks.size() : 0)) {
+    bytes += block.length;
+    if (std::exchange(last_length, block.length) != block.length) node_.room_used(block.length);
+  }
+  node_.room_freed();
+  const std::lock_guard lock(mutex_);
+  if (pull.generation != generation_) return;
+  if (end == End::kWhole) {
+    pull.failovers = 0;
+    pull.done.failed = pull.done.failed || pull.lost_blocks;
+    pull.order.keys.erase(pull.order.keys.begin(), pull.order.keys.begin() + pulled.keys);
+    const Nanos of_source = std::clamp<Nanos>(pulled.pause, 0, timing.pull_pause_max);
+    paused_until_ = std::max(now + node_.replication().pace(bytes, now), pull.asked_at + of_source);
+    if (pull.order.keys.empty()) return finish(pull);
+  }
+  const bool fails_over = end == End::kPathFailed && pull.has_other_paths() &&
+                          pull.failovers++ < pull.order.paths.size();
+  if (fails_over) ++path_turn_;
+  const uint64_t source = pull.order.epoch;
+  queue_.push_front(std::move(pull));
+  // After a failed RDMA read, the next try takes another NIC, or TCP.
+  if (end == End::kWhole || end == End::kRdmaFailed || fails_over) return;
+  // The other orders from this source would each wait for it in vain.
+  const auto failed = std::ranges::stable_partition(
+      queue_, [&](const Pull& other) { return other.order.epoch != source; });
+  for (Pull& other : failed) {
+    other.done.failed = true;
+    finish(other);
+  }
+  queue_.erase(failed.begin(), failed.end());
+}
+
+}  // namespace kvstore

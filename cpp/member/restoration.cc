@@ -1,0 +1,119 @@
+#include "member/restoration.h"
+
+#include "values/notices.h"
+#include "values/timing.h"
+
+namespace kvstore {
+namespace {
+
+bool has_restored_blocks(Node& node) {
+  bool any = node.inheritance().pending();
+  node.blocks().stripes.for_each(
+      [&](const LockedStripe& stripe) { any = any || node.blocks().tier_index.size(stripe) > 0; });
+  return any;
+}
+
+}  // namespace
+
+Restoration::Restoration(Node& node, LogEvent log, Nanos now)
+    : node_(node),
+      log_(std::move(log)),
+      pool_expires_(later(now, 60'000 * kMillisecond)),
+      has_blocks_(has_restored_blocks(node)) {}
+
+bool Restoration::on_missed(std::span<const wire::Missed> missed, Nanos now) {
+  if (missed.empty()) return false;
+  const std::lock_guard lock(mutex_);  // Another master's reporter goes on only afterwards.
+  for (const wire::Missed& each : missed) {
+    if (!durable_.try_emplace(each.name, false).second) continue;
+    apply(each, now);
+    undurable_.push_back(each);
+  }
+  return true;
+}
+
+void Restoration::apply(const wire::Missed& missed, Nanos now) {
+  Blocks& blocks = node_.blocks();
+  const Namespace* const space = blocks.namespaces.find(missed.digest);
+  if (space == nullptr) return;
+  const RoomChange change(node_);
+  blocks.clock.next(now);  // It dates the tombstones.
+  for (const BlockKey& key : missed.keys) {
+    if (!missed.unpins) node_.inheritance().note_removal(key, *space);
+    missed.unpins ? blocks.table.unkeep(key, *space) : blocks.table.remove(key, *space);
+  }
+  if (missed.all && missed.unpins) {
+    for (const Listed& block : blocks.list(*space)) {
+      if (block.kept) blocks.table.unkeep(block.key, *space);
+    }
+  } else if (missed.all) {
+    node_.inheritance().note_removal_of_all(*space);
+    blocks.table.remove_all(*space);
+  }
+  if (missed.all) {
+    log_("warning", missed.unpins ? "pins ended" : "namespace dropped",
+         {{"model", label_of(*space).model},
+          {"tenant", label_of(*space).tenant},
+          {"why", "this node has missed more of its removals than a master keeps"}});
+  }
+  node_.room_freed();
+}
+
+bool Restoration::on_reply(bool caught_up, const Address& master, Nanos now) {
+  if (caught_up) return !caught_up_.exchange(true);
+  if (caught_up_.load() || !node_.is_restoring()) return false;
+  const std::lock_guard lock(mutex_);
+  if (warned_at_ == 0)
+    warned_at_ = now - timing.warn_again + timing.etcd_holds;  // A start is quiet.
+  if (now - warned_at_ < timing.warn_again) return false;
+  warned_at_ = now;
+  log_("warning", node_.tier() != nullptr ? "ssd waits" : "kept pool waits",
+       {{"master", master.text()},
+        {"why", "without etcd it cannot say what was cleared or removed"}});
+  return false;
+}
+
+Nanos Restoration::advance(Nanos now) {
+  if (!caught_up_.load() && node_.inheritance().pending() && now >= pool_expires_) {
+    add_notice("warning",
+               "no master has said within --keep-pool-s what was cleared or removed, so "
+               "the kept pool's " +
+                   std::to_string(node_.inheritance().drop()) + " blocks are dropped");
+    node_.room_freed();
+  }
+  if (caught_up_.load()) {
+    if (node_.tier() != nullptr) node_.tier()->release();
+    node_.serve_kept_blocks();
+  }
+  if (node_.is_restoring()) {
+    if (caught_up_.load()) return now + timing.report_pause;
+    return node_.inheritance().pending() ? pool_expires_ : kNever;
+  }
+  if (round_.load() == 0) round_.store(node_.report_rounds().next());
+
+  std::unique_lock lock(mutex_);
+  const std::vector<wire::Missed> applied = undurable_;
+  lock.unlock();
+  if (applied.empty()) return kNever;
+  for (const wire::Missed& missed : applied) {
+    if (missed.unpins) apply(missed, now);  // Restored pins may have come since.
+  }
+  if (node_.tier() != nullptr && !node_.tier()->wait_durable(now + kJournalTimeout))
+    return now + timing.join_again;
+  lock.lock();
+  for (const wire::Missed& missed : applied) durable_[missed.name] = true;
+  undurable_.erase(undurable_.begin(), undurable_.begin() + std::ssize(applied));
+  node_.report_rounds().wake();
+  return kNever;
+}
+
+bool Restoration::is_durable(uint64_t missed) const {
+  const std::lock_guard lock(mutex_);
+  return durable_.at(missed);
+}
+
+bool Restoration::is_reported() const {
+  return !has_blocks_ || (round_.load() != 0 && node_.report_rounds().done(round_.load()));
+}
+
+}  // namespace kvstore

@@ -1,0 +1,248 @@
+// The master (master/master.h) as Python sees it.
+#include <pybind11/stl.h>
+
+#include <algorithm>
+#include <map>
+#include <string>
+#include <string_view>
+#include <vector>
+
+#include "master/master.h"
+#include "python/bindings.h"
+#include "values/placement.h"
+#include "wire/wire_cluster.h"
+
+namespace py = pybind11;
+
+namespace kvstore {
+namespace {
+
+std::vector<BlockKey> keys_in(std::string_view bytes) {
+  if (bytes.size() % kKeyBytes != 0)
+    raise_error("InvalidArgument",
+                "keys have 32 bytes each, not " + std::to_string(bytes.size()) + " in all");
+  std::vector<BlockKey> keys(bytes.size() / kKeyBytes);
+  if (!bytes.empty()) memcpy(keys.data(), bytes.data(), bytes.size());
+  return keys;
+}
+
+BlockKey key_in(std::string_view bytes) {
+  if (bytes.size() != kKeyBytes) raise_error("InvalidArgument", "a placement is for one key");
+  return keys_in(bytes).front();
+}
+
+// 0: taken; 1: no such node; 2: the stripe was never told whole.
+int on_stripe(Master& master, uint32_t node, uint32_t stripe, bool whole, std::string_view keys,
+              std::string_view held) {
+  if (stripe >= kStripes || keys.size() != held.size() * kKeyBytes)
+    raise_error("InvalidArgument", "no such stripe, or keys and held differ in number");
+  if (held.find_first_not_of(std::string_view("\0\1\2", 3)) != std::string_view::npos)
+    raise_error("InvalidArgument", "held has other bytes than 0, 1 and 2");
+  StripeDelta delta{stripe, whole, whole, std::vector<BlockEvent>(held.size())};
+  for (size_t i = 0; i < delta.events.size(); ++i) {
+    memcpy(delta.events[i].key.bytes.data(), keys.data() + i * kKeyBytes, kKeyBytes);
+    delta.events[i].tier = static_cast<TierKind>(held[i]);
+  }
+  return static_cast<int>(
+      without_gil_if(true, [&] { return master.on_stripes(node, {&delta, 1}); }));
+}
+
+// (node, gone, keys, held): as in proto/kvstore.proto, `Change`.
+py::tuple change_of(uint32_t node, bool gone, const std::vector<BlockEvent>& events) {
+  std::string keys, held;
+  keys.reserve(events.size() * kKeyBytes);
+  for (const BlockEvent& event : events) {
+    keys.append(reinterpret_cast<const char*>(event.key.bytes.data()), kKeyBytes);
+    held += static_cast<char>(event.tier);
+  }
+  return py::make_tuple(node, gone, py::bytes(keys), py::bytes(held));
+}
+
+void bind_follower(py::module_& m) {
+  py::class_<Follower, std::shared_ptr<Follower>>(m, "Follower")
+      .def("take", [](Follower& self) -> py::object {
+        const auto changes = self.take();
+        if (!changes) return py::none();
+        py::list all;
+        for (const Follower::Change& change : *changes)
+          all.append(change_of(change.node, change.gone, change.events));
+        return all;
+      });
+}
+
+py::dict member_to_python(const MemberStatus& member) {
+  py::dict fields = to_python(member.state);
+  const wire::ClusterNode& node = member.node;
+  fields["number"] = node.number;
+  fields["epoch"] = node.epoch;
+  fields["address"] = shown(node.address);
+  fields["host"] = shown(node.host);
+  fields["capacity_bytes"] = node.capacity_bytes;
+  fields["used_bytes"] = node.counts.used_bytes;
+  fields["blocks"] = node.counts.blocks;
+  fields["disk_bytes"] = node.counts.disk_bytes;
+  fields["reported_s"] = static_cast<double>(member.reported_at) / 1e9;
+  fields["suspect"] = node.suspect;
+  fields["slow"] = member.slow;
+  fields["revocations_seen"] = member.revocations_seen;
+  return fields;
+}
+
+void bind_members(MasterClass& master) {
+  master
+      .def(py::init([](uint64_t seed, Nanos suspect_ns, Nanos repair_ns, Nanos strike_off_ns) {
+             return std::make_shared<Master>(
+                 seed, SilenceLimits{suspect_ns, repair_ns, strike_off_ns}, monotonic_now());
+           }),
+           py::arg("seed"), py::arg("suspect_ns") = SilenceLimits().suspect,
+           py::arg("repair_ns") = SilenceLimits().lost,
+           py::arg("strike_off_ns") = SilenceLimits().struck_off)
+      .def("join",
+           [](Master& self, uint64_t epoch, std::string address, std::string host,
+              uint64_t capacity_bytes) {
+             return self.join(
+                 {0, epoch, std::move(address), std::move(host), capacity_bytes, false, {}},
+                 monotonic_now());
+           })
+      .def("forget", &Master::forget)
+      .def("tick",
+           [](Master& self) {
+             std::vector<std::pair<NodeNumber, std::string>> struck_off;
+             for (const wire::ClusterNode& node :
+                  without_gil_if(true, [&] { return self.tick(monotonic_now()); }))
+               struck_off.emplace_back(node.number, shown(node.address));
+             return struck_off;
+           })
+      .def("members",
+           [](const Master& self) {
+             py::list all;
+             for (const MemberStatus& member : self.members(monotonic_now()))
+               all.append(member_to_python(member));
+             return all;
+           })
+      .def("member_changes", &Master::member_changes)
+      .def("on_counts",
+           [](Master& self, uint32_t node, uint64_t used_bytes, uint64_t blocks) {
+             return self.on_counts(node, {used_bytes, blocks}, monotonic_now());
+           })
+      .def("place",
+           [](const Master& self, const py::bytes& key, size_t replicas, const std::string& host) {
+             return self.place(key_in(key), replicas, host, monotonic_now());
+           })
+      .def("replicate",
+           [](Master& self, const py::bytes& keys, std::string node, uint8_t replicas) {
+             const wire::Replicate request{keys_in(keys), std::move(node), replicas};
+             const auto answer = without_gil_if(true, [&] { return self.replicate(request); });
+             return std::pair(answer.ordered, answer.refusal);
+           });
+}
+
+// A node is (epoch, capacity_bytes, host, suspect); its load is (age in seconds, free bytes) or None.
+using DescribedNode = std::tuple<uint64_t, uint64_t, std::string, bool>;
+using DescribedLoad = std::optional<std::pair<double, uint64_t>>;
+std::vector<size_t> place_key(const py::bytes& key, const std::vector<DescribedNode>& nodes,
+                              const std::string& host, const std::vector<DescribedLoad>& loads) {
+  std::vector<Candidate> candidates;
+  candidates.reserve(nodes.size());
+  for (const auto& [epoch, bytes, at, suspect] : nodes) {
+    candidates.push_back({epoch, bytes, host_id(at), suspect});
+    if (candidates.size() > loads.size()) continue;
+    const DescribedLoad& load = loads[candidates.size() - 1];
+    if (load) candidates.back().load = {true, static_cast<Nanos>(load->first * 1e9), load->second};
+  }
+  return place(key_in(key), candidates, host_id(host));
+}
+
+void bind_blocks(MasterClass& master) {
+  master
+      .def("on_stripe", &on_stripe, py::arg("node"), py::arg("stripe"), py::arg("whole"),
+           py::arg("keys"), py::arg("held"))
+      .def(
+          "match",
+          [](const Master& self, const py::bytes& keys) {
+            std::vector<std::pair<uint32_t, uint32_t>> runs;
+            for (const NodeRun& run : self.index.match(keys_in(keys)))
+              runs.emplace_back(run.node, run.blocks);
+            return runs;
+          },
+          py::arg("keys"))
+      .def(
+          "locate",
+          [](const Master& self, const py::bytes& keys) {
+            std::vector<std::pair<std::vector<uint32_t>, uint32_t>> found;
+            for (Holders& each : self.index.locate(keys_in(keys), false))
+              found.emplace_back(std::move(each.nodes), each.on_disk);
+            return found;
+          },
+          py::arg("keys"))
+      .def("settled", [](const Master& self) { return self.settled(monotonic_now()); })
+      .def("follow", &Master::follow)
+      .def(
+          "list_table",
+          [](const Master& self, size_t table) {
+            std::map<uint32_t, std::vector<BlockEvent>> by_node;
+            for (const auto& [key, found] : self.index.list(table)) {
+              const size_t in_memory = found.nodes.size() - found.on_disk;
+              for (size_t i = 0; i < found.nodes.size(); ++i)
+                by_node[found.nodes[i]].push_back(
+                    {key, i < in_memory ? TierKind::kMemory : TierKind::kDisk});
+            }
+            py::list all;
+            for (const auto& [node, events] : by_node) all.append(change_of(node, false, events));
+            return all;
+          },
+          py::arg("table"))
+      .def("namespaces",
+           [](Master& self) {
+             py::list all;
+             for (const Namespaces::Known& known : self.namespaces.list()) {
+               all.append(py::make_tuple(py::bytes(known.digest), py::bytes(known.record),
+                                         known.version, known.nodes, known.behind));
+             }
+             return all;
+           })
+      .def("matched",
+           [](const Master& self) {
+             return py::make_tuple(self.requested.load(), self.hits.load());
+           })
+      .def("matched_in_cluster",
+           [](const Master& self) {
+             const auto [requested, hits] = self.matched_in_cluster(monotonic_now());
+             return py::make_tuple(requested, hits);
+           })
+      .def("usage", [](const Master& self) {
+        const IndexUsage usage = self.index.usage();
+        return py::make_tuple(usage.keys, usage.bytes);
+      });
+}
+
+}  // namespace
+
+// A node of wire 1 has no age.
+py::dict to_python(const wire::NodeState& state) {
+  py::dict fields, copied;
+  const double age_s = static_cast<double>(state.load.eviction_age) / 1e9;
+  fields["eviction_age_s"] = state.load.known ? std::optional(age_s) : std::nullopt;
+  fields["free_bytes"] = state.load.free_bytes;
+  fields["draining"] = state.load.draining;
+  fields["short_blocks"] = state.short_blocks;
+  fields["disk_capacity_bytes"] = state.disk_capacity_bytes;
+  fields["disks_off"] = state.disks_off;
+  for (size_t i = 0; i < wire::kCopyReasons; ++i)
+    copied[wire::kCopyReasonNames[i]] = state.copied_bytes[i];
+  fields["copied_bytes"] = copied;
+  return fields;
+}
+
+void bind_master(py::module_& m) {
+  m.def("place", &place_key, py::arg("key"), py::arg("nodes"), py::arg("host"),
+        py::arg("loads") = std::vector<DescribedLoad>());
+  m.attr("INDEX_TABLES") = Index::kTables;
+  bind_follower(m);
+  MasterClass master(m, "Master");
+  bind_members(master);
+  bind_blocks(master);
+  bind_tenants(m, master);
+}
+
+}  // namespace kvstore

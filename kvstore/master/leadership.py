@@ -1,0 +1,203 @@
+"""Keeps the core's master equal to the stored state: versions, quotas, revocations, and
+whether it leads.
+
+Threads: the event loop, and one that waits for the state, so that a slow etcd holds nothing up.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import astuple, replace
+from typing import Any, TypeVar
+
+from kvstore import _core
+from kvstore.daemon.log import Log
+from kvstore.errors import InvalidArgument
+from kvstore.master.cluster import members
+from kvstore.master.state import VERSION_MAX, Quota, State, StateUnavailable, Synced
+
+T = TypeVar("T")
+
+
+class Leadership:
+    """Without a `state` the master leads, has no quotas, and learns versions from the nodes."""
+
+    def __init__(self, state: State | None, master: _core.Master, log: Log) -> None:
+        self._state, self._master, self._log = state, master, log
+        self._thread = ThreadPoolExecutor(1, "kvstore-state")
+        self._changing = asyncio.Lock()
+        self._stored: dict[bytes, int] = {}
+        self._generations: dict[str, int] = {}  # as they are stored
+        self._lost_quotas: dict[str, Quota] = {}  # until they are written back
+        self._changes_seen = 0
+        self._told: tuple[int, bool] = (0, True)
+        self.quotas: dict[str, Quota] = {}
+        self.trouble = ""  # why the last sync has failed
+        self.synced = state is None  # at any time
+        self.behind = False  # Another master hears more of the nodes.
+        if state is None:
+            master.set_quotas({})
+        else:
+            master.set_leadership(0, 0, 0)
+            master.await_revocations()
+
+    async def run(self) -> None:
+        """Syncs until it is cancelled, and then lets another master lead."""
+        if (state := self._state) is None:
+            await asyncio.Future()
+            return
+        try:
+            while True:
+                try:
+                    async with self._changing:
+                        await self._sync(state)
+                        await self._store_versions_of_nodes(state)
+                        await self._store_lost_generations(state)
+                    self._tell("")
+                except StateUnavailable as error:
+                    self._tell(str(error))
+                await asyncio.sleep(_core.timing_s("etcd_sync"))
+        finally:
+            self._master.set_leadership(self._told[0], 0, 0)
+            try:
+                if not self.trouble:
+                    await self._wait_for(state.close)
+            except StateUnavailable as error:
+                self._log.write("warning", "lease not given back", {"why": error})
+
+    async def clear(self, namespace: bytes, least: int = 0) -> int:
+        """Returns the namespace's next version, once that is stored. Raises StateUnavailable."""
+        state = self._state
+        self._check_available()
+        async with self._changing:
+            if state is not None:
+                await self._sync(state)
+            version = max(self._master.version(namespace) + 1, least)
+            if version > VERSION_MAX:
+                raise InvalidArgument("the namespace has no versions left")
+            if state is not None:
+                await self._wait_for(state.put_version, namespace, version)
+            self._master.raise_version(namespace, version)
+        return version
+
+    async def set_quota(self, tenant: str, changes: dict[str, int | None]) -> Quota:
+        """Changes the bounds that are named. Raises StateUnavailable and InvalidArgument."""
+        state = self._state_for("quotas")
+        self._check_available()
+        async with self._changing:
+            await self._sync(state)
+            if tenant not in self.quotas and len(self.quotas) >= _core.TENANTS_MAX:
+                raise InvalidArgument(f"{_core.TENANTS_MAX} tenants have a quota; that is the most")
+            quota = replace(self.quotas.get(tenant, Quota()), **changes)
+            await self._wait_for(state.put_quota, tenant, quota)
+            await self._sync(state)
+        return quota
+
+    async def revoke(self, tenant: str) -> int:
+        """Returns the next generation of the tenant's token, once that is stored. Raises
+        StateUnavailable and InvalidArgument.
+        """
+        state = self._state_for("revocations")
+        self._check_available()
+        async with self._changing:
+            await self._sync(state)
+            _, generations = self._master.revocations()
+            if tenant not in generations and len(generations) >= _core.TENANTS_MAX:
+                raise InvalidArgument(f"{_core.TENANTS_MAX} tenants were revoked; that is the most")
+            generation = generations.get(tenant, 0) + 1
+            if generation > VERSION_MAX:
+                raise InvalidArgument("the tenant has no tokens left")
+            await self._wait_for(state.put_generation, tenant, generation)
+            self._master.merge_revocations({tenant: generation})
+        return generation
+
+    def _state_for(self, what: str) -> State:
+        if self._state is None:
+            raise InvalidArgument(
+                f"this master has nowhere to keep {what}; start it with --state FILE or --etcd URL"
+            )
+        return self._state
+
+    def _check_available(self) -> None:
+        """The caller may then try another master, and need not wait behind a sync that hangs."""
+        if self.trouble:
+            raise StateUnavailable(self.trouble)
+
+    async def _sync(self, state: State) -> None:
+        """A caller that leaves must not drop what was read: it is not read again."""
+        await asyncio.shield(self._read(state))
+
+    async def _read(self, state: State) -> None:
+        nodes = sum(not node.suspect for node in members(self._master))
+        synced = await self._wait_for(state.sync, nodes)
+        lost = self._lost_quotas
+        if synced.rewound:
+            lost.update(_lost_quotas(self.quotas, synced))
+        self._generations = synced.generations
+        self._master.merge_revocations(synced.generations)
+        if synced.whole and synced.versions != self._stored:
+            self._stored, self._changes_seen = {}, 0
+        for namespace, version in synced.versions.items():
+            if self._stored.get(namespace) != version:
+                self._master.raise_version(namespace, version)
+        self._stored.update(synced.versions)
+        quotas = {**synced.quotas, **lost}
+        self.quotas = {name: quota for name, quota in quotas.items() if quota != Quota()}
+        self.synced = True
+        self._master.set_quotas({name: astuple(quota) for name, quota in self.quotas.items()})
+        self._master.set_leadership(synced.term, synced.leads_until, synced.holds_until)
+        self._master.set_behind(synced.behind)
+        if synced.behind and not self.behind:
+            self._log.write("warning", "another master hears more nodes", {"here": nodes})
+        self.behind = synced.behind
+        if synced.rewound:
+            self._log.write("warning", "etcd has lost data", {"quotas_written_back": len(lost)})
+        for tenant, quota in list(lost.items()):
+            await self._wait_for(state.put_quota, tenant, quota)
+            lost.pop(tenant, None)
+
+    def unready(self) -> str:
+        """Why this master should get no clients, if there is a reason."""
+        if not self.synced:
+            return "it has not reached etcd yet"
+        return "another master hears more of the nodes" if self.behind else ""
+
+    async def _store_versions_of_nodes(self, state: State) -> None:
+        """A client of a single node clears without a master."""
+        seen, versions = self._master.changed_versions(self._changes_seen)
+        for namespace, version in versions.items():
+            if version > self._stored.get(namespace, 0):
+                await self._wait_for(state.put_version, namespace, version)
+        self._changes_seen = seen
+
+    async def _store_lost_generations(self, state: State) -> None:
+        """This master or its nodes may remember revocations that the state has lost."""
+        for tenant, generation in self._master.revocations()[1].items():
+            if generation > self._generations.get(tenant, 0):
+                await self._wait_for(state.put_generation, tenant, generation)
+
+    async def _wait_for(self, work: Callable[..., T], *arguments: Any) -> T:
+        return await asyncio.get_running_loop().run_in_executor(self._thread, work, *arguments)
+
+    def _tell(self, trouble: str) -> None:
+        if trouble and not self.trouble:
+            self._log.write("warning", "state unavailable", {"why": trouble})
+        if self.trouble and not trouble:
+            self._log.write("info", "state available again", {})
+        self.trouble = trouble
+        term, leads, _ = self._master.leadership()
+        if term and (term, leads) != self._told:
+            self._log.write("info", "leads" if leads else "stands by", {"term": term})
+        self._told = (term, leads)
+
+
+def _lost_quotas(known: dict[str, Quota], synced: Synced) -> dict[str, Quota]:
+    """What to write back into a restored state. If that is not older than this master's knowledge,
+    others have written to it since, and it only gets the quotas that it lacks.
+    """
+    if not synced.older:
+        return {name: quota for name, quota in known.items() if name not in synced.quotas}
+    wanted = dict.fromkeys(synced.quotas, Quota()) | known
+    return {name: quota for name, quota in wanted.items() if quota != synced.quotas.get(name)}
