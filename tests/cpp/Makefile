@@ -2,6 +2,7 @@
 #   make -C tests/cpp -j2 check                                run them
 #   make -C tests/cpp -j2 check SANITIZE=address,undefined     also: thread
 #   make -C tests/cpp -j2 check TESTS='-tc="*churn*"'          some of them (doctest's options)
+#   make -C tests/cpp -j2 simulate SEEDS='--count 20'          simulated clusters (cluster/); also --help
 #   make -C tests/cpp -j2 fuzz                                 damaged messages, by libFuzzer (needs Clang 16)
 #   make -C tests/cpp -j2 check ARCH=aarch64                   cross-compiled, under qemu-user
 # With KVSTORE_UCX_LIBRARY=.../libucp.so.0 the serving tests run over UCX, too.
@@ -11,6 +12,7 @@ MAKEFLAGS += --no-builtin-rules
 SANITIZE ?=
 WERROR ?=
 TESTS ?=
+SEEDS ?=
 # 1: a folder of cpp/ as one file. Its headers are read once, not once a file: half the time, if all is new.
 WHOLE ?=
 OPTIMIZE ?= -O1
@@ -30,7 +32,7 @@ binary := $(build)/kvstore_tests
 # Assertions stay on: there is no -DNDEBUG here.
 override CXXFLAGS += -std=c++20 $(OPTIMIZE) -g1 -fno-omit-frame-pointer -pthread -Wall -Wextra -Wshadow \
   $(if $(WHOLE),-Wno-subobject-linkage) $(if $(uring),-DKVSTORE_IO_URING) $(if $(WERROR),-Werror) $(if $(SANITIZE),-fsanitize=$(SANITIZE) -fno-sanitize-recover=all)
-override CPPFLAGS += -DDOCTEST_CONFIG_SUPER_FAST_ASSERTS -I$(root)/cpp -MMD -MP
+override CPPFLAGS += -DDOCTEST_CONFIG_SUPER_FAST_ASSERTS -I. -I$(root)/cpp -MMD -MP
 
 sources := $(filter-out $(root)/cpp/python/%,$(wildcard $(root)/cpp/*/*.cc))
 tests := $(filter-out fake_%.cc,$(wildcard *.cc))
@@ -70,7 +72,7 @@ FUZZ_SECONDS ?= 60
 CLANGXX ?= $(if $(shell command -v clang++-16),clang++-16,clang++)
 FUZZ_FLAGS := -std=c++20 -O1 -g -fno-omit-frame-pointer -pthread -DKVSTORE_FUZZ -I$(root)/cpp -MMD -MP
 
-.PHONY: all check fuzz clean
+.PHONY: all check simulate fuzz clean
 all: $(binary) $(gpu) $(card)
 
 check: all
@@ -78,6 +80,12 @@ check: all
 	for loop in $(copy_loops); do KVSTORE_COPY_LOOP=$$loop $(run) $(binary) -tc='copy_crc32c*,gathered and scattered*' || exit 1; done
 	$(run) $(gpu) 4 1 >/dev/null
 	KVSTORE_GPUDIRECT=1 KVSTORE_UCX_LIBRARY=$(CURDIR)/$(card) $(run) $(binary) -sf='*test_serving*,*test_direct*'
+
+simulate: $(build)/simulate
+	$(run) $< $(SEEDS)
+
+$(build)/simulate: cluster/simulate.cc $(core)
+	$(CXX) $(CPPFLAGS) $(CXXFLAGS) $(LDFLAGS) $< $(core) $(if $(uring),-luring) -o $@
 
 $(binary): $(objects) $(cuda)
 	$(CXX) $(CXXFLAGS) $(LDFLAGS) $^ $(if $(uring),-luring) -Wl,-rpath,'$$ORIGIN' -o $@
@@ -138,4 +146,4 @@ $(build)/tests $(fuzz_build):
 clean:
 	rm -rf build
 
--include $(precompiled:=.d) $(objects:.o=.d) $(fuzz_objects:.o=.d)
+-include $(build)/simulate.d $(precompiled:=.d) $(objects:.o=.d) $(fuzz_objects:.o=.d)

@@ -1,0 +1,330 @@
+// One checker for each promise of a cluster (docs/architecture.md). They look at the nodes' own
+// tables and at what clients have seen, and know nothing of how the master decides.
+#pragma once
+
+#include "cluster/client.h"
+
+namespace kvstore::sim {
+
+struct Failure {
+  int promise = 0;
+  std::string what;
+  std::optional<uint32_t> block{};
+};
+using Fail = std::function<void(Failure)>;
+
+// Where each block is held, by the nodes that run.
+struct Census {
+  struct Block {
+    std::vector<NodeProcess*> holders;
+    Nanos age = kNever;  // the least
+    uint8_t wanted = 1;
+  };
+  explicit Census(const Cluster& cluster) {
+    for (NodeProcess* const node : cluster.running()) {
+      for (const wire::Offer& offer : node->blocks()) {
+        Block& block = blocks[number_of(offer.key)];
+        block.holders.push_back(node);
+        block.age = std::min(block.age, offer.age);
+        block.wanted = std::max(block.wanted, offer.replicas);
+      }
+    }
+  }
+  std::map<uint32_t, Block> blocks;
+};
+
+// 1. A removal, clear, unpin or upsert that has returned stays in force.
+//
+// It ends the values and pins whose calls had returned before it began. The exceptions are those of
+// docs/cluster.md: a call that timed out, and a host that it has not reached and that is unrecorded,
+// speaks an older wire, has a master without state, or is forgotten while clients still reach it.
+class RemovalsStay {
+ public:
+  RemovalsStay(Cluster& cluster, Fail fail) : cluster_(cluster), fail_(std::move(fail)) {
+    cluster.on_copy.emplace_back([this](const World::Copy& copy) {
+      if (writes_.contains(copy.value)) on_put(copy.value, copy.to, false);
+    });
+  }
+
+  uint32_t begin_write(uint32_t block, bool is_pin) {
+    const auto name = static_cast<uint32_t>(kFirstValue + writes_.size());
+    writes_[name] = {block, is_pin};
+    open_[block].push_back(name);
+    return name;
+  }
+  void on_put(uint32_t value, size_t host, bool unknown) {
+    writes_.at(value).hosts.insert(host);
+    writes_.at(value).timed_out |= unknown;
+  }
+  void end_write(uint32_t name, bool timed_out = false) {
+    writes_.at(name).returned_at = cluster_.now();
+    writes_.at(name).timed_out |= timed_out;
+  }
+
+  enum class Call : uint8_t { kRemove, kClear, kUnpin, kUpsert };
+  void on_returned(Call call, uint32_t block, Nanos began, const Reach& reach) {
+    if (!reach.done) return;
+    const auto end = std::make_shared<End>(call, cluster_.now());
+    const bool durable = cluster_.etcd.kind != StateKind::kNone && !cluster_.has_older_wire();
+    for (const NodeHost& node : cluster_.nodes) {
+      if (reach.applied.contains(node.host)) continue;
+      if (!durable || reach.unknown.contains(node.host)) end->excused.insert(node.host);
+      if (node.running() && is_connected(*node.process))
+        end->still_reached.insert(node.process->epoch);
+    }
+    std::erase_if(open_[block], [&](uint32_t name) {
+      Write& write = writes_.at(name);
+      if (write.is_pin != (call == Call::kUnpin) || write.returned_at >= began) return false;
+      write.end = end;
+      return true;
+    });
+  }
+  void on_read(uint32_t block, const Client::Read& read, Nanos began) {
+    const Write& write = writes_.at(read.value);
+    if (is_ended(write) && write.end->at < began && !write.end->still_reached.contains(read.epoch))
+      report(block, read.value, cluster_.hosts_of_epochs.at(read.epoch), "a get has read");
+  }
+
+  void at_the_end(const std::string& digest) {
+    for (NodeProcess* const node : cluster_.running()) {
+      Blocks& blocks = node->node->blocks();
+      const Namespace* const space = blocks.namespaces.find(digest);
+      for (const Listed& held : space == nullptr ? std::vector<Listed>() : blocks.list(*space)) {
+        LocalTransport store(node->node, digest, kOpaquePartBytes);
+        std::vector<uint8_t> bytes(kLength);
+        const uint32_t block = number_of(held.key);
+        if (store
+                .get({&held.key, 1}, {{reinterpret_cast<uintptr_t>(bytes.data()), kLength}}, {}, {})
+                .statuses[0] != Status::kOk)
+          continue;
+        if (const uint32_t value = payload_attempt(bytes); is_ended(writes_.at(value)))
+          report(block, value, node->host, "the table has");
+        const auto explains = [&](const auto& each) {
+          const Write& pin = each.second;
+          return pin.block == block && pin.is_pin &&
+                 (!pin.end || pin.timed_out || !pin.end->excused.empty() ||
+                  cluster_.has_older_wire());
+        };
+        if (held.kept && std::ranges::none_of(writes_, explains))
+          fail_({1, text_of("host ", node->host, " has a pin that an unpin has ended"), block});
+      }
+    }
+  }
+
+ private:
+  static constexpr uint32_t kFirstValue = 2;  // KV blocks have the value 1.
+  struct End {
+    Call call;
+    Nanos at;
+    std::set<size_t> excused{};          // hosts
+    std::set<uint64_t> still_reached{};  // epochs
+  };
+  struct Write {
+    uint32_t block = 0;
+    bool is_pin = false, timed_out = false;
+    Nanos returned_at = kNever;
+    std::set<size_t> hosts{};
+    std::shared_ptr<End> end{};
+  };
+  // Some master lists it, and has not found it silent.
+  bool is_connected(const NodeProcess& node) const {
+    return std::ranges::any_of(cluster_.masters, [&](const MasterHost& master) {
+      return master.process != nullptr && master.process->member(node.epoch).has_value();
+    });
+  }
+  static bool is_ended(const Write& write) {
+    return write.end && !write.timed_out && std::ranges::none_of(write.hosts, [&](size_t host) {
+             return write.end->excused.contains(host);
+           });
+  }
+  void report(uint32_t block, uint32_t value, size_t host, const char* how) const {
+    static constexpr const char* kCalls[] = {"a removal", "a clear", "an unpin", "an upsert"};
+    const End& end = *writes_.at(value).end;
+    fail_({1,
+           text_of("on host ", host, ' ', how, " value ", value, ", which ",
+                   kCalls[static_cast<size_t>(end.call)], " has ended at ",
+                   (end.at - cluster_.began) / kMillisecond, " ms"),
+           block});
+  }
+
+  Cluster& cluster_;
+  const Fail fail_;
+  std::map<uint32_t, Write> writes_;                // by value, or a pin's name
+  std::map<uint32_t, std::vector<uint32_t>> open_;  // by block: those that nothing has ended
+};
+
+// 2. A block that is in use keeps its replicas while the cluster has room for blocks of its age, and
+// the count of short blocks is true.
+class ReplicasAreReal {
+ public:
+  ReplicasAreReal(Cluster& cluster, Fail fail) : cluster_(cluster), fail_(std::move(fail)) {}
+
+  // A block is safe from eviction if it has always been well below every node's eviction age.
+  void sample() {
+    for (NodeProcess* const node : cluster_.running()) {
+      const NodeLoad load = node->node->load(cluster_.now());
+      if (load.free_bytes == 0)
+        safe_after_ = std::max(safe_after_, cluster_.now() - load.eviction_age / 2);
+    }
+  }
+  // REQUIRES: no fault and no traffic have happened for some seconds. `in_use` were read until then.
+  // With `by_age` the nodes evict by age alone. A node that restarts still has the blocks of `away`.
+  void when_calm(const std::set<uint32_t>& in_use, bool by_age, const std::set<uint32_t>& away) {
+    if (cluster_.has_older_wire()) return;
+    const auto counts = [](const NodeProcess* node) {
+      return !node->node->replication().draining();
+    };
+    const auto num_nodes = std::ranges::count_if(cluster_.running(), counts);
+    uint64_t all_short = 0, short_in_use = 0;
+    for (const auto& [number, block] : Census(cluster_).blocks) {
+      const auto live = std::ranges::count_if(block.holders, counts);
+      const auto held = live + static_cast<int>(away.contains(number));
+      all_short += live < block.wanted ? 1 : 0;
+      if (held >= block.wanted) continue;
+      const bool is_safe = cluster_.now() - block.age > safe_after_;
+      short_in_use += in_use.contains(number) ? 1 : 0;
+      if (live < num_nodes && is_safe && (by_age || in_use.contains(number))) {
+        fail_({2,
+               text_of("a block ", in_use.contains(number) ? "in use" : "that is young", " has ",
+                       held, " of ", +block.wanted, " replicas",
+                       away.empty() ? "" : " while another node restarts"),
+               number});
+      }
+    }
+    const uint64_t counted = cluster_.short_blocks();
+    const bool any_drains =
+        num_nodes < std::ssize(cluster_.running());  // Its count is of its drain.
+    if (!any_drains && (counted > all_short || (by_age && counted < short_in_use)))
+      fail_({2, text_of("the master counts ", counted, " short blocks; there are ", all_short,
+                        ", of which ", short_in_use, " are in use")});
+  }
+
+ private:
+  Cluster& cluster_;
+  const Fail fail_;
+  Nanos safe_after_ = 0;
+};
+
+// 3. Copies end, and move little more than what was missing. A node erases only what has arrived.
+class CopiesEnd {
+ public:
+  CopiesEnd(Cluster& cluster, Fail fail) : cluster_(cluster), fail_(std::move(fail)) {
+    cluster.on_copy.emplace_back([this](const World::Copy& copy) { on_copy(copy); });
+    cluster.on_erase = [this](uint32_t block, size_t host) {
+      if (hosts_[block].size() == hosts_[block].count(host))
+        fail_({3, text_of("host ", host, " has erased a block that no other node has had"), block});
+    };
+  }
+  void on_put(uint32_t block, size_t host) { hosts_[block].insert(host); }
+
+  // No fault happens from now on, but for the one that the copies make good.
+  void begin_calm() {
+    drained_.clear();
+    num_copies_ = num_needless_ = 0;
+    calm_ = true;
+  }
+  void end_calm() {
+    calm_ = false;
+    if (num_needless_ > kSlack + num_copies_ / 5)
+      fail_({3, text_of(num_needless_, " of ", num_copies_,
+                        " copies were of blocks that had their replicas")});
+  }
+  void check_drain(const NodeProcess& node) const {
+    if (node.node->replication().drain().progress.stage == wire::DrainStage::kRunning)
+      fail_({3, text_of("the drain of host ", node.host, " has not ended")});
+  }
+  void at_the_end(Nanos idle_for) const {
+    if (last_copy_.first > cluster_.now() - idle_for)
+      fail_({3, "copies go on without faults or traffic", last_copy_.second});
+  }
+
+ private:
+  static constexpr uint64_t kSlack = 16;
+  void on_copy(const World::Copy& copy) {
+    hosts_[copy.block].insert(copy.to);
+    last_copy_ = {cluster_.now(), copy.block};
+    if (!calm_) return;
+    ++num_copies_;
+    unsigned held = 0, wanted = 1;
+    for (NodeProcess* const node : cluster_.running()) {
+      Replicas& replicas = node->node->blocks().replicas;
+      std::vector<LentBlock> lent;
+      replicas.lend(key_of(copy.block), cluster_.now(), &lent);
+      for (const LentBlock& block : lent) {
+        held += node->node->replication().draining() ? 0 : 1;
+        wanted = std::max<unsigned>(wanted, block.about.replicas);
+        replicas.end_loan(block);
+      }
+    }
+    num_needless_ += held > wanted ? 1 : 0;
+    if (copy.reason == wire::CopyReason::kDrain &&
+        ++drained_[{copy.source, copy.block, copy.value}] > 2 * wanted)
+      fail_({3, "a drain copies a block again and again", copy.block});
+  }
+
+  Cluster& cluster_;
+  const Fail fail_;
+  std::map<uint32_t, std::set<size_t>> hosts_;  // by block: those that have ever had it
+  std::map<std::tuple<uint64_t, uint32_t, uint32_t>, unsigned> drained_;
+  std::pair<Nanos, uint32_t> last_copy_{};
+  uint64_t num_copies_ = 0, num_needless_ = 0;
+  bool calm_ = false;
+};
+
+// Returns the blocks of which the master's index says something else than this node's table.
+inline std::vector<uint32_t> differences(const MasterProcess& master, const NodeProcess& node) {
+  const auto member = master.member(node.epoch);
+  std::set<uint32_t> indexed, held;
+  for (size_t table = 0; member && table < Index::kTables; ++table) {
+    for (const auto& [key, holders] : master.master->index.list(table)) {
+      if (std::ranges::count(holders.nodes, member->node.number) > 0)
+        indexed.insert(number_of(key));
+    }
+  }
+  for (const wire::Offer& offer : node.blocks()) held.insert(number_of(offer.key));
+  std::vector<uint32_t> differ;
+  std::ranges::set_symmetric_difference(indexed, held, std::back_inserter(differ));
+  return differ;
+}
+
+// 4. A node that is ready serves what it holds.
+class ReadyServes {
+ public:
+  ReadyServes(Cluster& cluster, Fail fail) : cluster_(cluster), fail_(std::move(fail)) {}
+
+  void sample() {
+    for (NodeProcess* const node : cluster_.running()) {
+      if (*node->agent->why_unready() == '\0' && node->node->is_restoring())
+        fail_({4, text_of("the node on host ", node->host,
+                          " is ready, and does not serve the blocks of its ",
+                          node->node->inheritance().pending() ? "kept pool" : "disk")});
+    }
+  }
+  void when_calm() {
+    for (NodeProcess* const node : cluster_.running()) {
+      if (const std::string why = node->agent->why_unready(); !why.empty() && why != "draining")
+        fail_({4, text_of("the node on host ", node->host, " does not become ready: ", why)});
+    }
+  }
+
+ private:
+  Cluster& cluster_;
+  const Fail fail_;
+};
+
+// 5. Once faults have ended, every index equals the nodes' tables.
+inline void check_indexes(const Cluster& cluster, const Fail& fail) {
+  for (NodeProcess* const node : cluster.running()) {
+    if (const std::string problem = node->node->audit(); !problem.empty())
+      fail({5, text_of("on host ", node->host, ": ", problem)});
+    for (const MasterHost& master : cluster.masters) {
+      if (const std::vector<uint32_t> blocks = differences(*master.process, *node); !blocks.empty())
+        fail({5,
+              text_of("the index on host ", master.host, " differs from the table on host ",
+                      node->host, " in ", blocks.size(), " blocks"),
+              blocks.front()});
+    }
+  }
+}
+
+}  // namespace kvstore::sim

@@ -1,0 +1,392 @@
+// A client of one namespace. The real step machines decide on its puts, removals and upserts; this
+// file does their I/O, as cpp/client/cluster_put.cc and all_nodes.cc do. Its calls are a fiber's.
+#pragma once
+
+#include "client/put_plan.h"
+#include "client/removal.h"
+#include "client/upsert.h"
+#include "cluster/cluster.h"
+
+namespace kvstore::sim {
+
+// What a call that must reach all members has done.
+struct Reach {
+  bool done = false;
+  std::set<size_t> applied{};  // the hosts
+  std::set<size_t> unknown{};  // the hosts that the master could not have known of
+  bool was_pinned = false;
+};
+
+class Client : public Process {
+ public:
+  Client(Cluster& cluster, const std::string& name, uint8_t replicas)
+      : Process{cluster.num_hosts++},
+        cluster_(cluster),
+        record_(record_of(name)),
+        replicas_(replicas),
+        master_(cluster.network, host, wire::kVersionMax, record_),
+        turn_(cluster.scheduler.draw(6)) {}
+
+  // It is called before a value is sent to a host, and again if that call's outcome is unknown.
+  std::function<void(uint32_t value, size_t host, bool unknown)> on_put = [](auto...) {};
+
+  struct Read {
+    uint32_t value;
+    uint64_t epoch;  // of the node
+  };
+  // It reads the leading blocks that are held, each at one node.
+  std::vector<Read> get(const std::vector<BlockKey>& keys) {
+    std::vector<Read> reads;
+    if (!locate(keys, true)) return reads;
+    for (const wire::HeldRun& run : std::vector(located_.runs)) {
+      std::vector<wire::ClusterNode> holders = nodes_;
+      std::erase_if(holders, [&](const auto& node) {
+        return std::ranges::count(run.nodes, node.number) == 0;
+      });
+      if (holders.empty()) break;
+      const wire::ClusterNode node = std::ranges::min(holders, {}, [&](const auto& one) {
+        return std::pair(one.suspect, mix(one.epoch + host));
+      });
+      for (const auto value :
+           values_at(node, std::span(keys).subspan(reads.size(), run.blocks)).value_or(Values(1))) {
+        if (!value) return reads;
+        reads.push_back({*value, node.epoch});
+      }
+    }
+    return reads;
+  }
+
+  // Returns whether a node had the first key already. REQUIRES: get() has not found these keys.
+  bool put(const std::vector<BlockKey>& keys, uint32_t value) {
+    std::vector<Candidate> candidates;
+    for (size_t i = 0; i < nodes_.size(); ++i)
+      candidates.push_back({nodes_[i].epoch, nodes_[i].capacity_bytes, host_id(nodes_[i].host),
+                            nodes_[i].suspect, located_.states[i].load});
+    const std::vector<size_t> order = place(keys.front(), candidates, 0);
+    std::vector<size_t> items(keys.size());
+    std::iota(items.begin(), items.end(), 0);
+    PutPlan plan(order.size(), items, replicas_, true);
+    bool existed = false;
+    while (const auto step = plan.next()) {
+      const std::vector<Status> statuses =
+          put_at(nodes_[order[step->node]],
+                 std::span(keys).subspan(step->items.front(), step->items.size()), value);
+      if (statuses.empty()) continue;
+      existed = existed || statuses.front() == Status::kExists;
+      plan.on_result(*step, statuses);
+    }
+    return existed;
+  }
+
+  // Returns false if a node may get the pin later.
+  bool pin(const BlockKey& key) {
+    return std::ranges::count(apply_at(nodes_, KeyOperation::kKeep, {key}, nullptr),
+                              Removal::Answer::kSilent, &Removal::Answer::result) == 0;
+  }
+  Reach remove(const std::vector<BlockKey>& keys) {
+    return apply(Removal::Kind::kRemove, KeyOperation::kRemove, keys);
+  }
+  Reach unpin(const BlockKey& key) {
+    const Reach first = apply(Removal::Kind::kUnpin, KeyOperation::kUnpin, {key});
+    if (!first.done || !first.was_pinned) return first;
+    Reach second = apply(Removal::Kind::kUnpin, KeyOperation::kUnkeep, {key});
+    second.unknown.insert(first.unknown.begin(), first.unknown.end());
+    return second;
+  }
+  Reach clear() {
+    for (uint32_t newest = 0;;) {
+      wire::Cleared next;
+      if (!ask_master(wire::Clear{newest + 1}, &next)) return {};
+      Reach reach;
+      run(Removal::Kind::kClear, {}, &reach, [&](const auto& nodes) {
+        return clear_at(nodes, {next.namespace_version}, &newest, &reach);
+      });
+      if (!reach.done || newest <= next.namespace_version) return reach;
+    }
+  }
+
+  // `on_pin` is called before the new value gets the old one's pin, and with the outcome of pin().
+  Reach upsert(const BlockKey& key, uint32_t value,
+               const std::function<void(std::optional<bool>)>& on_pin) {
+    Upsert upsert(1, kTimeout, cluster_.scheduler.draw(UINT64_MAX), now());
+    Reach reach;
+    for (uint64_t list = 0;;) {
+      switch (upsert.step()) {
+        case Upsert::Step::kLook:
+          if (!settled_list({key})) return {};
+          list = located_.map_version;
+          upsert.on_look({!located_.settled || !located_.runs.at(0).nodes.empty(), located_.quiet,
+                          !located_.durable, raised_on_ == list});
+          reach.unknown.insert(unknown_.begin(), unknown_.end());
+          break;
+        case Upsert::Step::kCheck:
+          if (!remove({}).done) return {};
+          upsert.on_checked();
+          break;
+        case Upsert::Step::kRemove:
+          if (!(reach = remove({key})).done) return {};
+          upsert.on_removed({reach.was_pinned}, now());
+          break;
+        case Upsert::Step::kRaiseCounter:
+          if (!settled_list({}) || (located_.map_version == list && !raise_counter(list)))
+            return {};
+          upsert.on_counter(located_.map_version == list);
+          break;
+        case Upsert::Step::kPut:
+          upsert.on_put({put({key}, value)});
+          if (upsert.was_pinned(0)) on_pin(std::nullopt);
+          if (upsert.was_pinned(0)) on_pin(pin(key));
+          break;
+        case Upsert::Step::kCompare:
+          upsert.on_compared({is_disputed(key, upsert.has_removed())});
+          break;
+        case Upsert::Step::kPause:
+          cluster_.scheduler.sleep(upsert.take_pause());
+          break;
+        default:
+          reach.done = upsert.step() == Upsert::Step::kDone;
+          return reach;
+      }
+    }
+  }
+
+ private:
+  static constexpr Nanos kTimeout = 2 * kSecond, kCallTimeout = kSecond / 2;
+  using Answers = std::vector<Removal::Answer>;
+  using Values = std::vector<std::optional<uint32_t>>;
+  using Nodes = std::vector<wire::ClusterNode>;
+  Nanos now() const { return cluster_.now(); }
+  size_t host_of(const wire::ClusterNode& node) const {
+    return cluster_.network.hosts.at(node.address);
+  }
+  MasterHost& master_host() const { return cluster_.masters[turn_ % cluster_.masters.size()]; }
+
+  // ---- the masters
+  bool ask_master(const auto& message, auto* answer) {
+    for (size_t tries = 0; tries < 2 * cluster_.masters.size(); ++tries, ++turn_) {
+      const std::vector<std::string>& addresses = master_host().addresses;
+      if ((master_.is_open() ||
+           master_.open(addresses[turn_ / cluster_.masters.size() % addresses.size()],
+                        kCallTimeout) == Result::kDone) &&
+          master_.ask(message, answer, kCallTimeout) == Result::kDone)
+        return true;
+    }
+    return false;
+  }
+  void leave_master() {
+    master_.close();
+    ++turn_;
+  }
+  bool locate(const std::vector<BlockKey>& keys, bool is_match) {
+    wire::Locate message{keys, is_match, is_match};
+    message.wants_roster = !is_match;
+    wire::Located located;
+    const Nanos began = now();
+    std::map<size_t, Nanos> read_at;  // by each master's host
+    std::map<size_t, std::set<uint64_t>> admitted;
+    for (const MasterHost& master : cluster_.masters) {
+      if (master.process == nullptr || is_match) continue;
+      read_at[master.host] = master.process->read_at;
+      admitted[master.host] = master.process->admitted;
+    }
+    if (!ask_master(message, &located)) return false;
+    located_ = std::move(located);
+    nodes_ = located_.nodes;
+    defers_ = master_.version() >= 4;
+    if (!is_match) unknown_.clear();
+    for (const NodeHost& node : cluster_.nodes) {
+      const size_t asked = master_host().host;
+      const bool could_know =
+          (read_at[asked] > node.could_be_stored_at && node.could_be_stored_at < began) ||
+          (node.running() && admitted[asked].contains(node.process->epoch));
+      if (!could_know && !is_match) unknown_.insert(node.host);
+    }
+    if (located_.behind) leave_master();
+    return true;
+  }
+  bool settled_list(const std::vector<BlockKey>& keys) {
+    for (const Nanos deadline = now() + kTimeout; now() < deadline;
+         cluster_.scheduler.sleep(10 * timing.cluster_retry)) {
+      if (locate(keys, false) &&
+          (located_.settled || (located_.durable && located_.complete_in == 0)))
+        return true;
+    }
+    return false;
+  }
+
+  // ---- one node
+  Removal::Answer::Result ask_node(const wire::ClusterNode& node, const auto& message, auto* answer,
+                                   std::vector<uint8_t>* payload = nullptr) {
+    using enum Removal::Answer::Result;
+    Connection& connection =
+        connections_.try_emplace(node.epoch, cluster_.network, host, wire::kVersionMax, record_)
+            .first->second;
+    bool nobody_listens = true;
+    for (const std::string& address : node.paths.empty() ? std::vector{node.address} : node.paths) {
+      if (connection.is_open()) break;
+      nobody_listens =
+          connection.open(address, kCallTimeout) == Result::kNobodyListens && nobody_listens;
+    }
+    if (!connection.is_open()) return nobody_listens ? kNobodyListens : kSilent;
+    if (connection.epoch() == node.epoch)
+      return connection.ask(message, answer, kCallTimeout, payload) == Result::kDone ? kApplied
+                                                                                     : kSilent;
+    connection.close();
+    return kOtherProcess;
+  }
+  std::optional<Values> values_at(const wire::ClusterNode& node, KeySpan keys) {
+    wire::Blocks blocks;
+    std::vector<uint8_t> bytes;
+    if (ask_node(node, wire::Get{{keys.begin(), keys.end()}, std::vector(keys.size(), kLength)},
+                 &blocks, &bytes) != Removal::Answer::kApplied)
+      return std::nullopt;
+    Values values(keys.size());
+    for (size_t i = 0, at = 0; i < keys.size(); ++i) {
+      if (blocks.blocks[i].status != Status::kOk) continue;
+      const auto block = std::span(bytes).subspan(std::exchange(at, at + kLength), kLength);
+      values[i] = payload_attempt(block);
+      const std::string fault = payload_fault(block, number_of(keys[i]) & 0xFFFF, *values[i]);
+      require(fault.empty(), fault.c_str());
+    }
+    return values;
+  }
+  std::vector<Status> put_at(const wire::ClusterNode& node, KeySpan keys, uint32_t value) {
+    wire::Put message;
+    message.keys.assign(keys.begin(), keys.end());
+    message.lengths.assign(keys.size(), kLength);
+    message.replicas = replicas_;
+    std::vector<uint8_t> bytes(keys.size() * kLength);
+    for (size_t i = 0; i < keys.size(); ++i) {
+      const auto block = std::span(bytes).subspan(i * kLength, kLength);
+      fill_payload(block, number_of(keys[i]) & 0xFFFF, value);
+      message.parts.push_back(checksums(block, kOpaquePartBytes));
+    }
+    on_put(value, host_of(node), false);
+    wire::PutDone done;
+    if (ask_node(node, message, &done, &bytes) == Removal::Answer::kSilent)
+      on_put(value, host_of(node), true);
+    return done.statuses;
+  }
+
+  // ---- all nodes
+  Answers apply_at(const Nodes& nodes, KeyOperation operation, const std::vector<BlockKey>& keys,
+                   Reach* reach) {
+    Answers answers;
+    for (const wire::ClusterNode& node : nodes) {
+      wire::Applied applied;
+      const bool skips = operation == KeyOperation::kUnkeep && node.version < 4;
+      const auto result =
+          skips ? Removal::Answer::kApplied
+                : ask_node(node, wire::Apply{static_cast<uint8_t>(operation), keys}, &applied);
+      answers.push_back({applied.lasts ? result : Removal::Answer::kMayNotLast, applied.roster});
+      if (reach == nullptr || answers.back().result != Removal::Answer::kApplied) continue;
+      reach->applied.insert(host_of(node));
+      reach->was_pinned |=
+          !applied.results.empty() && (applied.results[0] & wire::Applied::kWasKept) != 0;
+    }
+    return answers;
+  }
+  Answers clear_at(const Nodes& nodes, const wire::Clear& message, uint32_t* newest, Reach* reach) {
+    Answers answers;
+    for (const wire::ClusterNode& node : nodes) {
+      wire::Cleared cleared;
+      const bool skips =
+          message.of_counter && cluster_.nodes[host_of(node) - cluster_.nodes[0].host].version < 3;
+      answers.push_back({skips ? Removal::Answer::kApplied : ask_node(node, message, &cleared)});
+      *newest = std::max(*newest, cleared.namespace_version);
+      if (answers.back().result == Removal::Answer::kApplied) reach->applied.insert(host_of(node));
+    }
+    return answers;
+  }
+  Reach apply(Removal::Kind kind, KeyOperation operation, const std::vector<BlockKey>& keys) {
+    Reach reach;
+    run(kind, keys, &reach,
+        [&](const Nodes& nodes) { return apply_at(nodes, operation, keys, &reach); });
+    return reach;
+  }
+  void run(Removal::Kind kind, const std::vector<BlockKey>& keys, Reach* reach,
+           const std::function<Answers(const Nodes&)>& call) {
+    Removal removal(kind, kTimeout, now());
+    for (bool answers = true; removal.step() < Removal::Step::kDone;) {
+      if (removal.step() == Removal::Step::kList) {
+        answers = answers && locate({}, false);
+        if (located_.map_version == 0) return;
+        removal.on_list(member_list(answers), now());
+      } else if (removal.step() == Removal::Step::kApply) {
+        Nodes targets = nodes_;
+        std::erase_if(targets, [&](const auto& node) {
+          return std::ranges::count(removal.targets(), node.epoch, &MemberList::Node::epoch) == 0;
+        });
+        const Answers got = call(targets);
+        removal.on_answers(got, now());
+      } else if (removal.step() == Removal::Step::kDefer) {
+        wire::Deferred reply{"no master answers"};
+        if (master_.is_open())
+          master_.ask(wire::Defer{kind == Removal::Kind::kUnpin, keys, removal.to_defer_for()},
+                      &reply, kTimeout);
+        if (!reply.error.empty()) leave_master();
+        removal.on_deferred(reply, now());
+      } else {
+        cluster_.scheduler.sleep(10 * timing.cluster_retry);
+        removal.on_paused();
+      }
+    }
+    reach->done = removal.step() == Removal::Step::kDone;
+    reach->unknown = unknown_;
+  }
+  MemberList member_list(bool fresh) const {
+    MemberList list{{},
+                    fresh,
+                    defers_,
+                    located_.roster,
+                    located_.any_forgotten,
+                    fresh ? located_.complete_in : 0,
+                    {}};
+    if (fresh) list.forgotten = located_.forgotten;
+    for (const wire::ClusterNode& node : nodes_)
+      list.nodes.push_back({node.epoch, node.address,
+                            node.keeps || node.counts.disk_id != 0 || (!fresh && !defers_),
+                            node.suspect});
+    return list;
+  }
+  bool raise_counter(uint64_t list) {
+    bool reached = true;
+    if (raised_on_ == list) return true;
+    raise_upsert_counter([&](uint32_t to) {
+      uint32_t highest = 0;
+      Reach reach;
+      const Answers answers = reached ? clear_at(nodes_, {to, true}, &highest, &reach) : Answers();
+      for (size_t i = 0; i < answers.size(); ++i) {
+        reached = reached &&
+                  (answers[i].result == Removal::Answer::kApplied ||
+                   (answers[i].result >= Removal::Answer::kNobodyListens && nodes_[i].suspect));
+      }
+      return highest;
+    });
+    if (reached) raised_on_ = list;
+    return reached;
+  }
+  bool is_disputed(const BlockKey& key, bool after_removal) {
+    std::set<uint32_t> values;
+    for (const wire::ClusterNode& node : nodes_.size() < 2 ? Nodes() : nodes_) {
+      const auto found = values_at(node, {&key, 1});
+      if (!found && !(after_removal && node.suspect)) return true;
+      if (found && found->front()) values.insert(*found->front());
+    }
+    return values.size() > 1;
+  }
+
+  Cluster& cluster_;
+  const std::string record_;
+  const uint8_t replicas_;
+  Connection master_;
+  size_t turn_;                                 // among the masters and their addresses
+  std::map<uint64_t, Connection> connections_;  // by epoch
+  wire::Located located_;                       // the last answer
+  Nodes nodes_;
+  std::set<size_t> unknown_;
+  bool defers_ = false;
+  uint64_t raised_on_ = 0;
+};
+
+}  // namespace kvstore::sim

@@ -1,0 +1,105 @@
+// A simulated cluster: its hosts, and what an operator can do to them.
+#pragma once
+
+#include "cluster/master_process.h"
+#include "cluster/node_process.h"
+
+namespace kvstore::sim {
+
+class Cluster : public World {
+ public:
+  Cluster(uint64_t seed, StateKind state) : World(seed), etcd{state, num_hosts++} {
+    timing.report_pause = 40 * kMillisecond;  // Idle rounds would take most of the time.
+  }
+  ~Cluster() {
+    nodes.clear();
+    masters.clear();
+    scheduler.drop_events();
+    timing = {};
+  }
+  Cluster(const Cluster&) = delete;
+  Cluster& operator=(const Cluster&) = delete;
+
+  MasterHost& add_master(size_t nics = 1) {
+    MasterHost& master = masters.emplace_back();
+    master.host = add_host(&master.addresses, nics, 7500);
+    return master;
+  }
+  NodeHost& add_node(size_t nics = 1) {
+    NodeHost& node = nodes.emplace_back();
+    node.host = add_host(&node.addresses, nics, 7400);
+    return node;
+  }
+
+  // Each of these two kills the process that runs there.
+  void start(MasterHost& master) {
+    log("a master of wire ", master.version, " starts on host ", master.host);
+    master.process.reset();
+    master.process = std::make_unique<MasterProcess>(*this, etcd, master.host, master.addresses,
+                                                     master.version, limits);
+    master.process->on_could_store = [this](uint64_t epoch) {
+      if (NodeHost* const node = node_with(epoch))
+        node->could_be_stored_at = std::min(node->could_be_stored_at, now());
+    };
+  }
+  void start(NodeHost& node, Nanos restoring = 0) {
+    std::vector<std::string> addresses;
+    for (const MasterHost& master : masters) addresses.push_back(master.addresses.front());
+    node.process.reset();
+    node.process = std::make_unique<NodeProcess>(*this, node, addresses, restoring);
+    if (!node.disk && !node.process->has_kept_pool) node.could_be_stored_at = kNever;
+    hosts_of_epochs[node.process->epoch] = node.host;
+    log("a node of wire ", node.version, " starts on host ", node.host,
+        node.disk ? ", with a disk" : "", node.process->has_kept_pool ? ", with a kept pool" : "");
+    take_notices();
+  }
+  // Every master that runs forgets the node, as with `kvstore forget`, if it is suspect there.
+  void forget(const NodeHost& node) {
+    log("the operator forgets host ", node.host);
+    for (const MasterHost& master : masters) {
+      if (master.process == nullptr) continue;
+      for (const MemberStatus& member : master.process->master->members(now())) {
+        if (member.node.address == node.addresses.front() && member.node.suspect)
+          master.process->master->forget(member.node.number);
+      }
+    }
+  }
+
+  NodeHost* node_with(uint64_t epoch) {
+    const auto at = std::ranges::find_if(nodes, [&](const NodeHost& node) {
+      return node.running() && node.process->epoch == epoch;
+    });
+    return at == nodes.end() ? nullptr : &*at;
+  }
+  std::vector<NodeProcess*> running() const {
+    std::vector<NodeProcess*> all;
+    for (const NodeHost& node : nodes) {
+      if (node.running() != nullptr) all.push_back(node.running());
+    }
+    return all;
+  }
+  MasterProcess* leader() const {
+    const auto at = std::ranges::find_if(masters, [](const MasterHost& master) {
+      return master.process && master.process->leads();
+    });
+    return at == masters.end() ? nullptr : at->process.get();
+  }
+  uint64_t short_blocks() const {  // as the leader shows them
+    uint64_t sum = 0;
+    for (const MemberStatus& member : leader()->master->members(now()))
+      sum += member.state.short_blocks;
+    return sum;
+  }
+  bool has_older_wire() const {
+    const auto is_older = [](const auto& host) { return host.version < wire::kVersionMax; };
+    return std::ranges::any_of(nodes, is_older) || std::ranges::any_of(masters, is_older);
+  }
+
+  FakeEtcd etcd;
+  SilenceLimits limits;
+  std::deque<MasterHost> masters;
+  std::deque<NodeHost> nodes;
+  std::map<uint64_t, size_t> hosts_of_epochs;
+};
+
+}  // namespace kvstore::sim

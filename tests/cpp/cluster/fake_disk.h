@@ -1,0 +1,186 @@
+// A lower tier in memory that behaves as the SSD tier does towards a cluster: it evicts in the order of
+// writing, starts held back, and outlives its process as far as its journal was written.
+#pragma once
+
+#include <deque>
+#include <map>
+
+#include "node/node.h"
+
+namespace kvstore::sim {
+
+// What a restart finds.
+struct FakeDisk {
+  struct Block {
+    BlockRecord record;
+    std::string digest;
+    std::vector<uint8_t> bytes;
+    bool hit = false;
+  };
+  using Blocks = std::map<uint64_t, std::shared_ptr<Block>>;  // by generation
+  uint64_t id = 0, capacity_bytes = 0, generation = 0;
+  Blocks blocks{};
+  std::map<std::string, uint32_t> versions{};
+  std::map<std::string, wire::Label> labels{};
+};
+
+class FakeDiskTier final : public Tier {
+ public:
+  explicit FakeDiskTier(FakeDisk& disk) : disk_(disk) {}
+
+  void restore(Node& node) {
+    node_ = &node;
+    Blocks& blocks = node.blocks();
+    for (const auto& [digest, version] : std::map(disk_.versions))
+      blocks.table.clear(*blocks.namespaces.open(digest), version);
+    for (const auto& [digest, label] : std::map(disk_.labels))
+      blocks.quotas.bind(*blocks.namespaces.open(digest), label);
+    for (const auto& [generation, block] : disk_.blocks) {
+      block->record.space = &blocks.namespaces.open(block->digest)->digest;
+      blocks_[generation] = block;
+      bytes_ += block->record.length;
+      order_.push_back(generation);
+      if (!index_->restore({generation}, block->record)) erase({generation}, false);
+    }
+  }
+  // This is the work of the SSD tier's thread.
+  void step() {
+    if (std::exchange(released_, false)) go_online();
+    while (online_ && bytes_ > disk_.capacity_bytes) {
+      const auto at = blocks_.find(order_.front());
+      order_.pop_front();
+      if (at == blocks_.end()) continue;
+      if (std::exchange(at->second->hit, false)) {
+        order_.push_back(at->first);
+      } else {
+        next_victim_ = at->second->record.used;
+        index_->lose({{at->first}, 0, at->second->record}, true);
+      }
+    }
+  }
+  // At a stop it writes what is only in DRAM, or with a kept pool what is pinned.
+  void save(bool pool_is_kept) {
+    Blocks& blocks = node_->blocks();
+    std::vector<std::tuple<EntryRef, BlockName, bool>> entries;
+    blocks.stripes.for_each([&](const LockedStripe& stripe) {
+      stripe->for_each_live([&](uint32_t id, const Entry& entry) {
+        const BlockName name =
+            blocks.stripes.name(entry.key, blocks.namespaces.at(entry.name_space()));
+        entries.emplace_back(stripe->ref(id), name, entry.has(Entry::kKept));
+      });
+    });
+    for (const auto& [entry, name, kept] : entries) {
+      if (online_ && (kept || !pool_is_kept)) blocks.evictor.write_back(entry, 0);
+      if (const auto copy = index_->find(blocks.stripes.lock(name.hash), name))
+        blocks_.at(copy->generation)->record.kept = kept;
+    }
+    step();
+    wait_durable(0);
+  }
+
+  void start(TierIndex& index, Callback, Callback) override { index_ = &index; }
+  bool admits(uint64_t, bool) override { return online_; }
+  Room reserve(uint64_t length, const Namespace& space, bool) override {
+    if (!online_) return {};
+    const auto block = std::make_shared<FakeDisk::Block>(BlockRecord{}, space.digest,
+                                                         std::vector<uint8_t>(length));
+    reserved_[++disk_.generation] = block;
+    return {{disk_.generation}, block->bytes, block};
+  }
+  void commit(TierRef ref, BlockRecord record, bool) override {
+    const auto block = blocks_[ref.generation] = reserved_.extract(ref.generation).mapped();
+    bytes_ += record.length;
+    block->record = std::move(record);
+    order_.push_back(ref.generation);
+    unwritten_[ref.generation] = block;
+  }
+  void abort(TierRef ref) override { reserved_.erase(ref.generation); }
+  Held holds(TierRef ref, const BlockKey& key, const Namespace& space) const override {
+    const auto at = blocks_.find(ref.generation);
+    const BlockRecord* const record = at == blocks_.end() ? nullptr : &at->second->record;
+    if (record == nullptr || record->space != &space.digest || record->key != key ||
+        record->version != space.version)
+      return Held::kNo;
+    return online_ ? Held::kReadable : Held::kOffline;
+  }
+  std::optional<TierBlock> find(TierRef ref, const Namespace* only) const override {
+    const auto at = blocks_.find(ref.generation);
+    if (at == blocks_.end() || (only != nullptr && at->second->record.space != &only->digest))
+      return std::nullopt;
+    return TierBlock{ref, 0, at->second->record, online_};
+  }
+  RecordUse touch(TierRef ref, Stamp stamp, uint8_t replicas, bool hit) override {
+    FakeDisk::Block& block = *blocks_.at(ref.generation);
+    const RecordUse before{block.record.used, block.record.length, block.record.replicas};
+    block.record.used = std::max(before.used, stamp);
+    block.record.replicas = std::max(before.replicas, replicas);
+    block.hit = block.hit || hit;
+    return before;
+  }
+  void read(std::span<const TierBlock> blocks, Nanos, const Take& take,
+            const std::function<bool()>&, const std::function<size_t()>& prepare) override {
+    for (size_t i = 0, wanted = prepare ? prepare() : blocks.size(); i < wanted; ++i) {
+      const auto at = blocks_.find(blocks[i].ref.generation);
+      const auto block = at == blocks_.end() ? nullptr : at->second;
+      take(i, block == nullptr ? std::span<uint8_t>() : block->bytes, false);
+    }
+  }
+  int64_t erase(TierRef ref, bool) override {
+    const auto gone = blocks_.extract(ref.generation);
+    if (gone.empty()) return 0;
+    bytes_ -= gone.mapped()->record.length;
+    unwritten_[ref.generation] = nullptr;
+    return static_cast<int64_t>(gone.mapped()->record.length);
+  }
+  TierStatus status() const override { return {online_, 0, next_victim_}; }
+  bool behind() const override { return false; }
+  uint64_t free_bytes() const override {
+    return online_ && next_victim_ == 0
+               ? disk_.capacity_bytes - std::min(disk_.capacity_bytes, bytes_)
+               : 0;
+  }
+  std::string audit(uint64_t num_indexed) const override {
+    return blocks_.size() == num_indexed ? "" : "the tier and its index differ in number";
+  }
+  TierUsage usage() const override { return {disk_.capacity_bytes, bytes_, online_ ? 0U : 1U}; }
+  std::vector<uint64_t> ids() const override { return {disk_.id}; }
+  void persist(const Namespace& space, Change change) override {
+    if (change == Change::kVersion) versions_[space.digest] = space.version;
+    if (change == Change::kTenant) disk_.labels[space.digest] = label_of(space);
+  }
+  bool wait_durable(Nanos) override {
+    for (const auto& [generation, block] : std::exchange(unwritten_, {})) {
+      if (block == nullptr) disk_.blocks.erase(generation);
+      if (block != nullptr) disk_.blocks[generation] = block;
+    }
+    for (const auto& [digest, version] : std::exchange(versions_, {}))
+      disk_.versions[digest] = version;
+    return true;
+  }
+  void release() override { released_ = !online_; }
+  bool held_back() const override { return !online_; }
+
+ private:
+  void go_online() {
+    online_ = true;
+    for (const auto& [generation, block] : FakeDisk::Blocks(blocks_)) {
+      if (!std::exchange(block->record.kept, false)) continue;
+      const Namespace& space = index_->name_of(block->record).space;
+      const auto promoted = node_->promoter().promote({&block->record.key, 1}, space, false, {});
+      node_->blocks().table.keep(block->record.key, space, true, true);
+    }
+    index_->resync();
+  }
+
+  FakeDisk& disk_;
+  Node* node_ = nullptr;
+  TierIndex* index_ = nullptr;
+  FakeDisk::Blocks blocks_, reserved_, unwritten_;  // Of the last, null stands for an erasure.
+  std::map<std::string, uint32_t> versions_;        // not written yet
+  std::deque<uint64_t> order_;
+  uint64_t bytes_ = 0;
+  Stamp next_victim_ = 0;
+  bool online_ = false, released_ = false;
+};
+
+}  // namespace kvstore::sim

@@ -1,0 +1,202 @@
+// A master's process: the real Master and its service, with a model of the Python side
+// (kvstore/master/leadership.py) and of etcd.
+#pragma once
+
+#include "cluster/world.h"
+#include "master/service.h"
+
+namespace kvstore::sim {
+
+enum class StateKind : uint8_t { kNone, kFile, kEtcd };
+
+// It also stands for a state file, which is never away and has no leases.
+struct FakeEtcd {
+  StateKind kind = StateKind::kNone;
+  size_t host = 0;
+  Nanos away_until = 0;
+  std::vector<wire::Quota> quotas{};
+  std::map<std::string, uint32_t> versions{};
+  std::map<std::string, std::string> roster{};
+  struct Lease {
+    Nanos until = 0;
+    size_t nodes = 0;  // that its master hears
+  };
+  std::map<uint64_t, Lease> leases{};  // by the master's epoch
+  uint64_t leader = 0, term = 0;
+};
+
+class MasterProcess : public Process {
+ public:
+  MasterProcess(World& world, FakeEtcd& etcd, size_t on_host,
+                const std::vector<std::string>& addresses, uint16_t version,
+                const SilenceLimits& limits)
+      : Process{on_host},
+        master(std::make_shared<Master>(world.scheduler.draw(UINT64_MAX), limits, world.now())),
+        world_(world),
+        etcd_(etcd),
+        listener_(std::make_shared<Listener>(this, epoch, version, serve_master(master),
+                                             [this] { on_request(); })) {
+    master->demand.curve.stop();
+    for (const std::string& address : addresses) world.network.listeners[address] = listener_;
+    //ROSTER paths
+    if (etcd.kind == StateKind::kNone) {
+      master->tenancy.set_quotas({});
+    } else {
+      master->set_leadership(0, 0, 0, world.now());
+      fibers_.push_back(world.scheduler.spawn(*this, [this] { follow_state(); }));
+    }
+    fibers_.push_back(world.scheduler.spawn(*this, [this] { tick(); }));
+  }
+  ~MasterProcess() {
+    for (const auto& fiber : fibers_) world_.scheduler.cancel(fiber);
+    listener_->close();
+  }
+  MasterProcess(const MasterProcess&) = delete;
+  MasterProcess& operator=(const MasterProcess&) = delete;
+
+  bool leads() const { return master->leadership.state(world_.now()).leads; }
+  bool is_ready() {
+    return ready_ = ready_ || (master->settled(world_.now()) &&
+                               (read_at > 0 || etcd_.kind == StateKind::kNone));
+  }
+  std::optional<MemberStatus> member(uint64_t node_epoch) const {
+    for (MemberStatus& each : master->members(world_.now())) {
+      if (each.node.epoch == node_epoch) return std::move(each);
+    }
+    return std::nullopt;
+  }
+
+  const std::shared_ptr<Master> master;
+  const uint64_t epoch = random_id().low;
+  // These are for the checkers, and so do not depend on what the master stores.
+  std::set<uint64_t> admitted;  // the epochs of the nodes that have joined it
+  Nanos read_at = 0;            // when it has last read the state
+  std::function<void(uint64_t node_epoch)> on_could_store = [](uint64_t) {};
+
+ private:
+  void tick() {
+    while (true) {
+      if (etcd_.kind == StateKind::kEtcd) master->leadership.note_awake(world_.now());
+      for (const wire::ClusterNode& node : master->tick(world_.now()))
+        world_.log("the master on host ", host, " strikes off host ",
+                   world_.network.hosts.at(node.address));
+      on_request();
+      world_.scheduler.sleep(timing.master_tick);
+    }
+  }
+  void on_request() {
+    if (std::exchange(member_changes_, master->member_changes()) != member_changes_) {
+      for (const MemberStatus& each : master->members(world_.now())) {
+        if (!each.node.suspect) admitted.insert(each.node.epoch);
+      }
+    }
+    std::ranges::move(master->calls.take(), std::back_inserter(calls_));
+    if (!calls_.empty()) world_.scheduler.raise(has_work_);  //ROSTER wake
+  }
+
+  void follow_state() {
+    while (true) {
+      const bool synced = sync() && store_versions();
+      for (const Calls::Call& call : std::exchange(calls_, {}))
+        master->calls.answer(call.name, synced ? clear(call) : "{}");
+      listener_->look_again();
+      if (calls_.empty()) world_.scheduler.wait(&has_work_, world_.now() + timing.etcd_sync);
+    }
+  }
+  // It is one request: what follows a success happens at etcd, and reply() comes after that.
+  bool reach() {
+    world_.scheduler.sleep(world_.scheduler.draw_time(0, 3 * kMillisecond));
+    if (etcd_.kind == StateKind::kFile ||
+        (world_.now() >= etcd_.away_until && !world_.network.is_cut(host, etcd_.host)))
+      return true;
+    world_.scheduler.sleep(timing.etcd_request);
+    return false;
+  }
+  bool reply() { return reach(); }
+
+  bool sync() {
+    const Nanos began = world_.now();
+    const std::set<uint64_t> joined = admitted;
+    //ROSTER write
+    if (!reach()) return false;
+    for (const uint64_t node_epoch : joined) on_could_store(node_epoch);
+    const Nanos read = world_.now();
+    const auto [leads, behind] =
+        etcd_.kind == StateKind::kEtcd ? elect(began) : std::pair(true, false);
+    const FakeEtcd stored = etcd_;
+    if (!reply()) return false;
+    read_at = read;
+    stored_versions_ = stored.versions;
+    for (const auto& [digest, version] : stored.versions) master->namespaces.raise(digest, version);
+    master->tenancy.set_quotas(stored.quotas);
+    //ROSTER read
+    const bool alone = etcd_.kind == StateKind::kFile;
+    master->set_leadership(stored.term,
+                           alone   ? kNever
+                           : leads ? began + timing.etcd_leads
+                                   : 0,
+                           alone ? kNever : began + timing.etcd_holds, world_.now());
+    master->leadership.set_behind(behind);
+    return true;
+  }
+  // Returns whether this master leads, and whether another hears more of the nodes.
+  std::pair<bool, bool> elect(Nanos began) {
+    std::erase_if(etcd_.leases,
+                  [&](const auto& lease) { return lease.second.until <= world_.now(); });
+    if (!etcd_.leases.contains(etcd_.leader)) etcd_.leader = 0;
+    const auto nodes = static_cast<size_t>(
+        std::ranges::count_if(master->members(world_.now()),
+                              [](const MemberStatus& each) { return !each.node.suspect; }));
+    etcd_.leases[epoch] = {world_.now() + timing.etcd_lease, nodes};
+    if (std::ranges::all_of(etcd_.leases,
+                            [&](const auto& lease) { return lease.second.nodes <= nodes; }))
+      level_at_ = began;
+    const bool behind = began - level_at_ > timing.etcd_behind;
+    if (etcd_.leader == 0 && !behind) {
+      etcd_.leader = epoch;
+      world_.log("the master on host ", host, " leads in term ", ++etcd_.term);
+    }
+    if (etcd_.leader == epoch && behind) etcd_.leases.erase(epoch);
+    return {etcd_.leader == epoch && !behind, behind};
+  }
+  bool store_version(const std::string& digest, uint32_t version) {
+    if (!reach()) return false;
+    etcd_.versions[digest] = std::max(etcd_.versions[digest], version);
+    return reply();
+  }
+  bool store_versions() {
+    uint64_t seen = 0;
+    return std::ranges::all_of(master->namespaces.changed_since(&seen), [&](const auto& each) {
+      return each.version <= stored_versions_[each.digest] ||
+             store_version(each.digest, each.version);
+    });
+  }
+  std::string clear(const Calls::Call& call) {
+    const auto least =
+        static_cast<uint32_t>(std::stoul(call.request.substr(call.request.rfind(' '))));
+    const uint32_t version = std::max(master->namespaces.version(call.digest) + 1, least);
+    if (!store_version(call.digest, version)) return "{}";
+    master->namespaces.raise(call.digest, version);
+    return std::to_string(version);
+  }
+
+  World& world_;
+  FakeEtcd& etcd_;
+  const std::shared_ptr<Listener> listener_;
+  std::vector<Scheduler::FiberPtr> fibers_;
+  Scheduler::Signal has_work_;
+  std::vector<Calls::Call> calls_;
+  std::map<std::string, uint32_t> stored_versions_;
+  Nanos level_at_ = world_.now();
+  uint64_t member_changes_ = 0;
+  bool ready_ = false;
+};
+
+struct MasterHost {
+  size_t host = 0;
+  std::vector<std::string> addresses{};
+  uint16_t version = wire::kVersionMax;
+  std::unique_ptr<MasterProcess> process{};
+};
+
+}  // namespace kvstore::sim

@@ -1,0 +1,265 @@
+// A node's process: the real Node, its service and its step machines (member/agent.h). Fibers take the
+// place of the threads of member/membership.h, and the stop follows kvstore/node/process.py.
+#pragma once
+
+#include <unistd.h>
+
+#include "cluster/fake_disk.h"
+#include "cluster/world.h"
+#include "member/reporter.h"
+#include "server/requests.h"
+#include "values/notices.h"
+
+namespace kvstore::sim {
+
+// What outlives a node's process.
+struct NodeMachine {
+  size_t host = 0;
+  std::vector<std::string> addresses{};
+  uint16_t version = wire::kVersionMax;
+  NodeOptions options{};
+  std::optional<FakeDisk> disk{};
+  Descriptor kept_data{}, kept_manifest{};
+};
+
+class NodeProcess : public Process {
+ public:
+  // Its restored blocks take `restoring` to come into the table.
+  NodeProcess(World& world, NodeMachine& machine, const std::vector<std::string>& masters,
+              Nanos restoring)
+      : Process{machine.host}, world_(world), machine_(machine) {
+    open_node();
+    agent = std::make_unique<Agent>(
+        AgentOptions{
+            .node = node,
+            .epoch = epoch,
+            .host = text_of("host ", host),
+            .paths = machine.addresses.size() > 1 ? machine.addresses : std::vector<std::string>(),
+            .log = [this](const std::string&, const std::string& event,
+                          auto) { world_.log("the node on host ", host, ": ", event); },
+            .on_reported = [this] { listener_->look_again(); }},
+        [this] { world_.scheduler.raise(has_work_); }, world.now());
+    listener_ = std::make_shared<Listener>(this, epoch, machine.version, serve_node(node),
+                                           [this] { on_change(); });
+    for (const std::string& address : machine.addresses)
+      world.network.listeners[address] = listener_;
+    for (const std::string& master : masters) {
+      std::string error;
+      MasterLink& link =
+          links_.emplace_back(*this, links_.size(), Address::parse(master, &error).value());
+      spawn([this, &link] { report_to(link); });
+    }
+    spawn([this] { pull(); });
+    spawn([this, restoring] { do_chores(restoring); });
+    spawn([this] { write_journal(); });
+  }
+  ~NodeProcess() {
+    for (const auto& fiber : fibers_) world_.scheduler.cancel(fiber);
+    listener_->close();
+  }
+  NodeProcess(const NodeProcess&) = delete;
+  NodeProcess& operator=(const NodeProcess&) = delete;
+
+  void terminate() {  // `alive` is false once it has stopped.
+    if (!std::exchange(stopping, true)) spawn([this] { stop(); });
+  }
+  void on_change() {
+    node->step();
+    if (tier_ != nullptr) tier_->step();
+    world_.scheduler.raise(has_changes_);
+  }
+  std::vector<wire::Offer> blocks() const {
+    return node->blocks().replicas.offers(Replicas::Scope::kAll, world_.now());
+  }
+
+  const uint64_t epoch = random_id().low | 1;
+  std::shared_ptr<Node> node;
+  std::unique_ptr<Agent> agent;
+  bool stopping = false, has_kept_pool = false,
+       stays = true;  // The last is of a node that has stopped.
+
+ private:
+  struct MasterLink {
+    MasterLink(NodeProcess& of, size_t index, const Address& master)
+        : reporter(*of.agent, index, master),
+          connection(of.world_.network, of.host, of.machine_.version) {}
+    Reporter reporter;
+    Connection connection;
+    bool joined = false;
+  };
+  void spawn(std::function<void()> body) {
+    fibers_.push_back(world_.scheduler.spawn(*this, std::move(body)));
+  }
+
+  void open_node() {
+    NodeOptions options = machine_.options;
+    options.dram_bytes = kFrameBytes;
+    options.in_cluster = true;
+    options.threads = false;
+    options.huge_pages = options.numa = "off";
+    if (machine_.kept_data)
+      options.kept_pool = {dup(machine_.kept_data.fd()), dup(machine_.kept_manifest.fd())};
+    machine_.kept_data.reset();
+    machine_.kept_manifest.reset();
+    auto tier = machine_.disk ? std::make_unique<FakeDiskTier>(*machine_.disk) : nullptr;
+    tier_ = tier.get();
+    std::string error;
+    node = Node::open(options, &error, std::move(tier));
+    require(node != nullptr, error.c_str());
+    if (tier_ != nullptr) tier_->restore(*node);
+    node->inherit();
+    has_kept_pool = node->inheritance().pending();
+  }
+
+  void report_to(MasterLink& link) {
+    while (true) {
+      link.joined = join(link);
+      while (link.joined) {
+        const auto report = link.reporter.next_report(world_.now());
+        if (!report) {
+          if (const Nanos pause = link.reporter.pause())
+            world_.scheduler.wait(&has_changes_, world_.now() + pause);
+          continue;
+        }
+        wire::Reported reply;
+        const Result result = link.connection.ask(
+            *report, &reply,
+            link.reporter.has_other_addresses() && is_link_down(link) ? timing.pull_stall
+                                                                      : timing.report);
+        for (const wire::Order& order : reply.copies.orders)
+          world_.num_ordered += order.keys.size();
+        link.joined =
+            result == Result::kDone && link.reporter.on_reply(std::move(reply), world_.now());
+        node->step();
+      }
+      world_.scheduler.wait(nullptr, link.reporter.on_lost("", world_.now()));
+    }
+  }
+  // TCP notices that by its missing ACKs.
+  bool is_link_down(const MasterLink& link) const {
+    return world_.network.links_down[link.reporter.dial().text()] > world_.now();
+  }
+  bool join(MasterLink& link) {
+    const Nanos timeout =
+        link.reporter.has_other_addresses() && is_link_down(link) ? timing.pull_stall : timing.join;
+    if (link.connection.open(link.reporter.dial().text(), timeout) != Result::kDone) return false;
+    const auto join = link.reporter.on_connected(link.connection.epoch(), link.connection.version(),
+                                                 {machine_.addresses.front()});
+    wire::Joined joined;
+    if (!join || link.connection.ask(*join, &joined, timing.join) != Result::kDone) return false;
+    link.reporter.on_joined(joined, world_.now());
+    return true;
+  }
+
+  void pull() {
+    while (true) {
+      auto next = agent->pulls.next(world_.now());
+      if (!next) {
+        world_.scheduler.raise(has_changes_);
+        world_.scheduler.wait(&has_work_, agent->pulls.due());
+        continue;
+      }
+      Connection source(world_.network, host, machine_.version);
+      const bool stalls =
+          next->has_other_paths() && world_.network.links_down[next->address] > world_.now();
+      const bool open =
+          source.open(next->address, stalls ? timing.pull_stall : timing.pull) == Result::kDone &&
+          source.epoch() == next->order.epoch;
+      next->asked_at = world_.now();
+      wire::Pulled pulled;
+      std::vector<uint8_t> bytes;
+      const bool whole = open &&
+                         source.ask(wire::Pull{next->order.keys, next->bytes_max}, &pulled,
+                                    timing.pull, &bytes) == Result::kDone &&
+                         Pulls::is_sound(*next, pulled, bytes.size());
+      for (size_t i = 0; whole && i < pulled.blocks.size(); ++i)
+        commit(*next, pulled.blocks[i], std::span(bytes).subspan(i * kLength, kLength));
+      agent->pulls.end(std::move(*next),
+                       whole    ? Pulls::End::kWhole
+                       : stalls ? Pulls::End::kPathFailed
+                                : Pulls::End::kSourceFailed,
+                       pulled, world_.now());
+      on_change();
+    }
+  }
+  void commit(Pulls::Pull& pull, const wire::CopiedBlock& block, std::span<const uint8_t> bytes) {
+    const auto taken = agent->pulls.take_slot(pull, block, world_.now()).taken;
+    if (!taken) return;
+    std::ranges::copy(bytes, node->segment().data() + taken->extents[0].offset);
+    const uint32_t before = pull.done.copied;
+    agent->pulls.commit(pull, block, taken->slot, true, world_.now());
+    if (pull.done.copied == before) return;
+    const World::Copy copy{number_of(block.key), payload_attempt(bytes), pull.order.reason,
+                           pull.order.epoch, host};
+    world_.log_block(copy.block, "host ", host, " copies value ", copy.value, " from host ",
+                     world_.network.hosts.at(pull.order.source), " for a ",
+                     wire::kCopyReasonNames[static_cast<size_t>(copy.reason)]);
+    for (const auto& watcher : world_.on_copy) watcher(copy);
+  }
+
+  void do_chores(Nanos restoring) {
+    world_.scheduler.sleep(node->is_restoring() ? restoring : 0);
+    while (true) {
+      const Nanos next = agent->do_chores(world_.now());
+      on_change();
+      world_.scheduler.wait(&has_work_, next);
+    }
+  }
+  void write_journal() {
+    for (; tier_ != nullptr; world_.scheduler.sleep(kSecond)) tier_->wait_durable(0);
+  }
+
+  void stop() {
+    const bool keeps = node->keeps_pool() && !node->replication().draining();
+    keeps ? node->begin_keeping_pool() : drain();
+    listener_->close();
+    for (const auto& fiber : std::span(fibers_).first(fibers_.size() - 1))
+      world_.scheduler.cancel(fiber);
+    const std::vector<wire::Offer> before = blocks();
+    stays = agent->prepare_stop(world_.now());
+    const std::vector<wire::Offer> after = blocks();
+    for (const wire::Offer& block : before) {
+      if (std::ranges::count(after, block.key, &wire::Offer::key) == 0)
+        world_.on_erase(number_of(block.key), host);
+    }
+    for (MasterLink& link : links_) {
+      wire::Reported reply;
+      if (link.joined && link.connection.is_open())
+        link.connection.ask(link.reporter.last_report(stays, world_.now()), &reply, timing.leave);
+    }
+    if (tier_ != nullptr) tier_->save(keeps);
+    std::string error;
+    if (keeps) machine_.kept_manifest = node->write_manifest(&error);
+    if (keeps) machine_.kept_data = Descriptor(dup(node->segment().data_fd()));
+    world_.log("the node on host ", host, " has stopped",
+               keeps   ? " and keeps its pool"
+               : stays ? ""
+                       : " and has left");
+    alive = false;
+  }
+  void drain() {
+    node->replication().begin_drain(Replicas::Scope::kMemory);
+    const Nanos deadline = world_.now() + 9 * kSecond;
+    while (agent->orders.drain_progress(world_.now()).second && world_.now() < deadline)
+      world_.scheduler.sleep(timing.report_pause);
+  }
+
+  World& world_;
+  NodeMachine& machine_;
+  FakeDiskTier* tier_ = nullptr;
+  std::shared_ptr<Listener> listener_;
+  std::deque<MasterLink> links_;
+  std::vector<Scheduler::FiberPtr> fibers_;
+  Scheduler::Signal has_work_, has_changes_;
+};
+
+struct NodeHost : NodeMachine {
+  std::unique_ptr<NodeProcess> process{};
+  NodeProcess* running() const {
+    return process != nullptr && process->alive ? process.get() : nullptr;
+  }
+  Nanos could_be_stored_at =
+      kNever;  // when a master could first have stored its disk, pool or process
+};
+
+}  // namespace kvstore::sim

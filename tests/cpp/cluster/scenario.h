@@ -1,0 +1,395 @@
+// What a seed draws: the set-up, the traffic and the faults. A run has rounds, and then an end:
+//
+//   storm: random faults → all heals → one planned event, such as a drain → calm → pause → checks
+#pragma once
+
+#include "cluster/checkers.h"
+
+namespace kvstore::sim {
+
+class Scenario {
+ public:
+  // Without `num_nodes` it draws their number too. Only `promise` is checked, unless it is zero.
+  Scenario(uint64_t seed, size_t num_nodes, int promise)
+      : cluster(seed, mix(seed) % 8 == 0   ? StateKind::kNone
+                      : mix(seed) % 8 == 1 ? StateKind::kFile
+                                           : StateKind::kEtcd),
+        fail_([this, promise](Failure found) {
+          if (failure || (promise != 0 && promise != found.promise)) return;
+          failure = std::move(found);
+          cluster.log("promise ", failure->promise, " is broken: ", failure->what);
+          history_end = cluster.history.size();
+        }) {
+    draw_set_up(num_nodes);
+    for (int i = 0; i < 2; ++i) {
+      Client& engine = clients_.emplace_back(cluster, "chains", replicas_);
+      spawn(engine, [this, &engine] { run_engine(engine); });
+      Client& writer = clients_.emplace_back(cluster, "objects", replicas_);
+      spawn(writer, [this, &writer] { run_writer(writer); });
+    }
+    spawn(operator_, [this] { operate(); });
+    spawn(operator_, [this] { sample(); });
+  }
+  ~Scenario() {
+    for (const auto& fiber : fibers_) scheduler_.cancel(fiber);
+  }
+  Scenario(const Scenario&) = delete;
+  Scenario& operator=(const Scenario&) = delete;
+
+  void run() {
+    while (!ended_ && !failure) cluster.scheduler.run(kSecond);
+  }
+
+  Cluster cluster;
+  std::optional<Failure> failure;
+  size_t history_end = SIZE_MAX;
+  uint64_t num_calls = 0, num_returned = 0;  // of removals, clears, unpins and upserts
+
+ private:
+  static constexpr int kRounds = 4;
+  static constexpr uint32_t kObjects = 24, kChainBlocks = 4, kChainsInUse = 6;
+  static constexpr uint32_t kFirstInUse = 100, kFirstNew = 1000;  // Lower blocks are objects.
+
+  void spawn(const Process& process, std::function<void()> body) {
+    fibers_.push_back(scheduler_.spawn(process, std::move(body)));
+  }
+  void sleep(Nanos least, Nanos most) { scheduler_.sleep(scheduler_.draw_time(least, most)); }
+  template <class Hosts>
+  auto& any(Hosts& hosts) {
+    return hosts[scheduler_.draw(hosts.size())];
+  }
+
+  void draw_set_up(size_t num_nodes) {
+    const size_t nics = 1 + scheduler_.draw(2), drawn = 2 + scheduler_.draw(7);
+    const size_t num_masters = cluster.etcd.kind == StateKind::kEtcd ? 1 + scheduler_.draw(3) : 1;
+    const bool mixed = scheduler_.chance(15),
+               has_quota = cluster.etcd.kind != StateKind::kNone && scheduler_.chance(20);
+    const auto disks = static_cast<unsigned>(50 * scheduler_.draw(3)),
+               pools = static_cast<unsigned>(50 * scheduler_.draw(3));
+    const auto policy =
+        static_cast<PolicyKind>(scheduler_.chance(60) ? 0 : scheduler_.draw(std::size(kPolicies)));
+    replicas_ = static_cast<uint8_t>(scheduler_.chance(60) ? 2 : 1 + scheduler_.draw(3));
+    cluster.limits.struck_off = scheduler_.chance(50)
+                                    ? scheduler_.draw_time(6 * kSecond, 20 * kSecond)
+                                    : cluster.limits.struck_off;
+    for (size_t i = 0; i < num_masters; ++i) {
+      MasterHost& master = cluster.add_master(nics);
+      if (mixed && scheduler_.chance(30)) master.version = 3;
+    }
+    uint64_t slots = 0;
+    while (cluster.nodes.size() < (num_nodes == 0 ? drawn : num_nodes)) {
+      NodeHost& node = cluster.add_node(nics);
+      node.options.policy = policy;
+      if (mixed && scheduler_.chance(50))
+        node.version = static_cast<uint16_t>(2 + scheduler_.draw(2));
+      if (scheduler_.chance(pools) && node.version >= 3) node.options.keep_pool_ns = 600 * kSecond;
+      if (scheduler_.chance(disks)) node.disk = {scheduler_.draw(UINT64_MAX) | 1, 2 * kFrameBytes};
+      slots += node.disk ? 2 * kSlots : kSlots;
+    }
+    if (has_quota)
+      cluster.etcd.quotas.push_back(
+          {"chains", {cluster.nodes.size() * kFrameBytes / 2, wire::kNoQuota, wire::kNoQuota}});
+    by_age_ = policy == PolicyKind::kLru && !has_quota;
+    const Nanos eviction_age = scheduler_.draw_time(20 * kSecond, 150 * kSecond);
+    chain_pause_ = eviction_age * 2 * kChainBlocks * replicas_ / static_cast<Nanos>(slots);
+    first_chains_ = static_cast<uint32_t>(slots / kChainBlocks / replicas_);
+    static constexpr const char* kStates[] = {"no state", "a state file", "etcd on host 0"};
+    cluster.log("the set-up has ", kStates[static_cast<size_t>(cluster.etcd.kind)], ", ",
+                +replicas_, " replicas, ", nics, " NICs a host, the policy ",
+                kPolicies[static_cast<size_t>(policy)], has_quota ? ", a quota" : "",
+                ", and strikes off after ", cluster.limits.struck_off / kSecond, " s");
+    for (MasterHost& master : cluster.masters) cluster.start(master);
+    for (NodeHost& node : cluster.nodes) cluster.start(node);
+  }
+
+  // ---- traffic
+
+  // An engine reads the same few chains all the time, and keeps the cluster full with new ones.
+  void run_engine(Client& client) {
+    uint32_t first = 0;
+    client.on_put = [&](uint32_t, size_t host, bool) {
+      for (uint32_t i = 0; i < kChainBlocks; ++i) copies_.on_put(first + i, host);
+    };
+    const auto serve = [&](uint32_t chain) {
+      first = chain;
+      const auto held = static_cast<uint32_t>(client.get(keys_of(chain, kChainBlocks)).size());
+      if (held < kChainBlocks) client.put(keys_of(chain + held, kChainBlocks - held), 1);
+    };
+    sleep(timing.settling, timing.settling + kSecond);
+    Nanos next_chain = 0, next_use = 0;
+    for (uint32_t turn = 0;; scheduler_.wait(nullptr, std::min(next_chain, next_use))) {
+      while (paused_) scheduler_.sleep(kSecond / 4);
+      if (cluster.now() >= next_use) {
+        serve(kFirstInUse + turn++ % kChainsInUse * kChainBlocks);
+        next_use = cluster.now() + kSecond / 4;
+      } else {
+        serve(kFirstNew + num_chains_++ * kChainBlocks);
+        next_chain =
+            cluster.now() + scheduler_.draw_time(0, num_chains_ < first_chains_ ? chain_pause_ / 8
+                                                                                : 2 * chain_pause_);
+      }
+    }
+  }
+
+  // A writer changes a few objects in all the ways that Mooncake's API has.
+  void run_writer(Client& client) {
+    uint32_t block = 0;
+    client.on_put = [&](uint32_t value, size_t host, bool unknown) {
+      removals_.on_put(value, host, unknown);
+      copies_.on_put(block, host);
+      cluster.log_block(block, "value ", value,
+                        unknown ? " may have reached host " : " is sent to host ", host);
+    };
+    while (true) {
+      sleep(0, kSecond / 2);
+      block = static_cast<uint32_t>(scheduler_.draw(kObjects));
+      if (!paused_) use_object(client, block);
+    }
+  }
+  void use_object(Client& client, uint32_t block) {
+    using Call = RemovalsStay::Call;
+    const Nanos began = cluster.now();
+    const BlockKey key = key_of(block);
+    const auto returned = [&](Call call, const char* name, uint32_t each, const Reach& reach) {
+      std::string hosts;
+      for (const size_t host : reach.applied) hosts += text_of(' ', host);
+      cluster.log_block(each, name, " since ", (began - cluster.began) / kMillisecond,
+                        reach.done ? " ms returns; it has reached the hosts" : " ms raises", hosts);
+      removals_.on_returned(call, each, began, reach);
+      ++num_calls;
+      num_returned += reach.done ? 1 : 0;
+    };
+    uint32_t pin = 0;
+    const auto on_pin = [&](std::optional<bool> in_time) {
+      cluster.log_block(block, !in_time   ? "a pin begins"
+                               : *in_time ? "the pin returns"
+                                          : "the pin times out");
+      in_time ? removals_.end_write(pin, !*in_time)
+              : void(pin = removals_.begin_write(block, true));
+    };
+    if (const uint64_t kind = scheduler_.draw(200); kind < 50) {
+      const uint32_t value = removals_.begin_write(block, false);
+      const Reach reach = client.upsert(key, value, on_pin);
+      removals_.end_write(value);
+      returned(Call::kUpsert, "an upsert", block, reach);
+    } else if (kind < 70) {
+      returned(Call::kRemove, "a removal", block, client.remove({key}));
+    } else if (kind < 90) {
+      returned(Call::kUnpin, "an unpin", block, client.unpin(key));
+    } else if (kind < 91) {
+      const Reach reach = client.clear();
+      for (uint32_t each = 0; each < kObjects; ++each)
+        returned(Call::kClear, "a clear", each, reach);
+    } else if (const auto reads = client.get({key}); reads.empty()) {
+      const uint32_t value = removals_.begin_write(block, false);
+      client.put({key}, value);
+      removals_.end_write(value);
+    } else {
+      removals_.on_read(block, reads.front(), began);
+      if (kind >= 120) return;
+      on_pin(std::nullopt);
+      on_pin(client.pin(key));
+    }
+  }
+
+  // ---- the operator
+
+  void sample() {
+    for (int turn = 0;; scheduler_.sleep(kSecond / 10)) {
+      ready_.sample();
+      if (++turn % 5 == 0) replicas_real_.sample();
+    }
+  }
+  void operate() {
+    scheduler_.sleep(25 * kSecond);
+    for (int round = 0; round < kRounds; ++round) {
+      storm();
+      scheduler_.sleep(12 * kSecond);
+      plan_one_event();
+    }
+    paused_ = true;
+    scheduler_.sleep(timing.survey_max + 10 * kSecond);
+    copies_.at_the_end(5 * kSecond);
+    check_indexes(cluster, fail_);
+    wire::Hello hello;
+    hello.record = record_of("objects");
+    removals_.at_the_end(wire::digest_of(hello));
+    ended_ = true;
+  }
+
+  // It returns when every fault has healed, and all processes run.
+  void storm() {
+    std::vector<Scheduler::FiberPtr> faults;
+    for (uint64_t left = 1 + scheduler_.draw(6); left > 0; --left, sleep(0, 6 * kSecond)) {
+      spawn(operator_, [this] { cause_fault(); });
+      faults.push_back(fibers_.back());
+    }
+    while (!std::ranges::all_of(faults, &Scheduler::Fiber::done)) scheduler_.sleep(kSecond);
+    for (MasterHost& master : cluster.masters) {
+      if (master.process == nullptr) cluster.start(master);
+    }
+    for (NodeHost& node : cluster.nodes) start_if_down(node);
+  }
+  void start_if_down(NodeHost& node) {
+    if (node.running() == nullptr)
+      cluster.start(node, scheduler_.chance(50) ? 0 : scheduler_.draw_time(0, 3 * kSecond));
+  }
+  void stop(NodeHost& node) {
+    if (node.running() == nullptr) return;
+    cluster.log("the node on host ", node.host, " gets SIGTERM");
+    const uint64_t epoch = node.process->epoch;
+    node.process->terminate();
+    while (cluster.node_with(epoch) != nullptr) scheduler_.sleep(kSecond / 10);
+  }
+  void kill(auto& host) {
+    cluster.log("the process on host ", host.host, " is killed");
+    host.process.reset();
+  }
+  void drain(NodeHost& node, Nanos wait_max) {
+    if (node.running() == nullptr) return;
+    cluster.log("the operator drains host ", node.host);
+    const uint64_t epoch = node.process->epoch;
+    node.process->node->replication().begin_drain(Replicas::Scope::kAll);
+    const auto runs = [&] {
+      return node.process->node->replication().drain().progress.stage == wire::DrainStage::kRunning;
+    };
+    for (const Nanos end = cluster.now() + wait_max;
+         cluster.now() < end && cluster.node_with(epoch) && runs();)
+      scheduler_.sleep(kSecond / 5);
+  }
+  void cancel_drain(NodeHost& node) {
+    if (node.running() == nullptr || node.process->stopping) return;
+    cluster.log("the operator cancels the drain of host ", node.host);
+    node.process->node->replication().cancel_drain();
+  }
+
+  void cause_fault() {
+    NodeHost& node = any(cluster.nodes);
+    MasterHost& master = any(cluster.masters);
+    const Nanos time = scheduler_.draw_time(0, scheduler_.chance(50) ? 4 * kSecond : 25 * kSecond),
+                until = cluster.now() + time;
+    const auto lasts = [&](Nanos& end, const auto&... what) {
+      cluster.log(what..., " for ", time / kMillisecond, " ms");
+      end = std::max(end, until);
+    };
+    const size_t one = scheduler_.chance(50) ? node.host : master.host,
+                 other = scheduler_.draw(cluster.num_hosts);
+    switch (scheduler_.draw(13)) {
+      case 0:
+        kill(node);
+        break;
+      case 1:
+      case 2:
+        stop(node);
+        break;
+      case 3:
+        kill(master);
+        break;
+      case 4:
+        if (node.running()) lasts(node.process->frozen_until, "host ", node.host, " freezes");
+        break;
+      case 5:
+        if (master.process) lasts(master.process->frozen_until, "host ", master.host, " freezes");
+        break;
+      case 6:
+        if (one != other)
+          lasts(cluster.network.cut[std::minmax(one, other)], "host ", one,
+                " is cut off from host ", other);
+        break;
+      case 7:
+        for (const MasterHost& each : cluster.masters)
+          lasts(cluster.network.cut[{each.host, node.host}], "host ", node.host,
+                " is cut off from host ", each.host);
+        break;
+      case 8:
+        lasts(cluster.network.lossy[one], "host ", one, " has late and lost messages");
+        break;
+      case 9:
+        lasts(cluster.etcd.away_until, "etcd is away");
+        break;
+      case 10:
+        drain(node, time);
+        scheduler_.chance(50) ? cancel_drain(node) : stop(node);
+        break;
+      case 11:
+        return restart_all();
+      default:
+        scheduler_.chance(50) ? kill(node) : stop(node);
+        scheduler_.sleep(cluster.limits.suspect + kSecond);
+        cluster.forget(node);
+    }
+    scheduler_.wait(nullptr, until);
+    if (master.process == nullptr) cluster.start(master);
+    start_if_down(node);
+  }
+  void restart_all() {
+    cluster.log("a rolling restart begins");
+    NodeHost& first = any(cluster.nodes);
+    stop(first);
+    for (MasterHost& master : cluster.masters) {
+      cluster.start(master);
+      for (int i = 0; i < 20 && master.process && !master.process->is_ready(); ++i)
+        scheduler_.sleep(kSecond / 4);
+    }
+    sleep(0, 3 * kSecond);
+    for (NodeHost& node : cluster.nodes) {
+      stop(node);
+      start_if_down(node);
+      for (int i = 0; i < 20 && node.running() && *node.process->agent->why_unready() != '\0'; ++i)
+        scheduler_.sleep(kSecond / 4);
+    }
+  }
+
+  // One thing happens to a healthy cluster, perhaps while another node restarts.
+  void plan_one_event() {
+    NodeHost& node = any(cluster.nodes);
+    NodeHost& restarts = any(cluster.nodes);
+    std::set<uint32_t> away;
+    copies_.begin_calm();
+    if (&restarts != &node && restarts.options.keep_pool_ns > 0 &&
+        cluster.limits.struck_off > 60 * kSecond && scheduler_.chance(50)) {
+      for (const wire::Offer& offer : restarts.process->blocks()) away.insert(number_of(offer.key));
+      stop(restarts);
+      for (const wire::Offer& offer : restarts.process->blocks()) away.insert(number_of(offer.key));
+    }
+    const uint64_t kind = scheduler_.draw(5);
+    if (kind == 0) kill(node);
+    if (kind == 1 || kind == 2) drain(node, 20 * kSecond);
+    if (kind == 1 || kind == 2) copies_.check_drain(*node.process);
+    if (kind == 2) stop(node);
+    if (kind == 3 && node.addresses.size() > 1) {
+      const std::string& address =
+          any(scheduler_.chance(50) ? node.addresses : any(cluster.masters).addresses);
+      cluster.log("the link of ", address, " is down for 15 s");
+      cluster.network.links_down[address] = cluster.now() + 15 * kSecond;
+    }
+    scheduler_.sleep(15 * kSecond);
+    paused_ = true;
+    scheduler_.sleep(5 * kSecond);
+    std::set<uint32_t> in_use;
+    for (uint32_t i = 0; i < kChainsInUse * kChainBlocks; ++i) in_use.insert(kFirstInUse + i);
+    replicas_real_.when_calm(in_use, by_age_, away);
+    ready_.when_calm();
+    check_indexes(cluster, fail_);
+    copies_.end_calm();
+    paused_ = false;
+    if (kind == 1) cancel_drain(node);
+    for (NodeHost& each : cluster.nodes) start_if_down(each);
+  }
+
+  Scheduler& scheduler_ = cluster.scheduler;
+  const Fail fail_;
+  RemovalsStay removals_{cluster, fail_};
+  ReplicasAreReal replicas_real_{cluster, fail_};
+  CopiesEnd copies_{cluster, fail_};
+  ReadyServes ready_{cluster, fail_};
+  Process operator_;
+  std::deque<Client> clients_;
+  std::vector<Scheduler::FiberPtr> fibers_;
+  uint8_t replicas_ = 1;
+  bool by_age_ = true, paused_ = false, ended_ = false;
+  Nanos chain_pause_ = 0;
+  uint32_t first_chains_ = 0, num_chains_ = 0;  // The first ones fill the cluster quickly.
+};
+
+}  // namespace kvstore::sim
