@@ -1,7 +1,9 @@
 #include "master/copy_planner.h"
 
 #include <algorithm>
+#include <unordered_set>
 #include <utility>
+
 #include "values/timing.h"
 
 namespace kvstore {
@@ -9,461 +11,384 @@ namespace {
 
 using wire::CopyReason;
 
-// The window of one surveyed node: what may be ordered from it and not be done.
+// The window of one node: what may be ordered from it and not be done.
 constexpr uint64_t kWindowKeys = 16384, kWindowBytes = uint64_t{64} << 20;
-constexpr uint64_t kOrderBytes = uint64_t{8} << 20;
-constexpr uint64_t kQueuedKeysMax = 2 * kBatchBlocksMax;  // of one destination, for requests
-constexpr size_t kStretchKeys = 256;                      // that go to the same destination
-constexpr size_t kRecheckKeys = 16384;                    // in one tick, of all nodes
-constexpr unsigned kRoundsMax = 6;
-constexpr int kUsualReplicasMax = 3;
+constexpr uint64_t kQueuedKeysMax = 2 * kBatchBlocksMax;  // for requests and uses, of one node
+constexpr size_t kRecheckKeys = 16384;                    // in one tick
+constexpr uint8_t kDrainFailuresMax = 6;                  // of one block
+
+void survey_soon(Member& member, bool repairs) {
+  member.copies.survey_due = 0;
+  member.copies.repair_due |= repairs;
+}
+
+// The drain looks at all of its blocks again. A copying pass that is under way does not cover them.
+void drain_again(Member& member) {
+  MemberCopies& copies = member.copies;
+  copies.survey.began = copies.drain.covered_until = MemberCopies::Drain().covered_until;
+  copies.drain.rounds = 0;
+  copies.survey_due = 0;
+}
+
+bool is_drain_running(const Member* member) {
+  return member->is_source() && member->copies.drain.progress.stage == wire::DrainStage::kRunning;
+}
 
 }  // namespace
 
-// Chooses the destinations of consecutive blocks. A stretch of them goes to the same nodes, so that
-// chains stay together.
-class CopyPlanner::Chooser {
- public:
-  // With `once`, all blocks are one stretch.
-  Chooser(const MemberTable& peers, uint64_t salt, bool once = false)
-      : all_(peers), salt_(salt), once_(once) {}
-
-  // Returns null if no node would keep a block of this age.
-  template <class Fits>
-  Peer* choose(const BlockKey& key, uint64_t bytes, Nanos age, const Peers& holders, Fits&& fits) {
-    if (keys_ == 0 || (!once_ && (keys_ >= kStretchKeys || bytes_ >= kOrderBytes))) draw_order(key);
-    ++keys_;
-    bytes_ += bytes;
-    if (age >= oldest_) return nullptr;
-    // Another host is better than one that has a replica, and free space than an eviction.
-    Peer* best = nullptr;
-    std::pair<bool, bool> best_rank;
-    for (Peer* const peer : order_) {
-      const NodeLoad& load = peer->state.load;
-      const bool evicts = room_of(*peer) < std::max<uint64_t>(1, bytes);
-      if ((evicts && age >= age_kept(load)) || std::ranges::count(holders, peer) > 0 ||
-          !fits(*peer))
-        continue;
-      const bool beside = std::ranges::any_of(holders, [&](const Peer* other) {
-        return other->host == peer->host && other->counts_as_replica();
-      });
-      if (best == nullptr || std::pair(beside, evicts) < best_rank) {
-        best = peer;
-        best_rank = {beside, evicts};
+std::vector<CopyPlanner::Replicas> CopyPlanner::locate(std::span<const BlockKey> keys) const {
+  std::vector<Replicas> all;
+  all.reserve(keys.size());
+  for (const Holders& found : index_.locate_with_hidden(keys)) {
+    Replicas& replicas = all.emplace_back();
+    for (const NodeNumber number : found.nodes) {
+      if (std::ranges::count(away_, number, &Away::number) > 0) {
+        ++replicas.count;
+      } else if (Member* const member = members_.find(number)) {
+        replicas.holders.push_back(member);
+        replicas.count += member->counts_as_replica() ? 1 : 0;
       }
-      if (!beside && (!evicts || load.free_bytes == 0)) break;  // Those with room came first.
     }
-    return best;
   }
-
- private:
-  static Nanos age_kept(const NodeLoad& load) { return std::max(load.eviction_age, load.ssd_age); }
-  // Blocks take more than their bytes: slots are rounded up, and the reserve grows with them.
-  static uint64_t room_of(const Peer& peer) {
-    const uint64_t room = peer.state.load.free_bytes / 8 * 7;
-    return room - std::min(room, peer.copies.bytes_in);
-  }
-
-  void draw_order(const BlockKey& key) {
-    Peers peers;
-    std::vector<Candidate> candidates;
-    keys_ = bytes_ = 0;
-    oldest_ = 0;
-    for (const auto& row : all_) {
-      Member& peer = *row.second;
-      if (!peer.is_destination() || peer.state.route == wire::Route::kOwnHost) continue;
-      NodeLoad load = peer.state.load;
-      load.free_bytes = room_of(peer);
-      oldest_ = std::max(oldest_, load.free_bytes > 0 ? kNever : age_kept(load));
-      peers.push_back(&peer);
-      candidates.push_back(
-          {peer.node.epoch + salt_, peer.node.capacity_bytes, peer.host, false, load});
-    }
-    order_.clear();
-    for (const size_t index : place(key, candidates, 0)) order_.push_back(peers[index]);
-  }
-
-  const MemberTable& all_;
-  const uint64_t salt_;  // A later round draws others, in case a pair of nodes cannot connect.
-  const bool once_;
-  Peers order_;
-  Nanos oldest_ = 0;
-  size_t keys_ = 0;
-  uint64_t bytes_ = 0;
-};
+  return all;
+}
 
 // ---- membership --------------------------------------------------------------------------------
 
-void CopyPlanner::on_event(Member& peer, Members::Event event) {
+void CopyPlanner::on_event(Member& member, Members::Event event) {
   using enum Members::Event;
-  if (event == kSuspect || event == kRejoined || event == kGone) fail_orders_to(peer);
-  if (event == kRejoined)
-    peer.copies.survey.restart();  // It has forgotten its orders and its survey.
-  if (event == kBack ||
-      (!peer.copies.restarts && (event == kLost || (event == kGone && !peer.lost))))
-    survey_all();
+  MemberCopies& copies = member.copies;
+  if (event == kSuspect || event == kRejoined || event == kGone) orders_.fail_all_to(member);
+  if (event == kRejoined && std::exchange(copies.survey, {}).pass != Pass::kNone)
+    survey_soon(member, true);  // It has forgotten its survey.
+  if (event == kBack) on_destination(member);
+  if (!copies.restarts && (event == kLost || (event == kGone && !member.lost)))
+    on_loss(!copies.drain.is_whole || copies.drain.progress.stage != wire::DrainStage::kDone);
 }
 
-void CopyPlanner::note_restart(Member& peer, const wire::Restart& restart, uint64_t id, Nanos now) {
-  bool needs_survey = false;
-  std::erase_if(away_, [&](const Away& away) {
-    if (away.epoch == peer.node.epoch || (away.address != peer.node.address && away.id != id))
-      return false;
-    if (!peer.copies.known) {  // This is its first report, and its join has asked for a survey.
-      peer.copies.restarted = true;
-      peer.copies.survey.due = kNever;
+// After a finished drain nothing is repaired: that would copy again what the drain has given up.
+void CopyPlanner::on_loss(bool repairs) {
+  for (const auto& [number, member] : members_.table()) {
+    if (member->drains() && repairs) drain_again(*member);
+    if (!member->drains()) survey_soon(*member, repairs);
+  }
+}
+
+// The short blocks are known, but for the member's own, and those of nodes that report no uses.
+void CopyPlanner::on_destination(Member& member) {
+  for (const auto& [number, other] : members_.table()) {
+    if (other->drains()) {
+      if (other->copies.drain.progress.stage != wire::DrainStage::kRunning) drain_again(*other);
+    } else if (other.get() == &member || other->copies.num_short > 0 || other->node.version < 4) {
+      survey_soon(*other, true);
     }
-    if (restart.restoring) return false;
-    needs_survey |= away.needs_survey || !restart.has_kept;
-    return true;
-  });
-  if (needs_survey) survey_all();
-  if (restart.away_for <= 0 || std::exchange(peer.copies.restarts, true)) return;
-  // With so few nodes left, the puts of the meantime may stay short of replicas.
-  const auto takes = [](const auto& other) { return other.second->is_destination(); };
-  const bool few = std::ranges::count_if(members_.table(), takes) < kUsualReplicasMax;
-  away_.push_back(
-      {peer.node.address, id, peer.node.epoch,
-       later(now, std::min(restart.away_for, timing.restart_max)),
-       few || peer.copies.survey.due != kNever || peer.copies.survey.phase != Phase::kIdle});
-  fail_orders_to(peer);
+  }
+}
+
+void CopyPlanner::note_restart(Member& member, const wire::Restart& restart, uint64_t id, Nanos now) {
+  if (restart.away_for > 0) {
+    if (std::exchange(member.copies.restarts, true)) return;
+    away_.push_back({member.node.number, member.node.address, id, later(now, std::min(restart.away_for, timing.restart_max))});
+    return orders_.fail_all_to(member);
+  }
+  if (std::exchange(member.copies.restoring, restart.restoring) && !restart.restoring) survey_soon(member, true);
+  if (restart.restoring || away_.empty()) return;
+  end_restarts([&](const Away& away) { return away.number != member.node.number && (away.address == member.node.address || away.id == id); },
+               !restart.has_kept);
+}
+
+void CopyPlanner::give_up_restart(const Member& member) {
+  end_restarts([&](const Away& away) { return away.number == member.node.number; }, true);
+}
+
+void CopyPlanner::end_restarts(const std::function<bool(const Away&)>& ends, bool repairs) {
+  for (const Away& away : away_) {
+    if (ends(away)) index_.strike_off(away.number);
+  }
+  if (std::erase_if(away_, ends) > 0 && repairs) on_loss(true);
 }
 
 void CopyPlanner::tick(Nanos now) {
-  const auto overdue = [&](const Away& away) { return away.until <= now; };
-  if (std::erase_if(away_, overdue) > 0) survey_all();
-  for (const auto& row : members_.table()) {
-    Member& peer = *row.second;
-    recheck_short_blocks(peer, kRecheckKeys / members_.table().size() + 1);
+  end_restarts([&](const Away& away) { return away.until <= now; }, true);
+  eviction_age_min_ = kNever;
+  for (const auto& [number, member] : members_.table()) {
+    if (member->is_destination() && member->state.load.free_bytes == 0)
+      eviction_age_min_ = std::min(eviction_age_min_, member->state.load.eviction_age);
   }
+  std::vector<BlockKey> keys(std::min(kRecheckKeys, short_.size()));
+  auto next = short_.upper_bound(rechecked_.bytes);
+  for (BlockKey& key : keys) {
+    if (next == short_.end()) next = short_.begin();
+    rechecked_ = key = {next++->first};
+  }
+  recheck(keys);
 }
 
-void CopyPlanner::survey_all() {
-  for (Away& away : away_) away.needs_survey = true;
-  for (const auto& row : members_.table()) {
-    Member& peer = *row.second;
-    peer.copies.survey.due = peer.copies.survey.backoff = 0;
-    peer.copies.survey.disturbed = true;
+void CopyPlanner::begin_term() {
+  for (const auto& [number, member] : members_.table()) orders_.fail_all_to(*member);
+  short_.clear();
+  for (const auto& [number, member] : members_.table()) {
+    MemberCopies& copies = member->copies;
+    copies.survey = {};
+    copies.queue = {};
+    copies.num_short = 0;
+    copies.drain.progress = {member->drains() ? wire::DrainStage::kRunning : wire::DrainStage::kNone};
   }
-}
-
-CopyPlanner::Peers CopyPlanner::peers_of(const Holders& holders) {
-  Peers peers;
-  for (const NodeNumber number : holders.nodes) {
-    if (Member* const member = members_.find(number)) peers.push_back(member);
-  }
-  return peers;
-}
-
-// ---- orders ------------------------------------------------------------------------------------
-
-void CopyPlanner::order(Peer& source, Peer& destination, CopyReason reason, const BlockKey& key,
-                        uint64_t bytes) {
-  auto open = std::ranges::find_if(destination.copies.orders, [&](const wire::Order& order) {
-    if (order.epoch != source.node.epoch || order.reason != reason) return false;
-    return order.keys.size() < wire::kOrderKeysMax && flights_.at(order.id).bytes < kOrderBytes;
-  });
-  if (open == destination.copies.orders.end()) {
-    const uint64_t id = next_number_++;
-    flights_[id] = {source.node.number, destination.node.number, reason};
-    open = destination.copies.orders.insert(open, {id,
-                                                   reason,
-                                                   source.node.address,
-                                                   source.state.route,
-                                                   source.node.epoch,
-                                                   {},
-                                                   source.node.paths});
-  }
-  open->keys.push_back(key);
-  Flight& flight = flights_.at(open->id);
-  flight.keys += 1;
-  flight.bytes += bytes;
-  destination.copies.keys_in += 1;
-  destination.copies.bytes_in += bytes;
-  if (!flight.surveyed()) return;
-  source.copies.survey.ordered += 1;
-  source.copies.survey.keys_out += 1;
-  source.copies.survey.bytes_out += bytes;
-}
-
-void CopyPlanner::finish(uint64_t order, uint32_t copied, bool failed) {
-  const Flight flight = flights_.extract(order).mapped();
-  if (Member* const destination = members_.find(flight.destination)) {
-    destination->copies.keys_in -= flight.keys;
-    destination->copies.bytes_in -= flight.bytes;
-  }
-  if (members_.find(flight.source) == nullptr || !flight.surveyed()) return;
-  Peer& source = *members_.find(flight.source);
-  source.copies.survey.keys_out -= flight.keys;
-  source.copies.survey.bytes_out -= flight.bytes;
-  source.copies.survey.copied += copied;
-  source.copies.survey.failed |= failed;
-  source.copies.survey.arrived |= copied > 0;
-  source.copies.survey.disturbed |= failed;
-  source.copies.progress.moved += copied;
-  source.copies.progress.left -= std::min<uint64_t>(source.copies.progress.left, copied);
-}
-
-void CopyPlanner::fail_orders_to(Peer& peer) {
-  std::vector<uint64_t> orders;
-  for (const auto& [id, flight] : flights_) {
-    if (flight.destination == peer.node.number) orders.push_back(id);
-  }
-  for (const uint64_t id : orders) finish(id, 0, true);
-  peer.copies.orders.clear();
+  on_loss(true);
 }
 
 // ---- reports -----------------------------------------------------------------------------------
 
-wire::CopyPlan CopyPlanner::exchange(Member& peer, const wire::CopyDelta& delta, bool settled,
-                                     Nanos now) {
-  if (!peer.state.load.known) return {};
-  const bool was_destination = peer.is_destination();
-  if (!std::exchange(peer.copies.known, true)) peer.copies.joined_draining = delta.drain != 0;
-  peer.copies.hot_room_bytes = delta.hot_room_bytes;
-  if (std::exchange(peer.copies.drain, delta.drain) != delta.drain) {
-    peer.copies.progress = {delta.drain == 0 ? wire::DrainStage::kNone
-                                             : wire::DrainStage::kRunning};
-    peer.copies.survey.restart();
-    if (delta.drain != 0) fail_orders_to(peer);
-    peer.copies.restarted = false;
+wire::CopyPlan CopyPlanner::exchange(Member& member, const wire::CopyDelta& delta, bool settled, Nanos now) {
+  if (!member.state.load.known) return {};
+  MemberCopies& copies = member.copies;
+  const bool was_destination = member.is_destination();
+  note_drain(member, delta);
+  if (member.is_destination() && !was_destination) on_destination(member);
+  copies.hot_room_bytes = delta.hot_room_bytes;
+  for (const wire::OrderDone& done : delta.done) orders_.on_done(member, done);
+  take_uses(member, delta, now);
+  if (delta.uses_lost && !member.drains()) {
+    copies.survey_due = std::min(copies.survey_due, now + timing.survey_max);
+    copies.repair_due = true;
   }
-  if (peer.is_destination() && !was_destination && !std::exchange(peer.copies.restarted, false))
-    survey_all();
-  settled = settled && away_.empty();
-  for (const wire::OrderDone& done : delta.done) {
-    const auto flight = flights_.find(done.order);
-    if (flight == flights_.end() || flight->second.destination != peer.node.number) continue;
-    std::erase_if(peer.copies.orders,
-                  [&](const wire::Order& order) { return order.id == done.order; });
-    finish(done.order, done.copied, done.failed);
+  wire::CopyPlan plan = take_plan(member);
+  if (copies.survey.pass != Pass::kNone && delta.survey == copies.survey.number) {
+    take_offers(member, delta, now, &plan);
+    if (delta.survey_ends) end_survey(member, now);
   }
-  Surveying& survey = peer.copies.survey;
-  if (survey.phase >= Phase::kCounting && delta.survey == survey.number) {
-    take_offers(peer, delta);
-    if (delta.survey_ends && survey.phase == Phase::kCounting) {
-      end_count(peer, now);
-    } else if (delta.survey_ends) {
-      survey.phase = Phase::kWaiting;
-    }
-  }
-  if (settled && peer.is_source()) take_hot(peer, delta.hot);
-  advance(peer, settled, now);
+  if (settled && member.is_source()) take_hot(member, delta.hot);
+  const bool may_plan = member.is_source() && (settled || member.drains());
+  if (may_plan) order_queued(member, now);
+  if (member.is_source()) begin_survey(member, delta.dry_run, settled, now);
 
-  wire::CopyPlan plan;
-  plan.survey = survey.phase >= Phase::kCounting ? survey.number : 0;
-  plan.counts = survey.phase == Phase::kCounting;
-  plan.wants_offers = plan.survey != 0 && (settled || peer.copies.drain != 0) &&
-                      survey.keys_out < kWindowKeys && survey.bytes_out < kWindowBytes;
-  plan.busy = !flights_.empty() || survey.phase != Phase::kIdle;
-  plan.orders = std::exchange(peer.copies.orders, {});
-  plan.drain = peer.copies.progress;
+  const Pass pass = copies.survey.pass;
+  plan.survey = pass == Pass::kNone ? 0 : copies.survey.number;
+  plan.counts = true;
+  plan.surveys_all = pass == Pass::kDryRun;
+  plan.wants_offers = pass != Pass::kNone && may_plan && (pass != Pass::kDrainCopy || copies.queue.blocks.size() < kWindowKeys);
+  plan.busy = !orders_.empty() || pass != Pass::kNone || (may_plan && !copies.queue.blocks.empty()) || is_drain_running(&member);
+  plan.orders = std::exchange(member.orders.unsent, {});
+  plan.drain = member.drains() ? copies.drain.progress : wire::DrainProgress{.left = copies.num_short};
+  if (copies.dry_run.number == delta.dry_run) plan.dry_run = copies.dry_run;
   return plan;
 }
 
-wire::CopyPlan CopyPlanner::observe(Member& peer, const wire::CopyDelta& delta) {
-  if (!peer.state.load.known) return {};
-  peer.copies.known = true;
-  peer.copies.drain = delta.drain;
-  peer.copies.progress = {};
-  peer.copies.survey.short_blocks.clear();
-  wire::CopyPlan plan;
-  plan.orders = peer.copies.orders;
-  std::erase_if(plan.orders,
-                [](const auto& order) { return order.reason != CopyReason::kRequest; });
-  if (peer.copies.keys_in > 0)
-    fail_orders_to(peer);  // Only the leader hears what has become of orders.
+wire::CopyPlan CopyPlanner::observe(Member& member, const wire::CopyDelta& delta) {
+  if (!member.state.load.known) return {};
+  note_drain(member, delta);
+  take_uses(member, delta, std::nullopt);
+  wire::CopyPlan plan = take_plan(member);
+  plan.orders = member.orders.unsent;
+  std::erase_if(plan.orders, [](const auto& order) { return order.reason != CopyReason::kRequest; });
+  // Only the leader hears what has become of orders.
+  if (member.orders.keys_in > 0) orders_.fail_all_to(member);
+  member.copies.queue = {};
   return plan;
 }
 
-void CopyPlanner::begin_term() {
-  for (const auto& row : members_.table()) fail_orders_to(*row.second);
-  for (const auto& row : members_.table()) {
-    Member& peer = *row.second;
-    peer.copies.survey = {};
-    peer.copies.progress = {peer.copies.drain == 0 ? wire::DrainStage::kNone
-                                                   : wire::DrainStage::kRunning};
-  }
-  survey_all();
+wire::CopyPlan CopyPlanner::take_plan(Member& member) const {
+  wire::CopyPlan plan;
+  plan.used = std::exchange(member.copies.used_elsewhere, {});
+  plan.eviction_age_min = eviction_age_min_;
+  return plan;
 }
 
-// ---- surveys -----------------------------------------------------------------------------------
-
-// A count begins only when the orders before it are done, so that no block is ordered twice. A
-// round that has begun is finished, or frequent changes of membership would let none get anywhere.
-void CopyPlanner::advance(Peer& peer, bool settled, Nanos now) {
-  Surveying& survey = peer.copies.survey;
-  if (survey.due <= now && survey.phase <= Phase::kWaiting && (settled || peer.copies.drain != 0)) {
-    survey.due = kNever;
-    survey.rounds = 0;
-    survey.phase = Phase::kWaiting;
-    if (peer.copies.drain != 0) peer.copies.progress.stage = wire::DrainStage::kRunning;
-  }
-  if (survey.phase != Phase::kWaiting || survey.keys_out > 0) return;
-  const auto takes = [](const auto& other) { return other.second->is_destination(); };
-  if (peer.copies.drain != 0 && std::ranges::none_of(members_.table(), takes)) {
-    if (peer.copies.joined_draining && !settled)
-      return;  // The others have yet to find this master.
-    survey.phase = Phase::kIdle;
-    peer.copies.progress.stage = wire::DrainStage::kNoDestination;
-    return;
-  }
-  survey.phase = Phase::kCounting;
-  survey.number = next_number_++;
-  survey.counted = survey.counted_only_here = 0;
-  survey.short_blocks.clear();
+// A stop after an operator's drain is a new drain, which must not copy the same blocks again.
+void CopyPlanner::note_drain(Member& member, const wire::CopyDelta& delta) {
+  MemberCopies& copies = member.copies;
+  const bool is_first = !std::exchange(copies.known, true);
+  if (copies.drain.number == delta.drain) return;
+  const MemberCopies::Drain before = std::exchange(copies.drain, {});
+  copies.survey = {};
+  copies.queue = {};
+  copies.survey_due = 0;
+  if (delta.drain == 0) return;
+  copies.drain.number = delta.drain;
+  copies.drain.is_whole = delta.drains_all || member.state.disk_capacity_bytes == 0;
+  copies.drain.since_join = is_first;
+  copies.drain.progress.stage = wire::DrainStage::kRunning;
+  if (before.is_whole) copies.drain.covered_until = before.covered_until;
+  orders_.fail_all_to(member);
 }
 
-void CopyPlanner::end_count(Peer& peer, Nanos now) {
-  Surveying& survey = peer.copies.survey;
-  // A copy may make its destination the one that answers for a block that is still short.
-  if (survey.arrived && survey.disturbed) {
-    for (const auto& row : members_.table()) {
-      Member& other = *row.second;
-      if (&other != &peer)
-        other.copies.survey.due = std::min(other.copies.survey.due, now + timing.survey_min);
+// A block that was put has the same age on its other nodes, where a refresh would count as its reuse.
+void CopyPlanner::take_uses(Member& member, const wire::CopyDelta& delta, std::optional<Nanos> repairs_at) {
+  if (delta.used.empty()) return;
+  MemberCopies& copies = member.copies;
+  const auto all = replicas_of(delta.used, [](const auto& used) { return used.block.key; });
+  std::vector<ShortBlock> wanted;
+  for (size_t i = 0; i < all.size(); ++i) {
+    const wire::Offer& block = delta.used[i].block;
+    for (Member* const other : all[i].holders) {
+      std::vector<wire::UsedBlock>& unsent = other->copies.used_elsewhere;
+      if (other != &member && !delta.used[i].was_put && unsent.size() < wire::kUsesMax) unsent.push_back(delta.used[i]);
     }
+    if (!repairs_at || all[i].count >= block.replicas) continue;
+    const bool was_lost = copies.repair_due || copies.survey.pass == Pass::kRepair || short_.contains(block.key.bytes);
+    wanted.push_back({block.key, block.bytes, *repairs_at - block.age, block.replicas, was_lost ? CopyReason::kRepair : CopyReason::kRequest});
   }
-  survey.arrived = survey.disturbed = false;
-  peer.copies.progress.left = survey.counted;
-  peer.copies.progress.only_here = survey.counted_only_here;
-  // Puts that were under way may have brought a draining node new blocks, so its count may not fall.
-  const bool helped = peer.copies.drain != 0 ? survey.copied > 0 || survey.failed
-                                             : survey.counted < survey.short_before;
-  if (survey.counted > 0 && (survey.rounds == 0 || (helped && survey.rounds < kRoundsMax))) {
-    ++survey.rounds;
-    survey.short_before = survey.counted;
-    survey.ordered = survey.copied = 0;
-    survey.failed = false;
-    survey.phase = Phase::kCopying;
-    survey.number = next_number_++;
-    return;
+  std::deque<ShortBlock>& queue = copies.queue.blocks;
+  // It is bounded, but for what a survey adds: that is what is counted as short.
+  if (queue.size() < kQueuedKeysMax + copies.num_short) {
+    queue.insert(queue.begin(), wanted.begin(), wanted.end());
+  } else if (!member.drains()) {
+    survey_soon(member, true);
   }
-  survey.phase = Phase::kIdle;
-  const bool failed = survey.counted > 0 && survey.failed;
-  if (peer.copies.drain != 0)
-    peer.copies.progress.stage = failed ? wire::DrainStage::kFailed : wire::DrainStage::kDone;
-  if (!failed) return;
-  survey.backoff = std::clamp(2 * survey.backoff, timing.survey_min, timing.survey_max);
-  survey.due = std::min(survey.due, now + survey.backoff);
 }
 
-// A block is no longer short once it has gone from this node, or a put has brought its replicas.
-void CopyPlanner::recheck_short_blocks(Peer& peer, size_t keys_max) {
-  std::deque<ShortBlock>& blocks = peer.copies.survey.short_blocks;
-  if (blocks.empty() || peer.copies.survey.phase != Phase::kIdle) return;
-  std::vector<BlockKey> keys(std::min(keys_max, blocks.size()));
-  for (size_t i = 0; i < keys.size(); ++i) keys[i] = blocks[i].key;
-  for (const Holders& found : index_.locate(keys, false)) {
-    const ShortBlock block = blocks.front();
-    blocks.pop_front();
-    const Peers holders = peers_of(found);
-    if (std::ranges::count(holders, &peer) > 0 &&
-        std::ranges::count_if(holders, &Peer::counts_as_replica) < block.replicas)
-      blocks.push_back(block);
-  }
-  peer.copies.progress.left = blocks.size();
+// ---- short blocks ------------------------------------------------------------------------------
+
+// Returns whether the member is to be the source of copies. A drain answers for its own blocks.
+bool CopyPlanner::count_short(Member& member, const ShortBlock& block, const Replicas& replicas) {
+  if (replicas.count >= block.replicas || !replicas.has(member)) return false;
+  if (block.reason == CopyReason::kDrain) return true;
+  if (std::ranges::any_of(replicas.holders, is_drain_running)) return false;
+  if (short_.try_emplace(block.key.bytes, member.node.number, block.replicas).second) ++member.copies.num_short;
+  return true;
 }
 
-void CopyPlanner::take_offers(Peer& peer, const wire::CopyDelta& delta) {
-  std::vector<BlockKey> keys;
-  keys.reserve(delta.offers.size());
-  for (const wire::Offer& offer : delta.offers) keys.push_back(offer.key);
-  const std::vector<Holders> found = index_.locate(keys, false);
-  Surveying& survey = peer.copies.survey;
-  Chooser chooser(members_.table(), survey.number);
+void CopyPlanner::recheck(std::span<const BlockKey> keys) {
+  const std::vector<Replicas> all = locate(keys);
   for (size_t i = 0; i < keys.size(); ++i) {
-    const wire::Offer& offer = delta.offers[i];
-    Peers holders = peers_of(found[i]);
-    auto replicas = std::ranges::count_if(holders, &Peer::counts_as_replica);
-    if (replicas >= offer.replicas) continue;
-    // Every holder offers the block, and one answers for it: a draining one, else one by lot.
-    const auto rank = [&](const Peer* holder) {
-      return std::tuple(!holder->is_source(), holder->copies.drain == 0,
-                        hash_key(offer.key, holder->node.epoch));
-    };
-    if (holders.empty() || std::ranges::min(holders, {}, rank) != &peer) continue;
-    if (survey.phase == Phase::kCounting) {
-      ++survey.counted;
-      if (peer.copies.drain == 0) survey.short_blocks.push_back({offer.key, offer.replicas});
-      survey.counted_only_here += replicas == 0 ? 1 : 0;
+    const auto at = short_.find(keys[i].bytes);
+    if (at == short_.end()) continue;
+    Counted& counted = at->second;
+    Member* const owner = members_.find(counted.owner);
+    if (owner != nullptr) --owner->copies.num_short;
+    const auto next = std::ranges::max_element(all[i].holders, {}, [&](const Member* holder) {
+      return std::tuple(holder->is_source(), !holder->drains(), holder == owner);
+    });
+    if (all[i].count >= counted.replicas || next == all[i].holders.end() || !(*next)->is_source()) {
+      short_.erase(at);
       continue;
     }
-    const auto reaches = [&](const Peer& other) {
-      return peer.state.route != wire::Route::kOwnHost || other.host == peer.host;
-    };
-    for (; replicas < offer.replicas; ++replicas) {
-      Peer* const to = chooser.choose(offer.key, offer.bytes, offer.age, holders, reaches);
+    counted.owner = (*next)->node.number;
+    ++(*next)->copies.num_short;
+    if (*next != owner && !(*next)->drains()) survey_soon(**next, true);  // The old owner had it queued.
+  }
+}
+
+void CopyPlanner::order_queued(Member& source, Nanos now) {
+  MemberCopies::Queue& queue = source.copies.queue;
+  if (!queue.failed.empty() && queue.retry_at == kNever) {
+    queue.backoff = std::clamp(2 * queue.backoff, timing.survey_min, timing.survey_max);
+    queue.retry_at = source.drains() ? now : now + queue.backoff;
+  }
+  if (queue.retry_at <= now) {
+    queue.blocks.insert(queue.blocks.begin(), queue.failed.begin(), queue.failed.end());
+    queue.failed.clear();
+    queue.retry_at = kNever;
+  }
+  const auto has_room = [&] { return source.orders.keys_out < kWindowKeys && source.orders.bytes_out < kWindowBytes; };
+  if (queue.blocks.empty() || !has_room()) return;
+  const auto reaches = [&](const Member& other) { return source.state.route != wire::Route::kOwnHost || other.host == source.host; };
+  // After a failure it draws other destinations, in case a pair of nodes cannot connect.
+  DestinationChooser chooser(members_.table(), queue.num_failures);
+  const std::vector<ShortBlock> some(queue.blocks.begin(), queue.blocks.begin() + std::min<ptrdiff_t>(wire::kOffersMax, std::ssize(queue.blocks)));
+  std::vector<Replicas> all = replicas_of(some, &ShortBlock::key);
+  for (size_t i = 0; i < some.size() && has_room(); ++i, queue.blocks.pop_front()) {
+    const ShortBlock& block = some[i];
+    Replicas& replicas = all[i];
+    if (!count_short(source, block, replicas)) continue;
+    for (Member* const coming : orders_.destinations_of(block.key)) {
+      if (block.reason == CopyReason::kDrain) return;  // It must see what becomes of that copy.
+      replicas.count += replicas.has(*coming) ? 0 : 1;
+      replicas.holders.push_back(coming);
+    }
+    for (; replicas.count < block.replicas; ++replicas.count) {
+      Member* const to = chooser.choose(block.key, block.bytes, now - block.used_at, replicas.holders, reaches);
       if (to == nullptr) break;
-      order(peer, *to, peer.copies.drain != 0 ? CopyReason::kDrain : CopyReason::kRepair, offer.key,
-            offer.bytes);
-      holders.push_back(to);
+      orders_.add(source, *to, block);
+      replicas.holders.push_back(to);
+    }
+  }
+}
+
+void CopyPlanner::on_order_end(const CopyOrders::Flight& flight, const wire::OrderDone& done) {
+  std::vector<BlockKey> keys;
+  for (const ShortBlock& block : flight.blocks) {
+    if (short_.contains(block.key.bytes)) keys.push_back(block.key);
+  }
+  recheck(keys);
+  Member* const source = members_.find(flight.source);
+  if (source == nullptr) return;
+  MemberCopies::Queue& queue = source->copies.queue;
+  MemberCopies::Drain& drain = source->copies.drain;
+  const bool of_drain = flight.blocks.front().reason == CopyReason::kDrain;
+  if (of_drain) {
+    drain.copied |= done.copied > 0;
+    drain.progress.moved += done.copied;
+    drain.progress.left -= std::min<uint64_t>(drain.progress.left, done.copied);
+  }
+  if (!done.failed && queue.failed.empty()) queue.backoff = 0;
+  if (!done.failed || of_drain != source->drains()) return;
+  ++queue.num_failures;
+  const std::unordered_set<BlockKey, HashKey> arrived(done.arrived.begin(), done.arrived.end());
+  for (ShortBlock block : flight.blocks) {
+    if (arrived.contains(block.key)) continue;
+    if (of_drain && ++block.failures == kDrainFailuresMax) {
+      drain.failed = true;
+    } else if (block.replicas > 0) {
+      queue.failed.push_back(block);
     }
   }
 }
 
 // ---- hot blocks, and requests ------------------------------------------------------------------
 
-void CopyPlanner::take_hot(Peer& peer, const std::vector<wire::HotBlock>& hot) {
+void CopyPlanner::take_hot(Member& member, const std::vector<wire::HotBlock>& hot) {
   if (hot.empty()) return;
-  std::vector<BlockKey> keys;
-  keys.reserve(hot.size());
-  for (const wire::HotBlock& block : hot) keys.push_back(block.key);
-  const std::vector<Holders> found = index_.locate(keys, false);
-  std::unordered_map<uint64_t, Peer*> by_host;  // the node with the most room for hot copies
-  for (const auto& row : members_.table()) {
-    Member& other = *row.second;
-    if (!other.is_destination()) continue;
-    Peer*& best = by_host[other.host];
-    if (best == nullptr || other.copies.hot_room_bytes > best->copies.hot_room_bytes) best = &other;
+  const std::vector<Replicas> all = replicas_of(hot, &wire::HotBlock::key);
+  std::unordered_map<uint64_t, Member*> by_host;  // the node with the most room for hot copies
+  for (const auto& [number, other] : members_.table()) {
+    if (!other->is_destination()) continue;
+    Member*& best = by_host[other->host];
+    if (best == nullptr || other->copies.hot_room_bytes > best->copies.hot_room_bytes) best = other.get();
   }
-  Chooser chooser(members_.table(), 0, true);
-  for (size_t i = 0; i < keys.size(); ++i) {
+  DestinationChooser chooser(members_.table(), 0, true);
+  for (size_t i = 0; i < hot.size(); ++i) {
     const wire::HotBlock& block = hot[i];
-    const Peers holders = peers_of(found[i]);
-    const auto fits = [&](const Peer& other) {
-      return other.copies.hot_room_bytes >= block.bytes && other.copies.keys_in < kWindowKeys;
-    };
-    const auto at_reader = [&](const Peer* holder) {
-      return holder->host == block.reader && holder->is_destination();
-    };
-    Peer* to = nullptr;
+    const Nodes& holders = all[i].holders;
+    const auto fits = [&](const Member& other) { return other.copies.hot_room_bytes >= block.bytes && other.orders.keys_in < kWindowKeys; };
+    const auto at_reader = [&](const Member* holder) { return holder->host == block.reader && holder->is_destination(); };
+    Member* to = nullptr;
     if (block.reader == 0 && holders.size() < kSpreadReplicasMax) {
       to = chooser.choose(block.key, block.bytes, 0, holders, fits);
     } else if (by_host.contains(block.reader) && std::ranges::none_of(holders, at_reader)) {
       to = by_host[block.reader];
     }
-    if (to == nullptr || !fits(*to) || std::ranges::count(holders, &peer) == 0) continue;
+    if (to == nullptr || !fits(*to) || !all[i].has(member)) continue;
     to->copies.hot_room_bytes -= block.bytes;
-    order(peer, *to, CopyReason::kHot, block.key, block.bytes);
+    orders_.add(member, *to, {block.key, block.bytes, 0, 0, CopyReason::kHot});
   }
 }
 
-void CopyPlanner::replicate(std::span<const BlockKey> some, const std::string& node,
-                            uint8_t replicas, wire::Replicating* answer) {
-  const std::vector<Holders> found = index_.locate(some, false);
-  Peer* named = nullptr;
-  for (const auto& row : members_.table()) {
-    Member& peer = *row.second;
-    if (peer.node.address == node) named = &peer;
+void CopyPlanner::replicate(std::span<const BlockKey> keys, const std::string& node, uint8_t replicas, Nanos now, wire::Replicating* answer) {
+  Member* named = nullptr;
+  for (const auto& [number, member] : members_.table()) {
+    if (member->node.address == node) named = member.get();
   }
   if (!node.empty() && (named == nullptr || !named->is_destination())) {
-    answer->refusal = named == nullptr ? "is no node of this cluster"
-                                       : "takes no copies: it is silent, drains, or speaks wire 1";
+    answer->refusal = named == nullptr ? "is no node of this cluster" : "takes no copies: it is silent, drains, or speaks wire 1";
     return;
   }
-  Chooser chooser(members_.table(), 0);
-  const auto has_time = [](const Peer& peer) { return peer.copies.keys_in < kQueuedKeysMax; };
-  for (size_t i = 0; i < some.size(); ++i) {
-    Peers holders = peers_of(found[i]);
-    const auto first = std::ranges::find_if(holders, &Peer::is_source);  // DRAM comes first.
+  std::vector<Replicas> all = locate(keys);
+  DestinationChooser chooser(members_.table(), 0);
+  const auto has_time = [](const Member& member) { return member.orders.keys_in < kQueuedKeysMax; };
+  for (size_t i = 0; i < keys.size(); ++i) {
+    Nodes& holders = all[i].holders;
+    const auto first = std::ranges::find_if(holders, &Member::is_source);
     if (first == holders.end() || std::ranges::count(holders, named) > 0) continue;
-    Peer& source = **first;
-    const auto held = std::ranges::count_if(holders, &Peer::counts_as_replica);
-    for (auto more = named != nullptr ? 1 : replicas - held; more > 0; --more) {
-      Peer* const to = named != nullptr ? named : chooser.choose(some[i], 0, 0, holders, has_time);
+    Member& source = **first;
+    for (Member* const coming : named != nullptr ? Nodes() : orders_.destinations_of(keys[i])) {
+      all[i].count += all[i].has(*coming) ? 0 : 1;
+      holders.push_back(coming);
+    }
+    for (auto more = named != nullptr ? 1 : replicas - static_cast<int>(all[i].count); more > 0; --more) {
+      Member* const to = named != nullptr ? named : chooser.choose(keys[i], 0, 0, holders, has_time);
       if (to == nullptr || !has_time(*to)) break;
-      order(source, *to, CopyReason::kRequest, some[i], 0);
+      orders_.add(source, *to, {keys[i], 0, now, named != nullptr ? uint8_t{0} : replicas, CopyReason::kRequest});
       holders.push_back(to);
       ++answer->ordered;
     }

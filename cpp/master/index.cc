@@ -61,6 +61,11 @@ void Index::strike_off(NodeNumber node) {
   lives_of_.erase(node);
 }
 
+void Index::hide(NodeNumber node) {
+  const std::lock_guard lock(lives_mutex_);
+  for (const Incarnation incarnation : lives_of_[node]) life(incarnation).hidden.store(true);
+}
+
 // ---- one of the tables -------------------------------------------------------------------------
 
 uint64_t Index::hash(const BlockKey& key) const { return hash_key(key, seed_); }
@@ -225,11 +230,13 @@ void Index::for_each(size_t count, KeyOf&& key_of, Use&& use) const {
 }
 
 // REQUIRES: the table's mutex held.
-Holders Index::holders_at(const Table& table, uint32_t at) const {
+Holders Index::holders_at(const Table& table, uint32_t at, bool hidden_too) const {
   Holders found;
   const auto take = [&](Incarnation replica, bool on_disk) {
     if (!live(replica) || ((replica & kOnDisk) != 0) != on_disk) return;
-    const NodeNumber node = life(replica & ~kOnDisk).node;
+    const Life& of = life(replica & ~kOnDisk);
+    if (!hidden_too && of.hidden.load(std::memory_order_relaxed)) return;
+    const NodeNumber node = of.node;
     if (std::ranges::find(found.nodes, node) != found.nodes.end()) return;
     found.nodes.push_back(node);
     found.on_disk += on_disk ? 1 : 0;
@@ -243,11 +250,11 @@ Holders Index::holders_at(const Table& table, uint32_t at) const {
   return found;
 }
 
-Holders Index::holders(const BlockKey& key, uint64_t hashed) const {
+Holders Index::holders(const BlockKey& key, uint64_t hashed, bool hidden_too) const {
   const Table& table = table_of(hashed);
   const std::lock_guard lock(table.mutex);
   const uint32_t at = find(table, hashed, key);
-  return at == kAbsent ? Holders() : holders_at(table, at);
+  return at == kAbsent ? Holders() : holders_at(table, at, hidden_too);
 }
 
 bool Index::is_lost(const BlockKey& key) const {
@@ -255,7 +262,7 @@ bool Index::is_lost(const BlockKey& key) const {
   const Table& table = table_of(hashed);
   const std::lock_guard lock(table.mutex);
   const uint32_t at = find(table, hashed, key);
-  return at != kAbsent && !held(table, table.entries[at]);
+  return at != kAbsent && holders_at(table, at).nodes.empty();
 }
 
 std::vector<std::pair<BlockKey, Holders>> Index::list(size_t number) const {
@@ -278,6 +285,16 @@ std::vector<Holders> Index::locate(std::span<const BlockKey> keys, bool run) con
     if (!run || !found.back().nodes.empty()) return true;
     found.pop_back();
     return false;
+  });
+  return found;
+}
+
+std::vector<Holders> Index::locate_with_hidden(std::span<const BlockKey> keys) const {
+  std::vector<Holders> found;
+  const auto key_of = [&](size_t i) -> const BlockKey& { return keys[i]; };
+  for_each(keys.size(), key_of, [&](size_t i, uint64_t hashed) {
+    found.push_back(holders(keys[i], hashed, true));
+    return true;
   });
   return found;
 }

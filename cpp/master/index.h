@@ -62,6 +62,7 @@ class Index {
   Incarnation begin(NodeNumber node);  // kNone: there have been too many
   void end(Incarnation incarnation);
   void strike_off(NodeNumber node);
+  void hide(NodeNumber node);  // Until it is struck off, only locate_with_hidden() shows its entries.
   struct Event {
     BlockEvent block;
     Incarnation incarnation = kNone;
@@ -71,6 +72,7 @@ class Index {
 
   // The nodes of each key, in order, up to the first that nobody holds (`run`) or for all.
   std::vector<Holders> locate(std::span<const BlockKey> keys, bool run) const;
+  std::vector<Holders> locate_with_hidden(std::span<const BlockKey> keys) const;
   bool is_lost(const BlockKey& key) const;  // Only the dead had it, and it is not forgotten yet.
   // For every node that holds the first key, how far it goes; the longest first.
   std::vector<NodeRun> match(std::span<const BlockKey> keys) const;
@@ -105,7 +107,7 @@ class Index {
     std::unordered_map<BlockKey, std::vector<Incarnation>, HashKey> more;  // replicas of the few
   };
   struct Life {
-    std::atomic<bool> live{false};
+    std::atomic<bool> live{false}, hidden{false};
     NodeNumber node = 0;
   };
   static constexpr size_t kLivesInBlock = 4096;
@@ -129,8 +131,8 @@ class Index {
   static bool is_of(Incarnation replica, Incarnation incarnation) {
     return replica != kNone && (replica & ~kOnDisk) == incarnation;
   }
-  Holders holders(const BlockKey& key, uint64_t hash) const;
-  Holders holders_at(const Table& table, uint32_t at) const;
+  Holders holders(const BlockKey& key, uint64_t hash, bool hidden_too = false) const;
+  Holders holders_at(const Table& table, uint32_t at, bool hidden_too = false) const;
   void prefetch_entry(uint64_t hashed) const;
   template <class KeyOf, class Use>
   void for_each(size_t count, KeyOf&& key_of, Use&& use) const;

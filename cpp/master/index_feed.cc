@@ -2,10 +2,10 @@
 
 namespace kvstore {
 
-IndexFeed::Applied IndexFeed::apply(Member& member, std::span<const StripeDelta> deltas) {
+IndexFeed::Applied IndexFeed::apply(Member& member, std::span<const StripeDelta> deltas, uint64_t join) {
   const NodeNumber number = member.node.number;
   const std::lock_guard lock(member.stripes.mutex);
-  if (member.stripes.ended) return Applied::kUnknownNode;
+  if (member.stripes.ended || join != member.stripes.joins.load()) return Applied::kUnknownNode;
   std::vector<Index::Event> events;
   for (const StripeDelta& delta : deltas) {
     MemberStripes::Stripe& stripe = member.stripes.stripes[delta.stripe];
@@ -39,10 +39,16 @@ void IndexFeed::complete(MemberStripes& member, uint32_t number) {
   stripe.current = std::exchange(stripe.filling, std::nullopt);
 }
 
-void IndexFeed::end(Member& member) {
+void IndexFeed::hide(Member& member) {
   const std::lock_guard lock(member.stripes.mutex);
   member.stripes.ended = true;
-  index_.strike_off(member.node.number);
+  index_.hide(member.node.number);
+  for_followers([](Follower& follower) { follower.lose(); });
+}
+
+void IndexFeed::end(Member& member) {
+  const std::lock_guard lock(member.stripes.mutex);
+  if (!std::exchange(member.stripes.ended, true)) index_.strike_off(member.node.number);
   for_followers([&](Follower& follower) { follower.add({member.node.number, true, {}}); });
 }
 

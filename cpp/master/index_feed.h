@@ -21,8 +21,10 @@ class IndexFeed {
 
   enum class Applied : uint8_t { kYes, kUnknownNode, kNeedsResync };
   // It takes all stripes of a message at once, so that the index prefetches for the later keys.
+  // `join` counts the member's joins, up to that of the connection by which the deltas have come.
   // REQUIRES: each `stripe` < kStripes, and none begins twice.
-  Applied apply(Member& member, std::span<const StripeDelta> deltas);
+  Applied apply(Member& member, std::span<const StripeDelta> deltas, uint64_t join);
+  void hide(Member& member);  // It restarts; copy_planner.h ends its blocks in the index.
   void end(Member& member);            // Its blocks leave the index.
   std::shared_ptr<Follower> follow();  // It gets all later changes, as long as somebody keeps it.
 

@@ -44,6 +44,7 @@ class Leadership {
   // Another master reaches more of the nodes, so clients should go there.
   void set_behind(bool behind) { behind_.store(behind); }
   bool behind() const { return behind_.load(); }
+  Nanos settles_in(Nanos now) const { return std::max<Nanos>(0, settles_at_.load() - now); }
   // All nodes have had the time to join it.
   bool settled(Nanos now) const {
     return now > settles_at_.load() && now < awake_until_.load() && !behind();

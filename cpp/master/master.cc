@@ -29,22 +29,41 @@ void Master::on_event(Member& member, Members::Event event) {
   copies_.on_event(member, event);
 }
 
-NodeNumber Master::join(wire::ClusterNode self, Nanos now) {
+std::optional<Master::Joined> Master::join(const wire::Join& join, Nanos now) {
   const auto lock = members_.lock();
-  return members_.join(std::move(self), now).node.number;
+  Joined joined;
+  const Member* const member = enrolment.join(join, now, &joined.reply.missed);
+  if (member == nullptr) return std::nullopt;
+  uint64_t seen = 0;
+  joined.reply.node = member->node.number;
+  joined.reply.namespaces = namespaces.changed_since(&seen);
+  joined.reply.paths = paths_;
+  joined.join = member->stripes.joins.load();
+  return joined;
+}
+
+void Master::set_paths(std::vector<std::string> paths) {
+  const auto lock = members_.lock();
+  paths_ = std::move(paths);
 }
 
 void Master::forget(NodeNumber number) {
   const auto lock = members_.lock();
-  members_.remove(number);
+  const Member* const member = members_.find(number);
+  if (member == nullptr) return;
+  copies_.give_up_restart(*member);
+  enrolment.forget(*member);
 }
 
+// A standby may be the one that is cut off, so it leaves the recorded members to the leader.
 std::vector<wire::ClusterNode> Master::tick(Nanos now) {
   std::vector<wire::ClusterNode> struck_off;
   auto lock = members_.lock();
   for (const NodeNumber number : members_.tick(now)) {
-    struck_off.push_back(members_.find(number)->node);
-    members_.remove(number);
+    const Member& member = *members_.find(number);
+    if (!leadership.state(now).leads && enrolment.roster().find(member.node.epoch) != nullptr) continue;
+    struck_off.push_back(member.node);
+    enrolment.forget(member);
   }
   copies_.tick(now);
   lock.unlock();
@@ -81,14 +100,23 @@ void Master::note_slow(std::span<const NodeNumber> nodes, Nanos now) {
   }
 }
 
-void Master::describe_roster(wire::Located* located) const {
+// Without stored members, those that run need their time to join.
+void Master::describe_roster(const std::string& digest, wire::Located* located, Nanos now) const {
   const auto lock = members_.lock();
-  located->quiet = std::ranges::all_of(members_.table(), [](const auto& row) {
+  const Roster& roster = enrolment.roster();
+  enrolment.describe(located);
+  located->forgotten = roster.to_defer_for(digest);
+  located->complete_in = !roster.is_known() ? timing.settling : roster.was_found() ? 0 : leadership.settles_in(now);
+  if (located->map_version >> 1 != map_version(now) >> 1)  // The members have changed meanwhile.
+    located->complete_in = std::max<Nanos>(located->complete_in, 1);
+  const auto is_quiet = [](const auto& row) {
     const Member& member = *row.second;
-    return member.state.load.known && !member.node.suspect && member.restarts_until == 0 &&
+    return member.state.load.known && !member.node.suspect && !member.copies.restoring &&
            !member.state.load.draining && member.state.short_blocks == 0 &&
            member.state.disk_capacity_bytes == 0 && member.state.disks_off == 0;
-  });
+  };
+  located->quiet = located->forgotten.empty() && located->complete_in == 0 && !copies_.any_restarts() &&
+                   std::ranges::all_of(members_.table(), is_quiet);
 }
 
 std::vector<NodeNumber> Master::place(const BlockKey& key, size_t replicas, const std::string& host,
@@ -110,37 +138,42 @@ std::vector<NodeNumber> Master::place(const BlockKey& key, size_t replicas, cons
 // ---- reports -----------------------------------------------------------------------------------
 
 wire::Reported Master::on_report(const wire::Report& report, std::span<const StripeDelta> deltas,
-                                 uint16_t version, Nanos now) {
+                                 uint16_t version, uint64_t join, Nanos now) {
   wire::Reported reply;
   reply.known = false;
   auto lock = members_.lock();
   const std::shared_ptr<const MemberTable> table = members_.snapshot();
   Member* const member = members_.find(report.node);
-  if (member == nullptr) return reply;
+  if (member == nullptr || member->stripes.joins.load() != join) return reply;
   update(*member, report, version, now);
   lock.unlock();
 
   note_departures(report, deltas, version, now);
   const bool was_complete = member->stripes.all_complete.load();
-  if (feed_.apply(*member, deltas) != IndexFeed::Applied::kYes) return reply;
+  if (report.restart.away_for > 0) {
+    feed_.hide(*member);
+  } else if (feed_.apply(*member, deltas, join) != IndexFeed::Applied::kYes) {
+    return reply;
+  }
   const Leadership::State state = leadership.state(now);  // before the versions it vouches for
   reply.term = state.term;
   reply.leads = state.leads;
-  reply.recorded = reply.knows_versions = state.knows_versions;
+  reply.knows_versions = state.knows_versions;
 
   lock.lock();
   reply.known = members_.find(report.node) != nullptr;
   if (!reply.known) return reply;
   if (!was_complete) members_.publish();
+  enrolment.on_report(*member, report, &reply);
   namespaces.on_report(report.node, report.namespaces);
   reply.news_seen = report.news_seen;
   reply.namespaces = namespaces.changed_since(&reply.news_seen);
   reply.copies = state.leads ? copies_.exchange(*member, report.copies, settled(now), now)
                              : copies_.observe(*member, report.copies);
   // Only the leader counts them. The node passes its count on to the others.
-  if (state.leads) member->state.short_blocks = member->copies.progress.left;
+  if (state.leads) member->state.short_blocks = reply.copies.drain.left;
   tenancy.on_report(*member, report.uses);
-  if (report.leaves) members_.remove(report.node);
+  if (report.leaves) enrolment.leave(*member);
   lock.unlock();
 
   if (version >= 3) relay(report, &reply, now);
@@ -172,17 +205,10 @@ void Master::update(Member& member, const wire::Report& report, uint16_t version
   if (report.policy < std::size(kPolicies)) member.policy = static_cast<PolicyKind>(report.policy);
   const wire::NodeState before = std::exchange(member.state, report.state);
   member.state.number = member.node.number;
-  const bool kept_before = std::exchange(member.node.keeps, report.counts.disk_id != 0);
+  const bool begins_to_keep = report.counts.disk_id != 0 && !std::exchange(member.node.keeps, true);
   if (before.route != report.state.route || before.load.draining != report.state.load.draining ||
-      before.load.known != report.state.load.known || kept_before != member.node.keeps)
+      before.load.known != report.state.load.known || begins_to_keep)
     members_.note_change();
-  if (report.counts.disk_id == 0) return;
-  // The same disk was an earlier member's, under another address.
-  for (const auto all = members_.snapshot(); const auto& [number, other] : *all) {
-    if (number < member.node.number && other->node.suspect &&
-        other->node.counts.disk_id == report.counts.disk_id)
-      members_.remove(number);
-  }
 }
 
 // They are noted before the index forgets the keys, so that no miss is without its cause.
@@ -241,7 +267,7 @@ IndexFeed::Applied Master::on_stripes(NodeNumber number, std::span<const StripeD
   const auto table = members_.snapshot();
   lock.unlock();
   if (!table->contains(number)) return IndexFeed::Applied::kUnknownNode;
-  const IndexFeed::Applied applied = feed_.apply(*table->at(number), deltas);
+  const IndexFeed::Applied applied = feed_.apply(*table->at(number), deltas, table->at(number)->stripes.joins.load());
   lock.lock();
   members_.publish();
   return applied;
@@ -249,13 +275,13 @@ IndexFeed::Applied Master::on_stripes(NodeNumber number, std::span<const StripeD
 
 // ---- the rest ----------------------------------------------------------------------------------
 
-wire::Replicating Master::replicate(const wire::Replicate& request) {
+wire::Replicating Master::replicate(const wire::Replicate& request, Nanos now) {
   wire::Replicating answer;
   for (std::span keys(request.keys); !keys.empty() && answer.refusal.empty();) {
     const auto some = keys.first(std::min<size_t>(keys.size(), wire::kOffersMax));
     keys = keys.subspan(some.size());
     const auto lock = members_.lock();
-    copies_.replicate(some, request.node, request.replicas, &answer);
+    copies_.replicate(some, request.node, request.replicas, now, &answer);
   }
   return answer;
 }

@@ -1,5 +1,6 @@
 // A master: its parts, wired together. This is the folder's entry point.
 //   members.h           the one table of members; member.h has a row
+//   roster.h            the members as they are stored; enrolment.h keeps both in step
 //   index.h             which members hold a key; index_feed.h fills it from their reports
 //   copy_planner.h      repair, drains and other copies between nodes
 //   eviction_planner.h  the adaptive policy for a cluster
@@ -15,6 +16,7 @@
 #include "demand/demand.h"
 #include "master/calls.h"
 #include "master/copy_planner.h"
+#include "master/enrolment.h"
 #include "master/eviction_planner.h"
 #include "master/holdings.h"
 #include "master/index_feed.h"
@@ -43,7 +45,12 @@ class Master {
   ~Master() { demand.curve.stop(); }
 
   // ---- members
-  NodeNumber join(wire::ClusterNode self, Nanos now);
+  struct Joined {
+    wire::Joined reply;
+    uint64_t join = 0;  // It names this join among the member's.
+  };
+  std::optional<Joined> join(const wire::Join& join, Nanos now);  // nothing: ask again later
+  void set_paths(std::vector<std::string> paths);                 // as in wire::Joined
   void forget(NodeNumber number);  // with all that it has reported
   // It notices silence and sweeps the index, and returns the members that it has struck off.
   std::vector<wire::ClusterNode> tick(Nanos now);
@@ -55,20 +62,20 @@ class Master {
   bool settled(Nanos now) const { return leadership.settled(now) && has_all_reports(); }
   bool has_all_reports() const { return members_.all_reported(); }
   void note_slow(std::span<const NodeNumber> nodes, Nanos now);
-  void describe_roster(wire::Located* located) const;  // for a removal or an upsert
+  void describe_roster(const std::string& digest, wire::Located* located, Nanos now) const;  // for a removal or an upsert
   // Where a client on this host would put a chain with this first new key.
   std::vector<NodeNumber> place(const BlockKey& key, size_t replicas, const std::string& host,
                                 Nanos now) const;
 
   // ---- reports
   wire::Reported on_report(const wire::Report& report, std::span<const StripeDelta> deltas,
-                           uint16_t version, Nanos now);
+                           uint16_t version, uint64_t join, Nanos now);
   // A node that uses gRPC reports by these two.
   bool on_counts(NodeNumber number, const wire::NodeCounts& counts, Nanos now);
   IndexFeed::Applied on_stripes(NodeNumber number, std::span<const StripeDelta> deltas);
 
   // ---- the rest
-  wire::Replicating replicate(const wire::Replicate& request);
+  wire::Replicating replicate(const wire::Replicate& request, Nanos now);
   void set_leadership(uint64_t term, Nanos leads_until, Nanos knows_versions_until, Nanos now);
   std::shared_ptr<Follower> follow() { return feed_.follow(); }
   // Of all masters, unless `own`. With a tenant it may leave out the others'.
@@ -77,6 +84,7 @@ class Master {
 
   // The parts that have a lock of their own.
   Index index;
+  Enrolment enrolment{members_};
   Leadership leadership;
   Namespaces namespaces;
   Tenancy tenancy;
@@ -99,6 +107,7 @@ class Master {
 
   const uint64_t name_ = random_id().high | 1;  // among masters; it is another after each start
   Members members_;
+  std::vector<std::string> paths_;  // The members' lock guards it.
   IndexFeed feed_{index};
   CopyPlanner copies_{index, members_};
 };

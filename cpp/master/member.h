@@ -8,6 +8,7 @@
 #include <memory>
 #include <mutex>
 #include <optional>
+#include <set>
 
 #include "master/index.h"
 #include "policy/policy.h"
@@ -26,44 +27,68 @@ struct MemberStripes {
   size_t num_complete = 0;
   bool ended = false;
   std::atomic<bool> all_complete{false};
+  std::atomic<uint64_t> joins{0};  // Only the last one's connection may report.
+};
+
+// A block that lacks replicas.
+struct ShortBlock {
+  BlockKey key;
+  uint64_t bytes = 0;
+  Nanos used_at = 0;
+  uint8_t replicas = 0;  // wanted; zero if a failed copy is not tried again
+  wire::CopyReason reason{};
+  uint8_t failures = 0;
+};
+
+// Of CopyOrders.
+struct MemberOrders {
+  std::vector<wire::Order> unsent;
+  uint64_t keys_in = 0, bytes_in = 0, keys_out = 0, bytes_out = 0;  // in orders that are not done
 };
 
 // Of CopyPlanner.
 struct MemberCopies {
-  enum class Phase : uint8_t { kIdle, kWaiting, kCounting, kCopying };
-  struct ShortBlock {
-    BlockKey key;
-    uint8_t replicas = 0;  // wanted
-  };
-  struct Surveying {
-    Phase phase = Phase::kIdle;
-    Nanos due = kNever;
-    Nanos backoff = 0;
-    uint64_t number = 0;
-    unsigned rounds = 0;
-    uint64_t counted = 0, counted_only_here = 0;  // in the count that is running
-    uint64_t short_before = 0;                    // at the count before
-    uint64_t ordered = 0, copied = 0;             // in this round
-    bool failed = false;                          // in this round
-    uint64_t keys_out = 0, bytes_out = 0;         // in orders that are not done
-    // Since the last count: blocks have arrived, and an order failed or the membership changed.
-    bool arrived = false, disturbed = false;
-    std::deque<ShortBlock> short_blocks;  // of the last count, unless the node drains
-    void restart() {                      // It drops the pass that is running.
-      short_blocks.clear();
-      due = 0;
-      phase = Phase::kIdle;
-    }
-  };
   bool known = false;  // It has reported in wire 2 or later.
-  uint32_t drain = 0;
+  bool restarts = false, restoring = false;
   uint64_t hot_room_bytes = 0;
-  bool joined_draining = false;
-  bool restarts = false, restarted = false;  // It has announced that; it follows one that has.
-  Surveying survey;
-  wire::DrainProgress progress;     // `left` counts short blocks, also without a drain
-  std::vector<wire::Order> orders;  // not sent yet
-  uint64_t keys_in = 0, bytes_in = 0;
+  std::vector<wire::UsedBlock> used_elsewhere;  // not sent yet
+
+  enum class Pass : uint8_t { kNone, kRecount, kRepair, kDrainCount, kDrainCopy, kDryRun };
+  struct Survey {
+    Pass pass = Pass::kNone;
+    uint64_t number = 0;
+    Nanos began = 0;
+    wire::DryRun count{};  // A drain's `young` are the short blocks that it has yet to copy.
+  } survey;
+  Nanos survey_due = kNever;
+  bool repair_due = false;  // Otherwise that survey only counts.
+  wire::DryRun dry_run;     // the last one's result
+
+  // The blocks to copy from this node.
+  struct Queue {
+    std::deque<ShortBlock> blocks, failed;
+    Nanos retry_at = kNever, backoff = 0;
+    uint64_t num_failures = 0;
+  } queue;
+  uint64_t num_short = 0;  // of the short blocks, those that it answers for
+
+  struct Drain {
+    uint32_t number = 0;  // It is zero unless the node drains.
+    bool is_whole = false, since_join = false;
+    // Each block that was last used before this has been copied or given up.
+    Nanos covered_until = std::numeric_limits<Nanos>::min();
+    unsigned rounds = 0;
+    bool copied = false, failed = false;  // in this round
+    wire::DrainProgress progress{};
+  } drain;
+};
+
+// Of Enrolment.
+struct MemberRecord {
+  std::vector<uint64_t> storage;  // as in wire::Join
+  uint64_t changes_seen = 0;
+  bool has_changed = false, is_stored = false;
+  std::set<uint64_t> missed_sent;  // on this connection, and not applied yet
 };
 
 // Of Tenancy.
@@ -96,13 +121,16 @@ struct Member {
   PolicyKind policy = PolicyKind::kLru;
 
   MemberStripes stripes;
+  MemberRecord record;
   MemberCopies copies;
+  MemberOrders orders;
   MemberUses uses;
   MemberVerdicts verdicts;
 
-  bool is_source() const { return copies.known && !node.suspect; }
-  bool is_destination() const { return is_source() && copies.drain == 0 && !copies.restarts; }
-  bool counts_as_replica() const { return !lost && copies.drain == 0; }
+  bool drains() const { return copies.drain.number != 0; }
+  bool is_source() const { return copies.known && !node.suspect && !copies.restarts; }
+  bool is_destination() const { return is_source() && !drains(); }
+  bool counts_as_replica() const { return !lost && !drains(); }
 };
 
 using MemberTable = std::map<NodeNumber, std::shared_ptr<Member>>;

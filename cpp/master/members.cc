@@ -7,9 +7,7 @@
 #include "wire/resolver.h"
 
 namespace kvstore {
-namespace {
 
-// Nodes on two hosts may both have a loopback address, or the path of a unix socket.
 bool share_address(const wire::ClusterNode& one, const wire::ClusterNode& other) {
   if (one.address != other.address) return false;
   std::string error;
@@ -17,34 +15,38 @@ bool share_address(const wire::ClusterNode& one, const wire::ClusterNode& other)
   return one.host == other.host || (address && !address->local() && !is_loopback(address->host));
 }
 
-}  // namespace
-
 Member* Members::find(NodeNumber number) const {
   const auto at = table_->find(number);
   return at == table_->end() ? nullptr : at->second.get();
 }
 
+Member* Members::with_epoch(uint64_t epoch) const {
+  const auto at = std::ranges::find(*table_, epoch, [](const auto& row) { return row.second->node.epoch; });
+  return at == table_->end() ? nullptr : at->second.get();
+}
+
+// Clients keep a member's addresses, so a process that comes with others is a new member.
 Member& Members::join(wire::ClusterNode self, Nanos now) {
-  Member* same = nullptr;
   for (const auto all = snapshot(); const auto& [number, member] : *all) {
-    const bool here = share_address(member->node, self);
-    if (here && member->node.epoch == self.epoch) {
-      same = member.get();
-    } else if (here || (member->node.epoch == self.epoch && member->node.host == self.host)) {
-      remove(number);
+    if (member->node.epoch != self.epoch) continue;
+    if (share_address(member->node, self)) {
+      on_report(*member, now);
+      on_event_(*member, Event::kRejoined);
+      return *member;
     }
+    if (member->node.host == self.host) remove(number);
   }
-  if (same != nullptr) {
-    on_report(*same, now);
-    on_event_(*same, Event::kRejoined);
-    return *same;
-  }
+  self.suspect = false;
+  return add(std::move(self), now);
+}
+
+Member& Members::add(wire::ClusterNode self, Nanos now) {
   const auto member = std::make_shared<Member>();
   member->node = std::move(self);
   member->node.number = member->state.number = next_number_++;
-  member->node.suspect = false;
   member->host = host_id(member->node.host);
   member->reported_at = now;
+  member->lost = member->node.suspect;
   auto table = std::make_shared<MemberTable>(*table_);
   table->emplace(member->node.number, member);
   table_ = std::move(table);
@@ -70,7 +72,6 @@ std::vector<NodeNumber> Members::tick(Nanos now) {
     const Nanos silence = now - member->reported_at;
     if (silence > limits_.struck_off) {
       struck_off.push_back(number);
-      continue;
     }
     if (silence > limits_.suspect && !std::exchange(member->node.suspect, true)) {
       on_event_(*member, Event::kSuspect);

@@ -13,6 +13,9 @@
 
 namespace kvstore {
 
+// Nodes on two hosts may both have a loopback address, or the path of a unix socket.
+bool share_address(const wire::ClusterNode& one, const wire::ClusterNode& other);
+
 struct SilenceLimits {
   Nanos suspect = 3'000 * kMillisecond;
   Nanos lost = 5'000 * kMillisecond;
@@ -31,8 +34,10 @@ class Members {
   // It stays as it is, so it may be kept after the lock is released.
   std::shared_ptr<const MemberTable> snapshot() const { return table_; }
   Member* find(NodeNumber number) const;
+  Member* with_epoch(uint64_t epoch) const;
 
   Member& join(wire::ClusterNode self, Nanos now);
+  Member& add(wire::ClusterNode self, Nanos now);  // A suspect is lost from the start.
   void on_report(Member& member, Nanos now);
   std::vector<NodeNumber> tick(Nanos now);  // Returns those that are to be struck off.
   void remove(NodeNumber number);

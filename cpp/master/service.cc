@@ -51,7 +51,7 @@ Outcome explain_at_master(Master& master, const wire::Explain& message, const De
   return answer_with(why);
 }
 
-Outcome locate(Master& master, const wire::Locate& message, Tenancy::Matches& matches,
+Outcome locate(Master& master, const std::string& digest, const wire::Locate& message, Tenancy::Matches& matches,
                Demand::Space& space, Nanos now) {
   master.note_slow(message.slow, now);
   wire::Located located;
@@ -84,7 +84,7 @@ Outcome locate(Master& master, const wire::Locate& message, Tenancy::Matches& ma
     }
   }
   located.map_version = master.map_version(now);
-  if (message.wants_roster) master.describe_roster(&located);
+  message.wants_roster ? master.describe_roster(digest, &located, now) : master.enrolment.describe(&located);
   const bool changed = located.map_version != message.map_version;
   if (changed || message.wants_states) {
     const std::vector<MemberStatus> members = master.members(now);
@@ -109,7 +109,7 @@ Outcome nodes(Master& master, Nanos now) {
   return answer_with(answer);
 }
 
-Outcome report(Master& master, const wire::Report& message, uint16_t version, Nanos now) {
+Outcome report(Master& master, const wire::Report& message, uint16_t version, uint64_t join, Nanos now) {
   std::vector<StripeDelta> deltas;
   deltas.reserve(message.stripes.size());
   for (const wire::StripeReport& stripe : message.stripes) {
@@ -122,7 +122,14 @@ Outcome report(Master& master, const wire::Report& message, uint16_t version, Na
     for (size_t i = 0; i < stripe.keys.size(); ++i)
       events.push_back({stripe.keys[i], static_cast<TierKind>(stripe.held[i])});
   }
-  return answer_with(master.on_report(message, deltas, version, now));
+  return answer_with(master.on_report(message, deltas, version, join, now));
+}
+
+Outcome when_answered(std::function<std::optional<Reply>()> ask) {
+  Outcome outcome;
+  outcome.reply = ask();
+  if (!outcome.reply) outcome.again = std::move(ask);
+  return outcome;
 }
 
 class MasterService final : public Service {
@@ -145,7 +152,7 @@ class MasterService final : public Service {
       case wire::Type::kLocate:
         return with(wire::decode<wire::Locate>(body, header.version),
                     [&](const wire::Locate& message) {
-                      return locate(*master_, message, *matches_, *space_, now);
+                      return locate(*master_, digest_, message, *matches_, *space_, now);
                     });
       case wire::Type::kExplain:
         return with(wire::decode<wire::Explain>(body, header.version),
@@ -160,13 +167,13 @@ class MasterService final : public Service {
                     [&](const wire::Nodes&) { return nodes(*master_, now); });
       case wire::Type::kJoin:
         return with(wire::decode<wire::Join>(body, header.version), [&](wire::Join message) {
-          return join(std::move(message), header.version, now);
+          return join(std::move(message), header.version);
         });
       case wire::Type::kReport:
         return with(wire::decode<wire::Report>(body, header.version),
                     [&](const wire::Report& message) {
-                      if (message.node == joined_.load())
-                        return report(*master_, message, header.version, now);
+                      if (message.node == joined_->node.load())
+                        return report(*master_, message, header.version, joined_->join.load(), now);
                       wire::Reported stranger;
                       stranger.known = false;
                       return answer_with(stranger);
@@ -177,6 +184,8 @@ class MasterService final : public Service {
               return message.of_counter ? refused("an upsert counter is raised at the nodes")
                                         : clear(message.to);
             });
+      case wire::Type::kDefer:
+        return with(wire::decode<wire::Defer>(body, header.version), [&](wire::Defer message) { return defer(std::move(message)); });
       case wire::Type::kCall:
         return with(wire::decode<wire::Call>(body, header.version), [&](wire::Call message) {
           return call(std::move(message.request),
@@ -186,7 +195,7 @@ class MasterService final : public Service {
         return with(wire::decode<wire::Replicate>(body, header.version),
                     [&](wire::Replicate message) {
                       return on_another_thread([master = master_, message = std::move(message)] {
-                        return answer_with(master->replicate(message));
+                        return answer_with(master->replicate(message, monotonic_now()));
                       });
                     });
       default:
@@ -202,16 +211,26 @@ class MasterService final : public Service {
   void end() override {}
 
  private:
-  Outcome join(wire::Join message, uint16_t version, Nanos now) {
+  Outcome join(wire::Join message, uint16_t version) {
     wire::ClusterNode& self = message.self;
     std::string error;
     if (self.epoch == 0 || self.host.empty() || !Address::parse(self.address, &error))
       return refused("a node without an epoch, a machine or an address");
     self.version = version;
     self.counts = {};
-    joined_.store(master_->join(std::move(self), now));
-    uint64_t seen = 0;
-    return answer_with(wire::Joined{joined_.load(), master_->namespaces.changed_since(&seen)});
+    return when_answered([master = master_, own = joined_, message = std::move(message)]() -> std::optional<Reply> {
+      const auto joined = master->join(message, monotonic_now());
+      if (!joined) return std::nullopt;
+      own->node.store(joined->reply.node);
+      own->join.store(joined->join);
+      return reply_with(joined->reply);
+    });
+  }
+  Outcome defer(wire::Defer message) {
+    return when_answered([master = master_, deferring = master_->enrolment.defer(digest_, std::move(message))] {
+      const auto deferred = master->enrolment.deferred(deferring);
+      return deferred ? std::optional(reply_with(*deferred)) : std::nullopt;
+    });
   }
   Outcome call(std::string request, Reply (*reply)(std::string)) {
     Outcome outcome;
@@ -247,7 +266,11 @@ class MasterService final : public Service {
   const std::shared_ptr<Tenancy::Matches> matches_;
   const std::shared_ptr<Demand::Space> space_;
   DemandRequests demand_;
-  std::atomic<NodeNumber> joined_{0};  // Its reports count for this member alone.
+  struct Joined {
+    std::atomic<NodeNumber> node{0};  // Its reports count for this member alone.
+    std::atomic<uint64_t> join{0};
+  };
+  const std::shared_ptr<Joined> joined_ = std::make_shared<Joined>();
 };
 
 }  // namespace

@@ -55,6 +55,7 @@ class Agent {
   // Says why the node should not count as ready yet, or nothing.
   const char* why_unready() {
     if (node.report_rounds().num_answering() == 0) return "the master does not answer";
+    if (!restoration.is_reported()) return "it does not serve its restored blocks yet";
     return node.replication().draining() ? "draining" : "";
   }
   // Removes the blocks that an operator's drain has moved, which would come back from the SSD as

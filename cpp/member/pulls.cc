@@ -39,8 +39,9 @@ uint64_t Pulls::hot_room_bytes() const {
 }
 
 void Pulls::finish(const Pull& pull) {
-  if (pull.order.id != 0) done_.push_back(pull.done);  // Else no master waits for it.
   node_.report_rounds().wake();
+  if (pull.order.id == 0) return;  // No master waits for it.
+  if (!done_.emplace_back(pull.done).failed) done_.back().arrived.clear();
 }
 
 Nanos Pulls::due() const {
@@ -122,6 +123,7 @@ void Pulls::commit(Pull& pull, const wire::CopiedBlock& block, SlotId slot, bool
   pull.lost_blocks = pull.lost_blocks || status == Status::kMiss;
   if (status != Status::kOk) return;
   ++pull.done.copied;
+  pull.done.arrived.push_back(block.key);
   node_.replication().count_copied(pull.order.reason, block.length);
 }
 

@@ -18,8 +18,8 @@ bool has_restored_blocks(Node& node) {
 Restoration::Restoration(Node& node, LogEvent log, Nanos now)
     : node_(node),
       log_(std::move(log)),
-      pool_expires_(later(now, 60'000 * kMillisecond)),
-      has_blocks_(has_restored_blocks(node)) {}
+      pool_expires_(later(now, node.keeps_pool_for())),
+      is_reported_(!has_restored_blocks(node)) {}
 
 bool Restoration::on_missed(std::span<const wire::Missed> missed, Nanos now) {
   if (missed.empty()) return false;
@@ -112,8 +112,9 @@ bool Restoration::is_durable(uint64_t missed) const {
   return durable_.at(missed);
 }
 
-bool Restoration::is_reported() const {
-  return !has_blocks_ || (round_.load() != 0 && node_.report_rounds().done(round_.load()));
+bool Restoration::is_reported() {
+  if (round_.load() != 0 && node_.report_rounds().done(round_.load())) is_reported_.store(true);
+  return is_reported_.load();
 }
 
 }  // namespace kvstore

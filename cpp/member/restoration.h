@@ -26,7 +26,7 @@ class Restoration {
   Nanos advance(Nanos now);  // It may take long, and returns when to call it again.
 
   bool is_durable(uint64_t missed) const;
-  bool is_reported() const;  // The masters have all blocks that the node has restored.
+  bool is_reported();  // The masters have all blocks that the node has restored.
 
  private:
   void apply(const wire::Missed& missed, Nanos now);
@@ -36,7 +36,7 @@ class Restoration {
   const Nanos pool_expires_;
   std::atomic<bool> caught_up_{false};
   std::atomic<uint64_t> round_{0};  // the first that has the restored blocks
-  const bool has_blocks_;
+  std::atomic<bool> is_reported_;
   mutable std::mutex mutex_;
   // Guarded by mutex_.
   std::map<uint64_t, bool> durable_;  // by the names of missed removals

@@ -19,7 +19,7 @@ void Replicas::refresh(std::span<const wire::UsedBlock> used, Nanos now) {
   if (used.empty()) return;
   for (const Namespace* const space : namespaces_.all()) {
     if (space->blocks.load() == 0 && space->ssd_bytes.load() == 0) continue;
-    for (const auto& [block, depth] : used) {
+    for (const auto& [block, depth, was_put] : used) {
       table_.refresh(stripes_.name(block.key, *space),
                      make_stamp(BatchClock::at(now, block.age), depth), block.replicas);
     }

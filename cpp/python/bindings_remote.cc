@@ -10,6 +10,7 @@
 #include "python/bindings.h"
 #include "server/requests.h"
 #include "server/server.h"
+#include "wire/resolver.h"
 #include "wire/ucx.h"
 
 namespace py = pybind11;
@@ -118,7 +119,13 @@ class ServerHandle {
   ServerHandle(const std::shared_ptr<Master>& master, const std::vector<std::string>& listen,
                const Token& token, uint32_t connections_max)
       : ServerHandle(Serving{serve_master(master)}, master->revocations, listen, "", token, 0,
-                     connections_max, 0, 0, std::nullopt) {}
+                     connections_max, 0, 0, std::nullopt) {
+    std::vector<std::string> paths;
+    for (const Address& bound : server_->addresses()) {
+      if (!bound.local() && !is_wildcard(bound.host) && paths.size() < wire::kPathsMax) paths.push_back(bound.text());
+    }
+    if (paths.size() > 1) master->set_paths(std::move(paths));
+  }
   ServerHandle(Serving serving, std::shared_ptr<Revocations> revocations,
                const std::vector<std::string>& listen, const std::string& socket,
                const Token& token, unsigned io_threads, uint32_t connections_max, int64_t hello_ns,

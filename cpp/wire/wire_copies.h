@@ -61,7 +61,8 @@ struct Offer {
 struct UsedBlock {
   Offer block;
   uint16_t depth = 0;  // in its chain
-  void fields(auto& c) { c(block)(depth); }
+  bool was_put = false;
+  void fields(auto& c) { c(block)(depth)(was_put); }
 };
 // A block that other hosts read often.
 struct HotBlock {
@@ -75,6 +76,7 @@ struct OrderDone {
   uint32_t copied = 0;  // blocks
   bool failed = false;  // Another try may bring more.
   void fields(auto& c) { c(order)(copied)(failed); }
+  std::vector<BlockKey> arrived{};  // Wire 4, of one that has failed: these need no other try.
 };
 struct CopyDelta {
   uint32_t drain = 0;  // It is another number for each drain, and zero if the node does not drain.
@@ -92,7 +94,8 @@ struct CopyDelta {
   bool uses_lost = false;   // There were too many to keep.
   bool drains_all = false;  // The drain covers the lower tier too.
   uint32_t dry_run = 0;     // It is another number for each dry run, and zero without one.
-  void fields4(auto& c) { c.list(used, kUsesMax, 51)(uses_lost)(drains_all)(dry_run); }
+  void fields4(auto& c) { c.list(used, kUsesMax, 52)(uses_lost)(drains_all)(dry_run);
+ for (OrderDone& each : done) c.list(each.arrived); }
 };
 
 struct Order {
@@ -142,7 +145,7 @@ struct CopyPlan {
   Nanos eviction_age_min = kNever;   // of the full nodes
   DryRun dry_run{};
   void fields4(auto& c) {
-    c(surveys_all).list(elsewhere, kOffersMax).list(used, kUsesMax, 51)(eviction_age_min)(dry_run);
+    c(surveys_all).list(elsewhere, kOffersMax).list(used, kUsesMax, 52)(eviction_age_min)(dry_run);
   }
 };
 

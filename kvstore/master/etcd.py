@@ -6,6 +6,7 @@ PREFIX/versions/ID     a namespace's version, ten digits, so that etcd can compa
 PREFIX/quotas/TENANT   JSON
 PREFIX/revocations/TENANT   the generation of its token, ten digits
 PREFIX/writes          put with each of these three, so etcd's version of this key counts them
+PREFIX/roster/KEY      a member, or a removal that members have missed (cpp/master/roster.h)
 PREFIX/restores        how many restores the masters have made good, ten digits
 """
 
@@ -15,11 +16,15 @@ import json
 import time
 from base64 import b64decode, b64encode
 from dataclasses import asdict
-from typing import Any
+from typing import Any, Final
 
 from kvstore import _core
 from kvstore.master.etcd_client import EtcdClient
 from kvstore.master.state import VERSION_MAX, Quota, StateUnavailable, Synced
+
+# etcd takes 128 operations and 1.5 MiB in one transaction, and a value has at most 0.5 MiB.
+WRITES_MAX: Final = 100
+WRITE_BYTES: Final = 256 << 10
 
 
 class EtcdState:
@@ -32,6 +37,7 @@ class EtcdState:
         self._revision = 0
         self._writes = (0, 0)  # the counter's create revision, and its count
         self._restores = 0
+        self._roster: dict[str, bytes] = {}
         self._rewound = self._older = False  # until a sync has said so
         self._published = ("", 0)  # the lease, and the number of nodes
         self._level_ns = time.monotonic_ns()  # when no other master last heard more nodes
@@ -58,10 +64,12 @@ class EtcdState:
             self._range("quotas"),
             self._range("revocations"),
             {**self._range("versions"), "min_mod_revision": self._revision + 1},
+            {**self._range("roster"), "keys_only": True},
+            {**self._range("roster"), "min_mod_revision": self._revision + 1},
         ]
         answer = self._post("kv/txn", {"success": [{"request_range": each} for each in reads]})
         revision = int(answer["header"]["revision"])
-        leader, masters, writes, restores, quotas, generations, versions = (
+        leader, masters, writes, restores, quotas, generations, versions, listed, changed = (
             each["response_range"].get("kvs", []) for each in answer["responses"]
         )
         if self._notice_restore(revision, writes, _version_in(restores[0]) if restores else 0):
@@ -76,6 +84,8 @@ class EtcdState:
         leads = bool(leader) and leader[0].get("lease") == self._lease
         if leads and behind:
             self.close()
+        roster = self._roster | {self._name_in(kv, "roster"): _value_in(kv) for kv in changed}
+        self._roster = {(key := self._name_in(kv, "roster")): roster[key] for kv in listed}
         synced = Synced(
             {bytes.fromhex(self._name_in(kv, "versions")): _version_in(kv) for kv in versions},
             {self._name_in(kv, "quotas"): Quota(**json.loads(_value_in(kv))) for kv in quotas},
@@ -87,6 +97,7 @@ class EtcdState:
             rewound=self._rewound,
             older=self._older,
             behind=behind,
+            roster=self._roster,
         )
         self._revision, self._rewound, self._older = revision, False, False
         return synced
@@ -148,6 +159,21 @@ class EtcdState:
         if quota == Quota():
             write = {"request_delete_range": {"key": key}}
         self._post("kv/txn", {"success": [write, self._count_write()]})
+
+    def put_roster(self, writes: dict[str, bytes | None]) -> None:
+        """See `State`."""
+        batch: list[dict[str, Any]] = []
+        size = 0
+        for number, (name, value) in enumerate(writes.items(), 1):
+            key = self._key(f"roster/{name}")
+            if value is None:
+                batch.append({"request_delete_range": {"key": key}})
+            else:
+                batch.append({"request_put": {"key": key, "value": b64encode(value).decode()}})
+                size += len(value)
+            if len(batch) == WRITES_MAX or size >= WRITE_BYTES or number == len(writes):
+                self._post("kv/txn", {"success": batch})
+                batch, size = [], 0
 
     def _count_write(self) -> dict[str, Any]:
         return {"request_put": {"key": self._key("writes")}}

@@ -1,5 +1,5 @@
-"""Keeps the core's master equal to the stored state: versions, quotas, revocations, and
-whether it leads.
+"""Keeps the core's master equal to the stored state: versions, quotas, revocations, the roster of
+members, and whether it leads.
 
 Threads: the event loop, and one that waits for the state, so that a slow etcd holds nothing up.
 """
@@ -42,9 +42,11 @@ class Leadership:
         else:
             master.set_leadership(0, 0, 0)
             master.await_revocations()
+            master.await_roster()
 
-    async def run(self) -> None:
-        """Syncs until it is cancelled, and then lets another master lead."""
+    async def run(self, on_sync: Callable[[], None] = lambda: None) -> None:
+        """Syncs until it is cancelled, and then lets another master lead. `on_sync` follows each
+        attempt, for the requests that wait for one."""
         if (state := self._state) is None:
             await asyncio.Future()
             return
@@ -58,7 +60,8 @@ class Leadership:
                     self._tell("")
                 except StateUnavailable as error:
                     self._tell(str(error))
-                await asyncio.sleep(_core.timing_s("etcd_sync"))
+                on_sync()
+                await _readable(self._master.roster_fd(), _core.timing_s("etcd_sync"))
         finally:
             self._master.set_leadership(self._told[0], 0, 0)
             try:
@@ -66,6 +69,13 @@ class Leadership:
                     await self._wait_for(state.close)
             except StateUnavailable as error:
                 self._log.write("warning", "lease not given back", {"why": error})
+
+    async def store_roster(self) -> None:
+        """Returns once its changes are stored, unless the state is known to be away: they then
+        follow with the next sync. Raises StateUnavailable."""
+        if self._state is not None and not self.trouble:
+            async with self._changing:
+                await self._sync(self._state)
 
     async def clear(self, namespace: bytes, least: int = 0) -> int:
         """Returns the namespace's next version, once that is stored. Raises StateUnavailable."""
@@ -79,6 +89,7 @@ class Leadership:
                 raise InvalidArgument("the namespace has no versions left")
             if state is not None:
                 await self._wait_for(state.put_version, namespace, version)
+                await self._sync(state)  # A member that returns meanwhile is listed, or reads it.
             self._master.raise_version(namespace, version)
         return version
 
@@ -127,9 +138,25 @@ class Leadership:
 
     async def _sync(self, state: State) -> None:
         """A caller that leaves must not drop what was read: it is not read again."""
-        await asyncio.shield(self._read(state))
+        await asyncio.shield(self._write_and_read(state))
 
-    async def _read(self, state: State) -> None:
+    async def _write_and_read(self, state: State) -> None:
+        """A state that takes no writes is still read, so that the master goes on leading."""
+        ticket, writes = self._master.take_roster_writes()
+        try:
+            try:
+                if writes:
+                    await self._wait_for(state.put_roster, writes)
+            except StateUnavailable as error:
+                self._master.on_roster_failure(str(error))
+                await self._read(state, 0)
+                raise
+            await self._read(state, ticket)
+        except StateUnavailable as error:
+            self._master.on_roster_failure(str(error))
+            raise
+
+    async def _read(self, state: State, ticket: int) -> None:
         nodes = sum(not node.suspect for node in members(self._master))
         synced = await self._wait_for(state.sync, nodes)
         lost = self._lost_quotas
@@ -143,6 +170,8 @@ class Leadership:
             if self._stored.get(namespace) != version:
                 self._master.raise_version(namespace, version)
         self._stored.update(synced.versions)
+        for key in self._master.on_roster_read(ticket, synced.roster, synced.rewound):
+            self._log.write("warning", "damaged entry of the roster ignored", {"key": key})
         quotas = {**synced.quotas, **lost}
         self.quotas = {name: quota for name, quota in quotas.items() if quota != Quota()}
         self.synced = True
@@ -191,6 +220,17 @@ class Leadership:
         if term and (term, leads) != self._told:
             self._log.write("info", "leads" if leads else "stands by", {"term": term})
         self._told = (term, leads)
+
+
+async def _readable(descriptor: int, timeout_s: float) -> None:
+    loop, readable = asyncio.get_running_loop(), asyncio.Event()
+    loop.add_reader(descriptor, readable.set)
+    timer = loop.call_later(timeout_s, readable.set)
+    try:
+        await readable.wait()
+    finally:
+        timer.cancel()
+        loop.remove_reader(descriptor)
 
 
 def _lost_quotas(known: dict[str, Quota], synced: Synced) -> dict[str, Quota]:

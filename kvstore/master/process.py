@@ -180,7 +180,7 @@ async def _run(
     loop.add_reader(server.event_fd(), _log_events, server, log)
     calls = Calls(master, leadership, tenants, log)
     loop.add_reader(master.calls_fd(), _answer_calls, master, server, calls, set())
-    syncing = asyncio.create_task(leadership.run())
+    syncing = asyncio.create_task(leadership.run(server.look_again))
     addresses = server.addresses()
     face = await _serve_grpc(options, service, checks, addresses, log) if options.grpc else None
     if options.grpc and not (is_loopback(options.grpc) or checks or options.tls_client_ca):

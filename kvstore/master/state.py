@@ -1,5 +1,6 @@
-"""What must outlive a master: the namespaces' versions, and the tenants' quotas and revocations. A
-single master keeps them in a file; several keep them in etcd (etcd.py), which also says who leads.
+"""What must outlive a master: the namespaces' versions, the tenants' quotas and revocations, and the
+roster of members (cpp/master/roster.h). A single master keeps them in a file; several keep them in
+etcd (etcd.py), which also says who leads.
 
 Threads: one at a time. Every call may block, and raises StateUnavailable.
 """
@@ -8,7 +9,8 @@ from __future__ import annotations
 
 import json
 import os
-from dataclasses import asdict, dataclass
+from base64 import b64decode, b64encode
+from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any, Final, Protocol
 
@@ -52,6 +54,7 @@ class Synced:
     rewound: bool = False  # The store has lost what it had at the last sync.
     older: bool = False  # It has also seen fewer writes than this master, whose quotas are newer.
     behind: bool = False  # Another master hears more of the nodes.
+    roster: dict[str, bytes] = field(default_factory=dict)  # all of it
 
 
 class State(Protocol):
@@ -69,6 +72,9 @@ class State(Protocol):
     def put_generation(self, tenant: str, generation: int) -> None:
         """Revokes the tenant's tokens before it. A higher one that is stored already stays."""
 
+    def put_roster(self, writes: dict[str, bytes | None]) -> None:
+        """They take effect in their order. None deletes a key."""
+
     def close(self) -> None:
         """Lets another master lead."""
 
@@ -78,36 +84,21 @@ class FileState:
 
     def __init__(self, path: Path) -> None:
         self._path = path.absolute()
-        self._versions: dict[bytes, int] = {}
-        self._quotas: dict[str, Quota] = {}
-        self._generations: dict[str, int] = {}
         try:
-            if self._path.exists():
-                self._read(json.loads(self._path.read_bytes()))
-            self._write(self._versions, self._quotas, self._generations)
+            exists = self._path.exists()
+            self._write(_read(json.loads(self._path.read_bytes())) if exists else Synced({}, {}, {}))
         except (OSError, StateUnavailable) as error:
             raise InvalidArgument(f"--state {path}: {error}") from None
         except (ValueError, KeyError, TypeError, AttributeError):
             raise InvalidArgument(f"--state {path} is no master's state; name another") from None
 
-    def _read(self, stored: Any) -> None:
-        if stored["format"] != FILE_FORMAT:
-            raise StateUnavailable("it is of a later version of kvstore")
-        self._versions = {bytes.fromhex(name): int(at) for name, at in stored["versions"].items()}
-        self._quotas = {tenant: Quota(**most) for tenant, most in stored["quotas"].items()}
-        self._generations = {name: int(at) for name, at in stored.get("revocations", {}).items()}
-        numbers = (*self._versions.values(), *self._generations.values())
-        if not all(0 < number <= VERSION_MAX for number in numbers):
-            raise ValueError("a version or generation is out of range")
-
-    def _write(
-        self, versions: dict[bytes, int], quotas: dict[str, Quota], generations: dict[str, int]
-    ) -> None:
+    def _write(self, state: Synced) -> None:
         stored = {
             "format": FILE_FORMAT,
-            "versions": {name.hex(): version for name, version in versions.items()},
-            "quotas": {tenant: asdict(quota) for tenant, quota in quotas.items()},
-            "revocations": generations,
+            "versions": {name.hex(): version for name, version in state.versions.items()},
+            "quotas": {tenant: asdict(quota) for tenant, quota in state.quotas.items()},
+            "revocations": state.generations,
+            "roster": {key: b64encode(value).decode() for key, value in state.roster.items()},
         }
         draft = self._path.with_name(self._path.name + ".new")
         try:
@@ -123,27 +114,48 @@ class FileState:
                 os.close(folder)
         except OSError as error:
             raise StateUnavailable(f"{draft} cannot be written: {error.strerror}") from None
-        self._versions, self._quotas, self._generations = versions, quotas, generations
+        self._state = state
 
     def sync(self, nodes: int) -> Synced:  # noqa: ARG002 - there is no other master
         """The only master leads for ever."""
-        return Synced(self._versions, self._quotas, self._generations)
+        return self._state
 
     def put_version(self, namespace: bytes, version: int) -> None:
         """See `State`."""
-        if version > self._versions.get(namespace, 0):
-            self._write({**self._versions, namespace: version}, self._quotas, self._generations)
+        if version > self._state.versions.get(namespace, 0):
+            self._write(replace(self._state, versions={**self._state.versions, namespace: version}))
 
     def put_quota(self, tenant: str, quota: Quota) -> None:
         """See `State`."""
-        quotas = {**self._quotas, tenant: quota}
+        quotas = {**self._state.quotas, tenant: quota}
         bounded = {name: of for name, of in quotas.items() if of != Quota()}
-        self._write(self._versions, bounded, self._generations)
+        self._write(replace(self._state, quotas=bounded))
 
     def put_generation(self, tenant: str, generation: int) -> None:
         """See `State`."""
-        if generation > self._generations.get(tenant, 0):
-            self._write(self._versions, self._quotas, {**self._generations, tenant: generation})
+        if generation > (generations := self._state.generations).get(tenant, 0):
+            self._write(replace(self._state, generations={**generations, tenant: generation}))
+
+    def put_roster(self, writes: dict[str, bytes | None]) -> None:
+        """See `State`."""
+        merged = {**self._state.roster, **writes}
+        roster = {key: value for key, value in merged.items() if value is not None}
+        self._write(replace(self._state, roster=roster))
 
     def close(self) -> None:
         """Nothing is held."""
+
+
+def _read(stored: Any) -> Synced:
+    if stored["format"] != FILE_FORMAT:
+        raise StateUnavailable("it is of a later version of kvstore")
+    state = Synced(
+        {bytes.fromhex(name): int(at) for name, at in stored["versions"].items()},
+        {tenant: Quota(**most) for tenant, most in stored["quotas"].items()},
+        {name: int(at) for name, at in stored.get("revocations", {}).items()},
+        roster={key: b64decode(value) for key, value in stored.get("roster", {}).items()},
+    )
+    numbers = (*state.versions.values(), *state.generations.values())
+    if not all(0 < number <= VERSION_MAX for number in numbers):
+        raise ValueError("a version or generation is out of range")
+    return state

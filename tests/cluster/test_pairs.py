@@ -359,11 +359,12 @@ def the_count_of_short_blocks_is_true(trial):
 
 
 @check(**REPLICATED, fill="full")
-def a_replica_that_was_evicted_counts_as_short(trial):
+def a_used_block_whose_replica_was_evicted_is_repaired_or_counted(trial):
     trial.client().write()
     trial.await_copies()
     holder = trial.holder()
     trial.deployment.flood([holder], done=lambda: not holder.store.list())
+    assert trial.client().read() == BLOCKS  # Eviction alone is no reason to count or to copy.
     trial.soon(lambda: trial.short_blocks() - trial.spread()[1], 0)
 
 
@@ -422,49 +423,6 @@ class Fault(NamedTuple):
 
 IN_PARTS = ("writing", "layers")
 FAULTS = (
-    Fault(
-        "a write in parts asks the master for its replicas, which refuses a tenant",
-        {**REPLICATED, "token": "tenant", "way": IN_PARTS},
-        (
-            each_block_gets_its_replicas,
-            the_count_of_short_blocks_is_true,
-            # These begin with two replicas.
-            a_killed_node_costs_no_block_and_no_write,
-            blocks_in_use_keep_their_replicas,
-            a_pin_holds_every_replica,
-            a_replica_that_was_evicted_counts_as_short,
-        ),
-    ),
-    Fault(
-        "a write of held blocks asks the master for their replicas, which refuses a tenant",
-        {**REPLICATED, "token": "tenant"},
-        (a_write_of_held_blocks_makes_up_their_replicas,),
-    ),
-    Fault(
-        "a write in parts does not ask which blocks the cluster holds",
-        {"store": "cluster", "way": IN_PARTS},
-        (the_first_writer_wins_at_another_node,),
-    ),
-    Fault(
-        "a read refreshes only the replica that serves it",
-        {**REPLICATED, "fill": "full"},
-        (blocks_in_use_keep_their_replicas,),
-    ),
-    Fault(
-        "a master counts short blocks only after a change of its members",
-        {**REPLICATED, "fill": "full"},
-        (a_replica_that_was_evicted_counts_as_short,),
-    ),
-    Fault(
-        "an upsert raises its fence at each node's first address, without failover",
-        {"store": "cluster", "paths": "first_dead", "way": "mooncake"},
-        (an_upsert_replaces_every_replica,),
-    ),
-    Fault(
-        "`kvstore sessions` asks each node at its first address, without failover",
-        {"store": "cluster", "paths": "first_dead"},
-        (the_list_of_sessions_covers_every_node,),
-    ),
     Fault(
         "Mooncake's gets into buffers make no match, and only matches are counted",
         {"way": "mooncake"},

@@ -62,13 +62,15 @@ class MemoryTier final : public Tier {
       return std::nullopt;
     return TierBlock{ref, 0, at->second.record};
   }
-  void touch(TierRef ref, Stamp stamp, uint8_t replicas, bool) override {
+  RecordUse touch(TierRef ref, Stamp stamp, uint8_t replicas, bool) override {
     const std::lock_guard lock(mutex_);
     const auto at = blocks_.find(ref.generation);
-    if (at == blocks_.end()) return;
+    if (at == blocks_.end()) return {};
     BlockRecord& record = at->second.record;
+    const RecordUse before{record.used, record.length, record.replicas};
     record.used = std::max(record.used, stamp);
     record.replicas = std::max(record.replicas, replicas);
+    return before;
   }
   void read(std::span<const TierBlock> blocks, Nanos, const Take& take,
             const std::function<bool()>&, const std::function<size_t()>& prepare) override {

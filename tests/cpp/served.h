@@ -64,8 +64,10 @@ struct Served {
     options.part_bytes = kPart;
     options.path = way;
     options.timeout = 10'000 * kMillisecond;
-    Io failed = Io::kDone;
-    return kvstore::connect(options, 2, &failed, &error);
+    Failure failure;
+    auto client = kvstore::connect(options, 2, &failure);
+    if (client == nullptr) error = failure.text();
+    return client;
   }
   // Until the sessions of clients that are gone have ended.
   void settle() {

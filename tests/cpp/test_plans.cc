@@ -78,18 +78,20 @@ TEST_CASE("the master names tails first, and only while the nodes lack room") {
   for (const BlockKey& key : chain) events.push_back({{key, TierKind::kMemory}, life});
   index.apply(events);
   planner.matched({chain}, kStart);
+  const MemberTable members{{1, std::make_shared<Member>()}};
+  members.at(1)->node.number = 1;
   EvictionPlanner::NodeRoom room{96 * kBlockBytes, kBlockBytes, {true, 0, 8 * kBlockBytes}};
   room.load.spare_bytes = 0;
-  const auto wanted = planner.exchange(1, room, {}, true, kStart).verdicts;
+  const auto wanted = planner.exchange(members, 1, room, {}, true, kStart).verdicts;
   CHECK(std::ranges::count(wanted, true, &wire::Verdict::wanted) == 96);
   CHECK(wanted.size() == 96);
 
   room.load.free_bytes = 0;
-  const auto victims = planner.exchange(1, room, {}, true, kStart).verdicts;
+  const auto victims = planner.exchange(members, 1, room, {}, true, kStart).verdicts;
   REQUIRE(victims.size() == 2);
   CHECK((victims[0].key == chain[95] && victims[1].key == chain[94] && !victims[0].wanted));
-  CHECK(planner.coming_bytes(1) == 2 * kBlockBytes);
-  CHECK(!planner.exchange(1, room, {}, false, kStart).in_force);
+  CHECK(members.at(1)->verdicts.coming_bytes == 2 * kBlockBytes);
+  CHECK(!planner.exchange(members, 1, room, {}, false, kStart).in_force);
 }
 
 TEST_CASE("a match counts by its shards, so that one cannot hold the master for long") {

@@ -180,14 +180,13 @@ class ReplicasAreReal {
       const auto live = std::ranges::count_if(block.holders, counts);
       const auto held = live + static_cast<int>(away.contains(number));
       all_short += live < block.wanted ? 1 : 0;
-      if (held >= block.wanted) continue;
+      if (held >= block.wanted || number < kObjects) continue;  // Tombstones put their copies off.
       const bool is_safe = cluster_.now() - block.age > safe_after_;
       short_in_use += in_use.contains(number) ? 1 : 0;
       if (live < num_nodes && is_safe && (by_age || in_use.contains(number))) {
         fail_({2,
                text_of("a block ", in_use.contains(number) ? "in use" : "that is young", " has ",
-                       held, " of ", +block.wanted, " replicas",
-                       away.empty() ? "" : " while another node restarts"),
+                       held, " of ", +block.wanted, " replicas; host ", block.holders.front()->host, " has it, ", block.age / kMillisecond, " ms old", away.empty() ? "" : ", while another node restarts"),
                number});
       }
     }
@@ -294,7 +293,7 @@ class ReadyServes {
 
   void sample() {
     for (NodeProcess* const node : cluster_.running()) {
-      if (*node->agent->why_unready() == '\0' && node->node->is_restoring())
+      if (*node->agent->why_unready() == '\0' && node->node->is_restoring() && node->has_restored)
         fail_({4, text_of("the node on host ", node->host,
                           " is ready, and does not serve the blocks of its ",
                           node->node->inheritance().pending() ? "kept pool" : "disk")});

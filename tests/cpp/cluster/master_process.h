@@ -34,14 +34,16 @@ class MasterProcess : public Process {
         master(std::make_shared<Master>(world.scheduler.draw(UINT64_MAX), limits, world.now())),
         world_(world),
         etcd_(etcd),
+        has_roster_(version >= 4),
         listener_(std::make_shared<Listener>(this, epoch, version, serve_master(master),
                                              [this] { on_request(); })) {
     master->demand.curve.stop();
     for (const std::string& address : addresses) world.network.listeners[address] = listener_;
-    //ROSTER paths
+    if (addresses.size() > 1) master->set_paths(addresses);
     if (etcd.kind == StateKind::kNone) {
       master->tenancy.set_quotas({});
     } else {
+      if (has_roster_) master->enrolment.await_store();
       master->set_leadership(0, 0, 0, world.now());
       fibers_.push_back(world.scheduler.spawn(*this, [this] { follow_state(); }));
     }
@@ -91,16 +93,18 @@ class MasterProcess : public Process {
       }
     }
     std::ranges::move(master->calls.take(), std::back_inserter(calls_));
-    if (!calls_.empty()) world_.scheduler.raise(has_work_);  //ROSTER wake
+    if (has_work()) world_.scheduler.raise(has_work_);
   }
 
+  bool has_work() const { return !calls_.empty() || master->enrolment.wants_sync(); }
   void follow_state() {
     while (true) {
       const bool synced = sync() && store_versions();
+      if (!synced) master->enrolment.on_failure("etcd is away");
       for (const Calls::Call& call : std::exchange(calls_, {}))
         master->calls.answer(call.name, synced ? clear(call) : "{}");
       listener_->look_again();
-      if (calls_.empty()) world_.scheduler.wait(&has_work_, world_.now() + timing.etcd_sync);
+      if (!has_work()) world_.scheduler.wait(&has_work_, world_.now() + timing.etcd_sync);
     }
   }
   // It is one request: what follows a success happens at etcd, and reply() comes after that.
@@ -117,7 +121,9 @@ class MasterProcess : public Process {
   bool sync() {
     const Nanos began = world_.now();
     const std::set<uint64_t> joined = admitted;
-    //ROSTER write
+    const Roster::Writes writes = has_roster_ ? master->enrolment.take_writes() : Roster::Writes();
+    if (!writes.in_order.empty() && !reach()) return false;
+    for (const auto& [key, value] : writes.in_order) value ? void(etcd_.roster[key] = *value) : void(etcd_.roster.erase(key));
     if (!reach()) return false;
     for (const uint64_t node_epoch : joined) on_could_store(node_epoch);
     const Nanos read = world_.now();
@@ -129,7 +135,7 @@ class MasterProcess : public Process {
     stored_versions_ = stored.versions;
     for (const auto& [digest, version] : stored.versions) master->namespaces.raise(digest, version);
     master->tenancy.set_quotas(stored.quotas);
-    //ROSTER read
+    if (has_roster_) master->enrolment.on_read(writes.ticket, stored.roster, false, world_.now());
     const bool alone = etcd_.kind == StateKind::kFile;
     master->set_leadership(stored.term,
                            alone   ? kNever
@@ -176,12 +182,12 @@ class MasterProcess : public Process {
         static_cast<uint32_t>(std::stoul(call.request.substr(call.request.rfind(' '))));
     const uint32_t version = std::max(master->namespaces.version(call.digest) + 1, least);
     if (!store_version(call.digest, version)) return "{}";
-    master->namespaces.raise(call.digest, version);
-    return std::to_string(version);
+    return sync() ? std::to_string(version) : "{}";
   }
 
   World& world_;
   FakeEtcd& etcd_;
+  const bool has_roster_;
   const std::shared_ptr<Listener> listener_;
   std::vector<Scheduler::FiberPtr> fibers_;
   Scheduler::Signal has_work_;

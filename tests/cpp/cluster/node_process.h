@@ -75,6 +75,7 @@ class NodeProcess : public Process {
   const uint64_t epoch = random_id().low | 1;
   std::shared_ptr<Node> node;
   std::unique_ptr<Agent> agent;
+  bool has_restored = false;  // any block
   bool stopping = false, has_kept_pool = false,
        stays = true;  // The last is of a node that has stopped.
 
@@ -109,6 +110,7 @@ class NodeProcess : public Process {
     if (tier_ != nullptr) tier_->restore(*node);
     node->inherit();
     has_kept_pool = node->inheritance().pending();
+    has_restored = has_kept_pool || (tier_ != nullptr && tier_->usage().bytes > 0);
   }
 
   void report_to(MasterLink& link) {

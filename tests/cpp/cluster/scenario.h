@@ -17,7 +17,7 @@ class Scenario {
         fail_([this, promise](Failure found) {
           if (failure || (promise != 0 && promise != found.promise)) return;
           failure = std::move(found);
-          cluster.log("promise ", failure->promise, " is broken: ", failure->what);
+          cluster.log("promise ", failure->promise, " is broken: ", failure->what, failure->block ? text_of(" (block ", *failure->block, ")") : "");
           history_end = cluster.history.size();
         }) {
     draw_set_up(num_nodes);
@@ -47,8 +47,8 @@ class Scenario {
 
  private:
   static constexpr int kRounds = 4;
-  static constexpr uint32_t kObjects = 24, kChainBlocks = 4, kChainsInUse = 6;
-  static constexpr uint32_t kFirstInUse = 100, kFirstNew = 1000;  // Lower blocks are objects.
+  static constexpr uint32_t kChainBlocks = 4, kChainsInUse = 6;
+  static constexpr uint32_t kFirstInUse = 100, kFirstNew = 1000;
 
   void spawn(const Process& process, std::function<void()> body) {
     fibers_.push_back(scheduler_.spawn(process, std::move(body)));
@@ -108,7 +108,10 @@ class Scenario {
   void run_engine(Client& client) {
     uint32_t first = 0;
     client.on_put = [&](uint32_t, size_t host, bool) {
-      for (uint32_t i = 0; i < kChainBlocks; ++i) copies_.on_put(first + i, host);
+      for (uint32_t i = 0; i < kChainBlocks; ++i) {
+        copies_.on_put(first + i, host);
+        cluster.log_block(first + i, "its chain is sent to host ", host);
+      }
     };
     const auto serve = [&](uint32_t chain) {
       first = chain;

@@ -12,6 +12,8 @@ namespace kvstore::sim {
 inline constexpr uint64_t kLength = 8 << 10;               // of every block
 inline constexpr uint32_t kSlots = kFrameBytes / kLength;  // in a node's DRAM
 
+inline constexpr uint32_t kObjects = 24;  // The blocks below are removed and upserted; others are KV.
+
 inline std::string text_of(const auto&... parts) {
   std::ostringstream text;
   (text << ... << parts);

@@ -1,0 +1,36 @@
+// The copies that a master has ordered, from the order until its destination says that it is done.
+// Threads: any; callers hold the members' lock.
+#pragma once
+
+#include <unordered_map>
+
+#include "master/members.h"
+
+namespace kvstore {
+
+class CopyOrders {
+ public:
+  struct Flight {
+    NodeNumber source = 0, destination = 0;
+    uint64_t bytes = 0;
+    std::vector<ShortBlock> blocks{};  // They have one reason.
+  };
+  using OnEnd = std::function<void(const Flight&, const wire::OrderDone&)>;
+  CopyOrders(const Members& members, OnEnd on_end) : members_(members), on_end_(std::move(on_end)) {}
+
+  void add(Member& source, Member& destination, const ShortBlock& block);
+  void on_done(Member& destination, const wire::OrderDone& done);
+  void fail_all_to(Member& destination);
+
+  bool empty() const { return flights_.empty(); }
+  std::vector<Member*> destinations_of(const BlockKey& key) const;
+
+ private:
+  const Members& members_;
+  const OnEnd on_end_;
+  std::map<uint64_t, Flight> flights_;  // by order
+  std::unordered_multimap<BlockKey, NodeNumber, HashKey> coming_;
+  uint64_t next_order_ = 1;
+};
+
+}  // namespace kvstore

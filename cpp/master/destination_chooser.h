@@ -1,0 +1,87 @@
+// Where the copies of copy_planner.h go. Threads: one, which holds the members' lock.
+#pragma once
+
+#include <algorithm>
+
+#include "master/member.h"
+#include "values/placement.h"
+
+namespace kvstore {
+
+inline constexpr uint64_t kOrderBytes = uint64_t{8} << 20;
+
+// Chooses the destinations of consecutive blocks. A stretch of them goes to the same nodes, so that
+// chains stay together.
+class DestinationChooser {
+ public:
+  using Nodes = std::vector<Member*>;
+  // With `once`, all blocks are one stretch.
+  DestinationChooser(const MemberTable& peers, uint64_t salt, bool once = false)
+      : all_(peers), salt_(salt), once_(once) {}
+
+  // Returns null if no node would keep a block of this age.
+  template <class Fits>
+  Member* choose(const BlockKey& key, uint64_t bytes, Nanos age, const Nodes& holders, Fits&& fits) {
+    if (keys_ == 0 || (!once_ && (keys_ >= kStretchKeys || bytes_ >= kOrderBytes))) draw_order(key);
+    ++keys_;
+    bytes_ += bytes;
+    if (age >= oldest_) return nullptr;
+    // Another host is better than one that has a replica, and free space than an eviction.
+    Member* best = nullptr;
+    std::pair<bool, bool> best_rank;
+    for (Member* const peer : order_) {
+      const NodeLoad& load = peer->state.load;
+      const bool evicts = room_of(*peer) < std::max<uint64_t>(1, bytes);
+      if ((evicts && age >= age_kept(load)) || std::ranges::count(holders, peer) > 0 ||
+          !fits(*peer))
+        continue;
+      const bool beside = std::ranges::any_of(holders, [&](const Member* other) {
+        return other->host == peer->host && other->counts_as_replica();
+      });
+      if (best == nullptr || std::pair(beside, evicts) < best_rank) {
+        best = peer;
+        best_rank = {beside, evicts};
+      }
+      if (!beside && (!evicts || load.free_bytes == 0)) break;  // Those with room came first.
+    }
+    return best;
+  }
+
+ private:
+  static constexpr size_t kStretchKeys = 256;
+  static Nanos age_kept(const NodeLoad& load) { return std::max(load.eviction_age, load.ssd_age); }
+  // Blocks take more than their bytes: slots are rounded up, and the reserve grows with them.
+  static uint64_t room_of(const Member& peer) {
+    const uint64_t room = peer.state.load.free_bytes / 8 * 7;
+    return room - std::min(room, peer.orders.bytes_in);
+  }
+
+  void draw_order(const BlockKey& key) {
+    Nodes peers;
+    std::vector<Candidate> candidates;
+    keys_ = bytes_ = 0;
+    oldest_ = 0;
+    for (const auto& row : all_) {
+      Member& peer = *row.second;
+      if (!peer.is_destination() || peer.state.route == wire::Route::kOwnHost) continue;
+      NodeLoad load = peer.state.load;
+      load.free_bytes = room_of(peer);
+      oldest_ = std::max(oldest_, load.free_bytes > 0 ? kNever : age_kept(load));
+      peers.push_back(&peer);
+      candidates.push_back(
+          {peer.node.epoch + salt_, peer.node.capacity_bytes, peer.host, false, load});
+    }
+    order_.clear();
+    for (const size_t index : place(key, candidates, 0)) order_.push_back(peers[index]);
+  }
+
+  const MemberTable& all_;
+  const uint64_t salt_;  // A later round draws others, in case a pair of nodes cannot connect.
+  const bool once_;
+  Nodes order_;
+  Nanos oldest_ = 0;
+  size_t keys_ = 0;
+  uint64_t bytes_ = 0;
+};
+
+}  // namespace kvstore

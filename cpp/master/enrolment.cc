@@ -1,0 +1,197 @@
+#include "master/enrolment.h"
+
+#include <algorithm>
+
+#include "values/system.h"
+
+namespace kvstore {
+namespace {
+
+bool uses_grpc(const Member& member) { return member.node.version == 0; }  // It is not recorded.
+
+}  // namespace
+
+// ---- members -----------------------------------------------------------------------------------
+
+// While the store is away and has never been read, every node is let in, so that reads go on.
+Member* Enrolment::join(const wire::Join& join, Nanos now, std::vector<wire::Missed>* missed) {
+  const uint64_t epoch = join.self.epoch;
+  if (join.self.version >= 4) {
+    if (!roster_.is_known() && roster_.error().empty()) return nullptr;
+    if (const Roster::Record* const record = roster_.find(epoch); record != nullptr && record->state == Roster::State::kForgotten) {
+      roster_.activate(*record);
+      returning_.insert(epoch);
+      add_silent(*roster_.find(epoch), now);
+      publish();
+    }
+    if (returning_.contains(epoch) && !roster_.is_stored(epoch)) return nullptr;
+    returning_.erase(epoch);
+  }
+  Member& member = members_.join(join.self, now);
+  member.stripes.joins.fetch_add(1);
+  member.record.missed_sent.clear();
+  if (!join.storage.empty()) member.record.storage = join.storage;
+  if (!member.record.storage.empty() && !std::exchange(member.node.keeps, true)) members_.note_change();
+  member.record.has_changed = true;
+  enrol(member, true);
+  member.record.has_changed = true;  // Its first report has its route.
+  *missed = take_missed(member);
+  return &member;
+}
+
+// The member runs, so no other process has its address or its storage. A report may be late, and
+// so ends only those that are silent.
+void Enrolment::enrol(Member& member, bool has_joined) {
+  const Roster::Record* const known = roster_.find(member.node.epoch);
+  if (!uses_grpc(member)) {
+    // Masters may know a node by different addresses, and must not overwrite these in turn.
+    Roster::Record record{member.node, member.state.route, member.record.storage};
+    if (known != nullptr && !member.record.has_changed) record = {known->node, known->route, member.record.storage};
+    roster_.activate(std::move(record));
+    member.record.has_changed = false;
+  }
+  for (const auto all = members_.snapshot(); const auto& [number, other] : *all) {
+    if (other.get() == &member || (!has_joined && !other->node.suspect)) continue;
+    const std::vector<uint64_t>& storage = other->record.storage;
+    if (std::ranges::find_first_of(storage, member.record.storage) != storage.end()) {
+      members_.remove(number);
+    } else if (share_address(other->node, member.node)) {
+      storage.empty() ? roster_.erase(other->node.epoch) : roster_.forget(other->node.epoch);
+      members_.remove(number);
+    }
+  }
+  publish();
+}
+
+void Enrolment::on_report(Member& member, const wire::Report& report, wire::Reported* reply) {
+  MemberRecord& record = member.record;
+  for (const uint64_t name : report.applied) record.missed_sent.erase(name);
+  roster_.on_applied(member.node.epoch, report.applied);
+  // A node before wire 4 names its disk or pool only here.
+  if (record.storage.empty() && report.counts.disk_id != 0) {
+    record.storage = {report.counts.disk_id};
+    record.has_changed = true;
+  }
+  const auto changes = [&] { return roster_.changes() + members_.changes(); };
+  if (record.has_changed || record.changes_seen != changes()) {
+    enrol(member, false);
+    reply->missed = take_missed(member);
+    record.is_stored = roster_.is_stored(member.node.epoch);
+    record.changes_seen = changes();
+  }
+  reply->roster = digest_.load();
+  reply->recorded = record.is_stored && reply->knows_versions;
+}
+
+// A node before wire 4 cannot apply them.
+std::vector<wire::Missed> Enrolment::take_missed(Member& member) {
+  std::vector<wire::Missed> unsent;
+  std::vector<uint64_t> names;
+  for (const wire::Missed* const missed : roster_.missed_by(member.node.epoch)) {
+    names.push_back(missed->name);
+    if (!member.record.missed_sent.contains(missed->name)) unsent.push_back(*missed);
+  }
+  member.record.missed_sent = {names.begin(), names.end()};
+  if (member.node.version < 4) roster_.on_applied(member.node.epoch, names);
+  return unsent;
+}
+
+void Enrolment::forget(const Member& member) {
+  roster_.forget(member.node.epoch);
+  members_.remove(member.node.number);
+  publish();
+}
+
+void Enrolment::leave(const Member& member) {
+  roster_.erase(member.node.epoch);
+  members_.remove(member.node.number);
+  publish();
+}
+
+void Enrolment::add_silent(const Roster::Record& record, Nanos now) {
+  if (members_.with_epoch(record.node.epoch) != nullptr) return;
+  wire::ClusterNode node = record.node;
+  node.suspect = true;
+  node.keeps = node.counts.disk_on = !record.storage.empty();
+  node.counts.disk_id = node.keeps ? record.storage.front() : 0;
+  Member& member = members_.add(std::move(node), now);
+  member.state.route = record.route;
+  member.record.storage = record.storage;
+}
+
+void Enrolment::publish() {
+  if (roster_.is_known()) roster_.tidy();
+  uint64_t digest = 0;
+  bool any_forgotten = false, all_apply = true;
+  for (const auto& [epoch, record] : roster_.records()) {
+    if (record.state == Roster::State::kReplaced) continue;
+    digest += mix(epoch + static_cast<uint64_t>(record.state));
+    any_forgotten |= record.state == Roster::State::kForgotten;
+    all_apply &= record.node.version >= 4;
+  }
+  digest_.store(digest | 1);
+  any_forgotten_.store(any_forgotten);
+  durable_.store(roster_.is_durable() && roster_.is_known() && all_apply);
+}
+
+// ---- removals ----------------------------------------------------------------------------------
+
+void Enrolment::describe(wire::Located* located) const {
+  located->roster = digest_.load();
+  located->any_forgotten = any_forgotten_.load();
+  located->durable = durable_.load();
+}
+
+Enrolment::Deferring Enrolment::defer(const std::string& digest, wire::Defer request) {
+  const auto lock = members_.lock();
+  if (!roster_.error().empty()) return {0, roster_.error()};
+  const auto ticket = roster_.defer({random_id().low, digest, request.unpins, false, std::move(request.keys)}, std::move(request.members));
+  return {ticket.value_or(0), ticket ? "" : "they have missed the removals of too many namespaces"};
+}
+
+std::optional<wire::Deferred> Enrolment::deferred(const Deferring& deferring) const {
+  const auto lock = members_.lock();
+  if (roster_.has_read(deferring.ticket)) return wire::Deferred{deferring.error, digest_.load()};
+  return roster_.error().empty() ? std::nullopt : std::optional(wire::Deferred{roster_.error()});
+}
+
+// ---- storing -----------------------------------------------------------------------------------
+
+void Enrolment::await_store() {
+  const auto lock = members_.lock();
+  roster_.await_store();
+}
+
+bool Enrolment::wants_sync() const {
+  const auto lock = members_.lock();
+  return roster_.wants_sync();
+}
+
+Roster::Writes Enrolment::take_writes() {
+  const auto lock = members_.lock();
+  return roster_.take_writes();
+}
+
+// A member that is heard here stays, whatever another master has stored. Its next report enrols it.
+std::vector<std::string> Enrolment::on_read(uint64_t ticket, const Roster::Stored& stored, bool rewound, Nanos now) {
+  const auto lock = members_.lock();
+  std::vector<std::string> damaged = roster_.on_read(ticket, stored, rewound);
+  for (const auto all = members_.snapshot(); const auto& [number, member] : *all) {
+    const Roster::Record* const record = roster_.find(member->node.epoch);
+    if (!uses_grpc(*member) && member->node.suspect && (record == nullptr || record->state != Roster::State::kActive))
+      members_.remove(number);
+  }
+  for (const auto& [epoch, record] : roster_.records()) {
+    if (record.state == Roster::State::kActive) add_silent(record, now);
+  }
+  std::erase_if(returning_, [&](uint64_t epoch) { return members_.with_epoch(epoch) == nullptr; });
+  publish();
+  return damaged;
+}
+
+void Enrolment::on_failure(std::string error) {
+  const auto lock = members_.lock();
+  roster_.on_failure(std::move(error));
+}
+
+}  // namespace kvstore

@@ -1,0 +1,55 @@
+// Keeps a master's table of members (members.h) and the durable roster (roster.h) in step. Every
+// active record has a row, if only as a suspect, so that a removal knows whom it needs.
+// Threads: any; each call takes the members' lock, but for those that say that the caller holds it.
+//   No clock in here: `now` is an argument.
+#pragma once
+
+#include "master/members.h"
+#include "master/roster.h"
+
+namespace kvstore {
+
+class Enrolment {
+ public:
+  explicit Enrolment(Members& members) : members_(members) {}
+
+  // ---- REQUIRES (these): the members' lock is held.
+  // Returns null if the node must wait: it was forgotten, and must first learn what it has missed.
+  Member* join(const wire::Join& join, Nanos now, std::vector<wire::Missed>* missed);
+  // It sets the reply's `roster`, `recorded` and `missed`.
+  void on_report(Member& member, const wire::Report& report, wire::Reported* reply);
+  void forget(const Member& member);  // It may come back.
+  void leave(const Member& member);   // Nothing of it can.
+  const Roster& roster() const { return roster_; }
+
+  // ---- removals, as in wire::Located
+  void describe(wire::Located* located) const;  // It takes no lock.
+  struct Deferring {
+    uint64_t ticket = 0;
+    std::string error{};
+  };
+  Deferring defer(const std::string& digest, wire::Defer request);
+  std::optional<wire::Deferred> deferred(const Deferring& deferring) const;  // nothing: not yet
+
+  // ---- storing, as in Roster
+  void await_store();
+  int event_fd() const { return roster_.event_fd(); }
+  bool wants_sync() const;
+  Roster::Writes take_writes();
+  std::vector<std::string> on_read(uint64_t ticket, const Roster::Stored& stored, bool rewound, Nanos now);
+  void on_failure(std::string error);
+
+ private:
+  void enrol(Member& member, bool has_joined);
+  std::vector<wire::Missed> take_missed(Member& member);
+  void add_silent(const Roster::Record& record, Nanos now);
+  void publish();
+
+  Members& members_;
+  Roster roster_;
+  std::set<uint64_t> returning_;  // the epochs of forgotten members whose joins wait
+  std::atomic<uint64_t> digest_{1};
+  std::atomic<bool> any_forgotten_{false}, durable_{false};
+};
+
+}  // namespace kvstore

@@ -1,0 +1,109 @@
+// The durable facts about a cluster's members: who they are, and the removals that those have missed
+// that were away. A removal needs every *active* member, and is deferred for the *forgotten* ones.
+//
+//   active → struck off or forgotten → forgotten → it returns, or another process has its disk or pool
+//
+// A member is known by its epoch, and its successor by a disk or pool that they share. The roster is a
+// set of keys and values, which kvstore/master/leadership.py stores:
+//
+//   take_writes() → they are stored → all is read → on_read()
+//
+// A change counts here at once. Masters may overwrite each other's; each change is then made again
+// by the master that hears the member, and no lost one lets a member miss a removal.
+// Threads: any; callers hold the members' lock. No clock or socket in here.
+#pragma once
+
+#include <functional>
+#include <map>
+#include <optional>
+
+#include "wire/sockets.h"
+#include "wire/wire_cluster.h"
+
+namespace kvstore {
+
+class Roster {
+ public:
+  static constexpr size_t kAwayMax = 256;          // records that are not active; the oldest go
+  static constexpr size_t kMissedKeysMax = 16384;  // Beyond this, a member drops a whole namespace.
+
+  enum class State : uint8_t { kActive, kForgotten, kReplaced };
+  struct Record {
+    wire::ClusterNode node;
+    wire::Route route = wire::Route::kDirect;
+    std::vector<uint64_t> storage{};  // as in wire::Join
+    State state = State::kActive;
+    uint64_t order = 0;  // among those that are not active
+    void fields(auto& c) {
+      c(node.epoch)(node.address, 1024)(node.host, 1024)(node.capacity_bytes)(node.version);
+      c.list(node.paths, wire::kPathsMax, 4, wire::kAddressBytesMax)(route, wire::kRoutes);
+      c.list(storage, wire::kStorageIdsMax)(state, uint8_t{3})(order);
+    }
+  };
+  const std::map<uint64_t, Record>& records() const { return records_; }  // by epoch
+  const Record* find(uint64_t epoch) const;
+  uint64_t changes() const { return changes_; }
+
+  void activate(Record record);  // It replaces the records with which it shares storage.
+  void forget(uint64_t epoch);
+  void erase(uint64_t epoch);  // Nothing of it can come back.
+  bool is_stored(uint64_t epoch) const;  // as active; all that it has missed has then been read
+
+  // ---- missed removals
+  std::vector<uint64_t> to_defer_for(const std::string& digest) const;
+  // Returns a ticket for has_read(), or nothing if there is no room.
+  std::optional<uint64_t> defer(wire::Missed missed, std::vector<uint64_t> members);
+  std::vector<const wire::Missed*> missed_by(uint64_t epoch) const;  // and by its predecessors
+  void on_applied(uint64_t epoch, std::span<const uint64_t> names);
+
+  void tidy();  // It erases what is no longer needed. REQUIRES: is_known().
+
+  // ---- storing. Without await_store() it lives in memory alone.
+  void await_store() { is_durable_ = true; }
+  bool is_durable() const { return is_durable_; }
+  bool is_known() const { return !is_durable_ || first_read_; }
+  bool was_found() const { return first_read_.value_or(0) > 0; }  // The first read had members.
+  bool has_read(uint64_t ticket) const { return read_ticket_ >= ticket; }
+  const std::string& error() const { return error_; }  // of the last attempt to store it
+
+  using Stored = std::map<std::string, std::string>;
+  struct Writes {
+    uint64_t ticket = 0;
+    std::vector<std::pair<std::string, std::optional<std::string>>> in_order;  // Nothing deletes.
+  };
+  int event_fd() const { return wanted_.fd(); }  // It is readable while take_writes() is due.
+  bool wants_sync() const { return taken_ticket_ < ticket_; }
+  Writes take_writes();
+  // It returns the keys whose values are damaged, which it ignores. With `rewound`, the store has lost
+  // data, which is written back.
+  std::vector<std::string> on_read(uint64_t ticket, const Stored& stored, bool rewound);
+  void on_failure(std::string error) { error_ = std::move(error); }
+
+ private:
+  struct Deferral {
+    wire::Missed missed;
+    std::vector<uint64_t> members;
+    void fields(auto& c) { c(missed).list(members, wire::kNodesMax); }
+  };
+  void put(const Record& record);
+  void put(const Deferral& deferral);  // One without members is erased.
+  void write(const std::string& key, std::optional<std::string> value);
+  bool take(const std::string& key, const std::optional<std::string>& value);
+  uint64_t next_ticket();
+  void retire(Record record, State state);
+  std::vector<uint64_t> with_predecessors(uint64_t epoch) const;
+  void drop_members(const std::function<bool(const Deferral&, uint64_t)>& drops);
+  bool make_room();
+
+  Stored values_;  // with the changes that are not stored yet
+  std::map<uint64_t, Record> records_;
+  std::map<uint64_t, Deferral> deferrals_;  // by name
+  std::map<std::string, uint64_t> unstored_;  // the ticket of each key's last change
+  uint64_t changes_ = 0, ticket_ = 0, taken_ticket_ = 0, read_ticket_ = 0;
+  bool is_durable_ = false;
+  std::optional<size_t> first_read_;  // its number of records
+  std::string error_;
+  Event wanted_;
+};
+
+}  // namespace kvstore
