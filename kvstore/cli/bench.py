@@ -9,9 +9,9 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
+from kvstore.cli.address import ConnectOrOwn
 from kvstore.cli.shared import (
     EXIT_WRONG_BYTES,
-    Connect,
     Json,
     TokenFile,
     exits,
@@ -68,7 +68,7 @@ def bench_transfer(
     rounds: Annotated[
         int, typer.Option(min=1, metavar="N", help="Rounds, of which the medians are shown.")
     ] = 5,
-    connect: Connect = None,
+    connect: ConnectOrOwn = None,
     token_file: TokenFile = None,
     as_json: Json = False,
 ) -> None:

@@ -72,7 +72,8 @@ Master = Annotated[
     typer.Option(
         metavar="HOST:PORT",
         help="The gRPC address of the engines' master, which knows what each host stores. "
-        "Separate several masters by commas.",
+        "Separate several masters by commas. KVSTORE_ADDRESS, which names another port, is not "
+        "read.",
     ),
 ]
 MasterCa = Annotated[

@@ -20,9 +20,10 @@ from rich.text import Text
 
 import kvstore
 from kvstore import _core
+from kvstore.cli.address import ANY_STORE, optional
 from kvstore.cli.doctor_memory import Finding, examine_memory
 from kvstore.cli.doctor_paths import nearest_nics, tried_nics, tried_paths
-from kvstore.cli.shared import Connect, Json, TokenFile, exits, print_json, token_file_for
+from kvstore.cli.shared import Json, TokenFile, exits, print_json, token_file_for
 from kvstore.cli.tenants import masters_trouble
 from kvstore.config import (
     check_count,
@@ -369,7 +370,7 @@ Ranks = Annotated[
 
 
 def doctor_command(
-    connect: Connect = None,
+    connect: Annotated[str | None, optional(ANY_STORE, "only this host is checked")] = None,
     token_file: TokenFile = None,
     as_json: Json = False,
     dram: Dram = None,

@@ -15,8 +15,9 @@ from rich.text import Text
 
 import kvstore
 from kvstore import _core
+from kvstore.cli.address import AsArgument, Connect, store_address
 from kvstore.cli.shared import ClusterToken, Json, exits, note, print_json
-from kvstore.cli.tenants import ASK_S, MASTER
+from kvstore.cli.tenants import ASK_S
 from kvstore.config import parse_token, show
 from kvstore.demand import (
     CAUSES,
@@ -36,9 +37,6 @@ from kvstore.text import encoding_of
 
 TOKENS_BYTES_MAX: Final = 64 << 20
 NAMESPACES_MAX: Final = 16
-Server = Annotated[
-    str, typer.Argument(metavar="[HOST:PORT]", help="A node, or masters separated by commas.")
-]
 
 
 def demand_at(servers: str, token: bytes) -> Demand:
@@ -57,7 +55,8 @@ def demand_at(servers: str, token: bytes) -> Demand:
 
 
 def explain_command(
-    server: Server = MASTER,
+    server: AsArgument = None,
+    connect: Connect = None,
     tokens: Annotated[
         Path | None,
         typer.Option(
@@ -92,11 +91,12 @@ def explain_command(
     \b
     Examples:
       kvstore explain
-      kvstore explain 10.0.0.1:7500 --tokens prompt.json
+      kvstore explain --connect 10.0.0.1:7500 --tokens prompt.json
       curl -s localhost:8000/tokenize --json '{"prompt": "..."}' \\
         | kvstore explain --tokens -
     """
     with exits(as_json=as_json):
+        server = store_address(connect, server)
         ids = None if tokens is None else _read_tokens(tokens)
         token = parse_token(token_file)
         everything = demand_at(server, token)

@@ -119,6 +119,9 @@ def top(
       kvstore sim cache my.jsonl.gz             what other policies would hit
       kvstore bench transfer                    put and get throughput
       kvstore doctor                            what works here, and what to fix
+
+    A command finds a running store by --connect ADDRESS. One that cannot work without a store
+    also reads KVSTORE_ADDRESS, as the engines do.
     """
 
 

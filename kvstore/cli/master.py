@@ -15,6 +15,7 @@ from rich.live import Live
 from rich.table import Table
 
 from kvstore import _core
+from kvstore.cli.address import AsArgument, Connect, store_address
 from kvstore.cli.explain import demand_at, demand_fields, split_warnings, summary_lines
 from kvstore.cli.shared import (
     ClusterToken,
@@ -199,9 +200,8 @@ def _etcd_user(name: str | None, password_file: Path | None, has_etcd: bool) -> 
 
 
 def stat_command(
-    master: Annotated[
-        str, typer.Argument(metavar="[HOST:PORT]", help="A master or a node.")
-    ] = f"127.0.0.1:{PORT}",
+    master: AsArgument = None,
+    connect: Connect = None,
     token_file: ClusterToken = None,
     watch: Annotated[
         bool, typer.Option("--watch", help="Refresh each second, until Ctrl-C.")
@@ -213,15 +213,15 @@ def stat_command(
     \b
     Examples:
       kvstore stat
-      kvstore stat 10.0.0.1:7500 --token-file token --watch
-      kvstore stat 127.0.0.1:7400
+      kvstore stat --connect 10.0.0.1:7500 --token-file token --watch
+      kvstore stat --connect 127.0.0.1:7400
     """
     with exits(as_json=as_json):
-        token = parse_token(token_file)
+        address, token = store_address(connect, master), parse_token(token_file)
 
         def look() -> tuple[list[dict[str, Any]], dict[str, int]]:
             try:
-                return _core.nodes_at(master, token, STAT_TIMEOUT_S * 10**9)
+                return _core.nodes_at(address, token, STAT_TIMEOUT_S * 10**9)
             except NodeUnavailable as error:
                 raise NodeUnavailable(
                     f"{error}; a node without a master is asked by its own address: "
@@ -230,13 +230,13 @@ def stat_command(
 
         def tenants() -> list[dict[str, Any]]:
             try:
-                return list(call(master, token, {"do": "list"})["tenants"])
+                return list(call(address, token, {"do": "list"})["tenants"])
             except InvalidArgument:  # A node, or a master of wire 1, knows none.
                 return []
 
         def demand() -> Demand | None:
             try:
-                return demand_at(master, token)
+                return demand_at(address, token)
             except NodeRefused:  # It is older than 0.3.
                 return None
 
@@ -244,7 +244,7 @@ def stat_command(
         asked = demand()
         for warning in split_warnings(asked) if asked else ():
             note(f"warning: {warning}")
-        for about, trouble in masters_trouble(master, token).items():
+        for about, trouble in masters_trouble(address, token).items():
             if trouble:
                 note(f"warning: {about}: {trouble}")
         if as_json:

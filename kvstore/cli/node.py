@@ -206,7 +206,8 @@ Master = Annotated[
     typer.Option(
         metavar="HOST:PORT",
         help="Join this master's cluster, and report all blocks to it. Several masters "
-        "are separated by commas, or share one name.",
+        "are separated by commas, or share one name. KVSTORE_ADDRESS is not read: without a "
+        "master the node stands alone.",
     ),
 ]
 Advertise = Annotated[

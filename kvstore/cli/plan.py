@@ -15,6 +15,7 @@ import typer
 from rich.console import Console
 from rich.table import Table
 
+from kvstore.cli.address import Connect, store_address
 from kvstore.cli.explain import demand_at
 from kvstore.cli.shared import (
     ClusterToken,
@@ -26,7 +27,7 @@ from kvstore.cli.shared import (
     print_json,
     progress_bar,
 )
-from kvstore.cli.tenants import MASTER, each_master
+from kvstore.cli.tenants import each_master
 from kvstore.cli.traces import BlockTokens, Rate, TimeUnit, note_found, open_trace
 from kvstore.config import NODE_POLICY, POLICIES, parse_bytes, parse_seconds, parse_token, size_text
 from kvstore.daemon import charts
@@ -59,12 +60,7 @@ def plan_command(
     trace: Annotated[
         str | None, typer.Argument(metavar="[TRACE]", help="A trace, in place of a running store.")
     ] = None,
-    connect: Annotated[
-        str | None,
-        typer.Option(
-            metavar="HOST:PORT", help="A node, or masters separated by commas.", show_default=MASTER
-        ),
-    ] = None,
+    connect: Connect = None,
     token_file: ClusterToken = None,
     model: Annotated[
         str | None,
@@ -109,7 +105,8 @@ def plan_command(
     as_json: Json = False,
 ) -> None:
     """Show the hit ratio and the saved prefill for each size of the store, from a running cluster
-    or a trace. With your prices and prefill speed it names the cheapest size.
+    or a trace. With your prices and prefill speed it names the cheapest size. With a trace,
+    KVSTORE_ADDRESS is not read.
 
     \b
     Examples:
@@ -130,7 +127,7 @@ def plan_command(
                     "--model, --dtype, --token-bytes, --dram, --ssd, --policy, --block-tokens, "
                     "--time-unit and --rate are for a trace; a running store knows its own"
                 )
-            demand = demand_at(connect or MASTER, parse_token(token_file))
+            demand = demand_at(store_address(connect or None), parse_token(token_file))
             plan = plan_of_store(demand, on_ssd=ssd_price is not None)
         elif re.fullmatch(r"[^/]+:\d+", trace) and not Path(trace).exists():
             raise InvalidArgument(f"{trace} is no trace; name a running store by --connect {trace}")
@@ -310,9 +307,7 @@ def _draw(file: Path, plan: Plan, cheapest: Size | None) -> None:
 
 def record_command(
     out: Annotated[Path, typer.Argument(help="The file to write; .gz compresses it.")],
-    connect: Annotated[
-        str, _option("HOST:PORT", "A node, or all masters separated by commas.")
-    ] = MASTER,
+    connect: Connect = None,
     seconds: Annotated[float, _option("S", "How long to record; Ctrl-C ends it sooner.")] = 3600,
     token_file: ClusterToken = None,
     force: Annotated[bool, typer.Option("--force", help="Replace a file that exists.")] = False,
@@ -330,7 +325,8 @@ def record_command(
             raise InvalidArgument(f"{out} exists; --force replaces it")
         until = time.monotonic() + parse_seconds(seconds, "--seconds")
         token = parse_token(token_file)
-        servers = [connect] if "/" in connect else each_master(connect)
+        address = store_address(connect)
+        servers = [address] if "/" in address else each_master(address)
         with _signals() as caught:
             recording = Recording(
                 servers,

@@ -13,10 +13,10 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
+from kvstore.cli.address import ConnectOrOwn
 from kvstore.cli.model_demo import DEFAULT_MODEL, PROMPT_TOKENS, model_demo
 from kvstore.cli.shared import (
     EXIT_WRONG_BYTES,
-    Connect,
     Json,
     Policy,
     TokenFile,
@@ -112,7 +112,7 @@ def demo_command(
             show_default="2 from 3 nodes on, else 1",
         ),
     ] = None,
-    connect: Connect = None,
+    connect: ConnectOrOwn = None,
     token_file: TokenFile = None,
     as_json: Json = False,
     model: Annotated[
@@ -212,7 +212,7 @@ def replay_command(
             "the trace, and 0 makes no pauses.",
         ),
     ] = 0.0,
-    connect: Connect = None,
+    connect: ConnectOrOwn = None,
     token_file: TokenFile = None,
     block_tokens: BlockTokens = None,
     time_unit: TimeUnit = None,

@@ -9,6 +9,7 @@ import typer
 from rich.table import Table
 
 from kvstore import _core
+from kvstore.cli.address import AsArgument, Connect, store_address
 from kvstore.cli.shared import (
     EXIT_COULD_NOT_RUN,
     ClusterToken,
@@ -18,7 +19,7 @@ from kvstore.cli.shared import (
     print_json,
     print_table,
 )
-from kvstore.cli.tenants import ASK_S, MASTER, each_master, plain, table_of
+from kvstore.cli.tenants import ASK_S, each_master, plain, table_of
 from kvstore.config import parse_token
 from kvstore.errors import InvalidArgument, KvstoreError
 from kvstore.tokens import tenant_in
@@ -28,9 +29,8 @@ TIMEOUT_NS: Final = ASK_S * 10**9
 
 
 def sessions_command(
-    address: Annotated[
-        str, typer.Argument(metavar="[HOST:PORT]", help="The masters of a cluster, or a node.")
-    ] = MASTER,
+    address: AsArgument = None,
+    connect: Connect = None,
     tenant: Annotated[str | None, typer.Option(help="Only this tenant's sessions.")] = None,
     token_file: ClusterToken = None,
     as_json: Json = False,
@@ -41,11 +41,11 @@ def sessions_command(
 
     \b
     Examples:
-      kvstore sessions 10.0.0.1:7500 --token-file token
-      kvstore sessions 10.0.0.1:7500 --token-file token --tenant bob
+      kvstore sessions --connect 10.0.0.1:7500 --token-file token
+      kvstore sessions --connect 10.0.0.1:7500 --token-file token --tenant bob
     """
     with exits(as_json=as_json):
-        token = parse_token(token_file)
+        address, token = store_address(connect, address), parse_token(token_file)
         if tenant_in(token):
             raise InvalidArgument("sessions are listed with the cluster's token, not a tenant's")
         nodes, _ = _core.nodes_at(address, token, TIMEOUT_NS)

@@ -45,14 +45,6 @@ Policy = Annotated[
     ),
 ]
 Json = Annotated[bool, typer.Option("--json", help="Print one JSON object and nothing else.")]
-Connect = Annotated[
-    str | None,
-    typer.Option(
-        "--connect",
-        metavar="ADDRESS",
-        help="Use a running node or master: HOST:PORT, or the path of a node's unix socket.",
-    ),
-]
 TokenFile = Annotated[
     Path | None,
     typer.Option(

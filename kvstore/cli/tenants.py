@@ -14,10 +14,10 @@ from rich.table import Table
 from rich.text import Text
 
 from kvstore import _core
+from kvstore.cli.address import AsMaster, ConnectMasters, given_address, optional, store_address
 from kvstore.cli.shared import ClusterToken, Json, exits, note, print_json, print_table
 from kvstore.config import parse_bytes, parse_token, show, size_text, split_address
 from kvstore.errors import InvalidArgument, KvstoreError, NodeUnavailable
-from kvstore.master.cluster import PORT
 from kvstore.remote import first_answer
 from kvstore.tokens import check_tenant, tenant_token
 
@@ -25,10 +25,6 @@ ASK_S: Final = 3
 CHANGE_S: Final = 15
 ID_SHOWN: Final = 12
 BARE_BYTES_MIN: Final = 4096  # A smaller number has more likely lost its unit.
-MASTER: Final = f"127.0.0.1:{PORT}"
-Master = Annotated[
-    str, typer.Option(metavar="HOST:PORT", help="The master; several are separated by commas.")
-]
 TenantName = Annotated[str, typer.Argument(metavar="TENANT", help="As in BlockSpec(tenant=...).")]
 
 tenants_app = typer.Typer(
@@ -94,10 +90,14 @@ def masters_trouble(masters: str, token: bytes) -> dict[str, str]:
 
 @tenants_app.command(name="list")
 def list_tenants(
-    master: Master = MASTER, token_file: ClusterToken = None, as_json: Json = False
+    connect: ConnectMasters = None,
+    master: AsMaster = None,
+    token_file: ClusterToken = None,
+    as_json: Json = False,
 ) -> None:
     """Show what each tenant uses of its quotas, and its hit ratio."""
     with exits(as_json=as_json):
+        master = store_address(connect, master)
         tenants = call(master, parse_token(token_file), {"do": "list"})["tenants"]
     if as_json:
         print_json({"tenants": tenants})
@@ -109,17 +109,17 @@ def list_tenants(
 def token(
     tenant: TenantName,
     token_file: ClusterToken = None,
-    master: Annotated[
+    connect: Annotated[
         str | None,
-        typer.Option(
-            metavar="HOST:PORT",
-            help="The master, which knows how often the tenant's token was revoked.",
-            show_default="none: the tenant's first token",
+        optional(
+            "The master, which knows how often the tenant's token was revoked.",
+            "none: the tenant's first token",
         ),
     ] = None,
+    master: AsMaster = None,
 ) -> None:
     """Print a token that opens only this tenant's namespaces. It follows from the cluster's token,
-    so masters and nodes accept it at once. After a revocation it needs --master.
+    so masters and nodes accept it at once. After a revocation it needs --connect.
 
     \b
     Example:
@@ -128,17 +128,23 @@ def token(
     with exits():
         if token_file is None:
             raise InvalidArgument("give --token-file with the cluster's token")
+        master = given_address(connect, master)
         secret, generation = parse_token(token_file), 0
         if master is not None:
             request = {"do": "generation", "tenant": check_tenant(tenant), "least": 0}
             generation = call(master, secret, request, CHANGE_S)["generation"]
         print(tenant_token(secret, tenant, generation).decode())
         if master is None and sys.stderr.isatty():  # A script may take both streams for the token.
-            note(f"This is the first token of {tenant}. If that was revoked, give --master.")
+            note(f"This is the first token of {tenant}. If that was revoked, give --connect.")
 
 
 @tenants_app.command()
-def revoke(tenant: TenantName, master: Master = MASTER, token_file: ClusterToken = None) -> None:
+def revoke(
+    tenant: TenantName,
+    connect: ConnectMasters = None,
+    master: AsMaster = None,
+    token_file: ClusterToken = None,
+) -> None:
     """Revoke a tenant's token at all masters and nodes, and close its connections. Its blocks
     stay. The master needs --state or --etcd to keep the revocation.
 
@@ -147,11 +153,12 @@ def revoke(tenant: TenantName, master: Master = MASTER, token_file: ClusterToken
     \b
     Example:
       kvstore tenants revoke bob
-      (umask 077; kvstore tenants token bob --master 127.0.0.1:7500 > bob.token)
+      (umask 077; kvstore tenants token bob --connect 127.0.0.1:7500 > bob.token)
     """
     with exits():
         if token_file is None:
             raise InvalidArgument("give --token-file with the cluster's token")
+        master = store_address(connect, master, changes=True)
         secret = parse_token(token_file)
         known = call(master, secret, {"do": "list"}, CHANGE_S)["tenants"]
         done = call(master, secret, {"do": "revoke", "tenant": check_tenant(tenant)}, CHANGE_S)
@@ -172,7 +179,7 @@ def revoke(tenant: TenantName, master: Master = MASTER, token_file: ClusterToken
                 "until they are back or upgraded:\n  " + "\n  ".join(behind)
             )
     print(
-        f"{tenant}: the token is revoked; kvstore tenants token --master {master} prints the next"
+        f"{tenant}: the token is revoked; kvstore tenants token --connect {master} prints the next"
     )
 
 
@@ -186,7 +193,8 @@ def quota(
     dram: Annotated[str | None, _bound("in DRAM while others need room")] = None,
     ssd: Annotated[str | None, _bound("on SSDs that are full")] = None,
     pinned: Annotated[str | None, _bound("that may be pinned")] = None,
-    master: Master = MASTER,
+    connect: ConnectMasters = None,
+    master: AsMaster = None,
     token_file: ClusterToken = None,
 ) -> None:
     """Set a tenant's quotas in the whole cluster; every replica counts. The master needs --state
@@ -203,6 +211,7 @@ def quota(
         if not changes:
             raise InvalidArgument("give --dram, --ssd or --pinned; kvstore tenants list shows them")
         request = {"do": "set quota", "tenant": check_tenant(tenant), "quota": changes}
+        master = store_address(connect, master, changes=True)
         bounds = call(master, parse_token(token_file), request, CHANGE_S)
     sizes = (
         f"{name} {'none' if most is None else size_text(most)}" for name, most in bounds.items()
@@ -221,10 +230,14 @@ def _size(text: str, name: str) -> int | None:
 
 @namespaces_app.command(name="list")
 def list_namespaces(
-    master: Master = MASTER, token_file: ClusterToken = None, as_json: Json = False
+    connect: ConnectMasters = None,
+    master: AsMaster = None,
+    token_file: ClusterToken = None,
+    as_json: Json = False,
 ) -> None:
     """Show each namespace's tenant, model, use and hit ratio. A tenant's token shows its own."""
     with exits(as_json=as_json):
+        master = store_address(connect, master)
         spaces = call(master, parse_token(token_file), {"do": "list"})["namespaces"]
     if as_json:
         print_json({"namespaces": spaces})
@@ -249,7 +262,8 @@ def clear(
     ] = None,
     tenant: Annotated[str | None, typer.Option(help="Every namespace of this tenant.")] = None,
     model: Annotated[str | None, typer.Option(help="Every namespace of this model.")] = None,
-    master: Master = MASTER,
+    connect: ConnectMasters = None,
+    master: AsMaster = None,
     token_file: ClusterToken = None,
 ) -> None:
     """Remove all blocks of namespaces from every node, pinned ones too. A node that is away clears
@@ -265,6 +279,7 @@ def clear(
             raise InvalidArgument(
                 "give an ID, --tenant or --model; kvstore namespaces list has them"
             )
+        master = store_address(connect, master, changes=True)
         secret = parse_token(token_file)
         spaces = [
             space
