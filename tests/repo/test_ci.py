@@ -13,7 +13,7 @@ CI = Path(__file__).resolve().parents[2] / ".ci"
 # The real main() and its helpers run; the work of each step is replaced.
 STEPS = """install_system install_python lint_python lint_cpp type_check analyse_cpp native
 readme_tests checked_pytest build_packages wheel_without_compiler oldest_protobuf
-demo bash pytest python install_debian install_package micromamba test_with"""
+demo bash pytest python install_debian install_package micromamba test_with make"""
 
 
 def run_ci(broken="", script="run", parts=""):
@@ -70,13 +70,14 @@ def test_a_failed_run_leaves_nothing_running(tmp_path):
 
 @pytest.mark.slow
 def test_the_long_check_runs_all_parts_or_those_that_are_named():
+    parts = {"engines", "peers", "soaks", "drill", "simulation", "hosts", "aarch64"}
+
     def steps(done):
         assert done.returncode == 0, done.stderr
-        return set(
-            re.findall("^=== (engines|peers|soaks|hosts|aarch64)$", done.stdout, re.MULTILINE)
-        )
+        return parts & set(re.findall("^=== (.*)$", done.stdout, re.MULTILINE))
 
-    assert steps(run_ci(script="long")) == {"engines", "peers", "soaks", "hosts", "aarch64"}
+    assert steps(run_ci(script="long")) == parts
+    assert run_ci("make() { return 1; }", "long", "simulation").returncode == 1
     assert steps(run_ci(script="long", parts="peers aarch64")) == {"peers", "aarch64"}
     assert run_ci("checked_pytest() { return 1; }", "long", "soaks").returncode == 1
     for engine in ("vllm", "sglang"):

@@ -1,0 +1,227 @@
+"""A cluster with everything switched on keeps its promises through an operator's day.
+
+Three masters on etcd and four nodes (sites.py) serve checked traffic (workloads.py) into full
+tiers. Each link of a node goes down, all daemons restart in turn, and a node is drained and
+stopped. Every step runs whatever the earlier ones have found, and the end names all broken lines.
+"""
+
+import json
+import subprocess
+import sys
+import time
+import traceback
+from collections import Counter
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+from builders import write_private
+from links import in_own_network
+from nodes import MIB, until
+from sites import NETWORKS, SSD_MIB, Site
+from workloads import BLOCK_BYTES, NEVER, Documents, Prompts, Removals, Upserts
+
+import kvstore
+from kvstore.master.cluster import REPAIR_S, SUSPECT_S
+
+KEPT_MIN, COPIED_MAX = 0.999, 1.2
+WATCHED_MIN = 1000  # Fewer blocks could not show a share of .999.
+FULL = 0.6  # An SSD frees whole regions, and removals and restarts leave holes.
+NOTICED_S = max(SUSPECT_S, REPAIR_S) + 4  # A silent node's repair has begun by then.
+STILL_S, DRAIN_S, REPAIR_MAX_S = 3, 45, 30
+TENANT, QUOTA = "alice", ("--dram", "40MiB", "--ssd", "100MiB")
+OF_TENANT = kvstore.BlockSpec("drill", block_bytes=BLOCK_BYTES, tenant=TENANT)
+OF_OTHERS = kvstore.BlockSpec("drill", block_bytes=BLOCK_BYTES)
+REMOVED = kvstore.BlockSpec("removed", block_bytes=BLOCK_BYTES)
+
+
+@pytest.mark.long
+def test_a_full_cluster_keeps_its_promises_through_lost_links_a_rollout_and_a_drain(
+    tmp_path, capsys
+):
+    in_own_network(__file__, tmp_path, timeout_s=600)
+    lines = json.loads((tmp_path / "lines.json").read_text())
+    with capsys.disabled():
+        print("", *(f"{'ok' if holds else 'BROKEN':7}{text}" for text, holds in lines), sep="\n")
+    broken = [text for text, holds in lines if not holds]
+    assert not broken, "\n".join([*broken, f"The daemons' logs are in {tmp_path}."])
+
+
+def mib(copied):
+    reasons = ", ".join(f"{size / MIB:.2f} by {why}" for why, size in copied.items() if size)
+    return f"{sum(copied.values()) / MIB:.2f} MiB" + (f" ({reasons})" if reasons else "")
+
+
+class Drill(ExitStack):
+    def __init__(self, site):
+        super().__init__()
+        self.site, self.lines, self.clients = site, [], []
+        self._began = time.monotonic()
+
+    def say(self, text, holds=True):
+        """Records a figure, and whether it is as promised."""
+        self.lines.append((f"{time.monotonic() - self._began:3.0f} s  {text}", bool(holds)))
+        print(time.strftime("%T"), text, flush=True)
+
+    def run(self):
+        self.fill()
+        self.attempt(self.rest)
+        for network in reversed(range(NETWORKS)):
+            self.attempt(self.lose_link, network)
+        self.attempt(self.roll)
+        self.attempt(self.drain)
+        self.close()
+        self.sum_up()
+
+    def attempt(self, step, *arguments):
+        try:
+            step(*arguments)
+            self.removals.look_for_all()
+        except Exception:
+            self.say(f"{step.__name__} did not end:\n{traceback.format_exc()}", False)
+        counts = self.counts()
+        if found := {name: counts[name] for name in NEVER if counts[name]}:
+            self.say(f"after {step.__name__} the clients have seen {found}", False)
+
+    def add(self, client):
+        self.clients.append(self.enter_context(client))
+        return client
+
+    def counts(self):
+        return sum((Counter(dict(client.counts)) for client in self.clients), Counter())
+
+    def ssd_shares(self):
+        used = (node.figure("kvstore_node_ssd_bytes") for node in self.site.nodes)
+        return [round(each / (SSD_MIB * MIB), 2) for each in used]
+
+    def check_full(self, when):
+        shares = self.ssd_shares()
+        self.say(f"{when}: the SSDs are filled to {shares}", min(shares) >= FULL)
+
+    def copies_end(self, timeout_s):
+        """Waits until nothing has been copied for a while. Returns False if that never happens."""
+        deadline, before = time.monotonic() + timeout_s, None
+        while (now := self.site.copied()) != before:
+            if time.monotonic() > deadline:
+                return False
+            before = now
+            time.sleep(STILL_S)
+        return True
+
+    # ---- the steps
+
+    def fill(self):
+        site = self.site
+        site.command("tenants", "quota", TENANT, *QUOTA, "--connect", site.address)
+        token = write_private(
+            site.folder / "tenant.token", site.command("tenants", "token", TENANT)
+        )
+        streams = [
+            self.add(Prompts(site.connect(OF_TENANT, token), first=1_000_000)),
+            self.add(Prompts(site.connect(OF_OTHERS), first=2_000_000)),
+        ]
+        self.removals = self.add(Removals(site.connect(REMOVED), site.connect(REMOVED)))
+        self.add(Upserts(site.address, site.token))
+        for stream in streams:
+            stream.period_s = 0.02
+        for node in site.nodes:
+            while node.figure("kvstore_node_ssd_written_bytes_total") < 1.1 * SSD_MIB * MIB:
+                assert time.monotonic() < self._began + 90, "the tiers do not fill"
+                time.sleep(0.5)
+        for stream in streams:
+            stream.period_s = Prompts.period_s
+        self.documents = self.add(Documents(site.connect(OF_TENANT, token)))
+        self.check_full("at the start")
+
+    def rest(self):
+        """What is copied without a fault tells how to read the later figures."""
+        self.copies_end(10)
+        before = self.site.copied()
+        time.sleep(5)
+        self.say(f"no fault: {mib(self.site.copied() - before)} copied in 5 s")
+
+    def lose_link(self, network):
+        """The node reports to its masters over network 0."""
+        site, node, suspect = self.site, self.site.nodes[1], False
+        before = site.copied()
+        with node.unplugged(network):
+            end = time.monotonic() + NOTICED_S
+            while time.monotonic() < end:
+                trusted = [state for state in site.states(node) if not state["suspect"]]
+                suspect |= len(trusted) < len(site.masters)
+                time.sleep(0.2)
+        until(node.is_ready)
+        self.copies_end(10)
+        copied, name = site.copied() - before, f"link {network} down for {NOTICED_S:g} s"
+        self.say(f"{name}: {mib(copied)} copied, of 0 allowed", not copied)
+        self.say(f"{name}: the node was {'' if suspect else 'never '}suspect", not suspect)
+
+    def roll(self):
+        site, documents = self.site, self.documents
+        self.check_full("before the rollout")
+        holders = site.holders(OF_TENANT)
+        watched = [key for key in documents.numbers if holders[key] >= 2]
+        text = f"{len(watched)} of {len(documents.numbers)} blocks in use have two replicas"
+        self.say(f"before the rollout: {text}", len(watched) >= WATCHED_MIN)
+        documents.watch(watched)
+        for daemon in site.daemons():
+            before = documents.missed()
+            if code := daemon.stop():
+                self.say(f"rollout: {daemon.name} ended with {code}", False)
+            daemon.start()
+            until(daemon.is_ready, 60)
+            if missed := documents.missed() - before:
+                self.say(f"rollout: {missed} reads missed while {daemon.name} restarted")
+        with documents.lock:
+            shares = {"served meanwhile": (documents.served, documents.asked)}
+        shares["kept"] = (documents.readable(), len(watched))
+        for name, (part, whole) in shares.items():
+            share = part / max(whole, 1)
+            text = f"{share:.4f} of them {name} ({part} of {whole}), of {KEPT_MIN} wanted"
+            self.say(f"rollout: {text}", share >= KEPT_MIN)
+        self.copies_end(10)
+        self.say(f"rollout: {mib(site.copied())} copied since the nodes' restarts")
+
+    def drain(self):
+        site = self.site
+        self.check_full("before the drain")
+        node = site.nodes.pop()
+        held = BLOCK_BYTES * sum(len(node.keys(spec)) for spec in (OF_TENANT, OF_OTHERS, REMOVED))
+        before = site.copied()
+        try:
+            said = site.command("drain", node.address, "--json", timeout_s=DRAIN_S)
+            self.say(f"drain: it has ended with {said.strip()}")
+        except subprocess.TimeoutExpired:
+            self.say(f"drain: it has not ended after {DRAIN_S} s", False)
+        except subprocess.CalledProcessError as error:
+            self.say(f"drain: it has failed with {error.stdout.strip()}", False)
+        if code := node.stop():
+            self.say(f"drain: the node ended with {code}", False)
+        time.sleep(NOTICED_S)
+        if any(state["restarting"] for state in site.states(node)):
+            self.say("drain: the stopped node counts as restarting, which puts repair off", False)
+        if not self.copies_end(REPAIR_MAX_S):
+            self.say(f"drain: the repair has not ended after {REPAIR_MAX_S} s", False)
+        copied = site.copied() - before
+        ratio = sum(copied.values()) / held
+        text = f"{mib(copied)} copied for {held / MIB:.2f} MiB held"
+        self.say(f"drain: {text}: {ratio:.2f} times, of {COPIED_MAX} allowed", ratio <= COPIED_MAX)
+        if not copied["drain"]:
+            self.say("drain: it has copied nothing", False)
+
+    def sum_up(self):
+        counts = self.counts()
+        for name in NEVER:
+            self.say(f"{name}: {counts[name]}", not counts.pop(name, 0))
+        checked = ("read blocks", "removed blocks", "upserts", "read values")
+        self.say(f"traffic: {dict(sorted(counts.items()))}", all(counts[name] for name in checked))
+        for daemon in self.site.daemons():
+            if not daemon.running():
+                self.say(f"{daemon.name} has died", False)
+
+
+if __name__ == "__main__":
+    with Site(Path(sys.argv[1])) as site, Drill(site) as drill:
+        site.start()
+        drill.run()
+        (site.folder / "lines.json").write_text(json.dumps(drill.lines))

@@ -1,0 +1,171 @@
+"""A whole cluster as it is deployed: masters on etcd, and nodes on hosts with two links each.
+
+REQUIRES: the program runs in a network of its own (`links.in_own_network`). It is the host of etcd,
+the masters and the clients. Network n is a bridge, on which that host has the address 10.9.n.1.
+The daemons have the default waits.
+"""
+
+import subprocess
+import sys
+from collections import Counter
+from contextlib import ExitStack, contextmanager, suppress
+
+from builders import write_private
+from etcd import DIRECT, EtcdProcess
+from links import PORT, TOKEN, run
+from nodes import MIB, STOP_TIMEOUT_S, Holder, MasterProcess, NodeProcess, until
+from pool import on_host
+from prometheus_client.parser import text_string_to_metric_families
+
+import kvstore
+from kvstore import _core
+
+NETWORKS, MASTERS, NODES = 2, 3, 4
+DRAM_MIB, SSD_MIB = 16, 40
+MASTER_PORT, METRICS_PORT = 7500, 9400
+PATIENT = {"timeout_s": 5, "match_timeout_s": 2}
+
+
+class Daemon:
+    """What a rollout and a monitor see of a process."""
+
+    metrics: str
+
+    def is_ready(self):
+        with suppress(OSError), DIRECT.open(f"http://{self.metrics}/readyz", timeout=5):
+            return True
+        return False
+
+    def samples(self, name):
+        with DIRECT.open(f"http://{self.metrics}/metrics", timeout=10) as page:
+            families = text_string_to_metric_families(page.read().decode())
+        return [each for family in families for each in family.samples if each.name == name]
+
+    def figure(self, name):
+        return sum(sample.value for sample in self.samples(name))
+
+
+class Master(MasterProcess, Daemon):
+    """It listens on both networks. `address` is on the first."""
+
+    def __init__(self, site, number):
+        self.name, self.metrics = f"master{number}", f"127.0.0.1:{METRICS_PORT + number}"
+        self._first, second = (f"10.9.{n}.1:{MASTER_PORT + number}" for n in range(NETWORKS))
+        flags = ["--listen", second, "--etcd", site.etcd.url, "--metrics", self.metrics]
+        (folder := site.folder / self.name).mkdir()
+        super().__init__(folder, *flags, "--token-file", str(site.token))
+
+    def start(self):
+        self.addresses = [self._first, "127.0.0.1:0"]
+        super().start()
+
+    def stop(self):
+        """By SIGTERM; its exit code."""
+        self.process.terminate()
+        self.process.stdout.close()
+        return self.process.wait(STOP_TIMEOUT_S)
+
+
+class Node(NodeProcess, Daemon):
+    """It has a host of its own, an SSD, a kept pool, and the first address of each master."""
+
+    def __init__(self, site, number):
+        self.name = f"node{number}"
+        ips = [f"10.9.{n}.{10 + number}" for n in range(NETWORKS)]
+        self.metrics = f"{ips[0]}:{METRICS_PORT}"
+        run(f"ip netns add {self.name}")
+        run(f"ip -n {self.name} link set lo up")
+        for n, ip in enumerate(ips):
+            far_end = f"peer name eth{n} netns {self.name}"
+            run(f"ip link add {self.name}-{n} up master switch{n} type veth {far_end}")
+            run(f"ip -n {self.name} address add {ip}/24 dev eth{n}")
+            run(f"ip -n {self.name} link set eth{n} up")
+        holder = site.enter_context(Holder(site.folder))
+        super().__init__(
+            site.folder,
+            host=["ip", "netns", "exec", self.name, *on_host(site.folder, self.name)],
+            listen=[f"{ip}:{PORT}" for ip in ips],
+            master=site.address,
+            token_file=site.token,
+            metrics=self.metrics,
+            dram=DRAM_MIB * MIB,
+            ssd=site.folder / f"{self.name}-ssd",
+            ssd_capacity=SSD_MIB * MIB,
+            keep_pool=holder.path,
+            hot_fraction=0,  # Every copy is then a repair's or a drain's.
+        )
+
+    @contextmanager
+    def unplugged(self, network):
+        """The switch's port is down meanwhile."""
+        run(f"ip link set {self.name}-{network} down")
+        try:
+            yield
+        finally:
+            run(f"ip link set {self.name}-{network} up")
+
+    def keys(self, spec):
+        """Returns those of the blocks that it holds, in any tier."""
+        options = {"token": TOKEN, "transport": "tcp", **PATIENT}
+        with kvstore.connect(self.address, spec, **options) as store:
+            return {block.key for block in store.list()}
+
+
+class Site(ExitStack):
+    """All daemons are ready when `start` returns."""
+
+    def __init__(self, folder):
+        super().__init__()
+        self.folder, self.masters, self.nodes = folder, [], []
+        self.token = write_private(folder / "token", TOKEN)
+
+    def start(self):
+        run("mount -t tmpfs none /run")
+        run("mount -t sysfs none /sys")  # It shows the NICs of this network.
+        run("ip link set lo up")
+        for n in range(NETWORKS):
+            # A bridge would else take the lowest address of its ports, which changes.
+            run(f"ip link add switch{n} address 02:00:00:00:0{n}:01 up type bridge")
+            run(f"ip address add 10.9.{n}.1/24 dev switch{n}")
+        self.etcd = EtcdProcess(self.folder)
+        self.callback(self.etcd.kill)
+        for number in range(MASTERS):
+            self.masters.append(Master(self, number))
+            self.callback(self.masters[-1].kill)
+        self.address = ",".join(master.address for master in self.masters)
+        for number in range(NODES):
+            self.nodes.append(Node(self, number))
+            self.callback(self.nodes[-1].kill)
+        until(lambda: all(daemon.is_ready() for daemon in self.daemons()), 60)
+
+    def daemons(self):
+        return [*self.masters, *self.nodes]
+
+    def command(self, *words, timeout_s=30):
+        """Runs `kvstore` with the cluster's token, and returns its output. Raises
+        subprocess.SubprocessError.
+        """
+        words = [sys.executable, "-m", "kvstore", *words, "--token-file", self.token]
+        pipes = {"stdout": subprocess.PIPE, "text": True}
+        return subprocess.run(words, timeout=timeout_s, check=True, **pipes).stdout
+
+    def connect(self, spec, token=None):
+        options = {"token": token or self.token, "transport": "tcp", "replicas": 2, **PATIENT}
+        return self.enter_context(kvstore.connect(self.address, spec, **options))
+
+    def states(self, node):
+        """Returns what each master that lists the node says of it."""
+        maps = (_core.nodes_at(each.address, TOKEN.encode(), 10**10)[0] for each in self.masters)
+        return [state for nodes in maps for state in nodes if node.address in state["paths"]]
+
+    def holders(self, spec):
+        """Returns how many nodes hold each block, by the nodes' own lists."""
+        return Counter(key for node in self.nodes for key in node.keys(spec))
+
+    def copied(self):
+        """Returns the bytes that the nodes have fetched since they started, by reason."""
+        copied = Counter()
+        for node in self.nodes:
+            for sample in node.samples("kvstore_node_copied_bytes_total"):
+                copied[sample.labels["reason"]] += int(sample.value)
+        return copied

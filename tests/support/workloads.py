@@ -1,0 +1,204 @@
+"""Clients that run beside a cluster's faults, and check all that they read.
+
+Each has a thread of its own, which calls `step` at a steady pace. Failed calls are counted.
+What must never happen is counted under the names in NEVER.
+"""
+
+import itertools
+import os
+import threading
+import time
+import traceback
+from collections import Counter, deque
+
+import numpy as np
+from builders import block, blocks, is_block
+from nodes import until
+
+import kvstore
+from kvstore.integrations.mooncake import MooncakeDistributedStore, ReplicateConfig
+
+BLOCK_BYTES, CHAIN_BLOCKS = 16384, 16
+NEVER = ("wrong blocks", "returned blocks", "older values", "crashed clients")
+
+
+class Workload:
+    period_s = 0.25
+
+    def __init__(self):
+        self.counts = Counter()
+        self.lock = threading.Lock()  # It is held during a step, and guards all members.
+        self._stop = threading.Event()
+        self._thread = threading.Thread(target=self._run, daemon=True)
+
+    def __enter__(self):
+        self._thread.start()
+        return self
+
+    def __exit__(self, *_):
+        self._stop.set()
+        self._thread.join()
+
+    def _run(self):
+        pause_s = 0
+        while not self._stop.wait(pause_s):
+            began = time.monotonic()
+            with self.lock:
+                try:
+                    self.step()
+                except kvstore.KvstoreError as error:
+                    self.counts[f"{type(self).__name__}: {type(error).__name__}"] += 1
+                except Exception:
+                    traceback.print_exc()
+                    self.counts["crashed clients"] += 1
+                    return
+            pause_s = max(began + self.period_s - time.monotonic(), 0.002)
+
+    def read(self, store, keys, numbers):
+        """Returns the numbers of the blocks that came."""
+        out = np.zeros((len(numbers), BLOCK_BYTES), np.uint8)
+        statuses = zip(numbers, store.get(keys, out), out, strict=True)
+        came = {number: got for number, status, got in statuses if status is kvstore.Status.OK}
+        self.counts["read blocks"] += len(came)
+        self.counts["wrong blocks"] += sum(not is_block(got, n) for n, got in came.items())
+        return set(came)
+
+
+def chain_of(store, chain):
+    """Returns its keys, and the numbers of its blocks."""
+    first = chain * CHAIN_BLOCKS
+    return store.keys([chain + 1] * 16 * CHAIN_BLOCKS), range(first, first + CHAIN_BLOCKS)
+
+
+class Prompts(Workload):
+    """Puts new prompts for ever, which keeps the tiers full, and reads each once more."""
+
+    READ_AFTER = 40  # prompts
+
+    def __init__(self, store, first):
+        super().__init__()
+        self._store, self._chains = store, itertools.count(first)
+
+    def step(self):
+        chain = next(self._chains)
+        keys, numbers = chain_of(self._store, chain)
+        result = self._store.put(keys, blocks(numbers, BLOCK_BYTES))
+        self.counts["puts" if result.ok else "failed puts"] += 1
+        self.counts["puts with one replica"] += result.ok and result.replicas < 2
+        self.read(self._store, *chain_of(self._store, chain - self.READ_AFTER))
+
+
+class Documents(Workload):
+    """Reads the same prompts in turn. It never puts one again, so a loss stays visible."""
+
+    CHAINS = 80
+    period_s = 0.05
+
+    def __init__(self, store):
+        super().__init__()
+        self._store, self._turns = store, itertools.cycle(range(self.CHAINS))
+        self.numbers, self._watched = {}, set()
+        self.asked = self.served = 0
+        for chain in range(self.CHAINS):
+            keys, numbers = chain_of(store, chain)
+            until(lambda keys=keys, n=numbers: store.put(keys, blocks(n, BLOCK_BYTES)).ok)
+            self.numbers |= zip((key.tobytes() for key in keys.array), numbers, strict=True)
+
+    def watch(self, keys):
+        """From now on `asked` and `served` count the reads of these blocks."""
+        with self.lock:
+            self._watched = {self.numbers[key] for key in keys}
+            self.asked = self.served = 0
+
+    def step(self):
+        keys, numbers = chain_of(self._store, next(self._turns))
+        self.asked += len(self._watched.intersection(numbers))
+        self.served += len(self._watched & self.read(self._store, keys, numbers))
+
+    def missed(self):
+        with self.lock:
+            return self.asked - self.served
+
+    def readable(self):
+        """Returns how many of the watched blocks can be read now."""
+        with self.lock:
+            chains = (chain_of(self._store, chain) for chain in range(self.CHAINS))
+            return sum(len(self._watched & self.read(self._store, *each)) for each in chains)
+
+
+class Removals(Workload):
+    """Removes blocks of all ages, and looks for them with another client."""
+
+    AT_ONCE, LIVE, LOOKED_AT = 4, 160, 256
+
+    def __init__(self, writer, reader):
+        super().__init__()
+        self._writer, self._reader = writer, reader
+        self._numbers, self._live, self._removed = itertools.count(), deque(), []
+        self._returned = set()
+
+    def step(self):
+        new = list(itertools.islice(self._numbers, self.AT_ONCE))
+        self._writer.put(list(map(str, new)), blocks(new, BLOCK_BYTES), chain=False)
+        self._live += new[1:]
+        # The old ones have reached an SSD, and the new one may still be on its way to the index.
+        doomed = [new[0], *(self._live.popleft() for _ in range(len(self._live) - self.LIVE))]
+        self._look_for(self._removed[-self.LOOKED_AT :])
+        self._writer.remove(list(map(str, doomed)))
+        self._removed += doomed
+        self.counts["removed blocks"] += len(doomed)
+        self._look_for(doomed)
+
+    def look_for_all(self):
+        with self.lock:
+            self._look_for(self._removed)
+
+    def _look_for(self, numbers):
+        if numbers:
+            self._returned |= self.read(self._reader, list(map(str, numbers)), numbers)
+            self.counts["returned blocks"] = len(self._returned)
+
+
+class Upserts(Workload):
+    """Replaces objects through Mooncake's API, and reads them with another client. A value is its
+    generation in 8 bytes, and then a payload.
+    """
+
+    OBJECTS, PAYLOAD_BYTES = 24, 4096
+
+    def __init__(self, address, token):
+        super().__init__()
+        os.environ.update(KVSTORE_TOKEN_FILE=str(token), KVSTORE_MOONCAKE_TRANSPORT="tcp")
+        self._writer, self._reader = MooncakeDistributedStore(), MooncakeDistributedStore()
+        for client in (self._writer, self._reader):
+            assert client.setup("localhost", master_server_addr=address) == 0
+        self._config = ReplicateConfig()
+        self._config.replica_num = 2
+        self._generations, self._acknowledged = itertools.count(1), {}
+
+    def __exit__(self, *_):
+        super().__exit__()
+        self._writer.close()
+        self._reader.close()
+
+    def step(self):
+        generation = next(self._generations)
+        number = generation % self.OBJECTS
+        value = b"%08d" % generation + block(number, self.PAYLOAD_BYTES, generation).tobytes()
+        if self._writer.upsert(str(number), value, self._config) == 0:
+            self._acknowledged[number] = generation
+            self.counts["upserts"] += 1
+        else:
+            self.counts["failed upserts"] += 1
+        values = self._reader.get_batch(list(map(str, self._acknowledged)))
+        for (number, least), got in zip(self._acknowledged.items(), values, strict=True):
+            if got:
+                self._check(number, least, got)
+
+    def _check(self, number, least, got):
+        generation = int(got[:8]) if got[:8].isdigit() else 0
+        self.counts["read values"] += 1
+        if got[8:] != block(number, self.PAYLOAD_BYTES, generation).tobytes():
+            self.counts["wrong blocks"] += 1
+        elif generation < least:
+            self.counts["older values"] += 1
