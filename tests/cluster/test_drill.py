@@ -165,13 +165,7 @@ class Drill(ExitStack):
         self.say(f"before the rollout: {text}", len(watched) >= WATCHED_MIN)
         documents.watch(watched)
         for daemon in site.daemons():
-            before = documents.missed()
-            if code := daemon.stop():
-                self.say(f"rollout: {daemon.name} ended with {code}", False)
-            daemon.start()
-            until(daemon.is_ready, 60)
-            if missed := documents.missed() - before:
-                self.say(f"rollout: {missed} reads missed while {daemon.name} restarted")
+            self.restart(daemon)
         with documents.lock:
             shares = {"served meanwhile": (documents.served, documents.asked)}
         shares["kept"] = (documents.readable(), len(watched))
@@ -179,8 +173,20 @@ class Drill(ExitStack):
             share = part / max(whole, 1)
             text = f"{share:.4f} of them {name} ({part} of {whole}), of {KEPT_MIN} wanted"
             self.say(f"rollout: {text}", share >= KEPT_MIN)
+        holders = site.holders(OF_TENANT)
+        self.say(f"rollout: {sum(holders[key] >= 2 for key in watched)} still have two replicas")
         self.copies_end(10)
         self.say(f"rollout: {mib(site.copied())} copied since the nodes' restarts")
+
+    def restart(self, daemon):
+        before, began = self.documents.missed(), time.monotonic()
+        code = daemon.stop()
+        stopped = time.monotonic()
+        daemon.start()
+        until(daemon.is_ready, 60)
+        times = f"{stopped - began:.1f} s, ready after {time.monotonic() - stopped:.1f} s more"
+        missed = f"{self.documents.missed() - before} reads missed"
+        self.say(f"rollout: {daemon.name} ended with {code} in {times}; {missed}", code == 0)
 
     def drain(self):
         site = self.site
