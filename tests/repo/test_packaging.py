@@ -134,3 +134,9 @@ def test_source_tree_is_not_what_is_tested():
     installed = Path(kvstore.__file__).parent
     assert installed != ROOT / "kvstore" or Path(_core.__file__).parent == installed
     assert "PYTHONPATH" not in os.environ
+
+
+def test_the_package_carries_its_third_party_notices() -> None:
+    installed = importlib.metadata.distribution("llm-kvstore")
+    notices = installed.read_text("licenses/THIRD_PARTY_NOTICES") or ""
+    assert [name for name in ("pybind11", "liburing", "libstdc++") if name not in notices] == []
