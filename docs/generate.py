@@ -1,7 +1,11 @@
-"""Writes the manual's tables of flags and metrics from the code: `python docs/generate.py`."""
+"""Writes the manual's references from the code: `python docs/generate.py`."""
 
 from __future__ import annotations
 
+import dataclasses
+import enum
+import functools
+import inspect
 import re
 from collections import defaultdict
 from collections.abc import Iterator
@@ -11,6 +15,7 @@ from typing import Any
 
 import typer.main
 
+import kvstore
 from kvstore.cli.main import app
 from kvstore.conductor.figures import Figures
 from kvstore.daemon import metrics
@@ -95,9 +100,85 @@ def all_metrics() -> Iterator[str]:
             yield f"| `{sample.name}{labels}` | {family.documentation} |"
 
 
+def python_names() -> Iterator[str]:
+    """A section for each public name, from its signature, docstrings and fields' comments."""
+    first = ["open", "connect", "Store", "StoreOptions", "ConnectOptions"]
+    public = {name: getattr(kvstore, name) for name in [*first, *kvstore.__all__]}
+    errors = [x for x in public.values() if inspect.isclass(x) and issubclass(x, Exception)]
+    for name, value in public.items():
+        if inspect.isfunction(value):
+            yield from ("", f"## {name}", "", f"`kvstore.{name}{_signature(value)}`", *_text(value))
+        elif inspect.isclass(value) and value not in errors:
+            yield from ("", f"## {name}", *_text(value), *_fields(value), *_members(value))
+    yield from ("", "## Errors", "", "| error | is a | meaning |", "| --- | --- | --- |")
+    for error in errors:
+        bases = ", ".join(f"`{base.__name__}`" for base in error.__bases__)
+        yield f"| `{error.__name__}` | {bases} | {' '.join(error.__doc__.split())} |"
+
+
+def _signature(function: Any) -> str:
+    """Without `self` and without the parameters' types."""
+    whole = inspect.signature(function)
+    parameters = [p for p in whole.parameters.values() if p.name != "self"]
+    plain = inspect.Signature([p.replace(annotation=p.empty) for p in parameters])
+    result = "" if whole.return_annotation == "None" else f" -> {whole.return_annotation}"
+    return f"{plain}{result}".replace("'", '"')
+
+
+def _text(value: Any) -> Iterator[str]:
+    """Its docstring as Markdown. A line that begins with `name: ` begins an item of a list."""
+    for paragraph in (inspect.getdoc(value) or "").split("\n\n"):
+        for part in filter(None, re.split(r"\n(?=Raises |`?\w+`?(?:, \w+)*: )", paragraph)):
+            text = re.sub(r"docs/([\w-]+\.md)", r"[\1](\1)", " ".join(part.split()))
+            yield from ("", re.sub(r"^`?([a-z_]+(?:, \w+)*)`?: ", r"- `\1`: ", text))
+
+
+def _own_bases(kind: type) -> list[type]:
+    return [base for base in kind.__mro__ if base.__module__.startswith("kvstore")]
+
+
+def _fields(kind: type) -> Iterator[str]:
+    """A dataclass's fields or an enumeration's values, with the comments beside them."""
+    source = "\n".join(map(inspect.getsource, reversed(_own_bases(kind))))
+    comments = dict(
+        re.findall(r"^    (\w+)(?::| =) .*?  # (?!noqa|type:)(.*)", source, re.MULTILINE)
+    )
+    if issubclass(kind, enum.Enum):
+        rows = {each.name: f"`{each.value}`" for each in kind}
+    elif dataclasses.is_dataclass(kind):
+        rows = {
+            each.name: "" if each.default is dataclasses.MISSING else f"`{each.default!r}`"
+            for each in dataclasses.fields(kind)
+        }
+    else:
+        rows = dict.fromkeys(re.findall(r"^ +self\.(\w+)(?::.*)? = ", source, re.MULTILINE), "")
+    rows = {name: cell.replace("'", '"') for name, cell in rows.items() if name[0] != "_"}
+    if not comments.keys() & rows.keys():
+        shown = [f"`{name}={cell[1:]}" if cell else f"`{name}`" for name, cell in rows.items()]
+        yield from ("", f"Fields: {', '.join(shown)}.") if shown else ()
+        return
+    yield from ("", "| name | value or default | meaning |", "| --- | --- | --- |")
+    for name, cell in rows.items():
+        yield f"| `{name}` | {cell} | {comments.get(name, '')} |"
+
+
+def _members(kind: type) -> Iterator[str]:
+    """Its methods and properties, in the order of the source."""
+    members = {name: x for base in reversed(_own_bases(kind)) for name, x in vars(base).items()}
+    for name, member in members.items():
+        if name.startswith("_"):
+            continue
+        if isinstance(member, property | functools.cached_property):
+            yield from ("", f"### {kind.__name__}.{name}", *_text(member))
+        elif inspect.isroutine(member):
+            call = getattr(kind, name)
+            heading = f"### {kind.__name__}.{name}"
+            yield from ("", heading, "", f"`{name}{_signature(call)}`", *_text(call))
+
+
 def fresh(page: str) -> str:
     """The page with its generated regions written again."""
-    makers = {"commands": commands, "metrics": all_metrics}
+    makers = {"commands": commands, "metrics": all_metrics, "python": python_names}
     return REGION.sub(lambda at: at[1] + "\n".join(makers[at[2]]()) + "\n\n" + at[3], page)
 
 
