@@ -31,7 +31,7 @@ python -m pip install --quiet --root-user-action=ignore 'auditwheel>=6'
 # A copy, so that nothing from an earlier build in the clone gets into the wheel.
 mkdir "$work/source"
 tar -C "$root" -c --exclude='*.so' --exclude=__pycache__ \
-  pyproject.toml setup.py README.md LICENSE cpp kvstore proto | tar -C "$work/source" -x
+  pyproject.toml setup.py README.md THIRD_PARTY_NOTICES LICENSE cpp kvstore proto | tar -C "$work/source" -x
 
 cat >"$work/prelude.h" <<'C'
 // glibc 2.28 and its kernel headers lack these two names.

@@ -13,7 +13,13 @@ void CopyOrders::add(Member& source, Member& destination, const ShortBlock& bloc
   if (open == unsent.end()) {
     const uint64_t id = next_order_++;
     flights_[id] = {source.node.number, destination.node.number};
-    open = unsent.insert(open, {id, block.reason, source.node.address, source.state.route, source.node.epoch, {}, source.node.paths});
+    open = unsent.insert(open, {id,
+                                block.reason,
+                                source.node.address,
+                                source.state.route,
+                                source.node.epoch,
+                                {},
+                                source.node.paths});
   }
   open->keys.push_back(block.key);
   Flight& flight = flights_.at(open->id);
@@ -30,10 +36,12 @@ void CopyOrders::on_done(Member& destination, const wire::OrderDone& done) {
   const auto at = flights_.find(done.order);
   if (at == flights_.end() || at->second.destination != destination.node.number) return;
   const Flight flight = std::move(flights_.extract(at).mapped());
-  std::erase_if(destination.orders.unsent, [&](const wire::Order& order) { return order.id == done.order; });
+  std::erase_if(destination.orders.unsent,
+                [&](const wire::Order& order) { return order.id == done.order; });
   for (const ShortBlock& block : flight.blocks) {
     const auto [first, end] = coming_.equal_range(block.key);
-    coming_.erase(std::find_if(first, end, [&](const auto& each) { return each.second == flight.destination; }));
+    coming_.erase(std::find_if(
+        first, end, [&](const auto& each) { return each.second == flight.destination; }));
   }
   destination.orders.keys_in -= flight.blocks.size();
   destination.orders.bytes_in -= flight.bytes;

@@ -16,7 +16,8 @@ class CopyOrders {
     std::vector<ShortBlock> blocks{};  // They have one reason.
   };
   using OnEnd = std::function<void(const Flight&, const wire::OrderDone&)>;
-  CopyOrders(const Members& members, OnEnd on_end) : members_(members), on_end_(std::move(on_end)) {}
+  CopyOrders(const Members& members, OnEnd on_end)
+      : members_(members), on_end_(std::move(on_end)) {}
 
   void add(Member& source, Member& destination, const ShortBlock& block);
   void on_done(Member& destination, const wire::OrderDone& done);

@@ -85,16 +85,23 @@ void CopyPlanner::on_destination(Member& member) {
   }
 }
 
-void CopyPlanner::note_restart(Member& member, const wire::Restart& restart, uint64_t id, Nanos now) {
+void CopyPlanner::note_restart(Member& member, const wire::Restart& restart, uint64_t id,
+                               Nanos now) {
   if (restart.away_for > 0) {
     if (std::exchange(member.copies.restarts, true)) return;
-    away_.push_back({member.node.number, member.node.address, id, later(now, std::min(restart.away_for, timing.restart_max))});
+    away_.push_back({member.node.number, member.node.address, id,
+                     later(now, std::min(restart.away_for, timing.restart_max))});
     return orders_.fail_all_to(member);
   }
-  if (std::exchange(member.copies.restoring, restart.restoring) && !restart.restoring) survey_soon(member, true);
+  if (std::exchange(member.copies.restoring, restart.restoring) && !restart.restoring)
+    on_destination(member);
   if (restart.restoring || away_.empty()) return;
-  end_restarts([&](const Away& away) { return away.number != member.node.number && (away.address == member.node.address || away.id == id); },
-               !restart.has_kept);
+  end_restarts(
+      [&](const Away& away) {
+        return away.number != member.node.number &&
+               (away.address == member.node.address || away.id == id);
+      },
+      !restart.has_kept);
 }
 
 void CopyPlanner::give_up_restart(const Member& member) {
@@ -132,14 +139,16 @@ void CopyPlanner::begin_term() {
     copies.survey = {};
     copies.queue = {};
     copies.num_short = 0;
-    copies.drain.progress = {member->drains() ? wire::DrainStage::kRunning : wire::DrainStage::kNone};
+    copies.drain.progress = {member->drains() ? wire::DrainStage::kRunning
+                                              : wire::DrainStage::kNone};
   }
   on_loss(true);
 }
 
 // ---- reports -----------------------------------------------------------------------------------
 
-wire::CopyPlan CopyPlanner::exchange(Member& member, const wire::CopyDelta& delta, bool settled, Nanos now) {
+wire::CopyPlan CopyPlanner::exchange(Member& member, const wire::CopyDelta& delta, bool settled,
+                                     Nanos now) {
   if (!member.state.load.known) return {};
   MemberCopies& copies = member.copies;
   const bool was_destination = member.is_destination();
@@ -166,10 +175,13 @@ wire::CopyPlan CopyPlanner::exchange(Member& member, const wire::CopyDelta& delt
   plan.survey = pass == Pass::kNone ? 0 : copies.survey.number;
   plan.counts = true;
   plan.surveys_all = pass == Pass::kDryRun;
-  plan.wants_offers = pass != Pass::kNone && may_plan && (pass != Pass::kDrainCopy || copies.queue.blocks.size() < kWindowKeys);
-  plan.busy = !orders_.empty() || pass != Pass::kNone || (may_plan && !copies.queue.blocks.empty()) || is_drain_running(&member);
+  plan.wants_offers = pass != Pass::kNone && may_plan &&
+                      (pass != Pass::kDrainCopy || copies.queue.blocks.size() < kWindowKeys);
+  plan.busy = !orders_.empty() || pass != Pass::kNone ||
+              (may_plan && !copies.queue.blocks.empty()) || is_drain_running(&member);
   plan.orders = std::exchange(member.orders.unsent, {});
-  plan.drain = member.drains() ? copies.drain.progress : wire::DrainProgress{.left = copies.num_short};
+  plan.drain =
+      member.drains() ? copies.drain.progress : wire::DrainProgress{.left = copies.num_short};
   if (copies.dry_run.number == delta.dry_run) plan.dry_run = copies.dry_run;
   return plan;
 }
@@ -180,7 +192,8 @@ wire::CopyPlan CopyPlanner::observe(Member& member, const wire::CopyDelta& delta
   take_uses(member, delta, std::nullopt);
   wire::CopyPlan plan = take_plan(member);
   plan.orders = member.orders.unsent;
-  std::erase_if(plan.orders, [](const auto& order) { return order.reason != CopyReason::kRequest; });
+  std::erase_if(plan.orders,
+                [](const auto& order) { return order.reason != CopyReason::kRequest; });
   // Only the leader hears what has become of orders.
   if (member.orders.keys_in > 0) orders_.fail_all_to(member);
   member.copies.queue = {};
@@ -213,7 +226,8 @@ void CopyPlanner::note_drain(Member& member, const wire::CopyDelta& delta) {
 }
 
 // A block that was put has the same age on its other nodes, where a refresh would count as its reuse.
-void CopyPlanner::take_uses(Member& member, const wire::CopyDelta& delta, std::optional<Nanos> repairs_at) {
+void CopyPlanner::take_uses(Member& member, const wire::CopyDelta& delta,
+                            std::optional<Nanos> repairs_at) {
   if (delta.used.empty()) return;
   MemberCopies& copies = member.copies;
   const auto all = replicas_of(delta.used, [](const auto& used) { return used.block.key; });
@@ -222,11 +236,14 @@ void CopyPlanner::take_uses(Member& member, const wire::CopyDelta& delta, std::o
     const wire::Offer& block = delta.used[i].block;
     for (Member* const other : all[i].holders) {
       std::vector<wire::UsedBlock>& unsent = other->copies.used_elsewhere;
-      if (other != &member && !delta.used[i].was_put && unsent.size() < wire::kUsesMax) unsent.push_back(delta.used[i]);
+      if (other != &member && !delta.used[i].was_put && unsent.size() < wire::kUsesMax)
+        unsent.push_back(delta.used[i]);
     }
     if (!repairs_at || all[i].count >= block.replicas) continue;
-    const bool was_lost = copies.repair_due || copies.survey.pass == Pass::kRepair || short_.contains(block.key.bytes);
-    wanted.push_back({block.key, block.bytes, *repairs_at - block.age, block.replicas, was_lost ? CopyReason::kRepair : CopyReason::kRequest});
+    const bool was_lost = copies.repair_due || copies.survey.pass == Pass::kRepair ||
+                          short_.contains(block.key.bytes);
+    wanted.push_back({block.key, block.bytes, *repairs_at - block.age, block.replicas,
+                      was_lost ? CopyReason::kRepair : CopyReason::kRequest});
   }
   std::deque<ShortBlock>& queue = copies.queue.blocks;
   // It is bounded, but for what a survey adds: that is what is counted as short.
@@ -244,7 +261,8 @@ bool CopyPlanner::count_short(Member& member, const ShortBlock& block, const Rep
   if (replicas.count >= block.replicas || !replicas.has(member)) return false;
   if (block.reason == CopyReason::kDrain) return true;
   if (std::ranges::any_of(replicas.holders, is_drain_running)) return false;
-  if (short_.try_emplace(block.key.bytes, member.node.number, block.replicas).second) ++member.copies.num_short;
+  if (short_.try_emplace(block.key.bytes, member.node.number, block.replicas).second)
+    ++member.copies.num_short;
   return true;
 }
 
@@ -265,7 +283,8 @@ void CopyPlanner::recheck(std::span<const BlockKey> keys) {
     }
     counted.owner = (*next)->node.number;
     ++(*next)->copies.num_short;
-    if (*next != owner && !(*next)->drains()) survey_soon(**next, true);  // The old owner had it queued.
+    if (*next != owner && !(*next)->drains())
+      survey_soon(**next, true);  // The old owner had it queued.
   }
 }
 
@@ -280,12 +299,18 @@ void CopyPlanner::order_queued(Member& source, Nanos now) {
     queue.failed.clear();
     queue.retry_at = kNever;
   }
-  const auto has_room = [&] { return source.orders.keys_out < kWindowKeys && source.orders.bytes_out < kWindowBytes; };
+  const auto has_room = [&] {
+    return source.orders.keys_out < kWindowKeys && source.orders.bytes_out < kWindowBytes;
+  };
   if (queue.blocks.empty() || !has_room()) return;
-  const auto reaches = [&](const Member& other) { return source.state.route != wire::Route::kOwnHost || other.host == source.host; };
+  const auto reaches = [&](const Member& other) {
+    return source.state.route != wire::Route::kOwnHost || other.host == source.host;
+  };
   // After a failure it draws other destinations, in case a pair of nodes cannot connect.
   DestinationChooser chooser(members_.table(), queue.num_failures);
-  const std::vector<ShortBlock> some(queue.blocks.begin(), queue.blocks.begin() + std::min<ptrdiff_t>(wire::kOffersMax, std::ssize(queue.blocks)));
+  const std::vector<ShortBlock> some(
+      queue.blocks.begin(),
+      queue.blocks.begin() + std::min<ptrdiff_t>(wire::kOffersMax, std::ssize(queue.blocks)));
   std::vector<Replicas> all = replicas_of(some, &ShortBlock::key);
   for (size_t i = 0; i < some.size() && has_room(); ++i, queue.blocks.pop_front()) {
     const ShortBlock& block = some[i];
@@ -297,7 +322,8 @@ void CopyPlanner::order_queued(Member& source, Nanos now) {
       replicas.holders.push_back(coming);
     }
     for (; replicas.count < block.replicas; ++replicas.count) {
-      Member* const to = chooser.choose(block.key, block.bytes, now - block.used_at, replicas.holders, reaches);
+      Member* const to =
+          chooser.choose(block.key, block.bytes, now - block.used_at, replicas.holders, reaches);
       if (to == nullptr) break;
       orders_.add(source, *to, block);
       replicas.holders.push_back(to);
@@ -344,14 +370,19 @@ void CopyPlanner::take_hot(Member& member, const std::vector<wire::HotBlock>& ho
   for (const auto& [number, other] : members_.table()) {
     if (!other->is_destination()) continue;
     Member*& best = by_host[other->host];
-    if (best == nullptr || other->copies.hot_room_bytes > best->copies.hot_room_bytes) best = other.get();
+    if (best == nullptr || other->copies.hot_room_bytes > best->copies.hot_room_bytes)
+      best = other.get();
   }
   DestinationChooser chooser(members_.table(), 0, true);
   for (size_t i = 0; i < hot.size(); ++i) {
     const wire::HotBlock& block = hot[i];
     const Nodes& holders = all[i].holders;
-    const auto fits = [&](const Member& other) { return other.copies.hot_room_bytes >= block.bytes && other.orders.keys_in < kWindowKeys; };
-    const auto at_reader = [&](const Member* holder) { return holder->host == block.reader && holder->is_destination(); };
+    const auto fits = [&](const Member& other) {
+      return other.copies.hot_room_bytes >= block.bytes && other.orders.keys_in < kWindowKeys;
+    };
+    const auto at_reader = [&](const Member* holder) {
+      return holder->host == block.reader && holder->is_destination();
+    };
     Member* to = nullptr;
     if (block.reader == 0 && holders.size() < kSpreadReplicasMax) {
       to = chooser.choose(block.key, block.bytes, 0, holders, fits);
@@ -364,13 +395,15 @@ void CopyPlanner::take_hot(Member& member, const std::vector<wire::HotBlock>& ho
   }
 }
 
-void CopyPlanner::replicate(std::span<const BlockKey> keys, const std::string& node, uint8_t replicas, Nanos now, wire::Replicating* answer) {
+void CopyPlanner::replicate(std::span<const BlockKey> keys, const std::string& node,
+                            uint8_t replicas, Nanos now, wire::Replicating* answer) {
   Member* named = nullptr;
   for (const auto& [number, member] : members_.table()) {
     if (member->node.address == node) named = member.get();
   }
   if (!node.empty() && (named == nullptr || !named->is_destination())) {
-    answer->refusal = named == nullptr ? "is no node of this cluster" : "takes no copies: it is silent, drains, or speaks wire 1";
+    answer->refusal = named == nullptr ? "is no node of this cluster"
+                                       : "takes no copies: it is silent, drains, or speaks wire 1";
     return;
   }
   std::vector<Replicas> all = locate(keys);
@@ -385,10 +418,14 @@ void CopyPlanner::replicate(std::span<const BlockKey> keys, const std::string& n
       all[i].count += all[i].has(*coming) ? 0 : 1;
       holders.push_back(coming);
     }
-    for (auto more = named != nullptr ? 1 : replicas - static_cast<int>(all[i].count); more > 0; --more) {
-      Member* const to = named != nullptr ? named : chooser.choose(keys[i], 0, 0, holders, has_time);
+    for (auto more = named != nullptr ? 1 : replicas - static_cast<int>(all[i].count); more > 0;
+         --more) {
+      Member* const to =
+          named != nullptr ? named : chooser.choose(keys[i], 0, 0, holders, has_time);
       if (to == nullptr || !has_time(*to)) break;
-      orders_.add(source, *to, {keys[i], 0, now, named != nullptr ? uint8_t{0} : replicas, CopyReason::kRequest});
+      orders_.add(
+          source, *to,
+          {keys[i], 0, now, named != nullptr ? uint8_t{0} : replicas, CopyReason::kRequest});
       holders.push_back(to);
       ++answer->ordered;
     }

@@ -55,8 +55,8 @@ class CopyPlanner {
     Nanos until = 0;
   };
   struct Replicas {
-    Nodes holders;      // DRAM comes first.
-    size_t count = 0;   // those that count as replicas, with the nodes that restart
+    Nodes holders;     // DRAM comes first.
+    size_t count = 0;  // those that count as replicas, with the nodes that restart
     bool has(const Member& member) const { return std::ranges::count(holders, &member) > 0; }
   };
   struct Counted {
@@ -95,7 +95,8 @@ class CopyPlanner {
 
   Index& index_;
   const Members& members_;
-  CopyOrders orders_{members_, [this](const auto& flight, const auto& done) { on_order_end(flight, done); }};
+  CopyOrders orders_{members_,
+                     [this](const auto& flight, const auto& done) { on_order_end(flight, done); }};
   std::vector<Away> away_;
   std::map<std::array<uint8_t, kKeyBytes>, Counted> short_;
   BlockKey rechecked_;  // The next tick goes on after this key.

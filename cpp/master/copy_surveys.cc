@@ -23,10 +23,13 @@ void CopyPlanner::begin_survey(Member& member, uint32_t dry_run, bool settled, N
   Pass pass = copies.repair_due ? Pass::kRepair : Pass::kRecount;
   if (member.drains()) {
     // The count follows the copies before it, and the other nodes' joins at a new master.
-    if (!copies.queue.blocks.empty() || !copies.queue.failed.empty() || member.orders.keys_out > 0) return;
-    const bool any = std::ranges::any_of(members_.table(), [](const auto& row) { return row.second->is_destination(); });
+    if (!copies.queue.blocks.empty() || !copies.queue.failed.empty() || member.orders.keys_out > 0)
+      return;
+    const bool any = std::ranges::any_of(
+        members_.table(), [](const auto& row) { return row.second->is_destination(); });
     if (!any && copies.drain.since_join && !settled) return;
-    copies.drain.progress.stage = any ? wire::DrainStage::kRunning : wire::DrainStage::kNoDestination;
+    copies.drain.progress.stage =
+        any ? wire::DrainStage::kRunning : wire::DrainStage::kNoDestination;
     pass = any ? Pass::kDrainCount : Pass::kNone;
   } else if (!settled) {
     return;
@@ -48,7 +51,8 @@ Nanos CopyPlanner::oldest_age_kept(const Member& without) const {
   return oldest < 0 ? kNever : oldest;
 }
 
-void CopyPlanner::take_offers(Member& member, const wire::CopyDelta& delta, Nanos now, wire::CopyPlan* plan) {
+void CopyPlanner::take_offers(Member& member, const wire::CopyDelta& delta, Nanos now,
+                              wire::CopyPlan* plan) {
   MemberCopies& copies = member.copies;
   const Pass pass = copies.survey.pass;
   wire::DryRun& count = copies.survey.count;
@@ -60,7 +64,8 @@ void CopyPlanner::take_offers(Member& member, const wire::CopyDelta& delta, Nano
                            member.drains() ? wire::CopyReason::kDrain : wire::CopyReason::kRepair};
     const bool is_new = block.used_at >= copies.drain.covered_until;
     if (pass != Pass::kDrainCount && pass != Pass::kDryRun) {
-      if (count_short(member, block, all[i]) && is_new && pass != Pass::kRecount) copies.queue.blocks.push_back(block);
+      if (count_short(member, block, all[i]) && is_new && pass != Pass::kRecount)
+        copies.queue.blocks.push_back(block);
       continue;
     }
     // Only a node that answers has surely taken a block over.
@@ -74,7 +79,8 @@ void CopyPlanner::take_offers(Member& member, const wire::CopyDelta& delta, Nano
     if (others >= offer.replicas) continue;
     ++(others == 0 ? count.only_here : count.short_blocks);
     count.only_here_bytes += others == 0 ? offer.bytes : 0;
-    count.young += is_new && offer.age < oldest && (others == 0 || pass == Pass::kDrainCount) ? 1 : 0;
+    count.young +=
+        is_new && offer.age < oldest && (others == 0 || pass == Pass::kDrainCount) ? 1 : 0;
   }
 }
 

@@ -21,7 +21,8 @@ class DestinationChooser {
 
   // Returns null if no node would keep a block of this age.
   template <class Fits>
-  Member* choose(const BlockKey& key, uint64_t bytes, Nanos age, const Nodes& holders, Fits&& fits) {
+  Member* choose(const BlockKey& key, uint64_t bytes, Nanos age, const Nodes& holders,
+                 Fits&& fits) {
     if (keys_ == 0 || (!once_ && (keys_ >= kStretchKeys || bytes_ >= kOrderBytes))) draw_order(key);
     ++keys_;
     bytes_ += bytes;

@@ -18,7 +18,8 @@ Member* Enrolment::join(const wire::Join& join, Nanos now, std::vector<wire::Mis
   const uint64_t epoch = join.self.epoch;
   if (join.self.version >= 4) {
     if (!roster_.is_known() && roster_.error().empty()) return nullptr;
-    if (const Roster::Record* const record = roster_.find(epoch); record != nullptr && record->state == Roster::State::kForgotten) {
+    if (const Roster::Record* const record = roster_.find(epoch);
+        record != nullptr && record->state == Roster::State::kForgotten) {
       roster_.activate(*record);
       returning_.insert(epoch);
       add_silent(*roster_.find(epoch), now);
@@ -31,7 +32,8 @@ Member* Enrolment::join(const wire::Join& join, Nanos now, std::vector<wire::Mis
   member.stripes.joins.fetch_add(1);
   member.record.missed_sent.clear();
   if (!join.storage.empty()) member.record.storage = join.storage;
-  if (!member.record.storage.empty() && !std::exchange(member.node.keeps, true)) members_.note_change();
+  if (!member.record.storage.empty() && !std::exchange(member.node.keeps, true))
+    members_.note_change();
   member.record.has_changed = true;
   enrol(member, true);
   member.record.has_changed = true;  // Its first report has its route.
@@ -46,7 +48,8 @@ void Enrolment::enrol(Member& member, bool has_joined) {
   if (!uses_grpc(member)) {
     // Masters may know a node by different addresses, and must not overwrite these in turn.
     Roster::Record record{member.node, member.state.route, member.record.storage};
-    if (known != nullptr && !member.record.has_changed) record = {known->node, known->route, member.record.storage};
+    if (known != nullptr && !member.record.has_changed)
+      record = {known->node, known->route, member.record.storage};
     roster_.activate(std::move(record));
     member.record.has_changed = false;
   }
@@ -145,7 +148,9 @@ void Enrolment::describe(wire::Located* located) const {
 Enrolment::Deferring Enrolment::defer(const std::string& digest, wire::Defer request) {
   const auto lock = members_.lock();
   if (!roster_.error().empty()) return {0, roster_.error()};
-  const auto ticket = roster_.defer({random_id().low, digest, request.unpins, false, std::move(request.keys)}, std::move(request.members));
+  const auto ticket =
+      roster_.defer({random_id().low, digest, request.unpins, false, std::move(request.keys)},
+                    std::move(request.members));
   return {ticket.value_or(0), ticket ? "" : "they have missed the removals of too many namespaces"};
 }
 
@@ -173,12 +178,14 @@ Roster::Writes Enrolment::take_writes() {
 }
 
 // A member that is heard here stays, whatever another master has stored. Its next report enrols it.
-std::vector<std::string> Enrolment::on_read(uint64_t ticket, const Roster::Stored& stored, bool rewound, Nanos now) {
+std::vector<std::string> Enrolment::on_read(uint64_t ticket, const Roster::Stored& stored,
+                                            bool rewound, Nanos now) {
   const auto lock = members_.lock();
   std::vector<std::string> damaged = roster_.on_read(ticket, stored, rewound);
   for (const auto all = members_.snapshot(); const auto& [number, member] : *all) {
     const Roster::Record* const record = roster_.find(member->node.epoch);
-    if (!uses_grpc(*member) && member->node.suspect && (record == nullptr || record->state != Roster::State::kActive))
+    if (!uses_grpc(*member) && member->node.suspect &&
+        (record == nullptr || record->state != Roster::State::kActive))
       members_.remove(number);
   }
   for (const auto& [epoch, record] : roster_.records()) {

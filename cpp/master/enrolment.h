@@ -36,7 +36,8 @@ class Enrolment {
   int event_fd() const { return roster_.event_fd(); }
   bool wants_sync() const;
   Roster::Writes take_writes();
-  std::vector<std::string> on_read(uint64_t ticket, const Roster::Stored& stored, bool rewound, Nanos now);
+  std::vector<std::string> on_read(uint64_t ticket, const Roster::Stored& stored, bool rewound,
+                                   Nanos now);
   void on_failure(std::string error);
 
  private:

@@ -62,7 +62,8 @@ class Index {
   Incarnation begin(NodeNumber node);  // kNone: there have been too many
   void end(Incarnation incarnation);
   void strike_off(NodeNumber node);
-  void hide(NodeNumber node);  // Until it is struck off, only locate_with_hidden() shows its entries.
+  void hide(
+      NodeNumber node);  // Until it is struck off, only locate_with_hidden() shows its entries.
   struct Event {
     BlockEvent block;
     Incarnation incarnation = kNone;

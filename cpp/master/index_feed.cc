@@ -2,7 +2,8 @@
 
 namespace kvstore {
 
-IndexFeed::Applied IndexFeed::apply(Member& member, std::span<const StripeDelta> deltas, uint64_t join) {
+IndexFeed::Applied IndexFeed::apply(Member& member, std::span<const StripeDelta> deltas,
+                                    uint64_t join) {
   const NodeNumber number = member.node.number;
   const std::lock_guard lock(member.stripes.mutex);
   if (member.stripes.ended || join != member.stripes.joins.load()) return Applied::kUnknownNode;

@@ -61,7 +61,8 @@ std::vector<wire::ClusterNode> Master::tick(Nanos now) {
   auto lock = members_.lock();
   for (const NodeNumber number : members_.tick(now)) {
     const Member& member = *members_.find(number);
-    if (!leadership.state(now).leads && enrolment.roster().find(member.node.epoch) != nullptr) continue;
+    if (!leadership.state(now).leads && enrolment.roster().find(member.node.epoch) != nullptr)
+      continue;
     struck_off.push_back(member.node);
     enrolment.forget(member);
   }
@@ -106,7 +107,9 @@ void Master::describe_roster(const std::string& digest, wire::Located* located, 
   const Roster& roster = enrolment.roster();
   enrolment.describe(located);
   located->forgotten = roster.to_defer_for(digest);
-  located->complete_in = !roster.is_known() ? timing.settling : roster.was_found() ? 0 : leadership.settles_in(now);
+  located->complete_in = !roster.is_known()   ? timing.settling
+                         : roster.was_found() ? 0
+                                              : leadership.settles_in(now);
   if (located->map_version >> 1 != map_version(now) >> 1)  // The members have changed meanwhile.
     located->complete_in = std::max<Nanos>(located->complete_in, 1);
   const auto is_quiet = [](const auto& row) {
@@ -115,8 +118,8 @@ void Master::describe_roster(const std::string& digest, wire::Located* located, 
            !member.state.load.draining && member.state.short_blocks == 0 &&
            member.state.disk_capacity_bytes == 0 && member.state.disks_off == 0;
   };
-  located->quiet = located->forgotten.empty() && located->complete_in == 0 && !copies_.any_restarts() &&
-                   std::ranges::all_of(members_.table(), is_quiet);
+  located->quiet = located->forgotten.empty() && located->complete_in == 0 &&
+                   !copies_.any_restarts() && std::ranges::all_of(members_.table(), is_quiet);
 }
 
 std::vector<NodeNumber> Master::place(const BlockKey& key, size_t replicas, const std::string& host,
@@ -267,7 +270,8 @@ IndexFeed::Applied Master::on_stripes(NodeNumber number, std::span<const StripeD
   const auto table = members_.snapshot();
   lock.unlock();
   if (!table->contains(number)) return IndexFeed::Applied::kUnknownNode;
-  const IndexFeed::Applied applied = feed_.apply(*table->at(number), deltas, table->at(number)->stripes.joins.load());
+  const IndexFeed::Applied applied =
+      feed_.apply(*table->at(number), deltas, table->at(number)->stripes.joins.load());
   lock.lock();
   members_.publish();
   return applied;

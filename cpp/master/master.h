@@ -51,7 +51,7 @@ class Master {
   };
   std::optional<Joined> join(const wire::Join& join, Nanos now);  // nothing: ask again later
   void set_paths(std::vector<std::string> paths);                 // as in wire::Joined
-  void forget(NodeNumber number);  // with all that it has reported
+  void forget(NodeNumber number);                                 // with all that it has reported
   // It notices silence and sweeps the index, and returns the members that it has struck off.
   std::vector<wire::ClusterNode> tick(Nanos now);
   std::vector<MemberStatus> members(Nanos now) const;
@@ -62,7 +62,8 @@ class Master {
   bool settled(Nanos now) const { return leadership.settled(now) && has_all_reports(); }
   bool has_all_reports() const { return members_.all_reported(); }
   void note_slow(std::span<const NodeNumber> nodes, Nanos now);
-  void describe_roster(const std::string& digest, wire::Located* located, Nanos now) const;  // for a removal or an upsert
+  void describe_roster(const std::string& digest, wire::Located* located,
+                       Nanos now) const;  // for a removal or an upsert
   // Where a client on this host would put a chain with this first new key.
   std::vector<NodeNumber> place(const BlockKey& key, size_t replicas, const std::string& host,
                                 Nanos now) const;

@@ -21,7 +21,8 @@ Member* Members::find(NodeNumber number) const {
 }
 
 Member* Members::with_epoch(uint64_t epoch) const {
-  const auto at = std::ranges::find(*table_, epoch, [](const auto& row) { return row.second->node.epoch; });
+  const auto at =
+      std::ranges::find(*table_, epoch, [](const auto& row) { return row.second->node.epoch; });
   return at == table_->end() ? nullptr : at->second.get();
 }
 

@@ -15,12 +15,14 @@ constexpr size_t kDeferralKeysMin = 16;  // One weighs at least so much, which b
 
 std::string key_of(std::string_view prefix, uint64_t name) {
   std::array<char, 16> digits{};
-  return std::string(prefix).append(digits.data(), std::to_chars(digits.data(), digits.data() + digits.size(), name, 16).ptr);
+  return std::string(prefix).append(
+      digits.data(), std::to_chars(digits.data(), digits.data() + digits.size(), name, 16).ptr);
 }
 
 std::optional<uint64_t> name_in(std::string_view key, std::string_view prefix) {
   uint64_t name = 0;
-  if (key.starts_with(prefix)) std::from_chars(key.data() + prefix.size(), key.data() + key.size(), name, 16);
+  if (key.starts_with(prefix))
+    std::from_chars(key.data() + prefix.size(), key.data() + key.size(), name, 16);
   return key == key_of(prefix, name) ? std::optional(name) : std::nullopt;
 }
 
@@ -30,10 +32,12 @@ std::string encoded(const auto& value) {
 }
 
 template <class Value>
-bool decode_into(std::map<uint64_t, Value>& values, uint64_t name, const std::optional<std::string>& bytes, const auto& name_of) {
+bool decode_into(std::map<uint64_t, Value>& values, uint64_t name,
+                 const std::optional<std::string>& bytes, const auto& name_of) {
   values.erase(name);
   if (!bytes) return true;
-  auto value = wire::decode<Value>({reinterpret_cast<const uint8_t*>(bytes->data()), bytes->size()}, 1);
+  auto value =
+      wire::decode<Value>({reinterpret_cast<const uint8_t*>(bytes->data()), bytes->size()}, 1);
   return value && name_of(*value) == name && values.emplace(name, std::move(*value)).second;
 }
 
@@ -59,13 +63,15 @@ void Roster::activate(Record record) {
 }
 
 void Roster::forget(uint64_t epoch) {
-  if (const Record* const record = find(epoch); record != nullptr && record->state == State::kActive)
+  if (const Record* const record = find(epoch);
+      record != nullptr && record->state == State::kActive)
     retire(*record, State::kForgotten);
 }
 
 void Roster::retire(Record record, State state) {
   if (std::exchange(record.state, state) == state) return;
-  for (const auto& [epoch, other] : records_) record.order = std::max(record.order, other.order + 1);
+  for (const auto& [epoch, other] : records_)
+    record.order = std::max(record.order, other.order + 1);
   put(record);
 }
 
@@ -73,14 +79,16 @@ void Roster::erase(uint64_t epoch) { write(key_of(kRecordPrefix, epoch), std::nu
 
 bool Roster::is_stored(uint64_t epoch) const {
   const Record* const record = find(epoch);
-  return is_known() && record != nullptr && record->state == State::kActive && !unstored_.contains(key_of(kRecordPrefix, epoch));
+  return is_known() && record != nullptr && record->state == State::kActive &&
+         !unstored_.contains(key_of(kRecordPrefix, epoch));
 }
 
 std::vector<uint64_t> Roster::with_predecessors(uint64_t epoch) const {
   std::vector<uint64_t> all{epoch};
   const Record* const own = find(epoch);
   for (const auto& [other, record] : records_) {
-    if (own != nullptr && other != epoch && overlap(own->storage, record.storage)) all.push_back(other);
+    if (own != nullptr && other != epoch && overlap(own->storage, record.storage))
+      all.push_back(other);
   }
   return all;
 }
@@ -93,7 +101,8 @@ std::vector<uint64_t> Roster::to_defer_for(const std::string& digest) const {
     if (record.state == State::kForgotten) epochs.push_back(epoch);
   }
   for (const auto& [name, deferral] : deferrals_) {
-    if (!deferral.missed.all || deferral.missed.unpins || deferral.missed.digest != digest) continue;
+    if (!deferral.missed.all || deferral.missed.unpins || deferral.missed.digest != digest)
+      continue;
     for (const uint64_t epoch : deferral.members) std::erase(epochs, epoch);
   }
   return epochs;
@@ -102,7 +111,8 @@ std::vector<uint64_t> Roster::to_defer_for(const std::string& digest) const {
 std::optional<uint64_t> Roster::defer(wire::Missed missed, std::vector<uint64_t> members) {
   std::ranges::sort(members);
   members.erase(std::ranges::unique(members).begin(), members.end());
-  std::erase_if(members, [&](uint64_t epoch) { return find(epoch) == nullptr || missed.keys.empty(); });
+  std::erase_if(members,
+                [&](uint64_t epoch) { return find(epoch) == nullptr || missed.keys.empty(); });
   const uint64_t name = missed.name;
   put(Deferral{std::move(missed), std::move(members)});
   if (make_room()) return next_ticket();
@@ -115,7 +125,9 @@ bool Roster::make_room() {
   while (true) {
     std::map<std::tuple<uint64_t, std::string, bool>, size_t> weights;
     size_t total = 0, num_for_all = 0;
-    const auto weight = [](const wire::Missed& missed) { return std::max(kDeferralKeysMin, missed.keys.size()); };
+    const auto weight = [](const wire::Missed& missed) {
+      return std::max(kDeferralKeysMin, missed.keys.size());
+    };
     for (const auto& [name, deferral] : deferrals_) {
       deferral.missed.all ? ++num_for_all : total += weight(deferral.missed);
     }
@@ -126,11 +138,14 @@ bool Roster::make_room() {
       for (const uint64_t epoch : missed.all ? std::vector<uint64_t>() : deferral.members)
         weights[{epoch, missed.digest, missed.unpins}] += weight(missed);
     }
-    const auto most = std::ranges::max_element(weights, {}, &decltype(weights)::value_type::second)->first;
-    const Deferral whole{{random_id().low, std::get<1>(most), std::get<2>(most), true, {}}, {std::get<0>(most)}};
+    const auto most =
+        std::ranges::max_element(weights, {}, &decltype(weights)::value_type::second)->first;
+    const Deferral whole{{random_id().low, std::get<1>(most), std::get<2>(most), true, {}},
+                         {std::get<0>(most)}};
     put(whole);
     drop_members([&](const Deferral& each, uint64_t epoch) {
-      return each.missed.name != whole.missed.name && std::tie(epoch, each.missed.digest, each.missed.unpins) == most;
+      return each.missed.name != whole.missed.name &&
+             std::tie(epoch, each.missed.digest, each.missed.unpins) == most;
     });
   }
 }
@@ -167,7 +182,8 @@ void Roster::drop_members(const std::function<bool(const Deferral&, uint64_t)>& 
 // A replaced record serves only to lead its successor to what it has missed.
 void Roster::tidy() {
   std::set<uint64_t> named;
-  for (const auto& [name, deferral] : deferrals_) named.insert(deferral.members.begin(), deferral.members.end());
+  for (const auto& [name, deferral] : deferrals_)
+    named.insert(deferral.members.begin(), deferral.members.end());
   std::vector<std::pair<uint64_t, uint64_t>> away;
   std::vector<uint64_t> needless;
   for (const auto& [epoch, record] : records_) {
@@ -185,10 +201,13 @@ void Roster::tidy() {
 
 // ---- storing -----------------------------------------------------------------------------------
 
-void Roster::put(const Record& record) { write(key_of(kRecordPrefix, record.node.epoch), encoded(record)); }
+void Roster::put(const Record& record) {
+  write(key_of(kRecordPrefix, record.node.epoch), encoded(record));
+}
 
 void Roster::put(const Deferral& deferral) {
-  write(key_of(kDeferralPrefix, deferral.missed.name), deferral.members.empty() ? std::nullopt : std::optional(encoded(deferral)));
+  write(key_of(kDeferralPrefix, deferral.missed.name),
+        deferral.members.empty() ? std::nullopt : std::optional(encoded(deferral)));
 }
 
 uint64_t Roster::next_ticket() {
@@ -208,9 +227,11 @@ bool Roster::take(const std::string& key, const std::optional<std::string>& valu
   ++changes_;
   value ? void(values_[key] = *value) : void(values_.erase(key));
   if (const auto epoch = name_in(key, kRecordPrefix))
-    return decode_into(records_, *epoch, value, [](const Record& record) { return record.node.epoch; });
+    return decode_into(records_, *epoch, value,
+                       [](const Record& record) { return record.node.epoch; });
   const auto name = name_in(key, kDeferralPrefix);
-  return !name || decode_into(deferrals_, *name, value, [](const Deferral& each) { return each.missed.name; });
+  return !name || decode_into(deferrals_, *name, value,
+                              [](const Deferral& each) { return each.missed.name; });
 }
 
 Roster::Writes Roster::take_writes() {
@@ -220,18 +241,22 @@ Roster::Writes Roster::take_writes() {
   Writes writes{taken_ticket_ = ticket_, {}};
   for (const auto& [ticket, key] : by_ticket) {
     const auto at = values_.find(*key);
-    writes.in_order.emplace_back(*key, at == values_.end() ? std::nullopt : std::optional(at->second));
+    writes.in_order.emplace_back(*key,
+                                 at == values_.end() ? std::nullopt : std::optional(at->second));
   }
   return writes;
 }
 
 std::vector<std::string> Roster::on_read(uint64_t ticket, const Stored& stored, bool rewound) {
-  if (std::erase_if(unstored_, [&](const auto& each) { return each.second <= ticket; }) > 0 || !first_read_) ++changes_;
+  if (std::erase_if(unstored_, [&](const auto& each) { return each.second <= ticket; }) > 0 ||
+      !first_read_)
+    ++changes_;
   std::vector<std::string> gone, damaged;
   for (const auto& [key, value] : values_) {
     if (!stored.contains(key) && !unstored_.contains(key)) gone.push_back(key);
   }
-  for (const std::string& key : gone) rewound ? void(unstored_[key] = next_ticket()) : void(take(key, std::nullopt));
+  for (const std::string& key : gone)
+    rewound ? void(unstored_[key] = next_ticket()) : void(take(key, std::nullopt));
   for (const auto& [key, value] : stored) {
     const auto at = values_.find(key);
     if (unstored_.contains(key) || (at != values_.end() && at->second == value)) continue;

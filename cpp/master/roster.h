@@ -46,7 +46,7 @@ class Roster {
 
   void activate(Record record);  // It replaces the records with which it shares storage.
   void forget(uint64_t epoch);
-  void erase(uint64_t epoch);  // Nothing of it can come back.
+  void erase(uint64_t epoch);            // Nothing of it can come back.
   bool is_stored(uint64_t epoch) const;  // as active; all that it has missed has then been read
 
   // ---- missed removals
@@ -97,7 +97,7 @@ class Roster {
 
   Stored values_;  // with the changes that are not stored yet
   std::map<uint64_t, Record> records_;
-  std::map<uint64_t, Deferral> deferrals_;  // by name
+  std::map<uint64_t, Deferral> deferrals_;    // by name
   std::map<std::string, uint64_t> unstored_;  // the ticket of each key's last change
   uint64_t changes_ = 0, ticket_ = 0, taken_ticket_ = 0, read_ticket_ = 0;
   bool is_durable_ = false;

@@ -51,8 +51,8 @@ Outcome explain_at_master(Master& master, const wire::Explain& message, const De
   return answer_with(why);
 }
 
-Outcome locate(Master& master, const std::string& digest, const wire::Locate& message, Tenancy::Matches& matches,
-               Demand::Space& space, Nanos now) {
+Outcome locate(Master& master, const std::string& digest, const wire::Locate& message,
+               Tenancy::Matches& matches, Demand::Space& space, Nanos now) {
   master.note_slow(message.slow, now);
   wire::Located located;
   located.settled = master.settled(now);
@@ -84,7 +84,8 @@ Outcome locate(Master& master, const std::string& digest, const wire::Locate& me
     }
   }
   located.map_version = master.map_version(now);
-  message.wants_roster ? master.describe_roster(digest, &located, now) : master.enrolment.describe(&located);
+  message.wants_roster ? master.describe_roster(digest, &located, now)
+                       : master.enrolment.describe(&located);
   const bool changed = located.map_version != message.map_version;
   if (changed || message.wants_states) {
     const std::vector<MemberStatus> members = master.members(now);
@@ -109,7 +110,8 @@ Outcome nodes(Master& master, Nanos now) {
   return answer_with(answer);
 }
 
-Outcome report(Master& master, const wire::Report& message, uint16_t version, uint64_t join, Nanos now) {
+Outcome report(Master& master, const wire::Report& message, uint16_t version, uint64_t join,
+               Nanos now) {
   std::vector<StripeDelta> deltas;
   deltas.reserve(message.stripes.size());
   for (const wire::StripeReport& stripe : message.stripes) {
@@ -166,9 +168,8 @@ class MasterService final : public Service {
         return with(wire::decode<wire::Nodes>(body, header.version),
                     [&](const wire::Nodes&) { return nodes(*master_, now); });
       case wire::Type::kJoin:
-        return with(wire::decode<wire::Join>(body, header.version), [&](wire::Join message) {
-          return join(std::move(message), header.version);
-        });
+        return with(wire::decode<wire::Join>(body, header.version),
+                    [&](wire::Join message) { return join(std::move(message), header.version); });
       case wire::Type::kReport:
         return with(wire::decode<wire::Report>(body, header.version),
                     [&](const wire::Report& message) {
@@ -185,7 +186,8 @@ class MasterService final : public Service {
                                         : clear(message.to);
             });
       case wire::Type::kDefer:
-        return with(wire::decode<wire::Defer>(body, header.version), [&](wire::Defer message) { return defer(std::move(message)); });
+        return with(wire::decode<wire::Defer>(body, header.version),
+                    [&](wire::Defer message) { return defer(std::move(message)); });
       case wire::Type::kCall:
         return with(wire::decode<wire::Call>(body, header.version), [&](wire::Call message) {
           return call(std::move(message.request),
@@ -218,19 +220,21 @@ class MasterService final : public Service {
       return refused("a node without an epoch, a machine or an address");
     self.version = version;
     self.counts = {};
-    return when_answered([master = master_, own = joined_, message = std::move(message)]() -> std::optional<Reply> {
-      const auto joined = master->join(message, monotonic_now());
-      if (!joined) return std::nullopt;
-      own->node.store(joined->reply.node);
-      own->join.store(joined->join);
-      return reply_with(joined->reply);
-    });
+    return when_answered(
+        [master = master_, own = joined_, message = std::move(message)]() -> std::optional<Reply> {
+          const auto joined = master->join(message, monotonic_now());
+          if (!joined) return std::nullopt;
+          own->node.store(joined->reply.node);
+          own->join.store(joined->join);
+          return reply_with(joined->reply);
+        });
   }
   Outcome defer(wire::Defer message) {
-    return when_answered([master = master_, deferring = master_->enrolment.defer(digest_, std::move(message))] {
-      const auto deferred = master->enrolment.deferred(deferring);
-      return deferred ? std::optional(reply_with(*deferred)) : std::nullopt;
-    });
+    return when_answered(
+        [master = master_, deferring = master_->enrolment.defer(digest_, std::move(message))] {
+          const auto deferred = master->enrolment.deferred(deferring);
+          return deferred ? std::optional(reply_with(*deferred)) : std::nullopt;
+        });
   }
   Outcome call(std::string request, Reply (*reply)(std::string)) {
     Outcome outcome;

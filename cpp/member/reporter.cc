@@ -88,7 +88,8 @@ void Reporter::on_joined(const wire::Joined& joined, Nanos now) {
   for (const std::string& path : joined.paths) {
     std::string error;
     const auto address = Address::parse(path, &error);
-    if (address && !address->local() && is_loopback(address->host) == is_loopback(dial().host) && addresses_.size() <= wire::kPathsMax &&
+    if (address && !address->local() && is_loopback(address->host) == is_loopback(dial().host) &&
+        addresses_.size() <= wire::kPathsMax &&
         std::ranges::count(addresses_, path, &Address::text) == 0) {
       turn_ %= addresses_.size();
       addresses_.push_back(*address);

@@ -49,8 +49,9 @@ class UseLog {
         const Use& use = uses->front();
         const Nanos age = clock_.age_of(use.stamp, now);
         if (age < delay) break;
-        delta->used.push_back(
-            {{use.key, use.bytes, age, use.replicas}, static_cast<uint16_t>(~use.stamp), uses == &put_});
+        delta->used.push_back({{use.key, use.bytes, age, use.replicas},
+                               static_cast<uint16_t>(~use.stamp),
+                               uses == &put_});
       }
     }
     delta->uses_lost = std::exchange(lost_, false);

@@ -100,7 +100,11 @@ void bind_members(MasterClass& master) {
       .def("join",
            [](Master& self, uint64_t epoch, std::string address, std::string host,
               uint64_t capacity_bytes) {
-             return self.join({{0, epoch, std::move(address), std::move(host), capacity_bytes, false, {}}}, monotonic_now()).value().reply.node;
+             return self
+                 .join({{0, epoch, std::move(address), std::move(host), capacity_bytes, false, {}}},
+                       monotonic_now())
+                 .value()
+                 .reply.node;
            })
       .def("forget", &Master::forget)
       .def("tick",
@@ -130,7 +134,8 @@ void bind_members(MasterClass& master) {
       .def("replicate",
            [](Master& self, const py::bytes& keys, std::string node, uint8_t replicas) {
              const wire::Replicate request{keys_in(keys), std::move(node), replicas};
-             const auto answer = without_gil_if(true, [&] { return self.replicate(request, monotonic_now()); });
+             const auto answer =
+                 without_gil_if(true, [&] { return self.replicate(request, monotonic_now()); });
              return std::pair(answer.ordered, answer.refusal);
            });
 }
@@ -138,17 +143,20 @@ void bind_members(MasterClass& master) {
 void bind_roster(MasterClass& master) {
   master.def("await_roster", [](Master& self) { self.enrolment.await_store(); })
       .def("roster_fd", [](Master& self) { return self.enrolment.event_fd(); })
-      .def("take_roster_writes", [](Master& self) {
-        const Roster::Writes writes = self.enrolment.take_writes();
-        py::dict values;
-        for (const auto& [key, value] : writes.in_order)
-          values[py::str(key)] = value ? py::object(py::bytes(*value)) : py::none();
-        return py::make_tuple(writes.ticket, values);
-      })
-      .def("on_roster_read", [](Master& self, uint64_t ticket, const Roster::Stored& stored, bool rewound) {
-        return self.enrolment.on_read(ticket, stored, rewound, monotonic_now());
-      })
-      .def("on_roster_failure", [](Master& self, std::string error) { self.enrolment.on_failure(std::move(error)); });
+      .def("take_roster_writes",
+           [](Master& self) {
+             const Roster::Writes writes = self.enrolment.take_writes();
+             py::dict values;
+             for (const auto& [key, value] : writes.in_order)
+               values[py::str(key)] = value ? py::object(py::bytes(*value)) : py::none();
+             return py::make_tuple(writes.ticket, values);
+           })
+      .def("on_roster_read",
+           [](Master& self, uint64_t ticket, const Roster::Stored& stored, bool rewound) {
+             return self.enrolment.on_read(ticket, stored, rewound, monotonic_now());
+           })
+      .def("on_roster_failure",
+           [](Master& self, std::string error) { self.enrolment.on_failure(std::move(error)); });
 }
 
 // A node is (epoch, capacity_bytes, host, suspect); its load is (age in seconds, free bytes) or None.

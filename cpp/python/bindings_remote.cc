@@ -122,7 +122,8 @@ class ServerHandle {
                      connections_max, 0, 0, std::nullopt) {
     std::vector<std::string> paths;
     for (const Address& bound : server_->addresses()) {
-      if (!bound.local() && !is_wildcard(bound.host) && paths.size() < wire::kPathsMax) paths.push_back(bound.text());
+      if (!bound.local() && !is_wildcard(bound.host) && paths.size() < wire::kPathsMax)
+        paths.push_back(bound.text());
     }
     if (paths.size() > 1) master->set_paths(std::move(paths));
   }

@@ -94,8 +94,10 @@ struct CopyDelta {
   bool uses_lost = false;   // There were too many to keep.
   bool drains_all = false;  // The drain covers the lower tier too.
   uint32_t dry_run = 0;     // It is another number for each dry run, and zero without one.
-  void fields4(auto& c) { c.list(used, kUsesMax, 52)(uses_lost)(drains_all)(dry_run);
- for (OrderDone& each : done) c.list(each.arrived); }
+  void fields4(auto& c) {
+    c.list(used, kUsesMax, 52)(uses_lost)(drains_all)(dry_run);
+    for (OrderDone& each : done) c.list(each.arrived);
+  }
 };
 
 struct Order {

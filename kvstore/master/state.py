@@ -86,7 +86,9 @@ class FileState:
         self._path = path.absolute()
         try:
             exists = self._path.exists()
-            self._write(_read(json.loads(self._path.read_bytes())) if exists else Synced({}, {}, {}))
+            self._write(
+                _read(json.loads(self._path.read_bytes())) if exists else Synced({}, {}, {})
+            )
         except (OSError, StateUnavailable) as error:
             raise InvalidArgument(f"--state {path}: {error}") from None
         except (ValueError, KeyError, TypeError, AttributeError):

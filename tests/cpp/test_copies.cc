@@ -26,7 +26,8 @@ class SmallCluster : public Cluster {
     const BlockKey key = key_of(block);
     LocalTransport store(nodes[at].process->node, std::string(kKeyBytes, 'n'), kOpaquePartBytes);
     const PutRequest request{{&key, 1}, 0, {&kLength, 1}, {}, 1, false, {}, {}, wanted};
-    REQUIRE(is_held(store.put(request, {{reinterpret_cast<uintptr_t>(bytes.data()), kLength}}, {}).statuses[0]));
+    REQUIRE(is_held(store.put(request, {{reinterpret_cast<uintptr_t>(bytes.data()), kLength}}, {})
+                        .statuses[0]));
     nodes[at].process->on_change();
   }
   // Blocks 0, 1, ... are put on the first two nodes a second apart, so the last is the youngest.
@@ -68,7 +69,8 @@ TEST_CASE("repair waits for the silence, goes youngest first, and restores the c
   CHECK(cluster.arrived == youngest_first);
   CHECK(cluster.num_ordered == 20);
   CHECK(cluster.short_blocks() == 0);
-  const auto kept = cluster.node(2).blocks().replicas.offers(Replicas::Scope::kReplicated, cluster.now());
+  const auto kept =
+      cluster.node(2).blocks().replicas.offers(Replicas::Scope::kReplicated, cluster.now());
   REQUIRE(kept.size() == 20);  // A copy keeps the wanted count, and the age.
   CHECK(std::abs(kept.back().age - 30 * kSecond) < 2 * kSecond);
 }
@@ -90,14 +92,17 @@ TEST_CASE("a repair goes on while nodes come and go without a pause") {
   cluster.nodes[0].process.reset();
   Master& master = *cluster.leader()->master;
   for (uint64_t passing = 100; passing < 200; ++passing, cluster.run(kSecond / 10))
-    master.forget(master.join({{0, passing, "passing:1", "passing", 1, false, {}}}, cluster.now()).value().reply.node);
+    master.forget(master.join({{0, passing, "passing:1", "passing", 1, false, {}}}, cluster.now())
+                      .value()
+                      .reply.node);
   CHECK(cluster.replicas(0) == 2);
 }
 
 TEST_CASE("a drain waits for the other nodes to find a new master") {
   SmallCluster cluster(2);
   cluster.put(0, 0, 1);
-  cluster.network.cut[{cluster.masters[0].host, cluster.nodes[1].host}] = cluster.now() + 2 * kSecond;
+  cluster.network.cut[{cluster.masters[0].host, cluster.nodes[1].host}] =
+      cluster.now() + 2 * kSecond;
   cluster.start(cluster.masters[0]);
   CHECK(cluster.drain(0, 2 * kSecond).stage == wire::DrainStage::kRunning);
   cluster.run(10 * kSecond);
@@ -176,7 +181,8 @@ TEST_CASE("a dry run counts what only this node has, and copies nothing") {
   cluster.run(kSecond);
   const ReplicationState::DryRun run = cluster.node(0).replication().dry_run();
   CHECK(run.stage == wire::DrainStage::kDone);
-  CHECK(std::array{run.result.blocks, run.result.only_here, run.result.young, run.result.short_blocks} == std::array<uint64_t, 4>{8, 7, 1, 1});
+  CHECK(std::array{run.result.blocks, run.result.only_here, run.result.young,
+                   run.result.short_blocks} == std::array<uint64_t, 4>{8, 7, 1, 1});
   CHECK(cluster.num_ordered == 0);
 }
 

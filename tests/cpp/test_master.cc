@@ -46,8 +46,12 @@ Applied take(Master& master, NodeNumber node, const StripeDelta& delta) {
   return master.on_stripes(node, {&delta, 1});
 }
 
-NodeNumber join(Master& master, uint64_t epoch, const std::string& host, uint64_t capacity = kGiB, Nanos now = 0, int port = 1) {
-  return master.join({{0, epoch, host + ":" + std::to_string(port), host, capacity, false, {}}}, now).value().reply.node;
+NodeNumber join(Master& master, uint64_t epoch, const std::string& host, uint64_t capacity = kGiB,
+                Nanos now = 0, int port = 1) {
+  return master
+      .join({{0, epoch, host + ":" + std::to_string(port), host, capacity, false, {}}}, now)
+      .value()
+      .reply.node;
 }
 
 std::vector<NodeNumber> numbers(const Master& master) {
@@ -67,7 +71,8 @@ BlockKey key_number(uint32_t number) {
 TEST_CASE("a node that comes back under its epoch is the same") {
   Master master(1, {}, 0);
   const NodeNumber node = join(master, 100, "a");
-  for (Nanos now = 0; now <= 3 * kSecond + kSecond / 2; now += kSecond / 2) CHECK(master.tick(now).empty());
+  for (Nanos now = 0; now <= 3 * kSecond + kSecond / 2; now += kSecond / 2)
+    CHECK(master.tick(now).empty());
   CHECK(master.members(0).at(0).node.suspect);
   CHECK(join(master, 100, "a", kGiB, 4 * kSecond) == node);
   CHECK(!master.members(0).at(0).node.suspect);
@@ -92,7 +97,8 @@ TEST_CASE("silence makes a node suspect, and only long silence strikes it off") 
   for (Nanos step = 1; step < 15; ++step) {
     master.on_counts(other, {}, step * kSecond / 2);
     const uint64_t changes = master.member_changes();
-    for (const wire::ClusterNode& each : master.tick(step * kSecond / 2)) gone.push_back(each.number);
+    for (const wire::ClusterNode& each : master.tick(step * kSecond / 2))
+      gone.push_back(each.number);
     CHECK(master.member_changes() == changes + (step == 5 || step == 11 ? 1 : 0));
   }
   CHECK(gone == std::vector{node});
@@ -110,7 +116,9 @@ TEST_CASE("a master that has slept blames no node") {
 TEST_CASE("chains go by capacity, and stay when a node joins") {
   constexpr uint32_t kChains = 4000;
   Master master(1, {}, 0);
-  std::map<NodeNumber, double> shares{{join(master, 100, "a"), 0.25}, {join(master, 101, "b"), 0.25}, {join(master, 102, "c", 2 * kGiB), 0.5}};
+  std::map<NodeNumber, double> shares{{join(master, 100, "a"), 0.25},
+                                      {join(master, 101, "b"), 0.25},
+                                      {join(master, 102, "c", 2 * kGiB), 0.5}};
   std::vector<NodeNumber> before;
   for (uint32_t chain = 0; chain < kChains; ++chain)
     shares[before.emplace_back(master.place(key_number(chain), 1, "", 0).at(0))] -= 1.0 / kChains;
@@ -127,7 +135,8 @@ TEST_CASE("chains go by capacity, and stay when a node joins") {
 
 TEST_CASE("replicas stand on different hosts, the caller's first, and on no suspect") {
   Master master(1, {kSecond}, 0);
-  const NodeNumber one = join(master, 1, "a"), two = join(master, 2, "a", kGiB, 0, 2), apart = join(master, 3, "b");
+  const NodeNumber one = join(master, 1, "a"), two = join(master, 2, "a", kGiB, 0, 2),
+                   apart = join(master, 3, "b");
   for (uint32_t chain = 0; chain < 200; ++chain) {
     CHECK(std::ranges::count(master.place(key_number(chain), 2, "", 0), apart) == 1);
     CHECK(master.place(key_number(chain), 9, "", 0).size() == 3);
@@ -140,7 +149,8 @@ TEST_CASE("replicas stand on different hosts, the caller's first, and on no susp
 
 TEST_CASE("a late report on a connection that the node has left changes nothing") {
   const auto master = std::make_shared<Master>(1, SilenceLimits{}, 0);
-  const auto left = serve_master(master)("", {}, false), current = serve_master(master)("", {}, false);
+  const auto left = serve_master(master)("", {}, false),
+             current = serve_master(master)("", {}, false);
   const wire::Join joining{{0, 7, "a:1", "a", 1, false, {}}};
   const uint32_t node = heard<wire::Joined>(serve(*left, joining).reply).node;
   CHECK(heard<wire::Joined>(serve(*current, joining).reply).node == node);
@@ -204,11 +214,11 @@ TEST_CASE("a stripe told anew replaces the old one in one step") {
 TEST_CASE("one message tells a stripe anew and has deltas of another") {
   Master master(1, {}, 0);
   join(master, 7, "a");
-  for (uint32_t stripe = 0; stripe < kStripes; ++stripe)
-    take(master, 1, {stripe, true, true, {}});
+  for (uint32_t stripe = 0; stripe < kStripes; ++stripe) take(master, 1, {stripe, true, true, {}});
   std::array<BlockKey, 2> keys;
   for (uint8_t i = 0; i < keys.size(); ++i) keys[i].bytes.fill(i);
-  const std::vector<StripeDelta> deltas{{5, true, true, {{keys[0]}}}, {6, false, false, {{keys[1]}}}};
+  const std::vector<StripeDelta> deltas{{5, true, true, {{keys[0]}}},
+                                        {6, false, false, {{keys[1]}}}};
   const auto held = [&] {
     const auto found = master.index.locate(keys, false);
     return std::array{!found[0].nodes.empty(), !found[1].nodes.empty()};

@@ -14,17 +14,21 @@ Roster::Record record_of(uint64_t epoch, std::vector<uint64_t> storage = {}) {
 
 void defer(Roster& roster, const std::string& digest, size_t keys, std::vector<uint64_t> members) {
   static uint64_t name = 0;
-  REQUIRE(roster.defer({++name, digest, false, false, std::vector<BlockKey>(keys)}, std::move(members)));
+  REQUIRE(roster.defer({++name, digest, false, false, std::vector<BlockKey>(keys)},
+                       std::move(members)));
 }
 
 void sync(Roster& roster, Roster::Stored& stored, bool rewound = false) {
   const Roster::Writes writes = roster.take_writes();
-  for (const auto& [key, value] : writes.in_order) value ? void(stored[key] = *value) : void(stored.erase(key));
+  for (const auto& [key, value] : writes.in_order)
+    value ? void(stored[key] = *value) : void(stored.erase(key));
   CHECK(roster.on_read(writes.ticket, stored, rewound).empty());
   roster.tidy();
 }
 
-TEST_CASE("a successor with the same disk gets what was missed, from any master, until it has applied it") {
+TEST_CASE(
+    "a successor with the same disk gets what was missed, from any master, until it has applied "
+    "it") {
   Roster::Stored stored;
   Roster first, second;
   for (Roster* const roster : {&first, &second}) roster->await_store();
@@ -56,7 +60,8 @@ TEST_CASE("an overflow costs only the member that has missed the most one namesp
   defer(roster, kOurs, Roster::kMissedKeysMax, {1});
   CHECK(roster.to_defer_for(kOurs) == std::vector<uint64_t>{2});
   CHECK(roster.to_defer_for(kTheirs).size() == 2);
-  for (const wire::Missed* const missed : roster.missed_by(1)) CHECK(missed->all == (missed->digest == kOurs));
+  for (const wire::Missed* const missed : roster.missed_by(1))
+    CHECK(missed->all == (missed->digest == kOurs));
   CHECK(roster.missed_by(1).size() == 2);
   CHECK(std::ranges::count(roster.missed_by(2), false, &wire::Missed::all) == 2);
 }

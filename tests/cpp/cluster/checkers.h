@@ -159,8 +159,14 @@ class ReplicasAreReal {
  public:
   ReplicasAreReal(Cluster& cluster, Fail fail) : cluster_(cluster), fail_(std::move(fail)) {}
 
-  // A block is safe from eviction if it has always been well below every node's eviction age.
+  // A block is safe from eviction if it has always been well below every node's eviction age. A
+  // disk evicts in the order of writing, so copies of old blocks may push younger ones out.
   void sample() {
+    for (const NodeHost& node : cluster_.nodes) {
+      if (!node.disk || node.disk->youngest_evicted == 0) continue;
+      const Nanos age = BatchClock(0).age_of(node.disk->youngest_evicted, cluster_.now());
+      safe_after_ = std::max(safe_after_, cluster_.now() - age + kSecond);
+    }
     for (NodeProcess* const node : cluster_.running()) {
       const NodeLoad load = node->node->load(cluster_.now());
       if (load.free_bytes == 0)
@@ -186,7 +192,9 @@ class ReplicasAreReal {
       if (live < num_nodes && is_safe && (by_age || in_use.contains(number))) {
         fail_({2,
                text_of("a block ", in_use.contains(number) ? "in use" : "that is young", " has ",
-                       held, " of ", +block.wanted, " replicas; host ", block.holders.front()->host, " has it, ", block.age / kMillisecond, " ms old", away.empty() ? "" : ", while another node restarts"),
+                       held, " of ", +block.wanted, " replicas; host ", block.holders.front()->host,
+                       " has it, ", block.age / kMillisecond, " ms old",
+                       away.empty() ? "" : ", while another node restarts"),
                number});
       }
     }
@@ -241,7 +249,8 @@ class CopiesEnd {
   static constexpr uint64_t kSlack = 16;
   void on_copy(const World::Copy& copy) {
     hosts_[copy.block].insert(copy.to);
-    last_copy_ = {cluster_.now(), copy.block};
+    // A removal that has raised leaves tombstones, which put a repair off for minutes.
+    if (copy.block >= kObjects) last_copy_ = {cluster_.now(), copy.block};
     if (!calm_) return;
     ++num_copies_;
     unsigned held = 0, wanted = 1;

@@ -19,6 +19,7 @@ struct FakeDisk {
   };
   using Blocks = std::map<uint64_t, std::shared_ptr<Block>>;  // by generation
   uint64_t id = 0, capacity_bytes = 0, generation = 0;
+  Stamp youngest_evicted = 0;  // This one is for the checkers.
   Blocks blocks{};
   std::map<std::string, uint32_t> versions{};
   std::map<std::string, wire::Label> labels{};
@@ -54,6 +55,7 @@ class FakeDiskTier final : public Tier {
         order_.push_back(at->first);
       } else {
         next_victim_ = at->second->record.used;
+        disk_.youngest_evicted = std::max(disk_.youngest_evicted, next_victim_);
         index_->lose({{at->first}, 0, at->second->record}, true);
       }
     }

@@ -123,7 +123,8 @@ class MasterProcess : public Process {
     const std::set<uint64_t> joined = admitted;
     const Roster::Writes writes = has_roster_ ? master->enrolment.take_writes() : Roster::Writes();
     if (!writes.in_order.empty() && !reach()) return false;
-    for (const auto& [key, value] : writes.in_order) value ? void(etcd_.roster[key] = *value) : void(etcd_.roster.erase(key));
+    for (const auto& [key, value] : writes.in_order)
+      value ? void(etcd_.roster[key] = *value) : void(etcd_.roster.erase(key));
     if (!reach()) return false;
     for (const uint64_t node_epoch : joined) on_could_store(node_epoch);
     const Nanos read = world_.now();

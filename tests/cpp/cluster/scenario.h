@@ -17,7 +17,8 @@ class Scenario {
         fail_([this, promise](Failure found) {
           if (failure || (promise != 0 && promise != found.promise)) return;
           failure = std::move(found);
-          cluster.log("promise ", failure->promise, " is broken: ", failure->what, failure->block ? text_of(" (block ", *failure->block, ")") : "");
+          cluster.log("promise ", failure->promise, " is broken: ", failure->what,
+                      failure->block ? text_of(" (block ", *failure->block, ")") : "");
           history_end = cluster.history.size();
         }) {
     draw_set_up(num_nodes);
@@ -360,7 +361,7 @@ class Scenario {
     if (kind == 1 || kind == 2) drain(node, 20 * kSecond);
     if (kind == 1 || kind == 2) copies_.check_drain(*node.process);
     if (kind == 2) stop(node);
-    if (kind == 3 && node.addresses.size() > 1) {
+    if (kind == 3 && node.addresses.size() > 1 && !cluster.has_older_wire()) {
       const std::string& address =
           any(scheduler_.chance(50) ? node.addresses : any(cluster.masters).addresses);
       cluster.log("the link of ", address, " is down for 15 s");

@@ -12,7 +12,8 @@ namespace kvstore::sim {
 inline constexpr uint64_t kLength = 8 << 10;               // of every block
 inline constexpr uint32_t kSlots = kFrameBytes / kLength;  // in a node's DRAM
 
-inline constexpr uint32_t kObjects = 24;  // The blocks below are removed and upserted; others are KV.
+inline constexpr uint32_t kObjects =
+    24;  // The blocks below are removed and upserted; others are KV.
 
 inline std::string text_of(const auto&... parts) {
   std::ostringstream text;
@@ -65,7 +66,7 @@ class World {
   };
   std::vector<std::function<void(const Copy&)>> on_copy;
   std::function<void(uint32_t block, size_t host)> on_erase = [](uint32_t, size_t) {
-  };                         // after a drain
+  };  // after a drain
   uint64_t num_ordered = 0;  // keys
 };
 
