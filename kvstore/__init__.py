@@ -14,7 +14,7 @@
 
 What holds, always: a read returns exactly what was put under the key, or says why not. A key enters
 the table by commit only. Memory under a lease is not reused. Every wait for a node or a disk
-has a deadline. `store.audit()` checks the accounts. docs/python-api.md describes every name.
+has a deadline. `store.audit()` checks the accounts. docs/python-reference.md has every name.
 """
 
 import importlib.util

@@ -49,7 +49,7 @@ std::optional<uint64_t> run_seed(uint64_t seed, const Options& options, Totals* 
   if (scenario.failure) {
     std::puts(text_of("seed ", seed, " breaks promise ", scenario.failure->promise, ": ",
                       scenario.failure->what,
-                      "\nrepeat it: make -C tests/cpp -j2 simulate SEEDS='--seed ", seed,
+                      "\nrepeat it: make -C tests/cpp -j2 simulate WHOLE=1 SEEDS='--seed ", seed,
                       " --nodes ", options.at("--nodes"), " --promise ", options.at("--promise"),
                       "'")
                   .c_str());
