@@ -139,8 +139,7 @@ void CopyPlanner::begin_term() {
     copies.survey = {};
     copies.queue = {};
     copies.num_short = 0;
-    copies.drain.progress = {member->drains() ? wire::DrainStage::kRunning
-                                              : wire::DrainStage::kNone};
+    if (member->drains()) copies.drain.progress.stage = wire::DrainStage::kRunning;
   }
   on_loss(true);
 }

@@ -16,6 +16,7 @@ void CopyPlanner::begin_survey(Member& member, uint32_t dry_run, bool settled, N
   if (dry_run != 0 && dry_run != copies.dry_run.number && dry_run != copies.survey.count.number) {
     if (!settled) return;
     if (copies.survey.pass != Pass::kNone) copies.survey_due = 0;
+    if (copies.survey.pass == Pass::kDrainCopy) copies.drain.rounds = 0;
     copies.repair_due |= copies.survey.pass == Pass::kRepair;
     copies.survey = {Pass::kDryRun, next_survey_++, now, {dry_run}};
   }

@@ -130,7 +130,8 @@ void Enrolment::publish() {
     if (record.state == Roster::State::kReplaced) continue;
     digest += mix(epoch + static_cast<uint64_t>(record.state));
     any_forgotten |= record.state == Roster::State::kForgotten;
-    all_apply &= record.node.version >= 4;
+    all_apply &= record.node.version >= 4 ||
+                 (record.state == Roster::State::kForgotten && record.storage.empty());
   }
   digest_.store(digest | 1);
   any_forgotten_.store(any_forgotten);
@@ -145,12 +146,13 @@ void Enrolment::describe(wire::Located* located) const {
   located->durable = durable_.load();
 }
 
-Enrolment::Deferring Enrolment::defer(const std::string& digest, wire::Defer request) {
+Enrolment::Deferring Enrolment::defer(const std::string& tenant, const std::string& digest,
+                                      wire::Defer request) {
   const auto lock = members_.lock();
   if (!roster_.error().empty()) return {0, roster_.error()};
-  const auto ticket =
-      roster_.defer({random_id().low, digest, request.unpins, false, std::move(request.keys)},
-                    std::move(request.members));
+  const auto ticket = roster_.defer(
+      tenant, {random_id().low, digest, request.unpins, false, std::move(request.keys)},
+      std::move(request.members));
   return {ticket.value_or(0), ticket ? "" : "they have missed the removals of too many namespaces"};
 }
 

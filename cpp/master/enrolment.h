@@ -28,7 +28,7 @@ class Enrolment {
     uint64_t ticket = 0;
     std::string error{};
   };
-  Deferring defer(const std::string& digest, wire::Defer request);
+  Deferring defer(const std::string& tenant, const std::string& digest, wire::Defer request);
   std::optional<wire::Deferred> deferred(const Deferring& deferring) const;  // nothing: not yet
 
   // ---- storing, as in Roster

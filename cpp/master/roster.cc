@@ -13,6 +13,12 @@ namespace {
 constexpr std::string_view kRecordPrefix = "members/", kDeferralPrefix = "missed/";
 constexpr size_t kDeferralKeysMin = 16;  // One weighs at least so much, which bounds their number.
 
+constexpr ptrdiff_t kDropsMax = 1024;  // of one tenant: deferrals for all of a namespace
+
+size_t weight_of(const wire::Missed& missed) {
+  return missed.all ? 0 : std::max(kDeferralKeysMin, missed.keys.size());
+}
+
 std::string key_of(std::string_view prefix, uint64_t name) {
   std::array<char, 16> digits{};
   return std::string(prefix).append(
@@ -101,51 +107,66 @@ std::vector<uint64_t> Roster::to_defer_for(const std::string& digest) const {
     if (record.state == State::kForgotten) epochs.push_back(epoch);
   }
   for (const auto& [name, deferral] : deferrals_) {
-    if (!deferral.missed.all || deferral.missed.unpins || deferral.missed.digest != digest)
+    if (!deferral.missed.all || deferral.missed.unpins || deferral.missed.digest != digest ||
+        unstored_.contains(key_of(kDeferralPrefix, name)))
       continue;
     for (const uint64_t epoch : deferral.members) std::erase(epochs, epoch);
   }
   return epochs;
 }
 
-std::optional<uint64_t> Roster::defer(wire::Missed missed, std::vector<uint64_t> members) {
+std::optional<uint64_t> Roster::defer(const std::string& tenant, wire::Missed missed,
+                                      std::vector<uint64_t> members) {
+  const auto is_own_drop = [&](const auto& row) {
+    return row.second.missed.all && row.second.tenant == tenant;
+  };
+  if (std::ranges::count_if(deferrals_, is_own_drop) >= kDropsMax) return std::nullopt;
   std::ranges::sort(members);
   members.erase(std::ranges::unique(members).begin(), members.end());
   std::erase_if(members,
                 [&](uint64_t epoch) { return find(epoch) == nullptr || missed.keys.empty(); });
-  const uint64_t name = missed.name;
-  put(Deferral{std::move(missed), std::move(members)});
-  if (make_room()) return next_ticket();
-  write(key_of(kDeferralPrefix, name), std::nullopt);
-  return std::nullopt;
+  put(Deferral{std::move(missed), std::move(members), tenant});
+  make_room();
+  return next_ticket();
 }
 
-// The member that has missed the most of one namespace gets one deferral for all of it.
-bool Roster::make_room() {
-  while (true) {
-    std::map<std::tuple<uint64_t, std::string, bool>, size_t> weights;
-    size_t total = 0, num_for_all = 0;
-    const auto weight = [](const wire::Missed& missed) {
-      return std::max(kDeferralKeysMin, missed.keys.size());
+// The tenant that takes the most room pays, with its largest namespace. One deferral for all of that
+// then stands for those of the members that have missed at least half as much as any.
+void Roster::make_room() {
+  const auto heaviest = [this](const auto& group_of) {
+    std::map<decltype(group_of(Deferral()).first), size_t> weights;
+    for (const auto& [name, deferral] : deferrals_) {
+      const auto [group, counts] = group_of(deferral);
+      if (counts) weights[group] += weight_of(deferral.missed);
+    }
+    return *std::ranges::max_element(weights, {}, [](const auto& each) { return each.second; });
+  };
+  while (!deferrals_.empty() &&
+         heaviest([](const Deferral&) { return std::pair(0, true); }).second > kMissedKeysMax) {
+    const std::string tenant =
+        heaviest([](const Deferral& each) { return std::pair(each.tenant, true); }).first;
+    const auto space_of = [](const Deferral& each) {
+      return std::pair(each.missed.digest, each.missed.unpins);
     };
+    const auto space = heaviest([&](const Deferral& each) {
+                         return std::pair(space_of(each), each.tenant == tenant);
+                       }).first;
+    const auto is_its = [&](const Deferral& each) {
+      return !each.missed.all && space_of(each) == space;
+    };
+    std::map<uint64_t, size_t> by_member;
+    size_t most = 0;
     for (const auto& [name, deferral] : deferrals_) {
-      deferral.missed.all ? ++num_for_all : total += weight(deferral.missed);
+      for (const uint64_t epoch : is_its(deferral) ? deferral.members : std::vector<uint64_t>())
+        most = std::max(most, by_member[epoch] += weight_of(deferral.missed));
     }
-    if (total <= kMissedKeysMax) return true;
-    if (num_for_all >= kMissedKeysMax) return false;
-    for (const auto& [name, deferral] : deferrals_) {
-      const wire::Missed& missed = deferral.missed;
-      for (const uint64_t epoch : missed.all ? std::vector<uint64_t>() : deferral.members)
-        weights[{epoch, missed.digest, missed.unpins}] += weight(missed);
-    }
-    const auto most =
-        std::ranges::max_element(weights, {}, &decltype(weights)::value_type::second)->first;
-    const Deferral whole{{random_id().low, std::get<1>(most), std::get<2>(most), true, {}},
-                         {std::get<0>(most)}};
+    std::erase_if(by_member, [&](const auto& each) { return 2 * each.second < most; });
+    if (by_member.empty()) return;  // Only a damaged entry has no members.
+    Deferral whole{{random_id().low, space.first, space.second, true, {}}, {}, tenant};
+    for (const auto& [epoch, weight] : by_member) whole.members.push_back(epoch);
     put(whole);
     drop_members([&](const Deferral& each, uint64_t epoch) {
-      return each.missed.name != whole.missed.name &&
-             std::tie(epoch, each.missed.digest, each.missed.unpins) == most;
+      return is_its(each) && by_member.contains(epoch);
     });
   }
 }

@@ -52,7 +52,8 @@ class Roster {
   // ---- missed removals
   std::vector<uint64_t> to_defer_for(const std::string& digest) const;
   // Returns a ticket for has_read(), or nothing if there is no room.
-  std::optional<uint64_t> defer(wire::Missed missed, std::vector<uint64_t> members);
+  std::optional<uint64_t> defer(const std::string& tenant, wire::Missed missed,
+                                std::vector<uint64_t> members);
   std::vector<const wire::Missed*> missed_by(uint64_t epoch) const;  // and by its predecessors
   void on_applied(uint64_t epoch, std::span<const uint64_t> names);
 
@@ -83,7 +84,8 @@ class Roster {
   struct Deferral {
     wire::Missed missed;
     std::vector<uint64_t> members;
-    void fields(auto& c) { c(missed).list(members, wire::kNodesMax); }
+    std::string tenant;  // of the caller's token
+    void fields(auto& c) { c(missed).list(members, wire::kNodesMax)(tenant); }
   };
   void put(const Record& record);
   void put(const Deferral& deferral);  // One without members is erased.
@@ -93,7 +95,7 @@ class Roster {
   void retire(Record record, State state);
   std::vector<uint64_t> with_predecessors(uint64_t epoch) const;
   void drop_members(const std::function<bool(const Deferral&, uint64_t)>& drops);
-  bool make_room();
+  void make_room();
 
   Stored values_;  // with the changes that are not stored yet
   std::map<uint64_t, Record> records_;

@@ -230,11 +230,11 @@ class MasterService final : public Service {
         });
   }
   Outcome defer(wire::Defer message) {
-    return when_answered(
-        [master = master_, deferring = master_->enrolment.defer(digest_, std::move(message))] {
-          const auto deferred = master->enrolment.deferred(deferring);
-          return deferred ? std::optional(reply_with(*deferred)) : std::nullopt;
-        });
+    return when_answered([master = master_, deferring = master_->enrolment.defer(
+                                                tenant_, digest_, std::move(message))] {
+      const auto deferred = master->enrolment.deferred(deferring);
+      return deferred ? std::optional(reply_with(*deferred)) : std::nullopt;
+    });
   }
   Outcome call(std::string request, Reply (*reply)(std::string)) {
     Outcome outcome;

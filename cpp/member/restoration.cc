@@ -26,8 +26,11 @@ bool Restoration::on_missed(std::span<const wire::Missed> missed, Nanos now) {
   const std::lock_guard lock(mutex_);  // Another master's reporter goes on only afterwards.
   for (const wire::Missed& each : missed) {
     if (!durable_.try_emplace(each.name, false).second) continue;
+    const bool before_pins = node_.is_restoring();
     apply(each, now);
-    undurable_.push_back(each);
+    // An unpin is applied again to the pins that are still to be restored.
+    undurable_.push_back(
+        before_pins && each.unpins ? each : wire::Missed{each.name, {}, false, false, {}});
   }
   return true;
 }
@@ -96,7 +99,7 @@ Nanos Restoration::advance(Nanos now) {
   lock.unlock();
   if (applied.empty()) return kNever;
   for (const wire::Missed& missed : applied) {
-    if (missed.unpins) apply(missed, now);  // Restored pins may have come since.
+    if (missed.unpins) apply(missed, now);
   }
   if (node_.tier() != nullptr && !node_.tier()->wait_durable(now + kJournalTimeout))
     return now + timing.join_again;

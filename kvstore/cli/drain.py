@@ -18,6 +18,7 @@ from kvstore.errors import InvalidArgument, NodeUnavailable
 TIMEOUT_NS: Final = 5 * 10**9
 POLL_S: Final = 0.2
 MASTER_AWAY_S: Final = 10.0  # A master that restarts takes the drain up again.
+COUNT_S: Final = 600.0
 FAILURES: Final = {
     "no destination": "no other node of wire 2 answers and takes blocks; add one",
     "no master": "it has no master of 0.2 or later that answers and leads; kvstore stat says why",
@@ -91,7 +92,10 @@ def _dry_run(node: str, token: bytes, *, as_json: bool) -> int:
     stage, found = _core.dry_run_at(node, token, "begin", TIMEOUT_NS)
     console = Console(stderr=True)
     with console.status("counting") if console.is_terminal else nullcontext():
+        gives_up = time.monotonic() + COUNT_S
         while stage == "running":
+            if time.monotonic() > gives_up:
+                raise NodeUnavailable(f"{node} was not counted: its master still waits for reports")
             time.sleep(POLL_S)
             stage, found = _core.dry_run_at(node, token, "look", TIMEOUT_NS)
     if stage != "done":

@@ -7,6 +7,7 @@ PREFIX/quotas/TENANT   JSON
 PREFIX/revocations/TENANT   the generation of its token, ten digits
 PREFIX/writes          put with each of these three, so etcd's version of this key counts them
 PREFIX/roster/KEY      a member, or a removal that members have missed (cpp/master/roster.h)
+PREFIX/roster-writes   put with each change of the roster, as PREFIX/writes is with the others
 PREFIX/restores        how many restores the masters have made good, ten digits
 """
 
@@ -38,6 +39,7 @@ class EtcdState:
         self._writes = (0, 0)  # the counter's create revision, and its count
         self._restores = 0
         self._roster: dict[str, bytes] = {}
+        self._roster_writes = 0  # at least
         self._rewound = self._older = False  # until a sync has said so
         self._published = ("", 0)  # the lease, and the number of nodes
         self._level_ns = time.monotonic_ns()  # when no other master last heard more nodes
@@ -66,13 +68,17 @@ class EtcdState:
             {**self._range("versions"), "min_mod_revision": self._revision + 1},
             {**self._range("roster"), "keys_only": True},
             {**self._range("roster"), "min_mod_revision": self._revision + 1},
+            {"key": self._key("roster-writes")},
         ]
         answer = self._post("kv/txn", {"success": [{"request_range": each} for each in reads]})
         revision = int(answer["header"]["revision"])
-        leader, masters, writes, restores, quotas, generations, versions, listed, changed = (
+        leader, masters, writes, restores, quotas, generations, versions, *roster = (
             each["response_range"].get("kvs", []) for each in answer["responses"]
         )
         if self._notice_restore(revision, writes, _version_in(restores[0]) if restores else 0):
+            return self._sync(nodes)
+        if not self._take_roster(*roster):
+            self._revision, self._rewound = 0, True
             return self._sync(nodes)
         if not writes:  # Without it, the loss of what a master of 0.2 has stored would not show.
             self._post("kv/txn", {"success": [self._count_write()]})
@@ -84,8 +90,6 @@ class EtcdState:
         leads = bool(leader) and leader[0].get("lease") == self._lease
         if leads and behind:
             self.close()
-        roster = self._roster | {self._name_in(kv, "roster"): _value_in(kv) for kv in changed}
-        self._roster = {(key := self._name_in(kv, "roster")): roster[key] for kv in listed}
         synced = Synced(
             {bytes.fromhex(self._name_in(kv, "versions")): _version_in(kv) for kv in versions},
             {self._name_in(kv, "quotas"): Quota(**json.loads(_value_in(kv))) for kv in quotas},
@@ -101,6 +105,18 @@ class EtcdState:
         )
         self._revision, self._rewound, self._older = revision, False, False
         return synced
+
+    def _take_roster(self, listed: Any, changed: Any, writes: Any) -> bool:
+        """Returns False if etcd has lost changes of the roster. It has a count of its own, since the
+        masters write to it before they have noticed a restore."""
+        count = int(writes[0]["version"]) if writes else 0
+        rewound, self._roster_writes = count < self._roster_writes, count
+        known = self._roster | {self._name_in(kv, "roster"): _value_in(kv) for kv in changed}
+        keys = [self._name_in(kv, "roster") for kv in listed]
+        if rewound or not all(key in known for key in keys):
+            return False
+        self._roster = {key: known[key] for key in keys}
+        return True
 
     def _notice_restore(self, revision: int, writes: Any, restores: int) -> bool:
         """Whether etcd was restored or made anew. Its revision need not fall by that: a restore may
@@ -172,7 +188,9 @@ class EtcdState:
                 batch.append({"request_put": {"key": key, "value": b64encode(value).decode()}})
                 size += len(value)
             if len(batch) == WRITES_MAX or size >= WRITE_BYTES or number == len(writes):
+                batch.append({"request_put": {"key": self._key("roster-writes")}})
                 self._post("kv/txn", {"success": batch})
+                self._roster_writes += 1
                 batch, size = [], 0
 
     def _count_write(self) -> dict[str, Any]:

@@ -12,6 +12,8 @@ from nodes import MasterProcess, until
 
 import kvstore
 from kvstore.cli.tenants import call
+from kvstore.master.etcd import EtcdState
+from kvstore.master.etcd_client import EtcdClient
 
 
 def encoded(text):
@@ -111,6 +113,28 @@ def test_a_restore_is_noticed_although_the_revision_has_risen(stack, tmp_path):
 
 
 @pytest.mark.slow
+def test_a_restore_that_undoes_only_the_roster_is_made_good(stack, tmp_path):
+    etcd = EtcdProcess(tmp_path)
+    stack.callback(etcd.kill)
+    state = EtcdState(EtcdClient([etcd.url], (None, None, None), None), "/kvstore", "a master")
+    state.put_roster({"members/1": b"first"})
+    state.sync(0)
+    etcd.kill()
+    shutil.copytree(tmp_path / "etcd", tmp_path / "snapshot")
+    etcd.start()
+    state.put_roster({"members/1": None, **{f"missed/{n:x}": b"keys" for n in range(300)}})
+    assert len(state.sync(0).roster) == 300
+    etcd.kill()
+    shutil.rmtree(tmp_path / "etcd")
+    (tmp_path / "snapshot").rename(tmp_path / "etcd")
+    etcd.start()
+    for _ in range(20):
+        etcd.post("kv/put", key=encoded("other"))
+    synced = state.sync(0)
+    assert (synced.rewound, synced.roster) == (True, {"members/1": b"first"})
+    assert not state.sync(0).rewound
+
+
 def test_a_master_that_learns_of_a_restore_late_undoes_no_newer_quota(stack, tmp_path):
     etcd = EtcdProcess(tmp_path)
     stack.callback(etcd.kill)

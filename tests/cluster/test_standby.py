@@ -17,6 +17,7 @@ from kvstore import _core
 from kvstore.cli.main import app
 from kvstore.cli.tenants import call
 from kvstore.integrations.mooncake import MooncakeDistributedStore
+from kvstore.integrations.mooncake.nodes import Nodes
 
 TIMEOUT_S = 5
 HELD = range(8)
@@ -224,6 +225,8 @@ def test_what_was_cleared_stays_cleared_when_everything_restarts(cluster, tmp_pa
 
 @pytest.mark.slow
 def test_without_etcd_a_node_serves_upserted_objects_only_while_all_masters_answer(cluster):
+    """That holds once their counter exists, which a client of 0.3 raises for its upserts."""
+
     def client(address):
         store = cluster.enter_context(closing(MooncakeDistributedStore()))
         assert store.setup("localhost", master_server_addr=address) == 0
@@ -231,6 +234,8 @@ def test_without_etcd_a_node_serves_upserted_objects_only_while_all_masters_answ
 
     direct, writer = client(cluster.node("a").address), client(cluster.address)
     until(lambda: writer.upsert("key", b"value") == 0, 30)
+    nodes = Nodes(writer._objects.store)
+    until(lambda: nodes.raise_counter(nodes.look(b"")[1]), 30)
     other = cluster.masters[0]
     other.kill()
     time.sleep(3)  # Its last reply counts for so long.

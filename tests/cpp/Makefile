@@ -84,8 +84,11 @@ check: all
 simulate: $(build)/simulate
 	$(run) $< $(SEEDS)
 
-$(build)/simulate: cluster/simulate.cc $(core)
-	$(CXX) $(CPPFLAGS) $(CXXFLAGS) $(LDFLAGS) $< $(core) $(if $(uring),-luring) -o $@
+$(build)/simulate: $(build)/simulate.o $(core)
+	$(CXX) $(CXXFLAGS) $(LDFLAGS) $^ $(if $(uring),-luring) -o $@
+
+$(build)/simulate.o: cluster/simulate.cc Makefile | $(build)/tests
+	$(CXX) $(CPPFLAGS) $(CXXFLAGS) -c $< -o $@
 
 $(binary): $(objects) $(cuda)
 	$(CXX) $(CXXFLAGS) $(LDFLAGS) $^ $(if $(uring),-luring) -Wl,-rpath,'$$ORIGIN' -o $@

@@ -12,9 +12,10 @@ Roster::Record record_of(uint64_t epoch, std::vector<uint64_t> storage = {}) {
   return {{0, epoch, "a:1", "a", 1, false, {}}, wire::Route::kDirect, std::move(storage)};
 }
 
-void defer(Roster& roster, const std::string& digest, size_t keys, std::vector<uint64_t> members) {
+void defer(Roster& roster, const std::string& digest, size_t keys, std::vector<uint64_t> members,
+           const std::string& tenant = "") {
   static uint64_t name = 0;
-  REQUIRE(roster.defer({++name, digest, false, false, std::vector<BlockKey>(keys)},
+  REQUIRE(roster.defer(tenant, {++name, digest, false, false, std::vector<BlockKey>(keys)},
                        std::move(members)));
 }
 
@@ -64,6 +65,27 @@ TEST_CASE("an overflow costs only the member that has missed the most one namesp
     CHECK(missed->all == (missed->digest == kOurs));
   CHECK(roster.missed_by(1).size() == 2);
   CHECK(std::ranges::count(roster.missed_by(2), false, &wire::Missed::all) == 2);
+}
+
+TEST_CASE("a tenant with many namespaces costs another tenant nothing") {
+  Roster roster;
+  roster.activate(record_of(1));
+  roster.forget(1);
+  defer(roster, kOurs, 64, {1}, "a");
+  for (int space = 0; space < 1100; ++space) defer(roster, std::to_string(space), 1, {1}, "b");
+  CHECK(roster.to_defer_for(kOurs).size() == 1);
+}
+
+TEST_CASE("removals are deferred until the drop of their namespace is stored") {
+  Roster::Stored stored;
+  Roster roster;
+  roster.await_store();
+  roster.activate(record_of(1));
+  roster.forget(1);
+  defer(roster, kOurs, Roster::kMissedKeysMax + 1, {1});
+  CHECK(roster.to_defer_for(kOurs).size() == 1);
+  sync(roster, stored);
+  CHECK(roster.to_defer_for(kOurs).empty());
 }
 
 TEST_CASE("the oldest of too many forgotten members go, with what they have missed") {

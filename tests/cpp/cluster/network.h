@@ -122,6 +122,10 @@ class Connection {
       if (payload != nullptr) *payload = std::move(call->payload);
       return Result::kDone;
     }
+    if (call->result == Result::kDone) {
+      const auto refusal = wire::decode<wire::Refusal>(call->body, 1).value();
+      require(refusal.why != wire::Why::kProtocol, refusal.message.c_str());
+    }
     close();
     return call->result == Result::kDone ? Result::kLost : call->result;
   }
