@@ -50,7 +50,7 @@ class Agent {
   Nanos do_chores(Nanos now) {
     const Nanos next = restoration.advance(now);
     orders.list_blocks(now);
-    return next;
+    return orders.promote_expiring(now) ? now : next;
   }
   // Says why the node should not count as ready yet, or nothing.
   const char* why_unready() {

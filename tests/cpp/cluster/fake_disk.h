@@ -82,6 +82,10 @@ class FakeDiskTier final : public Tier {
 
   void start(TierIndex& index, Callback, Callback) override { index_ = &index; }
   bool admits(uint64_t, bool) override { return online_; }
+  bool expiring(TierRef ref, Stamp stamp) const override {
+    const bool in_older_half = disk_.generation - ref.generation > blocks_.size() / 2;
+    return next_victim_ != 0 && in_older_half && stamp >= blocks_.at(ref.generation)->record.used;
+  }
   Room reserve(uint64_t length, const Namespace& space, bool) override {
     if (!online_) return {};
     const auto block = std::make_shared<FakeDisk::Block>(BlockRecord{}, space.digest,
