@@ -140,13 +140,13 @@ def kept_pool(run: Run, gib: float = 8.0) -> None:
             assert not got.ok or (out == words + chain).all()
             return got.ok
 
-        def indexed() -> int:
-            return _core.nodes_at(pool.master.address, b"", 10**10)[1]["keys"]
+        def indexed() -> bool:
+            return all(store.exists(keys_of(store, chain, 2000)).all() for chain in (0, chains - 1))
 
         def start() -> None:
             node.start()
             until(lambda: "kept pool serves" in node.log().rpartition("listening")[2], 60)
-            until(lambda: came(chains - 1) and indexed() >= chains * 2000, 60)
+            until(lambda: came(chains - 1) and indexed(), 60)
 
         for _ in run.rounds(warm=0):
             figures = {"stop": timed(node.stop), "start": timed(start)}

@@ -120,7 +120,8 @@ void Pulls::commit(Pull& pull, const wire::CopiedBlock& block, SlotId slot, bool
   }
   const bool hot = pull.order.reason == wire::CopyReason::kHot;
   const Status status = replicas.commit(block, slot, hot, pull.asked_at);
-  pull.lost_blocks = pull.lost_blocks || status == Status::kMiss;
+  // A tombstone has refused it. A repair tries again when that is gone, but a drain cannot wait so long.
+  pull.lost_blocks |= status == Status::kMiss && pull.order.reason != wire::CopyReason::kDrain;
   if (status != Status::kOk) return;
   ++pull.done.copied;
   pull.done.arrived.push_back(block.key);

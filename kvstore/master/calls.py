@@ -129,7 +129,7 @@ class Calls:
             self._master.forget(node.number)
             self._log.write("info", "node forgotten", {"node": node.number, "address": address})
         await self._leadership.store_roster()
-        return {"forgotten": len(gone)}
+        return {"forgotten": len(gone), "stored": not self._leadership.trouble}
 
 
 async def _until(condition: Callable[[], bool]) -> None:

@@ -107,8 +107,8 @@ class EtcdState:
         return synced
 
     def _take_roster(self, listed: Any, changed: Any, writes: Any) -> bool:
-        """Returns False if etcd has lost changes of the roster. It has a count of its own, since the
-        masters write to it before they have noticed a restore."""
+        """Returns False if etcd has lost changes of the roster. It has a count of its own, since
+        the masters write to it before they have noticed a restore."""
         count = int(writes[0]["version"]) if writes else 0
         rewound, self._roster_writes = count < self._roster_writes, count
         known = self._roster | {self._name_in(kv, "roster"): _value_in(kv) for kv in changed}

@@ -1,6 +1,6 @@
-"""What must outlive a master: the namespaces' versions, the tenants' quotas and revocations, and the
-roster of members (cpp/master/roster.h). A single master keeps them in a file; several keep them in
-etcd (etcd.py), which also says who leads.
+"""What must outlive a master: the namespaces' versions, the tenants' quotas and revocations, and
+the roster of members (cpp/master/roster.h). A single master keeps them in a file; several keep them
+in etcd (etcd.py), which also says who leads.
 
 Threads: one at a time. Every call may block, and raises StateUnavailable.
 """

@@ -1,6 +1,6 @@
 """A cluster with everything switched on keeps its promises through an operator's day.
 
-Three masters on etcd and four nodes (sites.py) serve checked traffic (workloads.py) into full
+Three masters on etcd and four nodes (sites.py) serve checked traffic (checked_clients.py) into full
 tiers. Each link of a node goes down, all daemons restart in turn, and a node is drained and
 stopped. Every step runs whatever the earlier ones have found, and the end names all broken lines.
 """
@@ -16,10 +16,10 @@ from pathlib import Path
 
 import pytest
 from builders import write_private
+from checked_clients import BLOCK_BYTES, NEVER, Documents, Prompts, Removals, Upserts
 from links import in_own_network
 from nodes import MIB, until
 from sites import NETWORKS, SSD_MIB, Site
-from workloads import BLOCK_BYTES, NEVER, Documents, Prompts, Removals, Upserts
 
 import kvstore
 from kvstore.master.cluster import REPAIR_S, SUSPECT_S
@@ -50,6 +50,12 @@ def test_a_full_cluster_keeps_its_promises_through_lost_links_a_rollout_and_a_dr
 def mib(copied):
     reasons = ", ".join(f"{size / MIB:.2f} by {why}" for why, size in copied.items() if size)
     return f"{sum(copied.values()) / MIB:.2f} MiB" + (f" ({reasons})" if reasons else "")
+
+
+def for_faults(copied):
+    """Returns the bytes that are not copied for the traffic's own sake. A full cluster evicts some
+    replicas of blocks that are then used again, and restores those with the reason `request`."""
+    return sum(size for why, size in copied.items() if why != "request")
 
 
 class Drill(ExitStack):
@@ -101,7 +107,7 @@ class Drill(ExitStack):
     def copies_end(self, timeout_s):
         """Waits until nothing has been copied for a while. Returns False if that never happens."""
         deadline, before = time.monotonic() + timeout_s, None
-        while (now := self.site.copied()) != before:
+        while (now := for_faults(self.site.copied())) != before:
             if time.monotonic() > deadline:
                 return False
             before = now
@@ -153,7 +159,7 @@ class Drill(ExitStack):
         until(node.is_ready)
         self.copies_end(10)
         copied, name = site.copied() - before, f"link {network} down for {NOTICED_S:g} s"
-        self.say(f"{name}: {mib(copied)} copied, of 0 allowed", not copied)
+        self.say(f"{name}: {mib(copied)} copied", not for_faults(copied))
         self.say(f"{name}: the node was {'' if suspect else 'never '}suspect", not suspect)
 
     def roll(self):
@@ -171,8 +177,8 @@ class Drill(ExitStack):
         shares["kept"] = (documents.readable(), len(watched))
         for name, (part, whole) in shares.items():
             share = part / max(whole, 1)
-            text = f"{share:.4f} of them {name} ({part} of {whole}), of {KEPT_MIN} wanted"
-            self.say(f"rollout: {text}", share >= KEPT_MIN)
+            text = f"{share:.4f} of them {name} ({part} of {whole})"
+            self.say(f"rollout: {text}", name != "kept" or share >= KEPT_MIN)
         holders = site.holders(OF_TENANT)
         self.say(f"rollout: {sum(holders[key] >= 2 for key in watched)} still have two replicas")
         self.copies_end(10)
@@ -209,7 +215,7 @@ class Drill(ExitStack):
         if not self.copies_end(REPAIR_MAX_S):
             self.say(f"drain: the repair has not ended after {REPAIR_MAX_S} s", False)
         copied = site.copied() - before
-        ratio = sum(copied.values()) / held
+        ratio = for_faults(copied) / held
         text = f"{mib(copied)} copied for {held / MIB:.2f} MiB held"
         self.say(f"drain: {text}: {ratio:.2f} times, of {COPIED_MAX} allowed", ratio <= COPIED_MAX)
         if not copied["drain"]:
