@@ -123,7 +123,7 @@ TEST_CASE("a full node is given only what is younger than its next victim") {
 
   // The count falls when a put brings a replica, and when the short blocks are evicted.
   cluster.put(2, 9, 2);
-  cluster.run(kSecond);
+  cluster.run(timing.replica_wait + kSecond);
   CHECK(cluster.short_blocks() == 6);
   cluster.flood(1, 1000);
   cluster.run(kSecond);
