@@ -237,7 +237,7 @@ uint64_t Roster::next_ticket() {
   return ++ticket_;
 }
 
-void Roster::write(const std::string& key, std::optional<std::string> value) {
+void Roster::write(const std::string& key, const std::optional<std::string>& value) {
   const auto at = values_.find(key);
   if (at == values_.end() ? !value : value == at->second) return;
   take(key, value);

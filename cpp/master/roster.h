@@ -89,7 +89,7 @@ class Roster {
   };
   void put(const Record& record);
   void put(const Deferral& deferral);  // One without members is erased.
-  void write(const std::string& key, std::optional<std::string> value);
+  void write(const std::string& key, const std::optional<std::string>& value);
   bool take(const std::string& key, const std::optional<std::string>& value);
   uint64_t next_ticket();
   void retire(Record record, State state);

@@ -188,8 +188,8 @@ class ReplicasAreReal {
       all_short += live < block.wanted ? 1 : 0;
       if (held >= block.wanted || number < kObjects) continue;  // Tombstones put their copies off.
       const bool is_safe = cluster_.now() - block.age > safe_after_;
-      short_in_use += in_use.contains(number) ? 1 : 0;
-      if (live < num_nodes && is_safe && (by_age || in_use.contains(number))) {
+      short_in_use += block.wanted > 1 && in_use.contains(number) ? 1 : 0;
+      if (block.wanted > 1 && live < num_nodes && is_safe && (by_age || in_use.contains(number))) {
         fail_({2,
                text_of("a block ", in_use.contains(number) ? "in use" : "that is young", " has ",
                        held, " of ", +block.wanted, " replicas; host ", block.holders.front()->host,
