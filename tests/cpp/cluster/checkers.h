@@ -249,8 +249,7 @@ class CopiesEnd {
   static constexpr uint64_t kSlack = 16;
   void on_copy(const World::Copy& copy) {
     hosts_[copy.block].insert(copy.to);
-    // A removal that has raised leaves tombstones, which put a repair off for minutes.
-    if (copy.block >= kObjects) last_copy_ = {cluster_.now(), copy.block};
+    last_copy_ = {cluster_.now(), copy.block};
     if (!calm_) return;
     ++num_copies_;
     unsigned held = 0, wanted = 1;

@@ -212,7 +212,8 @@ class Scenario {
       plan_one_event();
     }
     paused_ = true;
-    scheduler_.sleep(timing.survey_max + 10 * kSecond);
+    // An order that a tombstone has failed is tried again until that is gone.
+    scheduler_.sleep(4 * timing.copy_life + timing.survey_max + 10 * kSecond);
     copies_.at_the_end(5 * kSecond);
     check_indexes(cluster, fail_);
     wire::Hello hello;
