@@ -115,9 +115,9 @@ def test_a_digest_that_stands_for_a_salt_cannot_be_another_tenants(pool):
 
 
 def greeted(address, token, tenant):
-    """A connection of wire 3, which goes on also if the server's proof is not by this token."""
+    """A connection of wire 4, which goes on also if the server's proof is not by this token."""
     record = replace(SPEC, tenant=tenant).canonical()
-    hello = raw.encode("Hello", **raw.hello_fields(version_min=2, version_max=3, record=record))
+    hello = raw.encode("Hello", **raw.hello_fields(version_min=2, version_max=4, record=record))
     hello += struct.pack("<II", 0, len(tenant)) + tenant.encode()
     line = raw.Line(address)
     line.socket.sendall(raw.frame("Hello", hello))
