@@ -237,10 +237,9 @@ struct Path {
     options.part_bytes = 4096;
     options.path = kind;
     options.timeout = 30'000 * kMillisecond;
-    Io failed = Io::kDone;
-    std::string error;
-    store = connect(options, 0, &failed, &error);
-    if (store == nullptr) give_up(error);
+    Failure failure;
+    store = connect(options, 0, &failure);
+    if (store == nullptr) give_up(failure.text());
     store->use_gpu(device);
     const std::string all = "(" + std::to_string(store->pool_bytes() / kMib) + " of";
     const auto pinning = [&] {

@@ -172,7 +172,7 @@ TEST_CASE("a tier's blocks are matched, listed, reported and lent without a prom
     CHECK(view[0] == TierKind::kDisk);
     CHECK(view[199] == TierKind::kMemory);
 
-    blocks.replicas.want(key_of(0), tiers.store->session().space(), 3);
+    blocks.table.want(blocks.stripes.name(key_of(0), tiers.store->session().space()), 3);
     const auto offers = blocks.replicas.offers(Replicas::Scope::kReplicated, 0);
     REQUIRE(offers.size() == 1);
     CHECK(offers[0].key == key_of(0));

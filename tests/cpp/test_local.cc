@@ -62,9 +62,9 @@ TEST_CASE("a node's free space counts the put that has just ended") {
     Chain one(block, 1);
     one.lengths = {4096};
     one.blocks = {BlockMemory(reinterpret_cast<uintptr_t>(one.bytes.data()), 4096)};
-    const uint64_t before = node->load().free_bytes;
+    const uint64_t before = node->load(monotonic_now()).free_bytes;
     REQUIRE(store.put(one.request(store), one.blocks, a_minute()).statuses[0] == Status::kOk);
-    CHECK(node->load().free_bytes == before - 4096);
+    CHECK(node->load(monotonic_now()).free_bytes == before - 4096);
   }
 }
 

@@ -168,6 +168,7 @@ class ReplicasAreReal {
       safe_after_ = std::max(safe_after_, cluster_.now() - age + kSecond);
     }
     for (NodeProcess* const node : cluster_.running()) {
+      if (node->node->is_restoring()) safe_after_ = cluster_.now() + kSecond;  // It has no room.
       const NodeLoad load = node->node->load(cluster_.now());
       if (load.free_bytes == 0)
         safe_after_ = std::max(safe_after_, cluster_.now() - load.eviction_age / 2);
