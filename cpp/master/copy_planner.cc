@@ -15,7 +15,8 @@ using wire::CopyReason;
 constexpr uint64_t kWindowKeys = 16384, kWindowBytes = uint64_t{64} << 20;
 constexpr uint64_t kQueuedKeysMax = 2 * kBatchBlocksMax;  // for requests and uses, of one node
 constexpr size_t kRecheckKeys = 16384;                    // in one tick
-constexpr uint8_t kDrainFailuresMax = 6;                  // of one block
+constexpr int kUsualReplicasMax = 3;
+constexpr uint8_t kDrainFailuresMax = 6;  // of one block
 
 void survey_soon(Member& member, bool repairs) {
   member.copies.survey_due = 0;
@@ -68,6 +69,7 @@ void CopyPlanner::on_event(Member& member, Members::Event event) {
 
 // After a finished drain nothing is repaired: that would copy again what the drain has given up.
 void CopyPlanner::on_loss(bool repairs) {
+  for (Away& away : away_) away.needs_repair |= repairs;
   for (const auto& [number, member] : members_.table()) {
     if (member->drains() && repairs) drain_again(*member);
     if (!member->drains()) survey_soon(*member, repairs);
@@ -76,6 +78,7 @@ void CopyPlanner::on_loss(bool repairs) {
 
 // The short blocks are known, but for the member's own, and those of nodes that report no uses.
 void CopyPlanner::on_destination(Member& member) {
+  for (Away& away : away_) away.needs_repair = true;
   for (const auto& [number, other] : members_.table()) {
     if (other->drains()) {
       if (other->copies.drain.progress.stage != wire::DrainStage::kRunning) drain_again(*other);
@@ -85,23 +88,33 @@ void CopyPlanner::on_destination(Member& member) {
   }
 }
 
+// A restart by itself repairs nothing: in a full cluster that would copy what was evicted for its age.
 void CopyPlanner::note_restart(Member& member, const wire::Restart& restart, uint64_t id,
                                Nanos now) {
+  MemberCopies& copies = member.copies;
   if (restart.away_for > 0) {
-    if (std::exchange(member.copies.restarts, true)) return;
+    if (std::exchange(copies.restarts, true)) return;
+    // With so few nodes left, the puts of the meantime may stay short of replicas.
+    const auto takes = [](const auto& row) { return row.second->is_destination(); };
+    const bool few = std::ranges::count_if(members_.table(), takes) < kUsualReplicasMax;
+    const bool repairs =
+        copies.repair_due || copies.survey.pass == Pass::kRepair ||
+        copies.queue.blocks.size() + copies.queue.failed.size() + member.orders.keys_out > 0;
     away_.push_back({member.node.number, member.node.address, id,
-                     later(now, std::min(restart.away_for, timing.restart_max))});
+                     later(now, std::min(restart.away_for, timing.restart_max)), few || repairs});
     return orders_.fail_all_to(member);
   }
-  if (std::exchange(member.copies.restoring, restart.restoring) && !restart.restoring)
-    on_destination(member);
-  if (restart.restoring || away_.empty()) return;
-  end_restarts(
-      [&](const Away& away) {
-        return away.number != member.node.number &&
-               (away.address == member.node.address || away.id == id);
-      },
-      !restart.has_kept);
+  const auto precedes = [&](const Away& away) {
+    return away.number != member.node.number &&
+           (away.address == member.node.address || away.id == id);
+  };
+  copies.resumes = std::ranges::any_of(away_, precedes);
+  const bool has_restored =
+      std::exchange(copies.restoring, restart.restoring) && !restart.restoring;
+  if (has_restored && !copies.resumes) on_destination(member);
+  if (restart.restoring || !copies.resumes) return;
+  const auto needs_repair = [&](const Away& away) { return precedes(away) && away.needs_repair; };
+  end_restarts(precedes, !restart.has_kept || std::ranges::any_of(away_, needs_repair));
 }
 
 void CopyPlanner::give_up_restart(const Member& member) {
@@ -152,7 +165,7 @@ wire::CopyPlan CopyPlanner::exchange(Member& member, const wire::CopyDelta& delt
   MemberCopies& copies = member.copies;
   const bool was_destination = member.is_destination();
   note_drain(member, delta);
-  if (member.is_destination() && !was_destination) on_destination(member);
+  if (member.is_destination() && !was_destination && !copies.resumes) on_destination(member);
   copies.hot_room_bytes = delta.hot_room_bytes;
   for (const wire::OrderDone& done : delta.done) orders_.on_done(member, done);
   take_uses(member, delta, now);

@@ -53,6 +53,7 @@ class CopyPlanner {
     std::string address;
     uint64_t id = 0;
     Nanos until = 0;
+    bool needs_repair = false;  // Something else has happened, which its return must make good.
   };
   struct Replicas {
     Nodes holders;     // DRAM comes first.

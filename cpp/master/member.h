@@ -50,6 +50,7 @@ struct MemberOrders {
 struct MemberCopies {
   bool known = false;  // It has reported in wire 2 or later.
   bool restarts = false, restoring = false;
+  bool resumes = false;  // It follows a process that has announced its restart.
   uint64_t hot_room_bytes = 0;
   std::vector<wire::UsedBlock> used_elsewhere;  // not sent yet
 
