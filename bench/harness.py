@@ -190,10 +190,10 @@ class Side:
         """Runs before the put, outside the clock, when the blocks still have other bytes."""
 
     def put(self, batch: Batch) -> bool:
-        raise NotImplementedError
+        raise NotImplementedError  # Each subclass has its own.
 
     def get(self, batch: Batch) -> bool:
-        raise NotImplementedError
+        raise NotImplementedError  # Each subclass has its own.
 
     def clear(self) -> None:
         """Runs after each round, so that no side has to evict."""
@@ -231,7 +231,7 @@ class Memcpy(Side):
         self.places = (self.pool.ctypes.data + size * self.order).tolist()
         self.laps, self.lap = itertools.cycle(np.split(self.pool, laps)), self.pool
 
-    def prepare(self, batch: Batch) -> None:  # noqa: ARG002
+    def prepare(self, batch: Batch) -> None:  # noqa: ARG002 - it overrides
         self.lap = next(self.laps)
 
     def put(self, batch: Batch) -> bool:

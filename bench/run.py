@@ -170,7 +170,7 @@ def measure(name: str, words: list[str], packages: list[Path | None]) -> list[ta
                     pipe.send(None)
                     if (figures := pipe.recv()) is not None:
                         found[pipe] = figures
-                except (EOFError, ConnectionError):  # noqa: PERF203
+                except (EOFError, ConnectionError):  # noqa: PERF203 - each is a whole round
                     sys.exit(f"{name} failed with {packages[pipes.index(pipe)] or 'this tree'}")
         return [found[pipe] for pipe in pipes]
 
