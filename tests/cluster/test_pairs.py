@@ -364,8 +364,16 @@ def a_used_block_whose_replica_was_evicted_is_repaired_or_counted(trial):
     trial.await_copies()
     holder = trial.holder()
     trial.deployment.flood([holder], done=lambda: not holder.store.list())
-    assert trial.client().read() == BLOCKS  # Eviction alone is no reason to count or to copy.
-    trial.soon(lambda: trial.short_blocks() - trial.spread()[1], 0)
+    reader = trial.client()
+
+    def uncounted():
+        """Eviction alone is no reason to count or to copy, and one read may not be either: a node
+        reports a block's use once in a period, and perhaps before the other reports the eviction.
+        """
+        assert reader.read() == BLOCKS
+        return trial.spread()[1] - trial.short_blocks()
+
+    trial.soon(uncounted, 0)
 
 
 @check(store=("node", "cluster"))
