@@ -354,6 +354,7 @@ class Transfer:  # A background call.
     done: bool
     elapsed_ns: int  # from its submission to its end, or until now
     matched: Matched
+    groups: tuple[list[bytearray], int] | None  # each group's writers as uint16, and blocks on SSD
     held: bytes | None  # of exists_async: one byte a key; None if nobody could be asked
     def put_result(
         self,
@@ -448,6 +449,14 @@ class Store:  # One namespace's store. `keys`: n * 32 bytes; a version of 0 is t
         idle_timeout: bool = False,
     ) -> Transfer: ...
     def match_async(self, keys: Buffer, skip: int, ranks: int, owner: object) -> Transfer: ...
+    def match_groups_async(
+        self,
+        keys: Buffer,
+        groups: Sequence[tuple[bytes, int, int, Sequence[int]]],  # mask, step, reach, sizes
+        counted: bool,
+        gaps: bool,
+        owner: object,
+    ) -> Transfer: ...
     def exists_async(self, keys: Buffer, owner: object) -> Transfer: ...
     def drain(self) -> builtins.list[Any]: ...  # owners
     def wait(self, transfer: Transfer, timeout_ns: int) -> bool: ...

@@ -217,6 +217,11 @@ class Store:
             self._remote.warn_of_salt()
         return resolve_keys(self.spec, keys)
 
+    def _chain(self, keys: KeysLike, skip_blocks: int) -> tuple[npt.NDArray[np.uint8], int]:
+        """The keys and the skipped blocks of a chain, as far as a store keeps one."""
+        array, most = self._resolve(keys)[0], _core.BATCH_BLOCKS_MAX
+        return array[:most], min(check_skip(skip_blocks, len(array)), most)
+
     # ---- put
 
     def put(
@@ -235,7 +240,7 @@ class Store:
         array or buffer, or a list of pieces, a piece an array or a (pointer, length) pair. Strides
         are fine; with as many axes as `BlockSpec.block_shape` a block must have that shape.
         A block held already is EXISTS and not sent. When room runs out, a chain keeps a leading
-        run; `chain=False` says that the keys have nothing to do with each other.
+        run, as it does beyond 65,536 blocks; `chain=False` says that the keys are unrelated.
         `timeout` seconds (default `timeout_s`) bound the wait for room and the copy; the leading
         run that is whole by then is kept, the rest is TIMED_OUT.
         `node`: the address of a cluster's node to ask before the others, as `match.by_node` has it.
@@ -284,8 +289,7 @@ class Store:
 
         `ranks=world_size` asks for all ranks' shards at once: a block counts if every rank has it.
         """
-        array, _, _ = self._resolve(keys)
-        skip_blocks = check_skip(skip_blocks, len(array))
+        array, skip_blocks = self._chain(keys, skip_blocks)
         matched = self._native.match(array, skip_blocks, self._ranks(ranks))
         return self._match(array, skip_blocks, matched)
 
@@ -304,7 +308,7 @@ class Store:
 
         Raises NodeUnavailable, and InvalidArgument if the node or master is older than 0.3.
         """
-        array, _, _ = self._resolve(keys)
+        array, _ = self._chain(keys, 0)
         found = self._native.explain(array, self._ranks(ranks))
         blocks, on_disk, cause = found[:3]
         named = _core.CAUSES[cause] if blocks < len(array) else ""
@@ -371,8 +375,7 @@ class Store:
         self, keys: KeysLike, *, skip_blocks: int = 0, ranks: int = 1
     ) -> Transfer[Match]:
         """`match_prefix` as a transfer: it does not wait behind puts and gets."""
-        array, _, _ = self._resolve(keys)
-        skip_blocks = check_skip(skip_blocks, len(array))
+        array, skip_blocks = self._chain(keys, skip_blocks)
         checked_ranks = self._ranks(ranks)
         transfer = Transfer(
             self._transfers, None, lambda done: self._match(array, skip_blocks, done.matched)
@@ -424,11 +427,11 @@ class Store:
         """`match_groups` in the background. With `again` the request was matched before, and the
         store does not count it a second time. With `gaps` it also finds blocks after a missing one.
         """
-        return PendingMatch(self._matcher, self._resolve(keys)[0], self, again, gaps)
+        return self._matcher.start(self._resolve(keys)[0], again=again, gaps=gaps)
 
     @functools.cached_property
     def _matcher(self) -> GroupMatcher:
-        return GroupMatcher(GroupKeys(self.spec))
+        return GroupMatcher(GroupKeys(self.spec), self._native, self._transfers)
 
     def register_groups(
         self, layers: Mapping[int, Any], *, beside: GroupCache | None = None
@@ -466,7 +469,7 @@ class Store:
 
     def touch(self, keys: KeysLike) -> int:
         """Marks a chain as used, its head as the youngest; the number that are held."""
-        return self._native.touch(self._resolve(keys)[0])
+        return self._native.touch(self._chain(keys, 0)[0])
 
     def begin_handovers(self) -> None:
         """Says that this is a prefill engine's store: another one is about to read the chains that

@@ -45,6 +45,16 @@ Status call_on_gpu(Endpoint& transport, std::vector<BlockMemory> blocks, const D
 
 PutOutcome put_blocks(Transport& transport, const PutRequest& request, const Memories& blocks,
                       const DeviceUse* gpu, const CallLimits& limits) {
+  if (request.keys.size() > kBatchBlocksMax) {
+    const size_t count = kBatchBlocksMax - std::min(kBatchBlocksMax, request.skip);
+    PutOutcome outcome = count == 0 ? PutOutcome{{}, request.skip == kBatchBlocksMax, false, {}}
+                                    : put_blocks(transport, slice(request, 0, count),
+                                                 slice(blocks, 0, count), gpu, limits);
+    outcome.statuses.resize(blocks.size(), Status::kOutOfSpace);
+    if (outcome.message.empty())
+      outcome.message = "a chain is stored up to its 65,536th block; larger blocks reach further";
+    return outcome;
+  }
   limits.yield_to_loads();
   if (gpu != nullptr) {
     PutOutcome outcome;

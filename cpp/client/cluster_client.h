@@ -12,6 +12,7 @@
 #include <vector>
 
 #include "client/all_nodes.h"
+#include "client/chain_heads.h"
 #include "client/put_plan.h"
 
 namespace kvstore {
@@ -54,6 +55,7 @@ class ClusterClient : public Transport {
   GetOutcome get(Keys keys, const Memories& blocks, ByteRange range,
                  const CallLimits& limits) override;
   Matched match(Keys keys, size_t skip, uint16_t ranks) override;
+  wire::GroupsMatched match_groups(const wire::MatchGroups& question) override;
   wire::Explained explain(Keys keys, uint16_t ranks) override;
   wire::Watched watch(Keys keys) override;
   std::vector<bool> exists(Keys keys) override;
@@ -101,18 +103,20 @@ class ClusterClient : public Transport {
     std::vector<BlockKey> short_keys;  // of those that too few nodes hold
     uint32_t replicas = 0;             // the fewest that a held block has, or else the wanted count
   };
-  Census take_census(Keys keys, bool chain, const CallLimits& limits);
+  // The keys follow a `head` at this depth, if that is long.
+  Census take_census(Keys keys, bool chain, const CallLimits& limits, LongHead* head = nullptr,
+                     size_t depth = 0);
   void ask_for_replicas(std::vector<BlockKey> keys);
   std::vector<bool> touch(const MemberPtr& member, Keys keys, const CallLimits& limits);
-  void touch_head(Keys head, const std::string& except, const CallLimits& limits);
-  Members targets(const PutRequest& request, size_t item, const CallLimits& limits);
-  // The part that a put and a put in parts share. `send` gives some items to a node.
-  using Send = std::function<PutOutcome(const MemberPtr&, NodeClient&, std::span<const size_t>,
-                                        const CallLimits&)>;
+  Members targets(const PutRequest& request, size_t item, const LongHead* head,
+                  const CallLimits& limits);
+  // The part that a put and a put in parts share. `send` gives a node the request for some items.
+  using Send = std::function<PutOutcome(const MemberPtr&, NodeClient&, const PutRequest&,
+                                        std::span<const size_t>, const CallLimits&)>;
   PutOutcome place(const PutRequest& request, bool in_parts, const CallLimits& limits,
                    const Send& send);
   size_t chain_share(const PutRequest& request, std::span<const size_t> items,
-                     const ClusterMap::Member& member);
+                     const MemberPtr& member, const LongHead* head);
   // cluster_get.cc
   struct Plan;
   Plan plan_from_cache(Keys keys);
@@ -131,6 +135,7 @@ class ClusterClient : public Transport {
 
   ClusterMap map_;
   AllNodes all_nodes_{map_};
+  ChainHeads heads_{map_};
   Loans loans_;
   std::atomic<uint64_t> watched_{0};  // the sum of the epochs of the nodes that answered last
   std::atomic<bool> ended_{false};

@@ -6,6 +6,7 @@
 #include "client/cluster_client.h"
 #include "gpu/gpu_call.h"
 #include "transfer/copy_blocks.h"
+#include "transfer/group_match.h"
 #include "values/chain.h"
 
 namespace kvstore {
@@ -26,6 +27,23 @@ std::vector<BlockKey> shards_of(KeySpan keys, uint16_t rank) {
   std::vector<BlockKey> shards(keys.size());
   for (size_t i = 0; i < keys.size(); ++i) shards[i] = with_rank(keys[i], rank);
   return shards;
+}
+
+// `runs` has the holders of one rank's shards, and all ranks have `held_max` blocks.
+Matched matched_in(const std::vector<ClusterMap::Run>& runs, size_t held_max) {
+  Matched matched{std::min(held_max, num_blocks(runs)), 0, {}};
+  for (const ClusterMap::Run& run : runs)
+    matched.on_disk += run.on_disk.size() == run.holders.size() ? run.blocks : 0;
+  matched.on_disk = std::min(matched.on_disk, matched.blocks);
+  for (const auto& member : runs.empty() ? ClusterMap::Members{} : runs.front().holders) {
+    size_t blocks = 0;
+    for (size_t i = 0; i < runs.size() && std::ranges::count(runs[i].holders, member) > 0; ++i)
+      blocks += runs[i].blocks;
+    matched.by_node.emplace_back(member->node.address, std::min(blocks, matched.blocks));
+  }
+  std::ranges::stable_sort(matched.by_node, std::greater(),
+                           [](const auto& node) { return node.second; });
+  return matched;
 }
 
 // A read that ran out of time was too slow for all that it wanted. One that has waited for the
@@ -88,7 +106,13 @@ bool fetch(ClusterClient& cluster, LeaseBatch& leases, LeasePiece& piece, Nanos 
 
 Matched ClusterClient::match(Keys keys, size_t skip, uint16_t ranks) {
   const Keys asked = keys.subspan(skip);
-  // The counted question comes last, so that the master knows how far all ranks go.
+  if (ranks > 1 && !asked.empty() && world_size_of(asked.front()) == ranks) {
+    const wire::MatchGroups question{{asked.begin(), asked.end()}, {{.sizes = {ranks}}}, true};
+    if (const auto found = map_.locate_groups(question, rank_of(asked.front()), keys.first(skip)))
+      return matched_in(found->runs, leading_blocks(found->writers.front(), ranks));
+  }
+  // Otherwise each rank is asked for. The counted question comes last, so that the master knows
+  // how far all ranks go.
   size_t held_max = asked.size();
   for (uint16_t rank = 0; ranks > 1 && rank < ranks && held_max > 0; ++rank) {
     if (rank == rank_of(asked.front())) continue;
@@ -98,19 +122,15 @@ Matched ClusterClient::match(Keys keys, size_t skip, uint16_t ranks) {
   const std::vector<Run> runs =
       map_.locate(asked, true, map_.match_wait(), {{held_max, keys.first(skip)}});
   if (runs.empty()) require_answer();
-  Matched matched{std::min(held_max, num_blocks(runs)), 0, {}};
-  for (const Run& run : runs)
-    matched.on_disk += run.on_disk.size() == run.holders.size() ? run.blocks : 0;
-  matched.on_disk = std::min(matched.on_disk, matched.blocks);
-  for (const MemberPtr& member : runs.empty() ? Members{} : runs.front().holders) {
-    size_t blocks = 0;
-    for (size_t i = 0; i < runs.size() && std::ranges::count(runs[i].holders, member) > 0; ++i)
-      blocks += runs[i].blocks;
-    matched.by_node.emplace_back(member->node.address, std::min(blocks, matched.blocks));
-  }
-  std::ranges::stable_sort(matched.by_node, std::greater(),
-                           [](const auto& node) { return node.second; });
-  return matched;
+  return matched_in(runs, held_max);
+}
+
+wire::GroupsMatched ClusterClient::match_groups(const wire::MatchGroups& question) {
+  auto found = map_.locate_groups(question, 0, {});
+  if (!found) return KeyCalls::match_groups(question);
+  const size_t held = leading_blocks(found->writers.front(), question.groups.front().sizes.front());
+  const auto on_disk = static_cast<uint32_t>(matched_in(found->runs, held).on_disk);
+  return {std::move(found->writers), on_disk};
 }
 
 // The holders are asked too: the index may be late, and has the keys of all namespaces.

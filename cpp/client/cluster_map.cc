@@ -1,7 +1,7 @@
+// The members of a cluster, and how fast they are (cluster_map.h).
 #include "client/cluster_map.h"
 
 #include <algorithm>
-#include <random>
 #include <system_error>
 #include <thread>
 #include <unordered_map>
@@ -14,21 +14,7 @@
 namespace kvstore {
 namespace {
 
-constexpr size_t kNodesAskedMax = 32;  // when the master does not answer
 constexpr size_t kFanOutMax = 16;
-// A run is read from so many replicas at most, and so many blocks from each at least.
-constexpr size_t kReadersMax = 4, kReaderBlocksMin = 32;
-
-size_t random_below(size_t end) {
-  thread_local std::minstd_rand generator(static_cast<uint32_t>(random_id().low));
-  return generator() % end;
-}
-
-uint64_t first_word(const BlockKey& key) {
-  uint64_t word;
-  memcpy(&word, key.bytes.data(), sizeof word);
-  return word;
-}
 
 }  // namespace
 
@@ -77,6 +63,12 @@ size_t ClusterMap::size() const {
   return members_.size();
 }
 
+bool ClusterMap::all_speak(uint16_t version) const {
+  if (master_->wire_version() < version) return false;
+  const std::lock_guard lock(mutex_);
+  return std::ranges::all_of(members_, [&](auto& one) { return one->node.version >= version; });
+}
+
 bool ClusterMap::any_has_room(uint64_t bytes) const {
   const std::lock_guard lock(mutex_);
   return std::ranges::any_of(members_, [&](const MemberPtr& member) {
@@ -91,8 +83,7 @@ Deadline ClusterMap::wait_of(const CallLimits& limits) const {
 }
 
 bool ClusterMap::await_known(const Deadline& wait) {
-  while (!known() && ask_master({}, true, {}, wait) && !known() &&
-         check_deadline(wait) == Io::kDone)
+  while (!known() && ask_master({}, wait) && !known() && check_deadline(wait) == Io::kDone)
     std::this_thread::sleep_for(std::chrono::nanoseconds(timing.cluster_retry));
   return known();
 }
@@ -352,258 +343,6 @@ void ClusterMap::timed(Member& member, NodeClient& client, Direction direction, 
   add_notice("warning", calls + " are slow (" + std::to_string(took / kMillisecond) + " ms, " +
                             std::to_string(took / elsewhere) +
                             " times as long as elsewhere), so other nodes are preferred");
-}
-
-// ---- where blocks are, and where they go -------------------------------------------------------
-
-// While the nodes can answer instead, the master has a short turn, or more if its last answer needed
-// that. It has no turn if it is away, or too far away for this call.
-std::optional<Deadline> ClusterMap::turn_within(const Deadline& wait) const {
-  const Nanos now = monotonic_now(), left = wait.deadline - now, usual = round_trip_.load();
-  const bool silent = master_->late() || master_->silent();
-  // As at a single node, a match does not wait for a server that is silent already.
-  if (size() == 0 && (!silent || left > master_->options().locate)) return wait;
-  if (!master_->answers() || usual >= left) return std::nullopt;
-  Deadline turn = wait;
-  turn.deadline = now + std::min(left, std::max(std::min(left / 2, least_turn()), 2 * usual));
-  return turn;
-}
-
-// The nodes' word on a missing block is not final: one may be new, and of many only some are asked.
-std::vector<ClusterMap::Run> ClusterMap::locate_all(std::span<const BlockKey> keys,
-                                                    const Deadline& wait) {
-  bool by_nodes = false;
-  std::vector<Run> runs = locate_by(keys, false, wait, {}, turn_within(wait), &by_nodes);
-  if (!by_nodes || !(master_->late() || master_->answers()) ||
-      std::ranges::none_of(runs, [](const Run& run) { return run.holders.empty(); }))
-    return runs;
-  Deadline half = wait;  // The caller needs the rest for the blocks.
-  half.deadline -= (wait.deadline - monotonic_now()) / 2;
-  return locate_by(keys, false, wait, {}, half, &by_nodes);
-}
-
-std::vector<ClusterMap::Run> ClusterMap::locate(std::span<const BlockKey> keys, bool run,
-                                                const Deadline& wait, Counted counted) {
-  bool by_nodes = false;
-  return locate_by(keys, run, wait, counted, turn_within(wait), &by_nodes);
-}
-
-std::vector<ClusterMap::Run> ClusterMap::locate_by(std::span<const BlockKey> keys, bool run,
-                                                   const Deadline& wait, Counted counted,
-                                                   const std::optional<Deadline>& first_turn,
-                                                   bool* by_nodes) {
-  const auto ask = [&](bool leading, Counted counts, const std::optional<Deadline>& turn) {
-    const Nanos began = monotonic_now();
-    auto answer = turn ? ask_master(keys, leading, counts, *turn) : std::nullopt;
-    if (!answer && turn && master_->late()) round_trip_.store(turn->deadline - began);
-    if (!answer) fetch_in_background();
-    return answer;
-  };
-  std::optional<wire::Located> located = ask(run, counted, first_turn);
-  // Unmapping a dead node's pool may have taken the time that its successor's connection needs.
-  const Nanos until = std::max(wait.deadline, match_wait().deadline);
-  const Members others = located && located->settled ? unheard(until) : Members{};
-  if (!others.empty() && run)
-    located = ask(false, {}, turn_within(wait));  // They may fill its gaps.
-  *by_nodes = !located;
-  if (!located || !located->settled)
-    return ask_nodes(keys, run, until, keys.empty() ? Members{} : targets(keys.front()), {});
-  Members listed = members();
-  for (const MemberPtr& member : others) std::erase(listed, member);
-  std::vector<Run> runs;
-  size_t left = keys.size();
-  for (const wire::HeldRun& held : located->runs) {
-    Run next{std::min<size_t>(held.blocks, left), {}, {}};
-    const auto on_disk =
-        held.nodes.end() - std::min<ptrdiff_t>(held.on_disk, std::ssize(held.nodes));
-    left -= next.blocks;
-    for (const MemberPtr& member : listed) {
-      const auto at = std::ranges::find(held.nodes, member->node.number);
-      if (at == held.nodes.end()) continue;
-      if (client_of(*member, until) == nullptr) {
-        if (is_late(*member)) next.late.push_back(member);
-        continue;
-      }
-      next.holders.push_back(member);
-      if (at >= on_disk) next.on_disk.push_back(member);
-    }
-    if (run && others.empty() && next.holders.empty()) break;
-    if (next.blocks > 0) runs.push_back(std::move(next));
-  }
-  if (!others.empty()) return ask_nodes(keys, run, until, others, runs);
-  assign_readers(keys, runs);
-  return runs;
-}
-
-std::optional<wire::Located> ClusterMap::ask_master(std::span<const BlockKey> keys, bool run,
-                                                    Counted counted, const Deadline& wait,
-                                                    bool wants_roster) {
-  const Nanos load_life = std::clamp(static_cast<Nanos>(size()) * kMillisecond,
-                                     timing.load_life_min, timing.load_life_max / 2);
-  wire::Locate message{{keys.begin(), keys.end()},
-                       run,
-                       counted.has_value(),
-                       map_version_.load(),
-                       monotonic_now() - loads_at_.load() > load_life};
-  message.wants_roster = wants_roster;
-  if (wants_roster && master_->wire_version() < 4) message.map_version = 0;  // for the disks' ids
-  if (message.wants_states) message.slow = avoided();
-  message.block_tokens = master_->block_tokens.load();
-  if (counted) {
-    message.held_max = static_cast<uint32_t>(counted->hits_max);
-    message.head.assign(counted->head.begin(), counted->head.end());
-  }
-  wire::Located located;
-  uint64_t answered_by = 0;  // Each master numbers the nodes in its own way.
-  Nanos took = 0;
-  if (master_->ask(message, &located, wait, true, &answered_by, &took) != Io::kDone ||
-      answered_by != master_->incarnation())
-    return std::nullopt;
-  update_members(located, message.map_version);
-  settled_.store(
-      located.settled);  // It follows the members, so that no thread sees an empty cluster.
-  has_map_.store(true);
-  // A question without keys does not show that one with keys is quick again.
-  const Nanos least = keys.empty() ? std::min(round_trip_.load(), least_turn()) : 0;
-  round_trip_.store(std::max(took, least));
-  if (located.behind && monotonic_now() > stays_until_.load()) {
-    stays_until_.store(monotonic_now() + timing.master_stay);
-    master_->fail_over();
-  }
-  return located;
-}
-
-// Adds what the nodes say to the runs that are `known`.
-std::vector<ClusterMap::Run> ClusterMap::ask_nodes(std::span<const BlockKey> keys, bool run,
-                                                   Nanos until, Members asked,
-                                                   const std::vector<Run>& known) {
-  std::vector<Members> holders;
-  for (const Run& some : known) holders.insert(holders.end(), some.blocks, some.holders);
-  holders.resize(keys.size());
-  if (keys.empty()) return {};
-  if (asked.size() > kNodesAskedMax) asked.resize(kNodesAskedMax);
-  for (const MemberPtr& member : asked) {
-    const auto client = monotonic_now() > until ? nullptr : client_of(*member, until);
-    try {
-      const std::vector<bool> held = client ? client->exists(keys) : std::vector<bool>();
-      for (size_t i = 0; i < held.size(); ++i) {
-        if (held[i]) holders[i].push_back(member);
-      }
-    } catch (const std::system_error&) {  // A node that does not answer holds nothing usable.
-      continue;
-    }
-  }
-  std::erase_if(asked, [](const MemberPtr& member) { return !is_late(*member); });
-  std::vector<Run> runs;
-  for (Members& members : holders) {
-    if (run && members.empty()) break;
-    if (runs.empty() || runs.back().holders != members)
-      runs.push_back({0, std::move(members), {}, {}, asked});
-    ++runs.back().blocks;
-  }
-  assign_readers(keys, runs);
-  return runs;
-}
-
-// A healthy holder is nearer than a suspect, a fast one than a slow one, DRAM than SSD, and this host
-// than another.
-std::tuple<bool, bool, bool, bool> ClusterMap::distance(const Run& run,
-                                                        const MemberPtr& member) const {
-  return {member->suspect.load(), member->gets.slow() && member->gets.avoided(monotonic_now()),
-          std::ranges::count(run.on_disk, member) > 0, !is_local(*member)};
-}
-
-// Among the nearest it prefers the previous block's node, then the least busy; else chance decides.
-ClusterMap::MemberPtr ClusterMap::choose(const Run& run, const Members& failed,
-                                         const MemberPtr& previous) const {
-  const auto rank = [&](const MemberPtr& member) {
-    return std::tuple(distance(run, member), member != previous, member->busy.load());
-  };
-  const size_t count = run.holders.size(), first = count > 1 ? random_below(count) : 0;
-  const MemberPtr* best = nullptr;
-  for (size_t i = 0; i < count; ++i) {
-    const MemberPtr& member = run.holders[(first + i) % count];
-    if (std::ranges::count(failed, member) > 0) continue;
-    if (best == nullptr || rank(member) < rank(*best)) best = &member;
-  }
-  return best == nullptr ? nullptr : *best;
-}
-
-ClusterMap::Members ClusterMap::targets(const BlockKey& key, uint64_t bytes) const {
-  const Members all = members();
-  std::vector<Candidate> nodes;
-  nodes.reserve(all.size());
-  const Nanos now = monotonic_now();
-  for (const MemberPtr& one : all) {
-    const NodeLoad load = one->load();
-    const bool out_of_reach = one->route == wire::Route::kOwnHost && !is_local(*one);
-    nodes.push_back({one->node.epoch, one->node.capacity_bytes, one->host,
-                     one->suspect.load() || load.draining || out_of_reach, load,
-                     one->puts.avoided(now)});
-  }
-  // Free space that is too small for the put does not count while another node has enough.
-  const auto fits = [&](const Candidate& node) {
-    return !node.suspect && !node.slow && node.load.free_bytes / 9 * 8 >= bytes;
-  };
-  if (std::ranges::any_of(nodes, fits)) {
-    for (Candidate& node : nodes) node.load.free_bytes = fits(node) ? node.load.free_bytes : 0;
-  }
-  prefer_spare_room(nodes, bytes);
-  ration_free_space(key, nodes, host_);
-  Members order;
-  for (const size_t index : place(key, nodes, host_, master_->options().placement))
-    order.push_back(all[index]);
-  return order;
-}
-
-// ---- the location cache ------------------------------------------------------------------------
-
-// While the master is away, what is remembered is the best that there is.
-void ClusterMap::expire() {
-  const auto generation = static_cast<uint64_t>(monotonic_now() / timing.location_life);
-  if (generation != generation_.load(std::memory_order_relaxed) && master_->answers())
-    generation_.store(generation, std::memory_order_relaxed);
-}
-
-uint64_t ClusterMap::tag_of(const BlockKey& key) const {
-  return ((first_word(key) >> 24) + generation_.load(std::memory_order_relaxed)) << 24;
-}
-
-void ClusterMap::remember(const BlockKey& key, uint32_t number) {
-  locations_[first_word(key) % locations_.size()].store(tag_of(key) | (number & kNobody),
-                                                        std::memory_order_relaxed);
-}
-
-uint32_t ClusterMap::cached(const BlockKey& key) const {
-  const uint64_t entry =
-      locations_[first_word(key) % locations_.size()].load(std::memory_order_relaxed);
-  return (entry & ~uint64_t{kNobody}) == tag_of(key) ? static_cast<uint32_t>(entry & kNobody)
-                                                     : kUnknown;
-}
-
-// Chooses who each run is read from, and remembers that, and the first block that was not found.
-// A long run is shared among replicas that are equally near, unless their memory is mapped here.
-void ClusterMap::assign_readers(std::span<const BlockKey> keys, std::vector<Run>& runs) {
-  expire();
-  size_t at = 0;
-  MemberPtr first;
-  for (Run& run : runs) {
-    first = choose(run, {}, first);
-    if (first != nullptr) run.readers.push_back(first);
-    size_t most = std::min({kReadersMax, run.holders.size(), run.blocks / kReaderBlocksMin});
-    if (const auto client = most > 1 ? client_of(*first, 0) : nullptr)
-      most = client->session().shares_memory() ? 1 : most;
-    // A node of wire 1 has no tickets for a share of a hit.
-    const auto shares = [](const MemberPtr& member) { return member->load().known; };
-    while (run.readers.size() < most && std::ranges::all_of(run.holders, shares)) {
-      MemberPtr next = choose(run, run.readers, nullptr);
-      if (next == nullptr || distance(run, next) != distance(run, first)) break;
-      run.readers.push_back(std::move(next));
-    }
-    for (size_t i = 0, share = run.blocks_per_reader(); i < run.blocks; ++i)
-      remember(keys[at++], first == nullptr ? kNobody : run.readers[i / share]->node.number);
-  }
-  if (at < keys.size()) remember(keys[at], kNobody);
 }
 
 }  // namespace kvstore

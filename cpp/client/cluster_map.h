@@ -90,6 +90,7 @@ class ClusterMap {
   Members members() const;
   MemberPtr member(uint32_t number) const;  // It is null for kUnknown and kNobody, too.
   size_t size() const;
+  bool all_speak(uint16_t version) const;  // of the wire; so does the master
   bool is_local(const Member& member) const { return member.host == host_; }
   // A match's wait, and that of a call with these limits.
   Deadline match_wait() const { return master_->default_wait(master_->options().locate); }
@@ -97,7 +98,9 @@ class ClusterMap {
   void refresh(const Deadline& wait) { locate({}, true, wait); }
   // It gives the master all of the time, for a call that must not leave a new node out.
   std::optional<wire::Located> fetch_roster(std::span<const BlockKey> keys, const Deadline& wait) {
-    return ask_master(keys, false, {}, wait, true);
+    wire::Locate message = question_of(keys, false, {});
+    message.wants_roster = true;
+    return ask_master(std::move(message), wait);
   }
   // Describes the members, with the roster if a master has just given it. `members` gets them too.
   MemberList member_list(const std::optional<wire::Located>& roster, Members* members) const;
@@ -132,6 +135,14 @@ class ClusterMap {
   // in its hit ratio, and its adaptive policy learns from it.
   std::vector<Run> locate(std::span<const BlockKey> keys, bool run, const Deadline& wait,
                           Counted counted = {});
+  // Asks the master in one round trip. `runs` are those of a counted question, for this rank's shards
+  // of its first group. It returns nothing if the caller must ask by single keys.
+  struct Grouped {
+    std::vector<Run> runs;
+    std::vector<wire::Writers> writers;
+  };
+  std::optional<Grouped> locate_groups(const wire::MatchGroups& question, uint16_t rank,
+                                       std::span<const BlockKey> head);
   // It goes back to a master that has missed its turn, if the nodes do not have all blocks.
   std::vector<Run> locate_all(std::span<const BlockKey> keys, const Deadline& wait);
   // Returns the holder to read from, or null if all are in `failed`.
@@ -149,9 +160,13 @@ class ClusterMap {
   void update_members(const wire::Located& located, uint64_t asked_version);
   Members unheard(Nanos until);
   bool any_has_room(uint64_t bytes) const;
-  std::optional<wire::Located> ask_master(std::span<const BlockKey> keys, bool run, Counted counted,
-                                          const Deadline& wait, bool wants_roster = false);
-  void fetch(const Deadline& wait) { ask_master({}, true, {}, wait); }
+  static wire::Locate question_of(std::span<const BlockKey> keys, bool run, Counted counted);
+  std::optional<wire::Located> ask_master(wire::Locate message, const Deadline& wait);
+  std::optional<wire::Located> ask_in_turn(wire::Locate message,
+                                           const std::optional<Deadline>& turn);
+  std::vector<Run> runs_of(const wire::Located& located, size_t left, bool run, Nanos until,
+                           const Members& unheard);
+  void fetch(const Deadline& wait) { ask_master({}, wait); }
   Nanos least_turn() const { return std::min(master_->options().locate / 2, timing.master_turn); }
   std::optional<Deadline> turn_within(const Deadline& wait) const;
   std::vector<Run> locate_by(std::span<const BlockKey> keys, bool run, const Deadline& wait,

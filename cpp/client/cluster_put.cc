@@ -51,15 +51,14 @@ PutOutcome ClusterClient::put(const PutRequest& request, const Memories& blocks,
     none.replicas = 0;
     return none;
   }
-  const auto send = [&](const MemberPtr& member, NodeClient& client, std::span<const size_t> items,
-                        const CallLimits& own) {
+  const auto send = [&](const MemberPtr& member, NodeClient& client, const PutRequest& part,
+                        std::span<const size_t> items, const CallLimits& own) {
     uint64_t bytes = 0;
     for (const size_t item : items) bytes += request.lengths[item];
     PutOutcome here;
     map_.timed(*member, client, &ClusterMap::Member::puts, bytes, [&] {
-      here = items.size() == blocks.size() ? client.put(request, blocks, own)
-                                           : client.put(PartOfRequest(request, items).request,
-                                                        pick(std::span(blocks), items), own);
+      here = items.size() == blocks.size() ? client.put(part, blocks, own)
+                                           : client.put(part, pick(std::span(blocks), items), own);
       const Status last = here.statuses.back();
       return last == Status::kOk || last == Status::kTimedOut || last == Status::kOutcomeUnknown
                  ? bytes
@@ -80,14 +79,20 @@ PutOutcome ClusterClient::place(const PutRequest& request, bool in_parts, const 
                                 const Send& send) {
   map_.expire();
   PutOutcome outcome = PutOutcome::all(request.lengths.size(), Status::kExists);
-  Census census = take_census(request.keys.subspan(request.skip), request.chain, limits);
+  std::optional<LongHead> long_head = heads_.touch_long(request, limits);
+  LongHead* const head = long_head ? &*long_head : nullptr;
+  Census census =
+      take_census(request.keys.subspan(request.skip), request.chain, limits, head, request.skip);
   outcome.replicas = census.replicas;
   if (!census.fresh.empty()) {
     const size_t first = census.fresh.front();
     for (const size_t item : census.fresh) outcome.statuses[item] = Status::kUnavailable;
     outcome.message = kNoNode;
     outcome.parent_held = false;
-    const Members order = targets(request, first, limits);
+    const Members order = targets(request, first, head, limits);
+    if (head != nullptr) {
+      for (auto& [member, holder] : head->holders) holder.took_last_put = false;
+    }
     PutPlan plan(order.size(), std::move(census.fresh),
                  in_parts ? 1 : map_.master().options().replicas, request.chain);
     while (const auto step = plan.next()) {
@@ -97,11 +102,16 @@ PutOutcome ClusterClient::place(const PutRequest& request, bool in_parts, const 
       if (outcome.message == kNoNode && !why.empty()) outcome.message += " (" + why + ")";
       std::span<const size_t> items = step->items;
       if (request.chain && step->has_others && !in_parts)
-        items = items.first(chain_share(request, items, *member));
+        items = items.first(chain_share(request, items, member, head));
       if (client == nullptr || items.empty()) continue;
       CallLimits own = share(limits, step->has_others);
       own.waits = limits.waits && (step->waits || in_parts);
-      const PutOutcome here = send(member, *client, items, own);
+      PartOfRequest part(request, items);
+      if (head != nullptr) part.request.after = head->at(member).id;
+      const PutOutcome here = send(member, *client, part.request, items, own);
+      if (const auto held = static_cast<size_t>(std::ranges::count_if(here.statuses, is_held));
+          head != nullptr && (held > 0 || head->holders.contains(member)))
+        head->holders[member] = {part.request.end_id(), head->at(member).blocks + held, held > 0};
       plan.on_result(*step, here.statuses);
       outcome.visible = outcome.visible && here.visible;
       if (step->is_first_copy) {
@@ -118,17 +128,24 @@ PutOutcome ClusterClient::place(const PutRequest& request, bool in_parts, const 
         outcome.parent_held || first > 0 || request.skip == 0 ||
         located(request.keys.subspan(request.skip - 1, 1), map_.match_wait()).front();
   }
-  if (request.chain) touch_head(request.keys.first(request.skip), outcome.node, limits);
+  if (head != nullptr) {
+    head->ends_in_new_block = !outcome.statuses.empty() && outcome.statuses.back() == Status::kOk;
+    heads_.keep(std::move(*head), request);
+  } else if (request.chain) {
+    heads_.touch_whole(request.keys.first(request.skip), outcome.node, limits);
+  }
   ask_for_replicas(std::move(census.short_keys));
   return outcome;
 }
 
 // Of a chain, all blocks from the first new one on count as new. Those that are held are marked as
 // used, and their holders learn the wanted count.
-ClusterClient::Census ClusterClient::take_census(Keys keys, bool chain, const CallLimits& limits) {
+ClusterClient::Census ClusterClient::take_census(Keys keys, bool chain, const CallLimits& limits,
+                                                 LongHead* head, size_t depth) {
   const auto is_new = [&](const BlockKey& key) { return map_.cached(key) == ClusterMap::kNobody; };
   const bool all_new =
-      chain ? keys.empty() || is_new(keys.front()) : std::ranges::all_of(keys, is_new);
+      chain ? keys.empty() || is_new(keys.front()) || (head != nullptr && head->ends_in_new_block)
+            : std::ranges::all_of(keys, is_new);
   const unsigned wanted = map_.master().options().replicas;
   Census census{{}, {}, wanted};
   size_t at = 0;
@@ -136,9 +153,14 @@ ClusterClient::Census ClusterClient::take_census(Keys keys, bool chain, const Ca
        all_new ? std::vector<Run>{} : map_.locate(keys, chain, map_.wait_of(limits))) {
     const Keys some = keys.subspan(at, run.blocks);
     const MemberPtr first = map_.choose(run, {}, nullptr);
-    const std::vector<bool> held = touch(first, some, limits);
+    const auto touch_at = [&](const MemberPtr& member) {
+      return head == nullptr || member == nullptr
+                 ? touch(member, some, limits)
+                 : heads_.add(*head, member, some, depth + at, limits);
+    };
+    const std::vector<bool> held = touch_at(first);
     for (const MemberPtr& member : wanted > 1 ? run.holders : Members{}) {
-      if (member != first) touch(member, some, limits);
+      if (member != first) touch_at(member);
     }
     for (size_t i = 0; i < held.size(); ++i, ++at) {
       if (!held[i] || (chain && !census.fresh.empty())) {
@@ -179,29 +201,11 @@ std::vector<bool> ClusterClient::touch(const MemberPtr& member, Keys keys,
   }
 }
 
-// A chain's head may stand on other nodes than its new blocks. It must not grow older than they,
-// or they would outlive it and be of no use. The node at `except` has touched its part already.
-void ClusterClient::touch_head(Keys head, const std::string& except, const CallLimits& limits) {
-  if (head.empty() || map_.size() < 2 || early_end(limits) != Status::kOk) return;
-  const auto unknown = [&](const BlockKey& key) {
-    return map_.cached(key) == ClusterMap::kUnknown;
-  };
-  if (std::ranges::any_of(head, unknown)) map_.locate(head, false, map_.wait_of(limits));
-  std::map<uint32_t, std::vector<BlockKey>> by_node;
-  for (const BlockKey& key : head) by_node[map_.cached(key)].push_back(key);
-  for (const auto& [number, keys] : by_node) {
-    const MemberPtr member = map_.member(number);
-    if (member == nullptr || member->node.address == except) continue;
-    CallLimits brief = limits.for_chunk();
-    brief.deadline = std::min(brief.deadline, monotonic_now() + map_.master().options().locate);
-    if (const auto client = map_.client_of(*member, 0)) client->touch(keys, brief);
-  }
-}
-
 // Returns the nodes to try for an item. A draining node is among them only if it is named, or if no
-// other node is healthy.
+// other node is healthy. A few blocks join the last ones of their long chain, since each of its
+// holders costs every later put a message.
 ClusterClient::Members ClusterClient::targets(const PutRequest& request, size_t item,
-                                              const CallLimits& limits) {
+                                              const LongHead* head, const CallLimits& limits) {
   const Deadline wait = map_.wait_of(limits);
   if (map_.size() == 0) map_.refresh(wait);
   const auto lengths = request.lengths.subspan(item);
@@ -214,6 +218,11 @@ ClusterClient::Members ClusterClient::targets(const PutRequest& request, size_t 
   };
   if (!order.empty() && !order.front()->suspect.load() && !drains(order.front()))
     std::erase_if(order, drains);
+  if (head != nullptr && lengths.size() < kLongChainBlocks) {
+    std::ranges::stable_partition(order, [&](const MemberPtr& member) {
+      return head->at(member).took_last_put && !member->suspect.load() && !member->puts.slow();
+    });
+  }
   std::ranges::stable_partition(order, named);
   if (limits.waits) map_.await_any(order, wait);
   return order;
@@ -222,14 +231,18 @@ ClusterClient::Members ClusterClient::targets(const PutRequest& request, size_t 
 // Returns how many of the items a node should get. If one chain filled it, its background eviction
 // would take the last of them, and leave a gap before those that go to the next node.
 size_t ClusterClient::chain_share(const PutRequest& request, std::span<const size_t> items,
-                                  const ClusterMap::Member& member) {
+                                  const MemberPtr& member, const LongHead* long_head) {
   const uint64_t slot_bytes = shape_bytes(shape_of(request.lengths[items.front()]));
-  size_t most = std::max<uint64_t>(1, member.node.capacity_bytes / 8 * 7 / slot_bytes);
+  const size_t most = std::max<uint64_t>(1, member->node.capacity_bytes / 8 * 7 / slot_bytes);
   const Keys head = request.keys.first(request.skip + items.front());
   if (head.size() + items.size() <= most) return items.size();
-  for (const BlockKey& key : head)
-    most -= most > 0 && map_.cached(key) == member.node.number ? 1 : 0;
-  return std::min(most, items.size());
+  const auto is_there = [&](const BlockKey& key) {
+    return map_.cached(key) == member->node.number;
+  };
+  const size_t there = long_head != nullptr
+                           ? long_head->at(member).blocks
+                           : static_cast<size_t>(std::ranges::count_if(head, is_there));
+  return std::min(most - std::min(most, there), items.size());
 }
 
 // ---- in parts ----------------------------------------------------------------------------------
@@ -238,10 +251,10 @@ std::shared_ptr<GrantBatch> ClusterClient::reserve(const PutRequest& request,
                                                    const CallLimits& limits) {
   map_.require_known(map_.wait_of(limits), "nothing was reserved");
   const auto grants = std::make_shared<ClusterGrants>();
-  const auto send = [&](const MemberPtr&, NodeClient& client, std::span<const size_t> items,
-                        const CallLimits& own) {
+  const auto send = [&](const MemberPtr&, NodeClient& client, const PutRequest& part,
+                        std::span<const size_t> items, const CallLimits& own) {
     grants->home = client.shared_from_this();
-    grants->at_home = client.reserve(PartOfRequest(request, items).request, own);
+    grants->at_home = client.reserve(part, own);
     grants->granted.assign(items.begin(), items.end());
     // A node that has answered keeps the put, and is waited at for room.
     PutOutcome here = PutOutcome::all(

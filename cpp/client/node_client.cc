@@ -1,32 +1,20 @@
 #include "client/node_client.h"
 
 #include <algorithm>
+#include <numeric>
 #include <system_error>
 
 #include "gpu/gpu_call.h"
 #include "transfer/copy_blocks.h"
 #include "transfer/gpu_blocks.h"
 #include "transfer/gpu_staging.h"
+#include "transfer/group_match.h"
 #include "values/crc32c.h"
 #include "values/placement.h"
 #include "values/timing.h"
 
 namespace kvstore {
 namespace {
-
-wire::Reserve reserve_message(const PutRequest& request, const NodeSession& session) {
-  wire::Reserve message;
-  message.keys.assign(request.keys.begin(), request.keys.end());
-  message.skip = static_cast<uint32_t>(request.skip);
-  message.lengths.assign(request.lengths.begin(), request.lengths.end());
-  message.texts.assign(request.texts.begin(), request.texts.end());
-  message.version = request.version;
-  message.chain = request.chain;
-  message.replicas = static_cast<uint8_t>(session.options().replicas);
-  message.hands_over = session.hands_over.load();
-  message.by_lru = session.by_lru.load();
-  return message;
-}
 
 // The data paths rely on one checksum for each part of a block.
 bool has_parts(const wire::LeasedBlock& block) {
@@ -118,6 +106,42 @@ bool NodeClient::must_stage(const Memories& blocks, ByteRange range) {
 
 // ---- put: reserve → write → commit | abort -----------------------------------------------------
 
+wire::Chained NodeClient::chain(wire::Chain message, const CallLimits& limits) {
+  message.replicas = static_cast<uint8_t>(session_->options().replicas);
+  message.hands_over = session_->hands_over.load();
+  wire::Chained answer;
+  const bool answered = session_->wire_version() >= 4 &&
+                        session_->ask(message, &answer, reply_wait(limits), true) == Io::kDone;
+  return answered ? answer : wire::Chained();
+}
+
+// Unless the caller has seen to it, a long head is named first if the node does not know it.
+wire::Reserve NodeClient::reserve_message(const PutRequest& request, const CallLimits& limits) {
+  wire::Reserve message;
+  if (request.has_long_head() && session_->wire_version() >= 4) {
+    message.omitted = static_cast<uint32_t>(request.skip - 1);
+    message.after = request.after.value_or(request.head_id());
+    if (!request.after && !chain({message.after}, limits).known) {
+      wire::Chain head{0, {request.keys.data(), request.keys.data() + request.skip}};
+      head.depths.resize(request.skip);
+      std::iota(head.depths.begin(), head.depths.end(), 0);
+      chain(std::move(head), limits);
+    }
+  }
+  const KeySpan keys = request.keys.subspan(message.omitted);
+  const auto texts = request.texts.last(request.texts.empty() ? 0 : keys.size());
+  message.keys.assign(keys.begin(), keys.end());
+  message.skip = static_cast<uint32_t>(request.skip) - message.omitted;
+  message.lengths.assign(request.lengths.begin(), request.lengths.end());
+  message.texts.assign(texts.begin(), texts.end());
+  message.version = request.version;
+  message.chain = request.chain;
+  message.replicas = static_cast<uint8_t>(session_->options().replicas);
+  message.hands_over = session_->hands_over.load();
+  message.by_lru = session_->by_lru.load();
+  return message;
+}
+
 PutOutcome NodeClient::put(const PutRequest& request, const Memories& blocks,
                            const CallLimits& limits) {
   if (gpu_of(blocks) == nullptr) return path().put(request, blocks, limits);
@@ -150,8 +174,9 @@ PutOutcome NodeClient::put_chunk(const PutRequest& request, const Memories& bloc
   if (left == outcome.statuses.end() || !limits.waits) return outcome;
   // A Put message never waits for room, so the blocks that found none are put again in steps.
   const auto first = static_cast<size_t>(left - outcome.statuses.begin());
-  const PutOutcome rest = PutCalls::put(slice(request, first, blocks.size()),
-                                        slice(blocks, first, blocks.size()), limits);
+  PutRequest again = slice(request, first, blocks.size());
+  again.after.reset();  // The node's part of the chain has grown.
+  const PutOutcome rest = PutCalls::put(again, slice(blocks, first, blocks.size()), limits);
   for (size_t i = 0; i < rest.statuses.size(); ++i) {
     Status& status = outcome.statuses[first + i];
     if (status != Status::kOk || rest.statuses[i] != Status::kExists) status = rest.statuses[i];
@@ -164,7 +189,7 @@ PutOutcome NodeClient::put_chunk(const PutRequest& request, const Memories& bloc
 // The message is sent again only if the node says that it never came.
 PutOutcome NodeClient::put_inline(const PutRequest& request, const Memories& blocks,
                                   const CallLimits& limits) {
-  wire::Put message{reserve_message(request, *session_)};
+  wire::Put message{reserve_message(request, limits)};
   const uint64_t part_bytes = session_->options().part_bytes, bytes = total_bytes(blocks);
   const auto payload = std::make_unique_for_overwrite<uint8_t[]>(bytes);
   uint8_t* next = payload.get();
@@ -190,7 +215,7 @@ PutOutcome NodeClient::put_inline(const PutRequest& request, const Memories& blo
 }
 
 std::pair<std::shared_ptr<RemoteGrants>, wire::Reserve> NodeClient::begin_put(
-    const PutRequest& request) const {
+    const PutRequest& request, const CallLimits& limits) {
   auto grants = std::make_shared<RemoteGrants>();
   grants->id = random_id();
   grants->version = request.version;
@@ -204,14 +229,14 @@ std::pair<std::shared_ptr<RemoteGrants>, wire::Reserve> NodeClient::begin_put(
                                   grants->part_bytes);
   }
   grants->statuses.assign(grants->items.size(), Status::kOutOfSpace);
-  wire::Reserve message = reserve_message(request, *session_);
+  wire::Reserve message = reserve_message(request, limits);
   message.attempt = grants->id;
   return {std::move(grants), std::move(message)};
 }
 
 std::shared_ptr<GrantBatch> NodeClient::reserve(const PutRequest& request,
                                                 const CallLimits& limits) {
-  const auto [grants, message] = begin_put(request);
+  const auto [grants, message] = begin_put(request, limits);
   wire::Granted granted;
   const Io io = session_->ask(message, &granted, reply_wait(limits), false, &grants->incarnation);
   take_granted(*grants, io, std::move(granted));
@@ -343,6 +368,18 @@ Matched NodeClient::match(std::span<const BlockKey> keys, size_t skip, uint16_t 
   session_->saw_version(matched.namespace_version, incarnation);
   const size_t blocks = std::min<size_t>(matched.blocks, keys.size() - skip);
   return {blocks, std::min<size_t>(matched.on_disk, blocks), {}};
+}
+
+wire::GroupsMatched NodeClient::match_groups(const wire::MatchGroups& question) {
+  if (session_->wire_version() < 4 || !fits_message(question.keys, question.groups))
+    return KeyCalls::match_groups(question);
+  wire::MatchGroups message = question;
+  message.block_tokens = session_->block_tokens.load();
+  uint64_t incarnation = 0;
+  auto matched = request<wire::GroupsMatched>(message, true, match_timeout(), &incarnation);
+  if (!answers(matched.writers, question)) fail(Io::kLost);
+  session_->saw_version(matched.namespace_version, incarnation);
+  return matched;
 }
 
 std::vector<bool> NodeClient::exists(std::span<const BlockKey> keys) {

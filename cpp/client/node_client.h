@@ -119,6 +119,7 @@ class NodeClient final : public Transport, public std::enable_shared_from_this<N
   GetOutcome get(std::span<const BlockKey> keys, const Memories& blocks, ByteRange range,
                  const CallLimits& limits) override;
   Matched match(std::span<const BlockKey> keys, size_t skip, uint16_t ranks) override;
+  wire::GroupsMatched match_groups(const wire::MatchGroups& question) override;
   wire::Explained explain(KeySpan keys, uint16_t ranks) override;
   wire::Watched watch(KeySpan keys) override;
   std::vector<bool> exists(std::span<const BlockKey> keys) override;
@@ -140,6 +141,7 @@ class NodeClient final : public Transport, public std::enable_shared_from_this<N
   wire::Applied try_apply(KeyOperation operation, KeySpan keys);  // It may not last.
   // As apply(kTouch), within the limits; it returns zero if the node does not answer.
   size_t touch(std::span<const BlockKey> keys, const CallLimits& limits);
+  wire::Chained chain(wire::Chain message, const CallLimits& limits);  // It is empty likewise.
   uint32_t clear(uint32_t to) override;
   uint32_t raise_upsert_counter(uint32_t to);  // Returns its value.
   std::vector<Listed> list() override;
@@ -159,8 +161,8 @@ class NodeClient final : public Transport, public std::enable_shared_from_this<N
   // Puts in one message if the path inlines the blocks, else by reserve → write → commit.
   PutOutcome put_chunk(const PutRequest& request, const Memories& blocks, const CallLimits& limits);
   // Returns a put's grants as they are before the node's answer, and the message that asks for it.
-  std::pair<std::shared_ptr<RemoteGrants>, wire::Reserve> begin_put(
-      const PutRequest& request) const;
+  std::pair<std::shared_ptr<RemoteGrants>, wire::Reserve> begin_put(const PutRequest& request,
+                                                                    const CallLimits& limits);
   bool take_granted(RemoteGrants& grants, Io io, wire::Granted granted) const;
   PutOutcome commit_by(const CallLimits& limits, RemoteGrants& grants, size_t end,
                        Status otherwise);
@@ -182,6 +184,7 @@ class NodeClient final : public Transport, public std::enable_shared_from_this<N
   Nanos match_timeout() const;
   Nanos scan_timeout() const;
   [[noreturn]] void fail(Io io) const;
+  wire::Reserve reserve_message(const PutRequest& request, const CallLimits& limits);
   PutOutcome put_inline(const PutRequest& request, const Memories& blocks,
                         const CallLimits& limits);
   PutOutcome outcome_of(wire::PutDone done, uint64_t incarnation);

@@ -2,6 +2,7 @@
 
 #include <algorithm>
 #include <system_error>
+#include <unordered_set>
 
 namespace kvstore {
 
@@ -27,8 +28,9 @@ CallLimits Transfers::in_background(CallLimits limits, Kind kind, bool idle) {
 }
 
 std::shared_ptr<Transfer> Transfers::submit(std::function<void(Transfer&)> work, bool here,
-                                            Kind kind) {
+                                            Kind kind, Transfer::Ids chain) {
   auto transfer = std::make_shared<Transfer>();
+  transfer->chain = chain;
   transfer->work = std::move(work);
   transfer->is_save = kind == Kind::kSave;
   transfer->submitted = monotonic_now();
@@ -57,14 +59,33 @@ std::shared_ptr<Transfer> Transfers::submit(std::function<void(Transfer&)> work,
   return transfer;
 }
 
+std::shared_ptr<Transfer> Transfers::take_next(Queue& queue) {
+  std::unordered_set<uint64_t> unfinished;
+  const auto must_wait = [&](const std::shared_ptr<Transfer>& transfer) {
+    if (transfer->chain.head == 0) return false;
+    const auto leads = [&](const auto& other) { return other->chain.end == transfer->chain.head; };
+    if (!unfinished.contains(transfer->chain.head) && std::ranges::none_of(running_, leads))
+      return false;
+    unfinished.insert(transfer->chain.end);
+    return true;
+  };
+  const auto next = std::ranges::find_if_not(queue.waiting, must_wait);
+  if (next == queue.waiting.end()) return nullptr;
+  std::shared_ptr<Transfer> transfer = std::move(*next);
+  queue.waiting.erase(next);
+  return transfer;
+}
+
 void Transfers::work(Kind kind) {
   Queue& queue = queues_[static_cast<size_t>(kind)];
   std::unique_lock lock(mutex_);
   while (true) {
-    queue.submitted.wait(lock, [&] { return stopping_ || !queue.waiting.empty(); });
-    if (queue.waiting.empty()) return;
-    const std::shared_ptr<Transfer> transfer = queue.waiting.front();
-    queue.waiting.pop_front();
+    std::shared_ptr<Transfer> transfer;
+    queue.submitted.wait(lock, [&] {
+      transfer = take_next(queue);
+      return transfer != nullptr || (stopping_ && queue.waiting.empty());
+    });
+    if (transfer == nullptr) return;
     running_.push_back(transfer);
     lock.unlock();
     transfer->work(*transfer);
@@ -87,6 +108,7 @@ void Transfers::finish(const std::shared_ptr<Transfer>& transfer) {
     if (watched_.load()) finished_event_.signal();  // in here, or it would come behind a drain
   }
   finished_one_.notify_all();
+  if (transfer->chain.end != 0) queues_[static_cast<size_t>(Kind::kSave)].submitted.notify_all();
   if (awaiting_.load()) await_event_.signal();
 }
 

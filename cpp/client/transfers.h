@@ -36,14 +36,20 @@ struct Transfer {
   std::atomic<bool> cancelled{false};
   std::atomic<bool> done{false};
   bool is_save = false;
+  // A save begins only after the running one that ends in its long head, so that it finds that head
+  // named (node/named_chains.h).
+  struct Ids {
+    uint64_t head = 0, end = 0;
+  } chain;
   bool urgent = false;  // Guarded by the mutex of Transfers.
   Nanos submitted = 0;
   // Results; constant once done.
   Nanos finished = 0;
   PutOutcome put;
   GetOutcome get;
-  std::optional<Matched> matched;         // none: the node could not be asked
-  std::optional<std::vector<bool>> held;  // none: nobody could be asked
+  std::optional<Matched> matched;             // none: the node could not be asked
+  std::optional<std::vector<bool>> held;      // none: nobody could be asked
+  std::optional<wire::GroupsMatched> groups;  // likewise
 };
 
 class Transfers {
@@ -65,7 +71,7 @@ class Transfers {
   // With `here` the work is done before this returns: it is shorter than handing it over. Null if
   // kFinishedMax transfers have finished and nobody has collected them.
   std::shared_ptr<Transfer> submit(std::function<void(Transfer&)> work, bool here,
-                                   Kind kind = Kind::kSave);
+                                   Kind kind = Kind::kSave, Transfer::Ids chain = {});
   // Returns a call's limits for a transfer that is submitted now. With `idle` its timeout counts
   // from the last progress of any transfer here, so neither queueing nor length cuts it off.
   CallLimits in_background(CallLimits limits, Kind kind, bool idle);
@@ -92,6 +98,7 @@ class Transfers {
     std::condition_variable submitted;
     std::vector<std::thread> workers;
   };
+  std::shared_ptr<Transfer> take_next(Queue& queue);  // REQUIRES: mutex_ held.
   void work(Kind kind);
   void finish(const std::shared_ptr<Transfer>& transfer);
 

@@ -1,6 +1,10 @@
 #include "master/index.h"
 
 #include <algorithm>
+#include <optional>
+#include <thread>
+
+#include "values/causes.h"
 
 namespace kvstore {
 namespace {
@@ -9,8 +13,33 @@ constexpr uint32_t kAbsent = UINT32_MAX;
 constexpr uint32_t kCapacityMin = 128;  // of a table: a young index does not grow all the time
 constexpr size_t kAhead = 12;           // keys between fetching a table, its entry, and using that
 
-// Four fifths full at most, and two thirds after growing: 56 to 68 bytes a key.
+constexpr uint32_t kSweepStep = 2048;  // entries under one lock
+constexpr std::chrono::microseconds kSweepPause{20};
+
+// Four fifths full at most, and two thirds after growing: 61 to 74 bytes an entry.
 bool is_full(uint64_t keys, uint64_t capacity) { return keys * 5 > capacity * 4; }
+
+// A key that a program has made itself may end in any bytes, and then stands alone.
+Shard shard_of(const BlockKey& key) {
+  const Shard shard{rank_of(key), world_size_of(key)};
+  return shard.rank < shard.world_size && shard.world_size <= kGroupedRanksMax ? shard
+                                                                               : Shard{0, 0};
+}
+
+BlockKey entry_key(const BlockKey& key) {
+  return shard_of(key).world_size > 1 ? with_shard(key, {}) : key;
+}
+
+BlockKey shard_key(const BlockKey& of_entry, const ShardReplica& replica) {
+  return replica.world_size > 1 ? with_shard(of_entry, {replica.rank, replica.world_size})
+                                : of_entry;
+}
+
+Shard shard_of(const ShardReplica& replica) { return {replica.rank, replica.world_size}; }
+
+bool has_shard(std::span<const ShardReplica> replicas, Shard shard) {
+  return std::ranges::any_of(replicas, [&](const ShardReplica& one) { return one.is_of(shard); });
+}
 
 }  // namespace
 
@@ -32,7 +61,7 @@ Index::Life& Index::life(Incarnation incarnation) const {
 }
 
 bool Index::live(Incarnation incarnation) const {
-  return incarnation != kNone && life(incarnation & ~kOnDisk).live.load(std::memory_order_acquire);
+  return incarnation != kNone && life(incarnation).live.load(std::memory_order_acquire);
 }
 
 Index::Incarnation Index::begin(NodeNumber node) {
@@ -52,6 +81,7 @@ void Index::end(Incarnation incarnation) {
   const std::lock_guard lock(lives_mutex_);
   life(incarnation).live.store(false, std::memory_order_release);
   std::erase(lives_of_[life(incarnation).node], incarnation);
+  may_have_dead_.store(true);
 }
 
 void Index::strike_off(NodeNumber node) {
@@ -59,6 +89,7 @@ void Index::strike_off(NodeNumber node) {
   for (const Incarnation incarnation : lives_of_[node])
     life(incarnation).live.store(false, std::memory_order_release);
   lives_of_.erase(node);
+  may_have_dead_.store(true);
 }
 
 void Index::hide(NodeNumber node) {
@@ -68,7 +99,7 @@ void Index::hide(NodeNumber node) {
 
 // ---- one of the tables -------------------------------------------------------------------------
 
-uint64_t Index::hash(const BlockKey& key) const { return hash_key(key, seed_); }
+uint64_t Index::hash(const BlockKey& key) const { return hash_key(entry_key(key), seed_); }
 
 uint32_t Index::home(uint64_t hash, uint32_t capacity) {
   return static_cast<uint32_t>((hash >> 16 & UINT32_MAX) * capacity >> 32);
@@ -77,49 +108,36 @@ uint32_t Index::home(uint64_t hash, uint32_t capacity) {
 uint32_t Index::find(const Table& table, uint64_t hash, const BlockKey& key) const {
   const auto capacity = static_cast<uint32_t>(table.tags.size());
   if (capacity == 0) return kAbsent;
+  const BlockKey wanted = entry_key(key);
   for (uint32_t at = home(hash, capacity); table.tags[at] != 0;
        at = at + 1 == capacity ? 0 : at + 1)
-    if (table.tags[at] == tag_of(hash) && table.entries[at].key == key) return at;
+    if (table.tags[at] == tag_of(hash) && table.entries[at].key == wanted) return at;
   return kAbsent;
 }
 
-void Index::place(Table& table, uint64_t hash, const Entry& entry) {
+uint32_t Index::place(Table& table, uint64_t hash, Entry entry) {
   const auto capacity = static_cast<uint32_t>(table.tags.size());
   uint32_t at = home(hash, capacity);
   while (table.tags[at] != 0) at = at + 1 == capacity ? 0 : at + 1;
   table.tags[at] = tag_of(hash);
-  table.entries[at] = entry;
-  ++table.num_keys;
+  table.entries[at] = std::move(entry);
+  ++table.num_entries;
+  return at;
 }
 
-bool Index::held(const Table& table, const Entry& entry) const {
-  const auto lives = [&](Incarnation incarnation) { return live(incarnation); };
-  if (std::ranges::any_of(entry.replicas, lives)) return true;
-  const auto more = table.more.find(entry.key);
-  return more != table.more.end() && std::ranges::any_of(more->second, lives);
-}
-
-// Makes the table anew with room for one more key, and without the entries of dead nodes.
-void Index::rebuild(Table& table) {
-  std::vector<Entry> entries;
-  std::vector<uint8_t> tags;
-  uint64_t keys = 1;
-  for (size_t at = 0; at < table.tags.size(); ++at) {
-    if (table.tags[at] != 0 && !held(table, table.entries[at])) {
-      if (on_lost_) on_lost_(table.entries[at].key);
-      table.more.erase(table.entries[at].key);
-      table.tags[at] = 0;
-    }
-    keys += table.tags[at] != 0 ? 1 : 0;
-  }
-  const auto capacity = static_cast<uint32_t>(std::max<uint64_t>(kCapacityMin, keys * 3 / 2));
+// Makes the table anew, with room for half as many entries again.
+void Index::resize(Table& table) {
+  const auto capacity =
+      static_cast<uint32_t>(std::max<uint64_t>(kCapacityMin, uint64_t{table.num_entries} * 3 / 2));
+  std::vector<Entry> entries(capacity);
+  std::vector<uint8_t> tags(capacity);
   tags.swap(table.tags);
   entries.swap(table.entries);
-  table.tags.assign(capacity, 0);
-  table.entries.resize(capacity);
-  table.num_keys = 0;
+  table.num_entries = 0;
   for (size_t at = 0; at < tags.size(); ++at) {
-    if (tags[at] != 0) place(table, hash(entries[at].key), entries[at]);
+    if (tags[at] == 0) continue;
+    const uint64_t hashed = hash(entries[at].key);
+    place(table, hashed, std::move(entries[at]));
   }
   table.tags_at.store(table.tags.data(), std::memory_order_relaxed);
   table.entries_at.store(table.entries.data(), std::memory_order_relaxed);
@@ -134,15 +152,17 @@ void Index::erase(Table& table, uint32_t at) {
     return to >= from ? to - from : to + capacity - from;
   };
   uint32_t hole = at;
+  table.heap_bytes -= table.entries[at].replicas.heap_bytes();
+  table.entries[at] = {};
   for (uint32_t next = after(at); table.tags[next] != 0; next = after(next)) {
     const uint32_t start = home(hash(table.entries[next].key), capacity);
     if (distance(start, next) < distance(hole, next)) continue;
     table.tags[hole] = table.tags[next];
-    table.entries[hole] = table.entries[next];
+    table.entries[hole] = std::move(table.entries[next]);
     hole = next;
   }
   table.tags[hole] = 0;
-  --table.num_keys;
+  --table.num_entries;
 }
 
 // ---- reports -----------------------------------------------------------------------------------
@@ -150,55 +170,53 @@ void Index::erase(Table& table, uint32_t at) {
 void Index::apply(std::span<const Event> events) {
   const auto key_of = [&](size_t i) -> const BlockKey& { return events[i].block.key; };
   for_each(events.size(), key_of, [&](size_t i, uint64_t hashed) {
-    const auto& [block, incarnation] = events[i];
-    if (!live(incarnation)) return true;
+    if (!live(events[i].incarnation)) return true;
     Table& table = table_of(hashed);
     const std::lock_guard lock(table.mutex);
-    if (block.tier == TierKind::kNone) {
-      remove(table, hashed, block.key, incarnation);
-    } else {
-      add(table, hashed, block.key, incarnation, block.tier);
-    }
+    events[i].block.tier == TierKind::kNone ? remove(table, hashed, events[i])
+                                            : add(table, hashed, events[i]);
     return true;
   });
 }
 
-void Index::add(Table& table, uint64_t hashed, const BlockKey& key, Incarnation incarnation,
-                TierKind tier) {
-  const Incarnation replica = tier == TierKind::kDisk ? incarnation | kOnDisk : incarnation;
-  const uint32_t at = find(table, hashed, key);
+void Index::add(Table& table, uint64_t hashed, const Event& event) {
+  const Shard shard = shard_of(event.block.key);
+  const ShardReplica fresh{event.incarnation, static_cast<uint8_t>(shard.rank),
+                           static_cast<uint8_t>(shard.world_size),
+                           event.block.tier == TierKind::kDisk};
+  uint32_t at = find(table, hashed, event.block.key);
   if (at == kAbsent) {
-    if (is_full(table.num_keys + uint64_t{1}, table.tags.size())) rebuild(table);
-    place(table, hashed, {key, {replica, kNone, kNone}});
+    if (is_full(table.num_entries + uint64_t{1}, table.tags.size())) resize(table);
+    at = place(table, hashed, {entry_key(event.block.key), {}});
+  }
+  ShardList& replicas = table.entries[at].replicas;
+  ShardReplica* replaced = nullptr;
+  bool is_known = false;
+  for (ShardReplica& one : replicas.all()) {
+    if (!one.is_of(shard)) continue;
+    is_known = true;
+    if (one.life == fresh.life || (replaced == nullptr && !live(one.life))) replaced = &one;
+  }
+  if (replaced != nullptr) {
+    *replaced = fresh;
     return;
   }
-  auto& replicas = table.entries[at].replicas;
-  auto place_for =
-      std::ranges::find_if(replicas, [&](Incarnation i) { return is_of(i, incarnation); });
-  if (place_for == replicas.end() && !table.more.contains(key))
-    place_for = std::ranges::find_if(replicas, [&](Incarnation i) { return !live(i); });
-  if (place_for != replicas.end()) {
-    *place_for = replica;
-    return;
-  }
-  std::vector<Incarnation>& more = table.more[key];
-  std::erase_if(more, [&](Incarnation i) { return !live(i) || is_of(i, incarnation); });
-  more.push_back(replica);
+  const size_t bytes = replicas.heap_bytes(), count = replicas.all().size();
+  replicas.add(fresh);
+  table.heap_bytes += replicas.heap_bytes() - bytes;
+  table.num_shards += is_known ? 0 : replicas.all().size() - count;
 }
 
-void Index::remove(Table& table, uint64_t hashed, const BlockKey& key, Incarnation incarnation) {
-  const uint32_t at = find(table, hashed, key);
-  if (at == kAbsent) return;
-  const auto its = [&](Incarnation i) { return is_of(i, incarnation); };
-  std::ranges::replace_if(table.entries[at].replicas, its, kNone);
-  if (const auto more = table.more.find(key); more != table.more.end()) {
-    std::erase_if(more->second, its);
-    if (more->second.empty()) table.more.erase(more);
-  }
-  if (!held(table, table.entries[at])) {
-    table.more.erase(key);
-    erase(table, at);
-  }
+void Index::remove(Table& table, uint64_t hashed, const Event& event) {
+  const uint32_t at = find(table, hashed, event.block.key);
+  const Shard shard = shard_of(event.block.key);
+  if (at == kAbsent || !has_shard(table.entries[at].replicas.all(), shard)) return;
+  ShardList& replicas = table.entries[at].replicas;
+  replicas.erase_if([&](const ShardReplica& one) {
+    return one.is_of(shard) && (one.life == event.incarnation || !live(one.life));
+  });
+  table.num_shards -= has_shard(replicas.all(), shard) ? 0 : 1;
+  if (replicas.all().empty()) erase(table, at);
 }
 
 // ---- questions ---------------------------------------------------------------------------------
@@ -229,32 +247,34 @@ void Index::for_each(size_t count, KeyOf&& key_of, Use&& use) const {
   }
 }
 
-// REQUIRES: the table's mutex held.
-Holders Index::holders_at(const Table& table, uint32_t at, bool hidden_too) const {
-  Holders found;
-  const auto take = [&](Incarnation replica, bool on_disk) {
-    if (!live(replica) || ((replica & kOnDisk) != 0) != on_disk) return;
-    const Life& of = life(replica & ~kOnDisk);
-    if (!hidden_too && of.hidden.load(std::memory_order_relaxed)) return;
-    const NodeNumber node = of.node;
-    if (std::ranges::find(found.nodes, node) != found.nodes.end()) return;
-    found.nodes.push_back(node);
-    found.on_disk += on_disk ? 1 : 0;
-  };
-  const auto more = table.more.find(table.entries[at].key);
-  for (const bool on_disk : {false, true}) {
-    for (const Incarnation replica : table.entries[at].replicas) take(replica, on_disk);
-    if (more == table.more.end()) continue;
-    for (const Incarnation replica : more->second) take(replica, on_disk);
-  }
-  return found;
+// Returns null if that incarnation has ended.
+const Index::Life* Index::visible(const ShardReplica& replica, bool hidden_too) const {
+  const Life& of = life(replica.life);
+  const bool shown = of.live.load(std::memory_order_acquire) &&
+                     (hidden_too || !of.hidden.load(std::memory_order_relaxed));
+  return shown ? &of : nullptr;
 }
 
-Holders Index::holders(const BlockKey& key, uint64_t hashed, bool hidden_too) const {
+// REQUIRES: the table's mutex held.
+void Index::holders_in(const Entry& entry, Shard shard, bool hidden_too, Holders* found) const {
+  for (const uint8_t on_disk : {uint8_t{0}, uint8_t{1}}) {
+    for (const ShardReplica& replica : entry.replicas.all()) {
+      if (replica.on_disk != on_disk || !replica.is_of(shard)) continue;
+      const Life* const of = visible(replica, hidden_too);
+      if (of == nullptr || std::ranges::count(found->nodes, of->node) > 0) continue;
+      found->nodes.push_back(of->node);
+      found->on_disk += on_disk;
+    }
+  }
+}
+
+void Index::holders(const BlockKey& key, uint64_t hashed, bool hidden_too, Holders* found) const {
+  found->nodes.clear();
+  found->on_disk = 0;
   const Table& table = table_of(hashed);
   const std::lock_guard lock(table.mutex);
   const uint32_t at = find(table, hashed, key);
-  return at == kAbsent ? Holders() : holders_at(table, at, hidden_too);
+  if (at != kAbsent) holders_in(table.entries[at], shard_of(key), hidden_too, found);
 }
 
 bool Index::is_lost(const BlockKey& key) const {
@@ -262,54 +282,104 @@ bool Index::is_lost(const BlockKey& key) const {
   const Table& table = table_of(hashed);
   const std::lock_guard lock(table.mutex);
   const uint32_t at = find(table, hashed, key);
-  return at != kAbsent && holders_at(table, at).nodes.empty();
+  if (at == kAbsent || !has_shard(table.entries[at].replicas.all(), shard_of(key))) return false;
+  Holders found;
+  holders_in(table.entries[at], shard_of(key), false, &found);
+  return found.nodes.empty();
 }
 
 std::vector<std::pair<BlockKey, Holders>> Index::list(size_t number) const {
   const Table& table = tables_[number];
   const std::lock_guard lock(table.mutex);
   std::vector<std::pair<BlockKey, Holders>> all;
-  for (uint32_t at = 0; at < table.tags.size(); ++at) {
-    if (table.tags[at] == 0) continue;
-    Holders found = holders_at(table, at);
-    if (!found.nodes.empty()) all.emplace_back(table.entries[at].key, std::move(found));
+  for (const Entry& entry : table.entries) {
+    const auto replicas = entry.replicas.all();
+    for (size_t i = 0; i < replicas.size(); ++i) {
+      if (has_shard(replicas.first(i), shard_of(replicas[i]))) continue;
+      Holders found;
+      holders_in(entry, shard_of(replicas[i]), false, &found);
+      if (!found.nodes.empty())
+        all.emplace_back(shard_key(entry.key, replicas[i]), std::move(found));
+    }
   }
   return all;
 }
 
-std::vector<Holders> Index::locate(std::span<const BlockKey> keys, bool run) const {
-  std::vector<Holders> found;
+void Index::for_holders(std::span<const BlockKey> keys,
+                        const std::function<bool(const Holders&)>& visit) const {
+  Holders found;
   const auto key_of = [&](size_t i) -> const BlockKey& { return keys[i]; };
   for_each(keys.size(), key_of, [&](size_t i, uint64_t hashed) {
-    found.push_back(holders(keys[i], hashed));
-    if (!run || !found.back().nodes.empty()) return true;
-    found.pop_back();
-    return false;
+    holders(keys[i], hashed, false, &found);
+    return visit(found);
   });
-  return found;
+}
+
+std::vector<Holders> Index::locate(std::span<const BlockKey> keys, bool run) const {
+  std::vector<Holders> all;
+  for_holders(keys, [&](const Holders& found) {
+    if (run && found.nodes.empty()) return false;
+    all.push_back(found);
+    return true;
+  });
+  return all;
 }
 
 std::vector<Holders> Index::locate_with_hidden(std::span<const BlockKey> keys) const {
-  std::vector<Holders> found;
+  std::vector<Holders> all(keys.size());
   const auto key_of = [&](size_t i) -> const BlockKey& { return keys[i]; };
   for_each(keys.size(), key_of, [&](size_t i, uint64_t hashed) {
-    found.push_back(holders(keys[i], hashed, true));
+    holders(keys[i], hashed, true, &all[i]);
     return true;
   });
-  return found;
+  return all;
+}
+
+// REQUIRES: the table's mutex held.
+uint16_t Index::writer_of(const Entry& entry, const WritersWanted& wanted,
+                          std::vector<NodeNumber>* holders) const {
+  const size_t known = holders->size();
+  for (const uint16_t size : wanted.sizes) {
+    uint64_t ranks = 0;
+    std::optional<NodeNumber> last;  // that counts
+    for (const ShardReplica& replica : entry.replicas.all()) {
+      const Life* const of = replica.world_size == size ? visible(replica) : nullptr;
+      if (of == nullptr) continue;
+      if (of->node != last) {
+        if (std::ranges::count(wanted.without, of->node) > 0) continue;
+        last = of->node;
+        if (std::ranges::find(*holders, of->node) == holders->end()) holders->push_back(of->node);
+      }
+      ranks |= uint64_t{1} << replica.rank;
+    }
+    if (std::popcount(ranks) == size) return size;
+    holders->resize(known);
+  }
+  return 0;
+}
+
+void Index::find_writers(std::span<const BlockKey> keys, const WritersWanted& wanted,
+                         std::span<uint16_t> writers, std::vector<NodeNumber>* holders) const {
+  const auto key_of = [&](size_t i) -> const BlockKey& { return keys[i]; };
+  for_each(keys.size(), key_of, [&](size_t i, uint64_t hashed) {
+    const Table& table = table_of(hashed);
+    const std::lock_guard lock(table.mutex);
+    const uint32_t at = find(table, hashed, keys[i]);
+    writers[i] = at == kAbsent ? uint16_t{0} : writer_of(table.entries[at], wanted, holders);
+    return writers[i] != 0 || !wanted.run;
+  });
 }
 
 std::vector<NodeRun> Index::match(std::span<const BlockKey> keys) const {
   std::vector<NodeRun> runs;
-  const auto key_of = [&](size_t i) -> const BlockKey& { return keys[i]; };
-  for_each(keys.size(), key_of, [&](size_t i, uint64_t hashed) {
-    const std::vector<NodeNumber> nodes = holders(keys[i], hashed).nodes;
-    if (i == 0) {
-      for (const NodeNumber node : nodes) runs.push_back({node, 0});
+  uint32_t blocks = 0;
+  for_holders(keys, [&](const Holders& found) {
+    if (blocks++ == 0) {
+      for (const NodeNumber node : found.nodes) runs.push_back({node, 0});
     }
     bool any = false;
     for (NodeRun& run : runs) {
-      if (run.blocks != i || std::ranges::find(nodes, run.node) == nodes.end()) continue;
+      if (run.blocks + 1 != blocks || std::ranges::count(found.nodes, run.node) == 0) continue;
       ++run.blocks;
       any = true;
     }
@@ -321,17 +391,44 @@ std::vector<NodeRun> Index::match(std::span<const BlockKey> keys) const {
 
 // ---- upkeep ------------------------------------------------------------------------------------
 
-bool Index::sweep() {
-  Table& table = tables_[swept_];
-  const std::lock_guard lock(table.mutex);
-  const auto dead = [&](size_t at) {
-    return table.tags[at] != 0 && !held(table, table.entries[at]);
-  };
-  for (size_t at = 0; at < table.tags.size(); ++at) {
-    if (!dead(at)) continue;
-    rebuild(table);
-    break;
+// Returns whether the entry had any replica of the dead. Another entry may have its place then.
+bool Index::drop_dead(Table& table, uint32_t at) {
+  Entry& entry = table.entries[at];
+  const auto is_dead = [&](const ShardReplica& one) { return !live(one.life); };
+  bool any = false;
+  while (true) {
+    const auto replicas = entry.replicas.all();
+    const auto found = std::ranges::find_if(replicas, is_dead);
+    if (found == replicas.end()) break;
+    const ShardReplica dead = *found;
+    entry.replicas.erase_if([&](const ShardReplica& one) { return one == dead; });
+    any = true;
+    if (has_shard(entry.replicas.all(), shard_of(dead))) continue;
+    --table.num_shards;
+    if (on_lost_) on_lost_(shard_key(entry.key, dead));
   }
+  if (any && entry.replicas.all().empty()) erase(table, at);
+  return any;
+}
+
+// Entries move while the lock is released, so passes go on until one has found nothing.
+bool Index::sweep() {
+  if (swept_ == 0 && !may_have_dead_.exchange(false)) return true;
+  Table& table = tables_[swept_];
+  std::unique_lock lock(table.mutex);
+  for (uint32_t at = 0, steps = 1; at < table.tags.size(); ++steps) {
+    if (drop_dead(table, at)) {
+      may_have_dead_.store(true);
+    } else {
+      ++at;
+    }
+    if (steps % kSweepStep != 0) continue;
+    lock.unlock();
+    std::this_thread::sleep_for(kSweepPause);  // Whoever waits for the lock needs time to wake.
+    lock.lock();
+  }
+  if (table.tags.size() > std::max<uint64_t>(kCapacityMin, uint64_t{table.num_entries} * 3))
+    resize(table);
   swept_ = (swept_ + 1) % kTables;
   return swept_ == 0;
 }
@@ -341,9 +438,8 @@ IndexUsage Index::usage() const {
   for (size_t i = 0; i < kTables; ++i) {
     const Table& table = tables_[i];
     const std::lock_guard lock(table.mutex);
-    usage.keys += table.num_keys;
-    for (const auto& [key, more] : table.more) usage.replicas += more.size();
-    usage.bytes += table.tags.size() * (1 + sizeof(Entry));
+    usage.keys += table.num_shards;
+    usage.bytes += table.tags.size() * (1 + sizeof(Entry)) + table.heap_bytes;
   }
   return usage;
 }

@@ -1,5 +1,6 @@
 // Who holds which block: key → replicas. The master's soft state, fed by the nodes' reports.
 //
+// The shards of a block are one entry, whatever their rank and tensor-parallel size.
 // A node reports stripe by stripe of its table. Each life of a stripe here is an *incarnation*:
 //   begin() → apply(), at first a snapshot, then events → end(), once a new one is complete.
 //   strike_off() ends all of a node's at once.
@@ -22,7 +23,7 @@
 #include <utility>
 #include <vector>
 
-#include "values/types.h"
+#include "master/shard_list.h"
 
 namespace kvstore {
 
@@ -42,8 +43,7 @@ struct Holders {
 };
 
 struct IndexUsage {
-  uint64_t keys = 0;      // with entries of the dead that nobody has passed yet
-  uint64_t replicas = 0;  // beyond the first three of a key
+  uint64_t keys = 0;  // Each shard counts, also one of the dead that is not swept yet.
   uint64_t bytes = 0;
 };
 
@@ -58,7 +58,7 @@ class Index {
   Index(const Index&) = delete;
   Index& operator=(const Index&) = delete;
 
-  static constexpr Incarnation kNone = UINT32_MAX;
+  static constexpr Incarnation kNone = ShardReplica::kNoLife;
   Incarnation begin(NodeNumber node);  // kNone: there have been too many
   void end(Incarnation incarnation);
   void strike_off(NodeNumber node);
@@ -74,6 +74,18 @@ class Index {
   // The nodes of each key, in order, up to the first that nobody holds (`run`) or for all.
   std::vector<Holders> locate(std::span<const BlockKey> keys, bool run) const;
   std::vector<Holders> locate_with_hidden(std::span<const BlockKey> keys) const;
+  // Calls visit(nodes) for each key in order, until that returns false.
+  void for_holders(std::span<const BlockKey> keys,
+                   const std::function<bool(const Holders&)>& visit) const;
+  // Sets for each key the first of the sizes of which all shards are on nodes other than `without`,
+  // and adds those nodes to `holders`. With `run` it stops at the first key that has none.
+  struct WritersWanted {
+    std::span<const uint16_t> sizes;  // REQUIRES: none is above kGroupedRanksMax.
+    std::span<const NodeNumber> without;
+    bool run = false;
+  };
+  void find_writers(std::span<const BlockKey> keys, const WritersWanted& wanted,
+                    std::span<uint16_t> writers, std::vector<NodeNumber>* holders) const;
   bool is_lost(const BlockKey& key) const;  // Only the dead had it, and it is not forgotten yet.
   // For every node that holds the first key, how far it goes; the longest first.
   std::vector<NodeRun> match(std::span<const BlockKey> keys) const;
@@ -82,19 +94,17 @@ class Index {
   static constexpr size_t kTables = 1024;
   std::vector<std::pair<BlockKey, Holders>> list(size_t table) const;
 
-  // Drops the entries of dead nodes from the next table. Returns true after the last table.
+  // Drops the entries of dead nodes from the next table, a few at a time. Returns true after the last
+  // table, and at once if nothing has died. Threads: one at a time.
   bool sweep();
   IndexUsage usage() const;
 
  private:
-  static constexpr size_t kReplicas = 3;
-  // In a replica's incarnation: on a disk, not in memory.
-  static constexpr Incarnation kOnDisk = Incarnation{1} << 31;
   struct Entry {
-    BlockKey key;
-    std::array<Incarnation, kReplicas> replicas;
+    BlockKey key;  // If it is a shard's, it ends as that of the only rank.
+    ShardList replicas;
   };
-  static_assert(sizeof(Entry) == 44);
+  static_assert(sizeof(Entry) == 48);
   struct alignas(64) Table {
     mutable std::mutex mutex;
     // To prefetch by, without the lock; what stands there may be gone.
@@ -104,8 +114,8 @@ class Index {
     // Guarded by mutex. Open addressing; the tags say in a line or two whether a key is there.
     std::vector<uint8_t> tags;  // zero: free
     std::vector<Entry> entries;
-    uint32_t num_keys = 0;
-    std::unordered_map<BlockKey, std::vector<Incarnation>, HashKey> more;  // replicas of the few
+    uint32_t num_entries = 0;
+    uint64_t num_shards = 0, heap_bytes = 0;
   };
   struct Life {
     std::atomic<bool> live{false}, hidden{false};
@@ -113,27 +123,26 @@ class Index {
   };
   static constexpr size_t kLivesInBlock = 4096;
   static constexpr size_t kLifeBlocksMax = 65536;
-  static_assert(kLivesInBlock * kLifeBlocksMax <= kOnDisk);
+  static_assert(kLivesInBlock * kLifeBlocksMax < kNone / 2);
 
-  uint64_t hash(const BlockKey& key) const;
+  uint64_t hash(const BlockKey& key) const;  // of its entry's key
   Table& table_of(uint64_t hash) const { return tables_[hash >> 54]; }
   static uint32_t home(uint64_t hash, uint32_t capacity);
   static uint8_t tag_of(uint64_t hash) { return static_cast<uint8_t>(hash) | 1U; }
   Life& life(Incarnation incarnation) const;
   bool live(Incarnation incarnation) const;
   uint32_t find(const Table& table, uint64_t hash, const BlockKey& key) const;
-  static void place(Table& table, uint64_t hash, const Entry& entry);
-  void rebuild(Table& table);
+  static uint32_t place(Table& table, uint64_t hash, Entry entry);
+  void resize(Table& table);
   void erase(Table& table, uint32_t at);
-  void add(Table& table, uint64_t hash, const BlockKey& key, Incarnation incarnation,
-           TierKind tier);
-  void remove(Table& table, uint64_t hash, const BlockKey& key, Incarnation incarnation);
-  bool held(const Table& table, const Entry& entry) const;
-  static bool is_of(Incarnation replica, Incarnation incarnation) {
-    return replica != kNone && (replica & ~kOnDisk) == incarnation;
-  }
-  Holders holders(const BlockKey& key, uint64_t hash, bool hidden_too = false) const;
-  Holders holders_at(const Table& table, uint32_t at, bool hidden_too = false) const;
+  void add(Table& table, uint64_t hash, const Event& event);
+  void remove(Table& table, uint64_t hash, const Event& event);
+  bool drop_dead(Table& table, uint32_t at);
+  const Life* visible(const ShardReplica& replica, bool hidden_too = false) const;
+  void holders_in(const Entry& entry, Shard shard, bool hidden_too, Holders* found) const;
+  void holders(const BlockKey& key, uint64_t hash, bool hidden_too, Holders* found) const;
+  uint16_t writer_of(const Entry& entry, const WritersWanted& wanted,
+                     std::vector<NodeNumber>* holders) const;
   void prefetch_entry(uint64_t hashed) const;
   template <class KeyOf, class Use>
   void for_each(size_t count, KeyOf&& key_of, Use&& use) const;
@@ -141,6 +150,7 @@ class Index {
   const uint64_t seed_;
   const OnLost on_lost_;
   const std::unique_ptr<Table[]> tables_;
+  std::atomic<bool> may_have_dead_{false};  // that the running pass of sweeps has not seen
   size_t swept_ = 0;
   std::mutex lives_mutex_;  // guards the next two
   Incarnation num_lives_ = 0;

@@ -4,6 +4,7 @@
 
 #include "server/replies.h"
 #include "server/requests_demand.h"
+#include "transfer/group_match.h"
 #include "wire/wire_cluster.h"
 
 namespace kvstore {
@@ -51,21 +52,47 @@ Outcome explain_at_master(Master& master, const wire::Explain& message, const De
   return answer_with(why);
 }
 
-Outcome locate(Master& master, const std::string& digest, const wire::Locate& message,
+void find_runs(Master& master, const wire::Locate& message, wire::Located* located) {
+  std::vector<wire::HeldRun>& runs = located->runs;
+  master.index.for_holders(message.keys, [&](const Holders& found) {
+    if (message.run && found.nodes.empty()) return false;
+    if (runs.empty() || runs.back().nodes != found.nodes || runs.back().on_disk != found.on_disk)
+      runs.push_back({0, found.nodes, found.on_disk});
+    ++runs.back().blocks;
+    return true;
+  });
+}
+
+// What is left of the message afterwards is a plain question, about the keys that count.
+void find_writers(Master& master, wire::Locate* message, wire::Located* located) {
+  const auto find = [&](const wire::Group& group, size_t first, std::span<uint16_t> writers,
+                        bool is_prefix) {
+    master.index.find_writers(
+        keys_of_group(message->keys, group, {}, first, first + writers.size()),
+        {group.sizes, message->without, is_prefix}, writers, &located->holders);
+  };
+  if (located->settled) {
+    located->writers =
+        writers_of_groups(message->keys.size(), message->groups, message->run, message->gaps, find);
+  }
+  message->counted = message->counted && located->settled;  // Otherwise the caller asks again.
+  if (!message->counted) return message->keys.clear();
+  const wire::Group& first = message->groups.front();
+  message->held_max =
+      static_cast<uint32_t>(leading_blocks(located->writers.front(), first.sizes.front()));
+  message->keys = keys_of_group(message->keys, first, {message->rank, first.sizes.front()});
+}
+
+Outcome locate(Master& master, const std::string& digest, wire::Locate message,
                Tenancy::Matches& matches, Demand::Space& space, Nanos now) {
+  if (!message.groups.empty() && !fits_message(message.keys, message.groups))
+    return refused("a match of groups that is none");
   master.note_slow(message.slow, now);
   wire::Located located;
   located.settled = master.settled(now);
   located.behind = master.leadership.behind();
-  for (Holders& found : master.index.locate(message.keys, message.run)) {
-    const bool again = !located.runs.empty() && located.runs.back().nodes == found.nodes &&
-                       located.runs.back().on_disk == found.on_disk;
-    if (again) {
-      ++located.runs.back().blocks;
-    } else {
-      located.runs.push_back({1, std::move(found.nodes), found.on_disk});
-    }
-  }
+  if (!message.groups.empty()) find_writers(master, &message, &located);
+  find_runs(master, message, &located);
   if (message.counted) {
     uint64_t held = 0;
     for (const wire::HeldRun& run : located.runs) held += run.blocks;
@@ -78,7 +105,7 @@ Outcome locate(Master& master, const std::string& digest, const wire::Locate& me
       count_demand(master, message, located, space, now);
     if (master.evictions.has_nodes() &&
         message.head.size() + message.keys.size() <= kBatchBlocksMax) {
-      wire::Prompt prompt{message.head};
+      wire::Prompt prompt{std::move(message.head)};
       prompt.keys.insert(prompt.keys.end(), message.keys.begin(), message.keys.end());
       master.evictions.matched(std::move(prompt), now);
     }
@@ -152,10 +179,9 @@ class MasterService final : public Service {
     if (header.payload_bytes > 0) return refused("a payload where none belongs");
     switch (header.type) {
       case wire::Type::kLocate:
-        return with(wire::decode<wire::Locate>(body, header.version),
-                    [&](const wire::Locate& message) {
-                      return locate(*master_, digest_, message, *matches_, *space_, now);
-                    });
+        return with(wire::decode<wire::Locate>(body, header.version), [&](wire::Locate message) {
+          return locate(*master_, digest_, std::move(message), *matches_, *space_, now);
+        });
       case wire::Type::kExplain:
         return with(wire::decode<wire::Explain>(body, header.version),
                     [&](const wire::Explain& message) {

@@ -9,7 +9,7 @@ namespace kvstore {
 namespace {
 
 constexpr uint64_t kBurstShare = 64;
-constexpr size_t kKeysInMessage = 4 * size_t{wire::kReportKeysMax};
+constexpr size_t kKeysInMessage = 16384;  // A master's thread answers no match while it takes them.
 
 // Cuts the reports into messages of a bounded size. A stripe's resync may take several.
 std::deque<wire::Report> messages_of(const std::vector<StripeChanges>& reports) {
@@ -20,7 +20,7 @@ std::deque<wire::Report> messages_of(const std::vector<StripeChanges>& reports) 
     if (!report.whole && report.events.empty()) continue;
     size_t at = 0;
     do {
-      const size_t end = std::min<size_t>(report.events.size(), at + wire::kReportKeysMax);
+      const size_t end = std::min<size_t>(report.events.size(), at + kKeysInMessage);
       if (keys + end - at > kKeysInMessage) {
         messages.emplace_back();
         keys = 0;
@@ -123,7 +123,7 @@ Nanos Reporter::on_lost(const std::string& error, Nanos now) {
 // ---- reports -----------------------------------------------------------------------------------
 
 std::optional<wire::Report> Reporter::next_report(Nanos now) {
-  if (!connection_.round) begin_round(now);
+  if (!connection_.round || (connection_.unsent.empty() && connection_.resyncs)) begin_round(now);
   if (connection_.unsent.empty()) {
     const uint64_t round = std::exchange(connection_.round, std::nullopt).value_or(0);
     if (node_.report_rounds().end(index_, round)) agent_.options.on_reported();
@@ -157,7 +157,8 @@ void Reporter::begin_round(Nanos now) {
              was_restoring = std::exchange(was_restoring_, restoring);
   const wire::Restart restart{0, was_restoring || restoring,
                               node_.blocks().table.counters().inherited.load() > 0};
-  const auto changes = node_.blocks().take_changes(index_);
+  const auto changes = node_.blocks().take_changes(index_, &sent.resyncs);
+  was_restoring_ |= restart.restoring && sent.resyncs;
   if (now - counted_at_ > timing.heartbeat) count(now);
   const bool urgent = sent.version >= 2 && uses_are_urgent();
   const bool due =

@@ -94,10 +94,17 @@ void AdaptiveOrder::read(KeySpan keys, const Namespace& space, bool handover) {
        [&](auto& policy, auto& links, uint64_t now) { policy.read(links, now, handover); });
 }
 
-void AdaptiveOrder::put(KeySpan chain, size_t skip, const Namespace& space, bool handover,
-                        uint64_t bytes) {
+bool AdaptiveOrder::begins_turn(const BlockKey& parent, const Namespace& space) {
+  bool begins = false;
+  const uint64_t name = stripes_.name(parent, space).fingerprint();
+  if (on_) with_policy([&](AdaptivePolicy& policy) { begins = !policy.turn_ends_in(name); });
+  return begins;
+}
+
+void AdaptiveOrder::put(KeySpan chain, size_t depth, size_t skip, const Namespace& space,
+                        bool handover, uint64_t bytes) {
   tell(chain, space, [&](auto& policy, auto& links, uint64_t now) {
-    policy.put(links, skip, now, handover);
+    policy.put(links, skip, now, handover, depth);
     const auto last = std::find_if(links.rbegin(), links.rend(),
                                    [](const ChainLink& link) { return link.entry != kNoEntry; });
     if (links.size() > 1 && last != links.rend()) policy.protect(last->entry);
@@ -116,9 +123,9 @@ void AdaptiveOrder::begin_put(KeySpan chain, size_t skip, const Namespace& space
   with_policy([&](AdaptivePolicy& policy) { policy.protect(last); });
 }
 
-void AdaptiveOrder::put_loose(KeySpan keys, const Namespace& space, uint64_t bytes) {
+void AdaptiveOrder::put_loose(KeySpan keys, size_t depth, const Namespace& space, uint64_t bytes) {
   tell(keys, space, [&](auto& policy, auto& links, uint64_t now) {
-    policy.touched(links, now);
+    depth == 0 ? policy.touched(links, now) : policy.place_loose(links, depth);
     policy.committed(bytes, now);
   });
 }

@@ -28,8 +28,11 @@ class AdaptiveOrder {
   void read(KeySpan keys, const Namespace& space, bool handover);
   // The held head of a chain gets a grace at a put's start, and the whole chain one at its end.
   void begin_put(KeySpan chain, size_t skip, const Namespace& space);
-  void put(KeySpan chain, size_t skip, const Namespace& space, bool handover, uint64_t bytes);
-  void put_loose(KeySpan keys, const Namespace& space, uint64_t bytes);
+  // `depth` is that of the first key; a long head may be left out but for its last block.
+  void put(KeySpan chain, size_t depth, size_t skip, const Namespace& space, bool handover,
+           uint64_t bytes);
+  void put_loose(KeySpan keys, size_t depth, const Namespace& space, uint64_t bytes);
+  bool begins_turn(const BlockKey& parent, const Namespace& space);  // A put after it would.
 
   // Returns an idle block. One that was used since `limit` is passed over, unless it is an orphan,
   // for which the limit is lifted.

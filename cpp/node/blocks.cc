@@ -66,9 +66,10 @@ Blocks::Blocks(Segment& segment, Pool& pool, Tier* tier, const NodeOptions& opti
       quotas(stripes, namespaces, order, segment.bytes(), options.pin_fraction),
       table(pool, stripes, namespaces, clock, order, adaptive, planned, quotas, tier_index,
             change_log, tombstones, uses),
+      chains(stripes, clock, table, planned, segment.bytes()),
       evictor(segment, pool, stripes, namespaces, clock, order, adaptive, planned, quotas,
               tier_index, table, options.reserve_blocks),
-      replicas(stripes, namespaces, clock, order, quotas, tier_index, tombstones, table, evictor),
+      replicas(stripes, namespaces, clock, quotas, tier_index, tombstones, table, evictor),
       scrubber(segment, stripes, table) {}
 
 Status Blocks::reserve(const BlockKey& key, const Namespace& space, uint32_t version,
@@ -91,34 +92,37 @@ void Blocks::note_refusal(const BlockKey& key, const Namespace& space) {
 
 std::vector<Listed> Blocks::list(const Namespace& space) const {
   std::vector<Listed> listed;
-  const uint32_t version = space.version.load();
-  stripes.for_each([&](const LockedStripe& stripe) {
-    stripe->for_each_live([&](uint32_t id, const Entry& entry) {
-      if (entry.name_space() != space.id || entry.version != version) return;
-      listed.push_back({entry.key, stripe->header(id).length, stripe->text(id), entry.pinned(),
-                        entry.has(Entry::kKept)});
+  for (uint32_t number = 0; number < kStripes; ++number) {
+    table.scan(number, &space, true, [&](const BlockTable::Scanned& one) {
+      listed.push_back({one.key, one.length, one.text, one.pinned, one.kept});
     });
-    tier_index.for_each_demoted(stripe, &space, [&](const BlockRecord& one) {
-      if (one.version == version) listed.push_back({one.key, one.length, one.text, false, false});
-    });
-  });
+  }
   return listed;
 }
 
-std::vector<StripeChanges> Blocks::take_changes(size_t master) {
+// What changes during a stripe's resync is logged, and follows with the next call.
+std::vector<StripeChanges> Blocks::take_changes(size_t master, bool* has_more) {
+  constexpr size_t kResyncKeys = size_t{1} << 16;
   std::vector<StripeChanges> all;
-  stripes.for_each([&](const LockedStripe& stripe) {
-    StripeChanges changes = change_log.take(stripe, master);
+  size_t resynced = 0;
+  *has_more = false;
+  for (uint32_t number = 0; number < kStripes; ++number) {
+    StripeChanges changes;
+    if (const LockedStripe stripe = stripes.lock_number(number);
+        resynced < kResyncKeys || change_log.is_synced(stripe, master)) {
+      changes = change_log.take(stripe, master);
+    } else {
+      *has_more = true;
+    }
     if (changes.whole) {
-      stripe->for_each_live(
-          [&](uint32_t, const Entry& one) { changes.events.push_back({one.key}); });
-      tier_index.for_each_demoted(stripe, nullptr, [&](const BlockRecord& one) {
-        changes.events.push_back({one.key, TierKind::kDisk});
+      table.scan(number, nullptr, true, [&](const BlockTable::Scanned& one) {
+        changes.events.push_back({one.key, one.tier});
       });
+      resynced += changes.events.size();
     }
     if (changes.whole || !changes.events.empty() || !changes.departures.empty())
       all.push_back(std::move(changes));
-  });
+  }
   return all;
 }
 

@@ -3,6 +3,7 @@
 // locking rules. Threads: any. No part has a thread, reads a clock or waits; node.h does that.
 #pragma once
 
+#include "node/named_chains.h"
 #include "node/options.h"
 #include "node/replicas.h"
 #include "node/scrubber.h"
@@ -24,7 +25,8 @@ class Blocks {
                  Stamp stamp, const EvictionLimits& limits, Pool::Taken* taken);
   void note_refusal(const BlockKey& key, const Namespace& space);  // A put has found no room.
   std::vector<Listed> list(const Namespace& space) const;
-  std::vector<StripeChanges> take_changes(size_t master);  // The first call is a resync.
+  // The first call is a resync. A large one takes several calls, and all but the last have more.
+  std::vector<StripeChanges> take_changes(size_t master, bool* has_more);
   NodeLoad load(Nanos now) const;
   uint64_t spare_bytes(Nanos now) const;  // as in NodeLoad
   // Describes the first contradiction between the parts, given how many grants and leases the
@@ -44,6 +46,7 @@ class Blocks {
   PlannedOrder planned;
   Quotas quotas;
   BlockTable table;
+  NamedChains chains;
   Evictor evictor;
   Replicas replicas;
   Scrubber scrubber;

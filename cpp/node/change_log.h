@@ -39,7 +39,10 @@ class ChangeLog {
       if (listens && log.departures.size() < kEventsMax) log.departures.push_back(departure);
     }
   }
-  // If the result is `whole`, the caller adds the stripe's blocks before it releases the lock.
+  bool is_synced(const LockedStripe& stripe, size_t master) const {
+    return logs_[stripe][master].synced;
+  }
+  // If the result is `whole`, the caller adds the stripe's blocks.
   StripeChanges take(const LockedStripe& stripe, size_t master) {
     Log& log = logs_[stripe][master];
     return {stripe->number, !std::exchange(log.synced, true), std::exchange(log.events, {}),

@@ -18,8 +18,8 @@ constexpr std::chrono::milliseconds kLookAtNeed{20}, kLookAtMemory{1000};
 
 // Background scrubbing: at most 16 MiB a second, a few thousandths of one core.
 constexpr std::chrono::milliseconds kScrubPause{250};
-constexpr uint64_t kScrubBytes = uint64_t{4} << 20;
-constexpr uint32_t kScrubBlocks = 1000;
+[[maybe_unused]] constexpr uint64_t kScrubBytes = uint64_t{4} << 20;
+[[maybe_unused]] constexpr uint32_t kScrubBlocks = 1000;
 
 constexpr int kAudits = 10;
 constexpr Nanos kLookAgain = 10 * kMillisecond;  // while waiting for a lapsed lease's reader
@@ -95,9 +95,7 @@ Node::Node(std::unique_ptr<Segment> segment, std::unique_ptr<Tier> tier, const N
   try {
     populator_ = std::thread([this, kept_frames] { populate(kept_frames); });
     evictor_ = std::thread([this] { evict_in_background(); });
-#ifndef __SANITIZE_THREAD__  // it looks at memory that others may write, and then forgets it
     scrubber_ = std::thread([this] { scrub_in_background(); });
-#endif
     if (tier_ != nullptr)
       tier_->start(blocks_.tier_index, [this] { wake_evictor(); }, [this] { room_freed(); });
   } catch (...) {
@@ -305,6 +303,7 @@ void Node::wake_evictor() {
 }
 
 void Node::step() {
+  sweep_cleared();
   if (std::exchange(refills_done_, refills_wanted_) != refills_wanted_)
     blocks_.evictor.refill_reserves();
 }
@@ -330,11 +329,30 @@ void Node::evict_in_background() {
   }
 }
 
+void Node::sweep_cleared() {
+  if (!blocks_.table.has_cleared()) return;
+  try {
+    const RoomChange change(*this);
+    blocks_.table.sweep_cleared([this] {
+      room_freed();
+      const std::lock_guard lock(mutex_);
+      return stopping_;
+    });
+  } catch (const std::bad_alloc&) {  // NOLINT(bugprone-empty-catch): it is still due.
+  }
+  room_freed();
+  const std::lock_guard lock(mutex_);
+  room_.notify_all();  // for settle()
+}
+
 void Node::scrub_in_background() {
   std::unique_lock lock(mutex_);
   while (!scrub_.wait_for(lock, kScrubPause, [this] { return stopping_; })) {
     lock.unlock();
+    sweep_cleared();
+#ifndef __SANITIZE_THREAD__  // it looks at memory that others may write, and then forgets it
     blocks_.scrubber.scrub(kScrubBytes, kScrubBlocks);
+#endif
     lock.lock();
   }
 }
@@ -393,7 +411,8 @@ void RoomWait::sleep(Nanos deadline) {
 bool Node::settle(Nanos deadline) {
   std::unique_lock lock(mutex_);
   return room_.wait_until(lock, to_time_point(deadline), [this] {
-    return (!populating() || enough_) && refills_wanted_ == refills_done_;
+    return (!populating() || enough_) && refills_wanted_ == refills_done_ &&
+           !blocks_.table.has_cleared();
   });
 }
 

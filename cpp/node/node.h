@@ -1,8 +1,8 @@
 // A node inside a process: the shell around the core. It has the clock and the threads; what is
 // decided, is decided in pool, blocks and session.
 //
-// Threads: any. Its own: one populates the memory, one evicts in the background, one scrubs, one
-//   frees the slots of a kept pool's clients, one works out the curve of hit ratios, and the copier's help with copies.
+// Threads: any. Its own: one populates the memory, one evicts in the background, one scrubs and
+//   sweeps after a clear, one frees the slots of a kept pool's clients, one works out the curve of hit ratios, and the copier's help with copies.
 // Owns: everything below it. It outlives its stores; a view keeps it alive.
 #pragma once
 
@@ -78,7 +78,7 @@ class Node {
   void room_freed();
   void room_used(uint64_t length);
   void step();  // Without threads, this does the eviction that they would have done meanwhile.
-  // Until eviction has caught up and all memory is populated; false at the deadline.
+  // Until eviction and sweeps have caught up and all memory is populated; false at the deadline.
   bool settle(Nanos deadline);
   bool populating() const { return blocks_.evictor.growing(); }
   // Why a pool that does not grow has not reached its size; empty unless that has happened.
@@ -111,6 +111,7 @@ class Node {
   bool wait_for_memory(std::string* error);
   void stop_growing(std::string why);
   void evict_in_background();
+  void sweep_cleared();
   void scrub_in_background();
   void wake_evictor();
   std::vector<std::shared_ptr<Session>> sessions();

@@ -3,12 +3,11 @@
 namespace kvstore {
 
 Replicas::Replicas(const Stripes& stripes, NamespaceRegistry& namespaces, const BatchClock& clock,
-                   const EvictionOrder& order, Quotas& quotas, TierIndex& tier_index,
-                   PerStripe<Tombstones>& tombstones, BlockTable& table, Evictor& evictor)
+                   Quotas& quotas, TierIndex& tier_index, PerStripe<Tombstones>& tombstones,
+                   BlockTable& table, Evictor& evictor)
     : stripes_(stripes),
       namespaces_(namespaces),
       clock_(clock),
-      order_(order),
       quotas_(quotas),
       tier_index_(tier_index),
       tombstones_(tombstones),
@@ -48,20 +47,14 @@ void Replicas::remove_moved(std::span<const BlockKey> keys) {
 
 std::vector<wire::Offer> Replicas::offers(Scope scope, Nanos now) const {
   std::vector<std::pair<Stamp, wire::Offer>> all;
-  const auto add = [&](const BlockKey& key, uint64_t length, Stamp stamp, uint8_t replicas) {
-    if (scope != Scope::kReplicated || replicas > 1)
-      all.push_back({stamp, {key, length, clock_.age_of(stamp, now), replicas}});
+  const auto add = [&](const BlockTable::Scanned& one) {
+    const Stamp stamp = one.pinned ? kNoStamp : one.stamp;
+    if (scope != Scope::kReplicated || one.replicas > 1)
+      all.push_back({stamp, {one.key, one.length, clock_.age_of(stamp, now), one.replicas}});
   };
-  stripes_.for_each([&](const LockedStripe& stripe) {
-    stripe->for_each_live([&](uint32_t id, const Entry& entry) {
-      const Stamp stamp = entry.pinned() ? kNoStamp : order_.stamp_of(stripe, id);
-      add(entry.key, stripe->header(id).length, stamp, stripe->replicas[id]);
-    });
-    if (scope == Scope::kMemory) return;
-    tier_index_.for_each_demoted(stripe, nullptr, [&](const BlockRecord& record) {
-      add(record.key, record.length, record.used, record.replicas);
-    });
-  });
+  if (scope == Scope::kReplicated && !table_.wants_replicas()) return {};
+  for (uint32_t number = 0; number < kStripes; ++number)
+    table_.scan(number, nullptr, scope != Scope::kMemory, add);
   std::ranges::sort(all, std::greater(), [](const auto& one) { return one.first; });
   std::vector<wire::Offer> sorted(all.size());
   std::ranges::transform(all, sorted.begin(), [](const auto& one) { return one.second; });

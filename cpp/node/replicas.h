@@ -19,8 +19,8 @@ struct LentBlock {
 class Replicas {
  public:
   Replicas(const Stripes& stripes, NamespaceRegistry& namespaces, const BatchClock& clock,
-           const EvictionOrder& order, Quotas& quotas, TierIndex& tier_index,
-           PerStripe<Tombstones>& tombstones, BlockTable& table, Evictor& evictor);
+           Quotas& quotas, TierIndex& tier_index, PerStripe<Tombstones>& tombstones,
+           BlockTable& table, Evictor& evictor);
 
   // ---- the source
   // The blocks that want more than one replica, those in DRAM, or all.
@@ -53,7 +53,6 @@ class Replicas {
   const Stripes& stripes_;
   NamespaceRegistry& namespaces_;
   const BatchClock& clock_;
-  const EvictionOrder& order_;
   Quotas& quotas_;
   TierIndex& tier_index_;
   PerStripe<Tombstones>& tombstones_;

@@ -22,22 +22,26 @@ std::shared_ptr<GrantBatch> Session::reserve(const PutRequest& request, Nanos no
   batch->version = request.version;
   batch->part_bytes = part_bytes_;
   batch->replicas = std::max<uint8_t>(1, request.replicas);
-  batch->parent_held = request.skip == 0;
   batch->deadline = now + limits_.grant;
-  const uint64_t number = blocks_.clock.next(now);
+  batch->chain = request.chain;
+  const uint64_t number = batch->put_at = blocks_.clock.next(now);
   // The whole chain is touched, the part the engine already had included, the head as the youngest:
   // a parent never becomes older than its child. From the head down, so that this holds at every
-  // moment too.
-  blocks_.stripes.for_keys(request.keys.first(request.skip), space_, [&](size_t depth, auto name) {
-    batch->parent_held = blocks_.table.touch(name, make_stamp(number, depth), false);
-    return true;
-  });
-  if (hands_over.load()) blocks_.planned.hand_over(request.keys, space_);
-  if (request.chain && !by_lru.load())
-    blocks_.adaptive.begin_put(request.keys, request.skip, space_);
-  const bool tells = blocks_.adaptive.on() || blocks_.planned.on();
+  // moment too. Of a long head only the last block is; its chain's stamp stands for the rest.
+  std::optional<NamedChain> named;
+  const size_t left_out = request.has_long_head() ? request.skip - 1 : 0;
+  const KeySpan keys = request.keys.subspan(left_out), head = keys.first(request.skip - left_out);
+  batch->skipped_depth = request.omitted + left_out;
+  if (request.has_long_head()) {
+    named = resume_chain(request, now);
+    batch->parent_held = blocks_.chains.add(*named, blocks_.stripes.name(head[0], space_),
+                                            batch->skipped_depth, false);
+  } else {
+    batch->parent_held = touch_head(head, batch->skipped_depth, number);
+  }
+  if (hands_over.load()) blocks_.planned.hand_over(keys, space_);
+  if (request.chain && !by_lru.load()) blocks_.adaptive.begin_put(keys, head.size(), space_);
   const size_t count = request.keys.size() - request.skip;
-  if (tells) batch->skipped.reserve(request.keys.size());  // for tell_policy()
   batch->items.resize(count);
   batch->statuses.assign(count, Status::kOutOfSpace);
   for (size_t i = 0; i < count; ++i) {
@@ -45,22 +49,81 @@ std::shared_ptr<GrantBatch> Session::reserve(const PutRequest& request, Nanos no
     GrantBatch::Item& item = batch->items[i];
     item.key = request.keys[depth];
     item.length = request.lengths[i];
-    item.stamp = make_stamp(number, request.chain ? depth : 0);
+    item.stamp =
+        make_stamp(named ? named->batch : number, request.chain ? request.omitted + depth : 0);
     item.parts.resize((item.length + part_bytes_ - 1) / part_bytes_);
     if (!request.texts.empty()) item.text = request.texts[depth];
   }
   if (stuck_bytes(now) <= limits_.stuck_bytes_max) grant_items(*batch, request.chain, false);
-  batch->chain = request.chain;
-  if (batch->lacks_room() || tells) {
-    batch->skipped.assign(request.keys.begin(), request.keys.begin() + request.skip);
+  const bool lacks_room = batch->lacks_room(), is_stale = named && named->batch < number;
+  if (lacks_room || blocks_.adaptive.on() || blocks_.planned.on()) {
+    // The adaptive policy hears of a long head once for each turn, and after each stamp.
+    const bool whole =
+        named && (lacks_room || (blocks_.adaptive.on() && !std::exchange(named->is_told, true)) ||
+                  (!by_lru.load() && blocks_.adaptive.begins_turn(head[0], space_)));
+    const KeySpan skipped = whole ? KeySpan(named->keys) : head;
+    batch->skipped.reserve(skipped.size() + count);  // for tell_policy()
+    batch->skipped.assign(skipped.begin(), skipped.end());
+    if (whole) batch->skipped_depth = named->depths.front();
   }
-  const std::lock_guard lock(mutex_);
+  if (named) {
+    for (size_t depth = request.skip; depth < request.keys.size(); ++depth)
+      NamedChains::append(*named, request.keys[depth], request.omitted + depth);
+    blocks_.chains.keep(space_, std::move(*named), now);
+  }
+  std::unique_lock lock(mutex_);
   if (reserving_.erase(batch->id.high) == 0 || over_) {
     give_up(*batch);
   } else {
     grants_.emplace(batch->id.high, batch);
   }
+  lock.unlock();
+  if (lacks_room && is_stale) reserve_more(*batch, true, now);
   return batch;
+}
+
+// Returns whether its last block is held.
+bool Session::touch_head(KeySpan head, size_t first_depth, uint64_t number) {
+  bool held = true;
+  blocks_.stripes.for_keys(head, space_, [&](size_t i, const BlockName& name) {
+    const size_t depth = std::min(first_depth + i, kBatchBlocksMax - 1);
+    held = blocks_.table.touch(name, make_stamp(number, depth), false);
+    return true;
+  });
+  return held;
+}
+
+// A put that finds its chain unknown names it with the keys that it has.
+NamedChain Session::resume_chain(const PutRequest& request, Nanos now) {
+  const uint64_t id = request.after.value_or(request.head_id());
+  if (auto known = blocks_.chains.resume(space_, id, hands_over.load(), now))
+    return std::move(*known);
+  NamedChain chain = blocks_.chains.begin(hands_over.load(), now);
+  chain.has_lost = request.omitted > 0 && id != 0;
+  const KeySpan head = request.keys.first(request.skip);
+  blocks_.stripes.for_keys(head, space_, [&](size_t i, const BlockName& name) {
+    blocks_.chains.add(chain, name, request.omitted + i, false);
+    return true;
+  });
+  if (hands_over.load()) blocks_.planned.hand_over(head, space_);
+  return chain;
+}
+
+// An unknown part that gets keys begins anew, and stays unknown until it is named whole.
+wire::Chained Session::name_chain(const wire::Chain& message, Nanos now) {
+  auto chain = blocks_.chains.resume(space_, message.after, hands_over.load(), now);
+  wire::Chained answer{chain ? !chain->has_lost : message.after == 0};
+  if (!chain) chain = blocks_.chains.begin(hands_over.load(), now);
+  chain->has_lost = !answer.known;
+  blocks_.stripes.for_keys(message.keys, space_, [&](size_t i, const BlockName& name) {
+    if (message.used && message.replicas > 1) blocks_.table.want(name, message.replicas);
+    answer.held.push_back(blocks_.chains.add(*chain, name, message.depths[i], message.used) ? 1
+                                                                                            : 0);
+    return true;
+  });
+  if (hands_over.load()) blocks_.planned.hand_over(message.keys, space_);
+  blocks_.chains.keep(space_, std::move(*chain), now);
+  return answer;
 }
 
 // REQUIRES: mutex_ held.
@@ -109,11 +172,9 @@ bool Session::reserve_more(GrantBatch& batch, bool chain, Nanos now, bool unwrit
   const std::lock_guard lock(mutex_);  // the batch is known to the session by now
   if (batch.given_up || !grants_.contains(batch.id.high)) return false;
   // A new number: else everything used since the first try would be too young to make room.
-  const uint64_t number = blocks_.clock.next(now);
-  for (size_t depth = 0; depth < batch.skipped.size(); ++depth) {
-    batch.parent_held = blocks_.table.touch(blocks_.stripes.name(batch.skipped[depth], space_),
-                                            make_stamp(number, depth), false);
-  }
+  const uint64_t number = batch.put_at = blocks_.clock.next(now);
+  if (!batch.skipped.empty())
+    batch.parent_held = touch_head(batch.skipped, batch.skipped_depth, number);
   for (size_t i = 0; i < batch.items.size(); ++i) {
     GrantBatch::Item& item = batch.items[i];
     item.stamp = number << kDepthBits | (item.stamp & ((Stamp{1} << kDepthBits) - 1));
@@ -169,6 +230,7 @@ std::optional<std::vector<Status>> Session::commit(const Id& id, size_t end, Sta
       Committing block{item.key,    &space_,      batch->version,   item.taken.slot,
                        item.length, item.stamp,   std::move(parts), std::move(item.text),
                        part_size_,  std::nullopt, batch->replicas};
+      block.put_at = batch->put_at;
       block.exemption = exemption_of(*batch);
       results[i] = blocks_.table.commit(std::move(block));
     } else {
@@ -196,9 +258,9 @@ void Session::tell_policy(GrantBatch& batch, std::span<const Status> results) {
   }
   if (blocks_.planned.on()) return blocks_.planned.end_put(keys, space_, bytes);
   if (exemption_of(batch) == Exemption::kUnchained) {
-    blocks_.adaptive.put_loose(keys, space_, bytes);
+    blocks_.adaptive.put_loose(keys, batch.skipped_depth, space_, bytes);
   } else {
-    blocks_.adaptive.put(keys, skip, space_, hands_over.load(), bytes);
+    blocks_.adaptive.put(keys, batch.skipped_depth, skip, space_, hands_over.load(), bytes);
   }
 }
 
@@ -237,6 +299,7 @@ void Session::keep(const std::shared_ptr<LeaseBatch>& batch, Nanos now) {
   batch->deadline = now + limits_.lease;
   for (const auto& item : batch->items) batch->bytes += item ? item->length : 0;
   space_.read_bytes.fetch_add(batch->bytes, std::memory_order_relaxed);
+  blocks_.chains.note_use(batch->bytes);
   const std::lock_guard lock(mutex_);
   leases_.emplace(batch->id, batch);
   num_asked_ += batch->weight();
@@ -257,10 +320,7 @@ std::shared_ptr<LeaseBatch> Session::lookup(std::span<const BlockKey> keys, size
   batch->reading = begin_read ? 1 : 0;
   batch->needs_pages = run && maps_pool;
   const uint64_t number = blocks_.clock.next(now);
-  blocks_.stripes.for_keys(keys.first(skip), space_, [&](size_t depth, const BlockName& name) {
-    blocks_.table.touch(name, make_stamp(number, depth), false);
-    return true;
-  });
+  touch_head(keys.first(skip), 0, number);
   if (!run) batch->items.reserve(keys.size() - skip);
   const bool unsure = may_have_missed_upserts(now);
   size_t hits = 0;

@@ -63,6 +63,8 @@ class Session {
   // Grants what it can. An item without room is kOutOfSpace, and with it, in a chain, all that
   // follow. Null: the name is in use, or was given up already, by a message that was quicker.
   std::shared_ptr<GrantBatch> reserve(const PutRequest& request, Nanos now);
+  // REQUIRES: it has a depth for each key.
+  wire::Chained name_chain(const wire::Chain& message, Nanos now);
   // The put of that name; null: none, or it is ending.
   std::shared_ptr<GrantBatch> grants(const Id& attempt) const;
   // Tries again for the items left kOutOfSpace, the chain being the youngest again; true if any was
@@ -141,6 +143,8 @@ class Session {
   static constexpr size_t kGivenUpMax = 256;
   static constexpr size_t kPinsKept = 1024;  // before those of removed blocks are looked for
   std::shared_ptr<GrantBatch> find_grants(const Id& attempt) const;
+  bool touch_head(KeySpan head, size_t first_depth, uint64_t number);
+  NamedChain resume_chain(const PutRequest& request, Nanos now);
   bool grant_items(GrantBatch& batch, bool chain, bool unwritten);
   Exemption exemption_of(const GrantBatch& batch) const;
   void tell_policy(GrantBatch& batch, std::span<const Status> results);

@@ -10,6 +10,7 @@
 #include <algorithm>
 #include <cstdio>
 #include <cstdlib>
+#include <thread>
 #include <utility>
 
 #include "memory/pool.h"
@@ -249,6 +250,10 @@ class LockedStripe {
     work();
     lock_.lock();
   }
+  // A scan calls this between its steps. Whoever waits for the lock needs time to wake.
+  void pause() {
+    without_lock([] { std::this_thread::sleep_for(std::chrono::microseconds(20)); });
+  }
 
  private:
   friend class Stripes;
@@ -302,6 +307,16 @@ class Stripes {
   }
   void for_each(auto&& visit) const {
     for (uint32_t number = 0; number < kStripes; ++number) visit(lock_number(number));
+  }
+
+  // Calls visit(stripe, id) for the live entries of a stripe, and releases its lock now and then.
+  void scan(uint32_t number, auto&& visit) const {
+    constexpr uint32_t kStep = 1024;
+    LockedStripe stripe = lock_number(number);
+    for (uint32_t id = 0; id < stripe->num_ids(); ++id) {
+      if (id % kStep == kStep - 1) stripe.pause();
+      if (stripe->entry(id).live()) visit(stripe, id);
+    }
   }
 
   // Returns without the lock the block's entry in DRAM or kNoEntry, and nothing if the index changed

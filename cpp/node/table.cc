@@ -1,5 +1,7 @@
 #include "node/table.h"
 
+#include <unordered_set>
+
 #include "node/quotas.h"
 #include "values/crc32c.h"
 
@@ -47,7 +49,7 @@ Status BlockTable::insert(Committing& block, bool inherited, EntryRef* leased) {
   const LockedStripe stripe = stripes_.lock(name.hash);
   if (block.version != space.version.load()) return Status::kStale;
   const bool copied = block.copied_at != 0;
-  const uint64_t put_at = copied ? block.put_at : block.stamp >> kDepthBits;
+  const uint64_t put_at = copied ? block.put_at : std::max(block.put_at, block.stamp >> kDepthBits);
   if (clock_.timed() && !block.from &&
       !tombstones_[stripe].admit(name.fingerprint(), put_at, block.copied_at))
     return Status::kMiss;
@@ -55,6 +57,7 @@ Status BlockTable::insert(Committing& block, bool inherited, EntryRef* leased) {
     if (stripe->entry(id).version == block.version) {
       order_.touch(stripe, id, block.stamp, false);
       stripe->replicas[id] = std::max(stripe->replicas[id], block.replicas);
+      if (block.replicas > 1) uses_.turn_on();
       return Status::kExists;
     }
     drop(stripe, id, Reason::kCleared);  // The sweep of a clear has not reached it yet.
@@ -95,7 +98,8 @@ Status BlockTable::insert(Committing& block, bool inherited, EntryRef* leased) {
   if (!block.from && !copied && !inherited)
     space.put_bytes.fetch_add(block.length, std::memory_order_relaxed);
   if (block.replicas > 1) {
-    const UseLog::Use use{block.key, block.length, block.stamp, block.replicas};
+    const UseLog::Use use{block.key, block.length,
+                          put_at << kDepthBits | (block.stamp & make_stamp(0, 0)), block.replicas};
     copied || inherited ? uses_.turn_on() : block.from ? uses_.add_use(use) : uses_.add_put(use);
   }
   if (block.hot) hot_bytes_.fetch_add(block.length, std::memory_order_relaxed);
@@ -159,7 +163,7 @@ void BlockTable::want(const BlockName& name, uint8_t replicas) {
 void BlockTable::refresh(const BlockName& name, Stamp stamp, uint8_t replicas) {
   const auto [stripe, id] = stripes_.find(name);
   if (id == kNotHere) {
-    tier_index_.touch(stripe, name, stamp, replicas, true);
+    if (tier_index_.touch(stripe, name, stamp, replicas, true)) uses_.turn_on();
   } else if (stamp > order_.stamp_of(stripe, id)) {
     uses_.turn_on();
     stripe->replicas[id] = std::max(stripe->replicas[id], replicas);
@@ -336,14 +340,59 @@ uint32_t BlockTable::clear(Namespace& space, uint32_t to) {
   const uint32_t version = namespaces_.raise_version(space, to);
   if (version == 0) return space.version.load();
   // From here on no older entry is answered and no older commit enters. The sweep frees memory.
-  stripes_.for_each([&](const LockedStripe& stripe) {
-    stripe->for_each_live([&](uint32_t id, const Entry& entry) {
-      if (entry.name_space() == space.id && entry.version < version)
-        drop(stripe, id, Reason::kCleared);
-    });
-    tier_index_.erase_cleared(stripe, space);
-  });
+  constexpr size_t kSweptAtOnceMax = size_t{1} << 17;
+  size_t entries = 0;
+  stripes_.for_each(
+      [&](const LockedStripe& stripe) { entries += stripe->num_ids() + tier_index_.size(stripe); });
+  if (entries > kSweptAtOnceMax) {
+    clears_.fetch_add(1);
+  } else {
+    for (uint32_t number = 0; number < kStripes; ++number) sweep_stripe(number, &space);
+  }
   return version;
+}
+
+void BlockTable::sweep_cleared(const std::function<bool()>& stopped) {
+  const uint64_t clears = clears_.load();
+  for (uint32_t number = 0; number < kStripes; ++number) {
+    if (stopped()) return;
+    sweep_stripe(number, nullptr);
+  }
+  clears_swept_.store(clears);
+}
+
+// DRAM comes first, since the evictor may demote a cleared block.
+void BlockTable::sweep_stripe(uint32_t number, const Namespace* only) {
+  stripes_.scan(number, [&](const LockedStripe& stripe, uint32_t id) {
+    const Entry& entry = stripe->entry(id);
+    if (entry.version < namespaces_.at(entry.name_space()).version.load())
+      drop(stripe, id, Reason::kCleared);
+  });
+  tier_index_.scan(number, only, [&](const LockedStripe& stripe, const TierBlock& block) {
+    tier_index_.erase_if_cleared(stripe, block);
+  });
+}
+
+void BlockTable::scan(uint32_t number, const Namespace* only, bool with_tier,
+                      const std::function<void(const Scanned&)>& visit) const {
+  with_tier = with_tier && tier_index_.status().online;
+  std::unordered_set<uint64_t> seen;  // fingerprints
+  stripes_.scan(number, [&](const LockedStripe& stripe, uint32_t id) {
+    const Entry& entry = stripe->entry(id);
+    const Namespace& space = namespaces_.at(entry.name_space());
+    if ((only != nullptr && only != &space) || entry.version != space.version.load()) return;
+    if (with_tier) seen.insert(stripes_.name(entry.key, space).fingerprint());
+    visit({entry.key, TierKind::kMemory, stripe->header(id).length, order_.stamp_of(stripe, id),
+           stripe->replicas[id], entry.pinned(), entry.has(Entry::kKept), stripe->text(id)});
+  });
+  if (!with_tier) return;
+  tier_index_.scan(number, only, [&](const LockedStripe&, const TierBlock& block) {
+    const BlockRecord& one = block.record;
+    const BlockName name = tier_index_.name_of(one);
+    if (block.readable && one.version == name.space.version.load() &&
+        !seen.contains(name.fingerprint()))
+      visit({one.key, TierKind::kDisk, one.length, one.used, one.replicas, false, false, one.text});
+  });
 }
 
 void BlockTable::drop(const LockedStripe& stripe, uint32_t id, Reason reason) {

@@ -41,7 +41,7 @@ struct Committing {
   std::optional<TierRef> from = std::nullopt;  // It is promoted from here, if it is still here.
   uint8_t replicas = 1;                        // wanted in the cluster
   uint64_t copied_at = 0;  // For a copy from another node: the batch at which it was asked for.
-  uint64_t put_at = 0;     // For a copy of a put that followed a removal: the batch of that put.
+  uint64_t put_at = 0;     // The batch of its put; a copy has it only if that followed a removal.
   bool hot = false;        // It counts against the share of hot copies.
   bool reused = false;     // It was used after its put, in an earlier process.
   Exemption exemption = Exemption::kNone;
@@ -98,8 +98,26 @@ class BlockTable {
   bool unkept_since(const BlockKey& key, const Namespace& space, uint64_t batch);
   bool remove(const BlockKey& key, const Namespace& space, bool* was_kept = nullptr);
   size_t remove_all(const Namespace& space);  // Returns how many; the version stays.
-  // Raises the version by one, or to `to` if that is not zero. Returns the version.
+  // Raises the version by one, or to `to` if that is not zero. Returns the version. In a large table
+  // the older blocks keep their room until sweep_cleared().
   uint32_t clear(Namespace& space, uint32_t to = 0);
+  bool has_cleared() const { return clears_.load() != clears_swept_.load(); }
+  void sweep_cleared(const std::function<bool()>& stopped);  // Threads: one at a time.
+
+  // Visits each readable block of a stripe once, and releases the stripe's lock now and then. It may
+  // miss a block that is put meanwhile, or give the tier that one has left.
+  struct Scanned {
+    const BlockKey& key;
+    TierKind tier;
+    uint64_t length;
+    Stamp stamp;
+    uint8_t replicas;
+    bool pinned, kept;
+    const std::string& text;
+  };
+  void scan(uint32_t number, const Namespace* only, bool with_tier,
+            const std::function<void(const Scanned&)>& visit) const;
+  bool wants_replicas() const { return uses_.is_on() || tier_index_.has_restored_replicas(); }
 
   // ---- for the evictor, the compactor, the replicas and the scrubber
   // Gives an idle block a granted slot of its class that has its bytes. The caller frees the old one.
@@ -122,6 +140,7 @@ class BlockTable {
   Status insert(Committing& block, bool inherited = false, EntryRef* leased = nullptr);
   void note_use(const LockedStripe& stripe, uint32_t id, Stamp stamp);  // before the touch
   bool begin_pin(const LockedStripe& stripe, uint32_t id, const Namespace& space, bool moved);
+  void sweep_stripe(uint32_t number, const Namespace* only);
   Cause cause_of(Reason reason) const;
   void become_busy(const LockedStripe& stripe, uint32_t id);  // before a count is raised
   void become_idle(const LockedStripe& stripe, uint32_t id);  // after a count was lowered
@@ -143,6 +162,7 @@ class BlockTable {
   std::atomic<int64_t> busy_bytes_{0};
   std::atomic<uint64_t> num_leased_{0}, hot_bytes_{0};
   std::atomic<bool> evicting_{false};
+  std::atomic<uint64_t> clears_{0}, clears_swept_{0};  // that were left to sweep_cleared()
   BlockCounters counters_;
 };
 

@@ -19,13 +19,29 @@ std::optional<TierBlock> TierIndex::find_demoted(const BlockName& name) const {
   return ref ? tier_->find(*ref) : std::nullopt;
 }
 
-void TierIndex::for_each_demoted(const LockedStripe& stripe, const Namespace* only,
-                                 const std::function<void(const BlockRecord&)>& visit) const {
-  if (!status().online) return;
-  for (const auto& [fingerprint, ref] : refs_[stripe]) {
-    const auto block = tier_->find(ref, only);
-    if (block && block->readable && stripe->find(name_of(block->record)) == kNotHere)
-      visit(block->record);
+// It goes bucket by bucket, so the table must not grow meanwhile.
+void TierIndex::scan(uint32_t number, const Namespace* only, const Visit& visit) {
+  constexpr size_t kStep = 256;
+  constexpr float kNeverFull = 1 << 20;
+  LockedStripe stripe = stripes_.lock_number(number);
+  auto& refs = refs_[stripe];
+  if (refs.empty()) return;
+  const auto end_scan = [&](unsigned* scans) {
+    if (--*scans == 0) refs.max_load_factor(1);
+  };
+  const std::unique_ptr<unsigned, decltype(end_scan)> scanning(&++num_scans_[stripe], end_scan);
+  refs.max_load_factor(kNeverFull);
+  std::vector<TierRef> some;
+  for (size_t bucket = 0; bucket < refs.bucket_count();) {
+    if (bucket > 0) stripe.pause();
+    some.clear();
+    for (const size_t end = std::min(refs.bucket_count(), bucket + 16 * kStep);
+         bucket < end && some.size() < kStep; ++bucket) {
+      for (auto at = refs.begin(bucket); at != refs.end(bucket); ++at) some.push_back(at->second);
+    }
+    for (const TierRef ref : some) {
+      if (const auto block = tier_->find(ref, only)) visit(stripe, *block);
+    }
   }
 }
 
@@ -62,16 +78,14 @@ void TierIndex::add_keys(const LockedStripe& stripe, const Namespace& space,
   }
 }
 
-void TierIndex::erase_cleared(const LockedStripe& stripe, const Namespace& space) {
-  std::erase_if(refs_[stripe], [&](const auto& known) {
-    const auto block = tier_->find(known.second, &space);
-    if (!block || block->record.version >= space.version.load()) return false;
-    count_tier_bytes(space, -tier_->erase(block->ref, true));
-    if (stripe->find(stripes_.name(block->record.key, space)) != kNotHere) return true;
-    log_.add(stripe, block->record.key, space, TierKind::kNone);
-    log_.add_departure(stripe, block->record.key, space, Cause::kCleared);
-    return true;
-  });
+void TierIndex::erase_if_cleared(const LockedStripe& stripe, const TierBlock& block) {
+  const BlockName name = name_of(block.record);
+  if (block.record.version >= name.space.version.load()) return;
+  refs_[stripe].erase(name.fingerprint());
+  count_tier_bytes(name.space, -tier_->erase(block.ref, true));
+  if (stripe->find(name) != kNotHere) return;
+  log_.add(stripe, name.key, name.space, TierKind::kNone);
+  log_.add_departure(stripe, name.key, name.space, Cause::kCleared);
 }
 
 std::set<const std::string*> TierIndex::over_quota() const {
@@ -111,6 +125,7 @@ bool TierIndex::restore(TierRef ref, const BlockRecord& record) {
   if (record.version != name.space.version.load()) return false;
   if (!refs_[stripe].try_emplace(name.fingerprint(), ref).second) return false;
   log_.add(stripe, record.key, name.space, TierKind::kDisk);
+  if (record.replicas > 1) restored_replicas_.store(true);
   count_tier_bytes(name.space, static_cast<int64_t>(record.length));
   return true;
 }

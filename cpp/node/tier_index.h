@@ -21,8 +21,10 @@ class TierIndex {
   std::optional<TierRef> find(const LockedStripe& stripe, const BlockName& name,
                               Tier::Held least = Tier::Held::kReadable) const;
   std::optional<TierBlock> find_demoted(const BlockName& name) const;
-  void for_each_demoted(const LockedStripe& stripe, const Namespace* only,
-                        const std::function<void(const BlockRecord&)>& visit) const;
+  // Visits the blocks of a stripe, also those in DRAM or on an offline device, and releases its lock
+  // now and then. The visitor may erase the block that it is given.
+  using Visit = std::function<void(const LockedStripe&, const TierBlock&)>;
+  void scan(uint32_t number, const Namespace* only, const Visit& visit);
   // As Tier::touch(); it returns nothing unless the block is readable there.
   std::optional<RecordUse> touch(const LockedStripe& stripe, const BlockName& name, Stamp stamp,
                                  uint8_t replicas, bool hit);
@@ -33,7 +35,8 @@ class TierIndex {
   // Adds those of an offline device too.
   void add_keys(const LockedStripe& stripe, const Namespace& space,
                 std::vector<BlockKey>* keys) const;
-  void erase_cleared(const LockedStripe& stripe, const Namespace& space);
+  void erase_if_cleared(const LockedStripe& stripe, const TierBlock& block);
+  bool has_restored_replicas() const { return restored_replicas_.load(); }  // that want several
   size_t size(const LockedStripe& stripe) const { return refs_[stripe].size(); }
 
   // ---- what a tier calls
@@ -53,6 +56,8 @@ class TierIndex {
   const NamespaceRegistry& namespaces_;
   ChangeLog& log_;
   PerStripe<std::unordered_map<uint64_t, TierRef>> refs_;  // by fingerprint
+  PerStripe<unsigned> num_scans_;
+  std::atomic<bool> restored_replicas_{false};
 };
 
 }  // namespace kvstore

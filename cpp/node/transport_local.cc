@@ -356,7 +356,11 @@ size_t LocalTransport::apply(KeyOperation operation, KeySpan keys, Nanos ssd_wai
       results->push_back((done ? wire::Applied::kDone : 0) |
                          (was_kept ? wire::Applied::kWasKept : 0));
   }
-  if (operation == KeyOperation::kTouch) blocks.adaptive.touched(keys, space);
+  if (operation == KeyOperation::kTouch) {
+    blocks.adaptive.touched(keys, space);
+    const int64_t mean_bytes = space.bytes.load() / std::max<int64_t>(1, space.blocks.load());
+    blocks.chains.note_use(held * static_cast<uint64_t>(mean_bytes));
+  }
   if (operation == KeyOperation::kTouch && session_->hands_over.load())
     blocks.planned.hand_over(keys, space);
   if (held > 0) node_->room_freed();

@@ -169,7 +169,7 @@ std::optional<Wait> AdaptivePolicy::take_wait(const ChainLink& link, Block* held
 }
 
 void AdaptivePolicy::matched(uint64_t last_name) {
-  if (turn_at(last_name).last_name == last_name) turn_at(last_name) = {};
+  if (turn_ends_in(last_name)) turn_at(last_name) = {};
 }
 
 void AdaptivePolicy::read(std::span<const ChainLink> blocks, uint64_t batch, bool handover) {
@@ -217,13 +217,22 @@ void AdaptivePolicy::touched(std::span<const ChainLink> blocks, uint64_t batch) 
   end_call(false);
 }
 
+void AdaptivePolicy::place_loose(std::span<const ChainLink> blocks, size_t place) {
+  for (const ChainLink& link : blocks) {
+    const auto own = static_cast<uint16_t>(std::min<size_t>(place++, UINT16_MAX));
+    const Block* const held = held_block(link.entry);
+    if (held != nullptr && held->of == kLoose)
+      change(link.entry, [&](Block& one) { one.place = own; });
+  }
+}
+
 // A put that goes on with a turn names its head again, which is no reuse.
 void AdaptivePolicy::put(std::span<const ChainLink> chain, size_t skip, uint64_t batch,
-                         bool handover) {
+                         bool handover, size_t first_depth) {
   if (chain.size() < 2 && !handover) return touched(chain, batch);
   if (chain.empty()) return;
   const Ticks now = advance(batch);
-  const bool goes_on = skip > 0 && turn_at(chain[skip - 1].name).last_name == chain[skip - 1].name;
+  const bool goes_on = skip > 0 && turn_ends_in(chain[skip - 1].name);
   Turn turn = goes_on ? std::exchange(turn_at(chain[skip - 1].name), {}) : Turn{};
   std::vector<Named> named;
   named.reserve(chain.size());
@@ -245,7 +254,8 @@ void AdaptivePolicy::put(std::span<const ChainLink> chain, size_t skip, uint64_t
       continue;
     }
     held->visited = true;
-    set_parent(link.entry, std::exchange(parent, link.entry));
+    if (depth > 0 || first_depth == 0) set_parent(link.entry, parent);
+    parent = link.entry;
     const bool awaited = handover || held->handover;  // No block is both that and an orphan.
     named.push_back({link, held, orphan && !awaited, awaited});
   }

@@ -52,7 +52,12 @@ class AdaptivePolicy {
   void touched(std::span<const ChainLink> blocks, uint64_t batch);
   // The blocks of a `handover` stay until a read that is none, for a minute at most.
   void read(std::span<const ChainLink> blocks, uint64_t batch, bool handover);
-  void put(std::span<const ChainLink> chain, size_t skip, uint64_t batch, bool handover);
+  // A chain that begins at a later depth keeps its ancestors, which are not used again.
+  void put(std::span<const ChainLink> chain, size_t skip, uint64_t batch, bool handover,
+           size_t first_depth = 0);
+  bool turn_ends_in(uint64_t name) { return turn_at(name).last_name == name; }
+  // Puts loose blocks behind those of their call's batch, from this place on.
+  void place_loose(std::span<const ChainLink> blocks, size_t place);
 
   // ---- grace
   void protect(EntryRef entry);  // It and its ancestors share the grace of the next commit.

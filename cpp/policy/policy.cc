@@ -6,6 +6,9 @@ namespace kvstore {
 namespace {
 
 constexpr unsigned kUsesMax = 15;  // that are told apart
+constexpr size_t kAnchors = 512, kAnchoredDepthMin = 64;
+
+size_t depth_of(Stamp stamp) { return static_cast<uint16_t>(~stamp); }
 
 }  // namespace
 
@@ -28,6 +31,11 @@ Stamp Policy::order(Stamp stamp) const {
   const uint64_t batch = stamp >> kDepthBits;
   const uint64_t depth = make_stamp(0, 0) - (stamp & make_stamp(0, 0));
   return make_stamp(batch - std::min(batch, rule_.batches_per_block * depth), depth);
+}
+
+Policy::Anchor* Policy::anchor_of(Stamp stamp) {
+  if (anchors_.empty() || depth_of(stamp) < kAnchoredDepthMin) return nullptr;
+  return &anchors_[mix(stamp >> kDepthBits) % kAnchors];
 }
 
 // The node a block goes behind (the next newer one); kNone: it is the newest.
@@ -57,6 +65,7 @@ void Policy::insert(uint32_t id, SizeClass size_class, Stamp stamp, uint64_t nam
     nodes_.resize(id + 1);
     list_numbers_.resize(id + 1);
   }
+  if (depth_of(stamp) >= kAnchoredDepthMin) anchors_.resize(kAnchors);
   const bool two = rule_.kind == PolicyKind::kTwoQueues;
   list_numbers_[id] = two && (came_back(name) || returns) ? 1 : 0;
   put_back(id, size_class, stamp, false);
@@ -65,6 +74,11 @@ void Policy::insert(uint32_t id, SizeClass size_class, Stamp stamp, uint64_t nam
 void Policy::put_back(uint32_t id, SizeClass size_class, Stamp stamp, bool used) {
   if (rises(id, used)) ++list_numbers_[id];
   List& list = list_of(id, size_class);
+  if (Anchor* const anchor = anchor_of(stamp)) {
+    if (anchor->list == &list && (nodes_[anchor->id].stamp ^ stamp) >> kDepthBits == 0)
+      list.hint = anchor->id;
+    *anchor = {id, &list};
+  }
   const uint32_t newer = place_before(list, order(stamp));
   const uint32_t older = newer == kNone ? list.newest : nodes_[newer].older;
   nodes_[id] = {stamp, newer, older};
@@ -87,6 +101,8 @@ void Policy::erase(uint32_t id, SizeClass size_class) {
   (node.newer == kNone ? list.newest : nodes_[node.newer].older) = node.older;
   (node.older == kNone ? list.oldest : nodes_[node.older].newer) = node.newer;
   if (list.hint == id) list.hint = node.newer;
+  if (Anchor* const anchor = anchor_of(node.stamp); anchor != nullptr && anchor->id == id)
+    *anchor = {};
   --size_;
   count(id, size_class, -1);
 }

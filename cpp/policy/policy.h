@@ -109,6 +109,13 @@ class Policy {
   bool rises(uint32_t id, bool used) const {  // to the next list
     return used && list_numbers_[id] + 1U < num_lists_ && !rule_.planned;
   }
+  // A long chain's later blocks take its stamp (node/named_chains.h). They go right behind the last
+  // deep block of their batch, which this returns the place for; it is null for other stamps.
+  struct Anchor {
+    uint32_t id = kNone;
+    const List* list = nullptr;
+  };
+  Anchor* anchor_of(Stamp stamp);
   Stamp order(Stamp stamp) const;  // by which a list is sorted
   uint32_t place_before(const List& list, Stamp order) const;
   void count(uint32_t id, SizeClass size_class, int change);
@@ -119,6 +126,7 @@ class Policy {
   std::vector<Node> nodes_;            // by id
   std::vector<uint8_t> list_numbers_;  // by id
   std::vector<List> lists_;
+  std::vector<Anchor> anchors_;  // A later batch overwrites an earlier one.
   size_t size_ = 0;
   // Of 2q: blocks that went after one use, by name, numbered as they went; as many as are held.
   std::unordered_map<uint64_t, int64_t> gone_;

@@ -18,7 +18,7 @@ namespace kvstore {
 
 void bind_keys(py::module_& m);
 
-std::vector<BlockKey> to_keys(const py::buffer& keys) {
+std::vector<BlockKey> to_keys(const py::buffer& keys, size_t most) {
   const py::buffer_info info = keys.request();
   py::ssize_t stride = info.itemsize;
   for (py::ssize_t dim = info.ndim; dim-- > 0; stride *= info.shape[dim]) {
@@ -29,7 +29,7 @@ std::vector<BlockKey> to_keys(const py::buffer& keys) {
   if (bytes % kKeyBytes != 0) raise_error("InvalidArgument", "keys are not (n, 32) bytes");
   std::vector<BlockKey> copied(bytes / kKeyBytes);
   memcpy(copied.data(), info.ptr, bytes);
-  if (copied.size() > kBatchBlocksMax) {
+  if (copied.size() > most) {
     raise_error("InvalidArgument", "a batch of " + std::to_string(copied.size()) +
                                        " blocks; the limit is " + std::to_string(kBatchBlocksMax) +
                                        ", send it in several calls");
@@ -122,8 +122,11 @@ void check_fork(pid_t owner) {
 
 PutArguments::PutArguments(Endpoint& store, const py::buffer& key_bytes,
                            std::vector<uint64_t> block_lengths, size_t skip, bool chain,
-                           uint32_t version, const std::vector<std::string>& texts_given)
-    : keys(to_keys(key_bytes)), lengths(std::move(block_lengths)), texts(texts_given) {
+                           uint32_t version, const std::vector<std::string>& texts_given,
+                           bool in_parts)
+    : keys(to_keys(key_bytes, chain && !in_parts ? SIZE_MAX : kBatchBlocksMax)),
+      lengths(std::move(block_lengths)),
+      texts(texts_given) {
   request = {keys, skip, lengths, texts, version, chain};
   if (version == 0 && store.local()) request.version = store.version();
   if (skip + lengths.size() != keys.size())

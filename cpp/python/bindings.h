@@ -130,7 +130,7 @@ bool wait_in_slices(Nanos deadline, Done&& done) {
   }
 }
 
-std::vector<BlockKey> to_keys(const pybind11::buffer& keys);
+std::vector<BlockKey> to_keys(const pybind11::buffer& keys, size_t most = kBatchBlocksMax);
 inline Nanos deadline_after(int64_t timeout_ns) { return later(monotonic_now(), timeout_ns); }
 // A match's keys; and what came of it: nothing where the node cannot be asked.
 std::vector<BlockKey> keys_to_match(const pybind11::buffer& keys, size_t skip, uint16_t ranks);
@@ -165,7 +165,7 @@ struct Lent : Loans::Loan {
 struct PutArguments {
   PutArguments(Endpoint& store, const pybind11::buffer& key_bytes,
                std::vector<uint64_t> block_lengths, size_t skip, bool chain, uint32_t version,
-               const std::vector<std::string>& texts_given);
+               const std::vector<std::string>& texts_given, bool in_parts = false);
   PutArguments(const PutArguments&) = delete;
   PutArguments& operator=(const PutArguments&) = delete;
 
@@ -233,6 +233,11 @@ class Store {
                                       bool idle_timeout);
   std::shared_ptr<Transfer> match_async(const pybind11::buffer& keys, size_t skip, uint16_t ranks,
                                         const pybind11::object& owner);
+  using GroupAsked =
+      std::tuple<std::string, uint32_t, uint32_t, std::vector<uint16_t>>;  // wire::Group
+  std::shared_ptr<Transfer> match_groups_async(const pybind11::buffer& keys,
+                                               const std::vector<GroupAsked>& groups, bool counted,
+                                               bool gaps, const pybind11::object& owner);
   std::shared_ptr<Transfer> exists_async(const pybind11::buffer& keys,
                                          const pybind11::object& owner);
   pybind11::list drain();  // owners
@@ -267,7 +272,8 @@ class Store {
     pybind11::object owner;
   };
   std::shared_ptr<Transfer> submit(std::function<void(Transfer&)> work, Transfers::Kind kind,
-                                   std::shared_ptr<Buffers> buffers, const pybind11::object& owner);
+                                   std::shared_ptr<Buffers> buffers, const pybind11::object& owner,
+                                   Transfer::Ids chain = {});
   Held take_back(uint64_t id);
   std::vector<Held> take_back_abandoned();
   bool inside_call() const;

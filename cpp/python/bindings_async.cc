@@ -32,12 +32,13 @@ struct Job {
 }  // namespace
 
 std::shared_ptr<Transfer> Store::submit(std::function<void(Transfer&)> work, Transfers::Kind kind,
-                                        std::shared_ptr<Buffers> buffers, const py::object& owner) {
+                                        std::shared_ptr<Buffers> buffers, const py::object& owner,
+                                        Transfer::Ids chain) {
   const std::vector<Held> gone = take_back_abandoned();
   std::shared_ptr<Transfer> transfer;
   try {
     // In process a match takes a few microseconds, which is less than handing it over.
-    transfer = transfers_->submit(std::move(work), kind == Kind::kMatch && local_, kind);
+    transfer = transfers_->submit(std::move(work), kind == Kind::kMatch && local_, kind, chain);
   } catch (const std::system_error& error) {
     raise_error("NotEnoughMemory", std::string("no thread for background calls: ") + error.what());
   }
@@ -93,7 +94,10 @@ std::shared_ptr<Transfer> Store::put_async(const py::buffer& keys,
                        : put_blocks(*job->store, request, blocks, job->buffers.device(),
                                     transfer.bind(limits));
   };
-  return submit(work, Kind::kSave, buffers, owner);
+  const PutRequest& whole = job->arguments.request;
+  const bool ends_long = chain && whole.keys.size() >= kLongChainBlocks;
+  return submit(work, Kind::kSave, buffers, owner,
+                {whole.has_long_head() ? whole.head_id() : 0, ends_long ? whole.end_id() : 0});
 }
 
 std::shared_ptr<Transfer> Store::get_async(const py::buffer& keys,
@@ -127,6 +131,29 @@ std::shared_ptr<Transfer> Store::match_async(const py::buffer& keys, size_t skip
       [store = transport_, wanted = keys_to_match(keys, skip, ranks), skip,
        ranks](Transfer& transfer) {
         transfer.matched = match_or_not(*store, wanted, skip, ranks, false);
+      },
+      Kind::kMatch, nullptr, owner);
+}
+
+std::shared_ptr<Transfer> Store::match_groups_async(const py::buffer& keys,
+                                                    const std::vector<GroupAsked>& groups,
+                                                    bool counted, bool gaps,
+                                                    const py::object& owner) {
+  const Call call(*this);
+  wire::MatchGroups question{to_keys(keys), {}, counted, gaps};
+  for (const auto& [mask, step, reach, sizes] : groups) {
+    if (mask.size() != kKeyBytes || step == 0 || sizes.empty() || std::ranges::count(sizes, 0) > 0)
+      raise_error("InvalidArgument", "a group has a mask of 32 bytes, a step, and sizes");
+    question.groups.push_back({{}, step, reach, sizes});
+    memcpy(question.groups.back().mask.bytes.data(), mask.data(), kKeyBytes);
+  }
+  return submit(
+      [store = transport_, question = std::move(question)](Transfer& transfer) {
+        try {
+          transfer.groups = store->match_groups(question);
+        } catch (const std::system_error&) {
+          transfer.groups = std::nullopt;
+        }
       },
       Kind::kMatch, nullptr, owner);
 }
@@ -208,6 +235,7 @@ void bind_async(py::module_& m, StoreClass& store) {
       .def("get_async", &Store::get_async, "keys"_a, "buffers"_a, "timeout_ns"_a, "owner"_a,
            "strided"_a = py::none(), "idle_timeout"_a = false)
       .def("match_async", &Store::match_async)
+      .def("match_groups_async", &Store::match_groups_async)
       .def("exists_async", &Store::exists_async)
       .def("drain", &Store::drain)
       .def("wait", &Store::wait)
@@ -235,6 +263,18 @@ void bind_async(py::module_& m, StoreClass& store) {
                                if (!self.held) return py::none();
                                return py::bytes(std::string(self.held->begin(), self.held->end()));
                              })
+      .def_property_readonly(
+          "groups",
+          [](const Transfer& self) -> py::object {
+            log_notices();
+            if (!self.groups) return py::none();
+            py::list writers;
+            for (const auto& [sizes] : self.groups->writers) {
+              writers.append(py::bytearray(reinterpret_cast<const char*>(sizes.data()),
+                                           sizes.size() * sizeof(uint16_t)));
+            }
+            return py::make_tuple(writers, self.groups->on_disk);
+          })
       .def_property_readonly("matched",
                              [](const Transfer& self) { return to_python(self.matched); });
 }

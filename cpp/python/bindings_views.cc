@@ -339,7 +339,7 @@ std::shared_ptr<Grants> reserve(const std::shared_ptr<Store>& store, const py::b
                                 uint32_t version, const std::vector<std::string>& texts,
                                 int64_t timeout_ns, const std::string& node) {
   const Store::Call call(*store);
-  PutArguments put(*call.transport(), keys, lengths, skip, chain, version, texts);
+  PutArguments put(*call.transport(), keys, lengths, skip, chain, version, texts, true);
   put.request.node = node;
   const CallLimits limits = store->limits_for(timeout_ns);
   const auto batch =

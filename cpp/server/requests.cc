@@ -9,6 +9,7 @@
 
 #include "server/replies.h"
 #include "server/requests_demand.h"
+#include "transfer/group_match.h"
 #include "values/crc32c.h"
 #include "values/placement.h"
 #include "values/timing.h"
@@ -235,6 +236,20 @@ Outcome match(const RequestContext& context, const wire::Match& message) {
   const Matched matched = store.match(message.keys, message.skip, message.ranks);
   return answer_with(wire::Matched{static_cast<uint32_t>(matched.blocks), store.version(),
                                    static_cast<uint32_t>(matched.on_disk)});
+}
+
+Outcome match_groups(const RequestContext& context, const wire::MatchGroups& message) {
+  if (!fits_message(message.keys, message.groups)) return refused("a match of groups that is none");
+  context.store->set_block_tokens(message.block_tokens);
+  wire::GroupsMatched matched = context.store->match_groups(message);
+  matched.namespace_version = context.store->version();
+  return answer_with(matched);
+}
+
+Outcome chain(const RequestContext& context, const wire::Chain& message, const Arrival& arrival) {
+  if (message.depths.size() != message.keys.size()) return refused("a chain without its depths");
+  if (message.hands_over) context.store->begin_handovers();
+  return answer_with(context.store->session().name_chain(message, arrival.now));
 }
 
 Outcome explain(const RequestContext& context, const wire::Explain& message) {
@@ -500,7 +515,7 @@ Outcome serve(const RequestContext& context, const wire::FrameHeader& header,
       match, exists, serve_reserve, serve_reserve_more, serve_write, serve_commit, serve_put,
       lookup, redeem, get, read, release, make_view, ticket, verify, complain, apply, clear, list,
       usage, audit, leave, settle, serve_reach, serve_fetch, serve_pull, serve_drain, explain,
-      watch);
+      watch, chain, match_groups);
   const bool carries = header.type == wire::Type::kWrite || header.type == wire::Type::kPut;
   if (!carries && header.payload_bytes > 0) return refused("a payload where none belongs");
   const auto type = static_cast<size_t>(header.type);

@@ -27,6 +27,7 @@ bool parts_fit(const std::vector<uint64_t>& lengths, uint64_t part_bytes) {
 
 bool well_formed(const wire::Reserve& message, uint64_t pool_bytes, uint64_t part_bytes) {
   return message.skip <= message.keys.size() &&
+         message.omitted <= kBatchBlocksMax - message.keys.size() &&
          message.lengths.size() == message.keys.size() - message.skip &&
          (message.texts.empty() || message.texts.size() == message.keys.size()) &&
          lengths_fit(message.lengths, pool_bytes) && parts_fit(message.lengths, part_bytes);
@@ -43,7 +44,9 @@ PutRequest put_request(const wire::Reserve& message, LocalTransport& store) {
           message.chain,
           message.attempt,
           {},
-          message.replicas};
+          message.replicas,
+          message.omitted,
+          message.omitted > 0 ? std::optional(message.after) : std::nullopt};
 }
 
 uint64_t sum(std::span<const Sink::Piece> pieces) {

@@ -10,6 +10,7 @@
 #include <vector>
 
 #include "memory/pool.h"
+#include "values/chain.h"
 #include "values/status.h"
 
 namespace kvstore {
@@ -27,6 +28,13 @@ struct PutRequest {
   Id attempt{};          // If it is zero, the session chooses one.
   std::string node{};    // the address of the node that a cluster tries first
   uint8_t replicas = 1;  // that the cluster is to keep of each block
+  // Of a long head (node/named_chains.h). The node has been told its part already if `after` is set.
+  size_t omitted = 0;               // keys before `keys`; only a node's side leaves any out
+  std::optional<uint64_t> after{};  // the id of that part, or zero if it has none
+
+  bool has_long_head() const { return chain && skip > 0 && omitted + skip >= kLongChainBlocks; }
+  uint64_t head_id() const { return chain_id(keys[skip - 1], omitted + skip - 1); }
+  uint64_t end_id() const { return chain_id(keys.back(), omitted + keys.size() - 1); }
 };
 
 // The slots of a put. `statuses[i]` is kOk while item i is granted.
@@ -50,6 +58,8 @@ struct GrantBatch {
   std::vector<Status> statuses;
   std::vector<Item> items;
   std::vector<BlockKey> skipped;  // They are kept while items lack room, or for the policy.
+  size_t skipped_depth = 0;       // of the first of them
+  uint64_t put_at = 0;            // The stamps of a long chain's items are older than this batch.
   uint32_t writing = 0;           // writers that are filling its slots
   bool given_up = false;          // The put is aborted when its last writer ends.
 

@@ -137,6 +137,7 @@ PutRequest slice(const PutRequest& request, size_t first, size_t end) {
   PutRequest part = request;
   part.keys = request.keys.first(request.skip + end);
   part.skip = request.skip + first;
+  if (first > 0) part.after.reset();
   part.lengths = request.lengths.subspan(first, end - first);
   if (!request.texts.empty()) part.texts = request.texts.first(part.keys.size());
   return part;

@@ -26,6 +26,7 @@
 #include "memory/loans.h"
 #include "transfer/batches.h"
 #include "values/interrupt.h"
+#include "wire/wire_chains.h"
 #include "wire/wire_demand.h"
 
 namespace kvstore {
@@ -254,6 +255,8 @@ class KeyCalls {
   // Answers as `exists` does, for a scheduler that uses it in place of `match`: it also refreshes
   // version(), and it throws system_error if nobody could be asked.
   virtual std::vector<bool> match_each(KeySpan keys) { return exists(keys); }
+  // Matches all KV groups, ranks and tensor-parallel sizes (group_match.h). It throws as match_each.
+  virtual wire::GroupsMatched match_groups(const wire::MatchGroups& question);
   // Says where the leading run ends, and why. Unlike a match, it is not counted.
   virtual wire::Explained explain(KeySpan keys, uint16_t ranks) = 0;
   // Returns the keys' tiers on this host, and the keys whose tier there has changed since the last

@@ -28,6 +28,20 @@ inline BlockKey with_rank(BlockKey key, uint16_t rank) {
   return key;
 }
 
+inline BlockKey with_shard(BlockKey key, Shard shard) {
+  key.bytes[kChainBytes + 2] = static_cast<uint8_t>(shard.world_size >> 8);
+  key.bytes[kChainBytes + 3] = static_cast<uint8_t>(shard.world_size);
+  return with_rank(key, shard.rank);
+}
+// The shards of so many ranks at most are one key to a master.
+inline constexpr uint16_t kGroupedRanksMax = 64;
+
+// A put's head of so many blocks is named to a node once, and then by its id, which is never zero.
+inline constexpr size_t kLongChainBlocks = 256;
+inline uint64_t chain_id(const BlockKey& last, size_t depth) {
+  return mix(hash_key(last, 0) + depth) | 1;
+}
+
 // Keys of the chain that starts at `parent` (a root, or the last step of an earlier chain). Key i
 // stands for tokens [0, (i + 1) * block_tokens); tokens beyond the last full block are ignored.
 // `extra`: empty, or per block the extra keys as they enter the message (each length-prefixed).

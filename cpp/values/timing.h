@@ -58,6 +58,10 @@ struct Timing {
   Nanos master_doubt = 60'000 * kMillisecond;
   // Cached locations then expire, so that new replicas are found.
   Nanos location_life = 1'000 * kMillisecond;
+  // The holders of a long chain's head are then looked for again, and a node forgets an idle chain.
+  Nanos chain_life = 30'000 * kMillisecond;
+  // A put then touches its long head again; it is below the grace of new blocks.
+  Nanos chain_stamp = 2'000 * kMillisecond;
   // Older loads ride on a look-up; later in a large cluster.
   Nanos load_life_min = 50 * kMillisecond;
   // A put asks for loads that are older.

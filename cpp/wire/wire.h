@@ -121,8 +121,12 @@ enum class Type : uint16_t {
   // Of wire 4.
   kDefer,
   kDeferred,
+  kChain,
+  kChained,
+  kMatchGroups,
+  kGroupsMatched,
 };
-inline constexpr uint16_t kTypesEnd = static_cast<uint16_t>(Type::kDeferred) + 1;
+inline constexpr uint16_t kTypesEnd = static_cast<uint16_t>(Type::kGroupsMatched) + 1;
 inline uint16_t first_version(Type type) {
   if (type >= Type::kDefer) return 4;
   if (type >= Type::kSessions) return 3;

@@ -7,6 +7,7 @@
 #include <vector>
 
 #include "values/types.h"
+#include "wire/wire_chains.h"
 #include "wire/wire_copies.h"
 #include "wire/wire_eviction.h"
 #include "wire/wire_messages.h"
@@ -67,7 +68,15 @@ struct Locate {
       head{};  // of a counted one: the chain before `keys`, which is not asked for
   void fields3(auto& c) { c.list(slow, kNodesMax)(block_tokens)(held_max).list(head); }
   bool wants_roster = false;  // for a removal or an upsert
-  void fields4(auto& c) { c(wants_roster); }
+  // With groups it is a MatchGroups, whose `counted` stands in `run` too. `runs` answers only a
+  // counted one: for the first group's blocks, in the shards of this rank and its first size.
+  std::vector<Group> groups{};
+  bool gaps = false;
+  uint16_t rank = 0;
+  std::vector<uint32_t> without{};  // the nodes that the caller cannot reach
+  void fields4(auto& c) {
+    c(wants_roster).list(groups, kGroupsMax, 44)(gaps)(rank).list(without, kNodesMax);
+  }
 };
 struct HeldRun {
   uint32_t blocks = 0;
@@ -101,9 +110,13 @@ struct Located {
   std::vector<uint64_t>
       forgotten{};     // the epochs of members to defer this namespace's removals for
   bool quiet = false;  // No member can have a block that it does not show, or is about to get one.
+  // These two are set if groups were asked for, and it is `settled`.
+  std::vector<Writers> writers{};
+  std::vector<uint32_t> holders{};  // of the blocks that have a writer
   void fields4(auto& c) {
     for (ClusterNode& node : nodes) node.fields4(c);
     c(roster)(any_forgotten)(durable)(complete_in).list(forgotten, kNodesMax)(quiet);
+    c.list(writers, kGroupsMax, 4).list(holders, kNodesMax);
   }
 };
 

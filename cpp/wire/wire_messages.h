@@ -115,6 +115,10 @@ struct Reserve {
   bool hands_over = false;  // The session is a prefill engine's.
   bool by_lru = false;      // Its chains are of no use alone, so no policy may choose among them.
   void fields3(auto& c) { c(hands_over)(by_lru); }
+  // So many keys of a long head are left out before `keys`. `after` is then as in Chain.
+  uint32_t omitted = 0;
+  uint64_t after = 0;
+  void fields4(auto& c) { c(omitted)(after); }
 };
 struct Put : Reserve {
   static constexpr Type kType = Type::kPut;

@@ -172,8 +172,8 @@ class PendingSplitMatch:
     pending: Sequence[kvstore.PendingMatch]
 
     def done(self) -> bool:
-        """Each is polled, since that sends its next message."""
-        return False not in [each.done() for each in self.pending]
+        """Whether `wait` would return at once."""
+        return all(each.done() for each in self.pending)
 
     def wait(self) -> SplitMatch:
         """Raises as `PendingMatch.wait`."""

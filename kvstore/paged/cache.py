@@ -162,6 +162,8 @@ class PageTransfers:
     ) -> LayerSave:
         """As `_start_save`."""
         array, version, texts = keys
+        array, pages = storable(array, pages)
+        texts = texts[: len(array)]
         call = self._layer_call(tag, pages, bands, timeout, loads=False)
         skip, timeout_ns = len(array) - len(pages), call.timeout_ns
         lengths = [bands[-1].first + bands[-1].length] * len(pages)
@@ -398,6 +400,9 @@ class PagedCache(PageTransfers):
         """
         (array, version, texts), numbers = self._resolve(keys, pages, skip_blocks)
         timeout_ns = self._timeout_ns(timeout)
+        if tag is not None:
+            array, numbers = storable(array, numbers)
+            texts = texts[: len(array)]
         buffers = self._lend(tag, self._pages, numbers, loads=False)
         if tag is None:
             return PutResult(
@@ -488,6 +493,14 @@ class PagedCache(PageTransfers):
 
     def __repr__(self) -> str:
         return f"PagedCache({self._spec.model!r}, {self.num_pages} pages)"
+
+
+def storable(
+    chain: npt.NDArray[np.uint8], pages: npt.NDArray[np.int64]
+) -> tuple[npt.NDArray[np.uint8], npt.NDArray[np.int64]]:
+    """Cuts a save where a store's chains end. The pages are those of the chain's last keys."""
+    beyond = max(0, len(chain) - _core.BATCH_BLOCKS_MAX)
+    return chain[: len(chain) - beyond], pages[: max(0, len(pages) - beyond)]
 
 
 def page_numbers(pages: Any, count: int | None) -> npt.NDArray[np.int64]:

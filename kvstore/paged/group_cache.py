@@ -22,7 +22,7 @@ from kvstore.arguments import resolve_keys
 from kvstore.errors import InvalidArgument
 from kvstore.keys import Keys
 from kvstore.notices import follow_notices
-from kvstore.paged.cache import PageTransfers, describe_pages, layer_views, page_numbers
+from kvstore.paged.cache import PageTransfers, describe_pages, layer_views, page_numbers, storable
 from kvstore.paged.groups import GroupKeys, KVGroup, Span
 from kvstore.paged.layers import Band, LayerLoad, LayerSave, bands_of
 from kvstore.spec import check_int
@@ -247,8 +247,8 @@ class GroupCache(PageTransfers):
                 # The head of a chain is its youngest block. In reverse, the farthest goes first.
                 old = numbers[:count][::-1]
                 passed.append((span.group, old, row[span.first : start][::-1].copy()))
-            needed = (span.group, numbers[count:], row[start : span.end])
-            (prefixes if group.whole_prefix else recent).append(needed)
+            needed, pages = storable(row[start : span.end], numbers[count:])
+            (prefixes if group.whole_prefix else recent).append((span.group, pages, needed))
         return passed + prefixes + recent
 
     def load(

@@ -35,6 +35,7 @@ from kvstore.spec import (
     PartLayout,
     check_int,
 )
+from kvstore.types import KEY_BYTES
 
 KINDS: Final = ("full", "latent", "window", "chunk", "state")
 GROUPS_MAX: Final = 1024
@@ -215,6 +216,14 @@ class GroupKeys:
         """The number of shards in which this spec's ranks store a block of the group."""
         return 1 if self.groups[group].kind == "latent" else self.spec.world_size
 
+    def step(self, group: int) -> int:
+        """How many of the chain's blocks make one of the group's."""
+        return self.groups[group].block_tokens // self.spec.block_tokens
+
+    def mask(self, group: int) -> bytes:
+        """The group's keys differ from the chain's by XOR with this, and in rank and size."""
+        return _mask(None if group == self.primary else group).ljust(KEY_BYTES, b"\0")
+
     def of(
         self,
         chain: npt.NDArray[np.uint8],
@@ -224,7 +233,7 @@ class GroupKeys:
         blocks: slice = slice(None),
     ) -> npt.NDArray[np.uint8]:
         """(rank, block, 32): the keys of the group's blocks at these ranks of `size`."""
-        step = self.groups[group].block_tokens // self.spec.block_tokens
+        step = self.step(group)
         number = None if group == self.primary else group
         return shard_keys(chain[step - 1 :: step][blocks], number, ranks, size)
 

@@ -92,8 +92,10 @@ void on_every_tier(const std::function<void(Tiers&)>& test) {
 
 // Applies the changes since the last call to a master's view of the node.
 void follow_changes(Blocks& blocks, std::map<uint32_t, TierKind>* view) {
-  for (const StripeChanges& changes : blocks.take_changes(0)) {
-    for (const BlockEvent& event : changes.events) (*view)[number_of(event.key)] = event.tier;
+  for (bool has_more = true; has_more;) {
+    for (const StripeChanges& changes : blocks.take_changes(0, &has_more)) {
+      for (const BlockEvent& event : changes.events) (*view)[number_of(event.key)] = event.tier;
+    }
   }
   std::erase_if(*view, [](const auto& block) { return block.second == TierKind::kNone; });
 }

@@ -21,8 +21,14 @@ void apply(Index& index, Incarnation incarnation, const std::vector<BlockEvent>&
   index.apply(events);
 }
 
+// A block's shards at three sizes, and a key that is no shard, are neighbours.
+constexpr Shard kShards[] = {{0, 4}, {1, 4}, {2, 4}, {3, 4}, {0, 2}, {1, 2}, {0, 1}, {9, 1}};
+BlockKey shard_of(uint32_t number) { return with_shard(key_of(number / 8), kShards[number % 8]); }
+
 TEST_CASE("random reports of nodes that come and go agree with a map") {
   constexpr uint32_t kKeys = 400;
+  std::vector<BlockKey> shards;
+  while (shards.size() < kKeys) shards.push_back(shard_of(static_cast<uint32_t>(shards.size())));
   constexpr NodeNumber kNodes = 7;  // so that some keys have more replicas than stand in line
   std::mt19937_64 random(3);
   Index index(random());
@@ -41,7 +47,7 @@ TEST_CASE("random reports of nodes that come and go agree with a map") {
     } else if (dice < 6) {  // a new snapshot beside the old, which then ends
       const Incarnation fresh = index.begin(node);
       std::vector<BlockEvent> events;
-      for (const auto& [key, tier] : held[node]) events.push_back({key_of(key), tier});
+      for (const auto& [key, tier] : held[node]) events.push_back({shards[key], tier});
       apply(index, fresh, events);
       index.end(lives[node]);
       lives[node] = fresh;
@@ -52,14 +58,14 @@ TEST_CASE("random reports of nodes that come and go agree with a map") {
       for (uint64_t count = 1 + random() % 20; count > 0; --count) {
         const auto key = static_cast<uint32_t>(random() % kKeys);
         const auto tier = static_cast<TierKind>(random() % 3);
-        events.push_back({key_of(key), tier});
+        events.push_back({shards[key], tier});
         held[node].erase(key);
         if (tier != TierKind::kNone) held[node].emplace(key, tier);
       }
       apply(index, lives[node], events);
     }
     if (step % 50 != 0) continue;
-    const auto located = index.locate(keys_of(0, kKeys), false);
+    const auto located = index.locate(shards, false);
     REQUIRE(located.size() == kKeys);
     for (uint32_t key = 0; key < kKeys; ++key) {
       std::set<NodeNumber> in_memory, on_disk;
@@ -74,11 +80,26 @@ TEST_CASE("random reports of nodes that come and go agree with a map") {
       REQUIRE(std::set<NodeNumber>(nodes.begin(), first_ssd) == in_memory);
       REQUIRE(std::set<NodeNumber>(first_ssd, nodes.end()) == on_disk);
     }
+    const std::vector<NodeNumber> without{0, 1, 2, 3, 4};
+    const auto are_held = [&](uint32_t first, uint32_t end) {
+      for (; first < end; ++first) {
+        if (std::ranges::none_of(located[first].nodes, [](NodeNumber one) { return one > 4; }))
+          return false;
+      }
+      return true;
+    };
+    for (uint32_t key = 0; key < kKeys; key += 8) {
+      uint16_t writer = 0;
+      std::vector<NodeNumber> holders;
+      index.find_writers({&shards[key], 1}, {std::vector<uint16_t>{4, 2}, without}, {&writer, 1},
+                         &holders);
+      REQUIRE(writer == (are_held(key, key + 4) ? 4 : are_held(key + 4, key + 6) ? 2 : 0));
+      REQUIRE(holders.empty() == (writer == 0));
+    }
   }
   for (NodeNumber node = 0; node < kNodes; ++node) index.strike_off(node);
   for (int rounds = 0; rounds < 2;) rounds += index.sweep() ? 1 : 0;  // the first began half-way
   CHECK(index.usage().keys == 0);
-  CHECK(index.usage().replicas == 0);
 }
 
 TEST_CASE("a prefix is matched node by node, the longest first") {

@@ -27,7 +27,7 @@ using Messages =
                Report, Reported, Pull, Pulled, Drain, Draining, Replicate, Replicating, Call,
                Called, Ping, Sever, Severed, Put, Leave, Left, Reach, Reached, Fetch, Fetched,
                Sessions, SessionsAre, Explain, Explained, AskDemand, DemandIs, Record, Recorded,
-               Watch, Watched, Defer, Deferred>;
+               Watch, Watched, Defer, Deferred, Chain, Chained, MatchGroups, GroupsMatched>;
 static_assert(std::tuple_size_v<Messages> == kTypesEnd - 1);
 
 template <class Use>

@@ -4,7 +4,6 @@ import hashlib
 import pickle
 import threading
 from contextlib import ExitStack
-from unittest import mock
 
 import numpy as np
 import pytest
@@ -192,9 +191,9 @@ def test_windows_of_a_long_prompt_are_asked_only_about_the_end_of_its_prefix(wri
         keys, blocks = store.keys(range(9000 * B)), range(20)
         for writer in ranks_of(stack, store, writers):
             writer.save(keys, {0: blocks[-3:], 1: blocks[-2:], 2: blocks})
-        with mock.patch.object(store, "exists_async", wraps=store.exists_async) as asked:
-            match = store.match_groups(keys)
-        assert len(asked.call_args.args[0]) <= 2 * 3 * len(blocks)
+            writer.save(keys, {0: range(5000, 5001)})
+        match = store.match_groups(keys)
+        assert np.flatnonzero(match.writers(0)).tolist() == list(blocks[-3:])
         assert (match.longest(), match.longest(limit=19 * B)) == (20 * B, 0)
         Worker(store).load(keys, match, 20 * B)
 
@@ -233,18 +232,14 @@ def test_a_reader_of_another_size_gets_exactly_its_heads(node, transport, heads,
             reader.load(keys, match, 3 * B)
 
 
-def test_one_hit_joins_blocks_of_several_writers_and_soon_needs_one_message():
+def test_one_hit_joins_blocks_of_several_writers():
     with opened(GroupSpec("m", groups=[FULL])) as store, ExitStack() as stack:
         keys = store.keys(range(6 * B))
         for size, blocks in ((4, range(2)), (1, range(2, 4)), (2, range(4, 6))):
             for writer in ranks_of(stack, store, size):
                 writer.save(keys, {0: blocks})
-        for messages in (2, 1):
-            with mock.patch.object(store, "exists_async", wraps=store.exists_async) as asked:
-                match = store.match_groups(keys)
-            assert asked.call_count == messages
-            (span,) = Worker(store).load(keys, match, 6 * B)
-            assert span.writers == [4, 4, 1, 1, 2, 2]
+        (span,) = Worker(store).load(keys, store.match_groups(keys), 6 * B)
+        assert span.writers == [4, 4, 1, 1, 2, 2]
 
 
 def test_opaque_shards_are_not_offered_to_another_size():

@@ -1,0 +1,87 @@
+// The replicas of all shards of one block in the master's index. Two stand in the list itself, so
+// that a block of one rank costs no allocation. Threads: one at a time.
+#pragma once
+
+#include <algorithm>
+#include <array>
+#include <bit>
+#include <span>
+#include <utility>
+
+#include "values/chain.h"
+
+namespace kvstore {
+
+struct ShardReplica {
+  static constexpr uint32_t kNoLife = UINT32_MAX;
+  uint32_t life = kNoLife;  // an incarnation of the index
+  uint8_t rank = 0, world_size = 0;
+  uint8_t on_disk = 0;  // It is no bool, since a list may keep any byte here.
+  uint8_t unused = 0;
+  bool is_of(Shard shard) const { return rank == shard.rank && world_size == shard.world_size; }
+  bool operator==(const ShardReplica&) const = default;
+};
+
+class ShardList {
+ public:
+  ShardList() = default;
+  ShardList(ShardList&& other) noexcept : own_(std::exchange(other.own_, {})) {}
+  ShardList& operator=(ShardList&& other) noexcept {
+    std::swap(own_, other.own_);
+    return *this;
+  }
+  ~ShardList() {
+    if (has_heap()) delete[] heap().replicas;
+  }
+
+  std::span<ShardReplica> all() {
+    if (has_heap()) return {heap().replicas, heap().size};
+    const auto free = std::ranges::find(own_, ShardReplica::kNoLife, &ShardReplica::life);
+    return {own_.begin(), free};
+  }
+  std::span<const ShardReplica> all() const { return const_cast<ShardList*>(this)->all(); }
+  size_t heap_bytes() const { return has_heap() ? heap().capacity * sizeof(ShardReplica) : 0; }
+
+  // A replica beyond the 65,535th is left out, which costs no hit.
+  void add(ShardReplica replica) {
+    const std::span<ShardReplica> before = all();
+    if (!has_heap() && before.size() < own_.size()) {
+      own_[before.size()] = replica;
+      return;
+    }
+    if (before.size() == UINT16_MAX) return;
+    Heap grown = has_heap() ? heap() : Heap{nullptr, kOnHeap, 2, 2};
+    if (grown.size == grown.capacity) {
+      const size_t wanted = std::max<size_t>(replica.world_size, 2 * before.size());
+      grown.capacity = static_cast<uint16_t>(std::min<size_t>(wanted, UINT16_MAX));
+      auto* const replicas = new ShardReplica[grown.capacity];
+      std::ranges::copy(before, replicas);
+      delete[] std::exchange(grown.replicas, replicas);
+    }
+    grown.replicas[grown.size++] = replica;
+    own_ = std::bit_cast<Own>(grown);
+  }
+  void erase_if(auto&& goes) {
+    const auto gone = std::ranges::remove_if(all(), goes);
+    std::ranges::fill(gone, ShardReplica());
+    if (!has_heap()) return;
+    Heap shrunk = heap();
+    shrunk.size = static_cast<uint16_t>(shrunk.size - gone.size());
+    own_ = std::bit_cast<Own>(shrunk);
+  }
+
+ private:
+  static constexpr uint32_t kOnHeap = UINT32_MAX - 1;  // in place of the second replica's life
+  struct Heap {
+    ShardReplica* replicas;
+    uint32_t mark;
+    uint16_t size, capacity;
+  };
+  using Own = std::array<ShardReplica, 2>;
+  bool has_heap() const { return own_[1].life == kOnHeap; }
+  Heap heap() const { return std::bit_cast<Heap>(own_); }
+
+  Own own_{};
+};
+
+}  // namespace kvstore

@@ -1,0 +1,85 @@
+#include "node/named_chains.h"
+
+#include "values/chain.h"
+
+namespace kvstore {
+namespace {
+
+// A stamp is stale once this share of the pool has been put or used since. That is half of a grace
+// (policy/grace.h), which must cover a new block's ancestors.
+constexpr uint64_t kStaleShare = 64;
+constexpr size_t kKeysMax = size_t{1} << 20;  // of all chains: 34 MiB, and as much again in reserve
+
+uint64_t name_of(const Namespace& space, uint64_t id) { return id ^ mix(space.id + uint64_t{1}); }
+size_t weight_of(const NamedChain& chain) { return chain.keys.size() + 8; }
+
+}  // namespace
+
+uint64_t NamedChains::used_bytes() const {
+  return used_bytes_.load(std::memory_order_relaxed) + table_.counters().committed_bytes.load();
+}
+
+NamedChain NamedChains::begin(bool hands_over, Nanos now) {
+  return {{}, {}, clock_.next(now), now, used_bytes(), 0, hands_over};
+}
+
+std::optional<NamedChain> NamedChains::resume(const Namespace& space, uint64_t id, bool hands_over,
+                                              Nanos now) {
+  std::unique_lock lock(mutex_);
+  const auto at = by_name_.find(name_of(space, id));
+  if (at == by_name_.end()) return std::nullopt;
+  NamedChain chain = take(at->second);
+  lock.unlock();
+  if (chain.keys.size() >= kLongChainBlocks && chain.hands_over == hands_over &&
+      now - chain.stamped_at < timing.chain_stamp &&
+      used_bytes() - chain.used_bytes < pool_bytes_ / kStaleShare)
+    return chain;
+  NamedChain fresh = begin(hands_over, now);
+  stripes_.for_keys(chain.keys, space, [&](size_t i, const BlockName& name) {
+    fresh.num_held += table_.touch(name, make_stamp(fresh.batch, chain.depths[i]), false) ? 1 : 0;
+    return true;
+  });
+  if (hands_over) planned_.hand_over(chain.keys, space);
+  fresh.has_lost = chain.has_lost || fresh.num_held < chain.num_held;
+  fresh.keys = std::move(chain.keys);
+  fresh.depths = std::move(chain.depths);
+  return fresh;
+}
+
+bool NamedChains::add(NamedChain& chain, const BlockName& name, size_t depth, bool used) {
+  const bool held = table_.touch(name, make_stamp(chain.batch, depth), used);
+  if (!chain.keys.empty() && chain.keys.back() == name.key && chain.depths.back() == depth)
+    return held;
+  append(chain, name.key, depth);
+  chain.num_held += held ? 1 : 0;
+  return held;
+}
+
+// A key that is not held stays too, since its put may be under way.
+void NamedChains::append(NamedChain& chain, const BlockKey& key, size_t depth) {
+  chain.keys.push_back(key);
+  chain.depths.push_back(static_cast<uint16_t>(depth));
+}
+
+void NamedChains::keep(const Namespace& space, NamedChain chain, Nanos now) {
+  if (chain.keys.empty() || chain.keys.size() > kBatchBlocksMax) return;
+  const uint64_t name = name_of(space, chain_id(chain.keys.back(), chain.depths.back()));
+  std::list<Kept> one;
+  one.push_back({name, now, std::move(chain)});
+  const std::lock_guard lock(mutex_);
+  if (const auto same = by_name_.find(name); same != by_name_.end()) take(same->second);
+  by_name_.emplace(name, one.begin());
+  num_keys_ += weight_of(one.front().chain);
+  kept_.splice(kept_.end(), one);
+  while (num_keys_ > kKeysMax || now - kept_.front().since > timing.chain_life) take(kept_.begin());
+}
+
+NamedChain NamedChains::take(std::list<Kept>::iterator kept) {
+  NamedChain chain = std::move(kept->chain);
+  num_keys_ -= weight_of(chain);
+  by_name_.erase(kept->name);
+  kept_.erase(kept);
+  return chain;
+}
+
+}  // namespace kvstore
