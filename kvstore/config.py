@@ -227,36 +227,36 @@ def _mostly_ascii(text: str) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class StoreOptions:
-    """Options of `kvstore.open`. Raises InvalidArgument naming the option, its value and the range.
+    """The options of `kvstore.open`. A bad value raises InvalidArgument, which names its range.
 
-    dram: size of the pool, bytes or text ("4GiB"); whole frames of 2 MiB.
-    timeout_s: how long a call may take, waiting for room included, unless the call says otherwise.
-        One second: recomputing a prefix costs about as much.
-    lease_s: after this a lease that is not a view may be revoked, if its memory is needed.
-    copy_threads: threads for one large batch, the caller's included; 0 chooses by the cores (at
-        most 4: they saturate a socket's memory).
-    reserve_blocks: free slots kept ready per block size by background eviction; 0 chooses (at most
-        256, and no more than a sixteenth of what the size holds: a reserve costs hit ratio).
-    view_fraction: share of the pool that zero-copy views may hold; the rest stays evictable.
-    lock_memory: keep the pool from being swapped out; needs a sufficient memlock limit.
-    grow: memory is taken as blocks need it, not all at the start; it is not given back. While
-        memory is short the pool does not grow, with a warning.
-    policy: which block goes first when room is needed. "lru": the least recently used; "2q": of
-        those nobody asked for again, while they fill over half; "adaptive": the tail of the prompt
-        that promises the fewest hits, as learned from the traffic. docs/eviction.md compares them.
-        "lfu" is for studies.
-    log_evictions: keep the keys of evicted blocks for `evicted()`; for studies of policies.
-    ssd: a folder on each device that shall hold what memory has no room for; it is made if it is
-        not there, and what is in it is found again by the next store that names it.
-    ssd_capacity: what to take of each device, at once and whole.
-    ssd_admission: what a full SSD tier writes: "all", or only "reused" blocks, which it has seen
-        twice. That spares the disks, and loses the hit of every block's first reuse.
-    ssd_write_budget: the most drive writes a day, counted in `ssd_capacity`; reused blocks go
-        first. 0 has no bound.
-    huge_pages: "auto" takes reserved huge pages (hugetlb) if this process can have enough for the
-        whole pool; "on" raises NotEnoughMemory if it cannot; "off" leaves them alone.
+    dram: the size of the memory pool, in bytes or as text ("4GiB"), in whole frames of 2 MiB.
+    timeout_s: the default deadline of a call, including its wait for space. Recomputing a prefix
+        costs about a second too.
+    lease_s: after this time a lease may be revoked if its memory is needed, unless it is a view.
+    copy_threads: the threads that copy one large batch, including the caller's. 0 chooses by the
+        cores, up to the 4 that saturate a socket's memory.
+    reserve_blocks: the free slots of each block size that background eviction keeps ready. 0
+        chooses up to 256, and at most a sixteenth of that size's slots, since a reserve costs hits.
+    view_fraction: the share of the pool that zero-copy views may hold; the rest stays evictable.
+    lock_memory: keeps the pool from being swapped out. It needs a sufficient memlock limit.
+    grow: allocates memory as blocks arrive, and not at the start. It is never given back. While
+        memory is short, the pool warns and stops growing.
+    policy: the eviction policy. "lru" evicts the least recently used block. "2q" first evicts
+        blocks that were never reused, while they fill over half of the pool. "adaptive" evicts the
+        tail of the prompt with the fewest expected hits, which it learns from the traffic. "lfu" is
+        for studies. docs/eviction.md compares them.
+    log_evictions: records the keys of evicted blocks for `Store.evicted`, to study policies.
+    ssd: a folder on each disk of the SSD tier, which takes evicted blocks. It is created if it is
+        missing, and its blocks outlive a restart.
+    ssd_capacity: the space on each disk, which is allocated at the start.
+    ssd_admission: what a full SSD tier writes: "all" blocks, or only "reused" ones, which it has
+        seen twice. That reduces wear, and loses the hit of each block's first reuse.
+    ssd_write_budget: the most drive writes per day, in units of `ssd_capacity`; reused blocks go
+        first. 0 sets no bound.
+    huge_pages: "auto" takes reserved huge pages (hugetlb) if there are enough for the whole pool,
+        "on" raises NotEnoughMemory if there are not, and "off" takes none.
     numa: "auto" interleaves the pool over the sockets that the cpuset allows, unless the process
-        has a memory policy; "local" leaves it to the kernel; "0" or "0,2-3" names NUMA nodes.
+        has a memory policy. "local" leaves it to the kernel, and "0" or "0,2-3" names NUMA nodes.
     """
 
     dram: int | str = "1GiB"
@@ -338,29 +338,28 @@ class StoreOptions:
 
 @dataclass(frozen=True, slots=True)
 class ConnectOptions:
-    """Options of `kvstore.connect`. Raises InvalidArgument naming option, value and range.
+    """The options of `kvstore.connect`. A bad value raises InvalidArgument, which names its range.
 
-    token: the cluster's secret: str or bytes, or the pathlib.Path of its file, which is
-        read again each second. Only the file's owner and group may read it.
-    timeout_s: how long a call may take, unless the call says otherwise. Connecting may take as
-        long, and at least 5 s.
-    match_timeout_s: the same for `match_prefix` and `exists`: a scheduler cannot wait for a node
-        that hangs. One that has not answered is not asked again before it does.
-    transport: "shm" maps the node's memory and needs it on this machine; "tcp" goes everywhere;
-        "ucx" where both sides have UCX, and is for RDMA; "auto" takes shm where it works, else tcp.
-    connections: to carry blocks, at most; they are opened when calls come at once.
-    copy_threads: threads for one large batch over shm, the caller's included; 0 chooses.
-    wait: False takes a node or a master that is not there yet: until it is, matches miss and puts
-        answer UNAVAILABLE. Engines, nodes and masters then start in any order.
-    replicas: of a cluster's nodes that each put goes to, on different machines if there are any.
-        The cluster restores this count when a node is lost.
+    token: the cluster's or a tenant's token: str or bytes, or the pathlib.Path of its file, which
+        is read again each second. Only the file's owner and group may read it.
+    timeout_s: the default deadline of a call. Connecting has as long, and at least 5 s.
+    match_timeout_s: the deadline of `match_prefix` and `exists`. It is short, since a scheduler
+        cannot wait for a node that hangs. A node that misses it is skipped until it answers.
+    transport: "shm" maps the memory of a node on this host, "tcp" works everywhere, and "ucx" is
+        for RDMA and needs UCX on both sides. "auto" takes "shm" where it works, else "tcp".
+    connections: the most data connections to a node. They are opened for concurrent calls.
+    copy_threads: the threads that copy one large batch over "shm", including the caller's. 0
+        chooses by the cores.
+    wait: False returns even if the node or master has not started, so that all can start in any
+        order. Until it answers, matches miss and puts are UNAVAILABLE.
+    replicas: the replication factor of puts in a cluster. Replicas go to different hosts where
+        possible, and the cluster restores them when a node is lost.
     placement: in a cluster, "age" keeps puts on this host only while its node evicts about as late
-        as the others, so that all memory is one pool; "local" always prefers this host.
-    send_salt: whether the spec's secret salt may go to a node or master of wire 1, which cannot do
-        without it; that is logged as a warning. Newer ones never get it.
-    nics: this host's NICs, as in "eth1,mlx5_0", whose paths carry the calls to a node with several
-        paths while one of them is up. None takes KVSTORE_NICS, or else the NICs nearest to
-        this process's GPU or socket.
+        as the others, so that all memory is one pool. "local" always prefers this host.
+    send_salt: whether the spec's secret salt may be sent to a node or master of release 0.1, which
+        needs it. That is logged as a warning. Later releases never get it.
+    nics: the NICs to prefer for a node with several addresses, as in "eth1,mlx5_0". None takes
+        KVSTORE_NICS, or else the NICs nearest to this process's GPU or socket.
     """
 
     token: str | bytes | Path | None = field(default=None, repr=False)

@@ -87,14 +87,14 @@ class NamespaceDemand:
     id: str
     tenant: str
     model: str
-    spec: Mapping[str, str]  # as `BlockSpec.describe` gives it
+    spec: Mapping[str, str]  # the fields of its `BlockSpec`, as text
     block_tokens: int
     hit_tokens: Mapping[str, int]
     missed_tokens: Mapping[str, int]
 
     @property
     def tokens(self) -> int:
-        """All that its matches have asked for."""
+        """All tokens that were looked up in it."""
         return sum(self.hit_tokens.values()) + sum(self.missed_tokens.values())
 
 
@@ -146,24 +146,29 @@ class LiveCurve:
 
 @dataclass(frozen=True, slots=True)
 class Demand:
-    """What a store, a node or a cluster's masters have counted since their start."""
+    """The hits and misses that a store, a node or a cluster's masters have counted since their
+    start.
+
+    namespaces: a `NamespaceDemand` for each namespace.
+    curve: the `LiveCurve` of the hit ratio over capacity.
+    """
 
     namespaces: tuple[NamespaceDemand, ...]
     curve: LiveCurve
 
     @property
     def hit_tokens(self) -> dict[str, int]:
-        """Of all namespaces, by tier."""
+        """The cached tokens of all namespaces, by tier."""
         return {tier: sum(each.hit_tokens[tier] for each in self.namespaces) for tier in TIERS}
 
     @property
     def missed_tokens(self) -> dict[str, int]:
-        """Of all namespaces, by cause."""
+        """The missed tokens of all namespaces, by cause."""
         return {why: sum(each.missed_tokens[why] for each in self.namespaces) for why in CAUSES}
 
     @property
     def tokens(self) -> int:
-        """All that matches have asked for."""
+        """All tokens that were looked up."""
         return sum(each.tokens for each in self.namespaces)
 
     def split_models(self) -> Iterator[tuple[NamespaceDemand, NamespaceDemand]]:

@@ -25,15 +25,15 @@ What can happen to one item of a batch is no exception but a `kvstore.Status`.
 
 
 class KvstoreError(Exception):
-    """Base of all."""
+    """The base class of all errors of kvstore."""
 
 
 class InvalidArgument(KvstoreError, ValueError):
-    """The call is wrong; the message says what was, its value, and what to do. Nothing was done."""
+    """An argument is wrong, and nothing was done. The message has its value and the remedy."""
 
 
 class SpecMismatch(InvalidArgument):
-    """Bytes of one format, or keys of one namespace, offered where the spec says another."""
+    """An array's dtype or shape, or the namespace of keys, differs from the store's spec."""
 
 
 class BlockTooLarge(InvalidArgument):
@@ -45,7 +45,7 @@ class StaleKeys(KvstoreError):
 
 
 class StoreClosed(KvstoreError):
-    """The store or the lease was closed before."""
+    """The store or the lease is closed."""
 
 
 class ForkedStore(KvstoreError):
@@ -53,7 +53,7 @@ class ForkedStore(KvstoreError):
 
 
 class BufferBusy(KvstoreError):
-    """The memory is lent to a transfer that is not done; wait for it or use other memory."""
+    """A transfer is still using this memory; wait for it, or use other memory."""
 
 
 class LeaseRevoked(KvstoreError):
@@ -61,13 +61,11 @@ class LeaseRevoked(KvstoreError):
 
 
 class ViewsRefused(KvstoreError):
-    """Views hold as many bytes as they may (`view_fraction`), or there are none over TCP: `read`
-    works.
-    """
+    """Views already hold `view_fraction` of the pool, or the transport has none; use `read`."""
 
 
 class AuditFailed(KvstoreError):
-    """Table, allocator and counts disagree. A bug in the store: please report it."""
+    """The index, allocator and counters disagree. This is a bug in the store: please report it."""
 
 
 class NodeUnavailable(KvstoreError):
@@ -85,14 +83,14 @@ class CannotListen(KvstoreError):
 
 
 class DiskUnavailable(KvstoreError):
-    """The SSD tier cannot have that folder: no room, no permission, or another store has it.
-    From `remove` and `clear`: its journal cannot be written, and a restart may undo the call.
+    """The SSD tier cannot use a folder: it lacks space or permission, or another store has it. From
+    `remove` and `clear`: the journal cannot be written, and a restart may undo the call.
     """
 
 
 class DeviceFailed(KvstoreError):
-    """A GPU or its driver failed in a call with arrays in its memory; the message has its words.
-    Blocks put before that stay; what was to be read into is undefined.
+    """A GPU or its driver failed during a call; the message has the driver's error. Blocks put
+    before that stay, and the content of a get's targets is undefined.
     """
 
 

@@ -19,12 +19,13 @@ _TO_THE_END = (1 << 64) - 1
 
 
 class Match:
-    """A leading run of blocks, as it was when asked. `with match as hit` takes leases on it.
+    """The cached prefix at the time of a lookup. `with match as hit` takes leases on it.
 
-    `blocks` and `tokens` count what follows the skipped blocks. `by_node`: how far each node holds
-    the run, by its address ("local" in process), the longest first. A run may go on from node to
-    node, and be longer than any of these. `answered` is false if nobody could be asked, which is
-    a miss too. `on_disk`: of the blocks, those that a hit reads from an SSD first.
+    blocks: the length of the prefix, after the skipped blocks.
+    by_node: the length that each node holds, by its address ("local" in an embedded store), the
+        longest first. The prefix may continue from node to node, and be longer than any of these.
+    on_disk: how many of its blocks must first be read from an SSD.
+    answered: it is false if no server could be reached, which is a miss too.
     """
 
     __slots__ = (
@@ -57,7 +58,7 @@ class Match:
 
     @property
     def tokens(self) -> int:
-        """Matched tokens: `blocks` times the spec's `block_tokens`. Nothing, if keys are names."""
+        """`blocks` times the spec's `block_tokens`. It has no meaning if the keys are names."""
         return self.blocks * self._spec.block_tokens
 
     if not TYPE_CHECKING:  # type checkers know what a match has
@@ -94,8 +95,10 @@ class Match:
 
 
 class Hit:
-    """Blocks under lease: their memory is not reused until it is closed. May be shorter than the
-    match it came from, if blocks went in between. A context manager of its own too (`redeem`).
+    """Leased blocks, whose memory is not reused until the hit is closed. It is a context manager,
+    and may be shorter than its match if blocks were evicted in between.
+
+    held: None while it is open, and then whether the lease lasted until the close.
     """
 
     __slots__ = ("_leases", "_lengths", "_spec", "_timeout_ns", "_views", "held")
@@ -110,7 +113,7 @@ class Hit:
 
     @property
     def blocks(self) -> int:
-        """Blocks under lease."""
+        """How many blocks are leased."""
         return len(self._lengths)
 
     @property
@@ -178,13 +181,14 @@ class Hit:
         return [Status(code) for code in self._leases.verify()]
 
     def ticket(self) -> bytes:
-        """16 bytes by which another store handle may lease the same blocks (`Store.redeem`), as
-        long as this lease lasts: one of the same node, in whichever process if that is a node's.
+        """Returns 16 bytes by which another store on the same memory, node or cluster can lease
+        these blocks (`Store.redeem`), also in another process unless the store is embedded. The
+        ticket is valid as long as this lease.
         """
         return self._leases.ticket()
 
     def close(self) -> bool:
-        """Gives the lease back; whether it held until now.
+        """Releases the lease, and returns whether it has lasted until now.
 
         Raises BufferError if an array made from a view is still alive: the lease ends with it.
         """
@@ -234,7 +238,7 @@ class Writing:
         self.result: PutResult | None = None
 
     def part(self, part: int, blocks: Any) -> None:
-        """Writes one part (see `BlockSpec.parts`) of every block; held ones are passed over."""
+        """Writes one part (see `BlockSpec.parts`) of every block. Cached blocks are skipped."""
         start, length = _part_range(self._spec, part, [self._length])
         self._write(start, length, blocks)
 
@@ -271,7 +275,7 @@ class Writing:
         return self.result
 
     def abort(self) -> None:
-        """Gives up: nothing is stored."""
+        """Aborts the put, so that nothing is stored."""
         with contextlib.suppress(StoreClosed):  # that gave it up
             self._grants.abort()
         self._missing = set()

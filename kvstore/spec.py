@@ -77,20 +77,26 @@ class PartLayout:
 
 @dataclass(frozen=True, slots=True)
 class BlockSpec:
-    """What all blocks of a store have in common: which KV they hold, and in what form.
+    """The model and layout of a store's KV blocks.
 
     Every field but `rank` and `world_size` enters the namespace: change one and no key matches.
 
-    model, weights, adapter: names; `weights` a fingerprint, so that a fine-tune of the same name
-        does not match. layout: a name for the order of bytes inside a block, if not the default
-        (layer, K | V, head, token, element).
-    layers, kv_heads, head_dim: of the whole model; each of `world_size` ranks holds its share of
-        the heads (one head where there are more ranks than heads).
-    block_tokens: tokens in a block.
-    tenant, salt: keep apart who must not share. hash: how chains are hashed: "sha256", or
-        "xxh3-128" where nobody hostile chooses tokens (refused with a tenant or a salt).
-    block_bytes: left out, it follows from the geometry: bytes of one rank's block. Given without a
-        geometry, blocks are opaque: of this size, or of any size if None.
+    model, adapter: the names of the model and of its LoRA adapter.
+    weights: a fingerprint of the weights, so that a fine-tune of the same name does not match.
+    dtype: the element type of the KV.
+    layout: a name for the order of bytes in a block, if it is not the default (layer, K | V, head,
+        token, element).
+    layers, kv_heads, head_dim: the geometry of the whole model.
+    block_tokens: the tokens in a block.
+    rank, world_size: the tensor-parallel rank and size. Each rank holds its share of the heads, or
+        one head if there are more ranks than heads.
+    tenant, salt: they isolate users who must not share blocks.
+    hash: the hash of the keys: "sha256", or "xxh3-128" if all prompts are trusted. The latter is
+        refused with a tenant or a salt.
+    block_bytes: the bytes of one rank's block. The default, -1, derives them from the geometry.
+        Without a geometry, blocks are opaque and have this size, or any size if it is None.
+    namespace_id: the 32 bytes that identify the namespace (derived).
+    block_shape: the shape of one rank's block, or None if it is opaque or has a `layout` (derived).
 
     Raises InvalidArgument naming field, value and remedy.
     """
@@ -168,7 +174,7 @@ class BlockSpec:
 
     @property
     def opaque(self) -> bool:
-        """The spec gives no geometry: blocks are bytes."""
+        """Whether the spec has no geometry, so that blocks are plain bytes."""
         return not (self.layers or self.kv_heads or self.head_dim)
 
     @property
@@ -184,7 +190,9 @@ class BlockSpec:
 
     @property
     def parts(self) -> PartLayout:
-        """Opaque: parts of 1 MiB. Else as few heads a part as make 2 KiB, or all of them."""
+        """How a block is cut into checksummed parts. A part has the fewest heads that make 2 KiB,
+        or all heads of a layer's K or V. Opaque blocks have parts of 1 MiB.
+        """
         if self.opaque:
             return PartLayout(OPAQUE_PART_BYTES, heads=0)
         heads = self.heads_per_rank
@@ -246,7 +254,7 @@ class BlockSpec:
         return BlockSpec(**fields, world_size=world_size)
 
     def with_rank(self, rank: int, world_size: int) -> BlockSpec:
-        """The same namespace as another rank sees it, or under another world size."""
+        """Returns the spec of the same namespace for another rank or tensor-parallel size."""
         size = self.block_bytes if self.opaque else _FROM_GEOMETRY
         return replace(self, rank=rank, world_size=world_size, block_bytes=size)
 

@@ -68,9 +68,11 @@ def open(  # the verb users know; the builtin is not used here  # noqa: A001
     ssd_admission: str = _DEFAULT.ssd_admission,
     ssd_write_budget: float = _DEFAULT.ssd_write_budget,
 ) -> Store:
-    """A store in this process, no daemon, no socket. Memory is populated in the background.
+    """Opens an embedded store: it lives in this process, and needs no daemon. Its memory is
+    populated in the background.
 
-    Options: `kvstore.StoreOptions`. Raises InvalidArgument, DiskUnavailable, NotEnoughMemory.
+    The options are those of `StoreOptions`. Raises InvalidArgument, DiskUnavailable,
+    NotEnoughMemory.
     """
     options = StoreOptions(
         dram=dram,
@@ -112,14 +114,16 @@ def connect(
     send_salt: bool = True,
     nics: str | None = None,
 ) -> Store:
-    """A store in another process, a `kvstore node`; its calls are those of an embedded one. At the
-    address of a `kvstore master` it is that of the whole cluster. Several masters are separated by
-    commas, or share one name.
+    """Connects to a node, or by a master's address to its whole cluster. The store has the same
+    calls as an embedded one.
 
-    `address`: "10.0.0.5:7400", "[::1]:7400", or the path of the node's unix socket. Options:
-    `kvstore.ConnectOptions`. Raises InvalidArgument, NodeUnavailable (nobody there in time) and
-    NodeRefused (wrong token, no version in common, stopping). With `wait=False` the node or master
-    may come later; if it refuses then, `match_prefix` raises NodeRefused.
+    address: "10.0.0.5:7400", "[::1]:7400", or the path of a node's unix socket. Several masters are
+        separated by commas, or share one DNS name.
+
+    The options are those of `ConnectOptions`. Raises InvalidArgument, NodeUnavailable (no answer in
+    time) and NodeRefused (a wrong token, no common protocol version, or a server that is stopping).
+    With `wait=False` the server may start later; if it refuses then, `match_prefix` raises
+    NodeRefused.
     """
     options = ConnectOptions(
         token=token,
@@ -155,8 +159,8 @@ class Watched(NamedTuple):
 
 
 class Store:
-    """Blocks of one namespace. Made by `kvstore.open` and `kvstore.connect`; a context manager that
-    closes itself.
+    """A client for the KV blocks of one namespace, from `kvstore.open` or `kvstore.connect`. It is
+    a context manager.
     """
 
     def __init__(
@@ -181,10 +185,11 @@ class Store:
         )
 
     def attach(self, spec: BlockSpec) -> Store:
-        """A store of another namespace over the same memory (another model, adapter or tenant).
+        """Returns a store for another namespace (another model, adapter or tenant) in the same
+        memory.
 
-        The memory of `kvstore.open` lives until all of them are closed; a connected store connects
-        once more.
+        An embedded store's memory lives until all its stores are closed. A connected store opens
+        another connection.
         """
         _check_spec(spec)
         if isinstance(self.options, ConnectOptions):
@@ -194,7 +199,9 @@ class Store:
         return Store(spec, native, self.options, self._place, self._journal)
 
     def close(self) -> None:
-        """Ends transfers, grants and leases; views live on until the last of them is gone."""
+        """Ends the store's transfers, reservations and leases. Zero-copy views stay valid until
+        they are dropped.
+        """
         self._close()
         log_notices()
 
@@ -207,7 +214,12 @@ class Store:
     # ---- keys
 
     def keys(self, token_ids: TokenIds, *, salt: bytes = b"", extra: Extra | None = None) -> Keys:
-        """Keys of the full blocks of a prompt; see `kvstore.keys.make_keys`."""
+        """Returns the chained hashes of a prompt's full blocks.
+
+        salt: prompts with different salts share no blocks.
+        extra: for each block None, bytes or a list of bytes that its KV also depends on, such as an
+            image's digest.
+        """
         return make_keys(
             self.spec, token_ids, salt=salt, extra=extra, version=self._native.version()
         )
@@ -229,16 +241,18 @@ class Store:
         timeout: float | None = None,
         node: str = "",
     ) -> PutResult:
-        """Stores blocks. `keys` names the whole chain, `blocks` starts after `skip_blocks` of it.
+        """Stores blocks. `keys` is the prompt's whole chain, and `blocks` starts at `skip_blocks`.
 
-        blocks: an array, tensor or buffer of shape (n, ...); or a list of n items, an item being an
-        array or buffer, or a list of pieces, a piece an array or a (pointer, length) pair. Strides
-        are fine; with as many axes as `BlockSpec.block_shape` a block must have that shape.
-        A block held already is EXISTS and not sent. When room runs out, a chain keeps a leading
-        run; `chain=False` says that the keys have nothing to do with each other.
-        `timeout` seconds (default `timeout_s`) bound the wait for room and the copy; the leading
-        run that is whole by then is kept, the rest is TIMED_OUT.
-        `node`: the address of a cluster's node to ask before the others, as `match.by_node` has it.
+        A block that is already cached gets EXISTS, and is not sent. If space runs out, a prefix of
+        the chain is stored.
+
+        blocks: an array, tensor or buffer of shape (n, ...), or a list of n items. An item is an
+            array, a buffer, or a list of arrays and (pointer, length) pairs. Arrays may be strided.
+            A block with as many axes as `BlockSpec.block_shape` must have that shape.
+        chain: False says that the keys are independent, and not one prompt's.
+        timeout: seconds for the wait for space and the copy; the default is `timeout_s`. The prefix
+            that is complete by then is kept, and the rest is TIMED_OUT.
+        node: the address of a cluster's node to try first, as in `Match.by_node`.
         Raises InvalidArgument, SpecMismatch, BlockTooLarge, StaleKeys, BufferBusy.
         """
         array, version, texts = self._resolve(keys)
@@ -279,10 +293,10 @@ class Store:
     # ---- get
 
     def match_prefix(self, keys: KeysLike, *, skip_blocks: int = 0, ranks: int = 1) -> Match:
-        """How many blocks after `skip_blocks` are held without a gap. A hint: nothing is locked,
-        nothing touched; `with match as hit` takes leases.
+        """Looks up the longest cached prefix after `skip_blocks`. The result is a hint: it locks
+        nothing and does not count as a use. `with match as hit` takes leases.
 
-        `ranks=world_size` asks for all ranks' shards at once: a block counts if every rank has it.
+        With `ranks=world_size`, a block counts only if the shards of all ranks are cached.
         """
         array, _, _ = self._resolve(keys)
         skip_blocks = check_skip(skip_blocks, len(array))
@@ -299,8 +313,8 @@ class Store:
         )
 
     def explain(self, keys: KeysLike, *, ranks: int = 1) -> Explanation:
-        """Where the prefix of these keys ends, and why: `print(store.explain(keys))`. It touches
-        and counts nothing. `ranks` is as in `match_prefix`.
+        """Says where the cached prefix of these keys ends, and why: `print(store.explain(keys))`.
+        It changes neither the eviction order nor the hit counts. `ranks` is as in `match_prefix`.
 
         Raises NodeUnavailable, and InvalidArgument if the node or master is older than 0.3.
         """
@@ -314,8 +328,8 @@ class Store:
         return replace(why, other_namespaces=other_namespaces(self.spec, self.demand()))
 
     def redeem(self, ticket: bytes) -> Hit | None:
-        """The blocks behind a ticket (`Hit.ticket`) under leases of this store's own; None if the
-        ticket's lease has ended.
+        """Leases the blocks of a `Hit.ticket` for this store. Returns None if the ticket's lease
+        has ended.
         """
         if not isinstance(ticket, bytes):
             raise InvalidArgument(f"a ticket is 16 bytes, not {type(ticket).__name__}")
@@ -323,10 +337,11 @@ class Store:
         return None if leases is None else Hit(self.spec, leases, self._timeout_ns(None))
 
     def get(self, keys: KeysLike, out: Any, *, timeout: float | None = None) -> GetResult:
-        """Fills `out` (same forms as `put`'s blocks, writable, no byte twice) with the blocks of
-        `keys`, each checked against its checksums. A failed item's memory is zeroed if touched.
+        """Loads the blocks of `keys` into `out`, and verifies their checksums. `out` has the forms
+        of `put`'s blocks; it must be writable, and must not overlap itself. The target of a block
+        that fails is zeroed if it was written to.
 
-        Raises InvalidArgument, SpecMismatch, BufferBusy; never because a block is missing.
+        Raises InvalidArgument, SpecMismatch, BufferBusy. A missing block raises nothing.
         """
         array, _, _ = self._resolve(keys)
         buffers = buffers_of(self.spec, out, len(array), writable=True)
@@ -343,7 +358,7 @@ class Store:
         chain: bool = True,
         timeout: float | None = None,
     ) -> Transfer[PutResult]:
-        """`put` in the background. The blocks' memory is the store's until the transfer is done."""
+        """Starts a `put` in the background. Do not change `blocks` until the transfer is done."""
         array, version, texts = self._resolve(keys)
         skip_blocks = check_skip(skip_blocks, len(array))
         count = len(array) - skip_blocks
@@ -358,7 +373,7 @@ class Store:
     def get_async(
         self, keys: KeysLike, out: Any, *, timeout: float | None = None
     ) -> Transfer[GetResult]:
-        """`get` in the background. `out` is the store's until the transfer is done."""
+        """Starts a `get` in the background. Do not use `out` until the transfer is done."""
         array, _, _ = self._resolve(keys)
         buffers = buffers_of(self.spec, out, len(array), writable=True)
         transfer = Transfer(
@@ -370,7 +385,7 @@ class Store:
     def match_async(
         self, keys: KeysLike, *, skip_blocks: int = 0, ranks: int = 1
     ) -> Transfer[Match]:
-        """`match_prefix` as a transfer: it does not wait behind puts and gets."""
+        """Starts a `match_prefix` in the background. It does not queue behind puts and gets."""
         array, _, _ = self._resolve(keys)
         skip_blocks = check_skip(skip_blocks, len(array))
         checked_ranks = self._ranks(ranks)
@@ -381,8 +396,8 @@ class Store:
         return transfer
 
     def exists_async(self, keys: KeysLike) -> Transfer[npt.NDArray[np.bool_]]:
-        """`exists` as a transfer, with a match's deadline: it does not wait behind puts and gets.
-        Its `wait` raises NodeUnavailable if nobody could be asked.
+        """Starts an `exists` in the background, with a match's deadline. It does not queue behind
+        puts and gets. Its `wait` raises NodeUnavailable if no server could be reached.
         """
         array, _, _ = self._resolve(keys)
         transfer = Transfer(self._transfers, None, _held)
@@ -390,21 +405,22 @@ class Store:
         return transfer
 
     def event_fd(self) -> int:
-        """A descriptor that becomes readable when a transfer has finished; `drain` quiets it."""
+        """Returns a file descriptor that a finished transfer makes readable, until `drain`."""
         return self._native.event_fd()
 
     def drain(self) -> list[Transfer[Any]]:
-        """Transfers that have finished and were not waited for, in order of finishing."""
+        """Returns the finished transfers that were not waited for, in order of completion."""
         finished = self._native.drain()
         for transfer in finished:
             transfer._collect()
         return finished
 
     def register_paged(self, layers: Any) -> PagedCache:
-        """An engine's own paged KV memory, to save and load by page numbers.
+        """Registers an engine's paged KV cache, to save and load blocks by page number.
 
         A layer is a view with the axes page, K | V, head, token, element, or a pair (K, V) without
-        the second; the token axis may be two (kernel block, token). Opaque specs: page, then any.
+        the second axis. The token axis may be two (kernel block, token). With an opaque spec, any
+        axes may follow the page.
         Raises InvalidArgument, SpecMismatch.
         """
         timeout_s = self.options.timeout_s
@@ -447,13 +463,13 @@ class Store:
     # ---- one by one
 
     def exists(self, keys: KeysLike) -> npt.NDArray[np.bool_]:
-        """Which keys are held, each by itself. Nothing is touched."""
+        """Says for each key whether its block is cached. This does not count as a use."""
         array, _, _ = self._resolve(keys)
         return np.frombuffer(self._native.exists(array), np.bool_)
 
     def watch(self, keys: KeysLike) -> Watched:
-        """The tiers of these keys on this host, and the namespace's keys whose tier there has
-        changed since the last call. It is for one thread, and touches nothing.
+        """Returns the tiers of these keys on this host, and the namespace's keys whose tier there
+        has changed since the last call. Call it from one thread. It does not count as a use.
 
         Raises NodeUnavailable, and InvalidArgument if a single node is older than 0.3.
         """
@@ -461,33 +477,43 @@ class Store:
         return Watched(np.frombuffer(tiers, np.uint8), None if resync else Keys(changed))
 
     def remove(self, keys: KeysLike) -> int:
-        """Removes blocks, pinned or not; the number held. Readers keep what they lease."""
+        """Removes blocks, even pinned ones, and returns how many were cached. Open leases stay
+        valid.
+        """
         return self._native.remove(self._resolve(keys)[0])
 
     def touch(self, keys: KeysLike) -> int:
-        """Marks a chain as used, its head as the youngest; the number that are held."""
+        """Marks a chain as recently used, its head most recently. Returns how many of its blocks
+        are cached.
+        """
         return self._native.touch(self._resolve(keys)[0])
 
     def begin_handovers(self) -> None:
-        """Says that this is a prefill engine's store: another one is about to read the chains that
-        it gets or puts from now on. The policy "adaptive", which may evict a new prompt early, then
-        keeps each until that read, for a minute at most. The other policies need no telling."""
+        """Marks this as a prefill engine's store, whose chains a decode engine is about to read.
+        The policy "adaptive", which may evict a new prompt early, then keeps each chain that this
+        store gets or puts until that read, for a minute at most. Other policies do not need this.
+        """
         self._native.begin_handovers()
 
     def pin(self, keys: KeysLike, *, keep: bool = False) -> int:
-        """Protects blocks from eviction until as many `unpin` (65,535 at most) or until this store
-        is closed, its process dies or its TCP connection breaks; the number held. With `keep` until
-        any store's `unpin`."""
+        """Protects blocks from eviction, and returns how many are cached.
+
+        Pins are counted, up to 65,535 for a block. A pin ends with `unpin`, or when this store is
+        closed, its process dies or its TCP connection breaks. With `keep` it lasts until any
+        store's `unpin`.
+        """
         return self._native.pin(self._resolve(keys)[0], keep)
 
     def unpin(self, keys: KeysLike) -> int:
-        """Ends one `pin` of this store's of each, else the one with `keep`, whoever asked for it;
-        the number that were pinned so.
+        """Ends one of this store's pins on each block, or else its pin with `keep`, whichever store
+        set it. Returns how many blocks had such a pin.
         """
         return self._native.unpin(self._resolve(keys)[0])
 
     def prefetch(self, keys: KeysLike) -> int:
-        """Brings blocks up from the SSD tier, as far as there is room; how many keys are held."""
+        """Promotes blocks from the SSD tier to DRAM, as far as there is space. Returns how many of
+        the keys are cached.
+        """
         return self._native.prefetch(self._resolve(keys)[0])
 
     def replicate(self, keys: KeysLike, *, node: str = "", timeout: float | None = None) -> int:
@@ -502,7 +528,7 @@ class Store:
         return self._native.replicate(self._resolve(keys)[0], node, self._timeout_ns(timeout))
 
     def wait(self, keys: KeysLike, timeout: float | None = None) -> bool:
-        """Waits until all keys are held, put by whomever; False after `timeout` seconds."""
+        """Waits until all keys are cached, by any client. Returns False after `timeout` seconds."""
         array, _, _ = self._resolve(keys)
         deadline = time.monotonic() + self._timeout_ns(timeout) / 1e9
         pause = 0.0002
@@ -518,8 +544,8 @@ class Store:
             pause = min(2 * pause, 0.01)
 
     def clear(self) -> int:
-        """Forgets every block of the namespace, also those of puts under way: they, and puts under
-        keys made before, are refused as stale. Returns the namespace's new version.
+        """Removes all blocks of the namespace, and returns its new version. Puts under way are
+        refused as stale. So are later puts with keys made before, except in a cluster.
         """
         return self._native.clear()
 
@@ -527,16 +553,16 @@ class Store:
 
     @property
     def transport(self) -> str:
-        """The way to the blocks: "local", "shm", "tcp" or "ucx"; "none yet" before a late node
-        answers; "cluster" where each node has its own.
+        """The data path: "local", "shm", "tcp" or "ucx". It is "none yet" until a node has
+        answered, and "cluster" where each node has its own.
         """
         return self._native.transport()
 
     @property
     def transport_reason(self) -> str:
-        """Why it is not "shm" (no way to the node's unix socket, say), else empty; of "ucx" the
-        lanes that its reads take, and whether these are emulated. Once the store has met memory on
-        a GPU, "GPU: " and the path of those blocks follow.
+        """Why the transport is not "shm", such as an unreachable unix socket; otherwise empty. For
+        "ucx" it names the lanes, and whether reads are emulated. Once the store has been given GPU
+        memory, "GPU: " and the path of those blocks follow.
         """
         return self._native.reason()
 
@@ -545,14 +571,14 @@ class Store:
         return tuple(NetworkPath(*path) for path in self._native.paths())
 
     def list(self) -> list[Listed]:
-        """The namespace's blocks, in no order."""
+        """Lists the namespace's blocks, in no particular order."""
         return [
             Listed(BlockKey(key), length, shown_text(text), pinned, kept)
             for key, length, text, pinned, kept in self._native.list()
         ]
 
     def usage(self) -> Usage:
-        """Memory and counts now."""
+        """Returns the current memory use and counters."""
         counts = self._native.usage()  # a node of another version may count more, or less
         return Usage(**{field.name: counts.get(field.name, 0) for field in fields(Usage)})
 
@@ -563,9 +589,9 @@ class Store:
         return demand_of(self._native.demand())
 
     def audit(self) -> None:
-        """Checks that table, allocator, policy and counts agree. Raises AuditFailed.
+        """Checks that the index, allocator, eviction policy and counters agree. Raises AuditFailed.
 
-        Exact only while no other call is under way.
+        It is exact only while no other call is under way.
         """
         problem = self._native.audit()
         if problem:
@@ -576,7 +602,7 @@ class Store:
         return self._native.settle(int(parse_seconds(timeout, "timeout", zero=True) * 1e9))
 
     def evicted(self) -> Keys:
-        """Keys evicted since the last call, in order. Needs `log_evictions=True`."""
+        """Returns the keys evicted since the last call, in order. It needs `log_evictions=True`."""
         if isinstance(self.options, ConnectOptions):
             raise InvalidArgument("a node does not log its evictions; an embedded store can")
         if not self.options.log_evictions:

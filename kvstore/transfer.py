@@ -27,14 +27,15 @@ _steps_by_task: weakref.WeakKeyDictionary[Any, _Steps] = weakref.WeakKeyDictiona
 
 
 class Transfer(Generic[T]):
-    """One background call. It ends by itself, by its deadline or by `cancel`; never not at all.
+    """A call that runs in the background. It always ends: by completing, by its deadline or by
+    `cancel`.
 
-    Memory given to it belongs to the store until it is done: reading a target earlier, or changing
-    a source, gives what it gives (a source changed while it is copied is stored as it was seen, and
-    proves itself as that). Collect each transfer, by `wait`, `await` or `Store.drain`.
+    Do not read its targets or change its sources until it is done. A source that changes during the
+    copy is stored as it was read, with valid checksums. Collect each transfer by `wait`, `await` or
+    `Store.drain`.
 
     An `await` that is cancelled or times out, and a `wait` that Ctrl-C interrupts, cancel the
-    transfer, and raise only once the memory is the caller's again.
+    transfer. They raise only once it has stopped using the caller's memory.
     """
 
     __slots__ = (
@@ -63,20 +64,20 @@ class Transfer(Generic[T]):
 
     @property
     def seconds(self) -> float:
-        """From its start to its end, or until now."""
+        """The time from its start to its end, or until now."""
         return self._native.elapsed_ns / 1e9
 
     def done(self) -> bool:
-        """Whether it has ended; the caller's memory is the caller's again."""
+        """Whether it has ended, so that the caller may use its buffers again."""
         return self._native.done
 
     def cancel(self) -> None:
-        """Asks it to end early. It is done soon after; what it did not do is CANCELLED."""
+        """Requests an early end, which follows soon. Blocks that were not moved are CANCELLED."""
         self._transfers.native.cancel(self._native)
 
     def wait(self, timeout: float | None = None) -> T:
-        """The result. Raises TimeoutError if it is not done in `timeout` seconds (None: for ever),
-        after which it goes on, and what the call itself would have raised.
+        """Returns the call's result, or raises its error. Raises TimeoutError after `timeout`
+        seconds, and the transfer then goes on. None waits without a limit.
         """
         nanos = _FOREVER_NS
         if timeout is not None:

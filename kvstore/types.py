@@ -34,18 +34,18 @@ class BlockKey(bytes):
 
 
 class Status(enum.IntEnum):
-    """What happened to one item of a batch. Absent, empty and failed are three things.
+    """The outcome for one block of a batch.
 
-    Its text is its name, "miss". True are OK and EXISTS, which leave nothing to do; the others are
+    Its `str` is its name in lower case, such as "miss". OK and EXISTS are true, and the others
     false.
     """
 
     OK = 0  # done; the byte count is the block's length
-    EXISTS = 1  # put: committed before, by us or another (first writer wins)
-    MISS = 2  # not held
-    OUT_OF_SPACE = 3  # no room before the deadline, or all in the way is held
+    EXISTS = 1  # put: the block was cached already (the first writer wins)
+    MISS = 2  # the block is not cached
+    OUT_OF_SPACE = 3  # no space became free in time, or the rest is pinned or leased
     CORRUPT = 4  # a checksum did not match; the block is dropped
-    UNAVAILABLE = 5  # the holder could not be asked, or the lease was revoked
+    UNAVAILABLE = 5  # the node could not be reached, or the lease was revoked
     TIMED_OUT = 6  # the deadline passed first
     CANCELLED = 7  # the caller cancelled
     OUTCOME_UNKNOWN = 8  # the reply was lost; it may have happened
@@ -85,13 +85,13 @@ class Statuses:
 
     @property
     def blocks(self) -> int:
-        """Length of the leading run that is `OK` or `EXISTS`: what a chain can use."""
+        """The length of the prefix whose blocks are all `OK` or `EXISTS`."""
         bad = np.flatnonzero(self.codes > Status.EXISTS)
         return int(bad[0]) if len(bad) else len(self)
 
     @property
     def ok(self) -> bool:
-        """All of them: every block was read, or is held now, stored by this call or before."""
+        """Whether every block is `OK` or `EXISTS`."""
         return self.blocks == len(self)
 
     def count(self, status: Status) -> int:
@@ -104,12 +104,12 @@ class Statuses:
 
 
 class PutResult(Statuses):
-    """What became of each block of a `put`.
+    """The `Status` of each block of a `put`, by index or iteration.
 
-    `visible`: a match anywhere finds the blocks now; false while the master does not answer.
-    `replicas`: nodes that hold all of them by this call.
-    `parent_held`: the block before the first one sent is held (true when nothing was skipped).
-    `message`: why blocks found no room, or no time, where there is more to say than their status.
+    visible: every client's match finds the blocks now. It is false while no master answers.
+    replicas: how many nodes hold all the blocks after this call.
+    parent_held: the block before the first one sent is cached, or nothing was skipped.
+    message: why blocks found no space or timed out, if their status does not say it all.
     """
 
     __slots__ = ("message", "parent_held", "replicas", "visible")
@@ -130,7 +130,7 @@ class PutResult(Statuses):
 
     @property
     def stored(self) -> int:
-        """Blocks this call stored."""
+        """How many blocks this call has stored."""
         return self.count(Status.OK)
 
     def __repr__(self) -> str:
@@ -138,7 +138,9 @@ class PutResult(Statuses):
 
 
 class GetResult(Statuses):
-    """What became of each block of a `get` or `read`; `nbytes[i]` bytes of item i were filled."""
+    """The `Status` of each block of a `get` or `read`, by index or iteration. `nbytes[i]` bytes of
+    target i were filled.
+    """
 
     __slots__ = ("nbytes",)
 
@@ -151,11 +153,11 @@ class GetResult(Statuses):
 class Listed:
     """One block of `store.list()`: key, length in bytes, and text if it has a name."""
 
-    key: BlockKey
-    length: int
-    text: str | bytes | None
-    pinned: bool  # by anybody
-    kept: bool  # by `pin(..., keep=True)`: any store may unpin it
+    key: BlockKey  # its key
+    length: int  # its size in bytes
+    text: str | bytes | None  # its name, if it was put under one
+    pinned: bool  # whether any client has pinned it
+    kept: bool  # whether it has a `pin(..., keep=True)`, which any client may end
 
 
 @dataclass(frozen=True, slots=True)
@@ -168,63 +170,61 @@ class NetworkPath:
         "socket", or empty.
     """
 
-    node: str
-    address: str
-    nic: str  # of this host; it is empty until the path has worked
+    node: str  # the node's address in the cluster
+    address: str  # the node's address on this path
+    nic: str  # the local NIC; it is empty until the path has worked
     state: str
     near: str
-    sent_bytes: int
-    received_bytes: int
-    failures: int
+    sent_bytes: int  # the bytes sent over it
+    received_bytes: int  # the bytes received over it
+    failures: int  # how often it has failed
 
 
 @dataclass(frozen=True, slots=True)
 class Usage:
-    """Memory and counts of a node. Bytes unless said otherwise; counters only grow."""
+    """A node's memory use and counters. Counters only grow."""
 
     blocks: int  # committed blocks of this store's namespace
-    bytes: int  # their payload
-    version: int  # of the namespace; `clear` raises it
-    capacity_bytes: int  # populated so far
-    pool_bytes: int  # when fully populated
-    free_bytes: int
-    taken_bytes: int  # by slots in use, their rounding included
-    largest_free_bytes: int  # longest run of free frames
-    slots: int  # in use, all namespaces
-    granted_blocks: int  # puts under way
-    stuck_bytes: int  # of puts that are overdue
-    leased_blocks: int
-    pinned_blocks: int
-    view_bytes: int
-    view_bytes_max: int
-    requested: int  # blocks asked for by lookups
-    hits: int  # and found
-    commits: int
-    evictions: int
-    removals: int
-    corrupt: int
+    bytes: int  # the payload of these blocks
+    version: int  # the namespace's version, which `clear` raises
+    capacity_bytes: int  # the DRAM that is populated so far
+    pool_bytes: int  # the DRAM once it is fully populated
+    free_bytes: int  # the DRAM that is free
+    taken_bytes: int  # the DRAM of the slots in use, with their rounding
+    largest_free_bytes: int  # the largest contiguous free space
+    slots: int  # the slots in use, of all namespaces
+    granted_blocks: int  # blocks that are reserved for puts under way
+    stuck_bytes: int  # the space reserved for puts that are overdue
+    leased_blocks: int  # blocks that readers have leased
+    pinned_blocks: int  # blocks that are pinned
+    view_bytes: int  # the DRAM that zero-copy views hold
+    view_bytes_max: int  # the most that they may hold
+    requested: int  # blocks that were looked up
+    hits: int  # blocks that lookups have found
+    commits: int  # blocks that were stored
+    evictions: int  # blocks that were evicted
+    removals: int  # blocks that were removed
+    corrupt: int  # blocks that have failed a checksum
     scrubbed: int  # blocks whose bytes were checked in the background
-    ssd_capacity_bytes: int  # of the SSD tier; 0: there is none
-    ssd_bytes: int  # payload it holds
-    ssd_blocks: int
-    ssd_admitted_bytes: int  # payload written to it, as the next since the start
-    ssd_written_bytes: int  # with what is written again, and rounding
-    ssd_read_bytes: int
+    ssd_capacity_bytes: int  # the SSD tier's size, or 0 without one
+    ssd_bytes: int  # the payload on the SSD tier
+    ssd_blocks: int  # the blocks on the SSD tier
+    ssd_admitted_bytes: int  # the payload written to it since the start
+    ssd_written_bytes: int  # the same, with rewrites and rounding
+    ssd_read_bytes: int  # the bytes read from it
     ssd_passed_over: int  # blocks evicted unwritten, since the disk was behind
     ssd_refused: int  # blocks evicted unwritten: not admitted, or larger than a region
-    ssd_errors: int
-    ssd_on: bool  # any of its disks works
+    ssd_errors: int  # its I/O errors
+    ssd_on: bool  # whether any of its disks works
     pages: str  # "hugetlb", "transparent huge" or "4 KiB"
-    populating: bool
-    ssd_disks: int = 0
-    ssd_disks_off: int = 0  # failed, or missing since the start
-    pins_refused: int = 0  # since their tenant had pinned all that it may
-    compacted_bytes: int = (
-        0  # moved within DRAM, so that a quota's victims make room for other sizes
-    )
-    ssd_daily_bytes: int = 0  # written to the SSD tier a day, on average since the start
-    kept_blocks: int = 0  # that the node has taken over in DRAM from the process before it
-    held_bytes: int = 0  # out of use, since clients of an earlier process may still read or write
+    populating: bool  # whether the pool is still being populated
+    ssd_disks: int = 0  # the SSD tier's disks
+    ssd_disks_off: int = 0  # disks that have failed, or are missing since the start
+    pins_refused: int = 0  # pins refused because their tenant was at its limit
+    compacted_bytes: int = 0  # bytes moved within DRAM to free space for other block sizes
+    ssd_daily_bytes: int = 0  # the SSD tier's mean writes per day since the start
+    kept_blocks: int = 0  # blocks in DRAM that were taken over at a restart
+    held_bytes: int = 0  # DRAM out of use while clients from before a restart may access it
 
 
 def shown_text(text: bytes) -> str | bytes | None:

@@ -42,15 +42,15 @@ _LayerWise = tuple[Hashable, npt.NDArray[np.int64]]  # the tag and the pages of 
 
 @dataclass(frozen=True, slots=True)
 class Drained:
-    """What has ended since the last `PagedCache.drain`.
+    """The transfers that have finished since the last `PagedCache.drain`.
 
-    saved, loaded: tags whose saves, or loads, have all ended, well or not.
-    failed_pages: pages of these loads whose block did not come; their KV must be computed.
-    failed_saves: tags of these saves of which not every block is in the store.
-    failed_loads: tags of these loads of which not every block came.
-    loaded_bytes, saved_bytes: what came, and what was newly stored.
-    load_seconds, save_seconds: for each tag that had something to move, how long its slowest
-        transfer took from its start, with the time in the queue.
+    saved, loaded: the tags whose saves, or loads, have all finished or failed.
+    failed_pages: the pages that could not be loaded; their KV must be recomputed.
+    failed_saves: the tags of saves of which not every block is in the store.
+    failed_loads: the tags of loads of which not every block arrived.
+    loaded_bytes, saved_bytes: the bytes that were loaded, and those that were newly stored.
+    load_seconds, save_seconds: for each tag that moved blocks, the duration of its slowest
+        transfer, including the time in the queue.
     """
 
     saved: set[Hashable]
@@ -247,7 +247,7 @@ class PageTransfers:
             self._under_way.append(transfer)
 
     def drain(self) -> Drained:
-        """What has ended since the last call. Never waits."""
+        """Returns the transfers that have finished since the last call. It never blocks."""
         _core.note_engine_work()  # An engine calls this in every step.
         with self._lock:
             unfinished = {(t.loads, t.tag) for t in self._under_way if not t.done()}
@@ -278,9 +278,9 @@ class PageTransfers:
         )
 
     def fence(self, pages: Any = None) -> None:
-        """Returns once no background transfer touches these pages (None: any page). Each ends by
-        its own timeout, so this does too. The engine calls it before it writes them. A save that it
-        waits for passes queued saves, and no longer pauses for loads.
+        """Waits until no background transfer uses these pages (None: any page). The engine calls it
+        before it overwrites them. The transfers' timeouts bound the wait. A save that it waits for
+        goes ahead of queued saves, and no longer pauses for loads.
         """
         _core.note_engine_work()
         under_way = self._running()

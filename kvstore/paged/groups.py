@@ -128,7 +128,8 @@ class GroupSpec(BlockSpec):
 
     It takes `weights`, `adapter`, `rank`, `world_size`, `tenant`, `salt` and `hash` as `BlockSpec`
     does; the other fields follow from the groups. One group of full attention has the namespace
-    and the keys of the plain `BlockSpec` of its geometry.
+    and the keys of the plain `BlockSpec` of its geometry. `groups` is a sequence of `KVGroup`, and
+    `block_tokens`, the step of the chain of keys, divides that of every group.
     """
 
     _: KW_ONLY

@@ -91,11 +91,11 @@ class _Steps(Generic[T]):
 
     @property
     def seconds(self) -> float:
-        """From its start to its end, or until now."""
+        """The time from its start to its end, or until now."""
         return (self._ended_s or time.monotonic()) - self._began_s
 
     def done(self) -> bool:
-        """Whether it has ended; the pages are the engine's again."""
+        """Whether it has ended, so that the engine may use the pages again."""
         return self._result is not None or self._error is not None
 
     def wait(self, timeout: float | None = None) -> T:
