@@ -48,7 +48,11 @@ MODULES = {
     "engines": "vllm vllm_events vllm_tier",
 }
 WORKLOADS = {name: module for module, names in MODULES.items() for name in names.split()}
-NAMESPACES = {"pooling": "unshare -rm", "network": "unshare -rnmpf --mount-proc --kill-child"}
+NAMESPACES = {
+    "pooling": "unshare -rm",
+    "sizes": "unshare -rn",
+    "network": "unshare -rnmpf --mount-proc --kill-child",
+}
 
 
 def function_of(name: str) -> Callable[..., None]:

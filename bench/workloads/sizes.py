@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import subprocess
 import time
 from collections.abc import Callable
 from contextlib import ExitStack
@@ -18,7 +19,14 @@ from kvstore.replay.processes import running_cluster
 
 RANKS = 8
 PREFILL_STEP, TURN_INPUT, TURN_OUTPUT = 8192, 4608, 512  # tokens
-SHARDED = kvstore.BlockSpec("m", "uint8", layers=1, kv_heads=RANKS, head_dim=2, world_size=RANKS)
+SHARDED = kvstore.BlockSpec(
+    "m", dtype="uint8", layers=1, kv_heads=RANKS, head_dim=2, world_size=RANKS
+)
+
+
+def own_loopback() -> None:
+    """These workloads have a network namespace of their own."""
+    subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
 
 
 def loopback_bytes() -> int:
@@ -31,6 +39,7 @@ def turn(run: Run, tokens: int = 100_000, policy: str = "adaptive") -> None:
     A turn matches, saves 4,608 tokens at once, and then 512 block by block. Clients reach the nodes
     by unix sockets, so all traffic on loopback is the master's.
     """
+    own_loopback()
     size, held = SHARDED.block_tokens, run.scaled(tokens, 1024) // 16 * 16
     flags = ("--dram", "64MiB", "--policy", policy)
     with running_cluster(run.folder, 2, *flags) as (place, children), ExitStack() as stack:
@@ -87,6 +96,7 @@ def fleet(run: Run, nodes: int = 128, keys: int = 100_000_000, rate: int = 128) 
     A turn is that of the workload `turn`, in blocks of 64 tokens, and evicts as much as it stores.
     The last rounds have a node's death, a join and a clear. It needs 3 GiB.
     """
+    own_loopback()
     cpp = Path(__file__).parents[2] / "cpp"
     wire = [cpp / f"wire/{name}.cc" for name in ("wire", "sockets", "socket_io", "resolver")]
     more = [cpp / f"{name}.cc" for name in ("client/link", "values/sha256", "wire/wire_tenants")]
@@ -115,6 +125,7 @@ def pauses(run: Run, blocks: int = 5_000_000) -> None:
     Meanwhile another node joins and dies, the master restarts, and the namespace on the SSD is
     cleared. Each happens once. It needs 4 KiB of disk a block.
     """
+    own_loopback()
     blocks, data = run.scaled(blocks, 50_000), np.ones((50_000, 64), np.uint8)
     with Pool(run.folder) as pool:
         disk = {"ssd": [str(run.folder / "ssd")], "ssd_capacity": blocks * 4608 + (256 << 20)}

@@ -10,7 +10,7 @@ from relay import Relay
 from timing import timing
 
 import kvstore
-from kvstore import BlockSpec, GroupSpec, KVGroup, Span, Status
+from kvstore import BlockSpec, GroupSpec, KVGroup, Span, Status, _core
 
 TINY = BlockSpec("tiny", block_bytes=64)
 KIB_BLOCKS = BlockSpec("kib", block_bytes=1024)
@@ -250,10 +250,7 @@ def test_a_match_ends_where_one_ranks_node_has_just_died(tmp_path):
         reader, keys = pool.store(spec=spec), chain_of(first, 0, 20)
         assert reader.match_prefix(keys, ranks=2).blocks == 10
         assert reader.match_groups(keys).longest() == 10 * 16
-        assert (
-            sum(first.demand().miss_tokens.values()) + sum(first.demand().hit_tokens.values())
-            == 640
-        )
+        assert _core.nodes_at(pool.master.address, b"", 10**10)[1]["requested"] == 2 * 20
 
 
 @pytest.mark.parametrize("way", ["put", "paged", "layers", "groups"])
