@@ -231,14 +231,27 @@ void Index::prefetch_entry(uint64_t hashed) const {
   __builtin_prefetch(entry + 64);
 }
 
+void Index::prefetch_replicas(uint64_t hashed, const BlockKey& key) const {
+  const Table& table = table_of(hashed);
+  const std::lock_guard lock(table.mutex);
+  const uint32_t at = find(table, hashed, key);
+  if (at == kAbsent) return;
+  const ShardReplica* const replicas = table.entries[at].replicas.all().data();
+  __builtin_prefetch(replicas);
+  __builtin_prefetch(replicas + 7);
+}
+
 // Calls use(i, hash of key i) in order until it is false. Meanwhile it brings into the cache what
-// later keys need: first their tables, then their entries.
+// later keys need: their tables, their entries, and the replicas of those with many shards.
 template <class KeyOf, class Use>
 void Index::for_each(size_t count, KeyOf&& key_of, Use&& use) const {
   std::array<uint64_t, 2 * kAhead> hashes;
   for (size_t i = 0; i < count + hashes.size(); ++i) {
     if (i >= hashes.size() && !use(i - hashes.size(), hashes[i % hashes.size()])) return;
     if (i >= kAhead && i - kAhead < count) prefetch_entry(hashes[(i - kAhead) % hashes.size()]);
+    if (const size_t soon = i - kAhead * 3 / 2;
+        soon < count && shard_of(key_of(soon)).world_size > 2)
+      prefetch_replicas(hashes[soon % hashes.size()], key_of(soon));
     if (i >= count) continue;
     const uint64_t hashed = hashes[i % hashes.size()] = hash(key_of(i));
     const auto* const table = reinterpret_cast<const uint8_t*>(&table_of(hashed));

@@ -144,6 +144,7 @@ class Index {
   uint16_t writer_of(const Entry& entry, const WritersWanted& wanted,
                      std::vector<NodeNumber>* holders) const;
   void prefetch_entry(uint64_t hashed) const;
+  void prefetch_replicas(uint64_t hashed, const BlockKey& key) const;
   template <class KeyOf, class Use>
   void for_each(size_t count, KeyOf&& key_of, Use&& use) const;
 

@@ -67,9 +67,10 @@ void find_runs(Master& master, const wire::Locate& message, wire::Located* locat
 void find_writers(Master& master, wire::Locate* message, wire::Located* located) {
   const auto find = [&](const wire::Group& group, size_t first, std::span<uint16_t> writers,
                         bool is_prefix) {
-    master.index.find_writers(
-        keys_of_group(message->keys, group, {}, first, first + writers.size()),
-        {group.sizes, message->without, is_prefix}, writers, &located->holders);
+    master.index.find_writers(keys_of_group(message->keys, group, {0, group.sizes.front()}, first,
+                                            first + writers.size()),
+                              {group.sizes, message->without, is_prefix}, writers,
+                              &located->holders);
   };
   if (located->settled) {
     located->writers =

@@ -1,6 +1,5 @@
 #include "transfer/group_match.h"
 
-#include <numeric>
 #include <set>
 
 namespace kvstore {
@@ -60,10 +59,12 @@ bool fits_message(KeySpan chain, std::span<const wire::Group> groups) {
 std::vector<BlockKey> keys_of_group(KeySpan chain, const wire::Group& group, Shard shard,
                                     size_t first, size_t end) {
   std::vector<BlockKey> keys(std::min(end, chain.size() / group.step) - first);
+  using Words = std::array<uint64_t, 4>;
+  const auto mask = std::bit_cast<Words>(group.mask.bytes);
   for (size_t i = 0; i < keys.size(); ++i) {
-    BlockKey key = chain[(first + i + 1) * group.step - 1];
-    for (size_t at = 0; at < kKeyBytes; ++at) key.bytes[at] ^= group.mask.bytes[at];
-    keys[i] = with_shard(key, shard);
+    auto words = std::bit_cast<Words>(chain[(first + i + 1) * group.step - 1].bytes);
+    for (size_t at = 0; at < words.size(); ++at) words[at] ^= mask[at];
+    keys[i] = with_shard({std::bit_cast<decltype(BlockKey::bytes)>(words)}, shard);
   }
   return keys;
 }

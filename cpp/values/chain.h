@@ -5,6 +5,7 @@
 #pragma once
 
 #include <array>
+#include <bit>
 #include <cstddef>
 #include <cstdint>
 #include <span>
@@ -22,16 +23,17 @@ struct Shard {
   uint16_t world_size = 1;
 };
 
-inline BlockKey with_rank(BlockKey key, uint16_t rank) {
-  key.bytes[kChainBytes] = static_cast<uint8_t>(rank >> 8);
-  key.bytes[kChainBytes + 1] = static_cast<uint8_t>(rank);
-  return key;
+// These two change a whole word, since a hash that reads it next would wait for single bytes.
+inline BlockKey with_rank(const BlockKey& key, uint16_t rank) {
+  auto words = std::bit_cast<std::array<uint64_t, 4>>(key.bytes);
+  words[3] = (words[3] & ~(uint64_t{UINT16_MAX} << 32)) | uint64_t{std::rotl(rank, 8)} << 32;
+  return {std::bit_cast<decltype(key.bytes)>(words)};
 }
-
-inline BlockKey with_shard(BlockKey key, Shard shard) {
-  key.bytes[kChainBytes + 2] = static_cast<uint8_t>(shard.world_size >> 8);
-  key.bytes[kChainBytes + 3] = static_cast<uint8_t>(shard.world_size);
-  return with_rank(key, shard.rank);
+inline BlockKey with_shard(const BlockKey& key, Shard shard) {
+  auto words = std::bit_cast<std::array<uint64_t, 4>>(key.bytes);
+  words[3] = (words[3] & UINT32_MAX) | uint64_t{std::rotl(shard.rank, 8)} << 32 |
+             uint64_t{std::rotl(shard.world_size, 8)} << 48;
+  return {std::bit_cast<decltype(key.bytes)>(words)};
 }
 // The shards of so many ranks at most are one key to a master.
 inline constexpr uint16_t kGroupedRanksMax = 64;
