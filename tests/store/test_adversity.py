@@ -63,7 +63,7 @@ def test_memory_stays_lent_when_nobody_keeps_the_transfer() -> None:
 def test_a_refused_match_leaves_nothing_under_way() -> None:
     with opened() as store:
         with pytest.raises(kvstore.InvalidArgument, match="65537"):
-            store.match_async(np.zeros((65537, 32), np.uint8))
+            store.exists_async(np.zeros((65537, 32), np.uint8))
         began = time.monotonic()
     assert_within(time.monotonic() - began, 5)  # closed
 

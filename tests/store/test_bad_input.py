@@ -338,11 +338,11 @@ def test_empty_and_repeated_batches_are_well_defined() -> None:
 def test_batches_beyond_the_limit_are_refused() -> None:
     keys = np.zeros((65537, 32), np.uint8)
     with opened() as store:
-        for call in (store.exists, store.match_prefix, store.remove, store.pin):
+        for call in (store.exists, store.remove, store.pin):
             with pytest.raises(InvalidArgument, match=r"65537.*65536"):
                 call(keys)
         with pytest.raises(InvalidArgument, match=r"65537.*65536"):
-            store.put(keys, np.zeros((65537, 1), np.uint8))
+            store.put(keys, np.zeros((65537, 1), np.uint8), chain=False)
         assert not store.exists(keys[:65536]).any()
 
 

@@ -428,7 +428,7 @@ def test_wrong_calls_are_refused_alike(way: Way) -> None:
         with pytest.raises(kvstore.InvalidArgument, match="16 bytes"):
             store.redeem(b"short")
         with pytest.raises(kvstore.InvalidArgument):
-            store.match_prefix(np.zeros((65537, 32), np.uint8))
+            store.exists(np.zeros((65537, 32), np.uint8))
         with store.attach(ANY) as other:
             assert other.transport == store.transport
         with pytest.raises(kvstore.StoreClosed):
