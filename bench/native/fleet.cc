@@ -137,8 +137,11 @@ Nanos turn(Link& link, FakeNode& node, uint64_t* map_version) {
     node.report(kNew, kNew, rank, static_cast<uint16_t>(rank + 1));
   }
   for (uint64_t block = 0; block < kDecoded; ++block) {
-    for (uint16_t rank = 0; rank < kRanks; ++rank)
+    for (uint16_t rank = 0; rank < kRanks; ++rank) {
+      ask<wire::Located>(link,
+                         wire::Locate{node.keys(node.end, 1, rank), true, false, *map_version});
       node.report(1, 1, rank, static_cast<uint16_t>(rank + 1));
+    }
   }
   return took;
 }

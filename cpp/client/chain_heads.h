@@ -22,7 +22,6 @@ struct LongHead {
   // A holder that has left the map does not stay connected for this.
   std::map<std::weak_ptr<ClusterMap::Member>, Holder, std::owner_less<>> holders;
   Nanos expires = 0;
-  bool ends_in_new_block = false;  // The last put has stored it, so nobody has what follows.
 
   Holder at(const ClusterMap::MemberPtr& member) const {
     const auto found = holders.find(member);

@@ -129,7 +129,6 @@ PutOutcome ClusterClient::place(const PutRequest& request, bool in_parts, const 
         located(request.keys.subspan(request.skip - 1, 1), map_.match_wait()).front();
   }
   if (head != nullptr) {
-    head->ends_in_new_block = !outcome.statuses.empty() && outcome.statuses.back() == Status::kOk;
     heads_.keep(std::move(*head), request);
   } else if (request.chain) {
     heads_.touch_whole(request.keys.first(request.skip), outcome.node, limits);
@@ -144,8 +143,7 @@ ClusterClient::Census ClusterClient::take_census(Keys keys, bool chain, const Ca
                                                  LongHead* head, size_t depth) {
   const auto is_new = [&](const BlockKey& key) { return map_.cached(key) == ClusterMap::kNobody; };
   const bool all_new =
-      chain ? keys.empty() || is_new(keys.front()) || (head != nullptr && head->ends_in_new_block)
-            : std::ranges::all_of(keys, is_new);
+      chain ? keys.empty() || is_new(keys.front()) : std::ranges::all_of(keys, is_new);
   const unsigned wanted = map_.master().options().replicas;
   Census census{{}, {}, wanted};
   size_t at = 0;

@@ -4,6 +4,8 @@
 #include <system_error>
 #include <unordered_set>
 
+#include "values/timing.h"
+
 namespace kvstore {
 
 Transfers::~Transfers() {
@@ -59,11 +61,17 @@ std::shared_ptr<Transfer> Transfers::submit(std::function<void(Transfer&)> work,
   return transfer;
 }
 
-std::shared_ptr<Transfer> Transfers::take_next(Queue& queue) {
+std::shared_ptr<Transfer> Transfers::take_next(Queue& queue, Nanos* again) {
+  const Nanos now = monotonic_now();
   std::unordered_set<uint64_t> unfinished;
   const auto must_wait = [&](const std::shared_ptr<Transfer>& transfer) {
     if (transfer->chain.head == 0) return false;
-    const auto leads = [&](const auto& other) { return other->chain.end == transfer->chain.head; };
+    const auto leads = [&](const auto& other) {
+      const Nanos until = other->started + timing.save_order;
+      if (other->chain.end != transfer->chain.head || until <= now) return false;
+      *again = std::min(*again, until);
+      return true;
+    };
     if (!unfinished.contains(transfer->chain.head) && std::ranges::none_of(running_, leads))
       return false;
     unfinished.insert(transfer->chain.end);
@@ -73,6 +81,7 @@ std::shared_ptr<Transfer> Transfers::take_next(Queue& queue) {
   if (next == queue.waiting.end()) return nullptr;
   std::shared_ptr<Transfer> transfer = std::move(*next);
   queue.waiting.erase(next);
+  transfer->started = now;
   return transfer;
 }
 
@@ -80,12 +89,13 @@ void Transfers::work(Kind kind) {
   Queue& queue = queues_[static_cast<size_t>(kind)];
   std::unique_lock lock(mutex_);
   while (true) {
-    std::shared_ptr<Transfer> transfer;
-    queue.submitted.wait(lock, [&] {
-      transfer = take_next(queue);
-      return transfer != nullptr || (stopping_ && queue.waiting.empty());
-    });
-    if (transfer == nullptr) return;
+    Nanos again = kNever;
+    const std::shared_ptr<Transfer> transfer = take_next(queue, &again);
+    if (transfer == nullptr) {
+      if (stopping_ && queue.waiting.empty()) return;
+      queue.submitted.wait_until(lock, to_time_point(again));
+      continue;
+    }
     running_.push_back(transfer);
     lock.unlock();
     transfer->work(*transfer);

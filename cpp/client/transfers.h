@@ -36,13 +36,13 @@ struct Transfer {
   std::atomic<bool> cancelled{false};
   std::atomic<bool> done{false};
   bool is_save = false;
-  // A save begins only after the running one that ends in its long head, so that it finds that head
-  // named (node/named_chains.h).
+  // A save lets the running one finish that ends in its long head, if that is quick, so that it finds
+  // the head named (node/named_chains.h).
   struct Ids {
     uint64_t head = 0, end = 0;
   } chain;
   bool urgent = false;  // Guarded by the mutex of Transfers.
-  Nanos submitted = 0;
+  Nanos submitted = 0, started = 0;
   // Results; constant once done.
   Nanos finished = 0;
   PutOutcome put;
@@ -98,7 +98,8 @@ class Transfers {
     std::condition_variable submitted;
     std::vector<std::thread> workers;
   };
-  std::shared_ptr<Transfer> take_next(Queue& queue);  // REQUIRES: mutex_ held.
+  // REQUIRES: mutex_ held. If it returns null, `again` is when a transfer may be due.
+  std::shared_ptr<Transfer> take_next(Queue& queue, Nanos* again);
   void work(Kind kind);
   void finish(const std::shared_ptr<Transfer>& transfer);
 

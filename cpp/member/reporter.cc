@@ -147,7 +147,8 @@ void Reporter::begin_round(Nanos now) {
   Connection& sent = connection_;
   sent.round = node_.report_rounds().begin(index_);
   // An order is done only once its blocks are reported, so the delta is taken first and sent last.
-  wire::CopyDelta delta = agent_.orders.delta(index_, now);
+  if (!sent.resyncs) sent.delta = agent_.orders.delta(index_, now);
+  const wire::CopyDelta& delta = sent.delta;
   const auto durable = std::ranges::partition(
       sent.unacknowledged, [&](uint64_t name) { return !agent_.restoration.is_durable(name); });
   std::vector<uint64_t> applied(durable.begin(), durable.end());
@@ -185,7 +186,7 @@ void Reporter::begin_round(Nanos now) {
     add_uses(&first, now);
   first.revocations = agent_.options.revocations->all_if_changed(&sent.revocations_reported);
   first.matches = agent_.matches.take(index_, now);
-  sent.unsent.back().copies = std::move(delta);
+  if (!sent.resyncs) sent.unsent.back().copies = std::move(sent.delta);
   sent.unsent.back().applied = std::move(applied);
 }
 

@@ -48,6 +48,7 @@ class Reporter {
     std::optional<uint64_t> round;
     std::deque<wire::Report> unsent;  // of that round
     bool resyncs = false;             // The round goes on after them.
+    wire::CopyDelta delta;            // for its last report
     Nanos asked_at = 0;
     uint64_t namespaces_reported = 0, versions_seen = 0;
     uint64_t revocations_reported = 0, revocations_seen = 0;

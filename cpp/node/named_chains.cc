@@ -1,14 +1,20 @@
 #include "node/named_chains.h"
 
+#include "node/quotas.h"
 #include "values/chain.h"
 
 namespace kvstore {
 namespace {
 
-// A stamp is stale once this share of the pool has been put or used since. That is half of a grace
+// A stamp is stale once this share of the pool has been put since. That is half of a grace
 // (policy/grace.h), which must cover a new block's ancestors.
 constexpr uint64_t kStaleShare = 64;
-constexpr size_t kKeysMax = size_t{1} << 20;  // of all chains: 34 MiB, and as much again in reserve
+constexpr uint64_t kUsesPerPut = 8;  // A use evicts nothing, and so counts for less.
+
+// Of all chains. A key takes 34 bytes, and at most as much again in reserve.
+size_t keys_max(uint64_t pool_bytes) {
+  return std::clamp<size_t>(pool_bytes >> 14, 1 << 20, 1 << 23);
+}
 
 uint64_t name_of(const Namespace& space, uint64_t id) { return id ^ mix(space.id + uint64_t{1}); }
 size_t weight_of(const NamedChain& chain) { return chain.keys.size() + 8; }
@@ -16,7 +22,25 @@ size_t weight_of(const NamedChain& chain) { return chain.keys.size() + 8; }
 }  // namespace
 
 uint64_t NamedChains::used_bytes() const {
-  return used_bytes_.load(std::memory_order_relaxed) + table_.counters().committed_bytes.load();
+  return used_bytes_.load(std::memory_order_relaxed) / kUsesPerPut +
+         table_.counters().committed_bytes.load();
+}
+
+void NamedChains::note_touches(const Namespace& space, size_t blocks) {
+  if (blocks == 0) return;
+  const int64_t mean_bytes = space.bytes.load() / std::max<int64_t>(1, space.blocks.load());
+  note_use(blocks * static_cast<uint64_t>(mean_bytes));
+}
+
+// A short chain costs little to stamp. A tenant with a quota evicts among its own blocks.
+bool NamedChains::is_stale(const NamedChain& chain, const Namespace& space, Nanos now) const {
+  const Tenant* const tenant = space.tenant.load();
+  const uint64_t room = tenant != nullptr && tenant->dram.has_quota()
+                            ? static_cast<uint64_t>(tenant->dram.bytes())
+                            : pool_bytes_;
+  const Nanos life = planned_.in_force(clock_.current()) ? timing.chain_stamp : timing.chain_life;
+  return chain.keys.size() < kLongChainBlocks || now - chain.stamped_at >= life ||
+         used_bytes() - chain.used_bytes >= room / kStaleShare;
 }
 
 NamedChain NamedChains::begin(bool hands_over, Nanos now) {
@@ -30,10 +54,7 @@ std::optional<NamedChain> NamedChains::resume(const Namespace& space, uint64_t i
   if (at == by_name_.end()) return std::nullopt;
   NamedChain chain = take(at->second);
   lock.unlock();
-  if (chain.keys.size() >= kLongChainBlocks && chain.hands_over == hands_over &&
-      now - chain.stamped_at < timing.chain_stamp &&
-      used_bytes() - chain.used_bytes < pool_bytes_ / kStaleShare)
-    return chain;
+  if (chain.hands_over == hands_over && !is_stale(chain, space, now)) return chain;
   NamedChain fresh = begin(hands_over, now);
   stripes_.for_keys(chain.keys, space, [&](size_t i, const BlockName& name) {
     fresh.num_held += table_.touch(name, make_stamp(fresh.batch, chain.depths[i]), false) ? 1 : 0;
@@ -50,15 +71,15 @@ bool NamedChains::add(NamedChain& chain, const BlockName& name, size_t depth, bo
   const bool held = table_.touch(name, make_stamp(chain.batch, depth), used);
   if (!chain.keys.empty() && chain.keys.back() == name.key && chain.depths.back() == depth)
     return held;
-  append(chain, name.key, depth);
-  chain.num_held += held ? 1 : 0;
+  append(chain, name.key, depth, held);
   return held;
 }
 
 // A key that is not held stays too, since its put may be under way.
-void NamedChains::append(NamedChain& chain, const BlockKey& key, size_t depth) {
+void NamedChains::append(NamedChain& chain, const BlockKey& key, size_t depth, bool held) {
   chain.keys.push_back(key);
   chain.depths.push_back(static_cast<uint16_t>(depth));
+  chain.num_held += held ? 1 : 0;
 }
 
 void NamedChains::keep(const Namespace& space, NamedChain chain, Nanos now) {
@@ -71,7 +92,8 @@ void NamedChains::keep(const Namespace& space, NamedChain chain, Nanos now) {
   by_name_.emplace(name, one.begin());
   num_keys_ += weight_of(one.front().chain);
   kept_.splice(kept_.end(), one);
-  while (num_keys_ > kKeysMax || now - kept_.front().since > timing.chain_life) take(kept_.begin());
+  while (num_keys_ > keys_max(pool_bytes_) || now - kept_.front().since > timing.chain_life)
+    take(kept_.begin());
 }
 
 NamedChain NamedChains::take(std::list<Kept>::iterator kept) {

@@ -42,10 +42,12 @@ class NamedChains {
   std::optional<NamedChain> resume(const Namespace& space, uint64_t id, bool hands_over, Nanos now);
   // Touches a block with the chain's stamp, and returns whether it is held.
   bool add(NamedChain& chain, const BlockName& name, size_t depth, bool used);
-  static void append(NamedChain& chain, const BlockKey& key, size_t depth);  // without a touch
+  static void append(NamedChain& chain, const BlockKey& key, size_t depth,
+                     bool held);  // without a touch
   void keep(const Namespace& space, NamedChain chain, Nanos now);
 
-  // Blocks of so many bytes have been read or touched, and are younger than all stamps.
+  // Blocks have been read or touched, and are younger than all stamps.
+  void note_touches(const Namespace& space, size_t blocks);
   void note_use(uint64_t bytes) { used_bytes_.fetch_add(bytes, std::memory_order_relaxed); }
 
  private:
@@ -55,6 +57,7 @@ class NamedChains {
     NamedChain chain;
   };
   uint64_t used_bytes() const;
+  bool is_stale(const NamedChain& chain, const Namespace& space, Nanos now) const;
   NamedChain take(std::list<Kept>::iterator kept);  // REQUIRES: mutex_ held.
 
   const Stripes& stripes_;

@@ -67,8 +67,10 @@ std::shared_ptr<GrantBatch> Session::reserve(const PutRequest& request, Nanos no
     if (whole) batch->skipped_depth = named->depths.front();
   }
   if (named) {
-    for (size_t depth = request.skip; depth < request.keys.size(); ++depth)
-      NamedChains::append(*named, request.keys[depth], request.omitted + depth);
+    for (size_t i = 0; i < count; ++i) {
+      NamedChains::append(*named, batch->items[i].key, request.omitted + request.skip + i,
+                          batch->statuses[i] <= Status::kExists);
+    }
     blocks_.chains.keep(space_, std::move(*named), now);
   }
   std::unique_lock lock(mutex_);
@@ -90,6 +92,7 @@ bool Session::touch_head(KeySpan head, size_t first_depth, uint64_t number) {
     held = blocks_.table.touch(name, make_stamp(number, depth), false);
     return true;
   });
+  blocks_.chains.note_touches(space_, head.size());
   return held;
 }
 
@@ -106,6 +109,7 @@ NamedChain Session::resume_chain(const PutRequest& request, Nanos now) {
     return true;
   });
   if (hands_over.load()) blocks_.planned.hand_over(head, space_);
+  blocks_.chains.note_touches(space_, chain.num_held);
   return chain;
 }
 
@@ -122,6 +126,7 @@ wire::Chained Session::name_chain(const wire::Chain& message, Nanos now) {
     return true;
   });
   if (hands_over.load()) blocks_.planned.hand_over(message.keys, space_);
+  blocks_.chains.note_touches(space_, static_cast<size_t>(std::ranges::count(answer.held, 1)));
   blocks_.chains.keep(space_, std::move(*chain), now);
   return answer;
 }

@@ -323,14 +323,19 @@ bool BlockTable::remove(const BlockKey& key, const Namespace& space, bool* was_k
   return id != kNotHere || in_tier;
 }
 
+// The tier is scanned before and after DRAM, since blocks move between them meanwhile.
 size_t BlockTable::remove_all(const Namespace& space) {
   std::vector<BlockKey> keys;
-  stripes_.for_each([&](const LockedStripe& stripe) {
-    stripe->for_each_live([&](uint32_t, const Entry& entry) {
-      if (entry.name_space() == space.id) keys.push_back(entry.key);
+  const auto in_tier = [&](const LockedStripe&, const TierBlock& one) {
+    keys.push_back(one.record.key);
+  };
+  for (uint32_t number = 0; number < kStripes; ++number) {
+    tier_index_.scan(number, &space, in_tier);
+    stripes_.scan(number, [&](const LockedStripe& stripe, uint32_t id) {
+      if (stripe->entry(id).name_space() == space.id) keys.push_back(stripe->entry(id).key);
     });
-    tier_index_.add_keys(stripe, space, &keys);
-  });
+    tier_index_.scan(number, &space, in_tier);
+  }
   size_t removed = 0;
   for (const BlockKey& key : keys) removed += remove(key, space) ? 1 : 0;
   return removed;
@@ -341,10 +346,10 @@ uint32_t BlockTable::clear(Namespace& space, uint32_t to) {
   if (version == 0) return space.version.load();
   // From here on no older entry is answered and no older commit enters. The sweep frees memory.
   constexpr size_t kSweptAtOnceMax = size_t{1} << 17;
-  size_t entries = 0;
-  stripes_.for_each(
-      [&](const LockedStripe& stripe) { entries += stripe->num_ids() + tier_index_.size(stripe); });
-  if (entries > kSweptAtOnceMax) {
+  auto work = static_cast<size_t>(space.blocks.load());
+  if (space.ssd_bytes.load() > 0)
+    stripes_.for_each([&](const LockedStripe& stripe) { work += tier_index_.size(stripe); });
+  if (work > kSweptAtOnceMax) {
     clears_.fetch_add(1);
   } else {
     for (uint32_t number = 0; number < kStripes; ++number) sweep_stripe(number, &space);
@@ -368,6 +373,7 @@ void BlockTable::sweep_stripe(uint32_t number, const Namespace* only) {
     if (entry.version < namespaces_.at(entry.name_space()).version.load())
       drop(stripe, id, Reason::kCleared);
   });
+  if (only != nullptr && only->ssd_bytes.load() == 0) return;
   tier_index_.scan(number, only, [&](const LockedStripe& stripe, const TierBlock& block) {
     tier_index_.erase_if_cleared(stripe, block);
   });

@@ -98,7 +98,7 @@ class BlockTable {
   bool unkept_since(const BlockKey& key, const Namespace& space, uint64_t batch);
   bool remove(const BlockKey& key, const Namespace& space, bool* was_kept = nullptr);
   size_t remove_all(const Namespace& space);  // Returns how many; the version stays.
-  // Raises the version by one, or to `to` if that is not zero. Returns the version. In a large table
+  // Raises the version by one, or to `to` if that is not zero. Returns the version. Of a large namespace
   // the older blocks keep their room until sweep_cleared().
   uint32_t clear(Namespace& space, uint32_t to = 0);
   bool has_cleared() const { return clears_.load() != clears_swept_.load(); }

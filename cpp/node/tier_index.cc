@@ -71,13 +71,6 @@ bool TierIndex::erase(const LockedStripe& stripe, const BlockName& name) {
   return true;
 }
 
-void TierIndex::add_keys(const LockedStripe& stripe, const Namespace& space,
-                         std::vector<BlockKey>* keys) const {
-  for (const auto& [fingerprint, ref] : refs_[stripe]) {
-    if (const auto block = tier_->find(ref, &space)) keys->push_back(block->record.key);
-  }
-}
-
 void TierIndex::erase_if_cleared(const LockedStripe& stripe, const TierBlock& block) {
   const BlockName name = name_of(block.record);
   if (block.record.version >= name.space.version.load()) return;

@@ -32,9 +32,6 @@ class TierIndex {
   void commit(const LockedStripe& stripe, const BlockName& name, TierRef ref, BlockRecord record,
               bool rewrite);
   bool erase(const LockedStripe& stripe, const BlockName& name);  // also from an offline device
-  // Adds those of an offline device too.
-  void add_keys(const LockedStripe& stripe, const Namespace& space,
-                std::vector<BlockKey>* keys) const;
   void erase_if_cleared(const LockedStripe& stripe, const TierBlock& block);
   bool has_restored_replicas() const { return restored_replicas_.load(); }  // that want several
   size_t size(const LockedStripe& stripe) const { return refs_[stripe].size(); }

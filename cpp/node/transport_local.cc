@@ -358,8 +358,7 @@ size_t LocalTransport::apply(KeyOperation operation, KeySpan keys, Nanos ssd_wai
   }
   if (operation == KeyOperation::kTouch) {
     blocks.adaptive.touched(keys, space);
-    const int64_t mean_bytes = space.bytes.load() / std::max<int64_t>(1, space.blocks.load());
-    blocks.chains.note_use(held * static_cast<uint64_t>(mean_bytes));
+    blocks.chains.note_touches(space, held);
   }
   if (operation == KeyOperation::kTouch && session_->hands_over.load())
     blocks.planned.hand_over(keys, space);

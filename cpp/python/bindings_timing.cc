@@ -15,7 +15,7 @@ constexpr std::array kWaits{
     WAIT(room_slice), WAIT(late_commit), WAIT(scan), WAIT(copy), WAIT(save_yield),
     WAIT(cluster_retry), WAIT(next_master), WAIT(master_stay), WAIT(master_doubt),
     WAIT(master_turn), WAIT(put_report_far),
-    WAIT(location_life), WAIT(chain_life), WAIT(chain_stamp), WAIT(load_life_min), WAIT(load_life_max), WAIT(no_room_pause),
+    WAIT(location_life), WAIT(chain_life), WAIT(save_order), WAIT(chain_stamp), WAIT(load_life_min), WAIT(load_life_max), WAIT(no_room_pause),
     WAIT(slow_call), WAIT(avoid_min), WAIT(avoid_max), WAIT(stall_min), WAIT(stall_max),
     WAIT(control_stall), WAIT(path_rest), WAIT(path_healed), WAIT(path_rate_life), WAIT(path_log),
     WAIT(rdma_try_min), WAIT(rdma_try_max), WAIT(rdma_probe), WAIT(rdma_node_probe),

@@ -7,39 +7,54 @@ namespace {
 
 constexpr size_t kMessageBlocksMax = 64 * kBatchBlocksMax;  // of all groups
 
-// Returns those of the items whose shards of the ranks [first, end) are all held.
-std::vector<size_t> with_shards(KeyCalls& store, KeySpan keys, std::vector<size_t> items,
-                                uint16_t first, uint16_t end) {
-  if (first == end) return items;
-  const size_t ranks = end - first, at_once = kBatchBlocksMax / ranks;
-  std::vector<size_t> whole;
-  std::vector<BlockKey> asked;
-  for (std::span left(items); !left.empty();) {
-    const auto some = left.first(std::min(left.size(), at_once));
-    left = left.subspan(some.size());
-    asked.clear();
-    for (const size_t item : some) {
-      for (uint16_t rank = first; rank < end; ++rank) asked.push_back(with_rank(keys[item], rank));
+// Blocks that may have been written by so many ranks. `keys` are those of rank 0.
+struct Guess {
+  std::vector<BlockKey> keys;
+  uint16_t size;
+  std::span<uint16_t> writers;
+};
+struct Candidate {
+  const Guess* guess;
+  size_t block;
+};
+
+// Returns the candidates whose first shard is held, or else those whose other shards all are.
+std::vector<Candidate> with_shards(KeyCalls& store, std::span<const Candidate> left, bool first) {
+  const auto ranks_of = [&](const Candidate& one) {
+    return first ? std::pair<uint16_t, uint16_t>(0, 1) : std::pair(uint16_t{1}, one.guess->size);
+  };
+  std::vector<Candidate> whole;
+  while (!left.empty()) {
+    std::vector<BlockKey> asked;
+    size_t count = 0;
+    for (; count < left.size() && asked.size() + left[count].guess->size <= kBatchBlocksMax;
+         ++count) {
+      for (auto [rank, end] = ranks_of(left[count]); rank < end; ++rank)
+        asked.push_back(with_rank(left[count].guess->keys[left[count].block], rank));
     }
-    const std::vector<bool> held = store.match_each(asked);
+    const std::vector<bool> held = asked.empty() ? std::vector<bool>() : store.match_each(asked);
     auto at = held.begin();
-    for (const size_t item : some) {
-      const auto shards = std::exchange(at, at + static_cast<ptrdiff_t>(ranks));
-      if (std::find(shards, at, false) == at) whole.push_back(item);
+    for (const Candidate& one : left.first(count)) {
+      const auto shards = std::exchange(at, at + (ranks_of(one).second - ranks_of(one).first));
+      if (std::find(shards, at, false) == at) whole.push_back(one);
     }
+    left = left.subspan(count);
   }
   return whole;
 }
 
-// Sets the size for the blocks that lack a writer. The other ranks are asked only after rank 0.
-void find_size(KeyCalls& store, KeySpan keys, uint16_t size, std::span<uint16_t> writers) {
-  std::vector<size_t> items;
-  for (size_t i = 0; i < writers.size(); ++i) {
-    if (writers[i] == 0) items.push_back(i);
+// Gives each block that lacks a writer its first right guess, in two calls for all of them.
+void try_guesses(KeyCalls& store, const std::vector<Guess>& guesses) {
+  std::vector<Candidate> candidates;
+  for (const Guess& guess : guesses) {
+    for (size_t block = 0; block < guess.writers.size(); ++block) {
+      if (guess.writers[block] == 0) candidates.push_back({&guess, block});
+    }
   }
-  items = with_shards(store, keys, std::move(items), 0, 1);
-  for (const size_t item : with_shards(store, keys, std::move(items), 1, size))
-    writers[item] = size;
+  for (const auto& [guess, block] :
+       with_shards(store, with_shards(store, candidates, true), false)) {
+    if (guess->writers[block] == 0) guess->writers[block] = guess->size;
+  }
 }
 
 }  // namespace
@@ -103,33 +118,42 @@ bool answers(std::span<const wire::Writers> writers, const wire::MatchGroups& qu
   });
 }
 
-// Other sizes are looked for in one group, and in later ones only if they were found there.
+// Other sizes are looked for in the later groups only if the first one has them.
 wire::GroupsMatched KeyCalls::match_groups(const wire::MatchGroups& question) {
   wire::GroupsMatched matched;
   std::optional<std::set<uint16_t>> found;
+  std::vector<Guess> guesses;
   const auto find = [&](const wire::Group& group, size_t first, std::span<uint16_t> writers,
                         bool is_prefix) {
-    const auto try_sizes = [&](size_t from, size_t end) {
+    const auto guess = [&](size_t from, size_t end) {
       for (const uint16_t size : group.sizes) {
         if (found && size != group.sizes.front() && !found->contains(size)) continue;
-        find_size(*this, keys_of_group(question.keys, group, {0, size}, first + from, first + end),
-                  size, writers.subspan(from, end - from));
+        guesses.push_back(
+            {keys_of_group(question.keys, group, {0, size}, first + from, first + end), size,
+             writers.subspan(from, end - from)});
       }
     };
+    if (&group != question.groups.data()) return guess(0, writers.size());
     size_t known = 0;
-    if (question.counted && &group == question.groups.data()) {
+    if (question.counted) {
       const uint16_t size = group.sizes.front();
       const Matched leading = match(keys_of_group(question.keys, group, {0, size}), 0, size);
       matched.on_disk = static_cast<uint32_t>(leading.on_disk);
       std::fill_n(writers.begin(), known = leading.blocks, size);
     }
-    const bool may_go_on = known < writers.size() && (!is_prefix || group.sizes.size() > 1);
-    if (may_go_on && is_prefix) try_sizes(known, known + 1);
-    if (may_go_on && (!is_prefix || writers[known] != 0)) try_sizes(known, writers.size());
-    if (!found && group.sizes.size() > 1) found.emplace(writers.begin(), writers.end());
+    if (is_prefix && known < writers.size() && group.sizes.size() > 1) {
+      guess(known, known + 1);
+      try_guesses(*this, std::exchange(guesses, {}));
+    }
+    if (!is_prefix || (known < writers.size() && writers[known] != 0)) {
+      guess(known, writers.size());
+      try_guesses(*this, std::exchange(guesses, {}));
+    }
+    if (group.sizes.size() > 1) found.emplace(writers.begin(), writers.end());
   };
   matched.writers = writers_of_groups(question.keys.size(), question.groups, question.counted,
                                       question.gaps, find);
+  try_guesses(*this, guesses);
   return matched;
 }
 

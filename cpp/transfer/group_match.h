@@ -14,7 +14,8 @@ std::vector<BlockKey> keys_of_group(KeySpan chain, const wire::Group& group, Sha
                                     size_t first = 0, size_t end = SIZE_MAX);
 
 // Calls find(group, first, writers) for each group, which fills in the writers of the blocks from
-// `first` on that matter. With `is_prefix` it may stop at the first block that has none.
+// `first` on that matter. With `is_prefix` it may stop at the first block that has none. But for
+// the first group it may also fill them in later.
 using FindWriters =
     std::function<void(const wire::Group&, size_t first, std::span<uint16_t>, bool is_prefix)>;
 std::vector<wire::Writers> writers_of_groups(size_t chain_blocks,

@@ -42,6 +42,8 @@ struct Timing {
   Nanos scan = 10'000 * kMillisecond;
   // A transfer without a deadline gets at least this.
   Nanos copy = 30'000 * kMillisecond;
+  // A queued save waits no longer for the running one that it goes on from.
+  Nanos save_order = 50 * kMillisecond;
   // A save pauses for loads no longer, so that it cannot starve.
   Nanos save_yield = 1'000 * kMillisecond;
 
@@ -60,7 +62,7 @@ struct Timing {
   Nanos location_life = 1'000 * kMillisecond;
   // The holders of a long chain's head are then looked for again, and a node forgets an idle chain.
   Nanos chain_life = 30'000 * kMillisecond;
-  // A put then touches its long head again; it is below the grace of new blocks.
+  // Under an eviction plan a put then touches its long head again; it is below a put's grace.
   Nanos chain_stamp = 2'000 * kMillisecond;
   // Older loads ride on a look-up; later in a large cluster.
   Nanos load_life_min = 50 * kMillisecond;

@@ -183,5 +183,5 @@ class PendingMatch:
         return self._transfer.done()
 
     def wait(self) -> GroupMatch:
-        """The result, after `match_timeout_s` at most. Raises as `match_prefix`."""
+        """The result. Each message takes `match_timeout_s` at most. Raises as `match_prefix`."""
         return self._transfer.wait()

@@ -1,9 +1,12 @@
 """Long chains on many ranks, and large stores. Costs are counted in bytes, never in time."""
 
+import itertools
+import time
 from contextlib import ExitStack
 
 import numpy as np
 import pytest
+from command import command
 from nodes import MIB, NodeProcess, until
 from pool import Pool
 from relay import Relay
@@ -37,7 +40,9 @@ class Watched(ExitStack):
 
     def __init__(self, folder):
         super().__init__()
-        self.enter_context(timing(chain_life=600, load_life_min=600, load_life_max=1200))
+        self.enter_context(
+            timing(chain_life=600, save_order=600, load_life_min=600, load_life_max=1200)
+        )
         self.pool = self.enter_context(Pool(folder))
         self.master = self.enter_context(Relay(self.pool.master.address))
         self.nodes = [self.enter_context(Relay("127.0.0.1:1")) for _ in range(2)]
@@ -190,6 +195,48 @@ def test_a_head_is_found_again_after_a_drain_has_moved_it(tmp_path):
             extend(flood, chain_of(flood, end, 500), 0, 500)
             extend(store, keys, end - 1, end)
         assert flood.exists(keys).all()
+
+
+def test_the_first_writer_wins_also_after_a_long_head(watched):
+    first, second = watched.store(KIB_BLOCKS), watched.store(KIB_BLOCKS)
+    keys, (here, there) = chain_of(first, 0, 312), (node.address for node in watched.nodes)
+    extend(first, keys, 0, 300, node=here)
+    extend(first, keys, 300, 310, node=here)
+    extend(second, keys, 310, 311, node=there)
+    assert list(extend(first, keys, 310, 312, node=here)) == [Status.EXISTS, Status.OK]
+
+
+def test_a_tenant_with_a_small_quota_keeps_its_busy_chat(tmp_path):
+    with Pool(tmp_path) as pool:
+        pool.node("", 256, policy="lru")
+        command("tenants", "set", "small", "--dram", "2MiB", "--connect", pool.master.address)
+        store = pool.store(spec=BlockSpec("m", block_bytes=1024, tenant="small"))
+        others = itertools.count(1)
+
+        def evicts():
+            extend(store, chain_of(store, next(others), 100), 0, 100)
+            return store.usage().evictions > 0
+
+        until(lambda: time.sleep(0.02) or evicts())
+        extend(store, keys := chain_of(store, 0, 400), 0, 300)
+        for end in range(301, 401):
+            extend(store, keys, end - 1, end)
+            evicts()
+        assert store.usage().bytes < 8 * MIB
+        assert store.exists(keys).all()
+
+
+def test_a_save_does_not_wait_for_a_stalled_one_that_it_goes_on_from():
+    with timing(save_order=0.05), kvstore.open(KIB_BLOCKS, dram=2 * MIB, timeout_s=60) as store:
+        keys = chain_of(store, 0, 302)
+        extend(store, keys, 0, 300)
+        with store.match_prefix(keys), store.writing(chain_of(store, 1, 2048 - 300)) as full:
+            stalled = store.put_async(keys[:301], ones(store, 1), skip_blocks=300)
+            assert (
+                not store.put_async(keys, ones(store, 1), skip_blocks=301, timeout=0.1).wait(30).ok
+            )
+            assert not stalled.done()
+            full.part(0, ones(store, 2048 - 300))
 
 
 def test_a_put_says_that_its_long_head_is_lost():

@@ -2,6 +2,7 @@
 
 import numpy as np
 import pytest
+from nodes import until
 from pool import Pool, put
 from vllm_engine import NEEDS_VLLM, Engine, prompts
 
@@ -34,6 +35,7 @@ def test_a_long_chat_keeps_its_prefix_and_saves_it_again_after_a_nodes_loss(tmp_
             assert all(flood.usage().evictions > 0 for flood in floods)
             assert loaded() == len(chat) - BLOCK
             of_chat = [flood.usage().slots - flood.usage().blocks for flood in floods]
-            nodes[int(np.argmax(of_chat))].kill()
+            (lost := nodes[int(np.argmax(of_chat))]).kill()
+            until(lambda: pool.states()[lost.address]["suspect"])
             turn(13)
             assert loaded() == len(chat) - BLOCK
