@@ -27,7 +27,7 @@ bool is_for_tenants(wire::Type type) {
       kMatch,  kExists,  kReserve, kReserveMore, kWrite,    kCommit, kPut,    kLookup,
       kRedeem, kGet,     kRead,    kRelease,     kMakeView, kTicket, kVerify, kComplain,
       kApply,  kClear,   kList,    kUsage,       kLeave,    kSettle, kLocate, kNodes,
-      kCall,   kExplain, kDemand,  kWatch,       kSever,    kDefer};
+      kCall,   kExplain, kDemand,  kWatch,       kSever,    kDefer,  kChain,  kMatchGroups};
   return std::ranges::count(kAllowed, type) > 0;
 }
 

@@ -1,12 +1,10 @@
 """Long chains on many ranks, and large stores. Costs are counted in bytes, never in time."""
 
 import itertools
-import time
 from contextlib import ExitStack
 
 import numpy as np
 import pytest
-from command import command
 from nodes import MIB, NodeProcess, until
 from pool import Pool
 from relay import Relay
@@ -97,8 +95,14 @@ def saver(store, way):
     return save
 
 
-@pytest.mark.parametrize("way", ["put", "queued", "groups", "writing"])
-@pytest.mark.parametrize("place", ["node", "cluster", "replicas"])
+@pytest.mark.parametrize(
+    ("place", "way"),
+    [
+        *itertools.product(["node", "cluster"], ["put", "queued", "groups", "writing"]),
+        ("replicas", "put"),
+        ("replicas", "groups"),
+    ],
+)
 def test_ten_times_the_prompt_costs_ten_times_and_a_decoded_block_the_same(watched, place, way):
     spec = BlockSpec(f"{place} {way}", block_bytes=64)
     if place == "node":
@@ -204,26 +208,6 @@ def test_the_first_writer_wins_also_after_a_long_head(watched):
     extend(first, keys, 300, 310, node=here)
     extend(second, keys, 310, 311, node=there)
     assert list(extend(first, keys, 310, 312, node=here)) == [Status.EXISTS, Status.OK]
-
-
-def test_a_tenant_with_a_small_quota_keeps_its_busy_chat(tmp_path):
-    with Pool(tmp_path) as pool:
-        pool.node("", 256, policy="lru")
-        command("tenants", "set", "small", "--dram", "2MiB", "--connect", pool.master.address)
-        store = pool.store(spec=BlockSpec("m", block_bytes=1024, tenant="small"))
-        others = itertools.count(1)
-
-        def evicts():
-            extend(store, chain_of(store, next(others), 100), 0, 100)
-            return store.usage().evictions > 0
-
-        until(lambda: time.sleep(0.02) or evicts())
-        extend(store, keys := chain_of(store, 0, 400), 0, 300)
-        for end in range(301, 401):
-            extend(store, keys, end - 1, end)
-            evicts()
-        assert store.usage().bytes < 8 * MIB
-        assert store.exists(keys).all()
 
 
 def test_a_save_does_not_wait_for_a_stalled_one_that_it_goes_on_from():

@@ -9,6 +9,7 @@ from dataclasses import replace
 from itertools import product
 
 import grpc
+import numpy as np
 import pytest
 import raw
 from builders import write_private
@@ -141,10 +142,10 @@ def refusal_of(line, number):
 def test_every_wire_message_wants_a_token_and_a_tenant_sends_only_its_own(pool):
     own = """Match Exists Reserve ReserveMore Write Commit Put Lookup Redeem Get Read Release
         MakeView Ticket Verify Complain Apply Clear List Usage Leave Settle Locate Nodes
-        Call Explain Demand Watch Sever Defer"""
+        Call Explain Demand Watch Sever Defer Chain MatchGroups"""
     types = re.findall(r"^(\d\d| \d) ([A-Z]\w+)", raw.WIRE.read_text(), re.MULTILINE)
     numbers = {name: int(number) for number, name in types}
-    assert sorted(numbers.values()) == list(range(1, 82))
+    assert sorted(numbers.values()) == list(range(1, 86))
     node, alice = pool.node(""), pool.of("alice", ALICE)
     put(alice, 1)
     for address, (name, number) in product((node.address, pool.master.address), numbers.items()):
@@ -251,6 +252,24 @@ def test_a_tenant_takes_no_node_that_another_fills(pool, block_bytes, aims):
     for chain in range(160):
         assert bob.put(keys_of(bob, chain, count), bytes(4 * MIB), node=node).ok
     assert held(alice, range(26)) >= 0.95
+
+
+def test_a_tenant_with_a_small_quota_keeps_its_busy_chat(pool):
+    """Its blocks turn over while the node's puts are far too few to renew a chain's stamp."""
+    pool.node("", 128, policy="lru")
+    pool.set_quotas("alice --dram 1MiB")
+    alice, bob = pool.of("alice", ALICE, block_bytes=1024), pool.of("bob", BOB)
+    blocks, chat = np.ones((300, 1024), np.uint8), keys_of(alice, 0, 400)
+    for chain in range(1, 5):
+        assert alice.put(keys_of(alice, chain, 300), blocks).ok
+    for chain in range(130):
+        put(bob, chain)
+    assert alice.put(chat[:300], blocks).ok
+    for end in range(301, 401):
+        assert alice.put(chat[:end], blocks[:1], skip_blocks=end - 1).ok
+        assert alice.put(keys_of(alice, end, 50), blocks[:50]).ok
+    assert alice.usage().bytes < 4 * MIB
+    assert alice.match_groups(chat).longest() == 400 * 16
 
 
 def test_a_pin_quota_counts_all_nodes_and_moves_with_a_drain(pool):
