@@ -42,6 +42,7 @@ MODULES = {
     "cluster": "cluster index kept_pool scale",
     "pooling": "pooling_trace pooling_restarts pooling_hot pooling_repair pooling_million",
     "sizes": "turn fleet pauses",
+    "hosts": "ssd_restart ssd_reads",
     "network": "paths slow_node",
     "eviction": "eviction_hits eviction_speed eviction_cluster",
     **{name: name for name in ("ssd", "ucx", "gpu_host", "sglang_backend", "disaggregated")},

@@ -5,7 +5,8 @@
 The core says what to write (docs/ssd.md): keys and values, and with no value what begins with
 the key goes. Nothing waits for this but `remove`, `clear` and the reuse of a disk's last regions.
 Each disk has its own journal, and two threads for it. One writes; the other logs its failures, also
-while the first hangs.
+while the first hangs. A start holds only a journal's *head*, the lines that belong to no region.
+The regions go from LMDB's mapping to the core a few at a time, on several threads.
 """
 
 from __future__ import annotations
@@ -15,7 +16,8 @@ import os
 import shutil
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Final, TypeAlias
 
@@ -29,7 +31,10 @@ PAUSE_S: Final = 1.0  # between attempts to write, and looks at whether it is ov
 ROOM_BYTES: Final = 16 << 20
 CLOSE_S: Final = 5.0  # for what is in memory still; a restart finds what was written by then
 _MAP_BYTES: Final = 1 << 20  # grown when it is full
+_PIECE_BYTES: Final = 1 << 20  # of regions' tables, for one call of the core
+_RESTORERS_MAX: Final = 16  # threads, unless there are more disks; the table has 64 locks
 _SUM: Final = b"sum"
+_OF_REGIONS: Final = (b"r", b"u", b"x")  # what the keys of a region's lines begin with
 _WHY_EMPTY: Final = {
     "damaged": "the journal is damaged",
     "refused": "the journal is older than the file of blocks, or another file's",
@@ -40,6 +45,8 @@ _META_END: Final = 152  # of the description at the beginning of LMDB's first tw
 _LMDB_MAGIC: Final = b"\xde\xc0\xef\xbe"
 
 Change: TypeAlias = tuple[bytes, bytes | None]
+Head: TypeAlias = dict[bytes, bytes]
+Piece: TypeAlias = dict[bytes, memoryview]  # all lines of some regions
 
 
 class Journal:
@@ -105,25 +112,31 @@ class Journal:
 
     def _restore(self, needed: bool) -> None:
         missing = self._node.ssd_missing()
-        found: dict[int, dict[bytes, bytes]] = {}
-        for disk, folder in enumerate(self._folders):
+        heads: dict[int, Head | None] = {}
+        with ThreadPoolExecutor(len(self._folders), "kvstore-restore") as threads:
+            opening = [threads.submit(_open, folder / "journal") for folder in self._folders]
+        for disk, opened in enumerate(opening):
             try:
-                self._tables[disk], found[disk] = _open(folder / "journal")
+                self._tables[disk], heads[disk] = opened.result()
             except DiskUnavailable as error:  # noqa: PERF203 - each disk fails alone
                 missing.append(str(error))
-        if not found and needed:
+        if not heads and needed:
             raise DiskUnavailable(". ".join(missing))
         for why in missing:
             self._hear(f"ssd: a disk is left out until the next start: {why}")
-        whole = {disk: table if _is_whole(table) else {} for disk, table in found.items()}
-        outcomes = self._node.ssd_restore([whole.get(disk) for disk in range(len(self._folders))])
-        for disk, table in found.items():
-            if outcomes[disk] == "refused" and not table and "kept" in outcomes:
+        plans = self._node.ssd_begin_restore(
+            [heads[disk] or {} if disk in heads else None for disk in range(len(self._folders))]
+        )
+        self._restore_regions(plans)
+        self._node.ssd_end_restore()
+        outcomes = [outcome for outcome, _, _ in plans]
+        for disk, head in heads.items():
+            if outcomes[disk] == "refused" and head == {} and "kept" in outcomes:
                 self._say(disk, "ssd: this disk is new; if none was added, it may not be mounted")
-            if outcomes[disk] == "kept" or not (table or outcomes[disk] == "stale"):
+            if outcomes[disk] == "kept" or (head == {} and outcomes[disk] != "stale"):
                 continue
             if outcomes[disk] != "moved":
-                why = _WHY_EMPTY[outcomes[disk] if whole[disk] == table else "damaged"]
+                why = _WHY_EMPTY["damaged" if head is None else outcomes[disk]]
                 self._say(disk, f"ssd: begins empty: {why}")
             self._tables[disk].close()
             path = self._folders[disk] / "journal"
@@ -132,6 +145,34 @@ class Journal:
             except OSError as error:
                 raise DiskUnavailable(f"{path}: {error.strerror}; leave this folder out") from None
             self._tables[disk], _ = _open(path)
+
+    def _restore_regions(self, plans: list[tuple[str, int | None, int]]) -> None:
+        """Each thread begins with a disk of its own, and then helps with the others."""
+        failed = threading.Event()
+
+        def work(first: int) -> None:
+            for disk, lock, pieces in sources[first:] + sources[:first]:
+                while not failed.is_set():
+                    with lock:
+                        piece = next(pieces, None)
+                    if piece is None:
+                        break
+                    self._node.ssd_restore(disk, piece)
+
+        with contextlib.ExitStack() as stack:
+            sources = []
+            for disk, (_, journal, step) in enumerate(plans):
+                if journal is not None:
+                    reading = stack.enter_context(self._tables[journal].begin(buffers=True))
+                    sources.append((disk, threading.Lock(), _pieces(reading, step)))
+            if not sources:
+                return
+            count = max(len(sources), min(_core.usable_cpus(""), _RESTORERS_MAX))
+            threads = stack.enter_context(ThreadPoolExecutor(count, "kvstore-restore"))
+            stack.callback(
+                failed.set
+            )  # The threads end before the transactions, whose pages they read.
+            list(threads.map(work, [number % len(sources) for number in range(count)]))
 
     def _say(self, disk: int, line: str) -> None:
         self._hear(f"{line} ({self._folders[disk]})" if self._several else line)
@@ -173,8 +214,8 @@ def _write(table: lmdb.Environment, changes: list[Change]) -> str:
     return ""
 
 
-def _open(path: Path) -> tuple[lmdb.Environment, dict[bytes, bytes]]:
-    """The table, and all of it. Raises DiskUnavailable where using it could end the process: it is
+def _open(path: Path) -> tuple[lmdb.Environment, Head | None]:
+    """The table, and its head. Raises DiskUnavailable where using it could end the process: it is
     mapped, and a page that is not there is a SIGBUS.
     """
     try:
@@ -188,7 +229,7 @@ def _open(path: Path) -> tuple[lmdb.Environment, dict[bytes, bytes]]:
         _refuse_if_cut(path)
         table = lmdb.open(str(path), map_size=_MAP_BYTES, mode=0o600)
         with table.begin() as reading:
-            return table, {bytes(key): bytes(value) for key, value in reading.cursor()}
+            return table, _checked_head(reading)
     except (lmdb.Error, OSError) as error:
         raise DiskUnavailable(f"{path}: {error}; remove it to start with an empty disk") from None
 
@@ -229,12 +270,50 @@ def _hash(key: bytes, value: bytes) -> int:
     return xxhash.xxh3_64_intdigest(key if key[:1] == b"r" else key + b"=" + value)
 
 
-def _is_whole(table: dict[bytes, bytes]) -> bool:
-    """LMDB checks nothing, and a line that is damaged or lost could bring back what was removed."""
-    total = 0
-    for key, value in table.items():
+def _checked_head(reading: lmdb.Transaction) -> Head | None:
+    """None if the journal fails its sum. LMDB checks nothing, and a line that is damaged or lost
+    could bring back what was removed.
+    """
+    head, total, cursor = {}, 0, reading.cursor()
+    for key in map(bytes, cursor.iternext(values=False)):
+        value = b"" if key[:1] == b"r" else bytes(cursor.value())
         total ^= int.from_bytes(value, "big") if key == _SUM else _hash(key, value)
-    return total == 0
+        if key[:1] not in _OF_REGIONS:
+            head[key] = value
+    return head if total == 0 else None
+
+
+def _lines(
+    reading: lmdb.Transaction, first: bytes, last: bytes
+) -> Iterator[tuple[bytes, memoryview]]:
+    """From the key `first` to the last one that begins with `last`."""
+    cursor = reading.cursor()
+    found = cursor.set_range(first)
+    while found and (key := bytes(cursor.key()))[: len(last)] <= last:
+        yield key, memoryview(cursor.value())
+        found = cursor.next()
+
+
+def _pieces(reading: lmdb.Transaction, step: int) -> Iterator[Piece]:
+    """All regions. A piece ends only between multiples of `step`."""
+
+    def whole(tables: Piece) -> Piece:
+        first, last = min(tables)[1:], max(tables)[1:]
+        for letter in _OF_REGIONS[1:]:
+            tables.update(_lines(reading, letter + first, letter + last))
+        return tables
+
+    tables: Piece = {}
+    size = group = 0
+    for key, value in _lines(reading, b"r", b"r"):
+        before, group = group, int.from_bytes(key[1:], "big") // step
+        if size >= _PIECE_BYTES and group != before:
+            yield whole(tables)
+            tables, size = {}, 0
+        tables[key] = value
+        size += len(value)
+    if tables:
+        yield whole(tables)
 
 
 def _apply(writing: lmdb.Transaction, changes: list[Change]) -> None:

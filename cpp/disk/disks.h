@@ -85,9 +85,15 @@ class Disks {
     kStale,    // the disk has missed removals
     kLeftOut
   };
-  // Finds what the journals say is here. A disk without a journal is left out for good.
-  std::vector<Restored> restore(const std::vector<std::optional<JournalTable>>& tables,
-                                const Regions::Space& space, const Regions::Know& know);
+  struct Restoring {
+    Restored outcome = Restored::kLeftOut;
+    std::optional<size_t> journal{};  // the disk whose journal has this one's regions, if any
+    uint64_t step = 0;                // as of Regions::begin_restore()
+  };
+  // Decides by the journals' lines that belong to no region which disks keep their blocks. A disk
+  // without a journal is left out for good. Regions::restore() and end_restore() follow.
+  std::vector<Restoring> begin_restore(const std::vector<std::optional<JournalTable>>& heads,
+                                       const Regions::Space& space);
 
   // ---- the rest
   std::optional<Regions::Leaving> leaving(const Regions::Spaces& first);
@@ -119,7 +125,7 @@ class Disks {
   std::vector<std::string> missing_;
   std::unique_ptr<Admission> admission_;
   const Nanos opened_at_ = monotonic_now();
-  bool unjournaled_ = false;  // No disk has a journal. It is constant after restore().
+  bool unjournaled_ = false;  // No disk has a journal. It is constant after begin_restore().
   std::atomic<uint64_t> passed_over_{0};
   std::atomic<uint64_t> num_refused_{0};
   std::atomic<bool> told_too_large_{false};

@@ -21,17 +21,17 @@ bool belongs_to(const JournalTable& table, const DiskFile::Found& header) {
 }
 
 // The journal that speaks of this file: its own, or that of the set to which it belonged.
-const JournalTable* journal_of(const Disks& disks, size_t number,
-                               const std::vector<std::optional<JournalTable>>& tables) {
+std::optional<size_t> journal_of(const Disks& disks, size_t number,
+                                 const std::vector<std::optional<JournalTable>>& heads) {
   const DiskFile::Found& header = disks.disk(number).file().found();
   for (size_t first = 0; first < disks.size(); ++first) {
     const DiskFile::Found& other = disks.disk(first).file().found();
-    const std::optional<JournalTable>& table = tables[first];
+    const std::optional<JournalTable>& table = heads[first];
     if (!table || other.file != 0 || other.id != header.id || !belongs_to(*table, other)) continue;
     const bool of_set = other.num_files > 1 && !table->contains("cut");
-    if (header.file == 0 ? first == number : of_set) return &*table;
+    if (header.file == 0 ? first == number : of_set) return first;
   }
-  return nullptr;
+  return std::nullopt;
 }
 
 }  // namespace
@@ -91,18 +91,21 @@ bool Disks::wait_for_journals(Nanos deadline) {
   return true;
 }
 
-std::vector<Disks::Restored> Disks::restore(const std::vector<std::optional<JournalTable>>& tables,
-                                            const Regions::Space& space,
-                                            const Regions::Know& know) {
+std::vector<Disks::Restoring> Disks::begin_restore(
+    const std::vector<std::optional<JournalTable>>& heads, const Regions::Space& space) {
+  std::vector<Restoring> outcomes(size());
   std::vector<const JournalTable*> journals(size());
   std::set<std::string> absent;  // keys of the peers that any journal knows; those here go below
   std::set<std::string> stale;
-  unjournaled_ = std::ranges::none_of(tables, &std::optional<JournalTable>::has_value);
+  unjournaled_ = std::ranges::none_of(heads, &std::optional<JournalTable>::has_value);
   for (size_t i = 0; i < size(); ++i) {
-    if (!tables[i]) disks_[i]->leave_out(unjournaled_);
-    journals[i] = tables[i] ? journal_of(*this, i, tables) : nullptr;
+    if (!heads[i]) disks_[i]->leave_out(unjournaled_);
+    if (const auto from = heads[i] ? journal_of(*this, i, heads) : std::nullopt) {
+      outcomes[i].journal = from;
+      journals[i] = &heads[*from].value();  // NOLINT(bugprone-unchecked-optional-access)
+    }
     const DiskFile& file = disks_[i]->file();
-    if (!tables[i]) absent.insert(peer_key(file.id()));
+    if (!heads[i]) absent.insert(peer_key(file.id()));
     if (file.found().file != 0) absent.insert(peer_key(file.found().id));
     if (journals[i] == nullptr) continue;
     for (const auto& [key, value] : *journals[i]) {
@@ -112,25 +115,23 @@ std::vector<Disks::Restored> Disks::restore(const std::vector<std::optional<Jour
       if (key[0] == 'p' && value == journal_text(kStale)) stale.insert(key);
     }
   }
-  std::vector<Restored> outcomes;
   for (size_t i = 0; i < size(); ++i) {
     Regions& disk = *disks_[i];
     const DiskFile::Found& header = disk.file().found();
-    if (!tables[i]) {
-      outcomes.push_back(Restored::kLeftOut);
-    } else if (journals[i] == nullptr || stale.contains(peer_key(header.id))) {
+    if (!heads[i]) continue;
+    if (journals[i] == nullptr || stale.contains(peer_key(header.id))) {
       const bool is_stale = journals[i] != nullptr;
-      outcomes.push_back(is_stale ? Restored::kStale : Restored::kRefused);
-      disk.begin_empty(journal_number(*tables[i], "number"), is_stale || header.num_files > 1);
+      outcomes[i] = {is_stale ? Restored::kStale : Restored::kRefused};
+      disk.begin_empty(journal_number(*heads[i], "number"), is_stale || header.num_files > 1);
     } else {
-      outcomes.push_back(header.file == 0 ? Restored::kKept : Restored::kMoved);
-      disk.restore(*journals[i], space, know);
+      outcomes[i].outcome = header.file == 0 ? Restored::kKept : Restored::kMoved;
+      outcomes[i].step = disk.begin_restore(*journals[i]);
     }
   }
   JournalTable peers;
   for (const std::string& key : absent) peers[key] = journal_text(kStale);
   for (const auto& disk : disks_) {
-    if (tables[disk->number()]) peers[peer_key(disk->file().id())] = journal_text(kCurrent);
+    if (heads[disk->number()]) peers[peer_key(disk->file().id())] = journal_text(kCurrent);
   }
   for (const auto& disk : disks_) {
     for (const auto& [key, value] : peers) {

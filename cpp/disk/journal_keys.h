@@ -6,12 +6,15 @@
 #include <cstdlib>
 #include <map>
 #include <string>
+#include <string_view>
 
 #include "values/types.h"
 
 namespace kvstore {
 
 using JournalTable = std::map<std::string, std::string>;
+// All lines ('r', 'u' and 'x') of some regions. The values stay where the journal has them.
+using RegionLines = std::map<std::string, std::string_view>;
 
 // A letter, then numbers whose order is that of their bytes.
 inline std::string journal_key(char letter, uint32_t region) {
@@ -40,9 +43,9 @@ inline std::string journal_text(const Id& id) {
   return journal_text(id.high) + journal_text(id.low);
 }
 
-inline uint64_t journal_number(const JournalTable& table, const std::string& key) {
+inline uint64_t journal_number(const auto& table, const std::string& key) {
   const auto at = table.find(key);
-  return at == table.end() ? 0 : strtoull(at->second.c_str(), nullptr, 16);
+  return at == table.end() ? 0 : strtoull(std::string(at->second).c_str(), nullptr, 16);
 }
 
 }  // namespace kvstore

@@ -43,13 +43,13 @@ std::string RegionTable::encode() const {
   return bytes;
 }
 
-bool RegionTable::decode(const std::string& bytes) {
+bool RegionTable::decode(std::string_view bytes) {
   uint32_t checksum = 0;
   if (bytes.size() < sizeof checksum) return false;
   const size_t length = bytes.size() - sizeof checksum;
   memcpy(&checksum, bytes.data() + length, sizeof checksum);
   if (crc32c(0, bytes.data(), length) != checksum) return false;
-  RecordReader reader(std::string_view(bytes).substr(0, length));
+  RecordReader reader(bytes.substr(0, length));
   uint32_t format = 0;
   uint32_t num_spaces = 0;
   uint32_t num_lines = 0;
@@ -59,6 +59,7 @@ bool RegionTable::decode(const std::string& bytes) {
   for (uint32_t i = 0; i < num_spaces; ++i) {
     if (!reader.read_list(&spaces.emplace_back())) return false;
   }
+  lines.reserve(std::min<size_t>(num_lines, length / kKeyBytes));
   for (uint32_t i = 0; i < num_lines; ++i) {
     Line& line = lines.emplace_back();
     BlockRecord& record = line.record;
@@ -91,7 +92,7 @@ std::string RegionTable::encode_uses(const StampClock& clock) const {
 }
 
 // Both tables are in the order of their positions.
-void RegionTable::decode_uses(const std::string& bytes, const StampClock& clock) {
+void RegionTable::decode_uses(std::string_view bytes, const StampClock& clock) {
   RecordReader reader(bytes);
   uint32_t format = 0, position = 0;
   uint64_t of_life = 0, wall = 0;

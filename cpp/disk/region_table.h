@@ -4,6 +4,7 @@
 #include <cstdint>
 #include <deque>
 #include <string>
+#include <string_view>
 #include <vector>
 
 #include "values/types.h"
@@ -27,10 +28,10 @@ struct RegionTable {
 
   std::string encode() const;
   // False: damaged, or of another format.
-  bool decode(const std::string& bytes);
+  bool decode(std::string_view bytes);
   // What changes while a region is kept: its blocks' last uses, replication factors and pins.
   std::string encode_uses(const StampClock& clock) const;
-  void decode_uses(const std::string& bytes,
+  void decode_uses(std::string_view bytes,
                    const StampClock& clock);  // It ignores another life's.
 };
 

@@ -1,8 +1,11 @@
 #include "disk/regions.h"
 
 #include <algorithm>
+#include <cstring>
 #include <new>
 #include <utility>
+
+#include "disk/disk_heap.h"
 
 namespace kvstore {
 namespace {
@@ -89,10 +92,42 @@ bool Regions::writes_enough() const {
   return num_in_memory_ + 1 >= kInMemoryMax + std::max(1U, filling);
 }
 
-void Regions::Region::add(const BlockRecord& record) {
+void Regions::Region::add(uint32_t position, const BlockRecord& record) {
+  Place& place = places[position];
+  place.tail = static_cast<uint32_t>(tails.size());
+  tails.append(reinterpret_cast<const char*>(record.parts.data()),
+               record.parts.size() * sizeof(uint32_t));
+  tails.append(record.text);
+  place.key = record.key;
+  place.space = record.space;
+  place.used = record.used;
+  place.part_bytes = record.part_bytes;
+  place.version = record.version;
+  place.length = static_cast<uint32_t>(record.length);
+  place.num_parts = static_cast<uint32_t>(record.parts.size());
+  place.text_bytes = static_cast<uint32_t>(record.text.size());
+  place.replicas = record.replicas;
+  place.kept = record.kept;
+  place.live = true;
   if (num_uses++ == 0) space = record.space;
   sum_of_uses += record.used >> kDepthBits;
   ++live;
+}
+
+BlockRecord Regions::Region::record(const Place& place, bool with_parts) const {
+  const size_t parts_bytes = place.num_parts * sizeof(uint32_t);
+  std::vector<uint32_t> parts(with_parts ? place.num_parts : 0);
+  if (!parts.empty()) memcpy(parts.data(), tails.data() + place.tail, parts_bytes);
+  return {.key = place.key,
+          .space = place.space,
+          .version = place.version,
+          .length = place.length,
+          .part_bytes = place.part_bytes,
+          .parts = std::move(parts),
+          .text = tails.substr(place.tail + parts_bytes, place.text_bytes),
+          .used = place.used,
+          .replicas = place.replicas,
+          .kept = place.kept};
 }
 
 bool Regions::begin_region(uint32_t stream) {
@@ -127,21 +162,23 @@ void Regions::end_place(uint32_t number, Requests* out) {
   if (region.open == 0 && std::ranges::count(filling_, number) == 0) write_out(number, out);
 }
 
-void Regions::commit(DiskRef ref, BlockRecord record, bool again) {
+bool Regions::commit(DiskRef ref, const BlockRecord& record, bool again) {
   Requests out;
+  bool added = true;
   {
     const std::lock_guard lock(mutex_);
-    Region& region = regions_[ref.region];
-    Place& place = region.places[ref.position];
-    place.live = true;
-    region.add(record);
-    ++usage_.blocks;
-    usage_.bytes += record.length;
-    if (!again) usage_.admitted_bytes += record.length;
-    place.record = std::move(record);
+    try {
+      regions_[ref.region].add(ref.position, record);
+      ++usage_.blocks;
+      usage_.bytes += record.length;
+      if (!again) usage_.admitted_bytes += record.length;
+    } catch (const std::bad_alloc&) {
+      added = false;
+    }
     end_place(ref.region, &out);
   }
   start(std::move(out));
+  return added;
 }
 
 void Regions::abort(DiskRef ref) {
@@ -162,6 +199,8 @@ void Regions::write_out(uint32_t number, Requests* out) {
     return;
   }
   region.state = State::kWriting;
+  region.places.shrink_to_fit();
+  region.tails.shrink_to_fit();
   const auto writing = std::make_shared<Writing>(number);
   for (unsigned i = 0; i < kPiecesAtOnce; ++i) write_piece(writing, out);
 }
@@ -286,26 +325,27 @@ bool Regions::holds(DiskRef ref, const BlockKey& key, const std::string* space,
                     uint32_t version) const {
   const std::lock_guard lock(mutex_);
   const Place* const found = place(ref);
-  return found != nullptr && found->record.key == key && found->record.space == space &&
-         found->record.version == version;
+  return found != nullptr && found->key == key && found->space == space &&
+         found->version == version;
 }
 
-std::optional<DiskFound> Regions::find(DiskRef ref, const std::string* space) const {
+std::optional<DiskFound> Regions::find(DiskRef ref, const std::string* space,
+                                       bool with_parts) const {
   const std::lock_guard lock(mutex_);
   const Place* const found = place(ref);
-  if (found == nullptr || (space != nullptr && found->record.space != space)) return std::nullopt;
-  return DiskFound{ref, found->offset, found->record};
+  if (found == nullptr || (space != nullptr && found->space != space)) return std::nullopt;
+  return DiskFound{ref, found->offset, regions_[ref.region].record(*found, with_parts)};
 }
 
 RecordUse Regions::touch(DiskRef ref, Stamp used, uint8_t replicas, bool hit) {
   const std::lock_guard lock(mutex_);
   if (place(ref) == nullptr) return {};
   Place& found = regions_[ref.region].places[ref.position];
-  const RecordUse before{found.record.used, found.record.length, found.record.replicas};
-  found.used |= hit;
-  regions_[ref.region].uses_changed |= used > found.record.used || replicas > found.record.replicas;
-  found.record.used = std::max(found.record.used, used);
-  found.record.replicas = std::max(found.record.replicas, replicas);
+  const RecordUse before{found.used, found.length, found.replicas};
+  found.hit |= hit;
+  regions_[ref.region].uses_changed |= used > found.used || replicas > found.replicas;
+  found.used = std::max(found.used, used);
+  found.replicas = std::max(found.replicas, replicas);
   return before;
 }
 
@@ -313,7 +353,7 @@ void Regions::set_kept(DiskRef ref, bool kept) {
   const std::lock_guard lock(mutex_);
   if (place(ref) == nullptr) return;
   Region& region = regions_[ref.region];
-  region.uses_changed |= std::exchange(region.places[ref.position].record.kept, kept) != kept;
+  region.uses_changed |= std::exchange(region.places[ref.position].kept, kept) != kept;
 }
 
 bool Regions::expiring(DiskRef ref, Stamp used) const {
@@ -347,10 +387,9 @@ int64_t Regions::erase(DiskRef ref, bool told) {
   Place& gone = region.places[ref.position];
   --region.live;
   --usage_.blocks;
-  usage_.bytes -= gone.record.length;
-  const auto length = static_cast<int64_t>(gone.record.length);
+  usage_.bytes -= gone.length;
+  const auto length = static_cast<int64_t>(gone.length);
   gone.live = false;
-  gone.record = {};
   if (region.state != State::kKept) return length;
   if (region.live == 0) {
     begin_leaving(ref.region);
@@ -385,8 +424,7 @@ std::optional<Regions::Leaving> Regions::leaving(const Spaces& first) {
     const Place& place = region.places[position];
     if (!place.live) continue;
     leaving.blocks.push_back({region.life, next, position, number_});
-    if (place.used && region.state == State::kLeaving)
-      leaving.used.push_back(leaving.blocks.back());
+    if (place.hit && region.state == State::kLeaving) leaving.used.push_back(leaving.blocks.back());
   }
   return leaving;
 }
@@ -401,7 +439,8 @@ void Regions::free_region(uint32_t number) {
   Region& region = regions_[number];
   region.state = State::kFree;
   region.memory.reset();
-  region.places = {};
+  free_with_pages(&region.places);
+  free_with_pages(&region.tails);
   ++common_->catch_ups;
   free_.push_back(number);
 }
@@ -440,7 +479,7 @@ std::string Regions::audit() const {
     for (const Place& place : region.places) {
       if (!place.live) continue;
       ++of_region;
-      bytes += place.record.length;
+      bytes += place.length;
     }
     if (of_region != region.live) return "a region's blocks are miscounted";
     if (region.state == State::kFree && of_region > 0) return "a free region holds blocks";

@@ -115,7 +115,8 @@ class Regions {
   // None: the disk is off, or a region would have to begin and may not; with `later`, there will be
   // room when the disk has caught up. REQUIRES: the block fits into a region.
   std::optional<Room> reserve(uint64_t length, uint32_t stream, bool may_begin, bool* later);
-  void commit(DiskRef ref, BlockRecord record, bool again = false);  // it was here already
+  // `again`: the block was here already. Without memory for its record it aborts, and returns false.
+  bool commit(DiskRef ref, const BlockRecord& record, bool again = false);
   void abort(DiskRef ref);
   uint64_t free_bytes() const;  // that it takes before it loses blocks; 0 while it is off
   bool behind() const;          // who asks for room is told `later`
@@ -132,7 +133,9 @@ class Regions {
   void leave_out(bool keep_lock);
   bool void_blocks();  // The next start finds none.
   bool holds(DiskRef ref, const BlockKey& key, const std::string* space, uint32_t version) const;
-  std::optional<DiskFound> find(DiskRef ref, const std::string* space) const;  // null: of any
+  // A null `space` stands for any. The checksums are most of a record, and a scan needs none.
+  std::optional<DiskFound> find(DiskRef ref, const std::string* space,
+                                bool with_parts = true) const;
   // Raises the record's stamp and replicas. A block with a hit is worth writing again.
   RecordUse touch(DiskRef ref, Stamp used, uint8_t replicas, bool hit);
   void set_kept(DiskRef ref, bool kept);  // note_changed_uses() takes it to the journal.
@@ -183,12 +186,18 @@ class Regions {
   // Until the journal knows of everything that went so far, or of `all` changes. False at the
   // deadline, when it is given up, and at once while the journal hangs.
   bool wait_journaled(Nanos deadline, bool all = false, const std::function<bool()>& given_up = {});
-  // A start calls one of the next two. `space` names a namespace that had this version, or any (0);
-  // `know` may refuse a block. Blocks stay where they are, also if the regions' size has changed.
+  // A start calls begin_empty(), or the three after it. Blocks stay where they are, also if the
+  // regions' size has changed.
+  void begin_empty(uint64_t last_number, bool new_id);
+  // `head` has the journal's lines that belong to no region. Returns the step: restore() must get
+  // the journal's regions [n * step, (n + 1) * step) in one call.
+  uint64_t begin_restore(const JournalTable& head);
+  // `space` names a namespace that had this version, or any (0); `know` may refuse a block.
+  // Several threads may call it at once.
   using Space = std::function<const std::string*(const std::string& digest, uint32_t version)>;
   using Know = std::function<bool(DiskRef, const BlockRecord&)>;
-  void restore(const JournalTable& table, const Space& space, const Know& know);
-  void begin_empty(uint64_t last_number, bool new_id);
+  void restore(const RegionLines& lines, const Space& space, const Know& know);
+  void end_restore();
 
   // ---- the rest
   void wake();
@@ -206,11 +215,16 @@ class Regions {
     kLost,  // could not be written; still in memory
     kLeaving
   };
+  // A block's record. Its checksums and then its text are in the region's `tails`.
   struct Place {
-    BlockRecord record;
-    uint32_t offset = 0;
-    bool live = false;
-    bool used = false;
+    BlockKey key;
+    const std::string* space = nullptr;
+    Stamp used = 0;
+    uint64_t part_bytes = 0;
+    uint32_t version = 0, length = 0, offset = 0;
+    uint32_t tail = 0, num_parts = 0, text_bytes = 0;
+    uint8_t replicas = 1;
+    bool kept = false, live = false, hit = false;
   };
   struct Region {
     State state = State::kFree;
@@ -221,14 +235,26 @@ class Regions {
     uint64_t forgotten_by = 0;           // the journal's number; then its blocks go
     std::shared_ptr<DiskMemory> memory;  // until it is on the disk
     std::vector<Place> places;
+    // One allocation for all blocks: a new thread's heap grows by a system call for each 4 KiB.
+    std::string tails;
     const std::string* space = nullptr;      // of its first block, which stands for all
     uint64_t sum_of_uses = 0, num_uses = 0;  // the batches of its blocks' last uses, as they came
     bool uses_changed = false;               // since the journal was told
 
-    void add(const BlockRecord& record);
-    RegionTable table() const;
+    static size_t tail_bytes(const BlockRecord& record) {
+      return record.parts.size() * sizeof(uint32_t) + record.text.size();
+    }
+    void add(uint32_t position, const BlockRecord& record);  // It may throw bad_alloc.
+    BlockRecord record(const Place& place, bool with_parts) const;
+    RegionTable table(bool with_parts) const;
     Stamp used() const { return sum_of_uses / std::max<uint64_t>(1, num_uses) << kDepthBits; }
     std::pair<Stamp, uint64_t> order_of_reuse() const { return {used(), life}; }
+  };
+  // How the journal that a start reads has cut the file.
+  struct Cut {
+    uint64_t region_bytes = 0;
+    uint32_t in_turn = 1;  // files that took its regions in turn
+    bool differs = false;  // from today's
   };
   // Who outlives the tier, a disk that hangs, finds out by this.
   struct Alive {
@@ -265,6 +291,7 @@ class Regions {
   void note_region(uint32_t number);
   void note_uses(uint32_t number, const RegionTable& table);
   void note_removal(DiskRef ref);
+  void note_absence(uint32_t number);
   void begin_leaving(uint32_t number);
   bool journal_hangs() const;
   void count_from(uint64_t number);  // the next batch gets a higher one
@@ -273,7 +300,7 @@ class Regions {
   void piece_written(const std::shared_ptr<Writing>& writing, int error);
   void probed(int error);
   Nanos silent_since() const;  // kNever: the disk owes no answer
-  void restore_region(uint32_t number, const RegionTable& table, bool noted);
+  void restore_region(uint32_t number, const RegionTable& table);
 
   const uint32_t number_;
   const std::string folder_;
@@ -283,6 +310,7 @@ class Regions {
   const bool journal_;
   std::atomic<bool> on_{true};
   std::atomic<Stamp> next_victim_{0};
+  Cut restored_cut_;  // It is constant after begin_restore().
 
   mutable std::mutex mutex_;
   // Guarded by mutex_.

@@ -1,6 +1,7 @@
 // What a restart needs of the regions, as changes of a table of keys and values (regions.h); and
 // how it is read again. docs/ssd.md lists the keys.
 #include <algorithm>
+#include <numeric>
 #include <utility>
 
 #include "disk/regions.h"
@@ -10,58 +11,53 @@ namespace {
 
 constexpr std::chrono::milliseconds kLookAtJournal{20};
 
-// What is left of a journal's regions that lie in this file, by their number in it.
-std::map<uint32_t, RegionTable> tables_in(const JournalTable& table, const DiskFile::Found& header,
-                                          const Regions::Space& space, const StampClock& clock) {
-  const uint32_t in_turn = table.contains("cut") ? 1 : header.num_files;
-  std::map<uint32_t, RegionTable> tables;
-  for (const auto& [key, value] : table) {
-    RegionTable found;
-    if (key[0] != 'r' || key.size() != 5) continue;
-    const uint32_t region = region_in(key);
-    if (region % in_turn != header.file || !found.decode(value)) continue;
-    if (const auto uses = table.find(journal_key('u', region)); uses != table.end())
-      found.decode_uses(uses->second, clock);
-    std::erase_if(found.lines, [&](RegionTable::Line& line) {
-      line.record.space = space(*line.record.space, 0);
-      return line.record.space == nullptr ||
-             journal_number(table, removal_key(region, line.position)) == found.life;
-    });
-    tables[region / in_turn] = std::move(found);
+// What is left of one region of a journal. None: its table is damaged.
+std::optional<RegionTable> table_of(uint32_t region, const RegionLines& lines,
+                                    const Regions::Space& space, const StampClock& clock) {
+  std::optional<RegionTable> found(std::in_place);
+  if (!found->decode(lines.at(journal_key('r', region)))) return std::nullopt;
+  if (const auto uses = lines.find(journal_key('u', region)); uses != lines.end())
+    found->decode_uses(uses->second, clock);
+  std::map<const std::string*, const std::string*> spaces;
+  for (const std::string& digest : found->spaces) spaces[&digest] = space(digest, 0);
+  const auto removal = lines.lower_bound(journal_key('x', region));
+  const bool removals =
+      removal != lines.end() && removal->first.starts_with(journal_key('x', region));
+  for (RegionTable::Line& line : found->lines) {
+    const bool removed =
+        removals && journal_number(lines, removal_key(region, line.position)) == found->life;
+    line.record.space = removed ? nullptr : spaces[line.record.space];
   }
-  return tables;
+  std::erase_if(found->lines, [](const auto& line) { return line.record.space == nullptr; });
+  return found;
 }
 
-// The same bytes of the file, in regions of another size.
-std::map<uint32_t, RegionTable> cut_anew(std::map<uint32_t, RegionTable> tables,
-                                         uint64_t from_bytes, uint64_t to_bytes) {
-  std::map<uint32_t, RegionTable> cut;
-  for (auto& [region, table] : tables) {
-    for (RegionTable::Line& line : table.lines) {
-      const uint64_t at = region * from_bytes + line.offset;
-      RegionTable& into = cut[static_cast<uint32_t>(at / to_bytes)];
-      into.life = std::max(into.life, table.life);
-      into.lines.push_back({static_cast<uint32_t>(into.lines.size()),
-                            static_cast<uint32_t>(at % to_bytes), std::move(line.record)});
-    }
+// Adds the same bytes of the file to regions of another size.
+void cut_anew(uint64_t begin, RegionTable table, uint64_t to_bytes,
+              std::map<uint32_t, RegionTable>* cut) {
+  for (RegionTable::Line& line : table.lines) {
+    const uint64_t at = begin + line.offset;
+    RegionTable& into = (*cut)[static_cast<uint32_t>(at / to_bytes)];
+    into.life = std::max(into.life, table.life);
+    into.lines.push_back({static_cast<uint32_t>(into.lines.size()),
+                          static_cast<uint32_t>(at % to_bytes), std::move(line.record)});
   }
-  return cut;
 }
 
 }  // namespace
 
-RegionTable Regions::Region::table() const {
+RegionTable Regions::Region::table(bool with_parts) const {
   RegionTable table;
   table.life = life;
   for (uint32_t position = 0; position < places.size(); ++position) {
     const Place& place = places[position];
-    if (place.live) table.lines.push_back({position, place.offset, place.record});
+    if (place.live) table.lines.push_back({position, place.offset, record(place, with_parts)});
   }
   return table;
 }
 
 void Regions::note_region(uint32_t number) {
-  const RegionTable table = regions_[number].table();
+  const RegionTable table = regions_[number].table(true);
   note_change(journal_key('r', number), table.encode(), false);
   note_uses(number, table);
   names_region_ = true;
@@ -76,7 +72,7 @@ void Regions::note_changed_uses() {
   for (uint32_t number = 0; number < file_->num_regions(); ++number) {
     const std::lock_guard lock(mutex_);
     const Region& region = regions_[number];
-    if (region.state == State::kKept && region.uses_changed) note_uses(number, region.table());
+    if (region.state == State::kKept && region.uses_changed) note_uses(number, region.table(false));
   }
 }
 
@@ -84,11 +80,14 @@ void Regions::note_removal(DiskRef ref) {
   note_change(removal_key(ref.region, ref.position), journal_text(regions_[ref.region].life), true);
 }
 
+void Regions::note_absence(uint32_t number) {
+  for (const char letter : {'r', 'x', 'u'})
+    note_change(journal_key(letter, number), std::nullopt, true);
+}
+
 // The journal goes first: what has left must not come back with a restart.
 void Regions::begin_leaving(uint32_t number) {
-  note_change(journal_key('r', number), std::nullopt, true);
-  note_change(journal_key('x', number), std::nullopt, true);
-  note_change(journal_key('u', number), std::nullopt, true);
+  note_absence(number);
   regions_[number].state = State::kLeaving;
   regions_[number].forgotten_by = going_;
   ++num_leaving_;
@@ -188,55 +187,90 @@ void Regions::count_from(uint64_t number) {
   if (going) going_ = taken_ + 1;
 }
 
-void Regions::restore(const JournalTable& table, const Space& space, const Know& know) {
+uint64_t Regions::begin_restore(const JournalTable& head) {
   const DiskFile::Found& header = file_->found();
   const uint64_t region_bytes = file_->region_bytes();
-  const uint64_t was = table.contains("cut") ? journal_number(table, "cut") : header.region_bytes;
-  const bool same = header.num_files == 1 && header.num_regions == regions_.size() &&
-                    header.region_bytes == region_bytes && was == region_bytes;
-  auto tables = tables_in(table, header, space, common_->clock);
-  if (!same) tables = cut_anew(std::move(tables), was, region_bytes);
-  {
-    const std::lock_guard lock(mutex_);
-    count_from(journal_number(table, "number"));
-    if (!same) {  // One transaction replaces all regions; the header follows it.
-      note_change("r", std::nullopt, true);
-      note_change("x", std::nullopt, true);
-      note_change("u", std::nullopt, true);
-      note_change("cut", journal_text(region_bytes), true);
-    }
+  Cut& cut = restored_cut_;
+  cut = head.contains("cut") ? Cut{journal_number(head, "cut"), 1}
+                             : Cut{header.region_bytes, header.num_files};
+  cut.differs = header.num_files != 1 || header.region_bytes != region_bytes ||
+                cut.region_bytes != region_bytes;
+  const std::lock_guard lock(mutex_);
+  count_from(journal_number(head, "number"));
+  if (cut.differs) {  // One transaction replaces all regions; the header follows it.
+    for (const char* letter : {"r", "x", "u"}) note_change(letter, std::nullopt, true);
   }
-  for (auto& [region, found] : tables) {
-    if (region >= regions_.size()) break;
+  if (cut.differs || header.num_regions != regions_.size())
+    note_change("cut", journal_text(region_bytes), true);
+  return region_bytes / std::gcd(cut.region_bytes, region_bytes) * cut.in_turn;
+}
+
+void Regions::restore(const RegionLines& lines, const Space& space, const Know& know) {
+  const uint64_t region_bytes = file_->region_bytes();
+  const Cut& cut = restored_cut_;
+  const auto take = [&](uint32_t region, RegionTable& found) {
     std::erase_if(found.lines, [&](const RegionTable::Line& line) {
       return line.offset + line.record.length > region_bytes ||
              line.position > region_bytes / kDiskAlign;
     });
-    restore_region(region, found, same);
+    restore_region(region, found);
     for (const RegionTable::Line& line : found.lines) {
       const DiskRef ref{found.life, region, line.position, number_};
       if (!know(ref, line.record)) erase(ref);
     }
+  };
+  std::map<uint32_t, RegionTable> anew;
+  for (const auto& [key, value] : lines) {
+    if (key[0] != 'r' || key.size() != 5) continue;
+    const uint32_t region = region_in(key);
+    if (region % cut.in_turn != file_->found().file) continue;
+    if (!cut.differs && region >= regions_.size()) {  // The file has become shorter.
+      const std::lock_guard lock(mutex_);
+      note_absence(region);
+    } else if (auto found = table_of(region, lines, space, common_->clock); found && cut.differs) {
+      cut_anew(region / cut.in_turn * cut.region_bytes, std::move(*found), region_bytes, &anew);
+    } else if (found) {
+      take(region, *found);
+    }
+  }
+  for (auto& [region, found] : anew) {
+    if (region < regions_.size()) take(region, found);
   }
 }
 
-void Regions::restore_region(uint32_t number, const RegionTable& table, bool noted) {
-  const std::lock_guard lock(mutex_);
-  Region& region = regions_[number];
+// The region is built without the lock, so that several threads can restore one disk.
+void Regions::restore_region(uint32_t number, const RegionTable& table) {
+  Region region;
   region.state = State::kKept;
   region.life = table.life;
-  common_->lives = std::max(common_->lives.load(), table.life);
-  --num_unused_;
-  std::erase(free_, number);
+  size_t num_places = 0, tail_bytes = 0;
+  uint64_t bytes = 0;
   for (const RegionTable::Line& line : table.lines) {
-    if (region.places.size() <= line.position) region.places.resize(line.position + 1);
-    region.places[line.position] = {line.record, line.offset, true, false};
-    region.add(line.record);
-    ++usage_.blocks;
-    usage_.bytes += line.record.length;
+    num_places = std::max<size_t>(num_places, line.position + 1);
+    tail_bytes += Region::tail_bytes(line.record);
+    bytes += line.record.length;
   }
-  if (!noted) note_region(number);
-  if (region.live == 0) begin_leaving(number);
+  region.places.resize(num_places);
+  region.tails.reserve(tail_bytes);
+  for (const RegionTable::Line& line : table.lines) {
+    region.places[line.position].offset = line.offset;
+    region.add(line.position, line.record);
+  }
+  uint64_t lives = common_->lives.load();
+  while (lives < table.life && !common_->lives.compare_exchange_weak(lives, table.life)) {
+  }
+  const std::lock_guard lock(mutex_);
+  regions_[number] = std::move(region);
+  --num_unused_;
+  usage_.blocks += table.lines.size();
+  usage_.bytes += bytes;
+  if (restored_cut_.differs) note_region(number);
+  if (table.lines.empty()) begin_leaving(number);
+}
+
+void Regions::end_restore() {
+  const std::lock_guard lock(mutex_);
+  std::erase_if(free_, [&](uint32_t number) { return regions_[number].state != State::kFree; });
 }
 
 }  // namespace kvstore

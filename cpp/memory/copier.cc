@@ -3,6 +3,7 @@
 #include <algorithm>
 #include <system_error>
 
+#include "memory/host_limits.h"
 #include "values/interrupt.h"
 
 namespace kvstore {
@@ -17,7 +18,7 @@ constexpr std::chrono::milliseconds kLook{50};
 }  // namespace
 
 Copier::Copier(unsigned threads) {
-  if (threads == 0) threads = std::clamp(std::thread::hardware_concurrency(), 1U, kThreadsMax);
+  if (threads == 0) threads = std::min(HostLimits().cpus(), kThreadsMax);
   try {
     for (unsigned i = 1; i < threads; ++i) helpers_.emplace_back([this] { help(); });
   } catch (...) {

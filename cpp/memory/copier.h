@@ -18,7 +18,7 @@ namespace kvstore {
 
 class Copier {
  public:
-  // `threads` in all, the caller of run() included; 0: chosen by the number of cores.
+  // `threads` in all, the caller of run() included; 0: by the CPUs that the process may use.
   explicit Copier(unsigned threads);
   ~Copier();
   Copier(const Copier&) = delete;

@@ -8,6 +8,7 @@
 #include <fstream>
 #include <optional>
 #include <sstream>
+#include <thread>
 
 #include "values/system.h"
 
@@ -101,6 +102,23 @@ std::vector<HostLimits::Cgroup> HostLimits::cgroups(const std::string& controlle
     groups.push_back({"the container", mount + "/", v2});
   }
   return groups;
+}
+
+unsigned HostLimits::cpus() const {
+  IdList allowed = parse_id_list(fields_in(root_ + "/proc/self/status", {"Cpus_allowed_list:"})[0]);
+  // The mask of a virtual machine also names CPUs that could be plugged in.
+  const IdList online = parse_id_list(first_line(root_ + "/sys/devices/system/cpu/online"));
+  if (!online.empty()) allowed = common(allowed, online);
+  uint64_t count = allowed.empty() ? std::thread::hardware_concurrency() : allowed.size();
+  for (const auto& [name, folder, v2] : cgroups("cpu")) {
+    std::istringstream words(v2 ? first_line(folder + "cpu.max")
+                                : first_line(folder + "cpu.cfs_quota_us") + " " +
+                                      first_line(folder + "cpu.cfs_period_us"));
+    int64_t quota = 0, period = 0;  // Without a limit the quota is "max", or -1.
+    if (words >> quota >> period && quota > 0 && period > 0)
+      count = std::min(count, static_cast<uint64_t>((quota - 1) / period + 1));
+  }
+  return static_cast<unsigned>(std::max<uint64_t>(1, count));
 }
 
 MemoryRoom HostLimits::machine_memory() const {

@@ -1,5 +1,5 @@
-// What the kernel lets this process have, as /proc and /sys tell it: memory, huge pages, locked
-// memory and NUMA nodes. Every call reads the files anew. Threads: any.
+// What the kernel lets this process have, as /proc and /sys tell it: CPUs, memory, huge pages,
+// locked memory and NUMA nodes. Every call reads the files anew. Threads: any.
 #pragma once
 
 #include <cstdint>
@@ -25,6 +25,8 @@ class HostLimits {
  public:
   explicit HostLimits(std::string root = "") : root_(std::move(root)) {}  // Tests make up a root.
 
+  // Those of the affinity mask, or fewer if a cgroup's quota, rounded up, allows no more. At least 1.
+  unsigned cpus() const;
   MemoryRoom machine_memory() const;
   MemoryRoom memory() const;
   // In reserved huge pages of 2 MiB, on the NUMA nodes of the cpuset and within the cgroups' limits.

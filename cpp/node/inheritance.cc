@@ -7,7 +7,7 @@
 namespace kvstore {
 namespace {
 
-constexpr size_t kSettledAtOnce = 1024;  // A removal waits for no more.
+constexpr size_t kSettledAtOnce = 1024;  // by each thread. A removal waits for no more.
 
 }  // namespace
 
@@ -83,42 +83,74 @@ void Inheritance::note_removal_of_all(const Namespace& space) {
   for (auto& [own, known] : namespaces_) own = own == &space ? nullptr : own;
 }
 
-bool Inheritance::commit_one(ManifestBlock& block, SlotId slot, EntryRef* lease) {
-  const auto part_size = blocks_.namespaces.part_size(block.part_bytes);
-  if (!part_size || block.name_space >= namespaces_.size()) return false;
+bool Inheritance::commit_one(ManifestBlock& block, SlotId slot, PartSizeId part_size,
+                             EntryRef* lease) {
+  if (block.name_space >= namespaces_.size()) return false;
   const auto& [space, known] = namespaces_[block.name_space];
   if (space == nullptr ||
       (!removed_.empty() &&
        removed_.contains(blocks_.stripes.name(block.key, *space).fingerprint())))
     return false;
-  if (!blocks_.table.inherit({.key = block.key,
-                              .space = space,
-                              .version = known.version,
-                              .slot = slot,
-                              .length = block.place.length,
-                              .stamp = block.stamp,
-                              .parts = block.parts,
-                              .text = std::move(block.text),
-                              .part_size = *part_size,
-                              .replicas = block.replicas,
-                              .hot = (block.flags & ManifestBlock::kHotCopy) != 0,
-                              .reused = (block.flags & ManifestBlock::kReused) != 0},
-                             lease))
-    return false;
-  if ((block.flags & ManifestBlock::kKept) != 0) blocks_.table.keep(block.key, *space, true, true);
+  return blocks_.table.inherit({.key = block.key,
+                                .space = space,
+                                .version = known.version,
+                                .slot = slot,
+                                .length = block.place.length,
+                                .stamp = block.stamp,
+                                .parts = std::move(block.parts),
+                                .text = std::move(block.text),
+                                .part_size = part_size,
+                                .replicas = block.replicas,
+                                .hot = (block.flags & ManifestBlock::kHotCopy) != 0,
+                                .reused = (block.flags & ManifestBlock::kReused) != 0},
+                               lease);
+}
+
+// A stripe's blocks stay in one lane, so that its policy gets them in the order of their age.
+bool Inheritance::deal(std::span<Lane> lanes) {
+  for (Lane& lane : lanes) lane.clear();
+  const size_t end = std::min(slots_.size(), num_settled_ + kSettledAtOnce * lanes.size());
+  if (num_settled_ == end) return false;
+  for (ManifestBlock block; num_settled_ < end; ++num_settled_) {
+    const Manifest::Cursor at = *next_block_;
+    next_block_->next(&block);
+    if (slots_[num_settled_] == kNoSlot) continue;
+    const uint32_t stripe = Stripes::number_of(blocks_.stripes.hash(block.key));
+    lanes[stripe % lanes.size()].emplace_back(at, slots_[num_settled_]);
+  }
   return true;
 }
 
-uint64_t Inheritance::settle(bool commits) {
-  std::unique_lock lock(mutex_);
-  for (ManifestBlock block; pending() && next_block_->next(&block);) {
-    if (const SlotId slot = slots_[num_settled_]; slot != kNoSlot) {
-      const auto held = holds_.find(slot);
-      const bool kept =
-          commits && commit_one(block, slot, held == holds_.end() ? nullptr : &held->second.lease);
-      if (!kept && held == holds_.end()) pool_.free(slot);
+void Inheritance::settle_lane(const Lane& lane, bool commits) {
+  ManifestBlock block;
+  uint64_t part_bytes = 0;  // of the last block; finding its id takes a lock
+  std::optional<PartSizeId> part_size;
+  for (auto [cursor, slot] : lane) {
+    const auto held = holds_.find(slot);
+    bool kept = false;
+    try {
+      if (commits && cursor.next(&block)) {
+        if (std::exchange(part_bytes, block.part_bytes) != block.part_bytes || !part_size)
+          part_size = blocks_.namespaces.part_size(part_bytes);
+        EntryRef* const lease = held == holds_.end() ? nullptr : &held->second.lease;
+        kept = part_size && commit_one(block, slot, *part_size, lease);
+      }
+      if (kept && (block.flags & ManifestBlock::kKept) != 0)
+        blocks_.table.keep(block.key, *namespaces_[block.name_space].first, true, true);
+    } catch (
+        const std::bad_alloc&) {  // NOLINT(bugprone-empty-catch): the block or its pin is lost.
     }
-    if (++num_settled_ % kSettledAtOnce != 0) continue;
+    if (!kept && held == holds_.end()) pool_.free(slot);
+  }
+}
+
+uint64_t Inheritance::settle(bool commits) {
+  // The adaptive policy has one lock, and one order for all stripes.
+  std::vector<Lane> lanes(blocks_.adaptive.on() ? 1 : copier_.threads());
+  for (Lane& lane : lanes) lane.reserve(kSettledAtOnce * lanes.size());
+  std::unique_lock lock(mutex_);
+  while (pending() && deal(lanes)) {
+    copier_.run(lanes.size(), !commits, [&](size_t i) { settle_lane(lanes[i], commits); });
     lock.unlock();
     std::this_thread::yield();
     lock.lock();

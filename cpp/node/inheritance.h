@@ -4,9 +4,10 @@
 //
 // A *hold* is a slot that a client of an earlier process may still read or write. It stays out of use
 // until the locks of all those clients are gone.
-// Threads: any. It has no thread of its own.
+// Threads: any. It has no thread of its own; the copier's help to fill the table.
 #pragma once
 
+#include "memory/copier.h"
 #include "node/manifest.h"
 #include "node/session.h"
 
@@ -14,8 +15,8 @@ namespace kvstore {
 
 class Inheritance {
  public:
-  Inheritance(Segment& segment, Pool& pool, Blocks& blocks)
-      : segment_(segment), pool_(pool), blocks_(blocks) {}
+  Inheritance(Segment& segment, Pool& pool, Blocks& blocks, Copier& copier)
+      : segment_(segment), pool_(pool), blocks_(blocks), copier_(copier) {}
 
   // Returns the manifest if the pool that it describes suits these options; else null, and why.
   static std::unique_ptr<Manifest> claim(const Descriptor& data, const Descriptor& manifest,
@@ -44,11 +45,17 @@ class Inheritance {
     EntryRef lease = kNoEntry;  // if its block is in the table; else the slot is granted
   };
   uint64_t settle(bool commits);
-  bool commit_one(ManifestBlock& block, SlotId slot, EntryRef* lease);
+  // Blocks of the manifest that one thread settles, the oldest first.
+  using Lane = std::vector<std::pair<Manifest::Cursor, SlotId>>;
+  // REQUIRES (these three): mutex_, held by the thread that is in settle().
+  bool deal(std::span<Lane> lanes);  // Returns whether there were any blocks left.
+  void settle_lane(const Lane& lane, bool commits);
+  bool commit_one(ManifestBlock& block, SlotId slot, PartSizeId part_size, EntryRef* lease);
 
   Segment& segment_;
   Pool& pool_;
   Blocks& blocks_;
+  Copier& copier_;
   std::atomic<bool> pending_{false};
   mutable std::mutex mutex_;  // It guards the rest, and comes before a stripe's.
   std::unique_ptr<Manifest> manifest_;

@@ -130,7 +130,7 @@ class Node {
   Loans loans_;
   ReportRounds report_rounds_;
   ReplicationState replication_;
-  Inheritance inheritance_{*segment_, pool_, blocks_};
+  Inheritance inheritance_{*segment_, pool_, blocks_, copier_};
   const uint64_t dram_bytes_, pool_id_;
   const Nanos keep_pool_ns_;
 

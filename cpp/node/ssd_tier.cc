@@ -17,6 +17,14 @@ DiskRef to_disk(TierRef ref) {
   return {ref.generation, static_cast<uint32_t>(ref.place >> 32), low >> 8, low & 0xFF};
 }
 
+Regions::Space opener_of_namespaces(Blocks& blocks) {
+  return [&blocks](const std::string& digest, uint32_t version) -> const std::string* {
+    Namespace* const space = blocks.namespaces.open(digest);
+    if (space != nullptr && version > 0) blocks.table.clear(*space, version);
+    return space == nullptr ? nullptr : &space->digest;
+  };
+}
+
 }  // namespace
 
 DiskOptions disk_options(const NodeOptions& options) {
@@ -54,8 +62,8 @@ Tier::Room SsdTier::reserve(uint64_t length, const Namespace& space, bool caller
   return {to_tier(room->ref), room->memory, std::move(room->owner)};
 }
 
-void SsdTier::commit(TierRef ref, BlockRecord record, bool rewrite) {
-  disk_of(ref).commit(to_disk(ref), std::move(record), rewrite);
+bool SsdTier::commit(TierRef ref, BlockRecord record, bool rewrite) {
+  return disk_of(ref).commit(to_disk(ref), record, rewrite);
 }
 
 void SsdTier::abort(TierRef ref) { disk_of(ref).abort(to_disk(ref)); }
@@ -66,7 +74,17 @@ Tier::Held SsdTier::holds(TierRef ref, const BlockKey& key, const Namespace& spa
 }
 
 std::optional<TierBlock> SsdTier::find(TierRef ref, const Namespace* only) const {
-  auto found = disk_of(ref).find(to_disk(ref), only == nullptr ? nullptr : &only->digest);
+  return block_at(ref, only, true);
+}
+
+std::optional<TierBlock> SsdTier::outline(TierRef ref, const Namespace* only) const {
+  return block_at(ref, only, false);
+}
+
+std::optional<TierBlock> SsdTier::block_at(TierRef ref, const Namespace* only,
+                                           bool with_parts) const {
+  auto found =
+      disk_of(ref).find(to_disk(ref), only == nullptr ? nullptr : &only->digest, with_parts);
   if (!found) return std::nullopt;
   return TierBlock{ref, found->offset, std::move(found->record), disk_of(ref).on()};
 }
@@ -144,7 +162,7 @@ void SsdTier::start(TierIndex& index, Callback wake_evictor, Callback room_freed
 void SsdTier::empty_region(TierIndex& index, const Regions::Leaving& leaving) {
   rewrite(index, leaving.used);
   for (const DiskRef ref : leaving.blocks) {
-    if (const auto block = find(to_tier(ref), nullptr)) index.lose(*block, true);
+    if (const auto block = outline(to_tier(ref), nullptr)) index.lose(*block, true);
   }
   disks_->disk(leaving.disk).forget(leaving.region);
 }
@@ -172,44 +190,55 @@ void SsdTier::rewrite(TierIndex& index, const std::vector<DiskRef>& hit) {
   read(wanted, deadline, write, {}, {});
 }
 
-std::vector<Disks::Restored> SsdTier::restore(
-    Blocks& blocks, Promoter& promoter, const std::vector<std::optional<JournalTable>>& journals) {
-  const auto open = [&](const std::string& digest, uint32_t version) -> const std::string* {
-    Namespace* const space = blocks.namespaces.open(digest);
-    if (space != nullptr && version > 0) blocks.table.clear(*space, version);
-    return space == nullptr ? nullptr : &space->digest;
-  };
-  std::vector<TierRef> pins;
-  auto outcomes = disks_->restore(journals, open, [&](DiskRef ref, const BlockRecord& record) {
-    if (record.kept) pins.push_back(to_tier(ref));
-    return blocks.tier_index.restore(to_tier(ref), record);
-  });
-  for (const auto& journal : journals) {
-    if (!journal) continue;
-    for (const auto& [key, value] : *journal) {
-      Namespace* const space =
-          key[0] == kLabelKey ? blocks.namespaces.find(key.substr(1)) : nullptr;
-      if (space == nullptr) continue;
-      const std::vector<uint8_t> label(value.begin(), value.end());
-      blocks.quotas.bind(*space, wire::decode<wire::Label>(label, 1).value_or(wire::Label{}));
+std::vector<Disks::Restoring> SsdTier::begin_restore(
+    Blocks& blocks, const std::vector<std::optional<JournalTable>>& heads) {
+  auto outcomes = disks_->begin_restore(heads, opener_of_namespaces(blocks));
+  for (const auto& head : heads) {
+    if (!head) continue;
+    for (const auto& [key, value] : *head) {
+      if (key[0] == kLabelKey) labels_.emplace(key.substr(1), value);
     }
+  }
+  return outcomes;
+}
+
+void SsdTier::restore(Blocks& blocks, size_t disk, const RegionLines& lines) {
+  std::vector<TierRef> pins;
+  const Namespace* space = nullptr;  // of the last block; finding one takes a lock
+  const auto know = [&](DiskRef ref, const BlockRecord& record) {
+    if (space == nullptr || &space->digest != record.space)
+      space = blocks.namespaces.find(*record.space);
+    if (record.kept) pins.push_back(to_tier(ref));
+    return blocks.tier_index.restore(to_tier(ref), record, *space);
+  };
+  disks_->disk(disk).restore(lines, opener_of_namespaces(blocks), know);
+  const std::lock_guard lock(pins_mutex_);
+  pins_.insert(pins_.end(), pins.begin(), pins.end());
+}
+
+void SsdTier::end_restore(Blocks& blocks, Promoter& promoter) {
+  for (size_t disk = 0; disk < disks_->size(); ++disk) disks_->disk(disk).end_restore();
+  for (const auto& [digest, value] : std::exchange(labels_, {})) {
+    Namespace* const space = blocks.namespaces.find(digest);
+    if (space == nullptr) continue;
+    const std::vector<uint8_t> label(value.begin(), value.end());
+    blocks.quotas.bind(*space, wire::decode<wire::Label>(label, 1).value_or(wire::Label{}));
   }
   {
     const std::lock_guard lock(pins_mutex_);
-    pins_ = std::move(pins);
+    std::ranges::sort(pins_, {}, [](TierRef ref) { return std::pair(ref.generation, ref.place); });
     blocks_ = &blocks;
     promoter_ = &promoter;
   }
   restore_pins();
   disks_->want_work();
-  return outcomes;
 }
 
 // The pin then lives in DRAM alone. Left in the journal, it would come back after an unpin.
 void SsdTier::restore_pins() {
   constexpr size_t kPinsAtOnce = 64;
   const std::lock_guard lock(pins_mutex_);
-  if (pins_.empty() || !disks_->on()) return;
+  if (pins_.empty() || blocks_ == nullptr || !disks_->on()) return;
   std::map<const Namespace*, std::vector<BlockKey>> by_space;
   std::vector<TierRef> restored;
   std::erase_if(pins_, [&](TierRef ref) {

@@ -17,10 +17,14 @@ class SsdTier final : public Tier {
   explicit SsdTier(std::unique_ptr<Disks> disks) : disks_(std::move(disks)) {}
   ~SsdTier() override;
   Disks& disks() const { return *disks_; }
-  // Makes the blocks that the disks' journals name known again. Those that were pinned are promoted
-  // and pinned as soon as their disk is on.
-  std::vector<Disks::Restored> restore(Blocks& blocks, Promoter& promoter,
-                                       const std::vector<std::optional<JournalTable>>& journals);
+  // A start makes the blocks that the disks' journals name known again, in these three steps.
+  //   1. begin_restore() gets the lines that belong to no region, and says which journals count.
+  //   2. restore() gets their regions, a few at a time, in any order and on any threads.
+  //   3. After end_restore(), blocks that were pinned are promoted and pinned once their disk is on.
+  std::vector<Disks::Restoring> begin_restore(
+      Blocks& blocks, const std::vector<std::optional<JournalTable>>& heads);
+  void restore(Blocks& blocks, size_t disk, const RegionLines& lines);
+  void end_restore(Blocks& blocks, Promoter& promoter);
   // Writes what is in DRAM, the youngest first, until the deadline, so that a restart finds it.
   // If the pool is kept, only pinned blocks are written.
   // It returns how many pinned blocks are lost, since they were not written.
@@ -30,10 +34,11 @@ class SsdTier final : public Tier {
   bool admits(uint64_t fingerprint, bool reused) override;
   bool expiring(TierRef ref, Stamp stamp) const override;
   Room reserve(uint64_t length, const Namespace& space, bool caller_waits) override;
-  void commit(TierRef ref, BlockRecord record, bool rewrite) override;
+  bool commit(TierRef ref, BlockRecord record, bool rewrite) override;
   void abort(TierRef ref) override;
   Held holds(TierRef ref, const BlockKey& key, const Namespace& space) const override;
   std::optional<TierBlock> find(TierRef ref, const Namespace* only) const override;
+  std::optional<TierBlock> outline(TierRef ref, const Namespace* only) const override;
   RecordUse touch(TierRef ref, Stamp stamp, uint8_t replicas, bool hit) override;
   void read(std::span<const TierBlock> blocks, Nanos deadline, const Take& take,
             const std::function<bool()>& stopped, const std::function<size_t()>& prepare) override;
@@ -55,14 +60,16 @@ class SsdTier final : public Tier {
 
  private:
   Regions& disk_of(TierRef ref) const;
+  std::optional<TierBlock> block_at(TierRef ref, const Namespace* only, bool with_parts) const;
   void empty_region(TierIndex& index, const Regions::Leaving& leaving);
   void rewrite(TierIndex& index, const std::vector<DiskRef>& hit);
   void restore_pins();
 
   const std::unique_ptr<Disks> disks_;
+  JournalTable labels_;        // by digest, from begin_restore() to end_restore()
   std::mutex pins_mutex_;      // It guards the next three.
   std::vector<TierRef> pins_;  // of the last process, which are still to be restored
-  Blocks* blocks_ = nullptr;
+  Blocks* blocks_ = nullptr;   // until end_restore()
   Promoter* promoter_ = nullptr;
   enum class Start : uint8_t { kHeldBack, kReleased, kServing };
   std::atomic<Start> start_{Start::kServing};

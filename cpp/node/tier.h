@@ -60,13 +60,18 @@ class Tier {
     bool later = false;  // There will be room when the tier has caught up.
   };
   virtual Room reserve(uint64_t length, const Namespace& space, bool caller_waits) = 0;
-  virtual void commit(TierRef ref, BlockRecord record, bool rewrite) = 0;  // It replaces a copy.
+  // `rewrite`: it replaces a copy. Without memory for the record it aborts, and returns false.
+  virtual bool commit(TierRef ref, BlockRecord record, bool rewrite) = 0;
   virtual void abort(TierRef ref) = 0;
 
   enum class Held : uint8_t { kNo, kOffline, kReadable };
   // Says whether `ref` is this key in the namespace's current version.
   virtual Held holds(TierRef ref, const BlockKey& key, const Namespace& space) const = 0;
   virtual std::optional<TierBlock> find(TierRef ref, const Namespace* only = nullptr) const = 0;
+  // As find(), but the record may lack its checksums.
+  virtual std::optional<TierBlock> outline(TierRef ref, const Namespace* only) const {
+    return find(ref, only);
+  }
   // Raises the record's stamp and replicas, and returns what they were. `hit`: a client asked for it.
   virtual RecordUse touch(TierRef ref, Stamp stamp, uint8_t replicas, bool hit) = 0;
   // Calls take(i, bytes, lost) once for each block, on this thread and in any order; without bytes

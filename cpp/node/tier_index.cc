@@ -40,7 +40,7 @@ void TierIndex::scan(uint32_t number, const Namespace* only, const Visit& visit)
       for (auto at = refs.begin(bucket); at != refs.end(bucket); ++at) some.push_back(at->second);
     }
     for (const TierRef ref : some) {
-      if (const auto block = tier_->find(ref, only)) visit(stripe, *block);
+      if (const auto block = tier_->outline(ref, only)) visit(stripe, *block);
     }
   }
 }
@@ -53,8 +53,9 @@ std::optional<RecordUse> TierIndex::touch(const LockedStripe& stripe, const Bloc
 
 void TierIndex::commit(const LockedStripe& stripe, const BlockName& name, TierRef ref,
                        BlockRecord record, bool rewrite) {
-  count_tier_bytes(name.space, static_cast<int64_t>(record.length));
-  tier_->commit(ref, std::move(record), rewrite);
+  const auto length = static_cast<int64_t>(record.length);
+  if (!tier_->commit(ref, std::move(record), rewrite)) return;
+  count_tier_bytes(name.space, length);
   try {
     const auto [at, is_new] = refs_[stripe].try_emplace(name.fingerprint(), ref);
     if (!is_new) count_tier_bytes(name.space, -tier_->erase(std::exchange(at->second, ref), false));
@@ -119,8 +120,8 @@ void TierIndex::move(const TierBlock& block, TierRef to, BlockRecord record) {
   commit(stripe, name, to, std::move(record), true);
 }
 
-bool TierIndex::restore(TierRef ref, const BlockRecord& record) {
-  const BlockName name = name_of(record);
+bool TierIndex::restore(TierRef ref, const BlockRecord& record, const Namespace& space) {
+  const BlockName name = stripes_.name(record.key, space);
   const LockedStripe stripe = stripes_.lock(name.hash);
   if (record.version != name.space.version.load()) return false;
   if (!refs_[stripe].try_emplace(name.fingerprint(), ref).second) return false;

@@ -22,7 +22,7 @@ class TierIndex {
                               Tier::Held least = Tier::Held::kReadable) const;
   std::optional<TierBlock> find_demoted(const BlockName& name) const;
   // Visits the blocks of a stripe, also those in DRAM or on an offline device, and releases its lock
-  // now and then. The visitor may erase the block that it is given.
+  // now and then. The visitor may erase the block that it is given, which is a Tier::outline().
   using Visit = std::function<void(const LockedStripe&, const TierBlock&)>;
   void scan(uint32_t number, const Namespace* only, const Visit& visit);
   // As Tier::touch(); it returns nothing unless the block is readable there.
@@ -47,8 +47,9 @@ class TierIndex {
   // Erases a block that the tier evicts or has found bad. Returns false if it was gone already.
   bool lose(const TierBlock& block, bool evicted);
   void move(const TierBlock& block, TierRef to, BlockRecord record);  // It commits or aborts `to`.
-  bool restore(TierRef ref, const BlockRecord& record);  // It refuses what is stale or known.
-  void resync() { log_.resync(); }                       // A device has gone offline or come back.
+  // It refuses what is stale or known. `space` is the record's.
+  bool restore(TierRef ref, const BlockRecord& record, const Namespace& space);
+  void resync() { log_.resync(); }  // A device has gone offline or come back.
 
  private:
   Tier* const tier_;

@@ -5,7 +5,9 @@
 #include <optional>
 #include <string>
 
+#include "memory/host_limits.h"
 #include "python/bindings.h"
+#include "server/server.h"
 
 namespace kvstore {
 namespace {
@@ -55,20 +57,37 @@ std::vector<std::string> folders(Node& node) {
   return opened;
 }
 
-py::list restore(Node& node, const std::vector<std::optional<JournalTable>>& tables) {
-  if (tables.size() != ssd_of(node).size()) raise_error("InvalidArgument", "give one table a disk");
+// [(outcome, the disk whose journal has the regions or None, step)]
+py::list begin_restore(Node& node, const std::vector<std::optional<JournalTable>>& heads) {
+  if (heads.size() != ssd_of(node).size()) raise_error("InvalidArgument", "give one table a disk");
   constexpr const char* kNames[] = {"kept", "moved", "refused", "stale", "left out"};
   py::list outcomes;
-  for (const auto outcome : without_gil_if(
-           true, [&] { return node.ssd_tier()->restore(node.blocks(), node.promoter(), tables); }))
-    outcomes.append(kNames[static_cast<size_t>(outcome)]);
+  for (const auto& [outcome, journal, step] :
+       without_gil_if(true, [&] { return node.ssd_tier()->begin_restore(node.blocks(), heads); }))
+    outcomes.append(py::make_tuple(kNames[static_cast<size_t>(outcome)], journal, step));
   return outcomes;
+}
+
+void restore(Node& node, size_t disk, const std::map<std::string, py::buffer>& given) {
+  if (disk >= ssd_of(node).size()) raise_error("InvalidArgument", "there is no such disk");
+  std::vector<py::buffer_info> views;
+  RegionLines lines;
+  for (const auto& [key, value] : given) {
+    const py::buffer_info& view = views.emplace_back(value.request());
+    lines[key] = {static_cast<const char*>(view.ptr), static_cast<size_t>(view.size)};
+  }
+  without_gil_if(true, [&] { node.ssd_tier()->restore(node.blocks(), disk, lines); });
 }
 
 }  // namespace
 
 void bind_disk(py::module_& m, NodeClass& node) {
   m.def("read_region", &read_region);
+  m.def("usable_cpus", [](const std::string& root) { return HostLimits(root).cpus(); });
+  m.def("default_threads", [](unsigned cpus, size_t disks) {
+    const ServerThreads threads = default_threads(cpus, disks);
+    return std::pair(threads.io, threads.slow);
+  });
   node.def("ssd_news", &news)
       .def("ssd_words",
            [](Node& self, size_t disk, int64_t timeout_ns) {
@@ -81,7 +100,14 @@ void bind_disk(py::module_& m, NodeClass& node) {
            })
       .def("ssd_folders", &folders)
       .def("ssd_missing", [](Node& self) { return ssd_of(self).missing(); })
+      .def("ssd_begin_restore", &begin_restore)
       .def("ssd_restore", &restore)
+      .def("ssd_end_restore",
+           [](Node& self) {
+             ssd_of(self);  // It raises if there is none.
+             without_gil_if(true,
+                            [&] { self.ssd_tier()->end_restore(self.blocks(), self.promoter()); });
+           })
       .def("ssd_save",
            [](Node& self, int64_t timeout_ns) {
              ssd_of(self);  // It raises if there is none.

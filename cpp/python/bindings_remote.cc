@@ -75,16 +75,18 @@ std::shared_ptr<Store> connect_store(const std::string& address, const Token& to
 // What a server serves, and the RDMA NICs by which it is read.
 struct Serving {
   OpenService open;
+  size_t disks = 0;
   Fabrics nics{};
 };
 
 Serving open_node(const std::shared_ptr<Node>& node, bool ucx) {
-  if (!ucx) return {serve_node(node)};
+  const size_t disks = node->ssd() == nullptr ? 0 : node->ssd()->size();
+  if (!ucx) return {serve_node(node), disks};
   std::string error;
   std::shared_ptr<Exposure> exposure;
   without_gil_if(true, [&] { exposure = expose(node, &error); });
   if (exposure == nullptr) raise_error("InvalidArgument", "ucx: " + error);
-  return {serve_node(node, exposure), nics_of(*exposure)};
+  return {serve_node(node, exposure), disks, nics_of(*exposure)};
 }
 
 std::shared_ptr<Revocations> revocations_of_node(bool in_cluster) {
@@ -143,6 +145,7 @@ class ServerHandle {
     options.advertise = std::move(advertise);
     options.revocations = revocations_;
     options.io_threads = io_threads;
+    options.disks = serving.disks;
     options.connections_max = connections_max;
     if (hello_ns > 0) options.hello = hello_ns;
     if (stall_ns > 0) options.stall = stall_ns;

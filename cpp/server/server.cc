@@ -6,17 +6,29 @@
 #include <cerrno>
 #include <system_error>
 
+#include "memory/host_limits.h"
 #include "wire/resolver.h"
 
 namespace kvstore {
 namespace {
 
 constexpr size_t kEventsKept = 1000;
-constexpr unsigned kIoThreadsMax = 4;
-constexpr unsigned kSlowThreads = 16;  // most of them wait, for a disk or for a client
+constexpr size_t kIoThreadsFew = 4, kIoThreadsMax = 64;
+constexpr size_t kSlowThreadsMin = 16, kSlowThreadsMax = 256;
+constexpr size_t kSlowThreadsPerDisk = 8;
 constexpr uint64_t kFirstConnection = uint64_t{1} << 32;  // below are a loop's own names
 
 }  // namespace
+
+// A loop sends about 3 GB/s over TCP. Beyond a few, half of the CPUs are left to the engines. A slow
+// thread promotes as much, and waits for its disk half of the time; such a disk gives 7 to 14 GB/s.
+ServerThreads default_threads(unsigned cpus, size_t disks) {
+  const size_t io =
+      std::min<size_t>(cpus, std::clamp<size_t>(cpus / 2, kIoThreadsFew, kIoThreadsMax));
+  const size_t slow = std::clamp(std::min(kSlowThreadsPerDisk * disks, size_t{2} * cpus),
+                                 kSlowThreadsMin, kSlowThreadsMax);
+  return {static_cast<unsigned>(io), static_cast<unsigned>(slow)};
+}
 
 std::unique_ptr<Server> Server::start(OpenService open, const ServerOptions& options,
                                       std::string* error) {
@@ -85,16 +97,15 @@ void Server::choose_paths() {
 }
 
 void Server::start_threads() {
-  const unsigned cores = std::max(1U, std::thread::hardware_concurrency());
-  const unsigned count =
-      options_.io_threads > 0 ? options_.io_threads : std::min(cores, kIoThreadsMax);
+  const ServerThreads threads = default_threads(HostLimits().cpus(), options_.disks);
+  const unsigned count = options_.io_threads > 0 ? options_.io_threads : threads.io;
   for (unsigned i = 0; i < count; ++i) {
     loops_.push_back(std::make_unique<Loop>(
         parts_, [this](Descriptor socket) { admit(std::move(socket)); },
         [this] { num_connections_.fetch_sub(1); }));
   }
   loops_.front()->listen(std::move(listeners_));
-  for (unsigned i = 0; i < kSlowThreads; ++i)
+  for (unsigned i = 0; i < threads.slow; ++i)
     slow_threads_.emplace_back([this] { run_slow_work(); });
   for (const auto& loop : loops_) loop->start();
 }

@@ -1,7 +1,7 @@
 // Serves other processes: listens, deals connections to its loops, and ends sessions whose process
 // is dead. What is served is a Service (service.h); a node's is in requests.h.
 //
-// Threads: any. Its own: the loops, each with an epoll and the connections dealt to it, and one for
+// Threads: any. Its own: the loops, each with an epoll and the connections dealt to it, and some for
 //   requests that take long.
 // Owns: listeners, loops, sessions.
 #pragma once
@@ -24,6 +24,12 @@
 
 namespace kvstore {
 
+struct ServerThreads {
+  unsigned io;    // the loops
+  unsigned slow;  // for requests that take long: above all, those that read from an SSD
+};
+ServerThreads default_threads(unsigned cpus, size_t disks);
+
 struct ServerOptions {
   std::vector<Address> listen;
   // A node's addresses for its clients. Empty: those of `listen` that name a NIC. A master has none.
@@ -31,7 +37,8 @@ struct ServerOptions {
   std::vector<std::string> nics;  // that clients read over by RDMA
   Token token;
   std::shared_ptr<Revocations> revocations = std::make_shared<Revocations>();
-  unsigned io_threads = 0;  // 0: chosen by the number of cores
+  unsigned io_threads = 0;  // 0: by the CPUs that the process may use
+  size_t disks = 0;         // of the node's SSD tier
   uint32_t connections_max = 4096;
   uint32_t connections_of_a_peer = 64;
   Nanos hello = timing.hello;

@@ -42,6 +42,32 @@ constexpr uint32_t power_of_x(unsigned exponent) {
   return power;
 }
 
+// x^(8 * 2^i), which moves a checksum past 2^i bytes.
+constexpr auto kPastBytes = [] {
+  std::array<uint32_t, 64> powers{power_of_x(8)};
+  for (size_t i = 1; i < powers.size(); ++i) powers[i] = multiply(powers[i - 1], powers[i - 1]);
+  return powers;
+}();
+
+// Moves checksums past a number of bytes: crc(AB) = Shift(|B|)(crc(A)) ^ crc(B).
+class Shift {
+ public:
+  explicit Shift(uint64_t bytes) {
+    uint32_t power = power_of_x(0);
+    for (; bytes != 0; bytes &= bytes - 1)
+      power = multiply(power, kPastBytes[static_cast<size_t>(std::countr_zero(bytes))]);
+    for (size_t bit = of_bit_.size(); bit-- > 0; power = times_x(power)) of_bit_[bit] = power;
+  }
+  uint32_t operator()(uint32_t crc) const {
+    uint32_t product = 0;
+    for (unsigned bit = 0; bit < 32; ++bit) product ^= of_bit_[bit] & (0U - (crc >> bit & 1));
+    return product;
+  }
+
+ private:
+  std::array<uint32_t, 32> of_bit_{};
+};
+
 // ---- portable: slicing by 8 --------------------------------------------------------------------
 
 using SliceTables = std::array<std::array<uint32_t, 256>, 8>;
@@ -443,6 +469,14 @@ uint32_t copy_crc32c(uint32_t crc, void* target, const void* source, size_t byte
 
 std::array<uint32_t, 3> crc32c_of_three(const std::array<const uint8_t*, 3>& pieces, size_t bytes) {
   return crc_path().three(pieces, bytes);
+}
+
+uint32_t crc32c_of_parts(std::span<const uint32_t> parts, uint64_t part_bytes, uint64_t bytes) {
+  if (parts.size() < 2) return parts.empty() ? 0 : parts[0];
+  const Shift past_part(part_bytes), past_last(bytes - (parts.size() - 1) * part_bytes);
+  uint32_t crc = 0;
+  for (const uint32_t part : parts.first(parts.size() - 1)) crc = past_part(crc) ^ part;
+  return past_last(crc) ^ parts.back();
 }
 
 const char* crc32c_path() { return crc_path().name; }

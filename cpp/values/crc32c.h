@@ -5,6 +5,7 @@
 #include <array>
 #include <cstddef>
 #include <cstdint>
+#include <span>
 
 namespace kvstore {
 
@@ -14,6 +15,10 @@ uint32_t crc32c(uint32_t crc, const void* data, size_t bytes);
 // Returns the checksums of three pieces of equal length. From memory, neighbouring pieces of a few
 // KiB are read 1.5 times as fast this way as one after the other.
 std::array<uint32_t, 3> crc32c_of_three(const std::array<const uint8_t*, 3>& pieces, size_t bytes);
+
+// Returns the checksum of `bytes` bytes from those of their parts, of which the last may be shorter.
+// REQUIRES: there are as many checksums as parts.
+uint32_t crc32c_of_parts(std::span<const uint32_t> parts, uint64_t part_bytes, uint64_t bytes);
 
 // Copies and continues `crc` over the same bytes in one pass. copy_loop() says whether large copies
 // use streaming stores; those are fenced before it returns.

@@ -37,7 +37,9 @@ class RecordReader {
     uint32_t count = 0;
     if (!read(&count) || left_.size() / sizeof(*list)[0] < count) return false;
     list->resize(count);
-    for (auto& item : *list) read(&item);
+    const size_t bytes = count * sizeof(*list)[0];
+    if (bytes > 0) memcpy(&(*list)[0], left_.data(), bytes);
+    left_.remove_prefix(bytes);
     return true;
   }
   bool done() const { return left_.empty(); }

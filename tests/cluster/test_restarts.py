@@ -102,6 +102,28 @@ def test_the_oldest_kept_blocks_are_evicted_first(node):
         assert [read(store, chain) for chain in (0, 1, 2, 6)] == [CHAIN_BLOCKS, 0, 0, CHAIN_BLOCKS]
 
 
+def test_several_threads_fill_the_table_in_the_order_of_age(tmp_path, holder):
+    """The pool has 8,192 cells, and a thread takes about a thousand blocks at a time."""
+    spec, blocks = replace(SPEC, block_bytes=2048), np.ones((1000, 2048), np.uint8)
+    options = {"dram": 16 * MIB, "keep_pool": holder.path, "policy": "lru", "copy_threads": 3}
+    with NodeProcess(tmp_path, **options) as node:
+        with connect(node, spec) as store:
+            chains = [keys_of(store, chain, len(blocks)) for chain in range(10)]
+            assert all(store.put(chain, blocks).ok for chain in chains[:7])
+            assert store.pin(chains[0][:10], keep=True) == 10
+        node.stop()
+        node.start()
+        with connect(node, spec) as store:
+            assert (store.usage().blocks, store.usage().pinned_blocks) == (7000, 10)
+            assert all(store.put(chain, blocks).ok for chain in chains[7:])
+            assert store.settle(10)
+            left = [store.exists(chain) for chain in chains]
+    assert left[0][:10].all()
+    by_age = np.concatenate([chain[::-1] for chain in (left[0][10:], *left[1:])])  # tails first
+    assert 1000 < by_age.argmax() < 6000
+    assert by_age[by_age.argmax() :].all()
+
+
 class Holding(subprocess.Popen):
     def __init__(self, node, name, package=None):
         words = [sys.executable, holding_client.__file__, node.address, name]

@@ -39,11 +39,12 @@ class MemoryTier final : public Tier {
     reserved_[++generation_] = bytes;
     return {{generation_}, *bytes, bytes};
   }
-  void commit(TierRef ref, BlockRecord record, bool) override {
+  bool commit(TierRef ref, BlockRecord record, bool) override {
     const std::lock_guard lock(mutex_);
     bytes_ += record.length;
     blocks_[ref.generation] = {std::move(record), reserved_.extract(ref.generation).mapped()};
     changed_.notify_all();
+    return true;
   }
   void abort(TierRef ref) override {
     const std::lock_guard lock(mutex_);

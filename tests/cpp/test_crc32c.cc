@@ -136,6 +136,18 @@ TEST_CASE("copy_crc32c_copies_sums_and_leaves_guards_alone") {
 }
 
 }  // namespace
+TEST_CASE("the checksums of parts give that of the whole") {
+  const std::vector<uint8_t> bytes = random_bytes(70'000, 3);
+  for (const size_t length : {0, 1, 4096, 4097, 65'536, 70'000}) {
+    for (const size_t part_bytes : {1, 24, 4096, 5000, 1 << 20}) {
+      std::vector<uint32_t> parts;
+      for (size_t at = 0; at < length; at += part_bytes)
+        parts.push_back(crc32c(0, &bytes[at], std::min(part_bytes, length - at)));
+      CHECK(crc32c_of_parts(parts, part_bytes, length) == crc32c(0, bytes.data(), length));
+    }
+  }
+}
+
 TEST_CASE("three pieces at once have the checksums of each alone") {
   std::vector<uint8_t> bytes(70'000);
   for (size_t i = 0; i < bytes.size(); ++i) bytes[i] = static_cast<uint8_t>(i * i >> 3);

@@ -66,7 +66,18 @@ struct Tiers {
     node->ssd_tier()->save(node->blocks(), false, monotonic_now() + 10'000 * kMillisecond);
   }
   Disks::Restored restore(const JournalTable& journal) {
-    return node->ssd_tier()->restore(node->blocks(), node->promoter(), {journal})[0];
+    SsdTier& tier = *node->ssd_tier();
+    const Disks::Restoring plan = tier.begin_restore(node->blocks(), {journal})[0];
+    std::array<RegionLines, 2> halves;  // Each has a thread.
+    for (const auto& [key, value] : journal) {
+      if (plan.journal && (key[0] == 'r' || key[0] == 'u' || key[0] == 'x'))
+        halves[region_in(key) / plan.step % 2][key] = value;
+    }
+    std::thread other([&] { tier.restore(node->blocks(), 0, halves[1]); });
+    tier.restore(node->blocks(), 0, halves[0]);
+    other.join();
+    tier.end_restore(node->blocks(), node->promoter());
+    return plan.outcome;
   }
   static std::vector<BlockMemory> memory(std::vector<uint8_t>& bytes) {
     return {BlockMemory(reinterpret_cast<uintptr_t>(bytes.data()), bytes.size())};

@@ -37,11 +37,12 @@ class FakeDiskTier final : public Tier {
     for (const auto& [digest, label] : std::map(disk_.labels))
       blocks.quotas.bind(*blocks.namespaces.open(digest), label);
     for (const auto& [generation, block] : disk_.blocks) {
-      block->record.space = &blocks.namespaces.open(block->digest)->digest;
+      const Namespace& space = *blocks.namespaces.open(block->digest);
+      block->record.space = &space.digest;
       blocks_[generation] = block;
       bytes_ += block->record.length;
       order_.push_back(generation);
-      if (!index_->restore({generation}, block->record)) erase({generation}, false);
+      if (!index_->restore({generation}, block->record, space)) erase({generation}, false);
     }
   }
   // This is the work of the SSD tier's thread.
@@ -93,12 +94,13 @@ class FakeDiskTier final : public Tier {
     reserved_[++disk_.generation] = block;
     return {{disk_.generation}, block->bytes, block};
   }
-  void commit(TierRef ref, BlockRecord record, bool) override {
+  bool commit(TierRef ref, BlockRecord record, bool) override {
     const auto block = blocks_[ref.generation] = reserved_.extract(ref.generation).mapped();
     bytes_ += record.length;
     block->record = std::move(record);
     order_.push_back(ref.generation);
     unwritten_[ref.generation] = block;
+    return true;
   }
   void abort(TierRef ref) override { reserved_.erase(ref.generation); }
   Held holds(TierRef ref, const BlockKey& key, const Namespace& space) const override {
