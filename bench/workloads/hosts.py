@@ -63,7 +63,9 @@ def ssd_reads(run: Run, gib: float = 1.0) -> None:
 
     The blocks are those of Llama-70B at TP 8: 640 KiB with 160 checksums.
     """
-    spec = kvstore.BlockSpec("m", "float16", layers=80, kv_heads=8, head_dim=128, world_size=8)
+    spec = kvstore.BlockSpec(
+        "m", dtype="float16", layers=80, kv_heads=8, head_dim=128, world_size=8
+    )
     blocks = np.ones((128, *spec.block_shape), np.float16)
     count = run.scaled(gib * 1024 * MIB / blocks.nbytes, 6)
     disk = {"ssd": [str(run.folder / "ssd")], "ssd_capacity": 2 * count * blocks.nbytes}

@@ -137,8 +137,7 @@ void Inheritance::settle_lane(const Lane& lane, bool commits) {
       }
       if (kept && (block.flags & ManifestBlock::kKept) != 0)
         blocks_.table.keep(block.key, *namespaces_[block.name_space].first, true, true);
-    } catch (
-        const std::bad_alloc&) {  // NOLINT(bugprone-empty-catch): the block or its pin is lost.
+    } catch (const std::bad_alloc&) {  // NOLINT(bugprone-empty-catch): it, or its pin, is lost.
     }
     if (!kept && held == holds_.end()) pool_.free(slot);
   }

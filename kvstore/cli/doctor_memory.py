@@ -6,16 +6,13 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Final, Literal
 
-from kvstore import _core
+from kvstore import _core, sizing
 from kvstore.config import size_text
 
 NO_LIMIT: Final = 2**64 - 1
 EXAMPLE_BYTES: Final = 100 << 30
+TIB: Final = 1 << 40
 SPARE_BYTES: Final = 64 << 20  # that a store leaves free at its start
-PAGE_BYTES: Final = 4096
-HUGE_PAGE_BYTES: Final = 2 << 20
-ENTRY_BYTES: Final = 8  # of a page table, on the host and on a GPU
-DRIVER_BYTES: Final = 32  # that NVIDIA's driver keeps for each pinned 4 KiB, at least
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,16 +58,25 @@ def _sizing(
 ) -> Finding:
     pool = dram_bytes or EXAMPLE_BYTES
     # Transparent huge pages count as small ones: the kernel may have none to give.
-    tables = pool // (HUGE_PAGE_BYTES if in_huge_pages else PAGE_BYTES) * ENTRY_BYTES
-    driver = pool // PAGE_BYTES * DRIVER_BYTES
+    tables = sizing.page_table_bytes(
+        pool, sizing.HUGE_PAGE_BYTES if in_huge_pages else sizing.PAGE_BYTES
+    )
+    driver = pool // sizing.PAGE_BYTES * sizing.DRIVER_PAGE_BYTES
     beside = tables * (ranks + 1) + driver * ranks
+    shape = sizing.reference_shape()
+    bookkeeping = sizing.dram_bookkeeping_bytes(shape, pool)
     found = (
         f"a pool of {size_text(pool)} with {ranks} GPU rank{'s' * (ranks != 1)} costs "
         f"{size_text(beside)} of kernel memory: {size_text(tables)} of page tables in the node and "
         f"in each rank, and {size_text(driver)} in the driver for each rank. Each GPU gives up to "
-        f"{size_text(pool // PAGE_BYTES * ENTRY_BYTES)} for its own page tables"
+        f"{size_text(sizing.page_table_bytes(pool))} for its own page tables. With shards of "
+        f"{size_text(shape.shard_bytes)} (a 70B model at TP {shape.ranks}), the node keeps "
+        f"{size_text(bookkeeping)} of bookkeeping, and "
+        f"{size_text(sizing.ssd_bookkeeping_bytes(shape, TIB))} for each TiB of SSD. Each master "
+        f"keeps up to {size_text(sizing.index_bytes(shape, pool))} for this pool, and "
+        f"{size_text(sizing.index_bytes(shape, 0, TIB))} for each TiB of SSD"
     )
-    needed = beside + (0 if in_huge_pages else pool + SPARE_BYTES)
+    needed = beside + bookkeeping + (0 if in_huge_pages else pool + SPARE_BYTES)
     if dram_bytes is None:
         return Finding(
             "sizing", "ok", f"for example, {found}", "To check your own pool: --dram SIZE"

@@ -17,6 +17,8 @@ from fake_host import Object, certificate, run_pods
 from nodes import until
 from releases import COMMITS, ROOT
 
+from kvstore import sizing
+
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
 DEPLOY = Path(__file__).parents[2] / "deploy"
@@ -368,8 +370,8 @@ def test_helm_finds_no_fault_in_the_chart() -> None:
         ("{dram: 50Ti}", {"memory": f"{(51 * 1024 + 1) * 1024}Mi"}),
         ("{dram: 50GiB, memoryOverhead: 7Gi}", {"memory": f"{57 * 1024}Mi"}),
         (
-            "{dram: 50GiB, ssd: {capacity: 2TiB, disks: [{hostPath: /a}, {hostPath: /b}]}}",
-            {"memory": f"{52 * 1024 + 2 * (256 + 2048)}Mi"},
+            "{dram: 500GiB, ssd: {capacity: 2TiB, disks: [{hostPath: /a}, {hostPath: /b}]}}",
+            {"memory": f"{511 * 1024 + 2 * (256 + 2048)}Mi"},
         ),
         ("{dram: 99MiB, hugePages: true}", {"memory": "1026Mi", "hugepages-2Mi": "100Mi"}),
     ],
@@ -377,6 +379,13 @@ def test_helm_finds_no_fault_in_the_chart() -> None:
 def test_a_nodes_limit_follows_from_its_sizes(node: str, limits: dict[str, str]) -> None:
     [container] = rendered(f"node: {node}", "DaemonSet")["spec"]["template"]["spec"]["containers"]
     assert container["resources"] == {"limits": limits, "requests": {"cpu": "4", **limits}}
+
+
+def test_a_node_with_large_disks_gets_what_the_formula_says() -> None:
+    node = "node: {dram: 16GiB, ssd: {capacity: 4TiB, disks: [{hostPath: /a}, {hostPath: /b}]}}"
+    [container] = rendered(node, "DaemonSet")["spec"]["template"]["spec"]["containers"]
+    needed = (16 << 30) + sizing.node_bytes(sizing.reference_shape(), 16 << 30, 8 << 40, disks=2)
+    assert 0 <= int(container["resources"]["limits"]["memory"][:-2]) - (needed >> 20) < 16
 
 
 def test_monitoring_has_the_rules_and_the_dashboard_and_selects_each_daemon() -> None:

@@ -34,7 +34,7 @@ CPP_FLOORS = [
 # Python from the bottom up: modules of the library, then the programs, each a folder. The empty
 # name is the public face.
 PYTHON_FLOORS = [
-    ["errors", "finalize"],
+    ["errors", "finalize", "sizing"],
     ["text"],
     ["_core"],
     ["types", "config", "notices"],

@@ -1,16 +1,17 @@
-"""Memory limits, huge pages and NUMA nodes, on made-up /proc and /sys files.
+"""Limits of CPUs and memory, huge pages and NUMA nodes, on made-up /proc and /sys files.
 
 tests/hosts checks on a real kernel where the pages come to lie.
 """
 
 import functools
+import os
 import resource
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
-from nodes import until
+from nodes import NodeProcess, until
 
 import kvstore
 from kvstore import _core
@@ -225,11 +226,55 @@ def test_locked_memory_is_judged_by_the_capability(host, capabilities, users, li
 def test_doctor_counts_page_tables_and_the_drivers_share(host):
     sizing = host.findings(512 * GIB, ranks=8)["sizing"]
     assert "costs 41 GiB of kernel memory: 1 GiB of page tables" in sizing.found
-    assert (sizing.state, "needs 553 GiB, and 6 GiB are" in sizing.advice) == ("broken", True)
+    assert (sizing.state, "needs 554 GiB, and 6 GiB are" in sizing.advice) == ("broken", True)
+    assert "1.3 GiB of bookkeeping, and 1.4 GiB for each TiB of SSD" in sizing.found
     host.reserve_huge_pages(free=4 * 512)
     assert "200 MiB of page tables" in host.findings()["sizing"].found  # of 100 GiB
     assert host.findings(6 * GIB - 32 * MIB, ranks=0)["sizing"].state == "broken"
     assert "8 KiB of page tables" in host.findings(2 * GIB)["sizing"].found
+
+
+V1_CPU = "sys/fs/cgroup/cpu,cpuacct/pod/cpu.cfs_"
+
+
+@pytest.mark.parametrize(
+    ("files", "cpus"),
+    [
+        ({}, 48),
+        ({"sys/devices/system/cpu/online": "0-15"}, 16),
+        ({"sys/fs/cgroup/pod/cpu.max": "max 100000"}, 48),
+        ({"sys/fs/cgroup/pod/cpu.max": "650000 100000"}, 7),
+        ({"sys/fs/cgroup/pod/node/cpu.max": "10000 100000"}, 1),
+        ({"sys/fs/cgroup/cpu.max": "9900000 100000"}, 48),
+        ({"sys/fs/cgroup/cpu.max": "100000 0"}, 48),
+        ({f"{V1_CPU}quota_us": -1, f"{V1_CPU}period_us": 50000}, 48),
+        ({f"{V1_CPU}quota_us": 600000, f"{V1_CPU}period_us": 50000}, 12),
+    ],
+)
+def test_the_usable_cpus_follow_affinity_and_quota(host, files, cpus):
+    groups = "3:cpu,cpuacct:/pod/node\n0::/pod/node"
+    host.write({"proc/self/status": "Cpus_allowed_list:\t0-31,64-79", "proc/self/cgroup": groups})
+    host.write(files)
+    assert _core.usable_cpus(str(host.root)) == cpus
+
+
+@pytest.mark.parametrize(
+    ("cpus", "disks", "threads"),
+    [(1, 0, (1, 16)), (6, 8, (4, 16)), (32, 0, (16, 16)), (32, 16, (16, 64)), (224, 4, (64, 32))],
+)
+def test_a_servers_threads_follow_its_cpus_and_disks(cpus, disks, threads):
+    assert _core.default_threads(cpus, disks) == threads
+
+
+def test_a_node_has_fewer_threads_on_fewer_cpus(tmp_path):
+    def loops(some):
+        with NodeProcess(tmp_path, host=["taskset", "-c", ",".join(map(str, some))]) as node:
+            links = [os.readlink(each) for each in Path(f"/proc/{node.pid}/fd").iterdir()]
+        return links.count("anon_inode:[eventpoll]")
+
+    cpus = sorted(os.sched_getaffinity(0))
+    for some in (cpus[:1], cpus[:2]):
+        assert loops(some) == min(len(some), _core.usable_cpus(""))
 
 
 UNDER_SECCOMP = """

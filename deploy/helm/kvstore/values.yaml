@@ -43,8 +43,9 @@ node:
   dram: 16GiB
   # Request the pool as hugepages-2Mi in place of memory. The hosts must have reserved them.
   hugePages: false
-  # The memory that a node may use beside its pool. By default it is 1GiB, 2% of the pool for page
-  # tables and bookkeeping, and for each SSD 256MiB and 1/1024 of its capacity.
+  # The memory that a node may use beside its pool. By default it is what "Sizing" in
+  # docs/operations.md gives for shards of 640KiB (a 70B model at TP 8 in blocks of 16 tokens), and at
+  # least 1GiB, 2% of the pool, and for each SSD 256MiB and 1/1024 of its capacity.
   memoryOverhead: ""
   cpu: 4
   ssd:
@@ -99,6 +100,7 @@ master:
   # conductor runs.
   # With it gRPC is served to other pods, and the conductor routes by what the nodes hold.
   grpcTlsSecret: ""
+  # The memory grows with the nodes. `helm install` prints by how much.
   resources:
     requests: {cpu: 2, memory: 4Gi}
   extraArgs: []

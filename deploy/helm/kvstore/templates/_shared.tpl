@@ -125,19 +125,34 @@ securityContext:
 {{- mul (regexFind "^[0-9]+" . | atoi) (get (dict "M" 1 "G" 1024 "T" 1048576) (regexFind "[MGT]" .)) -}}
 {{- end -}}
 
-{{/* Takes the values of the node: what it both requests and is limited to. */}}
+{{/* What a node both requests and is limited to. files/sizing.json has the formula's terms. */}}
 {{- define "kvstore.nodeLimits" -}}
+{{- $terms := (.Files.Get "files/sizing.json" | fromJson).node -}}
+{{- with .Values.node -}}
 {{- $dram := include "kvstore.mib" .dram | atoi -}}
 {{- /* The pool is made of whole frames of 2 MiB. */ -}}
 {{- $pool := add $dram (mod $dram 2) -}}
-{{- $perDisk := add 256 (div (include "kvstore.mib" .ssd.capacity) 1024) -}}
-{{- $overhead := add 1024 (div $pool 50) (mul (len .ssd.disks) $perDisk) -}}
+{{- $disks := len .ssd.disks -}}
+{{- $capacity := include "kvstore.mib" .ssd.capacity | atoi -}}
+{{- $needed := div (add (mul $pool $terms.poolMibPerTib) (mul $disks $capacity $terms.ssdMibPerTib)) 1048576 -}}
+{{- /* Earlier charts gave this much, and a node with smaller blocks may need it. */ -}}
+{{- $least := add (div $pool 50) (mul $disks (div $capacity 1024)) -}}
+{{- $overhead := add $terms.mib (mul $disks $terms.diskMib) (max $needed $least) -}}
 {{- with .memoryOverhead }}{{ $overhead = include "kvstore.mib" . | atoi }}{{ end -}}
 {{- $limits := dict "memory" (printf "%dMi" (add $pool $overhead)) -}}
 {{- if .hugePages -}}
 {{- $limits = dict "memory" (printf "%dMi" $overhead) "hugepages-2Mi" (printf "%dMi" $pool) -}}
 {{- end -}}
 {{- merge $limits .extraResources | toYaml -}}
+{{- end -}}
+{{- end -}}
+
+{{/* The MiB that a full node adds to each master. */}}
+{{- define "kvstore.indexMib" -}}
+{{- $terms := (.Files.Get "files/sizing.json" | fromJson).master -}}
+{{- $ssd := mul (len .Values.node.ssd.disks) (include "kvstore.mib" .Values.node.ssd.capacity) -}}
+{{- $each := ternary $terms.plannedMibPerTib $terms.mibPerTib (eq $ssd 0) -}}
+{{- add1 (div (mul (add (include "kvstore.mib" .Values.node.dram) $ssd) $each) 1048576) -}}
 {{- end -}}
 
 {{/* Takes the values of node.ssd: the volumeClaimTemplates of the profile baseline. */}}

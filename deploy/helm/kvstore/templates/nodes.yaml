@@ -2,7 +2,7 @@
 {{- $host := eq .Values.profile "host" }}
 {{- $node := .Values.node }}
 {{- $socket := include "kvstore.socketFolder" . }}
-{{- $limits := include "kvstore.nodeLimits" $node }}
+{{- $limits := include "kvstore.nodeLimits" . }}
 {{- /* The flag would override the addresses that these two give. */}}
 {{- $addressed := regexMatch "\"(--listen|--advertise|KVSTORE_ADVERTISE)[=\"]" (toJson (list $node.extraArgs $node.extraEnv)) }}
 {{- $advertises := and $host (not $addressed) }}
