@@ -130,7 +130,7 @@ def sizes() -> Iterator[str]:
     listed = (
         f"beyond two shards {sizing.LIST_BYTES} more, and {sizing.LISTED_SHARD_BYTES} more a shard"
     )
-    block = f"{sizing.INDEX_BLOCK_BYTES}, and {sizing.DEPARTURE_BYTES} for each shard"
+    block = f"{sizing.INDEX_BLOCK_BYTES}"
     yield f"| a block, at each master | {block}; {listed} |"
     yield f"| the same under `adaptive`, on nodes without an SSD | {sizing.PLAN_BLOCK_BYTES} more |"
     yield ""

@@ -17,7 +17,7 @@ import numpy as np
 import numpy.typing as npt
 
 from kvstore import _core
-from kvstore.config import show
+from kvstore.config import as_int, show
 from kvstore.errors import InvalidArgument
 from kvstore.spec import CHAIN_BYTES, BlockSpec, check_int, check_salt, check_shard, utf8
 from kvstore.types import KEY_BYTES, BlockKey
@@ -104,7 +104,8 @@ class Keys:
     @overload
     def __getitem__(self, index: slice | Sequence[int] | npt.NDArray[Any]) -> Keys: ...
     def __getitem__(self, index: Any) -> BlockKey | Keys:
-        if isinstance(index, int | np.integer):
+        index = as_int(index)
+        if isinstance(index, int):
             return BlockKey(self._array[int(index)].tobytes())
         return Keys(self._array[index], self._version, self._namespace_id)
 

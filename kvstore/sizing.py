@@ -22,10 +22,9 @@ SSD_SHARD_BYTES: Final = 240  # 170 after a start, whose index nodes malloc does
 CHECKSUM_BYTES: Final = 4  # in each of those three
 
 # A master keeps these for each block.
-INDEX_BLOCK_BYTES: Final = 100  # with up to two replicas of shards
+INDEX_BLOCK_BYTES: Final = 112  # with up to two replicas of shards, and why another block has gone
 LIST_BYTES: Final = 16  # for more of them
 LISTED_SHARD_BYTES: Final = 8
-DEPARTURE_BYTES: Final = 12  # for each shard, once nodes evict: why others have gone
 PLAN_BLOCK_BYTES: Final = 170  # under `adaptive`, for nodes without an SSD
 
 PAGE_BYTES: Final = 4096
@@ -77,7 +76,7 @@ def index_bytes(
     shape: BlockShape, pool_bytes: int, ssd_bytes: int = 0, *, adaptive: bool = True
 ) -> int:
     """What a full node adds to each master. Replicas cost less than other blocks."""
-    each = INDEX_BLOCK_BYTES + DEPARTURE_BYTES * shape.ranks
+    each = INDEX_BLOCK_BYTES
     if adaptive and not ssd_bytes:
         each += PLAN_BLOCK_BYTES
     if shape.ranks > 2:

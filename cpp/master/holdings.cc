@@ -13,7 +13,7 @@ constexpr uint16_t kShardsLookedAt = 64;
 
 Holdings::Size ClusterHoldings::size() const {
   Size sum;
-  sum.blocks = index_.usage().keys;
+  sum.blocks = index_.usage().blocks;
   for (const Tenancy::Summary& space : tenancy_.list()) sum.put_bytes += space.sum.put_bytes;
   std::array<uint64_t, std::size(kPolicies)> by_policy{};
   const auto lock = members_.lock();

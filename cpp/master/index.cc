@@ -452,6 +452,7 @@ IndexUsage Index::usage() const {
     const Table& table = tables_[i];
     const std::lock_guard lock(table.mutex);
     usage.keys += table.num_shards;
+    usage.blocks += table.num_entries;
     usage.bytes += table.tags.size() * (1 + sizeof(Entry)) + table.heap_bytes;
   }
   return usage;

@@ -44,6 +44,7 @@ struct Holders {
 
 struct IndexUsage {
   uint64_t keys = 0;  // Each shard counts, also one of the dead that is not swept yet.
+  uint64_t blocks = 0;
   uint64_t bytes = 0;
 };
 

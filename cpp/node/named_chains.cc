@@ -6,7 +6,7 @@
 namespace kvstore {
 namespace {
 
-// A stamp is stale once this share of the pool has been put since. That is half of a grace
+// A stamp is stale once this share of the pool has been put since, or sooner. That is half of a grace
 // (policy/grace.h), which must cover a new block's ancestors.
 constexpr uint64_t kStaleShare = 64;
 constexpr uint64_t kUsesPerPut = 8;  // A use evicts nothing, and so counts for less.
@@ -39,8 +39,10 @@ bool NamedChains::is_stale(const NamedChain& chain, const Namespace& space, Nano
                             ? static_cast<uint64_t>(tenant->dram.bytes())
                             : pool_bytes_;
   const Nanos life = planned_.in_force(clock_.current()) ? timing.chain_stamp : timing.chain_life;
+  // It varies, or a prompt's ranks would be stamped in one order, and the first would always lose.
+  const uint64_t most = room / kStaleShare - mix(chain.batch) % (room / kStaleShare / 2 + 1);
   return chain.keys.size() < kLongChainBlocks || now - chain.stamped_at >= life ||
-         used_bytes() - chain.used_bytes >= room / kStaleShare;
+         used_bytes() - chain.used_bytes >= most;
 }
 
 NamedChain NamedChains::begin(bool hands_over, Nanos now) {

@@ -117,7 +117,7 @@ class BlockTable {
   };
   void scan(uint32_t number, const Namespace* only, bool with_tier,
             const std::function<void(const Scanned&)>& visit) const;
-  bool wants_replicas() const { return uses_.is_on() || tier_index_.has_restored_replicas(); }
+  bool wants_replicas() const { return uses_.is_wanted() || tier_index_.has_restored_replicas(); }
 
   // ---- for the evictor, the compactor, the replicas and the scrubber
   // Gives an idle block a granted slot of its class that has its bytes. The caller frees the old one.

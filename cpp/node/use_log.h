@@ -26,9 +26,12 @@ class UseLog {
     uint8_t replicas = 1;
   };
   // Until a block wants replicas, a lookup need not read the counts.
-  bool is_on() const { return on_.load(std::memory_order_relaxed); }
+  bool is_on() const { return is_wanted() && clock_.timed(); }
+  bool is_wanted() const {
+    return wanted_.load(std::memory_order_relaxed);
+  }  // also without a cluster
   void turn_on() {
-    if (clock_.timed() && !is_on()) on_.store(true, std::memory_order_relaxed);
+    if (!is_wanted()) wanted_.store(true, std::memory_order_relaxed);
   }
   bool is_due(Stamp last_use) const {
     return last_use < period_began_.load(std::memory_order_relaxed);
@@ -72,7 +75,7 @@ class UseLog {
   }
 
   const BatchClock& clock_;
-  std::atomic<bool> on_{false};
+  std::atomic<bool> wanted_{false};
   std::atomic<Stamp> period_began_{0};
   std::mutex mutex_;
   // Guarded by mutex_.

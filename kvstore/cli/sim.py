@@ -108,7 +108,7 @@ def cache_command(
         ratios: list[HitRatio] = []
         if not capacity_blocks:
             distinct = summarize(rows).distinct_blocks
-            capacity_blocks = [0, *(max(1, distinct // share) for share in SHARES)]
+            capacity_blocks = [0, *dict.fromkeys(max(1, distinct // share) for share in SHARES)]
         with progress_bar(path.name, len(policy) * len(capacity_blocks)) as advance:
             for name in policy:
                 for capacity in capacity_blocks:

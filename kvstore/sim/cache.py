@@ -74,6 +74,8 @@ class RankedCache:
         hits = leading_run(held, ids)
         evicted: list[int] = []
         for depth, (key, following) in enumerate(zip(ids, next(self._next_requests), strict=True)):
+            if depth == self._capacity and rank is rank_optimum:
+                break  # As at a node, a chain that is too long keeps its head.
             while key not in held and len(held) >= self._capacity:
                 least, victim = heapq.heappop(order)
                 if held.get(victim) == least:

@@ -36,6 +36,7 @@ def test_calls_take_them(number):
         keys = store.keys(range(300 * 16))
         assert store.put(keys[:200], kv[:200]).ok
         assert store.put(keys, kv[200:], skip_blocks=number(200), timeout=number(10)).stored == 100
+        assert keys[number(1)] == keys[1]
         assert keys.with_rank(number(1), number(2)) == keys.with_rank(1, 2)
         with store.match_prefix(keys, skip_blocks=number(10), ranks=number(1)) as hit:
             rest, layer = np.zeros_like(kv[:90]), np.zeros_like(kv[10:, 1])
