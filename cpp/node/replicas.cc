@@ -1,5 +1,7 @@
 #include "node/replicas.h"
 
+#include <deque>
+
 namespace kvstore {
 
 Replicas::Replicas(const Stripes& stripes, NamespaceRegistry& namespaces, const BatchClock& clock,
@@ -46,7 +48,7 @@ void Replicas::remove_moved(std::span<const BlockKey> keys) {
 }
 
 std::vector<wire::Offer> Replicas::offers(Scope scope, Nanos now) const {
-  std::vector<std::pair<Stamp, wire::Offer>> all;
+  std::deque<std::pair<Stamp, wire::Offer>> all;  // A vector would move under a stripe's lock.
   const auto add = [&](const BlockTable::Scanned& one) {
     const Stamp stamp = one.pinned ? kNoStamp : one.stamp;
     if (scope != Scope::kReplicated || one.replicas > 1)

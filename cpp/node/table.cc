@@ -1,5 +1,6 @@
 #include "node/table.h"
 
+#include <deque>
 #include <unordered_set>
 
 #include "node/quotas.h"
@@ -325,7 +326,7 @@ bool BlockTable::remove(const BlockKey& key, const Namespace& space, bool* was_k
 
 // The tier is scanned before and after DRAM, since blocks move between them meanwhile.
 size_t BlockTable::remove_all(const Namespace& space) {
-  std::vector<BlockKey> keys;
+  std::deque<BlockKey> keys;
   const auto in_tier = [&](const LockedStripe&, const TierBlock& one) {
     keys.push_back(one.record.key);
   };
