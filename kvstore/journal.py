@@ -17,9 +17,9 @@ import shutil
 import threading
 import time
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future
 from pathlib import Path
-from typing import Final, TypeAlias
+from typing import Final, TypeAlias, TypeVar
 
 import lmdb
 import xxhash
@@ -47,6 +47,8 @@ _LMDB_MAGIC: Final = b"\xde\xc0\xef\xbe"
 Change: TypeAlias = tuple[bytes, bytes | None]
 Head: TypeAlias = dict[bytes, bytes]
 Piece: TypeAlias = dict[bytes, memoryview]  # all lines of some regions
+_A = TypeVar("_A")
+_R = TypeVar("_R")
 
 
 class Journal:
@@ -113,8 +115,8 @@ class Journal:
     def _restore(self, needed: bool) -> None:
         missing = self._node.ssd_missing()
         heads: dict[int, Head | None] = {}
-        with ThreadPoolExecutor(len(self._folders), "kvstore-restore") as threads:
-            opening = [threads.submit(_open, folder / "journal") for folder in self._folders]
+        with contextlib.ExitStack() as stack:
+            opening = [_start(stack, _open, folder / "journal") for folder in self._folders]
         for disk, opened in enumerate(opening):
             try:
                 self._tables[disk], heads[disk] = opened.result()
@@ -168,11 +170,12 @@ class Journal:
             if not sources:
                 return
             count = max(len(sources), min(_core.usable_cpus(""), _RESTORERS_MAX))
-            threads = stack.enter_context(ThreadPoolExecutor(count, "kvstore-restore"))
-            stack.callback(
-                failed.set
-            )  # The threads end before the transactions, whose pages they read.
-            list(threads.map(work, [number % len(sources) for number in range(count)]))
+            # The threads end before the transactions, whose pages they read.
+            try:
+                for done in [_start(stack, work, n % len(sources)) for n in range(count)]:
+                    done.result()
+            finally:
+                failed.set()
 
     def _say(self, disk: int, line: str) -> None:
         self._hear(f"{line} ({self._folders[disk]})" if self._several else line)
@@ -283,29 +286,45 @@ def _checked_head(reading: lmdb.Transaction) -> Head | None:
     return head if total == 0 else None
 
 
-def _lines(
-    reading: lmdb.Transaction, first: bytes, last: bytes
-) -> Iterator[tuple[bytes, memoryview]]:
-    """From the key `first` to the last one that begins with `last`."""
+def _start(stack: contextlib.ExitStack, work: Callable[[_A], _R], argument: _A) -> Future[_R]:
+    """The stack joins the thread. An executor would refuse work once the main thread has ended."""
+    result = Future[_R]()
+
+    def run() -> None:
+        try:
+            result.set_result(work(argument))
+        except BaseException as error:
+            result.set_exception(error)
+
+    thread = threading.Thread(target=run, name="kvstore-restore")
+    thread.start()
+    stack.callback(thread.join)
+    return result
+
+
+def _lines(reading: lmdb.Transaction, letter: bytes) -> Iterator[tuple[bytes, memoryview]]:
+    """It walks from the first line, as the sum does. A seek would trust unchecked pages."""
     cursor = reading.cursor()
-    found = cursor.set_range(first)
-    while found and (key := bytes(cursor.key()))[: len(last)] <= last:
-        yield key, memoryview(cursor.value())
-        found = cursor.next()
+    for key in map(bytes, cursor.iternext(values=False)):
+        if key[:1] == letter:
+            yield key, memoryview(cursor.value())
 
 
 def _pieces(reading: lmdb.Transaction, step: int) -> Iterator[Piece]:
     """All regions. A piece ends only between multiples of `step`."""
+    others = [_lines(reading, letter) for letter in _OF_REGIONS[1:]]
+    ahead = [next(lines, None) for lines in others]
 
     def whole(tables: Piece) -> Piece:
-        first, last = min(tables)[1:], max(tables)[1:]
-        for letter in _OF_REGIONS[1:]:
-            tables.update(_lines(reading, letter + first, letter + last))
+        last = max(tables)[1:]
+        for kind, lines in enumerate(others):
+            while (line := ahead[kind]) and line[0][1 : 1 + len(last)] <= last:
+                tables[line[0]], ahead[kind] = line[1], next(lines, None)
         return tables
 
     tables: Piece = {}
     size = group = 0
-    for key, value in _lines(reading, b"r", b"r"):
+    for key, value in _lines(reading, b"r"):
         before, group = group, int.from_bytes(key[1:], "big") // step
         if size >= _PIECE_BYTES and group != before:
             yield whole(tables)

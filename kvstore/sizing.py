@@ -12,7 +12,7 @@ from typing import Final
 
 # Python, named chains, the logs of changes, connections and the SSD's read buffers.
 NODE_BYTES: Final = 1 << 30
-DISK_BYTES: Final = 256 << 20  # for each disk: the regions that are not written yet
+DISK_BYTES: Final = 512 << 20  # for each disk: regions that are not written yet, and reads
 MASTER_BYTES: Final = 512 << 20  # Python, gRPC, connections, and the reports under way
 
 # A node keeps these for each shard.

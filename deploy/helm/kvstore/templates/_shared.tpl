@@ -136,8 +136,8 @@ securityContext:
 {{- $capacity := include "kvstore.mib" .ssd.capacity | atoi -}}
 {{- $needed := div (add (mul $pool $terms.poolMibPerTib) (mul $disks $capacity $terms.ssdMibPerTib)) 1048576 -}}
 {{- /* Earlier charts gave this much, and a node with smaller blocks may need it. */ -}}
-{{- $least := add (div $pool 50) (mul $disks (div $capacity 1024)) -}}
-{{- $overhead := add $terms.mib (mul $disks $terms.diskMib) (max $needed $least) -}}
+{{- $least := add (div $pool 50) (mul $disks (add 256 (div $capacity 1024))) -}}
+{{- $overhead := add $terms.mib (max (add $needed (mul $disks $terms.diskMib)) $least) -}}
 {{- with .memoryOverhead }}{{ $overhead = include "kvstore.mib" . | atoi }}{{ end -}}
 {{- $limits := dict "memory" (printf "%dMi" (add $pool $overhead)) -}}
 {{- if .hugePages -}}
