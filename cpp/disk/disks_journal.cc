@@ -102,7 +102,8 @@ std::vector<Disks::Restoring> Disks::begin_restore(
     if (!heads[i]) disks_[i]->leave_out(unjournaled_);
     if (const auto from = heads[i] ? journal_of(*this, i, heads) : std::nullopt) {
       outcomes[i].journal = from;
-      journals[i] = &heads[*from].value();  // NOLINT(bugprone-unchecked-optional-access)
+      // NOLINTNEXTLINE(bugprone-unchecked-optional-access): journal_of() has checked this head.
+      journals[i] = &heads[*from].value();
     }
     const DiskFile& file = disks_[i]->file();
     if (!heads[i]) absent.insert(peer_key(file.id()));
