@@ -40,7 +40,7 @@ class ClusterClient : public Transport {
   std::vector<PathReport> paths() override;
   // The sessions with the nodes take these two from the master's.
   void begin_handovers() override { map_.master().hands_over.store(true); }
-  void evict_by_lru() override { map_.master().by_lru.store(true); }
+  void evict_by_lru(uint16_t before_wire) override { map_.master().evict_by_lru(before_wire); }
   void set_block_tokens(uint32_t tokens) override { map_.master().block_tokens.store(tokens); }
 
   PutOutcome put(const PutRequest& request, const Memories& blocks,

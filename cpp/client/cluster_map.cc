@@ -278,7 +278,7 @@ std::shared_ptr<NodeClient> ClusterMap::client_of(Member& member, Nanos until) {
   }
   NodeSession& session = member.client->session();
   if (master_->hands_over.load()) session.hands_over.store(true);
-  if (master_->by_lru.load()) session.by_lru.store(true);
+  session.lru_before_wire.store(master_->by_lru() ? UINT16_MAX : master_->lru_before_wire.load());
   return session.answers() ? member.client : nullptr;
 }
 

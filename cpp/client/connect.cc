@@ -93,7 +93,7 @@ class LateClient final : public Transport {
   std::string gpu_path() override { return client().gpu_path(); }
   std::vector<PathReport> paths() override { return client().paths(); }
   void begin_handovers() override { node_.begin_handovers(); }
-  void evict_by_lru() override { node_.evict_by_lru(); }
+  void evict_by_lru(uint16_t before_wire) override { node_.evict_by_lru(before_wire); }
   void set_block_tokens(uint32_t tokens) override { node_.set_block_tokens(tokens); }
 
   PutOutcome put(const PutRequest& request, const Memories& blocks,

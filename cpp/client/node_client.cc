@@ -138,7 +138,7 @@ wire::Reserve NodeClient::reserve_message(const PutRequest& request, const CallL
   message.chain = request.chain;
   message.replicas = static_cast<uint8_t>(session_->options().replicas);
   message.hands_over = session_->hands_over.load();
-  message.by_lru = session_->by_lru.load();
+  message.by_lru = session_->by_lru();
   return message;
 }
 

@@ -95,7 +95,7 @@ class NodeClient final : public Transport, public std::enable_shared_from_this<N
   Loans& loans() override { return loans_; }
   void use_gpu(const Device& device) override { session_->use_gpu(device); }
   void begin_handovers() override { session_->hands_over.store(true); }
-  void evict_by_lru() override { session_->by_lru.store(true); }
+  void evict_by_lru(uint16_t before_wire) override { session_->evict_by_lru(before_wire); }
   void set_block_tokens(uint32_t tokens) override { session_->block_tokens.store(tokens); }
   std::string gpu_path() override {
     return session_->gpu() == nullptr ? "" : path().gpu_path(*session_->gpu());

@@ -30,7 +30,11 @@ class NodeSession {
 
   const ClientOptions& options() const { return options_; }
   std::atomic<bool> hands_over{false};    // Its puts and look-ups tell the node so.
-  std::atomic<bool> by_lru{false};        // Its puts tell the node so.
+  void evict_by_lru(uint16_t before_wire) {  // Its puts tell the node so.
+    if (lru_before_wire.load() < before_wire) lru_before_wire.store(before_wire);
+  }
+  bool by_lru() const { return wire_version() < lru_before_wire.load(); }
+  std::atomic<uint16_t> lru_before_wire{0};
   std::atomic<uint32_t> block_tokens{0};  // Its matches say that a key stands for so many.
 
   // ---- what the last handshake has shown

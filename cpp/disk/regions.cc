@@ -18,6 +18,16 @@ constexpr unsigned kPiecesAtOnce = 2;
 
 }  // namespace
 
+void DisksCommon::follow(const PlanTerms& terms) {
+  const std::lock_guard lock(mutex);
+  plan = terms;
+}
+
+std::optional<PlanTerms> DisksCommon::plan_in_force() {
+  const std::lock_guard lock(mutex);
+  return !plans_ended.load() && monotonic_now() < plan.until ? std::optional(plan) : std::nullopt;
+}
+
 void DisksCommon::want_work() {
   const std::lock_guard lock(mutex);
   work_wanted = true;
@@ -109,6 +119,7 @@ void Regions::Region::add(uint32_t position, const BlockRecord& record) {
   place.replicas = record.replicas;
   place.kept = record.kept;
   place.live = true;
+  bytes_by_standing[static_cast<size_t>(place.standing)] += place.length;
   if (num_uses++ == 0) space = record.space;
   sum_of_uses += record.used >> kDepthBits;
   ++live;
@@ -145,6 +156,7 @@ bool Regions::begin_region(uint32_t stream) {
   region.life = ++common_->lives;
   region.taken = region.sum_of_uses = region.num_uses = 0;
   region.places.clear();
+  region.bytes_by_standing = {};
   filling_[stream] = number;
   ++num_in_memory_;
   common_->want_work();  // perhaps the next one must be made free
@@ -334,7 +346,7 @@ std::optional<DiskFound> Regions::find(DiskRef ref, const std::string* space,
   const std::lock_guard lock(mutex_);
   const Place* const found = place(ref);
   if (found == nullptr || (space != nullptr && found->space != space)) return std::nullopt;
-  return DiskFound{ref, found->offset, regions_[ref.region].record(*found, with_parts)};
+  return DiskFound{ref, found->offset, regions_[ref.region].record(*found, with_parts), found->standing};
 }
 
 RecordUse Regions::touch(DiskRef ref, Stamp used, uint8_t replicas, bool hit) {
@@ -342,18 +354,40 @@ RecordUse Regions::touch(DiskRef ref, Stamp used, uint8_t replicas, bool hit) {
   if (place(ref) == nullptr) return {};
   Place& found = regions_[ref.region].places[ref.position];
   const RecordUse before{found.used, found.length, found.replicas};
-  found.hit |= hit;
+  found.hit = found.hit || hit;
+  if (hit && used > found.used && found.standing == Standing::kUnwanted)
+    regions_[ref.region].judge(found, Standing::kLoose);  // as in DRAM
   regions_[ref.region].uses_changed |= used > found.used || replicas > found.replicas;
   found.used = std::max(found.used, used);
   found.replicas = std::max(found.replicas, replicas);
   return before;
 }
 
+void Regions::judge(DiskRef ref, Standing standing) {
+  const std::lock_guard lock(mutex_);
+  if (place(ref) == nullptr) return;
+  Region& region = regions_[ref.region];
+  region.judge(region.places[ref.position], standing);
+  if (standing == Standing::kWanted) region.wanted_at = monotonic_now();
+}
+
+void Regions::Region::judge(Place& place, Standing standing) {
+  bytes_by_standing[static_cast<size_t>(std::exchange(place.standing, standing))] -= place.length;
+  bytes_by_standing[static_cast<size_t>(standing)] += place.length;
+}
+
+uint64_t Regions::Region::bytes_of_worth(const PlanTerms& plan) const {
+  const auto bytes = [&](Standing of) { return bytes_by_standing[static_cast<size_t>(of)]; };
+  return (wanted_at >= plan.wanted_since ? bytes(Standing::kWanted) : 0) +
+         (used() >= plan.horizon ? bytes(Standing::kLoose) : 0);
+}
+
 void Regions::set_kept(DiskRef ref, bool kept) {
   const std::lock_guard lock(mutex_);
   if (place(ref) == nullptr) return;
   Region& region = regions_[ref.region];
-  region.uses_changed |= std::exchange(region.places[ref.position].kept, kept) != kept;
+  region.uses_changed |= region.places[ref.position].kept != kept;
+  region.places[ref.position].kept = kept;
 }
 
 bool Regions::expiring(DiskRef ref, Stamp used) const {
@@ -389,6 +423,7 @@ int64_t Regions::erase(DiskRef ref, bool told) {
   --usage_.blocks;
   usage_.bytes -= gone.length;
   const auto length = static_cast<int64_t>(gone.length);
+  region.judge(gone, Standing::kUnwanted);
   gone.live = false;
   if (region.state != State::kKept) return length;
   if (region.live == 0) {
@@ -403,18 +438,25 @@ std::optional<Regions::Leaving> Regions::leaving(const Spaces& first) {
   const std::lock_guard lock(mutex_);
   uint32_t next = kNoRegion;
   uint32_t oldest = kNoRegion;
-  std::pair<bool, std::pair<Stamp, uint64_t>> oldest_rank;
+  // It is rounded, so that age decides among regions that are about as full.
+  constexpr uint64_t kGrades = 16;
+  const auto plan = common_->plan_in_force();
+  const auto grade = [&, step = file_->region_bytes() / kGrades](const Region& region) {
+    return plan ? (region.bytes_of_worth(*plan) + step - 1) / step : 0;
+  };
+  std::tuple<bool, uint64_t, std::pair<Stamp, uint64_t>> oldest_rank;
   for (uint32_t number = 0; number < regions_.size() && next == kNoRegion; ++number) {
     const Region& region = regions_[number];
     const bool forgotten = region.state == State::kLeaving && region.forgotten_by <= journaled_;
     if (region.state == State::kLost || forgotten) next = number;
     if (region.state != State::kKept) continue;
-    const std::pair rank(!first.contains(region.space), region.order_of_reuse());
+    const std::tuple rank(!first.contains(region.space), grade(region), region.order_of_reuse());
     if (oldest != kNoRegion && oldest_rank < rank) continue;
     oldest = number;
     oldest_rank = rank;
   }
-  if (next == kNoRegion) next_victim_.store(oldest_rank.second.first, std::memory_order_relaxed);
+  if (next == kNoRegion) 
+    next_victim_.store(plan ? plan->horizon : std::get<2>(oldest_rank).first, std::memory_order_relaxed);
   if (next == kNoRegion && oldest != kNoRegion && free_.size() + num_leaving_ < kFreeAhead)
     begin_leaving(oldest);
   if (next == kNoRegion) return std::nullopt;
@@ -424,7 +466,9 @@ std::optional<Regions::Leaving> Regions::leaving(const Spaces& first) {
     const Place& place = region.places[position];
     if (!place.live) continue;
     leaving.blocks.push_back({region.life, next, position, number_});
-    if (place.hit && region.state == State::kLeaving) leaving.used.push_back(leaving.blocks.back());
+    const bool is_judged = plan && place.standing != Standing::kLoose;
+    const bool stays = is_judged ? place.standing == Standing::kWanted : place.hit;
+    if (stays && region.state == State::kLeaving) leaving.used.push_back(leaving.blocks.back());
   }
   return leaving;
 }

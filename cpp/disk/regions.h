@@ -55,6 +55,7 @@ struct DiskFound {
   DiskRef ref;
   uint32_t offset = 0;
   BlockRecord record;
+  Standing standing = Standing::kLoose;
 };
 
 // A line of the journal's table; without a value all that begin with the key go.
@@ -83,6 +84,8 @@ struct DiskUsage {
 struct DisksCommon {
   void want_work();
   void wait_for_work(Nanos until);
+  void follow(const PlanTerms& terms);
+  std::optional<PlanTerms> plan_in_force();
 
   const std::shared_ptr<DiskMemories> memories =
       std::make_shared<DiskMemories>(uint64_t{256} << 20);
@@ -93,6 +96,8 @@ struct DisksCommon {
   std::mutex mutex;  // inside a disk's own
   std::condition_variable work;
   bool work_wanted = false;  // guarded by mutex
+  PlanTerms plan;            // guarded by mutex
+  std::atomic<bool> plans_ended{false};
 };
 
 class Regions {
@@ -138,6 +143,7 @@ class Regions {
                                 bool with_parts = true) const;
   // Raises the record's stamp and replicas. A block with a hit is worth writing again.
   RecordUse touch(DiskRef ref, Stamp used, uint8_t replicas, bool hit);
+  void judge(DiskRef ref, Standing standing);
   void set_kept(DiskRef ref, bool kept);  // note_changed_uses() takes it to the journal.
   // Says whether the block, last used then, has spent more than half of its time here already.
   bool expiring(DiskRef ref, Stamp used) const;
@@ -163,6 +169,7 @@ class Regions {
     std::vector<DiskRef> used;  // of them, worth writing again
   };
   // Regions are reused by the last use of their blocks, those of the namespaces in `first` first.
+  // Under a plan, the one that loses the least goes before older ones.
   using Spaces = std::set<const std::string*>;
   std::optional<Leaving> leaving(const Spaces& first);
   Stamp next_victim() const { return next_victim_.load(std::memory_order_relaxed); }
@@ -224,7 +231,8 @@ class Regions {
     uint32_t version = 0, length = 0, offset = 0;
     uint32_t tail = 0, num_parts = 0, text_bytes = 0;
     uint8_t replicas = 1;
-    bool kept = false, live = false, hit = false;
+    bool kept : 1 = false, live : 1 = false, hit : 1 = false;
+    Standing standing = Standing::kLoose;
   };
   struct Region {
     State state = State::kFree;
@@ -239,12 +247,16 @@ class Regions {
     std::string tails;
     const std::string* space = nullptr;      // of its first block, which stands for all
     uint64_t sum_of_uses = 0, num_uses = 0;  // the batches of its blocks' last uses, as they came
+    std::array<uint64_t, 3> bytes_by_standing{};
+    Nanos wanted_at = 0;  // the latest such verdict
     bool uses_changed = false;               // since the journal was told
 
     static size_t tail_bytes(const BlockRecord& record) {
       return record.parts.size() * sizeof(uint32_t) + record.text.size();
     }
     void add(uint32_t position, const BlockRecord& record);  // It may throw bad_alloc.
+    void judge(Place& place, Standing standing);
+    uint64_t bytes_of_worth(const PlanTerms& plan) const;
     BlockRecord record(const Place& place, bool with_parts) const;
     RegionTable table(bool with_parts) const;
     Stamp used() const { return sum_of_uses / std::max<uint64_t>(1, num_uses) << kDepthBits; }

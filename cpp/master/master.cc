@@ -180,17 +180,8 @@ wire::Reported Master::on_report(const wire::Report& report, std::span<const Str
   lock.unlock();
 
   if (version >= 3) relay(report, &reply, now);
-  if (report.planned_bytes > 0) {
-    std::vector<BlockKey> arrived;
-    for (const StripeDelta& delta : deltas) {
-      for (const BlockEvent& event : delta.events) {
-        if (event.tier == TierKind::kMemory) arrived.push_back(event.key);
-      }
-    }
-    reply.evictions = evictions.exchange(
-        *table, report.node, {report.planned_bytes, report.block_bytes, report.state.load}, arrived,
-        state.leads, now);
-  }
+  if (version < 4) std::erase_if(reply.prompts, std::mem_fn(&wire::Prompt::extends));
+  reply.evictions = evictions.exchange(*table, report, deltas, state.leads, now);
   if (auto quotas = report.wants_quotas ? tenancy.quotas() : std::nullopt) {
     reply.has_quotas = true;
     reply.quotas = std::move(*quotas);
@@ -206,6 +197,8 @@ void Master::update(Member& member, const wire::Report& report, uint16_t version
   member.node.counts = report.counts;
   member.revocations_seen = version >= 3 ? std::optional(report.revocations_seen) : std::nullopt;
   if (report.policy < std::size(kPolicies)) member.policy = static_cast<PolicyKind>(report.policy);
+  member.follows_plan = version >= 4 ? report.follows_plan : report.planned_bytes > 0;
+  member.gain_ppm = report.gain_ppm;
   const wire::NodeState before = std::exchange(member.state, report.state);
   member.state.number = member.node.number;
   const bool begins_to_keep = report.counts.disk_id != 0 && !std::exchange(member.node.keeps, true);
@@ -241,7 +234,7 @@ void Master::relay(const wire::Report& report, wire::Reported* reply, Nanos now)
   }
   // The plan is of use only if it knows a prompt while that is being put, so prompts do not wait.
   if (reply->leads) {
-    for (const wire::Prompt& prompt : report.prompts) evictions.matched(prompt, now, true);
+    for (const wire::Prompt& prompt : report.prompts) evictions.add(prompt, now);
   } else if (report.planned_bytes > 0) {
     reply->prompts = evictions.take_prompts();
   }

@@ -89,7 +89,7 @@ class Master {
   Leadership leadership;
   Namespaces namespaces;
   Tenancy tenancy;
-  EvictionPlanner evictions{index};
+  EvictionPlanner evictions{index, tenancy};
   Departures departures;
   ClusterHoldings holdings{index, tenancy, members_};
   Demand demand{holdings, departures, true};

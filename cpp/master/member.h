@@ -102,7 +102,7 @@ struct MemberUses {
 struct MemberVerdicts {
   uint64_t capacity_bytes = 0;  // It is zero unless the node takes plans, and has reported lately.
   uint64_t block_bytes = 0;     // the mean
-  NodeLoad load;
+  uint64_t ssd_bytes = 0, free_bytes = 0;
   Nanos reported_at = 0;
   std::vector<wire::Verdict> unsent;
   uint64_t num_unsent = 0, num_sent = 0;  // of the victims since its last report
@@ -120,6 +120,8 @@ struct Member {
   Nanos slow_until = 0, restarts_until = 0;
   std::optional<uint64_t> revocations_seen;  // A node before wire 3 takes none.
   PolicyKind policy = PolicyKind::kLru;
+  bool follows_plan = false;
+  int64_t gain_ppm = 0;
 
   MemberStripes stripes;
   MemberRecord record;

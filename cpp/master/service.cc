@@ -84,7 +84,7 @@ void find_writers(Master& master, wire::Locate* message, wire::Located* located)
   message->keys = keys_of_group(message->keys, first, {message->rank, first.sizes.front()});
 }
 
-Outcome locate(Master& master, const std::string& digest, wire::Locate message,
+Outcome locate(Master& master, const std::string& digest, const std::string& tenant, wire::Locate message,
                Tenancy::Matches& matches, Demand::Space& space, Nanos now) {
   if (!message.groups.empty() && !fits_message(message.keys, message.groups))
     return refused("a match of groups that is none");
@@ -92,7 +92,11 @@ Outcome locate(Master& master, const std::string& digest, wire::Locate message,
   wire::Located located;
   located.settled = master.settled(now);
   located.behind = master.leadership.behind();
+  std::vector<BlockKey> of_groups;
+  if (message.counted && message.groups.size() > 1 && master.evictions.has_nodes())
+    of_groups = chain_of_groups(message.keys, message.groups, message.rank);
   if (!message.groups.empty()) find_writers(master, &message, &located);
+  const std::vector<BlockKey>& chain = of_groups.empty() ? message.keys : of_groups;
   find_runs(master, message, &located);
   if (message.counted) {
     uint64_t held = 0;
@@ -104,11 +108,10 @@ Outcome locate(Master& master, const std::string& digest, wire::Locate message,
     // While the index is being filled, the client goes by what the nodes say.
     if (located.settled || master.has_all_reports())
       count_demand(master, message, located, space, now);
-    if (master.evictions.has_nodes() &&
-        message.head.size() + message.keys.size() <= kBatchBlocksMax) {
-      wire::Prompt prompt{std::move(message.head)};
-      prompt.keys.insert(prompt.keys.end(), message.keys.begin(), message.keys.end());
-      master.evictions.matched(std::move(prompt), now);
+    if (master.evictions.has_nodes() && message.head.size() + chain.size() <= kBatchBlocksMax) {
+      const auto skip = static_cast<uint32_t>(message.head.size());
+      message.head.insert(message.head.end(), chain.begin(), chain.end());
+      master.evictions.add({std::move(message.head), false, skip, false, tenant}, now);
     }
   }
   located.map_version = master.map_version(now);
@@ -168,6 +171,7 @@ class MasterService final : public Service {
       : master_(std::move(master)),
         digest_(std::move(digest)),
         tenant_(hello.tenant),
+        owner_(wire::label_in(hello.record).tenant.substr(0, wire::kPromptTenantBytesMax)),
         matches_(master_->tenancy.open(digest_, wire::label_in(hello.record))),
         space_(master_->demand.open(digest_, hello.record)),
         demand_(master_->demand.recorder, tenant_,
@@ -181,7 +185,7 @@ class MasterService final : public Service {
     switch (header.type) {
       case wire::Type::kLocate:
         return with(wire::decode<wire::Locate>(body, header.version), [&](wire::Locate message) {
-          return locate(*master_, digest_, std::move(message), *matches_, *space_, now);
+          return locate(*master_, digest_, owner_, std::move(message), *matches_, *space_, now);
         });
       case wire::Type::kExplain:
         return with(wire::decode<wire::Explain>(body, header.version),
@@ -294,6 +298,7 @@ class MasterService final : public Service {
   const std::shared_ptr<Master> master_;
   const std::string digest_;  // of the client's namespace
   const std::string tenant_;  // of its token
+  const std::string owner_;   // the tenant of its namespace
   const std::shared_ptr<Tenancy::Matches> matches_;
   const std::shared_ptr<Demand::Space> space_;
   DemandRequests demand_;

@@ -39,11 +39,6 @@ std::deque<wire::Report> messages_of(const std::vector<StripeChanges>& reports) 
   return messages;
 }
 
-uint8_t policy_in_use(Node& node) {
-  const bool by_lru = node.policy() == PolicyKind::kAdaptive && !node.blocks().planned.on();
-  return static_cast<uint8_t>(by_lru ? PolicyKind::kLru : node.policy());
-}
-
 }  // namespace
 
 Reporter::Reporter(Agent& agent, size_t index, Address master)
@@ -132,13 +127,17 @@ std::optional<wire::Report> Reporter::next_report(Nanos now) {
   wire::Report report = std::move(connection_.unsent.front());
   connection_.unsent.pop_front();
   describe(&report, now);
-  if (node_.blocks().planned.on() && !node_.replication().draining()) {
-    const uint64_t blocks = node_.blocks().order.num_blocks();
+  if (takes_plans() && !node_.replication().draining()) {
     report.planned_bytes = node_.segment().bytes();
-    report.block_bytes = blocks == 0 ? 0 : node_.pool().taken_bytes() / blocks;
+    report.block_bytes = node_.blocks().mean_block_bytes();
   }
   connection_.asked_at = now;
   return report;
+}
+
+// A master before wire 4 plans for DRAM alone.
+bool Reporter::takes_plans() const {
+  return node_.blocks().planned.on() && (node_.tier() == nullptr || connection_.version >= 4);
 }
 
 Nanos Reporter::pause() const { return agent_.orders.offering(index_) ? 0 : timing.report_pause; }
@@ -170,6 +169,7 @@ void Reporter::begin_round(Nanos now) {
   const auto namespaces = node_.blocks().namespaces.all_if_changed(&sent.namespaces_reported);
   std::vector<wire::Prompt> prompts;
   if (agent_.orders.follows(index_)) prompts = agent_.matches.take_prompts();
+  if (sent.version < 4) std::erase_if(prompts, std::mem_fn(&wire::Prompt::extends));
   if (changes.empty() && namespaces.empty() && prompts.empty() && !due) return;
 
   sent.unsent = messages_of(changes);
@@ -200,7 +200,11 @@ void Reporter::describe(wire::Report* report, Nanos now) const {
                    agent_.orders.short_blocks(),
                    tier_.capacity_bytes,
                    tier_.devices_off};
-  report->policy = policy_in_use(node_);
+  const PlannedOrder& planned = node_.blocks().planned;
+  const bool by_lru = planned.on() && !takes_plans();
+  report->policy = static_cast<uint8_t>(by_lru ? PolicyKind::kLru : node_.policy());
+  report->follows_plan = planned.is_followed(now);
+  report->gain_ppm = planned.gain_ppm();
   report->news_seen = connection_.versions_seen;
   report->revocations_seen = connection_.revocations_seen;
 }

@@ -55,6 +55,7 @@ class Reporter {
     std::vector<wire::NamespaceUse> uses_reported;
     std::vector<uint64_t> unacknowledged;  // the names of missed removals
   };
+  bool takes_plans() const;
   void begin_round(Nanos now);
   void describe(wire::Report* report, Nanos now) const;
   void count(Nanos now);

@@ -31,7 +31,7 @@ std::string audit_stripe(const LockedStripe& stripe, const Policy& policy, Censu
     ++census->blocks;
     if (!entry.has(Entry::kParked)) ++ordered;
     if (!entry.busy()) ++census->evictable;
-    if (!entry.busy() && entry.has(Entry::kParked | Entry::kSpared))
+    if (!entry.busy() && entry.has(Entry::kParked))
       return "an idle block is hidden from eviction";
     if (entry.pinned()) ++census->pinned;
     census->by_namespace[entry.name_space()].first += 1;
@@ -39,11 +39,6 @@ std::string audit_stripe(const LockedStripe& stripe, const Policy& policy, Censu
   }
   if (std::string problem = stripe->audit(); !problem.empty()) return problem;
   return ordered == policy.size() ? policy.audit() : "policy and entries differ in number";
-}
-
-// With an SSD tier the hits depend on that tier's order, which needs blocks in the order of age.
-bool takes_plans(const NodeOptions& options, const Tier* tier) {
-  return options.policy == PolicyKind::kAdaptive && options.in_cluster && tier == nullptr;
 }
 
 }  // namespace
@@ -59,15 +54,12 @@ Blocks::Blocks(Segment& segment, Pool& pool, Tier* tier, const NodeOptions& opti
       departures(now),
       change_log(stripes, departures, options.log_evictions),
       tier_index(tier, stripes, namespaces, change_log),
-      order(segment.num_frames(), options.policy, clock, takes_plans(options, tier)),
-      adaptive(options.policy == PolicyKind::kAdaptive && !options.in_cluster, stripes, clock,
-               tier_index, segment.bytes()),
-      planned(takes_plans(options, tier), stripes, clock, order, segment.bytes()),
+      order(segment.num_frames(), options.policy, clock),
       quotas(stripes, namespaces, order, segment.bytes(), options.pin_fraction),
-      table(pool, stripes, namespaces, clock, order, adaptive, planned, quotas, tier_index,
-            change_log, tombstones, uses),
+      planned(options.policy == PolicyKind::kAdaptive, stripes, clock, order, quotas, segment.bytes()),
+      table(pool, stripes, namespaces, clock, order, planned, quotas, tier_index, change_log, tombstones, uses),
       chains(stripes, clock, table, planned, segment.bytes()),
-      evictor(segment, pool, stripes, namespaces, clock, order, adaptive, planned, quotas,
+      evictor(segment, pool, stripes, namespaces, clock, order, planned, quotas, victims,
               tier_index, table, options.reserve_blocks),
       replicas(stripes, namespaces, clock, quotas, tier_index, tombstones, table, evictor),
       scrubber(segment, stripes, table) {}
@@ -129,23 +121,31 @@ std::vector<StripeChanges> Blocks::take_changes(size_t master, bool* has_more) {
 // Unless the tier admits every block, a new one may last only as long as it is in DRAM.
 NodeLoad Blocks::load(Nanos now) const {
   if (!clock.timed()) return {};
-  // Under a plan a victim is worth as much as a block of the age at which LRU would evict.
-  const Stamp victim = planned.in_force(BatchClock::at(now))
-                           ? std::min(planned.oldest_overdue(), planned.horizon())
-                           : order.oldest_stamp();
+  const Stamp victim = victims.next_stamp(BatchClock::at(now));
   const TierStatus tier = tier_index.status();
   NodeLoad load{true, victim == kNoStamp ? 0 : clock.age_of(victim, now)};
-  const uint64_t free_in_tier = tier_index.tier() == nullptr ? 0 : tier_index.tier()->free_bytes();
-  load.free_bytes = evictor.free_bytes() + (tier.has_budget ? 0 : free_in_tier);
-  if (tier.online && free_in_tier == 0) load.ssd_age = clock.age_of(tier.next_victim, now);
+  load.free_bytes = free_bytes();
+  if (tier.online && tier_index.tier()->free_bytes() == 0)
+    load.ssd_age = clock.age_of(tier.next_victim, now);
   if (tier.admits_all) load.eviction_age = std::max(load.eviction_age, load.ssd_age);
   load.excess_bytes = quotas.excess_bytes();
   return load;
 }
 
+uint64_t Blocks::free_bytes() const {
+  const bool tier_counts = tier_index.tier() != nullptr && !tier_index.status().has_budget;
+  return evictor.free_bytes() + (tier_counts ? tier_index.tier()->free_bytes() : 0);
+}
+
+uint64_t Blocks::mean_block_bytes() const {
+  const uint64_t blocks = order.num_blocks();
+  return blocks == 0 ? 0 : pool_.taken_bytes() / blocks;
+}
+
+// Overdue blocks are room too, but not for a tenant at its quota. With a tier, a put only demotes.
 uint64_t Blocks::spare_bytes(Nanos now) const {
-  const bool bounded =
-      planned.in_force(BatchClock::at(now)) && planned.oldest_overdue() == kNoStamp;
+  const bool bounded = planned.in_force(BatchClock::at(now)) && tier_index.tier() == nullptr &&
+                       (planned.oldest_overdue() == kNoStamp || quotas.binds());
   return bounded ? evictor.spare_bytes() : NodeLoad::kUnbounded;
 }
 
@@ -175,7 +175,6 @@ std::string Blocks::audit(uint64_t grants, uint64_t leases) const {
     if (census.by_namespace[space->id] != std::pair(space->blocks.load(), space->bytes.load()))
       return "a namespace's usage is miscounted";
   }
-  if (std::string problem = adaptive.audit(census.blocks); !problem.empty()) return problem;
   if (std::string problem = planned.audit(); !problem.empty()) return problem;
   const std::string problem = tier_index.tier() ? tier_index.tier()->audit(census.in_tier) : "";
   return problem.empty() ? pool_.audit() : problem;

@@ -7,6 +7,7 @@
 #include "node/options.h"
 #include "node/replicas.h"
 #include "node/scrubber.h"
+#include "node/verdicts.h"
 #include "transfer/transport.h"
 
 namespace kvstore {
@@ -28,7 +29,9 @@ class Blocks {
   // The first call is a resync. A large one takes several calls, and all but the last have more.
   std::vector<StripeChanges> take_changes(size_t master, bool* has_more);
   NodeLoad load(Nanos now) const;
-  uint64_t spare_bytes(Nanos now) const;  // as in NodeLoad
+  uint64_t free_bytes() const;            // These two are as in NodeLoad.
+  uint64_t spare_bytes(Nanos now) const;
+  uint64_t mean_block_bytes() const;  // in DRAM
   // Describes the first contradiction between the parts, given how many grants and leases the
   // sessions hold. It is exact only while nothing runs.
   std::string audit(uint64_t grants, uint64_t leases) const;
@@ -42,9 +45,10 @@ class Blocks {
   UseLog uses{clock};
   TierIndex tier_index;
   EvictionOrder order;
-  AdaptiveOrder adaptive;
-  PlannedOrder planned;
   Quotas quotas;
+  PlannedOrder planned;
+  Victims victims{stripes, clock, order, quotas, planned};
+  Verdicts verdicts{stripes, namespaces, planned, tier_index};
   BlockTable table;
   NamedChains chains;
   Evictor evictor;

@@ -5,7 +5,7 @@
 
 #include "demand/departures.h"
 #include "node/report.h"
-#include "node/stripe.h"
+#include "stripes/stripe.h"
 #include "node/watches.h"
 
 namespace kvstore {

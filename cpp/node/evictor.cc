@@ -12,7 +12,7 @@ constexpr uint64_t kStealAgeRatio = 2;
 constexpr uint64_t kReserveBytes = uint64_t{64} << 20;
 constexpr uint64_t kReserveSlotsMax = 256;
 constexpr uint64_t kReserveShare = 16;
-// The master's verdicts follow the put that needs them. So a wanted block goes only when no more
+// Verdicts may follow the put that needs them, or wait for a grace. So a wanted block goes only when no more
 // than this share of the reserve is left.
 constexpr uint64_t kLastReserveShare = 4;
 
@@ -20,7 +20,7 @@ constexpr uint64_t kLastReserveShare = 4;
 
 Evictor::Evictor(Segment& segment, Pool& pool, const Stripes& stripes,
                  const NamespaceRegistry& namespaces, const BatchClock& clock, EvictionOrder& order,
-                 AdaptiveOrder& adaptive, PlannedOrder& planned, Quotas& quotas,
+                 PlannedOrder& planned, Quotas& quotas, Victims& victims,
                  TierIndex& tier_index, BlockTable& table, uint64_t reserve_blocks)
     : segment_(segment),
       pool_(pool),
@@ -28,9 +28,9 @@ Evictor::Evictor(Segment& segment, Pool& pool, const Stripes& stripes,
       namespaces_(namespaces),
       clock_(clock),
       order_(order),
-      adaptive_(adaptive),
       planned_(planned),
       quotas_(quotas),
+      victims_(victims),
       tier_index_(tier_index),
       table_(table),
       reserve_blocks_(reserve_blocks) {}
@@ -45,7 +45,10 @@ std::optional<Pool::Taken> Evictor::take_slot(uint64_t length, const EvictionLim
 std::optional<Pool::Taken> Evictor::take_slot(Tenant* tenant, uint64_t length,
                                               const EvictionLimits& limits) {
   if (tenant == nullptr || !tenant->dram.has_quota()) return take_slot(length, limits);
-  if (auto taken = free_bytes() >= length ? pool_.take(length) : std::nullopt) return taken;
+  // A slot beyond the reserve is free space, whatever has left it free.
+  const uint64_t reserve = reserve_for(shape_of(length));
+  const bool is_free = free_bytes() >= length || pool_.free_slots(shape_of(length), reserve + 1) > reserve;
+  if (auto taken = is_free ? pool_.take(length) : std::nullopt) return taken;
   if (growing()) return take_slot(length, limits);  // It evicts nothing yet.
   const Quotas::MayEvict verdict = quotas_.may_evict(*tenant, clock_.current());
   if (verdict == Quotas::MayEvict::kAnyBlock) return take_slot(length, limits);
@@ -58,9 +61,9 @@ std::optional<Pool::Taken> Evictor::take_slot(Tenant* tenant, uint64_t length,
       if (compacted == Compacted::kStuck) return take_slot(length, limits);
       if (compacted == Compacted::kFrameFreed) continue;
     }
-    const uint64_t bytes = evict_of_tenant(*tenant, limits);
-    if (bytes == 0) return std::nullopt;
-    freed += bytes;
+    const auto bytes = evict_one({limits.stamp, tenant}, limits.unwritten);
+    if (!bytes) return std::nullopt;
+    freed += *bytes;
   }
 }
 
@@ -71,12 +74,9 @@ bool Evictor::evict_for(const Shape& shape, const EvictionLimits& limits) {
   if (static_cast<int64_t>(shape_bytes(shape)) + table_.busy_bytes() >
       static_cast<int64_t>(pool_.capacity_bytes()))
     return false;
-  if (evict_over_quota(shape, limits)) return true;
-  // A copy evicts only what is older, and no put evicts an overdue block of its own chain.
-  const Stamp overdue = planned_.decides() ? planned_.oldest_overdue() : limits.stamp;
-  if ((overdue == kNoStamp || overdue < limits.stamp) && evict_by_plan(shape)) return true;
+  if (evict_over_quota(shape, limits) || evict_by_plan(shape, limits)) return true;
   const SizeClass own = shape.size_class;
-  const Stamp own_oldest = order_.next_victim(own).stamp, other_oldest = order_.oldest_stamp(own);
+  const Stamp own_oldest = order_.first_of(own).stamp, other_oldest = order_.oldest_stamp(own);
   const uint64_t now = clock_.current();
   const auto age = [&](Stamp stamp) { return now - std::min(now, stamp >> kDepthBits); };
   const bool steal =
@@ -85,7 +85,7 @@ bool Evictor::evict_for(const Shape& shape, const EvictionLimits& limits) {
   // A frame is taken only if every block in it is older than our own oldest.
   if (steal && evict_other_frame(own, {std::min(limits.stamp, own_oldest), limits.unwritten}))
     return true;
-  if (evict_of_class(own, limits)) return true;
+  if (evict_one({limits.stamp, nullptr, own}, limits.unwritten)) return true;
   // No younger block is evicted in place of one that waits for the tier.
   if (!limits.unwritten && tier_index_.behind()) return false;
   if (other_oldest != kNoStamp && evict_other_frame(own, limits)) return true;
@@ -116,52 +116,31 @@ Evictor::Compacted Evictor::compact_for(const Shape& shape) {
 }
 
 // A victim may be of any size, so its room may reach this shape only by compaction.
-bool Evictor::evict_over_quota(const Shape& shape, const EvictionLimits& limits) {
+bool Evictor::evict_over_quota(const Shape& shape, const EvictionLimits& limits, bool spares_wanted) {
   if (!quotas_.any()) return false;
   const Compacted compacted = compact_for(shape);
   if (compacted != Compacted::kTooFewHoles) return compacted == Compacted::kFrameFreed;
-  return std::ranges::any_of(quotas_.over_quota(),
-                             [&](Tenant* tenant) { return evict_of_tenant(*tenant, limits) > 0; });
+  return std::ranges::any_of(quotas_.over_quota(), [&](Tenant* tenant) {
+    return evict_one({limits.stamp, tenant, {}, spares_wanted}, limits.unwritten).has_value();
+  });
 }
 
-// As with a quota, a victim may be of any size. A node that takes plans has no tier.
-bool Evictor::evict_by_plan(const Shape& shape) {
+// As with a quota, a victim may be of any size.
+bool Evictor::evict_by_plan(const Shape& shape, const EvictionLimits& limits) {
   if (!planned_.decides()) return false;
   const Compacted compacted = compact_for(shape);
   if (compacted != Compacted::kTooFewHoles) return compacted == Compacted::kFrameFreed;
-  const auto victim = planned_.next_victim();
-  if (victim) table_.drop(victim->stripe, victim->id, BlockTable::Reason::kEvicted);
-  return victim.has_value();
+  return evict_one({limits.stamp}, limits.unwritten).has_value();
 }
 
-uint64_t Evictor::evict_of_tenant(Tenant& tenant, const EvictionLimits& limits) {
-  while (auto victim = quotas_.next_victim(tenant, limits.stamp)) {
+std::optional<uint64_t> Evictor::evict_one(const Victims::Query& query, bool unwritten) {
+  while (auto victim = victims_.next(query)) {
     const uint64_t length = victim->stripe->header(victim->id).length;
-    const Outcome outcome = evict(victim->stripe, victim->id, limits);
-    if (outcome != Outcome::kUsedMeanwhile) return outcome == Outcome::kGone ? length : 0;
+    const Outcome outcome = evict(victim->stripe, victim->id, {query.limit, unwritten});
+    if (outcome == Outcome::kGone) return length;
+    if (outcome != Outcome::kUsedMeanwhile) break;
   }
-  return 0;
-}
-
-bool Evictor::evict_of_class(SizeClass size_class, const EvictionLimits& limits) {
-  const auto stamp_of = [this](auto& stripe, uint32_t id) { return order_.stamp_of(stripe, id); };
-  while (adaptive_.on()) {
-    EvictionLimits own = limits;
-    auto victim = adaptive_.next_victim(size_class, &own.stamp, stamp_of);
-    if (!victim) break;
-    const Outcome outcome = evict(victim->stripe, victim->id, own);
-    if (outcome != Outcome::kUsedMeanwhile) return outcome == Outcome::kGone;
-  }
-  while (true) {
-    const EvictionOrder::Victim victim = order_.next_victim(size_class, limits.stamp);
-    if (victim.stamp >= limits.stamp) return false;
-    LockedStripe stripe = stripes_.lock_number(victim.stripe);
-    const uint32_t id = order_.confirm(stripe, size_class, victim);
-    if (id == kNotHere) continue;
-    if (order_.stamp_of(stripe, id) >= limits.stamp) return false;  // The policy only aged it.
-    const Outcome outcome = evict(stripe, id, limits);
-    if (outcome != Outcome::kUsedMeanwhile) return outcome == Outcome::kGone;
-  }
+  return std::nullopt;
 }
 
 // Empties the frame of another class whose youngest block is the oldest. The frame with the oldest
@@ -237,8 +216,19 @@ bool Evictor::evict_frame(uint32_t frame, const EvictionLimits& limits) {
   return !occupants.empty();
 }
 
+// Under a plan a full tier gets no unwanted block, and a wanted block's copy does not expire.
 Evictor::Outcome Evictor::evict(LockedStripe& stripe, uint32_t id, const EvictionLimits& limits) {
-  const Outcome outcome = demote(stripe, id, limits, 0);
+  const Tier* const tier = tier_index_.tier();
+  const Standing standing = tier != nullptr && planned_.in_force(clock_.current())
+                                ? planned_.standing(stripe, id)
+                                : Standing::kLoose;
+  const Entry& entry = stripe->entry(id);
+  const bool needs_no_write =
+      standing == Standing::kUnwanted
+          ? tier->free_bytes() == 0
+          : standing == Standing::kWanted &&
+                tier_index_.find(stripe, stripes_.name(entry.key, namespaces_.at(entry.name_space())));
+  const Outcome outcome = needs_no_write ? Outcome::kMayDrop : demote(stripe, id, limits, 0);
   if (outcome != Outcome::kMayDrop) return outcome;
   table_.drop(stripe, id, BlockTable::Reason::kEvicted);
   return Outcome::kGone;
@@ -292,11 +282,6 @@ bool Evictor::reserve_full(const Shape& shape) const {
   return reserve == 0 || pool_.free_slots(shape, reserve) >= reserve;
 }
 
-void Evictor::catch_up(const Shape& shape) {
-  if (adaptive_.on() && tier_index_.tier() == nullptr && pool_.free_slots(shape, 1) == 0)
-    refill_reserves();
-}
-
 // A frame of another size goes before a size's own oldest block if all of that frame is older.
 // That way a new chain does not lose its tail to its own reserve.
 bool Evictor::refill_reserves() {
@@ -305,11 +290,16 @@ bool Evictor::refill_reserves() {
   for (const Shape& shape : order_.shapes_in_use()) {
     bool found = true;
     while (found && !reserve_full(shape)) {
-      if (evict_over_quota(shape, {}) || evict_by_plan(shape)) continue;
+      // With a tier a wanted block is only demoted.
       const uint64_t last = reserve_for(shape) / kLastReserveShare;
-      if (planned_.decides() && pool_.free_slots(shape, last + 1) > last) break;
-      found = evict_other_frame(shape.size_class, {order_.next_victim(shape.size_class).stamp}) ||
-              evict_of_class(shape.size_class, {});
+      const bool can_wait = planned_.in_force(clock_.current()) && tier_index_.tier() == nullptr &&
+                            pool_.free_slots(shape, last + 1) > last;
+      if (evict_over_quota(shape, {}, can_wait)) continue;
+      if (can_wait && !quotas_.over_quota().empty()) break;
+      if (evict_by_plan(shape, {})) continue;
+      if (can_wait && planned_.decides()) break;
+      found = evict_other_frame(shape.size_class, {order_.first_of(shape.size_class).stamp}) ||
+              evict_one({kNoStamp, nullptr, shape.size_class}, false);
     }
     all &= found;  // A size whose blocks are all busy does not starve the others.
   }

@@ -1,10 +1,10 @@
-// Makes room in the pool. It asks the quotas and the eviction order whose block goes, demotes that
-// block if the tier admits it, and drops it from the table. It also moves frames between sizes.
+// Makes room in the pool. The quotas say whose block goes, and eviction/victims.h which. It demotes
+// that block if the tier admits it, and drops it from the table. It also moves frames between sizes.
 // Threads: any. It has no thread and never waits.
 #pragma once
 
 #include "node/compactor.h"
-#include "node/quotas.h"
+#include "eviction/victims.h"
 
 namespace kvstore {
 
@@ -17,8 +17,8 @@ struct EvictionLimits {
 class Evictor {
  public:
   Evictor(Segment& segment, Pool& pool, const Stripes& stripes, const NamespaceRegistry& namespaces,
-          const BatchClock& clock, EvictionOrder& order, AdaptiveOrder& adaptive,
-          PlannedOrder& planned, Quotas& quotas, TierIndex& tier_index, BlockTable& table,
+          const BatchClock& clock, EvictionOrder& order,
+          PlannedOrder& planned, Quotas& quotas, Victims& victims, TierIndex& tier_index, BlockTable& table,
           uint64_t reserve_blocks);
 
   // Takes a slot, and evicts for it within the limits. The second one applies a tenant's quota.
@@ -28,9 +28,6 @@ class Evictor {
   // Evicts until every size in use has its reserve of free slots. Returns whether all have.
   bool refill_reserves();
   bool reserve_full(const Shape& shape) const;
-  // A put never evicts its own chain, which may be what the adaptive policy wants gone. So if the
-  // background is behind, the caller refills the reserve, unless that means writing to a tier.
-  void catch_up(const Shape& shape);
   uint64_t free_bytes() const;
   uint64_t spare_bytes() const;  // of unwanted blocks, beyond those that the reserves are to take
   // While memory is still being populated nothing is evicted, since more room is coming.
@@ -46,10 +43,9 @@ class Evictor {
   bool evict_for(const Shape& shape, const EvictionLimits& limits);
   enum class Compacted : uint8_t { kFrameFreed, kTooFewHoles, kStuck };
   Compacted compact_for(const Shape& shape);
-  bool evict_over_quota(const Shape& shape, const EvictionLimits& limits);
-  bool evict_by_plan(const Shape& shape);
-  uint64_t evict_of_tenant(Tenant& tenant, const EvictionLimits& limits);  // Returns the bytes.
-  bool evict_of_class(SizeClass size_class, const EvictionLimits& limits);
+  bool evict_over_quota(const Shape& shape, const EvictionLimits& limits, bool spares_wanted = false);
+  bool evict_by_plan(const Shape& shape, const EvictionLimits& limits);
+  std::optional<uint64_t> evict_one(const Victims::Query& query, bool unwritten);  // its bytes
   bool evict_other_frame(SizeClass own, const EvictionLimits& limits);
   std::optional<AgedFrame> oldest_frame(SizeClass own, Stamp limit,
                                         std::span<const uint32_t> passed);
@@ -65,9 +61,9 @@ class Evictor {
   const NamespaceRegistry& namespaces_;
   const BatchClock& clock_;
   EvictionOrder& order_;
-  AdaptiveOrder& adaptive_;
   PlannedOrder& planned_;
   Quotas& quotas_;
+  Victims& victims_;
   TierIndex& tier_index_;
   BlockTable& table_;
   Compactor compactor_{segment_, pool_, stripes_, table_};

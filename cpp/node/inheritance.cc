@@ -144,8 +144,7 @@ void Inheritance::settle_lane(const Lane& lane, bool commits) {
 }
 
 uint64_t Inheritance::settle(bool commits) {
-  // The adaptive policy has one lock, and one order for all stripes.
-  std::vector<Lane> lanes(blocks_.adaptive.on() ? 1 : copier_.threads());
+  std::vector<Lane> lanes(copier_.threads());
   for (Lane& lane : lanes) lane.reserve(kSettledAtOnce * lanes.size());
   std::unique_lock lock(mutex_);
   while (pending() && deal(lanes)) {

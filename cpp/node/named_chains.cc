@@ -1,6 +1,6 @@
 #include "node/named_chains.h"
 
-#include "node/quotas.h"
+#include "eviction/quotas.h"
 #include "values/chain.h"
 
 namespace kvstore {

@@ -23,7 +23,6 @@ struct NamedChain {
   uint64_t used_bytes = 0;  // of the node at that time
   size_t num_held = 0;      // at that time, or when they were added
   bool hands_over = false;
-  bool is_told = false;   // The adaptive policy has heard of it since that time.
   bool has_lost = false;  // Some of its blocks may be elsewhere by now, or it lacks some keys.
 };
 

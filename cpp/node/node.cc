@@ -164,7 +164,7 @@ NodeLoad Node::load(Nanos now) {
 }
 
 void Node::apply(const wire::EvictionPlan& plan, Nanos now) {
-  blocks_.planned.apply(plan, now);
+  blocks_.verdicts.apply(plan, now);
   if (!std::ranges::all_of(plan.verdicts, &wire::Verdict::wanted)) wake_evictor();
 }
 
@@ -289,9 +289,7 @@ void Node::room_freed() {
 }
 
 void Node::room_used(uint64_t length) {
-  if (blocks_.evictor.reserve_full(shape_of(length))) return;
-  blocks_.evictor.catch_up(shape_of(length));
-  wake_evictor();
+  if (!blocks_.evictor.reserve_full(shape_of(length))) wake_evictor();
 }
 
 void Node::wake_evictor() {
@@ -452,7 +450,7 @@ std::string Node::audit() {
     auto [granted, leased] = inheritance_.grants_and_leases();
     for (const auto& session : sessions()) leased += session->num_leased();
     problem = blocks_.audit(granted + num_granted(), leased);
-    if (problem.empty()) break;
+    if (problem.empty()) return planner_.audit();
   }
   return problem;
 }

@@ -11,6 +11,7 @@
 #include "memory/copier.h"
 #include "node/inheritance.h"
 #include "node/node_holdings.h"
+#include "node/own_planner.h"
 #include "node/promoter.h"
 #include "node/replication.h"
 #include "node/session.h"
@@ -45,6 +46,7 @@ class Node {
   Pool& pool() { return pool_; }
   PoolPin& pin() { return pin_; }  // for a GPU of this process
   Blocks& blocks() { return blocks_; }
+  OwnPlanner& planner() { return planner_; }
   Demand& demand() { return demand_; }
   Nanos ssd_wait() const { return ssd_wait_; }  // of a call that carries no deadline
   PolicyKind policy() const { return holdings_.policy(); }
@@ -122,6 +124,7 @@ class Node {
   Pool pool_;
   PoolPin pin_;  // It ends before the pool and the segment.
   Blocks blocks_;
+  OwnPlanner planner_{blocks_, segment_->bytes()};
   NodeHoldings holdings_;
   Demand demand_{holdings_, blocks_.departures, false};
   Promoter promoter_{*segment_, blocks_};

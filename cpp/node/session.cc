@@ -40,7 +40,6 @@ std::shared_ptr<GrantBatch> Session::reserve(const PutRequest& request, Nanos no
     batch->parent_held = touch_head(head, batch->skipped_depth, number);
   }
   if (hands_over.load()) blocks_.planned.hand_over(keys, space_);
-  if (request.chain && !by_lru.load()) blocks_.adaptive.begin_put(keys, head.size(), space_);
   const size_t count = request.keys.size() - request.skip;
   batch->items.resize(count);
   batch->statuses.assign(count, Status::kOutOfSpace);
@@ -56,13 +55,10 @@ std::shared_ptr<GrantBatch> Session::reserve(const PutRequest& request, Nanos no
   }
   if (stuck_bytes(now) <= limits_.stuck_bytes_max) grant_items(*batch, request.chain, false);
   const bool lacks_room = batch->lacks_room(), is_stale = named && named->batch < number;
-  if (lacks_room || blocks_.adaptive.on() || blocks_.planned.on()) {
-    // The adaptive policy hears of a long head once for each turn, and after each stamp.
-    const bool whole =
-        named && (lacks_room || (blocks_.adaptive.on() && !std::exchange(named->is_told, true)) ||
-                  (!by_lru.load() && blocks_.adaptive.begins_turn(head[0], space_)));
+  if (lacks_room || blocks_.planned.on()) {
+    const bool whole = named && lacks_room;
     const KeySpan skipped = whole ? KeySpan(named->keys) : head;
-    batch->skipped.reserve(skipped.size() + count);  // for tell_policy()
+    batch->skipped.reserve(skipped.size() + count);  // for begin_grace()
     batch->skipped.assign(skipped.begin(), skipped.end());
     if (whole) batch->skipped_depth = named->depths.front();
   }
@@ -243,7 +239,7 @@ std::optional<std::vector<Status>> Session::commit(const Id& id, size_t end, Sta
       results[i] = i < end ? Status::kCancelled : otherwise;
     }
   }
-  if (blocks_.adaptive.on() || blocks_.planned.on()) tell_policy(*batch, results);
+  if (blocks_.planned.on()) begin_grace(*batch, results);
   return results;
 }
 
@@ -252,8 +248,7 @@ Exemption Session::exemption_of(const GrantBatch& batch) const {
   return hands_over.load() ? Exemption::kHandover : Exemption::kNone;
 }
 
-void Session::tell_policy(GrantBatch& batch, std::span<const Status> results) {
-  const size_t skip = batch.skipped.size();
+void Session::begin_grace(GrantBatch& batch, std::span<const Status> results) {
   std::vector<BlockKey> keys = std::move(batch.skipped);
   uint64_t bytes = 0;
   for (size_t i = 0; i < results.size(); ++i) {
@@ -261,12 +256,7 @@ void Session::tell_policy(GrantBatch& batch, std::span<const Status> results) {
     if (results[i] == Status::kOk || results[i] == Status::kExists)
       keys.push_back(batch.items[i].key);
   }
-  if (blocks_.planned.on()) return blocks_.planned.end_put(keys, space_, bytes);
-  if (exemption_of(batch) == Exemption::kUnchained) {
-    blocks_.adaptive.put_loose(keys, batch.skipped_depth, space_, bytes);
-  } else {
-    blocks_.adaptive.put(keys, batch.skipped_depth, skip, space_, hands_over.load(), bytes);
-  }
+  blocks_.planned.end_put(keys, space_, bytes);
 }
 
 bool Session::abort(const Id& id) {
@@ -345,9 +335,7 @@ std::shared_ptr<LeaseBatch> Session::lookup(std::span<const BlockKey> keys, size
     blocks_.table.counters().hits.fetch_add(hits, std::memory_order_relaxed);
   }
   keep(batch, now);
-  const auto read = keys.first(skip + batch->items.size());
-  blocks_.adaptive.read(read, space_, hands_over.load());
-  if (hands_over.load()) blocks_.planned.hand_over(read, space_);
+  if (hands_over.load()) blocks_.planned.hand_over(keys.first(skip + batch->items.size()), space_);
   return batch;
 }
 

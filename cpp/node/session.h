@@ -147,7 +147,7 @@ class Session {
   NamedChain resume_chain(const PutRequest& request, Nanos now);
   bool grant_items(GrantBatch& batch, bool chain, bool unwritten);
   Exemption exemption_of(const GrantBatch& batch) const;
-  void tell_policy(GrantBatch& batch, std::span<const Status> results);
+  void begin_grace(GrantBatch& batch, std::span<const Status> results);
   void let_go(LeaseBatch& batch, bool revoked);
   void let_go_of(bool views);
   bool may_have_missed_upserts(Nanos now) const;

@@ -86,12 +86,14 @@ std::optional<TierBlock> SsdTier::block_at(TierRef ref, const Namespace* only,
   auto found =
       disk_of(ref).find(to_disk(ref), only == nullptr ? nullptr : &only->digest, with_parts);
   if (!found) return std::nullopt;
-  return TierBlock{ref, found->offset, std::move(found->record), disk_of(ref).on()};
+  return TierBlock{ref, found->offset, std::move(found->record), disk_of(ref).on(), found->standing};
 }
 
 RecordUse SsdTier::touch(TierRef ref, Stamp stamp, uint8_t replicas, bool hit) {
   return disk_of(ref).touch(to_disk(ref), stamp, replicas, hit);
 }
+
+void SsdTier::judge(TierRef ref, Standing standing) { disk_of(ref).judge(to_disk(ref), standing); }
 
 void SsdTier::read(std::span<const TierBlock> blocks, Nanos deadline, const Take& take,
                    const std::function<bool()>& stopped, const std::function<size_t()>& prepare) {
@@ -167,7 +169,7 @@ void SsdTier::empty_region(TierIndex& index, const Regions::Leaving& leaving) {
   disks_->disk(leaving.disk).forget(leaving.region);
 }
 
-// Moves blocks that had a hit to a new region. One that is also in DRAM is written when it leaves.
+// Moves blocks that had a hit, or are wanted, to a new region. One that is also in DRAM is written when it leaves.
 void SsdTier::rewrite(TierIndex& index, const std::vector<DiskRef>& hit) {
   const Nanos deadline = later(monotonic_now(), kUpkeep);
   std::vector<TierBlock> wanted;
@@ -186,6 +188,7 @@ void SsdTier::rewrite(TierIndex& index, const std::vector<DiskRef>& hit) {
     if (room.memory.empty()) return;
     std::ranges::copy(bytes, room.memory.data());
     index.move(wanted[i], room.ref, std::move(record));
+    judge(room.ref, wanted[i].standing);
   };
   read(wanted, deadline, write, {}, {});
 }
@@ -265,6 +268,7 @@ void SsdTier::restore_pins() {
 
 uint64_t SsdTier::save(Blocks& blocks, bool pool_is_kept, Nanos deadline) {
   restore_pins();  // It waits for one that is under way, which would clear the pins that this sets.
+  disks_->end_plans();  // What follows relies on the order of age.
   // It writes no more than the tier has room for, so that the oldest do not replace the youngest.
   const uint64_t last_generation = disks_->lives() + disks_->regions_to_save();
   const uint64_t region_bytes = disks_->region_bytes();

@@ -40,6 +40,8 @@ class SsdTier final : public Tier {
   std::optional<TierBlock> find(TierRef ref, const Namespace* only) const override;
   std::optional<TierBlock> outline(TierRef ref, const Namespace* only) const override;
   RecordUse touch(TierRef ref, Stamp stamp, uint8_t replicas, bool hit) override;
+  void follow(const PlanTerms& terms) override { disks_->follow(terms); }
+  void judge(TierRef ref, Standing standing) override;
   void read(std::span<const TierBlock> blocks, Nanos deadline, const Take& take,
             const std::function<bool()>& stopped, const std::function<size_t()>& prepare) override;
   int64_t erase(TierRef ref, bool persisted) override;

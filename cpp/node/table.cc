@@ -3,13 +3,13 @@
 #include <deque>
 #include <unordered_set>
 
-#include "node/quotas.h"
+#include "eviction/quotas.h"
 #include "values/crc32c.h"
 
 namespace kvstore {
 
 BlockTable::BlockTable(Pool& pool, const Stripes& stripes, NamespaceRegistry& namespaces,
-                       const BatchClock& clock, EvictionOrder& order, AdaptiveOrder& adaptive,
+                       const BatchClock& clock, EvictionOrder& order,
                        PlannedOrder& planned, Quotas& quotas, TierIndex& tier_index, ChangeLog& log,
                        PerStripe<Tombstones>& tombstones, UseLog& uses)
     : pool_(pool),
@@ -17,7 +17,6 @@ BlockTable::BlockTable(Pool& pool, const Stripes& stripes, NamespaceRegistry& na
       namespaces_(namespaces),
       clock_(clock),
       order_(order),
-      adaptive_(adaptive),
       planned_(planned),
       quotas_(quotas),
       tier_index_(tier_index),
@@ -89,9 +88,10 @@ Status BlockTable::insert(Committing& block, bool inherited, EntryRef* leased) {
   stripe->insert(name.hash, id);
   log_.add(stripe, block.key, space, TierKind::kMemory);
   order_.insert(stripe, id, block.stamp, name.hash, in_tier.has_value());
-  adaptive_.insert(stripe, id, block.stamp);
   planned_.exempt(stripe, id, block.exemption);
   planned_.protect(stripe, id);
+  // The copy is needless while the block is here, and gets its standing back when that leaves.
+  if (in_tier && planned_.on()) tier_index_.tier()->judge(*in_tier, Standing::kUnwanted);
   quotas_.add(stripe, id, space);
   num_evictable_.fetch_add(1, std::memory_order_relaxed);
   space.blocks.fetch_add(1, std::memory_order_relaxed);
@@ -408,21 +408,22 @@ void BlockTable::drop(const LockedStripe& stripe, uint32_t id, Reason reason) {
   const uint64_t length = stripe->header(id).length;
   const bool evicted = reason == Reason::kEvicted;
   stripe->erase(id);
-  const bool demoted = tier_index_
-                           .touch(stripe, stripes_.name(entry.key, space),
-                                  order_.stamp_of(stripe, id), stripe->replicas[id], false)
-                           .has_value();
+  const auto demoted = tier_index_.find(stripe, stripes_.name(entry.key, space));
+  const Standing standing = planned_.standing(stripe, id);
+  if (demoted) {
+    tier_index_.tier()->touch(*demoted, order_.stamp_of(stripe, id), stripe->replicas[id], false);
+    if (planned_.on()) tier_index_.tier()->judge(*demoted, standing);
+  }
   if (entry.has(Entry::kHotCopy)) hot_bytes_.fetch_sub(length, std::memory_order_relaxed);
   evicting_.store(evicted, std::memory_order_relaxed);
   log_.add(stripe, entry.key, space, demoted ? TierKind::kDisk : TierKind::kNone);
-  if (!demoted) log_.add_departure(stripe, entry.key, space, cause_of(reason));
+  if (!demoted) log_.add_departure(stripe, entry.key, space, cause_of(reason, standing));
   if (evicted) space.dram_evictions.fetch_add(1, std::memory_order_relaxed);
   if (!entry.busy()) num_evictable_.fetch_sub(1, std::memory_order_relaxed);
   if (entry.pinned()) quotas_.count_pin(stripe, id, space, -1);
+  planned_.erase(stripe, id);
   quotas_.remove(stripe, id);
   order_.erase(stripe, id, evicted);
-  adaptive_.erase(stripe, id, space, evicted);
-  planned_.erase(stripe, id);
   space.blocks.fetch_sub(1, std::memory_order_relaxed);
   space.bytes.fetch_sub(static_cast<int64_t>(length), std::memory_order_relaxed);
   auto& others = reason == Reason::kCorrupt ? counters_.corrupt : counters_.removals;
@@ -435,9 +436,13 @@ void BlockTable::drop(const LockedStripe& stripe, uint32_t id, Reason reason) {
   stripe->free(id);
 }
 
-Cause BlockTable::cause_of(Reason reason) const {
-  if (reason == Reason::kEvicted)
-    return tier_index_.tier() == nullptr ? Cause::kEvictedDram : Cause::kRefusedSsd;
+// To a plan both tiers are one, so what it gives up has lacked room on the SSD.
+Cause BlockTable::cause_of(Reason reason, Standing standing) const {
+  if (reason == Reason::kEvicted) {
+    if (tier_index_.tier() == nullptr) return Cause::kEvictedDram;
+    const bool given_up = standing == Standing::kUnwanted && planned_.in_force(clock_.current());
+    return given_up ? Cause::kEvictedSsd : Cause::kRefusedSsd;
+  }
   if (reason == Reason::kCorrupt) return Cause::kCorrupt;
   return reason == Reason::kCleared ? Cause::kCleared : Cause::kRemoved;
 }
@@ -454,7 +459,6 @@ void BlockTable::become_idle(const LockedStripe& stripe, uint32_t id) {
   count_busy(stripe, id, -1);
   quotas_.list(stripe, id);
   if (stripe->entry(id).has(Entry::kParked)) order_.unpark(stripe, id);
-  adaptive_.became_idle(stripe, id);
 }
 
 void BlockTable::count_busy(const LockedStripe& stripe, uint32_t id, int change) {

@@ -14,10 +14,9 @@
 //   freed when no lease is left and never before; entries of a cleared version are never answered.
 #pragma once
 
-#include "node/adaptive_order.h"
-#include "node/batch_clock.h"
-#include "node/eviction_order.h"
-#include "node/planned_order.h"
+#include "stripes/batch_clock.h"
+#include "eviction/eviction_order.h"
+#include "eviction/planned_order.h"
 #include "node/tier_index.h"
 #include "node/tombstones.h"
 #include "node/use_log.h"
@@ -60,7 +59,7 @@ struct BlockCounters {
 class BlockTable {
  public:
   BlockTable(Pool& pool, const Stripes& stripes, NamespaceRegistry& namespaces,
-             const BatchClock& clock, EvictionOrder& order, AdaptiveOrder& adaptive,
+             const BatchClock& clock, EvictionOrder& order,
              PlannedOrder& planned, Quotas& quotas, TierIndex& tier_index, ChangeLog& log,
              PerStripe<Tombstones>& tombstones, UseLog& uses);
 
@@ -141,7 +140,7 @@ class BlockTable {
   void note_use(const LockedStripe& stripe, uint32_t id, Stamp stamp);  // before the touch
   bool begin_pin(const LockedStripe& stripe, uint32_t id, const Namespace& space, bool moved);
   void sweep_stripe(uint32_t number, const Namespace* only);
-  Cause cause_of(Reason reason) const;
+  Cause cause_of(Reason reason, Standing standing) const;
   void become_busy(const LockedStripe& stripe, uint32_t id);  // before a count is raised
   void become_idle(const LockedStripe& stripe, uint32_t id);  // after a count was lowered
   void count_busy(const LockedStripe& stripe, uint32_t id, int change);
@@ -151,7 +150,6 @@ class BlockTable {
   NamespaceRegistry& namespaces_;
   const BatchClock& clock_;
   EvictionOrder& order_;
-  AdaptiveOrder& adaptive_;
   PlannedOrder& planned_;
   Quotas& quotas_;
   TierIndex& tier_index_;

@@ -1,6 +1,6 @@
 #include "node/tier_index.h"
 
-#include "node/quotas.h"
+#include "eviction/quotas.h"
 
 namespace kvstore {
 

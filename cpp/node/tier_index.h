@@ -6,7 +6,7 @@
 #include <set>
 
 #include "node/change_log.h"
-#include "node/tier.h"
+#include "stripes/tier.h"
 
 namespace kvstore {
 

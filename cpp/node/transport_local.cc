@@ -5,6 +5,7 @@
 
 #include "gpu/gpu_call.h"
 #include "transfer/copy_blocks.h"
+#include "transfer/group_match.h"
 #include "values/chain.h"
 
 namespace kvstore {
@@ -48,7 +49,9 @@ PutOutcome LocalTransport::put(const PutRequest& request, const Memories& blocks
 
 std::shared_ptr<GrantBatch> LocalTransport::reserve(const PutRequest& request, const CallLimits&) {
   const RoomChange change(*node_);
-  return session_->reserve(request, monotonic_now());
+  const Nanos now = monotonic_now();
+  node_->planner().before_put(now);
+  return session_->reserve(request, now);
 }
 
 void LocalTransport::reserve_more(GrantBatch& grants, bool chain, const CallLimits& limits) {
@@ -180,12 +183,24 @@ Matched LocalTransport::leading_run(KeySpan keys, uint16_t ranks) {
 }
 
 Matched LocalTransport::match(KeySpan keys, size_t skip, uint16_t ranks) {
+  Matched matched = count_match(keys.subspan(skip), ranks);
+  if (node_->planner().on())
+    node_->planner().add({{keys.begin(), keys.end()}, false, static_cast<uint32_t>(skip)}, monotonic_now());
+  return matched;
+}
+
+Matched LocalTransport::match_first_group(const wire::MatchGroups& question, KeySpan keys) {
+  Matched matched = count_match(keys, question.groups.front().sizes.front());
+  if (node_->planner().on() && fits_message(question.keys, question.groups))
+    node_->planner().add({chain_of_groups(question.keys, question.groups, 0)}, monotonic_now());
+  return matched;
+}
+
+Matched LocalTransport::count_match(KeySpan asked, uint16_t ranks) {
   Blocks& blocks = node_->blocks();
-  const KeySpan asked = keys.subspan(skip);
   Matched matched = leading_run(asked, ranks);
   blocks.table.counters().requested.fetch_add(asked.size(), std::memory_order_relaxed);
   blocks.table.counters().hits.fetch_add(matched.blocks, std::memory_order_relaxed);
-  blocks.adaptive.matched(keys.first(skip + matched.blocks), session_->space());
   node_->demand().count(*demand_, asked, matched.blocks, matched.on_disk, monotonic_now());
   return matched;
 }
@@ -356,10 +371,7 @@ size_t LocalTransport::apply(KeyOperation operation, KeySpan keys, Nanos ssd_wai
       results->push_back((done ? wire::Applied::kDone : 0) |
                          (was_kept ? wire::Applied::kWasKept : 0));
   }
-  if (operation == KeyOperation::kTouch) {
-    blocks.adaptive.touched(keys, space);
-    blocks.chains.note_touches(space, held);
-  }
+  if (operation == KeyOperation::kTouch) blocks.chains.note_touches(space, held);
   if (operation == KeyOperation::kTouch && session_->hands_over.load())
     blocks.planned.hand_over(keys, space);
   if (held > 0) node_->room_freed();

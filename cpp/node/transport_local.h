@@ -33,7 +33,9 @@ class LocalTransport final : public Transport {
   Loans& loans() override { return node_->loans(); }
   void use_gpu(const Device& device) override;
   void begin_handovers() override { session_->hands_over.store(true); }
-  void evict_by_lru() override { session_->by_lru.store(true); }
+  void evict_by_lru(uint16_t before_wire) override {
+    if (wire::kVersionMax < before_wire) session_->by_lru.store(true);
+  }
   void set_block_tokens(uint32_t tokens) override { demand_->note_block_tokens(tokens); }
   std::string gpu_path() override { return node_->pin().describe(); }
 
@@ -52,6 +54,7 @@ class LocalTransport final : public Transport {
   GetOutcome get(KeySpan keys, const Memories& blocks, ByteRange range,
                  const CallLimits& limits) override;
   Matched match(KeySpan keys, size_t skip, uint16_t ranks) override;
+  Matched match_first_group(const wire::MatchGroups& question, KeySpan keys) override;
   wire::Explained explain(KeySpan keys, uint16_t ranks) override;
   wire::Watched watch(KeySpan keys) override;
   std::vector<bool> exists(KeySpan keys) override;
@@ -102,6 +105,7 @@ class LocalTransport final : public Transport {
   GetOutcome get_whole(KeySpan keys, const Memories& blocks, ByteRange range,
                        const CallLimits& limits);
   GpuSlots gpu_slots() { return {node_->segment().data(), node_->pin().bytes()}; }
+  Matched count_match(KeySpan asked, uint16_t ranks);
   Matched leading_run(KeySpan keys, uint16_t ranks);
   void wait_journaled();
 

@@ -9,7 +9,7 @@
 #include <deque>
 #include <mutex>
 
-#include "node/batch_clock.h"
+#include "stripes/batch_clock.h"
 #include "values/timing.h"
 #include "wire/wire_copies.h"
 

@@ -4,7 +4,7 @@
 
 #include <utility>
 
-#include "node/namespaces.h"
+#include "stripes/namespaces.h"
 
 namespace kvstore {
 

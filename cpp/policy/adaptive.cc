@@ -1,7 +1,6 @@
 #include "policy/adaptive.h"
 
 #include <cmath>
-#include <ranges>
 
 namespace kvstore {
 namespace {
@@ -10,8 +9,7 @@ constexpr size_t kGhostsPerBlock = 5, kGhostsMin = 32768;
 constexpr double kPriorTurns = 4;  // A class with fewer leans on its neighbours.
 // What was learned fades over this many turns, or over as many as the cache holds.
 constexpr double kHalfLifeTurns = 2000;
-constexpr size_t kTurnsPerTraining = 64, kCallsPerTraining = 4096, kEvictionsPerTraining = 1024;
-constexpr Ticks kHandoverTicks = 60'000'000 >> kTickBits;
+constexpr size_t kTurnsPerTraining = 64, kEvictionsPerTraining = 1024;
 // A prefix from which so many chains branch, such as a system prompt, says nothing about one of them.
 constexpr uint32_t kSharedChildren = 3;
 constexpr ReuseModel::Class kSharedClass = ReuseModel::kClasses - 2;
@@ -54,386 +52,199 @@ AdaptivePolicy::Class AdaptivePolicy::Turn::class_of() const {
 
 // ---- the trees and their leaves ----------------------------------------------------------------
 
-AdaptivePolicy::Block& AdaptivePolicy::block(EntryRef entry) {
-  return blocks_[entry >> kEntryBits][entry & kEntryMask];
+void AdaptivePolicy::change(BlockId id, auto&& edit) {
+  Block& block = blocks_[id];
+  if (block.is_leaf()) shares_[block.share].leaves[block.of].erase({block.since, id});
+  edit(block);
+  if (block.is_leaf()) shares_[block.share].leaves[block.of].emplace(block.since, id);
 }
 
-AdaptivePolicy::Block* AdaptivePolicy::held_block(EntryRef entry) {
-  if (entry == kNoEntry || (entry & kEntryMask) >= blocks_[entry >> kEntryBits].size())
-    return nullptr;
-  return block(entry).held ? &block(entry) : nullptr;
-}
-
-AdaptivePolicy::Block* AdaptivePolicy::parent_of(const Block& child) {
-  Block* const parent = held_block(child.parent);
-  const bool same = parent != nullptr && parent->generation == child.parent_generation;
-  return same && parent->num_children > 0 ? parent : nullptr;
-}
-
-uint8_t AdaptivePolicy::queue_of(const Block& leaf) {
-  if (leaf.orphan) return kOrphans;
-  return leaf.handover ? uint8_t{kHandovers} : leaf.of;
-}
-
-void AdaptivePolicy::enqueue(EntryRef entry) {
-  const Block& leaf = block(entry);
-  if (!leaf.is_leaf()) return;
-  Size& size = sizes_[leaf.size_class];
-  const uint8_t queue = queue_of(leaf);
-  size.queues[queue].emplace_hint(size.queues[queue].end(), leaf, entry);
-  if (queue >= kLoose || size.listed[queue]) return;
-  size.classes.push_back(queue);
-  size.listed[queue] = true;
-}
-
-void AdaptivePolicy::dequeue(EntryRef entry) {
-  const Block& leaf = block(entry);
-  if (leaf.is_leaf()) sizes_[leaf.size_class].queues[queue_of(leaf)].erase({leaf, entry});
-}
-
-void AdaptivePolicy::change(EntryRef entry, auto&& edit) {
-  dequeue(entry);
-  edit(block(entry));
-  enqueue(entry);
-}
-
-void AdaptivePolicy::set_parent(EntryRef entry, EntryRef parent) {
-  Block& child = block(entry);
-  const EntryRef before = parent_of(child) == nullptr ? kNoEntry : child.parent;
+void AdaptivePolicy::set_parent(BlockId id, BlockId parent) {
+  const BlockId before = std::exchange(blocks_[id].parent, parent);
   if (before == parent) return;
-  if (before != kNoEntry) change(before, [](Block& one) { --one.num_children; });
-  child.parent = parent;
-  if (parent == kNoEntry) return;
-  change(parent, [](Block& one) { ++one.num_children; });
-  child.parent_generation = block(parent).generation;
+  if (before != kNoBlock) change(before, [](Block& one) { --one.num_children; });
+  if (parent != kNoBlock) change(parent, [](Block& one) { ++one.num_children; });
 }
 
-void AdaptivePolicy::insert(EntryRef entry, SizeClass size_class, uint64_t batch) {
-  std::vector<Block>& stripe = blocks_[entry >> kEntryBits];
-  const size_t id = entry & kEntryMask;
-  if (id >= stripe.capacity()) stripe.reserve(id + id / 8 + 16);
-  if (id >= stripe.size()) stripe.resize(id + 1);
-  advance(batch);
-  stripe[id] = {.since = batch >> kTickBits,
-                .generation = static_cast<uint16_t>(stripe[id].generation + 1),
-                .size_class = size_class,
-                .held = true,
-                .unseen = true};
-  ++num_held_;
-  enqueue(entry);
+void AdaptivePolicy::keep(BlockId id, BlockId parent, Share share, Wait wait) {
+  if (!blocks_[id].kept || blocks_[id].share != share) {
+    if (blocks_[id].kept) {
+      --shares_[blocks_[id].share].num_kept;
+    } else {
+      ++num_kept_;
+    }
+    ++shares_[share].num_kept;
+  }
+  set_parent(id, parent);
+  change(id, [&](Block& one) {
+    one.since = wait.since;
+    one.of = wait.of;
+    one.share = share;
+    one.kept = true;
+  });
 }
 
-void AdaptivePolicy::erase(EntryRef entry, uint64_t name, bool evicted) {
-  Block* const gone = held_block(entry);
-  if (gone == nullptr) return;
-  change(entry, [](Block& one) { one.held = false; });
-  set_in_grace(entry, false);
-  --num_held_;
-  set_parent(entry, kNoEntry);
-  new_evictions_ += evicted ? 1 : 0;
-  if (gone->of == kLoose) return;
-  --num_chained_;
-  if (evicted) return add_ghost(name, {gone->of, gone->since});
-  model_.end_wait(gone->of, gone->since, now_, 1, false);
+void AdaptivePolicy::move(BlockId id, Share share) {
+  Block& block = blocks_[id];
+  if (block.kept) keep(id, block.parent, share, {block.of, block.since});
+  block.share = share;
 }
 
-void AdaptivePolicy::set_parked(EntryRef entry, bool parked) {
-  if (held_block(entry) != nullptr) change(entry, [&](Block& one) { one.parked = parked; });
+void AdaptivePolicy::evict(BlockId id, uint64_t name) {
+  change(id, [](Block& one) { one.kept = false; });
+  set_parent(id, kNoBlock);
+  --num_kept_;
+  --shares_[blocks_[id].share].num_kept;
+  ++new_evictions_;
+  add_ghost(name, {blocks_[id].of, blocks_[id].since});
 }
 
 void AdaptivePolicy::add_ghost(uint64_t name, Wait wait) {
   const auto forget = [&](Wait old) { model_.end_wait(old.of, old.since, now_, 1, false); };
-  const size_t wanted = std::max(kGhostsMin, kGhostsPerBlock * num_held_);
+  const size_t wanted = std::max(kGhostsMin, kGhostsPerBlock * num_kept_);
   if (2 * ghosts_.capacity() <= wanted) ghosts_.reset(wanted, now_, forget);
   if (const auto old = ghosts_.add(name, wait, now_)) forget(*old);
 }
 
-// ---- calls -------------------------------------------------------------------------------------
+// ---- prompts -----------------------------------------------------------------------------------
 
-Ticks AdaptivePolicy::advance(uint64_t batch) { return now_ = std::max(now_, batch >> kTickBits); }
-
-void AdaptivePolicy::use_loose(EntryRef entry, size_t place) {
-  change(entry, [&](Block& one) {
-    one.since = now_;
-    one.place = static_cast<uint16_t>(std::min<size_t>(place, UINT16_MAX));
-  });
-}
-
-// Returns the wait of a block that is named now, and removes its ghost.
-std::optional<Wait> AdaptivePolicy::take_wait(const ChainLink& link, Block* held) {
-  if (held == nullptr) return ghosts_.take(link.name, now_);
-  if (held->of != kLoose) return Wait{held->of, held->since};
-  const bool unseen = held->unseen;
-  held->unseen = false;
-  return unseen ? ghosts_.take(link.name, now_) : std::nullopt;
-}
-
-void AdaptivePolicy::matched(uint64_t last_name) {
-  if (turn_ends_in(last_name)) turn_at(last_name) = {};
-}
-
-void AdaptivePolicy::read(std::span<const ChainLink> blocks, uint64_t batch, bool handover) {
-  const Ticks now = advance(batch);
-  Turn turn;
-  std::vector<Named> named;
-  Waits waits(model_, now);
-  for (const ChainLink& link : blocks) {
-    Block* const held = held_block(link.entry);
-    if (held == nullptr || held->visited) continue;
-    const auto wait = take_wait(link, held);
-    if (!wait) {
-      use_loose(link.entry, static_cast<size_t>(&link - blocks.data()));
-      continue;
-    }
-    // A block that was just promoted has no relatives yet.
-    if (held->of == kLoose && !named.empty()) set_parent(link.entry, named.back().link.entry);
-    waits.end(*wait, true);
-    held->visited = true;
-    named.push_back({link, held, false, handover});
-    turn = {link.name, now - wait->since, turn.seen + 1};
-  }
-  waits.flush();
-  if (named.empty()) return;
-  begin_waits(named, turn);
-  new_blocks_ += named.size();
-  end_call(true);
-}
-
-void AdaptivePolicy::touched(std::span<const ChainLink> blocks, uint64_t batch) {
-  const Ticks now = advance(batch);
-  Waits waits(model_, now);
-  for (const ChainLink& link : blocks) {
-    const Block* const held = held_block(link.entry);
-    if (held == nullptr) continue;
-    if (held->of == kLoose) {
-      use_loose(link.entry, static_cast<size_t>(&link - blocks.data()));
-    } else if (held->since != now) {
-      waits.end({held->of, held->since}, false);
-      model_.begin_wait(held->of, now, 1);
-      change(link.entry, [&](Block& one) { one.since = now; });
-    }
-  }
-  waits.flush();
-  end_call(false);
-}
-
-void AdaptivePolicy::place_loose(std::span<const ChainLink> blocks, size_t place) {
-  for (const ChainLink& link : blocks) {
-    const auto own = static_cast<uint16_t>(std::min<size_t>(place++, UINT16_MAX));
-    const Block* const held = held_block(link.entry);
-    if (held != nullptr && held->of == kLoose)
-      change(link.entry, [&](Block& one) { one.place = own; });
-  }
-}
-
-// A put that goes on with a turn names its head again, which is no reuse.
-void AdaptivePolicy::put(std::span<const ChainLink> chain, size_t skip, uint64_t batch,
-                         bool handover, size_t first_depth) {
-  if (chain.size() < 2 && !handover) return touched(chain, batch);
-  if (chain.empty()) return;
-  const Ticks now = advance(batch);
-  const bool goes_on = skip > 0 && turn_ends_in(chain[skip - 1].name);
+// A prompt that goes on with a turn names its head again, which is no reuse.
+void AdaptivePolicy::use(std::span<Link> chain, size_t skip, Share share, Ticks now) {
+  now_ = now;
+  const bool goes_on = skip > 0 && turn_at(chain[skip - 1].name).last_name == chain[skip - 1].name;
   Turn turn = goes_on ? std::exchange(turn_at(chain[skip - 1].name), {}) : Turn{};
-  std::vector<Named> named;
-  named.reserve(chain.size());
   Waits waits(model_, now);
-  EntryRef parent = kNoEntry;
-  bool orphan = false;
+  size_t added = 0;
   for (size_t depth = 0; depth < chain.size(); ++depth) {
-    const ChainLink& link = chain[depth];
-    Block* const held = held_block(link.entry);
-    if (held != nullptr && held->visited) continue;  // A key that is named twice makes no cycle.
-    const auto wait = take_wait(link, held);
+    Link& link = chain[depth];
+    if (link.id >= blocks_.size()) blocks_.resize(link.id + 1);
+    const Block& block = blocks_[link.id];
+    link.was_kept = block.kept;
+    added += block.kept ? 0 : 1;
+    const auto wait = block.kept ? Wait{block.of, block.since} : ghosts_.take(link.name, now);
     const bool counts = depth >= skip || !goes_on;
-    if (wait) waits.end(*wait, counts);
-    if (wait && counts) turn.pause = now - wait->since;
     if (counts) ++(wait || depth < skip ? turn.seen : turn.added);
-    if (!counts) orphan = held == nullptr ? !link.demoted : held->orphan;
-    if (held == nullptr) {
-      if (wait) named.push_back({link, nullptr, false, false});
-      continue;
-    }
-    held->visited = true;
-    if (depth > 0 || first_depth == 0) set_parent(link.entry, parent);
-    parent = link.entry;
-    const bool awaited = handover || held->handover;  // No block is both that and an orphan.
-    named.push_back({link, held, orphan && !awaited, awaited});
+    if (!wait) continue;
+    link.since = wait->since;
+    waits.end(*wait, counts);
+    if (counts) turn.pause = now - wait->since;
   }
   waits.flush();
   turn.last_name = chain.back().name;
-  begin_waits(named, turn);
-  new_blocks_ += goes_on ? chain.size() - skip : chain.size();
-  end_call(!goes_on);
-}
-
-// Gives the blocks of a call their turn's class.
-void AdaptivePolicy::begin_waits(std::span<const Named> named, const Turn& turn) {
-  int64_t num_shared = std::ssize(named);
-  for (; num_shared > 0; --num_shared) {
-    const Block* const held = named[static_cast<size_t>(num_shared) - 1].held;
-    if (held != nullptr && held->num_children >= kSharedChildren) break;
-  }
-  const Class own = turn.class_of();
-  if (num_shared > 0) model_.begin_wait(kSharedClass, now_, num_shared);
-  model_.begin_wait(own, now_, std::ssize(named) - num_shared);
-  for (const Named& each : named) {
-    const Class of = num_shared-- > 0 ? kSharedClass : own;
-    if (each.held == nullptr) {
-      add_ghost(each.link.name, {of, now_});
-      continue;
-    }
-    change(each.link.entry, [&](Block& one) {
-      num_chained_ += one.of == kLoose ? 1 : 0;
-      one.of = of;
-      one.since = now_;
-      one.place = 0;
-      one.visited = false;
-      one.orphan = each.orphan;
-      one.handover = each.handover;
-    });
-  }
   turn_at(turn.last_name) = turn;
+  begin_waits(chain, share, turn);
+  protect(chain.back().id, added);
+  new_blocks_ += goes_on ? chain.size() - skip : chain.size();
+  if (!goes_on && ++new_turns_ >= kTurnsPerTraining) train();
 }
 
-void AdaptivePolicy::end_call(bool begins_turn) {
-  new_turns_ += begins_turn ? 1 : 0;
-  if (new_turns_ >= kTurnsPerTraining || ++new_calls_ >= kCallsPerTraining) train();
+// Gives the blocks of a prompt their turn's class.
+void AdaptivePolicy::begin_waits(std::span<const Link> chain, Share share, const Turn& turn) {
+  // The links come first and from the tail on, so that no inner block is queued as a leaf.
+  for (size_t depth = chain.size(); depth-- > 0;)
+    set_parent(chain[depth].id, depth == 0 ? kNoBlock : chain[depth - 1].id);
+  size_t num_shared = chain.size();
+  while (num_shared > 0 && blocks_[chain[num_shared - 1].id].num_children < kSharedChildren)
+    --num_shared;
+  const Class own = turn.class_of();
+  if (num_shared > 0) model_.begin_wait(kSharedClass, now_, static_cast<int64_t>(num_shared));
+  model_.begin_wait(own, now_, static_cast<int64_t>(chain.size() - num_shared));
+  for (size_t depth = 0; depth < chain.size(); ++depth) {
+    const BlockId id = chain[depth].id;
+    keep(id, blocks_[id].parent, share, {depth < num_shared ? kSharedClass : own, now_});
+  }
+}
+
+Ticks AdaptivePolicy::extend(BlockId parent, const Link& link) {
+  if (link.id >= blocks_.size()) blocks_.resize(link.id + 1);
+  const Block head = blocks_[parent];
+  if (const auto wait = ghosts_.take(link.name, now_))
+    model_.end_wait(wait->of, wait->since, now_, 1, true);
+  model_.join_wait(head.of, head.since, now_);
+  keep(link.id, head.kept ? parent : kNoBlock, head.share, {head.of, head.since});
+  if (head.kept) {
+    protect(link.id, 1);
+  } else {
+    evict(link.id, link.name);
+  }
+  return head.since;
 }
 
 void AdaptivePolicy::train() {
   const auto turns = static_cast<double>(new_turns_);
   turn_blocks_ += (static_cast<double>(new_blocks_) - turns * turn_blocks_) / (turns + 256);
-  const double half_life =
-      std::max(kHalfLifeTurns, static_cast<double>(num_chained_) / turn_blocks_);
+  const double half_life = std::max(kHalfLifeTurns, static_cast<double>(num_kept_) / turn_blocks_);
   model_.train(now_, kPriorTurns * turn_blocks_, std::exp2(-turns / half_life),
                (now_ - horizon_) / 2);
-  horizon_ = model_.lru_horizon(static_cast<int64_t>(num_chained_));
-  new_turns_ = new_calls_ = new_blocks_ = new_evictions_ = 0;
+  new_turns_ = new_blocks_ = new_evictions_ = 0;
 }
 
 // ---- grace -------------------------------------------------------------------------------------
 
-void AdaptivePolicy::protect(EntryRef entry) {
-  if (held_block(entry) == nullptr) return;
-  set_in_grace(entry, true);
-  if (std::exchange(protected_[entry], grace_.next()) != grace_.next())
-    grace_.hold(grace_.next(), entry);
+// The block's ancestors are no leaves, and so share its grace.
+void AdaptivePolicy::protect(BlockId id, size_t added) {
+  change(id, [](Block& one) { one.in_grace = true; });
+  if (std::exchange(protected_[id], grace_.next()) != grace_.next()) grace_.hold(grace_.next(), id);
+  grace_.resize(num_kept_);
+  grace_.commit(added, now_ << kTickBits, [this](BlockId one, uint64_t put) { release(one, put); });
 }
 
-void AdaptivePolicy::committed(uint64_t size, uint64_t batch) {
-  grace_.commit(size, batch, [this](EntryRef entry, uint64_t put) { release(entry, put); });
-}
-
-void AdaptivePolicy::release(EntryRef entry, uint64_t put) {
-  const auto at = protected_.find(entry);
+void AdaptivePolicy::release(BlockId id, uint64_t put) {
+  const auto at = protected_.find(id);
   if (at == protected_.end() || at->second != put) return;
   protected_.erase(at);
-  set_in_grace(entry, false);
-}
-
-void AdaptivePolicy::set_in_grace(EntryRef entry, bool in_grace) {
-  if (block(entry).in_grace == in_grace) return;
-  sizes_[block(entry).size_class].num_in_grace += in_grace ? 1 : -1;
-  change(entry, [&](Block& one) { one.in_grace = in_grace; });
+  change(id, [](Block& one) { one.in_grace = false; });
 }
 
 // ---- who goes ----------------------------------------------------------------------------------
 
-// Small puts onto long chains can put a whole pool in grace. The oldest graces then end early, since
-// LRU would take handovers and the heads of pinned blocks first.
-std::optional<AdaptivePolicy::Victim> AdaptivePolicy::victim(SizeClass size_class,
-                                                             std::span<const EntryRef> passed) {
-  const Size& size = sizes_[size_class];
-  const Leaves& loose = size.queues[kLoose];
+// Small additions to long chains can put all blocks in grace. The oldest graces then end early.
+std::optional<AdaptivePolicy::BlockId> AdaptivePolicy::victim(Share share) {
+  if (!std::exchange(evicting_, true) || new_evictions_ > kEvictionsPerTraining) train();
   while (true) {
-    const auto found = worst_leaf(size_class, passed);
-    const auto oldest = grace_.oldest();
-    if (found || size.num_in_grace == 0 || !oldest) return found;
-    if (!loose.empty() && loose.begin()->since < *oldest >> kTickBits &&
-        std::ranges::count(passed, loose.begin()->entry) == 0)
-      return as_victim(loose.begin()->entry);
-    grace_.end_oldest([this](EntryRef entry, uint64_t put) { release(entry, put); });
+    const auto found = worst_leaf(share);
+    if (found || size(share) == 0 || !grace_.oldest()) return found;
+    grace_.end_oldest([this](BlockId id, uint64_t put) { release(id, put); });
   }
 }
 
-std::optional<AdaptivePolicy::Victim> AdaptivePolicy::worst_leaf(SizeClass size_class,
-                                                                 std::span<const EntryRef> passed) {
-  Size& size = sizes_[size_class];
-  if (!std::exchange(evicting_, true) || new_evictions_ > kEvictionsPerTraining) train();
-  Leaves& handovers = size.queues[kHandovers];
-  while (!handovers.empty() && handovers.begin()->since + kHandoverTicks < now_)
-    change(handovers.begin()->entry, [](Block& one) { one.handover = false; });
-  const auto first_of = [&](const auto& leaves) -> const Leaf* {
-    const auto at = std::ranges::find_if(
-        leaves, [&](const Leaf& leaf) { return std::ranges::count(passed, leaf.entry) == 0; });
-    return at == leaves.end() ? nullptr : &*at;
-  };
-  const Leaf* worst = first_of(size.queues[kOrphans]);
-  const Leaf* const loose = first_of(size.queues[kLoose]);
-  if (worst == nullptr && loose != nullptr && loose->since < horizon_) worst = loose;
-  if (worst != nullptr) return as_victim(worst->entry);
-  std::erase_if(size.classes,
-                [&](Class of) { return !(size.listed[of] = !size.queues[of].empty()); });
-  float least = 0;
-  bool loose_is_oldest = loose != nullptr;
-  for (const Class of : size.classes) {
-    for (const Leaf* const leaf :
-         {first_of(size.queues[of]), first_of(std::views::reverse(size.queues[of]))}) {
-      if (leaf == nullptr) continue;
-      loose_is_oldest = loose_is_oldest && loose->since < leaf->since;
-      const float density = model_.density(of, now_ - leaf->since);
-      if (worst != nullptr && std::pair(least, *worst) <= std::pair(density, *leaf)) continue;
-      worst = leaf;
-      least = density;
+std::optional<AdaptivePolicy::BlockId> AdaptivePolicy::worst_leaf(Share share) {
+  std::optional<std::pair<float, Leaves::value_type>> worst;
+  for (const auto& [of, leaves] : shares_[share].leaves) {
+    if (leaves.empty()) continue;
+    for (const auto& leaf : {*leaves.begin(), *leaves.rbegin()}) {
+      const std::pair rank(model_.density(of, now_ - leaf.first), leaf);
+      if (!worst || rank < *worst) worst = rank;
     }
   }
-  // LRU would have evicted it, which the horizon shows only after the next training.
-  if (worst != nullptr && loose_is_oldest) worst = loose;
-  // Beside protected chains alone, a loose block may be the newest one's, whose put is not told yet.
-  if (worst == nullptr && handovers.empty() && size.num_in_grace == 0) worst = loose;
-  return worst == nullptr ? std::nullopt : std::optional(as_victim(worst->entry));
-}
-
-AdaptivePolicy::Victim AdaptivePolicy::as_victim(EntryRef entry) {
-  const Block& leaf = block(entry);
-  return {entry, leaf.since, leaf.generation, leaf.orphan};
-}
-
-bool AdaptivePolicy::unchanged(const Victim& victim) {
-  const Block& leaf = block(victim.entry);
-  return leaf.is_leaf() && !leaf.handover && as_victim(victim.entry) == victim;
+  return worst ? std::optional(worst->second.second) : std::nullopt;
 }
 
 Ticks AdaptivePolicy::oldest_use() const {
   Ticks oldest = now_;
-  for (const auto& [size_class, size] : sizes_) {
-    for (const Leaves& leaves : size.queues)
-      oldest = leaves.empty() ? oldest : std::min(oldest, leaves.begin()->since);
+  for (const auto& [share, own] : shares_) {
+    for (const auto& [of, leaves] : own.leaves)
+      oldest = leaves.empty() ? oldest : std::min(oldest, leaves.begin()->first);
   }
   return oldest;
 }
 
-std::string AdaptivePolicy::audit() {
-  size_t held = 0, leaves = 0;
-  int64_t chained = 0, children = 0, waiting = model_.num_waiting();
-  for (const std::vector<Block>& stripe : blocks_) {
-    for (const Block& one : stripe) {
-      if (!one.held) continue;
-      ++held;
-      if (one.orphan && one.handover) return "a handover is an orphan";
-      leaves += one.is_leaf() ? 1 : 0;
-      chained += one.of == kLoose ? 0 : 1;
-      children += int64_t{one.num_children} - (parent_of(one) == nullptr ? 0 : 1);
-    }
+std::string AdaptivePolicy::audit() const {
+  size_t kept = 0, leaves = 0, in_shares = 0;
+  int64_t children = 0;
+  for (const Block& one : blocks_) {
+    kept += one.kept ? 1 : 0;
+    leaves += one.is_leaf() ? 1 : 0;
+    children += int64_t{one.num_children} - (one.parent == kNoBlock ? 0 : 1);
+    if (one.parent != kNoBlock && !(one.kept && blocks_[one.parent].kept))
+      return "the adaptive policy has evicted a parent";
   }
-  for (const auto& [size_class, size] : sizes_) {
-    for (const Leaves& queue : size.queues) leaves -= queue.size();
+  for (const auto& [share, own] : shares_) {
+    in_shares += own.num_kept;
+    for (const auto& [of, queue] : own.leaves) leaves -= queue.size();
   }
-  ghosts_.for_each(now_, [&](Wait) { --waiting; });
-  if (held != num_held_ || chained != static_cast<int64_t>(num_chained_))
-    return "the adaptive policy miscounts its blocks";
+  if (kept != num_kept_ || kept != in_shares) return "the adaptive policy miscounts its blocks";
   if (children != 0) return "the adaptive policy miscounts children";
-  if (waiting != chained) return "the adaptive policy's model miscounts the waiting blocks";
   return leaves == 0 ? "" : "a leaf is missing from the adaptive policy's queues";
 }
 

@@ -14,8 +14,8 @@
 //   lfu           a list for each number of uses; the fewest go first.
 //   length_aware  the same, but what stands late in a prompt counts as older. For studies: a put
 //                 that must make room itself finds the blocks it has just used first.
-//   adaptive      one list, which only stands behind adaptive.h. In a cluster a block is moved
-//                 between three, by the master's verdicts (node/planned_order.h).
+//   adaptive      as lru, but on a node a block is moved between three lists by the verdicts of a
+//                 plan (plan.h, eviction/planned_order.h).
 #pragma once
 
 #include <atomic>

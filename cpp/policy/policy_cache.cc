@@ -6,13 +6,9 @@ namespace kvstore {
 namespace {
 
 constexpr SizeClass kOnlyClass = 0;
-constexpr uint64_t kRequestMicroseconds = 64;  // between requests of the same time
 
-uint64_t scrambled(uint64_t name) {
-  name = (name + 1) * 0x9E3779B97F4A7C15ULL;
-  name = (name ^ name >> 29) * 0xBF58476D1CE4E5B9ULL;
-  return name ^ name >> 32;
-}
+BlockKey key_of(uint64_t name) { return std::bit_cast<BlockKey>(std::array<uint64_t, 4>{name}); }
+uint64_t name_of(const BlockKey& key) { return std::bit_cast<std::array<uint64_t, 4>>(key)[0]; }
 
 }  // namespace
 
@@ -21,10 +17,9 @@ PolicyCache::Used PolicyCache::use(std::span<const uint64_t> names, uint64_t tim
   const auto missing =
       std::ranges::find_if(names, [this](uint64_t name) { return !ids_.contains(name); });
   used.hits = static_cast<size_t>(missing - names.begin());
-  // As a client does it: a look-up, if there is something to read, then a put of the whole chain.
-  if (adaptive_) batch_ = std::max(batch_ + kRequestMicroseconds, kFirstBatch + time);
+  // As a client does it: a match, a look-up if there is something to read, then a put of the chain.
+  if (plan_) plan_for(names, time);
   if (used.hits > 0) ++batch_;
-  if (adaptive_) adaptive_->read(links_of(names.first(used.hits)), batch_, false);
   for (size_t depth = 0; depth < used.hits; ++depth)
     policy_.touch(ids_.at(names[depth]), kOnlyClass, make_stamp(batch_, depth), true);
   ++batch_;
@@ -45,13 +40,7 @@ PolicyCache::Used PolicyCache::use(std::span<const uint64_t> names, uint64_t tim
     }
     ids_.emplace(names[depth], id);
     policy_.insert(id, kOnlyClass, stamp, names[depth], false);
-    if (adaptive_) adaptive_->insert(dense_entry(id), kOnlyClass, batch_);
-  }
-  if (adaptive_) {
-    adaptive_->put(links_of(names), used.hits, batch_, false);
-    if (used.hits < names.size()) adaptive_->protect(dense_entry(ids_.at(names.back())));
-    adaptive_->resize(capacity_);
-    adaptive_->committed(names.size() - used.hits, batch_);
+    if (plan_) set_verdict(id, plan_->moved(key_of(names[depth]), true));
   }
   while (ids_.size() > capacity_) evict(&used.evicted);
   return used;
@@ -61,32 +50,56 @@ void PolicyCache::remove_if(const std::function<bool(uint64_t name)>& goes) {
   std::erase_if(ids_, [&](const auto& held) {
     const auto [name, id] = held;
     if (!goes(name)) return false;
-    if (adaptive_) adaptive_->erase(dense_entry(id), scrambled(name), false);
     policy_.erase(id, kOnlyClass);
     vacant_.push_back(id);
     return true;
   });
+  if (plan_ == nullptr) return;
+  plan_ = std::make_unique<Plan>(*this, 0);
+  std::ranges::fill(verdicts_, 0);
+  unwanted_.clear();
 }
 
-std::vector<ChainLink> PolicyCache::links_of(std::span<const uint64_t> names) const {
-  std::vector<ChainLink> links(names.size());
-  std::ranges::transform(names, links.begin(), [this](uint64_t name) {
-    return ChainLink{scrambled(name), dense_entry(ids_.at(name))};
-  });
-  return links;
+void PolicyCache::plan_for(std::span<const uint64_t> names, uint64_t time) {
+  std::vector<BlockKey> keys(names.size());
+  std::ranges::transform(names, keys.begin(), key_of);
+  plan_->set_room({capacity_ - std::min(capacity_, ids_.size())});
+  plan_->matched(keys, 0, 0, static_cast<Nanos>(time * 1'000));
+  while (plan_->evict_one()) continue;
+}
+
+bool PolicyCache::holds(const BlockKey& key) { return ids_.contains(name_of(key)); }
+
+std::vector<bool> PolicyCache::judge(std::span<const BlockKey> keys, bool wanted) {
+  std::vector<bool> held(keys.size());
+  for (size_t i = 0; i < keys.size(); ++i) {
+    const auto at = ids_.find(name_of(keys[i]));
+    held[i] = at != ids_.end();
+    if (held[i]) set_verdict(at->second, wanted);
+  }
+  return held;
+}
+
+void PolicyCache::set_verdict(uint32_t id, std::optional<bool> wanted) {
+  verdicts_.resize(names_.size());
+  if (verdicts_[id] > kWanted) unwanted_.erase(verdicts_[id]);
+  verdicts_[id] = !wanted ? 0 : *wanted ? kWanted : ++last_verdict_;
+  if (verdicts_[id] > kWanted) unwanted_.emplace(verdicts_[id], id);
 }
 
 void PolicyCache::evict(std::vector<uint64_t>* evicted) {
   unsigned list = rule_.first(kOnlyClass);
   while (!policy_.victim(kOnlyClass, list)) list = (list + 1) % rule_.num_lists();
-  const auto worst = adaptive_ ? adaptive_->victim(kOnlyClass) : std::nullopt;
-  const uint32_t id = worst ? dense_id(worst->entry) : *policy_.victim(kOnlyClass, list);
-  if (adaptive_) adaptive_->erase(dense_entry(id), scrambled(names_[id]), true);
+  uint32_t id = *policy_.victim(kOnlyClass, list);
+  if (follows_plan() && verdicts_[id] != 0 && !unwanted_.empty()) id = unwanted_.begin()->second;
   policy_.erase(id, kOnlyClass);
   policy_.evicted(id, names_[id]);
   ids_.erase(names_[id]);
   evicted->push_back(names_[id]);
   vacant_.push_back(id);
+  if (plan_ == nullptr) return;
+  set_verdict(id, std::nullopt);
+  plan_->moved(key_of(names_[id]), false);
 }
 
 }  // namespace kvstore

@@ -10,18 +10,17 @@
 #include <unordered_map>
 #include <vector>
 
-#include "policy/adaptive.h"
+#include "policy/plan.h"
 #include "policy/policy.h"
 
 namespace kvstore {
 
-class PolicyCache {
+class PolicyCache final : public Plan::Store {
  public:
   PolicyCache(PolicyKind kind, size_t capacity)
-      : rule_(kind),
-        policy_(rule_),
-        capacity_(capacity),
-        adaptive_(kind == PolicyKind::kAdaptive ? std::make_unique<AdaptivePolicy>() : nullptr) {}
+      : rule_(kind), policy_(rule_), capacity_(capacity) {
+    if (kind == PolicyKind::kAdaptive) plan_ = std::make_unique<Plan>(*this, 0);
+  }
 
   struct Used {
     size_t hits = 0;                // leading blocks that were held
@@ -31,20 +30,29 @@ class PolicyCache {
   // at its time, in microseconds.
   Used use(std::span<const uint64_t> names, uint64_t time = 0);
   void set_capacity(size_t capacity) { capacity_ = capacity; }  // The next use evicts down to it.
-  void remove_if(const std::function<bool(uint64_t name)>& goes);
+  void remove_if(const std::function<bool(uint64_t name)>& goes);  // The plan begins anew.
+  bool follows_plan() const { return plan_ != nullptr && plan_->in_force(); }
 
  private:
-  std::vector<ChainLink> links_of(std::span<const uint64_t> names) const;
+  bool holds(const BlockKey& key) override;
+  std::vector<bool> judge(std::span<const BlockKey> keys, bool wanted) override;
+  void plan_for(std::span<const uint64_t> names, uint64_t time);
+  void set_verdict(uint32_t id, std::optional<bool> wanted);
   void evict(std::vector<uint64_t>* evicted);
 
   PolicyRule rule_;
   Policy policy_;
   size_t capacity_;
-  const std::unique_ptr<AdaptivePolicy> adaptive_;
+  std::unique_ptr<Plan> plan_;  // of the adaptive policy
   uint64_t batch_ = kFirstBatch;
   std::unordered_map<uint64_t, uint32_t> ids_;
   std::vector<uint64_t> names_;  // by id
   std::vector<uint32_t> vacant_;
+  // For each id zero if the plan says nothing, kWanted, or its place among the unwanted blocks.
+  static constexpr uint64_t kWanted = 1;
+  std::vector<uint64_t> verdicts_;
+  std::map<uint64_t, uint32_t> unwanted_;
+  uint64_t last_verdict_ = kWanted;
 };
 
 }  // namespace kvstore

@@ -27,6 +27,15 @@ void ReuseModel::begin_wait(Class of, Ticks since, int64_t blocks) {
   num_waits_ += static_cast<double>(blocks);
 }
 
+// The time before `now` is taken off again, since the block has not waited then.
+void ReuseModel::join_wait(Class of, Ticks since, Ticks now) {
+  if (classes_[of] == nullptr) return;
+  std::vector<Cohort>& cohorts = classes_[of]->cohorts;
+  if (cohorts.empty() || since < cohorts.front().since) cohorts.insert(cohorts.begin(), {since, 0});
+  end_wait(of, since, now, -1, false);
+  ++num_waits_;
+}
+
 void ReuseModel::end_wait(Class of, Ticks since, Ticks now, int64_t blocks, bool reused) {
   if (classes_[of] == nullptr) return;
   OneClass& one = *classes_[of];
@@ -150,32 +159,6 @@ void ReuseModel::train(Ticks now, double prior_blocks, double keep, Ticks late) 
       for (double& count : one.counts.waited) count *= keep;
     }
   }
-}
-
-Ticks ReuseModel::lru_horizon(int64_t blocks) const {
-  std::array<Cohort, kBins> by_age{};
-  for (const auto& one : classes_) {
-    if (one == nullptr) continue;
-    for (const Cohort& cohort : one->cohorts) {
-      Cohort& sum = by_age[bin_of(trained_at_ - std::min(trained_at_, cohort.since))];
-      sum = {sum.blocks == 0 ? cohort.since : std::min(sum.since, cohort.since),
-             sum.blocks + cohort.blocks};
-    }
-  }
-  for (const Cohort& cohort : by_age) {
-    blocks -= cohort.blocks;
-    if (blocks <= 0 && cohort.blocks > 0) return cohort.since;
-  }
-  return 0;
-}
-
-int64_t ReuseModel::num_waiting() const {
-  int64_t blocks = 0;
-  for (const auto& one : classes_) {
-    if (one == nullptr) continue;
-    for (const Cohort& cohort : one->cohorts) blocks += cohort.blocks;
-  }
-  return blocks;
 }
 
 }  // namespace kvstore

@@ -26,6 +26,7 @@ class ReuseModel {
   static constexpr unsigned kGroupClasses = 6;  // Neighbours of this many lean on each other.
 
   void begin_wait(Class of, Ticks since, int64_t blocks);  // REQUIRES: `since` never falls.
+  void join_wait(Class of, Ticks since, Ticks now);        // One more block counts as used then.
   void end_wait(Class of, Ticks since, Ticks now, int64_t blocks, bool reused);
   // Works out the densities. A class with fewer than `prior_blocks` leans on its group and on all.
   // Afterwards the counts are multiplied by `keep`. Hits beyond the age `late` are discounted.
@@ -34,9 +35,6 @@ class ReuseModel {
     return (classes_[of] != nullptr && classes_[of]->trained ? classes_[of]->density
                                                              : pooled_density_)[bin_of(age)];
   }
-  // Returns the time since which `blocks` of the waiting blocks were used: what LRU would hold.
-  Ticks lru_horizon(int64_t blocks) const;
-  int64_t num_waiting() const;
 
  private:
   static constexpr unsigned kBins = 136;  // four for each doubling, up to six days

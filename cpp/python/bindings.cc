@@ -484,7 +484,7 @@ PYBIND11_MODULE(_core, m) {
            })
       .def("version", [](Store& self) { return Store::Call(self)->version(); })
       .def("begin_handovers", [](Store& self) { Store::Call(self)->begin_handovers(); })
-      .def("evict_by_lru", [](Store& self) { Store::Call(self)->evict_by_lru(); })
+      .def("evict_by_lru", [](Store& self, uint16_t before_wire) { Store::Call(self)->evict_by_lru(before_wire); }, py::arg("before_wire") = UINT16_MAX)
       .def("node", &Store::node)
       .def("put", &Store::put, py::arg("keys"), py::arg("buffers"), py::arg("skip"),
            py::arg("chain"), py::arg("version"), py::arg("texts"), py::arg("timeout_ns"),

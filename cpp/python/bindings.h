@@ -234,7 +234,7 @@ class Store {
   std::shared_ptr<Transfer> match_async(const pybind11::buffer& keys, size_t skip, uint16_t ranks,
                                         const pybind11::object& owner);
   using GroupAsked =
-      std::tuple<std::string, uint32_t, uint32_t, std::vector<uint16_t>>;  // wire::Group
+      std::tuple<std::string, uint32_t, uint32_t, std::vector<uint16_t>, uint32_t>;  // wire::Group
   std::shared_ptr<Transfer> match_groups_async(const pybind11::buffer& keys,
                                                const std::vector<GroupAsked>& groups, bool counted,
                                                bool gaps, const pybind11::object& owner);

@@ -521,7 +521,7 @@ Outcome serve(const RequestContext& context, const wire::FrameHeader& header,
   const auto type = static_cast<size_t>(header.type);
   if (type >= handlers.size() || !handlers[type]) return refused("a message that is no request");
   // An older client can say neither that it hands over, nor that its chains are of no use alone.
-  if (header.version < 3) context.store->evict_by_lru();
+  if (header.version < 3) context.store->evict_by_lru(UINT16_MAX);
   return handlers[type](context, body, {now, header.payload_bytes, header.version});
 }
 

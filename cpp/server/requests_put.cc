@@ -35,7 +35,7 @@ bool well_formed(const wire::Reserve& message, uint64_t pool_bytes, uint64_t par
 
 PutRequest put_request(const wire::Reserve& message, LocalTransport& store) {
   if (message.hands_over) store.begin_handovers();
-  if (message.by_lru) store.evict_by_lru();
+  if (message.by_lru) store.evict_by_lru(UINT16_MAX);
   return {message.keys,
           message.skip,
           message.lengths,

@@ -137,7 +137,7 @@ wire::GroupsMatched KeyCalls::match_groups(const wire::MatchGroups& question) {
     size_t known = 0;
     if (question.counted) {
       const uint16_t size = group.sizes.front();
-      const Matched leading = match(keys_of_group(question.keys, group, {0, size}), 0, size);
+      const Matched leading = match_first_group(question, keys_of_group(question.keys, group, {0, size}));
       matched.on_disk = static_cast<uint32_t>(leading.on_disk);
       std::fill_n(writers.begin(), known = leading.blocks, size);
     }

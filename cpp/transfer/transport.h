@@ -198,8 +198,9 @@ class Endpoint {
   virtual std::vector<PathReport> paths() { return {}; }
   // Says that from now on another client is about to read the chains that this one gets or puts.
   virtual void begin_handovers() {}
-  // Says that its chains are of use only together, so the adaptive policy leaves them to LRU.
-  virtual void evict_by_lru() {}
+  // Says that its chains are of use only together, so the adaptive policy leaves them to LRU. That
+  // holds for the nodes and masters before this wire version.
+  virtual void evict_by_lru(uint16_t /*before_wire*/) {}
   virtual void set_block_tokens(uint32_t tokens) = 0;  // that a matched key stands for
   virtual void wake() {}  // Makes sleeping calls check `cancelled` again.
   virtual void end() = 0;
@@ -257,6 +258,10 @@ class KeyCalls {
   virtual std::vector<bool> match_each(KeySpan keys) { return exists(keys); }
   // Matches all KV groups, ranks and tensor-parallel sizes (group_match.h). It throws as match_each.
   virtual wire::GroupsMatched match_groups(const wire::MatchGroups& question);
+  // The counted part of that. `keys` are the first group's.
+  virtual Matched match_first_group(const wire::MatchGroups& question, KeySpan keys) {
+    return match(keys, 0, question.groups.front().sizes.front());
+  }
   // Says where the leading run ends, and why. Unlike a match, it is not counted.
   virtual wire::Explained explain(KeySpan keys, uint16_t ranks) = 0;
   // Returns the keys' tiers on this host, and the keys whose tier there has changed since the last

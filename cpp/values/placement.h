@@ -94,7 +94,9 @@ inline void prefer_spare_room(std::span<Candidate> nodes, uint64_t bytes) {
     if (!node.suspect && !node.slow) most = std::max(most, node.load.spare_bytes);
   }
   for (Candidate& node : nodes) {
-    if (node.load.spare_bytes < std::min(bytes, most)) node.load.eviction_age = 0;
+    if (node.load.spare_bytes >= std::min(bytes, most)) continue;
+    node.load.eviction_age = 0;
+    node.load.excess_bytes = 0;
   }
 }
 

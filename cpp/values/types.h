@@ -128,6 +128,15 @@ struct RecordUse {
   uint8_t replicas = 1;
 };
 
+// What the adaptive policy says of a block (eviction/planned_order.h).
+enum class Standing : uint8_t { kLoose, kWanted, kUnwanted };
+// Until when a node follows that policy's plan, and when the blocks that it covers are overdue.
+struct PlanTerms {
+  Nanos until = 0;
+  Stamp horizon = 0;      // LRU would have evicted what was last used before it.
+  Nanos wanted_since = 0;  // An earlier verdict is forgotten.
+};
+
 // How soon a node evicts what it is given (placement.h).
 struct NodeLoad {
   bool known = false;       // A node of wire 1 does not tell.

@@ -39,7 +39,8 @@ struct Group {
   // blocks.
   uint32_t reach = 0;
   std::vector<uint16_t> sizes{};  // tensor-parallel sizes, the preferred one first
-  void fields(auto& c) { c(mask)(step)(reach).list(sizes, kSizesMax); }
+  uint32_t window = 0;  // A hit needs so many of the chain's keys before its end; zero means all.
+  void fields(auto& c) { c(mask)(step)(reach).list(sizes, kSizesMax)(window); }
 };
 // For each block of a group, the first size of which all shards are held, or zero.
 struct Writers {

@@ -254,8 +254,11 @@ struct Report {
     c.list(prompts, kPromptKeysMax, 5);
   }
   std::vector<uint64_t> applied{};  // the names of missed removals that a restart cannot undo
+  bool follows_plan = false;  // These two are as in the node's latest EvictionPlan.
+  int64_t gain_ppm = 0;
   void fields4(auto& c) {
-    c.list(applied, kMissedMax);
+    c.list(applied, kMissedMax)(follows_plan)(gain_ppm);
+    for (Prompt& prompt : prompts) prompt.fields4(c);
     copies.fields4(c);
   }
 };
@@ -291,7 +294,8 @@ struct Reported {
   bool recorded = false;
   std::vector<Missed> missed{};
   void fields4(auto& c) {
-    c(roster)(recorded).list(missed, kMissedMax, 18);
+    c(roster)(recorded).list(missed, kMissedMax, 18)(evictions.gain_ppm);
+    for (Prompt& prompt : prompts) prompt.fields4(c);
     copies.fields4(c);
   }
 };

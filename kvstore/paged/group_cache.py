@@ -159,8 +159,8 @@ class GroupCache(PageTransfers):
         if beside is not None:
             self._join(beside)
             beside._native.evict_by_lru()  # Its chains go on from blocks of another namespace.
-        if len(keys.groups) > 1:  # A hit needs all groups, and no policy knows which go together.
-            native.evict_by_lru()
+        if len(keys.groups) > 1:  # An older plan does not know which groups' blocks go together.
+            native.evict_by_lru(before_wire=4)
         if not isinstance(layers, Mapping):
             raise InvalidArgument(
                 f"layers are {type(layers).__name__}; pass a dict: group number to its layers"

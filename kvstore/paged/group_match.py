@@ -151,11 +151,20 @@ class GroupMatcher:
 
         chain = np.ascontiguousarray(chain[: _core.BATCH_BLOCKS_MAX])
         reach = self._reaches(len(chain))
-        groups = [(keys.mask(i), keys.step(i), reach[i], self._sizes[i]) for i in order]
+        groups = [
+            (keys.mask(i), keys.step(i), reach[i], self._sizes[i], self._window(i)) for i in order
+        ]
         transfer = Transfer(self._transfers, None, result)
         counted = primary.whole_prefix and not again
         self._native.match_groups_async(chain, groups, counted, gaps, transfer)
         return PendingMatch(transfer)
+
+    def _window(self, number: int) -> int:
+        """How many of the chain's last blocks a hit needs in this group; zero stands for all. The
+        same prompt again hits one unit earlier."""
+        group, keys = self._keys.groups[number], self._keys
+        tokens = 0 if group.whole_prefix else max(group.window_tokens, 1) + keys.unit
+        return min(-(-tokens // keys.spec.block_tokens), _core.BATCH_BLOCKS_MAX)
 
     def _reaches(self, blocks: int) -> list[int]:
         """For each group, how many of the chain's blocks matter, before the end of the primary

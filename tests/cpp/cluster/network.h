@@ -5,7 +5,7 @@
 #include <set>
 
 #include "cluster/scheduler.h"
-#include "node/stripe.h"
+#include "stripes/stripe.h"
 #include "server/service.h"
 
 namespace kvstore::sim {

@@ -1,11 +1,10 @@
-#include "node/eviction_order.h"
+#include "eviction/eviction_order.h"
 
 namespace kvstore {
 
-EvictionOrder::EvictionOrder(uint32_t num_frames, PolicyKind kind, const BatchClock& clock,
-                             bool planned)
+EvictionOrder::EvictionOrder(uint32_t num_frames, PolicyKind kind, const BatchClock& clock)
     : clock_(clock),
-      rule_(kind, clock.timed() ? kClockedBatchesPerBlock : kBatchesPerBlock, planned),
+      rule_(kind, clock.timed() ? kClockedBatchesPerBlock : kBatchesPerBlock, kind == PolicyKind::kAdaptive),
       frames_(std::make_unique<FrameUse[]>(num_frames)),
       oldest_(std::make_unique<std::atomic<Stamp>[]>(kStripes * rule_.num_lists() *
                                                      (kNumClasses + 1))) {
@@ -100,7 +99,7 @@ void EvictionOrder::count_shape(const LockedStripe& stripe, uint32_t id, int cha
   if ((num_of_large_shape_[shape] += change) == 0) num_of_large_shape_.erase(shape);
 }
 
-EvictionOrder::Victim EvictionOrder::next_victim(SizeClass size_class, Stamp limit) const {
+EvictionOrder::Victim EvictionOrder::first_of(SizeClass size_class, Stamp limit) const {
   Victim best;
   const unsigned first = rule_.first(size_class);
   for (unsigned i = 0; i < rule_.num_lists() && (best.stamp >= limit || rule_.planned); ++i) {
@@ -138,7 +137,7 @@ Stamp EvictionOrder::oldest_stamp(std::optional<SizeClass> except) const {
   Stamp stamp = kNoStamp;
   for (SizeClass size_class = 0; size_class <= kLargeClass; ++size_class) {
     if (size_class != except && has_blocks(size_class))
-      stamp = std::min(stamp, next_victim(size_class).stamp);
+      stamp = std::min(stamp, first_of(size_class).stamp);
   }
   return stamp;
 }

@@ -1,4 +1,4 @@
-#include "node/planned_order.h"
+#include "eviction/planned_order.h"
 #include "values/timing.h"
 
 namespace kvstore {
@@ -59,12 +59,26 @@ void PlannedOrder::set_unwanted(const LockedStripe& stripe, uint32_t id, bool un
       mark.in_grace = mark.deferred = true;
       return;
     }
-    if (!mark.queued) queue_.push_back(stripe->ref(id));
-    mark.queued = true;
+    const Tenant& tenant = quotas_.tenant_of(stripe, id);
+    unwanted_[tenant.dram.has_quota() ? &tenant : nullptr].emplace(++last_place_, stripe->ref(id));
+    mark.place = last_place_;
+  } else {
+    dequeue(stripe, id);
   }
   mark.unwanted = unwanted;
   const uint64_t bytes = shape_bytes(shape_of(stripe->header(id).length));
   unwanted_bytes_.fetch_add(unwanted ? bytes : -bytes, std::memory_order_relaxed);
+}
+
+// Its tenant may have got or lost a quota meanwhile.
+void PlannedOrder::dequeue(const LockedStripe& stripe, uint32_t id) {
+  const std::lock_guard lock(mutex_);
+  for (const Tenant* const tenant : {&quotas_.tenant_of(stripe, id), static_cast<Tenant*>(nullptr)}) {
+    const auto at = unwanted_.find(tenant);
+    if (at == unwanted_.end()) continue;
+    at->second.erase({marks_[stripe][id].place, stripe->ref(id)});
+    if (at->second.empty()) unwanted_.erase(at);
+  }
 }
 
 // ---- grace -------------------------------------------------------------------------------------
@@ -106,7 +120,7 @@ void PlannedOrder::advance_grace(uint64_t put_bytes, uint64_t batch) {
   }
 }
 
-// Makes a block that the master does not want deferred or unwanted, as its grace says now.
+// Makes a block that the plan does not want deferred or unwanted, as its grace says now.
 void PlannedOrder::judge_again(const LockedStripe& stripe, uint32_t id) {
   set_unwanted(stripe, id, false);
   try {
@@ -116,41 +130,37 @@ void PlannedOrder::judge_again(const LockedStripe& stripe, uint32_t id) {
   }
 }
 
-// ---- the master's plan -------------------------------------------------------------------------
+// ---- the plan ----------------------------------------------------------------------------------
 
-// The index has no namespaces, so a verdict holds for the key in all of them.
-void PlannedOrder::apply(const wire::EvictionPlan& plan, Nanos now) {
-  if (!on_) return;
-  const uint64_t batch = BatchClock::at(now);
-  if (const std::unique_lock no_put{ending_put_, std::try_to_lock}) advance_grace(0, batch);
-  size_t place = 0;
-  for (const wire::Verdict& verdict : plan.verdicts) {
-    const uint64_t hash = stripes_.hash(verdict.key);
-    const LockedStripe stripe = stripes_.lock(hash);
-    stripe->find_if(hash, [&](uint32_t id) {
-      if (stripe->entry(id).key == verdict.key) judge(stripe, id, verdict.wanted, batch, place);
-      return false;
-    });
-    place = std::min<size_t>(place + 1, kBatchBlocksMax - 1);
-  }
+PlanTerms PlannedOrder::renew(const wire::EvictionPlan& plan, Nanos now) {
+  if (const std::unique_lock no_put{ending_put_, std::try_to_lock})
+    advance_grace(0, BatchClock::at(now));
   const auto before = [&](Nanos age) { return BatchClock::at(now, age) << kDepthBits; };
-  overdue_before_[kLoose].store(before(plan.horizon), std::memory_order_relaxed);
-  overdue_before_[kJudged].store(before(later(timing.relay_delay, plan.oldest)),
-                                 std::memory_order_relaxed);
-  until_.store(plan.in_force ? BatchClock::at(now + timing.plan_life) : 0,
-               std::memory_order_relaxed);
+  const Nanos oldest = later(timing.relay_delay, plan.oldest);
+  const PlanTerms terms{plan.in_force ? now + timing.plan_life : 0, before(plan.horizon),
+                        now - std::min(now, oldest)};
+  overdue_before_[kLoose].store(terms.horizon, std::memory_order_relaxed);
+  overdue_before_[kJudged].store(before(oldest), std::memory_order_relaxed);
+  until_.store(plan.in_force ? BatchClock::at(terms.until) : 0, std::memory_order_relaxed);
+  gain_ppm_.store(plan.gain_ppm, std::memory_order_relaxed);
+  return terms;
 }
 
-void PlannedOrder::judge(const LockedStripe& stripe, uint32_t id, bool wanted, uint64_t batch,
-                         size_t place) {
+void PlannedOrder::judge(const LockedStripe& stripe, uint32_t id, bool wanted, Stamp now) {
   const Stamp stamp = order_.stamp_of(stripe, id);
-  const uint64_t used = stamp >> kDepthBits;
   const Exemption exemption = marks_[stripe][id].exemption;
   if (exemption == Exemption::kUnchained ||
       (exemption == Exemption::kHandover && stamp >= order_.awaited_since()))
     return;
   set_unwanted(stripe, id, !wanted);
-  order_.move(stripe, id, kJudged, used + kRecent > batch ? 0 : make_stamp(batch, place));
+  const bool is_recent = (stamp >> kDepthBits) + kRecent > now >> kDepthBits;
+  if (wanted) order_.move(stripe, id, kJudged, is_recent ? 0 : now);
+}
+
+Standing PlannedOrder::standing(const LockedStripe& stripe, uint32_t id) const {
+  if (!on_ || marks_[stripe][id].deferred) return Standing::kLoose;
+  if (marks_[stripe][id].unwanted) return Standing::kUnwanted;
+  return order_.policy(stripe).list_number(id) == kJudged ? Standing::kWanted : Standing::kLoose;
 }
 
 // ---- who goes ----------------------------------------------------------------------------------
@@ -173,23 +183,36 @@ bool PlannedOrder::decides() const {
   return in_force(clock_.current()) && oldest_overdue() > order_.oldest_stamp();
 }
 
-std::optional<LockedEntry> PlannedOrder::next_victim() {
+bool PlannedOrder::spares(const LockedStripe& stripe, uint32_t id) const {
+  const Stamp stamp = order_.stamp_of(stripe, id);
+  if (order_.policy(stripe).list_number(id) == kAwaited) return stamp >= order_.awaited_since();
+  return standing(stripe, id) == Standing::kWanted &&
+         stamp >= overdue_before_[kJudged].load(std::memory_order_relaxed);
+}
+
+std::optional<LockedEntry> PlannedOrder::first_overdue() {
   for (Overdue next = overdue(); next.victim.stamp != kNoStamp; next = overdue()) {
     LockedStripe stripe = stripes_.lock_number(next.victim.stripe);
     const uint32_t id = order_.confirm(stripe, next.size_class, next.victim);
     if (id != kNotHere) return LockedEntry{std::move(stripe), id};
   }
+  return std::nullopt;
+}
+
+std::optional<LockedEntry> PlannedOrder::first_unwanted(const Tenant* tenant) {
   while (true) {
+    std::optional<std::pair<uint32_t, EntryRef>> first;
     std::unique_lock lock(mutex_);
-    if (queue_.empty()) return std::nullopt;
-    const EntryRef ref = queue_.front();
-    queue_.pop_front();
+    auto [at, end] = tenant == nullptr ? std::pair(unwanted_.begin(), unwanted_.end())
+                                       : unwanted_.equal_range(tenant);
+    for (; at != end; ++at) {
+      if (!at->second.empty() && (!first || *at->second.begin() < *first)) first = *at->second.begin();
+    }
     lock.unlock();
-    LockedEntry found = stripes_.lock_entry(ref);
-    Mark& mark = marks_[found.stripe][found.id];
-    mark.queued = false;
-    if (!mark.unwanted) continue;
-    set_unwanted(found.stripe, found.id, false);
+    if (!first) return std::nullopt;
+    LockedEntry found = stripes_.lock_entry(first->second);
+    const Mark& mark = marks_[found.stripe][found.id];
+    if (!mark.unwanted || mark.place != first->first) continue;
     if (!found.stripe->entry(found.id).busy()) return found;
     make_loose(found.stripe, found.id);
   }

@@ -1,6 +1,6 @@
 // Numbers the batches of a node, from which stamps are made (policy.h). In a cluster the numbers
-// follow the time, one a microsecond, so that ages mean the same on every node. So they do for the
-// adaptive policy, which learns from ages.
+// follow the time, one a microsecond, so that ages mean the same on every node. So they do under the
+// adaptive policy, whose plan speaks of ages.
 // Threads: any. It reads no clock: `now` is an argument.
 #pragma once
 

@@ -1,4 +1,4 @@
-#include "node/quotas.h"
+#include "eviction/quotas.h"
 
 namespace kvstore {
 namespace {
@@ -212,7 +212,7 @@ Quotas::MayEvict Quotas::may_evict(Tenant& tenant, uint64_t batch) const {
                                                           : MayEvict::kOwnBlocks;
 }
 
-std::optional<LockedEntry> Quotas::next_victim(Tenant& tenant, Stamp limit) {
+std::optional<LockedEntry> Quotas::oldest(Tenant& tenant, Stamp limit) {
   while (true) {
     std::unique_lock lock(tenant.mutex_);
     if (tenant.by_age_.empty() || tenant.by_age_.begin()->first >= limit) return std::nullopt;
@@ -227,13 +227,31 @@ std::optional<LockedEntry> Quotas::next_victim(Tenant& tenant, Stamp limit) {
   }
 }
 
+uint64_t Quotas::excess_of(const Tenant& tenant) const {
+  const uint64_t bytes = counted(tenant.dram.bytes() - tenant.pinned.bytes());
+  return bytes >= pool_bytes_ / kExcessShare ? bytes : 0;
+}
+
 uint64_t Quotas::excess_bytes() const {
   uint64_t excess = 0;
-  for (const Tenant* const tenant : over_quota()) {
-    const uint64_t bytes = counted(tenant->dram.bytes() - tenant->pinned.bytes());
-    if (bytes >= pool_bytes_ / kExcessShare) excess += bytes;
-  }
+  for (const Tenant* const tenant : over_quota()) excess += excess_of(*tenant);
   return excess;
+}
+
+Stamp Quotas::oldest_in_excess() const {
+  for (Tenant* const tenant : over_quota()) {
+    const std::lock_guard lock(tenant->mutex_);
+    if (excess_of(*tenant) > 0 && !tenant->by_age_.empty()) return tenant->by_age_.begin()->first;
+  }
+  return kNoStamp;
+}
+
+bool Quotas::binds() const {
+  if (!any()) return false;
+  const std::lock_guard lock(mutex_);
+  return std::ranges::any_of(with_quota_, [&](const Tenant* tenant) {
+    return tenant->dram.share() >= kFillMin - kLittle && excess_of(*tenant) > 0;
+  });
 }
 
 }  // namespace kvstore

@@ -1,8 +1,8 @@
-#include "node/namespaces.h"
+#include "stripes/namespaces.h"
 
 #include <utility>
 
-#include "node/tier.h"
+#include "stripes/tier.h"
 
 namespace kvstore {
 

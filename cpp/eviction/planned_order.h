@@ -1,29 +1,25 @@
-// The adaptive policy on a node of a cluster, where the leading master runs it and sends verdicts
-// (master/eviction_planner.h). A block is one of these:
+// What the adaptive policy says of the blocks in DRAM. The verdicts come from a plan (policy/plan.h),
+// which the leading master runs, or a node without one. A block is one of these:
 //
 //   loose     No verdict holds for it. It goes when LRU would have evicted it: it is then *overdue*.
-//   wanted    It stays however old it is. It is overdue if the master has forgotten it.
+//   wanted    It stays however old it is. It is overdue if the plan has forgotten it.
 //   unwanted  It goes when room is needed and nothing is overdue. A read makes it loose again.
 //   deferred  It is unwanted once its grace has ended (policy/grace.h), and no spare room till then.
 //   awaited   A handover. It is loose after its first read, and not overdue for a minute.
 //
 // The eviction order has lists for the loose, the awaited and the other blocks. It names the victim
-// without a recent plan, and when this order has none. With another policy every call returns at
-// once.
+// unless a recent plan is in force and has one. With another policy every call returns at once.
 // Threads: any. Its mutex is taken inside a stripe's.
 #pragma once
 
-#include <deque>
-
-#include "node/batch_clock.h"
-#include "node/eviction_order.h"
+#include "eviction/quotas.h"
 #include "policy/grace.h"
 #include "transfer/batches.h"
 #include "wire/wire_eviction.h"
 
 namespace kvstore {
 
-// Why the master's verdicts do not hold for a block.
+// Why verdicts do not hold for a block.
 enum class Exemption : uint8_t {
   kNone,
   kUnchained,  // No chain decides about its use.
@@ -33,8 +29,8 @@ enum class Exemption : uint8_t {
 class PlannedOrder {
  public:
   PlannedOrder(bool on, const Stripes& stripes, const BatchClock& clock, EvictionOrder& order,
-               uint64_t pool_bytes)
-      : on_(on), stripes_(stripes), clock_(clock), order_(order), grace_(pool_bytes) {}
+               Quotas& quotas, uint64_t pool_bytes)
+      : on_(on), stripes_(stripes), clock_(clock), order_(order), quotas_(quotas), grace_(pool_bytes) {}
   bool on() const { return on_; }
 
   // ---- what the table calls
@@ -48,7 +44,15 @@ class PlannedOrder {
   // REQUIRES (all): no stripe is locked.
   void end_put(KeySpan chain, const Namespace& space, uint64_t bytes);
   void hand_over(KeySpan keys, const Namespace& space);  // A prefill engine has used them.
-  void apply(const wire::EvictionPlan& plan, Nanos now);
+  PlanTerms renew(const wire::EvictionPlan& plan, Nanos now);  // It leaves the verdicts to judge().
+
+  // ---- verdicts
+  // A wanted block that was last used long before counts as used `now`.
+  void judge(const LockedStripe& stripe, uint32_t id, bool wanted, Stamp now);
+  Standing standing(const LockedStripe& stripe, uint32_t id) const;
+  // A node's own plan is renewed by the next call, so it does not lapse in between.
+  bool is_followed(Nanos now) const { return in_force(clock_.timed() ? BatchClock::at(now) : 0); }
+  int64_t gain_ppm() const { return gain_ppm_.load(std::memory_order_relaxed); }
 
   // ---- who goes
   bool in_force(uint64_t batch) const { return batch < until_.load(std::memory_order_relaxed); }
@@ -57,7 +61,10 @@ class PlannedOrder {
   Stamp oldest_overdue() const { return overdue().victim.stamp; }  // or kNoStamp
   Stamp horizon() const { return overdue_before_[kLoose].load(std::memory_order_relaxed); }
   uint64_t unwanted_bytes() const { return unwanted_bytes_.load(std::memory_order_relaxed); }
-  std::optional<LockedEntry> next_victim();  // an idle block of any size
+  bool spares(const LockedStripe& stripe, uint32_t id) const;  // however old it is
+  // These two return an idle block of any size. The second one takes a tenant, or null for any.
+  std::optional<LockedEntry> first_overdue();
+  std::optional<LockedEntry> first_unwanted(const Tenant* tenant);
   std::string audit() const;
 
  private:
@@ -68,17 +75,17 @@ class PlannedOrder {
   struct Mark {
     Exemption exemption : 2 = Exemption::kNone;
     bool unwanted : 1 = false;
-    bool queued : 1 = false;  // Its entry is in the queue, perhaps from an earlier block.
     bool deferred : 1 = false;
     bool in_grace : 1 = false;    // Its entry is held by grace_, perhaps from an earlier block.
     uint32_t put : kPutBits = 0;  // the low bits of the put whose grace it has
+    uint32_t place = 0;           // among the unwanted blocks
   };
   struct Overdue {
     SizeClass size_class = 0;
     EvictionOrder::Victim victim;
   };
   Overdue overdue() const;
-  void judge(const LockedStripe& stripe, uint32_t id, bool wanted, uint64_t batch, size_t place);
+  void dequeue(const LockedStripe& stripe, uint32_t id);
   void make_loose(const LockedStripe& stripe, uint32_t id);
   void set_unwanted(const LockedStripe& stripe, uint32_t id, bool unwanted);
   void advance_grace(uint64_t put_bytes, uint64_t batch);
@@ -88,13 +95,17 @@ class PlannedOrder {
   const Stripes& stripes_;
   const BatchClock& clock_;
   EvictionOrder& order_;
+  Quotas& quotas_;
   PerStripe<std::vector<Mark>> marks_;                  // by id
   std::atomic<uint64_t> until_{0};                      // the batch at which the last plan ends
   std::array<std::atomic<Stamp>, 2> overdue_before_{};  // by list
   std::atomic<uint64_t> unwanted_bytes_{0};
-  std::mutex mutex_;
-  std::deque<EntryRef> queue_;  // of the unwanted blocks; guarded by mutex_
-  Grace grace_;                 // guarded by mutex_
+  std::atomic<int64_t> gain_ppm_{0};
+  std::mutex mutex_;  // It guards the next three.
+  // The unwanted blocks in the order of their verdicts, by tenant; null has those without a quota.
+  std::map<const Tenant*, std::set<std::pair<uint32_t, EntryRef>>> unwanted_;
+  uint32_t last_place_ = 0;
+  Grace grace_;
   std::atomic<uint64_t> next_put_{grace_.next()};
   std::mutex ending_put_;  // It is taken outside a stripe's.
 };

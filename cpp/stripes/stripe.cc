@@ -1,4 +1,4 @@
-#include "node/stripe.h"
+#include "stripes/stripe.h"
 
 namespace kvstore {
 namespace {

@@ -9,7 +9,7 @@
 #include <functional>
 #include <span>
 
-#include "node/namespaces.h"
+#include "stripes/namespaces.h"
 
 namespace kvstore {
 
@@ -27,6 +27,7 @@ struct TierBlock {
   uint32_t offset = 0;  // for the tier's own use in read()
   BlockRecord record;
   bool readable = true;  // Its device is online.
+  Standing standing = Standing::kLoose;
 };
 
 struct TierStatus {
@@ -74,6 +75,9 @@ class Tier {
   }
   // Raises the record's stamp and replicas, and returns what they were. `hit`: a client asked for it.
   virtual RecordUse touch(TierRef ref, Stamp stamp, uint8_t replicas, bool hit) = 0;
+  // A tier that follows the adaptive policy's plan evicts first what that does not want.
+  virtual void follow(const PlanTerms&) {}
+  virtual void judge(TierRef, Standing) {}
   // Calls take(i, bytes, lost) once for each block, on this thread and in any order; without bytes
   // if the block is lost or late. Before that, prepare() says how many of the first are wanted.
   using Take = std::function<void(size_t, std::span<const uint8_t>, bool lost)>;

@@ -3,15 +3,15 @@
 // Threads: any.
 #pragma once
 
-#include "node/batch_clock.h"
-#include "node/stripe.h"
+#include "stripes/batch_clock.h"
+#include "stripes/stripe.h"
 #include "policy/policy.h"
 
 namespace kvstore {
 
 class EvictionOrder {
  public:
-  EvictionOrder(uint32_t num_frames, PolicyKind kind, const BatchClock& clock, bool planned);
+  EvictionOrder(uint32_t num_frames, PolicyKind kind, const BatchClock& clock);
 
   // The lists of a node that takes plans (planned_order.h).
   static constexpr unsigned kLoose = 0, kJudged = 1, kAwaited = 2;
@@ -38,7 +38,7 @@ class EvictionOrder {
     uint32_t stripe = 0;
     unsigned list = 0;
   };
-  Victim next_victim(SizeClass size_class, Stamp limit = kNoStamp) const;
+  Victim first_of(SizeClass size_class, Stamp limit = kNoStamp) const;
   Victim oldest_in(SizeClass size_class, unsigned list) const;
   bool has_blocks(SizeClass size_class) const {
     return num_of_class_[size_class].load(std::memory_order_relaxed) > 0;

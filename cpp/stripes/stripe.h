@@ -14,7 +14,7 @@
 #include <utility>
 
 #include "memory/pool.h"
-#include "node/namespaces.h"
+#include "stripes/namespaces.h"
 
 namespace kvstore {
 
@@ -56,7 +56,6 @@ struct Entry {
   static constexpr uint8_t kKept = 8;        // It has a pin that belongs to no session.
   static constexpr uint8_t kUsedAgain = 16;  // It was used after its put.
   static constexpr uint8_t kHotCopy = 32;    // It came as a further replica of a hot block.
-  static constexpr uint8_t kSpared = 64;     // The same as kParked, for the adaptive policy.
 
   NamespaceId name_space() const { return layout >> kPartSizeBits; }
   PartSizeId part_size() const { return layout & ((1U << kPartSizeBits) - 1); }

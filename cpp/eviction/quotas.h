@@ -8,7 +8,7 @@
 
 #include <set>
 
-#include "node/eviction_order.h"
+#include "eviction/eviction_order.h"
 #include "wire/wire_tenants.h"
 
 namespace kvstore {
@@ -44,7 +44,7 @@ class Tenant {
  private:
   friend class Quotas;
   // Its blocks in DRAM, by the stamp that each had when it was listed. A use does not move a block
-  // here, so that reads cost nothing; Quotas::next_victim() lists it again when it meets it.
+  // here, so that reads cost nothing; Quotas::oldest() lists it again when it meets it.
   std::mutex mutex_;
   std::set<std::pair<Stamp, EntryRef>> by_age_;  // guarded by mutex_
 };
@@ -79,8 +79,11 @@ class Quotas {
   enum class MayEvict : uint8_t { kAnyBlock, kOwnBlocks, kNothing };
   MayEvict may_evict(Tenant& tenant, uint64_t batch) const;  // for its put into a full node
   // Returns the tenant's oldest idle block, if it was last used before `limit`.
-  std::optional<LockedEntry> next_victim(Tenant& tenant, Stamp limit);
-  uint64_t excess_bytes() const;  // as NodeLoad has them
+  std::optional<LockedEntry> oldest(Tenant& tenant, Stamp limit);
+  uint64_t excess_bytes() const;   // as NodeLoad has them
+  Stamp oldest_in_excess() const;  // the last use of the first of those to go, or kNoStamp
+  bool binds() const;              // A tenant with blocks here is near its quota, or beyond.
+  Tenant& tenant_of(const LockedStripe& stripe, uint32_t id);
 
  private:
   struct Owner {
@@ -88,7 +91,7 @@ class Quotas {
     Stamp listed = kNoStamp;  // by which the tenant lists the block, if it does
   };
   Tenant& named(const std::string& name);
-  Tenant& tenant_of(const LockedStripe& stripe, uint32_t id);
+  uint64_t excess_of(const Tenant& tenant) const;
   void unlist(const LockedStripe& stripe, uint32_t id);
   double fill() const;
   double share_max() const;

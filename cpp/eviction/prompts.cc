@@ -1,0 +1,77 @@
+#include "eviction/prompts.h"
+
+#include "transfer/group_match.h"
+
+namespace kvstore {
+
+std::vector<BlockKey> chain_of_groups(std::span<const BlockKey> chain,
+                                      std::span<const wire::Group> groups, uint16_t rank) {
+  const wire::Group& first = groups.front();
+  std::vector<BlockKey> own = keys_of_group(chain, first, {rank, first.sizes.front()});
+  if (groups.size() == 1 || own.empty()) return own;
+  const size_t end = own.size() * first.step;  // in keys of the chain
+  std::vector<std::pair<size_t, BlockKey>> by_end;
+  for (size_t i = 0; i + 1 < own.size(); ++i) by_end.emplace_back((i + 1) * first.step, own[i]);
+  for (const wire::Group& group : groups.subspan(1)) {
+    size_t block = group.window == 0 ? 0 : (end - std::min<size_t>(end, group.window)) / group.step;
+    // A window's blocks come last, since the next turn has other ones.
+    for (const BlockKey& key :
+         keys_of_group(chain, group, {0, group.sizes.front()}, block, end / group.step))
+      by_end.emplace_back(group.window == 0 ? ++block * group.step : end + 1, key);
+  }
+  std::ranges::stable_sort(by_end, {}, &std::pair<size_t, BlockKey>::first);
+  std::vector<BlockKey> all(by_end.size() + 1, own.back());
+  std::ranges::transform(by_end, all.begin(), &std::pair<size_t, BlockKey>::second);
+  return all;
+}
+
+size_t num_shards(const BlockKey& key) { return Plan::is_shard(key) ? world_size_of(key) : 1; }
+
+wire::EvictionPlan terms_of(const Plan& plan, Nanos now) {
+  wire::EvictionPlan terms{{}, plan.in_force()};
+  terms.gain_ppm = std::llround(plan.gain() * 1e6);
+  if (!terms.in_force) return terms;
+  terms.horizon = std::max<Nanos>(0, now - plan.horizon());
+  terms.oldest = std::max<Nanos>(0, now - plan.oldest_use());
+  return terms;
+}
+
+void Prompts::add(wire::Prompt prompt, Nanos now) {
+  size_t work = 0;
+  std::erase_if(prompt.keys,
+                [&](const BlockKey& key) { return (work += work_for(key)) > kBatchBlocksMax; });
+  if (prompt.keys.size() < 2) return;  // A single key is an object, not a chain.
+  const std::lock_guard lock(mutex_);
+  const size_t keys = num_keys() + prompt.keys.size();
+  if (keys > wire::kPromptKeysMax) return;
+  queue_.push_back({std::move(prompt), now});
+  num_keys_.store(keys, std::memory_order_relaxed);
+}
+
+std::vector<wire::Prompt> Prompts::take_all() {
+  const std::lock_guard lock(mutex_);
+  std::vector<wire::Prompt> prompts;
+  for (Queued& each : std::exchange(queue_, {})) prompts.push_back(std::move(each.prompt));
+  num_keys_.store(0, std::memory_order_relaxed);
+  return prompts;
+}
+
+void Prompts::feed(Plan& plan, size_t work_max,
+                   const std::function<Plan::Tenant(const std::string&)>& tenant) {
+  for (size_t work = 0; work < work_max;) {
+    std::unique_lock lock(mutex_);
+    if (queue_.empty()) return;
+    const auto [prompt, time] = std::move(queue_.front());
+    queue_.pop_front();
+    num_keys_.fetch_sub(prompt.keys.size(), std::memory_order_relaxed);
+    lock.unlock();
+    work += prompt.keys.size() * work_for(prompt.keys.front());
+    if (prompt.extends) {
+      plan.extended(prompt.keys);
+    } else {
+      plan.matched(prompt.keys, prompt.skip, tenant(prompt.tenant), time);
+    }
+  }
+}
+
+}  // namespace kvstore

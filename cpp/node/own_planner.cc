@@ -1,0 +1,91 @@
+#include "node/own_planner.h"
+
+#include "values/notices.h"
+
+namespace kvstore {
+namespace {
+
+constexpr Nanos kStepPause = 100 * kMillisecond;
+constexpr uint64_t kStepShare = 256;  // of the pool, that is put between two steps at most
+constexpr size_t kQueuedKeysMax = wire::kPromptKeysMax / 4;
+constexpr size_t kLog = 0;  // of the change log, which no master reads
+
+}  // namespace
+
+void OwnPlanner::add(wire::Prompt prompt, Nanos now) {
+  if (!on_ || prompt.keys.size() < 2) return;
+  prompts_.add(std::move(prompt), now);
+  const Nanos due = due_.load(std::memory_order_relaxed);
+  if (due == kNever || now >= due || prompts_.num_keys() > kQueuedKeysMax) step(now);
+}
+
+void OwnPlanner::before_put(Nanos now) {
+  if (prompts_.num_keys() > 0 || now >= due_.load(std::memory_order_relaxed) ||
+      blocks_.table.counters().committed_bytes.load() >= due_bytes_.load(std::memory_order_relaxed))
+    step(now);
+}
+
+// A change that runs out of memory is half done, so the plan begins anew.
+void OwnPlanner::step(Nanos now) {
+  const std::lock_guard lock(mutex_);
+  now_ = std::max(now_, now);
+  place_ = 0;
+  try {
+    if (plan_ == nullptr) plan_ = std::make_unique<Plan>(*this, random_id().high);
+    spaces_ = blocks_.verdicts.spaces();
+    take_changes();
+    plan_->set_room(room());
+    prompts_.feed(*plan_, SIZE_MAX, [](const std::string&) { return Plan::Tenant{0}; });
+    if (now_ - scrubbed_at_ >= kStepPause) {
+      plan_->scrub();
+      scrubbed_at_ = now_;
+    }
+    while (plan_->evict_one()) continue;
+    blocks_.verdicts.apply(terms_of(*plan_, now_), now_);
+  } catch (const std::bad_alloc&) {
+    plan_.reset();
+    add_notice("warning", "the adaptive policy ran out of memory, and learns anew");
+  }
+  due_.store(now_ + kStepPause);
+  due_bytes_.store(blocks_.table.counters().committed_bytes.load() + pool_bytes_ / kStepShare);
+}
+
+// What an overflowing log has lost, the plan's scrub finds.
+void OwnPlanner::take_changes() {
+  for (uint32_t number = 0; number < kStripes; ++number) {
+    const StripeChanges changes =
+        blocks_.change_log.take(blocks_.stripes.lock_number(number), kLog);
+    for (const BlockEvent& event : changes.events) {
+      const auto wanted = plan_->moved(event.key, event.tier != TierKind::kNone);
+      if (wanted && event.tier == TierKind::kMemory)
+        blocks_.verdicts.judge(event.key, wanted, spaces_, now_, place_++);
+    }
+  }
+}
+
+Plan::Room OwnPlanner::room() const {
+  const Tier* const tier = blocks_.tier_index.tier();
+  const uint64_t ssd_bytes = tier == nullptr ? 0 : tier->usage().capacity_bytes;
+  return {free_blocks(blocks_.free_bytes(), blocks_.mean_block_bytes()),
+          static_cast<double>(ssd_bytes) / static_cast<double>(ssd_bytes + pool_bytes_)};
+}
+
+bool OwnPlanner::holds(const BlockKey& key) {
+  return blocks_.verdicts.judge(key, std::nullopt, spaces_, now_, 0);
+}
+
+std::vector<bool> OwnPlanner::judge(std::span<const BlockKey> keys, bool wanted) {
+  std::vector<bool> held(keys.size());
+  for (size_t i = 0; i < keys.size(); ++i) {
+    for (size_t rank = num_shards(keys[i]); rank-- > 0;)
+      held[i] = blocks_.verdicts.judge(shard_of(keys[i], rank), wanted, spaces_, now_, place_++);
+  }
+  return held;
+}
+
+std::string OwnPlanner::audit() {
+  const std::lock_guard lock(mutex_);
+  return plan_ == nullptr ? "" : plan_->audit();
+}
+
+}  // namespace kvstore

@@ -1,0 +1,219 @@
+#include "policy/plan.h"
+
+namespace kvstore {
+namespace {
+
+// Victims are named ahead for these shares of DRAM and SSD. Verdicts take time to arrive, and an
+// SSD frees only whole regions.
+constexpr double kDramAhead = 1.0 / 48, kSsdAhead = 1.0 / 8;
+constexpr size_t kAwaitedVictimsMax = 1 << 17, kScrubbedAtOnce = 512;
+constexpr Nanos kRepeatWithin = 2 * kMillisecond;
+
+Nanos time_of(Ticks ticks) { return static_cast<Nanos>(ticks << kTickBits) * 1'000; }
+
+}  // namespace
+
+// ---- records -----------------------------------------------------------------------------------
+
+Plan::Link Plan::link_of(const BlockKey& key) {
+  const uint64_t name = name_of(key);
+  if (const auto at = ids_.find(name); at != ids_.end()) return {at->second, name};
+  if (vacant_.empty()) {
+    records_.emplace_back();
+    vacant_.push_back(static_cast<BlockId>(records_.size() - 1));
+  }
+  const BlockId id = ids_[name] = vacant_.back();
+  vacant_.pop_back();
+  records_[id] = {first_shard(key), 0, State::kLost};
+  return {id, name};
+}
+
+void Plan::set_state(BlockId id, State state) {
+  const State before = std::exchange(records_[id].state, state);
+  if ((before == State::kHeld) == (state == State::kHeld)) return;
+  size_t& num_held = shares_[policy_.share_of(id)].num_held;
+  num_held = state == State::kHeld ? num_held + 1 : num_held - 1;
+}
+
+void Plan::forget_if_needless(BlockId id) {
+  if (records_[id].state != State::kLost || policy_.keeps(id)) return;
+  vacant_.push_back(id);
+  ids_.erase(name_of(records_[id].key));
+  records_[id].state = State::kVacant;
+}
+
+void Plan::judge(std::span<const BlockId> ids, bool wanted) {
+  if (ids.empty()) return;
+  std::vector<BlockKey> keys;
+  keys.reserve(ids.size());
+  for (const BlockId id : ids) keys.push_back(records_[id].key);
+  const std::vector<bool> held = store_.judge(keys, wanted);
+  for (size_t i = 0; i < ids.size(); ++i) {
+    if (held[i]) set_state(ids[i], State::kHeld);
+    if (!held[i] && records_[ids[i]].state == State::kHeld) set_state(ids[i], State::kLost);
+    if (!wanted && records_[ids[i]].state == State::kAwaited) awaited_victims_.push_back(ids[i]);
+    forget_if_needless(ids[i]);
+  }
+  for (; awaited_victims_.size() > kAwaitedVictimsMax; awaited_victims_.pop_front()) {
+    const BlockId id = awaited_victims_.front();
+    if (records_[id].state != State::kAwaited || policy_.keeps(id)) continue;
+    set_state(id, State::kLost);
+    forget_if_needless(id);
+  }
+}
+
+// ---- prompts -----------------------------------------------------------------------------------
+
+// A router, an engine and its ranks match the same request, which is no reuse.
+bool Plan::is_repeat(const BlockKey& end, Nanos time) {
+  const uint64_t name = name_of(end);
+  auto& [last_name, last_time] = ends_[name % ends_.size()];
+  const bool same = std::exchange(last_name, name) == name;
+  if (const Nanos pause = time - std::exchange(last_time, time); same && pause < kRepeatWithin)
+    return true;
+  const auto at = ids_.find(name);
+  return at != ids_.end() && records_[at->second].state == State::kAwaited;
+}
+
+void Plan::matched(std::span<const BlockKey> chain, size_t skip, Tenant tenant, Nanos time) {
+  if (skip >= chain.size() || chain.size() < 2) return;  // A single key is an object.
+  if (is_repeat(chain.back(), time)) return;
+  now_ = std::max(now_ + 1, static_cast<Ticks>(time / 1'000) >> kTickBits);
+  const AdaptivePolicy::Share share = share_of(tenant);
+  std::vector<Link> links;
+  links.reserve(chain.size());
+  for (const BlockKey& key : chain) {
+    const Link link = link_of(key);
+    if (std::exchange(records_[link.id].named, true)) break;  // That is no chain.
+    if (records_[link.id].state == State::kHeld && policy_.share_of(link.id) != share) {
+      --shares_[policy_.share_of(link.id)].num_held;
+      ++shares_[share].num_held;
+    }
+    links.push_back(link);
+  }
+  skip = std::min(skip, links.size() - 1);
+  policy_.use(links, skip, share, now_);
+  count_hits(links, skip, tenant);
+  shares_[share].lru.add(now_, links.size());
+  std::vector<BlockId> added;
+  for (const Link& link : links) {
+    Record& record = records_[link.id];
+    record.named = false;
+    record.tenant = tenant;
+    if (record.state == State::kLost) record.state = State::kAwaited;
+    if (!link.was_kept) added.push_back(link.id);
+  }
+  judge(added, true);
+}
+
+// While the plan is in force, its hits are the store's real ones.
+void Plan::count_hits(std::span<const Link> links, size_t skip, Tenant tenant) {
+  Share& own = shares_[share_of(tenant)];
+  // The tenant may have come to its quota since a block's last use, or left it.
+  Share& other = shares_[share_of(tenant) == 0 && shares_.contains(tenant) ? tenant : 0];
+  own.lru.trim(capacity_of(own));
+  size_t plan_end = skip, lru_end = skip, never_seen = 0;
+  for (size_t depth = 0; depth < links.size(); ++depth) {
+    const Link& link = links[depth];
+    const bool in_lru = link.since && (own.lru.take(*link.since) || other.lru.take(*link.since));
+    const bool in_plan = in_force() ? records_[link.id].state != State::kLost : link.was_kept;
+    if (depth >= skip && !link.since) ++never_seen;
+    if (depth == lru_end && in_lru) ++lru_end;
+    if (depth == plan_end && in_plan) ++plan_end;
+  }
+  double capacity = 0;
+  for (const auto& [number, share] : shares_) capacity += static_cast<double>(share.num_held);
+  lead_.count({static_cast<double>(links.size() - skip), static_cast<double>(never_seen),
+               static_cast<double>(plan_end) - static_cast<double>(lru_end)},
+              capacity);
+  policy_.set_horizon(shares_[largest_share()].lru.horizon());
+}
+
+void Plan::extended(std::span<const BlockKey> keys) {
+  const auto first = keys.empty() ? ids_.end() : ids_.find(name_of(keys.front()));
+  if (first == ids_.end()) return;
+  BlockId parent = first->second;
+  std::vector<BlockId> wanted, unwanted;
+  for (const BlockKey& key : keys.subspan(1)) {
+    const size_t known = ids_.size();
+    const Link link = link_of(key);
+    if (ids_.size() > known) {
+      const Ticks since = policy_.extend(parent, link);
+      shares_[policy_.share_of(link.id)].lru.join(since);
+      records_[link.id].tenant = records_[parent].tenant;
+      records_[link.id].state = State::kAwaited;
+      (policy_.keeps(link.id) ? wanted : unwanted).push_back(link.id);
+    }
+    parent = link.id;
+  }
+  judge(wanted, true);
+  judge(unwanted, false);
+}
+
+// ---- the store ---------------------------------------------------------------------------------
+
+std::optional<bool> Plan::moved(const BlockKey& key, bool arrived) {
+  const bool is_first = first_shard(key) == key;
+  const auto at = arrived || is_first ? ids_.find(name_of(key)) : ids_.end();
+  if (at == ids_.end()) return std::nullopt;
+  const BlockId id = at->second;
+  const bool wanted = policy_.keeps(id);
+  if (is_first && arrived) set_state(id, State::kHeld);
+  if (!arrived && records_[id].state == State::kHeld && !store_.holds(key)) {
+    set_state(id, State::kLost);
+    forget_if_needless(id);
+  }
+  return wanted;
+}
+
+void Plan::scrub() {
+  for (size_t blocks = std::min(kScrubbedAtOnce, records_.size()); blocks > 0; --blocks) {
+    const auto id = static_cast<BlockId>(scrubbed_++ % records_.size());
+    const Record& record = records_[id];
+    if (record.state == State::kVacant) continue;
+    const State unless_held = record.state == State::kAwaited ? record.state : State::kLost;
+    set_state(id, unless_held);
+    policy_.move(id, shares_.try_emplace(share_of(record.tenant)).first->first);
+    if (store_.holds(record.key)) set_state(id, State::kHeld);
+    forget_if_needless(id);
+  }
+}
+
+std::optional<BlockKey> Plan::evict_one() {
+  const double kept = 1 - std::lerp(kDramAhead, kSsdAhead, room_.ssd_share);
+  const auto victim_of = [&](AdaptivePolicy::Share number) {
+    last_share_ = number;
+    const double most = kept * static_cast<double>(capacity_of(shares_[number]));
+    return static_cast<double>(policy_.size(number)) > most ? policy_.victim(number) : std::nullopt;
+  };
+  std::optional<BlockId> victim = victim_of(last_share_);
+  for (auto at = shares_.begin(); !victim && at != shares_.end(); ++at) victim = victim_of(at->first);
+  if (!victim) return std::nullopt;
+  const BlockKey key = records_[*victim].key;
+  policy_.evict(*victim, name_of(key));
+  judge({&*victim, 1}, false);
+  return key;
+}
+
+AdaptivePolicy::Share Plan::largest_share() const {
+  const auto num_held = [](const auto& share) { return share.second.num_held; };
+  return std::ranges::max_element(shares_, {}, num_held)->first;
+}
+
+Nanos Plan::horizon() const { return time_of(shares_.at(largest_share()).lru.horizon()); }
+
+Nanos Plan::oldest_use() const { return time_of(policy_.oldest_use()); }
+
+std::string Plan::audit() const {
+  std::map<AdaptivePolicy::Share, size_t> held;
+  for (const auto& [name, id] : ids_) {
+    if (records_[id].state == State::kVacant) return "the plan names a vacant record";
+    if (records_[id].state == State::kHeld) ++held[policy_.share_of(id)];
+  }
+  for (const auto& [number, share] : shares_) {
+    if (held[number] != share.num_held) return "the plan miscounts the held blocks";
+  }
+  return ids_.size() + vacant_.size() == records_.size() ? policy_.audit() : "the plan has lost an id";
+}
+
+}  // namespace kvstore
