@@ -21,7 +21,7 @@ from kvstore import sizing
 from kvstore.cli.main import app
 from kvstore.conductor.figures import Figures
 from kvstore.daemon import metrics
-from kvstore.demand import CAUSES, CurvePoint, LiveCurve, NamespaceDemand, demand_of
+from kvstore.demand import CAUSES, UNREAD_CAUSES, CurvePoint, LiveCurve, NamespaceDemand, demand_of
 from kvstore.spec import PartLayout
 from kvstore.store import Watched
 
@@ -84,8 +84,8 @@ def all_metrics() -> Iterator[str]:
     state = {**dict.fromkeys(metrics.POOL_GAUGES, 0), "copied_bytes": {"": 0}}
     counts = dict.fromkeys([*metrics.TENANT_GAUGES, *metrics.TENANT_COUNTERS], 0)
     tenant = {**counts, "tenant": "", "model": "", "quota": {"": 0}}
-    space = (b"x", b"", b"", b"", 1, 0, 0, [0] * len(CAUSES))
-    demand = demand_of(([space], (1, 0, "", [(1, 0.0, True)], 0, 0, 0.0, 0, 0.0)))
+    space = (b"x", b"", b"", b"", 1, 0, 0, [0] * len(CAUSES), [0] * len(UNREAD_CAUSES))
+    demand = demand_of(([space], (1, 0, "", [(1, 0.0, True)], 0, 0, 0.0, 0, 0.0), 0.0))
     daemons = {
         "node": [
             *metrics.node_figures(zeros, state),

@@ -157,7 +157,6 @@ class Master:  # Keys stand one behind the other, 32 bytes each.
     def match(self, keys: bytes) -> list[tuple[int, int]]: ...  # node, leading blocks
     def locate(self, keys: bytes) -> list[tuple[list[int], int]]: ...  # the last so many on a disk
     def matched(self) -> tuple[int, int]: ...  # blocks asked for by matches, and found
-    def matched_in_cluster(self) -> tuple[int, int]: ...  # at all masters
     def replicate(self, keys: bytes, node: str, replicas: int) -> tuple[int, str]: ...  # or why not
     def settled(self) -> bool: ...  # it knows what every node holds
     def follow(self) -> Follower: ...
@@ -245,7 +244,8 @@ def sessions_at(  # It also says whether these are all.
 ) -> tuple[list[dict[str, Any]], bool]: ...
 
 CAUSES: tuple[str, ...]
-_Demand: TypeAlias = tuple[list[Any], tuple[Any, ...]]  # The namespaces, and the curve.
+UNREAD_CAUSES: tuple[str, ...]
+_Demand: TypeAlias = tuple[list[Any], tuple[Any, ...], float]  # Namespaces, curve and period.
 
 class DemandLink:  # A tool's connection to a node or a master.
     def __init__(self, server: str, token: bytes, timeout_ns: int) -> None: ...
@@ -375,6 +375,8 @@ class Store:  # One namespace's store. `keys`: n * 32 bytes; a version of 0 is t
     def close(self) -> None: ...
     def node(self) -> Node: ...
     def watch(self, keys: Any) -> tuple[bytes, bytes, bool]: ...  # tiers, changed keys, resync
+    def count_lookup(self, keys: Buffer, codes: bytes, chain: bool, were_read: bool) -> None: ...
+    def count_failed_load(self, blocks: int) -> None: ...
     def set_block_tokens(self, tokens: int) -> None: ...
     def explain(
         self, keys: Any, ranks: int

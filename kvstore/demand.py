@@ -6,7 +6,7 @@ Pure values: any thread.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
 
@@ -27,6 +27,14 @@ CAUSES: Final = {
     "node_away": "is on a node that is away, or was lost with it",
     "older_node": "left a node that is too old to say why",
 }
+UNREAD_CAUSES: Final = {
+    "unreachable": "was found, but the client could not reach its node",
+    "timed_out": "was found, but its read timed out",
+    "vanished": "was found, but was evicted or removed before its read",
+    "damaged": "was found, but its read failed the checksum",
+    "load_failed": "was found, but an engine's worker could not load it",
+}
+SENTENCES: Final = CAUSES | UNREAD_CAUSES
 TIERS: Final = ("dram", "ssd")
 CURVE_ERROR_MAX: Final = 0.04
 ID_SHOWN: Final = 12
@@ -82,7 +90,9 @@ class Explanation:
 
 @dataclass(frozen=True, slots=True)
 class NamespaceDemand:
-    """The tokens that one namespace's matches have found, by tier, and missed, by cause."""
+    """The tokens that one namespace's matches have found, by tier, and missed, by cause.
+    `unread_tokens` are those of `hit_tokens` that clients then could not read, by cause.
+    """
 
     id: str
     tenant: str
@@ -91,6 +101,7 @@ class NamespaceDemand:
     block_tokens: int
     hit_tokens: Mapping[str, int]
     missed_tokens: Mapping[str, int]
+    unread_tokens: Mapping[str, int] = field(default_factory=dict)
 
     @property
     def tokens(self) -> int:
@@ -115,7 +126,7 @@ class LiveCurve:
     held_blocks: how many matched blocks today's size holds.
     blocks, window_s: the blocks that matches have asked for, and in what time.
     sample: one in so many keys is looked at.
-    real_hit_ratio: that of the store itself, in that time.
+    real_hit_ratio: the share of those blocks that the store had.
     """
 
     dram_bytes: int
@@ -134,9 +145,11 @@ class LiveCurve:
         today = self.at(1)
         if today is None or abs(today.hit_ratio - self.real_hit_ratio) <= CURVE_ERROR_MAX:
             return ""
+        error = 100 * (today.hit_ratio - self.real_hit_ratio)
         return (
-            f"The curve is not to be trusted: it has {today.hit_ratio:.1%} at today's size, and "
-            f"the store has hit {self.real_hit_ratio:.1%}. It knows no quotas, pins or lost nodes."
+            f"The curve is not to be trusted: at today's size it is {abs(error):.0f} points "
+            f"{'above' if error > 0 else 'below'} what the store has found. "
+            "It knows no quotas, pins or lost nodes."
         )
 
     def at(self, factor: float) -> CurvePoint | None:
@@ -151,10 +164,17 @@ class Demand:
 
     namespaces: a `NamespaceDemand` for each namespace.
     curve: the `LiveCurve` of the hit ratio over capacity.
+    period_s: the time since that start; 0 from a server before 0.4.
     """
 
     namespaces: tuple[NamespaceDemand, ...]
     curve: LiveCurve
+    period_s: float = 0.0
+
+    @property
+    def hit_ratio(self) -> float | None:
+        """The share of `tokens` that was found and not unread; None before the first match."""
+        return hit_ratio_of(self.namespaces)
 
     @property
     def hit_tokens(self) -> dict[str, int]:
@@ -165,6 +185,12 @@ class Demand:
     def missed_tokens(self) -> dict[str, int]:
         """The missed tokens of all namespaces, by cause."""
         return {why: sum(each.missed_tokens[why] for each in self.namespaces) for why in CAUSES}
+
+    @property
+    def unread_tokens(self) -> dict[str, int]:
+        """Those of `hit_tokens` that clients could not read, by cause."""
+        spaces = self.namespaces
+        return {why: sum(of.unread_tokens.get(why, 0) for of in spaces) for why in UNREAD_CAUSES}
 
     @property
     def tokens(self) -> int:
@@ -183,6 +209,34 @@ class Demand:
             yield from ((first, other) for other in others)
 
 
+def saved_tokens(spaces: Iterable[NamespaceDemand]) -> int:
+    """The tokens that needed no prefill: those that were found, without the unread ones."""
+    return sum(sum(of.hit_tokens.values()) - sum(of.unread_tokens.values()) for of in spaces)
+
+
+def hit_ratio_of(spaces: Sequence[NamespaceDemand]) -> float | None:
+    """The one hit ratio that all tools show. None if nothing was looked up."""
+    tokens = sum(space.tokens for space in spaces)
+    return saved_tokens(spaces) / tokens if tokens else None
+
+
+def misses_of(of: Demand | NamespaceDemand) -> list[tuple[str, int]]:
+    """The tokens that were not saved, by their key in `SENTENCES`, the most first."""
+    counts = {**of.missed_tokens, **of.unread_tokens}
+    return sorted((each for each in counts.items() if each[1]), key=lambda each: -each[1])
+
+
+def period_text(period_s: float) -> str:
+    """For example "in the last 12 min"."""
+    return f"in the last {duration_text(period_s)}" if period_s else "since the start"
+
+
+def gain_text(curve: LiveCurve) -> str:
+    """What twice the memory would add to the hit ratio, as "+4.2 points"; empty without a curve."""
+    today, twice = curve.at(1), curve.at(2)
+    return f"{100 * (twice.hit_ratio - today.hit_ratio):+.1f} points" if today and twice else ""
+
+
 def differences(ours: Mapping[str, str], theirs: Mapping[str, str]) -> dict[str, tuple[str, str]]:
     """The fields in which two namespaces differ. If none shows, it is their secret salts."""
     pairs = {name: (ours.get(name, ""), theirs.get(name, "")) for name in {**ours, **theirs}}
@@ -197,14 +251,16 @@ def difference_text(fields: Mapping[str, tuple[str, str]]) -> str:
     )
 
 
-def demand_of(native: tuple[Iterable[Any], Any]) -> Demand:
+def demand_of(native: tuple[Iterable[Any], Any, float]) -> Demand:
     """From what the core returns."""
-    spaces, (dram_bytes, ssd_bytes, policy, points, held, blocks, window_s, shift, real) = native
+    spaces, curve, period_s = native
+    dram_bytes, ssd_bytes, policy, points, held, blocks, window_s, shift, real = curve
     today = max(1, dram_bytes + ssd_bytes)
     points = tuple(CurvePoint(round(size / today, 2), size, *rest) for size, *rest in points)
     return Demand(
         tuple(_namespace_of(*space) for space in spaces if space[0] not in OWN_NAMESPACES),
         LiveCurve(dram_bytes, ssd_bytes, policy, points, held, blocks, window_s, 1 << shift, real),
+        period_s,
     )
 
 
@@ -217,6 +273,7 @@ def _namespace_of(
     dram_hits: int,
     ssd_hits: int,
     missed: list[int],
+    unread: list[int],
 ) -> NamespaceDemand:
     spec = BlockSpec.describe(record)
     told = spec.get("block_tokens", "")  # A client before wire 3 says it only in its record.
@@ -229,6 +286,7 @@ def _namespace_of(
         tokens,
         {"dram": dram_hits * tokens, "ssd": ssd_hits * tokens},
         {cause: count * tokens for cause, count in zip(_core.CAUSES, missed, strict=True)},
+        {cause: count * tokens for cause, count in zip(_core.UNREAD_CAUSES, unread, strict=True)},
     )
 
 

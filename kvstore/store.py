@@ -37,7 +37,16 @@ from kvstore.paged.groups import GroupKeys, GroupSpec
 from kvstore.remote import Remote
 from kvstore.spec import BlockSpec
 from kvstore.transfer import Transfer, Transfers
-from kvstore.types import BlockKey, GetResult, Listed, NetworkPath, PutResult, Usage, shown_text
+from kvstore.types import (
+    BlockKey,
+    GetResult,
+    Listed,
+    NetworkPath,
+    PutResult,
+    Status,
+    Usage,
+    shown_text,
+)
 
 if TYPE_CHECKING:
     from kvstore.journal import Journal
@@ -316,6 +325,14 @@ class Store:
             self.spec, native, array, skip_blocks, blocks, by_node, on_disk, timeout_ns, bool(found)
         )
 
+    def _count_lookup(self, keys: KeysLike, held: Sequence[bool], *, chain: bool) -> None:
+        """Counts an `exists` that stands for a match, as an adapter's does. A `get` of a held key
+        that fails afterwards counts as unread. In a `chain` the hits end at the first miss.
+        """
+        array, most = self._resolve(keys)[0], _core.BATCH_BLOCKS_MAX
+        codes = bytes(Status.OK if each else Status.MISS for each in held[:most])
+        self._native.count_lookup(array[:most], codes, chain, were_read=False)
+
     def explain(self, keys: KeysLike, *, ranks: int = 1) -> Explanation:
         """Says where the cached prefix of these keys ends, and why: `print(store.explain(keys))`.
         It changes neither the eviction order nor the hit counts. `ranks` is as in `match_prefix`.
@@ -586,8 +603,8 @@ class Store:
         return Usage(**{field.name: counts.get(field.name, 0) for field in fields(Usage)})
 
     def demand(self) -> Demand:
-        """The tokens that matches have found and missed, by cause, and the hit ratio that other
-        sizes would have. It covers all namespaces, or with a tenant's token that tenant's.
+        """The hit ratio, the misses by cause, and the hit ratio that other sizes would have.
+        It covers all namespaces, or with a tenant's token that tenant's.
         """
         return demand_of(self._native.demand())
 

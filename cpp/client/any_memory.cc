@@ -89,9 +89,12 @@ Status write_blocks(Transport& transport, GrantBatch& grants, const Memories& bl
 
 GetOutcome get_blocks(Transport& transport, KeySpan keys, const Memories& blocks,
                       const DeviceUse* gpu, ByteRange range, const CallLimits& limits) {
-  return fill_blocks(transport, blocks, gpu, limits, [&](size_t first, auto& some, auto& own) {
+  const auto fetch = [&](size_t first, auto& some, auto& own) {
     return transport.get(keys.subspan(first, some.size()), some, range, own);
-  });
+  };
+  GetOutcome outcome = fill_blocks(transport, blocks, gpu, limits, fetch);
+  if (!outcome.too_small) transport.read_counts.read(keys, outcome.statuses);
+  return outcome;
 }
 
 GetOutcome fill_blocks(Endpoint& transport, const Memories& blocks, const DeviceUse* gpu,

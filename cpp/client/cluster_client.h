@@ -56,6 +56,9 @@ class ClusterClient : public Transport {
                  const CallLimits& limits) override;
   Matched match(Keys keys, size_t skip, uint16_t ranks) override;
   wire::GroupsMatched match_groups(const wire::MatchGroups& question) override;
+  void tally(wire::Tally tally) override {
+    map_.master().owe_tally(std::move(tally), map_.is_cut_off());
+  }
   wire::Explained explain(Keys keys, uint16_t ranks) override;
   wire::Watched watch(Keys keys) override;
   std::vector<bool> exists(Keys keys) override;
@@ -78,9 +81,7 @@ class ClusterClient : public Transport {
   uint32_t clear(uint32_t) override { return all_nodes_.clear(); }
   std::vector<Listed> list() override;
   UsageReport usage() override;
-  wire::DemandIs demand() override {
-    return ask_wire3<wire::DemandIs>(map_.master(), wire::AskDemand{});
-  }
+  wire::DemandIs demand() override { return ask_demand(map_.master()); }
   std::string audit() override;
   bool settle(Nanos deadline) override;
   void end() override {

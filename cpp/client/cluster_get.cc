@@ -17,12 +17,6 @@ constexpr uint64_t kParallelBytes = uint64_t{1} << 20;  // Less is not worth a t
 constexpr unsigned kPieceBits = 16;
 constexpr uint64_t kPieceMask = (1U << kPieceBits) - 1;
 
-size_t num_blocks(const std::vector<ClusterMap::Run>& runs) {
-  size_t blocks = 0;
-  for (const ClusterMap::Run& run : runs) blocks += run.blocks;
-  return blocks;
-}
-
 std::vector<BlockKey> shards_of(KeySpan keys, uint16_t rank) {
   std::vector<BlockKey> shards(keys.size());
   for (size_t i = 0; i < keys.size(); ++i) shards[i] = with_rank(keys[i], rank);
@@ -31,7 +25,7 @@ std::vector<BlockKey> shards_of(KeySpan keys, uint16_t rank) {
 
 // `runs` has the holders of one rank's shards, and all ranks have `held_max` blocks.
 Matched matched_in(const std::vector<ClusterMap::Run>& runs, size_t held_max) {
-  Matched matched{std::min(held_max, num_blocks(runs)), 0, {}};
+  Matched matched{std::min(held_max, ClusterMap::num_blocks(runs)), 0, {}};
   for (const ClusterMap::Run& run : runs)
     matched.on_disk += run.on_disk.size() == run.holders.size() ? run.blocks : 0;
   matched.on_disk = std::min(matched.on_disk, matched.blocks);
@@ -116,8 +110,8 @@ Matched ClusterClient::match(Keys keys, size_t skip, uint16_t ranks) {
   size_t held_max = asked.size();
   for (uint16_t rank = 0; ranks > 1 && rank < ranks && held_max > 0; ++rank) {
     if (rank == rank_of(asked.front())) continue;
-    held_max =
-        num_blocks(map_.locate(shards_of(asked.first(held_max), rank), true, map_.match_wait()));
+    held_max = ClusterMap::num_blocks(
+        map_.locate(shards_of(asked.first(held_max), rank), true, map_.match_wait()));
   }
   const std::vector<Run> runs =
       map_.locate(asked, true, map_.match_wait(), {{held_max, keys.first(skip)}});

@@ -28,6 +28,12 @@ uint64_t first_word(const BlockKey& key) {
 
 }  // namespace
 
+size_t ClusterMap::num_blocks(const std::vector<Run>& runs) {
+  size_t blocks = 0;
+  for (const Run& run : runs) blocks += run.blocks;
+  return blocks;
+}
+
 // While the nodes can answer instead, the master has a short turn, or more if its last answer needed
 // that. It has no turn if it is away, or too far away for this call.
 std::optional<Deadline> ClusterMap::turn_within(const Deadline& wait) const {
@@ -44,40 +50,53 @@ std::optional<Deadline> ClusterMap::turn_within(const Deadline& wait) const {
 // The nodes' word on a missing block is not final: one may be new, and of many only some are asked.
 std::vector<ClusterMap::Run> ClusterMap::locate_all(std::span<const BlockKey> keys,
                                                     const Deadline& wait) {
-  bool by_nodes = false;
-  std::vector<Run> runs = locate_by(keys, false, wait, {}, turn_within(wait), &by_nodes);
-  if (!by_nodes || !(master_->late() || master_->answers()) ||
-      std::ranges::none_of(runs, [](const Run& run) { return run.holders.empty(); }))
-    return runs;
+  Answer answer = locate_by(keys, false, wait, {}, turn_within(wait));
+  if (!answer.by_nodes || !(master_->late() || master_->answers()) ||
+      std::ranges::none_of(answer.runs, [](const Run& run) { return run.holders.empty(); }))
+    return std::move(answer.runs);
   Deadline half = wait;  // The caller needs the rest for the blocks.
   half.deadline -= (wait.deadline - monotonic_now()) / 2;
-  return locate_by(keys, false, wait, {}, half, &by_nodes);
+  return locate_by(keys, false, wait, {}, half).runs;
 }
 
 std::vector<ClusterMap::Run> ClusterMap::locate(std::span<const BlockKey> keys, bool run,
                                                 const Deadline& wait, Counted counted) {
-  bool by_nodes = false;
-  return locate_by(keys, run, wait, counted, turn_within(wait), &by_nodes);
+  Answer answer = locate_by(keys, run, wait, counted, turn_within(wait));
+  count_unreachable(answer.counted_hits, num_blocks(answer.runs));
+  return std::move(answer.runs);
 }
 
-std::vector<ClusterMap::Run> ClusterMap::locate_by(std::span<const BlockKey> keys, bool run,
-                                                   const Deadline& wait, Counted counted,
-                                                   const std::optional<Deadline>& first_turn,
-                                                   bool* by_nodes) {
+// The master has counted what it knows to be held, also where this client cannot get it.
+void ClusterMap::count_unreachable(size_t counted_hits, size_t reachable) {
+  if (counted_hits <= reachable) return;
+  wire::Tally tally;
+  tally.unread[static_cast<size_t>(Unread::kUnreachable)] = counted_hits - reachable;
+  master_->owe_tally(std::move(tally), true);
+}
+
+ClusterMap::Answer ClusterMap::locate_by(std::span<const BlockKey> keys, bool run,
+                                         const Deadline& wait, Counted counted,
+                                         const std::optional<Deadline>& first_turn) {
   std::optional<wire::Located> located = ask_in_turn(question_of(keys, run, counted), first_turn);
+  Answer answer{.runs = {}, .counted_hits = located ? located->hits : 0};
   // Unmapping a dead node's pool may have taken the time that its successor's connection needs.
   const Nanos until = std::max(wait.deadline, match_wait().deadline);
   const Members others = located && located->settled ? unheard(until) : Members{};
   if (!others.empty() && run)
     // They may fill its gaps.
     located = ask_in_turn(question_of(keys, false, {}), turn_within(wait));
-  *by_nodes = !located;
-  if (!located || !located->settled)
-    return ask_nodes(keys, run, until, keys.empty() ? Members{} : targets(keys.front()), {});
-  std::vector<Run> runs = runs_of(*located, keys.size(), run && others.empty(), until, others);
-  if (!others.empty()) return ask_nodes(keys, run, until, others, runs);
-  assign_readers(keys, runs);
-  return runs;
+  answer.by_nodes = !located;
+  if (!located || !located->settled) {
+    answer.runs = ask_nodes(keys, run, until, keys.empty() ? Members{} : targets(keys.front()), {});
+    return answer;
+  }
+  answer.runs = runs_of(*located, keys.size(), run && others.empty(), until, others);
+  if (others.empty()) {
+    assign_readers(keys, answer.runs);
+  } else {
+    answer.runs = ask_nodes(keys, run, until, others, answer.runs);
+  }
+  return answer;
 }
 
 // A holder that does not answer here costs another round trip, in which it does not count.
@@ -91,6 +110,7 @@ std::optional<ClusterMap::Grouped> ClusterMap::locate_groups(const wire::MatchGr
   Counted counted = question.counted ? Counted({UINT32_MAX, head}) : Counted();
   std::vector<uint32_t> without;
   Grouped found;
+  size_t counted_hits = 0;
   for (size_t known = SIZE_MAX; std::exchange(known, without.size()) != without.size();) {
     wire::Locate message = question_of(question.keys, question.counted, counted);
     message.groups = question.groups;
@@ -102,6 +122,7 @@ std::optional<ClusterMap::Grouped> ClusterMap::locate_groups(const wire::MatchGr
     if (!located || !answers(located->writers, question) || !unheard(until).empty())
       return std::nullopt;
     if (std::exchange(counted, std::nullopt)) {
+      counted_hits = located->hits;
       const wire::Group& first = question.groups.front();
       const auto keys = keys_of_group(question.keys, first, {rank, first.sizes.front()});
       found.runs = runs_of(*located, keys.size(), true, until, {});
@@ -115,6 +136,8 @@ std::optional<ClusterMap::Grouped> ClusterMap::locate_groups(const wire::MatchGr
         without.push_back(number);
     }
   }
+  count_unreachable(counted_hits,
+                    leading_blocks(found.writers.front(), question.groups.front().sizes.front()));
   return found;
 }
 
@@ -138,6 +161,8 @@ std::vector<ClusterMap::Run> ClusterMap::runs_of(const wire::Located& located, s
       next.holders.push_back(member);
       if (at >= on_disk) next.on_disk.push_back(member);
     }
+    if (next.holders.empty() && !held.nodes.empty())
+      cut_off_until_.store(monotonic_now() + timing.location_life);
     if (run && next.holders.empty()) break;
     if (next.blocks > 0) runs.push_back(std::move(next));
   }

@@ -80,6 +80,8 @@ class ClusterMap {
     }
   };
 
+  static size_t num_blocks(const std::vector<Run>& runs);
+
   ClusterMap(std::shared_ptr<NodeSession> master, std::shared_ptr<Keeper> keeper,
              std::shared_ptr<Copier> copier);
   ~ClusterMap() { keeper_->remove(this); }
@@ -145,6 +147,8 @@ class ClusterMap {
                                        std::span<const BlockKey> head);
   // It goes back to a master that has missed its turn, if the nodes do not have all blocks.
   std::vector<Run> locate_all(std::span<const BlockKey> keys, const Deadline& wait);
+  // Says whether a block has lately been found only at nodes that this client cannot reach.
+  bool is_cut_off() const { return monotonic_now() < cut_off_until_.load(); }
   // Returns the holder to read from, or null if all are in `failed`.
   MemberPtr choose(const Run& run, const Members& failed, const MemberPtr& previous) const;
   // Returns the members in the order in which a chain with this first new key tries them.
@@ -169,9 +173,14 @@ class ClusterMap {
   void fetch(const Deadline& wait) { ask_master({}, wait); }
   Nanos least_turn() const { return std::min(master_->options().locate / 2, timing.master_turn); }
   std::optional<Deadline> turn_within(const Deadline& wait) const;
-  std::vector<Run> locate_by(std::span<const BlockKey> keys, bool run, const Deadline& wait,
-                             Counted counted, const std::optional<Deadline>& first_turn,
-                             bool* by_nodes);
+  struct Answer {
+    std::vector<Run> runs;
+    bool by_nodes = false;    // The master has not answered.
+    size_t counted_hits = 0;  // by the master
+  };
+  Answer locate_by(std::span<const BlockKey> keys, bool run, const Deadline& wait, Counted counted,
+                   const std::optional<Deadline>& first_turn);
+  void count_unreachable(size_t counted_hits, size_t reachable);
   void fetch_in_background();
   std::vector<uint32_t> avoided() const;  // for being slow
   Nanos usual_elsewhere(const Member& member, Direction direction, uint64_t bytes) const;
@@ -191,6 +200,7 @@ class ClusterMap {
   std::atomic<uint64_t> map_version_{0};
   std::atomic<Nanos> loads_at_{0};
   std::atomic<Nanos> no_room_until_{0};  // The master knew of none either.
+  std::atomic<Nanos> cut_off_until_{0};
   std::atomic<Nanos> stays_until_{0};    // with this master, also if it is behind
   std::atomic<uint64_t> generation_{0};  // of the location cache
   mutable std::mutex mutex_;

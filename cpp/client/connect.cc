@@ -126,6 +126,7 @@ class LateClient final : public Transport {
   Matched match(KeySpan keys, size_t skip, uint16_t ranks) override {
     return route(&Transport::match, keys, skip, ranks);
   }
+  void tally(wire::Tally tally) override { client().tally(std::move(tally)); }
   wire::Explained explain(KeySpan keys, uint16_t ranks) override {
     return route(&Transport::explain, keys, ranks);
   }

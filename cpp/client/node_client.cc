@@ -640,9 +640,12 @@ wire::Watched NodeClient::watch(KeySpan keys) {
   return watched;
 }
 
-wire::DemandIs NodeClient::demand() {
-  return ask_wire3<wire::DemandIs>(*session_, wire::AskDemand{});
+wire::DemandIs ask_demand(NodeSession& session) {
+  session.send_tallies(session.default_wait());
+  return ask_wire3<wire::DemandIs>(session, wire::AskDemand{});
 }
+
+wire::DemandIs NodeClient::demand() { return ask_demand(*session_); }
 
 std::string NodeClient::audit() {
   return shown(request<wire::AuditIs>(wire::Audit{}, true, scan_timeout()).problem);

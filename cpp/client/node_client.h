@@ -146,6 +146,9 @@ class NodeClient final : public Transport, public std::enable_shared_from_this<N
   uint32_t raise_upsert_counter(uint32_t to);  // Returns its value.
   std::vector<Listed> list() override;
   UsageReport usage() override;
+  void tally(wire::Tally tally) override {
+    session_->owe_tally(std::move(tally), !session_->answers());
+  }
   wire::DemandIs demand() override;
   std::string audit() override;
   bool settle(Nanos deadline) override;
@@ -218,6 +221,9 @@ Answer ask_wire3(NodeSession& session, const auto& message) {
   }
   return answer;
 }
+
+// The answer includes all that this client has counted.
+wire::DemandIs ask_demand(NodeSession& session);
 
 Status status_of(Io io);
 wire::Commit commit_message(const GrantBatch& grants, size_t end, Status otherwise);

@@ -80,7 +80,8 @@ void NodeSession::end() {
     health_.on_answer();  // The keeper, which would have probed the node, is gone.
     if (control_ != nullptr) {
       lock.unlock();
-      pay_debts({monotonic_now() + std::min(options_.timeout, timing.goodbye)});
+      const Deadline wait{monotonic_now() + std::min(options_.timeout, timing.goodbye)};
+      if (pay_debts(wait)) send_tallies(wait);
       lock.lock();
     }
     if (control_ != nullptr) debts_.write_releases(*control_, incarnation());
@@ -471,6 +472,27 @@ void NodeSession::owe_abort(const Id& attempt, uint64_t incarnation) {
   wake_keeper();
 }
 
+void NodeSession::owe_tally(wire::Tally tally, bool cut_off) {
+  for (wire::Looked& looked : tally.lookups) looked.cut_off = cut_off;
+  if (cut_off) {
+    tally.unread[static_cast<size_t>(Unread::kUnreachable)] +=
+        std::exchange(tally.unread[static_cast<size_t>(Unread::kVanished)], 0);
+  }
+  if (wire_version() >= 4 && tallies_.add(std::move(tally), monotonic_now())) wake_keeper();
+}
+
+// What has left is not sent again, since it would count twice.
+void NodeSession::send_tallies(const Deadline& wait) {
+  tallies_.flush([&](wire::Tally& tally) {
+    tally.block_tokens = block_tokens.load();
+    Exchange exchange(*this, wait);
+    if (wire_version() < 4) return true;  // An older server has taken the address.
+    wire::Tallied tallied;
+    if (exchange.ok()) exchange.call(tally, &tallied, false);
+    return exchange.sent();
+  });
+}
+
 bool NodeSession::pay_debts(const Deadline& wait) {
   return debts_.pay([&](const Debts::Debt& debt) {
     if (debt.incarnation != incarnation_.load()) return true;
@@ -493,7 +515,10 @@ Keeper::State NodeSession::upkeep() {
   if (Io failed = Io::kDone; ensure_session(keeper_wait(), &failed)) {
     paths_.leave_failed();
     paths_.probe_rdma();
-    if (pay_debts(default_wait()) && populate() && !silent()) return Keeper::State::kIdle;
+    const bool paid = pay_debts(default_wait());
+    // A long timeout must not keep this thread from leaving a master that has frozen.
+    if (paid) send_tallies(default_wait(std::min(options_.timeout, timing.keeper_idle)));
+    if (paid && populate() && !silent()) return Keeper::State::kIdle;
   }
   return silent() ? Keeper::State::kSilent : Keeper::State::kPending;
 }

@@ -1,6 +1,6 @@
 // A client's session with one node or master. It joins the handshake (handshake.h), the pooled
 // connections (connection_pool.h), the server's health (health.h), the failover between its paths
-// (path_upkeep.h) and what is still owed to it (debts.h).
+// (path_upkeep.h) and what is still owed to it (debts.h, tallies.h).
 //
 // Life: connect() → any number of Exchanges (exchange.h) → end(). A node that comes back under
 //   another epoch begins a new *incarnation*; leases and grants of an older one are gone.
@@ -18,6 +18,7 @@
 #include "client/keeper.h"
 #include "client/mapping.h"
 #include "client/path_upkeep.h"
+#include "client/tallies.h"
 
 namespace kvstore {
 
@@ -80,6 +81,9 @@ class NodeSession {
   void send_release(uint64_t lease, uint64_t incarnation);  // It stays owed if it cannot be sent.
   void owe_release(uint64_t lease, uint64_t incarnation) { debts_.add({{}, lease, incarnation}); }
   void owe_abort(const Id& attempt, uint64_t incarnation);
+  // With `cut_off` the client has just failed to reach a node, which explains what it did not get.
+  void owe_tally(wire::Tally tally, bool cut_off);
+  void send_tallies(const Deadline& wait);
 
   void wake_keeper() { keeper_->wake(this); }
   // This mapping and those of later incarnations are pinned for the GPU.
@@ -140,6 +144,7 @@ class NodeSession {
   Handshaker handshaker_{options_, ending_};
   PathUpkeep paths_{*this};
   Debts debts_;
+  Tallies tallies_;
   std::once_flag ended_;
 
   mutable std::mutex mutex_;

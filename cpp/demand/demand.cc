@@ -1,6 +1,7 @@
 #include "demand/demand.h"
 
 #include <algorithm>
+#include <numeric>
 
 namespace kvstore {
 namespace {
@@ -39,6 +40,37 @@ void Demand::count(Space& space, Keys keys, size_t hits, size_t on_disk, Nanos n
   }
   curve.add(keys, hits, space.seed, now);
   recorder.add(keys, space.digest, space.seed, now);
+}
+
+size_t Demand::count_lookup(Space& space, Keys keys, size_t hits, bool cut_off, Nanos now) {
+  size_t held = hits;
+  while (cut_off && held < keys.size() && holdings_.holds(keys[held], space.seed)) ++held;
+  count(space, keys, held, holdings_.count_on_disk(keys.first(held), space.seed), now);
+  return held - hits;
+}
+
+bool Demand::tally(Space& space, const wire::Tally& tally, Nanos now) {
+  const auto is_valid = [](const wire::Looked& each) { return each.hits <= each.keys.size(); };
+  if (tally.num_keys() > wire::kTallyKeysMax || !std::ranges::all_of(tally.lookups, is_valid))
+    return false;
+  space.note_block_tokens(tally.block_tokens);
+  wire::UnreadBlocks unread = tally.unread;
+  uint64_t& unreachable = unread[static_cast<size_t>(Unread::kUnreachable)];
+  for (const auto& [keys, hits, chain, cut_off] : tally.lookups) {
+    if (chain) unreachable += count_lookup(space, keys, hits, cut_off, now);
+    for (size_t i = 0; !chain && i < keys.size(); ++i)
+      unreachable += count_lookup(space, {&keys[i], 1}, i < hits ? 1 : 0, cut_off, now);
+  }
+  // There are never more than the hits, though another master may have counted the client's match.
+  const std::lock_guard lock(mutex_);
+  uint64_t left = space.dram_hits.load() + space.ssd_hits.load() -
+                  std::reduce(space.unread.begin(), space.unread.end());
+  for (size_t i = 0; i < kNumUnread; ++i) {
+    const uint64_t blocks = std::min(unread[i], left);
+    space.unread[i] += blocks;
+    left -= blocks;
+  }
+  return true;
 }
 
 void Demand::add_unnamed(const BlockKey& key, Cause cause, Nanos now) {
@@ -118,6 +150,7 @@ std::vector<wire::SpaceDemand> Demand::spaces(const std::string& tenant) const {
     all.push_back({space->digest, space->label, record, space->block_tokens.load(),
                    space->dram_hits.load(), space->ssd_hits.load()});
     std::ranges::copy(space->missed, all.back().missed.begin());
+    all.back().unread = space->unread;
   }
   return all;
 }
@@ -136,6 +169,7 @@ void Demand::merge(std::vector<wire::SpaceDemand>* sums, std::vector<wire::Space
     sum.dram_hits += space.dram_hits;
     sum.ssd_hits += space.ssd_hits;
     for (size_t i = 0; i < kNumCauses; ++i) sum.missed[i] += space.missed[i];
+    for (size_t i = 0; i < kNumUnread; ++i) sum.unread[i] += space.unread[i];
   }
 }
 

@@ -1,5 +1,6 @@
 // What matches ask of a node or a master: their hits by tier and misses by cause, for each
-// namespace. It passes each match on to the curve of hit ratios, and to whoever records a trace.
+// namespace, and the hits that clients could not read. It passes each match on to the curve of hit
+// ratios, and to whoever records a trace.
 // Threads: any. It reads no clock: `now` is an argument.
 #pragma once
 
@@ -29,13 +30,18 @@ class Demand {
     std::atomic<uint32_t> block_tokens{0};
     std::atomic<uint64_t> dram_hits{0}, ssd_hits{0};
     std::array<std::atomic<uint64_t>, kNumCauses> missed{};
-    wire::Label label;   // It is guarded by Demand's mutex, as is the next one.
+    // Guarded by Demand's mutex.
+    wire::Label label;
     std::string record;  // The first one counts.
+    wire::UnreadBlocks unread{};
   };
   std::shared_ptr<Space> open(const std::string& digest, const std::string& record = {});
 
   // The first `hits` of the keys were found, and `on_disk` of these on an SSD.
   void count(Space& space, Keys keys, size_t hits, size_t on_disk, Nanos now);
+  // Adds what a client has counted. Returns false, and adds nothing, if the tally is malformed.
+  bool tally(Space& space, const wire::Tally& tally, Nanos now);
+  Nanos period(Nanos now) const { return now - departures_.start(); }  // of the counts
   // Says why the first key is missing. With `named_only` it uses only what is known to be of this
   // namespace: a master does not know whose blocks a lost node had.
   wire::Explained explain(const Space& space, Keys missing, bool named_only, Nanos now) const;
@@ -52,6 +58,8 @@ class Demand {
   Recorder recorder;
 
  private:
+  // Returns how many of the missed keys are held, but out of the client's reach.
+  size_t count_lookup(Space& space, Keys keys, size_t hits, bool cut_off, Nanos now);
   std::optional<Departures::Known> find(const Space& space, const BlockKey& key,
                                         bool named_only) const;
 

@@ -24,6 +24,7 @@ class Departures {
   std::optional<Known> find(uint64_t name) const;
   // Every departure after this time is remembered: of all keys, or with `sampled` of the sample.
   Nanos horizon(bool sampled) const { return time_of(horizons_[sampled ? 1 : 0].load()); }
+  Nanos start() const { return start_; }
   void fit(uint64_t held_blocks) { held_.store(held_blocks, std::memory_order_relaxed); }
   uint64_t num_evicted() const { return num_evicted_.load(); }  // from the last tier
 

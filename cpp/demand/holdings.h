@@ -2,6 +2,8 @@
 // Threads: any.
 #pragma once
 
+#include <span>
+
 #include "policy/policy.h"
 
 namespace kvstore {
@@ -17,6 +19,7 @@ class Holdings {
   virtual ~Holdings() = default;
   virtual Size size() const = 0;
   virtual bool holds(const BlockKey& key, uint64_t seed) const = 0;
+  virtual size_t count_on_disk(std::span<const BlockKey> keys, uint64_t seed) const = 0;
   // Says whether only nodes that are silent or gone have one of the block's shards.
   virtual bool is_away(const BlockKey&) const { return false; }
 };

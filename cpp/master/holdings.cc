@@ -42,6 +42,15 @@ bool ClusterHoldings::holds(const BlockKey& key, uint64_t) const {
   return !are_silent(index_.locate({&key, 1}, false).front().nodes);
 }
 
+size_t ClusterHoldings::count_on_disk(std::span<const BlockKey> keys, uint64_t) const {
+  size_t count = 0;
+  index_.for_holders(keys, [&](const Holders& found) {
+    count += found.on_disk > 0 && found.on_disk == found.nodes.size() ? 1 : 0;
+    return true;
+  });
+  return count;
+}
+
 bool ClusterHoldings::holds_all_shards(const BlockKey& key, uint16_t ranks) const {
   for (uint16_t rank = 0; rank < ranks; ++rank) {
     if (!holds(ranks == 1 ? key : with_rank(key, rank), 0)) return false;

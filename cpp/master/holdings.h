@@ -14,6 +14,7 @@ class ClusterHoldings final : public Holdings {
 
   Size size() const override;  // of the nodes that are not silent, with the policy of most bytes
   bool holds(const BlockKey& key, uint64_t) const override;
+  size_t count_on_disk(std::span<const BlockKey> keys, uint64_t) const override;
   bool holds_all_shards(const BlockKey& key, uint16_t ranks) const;
   bool is_away(const BlockKey& key) const override;
   bool any_silent() const { return members_.any_suspect(); }

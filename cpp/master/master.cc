@@ -253,6 +253,7 @@ void Master::relay(const wire::Report& report, wire::Reported* reply, Nanos now)
   wire::Samples samples = demand.curve.take_samples(now);
   if (!other_masters.any(now)) return;
   reply->matches.demand = demand.spaces();
+  reply->matches.period = demand.period(now);
   reply->matches.samples = std::move(samples);
 }
 
@@ -297,9 +298,12 @@ void Master::set_leadership(uint64_t term, Nanos leads_until, Nanos knows_versio
 }
 
 wire::DemandIs Master::read_demand(bool own, Nanos now, const std::string& tenant) const {
-  wire::DemandIs all{demand.spaces(tenant), demand.curve.read()};
+  wire::DemandIs all{demand.spaces(tenant), demand.curve.read(), demand.period(now)};
   if (own) return all;
-  for (auto& spaces : other_masters.demands(now)) Demand::merge(&all.spaces, std::move(spaces));
+  for (wire::DemandIs& other : other_masters.demands(now)) {
+    Demand::merge(&all.spaces, std::move(other.spaces));
+    all.period = std::max(all.period, other.period);
+  }
   return all;
 }
 

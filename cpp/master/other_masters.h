@@ -39,6 +39,7 @@ class OtherMasters {
     Master& master = masters_[matches.master];
     master.heard = now;
     master.slow = matches.slow;
+    master.period = matches.period;
     if (total(matches.demand) >= total(master.demand)) master.demand = matches.demand;
     for (const wire::MatchCount& count : matches.counts) {
       Counts& known = master.by_namespace[count.digest];
@@ -66,11 +67,12 @@ class OtherMasters {
       return now - each.second.heard <= timing.shared_counts_life;
     });
   }
-  std::vector<std::vector<wire::SpaceDemand>> demands(Nanos now) const {
-    std::vector<std::vector<wire::SpaceDemand>> all;
+  std::vector<wire::DemandIs> demands(Nanos now) const {  // without their curves
+    std::vector<wire::DemandIs> all;
     const std::lock_guard lock(mutex_);
     for (const auto& [name, master] : masters_) {
-      if (now - master.heard <= timing.shared_counts_life) all.push_back(master.demand);
+      if (now - master.heard <= timing.shared_counts_life)
+        all.push_back({master.demand, {}, master.period});
     }
     return all;
   }
@@ -85,7 +87,7 @@ class OtherMasters {
 
  private:
   struct Master {
-    Nanos heard = 0;
+    Nanos heard = 0, period = 0;
     std::map<std::string, Counts> by_namespace;
     std::vector<uint64_t> slow;  // epochs
     std::vector<wire::SpaceDemand> demand;

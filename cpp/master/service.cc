@@ -25,9 +25,10 @@ std::vector<wire::NodeState> states_of(const std::vector<MemberStatus>& members)
   return states;
 }
 
-// The hit ends where only silent nodes have the blocks, or where another rank lacks its shards.
-void count_demand(Master& master, const wire::Locate& message, const wire::Located& located,
-                  Demand::Space& space, Nanos now) {
+// Returns the hits. They end where only silent nodes have the blocks, or where another rank lacks
+// its shards.
+uint32_t count_demand(Master& master, const wire::Locate& message, const wire::Located& located,
+                      Demand::Space& space, Nanos now) {
   size_t hits = 0, on_disk = 0;
   for (const wire::HeldRun& run : located.runs) {
     if (master.holdings.are_silent(run.nodes)) break;
@@ -37,6 +38,7 @@ void count_demand(Master& master, const wire::Locate& message, const wire::Locat
   }
   space.note_block_tokens(message.block_tokens);
   master.demand.count(space, message.keys, hits, on_disk, now);
+  return static_cast<uint32_t>(hits);
 }
 
 // The index does not know namespaces. So a tenant is not told that a silent node has a key.
@@ -103,7 +105,7 @@ Outcome locate(Master& master, const std::string& digest, wire::Locate message,
     matches.hits.fetch_add(held, std::memory_order_relaxed);
     // While the index is being filled, the client goes by what the nodes say.
     if (located.settled || master.has_all_reports())
-      count_demand(master, message, located, space, now);
+      located.hits = count_demand(master, message, located, space, now);
     if (master.evictions.has_nodes() &&
         message.head.size() + message.keys.size() <= kBatchBlocksMax) {
       wire::Prompt prompt{std::move(message.head)};
@@ -188,6 +190,12 @@ class MasterService final : public Service {
                     [&](const wire::Explain& message) {
                       return explain_at_master(*master_, message, *space_, !tenant_.empty(), now);
                     });
+      case wire::Type::kTally:
+        return with(
+            wire::decode<wire::Tally>(body, header.version), [&](const wire::Tally& message) {
+              return master_->demand.tally(*space_, message, now) ? answer_with(wire::Tallied{})
+                                                                  : refused("a tally that is none");
+            });
       case wire::Type::kDemand:
       case wire::Type::kRecord:
         return demand_.serve(header, now);

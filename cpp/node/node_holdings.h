@@ -27,6 +27,16 @@ class NodeHoldings final : public Holdings {
     const Namespace* const space = blocks_.namespaces.with_seed(seed);
     return space != nullptr && blocks_.table.holds(key, *space);
   }
+  size_t count_on_disk(std::span<const BlockKey> keys, uint64_t seed) const override {
+    const Namespace* const space = blocks_.namespaces.with_seed(seed);
+    if (space == nullptr || blocks_.tier_index.tier() == nullptr) return 0;
+    size_t count = 0;
+    blocks_.stripes.for_keys(keys, *space, [&](size_t, const BlockName& name) {
+      count += blocks_.table.tier_of(name) == TierKind::kDisk ? 1 : 0;
+      return true;
+    });
+    return count;
+  }
   PolicyKind policy() const { return policy_; }
 
  private:

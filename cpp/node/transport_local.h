@@ -83,8 +83,13 @@ class LocalTransport final : public Transport {
   uint32_t raise_upsert_counter(uint32_t to);  // as clear(), for the namespace's counter
   std::vector<Listed> list() override;
   UsageReport usage() override;
+  void tally(wire::Tally tally) override { add_tally(tally); }
+  bool add_tally(const wire::Tally& tally) {  // as Demand::tally
+    return node_->demand().tally(*demand_, tally, monotonic_now());
+  }
   wire::DemandIs demand() override {
-    return {node_->demand().spaces(), node_->demand().curve.read()};
+    const Demand& all = node_->demand();
+    return {all.spaces(), all.curve.read(), all.period(monotonic_now())};
   }
   std::string audit() override { return node_->audit(); }
   bool settle(Nanos deadline) override { return node_->settle(deadline); }

@@ -54,10 +54,12 @@ std::vector<BlockKey> keys_to_match(const py::buffer& keys, size_t skip, uint16_
   return wanted;
 }
 
-std::optional<Matched> match_or_not(KeyCalls& transport, const std::vector<BlockKey>& keys,
+std::optional<Matched> match_or_not(Transport& transport, const std::vector<BlockKey>& keys,
                                     size_t skip, uint16_t ranks, bool throw_refusal) {
   try {
-    return transport.match(keys, skip, ranks);
+    Matched matched = transport.match(keys, skip, ranks);
+    transport.read_counts.matched(KeySpan(keys).subspan(skip), matched.blocks);
+    return matched;
   } catch (const std::system_error& lost) {
     if (throw_refusal && lost.code() == std::errc::permission_denied) throw;
     return std::nullopt;

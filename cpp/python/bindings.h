@@ -134,7 +134,7 @@ std::vector<BlockKey> to_keys(const pybind11::buffer& keys, size_t most = kBatch
 inline Nanos deadline_after(int64_t timeout_ns) { return later(monotonic_now(), timeout_ns); }
 // A match's keys; and what came of it: nothing where the node cannot be asked.
 std::vector<BlockKey> keys_to_match(const pybind11::buffer& keys, size_t skip, uint16_t ranks);
-std::optional<Matched> match_or_not(KeyCalls& transport, const std::vector<BlockKey>& keys,
+std::optional<Matched> match_or_not(Transport& transport, const std::vector<BlockKey>& keys,
                                     size_t skip, uint16_t ranks, bool throw_refusal);
 // A get's keys, as many as there are targets.
 std::vector<BlockKey> keys_to_get(const pybind11::buffer& keys, const Buffers& buffers);

@@ -5,6 +5,7 @@
 #include <utility>
 
 #include "python/bindings.h"
+#include "transfer/group_match.h"
 
 namespace py = pybind11;
 
@@ -151,6 +152,11 @@ std::shared_ptr<Transfer> Store::match_groups_async(const py::buffer& keys,
       [store = transport_, question = std::move(question)](Transfer& transfer) {
         try {
           transfer.groups = store->match_groups(question);
+          if (!question.counted || question.groups.empty()) return;
+          const wire::Group& first = question.groups.front();
+          store->read_counts.matched(
+              keys_of_group(question.keys, first, {0, first.sizes.front()}),
+              leading_blocks(transfer.groups->writers.front(), first.sizes.front()));
         } catch (const std::system_error&) {
           transfer.groups = std::nullopt;
         }

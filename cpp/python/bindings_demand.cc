@@ -17,16 +17,18 @@ py::tuple demand_to_python(const wire::DemandIs& demand) {
   for (const wire::SpaceDemand& space : demand.spaces) {
     spaces.append(py::make_tuple(py::bytes(space.digest), py::bytes(space.label.tenant),
                                  py::bytes(space.label.model), py::bytes(space.record),
-                                 space.block_tokens, space.dram_hits, space.ssd_hits,
-                                 space.missed));
+                                 space.block_tokens, space.dram_hits, space.ssd_hits, space.missed,
+                                 space.unread));
   }
   const wire::LiveCurve& curve = demand.curve;
   for (const wire::CurvePoint& point : curve.points)
     points.append(py::make_tuple(point.bytes, point.hits_ppm / 1e6, point.filled));
   return py::make_tuple(
-      spaces, py::make_tuple(curve.dram_bytes, curve.ssd_bytes, shown(curve.policy), points,
-                             curve.held_blocks, curve.blocks, in_seconds(curve.window), curve.shift,
-                             curve.real_hits_ppm / 1e6));
+      spaces,
+      py::make_tuple(curve.dram_bytes, curve.ssd_bytes, shown(curve.policy), points,
+                     curve.held_blocks, curve.blocks, in_seconds(curve.window), curve.shift,
+                     curve.real_hits_ppm / 1e6),
+      in_seconds(demand.period));
 }
 
 template <class Work>
@@ -75,11 +77,23 @@ py::tuple explain_keys(Store& store, const py::buffer& keys, uint16_t ranks) {
                         in_seconds(why.remembers), why.node_away);
 }
 
+void count_lookup(Store& store, const py::buffer& keys, const std::string& codes, bool chain,
+                  bool were_read) {
+  const Store::Call call(store);
+  const std::vector<BlockKey> asked = to_keys(keys);
+  if (codes.size() != asked.size())
+    raise_error("InvalidArgument", "keys and statuses differ in number");
+  const std::span statuses(reinterpret_cast<const Status*>(codes.data()), codes.size());
+  call->read_counts.looked_up(asked, statuses, chain, were_read);
+}
+
 }  // namespace
 
 void bind_demand(py::module_& m, NodeClass& node, StoreClass& store) {
   m.attr("CAUSES") =
       py::tuple(py::cast(std::vector<std::string>(kCauseNames.begin(), kCauseNames.end())));
+  m.attr("UNREAD_CAUSES") =
+      py::tuple(py::cast(std::vector<std::string>(kUnreadNames.begin(), kUnreadNames.end())));
   py::class_<DemandLink>(m, "DemandLink")
       .def(py::init<std::string, const std::string&, int64_t>(), py::arg("server"),
            py::arg("token"), py::arg("timeout_ns"))
@@ -94,6 +108,12 @@ void bind_demand(py::module_& m, NodeClass& node, StoreClass& store) {
     self.demand().open(digest, record);
   });
   store.def("explain", &explain_keys)
+      .def("count_lookup", &count_lookup, py::arg("keys"), py::arg("codes"), py::arg("chain"),
+           py::arg("were_read"))
+      .def("count_failed_load",
+           [](Store& self, uint64_t blocks) {
+             Store::Call(self)->read_counts.add_unread(Unread::kLoadFailed, blocks);
+           })
       .def("set_block_tokens",
            [](Store& self, uint32_t tokens) { Store::Call(self)->set_block_tokens(tokens); })
       .def("demand", [](Store& self) {

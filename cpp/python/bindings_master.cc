@@ -227,11 +227,6 @@ void bind_blocks(MasterClass& master) {
            [](const Master& self) {
              return py::make_tuple(self.requested.load(), self.hits.load());
            })
-      .def("matched_in_cluster",
-           [](const Master& self) {
-             const auto [requested, hits] = self.matched_in_cluster(monotonic_now());
-             return py::make_tuple(requested, hits);
-           })
       .def("usage", [](const Master& self) {
         const IndexUsage usage = self.index.usage();
         return py::make_tuple(usage.keys, usage.bytes);

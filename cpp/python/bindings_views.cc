@@ -97,10 +97,11 @@ void check_parts(ByteRange range, uint64_t length, uint64_t part_bytes) {
 class Leases {
  public:
   Leases(std::shared_ptr<Store> store, std::shared_ptr<Transport> transport,
-         std::shared_ptr<LeaseBatch> batch)
+         std::shared_ptr<LeaseBatch> batch, KeySpan asked = {})
       : store_(std::move(store)), transport_(std::move(transport)), batch_(std::move(batch)) {
     lengths_.reserve(batch_->items.size());
     for (const auto& item : batch_->items) lengths_.push_back(item ? item->length : 0);
+    awaited_ = transport_->read_counts.leased(asked, {lengths_.begin(), lengths_.end()});
   }
   ~Leases() {
     const Interruptible no(false);
@@ -135,6 +136,11 @@ class Leases {
       return fill_blocks(*call.transport(), blocks, buffers.device(),
                          store_->limits_for(timeout_ns), fetch);
     });
+    if (!outcome.too_small) {
+      call->read_counts.read_leased(
+          &awaited_, first,
+          outcome.revoked ? std::vector(blocks.size(), Status::kMiss) : outcome.statuses);
+    }
     if (outcome.revoked) {
       raise_error("LeaseRevoked",
                   "the lease passed its deadline and its memory was needed; match again");
@@ -228,6 +234,7 @@ class Leases {
   std::shared_ptr<Transport> transport_;  // until released
   std::shared_ptr<LeaseBatch> batch_;     // the same
   std::vector<uint64_t> lengths_;
+  std::vector<bool> awaited_;  // as in ReadCounts
   std::shared_ptr<ViewHold> hold_;
   bool released_ = false;
   bool held_ = true;
@@ -321,7 +328,8 @@ std::shared_ptr<Leases> lookup(const std::shared_ptr<Store>& store, const py::bu
   const std::vector<BlockKey> wanted = to_keys(keys);
   auto batch =
       without_gil_if(store->gives_up_lock(0), [&] { return call->lookup(wanted, skip, run); });
-  return std::make_shared<Leases>(store, call.transport(), std::move(batch));
+  return std::make_shared<Leases>(store, call.transport(), std::move(batch),
+                                  KeySpan(wanted).subspan(std::min(skip, wanted.size())));
 }
 
 std::shared_ptr<Leases> redeem(const std::shared_ptr<Store>& store, const std::string& ticket) {

@@ -24,10 +24,10 @@ constexpr uint64_t kSlowestBytesPerSecond = uint64_t{64} << 10;
 bool is_for_tenants(wire::Type type) {
   using enum wire::Type;
   static constexpr wire::Type kAllowed[] = {
-      kMatch,  kExists,  kReserve, kReserveMore, kWrite,    kCommit, kPut,    kLookup,
-      kRedeem, kGet,     kRead,    kRelease,     kMakeView, kTicket, kVerify, kComplain,
-      kApply,  kClear,   kList,    kUsage,       kLeave,    kSettle, kLocate, kNodes,
-      kCall,   kExplain, kDemand,  kWatch,       kSever,    kDefer,  kChain,  kMatchGroups};
+      kMatch, kExists, kReserve, kReserveMore, kWrite,       kCommit, kPut,      kLookup,  kRedeem,
+      kGet,   kRead,   kRelease, kMakeView,    kTicket,      kVerify, kComplain, kApply,   kClear,
+      kList,  kUsage,  kLeave,   kSettle,      kLocate,      kNodes,  kCall,     kExplain, kDemand,
+      kWatch, kSever,  kDefer,   kChain,       kMatchGroups, kTally};
   return std::ranges::count(kAllowed, type) > 0;
 }
 

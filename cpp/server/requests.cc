@@ -246,6 +246,11 @@ Outcome match_groups(const RequestContext& context, const wire::MatchGroups& mes
   return answer_with(matched);
 }
 
+Outcome tally(const RequestContext& context, const wire::Tally& message) {
+  return context.store->add_tally(message) ? answer_with(wire::Tallied{})
+                                           : refused("a tally that is none");
+}
+
 Outcome chain(const RequestContext& context, const wire::Chain& message, const Arrival& arrival) {
   if (message.depths.size() != message.keys.size()) return refused("a chain without its depths");
   if (message.hands_over) context.store->begin_handovers();
@@ -515,7 +520,7 @@ Outcome serve(const RequestContext& context, const wire::FrameHeader& header,
       match, exists, serve_reserve, serve_reserve_more, serve_write, serve_commit, serve_put,
       lookup, redeem, get, read, release, make_view, ticket, verify, complain, apply, clear, list,
       usage, audit, leave, settle, serve_reach, serve_fetch, serve_pull, serve_drain, explain,
-      watch, chain, match_groups);
+      watch, chain, match_groups, tally);
   const bool carries = header.type == wire::Type::kWrite || header.type == wire::Type::kPut;
   if (!carries && header.payload_bytes > 0) return refused("a payload where none belongs");
   const auto type = static_cast<size_t>(header.type);

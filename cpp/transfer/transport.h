@@ -25,6 +25,7 @@
 #include "memory/block_memory.h"
 #include "memory/loans.h"
 #include "transfer/batches.h"
+#include "transfer/read_counts.h"
 #include "values/interrupt.h"
 #include "wire/wire_chains.h"
 #include "wire/wire_demand.h"
@@ -257,6 +258,8 @@ class KeyCalls {
   virtual std::vector<bool> match_each(KeySpan keys) { return exists(keys); }
   // Matches all KV groups, ranks and tensor-parallel sizes (group_match.h). It throws as match_each.
   virtual wire::GroupsMatched match_groups(const wire::MatchGroups& question);
+  // Adds to the hit counts, without waiting for the server. One before wire 4 is told nothing.
+  virtual void tally(wire::Tally tally) = 0;
   // Says where the leading run ends, and why. Unlike a match, it is not counted.
   virtual wire::Explained explain(KeySpan keys, uint16_t ranks) = 0;
   // Returns the keys' tiers on this host, and the keys whose tier there has changed since the last
@@ -288,7 +291,10 @@ class Transport : public Endpoint,
                   public PutCalls,
                   public GetCalls,
                   public KeyCalls,
-                  public AdminCalls {};
+                  public AdminCalls {
+ public:
+  ReadCounts read_counts{*this};  // Whoever makes a user's calls tells it of them.
+};
 
 // ---- calls in chunks
 

@@ -28,6 +28,12 @@ inline constexpr std::array<std::string_view, 11> kCauseNames = {
     "removed",    "cleared",      "corrupt",     "node_away",   "older_node"};
 inline constexpr uint8_t kNumCauses = kCauseNames.size();
 
+// Why a client could not read a block that was found. These numbers are those of messages too.
+enum class Unread : uint8_t { kUnreachable, kTimedOut, kVanished, kDamaged, kLoadFailed };
+inline constexpr std::array<std::string_view, 5> kUnreadNames = {
+    "unreachable", "timed_out", "vanished", "damaged", "load_failed"};
+inline constexpr uint8_t kNumUnread = kUnreadNames.size();
+
 struct Departure {
   uint64_t name = 0;
   Cause cause = Cause::kNotStored;

@@ -125,8 +125,10 @@ enum class Type : uint16_t {
   kChained,
   kMatchGroups,
   kGroupsMatched,
+  kTally,
+  kTallied,
 };
-inline constexpr uint16_t kTypesEnd = static_cast<uint16_t>(Type::kGroupsMatched) + 1;
+inline constexpr uint16_t kTypesEnd = static_cast<uint16_t>(Type::kTallied) + 1;
 inline uint16_t first_version(Type type) {
   if (type >= Type::kDefer) return 4;
   if (type >= Type::kSessions) return 3;

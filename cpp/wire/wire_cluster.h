@@ -113,10 +113,11 @@ struct Located {
   // These two are set if groups were asked for, and it is `settled`.
   std::vector<Writers> writers{};
   std::vector<uint32_t> holders{};  // of the blocks that have a writer
+  uint32_t hits = 0;                // that the master has counted for this question
   void fields4(auto& c) {
     for (ClusterNode& node : nodes) node.fields4(c);
     c(roster)(any_forgotten)(durable)(complete_in).list(forgotten, kNodesMax)(quiet);
-    c.list(writers, kGroupsMax, 4).list(holders, kNodesMax);
+    c.list(writers, kGroupsMax, 4).list(holders, kNodesMax)(hits);
   }
 };
 
@@ -257,6 +258,7 @@ struct Report {
   void fields4(auto& c) {
     c.list(applied, kMissedMax);
     copies.fields4(c);
+    for (MasterMatches& of_master : matches) of_master.fields4(c);
   }
 };
 struct Reported {
@@ -293,6 +295,7 @@ struct Reported {
   void fields4(auto& c) {
     c(roster)(recorded).list(missed, kMissedMax, 18);
     copies.fields4(c);
+    matches.fields4(c);
   }
 };
 

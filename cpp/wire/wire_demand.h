@@ -1,4 +1,4 @@
-// Wire 3: what matches ask for, and why they miss (docs/wire.md).
+// Wires 3 and 4: what matches ask for, and why they miss (docs/wire.md).
 #pragma once
 
 #include "values/causes.h"
@@ -10,6 +10,7 @@ namespace kvstore::wire {
 inline constexpr uint32_t kDemandSpacesMax = 1 << 16;
 inline constexpr uint32_t kSamplesMax = 1 << 17;        // keys or matches that wait at one master
 inline constexpr uint32_t kRecordedNamesMax = 1 << 20;  // between two polls
+inline constexpr uint32_t kTallyKeysMax = 2 * kBatchBlocksMax;
 
 // A master is sent only the keys from the first missing one on.
 struct Explain {
@@ -32,6 +33,35 @@ struct Explained {
   }
 };
 
+using UnreadBlocks = std::array<uint64_t, kNumUnread>;  // by their cause
+
+// A lookup that stands for a match. Unless it is a `chain`, each key is a match of its own.
+struct Looked {
+  std::vector<BlockKey> keys;
+  uint32_t hits = 0;  // the leading keys, which were found
+  bool chain = true;
+  bool cut_off = false;  // The client cannot reach some nodes, and took their blocks for missing.
+  void fields(auto& c) { c.list(keys)(hits)(chain)(cut_off); }
+};
+// What only a client knows of its hits and misses, since its last Tally.
+struct Tally {
+  static constexpr Type kType = Type::kTally;
+  std::vector<Looked> lookups;
+  UnreadBlocks unread{};  // of the hits of these lookups, and of earlier matches
+  uint32_t block_tokens = 0;
+  void fields(auto& c) {
+    c.list(lookups, kTallyKeysMax, 10);
+    for (uint64_t& count : unread) c(count);
+    c(block_tokens);
+  }
+  size_t num_keys() const {
+    size_t keys = 0;
+    for (const Looked& looked : lookups) keys += looked.keys.size();
+    return keys;
+  }
+};
+using Tallied = Bare<Type::kTallied>;
+
 // The blocks that one namespace's matches have found and missed.
 struct SpaceDemand {
   std::string digest;
@@ -43,6 +73,10 @@ struct SpaceDemand {
   void fields(auto& c) {
     c(digest, 32)(label)(record)(block_tokens)(dram_hits)(ssd_hits);
     for (uint64_t& count : missed) c(count);
+  }
+  UnreadBlocks unread{};  // of the hits
+  void fields4(auto& c) {
+    for (uint64_t& count : unread) c(count);
   }
 };
 
@@ -73,6 +107,11 @@ struct DemandIs {
   std::vector<SpaceDemand> spaces;
   LiveCurve curve;  // It is empty for a tenant's token.
   void fields(auto& c) { c.list(spaces, kDemandSpacesMax, 124)(curve); }
+  int64_t period = 0;  // since the oldest of the counts began
+  void fields4(auto& c) {
+    c(period);
+    for (SpaceDemand& space : spaces) space.fields4(c);
+  }
 };
 
 // The sampled keys of one match, as masters pass them to each other.

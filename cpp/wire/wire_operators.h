@@ -41,6 +41,11 @@ struct MasterMatches {
     c(master).list(counts, kMatchCountsMax, 20).list(slow, kSlowNodesMax, 8);
     c.list(demand, kDemandSpacesMax, 124)(samples);
   }
+  int64_t period = 0;  // since its start
+  void fields4(auto& c) {
+    c(period);
+    for (SpaceDemand& space : demand) space.fields4(c);
+  }
 };
 
 struct ListedSession {

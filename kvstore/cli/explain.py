@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import sys
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Annotated, Any, Final
 
@@ -20,15 +20,20 @@ from kvstore.cli.shared import ClusterToken, Json, exits, note, print_json
 from kvstore.cli.tenants import ASK_S
 from kvstore.config import parse_token, show
 from kvstore.demand import (
-    CAUSES,
     ID_SHOWN,
     NO_MATCHES,
+    SENTENCES,
     Demand,
     Explanation,
     NamespaceDemand,
     demand_of,
     difference_text,
     differences,
+    duration_text,
+    gain_text,
+    misses_of,
+    period_text,
+    saved_tokens,
 )
 from kvstore.errors import InvalidArgument, NodeRefused, NodeUnavailable
 from kvstore.paged.group_match import WRITER_SIZES
@@ -110,7 +115,7 @@ def explain_command(
                 f"{show(namespace)} is no namespace or model here; kvstore explain lists them"
             )
         if ids is None:
-            _print_demand(Demand(spaces, everything.curve), as_json)
+            _print_demand(replace(everything, namespaces=spaces), as_json)
             return
         if not 0 < len(spaces) <= NAMESPACES_MAX:
             raise InvalidArgument(
@@ -183,21 +188,29 @@ def split_warnings(demand: Demand) -> list[str]:
     ]
 
 
+def hit_ratio_line(demand: Demand) -> str:
+    """As all commands print it. REQUIRES: something was looked up."""
+    return (
+        f"hit ratio: {demand.hit_ratio:.1%} {period_text(demand.period_s)}, "
+        f"{saved_tokens(demand.namespaces):,} of {demand.tokens:,} tokens"
+    )
+
+
+def hit_ratio_fields(demand: Demand) -> dict[str, float | None]:
+    """As all commands have it in --json."""
+    return {"hit_ratio": demand.hit_ratio, "hit_ratio_period_s": demand.period_s or None}
+
+
 def summary_lines(demand: Demand) -> list[str]:
-    """What is saved, why the rest missed, and what twice the memory would give."""
+    """The hit ratio, why the rest missed, and what twice the memory would give."""
     if not demand.tokens:
         return []
-    saved = sum(demand.hit_tokens.values())
-    lines = [f"saved: the prefill of {saved:,} tokens ({saved / demand.tokens:.1%})"]
-    missed = sorted(demand.missed_tokens.items(), key=lambda each: -each[1])
-    if shares := [f"{cause} {count / demand.tokens:.1%}" for cause, count in missed if count]:
+    lines = [hit_ratio_line(demand)]
+    if shares := [f"{cause} {count / demand.tokens:.1%}" for cause, count in misses_of(demand)]:
         lines.append(f"missed: {', '.join(shares)}; see kvstore explain")
-    today, twice = demand.curve.at(1), demand.curve.at(2)
-    if today and twice:
-        lines.append(
-            f"twice the memory: {twice.hit_ratio:.1%} in place of {today.hit_ratio:.1%}; "
-            "see kvstore plan"
-        )
+    if gain := gain_text(demand.curve):
+        window = duration_text(demand.curve.window_s)
+        lines.append(f"twice the memory: {gain}, by the traffic of {window}; see kvstore plan")
     if demand.curve.doubt:
         lines.append(demand.curve.doubt)
     return lines
@@ -208,25 +221,27 @@ def demand_fields(demand: Demand) -> dict[str, Any]:
     return {
         "hit_tokens": demand.hit_tokens,
         "missed_tokens": demand.missed_tokens,
+        "unread_tokens": demand.unread_tokens,
         **asdict(demand),
     }
 
 
 def _print_demand(demand: Demand, as_json: bool) -> None:
     if as_json:
-        print_json({**demand_fields(demand), "warnings": split_warnings(demand)})
+        more = {"warnings": split_warnings(demand)}
+        print_json(hit_ratio_fields(demand) | demand_fields(demand) | more)
         return
-    if not demand.tokens:
-        print(f"{NO_MATCHES.capitalize()}.")
+    print(hit_ratio_line(demand) if demand.tokens else f"{NO_MATCHES.capitalize()}.")
     for space in sorted(demand.namespaces, key=lambda each: -each.tokens):
         if not space.tokens:
             continue
         table = Table(box=None, show_header=False)
         for justify in ("right", "right", "left", "left"):
             table.add_column(justify=justify)
-        hits = space.hit_tokens
-        rows = [(hits["dram"], "hit", "was in DRAM"), (hits["ssd"], "hit", "was on an SSD")]
-        rows += [(count, cause, CAUSES[cause]) for cause, count in space.missed_tokens.items()]
+        saved, found = saved_tokens([space]), space.hit_tokens
+        on_ssd = saved * found["ssd"] // max(1, sum(found.values()))  # Unread tokens have no tier.
+        rows = [(saved - on_ssd, "hit", "was in DRAM"), (on_ssd, "hit", "was on an SSD")]
+        rows += [(count, cause, SENTENCES[cause]) for cause, count in misses_of(space)]
         for count, cause, words in rows:
             if count:
                 table.add_row(f"{count:,}", f"{count / space.tokens:.1%}", cause, f"it {words}")

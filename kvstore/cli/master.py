@@ -16,7 +16,13 @@ from rich.table import Table
 
 from kvstore import _core
 from kvstore.cli.address import AsArgument, Connect, store_address
-from kvstore.cli.explain import demand_at, demand_fields, split_warnings, summary_lines
+from kvstore.cli.explain import (
+    demand_at,
+    demand_fields,
+    hit_ratio_fields,
+    split_warnings,
+    summary_lines,
+)
 from kvstore.cli.shared import (
     ClusterToken,
     Json,
@@ -30,7 +36,7 @@ from kvstore.cli.shared import (
 )
 from kvstore.cli.tenants import call, masters_trouble, tenants_table
 from kvstore.config import parse_token, size_text
-from kvstore.demand import Demand, duration_text
+from kvstore.demand import Demand, duration_text, period_text
 from kvstore.errors import InvalidArgument, NodeRefused, NodeUnavailable
 from kvstore.master.cluster import ETCD_PREFIX, GRPC_PORT, PORT, REPAIR_S, STRIKE_OFF_S, SUSPECT_S
 from kvstore.node.options import PORT as NODE_PORT
@@ -249,9 +255,10 @@ def stat_command(
                 note(f"warning: {about}: {trouble}")
         if as_json:
             more = {"tenants": tenants(), "demand": asked and demand_fields(asked)}
-            print_json({"nodes": nodes, **sums, **more})
+            ratio = hit_ratio_fields(asked) if asked else _older_hit_ratio(sums)
+            print_json({"nodes": nodes, **sums, **ratio, **more})
             return
-        table = _with_tenants(_nodes_table(nodes, sums, None), tenants(), asked)
+        table = _with_tenants(_nodes_table(nodes, sums, None), sums, tenants(), asked)
         if not watch:
             print_table(table)
             return
@@ -261,14 +268,24 @@ def stat_command(
                 before = {node["number"]: node["requested"] for node in nodes}
                 nodes, sums = look()
                 live.update(
-                    _with_tenants(_nodes_table(nodes, sums, before), tenants(), demand()),
+                    _with_tenants(_nodes_table(nodes, sums, before), sums, tenants(), demand()),
                     refresh=True,
                 )
 
 
-def _with_tenants(nodes: Table, tenants: list[dict[str, Any]], demand: Demand | None) -> Group:
+def _older_hit_ratio(sums: dict[str, int]) -> dict[str, float | None]:
+    """A server before 0.3 counts only the blocks that it was asked for, and found."""
+    ratio = sums["hits"] / sums["requested"] if sums["requested"] else None
+    return {"hit_ratio": ratio, "hit_ratio_period_s": None}
+
+
+def _with_tenants(
+    nodes: Table, sums: dict[str, int], tenants: list[dict[str, Any]], demand: Demand | None
+) -> Group:
     named = any(each["tenant"] for each in tenants)
     lines = summary_lines(demand) if demand else []
+    if demand is None and (ratio := _older_hit_ratio(sums)["hit_ratio"]) is not None:
+        lines = [f"hit ratio: {ratio:.1%} {period_text(0)}"]
     return Group(nodes, *lines, *(("", tenants_table(tenants)) if named else ()))
 
 
@@ -279,8 +296,6 @@ def _nodes_table(
     caption = counted(sums["keys"], "block") + ("" if sums["index_bytes"] else " in memory")
     if sums["index_bytes"]:
         caption += f" in an index of {size_text(sums['index_bytes'])}"
-    if sums["requested"]:
-        caption += f"; matches found {sums['hits'] / sums['requested']:.1%} of their blocks"
     if short := sum(node["short_blocks"] for node in nodes):
         caption += f"\n{counted(short, 'block is', 'blocks are')} short of replicas"
     copied = sum((Counter(node["copied_bytes"]) for node in nodes), Counter[str]())
@@ -298,7 +313,6 @@ def _nodes_table(
         "blocks",
         "SSD",
         "evicts at",
-        "found",
         *(["asked/s"] if before else []),
     ):
         table.add_column(title, justify="right")
@@ -313,7 +327,6 @@ def _nodes_table(
             f"{node['blocks']:,}",
             {"none": "", "off": "off", "on": size_text(node["disk_bytes"])}[node["disk"]],
             _age_text(node),
-            f"{node['hits'] / asked:.1%}" if asked else "",
             *([f"{asked - before.get(node['number'], asked):,}"] if before else []),
             _state_text(node),
         )

@@ -16,7 +16,7 @@ from rich.console import Console
 from rich.table import Table
 
 from kvstore.cli.address import Connect, store_address
-from kvstore.cli.explain import demand_at
+from kvstore.cli.explain import demand_at, hit_ratio_fields, hit_ratio_line
 from kvstore.cli.shared import (
     ClusterToken,
     Json,
@@ -120,6 +120,7 @@ def plan_command(
         if plot is not None and plot.suffix != ".svg":
             raise InvalidArgument(f"--plot {plot}: only SVG is drawn; use a name that ends in .svg")
         prices = _prices(dram_price, gpu_price, prefill_speed, ssd_price)
+        demand = None
         if trace is None:
             given = (model, dtype, token_bytes, dram, ssd, policy, block_tokens, time_unit, rate)
             if any(each is not None for each in given):
@@ -153,9 +154,12 @@ def plan_command(
     if plan.doubt:
         note(f"warning: {plan.doubt}")
     if as_json:
-        print_json(_fields(plan, costs, cheapest))
-    else:
-        _print(plan, costs, cheapest)
+        print_json(_fields(plan, costs, cheapest) | (hit_ratio_fields(demand) if demand else {}))
+        return
+    if demand:
+        print(hit_ratio_line(demand))
+        print(f"Simulated for each size, by the traffic of {duration_text(plan.period_s)}:")
+    _print(plan, costs, cheapest)
 
 
 def _prices(

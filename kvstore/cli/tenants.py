@@ -330,4 +330,6 @@ def plain(name: str) -> Text:
 
 
 def _hit_ratio(counts: Mapping[str, Any]) -> str:
-    return f"{counts['hits'] / counts['requested']:.1%}" if counts["requested"] else ""
+    """A master before 0.4 tells only the blocks that it was asked for, and found."""
+    older = counts["hits"] / counts["requested"] if counts["requested"] else None
+    return "" if (ratio := counts.get("hit_ratio", older)) is None else f"{ratio:.1%}"

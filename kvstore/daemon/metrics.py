@@ -98,6 +98,7 @@ TENANT_COUNTERS: Final = {
 }
 HIT_TOKENS: Final = "Tokens that prefix matches have found"
 MISSED_TOKENS: Final = "Tokens that prefix matches have missed, by the first missing block's cause"
+UNREAD_TOKENS: Final = "Found tokens that clients could not read"
 PAGE_HEADERS: Final = [
     ("Content-Type", "text/html; charset=utf-8"),
     ("Content-Security-Policy", "default-src 'none'; style-src 'unsafe-inline'"),
@@ -287,6 +288,7 @@ def demand_figures(demand: Demand) -> Iterator[Metric]:
     """Of a master's own matches, or of those of a node without a master."""
     yield _sums("kvstore_hit_tokens", HIT_TOKENS, ["tier"], demand.hit_tokens.items())
     yield _sums("kvstore_missed_tokens", MISSED_TOKENS, ["cause"], demand.missed_tokens.items())
+    yield _sums("kvstore_unread_tokens", UNREAD_TOKENS, ["cause"], demand.unread_tokens.items())
     words = "The hit ratio that the store would have at this multiple of its size"
     curve = GaugeMetricFamily("kvstore_curve_hit_ratio", words, labels=["size"])
     for point in demand.curve.points:
@@ -299,6 +301,7 @@ def tenant_demand_figures(demand: Demand, spaces: Sequence[Mapping[str, Any]]) -
     for name, words, label in (
         ("hit_tokens", HIT_TOKENS, "tier"),
         ("missed_tokens", MISSED_TOKENS, "cause"),
+        ("unread_tokens", UNREAD_TOKENS, "cause"),
     ):
         rows = (
             (space.tenant, space.model, *each)

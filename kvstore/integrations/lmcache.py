@@ -75,7 +75,12 @@ class KvstoreL2Connector:
         return self._submit(self._saves, save, keys, buffers, needs_all=True)
 
     def submit_batch_exists(self, keys: Sequence[str]) -> int:
-        return self._submit(self._lookups, self._held, keys)
+        def look_up(keys: list[str]) -> list[bool]:
+            held = self._held(keys)
+            self._store._count_lookup(keys, held, chain=False)  # It may be of several requests.
+            return held
+
+        return self._submit(self._lookups, look_up, keys)
 
     def submit_batch_get(self, keys: Sequence[str], buffers: Sequence[memoryview]) -> int:
         def load(keys: list[str], buffers: list[memoryview]) -> list[bool]:

@@ -153,23 +153,26 @@ class Splits:
         self.num_families = len(numbers)
         self.families = [[numbers[held.family] for held in split] for split in groups]
 
-    def match_async(self, keys: Sequence[kvstore.Keys]) -> PendingSplitMatch:
-        """`keys` has the prompt's chain in each store. No store counts the request, since each
-        would count the hits in the others as its own misses."""
+    def match_async(
+        self, keys: Sequence[kvstore.Keys], *, again: bool = False
+    ) -> PendingSplitMatch:
+        """`keys` has the prompt's chain in each store. Unless it is matched `again`, the request
+        counts once, in the own split's namespace, with the hit that all splits give together."""
         pending = [
             store.match_groups_async(chain, again=True, gaps=True)
             for store, chain in zip(self.stores, keys, strict=True)
         ]
-        return PendingSplitMatch(self, keys, pending)
+        return PendingSplitMatch(self, keys, pending, counts=not again)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class PendingSplitMatch:
     """As `PendingMatch`, over all splits."""
 
     splits: Splits
     keys: Sequence[kvstore.Keys]
     pending: Sequence[kvstore.PendingMatch]
+    counts: bool  # The request is still to be counted.
 
     def done(self) -> bool:
         """Whether `wait` would return at once."""
@@ -177,7 +180,11 @@ class PendingSplitMatch:
 
     def wait(self) -> SplitMatch:
         """Raises as `PendingMatch.wait`."""
-        return SplitMatch(self.splits, self.keys, [each.wait() for each in self.pending])
+        match = SplitMatch(self.splits, self.keys, [each.wait() for each in self.pending])
+        if self.counts:
+            self.counts = False
+            self.splits.stores[0]._matcher.count(self.keys[0].array, match)
+        return match
 
 
 class SplitMatch(kvstore.GroupMatch):

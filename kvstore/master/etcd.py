@@ -102,6 +102,7 @@ class EtcdState:
             older=self._older,
             behind=behind,
             roster=self._roster,
+            leader=_value_in(leader[0]).decode(errors="replace") if leader else "",
         )
         self._revision, self._rewound, self._older = revision, False, False
         return synced

@@ -36,6 +36,7 @@ class Leadership:
         self.quotas: dict[str, Quota] = {}
         self.trouble = ""  # why the last sync has failed
         self.synced = state is None  # at any time
+        self.leader = ""  # as in `Synced`, at the last sync
         self.behind = False  # Another master hears more of the nodes.
         if state is None:
             master.set_quotas({})
@@ -180,7 +181,7 @@ class Leadership:
         self._master.set_behind(synced.behind)
         if synced.behind and not self.behind:
             self._log.write("warning", "another master hears more nodes", {"here": nodes})
-        self.behind = synced.behind
+        self.behind, self.leader = synced.behind, synced.leader
         if synced.rewound:
             self._log.write("warning", "etcd has lost data", {"quotas_written_back": len(lost)})
         for tenant, quota in list(lost.items()):

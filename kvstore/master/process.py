@@ -36,7 +36,7 @@ from kvstore.daemon.metrics import (
     tenant_figures,
 )
 from kvstore.daemon.systemd import notify_ready
-from kvstore.demand import Demand, demand_of
+from kvstore.demand import Demand, demand_of, saved_tokens
 from kvstore.errors import CannotListen, InvalidArgument
 from kvstore.master.access import Access
 from kvstore.master.calls import Calls
@@ -213,8 +213,9 @@ async def _run(
         full = [node for node in master.members() if not node["free_bytes"] and not node["suspect"]]
         ages = [node["eviction_age_s"] for node in full if node["eviction_age_s"] is not None]
         matches, _ = server.latencies()["match"]
-        matched = master.matched_in_cluster()
-        return Sample(now, *matched, read, put, min(ages, default=None), matches)
+        asked = demand(own=False)
+        saved = saved_tokens(asked.namespaces)
+        return Sample(now, asked.tokens, saved, read, put, min(ages, default=None), matches)
 
     def tick() -> None:
         if syncing.done():
@@ -231,7 +232,12 @@ async def _run(
         allows=lambda header: options.metrics_tenants or token.tenant_of(header) == "",
         read=private_figures,
         page=lambda names: status_page(
-            master.members(), tenants.summary(), demand(own=False), history, names
+            master.members(),
+            tenants.summary(),
+            demand(own=False),
+            history,
+            names,
+            bool(options.etcd),
         ),
     )
     with serving(

@@ -55,6 +55,7 @@ class Synced:
     older: bool = False  # It has also seen fewer writes than this master, whose quotas are newer.
     behind: bool = False  # Another master hears more of the nodes.
     roster: dict[str, bytes] = field(default_factory=dict)  # all of it
+    leader: str = ""  # its host and address, in etcd
 
 
 class State(Protocol):

@@ -12,7 +12,17 @@ from typing import Any, Final, NamedTuple
 from kvstore import __version__, _core
 from kvstore.config import size_text
 from kvstore.daemon.charts import RATIO, Axis, Point, chart, from_zero
-from kvstore.demand import CAUSES, Demand, difference_text, differences, duration_text
+from kvstore.demand import (
+    SENTENCES,
+    Demand,
+    difference_text,
+    differences,
+    duration_text,
+    gain_text,
+    misses_of,
+    period_text,
+    saved_tokens,
+)
 
 SAMPLE_S: Final = 2.0
 SAMPLES: Final = 300
@@ -37,8 +47,8 @@ class Sample(NamedTuple):
     """Counters at one moment, and the lowest eviction age of the nodes that are full."""
 
     time_s: float
-    requested: float
-    hits: float
+    tokens: float
+    saved_tokens: float
     read_bytes: float
     put_bytes: float
     age_s: float | None
@@ -70,40 +80,48 @@ def status_page(
     demand: Demand,
     history: History,
     names: bool,
+    has_etcd: bool,
 ) -> str:
     """`summary` is that of `Tenants`. Without `names`, tenants are numbered and models left out."""
-    master = summary["master"]
-    role = "is the only master" if not master["term"] and master["leads"] else "stands by"
-    if master["term"] and master["leads"]:
-        role = f"leads in term {master['term']}"
-    trouble = "" if master["state_up"] else "<p class=bad>It cannot reach its stored state.</p>"
     hidden = "" if names else '<p>Names need <a href="/status?names">the cluster\'s token</a>.</p>'
     return f"""<!doctype html><html lang=en><meta charset=utf-8><meta http-equiv=refresh content=5>
 <meta name=viewport content="width=device-width"><title>kvstore</title><style>{STYLE}</style>
-<h1>kvstore</h1><p>This master (version {escape(__version__)}) {role}.</p>{trouble}
+<h1>kvstore</h1>{_standing(summary["master"], has_etcd)}
 <section>{_saved(demand)}{_missed(demand)}{_twice(demand)}</section>{_splits(demand, names)}
 <section>{_charts(history.samples.copy())}</section>
 <h2>Nodes</h2>{_nodes(nodes)}
 <h2>Tenants</h2>{_tenants(summary, names)}{hidden}</html>"""
 
 
+def _standing(master: Mapping[str, Any], has_etcd: bool) -> str:
+    if master["leads"]:
+        role = f"leads in term {master['term']}" if has_etcd else "leads, without an election"
+    elif master["leader"] and master["state_up"]:
+        role = f"stands by. The leader is {master['leader']}, in term {master['term']}"
+    else:
+        role = "stands by, and knows of no leader"
+    state = "reach etcd" if has_etcd else "write its --state file"
+    trouble = f"<p class=bad>It cannot {state}, so clears and changes of quotas fail.</p>"
+    intro = escape(f"This master (version {__version__}) {role}.")
+    return f"<p>{intro}</p>{'' if master['state_up'] else trouble}"
+
+
 def _saved(demand: Demand) -> str:
     if not demand.tokens:
-        return "<article><h2>What is saved</h2><p>No prefix has been matched yet.</p></article>"
-    hits = demand.hit_tokens
-    saved = sum(hits.values())
-    on_ssd = f" Of these, {hits['ssd'] / saved:.0%} came from an SSD." if hits["ssd"] else ""
+        return "<article><h2>Hit ratio</h2><p>No prefix has been matched yet.</p></article>"
+    found, saved = demand.hit_tokens, saved_tokens(demand.namespaces)
+    share = found["ssd"] / max(1, sum(found.values()))
+    on_ssd = f" Of the found ones, {share:.0%} were on an SSD." if share else ""
     return (
-        f"<article><h2>What is saved</h2><b>{saved / demand.tokens:.1%}</b> of the prefill"
-        f"<p>The store had {saved:,} of {demand.tokens:,} prompt tokens.{on_ssd}</p></article>"
+        f"<article><h2>Hit ratio</h2><b>{demand.hit_ratio:.1%}</b> {period_text(demand.period_s)}"
+        f"<p>{saved:,} of {demand.tokens:,} prompt tokens needed no prefill.{on_ssd}</p></article>"
     )
 
 
 def _missed(demand: Demand) -> str:
     rows = "".join(
-        f"<tr><td><b>{count / demand.tokens:.1%}</b></td><td>{CAUSES[cause]}</td></tr>"
-        for cause, count in sorted(demand.missed_tokens.items(), key=lambda each: -each[1])
-        if count
+        f"<tr><td><b>{count / demand.tokens:.1%}</b></td><td>{SENTENCES[cause]}</td></tr>"
+        for cause, count in misses_of(demand)
     )
     body = f"<table>{rows}</table>" if rows else "<p>Nothing has missed.</p>"
     return f"<article><h2>Why the rest missed</h2>{body}</article>"
@@ -119,8 +137,7 @@ def _twice(demand: Demand) -> str:
         early = "" if twice.filled else "<p>The traffic has not filled that size yet.</p>"
         early += f"<p>{curve.doubt}</p>" if curve.doubt else ""
         body = (
-            f"<b>{twice.hit_ratio:.1%}</b> in place of {today.hit_ratio:.1%}, by the traffic of "
-            f"the last {duration_text(curve.window_s)}{early}"
+            f"<b>{gain_text(curve)}</b> by the traffic of {duration_text(curve.window_s)}{early}"
             f"{chart(sizes, RATIO, ratios, marks=[(today.size_bytes, 'today')])}"
         )
     return f"<article><h2>What twice the memory would give</h2>{body}</article>"
@@ -156,24 +173,26 @@ def _nodes(nodes: Sequence[Mapping[str, Any]]) -> str:
             _fill(node["disk_bytes"], node["disk_capacity_bytes"] or None, none=""),
             f"{node['blocks']:,}",
             f"{node['short_blocks']:,}",
+            ", ".join(f"{size_text(n)} ({why})" for why, n in node["copied_bytes"].items() if n),
         )
         for node in nodes
     )
-    heads = ("address", "state", "DRAM", "SSD", "blocks in DRAM", "short of replicas")
+    heads = ("address", "state", "DRAM", "SSD", "blocks in DRAM", "short of replicas", "copied")
     return _table(heads, rows) if nodes else "<p>No node has joined.</p>"
 
 
 def _tenants(summary: Mapping[str, Any], names: bool) -> str:
     def models(tenant: str) -> str:
         own = {space["model"] for space in summary["namespaces"] if space["tenant"] == tenant}
-        return ", ".join(sorted(own)) if names else ""
+        own.discard("")  # Nobody has named such a namespace since its node's start.
+        return ", ".join(sorted(own)) if names else str(len(own))
 
     rows = (
         (
             (each["tenant"] if names else f"tenant {number}") if each["tenant"] else "(none)",
             models(each["tenant"]),
             *(_fill(each[f"{kind}_bytes"], most) for kind, most in each["quota"].items()),
-            f"{each['hits'] / each['requested']:.1%}" if each["requested"] else "",
+            "" if each["hit_ratio"] is None else f"{each['hit_ratio']:.1%}",
         )
         for number, each in enumerate(summary["tenants"], 1)
     )
@@ -184,8 +203,11 @@ def _tenants(summary: Mapping[str, Any], names: bool) -> str:
 def _fill(used: int, most: int | None, none: str = "0 B") -> str:
     if most is None:
         return size_text(used) if used else none
-    meter = f'<meter value="{used}" max="{max(most, 1)}"></meter>'
-    return Html(f"{meter}{size_text(used)} of {size_text(most)}")
+    text = f"{size_text(used)} of {size_text(most)}"
+    if used > most:  # A meter is red where its value is high and its optimum low.
+        meter = '<meter value="1" low="0.4" high="0.5" optimum="0"></meter>'
+        return Html(f"{meter}<span class=bad>{text}</span>")
+    return Html(f'<meter value="{used}" max="{max(most, 1)}"></meter>{text}')
 
 
 def _table(heads: Iterable[str], rows: Iterable[Iterable[str]]) -> str:
@@ -217,31 +239,33 @@ def _charts(samples: deque[Sample]) -> str:
     def figure(
         title: str, scale: Axis | int, label: Callable[[float], str], **series: list[Point]
     ) -> str:
-        """A number for `scale` is the base of a round top."""
+        """A number for `scale` is the base of a round top. A named series shows its last value."""
         if not any(series.values()):
             return f"<figure><figcaption>{title}: none so far</figcaption></figure>"
         if isinstance(scale, int):
             most = max(value for points in series.values() for _, value in points)
             scale = from_zero(most or 2, label, scale)
         latest = ", ".join(
-            f"<b class={color}>{f'{name} {label(points[-1][1])}'.strip()}</b>"
+            f"<b class={color}>{name} {label(points[-1][1])}</b>"
             for color, (name, points) in zip(("first", "second"), series.items(), strict=False)
+            if name
         )
         picture = chart(times, scale, *series.values(), gap=2 * SAMPLE_S)
-        return f"<figure><figcaption>{title}: {latest}</figcaption>{picture}</figure>"
+        caption = f"{title}: {latest}" if latest else title
+        return f"<figure><figcaption>{caption}</figcaption>{picture}</figure>"
 
     ratios = [
-        (at, (b.hits - a.hits) / (b.requested - a.requested))
+        (at, min(1, max(0, b.saved_tokens - a.saved_tokens) / (b.tokens - a.tokens)))
         for at, a, b in steps
-        if b.requested > a.requested and 0 <= b.hits - a.hits <= b.requested - a.requested
-    ]  # The sums fall when another master ends.
+        if b.tokens > a.tokens
+    ]  # The sums fall when another master ends, and a failed read may count a step late.
     ages = [(at, b.age_s) for at, _, b in steps if b.age_s is not None]
     p50, p99 = (
         [(at, _latency_s(a, b, share)) for at, a, b in steps if a.matches != b.matches]
         for share in (0.5, 0.99)
     )
     return (
-        figure("Hit ratio of matches", RATIO, "{:.1%}".format, **{"": ratios})
+        figure(f"Hit ratio of each {SAMPLE_S:g} s", RATIO, "{:.1%}".format, **{"": ratios})
         + figure(
             "Throughput",
             2,

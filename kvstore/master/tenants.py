@@ -6,12 +6,14 @@ A caller's `tenant` is that of its token, and empty for the cluster's, which may
 from __future__ import annotations
 
 import asyncio
+from collections import defaultdict
 from dataclasses import asdict
 from typing import Any, Final
 
 from kvstore import _core
 from kvstore.config import show
 from kvstore.daemon.log import Log
+from kvstore.demand import NamespaceDemand, demand_of, hit_ratio_of
 from kvstore.errors import InvalidArgument
 from kvstore.master.leadership import Leadership
 from kvstore.master.state import Quota, StateUnavailable
@@ -64,14 +66,29 @@ class Tenants:
         for space in spaces:
             for count in SUMS:
                 tenants[space["tenant"]][count] += space[count]
+        self._add_hit_ratios(spaces, tenants, own)
         term, leads, _ = self._master.leadership()
         master = {
             "term": term,
             "leads": leads,
             "state_up": not self._leadership.trouble,
+            "leader": self._leadership.leader,
             "behind": self._leadership.behind,
         }
         return {"namespaces": spaces, "tenants": list(tenants.values()), "master": master}
+
+    def _add_hit_ratios(
+        self, spaces: list[dict[str, Any]], tenants: dict[str, dict[str, Any]], own: bool
+    ) -> None:
+        by_id: defaultdict[str, list[NamespaceDemand]] = defaultdict(list)
+        by_tenant: defaultdict[str, list[NamespaceDemand]] = defaultdict(list)
+        for asked in demand_of(_core.cluster_demand(self._master, own)).namespaces:
+            by_id[asked.id].append(asked)
+            by_tenant[asked.tenant].append(asked)
+        for space in spaces:
+            space["hit_ratio"] = hit_ratio_of(by_id[space["id"]])
+        for name, tenant in tenants.items():
+            tenant["hit_ratio"] = hit_ratio_of(by_tenant[name])
 
     async def clear(self, name: bytes, tenant: str, within_s: float) -> tuple[int, list[int]]:
         """The new version, and the nodes that have not cleared in time. Raises InvalidArgument and

@@ -12,6 +12,7 @@ tokens of the full groups' prefix.
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Sequence
 from typing import Final
 
@@ -19,10 +20,11 @@ import numpy as np
 import numpy.typing as npt
 
 from kvstore import _core
-from kvstore.errors import InvalidArgument
+from kvstore.errors import InvalidArgument, StoreClosed
 from kvstore.paged.groups import GroupKeys, Span
 from kvstore.spec import check_int
 from kvstore.transfer import Transfer, Transfers
+from kvstore.types import Status
 
 WRITER_SIZES: Final = (1, 2, 4, 8, 16)
 _TAIL_KEYS_MAX: Final = 16384  # a node looks so many keys up in about a millisecond
@@ -109,6 +111,13 @@ class GroupMatch:
             spans.append(Span(number, first, list(table[first:end]), writers.tolist()))
         return spans
 
+    def _counted_pages(
+        self, tokens: int, tables: Sequence[Sequence[int]], computed: int
+    ) -> Sequence[int]:
+        """A page for each block that counts as a hit and is not `computed`, as in `spans`."""
+        size = self._keys.groups[self._keys.primary].block_tokens
+        return tables[self._keys.primary][computed // size : tokens // size]
+
     def __repr__(self) -> str:
         return f"GroupMatch({self.longest()} tokens)"
 
@@ -147,6 +156,8 @@ class GroupMatcher:
                 writers[number][: len(row) // 2] = np.frombuffer(row, np.uint16)
             match = GroupMatch(keys, writers, done.groups is not None)
             match.disk_tokens = on_disk * primary.block_tokens
+            if not again and not counted:
+                self.count(chain, match)
             return match
 
         chain = np.ascontiguousarray(chain[: _core.BATCH_BLOCKS_MAX])
@@ -156,6 +167,17 @@ class GroupMatcher:
         counted = primary.whole_prefix and not again
         self._native.match_groups_async(chain, groups, counted, gaps, transfer)
         return PendingMatch(transfer)
+
+    def count(self, chain: KeyArray, match: GroupMatch) -> None:
+        """Counts a match whose hit the store cannot tell from the primary group's leading run."""
+        if not match.answered:
+            return
+        keys, group = self._keys, self._keys.primary
+        (asked,) = keys.of(chain[: _core.BATCH_BLOCKS_MAX], group, [0], keys.own_size(group))
+        hits = min(len(asked), match.longest() // keys.groups[group].block_tokens)
+        codes = bytes([Status.OK] * hits + [Status.MISS] * (len(asked) - hits))
+        with contextlib.suppress(StoreClosed):  # A match may be collected after the close.
+            self._native.count_lookup(asked, codes, chain=True, were_read=False)
 
     def _reaches(self, blocks: int) -> list[int]:
         """For each group, how many of the chain's blocks matter, before the end of the primary

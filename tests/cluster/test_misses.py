@@ -273,7 +273,7 @@ def test_the_tools_show_the_counts_of_all_masters(tmp_path):
         assert "512 100.0% hit it was in DRAM" in shown
         assert "which has weights '[b]new' in place of ''" in shown
         shown = run("stat", pool.master.address)
-        assert "the prefill of 512 tokens (66.7%)" in shown
+        assert "hit ratio: 66.7% in the last" in shown
         assert "missed: not_stored 33.3%" in shown
 
         asked = ["explain", pool.master.address, "--namespace", SPEC.namespace_id.hex()[:8]]

@@ -429,14 +429,7 @@ class Fault(NamedTuple):
     checks: tuple[Callable, ...]
 
 
-IN_PARTS = ("writing", "layers")
-FAULTS = (
-    Fault(
-        "Mooncake's gets into buffers make no match, and only matches are counted",
-        {"way": "mooncake"},
-        (a_get_into_a_buffer_counts_as_a_hit,),
-    ),
-)
+FAULTS: tuple[Fault, ...] = ()
 
 
 def causes(row, function):

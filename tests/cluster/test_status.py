@@ -64,7 +64,7 @@ def test_a_browser_shows_nodes_charts_and_names_as_text(tmp_path):
     assert not re.search("<(script|img|link)", shown)
     assert (shown.count("stroke-linecap"), shown.count("<meter")) == (6, 2)
     headings = re.findall("<h2>(.*?)</h2>", shown)[:3]
-    assert headings == ["What is saved", "Why the rest missed", "What twice the memory would give"]
+    assert headings == ["Hit ratio", "Why the rest missed", "What twice the memory would give"]
     assert {"50%", "today", "now"} <= set(re.findall(">([^<]*)</text>", shown))
     assert node.address in shown
     assert "1 MiB of 16 MiB" in shown

@@ -112,12 +112,15 @@ def test_the_dashboard_counts_each_node_once_beside_three_masters(tmp_path: Path
     series = {}
     for master in "123":
         series[f'kvstore_index_keys{{instance="{master}"}}'] = "7"
+        for name, tokens in (("hit", 6), ("unread", 2), ("missed", 2)):
+            series[f'kvstore_{name}_tokens_total{{instance="{master}"}}'] = str(tokens)
         for node, suspect, used in (("a", 0, 25), ("b", 1, 50)):
             labels = f'{{instance="{master}",node="{node}"}}'
             series[f"kvstore_member_suspect{labels}"] = str(suspect)
             series[f"kvstore_member_used_bytes{labels}"] = str(used)
             series[f"kvstore_member_capacity_bytes{labels}"] = "100"
     shown: dict[str, list[dict[str, float]]] = {
+        "Hit ratio": [{}, {"{}": 0.5}],  # One sample gives no rate.
         "Memory taken by blocks": [{'{node="a"}': 0.25, '{node="b"}': 0.5}],
         "Nodes the master has not heard of": [{"{}": 1}, {"{}": 2}],
         "Blocks known to the master": [{"{}": 7}],

@@ -123,3 +123,12 @@ def test_a_save_that_has_queued_too_long_does_not_read_its_buffers(node, monkeyp
             assert not finish(connector, connector.submit_batch_set(KEYS, chunks()))[0]
         assert finish(connector, connector.submit_batch_exists(KEYS)) == (True, [False] * 4)
     assert "in the queue" in caplog.text
+
+
+def test_lookups_and_failed_loads_count_in_the_hit_ratio(node):
+    with closing(KvstoreL2Connector(address=node.address)) as connector:
+        assert finish(connector, connector.submit_batch_set(KEYS[:3], chunks(3, 100)))[0]
+        assert finish(connector, connector.submit_batch_exists(KEYS))[1] == [1, 1, 1, 0]
+        assert finish(connector, connector.submit_batch_delete(KEYS[2:]))[1] == [1, 0]
+        assert finish(connector, connector.submit_batch_get(KEYS, chunks(4, 100)))[0]
+        assert connector._store.demand().hit_ratio == 0.5

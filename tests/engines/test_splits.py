@@ -326,3 +326,12 @@ def test_some_layers_of_a_group_are_one_run_and_are_only_loaded(stack, store):
         with pytest.raises(kvstore.InvalidArgument, match=words):
             call()
     assert other.usage().blocks == 0
+
+
+@pytest.mark.parametrize("model", ["full", "window"])
+def test_a_request_counts_once_with_the_hits_of_all_splits(stack, store, model):
+    Engine(stack, store, model, (3, 3)).save(range(3))
+    engine = Engine(stack, store, model, (6,), others=[(3, 3)])
+    assert engine.match(4).longest() == 3 * B
+    engine.splits.match_async(engine.keys, again=True).wait()
+    assert (store.demand().tokens, store.demand().hit_ratio) == (4 * B, 0.75)

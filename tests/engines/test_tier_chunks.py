@@ -107,3 +107,15 @@ def test_the_tier_needs_an_address(monkeypatch):
     monkeypatch.delenv("KVSTORE_ADDRESS", raising=False)
     with pytest.raises(kvstore.InvalidArgument, match='secondary_tiers has no "address"'):
         read_tier_options({})
+
+
+def test_lookups_and_failed_loads_count_in_the_hit_ratio(chunks):
+    store, lookups = chunks._store, Lookups(b"")
+    chunks.save(1, b"", [Chain(NAMES[:2], [0, 1])])
+    chunks.wait()
+    assert held(chunks, lookups) == [True, True, False]
+    assert store.demand().hit_ratio == 2 / 3
+    store.clear()
+    chunks.load(2, lookups, NAMES[:1], [4])
+    chunks.wait()
+    assert store.demand().hit_ratio == 1 / 3

@@ -5,7 +5,9 @@ No call raises for what the store does or lacks; the log says why a code is nega
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
+import itertools
 import logging
 import math
 import re
@@ -29,6 +31,7 @@ from kvstore.integrations.mooncake.values import (
     ReplicaDescriptor,
     ReplicateConfig,
 )
+from kvstore.keys import text_keys
 from kvstore.types import Status, Statuses
 
 Key: TypeAlias = str | bytes
@@ -99,6 +102,7 @@ class Objects:
         self._nodes = {self.store: Nodes(self.store)}
         self._soft_pins = SoftPins()
         self._owed_removals: set[Key] = set()  # A node that is away may still have these.
+        self._missed: set[Key] = set()  # as counted by `look_up`, and not stored since
         self._owed_pins: set[Key] = set()  # of objects that may be stored, but are not pinned
 
     def close(self) -> None:
@@ -172,6 +176,8 @@ class Objects:
         node = config.preferred_segment or next(iter(config.preferred_segments), "")
         result = self._writer(config).put(names, blocks, chain=False, node=node)
         self.warnings.check("saved", result)
+        with self._lock:
+            self._missed.difference_update(names)
         found = _codes(result, _EXCLUSIVE_CODE_OF if exclusive else _CODE_OF)
         if config.with_hard_pin or config.with_soft_pin:
             stored = [i for i in self._to_pin(names, result) if found[i] == codes.OK]
@@ -224,7 +230,7 @@ class Objects:
     def _pin_softly(self, names: list[Key], ttl_ms: int | None) -> None:
         deadline = time.monotonic() + (SOFT_PIN_S if ttl_ms is None else ttl_ms / 1000)
         self.store.pin(names)
-        with self.store.match_prefix(names) as hit:
+        with self._lease(names) as hit:
             lengths = hit.lengths + [0] * (len(names) - hit.blocks)
         with self._lock:
             for name, length in zip(names, lengths, strict=True):
@@ -243,6 +249,41 @@ class Objects:
         """Each 1 or 0. Callers take it as a truth value, so a store that is away has nothing."""
         return [max(code, 0) for code in self._held(names_of(keys))]
 
+    def look_up(self, keys: Sequence[Key]) -> list[int]:
+        """As `exists`, for the caller who gets only what exists. So a missing object counts as a
+        miss here, and a held one as a hit at its get. Callers ask again before they put it, or
+        until it comes, and so it counts once until it is stored."""
+        names = names_of(keys)
+        held = self._held(names)
+        with self._lock:
+            if len(self._missed) > BATCH_MAX:
+                self._missed.clear()
+            self._missed.difference_update(itertools.compress(names, held))
+            new = {name for name, code in zip(names, held, strict=True) if code == 0} - self._missed
+            self._missed |= new
+        self._count_misses(list(new))
+        return [max(code, 0) for code in held]
+
+    def _count_misses(self, names: list[Key]) -> None:
+        for first in range(0, len(names), BATCH_MAX):
+            some = names[first : first + BATCH_MAX]
+            with contextlib.suppress(kvstore.StoreClosed):
+                self.store._count_lookup(some, [False] * len(some), chain=False)
+
+    def _get(self, names: list[Key], targets: list[Any]) -> kvstore.GetResult:
+        """A get that counts each object as a match and its read."""
+        keys = kvstore.Keys(text_keys(self.store.spec, names))
+        result = self.store.get(keys, targets)
+        statuses = result.codes.tobytes()
+        self.store._native.count_lookup(keys.array, statuses, chain=False, were_read=True)
+        return result
+
+    def _lease(self, names: list[Key]) -> kvstore.Hit:
+        """Leases the leading objects for their lengths. Unlike a match, it counts no hit."""
+        store = self.store
+        leases = store._native.lookup(store._resolve(names)[0], 0, True)
+        return kvstore.Hit(store.spec, leases, store._timeout_ns(None))
+
     def _held(self, names: list[Key]) -> list[int]:
         def ask(part: slice) -> list[int]:
             held: list[int] = self.store.exists_async(names[part]).wait().view(np.uint8).tolist()
@@ -256,7 +297,7 @@ class Objects:
         names = names_of(keys)
 
         def get_part(part: slice) -> list[int]:
-            result = self.store.get(names[part], targets[part])
+            result = self._get(names[part], targets[part])
             sizes: list[int] = result.nbytes.tolist()
             if not any(result.codes.tobytes()):
                 return sizes
@@ -278,6 +319,7 @@ class Objects:
         held = [1] if len(names) == 1 else self._held(names)
         found: list[BufferHandle | int] = [code if code < 0 else codes.NOT_FOUND for code in held]
         left = [i for i, code in enumerate(held) if code == 1]
+        self._count_misses([name for name, code in zip(names, held, strict=True) if code == 0])
         try:
             while left:  # Only a lease tells lengths. It covers the keys up to the first gap.
                 run = self._read_run([names[i] for i in left[:BATCH_MAX]])
@@ -294,7 +336,7 @@ class Objects:
         round trips of four. None if this one is longer."""
         value = BufferHandle(self._guess_bytes)
         try:
-            result = self.store.get(names, [value])
+            result = self._get(names, [value])
         except InvalidArgument:
             return None
         except KvstoreError as error:
@@ -322,8 +364,11 @@ class Objects:
 
     def size(self, key: Key) -> int:
         """Its bytes, or a code."""
+        names = names_of([key])
+        if (held := self._held(names)[0]) != 1:
+            return held or codes.NOT_FOUND
         try:
-            with self._match(names_of([key])) as hit:
+            with self._lease(names) as hit:
                 return hit.lengths[0] if hit.blocks else codes.NOT_FOUND
         except KvstoreError as error:
             return self._code_of(error)

@@ -253,7 +253,7 @@ class MooncakeDistributedStore:
         return self.batch_is_exist([key])[0]
 
     def batch_is_exist(self, keys: Sequence[Key]) -> list[int]:
-        return self._objects.exists(keys) if self._objects else [0] * len(keys)
+        return self._objects.look_up(keys) if self._objects else [0] * len(keys)
 
     def get_size(self, key: Key) -> int:
         return self._objects.size(key) if self._objects else INVALID

@@ -9,6 +9,7 @@ and for backup call at the same time, and its scheduler reads the statistics.
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import time
 from collections import deque
@@ -25,7 +26,7 @@ from sglang.srt.mem_cache.hicache_storage import (
 )
 
 import kvstore
-from kvstore.errors import KvstoreError, NodeRefused, NodeUnavailable
+from kvstore.errors import KvstoreError, NodeRefused, NodeUnavailable, StoreClosed
 from kvstore.integrations.connection import Warnings
 from kvstore.integrations.options import AdapterOptions
 from kvstore.integrations.sglang.internals import guarded, storage_metrics
@@ -77,6 +78,7 @@ class KvstoreHiCache(HiCacheStorage):
     def register_mem_pool_host(self, mem_pool_host: Any) -> None:
         super().register_mem_pool_host(mem_pool_host)
         self.register_mem_host_pool_v2(mem_pool_host, PoolName.KV)
+        self._store._native.set_block_tokens(self._pools["kv"].page_tokens)
         if mem_pool_host.page_size < 16:
             self._warnings.say("pages", "each page is a block, so use --page-size 16 or more")
 
@@ -155,7 +157,9 @@ class KvstoreHiCache(HiCacheStorage):
         pages = self._pools["kv"]
         if not pages.block_bytes:  # Its pages are in other pools, which this call does not name.
             return 0
-        return int(restorable(self._held([pages], keys)[0], None).sum())
+        if (held := self._held([pages], keys)) is None:
+            return 0
+        return self._counted([pages], keys, int(restorable(held[0], None).sum()))
 
     def batch_exists_v2(
         self, keys: list[str], pool_transfers: list[Any] | None = None, extra_info: Any = None
@@ -164,7 +168,9 @@ class KvstoreHiCache(HiCacheStorage):
         others = [t for t in pool_transfers or () if t.hit_policy != PoolHitPolicy.BLOCK_GROUPS]
         names = [PoolName.KV, *(each.name for each in others)]
         windows = [None, *(_window(each) for each in others)]
-        held = self._held([self._pools[str(name)] for name in names], keys)
+        pools = [self._pools[str(name)] for name in names]
+        if (held := self._held(pools, keys)) is None:
+            return PoolTransferResult(0, {}, [])
         ends = [restorable(*pool) for pool in zip(held, windows, strict=True)]
         longest = {
             name: int(found[-1]) + 1
@@ -172,13 +178,24 @@ class KvstoreHiCache(HiCacheStorage):
             if len(found := np.flatnonzero(each & ends[0]))
         }
         by_all = (np.flatnonzero(np.logical_and.reduce(ends)) + 1).tolist()
-        return PoolTransferResult(by_all[-1] if by_all else 0, longest, by_all)
+        hits = self._counted(pools, keys, by_all[-1] if by_all else 0)
+        return PoolTransferResult(hits, longest, by_all)
 
-    def _held(self, pools: list[Pages], keys: list[str]) -> list[npt.NDArray[np.bool_]]:
-        """For each pool, which of these pages the store has."""
-        none = [np.zeros(len(keys), np.bool_)] * len(pools)
+    def _counted(self, pools: list[Pages], keys: list[str], hits: int) -> int:
+        """Counts a lookup by each page's first block, and returns `hits`. All ranks make the same
+        lookup, so only the first counts it."""
+        config = self._config
+        if config.tp_rank == config.pp_rank == config.attn_cp_rank == 0:
+            pages = next(each for each in pools if each.block_bytes)
+            held = [page < hits for page in range(len(keys))]
+            with contextlib.suppress(StoreClosed):
+                self._store._count_lookup(pages.names(keys)[:: pages.split], held, chain=True)
+        return hits
+
+    def _held(self, pools: list[Pages], keys: list[str]) -> list[npt.NDArray[np.bool_]] | None:
+        """For each pool, which of these pages the store has. None if it has not answered."""
         if not keys or self._stale() or not any(pages.block_bytes for pages in pools):
-            return none
+            return None
         names = [pages.names(keys) if pages.block_bytes else [] for pages in pools]
         asked = [name for each in names for name in each]
         try:
@@ -188,7 +205,7 @@ class KvstoreHiCache(HiCacheStorage):
             )
         except KvstoreError as error:
             self._failed(error)
-            return none
+            return None
         self._warnings.answered()
         by_pool = np.split(flags, np.cumsum([len(each) for each in names])[:-1])
         return [

@@ -30,9 +30,9 @@ class Pages:
     def __init__(self, name: str, pool: Any, config: Any, *, split: int) -> None:
         facts = pool_facts(pool, config)
         self._pool, self.split = pool, split
-        self._page_tokens: int = getattr(pool, "logical_page_size", pool.page_size)
+        self.page_tokens: int = getattr(pool, "logical_page_size", pool.page_size)
         try:
-            sizes = self._meta(torch.arange(self._page_tokens))[1]
+            sizes = self._meta(torch.arange(self.page_tokens))[1]
         except (NotImplementedError, ValueError, AttributeError) as error:
             raise InvalidArgument(
                 f"SGLang's host pool {name} ({type(pool).__name__}) does not say where its pages "
@@ -47,7 +47,7 @@ class Pages:
         form = (
             *(name, type(pool).__name__, pool.layout, str(getattr(pool, "dtype", ""))),
             *facts.formats,
-            *(self._page_tokens, [int(size) for size in sizes[: self._num_pieces]]),
+            *(self.page_tokens, [int(size) for size in sizes[: self._num_pieces]]),
             *(config.pp_rank, config.pp_size),
             *(getattr(pool, "start_layer", None), getattr(pool, "end_layer", None)),
             *(context_shard, config.dcp_rank, config.dcp_size),
@@ -71,15 +71,15 @@ class Pages:
         memory = getattr(self._pool, "kv_buffer", None)
         if not isinstance(memory, torch.Tensor) or memory.ndim not in (4, 5):  # MLA, or K and V
             return None
-        if not memory.is_contiguous() or memory.shape[-3] % self._page_tokens:
+        if not memory.is_contiguous() or memory.shape[-3] % self.page_tokens:
             return None
-        num_pages = memory.shape[-3] // self._page_tokens
+        num_pages = memory.shape[-3] // self.page_tokens
         halves = memory.shape[0] if memory.ndim == 5 else 1
         view = memory.view(torch.uint8).numpy().reshape(halves, memory.shape[-4], num_pages, -1)
         view = view.transpose(2, 1, 0, 3)
         for page in (0, num_pages - 1):  # The pool's own word decides.
             ours = [(piece.ctypes.data, piece.nbytes) for layer in view[page] for piece in layer]
-            told = self._meta(torch.arange(self._page_tokens) + page * self._page_tokens)
+            told = self._meta(torch.arange(self.page_tokens) + page * self.page_tokens)
             if ours != list(zip(*told, strict=True)):
                 return None
         return np.asarray(view)
@@ -90,14 +90,14 @@ class Pages:
 
     def blocks(self, num_pages: int, indices: Any) -> list[Any]:
         """The memory of those blocks. `indices`: the pool's slot of each token."""
-        if len(indices) != num_pages * self._page_tokens:
+        if len(indices) != num_pages * self.page_tokens:
             raise InvalidArgument(
-                f"{len(indices)} slots for {num_pages} pages of {self._page_tokens} tokens"
+                f"{len(indices)} slots for {num_pages} pages of {self.page_tokens} tokens"
             )
         if self._by_page is not None:
-            slots = indices[:: self._page_tokens].tolist()
-            if not any(slot % self._page_tokens for slot in slots):
-                return [self._by_page[slot // self._page_tokens] for slot in slots]
+            slots = indices[:: self.page_tokens].tolist()
+            if not any(slot % self.page_tokens for slot in slots):
+                return [self._by_page[slot // self.page_tokens] for slot in slots]
         pieces, step = list(zip(*self._meta(indices), strict=True)), self._num_pieces
         return [pieces[first : first + step] for first in range(0, len(pieces), step)]
 

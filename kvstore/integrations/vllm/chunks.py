@@ -68,7 +68,9 @@ class Chunks:
         self._store, self._rows, self._warnings = store, rows, warnings
         self._row_bytes: int = rows.strides[0]
         self._unasked: list[tuple[Lookups, bytes]] = []
-        self._asked: list[tuple[list[tuple[Lookups, bytes]], kvstore.Transfer[Any]]] = []
+        self._asked: list[
+            tuple[list[tuple[Lookups, bytes]], kvstore.Keys, kvstore.Transfer[Any]]
+        ] = []
         self._jobs: list[_Job] = []
 
     def _keys(self, salted: list[bytes]) -> kvstore.Keys:
@@ -89,17 +91,18 @@ class Chunks:
         for at in range(0, len(unasked), _core.BATCH_BLOCKS_MAX):
             batch = unasked[at : at + _core.BATCH_BLOCKS_MAX]
             keys = self._keys([_salted(lookups.salt, name) for lookups, name in batch])
-            self._asked.append((batch, self._store.exists_async(keys)))
+            self._asked.append((batch, keys, self._store.exists_async(keys)))
 
     def _take_answers(self) -> None:
         asked, self._asked = self._asked, []
-        for batch, transfer in asked:
+        for batch, keys, transfer in asked:
             if not transfer.done():
-                self._asked.append((batch, transfer))
+                self._asked.append((batch, keys, transfer))
                 continue
             try:
                 answers = transfer.wait().tolist()
                 self._warnings.answered()
+                self._store._count_lookup(keys, answers, chain=False)
             except kvstore.KvstoreError as error:
                 answers = [False] * len(batch)
                 self._warnings.away(error)

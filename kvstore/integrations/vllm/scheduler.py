@@ -13,7 +13,7 @@ import itertools
 import math
 import time
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
@@ -73,6 +73,7 @@ class _Tracked:
     renewed: bool = False  # the match is a second one, and no third is made before its answer
     local: int = 0  # found in vLLM's own cache
     loaded: int = 0  # where the last load ended
+    loading: Sequence[int] = ()  # that load's pages of the primary group, unless it has failed
     saved: int = 0  # in the store, or on their way
     snapshot: int = 0  # the last state that a hit of its prompt can use
     outdated: bool = False  # its pages may hold KV of weights or an adapter that were replaced
@@ -159,7 +160,7 @@ class Scheduler:
             tracked.pending = store.match_groups_async(tracked.keys, again=again)
         else:
             others = [self._more_keys(other, tracked, None) for other in self._link.others]
-            tracked.pending = self._link.splits.match_async([tracked.keys, *others])
+            tracked.pending = self._link.splits.match_async([tracked.keys, *others], again=again)
         tracked.match = None
         tracked.asked_s, tracked.asked_at = time.monotonic(), tracked.request.num_preemptions
 
@@ -316,6 +317,7 @@ class Scheduler:
         tracked.loaded, tracked.loaded_at = tracked.local + num_tokens, request.num_preemptions
         of_groups = [tables[table] for table, _ in self._link.groups]
         spans = tracked.match.spans(tracked.loaded, of_groups, computed=tracked.local)
+        tracked.loading = tracked.match._counted_pages(tracked.loaded, of_groups, tracked.local)
         if tracked.adapter is not None:
             self._adapters.loads(tracked.adapter)
         load = self._move(tracked, tracked.loaded, spans)
@@ -520,6 +522,22 @@ class Scheduler:
                 self._save_failed = False in answers
                 if self.events:
                     self.events.on_save_end(number, stored=all(answers))
+
+    def on_failed_loads(self, requests: Collection[str], pages: Collection[int]) -> None:
+        """Counts as unread what any worker could not load: vLLM names either requests or pages.
+        It computes all that follows a request's first failed page."""
+        store = self._link.store
+        if store is None or not (requests or pages):
+            return
+        for name, tracked in self._tracked.items():
+            if tracked.loaded_at != tracked.request.num_preemptions:  # Others have its pages now.
+                continue
+            failed = (
+                i for i, page in enumerate(tracked.loading) if name in requests or page in pages
+            )
+            if (first := next(failed, None)) is not None:
+                store._native.count_failed_load(len(tracked.loading) - first)
+                tracked.loading = ()
 
     def busy(self) -> bool:
         """Whether the engine shall make further steps though it has no request."""
