@@ -23,6 +23,8 @@ uint64_t sample_name(const BlockKey& key, uint64_t seed) {
   return (lot_of(key) & ~kHashBits) | (block_name(key, seed) & kHashBits);
 }
 
+std::string name_of(PolicyKind kind) { return std::string(kPolicies[static_cast<size_t>(kind)]); }
+
 }  // namespace
 
 // ---- samples -----------------------------------------------------------------------------------
@@ -86,9 +88,11 @@ wire::LiveCurve Curve::read() const {
   const Holdings::Size size = holdings_.size();
   const std::lock_guard lock(mutex_);
   wire::LiveCurve curve = published_;
-  if (!curve.points.empty()) return curve;
-  return {
-      size.dram_bytes, size.ssd_bytes, std::string(kPolicies[size_t{uint8_t(size.policy)}]), {}};
+  if (curve.points.empty()) curve = {size.dram_bytes, size.ssd_bytes, name_of(size.policy), {}};
+  const bool by_lru = size.policy == PolicyKind::kAdaptive && !size.follows_plan;
+  curve.in_force = name_of(by_lru ? PolicyKind::kLru : size.policy);
+  curve.gain_ppm = size.gain_ppm;
+  return curve;
 }
 
 // ---- the thread --------------------------------------------------------------------------------
@@ -138,8 +142,7 @@ void Curve::step(std::vector<wire::SampledMatch> arrived, bool overloaded, Nanos
     for (const auto& shadow : shadows_) shadow->misses = 0;
     asked_ = really_missed_ = window_ = 0;
   }
-  // The SSD tier evicts by age, whatever the policy of DRAM.
-  const PolicyKind policy = size.ssd_bytes > size.dram_bytes ? PolicyKind::kLru : size.policy;
+  const PolicyKind policy = size.policy;
   if (shadows_.empty() || policy != policy_) restart(size, policy, now);
   for (wire::SampledMatch& match : arrived) {
     for (const BlockKey& key : match.keys) {
@@ -294,7 +297,7 @@ void Curve::publish(const Holdings::Size& size, Nanos now) {
   window_ = window_ * keep + kFadeNanos * (1 - keep);
   wire::LiveCurve curve{size.dram_bytes,
                         size.ssd_bytes,
-                        std::string(kPolicies[size_t{uint8_t(policy_)}]),
+                        name_of(policy_),
                         {},
                         static_cast<uint64_t>(capacity_),
                         static_cast<uint64_t>(std::round(asked_)),

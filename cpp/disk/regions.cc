@@ -346,7 +346,8 @@ std::optional<DiskFound> Regions::find(DiskRef ref, const std::string* space,
   const std::lock_guard lock(mutex_);
   const Place* const found = place(ref);
   if (found == nullptr || (space != nullptr && found->space != space)) return std::nullopt;
-  return DiskFound{ref, found->offset, regions_[ref.region].record(*found, with_parts), found->standing};
+  return DiskFound{ref, found->offset, regions_[ref.region].record(*found, with_parts),
+                   found->standing};
 }
 
 RecordUse Regions::touch(DiskRef ref, Stamp used, uint8_t replicas, bool hit) {
@@ -455,8 +456,9 @@ std::optional<Regions::Leaving> Regions::leaving(const Spaces& first) {
     oldest = number;
     oldest_rank = rank;
   }
-  if (next == kNoRegion) 
-    next_victim_.store(plan ? plan->horizon : std::get<2>(oldest_rank).first, std::memory_order_relaxed);
+  if (next == kNoRegion)
+    next_victim_.store(plan ? plan->horizon : std::get<2>(oldest_rank).first,
+                       std::memory_order_relaxed);
   if (next == kNoRegion && oldest != kNoRegion && free_.size() + num_leaving_ < kFreeAhead)
     begin_leaving(oldest);
   if (next == kNoRegion) return std::nullopt;

@@ -248,8 +248,8 @@ class Regions {
     const std::string* space = nullptr;      // of its first block, which stands for all
     uint64_t sum_of_uses = 0, num_uses = 0;  // the batches of its blocks' last uses, as they came
     std::array<uint64_t, 3> bytes_by_standing{};
-    Nanos wanted_at = 0;  // the latest such verdict
-    bool uses_changed = false;               // since the journal was told
+    Nanos wanted_at = 0;        // the latest such verdict
+    bool uses_changed = false;  // since the journal was told
 
     static size_t tail_bytes(const BlockRecord& record) {
       return record.parts.size() * sizeof(uint32_t) + record.text.size();

@@ -4,7 +4,8 @@ namespace kvstore {
 
 EvictionOrder::EvictionOrder(uint32_t num_frames, PolicyKind kind, const BatchClock& clock)
     : clock_(clock),
-      rule_(kind, clock.timed() ? kClockedBatchesPerBlock : kBatchesPerBlock, kind == PolicyKind::kAdaptive),
+      rule_(kind, clock.timed() ? kClockedBatchesPerBlock : kBatchesPerBlock,
+            kind == PolicyKind::kAdaptive),
       frames_(std::make_unique<FrameUse[]>(num_frames)),
       oldest_(std::make_unique<std::atomic<Stamp>[]>(kStripes * rule_.num_lists() *
                                                      (kNumClasses + 1))) {

@@ -3,9 +3,9 @@
 // Threads: any.
 #pragma once
 
+#include "policy/policy.h"
 #include "stripes/batch_clock.h"
 #include "stripes/stripe.h"
-#include "policy/policy.h"
 
 namespace kvstore {
 

@@ -73,7 +73,8 @@ void PlannedOrder::set_unwanted(const LockedStripe& stripe, uint32_t id, bool un
 // Its tenant may have got or lost a quota meanwhile.
 void PlannedOrder::dequeue(const LockedStripe& stripe, uint32_t id) {
   const std::lock_guard lock(mutex_);
-  for (const Tenant* const tenant : {&quotas_.tenant_of(stripe, id), static_cast<Tenant*>(nullptr)}) {
+  for (const Tenant* const tenant :
+       {&quotas_.tenant_of(stripe, id), static_cast<Tenant*>(nullptr)}) {
     const auto at = unwanted_.find(tenant);
     if (at == unwanted_.end()) continue;
     at->second.erase({marks_[stripe][id].place, stripe->ref(id)});
@@ -206,7 +207,8 @@ std::optional<LockedEntry> PlannedOrder::first_unwanted(const Tenant* tenant) {
     auto [at, end] = tenant == nullptr ? std::pair(unwanted_.begin(), unwanted_.end())
                                        : unwanted_.equal_range(tenant);
     for (; at != end; ++at) {
-      if (!at->second.empty() && (!first || *at->second.begin() < *first)) first = *at->second.begin();
+      if (!at->second.empty() && (!first || *at->second.begin() < *first))
+        first = *at->second.begin();
     }
     lock.unlock();
     if (!first) return std::nullopt;

@@ -30,7 +30,12 @@ class PlannedOrder {
  public:
   PlannedOrder(bool on, const Stripes& stripes, const BatchClock& clock, EvictionOrder& order,
                Quotas& quotas, uint64_t pool_bytes)
-      : on_(on), stripes_(stripes), clock_(clock), order_(order), quotas_(quotas), grace_(pool_bytes) {}
+      : on_(on),
+        stripes_(stripes),
+        clock_(clock),
+        order_(order),
+        quotas_(quotas),
+        grace_(pool_bytes) {}
   bool on() const { return on_; }
 
   // ---- what the table calls
@@ -43,7 +48,7 @@ class PlannedOrder {
 
   // REQUIRES (all): no stripe is locked.
   void end_put(KeySpan chain, const Namespace& space, uint64_t bytes);
-  void hand_over(KeySpan keys, const Namespace& space);  // A prefill engine has used them.
+  void hand_over(KeySpan keys, const Namespace& space);        // A prefill engine has used them.
   PlanTerms renew(const wire::EvictionPlan& plan, Nanos now);  // It leaves the verdicts to judge().
 
   // ---- verdicts

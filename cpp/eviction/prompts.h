@@ -35,7 +35,8 @@ class Prompts {
   size_t num_keys() const { return num_keys_.load(std::memory_order_relaxed); }
   std::vector<wire::Prompt> take_all();
   // Enters the oldest ones, until it has done that much work.
-  void feed(Plan& plan, size_t work_max, const std::function<Plan::Tenant(const std::string&)>& tenant);
+  void feed(Plan& plan, size_t work_max,
+            const std::function<Plan::Tenant(const std::string&)>& tenant);
 
  private:
   struct Queued {

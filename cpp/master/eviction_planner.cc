@@ -95,8 +95,8 @@ void EvictionPlanner::add_up_room(Nanos now) {
     ssd_bytes_ += node.ssd_bytes;
     blocks += free_blocks(node.free_bytes, node.block_bytes);
   }
-  plan_->set_room(
-      {blocks, static_cast<double>(ssd_bytes_) / static_cast<double>(ssd_bytes_ + dram_bytes_ + 1)});
+  plan_->set_room({blocks, static_cast<double>(ssd_bytes_) /
+                               static_cast<double>(ssd_bytes_ + dram_bytes_ + 1)});
 }
 
 wire::EvictionPlan EvictionPlanner::exchange(const MemberTable& members, const wire::Report& report,

@@ -16,6 +16,7 @@ Holdings::Size ClusterHoldings::size() const {
   sum.blocks = index_.usage().blocks;
   for (const Tenancy::Summary& space : tenancy_.list()) sum.put_bytes += space.sum.put_bytes;
   std::array<uint64_t, std::size(kPolicies)> by_policy{};
+  Nanos latest = 0;  // All nodes follow one plan, and the latest report says how it does.
   const auto lock = members_.lock();
   for (const auto& [number, member] : members_.table()) {
     const wire::ClusterNode& node = member->node;
@@ -23,6 +24,12 @@ Holdings::Size ClusterHoldings::size() const {
     sum.ssd_bytes += member->state.disk_capacity_bytes;
     sum.used_bytes += node.counts.used_bytes + node.counts.disk_bytes;
     by_policy[static_cast<size_t>(member->policy)] += node.capacity_bytes;
+    if (member->policy != PolicyKind::kAdaptive || member->state.load.draining ||
+        member->reported_at < latest)
+      continue;
+    latest = member->reported_at;
+    sum.follows_plan = member->follows_plan;
+    sum.gain_ppm = member->gain_ppm;
   }
   if (any_silent()) sum.used_bytes = 0;  // So the curve keeps the size that it has measured.
   sum.policy = static_cast<PolicyKind>(std::ranges::max_element(by_policy) - by_policy.begin());
@@ -40,6 +47,15 @@ bool ClusterHoldings::are_silent(std::span<const NodeNumber> nodes) const {
 
 bool ClusterHoldings::holds(const BlockKey& key, uint64_t) const {
   return !are_silent(index_.locate({&key, 1}, false).front().nodes);
+}
+
+size_t ClusterHoldings::count_on_disk(std::span<const BlockKey> keys, uint64_t) const {
+  size_t count = 0;
+  index_.for_holders(keys, [&](const Holders& found) {
+    count += found.on_disk > 0 && found.on_disk == found.nodes.size() ? 1 : 0;
+    return true;
+  });
+  return count;
 }
 
 bool ClusterHoldings::holds_all_shards(const BlockKey& key, uint16_t ranks) const {

@@ -25,9 +25,10 @@ std::vector<wire::NodeState> states_of(const std::vector<MemberStatus>& members)
   return states;
 }
 
-// The hit ends where only silent nodes have the blocks, or where another rank lacks its shards.
-void count_demand(Master& master, const wire::Locate& message, const wire::Located& located,
-                  Demand::Space& space, Nanos now) {
+// Returns the hits. They end where only silent nodes have the blocks, or where another rank lacks
+// its shards.
+uint32_t count_demand(Master& master, const wire::Locate& message, const wire::Located& located,
+                      Demand::Space& space, Nanos now) {
   size_t hits = 0, on_disk = 0;
   for (const wire::HeldRun& run : located.runs) {
     if (master.holdings.are_silent(run.nodes)) break;
@@ -37,6 +38,7 @@ void count_demand(Master& master, const wire::Locate& message, const wire::Locat
   }
   space.note_block_tokens(message.block_tokens);
   master.demand.count(space, message.keys, hits, on_disk, now);
+  return static_cast<uint32_t>(hits);
 }
 
 // The index does not know namespaces. So a tenant is not told that a silent node has a key.
@@ -84,8 +86,8 @@ void find_writers(Master& master, wire::Locate* message, wire::Located* located)
   message->keys = keys_of_group(message->keys, first, {message->rank, first.sizes.front()});
 }
 
-Outcome locate(Master& master, const std::string& digest, const std::string& tenant, wire::Locate message,
-               Tenancy::Matches& matches, Demand::Space& space, Nanos now) {
+Outcome locate(Master& master, const std::string& digest, const std::string& tenant,
+               wire::Locate message, Tenancy::Matches& matches, Demand::Space& space, Nanos now) {
   if (!message.groups.empty() && !fits_message(message.keys, message.groups))
     return refused("a match of groups that is none");
   master.note_slow(message.slow, now);
@@ -107,7 +109,7 @@ Outcome locate(Master& master, const std::string& digest, const std::string& ten
     matches.hits.fetch_add(held, std::memory_order_relaxed);
     // While the index is being filled, the client goes by what the nodes say.
     if (located.settled || master.has_all_reports())
-      count_demand(master, message, located, space, now);
+      located.hits = count_demand(master, message, located, space, now);
     if (master.evictions.has_nodes() && message.head.size() + chain.size() <= kBatchBlocksMax) {
       const auto skip = static_cast<uint32_t>(message.head.size());
       message.head.insert(message.head.end(), chain.begin(), chain.end());
@@ -191,6 +193,18 @@ class MasterService final : public Service {
         return with(wire::decode<wire::Explain>(body, header.version),
                     [&](const wire::Explain& message) {
                       return explain_at_master(*master_, message, *space_, !tenant_.empty(), now);
+                    });
+      case wire::Type::kTally:
+        return with(wire::decode<wire::Tally>(body, header.version),
+                    [&](const wire::Tally& message) {
+                      if (!master_->demand.tally(*space_, message, now))
+                        return refused("a tally that is none");
+                      for (wire::Prompt prompt : message.prompts) {
+                        prompt.tenant = owner_;
+                        if (master_->evictions.has_nodes())
+                          master_->evictions.add(std::move(prompt), now);
+                      }
+                      return answer_with(wire::Tallied{});
                     });
       case wire::Type::kDemand:
       case wire::Type::kRecord:

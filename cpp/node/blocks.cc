@@ -31,8 +31,7 @@ std::string audit_stripe(const LockedStripe& stripe, const Policy& policy, Censu
     ++census->blocks;
     if (!entry.has(Entry::kParked)) ++ordered;
     if (!entry.busy()) ++census->evictable;
-    if (!entry.busy() && entry.has(Entry::kParked))
-      return "an idle block is hidden from eviction";
+    if (!entry.busy() && entry.has(Entry::kParked)) return "an idle block is hidden from eviction";
     if (entry.pinned()) ++census->pinned;
     census->by_namespace[entry.name_space()].first += 1;
     census->by_namespace[entry.name_space()].second += static_cast<int64_t>(header.length);
@@ -56,8 +55,10 @@ Blocks::Blocks(Segment& segment, Pool& pool, Tier* tier, const NodeOptions& opti
       tier_index(tier, stripes, namespaces, change_log),
       order(segment.num_frames(), options.policy, clock),
       quotas(stripes, namespaces, order, segment.bytes(), options.pin_fraction),
-      planned(options.policy == PolicyKind::kAdaptive, stripes, clock, order, quotas, segment.bytes()),
-      table(pool, stripes, namespaces, clock, order, planned, quotas, tier_index, change_log, tombstones, uses),
+      planned(options.policy == PolicyKind::kAdaptive, stripes, clock, order, quotas,
+              segment.bytes()),
+      table(pool, stripes, namespaces, clock, order, planned, quotas, tier_index, change_log,
+            tombstones, uses),
       chains(stripes, clock, table, planned, segment.bytes()),
       evictor(segment, pool, stripes, namespaces, clock, order, planned, quotas, victims,
               tier_index, table, options.reserve_blocks),

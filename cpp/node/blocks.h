@@ -29,7 +29,7 @@ class Blocks {
   // The first call is a resync. A large one takes several calls, and all but the last have more.
   std::vector<StripeChanges> take_changes(size_t master, bool* has_more);
   NodeLoad load(Nanos now) const;
-  uint64_t free_bytes() const;            // These two are as in NodeLoad.
+  uint64_t free_bytes() const;  // These two are as in NodeLoad.
   uint64_t spare_bytes(Nanos now) const;
   uint64_t mean_block_bytes() const;  // in DRAM
   // Describes the first contradiction between the parts, given how many grants and leases the

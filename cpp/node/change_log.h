@@ -5,8 +5,8 @@
 
 #include "demand/departures.h"
 #include "node/report.h"
-#include "stripes/stripe.h"
 #include "node/watches.h"
+#include "stripes/stripe.h"
 
 namespace kvstore {
 

@@ -20,8 +20,8 @@ constexpr uint64_t kLastReserveShare = 4;
 
 Evictor::Evictor(Segment& segment, Pool& pool, const Stripes& stripes,
                  const NamespaceRegistry& namespaces, const BatchClock& clock, EvictionOrder& order,
-                 PlannedOrder& planned, Quotas& quotas, Victims& victims,
-                 TierIndex& tier_index, BlockTable& table, uint64_t reserve_blocks)
+                 PlannedOrder& planned, Quotas& quotas, Victims& victims, TierIndex& tier_index,
+                 BlockTable& table, uint64_t reserve_blocks)
     : segment_(segment),
       pool_(pool),
       stripes_(stripes),
@@ -47,7 +47,8 @@ std::optional<Pool::Taken> Evictor::take_slot(Tenant* tenant, uint64_t length,
   if (tenant == nullptr || !tenant->dram.has_quota()) return take_slot(length, limits);
   // A slot beyond the reserve is free space, whatever has left it free.
   const uint64_t reserve = reserve_for(shape_of(length));
-  const bool is_free = free_bytes() >= length || pool_.free_slots(shape_of(length), reserve + 1) > reserve;
+  const bool is_free =
+      free_bytes() >= length || pool_.free_slots(shape_of(length), reserve + 1) > reserve;
   if (auto taken = is_free ? pool_.take(length) : std::nullopt) return taken;
   if (growing()) return take_slot(length, limits);  // It evicts nothing yet.
   const Quotas::MayEvict verdict = quotas_.may_evict(*tenant, clock_.current());
@@ -116,7 +117,8 @@ Evictor::Compacted Evictor::compact_for(const Shape& shape) {
 }
 
 // A victim may be of any size, so its room may reach this shape only by compaction.
-bool Evictor::evict_over_quota(const Shape& shape, const EvictionLimits& limits, bool spares_wanted) {
+bool Evictor::evict_over_quota(const Shape& shape, const EvictionLimits& limits,
+                               bool spares_wanted) {
   if (!quotas_.any()) return false;
   const Compacted compacted = compact_for(shape);
   if (compacted != Compacted::kTooFewHoles) return compacted == Compacted::kFrameFreed;
@@ -227,7 +229,8 @@ Evictor::Outcome Evictor::evict(LockedStripe& stripe, uint32_t id, const Evictio
       standing == Standing::kUnwanted
           ? tier->free_bytes() == 0
           : standing == Standing::kWanted &&
-                tier_index_.find(stripe, stripes_.name(entry.key, namespaces_.at(entry.name_space())));
+                tier_index_.find(stripe,
+                                 stripes_.name(entry.key, namespaces_.at(entry.name_space())));
   const Outcome outcome = needs_no_write ? Outcome::kMayDrop : demote(stripe, id, limits, 0);
   if (outcome != Outcome::kMayDrop) return outcome;
   table_.drop(stripe, id, BlockTable::Reason::kEvicted);

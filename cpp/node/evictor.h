@@ -3,8 +3,8 @@
 // Threads: any. It has no thread and never waits.
 #pragma once
 
-#include "node/compactor.h"
 #include "eviction/victims.h"
+#include "node/compactor.h"
 
 namespace kvstore {
 
@@ -17,9 +17,8 @@ struct EvictionLimits {
 class Evictor {
  public:
   Evictor(Segment& segment, Pool& pool, const Stripes& stripes, const NamespaceRegistry& namespaces,
-          const BatchClock& clock, EvictionOrder& order,
-          PlannedOrder& planned, Quotas& quotas, Victims& victims, TierIndex& tier_index, BlockTable& table,
-          uint64_t reserve_blocks);
+          const BatchClock& clock, EvictionOrder& order, PlannedOrder& planned, Quotas& quotas,
+          Victims& victims, TierIndex& tier_index, BlockTable& table, uint64_t reserve_blocks);
 
   // Takes a slot, and evicts for it within the limits. The second one applies a tenant's quota.
   std::optional<Pool::Taken> take_slot(uint64_t length, const EvictionLimits& limits);
@@ -43,7 +42,8 @@ class Evictor {
   bool evict_for(const Shape& shape, const EvictionLimits& limits);
   enum class Compacted : uint8_t { kFrameFreed, kTooFewHoles, kStuck };
   Compacted compact_for(const Shape& shape);
-  bool evict_over_quota(const Shape& shape, const EvictionLimits& limits, bool spares_wanted = false);
+  bool evict_over_quota(const Shape& shape, const EvictionLimits& limits,
+                        bool spares_wanted = false);
   bool evict_by_plan(const Shape& shape, const EvictionLimits& limits);
   std::optional<uint64_t> evict_one(const Victims::Query& query, bool unwritten);  // its bytes
   bool evict_other_frame(SizeClass own, const EvictionLimits& limits);

@@ -11,7 +11,9 @@ namespace kvstore {
 class OwnPlanner final : public Plan::Store {
  public:
   OwnPlanner(Blocks& blocks, uint64_t pool_bytes)
-      : blocks_(blocks), pool_bytes_(pool_bytes), on_(blocks.planned.on() && !blocks.clock.timed()) {}
+      : blocks_(blocks),
+        pool_bytes_(pool_bytes),
+        on_(blocks.planned.on() && !blocks.clock.timed()) {}
   bool on() const { return on_; }
 
   // REQUIRES (all): no stripe is locked.
@@ -30,7 +32,7 @@ class OwnPlanner final : public Plan::Store {
   const uint64_t pool_bytes_;
   const bool on_;
   Prompts prompts_;
-  std::atomic<Nanos> due_{kNever};            // the next step; there is none before the first prompt
+  std::atomic<Nanos> due_{kNever};  // the next step; there is none before the first prompt
   std::atomic<uint64_t> due_bytes_{UINT64_MAX};  // or once so many have been committed
   std::mutex mutex_;
   // Guarded by mutex_.

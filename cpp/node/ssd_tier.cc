@@ -86,7 +86,8 @@ std::optional<TierBlock> SsdTier::block_at(TierRef ref, const Namespace* only,
   auto found =
       disk_of(ref).find(to_disk(ref), only == nullptr ? nullptr : &only->digest, with_parts);
   if (!found) return std::nullopt;
-  return TierBlock{ref, found->offset, std::move(found->record), disk_of(ref).on(), found->standing};
+  return TierBlock{ref, found->offset, std::move(found->record), disk_of(ref).on(),
+                   found->standing};
 }
 
 RecordUse SsdTier::touch(TierRef ref, Stamp stamp, uint8_t replicas, bool hit) {

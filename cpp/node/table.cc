@@ -9,8 +9,8 @@
 namespace kvstore {
 
 BlockTable::BlockTable(Pool& pool, const Stripes& stripes, NamespaceRegistry& namespaces,
-                       const BatchClock& clock, EvictionOrder& order,
-                       PlannedOrder& planned, Quotas& quotas, TierIndex& tier_index, ChangeLog& log,
+                       const BatchClock& clock, EvictionOrder& order, PlannedOrder& planned,
+                       Quotas& quotas, TierIndex& tier_index, ChangeLog& log,
                        PerStripe<Tombstones>& tombstones, UseLog& uses)
     : pool_(pool),
       stripes_(stripes),

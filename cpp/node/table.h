@@ -14,12 +14,12 @@
 //   freed when no lease is left and never before; entries of a cleared version are never answered.
 #pragma once
 
-#include "stripes/batch_clock.h"
 #include "eviction/eviction_order.h"
 #include "eviction/planned_order.h"
 #include "node/tier_index.h"
 #include "node/tombstones.h"
 #include "node/use_log.h"
+#include "stripes/batch_clock.h"
 #include "transfer/batches.h"
 
 namespace kvstore {
@@ -59,9 +59,9 @@ struct BlockCounters {
 class BlockTable {
  public:
   BlockTable(Pool& pool, const Stripes& stripes, NamespaceRegistry& namespaces,
-             const BatchClock& clock, EvictionOrder& order,
-             PlannedOrder& planned, Quotas& quotas, TierIndex& tier_index, ChangeLog& log,
-             PerStripe<Tombstones>& tombstones, UseLog& uses);
+             const BatchClock& clock, EvictionOrder& order, PlannedOrder& planned, Quotas& quotas,
+             TierIndex& tier_index, ChangeLog& log, PerStripe<Tombstones>& tombstones,
+             UseLog& uses);
 
   // Unless it returns kOk, the slot is free again: kExists if another attempt was first, kStale
   // after a clear, kMiss if a promoted or copied block was removed meanwhile, or kOutOfSpace.

@@ -185,7 +185,8 @@ Matched LocalTransport::leading_run(KeySpan keys, uint16_t ranks) {
 Matched LocalTransport::match(KeySpan keys, size_t skip, uint16_t ranks) {
   Matched matched = count_match(keys.subspan(skip), ranks);
   if (node_->planner().on())
-    node_->planner().add({{keys.begin(), keys.end()}, false, static_cast<uint32_t>(skip)}, monotonic_now());
+    node_->planner().add({{keys.begin(), keys.end()}, false, static_cast<uint32_t>(skip)},
+                         monotonic_now());
   return matched;
 }
 
@@ -203,6 +204,13 @@ Matched LocalTransport::count_match(KeySpan asked, uint16_t ranks) {
   blocks.table.counters().hits.fetch_add(matched.blocks, std::memory_order_relaxed);
   node_->demand().count(*demand_, asked, matched.blocks, matched.on_disk, monotonic_now());
   return matched;
+}
+
+bool LocalTransport::add_tally(const wire::Tally& tally) {
+  const Nanos now = monotonic_now();
+  if (!node_->demand().tally(*demand_, tally, now)) return false;
+  for (const wire::Prompt& prompt : tally.prompts) node_->planner().add(prompt, now);
+  return true;
 }
 
 wire::Explained LocalTransport::explain(KeySpan keys, uint16_t ranks) {

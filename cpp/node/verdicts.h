@@ -18,7 +18,8 @@ class Verdicts {
   // Returns whether the block is held. Without a verdict it only looks. `place` orders the blocks of
   // one time.
   using Spaces = std::vector<const Namespace*>;
-  bool judge(const BlockKey& key, std::optional<bool> wanted, Spaces& demoted, Nanos now, size_t place);
+  bool judge(const BlockKey& key, std::optional<bool> wanted, Spaces& demoted, Nanos now,
+             size_t place);
   Spaces spaces() const;  // that may have demoted blocks
 
  private:

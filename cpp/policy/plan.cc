@@ -187,7 +187,8 @@ std::optional<BlockKey> Plan::evict_one() {
     return static_cast<double>(policy_.size(number)) > most ? policy_.victim(number) : std::nullopt;
   };
   std::optional<BlockId> victim = victim_of(last_share_);
-  for (auto at = shares_.begin(); !victim && at != shares_.end(); ++at) victim = victim_of(at->first);
+  for (auto at = shares_.begin(); !victim && at != shares_.end(); ++at)
+    victim = victim_of(at->first);
   if (!victim) return std::nullopt;
   const BlockKey key = records_[*victim].key;
   policy_.evict(*victim, name_of(key));
@@ -213,7 +214,8 @@ std::string Plan::audit() const {
   for (const auto& [number, share] : shares_) {
     if (held[number] != share.num_held) return "the plan miscounts the held blocks";
   }
-  return ids_.size() + vacant_.size() == records_.size() ? policy_.audit() : "the plan has lost an id";
+  return ids_.size() + vacant_.size() == records_.size() ? policy_.audit()
+                                                         : "the plan has lost an id";
 }
 
 }  // namespace kvstore

@@ -17,8 +17,7 @@ namespace kvstore {
 
 class PolicyCache final : public Plan::Store {
  public:
-  PolicyCache(PolicyKind kind, size_t capacity)
-      : rule_(kind), policy_(rule_), capacity_(capacity) {
+  PolicyCache(PolicyKind kind, size_t capacity) : rule_(kind), policy_(rule_), capacity_(capacity) {
     if (kind == PolicyKind::kAdaptive) plan_ = std::make_unique<Plan>(*this, 0);
   }
 

@@ -54,10 +54,12 @@ std::vector<BlockKey> keys_to_match(const py::buffer& keys, size_t skip, uint16_
   return wanted;
 }
 
-std::optional<Matched> match_or_not(KeyCalls& transport, const std::vector<BlockKey>& keys,
+std::optional<Matched> match_or_not(Transport& transport, const std::vector<BlockKey>& keys,
                                     size_t skip, uint16_t ranks, bool throw_refusal) {
   try {
-    return transport.match(keys, skip, ranks);
+    Matched matched = transport.match(keys, skip, ranks);
+    transport.read_counts.matched(KeySpan(keys).subspan(skip), matched.blocks);
+    return matched;
   } catch (const std::system_error& lost) {
     if (throw_refusal && lost.code() == std::errc::permission_denied) throw;
     return std::nullopt;
@@ -484,7 +486,10 @@ PYBIND11_MODULE(_core, m) {
            })
       .def("version", [](Store& self) { return Store::Call(self)->version(); })
       .def("begin_handovers", [](Store& self) { Store::Call(self)->begin_handovers(); })
-      .def("evict_by_lru", [](Store& self, uint16_t before_wire) { Store::Call(self)->evict_by_lru(before_wire); }, py::arg("before_wire") = UINT16_MAX)
+      .def(
+          "evict_by_lru",
+          [](Store& self, uint16_t before_wire) { Store::Call(self)->evict_by_lru(before_wire); },
+          py::arg("before_wire") = UINT16_MAX)
       .def("node", &Store::node)
       .def("put", &Store::put, py::arg("keys"), py::arg("buffers"), py::arg("skip"),
            py::arg("chain"), py::arg("version"), py::arg("texts"), py::arg("timeout_ns"),

@@ -25,6 +25,7 @@
 #include "memory/block_memory.h"
 #include "memory/loans.h"
 #include "transfer/batches.h"
+#include "transfer/read_counts.h"
 #include "values/interrupt.h"
 #include "wire/wire_chains.h"
 #include "wire/wire_demand.h"
@@ -262,6 +263,8 @@ class KeyCalls {
   virtual Matched match_first_group(const wire::MatchGroups& question, KeySpan keys) {
     return match(keys, 0, question.groups.front().sizes.front());
   }
+  // Adds to the hit counts, without waiting for the server. One before wire 4 is told nothing.
+  virtual void tally(wire::Tally tally) = 0;
   // Says where the leading run ends, and why. Unlike a match, it is not counted.
   virtual wire::Explained explain(KeySpan keys, uint16_t ranks) = 0;
   // Returns the keys' tiers on this host, and the keys whose tier there has changed since the last
@@ -293,7 +296,10 @@ class Transport : public Endpoint,
                   public PutCalls,
                   public GetCalls,
                   public KeyCalls,
-                  public AdminCalls {};
+                  public AdminCalls {
+ public:
+  ReadCounts read_counts{*this};  // Whoever makes a user's calls tells it of them.
+};
 
 // ---- calls in chunks
 

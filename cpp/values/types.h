@@ -133,7 +133,7 @@ enum class Standing : uint8_t { kLoose, kWanted, kUnwanted };
 // Until when a node follows that policy's plan, and when the blocks that it covers are overdue.
 struct PlanTerms {
   Nanos until = 0;
-  Stamp horizon = 0;      // LRU would have evicted what was last used before it.
+  Stamp horizon = 0;       // LRU would have evicted what was last used before it.
   Nanos wanted_since = 0;  // An earlier verdict is forgotten.
 };
 

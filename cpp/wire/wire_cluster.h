@@ -113,10 +113,11 @@ struct Located {
   // These two are set if groups were asked for, and it is `settled`.
   std::vector<Writers> writers{};
   std::vector<uint32_t> holders{};  // of the blocks that have a writer
+  uint32_t hits = 0;                // that the master has counted for this question
   void fields4(auto& c) {
     for (ClusterNode& node : nodes) node.fields4(c);
     c(roster)(any_forgotten)(durable)(complete_in).list(forgotten, kNodesMax)(quiet);
-    c.list(writers, kGroupsMax, 4).list(holders, kNodesMax);
+    c.list(writers, kGroupsMax, 4).list(holders, kNodesMax)(hits);
   }
 };
 
@@ -254,12 +255,13 @@ struct Report {
     c.list(prompts, kPromptKeysMax, 5);
   }
   std::vector<uint64_t> applied{};  // the names of missed removals that a restart cannot undo
-  bool follows_plan = false;  // These two are as in the node's latest EvictionPlan.
+  bool follows_plan = false;        // These two are as in the node's latest EvictionPlan.
   int64_t gain_ppm = 0;
   void fields4(auto& c) {
     c.list(applied, kMissedMax)(follows_plan)(gain_ppm);
     for (Prompt& prompt : prompts) prompt.fields4(c);
     copies.fields4(c);
+    for (MasterMatches& of_master : matches) of_master.fields4(c);
   }
 };
 struct Reported {
@@ -297,6 +299,7 @@ struct Reported {
     c(roster)(recorded).list(missed, kMissedMax, 18)(evictions.gain_ppm);
     for (Prompt& prompt : prompts) prompt.fields4(c);
     copies.fields4(c);
+    matches.fields4(c);
   }
 };
 

@@ -1,7 +1,8 @@
-// Wire 3: what matches ask for, and why they miss (docs/wire.md).
+// Wires 3 and 4: what matches ask for, and why they miss (docs/wire.md).
 #pragma once
 
 #include "values/causes.h"
+#include "wire/wire_eviction.h"
 #include "wire/wire_messages.h"
 #include "wire/wire_tenants.h"
 
@@ -10,6 +11,7 @@ namespace kvstore::wire {
 inline constexpr uint32_t kDemandSpacesMax = 1 << 16;
 inline constexpr uint32_t kSamplesMax = 1 << 17;        // keys or matches that wait at one master
 inline constexpr uint32_t kRecordedNamesMax = 1 << 20;  // between two polls
+inline constexpr uint32_t kTallyKeysMax = 2 * kBatchBlocksMax;
 
 // A master is sent only the keys from the first missing one on.
 struct Explain {
@@ -32,6 +34,38 @@ struct Explained {
   }
 };
 
+using UnreadBlocks = std::array<uint64_t, kNumUnread>;  // by their cause
+
+// A lookup that stands for a match. Unless it is a `chain`, each key is a match of its own.
+struct Looked {
+  std::vector<BlockKey> keys;
+  uint32_t hits = 0;  // the leading keys, which were found
+  bool chain = true;
+  bool cut_off = false;  // The client cannot reach some nodes, and took their blocks for missing.
+  void fields(auto& c) { c.list(keys)(hits)(chain)(cut_off); }
+};
+// What only a client knows of its hits and misses, since its last Tally.
+struct Tally {
+  static constexpr Type kType = Type::kTally;
+  std::vector<Looked> lookups;
+  UnreadBlocks unread{};  // of the hits of these lookups, and of earlier matches
+  uint32_t block_tokens = 0;
+  std::vector<Prompt> prompts{};  // for the adaptive policy, of a client that makes no matches
+  void fields(auto& c) {
+    c.list(lookups, kTallyKeysMax, 10);
+    for (uint64_t& count : unread) c(count);
+    c(block_tokens).list(prompts, kTallyKeysMax, 5);
+    for (Prompt& prompt : prompts) prompt.fields4(c);
+  }
+  size_t num_keys() const {
+    size_t keys = 0;
+    for (const Looked& looked : lookups) keys += looked.keys.size();
+    for (const Prompt& prompt : prompts) keys += prompt.keys.size();
+    return keys;
+  }
+};
+using Tallied = Bare<Type::kTallied>;
+
 // The blocks that one namespace's matches have found and missed.
 struct SpaceDemand {
   std::string digest;
@@ -43,6 +77,10 @@ struct SpaceDemand {
   void fields(auto& c) {
     c(digest, 32)(label)(record)(block_tokens)(dram_hits)(ssd_hits);
     for (uint64_t& count : missed) c(count);
+  }
+  UnreadBlocks unread{};  // of the hits
+  void fields4(auto& c) {
+    for (uint64_t& count : unread) c(count);
   }
 };
 
@@ -66,6 +104,9 @@ struct LiveCurve {
     c(dram_bytes)(ssd_bytes)(policy, 64).list(points, 64, 13)(held_blocks)(blocks)(window)(shift);
     c(real_hits_ppm);
   }
+  std::string in_force{};  // `policy`, or "lru" while the adaptive one gains nothing
+  int64_t gain_ppm = 0;    // of the adaptive policy over LRU
+  void fields4(auto& c) { c(in_force, 64)(gain_ppm); }
 };
 using AskDemand = Bare<Type::kDemand>;
 struct DemandIs {
@@ -73,6 +114,12 @@ struct DemandIs {
   std::vector<SpaceDemand> spaces;
   LiveCurve curve;  // It is empty for a tenant's token.
   void fields(auto& c) { c.list(spaces, kDemandSpacesMax, 124)(curve); }
+  int64_t period = 0;  // since the oldest of the counts began
+  void fields4(auto& c) {
+    c(period);
+    curve.fields4(c);
+    for (SpaceDemand& space : spaces) space.fields4(c);
+  }
 };
 
 // The sampled keys of one match, as masters pass them to each other.

@@ -5,8 +5,8 @@
 #include <set>
 
 #include "cluster/scheduler.h"
-#include "stripes/stripe.h"
 #include "server/service.h"
+#include "stripes/stripe.h"
 
 namespace kvstore::sim {
 
