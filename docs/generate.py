@@ -132,7 +132,7 @@ def sizes() -> Iterator[str]:
     )
     block = f"{sizing.INDEX_BLOCK_BYTES}"
     yield f"| a block, at each master | {block}; {listed} |"
-    yield f"| the same under `adaptive`, on nodes without an SSD | {sizing.PLAN_BLOCK_BYTES} more |"
+    yield f"| the same under `adaptive` | {sizing.PLAN_BLOCK_BYTES} more |"
     yield ""
     yield "| `--block-size` | blocks a host | a node | a master for 1 host | 16 hosts | 128 hosts |"
     yield "| ---: " * 6 + "|"
@@ -158,8 +158,7 @@ def chart_terms() -> str:
     }
     master = {
         "mib": sizing.MASTER_BYTES,
-        "mibPerTib": sizing.index_bytes(shape, TIB, adaptive=False),
-        "plannedMibPerTib": sizing.index_bytes(shape, TIB),
+        "mibPerTib": sizing.index_bytes(shape, TIB),
     }
     terms = {
         daemon: {name: -(-size // MIB) for name, size in each.items()}

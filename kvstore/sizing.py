@@ -25,7 +25,7 @@ CHECKSUM_BYTES: Final = 4  # in each of those three
 INDEX_BLOCK_BYTES: Final = 112  # with up to two replicas of shards, and why another block has gone
 LIST_BYTES: Final = 16  # for more of them
 LISTED_SHARD_BYTES: Final = 8
-PLAN_BLOCK_BYTES: Final = 170  # under `adaptive`, for nodes without an SSD
+PLAN_BLOCK_BYTES: Final = 170  # under `adaptive`
 
 PAGE_BYTES: Final = 4096
 HUGE_PAGE_BYTES: Final = 2 << 20
@@ -77,7 +77,7 @@ def index_bytes(
 ) -> int:
     """What a full node adds to each master. Replicas cost less than other blocks."""
     each = INDEX_BLOCK_BYTES
-    if adaptive and not ssd_bytes:
+    if adaptive:
         each += PLAN_BLOCK_BYTES
     if shape.ranks > 2:
         each += LIST_BYTES + LISTED_SHARD_BYTES * shape.ranks

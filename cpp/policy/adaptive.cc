@@ -92,6 +92,8 @@ void AdaptivePolicy::move(BlockId id, Share share) {
 
 void AdaptivePolicy::evict(BlockId id, uint64_t name) {
   change(id, [](Block& one) { one.kept = false; });
+  if (const Block& gone = blocks_[id]; gone.parent != kNoBlock && blocks_[gone.parent].of == gone.of)
+    shares_[gone.share].rest = {gone.since, gone.parent};
   set_parent(id, kNoBlock);
   --num_kept_;
   --shares_[blocks_[id].share].num_kept;
@@ -201,6 +203,9 @@ void AdaptivePolicy::release(BlockId id, uint64_t put) {
 // Small additions to long chains can put all blocks in grace. The oldest graces then end early.
 std::optional<AdaptivePolicy::BlockId> AdaptivePolicy::victim(Share share) {
   if (!std::exchange(evicting_, true) || new_evictions_ > kEvictionsPerTraining) train();
+  if (const auto [since, id] = shares_[share].rest;
+      id != kNoBlock && blocks_[id].is_leaf() && blocks_[id].since == since && blocks_[id].share == share)
+    return id;
   while (true) {
     const auto found = worst_leaf(share);
     if (found || size(share) == 0 || !grace_.oldest()) return found;

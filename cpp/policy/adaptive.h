@@ -3,7 +3,8 @@
 // Prompts name whole chains, so its blocks form trees, and only a leaf is a victim: tails go before
 // heads. The victim is the leaf that promises the fewest hits (reuse_model.h), which may be that of
 // a new prompt whose grace has ended (grace.h). Of each class only the oldest and the newest leaf
-// are compared.
+// are compared. The rest of a victim's prompt goes next, since a model with windows or states has
+// no hit without the tail.
 //
 // A *turn* is one prompt, which may be named in several pieces. A block's class is that of its last
 // turn: the pause before it, and the number of blocks that it added. Evicted blocks go on teaching
@@ -68,6 +69,7 @@ class AdaptivePolicy {
   struct OfShare {
     std::map<Class, Leaves> leaves;  // A class may have none.
     size_t num_kept = 0;
+    Leaves::value_type rest{0, kNoBlock};  // the last victim's time, and its parent
   };
   struct Turn {
     uint64_t last_name = 0;

@@ -294,6 +294,13 @@ def demand_figures(demand: Demand) -> Iterator[Metric]:
     for point in demand.curve.points:
         curve.add_metric([f"{point.factor:g}"], point.hit_ratio)
     yield curve
+    words = "1 for the eviction policy in force; it is lru while adaptive measures no gain"
+    policy = GaugeMetricFamily("kvstore_policy_in_force", words, labels=["policy"])
+    for name in sorted({demand.curve.policy, demand.policy_in_force, "lru"} - {""}):
+        policy.add_metric([name], name == demand.policy_in_force)
+    yield policy
+    words = "The adaptive policy's recent hit ratio less that of LRU; 0 under another policy"
+    yield GaugeMetricFamily("kvstore_policy_gain_ratio", words, demand.gain_over_lru or 0)
 
 
 def tenant_demand_figures(demand: Demand, spaces: Sequence[Mapping[str, Any]]) -> Iterator[Metric]:

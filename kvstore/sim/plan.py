@@ -124,15 +124,13 @@ def plan_of_trace(
     on_ssd: bool,
     advance: Callable[[], None] = lambda: None,
 ) -> Plan:
-    """`today` are the bytes of DRAM and of SSD, or zeros. An SSD tier evicts as lru does."""
+    """`today` are the bytes of DRAM and of SSD, or zeros."""
     other = NODE_POLICY if policy == "lru" else "lru"
     sizes = []
     for total in sizes_for(trace, token_bytes, sum(today)):
         dram, ssd = _tiers(total, today[0], on_ssd or today[1] > 0)
         blocks = max(1, total // (token_bytes * trace[0].block_tokens))
-        names = ("lru", "lru") if ssd > dram else (policy, other)
-        ratios = {name: replay_cache(trace, name, blocks).token_hit_ratio for name in set(names)}
-        ratio, beside = (ratios[name] for name in names)
+        ratio, beside = (replay_cache(trace, name, blocks).token_hit_ratio for name in (policy, other))
         sizes.append(Size(dram, ssd, ratio, total == sum(today), other_hit_ratio=beside))
         advance()
     summary = summarize(trace)

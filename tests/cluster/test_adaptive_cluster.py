@@ -162,11 +162,11 @@ def test_blocks_that_a_dead_master_wanted_go_in_the_end(pool):
 
 
 @pytest.mark.long
-def test_a_model_with_a_window_is_left_to_lru(pool):
+def test_chains_that_are_of_no_use_alone_are_left_to_lru(pool):
     start(pool)
     ranks = engine(pool)
     for store in ranks.stores:
-        store._native.evict_by_lru()  # as `register_groups` does for several groups
+        store._native.evict_by_lru()  # as SGLang's backend does for several pools
     assert run_agents(ranks.serve, 6) < 0.1
 
 

@@ -1,4 +1,4 @@
-// Eviction plans: the master's verdicts, and what a node makes of them.
+// Eviction plans: their verdicts, and what a node makes of them.
 #include "core.h"
 #include "master/eviction_planner.h"
 #include "values/chain.h"
@@ -24,7 +24,7 @@ struct PlannedNode {
   void judge(uint32_t first, uint32_t count, bool wanted, Nanos horizon = kStart) {
     wire::EvictionPlan plan{{}, true, horizon, kStart};
     for (const BlockKey& key : keys_of(first, count)) plan.verdicts.push_back({key, wanted});
-    core.blocks.planned.apply(plan, now);
+    core.blocks.verdicts.apply(plan, now);
   }
   bool holds(uint32_t block) const { return core.blocks.table.holds(key_of(block), core.space); }
 
@@ -70,38 +70,107 @@ TEST_CASE("without a recent plan a node evicts by LRU") {
 
 TEST_CASE("the master names tails first, and only while the nodes lack room") {
   Index index(0);
-  EvictionPlanner planner(index);
-  const std::vector<BlockKey> chain = keys_of(0, 96);
+  const Tenancy tenancy;
+  EvictionPlanner planner(index, tenancy);
   const Index::Incarnation life = index.begin(1);
   std::vector<Index::Event> events;
-  events.reserve(chain.size());
-  for (const BlockKey& key : chain) events.push_back({{key, TierKind::kMemory}, life});
+  for (const BlockKey& key : keys_of(0, 96)) events.push_back({{key, TierKind::kMemory}, life});
   index.apply(events);
-  planner.matched({chain}, kStart);
+  planner.add({keys_of(0, 48)}, kStart);
+  planner.add({keys_of(48, 48)}, kStart);
   const MemberTable members{{1, std::make_shared<Member>()}};
-  members.at(1)->node.number = 1;
-  EvictionPlanner::NodeRoom room{96 * kBlockBytes, kBlockBytes, {true, 0, 8 * kBlockBytes}};
-  room.load.spare_bytes = 0;
-  const auto wanted = planner.exchange(members, 1, room, {}, true, kStart).verdicts;
+  wire::Report report;
+  report.node = members.at(1)->node.number = 1;
+  report.planned_bytes = 104 * kBlockBytes;
+  report.block_bytes = kBlockBytes;
+  report.state.load.free_bytes = 8 * kBlockBytes;
+  const auto wanted = planner.exchange(members, report, {}, true, kStart).verdicts;
   CHECK(std::ranges::count(wanted, true, &wire::Verdict::wanted) == 96);
   CHECK(wanted.size() == 96);
 
-  room.load.free_bytes = 0;
-  const auto victims = planner.exchange(members, 1, room, {}, true, kStart).verdicts;
+  report.state.load.free_bytes = 0;
+  const auto victims = planner.exchange(members, report, {}, true, kStart).verdicts;
   REQUIRE(victims.size() == 2);
-  CHECK((victims[0].key == chain[95] && victims[1].key == chain[94] && !victims[0].wanted));
+  CHECK((victims[0].key == key_of(47) && victims[1].key == key_of(46) && !victims[0].wanted));
   CHECK(members.at(1)->verdicts.coming_bytes == 2 * kBlockBytes);
-  CHECK(!planner.exchange(members, 1, room, {}, false, kStart).in_force);
+  CHECK(planner.exchange(members, report, {}, false, kStart).verdicts.empty());
+  CHECK(members.at(1)->verdicts.coming_bytes == 0);
 }
 
 TEST_CASE("a match counts by its shards, so that one cannot hold the master for long") {
-  Index index(0);
-  EvictionPlanner planner(index);
+  Prompts prompts;
   std::vector<BlockKey> chain = keys_of(0, 4096);
-  for (BlockKey& key : chain)  // rank 0 of 256
-    std::ranges::copy(std::array<uint8_t, 4>{0, 0, 1, 0}, key.bytes.begin() + kChainBytes);
-  planner.matched({chain}, kStart);
-  CHECK(planner.take_prompts().at(0).keys.size() == 2048);
+  for (BlockKey& key : chain) key = with_shard(key, {0, 256});
+  prompts.add({chain}, kStart);
+  CHECK(prompts.take_all().at(0).keys.size() == 2048);
+}
+
+TEST_CASE("a prompt of several groups has all of a full one, and only the end of a window") {
+  std::vector<wire::Group> groups(3, {.sizes = {1}});
+  groups[1].mask.bytes[1] = 1;  // Its keys are those of the blocks from 256 on.
+  groups[1].step = 2;
+  groups[2].mask.bytes[1] = 2;
+  groups[2].window = 2;
+  std::vector<uint32_t> numbers;
+  for (const BlockKey& key : chain_of_groups(keys_of(0, 5), groups, 0))
+    numbers.push_back(number_of(key));
+  CHECK(numbers == std::vector<uint32_t>{0, 1, 257, 2, 3, 259, 515, 516, 4});
+}
+
+// It holds what it is given, and keeps the last verdict on each block.
+struct FakeStore : Plan::Store {
+  bool holds(const BlockKey& key) override { return held.contains(number_of(key)); }
+  std::vector<bool> judge(std::span<const BlockKey> keys, bool wanted) override {
+    std::vector<bool> found;
+    for (const BlockKey& key : keys) {
+      verdicts[number_of(key)] = wanted;
+      found.push_back(holds(key));
+    }
+    return found;
+  }
+  void serve(uint32_t first, Plan::Tenant tenant = 0) {
+    for (uint32_t block = first; block < first + 48; ++block) held.insert(block);
+    plan.matched(keys_of(first, 48), 0, tenant, now += 10'000 * kMillisecond);
+    while (plan.evict_one()) continue;
+  }
+  size_t num_unwanted(uint32_t first, uint32_t end) const {
+    return static_cast<size_t>(std::count_if(verdicts.lower_bound(first), verdicts.lower_bound(end),
+                                             [](const auto& verdict) { return !verdict.second; }));
+  }
+  std::set<uint32_t> held;
+  std::map<uint32_t, bool> verdicts;
+  Nanos now = kStart;
+  Plan plan{*this, 0};
+};
+
+TEST_CASE("a tenant at its quota has victims of its own, also if its blocks are the newest") {
+  FakeStore store;
+  for (uint32_t prompt = 0; prompt < 4; ++prompt) store.serve(100 * prompt);
+  for (uint32_t prompt = 0; prompt < 4; ++prompt) store.serve(1000 + 100 * prompt, 7);
+  CHECK(store.num_unwanted(1000, 2000) == 0);
+  store.plan.set_at_quota({7});
+  store.plan.scrub();
+  store.serve(1300, 7);
+  CHECK(store.num_unwanted(1000, 2000) == 4);
+  CHECK(store.plan.audit() == "");
+}
+
+TEST_CASE("a plan shrinks by the blocks that a dead node has lost") {
+  FakeStore store;
+  for (uint32_t prompt = 0; prompt < 4; ++prompt) store.serve(100 * prompt);
+  std::erase_if(store.held, [](uint32_t block) { return block < 200; });
+  store.plan.scrub();
+  store.serve(300);
+  CHECK(store.num_unwanted(0, 1000) == 2 * 48 + 2);
+  CHECK(store.plan.audit() == "");
+}
+
+TEST_CASE("a put extends only a prompt that a match has named, and shares its verdict") {
+  FakeStore store;
+  for (uint32_t prompt = 0; prompt < 2; ++prompt) store.serve(100 * prompt);
+  for (const uint32_t parent : {47U, 147U, 247U}) store.plan.extended(keys_of(parent, 3));
+  CHECK((!store.verdicts.at(49) && store.verdicts.at(149) && !store.verdicts.contains(249)));
+  CHECK(store.plan.audit() == "");
 }
 
 }  // namespace

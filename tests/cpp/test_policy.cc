@@ -11,6 +11,7 @@
 #include <set>
 
 #include "core.h"
+#include "node/own_planner.h"
 #include "policy/policy_cache.h"
 
 using namespace kvstore;
@@ -200,6 +201,7 @@ TEST_CASE("a table evicts as the cache of studies does, by every policy") {
     const auto policy = static_cast<PolicyKind>(kind);
     Core core(kFrames, {7, Chats::kLongest, true, policy});
     Session session(core.blocks, core.space, core.limits);
+    OwnPlanner planner(core.blocks, core.segment->bytes());
     PolicyCache cache(policy, capacity);
     Chats chats;
     size_t hits = 0, hits_of_cache = 0;
@@ -212,6 +214,8 @@ TEST_CASE("a table evicts as the cache of studies does, by every policy") {
       const auto missing = std::ranges::find_if(
           keys, [&](const BlockKey& key) { return !core.blocks.table.holds(key, core.space); });
       const auto held = static_cast<size_t>(missing - keys.begin());
+      planner.add({keys}, now);
+      planner.before_put(now);
       if (held > 0) session.release(*session.lookup(std::span(keys).first(held), 0, true, now));
       const std::vector<uint64_t> lengths(keys.size() - held, kBytes);
       const auto put =

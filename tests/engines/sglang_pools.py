@@ -171,6 +171,19 @@ def check_every_layout_comes_back_into_other_pages():
         assert (writer.get_stats().backup_pgs, reader.get_stats().prefetch_pgs) == ([3], [3])
 
 
+def check_the_plan_hears_of_lookups_and_saves_under_the_pages_keys():
+    keys, made = hashes(4), backend(mha("page_first"))
+    with mock.patch.object(kvstore.Store, "_name_prompt") as named:
+        made.batch_exists(keys[1:3], HiCacheStorageExtraInfo(keys[:1]))
+        save(made, keys[3:], 1, prefix=keys[:3])
+    names = made._pools["kv"].names(keys)
+    assert named.call_args_list == [
+        mock.call(names[:3], 1, saved=False),
+        mock.call(names[2:], 1, saved=True),
+    ]
+    assert made._store.exists(names[3:]).all()
+
+
 def check_ranks_stages_and_dtypes_are_kept_apart():
     keys, pool, own = hashes(1), mha("page_first"), {"tp_size": 2, "pp_size": 2, "attn_cp_size": 2}
     save(backend(pool, **own), keys, 1)

@@ -119,3 +119,17 @@ def test_lookups_and_failed_loads_count_in_the_hit_ratio(chunks):
     chunks.load(2, lookups, NAMES[:1], [4])
     chunks.wait()
     assert store.demand().hit_ratio == 1 / 3
+
+
+def test_a_named_prompt_is_planned_under_the_keys_of_its_saves():
+    """Agents whose prompts do not all fit hit nothing under LRU."""
+    spec = kvstore.BlockSpec("tier", block_bytes=4096)
+    store = kvstore.open(spec, dram="2MiB", policy="adaptive")
+    chunks = Chunks(store, np.zeros((60, 4096), np.uint8), Warnings(logging.getLogger("tier"), "here"))
+    for turn in range(160):
+        names = [b"%d of %d" % (number, turn % 16) for number in range(60)]
+        chunks.name_prompt(b"salt", names)
+        chunks.save(turn, b"salt", [Chain(names, range(60))])
+        chunks.wait()
+    assert store.demand().policy_in_force == "adaptive"
+    chunks.close()

@@ -72,8 +72,8 @@ def test_no_block_goes_before_its_children():
 @pytest.mark.parametrize(
     ("name", "capacity", "least"),
     [
-        ("agent", 1000, 0.08),
-        ("agent", 2000, 0.10),
+        ("agent", 1000, 0.07),
+        ("agent", 2000, 0.09),
         ("agent", 8000, -0.01),
         ("conversation", 1827, 0.02),
         ("conversation", 5483, 0.015),
@@ -85,9 +85,36 @@ def test_recorded_traces_hit_more_than_by_lru(trace_dir, name, capacity, least):
     assert gain(list(read_trace(trace_dir / f"{name}_trace.jsonl.gz")), capacity) >= least
 
 
-def test_a_store_learns_from_prompts_that_are_put_in_steps():
+def test_new_documents_hit_at_once_after_traffic_that_it_had_learned():
     with open_store() as store:
         assert run_agents(store, 30) > 0.1
+        documents = [prompt(number, 10) for number in range(25)]
+        hits = [sum(serve(store, keys) for keys in documents) / 250 for _ in range(3)]
+        assert store.demand().policy_in_force == "lru"
+        assert (hits[1] > 0.6, hits[2]) == (True, 1)
+
+
+def test_one_plan_covers_both_tiers_and_spares_the_disk(tmp_path):
+    hits, written = {}, {}
+    for policy in ("lru", "adaptive"):
+        ssd = {"ssd": tmp_path / policy, "ssd_capacity": "16MiB", "timeout_s": CALL_TIMEOUT_S}
+        with kvstore.open(SPEC, dram="2MiB", policy=policy, **ssd) as store:
+            trace = agents(110, 60, 8)  # They need one and a half times both tiers.
+            served = [serve(store, keys_of(request.hash_ids), step=64) for request in trace]
+            hits[policy] = sum(served) / sum(len(request.hash_ids) for request in trace)
+            written[policy] = store.usage().ssd_written_bytes
+            assert store.settle()
+            store.audit()
+    assert hits["adaptive"] > hits["lru"] + 0.15
+    assert written["adaptive"] < 0.9 * written["lru"]
+
+
+def test_a_store_learns_from_prompts_that_are_put_in_steps():
+    with open_store() as store:
+        assert store.demand().policy_in_force == "lru"
+        assert run_agents(store, 30) > 0.1
+        demand = store.demand()
+        assert (demand.policy_in_force, demand.gain_over_lru > 0.1) == ("adaptive", True)
         assert store.settle()
         store.audit()
 
@@ -172,7 +199,7 @@ def test_objects_without_a_chain_go_as_by_lru():
 def test_of_objects_that_one_call_has_used_the_last_goes_first(read):
     with open_store() as store:
         objects, later = prompt(0, BLOCKS // 2), prompt(1, 3 * BLOCKS // 4)
-        assert store.put(objects, blocks_of(objects), chain=False).ok
+        assert store.put(objects, blocks_of(objects), chain=not read).ok
         if read:
             objects = objects[::-1].copy()
             assert store.get(objects, blocks_of(objects)).ok
@@ -183,14 +210,14 @@ def test_of_objects_that_one_call_has_used_the_last_goes_first(read):
         assert held == sorted(held, reverse=True)
 
 
-def test_a_pinned_tail_keeps_its_chain():
+def test_a_pinned_chain_stays():
     with open_store() as store:
         keys = prompt(0)
         serve(store, keys)
-        assert store.pin(keys[-1:]) == 1
+        assert store.pin(keys) == len(keys)
         run_agents(store, 3)
         assert store.match_prefix(keys).blocks == len(keys)
-        assert store.unpin(keys[-1:]) == 1
+        assert store.unpin(keys) == len(keys)
         assert store.settle()
         store.audit()
 

@@ -119,6 +119,7 @@ class KvstoreHiCache(HiCacheStorage):
                 'set "hicache_storage_pass_prefix_keys": true; without it, eviction may take a '
                 "prompt's head before its tail",
             )
+        self._name_prompt(keys, extra_info, saved=True)
         return self._save(self._pools["kv"], keys, host_indices, _prefix(extra_info))
 
     def batch_set_v2(self, transfers: list[Any], extra_info: Any = None) -> dict[str, list[bool]]:
@@ -157,6 +158,7 @@ class KvstoreHiCache(HiCacheStorage):
         pages = self._pools["kv"]
         if not pages.block_bytes:  # Its pages are in other pools, which this call does not name.
             return 0
+        self._name_prompt(keys, extra_info)
         if (held := self._held([pages], keys)) is None:
             return 0
         return self._counted([pages], keys, int(restorable(held[0], None).sum()))
@@ -169,6 +171,7 @@ class KvstoreHiCache(HiCacheStorage):
         names = [PoolName.KV, *(each.name for each in others)]
         windows = [None, *(_window(each) for each in others)]
         pools = [self._pools[str(name)] for name in names]
+        self._name_prompt(keys, extra_info)
         if (held := self._held(pools, keys)) is None:
             return PoolTransferResult(0, {}, [])
         ends = [restorable(*pool) for pool in zip(held, windows, strict=True)]
@@ -180,6 +183,16 @@ class KvstoreHiCache(HiCacheStorage):
         by_all = (np.flatnonzero(np.logical_and.reduce(ends)) + 1).tolist()
         hits = self._counted(pools, keys, by_all[-1] if by_all else 0)
         return PoolTransferResult(hits, longest, by_all)
+
+    def _name_prompt(self, keys: list[str], extra_info: Any, *, saved: bool = False) -> None:
+        """Each rank has chains of its own. SGLang looks a prompt up only as far as the first miss,
+        so the adaptive policy hears of the rest when it is saved."""
+        prefix = getattr(extra_info, "prefix_keys", None)
+        if prefix is None or len(self._pools) > 1 or not keys or self._stale():
+            return
+        with contextlib.suppress(StoreClosed):
+            named = _chain(self._pools["kv"], prefix[-1:] if saved else prefix, keys)
+            self._store._name_prompt(*named, saved=saved)
 
     def _counted(self, pools: list[Pages], keys: list[str], hits: int) -> int:
         """Counts a lookup by each page's first block, and returns `hits`. All ranks make the same

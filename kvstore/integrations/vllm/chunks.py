@@ -78,6 +78,10 @@ class Chunks:
 
     # ---- lookup
 
+    def name_prompt(self, salt: bytes, names: Sequence[bytes]) -> None:
+        """vLLM looks up only what its own caches lack, and the adaptive policy needs the chain."""
+        self._store._name_prompt(self._keys([_salted(salt, name) for name in names]))
+
     def lookup(self, lookups: Lookups, name: bytes) -> bool | None:
         """Whether the store has the chunk; None until `flush` has asked and `poll` has heard."""
         if name not in lookups.held:

@@ -110,7 +110,16 @@ class KvstoreTier(_Base):
         if tracked is None:
             tracked = _Tracked(request, Lookups(self._salt_of(request)), outdated=False)
             self._tracked[request.request_id] = tracked
+            self._name_prompt(tracked)
         tracked.outdated = self._caches_outdated
+
+    def _name_prompt(self, tracked: _Tracked) -> None:
+        group, *others = self._offloading.groups
+        step = group.hashes_per_chunk
+        hashes = tracked.request.block_hashes[step - 1 :: step]
+        if hashes and not others and group.sliding_window_size_in_chunks is None:
+            names = [_vllm.make_offload_key(each, group.group_idx) for each in hashes]
+            self._chunks.name_prompt(tracked.lookups.salt, names)
 
     def _salt_of(self, request: Any) -> bytes:
         """vLLM's hashes leave out which positions of a mixed prompt are embeddings."""

@@ -151,8 +151,7 @@ securityContext:
 {{- define "kvstore.indexMib" -}}
 {{- $terms := (.Files.Get "files/sizing.json" | fromJson).master -}}
 {{- $ssd := mul (len .Values.node.ssd.disks) (include "kvstore.mib" .Values.node.ssd.capacity) -}}
-{{- $each := ternary $terms.plannedMibPerTib $terms.mibPerTib (eq $ssd 0) -}}
-{{- add1 (div (mul (add (include "kvstore.mib" .Values.node.dram) $ssd) $each) 1048576) -}}
+{{- add1 (div (mul (add (include "kvstore.mib" .Values.node.dram) $ssd) $terms.mibPerTib) 1048576) -}}
 {{- end -}}
 
 {{/* Takes the values of node.ssd: the volumeClaimTemplates of the profile baseline. */}}
