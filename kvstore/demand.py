@@ -33,6 +33,7 @@ UNREAD_CAUSES: Final = {
     "vanished": "was found, but was evicted or removed before its read",
     "damaged": "was found, but its read failed the checksum",
     "load_failed": "was found, but an engine's worker could not load it",
+    "incomplete": "was found, but another KV group of its tokens was not",
 }
 SENTENCES: Final = CAUSES | UNREAD_CAUSES
 TIERS: Final = ("dram", "ssd")
@@ -91,7 +92,7 @@ class Explanation:
 @dataclass(frozen=True, slots=True)
 class NamespaceDemand:
     """The tokens that one namespace's matches have found, by tier, and missed, by cause.
-    `unread_tokens` are those of `hit_tokens` that clients then could not read, by cause.
+    `unread_tokens` is as in `Demand`.
     """
 
     id: str
@@ -164,7 +165,7 @@ class Demand:
 
     namespaces: a `NamespaceDemand` for each namespace.
     curve: the `LiveCurve` of the hit ratio over capacity.
-    period_s: the time since that start; 0 from a server before 0.4.
+    period_s: the time since then; 0 before 0.4.
     """
 
     namespaces: tuple[NamespaceDemand, ...]
@@ -231,10 +232,18 @@ def period_text(period_s: float) -> str:
     return f"in the last {duration_text(period_s)}" if period_s else "since the start"
 
 
-def gain_text(curve: LiveCurve) -> str:
+def read_share(demand: Demand) -> float:
+    """The share of the found tokens that clients could read. The curve knows only what is found."""
+    found = sum(demand.hit_tokens.values())
+    return saved_tokens(demand.namespaces) / found if found else 1.0
+
+
+def gain_text(demand: Demand) -> str:
     """What twice the memory would add to the hit ratio, as "+4.2 points"; empty without a curve."""
-    today, twice = curve.at(1), curve.at(2)
-    return f"{100 * (twice.hit_ratio - today.hit_ratio):+.1f} points" if today and twice else ""
+    today, twice = demand.curve.at(1), demand.curve.at(2)
+    if today is None or twice is None:
+        return ""
+    return f"{100 * read_share(demand) * (twice.hit_ratio - today.hit_ratio):+.1f} points"
 
 
 def differences(ours: Mapping[str, str], theirs: Mapping[str, str]) -> dict[str, tuple[str, str]]:

@@ -87,6 +87,13 @@ void count_lookup(Store& store, const py::buffer& keys, const std::string& codes
   call->read_counts.looked_up(asked, statuses, chain, were_read);
 }
 
+void count_unread(Store& store, const std::string& cause, uint64_t blocks) {
+  const Store::Call call(store);
+  const auto* const named = std::ranges::find(kUnreadNames, cause);
+  if (named == kUnreadNames.end()) raise_error("InvalidArgument", "no cause of an unread block");
+  call->read_counts.add_unread(static_cast<Unread>(named - kUnreadNames.begin()), blocks);
+}
+
 }  // namespace
 
 void bind_demand(py::module_& m, NodeClass& node, StoreClass& store) {
@@ -110,10 +117,7 @@ void bind_demand(py::module_& m, NodeClass& node, StoreClass& store) {
   store.def("explain", &explain_keys)
       .def("count_lookup", &count_lookup, py::arg("keys"), py::arg("codes"), py::arg("chain"),
            py::arg("were_read"))
-      .def("count_failed_load",
-           [](Store& self, uint64_t blocks) {
-             Store::Call(self)->read_counts.add_unread(Unread::kLoadFailed, blocks);
-           })
+      .def("count_unread", &count_unread, py::arg("cause"), py::arg("blocks"))
       .def("set_block_tokens",
            [](Store& self, uint32_t tokens) { Store::Call(self)->set_block_tokens(tokens); })
       .def("demand", [](Store& self) {

@@ -29,9 +29,16 @@ inline constexpr std::array<std::string_view, 11> kCauseNames = {
 inline constexpr uint8_t kNumCauses = kCauseNames.size();
 
 // Why a client could not read a block that was found. These numbers are those of messages too.
-enum class Unread : uint8_t { kUnreachable, kTimedOut, kVanished, kDamaged, kLoadFailed };
-inline constexpr std::array<std::string_view, 5> kUnreadNames = {
-    "unreachable", "timed_out", "vanished", "damaged", "load_failed"};
+enum class Unread : uint8_t {
+  kUnreachable,
+  kTimedOut,
+  kVanished,
+  kDamaged,
+  kLoadFailed,
+  kIncomplete
+};
+inline constexpr std::array<std::string_view, 6> kUnreadNames = {
+    "unreachable", "timed_out", "vanished", "damaged", "load_failed", "incomplete"};
 inline constexpr uint8_t kNumUnread = kUnreadNames.size();
 
 struct Departure {

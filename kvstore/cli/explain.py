@@ -208,7 +208,7 @@ def summary_lines(demand: Demand) -> list[str]:
     lines = [hit_ratio_line(demand)]
     if shares := [f"{cause} {count / demand.tokens:.1%}" for cause, count in misses_of(demand)]:
         lines.append(f"missed: {', '.join(shares)}; see kvstore explain")
-    if gain := gain_text(demand.curve):
+    if gain := gain_text(demand):
         window = duration_text(demand.curve.window_s)
         lines.append(f"twice the memory: {gain}, by the traffic of {window}; see kvstore plan")
     if demand.curve.doubt:

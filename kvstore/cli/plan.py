@@ -157,8 +157,7 @@ def plan_command(
         print_json(_fields(plan, costs, cheapest) | (hit_ratio_fields(demand) if demand else {}))
         return
     if demand:
-        print(hit_ratio_line(demand))
-        print(f"Simulated for each size, by the traffic of {duration_text(plan.period_s)}:")
+        print(f"{hit_ratio_line(demand)}\nSimulated for each size:")
     _print(plan, costs, cheapest)
 
 

@@ -21,6 +21,7 @@ from kvstore.demand import (
     gain_text,
     misses_of,
     period_text,
+    read_share,
     saved_tokens,
 )
 
@@ -133,11 +134,12 @@ def _twice(demand: Demand) -> str:
     body = "<p>The curve begins once matched blocks are stored.</p>"
     if today and twice:
         sizes = Axis([point.size_bytes for point in curve.points], _size, logarithmic=True)
-        ratios = [(point.size_bytes, point.hit_ratio) for point in curve.points]
+        share = read_share(demand)
+        ratios = [(point.size_bytes, share * point.hit_ratio) for point in curve.points]
         early = "" if twice.filled else "<p>The traffic has not filled that size yet.</p>"
         early += f"<p>{curve.doubt}</p>" if curve.doubt else ""
         body = (
-            f"<b>{gain_text(curve)}</b> by the traffic of {duration_text(curve.window_s)}{early}"
+            f"<b>{gain_text(demand)}</b> by the traffic of {duration_text(curve.window_s)}{early}"
             f"{chart(sizes, RATIO, ratios, marks=[(today.size_bytes, 'today')])}"
         )
     return f"<article><h2>What twice the memory would give</h2>{body}</article>"

@@ -158,6 +158,8 @@ class GroupMatcher:
             match.disk_tokens = on_disk * primary.block_tokens
             if not again and not counted:
                 self.count(chain, match)
+            elif counted and len(order) > 1:
+                self._count_incomplete(match)
             return match
 
         chain = np.ascontiguousarray(chain[: _core.BATCH_BLOCKS_MAX])
@@ -178,6 +180,14 @@ class GroupMatcher:
         codes = bytes([Status.OK] * hits + [Status.MISS] * (len(asked) - hits))
         with contextlib.suppress(StoreClosed):  # A match may be collected after the close.
             self._native.count_lookup(asked, codes, chain=True, were_read=False)
+
+    def _count_incomplete(self, match: GroupMatch) -> None:
+        """The store has counted the primary group's run, but a hit needs the other groups too."""
+        keys, group = self._keys, self._keys.primary
+        found = int(np.append(match.writers(group) == keys.own_size(group), False).argmin())
+        lacking = found - match.longest() // keys.groups[group].block_tokens
+        with contextlib.suppress(StoreClosed):
+            self._native.count_unread("incomplete", max(0, lacking))
 
     def _reaches(self, blocks: int) -> list[int]:
         """For each group, how many of the chain's blocks matter, before the end of the primary

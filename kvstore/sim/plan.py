@@ -11,7 +11,7 @@ from dataclasses import dataclass, fields
 from typing import Final
 
 from kvstore.config import NODE_POLICY
-from kvstore.demand import NO_MATCHES, Demand
+from kvstore.demand import NO_MATCHES, Demand, read_share
 from kvstore.errors import InvalidArgument
 from kvstore.replay.workload import Request, summarize
 from kvstore.sim.cache import replay_cache
@@ -96,7 +96,7 @@ def plan_of_store(demand: Demand, *, on_ssd: bool) -> Plan:
     sizes = tuple(
         Size(
             *_tiers(point.size_bytes, curve.dram_bytes, on_ssd or curve.ssd_bytes > 0),
-            point.hit_ratio,
+            point.hit_ratio * read_share(demand),
             point.factor == 1,
             point.filled,
         )

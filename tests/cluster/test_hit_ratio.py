@@ -17,6 +17,7 @@ from kvstore import _core
 from kvstore.demand import CAUSES, UNREAD_CAUSES
 from kvstore.integrations.mooncake import MooncakeDistributedStore, ReplicateConfig
 from kvstore.master.status import History, status_page
+from kvstore.sim.plan import plan_of_store
 
 OUT = np.zeros((16, BLOCK_BYTES), np.uint8)
 
@@ -95,10 +96,21 @@ def test_a_model_without_a_full_group_counts():
         assert counts(store) == (3, 1, {})
 
 
+def test_blocks_without_their_other_group_are_misses():
+    groups = [kvstore.KVGroup(block_bytes=64), kvstore.KVGroup("state", block_bytes=64)]
+    with kvstore.open(kvstore.GroupSpec("m", groups=groups), dram=2 * MIB) as store:
+        keys = store.keys(range(80))
+        cache = store.register_groups({group: [np.zeros((8, 64), np.uint8)] for group in (0, 1)})
+        cache.save(keys, [kvstore.Span(0, 0, range(4)), kvstore.Span(1, 0, [4])], tag=0)
+        cache.fence()
+        assert store.match_groups(keys).longest() == 16
+        assert counts(store) == (4, 1, {"incomplete": 3})
+
+
 def test_no_more_is_unread_than_was_found(store):
     put(store, 1)
     assert read(store, 1) == 16
-    store._native.count_failed_load(1000)
+    store._native.count_unread("load_failed", 1000)
     assert (counts(store), store.demand().hit_ratio) == ((16, 0, {"load_failed": 16}), 0)
 
 
@@ -188,7 +200,8 @@ def test_all_tools_show_one_hit_ratio_of_all_masters_and_its_period(tmp_path):
             shown = run(command, "--connect", address)
             assert re.search(r"hit ratio: 62\.5% in the last [\d.]+ s, 320 of 512 tokens", shown)
             assert command == "plan" or ("vanished" in shown and "100.0%" not in shown)
-            fields = json.loads(run(command, "--connect", address, "--json"))
+            shown = run(command, "--connect", address, "--json")
+            fields = json.loads(shown[shown.index("{") :])  # A warning may come first.
             assert fields["hit_ratio"] == 0.625
             assert 0 < fields["hit_ratio_period_s"] < 120
         for command in ("tenants", "namespaces"):
@@ -199,6 +212,17 @@ def test_all_tools_show_one_hit_ratio_of_all_masters_and_its_period(tmp_path):
         metrics = fetch(f"{page_of(pool)}/metrics")
         assert 'kvstore_unread_tokens_total{cause="vanished"} 96.0' in metrics
         assert 'kvstore_hit_tokens_total{tier="dram"} 256.0' in metrics
+
+
+def test_a_plan_promises_no_hits_that_clients_cannot_read():
+    with kvstore.open(SPEC, dram=8 * MIB, timeout_s=10) as store:
+        for _ in range(8):
+            read(store, 1), put(store, 1)
+        store._native.count_unread("load_failed", 3 * 16)
+        until(lambda: store.demand().curve.blocks == 8 * 16 and store.demand().curve.points)
+        demand = store.demand()
+    (today,) = (size for size in plan_of_store(demand, on_ssd=False).sizes if size.today)
+    assert (demand.hit_ratio, today.hit_ratio) == (0.5, pytest.approx(0.5, abs=0.01))
 
 
 def test_the_page_names_the_leader_etcd_copies_and_what_is_beyond_a_quota():

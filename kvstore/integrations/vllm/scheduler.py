@@ -536,7 +536,7 @@ class Scheduler:
                 i for i, page in enumerate(tracked.loading) if name in requests or page in pages
             )
             if (first := next(failed, None)) is not None:
-                store._native.count_failed_load(len(tracked.loading) - first)
+                store._native.count_unread("load_failed", len(tracked.loading) - first)
                 tracked.loading = ()
 
     def busy(self) -> bool:
