@@ -4,11 +4,11 @@
 
 namespace kvstore {
 
-std::vector<BlockKey> chain_of_groups(std::span<const BlockKey> chain,
+wire::Prompt prompt_of_groups(std::span<const BlockKey> chain,
                                       std::span<const wire::Group> groups, uint16_t rank) {
   const wire::Group& first = groups.front();
   std::vector<BlockKey> own = keys_of_group(chain, first, {rank, first.sizes.front()});
-  if (groups.size() == 1 || own.empty()) return own;
+  if (groups.size() == 1 || own.empty()) return {std::move(own)};
   const size_t end = own.size() * first.step;  // in keys of the chain
   std::vector<std::pair<size_t, BlockKey>> by_end;
   for (size_t i = 0; i + 1 < own.size(); ++i) by_end.emplace_back((i + 1) * first.step, own[i]);
@@ -22,7 +22,8 @@ std::vector<BlockKey> chain_of_groups(std::span<const BlockKey> chain,
   std::ranges::stable_sort(by_end, {}, &std::pair<size_t, BlockKey>::first);
   std::vector<BlockKey> all(by_end.size() + 1, own.back());
   std::ranges::transform(by_end, all.begin(), &std::pair<size_t, BlockKey>::second);
-  return all;
+  const auto has_window = [](const wire::Group& group) { return group.window > 0; };
+  return {.keys = std::move(all), .needs_tail = std::ranges::any_of(groups, has_window)};
 }
 
 size_t num_shards(const BlockKey& key) { return Plan::is_shard(key) ? world_size_of(key) : 1; }
@@ -69,7 +70,7 @@ void Prompts::feed(Plan& plan, size_t work_max,
     if (prompt.extends) {
       plan.extended(prompt.keys);
     } else {
-      plan.matched(prompt.keys, prompt.skip, tenant(prompt.tenant), time);
+      plan.matched(prompt.keys, prompt.skip, tenant(prompt.tenant), time, prompt.needs_tail);
     }
   }
 }

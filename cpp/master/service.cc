@@ -94,11 +94,12 @@ Outcome locate(Master& master, const std::string& digest, const std::string& ten
   wire::Located located;
   located.settled = master.settled(now);
   located.behind = master.leadership.behind();
-  std::vector<BlockKey> of_groups;
-  if (message.counted && message.groups.size() > 1 && master.evictions.has_nodes())
-    of_groups = chain_of_groups(message.keys, message.groups, message.rank);
+  const bool is_planned = message.counted && master.evictions.has_nodes();
+  wire::Prompt prompt;
+  if (is_planned) {
+    prompt = message.groups.empty() ? wire::Prompt{message.keys} : prompt_of_groups(message.keys, message.groups, message.rank);
+  }
   if (!message.groups.empty()) find_writers(master, &message, &located);
-  const std::vector<BlockKey>& chain = of_groups.empty() ? message.keys : of_groups;
   find_runs(master, message, &located);
   if (message.counted) {
     uint64_t held = 0;
@@ -110,10 +111,11 @@ Outcome locate(Master& master, const std::string& digest, const std::string& ten
     // While the index is being filled, the client goes by what the nodes say.
     if (located.settled || master.has_all_reports())
       located.hits = count_demand(master, message, located, space, now);
-    if (master.evictions.has_nodes() && message.head.size() + chain.size() <= kBatchBlocksMax) {
-      const auto skip = static_cast<uint32_t>(message.head.size());
-      message.head.insert(message.head.end(), chain.begin(), chain.end());
-      master.evictions.add({std::move(message.head), false, skip, false, tenant}, now);
+    if (is_planned && message.head.size() + prompt.keys.size() <= kBatchBlocksMax) {
+      prompt.keys.insert(prompt.keys.begin(), message.head.begin(), message.head.end());
+      prompt.skip = static_cast<uint32_t>(message.head.size());
+      prompt.tenant = tenant;
+      master.evictions.add(std::move(prompt), now);
     }
   }
   located.map_version = master.map_version(now);

@@ -193,7 +193,7 @@ Matched LocalTransport::match(KeySpan keys, size_t skip, uint16_t ranks) {
 Matched LocalTransport::match_first_group(const wire::MatchGroups& question, KeySpan keys) {
   Matched matched = count_match(keys, question.groups.front().sizes.front());
   if (node_->planner().on() && fits_message(question.keys, question.groups))
-    node_->planner().add({chain_of_groups(question.keys, question.groups, 0)}, monotonic_now());
+    node_->planner().add(prompt_of_groups(question.keys, question.groups, 0), monotonic_now());
   return matched;
 }
 

@@ -92,7 +92,7 @@ void AdaptivePolicy::move(BlockId id, Share share) {
 
 void AdaptivePolicy::evict(BlockId id, uint64_t name) {
   change(id, [](Block& one) { one.kept = false; });
-  if (const Block& gone = blocks_[id]; gone.parent != kNoBlock && blocks_[gone.parent].of == gone.of)
+  if (const Block& gone = blocks_[id]; gone.needs_tail)
     shares_[gone.share].rest = {gone.since, gone.parent};
   set_parent(id, kNoBlock);
   --num_kept_;
@@ -111,7 +111,7 @@ void AdaptivePolicy::add_ghost(uint64_t name, Wait wait) {
 // ---- prompts -----------------------------------------------------------------------------------
 
 // A prompt that goes on with a turn names its head again, which is no reuse.
-void AdaptivePolicy::use(std::span<Link> chain, size_t skip, Share share, Ticks now) {
+void AdaptivePolicy::use(std::span<Link> chain, size_t skip, Share share, Ticks now, bool needs_tail) {
   now_ = now;
   const bool goes_on = skip > 0 && turn_at(chain[skip - 1].name).last_name == chain[skip - 1].name;
   Turn turn = goes_on ? std::exchange(turn_at(chain[skip - 1].name), {}) : Turn{};
@@ -120,7 +120,8 @@ void AdaptivePolicy::use(std::span<Link> chain, size_t skip, Share share, Ticks 
   for (size_t depth = 0; depth < chain.size(); ++depth) {
     Link& link = chain[depth];
     if (link.id >= blocks_.size()) blocks_.resize(link.id + 1);
-    const Block& block = blocks_[link.id];
+    Block& block = blocks_[link.id];
+    block.needs_tail = needs_tail;
     link.was_kept = block.kept;
     added += block.kept ? 0 : 1;
     const auto wait = block.kept ? Wait{block.of, block.since} : ghosts_.take(link.name, now);
@@ -160,6 +161,7 @@ void AdaptivePolicy::begin_waits(std::span<const Link> chain, Share share, const
 Ticks AdaptivePolicy::extend(BlockId parent, const Link& link) {
   if (link.id >= blocks_.size()) blocks_.resize(link.id + 1);
   const Block head = blocks_[parent];
+  blocks_[link.id].needs_tail = head.needs_tail;
   if (const auto wait = ghosts_.take(link.name, now_))
     model_.end_wait(wait->of, wait->since, now_, 1, true);
   model_.join_wait(head.of, head.since, now_);

@@ -3,8 +3,8 @@
 // Prompts name whole chains, so its blocks form trees, and only a leaf is a victim: tails go before
 // heads. The victim is the leaf that promises the fewest hits (reuse_model.h), which may be that of
 // a new prompt whose grace has ended (grace.h). Of each class only the oldest and the newest leaf
-// are compared. The rest of a victim's prompt goes next, since a model with windows or states has
-// no hit without the tail.
+// are compared. A model with windows or states has no hit without a prompt's tail, so the rest of
+// such a prompt goes next.
 //
 // A *turn* is one prompt, which may be named in several pieces. A block's class is that of its last
 // turn: the pause before it, and the number of blocks that it added. Evicted blocks go on teaching
@@ -37,7 +37,7 @@ class AdaptivePolicy {
 
   // Takes in a prompt. One whose first `skip` blocks end a turn goes on with that turn.
   // REQUIRES: `now` is later than at the last use, and no block is named twice.
-  void use(std::span<Link> chain, size_t skip, Share share, Ticks now);
+  void use(std::span<Link> chain, size_t skip, Share share, Ticks now, bool needs_tail);
   // Adds a block to its parent's turn, and returns the time of that. It is a victim at once if its
   // parent is one. REQUIRES: the parent was used before, and the block is not kept.
   Ticks extend(BlockId parent, const Link& link);
@@ -62,7 +62,7 @@ class AdaptivePolicy {
     uint32_t num_children = 0;
     Share share = 0;
     Class of = 0;
-    bool kept = false, in_grace = false;
+    bool kept = false, in_grace = false, needs_tail = false;
     bool is_leaf() const { return kept && !in_grace && num_children == 0; }
   };
   using Leaves = std::set<std::pair<Ticks, BlockId>>;

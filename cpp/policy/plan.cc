@@ -75,7 +75,7 @@ bool Plan::is_repeat(const BlockKey& end, Nanos time) {
   return at != ids_.end() && records_[at->second].state == State::kAwaited;
 }
 
-void Plan::matched(std::span<const BlockKey> chain, size_t skip, Tenant tenant, Nanos time) {
+void Plan::matched(std::span<const BlockKey> chain, size_t skip, Tenant tenant, Nanos time, bool needs_tail) {
   if (skip >= chain.size() || chain.size() < 2) return;  // A single key is an object.
   if (is_repeat(chain.back(), time)) return;
   now_ = std::max(now_ + 1, static_cast<Ticks>(time / 1'000) >> kTickBits);
@@ -92,7 +92,7 @@ void Plan::matched(std::span<const BlockKey> chain, size_t skip, Tenant tenant, 
     links.push_back(link);
   }
   skip = std::min(skip, links.size() - 1);
-  policy_.use(links, skip, share, now_);
+  policy_.use(links, skip, share, now_, needs_tail);
   count_hits(links, skip, tenant);
   shares_[share].lru.add(now_, links.size());
   std::vector<BlockId> added;

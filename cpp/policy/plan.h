@@ -35,8 +35,9 @@ class Plan {
   using Tenant = AdaptivePolicy::Share;  // Zero stands for none.
   Plan(Store& store, uint64_t seed) : store_(store), seed_(seed) {}
 
-  // The caller has the chain's first `skip` blocks, and asks for the rest.
-  void matched(std::span<const BlockKey> chain, size_t skip, Tenant tenant, Nanos time);
+  // The caller has the chain's first `skip` blocks, and asks for the rest. `needs_tail`: a part of
+  // the chain gives no hit.
+  void matched(std::span<const BlockKey> chain, size_t skip, Tenant tenant, Nanos time, bool needs_tail = false);
   // A put adds blocks behind the first of these keys. They count only if a match has named that.
   void extended(std::span<const BlockKey> keys);
   // A shard has come into a tier, or left one. Returns the verdict for its block, if there is one.

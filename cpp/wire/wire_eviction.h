@@ -21,8 +21,9 @@ struct Prompt {
   void fields(auto& c) { c.list(keys)(whole); }
   uint32_t skip = 0;     // The caller has so many, and asks for the rest.
   bool extends = false;  // It is a put, and its first key is the block before the new ones.
+  bool needs_tail = false;  // It has windows or states, and a part of it gives no hit.
   std::string tenant{};
-  void fields4(auto& c) { c(skip)(extends)(tenant, kPromptTenantBytesMax); }
+  void fields4(auto& c) { c(skip)(extends)(needs_tail)(tenant, kPromptTenantBytesMax); }
 };
 
 struct Verdict {

@@ -211,7 +211,7 @@ def summary_lines(demand: Demand) -> list[str]:
         lines.append(f"missed: {', '.join(shares)}; see kvstore explain")
     if policy := policy_text(demand):
         lines.append(f"eviction: {policy}")
-    if gain := gain_text(demand.curve):
+    if gain := gain_text(demand):
         window = duration_text(demand.curve.window_s)
         lines.append(f"twice the memory: {gain}, by the traffic of {window}; see kvstore plan")
     if demand.curve.doubt:

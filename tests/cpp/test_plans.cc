@@ -112,7 +112,7 @@ TEST_CASE("a prompt of several groups has all of a full one, and only the end of
   groups[2].mask.bytes[1] = 2;
   groups[2].window = 2;
   std::vector<uint32_t> numbers;
-  for (const BlockKey& key : chain_of_groups(keys_of(0, 5), groups, 0))
+  for (const BlockKey& key : prompt_of_groups(keys_of(0, 5), groups, 0).keys)
     numbers.push_back(number_of(key));
   CHECK(numbers == std::vector<uint32_t>{0, 1, 257, 2, 3, 259, 515, 516, 4});
 }
