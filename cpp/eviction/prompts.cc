@@ -4,8 +4,8 @@
 
 namespace kvstore {
 
-wire::Prompt prompt_of_groups(std::span<const BlockKey> chain,
-                                      std::span<const wire::Group> groups, uint16_t rank) {
+wire::Prompt prompt_of_groups(std::span<const BlockKey> chain, std::span<const wire::Group> groups,
+                              uint16_t rank) {
   const wire::Group& first = groups.front();
   std::vector<BlockKey> own = keys_of_group(chain, first, {rank, first.sizes.front()});
   if (groups.size() == 1 || own.empty()) return {std::move(own)};

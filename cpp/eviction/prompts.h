@@ -14,8 +14,8 @@ namespace kvstore {
 
 // The blocks of all KV groups that a hit on the whole chain needs, as one chain. It ends with the
 // first group's last block, which every save stores. REQUIRES: fits_message(chain, groups).
-wire::Prompt prompt_of_groups(std::span<const BlockKey> chain,
-                                      std::span<const wire::Group> groups, uint16_t rank);
+wire::Prompt prompt_of_groups(std::span<const BlockKey> chain, std::span<const wire::Group> groups,
+                              uint16_t rank);
 size_t num_shards(const BlockKey& key);  // that a plan's key stands for
 inline BlockKey shard_of(const BlockKey& key, size_t rank) {
   return Plan::is_shard(key) ? with_rank(key, static_cast<uint16_t>(rank)) : key;

@@ -97,7 +97,8 @@ Outcome locate(Master& master, const std::string& digest, const std::string& ten
   const bool is_planned = message.counted && master.evictions.has_nodes();
   wire::Prompt prompt;
   if (is_planned) {
-    prompt = message.groups.empty() ? wire::Prompt{message.keys} : prompt_of_groups(message.keys, message.groups, message.rank);
+    prompt = message.groups.empty() ? wire::Prompt{message.keys}
+                                    : prompt_of_groups(message.keys, message.groups, message.rank);
   }
   if (!message.groups.empty()) find_writers(master, &message, &located);
   find_runs(master, message, &located);

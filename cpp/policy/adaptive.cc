@@ -111,7 +111,8 @@ void AdaptivePolicy::add_ghost(uint64_t name, Wait wait) {
 // ---- prompts -----------------------------------------------------------------------------------
 
 // A prompt that goes on with a turn names its head again, which is no reuse.
-void AdaptivePolicy::use(std::span<Link> chain, size_t skip, Share share, Ticks now, bool needs_tail) {
+void AdaptivePolicy::use(std::span<Link> chain, size_t skip, Share share, Ticks now,
+                         bool needs_tail) {
   now_ = now;
   const bool goes_on = skip > 0 && turn_at(chain[skip - 1].name).last_name == chain[skip - 1].name;
   Turn turn = goes_on ? std::exchange(turn_at(chain[skip - 1].name), {}) : Turn{};
@@ -205,8 +206,9 @@ void AdaptivePolicy::release(BlockId id, uint64_t put) {
 // Small additions to long chains can put all blocks in grace. The oldest graces then end early.
 std::optional<AdaptivePolicy::BlockId> AdaptivePolicy::victim(Share share) {
   if (!std::exchange(evicting_, true) || new_evictions_ > kEvictionsPerTraining) train();
-  if (const auto [since, id] = shares_[share].rest;
-      id != kNoBlock && blocks_[id].is_leaf() && blocks_[id].since == since && blocks_[id].share == share)
+  if (const auto [since, id] = shares_[share].rest; id != kNoBlock && blocks_[id].is_leaf() &&
+                                                    blocks_[id].since == since &&
+                                                    blocks_[id].share == share)
     return id;
   while (true) {
     const auto found = worst_leaf(share);

@@ -5,7 +5,10 @@ namespace {
 
 // Victims are named ahead for these shares of DRAM and SSD. Verdicts take time to arrive, and an
 // SSD frees only whole regions.
-constexpr double kDramAhead = 1.0 / 48, kSsdAhead = 1.0 / 8;
+constexpr double kDramAhead = 1.0 / 48, kSsdAhead = 1.0 / 16;
+// Each wanted block that a store evicts for lack of victims adds one more, up to this share. That
+// fades while it replaces its blocks so many times.
+constexpr double kShortfallMax = 1.0 / 8, kShortfallFills = 4;
 constexpr size_t kAwaitedVictimsMax = 1 << 17, kScrubbedAtOnce = 512;
 constexpr Nanos kRepeatWithin = 2 * kMillisecond;
 
@@ -75,7 +78,8 @@ bool Plan::is_repeat(const BlockKey& end, Nanos time) {
   return at != ids_.end() && records_[at->second].state == State::kAwaited;
 }
 
-void Plan::matched(std::span<const BlockKey> chain, size_t skip, Tenant tenant, Nanos time, bool needs_tail) {
+void Plan::matched(std::span<const BlockKey> chain, size_t skip, Tenant tenant, Nanos time,
+                   bool needs_tail) {
   if (skip >= chain.size() || chain.size() < 2) return;  // A single key is an object.
   if (is_repeat(chain.back(), time)) return;
   now_ = std::max(now_ + 1, static_cast<Ticks>(time / 1'000) >> kTickBits);
@@ -160,10 +164,20 @@ std::optional<bool> Plan::moved(const BlockKey& key, bool arrived) {
   const bool wanted = policy_.keeps(id);
   if (is_first && arrived) set_state(id, State::kHeld);
   if (!arrived && records_[id].state == State::kHeld && !store_.holds(key)) {
+    note_loss(policy_.share_of(id), wanted);
     set_state(id, State::kLost);
     forget_if_needless(id);
   }
   return wanted;
+}
+
+// More victims would not have helped a prompt that is too long for the store.
+void Plan::note_loss(AdaptivePolicy::Share number, bool wanted) {
+  Share& share = shares_[number];
+  const double block = 1 / static_cast<double>(share.num_held);
+  share.shortfall *= 1 - block / kShortfallFills;
+  if (wanted && in_force() && policy_.size(number) <= share.num_held)
+    share.shortfall = std::min(kShortfallMax, share.shortfall + block);
 }
 
 void Plan::scrub() {
@@ -179,12 +193,17 @@ void Plan::scrub() {
   }
 }
 
+bool Plan::wants_too_many(AdaptivePolicy::Share number) {
+  const Share& share = shares_[number];
+  const double ahead = std::lerp(kDramAhead, kSsdAhead, room_.ssd_share) + share.shortfall;
+  return static_cast<double>(policy_.size(number)) >
+         (1 - ahead) * static_cast<double>(capacity_of(share));
+}
+
 std::optional<BlockKey> Plan::evict_one() {
-  const double kept = 1 - std::lerp(kDramAhead, kSsdAhead, room_.ssd_share);
   const auto victim_of = [&](AdaptivePolicy::Share number) {
     last_share_ = number;
-    const double most = kept * static_cast<double>(capacity_of(shares_[number]));
-    return static_cast<double>(policy_.size(number)) > most ? policy_.victim(number) : std::nullopt;
+    return wants_too_many(number) ? policy_.victim(number) : std::nullopt;
   };
   std::optional<BlockId> victim = victim_of(last_share_);
   for (auto at = shares_.begin(); !victim && at != shares_.end(); ++at)

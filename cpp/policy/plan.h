@@ -37,7 +37,8 @@ class Plan {
 
   // The caller has the chain's first `skip` blocks, and asks for the rest. `needs_tail`: a part of
   // the chain gives no hit.
-  void matched(std::span<const BlockKey> chain, size_t skip, Tenant tenant, Nanos time, bool needs_tail = false);
+  void matched(std::span<const BlockKey> chain, size_t skip, Tenant tenant, Nanos time,
+               bool needs_tail = false);
   // A put adds blocks behind the first of these keys. They count only if a match has named that.
   void extended(std::span<const BlockKey> keys);
   // A shard has come into a tier, or left one. Returns the verdict for its block, if there is one.
@@ -78,6 +79,7 @@ class Plan {
   struct Share {
     LruShadow lru;
     size_t num_held = 0;
+    double shortfall = 0;  // the part of those that is named ahead for the wanted ones it has lost
   };
   static BlockKey first_shard(const BlockKey& key) {
     return is_shard(key) ? with_rank(key, 0) : key;
@@ -87,6 +89,8 @@ class Plan {
   AdaptivePolicy::Share share_of(Tenant tenant) const { return is_at_quota(tenant) ? tenant : 0; }
   AdaptivePolicy::Share largest_share() const;
   size_t capacity_of(const Share& share) const { return share.num_held + room_.free_blocks; }
+  bool wants_too_many(AdaptivePolicy::Share number);
+  void note_loss(AdaptivePolicy::Share number, bool wanted);
   bool is_repeat(const BlockKey& end, Nanos time);
   void count_hits(std::span<const Link> links, size_t skip, Tenant tenant);
   void judge(std::span<const BlockId> ids, bool wanted);

@@ -19,8 +19,8 @@ struct Prompt {
   std::vector<BlockKey> keys;
   bool whole = false;  // Its last block was held at the match.
   void fields(auto& c) { c.list(keys)(whole); }
-  uint32_t skip = 0;     // The caller has so many, and asks for the rest.
-  bool extends = false;  // It is a put, and its first key is the block before the new ones.
+  uint32_t skip = 0;        // The caller has so many, and asks for the rest.
+  bool extends = false;     // It is a put, and its first key is the block before the new ones.
   bool needs_tail = false;  // It has windows or states, and a part of it gives no hit.
   std::string tenant{};
   void fields4(auto& c) { c(skip)(extends)(needs_tail)(tenant, kPromptTenantBytesMax); }

@@ -33,7 +33,6 @@ from kvstore.demand import (
     gain_text,
     misses_of,
     period_text,
-    policy_text,
     saved_tokens,
 )
 from kvstore.errors import InvalidArgument, NodeRefused, NodeUnavailable
@@ -209,8 +208,6 @@ def summary_lines(demand: Demand) -> list[str]:
     lines = [hit_ratio_line(demand)]
     if shares := [f"{cause} {count / demand.tokens:.1%}" for cause, count in misses_of(demand)]:
         lines.append(f"missed: {', '.join(shares)}; see kvstore explain")
-    if policy := policy_text(demand):
-        lines.append(f"eviction: {policy}")
     if gain := gain_text(demand):
         window = duration_text(demand.curve.window_s)
         lines.append(f"twice the memory: {gain}, by the traffic of {window}; see kvstore plan")

@@ -36,7 +36,7 @@ from kvstore.cli.shared import (
 )
 from kvstore.cli.tenants import call, masters_trouble, tenants_table
 from kvstore.config import parse_token, size_text
-from kvstore.demand import Demand, duration_text, period_text
+from kvstore.demand import Demand, duration_text, period_text, policy_text
 from kvstore.errors import InvalidArgument, NodeRefused, NodeUnavailable
 from kvstore.master.cluster import ETCD_PREFIX, GRPC_PORT, PORT, REPAIR_S, STRIKE_OFF_S, SUSPECT_S
 from kvstore.node.options import PORT as NODE_PORT
@@ -286,6 +286,8 @@ def _with_tenants(
     lines = summary_lines(demand) if demand else []
     if demand is None and (ratio := _older_hit_ratio(sums)["hit_ratio"]) is not None:
         lines = [f"hit ratio: {ratio:.1%} {period_text(0)}"]
+    if demand and (policy := policy_text(demand)):
+        lines.append(f"eviction: {policy}")
     return Group(nodes, *lines, *(("", tenants_table(tenants)) if named else ()))
 
 

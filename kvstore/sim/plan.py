@@ -130,7 +130,9 @@ def plan_of_trace(
     for total in sizes_for(trace, token_bytes, sum(today)):
         dram, ssd = _tiers(total, today[0], on_ssd or today[1] > 0)
         blocks = max(1, total // (token_bytes * trace[0].block_tokens))
-        ratio, beside = (replay_cache(trace, name, blocks).token_hit_ratio for name in (policy, other))
+        ratio, beside = (
+            replay_cache(trace, name, blocks).token_hit_ratio for name in (policy, other)
+        )
         sizes.append(Size(dram, ssd, ratio, total == sum(today), other_hit_ratio=beside))
         advance()
     summary = summarize(trace)

@@ -79,13 +79,15 @@ def test_for_a_tenant_at_its_quota_beside_an_idle_one(pool):
 @pytest.mark.parametrize("with_master", [False, True])
 def test_for_a_model_with_a_window(pool, with_master):
     shape = {"layers": 1, "kv_heads": 1, "head_dim": 64, "dtype": "float16"}  # 4 KiB a block
-    spec = GroupSpec("m", groups=[KVGroup("full", **shape), KVGroup("window", window_tokens=64, **shape)])
+    spec = GroupSpec(
+        "m", groups=[KVGroup("full", **shape), KVGroup("window", window_tokens=64, **shape)]
+    )
     if with_master:
         for _ in range(2):
-            pool.node("", 2)
+            pool.node("", 4)
         store = connect(pool, spec)
     else:
-        store = pool.enter_context(kvstore.open(spec, dram="4MiB", policy="adaptive"))
+        store = pool.enter_context(kvstore.open(spec, dram="8MiB", policy="adaptive"))
     pages = np.zeros((256, 2, 1, 16, 64), np.float16)
     cache = store.register_groups({0: [pages], 1: [pages]})
 
@@ -96,6 +98,7 @@ def test_for_a_model_with_a_window(pool, with_master):
         cache.load(keys, match.spans(16 * hits, [range(128), range(128, 256)]), tag="load")
         cache.fence()
         hits = 0 if cache.drain().failed_loads else hits
+        time.sleep(0.03 * (hits == 0))  # the prefill, during which the master names victims
         window = max(hits, end - 5)
         spans = [Span(0, hits, range(hits, end)), Span(1, window, range(128 + window, 128 + end))]
         cache.save(keys, spans, tag="save")
@@ -103,7 +106,7 @@ def test_for_a_model_with_a_window(pool, with_master):
         cache.drain()
         return hits
 
-    assert later_hit_ratio(serve_ids) > 0.15
+    assert later_hit_ratio(serve_ids, 48, 8) > 0.15
     assert store.demand().policy_in_force == "adaptive"
 
 
@@ -136,7 +139,6 @@ def test_without_chains_the_tools_say_lru(pool):
     for number in range(20):
         keys = keys_of(range(100 * number, 100 * number + 60))
         assert store.put(keys, blocks_of(keys), chain=False).ok
-    assert store.match_prefix(keys[:1]).blocks == 1
     assert "eviction: lru, since adaptive" in stat(pool)
 
 

@@ -24,11 +24,14 @@ def documents(blocks, length, rng=None):
 
 
 def traffic(capacity, traces):
-    kinds = {f"a loop of {size}": documents(int(size * capacity), 20) for size in (0.25, 0.9, 1.3, 3)}
+    kinds = {
+        f"a loop of {size}": documents(int(size * capacity), 20) for size in (0.25, 0.9, 1.3, 3)
+    }
     kinds["shuffled"] = documents(capacity * 3 // 2, 50, random.Random(capacity))
     kinds["single use"] = documents(2 * FILLS * capacity, 20)
     kinds |= {
-        name: ((each.timestamp_ms, each.hash_ids) for each in trace) for name, trace in traces.items()
+        name: ((each.timestamp_ms, each.hash_ids) for each in trace)
+        for name, trace in traces.items()
     }
     return {name: list(first_of(each, FILLS * capacity)) for name, each in kinds.items()}
 

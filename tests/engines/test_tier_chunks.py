@@ -125,7 +125,9 @@ def test_a_named_prompt_is_planned_under_the_keys_of_its_saves():
     """Agents whose prompts do not all fit hit nothing under LRU."""
     spec = kvstore.BlockSpec("tier", block_bytes=4096)
     store = kvstore.open(spec, dram="2MiB", policy="adaptive")
-    chunks = Chunks(store, np.zeros((60, 4096), np.uint8), Warnings(logging.getLogger("tier"), "here"))
+    chunks = Chunks(
+        store, np.zeros((60, 4096), np.uint8), Warnings(logging.getLogger("tier"), "here")
+    )
     for turn in range(160):
         names = [b"%d of %d" % (number, turn % 16) for number in range(60)]
         chunks.name_prompt(b"salt", names)
