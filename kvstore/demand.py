@@ -236,18 +236,12 @@ def period_text(period_s: float) -> str:
     return f"in the last {duration_text(period_s)}" if period_s else "since the start"
 
 
-def read_share(demand: Demand) -> float:
-    """The share of the found tokens that clients could read. The curve knows only what is found."""
-    found = sum(demand.hit_tokens.values())
-    return saved_tokens(demand.namespaces) / found if found else 1.0
-
-
 def gain_text(demand: Demand) -> str:
     """What twice the memory would add to the hit ratio, as "+4.2 points"; empty without a curve."""
     today, twice = demand.curve.at(1), demand.curve.at(2)
     if today is None or twice is None:
         return ""
-    return f"{100 * read_share(demand) * (twice.hit_ratio - today.hit_ratio):+.1f} points"
+    return f"{100 * (twice.hit_ratio - today.hit_ratio):+.1f} points"
 
 
 def policy_text(demand: Demand) -> str:

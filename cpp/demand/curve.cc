@@ -142,7 +142,9 @@ void Curve::step(std::vector<wire::SampledMatch> arrived, bool overloaded, Nanos
     for (const auto& shadow : shadows_) shadow->misses = 0;
     asked_ = really_missed_ = window_ = 0;
   }
-  const PolicyKind policy = size.policy;
+  // The SSD tier evicts by age, unless a plan covers it.
+  const bool by_age = size.ssd_bytes > size.dram_bytes && size.policy != PolicyKind::kAdaptive;
+  const PolicyKind policy = by_age ? PolicyKind::kLru : size.policy;
   if (shadows_.empty() || policy != policy_) restart(size, policy, now);
   for (wire::SampledMatch& match : arrived) {
     for (const BlockKey& key : match.keys) {

@@ -100,9 +100,9 @@ class Disks {
   void hold_back();  // Off until go_on(): what is there may have been cleared elsewhere.
   void go_on();
   void close();  // for good: another store may have the folders
-  // Until there may be something to do for leaving(), or a disk went on or off, or the time is over.
   void follow(const PlanTerms& terms) { common_->follow(terms); }
   void end_plans() { common_->plans_ended.store(true); }
+  // Until there may be something to do for leaving(), or a disk went on or off, or the time is over.
   void wait_for_work(Nanos until) { common_->wait_for_work(until); }
   void want_work() { common_->want_work(); }
   void wake();

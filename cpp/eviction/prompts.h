@@ -1,4 +1,4 @@
-// The prompts that wait for a plan (policy/plan.h), so that no match does.
+// The prompts that wait for a plan (policy/plan.h), which takes them in batches.
 // Threads: any.
 #pragma once
 

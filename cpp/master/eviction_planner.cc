@@ -99,25 +99,8 @@ void EvictionPlanner::add_up_room(Nanos now) {
                                static_cast<double>(ssd_bytes_ + dram_bytes_ + 1)});
 }
 
-wire::EvictionPlan EvictionPlanner::exchange(const MemberTable& members, const wire::Report& report,
-                                             std::span<const StripeDelta> deltas, bool leads,
-                                             Nanos now) {
-  if (report.planned_bytes > 0) has_nodes_.store(true, std::memory_order_relaxed);
-  if (!has_nodes()) return {};
-  const std::lock_guard lock(mutex_);
-  MemberVerdicts& node = members.at(report.node)->verdicts;
-  if (!leads || report.planned_bytes == 0) leave_plan(node);
-  if (!leads) {
-    plan_.reset();
-    return {};
-  }
+void EvictionPlanner::step(MemberVerdicts& node, std::span<const StripeDelta> deltas, Nanos now) {
   if (plan_ == nullptr) plan_ = std::make_unique<Plan>(*this, random_id().high);
-  members_ = &members;
-  node.capacity_bytes = report.planned_bytes;
-  node.ssd_bytes = report.state.disk_capacity_bytes;
-  node.block_bytes = report.block_bytes;
-  node.free_bytes = report.state.load.free_bytes;
-  node.reported_at = now;
   add_up_room(now);
   prompts_.feed(*plan_, kWorkPerExchange, [this](auto& name) { return tenant_named(name); });
   for (const StripeDelta& delta : deltas) {
@@ -135,6 +118,32 @@ wire::EvictionPlan EvictionPlanner::exchange(const MemberTable& members, const w
     const auto victim = plan_->evict_one();
     if (!victim) break;
     work += work_for(*victim);
+  }
+}
+
+wire::EvictionPlan EvictionPlanner::exchange(const MemberTable& members, const wire::Report& report,
+                                             std::span<const StripeDelta> deltas, bool leads,
+                                             Nanos now) {
+  if (report.planned_bytes > 0) has_nodes_.store(true, std::memory_order_relaxed);
+  if (!has_nodes()) return {};
+  const std::lock_guard lock(mutex_);
+  MemberVerdicts& node = members.at(report.node)->verdicts;
+  if (!leads || report.planned_bytes == 0) leave_plan(node);
+  if (!leads) {
+    plan_.reset();
+    return {};
+  }
+  members_ = &members;
+  node.capacity_bytes = report.planned_bytes;
+  node.ssd_bytes = report.state.disk_capacity_bytes;
+  node.block_bytes = report.block_bytes;
+  node.free_bytes = report.state.load.free_bytes;
+  node.reported_at = now;
+  try {
+    step(node, deltas, now);
+  } catch (const std::bad_alloc&) {
+    plan_.reset();
+    throw;
   }
   if (report.planned_bytes == 0) return {};
   node.num_sent = std::exchange(node.num_unsent, 0);

@@ -8,6 +8,7 @@ namespace {
 constexpr Nanos kStepPause = 100 * kMillisecond;
 constexpr uint64_t kStepShare = 256;  // of the pool, that is put between two steps at most
 constexpr size_t kQueuedKeysMax = wire::kPromptKeysMax / 4;
+constexpr size_t kVictimsPerStep = 4096;
 constexpr size_t kLog = 0;  // of the change log, which no master reads
 
 }  // namespace
@@ -25,7 +26,6 @@ void OwnPlanner::before_put(Nanos now) {
     step(now);
 }
 
-// A change that runs out of memory is half done, so the plan begins anew.
 void OwnPlanner::step(Nanos now) {
   const std::lock_guard lock(mutex_);
   now_ = std::max(now_, now);
@@ -35,12 +35,14 @@ void OwnPlanner::step(Nanos now) {
     spaces_ = blocks_.verdicts.spaces();
     take_changes();
     plan_->set_room(room());
+    // After a clear the whole plan has to go, which takes many steps.
+    size_t victims_left = kVictimsPerStep + prompts_.num_keys();
     prompts_.feed(*plan_, SIZE_MAX, [](const std::string&) { return Plan::Tenant{0}; });
     if (now_ - scrubbed_at_ >= kStepPause) {
       plan_->scrub();
       scrubbed_at_ = now_;
     }
-    while (plan_->evict_one()) continue;
+    while (victims_left > 0 && plan_->evict_one()) --victims_left;
     blocks_.verdicts.apply(terms_of(*plan_, now_), now_);
   } catch (const std::bad_alloc&) {
     plan_.reset();

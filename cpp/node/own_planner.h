@@ -1,6 +1,7 @@
 // The adaptive policy on a node without a master: the node runs the plan (policy/plan.h) over its
 // own matches, and follows it as it would a master's. With another policy it does nothing.
-// Threads: any. A match only queues its keys, and a put does the work before it needs room.
+// Threads: any. A match queues its keys, and a put does the work before it needs room. While nothing
+//   is put, a match does it now and then. Its mutex is taken outside all others.
 #pragma once
 
 #include "eviction/prompts.h"

@@ -48,6 +48,7 @@ class AdaptivePolicy {
 
   bool keeps(BlockId id) const { return id < blocks_.size() && blocks_[id].kept; }
   Share share_of(BlockId id) const { return blocks_[id].share; }
+  Ticks last_use(BlockId id) const { return blocks_[id].since; }
   size_t size() const { return num_kept_; }
   size_t size(Share share) { return shares_[share].num_kept; }
   void set_horizon(Ticks horizon) { horizon_ = horizon; }  // LRU has nothing that is older.

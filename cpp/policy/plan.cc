@@ -10,7 +10,7 @@ constexpr double kDramAhead = 1.0 / 48, kSsdAhead = 1.0 / 16;
 // fades while it replaces its blocks so many times.
 constexpr double kShortfallMax = 1.0 / 8, kShortfallFills = 4;
 constexpr size_t kAwaitedVictimsMax = 1 << 17, kScrubbedAtOnce = 512;
-constexpr Nanos kRepeatWithin = 2 * kMillisecond;
+constexpr Nanos kRepeatWithin = 2 * kMillisecond, kSavedWithin = 30'000 * kMillisecond;
 
 Nanos time_of(Ticks ticks) { return static_cast<Nanos>(ticks << kTickBits) * 1'000; }
 
@@ -75,7 +75,8 @@ bool Plan::is_repeat(const BlockKey& end, Nanos time) {
   if (const Nanos pause = time - std::exchange(last_time, time); same && pause < kRepeatWithin)
     return true;
   const auto at = ids_.find(name);
-  return at != ids_.end() && records_[at->second].state == State::kAwaited;
+  return at != ids_.end() && records_[at->second].state == State::kAwaited &&
+         time - time_of(policy_.last_use(at->second)) < kSavedWithin;
 }
 
 void Plan::matched(std::span<const BlockKey> chain, size_t skip, Tenant tenant, Nanos time,
@@ -120,7 +121,9 @@ void Plan::count_hits(std::span<const Link> links, size_t skip, Tenant tenant) {
   for (size_t depth = 0; depth < links.size(); ++depth) {
     const Link& link = links[depth];
     const bool in_lru = link.since && (own.lru.take(*link.since) || other.lru.take(*link.since));
-    const bool in_plan = in_force() ? records_[link.id].state != State::kLost : link.was_kept;
+    const State state = records_[link.id].state;
+    const bool in_plan =
+        in_force() && state != State::kAwaited ? state == State::kHeld : link.was_kept;
     if (depth >= skip && !link.since) ++never_seen;
     if (depth == lru_end && in_lru) ++lru_end;
     if (depth == plan_end && in_plan) ++plan_end;

@@ -10,7 +10,8 @@
 // ahead. So block sizes, ranks, replicas and blocks that no match names all count without being
 // known here. A tenant at its quota replaces its own blocks, and so has a *share* of its own.
 //
-// The plan is soft state and may be wrong, which costs only hits.
+// The plan is soft state and may be wrong, which costs only hits. A call that has thrown bad_alloc
+// is half done, so its owner then begins a new plan.
 // Threads: one at a time. It reads no clock: times are arguments.
 #pragma once
 

@@ -21,7 +21,6 @@ from kvstore.demand import (
     gain_text,
     misses_of,
     period_text,
-    read_share,
     saved_tokens,
 )
 
@@ -134,8 +133,7 @@ def _twice(demand: Demand) -> str:
     body = "<p>The curve begins once matched blocks are stored.</p>"
     if today and twice:
         sizes = Axis([point.size_bytes for point in curve.points], _size, logarithmic=True)
-        share = read_share(demand)
-        ratios = [(point.size_bytes, share * point.hit_ratio) for point in curve.points]
+        ratios = [(point.size_bytes, point.hit_ratio) for point in curve.points]
         early = "" if twice.filled else "<p>The traffic has not filled that size yet.</p>"
         early += f"<p>{curve.doubt}</p>" if curve.doubt else ""
         body = (

@@ -11,7 +11,7 @@ from dataclasses import dataclass, fields
 from typing import Final
 
 from kvstore.config import NODE_POLICY
-from kvstore.demand import NO_MATCHES, Demand, read_share
+from kvstore.demand import NO_MATCHES, Demand
 from kvstore.errors import InvalidArgument
 from kvstore.replay.workload import Request, summarize
 from kvstore.sim.cache import replay_cache
@@ -96,7 +96,7 @@ def plan_of_store(demand: Demand, *, on_ssd: bool) -> Plan:
     sizes = tuple(
         Size(
             *_tiers(point.size_bytes, curve.dram_bytes, on_ssd or curve.ssd_bytes > 0),
-            point.hit_ratio * read_share(demand),
+            point.hit_ratio,
             point.factor == 1,
             point.filled,
         )
@@ -124,15 +124,14 @@ def plan_of_trace(
     on_ssd: bool,
     advance: Callable[[], None] = lambda: None,
 ) -> Plan:
-    """`today` are the bytes of DRAM and of SSD, or zeros."""
+    """`today` are the bytes of DRAM and of SSD, or zeros. Only adaptive steers an SSD tier."""
     other = NODE_POLICY if policy == "lru" else "lru"
     sizes = []
     for total in sizes_for(trace, token_bytes, sum(today)):
         dram, ssd = _tiers(total, today[0], on_ssd or today[1] > 0)
         blocks = max(1, total // (token_bytes * trace[0].block_tokens))
-        ratio, beside = (
-            replay_cache(trace, name, blocks).token_hit_ratio for name in (policy, other)
-        )
+        names = [name if ssd <= dram or name == "adaptive" else "lru" for name in (policy, other)]
+        ratio, beside = (replay_cache(trace, name, blocks).token_hit_ratio for name in names)
         sizes.append(Size(dram, ssd, ratio, total == sum(today), other_hit_ratio=beside))
         advance()
     summary = summarize(trace)
