@@ -251,7 +251,7 @@ def policy_text(demand: Demand) -> str:
         return policy
     if policy == "adaptive":
         return f"adaptive, {100 * gain:+.1f} points over lru"
-    return f"lru, since adaptive shows no lasting gain ({100 * gain:+.1f} points)"
+    return f"lru, until adaptive gains for long enough (lately {100 * gain:+.1f} points)"
 
 
 def differences(ours: Mapping[str, str], theirs: Mapping[str, str]) -> dict[str, tuple[str, str]]:

@@ -157,6 +157,7 @@ bool Regions::begin_region(uint32_t stream) {
   region.taken = region.sum_of_uses = region.num_uses = 0;
   region.places.clear();
   region.bytes_by_standing = {};
+  region.protected_until = 0;
   filling_[stream] = number;
   ++num_in_memory_;
   common_->want_work();  // perhaps the next one must be made free
@@ -356,8 +357,6 @@ RecordUse Regions::touch(DiskRef ref, Stamp used, uint8_t replicas, bool hit) {
   Place& found = regions_[ref.region].places[ref.position];
   const RecordUse before{found.used, found.length, found.replicas};
   found.hit = found.hit || hit;
-  if (hit && used > found.used && found.standing == Standing::kUnwanted)
-    regions_[ref.region].judge(found, Standing::kLoose);  // as in DRAM
   regions_[ref.region].uses_changed |= used > found.used || replicas > found.replicas;
   found.used = std::max(found.used, used);
   found.replicas = std::max(found.replicas, replicas);
@@ -370,6 +369,16 @@ void Regions::judge(DiskRef ref, Standing standing) {
   Region& region = regions_[ref.region];
   region.judge(region.places[ref.position], standing);
   if (standing == Standing::kWanted) region.wanted_at = monotonic_now();
+}
+
+void Regions::protect(DiskRef ref) {
+  constexpr uint64_t kGraceShare = 32;
+  const std::lock_guard lock(mutex_);
+  if (place(ref) == nullptr) return;
+  Region& region = regions_[ref.region];
+  region.protected_until = common_->lives.load() + kFreeAhead + regions_.size() / kGraceShare;
+  Place& used = region.places[ref.position];
+  if (used.standing == Standing::kUnwanted) region.judge(used, Standing::kLoose);
 }
 
 void Regions::Region::judge(Place& place, Standing standing) {
@@ -442,22 +451,24 @@ std::optional<Regions::Leaving> Regions::leaving(const Spaces& first) {
   // It is rounded, so that age decides among regions that are about as full.
   constexpr uint64_t kGrades = 16;
   const auto plan = common_->plan_in_force();
+  const uint64_t lives = common_->lives.load();
   const auto grade = [&, step = file_->region_bytes() / kGrades](const Region& region) {
     return plan ? (region.bytes_of_worth(*plan) + step - 1) / step : 0;
   };
-  std::tuple<bool, uint64_t, std::pair<Stamp, uint64_t>> oldest_rank;
+  std::tuple<bool, bool, uint64_t, std::pair<Stamp, uint64_t>> oldest_rank;
   for (uint32_t number = 0; number < regions_.size() && next == kNoRegion; ++number) {
     const Region& region = regions_[number];
     const bool forgotten = region.state == State::kLeaving && region.forgotten_by <= journaled_;
     if (region.state == State::kLost || forgotten) next = number;
     if (region.state != State::kKept) continue;
-    const std::tuple rank(!first.contains(region.space), grade(region), region.order_of_reuse());
+    const std::tuple rank(!first.contains(region.space), region.protected_until > lives,
+                          grade(region), region.order_of_reuse());
     if (oldest != kNoRegion && oldest_rank < rank) continue;
     oldest = number;
     oldest_rank = rank;
   }
   if (next == kNoRegion)
-    next_victim_.store(plan ? plan->horizon : std::get<2>(oldest_rank).first,
+    next_victim_.store(plan ? plan->horizon : std::get<3>(oldest_rank).first,
                        std::memory_order_relaxed);
   if (next == kNoRegion && oldest != kNoRegion && free_.size() + num_leaving_ < kFreeAhead)
     begin_leaving(oldest);

@@ -144,6 +144,7 @@ class Regions {
   // Raises the record's stamp and replicas. A block with a hit is worth writing again.
   RecordUse touch(DiskRef ref, Stamp used, uint8_t replicas, bool hit);
   void judge(DiskRef ref, Standing standing);
+  void protect(DiskRef ref);  // Its region is reused last, until a few others have been written.
   void set_kept(DiskRef ref, bool kept);  // note_changed_uses() takes it to the journal.
   // Says whether the block, last used then, has spent more than half of its time here already.
   bool expiring(DiskRef ref, Stamp used) const;
@@ -248,8 +249,9 @@ class Regions {
     const std::string* space = nullptr;      // of its first block, which stands for all
     uint64_t sum_of_uses = 0, num_uses = 0;  // the batches of its blocks' last uses, as they came
     std::array<uint64_t, 3> bytes_by_standing{};
-    Nanos wanted_at = 0;        // the latest such verdict
-    bool uses_changed = false;  // since the journal was told
+    uint64_t protected_until = 0;  // in lives
+    Nanos wanted_at = 0;           // the latest such verdict
+    bool uses_changed = false;     // since the journal was told
 
     static size_t tail_bytes(const BlockRecord& record) {
       return record.parts.size() * sizeof(uint32_t) + record.text.size();

@@ -41,7 +41,16 @@ std::vector<wire::Prompt> EvictionPlanner::take_prompts() {
 
 // ---- verdicts ----------------------------------------------------------------------------------
 
-bool EvictionPlanner::holds(const BlockKey& key) { return !index_.locate({&key, 1}, true).empty(); }
+bool EvictionPlanner::holds(const BlockKey& key) {
+  std::vector<BlockKey> shards(num_shards(key));
+  for (size_t rank = 0; rank < shards.size(); ++rank) shards[rank] = shard_of(key, rank);
+  size_t held = 0;
+  index_.for_holders(shards, [&](const Holders& found) {
+    held += found.nodes.empty() ? 0 : 1;
+    return !found.nodes.empty();
+  });
+  return held == shards.size();
+}
 
 std::vector<bool> EvictionPlanner::judge(std::span<const BlockKey> keys, bool wanted) {
   std::vector<BlockKey> shards;
@@ -51,7 +60,8 @@ std::vector<bool> EvictionPlanner::judge(std::span<const BlockKey> keys, bool wa
   std::vector<bool> held;
   const std::vector<Holders> found = index_.locate(shards, false);
   for (size_t i = 0; i < shards.size(); ++i) {
-    if (shards[i] == shard_of(shards[i], 0)) held.push_back(!found[i].nodes.empty());
+    if (shards[i] == shard_of(shards[i], 0)) held.push_back(true);
+    if (found[i].nodes.empty()) held.back() = false;
     for (const NodeNumber number : found[i].nodes) {
       if (const auto at = members_->find(number); at != members_->end())
         send(at->second->verdicts, shards[i], wanted);

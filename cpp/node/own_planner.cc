@@ -73,14 +73,19 @@ Plan::Room OwnPlanner::room() const {
 }
 
 bool OwnPlanner::holds(const BlockKey& key) {
-  return blocks_.verdicts.judge(key, std::nullopt, spaces_, now_, 0);
+  for (size_t rank = 0; rank < num_shards(key); ++rank) {
+    if (!blocks_.verdicts.judge(shard_of(key, rank), std::nullopt, spaces_, now_, 0)) return false;
+  }
+  return true;
 }
 
 std::vector<bool> OwnPlanner::judge(std::span<const BlockKey> keys, bool wanted) {
-  std::vector<bool> held(keys.size());
+  std::vector<bool> held(keys.size(), true);
   for (size_t i = 0; i < keys.size(); ++i) {
-    for (size_t rank = num_shards(keys[i]); rank-- > 0;)
-      held[i] = blocks_.verdicts.judge(shard_of(keys[i], rank), wanted, spaces_, now_, place_++);
+    for (size_t rank = 0; rank < num_shards(keys[i]); ++rank) {
+      if (!blocks_.verdicts.judge(shard_of(keys[i], rank), wanted, spaces_, now_, place_++))
+        held[i] = false;
+    }
   }
   return held;
 }

@@ -96,6 +96,8 @@ RecordUse SsdTier::touch(TierRef ref, Stamp stamp, uint8_t replicas, bool hit) {
 
 void SsdTier::judge(TierRef ref, Standing standing) { disk_of(ref).judge(to_disk(ref), standing); }
 
+void SsdTier::protect(TierRef ref) { disk_of(ref).protect(to_disk(ref)); }
+
 void SsdTier::read(std::span<const TierBlock> blocks, Nanos deadline, const Take& take,
                    const std::function<bool()>& stopped, const std::function<size_t()>& prepare) {
   std::vector<DiskFound> wanted(blocks.size());
@@ -275,11 +277,13 @@ uint64_t SsdTier::save(Blocks& blocks, bool pool_is_kept, Nanos deadline) {
   const uint64_t region_bytes = disks_->region_bytes();
   std::vector<std::pair<Stamp, EntryRef>> by_age;
   std::map<uint64_t, uint64_t> bytes_by_generation;
+  // Pinned blocks count as used now, or their region would be the first that the others replace.
+  const Stamp now = make_stamp(blocks.clock.next(monotonic_now()), 0);
   blocks.stripes.for_each([&](const LockedStripe& stripe) {
     stripe->for_each_live([&](uint32_t id, const Entry& entry) {
       if (pool_is_kept && !entry.has(Entry::kKept)) return;
-      by_age.emplace_back(entry.has(Entry::kKept) ? kNoStamp : blocks.order.stamp_of(stripe, id),
-                          stripe->ref(id));
+      if (entry.has(Entry::kKept)) blocks.order.touch(stripe, id, now, false);
+      by_age.emplace_back(blocks.order.stamp_of(stripe, id), stripe->ref(id));
       const uint64_t length = disk_aligned(stripe->header(id).length);
       if (length == 0 || length > region_bytes) return;
       const Namespace& space = blocks.namespaces.at(entry.name_space());

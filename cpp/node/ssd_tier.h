@@ -42,6 +42,7 @@ class SsdTier final : public Tier {
   RecordUse touch(TierRef ref, Stamp stamp, uint8_t replicas, bool hit) override;
   void follow(const PlanTerms& terms) override { disks_->follow(terms); }
   void judge(TierRef ref, Standing standing) override;
+  void protect(TierRef ref) override;
   void read(std::span<const TierBlock> blocks, Nanos deadline, const Take& take,
             const std::function<bool()>& stopped, const std::function<size_t()>& prepare) override;
   int64_t erase(TierRef ref, bool persisted) override;

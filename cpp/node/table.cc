@@ -138,6 +138,8 @@ bool BlockTable::touch(const BlockName& name, Stamp stamp, bool used) {
     const auto before = tier_index_.touch(stripe, name, stamp, 1, true);
     if (before && before->replicas > 1 && (uses_.is_due(before->used) || !uses_.is_on()))
       uses_.add_use({name.key, before->length, stamp, before->replicas});
+    if (const auto ref = before && planned_.on() ? tier_index_.find(stripe, name) : std::nullopt)
+      tier_index_.tier()->protect(*ref);
     return before.has_value();
   }
   note_use(stripe, id, stamp);

@@ -98,7 +98,7 @@ void Plan::matched(std::span<const BlockKey> chain, size_t skip, Tenant tenant, 
   }
   skip = std::min(skip, links.size() - 1);
   policy_.use(links, skip, share, now_, needs_tail);
-  count_hits(links, skip, tenant);
+  count_hits(links, skip, tenant, needs_tail);
   shares_[share].lru.add(now_, links.size());
   std::vector<BlockId> added;
   for (const Link& link : links) {
@@ -112,7 +112,7 @@ void Plan::matched(std::span<const BlockKey> chain, size_t skip, Tenant tenant, 
 }
 
 // While the plan is in force, its hits are the store's real ones.
-void Plan::count_hits(std::span<const Link> links, size_t skip, Tenant tenant) {
+void Plan::count_hits(std::span<const Link> links, size_t skip, Tenant tenant, bool needs_tail) {
   Share& own = shares_[share_of(tenant)];
   // The tenant may have come to its quota since a block's last use, or left it.
   Share& other = shares_[share_of(tenant) == 0 && shares_.contains(tenant) ? tenant : 0];
@@ -127,6 +127,10 @@ void Plan::count_hits(std::span<const Link> links, size_t skip, Tenant tenant) {
     if (depth >= skip && !link.since) ++never_seen;
     if (depth == lru_end && in_lru) ++lru_end;
     if (depth == plan_end && in_plan) ++plan_end;
+  }
+  for (size_t* const end :
+       {&plan_end, &lru_end}) {  // It has ended before a block of an earlier turn.
+    if (needs_tail && *end < links.size() && links[*end].since) *end = skip;
   }
   double capacity = 0;
   for (const auto& [number, share] : shares_) capacity += static_cast<double>(share.num_held);
@@ -160,12 +164,11 @@ void Plan::extended(std::span<const BlockKey> keys) {
 // ---- the store ---------------------------------------------------------------------------------
 
 std::optional<bool> Plan::moved(const BlockKey& key, bool arrived) {
-  const bool is_first = first_shard(key) == key;
-  const auto at = arrived || is_first ? ids_.find(name_of(key)) : ids_.end();
+  const auto at = ids_.find(name_of(key));
   if (at == ids_.end()) return std::nullopt;
   const BlockId id = at->second;
   const bool wanted = policy_.keeps(id);
-  if (is_first && arrived) set_state(id, State::kHeld);
+  if (arrived) set_state(id, State::kHeld);
   if (!arrived && records_[id].state == State::kHeld && !store_.holds(key)) {
     note_loss(policy_.share_of(id), wanted);
     set_state(id, State::kLost);

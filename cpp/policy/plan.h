@@ -25,12 +25,12 @@ namespace kvstore {
 
 class Plan {
  public:
-  // Whom it plans for. A key stands for all shards of its block.
+  // Whom it plans for. A key stands for all shards of its block, which is held if they all are.
   class Store {
    public:
     virtual ~Store() = default;
     virtual bool holds(const BlockKey& key) = 0;
-    // Gives the verdict to the holders, and returns which blocks have any.
+    // Gives the verdict to the holders, and returns which blocks are held.
     virtual std::vector<bool> judge(std::span<const BlockKey> keys, bool wanted) = 0;
   };
   using Tenant = AdaptivePolicy::Share;  // Zero stands for none.
@@ -93,7 +93,7 @@ class Plan {
   bool wants_too_many(AdaptivePolicy::Share number);
   void note_loss(AdaptivePolicy::Share number, bool wanted);
   bool is_repeat(const BlockKey& end, Nanos time);
-  void count_hits(std::span<const Link> links, size_t skip, Tenant tenant);
+  void count_hits(std::span<const Link> links, size_t skip, Tenant tenant, bool needs_tail);
   void judge(std::span<const BlockId> ids, bool wanted);
   void set_state(BlockId id, State state);
   void forget_if_needless(BlockId id);

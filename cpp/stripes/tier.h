@@ -78,6 +78,7 @@ class Tier {
   // A tier that follows the adaptive policy's plan evicts first what that does not want.
   virtual void follow(const PlanTerms&) {}
   virtual void judge(TierRef, Standing) {}
+  virtual void protect(TierRef) {}  // A put has named it, so it has a grace.
   // Calls take(i, bytes, lost) once for each block, on this thread and in any order; without bytes
   // if the block is lost or late. Before that, prepare() says how many of the first are wanted.
   using Take = std::function<void(size_t, std::span<const uint8_t>, bool lost)>;

@@ -139,7 +139,7 @@ def test_without_chains_the_tools_say_lru(pool):
     for number in range(20):
         keys = keys_of(range(100 * number, 100 * number + 60))
         assert store.put(keys, blocks_of(keys), chain=False).ok
-    assert "eviction: lru, since adaptive" in stat(pool)
+    assert "eviction: lru, until adaptive" in stat(pool)
 
 
 def test_quotas_leave_no_memory_idle_beside_several_block_sizes(pool):

@@ -144,6 +144,22 @@ def test_a_stop_warns_of_pins_beyond_the_write_budget(opened: Open, caplog) -> N
     assert "3 pinned blocks are lost" in caplog.text
 
 
+@pytest.mark.parametrize("prompts", range(60, 64))
+def test_a_stop_keeps_old_pins_in_a_full_tier(tmp_path, prompts) -> None:
+    """It depends on how full the last region is, so each of four prompts is tried."""
+    spec, data = kvstore.BlockSpec("m", block_bytes=16384), np.ones((48, 16384), np.uint8)
+    options = {"dram": "8MiB", "ssd": tmp_path, "ssd_capacity": "16MiB", "timeout_s": 30}
+    with kvstore.open(spec, **options) as store:
+        pinned = store.keys(range(320))
+        assert store.put(pinned, data[:20]).ok
+        assert store.pin(pinned, keep=True) == 20
+        for number in range(prompts):
+            assert store.put(store.keys([number + 1] * 768), data).ok
+        assert store.settle()
+    with kvstore.open(spec, **options) as store:
+        assert store.exists(pinned).all()
+
+
 def test_pins_outlive_a_restart_and_an_unpin_outlives_the_next(opened: Open) -> None:
     with opened() as store:
         put(store, names(200))

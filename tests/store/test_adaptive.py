@@ -284,3 +284,21 @@ def test_what_was_just_put_can_be_read(head):
             assert store.settle()
             assert store.get(keys, blocks_of(keys)).ok
         store.audit()
+
+
+def test_a_put_gives_its_grace_to_a_head_on_the_ssd(tmp_path):
+    with open_store(ssd=tmp_path, ssd_capacity="16MiB") as store:
+        chains = [prompt(number, 200) for number in range(40)]
+        for keys in chains:
+            assert store.put(keys[:100], blocks_of(keys[:100])).ok
+        for number in range(40, 60):
+            serve(store, prompt(number, 100), step=100)
+        for turn in range(3):
+            assert store.settle()
+            keys = next(keys for keys in chains if store.exists(keys[:100]).all())  # the oldest
+            assert store.put(keys, blocks_of(keys[100:]), skip_blocks=100).ok
+            for number in range(3):  # They fill a region.
+                serve(store, prompt(100 + 3 * turn + number, 100), step=100)
+            assert store.settle()
+            assert store.exists(keys).all()
+            chains = [other for other in chains if other is not keys]
