@@ -372,11 +372,11 @@ void Regions::judge(DiskRef ref, Standing standing) {
 }
 
 void Regions::protect(DiskRef ref) {
-  constexpr uint64_t kGraceShare = 32;
+  constexpr uint64_t kGraceShare = 32, kGraceRegionsMin = 3;
   const std::lock_guard lock(mutex_);
   if (place(ref) == nullptr) return;
   Region& region = regions_[ref.region];
-  region.protected_until = common_->lives.load() + kFreeAhead + regions_.size() / kGraceShare;
+  region.protected_until = common_->lives.load() + kGraceRegionsMin + regions_.size() / kGraceShare;
   Place& used = region.places[ref.position];
   if (used.standing == Standing::kUnwanted) region.judge(used, Standing::kLoose);
 }

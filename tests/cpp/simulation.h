@@ -13,7 +13,7 @@
 namespace kvstore {
 
 // What a schedule is made of, drawn from its seed.
-struct Plan {
+struct Setup {
   uint32_t frames, keys;
   uint64_t reserve_blocks;
   Nanos lease, grant;
@@ -26,14 +26,14 @@ struct Plan {
   int steps;
 };
 
-inline Plan draw_plan(std::mt19937_64& random) {
+inline Setup draw_plan(std::mt19937_64& random) {
   static constexpr uint64_t kMiB = 1 << 20;
   static constexpr uint64_t kSmall[] = {1, 100, 5000, 70'000, 150'000, 300'000};
   static constexpr uint64_t kLarge[] = {
       700'000, kMiB, 1'200'000, 2 * kMiB, 2 * kMiB + 3000, 4 * kMiB + 500'000};
   const auto upto = [&](uint64_t most) { return random() % (most + 1); };
   const auto half_the_time = [&](uint64_t most) { return upto(1) == 0 ? 0 : upto(most); };
-  Plan plan{};
+  Setup plan{};
   plan.frames = static_cast<uint32_t>(4 + upto(2));
   plan.keys = static_cast<uint32_t>(6 + upto(50));
   plan.reserve_blocks = upto(3);
@@ -60,7 +60,7 @@ inline Plan draw_plan(std::mt19937_64& random) {
   return plan;
 }
 
-inline std::string to_text(const Plan& plan) {
+inline std::string to_text(const Setup& plan) {
   std::string text;
   const auto add = [&](const char* name, uint64_t value) {
     text += std::string(text.empty() ? "" : ", ") + name + " " + std::to_string(value);
@@ -105,7 +105,7 @@ class Actor {
 struct World;
 
 struct SimulatedNode {
-  SimulatedNode(World& within, const Plan& plan, uint64_t seed)
+  SimulatedNode(World& within, const Setup& plan, uint64_t seed)
       : world(within), core(plan.frames, {seed, plan.reserve_blocks, false}, seed) {
     core.limits.lease = plan.lease;
     core.limits.grant = plan.grant;
@@ -170,7 +170,7 @@ struct World {
   }
 
   std::mt19937_64 random;
-  const Plan plan;
+  const Setup plan;
   Tally& tally;
   const bool prints;
   Nanos now = 0;

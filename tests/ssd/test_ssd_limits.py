@@ -13,6 +13,7 @@ from functools import partial
 from pathlib import Path
 
 import lmdb
+import numpy as np
 import pytest
 from nodes import MasterProcess, NodeProcess, until
 from ssd_blocks import BLOCK, MIB, SPEC, Open, block, held, names, put
