@@ -167,7 +167,7 @@ class Demand:
     curve: the `LiveCurve` of the hit ratio over capacity.
     period_s: the time since then; 0 before 0.4.
     policy_in_force: the eviction policy, or "lru" while `adaptive` measures no gain over it.
-    gain_over_lru: that gain in hit ratio. Both are empty from an older server, or for a tenant's token.
+    gain_over_lru: that gain in hit ratio. Both are empty before 0.4, and for a tenant's token.
     """
 
     namespaces: tuple[NamespaceDemand, ...]

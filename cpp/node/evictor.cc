@@ -45,10 +45,11 @@ std::optional<Pool::Taken> Evictor::take_slot(uint64_t length, const EvictionLim
 std::optional<Pool::Taken> Evictor::take_slot(Tenant* tenant, uint64_t length,
                                               const EvictionLimits& limits) {
   if (tenant == nullptr || !tenant->dram.has_quota()) return take_slot(length, limits);
-  // A slot beyond the reserve is free space, whatever has left it free.
+  // A slot beyond the reserves is free space, also on a node that evicts.
   const uint64_t reserve = reserve_for(shape_of(length));
   const bool is_free =
-      free_bytes() >= length || pool_.free_slots(shape_of(length), reserve + 1) > reserve;
+      unreserved_bytes() >= length &&
+      (!table_.evicting() || pool_.free_slots(shape_of(length), reserve + 1) > reserve);
   if (auto taken = is_free ? pool_.take(length) : std::nullopt) return taken;
   if (growing()) return take_slot(length, limits);  // It evicts nothing yet.
   const Quotas::MayEvict verdict = quotas_.may_evict(*tenant, clock_.current());
@@ -321,8 +322,9 @@ uint64_t Evictor::spare_bytes() const {
 }
 
 // The reserve is not free space. Nor is what a node that evicts has left over in its frames.
-uint64_t Evictor::free_bytes() const {
-  if (table_.evicting()) return 0;
+uint64_t Evictor::free_bytes() const { return table_.evicting() ? 0 : unreserved_bytes(); }
+
+uint64_t Evictor::unreserved_bytes() const {
   uint64_t used = pool_.taken_bytes();
   for (const Shape& shape : order_.shapes_in_use()) used += reserve_for(shape) * shape_bytes(shape);
   const uint64_t size = growing() ? segment_.bytes() : pool_.capacity_bytes();

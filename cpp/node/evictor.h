@@ -54,6 +54,7 @@ class Evictor {
   Outcome evict(LockedStripe& stripe, uint32_t id, const EvictionLimits& limits);
   Outcome demote(LockedStripe& stripe, uint32_t id, const EvictionLimits& limits, uint64_t at_risk);
   uint64_t reserve_for(const Shape& shape) const;
+  uint64_t unreserved_bytes() const;
 
   Segment& segment_;
   Pool& pool_;

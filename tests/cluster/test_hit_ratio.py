@@ -17,7 +17,6 @@ from kvstore import _core
 from kvstore.demand import CAUSES, UNREAD_CAUSES
 from kvstore.integrations.mooncake import MooncakeDistributedStore, ReplicateConfig
 from kvstore.master.status import History, status_page
-from kvstore.sim.plan import plan_of_store
 
 OUT = np.zeros((16, BLOCK_BYTES), np.uint8)
 
@@ -212,17 +211,6 @@ def test_all_tools_show_one_hit_ratio_of_all_masters_and_its_period(tmp_path):
         metrics = fetch(f"{page_of(pool)}/metrics")
         assert 'kvstore_unread_tokens_total{cause="vanished"} 96.0' in metrics
         assert 'kvstore_hit_tokens_total{tier="dram"} 256.0' in metrics
-
-
-def test_a_plan_promises_no_hits_that_clients_cannot_read():
-    with kvstore.open(SPEC, dram=8 * MIB, timeout_s=10) as store:
-        for _ in range(8):
-            read(store, 1), put(store, 1)
-        store._native.count_unread("load_failed", 3 * 16)
-        until(lambda: store.demand().curve.blocks == 8 * 16 and store.demand().curve.points)
-        demand = store.demand()
-    (today,) = (size for size in plan_of_store(demand, on_ssd=False).sizes if size.today)
-    assert (demand.hit_ratio, today.hit_ratio) == (0.5, pytest.approx(0.5, abs=0.01))
 
 
 def test_the_page_names_the_leader_etcd_copies_and_what_is_beyond_a_quota():

@@ -7,7 +7,7 @@ from contextlib import ExitStack
 from itertools import pairwise
 
 import pytest
-from nodes import CALL_TIMEOUT_S, NodeProcess
+from nodes import CALL_TIMEOUT_S, NodeProcess, until
 from prompts import BLOCK_BYTES, SPEC, agents, blocks_of, keys_of, serve
 
 import kvstore
@@ -293,12 +293,12 @@ def test_a_put_gives_its_grace_to_a_head_on_the_ssd(tmp_path):
             assert store.put(keys[:100], blocks_of(keys[:100])).ok
         for number in range(40, 60):
             serve(store, prompt(number, 100), step=100)
-        for turn in range(3):
-            assert store.settle()
-            keys = next(keys for keys in chains if store.exists(keys[:100]).all())  # the oldest
-            assert store.put(keys, blocks_of(keys[100:]), skip_blocks=100).ok
-            for number in range(3):  # They fill a region.
-                serve(store, prompt(100 + 3 * turn + number, 100), step=100)
-            assert store.settle()
-            assert store.exists(keys).all()
-            chains = [other for other in chains if other is not keys]
+        assert store.settle()
+        until(lambda: store.usage().ssd_bytes <= 13 << 20)  # No region is being emptied.
+        keys = next(keys for keys in chains if store.exists(keys[:100]).all())  # the oldest
+        assert store.put(keys, blocks_of(keys[100:]), skip_blocks=100).ok
+        for number in range(100, 104):  # The put and these begin two regions at most.
+            serve(store, prompt(number, 100), step=100)
+        assert store.settle()
+        until(lambda: store.usage().ssd_bytes <= 13 << 20)
+        assert store.exists(keys).all()

@@ -114,7 +114,7 @@ class KvstoreTier(_Base):
         tracked.outdated = self._caches_outdated
 
     def _name_prompt(self, tracked: _Tracked) -> None:
-        group, *others = self._offloading.groups
+        group, *others = self._offloading.groups.values()
         step = group.hashes_per_chunk
         hashes = tracked.request.block_hashes[step - 1 :: step]
         if hashes and not others and group.sliding_window_size_in_chunks is None:
