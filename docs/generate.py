@@ -132,7 +132,8 @@ def sizes() -> Iterator[str]:
     )
     block = f"{sizing.INDEX_BLOCK_BYTES}"
     yield f"| a block, at each master | {block}; {listed} |"
-    yield f"| the same under `adaptive` | {sizing.PLAN_BLOCK_BYTES} more |"
+    plan = "the same under `adaptive`; a node without a master needs this itself"
+    yield f"| {plan} | {sizing.PLAN_BLOCK_BYTES} more |"
     yield ""
     yield "| `--block-size` | blocks a host | a node | a master for 1 host | 16 hosts | 128 hosts |"
     yield "| ---: " * 6 + "|"

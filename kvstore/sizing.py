@@ -25,7 +25,7 @@ CHECKSUM_BYTES: Final = 4  # in each of those three
 INDEX_BLOCK_BYTES: Final = 112  # with up to two replicas of shards, and why another block has gone
 LIST_BYTES: Final = 16  # for more of them
 LISTED_SHARD_BYTES: Final = 8
-PLAN_BLOCK_BYTES: Final = 170  # under `adaptive`
+PLAN_BLOCK_BYTES: Final = 170  # under `adaptive`, also on a node without a master
 
 PAGE_BYTES: Final = 4096
 HUGE_PAGE_BYTES: Final = 2 << 20

@@ -55,7 +55,8 @@ def test_a_pool_and_its_manifest_cost_what_the_formula_says(tmp_path, policy):
         files = Path(f"/proc/{holder.pid}/fd").iterdir()
         [manifest] = [file.stat().st_size for file in files if is_manifest(file)]
     shape, held = shape_of(spec), chains * CHAIN_BLOCKS * spec.block_bytes
-    assert_covers(sizing.dram_bookkeeping_bytes(shape, held, kept=False), table, 2 * MIB)
+    plan = sizing.PLAN_BLOCK_BYTES * chains * CHAIN_BLOCKS if policy == "adaptive" else 0
+    assert_covers(sizing.dram_bookkeeping_bytes(shape, held, kept=False) + plan, table, 2 * MIB)
     both = table + manifest * chains // (10 + chains)
     assert_covers(sizing.dram_bookkeeping_bytes(shape, held), both, 2 * MIB)
 
