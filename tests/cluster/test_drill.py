@@ -49,13 +49,7 @@ def test_a_full_cluster_keeps_its_promises_through_lost_links_a_rollout_and_a_dr
 
 def mib(copied):
     reasons = ", ".join(f"{size / MIB:.2f} by {why}" for why, size in copied.items() if size)
-    return f"{sum(copied.values()) / MIB:.2f} MiB" + (f" ({reasons})" if reasons else "")
-
-
-def for_faults(copied):
-    """Returns the bytes that are not copied for the traffic's own sake. A full cluster evicts some
-    replicas of blocks that are then used again, and restores those with the reason `request`."""
-    return sum(size for why, size in copied.items() if why != "request")
+    return f"{copied.total() / MIB:.2f} MiB" + (f" ({reasons})" if reasons else "")
 
 
 class Drill(ExitStack):
@@ -107,7 +101,7 @@ class Drill(ExitStack):
     def copies_end(self, timeout_s):
         """Waits until nothing has been copied for a while. Returns False if that never happens."""
         deadline, before = time.monotonic() + timeout_s, None
-        while (now := for_faults(self.site.copied())) != before:
+        while (now := self.site.copied()) != before:
             if time.monotonic() > deadline:
                 return False
             before = now
@@ -140,11 +134,11 @@ class Drill(ExitStack):
         self.check_full("at the start")
 
     def rest(self):
-        """What is copied without a fault tells how to read the later figures."""
         self.copies_end(10)
         before = self.site.copied()
         time.sleep(5)
-        self.say(f"no fault: {mib(self.site.copied() - before)} copied in 5 s")
+        copied = self.site.copied() - before
+        self.say(f"no fault: {mib(copied)} copied in 5 s", not copied)
 
     def lose_link(self, network):
         """The node reports to its masters over network 0."""
@@ -159,7 +153,7 @@ class Drill(ExitStack):
         until(node.is_ready)
         self.copies_end(10)
         copied, name = site.copied() - before, f"link {network} down for {NOTICED_S:g} s"
-        self.say(f"{name}: {mib(copied)} copied", not for_faults(copied))
+        self.say(f"{name}: {mib(copied)} copied", not copied)
         self.say(f"{name}: the node was {'' if suspect else 'never '}suspect", not suspect)
 
     def roll(self):
@@ -215,7 +209,7 @@ class Drill(ExitStack):
         if not self.copies_end(REPAIR_MAX_S):
             self.say(f"drain: the repair has not ended after {REPAIR_MAX_S} s", False)
         copied = site.copied() - before
-        ratio = for_faults(copied) / held
+        ratio = copied.total() / held
         text = f"{mib(copied)} copied for {held / MIB:.2f} MiB held"
         self.say(f"drain: {text}: {ratio:.2f} times, of {COPIED_MAX} allowed", ratio <= COPIED_MAX)
         if not copied["drain"]:

@@ -71,9 +71,14 @@ def chain_of(store, chain):
 
 
 class Prompts(Workload):
-    """Puts new prompts for ever, which keeps the tiers full, and reads each once more."""
+    """Puts new prompts for ever, which keeps the tiers full, and reads each once more.
 
-    READ_AFTER = 40  # prompts
+    At this pace a block outlives the pauses between its reads several times over, also with a node
+    less. So the traffic needs no copy of its own, and each one is owed to a fault.
+    """
+
+    period_s = 0.75
+    READ_AFTER = 8  # prompts
 
     def __init__(self, store, first):
         super().__init__()
