@@ -462,6 +462,12 @@ PYBIND11_MODULE(_core, m) {
       .def("pages", [](Node& self) { return self.segment().pages(); })
       .def("numa", [](Node& self) { return self.segment().numa(); })
       .def("failure", &Node::failure)
+      .def("num_lookups",
+           [](Node& self) {
+             uint64_t sum = 0;
+             self.blocks().stripes.for_each([&](const auto& one) { sum += one->num_lookups(); });
+             return sum;
+           })
       .def("inherit", [](Node& self) { kvstore::without_gil_if(true, [&] { self.inherit(); }); })
       .def("begin_keeping_pool", &Node::begin_keeping_pool)
       .def("write_manifest", &kvstore::write_manifest);

@@ -173,6 +173,7 @@ class alignas(64) Stripe {
   std::vector<uint8_t> replicas;  // wanted in the cluster, by id
 
   uint32_t num_ids() const { return num_ids_; }
+  uint64_t num_lookups() const { return num_lookups_; }  // under its lock; tests count costs by it
   Entry& entry(uint32_t id) const { return chunks_[id / kChunk][id % kChunk]; }
   EntryRef ref(uint32_t id) const { return number << kEntryBits | id; }
   const SlotHeader& header(uint32_t id) const { return segment_.header(entry(id).slot); }
@@ -185,6 +186,7 @@ class alignas(64) Stripe {
   }
   // Returns the first id with this hash that `equal` accepts, or kNotHere.
   uint32_t find_if(uint64_t hashed, auto&& equal) const {
+    ++num_lookups_;
     const int64_t at = probe(hashed, equal);
     return at < 0 ? kNotHere : index_[static_cast<uint32_t>(at)] & kEntryMask;
   }
@@ -236,6 +238,7 @@ class alignas(64) Stripe {
   GrowingArray<uint32_t> index_;
   std::atomic<uint32_t> sequence_{0};  // It is odd while index_ changes.
   uint32_t num_indexed_ = 0, num_ids_ = 0;
+  mutable uint64_t num_lookups_ = 0;
   std::vector<uint32_t> vacant_;
   std::unordered_map<uint32_t, std::string> texts_;
   std::mutex mutex_;

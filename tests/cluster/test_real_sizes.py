@@ -1,4 +1,4 @@
-"""Long chains on many ranks, and large stores. Costs are counted in bytes, never in time."""
+"""Long chains on many ranks, and large stores. Costs are counted in bytes and keys, never in time."""
 
 import itertools
 from contextlib import ExitStack
@@ -12,6 +12,9 @@ from timing import timing
 
 import kvstore
 from kvstore import BlockSpec, GroupSpec, KVGroup, Span, Status, _core
+from kvstore.config import StoreOptions
+from kvstore.local import make_node
+from kvstore.node.options import NodeOptions
 
 TINY = BlockSpec("tiny", block_bytes=64)
 KIB_BLOCKS = BlockSpec("kib", block_bytes=1024)
@@ -34,7 +37,7 @@ def extend(store, keys, first, end, **options):
 
 
 class Watched(ExitStack):
-    """A master and two nodes, which a client reaches through relays."""
+    """A master, and two nodes in this process, which a client reaches through relays."""
 
     def __init__(self, folder):
         super().__init__()
@@ -44,9 +47,25 @@ class Watched(ExitStack):
         self.pool = self.enter_context(Pool(folder))
         self.master = self.enter_context(Relay(self.pool.master.address))
         self.nodes = [self.enter_context(Relay("127.0.0.1:1")) for _ in range(2)]
-        for relay in self.nodes:
-            node = self.pool.node("", 32, advertise=relay.address)
-            relay._target = ("127.0.0.1", int(node.address.rpartition(":")[2]))
+        self._cores = [self._node(relay) for relay in self.nodes]
+        until(lambda: [s["eviction_age_s"] is None for s in self.pool.states().values()] == [0, 0])
+
+    def _node(self, relay):
+        memory = StoreOptions(dram=256 * MIB, policy="adaptive")
+        node, _ = make_node(memory, print, NodeOptions(master=self.pool.master.address))
+        node.inherit()
+        options = {"socket": "", "token": b"", "io_threads": 1, "connections_max": 1024}
+        server = _core.Server(node, listen=["127.0.0.1:0"], in_cluster=True, **options)
+        self.callback(server.stop, 0)
+        relay._target = ("127.0.0.1", int(server.addresses()[0].rpartition(":")[2]))
+        server.report_to(self.pool.master.address, b"", relay.address)
+        return node
+
+    def cost(self, work):
+        """The bytes that clients send during `work`, and the keys that the nodes look up."""
+        before = sum(node.num_lookups() for node in self._cores)
+        sent = self.sent(work).sum()
+        return np.array([sent, sum(node.num_lookups() for node in self._cores) - before])
 
     def store(self, spec, **options):
         return self.pool.store(self.master.address, spec, **options)
@@ -114,13 +133,13 @@ def test_ten_times_the_prompt_costs_ten_times_and_a_decoded_block_the_same(watch
         keys = chain_of(store, blocks, blocks + 32)
         prefill = [(first, first + 256) for first in range(0, blocks, 256)]
         decode = [(first, first + 1) for first in range(blocks, blocks + 32)]
-        costs.append(
-            [watched.sent(lambda k=keys, s=s: save(k, s)).sum() for s in (prefill, decode)]
-        )
-        assert store.match_prefix(keys).blocks == len(keys)
+        costs.append([watched.cost(lambda k=keys, s=s: save(k, s)) for s in (prefill, decode)])
+        assert store.exists(keys).all()  # A match would bring verdicts, which are looked up later.
     (short_prefill, short_decode), (long_prefill, long_decode) = costs
-    assert long_prefill <= 12 * short_prefill
-    assert long_decode <= 2 * short_decode < 32 * 2048  # The long one may be on a second node.
+    assert (short_prefill >= 1024).all()
+    assert (long_prefill <= 12 * short_prefill).all()
+    assert (long_decode <= 2 * short_decode).all()  # The long one may be on a second node.
+    assert (short_decode < [32 * 1024, 32 * 16]).all()
 
 
 def test_a_new_turn_names_its_head_to_its_holder_and_not_to_the_master(watched):
