@@ -54,12 +54,13 @@ void Plan::judge(std::span<const BlockId> ids, bool wanted) {
   for (size_t i = 0; i < ids.size(); ++i) {
     if (held[i]) set_state(ids[i], State::kHeld);
     if (!held[i] && records_[ids[i]].state == State::kHeld) set_state(ids[i], State::kLost);
-    if (!wanted && records_[ids[i]].state == State::kAwaited) awaited_victims_.push_back(ids[i]);
+    if (!wanted && records_[ids[i]].state == State::kAwaited)
+      awaited_victims_.emplace_back(ids[i], policy_.last_use(ids[i]));
     forget_if_needless(ids[i]);
   }
   for (; awaited_victims_.size() > kAwaitedVictimsMax; awaited_victims_.pop_front()) {
-    const BlockId id = awaited_victims_.front();
-    if (records_[id].state != State::kAwaited || policy_.keeps(id)) continue;
+    const auto [id, since] = awaited_victims_.front();
+    if (records_[id].state != State::kAwaited || policy_.last_use(id) != since) continue;
     set_state(id, State::kLost);
     forget_if_needless(id);
   }

@@ -106,7 +106,8 @@ class Plan {
   std::unordered_map<uint64_t, BlockId> ids_;  // by name
   std::deque<Record> records_;                 // by id
   std::vector<BlockId> vacant_;
-  std::deque<BlockId> awaited_victims_;  // the oldest first; an id may have been reused since
+  // The oldest first. With another last use, the block was named again or its id was reused.
+  std::deque<std::pair<BlockId, Ticks>> awaited_victims_;
   std::map<AdaptivePolicy::Share, Share> shares_{{0, {}}};
   std::set<Tenant> at_quota_;
   AdaptivePolicy::Share last_share_ = 0;  // of a victim
