@@ -91,12 +91,18 @@ void PlannedOrder::protect(const LockedStripe& stripe, uint32_t id) {
   if (mark.unwanted) judge_again(stripe, id);
 }
 
+void PlannedOrder::protect_head(const LockedStripe& stripe, uint32_t id) {
+  if (!on_) return;
+  const auto depth = static_cast<uint16_t>(~order_.stamp_of(stripe, id));
+  if (depth * stripe->header(id).length < head_bytes_max_) protect(stripe, id);
+}
+
 // Other puts may have ended since this one began, so its blocks get their number only now.
-void PlannedOrder::end_put(KeySpan chain, const Namespace& space, uint64_t bytes) {
+void PlannedOrder::end_put(KeySpan chain, size_t num_head, const Namespace& space, uint64_t bytes) {
   const std::lock_guard one_at_a_time(ending_put_);
-  stripes_.for_keys(chain, space, [&](size_t, const BlockName& name) {
+  stripes_.for_keys(chain, space, [&](size_t i, const BlockName& name) {
     const auto [stripe, id] = stripes_.find(name);
-    if (id != kNotHere) protect(stripe, id);
+    if (id != kNotHere) i < num_head ? protect_head(stripe, id) : protect(stripe, id);
     return true;
   });
   try {

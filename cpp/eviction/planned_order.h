@@ -35,6 +35,7 @@ class PlannedOrder {
         clock_(clock),
         order_(order),
         quotas_(quotas),
+        head_bytes_max_(Grace::head_max(pool_bytes)),
         grace_(pool_bytes) {}
   bool on() const { return on_; }
 
@@ -43,11 +44,12 @@ class PlannedOrder {
   void exempt(const LockedStripe& stripe, uint32_t id, Exemption exemption);
   void erase(const LockedStripe& stripe, uint32_t id);
   void read(const LockedStripe& stripe, uint32_t id);
-  // The block shares the grace of the next put. A put touches its head, also on other nodes.
-  void protect(const LockedStripe& stripe, uint32_t id);
+  void protect(const LockedStripe& stripe, uint32_t id);  // It shares the grace of the next put.
+  // A put touches its head, also on other nodes. The blocks up to some depth share its grace.
+  void protect_head(const LockedStripe& stripe, uint32_t id);
 
   // REQUIRES (all): no stripe is locked.
-  void end_put(KeySpan chain, const Namespace& space, uint64_t bytes);
+  void end_put(KeySpan chain, size_t num_head, const Namespace& space, uint64_t bytes);
   void hand_over(KeySpan keys, const Namespace& space);        // A prefill engine has used them.
   PlanTerms renew(const wire::EvictionPlan& plan, Nanos now);  // It leaves the verdicts to judge().
 
@@ -101,6 +103,7 @@ class PlannedOrder {
   const BatchClock& clock_;
   EvictionOrder& order_;
   Quotas& quotas_;
+  const uint64_t head_bytes_max_;
   PerStripe<std::vector<Mark>> marks_;                  // by id
   std::atomic<uint64_t> until_{0};                      // the batch at which the last plan ends
   std::array<std::atomic<Stamp>, 2> overdue_before_{};  // by list

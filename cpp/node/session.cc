@@ -250,13 +250,14 @@ Exemption Session::exemption_of(const GrantBatch& batch) const {
 
 void Session::begin_grace(GrantBatch& batch, std::span<const Status> results) {
   std::vector<BlockKey> keys = std::move(batch.skipped);
+  const size_t num_head = keys.size();
   uint64_t bytes = 0;
   for (size_t i = 0; i < results.size(); ++i) {
     if (results[i] == Status::kOk) bytes += shape_bytes(shape_of(batch.items[i].length));
     if (results[i] == Status::kOk || results[i] == Status::kExists)
       keys.push_back(batch.items[i].key);
   }
-  blocks_.planned.end_put(keys, space_, bytes);
+  blocks_.planned.end_put(keys, num_head, space_, bytes);
 }
 
 bool Session::abort(const Id& id) {

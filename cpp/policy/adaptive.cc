@@ -137,7 +137,8 @@ void AdaptivePolicy::use(std::span<Link> chain, size_t skip, Share share, Ticks 
   turn.last_name = chain.back().name;
   turn_at(turn.last_name) = turn;
   begin_waits(chain, share, turn);
-  protect(chain.back().id, added);
+  const size_t covered = std::clamp<size_t>(Grace::head_max(num_kept_ - added), 1, chain.size());
+  protect(chain[covered - 1].id, added);
   new_blocks_ += goes_on ? chain.size() - skip : chain.size();
   if (!goes_on && ++new_turns_ >= kTurnsPerTraining) train();
 }

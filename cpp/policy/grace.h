@@ -1,8 +1,9 @@
 // Which puts are too new to be evicted, so that what was just put can be read.
 //
 // A put has its grace from its commit, until three seconds have passed or a 32nd of the pool has
-// been put after it. The latest put always has it. Puts are numbered; the owner notes which of them
-// covers a block, and gets the block back when that grace ends.
+// been put after it. The latest put always has it. The blocks before it in its chain share it, up to
+// a 16th of the pool, or each long prompt would flush a small one. Puts are numbered; the owner
+// notes which of them covers a block, and gets the block back when that grace ends.
 // Threads: one at a time. It reads no clock: times are batches that count microseconds.
 #pragma once
 
@@ -17,6 +18,7 @@ namespace kvstore {
 
 class Grace {
  public:
+  static uint64_t head_max(uint64_t pool_size) { return pool_size / kHeadShare; }
   explicit Grace(uint64_t pool_size) : share_(pool_size / kPoolShare) {}  // in the puts' unit
   void resize(uint64_t pool_size) { share_ = pool_size / kPoolShare; }
 
@@ -56,7 +58,7 @@ class Grace {
   }
 
  private:
-  static constexpr uint64_t kPoolShare = 32, kSeconds = 3, kSecond = 1'000'000;
+  static constexpr uint64_t kPoolShare = 32, kHeadShare = 16, kSeconds = 3, kSecond = 1'000'000;
   struct Put {
     uint64_t batch = 0;  // of its commit, or until then of the one before
     uint64_t total = 0;  // the size of all puts up to this one

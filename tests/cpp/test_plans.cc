@@ -15,7 +15,7 @@ struct PlannedNode {
     for (uint32_t block = 0; block < 32; ++block) put(block);
     // Their grace begins with the first of these commits, and ends with the second.
     for (int commit = 0; commit < 2; ++commit)
-      core.blocks.planned.end_put({}, core.space, kBlockBytes);
+      core.blocks.planned.end_put({}, 0, core.space, kBlockBytes);
   }
   void put(uint32_t block) {
     now += kMillisecond;

@@ -72,8 +72,8 @@ def test_no_block_goes_before_its_children():
 @pytest.mark.parametrize(
     ("name", "capacity", "least"),
     [
-        ("agent", 1000, 0.07),
-        ("agent", 2000, 0.09),
+        ("agent", 1000, 0.15),
+        ("agent", 2000, 0.14),
         ("agent", 8000, -0.01),
         ("conversation", 1827, 0.02),
         ("conversation", 5483, 0.015),
@@ -117,6 +117,26 @@ def test_a_store_learns_from_prompts_that_are_put_in_steps():
         assert (demand.policy_in_force, demand.gain_over_lru > 0.1) == ("adaptive", True)
         assert store.settle()
         store.audit()
+
+
+@pytest.mark.parametrize(("blocks", "step"), [(BLOCKS // 16 + 4, 4), (BLOCKS // 2, BLOCKS // 2)])
+def test_a_prompt_that_the_plan_gives_up_can_be_read_after_its_puts(blocks, step):
+    with open_store() as store:
+        run_agents(store, 30)
+        for number in range(3):
+            assert store.demand().policy_in_force == "adaptive"
+            serve(store, prompt(number, blocks), step)
+            assert store.settle()
+            assert store.exists(prompt(number, blocks)).all()
+            run_agents(store, 2)
+
+
+def test_a_long_prompt_that_is_put_in_steps_does_not_flush_the_store():
+    with open_store() as store:
+        run_agents(store, 30)
+        before = {block.key for block in store.list()}
+        serve(store, prompt(0, BLOCKS))
+        assert len(before & {block.key for block in store.list()}) > BLOCKS // 2
 
 
 @pytest.mark.parametrize("transport", ["local", "shm", "tcp"])
