@@ -358,7 +358,7 @@ class ConnectOptions:
         as the others, so that all memory is one pool. "local" always prefers this host.
     send_salt: whether the spec's secret salt may be sent to a node or master of release 0.1, which
         needs it. That is logged as a warning. Later releases never get it.
-    nics: the NICs to prefer for a node with several addresses, as in "eth1,mlx5_0". None takes
+    nics: the NICs to prefer on the way to nodes, as in "eth1,mlx5_0". None takes
         KVSTORE_NICS, or else the NICs nearest to this process's GPU or socket.
     """
 

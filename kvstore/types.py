@@ -167,12 +167,12 @@ class NetworkPath:
     state: "active"; "standby" while a nearer path is up; "probing" before its first use and after
         one failure; or "down", as are all paths of a cluster's node that does not answer.
     near: why its NIC is preferred: "choice" for one of `nics`, "switch" for the GPU's PCIe switch,
-        "socket", or empty.
+        "bus" for its root bus, "socket", or empty.
     """
 
     node: str  # the node's address in the cluster
     address: str  # the node's address on this path
-    nic: str  # the local NIC; it is empty until the path has worked
+    nic: str  # the local NIC; it may be empty until the path has worked
     state: str
     near: str
     sent_bytes: int  # the bytes sent over it

@@ -8,6 +8,7 @@ import sys
 import time
 
 import numpy as np
+from fabric import ROUTINGS, Fabric
 from harness import MIB, Array, Blocks, Ours, Run, spec_of, talking, timed
 from links import FAR, TOKEN, Links
 from links import run as command
@@ -21,10 +22,15 @@ MASTER = "10.9.0.1:7500"
 BLOCKS = 8  # of a request to the cluster with a slow node
 
 
-def paths(run: Run, mbit: float = 400.0) -> None:
-    """Puts and gets over four links of --mbit each, which the CPUs must be able to fill."""
+def paths(run: Run, mbit: float = 400.0, routing: str = ROUTINGS[0]) -> None:
+    """Puts and gets over four links of --mbit each, which the CPUs must be able to fill.
+
+    --routing is "by destination", "by source", "flat" or "flat, by source".
+    """
+    if routing not in ROUTINGS:
+        raise SystemExit(f"--routing is one of {ROUTINGS}")
     blocks, spec = Blocks(MIB, run.scaled(64, 4)), spec_of(MIB)
-    with Links(run.folder, 4) as links:
+    with Fabric(run.folder, routing) as links:
         for link in range(4):
             links.limit(link, mbit)
         node = links.node(dram=4 * blocks.source.nbytes)
@@ -34,7 +40,7 @@ def paths(run: Run, mbit: float = 400.0) -> None:
         for row, change in (
             ("four links", lambda: None),
             ("one of them at a tenth of the rate", lambda: links.limit(3, mbit / 10)),
-            ("one of them drops all packets", lambda: links.drop(3)),
+            ("one of them drops all packets", lambda: command("ip -n between link set far3 down")),
         ):
             change()
             for _ in run.rounds(warm=0):

@@ -34,8 +34,8 @@ std::unique_ptr<Link> Link::open(const Wanted& wanted, const Deadline& wait, Fai
   Deadline connecting = wait;
   if (wanted.stall > 0)
     connecting.deadline = std::min(wait.deadline, monotonic_now() + wanted.stall);
-  Descriptor socket =
-      connect_to(wanted.address, connecting, &failure->detail, &failure->nobody_listens);
+  Descriptor socket = connect_to(wanted.address, wanted.via, connecting, &failure->detail,
+                                 &failure->nobody_listens);
   if (!socket) {
     const Io over = check_deadline(wait);
     failure->io = over == Io::kDone ? Io::kLost : over;

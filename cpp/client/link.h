@@ -42,6 +42,7 @@ class Link final : StallWatch {
     wire::Hello hello;        // but for its nonce
     uint64_t only_epoch = 0;  // another node answers there: kLost; zero: any
     Nanos stall = 0;          // as in watch(); it also bounds the connecting
+    Via via{};
   };
   // For nodes and tools, which put and get nothing.
   static Wanted without_namespace(const Address& address, const Token& token);
@@ -52,6 +53,9 @@ class Link final : StallWatch {
   uint16_t version() const { return version_; }  // of the wire
   std::string own_ip() const { return local_ip(socket_.fd()); }
   std::string own_nic() const { return nic_with(own_ip()); }
+  bool is_on_this_host() const {
+    return is_loopback(own_ip()) || own_ip() == peer_ip(socket_.fd());
+  }
   std::string peer() const { return peer_name(socket_.fd()); }
   std::vector<Descriptor>& descriptors() { return descriptors_; }  // passed with the welcome
   bool idle_and_alive() const { return kvstore::idle_and_alive(socket_.fd()); }

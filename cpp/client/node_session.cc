@@ -120,11 +120,13 @@ bool NodeSession::install(Handshake opened, Failure* failure) {
   *failure = {};
   control.descriptors().clear();
   std::shared_ptr<Rails> rails;
-  if (welcome.paths.size() > 1 && !opened.address.local()) {
-    rails = std::make_shared<Rails>(options_.address.text(), welcome.paths, opened.address,
-                                    control.peer(), home());
+  // With one address there is a choice only if the user has made one.
+  const bool has_choice = !options_.nics.empty() && !welcome.master && control.version() >= 4 &&
+                          !opened.address.local() && !control.is_on_this_host();
+  if (has_choice || (welcome.paths.size() > 1 && !opened.address.local())) {
+    rails = std::make_shared<Rails>(options_.address.text(), control, opened.address, home());
     control.take_rail(rails->first(), rails->number(rails->first()));
-    rails->works(rails->first(), control.own_nic());
+    warn_of_nics(options_.address.text(), *rails, opened.window.get(), has_choice);
   }
   const std::lock_guard lock(mutex_);
   master_.store(welcome.master);  // Who sees the handshake as done must see these too.

@@ -3,6 +3,7 @@
 #include <algorithm>
 
 #include "client/exchange.h"
+#include "values/notices.h"
 
 namespace kvstore {
 
@@ -12,11 +13,27 @@ Nanos stall_within(const Deadline& wait) {
 
 std::unique_ptr<Link> open_on_path(Rails& rails, size_t rail, Link::Wanted wanted,
                                    const Deadline& wait, Failure* failure) {
-  wanted.address = rails.address(rail);
+  rails.aim(rail, &wanted);
   wanted.stall = rails.has_other(rail) ? stall_within(wait) : 0;
   auto link = Link::open(wanted, wait, failure);
   if (link != nullptr) link->take_rail(rail, rails.number(rail));
   return link;
+}
+
+// All nodes of a cluster are likely to be alike, so a process says each thing once.
+void warn_of_nics(const std::string& node, const Rails& rails, Window* window, bool has_choice) {
+  static std::atomic_flag said_shared, said_unused;
+  const auto is_chosen = [](const Rails& some) {
+    return std::ranges::count(some.report(), "choice", &PathReport::near) > 0;
+  };
+  if (const std::string shared = rails.shared_nics();
+      !shared.empty() && !said_shared.test_and_set())
+    add_notice("warning", shown(node + ": several paths share a NIC of this host (" + shared +
+                                "), since no other has a route to their addresses"));
+  if (has_choice && !is_chosen(rails) && !(window != nullptr && is_chosen(window->rails())) &&
+      !said_unused.test_and_set())
+    add_notice("warning", shown(node + ": no NIC of nics= or KVSTORE_NICS has a route to it, so "
+                                       "blocks take other NICs"));
 }
 
 void PathUpkeep::probe() {
@@ -30,10 +47,16 @@ void PathUpkeep::probe() {
   const uint64_t incarnation = session_.incarnation();
   lock.unlock();
   if (stalled && rails->up(of_control)) rails->fail(of_control, "it has stalled");
+  rails->choose_again();
   for (const size_t rail : rails->due()) {
     Failure failure;
-    auto link =
-        open_on_path(*rails, rail, wanted, session_.default_wait(8 * timing.stall_max), &failure);
+    const Deadline wait = session_.default_wait(8 * timing.stall_max);
+    auto link = open_on_path(*rails, rail, wanted, wait, &failure);
+    if (wire::Probed echo; link != nullptr && link->version() >= 4) {
+      failure.io = link->ask(wire::Probe{std::string(wire::kProbeBytes, 0)}, &echo, wait);
+      failure.detail = "small packets pass and large ones do not: is an MTU wrong?";
+      if (failure.io != Io::kDone) link.reset();
+    }
     if (failure.io == Io::kCancelled) return;
     // The node has restarted or ended the session, which a dead control connection does not show.
     if (failure.is_refusal(wire::Why::kSession) && rails->has_worked(rail)) {
@@ -103,7 +126,7 @@ void PathUpkeep::probe_rdma() {
   const std::shared_ptr<Window> window = session_.current_.window;
   if (window == nullptr) return;
   Link::Wanted wanted = session_.data_connection();
-  if (const auto& rails = session_.current_.rails) wanted.address = rails->address(rails->pick({}));
+  if (const auto& rails = session_.current_.rails) rails->aim(rails->pick({}), &wanted);
   lock.unlock();
   window->probe(wanted);
   for (const wire::Ping& ping : window->take_news())

@@ -2,8 +2,8 @@
 
 #include <algorithm>
 #include <cmath>
+#include <set>
 
-#include "client/link.h"
 #include "values/notices.h"
 #include "values/timing.h"
 
@@ -18,27 +18,109 @@ constexpr double kSliceTime = 50 * kMillisecond;  // at most, so that a rail may
 
 size_t index_of(Flow flow) { return static_cast<size_t>(flow); }
 
+size_t num_nics(const std::vector<NicChoice>& choices) {
+  std::set<std::string> nics;
+  for (const NicChoice& choice : choices) nics.insert(choice.nic);
+  return nics.size() - nics.count("");
+}
+
 }  // namespace
 
-Rails::Rails(std::string node, std::span<const std::string> advertised, const Address& dialled,
-             const std::string& peer, Home home)
+Rails::Rails(std::string node, const Link& control, const Address& dialled, Home home)
     : node_(std::move(node)), home_(std::move(home)) {
+  const std::string peer = control.peer(), own_nic = control.own_nic();
+  const bool has_one = control.welcome().paths.empty();
+  const std::vector<std::string> advertised = has_one ? std::vector{peer} : control.welcome().paths;
   for (size_t number = 0; number < advertised.size(); ++number) {
     std::string error;
     const auto address = Address::parse(advertised[number], &error);
-    if (address && !address->local()) rails_.push_back({*address, static_cast<uint8_t>(number)});
+    if (!address || address->local()) continue;
+    addresses_.push_back(*address);
+    numbers_.push_back(has_one ? wire::kNoPath : static_cast<uint8_t>(number));
   }
-  const auto same = std::ranges::find_if(rails_, [&](const Rail& rail) {
+  adopt(choose_nics(addresses_, home_));
+  const auto is_dialled = [&](const Rail& rail) {
     return rail.address.text() == dialled.text() || rail.address.text() == peer;
+  };
+  const auto same = std::ranges::find_if(rails_, [&](const Rail& rail) {
+    return is_dialled(rail) && (rail.nic.empty() || rail.nic == own_nic);
   });
   first_ = static_cast<size_t>(same - rails_.begin());
-  if (first_ == rails_.size()) rails_.push_back({dialled});
+  if (first_ == rails_.size())
+    rails_.push_back({.address = dialled, .is_spare = std::ranges::any_of(rails_, is_dialled)});
+  works(first_, own_nic);
 }
 
 Rails::Rails(std::string node, const std::vector<std::string>& nics, Home home)
     : node_(std::move(node)), rdma_(true), home_(std::move(home)) {
   for (const std::string& nic : nics)
     rails_.push_back({{}, wire::kNoPath, wire::nic_path(nic), nic, home_.nearness(nic)});
+}
+
+void Rails::adopt(std::vector<NicChoice> choices) {
+  const auto is_rail = [this](const NicChoice& choice, const Rail& rail) {
+    return rail.address.text() == addresses_[choice.address].text() && rail.via == choice.via;
+  };
+  for (Rail& rail : rails_)
+    rail.is_spare |= std::ranges::any_of(choices_, [&](auto& old) { return is_rail(old, rail); });
+  choices_ = std::move(choices);
+  for (const NicChoice& choice : choices_) {
+    auto at = std::ranges::find_if(rails_, [&](const Rail& rail) { return is_rail(choice, rail); });
+    if (at == rails_.end()) {
+      at = rails_.insert(at, {.address = addresses_[choice.address],
+                              .number = numbers_[choice.address],
+                              .nic = choice.nic,
+                              .nearness = home_.nearness(choice.nic),
+                              .via = choice.via});
+    }
+    at->is_spare = false;
+  }
+  const bool is_whole = num_nics(choices_) == choices_.size() && home_.nics.empty();
+  choose_at_ = is_whole ? kNever : monotonic_now() + timing.nic_choice;
+}
+
+void Rails::choose_again() {
+  if (monotonic_now() < choose_at_) return;
+  choose_at_ = monotonic_now() + timing.nic_choice;
+  std::unique_lock lock(mutex_);
+  const Home home = home_;
+  lock.unlock();
+  std::vector<NicChoice> choices = choose_nics(addresses_, home);
+  const auto worth = [&](std::vector<NicChoice> some) {
+    const size_t all = num_nics(some);
+    std::erase_if(some, [&](const NicChoice& choice) { return !home.chooses(choice.nic); });
+    return std::pair(num_nics(some), all);
+  };
+  lock.lock();
+  if (worth(choices) > worth(choices_)) adopt(std::move(choices));
+}
+
+std::string Rails::shared_nics() const {
+  const std::lock_guard lock(mutex_);
+  std::set<std::string> seen, shared;
+  std::string text;
+  for (const NicChoice& choice : choices_) {
+    if (!choice.nic.empty() && !seen.insert(choice.nic).second && shared.insert(choice.nic).second)
+      text += (text.empty() ? "" : ", ") + choice.nic;
+  }
+  return text;
+}
+
+size_t Rails::size() const {
+  const std::lock_guard lock(mutex_);
+  return rails_.size();
+}
+
+void Rails::aim(size_t rail, Link::Wanted* wanted) const {
+  const std::lock_guard lock(mutex_);
+  wanted->address = rails_[rail].address;
+  wanted->via = rails_[rail].via;
+}
+
+// The node is not told of a spare rail's failure, since its address may well work.
+uint8_t Rails::number(size_t rail) const {
+  const std::lock_guard lock(mutex_);
+  return rails_[rail].is_spare ? wire::kNoPath : rails_[rail].number;
 }
 
 void Rails::set_gpu(std::string gpu) {
@@ -69,12 +151,13 @@ bool Rails::other_is_up(size_t rail) const {
 }
 
 std::vector<size_t> Rails::nearest() const {
+  const auto far = [&](size_t at) { return std::pair(rails_[at].is_spare, rails_[at].nearness); };
   std::vector<size_t> found;
   for (size_t step = 0; step < rails_.size(); ++step) {
     const size_t at = (turn_ + step) % rails_.size();
     if (!rails_[at].up) continue;
-    if (!found.empty() && rails_[at].nearness < rails_[found[0]].nearness) found.clear();
-    if (found.empty() || rails_[at].nearness == rails_[found[0]].nearness) found.push_back(at);
+    if (!found.empty() && far(at) < far(found[0])) found.clear();
+    if (found.empty() || far(at) == far(found[0])) found.push_back(at);
   }
   return found;
 }
@@ -140,7 +223,8 @@ std::vector<Address> Rails::proven() const {
   const std::lock_guard lock(mutex_);
   std::vector<Address> addresses;
   for (const Rail& rail : rails_) {
-    if (rail.proven) addresses.insert(rail.up ? addresses.begin() : addresses.end(), rail.address);
+    if (rail.proven && std::ranges::count(addresses, rail.address.text(), &Address::text) == 0)
+      addresses.insert(rail.up ? addresses.begin() : addresses.end(), rail.address);
   }
   return addresses;
 }

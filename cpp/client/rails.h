@@ -1,9 +1,10 @@
-// The network paths of one kind to one node: its addresses if it advertises several, or this host's
-// RDMA NICs. The code calls such a path a *rail*, since a DataPath is a kind of transport.
+// The network paths of one kind to one node: pairs of a local NIC and one of its addresses
+// (nic_choice.h), or this host's RDMA NICs. The code calls such a path a *rail*, since a DataPath is a kind of transport.
 //
 //   untried → (a probe in the background) → up → (it stalls) → resting → (a probe) → up
 //
-// Calls use the nearest rails that are up. The last TCP rail that is up never rests.
+// Calls use the nearest rails that are up. The last TCP rail that is up never rests. A *spare* rail is
+// none of the chosen pairs, such as the way of the handshake, and serves only if all of those fail.
 // Threads: any; its mutex is innermost.
 #pragma once
 
@@ -11,10 +12,9 @@
 #include <mutex>
 #include <optional>
 
-#include "client/topology.h"
+#include "client/link.h"
+#include "client/nic_choice.h"
 #include "transfer/transport.h"
-#include "wire/sockets.h"
-#include "wire/wire_paths.h"
 
 namespace kvstore {
 
@@ -22,16 +22,19 @@ enum class Flow : uint8_t { kOut, kIn };
 
 class Rails {
  public:
-  // `dialled` is the address of the handshake, and `peer` what it has resolved to.
-  Rails(std::string node, std::span<const std::string> advertised, const Address& dialled,
-        const std::string& peer, Home home);
+  // `control` has made the handshake at `dialled`, and its rail is up.
+  Rails(std::string node, const Link& control, const Address& dialled, Home home);
   // RDMA rails, one for each of these NICs. All of them may rest, since TCP stands behind them.
   Rails(std::string node, const std::vector<std::string>& nics, Home home);
 
-  size_t size() const { return rails_.size(); }
+  size_t size() const;                     // It only grows.
   size_t first() const { return first_; }  // that of the handshake
-  const Address& address(size_t rail) const { return rails_[rail].address; }
-  uint8_t number(size_t rail) const { return rails_[rail].number; }  // in the node's list
+  void aim(size_t rail, Link::Wanted* wanted) const;
+  uint8_t number(size_t rail) const;  // in the node's list
+  // A link that was down may have left its address to another NIC. It takes new pairs if those use
+  // more NICs, and looks for them now and then. REQUIRES: one thread at a time.
+  void choose_again();
+  std::string shared_nics() const;  // those that lead to several addresses, for a message
   void set_gpu(std::string gpu);
 
   // ---- which to use
@@ -58,12 +61,13 @@ class Rails {
 
  private:
   struct Rail {
-    // These two are constant.
     Address address;
     uint8_t number = wire::kNoPath;
     std::string name = address.text();  // of the node's end
-    std::string nic{};                  // of this host; a TCP rail's is known once it has worked
+    std::string nic{};  // of this host; an unbound rail's is known once it has worked
     Nearness nearness{};
+    Via via{};
+    bool is_spare = false;
     bool up = false, proven = false, warned = false, unreported = false;
     unsigned rests = 0;  // since it last worked for long
     Nanos up_since = 0, probe_at = 0;
@@ -75,6 +79,7 @@ class Rails {
     std::array<double, 2> ahead{};  // what deal() has given it beyond others, weighted by its rate
   };
   // REQUIRES (all): mutex_ held.
+  void adopt(std::vector<NicChoice> choices);
   std::vector<size_t> nearest() const;
   bool other_is_up(size_t rail) const;
   static double fresh_rate(const Rail& rail, Flow flow);
@@ -83,9 +88,13 @@ class Rails {
   const bool rdma_ = false;
   const size_t turn_ = random_id().low >> 1;  // Clients begin at different rails.
   size_t first_ = 0;
+  std::vector<Address> addresses_;  // These two are constant.
+  std::vector<uint8_t> numbers_;
+  Nanos choose_at_ = kNever;
   mutable std::mutex mutex_;
   // Guarded by mutex_.
   Home home_;
+  std::vector<NicChoice> choices_;
   std::vector<Rail> rails_;
 };
 

@@ -1,6 +1,7 @@
 #include "client/topology.h"
 
 #include <algorithm>
+#include <cstdlib>
 #include <filesystem>
 #include <fstream>
 #include <optional>
@@ -57,26 +58,62 @@ int own_socket(const std::string& root) {
 }
 
 // Two devices are behind one switch if they share a root port: "pci0000:16/0000:16:02.0/...".
-std::optional<int> switches_apart(const fs::path& gpu, const fs::path& nic) {
+std::optional<Nearness> by_sysfs(const fs::path& gpu, const fs::path& nic) {
   const auto [rest, other] = std::mismatch(gpu.begin(), gpu.end(), nic.begin(), nic.end());
   const auto is_bus = [](const fs::path& part) { return part.string().starts_with("pci"); };
-  if (std::distance(std::find_if(gpu.begin(), rest, is_bus), rest) < 2) return std::nullopt;
-  return static_cast<int>(std::distance(rest, gpu.end()));
+  const auto shared = std::distance(std::find_if(gpu.begin(), rest, is_bus), rest);
+  if (shared > 1)
+    return {{Nearness::By::kSwitch, static_cast<int>(std::distance(rest, gpu.end()))}};
+  if (shared == 1 && numa_node_of(gpu) == numa_node_of(nic)) return {{Nearness::By::kBus}};
+  return std::nullopt;
+}
+
+// Returns the places of the elements around a device: <system>, <cpu>, and a <pci> for each switch.
+std::vector<size_t> elements_around(const fs::path& device, const std::string& xml) {
+  const auto names_it = [&](std::string_view tag) {
+    return std::ranges::any_of(std::array{device, device.parent_path()}, [&](const fs::path& one) {
+      return tag.find('"' + one.filename().string() + '"') != std::string::npos;
+    });
+  };
+  std::vector<size_t> open;
+  for (size_t at = xml.find('<'), end = 0; at != std::string::npos; at = xml.find('<', end)) {
+    end = xml.find(xml.compare(at, 4, "<!--") == 0 ? "-->" : ">", at);
+    const std::string_view tag = std::string_view(xml).substr(at, end - at);
+    if (tag.starts_with("<pci") && names_it(tag)) return open;
+    if (tag.starts_with("</") && !open.empty()) open.pop_back();
+    if (tag.find_first_of("/?!") != 1 && !tag.ends_with('/')) open.push_back(at);
+  }
+  return {};
+}
+
+std::optional<Nearness> by_topology_file(const fs::path& gpu, const fs::path& nic) {
+  const char* const name = getenv("NCCL_TOPO_FILE");  // NOLINT(concurrency-mt-unsafe): we set none.
+  std::string xml;
+  if (name == nullptr || gpu.empty() || !std::getline(std::ifstream(name), xml, '\0'))
+    return std::nullopt;
+  const std::vector<size_t> ours = elements_around(gpu, xml), theirs = elements_around(nic, xml);
+  const auto shared = std::ranges::mismatch(ours, theirs).in1 - ours.begin();
+  if (shared == 0) return std::nullopt;
+  if (shared > 2) return {{Nearness::By::kSwitch, static_cast<int>(std::ssize(ours) - shared)}};
+  return {{shared == 2 ? Nearness::By::kSocket : Nearness::By::kNothing}};
 }
 
 }  // namespace
 
 const char* Nearness::name() const {
-  static constexpr const char* kNames[] = {"choice", "switch", "socket", ""};
+  static constexpr const char* kNames[] = {"choice", "switch", "bus", "socket", ""};
   return kNames[static_cast<size_t>(by)];
+}
+
+// An RDMA NIC comes with its port.
+bool Home::chooses(const std::string& nic) const {
+  return std::ranges::count(nics, nic) + std::ranges::count(nics, nic.substr(0, nic.find(':'))) > 0;
 }
 
 Nearness Home::nearness(const std::string& nic) const {
   using By = Nearness::By;
-  const std::string name = nic.substr(0, nic.find(':'));  // An RDMA NIC comes with its port.
-  if (!nics.empty())
-    return {std::ranges::count(nics, nic) + std::ranges::count(nics, name) > 0 ? By::kChoice
-                                                                               : By::kNothing};
+  const std::string name = nic.substr(0, nic.find(':'));
+  if (!nics.empty()) return {chooses(nic) ? By::kChoice : By::kNothing};
   if (nic.empty()) return {};
   fs::path device = device_of(root + "/sys/class/net/" + name);
   if (device.empty()) device = device_of(root + "/sys/class/infiniband/" + name);
@@ -84,7 +121,8 @@ Nearness Home::nearness(const std::string& nic) const {
   std::error_code failed;
   const fs::path card =
       gpu.empty() ? "" : fs::canonical(root + "/sys/bus/pci/devices/" + gpu, failed);
-  if (const auto apart = switches_apart(card, device)) return {By::kSwitch, *apart};
+  if (const auto near = by_topology_file(card, device)) return *near;
+  if (const auto near = by_sysfs(card, device)) return *near;
   const int socket = card.empty() ? own_socket(root) : numa_node_of(card);
   return {socket >= 0 && socket == numa_node_of(device) ? By::kSocket : By::kNothing};
 }

@@ -1,4 +1,5 @@
-// How near a NIC is to a GPU or to this process's socket, as sysfs tells it.
+// How near a NIC is to a GPU or to this process's socket, as sysfs tells it. A cloud that hides
+// PCIe switches shows a root bus for each, or describes them in NCCL's topology file.
 // Threads: any. Every call reads the files anew.
 #pragma once
 
@@ -9,7 +10,7 @@
 namespace kvstore {
 
 struct Nearness {
-  enum class By : uint8_t { kChoice, kSwitch, kSocket, kNothing };
+  enum class By : uint8_t { kChoice, kSwitch, kBus, kSocket, kNothing };
   By by = By::kNothing;
   int switches_apart = 0;  // Of nested PCIe switches, the lower is the nearer.
   auto operator<=>(const Nearness&) const = default;  // The nearest is the least.
@@ -22,6 +23,7 @@ struct Home {
   std::string gpu;                // its PCI address. Without one, the process's CPUs count.
   std::string root;               // Tests make up one.
 
+  bool chooses(const std::string& nic) const;
   Nearness nearness(const std::string& nic) const;
   std::vector<std::string> physical_nics() const;
 };

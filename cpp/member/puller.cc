@@ -89,6 +89,20 @@ std::vector<Window::Piece> take_reads(std::span<iovec> pieces, std::deque<Extent
   return reads;
 }
 
+// A copy takes the NIC that a client on this host would take to that address.
+NicChoice nic_for(const Pulls::Pull& pull) {
+  std::vector<Address> addresses;
+  size_t place = SIZE_MAX;
+  for (const std::string& path : pull.order.paths) {
+    std::string error;
+    const auto address = Address::parse(path, &error);
+    if (!address || address->local()) continue;
+    if (path == pull.address) place = addresses.size();
+    addresses.push_back(*address);
+  }
+  return place == SIZE_MAX ? NicChoice{} : choose_nics(addresses, {})[place];
+}
+
 }  // namespace
 
 Puller::Source* Puller::source_of(const Pulls::Pull& pull, std::string* error) {
@@ -105,7 +119,11 @@ Puller::Source* Puller::source_of(const Pulls::Pull& pull, std::string* error) {
   wanted.stall = pull.has_other_paths() ? timing.pull_stall : 0;
   Failure failure;
   const Deadline wait{monotonic_now() + timing.pull, &ending_};
+  const NicChoice choice = nic_for(pull);
+  wanted.via = choice.via;
   Source source{Link::open(wanted, wait, &failure), nullptr};
+  wanted.via = {};
+  if (source.link == nullptr && !choice.is_usual) source.link = Link::open(wanted, wait, &failure);
   if (source.link == nullptr) {
     *error = failure.text();
     return nullptr;

@@ -372,6 +372,14 @@ void bind_remote(py::module_& m, StoreClass& store) {
     }
     return paths;
   });
+  m.def("local_addresses", [] {
+    py::list all;
+    for (const LocalAddress& local : local_addresses()) {
+      if (local.ip.find('%') == std::string::npos)
+        all.append(py::make_tuple(text_of_peer(local.nic), local.ip));
+    }
+    return all;
+  });
   m.def("nics_near", &nics_near, py::arg("gpu"), py::arg("root") = "");
   py::class_<ServerHandle>(m, "Server")
       .def(py::init<std::shared_ptr<Node>, const std::vector<std::string>&, const std::string&,

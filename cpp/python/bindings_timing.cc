@@ -17,7 +17,7 @@ constexpr std::array kWaits{
     WAIT(master_turn), WAIT(put_report_far),
     WAIT(location_life), WAIT(chain_life), WAIT(save_order), WAIT(chain_stamp), WAIT(load_life_min), WAIT(load_life_max), WAIT(no_room_pause),
     WAIT(slow_call), WAIT(avoid_min), WAIT(avoid_max), WAIT(stall_min), WAIT(stall_max),
-    WAIT(control_stall), WAIT(path_rest), WAIT(path_healed), WAIT(path_rate_life), WAIT(path_log),
+    WAIT(control_stall), WAIT(path_rest), WAIT(path_healed), WAIT(nic_choice), WAIT(path_rate_life), WAIT(path_log),
     WAIT(rdma_try_min), WAIT(rdma_try_max), WAIT(rdma_probe), WAIT(rdma_node_probe),
     WAIT(rdma_node_read), WAIT(rdma_finish), WAIT(rdma_drain), WAIT(rdma_idle), WAIT(hello),
     WAIT(stalled_peer), WAIT(deadline_check), WAIT(accept_pause), WAIT(revocations_wait),

@@ -27,7 +27,7 @@ bool is_for_tenants(wire::Type type) {
       kMatch, kExists, kReserve, kReserveMore, kWrite,       kCommit, kPut,      kLookup,  kRedeem,
       kGet,   kRead,   kRelease, kMakeView,    kTicket,      kVerify, kComplain, kApply,   kClear,
       kList,  kUsage,  kLeave,   kSettle,      kLocate,      kNodes,  kCall,     kExplain, kDemand,
-      kWatch, kSever,  kDefer,   kChain,       kMatchGroups, kTally};
+      kWatch, kSever,  kDefer,   kChain,       kMatchGroups, kTally,  kProbe};
   return std::ranges::count(kAllowed, type) > 0;
 }
 
@@ -191,7 +191,7 @@ Connection::Step Connection::receive(uint64_t* turn) {
   count_in(moved.bytes);
   *turn -= std::min<uint64_t>(*turn, moved.bytes);
   has_moved();
-  if (parts_.paths.empty()) unheard_ = nullptr;  // Else these bytes may be a ping.
+  if (!may_fail_over_) unheard_ = nullptr;  // Else these bytes may be a ping.
   input_.erase(input_.begin(), input_.begin() + static_cast<ptrdiff_t>(used_));
   used_ = 0;
   input_.insert(input_.end(), scratch.begin(),
@@ -408,7 +408,7 @@ void Connection::welcome(PeerProcess process, bool maps_memory) {
     parts_.sweep();  // who was ended by this has connections left
   }
   peer_->connections.fetch_add(1);
-  if (!parts_.paths.empty()) peer_->trails.opened(id_);
+  peer_->trails.opened(id_);
   stage_ = Stage::kReady;
   at_rest();
   std::vector<int> descriptors = peer_->service->welcome(&welcome);
@@ -431,7 +431,7 @@ void Connection::handle_request(const wire::FrameHeader& header, std::span<const
   const bool is_ping = header.type == wire::Type::kPing && header.payload_bytes == 0;
   if (const auto ping = is_ping ? wire::decode<wire::Ping>(body, version_) : std::nullopt)
     return handle_ping(*ping);
-  if (!parts_.paths.empty()) unheard_ = nullptr;
+  unheard_ = nullptr;
   parts_.counters.requests.fetch_add(1, std::memory_order_relaxed);
   if (!peer_->tenant.empty() && !is_for_tenants(header.type)) {
     refuse_as(wire::Why::kToken,
@@ -450,6 +450,9 @@ void Connection::handle_request(const wire::FrameHeader& header, std::span<const
              : refuse(wire::Why::kProtocol, "a body that is no message of its type"));
     return;
   }
+  const bool is_probe = header.type == wire::Type::kProbe && header.payload_bytes == 0;
+  if (auto probe = is_probe ? wire::decode<wire::Probe>(body, version_) : std::nullopt)
+    return send(reply_with(wire::Probed{std::move(probe->padding)}));
   const bool is_sever = header.type == wire::Type::kSever && header.payload_bytes == 0;
   const auto sever = is_sever ? wire::decode<wire::Sever>(body, version_) : std::nullopt;
   Outcome outcome = sever ? handle_sever(*sever) : peer_->service->serve(header, body, now);

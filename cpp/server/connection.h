@@ -141,6 +141,8 @@ class Connection {
   wire::Hello hello_;
   wire::Challenge challenge_;
   std::shared_ptr<Peer> peer_;
+  // With one address it may too, over another of the client's NICs. Such a client begins with a ping.
+  bool may_fail_over_ = !parts_.paths.empty();
   PathCounters* path_ = nullptr;  // once its client has named it
   wire::Severed last_{0, 0, {}};  // what a client hears who severs it
 

@@ -1,6 +1,7 @@
 // A connection's part in failover between paths (connection.h, paths.h).
 #include "server/connection.h"
 #include "values/timing.h"
+#include "wire/routes.h"
 
 namespace kvstore {
 
@@ -17,6 +18,7 @@ void Connection::count_out(uint64_t bytes) {
 }
 
 void Connection::handle_ping(const wire::Ping& ping) {
+  may_fail_over_ = true;
   if (ping.heard >= last_.served) unheard_ = nullptr;
   end_loans(ping.heard);
   const size_t nic = size_t{ping.path} - wire::kFirstNic;
@@ -25,7 +27,8 @@ void Connection::handle_ping(const wire::Ping& ping) {
     parts_.nics[nic].bytes_out.fetch_add(ping.received_bytes, std::memory_order_relaxed);
     note_path(parts_.nics[nic], ping.failed);
   } else if (ping.path < parts_.paths.size()) {
-    if (!ping.failed) path_ = &parts_.paths[ping.path];
+    if (!ping.failed && std::exchange(path_, &parts_.paths[ping.path]) == nullptr)
+      answer_by_own_nic(fd());
     note_path(parts_.paths[ping.path], ping.failed);
   }
 }
@@ -72,7 +75,7 @@ void Connection::keep_reply(const Reply& reply) {
   using enum wire::Type;
   const bool once = reply.type == kGranted || reply.type == kPutDone || reply.type == kApplied ||
                     reply.type == kCleared || reply.type == kReleased;
-  if (!once || parts_.paths.empty() || reply.body.size() > wire::kKeptReplyBytesMax) return;
+  if (!once || !may_fail_over_ || reply.body.size() > wire::kKeptReplyBytesMax) return;
   last_.reply.assign(reply.body.begin(), reply.body.end());
   last_.reply_type = static_cast<uint16_t>(reply.type);
 }

@@ -88,6 +88,8 @@ struct Timing {
   Nanos path_rest = 250 * kMillisecond;
   // A path that has worked this long starts with a short rest again.
   Nanos path_healed = 30'000 * kMillisecond;
+  // Paths that share a NIC look for another one this often, since its link may have been down.
+  Nanos nic_choice = 10'000 * kMillisecond;
   // A slow path then gets a slice again, which measures it.
   Nanos path_rate_life = 10'000 * kMillisecond;
   // A node logs one path's failures no more often.

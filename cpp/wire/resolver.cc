@@ -2,6 +2,7 @@
 
 #include <arpa/inet.h>
 #include <ifaddrs.h>
+#include <net/if.h>
 #include <netdb.h>
 #include <netinet/in.h>
 #include <sys/socket.h>
@@ -9,6 +10,7 @@
 
 #include <algorithm>
 #include <atomic>
+#include <bit>
 #include <condition_variable>
 #include <map>
 #include <memory>
@@ -19,6 +21,9 @@
 
 namespace kvstore {
 namespace {
+
+// IFF_LOWER_UP, which glibc lacks. IFF_RUNNING follows it up to a second later.
+constexpr unsigned kHasCarrier = 1 << 16;
 
 std::string ip_text(const sockaddr* address) {
   if (address == nullptr || (address->sa_family != AF_INET && address->sa_family != AF_INET6))
@@ -128,6 +133,13 @@ std::string local_ip(int socket) {
   return getsockname(socket, address, &bytes) == 0 ? ip_text(address) : "";
 }
 
+std::string peer_ip(int socket) {
+  sockaddr_storage name{};
+  socklen_t bytes = sizeof name;
+  auto* const address = reinterpret_cast<sockaddr*>(&name);
+  return getpeername(socket, address, &bytes) == 0 ? ip_text(address) : "";
+}
+
 std::string peer_name(int socket) {
   sockaddr_storage name{};
   socklen_t bytes = sizeof name;
@@ -140,28 +152,51 @@ std::string peer_name(int socket) {
   return Address{ip_text(address), ntohs(port), {}}.text();
 }
 
-std::string nic_with(const std::string& ip) {
-  ifaddrs* all = nullptr;
-  if (ip.empty() || getifaddrs(&all) != 0) return {};
-  const std::unique_ptr<ifaddrs, void (*)(ifaddrs*)> owner(all, freeifaddrs);
-  for (const ifaddrs* each = all; each != nullptr; each = each->ifa_next) {
-    if (ip_text(each->ifa_addr) == ip) return each->ifa_name;
-  }
-  return {};
+std::vector<uint8_t> ip_bytes(const std::string& ip) {
+  std::vector<uint8_t> bytes(is_ipv6(ip) ? sizeof(in6_addr) : sizeof(in_addr));
+  if (inet_pton(is_ipv6(ip) ? AF_INET6 : AF_INET, ip.c_str(), bytes.data()) != 1) bytes.clear();
+  return bytes;
 }
 
-std::string own_ip(bool ipv6, const std::string& beside) {
+unsigned common_bits(const std::string& ip, const std::string& other) {
+  const std::vector<uint8_t> ours = ip_bytes(ip), theirs = ip_bytes(other);
+  if (ours.size() != theirs.size()) return 0;
+  const auto [at, their] = std::ranges::mismatch(ours, theirs);
+  const int in_byte = at == ours.end() ? 0 : std::countl_zero(static_cast<uint8_t>(*at ^ *their));
+  return static_cast<unsigned>(8 * (at - ours.begin()) + in_byte);
+}
+
+std::vector<LocalAddress> local_addresses() {
   ifaddrs* all = nullptr;
   if (getifaddrs(&all) != 0) return {};
   const std::unique_ptr<ifaddrs, void (*)(ifaddrs*)> owner(all, freeifaddrs);
+  std::vector<LocalAddress> found;
+  for (const ifaddrs* each = all; each != nullptr; each = each->ifa_next) {
+    const std::string label = each->ifa_name;  // That of an alias is "eth0:1".
+    LocalAddress local{label.substr(0, label.find(':')), ip_text(each->ifa_addr)};
+    if (local.ip.empty()) continue;
+    local.index = if_nametoindex(local.nic.c_str());
+    for (const uint8_t byte : ip_bytes(ip_text(each->ifa_netmask)))
+      local.prefix_bits += static_cast<unsigned>(std::popcount(byte));
+    local.is_running = (each->ifa_flags & kHasCarrier) != 0;
+    found.push_back(std::move(local));
+  }
+  return found;
+}
+
+std::string nic_with(const std::string& ip) {
+  const std::vector<LocalAddress> all = local_addresses();
+  const auto found = std::ranges::find(all, ip, &LocalAddress::ip);
+  return found == all.end() ? "" : found->nic;
+}
+
+std::string own_ip(bool ipv6, const std::string& beside) {
   const std::string nic = nic_with(beside);
   std::string any;
-  for (const ifaddrs* each = all; each != nullptr; each = each->ifa_next) {
-    std::string ip = ip_text(each->ifa_addr);
-    const bool link_local = ip.starts_with("fe80:") || ip.starts_with("169.254.");
-    if (ip.empty() || is_ipv6(ip) != ipv6 || is_loopback(ip) || link_local) continue;
-    if (nic == each->ifa_name) return ip;
-    if (any.empty()) any = std::move(ip);
+  for (const LocalAddress& local : local_addresses()) {
+    if (is_ipv6(local.ip) != ipv6 || !local.reaches_other_hosts()) continue;
+    if (local.nic == nic) return local.ip;
+    if (any.empty()) any = local.ip;
   }
   return any;
 }

@@ -223,11 +223,23 @@ Descriptor open_socket(int family, std::string* error) {
   return socket;
 }
 
-Descriptor connect_one(int family, const sockaddr* address, socklen_t bytes, const Deadline& wait,
-                       std::string* error, bool* nobody_listens) {
+// The port is chosen by connect(), which can give one port to several destinations.
+bool bind_via(int fd, const Via& via, std::string* error) {
+  if (!via.nic.empty()) bind_to_nic(fd, via.nic);
+  if (via.ip.empty()) return true;
+  set_option(fd, IPPROTO_IP, IP_BIND_ADDRESS_NO_PORT, 1);
+  const Resolved source = resolve({via.ip, 0, {}}, false, error);
+  if (source == nullptr) return false;
+  if (bind(fd, source->ai_addr, source->ai_addrlen) == 0) return true;
+  *error = via.ip + ": " + errno_text(errno);
+  return false;
+}
+
+Descriptor connect_one(int family, const sockaddr* address, socklen_t bytes, const Via& via,
+                       const Deadline& wait, std::string* error, bool* nobody_listens) {
   *nobody_listens = false;
   Descriptor socket = open_socket(family, error);
-  if (!socket) return {};
+  if (!socket || !bind_via(socket.fd(), via, error)) return {};
   if (family != AF_UNIX) tune_tcp(socket.fd());
   // A unix socket whose backlog is full says EAGAIN; a later try finds room.
   int failed = connect(socket.fd(), address, bytes) == 0 ? 0 : errno;
@@ -266,14 +278,18 @@ bool answers(const sockaddr_un& address) {
 
 }  // namespace
 
-Descriptor connect_to(const Address& address, const Deadline& wait, std::string* error,
-                      bool* nobody_listens) {
+void bind_to_nic(int fd, const std::string& nic) {
+  setsockopt(fd, SOL_SOCKET, SO_BINDTODEVICE, nic.data(), static_cast<socklen_t>(nic.size()));
+}
+
+Descriptor connect_to(const Address& address, const Via& via, const Deadline& wait,
+                      std::string* error, bool* nobody_listens) {
   *nobody_listens = false;
   if (address.local()) {
     sockaddr_un name;
     if (!fill_unix(address.path, &name, error)) return {};
-    return connect_one(AF_UNIX, reinterpret_cast<const sockaddr*>(&name), sizeof name, wait, error,
-                       nobody_listens);
+    return connect_one(AF_UNIX, reinterpret_cast<const sockaddr*>(&name), sizeof name, {}, wait,
+                       error, nobody_listens);
   }
   const std::vector<std::string> ips = resolve_host(address.host, wait, error);
   size_t num_refused = 0;
@@ -284,8 +300,8 @@ Descriptor connect_to(const Address& address, const Deadline& wait, std::string*
     const Nanos now = monotonic_now();
     if (own.deadline != kNever)
       own.deadline = now + (own.deadline - now) / std::ssize(std::span(ips).subspan(i));
-    Descriptor socket = connect_one(found->ai_family, found->ai_addr, found->ai_addrlen, own, error,
-                                    nobody_listens);
+    Descriptor socket = connect_one(found->ai_family, found->ai_addr, found->ai_addrlen, via, own,
+                                    error, nobody_listens);
     if (socket) return socket;
     num_refused += *nobody_listens ? 1 : 0;
   }

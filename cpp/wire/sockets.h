@@ -90,10 +90,18 @@ enum class Io : uint8_t { kDone, kTimedOut, kCancelled, kLost, kRefused };  // b
 // kDone: not yet. REQUIRES: no lock is held.
 Io check_deadline(const Deadline& wait);
 
+// The source address and the NIC to which a socket is bound. The kernel chooses what is empty.
+struct Via {
+  std::string ip, nic;
+  bool operator==(const Via&) const = default;
+};
+// Before Linux 5.7 this does nothing without CAP_NET_RAW, and the source address has to do.
+void bind_to_nic(int fd, const std::string& nic);
+
 // Blocking sockets whose system calls return after kIoSlice at most. `nobody_listens` says
 // whether the host itself has refused the connection, at each of its addresses.
-Descriptor connect_to(const Address& address, const Deadline& wait, std::string* error,
-                      bool* nobody_listens);
+Descriptor connect_to(const Address& address, const Via& via, const Deadline& wait,
+                      std::string* error, bool* nobody_listens);
 // Not blocking, and its address as bound (a port of 0 is chosen by the system).
 Descriptor listen_on(const Address& address, Address* bound, std::string* error);
 

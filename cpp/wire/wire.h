@@ -127,8 +127,10 @@ enum class Type : uint16_t {
   kGroupsMatched,
   kTally,
   kTallied,
+  kProbe,
+  kProbed,
 };
-inline constexpr uint16_t kTypesEnd = static_cast<uint16_t>(Type::kTallied) + 1;
+inline constexpr uint16_t kTypesEnd = static_cast<uint16_t>(Type::kProbed) + 1;
 inline uint16_t first_version(Type type) {
   if (type >= Type::kDefer) return 4;
   if (type >= Type::kSessions) return 3;

@@ -1,4 +1,4 @@
-// Wire 3: what a client says to a node that has several paths (client/rails.h).
+// Wires 3 and 4: what a client says to a node that has several paths (client/rails.h).
 #pragma once
 
 #include "wire/wire.h"
@@ -21,6 +21,19 @@ struct Ping {
   // Of a NIC, since the last such ping. The node's processor does not see the reads.
   uint64_t sent_bytes = 0, received_bytes = 0;
   void fields(auto& c) { c(path)(failed)(heard)(sent_bytes)(received_bytes); }
+};
+
+// It fills more than two jumbo frames, and comes back, so a wrong MTU shows in either direction.
+inline constexpr uint32_t kProbeBytes = 20 << 10;
+struct Probe {
+  static constexpr Type kType = Type::kProbe;
+  std::string padding;
+  void fields(auto& c) { c(padding, kProbeBytes); }
+};
+struct Probed {
+  static constexpr Type kType = Type::kProbed;
+  std::string padding;
+  void fields(auto& c) { c(padding, kProbeBytes); }
 };
 
 // Ends another connection of the session, so that what is still on its way there has no effect.

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import os
+import socket
 import time
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from typing import Final
 
@@ -12,7 +15,12 @@ from kvstore.cli.doctor_memory import Finding
 from kvstore.errors import KvstoreError
 
 PROBES_S: Final = 10.0
-NEAR: Final = {"switch": "on its PCIe switch", "socket": "on its socket", "": "not near it"}
+NEAR: Final = {
+    "switch": "on its PCIe switch",
+    "bus": "on its root bus",
+    "socket": "on its socket",
+    "": "not near it",
+}
 
 
 def nearest_nics(gpus: Sequence[str], root: str = "") -> Iterator[Finding]:
@@ -29,7 +37,7 @@ def tried_paths(addresses: str, spec: kvstore.BlockSpec, secret: bytes) -> list[
         with kvstore.connect(
             addresses, spec, token=secret or None, transport="tcp", timeout_s=PROBES_S / 2
         ) as store:
-            return _probed(store)
+            return [*_probed(store), *_unused_nics(addresses.partition(",")[0], store.paths())]
     except KvstoreError as error:
         return [Finding(f"paths {addresses}", "broken", str(error), "None of them answers.")]
 
@@ -54,11 +62,27 @@ def _probed(store: kvstore.Store) -> list[Finding]:
     return [_about(path) for path in store.paths()]
 
 
+def _unused_nics(node: str, paths: Sequence[kvstore.NetworkPath]) -> Iterator[Finding]:
+    nics = {path.address: path.nic for path in reversed(paths) if path.nic not in ("", "lo")}
+    if shared := sorted(nic for nic, count in Counter(nics.values()).items() if count > 1):
+        found = f"several paths share {', '.join(shared)}, and so its speed and its failure"
+        advice = "Give this host's other NICs a route to the node, by destination or by source."
+        yield Finding(f"NICs to {node}", "note", found, advice)
+    chosen = {nic.strip() for nic in os.environ.get("KVSTORE_NICS", "").split(",")}
+    if (
+        chosen & {nic for _, nic in socket.if_nameindex()}
+        and nics
+        and not chosen & {*nics.values()}
+    ):
+        advice = "Check their links, addresses and routes."
+        yield Finding(f"KVSTORE_NICS to {node}", "note", "none of them has a route there", advice)
+
+
 def _about(path: kvstore.NetworkPath) -> Finding:
     about = f"path {path.address}"
     if path.state in ("active", "standby"):
         return Finding(about, "ok", f"it answers, by {path.nic or 'an unknown NIC'}")
-    advice = "Check that link, this host's route to it, and the node's --advertise."
+    advice = "Check that link and its MTU, this host's route to it, and the node's --advertise."
     if path.address.startswith("ucx:"):
         advice = f"Check the link of {path.nic}, or leave it out of UCX_NET_DEVICES."
     return Finding(about, "broken", "it does not answer, so clients use the node's others", advice)

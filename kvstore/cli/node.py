@@ -215,7 +215,8 @@ Advertise = Annotated[
     typer.Option(
         metavar="HOST:PORT",
         help="The address at which the cluster's clients reach this node. Give several, with "
-        "commas between them, and transfers use all of these NICs and fail over between them.",
+        "commas between them, and transfers use all of these NICs and fail over between them. "
+        "A NIC (eth1) or a subnet (10.1.0.0/16) stands for this host's addresses there.",
         show_default="each --listen beyond loopback; for 0.0.0.0, the IP towards the master",
     ),
 ]

@@ -20,6 +20,7 @@ from kvstore.config import (
     split_addresses,
 )
 from kvstore.errors import InvalidArgument
+from kvstore.node.advertise import expand
 
 PORT: Final = 7400
 SOCKET_PATH_BYTES_MAX: Final = 107  # what an address of a unix socket holds
@@ -46,6 +47,7 @@ class NodeOptions:
     advertise: address by which the cluster's clients reach this node. None: the first of `listen`
         that other hosts can reach; for a wildcard, this machine's address on the way to the master.
         Several are separated by commas, one for each NIC, and the first is the node's name.
+        A NIC's name or a subnet stands for this host's addresses there, with the port of `listen`.
     copy_rate: bytes a second for copies to and from other nodes; 0 has no bound.
     hot_fraction: share of the memory that further replicas of hot blocks may take.
     pin_fraction: share of the memory that one tenant may pin.
@@ -116,6 +118,8 @@ class NodeOptions:
             split_addresses(self.master, "master")
             if not self.listen:
                 raise InvalidArgument("a node of a cluster needs an address; give listen")
+        if self.advertise:
+            object.__setattr__(self, "advertise", ",".join(expand(self.advertise, self.listen)))
         paths = self.advertised
         if len(set(paths)) < len(paths) or len(paths) > PATHS_MAX:
             raise InvalidArgument(

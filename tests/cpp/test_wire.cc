@@ -18,15 +18,17 @@ namespace {
 
 using Bytes = std::vector<uint8_t>;
 
-using Messages = std::tuple<
-    Hello, Challenge, Proof, Welcome, Refusal, Match, Matched, Exists, Held, Reserve, ReserveMore,
-    Granted, Write, Written, Commit, PutDone, Lookup, Redeem, Leased, Get, Read, Blocks, Release,
-    Released, MakeView, ViewMade, Ticket, TicketIs, Verify, Verified, Complain, Apply, Applied,
-    Clear, Cleared, List, Listed, Usage, UsageIs, Audit, AuditIs, Settle, Settled, Locate, Located,
-    Nodes, NodesAre, Join, Joined, Report, Reported, Pull, Pulled, Drain, Draining, Replicate,
-    Replicating, Call, Called, Ping, Sever, Severed, Put, Leave, Left, Reach, Reached, Fetch,
-    Fetched, Sessions, SessionsAre, Explain, Explained, AskDemand, DemandIs, Record, Recorded,
-    Watch, Watched, Defer, Deferred, Chain, Chained, MatchGroups, GroupsMatched, Tally, Tallied>;
+using Messages =
+    std::tuple<Hello, Challenge, Proof, Welcome, Refusal, Match, Matched, Exists, Held, Reserve,
+               ReserveMore, Granted, Write, Written, Commit, PutDone, Lookup, Redeem, Leased, Get,
+               Read, Blocks, Release, Released, MakeView, ViewMade, Ticket, TicketIs, Verify,
+               Verified, Complain, Apply, Applied, Clear, Cleared, List, Listed, Usage, UsageIs,
+               Audit, AuditIs, Settle, Settled, Locate, Located, Nodes, NodesAre, Join, Joined,
+               Report, Reported, Pull, Pulled, Drain, Draining, Replicate, Replicating, Call,
+               Called, Ping, Sever, Severed, Put, Leave, Left, Reach, Reached, Fetch, Fetched,
+               Sessions, SessionsAre, Explain, Explained, AskDemand, DemandIs, Record, Recorded,
+               Watch, Watched, Defer, Deferred, Chain, Chained, MatchGroups, GroupsMatched, Tally,
+               Tallied, Probe, Probed>;
 static_assert(std::tuple_size_v<Messages> == kTypesEnd - 1);
 
 template <class Use>

@@ -346,6 +346,11 @@ def test_a_node_with_addresses_of_the_users_does_not_advertise_the_hosts(node: s
     assert "ADVERTISED_IP" not in json.dumps(rendered(f"node: {node}", "DaemonSet"))
 
 
+def test_a_node_advertises_further_nics_after_the_hosts_address() -> None:
+    said = json.dumps(rendered("node: {nics: [eth1, 10.2.0.0/16]}", "DaemonSet"))
+    assert '"--advertise=$(ADVERTISED_IP):7400,eth1,10.2.0.0/16"' in said
+
+
 def test_the_rendered_manifests_are_current_and_accepted(
     plane: ControlPlane, tmp_path: Path
 ) -> None:

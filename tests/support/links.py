@@ -53,11 +53,14 @@ class Links(ExitStack):
         run("mount -t tmpfs none /run")
         run("mount -t sysfs none /sys")  # It shows the NICs of this network.
         run("ip netns add far")
-        for n in range(count):
+        self._wire()
+
+    def _wire(self) -> None:
+        for n in range(self.count):
             run(f"ip link add near{n} type veth peer name far{n} netns far")
         for side, host in (("near", 1), ("far", 2)):
             run("ip link set lo up", far=host == 2)
-            for n in range(count):
+            for n in range(self.count):
                 run(f"ip address add 10.9.{n}.{host}/24 dev {side}{n}", far=host == 2)
                 run(f"ip link set {side}{n} up", far=host == 2)
 
@@ -112,10 +115,13 @@ class Programs:
 
         return run_it
 
-    def main(self, words: list[str], links: int) -> None:
+    def keep_warnings(self) -> None:
         handler = logging.StreamHandler()
         handler.addFilter(lambda line: self.warnings.append(line.getMessage()) or True)
         logging.getLogger("kvstore").addHandler(handler)
+
+    def main(self, words: list[str], links: int) -> None:
+        self.keep_warnings()
         with Links(Path(words[1]), links) as made:
             self._tests[words[0]](made)
 

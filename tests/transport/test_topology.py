@@ -67,3 +67,42 @@ def test_doctor_has_a_row_for_each_gpu(root):
     assert rows[5].found.startswith("eth5 on its PCIe switch; then eth4 ")
     (unknown,) = nearest_nics([gpu(0)], str(root / "proc"))
     assert "no physical NIC" in unknown.found
+
+
+def cloud_host(root, bus_of):
+    """Four GPUs and four NICs on one socket, whose switches are hidden."""
+    for number in range(4):
+        card = root / "sys/devices" / bus_of(number, "gpu") / gpu(number)
+        nic = root / "sys/devices" / bus_of(number, "nic") / f"010{number}:00:00.0"
+        for device in (card, nic):
+            device.mkdir(parents=True)
+            (device / "numa_node").write_text("0\n")
+        link(root / "sys/bus/pci/devices" / gpu(number), card)
+        link(root / f"sys/class/net/eth{number}/device", nic)
+    return str(root)
+
+
+def test_a_common_root_bus_is_nearer_than_the_socket(tmp_path):
+    root = cloud_host(tmp_path, lambda number, _: f"pci0000:{number // 2}0")
+    assert _core.nics_near(gpu(2), root) == [("bus", nics(2, 3)), ("socket", nics(0, 1))]
+
+
+def test_the_topology_file_of_nccl_tells_the_switches(tmp_path, monkeypatch):
+    root = cloud_host(tmp_path, lambda number, kind: f"{kind}{number}/pci000{number}:00")
+    assert _core.nics_near(gpu(1), root) == [("socket", nics(0, 1, 2, 3))]
+    switches = [
+        f"""<pci busid="ffff:ff:0{number}.0" class="0x060400"> <!-- a <made-up> switch -->
+              <pci busid="{gpu(number)}"><gpu dev="{number}"/></pci>
+              <pci busid="010{number}:00:00.0"/>
+            </pci>"""
+        for number in range(4)
+    ]
+    sockets = [f'<cpu numaid="{n}">{switches[2 * n]}{switches[2 * n + 1]}</cpu>' for n in (0, 1)]
+    (file := tmp_path / "topo.xml").write_text(
+        f'<?xml version="1.0"?>\n<system version="1">{"".join(sockets)}</system>'
+    )
+    monkeypatch.setenv("NCCL_TOPO_FILE", str(file))
+    expected = [("switch", nics(1)), ("socket", nics(0)), ("", nics(2, 3))]
+    assert _core.nics_near(gpu(1), root) == expected
+    file.write_text("</a><pci <")
+    assert _core.nics_near(gpu(1), root) == [("socket", nics(0, 1, 2, 3))]

@@ -61,6 +61,8 @@ node:
   # In the profile host, these are ports of the host.
   port: 7400
   metricsPort: 9400
+  # Profile host only: further NICs that carry blocks, by name or subnet, such as [eth1, 10.2.0.0/16].
+  nics: []
   # Profile host only: a holder on each host keeps the node's DRAM while its pod is replaced. Such a
   # node does not drain when it is stopped, so run `kvstore drain` before a host leaves.
   keepPool: true

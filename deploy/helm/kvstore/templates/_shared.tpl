@@ -179,3 +179,8 @@ securityContext:
 {{- end -}}
 {{- join ", " $sizes | default "none" -}}
 {{- end -}}
+
+{{/* Whether the user gives a node its addresses, which the chart's --advertise would override. */}}
+{{- define "kvstore.addressed" -}}
+{{- regexFind "\"(--listen|--advertise|KVSTORE_ADVERTISE)[=\"]" (toJson (list .extraArgs .extraEnv)) -}}
+{{- end -}}

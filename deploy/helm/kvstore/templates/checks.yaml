@@ -33,6 +33,9 @@
 {{- if and .capabilities (not $host) -}}
 {{- fail "node.capabilities needs the profile host" -}}
 {{- end -}}
+{{- if and .nics (or (not $host) (include "kvstore.addressed" .)) -}}
+{{- fail "node.nics needs the profile host, and no --listen or --advertise of your own" -}}
+{{- end -}}
 {{- if eq (int .port) (int .metricsPort) -}}
 {{- fail "node.port and node.metricsPort must differ" -}}
 {{- end -}}

@@ -3,9 +3,7 @@
 {{- $node := .Values.node }}
 {{- $socket := include "kvstore.socketFolder" . }}
 {{- $limits := include "kvstore.nodeLimits" . }}
-{{- /* The flag would override the addresses that these two give. */}}
-{{- $addressed := regexMatch "\"(--listen|--advertise|KVSTORE_ADVERTISE)[=\"]" (toJson (list $node.extraArgs $node.extraEnv)) }}
-{{- $advertises := and $host (not $addressed) }}
+{{- $advertises := and $host (not (include "kvstore.addressed" $node)) }}
 {{- if not $host }}
 apiVersion: v1
 kind: Service
@@ -65,7 +63,7 @@ spec:
             - --listen=0.0.0.0:{{ int $node.port }}
             {{- if $advertises }}
             # Its address on the way to a master's pod is one of the overlay network.
-            - --advertise=$(ADVERTISED_IP):{{ int $node.port }}
+            - --advertise=$(ADVERTISED_IP):{{ int $node.port }}{{ range $node.nics }},{{ . }}{{ end }}
             {{- end }}
             - {{ ternary (printf "--socket=%s/node.sock" $socket) "--no-socket" $host }}
             - --master={{ $name }}-master:7500

@@ -1,0 +1,102 @@
+#include "wire/routes.h"
+
+#include <arpa/inet.h>
+#include <linux/rtnetlink.h>
+#include <netinet/in.h>
+#include <sys/socket.h>
+
+#include <algorithm>
+#include <array>
+#include <cstring>
+
+namespace kvstore {
+namespace {
+
+template <class T>
+std::span<const uint8_t> bytes_of(const T& value) {
+  return {reinterpret_cast<const uint8_t*>(&value), sizeof value};
+}
+
+template <class T>
+T front_of(std::span<const uint8_t> bytes) {  // What is missing is zero.
+  T value{};
+  std::copy_n(bytes.begin(), std::min(sizeof value, bytes.size()),
+              reinterpret_cast<uint8_t*>(&value));
+  return value;
+}
+
+// Returns the index of the NIC by which an IPv4 connection was opened.
+unsigned arrival_nic(int socket) {
+  const int on = 1;
+  alignas(cmsghdr) std::array<uint8_t, CMSG_SPACE(sizeof(in_pktinfo))> said{};
+  auto bytes = static_cast<socklen_t>(said.size());
+  if (setsockopt(socket, IPPROTO_IP, IP_PKTINFO, &on, sizeof on) != 0 ||
+      getsockopt(socket, IPPROTO_IP, IP_PKTOPTIONS, said.data(), &bytes) != 0)
+    return 0;
+  return static_cast<unsigned>(
+      front_of<in_pktinfo>(std::span(said).subspan(CMSG_LEN(0))).ipi_ifindex);
+}
+
+}  // namespace
+
+Routes::Routes() : socket_(socket(AF_NETLINK, SOCK_DGRAM | SOCK_CLOEXEC, NETLINK_ROUTE)) {}
+
+std::optional<Routes::Route> Routes::to(const std::string& ip, const std::string& from,
+                                        unsigned nic) {
+  const std::vector<uint8_t> destination = ip_bytes(ip), source = ip_bytes(from);
+  if (destination.empty()) return std::nullopt;
+  const int family = is_ipv6(ip) ? AF_INET6 : AF_INET;
+  std::vector<uint8_t> request(sizeof(nlmsghdr));
+  const auto append = [&](std::span<const uint8_t> bytes) {  // All lengths are multiples of 4.
+    std::ranges::copy(bytes, std::back_inserter(request));
+  };
+  const auto add = [&](uint16_t type, std::span<const uint8_t> value) {
+    append(bytes_of(rtattr{static_cast<uint16_t>(sizeof(rtattr) + value.size()), type}));
+    append(value);
+  };
+  rtmsg asked{};
+  asked.rtm_family = static_cast<uint8_t>(family);
+  asked.rtm_dst_len = static_cast<uint8_t>(8 * destination.size());
+  asked.rtm_src_len = static_cast<uint8_t>(8 * source.size());
+  append(bytes_of(asked));
+  add(RTA_DST, destination);
+  if (!source.empty()) add(RTA_SRC, source);
+  if (nic != 0) add(RTA_OIF, bytes_of(nic));
+  const nlmsghdr head{static_cast<uint32_t>(request.size()), RTM_GETROUTE, NLM_F_REQUEST, 0, 0};
+  std::ranges::copy(bytes_of(head), request.begin());
+  if (send(socket_.fd(), request.data(), request.size(), 0) < 0) return std::nullopt;
+
+  std::array<uint8_t, 1024> reply{};  // The kernel has answered when send() returns.
+  const ssize_t received = recv(socket_.fd(), reply.data(), reply.size(), MSG_DONTWAIT);
+  constexpr size_t kHeads = sizeof(nlmsghdr) + sizeof(rtmsg);
+  if (received < static_cast<ssize_t>(kHeads) ||
+      front_of<nlmsghdr>(reply).nlmsg_type != RTM_NEWROUTE ||
+      front_of<rtmsg>(std::span(reply).subspan(sizeof(nlmsghdr))).rtm_type != RTN_UNICAST)
+    return std::nullopt;
+  Route route;
+  for (auto rest = std::span(reply).first(static_cast<size_t>(received)).subspan(kHeads);;) {
+    const auto [length, type] = front_of<rtattr>(rest);
+    if (length < sizeof(rtattr) || length > rest.size()) return route;
+    const auto value = rest.first(length).subspan(sizeof(rtattr));
+    std::array<char, INET6_ADDRSTRLEN> text{};
+    if (type == RTA_OIF) route.nic = front_of<unsigned>(value);
+    if (type == RTA_GATEWAY || type == RTA_VIA) route.has_gateway = true;
+    if (type == RTA_PREFSRC && inet_ntop(family, value.data(), text.data(), text.size()) != nullptr)
+      route.source = text.data();
+    rest = rest.subspan(std::min<size_t>(RTA_ALIGN(length), rest.size()));
+  }
+}
+
+// Only ARP lets packets come in at another NIC, from which a bound socket would take none.
+void answer_by_own_nic(int socket) {
+  const std::string own = local_ip(socket), peer = peer_ip(socket);
+  const auto route = Routes().to(peer, own);
+  const unsigned arrival = is_ipv6(own) ? 0 : arrival_nic(socket);
+  if (!route || route->has_gateway || route->nic == arrival) return;
+  for (const LocalAddress& local : local_addresses()) {
+    if (local.ip == own && local.has_in_subnet(peer) && (is_ipv6(own) || local.index == arrival))
+      bind_to_nic(socket, local.nic);
+  }
+}
+
+}  // namespace kvstore

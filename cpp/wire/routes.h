@@ -1,0 +1,29 @@
+// What the kernel's routing tables and rules say of a destination.
+// Threads: one at a time. Owns: a netlink socket, which needs no privilege.
+#pragma once
+
+#include "wire/resolver.h"
+
+namespace kvstore {
+
+class Routes {
+ public:
+  struct Route {
+    unsigned nic = 0;  // its index
+    bool has_gateway = false;
+    std::string source{};  // It is empty if the caller has named one.
+  };
+  Routes();
+  // Returns the way to another host: from this address and by this NIC, if they are given. There is
+  // none to this host itself, or where netlink is forbidden.
+  std::optional<Route> to(const std::string& ip, const std::string& from = "", unsigned nic = 0);
+
+ private:
+  Descriptor socket_;
+};
+
+// In one flat subnet the kernel answers all clients by its first NIC. This binds an accepted socket
+// to the NIC of its address, if that would happen and its packets come in there.
+void answer_by_own_nic(int socket);
+
+}  // namespace kvstore

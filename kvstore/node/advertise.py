@@ -1,0 +1,53 @@
+"""The addresses that `--advertise` stands for on this host."""
+
+from __future__ import annotations
+
+import ipaddress
+from collections.abc import Sequence
+
+from kvstore import _core
+from kvstore.config import is_wildcard, show, split_address
+from kvstore.errors import InvalidArgument
+
+
+def expand(advertise: str, listen: Sequence[str]) -> list[str]:
+    """Replaces names of NICs and subnets by addresses, one for each NIC. Raises InvalidArgument."""
+    addresses: list[str] = []
+    for item in (each.lstrip(" ") for each in advertise.split(",")):
+        if item and (":" not in item or "/" in item):
+            addresses += [found for found in _own(item, listen) if found not in addresses]
+        else:
+            split_address(item, "advertise")
+            addresses.append(item)
+    return addresses
+
+
+def _own(item: str, listen: Sequence[str]) -> list[str]:
+    try:
+        subnet = ipaddress.ip_network(item, strict=False) if "/" in item else None
+    except ValueError:
+        raise InvalidArgument(
+            f'advertise={show(item)} is no address or subnet; write "10.0.0.5:7400" or "10.0.0.0/16"'
+        ) from None
+    local, by_nic = _core.local_addresses(), dict[str, str]()
+    matching = [
+        (nic, ip)
+        for nic, ip in local
+        if (nic == item if subnet is None else ipaddress.ip_address(ip) in subnet)
+    ]
+    if not matching:
+        there = ", ".join(f"{nic} ({ip})" for nic, ip in local)
+        raise InvalidArgument(
+            f"advertise={show(item)} is no address with a port, and no NIC or subnet of this host, "
+            f"which has {there}"
+        )
+    for nic, ip in matching:
+        for host, port in (split_address(address, "listen") for address in listen):
+            if port and (host == ip or (is_wildcard(host) and (":" in host) == (":" in ip))):
+                by_nic.setdefault(nic, f"[{ip}]:{port}" if ":" in ip else f"{ip}:{port}")
+    if not by_nic:
+        raise InvalidArgument(
+            f"advertise={show(item)} is {matching[0][1]}, where the node has no fixed port; "
+            'give listen as "0.0.0.0:7400"'
+        )
+    return list(by_nic.values())

@@ -1,0 +1,178 @@
+"""Paths keep to their NICs in the kinds of routing that GPU clusters have (fabric.py).
+
+Each test runs as a program in a network of its own: `python test_fabrics.py NAME FOLDER`.
+"""
+
+import ctypes
+import os
+import sys
+import time
+from pathlib import Path
+
+import pytest
+from fabric import FAST, ROUTINGS, Fabric
+from links import BLOCKS, TOKEN, Programs, in_own_network, round_trip, run, states
+from nodes import MIB, MasterProcess, until
+from pool import SPEC, keys_of, put, read
+from timing import timing
+
+import kvstore
+from kvstore import _core
+from kvstore.cli.doctor_paths import tried_paths
+from kvstore.node.options import NodeOptions
+
+PATIENT = {"timeout_s": 10, "match_timeout_s": 5}
+programs = Programs(__file__)
+WARNINGS = programs.warnings
+
+
+def connected(fabric, address, **options):
+    store = fabric.connect(address, SPEC, **PATIENT, **options)
+    until(lambda: "probing" not in states(store), 30)
+    return store
+
+
+def nics_in_use(fabric, store):
+    """Returns the NICs at each end that carry more than stray packets."""
+    return fabric.busy_nics(lambda: [round_trip(store, chain) for chain in range(2)])
+
+
+def drop_capabilities():
+    """This thread, and those that it starts, go on as a user who is not root."""
+    header, none = (ctypes.c_uint32 * 2)(0x20080522, 0), (ctypes.c_uint32 * 6)()
+    assert ctypes.CDLL(None).capset(header, none) == 0
+
+
+def doctor(address):
+    return {row.about: row for row in tried_paths(address, SPEC, TOKEN.encode())}
+
+
+def fast_nics_carry_the_blocks(fabric):
+    for n in FAST:
+        fabric.limit(n, 800)
+    fabric.node(listen=["0.0.0.0:7400"], advertise="far1,far2,far3", dram=32 * MIB)
+    first = fabric.addresses()[1]
+    drop_capabilities()
+    # In one subnet nothing tells the client which of its NICs are the fast ones.
+    options = {"nics": "near1,near2,near3"} if fabric.routing.startswith("flat") else {}
+    near, far = nics_in_use(fabric, connected(fabric, first, **options))
+    assert (near, far) == (FAST, FAST)
+    assert nics_in_use(fabric, connected(fabric, first, nics="near2"))[0] == {2}
+    assert WARNINGS == []
+    assert {row.state for row in doctor(first).values()} == {"ok"}
+
+
+def a_link_that_was_down_carries_blocks_again(fabric):
+    fabric.node(listen=["0.0.0.0:7400"], advertise="far1,far2", dram=32 * MIB)
+    for n in FAST:
+        fabric.limit(n, 800)
+    first, options = fabric.addresses()[1], {"nics": "near1,near2"}
+    with timing(nic_choice=0.5):
+        before = connected(fabric, first, **options)
+        run("ip link set near2 down")
+        assert nics_in_use(fabric, before)[0] == {1}
+        until(lambda: "down" in states(before), 30)
+        meanwhile = connected(fabric, first, **options)
+        fabric.bring_up(2)
+        for store in (before, meanwhile):
+            until(lambda store=store: nics_in_use(fabric, store)[0] == {1, 2}, 30)
+
+
+def a_node_with_one_address_is_reached_by_the_chosen_nics(fabric):
+    address = fabric.node(listen=fabric.addresses()[1:2], dram=32 * MIB).address
+    for n in FAST:
+        fabric.limit(n, 800)
+    store = connected(fabric, address, nics="near2,near3")
+    assert nics_in_use(fabric, store)[0] == {2, 3}
+    for n in (2, 3):
+        run(f"ip link set near{n} down")
+    assert nics_in_use(fabric, store)[0] == {0}
+
+
+def a_copy_between_nodes_takes_a_fast_nic(fabric):
+    flags = ("--token-file", str(fabric.folder / "token"))
+    own = fabric.addresses(7500, host=1)[0]
+    fabric.callback((master := MasterProcess(fabric.folder, *flags, listen=own)).kill)
+    options = {"master": master.address, "dram": 32 * MIB}
+    fabric.node(listen=["0.0.0.0:7400"], advertise="far1,far2", **options)
+    near = fabric.node(listen=fabric.addresses(host=1)[:1], host=(), **options)
+    until(lambda: len(_core.nodes_at(master.address, TOKEN.encode(), 10**10)[0]) == 2)
+    store = fabric.connect(master.address, SPEC, **PATIENT)
+    put(store, 1, BLOCKS, node=fabric.addresses()[1])
+    keys = keys_of(store, 1, BLOCKS)
+    assert fabric.busy_nics(lambda: store.replicate(keys, node=near.address, timeout=20))[0] == {1}
+
+
+def the_log_and_doctor_name_shared_and_unused_nics(fabric):
+    run("ip address add 10.1.2.3/24 dev far1", far=True)
+    run("ip link add lonely up type veth peer name unplugged")
+    fabric.node(listen=["0.0.0.0:7400"], advertise="10.1.2.2:7400,10.1.2.3:7400")
+    store = connected(fabric, "10.1.2.2:7400", nics="lonely")
+    round_trip(store, 1, 1)
+    until(lambda: len(WARNINGS) == 2)
+    assert "share a NIC of this host (near1)" in WARNINGS[0]
+    assert "no NIC of nics=" in WARNINGS[1]
+    os.environ["KVSTORE_NICS"] = "lonely"
+    rows = doctor("10.1.2.2:7400")
+    assert "share near1" in rows["NICs to 10.1.2.2:7400"].found
+    assert rows["KVSTORE_NICS to 10.1.2.2:7400"].state == "note"
+
+
+def a_path_with_a_wrong_mtu_never_carries_a_call(fabric):
+    fabric.node(listen=["0.0.0.0:7400"], advertise="far1,far2,far3", dram=32 * MIB)
+    # Small packets pass. Large ones are lost: towards the node on link 2, and from it on link 3.
+    for end, n in (("near", 2), ("far", 3)):
+        run(f"tc qdisc add dev {end}{n} root tbf rate 1gbit burst 1000 limit 1m", far=end == "far")
+    store = connected(fabric, fabric.addresses()[1])
+    assert states(store) == ["active", "down", "down"]
+    put(store, 1, BLOCKS)
+    for _ in range(5):
+        assert read(store, 1, BLOCKS) == BLOCKS
+        time.sleep(0.2)
+    assert [path.failures for path in store.paths()] == [0, 0, 0]
+    assert any("is an MTU wrong" in each for each in WARNINGS)
+
+
+def advertise_takes_subnets_and_refuses_what_the_host_lacks(fabric):
+    fabric.node(listen=["0.0.0.0:7400"], advertise="10.3.2.2:7400,10.2.0.0/15")
+    paths = connected(fabric, "10.3.2.2:7400").paths()
+    assert [path.address for path in paths] == ["10.3.2.2:7400", "10.2.2.2:7400"]
+    for listen, advertise, words in (
+        ("0.0.0.0:7401", "near9", "which has lo (127.0.0.1), near0 (10.0.1.2)"),
+        ("0.0.0.0:7401", "10.7.0.0/16", "no NIC or subnet of this host"),
+        ("0.0.0.0:7401", "10.0.0.0/99", "no address or subnet"),
+        ("10.0.1.2:7401", "near1", "no fixed port"),
+        ("0.0.0.0:0", "near1", "no fixed port"),
+    ):
+        with pytest.raises(kvstore.InvalidArgument) as raised:
+            NodeOptions(listen=(listen,), advertise=advertise)
+        assert words in str(raised.value)
+
+
+slow = pytest.mark.slow
+
+
+@pytest.mark.parametrize(
+    ("program", "routing"),
+    [
+        *((fast_nics_carry_the_blocks, routing) for routing in ROUTINGS),
+        pytest.param(a_link_that_was_down_carries_blocks_again, "by destination", marks=slow),
+        pytest.param(a_link_that_was_down_carries_blocks_again, "by source", marks=slow),
+        pytest.param(
+            a_node_with_one_address_is_reached_by_the_chosen_nics, "by source", marks=slow
+        ),
+        pytest.param(a_copy_between_nodes_takes_a_fast_nic, "by source", marks=slow),
+        (the_log_and_doctor_name_shared_and_unused_nics, "by destination"),
+        pytest.param(a_path_with_a_wrong_mtu_never_carries_a_call, "by destination", marks=slow),
+        (advertise_takes_subnets_and_refuses_what_the_host_lacks, "by destination"),
+    ],
+)
+def test_in_a_fabric(tmp_path, program, routing):
+    in_own_network(__file__, program.__name__, tmp_path, routing)
+
+
+if __name__ == "__main__":
+    name, folder, routing = sys.argv[1:]
+    programs.keep_warnings()
+    with Fabric(Path(folder), routing) as made:
+        globals()[name](made)
