@@ -113,13 +113,18 @@ void PlannedOrder::end_put(KeySpan chain, size_t num_head, const Namespace& spac
 }
 
 void PlannedOrder::advance_grace(uint64_t put_bytes, uint64_t batch) {
-  std::vector<EntryRef> ended;
+  std::vector<std::pair<Stamp, EntryRef>> ended;
   {
     const std::lock_guard lock(mutex_);
-    grace_.commit(put_bytes, batch, [&](EntryRef ref, uint64_t) { ended.push_back(ref); });
+    grace_.commit(put_bytes, batch, [&](EntryRef ref, uint64_t) { ended.emplace_back(0, ref); });
     next_put_.store(grace_.next());
   }
-  for (const EntryRef ref : ended) {
+  for (auto& [stamp, ref] : ended) {
+    const LockedEntry found = stripes_.lock_entry(ref);
+    if (marks_[found.stripe][found.id].deferred) stamp = order_.stamp_of(found.stripe, found.id);
+  }
+  std::ranges::sort(ended);  // A tail goes before its head.
+  for (const auto& [stamp, ref] : ended) {
     const LockedEntry found = stripes_.lock_entry(ref);
     Mark& mark = marks_[found.stripe][found.id];
     mark.in_grace = false;

@@ -40,8 +40,10 @@ PolicyCache::Used PolicyCache::use(std::span<const uint64_t> names, uint64_t tim
     }
     ids_.emplace(names[depth], id);
     policy_.insert(id, kOnlyClass, stamp, names[depth], false);
-    if (plan_) set_verdict(id, plan_->moved(key_of(names[depth]), true));
   }
+  // The plan may have given up the prompt's tail before it came, and that goes first.
+  for (size_t depth = plan_ ? names.size() : 0; depth-- > 0;)
+    set_verdict(ids_.at(names[depth]), plan_->moved(key_of(names[depth]), true));
   while (ids_.size() > capacity_) evict(&used.evicted);
   return used;
 }
