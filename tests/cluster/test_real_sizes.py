@@ -1,4 +1,4 @@
-"""Long chains on many ranks, and large stores. Costs are counted in bytes and keys, never in time."""
+"""Long chains on many ranks, and large stores. Costs are counted in bytes and keys, not time."""
 
 import itertools
 from contextlib import ExitStack
@@ -135,11 +135,13 @@ def test_ten_times_the_prompt_costs_ten_times_and_a_decoded_block_the_same(watch
         decode = [(first, first + 1) for first in range(blocks, blocks + 32)]
         costs.append([watched.cost(lambda k=keys, s=s: save(k, s)) for s in (prefill, decode)])
         assert store.exists(keys).all()  # A match would bring verdicts, which are looked up later.
-    (short_prefill, short_decode), (long_prefill, long_decode) = costs
+    # The master checks replicas in the background, which would count among the keys at any time.
+    measures = 1 if place == "replicas" else 2
+    (short_prefill, short_decode), (long_prefill, long_decode) = np.array(costs)[..., :measures]
     assert (short_prefill >= 1024).all()
     assert (long_prefill <= 12 * short_prefill).all()
     assert (long_decode <= 2 * short_decode).all()  # The long one may be on a second node.
-    assert (short_decode < [32 * 1024, 32 * 16]).all()
+    assert (short_decode < [32 * 1024, 32 * 16][:measures]).all()
 
 
 def test_a_new_turn_names_its_head_to_its_holder_and_not_to_the_master(watched):
