@@ -28,17 +28,17 @@ std::vector<Pairing> pairings_for(size_t address, const std::string& ip,
       continue;
     Pairing one{{address, {local.ip, local.nic}, local.nic, local.index == usual->nic},
                 std::min(common_bits(local.ip, ip), local.prefix_bits)};
+    const bool may_bind = !is_flat || stands_alone(local);
+    if (!may_bind) one.choice.via.nic.clear();
     if (one.choice.is_usual) {
-      // Without arp_ignore its replies may come in at another NIC, and one path must always work.
-      if (is_flat) one.choice.via.nic.clear();
       if (local.ip == usual->source) found.front() = std::move(one);
       continue;
     }
     const auto by_source = routes.to(ip, local.ip);
     const auto by_nic =
         home.chooses(local.nic) ? routes.to(ip, local.ip, local.index) : std::nullopt;
-    if ((by_source && by_source->nic == local.index) || (is_flat && is_beside(local)) ||
-        (by_nic && by_nic->has_gateway))
+    const bool leads = (is_flat && is_beside(local)) || (by_nic && by_nic->has_gateway);
+    if ((by_source && by_source->nic == local.index) || (leads && may_bind))
       found.push_back(std::move(one));
   }
   return found;
@@ -54,9 +54,10 @@ std::vector<NicChoice> choose_nics(std::span<const Address> addresses, const Hom
   std::map<std::string, size_t> num_usual, num_chosen;
   std::map<std::string, Nearness> nearness;
   for (size_t address = 0; address < addresses.size(); ++address) {
-    std::string error;  // The path's probe reports a name that does not resolve.
+    std::string error;  // The kernel chooses for a name with several addresses, or none.
     const std::vector<std::string> ips = resolve_host(addresses[address].host, wait, &error);
-    for (Pairing& one : pairings_for(address, ips.empty() ? "" : ips[0], locals, home, routes)) {
+    for (Pairing& one :
+         pairings_for(address, ips.size() == 1 ? ips[0] : "", locals, home, routes)) {
       const std::string& nic = one.choice.nic;
       num_usual[nic] += one.choice.is_usual ? 1 : 0;
       if (!nearness.contains(nic)) nearness[nic] = home.nearness(nic);

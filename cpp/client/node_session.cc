@@ -121,9 +121,10 @@ bool NodeSession::install(Handshake opened, Failure* failure) {
   control.descriptors().clear();
   std::shared_ptr<Rails> rails;
   // With one address there is a choice only if the user has made one.
-  const bool has_choice = !options_.nics.empty() && !welcome.master && control.version() >= 4 &&
-                          !opened.address.local() && !control.is_on_this_host();
-  if (has_choice || (welcome.paths.size() > 1 && !opened.address.local())) {
+  const bool is_remote = !opened.address.local();
+  const bool has_choice =
+      !options_.nics.empty() && !welcome.master && is_remote && !control.is_on_this_host();
+  if (is_remote && (welcome.paths.size() > 1 || (has_choice && control.version() >= 4))) {
     rails = std::make_shared<Rails>(options_.address.text(), control, opened.address, home());
     control.take_rail(rails->first(), rails->number(rails->first()));
     warn_of_nics(options_.address.text(), *rails, opened.window.get(), has_choice);

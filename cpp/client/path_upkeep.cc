@@ -11,12 +11,21 @@ Nanos stall_within(const Deadline& wait) {
   return std::clamp((wait.deadline - monotonic_now()) / 8, timing.stall_min, timing.stall_max);
 }
 
+// The node takes a path for sound once it hears its number, so a probe comes before that.
 std::unique_ptr<Link> open_on_path(Rails& rails, size_t rail, Link::Wanted wanted,
-                                   const Deadline& wait, Failure* failure) {
+                                   const Deadline& wait, Failure* failure, bool probes) {
   rails.aim(rail, &wanted);
   wanted.stall = rails.has_other(rail) ? stall_within(wait) : 0;
   auto link = Link::open(wanted, wait, failure);
-  if (link != nullptr) link->take_rail(rail, rails.number(rail));
+  if (link == nullptr) return nullptr;
+  if (wire::Probed echo; probes && link->version() >= 4) {
+    failure->io = link->ask(wire::Probe{std::string(wire::kProbeBytes, 0)}, &echo, wait);
+    if (failure->io != Io::kDone) {
+      failure->detail = "small packets pass and large ones do not: is an MTU wrong?";
+      return nullptr;
+    }
+  }
+  link->take_rail(rail, rails.number(rail));
   return link;
 }
 
@@ -29,7 +38,8 @@ void warn_of_nics(const std::string& node, const Rails& rails, Window* window, b
   if (const std::string shared = rails.shared_nics();
       !shared.empty() && !said_shared.test_and_set())
     add_notice("warning", shown(node + ": several paths share a NIC of this host (" + shared +
-                                "), since no other has a route to their addresses"));
+                                "), since no other has a route to their addresses; one flat subnet "
+                                "needs arp_ignore=1 and rp_filter=2"));
   if (has_choice && !is_chosen(rails) && !(window != nullptr && is_chosen(window->rails())) &&
       !said_unused.test_and_set())
     add_notice("warning", shown(node + ": no NIC of nics= or KVSTORE_NICS has a route to it, so "
@@ -51,12 +61,7 @@ void PathUpkeep::probe() {
   for (const size_t rail : rails->due()) {
     Failure failure;
     const Deadline wait = session_.default_wait(8 * timing.stall_max);
-    auto link = open_on_path(*rails, rail, wanted, wait, &failure);
-    if (wire::Probed echo; link != nullptr && link->version() >= 4) {
-      failure.io = link->ask(wire::Probe{std::string(wire::kProbeBytes, 0)}, &echo, wait);
-      failure.detail = "small packets pass and large ones do not: is an MTU wrong?";
-      if (failure.io != Io::kDone) link.reset();
-    }
+    auto link = open_on_path(*rails, rail, wanted, wait, &failure, true);
     if (failure.io == Io::kCancelled) return;
     // The node has restarted or ended the session, which a dead control connection does not show.
     if (failure.is_refusal(wire::Why::kSession) && rails->has_worked(rail)) {

@@ -33,6 +33,6 @@ class PathUpkeep {
 // A path has stalled if nothing was acknowledged for an eighth of the call's time, within bounds.
 Nanos stall_within(const Deadline& wait);
 std::unique_ptr<Link> open_on_path(Rails& rails, size_t rail, Link::Wanted wanted,
-                                   const Deadline& wait, Failure* failure);
+                                   const Deadline& wait, Failure* failure, bool probes = false);
 
 }  // namespace kvstore

@@ -27,7 +27,10 @@ size_t num_nics(const std::vector<NicChoice>& choices) {
 }  // namespace
 
 Rails::Rails(std::string node, const Link& control, const Address& dialled, Home home)
-    : node_(std::move(node)), home_(std::move(home)) {
+    : node_(std::move(node)),
+      dialled_(dialled),
+      choose_at_(monotonic_now() + timing.nic_choice),
+      home_(std::move(home)) {
   const std::string peer = control.peer(), own_nic = control.own_nic();
   const bool has_one = control.welcome().paths.empty();
   const std::vector<std::string> advertised = has_one ? std::vector{peer} : control.welcome().paths;
@@ -49,6 +52,7 @@ Rails::Rails(std::string node, const Link& control, const Address& dialled, Home
   if (first_ == rails_.size())
     rails_.push_back({.address = dialled, .is_spare = std::ranges::any_of(rails_, is_dialled)});
   works(first_, own_nic);
+  rails_[first_].is_unchecked = control.version() >= 4;
 }
 
 Rails::Rails(std::string node, const std::vector<std::string>& nics, Home home)
@@ -75,18 +79,24 @@ void Rails::adopt(std::vector<NicChoice> choices) {
     }
     at->is_spare = false;
   }
-  const bool is_whole = num_nics(choices_) == choices_.size() && home_.nics.empty();
-  choose_at_ = is_whole ? kNever : monotonic_now() + timing.nic_choice;
 }
 
 void Rails::choose_again() {
   if (monotonic_now() < choose_at_) return;
   choose_at_ = monotonic_now() + timing.nic_choice;
   std::unique_lock lock(mutex_);
+  const auto serves = [](const Rail& rail) { return rail.up || rail.is_spare; };
+  if (num_nics(choices_) == choices_.size() && home_.nics.empty() &&
+      std::ranges::all_of(rails_, serves))
+    return;
   const Home home = home_;
   lock.unlock();
   std::vector<NicChoice> choices = choose_nics(addresses_, home);
+  const std::vector<LocalAddress> locals = local_addresses();
   const auto worth = [&](std::vector<NicChoice> some) {
+    std::erase_if(some, [&](const NicChoice& choice) {
+      return std::ranges::count(locals, choice.via.ip, &LocalAddress::ip) == 0;
+    });
     const size_t all = num_nics(some);
     std::erase_if(some, [&](const NicChoice& choice) { return !home.chooses(choice.nic); });
     return std::pair(num_nics(some), all);
@@ -247,7 +257,14 @@ void Rails::moved(size_t rail, Flow flow, uint64_t bytes, Nanos took) {
 // failure is worth a warning. An RDMA NIC repeats packets itself, and its probe takes long.
 bool Rails::fail(size_t rail, const std::string& why, bool hopeless) {
   const std::lock_guard lock(mutex_);
-  if (!rdma_ && !other_is_up(rail)) return false;
+  rails_[rail].is_unchecked = false;
+  if (!rdma_ && !other_is_up(rail)) {
+    if (rails_[rail].via == Via{}) return false;
+    const auto unbound = std::ranges::find(rails_, Via{}, &Rail::via);
+    (unbound != rails_.end() ? *unbound
+                             : rails_.emplace_back(Rail{.address = dialled_, .is_spare = true}))
+        .up = true;
+  }
   Rail& one = rails_[rail];
   const Nanos now = monotonic_now();
   if (one.up && now - one.up_since > timing.path_healed) one.rests = 0;
@@ -269,6 +286,7 @@ bool Rails::fail(size_t rail, const std::string& why, bool hopeless) {
 void Rails::works(size_t rail, const std::string& nic) {
   const std::lock_guard lock(mutex_);
   Rail& one = rails_[rail];
+  one.is_unchecked = false;
   if (std::exchange(one.up, true)) return;
   one.proven = true;
   one.unreported = false;
@@ -291,6 +309,8 @@ std::vector<size_t> Rails::due() const {
   for (size_t at = 0; at < rails_.size(); ++at) {
     if (!rails_[at].up && rails_[at].probe_at <= monotonic_now()) found.push_back(at);
   }
+  if (!rails_.empty() && rails_[first_].is_unchecked)
+    found.push_back(first_);  // Others are up by then.
   return found;
 }
 
@@ -311,8 +331,9 @@ std::vector<PathReport> Rails::report() const {
     const Rail& rail = rails_[at];
     const char* const working = std::ranges::count(near, at) > 0 ? "active" : "standby";
     const char* const resting = rail.warned ? "down" : "probing";
-    reports.push_back({shown(node_), shown(rail.name), shown(rail.nic), rail.up ? working : resting,
-                       rail.nearness.name(), rail.bytes[0], rail.bytes[1], rail.failures});
+    reports.push_back({shown(node_), shown(rail.name), shown(rail.nic),
+                       rail.up && !rail.is_unchecked ? working : resting, rail.nearness.name(),
+                       rail.bytes[0], rail.bytes[1], rail.failures});
   }
   return reports;
 }

@@ -3,8 +3,8 @@
 //
 //   untried → (a probe in the background) → up → (it stalls) → resting → (a probe) → up
 //
-// Calls use the nearest rails that are up. The last TCP rail that is up never rests. A *spare* rail is
-// none of the chosen pairs, such as the way of the handshake, and serves only if all of those fail.
+// Calls use the nearest rails that are up. A *spare* rail is none of the chosen pairs, and serves only
+// while all of those rest. Some TCP rail is always up: at worst an unbound spare, which never rests.
 // Threads: any; its mutex is innermost.
 #pragma once
 
@@ -50,7 +50,7 @@ class Rails {
 
   // ---- what has happened
   void moved(size_t rail, Flow flow, uint64_t bytes, Nanos took);
-  // It returns false for the last TCP rail. One that is `hopeless` comes to rest for minutes.
+  // It returns false for the last, unbound TCP rail. One that is `hopeless` comes to rest for minutes.
   bool fail(size_t rail, const std::string& why, bool hopeless = false);
   void works(size_t rail, const std::string& nic);
   void rename(size_t rail, std::string name);
@@ -68,6 +68,7 @@ class Rails {
     Nearness nearness{};
     Via via{};
     bool is_spare = false;
+    bool is_unchecked = false;  // It is up by its handshake, which has only small packets.
     bool up = false, proven = false, warned = false, unreported = false;
     unsigned rests = 0;  // since it last worked for long
     Nanos up_since = 0, probe_at = 0;
@@ -88,9 +89,10 @@ class Rails {
   const bool rdma_ = false;
   const size_t turn_ = random_id().low >> 1;  // Clients begin at different rails.
   size_t first_ = 0;
-  std::vector<Address> addresses_;  // These two are constant.
+  Address dialled_;  // These three are constant.
+  std::vector<Address> addresses_;
   std::vector<uint8_t> numbers_;
-  Nanos choose_at_ = kNever;
+  Nanos choose_at_ = 0;
   mutable std::mutex mutex_;
   // Guarded by mutex_.
   Home home_;

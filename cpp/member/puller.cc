@@ -89,8 +89,10 @@ std::vector<Window::Piece> take_reads(std::span<iovec> pieces, std::deque<Extent
   return reads;
 }
 
-// A copy takes the NIC that a client on this host would take to that address.
-NicChoice nic_for(const Pulls::Pull& pull) {
+// A copy takes the NIC that a client on this host would take to that address. The last try
+// takes the kernel's route.
+Via via_for(const Pulls::Pull& pull) {
+  if (pull.failovers >= pull.order.paths.size()) return {};
   std::vector<Address> addresses;
   size_t place = SIZE_MAX;
   for (const std::string& path : pull.order.paths) {
@@ -100,7 +102,7 @@ NicChoice nic_for(const Pulls::Pull& pull) {
     if (path == pull.address) place = addresses.size();
     addresses.push_back(*address);
   }
-  return place == SIZE_MAX ? NicChoice{} : choose_nics(addresses, {})[place];
+  return place == SIZE_MAX ? Via{} : choose_nics(addresses, {})[place].via;
 }
 
 }  // namespace
@@ -119,11 +121,8 @@ Puller::Source* Puller::source_of(const Pulls::Pull& pull, std::string* error) {
   wanted.stall = pull.has_other_paths() ? timing.pull_stall : 0;
   Failure failure;
   const Deadline wait{monotonic_now() + timing.pull, &ending_};
-  const NicChoice choice = nic_for(pull);
-  wanted.via = choice.via;
+  wanted.via = via_for(pull);
   Source source{Link::open(wanted, wait, &failure), nullptr};
-  wanted.via = {};
-  if (source.link == nullptr && !choice.is_usual) source.link = Link::open(wanted, wait, &failure);
   if (source.link == nullptr) {
     *error = failure.text();
     return nullptr;

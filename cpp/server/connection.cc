@@ -4,6 +4,7 @@
 
 #include "values/timing.h"
 #include "wire/resolver.h"
+#include "wire/routes.h"
 #include "wire/wire_operators.h"
 #include "wire/wire_tenants.h"
 
@@ -409,6 +410,7 @@ void Connection::welcome(PeerProcess process, bool maps_memory) {
   }
   peer_->connections.fetch_add(1);
   peer_->trails.opened(id_);
+  answer_by_own_nic(fd());
   stage_ = Stage::kReady;
   at_rest();
   std::vector<int> descriptors = peer_->service->welcome(&welcome);

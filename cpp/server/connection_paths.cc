@@ -1,7 +1,6 @@
 // A connection's part in failover between paths (connection.h, paths.h).
 #include "server/connection.h"
 #include "values/timing.h"
-#include "wire/routes.h"
 
 namespace kvstore {
 
@@ -27,8 +26,7 @@ void Connection::handle_ping(const wire::Ping& ping) {
     parts_.nics[nic].bytes_out.fetch_add(ping.received_bytes, std::memory_order_relaxed);
     note_path(parts_.nics[nic], ping.failed);
   } else if (ping.path < parts_.paths.size()) {
-    if (!ping.failed && std::exchange(path_, &parts_.paths[ping.path]) == nullptr)
-      answer_by_own_nic(fd());
+    if (!ping.failed) path_ = &parts_.paths[ping.path];
     note_path(parts_.paths[ping.path], ping.failed);
   }
 }

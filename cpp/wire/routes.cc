@@ -7,7 +7,7 @@
 
 #include <algorithm>
 #include <array>
-#include <cstring>
+#include <fstream>
 
 namespace kvstore {
 namespace {
@@ -25,16 +25,11 @@ T front_of(std::span<const uint8_t> bytes) {  // What is missing is zero.
   return value;
 }
 
-// Returns the index of the NIC by which an IPv4 connection was opened.
-unsigned arrival_nic(int socket) {
-  const int on = 1;
-  alignas(cmsghdr) std::array<uint8_t, CMSG_SPACE(sizeof(in_pktinfo))> said{};
-  auto bytes = static_cast<socklen_t>(said.size());
-  if (setsockopt(socket, IPPROTO_IP, IP_PKTINFO, &on, sizeof on) != 0 ||
-      getsockopt(socket, IPPROTO_IP, IP_PKTOPTIONS, said.data(), &bytes) != 0)
-    return 0;
-  return static_cast<unsigned>(
-      front_of<in_pktinfo>(std::span(said).subspan(CMSG_LEN(0))).ipi_ifindex);
+int ipv4_setting(const std::string& nic, const char* name) {  // The larger of two counts.
+  int own = 0, of_all = 0;
+  std::ifstream("/proc/sys/net/ipv4/conf/" + nic + "/" + name) >> own;
+  std::ifstream(std::string("/proc/sys/net/ipv4/conf/all/") + name) >> of_all;
+  return std::max(own, of_all);
 }
 
 }  // namespace
@@ -87,16 +82,23 @@ std::optional<Routes::Route> Routes::to(const std::string& ip, const std::string
   }
 }
 
-// Only ARP lets packets come in at another NIC, from which a bound socket would take none.
+bool stands_alone(const LocalAddress& local) {
+  const int arp_ignore = is_ipv6(local.ip) ? 0 : ipv4_setting(local.nic, "arp_ignore");
+  return is_ipv6(local.ip) ||
+         ((arp_ignore == 1 || arp_ignore == 2) && ipv4_setting(local.nic, "rp_filter") != 1);
+}
+
 void answer_by_own_nic(int socket) {
   const std::string own = local_ip(socket), peer = peer_ip(socket);
-  const auto route = Routes().to(peer, own);
-  const unsigned arrival = is_ipv6(own) ? 0 : arrival_nic(socket);
-  if (!route || route->has_gateway || route->nic == arrival) return;
-  for (const LocalAddress& local : local_addresses()) {
-    if (local.ip == own && local.has_in_subnet(peer) && (is_ipv6(own) || local.index == arrival))
-      bind_to_nic(socket, local.nic);
-  }
+  const auto usual = own.empty() || is_loopback(own) ? std::nullopt : Routes().to(peer);
+  if (!usual || usual->has_gateway || usual->source == own) return;
+  const std::vector<LocalAddress> locals = local_addresses();
+  const auto is_beside = [&](const LocalAddress& local) { return local.has_in_subnet(peer); };
+  const auto mine = std::ranges::find(locals, own, &LocalAddress::ip);
+  const auto other = std::ranges::find(locals, usual->source, &LocalAddress::ip);
+  if (mine != locals.end() && other != locals.end() && is_beside(*mine) && is_beside(*other) &&
+      stands_alone(*mine))
+    bind_to_nic(socket, mine->nic);
 }
 
 }  // namespace kvstore

@@ -22,8 +22,11 @@ class Routes {
   Descriptor socket_;
 };
 
+// Whether a socket may be bound to this NIC although others are in its subnet. By default any of them
+// answers ARP for all, and a bound socket takes no packet that comes in at another.
+bool stands_alone(const LocalAddress& local);
 // In one flat subnet the kernel answers all clients by its first NIC. This binds an accepted socket
-// to the NIC of its address, if that would happen and its packets come in there.
+// to the NIC of its address there.
 void answer_by_own_nic(int socket);
 
 }  // namespace kvstore

@@ -27,7 +27,7 @@ def _own(item: str, listen: Sequence[str]) -> list[str]:
         subnet = ipaddress.ip_network(item, strict=False) if "/" in item else None
     except ValueError:
         raise InvalidArgument(
-            f'advertise={show(item)} is no address or subnet; write "10.0.0.5:7400" or "10.0.0.0/16"'
+            f'advertise={show(item)} is no address or subnet; write HOST:PORT or "10.0.0.0/16"'
         ) from None
     local, by_nic = _core.local_addresses(), dict[str, str]()
     matching = [

@@ -63,7 +63,9 @@ class Fabric(Links):
         """Returns for each host the NICs that send or receive over 512 KiB during `work`."""
 
         def counts(host):
-            shown = subprocess.check_output([*host, *"ip -s -j link show type veth".split()])
+            shown = subprocess.check_output(
+                [*host, "ip", "-s", "-j", "link", "show", "type", "veth"]
+            )
             return {
                 (int(nic["ifname"][-1]), way): nic["stats64"][way]["bytes"]
                 for nic in json.loads(shown)

@@ -13,7 +13,7 @@ import pytest
 from fabric import FAST, ROUTINGS, Fabric
 from links import BLOCKS, TOKEN, Programs, in_own_network, round_trip, run, states
 from nodes import MIB, MasterProcess, until
-from pool import SPEC, keys_of, put, read
+from pool import SPEC, bytes_of, keys_of, put, read
 from timing import timing
 
 import kvstore
@@ -64,18 +64,51 @@ def fast_nics_carry_the_blocks(fabric):
 
 def a_link_that_was_down_carries_blocks_again(fabric):
     fabric.node(listen=["0.0.0.0:7400"], advertise="far1,far2", dram=32 * MIB)
-    for n in FAST:
+    for n in range(4):
         fabric.limit(n, 800)
-    first, options = fabric.addresses()[1], {"nics": "near1,near2"}
+    # In one subnet NIC 0 is the kernel's choice, which it does not make again.
+    lost = 0 if fabric.routing == "flat" else 2
+    first, options = fabric.addresses()[1], {"nics": f"near1,near{lost}"}
     with timing(nic_choice=0.5):
         before = connected(fabric, first, **options)
-        run("ip link set near2 down")
+        run(f"ip link set near{lost} down")
         assert nics_in_use(fabric, before)[0] == {1}
         until(lambda: "down" in states(before), 30)
         meanwhile = connected(fabric, first, **options)
-        fabric.bring_up(2)
+        fabric.bring_up(lost)
         for store in (before, meanwhile):
-            until(lambda store=store: nics_in_use(fabric, store)[0] == {1, 2}, 30)
+            until(lambda store=store: nics_in_use(fabric, store)[0] == {1, lost}, 30)
+
+
+def a_nic_with_a_new_address_carries_blocks_again(fabric):
+    fabric.node(listen=["0.0.0.0:7400"], advertise="far1,far2", dram=32 * MIB)
+    for n in FAST:
+        fabric.limit(n, 800)
+    with timing(nic_choice=0.5):
+        store = connected(fabric, fabric.addresses()[1])
+        run("ip address flush dev near2")
+        run("ip address add 10.2.1.3/24 dev near2")
+        fabric.bring_up(2)
+        until(lambda: nics_in_use(fabric, store)[0] == {1, 2}, 30)
+
+
+def calls_take_the_kernels_route_once_all_paths_fail(fabric):
+    fabric.node(listen=["0.0.0.0:7400"], advertise="far1,far2", dram=32 * MIB)
+    store = connected(fabric, fabric.addresses()[1])
+    for n in (1, 2):
+        run(f"ip link set near{n} down")
+    until(lambda: store.put(keys_of(store, 9), bytes_of(9), timeout=1).ok, 20)
+    assert nics_in_use(fabric, store)[0] == {0}
+
+
+def a_flat_subnet_with_default_settings_works_over_one_nic(fabric):
+    for far in (False, True):
+        run("sysctl -qw net.ipv4.conf.all.arp_ignore=0 net.ipv4.conf.all.arp_announce=0", far=far)
+    fabric.node(listen=["0.0.0.0:7400"], advertise="far1,far2,far3", dram=32 * MIB)
+    store = connected(fabric, fabric.addresses()[1])
+    round_trip(store, 1)
+    assert [(path.nic, path.state) for path in store.paths()] == [("near0", "active")] * 3
+    until(lambda: any("arp_ignore=1" in each for each in WARNINGS))
 
 
 def a_node_with_one_address_is_reached_by_the_chosen_nics(fabric):
@@ -100,7 +133,9 @@ def a_copy_between_nodes_takes_a_fast_nic(fabric):
     store = fabric.connect(master.address, SPEC, **PATIENT)
     put(store, 1, BLOCKS, node=fabric.addresses()[1])
     keys = keys_of(store, 1, BLOCKS)
-    assert fabric.busy_nics(lambda: store.replicate(keys, node=near.address, timeout=20))[0] == {1}
+    here, there = fabric.busy_nics(lambda: store.replicate(keys, node=near.address, timeout=20))
+    assert there in ({1}, {2})
+    assert here == there or fabric.routing == "flat"
 
 
 def the_log_and_doctor_name_shared_and_unused_nics(fabric):
@@ -119,17 +154,19 @@ def the_log_and_doctor_name_shared_and_unused_nics(fabric):
 
 
 def a_path_with_a_wrong_mtu_never_carries_a_call(fabric):
-    fabric.node(listen=["0.0.0.0:7400"], advertise="far1,far2,far3", dram=32 * MIB)
+    node = fabric.node(listen=["0.0.0.0:7400"], advertise="far1,far2,far3", dram=32 * MIB)
     # Small packets pass. Large ones are lost: towards the node on link 2, and from it on link 3.
     for end, n in (("near", 2), ("far", 3)):
         run(f"tc qdisc add dev {end}{n} root tbf rate 1gbit burst 1000 limit 1m", far=end == "far")
-    store = connected(fabric, fabric.addresses()[1])
+    store = connected(fabric, fabric.addresses()[3])
     assert states(store) == ["active", "down", "down"]
     put(store, 1, BLOCKS)
     for _ in range(5):
         assert read(store, 1, BLOCKS) == BLOCKS
         time.sleep(0.2)
-    assert [path.failures for path in store.paths()] == [0, 0, 0]
+    assert [path.failures for path in store.paths()] == [0, 0, 1]
+    until(lambda: node.log().count("path failed") == 2)
+    assert "path is back" not in node.log()
     assert any("is an MTU wrong" in each for each in WARNINGS)
 
 
@@ -149,22 +186,25 @@ def advertise_takes_subnets_and_refuses_what_the_host_lacks(fabric):
         assert words in str(raised.value)
 
 
-slow = pytest.mark.slow
+DESTINATION, SOURCE, FLAT = ROUTINGS[:3]
+SLOW = {
+    a_link_that_was_down_carries_blocks_again: (DESTINATION, SOURCE, FLAT),
+    a_nic_with_a_new_address_carries_blocks_again: (DESTINATION,),
+    calls_take_the_kernels_route_once_all_paths_fail: (DESTINATION,),
+    a_flat_subnet_with_default_settings_works_over_one_nic: (FLAT,),
+    a_node_with_one_address_is_reached_by_the_chosen_nics: (SOURCE,),
+    a_copy_between_nodes_takes_a_fast_nic: (SOURCE, FLAT),
+    a_path_with_a_wrong_mtu_never_carries_a_call: (DESTINATION,),
+}
 
 
 @pytest.mark.parametrize(
     ("program", "routing"),
     [
         *((fast_nics_carry_the_blocks, routing) for routing in ROUTINGS),
-        pytest.param(a_link_that_was_down_carries_blocks_again, "by destination", marks=slow),
-        pytest.param(a_link_that_was_down_carries_blocks_again, "by source", marks=slow),
-        pytest.param(
-            a_node_with_one_address_is_reached_by_the_chosen_nics, "by source", marks=slow
-        ),
-        pytest.param(a_copy_between_nodes_takes_a_fast_nic, "by source", marks=slow),
-        (the_log_and_doctor_name_shared_and_unused_nics, "by destination"),
-        pytest.param(a_path_with_a_wrong_mtu_never_carries_a_call, "by destination", marks=slow),
-        (advertise_takes_subnets_and_refuses_what_the_host_lacks, "by destination"),
+        (the_log_and_doctor_name_shared_and_unused_nics, DESTINATION),
+        (advertise_takes_subnets_and_refuses_what_the_host_lacks, DESTINATION),
+        *(pytest.param(one, each, marks=pytest.mark.slow) for one in SLOW for each in SLOW[one]),
     ],
 )
 def test_in_a_fabric(tmp_path, program, routing):
