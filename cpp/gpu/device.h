@@ -86,7 +86,7 @@ class HostPin {
 // How blocks move on a device, as its self-test and the environment have decided.
 struct GpuPaths {
   void* kernel = nullptr;               // Null: the CPU reorders blocks, and no pool is pinned.
-  bool batches = false;                 // The driver takes many copies in one call.
+  bool batches = false;                 // Many copies go in one call; never when staged.
   unsigned sms = 8;                     // One launch runs on this many at most.
   unsigned checkers = 1;                // threads
   uint64_t pin_bytes_max = UINT64_MAX;  // of each pool

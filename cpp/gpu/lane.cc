@@ -12,6 +12,8 @@ constexpr uint64_t kBufferBytesMin = uint64_t{64} << 10;
 // model. Without batches each copy is a driver call, so they must be longer.
 constexpr uint64_t kBatchedPieceBytesMin = uint64_t{32} << 10;
 constexpr uint64_t kSinglePieceBytesMin = uint64_t{1} << 20;
+// Copies in one call. Driver 580 is reported to crash or hang with batches of tens of thousands.
+constexpr size_t kBatchCopiesMax = 512;
 
 uint64_t num_pieces(const BlockMemory::Runs& runs) {
   uint64_t pieces = 0;
@@ -93,16 +95,19 @@ bool DeviceLane::copy(std::span<const DeviceCopy> copies, GpuFlow flow, std::str
   }
   if (flow == GpuFlow::kFromGpu) sources.swap(targets);
   busy_ = true;
-  int result = cuda::kNotSupported;
-  if (paths_.batches && copies.size() > 1) {
-    cuda::CopyAttributes attributes{cuda::kInStreamOrder, {}, {}, 0};
-    size_t first = 0, failed = 0;
-    result = driver.copy_batch(targets.data(), sources.data(), sizes.data(), copies.size(),
-                               &attributes, &first, 1, &failed, stream_);
-  }
-  if (result == cuda::kNotSupported) {
+  int result = cuda::kSuccess;
+  for (size_t at = 0; at < copies.size() && result == cuda::kSuccess; at += kBatchCopiesMax) {
+    const size_t count = std::min(kBatchCopiesMax, copies.size() - at);
+    result = cuda::kNotSupported;
+    if (paths_.batches && count > 1) {
+      cuda::CopyAttributes attributes{cuda::kInStreamOrder, {}, {}, 0};
+      size_t first = 0, failed = 0;
+      result = driver.copy_batch(&targets[at], &sources[at], &sizes[at], count, &attributes, &first,
+                                 1, &failed, stream_);
+    }
+    if (result != cuda::kNotSupported) continue;
     result = cuda::kSuccess;
-    for (size_t i = 0; i < copies.size() && result == cuda::kSuccess; ++i)
+    for (size_t i = at; i < at + count && result == cuda::kSuccess; ++i)
       result = driver.copy(targets[i], sources[i], sizes[i], stream_);
   }
   return driver.worked(result, "copy", error);

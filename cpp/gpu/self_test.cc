@@ -55,13 +55,14 @@ class Tester {
     return staging_ != nullptr && fill_gpu(ours_) && gpu_holds(ours_, "a plain copy");
   }
 
-  bool batched_copies(bool pinned) {
-    if (pinned) pin_ = device_.pin({host_.data(), kTestBytes}, &error);
-    uint8_t* const flat = pinned ? host_.data() : lane_->memory(1, kTestBytes, &error);
-    if (flat == nullptr || (pinned && pin_ == nullptr)) return false;
+  bool batched_copies() {
+    pin_ = device_.pin({host_.data(), kTestBytes}, &error);
+    uint8_t* const buffer = pin_ == nullptr ? nullptr : lane_->memory(1, kTestBytes, &error);
+    if (buffer == nullptr) return false;
     constexpr uint64_t kBytes = 40'000;
     const std::vector<BlockMemory> blocks{{kTestMargin + kBytes, kBytes}, {kTestMargin, kBytes}};
-    return round_trip(flat, blocks, {}, false, "a DMA copy");
+    return round_trip(buffer, blocks, {}, false, "a DMA copy") &&
+           round_trip(host_.data(), blocks, {}, false, "a DMA copy");
   }
 
   bool kernel() {
@@ -155,12 +156,10 @@ SelfTest run_self_test(const Device& device, GpuPaths* paths) {
   tester->paths = *paths;
   if (!tester->allocate()) return {tester->error, false, tester};  // Staging needs no GPU memory.
   if (!tester->plain_copies()) return {tester->error, true, tester};
-  const bool direct = paths->why_staged.empty();
+  if (!paths->why_staged.empty()) return {"", false, tester};  // It uses nothing else.
   tester->paths.batches = device.driver().copy_batch != nullptr;
-  if (!tester->batched_copies(false)) return {tester->error, false, tester};
+  if (!tester->batched_copies() || !tester->kernel()) return {tester->error, false, tester};
   paths->batches = tester->paths.batches;
-  if (direct && !(tester->batched_copies(true) && tester->kernel()))
-    return {tester->error, false, tester};
   paths->kernel = tester->paths.kernel;
   return {"", false, tester};
 }

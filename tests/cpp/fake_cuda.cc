@@ -70,6 +70,7 @@ bool fake_card_write(uint64_t address, const void* source, size_t bytes) {
 }
 void fake_fail_card(int count) { gpu().card_fails = count; }
 uint64_t fake_card_bytes() { return gpu().card_bytes.exchange(0); }
+size_t fake_largest_batch() { return gpu().largest_batch.exchange(0); }
 void fake_batches(bool known) { gpu().batches.store(known); }
 void fake_plant(const char* fault) { gpu().plant(fault); }
 void fake_count(FakeCounts* counts) { *counts = gpu().take_counts(); }
@@ -261,6 +262,7 @@ int cuMemcpyBatchAsync(uint64_t* targets, uint64_t* sources, size_t* sizes, size
   if (const int refused = allowed()) return refused;
   if (!gpu().batches.load()) return kNotSupported;
   if (num_attributes != 1 || firsts[0] != 0 || stream == nullptr) return kInvalidValue;
+  gpu().largest_batch.store(std::max(count, gpu().largest_batch.load()));
   if (gpu().planted("short batches")) --count;
   for (size_t i = 0; i < count; ++i) {
     *failed = i;

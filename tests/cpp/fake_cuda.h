@@ -30,6 +30,7 @@ void fake_refuse_context(bool refuse);  // as a driver does that has lost its de
 // Some thread captures a graph: it breaks by most calls of others, unless they are relaxed.
 void fake_capture(bool begin);
 void fake_batches(bool known);  // whether the driver takes many copies in one call
+size_t fake_largest_batch();    // since the last call
 
 // One of these holds until the next call; FAKE_CUDA_PLANT in the environment sets the first.
 //   "wrong stride"   the kernel walks one dimension by another's stride

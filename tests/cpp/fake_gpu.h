@@ -273,6 +273,7 @@ class Gpu {
   std::atomic<int> card_fails{0};
   std::atomic<uint64_t> card_bytes{0};
   std::atomic<bool> batches{true};
+  std::atomic<size_t> largest_batch{0};
   std::atomic<bool> context_refused{false};
   std::atomic<bool> capturing{false};
 

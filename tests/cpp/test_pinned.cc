@@ -3,6 +3,7 @@
 #include <future>
 
 #include "gpu/gpu_call.h"
+#include "gpu/lane.h"
 #include "gpu_engine.h"
 #include "node/transport_local.h"
 #include "served.h"
@@ -302,6 +303,33 @@ TEST_CASE("a device that fails its self-test takes the staged path, with a warni
   CHECK(counts.launches + counts.registered_bytes == 0);
   CHECK(has(pinned.store->gpu_path(), "staged, with a copy by the CPU"));
   CHECK(has(pinned.store->gpu_path(), why));
+}
+
+TEST_CASE("many copies go in batches of a bounded size, and singly on the staged path") {
+  const Device* device = &device_with();
+  size_t largest = 512;
+  SUBCASE("direct") {}
+  SUBCASE("staged") { device = &device_with("KVSTORE_GPU_PATH", "staged"), largest = 0; }
+  SUBCASE("after a failed self-test") {
+    const Planted planted("old driver");
+    device = &device_with("KVSTORE_TEST_FAULT", "before batches"), largest = 0;
+    take_warnings();
+  }
+  constexpr size_t kCopies = 1025;
+  std::string error;
+  const auto lane = DeviceLane::open(*device, device->paths(), &error);
+  uint8_t* const host = lane->memory(0, kCopies, &error);
+  const uint64_t memory = fake_allocate(kCopies);
+  std::vector<DeviceCopy> copies;
+  for (size_t i = 0; i < kCopies; ++i) {
+    host[i] = static_cast<uint8_t>(1 + i % 251);
+    copies.push_back({memory + i, host + i, 1});
+  }
+  fake_largest_batch();
+  CHECK((lane->copy(copies, GpuFlow::kToGpu, &error) && lane->wait(&error)));
+  CHECK(fake_largest_batch() == largest);
+  CHECK(std::equal(host, host + kCopies, fake_contents(memory)));
+  fake_free(memory);
 }
 
 TEST_CASE("a device whose plain copies fail is an error, and is tested again") {
