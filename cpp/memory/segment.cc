@@ -28,7 +28,9 @@ constexpr uint64_t kSpareBytes = uint64_t{64} << 20;
 // A pool that grows leaves more, up to this, since its engine may grow too.
 constexpr uint64_t kGrowingSpareBytesMax = uint64_t{4} << 30;
 constexpr uint64_t kBytesPerPageTableByte = 512;  // An entry of 8 bytes maps 4 KiB.
-constexpr unsigned kHuge2MiB = 21U << 26;         // MFD_HUGE_2MB; a host's default may be 1 GiB
+constexpr uint64_t kBytesPerPopulatingThread = uint64_t{1} << 30;
+constexpr unsigned kPopulatingThreadsMax = 8;
+constexpr unsigned kHuge2MiB = 21U << 26;  // MFD_HUGE_2MB; a host's default may be 1 GiB
 
 bool is_hugetlb(int fd) {
   constexpr uint32_t kHugetlbfsMagic = 0x958458F6;
@@ -224,12 +226,23 @@ Segment::~Segment() {
   if (header_fd_ >= 0) close(header_fd_);
 }
 
-bool Segment::populate(uint32_t first, uint32_t count, std::string* error) {
-  for (uint32_t frame = first; frame < first + count; ++frame) {
+// One thread takes up to a second for each GiB of small pages. Half of the CPUs are left to engines.
+unsigned Segment::populating_threads() const {
+  const unsigned cpus = std::clamp(host_.cpus() / 2, 1U, kPopulatingThreadsMax);
+  return static_cast<unsigned>(std::clamp<uint64_t>(bytes() / kBytesPerPopulatingThread, 1, cpus));
+}
+
+// A call backs one frame: meanwhile no thread of the process can map memory, not even to allocate.
+bool Segment::populate(uint32_t first, uint32_t count, Copier& helpers, std::string* error) {
+  std::vector<std::string> errors(count);
+  helpers.run(count, false, [&](size_t i) {
+    const auto frame = static_cast<uint32_t>(first + i);
     interleave_.visit(frame);
-    if (!back(frame, error)) return false;
-  }
-  return true;
+    back(frame, &errors[i]);
+  });
+  const auto failed = std::ranges::find_if_not(errors, &std::string::empty);
+  if (failed != errors.end()) *error = *failed;
+  return failed == errors.end();
 }
 
 bool Segment::back(uint32_t frame, std::string* error) {

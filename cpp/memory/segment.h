@@ -15,6 +15,7 @@
 #include <span>
 #include <string>
 
+#include "memory/copier.h"
 #include "memory/interleave.h"
 #include "memory/liveness.h"
 #include "values/types.h"
@@ -61,8 +62,9 @@ class Segment {
   Segment& operator=(const Segment&) = delete;
 
   // Backs frames [first, first + count) with memory. False with a reason if there is none.
-  // It may move the calling thread to the CPUs of another NUMA node.
-  bool populate(uint32_t first, uint32_t count, std::string* error);
+  // It may move the calling thread and the helpers to the CPUs of other NUMA nodes.
+  bool populate(uint32_t first, uint32_t count, Copier& helpers, std::string* error);
+  unsigned populating_threads() const;  // that this size is worth
   // Says why the next kFramesPerCheck frames should not be populated now; empty if they may be.
   // Populating does not fail when ordinary memory runs out: the kernel kills a process.
   static constexpr uint32_t kFramesPerCheck = 16;

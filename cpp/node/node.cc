@@ -93,7 +93,9 @@ Node::Node(std::unique_ptr<Segment> segment, std::unique_ptr<Tier> tier, const N
   }
   blocks_.evictor.set_growing(kept_frames < segment_->num_frames());
   try {
-    populator_ = std::thread([this, kept_frames] { populate(kept_frames); });
+    auto helpers = std::make_unique<Copier>(grows_ ? 1 : segment_->populating_threads());
+    populator_ = std::thread(
+        [this, kept_frames, helpers = std::move(helpers)] { populate(kept_frames, *helpers); });
     evictor_ = std::thread([this] { evict_in_background(); });
     scrubber_ = std::thread([this] { scrub_in_background(); });
     if (tier_ != nullptr)
@@ -252,16 +254,19 @@ void Node::stop_growing(std::string why) {
 }
 
 // Frames of a kept pool are in use already, and only enter this process's page tables.
-void Node::populate(uint32_t kept_frames) {
+void Node::populate(uint32_t kept_frames, Copier& helpers) {
+  constexpr uint32_t kStep = Segment::kFramesPerCheck;
   std::string error;
-  // One at a time: meanwhile no thread of the process can map memory, not even to allocate some.
-  for (uint32_t frame = 0; frame < segment_->num_frames(); ++frame) {
+  for (uint32_t frame = 0, count = 0; frame < segment_->num_frames(); frame += count) {
     const bool is_new = frame >= kept_frames;
     if (is_new && grows_ && !wait_for_need()) break;
     // The segment has populated frame 0 already.
-    if (is_new && frame % Segment::kFramesPerCheck == 1 && !wait_for_memory(&error)) break;
-    if (!segment_->populate(frame, 1, &error)) break;
-    if (is_new) pool_.add_frames(frame, 1);
+    if (is_new && frame % kStep == 1 && !wait_for_memory(&error)) break;
+    // Several threads share the frames up to the next such check.
+    const uint32_t most = helpers.threads() == 1 ? 1 : kStep - (frame + kStep - 1) % kStep;
+    count = std::min(most, (is_new ? segment_->num_frames() : kept_frames) - frame);
+    if (!segment_->populate(frame, count, helpers, &error)) break;
+    if (is_new) pool_.add_frames(frame, count);
     room_freed();
     const std::lock_guard lock(mutex_);
     if (stopping_) break;

@@ -107,7 +107,7 @@ class Node {
            blocks_.tier_index.status().catch_ups;
   }
   void stop();
-  void populate(uint32_t kept_frames);
+  void populate(uint32_t kept_frames, Copier& helpers);
   void free_holds_in_background();
   bool wait_for_need();
   bool wait_for_memory(std::string* error);

@@ -277,6 +277,17 @@ def test_a_node_has_fewer_threads_on_fewer_cpus(tmp_path):
         assert loops(some) == min(len(some), _core.usable_cpus(""))
 
 
+@pytest.mark.long
+@pytest.mark.parametrize(("cpus", "threads"), [("0-1", 1), ("0-63", 3)])
+def test_a_large_pool_is_populated_by_several_threads(host, cpus, threads):
+    host.write({"proc/self/status": f"Cpus_allowed_list:\t{cpus}"})
+    with kvstore.open(SPEC, dram=3 * GIB + 2 * MIB) as store:
+        during = set(os.listdir("/proc/self/task"))
+        assert store.settle(120)
+        assert store.usage().capacity_bytes == 3 * GIB + 2 * MIB
+        until(lambda: len(during - set(os.listdir("/proc/self/task"))) == threads)
+
+
 UNDER_SECCOMP = """
 import functools, sys, kvstore
 sys.path.append(sys.argv[1])
