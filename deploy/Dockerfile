@@ -1,7 +1,8 @@
 # Masters, nodes and the conductor:  docker build -f deploy/Dockerfile -t kvstore:0.4.0 .
 # An engine with the connector:      the same with --build-arg BASE=YOUR_VLLM_IMAGE --target installed
 # With --build-arg WHEEL=ready nothing is compiled: it takes what deploy/build_wheel.sh has put in dist/.
-ARG BASE=python:3.12-slim
+# An RDMA NIC needs UCX 1.16 or later, which Debian has from 13 (trixie) on.
+ARG BASE=python:3.12-slim-trixie
 
 FROM ${BASE} AS built
 ARG WHEEL=compile
@@ -23,5 +24,8 @@ FROM ${BASE} AS installed
 COPY --from=built /wheels /wheels
 RUN python3 -m pip install --no-cache-dir "$(echo /wheels/*.whl)[etcd,serve]"
 
+# Engines' images bring their own UCX, so only this one gets the distribution's.
 FROM installed
+RUN apt-get update && apt-get install -y --no-install-recommends libucx0 ibverbs-providers && \
+    rm -rf /var/lib/apt/lists/*
 ENTRYPOINT ["kvstore"]

@@ -14,6 +14,9 @@ from typing import Final
 NODE_BYTES: Final = 1 << 30
 DISK_BYTES: Final = 512 << 20  # for each disk: regions that are not written yet, and reads
 MASTER_BYTES: Final = 512 << 20  # Python, gRPC, connections, and the reports under way
+# A node or a client over UCX keeps these for each RDMA NIC.
+RDMA_NIC_BYTES: Final = 64 << 20  # its two workers' queues
+RDMA_PEER_BYTES: Final = 1 << 20  # for each process that it is connected to
 
 # A node keeps these for each shard.
 DRAM_SHARD_BYTES: Final = 300  # its entry, its slot's header and its place in the eviction order

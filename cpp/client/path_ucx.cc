@@ -138,6 +138,7 @@ class UcxPath final : public DataPath {
   std::string reason() const override {
     const auto window = session_.window(session_.incarnation());
     if (window == nullptr) return session_.reason();
+    if (window->awaits_keys()) return "the node is registering its pool, so blocks go over TCP";
     const std::string lanes = window->lanes();
     return lanes.empty() ? "no path over UCX is up, so blocks go over TCP" : lanes + window->gpus();
   }

@@ -13,6 +13,8 @@
 namespace kvstore {
 namespace {
 
+constexpr Nanos kAskSoonest = kMillisecond, kAskLatest = 1000 * kMillisecond;  // for a node's keys
+
 std::vector<std::string> nics_in(const Fabrics& fabrics) {
   std::vector<std::string> nics;
   for (const auto& fabric : fabrics) nics.push_back(fabric->nic());
@@ -53,19 +55,26 @@ std::shared_ptr<Window> Window::open(Link& node, Options options, Deadline wait,
     if (!let_ucx_choose(&options.fabrics, &wait, error)) return nullptr;
     reached.nics.push_back({"", reached.address, reached.key});
   }
+  if (node.version() < 4) {  // Its pool is one piece.
+    reached.piece_bytes = UINT64_MAX;
+    for (const wire::Nic& nic : reached.nics) reached.pieces.push_back({{nic.key}});
+  }
   *failed = Io::kDone;
-  return std::shared_ptr<Window>(
-      new Window(std::move(options), std::move(reached), node.version() >= 3));
+  return std::shared_ptr<Window>(new Window(std::move(options), node, message, std::move(reached)));
 }
 
-Window::Window(Options options, wire::Reached node, bool reads_back)
+Window::Window(Options options, Link& link, wire::Reach reach, wire::Reached node)
     : options_(std::move(options)),
-      node_(std::move(node)),
-      reads_back_(reads_back),
+      link_(&link),
+      reach_(std::move(reach)),
+      nics_(std::move(node.nics)),
+      blocks_(node.blocks),
+      reads_back_(link.version() >= 3),
       rails_(options_.node, nics_in(options_.fabrics), options_.home),
       pairs_(options_.fabrics.size()) {
+  take_keys(&node);
   for (size_t rail = 0; rail < pairs_.size(); ++rail)
-    rails_.rename(rail, wire::nic_path(node_.nics[first_choice(rail)].name));
+    rails_.rename(rail, wire::nic_path(nics_[first_choice(rail)].name));
   // NOLINTNEXTLINE(concurrency-mt-unsafe): nobody changes the environment meanwhile
   const char* const wanted = getenv("KVSTORE_GPUDIRECT");
   if (wanted != nullptr && std::string_view(wanted) == "1")
@@ -79,13 +88,48 @@ Window::~Window() {
   }
 }
 
+// ---- the node's keys ---------------------------------------------------------------------------
+
+void Window::take_keys(wire::Reached* reached) {
+  if (reached->pieces.size() != nics_.size() || reached->piece_bytes == 0) return;
+  piece_bytes_ = reached->piece_bytes;
+  pieces_ = std::move(reached->pieces);
+  has_keys_.store(true);
+}
+
+Io Window::ask_for_keys(Link& node) {
+  wire::Reached reached;
+  const Io io = node.ask(reach_, &reached, {monotonic_now() + timing.rdma_probe, &ending_});
+  if (io == Io::kDone) take_keys(&reached);
+  return io;
+}
+
+// It has no deadline: a large pool takes minutes.
+Io Window::wait_for_keys(const Link::Wanted& node) {
+  const std::lock_guard lock(asking_);
+  if (!awaits_keys()) return Io::kDone;
+  Failure failure{Io::kLost};
+  const Nanos began = monotonic_now();
+  const auto link = Link::open(node, {began + timing.rdma_probe, &ending_}, &failure);
+  if (link == nullptr) return failure.io;
+  while (true) {
+    if (const Io io = ask_for_keys(*link); io != Io::kDone || !awaits_keys()) return io;
+    const Nanos pause = std::clamp((monotonic_now() - began) / 8, kAskSoonest, kAskLatest);
+    for (Nanos slept = 0; slept < pause && !ending_.load(); slept += kIoSlice)
+      std::this_thread::sleep_for(std::chrono::nanoseconds(std::min(pause - slept, kIoSlice)));
+    if (ending_.load()) return Io::kCancelled;
+  }
+}
+
 // ---- probes ------------------------------------------------------------------------------------
 
 void Window::probe(const std::optional<Link::Wanted>& node) {
+  // A failure of that link shows in its owner's next request.
+  if (!node && awaits_keys() && (ask_for_keys(*link_) != Io::kDone || awaits_keys())) return;
   const std::lock_guard lock(mutex_);
   for (const size_t rail : rails_.due()) {
     Pair& pair = pairs_[rail];
-    if (pair.probing) continue;
+    if (pair.probing || (options_.only_nics && !fabric(rail).has_pool.load())) continue;
     if (pair.probe.joinable()) pair.probe.join();
     try {
       pair.probe =
@@ -100,21 +144,22 @@ void Window::probe(const std::optional<Link::Wanted>& node) {
 
 // Hosts of one kind are cabled NIC to NIC. Other clients spread over the node's NICs by chance.
 size_t Window::first_choice(size_t rail) const {
-  if (node_.nics.size() != pairs_.size()) return (turn_ + rail) % node_.nics.size();
-  const auto same = std::ranges::find(node_.nics, fabric(rail).nic(), &wire::Nic::name);
-  return same == node_.nics.end() ? rail : static_cast<size_t>(same - node_.nics.begin());
+  if (nics_.size() != pairs_.size()) return (turn_ + rail) % nics_.size();
+  const auto same = std::ranges::find(nics_, fabric(rail).nic(), &wire::Nic::name);
+  return same == nics_.end() ? rail : static_cast<size_t>(same - nics_.begin());
 }
 
 // Tries the node's NICs, beginning with the first choice, until one works or two have timed out.
 void Window::connect(size_t rail, size_t probes, const std::optional<Link::Wanted>& node) {
   Pair& pair = pairs_[rail];
-  const size_t count = node_.nics.size(), first = first_choice(rail);
+  const size_t count = nics_.size(), first = first_choice(rail);
   const size_t blamed = rails_.has_worked(rail) ? pair.theirs.load() : first;
-  std::string lanes, why;
-  bool routed = false;
+  const bool keyed = !node || wait_for_keys(*node) == Io::kDone;
+  std::string lanes, why = keyed ? "" : "no answer to whether it has registered its pool";
+  bool routed = !keyed;
   Io io = Io::kLost;
-  for (size_t step = 0, slow = 0; step < count && slow < 2 && io != Io::kDone && !ending_.load();
-       ++step) {
+  for (size_t step = 0, slow = 0;
+       keyed && step < count && slow < 2 && io != Io::kDone && !ending_.load(); ++step) {
     pair.theirs.store(step == 0 ? first : (first + 1 + (probes + step) % (count - 1)) % count);
     std::string error;
     io = try_pair(rail, node, &lanes, &error);
@@ -124,7 +169,7 @@ void Window::connect(size_t rail, size_t probes, const std::optional<Link::Wante
   }
   const std::lock_guard lock(mutex_);
   if (io != Io::kDone) pair.theirs.store(blamed);
-  rails_.rename(rail, wire::nic_path(node_.nics[pair.theirs.load()].name));
+  rails_.rename(rail, wire::nic_path(nics_[pair.theirs.load()].name));
   if (io == Io::kDone) {
     pair.lanes = std::move(lanes);
     rails_.moved(rail, Flow::kIn, 1, 0);  // So the node hears that its NIC works.
@@ -143,8 +188,14 @@ Io Window::try_pair(size_t rail, const std::optional<Link::Wanted>& node, std::s
                     std::string* error) {
   // Until a rail has worked once, the calls' timeout applies if it is longer.
   const Nanos timeout = std::max(timing.rdma_probe, rails_.has_worked(rail) ? 0 : options_.timeout);
+  const size_t theirs = pairs_[rail].theirs.load();
+  if (pieces_[theirs].keys.empty()) {
+    lanes->clear();
+    *error = "the node could not register its pool there, and its log says why";
+    return Io::kLost;
+  }
   bool emulated = false;
-  *lanes = fabric(rail).lanes(node_.nics[pairs_[rail].theirs.load()].address, &emulated);
+  *lanes = fabric(rail).lanes(nics_[theirs].address, &emulated);
   if (lanes->empty()) {
     *error = "UCX finds no route to its memory";
     return Io::kLost;
@@ -186,15 +237,22 @@ Io Window::let_node_read_back(size_t rail, const Link::Wanted& node, const Deadl
   return io == Io::kDone && fetched.status != Status::kOk ? Io::kLost : io;
 }
 
-Io Window::wait_for_rail(const Deadline& wait, std::string* error) {
+Io Window::wait_for_rail(Deadline wait, std::string* error) {
   std::unique_lock lock(mutex_);
   Io io = Io::kDone;
-  while (!works() && io == Io::kDone && std::ranges::any_of(pairs_, &Pair::probing)) {
-    probed_.wait_until(lock, to_time_point(std::min(wait.deadline, monotonic_now() + kIoSlice)));
-    lock.unlock();
-    io = check_deadline(wait);
-    lock.lock();
-  }
+  const auto wait_while = [&](const auto& waits) {
+    while (waits() && io == Io::kDone && std::ranges::any_of(pairs_, &Pair::probing)) {
+      probed_.wait_until(lock, to_time_point(std::min(wait.deadline, monotonic_now() + kIoSlice)));
+      lock.unlock();
+      io = check_deadline(wait);
+      lock.lock();
+    }
+  };
+  const Nanos began = monotonic_now();
+  wait_while([this] { return awaits_keys(); });
+  if (io == Io::kTimedOut) return Io::kDone;
+  wait.deadline = later(wait.deadline, monotonic_now() - began);
+  wait_while([this] { return !works(); });
   if (works()) return Io::kDone;
   if (io != Io::kDone) {
     *error = "UCX has not connected within timeout_s. A first connection may take seconds";
@@ -218,7 +276,7 @@ std::string Window::lanes() const {
 
 std::vector<wire::Ping> Window::take_news() {
   std::vector<wire::Ping> news;
-  if (node_.nics.front().name.empty()) return news;
+  if (nics_.front().name.empty()) return news;
   const std::lock_guard lock(mutex_);
   const std::vector<PathReport> reports = rails_.report();
   const std::vector<size_t> failed = rails_.take_unreported();
@@ -250,15 +308,22 @@ Deadline Window::one_try(Deadline call) {
 Io Window::read(size_t rail, std::span<const Piece> pieces, const Deadline& wait) {
   std::vector<Fabric::Copy> copies;
   copies.reserve(pieces.size());
-  for (const Piece& piece : pieces)
-    copies.push_back({piece.target, node_.blocks + piece.source.offset, piece.source.bytes});
-  const wire::Nic& nic = node_.nics[pairs_[rail].theirs.load()];
-  return fabric(rail).read(nic.address, nic.key, copies, wait);
+  const size_t theirs = pairs_[rail].theirs.load();
+  const std::vector<std::string>& keys = pieces_[theirs].keys;
+  for (const auto& [target, source] : pieces) {
+    for (uint64_t done = 0; done < source.bytes; done += copies.back().bytes) {
+      const uint64_t at = source.offset + done;
+      if (at / piece_bytes_ >= keys.size()) return Io::kLost;
+      const uint64_t bytes = std::min(source.bytes - done, piece_bytes_ - at % piece_bytes_);
+      copies.push_back({target + done, blocks_ + at, bytes, &keys[at / piece_bytes_]});
+    }
+  }
+  return fabric(rail).read(nics_[theirs].address, copies, wait);
 }
 
 void Window::address(size_t rail, wire::Fetch* message) const {
   const size_t theirs = pairs_[rail].theirs.load();
-  message->nic = node_.nics[theirs].name.empty() ? wire::kNoNic : static_cast<uint8_t>(theirs);
+  message->nic = nics_[theirs].name.empty() ? wire::kNoNic : static_cast<uint8_t>(theirs);
   message->address = fabric(rail).address();
 }
 

@@ -2,6 +2,7 @@
 // paired with one of the node's.
 //
 // A rail carries reads only after a probe has connected it, so no call waits for a connection.
+// While the node registers its pool, the probes wait for its keys.
 // Threads: any. Each probe has one of its own.
 // Owns: its probes, which end with it.
 #pragma once
@@ -28,8 +29,9 @@ class Window {
     std::string node;
     Fabrics fabrics;  // as Fabric::open_all gives them
     Home home;
-    Nanos timeout = 0;       // of the calls; a probe waits at least as long
-    bool only_nics = false;  // A node without one is refused.
+    Nanos timeout = 0;  // of the calls; a probe waits at least as long
+    // It is for a node's copies: they go into its pool, and a source without a NIC is refused.
+    bool only_nics = false;
   };
   // Asks the node how it is reached. Null, with why.
   static std::shared_ptr<Window> open(Link& node, Options options, Deadline wait, Io* failed,
@@ -38,11 +40,14 @@ class Window {
 
   // ---- which rails work
   // Begins the probes that are due. With `node` they also have it read back, as it does in a put.
+  // REQUIRES without `node`: the link that opened this lives, and is idle. It may ask there for keys.
   void probe(const std::optional<Link::Wanted>& node);
-  // Waits until a rail is up, or none can be.
-  Io wait_for_rail(const Deadline& wait, std::string* error);
+  // Waits until a rail is up, or none can be. A node that registers its pool gets as long again for
+  // that, and if it needs longer, TCP serves meanwhile: the result is kDone.
+  Io wait_for_rail(Deadline wait, std::string* error);
   Rails& rails() { return rails_; }
   bool works() const { return !rails_.for_slices(Flow::kIn).empty(); }
+  bool awaits_keys() const { return !has_keys_.load(); }
   std::string lanes() const;
   std::vector<wire::Ping> take_news();  // for the node's metrics
 
@@ -53,7 +58,7 @@ class Window {
     uint8_t* target;
     Extent source;  // in the node's segment
   };
-  // After anything but kDone nothing more is read.
+  // After anything but kDone nothing more is read. REQUIRES: the rail has been up.
   Io read(size_t rail, std::span<const Piece> pieces, const Deadline& wait);
   void address(size_t rail, wire::Fetch* message) const;  // The node is to read over this rail.
   Fabric& fabric(size_t rail) const { return *options_.fabrics[rail]; }
@@ -76,7 +81,10 @@ class Window {
     std::string error;  // of the last probe
     uint64_t told_sent = 0, told_received = 0;
   };
-  Window(Options options, wire::Reached node, bool reads_back);
+  Window(Options options, Link& link, wire::Reach reach, wire::Reached node);
+  void take_keys(wire::Reached* reached);
+  Io ask_for_keys(Link& node);
+  Io wait_for_keys(const Link::Wanted& node);
   void connect(size_t rail, size_t probes, const std::optional<Link::Wanted>& node);
   Io try_pair(size_t rail, const std::optional<Link::Wanted>& node, std::string* lanes,
               std::string* error);
@@ -84,11 +92,19 @@ class Window {
   size_t first_choice(size_t rail) const;
 
   const Options options_;
-  const wire::Reached node_;  // It has at least one NIC, which has no name if UCX chooses.
-  const bool reads_back_;     // The node knows the probe for that.
+  Link* const link_;  // the one that opened this
+  const wire::Reach reach_;
+  const std::vector<wire::Nic> nics_;  // the node's: at least one, which has no name if UCX chooses
+  const uint64_t blocks_;              // where its pool begins
+  const bool reads_back_;              // The node knows the probe for that.
   const size_t turn_ = random_id().low >> 1;
   Rails rails_;
   std::vector<Pair> pairs_;
+  std::mutex asking_;  // One probe asks for the keys, and the others wait for it.
+  std::atomic<bool> has_keys_{false};
+  // These two are constant once has_keys_ is set.
+  uint64_t piece_bytes_ = 0;
+  std::vector<wire::PieceKeys> pieces_;  // by the node's NIC
   std::atomic<bool> ending_{false};
   std::atomic<const char*> no_gpus_{""};  // why; empty: nobody asked; null: it does
   mutable std::mutex mutex_;

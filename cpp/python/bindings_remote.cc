@@ -84,9 +84,9 @@ Serving open_node(const std::shared_ptr<Node>& node, bool ucx) {
   if (!ucx) return {serve_node(node), disks};
   std::string error;
   std::shared_ptr<Exposure> exposure;
-  without_gil_if(true, [&] { exposure = expose(node, &error); });
+  without_gil_if(true, [&] { exposure = Exposure::open(node, &error); });
   if (exposure == nullptr) raise_error("InvalidArgument", "ucx: " + error);
-  return {serve_node(node, exposure), disks, nics_of(*exposure)};
+  return {serve_node(node, exposure), disks, exposure->nics()};
 }
 
 std::shared_ptr<Revocations> revocations_of_node(bool in_cluster) {

@@ -44,7 +44,8 @@ inline Outcome on_another_thread(std::function<Outcome()> work) {
 // Over UCX (requests_ucx.cc)
 std::shared_ptr<Reader> make_reader(std::shared_ptr<Exposure> node);
 bool sees_slots(const RequestContext& context);  // where they are: it copies by itself
-Outcome serve_reach(const RequestContext& context, const wire::Reach& message);
+Outcome serve_reach(const RequestContext& context, const wire::Reach& message,
+                    const Arrival& arrival);
 Outcome serve_fetch(const RequestContext& context, const wire::Fetch& message);
 
 // Copies between nodes (requests_copy.cc)

@@ -7,13 +7,12 @@
 #include <span>
 
 #include "node/transport_local.h"
+#include "server/exposure.h"
 #include "server/service.h"
-#include "wire/ucx.h"
 
 namespace kvstore {
 
-class Exposure;  // requests_ucx.cc
-class Reader;
+class Reader;  // requests_ucx.cc
 
 struct RequestContext {
   std::shared_ptr<LocalTransport> store;     // acts for the client
@@ -25,11 +24,6 @@ struct RequestContext {
 
 Outcome serve(const RequestContext& context, const wire::FrameHeader& header,
               std::span<const uint8_t> body, Nanos now);
-
-// For clients that read the memory over UCX; null, with why. Its ports know no token. A card locks
-// all of the memory, which takes a while.
-std::shared_ptr<Exposure> expose(std::shared_ptr<Node> node, std::string* error);
-Fabrics nics_of(const Exposure& exposure);  // It is empty if the node has no NIC.
 
 OpenService serve_node(const std::shared_ptr<Node>& node,
                        std::shared_ptr<Exposure> exposure = nullptr);

@@ -3,6 +3,7 @@
 #include <mutex>
 #include <utility>
 
+#include "server/exposure.h"
 #include "server/replies.h"
 #include "values/timing.h"
 #include "wire/ucx.h"
@@ -15,84 +16,13 @@ constexpr unsigned kProbesMax = 8;  // at once, since each takes a thread that p
 
 }  // namespace
 
-// The node's memory, shown to whoever has proved the token. Threads: any.
-class Exposure {
- public:
-  struct Port {
-    std::shared_ptr<Fabric> fabric;
-    std::unique_ptr<Fabric::Region> region;
-  };
-  explicit Exposure(std::shared_ptr<Node> node) : node_(std::move(node)) {}
-
-  // REQUIRES: nobody else uses this yet.
-  bool open(const Fabrics& fabrics, std::string* error) {
-    for (const auto& fabric :
-         std::span(fabrics).first(std::min<size_t>(fabrics.size(), wire::kNicsMax))) {
-      if (!lend(fabric, fabric->nic().empty() ? &general_ : &nics_.emplace_back(), error))
-        return false;
-    }
-    return true;
-  }
-  std::atomic<unsigned> num_probes{0};
-  const std::vector<Port>& nics() const { return nics_; }
-  uint64_t blocks() const { return reinterpret_cast<uintptr_t>(node_->segment().data()); }
-
-  // The port in which UCX chooses, for older clients and those without a NIC. It registers the pool
-  // once more, so a node with NICs opens it for the first of them. Null, with why.
-  const Port* general(std::string* error) {
-    const std::lock_guard lock(mutex_);
-    if (general_.region != nullptr) return &general_;
-    const auto fabric = Fabric::open(error);
-    return fabric != nullptr && lend(fabric, &general_, error) ? &general_ : nullptr;
-  }
-
- private:
-  bool lend(const std::shared_ptr<Fabric>& fabric, Port* port, std::string* error) const {
-    const Segment& segment = node_->segment();
-    *port = {fabric, fabric->lend({segment.data(), segment.bytes()}, error)};
-    if (port->region != nullptr) return true;
-    if (const uint64_t lockable = HostLimits().lockable_bytes(); lockable != UINT64_MAX) {
-      *error += "; the limit on locked memory is " + mib_text(lockable) + " and each NIC locks " +
-                mib_text(segment.bytes()) + ", so raise it (ulimit -l), or give CAP_IPC_LOCK";
-    }
-    return false;
-  }
-
-  const std::shared_ptr<Node> node_;  // It comes first: the regions end before its memory.
-  std::vector<Port> nics_;
-  std::mutex mutex_;
-  Port general_;  // guarded by mutex_, and constant once it has a region
-};
-
-std::shared_ptr<Exposure> expose(std::shared_ptr<Node> node, std::string* error) {
-  const Fabrics fabrics = Fabric::open_all(error);
-  if (fabrics.empty()) return nullptr;
-  node->settle(kNever);  // Else registering would populate the pool, and on this thread's socket.
-  auto exposure = std::make_shared<Exposure>(std::move(node));
-  return exposure->open(fabrics, error) ? exposure : nullptr;
-}
-
-Fabrics nics_of(const Exposure& exposure) {
-  Fabrics fabrics;
-  for (const Exposure::Port& port : exposure.nics()) fabrics.push_back(port.fabric);
-  return fabrics;
-}
-
-// One client's side of it.
+// One client's side of the exposure.
 class Reader {
  public:
   explicit Reader(std::shared_ptr<Exposure> node) : node_(std::move(node)) {}
 
-  wire::Reached reach(const wire::Reach& message) {
-    wire::Reached reached;
-    reached.blocks = node_->blocks();
-    if (message.by_nic && !node_->nics().empty()) {
-      for (const auto& [fabric, region] : node_->nics())
-        reached.nics.push_back({fabric->nic(), fabric->address(), region->key()});
-    } else if (const Exposure::Port* const port = node_->general(&reached.why)) {
-      reached.address = port->fabric->address();
-      reached.key = port->region->key();
-    }
+  std::optional<wire::Reached> reach(const wire::Reach& message, uint16_t version) {
+    auto reached = node_->reach(message.by_nic, version >= 4);
     const std::lock_guard lock(mutex_);
     if (client_.empty()) client_ = message.address;
     return reached;
@@ -115,20 +45,16 @@ class Reader {
   // Fills the pieces from the client's memory.
   Io fill(std::span<const Sink::Piece> pieces, const wire::Fetch& message, Nanos most) const {
     const std::string client = this->client();
-    std::string error;
-    if (client.empty()) return Io::kLost;
-    const Exposure::Port* const port =
-        message.nic < node_->nics().size() ? &node_->nics()[message.nic] : node_->general(&error);
-    if (port == nullptr) return Io::kLost;
+    const std::shared_ptr<Fabric> fabric = node_->fabric(message.nic);
+    if (client.empty() || fabric == nullptr) return Io::kLost;
     std::vector<Fabric::Copy> copies;
     uint64_t source = message.source;
     for (const Sink::Piece& piece : pieces) {
-      copies.push_back({piece.memory.data(), source, piece.memory.size()});
+      copies.push_back({piece.memory.data(), source, piece.memory.size(), &message.key});
       source += piece.memory.size();
     }
-    return port->fabric->read(message.address.empty() ? client : message.address, message.key,
-                              copies,
-                              {monotonic_now() + std::clamp<Nanos>(message.wait_ns, 0, most)});
+    return fabric->read(message.address.empty() ? client : message.address, copies,
+                        {monotonic_now() + std::clamp<Nanos>(message.wait_ns, 0, most)});
   }
 
  private:
@@ -145,20 +71,26 @@ bool sees_slots(const RequestContext& context) {
   return context.maps_memory || (context.reader != nullptr && !context.reader->client().empty());
 }
 
-Outcome serve_reach(const RequestContext& context, const wire::Reach& message) {
-  if (context.reader == nullptr) {
+Outcome serve_reach(const RequestContext& context, const wire::Reach& message,
+                    const Arrival& arrival) {
+  const auto without_ucx = [](std::string why) {
     wire::Reached none;
-    none.why = "it was started without --ucx";
-    return answer_with(none);
-  }
+    none.why = std::move(why);
+    return reply_with(none);
+  };
+  if (context.reader == nullptr) return answer(without_ucx("it was started without --ucx"));
   if (const std::string ours = ucx_settings(kUcxMustAgree); message.settings != ours) {
-    wire::Reached none;
-    none.why = "UCX must be told the same on both sides; the node has \"" + ours +
-               "\", the client \"" + message.settings + "\"";
-    return answer_with(none);
+    return answer(without_ucx("UCX must be told the same on both sides; the node has \"" + ours +
+                              "\", the client \"" + message.settings + "\""));
   }
-  return on_another_thread(
-      [context, message] { return answer_with(context.reader->reach(message)); });
+  Outcome outcome;
+  outcome.again = [context, message, arrival, without_ucx]() -> std::optional<Reply> {
+    if (const auto reached = context.reader->reach(message, arrival.version))
+      return reply_with(*reached);
+    if (monotonic_now() - arrival.now < timing.rdma_node_probe) return std::nullopt;
+    return without_ucx("it is still registering its pool");
+  };
+  return outcome;
 }
 
 Outcome serve_fetch(const RequestContext& context, const wire::Fetch& message) {

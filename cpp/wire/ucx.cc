@@ -5,8 +5,10 @@
 
 #include <algorithm>
 #include <fstream>
+#include <iterator>
 #include <utility>
 
+#include "values/notices.h"
 #include "wire/ucx_library.h"
 
 namespace kvstore {
@@ -37,6 +39,10 @@ bool has_library(Opened& process, std::string* error) {
   if (process.library == nullptr) process.library = UcxLibrary::open(process.beside, error);
   return process.library != nullptr;
 }
+
+bool is_rdma(const std::string& nic) {
+  return nic.find(':') != std::string::npos;
+}  // It has a port.
 
 // Returns the netdev under a Soft-RoCE NIC, and nothing for any other.
 std::string soft_roce_netdev(const std::string& nic) {
@@ -77,9 +83,17 @@ Fabrics Fabric::open_all(std::string* error) {
   }
   if (nics.empty()) nics.emplace_back();
   Fabrics fabrics;
+  std::vector<std::string> refusals;
   for (const std::string& nic : nics) {
-    if (fabrics.emplace_back(open(error, nic)) == nullptr) return {};
+    if (auto fabric = open(error, nic)) {
+      fabrics.push_back(std::move(fabric));
+    } else {
+      refusals.push_back("the NIC " + nic + " is left out: " + *error);
+    }
   }
+  if (fabrics.empty()) return {};
+  for (std::string& refusal : refusals) add_notice("warning", std::move(refusal));
+  error->clear();
   return fabrics;
 }
 
@@ -133,16 +147,20 @@ bool Fabric::open_context(std::string* error) {
     return false;
   // UCX's TCP connect blocks by default. If packets are lost, it would hold our mutex for minutes.
   const std::string kinds = ucx_settings("_TLS");
-  const bool has_tcp = nic_.find(':') == std::string::npos &&
-                       (kinds.empty() || kinds.find("=tcp") != std::string::npos ||
-                        kinds.find(",tcp") != std::string::npos);
+  const bool has_tcp =
+      !is_rdma(nic_) && (kinds.empty() || kinds.find("=tcp") != std::string::npos ||
+                         kinds.find(",tcp") != std::string::npos);
   const char* const no_block = release_ >= kRecent ? "TCP_CONN_NB" : "CONN_NB";
   if ((has_tcp || !netdev.empty()) && !set(no_block, "y", "connect without blocking")) return false;
   // UCX 1.22 checks every RoCE NIC's routes against the first NIC's netdev, and so finds the others
   // unreachable. That check is turned off, since a probe tests each path anyway.
-  const bool checks_routes = release_ >= std::pair(1U, 19U) && nic_.find(':') != std::string::npos;
+  const bool checks_routes = release_ >= std::pair(1U, 19U) && is_rdma(nic_);
   if (checks_routes && ucx_settings("_REACHABILITY_MODE").empty() &&
       !set("IB_ROCE_REACHABILITY_MODE", "all", "try all routes"))
+    return false;
+  // A worker fills its receive queues with 4,096 buffers of 8 KiB each. Reads use none of them.
+  if (is_rdma(nic_) && ucx_settings("_RX_QUEUE_LEN").empty() &&
+      !set("IB_RX_QUEUE_LEN", "512", "shorten its queues"))
     return false;
   const ContextOptions options{kFeatures, kReads | kWakeup | kMessages};
   return worked(library_.open_context(kMajor, kMinor, &options, config, &context_), "start", error);
@@ -152,6 +170,7 @@ bool Fabric::start(std::string* error) {
   void* address = nullptr;
   size_t bytes = 0;
   if (!open_context(error) || !open_worker(&server_, kQuestion, answer, this, error) ||
+      (is_rdma(nic_) && !open_worker(&reader_, 0, nullptr, nullptr, error)) ||
       !worked(library_.worker_descriptor(server_, &wake_), "wake a thread", error) ||
       !worked(library_.worker_address(server_, &address, &bytes), "name its address", error)) {
     return false;
@@ -179,7 +198,8 @@ bool Fabric::open_worker(void** worker, unsigned id, Handler* handle, void* of,
   const HandlerOptions handler{kAll, id, kWholeMessages, handle, of};
   if (!worked(library_.open_worker(context_, &options, worker), "open a worker", error))
     return false;
-  if (worked(library_.handle(*worker, &handler), "take messages", error)) return true;
+  if (handle == nullptr || worked(library_.handle(*worker, &handler), "take messages", error))
+    return true;
   library_.close_worker(std::exchange(*worker, nullptr));
   return false;
 }
@@ -193,17 +213,21 @@ Fabric::~Fabric() {
   if (thread_.joinable()) thread_.join();
   while (!drain()) std::this_thread::sleep_for(kLookAtReads);
   for (const auto& line : lines_) close(*line);
+  if (reader_ != nullptr) library_.close_worker(reader_);
   if (server_ != nullptr) library_.close_worker(server_);
   for (const auto& passage : passages_) library_.unmap_memory(context_, passage->handle);
   if (context_ != nullptr) library_.close_context(context_);
 }
 
-// Helps others to read.
+// Helps others to read. The reader's keepalives, which find dead peers, run only in its progress.
 void Fabric::progress() {
   std::unique_lock lock(mutex_);
   while (!stopping_) {
     int steps = 0;
     while (steps < kStepsMax && library_.progress(server_) > 0) ++steps;
+    for (int step = 0; reader_ != nullptr && step < kStepsMax; ++step) {
+      if (library_.progress(reader_) == 0) break;
+    }
     const bool drained = drain();
     const bool quiet = steps == 0 && library_.arm(server_) == kUcxDone;
     lock.unlock();  // others may call the library
@@ -239,7 +263,7 @@ bool Fabric::map(std::span<uint8_t> memory, void** handle, std::string* key, std
   }
   key->assign(static_cast<const char*>(packed), bytes);
   library_.free_packed_key(packed);
-  lent_[reinterpret_cast<uintptr_t>(memory.data())] = memory.size();
+  lent_.emplace(reinterpret_cast<uintptr_t>(memory.data()), memory.size());
   return true;
 }
 
@@ -248,7 +272,7 @@ std::unique_ptr<Fabric::Region> Fabric::lend(std::span<uint8_t> memory, std::str
   void* handle = nullptr;
   std::string key;
   if (!map(memory, &handle, &key, error)) return nullptr;
-  std::unique_ptr<Region> region(new Region(shared_from_this(), memory.data(), handle));
+  std::unique_ptr<Region> region(new Region(shared_from_this(), memory, handle));
   region->key_ = std::move(key);
   return region;
 }
@@ -276,9 +300,36 @@ void Fabric::give_passage(Passage* passage) {
   idle_.push_back(passage);
 }
 
+// Regions may overlap.
+bool Fabric::is_lent(Range range) const {
+  const auto after = lent_.upper_bound({range.source, UINT64_MAX});
+  return std::any_of(std::make_reverse_iterator(after), lent_.rend(), [&](const auto& region) {
+    const auto [begin, bytes] = region;
+    return range.bytes <= bytes && range.source - begin <= bytes - range.bytes;
+  });
+}
+
+// For a target that spans two regions, the library would register both again as one.
+std::vector<Fabric::Copy> Fabric::within_regions(std::span<const Copy> copies) const {
+  std::vector<Copy> parts;
+  parts.reserve(copies.size());
+  for (Copy rest : copies) {
+    while (rest.bytes > 0) {
+      const auto begin = reinterpret_cast<uintptr_t>(rest.target);
+      const auto next = lent_.upper_bound({begin, UINT64_MAX});
+      const uint64_t bytes =
+          next == lent_.end() ? rest.bytes : std::min<uint64_t>(rest.bytes, next->first - begin);
+      parts.push_back({rest.target, rest.source, bytes, rest.key});
+      rest = {rest.target + bytes, rest.source + bytes, rest.bytes - bytes, rest.key};
+    }
+  }
+  return parts;
+}
+
 Fabric::Region::~Region() {
   const auto lock = fabric_->turn();
-  fabric_->lent_.erase(reinterpret_cast<uintptr_t>(memory_));
+  fabric_->lent_.erase(
+      fabric_->lent_.find({reinterpret_cast<uintptr_t>(memory_.data()), memory_.size()}));
   fabric_->library_.unmap_memory(fabric_->context_, handle_);
 }
 

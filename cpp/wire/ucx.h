@@ -4,6 +4,8 @@
 //
 // Each NIC has a fabric of its own, because UCX fails a whole connection with one of its lanes, and
 //   then chooses the dead NIC again.
+// An RDMA NIC has two workers: one that others read by, and one that reads all peers. Elsewhere each
+//   connection has its own, since UCX closes a TCP connection's sockets only with its worker.
 // Who receives bytes reads them; nobody writes into another's memory. So nothing comes late: once
 //   read() has returned, nobody touches its targets.
 // Threads: any. A fabric has one of its own, which also helps others to read where a way has no
@@ -18,6 +20,7 @@
 #include <map>
 #include <memory>
 #include <mutex>
+#include <set>
 #include <span>
 #include <string>
 #include <thread>
@@ -43,7 +46,8 @@ class Fabric : public std::enable_shared_from_this<Fabric> {
   static void look_at(const std::string& path);
   // This process's for one NIC, or without `nic` the one in which UCX chooses. Null, with why.
   static std::shared_ptr<Fabric> open(std::string* error, const std::string& nic = "");
-  // One for each NIC, or the one in which UCX chooses if there is no NIC. Empty, with why.
+  // One for each NIC, or the one in which UCX chooses if there is no NIC. A NIC that cannot be
+  // opened is left out with a warning. Empty, with why.
   static Fabrics open_all(std::string* error);
   ~Fabric();
   Fabric(const Fabric&) = delete;
@@ -63,14 +67,16 @@ class Fabric : public std::enable_shared_from_this<Fabric> {
 
    private:
     friend class Fabric;
-    Region(std::shared_ptr<Fabric> fabric, const uint8_t* memory, void* handle)
+    Region(std::shared_ptr<Fabric> fabric, std::span<uint8_t> memory, void* handle)
         : fabric_(std::move(fabric)), memory_(memory), handle_(handle) {}
     const std::shared_ptr<Fabric> fabric_;
-    const uint8_t* const memory_;
+    const std::span<uint8_t> memory_;
     void* const handle_;
     std::string key_;
   };
   std::unique_ptr<Region> lend(std::span<uint8_t> memory, std::string* error);
+  // A node has lent all of its pool here. Until then, a read into the pool would register its target.
+  std::atomic<bool> has_pool{false};
 
   // Registered memory for blocks on their way. It lives as long as the fabric: registering takes
   // time, and a peer that was asked to read it may come late.
@@ -94,11 +100,11 @@ class Fabric : public std::enable_shared_from_this<Fabric> {
     uint8_t* target;
     uint64_t source;  // its address there
     uint64_t bytes;
+    const std::string* key;  // of the one region there that has all of them
   };
   // All of them, or not kDone. Reads that a NIC has begun get timing.rdma_finish beyond the
   // deadline, since only the end of their connection can stop them.
-  Io read(const std::string& address, const std::string& key, std::span<const Copy> copies,
-          const Deadline& wait);
+  Io read(const std::string& address, std::span<const Copy> copies, const Deadline& wait);
 
  private:
   struct Range {
@@ -110,8 +116,8 @@ class Fabric : public std::enable_shared_from_this<Fabric> {
   struct Line {
     const UcxLibrary& library;
     const std::string address;
-    void* worker = nullptr;  // It is null once the line is closed.
-    void* endpoint = nullptr;
+    void* worker = nullptr;    // its own, or the fabric's reader; null once the line is closed
+    void* endpoint = nullptr;  // It is null once the line is cut.
     std::string lanes;
     bool reads = false;  // a lane does by itself
     bool lost = false;
@@ -141,16 +147,16 @@ class Fabric : public std::enable_shared_from_this<Fabric> {
   bool list_nics(std::vector<std::string>* nics, std::string* error);
   using Handler = int8_t(void* of, const void* header, size_t header_bytes, void* data,
                          size_t bytes, const MessageOrigin* origin);
-  // Its messages of this id go to `handle`.
+  // Its messages of this id go to `handle`, if there is one.
   bool open_worker(void** worker, unsigned id, Handler* handle, void* of, std::string* error) const;
   bool worked(int8_t status, const char* what, std::string* error) const;
   // REQUIRES: mutex_
   bool map(std::span<uint8_t> memory, void** handle, std::string* key, std::string* error);
   void progress();
-  Io read_once(const std::string& address, const std::string& key, std::span<const Copy> copies,
-               const Deadline& wait, bool* used_before);
-  Io read_by_lane(std::unique_lock<std::mutex>& lock, Line& line, const std::string& key,
-                  std::span<const Copy> copies, const Deadline& wait);
+  Io read_once(const std::string& address, std::span<const Copy> copies, const Deadline& wait,
+               bool* used_before);
+  Io read_by_lane(std::unique_lock<std::mutex>& lock, Line& line, std::span<const Copy> copies,
+                  const Deadline& wait);
   Io read_by_messages(std::unique_lock<std::mutex>& lock, Line& line, std::span<const Copy> copies,
                       const Deadline& wait);
   Io pause(std::unique_lock<std::mutex>& lock, bool idle, const Deadline& wait);
@@ -158,13 +164,17 @@ class Fabric : public std::enable_shared_from_this<Fabric> {
   // REQUIRES (all): mutex_
   std::shared_ptr<Line> take_line(const std::string& address);  // null: there is none
   std::shared_ptr<Line> open_line(const std::string& address);
+  bool open_endpoint(Line& line);
   void give_line(std::shared_ptr<Line> line);
   bool drain();  // false: there is more to come
   bool outlives_idling(Line& line);
+  void cut(Line& line);
   void close(Line& line);
+  bool is_lent(Range range) const;
+  std::vector<Copy> within_regions(std::span<const Copy> copies) const;
   void* key_of(Line& line, const std::string& packed);
   // Begin to read the first of them; how many.
-  size_t post(Reading& reading, const std::string& key, std::span<const Copy> copies);
+  size_t post(Reading& reading, std::span<const Copy> copies);
   size_t ask(Line& line, std::span<const Copy> copies);
   static void posted_done(void* request, int8_t status, void* of);  // of a line
   static void read_done(void* request, int8_t status, void* of);    // of a reading
@@ -179,15 +189,17 @@ class Fabric : public std::enable_shared_from_this<Fabric> {
   bool knows_gpus_ = false;
   void* context_ = nullptr;
   void* server_ = nullptr;      // a worker, by which others read here
-  int wake_ = -1;               // its own descriptor
+  void* reader_ = nullptr;      // the worker that reads all peers of an RDMA NIC; else null
+  int wake_ = -1;               // the server's descriptor
   std::atomic<int> wanted_{0};  // who waits for the mutex
   std::mutex mutex_;            // around every call of the library
   bool stopping_ = false;
-  std::map<uint64_t, uint64_t> lent_;        // memory that others may read: begin, bytes
-  size_t answering_ = 0;                     // answers that have not left
-  std::deque<std::shared_ptr<Line>> lines_;  // idle or shared, the last used at the end
+  std::multiset<std::pair<uint64_t, uint64_t>> lent_;  // what others may read: begin, bytes
+  size_t answering_ = 0;                               // answers that have not left
+  std::deque<std::shared_ptr<Line>> lines_;            // idle or shared, the last used at the end
   std::vector<std::unique_ptr<Passage>> passages_;
   std::vector<Passage*> idle_;
+  size_t num_workers_ = 0;  // that lines have of their own
   std::thread thread_;
 };
 

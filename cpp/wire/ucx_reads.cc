@@ -3,7 +3,6 @@
 #include <array>
 #include <cstdlib>
 #include <cstring>
-#include <iterator>
 #include <utility>
 
 #include "values/timing.h"
@@ -13,9 +12,12 @@
 namespace kvstore {
 namespace {
 
-constexpr size_t kInFlightMax = 256;  // reads of one call
-constexpr size_t kIdleLinesMax = 256;
-constexpr size_t kKeysMax = 1024;      // of a connection
+constexpr size_t kInFlightMax = 256;  // ranges of one question
+// Reads of one connection. UCX cancels them by a request of its own, which needs room in the
+// connection's send queue of 256.
+constexpr size_t kPostedMax = 128;
+constexpr size_t kWorkersMax = 256;    // Beyond so many of the lines' own, idle lines are closed.
+constexpr size_t kKeysMax = 8192;      // of a connection: a pool's pieces, or a client's buffers
 constexpr size_t kAnswersMax = 65536;  // not sent yet
 
 // The library reads keys and addresses by what they say, which came from elsewhere.
@@ -34,8 +36,10 @@ std::shared_ptr<Fabric::Line> Fabric::take_line(const std::string& address) {
     if (lines_[i]->address != address) continue;
     line = std::move(lines_[i]);
     lines_.erase(lines_.begin() + static_cast<ptrdiff_t>(i));
-    if (line->lost || (line->owed > 0 && monotonic_now() - line->moved >= timing.rdma_drain))
-      close(*std::exchange(line, nullptr));
+    line->lost |= line->owed > 0 && monotonic_now() - line->moved >= timing.rdma_drain;
+    if (!line->lost) break;
+    if (line->users == 0) close(*line);  // Else its last user does.
+    line = nullptr;
   }
   if (line == nullptr && !address.empty()) line = open_line(address);
   if (line == nullptr) return nullptr;
@@ -45,31 +49,43 @@ std::shared_ptr<Fabric::Line> Fabric::take_line(const std::string& address) {
 }
 
 std::shared_ptr<Fabric::Line> Fabric::open_line(const std::string& address) {
-  constexpr uint64_t kAddress = 1, kErrorMode = 2, kErrorHandler = 4;
-  constexpr int kPeersMayFail = 1;
+  if (reader_ != nullptr) {
+    auto line = std::make_shared<Line>(library_, address, reader_);
+    if (!open_endpoint(*line)) return nullptr;
+    if (line->reads) return line;
+    close(*line);  // Answers by messages need a worker of the line's own.
+  }
   auto line = std::make_shared<Line>(library_, address);
-  const std::string padded = padded_copy(address);
-  const auto failed = [](void* of, void*, int8_t) { static_cast<Line*>(of)->lost = true; };
-  const EndpointOptions options{kAddress | kErrorMode | kErrorHandler, padded.data(), kPeersMayFail,
-                                failed, line.get()};
   std::string error;
   if (!open_worker(&line->worker, kAnswer, take_answer, line.get(), &error)) return nullptr;
-  if (library_.open_endpoint(line->worker, &options, &line->endpoint) != kUcxDone) {
-    library_.close_worker(line->worker);
-    return nullptr;
-  }
-  line->lanes = lanes_in(printed_by([&](FILE* to) { library_.print_endpoint(line->endpoint, to); }),
-                         &line->reads);
+  ++num_workers_;
+  if (open_endpoint(*line)) return line;
+  close(*line);
+  return nullptr;
+}
+
+bool Fabric::open_endpoint(Line& line) {
+  constexpr uint64_t kAddress = 1, kErrorMode = 2, kErrorHandler = 4;
+  constexpr int kPeersMayFail = 1;
+  const std::string padded = padded_copy(line.address);
+  const auto failed = [](void* of, void*, int8_t) { static_cast<Line*>(of)->lost = true; };
+  const EndpointOptions options{kAddress | kErrorMode | kErrorHandler, padded.data(), kPeersMayFail,
+                                failed, &line};
+  void* endpoint = nullptr;
+  if (library_.open_endpoint(line.worker, &options, &endpoint) != kUcxDone) return false;
+  line.endpoint = endpoint;
+  line.lanes =
+      lanes_in(printed_by([&](FILE* to) { library_.print_endpoint(endpoint, to); }), &line.reads);
   // Tests: as if a lane read by itself.
   // NOLINTNEXTLINE(concurrency-mt-unsafe): it is set before the first connection, if at all
-  line->reads |= getenv("KVSTORE_UCX_READS") != nullptr;
-  return line;
+  line.reads |= getenv("KVSTORE_UCX_READS") != nullptr;
+  return true;
 }
 
 void Fabric::give_line(std::shared_ptr<Line> line) {
   --line->users;
   if (line->owed == 0) line->moved = monotonic_now();
-  if (line->lost) close(*line);
+  if (line->lost && line->users == 0) close(*line);
   if (!line->reads && !line->lost) lines_.push_back(std::move(line));
   drain();
 }
@@ -88,8 +104,10 @@ bool Fabric::drain() {
   bool drained = true;
   for (auto line = lines_.begin(); line != lines_.end();) {
     const bool goes = (*line)->users == 0 &&
-                      ((*line)->lost || lines_.size() > kIdleLinesMax ||
-                       (now - (*line)->moved > timing.rdma_idle && !outlives_idling(**line)));
+                      ((*line)->lost ||
+                       ((*line)->worker != reader_ &&
+                        (num_workers_ > kWorkersMax ||
+                         (now - (*line)->moved > timing.rdma_idle && !outlives_idling(**line)))));
     drained &= !busy(*line);
     if (busy(*line) || !goes) {
       ++line;
@@ -110,20 +128,27 @@ bool Fabric::outlives_idling(Line& line) {
   return !line.lost;
 }
 
-// Afterwards every read over it has ended, well or not. An endpoint alone, closed, would leave its
-// sockets open on both sides: they end with the worker.
+// Its reads then end in later progress, each once the NIC has let go of its target.
+void Fabric::cut(Line& line) {
+  line.lost = true;
+  if (line.endpoint == nullptr) return;
+  const RequestOptions options{kFlagsField, kCloseAtOnce, nullptr, nullptr, 0, nullptr};
+  void* const request = library_.close_endpoint(std::exchange(line.endpoint, nullptr), &options);
+  if (!is_under_way(request)) return;
+  while (library_.request_status(request) == kUcxUnderWay) library_.progress(line.worker);
+  library_.free_request(request);
+}
+
+// REQUIRES: it has no user.
 void Fabric::close(Line& line) {
   if (line.worker == nullptr) return;
-  line.lost = true;
-  const RequestOptions options{kFlagsField, kCloseAtOnce, nullptr, nullptr, 0, nullptr};
-  void* const request = library_.close_endpoint(line.endpoint, &options);
-  if (is_under_way(request)) {
-    while (library_.request_status(request) == kUcxUnderWay) library_.progress(line.worker);
-    library_.free_request(request);
-  }
-  while (line.posted > 0) library_.progress(line.worker);
-  for (const auto& [packed, key] : line.keys) library_.free_key(key);  // no read uses them now
-  library_.close_worker(std::exchange(line.worker, nullptr));
+  cut(line);
+  while (line.posted > 0) library_.progress(line.worker);  // A question may still be on its way.
+  for (const auto& [packed, key] : line.keys) library_.free_key(key);
+  void* const worker = std::exchange(line.worker, nullptr);
+  if (worker == reader_) return;
+  library_.close_worker(worker);
+  --num_workers_;
 }
 
 // Null: it opens nothing.
@@ -150,25 +175,24 @@ std::string Fabric::lanes(const std::string& address, bool* emulated) {
 
 // ---- reads -------------------------------------------------------------------------------------
 
-Io Fabric::read(const std::string& address, const std::string& key, std::span<const Copy> copies,
-                const Deadline& wait) {
+Io Fabric::read(const std::string& address, std::span<const Copy> copies, const Deadline& wait) {
   bool used_before = false;
-  const Io ended = read_once(address, key, copies, wait, &used_before);
+  const Io ended = read_once(address, copies, wait, &used_before);
   if (ended != Io::kLost || !used_before) return ended;
   {  // Idle connections may end unnoticed: once more by a new one.
     const auto lock = turn();
     for (const auto& line : lines_) line->lost |= !line->reads && line->address == address;
   }
-  return read_once(address, key, copies, wait, &used_before);
+  return read_once(address, copies, wait, &used_before);
 }
 
-Io Fabric::read_once(const std::string& address, const std::string& key,
-                     std::span<const Copy> copies, const Deadline& wait, bool* used_before) {
+Io Fabric::read_once(const std::string& address, std::span<const Copy> copies, const Deadline& wait,
+                     bool* used_before) {
   auto lock = turn();
   std::shared_ptr<Line> line = take_line(address);
   if (line == nullptr) return Io::kLost;
   *used_before = std::exchange(line->used, true);
-  const Io ended = line->reads ? read_by_lane(lock, *line, key, copies, wait)
+  const Io ended = line->reads ? read_by_lane(lock, *line, within_regions(copies), wait)
                                : read_by_messages(lock, *line, copies, wait);
   give_line(std::move(line));
   return ended;
@@ -184,12 +208,12 @@ Io Fabric::pause(std::unique_lock<std::mutex>& lock, bool idle, const Deadline& 
 }
 
 // Nobody writes into the targets afterwards: what a lane does by itself ends with its connection.
-Io Fabric::read_by_lane(std::unique_lock<std::mutex>& lock, Line& line, const std::string& key,
+Io Fabric::read_by_lane(std::unique_lock<std::mutex>& lock, Line& line,
                         std::span<const Copy> copies, const Deadline& wait) {
   Reading reading{line};
   Io ended = Io::kDone;
   for (Nanos until = kNever; !line.lost;) {
-    if (ended == Io::kDone) copies = copies.subspan(post(reading, key, copies));
+    if (ended == Io::kDone) copies = copies.subspan(post(reading, copies));
     const unsigned moved = library_.progress(line.worker) + library_.progress(server_);
     if (reading.posted == 0 && (copies.empty() || ended != Io::kDone)) break;
     if (moved == 0 && monotonic_now() > until) break;
@@ -199,7 +223,8 @@ Io Fabric::read_by_lane(std::unique_lock<std::mutex>& lock, Line& line, const st
     until = monotonic_now() + timing.rdma_finish;
   }
   if (!line.lost && reading.posted == 0) return copies.empty() ? Io::kDone : ended;
-  close(line);
+  cut(line);
+  while (reading.posted > 0) pause(lock, library_.progress(line.worker) == 0, wait);
   return ended == Io::kDone ? Io::kLost : ended;
 }
 
@@ -219,15 +244,16 @@ Io Fabric::read_by_messages(std::unique_lock<std::mutex>& lock, Line& line,
 }
 
 // With a lane that reads by itself: the other side's processor knows nothing of it.
-size_t Fabric::post(Reading& reading, const std::string& key, std::span<const Copy> copies) {
+size_t Fabric::post(Reading& reading, std::span<const Copy> copies) {
   Line& line = reading.line;
   const RequestOptions options{kCallbackField | kOfField, 0, nullptr, read_done, 0, &reading};
-  void* const own_key = key_of(line, key);
-  line.lost |= own_key == nullptr;
   size_t next = 0;
-  while (!line.lost && next < copies.size() && reading.posted < kInFlightMax) {
-    const auto& [target, source, bytes] = copies[next++];
-    void* const request = library_.read(line.endpoint, target, bytes, source, own_key, &options);
+  while (!line.lost && next < copies.size() && line.posted < kPostedMax) {
+    const auto& [target, source, bytes, packed] = copies[next++];
+    void* const key = key_of(line, *packed);
+    line.lost |= key == nullptr;
+    if (line.lost) break;
+    void* const request = library_.read(line.endpoint, target, bytes, source, key, &options);
     line.posted += is_under_way(request) ? 1 : 0;
     reading.posted += is_under_way(request) ? 1 : 0;
     line.lost |= is_failure(request);
@@ -304,9 +330,7 @@ int8_t Fabric::answer(void* of, const void* header, size_t header_bytes, void* d
   std::memcpy(ranges.data(), data, count * sizeof(Range));
   for (size_t i = 0; i < count; ++i) {
     const auto [source, length] = ranges[i];
-    const auto after = fabric.lent_.upper_bound(source);
-    const bool lent = after != fabric.lent_.begin() && length <= std::prev(after)->second &&
-                      source - std::prev(after)->first <= std::prev(after)->second - length;
+    const bool lent = fabric.is_lent(ranges[i]);
     const auto number = static_cast<uint32_t>(lent ? i : kInFlightMax);
     auto answer = std::make_unique<Answer>(fabric, Answer::Header{question, number});
     const RequestOptions options{

@@ -17,8 +17,8 @@ inline constexpr uint32_t kExtentsMax = 1 << 20;       // of one block
 inline constexpr uint32_t kCountsMax = 256;            // of a usage report
 inline constexpr uint64_t kInlineBytesMax = 64 << 10;  // of a put that is one message
 inline constexpr uint64_t kUnaskedBytesMax = 4 << 20;  // of a put that does not wait for its grant
-inline constexpr uint32_t kNicsMax = 64;
-inline constexpr uint8_t kNoNic = UINT8_MAX;  // UCX chooses.
+inline constexpr uint32_t kNicsMax = 64, kPiecesMax = 4096;  // of a pool that is lent over UCX
+inline constexpr uint8_t kNoNic = UINT8_MAX;                 // UCX chooses.
 
 // ---- the data's way ----------------------------------------------------------------------------
 
@@ -186,6 +186,10 @@ struct Nic {
   std::string key;
   void fields(auto& c) { c(name, 64)(address)(key); }
 };
+struct PieceKeys {
+  std::vector<std::string> keys;  // There are none if the NIC has refused the pool.
+  void fields(auto& c) { c.list(keys, kPiecesMax, 4); }
+};
 struct Reached {
   static constexpr Type kType = Type::kReached;
   std::string address;
@@ -195,6 +199,11 @@ struct Reached {
   void fields(auto& c) { c(address)(blocks)(key)(why); }
   std::vector<Nic> nics{};  // in place of `address` and `key`
   void fields3(auto& c) { c.list(nics, kNicsMax, 12); }
+  // These take the place of the keys above. `pieces` has an entry for each NIC, or one for `address`.
+  // It is empty while the node registers its pool, and the client then asks again.
+  uint64_t piece_bytes = 0;
+  std::vector<PieceKeys> pieces{};
+  void fields4(auto& c) { c(piece_bytes).list(pieces, kNicsMax, 4); }
 };
 // As a write whose payload the node reads out of the client's memory, from `source` on. From wire 3
 // on, one without items is a probe: the node reads a few bytes, and drops them.

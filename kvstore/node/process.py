@@ -188,7 +188,7 @@ def _listen(
 ) -> tuple[_core.Server, str]:
     if options.ucx:
         look_for_ucx()
-        log.write("info", "ucx", {"does": "opens it and registers the memory"})
+        log.write("info", "ucx", {"does": "opens it, and registers the pool in the background"})
     connections = connections_within_limit(options.connections_max)
     if connections < options.connections_max:
         fields = {"connections_max": connections, "remedy": "raise ulimit -n, or LimitNOFILE"}

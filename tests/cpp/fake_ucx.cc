@@ -4,11 +4,13 @@
 // As by a card: a read is done later, while its worker is progressed; it sees lent memory only; a
 //   GPU's memory (fake_cuda.cc) is read and written without the host's. Reads may fail, on demand.
 // As on Soft-RoCE: each card leads only to its like, and reads over a link that is down neither end
-//   nor fail.
+//   nor fail. An address with a second byte is a silent peer's: its reads end only after their
+//   endpoint was closed and fake_let_go() was called.
 // What it cannot show: speed, what real cards refuse, and whether our declarations fit UCX's.
 #include <sys/eventfd.h>
 #include <unistd.h>
 
+#include <algorithm>
 #include <atomic>
 #include <cstring>
 #include <deque>
@@ -27,12 +29,19 @@ using kvstore::RequestOptions;
 
 constexpr int8_t kFailed = -3, kCancelled = -16, kOutOfMemory = -4;
 
+struct Worker;
+struct Endpoint {
+  Worker* worker;
+  bool silent;
+};
 struct Read {
   void* target;
   uint64_t source;
   size_t bytes;
   uint64_t key;
   RequestOptions options;
+  const Endpoint* endpoint;  // It is null once that is closed.
+  bool silent;
   int8_t status = kvstore::kUcxUnderWay;
 };
 struct Worker {
@@ -41,8 +50,9 @@ struct Worker {
   char nic = '0';  // its number, which is also its address
 };
 
-std::atomic<int> endpoints_made{0};
-std::atomic<bool> link_down[2], refuses_memory;
+std::atomic<int> endpoints_made{0}, workers_made{0}, reads_cancelled{0};
+std::atomic<bool> link_down[2], refuses_memory, registers_slowly, lets_go;
+std::atomic<size_t> region_bytes_max[2];  // of each card; zero is no limit
 std::mutex mutex;
 std::multimap<uint64_t, size_t> lent;  // by address, which is its key; guarded by mutex
 
@@ -58,9 +68,10 @@ __attribute__((no_sanitize("thread"))) void copy_beside(void* target, const void
 int8_t copy(const Read& read) {
   {
     const std::lock_guard lock(mutex);
-    const auto own = lent.find(read.key);
-    if (own == lent.end() || read.source < own->first ||
-        read.source + read.bytes > own->first + own->second)
+    const auto [first, end] = lent.equal_range(read.key);
+    if (std::none_of(first, end, [&](const auto& own) {
+          return read.source >= own.first && read.source + read.bytes <= own.first + own.second;
+        }))
       return kFailed;
   }
   const auto target = reinterpret_cast<uintptr_t>(read.target);
@@ -92,6 +103,13 @@ void end(Read* read, int8_t status) {
 extern "C" {
 
 int fake_endpoints_made() { return endpoints_made.load(); }
+int fake_workers_made() { return workers_made.load(); }
+int fake_reads_cancelled() { return reads_cancelled.load(); }
+void fake_let_go(bool lets) { lets_go.store(lets); }
+void fake_register_slowly(bool slowly) {
+  registers_slowly.store(slowly);
+}  // until it is called again
+void fake_limit_regions(int nic, size_t bytes) { region_bytes_max[nic].store(bytes); }
 void fake_refuse_memory(bool refuses) { refuses_memory.store(refuses); }
 void fake_set_link_down(int nic, bool down) { link_down[nic].store(down); }
 
@@ -131,6 +149,7 @@ int8_t ucp_worker_create(void* context, const void*, void** worker) {
   auto* const made = new Worker();
   made->nic = *static_cast<char*>(context);
   *worker = made;
+  ++workers_made;
   return 0;
 }
 void ucp_worker_destroy(void* worker) {
@@ -153,33 +172,40 @@ int8_t ucp_worker_signal(void* worker) {
 }
 unsigned ucp_worker_progress(void* worker) {
   auto& reads = static_cast<Worker*>(worker)->reads;
-  if (reads.empty() || link_down[static_cast<Worker*>(worker)->nic - '0'].load()) return 0;
-  Read* const read = reads.front();
-  reads.pop_front();
-  end(read, copy(*read));
+  const bool down = link_down[static_cast<Worker*>(worker)->nic - '0'].load();
+  const auto next = std::ranges::find_if(reads, [&](const Read* one) {
+    return one->endpoint == nullptr ? !one->silent || lets_go.load() : !one->silent && !down;
+  });
+  if (next == reads.end()) return 0;
+  Read* const read = *next;
+  reads.erase(next);
+  end(read, read->endpoint == nullptr ? kCancelled : copy(*read));
   return 1;
 }
 int8_t ucp_ep_create(void* worker, const kvstore::EndpointOptions* options, void** endpoint) {
   if (*static_cast<const char*>(options->address) != static_cast<Worker*>(worker)->nic)
     return kFailed;
-  *endpoint = worker;
+  *endpoint = new Endpoint{static_cast<Worker*>(worker),
+                           static_cast<const char*>(options->address)[1] != 0};
   ++endpoints_made;
   return 0;
 }
 void* ucp_ep_close_nbx(void* endpoint, const RequestOptions*) {
-  auto& reads = static_cast<Worker*>(endpoint)->reads;
-  while (!reads.empty()) {
-    Read* const read = reads.front();
-    reads.pop_front();
-    end(read, kCancelled);
+  const std::unique_ptr<Endpoint> closed(static_cast<Endpoint*>(endpoint));
+  for (Read* const read : closed->worker->reads) {
+    if (read->endpoint != endpoint) continue;
+    read->endpoint = nullptr;
+    ++reads_cancelled;
   }
   return nullptr;
 }
 void ucp_ep_print_info(void*, FILE* to) {
   fputs("#  lane[0]:  0:rc_mlx5/stand_in:1.0 md[0] -> addr[0].md[0]/ib rma_bw#0\n", to);
 }
-int8_t ucp_mem_map(void*, const MemoryOptions* options, void** memory) {
-  if (refuses_memory.load()) return kOutOfMemory;
+int8_t ucp_mem_map(void* context, const MemoryOptions* options, void** memory) {
+  while (registers_slowly.load()) usleep(1000);
+  const size_t most = region_bytes_max[*static_cast<char*>(context) - '0'].load();
+  if (refuses_memory.load() || (most > 0 && options->bytes > most)) return kOutOfMemory;
   want_context(options->address);
   const auto address = reinterpret_cast<uintptr_t>(options->address);
   const std::lock_guard lock(mutex);
@@ -214,8 +240,10 @@ void ucp_rkey_destroy(void*) {}
 void* ucp_get_nbx(void* endpoint, void* target, size_t bytes, uint64_t source, void* key,
                   const RequestOptions* options) {
   want_context(target);
-  auto* const read = new Read{target, source, bytes, reinterpret_cast<uintptr_t>(key), *options};
-  static_cast<Worker*>(endpoint)->reads.push_back(read);
+  const auto* const to = static_cast<Endpoint*>(endpoint);
+  auto* const read =
+      new Read{target, source, bytes, reinterpret_cast<uintptr_t>(key), *options, to, to->silent};
+  to->worker->reads.push_back(read);
   return read;
 }
 int8_t ucp_request_check_status(void* request) { return static_cast<Read*>(request)->status; }

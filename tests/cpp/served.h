@@ -49,20 +49,22 @@ struct Served {
     options.io_threads = 2;
     std::shared_ptr<Exposure> exposure;
     if (std::ranges::count(ways(), PathKind::kUcx) > 0) {
-      exposure = expose(node, &error);
+      exposure = Exposure::open(node, &error);
       REQUIRE_MESSAGE(exposure != nullptr, error);
     }
     server = Server::start(serve_node(node, std::move(exposure)), options, &error);
     REQUIRE_MESSAGE(server != nullptr, error);
     port = server->addresses()[0].port;
   }
-  std::unique_ptr<Transport> connect(PathKind way, const std::string& token = "token") {
+  std::unique_ptr<Transport> connect(PathKind way, const std::string& token = "token",
+                                     bool waits = true) {
     ClientOptions options;
     options.address = server->addresses()[0];
     options.token = Token(token);
     options.record = "a namespace";
     options.part_bytes = kPart;
     options.path = way;
+    options.wait = waits;
     options.timeout = 10'000 * kMillisecond;
     Failure failure;
     auto client = kvstore::connect(options, 2, &failure);

@@ -1,5 +1,7 @@
 // Blocks in a GPU's memory that a network card reads and writes by itself (GPUDirect), on stand-ins
 // for both: fake_cuda.cc and fake_ucx.cc. They run where KVSTORE_GPUDIRECT is set (Makefile).
+#include <future>
+
 #include "gpu_engine.h"
 #include "served.h"
 
@@ -313,6 +315,93 @@ TEST_CASE("both NICs carry a call, and those that stall leave it to the other an
   direct.await_nics(2);
   round_trip();
   on_gpu::take_warnings();
+}
+
+TEST_CASE("a NIC reads all peers by one worker, and a silent one holds up only its own read") {
+  std::string error;
+  const auto fabric = Fabric::open(&error, "stand_in_0:1");
+  REQUIRE_MESSAGE(fabric != nullptr, error);
+  const auto cancelled = of_card<int()>("fake_reads_cancelled");
+  const auto workers = of_card<int()>("fake_workers_made");
+  const auto let_go = of_card<void(bool)>("fake_let_go");
+  const int workers_before = workers(), cancelled_before = cancelled();
+  std::array<uint8_t, 4> lent{1, 2, 3, 4}, late{}, got{};
+  const auto region = fabric->lend(lent, &error);
+  const auto read = [&](const std::string& peer, uint8_t* target, Nanos wait) {
+    const Fabric::Copy copy{target, reinterpret_cast<uintptr_t>(lent.data()), 4, &region->key()};
+    return fabric->read(peer, {&copy, 1}, {monotonic_now() + wait});
+  };
+  auto stalled = std::async(std::launch::async, read, "0 is silent", late.data(), kMillisecond);
+  on_gpu::until([&] { return cancelled() > cancelled_before; });
+  CHECK(read(fabric->address(), got.data(), 3'600'000 * kMillisecond) == Io::kDone);
+  CHECK(got == lent);
+  // The NIC may still write to the target, so the call must not give it back.
+  CHECK(stalled.wait_for(std::chrono::milliseconds(20)) == std::future_status::timeout);
+  let_go(true);
+  CHECK(stalled.get() == Io::kTimedOut);
+  let_go(false);
+  CHECK(workers() == workers_before);
+}
+
+TEST_CASE("TCP serves while a node registers its pool, and the NICs take over afterwards") {
+  Served served{32};
+  const auto slowly = of_card<void(bool)>("fake_register_slowly");
+  served.server.reset();
+  slowly(true);
+  served.serve();
+  const auto store = served.connect(PathKind::kUcx, "token", false);
+  REQUIRE_MESSAGE(store, served.error);
+  Batch batch(1, {kPageBytes});
+  CHECK(store->put(batch.request(1), batch.sources, soon()).statuses[0] == Status::kOk);
+  CHECK(on_gpu::has(store->reason(), "registering its pool"));
+  slowly(false);
+  on_gpu::until(
+      [&] { return std::ranges::count(store->paths(), "active", &PathReport::state) == 2; });
+  CHECK(store->get(batch.keys, batch.targets, {}, soon()).statuses[0] == Status::kOk);
+  CHECK(batch.got == batch.data);
+  CHECK(store->paths()[0].received_bytes + store->paths()[1].received_bytes >= kPageBytes);
+  store->end();
+}
+
+TEST_CASE("a pool is lent in pieces, and a NIC that refuses even those is left out") {
+  constexpr uint32_t kFrames = 32;  // in pieces of two
+  Served served{kFrames};
+  const auto limit = of_card<void(int, size_t)>("fake_limit_regions");
+  served.server.reset();
+  on_gpu::take_warnings();
+  limit(0, kFrameBytes);
+  limit(1, kPassageBytes);
+  served.serve();
+  const auto store = served.connect(PathKind::kUcx);
+  REQUIRE_MESSAGE(store, served.error);
+  Batch batch(1, {5 * kFrameBytes, 3 * kFrameBytes});
+  CHECK(on_gpu::all(store->put(batch.request(1), batch.sources, soon()).statuses, Status::kOk));
+  CHECK(on_gpu::all(store->get(batch.keys, batch.targets, {}, soon()).statuses, Status::kOk));
+  CHECK(batch.got == batch.data);
+  CHECK(store->paths()[0].state != "active");
+  CHECK(store->paths()[1].received_bytes >= 8 * kFrameBytes);
+  CHECK(std::ranges::any_of(on_gpu::take_warnings(), [](const std::string& warning) {
+    return on_gpu::has(warning, "the NIC stand_in_0:1 is left out");
+  }));
+  store->end();
+  for (const int nic : {0, 1}) limit(nic, 0);
+}
+
+TEST_CASE("a client before wire 4 gets one key for the whole pool") {
+  const Served served{32};
+  std::string error;
+  const auto exposure = Exposure::open(served.node, &error);
+  REQUIRE_MESSAGE(exposure != nullptr, error);
+  std::optional<wire::Reached> reached;
+  on_gpu::until([&] { return (reached = exposure->reach(true, false)).has_value(); });
+  const wire::Nic nic = reached.value_or(wire::Reached()).nics.at(0);
+  uint8_t last = 0;
+  const Segment& pool = served.node->segment();
+  pool.data()[pool.bytes() - 1] = 7;
+  const Fabric::Copy copy{&last, reinterpret_cast<uintptr_t>(pool.data()) + pool.bytes() - 1, 1,
+                          &nic.key};
+  CHECK(exposure->fabric(0)->read(nic.address, {&copy, 1}, {soon().deadline}) == Io::kDone);
+  CHECK(last == 7);
 }
 
 TEST_SUITE_END();

@@ -118,6 +118,17 @@ TEST_CASE("only wire 4 carries the wait of an Apply") {
   CHECK_FALSE(decode<Apply>(encode(sent, 3), 4).has_value());
 }
 
+TEST_CASE("only wire 4 carries the keys of a pool's pieces") {
+  Reached sent;
+  sent.piece_bytes = 7;
+  sent.pieces = {{{"a", ""}}, {}};
+  const Reached came = decode<Reached>(encode(sent, 4), 4).value();
+  CHECK(came.piece_bytes == 7);
+  REQUIRE(came.pieces.size() == 2);
+  CHECK(came.pieces[0].keys == sent.pieces[0].keys);
+  CHECK(decode<Reached>(encode(sent, 3), 3).value().pieces.empty());
+}
+
 // The sums are those of release 0.3.0. A new message or field belongs to the next version.
 TEST_CASE("wires 1 to 3 are frozen") {
   std::array<uint32_t, 3> sums{};

@@ -99,7 +99,7 @@ class Guest:
         disk = folder / f"disk-{number}"
         with disk.open("wb") as file:
             file.truncate(1 << 30)
-        machine = ["-m", "2G"] if links else list(TWO_SOCKETS)
+        machine = ["-m", "3G"] if links else list(TWO_SOCKETS)
         for n, link in enumerate(links):
             nic = f"virtio-net-pci,netdev=n{n},romfile=,mac=52:54:00:00:{n:02x}:{number:02x}"
             machine += ["-netdev", f"socket,id=n{n},fd={link.fileno()}", "-device", nic]

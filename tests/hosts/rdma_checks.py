@@ -7,6 +7,7 @@ import itertools
 import logging
 import multiprocessing
 import os
+import re
 import signal
 import socket
 import subprocess
@@ -20,6 +21,8 @@ from pathlib import Path
 import numpy as np
 
 import kvstore
+from kvstore import _core, sizing
+from kvstore.master.process import MasterOptions, run_master
 from kvstore.node.options import NodeOptions
 from kvstore.node.process import run_node
 
@@ -27,6 +30,7 @@ if "kvstore_cgroups=" not in Path("/proc/cmdline").read_text():
     sys.exit("this is no guest of the tests")
 
 NODE, SUPERVISOR = "10.9.0.1:7400", ("10.9.0.1", 7000)
+MASTER, FAR, NEAR = "10.9.0.1:7500", "10.9.0.1:7401", "10.9.0.2:7401"  # a cluster
 SPEC = kvstore.BlockSpec("m", block_bytes=1 << 18)
 BLOCKS = 8
 TOKEN, LOG = Path("/run/token"), Path("/run/node.log")
@@ -64,29 +68,58 @@ def until(condition, within_s=120):
 # ---- the node's host -----------------------------------------------------------------------------
 
 
-def _node():
-    memory = replace(NodeOptions().memory, dram="32MiB")
+def _node(address=NODE, dram="32MiB", **more):
+    memory = replace(NodeOptions().memory, dram=dram)
     options = NodeOptions(
-        memory=memory, listen=(NODE,), token_file=str(TOKEN), ucx=True, socket="/run/n"
+        memory=memory, listen=(address,), token_file=str(TOKEN), ucx=True, socket="", **more
     )
     with LOG.open("a", buffering=1) as log:
         os.dup2(log.fileno(), 2)
         sys.exit(run_node(options, environment=os.environ, out=log, err=log))
 
 
+def _member(address):
+    _node(address, "96MiB", master=MASTER, copy_rate="512KiB", hot_fraction=0)
+
+
+def _master():
+    options = MasterOptions((MASTER,), TOKEN, grpc="", suspect_s=60, repair_s=1)
+    with LOG.open("a", buffering=1) as log:
+        run_master(options, out=log, err=log)
+
+
+def started(target, *args):
+    (process := FORK.Process(target=target, args=args, daemon=True)).start()
+    return process
+
+
+def cost(pid):
+    """Returns a process's resident bytes, without the pool, and its number of descriptors."""
+    kib = re.search(r"RssAnon:\s+(\d+)", Path(f"/proc/{pid}/status").read_text())[1]
+    return int(kib) << 10, len(os.listdir(f"/proc/{pid}/fd"))
+
+
 def serve():
-    """Answers each connection with whether the node runs, and with its log. "restart" kills it."""
+    """Answers each connection with whether the node runs, its cost, and its log.
+
+    "restart" kills it, and "cluster" puts a master and a member in its place.
+    """
     join_links(1)
     LOG.touch()
-    (node := FORK.Process(target=_node)).start()
+    node = started(_node)
     with socket.create_server(SUPERVISOR) as server:
         while True:
             with server.accept()[0] as peer, suppress(OSError):  # of a mere look
-                if peer.recv(64) == b"restart":
+                if (word := peer.recv(64)) in (b"restart", b"cluster"):
                     node.kill()
                     node.join()
-                    (node := FORK.Process(target=_node)).start()
-                peer.sendall(f"{node.is_alive()}\n{LOG.read_text()}".encode())
+                    if word == b"cluster":
+                        started(_master)
+                    node = started(_member, FAR) if word == b"cluster" else started(_node)
+                figures = cost(node.pid) if node.is_alive() else (0, 0)
+                peer.sendall(
+                    "{} {} {}\n{}".format(node.is_alive(), *figures, LOG.read_text()).encode()
+                )
                 peer.shutdown(socket.SHUT_WR)  # A new node has inherited it.
 
 
@@ -104,6 +137,10 @@ def assert_node_runs():
     assert said.startswith("True"), said
 
 
+def node_cost():
+    return np.array(ask_supervisor().split()[1:3], int)
+
+
 def listens(address):
     with socket.socket() as probe:
         return probe.connect_ex(address) == 0
@@ -115,12 +152,12 @@ def join():
     until(lambda: assert_node_runs() or listens(("10.9.0.1", 7400)))
 
 
-def connect(timeout_s=TIMEOUT_S):
+def connect(timeout_s=TIMEOUT_S, address=NODE, **more):
     handler = logging.StreamHandler()
     handler.addFilter(lambda line: WARNINGS.append(line.getMessage()) or True)
     logging.getLogger("kvstore").addHandler(handler)
     options = {"timeout_s": timeout_s, "match_timeout_s": timeout_s, "token": TOKEN}
-    return kvstore.connect(NODE, SPEC, transport="ucx", **options)
+    return kvstore.connect(address, SPEC, transport="ucx", **options, **more)
 
 
 def states(store):
@@ -132,15 +169,16 @@ def packets():
     return np.array([int(each.read_text()) for each in sorted(counters)])
 
 
-def round_trip(store):
+def round_trip(store, **where):
     """Returns how many of its two calls have failed. No byte may be wrong."""
     name = os.urandom(8).hex()
     blocks = np.frombuffer(os.urandom(BLOCKS << 18), np.uint8).reshape(BLOCKS, -1)
     keys, back = [f"{name}/{n}" for n in range(BLOCKS)], np.zeros_like(blocks)
-    if not store.put(keys, blocks, chain=False).ok:
+    if not store.put(keys, blocks, chain=False, **where).ok:
         return 1
     got = store.get(keys, back)
     assert all((back[n] == blocks[n]).all() for n, status in enumerate(got) if status)
+    store.remove(keys)
     return 0 if got.ok else 1
 
 
@@ -213,6 +251,33 @@ def one_link_fails_then_both_and_they_return():
     assert_node_runs()
 
 
+def a_read_that_has_timed_out_never_lands_and_leaves_no_descriptor():
+    """The link returns while the NIC would still repeat the read, which it does for 7 s."""
+    keys, blocks = list(map(str, range(BLOCKS))), np.ones((BLOCKS, 1 << 18), np.uint8)
+    with connect(timeout_s=12, nics="rxe1:1") as store:
+
+        def descriptors():
+            until(lambda: states(store) == ["active", "standby"])
+            assert store.put(keys, blocks, chain=False).ok
+            return np.array([cost(os.getpid())[1], node_cost()[1]])
+
+        def cut_one_read():
+            lose_packets(1)
+            assert store.get(keys, back := np.zeros_like(blocks)).ok
+            before = packets()[0]
+            restore(1)
+            assert back.all()
+            time.sleep(4)
+            assert packets()[0] - before < 100  # A block has 256, and a probe some.
+            return descriptors()
+
+        descriptors()
+        first = cut_one_read()
+        print("descriptors here and at the node:", first, *(cut_one_read() for _ in range(4)))
+        assert [path.failures for path in store.paths()] == [5, 0]
+        until(lambda: all(descriptors() <= first), 60)
+
+
 def a_connect_without_a_working_link_names_its_cause():
     lose_packets(1)
     lose_packets(2)
@@ -251,6 +316,75 @@ def a_killed_node_leaves_the_client_running():
         until(lambda: set(results) != {0})
         until(lambda: states(store) == ["active"] * 2 and results[-3:] == [0] * 3)
     assert not any(isinstance(each, AssertionError) for each in results)
+    assert_node_runs()
+
+
+def _rank(connected, rounds, failed, moving, pausing):
+    with connect(120, MASTER) as store:
+        until(lambda: round_trip(store, node=FAR) == 0 and states(store) == ["active"] * 2, 300)
+        connected.value = 1
+        while True:
+            time.sleep(0.5)
+            while moving.value:
+                pausing.value = 0
+                failed.value += round_trip(store, node=FAR)
+                rounds.value += 1
+            pausing.value = 1
+
+
+def sixteen_ranks_lose_no_call_when_some_are_killed_and_a_repair_crosses_rdma():
+    """The ranks share memory with nobody: the far node has their blocks."""
+
+    def members():
+        return _core.nodes_at(MASTER, TOKEN.read_bytes(), 60 * 10**9)[0]
+
+    def each_makes_rounds(count):
+        wanted = [each.value + count for each in rounds[4:]]
+        until(lambda: all(a.value >= b for a, b in zip(rounds[4:], wanted, strict=True)), 300)
+
+    def start_ranks(numbers):
+        ranks.extend(started(_rank, up[n], rounds[n], failed[n], moving, idle[n]) for n in numbers)
+        until(lambda: all(up[n].value for n in numbers), 400)
+        return node_cost()
+
+    ask_supervisor("cluster")
+    near = started(_member, NEAR)
+    until(lambda: listens(("10.9.0.1", 7500)) and len(members()) == 2)
+    up, rounds, failed, idle = ([FORK.RawValue("i") for _ in range(16)] for _ in range(4))
+    moving, ranks = FORK.RawValue("i"), []
+    first = start_ranks(range(4))
+    each = (start_ranks(range(4, 16)) - first) / 12
+    print("a rank costs the node", each, "in bytes and descriptors; four cost", first)
+    assert each[0] <= 2 * sizing.RDMA_PEER_BYTES
+
+    moving.value, before = 1, packets()
+    for victim in ranks[:4]:
+        each_makes_rounds(1)
+        victim.kill()
+    each_makes_rounds(2)
+    moving.value = 0
+    until(lambda: all(each.value for each in idle[4:]))
+    assert [each.value for each in failed[4:]] == [0] * 12
+    assert all(rank.is_alive() for rank in ranks[4:])
+    assert sum(packets() - before) > sum(each.value for each in rounds) * (BLOCKS << 18) / 1024
+    for rank in ranks:
+        rank.kill()
+    until(lambda: node_cost()[1] < first[1])
+
+    keys, blocks = list(map(str, range(48))), np.ones((48, 1 << 18), np.uint8)
+    options = {"transport": "tcp", "token": TOKEN, "timeout_s": 120}
+    with kvstore.connect(MASTER, SPEC, replicas=2, **options) as store:
+        assert store.put(keys, blocks, chain=False).ok
+    near.kill()
+    near.join()
+    before, near = packets(), started(_member, NEAR)
+    until(lambda: listens(("10.9.0.2", 7401)))
+    with kvstore.connect(NEAR, SPEC, **options) as store:
+        until(lambda: store.usage().blocks == len(keys), 300)
+        assert store.get(keys, back := np.zeros_like(blocks)).ok
+    assert back.all()
+    print("packets of the repair:", packets() - before)
+    assert sum(packets() - before) >= (1 << 18) / 1024  # TCP copies until a NIC has connected.
     assert_node_runs()
 
 

@@ -16,9 +16,11 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(1500)]
 CHECKS = [
     "both_nics_carry_the_packets",
     "one_link_fails_then_both_and_they_return",
+    "a_read_that_has_timed_out_never_lands_and_leaves_no_descriptor",
     "a_connect_without_a_working_link_names_its_cause",
     "a_killed_client_leaves_the_node_running",
     "a_killed_node_leaves_the_client_running",
+    "sixteen_ranks_lose_no_call_when_some_are_killed_and_a_repair_crosses_rdma",
 ]
 
 
