@@ -16,9 +16,10 @@ constexpr size_t kInFlightMax = 256;  // ranges of one question
 // Reads of one connection. UCX cancels them by a request of its own, which needs room in the
 // connection's send queue of 256.
 constexpr size_t kPostedMax = 128;
-constexpr size_t kWorkersMax = 256;    // Beyond so many of the lines' own, idle lines are closed.
-constexpr size_t kKeysMax = 8192;      // of a connection: a pool's pieces, or a client's buffers
-constexpr size_t kAnswersMax = 65536;  // not sent yet
+constexpr size_t kWorkersMax = 256;  // Beyond so many of the lines' own, idle lines are closed.
+constexpr size_t kKeysMax = 8192;    // of a connection: a pool's pieces, or a client's buffers
+constexpr Nanos kSilent = 5 * kMillisecond;  // Reads are then looked at less often.
+constexpr size_t kAnswersMax = 65536;        // not sent yet
 
 // The library reads keys and addresses by what they say, which came from elsewhere.
 std::string padded_copy(const std::string& packed) {
@@ -212,11 +213,18 @@ Io Fabric::read_by_lane(std::unique_lock<std::mutex>& lock, Line& line,
                         std::span<const Copy> copies, const Deadline& wait) {
   Reading reading{line};
   Io ended = Io::kDone;
-  for (Nanos until = kNever; !line.lost;) {
+  for (Nanos until = kNever, moved_at = monotonic_now(); !line.lost;) {
     if (ended == Io::kDone) copies = copies.subspan(post(reading, copies));
     const unsigned moved = library_.progress(line.worker) + library_.progress(server_);
     if (reading.posted == 0 && (copies.empty() || ended != Io::kDone)) break;
     if (moved == 0 && monotonic_now() > until) break;
+    if (moved > 0) moved_at = monotonic_now();
+    // A connection's set-up and a dead peer take seconds, in which many threads may wait here.
+    if (const Nanos silent = monotonic_now() - moved_at; silent > kSilent) {
+      lock.unlock();
+      std::this_thread::sleep_for(std::chrono::nanoseconds(std::min(silent / 16, kSilent)));
+      lock = turn();
+    }
     const Io over = pause(lock, moved == 0, wait);
     if (ended != Io::kDone || over == Io::kDone) continue;
     ended = over;
