@@ -130,11 +130,12 @@ Exposure::Regions Exposure::lend(Fabric& fabric, bool in_pieces) const {
   const std::string what = in_pieces ? "the pool" : "the pool for clients before 0.4";
   const uint64_t step = in_pieces ? piece_bytes_ : pool.size();
   Regions regions;
-  for (uint64_t at = 0; at < pool.size(); at += step) {
+  std::string error;
+  for (uint64_t at = 0; at < pool.size() && error.empty(); at += step) {
     if (ending_.load()) return {};
-    std::string error;
     regions.push_back(fabric.lend(pool.subspan(at, std::min(step, pool.size() - at)), &error));
-    if (regions.back() != nullptr) continue;
+  }
+  if (!error.empty()) {
     add_notice("warning", who + " is left out, since it has refused " + what + ": " + error +
                               advice_on_locking(pool.size()));
     return {};
