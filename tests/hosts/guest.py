@@ -20,7 +20,7 @@ from pathlib import Path
 import kvstore
 
 HERE = Path(__file__).parent
-BOOT_S = CHECK_S = 600
+BOOT_S = CHECK_S = 900
 MODULES = ("virtio_pci", "virtio_blk", "virtio_net", "9pnet_virtio", "9p")
 MODULES += ("crc32_generic", "ib_uverbs", "rdma_rxe")
 INIT = """#!/bin/busybox sh

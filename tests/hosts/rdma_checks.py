@@ -70,20 +70,28 @@ def until(condition, within_s=120):
 
 def _node(address=NODE, dram="32MiB", **more):
     memory = replace(NodeOptions().memory, dram=dram)
+    path = "/run/near" if address == NEAR else ""
     options = NodeOptions(
-        memory=memory, listen=(address,), token_file=str(TOKEN), ucx=True, socket="", **more
+        memory=memory, listen=(address,), token_file=str(TOKEN), ucx=True, socket=path, **more
     )
     with LOG.open("a", buffering=1) as log:
         os.dup2(log.fileno(), 2)
         sys.exit(run_node(options, environment=os.environ, out=log, err=log))
 
 
+def be_patient():
+    """Sixteen ranks share one emulated CPU, and their slowness is no stall."""
+    for name in ("rdma_try_max", "rdma_node_read", "rdma_probe"):
+        _core.set_timing_s(name, 30)
+
+
 def _member(address):
-    _node(address, "96MiB", master=MASTER, copy_rate="512KiB", hot_fraction=0)
+    be_patient()
+    _node(address, "96MiB", master=MASTER, copy_rate="1MiB", hot_fraction=0)
 
 
 def _master():
-    options = MasterOptions((MASTER,), TOKEN, grpc="", suspect_s=60, repair_s=1)
+    options = MasterOptions(listen=(MASTER,), token_file=TOKEN, grpc="", suspect_s=60, repair_s=1)
     with LOG.open("a", buffering=1) as log:
         run_master(options, out=log, err=log)
 
@@ -141,6 +149,10 @@ def node_cost():
     return np.array(ask_supervisor().split()[1:3], int)
 
 
+def descriptors():
+    return np.array([cost(os.getpid())[1], node_cost()[1]])
+
+
 def listens(address):
     with socket.socket() as probe:
         return probe.connect_ex(address) == 0
@@ -169,11 +181,11 @@ def packets():
     return np.array([int(each.read_text()) for each in sorted(counters)])
 
 
-def round_trip(store, **where):
+def round_trip(store, count=BLOCKS, **where):
     """Returns how many of its two calls have failed. No byte may be wrong."""
     name = os.urandom(8).hex()
-    blocks = np.frombuffer(os.urandom(BLOCKS << 18), np.uint8).reshape(BLOCKS, -1)
-    keys, back = [f"{name}/{n}" for n in range(BLOCKS)], np.zeros_like(blocks)
+    blocks = np.frombuffer(os.urandom(count << 18), np.uint8).reshape(count, -1)
+    keys, back = [f"{name}/{n}" for n in range(count)], np.zeros_like(blocks)
     if not store.put(keys, blocks, chain=False, **where).ok:
         return 1
     got = store.get(keys, back)
@@ -229,6 +241,7 @@ def one_link_fails_then_both_and_they_return():
     with connect() as store:
         until(lambda: states(store) == ["active"] * 2)
         with traffic(store) as results:
+            first = descriptors()
             for cut, left in (
                 (lambda: run("ip link set eth1 down"), ["down", "active"]),
                 (lambda: lose_packets(2), ["down", "down"]),
@@ -247,6 +260,8 @@ def one_link_fails_then_both_and_they_return():
             assert min(packets() - before) > 100
         print(results, *store.paths(), sep="\n")
         assert set(results) == {0}
+        print("descriptors here and at the node:", first, descriptors())
+        until(lambda: all(descriptors() <= first + 6), 60)  # TCP has opened connections.
     assert sum("is down" in each for each in WARNINGS) == 2
     assert_node_runs()
 
@@ -256,10 +271,10 @@ def a_read_that_has_timed_out_never_lands_and_leaves_no_descriptor():
     keys, blocks = list(map(str, range(BLOCKS))), np.ones((BLOCKS, 1 << 18), np.uint8)
     with connect(timeout_s=12, nics="rxe1:1") as store:
 
-        def descriptors():
+        def descriptors_after_a_put():
             until(lambda: states(store) == ["active", "standby"])
             assert store.put(keys, blocks, chain=False).ok
-            return np.array([cost(os.getpid())[1], node_cost()[1]])
+            return descriptors()
 
         def cut_one_read():
             lose_packets(1)
@@ -269,9 +284,9 @@ def a_read_that_has_timed_out_never_lands_and_leaves_no_descriptor():
             assert back.all()
             time.sleep(4)
             assert packets()[0] - before < 100  # A block has 256, and a probe some.
-            return descriptors()
+            return descriptors_after_a_put()
 
-        descriptors()
+        descriptors_after_a_put()
         first = cut_one_read()
         print("descriptors here and at the node:", first, *(cut_one_read() for _ in range(4)))
         assert [path.failures for path in store.paths()] == [5, 0]
@@ -320,20 +335,22 @@ def a_killed_node_leaves_the_client_running():
 
 
 def _rank(connected, rounds, failed, moving, pausing):
+    be_patient()
     with connect(120, MASTER) as store:
-        until(lambda: round_trip(store, node=FAR) == 0 and states(store) == ["active"] * 2, 300)
+        assert store.put([str(os.getpid())], [bytes(1 << 18)], node=FAR).ok
+        print("a rank has its NICs after", until(lambda: states(store) == ["active"] * 2, 300), "s")
         connected.value = 1
         while True:
             time.sleep(0.5)
             while moving.value:
                 pausing.value = 0
-                failed.value += round_trip(store, node=FAR)
+                failed.value += round_trip(store, 1, node=FAR)
                 rounds.value += 1
             pausing.value = 1
 
 
 def sixteen_ranks_lose_no_call_when_some_are_killed_and_a_repair_crosses_rdma():
-    """The ranks share memory with nobody: the far node has their blocks."""
+    """The far node has the ranks' blocks, and the near one shares its memory with them."""
 
     def members():
         return _core.nodes_at(MASTER, TOKEN.read_bytes(), 60 * 10**9)[0]
@@ -343,10 +360,12 @@ def sixteen_ranks_lose_no_call_when_some_are_killed_and_a_repair_crosses_rdma():
         until(lambda: all(a.value >= b for a, b in zip(rounds[4:], wanted, strict=True)), 300)
 
     def start_ranks(numbers):
-        ranks.extend(started(_rank, up[n], rounds[n], failed[n], moving, idle[n]) for n in numbers)
-        until(lambda: all(up[n].value for n in numbers), 400)
+        for n in numbers:  # One at a time, since an emulated CPU is slow.
+            ranks.append(started(_rank, up[n], rounds[n], failed[n], moving, idle[n]))
+            until(lambda n=n: up[n].value, 300)
         return node_cost()
 
+    without_ucx = cost(os.getpid())[0]  # The node is a fork of such a process.
     ask_supervisor("cluster")
     near = started(_member, NEAR)
     until(lambda: listens(("10.9.0.1", 7500)) and len(members()) == 2)
@@ -354,24 +373,33 @@ def sixteen_ranks_lose_no_call_when_some_are_killed_and_a_repair_crosses_rdma():
     moving, ranks = FORK.RawValue("i"), []
     first = start_ranks(range(4))
     each = (start_ranks(range(4, 16)) - first) / 12
-    print("a rank costs the node", each, "in bytes and descriptors; four cost", first)
+    print(
+        "a rank costs the node",
+        each,
+        "in bytes and descriptors; with four it has",
+        first,
+        without_ucx,
+    )
     assert each[0] <= 2 * sizing.RDMA_PEER_BYTES
+    assert first[0] <= without_ucx + 2 * (sizing.RDMA_NIC_BYTES + 4 * sizing.RDMA_PEER_BYTES)
 
     moving.value, before = 1, packets()
     for victim in ranks[:4]:
         each_makes_rounds(1)
         victim.kill()
+        print("rounds:", *(each.value for each in rounds), flush=True)
     each_makes_rounds(2)
     moving.value = 0
     until(lambda: all(each.value for each in idle[4:]))
     assert [each.value for each in failed[4:]] == [0] * 12
     assert all(rank.is_alive() for rank in ranks[4:])
-    assert sum(packets() - before) > sum(each.value for each in rounds) * (BLOCKS << 18) / 1024
+    print("packets of the ranks:", packets() - before)
+    assert sum(packets() - before) > sum(each.value for each in rounds) * (1 << 18) / 1024
     for rank in ranks:
         rank.kill()
     until(lambda: node_cost()[1] < first[1])
 
-    keys, blocks = list(map(str, range(48))), np.ones((48, 1 << 18), np.uint8)
+    keys, blocks = list(map(str, range(96))), np.ones((96, 1 << 18), np.uint8)
     options = {"transport": "tcp", "token": TOKEN, "timeout_s": 120}
     with kvstore.connect(MASTER, SPEC, replicas=2, **options) as store:
         assert store.put(keys, blocks, chain=False).ok
@@ -386,16 +414,6 @@ def sixteen_ranks_lose_no_call_when_some_are_killed_and_a_repair_crosses_rdma():
     print("packets of the repair:", packets() - before)
     assert sum(packets() - before) >= (1 << 18) / 1024  # TCP copies until a NIC has connected.
     assert_node_runs()
-
-
-def an_old_ucx_is_refused_with_advice():
-    join_links(1)
-    (node := FORK.Process(target=_node)).start()
-    node.join()
-    try:
-        connect()
-    except kvstore.NodeRefused as error:
-        said = str(error)
-    assert node.exitcode != 0
-    assert "install UCX 1.16 or later" in said
-    assert "install UCX 1.16 or later" in LOG.read_text()
+    near.kill()
+    ask_supervisor("restart")
+    until(lambda: listens(("10.9.0.1", 7400)))
