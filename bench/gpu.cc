@@ -156,7 +156,7 @@ struct Rig {
     options.dram_bytes = total + total / 2 + 16 * kMib;
     const auto node = Node::open(options, &error);
     if (node == nullptr || !node->settle(monotonic_now() + 60'000 * kMillisecond)) give_up(error);
-    const auto exposure = ucx ? expose(node, &error) : nullptr;
+    const auto exposure = ucx ? Exposure::open(node, &error) : nullptr;
     if (ucx && exposure == nullptr) give_up(error);
     ServerOptions serving;
     const std::string socket = "unix:/tmp/kvstore-gpu-" + std::to_string(getpid()) + ".sock";
