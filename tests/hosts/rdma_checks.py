@@ -80,8 +80,9 @@ def _node(address=NODE, dram="32MiB", **more):
 
 
 def be_patient():
-    """Sixteen ranks share one emulated CPU, and their slowness is no stall."""
-    for name in ("rdma_try_max", "rdma_node_read", "rdma_probe"):
+    """Sixteen ranks share one emulated CPU, and their slowness is neither a stall nor a miss."""
+    reports = ("master_turn", "put_report", "put_report_far")
+    for name in ("rdma_try_max", "rdma_node_read", "rdma_probe", *reports):
         _core.set_timing_s(name, 30)
 
 
@@ -186,10 +187,13 @@ def round_trip(store, count=BLOCKS, **where):
     name = os.urandom(8).hex()
     blocks = np.frombuffer(os.urandom(count << 18), np.uint8).reshape(count, -1)
     keys, back = [f"{name}/{n}" for n in range(count)], np.zeros_like(blocks)
-    if not store.put(keys, blocks, chain=False, **where).ok:
+    if not (put := store.put(keys, blocks, chain=False, **where)).ok:
+        print("put:", *put)
         return 1
     got = store.get(keys, back)
     assert all((back[n] == blocks[n]).all() for n, status in enumerate(got) if status)
+    if not got.ok:
+        print("get:", *got)
     store.remove(keys)
     return 0 if got.ok else 1
 
@@ -360,9 +364,10 @@ def sixteen_ranks_lose_no_call_when_some_are_killed_and_a_repair_crosses_rdma():
         until(lambda: all(a.value >= b for a, b in zip(rounds[4:], wanted, strict=True)), 300)
 
     def start_ranks(numbers):
-        for n in numbers:  # One at a time, since an emulated CPU is slow.
+        for n in numbers:  # Few connect at a time, since an emulated CPU is slow.
             ranks.append(started(_rank, up[n], rounds[n], failed[n], moving, idle[n]))
-            until(lambda n=n: up[n].value, 300)
+            until(lambda: len(ranks) - sum(each.value for each in up) < 4, 300)
+        until(lambda: all(up[n].value for n in numbers), 300)
         return node_cost()
 
     without_ucx = cost(os.getpid())[0]  # The node is a fork of such a process.
