@@ -20,7 +20,7 @@ from pathlib import Path
 import kvstore
 
 HERE = Path(__file__).parent
-BOOT_S = CHECK_S = 600
+BOOT_S = CHECK_S = 900
 MODULES = ("virtio_pci", "virtio_blk", "virtio_net", "9pnet_virtio", "9p")
 MODULES += ("crc32_generic", "ib_uverbs", "rdma_rxe")
 INIT = """#!/bin/busybox sh
@@ -99,7 +99,7 @@ class Guest:
         disk = folder / f"disk-{number}"
         with disk.open("wb") as file:
             file.truncate(1 << 30)
-        machine = ["-m", "2G"] if links else list(TWO_SOCKETS)
+        machine = ["-m", "3G"] if links else list(TWO_SOCKETS)
         for n, link in enumerate(links):
             nic = f"virtio-net-pci,netdev=n{n},romfile=,mac=52:54:00:00:{n:02x}:{number:02x}"
             machine += ["-netdev", f"socket,id=n{n},fd={link.fileno()}", "-device", nic]

@@ -1,7 +1,7 @@
 """UCX on real verbs: Soft-RoCE between two emulated hosts. rdma_checks.py has what runs in them.
 
 tests/transport/test_ucx_paths.py has the quick cases. KVSTORE_UCX_FOLDER names the libraries of
-conda-forge's UCX, and Debian's is the system's.
+conda-forge's UCX.
 """
 
 import os
@@ -16,9 +16,11 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(1500)]
 CHECKS = [
     "both_nics_carry_the_packets",
     "one_link_fails_then_both_and_they_return",
+    "a_read_that_has_timed_out_never_lands_and_leaves_no_descriptor",
     "a_connect_without_a_working_link_names_its_cause",
     "a_killed_client_leaves_the_node_running",
     "a_killed_node_leaves_the_client_running",
+    "sixteen_ranks_lose_no_call_when_some_are_killed_and_a_repair_crosses_rdma",
 ]
 
 
@@ -36,11 +38,6 @@ def two_guests(folder, libraries):
         ends = zip(*(map(stack.enter_context, socket.socketpair()) for _ in range(3)), strict=True)
         guests = (Guest(folder, checks="rdma_checks", links=at, libraries=libraries) for at in ends)
         yield [stack.enter_context(closing(guest)) for guest in guests]
-
-
-def test_debians_ucx_is_refused_for_a_nic(folder):
-    with two_guests(folder, "") as (first, _):
-        first.check("an_old_ucx_is_refused_with_advice")
 
 
 @pytest.mark.parametrize("name", CHECKS)
