@@ -78,7 +78,7 @@ Window::Window(Options options, Link& link, wire::Reach reach, wire::Reached nod
   // NOLINTNEXTLINE(concurrency-mt-unsafe): nobody changes the environment meanwhile
   const char* const wanted = getenv("KVSTORE_GPUDIRECT");
   if (wanted != nullptr && std::string_view(wanted) == "1")
-    no_gpus_ = fabric(0).knows_gpus() ? nullptr : "UCX knows no CUDA, or UCX_PROTO_ENABLE is off";
+    no_gpus_ = fabric(0).knows_gpus() ? nullptr : "UCX is older than 1.16 or knows no CUDA";
 }
 
 Window::~Window() {

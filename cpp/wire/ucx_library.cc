@@ -8,13 +8,9 @@
 #include <cstdlib>
 #include <sstream>
 #include <string_view>
-#include <utility>
 
 namespace kvstore {
 namespace {
-
-// UCX 1.13 aborts when a connection ends before it is set up, over TCP as over a NIC.
-constexpr std::pair kOldest(1U, 16U);
 
 template <class Function>
 bool find(void* library, const char* name, Function** function) {
@@ -23,7 +19,8 @@ bool find(void* library, const char* name, Function** function) {
 }
 
 bool find_all(void* from, UcxLibrary* ucx) {
-  return find(from, "ucs_status_string", &ucx->status_text) &&
+  return find(from, "ucp_get_version", &ucx->version) &&
+         find(from, "ucs_status_string", &ucx->status_text) &&
          find(from, "ucp_config_read", &ucx->read_config) &&
          find(from, "ucp_config_modify", &ucx->modify_config) &&
          find(from, "ucp_config_release", &ucx->free_config) &&
@@ -67,14 +64,8 @@ std::unique_ptr<const UcxLibrary> UcxLibrary::open(const std::string& beside, st
     return nullptr;
   }
   auto found = std::make_unique<UcxLibrary>();
-  std::pair<unsigned, unsigned> release;
-  unsigned patch = 0;
-  if (find(library, "ucp_get_version", &found->version))
-    found->version(&release.first, &release.second, &patch);
-  if (release >= kOldest && find_all(library, found.get())) return found;
-  *error = "UCX " + std::to_string(release.first) + "." + std::to_string(release.second) +
-           " is refused, since it can end this process when a peer dies or a link fails; install "
-           "UCX 1.16 or later (conda-forge has it), and name its folder in LD_LIBRARY_PATH";
+  if (find_all(library, found.get())) return found;
+  *error = "this UCX is too old: it lacks functions of version 1.10";
   return nullptr;
 }
 
@@ -100,7 +91,7 @@ std::vector<std::string> devices_in(const std::string& printed, bool rdma) {
              : last.starts_with("tcp/");
     if (wanted && std::ranges::count(devices, device) == 0) devices.push_back(device);
   }
-  std::ranges::sort(devices);  // NICs pair by their place.
+  std::ranges::sort(devices);  // NICs pair by their place, and UCX 1.13 lists them in no order.
   return devices;
 }
 

@@ -92,7 +92,7 @@ void Fabric::give_line(std::shared_ptr<Line> line) {
 }
 
 // Takes the answers that idle connections still get, and then closes those that are too old or too
-// many. An answer to a closed connection ends a peer of 0.3 or before that has UCX 1.13.
+// many. An answer to a closed connection fails, and that ends the other process if it has UCX 1.13.
 bool Fabric::drain() {
   const Nanos now = monotonic_now();
   const auto busy = [&](const std::shared_ptr<Line>& line) {

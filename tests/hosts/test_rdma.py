@@ -1,7 +1,7 @@
 """UCX on real verbs: Soft-RoCE between two emulated hosts. rdma_checks.py has what runs in them.
 
 tests/transport/test_ucx_paths.py has the quick cases. KVSTORE_UCX_FOLDER names the libraries of
-conda-forge's UCX.
+conda-forge's UCX, and Debian's is the system's.
 """
 
 import os
@@ -38,6 +38,11 @@ def two_guests(folder, libraries):
         ends = zip(*(map(stack.enter_context, socket.socketpair()) for _ in range(3)), strict=True)
         guests = (Guest(folder, checks="rdma_checks", links=at, libraries=libraries) for at in ends)
         yield [stack.enter_context(closing(guest)) for guest in guests]
+
+
+def test_debians_ucx_is_refused_for_a_nic(folder):
+    with two_guests(folder, "") as (first, _):
+        first.check("an_old_ucx_is_refused_with_advice")
 
 
 @pytest.mark.parametrize("name", CHECKS)

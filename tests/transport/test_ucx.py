@@ -20,7 +20,7 @@ from told import num_descriptors
 from ways import missing_ucx
 
 import kvstore
-from kvstore import Status
+from kvstore import Status, _core
 
 # UCX takes shared memory on one machine if it is told to notice failures there; else TCP.
 OVER_MEMORY = os.environ.get("UCX_POSIX_ERROR_HANDLING") == "y"
@@ -55,6 +55,11 @@ def node(tmp_path: Path) -> Iterator[NodeProcess]:
 def connected(node: NodeProcess, **options: Any) -> kvstore.Store:
     given = {"timeout_s": CALL_TIMEOUT_S, "match_timeout_s": CALL_TIMEOUT_S, **options}
     return kvstore.connect(node.address, ANY, transport="ucx", **given)
+
+
+def older_ucx() -> bool:
+    """As Debian 12 has it, 1.13; docs/gpu-rdma.md names what it lacks."""
+    return tuple(map(int, _core.ucx_version()[0].split("."))) < (1, 16)
 
 
 def holds(store: kvstore.Store, count: int = COUNT) -> bool:
@@ -103,25 +108,6 @@ def test_a_node_without_ucx_says_how_to_have_it(tmp_path: Path, node: NodeProces
         pytest.raises(kvstore.NodeRefused, match="started without --ucx"),
     ):
         connected(plain)
-
-
-@pytest.mark.slow
-def test_an_old_ucx_is_refused_with_advice(tmp_path: Path) -> None:
-    source = "void ucp_get_version(int* a, int* b, int* c) { *a = 1; *b = 15; *c = 0; }"
-    build = ["cc", "-shared", "-fPIC", "-xc", "-", "-o", str(tmp_path / "libucp.so.0")]
-    subprocess.run(build, input=source, text=True, check=True)
-    command = [sys.executable, "-m", "kvstore", "node", "--ucx", "--dram=4MiB", "--no-socket"]
-    result = subprocess.run(
-        [*command, "--listen=127.0.0.1:0"],
-        env=same_package({**os.environ, "LD_LIBRARY_PATH": str(tmp_path)}),
-        capture_output=True,
-        text=True,
-        timeout=60,
-        check=False,
-    )
-    assert result.returncode == 2
-    assert "UCX 1.15 is refused" in result.stderr
-    assert "install UCX 1.16 or later" in result.stderr
 
 
 @pytest.mark.deadline
@@ -295,6 +281,9 @@ def hosts() -> Iterator[list[list[str]]]:
 def test_of_several_networks_the_one_that_leads_there(
     tmp_path: Path, hosts: list[list[str]]
 ) -> None:
+    if older_ucx():
+        pytest.skip("it looks at no routes")
+
     def connect(address: str, **ways: str) -> subprocess.CompletedProcess[str]:
         environment = same_package({**os.environ, "UCX_TLS": "tcp", **ways})
         command = [*hosts[1], sys.executable, "-c", CLIENT, address, TOKEN]
