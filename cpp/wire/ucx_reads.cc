@@ -3,6 +3,7 @@
 #include <array>
 #include <cstdlib>
 #include <cstring>
+#include <fstream>
 #include <utility>
 
 #include "values/timing.h"
@@ -20,6 +21,16 @@ constexpr size_t kWorkersMax = 256;  // Beyond so many of the lines' own, idle l
 constexpr size_t kKeysMax = 8192;    // of a connection: a pool's pieces, or a client's buffers
 constexpr Nanos kSilent = 5 * kMillisecond;  // Reads are then looked at less often.
 constexpr size_t kAnswersMax = 65536;        // not sent yet
+
+bool is_port_down(const std::string& nic) {  // "mlx5_0:1"
+  constexpr int kDown = 1;
+  const size_t colon = nic.find(':');
+  int state = 0;
+  std::ifstream("/sys/class/infiniband/" + nic.substr(0, colon) + "/ports/" +
+                nic.substr(colon + 1) + "/state") >>
+      state;
+  return state == kDown;
+}
 
 // The library reads keys and addresses by what they say, which came from elsewhere.
 std::string padded_copy(const std::string& packed) {
@@ -51,6 +62,8 @@ std::shared_ptr<Fabric::Line> Fabric::take_line(const std::string& address) {
 
 std::shared_ptr<Fabric::Line> Fabric::open_line(const std::string& address) {
   if (reader_ != nullptr) {
+    // What an attempt over a downed link leaves behind would stay as long as the worker.
+    if (is_port_down(nic_)) return nullptr;
     auto line = std::make_shared<Line>(library_, address, reader_);
     if (!open_endpoint(*line)) return nullptr;
     if (line->reads) return line;

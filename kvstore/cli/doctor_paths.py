@@ -81,7 +81,10 @@ def _unused_nics(node: str, paths: Sequence[kvstore.NetworkPath]) -> Iterator[Fi
 def _about(path: kvstore.NetworkPath) -> Finding:
     about = f"path {path.address}"
     if path.state in ("active", "standby"):
-        return Finding(about, "ok", f"it answers, by {path.nic or 'an unknown NIC'}")
+        standby = ", on standby" * (path.state == "standby")
+        return Finding(about, "ok", f"it answers, by {path.nic or 'an unknown NIC'}{standby}")
+    if path.state == "probing" and path.address.startswith("ucx:"):
+        return Finding(about, "note", "no answer yet; the node may still be registering its pool")
     advice = "Check that link and its MTU, this host's route to it, and the node's --advertise."
     if path.address.startswith("ucx:"):
         advice = f"Check the link of {path.nic}, or leave it out of UCX_NET_DEVICES."

@@ -6,11 +6,13 @@ A pool is two descriptors: its memory, and the manifest that says what is where 
 from __future__ import annotations
 
 import os
+import re
 import select
 import socket
 import struct
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from pathlib import Path
 from typing import Final, Protocol
 
 from kvstore import _core
@@ -22,6 +24,12 @@ MESSAGE_BYTES: Final = 64
 CLAIM, HOLD, DONE = b"claim", b"hold", b"done"  # the messages of `kvstore hold`
 _NAMES: Final = ("kvstore-pool", "kvstore-manifest")  # in the fd store
 _FIRST_PASSED: Final = 3  # of the descriptors that systemd passes
+
+
+def is_host_short_of_memory() -> bool:
+    """Whether a stop may be kubelet's eviction, which a kept pool would pass on to an engine."""
+    said = dict(re.findall(r"(\w+): +(\d+) kB", Path("/proc/meminfo").read_text()))
+    return int(said["MemAvailable"]) < min(512 << 10, int(said["MemTotal"]) // 50)
 
 
 class Holder(Protocol):

@@ -37,7 +37,7 @@ from kvstore.daemon.systemd import notify_ready
 from kvstore.demand import demand_of
 from kvstore.errors import CannotListen, NotEnoughMemory
 from kvstore.local import look_for_ucx, make_node
-from kvstore.node.holders import Holder, close_all, holder_at
+from kvstore.node.holders import Holder, close_all, holder_at, is_host_short_of_memory
 from kvstore.node.options import NodeOptions, numa_cpus
 from kvstore.spec import OWN_NAMESPACE
 from kvstore.tokens import Token
@@ -342,6 +342,8 @@ def _claim(holder: Holder | None, options: NodeOptions, log: Log) -> list[int]:
 
 def _reach(holder: Holder, options: NodeOptions, log: Log) -> bool:
     try:
+        if is_host_short_of_memory():
+            raise OSError("the host is short of memory")
         holder.reach()
     except OSError as error:
         _holder_failed("pool not kept", error, options, log)

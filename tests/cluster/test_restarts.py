@@ -318,6 +318,16 @@ def test_without_its_holder_a_node_drains(pool):
     assert read(pool.store(), 1) == CHAIN_BLOCKS
 
 
+def test_a_host_that_is_short_of_memory_keeps_no_pool(tmp_path, holder):
+    (meminfo := tmp_path / "meminfo").write_text(Path("/proc/meminfo").read_text())
+    host = ["unshare", "-rm", "sh", "-ec", f'mount --bind {meminfo} /proc/meminfo; exec "$@"', "-"]
+    with NodeProcess(tmp_path, dram=16 * MIB, keep_pool=holder.path, host=host) as node:
+        meminfo.write_text("MemTotal: 64000000 kB\nMemAvailable: 90000 kB\n")
+        assert node.stop() == 0
+        assert "the host is short of memory" in node.log()
+        assert "pool kept" not in node.log()
+
+
 def test_kept_blocks_wait_for_a_master_and_miss_no_removal_or_clear(pool):
     node, _ = pool.node("", keep_pool=pool.holder()), pool.node("b")
     store = pool.store(timeout_s=2)
