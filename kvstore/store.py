@@ -594,7 +594,7 @@ class Store:
         return self._native.reason()
 
     def paths(self) -> tuple[NetworkPath, ...]:
-        """The TCP paths to nodes in use that advertise several addresses; with `nics`, all."""
+        """The paths to nodes in use that have several addresses, or all with `nics` or UCX."""
         return tuple(NetworkPath(*path) for path in self._native.paths())
 
     def list(self) -> list[Listed]:

@@ -124,11 +124,12 @@ bool NodeSession::install(Handshake opened, Failure* failure) {
   const bool is_remote = !opened.address.local();
   const bool has_choice =
       !options_.nics.empty() && !welcome.master && is_remote && !control.is_on_this_host();
-  if (is_remote && (welcome.paths.size() > 1 || (has_choice && control.version() >= 4))) {
+  if (is_remote && (welcome.paths.size() > 1 ||
+                    (has_choice && opened.window == nullptr && control.version() >= 4))) {
     rails = std::make_shared<Rails>(options_.address.text(), control, opened.address, home());
     control.take_rail(rails->first(), rails->number(rails->first()));
-    warn_of_nics(options_.address.text(), *rails, opened.window.get(), has_choice);
   }
+  warn_of_nics(options_.address.text(), rails.get(), opened.window.get(), has_choice);
   const std::lock_guard lock(mutex_);
   master_.store(welcome.master);  // Who sees the handshake as done must see these too.
   wire_version_.store(control.version());

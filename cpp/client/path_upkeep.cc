@@ -30,18 +30,19 @@ std::unique_ptr<Link> open_on_path(Rails& rails, size_t rail, Link::Wanted wante
 }
 
 // All nodes of a cluster are likely to be alike, so a process says each thing once.
-void warn_of_nics(const std::string& node, const Rails& rails, Window* window, bool has_choice) {
+void warn_of_nics(const std::string& node, const Rails* rails, Window* window, bool has_choice) {
   static std::atomic_flag said_shared, said_unused;
-  const auto is_chosen = [](const Rails& some) {
-    return std::ranges::count(some.report(), "choice", &PathReport::near) > 0;
+  const auto is_chosen = [](const Rails* some) {
+    return some != nullptr && std::ranges::count(some->report(), "choice", &PathReport::near) > 0;
   };
-  if (const std::string shared = rails.shared_nics();
+  if (const std::string shared = rails == nullptr ? "" : rails->shared_nics();
       !shared.empty() && !said_shared.test_and_set())
     add_notice("warning", shown(node + ": several paths share a NIC of this host (" + shared +
                                 "), since no other has a route to their addresses; one flat subnet "
                                 "needs arp_ignore=1 and rp_filter=2"));
-  if (has_choice && !is_chosen(rails) && !(window != nullptr && is_chosen(window->rails())) &&
-      !said_unused.test_and_set())
+  const bool has_paths = rails != nullptr || window != nullptr;
+  if (has_choice && has_paths && !is_chosen(rails) &&
+      !(window != nullptr && is_chosen(&window->rails())) && !said_unused.test_and_set())
     add_notice("warning", shown(node + ": no NIC of nics= or KVSTORE_NICS has a route to it, so "
                                        "blocks take other NICs"));
 }

@@ -11,7 +11,7 @@ class NodeSession;
 
 class Window;
 // Says if paths share a NIC, or if the user `has_choice` of NICs and none of those is in use.
-void warn_of_nics(const std::string& node, const Rails& rails, Window* window, bool has_choice);
+void warn_of_nics(const std::string& node, const Rails* rails, Window* window, bool has_choice);
 
 class PathUpkeep {
  public:

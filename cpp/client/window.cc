@@ -100,6 +100,7 @@ void Window::take_keys(wire::Reached* reached) {
 Io Window::ask_for_keys(Link& node) {
   wire::Reached reached;
   const Io io = node.ask(reach_, &reached, {monotonic_now() + timing.rdma_probe, &ending_});
+  if (io == Io::kDone && !reached.why.empty()) return Io::kRefused;
   if (io == Io::kDone) take_keys(&reached);
   return io;
 }

@@ -133,11 +133,13 @@ Exposure::Regions Exposure::lend(Fabric& fabric, bool in_pieces) const {
   std::string error;
   for (uint64_t at = 0; at < pool.size() && error.empty(); at += step) {
     if (ending_.load()) return {};
+    if (!in_pieces) fabric.is_held_up.store(true);
     regions.push_back(fabric.lend(pool.subspan(at, std::min(step, pool.size() - at)), &error));
+    if (!in_pieces) fabric.is_held_up.store(false);
   }
   if (!error.empty()) {
-    add_notice("warning", who + " is left out, since it has refused " + what + ": " + error +
-                              advice_on_locking(pool.size()));
+    add_notice("warning", who + (in_pieces ? " is left out, since it" : "") + " has refused " +
+                              what + ": " + error + advice_on_locking(pool.size()));
     return {};
   }
   if (in_pieces) fabric.has_pool.store(true);

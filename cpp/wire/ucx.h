@@ -77,6 +77,8 @@ class Fabric : public std::enable_shared_from_this<Fabric> {
   std::unique_ptr<Region> lend(std::span<uint8_t> memory, std::string* error);
   // A node has lent all of its pool here. Until then, a read into the pool would register its target.
   std::atomic<bool> has_pool{false};
+  // A lend() is under way that may take minutes. New reads then wait only until their deadline.
+  std::atomic<bool> is_held_up{false};
 
   // Registered memory for blocks on their way. It lives as long as the fabric: registering takes
   // time, and a peer that was asked to read it may come late.

@@ -190,6 +190,9 @@ std::string Fabric::lanes(const std::string& address, bool* emulated) {
 // ---- reads -------------------------------------------------------------------------------------
 
 Io Fabric::read(const std::string& address, std::span<const Copy> copies, const Deadline& wait) {
+  for (; is_held_up.load(); std::this_thread::sleep_for(std::chrono::nanoseconds(kSilent))) {
+    if (const Io over = check_deadline(wait); over != Io::kDone) return over;
+  }
   bool used_before = false;
   const Io ended = read_once(address, copies, wait, &used_before);
   if (ended != Io::kLost || !used_before) return ended;

@@ -422,3 +422,16 @@ def sixteen_ranks_lose_no_call_when_some_are_killed_and_a_repair_crosses_rdma():
     near.kill()
     ask_supervisor("restart")
     until(lambda: listens(("10.9.0.1", 7400)))
+
+
+def an_old_ucx_is_refused_with_advice():
+    join_links(1)
+    (node := FORK.Process(target=_node)).start()
+    node.join()
+    try:
+        connect()
+    except kvstore.NodeRefused as error:
+        said = str(error)
+    assert node.exitcode != 0
+    assert "install UCX 1.16 or later" in said
+    assert "install UCX 1.16 or later" in LOG.read_text()
