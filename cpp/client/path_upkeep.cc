@@ -37,9 +37,10 @@ void warn_of_nics(const std::string& node, const Rails* rails, Window* window, b
   };
   if (const std::string shared = rails == nullptr ? "" : rails->shared_nics();
       !shared.empty() && !said_shared.test_and_set())
-    add_notice("warning", shown(node + ": several paths share a NIC of this host (" + shared +
-                                "), since no other has a route to their addresses; one flat subnet "
-                                "needs arp_ignore=1 and rp_filter=2"));
+    add_notice("warning",
+               shown(node + ": several paths share a NIC of this host (" + shared +
+                     "), since no other is up and has a route there (in one flat subnet, that "
+                     "needs arp_ignore=1, arp_announce=2 and rp_filter=2)"));
   const bool has_paths = rails != nullptr || window != nullptr;
   if (has_choice && has_paths && !is_chosen(rails) &&
       !(window != nullptr && is_chosen(&window->rails())) && !said_unused.test_and_set())

@@ -28,7 +28,6 @@ size_t num_nics(const std::vector<NicChoice>& choices) {
 
 Rails::Rails(std::string node, const Link& control, const Address& dialled, Home home)
     : node_(std::move(node)),
-      dialled_(dialled),
       choose_at_(monotonic_now() + timing.nic_choice),
       home_(std::move(home)) {
   const std::string peer = control.peer(), own_nic = control.own_nic();
@@ -257,12 +256,18 @@ void Rails::moved(size_t rail, Flow flow, uint64_t bytes, Nanos took) {
 // failure is worth a warning. An RDMA NIC repeats packets itself, and its probe takes long.
 bool Rails::fail(size_t rail, const std::string& why, bool hopeless) {
   const std::lock_guard lock(mutex_);
+  const Address address = rails_[rail].address;
+  const auto is_its_spare = [&](const Rail& other) {
+    return other.via == Via{} && other.address.text() == address.text();
+  };
+  const auto spare = rdma_ ? rails_.end() : std::ranges::find_if(rails_, is_its_spare);
+  // The fault may be at the node's end. Nothing else would notice that of a spare.
+  if (spare != rails_.end() && spare->up && rails_[rail].up) spare->is_unchecked = true;
   rails_[rail].is_unchecked = false;
   if (!rdma_ && !other_is_up(rail)) {
     if (rails_[rail].via == Via{}) return false;
-    const auto unbound = std::ranges::find(rails_, Via{}, &Rail::via);
-    (unbound != rails_.end() ? *unbound
-                             : rails_.emplace_back(Rail{.address = dialled_, .is_spare = true}))
+    (spare != rails_.end() ? *spare
+                           : rails_.emplace_back(Rail{.address = address, .is_spare = true}))
         .up = true;
   }
   Rail& one = rails_[rail];
@@ -309,8 +314,9 @@ std::vector<size_t> Rails::due() const {
   for (size_t at = 0; at < rails_.size(); ++at) {
     if (!rails_[at].up && rails_[at].probe_at <= monotonic_now()) found.push_back(at);
   }
-  if (!rails_.empty() && rails_[first_].is_unchecked)
-    found.push_back(first_);  // Others are up by then.
+  for (size_t at = 0; at < rails_.size(); ++at) {
+    if (rails_[at].is_unchecked) found.push_back(at);  // Others are up by then.
+  }
   return found;
 }
 

@@ -68,7 +68,7 @@ class Rails {
     Nearness nearness{};
     Via via{};
     bool is_spare = false;
-    bool is_unchecked = false;  // It is up by its handshake, which has only small packets.
+    bool is_unchecked = false;  // It is up, but needs a probe: a handshake has only small packets.
     bool up = false, proven = false, warned = false, unreported = false;
     unsigned rests = 0;  // since it last worked for long
     Nanos up_since = 0, probe_at = 0;
@@ -89,8 +89,7 @@ class Rails {
   const bool rdma_ = false;
   const size_t turn_ = random_id().low >> 1;  // Clients begin at different rails.
   size_t first_ = 0;
-  Address dialled_;  // These three are constant.
-  std::vector<Address> addresses_;
+  std::vector<Address> addresses_;  // These two are constant.
   std::vector<uint8_t> numbers_;
   Nanos choose_at_ = 0;
   mutable std::mutex mutex_;

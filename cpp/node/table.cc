@@ -144,7 +144,8 @@ bool BlockTable::touch(const BlockName& name, Stamp stamp, bool used) {
   }
   note_use(stripe, id, stamp);
   order_.touch(stripe, id, stamp, used);
-  planned_.protect_head(stripe, id);
+  // A cluster's client only touches those blocks of a put that are held already.
+  used ? planned_.protect(stripe, id) : planned_.protect_head(stripe, id);
   return true;
 }
 

@@ -17,8 +17,11 @@ def expand(advertise: str, listen: Sequence[str]) -> list[str]:
         if item and (":" not in item or "/" in item):
             addresses += [found for found in _own(item, listen) if found not in addresses]
         else:
-            split_address(item, "advertise")
-            addresses.append(item)
+            host, port = split_address(item, "advertise")
+            if any(host == nic for nic, _ in _core.local_addresses()):
+                addresses += _own(host, [f"{at.rpartition(':')[0]}:{port}" for at in listen])
+            else:
+                addresses.append(item)
     return addresses
 
 
@@ -38,16 +41,17 @@ def _own(item: str, listen: Sequence[str]) -> list[str]:
     if not matching:
         there = ", ".join(f"{nic} ({ip})" for nic, ip in local)
         raise InvalidArgument(
-            f"advertise={show(item)} is no address with a port, and no NIC or subnet of this host, "
-            f"which has {there}"
+            f"advertise={show(item)} is no HOST:PORT, and no NIC or subnet in which this host has "
+            f"an address; it has {there}"
         )
     for nic, ip in matching:
         for host, port in (split_address(address, "listen") for address in listen):
             if port and (host == ip or (is_wildcard(host) and (":" in host) == (":" in ip))):
                 by_nic.setdefault(nic, f"[{ip}]:{port}" if ":" in ip else f"{ip}:{port}")
     if not by_nic:
+        wildcard = "[::]" if ":" in matching[0][1] else "0.0.0.0"
         raise InvalidArgument(
             f"advertise={show(item)} is {matching[0][1]}, where the node has no fixed port; "
-            'give listen as "0.0.0.0:7400"'
+            f'give listen as "{wildcard}:7400"'
         )
     return list(by_nic.values())

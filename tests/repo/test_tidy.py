@@ -57,9 +57,10 @@ VENDOR_HEADERS = {
     r"sys/(mman|resource|syscall|stat)\.h|fcntl\.h": r"(segment|host_limits|mapping)\.cc|"
     r"(interleave|liveness|manifest|sockets|disk_\w+)\.cc",
     r"linux/(capability|mempolicy|futex)\.h": r"(host_limits|interleave|liveness)\.cc",
-    r"(sys/(socket|un)|netinet/\w+|arpa/inet|netdb)\.h": r"(sockets|socket_io|resolver)\.cc",
+    r"(sys/(socket|un)|netinet/\w+|arpa/inet|netdb)\.h": r"(sockets|socket_io|resolver|routes)\.cc",
     r"sys/sendfile\.h": r"socket_io\.cc",
-    r"ifaddrs\.h": r"resolver\.cc",
+    r"(ifaddrs|net/if)\.h": r"resolver\.cc",
+    r"linux/rtnetlink\.h": r"routes\.cc",
     r"sys/(types|uio)\.h": r"sockets\.h",
     r"(sys/epoll|pthread)\.h": r"(loop|sockets|disk_file|notices)\.cc",
     r"poll\.h": r"(sockets|socket_io|peers|ucx)\.cc",

@@ -101,6 +101,15 @@ def calls_take_the_kernels_route_once_all_paths_fail(fabric):
     assert nics_in_use(fabric, store)[0] == {0}
 
 
+def a_dead_node_is_known_at_once_although_its_first_link_is_down(fabric):
+    node = fabric.node(listen=["0.0.0.0:7400"], advertise="far1,far2,far3", dram=32 * MIB)
+    store = connected(fabric, fabric.addresses()[1])
+    run("ip link set far1 down", far=True)
+    until(lambda: round_trip(store, 1) or states(store).count("down") == 2, 30)  # with its spare
+    node.kill()
+    assert set(store.get(keys_of(store, 1), bytes_of(1).copy())) == {kvstore.Status.UNAVAILABLE}
+
+
 def a_flat_subnet_with_default_settings_works_over_one_nic(fabric):
     for far in (False, True):
         run("sysctl -qw net.ipv4.conf.all.arp_ignore=0 net.ipv4.conf.all.arp_announce=0", far=far)
@@ -171,12 +180,12 @@ def a_path_with_a_wrong_mtu_never_carries_a_call(fabric):
 
 
 def advertise_takes_subnets_and_refuses_what_the_host_lacks(fabric):
-    fabric.node(listen=["0.0.0.0:7400"], advertise="10.3.2.2:7400,10.2.0.0/15")
+    fabric.node(listen=["0.0.0.0:7400"], advertise="far3:7400,10.2.0.0/15")
     paths = connected(fabric, "10.3.2.2:7400").paths()
     assert [path.address for path in paths] == ["10.3.2.2:7400", "10.2.2.2:7400"]
     for listen, advertise, words in (
-        ("0.0.0.0:7401", "near9", "which has lo (127.0.0.1), near0 (10.0.1.2)"),
-        ("0.0.0.0:7401", "10.7.0.0/16", "no NIC or subnet of this host"),
+        ("0.0.0.0:7401", "near9", "it has lo (127.0.0.1), near0 (10.0.1.2)"),
+        ("0.0.0.0:7401", "10.7.0.0/16", "no NIC or subnet in which"),
         ("0.0.0.0:7401", "10.0.0.0/99", "no address or subnet"),
         ("10.0.1.2:7401", "near1", "no fixed port"),
         ("0.0.0.0:0", "near1", "no fixed port"),
@@ -191,6 +200,7 @@ SLOW = {
     a_link_that_was_down_carries_blocks_again: (DESTINATION, SOURCE, FLAT),
     a_nic_with_a_new_address_carries_blocks_again: (DESTINATION,),
     calls_take_the_kernels_route_once_all_paths_fail: (DESTINATION,),
+    a_dead_node_is_known_at_once_although_its_first_link_is_down: (SOURCE,),
     a_flat_subnet_with_default_settings_works_over_one_nic: (FLAT,),
     a_node_with_one_address_is_reached_by_the_chosen_nics: (SOURCE,),
     a_copy_between_nodes_takes_a_fast_nic: (SOURCE, FLAT),
