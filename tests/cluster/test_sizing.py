@@ -58,7 +58,7 @@ def test_a_pool_and_its_manifest_cost_what_the_formula_says(tmp_path, policy):
     plan = sizing.PLAN_BLOCK_BYTES * chains * CHAIN_BLOCKS if policy == "adaptive" else 0
     assert_covers(sizing.dram_bookkeeping_bytes(shape, held, kept=False) + plan, table, 2 * MIB)
     both = table + manifest * chains // (10 + chains)
-    assert_covers(sizing.dram_bookkeeping_bytes(shape, held), both, 2 * MIB)
+    assert_covers(sizing.dram_bookkeeping_bytes(shape, held) + plan, both, 2 * MIB)
 
 
 @pytest.mark.long
