@@ -59,6 +59,7 @@ def later_hit_ratio(policy, capacity, first, second):
 @pytest.mark.slow
 @pytest.mark.trace
 @pytest.mark.parametrize("capacity", [1000, 2500, 6000])
+@pytest.mark.timeout(600)  # The largest capacity takes a minute, and longer on a busy machine.
 def test_the_default_is_never_far_behind_lru(trace_dir, capacity):
     traces = {name: read_trace(trace_dir / f"{name}_trace.jsonl.gz") for name in TRACES}
     kinds = traffic(capacity, traces)
