@@ -94,10 +94,33 @@ class Landing {
   std::span<uint8_t> left_;
 };
 
+// Counts a call among the readers of its blocks' regions.
+class Reading {
+ public:
+  Reading(Disks& disks, std::span<const DiskFound> blocks) : disks_(disks), blocks_(blocks) {
+    count(1);
+  }
+  ~Reading() { count(-1); }
+  Reading(const Reading&) = delete;
+  Reading& operator=(const Reading&) = delete;
+
+ private:
+  void count(int change) {
+    for (size_t i = 0; i < blocks_.size(); ++i) {
+      const DiskRef ref = blocks_[i].ref;
+      if (i == 0 || ref.region != blocks_[i - 1].ref.region || ref.disk != blocks_[i - 1].ref.disk)
+        disks_.disk(ref.disk).add_readers(ref.region, change);
+    }
+  }
+  Disks& disks_;
+  const std::span<const DiskFound> blocks_;
+};
+
 }  // namespace
 
 void Disks::read(std::span<const DiskFound> wanted, Nanos deadline, const TakeBytes& take,
                  const std::function<bool()>& stopped, const std::function<size_t()>& prepare) {
+  const Reading reading(*this, wanted);
   const auto arrivals = std::make_shared<Arrivals>();
   Landing landing(*common_->memories);
   std::vector<bool> taken(wanted.size());

@@ -414,6 +414,11 @@ Regions::Source Regions::source_of(DiskRef ref) const {
   return {nullptr, file_->offset_of(ref.region)};
 }
 
+void Regions::add_readers(uint32_t region, int count) {
+  const std::lock_guard lock(mutex_);
+  regions_[region].readers += count;
+}
+
 // ---- out ---------------------------------------------------------------------------------------
 
 const Regions::Place* Regions::place(DiskRef ref) const {
@@ -455,20 +460,20 @@ std::optional<Regions::Leaving> Regions::leaving(const Spaces& first) {
   const auto grade = [&, step = file_->region_bytes() / kGrades](const Region& region) {
     return plan ? (region.bytes_of_worth(*plan) + step - 1) / step : 0;
   };
-  std::tuple<bool, bool, uint64_t, std::pair<Stamp, uint64_t>> oldest_rank;
+  std::tuple<bool, bool, bool, uint64_t, std::pair<Stamp, uint64_t>> oldest_rank;
   for (uint32_t number = 0; number < regions_.size() && next == kNoRegion; ++number) {
     const Region& region = regions_[number];
     const bool forgotten = region.state == State::kLeaving && region.forgotten_by <= journaled_;
     if (region.state == State::kLost || forgotten) next = number;
     if (region.state != State::kKept) continue;
-    const std::tuple rank(!first.contains(region.space), region.protected_until > lives,
-                          grade(region), region.order_of_reuse());
+    const std::tuple rank(region.readers > 0, !first.contains(region.space),
+                          region.protected_until > lives, grade(region), region.order_of_reuse());
     if (oldest != kNoRegion && oldest_rank < rank) continue;
     oldest = number;
     oldest_rank = rank;
   }
   if (next == kNoRegion)
-    next_victim_.store(plan ? plan->horizon : std::get<3>(oldest_rank).first,
+    next_victim_.store(plan ? plan->horizon : std::get<4>(oldest_rank).first,
                        std::memory_order_relaxed);
   if (next == kNoRegion && oldest != kNoRegion && free_.size() + num_leaving_ < kFreeAhead)
     begin_leaving(oldest);

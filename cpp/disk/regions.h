@@ -154,6 +154,7 @@ class Regions {
     std::optional<uint64_t> offset;
   };
   Source source_of(DiskRef ref) const;
+  void add_readers(uint32_t region, int count);
   using Requests = std::vector<DiskRequest>;
   void start(Requests requests);
   void count_read(uint64_t bytes, int error);
@@ -170,7 +171,8 @@ class Regions {
     std::vector<DiskRef> used;  // of them, worth writing again
   };
   // Regions are reused by the last use of their blocks, those of the namespaces in `first` first.
-  // Under a plan, the one that loses the least goes before older ones.
+  // Under a plan, the one that loses the least goes before older ones. One that is being read goes
+  // last, since a promotion demotes other blocks, which would push out the ones that it reads.
   using Spaces = std::set<const std::string*>;
   std::optional<Leaving> leaving(const Spaces& first);
   Stamp next_victim() const { return next_victim_.load(std::memory_order_relaxed); }
@@ -241,6 +243,7 @@ class Regions {
     uint64_t taken = 0;
     uint32_t open = 0;  // reserved, and neither committed nor aborted yet
     uint32_t live = 0;
+    int readers = 0;                     // of any life
     uint64_t forgotten_by = 0;           // the journal's number; then its blocks go
     std::shared_ptr<DiskMemory> memory;  // until it is on the disk
     std::vector<Place> places;

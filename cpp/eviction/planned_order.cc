@@ -92,9 +92,8 @@ void PlannedOrder::protect(const LockedStripe& stripe, uint32_t id) {
 }
 
 void PlannedOrder::protect_head(const LockedStripe& stripe, uint32_t id) {
-  if (!on_) return;
-  const auto depth = static_cast<uint16_t>(~order_.stamp_of(stripe, id));
-  if (depth * stripe->header(id).length < head_bytes_max_) protect(stripe, id);
+  if (on_ && shares_grace(order_.stamp_of(stripe, id), stripe->header(id).length))
+    protect(stripe, id);
 }
 
 // Other puts may have ended since this one began, so its blocks get their number only now.

@@ -45,7 +45,11 @@ class PlannedOrder {
   void erase(const LockedStripe& stripe, uint32_t id);
   void read(const LockedStripe& stripe, uint32_t id);
   void protect(const LockedStripe& stripe, uint32_t id);  // It shares the grace of the next put.
-  // A put touches its head, also on other nodes. The blocks up to some depth share its grace.
+  // A put touches its head, also on other nodes. The blocks up to some depth share its grace, in
+  // either tier.
+  bool shares_grace(Stamp stamp, uint64_t length) const {
+    return static_cast<uint16_t>(~stamp) * length < head_bytes_max_;
+  }
   void protect_head(const LockedStripe& stripe, uint32_t id);
 
   // REQUIRES (all): no stripe is locked.

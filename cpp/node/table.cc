@@ -63,7 +63,8 @@ Status BlockTable::insert(Committing& block, bool inherited, EntryRef* leased) {
     drop(stripe, id, Reason::kCleared);  // The sweep of a clear has not reached it yet.
   }
   const auto in_tier = tier_index_.find(stripe, name);
-  if (inherited && in_tier) {  // That may be a later put of other bytes.
+  // The tier may have moved a block since it was read, or hold a later put of other bytes.
+  if (in_tier && in_tier != block.from && (inherited || block.from)) {
     const auto copy = tier_index_.tier()->find(*in_tier);
     if (copy && std::ranges::equal(copy->record.parts, block.parts)) block.from = in_tier;
   }
@@ -138,7 +139,9 @@ bool BlockTable::touch(const BlockName& name, Stamp stamp, bool used) {
     const auto before = tier_index_.touch(stripe, name, stamp, 1, true);
     if (before && before->replicas > 1 && (uses_.is_due(before->used) || !uses_.is_on()))
       uses_.add_use({name.key, before->length, stamp, before->replicas});
-    if (const auto ref = before && planned_.on() ? tier_index_.find(stripe, name) : std::nullopt)
+    const bool has_grace =
+        before && planned_.on() && (used || planned_.shares_grace(stamp, before->length));
+    if (const auto ref = has_grace ? tier_index_.find(stripe, name) : std::nullopt)
       tier_index_.tier()->protect(*ref);
     return before.has_value();
   }

@@ -76,13 +76,15 @@ class MemoryTier final : public Tier {
   void read(std::span<const TierBlock> blocks, Nanos, const Take& take,
             const std::function<bool()>&, const std::function<size_t()>& prepare) override {
     const size_t wanted = prepare ? prepare() : blocks.size();
+    std::vector<Bytes> found(wanted);
+    std::unique_lock lock(mutex_);
     for (size_t i = 0; i < wanted; ++i) {
-      std::unique_lock lock(mutex_);
       const auto at = blocks_.find(blocks[i].ref.generation);
-      const Bytes bytes = at == blocks_.end() ? nullptr : at->second.bytes;
-      lock.unlock();
-      take(i, bytes == nullptr ? std::span<uint8_t>() : *bytes, false);
+      if (at != blocks_.end()) found[i] = at->second.bytes;
     }
+    lock.unlock();
+    for (size_t i = 0; i < wanted; ++i)
+      take(i, found[i] == nullptr ? std::span<uint8_t>() : *found[i], false);
   }
   int64_t erase(TierRef ref, bool) override {
     const std::lock_guard lock(mutex_);

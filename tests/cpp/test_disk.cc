@@ -203,6 +203,38 @@ TEST_CASE("a tier's blocks are matched, listed, reported and lent without a prom
   });
 }
 
+TEST_CASE(
+    "a promotion follows a block that the tier moves meanwhile, but not one that is removed") {
+  on_every_tier([](Tiers& tiers) {
+    TierIndex& index = tiers.node->blocks().tier_index;
+    const Namespace& space = tiers.store->session().space();
+    const auto name = [&](uint32_t n) {
+      return tiers.node->blocks().stripes.name(key_of(n), space);
+    };
+    const auto move = [&](uint32_t number) {
+      const TierBlock block = index.find_demoted(name(number)).value();
+      Tier::Room room;
+      REQUIRE(wait_until([&] {
+        if (room.memory.empty()) room = index.tier()->reserve(kLength, space, true);
+        return !room.memory.empty();
+      }));
+      std::ranges::copy(payload(number, 1, kLength), room.memory.data());
+      index.move(block, room.ref, block.record);
+    };
+    const auto meanwhile = [&](size_t item, const BlockRecord&, auto) {
+      if (item > 0) return;
+      move(1);
+      CHECK(tiers.store->apply(KeyOperation::kRemove, keys_of(2, 1)) == 1);
+    };
+    const CallLimits limits{monotonic_now() + 10'000 * kMillisecond};
+    const size_t promoted = tiers.node->promoter()
+                                .promote(keys_of(0, 3), space, false, limits, meanwhile)
+                                .entries.size();
+    CHECK(promoted == 2);
+    CHECK(tiers.count(0, 3) == 2);
+  });
+}
+
 TEST_CASE("a removal and a clear reach a tier's blocks") {
   on_every_tier([](Tiers& tiers) {
     std::map<uint32_t, TierKind> view;

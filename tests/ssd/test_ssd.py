@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import os
 import random
 import signal
@@ -64,6 +65,20 @@ def test_what_memory_has_no_room_for_is_read_from_the_disk(reopen: Open) -> None
     assert usage.ssd_blocks >= 744
     assert usage.ssd_read_bytes > 0
     assert usage.ssd_on
+    store.audit()
+
+
+@pytest.mark.parametrize("policy", ["lru", "adaptive"])
+def test_a_get_does_not_push_its_own_blocks_off_a_full_disk(reopen, policy):
+    """Its promotions demote other blocks, whose room comes from the oldest regions."""
+    store = reopen(ssd_capacity="32MiB", policy=policy)
+    put(store, wanted := names(1500))
+    assert store.settle()
+    leaving = 3 * MIB // BLOCK  # These regions may have been given up already.
+    oldest = list(itertools.compress(wanted, store.exists(wanted)))[leaving:][:200]
+    back = np.zeros((len(oldest), BLOCK), np.uint8)
+    assert store.get(oldest, back).ok
+    assert back.tobytes() == b"".join(map(block, oldest))
     store.audit()
 
 
