@@ -33,8 +33,8 @@ def test_it_passes_if_every_step_does():
         "bash() { return 1; }",  # the engines' set-up
         'python() { [ "$1" != tests/support/releases.py ]; }',
         "analyse_cpp() { return 1; }",
-        'native() { [ "$1 $2" != "all thread" ]; }',
-        'native() { [ "$1 $2" != "check thread" ]; }',
+        'native() { [ "$1" != all ]; }',
+        'make() { [ "${*: -1}" != "SEEDS=--seed 1 --count 2" ]; }',
         'native() { [ "$1 $2" != "check address,undefined" ]; }',
         'checked_pytest() { [ -z "${KVSTORE_VLLM_PYTHON-}" ]; }',
     ],
@@ -70,7 +70,7 @@ def test_a_failed_run_leaves_nothing_running(tmp_path):
 
 @pytest.mark.slow
 def test_the_long_check_runs_all_parts_or_those_that_are_named():
-    parts = {"engines", "peers", "soaks", "drill", "simulation", "hosts", "aarch64"}
+    parts = {"engines", "peers", "soaks", "races", "drill", "simulation", "hosts", "aarch64"}
 
     def steps(done):
         assert done.returncode == 0, done.stderr
@@ -78,6 +78,7 @@ def test_the_long_check_runs_all_parts_or_those_that_are_named():
 
     assert steps(run_ci(script="long")) == parts
     assert run_ci("make() { return 1; }", "long", "simulation").returncode == 1
+    assert run_ci('native() { [ "$2" != thread ]; }', "long", "races").returncode == 1
     assert steps(run_ci(script="long", parts="peers aarch64")) == {"peers", "aarch64"}
     assert run_ci("checked_pytest() { return 1; }", "long", "soaks").returncode == 1
     for engine in ("vllm", "sglang"):
