@@ -208,11 +208,10 @@ TEST_CASE(
   on_every_tier([](Tiers& tiers) {
     TierIndex& index = tiers.node->blocks().tier_index;
     const Namespace& space = tiers.store->session().space();
-    const auto name = [&](uint32_t n) {
-      return tiers.node->blocks().stripes.name(key_of(n), space);
-    };
     const auto move = [&](uint32_t number) {
-      const TierBlock block = index.find_demoted(name(number)).value();
+      const BlockKey key = key_of(number);
+      const TierBlock block =
+          index.find_demoted(tiers.node->blocks().stripes.name(key, space)).value();
       Tier::Room room;
       REQUIRE(wait_until([&] {
         if (room.memory.empty()) room = index.tier()->reserve(kLength, space, true);
