@@ -252,23 +252,32 @@ void Rails::moved(size_t rail, Flow flow, uint64_t bytes, Nanos took) {
   one.measured_at[index_of(flow)] = monotonic_now();
 }
 
+Rails::Rail* Rails::unbound(const Address& address) {
+  const auto at = std::ranges::find_if(rails_, [&](const Rail& rail) {
+    return !rdma_ && rail.via == Via{} && rail.address.text() == address.text();
+  });
+  return at == rails_.end() ? nullptr : &*at;
+}
+
+Rails::Rail& Rails::add_unbound(const Address& address) {
+  Rail* const known = unbound(address);
+  return known != nullptr ? *known
+                          : rails_.emplace_back(Rail{.address = address, .is_spare = true});
+}
+
 // One lost packet may look like a stall. So the first probe comes at once, and only a second
 // failure is worth a warning. An RDMA NIC repeats packets itself, and its probe takes long.
 bool Rails::fail(size_t rail, const std::string& why, bool hopeless) {
   const std::lock_guard lock(mutex_);
   const Address address = rails_[rail].address;
-  const auto is_its_spare = [&](const Rail& other) {
-    return other.via == Via{} && other.address.text() == address.text();
-  };
-  const auto spare = rdma_ ? rails_.end() : std::ranges::find_if(rails_, is_its_spare);
   // The fault may be at the node's end. Nothing else would notice that of a spare.
-  if (spare != rails_.end() && spare->up && rails_[rail].up) spare->is_unchecked = true;
+  if (Rail* const spare = unbound(address); spare != nullptr && spare->up && rails_[rail].up)
+    spare->is_unchecked = true;
   rails_[rail].is_unchecked = false;
   if (!rdma_ && !other_is_up(rail)) {
+    for (const Address& other : addresses_) add_unbound(other);  // Probes try them.
     if (rails_[rail].via == Via{}) return false;
-    (spare != rails_.end() ? *spare
-                           : rails_.emplace_back(Rail{.address = address, .is_spare = true}))
-        .up = true;
+    add_unbound(address).up = true;
   }
   Rail& one = rails_[rail];
   const Nanos now = monotonic_now();
@@ -292,7 +301,10 @@ void Rails::works(size_t rail, const std::string& nic) {
   const std::lock_guard lock(mutex_);
   Rail& one = rails_[rail];
   one.is_unchecked = false;
-  if (std::exchange(one.up, true)) return;
+  if (one.up) return;
+  // A spare that was the last one up has stayed up, whether it works or not.
+  for (Rail& other : rails_) other.is_unchecked |= other.is_spare && other.up;
+  one.up = true;
   one.proven = true;
   one.unreported = false;
   one.up_since = monotonic_now();

@@ -81,6 +81,8 @@ class Rails {
   };
   // REQUIRES (all): mutex_ held.
   void adopt(std::vector<NicChoice> choices);
+  Rail* unbound(const Address& address);      // It takes the kernel's route, and may be null.
+  Rail& add_unbound(const Address& address);  // as a spare, unless there is one
   std::vector<size_t> nearest() const;
   bool other_is_up(size_t rail) const;
   static double fresh_rate(const Rail& rail, Flow flow);

@@ -89,8 +89,8 @@ std::vector<Window::Piece> take_reads(std::span<iovec> pieces, std::deque<Extent
   return reads;
 }
 
-// A copy takes the NIC that a client on this host would take to that address. The last try
-// takes the kernel's route.
+// A copy takes the NIC that a client on this host would take to that address. A second round
+// takes the kernel's routes.
 Via via_for(const Pulls::Pull& pull) {
   if (pull.failovers >= pull.order.paths.size()) return {};
   std::vector<Address> addresses;

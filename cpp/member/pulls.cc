@@ -146,8 +146,9 @@ void Pulls::end(Pull pull, End end, const wire::Pulled& pulled, Nanos now) {
     paused_until_ = std::max(now + node_.replication().pace(bytes, now), pull.asked_at + of_source);
     if (pull.order.keys.empty()) return finish(pull);
   }
+  // Each address is tried by its own NIC, and then by the kernel's route.
   const bool fails_over = end == End::kPathFailed && pull.has_other_paths() &&
-                          pull.failovers++ < pull.order.paths.size();
+                          ++pull.failovers < 2 * pull.order.paths.size();
   if (fails_over) ++path_turn_;
   const uint64_t source = pull.order.epoch;
   queue_.push_front(std::move(pull));

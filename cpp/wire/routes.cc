@@ -83,9 +83,10 @@ std::optional<Routes::Route> Routes::to(const std::string& ip, const std::string
 }
 
 bool stands_alone(const LocalAddress& local) {
-  const int arp_ignore = is_ipv6(local.ip) ? 0 : ipv4_setting(local.nic, "arp_ignore");
-  return is_ipv6(local.ip) ||
-         ((arp_ignore == 1 || arp_ignore == 2) && ipv4_setting(local.nic, "rp_filter") != 1);
+  if (is_ipv6(local.ip)) return true;
+  const int arp_ignore = ipv4_setting(local.nic, "arp_ignore");
+  return (arp_ignore == 1 || arp_ignore == 2) && ipv4_setting(local.nic, "arp_announce") == 2 &&
+         ipv4_setting(local.nic, "rp_filter") != 1;
 }
 
 void answer_by_own_nic(int socket) {

@@ -4,6 +4,7 @@ Each test runs as a program in a network of its own: `python test_fabrics.py NAM
 """
 
 import ctypes
+import itertools
 import os
 import sys
 import time
@@ -101,6 +102,16 @@ def calls_take_the_kernels_route_once_all_paths_fail(fabric):
     assert nics_in_use(fabric, store)[0] == {0}
 
 
+def the_kernels_route_leads_to_the_address_that_is_left(fabric):
+    fabric.node(listen=["0.0.0.0:7400"], advertise="far1,far2", dram=32 * MIB)
+    store = connected(fabric, fabric.addresses()[1])
+    until(lambda: states(store) == ["active"] * 2)
+    run("ip link set near2 down")
+    until(lambda: round_trip(store, 1) or "down" in states(store), 30)
+    run("ip address flush dev far1", far=True)
+    until(lambda: store.put(keys_of(store, 9), bytes_of(9), timeout=1).ok, 20)
+
+
 def a_dead_node_is_known_at_once_although_its_first_link_is_down(fabric):
     node = fabric.node(listen=["0.0.0.0:7400"], advertise="far1,far2,far3", dram=32 * MIB)
     store = connected(fabric, fabric.addresses()[1])
@@ -110,9 +121,15 @@ def a_dead_node_is_known_at_once_although_its_first_link_is_down(fabric):
     assert set(store.get(keys_of(store, 1), bytes_of(1).copy())) == {kvstore.Status.UNAVAILABLE}
 
 
-def a_flat_subnet_with_default_settings_works_over_one_nic(fabric):
-    for far in (False, True):
-        run("sysctl -qw net.ipv4.conf.all.arp_ignore=0 net.ipv4.conf.all.arp_announce=0", far=far)
+def a_flat_subnet_that_announces_any_address_works_over_one_nic(fabric):
+    a_flat_subnet_with_default_settings_works_over_one_nic(fabric, ["arp_announce"])
+
+
+def a_flat_subnet_with_default_settings_works_over_one_nic(
+    fabric, settings=("arp_ignore", "arp_announce")
+):
+    for far, name in itertools.product((False, True), settings):
+        run(f"sysctl -qw net.ipv4.conf.all.{name}=0", far=far)
     fabric.node(listen=["0.0.0.0:7400"], advertise="far1,far2,far3", dram=32 * MIB)
     store = connected(fabric, fabric.addresses()[1])
     round_trip(store, 1)
@@ -200,6 +217,8 @@ SLOW = {
     a_link_that_was_down_carries_blocks_again: (DESTINATION, SOURCE, FLAT),
     a_nic_with_a_new_address_carries_blocks_again: (DESTINATION,),
     calls_take_the_kernels_route_once_all_paths_fail: (DESTINATION,),
+    the_kernels_route_leads_to_the_address_that_is_left: (DESTINATION,),
+    a_flat_subnet_that_announces_any_address_works_over_one_nic: (FLAT,),
     a_dead_node_is_known_at_once_although_its_first_link_is_down: (SOURCE,),
     a_flat_subnet_with_default_settings_works_over_one_nic: (FLAT,),
     a_node_with_one_address_is_reached_by_the_chosen_nics: (SOURCE,),
