@@ -45,8 +45,8 @@ class PlannedOrder {
   void erase(const LockedStripe& stripe, uint32_t id);
   void read(const LockedStripe& stripe, uint32_t id);
   void protect(const LockedStripe& stripe, uint32_t id);  // It shares the grace of the next put.
-  // A put touches its head, also on other nodes. The blocks up to some depth share its grace, in
-  // either tier.
+  // A put names its head, whose blocks up to some depth share its grace, in either tier. A client's
+  // touch has no such bound, since it may stand for a put of held blocks.
   bool shares_grace(Stamp stamp, uint64_t length) const {
     return static_cast<uint16_t>(~stamp) * length < head_bytes_max_;
   }

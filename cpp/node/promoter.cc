@@ -35,6 +35,7 @@ struct Promoter::Promotion {
   TierBlock block;
   Stamp stamp = 0;
   Pool::Taken slot;
+  bool done = false;
 };
 
 // Releases the claims when the promotion ends, also on failure.
@@ -57,7 +58,7 @@ Promoter::Leases Promoter::promote(KeySpan keys, const Namespace& space, bool ru
   const uint64_t batch = blocks_.clock.next(monotonic_now());
   std::vector<Promotion> promotions;
   std::vector<size_t> elsewhere;  // Other calls are promoting these.
-  for (size_t i = 0; i < keys.size(); ++i) {
+  const auto find = [&](size_t i) {
     const BlockName name = blocks_.stripes.name(keys[i], space);
     const Stamp stamp = make_stamp(batch, i);
     // The whole batch is leased, so that a promotion does not evict another block of it.
@@ -67,11 +68,22 @@ Promoter::Leases Promoter::promote(KeySpan keys, const Namespace& space, bool ru
       promotions.push_back({i, leases.entries.size(), name, std::move(*block), stamp, {}});
     } else if (block || table.holds(keys[i], space)) {
       elsewhere.push_back(i);
-    } else if (run) {
-      break;
+    } else {
+      return false;
     }
+    return true;
+  };
+  for (size_t i = 0; i < keys.size(); ++i) {
+    if (!find(i) && run) break;
   }
   promote_claimed(promotions, limits, on_read, &leases);
+  // A block that the tier has rewritten meanwhile is read once more, from its new place.
+  for (const Promotion& one : std::exchange(promotions, {})) {
+    if (one.done || limits.passed()) continue;
+    const auto block = blocks_.tier_index.find_demoted(one.name);
+    if (block && block->ref != one.block.ref) find(one.item);
+  }
+  if (!promotions.empty()) promote_claimed(promotions, limits, on_read, &leases);
   for (const size_t i : elsewhere) {
     const BlockName name = blocks_.stripes.name(keys[i], space);
     std::unique_lock lock(mutex_);
@@ -104,12 +116,13 @@ void Promoter::promote_claimed(std::vector<Promotion>& promotions, const CallLim
     return count;
   };
   const auto take = [&](size_t i, std::span<const uint8_t> bytes, bool lost) {
-    const Promotion& one = promotions[i];
+    Promotion& one = promotions[i];
     if (bytes.empty() || !fill_slot(segment_.data(), one.slot, one.block.record, bytes)) {
       blocks_.table.abort(one.slot.slot);
       if ((lost || !bytes.empty()) && blocks_.tier_index.lose(one.block, false))
         blocks_.table.counters().corrupt.fetch_add(1, std::memory_order_relaxed);
     } else if (commit(one)) {
+      one.done = true;
       tier.touch(one.block.ref, 0, 0, true);
       const auto here = blocks_.table.lease(one.name, one.stamp, false);
       if (here) leases->entries.push_back(here->entry);

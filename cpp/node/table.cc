@@ -63,8 +63,7 @@ Status BlockTable::insert(Committing& block, bool inherited, EntryRef* leased) {
     drop(stripe, id, Reason::kCleared);  // The sweep of a clear has not reached it yet.
   }
   const auto in_tier = tier_index_.find(stripe, name);
-  // The tier may have moved a block since it was read, or hold a later put of other bytes.
-  if (in_tier && in_tier != block.from && (inherited || block.from)) {
+  if (inherited && in_tier) {  // That may be a later put of other bytes.
     const auto copy = tier_index_.tier()->find(*in_tier);
     if (copy && std::ranges::equal(copy->record.parts, block.parts)) block.from = in_tier;
   }

@@ -220,10 +220,11 @@ TEST_CASE(
       std::ranges::copy(payload(number, 1, kLength), room.memory.data());
       index.move(block, room.ref, block.record);
     };
-    const auto meanwhile = [&](size_t item, const BlockRecord&, auto) {
-      if (item > 0) return;
-      move(1);
-      CHECK(tiers.store->apply(KeyOperation::kRemove, keys_of(2, 1)) == 1);
+    const auto meanwhile = [&, first = true](size_t item, const BlockRecord&, auto) mutable {
+      if (!std::exchange(first, false)) return;
+      const auto number = static_cast<uint32_t>(item);
+      move((number + 1) % 3);
+      CHECK(tiers.store->apply(KeyOperation::kRemove, keys_of((number + 2) % 3, 1)) == 1);
     };
     const CallLimits limits{monotonic_now() + 10'000 * kMillisecond};
     const size_t promoted = tiers.node->promoter()
