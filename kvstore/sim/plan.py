@@ -115,6 +115,25 @@ def sizes_for(trace: Sequence[Request], token_bytes: int, today_bytes: int) -> l
     return sorted({*halves, today_bytes} - {0})
 
 
+def _hit_ratio(
+    trace: Sequence[Request], policy: str, token_bytes: int, dram_bytes: int, ssd_bytes: int
+) -> float:
+    """Only adaptive steers an SSD tier, and the tier holds less the more of it is reused.
+
+    A block that is hit keeps its copy on the SSD, or leaves a hole there when it is written
+    again. That happens after half of the copy's life, so at least half of the SSD counts.
+    """
+    name = policy if ssd_bytes <= dram_bytes or policy == "adaptive" else "lru"
+
+    def replay(ssd_share: float) -> float:
+        size = dram_bytes + int(ssd_bytes * ssd_share)
+        blocks = max(1, size // (token_bytes * trace[0].block_tokens))
+        return replay_cache(trace, name, blocks).token_hit_ratio
+
+    at_most = replay(1)
+    return replay(max(0.5, 1 - at_most)) if ssd_bytes else at_most
+
+
 def plan_of_trace(
     trace: Sequence[Request],
     policy: str,
@@ -124,14 +143,14 @@ def plan_of_trace(
     on_ssd: bool,
     advance: Callable[[], None] = lambda: None,
 ) -> Plan:
-    """`today` are the bytes of DRAM and of SSD, or zeros. Only adaptive steers an SSD tier."""
+    """`today` are the bytes of DRAM and of SSD, or zeros."""
     other = NODE_POLICY if policy == "lru" else "lru"
     sizes = []
     for total in sizes_for(trace, token_bytes, sum(today)):
         dram, ssd = _tiers(total, today[0], on_ssd or today[1] > 0)
-        blocks = max(1, total // (token_bytes * trace[0].block_tokens))
-        names = [name if ssd <= dram or name == "adaptive" else "lru" for name in (policy, other)]
-        ratio, beside = (replay_cache(trace, name, blocks).token_hit_ratio for name in names)
+        ratio, beside = (
+            _hit_ratio(trace, name, token_bytes, dram, ssd) for name in (policy, other)
+        )
         sizes.append(Size(dram, ssd, ratio, total == sum(today), other_hit_ratio=beside))
         advance()
     summary = summarize(trace)

@@ -21,6 +21,7 @@ import kvstore
 from kvstore.replay.record import Recording
 from kvstore.replay.workload import Request, make_trace, read_trace, write_trace
 from kvstore.sim.cache import replay_cache
+from kvstore.sim.plan import plan_of_trace
 
 LLAMA = {"num_hidden_layers": 32, "num_attention_heads": 32, "hidden_size": 4096}
 LLAMA |= {"num_key_value_heads": 8, "torch_dtype": "bfloat16", "model_type": "llama"}
@@ -214,6 +215,28 @@ def test_a_plan_from_a_trace_names_the_cheapest_size(trace, tmp_path):
     assert ("today" in shown, "cost" in shown.splitlines()[1]) == (True, False)
     words = [each.text for each in ET.parse(tmp_path / "curve.svg").iter()]
     assert {"today", "64 GiB", "100%"} <= set(words)
+
+
+@pytest.mark.long
+@pytest.mark.trace
+@pytest.mark.parametrize(("name", "requests"), [("agent", 1500), ("conversation", 2000)])
+def test_a_traces_plan_beside_a_real_ssd_tier(tmp_path, trace_dir, name, requests):
+    trace, size = list(read_trace(trace_dir / f"{name}_trace.jsonl.gz"))[:requests], 32 << 10
+    spec, dram, ssd = kvstore.BlockSpec("m", block_bytes=size, block_tokens=1), 32 << 20, 64 << 20
+    blocks, hits = np.ones((64, size), np.uint8), 0
+    with kvstore.open(spec, dram=dram, ssd=tmp_path, ssd_capacity=ssd, timeout_s=60) as store:
+        for request in trace:
+            keys = store.keys(request.hash_ids)
+            hits += (held := store.match_prefix(keys).blocks)
+            for first in range(0, held, len(blocks)):
+                some = keys[first:held][: len(blocks)]
+                store.get(some, blocks[: len(some)])
+            for first in range(held, len(keys), 8):
+                chain = keys[: first + 8]
+                store.put(chain, blocks[: len(chain) - first], skip_blocks=first)
+    plan = plan_of_trace(trace, "lru", size // trace[0].block_tokens, (dram, ssd), on_ssd=True)
+    (today,) = [each.hit_ratio for each in plan.sizes if each.today]
+    assert today == pytest.approx(hits / sum(len(each.hash_ids) for each in trace), abs=0.05)
 
 
 def test_a_plan_shows_the_nodes_policy_beside_lru(tmp_path):
