@@ -1,4 +1,4 @@
-# Masters, nodes and the conductor:  docker build -f deploy/Dockerfile -t kvstore:0.4.0 .
+# Masters, nodes and the conductor:  docker build -f deploy/Dockerfile -t kvstore:0.5.0 .
 # An engine with the connector:      the same with --build-arg BASE=YOUR_VLLM_IMAGE --target installed
 # With --build-arg WHEEL=ready nothing is compiled: it takes what deploy/build_wheel.sh has put in dist/.
 # An RDMA NIC needs UCX 1.16 or later, which Debian has from 13 (trixie) on.

@@ -214,7 +214,10 @@ class GroupMatcher:
 
 
 class PendingMatch:
-    """A match over groups in the background. Made by `Store.match_groups_async`; one thread."""
+    """A match over groups in the background, for one thread.
+
+    Only the store makes one, in `Store.match_groups_async`; the constructor is not public.
+    """
 
     def __init__(self, transfer: Transfer[GroupMatch]) -> None:
         self._transfer = transfer

@@ -85,17 +85,22 @@ class Filler {
   std::mt19937_64 random_;
 };
 
-uint16_t version_of(uint64_t seed) { return static_cast<uint16_t>(1 + seed % 3); }
+uint16_t version_of(uint64_t seed) { return static_cast<uint16_t>(1 + seed % kVersionMax); }
 
 template <class Message>
-Bytes filled(uint64_t seed) {
+Bytes filled(uint64_t seed, uint16_t version) {
   Message message;
   Filler filler(seed);
   message.fields(filler);
   if constexpr (requires { message.fields2(filler); }) message.fields2(filler);
   if constexpr (requires { message.fields3(filler); }) message.fields3(filler);
   if constexpr (requires { message.fields4(filler); }) message.fields4(filler);
-  return encode(message, version_of(seed));
+  return encode(message, version);
+}
+
+template <class Message>
+Bytes filled(uint64_t seed) {
+  return filled<Message>(seed, version_of(seed));
 }
 
 }  // namespace
@@ -131,22 +136,24 @@ TEST_CASE("only wire 4 carries the keys of a pool's pieces") {
   CHECK(decode<Reached>(encode(sent, 3), 3).value().pieces.empty());
 }
 
-// The sums are those of release 0.3.0. A new message or field belongs to the next version.
-TEST_CASE("wires 1 to 3 are frozen") {
-  std::array<uint32_t, 3> sums{};
+// The sums are those of release 0.4.0. A new message or field belongs to the next version.
+TEST_CASE("wires 1 to 4 are frozen") {
+  std::array<uint32_t, 4> sums{};
   for_each_message([&](auto example) {
     using Message = decltype(example);
     const auto type = static_cast<uint16_t>(Message::kType);
-    for (uint64_t seed = 0; seed < 60; ++seed) {
-      if (version_of(seed) < first_version(Message::kType)) continue;
-      const Bytes bytes = filled<Message>(seed);
-      uint32_t& sum = sums[version_of(seed) - 1];
+    for (uint64_t seed = 0; seed < 80; ++seed) {
+      const auto version = static_cast<uint16_t>(seed < 60 ? 1 + seed % 3 : 4);
+      if (version < first_version(Message::kType)) continue;
+      const Bytes bytes = filled<Message>(seed, version);
+      uint32_t& sum = sums[version - 1];
       sum = crc32c(crc32c(sum, &type, sizeof type), bytes.data(), bytes.size());
     }
   });
   CHECK(sums[0] == 3164021456U);
   CHECK(sums[1] == 402397814U);
   CHECK(sums[2] == 2802671857U);
+  CHECK(sums[3] == 2363253952U);
 }
 
 TEST_CASE("a message cut short or with something behind it is none") {

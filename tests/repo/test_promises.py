@@ -28,6 +28,7 @@ GOLDEN = Path(__file__).resolve().parents[1] / "golden"
 CHART = GOLDEN.parents[1] / "deploy/helm/kvstore"
 IN_CI = pytest.param(LATEST, marks=pytest.mark.ci)
 RELEASES = [*list(COMMITS)[:-1], IN_CI]
+OUR_ARCHIVE = pytest.mark.filterwarnings("ignore:Python 3.14 will:DeprecationWarning")
 
 
 def promised(version):
@@ -55,20 +56,45 @@ def chart_values(schema, defaults, name="values"):
         yield from chart_values(below, defaults.get(key) or {}, f"{name}.{key}")
 
 
-def test_every_released_value_of_the_chart_is_still_there():
+@pytest.mark.parametrize("version", ["0.3.0", "0.4.0"])
+def test_every_released_value_of_the_chart_is_still_there(version):
     schema = json.loads((CHART / "values.schema.json").read_text())
     today = set(chart_values(schema, yaml.safe_load((CHART / "values.yaml").read_text())))
-    assert sorted(set((GOLDEN / "chart-0.3.0.txt").read_text().splitlines()) - today) == []
+    assert sorted(set((GOLDEN / f"chart-{version}.txt").read_text().splitlines()) - today) == []
 
 
-@pytest.mark.filterwarnings("ignore:Python 3.14 will:DeprecationWarning")  # The archive is ours.
+def unpack_ssd(version, folder):
+    with tarfile.open(GOLDEN / f"ssd-{version}.tar.xz") as archive:
+        archive.extractall(folder)
+
+
+def stored_state(stack, folder, place, version):
+    """The master's flag for a state file or an etcd that holds what the release has stored."""
+    if place == "file":
+        return f"--state={shutil.copy(GOLDEN / f'master-state-{version}.json', folder)}"
+    etcd = EtcdProcess(folder)
+    stack.callback(etcd.kill)
+    client = Etcd3Client(*etcd.address.split(":"), api_path="/v3/")
+    stack.callback(client.session.close)
+    client.session.trust_env = False
+    for key, value in json.loads((GOLDEN / f"etcd-{version}.json").read_text()).items():
+        client.put(key, value.encode("latin-1"))  # The file has one character for each byte.
+    return f"--etcd={etcd.url}"
+
+
+@OUR_ARCHIVE
 @pytest.mark.parametrize(
     ("version", "folders"),
-    [("0.1.0", "ssd"), ("0.2.0", "one two"), ("0.2.0", "two one"), ("0.3.0", "one two")],
+    [
+        ("0.1.0", "ssd"),
+        ("0.2.0", "one two"),
+        ("0.2.0", "two one"),
+        ("0.3.0", "one two"),
+        ("0.4.0", "one two"),
+    ],
 )
 def test_the_ssd_folders_of_a_release_open_whole(tmp_path, version, folders):
-    with tarfile.open(GOLDEN / f"ssd-{version}.tar.xz") as archive:
-        archive.extractall(tmp_path)
+    unpack_ssd(version, tmp_path)
     ssd = [tmp_path / name for name in folders.split()]
     with kvstore.open(versioned_client.SPEC, ssd=ssd, **versioned_client.SSD) as store:
         usage, fillers = store.usage(), versioned_client.fillers() if len(ssd) > 1 else {}
@@ -83,24 +109,14 @@ def test_the_ssd_folders_of_a_release_open_whole(tmp_path, version, folders):
 
 
 @pytest.mark.parametrize("place", ["file", "etcd"])
-@pytest.mark.parametrize("version", ["0.2.0", "0.3.0"])
+@pytest.mark.parametrize("version", ["0.2.0", "0.3.0", "0.4.0"])
 def test_a_master_starts_with_the_state_that_the_release_has_stored(tmp_path, place, version):
     """The release has cleared a namespace twice, and has set two tenants' quotas.
-    0.3.0 has also revoked alice's first token.
+    From 0.3.0 on it has also revoked alice's first token.
     """
     file = write_private(tmp_path / "token", "secret")
     with ExitStack() as stack:
-        if place == "file":
-            flag = f"--state={shutil.copy(GOLDEN / f'master-state-{version}.json', tmp_path)}"
-        else:
-            etcd = EtcdProcess(tmp_path)
-            stack.callback(etcd.kill)
-            client = Etcd3Client(*etcd.address.split(":"), api_path="/v3/")
-            stack.callback(client.session.close)
-            client.session.trust_env = False
-            for key, value in json.loads((GOLDEN / f"etcd-{version}.json").read_text()).items():
-                client.put(key, value)
-            flag = f"--etcd={etcd.url}"
+        flag = stored_state(stack, tmp_path, place, version)
         master = MasterProcess(tmp_path, flag, f"--token-file={file}")
         stack.callback(master.kill)
         node = stack.enter_context(NodeProcess(tmp_path, master=master.address, token_file=file))
@@ -121,6 +137,25 @@ def test_a_master_starts_with_the_state_that_the_release_has_stored(tmp_path, pl
         "alice": {"dram": 1 << 30, "ssd": 2 << 40, "pinned": MIB},
         "team@b.2": {"dram": None, "ssd": 0, "pinned": None},
     }
+
+
+@OUR_ARCHIVE
+@pytest.mark.parametrize("place", ["file", "etcd"])
+def test_a_node_applies_the_removal_that_the_release_has_stored_for_it(tmp_path, place):
+    """The node that had these folders was forgotten, and then "filler 0" was removed."""
+    unpack_ssd("0.4.0", tmp_path)
+    fillers = versioned_client.fillers()
+    del fillers["filler 0"]
+    disks = {"ssd": [tmp_path / "one", tmp_path / "two"], "ssd_capacity": "128MiB"}
+    with ExitStack() as stack:
+        master = MasterProcess(tmp_path, stored_state(stack, tmp_path, place, "0.4.0"))
+        stack.callback(master.kill)
+        node = NodeProcess(tmp_path, dram=16 * MIB, master=master.address, **disks)
+        stack.enter_context(node)
+        with kvstore.connect(node.address, versioned_client.NAMED, timeout_s=30) as named:
+            until(lambda: all(named.exists(list(fillers))))
+            assert_holds(named, fillers)
+            assert not any(named.exists(["filler 0"]))
 
 
 @pytest.fixture(params=RELEASES)

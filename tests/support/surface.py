@@ -10,6 +10,7 @@ import enum
 import functools
 import importlib.machinery
 import inspect
+import re
 import sys
 import types
 from pathlib import Path
@@ -40,6 +41,23 @@ ADAPTERS = {  # with the names that users write; none stands for the module's __
     "integrations.mooncake": (),
     "compat.mooncake.store": ("MooncakeDistributedStore", "ReplicateConfig"),
 }
+# Their constructors take objects that the package does not export, so no program can call them.
+MADE_BY_THE_STORE = {
+    "GetResult",
+    "GroupCache",
+    "GroupMatch",
+    "Hit",
+    "LayerLoad",
+    "LayerSave",
+    "Match",
+    "PagedCache",
+    "PendingMatch",
+    "PutResult",
+    "Store",
+    "Transfer",
+    "Writing",
+}
+VARIABLE = r'"(KVSTORE_[A-Z_]+)"'  # The source names an environment variable so.
 
 
 def arguments(name, call):
@@ -241,12 +259,31 @@ def since_0_3():
     )
 
 
+def since_0_4():
+    """The constructors of the other classes that users make, and the adapters' modules that
+    engines' configurations name.
+    """
+    for name in kvstore.__all__:
+        kind = getattr(kvstore, name)
+        is_plain = isinstance(kind, type) and not issubclass(kind, BaseException | enum.Enum)
+        if is_plain and name not in MADE_BY_THE_STORE:
+            yield from arguments(f"kvstore.{name}", kind)
+    for name, member in (("vllm.tier", "KvstoreTier"), ("vllm.plugin", "register")):
+        module = importlib.import_module(f"kvstore.integrations.{name}")
+        yield f"{module.__name__}.{getattr(module, member).__name__}"
+    package = Path(kvstore.__file__).parent
+    for source in package.rglob("*.py"):
+        yield from (f"variable {name}" for name in re.findall(VARIABLE, source.read_text()))
+
+
 def surface():
     lines = {*library(), *flags(typer.main.get_command(app)), *metrics_and_routes(), *grpc()}
     if kvstore.__version__ != "0.1.0":
         lines |= {*metrics_of_daemons(), *adapters()}
     if kvstore.__version__ not in ("0.1.0", "0.2.0"):
         lines |= {*since_0_3()}
+    if kvstore.__version__ not in ("0.1.0", "0.2.0", "0.3.0"):
+        lines |= {*since_0_4()}
     return sorted(lines)
 
 
