@@ -1,7 +1,7 @@
 """Prefill and decode on two vLLM engines of this host: `python examples/disaggregated/run.py`.
 
 It starts a master, two nodes, the engines and the conductor, sends a few chats, and prints where
-each turn ran. It needs `llm-kvstore[serve]`, and vLLM with kvstore installed beside it. With two
+each turn ran. It needs the extra `serve`, and vLLM with kvstore installed beside it. With two
 GPUs each engine takes one, a single GPU is shared, and on a CPU each has half of the cores.
 With `--prefill-stages 2` the prefill engine is a pipeline, which takes a GPU for each stage.
 """

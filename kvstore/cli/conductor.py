@@ -207,7 +207,7 @@ def serve_command(
         except ModuleNotFoundError as error:
             if error.name != "aiohttp":
                 raise
-            raise InvalidArgument("aiohttp is missing: pip install 'llm-kvstore[serve]'") from None
+            raise InvalidArgument("aiohttp is missing: pip install aiohttp") from None
         options = ServeOptions(
             engines=tuple(engine or ()),
             prefill=tuple(prefill or ()),

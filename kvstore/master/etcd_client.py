@@ -60,7 +60,7 @@ class EtcdClient:
             from etcd3gw import Etcd3Client
             from etcd3gw.exceptions import Etcd3Exception
         except ImportError:
-            raise InvalidArgument("--etcd needs etcd3gw: pip install 'llm-kvstore[etcd]'") from None
+            raise InvalidArgument("--etcd needs etcd3gw: pip install etcd3gw") from None
         for file in tls:
             if file is not None and not file.is_file():
                 raise InvalidArgument(f"{file} is no file")
