@@ -1,56 +1,26 @@
-"""Builds the extension `kvstore._core` from cpp/; all else is declared in pyproject.toml.
+"""Builds the extension `kvstore._core` by CMakeLists.txt; all else is declared in pyproject.toml.
 
 KVSTORE_SANITIZE=address|undefined|thread (a comma joins them) and KVSTORE_DEBUG=1 change how;
 CXX, CFLAGS and LDFLAGS mean what they always do. CONTRIBUTING.md shows each in use.
 """
 
 import os
+import subprocess
 import sys
-import tempfile
-from concurrent.futures import ThreadPoolExecutor
-from functools import partial
+import sysconfig
 from pathlib import Path
 
+import cmake
+import ninja
 import pybind11
 from setuptools import Extension, setup
 from setuptools.command.build_ext import build_ext
 from setuptools.command.build_py import build_py
-from setuptools.errors import CompileError, LinkError, PlatformError
+from setuptools.errors import CompileError, PlatformError
 
-COMPILE_ARGS = [
-    "-std=c++20",
-    "-fvisibility=hidden",
-    "-Wall",
-    "-Wextra",
-    "-Wshadow",
-    "-Wno-subobject-linkage",  # it is meant for headers; here sources are included (whole_folders)
-    f"-isystem{pybind11.get_include()}",
-]
-# No -march: one build runs everywhere, faster instructions are chosen at run time.
-RELEASE_ARGS = ["-O3"]
-if "-g" not in os.environ.get("CFLAGS", "").split():  # Python's own flags may say it unasked,
-    RELEASE_ARGS.append("-g0")  # and it makes the extension many times larger
-DEBUG_ARGS = ["-O0", "-g", "-UNDEBUG", "-D_GLIBCXX_ASSERTIONS"]
-SANITIZE_ARGS = ["-O1", "-g", "-UNDEBUG", "-fno-omit-frame-pointer", "-fno-sanitize-recover=all"]
+CMAKE, NINJA = Path(cmake.CMAKE_BIN_DIR, "cmake"), Path(ninja.BIN_DIR, "ninja")
 SANITIZERS = {"address", "undefined", "thread"}
-
-# Uses the language and the library from C++20, and Python's own headers.
-PROBE = """
-#include <Python.h>
-#include <bit>
-#include <span>
-static_assert(__cplusplus >= 202002L);
-int probe(std::span<const unsigned> words) { return std::popcount(words[0]); }
-"""
-# Many reads in flight by one system call; without it the SSD tier uses threads. Linked statically,
-# so that the extension runs where it is not installed. deploy/build_wheel.sh sets
-# KVSTORE_SHARED_LIBURING, since it puts the shared library into the wheel.
-PROBE_IO_URING = """
-#include <liburing.h>
-int probe() { io_uring ring; return io_uring_queue_init(1, &ring, 0); }
-"""
-IO_URING_LIBRARY = "-luring" if os.environ.get("KVSTORE_SHARED_LIBURING") else "-l:liburing.a"
-PROBE_FAILED = """
+NO_COMPILER = """
 
 kvstore is built from C++ and found no usable compiler. It needs
   - GCC 11, Clang 16 or newer (C++20), and
@@ -59,7 +29,7 @@ Debian, Ubuntu:  apt-get install g++ python3-dev
 Fedora, RHEL:    dnf install gcc-c++ python3-devel
 conda:           conda install cxx-compiler
 Another compiler than the default is chosen by CXX=... in the environment.
-The compiler's own words are above.
+CMake's own words are above.
 """
 
 
@@ -83,84 +53,55 @@ class BuildPython(build_py):
 
 
 class BuildCore(build_ext):
-    """Compiles the sources side by side, and says what to install where that cannot work."""
+    """Runs CMake and Ninja in a folder that stays, so that the next install compiles only changes.
 
-    def build_extensions(self):
-        if sys.platform != "linux":
-            raise PlatformError("kvstore runs on Linux only: its memory is made of memfds")
-        if "CXX" in os.environ:  # some setuptools compile C++ by CC
-            self.compiler.set_executable("compiler_so", [os.environ["CXX"], "-fPIC"])
-        self.probe()
-        version = self.distribution.get_version()
-        io_uring = self.has_io_uring()
-        print("SSD tier: io_uring" if io_uring else "SSD tier: threads (liburing-dev is not there)")
-        for ext in self.extensions:
-            ext.define_macros.append(("KVSTORE_VERSION", f'"{version}"'))
-            if io_uring:
-                ext.define_macros.append(("KVSTORE_IO_URING", None))
-                ext.extra_link_args.append(IO_URING_LIBRARY)
-        super().build_extensions()
-
-    def probe(self):
-        with tempfile.TemporaryDirectory() as folder:
-            source = Path(folder, "probe.cc")
-            source.write_text(PROBE)
-            try:
-                self.compiler.compile(
-                    [str(source)],
-                    output_dir=folder,
-                    include_dirs=self.include_dirs,
-                    extra_postargs=["-std=c++20"],
-                )
-            except CompileError as error:
-                message = PROBE_FAILED.format(python=sys.version.split()[0])
-                raise CompileError(str(error) + message) from None
-
-    def has_io_uring(self):
-        with tempfile.TemporaryDirectory() as folder:
-            source = Path(folder, "probe.cc")
-            source.write_text(PROBE_IO_URING)
-            try:
-                objects = self.compiler.compile(
-                    [str(source)], output_dir=folder, extra_postargs=["-std=c++20", "-w"]
-                )
-                library = str(Path(folder, "probe.so"))
-                self.compiler.link_shared_object(
-                    objects, library, extra_postargs=[IO_URING_LIBRARY], target_lang="c++"
-                )
-            except (CompileError, LinkError):
-                return False
-        return True
+    An editable install compiles small units, which are quick after an edit. Any other compiles a
+    few large ones, which are quicker from scratch.
+    """
 
     def build_extension(self, ext):
-        with ThreadPoolExecutor(self.parallel or len(os.sched_getaffinity(0))) as pool:
-            for objects in pool.map(partial(self.compile_one, ext), self.whole_folders(ext)):
-                ext.extra_objects += objects
-        ext.depends += ext.sources  # what makes it link again
-        ext.sources = []
-        super().build_extension(ext)
+        if sys.platform != "linux":
+            raise PlatformError("kvstore runs on Linux only: its memory is made of memfds")
+        kind = "editable" if self.editable_mode or self.in_place else "release"
+        folder = Path("build", f"{kind}-{sysconfig.get_config_var('SOABI')}")
+        self.configure(folder, whole=kind == "release")
+        jobs = self.parallel or len(os.sched_getaffinity(0))
+        if subprocess.run([NINJA, "-C", folder, f"-j{jobs}", "_core"], check=False).returncode:
+            raise CompileError("the extension does not compile; the compiler's words are above")
+        target = Path(self.get_ext_fullpath(ext.name))
+        target.parent.mkdir(parents=True, exist_ok=True)
+        target.unlink(missing_ok=True)  # A running process may have mapped it.
+        self.copy_file(str(folder / "_core.so"), str(target))
+        if kind == "editable":  # clangd looks for it in build/.
+            commands = Path("build", "compile_commands.json")
+            commands.unlink(missing_ok=True)
+            commands.symlink_to(Path(folder.name, commands.name))
 
-    def whole_folders(self, ext):
-        """Each folder as one file, the longest first: headers are read once, not once a file."""
-        folders = {}
-        for source in ext.sources:
-            folders.setdefault(Path(source).parent, []).append(Path(source))
-        made = Path(self.build_temp, "whole")
-        made.mkdir(parents=True, exist_ok=True)
-        for folder in sorted(folders, key=lambda folder: -len(folders[folder])):
-            lines = [f'#include "{folder.name}/{source.name}"\n' for source in folders[folder]]
-            whole = made / f"{folder.name}.cc"
-            whole.write_text("".join(lines))
-            yield str(whole)
+    def run(self):
+        self.in_place = self.inplace  # setuptools clears `inplace` while it builds.
+        super().run()
 
-    def compile_one(self, ext, source):
-        return self.compiler.compile(
-            [source],
-            output_dir=self.build_temp,
-            macros=ext.define_macros,
-            include_dirs=ext.include_dirs,
-            extra_postargs=ext.extra_compile_args,
-        )
+    def configure(self, folder, *, whole):
+        includes = dict.fromkeys(map(sysconfig.get_path, ("include", "platinclude")))
+        flags = (os.environ.get(name, "") for name in ("CPPFLAGS", "CFLAGS", "CXXFLAGS"))
+        options = {
+            "CMAKE_MAKE_PROGRAM": NINJA,
+            "CMAKE_BUILD_TYPE": "",
+            "CMAKE_CXX_FLAGS": " ".join(flags),
+            "KVSTORE_WHOLE": whole,
+            "KVSTORE_SANITIZE": sanitizers(),
+            "KVSTORE_DEBUG": bool(os.environ.get("KVSTORE_DEBUG")),
+            "KVSTORE_SHARED_LIBURING": bool(os.environ.get("KVSTORE_SHARED_LIBURING")),
+            "KVSTORE_PYTHON_INCLUDE": ";".join(includes),
+            "KVSTORE_PYBIND11_INCLUDE": pybind11.get_include(),
+            "KVSTORE_VERSION": self.distribution.get_version(),
+        }
+        # Without its cache, CMake looks again at CXX, LDFLAGS and the installed libraries.
+        (folder / "CMakeCache.txt").unlink(missing_ok=True)
+        command = [CMAKE, "-S", ".", "-B", folder, "-G", "Ninja"]
+        command += [f"-D{name}={value}" for name, value in options.items()]
+        if subprocess.run(command, check=False).returncode:
+            raise CompileError(NO_COMPILER.format(python=sys.version.split()[0]))
 
 
 def sanitizers():
@@ -168,27 +109,10 @@ def sanitizers():
     if unknown := set(names) - SANITIZERS:
         known = ", ".join(sorted(SANITIZERS))
         raise SystemExit(f"KVSTORE_SANITIZE: {', '.join(sorted(unknown))} is none of {known}")
-    return names
+    return ",".join(names)
 
 
-def core():
-    compile_args, link_args = list(COMPILE_ARGS), []
-    if names := sanitizers():
-        compile_args += [*SANITIZE_ARGS, f"-fsanitize={','.join(names)}"]
-        link_args += [f"-fsanitize={','.join(names)}"]
-    elif os.environ.get("KVSTORE_DEBUG"):
-        compile_args += DEBUG_ARGS
-    else:
-        compile_args += RELEASE_ARGS
-    return Extension(
-        "kvstore._core",
-        sources=sorted(str(path) for path in Path("cpp").rglob("*.cc")),
-        depends=sorted(str(path) for path in Path("cpp").rglob("*.h")),
-        include_dirs=["cpp"],
-        extra_compile_args=compile_args,
-        extra_link_args=link_args,
-        language="c++",
-    )
-
-
-setup(ext_modules=[core()], cmdclass={"build_py": BuildPython, "build_ext": BuildCore})
+setup(
+    ext_modules=[Extension("kvstore._core", sources=[])],
+    cmdclass={"build_py": BuildPython, "build_ext": BuildCore},
+)

@@ -2,8 +2,8 @@
 
     python3 bench/gpu.py
 
-Needs a C++ compiler and NVIDIA's driver, no network and no installed package: it is made for a
-machine that is at hand for some minutes. It takes 1 GiB of the GPU's memory and 4 of the host's.
+Needs a C++ compiler, CMake and NVIDIA's driver, but no network and no installed package: it is for
+a machine that is at hand for some minutes. It takes 1 GiB of the GPU's memory and 4 of the host's.
 """
 
 from __future__ import annotations
@@ -12,12 +12,12 @@ import argparse
 import ctypes
 import os
 import platform
-import shlex
 import subprocess
 import sys
 import tempfile
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+
+from native_build import compiled
 
 ROOT = Path(__file__).resolve().parents[1]
 REPORT = ROOT / "docs" / "gpu-rdma.md"
@@ -27,21 +27,8 @@ ROUNDS = 5
 
 
 def build(folder: Path, optimize: str) -> Path:
-    """The core and the program, all sources side by side."""
-    compiler = shlex.split(os.environ.get("CXX", "g++"))
-    flags = ["-std=c++20", optimize, "-pthread", f"-I{ROOT / 'cpp'}"]
-    core = [path for path in (ROOT / "cpp").glob("*/*.cc") if path.parent.name != "python"]
-
-    def compile_one(source: Path) -> str:
-        target = folder / f"{source.parent.name}-{source.stem}.o"
-        subprocess.run([*compiler, *flags, "-c", source, "-o", target], check=True)
-        return str(target)
-
-    with ThreadPoolExecutor(os.cpu_count()) as pool:
-        objects = list(pool.map(compile_one, [ROOT / "bench" / "gpu.cc", *core]))
-    program = folder / "gpu"
-    subprocess.run([*compiler, *flags, *objects, "-ldl", "-o", program], check=True)
-    return program
+    """The core and the program."""
+    return Path(compiled(folder, "gpu", KVSTORE_OPTIMIZE=optimize))
 
 
 def require(library: str, advice: str) -> None:
@@ -72,7 +59,7 @@ def main() -> int:
     parser.add_argument(
         "--ucx", action="store_true", help="measure UCX too; KVSTORE_GPUDIRECT=1 makes it GPUDirect"
     )
-    parser.add_argument("--optimize", default="-O3", help="of the compiler")
+    parser.add_argument("--optimize", default="", help="one level for all sources, such as -O3")
     parser.add_argument("--report", type=Path, default=REPORT, help="the page to write")
     options = parser.parse_args()
     if options.mib < 1:

@@ -9,8 +9,6 @@ from __future__ import annotations
 
 import ctypes
 import itertools
-import os
-import shlex
 import subprocess
 import threading
 import time
@@ -134,16 +132,6 @@ def repeating(work: Callable[[], object]) -> Iterator[None]:
         thread.join()
     if failures:
         raise failures[0]
-
-
-def compiled(folder: Path, name: str, *flags: str) -> str:
-    """Builds a program of `native/`, with our checksums."""
-    here = Path(__file__).parent
-    values = [here.parent / f"cpp/values/{each}.cc" for each in ("crc32c", "copy_loop")]
-    command = [*shlex.split(os.environ.get("CXX", "g++")), "-O3", "-std=c++20"]
-    command += [f"-I{here.parent / 'cpp'}", here / f"native/{name}.cc", *values, *flags]
-    subprocess.run([*command, "-o", folder / name], check=True)
-    return str(folder / name)
 
 
 @contextmanager

@@ -13,7 +13,12 @@ fail() {
 version=${1:-$(python3 -c 'import sys; print("%d.%d" % sys.version_info[:2])')}
 [[ $# -le 2 && $version =~ ^3\.[1-9][0-9]$ ]] ||
   fail "usage: bash deploy/build_wheel.sh [PYTHON_VERSION [FOLDER]], with a version such as 3.12"
-[ "$(uname -sm)" = "Linux x86_64" ] || fail "it builds on Linux for x86-64 only; use pip wheel here"
+machine=$(uname -m)
+case $(uname -s)-$machine in
+  Linux-x86_64) platform=linux-64 ;;
+  Linux-aarch64) platform=linux-aarch64 ;;
+  *) fail "it builds on Linux for x86-64 and aarch64 only; use pip wheel here" ;;
+esac
 command -v micromamba >/dev/null || fail "micromamba is not on PATH; install it, or use pip wheel"
 
 root=$(realpath "$(dirname "${BASH_SOURCE[0]}")/..")
@@ -23,7 +28,7 @@ trap 'rm -rf "$work"' EXIT
 tools=$work/tools
 
 micromamba create --quiet --yes --prefix "$tools" --override-channels --channel conda-forge \
-  "python=$version" pip gxx_impl_linux-64=13 sysroot_linux-64=2.28 liburing patchelf
+  "python=$version" pip "gxx_impl_$platform=13" "sysroot_$platform=2.28" liburing patchelf
 export PATH=$tools/bin:$PATH
 unset PYTHONPATH KVSTORE_DEBUG KVSTORE_SANITIZE CPPFLAGS CXXFLAGS PIP_QUIET  # The build's log is read below.
 python -m pip install --quiet --root-user-action=ignore 'auditwheel>=6'
@@ -31,7 +36,7 @@ python -m pip install --quiet --root-user-action=ignore 'auditwheel>=6'
 # A copy, so that nothing from an earlier build in the clone gets into the wheel.
 mkdir "$work/source"
 tar -C "$root" -c --exclude='*.so' --exclude=__pycache__ \
-  pyproject.toml setup.py README.md THIRD_PARTY_NOTICES LICENSE cpp kvstore proto | tar -C "$work/source" -x
+  pyproject.toml setup.py CMakeLists.txt README.md THIRD_PARTY_NOTICES LICENSE cpp kvstore proto | tar -C "$work/source" -x
 
 cat >"$work/prelude.h" <<'C'
 // glibc 2.28 and its kernel headers lack these two names.
@@ -45,10 +50,8 @@ C
 # C++20 needs a newer libstdc++ than manylinux_2_28 promises, so the extension has its own. It
 # exports none of it, and so never mixes with the libstdc++ that torch has loaded.
 echo '{ global: PyInit__core; local: *; };' >"$work/exports"
-export CC=x86_64-conda-linux-gnu-gcc CXX=x86_64-conda-linux-gnu-g++
-export LDSHARED="$CXX -shared" LDCXXSHARED="$CXX -shared"
-export CFLAGS="-pthread -DNDEBUG -fstack-protector-strong -isystem $tools/include -include $work/prelude.h"
-export CXXFLAGS=$CFLAGS
+export CXX=$machine-conda-linux-gnu-g++
+export CFLAGS="-fstack-protector-strong -isystem $tools/include -include $work/prelude.h"
 export LDFLAGS="-L$tools/lib -static-libstdc++ -Wl,--version-script=$work/exports,-z,relro,-z,now -s -ldl"
 export KVSTORE_SHARED_LIBURING=1  # conda-forge has no static one.
 python -m pip wheel --verbose --no-deps --wheel-dir "$work/built" "$work/source" 2>&1 | tee "$work/log"
@@ -56,4 +59,4 @@ grep -q 'SSD tier: io_uring' "$work/log" || fail "the build did not find liburin
 
 # It checks the symbols' versions, copies liburing into the wheel, and removes the search path that
 # the compiler has written into the extension.
-auditwheel repair --plat manylinux_2_28_x86_64 --only-plat --wheel-dir "$out" "$work"/built/*.whl
+auditwheel repair --plat "manylinux_2_28_$machine" --only-plat --wheel-dir "$out" "$work"/built/*.whl

@@ -9,7 +9,8 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import numpy as np
-from harness import Run, compiled, connect, repeating, resident_bytes, spec_of, talking, timed
+from harness import Run, connect, repeating, resident_bytes, spec_of, talking, timed
+from native_build import compiled
 from pool import Pool
 
 import kvstore
@@ -97,10 +98,7 @@ def fleet(run: Run, nodes: int = 128, keys: int = 100_000_000, rate: int = 128) 
     The last rounds have a node's death, a join and a clear. It needs 3 GiB.
     """
     own_loopback()
-    cpp = Path(__file__).parents[2] / "cpp"
-    wire = [cpp / f"wire/{name}.cc" for name in ("wire", "sockets", "socket_io", "resolver")]
-    more = [cpp / f"{name}.cc" for name in ("client/link", "values/sha256", "wire/wire_tenants")]
-    program = compiled(run.folder, "fleet", "-O2", "-pthread", *map(str, wire + more))
+    program = compiled(run.folder, "fleet")
     nodes, blocks = run.scaled(nodes, 2), max(2048, keys // nodes // RANKS)
     with Pool(run.folder) as pool:
         pid = pool.master.process.pid

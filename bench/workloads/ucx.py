@@ -16,7 +16,8 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-from harness import LARGE, MEDIUM, MIB, Array, Run, compiled, connect, shape_name, spec_of, talking
+from harness import LARGE, MEDIUM, MIB, Array, Run, connect, shape_name, spec_of, talking
+from native_build import compiled
 
 from kvstore.replay.processes import running_node
 
@@ -175,8 +176,7 @@ def ucx(run: Run) -> None:
     if (found := importlib.util.find_spec("libucx")) is None:
         raise SystemExit("UCX is missing: pip install '.[ucx]'")
     home, random = Path(found.origin).parent, np.random.default_rng(1)
-    flags = (f"-I{home}/include", f"-L{home}/lib", "-lucp", "-lucs", f"-Wl,-rpath,{home}/lib")
-    program, ours = compiled(run.folder, "ucx", *flags), '`transport="ucx"`'
+    program, ours = compiled(run.folder, "ucx", KVSTORE_UCX_FOLDER=home), '`transport="ucx"`'
     for size, batch in (LARGE, MEDIUM):
         with ExitStack() as stack:
             sides: dict[str, Any] = {ours: Ours(stack, run.folder, size, batch)}

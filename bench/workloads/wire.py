@@ -23,7 +23,6 @@ from harness import (
     Ours,
     Run,
     aligned,
-    compiled,
     connect,
     latency_us,
     shape_name,
@@ -31,6 +30,7 @@ from harness import (
     talking,
     timed,
 )
+from native_build import compiled
 from nodes import NodeProcess, until
 
 import kvstore

@@ -9,7 +9,7 @@
 namespace kvstore {
 namespace {
 
-constexpr Nanos kSpin = kMillisecond / 20;  // before sleeping, where cores are free
+constexpr Nanos kReplySpin = kMillisecond / 20;  // before sleeping, where cores are free
 
 iovec piece_of(const void* data, size_t bytes) {
   return {const_cast<void*>(data), bytes};  // the kernel only reads what is sent
@@ -202,11 +202,11 @@ Io Link::noted(Io io) {
 
 Io Link::receive(wire::Type expected, const Deadline& wait) {
   static const bool may_spin = std::thread::hardware_concurrency() > 2;
-  if (may_spin && spin_paid_) spin_paid_ = spin_for_input(socket_.fd(), kSpin);
+  if (may_spin && spin_paid_) spin_paid_ = spin_for_input(socket_.fd(), kReplySpin);
   const Nanos began = may_spin && !spin_paid_ ? monotonic_now() : 0;
   Io io = look_ahead(wire::kHeaderBytes, wait);
   if (io != Io::kDone) return io;
-  if (began != 0) spin_paid_ = monotonic_now() - began < kSpin;
+  if (began != 0) spin_paid_ = monotonic_now() - began < kReplySpin;
   const auto header = wire::decode_header(ahead_.first<wire::kHeaderBytes>(), body_bytes_max_);
   if (!header) return Io::kLost;
   ahead_ = ahead_.subspan(wire::kHeaderBytes);

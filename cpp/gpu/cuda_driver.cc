@@ -4,49 +4,46 @@
 
 #include <mutex>
 
+#include "values/symbols.h"
+
 namespace kvstore {
 namespace {
 
-template <class Function>
-bool find(void* library, const char* name, Function** function) {
-  *function = reinterpret_cast<Function*>(dlsym(library, name));
-  return *function != nullptr;
-}
-
 bool find_all(void* library, CudaDriver* driver) {
-  find(library, "cuMemcpyBatchAsync", &driver->copy_batch);
-  find(library, "cuFlushGPUDirectRDMAWrites", &driver->see_card);
-  return find(library, "cuInit", &driver->init) &&
-         find(library, "cuDriverGetVersion", &driver->version) &&
-         find(library, "cuGetErrorString", &driver->error_text) &&
-         find(library, "cuDeviceGetCount", &driver->count) &&
-         find(library, "cuDeviceGetName", &driver->name) &&
-         find(library, "cuDeviceGetPCIBusId", &driver->bus_id) &&
-         find(library, "cuDevicePrimaryCtxRetain", &driver->retain_context) &&
-         find(library, "cuDevicePrimaryCtxRelease_v2", &driver->release_context) &&
-         find(library, "cuCtxPushCurrent_v2", &driver->push_context) &&
-         find(library, "cuCtxPopCurrent_v2", &driver->pop_context) &&
-         find(library, "cuThreadExchangeStreamCaptureMode", &driver->exchange_capture_mode) &&
-         find(library, "cuPointerGetAttribute", &driver->address_attribute) &&
-         find(library, "cuStreamCreateWithPriority", &driver->create_stream) &&
-         find(library, "cuStreamDestroy_v2", &driver->destroy_stream) &&
-         find(library, "cuStreamSynchronize", &driver->synchronize) &&
-         find(library, "cuEventCreate", &driver->create_event) &&
-         find(library, "cuEventDestroy_v2", &driver->destroy_event) &&
-         find(library, "cuEventRecord", &driver->record) &&
-         find(library, "cuEventQuery", &driver->query) &&
-         find(library, "cuMemHostAlloc", &driver->allocate_host) &&
-         find(library, "cuMemFreeHost", &driver->free_host) &&
-         find(library, "cuMemHostRegister_v2", &driver->register_host) &&
-         find(library, "cuMemHostUnregister", &driver->unregister_host) &&
-         find(library, "cuMemHostGetDevicePointer_v2", &driver->device_address) &&
-         find(library, "cuMemGetInfo_v2", &driver->memory_info) &&
-         find(library, "cuMemAlloc_v2", &driver->allocate) &&
-         find(library, "cuMemFree_v2", &driver->free) &&
-         find(library, "cuMemcpyAsync", &driver->copy) &&
-         find(library, "cuModuleLoadData", &driver->load_module) &&
-         find(library, "cuModuleGetFunction", &driver->find_kernel) &&
-         find(library, "cuLaunchKernel", &driver->launch);
+  find_symbol(library, "cuMemcpyBatchAsync", &driver->copy_batch);
+  find_symbol(library, "cuFlushGPUDirectRDMAWrites", &driver->see_card);
+  return find_symbol(library, "cuInit", &driver->init) &&
+         find_symbol(library, "cuDriverGetVersion", &driver->version) &&
+         find_symbol(library, "cuGetErrorString", &driver->error_text) &&
+         find_symbol(library, "cuDeviceGetCount", &driver->count) &&
+         find_symbol(library, "cuDeviceGetName", &driver->name) &&
+         find_symbol(library, "cuDeviceGetPCIBusId", &driver->bus_id) &&
+         find_symbol(library, "cuDevicePrimaryCtxRetain", &driver->retain_context) &&
+         find_symbol(library, "cuDevicePrimaryCtxRelease_v2", &driver->release_context) &&
+         find_symbol(library, "cuCtxPushCurrent_v2", &driver->push_context) &&
+         find_symbol(library, "cuCtxPopCurrent_v2", &driver->pop_context) &&
+         find_symbol(library, "cuThreadExchangeStreamCaptureMode",
+                     &driver->exchange_capture_mode) &&
+         find_symbol(library, "cuPointerGetAttribute", &driver->address_attribute) &&
+         find_symbol(library, "cuStreamCreateWithPriority", &driver->create_stream) &&
+         find_symbol(library, "cuStreamDestroy_v2", &driver->destroy_stream) &&
+         find_symbol(library, "cuStreamSynchronize", &driver->synchronize) &&
+         find_symbol(library, "cuEventCreate", &driver->create_event) &&
+         find_symbol(library, "cuEventDestroy_v2", &driver->destroy_event) &&
+         find_symbol(library, "cuEventRecord", &driver->record) &&
+         find_symbol(library, "cuEventQuery", &driver->query) &&
+         find_symbol(library, "cuMemHostAlloc", &driver->allocate_host) &&
+         find_symbol(library, "cuMemFreeHost", &driver->free_host) &&
+         find_symbol(library, "cuMemHostRegister_v2", &driver->register_host) &&
+         find_symbol(library, "cuMemHostUnregister", &driver->unregister_host) &&
+         find_symbol(library, "cuMemHostGetDevicePointer_v2", &driver->device_address) &&
+         find_symbol(library, "cuMemGetInfo_v2", &driver->memory_info) &&
+         find_symbol(library, "cuMemAlloc_v2", &driver->allocate) &&
+         find_symbol(library, "cuMemFree_v2", &driver->free) &&
+         find_symbol(library, "cuMemcpyAsync", &driver->copy) &&
+         find_symbol(library, "cuModuleLoadData", &driver->load_module) &&
+         find_symbol(library, "cuModuleGetFunction", &driver->find_kernel) &&
+         find_symbol(library, "cuLaunchKernel", &driver->launch);
 }
 
 }  // namespace

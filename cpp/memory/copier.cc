@@ -13,7 +13,7 @@ namespace {
 // engine.
 constexpr unsigned kThreadsMax = 4;
 constexpr unsigned kSocketThreads = 16;
-constexpr std::chrono::milliseconds kLook{50};
+constexpr std::chrono::milliseconds kCopierLook{50};
 
 }  // namespace
 
@@ -52,7 +52,7 @@ void Copier::run(size_t num_units, bool alone, const std::function<void(size_t)>
   for (size_t i = job.next.fetch_add(1); i < num_units; i = job.next.fetch_add(1)) work(i);
   std::unique_lock lock(mutex_);
   std::erase(jobs_, &job);  // nobody joins from here on
-  while (!left_.wait_for(lock, kLook, [&] { return job.num_inside == 0; })) {
+  while (!left_.wait_for(lock, kCopierLook, [&] { return job.num_inside == 0; })) {
     lock.unlock();
     Interrupt::look();  // the helpers' work sees it, and ends
     lock.lock();

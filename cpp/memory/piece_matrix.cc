@@ -16,7 +16,7 @@
 namespace kvstore {
 namespace {
 
-constexpr size_t kLineBytes = 64;
+constexpr size_t kCacheLineBytes = 64;
 
 enum class Way { kGather, kScatter, kScatterStreaming };
 
@@ -46,8 +46,8 @@ void copy_piece(uint8_t* piece, Ours* ours, size_t bytes) {
   if constexpr (way == Way::kGather) {
     std::memcpy(ours, piece, bytes);
   } else {
-    if (way == Way::kScatterStreaming && bytes % kLineBytes == 0 &&
-        reinterpret_cast<uintptr_t>(piece) % kLineBytes == 0) {
+    if (way == Way::kScatterStreaming && bytes % kCacheLineBytes == 0 &&
+        reinterpret_cast<uintptr_t>(piece) % kCacheLineBytes == 0) {
       for (size_t at = 0; at < bytes; at += 16) store16<true>(piece + at, ours + at);
     } else {
       std::memcpy(piece, ours, bytes);

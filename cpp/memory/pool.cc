@@ -10,7 +10,7 @@ namespace kvstore {
 namespace {
 
 // A broken rule of this file: going on would hand one piece of memory to two owners.
-void require(bool holds, const char* rule) {
+void require_in_pool(bool holds, const char* rule) {
   if (holds) return;
   fprintf(stderr, "kvstore: pool invariant broken: %s\n", rule);
   abort();
@@ -78,7 +78,7 @@ Pool::Pool(Segment& segment) : segment_(segment), frames_(segment.num_frames()) 
 void Pool::add_frames(uint32_t first, uint32_t count) {
   const std::lock_guard lock(mutex_);
   for (uint32_t frame = first; frame < first + count; ++frame) {
-    require(frames_[frame].kind == FrameKind::kAbsent, "a frame is added once");
+    require_in_pool(frames_[frame].kind == FrameKind::kAbsent, "a frame is added once");
     mark_frame_free(frame);
   }
   num_populated_ += count;
@@ -92,7 +92,7 @@ SlotId Pool::new_slot() {
     slot = vacant_slots_.back();
     vacant_slots_.pop_back();
   } else {
-    require(slots_.size() < segment_.slots_max(), "headers suffice for the smallest slots");
+    require_in_pool(slots_.size() < segment_.slots_max(), "headers suffice for the smallest slots");
     slot = static_cast<SlotId>(slots_.size());
     slots_.emplace_back();
     segment_.header(slot).generation.store(1, std::memory_order_relaxed);
@@ -221,7 +221,7 @@ void Pool::count_taken(uint32_t frame, uint32_t cells, bool taken) {
     }
     record.num_taken += cells;
   } else {
-    require(record.num_taken >= cells, "a cell is freed once");
+    require_in_pool(record.num_taken >= cells, "a cell is freed once");
     record.num_taken -= cells;
     if (record.num_taken > 0) return;
     link(idle_, frame);
@@ -435,7 +435,7 @@ std::optional<Pool::Taken> Pool::take_in(SizeClass size_class, uint64_t bytes) {
 SizeClass Pool::commit(SlotId slot, const BlockKey& key, uint64_t length, uint32_t content_id,
                        EntryRef entry) {
   const std::lock_guard lock(mutex_);
-  require(slots_[slot].state == SlotState::kGranted, "only a granted slot is committed");
+  require_in_pool(slots_[slot].state == SlotState::kGranted, "only a granted slot is committed");
   slots_[slot].state = SlotState::kCommitted;
   slots_[slot].entry = entry;
   SlotHeader& header = segment_.header(slot);
@@ -453,8 +453,8 @@ SizeClass Pool::commit(SlotId slot, const BlockKey& key, uint64_t length, uint32
 void Pool::free(SlotId slot) {
   const std::lock_guard lock(mutex_);
   Slot& record = slots_[slot];
-  require(record.state == SlotState::kGranted || record.state == SlotState::kCommitted,
-          "a slot is freed once");
+  require_in_pool(record.state == SlotState::kGranted || record.state == SlotState::kCommitted,
+                  "a slot is freed once");
   std::atomic<uint64_t>& generation = segment_.header(slot).generation;
   const uint64_t now = generation.load(std::memory_order_relaxed);
   generation.store(now + (now % 2 == 0 ? 1 : 2), std::memory_order_release);

@@ -7,7 +7,7 @@ namespace {
 
 constexpr Nanos kStepPause = 100 * kMillisecond;
 constexpr uint64_t kStepShare = 256;  // of the pool, that is put between two steps at most
-constexpr size_t kQueuedKeysMax = wire::kPromptKeysMax / 4;
+constexpr size_t kUnplannedKeysMax = wire::kPromptKeysMax / 4;
 constexpr size_t kVictimsPerStep = 4096;
 constexpr size_t kLog = 0;  // of the change log, which no master reads
 
@@ -17,7 +17,7 @@ void OwnPlanner::add(wire::Prompt prompt, Nanos now) {
   if (!on_ || prompt.keys.size() < 2) return;
   prompts_.add(std::move(prompt), now);
   const Nanos due = due_.load(std::memory_order_relaxed);
-  if (due == kNever || now >= due || prompts_.num_keys() > kQueuedKeysMax) step(now);
+  if (due == kNever || now >= due || prompts_.num_keys() > kUnplannedKeysMax) step(now);
 }
 
 void OwnPlanner::before_put(Nanos now) {

@@ -16,7 +16,7 @@ constexpr uint64_t kSinkBytes = uint64_t{1} << 20;   // in one call, and checked
 constexpr uint64_t kFlushBytes = uint64_t{4} << 20;  // in one call
 constexpr uint64_t kTurnBytes = uint64_t{8} << 20;   // then it is another connection's turn
 constexpr uint64_t kMessageTurn = uint64_t{64} << 10;  // what a message counts at least
-constexpr size_t kPiecesMax = 1024;
+constexpr size_t kVectorPiecesMax = 1024;
 constexpr size_t kLoansMax = 16;
 constexpr size_t kKeptInputBytes = size_t{16} << 10;  // a quiet connection keeps no more
 constexpr uint64_t kSlowestBytesPerSecond = uint64_t{64} << 10;
@@ -257,7 +257,8 @@ Connection::Step Connection::fill(uint64_t* turn) {
     for (size_t next = cursor_->next_piece(); true; target = sink_->pieces[next++].memory) {
       pieces.push_back({target.data(), std::min<uint64_t>(target.size(), kSinkBytes - asked)});
       asked += pieces.back().iov_len;
-      if (asked == kSinkBytes || pieces.size() == kPiecesMax || next == sink_->pieces.size()) break;
+      if (asked == kSinkBytes || pieces.size() == kVectorPiecesMax || next == sink_->pieces.size())
+        break;
     }
     const Moved moved = receive_some(socket_.fd(), pieces);
     if (moved.kind == Moved::kNothing) return Step::kWait;
@@ -536,7 +537,7 @@ Moved Connection::send_next() {
   uint64_t asked = 0;
   for (size_t at = out.piece, used = out.used; reply.file < 0 && at < reply.payload.size();
        ++at, used = 0) {
-    if (pieces.size() == kPiecesMax || asked >= kFlushBytes) break;
+    if (pieces.size() == kVectorPiecesMax || asked >= kFlushBytes) break;
     const auto piece = reply.payload[at].subspan(used);
     pieces.push_back({const_cast<uint8_t*>(piece.data()), piece.size()});
     asked += piece.size();

@@ -13,17 +13,18 @@ struct Guess {
   uint16_t size;
   std::span<uint16_t> writers;
 };
-struct Candidate {
+struct GuessedBlock {
   const Guess* guess;
   size_t block;
 };
 
 // Returns the candidates whose first shard is held, or else those whose other shards all are.
-std::vector<Candidate> with_shards(KeyCalls& store, std::span<const Candidate> left, bool first) {
-  const auto ranks_of = [&](const Candidate& one) {
+std::vector<GuessedBlock> with_shards(KeyCalls& store, std::span<const GuessedBlock> left,
+                                      bool first) {
+  const auto ranks_of = [&](const GuessedBlock& one) {
     return first ? std::pair<uint16_t, uint16_t>(0, 1) : std::pair(uint16_t{1}, one.guess->size);
   };
-  std::vector<Candidate> whole;
+  std::vector<GuessedBlock> whole;
   while (!left.empty()) {
     std::vector<BlockKey> asked;
     size_t count = 0;
@@ -34,7 +35,7 @@ std::vector<Candidate> with_shards(KeyCalls& store, std::span<const Candidate> l
     }
     const std::vector<bool> held = asked.empty() ? std::vector<bool>() : store.match_each(asked);
     auto at = held.begin();
-    for (const Candidate& one : left.first(count)) {
+    for (const GuessedBlock& one : left.first(count)) {
       const auto shards = std::exchange(at, at + (ranks_of(one).second - ranks_of(one).first));
       if (std::find(shards, at, false) == at) whole.push_back(one);
     }
@@ -45,7 +46,7 @@ std::vector<Candidate> with_shards(KeyCalls& store, std::span<const Candidate> l
 
 // Gives each block that lacks a writer its first right guess, in two calls for all of them.
 void try_guesses(KeyCalls& store, const std::vector<Guess>& guesses) {
-  std::vector<Candidate> candidates;
+  std::vector<GuessedBlock> candidates;
   for (const Guess& guess : guesses) {
     for (size_t block = 0; block < guess.writers.size(); ++block) {
       if (guess.writers[block] == 0) candidates.push_back({&guess, block});

@@ -14,7 +14,7 @@
 namespace kvstore {
 namespace {
 
-constexpr size_t kPiecesMax = 1024;    // the kernel's own bound
+constexpr size_t kIovecsMax = 1024;    // the kernel's own bound
 constexpr size_t kDescriptorsMax = 4;  // passed beside one message
 
 bool would_block(int error) { return error == EAGAIN || error == EWOULDBLOCK; }
@@ -33,7 +33,7 @@ int wait_if_close(int fd, short events, const Deadline& wait) {
 msghdr message_of(std::span<const iovec> pieces) {
   msghdr message{};
   message.msg_iov = const_cast<iovec*>(pieces.data());  // the kernel only reads it
-  message.msg_iovlen = std::min(pieces.size(), kPiecesMax);
+  message.msg_iovlen = std::min(pieces.size(), kIovecsMax);
   return message;
 }
 

@@ -16,7 +16,7 @@ namespace kvstore {
 namespace {
 
 constexpr unsigned kMajor = 1, kMinor = 10;  // of the interface we mean
-constexpr std::pair kRecent(1U, 16U);
+constexpr std::pair kRdmaRelease(1U, 16U);
 constexpr int kPauseMs = 50;
 constexpr uint64_t kPageBytesMax = 65536;  // on aarch64
 
@@ -104,7 +104,7 @@ bool Fabric::list_nics(std::vector<std::string>* nics, std::string* error) {
   const std::string printed = printed_by([&](FILE* to) { library_.print_context(context_, to); });
   *nics = devices_in(printed, true);
   // UCX 1.13 aborts when an endpoint is closed before it has connected.
-  if (!nics->empty() && release_ < kRecent) {
+  if (!nics->empty() && release_ < kRdmaRelease) {
     *error = "UCX " + version_ +
              " can end this process when an RDMA link fails, so it is refused for " +
              nics->front() + "; install UCX 1.16 or later (conda-forge has it), or set UCX_TLS=tcp";
@@ -150,7 +150,7 @@ bool Fabric::open_context(std::string* error) {
   const bool has_tcp =
       !is_rdma(nic_) && (kinds.empty() || kinds.find("=tcp") != std::string::npos ||
                          kinds.find(",tcp") != std::string::npos);
-  const char* const no_block = release_ >= kRecent ? "TCP_CONN_NB" : "CONN_NB";
+  const char* const no_block = release_ >= kRdmaRelease ? "TCP_CONN_NB" : "CONN_NB";
   if ((has_tcp || !netdev.empty()) && !set(no_block, "y", "connect without blocking")) return false;
   // UCX 1.22 checks every RoCE NIC's routes against the first NIC's netdev, and so finds the others
   // unreachable. That check is turned off, since a probe tests each path anyway.
@@ -180,7 +180,7 @@ bool Fabric::start(std::string* error) {
   ContextReport report{kMemoryKinds, 0, 0, 0, {}};
   // Its older way of choosing protocols would copy short reads to a GPU by the host's processor.
   const std::string choice = ucx_settings("_PROTO_ENABLE");
-  const bool chooses_well = release_ >= kRecent && (choice.empty() || choice.ends_with("y"));
+  const bool chooses_well = release_ >= kRdmaRelease && (choice.empty() || choice.ends_with("y"));
   knows_gpus_ = chooses_well && library_.ask_context(context_, &report) == kUcxDone &&
                 (report.memory_kinds & kCuda) != 0;
   library_.free_address(server_, address);

@@ -9,45 +9,43 @@
 #include <sstream>
 #include <string_view>
 
+#include "values/symbols.h"
+
 namespace kvstore {
 namespace {
 
-template <class Function>
-bool find(void* library, const char* name, Function** function) {
-  *function = reinterpret_cast<Function*>(dlsym(library, name));
-  return *function != nullptr;
-}
-
 bool find_all(void* from, UcxLibrary* ucx) {
-  return find(from, "ucp_get_version", &ucx->version) &&
-         find(from, "ucs_status_string", &ucx->status_text) &&
-         find(from, "ucp_config_read", &ucx->read_config) &&
-         find(from, "ucp_config_modify", &ucx->modify_config) &&
-         find(from, "ucp_config_release", &ucx->free_config) &&
-         find(from, "ucp_init_version", &ucx->open_context) &&
-         find(from, "ucp_cleanup", &ucx->close_context) &&
-         find(from, "ucp_context_query", &ucx->ask_context) &&
-         find(from, "ucp_context_print_info", &ucx->print_context) &&
-         find(from, "ucp_worker_create", &ucx->open_worker) &&
-         find(from, "ucp_worker_destroy", &ucx->close_worker) &&
-         find(from, "ucp_worker_get_address", &ucx->worker_address) &&
-         find(from, "ucp_worker_release_address", &ucx->free_address) &&
-         find(from, "ucp_worker_get_efd", &ucx->worker_descriptor) &&
-         find(from, "ucp_worker_arm", &ucx->arm) && find(from, "ucp_worker_signal", &ucx->signal) &&
-         find(from, "ucp_worker_progress", &ucx->progress) &&
-         find(from, "ucp_ep_create", &ucx->open_endpoint) &&
-         find(from, "ucp_ep_close_nbx", &ucx->close_endpoint) &&
-         find(from, "ucp_ep_print_info", &ucx->print_endpoint) &&
-         find(from, "ucp_mem_map", &ucx->map_memory) &&
-         find(from, "ucp_mem_unmap", &ucx->unmap_memory) &&
-         find(from, "ucp_rkey_pack", &ucx->pack_key) &&
-         find(from, "ucp_rkey_buffer_release", &ucx->free_packed_key) &&
-         find(from, "ucp_ep_rkey_unpack", &ucx->unpack_key) &&
-         find(from, "ucp_rkey_destroy", &ucx->free_key) && find(from, "ucp_get_nbx", &ucx->read) &&
-         find(from, "ucp_worker_set_am_recv_handler", &ucx->handle) &&
-         find(from, "ucp_am_send_nbx", &ucx->send) &&
-         find(from, "ucp_request_check_status", &ucx->request_status) &&
-         find(from, "ucp_request_free", &ucx->free_request);
+  return find_symbol(from, "ucp_get_version", &ucx->version) &&
+         find_symbol(from, "ucs_status_string", &ucx->status_text) &&
+         find_symbol(from, "ucp_config_read", &ucx->read_config) &&
+         find_symbol(from, "ucp_config_modify", &ucx->modify_config) &&
+         find_symbol(from, "ucp_config_release", &ucx->free_config) &&
+         find_symbol(from, "ucp_init_version", &ucx->open_context) &&
+         find_symbol(from, "ucp_cleanup", &ucx->close_context) &&
+         find_symbol(from, "ucp_context_query", &ucx->ask_context) &&
+         find_symbol(from, "ucp_context_print_info", &ucx->print_context) &&
+         find_symbol(from, "ucp_worker_create", &ucx->open_worker) &&
+         find_symbol(from, "ucp_worker_destroy", &ucx->close_worker) &&
+         find_symbol(from, "ucp_worker_get_address", &ucx->worker_address) &&
+         find_symbol(from, "ucp_worker_release_address", &ucx->free_address) &&
+         find_symbol(from, "ucp_worker_get_efd", &ucx->worker_descriptor) &&
+         find_symbol(from, "ucp_worker_arm", &ucx->arm) &&
+         find_symbol(from, "ucp_worker_signal", &ucx->signal) &&
+         find_symbol(from, "ucp_worker_progress", &ucx->progress) &&
+         find_symbol(from, "ucp_ep_create", &ucx->open_endpoint) &&
+         find_symbol(from, "ucp_ep_close_nbx", &ucx->close_endpoint) &&
+         find_symbol(from, "ucp_ep_print_info", &ucx->print_endpoint) &&
+         find_symbol(from, "ucp_mem_map", &ucx->map_memory) &&
+         find_symbol(from, "ucp_mem_unmap", &ucx->unmap_memory) &&
+         find_symbol(from, "ucp_rkey_pack", &ucx->pack_key) &&
+         find_symbol(from, "ucp_rkey_buffer_release", &ucx->free_packed_key) &&
+         find_symbol(from, "ucp_ep_rkey_unpack", &ucx->unpack_key) &&
+         find_symbol(from, "ucp_rkey_destroy", &ucx->free_key) &&
+         find_symbol(from, "ucp_get_nbx", &ucx->read) &&
+         find_symbol(from, "ucp_worker_set_am_recv_handler", &ucx->handle) &&
+         find_symbol(from, "ucp_am_send_nbx", &ucx->send) &&
+         find_symbol(from, "ucp_request_check_status", &ucx->request_status) &&
+         find_symbol(from, "ucp_request_free", &ucx->free_request);
 }
 
 }  // namespace

@@ -70,7 +70,7 @@ def programs(wheel: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
 def test_the_extension_needs_only_an_old_libc_and_exports_only_its_entry(
     wheel: Path, tmp_path: Path
 ) -> None:
-    assert wheel.name.endswith("-manylinux_2_28_x86_64.whl")
+    assert wheel.name.endswith(f"-manylinux_2_28_{os.uname().machine}.whl")
     with zipfile.ZipFile(wheel) as archive:
         [name] = [name for name in archive.namelist() if name.endswith(".so")]
         extension = archive.extract(name, tmp_path)

@@ -14,6 +14,7 @@ PRINTED = "note GPU: some GPU\ncheck pinned pool: right\nfigure pinned pool, loa
 @pytest.fixture
 def bench(tmp_path, monkeypatch):
     """Runs bench/gpu.py with a shell script in place of the C++ program."""
+    monkeypatch.syspath_prepend(SCRIPT.parent)
     main = runpy.run_path(str(SCRIPT))["main"]
     page, program = tmp_path / "page.md", tmp_path / "program"
     page.write_text(f"The manual.\n{main.__globals__['MARK']}\nNot run yet.\n")

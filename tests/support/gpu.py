@@ -1,9 +1,9 @@
 """The stand-in for a GPU (tests/cpp/fake_cuda.cc), and arrays in its memory."""
 
 import ctypes
-import os
+import fcntl
 import re
-import subprocess
+import runpy
 from functools import cache
 from pathlib import Path
 from typing import Any
@@ -15,7 +15,7 @@ from ways import missing_ucx
 
 from kvstore import _core
 
-SOURCE = Path(__file__).parents[1] / "cpp" / "fake_cuda.cc"
+BUILDER = Path(__file__).resolve().parents[2] / "bench" / "native_build.py"
 FUNCTIONS = {
     "fake_allocate": (ctypes.c_uint64, [ctypes.c_size_t]),
     "fake_contents": (ctypes.c_void_p, [ctypes.c_uint64]),
@@ -62,13 +62,21 @@ def typed(driver: ctypes.CDLL) -> ctypes.CDLL:
     return driver
 
 
+def built_driver(folder: Path) -> Path:
+    """Builds the fake once for a run of pytest, whose workers have their folders side by side."""
+    folder = next(
+        (each.parent for each in (folder, *folder.parents) if "popen-gw" in each.name), folder
+    )
+    compiled = runpy.run_path(str(BUILDER))["compiled"]
+    with (folder / "native.lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        return Path(compiled(folder, "fake_cuda")).with_name("libcuda.so.1")
+
+
 @cache
 def stand_in(folder: Path) -> Any:
     """The driver, for all of this process: the core finds it by its name, as it is loaded."""
-    library = folder / "libcuda.so.1"
-    compiler = os.environ.get("CXX", "g++").split()
-    flags = ["-std=c++20", "-O2", "-pthread", "-shared", "-fPIC", "-Wl,-soname,libcuda.so.1"]
-    subprocess.run([*compiler, *flags, SOURCE, "-o", library], check=True)
+    library = built_driver(folder)
     # UCX goes first. Loaded after the fake, it would hook it and call functions that it lacks.
     missing_ucx()
     driver = typed(ctypes.CDLL(str(library), ctypes.RTLD_GLOBAL))

@@ -1,0 +1,28 @@
+# The benchmarks' native programs. native_build.py builds the one that a workload needs.
+
+set(KVSTORE_UCX_FOLDER "" CACHE PATH "The folder with UCX's include/ and lib/, for the program `ucx`")
+set(CMAKE_RUNTIME_OUTPUT_DIRECTORY "${PROJECT_BINARY_DIR}")
+
+add_executable(gpu EXCLUDE_FROM_ALL gpu.cc)
+kvstore_link_core(gpu)
+if(KVSTORE_TESTS)  # The native tests run it on the fake driver, so that it works on the day there is a GPU.
+  target_link_libraries(gpu PRIVATE fake_cuda)
+endif()
+target_compile_options(gpu PRIVATE $<IF:$<BOOL:${common_level}>,${common_level},-O2>)
+
+# These take only the few sources that they need, so that a workload starts within seconds.
+function(kvstore_benchmark name level)
+  kvstore_sources(sources values/crc32c.cc values/copy_loop.cc ${ARGN})
+  add_executable(${name} EXCLUDE_FROM_ALL native/${name}.cc ${sources})
+  target_compile_options(${name} PRIVATE ${level})
+endfunction()
+
+kvstore_benchmark(probe -O3)
+kvstore_benchmark(fleet -O2 client/link.cc values/sha256.cc
+  wire/resolver.cc wire/socket_io.cc wire/sockets.cc wire/wire.cc wire/wire_tenants.cc)
+if(KVSTORE_UCX_FOLDER)
+  kvstore_benchmark(ucx -O3)
+  target_include_directories(ucx SYSTEM PRIVATE "${KVSTORE_UCX_FOLDER}/include")
+  target_link_directories(ucx PRIVATE "${KVSTORE_UCX_FOLDER}/lib")
+  target_link_libraries(ucx PRIVATE ucp ucs)
+endif()
