@@ -7,24 +7,52 @@ import sys
 from pathlib import Path
 
 import pytest
+import yaml
 from nodes import until
 
 CI = Path(__file__).resolve().parents[2] / ".ci"
 # The real main() and its helpers run; the work of each step is replaced.
-STEPS = """install_system install_python lint_python lint_cpp type_check analyse_cpp native
+STEPS = """install_system lint_python lint_cpp type_check analyse_cpp native
 readme_tests checked_pytest build_packages wheel_without_compiler oldest_protobuf
 demo bash pytest python install_debian install_package micromamba test_with make"""
 
 
-def run_ci(broken="", script="run", parts=""):
+def run_ci(broken="", script="run", parts="", cache="$work/cache"):
     stubs = "".join(f"{name}() {{ :; }}\n" for name in STEPS.split())
-    script = f'source "{CI}/{script}"\n{stubs}{broken}\nmain {parts}'
-    return subprocess.run(["bash", "-c", script], capture_output=True, text=True, timeout=60)
+    stubs += 'install_python() { touch "$work/build-tools.txt"; }\n'
+    script = f'source "{CI}/{script}"\ncache={cache}\n{stubs}{broken}\nmain {parts}'
+    environment = {name: value for name, value in os.environ.items() if name != "KVSTORE_ENGINES"}
+    command = ["bash", "-c", script]
+    return subprocess.run(command, env=environment, capture_output=True, text=True, timeout=60)
 
 
 def test_it_passes_if_every_step_does():
     done = run_ci()
     assert (done.returncode, "=== all passed" in done.stdout) == (0, True), done.stderr
+
+
+def steps_of(done):
+    assert done.returncode == 0, done.stderr
+    return set(re.findall("^=== (.*)$", done.stdout, re.MULTILINE))
+
+
+def test_the_parts_alone_run_the_steps_of_the_whole():
+    python, native, engines = (
+        steps_of(run_ci(parts=each)) for each in ("python", "native", "engines")
+    )
+    assert python | native | engines == steps_of(run_ci()) | {"the package"}
+    assert python & native == {"system packages", "python tools", "times", "all passed"}
+    assert [step for step in python | native if "vLLM" in step] == []
+    unknown = run_ci(parts="python pyhton")
+    assert (unknown.returncode, unknown.stdout) == (2, "")
+
+
+def test_the_engines_are_set_up_once_for_their_pins_and_again_after_a_failure(tmp_path):
+    def sets_up(broken=""):
+        return "the newest vLLM's set-up" in run_ci(broken, parts="engines", cache=tmp_path).stdout
+
+    assert sets_up("install_vllm() { false; }")
+    assert [sets_up(), sets_up(), sets_up("newest_vllm=9.9.9")] == [True, False, True]
 
 
 @pytest.mark.parametrize(
@@ -73,8 +101,7 @@ def test_the_long_check_runs_all_parts_or_those_that_are_named():
     parts = {"engines", "peers", "soaks", "races", "drill", "simulation", "hosts", "aarch64"}
 
     def steps(done):
-        assert done.returncode == 0, done.stderr
-        return parts & set(re.findall("^=== (.*)$", done.stdout, re.MULTILINE))
+        return parts & steps_of(done)
 
     assert steps(run_ci(script="long")) == parts
     assert run_ci("make() { return 1; }", "long", "simulation").returncode == 1
@@ -115,3 +142,10 @@ def test_only_named_tests_may_skip(tmp_path, module, test, message, variable, co
     environment |= {variable: "set"} if variable else {}
     done = subprocess.run([sys.executable, CI / "skips.py", report], env=environment)
     assert done.returncode == code
+
+
+@pytest.mark.parametrize(("workflow", "script"), [("ci", "run"), ("nightly", "long")])
+def test_the_workflows_run_every_part(workflow, script):
+    jobs = yaml.safe_load((CI.parent / f".github/workflows/{workflow}.yml").read_text())["jobs"]
+    known = re.search("one of: (.*)", run_ci(script=script, parts="?").stderr)[1]
+    assert jobs["check"]["strategy"]["matrix"]["part"] == known.split()
