@@ -140,7 +140,8 @@ function(kvstore_link_core target)
   target_link_libraries(${target} PRIVATE byte_loops data_path control ${ARGN} ${liburing} ${CMAKE_DL_LIBS})
 endfunction()
 
-# Nothing builds this target. It gives each source an entry of its own in compile_commands.json.
+# This target gives each source an entry of its own in compile_commands.json. `.ci/long packages` builds
+# it, since a unit would hide that a source lacks a header which its neighbour includes.
 add_library(each_source OBJECT EXCLUDE_FROM_ALL ${core_sources})
 set_target_properties(each_source PROPERTIES EXPORT_COMPILE_COMMANDS ON)
 

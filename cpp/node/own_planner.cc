@@ -2,6 +2,8 @@
 
 #include "values/notices.h"
 
+#include "values/system.h"
+
 namespace kvstore {
 namespace {
 

@@ -14,7 +14,7 @@ CI = Path(__file__).resolve().parents[2] / ".ci"
 # The real main() and its helpers run; the work of each step is replaced.
 STEPS = """install_system lint_python lint_cpp type_check analyse_cpp native
 readme_tests checked_pytest build_packages wheel_without_compiler oldest_protobuf
-demo bash pytest python install_debian install_package micromamba test_with make"""
+demo bash pytest python install_debian install_package micromamba test_with make cmake"""
 
 
 def run_ci(broken="", script="run", parts="", cache="$work/cache"):

@@ -69,7 +69,7 @@ VENDOR_HEADERS = {
     r"sys/(file|statvfs)\.h": r"disk_file\.cc",
     r"sys/vfs\.h": r"segment\.cc",
     r"liburing\.h": r"disk_queue_uring\.cc",
-    r"dlfcn\.h": r"(cuda_driver|ucx_library)\.cc",
+    r"dlfcn\.h": r"(cuda_driver|ucx_library)\.cc|symbols\.h",
     r"sys/eventfd\.h": r"sockets\.cc",
     r"sys/random\.h": r"system\.h",
     r"(immintrin|arm_acle|arm_neon|sys/auxv)\.h": r"(crc32c|sha256|piece_matrix)\.cc",
