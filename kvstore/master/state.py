@@ -7,8 +7,10 @@ Threads: one at a time. Every call may block, and raises StateUnavailable.
 
 from __future__ import annotations
 
+import fcntl
 import json
 import os
+import weakref
 from base64 import b64decode, b64encode
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
@@ -81,11 +83,16 @@ class State(Protocol):
 
 
 class FileState:
-    """A JSON file, which is made if it is missing. Raises InvalidArgument."""
+    """A JSON file, which is made if it is missing. Raises InvalidArgument.
+
+    A lock on a file beside it keeps other masters out until this object is gone, since each would
+    overwrite the other's changes. The file itself cannot carry the lock: each write replaces it.
+    """
 
     def __init__(self, path: Path) -> None:
-        self._path = path.absolute()
+        self._path = Path(os.path.realpath(path))  # A link to it is the same state.
         try:
+            self._lock()
             exists = self._path.exists()
             self._write(
                 _read(json.loads(self._path.read_bytes())) if exists else Synced({}, {}, {})
@@ -94,6 +101,16 @@ class FileState:
             raise InvalidArgument(f"--state {path}: {error}") from None
         except (ValueError, KeyError, TypeError, AttributeError):
             raise InvalidArgument(f"--state {path} is no master's state; name another") from None
+
+    def _lock(self) -> None:
+        lock = os.open(f"{self._path}.lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o666)
+        weakref.finalize(self, os.close, lock)
+        try:
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            raise StateUnavailable(
+                "another master is using it; stop that one, or give several masters --etcd"
+            ) from None
 
     def _write(self, state: Synced) -> None:
         stored = {
@@ -146,7 +163,7 @@ class FileState:
         self._write(replace(self._state, roster=roster))
 
     def close(self) -> None:
-        """Nothing is held."""
+        """The lock stays, since a write may still be under way."""
 
 
 def _read(stored: Any) -> Synced:
