@@ -532,8 +532,11 @@ class Store:
         return self._native.pin(self._resolve(keys)[0], keep)
 
     def unpin(self, keys: KeysLike) -> int:
-        """Ends one of this store's pins on each block, or else its pin with `keep`, whichever store
-        set it. Returns how many blocks had such a pin.
+        """Ends one of this store's pins on each block. Where this store has set none, it ends the
+        block's pin with `keep`, whichever store set that. Returns how many blocks had such a pin.
+
+        A pin that has ended by a broken connection, or by another store's `remove`, still takes its
+        `unpin`, so a pair of `pin` and `unpin` never ends a pin with `keep`.
         """
         return self._native.unpin(self._resolve(keys)[0])
 

@@ -14,7 +14,7 @@ class AllNodes {
   explicit AllNodes(ClusterMap& map) : map_(map) {}
 
   Removed remove(KeySpan keys);
-  size_t unpin(KeySpan keys);
+  size_t unpin(KeySpan keys);  // It ends kept pins; session_pins.h ends the others.
   uint32_t clear();
 
   // ---- the steps of an upsert

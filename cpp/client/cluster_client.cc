@@ -96,10 +96,26 @@ wire::Watched ClusterClient::watch(Keys keys) {
   return sum;
 }
 
-// A key counts once, however many nodes hold it.
+Removed ClusterClient::remove(Keys keys) {
+  Removed removed = all_nodes_.remove(keys);
+  pins_.forget(keys);
+  return removed;
+}
+
+uint32_t ClusterClient::clear(uint32_t) {
+  const uint32_t version = all_nodes_.clear();
+  pins_.forget_all();
+  return version;
+}
+
+// A key counts once, however many nodes hold it. A session's pin at a node that does not answer its
+// unpin ends with that session.
 size_t ClusterClient::apply(KeyOperation operation, Keys keys) {
   if (operation == KeyOperation::kRemove) return remove(keys).count;
-  if (operation == KeyOperation::kUnpin) return all_nodes_.unpin(keys);
+  if (operation == KeyOperation::kUnpin) {
+    const SessionPins::Unpinned own = pins_.end(keys, false);
+    return own.count + (own.others.empty() ? 0 : all_nodes_.unpin(own.others));
+  }
   std::map<Members, std::vector<BlockKey>> by_holders;
   Keys left = keys;
   const Deadline wait = map_.master().default_wait();
@@ -114,10 +130,24 @@ size_t ClusterClient::apply(KeyOperation operation, Keys keys) {
   for (const auto& [holders, group] : by_holders) {
     size_t most = 0;
     map_.await_any(holders, wait);
-    for (const MemberPtr& member : holders) {
-      if (const auto client = map_.client_of(*member))
-        most = std::max(most, client->apply(operation, group));
+    std::vector<SessionPins::Pinned> pinned;
+    try {
+      for (const MemberPtr& member : holders) {
+        const auto client = map_.client_of(*member);
+        if (client == nullptr) continue;
+        size_t here = 0;
+        if (operation == KeyOperation::kPin) {
+          pinned.push_back(client->pin(group, &here));
+        } else {
+          here = client->apply(operation, group);
+        }
+        most = std::max(most, here);
+      }
+    } catch (const std::system_error&) {
+      pins_.add(group, pinned);  // The nodes before the one that failed have taken the pins.
+      throw;
     }
+    pins_.add(group, pinned);
     count += most;
   }
   return count;

@@ -562,22 +562,47 @@ void NodeClient::complain(const RemoteLeases& leases, size_t item) {
 
 size_t NodeClient::apply(KeyOperation operation, std::span<const BlockKey> keys) {
   if (operation == KeyOperation::kRemove) return remove(keys).count;
-  return try_apply(operation, keys).count;
+  if (operation == KeyOperation::kPin) {
+    size_t count = 0;
+    const SessionPins::Pinned pinned = pin(keys, &count);
+    pins_.add(keys, {&pinned, 1});
+    return count;
+  }
+  if (operation != KeyOperation::kUnpin) return try_apply(operation, keys).count;
+  const SessionPins::Unpinned own = pins_.end(keys, true);
+  if (own.failure != Io::kDone) fail(own.failure);
+  return own.count + (own.others.empty() ? 0 : try_apply(operation, own.others).count);
+}
+
+// A node before wire 5 gives only a count. If that leaves it open, it has pinned the blocks that it holds.
+SessionPins::Pinned NodeClient::pin(KeySpan keys, size_t* count) {
+  SessionPins::Pinned pinned{{session_}, {}};
+  const wire::Applied applied = try_apply(KeyOperation::kPin, keys, &pinned.place.incarnation);
+  if (count != nullptr) *count = applied.count;
+  if (applied.results.size() == keys.size()) {
+    for (const uint8_t result : applied.results) pinned.done.push_back(result != 0);
+  } else if (applied.count == 0 || applied.count == keys.size()) {
+    pinned.done.assign(keys.size(), applied.count > 0);
+  } else {
+    pinned.done = exists(keys);
+  }
+  return pinned;
 }
 
 Removed NodeClient::remove(KeySpan keys) {
   wire::Applied applied = try_apply(KeyOperation::kRemove, keys);
+  pins_.forget(keys);
   if (!applied.lasts) throw NotJournaled();
   return {applied.count, std::move(applied.results)};
 }
 
-wire::Applied NodeClient::try_apply(KeyOperation operation, KeySpan keys) {
+wire::Applied NodeClient::try_apply(KeyOperation operation, KeySpan keys, uint64_t* incarnation) {
   // A pin, an unpin or a removal whose answer was lost is not asked again: it may count twice.
   const bool retry = operation == KeyOperation::kTouch;
   wire::Apply message{static_cast<uint8_t>(operation), {keys.begin(), keys.end()}};
   message.wait_ns = ssd_wait(session_->default_wait());
   const bool reads_disk = operation == KeyOperation::kPrefetch;
-  return request<wire::Applied>(message, retry, reads_disk ? scan_timeout() : 0);
+  return request<wire::Applied>(message, retry, reads_disk ? scan_timeout() : 0, incarnation);
 }
 
 size_t NodeClient::touch(std::span<const BlockKey> keys, const CallLimits& limits) {
@@ -595,6 +620,7 @@ uint32_t NodeClient::clear(uint32_t to) {
   const auto cleared = request<wire::Cleared>(wire::Clear{to}, false, scan_timeout(), &incarnation);
   const uint32_t version = cleared.namespace_version;
   session_->saw_version(version, incarnation);
+  pins_.forget_all();
   if (!cleared.lasts) throw NotJournaled();
   return version;
 }

@@ -11,6 +11,7 @@
 #include <vector>
 
 #include "client/exchange.h"
+#include "client/session_pins.h"
 #include "memory/copier.h"
 #include "transfer/transport.h"
 
@@ -138,7 +139,9 @@ class NodeClient final : public Transport, public std::enable_shared_from_this<N
 
   size_t apply(KeyOperation operation, std::span<const BlockKey> keys) override;
   Removed remove(KeySpan keys) override;
-  wire::Applied try_apply(KeyOperation operation, KeySpan keys);  // It may not last.
+  // What it does may not last.
+  wire::Applied try_apply(KeyOperation operation, KeySpan keys, uint64_t* incarnation = nullptr);
+  SessionPins::Pinned pin(KeySpan keys, size_t* count = nullptr);  // The caller must note the pins.
   // As apply(kTouch), within the limits; it returns zero if the node does not answer.
   size_t touch(std::span<const BlockKey> keys, const CallLimits& limits);
   wire::Chained chain(wire::Chain message, const CallLimits& limits);  // It is empty likewise.
@@ -198,6 +201,7 @@ class NodeClient final : public Transport, public std::enable_shared_from_this<N
   const std::unique_ptr<DataPath> shm_path_;
   const std::unique_ptr<DataPath> network_path_;
   Loans loans_;
+  SessionPins pins_;  // A cluster's client has one for all its nodes, and leaves this empty.
   std::atomic<uint64_t> views_{0};  // view leases that are not released
   // If the last hit was viewed, the next lookup asks for a view at once and saves a round trip.
   std::atomic<bool> views_likely_{false};

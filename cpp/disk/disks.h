@@ -16,6 +16,7 @@
 #include <vector>
 
 #include "disk/admission.h"
+#include "disk/disk_runs.h"
 #include "disk/regions.h"
 
 namespace kvstore {
@@ -94,6 +95,9 @@ class Disks {
   // without a journal is left out for good. Regions::restore() and end_restore() follow.
   std::vector<Restoring> begin_restore(const std::vector<std::optional<JournalTable>>& heads,
                                        const Regions::Space& space);
+  // A disk without a journal has no history, and restores no block either.
+  const std::map<size_t, DiskRuns>& runs() const { return runs_; }  // by disk
+  std::map<size_t, DiskRuns>& runs() { return runs_; }
 
   // ---- the rest
   std::optional<Regions::Leaving> leaving(const Regions::Spaces& first);
@@ -127,7 +131,8 @@ class Disks {
   std::vector<std::string> missing_;
   std::unique_ptr<Admission> admission_;
   const Nanos opened_at_ = monotonic_now();
-  bool unjournaled_ = false;  // No disk has a journal. It is constant after begin_restore().
+  std::map<size_t, DiskRuns> runs_;  // It is constant after begin_restore().
+  bool unjournaled_ = false;         // No disk has a journal. It is constant after begin_restore().
   std::atomic<uint64_t> passed_over_{0};
   std::atomic<uint64_t> num_refused_{0};
   std::atomic<bool> told_too_large_{false};

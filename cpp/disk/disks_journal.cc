@@ -128,6 +128,7 @@ std::vector<Disks::Restoring> Disks::begin_restore(
       outcomes[i].outcome = header.file == 0 ? Restored::kKept : Restored::kMoved;
       outcomes[i].step = disk.begin_restore(*journals[i]);
     }
+    runs_.try_emplace(i, disk, outcomes[i].journal ? journals[i] : nullptr);
   }
   JournalTable peers;
   for (const std::string& key : absent) peers[key] = journal_text(kStale);

@@ -189,7 +189,9 @@ class Regions {
   std::vector<std::string> words(Nanos until);  // the same, for what an operator should hear
   void say(std::string line);
   void journaled(uint64_t number);
-  void note(std::string key, std::string value);  // wait_journaled() waits for it
+  // Returns the number of the transaction that will have the line, which wait_journaled() waits for.
+  uint64_t note(std::string key, std::string value);
+  uint64_t last_journaled() const;  // the number of the last transaction that is durable
   void
   note_changed_uses();  // of all regions whose blocks were used or pinned since they were noted
   void note_version(const std::string& digest, const std::atomic<uint32_t>& version);

@@ -101,9 +101,15 @@ void Regions::note_change(std::string key, std::optional<std::string> value, boo
   news_.notify_all();
 }
 
-void Regions::note(std::string key, std::string value) {
+uint64_t Regions::note(std::string key, std::string value) {
   const std::lock_guard lock(mutex_);
   note_change(std::move(key), std::move(value), true);
+  return taken_ + 1;
+}
+
+uint64_t Regions::last_journaled() const {
+  const std::lock_guard lock(mutex_);
+  return journaled_;
 }
 
 void Regions::note_version(const std::string& digest, const std::atomic<uint32_t>& version) {

@@ -9,15 +9,28 @@ namespace {
 
 bool uses_grpc(const Member& member) { return member.node.version == 0; }  // It is not recorded.
 
+bool is_running(const Member& member) {
+  return !member.node.suspect && !member.record.connection.expired();
+}
+
+void note_positions(Member& member, std::span<const DiskHistory> disks) {
+  for (const DiskHistory& disk : disks) {
+    if (disk.runs.empty() || std::ranges::count(member.record.storage, disk.disk) == 0) continue;
+    const DiskPosition before = std::exchange(member.record.positions[disk.disk], disk.runs.back());
+    member.record.has_changed |= before.run != disk.runs.back().run;
+  }
+}
+
 }  // namespace
 
 // ---- members -----------------------------------------------------------------------------------
 
 // While the store is away and has never been read, every node is let in, so that reads go on.
-Member* Enrolment::join(const wire::Join& join, Nanos now, std::vector<wire::Missed>* missed) {
+Member* Enrolment::join(const wire::Join& join, Nanos now, wire::Joined* reply) {
   const uint64_t epoch = join.self.epoch;
   if (join.self.version >= 4) {
     if (!roster_.is_known() && roster_.error().empty()) return nullptr;
+    if (has_copied_disk(join, reply)) return nullptr;
     if (const Roster::Record* const record = roster_.find(epoch);
         record != nullptr && record->state == Roster::State::kForgotten) {
       roster_.activate(*record);
@@ -34,11 +47,49 @@ Member* Enrolment::join(const wire::Join& join, Nanos now, std::vector<wire::Mis
   if (!join.storage.empty()) member.record.storage = join.storage;
   if (!member.record.storage.empty() && !std::exchange(member.node.keeps, true))
     members_.note_change();
+  note_positions(member, join.disks);
   member.record.has_changed = true;
   enrol(member, true);
   member.record.has_changed = true;  // Its first report has its route.
-  *missed = take_missed(member);
+  reply->missed = take_missed(member);
   return &member;
+}
+
+// A copy may be as new as the disk of a member that is idle. It then waits, and is found outdated once
+// that member's journal has changed. A process at the member's own address is its successor.
+bool Enrolment::has_copied_disk(const wire::Join& join, wire::Joined* reply) {
+  for (const auto& [number, other] : members_.table()) {
+    const std::vector<uint64_t>& storage = other->record.storage;
+    if (other->node.epoch == join.self.epoch ||
+        std::ranges::find_first_of(storage, join.storage) == storage.end())
+      continue;
+    store_positions(*other);
+    if (is_running(*other) && !share_address(other->node, join.self))
+      reply->twin = other->node.address;
+  }
+  const bool is_known = roster_.find(join.self.epoch) != nullptr;
+  for (const DiskHistory& disk : join.disks) {
+    const auto latest = roster_.position_of(disk.disk);
+    if (!latest || disk.runs.empty() || disk.includes(*latest)) continue;
+    // A member may have sent its join before it told another master of a later number.
+    if (!is_known || latest->run != disk.runs.back().run) reply->outdated.push_back(disk.disk);
+  }
+  return !reply->twin.empty() || !reply->outdated.empty();
+}
+
+// A position in another run is that of a successor, which another master has stored.
+void Enrolment::store_positions(const Member& member) {
+  for (const auto& [disk, position] : member.record.positions) {
+    const auto stored = roster_.position_of(disk);
+    if (stored && stored->run == position.run && stored->number < position.number)
+      roster_.set_position(disk, position);
+  }
+}
+
+void Enrolment::store_positions_of_absent() {
+  for (const auto& [number, member] : members_.table()) {
+    if (!is_running(*member)) store_positions(*member);
+  }
 }
 
 // The member runs, so no other process has its address or its storage. A report may be late, and
@@ -50,6 +101,10 @@ void Enrolment::enrol(Member& member, bool has_joined) {
     Roster::Record record{member.node, member.state.route, member.record.storage};
     if (known != nullptr && !member.record.has_changed)
       record = {known->node, known->route, member.record.storage};
+    for (const auto& [disk, position] : member.record.positions) {
+      const auto stored = roster_.position_of(disk);
+      if (!stored || stored->run != position.run) roster_.set_position(disk, position);
+    }
     roster_.activate(std::move(record));
     member.record.has_changed = false;
   }
@@ -70,6 +125,7 @@ void Enrolment::on_report(Member& member, const wire::Report& report, wire::Repo
   MemberRecord& record = member.record;
   for (const uint64_t name : report.applied) record.missed_sent.erase(name);
   roster_.on_applied(member.node.epoch, report.applied);
+  note_positions(member, report.disks);
   // A node before wire 4 names its disk or pool only here.
   if (record.storage.empty() && report.counts.disk_id != 0) {
     record.storage = {report.counts.disk_id};
@@ -100,12 +156,14 @@ std::vector<wire::Missed> Enrolment::take_missed(Member& member) {
 }
 
 void Enrolment::forget(const Member& member) {
+  store_positions(member);
   roster_.forget(member.node.epoch);
   members_.remove(member.node.number);
   publish();
 }
 
 void Enrolment::leave(const Member& member) {
+  store_positions(member);
   roster_.erase(member.node.epoch);
   members_.remove(member.node.number);
   publish();

@@ -15,7 +15,9 @@ class Enrolment {
 
   // ---- REQUIRES (these): the members' lock is held.
   // Returns null if the node must wait: it was forgotten, and must first learn what it has missed.
-  Member* join(const wire::Join& join, Nanos now, std::vector<wire::Missed>* missed);
+  // It also returns null for a node with a copied disk, and then `reply` may say so.
+  Member* join(const wire::Join& join, Nanos now, wire::Joined* reply);
+  void store_positions_of_absent();  // Those of running members change too often to be stored.
   // It sets the reply's `roster`, `recorded` and `missed`.
   void on_report(Member& member, const wire::Report& report, wire::Reported* reply);
   void forget(const Member& member);  // It may come back.
@@ -41,6 +43,8 @@ class Enrolment {
   void on_failure(std::string error);
 
  private:
+  bool has_copied_disk(const wire::Join& join, wire::Joined* reply);
+  void store_positions(const Member& member);
   void enrol(Member& member, bool has_joined);
   std::vector<wire::Missed> take_missed(Member& member);
   void add_silent(const Roster::Record& record, Nanos now);

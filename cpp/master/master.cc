@@ -29,11 +29,16 @@ void Master::on_event(Member& member, Members::Event event) {
   copies_.on_event(member, event);
 }
 
-std::optional<Master::Joined> Master::join(const wire::Join& join, Nanos now) {
+std::optional<Master::Joined> Master::join(const wire::Join& join, Nanos now,
+                                           std::weak_ptr<const void> connection) {
   const auto lock = members_.lock();
   Joined joined;
-  const Member* const member = enrolment.join(join, now, &joined.reply.missed);
-  if (member == nullptr) return std::nullopt;
+  Member* const member = enrolment.join(join, now, &joined.reply);
+  if (member == nullptr) {  // A node before wire 5 cannot be told why, and so gets no answer.
+    const bool is_refused = !joined.reply.outdated.empty() || !joined.reply.twin.empty();
+    return is_refused && join.self.version >= 5 ? std::optional(joined) : std::nullopt;
+  }
+  member->record.connection = std::move(connection);
   uint64_t seen = 0;
   joined.reply.node = member->node.number;
   joined.reply.namespaces = namespaces.changed_since(&seen);
@@ -66,6 +71,7 @@ std::vector<wire::ClusterNode> Master::tick(Nanos now) {
     struck_off.push_back(member.node);
     enrolment.forget(member);
   }
+  enrolment.store_positions_of_absent();
   copies_.tick(now);
   lock.unlock();
   for (int i = 0; i < kSweepsPerTick; ++i) index.sweep();

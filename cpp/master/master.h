@@ -49,9 +49,11 @@ class Master {
     wire::Joined reply;
     uint64_t join = 0;  // It names this join among the member's.
   };
-  std::optional<Joined> join(const wire::Join& join, Nanos now);  // nothing: ask again later
-  void set_paths(std::vector<std::string> paths);                 // as in wire::Joined
-  void forget(NodeNumber number);                                 // with all that it has reported
+  // Returns nothing if it must be asked again later. The member counts as running while `connection` lives.
+  std::optional<Joined> join(const wire::Join& join, Nanos now,
+                             std::weak_ptr<const void> connection = {});
+  void set_paths(std::vector<std::string> paths);  // as in wire::Joined
+  void forget(NodeNumber number);                  // with all that it has reported
   // It notices silence and sweeps the index, and returns the members that it has struck off.
   std::vector<wire::ClusterNode> tick(Nanos now);
   std::vector<MemberStatus> members(Nanos now) const;

@@ -86,7 +86,9 @@ struct MemberCopies {
 
 // Of Enrolment.
 struct MemberRecord {
-  std::vector<uint64_t> storage;  // as in wire::Join
+  std::vector<uint64_t> storage;               // as in wire::Join
+  std::map<uint64_t, DiskPosition> positions;  // of its disks, as last reported
+  std::weak_ptr<const void> connection;        // It expires when that of the last join ends.
   uint64_t changes_seen = 0;
   bool has_changed = false, is_stored = false;
   std::set<uint64_t> missed_sent;  // on this connection, and not applied yet

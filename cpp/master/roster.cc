@@ -10,7 +10,8 @@ namespace kvstore {
 namespace {
 
 // A later format takes other prefixes, which this one ignores.
-constexpr std::string_view kRecordPrefix = "members/", kDeferralPrefix = "missed/";
+constexpr std::string_view kRecordPrefix = "members/", kDeferralPrefix = "missed/",
+                           kDiskPrefix = "disks/";
 constexpr size_t kDeferralKeysMin = 16;  // One weighs at least so much, which bounds their number.
 
 constexpr ptrdiff_t kDropsMax = 1024;  // of one tenant: deferrals for all of a namespace
@@ -97,6 +98,26 @@ std::vector<uint64_t> Roster::with_predecessors(uint64_t epoch) const {
       all.push_back(other);
   }
   return all;
+}
+
+// ---- disks -------------------------------------------------------------------------------------
+
+std::optional<DiskPosition> Roster::position_of(uint64_t disk) const {
+  const auto at = disks_.find(disk);
+  return at == disks_.end() ? std::nullopt : std::optional(at->second.position);
+}
+
+void Roster::set_position(uint64_t disk, DiskPosition position) {
+  if (position_of(disk) == position) return;
+  uint64_t newest = 0;
+  const Disk* oldest = nullptr;
+  for (const auto& [id, other] : disks_) {
+    newest = std::max(newest, other.order);
+    if (oldest == nullptr || other.order < oldest->order) oldest = &other;
+  }
+  if (disks_.size() >= kDisksMax && !disks_.contains(disk))
+    write(key_of(kDiskPrefix, oldest->id), std::nullopt);
+  write(key_of(kDiskPrefix, disk), encoded(Disk{disk, position, newest + 1}));
 }
 
 // ---- missed removals ---------------------------------------------------------------------------
@@ -250,6 +271,8 @@ bool Roster::take(const std::string& key, const std::optional<std::string>& valu
   if (const auto epoch = name_in(key, kRecordPrefix))
     return decode_into(records_, *epoch, value,
                        [](const Record& record) { return record.node.epoch; });
+  if (const auto id = name_in(key, kDiskPrefix))
+    return decode_into(disks_, *id, value, [](const Disk& disk) { return disk.id; });
   const auto name = name_in(key, kDeferralPrefix);
   return !name || decode_into(deferrals_, *name, value,
                               [](const Deferral& each) { return each.missed.name; });
@@ -283,7 +306,9 @@ std::vector<std::string> Roster::on_read(uint64_t ticket, const Stored& stored, 
     if (unstored_.contains(key) || (at != values_.end() && at->second == value)) continue;
     if (!take(key, value)) damaged.push_back(key);
   }
-  if (!first_read_) first_read_ = stored.size();
+  if (!first_read_)
+    first_read_ = std::ranges::count_if(
+        stored, [](const auto& row) { return !row.first.starts_with(kDiskPrefix); });
   read_ticket_ = std::max(read_ticket_, ticket);
   error_.clear();
   return damaged;

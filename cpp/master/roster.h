@@ -26,6 +26,8 @@ class Roster {
  public:
   static constexpr size_t kAwayMax = 256;          // records that are not active; the oldest go
   static constexpr size_t kMissedKeysMax = 16384;  // Beyond this, a member drops a whole namespace.
+  static constexpr size_t kDisksMax =
+      4096;  // positions; those that have not changed for longest go
 
   enum class State : uint8_t { kActive, kForgotten, kReplaced };
   struct Record {
@@ -48,6 +50,11 @@ class Roster {
   void forget(uint64_t epoch);
   void erase(uint64_t epoch);            // Nothing of it can come back.
   bool is_stored(uint64_t epoch) const;  // as active; all that it has missed has then been read
+
+  // ---- the latest position of each disk (values/disk_history.h)
+  // It outlives the member's record, since a copy of the disk may come at any time.
+  std::optional<DiskPosition> position_of(uint64_t disk) const;
+  void set_position(uint64_t disk, DiskPosition position);
 
   // ---- missed removals
   std::vector<uint64_t> to_defer_for(const std::string& digest) const;
@@ -87,6 +94,12 @@ class Roster {
     std::string tenant;  // of the caller's token
     void fields(auto& c) { c(missed).list(members, wire::kNodesMax)(tenant); }
   };
+  struct Disk {
+    uint64_t id = 0;
+    DiskPosition position;
+    uint64_t order = 0;  // of its last change
+    void fields(auto& c) { c(id)(position)(order); }
+  };
   void put(const Record& record);
   void put(const Deferral& deferral);  // One without members is erased.
   void write(const std::string& key, const std::optional<std::string>& value);
@@ -99,6 +112,7 @@ class Roster {
 
   Stored values_;  // with the changes that are not stored yet
   std::map<uint64_t, Record> records_;
+  std::map<uint64_t, Disk> disks_;            // by id
   std::map<uint64_t, Deferral> deferrals_;    // by name
   std::map<std::string, uint64_t> unstored_;  // the ticket of each key's last change
   uint64_t changes_ = 0, ticket_ = 0, taken_ticket_ = 0, read_ticket_ = 0;

@@ -270,7 +270,7 @@ class MasterService final : public Service {
     self.counts = {};
     return when_answered(
         [master = master_, own = joined_, message = std::move(message)]() -> std::optional<Reply> {
-          const auto joined = master->join(message, monotonic_now());
+          const auto joined = master->join(message, monotonic_now(), own);
           if (!joined) return std::nullopt;
           own->node.store(joined->reply.node);
           own->join.store(joined->join);

@@ -39,6 +39,7 @@ class Agent {
         orders(node, pulls, options.log),
         restoration(node, options.log, now),
         wake(std::move(on_work)) {
+    if (node.tier() != nullptr) node.tier()->begin_run();
     node.replication().join(host_id(options.host), options.copy_rate);
     node.report_rounds().set_in_cluster(true);
   }

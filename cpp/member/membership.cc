@@ -13,6 +13,7 @@ class Membership::MasterLink {
   MasterLink(const Options& options, Agent& agent, size_t index, const Address& master)
       : options_(options),
         rounds_(agent.node.report_rounds()),
+        tier_(agent.node.tier()),
         index_(index),
         name_(master.text()),
         reporter_(agent, index, master),
@@ -37,6 +38,7 @@ class Membership::MasterLink {
   Deadline within(Nanos most) const { return {monotonic_now() + most, &ending_}; }
 
   void run() {
+    if (tier_ != nullptr) tier_->wait_run_durable(monotonic_now() + kJournalTimeout);
     while (!ending_.load()) {
       const uint64_t token_changes = options_.token.changes();
       std::string error;
@@ -75,8 +77,8 @@ class Membership::MasterLink {
       return nullptr;
     }
     if (joined.paths.size() > 1) link->watch(timing.pull_stall);
-    reporter_.on_joined(joined, monotonic_now());
-    return link;
+    *error = reporter_.on_joined(joined, monotonic_now());
+    return error->empty() ? std::move(link) : nullptr;
   }
 
   // Returns why the connection has ended.
@@ -99,6 +101,7 @@ class Membership::MasterLink {
 
   const Options& options_;
   ReportRounds& rounds_;
+  Tier* const tier_;
   const size_t index_;
   const std::string name_;
   Reporter reporter_;

@@ -27,6 +27,7 @@ class Membership {
   Membership& operator=(const Membership&) = delete;
 
   const char* why_unready() { return agent_.why_unready(); }
+  std::vector<size_t> outdated_disks() const { return agent_.restoration.outdated_disks(); }
   // Moves what only this node has in memory to other nodes.
   wire::DrainProgress drain(Nanos deadline);
 

@@ -68,12 +68,23 @@ std::optional<wire::Join> Reporter::on_connected(uint64_t master_epoch, uint16_t
   join.self.paths = agent_.options.paths;
   join.self.host = agent_.options.host;
   join.self.capacity_bytes = node_.segment().bytes();
-  if (node_.tier() != nullptr) join.storage = node_.tier()->ids();
+  if (node_.tier() != nullptr) {
+    join.storage = node_.tier()->ids();
+    join.disks = node_.tier()->histories();
+  }
   if (node_.keeps_pool()) join.storage.push_back(node_.pool_id());
   return join;
 }
 
-void Reporter::on_joined(const wire::Joined& joined, Nanos now) {
+std::string Reporter::on_joined(const wire::Joined& joined, Nanos now) {
+  if (!joined.outdated.empty()) {
+    agent_.restoration.on_outdated(joined.outdated);
+    return "an SSD folder of this node is an outdated copy";
+  }
+  if (!joined.twin.empty()) {
+    return "an SSD folder of this node is a copy of one that the running node " + joined.twin +
+           " has; empty the folder, and start again";
+  }
   agent_.options.log("info", "joined",
                      {{"master", dial().text()},
                       {"node", std::to_string(joined.node)},
@@ -91,6 +102,7 @@ void Reporter::on_joined(const wire::Joined& joined, Nanos now) {
     }
   }
   apply(joined.namespaces, joined.missed, now);
+  return "";
 }
 
 // The master's other addresses are tried at once, each one time.
@@ -207,6 +219,8 @@ void Reporter::describe(wire::Report* report, Nanos now) const {
   report->gain_ppm = planned.gain_ppm();
   report->news_seen = connection_.versions_seen;
   report->revocations_seen = connection_.revocations_seen;
+  if (node_.tier() != nullptr) report->disks = node_.tier()->histories();
+  for (DiskHistory& disk : report->disks) disk.runs = {disk.runs.back()};
 }
 
 wire::Report Reporter::last_report(bool stays, Nanos now) {

@@ -27,7 +27,8 @@ class Reporter {
   // Returns nothing if another reporter serves this master.
   std::optional<wire::Join> on_connected(uint64_t master_epoch, uint16_t version,
                                          Advertised advertised);
-  void on_joined(const wire::Joined& joined, Nanos now);
+  // Returns why the master has not let the node in, or nothing.
+  std::string on_joined(const wire::Joined& joined, Nanos now);
 
   // Returns nothing when the round is over. The next one is due after pause(), or when somebody
   // waits for it (node/report.h).

@@ -63,7 +63,8 @@ void Restoration::apply(const wire::Missed& missed, Nanos now) {
 }
 
 bool Restoration::on_reply(bool caught_up, const Address& master, Nanos now) {
-  if (caught_up) return !caught_up_.exchange(true);
+  if (caught_up)
+    return !caught_up_.load() && outdated_disks().empty() && !caught_up_.exchange(true);
   if (caught_up_.load() || !node_.is_restoring()) return false;
   const std::lock_guard lock(mutex_);
   if (warned_at_ == 0)
@@ -108,6 +109,21 @@ Nanos Restoration::advance(Nanos now) {
   undurable_.erase(undurable_.begin(), undurable_.begin() + std::ssize(applied));
   node_.report_rounds().wake();
   return kNever;
+}
+
+void Restoration::on_outdated(std::span<const uint64_t> disks) {
+  const std::vector<uint64_t> ids =
+      node_.tier() == nullptr ? std::vector<uint64_t>() : node_.tier()->ids();
+  const std::lock_guard lock(mutex_);
+  outdated_.clear();
+  for (size_t i = 0; i < ids.size(); ++i) {
+    if (std::ranges::count(disks, ids[i]) > 0) outdated_.push_back(i);
+  }
+}
+
+std::vector<size_t> Restoration::outdated_disks() const {
+  const std::lock_guard lock(mutex_);
+  return outdated_;
 }
 
 bool Restoration::is_durable(uint64_t missed) const {

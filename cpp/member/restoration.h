@@ -25,6 +25,10 @@ class Restoration {
   bool on_reply(bool caught_up, const Address& master, Nanos now);
   Nanos advance(Nanos now);  // It may take long, and returns when to call it again.
 
+  // A master has found these disks to be outdated copies, by their ids. The node must stop.
+  void on_outdated(std::span<const uint64_t> disks);
+  std::vector<size_t> outdated_disks() const;  // as indices in Tier::ids()
+
   bool is_durable(uint64_t missed) const;
   bool is_reported();  // The masters have all blocks that the node has restored.
 
@@ -42,6 +46,7 @@ class Restoration {
   std::map<uint64_t, bool> durable_;  // by the names of missed removals
   std::vector<wire::Missed> undurable_;
   Nanos warned_at_ = 0;
+  std::vector<size_t> outdated_;
 };
 
 }  // namespace kvstore

@@ -448,17 +448,24 @@ bool Session::pin(const BlockKey& key, bool keep) {
   return true;
 }
 
-bool Session::unpin(const BlockKey& key, bool* was_kept) {
+void Session::forget_pins(const BlockKey& key) {
+  const std::lock_guard lock(mutex_);
+  pins_.erase(key);
+}
+
+// A pin whose block another session has removed still takes its unpin, which would otherwise end the
+// kept pin of a later block with that key.
+bool Session::unpin(const BlockKey& key, bool or_kept, bool* was_kept) {
   {
     const std::lock_guard lock(mutex_);
     const auto at = pins_.find(key);
     if (at != pins_.end()) {
       const bool unpinned = blocks_.table.unpin(key, space_, at->second.generation);
-      if (!unpinned || --at->second.count == 0) pins_.erase(at);
-      if (unpinned) return true;
+      if (--at->second.count == 0) pins_.erase(at);
+      return unpinned;
     }
   }
-  const bool ended = blocks_.table.keep(key, space_, false);
+  const bool ended = or_kept && blocks_.table.keep(key, space_, false);
   if (was_kept != nullptr) *was_kept = ended;
   return ended;
 }

@@ -107,7 +107,10 @@ class Session {
   // ---- pins: they end with the session, unless they are to be kept
   bool pin(const BlockKey& key, bool keep);
   // One of the session's own, else the one that was to be kept, whoever asked for it.
-  bool unpin(const BlockKey& key, bool* was_kept = nullptr);
+  // Ends one of this session's pins. If it has not pinned the key, `or_kept` ends the kept pin.
+  bool unpin(const BlockKey& key, bool or_kept = true, bool* was_kept = nullptr);
+  void forget_pins(
+      const BlockKey& key);  // This session has removed the block, and its pins with it.
 
   // ---- time and end
   // Ends copying leases whose deadline has passed; the number of blocks let go.

@@ -123,6 +123,24 @@ std::vector<uint64_t> SsdTier::ids() const {
   return all;
 }
 
+void SsdTier::begin_run() {
+  for (auto& [disk, runs] : disks_->runs()) runs.begin_run();
+}
+
+void SsdTier::wait_run_durable(Nanos deadline) {
+  for (const auto& [disk, runs] : disks_->runs()) runs.wait_durable(deadline);
+}
+
+std::vector<DiskHistory> SsdTier::histories() const {
+  const std::vector<uint64_t> disk_ids = ids();
+  std::vector<DiskHistory> all;
+  for (const auto& [disk, runs] : disks_->runs()) {
+    if (auto durable = runs.durable(); !durable.empty())
+      all.push_back({disk_ids[disk], std::move(durable)});
+  }
+  return all;
+}
+
 void SsdTier::hold_back() {
   start_.store(Start::kHeldBack);
   disks_->hold_back();
@@ -130,6 +148,7 @@ void SsdTier::hold_back() {
 
 void SsdTier::release() {
   if (start_.load() != Start::kHeldBack) return;
+  for (auto& [disk, runs] : disks_->runs()) runs.trim();
   disks_->go_on();
   start_.store(Start::kReleased);
   disks_->want_work();

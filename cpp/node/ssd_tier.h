@@ -55,6 +55,9 @@ class SsdTier final : public Tier {
   std::string audit(uint64_t num_indexed) const override { return disks_->audit(num_indexed); }
   TierUsage usage() const override;
   std::vector<uint64_t> ids() const override;
+  void begin_run() override;
+  void wait_run_durable(Nanos deadline) override;
+  std::vector<DiskHistory> histories() const override;
   void persist(const Namespace& space, Change change) override;
   bool wait_durable(Nanos deadline) override { return disks_->wait_journaled(deadline); }
   void hold_back();

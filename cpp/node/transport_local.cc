@@ -354,6 +354,7 @@ size_t LocalTransport::apply(KeyOperation operation, KeySpan keys, Nanos ssd_wai
         const bool comes_pinned = node_->inheritance().note_removal(keys[depth], space);
         done = blocks.table.remove(keys[depth], space, &was_kept);
         was_kept = was_kept || comes_pinned;
+        session_->forget_pins(keys[depth]);
         break;
       }
       case KeyOperation::kTouch:
@@ -365,7 +366,8 @@ size_t LocalTransport::apply(KeyOperation operation, KeySpan keys, Nanos ssd_wai
         done = session_->pin(keys[depth], operation == KeyOperation::kKeep);
         break;
       case KeyOperation::kUnpin:
-        done = session_->unpin(keys[depth], &was_kept);
+      case KeyOperation::kUnpinOwn:
+        done = session_->unpin(keys[depth], operation == KeyOperation::kUnpin, &was_kept);
         break;
       case KeyOperation::kUnkeep:
         done = was_kept = blocks.table.unkeep(keys[depth], space);

@@ -248,6 +248,10 @@ class ServerHandle {
     check_fork(pid_);
     return membership_ == nullptr ? "the master does not answer" : membership_->why_unready();
   }
+  std::vector<size_t> outdated_disks() const {
+    check_fork(pid_);
+    return membership_ == nullptr ? std::vector<size_t>() : membership_->outdated_disks();
+  }
   py::tuple drain(int64_t timeout_ns) {
     check_fork(pid_);
     if (membership_ == nullptr) return to_python(wire::DrainProgress{wire::DrainStage::kNoMaster});
@@ -405,6 +409,7 @@ void bind_remote(py::module_& m, StoreClass& store) {
       .def("paths", &ServerHandle::paths)
       .def("latencies", &ServerHandle::latencies)
       .def("why_unready", &ServerHandle::why_unready)
+      .def("outdated_disks", &ServerHandle::outdated_disks)
       .def("masters_up", &ServerHandle::masters_up)
       .def("look_again", &ServerHandle::look_again)
       .def("stop", &ServerHandle::stop);

@@ -303,7 +303,9 @@ Outcome complain(const RequestContext& context, const wire::Complain& message) {
 }
 
 Outcome apply(const RequestContext& context, const wire::Apply& message, const Arrival& arrival) {
-  const KeyOperation last = arrival.version < 4 ? KeyOperation::kPrefetch : KeyOperation::kUnkeep;
+  const KeyOperation last = arrival.version < 4   ? KeyOperation::kPrefetch
+                            : arrival.version < 5 ? KeyOperation::kUnkeep
+                                                  : KeyOperation::kUnpinOwn;
   if (message.operation > static_cast<uint8_t>(last)) return refused("an operation that is none");
   if (message.hands_over) context.store->begin_handovers();
   Blocks& blocks = context.store->node().blocks();
@@ -313,16 +315,20 @@ Outcome apply(const RequestContext& context, const wire::Apply& message, const A
   const bool unpins = operation == KeyOperation::kUnpin || operation == KeyOperation::kUnkeep;
   // So that a client's pins at one node count when it comes to the next.
   const Tenant* const tenant = context.store->session().space().tenant.load();
-  const bool pins_in_quota = tenant != nullptr && tenant->pinned.has_quota() &&
-                             (operation == KeyOperation::kPin || operation == KeyOperation::kKeep ||
-                              operation == KeyOperation::kUnpin);
+  const bool pins_in_quota =
+      tenant != nullptr && tenant->pinned.has_quota() &&
+      (operation == KeyOperation::kPin || operation == KeyOperation::kKeep ||
+       operation == KeyOperation::kUnpin || operation == KeyOperation::kUnpinOwn);
   auto work = [context, message, operation, unpins, pins_in_quota, version = arrival.version] {
     Node& node = context.store->node();
     wire::Applied applied;
     // Pins that are still to be restored would stay. An older client cannot be told so.
     applied.lasts = !unpins || version < 4 || !node.is_restoring();
     applied.roster = node.replication().roster.load();
-    auto* const results = unpins || operation == KeyOperation::kRemove ? &applied.results : nullptr;
+    const bool by_key =
+        unpins || operation == KeyOperation::kRemove ||
+        (version >= 5 && (operation == KeyOperation::kPin || operation == KeyOperation::kUnpinOwn));
+    auto* const results = by_key ? &applied.results : nullptr;
     try {
       if (pins_in_quota) node.report_rounds().exchange_uses(monotonic_now() + timing.pin_report);
       applied.count = static_cast<uint32_t>(

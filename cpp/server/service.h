@@ -18,13 +18,14 @@ namespace kvstore {
 struct Reply {
   wire::Type type{};
   std::vector<uint8_t> body;
-  std::vector<uint8_t> wire2;  // A connection of wire 2 appends it to the body.
-  std::vector<uint8_t> wire3;  // One of wire 3 appends this too.
-  std::vector<uint8_t> wire4;  // And so on.
+  std::vector<uint8_t> wire2;         // A connection of wire 2 appends it to the body.
+  std::vector<uint8_t> wire3;         // One of wire 3 appends this too.
+  std::vector<uint8_t> wire4, wire5;  // And so on.
   void append_fields(uint16_t version) {
     if (version >= 2) body.insert(body.end(), wire2.begin(), wire2.end());
     if (version >= 3) body.insert(body.end(), wire3.begin(), wire3.end());
     if (version >= 4) body.insert(body.end(), wire4.begin(), wire4.end());
+    if (version >= 5) body.insert(body.end(), wire5.begin(), wire5.end());
   }
   std::vector<std::span<const uint8_t>> payload;
   std::function<void()> sent;  // called once the payload has left, or never will
@@ -48,6 +49,7 @@ Reply reply_with(const Message& message) {
   reply.wire2 = wire::encode_wire2(message);
   reply.wire3 = wire::encode_wire3(message);
   reply.wire4 = wire::encode_wire4(message);
+  reply.wire5 = wire::encode_wire5(message);
   return reply;
 }
 

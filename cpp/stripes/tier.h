@@ -10,6 +10,7 @@
 #include <span>
 
 #include "stripes/namespaces.h"
+#include "values/disk_history.h"
 
 namespace kvstore {
 
@@ -96,6 +97,10 @@ class Tier {
 
   // ---- for a tier that outlives a restart
   virtual std::vector<uint64_t> ids() const { return {}; }  // of its devices; none is zero
+  // These tell the masters of a cluster whether a device is an outdated copy (values/disk_history.h).
+  virtual void begin_run() {}
+  virtual void wait_run_durable(Nanos) {}
+  virtual std::vector<DiskHistory> histories() const { return {}; }
   enum class Change : uint8_t { kVersion, kTenant };
   virtual void persist(const Namespace&, Change) {}
   // Waits until a restart cannot undo what was erased. Returns false at the deadline.

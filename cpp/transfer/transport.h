@@ -151,8 +151,18 @@ struct Matched {
   std::vector<std::pair<std::string, size_t>> by_node;  // in a cluster: how far each node holds it
 };
 
-// kUnkeep, of wire 4, ends only the pin that belongs to no session.
-enum class KeyOperation : uint8_t { kRemove, kTouch, kPin, kUnpin, kKeep, kPrefetch, kUnkeep };
+// kUnkeep, of wire 4, ends only the pin that belongs to no session. kUnpinOwn, of wire 5, ends only
+// one of the caller's session.
+enum class KeyOperation : uint8_t {
+  kRemove,
+  kTouch,
+  kPin,
+  kUnpin,
+  kKeep,
+  kPrefetch,
+  kUnkeep,
+  kUnpinOwn
+};
 
 struct Removed {
   size_t count = 0;

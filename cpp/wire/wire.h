@@ -24,7 +24,7 @@ namespace kvstore::wire {
 
 inline constexpr uint32_t kMagic = 0x3153'564B;  // "KVS1" as bytes
 inline constexpr uint16_t kVersionMin = 1;
-inline constexpr uint16_t kVersionMax = 4;
+inline constexpr uint16_t kVersionMax = 5;
 inline constexpr uint32_t kHelloBytesMax = 64 << 10;  // a body before both sides are known
 inline constexpr uint32_t kBodyBytesMax = 64 << 20;
 inline constexpr uint32_t kPathsMax = 16, kAddressBytesMax = 1024;

@@ -6,6 +6,7 @@
 #include <string>
 #include <vector>
 
+#include "values/disk_history.h"
 #include "values/types.h"
 #include "wire/wire_chains.h"
 #include "wire/wire_copies.h"
@@ -189,6 +190,8 @@ struct Join {
   void fields3(auto& c) { self.fields3(c); }
   std::vector<uint64_t> storage{};  // the ids of its disks, and of its pool if that is kept
   void fields4(auto& c) { c.list(storage, kStorageIdsMax); }
+  std::vector<DiskHistory> disks{};
+  void fields5(auto& c) { c.list(disks, kStorageIdsMax, 12); }
 };
 struct Joined {
   static constexpr Type kType = Type::kJoined;
@@ -202,6 +205,10 @@ struct Joined {
   void fields4(auto& c) {
     c.list(paths, kPathsMax, 4, kAddressBytesMax).list(missed, kMissedMax, 18);
   }
+  // With these, the node is not let in. They name its disks of which another copy has served since.
+  std::vector<uint64_t> outdated{};
+  std::string twin{};  // It is the address of a running member that has one of the node's disks.
+  void fields5(auto& c) { c.list(outdated, kStorageIdsMax)(twin, kAddressBytesMax); }
 };
 
 // What has changed in one stripe of a node's table, in its order; or a piece of all it holds, from
@@ -263,6 +270,8 @@ struct Report {
     copies.fields4(c);
     for (MasterMatches& of_master : matches) of_master.fields4(c);
   }
+  std::vector<DiskHistory> disks{};  // Each has only its last run.
+  void fields5(auto& c) { c.list(disks, kStorageIdsMax, 12); }
 };
 struct Reported {
   static constexpr Type kType = Type::kReported;

@@ -191,6 +191,12 @@ void code_wire4(Message& message, Coder<Side>& coder) {
   if constexpr (requires { message.fields4(coder); }) message.fields4(coder);
 }
 
+// Those that wire 5 appends to these.
+template <class Message, class Side>
+void code_wire5(Message& message, Coder<Side>& coder) {
+  if constexpr (requires { message.fields5(coder); }) message.fields5(coder);
+}
+
 template <class Message>
 std::vector<uint8_t> encode(const Message& message, uint16_t version = 1) {
   Writer writer;
@@ -200,6 +206,7 @@ std::vector<uint8_t> encode(const Message& message, uint16_t version = 1) {
   if (version >= 2) code_wire2(fields, coder);
   if (version >= 3) code_wire3(fields, coder);
   if (version >= 4) code_wire4(fields, coder);
+  if (version >= 5) code_wire5(fields, coder);
   return writer.take();
 }
 
@@ -230,6 +237,15 @@ std::vector<uint8_t> encode_wire4(const Message& message) {
   return writer.take();
 }
 
+// Returns only what wire 5 appends.
+template <class Message>
+std::vector<uint8_t> encode_wire5(const Message& message) {
+  Writer writer;
+  Coder<Writer> coder(writer);
+  code_wire5(const_cast<Message&>(message), coder);
+  return writer.take();
+}
+
 // None unless all of the bytes are one valid message of this wire version.
 template <class Message>
 std::optional<Message> decode(std::span<const uint8_t> bytes, uint16_t version) {
@@ -240,6 +256,7 @@ std::optional<Message> decode(std::span<const uint8_t> bytes, uint16_t version) 
   if (version >= 2) code_wire2(message, coder);
   if (version >= 3) code_wire3(message, coder);
   if (version >= 4) code_wire4(message, coder);
+  if (version >= 5) code_wire5(message, coder);
   if (!reader.finished()) return std::nullopt;
   return message;
 }

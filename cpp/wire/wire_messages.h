@@ -404,7 +404,7 @@ struct Applied {
   uint32_t count = 0;
   bool lasts = true;  // else a restart may undo it: the disk has failed
   void fields(auto& c) { c(count)(lasts); }
-  // Of a removal or an unpin: these bits for each key.
+  // Of a removal or an unpin, and in wire 5 of a session's pin: these bits for each key.
   static constexpr uint8_t kDone = 1, kWasKept = 2;  // The second: it had a pin without a session.
   std::vector<uint8_t> results{};
   uint64_t roster = 0;  // as the node has last had it in Reported

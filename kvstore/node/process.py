@@ -35,7 +35,7 @@ from kvstore.daemon.metrics import (
 )
 from kvstore.daemon.systemd import notify_ready
 from kvstore.demand import demand_of
-from kvstore.errors import CannotListen, NotEnoughMemory
+from kvstore.errors import CannotListen, DiskUnavailable, NotEnoughMemory
 from kvstore.local import look_for_ucx, make_node
 from kvstore.node.holders import Holder, close_all, holder_at, is_host_short_of_memory
 from kvstore.node.options import NodeOptions, numa_cpus
@@ -68,7 +68,8 @@ def run_node(
 
     `out` gets the addresses, one a line, once they are listened on. A second signal ends the
     process at once. Raises InvalidArgument, CannotListen and NotEnoughMemory before it listens,
-    and NotEnoughMemory after a stop if the pool could not be populated.
+    NotEnoughMemory after a stop if the pool could not be populated, and DiskUnavailable if a master
+    has found an SSD folder to be an outdated copy.
     """
     log = Log(err, options.log_format)
     check_reach(options.listen, options.token_file)
@@ -137,18 +138,27 @@ def run_node(
                 notify_ready(environment, log)
             reason = _serve(node, server, log, signals, until_eof)
         figures.close()
-        stays = reason == "SIGTERM" and not server.pool_state()["draining"]
+        # The pool may have the blocks of an outdated disk, so it is neither kept nor drained.
+        outdated = [node.ssd_folders()[disk] for disk in server.outdated_disks()]
+        stays = reason == "SIGTERM" and not outdated and not server.pool_state()["draining"]
         holder = holder if holder and stays and _reach(holder, options, log) else None
         then = {} if journal is None else {"then": "memory is written to the SSD"}
         if holder:
             then = {"then": "the pool is kept for the next process"}
             node.begin_keeping_pool()
         log.write("info", "stopping", {"reason": reason, "within_s": options.stop_s, **then})
-        in_time = _stop(server, journal, log, signals, options, path, drains=holder is None)
+        drains = holder is None and not outdated
+        in_time = _stop(server, journal, log, signals, options, path, drains=drains)
         if holder:
             _hand_over(node, holder, options, log)
         level = "info" if in_time else "warning"
         log.write(level, "stopped", {"in_time": "yes" if in_time else "no", **server.counts()})
+    if outdated:
+        raise DiskUnavailable(
+            f"{', '.join(outdated)}: another copy of this SSD folder has served in the cluster "
+            "since this one was made, so it may hold blocks that were removed; "
+            "empty the folder, and start again"
+        )
     if failure := node.failure():
         raise NotEnoughMemory(f"the pool could not be populated: {failure}")
     return EXIT_STOPPED
@@ -243,6 +253,8 @@ def _serve(node: _core.Node, server: _core.Server, log: Log, signals: int, until
         _log_events(server, log)
         if node.failure():
             return "no memory for the pool"
+        if server.outdated_disks():
+            return "an SSD folder is an outdated copy"
         if signals in ready:
             return signal.Signals(os.read(signals, 1)[0]).name
         if STDIN in ready and not os.read(STDIN, 4096):

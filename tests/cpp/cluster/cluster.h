@@ -91,7 +91,7 @@ class Cluster : public World {
     return sum;
   }
   bool has_older_wire() const {
-    const auto is_older = [](const auto& host) { return host.version < wire::kVersionMax; };
+    const auto is_older = [](const auto& host) { return host.version < 4; };
     return std::ranges::any_of(nodes, is_older) || std::ranges::any_of(masters, is_older);
   }
 

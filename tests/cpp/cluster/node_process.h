@@ -149,8 +149,7 @@ class NodeProcess : public Process {
                                                  {machine_.addresses.front()});
     wire::Joined joined;
     if (!join || link.connection.ask(*join, &joined, timing.join) != Result::kDone) return false;
-    link.reporter.on_joined(joined, world_.now());
-    return true;
+    return link.reporter.on_joined(joined, world_.now()).empty();
   }
 
   void pull() {

@@ -1,0 +1,49 @@
+// Remembers where a client has set pins that end with its sessions, so that its unpin ends those and
+// nothing else. Such an unpin goes only to the nodes that took the pin. It needs no master, and never
+// ends a kept pin, even if the session and its pins were lost meanwhile.
+// Threads: any.
+#pragma once
+
+#include <mutex>
+#include <unordered_map>
+
+#include "client/node_session.h"
+#include "transfer/transport.h"
+
+namespace kvstore {
+
+class SessionPins {
+ public:
+  // One incarnation of a session with a node. Its pins end with it.
+  struct Place {
+    std::weak_ptr<NodeSession> session;
+    uint64_t incarnation = 0;
+  };
+  struct Pinned {
+    Place place;
+    std::vector<bool> done;  // one for each key
+  };
+  // Notes one pin on each key, which these nodes have taken.
+  void add(KeySpan keys, std::span<const Pinned> at_nodes);
+
+  struct Unpinned {
+    size_t count = 0;
+    std::vector<BlockKey> others;  // This client has no pin on these keys.
+    Io failure = Io::kDone;        // of a node that did not answer
+  };
+  // Ends the newest pin on each key. With `retries`, the pins of a node that does not answer stay
+  // noted, since the caller will raise and the program may call again.
+  Unpinned end(KeySpan keys, bool retries);
+
+  // This client has removed the blocks, and their pins with them.
+  void forget(KeySpan keys);
+  void forget_all();
+
+ private:
+  using Pin = std::vector<Place>;  // one for each replica
+
+  std::mutex mutex_;
+  std::unordered_map<BlockKey, std::vector<Pin>, HashKey> pins_;  // guarded by mutex_
+};
+
+}  // namespace kvstore

@@ -1,0 +1,250 @@
+"""Another client's unpin, a copied disk and a second master undo nothing that has returned."""
+
+import shutil
+import subprocess
+import sys
+
+import pytest
+from builders import same_package
+from nodes import MasterProcess, NodeProcess, until
+from pool import CHAIN_BLOCKS, SPEC, keys_of, on_host, put, read
+from releases import LATEST, package_of
+from stored import TIMEOUT_S, Stored, members, readiness
+
+import kvstore
+
+pytestmark = pytest.mark.slow
+
+OUTDATED = "another copy of this SSD folder has served"
+on_both = pytest.mark.parametrize("cluster", ["state", "etcd"], indirect=True)
+
+
+@pytest.fixture
+def cluster(request, tmp_path, set_timing):
+    set_timing(join_again=0.1, settling=0.5, etcd_sync=0.1)
+    with Stored(tmp_path, getattr(request, "param", "state")) as made:
+        yield made
+
+
+# ---- pins
+
+
+def pinned_at(cluster, node):
+    return cluster.store(node.address).usage().pinned_blocks
+
+
+def test_a_sessions_unpin_beside_a_frozen_node_leaves_the_kept_pins(cluster):
+    node, owner, other = cluster.node("a"), cluster.store(), cluster.store(timeout_s=2)
+    put(owner, 1)
+    keys = keys_of(owner, 1)
+    assert owner.pin(keys, keep=True) == other.pin(keys) == CHAIN_BLOCKS
+    with node.paused():
+        until(lambda: members(cluster.masters[0])[node.address]["suspect"])
+        other.unpin(keys)
+    assert "missed/" not in (cluster.folder / "state.json").read_text()
+    cluster.wait_for(node)
+    other.close()
+    assert owner.unpin(keys) == CHAIN_BLOCKS
+
+
+def test_a_sessions_unpin_needs_only_its_nodes_and_leaves_a_later_replicas_kept_pin(cluster):
+    first, second = cluster.node("a"), cluster.node("b")
+    store, at_second = cluster.store(), cluster.store(second.address)
+    put(store, 1, node=first.address)
+    keys = keys_of(store, 1)
+    assert store.pin(keys) == CHAIN_BLOCKS
+    put(at_second, 1)
+    assert at_second.pin(keys, keep=True) == CHAIN_BLOCKS
+    with cluster.masters[0].paused():
+        assert store.unpin(keys) == CHAIN_BLOCKS
+    assert [pinned_at(cluster, node) for node in (first, second)] == [0, CHAIN_BLOCKS]
+    assert (
+        store.unpin(keys) == CHAIN_BLOCKS
+    )  # The store has no pin left, so this ends the kept one.
+    assert pinned_at(cluster, second) == 0
+
+
+@pytest.mark.parametrize("through_master", [False, True])
+@pytest.mark.parametrize(
+    "release", [None, pytest.param(LATEST, marks=[pytest.mark.long, pytest.mark.ci])]
+)
+def test_the_unpin_of_a_pin_that_has_ended_with_its_node_leaves_the_kept_pin(
+    cluster, through_master, release
+):
+    node = cluster.node("a", by_command=True, package=release and package_of(release))
+    other = cluster.store("" if through_master else node.address)
+    put(other, 1)
+    keys = keys_of(other, 1, CHAIN_BLOCKS + 1)
+    assert other.pin(keys) == CHAIN_BLOCKS
+    node.kill()
+    cluster.start(node)
+    owner = cluster.store(node.address)
+    put(owner, 1, CHAIN_BLOCKS + 1)
+    assert owner.pin(keys, keep=True) == CHAIN_BLOCKS + 1
+    until(lambda: read(other, 1) == CHAIN_BLOCKS)
+    assert other.unpin(keys) == 1  # It had not pinned the last block.
+    assert owner.usage().pinned_blocks == CHAIN_BLOCKS
+
+
+@pytest.mark.parametrize("way", ["local", "tcp"])
+@pytest.mark.parametrize("removes_itself", [False, True])
+def test_a_pin_takes_its_unpin_unless_its_own_store_has_removed_the_block(
+    tmp_path, way, removes_itself
+):
+    with NodeProcess(tmp_path) as node:
+        opened = (
+            kvstore.open(SPEC, dram="8MiB")
+            if way == "local"
+            else kvstore.connect(node.address, SPEC, timeout_s=TIMEOUT_S)
+        )
+        with opened as owner, owner.attach(SPEC) as other:
+            put(owner, 1)
+            keys = keys_of(owner, 1)
+            assert other.pin(keys) == CHAIN_BLOCKS
+            assert (other if removes_itself else owner).remove(keys) == CHAIN_BLOCKS
+            put(owner, 1)
+            assert owner.pin(keys, keep=True) == CHAIN_BLOCKS
+            ended = [other.unpin(keys), other.unpin(keys)]
+    assert ended == ([CHAIN_BLOCKS, 0] if removes_itself else [0, CHAIN_BLOCKS])
+
+
+# ---- copied disks
+
+
+def with_chains_on_ssd(cluster):
+    """A node whose SSD has the chains 1 and 2, and a client."""
+    node, store = cluster.node("a", ssd=True), cluster.store()
+    put(store, 1), put(store, 2)
+    assert node.stop() == 0
+    cluster.start(node)
+    return node, store
+
+
+def copy_disk(cluster, node):
+    if node.running():
+        assert cluster.store(node.address).settle(TIMEOUT_S)
+        with node.paused():
+            shutil.copytree(cluster.folder / "ssd-a", cluster.folder / "ssd-b")
+    else:
+        shutil.copytree(cluster.folder / "ssd-a", cluster.folder / "ssd-b")
+
+
+def start_copy(cluster):
+    options = {"master": cluster.address, "token_file": cluster.token_file, "dram": "16MiB"}
+    options |= {"ssd": cluster.folder / "ssd-b", "ssd_capacity": "32MiB", "metrics": "127.0.0.1:0"}
+    node = NodeProcess(
+        cluster.folder, by_command=True, host=on_host(cluster.folder, "b"), **options
+    )
+    cluster.callback(node.kill)
+    return node
+
+
+def assert_refused(node, folder):
+    until(lambda: not node.running())
+    assert node.stop() == 2
+    assert f"{folder}: {OUTDATED}" in " ".join(node.log().split())
+
+
+@on_both
+def test_a_copy_does_not_displace_the_running_node_and_joins_once_it_is_emptied(cluster):
+    node, store = with_chains_on_ssd(cluster)
+    assert node.stop() == 0
+    copy_disk(cluster, node)
+    cluster.start(node)
+    joins = node.log().count("joined")
+    assert_refused(start_copy(cluster), "ssd-b")
+    assert (node.log().count("joined"), read(store, 1)) == (joins, CHAIN_BLOCKS)
+    shutil.rmtree(cluster.folder / "ssd-b")
+    second = cluster.node("b", ssd=True)
+    assert set(members(cluster.masters[0])) == {node.address, second.address}
+
+
+@on_both
+def test_the_original_is_refused_once_its_copy_has_served_and_keeps_no_pool(cluster):
+    node, store = cluster.node("a", ssd=True, kept=True), cluster.store()
+    put(store, 1), put(store, 2)
+    assert node.stop() == 0
+    copy_disk(cluster, node)
+    cluster.wait_for(copy := start_copy(cluster))
+    store.remove(keys_of(store, 1))
+    assert copy.stop() == 0
+    cluster.restart_masters()
+    node.start()
+    assert_refused(node, "ssd-a")
+    shutil.rmtree(cluster.folder / "ssd-a")
+    cluster.start(node)
+    assert cluster.store(node.address).list() == []
+
+
+@pytest.mark.parametrize("end", ["stop", "kill", "leave"])
+def test_a_copy_of_a_running_nodes_disk_is_refused_after_a_removal(cluster, end):
+    node, store = with_chains_on_ssd(cluster)
+    copy_disk(cluster, node)
+    state = cluster.folder / "state.json"
+    for chain in (1, 2) if end == "leave" else (1,):
+        assert store.remove(keys_of(store, chain)) == CHAIN_BLOCKS
+    put(store, 3)  # It returns after a report, which has the journal's number.
+    if end == "leave":
+        store.remove(keys_of(store, 3))
+    before = state.read_text()
+    node.kill() if end == "kill" else node.stop()
+    until(lambda: state.read_text() != before)
+    cluster.restart_masters()
+    assert_refused(start_copy(cluster), "ssd-b")
+
+
+def test_a_copy_of_an_idle_nodes_disk_waits_and_names_that_node(cluster):
+    node, store = with_chains_on_ssd(cluster)
+    copy_disk(cluster, node)
+    copy = start_copy(cluster)
+    until(lambda: f"the running node {node.address}" in copy.log())
+    assert readiness(copy) != "ok"
+    assert store.remove(keys_of(store, 1)) == CHAIN_BLOCKS
+    assert_refused(copy, "ssd-b")
+    assert list(members(cluster.masters[0])) == [node.address]
+
+
+def test_a_disk_is_no_copy_after_kills_a_restored_state_or_the_loss_of_its_journal(cluster):
+    node, _ = with_chains_on_ssd(cluster)
+    state = cluster.folder / "state.json"
+    backup = state.read_text()
+    for _ in range(3):
+        node.kill()
+        cluster.start(node)
+    node.kill()
+    cluster.masters[0].kill()
+    state.write_text(backup)
+    cluster.masters[0].start()
+    cluster.start(node)
+    assert read(cluster.store(node.address), 2) == CHAIN_BLOCKS
+    for _ in range(2):
+        node.kill()
+        shutil.rmtree(cluster.folder / "ssd-a" / "journal")
+        cluster.start(node)
+    node.kill()
+    cluster.start(node)
+    assert OUTDATED not in node.log()
+
+
+# ---- the state file
+
+
+def test_a_second_master_is_refused_the_state_file_until_the_first_has_ended(tmp_path):
+    (link := tmp_path / "link").symlink_to(state := tmp_path / "state.json")
+    first = MasterProcess(tmp_path, f"--state={state}")
+    try:
+        for path in (state, link):
+            words = ("--listen=127.0.0.1:0", "--grpc=", f"--state={path}", "--stop-on-eof")
+            refused = subprocess.run(
+                [sys.executable, "-m", "kvstore", "master", *words],
+                env=same_package(),
+                input="",
+                capture_output=True,
+                text=True,
+                timeout=TIMEOUT_S,
+            )
+            assert (refused.returncode, "another master" in refused.stderr) == (2, True)
+        first.kill()
+        first.start()
+    finally:
+        first.kill()
