@@ -103,7 +103,11 @@ class FileState:
             raise InvalidArgument(f"--state {path} is no master's state; name another") from None
 
     def _lock(self) -> None:
-        lock = os.open(f"{self._path}.lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o666)
+        path = f"{self._path}.lock"
+        try:
+            lock = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o666)
+        except OSError as error:
+            raise StateUnavailable(f"{path} cannot be written: {error.strerror}") from None
         weakref.finalize(self, os.close, lock)
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)

@@ -161,7 +161,7 @@ def test_a_copy_does_not_displace_the_running_node_and_joins_once_it_is_emptied(
 
 @on_both
 def test_the_original_is_refused_once_its_copy_has_served_and_keeps_no_pool(cluster):
-    node, store = cluster.node("a", ssd=True, kept=True), cluster.store()
+    node, store = cluster.node("a", ssd=True, kept=True, by_command=True), cluster.store()
     put(store, 1), put(store, 2)
     assert node.stop() == 0
     copy_disk(cluster, node)

@@ -80,10 +80,10 @@ def test_a_clients_proof_as_a_nodes_is_none() -> None:
 
 def test_a_version_the_client_does_not_speak_is_refused() -> None:
     def newer(hello: bytes, body: bytes) -> bytes:
-        body = b"\5\0" + body[2:] + bytes(4)  # with no other proofs
+        body = b"\6\0" + body[2:] + bytes(4)  # with no other proofs
         return body[:34] + raw.prove(TOKEN, raw.NODE, hello, body) + body[66:]
 
-    refused(FakeNode(challenge=newer), "version 5.*1 to 4")
+    refused(FakeNode(challenge=newer), "version 6.*1 to 5")
 
 
 OPENINGS = {
