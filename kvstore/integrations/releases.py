@@ -3,6 +3,7 @@
 1. A release below the tested ones is refused, and so is one that lacks a name that guards the KV.
 2. Each minor release has a namespace of its own, since a layout or a default can change unseen.
 3. A setting that is not known to leave the KV alone enters the namespace, unless it is the default.
+   The environment variables that the engine declares are settings too.
 
 Pure values. No engine is imported.
 """
@@ -78,6 +79,11 @@ class Releases:
 
 VLLM: Final = Releases("KvstoreConnector", "vLLM", (0, 31), (0, 36), shared_until=(0, 33))
 VLLM_TIER: Final = dataclasses.replace(VLLM, adapter="KvstoreTier", oldest=(0, 32))
+
+
+def variable_names(prefix: str, text: str) -> frozenset[str]:
+    """The words of `text`, each with the prefix. A word that begins with "=" takes none."""
+    return frozenset(word[1:] if word[0] == "=" else prefix + word for word in text.split())
 
 
 def unknown_settings(

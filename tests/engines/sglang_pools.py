@@ -7,6 +7,7 @@ It covers what SGLang cannot compute on a CPU: every layout, MLA, ranks, stages 
 
 import contextlib
 import gc
+import os
 import runpy
 import sys
 import uuid
@@ -21,6 +22,7 @@ import torch
 runpy.run_path(Path(__file__).parents[2] / "examples/sglang/serve_cpu.py")["fake_cuda"]()
 
 import sglang
+from sglang.srt.environ import EnvField, EnvInt, Envs
 from sglang.srt.lora.lora import LoRAAdapter
 from sglang.srt.lora.lora_manager import LoRAManager
 from sglang.srt.lora.lora_registry import LoRARef
@@ -45,7 +47,7 @@ from sglang.srt.runtime_context import get_context
 from sglang.srt.server_args import ServerArgs
 
 import kvstore
-from kvstore.integrations.sglang import internals, settings
+from kvstore.integrations.sglang import internals, settings, variables
 
 PAGE, CPU = 16, torch.device("cpu")
 OLDEST = sglang.__version__ == "0.5.23"
@@ -361,6 +363,11 @@ def check_unknown_settings_and_releases_separate_and_roles_do_not():
         ({"kind": newer}, True),
         ({"kind": newer, "made_up": 1}, False),
         ({"enable_mis": True}, False),
+        ({"model_impl": "sglang", "load_format": "safetensors"}, True),
+        ({"model_impl": "transformers"}, False),
+        ({"load_format": "bitsandbytes"}, False),
+        ({"flashinfer_mxfp4_moe_precision": "bf16"}, True),
+        ({"flashinfer_mxfp4_moe_precision": "fp8"}, False),
         ({"ep_dispatch_algorithm": "lp", "model_loader_extra_config": '{"num_threads": 2}'}, True),
         ({"ep_dispatch_algorithm": "fake"}, False),
     ):
@@ -370,6 +377,29 @@ def check_unknown_settings_and_releases_separate_and_roles_do_not():
     with mock.patch.object(sglang, "__version__", "1.99.0"):
         assert OLDEST or not backend(pool).exists(keys[0])
         assert not OLDEST or "is_rank_replicated" in refusal(pool)
+
+
+def check_every_variable_is_classified():
+    declared = {name for name, field in vars(Envs).items() if isinstance(field, EnvField)}
+    assert not variables.SEPARATING & variables.NEUTRAL
+    assert not (unlisted := declared - variables.SEPARATING - variables.NEUTRAL), unlisted
+
+
+def check_variables_separate_if_they_may_change_the_kv():
+    keys, pool, made_up = hashes(1), mha("page_first"), EnvInt(0)
+    made_up.name = "SGLANG_MADE_UP"
+    save(backend(pool), keys, 1)
+    for environment, shares in (
+        ({"SGLANG_PORT": "1", "SGLANG_SERVICE_HOST": "10.0.0.1", "SGLANG_LOG_MS": "1"}, True),
+        ({"SGLANG_SIMULATE_UNIFORM_EXPERTS": "false", "SGLANG_MADE_UP": "0"}, True),
+        ({"SGLANG_SIMULATE_UNIFORM_EXPERTS": "1"}, False),
+        ({"SGLANG_MADE_UP": "1"}, False),
+    ):
+        with (
+            mock.patch.object(Envs, made_up.name, made_up, create=True),
+            mock.patch.dict(os.environ, environment),
+        ):
+            assert backend(pool).exists(keys[0]) == shares, environment
 
 
 def check_ranks_of_an_mla_model_with_a_drafts_heads_are_kept_apart():

@@ -6,6 +6,7 @@ They run in vLLM's Python, by `Engine.check`.
 import copy
 import dataclasses
 import importlib
+import os
 from types import SimpleNamespace
 from unittest import mock
 
@@ -19,7 +20,7 @@ from vllm.v1.core import single_type_kv_cache_manager as managers
 from vllm.v1.kv_cache_layout import KVCacheLayout
 
 import kvstore
-from kvstore.integrations.vllm import blocks, hooks, internals, settings
+from kvstore.integrations.vllm import blocks, hooks, internals, settings, variables
 from kvstore.integrations.vllm.plan import Plan
 
 PAGES, TOKENS, HEADS, LAYERS = 6, 32, 4, 2
@@ -230,8 +231,9 @@ def order_in_runner_v2():
 
 
 def unlisted_settings():
-    """The fields of this vLLM's configurations that the connector has not classified."""
-    return [
+    """The variables, and the fields of configurations, that the connector has not classified."""
+    listed = variables.KEYED | variables.SEPARATING | variables.NEUTRAL
+    return sorted(vllm.envs.environment_variables.keys() - listed) + [
         f"{name}.{field.name}"
         for name, listed in settings.SETTINGS.items()
         for field in dataclasses.fields(getattr(vllm.config, name))
@@ -240,10 +242,11 @@ def unlisted_settings():
 
 
 def fingerprints(folder, engines):
-    """One for each engine, which has this `version`, `load_format`, name for its `weights` and
-    value of a `made_up` setting."""
-    from kvstore.integrations.vllm.keys import weights_of
+    """One for each engine, which has this `version`, `load_format`, `environment`, name for its
+    `weights` and value of a `made_up` setting."""
+    from kvstore.integrations.vllm.keys import weights_of, with_variables
 
+    vllm.envs.environment_variables["VLLM_MADE_UP"] = lambda: int(os.getenv("VLLM_MADE_UP", "0"))
     config = EngineArgs(model=folder, skip_tokenizer_init=True).create_engine_config()
     newer = dataclasses.make_dataclass(
         "Newer", [("made_up", int, 0)], bases=(type(config.cache_config),)
@@ -254,9 +257,16 @@ def fingerprints(folder, engines):
         config.load_config.load_format = engine.get("load_format", "auto")
         if "made_up" in engine:
             config.cache_config.__class__, config.cache_config.made_up = newer, engine["made_up"]
-        with mock.patch.object(vllm, "__version__", engine.get("version", vllm.__version__)):
-            found.append(weights_of(config, engine.get("weights", "")))
+        with (
+            mock.patch.object(vllm, "__version__", engine.get("version", vllm.__version__)),
+            mock.patch.dict(os.environ, engine.get("environment", {})),
+        ):
+            found.append(with_variables(weights_of(config, engine.get("weights", ""))))
     return found
+
+
+def tested_settings():
+    return [name for listed in settings.SETTINGS.values() for name in listed.tested.split()]
 
 
 def pretend_version(version):

@@ -1,6 +1,7 @@
 """What other connectors and modes need on vLLM's CPU build; see `Engine(prepare=...)`."""
 
 import ctypes
+import os
 import runpy
 import subprocess
 import sys
@@ -83,3 +84,19 @@ def fake_fp8_attention_without_avx512():
         pages[changed] = wide[changed].to(torch.float8_e4m3fn).view(pages.dtype)
 
     kind.forward, kind.do_kv_cache_update = forward_on_a_copy, update_through_a_copy
+
+
+def simulate_routing_in_the_last_worker():
+    """A worker on another host may have another environment than its scheduler."""
+    from vllm.distributed import get_tp_group
+
+    from kvstore.integrations.vllm.worker import Worker
+
+    plain = Worker.__init__
+
+    def with_variable(*given):
+        if get_tp_group().is_last_rank:
+            os.environ["VLLM_MOE_ROUTING_SIMULATION_STRATEGY"] = "uniform_random"
+        plain(*given)
+
+    Worker.__init__ = with_variable

@@ -121,6 +121,7 @@ CONFIGS = {
         "num_experts_per_tok": 0,
         "shared_intermediate_size": 512,
     },
+    "helium": {"model_type": "helium", "head_dim": 64},  # vLLM has no code of its own for it
     "hrm": {"model_type": "hrm_text", "head_dim": 64, "num_key_value_heads": 4},
     "eagle": {"made_from": "llama", "draft": "eagle"},
     "eagle-tuned": {"made_from": "llama-tuned", "draft": "eagle"},

@@ -10,7 +10,7 @@ import contextlib
 import functools
 import gc
 import hashlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Container, Iterator
 from dataclasses import dataclass
 from typing import Any
 
@@ -88,6 +88,19 @@ def arguments() -> tuple[dict[str, object], dict[str, object]]:
             by_call = field.default is msgspec.NODEFAULT
             defaults[field.name] = field.default_factory() if by_call else field.default
     return values, defaults
+
+
+def variables(known: Container[str]) -> tuple[dict[str, object], dict[str, object]]:
+    """The values of the declared environment variables that are not `known`, and their defaults."""
+    from sglang.srt.environ import EnvField, Envs
+
+    fields = {
+        name: field
+        for name, field in vars(Envs).items()
+        if isinstance(field, EnvField) and name not in known
+    }
+    values = {name: field.get() for name, field in fields.items()}
+    return values, {name: field._resolve_default() for name, field in fields.items()}
 
 
 # ---- weight updates and LoRA ---------------------------------------------------------------------

@@ -10,6 +10,12 @@ import json
 from collections.abc import Mapping
 from typing import Any, Final
 
+_ACTIVATION_DTYPES: Final = (
+    "deepep_dispatcher_output_dtype",
+    "flashinfer_a2a_dispatch_type",
+    "flashinfer_mxfp4_moe_precision",
+)
+
 
 def neutral_by_value(values: Mapping[str, Any]) -> set[str]:
     """The separating arguments that have one of their usual values, which leave the KV alone."""
@@ -18,7 +24,11 @@ def neutral_by_value(values: Mapping[str, Any]) -> set[str]:
     neutral = {
         "model_loader_extra_config": set(loader) <= {"enable_multithread_load", "num_threads"},
         "ep_dispatch_algorithm": values.get("ep_dispatch_algorithm") in ("static", "dynamic", "lp"),
+        "model_impl": str(values.get("model_impl")).lower() in ("auto", "sglang"),
+        "load_format": values.get("load_format") not in ("bitsandbytes", "flash_rl"),  # quantisers
     }
+    for name in _ACTIVATION_DTYPES:
+        neutral[name] = values.get(name) in ("auto", "bf16")
     return {name for name, is_neutral in neutral.items() if is_neutral}
 
 
@@ -38,27 +48,28 @@ KEYED: Final = _names("""
 
 # They may change the KV by more than rounding does.
 SEPARATING: Final = _names("""
-    cp_kv_layout custom_weight_loader decrypted_config_file decrypted_draft_config_file
-    disable_fast_image_processor dllm_algorithm dllm_algorithm_config dllm_fdfo
-    dsv4_attn_backend enable_cp_tp_group_sharing enable_decoder_swa_bounded_replay
-    enable_deepseek_v4_fp4_indexer enable_deterministic_inference enable_dsa_fp4_indexer
-    enable_encoder_swa_bounded_replay enable_flashindexer enable_fp4_indexer enable_hisparse
-    enable_int8_mamba_checkpoint enable_kv_cache_sharding enable_mis enable_multi_layer_eagle
-    enable_page_major_kv_layout enable_precise_embedding_interpolation
-    enable_quant_communications enable_scattered_sconv enable_token_space_processor
-    enable_unified_memory enable_w4a4_mxfp4_megamoe ep_dispatch_algorithm
-    experts_shared_outer_loras forward_hooks hicache_storage_head_partition
+    cp_kv_layout custom_weight_loader debug_tensor_dump_input_file decrypted_config_file
+    decrypted_draft_config_file deepep_dispatcher_output_dtype disable_fast_image_processor
+    dllm_algorithm dllm_algorithm_config dllm_fdfo dsv4_attn_backend enable_cp_tp_group_sharing
+    enable_decoder_swa_bounded_replay enable_deepseek_v4_fp4_indexer
+    enable_deterministic_inference enable_dsa_fp4_indexer enable_encoder_swa_bounded_replay
+    enable_flashindexer enable_fp4_indexer enable_hisparse enable_int8_mamba_checkpoint
+    enable_kv_cache_sharding enable_mis enable_multi_layer_eagle enable_page_major_kv_layout
+    enable_precise_embedding_interpolation enable_quant_communications enable_scattered_sconv
+    enable_token_space_processor enable_unified_memory enable_w4a4_mxfp4_megamoe
+    ep_dispatch_algorithm experts_shared_outer_loras flashinfer_a2a_dispatch_type
+    flashinfer_mxfp4_moe_precision forward_hooks hicache_storage_head_partition
     hicache_storage_key_scheme hicache_storage_layer_partition hisparse_config
     image_processor_backend indexer_kv_cache_dtype inkling2_loop_num_passes
     inkling2_loop_share_cache is_embedding kt_max_deferred_experts_per_token kt_method
-    kt_weight_path mm_process_config model_config_parser model_loader_extra_config
-    modelopt_checkpoint_restore_path prefill_kv_cache_dequant_dtype
+    kt_weight_path load_format mm_process_config model_config_parser model_impl
+    model_loader_extra_config modelopt_checkpoint_restore_path prefill_kv_cache_dequant_dtype
     prefill_only_disable_kv_cache qsa_indexer_dtype quantize_and_serve rl_on_policy_target
     rl_quant_profile speculative_dflash_draft_kv_ring speculative_draft_kv_cache_dtype
     speculative_draft_load_format speculative_draft_model_quantization
     speculative_draft_sink_size speculative_draft_window_size training_free_loop
-    trust_mm_content_hashes uno_lora_path
-    uocr_doc_page_window uocr_doc_split uocr_max_page_tokens
+    trust_mm_content_hashes uno_lora_path uocr_doc_page_window uocr_doc_split
+    uocr_max_page_tokens
 """)
 
 # Roles, scheduling, kernels, memory sizes, addresses and sampling, in the groups that SGLang has.
@@ -121,19 +132,18 @@ NEUTRAL: Final = _names("""
     linear_replayssm_cache_len mamba_backend mamba_cache_philox_rounds mamba_max_states_per_path
     mamba_radix_cache_strategy mamba_track_interval uses_mamba_radix_cache
 
-    _moe_runner_backend_explicitly_set deepep_config deepep_dispatcher_output_dtype deepep_mode
-    deepep_v2_mode disable_flashinfer_cutlass_moe_fp4_allgather disable_shared_experts_fusion
+    _moe_runner_backend_explicitly_set deepep_config deepep_mode deepep_v2_mode
+    disable_flashinfer_cutlass_moe_fp4_allgather disable_shared_experts_fusion
     elastic_ep_backend elastic_ep_retiree_lifecycle elastic_ep_reuse_cuda_graph
     elastic_ep_scale_timeout enable_elastic_expert_backup enable_eplb
     enable_fused_moe_sum_all_reduce enable_paged_experts enable_waterfill
     enforce_shared_experts_fusion ep_join_mode ep_num_redundant_experts eplb_algorithm
     eplb_min_rebalancing_utilization_threshold eplb_rebalance_layers_per_chunk
     eplb_rebalance_num_iterations expert_balancedness_report_mode
-    expert_distribution_recorder_buffer_size expert_distribution_recorder_mode
-    flashinfer_a2a_dispatch_type flashinfer_mxfp4_moe_precision fuseep_mode init_expert_location
-    kt_cpuinfer kt_num_gpu_experts kt_threadpool_count moe_a2a_backend moe_ascend_ops_config
-    moe_runner_backend mooncake_ib_device paged_experts_enable_disk paged_experts_host_memory_gb
-    paged_experts_num_resident
+    expert_distribution_recorder_buffer_size expert_distribution_recorder_mode fuseep_mode
+    init_expert_location kt_cpuinfer kt_num_gpu_experts kt_threadpool_count moe_a2a_backend
+    moe_ascend_ops_config moe_runner_backend mooncake_ib_device paged_experts_enable_disk
+    paged_experts_host_memory_gb paged_experts_num_resident
 
     cpu_offload_gb engram_config offload_group_size offload_mode offload_num_in_group
     offload_prefetch_step ple_offload_backend ple_offload_dir ple_offload_embedding
@@ -164,9 +174,9 @@ NEUTRAL: Final = _names("""
 
     checkpoint_engine_wait_weights_before_ready delete_ckpt_after_loading
     disable_normalize_embedding download_dir engine_info_bootstrap_port
-    inkling2_tool_call_author_name_mode load_format model_checksum model_impl
-    modelexpress_config modelopt_checkpoint_save_path modelopt_export_path
-    remote_instance_weight_loader_backend remote_instance_weight_loader_seed_instance_ip
+    inkling2_tool_call_author_name_mode model_checksum modelexpress_config
+    modelopt_checkpoint_save_path modelopt_export_path remote_instance_weight_loader_backend
+    remote_instance_weight_loader_seed_instance_ip
     remote_instance_weight_loader_seed_instance_service_port
     remote_instance_weight_loader_send_weights_group_ports
     remote_instance_weight_loader_start_seed_via_transfer_engine startup_weight_load_mode
@@ -175,18 +185,18 @@ NEUTRAL: Final = _names("""
     weight_loader_prefetch_checkpoints weight_loader_prefetch_num_threads
 
     bucket_e2e_request_latency bucket_inter_token_latency bucket_time_to_first_token
-    crash_dump_folder debug_tensor_dump_input_file debug_tensor_dump_layers
-    debug_tensor_dump_output_folder decode_log_interval enable_forward_pass_metrics
-    enable_metrics enable_metrics_for_all_schedulers enable_mfu_metrics
-    enable_request_time_stats_logging enable_trace export_metrics_to_file
-    export_metrics_to_file_dir extra_metric_labels forward_pass_metrics_ipc_name
-    forward_pass_metrics_worker_id gc_warning_threshold_secs generation_tokens_buckets kv_canary
-    kv_canary_real_data kv_canary_sweep_interval kv_events_config load_publish_endpoint
-    load_snapshot_publish_interval log_level log_level_http log_requests log_requests_format
-    log_requests_level log_requests_target log_schedule_decisions msprobe_dump_config
-    otlp_service_name otlp_traces_endpoint prompt_tokens_buckets show_time_cost
-    smg_http_sidecar_port stat_loggers tokenizer_metrics_allowed_custom_labels
-    tokenizer_metrics_custom_labels_header trace_modules uvicorn_access_log_exclude_prefixes
+    crash_dump_folder debug_tensor_dump_layers debug_tensor_dump_output_folder
+    decode_log_interval enable_forward_pass_metrics enable_metrics
+    enable_metrics_for_all_schedulers enable_mfu_metrics enable_request_time_stats_logging
+    enable_trace export_metrics_to_file export_metrics_to_file_dir extra_metric_labels
+    forward_pass_metrics_ipc_name forward_pass_metrics_worker_id gc_warning_threshold_secs
+    generation_tokens_buckets kv_canary kv_canary_real_data kv_canary_sweep_interval
+    kv_events_config load_publish_endpoint load_snapshot_publish_interval log_level
+    log_level_http log_requests log_requests_format log_requests_level log_requests_target
+    log_schedule_decisions msprobe_dump_config otlp_service_name otlp_traces_endpoint
+    prompt_tokens_buckets show_time_cost smg_http_sidecar_port stat_loggers
+    tokenizer_metrics_allowed_custom_labels tokenizer_metrics_custom_labels_header trace_modules
+    uvicorn_access_log_exclude_prefixes
 
     cp_strategy dcp_comm_backend dcp_replicate_q_proj dense_dwdp_size disable_attn_tp_gather
     dist_init_addr dist_timeout dp_size dwdp_size elastic_ep_initial_size

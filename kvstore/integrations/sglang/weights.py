@@ -14,9 +14,11 @@ from kvstore.integrations.sglang.internals import (
     served_weights,
     sglang_version,
     updates,
+    variables,
     weight_version,
 )
 from kvstore.integrations.sglang.settings import KEYED, NEUTRAL, neutral_by_value
+from kvstore.integrations.sglang.variables import NEUTRAL as NEUTRAL_VARIABLES
 from kvstore.integrations.sglang.versions import SGLANG
 from kvstore.integrations.weights import fingerprint, model_name
 
@@ -58,6 +60,7 @@ def _of_server() -> list[str]:
         _log.warning("%s", warning)
     values, defaults = arguments()
     settings = unknown_settings(values, defaults, known=KEYED | NEUTRAL | neutral_by_value(values))
+    settings += unknown_settings(*variables(NEUTRAL_VARIABLES), known=())
     if settings:  # A value is not logged, since it may be a secret.
         names = ", ".join(each.partition("=")[0] for each in settings)
         _log.warning("kvstore shares pages only with servers that agree in %s", names)

@@ -9,10 +9,12 @@ a function is called, so that a release can be refused before its names are miss
 from __future__ import annotations
 
 import contextlib
+import copy
 import dataclasses
 import functools
 import importlib
-from collections.abc import Iterator, Sequence
+import os
+from collections.abc import Container, Iterator, Sequence
 from dataclasses import dataclass
 from types import SimpleNamespace
 from typing import Any, Final
@@ -193,6 +195,38 @@ def ray_compiles_graph() -> bool:
 def environment(name: str) -> Any:
     """One of vLLM's environment variables, as it reads it."""
     return getattr(importlib.import_module("vllm.envs"), name)
+
+
+def variables(known: Container[str]) -> tuple[dict[str, object], dict[str, object]]:
+    """The values of the declared variables that are set and not `known`, and their defaults."""
+    values, defaults = {}, {}
+    for name, read in _name("vllm.envs", "environment_variables").items():
+        if name in os.environ and name not in known:
+            values[name] = read()
+            given = os.environ.pop(name)  # Only its reader knows a variable's default.
+            try:
+                defaults[name] = read()
+            finally:
+                os.environ[name] = given
+    return values, defaults
+
+
+def other_implementation(model_config: Any) -> str:
+    """The code that computes the model, unless it is what vLLM picks by default."""
+    architectures, usual = model_config.architectures, copy.copy(model_config)
+    if model_config.trust_remote_code and model_config.using_transformers_backend():
+        built_in = hasattr(importlib.import_module("transformers"), architectures[0])
+        if built_in and "AutoModel" in getattr(model_config.hf_config, "auto_map", ()):
+            return "the checkpoint's own code"
+    if model_config.model_impl in ("auto", "vllm"):
+        return ""
+    usual.model_impl = "auto"
+    try:
+        picked, _ = model_config.registry.inspect_model_cls(architectures, usual)
+    except ValueError:  # By default vLLM has no code for this model.
+        return str(model_config.model_impl)
+    same = picked.architecture == model_config._model_info.architecture
+    return "" if same else str(model_config.model_impl)
 
 
 def draft_keeps_kv(vllm_config: Any) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Any, Final
 
@@ -11,13 +12,16 @@ from vllm.logger import init_logger
 from kvstore.errors import InvalidArgument
 from kvstore.integrations.releases import VLLM
 from kvstore.integrations.vllm import internals
-from kvstore.integrations.vllm.settings import separating_settings
+from kvstore.integrations.vllm.settings import separating_settings, separating_variables
 from kvstore.integrations.weights import fingerprint, model_name
 
 _log = init_logger("vllm.kvstore")
 _VOLATILE: Final = ("transformers_version", "_name_or_path")  # of a model's config
 _FROM_OTHER_PROCESSES: Final = ("ipc_cache", "model_share", "modelexpress")  # load formats
-_MEDIA_SETTINGS: Final = ("mm_processor_kwargs", "media_io_kwargs", "video_pruning_rate")
+_MEDIA_SETTINGS: Final = (
+    *("mm_processor_kwargs", "media_io_kwargs", "video_pruning_rate"),
+    *("mm_encoder_attn_dtype", "mm_encoder_fp8_scale_path"),
+)
 
 
 def weights_of(vllm_config: Any, named: str, draft_name: str = "") -> str:
@@ -37,10 +41,7 @@ def weights_of(vllm_config: Any, named: str, draft_name: str = "") -> str:
     if "longrope" in config:  # it chooses its factors by this
         more.append(str(model.max_model_len))
     more += _overrides(model) + VLLM.namespace_facts(internals.version())
-    if settings := separating_settings(vllm_config):
-        names = ", ".join(setting.partition("=")[0] for setting in settings)  # Some are secret.
-        _log.info("only engines with the same %s share this one's blocks", names)
-        more += settings
+    more += _logged(separating_settings(vllm_config))
     if internals.draft_keeps_kv(vllm_config):
         speculation = vllm_config.speculative_config
         draft = speculation.draft_model_config  # its layers' KV is stored with the model's
@@ -53,6 +54,19 @@ def weights_of(vllm_config: Any, named: str, draft_name: str = "") -> str:
     if model.model_weights:  # Some loaders read this place, and not the model's folder.
         more.append(f"model_weights={model.model_weights}")
     return fingerprint(_folder(model, load), *more)
+
+
+def with_variables(weights: str, of_workers: Iterable[str] = ()) -> str:
+    """That fingerprint, and the environment variables that separate this process or a worker."""
+    variables = _logged(sorted({*separating_variables(), *of_workers}))
+    return fingerprint(None, weights, *variables) if variables else weights
+
+
+def _logged(settings: list[str]) -> list[str]:
+    if settings:
+        names = ", ".join(setting.partition("=")[0] for setting in settings)  # Some are secret.
+        _log.info("only engines with the same %s share this one's blocks", names)
+    return settings
 
 
 def _overrides(model: Any) -> list[str]:

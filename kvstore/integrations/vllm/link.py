@@ -21,7 +21,7 @@ from kvstore.errors import InvalidArgument, KvstoreError
 from kvstore.integrations.connection import Throttle
 from kvstore.integrations.private_node import PrivateNode
 from kvstore.integrations.splits import HeldGroup, Splits, groups_of_split
-from kvstore.integrations.vllm.keys import media_are_counted, weights_of
+from kvstore.integrations.vllm.keys import media_are_counted, weights_of, with_variables
 from kvstore.integrations.vllm.options import Options
 from kvstore.integrations.vllm.plan import Setup, WorkerGroups
 from kvstore.integrations.weights import model_name
@@ -70,9 +70,10 @@ class Link:
             own += self._workers[stage, 0].groups
         self.groups = [(held.table, held.group) for held in own]
         self._check_workers()
+        variables = [each for worker in self._workers.values() for each in worker.variables]
         spec = kvstore.GroupSpec(
             self._options.model or model_name(self._config.model_config.model),
-            weights=self._weights,
+            weights=with_variables(self._weights, variables),
             groups=[group for _, group in self.groups],
             world_size=self._ranks,
             tenant=self._options.connection.tenant,

@@ -99,12 +99,13 @@ class Plan(KVConnectorMetadata):
 
 @dataclass(frozen=True, slots=True)
 class WorkerGroups:
-    """The groups that one worker holds."""
+    """The groups that one worker holds, and its environment variables that separate."""
 
     stage: int
     rank: int
     host: str
     groups: list[HeldGroup]
+    variables: list[str]
 
 
 @dataclass

@@ -1,7 +1,8 @@
 """Which of vLLM's settings keep two engines' blocks apart.
 
 Each field of these configurations in a tested release is listed. One that is not listed counts as
-`separating`, so that a new flag of vLLM cannot make engines share KV that differs.
+`separating`, so that a new flag of vLLM cannot make engines share KV that differs. variables.py
+lists the environment variables in the same way.
 """
 
 from __future__ import annotations
@@ -10,95 +11,119 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from kvstore.integrations.releases import unknown_settings
-from kvstore.integrations.vllm import internals
+from kvstore.integrations.vllm import internals, variables
 
 
 @dataclass(frozen=True, slots=True)
 class Settings:
-    """The names of one configuration's fields, with spaces between them."""
+    """The names of one configuration's fields, with spaces between them. Those of `inert`,
+    `tested` and `reasoned` change the KV by rounding at most."""
 
     keyed: str  # What they change is in the keys or the groups, is refused, or is listed here too.
-    neutral: str  # They change the KV by rounding at most.
+    inert: str  # No code that computes KV reads them.
+    tested: str = ""  # Such code reads them, and a test writes with them and reads without.
+    reasoned: str = ""  # No CPU runs the code that reads them. A comment says what it does.
     separating: str = ""  # They enter the namespace unless they have their defaults.
 
 
 SETTINGS: Final = {
     "VllmConfig": Settings(
-        keyed="attention_config cache_config load_config lora_config model_config parallel_config "
-        "quant_config speculative_config",
-        neutral="additional_config aux_output_config compilation_config device_config "
-        "diffusion_config ec_events_config ec_manager_config ec_transfer_config "
-        "engram_config instance_id kernel_config kv_events_config kv_transfer_config "
-        "logging_config mamba_config num_hash_lookahead_tokens observability_config "
-        "offload_config optimization_level performance_mode profiler_config "
-        "reasoning_config scheduler_config shutdown_timeout structured_outputs_config "
-        "watchdog_config watermark_config weight_transfer_config model_share_config",
+        keyed="attention_config cache_config diffusion_config load_config lora_config "
+        "model_config parallel_config quant_config speculative_config",
+        inert="ec_events_config ec_manager_config ec_transfer_config instance_id kv_events_config "
+        "logging_config model_share_config num_hash_lookahead_tokens observability_config "
+        "profiler_config reasoning_config shutdown_timeout structured_outputs_config "
+        "watchdog_config watermark_config",
+        tested="compilation_config kv_transfer_config optimization_level performance_mode "
+        "scheduler_config",
+        reasoned=(
+            # These choose among kernels for one computation, and how a state is rounded.
+            "additional_config kernel_config mamba_config "
+            # These say where weights are kept, and in a form that an update can overwrite.
+            "device_config engram_config offload_config weight_transfer_config "
+            # The model copies out what it has computed anyway.
+            "aux_output_config"
+        ),
     ),
     "ModelConfig": Settings(
         keyed="code_revision config_format disable_sliding_window dtype hf_config hf_config_path "
-        "hf_overrides hf_text_config model model_class_overrides model_weights "
-        "multimodal_config quantization quantization_config revision",
-        neutral="allow_deprecated_quantization allowed_local_media_path allowed_media_domains "
-        "checkpoint_prepare_on_startup convert disable_cascade_attn "
-        "enable_cumem_allocator enable_nccl_comm_suspend enable_prompt_embeds "
-        "enable_sleep_mode enable_trace_replay enforce_eager generation_config hf_token "
-        "io_processor_plugin is_submodel_config logits_processors logprobs_mode "
-        "masked_token_ids max_logprobs max_model_len model_impl "
-        "override_generation_config pooler_config renderer_num_workers "
-        "return_sampling_mask runner seed served_model_name skip_tokenizer_init "
-        "sleep_mode_backend sleep_mode_offload_cudagraph sleep_preserve_parameter_names "
-        "spec_target_max_model_len tokenizer tokenizer_mode tokenizer_revision "
-        "trust_remote_code use_fp64_gumbel word_embeddings_untied_by_checkpoint",
+        "hf_overrides hf_text_config model model_class_overrides model_impl model_weights "
+        "multimodal_config quantization quantization_config revision trust_remote_code",
+        inert="allow_deprecated_quantization allowed_local_media_path allowed_media_domains "
+        "checkpoint_prepare_on_startup enable_cumem_allocator enable_nccl_comm_suspend "
+        "enable_sleep_mode enable_trace_replay hf_token io_processor_plugin is_submodel_config "
+        "logits_processors logprobs_mode masked_token_ids max_logprobs renderer_num_workers "
+        "return_sampling_mask served_model_name skip_tokenizer_init sleep_mode_backend "
+        "sleep_mode_offload_cudagraph sleep_preserve_parameter_names spec_target_max_model_len "
+        "tokenizer tokenizer_mode tokenizer_revision use_fp64_gumbel "
+        "word_embeddings_untied_by_checkpoint",
+        # keys.py covers what LongRoPE and Llama 4 take from the length and the generation config.
+        tested="convert enable_prompt_embeds generation_config max_model_len "
+        "override_generation_config pooler_config runner seed",
+        # A graph replays the same kernels, and a cascade splits one softmax into two.
+        reasoned="disable_cascade_attn enforce_eager",
     ),
     "CacheConfig": Settings(
         keyed="block_size cache_dtype kv_cache_dtype_skip_layers kv_cache_layout mamba_block_size "
         "mamba_cache_dtype mamba_cache_mode mamba_ssm_cache_dtype replayssm_buffer_len "
-        "sliding_window use_kda_recoverssm use_replayssm",
-        neutral="_block_size_resolved _extensible_kv_cache_resolved cache_hit_alignment_tokens "
+        "sliding_window swa_bounded_replay use_kda_recoverssm use_replayssm",
+        inert="_block_size_resolved _extensible_kv_cache_resolved cache_hit_alignment_tokens "
         "effective_attention_block_size enable_extensible_kv_cache "
-        "enable_mamba_shared_prefix_checkpoint enable_prefix_caching "
-        "gpu_memory_utilization hash_block_size is_attention_free "
-        "kv_cache_max_concurrency kv_cache_memory_bytes kv_cache_size_tokens "
-        "kv_offloading_backend kv_offloading_size kv_sharing_fast_prefill "
-        "mamba_page_size_padded num_cpu_blocks num_gpu_blocks num_gpu_blocks_override "
-        "prefix_cache_retention_interval prefix_caching_hash_algo prefix_match_unit "
-        "simple_cpu_offload_num_blocks skip_page_size_padded swa_bounded_replay "
+        "enable_mamba_shared_prefix_checkpoint gpu_memory_utilization hash_block_size "
+        "is_attention_free kv_cache_max_concurrency kv_cache_memory_bytes kv_cache_size_tokens "
+        "kv_offloading_backend kv_offloading_size mamba_page_size_padded num_cpu_blocks "
+        "num_gpu_blocks num_gpu_blocks_override prefix_cache_retention_interval "
+        "prefix_caching_hash_algo simple_cpu_offload_num_blocks skip_page_size_padded "
         "user_specified_block_size user_specified_mamba_block_size",
+        tested="enable_prefix_caching prefix_match_unit",
+        # Only layers without KV of their own skip tokens, and vLLM refuses this with EAGLE.
+        reasoned="kv_sharing_fast_prefill",
         separating="sliding_window_cache_dtype",
     ),
     "AttentionConfig": Settings(
         keyed="hisparse_config indexer_kv_dtype",
-        neutral="backend backend_per_kind disable_flashinfer_q_quantization "
-        "flash_attn_max_num_splits_for_cuda_graph flash_attn_version "
-        "flashinfer_paged_backend flex_attn_block_m flex_attn_block_n "
-        "flex_attn_kv_block_size flex_attn_q_block_size indexer_decode_cp "
-        "indexer_logits_dtype indexer_sparse_logits indexer_tp_shard_min_rows "
-        "minimax_m3_indexer_cp minimax_m3_msa_decode_backend mla_prefill_backend "
-        "sparse_mla_force_mqa sparse_mla_prefill_workspace_factor sparse_mla_shard_q "
-        "sparse_mla_shard_q_min_tokens sparse_mla_shard_q_mode "
-        "tokenspeed_mla_min_split_kv tq_max_kv_splits_for_cuda_graph "
-        "trtllm_ragged_backend use_non_causal use_prefill_query_quantization "
-        "use_trtllm_attention",
+        inert="",
+        reasoned=(
+            # These choose a kernel. blocks.py undoes its order of the bytes, or names the backend.
+            "backend backend_per_kind flash_attn_version flashinfer_paged_backend "
+            "minimax_m3_msa_decode_backend mla_prefill_backend sparse_mla_force_mqa "
+            "trtllm_ragged_backend use_trtllm_attention "
+            # These divide one computation into tiles, or among ranks.
+            "flash_attn_max_num_splits_for_cuda_graph flex_attn_block_m flex_attn_block_n "
+            "flex_attn_kv_block_size flex_attn_q_block_size indexer_decode_cp "
+            "indexer_tp_shard_min_rows minimax_m3_indexer_cp sparse_mla_prefill_workspace_factor "
+            "sparse_mla_shard_q sparse_mla_shard_q_min_tokens sparse_mla_shard_q_mode "
+            "tokenspeed_mla_min_split_kv tq_max_kv_splits_for_cuda_graph "
+            # vLLM itself sets the precision of queries and of an indexer's scores by the GPU.
+            "disable_flashinfer_q_quantization indexer_logits_dtype indexer_sparse_logits"
+        ),
+        separating="use_non_causal use_prefill_query_quantization",
     ),
     "LoRAConfig": Settings(
         keyed="enable_mixed_moe_lora_format enable_moe_shared_loras enable_tower_connector_lora "
         "lora_dtype target_modules",
-        neutral="default_mm_loras fully_sharded_loras max_cpu_loras max_expert_lora_rank "
-        "max_lora_cls_labels max_lora_rank max_loras specialize_active_lora "
+        inert="default_mm_loras max_cpu_loras max_lora_cls_labels",
+        tested="max_lora_rank max_loras",
+        # These size the buffers of experts' adapters, or divide one product among ranks or kernels.
+        reasoned="fully_sharded_loras max_expert_lora_rank specialize_active_lora "
         "split_k_reduction",
         separating="enable_embedding_modules",
     ),
     "MultiModalConfig": Settings(
-        keyed="media_io_kwargs mm_hasher_algorithm mm_processor_kwargs video_pruning_method "
-        "video_pruning_rate",
-        neutral="allow_missing_mm_embeddings enable_mm_embeds interleave_mm_strings "
-        "language_model_only limit_per_prompt mm_device_do_normalize "
-        "mm_encoder_attn_backend mm_encoder_attn_dtype mm_encoder_fp8_scale_path "
+        keyed="media_io_kwargs mm_encoder_attn_dtype mm_encoder_fp8_scale_path "
+        "mm_hasher_algorithm mm_processor_kwargs video_pruning_method video_pruning_rate",
+        inert="allow_missing_mm_embeddings enable_mm_embeds interleave_mm_strings "
         "mm_encoder_fp8_scale_save_every_wrap mm_encoder_fp8_scale_save_margin "
-        "mm_encoder_fp8_scale_save_path mm_encoder_only mm_encoder_tp_mode "
-        "mm_ipc_gpu_memory_gb mm_processor_cache_gb mm_processor_cache_type "
-        "mm_shm_cache_buffer_name mm_shm_cache_max_object_size_mb mm_tensor_ipc "
-        "skip_mm_profiling",
+        "mm_encoder_fp8_scale_save_path mm_ipc_gpu_memory_gb mm_processor_cache_gb "
+        "mm_processor_cache_type mm_shm_cache_buffer_name mm_shm_cache_max_object_size_mb "
+        "mm_tensor_ipc skip_mm_profiling",
+        tested="language_model_only limit_per_prompt",
+        reasoned=(
+            # These choose the encoder's kernel, its ranks, and where pixels are normalised.
+            "mm_device_do_normalize mm_encoder_attn_backend mm_encoder_tp_mode "
+            # Such an engine keeps no KV.
+            "mm_encoder_only"
+        ),
     ),
 }
 
@@ -116,7 +141,18 @@ def separating_settings(vllm_config: Any) -> list[str]:
     found = []
     for name, listed in SETTINGS.items():
         if configs[name] is not None:
-            known = {*listed.keyed.split(), *listed.neutral.split()}
+            known = f"{listed.keyed} {listed.inert} {listed.tested} {listed.reasoned}".split()
             unknown = unknown_settings(*internals.settings_of(configs[name]), known)
             found += [f"{name}.{setting}" for setting in unknown]
+    models = {"model_impl": vllm_config.model_config}
+    if internals.draft_keeps_kv(vllm_config):
+        models["draft_model_impl"] = vllm_config.speculative_config.draft_model_config
+    for name, model in models.items():
+        if code := internals.other_implementation(model):  # It may order a key's elements anew.
+            found.append(f"ModelConfig.{name}={code}")
     return found
+
+
+def separating_variables() -> list[str]:
+    """`NAME=value` of each environment variable of this process that the namespace must cover."""
+    return unknown_settings(*internals.variables(variables.KEYED | variables.NEUTRAL), known=())

@@ -18,7 +18,12 @@ import kvstore
 from kvstore.errors import InvalidArgument
 from kvstore.integrations.vllm import internals
 from kvstore.integrations.vllm.blocks import check_causal
-from kvstore.integrations.vllm.keys import media_are_counted, media_settings, weights_of
+from kvstore.integrations.vllm.keys import (
+    media_are_counted,
+    media_settings,
+    weights_of,
+    with_variables,
+)
 from kvstore.integrations.vllm.options import TierOptions
 from kvstore.integrations.weights import model_name
 
@@ -67,7 +72,7 @@ def spec_of(
     facts = "\n".join(map(str, _layout_facts(vllm_config, kv_cache_config, offloading)))
     return kvstore.BlockSpec(
         options.model or model_name(vllm_config.model_config.model),
-        weights=weights_of(vllm_config, options.weights),
+        weights=with_variables(weights_of(vllm_config, options.weights)),
         dtype="uint8",
         layout=f"vllm-tier-{hashlib.sha256(facts.encode()).hexdigest()[:32]}",
         block_tokens=offloading.groups[0].tokens_per_block * offloading.cache.blocks_per_chunk,

@@ -23,6 +23,7 @@ from kvstore.integrations.vllm.lora_worker import WorkerAdapters
 from kvstore.integrations.vllm.options import Options
 from kvstore.integrations.vllm.plan import Move, Plan, Report, Setup, WorkerGroups
 from kvstore.integrations.vllm.reports import Stats
+from kvstore.integrations.vllm.settings import separating_variables
 
 _log = init_logger("vllm.kvstore")
 _IDLE_WAIT_S: Final = 0.005  # so long a new request may wait for an empty step to end
@@ -43,6 +44,7 @@ class Worker:
         self._config, self._options = vllm_config, options
         self._num_pages = kv_cache_config.num_blocks
         self._layers = layers_by_spec(kv_cache_config)  # before vLLM adds those that share KV
+        self._variables = separating_variables()
         self._groups: list[HeldGroup] = []
         self._views: list[list[Any]] = []
         self._address = ""
@@ -77,7 +79,8 @@ class Worker:
         """Before vLLM writes any page in this step."""
         if plan.describe:
             stage, rank = get_pp_group().rank_in_group, get_tp_group().rank_in_group
-            self._report.workers = [WorkerGroups(stage, rank, socket.gethostname(), self._groups)]
+            host = socket.gethostname()
+            self._report.workers = [WorkerGroups(stage, rank, host, self._groups, self._variables)]
         if plan.setup is not None:
             self._open(plan.setup)
         if plan.hands_over and self._store is not None:

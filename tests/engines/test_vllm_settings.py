@@ -1,0 +1,126 @@
+"""Settings and environment variables keep engines apart only if they can change the KV."""
+
+from functools import partial
+
+import pytest
+from vllm_engine import (
+    HAS_TIER,
+    NEEDS_VLLM,
+    Engine,
+    assert_same,
+    offloading,
+    prompts,
+    tier,
+)
+
+pytestmark = NEEDS_VLLM
+ROUTING = {"VLLM_MOE_ROUTING_SIMULATION_STRATEGY": "uniform_random"}
+(TEXT,) = prompts(300)
+# A model, the writer's options, and the settings of `Settings.tested` that these change.
+NEUTRAL = {
+    "scheduling": (
+        "llama",
+        {
+            "role": "kv_producer",
+            "compilation_config": {"custom_ops": ["none"]},
+            "optimization_level": 0,
+            "performance_mode": "throughput",
+            "max_num_batched_tokens": 128,
+            "generation_config": "vllm",
+            "override_generation_config": {"top_k": 3},
+            "max_model_len": 512,
+            "seed": 5,
+            "enable_prefix_caching": False,
+        },
+        """kv_transfer_config compilation_config optimization_level performance_mode
+        scheduler_config generation_config override_generation_config max_model_len seed
+        enable_prefix_caching""",
+    ),
+    "embeddings": ("llama", {"enable_prompt_embeds": True}, "enable_prompt_embeds"),
+    "pooling": (
+        "llama",
+        {"runner": "pooling", "convert": "embed", "pooler_config": {"pooling_type": "LAST"}},
+        "runner convert pooler_config",
+    ),
+    "match unit": ("qwen3-next", {"prefix_match_unit": 32}, "prefix_match_unit"),
+    "adapters": ("llama", {"max_lora_rank": 32, "max_loras": 2}, "max_lora_rank max_loras"),
+    "no images": (
+        "llava",
+        {"language_model_only": True, "limit_mm_per_prompt": {"image": 0}},
+        "language_model_only limit_per_prompt",
+    ),
+}
+
+
+def test_only_variables_that_may_change_the_kv_separate(tmp_path):
+    pod = {"VLLM_DIST_IDENT": "7", "VLLM_SERVICE_HOST": "10.0.0.1", "VLLM_HOST_IP": "10.0.0.2"}
+    defaults = {"VLLM_MADE_UP": "0", "VLLM_USE_DEEP_GEMM_E8M0": "1"}
+    environments = [{}, pod, defaults, ROUTING, {"VLLM_MADE_UP": "1"}, {"VLLM_MADE_UP": "2"}]
+    with Engine(tmp_path, model=None) as python:
+        engines = [{"environment": each} for each in environments]
+        found = python.check(
+            function="fingerprints", folder=python.make(model="llama"), engines=engines
+        )
+        assert "the same VLLM_MOE_ROUTING_SIMULATION_STRATEGY share" in python.log()
+    assert found[0] == found[1] == found[2]
+    assert len(set(found)) == 4
+
+
+def test_a_variable_of_one_worker_separates(tmp_path, node):
+    prepare = "simulate_routing_in_the_last_worker"
+    with Engine(tmp_path, node.address, tensor_parallel_size=2, prepare=prepare) as benchmark:
+        found = [benchmark.generate([TEXT], reset=True)["cached"] for _ in range(2)]
+    with Engine(tmp_path, node.address) as usual:
+        assert [*found, usual.generate([TEXT])["cached"]] == [[0], [288], [0]]
+
+
+@HAS_TIER
+def test_a_variable_separates_in_the_tier(tmp_path, node):
+    found = []
+    for environment in (ROUTING, {}, ROUTING):
+        with Engine(tmp_path, environment=environment, **offloading(tier(node.address))) as engine:
+            found += engine.generate([TEXT])["cached"]
+            engine.settle()
+    assert found == [0, 0, 288]
+
+
+def test_another_implementation_than_the_default_separates(tmp_path):
+    with Engine(tmp_path, model=None) as python:
+        differs = partial(python.check, function="weights_differ")
+        llama, only_in_transformers = (python.make(model=name) for name in ("llama", "helium"))
+        assert differs(folder=llama, model_impl="transformers")
+        assert not differs(folder=llama, model_impl="vllm", trust_remote_code=True)
+        assert not differs(folder=only_in_transformers, model_impl="transformers")
+        assert differs(folder=llama, attention_config={"use_prefill_query_quantization": True})
+
+
+def test_each_setting_that_is_called_tested_has_a_case(tmp_path):
+    with Engine(tmp_path, model=None) as python:
+        tested = python.check(function="tested_settings")
+    assert sorted(tested) == sorted(" ".join(names for _, _, names in NEUTRAL.values()).split())
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "case", [pytest.param("scheduling", marks=pytest.mark.ci), *[*NEUTRAL][1:]]
+)
+def test_what_is_written_with_a_neutral_setting_is_right_without_it(tmp_path, node, case):
+    model, options, _ = NEUTRAL[case]
+    both, how = {"model": model, "skip_tokenizer_init": model != "llava"}, {"tokens": 2}
+    if case == "adapters":
+        both["enable_lora"] = True
+        how["adapter"] = {"lora_name": "a", "lora_int_id": 1, "lora_path": str(tmp_path / "a")}
+    with Engine(tmp_path, node.address, **both, **options) as writer:
+        writer.train(folder=str(tmp_path / "a"), seed=1)
+        if case == "pooling":
+            writer.llm(call="embed", prompts=[{"prompt_token_ids": TEXT}])
+        else:
+            writer.generate([TEXT], **how)
+        writer.settle()
+    with Engine(tmp_path, node.address, role="kv_consumer", **both) as reader:
+        warm = reader.generate([TEXT], logits=True, **how)
+        cold = reader.generate(
+            [TEXT], logits=True, reset=True, params={"max_load_tokens": 0}, **how
+        )
+    assert (cold["cached"], warm["cached"][0] >= 256) == ([0], True)
+    assert_same(warm, cold, atol=1 if model == "qwen3-next" else 1e-4)
