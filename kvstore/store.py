@@ -8,6 +8,7 @@ the bytes without the interpreter. Threads: any; a store may be used from many a
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import logging
 import os
@@ -311,10 +312,27 @@ class Store:
         nothing and does not count as a use. `with match as hit` takes leases.
 
         With `ranks=world_size`, a block counts only if the shards of all ranks are cached.
+        If these keys find nothing, it looks for a replicated head that a `GroupCache` has stored
+        once for all its ranks. Read that through the hit.
         """
         array, skip_blocks = self._chain(keys, skip_blocks)
-        matched = self._native.match(array, skip_blocks, self._ranks(ranks))
+        matched = self._native.match(array, skip_blocks, ranks := self._ranks(ranks))
+        if matched and not matched[0] and (shard := self._shared_shard):
+            shared = Keys(array).with_rank(*shard).array
+            with contextlib.suppress(NodeUnavailable):  # That is a miss, as for the match itself.
+                if any(self._native.exists(shared[skip_blocks : skip_blocks + 1])):
+                    array, ranks = shared, min(ranks, shard[1])
+                    matched = self._native.match(array, skip_blocks, ranks)
         return self._match(array, skip_blocks, matched)
+
+    @functools.cached_property
+    def _shared_shard(self) -> tuple[int, int] | None:
+        """This rank's shard of the primary group, and their number, if ranks share shards."""
+        if self.spec.opaque and not isinstance(self.spec, GroupSpec):
+            return None
+        keys = GroupKeys(self.spec)
+        size = keys.own_size(keys.primary)
+        return (keys.own_shard(keys.primary), size) if size < self.spec.world_size else None
 
     def _match(self, array: npt.NDArray[np.uint8], skip_blocks: int, found: _core.Matched) -> Match:
         blocks, by_node, on_disk = found or (0, {}, 0)
@@ -413,7 +431,9 @@ class Store:
     def match_async(
         self, keys: KeysLike, *, skip_blocks: int = 0, ranks: int = 1
     ) -> Transfer[Match]:
-        """Starts a `match_prefix` in the background. It does not queue behind puts and gets."""
+        """Starts a `match_prefix` in the background. It does not queue behind puts and gets, and
+        looks only for these very keys.
+        """
         array, skip_blocks = self._chain(keys, skip_blocks)
         checked_ranks = self._ranks(ranks)
         transfer = Transfer(

@@ -48,8 +48,9 @@ class _GroupPages:
     block, so such a run is one range of its bytes.
     """
 
-    def __init__(self, group: KVGroup, layers: Any, rank: int, size: int, part_bytes: int) -> None:
-        self._rank, self._size, self._part_bytes = rank, size, part_bytes
+    def __init__(self, keys: GroupKeys, number: int, layers: Any) -> None:
+        group, rank, size = keys.groups[number], keys.spec.rank, keys.spec.world_size
+        self._rank, self._size, self._part_bytes = rank, size, keys.spec.parts.part_bytes
         self._before = self._after = 0  # layers that this rank does not hold
         if isinstance(layers, list | tuple) and any(layer is None for layer in layers):
             held = _held_run(group, layers)
@@ -63,7 +64,11 @@ class _GroupPages:
         self._group, self._form = group, group.block_spec(size)
         self._views = layer_views(self._form, layers)
         self.pages = describe_pages(self._form, self._views)
-        self._shares = {size: [_Share(rank, self.pages, self._layer_range(size))]}
+        own = {size: rank, keys.own_size(number): keys.own_shard(number)}
+        self._shares = {
+            writers: [_Share(shard, self.pages, self._layer_range(writers))]
+            for writers, shard in own.items()
+        }
 
     @property
     def whole(self) -> bool:
@@ -168,10 +173,7 @@ class GroupCache(PageTransfers):
         self._keys = keys
         self._held: dict[int, _GroupPages] = {}
         for number, views in layers.items():
-            size = keys.own_size(self._checked(number))
-            self._held[number] = _GroupPages(
-                keys.groups[number], views, keys.spec.rank % size, size, keys.spec.parts.part_bytes
-            )
+            self._held[number] = _GroupPages(keys, self._checked(number), views)
             if self._held[number].pages.prepare(native):
                 follow_notices()
 
@@ -186,9 +188,10 @@ class GroupCache(PageTransfers):
     ) -> int:
         """Stores the spans' pages; `keys` is the request's chain from its first block on.
 
-        A save marks as used only the blocks that a hit at its end needs. Rank 0 alone stores
-        latent groups. Returns the number of blocks that this worker saves. Raises InvalidArgument
-        and BufferBusy as `PagedCache.save` does; `node` is as there.
+        A save marks as used only the blocks that a hit at its end needs. Of ranks that hold the
+        same latents or head, only the first stores them. Returns the number of blocks that this
+        worker saves. Raises InvalidArgument and BufferBusy as `PagedCache.save` does; `node` is as
+        there.
         """
         chain, version, _ = resolve_keys(self._keys.spec, keys)
         puts = self._puts(chain, spans)
@@ -229,7 +232,6 @@ class GroupCache(PageTransfers):
         return saves
 
     def _puts(self, chain: npt.NDArray[np.uint8], spans: Sequence[Span]) -> list[_Put]:
-        spec = self._keys.spec
         # What is put later is younger, so blocks that a window has passed are the first to go.
         passed: list[_Put] = []
         prefixes: list[_Put] = []
@@ -237,9 +239,9 @@ class GroupCache(PageTransfers):
         for span, numbers in self._own(spans, len(chain)):
             group, size = self._keys.groups[span.group], self._keys.own_size(span.group)
             self._check_whole(span.group)
-            if spec.rank >= size:
+            if not self._keys.stores(span.group):
                 continue
-            (row,) = self._keys.of(chain, span.group, [spec.rank], size)
+            (row,) = self._keys.of(chain, span.group, [self._keys.own_shard(span.group)], size)
             # The same prompt again hits one block earlier, since its last token must be computed.
             back = 0 if group.kind == "state" else self._keys.unit
             start = int(group.first_needed(max(0, span.end * group.block_tokens - back)))
@@ -291,7 +293,7 @@ class GroupCache(PageTransfers):
             size = self._keys.own_size(span.group)
             if set(span.writers) - {size}:
                 raise InvalidArgument("blocks of another number of ranks come whole; use load()")
-            (row,) = self._keys.of(chain, span.group, [self._keys.spec.rank % size], size)
+            (row,) = self._keys.of(chain, span.group, [self._keys.own_shard(span.group)], size)
             gets.append((span.group, numbers, row[span.first : span.end]))
         if not gets:
             self._nothing_to_move(tag, loads=True)

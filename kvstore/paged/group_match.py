@@ -13,14 +13,14 @@ tokens of the full groups' prefix.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Final
 
 import numpy as np
 import numpy.typing as npt
 
 from kvstore import _core
-from kvstore.errors import InvalidArgument, StoreClosed
+from kvstore.errors import InvalidArgument, KvstoreError, StoreClosed
 from kvstore.paged.groups import GroupKeys, Span
 from kvstore.spec import check_int
 from kvstore.transfer import Transfer, Transfers
@@ -131,46 +131,85 @@ class GroupMatcher:
         others = [
             size
             for size in WRITER_SIZES
-            if size != keys.spec.world_size
-            and all(
+            if all(
                 group.head_bytes and (group.kv_heads % size == 0 or size % group.kv_heads == 0)
                 for group in sharded
             )
         ]
+        # Up to 0.4.0 each rank stored its shard, also one that is a copy of another's.
+        readable = [keys.spec.world_size, *others]
         self._sizes = [
-            [keys.own_size(number), *(others if group in sharded else ())]
+            list(dict.fromkeys([keys.own_size(number), *(readable if group in sharded else ())]))
             for number, group in enumerate(keys.groups)
         ]
+        self._mixed_sizes = bool(others) and len({group.kv_heads for group in sharded}) > 1
         # The core takes the primary group first.
         self._order = sorted(range(len(keys.groups)), key=lambda number: number != keys.primary)
 
-    def start(self, chain: KeyArray, *, again: bool, gaps: bool) -> PendingMatch:
-        """A chain counts as far as the store keeps one."""
-        keys, order, blocks = self._keys, self._order, len(chain)
-        primary = keys.groups[keys.primary]
+    def start(
+        self, chain: KeyArray, *, again: bool, gaps: bool, counts_hit: bool = True
+    ) -> PendingMatch:
+        """A chain counts as far as the store keeps one. `counts_hit`: the match's own `longest`
+        is the request's hit. Otherwise the caller passes that to `count_hit`."""
+        keys = self._keys
+        counted = keys.groups[keys.primary].whole_prefix and not again
+
+        def ask_again(match: GroupMatch) -> Transfer[GroupMatch] | None:
+            """A node looks in the later groups only for the sizes that it has found in the first,
+            unless that has one size. But a writer divides each group by its own heads."""
+            if not self._lacks_sizes(match):
+                return None
+            sizes = [own[:1] if i == keys.primary else own for i, own in enumerate(self._sizes)]
+
+            def joined(rest: GroupMatch) -> None:
+                rest._writers[keys.primary] = match.writers(keys.primary)
+                rest.disk_tokens = match.disk_tokens
+                count(rest)
+
+            return self._ask(chain, sizes, [0] * len(sizes), (False, True), joined)
+
+        def count(match: GroupMatch) -> None:
+            if counts_hit and not again:
+                self.count_hit(chain, match, match.longest())
+
+        def count_if_final(match: GroupMatch) -> None:
+            if not self._lacks_sizes(match):
+                count(match)
+
+        reach = self._reaches(min(len(chain), _core.BATCH_BLOCKS_MAX))
+        first = self._ask(chain, self._sizes, reach, (counted, gaps), count_if_final)
+        return PendingMatch(first, ask_again if self._mixed_sizes else None)
+
+    def _ask(
+        self,
+        chain: KeyArray,
+        sizes: list[list[int]],
+        reach: list[int],
+        counted_and_gaps: tuple[bool, bool],
+        on_answer: Callable[[GroupMatch], None],
+    ) -> Transfer[GroupMatch]:
+        keys, order = self._keys, self._order
 
         def result(done: _core.Transfer) -> GroupMatch:
             rows, on_disk = done.groups or ([], 0)
-            writers = [np.zeros(blocks // keys.step(i), np.uint16) for i in range(len(order))]
+            writers = [np.zeros(len(chain) // keys.step(i), np.uint16) for i in range(len(order))]
             for number, row in zip(order, rows, strict=False):
                 writers[number][: len(row) // 2] = np.frombuffer(row, np.uint16)
             match = GroupMatch(keys, writers, done.groups is not None)
-            match.disk_tokens = on_disk * primary.block_tokens
-            if not again and not counted:
-                self.count(chain, match)
-            elif counted and len(order) > 1:
-                self._count_incomplete(match)
+            match.disk_tokens = on_disk * keys.groups[keys.primary].block_tokens
+            on_answer(match)
             return match
 
-        chain = np.ascontiguousarray(chain[: _core.BATCH_BLOCKS_MAX])
-        reach = self._reaches(len(chain))
-        groups = [
-            (keys.mask(i), keys.step(i), reach[i], self._sizes[i], self._window(i)) for i in order
-        ]
+        asked = np.ascontiguousarray(chain[: _core.BATCH_BLOCKS_MAX])
+        groups = [(keys.mask(i), keys.step(i), reach[i], sizes[i], self._window(i)) for i in order]
         transfer = Transfer(self._transfers, None, result)
-        counted = primary.whole_prefix and not again
-        self._native.match_groups_async(chain, groups, counted, gaps, transfer)
-        return PendingMatch(transfer)
+        self._native.match_groups_async(asked, groups, *counted_and_gaps, transfer)
+        return transfer
+
+    def _lacks_sizes(self, match: GroupMatch) -> bool:
+        """Whether the primary group has blocks for which another one has none at all."""
+        held = [bool(match.writers(i).any()) for i in self._order] if self._mixed_sizes else [False]
+        return held[0] and not all(held)
 
     def _window(self, number: int) -> int:
         """How many of the chain's last blocks a hit needs in this group; zero stands for all. The
@@ -178,6 +217,13 @@ class GroupMatcher:
         group, keys = self._keys.groups[number], self._keys
         tokens = 0 if group.whole_prefix else max(group.window_tokens, 1) + keys.unit
         return min(-(-tokens // keys.spec.block_tokens), _core.BATCH_BLOCKS_MAX)
+
+    def count_hit(self, chain: KeyArray, match: GroupMatch, tokens: int) -> None:
+        """Completes what the store has counted of a match, whose request hits so many tokens."""
+        if not self._keys.groups[self._keys.primary].whole_prefix:
+            self.count(chain, match)
+        elif len(self._order) > 1:
+            self._count_incomplete(match, tokens)
 
     def count(self, chain: KeyArray, match: GroupMatch) -> None:
         """Counts a match whose hit the store cannot tell from the primary group's leading run."""
@@ -190,11 +236,11 @@ class GroupMatcher:
         with contextlib.suppress(StoreClosed):  # A match may be collected after the close.
             self._native.count_lookup(asked, codes, chain=True, were_read=False)
 
-    def _count_incomplete(self, match: GroupMatch) -> None:
+    def _count_incomplete(self, match: GroupMatch, tokens: int) -> None:
         """The store has counted the primary group's run, but a hit needs the other groups too."""
         keys, group = self._keys, self._keys.primary
         found = int(np.append(match.writers(group) == keys.own_size(group), False).argmin())
-        lacking = found - match.longest() // keys.groups[group].block_tokens
+        lacking = found - tokens // keys.groups[group].block_tokens
         with contextlib.suppress(StoreClosed):
             self._native.count_unread("incomplete", max(0, lacking))
 
@@ -216,13 +262,28 @@ class GroupMatcher:
 class PendingMatch:
     """A match over groups in the background. Made by `Store.match_groups_async`; one thread."""
 
-    def __init__(self, transfer: Transfer[GroupMatch]) -> None:
-        self._transfer = transfer
+    def __init__(
+        self,
+        transfer: Transfer[GroupMatch],
+        ask_again: Callable[[GroupMatch], Transfer[GroupMatch] | None] | None = None,
+    ) -> None:
+        self._transfer, self._ask_again = transfer, ask_again
+
+    def _follow(self) -> None:
+        """Takes the first answer, and sends a second message if that needs one."""
+        if self._ask_again is not None:
+            self._transfer = self._ask_again(self._transfer.wait()) or self._transfer
+            self._ask_again = None
 
     def done(self) -> bool:
         """Whether `wait` would return at once."""
+        if not self._transfer.done():
+            return False
+        with contextlib.suppress(KvstoreError):  # `wait` raises it again.
+            self._follow()
         return self._transfer.done()
 
     def wait(self) -> GroupMatch:
         """The result. Each message takes `match_timeout_s` at most. Raises as `match_prefix`."""
+        self._follow()
         return self._transfer.wait()

@@ -31,6 +31,7 @@ from kvstore.spec import (
     DTYPE_BYTES,
     OPAQUE_PART_BYTES,
     PART_BYTES_MIN,
+    WORLD_SIZE_MAX,
     BlockSpec,
     PartLayout,
     check_int,
@@ -54,6 +55,9 @@ class KVGroup:
     block_bytes: in place of a geometry, the bytes of one rank's block, which is then opaque.
         Latent and state groups are always opaque.
     name: tells apart groups that are otherwise equal, by their layers' names for example.
+    shards: into how many different shards the ranks divide a block at most. Further ranks hold
+        copies, each beside its original, and only the originals are stored. By default it is the
+        number of heads, or for opaque blocks that of the ranks. It is no part of the namespace.
 
     Raises InvalidArgument naming field, value and remedy.
     """
@@ -69,6 +73,7 @@ class KVGroup:
     layout: str = ""
     block_bytes: int = 0
     name: str = ""
+    shards: int = 0
 
     def __post_init__(self) -> None:
         set_ints(self)
@@ -85,6 +90,8 @@ class KVGroup:
             raise InvalidArgument(f"a {self.kind} group has no heads; give block_bytes alone")
         if has_geometry == bool(self.block_bytes):
             raise InvalidArgument("give either layers, kv_heads and head_dim, or block_bytes")
+        if self.shards:
+            check_int("shards", self.shards, max(1, self.kv_heads), WORLD_SIZE_MAX)
         self.block_spec(1)
 
     def block_spec(self, world_size: int) -> BlockSpec:
@@ -152,7 +159,7 @@ class GroupSpec(BlockSpec):
         forms = [group.block_spec(self.world_size) for group in given]
         form = forms[0]
         if len(given) > 1 or given[0].kind != "full" or form.opaque:
-            record = json.dumps([astuple(group) for group in given], separators=(",", ":"))
+            record = json.dumps([astuple(group)[:-1] for group in given], separators=(",", ":"))
             form = BlockSpec(
                 "groups",
                 dtype="uint8",
@@ -215,7 +222,17 @@ class GroupKeys:
 
     def own_size(self, group: int) -> int:
         """The number of shards in which this spec's ranks store a block of the group."""
-        return 1 if self.groups[group].kind == "latent" else self.spec.world_size
+        about, ranks = self.groups[group], self.spec.world_size
+        most = 1 if about.kind == "latent" else about.shards or about.kv_heads or ranks
+        return ranks if ranks % most else most
+
+    def own_shard(self, group: int) -> int:
+        """Which of these shards the spec's rank holds."""
+        return self.spec.rank * self.own_size(group) // self.spec.world_size
+
+    def stores(self, group: int) -> bool:
+        """Whether the spec's rank is the first of those that hold its shard."""
+        return self.spec.rank * self.own_size(group) % self.spec.world_size == 0
 
     def step(self, group: int) -> int:
         """How many of the chain's blocks make one of the group's."""

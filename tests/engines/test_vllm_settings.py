@@ -38,7 +38,7 @@ NEUTRAL = {
     ),
     "embeddings": ("llama", {"enable_prompt_embeds": True}, "enable_prompt_embeds"),
     "pooling": (
-        "llama",
+        "llava",
         {"runner": "pooling", "convert": "embed", "pooler_config": {"pooling_type": "LAST"}},
         "runner convert pooler_config",
     ),
@@ -87,7 +87,7 @@ def test_a_variable_separates_in_the_tier(tmp_path, node):
 def test_another_implementation_than_the_default_separates(tmp_path):
     with Engine(tmp_path, model=None) as python:
         differs = partial(python.check, function="weights_differ")
-        llama, only_in_transformers = (python.make(model=name) for name in ("llama", "helium"))
+        llama, only_in_transformers = (python.make(model=name) for name in ("llama4", "helium"))
         assert differs(folder=llama, model_impl="transformers")
         assert not differs(folder=llama, model_impl="vllm", trust_remote_code=True)
         assert not differs(folder=only_in_transformers, model_impl="transformers")

@@ -29,7 +29,8 @@ def truth(spec, group, blocks):
     about = spec.groups[group]
     if about.block_bytes:
         shape, heads = (about.block_bytes // 4,), None
-        shift = 0 if about.kind == "latent" else spec.rank * 7
+        shard = spec.rank * (about.shards or spec.world_size) // spec.world_size
+        shift = 0 if about.kind == "latent" else shard * 7
     else:
         shape, shift = (about.layers, 2, about.kv_heads, about.block_tokens, about.head_dim), 0
         first = spec.rank * about.kv_heads // spec.world_size
@@ -223,13 +224,68 @@ def test_a_reader_of_another_size_gets_exactly_its_heads(node, transport, heads,
             options = {"transport": transport, "timeout_s": 10, "match_timeout_s": 10}
             store = stack.enter_context(kvstore.connect(node.address, spec, **options))
         keys, reading = store.keys(range(3 * B)), ranks_of(stack, store, readers)
-        for writer in ranks_of(stack, store, writers):
-            assert reading[0].store.match_groups(keys).longest() == 0  # a rank is still missing
+        for writer in reversed(ranks_of(stack, store, writers)):
+            assert reading[0].store.match_groups(keys).longest() == 0  # a head is still missing
             writer.save(keys, dict.fromkeys(range(3), range(3)))
         match = reading[0].store.match_groups(keys)
         assert match.longest() == 3 * B
         for reader in reading:
             reader.load(keys, match, 3 * B)
+
+
+def replicated(name, *more, shards=0):
+    """Two heads, as Qwen3-Next has, in both forms. With `shards=8` it is stored as by 0.4.0."""
+    heads = KVGroup("full", **HEADS | {"kv_heads": 2}, shards=shards)
+    packed = KVGroup("window", window_tokens=2 * B, block_bytes=4096, shards=shards or 2)
+    return GroupSpec(name, groups=[heads, packed, *more])
+
+
+def test_a_replicated_head_is_stored_once_and_every_rank_finds_it():
+    spec = replicated("m", STATE)
+    with opened(spec) as store, ExitStack() as stack:
+        workers, blocks = ranks_of(stack, store, 8), dict.fromkeys(range(3), range(2))
+        saved = [worker.save(store.keys(range(2 * B)), blocks) for worker in workers]
+        assert saved == [6, 2, 2, 2, 6, 2, 2, 2]
+        for worker in workers:
+            keys = worker.store.keys(range(2 * B))
+            assert bytes(keys[0])[-4:] == bytes([0, worker.spec.rank, 0, 8])
+            worker.load(keys, worker.store.match_groups(keys), 2 * B)
+            assert worker.store.match_prefix(keys, ranks=8).blocks == 2
+            with worker.store.match_prefix(keys) as hit:
+                hit.read(out := np.zeros_like(wanted := truth(worker.spec, 0, range(2))))
+            assert out.tobytes() == wanted.tobytes()
+
+
+@pytest.mark.parametrize("transport", ["shm", "tcp"])
+def test_a_reader_joins_the_shards_that_every_rank_stored_up_to_0_4_0(node, transport):
+    old, new = (replicated(f"old {transport}", STATE, shards=shards) for shards in (8, 0))
+    assert old.namespace_id == new.namespace_id
+    options = {"transport": transport, "timeout_s": 10, "match_timeout_s": 10}
+    with ExitStack() as stack:
+        stores = [
+            stack.enter_context(kvstore.connect(node.address, s, **options)) for s in (old, new)
+        ]
+        keys, readers = stores[0].keys(range(3 * B)), ranks_of(stack, stores[1], 8)
+        for writer, reader in zip(ranks_of(stack, stores[0], 8), readers, strict=True):
+            writer.spec = reader.spec  # Its copies have the bytes of their originals.
+            writer.save(keys, dict.fromkeys(range(3), range(2)))
+            reader.save(keys, dict.fromkeys(range(3), range(2, 3)))
+        for reader in readers:
+            spans = reader.load(keys, reader.store.match_groups(keys), 3 * B)
+            assert [span.writers for span in spans] == [[8, 8, 2], [8, 2], [8]]
+
+
+@pytest.mark.parametrize(("writers", "readers"), [(8, 1), (8, 2), (2, 8)])
+def test_groups_with_different_heads_are_found_by_another_size(node, writers, readers):
+    few, many = ({**HEADS, "kv_heads": heads} for heads in (2, 8))
+    groups = [KVGroup("full", **few), KVGroup("window", window_tokens=B, **many)]
+    spec, options = GroupSpec(f"mixed {writers} {readers}", groups=groups), {"timeout_s": 10}
+    with kvstore.connect(node.address, spec, **options) as store, ExitStack() as stack:
+        keys = store.keys(range(2 * B))
+        for writer in ranks_of(stack, store, writers):
+            writer.save(keys, dict.fromkeys(range(2), range(2)))
+        for reader in ranks_of(stack, store, readers):
+            reader.load(keys, reader.store.match_groups(keys), 2 * B)
 
 
 def test_one_hit_joins_blocks_of_several_writers():
