@@ -5,9 +5,12 @@ Pure values: any thread.
 
 from __future__ import annotations
 
+import hashlib
+import json
+import zlib
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
 from kvstore import _core
@@ -103,6 +106,7 @@ class NamespaceDemand:
     hit_tokens: Mapping[str, int]
     missed_tokens: Mapping[str, int]
     unread_tokens: Mapping[str, int] = field(default_factory=dict)
+    facts: Mapping[str, str] = field(default_factory=dict)  # digests of its engines' settings
 
     @property
     def tokens(self) -> int:
@@ -274,8 +278,14 @@ def demand_of(native: tuple[Iterable[Any], Any, float, str, float]) -> Demand:
     dram_bytes, ssd_bytes, policy, points, held, blocks, window_s, shift, real = curve
     today = max(1, dram_bytes + ssd_bytes)
     points = tuple(CurvePoint(round(size / today, 2), size, *rest) for size, *rest in points)
+    spaces = [(space, read_facts(space[3])) for space in spaces if space[0] not in OWN_NAMESPACES]
+    facts = dict(about for _, about in spaces if about)
     return Demand(
-        tuple(_namespace_of(*space) for space in spaces if space[0] not in OWN_NAMESPACES),
+        tuple(
+            replace(_namespace_of(*space), facts=facts.get(space[0].hex(), {}))
+            for space, about in spaces
+            if not about
+        ),
         LiveCurve(dram_bytes, ssd_bytes, policy, points, held, blocks, window_s, 1 << shift, real),
         period_s,
         in_force,
@@ -324,3 +334,61 @@ def other_namespaces(spec: BlockSpec, demand: Demand) -> dict[str, dict[str, tup
     if not listed and len(alike) == 1:
         others.remove(alike[0])
     return {space.id: differences(ours, space.spec) for space in others}
+
+
+# ---- what a namespace is made of -----------------------------------------------------------------
+# A namespace's own record is fixed by its released keys. So an adapter also opens an empty
+# namespace, whose record ends with the name of each fact and a short digest of its value. No value
+# is sent, since some are secret.
+
+_FACTS_MODEL: Final = "kvstore facts"
+_RECORD_BYTES_MAX: Final = 4096  # A store keeps no longer record.
+_TEXT_BYTES_MAX: Final = 1 << 20
+_NAMES_SHOWN: Final = 5
+
+
+@dataclass(frozen=True, slots=True)
+class _FactsSpec(BlockSpec):
+    packed: bytes = b""
+
+    def canonical(self) -> bytes:
+        return BlockSpec.canonical(self) + self.packed
+
+
+def facts_spec(spec: BlockSpec, facts: Mapping[str, str]) -> BlockSpec:
+    """The namespace that describes `spec`. Of too many facts the last are merged into one."""
+    pairs = list(facts.items())
+    while True:
+        digests = {name: hashlib.sha256(text.encode()).hexdigest()[:6] for name, text in pairs}
+        packed = zlib.compress(json.dumps(digests, separators=(",", ":")).encode(), 9)
+        about = _FactsSpec(
+            _FACTS_MODEL,
+            weights=spec.namespace_id.hex(),
+            tenant=spec.tenant,
+            block_bytes=None,
+            packed=packed,
+        )
+        if len(about.canonical()) <= _RECORD_BYTES_MAX:
+            return about
+        kept = len(pairs) * 3 // 4
+        pairs = [*pairs[:kept], (f"{pairs[kept][0]} or a later one", repr(pairs[kept:]))]
+
+
+def read_facts(record: bytes) -> tuple[str, dict[str, str]] | None:
+    """The id of the namespace that this record describes, and its facts; None for other records."""
+    told = BlockSpec.describe(record)
+    if told.get("model") != _FACTS_MODEL:
+        return None
+    try:
+        packed = record[len(BlockSpec.described(told).canonical()) :]
+        facts = json.loads(zlib.decompressobj().decompress(packed, _TEXT_BYTES_MAX))
+        return told["weights"], {str(name): str(digest) for name, digest in facts.items()}
+    except (ValueError, TypeError, KeyError, AttributeError, RecursionError, zlib.error):
+        return None  # Any client may have sent it.
+
+
+def facts_text(ours: Mapping[str, str], theirs: Mapping[str, str]) -> str:
+    """The names of the facts that differ; empty unless both namespaces have been described."""
+    names = [name for name in {**ours, **theirs} if ours.get(name) != theirs.get(name)]
+    more = f" and {len(names) - _NAMES_SHOWN} more" if len(names) > _NAMES_SHOWN else ""
+    return ", ".join(names[:_NAMES_SHOWN]) + more if ours and theirs else ""

@@ -30,6 +30,7 @@ from kvstore.demand import (
     difference_text,
     differences,
     duration_text,
+    facts_text,
     gain_text,
     misses_of,
     period_text,
@@ -181,11 +182,15 @@ def _title(space: NamespaceDemand) -> str:
 
 def split_warnings(demand: Demand) -> list[str]:
     """A sentence for each namespace that shares nothing with its model's busiest."""
-    return [
-        f"{_title(first)} shares nothing with the namespace {other.id[:ID_SHOWN]}, which has "
-        + difference_text(differences(first.spec, other.spec))
-        for first, other in demand.split_models()
-    ]
+    warnings = []
+    for first, other in demand.split_models():
+        fields = difference_text(differences(first.spec, other.spec))
+        causes = facts_text(first.facts, other.facts)
+        warnings.append(
+            f"{_title(first)} shares nothing with the namespace {other.id[:ID_SHOWN]}, which has "
+            + (f"{fields}. Their engines differ in {causes}" if causes else fields)
+        )
+    return warnings
 
 
 def hit_ratio_line(demand: Demand) -> str:

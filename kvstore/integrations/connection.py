@@ -10,12 +10,14 @@ import os
 import re
 import threading
 import time
+from collections.abc import Mapping
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any, Final
 
 import kvstore
 from kvstore.config import ConnectOptions
+from kvstore.demand import facts_spec
 from kvstore.errors import NodeRefused
 from kvstore.types import Status, Statuses
 
@@ -40,6 +42,11 @@ class Connection:
             return kvstore.connect(self.address, spec, **(asdict(self.options) | changes))
         except NodeRefused as error:
             raise NodeRefused(_with_advice(str(error))) from None
+
+    def describe(self, spec: kvstore.BlockSpec, facts: Mapping[str, str]) -> kvstore.Store:
+        """Tells the store what that namespace is made of. While the result is open, it also tells
+        a store that starts later. Raises as `connect`."""
+        return self.connect(facts_spec(spec, facts), connections=1)
 
 
 def _with_advice(message: str) -> str:

@@ -31,13 +31,15 @@ def minor_of(version: str) -> Minor:
 @dataclass(frozen=True, slots=True)
 class Releases:
     """The minor releases of `engine` that `adapter` is tested with. Those up to `shared_until`
-    keep the namespace that they had in kvstore 0.3.0."""
+    keep the namespace that they had in kvstore 0.3.0. Those up to `literal_until` keep the keys
+    of 0.4.0, which cover files that are not loaded, and a dtype as it is spelt."""
 
     adapter: str
     engine: str
     oldest: Minor
     newest: Minor
     shared_until: Minor
+    literal_until: Minor
 
     @property
     def tested(self) -> str:
@@ -68,6 +70,10 @@ class Releases:
             f"{version}; its blocks get a namespace of their own"
         )
 
+    def is_literal(self, version: str) -> bool:
+        """Whether its keys differ between engines that differ only in such forms."""
+        return minor_of(version) <= self.literal_until
+
     def namespace_facts(self, version: str) -> list[str]:
         """What a namespace must cover of this version. A development build is numbered after the
         last release, but may be nearly the next one."""
@@ -77,7 +83,9 @@ class Releases:
         return ["{} {}.{}".format(self.engine, *minor)] if minor > self.shared_until else []
 
 
-VLLM: Final = Releases("KvstoreConnector", "vLLM", (0, 31), (0, 36), shared_until=(0, 33))
+VLLM: Final = Releases(
+    "KvstoreConnector", "vLLM", (0, 31), (0, 36), shared_until=(0, 33), literal_until=(0, 36)
+)
 VLLM_TIER: Final = dataclasses.replace(VLLM, adapter="KvstoreTier", oldest=(0, 32))
 
 

@@ -13,7 +13,7 @@ from typing import Any, Final
 from kvstore import _core
 from kvstore.config import show
 from kvstore.daemon.log import Log
-from kvstore.demand import NamespaceDemand, demand_of, hit_ratio_of
+from kvstore.demand import NamespaceDemand, demand_of, hit_ratio_of, read_facts
 from kvstore.errors import InvalidArgument
 from kvstore.master.leadership import Leadership
 from kvstore.master.state import Quota, StateUnavailable
@@ -41,7 +41,7 @@ class Tenants:
         found = []
         for name, record, version, nodes, _ in self._master.namespaces():
             owner, model, counts = uses.get(name, (b"", b"", dict.fromkeys(SUMS, 0)))
-            of_tools = name in OWN_NAMESPACES or record == b"look"
+            of_tools = name in OWN_NAMESPACES or record == b"look" or read_facts(record)
             if of_tools or tenant not in ("", owner.decode(errors="replace")):
                 continue
             labels = {

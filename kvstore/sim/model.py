@@ -110,7 +110,7 @@ def _check_architecture(config: _Config) -> list[str]:
     """Returns the warning for an unknown one, or raises where attention is sure to be wrong."""
     name = config.get("model_type")
     if config.get("compress_ratios"):
-        raise ValueError("it compresses its KV over tokens, which the connector does not store")
+        raise ValueError("it compresses its KV over tokens, by a rule that is not known here")
     if _KNOWN.fullmatch(str(name)):
         return []
     if any(map(_RECURRENT_FIELD.search, config)):

@@ -3,6 +3,8 @@ from nodes import NodeProcess
 from pool import Pool
 from vllm_engine import RELEASE
 
+collect_ignore = ["test_vllm_kinds.py"] * (RELEASE < 36)  # Earlier releases refuse those kinds.
+
 
 def pytest_runtest_setup(item):
     if item.get_closest_marker("old_vllm") and RELEASE > 33:

@@ -47,7 +47,9 @@ from sglang.srt.runtime_context import get_context
 from sglang.srt.server_args import ServerArgs
 
 import kvstore
+from kvstore.demand import facts_text
 from kvstore.integrations.sglang import internals, settings, variables
+from kvstore.integrations.sglang.weights import identify
 
 PAGE, CPU = 16, torch.device("cpu")
 OLDEST = sglang.__version__ == "0.5.23"
@@ -334,6 +336,27 @@ def check_keys_follow_the_weight_files_and_the_settings():
         serving(model_path=str(folder), **from_others)
         assert "reads no weight files" in refusal(pool, extra={})
         backend(pool, extra={"weights": "step 7"})
+
+
+def check_later_releases_ignore_unloaded_files_and_explain_names_them():
+    folder = Path(sys.argv[2], "trained")
+    folder.mkdir()
+    (folder / "config.json").write_text("{}")
+    (folder / "model.safetensors").write_bytes(b"weights")
+
+    def identities(**arguments):
+        serving(model_path=str(folder), **arguments)
+        with mock.patch.object(sglang, "__version__", "1.1.0"):
+            later = identify("")[1]
+        return identify("")[1], later
+
+    today, later = identities()
+    (folder / "training_args.bin").write_bytes(b"not loaded")
+    other_today, other_later = identities(kv_cache_dtype="bf16")
+    assert later.fingerprint == other_later.fingerprint
+    causes = facts_text(today.facts, other_today.facts)
+    assert causes.startswith("--kv-cache-dtype")
+    assert "training_args.bin" in causes
 
 
 def check_only_the_oldest_release_has_the_keys_of_0_3_0():

@@ -4,7 +4,7 @@ from dataclasses import dataclass, field
 
 import pytest
 from nodes import NodeProcess, until
-from vllm_engine import NEEDS_VLLM, Engine, assert_same, logits_differ_by, prompts, usage
+from vllm_engine import NEEDS_VLLM, RELEASE, Engine, assert_same, logits_differ_by, prompts, usage
 
 pytestmark = NEEDS_VLLM
 # Rounding in bfloat16 depends on the batch, and moves logits by tenths. Wrong KV moves them by 4.
@@ -27,6 +27,8 @@ class Kind:
 
 # A prompt leaves one snapshot of a state, at its last block boundary. A block has 64 tokens there.
 STATE = {"same": 256, "whole": 0, "fork": 0, "second_turn": 192}
+if RELEASE >= 36:  # The fork leaves one too, and so does an answer.
+    STATE |= {"whole": 192, "second_turn": 256}
 KINDS = {
     "llama": Kind("llama", whole=256, pages=31),
     "mistral": Kind("mistral", pages=15),

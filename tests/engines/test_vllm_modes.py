@@ -27,6 +27,7 @@ V2 = {"v2": True, **ASYNC}  # vLLM's default on a GPU
 NGRAM = {"method": "ngram", "prompt_lookup_min": 1, "prompt_lookup_max": 3}
 EAGLE = {"method": "eagle", "model": "eagle"}
 MTP = {"method": "mtp"}
+EAGLE_HIT = 160 if RELEASE < 35 else 192  # of 200 tokens, as in vLLM's own cache
 MTP_HIT = 128 if RELEASE < 35 else 192  # of 200 tokens: where vLLM takes its snapshot
 FP8 = {"dtype": "bfloat16", "kv_cache_dtype": "fp8", "kv_cache_memory_bytes": 1 << 20}
 FP8 |= {"prepare": "fake_fp8_attention_without_avx512"}
@@ -54,12 +55,12 @@ MODES = {
     "gemma3-async": Mode("gemma3", ASYNC, pages=28),
     "llama-v2": Mode("llama", V2, pages=10),
     "gemma3-v2": Mode("gemma3", V2, pages=28),
-    "eagle-async": Mode("llama", drafting(EAGLE) | ASYNC, hit=160, pages=10),
+    "eagle-async": Mode("llama", drafting(EAGLE) | ASYNC, hit=EAGLE_HIT, pages=10),
 }
 # Triton's interpreter cannot run the ngram kernel of later releases.
 OLD_MODES = {"ngram": Mode("llama", drafting(NGRAM, 3), pages=10)}
 LONG_MODES = {
-    "eagle-v2": Mode("llama", drafting(EAGLE) | V2, hit=160, pages=10),
+    "eagle-v2": Mode("llama", drafting(EAGLE) | V2, hit=EAGLE_HIT, pages=10),
     "granite-async": Mode("granite", ASYNC, pages=14),
     "qwen3-next-async": Mode("qwen3-next", ASYNC, pages=18, bfloat16=True),
     "qwen3-next-v2": Mode("qwen3-next", V2, bfloat16=True),
@@ -136,13 +137,13 @@ def test_a_draft_with_a_name_shares_from_any_path_unless_its_weights_differ(tmp_
     with Engine(tmp_path, model=None) as maker:
         first, tuned = maker.make(model="eagle"), maker.make(model="eagle-tuned")
     elsewhere = shutil.copytree(first, tmp_path / "elsewhere")
-    assert [cached(folder) for folder in (first, elsewhere, tuned)] == [[0], [160], [0]]
+    assert [cached(folder) for folder in (first, elsewhere, tuned)] == [[0], [EAGLE_HIT], [0]]
 
 
 @pytest.mark.parametrize(
     ("name", "hits"),
     [
-        ("eagle-async", {200: 160, 224: 192}),
+        ("eagle-async", {200: EAGLE_HIT, 224: 192}),
         pytest.param("qwen3-next-mtp", {200: MTP_HIT, 256: 192}, marks=pytest.mark.long),
     ],
 )

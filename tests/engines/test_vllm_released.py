@@ -1,11 +1,13 @@
 """The connectors of the releases and today's make the same keys, for each kind of model."""
 
 import pytest
-from releases import LATEST, package_of
-from vllm_engine import NEEDS_VLLM, OLD_VLLM, Engine, assert_same, connector, prompts
+from releases import package_of
+from vllm_engine import NEEDS_VLLM, OLD_VLLM, RELEASE, Engine, assert_same, connector, prompts
 from vllm_models import IMAGE
 
-pytestmark = [*NEEDS_VLLM, OLD_VLLM, pytest.mark.long]
+pytestmark = [*NEEDS_VLLM, pytest.mark.long]
+OLDER = ("0.2.0", "0.3.0")  # They run only on the vLLMs of their time.
+IN_CI = ("window", "latent", "state")
 (TEXT,) = prompts(300)
 DRAFT = {"method": "eagle", "model": "eagle", "num_speculative_tokens": 1}
 # The engine's options, and requests with the tokens that they must find.
@@ -18,7 +20,11 @@ KINDS = {
     "chunk": ({"model": "llama4"}, [(TEXT, {}, 288)]),
     "latent": ({"model": "deepseek3"}, [(TEXT, {}, 288)]),
     "state": ({"model": "granite"}, [(TEXT, {}, 256)]),
-    "draft": ({"model": "llama", "speculative_config": DRAFT}, [(TEXT, {}, 256)]),
+    "draft": (
+        {"model": "llama", "speculative_config": DRAFT},
+        [(TEXT, {}, 256 if RELEASE < 35 else 288)],
+    ),
+    "replicated heads": ({"model": "llama", "tensor_parallel_size": 4}, [(TEXT, {}, 288)]),
     "ranks and stages": (
         {"model": "llama", "tensor_parallel_size": 2, "pipeline_parallel_size": 2},
         [(TEXT, {}, 288)],
@@ -35,8 +41,11 @@ def engine_of(release, folder, address, **options):
     return Engine(folder, kv_transfer_config=config, packages=package_of(release), **options)
 
 
-@pytest.mark.parametrize("kind", KINDS)
-@pytest.mark.parametrize("release", ["0.2.0", pytest.param(LATEST, marks=pytest.mark.ci)])
+@pytest.mark.parametrize(
+    ("release", "kind"),
+    [pytest.param(release, kind, marks=OLD_VLLM) for release in OLDER for kind in KINDS]
+    + [pytest.param("0.4.0", kind, marks=[pytest.mark.ci] * (kind in IN_CI)) for kind in KINDS],
+)
 def test_todays_engine_hits_what_a_release_has_saved(tmp_path, node, release, kind):
     options, requests = KINDS[kind]
     with engine_of(release, tmp_path, node.address, **options) as old:
@@ -53,7 +62,12 @@ def test_todays_engine_hits_what_a_release_has_saved(tmp_path, node, release, ki
 
 
 @pytest.mark.parametrize(
-    ("release", "cached"), [("0.2.0", 0), pytest.param(LATEST, 288, marks=pytest.mark.ci)]
+    ("release", "cached"),
+    [
+        pytest.param("0.2.0", 0, marks=OLD_VLLM),
+        pytest.param("0.3.0", 288, marks=OLD_VLLM),
+        ("0.4.0", 288),
+    ],
 )
 def test_an_adapters_blocks_hit_if_their_keys_cover_its_bytes(tmp_path, node, release, cached):
     """Keys of 0.2.0 had the adapter's name and path, so any of these blocks may be another's."""

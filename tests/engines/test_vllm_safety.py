@@ -11,6 +11,7 @@ from nodes import NodeProcess, until
 from vllm_engine import (
     NEEDS_VLLM,
     OLD_VLLM,
+    RELEASE,
     Engine,
     EngineFailed,
     assert_same,
@@ -254,4 +255,5 @@ def test_an_engine_with_a_tenants_token_saves_and_loads_as_that_tenant(tmp_path)
 def test_non_causal_and_unknown_kinds_of_kv_are_refused_by_name(tmp_path):
     with Engine(tmp_path, model=None) as python:
         assert "non-causal" in python.check(function="refusal", spec="non-causal")
-        assert "SinkFullAttention" in python.check(function="refusal", spec="unknown")
+        unknown = python.check(function="refusal", spec="unknown")
+    assert unknown == "" if RELEASE >= 36 else unknown.endswith("use vLLM 0.36 or later")

@@ -1,8 +1,10 @@
 """Settings and environment variables keep engines apart only if they can change the KV."""
 
+import shutil
 from functools import partial
 
 import pytest
+from command import run_process
 from vllm_engine import (
     HAS_TIER,
     NEEDS_VLLM,
@@ -92,6 +94,34 @@ def test_another_implementation_than_the_default_separates(tmp_path):
         assert not differs(folder=llama, model_impl="vllm", trust_remote_code=True)
         assert not differs(folder=only_in_transformers, model_impl="transformers")
         assert differs(folder=llama, attention_config={"use_prefill_query_quantization": True})
+
+
+def test_later_releases_ignore_unloaded_files_and_the_spelling_of_a_dtype(tmp_path):
+    with Engine(tmp_path, model=None) as python:
+        folder = python.make(model="llama")
+        copy = shutil.copytree(folder, tmp_path / "llama")
+        for name in ("training_args.bin", "pytorch_model.bin"):
+            (copy / name).write_bytes(b"not loaded")
+        differs = partial(python.check, function="weights_differ", folder=folder)
+        for change in ({"model": str(copy)}, {"kv_cache_dtype": "bfloat16"}):
+            assert differs(version="0.36.0", **change)
+            assert not differs(version="0.37.0", **change)
+        assert differs(version="0.37.0", model=str(copy), load_format="pt")
+
+
+def test_explain_names_the_setting_the_variable_and_the_file_that_differ(tmp_path, cluster):
+    with Engine(tmp_path, cluster.master.address) as first:
+        first.generate([TEXT, TEXT], tokens=1)
+        copy = shutil.copytree(first.make(model="llama"), tmp_path / "llama")
+    (copy / "training_args.bin").write_bytes(b"not loaded")
+    other = {"model": str(copy), "environment": ROUTING, "hf_overrides": {"rms_norm_eps": 0.1}}
+    with Engine(tmp_path, cluster.master.address, **other) as second:
+        second.generate([TEXT], tokens=1)
+    said = " ".join(run_process("explain", cluster.master.address).stdout.split())
+    causes = "config.rms_norm_eps, VLLM_MOE_ROUTING_SIMULATION_STRATEGY, the file training_args.bin"
+    assert f"Their engines differ in {causes}." in said
+    assert "uniform_random" not in said
+    assert "facts" not in run_process("namespaces", "list", cluster.master.address).stdout
 
 
 def test_each_setting_that_is_called_tested_has_a_case(tmp_path):

@@ -2,6 +2,8 @@
 
 import pytest
 
+from kvstore import BlockSpec
+from kvstore.demand import facts_spec, facts_text, read_facts
 from kvstore.integrations.weights import model_name
 
 HUB = "/cache/hub/models--distilbert--distilgpt2/snapshots"
@@ -13,3 +15,19 @@ HUB = "/cache/hub/models--distilbert--distilgpt2/snapshots"
 )
 def test_one_model_has_one_name_wherever_it_lies(named: str) -> None:
     assert model_name(named) == "distilgpt2"
+
+
+def test_a_model_that_is_given_as_a_dot_has_its_folders_name(tmp_path, monkeypatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    assert model_name(".") == model_name("./") == tmp_path.name
+
+
+def test_of_too_many_files_the_last_are_named_together() -> None:
+    spec, files = BlockSpec("m", block_bytes=None), {f"file {n}": str(n) for n in range(2000)}
+
+    def told(changes):
+        return read_facts(facts_spec(spec, files | changes).canonical())[1]
+
+    assert facts_text(told({}), told({"file 163": ""})) == "file 163"
+    assert facts_text(told({}), told({"file 1999": ""})).endswith("or a later one")
+    assert read_facts(facts_spec(spec, files).canonical()[:-99]) is None

@@ -59,6 +59,13 @@ def caches_of(spec, manager="FullAttentionManager", **rules):
 def causal_engine():
     config = mock.MagicMock(lora_config=None)
     config.model_config.configure_mock(pooler_config=None, is_diffusion=False)
+    config.parallel_config.configure_mock(
+        nnodes_within_dp=1,
+        decode_context_parallel_size=1,
+        prefill_context_parallel_size=1,
+        tensor_parallel_size=1,
+        pipeline_parallel_size=1,
+    )
     return config
 
 
@@ -73,7 +80,7 @@ def gpu_pages(spec, layout, kernel_block):
     backend = SimpleNamespace(get_attn_backend=lambda: SimpleNamespace(get_name=lambda: "TEST"))
     config = SimpleNamespace(
         model_config=SimpleNamespace(get_total_num_kv_heads=lambda: HEADS),
-        parallel_config=SimpleNamespace(tensor_parallel_size=1),
+        parallel_config=SimpleNamespace(tensor_parallel_size=1, decode_context_parallel_size=1),
         speculative_config=None,
         cache_config=SimpleNamespace(cache_dtype="test", kv_cache_layout=layout.name),
         compilation_config=SimpleNamespace(static_forward_context=dict.fromkeys(names, backend)),
@@ -179,13 +186,14 @@ def adapter_loads():
     return next(copy.copy(DIGESTS._numbers))
 
 
-def weights_differ(folder, **changes):
+def weights_differ(folder, version=None, **changes):
     """Whether an engine with these arguments has another fingerprint than one without."""
     from kvstore.integrations.vllm.keys import weights_of
 
     usual = {"model": folder, "skip_tokenizer_init": True, "dtype": "bfloat16"}
     configs = [EngineArgs(**usual | given).create_engine_config() for given in ({}, changes)]
-    return len({weights_of(config, "") for config in configs}) == 2
+    with mock.patch.object(vllm, "__version__", version or vllm.__version__):
+        return len({weights_of(config, "").fingerprint for config in configs}) == 2
 
 
 def keys_of_a_prompt(media=None, tower_lora=False, mask=None):
@@ -261,7 +269,7 @@ def fingerprints(folder, engines):
             mock.patch.object(vllm, "__version__", engine.get("version", vllm.__version__)),
             mock.patch.dict(os.environ, engine.get("environment", {})),
         ):
-            found.append(with_variables(weights_of(config, engine.get("weights", ""))))
+            found.append(with_variables(weights_of(config, engine.get("weights", ""))).fingerprint)
     return found
 
 

@@ -100,3 +100,15 @@ def simulate_routing_in_the_last_worker():
         plain(*given)
 
     Worker.__init__ = with_variable
+
+
+def make_up_a_kind():
+    """Every attention layer gets a manager that is derived from none of vLLM's."""
+    from vllm.model_executor.layers.attention import Attention
+    from vllm.v1.core import single_type_kv_cache_manager as managers
+
+    class MadeUpManager(managers.SingleTypeKVCacheManager):
+        find_longest_cache_hit = managers.FullAttentionManager.find_longest_cache_hit
+
+    plain = Attention.get_kv_cache_config
+    Attention.get_kv_cache_config = lambda *given: MadeUpManager.layer_config(plain(*given).spec)

@@ -63,12 +63,14 @@ class KvstoreHiCache(HiCacheStorage):
             self._generation = generation()
         spec = kvstore.BlockSpec(
             options.text("model") or model,
-            weights=weights,
+            weights=weights.fingerprint,
             layout="sglang",
             tenant=connection.tenant,
             block_bytes=None,
         )
         self._store = connection.connect(spec)
+        first = storage_config.tp_rank == 0
+        self._described = connection.describe(spec, weights.facts) if first else None
         self._warnings = Warnings(_log, connection.address)
         self._warnings.connected(self._store, spec.model)
         self._pools: dict[str, Pages] = {}
@@ -267,6 +269,8 @@ class KvstoreHiCache(HiCacheStorage):
 
     def close(self) -> None:
         self._store.close()
+        if self._described is not None:
+            self._described.close()
 
     def get_stats(self) -> Any:
         stats = storage_metrics()

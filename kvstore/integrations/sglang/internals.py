@@ -46,7 +46,8 @@ class Weights:
     download_dir: str | None
     unread_because: str  # the argument by which it does not read these files; else empty
     context_length: int | None
-    settings: list[str]
+    load_format: str
+    settings: dict[str, str]  # by their flags
 
 
 def served_weights() -> Weights:
@@ -57,15 +58,23 @@ def served_weights() -> Weights:
     sources = [(model.model_path, model.revision)]
     if draft.speculative_algorithm and draft.speculative_draft_model_path:
         sources.append((draft.speculative_draft_model_path, draft.speculative_draft_model_revision))
-    settings = [
-        *(model.dtype, model.kv_cache_dtype, model.quantization, model.quantization_param_path),
-        *(model.modelopt_quant, model.json_model_override_args),
-        *(weight_version(), draft.speculative_algorithm),
-    ]
+    names = "dtype kv_cache_dtype quantization quantization_param_path modelopt_quant"
+    values = {name: getattr(model, name) for name in f"{names} json_model_override_args".split()}
+    values |= {
+        "weight_version": weight_version(),
+        "speculative_algorithm": draft.speculative_algorithm,
+    }
+    if not SGLANG.is_literal(sglang_version()):
+        values["dtype"] = {"half": "float16", "float": "float32"}.get(model.dtype, model.dtype)
+        if model.kv_cache_dtype in ("bf16", "bfloat16"):  # A pool's tag has its element type.
+            values["kv_cache_dtype"] = "auto"
+    settings = {f"--{name.replace('_', '-')}": str(value) for name, value in values.items()}
     unread = "--weight-cache-mode client" if model.weight_cache_mode == "client" else ""
     if model.load_format in ("dummy", "remote_instance"):
         unread = f"--load-format {model.load_format}"
-    return Weights(sources, model.download_dir, unread, model.context_length, [*map(str, settings)])
+    return Weights(
+        sources, model.download_dir, unread, model.context_length, model.load_format, settings
+    )
 
 
 def weight_version() -> str:

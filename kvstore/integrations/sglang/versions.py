@@ -38,4 +38,6 @@ class _SglangReleases(Releases):
         return super().namespace_facts(version)
 
 
-SGLANG: Final = _SglangReleases("KvstoreHiCache", "SGLang", (0, 5), (1, 0), shared_until=(0, 5))
+SGLANG: Final = _SglangReleases(
+    "KvstoreHiCache", "SGLang", (0, 5), (1, 0), shared_until=(0, 5), literal_until=(1, 0)
+)

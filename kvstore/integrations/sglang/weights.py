@@ -9,6 +9,7 @@ from typing import Final
 from kvstore.errors import InvalidArgument
 from kvstore.integrations.releases import unknown_settings
 from kvstore.integrations.sglang.internals import (
+    Weights,
     arguments,
     lora_facts,
     served_weights,
@@ -20,32 +21,40 @@ from kvstore.integrations.sglang.internals import (
 from kvstore.integrations.sglang.settings import KEYED, NEUTRAL, neutral_by_value
 from kvstore.integrations.sglang.variables import NEUTRAL as NEUTRAL_VARIABLES
 from kvstore.integrations.sglang.versions import SGLANG
-from kvstore.integrations.weights import fingerprint, model_name
+from kvstore.integrations.weights import Identity, identity_of, model_name, setting_facts
 
 _log = logging.getLogger("kvstore.sglang")
 _ADVICE: Final = 'name the weights yourself, by "weights" in the backend\'s extra config'
 _updates_by_name: dict[str, int] = {}  # how many updates had begun when a name was first given
 
 
-def identify(named: str) -> tuple[str, str]:
+def identify(named: str) -> tuple[str, Identity]:
     """The model's name, and a fingerprint of its weights, which are `named` unless that is empty.
     It covers the release and the settings too. Raises InvalidArgument."""
     of_server, weights = _of_server(), served_weights()
-    more = list(weights.settings)
+    more, details = list(weights.settings.items()), dict[str, str]()
     if named and _updates_by_name.setdefault(named, updates()) != updates():
         raise InvalidArgument(f'the weights have been updated since they were named "{named}"')
+    roles = ("the model", "the draft")
     if named:
-        more += [named, str(weights.context_length)]
-        more += [model_name(path) for path, _ in weights.sources]
+        more += [('the option "weights"', named), ("--context-length", str(weights.context_length))]
+        for role, (path, _) in zip(roles, weights.sources, strict=False):
+            more.append((f"{role}'s name", model_name(path)))
     elif updates():
         raise InvalidArgument(f"the weights have been updated since the start; {_ADVICE}")
     elif weights.unread_because:
         raise InvalidArgument(f"{weights.unread_because} reads no weight files; {_ADVICE}")
     else:
-        for path, revision in weights.sources:
-            more += _of_files(_folder(path, revision, weights.download_dir), weights.context_length)
-    more += [*lora_facts(), *of_server]
-    return model_name(weights.sources[0][0]), fingerprint(None, *more)
+        for role, (path, revision) in zip(roles, weights.sources, strict=False):
+            files, config = _of_files(_folder(path, revision, weights.download_dir), weights)
+            more += [(f"{role}'s files", files.fingerprint), (f"{role}'s config.json", config)]
+            # LongRoPE chooses its factors by the context's length.
+            length = weights.context_length if "longrope" in config else ""
+            more.append((f"{role}'s context length", str(length)))
+            details |= {f"{name} of {role}": text for name, text in files.facts.items()}
+    more += [(f"--lora-paths ({number})", text) for number, text in enumerate(lora_facts())]
+    found = identity_of(None, more + of_server)
+    return model_name(weights.sources[0][0]), Identity(found.fingerprint, found.facts | details)
 
 
 def generation() -> tuple[int, str]:
@@ -53,7 +62,7 @@ def generation() -> tuple[int, str]:
     return updates(), weight_version()
 
 
-def _of_server() -> list[str]:
+def _of_server() -> list[tuple[str, str]]:
     version = sglang_version()
     SGLANG.check(version)
     if warning := SGLANG.warning(version):
@@ -64,14 +73,15 @@ def _of_server() -> list[str]:
     if settings:  # A value is not logged, since it may be a secret.
         names = ", ".join(each.partition("=")[0] for each in settings)
         _log.warning("kvstore shares pages only with servers that agree in %s", names)
-    return [*SGLANG.namespace_facts(version), *settings]
+    release = [("SGLang's release", fact) for fact in SGLANG.namespace_facts(version)]
+    return release + setting_facts(settings)
 
 
-def _of_files(folder: Path, context_length: int | None) -> list[str]:
+def _of_files(folder: Path, weights: Weights) -> tuple[Identity, str]:
+    """The weight files, and the text of the configuration."""
+    load_format = None if SGLANG.is_literal(sglang_version()) else weights.load_format
     try:
-        config = (folder / "config.json").read_text()
-        # LongRoPE chooses its factors by the context's length.
-        return [fingerprint(folder), config, str(context_length if "longrope" in config else "")]
+        return identity_of(folder, (), load_format), (folder / "config.json").read_text()
     except (InvalidArgument, OSError):
         raise InvalidArgument(f"{folder} lacks config.json or weight files; {_ADVICE}") from None
 

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import functools
 import hashlib
+import math
+from collections.abc import Callable, Iterable
 from typing import Any, Final, NoReturn
 
 import torch
@@ -14,9 +16,11 @@ from kvstore.errors import InvalidArgument
 from kvstore.integrations.splits import group_name
 from kvstore.integrations.vllm import internals
 from kvstore.integrations.vllm.internals import Layer
+from kvstore.integrations.vllm.keys import cache_dtype
 
 _WITHOUT: Final = "start this engine without --kv-transfer-config"
 _TIER: Final = "use KvstoreTier with vLLM's own offloading (docs/vllm-tier.md)"
+_UPGRADE: Final = "use vLLM 0.36 or later"
 
 
 # ---- what cannot be cached -----------------------------------------------------------------------
@@ -41,22 +45,47 @@ def check_causal(vllm_config: Any, kv_cache_config: Any) -> None:
         refuse("its attention is non-causal, so a prefix's KV depends on the tokens after it")
 
 
+def tier_obstacle(vllm_config: Any) -> tuple[str, str] | None:
+    """Why the tier cannot serve an engine that the connector may, and what else would help."""
+    parallel = vllm_config.parallel_config
+    if parallel.nnodes_within_dp > 1 or parallel.use_ray:
+        return (
+            "its workers may run on several hosts, and the tier sees the memory of only one",
+            "on one host --distributed-executor-backend mp",
+        )
+    if vllm_config.lora_config is not None:
+        return (
+            "vLLM's hashes know a LoRA adapter by its name and path, not by its content",
+            "leave out --enable-lora",
+        )
+    return None
+
+
 def check_cacheable(vllm_config: Any, kv_cache_config: Any, *, sync: bool) -> None:
     """Raises InvalidArgument that names what cannot be cached, and what the user can do."""
     parallel, refuse = vllm_config.parallel_config, functools.partial(_refuse, vllm_config)
     check_causal(vllm_config, kv_cache_config)
+    or_tier = "" if tier_obstacle(vllm_config) else f", or {_TIER}"
     for layer in internals.layers_of(kv_cache_config):
         if layer.kind is None:
-            refuse(f"it keeps KV of the kind {layer.name}", f"{_TIER}, or {_WITHOUT}")
+            refuse(f"it keeps KV of the kind {layer.name}", _UPGRADE)
         if layer.kind == "state" and not layer.has_snapshots:
             refuse("vLLM keeps no snapshots of its recurrent state", "add --enable-prefix-caching")
-    if any(g.host_resident or not g.enable_kv_transfer for g in kv_cache_config.kv_cache_groups):
+    needed = [group for group in kv_cache_config.kv_cache_groups if not internals.is_skipped(group)]
+    if not needed:
+        refuse("vLLM computes all its KV again after a hit")
+    if any(group.host_resident or not group.enable_kv_transfer for group in needed):
         refuse(
-            "a part of its KV is kept outside the paged cache (HiSparse)", f"{_TIER}, or {_WITHOUT}"
+            "a part of its KV is kept outside the paged cache (HiSparse)",
+            f"leave hisparse_config out of --attention-config{or_tier}",
         )
-    for name in ("decode_context_parallel_size", "prefill_context_parallel_size"):
-        if (size := getattr(parallel, name)) != 1:
-            refuse(f"{name} is {size}", f"leave out --{name.replace('_', '-')}, or {_TIER}")
+    if (size := parallel.decode_context_parallel_size) != 1 and not internals.serves_any_kind():
+        refuse(f"decode_context_parallel_size is {size}", _UPGRADE)
+    if (size := parallel.prefill_context_parallel_size) != 1:
+        refuse(
+            f"prefill_context_parallel_size is {size}",
+            f"leave out --prefill-context-parallel-size{or_tier}",
+        )
     workers = parallel.tensor_parallel_size * parallel.pipeline_parallel_size
     if parallel.distributed_executor_backend == "external_launcher" and workers > 1:
         refuse(
@@ -84,9 +113,31 @@ def check_cacheable(vllm_config: Any, kv_cache_config: Any, *, sync: bool) -> No
 
 def fails_by_page(kv_cache_config: Any) -> bool:
     """Whether vLLM can go on from the first page that did not come. Else it must start again."""
-    return len(kv_cache_config.kv_cache_groups) == 1 and all(
-        layer.kind in ("full", "latent") for layer in internals.layers_of(kv_cache_config)
+    return len(kv_cache_config.kv_cache_groups) == 1 and is_plain_attention(kv_cache_config)
+
+
+def is_plain_attention(kv_cache_config: Any) -> bool:
+    """Whether vLLM can compute on from any token whose predecessors it has."""
+    return not any(map(internals.is_skipped, kv_cache_config.kv_cache_groups)) and all(
+        layer.kind in ("full", "latent") and not layer.foreign
+        for layer in internals.layers_of(kv_cache_config)
     )
+
+
+def way_of(vllm_config: Any, kv_cache_config: Any) -> str:
+    """For the first log line: how the pages are stored, and what that lacks."""
+    opaque = sorted({each.name for each in internals.layers_of(kv_cache_config) if each.foreign})
+    if internals.context_facts(vllm_config):
+        opaque.append("context parallelism")
+    way = "stored by kvstore's rules"
+    if opaque:
+        way = (
+            f"stored as opaque pages under vLLM's rule for {', '.join(opaque)}, so only engines "
+            "with the same backend, layout and division among ranks share them"
+        )
+    if skipped := sum(map(internals.is_skipped, kv_cache_config.kv_cache_groups)):
+        way += f", without the {skipped} of its groups that vLLM fills again after a hit"
+    return way
 
 
 # ---- a worker's groups ---------------------------------------------------------------------------
@@ -104,16 +155,28 @@ def layers_by_spec(kv_cache_config: Any) -> list[tuple[int, Layer, list[str]]]:
 
 
 def describe(
-    vllm_config: Any, each: Layer, layers: dict[str, torch.Tensor], num_pages: int
+    vllm_config: Any,
+    each: Layer,
+    layers: dict[str, torch.Tensor],
+    num_pages: int,
+    replicas: Callable[[], dict[tuple[str, int], int]] = dict,
 ) -> tuple[KVGroup, list[Any]]:
-    """The store's group for these layers, and their memory as `register_groups` takes it."""
+    """The store's group for these layers, and their memory as `register_groups` takes it.
+    `replicas` gives `internals.head_replicas`."""
     kind: Any = each.kind
     spec, window = each.spec, each.window_tokens
-    if kind == "latent" and spec.max_tp_shards != 1:
-        kind = "full"  # vLLM does not promise that all ranks hold the same
+    dealt_among = internals.context_shards(vllm_config, spec)
+    shards = vllm_config.parallel_config.tensor_parallel_size
+    if dealt_among == 1 and internals.is_same_on_all_ranks(spec):
+        kind, shards = "latent" if kind == "full" and each.foreign else kind, 1
+    elif kind == "latent":
+        kind = "full"  # Its ranks may hold different bytes.
+    elif kind != "state" and shards > 1 and not internals.context_facts(vllm_config):
+        shards //= _copies(spec, layers, replicas)
     views = [internals.pages_of(layer, num_pages) for layer in layers.values()]
     form: dict[str, Any]
-    if each.kind not in ("state", "latent") and _has_plain_heads(spec, views[0]):
+    opaque = each.foreign or internals.context_facts(vllm_config)
+    if not opaque and each.kind not in ("state", "latent") and _has_plain_heads(spec, views[0]):
         form = {
             "layers": len(views),
             "kv_heads": _total_heads(vllm_config, spec),
@@ -121,6 +184,7 @@ def describe(
             "dtype": str(spec.dtype).removeprefix("torch."),
             "layout": _cpu_layout(vllm_config, spec, views[0]),
         }
+        shards = max(shards, form["kv_heads"])
         if not form["layout"]:
             views = [layer_view(view) for view in views]
     else:
@@ -130,10 +194,18 @@ def describe(
             "layout": _opaque_layout(vllm_config, each, next(iter(layers)), views[0]),
         }
         views = [view.view(torch.uint8) for view in views]
-    name = group_name(list(layers))
-    return KVGroup(
-        kind, block_tokens=spec.block_size, window_tokens=window, name=name, **form
-    ), views
+    form |= {"block_tokens": spec.block_size * dealt_among, "window_tokens": window}
+    return KVGroup(kind, name=group_name(list(layers)), shards=shards, **form), views
+
+
+def _copies(
+    spec: Any, layers: Iterable[str], replicas: Callable[[], dict[tuple[str, int], int]]
+) -> int:
+    """How many ranks are sure to hold the same head in all these layers. The model's configuration
+    cannot tell, since some layers may have more heads than it says."""
+    if getattr(spec, "num_kv_heads", 0) != 1:
+        return 1
+    return math.gcd(*(replicas().get((n.rpartition(".")[0], spec.head_size), 1) for n in layers))
 
 
 def _has_plain_heads(spec: Any, view: torch.Tensor) -> bool:
@@ -172,16 +244,20 @@ def _cpu_layout(vllm_config: Any, spec: Any, view: torch.Tensor) -> str:
 def _opaque_layout(vllm_config: Any, each: Layer, layer: str, view: torch.Tensor) -> str:
     """A name for everything that decides the order of the bytes in a page that is kept as it is."""
     device, spec = current_platform.device_type, each.spec
-    facts: list[object] = [device]
+    facts: list[object] = [device, *internals.context_facts(vllm_config)]
     if current_platform.is_cpu():
         facts += [torch.backends.cpu.get_cpu_capability(), torch.cpu._is_amx_tile_supported()]
     if each.kind == "state":
         facts += [spec.mamba_type.name, spec.shapes, spec.dtypes, internals.conv_state_layout()]
+    elif each.foreign:
+        backend, cache = internals.attention_backend(vllm_config, layer), vllm_config.cache_config
+        facts += [each.name, backend, cache_dtype(vllm_config), cache.kv_cache_layout]
+        facts += [view.dtype, tuple(view.shape[1:])]
     elif each.kind == "latent" and spec.dtype.itemsize > 1:
         facts += [spec.dtype, view.shape[-1]]  # one vector a token, whatever the backend
     else:
         backend, cache = internals.attention_backend(vllm_config, layer), vllm_config.cache_config
-        facts += [backend, cache.cache_dtype, cache.kv_cache_layout]
+        facts += [backend, cache_dtype(vllm_config), cache.kv_cache_layout]
         facts += [spec.kv_quant_mode.name, spec.dtype, tuple(view.shape[1:])]
     return f"vllm-{device}-{_digest(*facts)}"
 

@@ -95,6 +95,9 @@ class KvstoreConnector(KVConnectorBase_V1, SupportsHMA):
     def update_state_after_alloc(self, request: Any, blocks: Any, num_external_tokens: int) -> None:
         if num_external_tokens:
             tables = blocks.get_block_ids()
+            for table in self._scheduler.rules.draft_windows:  # Nothing would fill those pages.
+                internals.free_unread_pages(self, table, request)
+                tables = internals.page_tables(self, request)
             load = self._scheduler.allocated(request, tables, num_external_tokens)
             if self._sync:  # vLLM offers them to other requests already, also if the load fails
                 first = min(span.first for span in load.all_spans())
@@ -135,7 +138,7 @@ class KvstoreConnector(KVConnectorBase_V1, SupportsHMA):
         return self.request_finished_all_groups(request, (block_ids,))
 
     def request_finished_all_groups(self, request: Any, block_ids: Any) -> tuple[bool, Any]:
-        return False, self._scheduler.end(request)
+        return False, self._scheduler.end(request, block_ids)
 
     # ---- worker
 

@@ -94,7 +94,7 @@ class SaveEvents:
 
     def __init__(self, vllm_config: Any, kv_cache_config: Any, link: Link) -> None:
         self._link = link
-        self._specs = internals.event_groups(kv_cache_config)
+        self._specs = internals.event_groups(vllm_config, kv_cache_config)
         self._hash_tokens = internals.hash_tokens(vllm_config, kv_cache_config)
         self._saves: dict[int, list[_Moved]] = {}
         self._ready: list[Any] = []
@@ -102,7 +102,9 @@ class SaveEvents:
     def _runs(self, request: Any, move: Move) -> list[_Moved]:
         by_blocks = defaultdict(list)
         for span in move.spans:
-            by_blocks[self._link.groups[span.group][0], range(span.first, span.end)].append(span)
+            table, group = self._link.groups[span.group]
+            if span.end * group.block_tokens <= move.tokens:  # A partial block has no such hash.
+                by_blocks[table, range(span.first, span.end)].append(span)
         return [
             _Moved(self._run(request, *at), move.keys, spans, request.block_hashes)
             for at, spans in by_blocks.items()

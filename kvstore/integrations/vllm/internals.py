@@ -12,6 +12,7 @@ import contextlib
 import copy
 import dataclasses
 import functools
+import gc
 import importlib
 import os
 from collections.abc import Container, Iterator, Sequence
@@ -24,6 +25,7 @@ from kvstore.integrations.releases import Releases, minor_of
 _CONNECTORS: Final = "vllm.distributed.kv_transfer.kv_connector"
 _SPECS: Final = "vllm.v1.kv_cache_interface"
 _HASHES: Final = "vllm.v1.core.kv_cache_utils"
+_MANAGERS: Final = "vllm.v1.core.single_type_kv_cache_manager"
 _TIERING: Final = "vllm.v1.kv_offload.tiering.base"
 
 
@@ -239,15 +241,11 @@ def draft_keeps_kv(vllm_config: Any) -> bool:
     return bool(speculation.uses_draft_kv_cache())
 
 
-def draft_looks_ahead(vllm_config: Any, *, has_state: bool) -> bool:
+def draft_looks_ahead(vllm_config: Any) -> bool:
     """Whether a hit needs the block after its end, since a draft's KV depends on the next token.
-    From 0.35 on vLLM snapshots a state at the prompt's last boundary, which no block follows."""
+    From 0.35 on vLLM's own hits do not, and it keeps states and windows only where those end."""
     speculation = vllm_config.speculative_config
-    if speculation is None:
-        return False
-    if _since(35):
-        return bool(vllm_config.num_hash_lookahead_tokens) and not has_state
-    return bool(speculation.use_eagle_block_drop())
+    return speculation is not None and not _since(35) and bool(speculation.use_eagle_block_drop())
 
 
 def is_causal(vllm_config: Any, kv_cache_config: Any) -> bool:
@@ -280,8 +278,8 @@ def attention_facts(vllm_config: Any) -> object:
 
 # ---- kinds of KV ---------------------------------------------------------------------------------
 
-# By exact names: a subclass has rules of its own about what a hit needs. Up to 0.34 the spec's
-# class is the kind. From 0.35 on the spec has the form in memory, and a manager has the rules.
+# The kinds whose pages the connector understands, by exact names. Up to 0.34 the spec's class is
+# the kind. From 0.35 on the spec has the form in memory, and a manager has the rules.
 _KINDS: Final = {
     "FullAttentionSpec": "full",
     "MLAAttentionSpec": "latent",
@@ -305,6 +303,21 @@ class Layer:
     spec: Any  # vLLM's, with the form of a page
     window_tokens: int = 0
     has_snapshots: bool = False  # of a recurrent state
+    foreign: bool = False  # Its pages are opaque, and `kind` is the rule that its manager inherits.
+
+
+def serves_any_kind() -> bool:
+    """Whether vLLM's managers say enough of a kind of KV that is not in `_KINDS`."""
+    return _since(36)
+
+
+def _inherited_kind(manager: Any) -> str:
+    """By the rule after which it gives pages back. With an unknown one a hit needs all blocks."""
+    rules = {"SlidingWindowManager": "window", "ChunkedLocalAttentionManager": "chunk"}
+    for name, kind in rules.items():
+        if manager.get_num_skipped_tokens is _name(_MANAGERS, name).get_num_skipped_tokens:
+            return kind
+    return "state" if issubclass(manager, _name(_MANAGERS, "MambaManager")) else "full"
 
 
 def _layer(group: Any, spec: Any) -> Layer:
@@ -312,18 +325,35 @@ def _layer(group: Any, spec: Any) -> Layer:
     if _since(35):
         name, rules = f"{name} under {group.manager_cls.__name__}", group.manager_config.params
     kind = _KINDS.get(name)
+    if foreign := kind is None and serves_any_kind():
+        kind = _inherited_kind(group.manager_cls)
     if kind == "state":
         snapshots = rules.enable_prefix_caching if _since(35) else rules.mamba_cache_mode == "align"
-        return Layer(name, kind, spec, has_snapshots=snapshots)
+        return Layer(name, kind, spec, has_snapshots=snapshots, foreign=foreign)
     if _since(35) and not group.prefix_cacheable:
         return Layer(f"{name}, which vLLM computes again after a hit", None, spec)
+    window = rules.attention_chunk_size if kind == "chunk" else 0
     if kind == "window":
-        return Layer(name, kind, spec, rules.sliding_window + rules.extra_retained_tokens)
-    return Layer(name, kind, spec, rules.attention_chunk_size if kind == "chunk" else 0)
+        window = rules.sliding_window + rules.extra_retained_tokens
+    return Layer(name, kind, spec, window, foreign=foreign)
+
+
+def is_skipped(group: Any) -> bool:
+    """Whether no hit needs this group, since vLLM fills it again: a ring, or a replayed window."""
+    return serves_any_kind() and not group.prefix_cacheable
+
+
+def is_draft_window(group: Any) -> bool:
+    """Whether only the window before a request's end is read, wherever its hit ends."""
+    return serves_any_kind() and issubclass(
+        group.manager_cls, _name(_MANAGERS, "DFlashSlidingWindowManager")
+    )
 
 
 def named_layers(group: Any) -> dict[str, Layer]:
-    """The layers that this process has of one of vLLM's KV cache groups."""
+    """The layers that this process has of one of vLLM's KV cache groups, unless it is skipped."""
+    if is_skipped(group):
+        return {}
     if _since(35):
         specs = group.kv_cache_specs
     elif isinstance(group.kv_cache_spec, _name(_SPECS, "UniformTypeKVCacheSpecs")):
@@ -342,9 +372,43 @@ def layers_of(kv_cache_config: Any) -> list[Layer]:
     return [_layer(group, spec) for group in groups for spec in specs_of(group.kv_cache_spec)]
 
 
-def block_tokens(group: Any) -> int:
-    """Of a page of one of vLLM's KV cache groups."""
-    return int(group.block_size if _since(35) else group.kv_cache_spec.block_size)
+def block_tokens(vllm_config: Any, group: Any) -> int:
+    """Of a block of one of vLLM's KV cache groups, with the pages of all context-parallel ranks."""
+    if not _since(35):
+        return int(group.kv_cache_spec.block_size)
+    return int(group.block_size * context_shards(vllm_config, group))
+
+
+def context_shards(vllm_config: Any, group_or_spec: Any) -> int:
+    """Among how many ranks the tokens of a block are dealt out."""
+    ranks: int = vllm_config.parallel_config.decode_context_parallel_size
+    return ranks if ranks > 1 and group_or_spec.dcp_sharded else 1
+
+
+def context_facts(vllm_config: Any) -> list[object]:
+    """What decides which rank has a token; nothing without context parallelism."""
+    parallel = vllm_config.parallel_config
+    if parallel.decode_context_parallel_size == 1:
+        return []
+    sizes = parallel.tensor_parallel_size, parallel.decode_context_parallel_size
+    return [*sizes, parallel.cp_kv_cache_interleave_size]
+
+
+def is_same_on_all_ranks(spec: Any) -> bool:
+    """Whether vLLM promises that, apart from context parallelism."""
+    return getattr(spec, "max_tp_shards", None) == 1
+
+
+def head_replicas() -> dict[tuple[str, int], int]:
+    """How many neighbouring ranks compute each KV head, by the name of the attention module and the
+    head's size. Only its projection knows that, and a connector is not shown the model."""
+    module = _name("torch.nn", "Module")
+    modules = (vars(each) for each in gc.get_objects() if issubclass(type(each), module))
+    return {
+        (fields["prefix"].rpartition(".")[0], fields["head_size"]): fields["num_kv_head_replicas"]
+        for fields in modules
+        if fields.keys() >= {"prefix", "head_size", "num_kv_head_replicas"}
+    }
 
 
 def group_facts(group: Any) -> object:
@@ -389,6 +453,51 @@ def block_extra_keys(request: Any, start: int, end: int, media: int) -> tuple[An
     return keys, media
 
 
+def hit_tokens(kv_cache_config: Any) -> int | None:
+    """At which multiples a hit may end, if that can be inside a block."""
+    groups = kv_cache_config.kv_cache_groups
+    if not _since(36) or any(group.prefix_replay_tokens for group in groups):
+        return None  # vLLM cuts a hit that it replays to whole blocks.
+    tokens: int | None = kv_cache_config.cache_hit_alignment_tokens
+    return tokens
+
+
+def retention(kv_cache_config: Any, request: Any, lookahead: int) -> tuple[int | None, list[int]]:
+    """Where vLLM's own cache keeps a window: at each multiple of an interval (None: everywhere;
+    0: at none), and before these tokens."""
+    ends = _name("vllm.v1.core.kv_cache_coordinator", "replay_boundaries")
+    boundaries = [*ends(request.num_prompt_tokens, lookahead), request.shared_prefix_boundary]
+    return kv_cache_config.prefix_cache_retention_interval, boundaries
+
+
+def mark_fork(request: Any, tokens: int) -> None:
+    """Makes vLLM keep the states and windows at a prefix that other requests have too."""
+    if _since(36):
+        request.shared_prefix_boundary = max(request.shared_prefix_boundary, tokens)
+
+
+def free_unread_pages(connector: Any, table: int, request: Any) -> None:
+    """Gives back the pages of a draft's window that come before those which the request reads."""
+    manager = connector._kv_cache_manager.coordinator.single_type_managers[table]
+    manager.remove_skipped_blocks(request.request_id, request.num_tokens)
+
+
+def page_tables(connector: Any, request: Any) -> tuple[list[int], ...]:
+    """The request's pages in each of vLLM's groups."""
+    return tuple(connector._kv_cache_manager.get_block_ids(request.request_id))
+
+
+def keeps_answers() -> bool:
+    """Whether vLLM's own cache says of a page which tokens it holds, also after their request."""
+    return _since(36)
+
+
+def cached_tokens(block_pool: Any, page: int) -> int | None:
+    """At which token the page's KV ends, if vLLM's own cache has it. REQUIRES: `keeps_answers`."""
+    tokens: int | None = block_pool.blocks[page].block_hash_num_tokens
+    return tokens
+
+
 def pool_is_empty(block_pool: Any) -> bool:
     """Whether vLLM's own cache has no KV, and no request has a page."""
     unused = block_pool.get_num_free_blocks() == block_pool.num_gpu_blocks - 1  # The null page.
@@ -427,29 +536,30 @@ class EventGroup:
     window: int | None
 
 
-def event_groups(kv_cache_config: Any) -> list[EventGroup]:
+def event_groups(vllm_config: Any, kv_cache_config: Any) -> list[EventGroup]:
     """Also looks for the other names that events need."""
     for name in ("maybe_convert_block_hash", "to_event_extra_keys"):
         _name(_HASHES, name)
-    return [_event_group(group) for group in kv_cache_config.kv_cache_groups]
+    return [_event_group(vllm_config, group) for group in kv_cache_config.kv_cache_groups]
 
 
-def _event_group(group: Any) -> EventGroup:
+def _event_group(vllm_config: Any, group: Any) -> EventGroup:
     if _since(35):
-        kind_of = _name("vllm.v1.core.single_type_kv_cache_manager", "get_kv_cache_kind")
+        kind_of = _name(_MANAGERS, "get_kv_cache_kind")
         kind = kind_of(group.manager_config, group.kv_cache_specs.values())
         window = getattr(group.manager_config.params, "sliding_window", None)
     else:
         kind = _name(_SPECS, "get_kv_cache_spec_kind")(group.kv_cache_spec)
         window = _name(_SPECS, "get_kv_cache_spec_sliding_window")(group.kv_cache_spec)
-    return EventGroup(block_tokens(group), kind.value, window)
+    return EventGroup(block_tokens(vllm_config, group), kind.value, window)
 
 
 def hash_tokens(vllm_config: Any, kv_cache_config: Any) -> int:
     """How many tokens each of a request's block hashes covers."""
     if not _since(32):
         return int(_name(_HASHES, "resolve_kv_cache_block_sizes")(kv_cache_config, vllm_config)[1])
-    return int(kv_cache_config.hash_block_size or block_tokens(kv_cache_config.kv_cache_groups[0]))
+    first = kv_cache_config.kv_cache_groups[0]
+    return int(kv_cache_config.hash_block_size or block_tokens(vllm_config, first))
 
 
 def event_hash(block_hash: Any) -> Any:

@@ -13,7 +13,14 @@ from kvstore.errors import InvalidArgument
 from kvstore.integrations.releases import VLLM
 from kvstore.integrations.vllm import internals
 from kvstore.integrations.vllm.settings import separating_settings, separating_variables
-from kvstore.integrations.weights import fingerprint, model_name
+from kvstore.integrations.weights import (
+    Identity,
+    config_facts,
+    fingerprint,
+    identity_of,
+    model_name,
+    setting_facts,
+)
 
 _log = init_logger("vllm.kvstore")
 _VOLATILE: Final = ("transformers_version", "_name_or_path")  # of a model's config
@@ -24,7 +31,7 @@ _MEDIA_SETTINGS: Final = (
 )
 
 
-def weights_of(vllm_config: Any, named: str, draft_name: str = "") -> str:
+def weights_of(vllm_config: Any, named: str, draft_name: str = "") -> Identity:
     """A fingerprint of the weights, and of what else the numbers depend on. `named` stands for the
     weight files, and `draft_name` for the paths by which vLLM knows a draft model.
 
@@ -36,30 +43,52 @@ def weights_of(vllm_config: Any, named: str, draft_name: str = "") -> str:
             f"--load-format {load.load_format} takes the weights from another process, so the "
             'files may not be theirs; name them yourself, by the option "weights"'
         )
-    config = _config_text(model)
-    more = [config, str(model.quantization), str(vllm_config.cache_config.cache_dtype)]
+    config, version = _config_text(model), internals.version()
+    load_format = None if VLLM.is_literal(version) else str(load.load_format)
+    more = [("config", config), ("--quantization", str(model.quantization))]
+    more.append(("--kv-cache-dtype", cache_dtype(vllm_config)))
     if "longrope" in config:  # it chooses its factors by this
-        more.append(str(model.max_model_len))
-    more += _overrides(model) + VLLM.namespace_facts(internals.version())
-    more += _logged(separating_settings(vllm_config))
+        more.append(("--max-model-len", str(model.max_model_len)))
+    more += setting_facts(_overrides(model))
+    more += [("vLLM's release", fact) for fact in VLLM.namespace_facts(version)]
+    more += setting_facts(_logged(separating_settings(vllm_config)))
     if internals.draft_keeps_kv(vllm_config):
         speculation = vllm_config.speculative_config
         draft = speculation.draft_model_config  # its layers' KV is stored with the model's
-        draft_config = _config_text(draft, nested_paths=not draft_name)
-        more += [speculation.method, draft_name or model_name(draft.model), draft_config]
+        more += [
+            ("the draft's method", speculation.method),
+            ("the draft's name", draft_name or model_name(draft.model)),
+            ("the draft's configuration or path", _config_text(draft, nested_paths=not draft_name)),
+        ]
         if not named and load.load_format != "dummy" and draft.model != model.model:
-            more.append(fingerprint(_folder(draft, load)))
+            files = identity_of(_folder(draft, load), (), load_format)
+            more.append(("the draft's files", files.fingerprint))
     if named or load.load_format == "dummy":
-        return fingerprint(None, named or f"dummy {model.seed}", *more)
-    if model.model_weights:  # Some loaders read this place, and not the model's folder.
-        more.append(f"model_weights={model.model_weights}")
-    return fingerprint(_folder(model, load), *more)
+        name = ('the option "weights"', named) if named else ("--seed", f"dummy {model.seed}")
+        found = identity_of(None, [name, *more])
+    else:
+        if model.model_weights:  # Some loaders read this place, and not the model's folder.
+            more += setting_facts([f"model_weights={model.model_weights}"])
+        found = identity_of(_folder(model, load), more, load_format)
+    del found.facts["config"]
+    return Identity(found.fingerprint, config_facts("config", json.loads(config)) | found.facts)
 
 
-def with_variables(weights: str, of_workers: Iterable[str] = ()) -> str:
-    """That fingerprint, and the environment variables that separate this process or a worker."""
-    variables = _logged(sorted({*separating_variables(), *of_workers}))
-    return fingerprint(None, weights, *variables) if variables else weights
+def cache_dtype(vllm_config: Any) -> str:
+    """The KV's dtype as keys have it: in the later releases, by one name for each."""
+    given = str(vllm_config.cache_config.cache_dtype)
+    if VLLM.is_literal(internals.version()):
+        return given
+    own = str(vllm_config.model_config.dtype).removeprefix("torch.")
+    return {"auto": own, "fp8": "fp8_e4m3"}.get(given, given)
+
+
+def with_variables(weights: Identity, of_workers: Iterable[str] = ()) -> Identity:
+    """Adds the environment variables that separate this process or a worker."""
+    if not (variables := _logged(sorted({*separating_variables(), *of_workers}))):
+        return weights
+    facts = dict(setting_facts(variables)) | weights.facts
+    return Identity(fingerprint(None, weights.fingerprint, *variables), facts)
 
 
 def _logged(settings: list[str]) -> list[str]:

@@ -21,6 +21,7 @@ from kvstore.errors import InvalidArgument, KvstoreError
 from kvstore.integrations.connection import Throttle
 from kvstore.integrations.private_node import PrivateNode
 from kvstore.integrations.splits import HeldGroup, Splits, groups_of_split
+from kvstore.integrations.vllm import internals
 from kvstore.integrations.vllm.keys import media_are_counted, weights_of, with_variables
 from kvstore.integrations.vllm.options import Options
 from kvstore.integrations.vllm.plan import Setup, WorkerGroups
@@ -34,8 +35,8 @@ _DESCRIBE_STEPS_MAX: Final = 1000  # one is enough, or one for each pipeline sta
 class Link:
     """The scheduler's store, once all workers have described their groups. One thread."""
 
-    def __init__(self, vllm_config: Any, options: Options) -> None:
-        self._config, self._options = vllm_config, options
+    def __init__(self, vllm_config: Any, options: Options, way: str) -> None:
+        self._config, self._options, self._way = vllm_config, options, way
         parallel = vllm_config.parallel_config
         self._ranks, self._stages = parallel.tensor_parallel_size, parallel.pipeline_parallel_size
         self.num_workers: int = self._ranks * self._stages
@@ -49,6 +50,7 @@ class Link:
         self._warnings = Throttle()
         self._node_checks = Throttle(1.0)
         self._answers = True
+        self._described: kvstore.Store | None = None
         self.store: kvstore.Store | None = None
         self.groups: list[tuple[int, kvstore.KVGroup]] = []  # each with vLLM's page table
         self.others: list[kvstore.Store] = []  # of the other splits into pipeline stages
@@ -71,9 +73,10 @@ class Link:
         self.groups = [(held.table, held.group) for held in own]
         self._check_workers()
         variables = [each for worker in self._workers.values() for each in worker.variables]
+        weights = with_variables(self._weights, variables)
         spec = kvstore.GroupSpec(
             self._options.model or model_name(self._config.model_config.model),
-            weights=with_variables(self._weights, variables),
+            weights=weights.fingerprint,
             groups=[group for _, group in self.groups],
             world_size=self._ranks,
             tenant=self._options.connection.tenant,
@@ -83,6 +86,9 @@ class Link:
         self.store = self._options.connect(address, spec)
         self._setup = Setup(address, spec, first_groups, list(others.values()))
         self._announce(self.store)
+        if self._node is None:
+            facts = self._form_facts() | weights.facts
+            self._described = self._options.connection.describe(spec, facts)
         for split, (other, _) in others.items():
             self.others.append(self.store.attach(other))
             _log.info(
@@ -92,6 +98,20 @@ class Link:
         if others:
             groups = [own, *(groups for _, groups in others.values())]
             self.splits = Splits([self.store, *self.others], groups)
+
+    def _form_facts(self) -> dict[str, str]:
+        """What the groups depend on, for `kvstore explain`."""
+        groups = [group for _, group in self.groups]
+        facts = {
+            "--block-size": sorted({group.block_tokens for group in groups}),
+            "--dtype": self._config.model_config.dtype,
+            "--pipeline-parallel-size": self._stages,
+            "context parallelism": internals.context_facts(self._config),
+            "the opaque pages (backend, layout or --tensor-parallel-size)": sorted(
+                {group.layout for group in groups}
+            ),
+        }
+        return {name: str(value) for name, value in facts.items()}
 
     def _other_splits(
         self, spec: kvstore.GroupSpec, own: list[HeldGroup]
@@ -139,10 +159,11 @@ class Link:
             where = self._options.connection.address
         self._answers = store.transport != "none yet"
         _log.info(
-            "kvstore caches %s (KV groups: %s; blocks of %d tokens; namespace %s) in %s (%s)",
+            "kvstore caches %s (KV groups: %s; blocks of %d tokens; %s; namespace %s) in %s (%s)",
             store.spec.model,
             ", ".join(f"{count} {kind}" for kind, count in kinds.items()),
             max(group.block_tokens for _, group in self.groups),
+            self._way,
             store.spec.namespace_id[:4].hex(),
             where,
             f"transport {store.transport}" if self._answers else "not reached yet",
@@ -217,6 +238,8 @@ class Link:
         if self.store is not None:
             for store in (self.store, *self.others):
                 store.close()
+        if self._described is not None:
+            self._described.close()
         if self._node is not None:
             self._node.close()
 

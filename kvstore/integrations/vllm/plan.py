@@ -73,6 +73,7 @@ class Move:
     node: str = ""  # that a save asks first
     lora_ticket: int = 0  # 0 without an adapter
     others: Sequence[SplitLoad] = ()  # what a load takes from other splits
+    tokens: int = 0  # where it ends; a block that goes on beyond that has a tail's key (hits.py)
 
     def all_spans(self) -> list[kvstore.Span]:
         """Of all splits."""

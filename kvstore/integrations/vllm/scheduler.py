@@ -10,9 +10,8 @@ from __future__ import annotations
 
 import enum
 import itertools
-import math
 import time
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Final
@@ -23,8 +22,9 @@ from vllm.platforms import current_platform
 
 import kvstore
 from kvstore.integrations.connection import Throttle
-from kvstore.integrations.splits import PendingSplitMatch, SplitMatch
-from kvstore.integrations.vllm import internals
+from kvstore.integrations.splits import SplitMatch
+from kvstore.integrations.vllm import hits, internals
+from kvstore.integrations.vllm.blocks import way_of
 from kvstore.integrations.vllm.events import HostEvents, SaveEvents
 from kvstore.integrations.vllm.handover import Handover, announcement, read_handover
 from kvstore.integrations.vllm.keys import RequestKeys
@@ -63,8 +63,9 @@ class _Tracked:
     state: _State
     adapter: Adapter | None = None
     keys: kvstore.Keys | None = None  # of its full blocks so far
-    pending: kvstore.PendingMatch | PendingSplitMatch | None = None
-    match: kvstore.GroupMatch | None = None
+    tails: kvstore.Keys | None = None  # of the hits inside a block, as far as it was matched
+    pending: hits.PendingHits | None = None
+    match: hits.Hits | None = None
     counted: bool = False  # the store has answered a match of it, and so has counted it
     on_disk: int = 0  # of that match's hit
     asked_s: float = 0.0
@@ -76,6 +77,7 @@ class _Tracked:
     loading: Sequence[int] = ()  # that load's pages of the primary group, unless it has failed
     saved: int = 0  # in the store, or on their way
     snapshot: int = 0  # the last state that a hit of its prompt can use
+    last_state: int = 0  # the last one that it has saved
     outdated: bool = False  # its pages may hold KV of weights or an adapter that were replaced
 
     @property
@@ -98,12 +100,14 @@ class Scheduler:
         self._reads = vllm_config.kv_transfer_config.is_kv_consumer
         self._writes = vllm_config.kv_transfer_config.is_kv_producer
         self._request_keys = RequestKeys(vllm_config)
-        self._config, self._speculation = vllm_config, vllm_config.speculative_config
+        self._speculation = vllm_config.speculative_config
+        self._has_draft = internals.draft_keeps_kv(vllm_config)
+        self._lookahead = int(internals.draft_looks_ahead(vllm_config))  # in blocks
         parallel = vllm_config.parallel_config
         self._steps_alone = parallel.pipeline_parallel_size == parallel.data_parallel_size == 1
-        self._table_tokens = [internals.block_tokens(g) for g in kv_cache_config.kv_cache_groups]
-        self._unit = math.lcm(*self._table_tokens)
-        self._link = Link(vllm_config, options)
+        self.rules = hits.Rules(vllm_config, kv_cache_config, tails=not options.pipeline_splits)
+        self._unit = self.rules.unit
+        self._link = Link(vllm_config, options, way_of(vllm_config, kv_cache_config))
         self._adapters = SchedulerAdapters(self._link.num_workers)
         self._has_lora = vllm_config.lora_config is not None
         self._on_cpu = current_platform.is_cpu()
@@ -122,8 +126,10 @@ class Scheduler:
         )
         self._cache_outdated = False  # vLLM's own cache may hold KV of other weights
         self._tracked: dict[str, _Tracked] = {}
+        self._ended: list[tuple[_Tracked, Sequence[list[int]], int]] = []  # as `_plan_rest` takes
         self._loads: list[Move] = []
         self._checkpoints: dict[int, tuple[str, int]] = {}  # of the step that is planned
+        self._copied: set[int] = set()  # the pages into which that step copies others
         self._hands_over = False
         self._save_numbers = itertools.count()
         self._saves: dict[int, list[bool | None]] = {}  # under way, with the workers' answers
@@ -155,12 +161,20 @@ class Scheduler:
     def _ask(self, tracked: _Tracked) -> None:
         store, again = self._link.store, tracked.counted
         assert store is not None
-        tracked.keys = self._more_keys(store, tracked, None)
+        keys = tracked.keys = self._more_keys(store, tracked, None)
+        tails = None
+        if self.rules.step < self._unit:
+            spec = hits.tail_spec(store.spec, self.rules.step)
+            tokens, extra = self._key_inputs(tracked, spec.block_tokens, 0)
+            tracked.tails = make_keys(spec, tokens, salt=self.weights.salt, extra=extra)
+            tails = hits.match_tails(store, tracked.tails, self._unit)
         if self._link.splits is None:
-            tracked.pending = store.match_groups_async(tracked.keys, again=again)
+            own = store._matcher.start(keys.array, again=again, gaps=False, counts_hit=False)
+            tracked.pending = hits.PendingHits(own, tails)
         else:
             others = [self._more_keys(other, tracked, None) for other in self._link.others]
-            tracked.pending = self._link.splits.match_async([tracked.keys, *others], again=again)
+            of_all = self._link.splits.match_async([keys, *others], again=again)
+            tracked.pending = hits.PendingHits(of_all, tails)
         tracked.match = None
         tracked.asked_s, tracked.asked_at = time.monotonic(), tracked.request.num_preemptions
 
@@ -189,20 +203,25 @@ class Scheduler:
         tracked.local, tracked.saved, tracked.loaded = num_computed, 0, 0
         if failed or tracked.match is None:
             return 0, False
-        tracked.saved = tracked.match.longest()
+        tracked.saved = tracked.match.in_blocks()
         if tracked.handover.announces:
             tracked.snapshot = self._prompt_hit(tracked)
         if not self._reads:
             return 0, False
         # vLLM computes the last token of a prompt that is held whole again. A state would count it
         # twice, a window may have lost what it needs, and a step that loads needs work to do.
-        whole = not self._options.sync and all(g.whole_prefix for _, g in self._link.groups)
+        # A draft's KV of that token is of the writer's answer.
+        whole = self.rules.is_plain and not (self._options.sync or self._has_draft)
         limit = tracked.limits.load_end(num_computed, request.num_tokens - (not whole))
         tokens = tracked.saved
-        if num_computed or self._lookahead or tokens > limit:
+        if num_computed or self._lookahead or tokens > limit or tracked.tails:
             tokens = tracked.match.longest(
                 computed=num_computed, limit=limit, lookahead=self._lookahead
             )
+        if not self.rules.is_plain:
+            shared = min(tracked.match.shared_tokens(), self._hit_most(request))
+            if shared > max(tokens, num_computed):
+                internals.mark_fork(request, shared)
         return (tokens - num_computed, not self._options.sync) if tokens else (0, False)
 
     def _distrusts_hits(self, tracked: _Tracked) -> bool:
@@ -224,11 +243,7 @@ class Scheduler:
             if tracked.pending is not None:
                 if not tracked.pending.done():
                     return False
-                tracked.match = tracked.pending.wait()
-                if tracked.match.answered and not tracked.counted:
-                    tracked.counted, tracked.on_disk = True, tracked.match.disk_tokens
-                if tracked.keys:
-                    self._link.note_match(answered=tracked.match.answered)
+                self._take_match(tracked, tracked.pending)
         except kvstore.KvstoreError as error:  # a node that came later refuses us, for example
             self._link.note_match(answered=False, why=str(error))
         tracked.pending = None
@@ -237,10 +252,31 @@ class Scheduler:
             self._ask(tracked)
         return not tracked.renewed
 
+    def _take_match(self, tracked: _Tracked, pending: hits.PendingHits) -> None:
+        store, blocks, num_tokens = (
+            self._link.store,
+            pending.blocks.wait(),
+            tracked.request.num_tokens,
+        )
+        assert store is not None
+        assert tracked.keys is not None
+        tails = None if pending.tails is None else pending.tails.wait()
+        num_tails = len(tracked.tails or ())
+        tracked.match = hits.Hits(
+            self.rules, self._link.groups, blocks, tails, num_tokens, num_tails
+        )
+        if blocks.answered and not tracked.counted:
+            tracked.counted, tracked.on_disk = True, blocks.disk_tokens
+            if self._link.splits is None:
+                tokens = tracked.match.longest(limit=num_tokens)
+                store._matcher.count_hit(tracked.keys.array, blocks, tokens)
+        if tracked.keys:
+            self._link.note_match(answered=blocks.answered)
+
     def _waits(self, tracked: _Tracked, num_computed: int) -> bool:
         """Whether blocks that a prefill engine has announced are missing, and may still come."""
         most = tracked.limits.load_end(num_computed, self._hit_most(tracked.request))
-        most -= most % self._unit
+        most -= most % self.rules.step
         wanted = min(tracked.handover.awaited, most)
         found = self._prompt_hit(tracked)
         now, why = time.monotonic(), ""
@@ -280,16 +316,11 @@ class Scheduler:
     def _hit_most(self, request: Any) -> int:
         """The longest hit of a prompt. It leaves a token to compute, or with a draft a block."""
         left = self._unit if self._lookahead else 1
-        return max(0, int(request.num_prompt_tokens) - left) // self._unit * self._unit
+        return max(0, int(request.num_prompt_tokens) - left) // self.rules.step * self.rules.step
 
     @property
     def _has_state(self) -> bool:
         return any(group.kind == "state" for _, group in self._link.groups)
-
-    @property
-    def _lookahead(self) -> int:
-        """1 if a hit needs the block after its end."""
-        return int(internals.draft_looks_ahead(self._config, has_state=self._has_state))
 
     def _prompt_hit(self, tracked: _Tracked) -> int:
         """How much of that the store had at the last match."""
@@ -316,13 +347,18 @@ class Scheduler:
         assert tracked.match is not None
         tracked.loaded, tracked.loaded_at = tracked.local + num_tokens, request.num_preemptions
         of_groups = [tables[table] for table, _ in self._link.groups]
-        spans = tracked.match.spans(tracked.loaded, of_groups, computed=tracked.local)
-        tracked.loading = tracked.match._counted_pages(tracked.loaded, of_groups, tracked.local)
+        spans, blocks = (
+            tracked.match.spans(tracked.loaded, of_groups, tracked.local),
+            tracked.match.blocks,
+        )
+        tracked.loading = blocks._counted_pages(tracked.loaded, of_groups, tracked.local)
+        if tracked.loaded % self._unit:  # The store has all blocks before a tail.
+            tracked.saved = max(tracked.saved, tracked.loaded // self._unit * self._unit)
         if tracked.adapter is not None:
             self._adapters.loads(tracked.adapter)
         load = self._move(tracked, tracked.loaded, spans)
-        if isinstance(tracked.match, SplitMatch):
-            others = tracked.match.other_loads(tracked.loaded, of_groups, computed=tracked.local)
+        if isinstance(blocks, SplitMatch):
+            others = blocks.other_loads(tracked.loaded, of_groups, computed=tracked.local)
             load = replace(load, others=others)
         self._loads.append(load)
         if self.events:
@@ -333,17 +369,20 @@ class Scheduler:
         """How many of the tokens that it loads were on an SSD. That is where a prefix's tail is."""
         return min(num_tokens, self._tracked[request.request_id].on_disk)
 
-    def end(self, request: Any) -> dict[str, Any] | None:
+    def end(self, request: Any, tables: Sequence[list[int]]) -> dict[str, Any] | None:
         """Its saves go on: the workers fence pages that others get. Returns the
         `kv_transfer_params` for the engine that decodes it, if that is another."""
         tracked = self._tracked.pop(request.request_id, None)
-        if tracked is not None and tracked.adapter is not None:
+        if tracked is not None and (rest := self._unsaved_end(tracked)):
+            self._ended.append((tracked, tables, rest))
+        elif tracked is not None and tracked.adapter is not None:
             self._adapters.end(tracked.adapter)
         if tracked is None or not tracked.handover.announces:
             return None
-        tokens = min(max(0, tracked.saved - self._lookahead * self._unit), self._hit_most(request))
-        if self._has_state:
-            tokens = min(tokens, tracked.snapshot)
+        tokens = max(0, tracked.saved - self._lookahead * self._unit)
+        if self._has_state and tokens >= tracked.snapshot // self._unit * self._unit:
+            tokens = tracked.snapshot
+        tokens = min(tokens, self._hit_most(request))
         namespace, trouble = self._namespace(), self._trouble(tracked)
         return announcement(
             tracked.handover,
@@ -355,6 +394,19 @@ class Scheduler:
             tracked.limits.given,
             alone=self.alone,
         )
+
+    def _unsaved_end(self, tracked: _Tracked) -> int:
+        """The last boundary in an answer, if vLLM's own cache keeps more there than was saved: the
+        state, or a block whose last token was not known in its step. Else 0."""
+        if not (self._writes and internals.keeps_answers() and tracked.state is _State.RUNNING):
+            return 0
+        request = tracked.request
+        computed = min(
+            request.num_computed_tokens - request.num_in_flight_tokens, request.num_tokens
+        )
+        end = tracked.limits.save_end(computed) // self._unit * self._unit
+        unsaved = end > tracked.saved or (self._has_state and end > tracked.last_state)
+        return end if unsaved and end >= request.num_prompt_tokens else 0
 
     def _trouble(self, tracked: _Tracked) -> str:
         """Why another engine should not wait for this prompt's blocks; empty if it should."""
@@ -395,14 +447,16 @@ class Scheduler:
         for load in plan.loads:
             plan.fresh += load.pages()
         plan.fresh += step.new_block_ids_to_zero or []
-        plan.fresh += [copy.dst_block_id for copy in step.kv_cache_block_copies or []]
+        self._copied = {copy.dst_block_id for copy in step.kv_cache_block_copies or []}
+        plan.fresh += self._copied
         self._checkpoints = internals.checkpoints(step)
         plan.fresh += self._checkpoints
         computed = {}
         for new in step.scheduled_new_reqs:
             computed[new.req_id] = new.num_computed_tokens
-            for pages, size in zip(new.block_ids, self._table_tokens, strict=True):
-                plan.fresh += pages[new.num_computed_tokens // size :]
+            for table, pages in enumerate(new.block_ids):
+                kept = new.num_computed_tokens // self.rules.table_tokens[table]
+                plan.fresh += pages if table in self.rules.skipped else pages[kept:]
         cached = step.scheduled_cached_reqs
         for name, tables, tokens in zip(
             cached.req_ids, cached.new_block_ids, cached.num_computed_tokens, strict=True
@@ -426,6 +480,12 @@ class Scheduler:
                     first = computed.get(name, tracked.saved)
                     end = first + step.num_scheduled_tokens.get(name, 0)
                     self._plan_save(plan, state, tracked, first, end)
+        ended, self._ended = self._ended, []
+        for tracked, tables, end in ended:
+            if tracked.keys is not None and tracked.has_keys and not tracked.outdated:
+                self._plan_rest(plan, tracked, tables, end)
+            if tracked.adapter is not None:  # The workers hear of that in the next step.
+                self._adapters.end(tracked.adapter)
         plan.hands_over = self._hands_over
         return plan
 
@@ -463,50 +523,126 @@ class Scheduler:
             return
         # The number of a token that was just drawn may be unknown, so its block has no key yet.
         keyed = self._extend_keys(tracked, max(end, *(tokens for _, _, tokens in offers), 0))
-        keyed = tracked.limits.save_end(keyed)
+        keyed = self._save_end(tracked, keyed)
         tracked.saved = max(start, min(end, keyed) // unit * unit)
-        tables, spans, last = state.get_block_ids(name), [], tracked.saved
+        tables, last = state.get_block_ids(name), tracked.saved
+        spans = self._attention_spans(tracked, tables, start)
+        tails: dict[int, list[kvstore.Span]] = defaultdict(list)
         for number, (table, group) in enumerate(self._link.groups):
-            size, pages = group.block_tokens, tables[table]
             if group.kind != "state":
-                begin, stop = start // size, tracked.saved // size
-                begin += pages[begin:stop].count(0)  # a window's null pages come first
-                spans.append(kvstore.Span(number, begin, pages[begin:stop]))
                 continue
+            size, pages = group.block_tokens, tables[table]
             snapshots = [(page, tokens) for of, page, tokens in offers if of == table]
             if start < first == tracked.local:  # vLLM's own cache had what the store has not
                 snapshots.append((pages[first // size - 1], first))
             for page, tokens in snapshots:
+                block = (tokens - 1) // size
                 # A page that the request has given back may be another's in this very step.
-                own = pages[tokens // size - 1 : tokens // size] == [page]
+                own = pages[block : block + 1] == [page] or page in self._copied
                 own |= self._checkpoints.get(page) == (name, tokens - first)
-                if own and page and tokens <= keyed and self._is_snapshot(tracked, tokens):
-                    spans.append(kvstore.Span(number, tokens // size - 1, [page]))
+                if not (own and page and self._is_snapshot(tracked, tokens, keyed)):
+                    continue
+                if tokens % unit:
+                    tails[tokens].append(kvstore.Span(number, block, [page]))
+                else:
+                    spans.append(kvstore.Span(number, block, [page]))
                     last = max(last, tokens)
-                    if tokens < tracked.request.num_prompt_tokens:
-                        tracked.snapshot = max(tracked.snapshot, tokens)
-        if spans := [span for span in spans if span.pages]:
-            number = next(self._save_numbers)
-            plan.saves[number] = self._move(tracked, last, spans)
-            self._saves[number] = []
-            if self.events:
-                self.events.on_save(number, tracked.request, plan.saves[number])
+                tracked.last_state = max(tracked.last_state, tokens)
+                if tokens < tracked.request.num_prompt_tokens:
+                    tracked.snapshot = max(tracked.snapshot, tokens)
+        self._add_save(plan, tracked, last, spans)
+        for tokens, states in tails.items():
+            self._add_save(plan, tracked, tokens, self._tail_spans(tables, tokens) + states)
 
-    def _is_snapshot(self, tracked: _Tracked, tokens: int) -> bool:
-        """Whether the state at `tokens` is final after this step, and a hit can use it."""
-        if tokens % self._unit or tokens == tracked.loaded:
+    def _save_end(self, tracked: _Tracked, tokens: int) -> int:
+        """How many of these tokens may be saved."""
+        if not self.rules.saves_answers:
+            tokens = min(tokens, tracked.request.num_prompt_tokens)
+        return tracked.limits.save_end(tokens)
+
+    def _attention_spans(
+        self, tracked: _Tracked, tables: Sequence[list[int]], start: int
+    ) -> list[kvstore.Span]:
+        """Of all groups but the states, from that token to `tracked.saved`."""
+        spans: list[kvstore.Span] = []
+        for number, (table, group) in enumerate(self._link.groups):
+            if group.kind != "state":
+                blocks = range(start // group.block_tokens, tracked.saved // group.block_tokens)
+                pages = self.rules.pages_to_save(
+                    tracked.request, table, group, tables[table], blocks
+                )
+                spans += hits.spans_of(number, blocks.start, pages)
+        return spans
+
+    def _tail_spans(self, tables: Sequence[list[int]], tokens: int) -> list[kvstore.Span]:
+        """What attention has of the unit in which a snapshot ends. Later steps write on in its last
+        page, but only behind these tokens, and the store checks the bytes as it has read them."""
+        spans: list[kvstore.Span] = []
+        for number, (table, group) in enumerate(self._link.groups):
+            if group.kind != "state":
+                first = tokens // self._unit * self._unit // group.block_tokens
+                end, pages = tokens // group.block_tokens, tables[table]
+                spans += hits.spans_of(number, first, pages[first:end])
+                if tokens % group.block_tokens:
+                    spans += hits.spans_of(number, end, pages[end : end + 1])
+        return spans
+
+    def _is_snapshot(self, tracked: _Tracked, tokens: int, keyed: int) -> bool:
+        """Whether the state at `tokens` is final after this step, and a hit can use it. The blocks
+        have keys up to `keyed`."""
+        if tokens % self._unit:
+            keyed = self._save_end(tracked, len(tracked.tails or ()) * self.rules.step)
+        if tokens % self.rules.step or tokens > keyed or tokens == tracked.loaded:
             return False
         # Among drafted tokens a snapshot is put right only after sampling.
         return self._speculation is None or tokens < tracked.request.num_prompt_tokens
 
+    def _plan_rest(
+        self, plan: Plan, tracked: _Tracked, tables: Sequence[list[int]], end: int
+    ) -> None:
+        """Saves up to `end` the pages of an ended request that vLLM's own cache still has."""
+        if self._save_end(tracked, self._extend_keys(tracked, end)) < end:
+            return
+        start, tracked.saved = min(tracked.saved, end), end
+        spans = self._attention_spans(tracked, tables, start)
+        for number, (table, group) in enumerate(self._link.groups):
+            if group.kind == "state":
+                block = end // group.block_tokens - 1
+                spans += hits.spans_of(number, block, tables[table][block : block + 1])
+        kept, fresh = list[kvstore.Span](), set(plan.fresh)
+        for span in spans:
+            size = self._link.groups[span.group][1].block_tokens
+            pages = [
+                page
+                * (page not in fresh and internals.cached_tokens(self.block_pool, page) == n * size)
+                for n, page in enumerate(span.pages, span.first + 1)
+            ]
+            kept += hits.spans_of(span.group, span.first, pages)
+        self._add_save(plan, tracked, end, kept)
+
+    def _add_save(
+        self, plan: Plan, tracked: _Tracked, tokens: int, spans: list[kvstore.Span]
+    ) -> None:
+        if spans:
+            number = next(self._save_numbers)
+            plan.saves[number] = self._move(tracked, tokens, spans)
+            self._saves[number] = []
+            if self.events:
+                self.events.on_save(number, tracked.request, plan.saves[number])
+
     def _move(self, tracked: _Tracked, tokens: int, spans: list[kvstore.Span]) -> Move:
         assert self._link.store is not None
         assert tracked.keys is not None
-        keys = tracked.keys[: tokens // self._link.store.spec.block_tokens]
+        size = self._link.store.spec.block_tokens
+        keys = tracked.keys[: tokens // size]
+        if tokens % self._unit:
+            assert tracked.tails is not None
+            tail, units = tokens // self.rules.step, tokens // self._unit + 1
+            keys = hits.with_tail(keys, tracked.tails[tail - 1 : tail], units * self._unit // size)
         node = tracked.handover.node or self._options.node
         ticket = tracked.adapter.ticket if tracked.adapter else 0
         self._hands_over |= tracked.handover.announces
-        return Move(tracked.request.request_id, keys, spans, node, ticket)
+        return Move(tracked.request.request_id, keys, spans, node, ticket, tokens=tokens)
 
     def hear(self, report: Report) -> None:
         """Takes what the workers say after a step."""
@@ -541,7 +677,8 @@ class Scheduler:
 
     def busy(self) -> bool:
         """Whether the engine shall make further steps though it has no request."""
-        return bool(self._saves) or not self._link.ready or bool(self.events and self.events.busy())
+        saving = bool(self._saves or self._ended)
+        return saving or not self._link.ready or bool(self.events and self.events.busy())
 
     # ---- keys
 
@@ -549,8 +686,9 @@ class Scheduler:
         self._cache_outdated, self._introduced = True, False
         if self.events:
             self.events.on_new_weights()
-        for tracked in self._tracked.values():
-            tracked.keys = tracked.pending = tracked.match = None  # so running ones save nothing
+        for tracked in (*self._tracked.values(), *(each[0] for each in self._ended)):
+            tracked.keys = tracked.tails = None  # So running ones save nothing.
+            tracked.pending = tracked.match = None
 
     def _extend_keys(self, tracked: _Tracked, tokens: int) -> int:
         """Makes keys for that many tokens as far as it can; returns the tokens that have keys."""
@@ -565,19 +703,25 @@ class Scheduler:
         self, store: kvstore.Store, tracked: _Tracked, known: kvstore.Keys | None
     ) -> kvstore.Keys:
         """Keys of all full blocks of a request, of which some are known."""
-        request = tracked.request
-        assert tracked.has_keys
-        size, first = store.spec.block_tokens, len(known or ())
-        tokens = request.all_token_ids[first * size : self._request_keys.end(request)]
-        digest = (tracked.adapter and tracked.adapter.digest) or b""
-        blocks = range(first, first + len(tokens) // size)
-        extra = self._request_keys.extra(request, blocks, size, digest)
+        first = len(known or ())
+        tokens, extra = self._key_inputs(tracked, store.spec.block_tokens, first)
         if not known:
             return store.keys(tokens, salt=self.weights.salt, extra=extra)
         more = make_keys(store.spec, tokens, extra=extra, parent=bytes(known[first - 1]))
         return kvstore.Keys(
             np.concatenate([known.array, more.array]), known.version, known.namespace_id
         )
+
+    def _key_inputs(
+        self, tracked: _Tracked, size: int, first: int
+    ) -> tuple[Any, list[bytes | None] | None]:
+        """The tokens and extra keys of a request's blocks of that size, from the `first` on."""
+        request = tracked.request
+        assert tracked.has_keys
+        tokens = request.all_token_ids[first * size : self._request_keys.end(request)]
+        digest = (tracked.adapter and tracked.adapter.digest) or b""
+        blocks = range(first, first + len(tokens) // size)
+        return tokens, self._request_keys.extra(request, blocks, size, digest)
 
     def close(self) -> None:
         """Ends the store, and the private node."""

@@ -83,11 +83,14 @@ class KvstoreTier(_Base):
             self._offloading = offloading = internals.offloading_of(connector, self)
             config, caches = offloading.vllm_config, offloading.kv_cache_config
             check_offloadable(config, caches)
-            spec = spec_of(config, caches, offloading.config, self._options, self.block_size_bytes)
+            spec, facts = spec_of(
+                config, caches, offloading.config, self._options, self.block_size_bytes
+            )
             self._block_pool, self.model_config = block_pool, config.model_config
             self._caches_are_empty()  # Else it would fail after a weight update.
             watch_engine(self)
         store = self._options.connection.connect(spec)
+        self._described = self._options.connection.describe(spec, facts)
         if len(offloading.groups) > 1:  # A hit needs the chains of all groups.
             store._native.evict_by_lru()
         rows = np.asarray(offloading.rows).view(np.uint8)
@@ -226,6 +229,7 @@ class KvstoreTier(_Base):
     def shutdown(self) -> None:
         if self._opened is not None:
             self._opened.close()
+            self._described.close()
 
 
 def _chains_of(

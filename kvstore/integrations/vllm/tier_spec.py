@@ -16,9 +16,11 @@ from vllm.platforms import current_platform
 
 import kvstore
 from kvstore.errors import InvalidArgument
+from kvstore.integrations.releases import VLLM_TIER
 from kvstore.integrations.vllm import internals
-from kvstore.integrations.vllm.blocks import check_causal
+from kvstore.integrations.vllm.blocks import check_causal, tier_obstacle
 from kvstore.integrations.vllm.keys import (
+    cache_dtype,
     media_are_counted,
     media_settings,
     weights_of,
@@ -37,20 +39,12 @@ def check_offloadable(vllm_config: Any, kv_cache_config: Any) -> None:
         raise InvalidArgument(f"KvstoreTier cannot cache {model}: {why}; {advice}")
 
     check_causal(vllm_config, kv_cache_config)
-    if parallel.nnodes_within_dp > 1 or parallel.use_ray:
-        refuse(
-            "its workers may run on several hosts, and the tier sees the memory of only one",
-            "use KvstoreConnector, or on one host --distributed-executor-backend mp",
-        )
+    if obstacle := tier_obstacle(vllm_config):
+        refuse(obstacle[0], f"use KvstoreConnector, or {obstacle[1]}")
     if parallel.distributed_executor_backend == "external_launcher" and parallel.world_size > 1:
         refuse(
             "under external_launcher each rank has a scheduler, and they would see different hits",
             "use --distributed-executor-backend mp",
-        )
-    if vllm_config.lora_config is not None:
-        refuse(
-            "vLLM's hashes know a LoRA adapter by its name and path, not by its content",
-            "use KvstoreConnector, or leave out --enable-lora",
         )
     if media_are_counted(vllm_config):
         refuse(
@@ -67,23 +61,28 @@ def check_offloadable(vllm_config: Any, kv_cache_config: Any) -> None:
 
 def spec_of(
     vllm_config: Any, kv_cache_config: Any, offloading: Any, options: TierOptions, row_bytes: int
-) -> kvstore.BlockSpec:
-    """`offloading` is vLLM's `OffloadingConfig`. Raises InvalidArgument."""
+) -> tuple[kvstore.BlockSpec, dict[str, str]]:
+    """Also returns its facts. `offloading` is vLLM's `OffloadingConfig`. Raises InvalidArgument."""
     facts = "\n".join(map(str, _layout_facts(vllm_config, kv_cache_config, offloading)))
-    return kvstore.BlockSpec(
+    weights = with_variables(weights_of(vllm_config, options.weights))
+    spec = kvstore.BlockSpec(
         options.model or model_name(vllm_config.model_config.model),
-        weights=with_variables(weights_of(vllm_config, options.weights)),
+        weights=weights.fingerprint,
         dtype="uint8",
         layout=f"vllm-tier-{hashlib.sha256(facts.encode()).hexdigest()[:32]}",
         block_tokens=offloading.groups[0].tokens_per_block * offloading.cache.blocks_per_chunk,
         block_bytes=row_bytes,
         tenant=options.connection.tenant,
     )
+    layout = "the chunks' layout (vLLM's version, GPU, attention options or parallel sizes)"
+    return spec, {layout: facts} | weights.facts
 
 
 def _layout_facts(vllm_config: Any, kv_cache_config: Any, offloading: Any) -> list[object]:
     """The workers choose the attention backend, by vLLM's version, the GPU and these options."""
     cache = vllm_config.cache_config
+    literal = VLLM_TIER.is_literal(internals.version())
+    dtype = offloading.model.dtype if literal else cache_dtype(vllm_config)
     of_any_replica = replace(
         offloading.parallel,
         rank=0,
@@ -97,7 +96,7 @@ def _layout_facts(vllm_config: Any, kv_cache_config: Any, offloading: Any) -> li
     return [
         *facts,
         *(internals.attention_facts(vllm_config), internals.runner_v2(vllm_config)),
-        *(vllm_config.model_config.dtype, offloading.model.dtype),
+        *(vllm_config.model_config.dtype, dtype),
         internals.environment("VLLM_SSM_CONV_STATE_LAYOUT"),
         *(internals.group_facts(group) for group in kv_cache_config.kv_cache_groups),
         *(offloading.groups, offloading.cache, offloading.worker_kv_bytes_per_block),

@@ -5,6 +5,7 @@ No failure of a save or a load leaves this file as an exception: it becomes a mi
 
 from __future__ import annotations
 
+import functools
 import logging
 import socket
 import sys
@@ -17,6 +18,7 @@ from vllm.logger import init_logger
 import kvstore
 from kvstore.integrations.connection import Throttle
 from kvstore.integrations.splits import HeldGroup, layers_to_load
+from kvstore.integrations.vllm import internals
 from kvstore.integrations.vllm.blocks import describe, layers_by_spec
 from kvstore.integrations.vllm.layers import StepLayers
 from kvstore.integrations.vllm.lora_worker import WorkerAdapters
@@ -24,6 +26,7 @@ from kvstore.integrations.vllm.options import Options
 from kvstore.integrations.vllm.plan import Move, Plan, Report, Setup, WorkerGroups
 from kvstore.integrations.vllm.reports import Stats
 from kvstore.integrations.vllm.settings import separating_variables
+from kvstore.paged.groups import GroupKeys
 
 _log = init_logger("vllm.kvstore")
 _IDLE_WAIT_S: Final = 0.005  # so long a new request may wait for an empty step to end
@@ -69,9 +72,10 @@ class Worker:
 
     def register(self, kv_caches: dict[str, torch.Tensor]) -> None:
         """Describes vLLM's memory. The store is opened when the scheduler has named it."""
+        replicas = functools.cache(internals.head_replicas)
         for table, form, names in self._layers:
             layers = {name: kv_caches[name] for name in names}
-            group, views = describe(self._config, form, layers, self._num_pages)
+            group, views = describe(self._config, form, layers, self._num_pages, replicas)
             self._groups.append(HeldGroup(table, group, tuple(names)))
             self._views.append(views)
 
@@ -146,7 +150,7 @@ class Worker:
         if not (self._options.layerwise and self._options.sync and loads and self.layers.hooked):
             return False
         assert self._store is not None
-        size = 1 if self._groups[0].group.kind == "latent" else self._store.spec.world_size
+        size = GroupKeys(self._store.spec).own_size(0)
         writers = {writer for move in loads for span in move.spans for writer in span.writers}
         own = writers <= {size} and not any(move.others for move in loads)
         return len(self._groups) == 1 and own

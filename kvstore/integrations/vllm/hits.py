@@ -1,0 +1,197 @@
+"""Where a hit may end under vLLM's rules, and which pages a step saves so that it can.
+
+A hit ends at a multiple of `Rules.step`. With recurrent state that may be inside a block:
+
+    attention   [ block ][ block ][ tail | ... ]        the tail is the page in which the hit ends
+    state                         [ tail ]              the snapshot after exactly these tokens
+
+A tail's key comes from a second, finer chain over the same tokens. It stands in the request's chain
+in place of the unfinished block's, so workers move a tail as they move any block. One thread.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+
+import kvstore
+from kvstore import Span, _core
+from kvstore.integrations.splits import PendingSplitMatch
+from kvstore.integrations.vllm import internals
+from kvstore.integrations.vllm.blocks import is_plain_attention
+
+Groups = Sequence[tuple[int, kvstore.KVGroup]]  # each with vLLM's page table
+
+
+class Rules:
+    """What follows from an engine's KV cache groups. All sizes are in tokens."""
+
+    def __init__(self, vllm_config: Any, kv_cache_config: Any, *, tails: bool) -> None:
+        self._config, self._caches = vllm_config, kv_cache_config
+        groups = kv_cache_config.kv_cache_groups
+        self.table_tokens = [internals.block_tokens(vllm_config, group) for group in groups]
+        self.unit = math.lcm(*self.table_tokens)  # Here a block of every group ends.
+        self.step = (tails and internals.hit_tokens(kv_cache_config)) or self.unit
+        self.is_plain = is_plain_attention(kv_cache_config)
+        self.skipped = [i for i, group in enumerate(groups) if internals.is_skipped(group)]
+        self.draft_windows = [
+            i
+            for i, group in enumerate(groups)
+            if i not in self.skipped and internals.is_draft_window(group)
+        ]
+        self._foreign = {
+            i
+            for i, group in enumerate(groups)
+            if any(layer.foreign for layer in internals.named_layers(group).values())
+        }
+        # With some kinds an answer's KV is not that of a prompt with its tokens. vLLM then turns
+        # its own prefix cache off.
+        self.saves_answers = not self._foreign or vllm_config.cache_config.enable_prefix_caching
+
+    def pages_to_save(
+        self, request: Any, table: int, group: kvstore.KVGroup, pages: list[int], blocks: range
+    ) -> list[int]:
+        """The pages of these blocks, and 0 for each that is not saved. A foreign window is saved
+        only where vLLM's own cache keeps it: DeepSeek-V4's would take many times its other KV."""
+        pages = pages[blocks.start : blocks.stop]
+        if table not in self._foreign or group.kind != "window":
+            return pages
+        lookahead = self._config.num_hash_lookahead_tokens
+        interval, ends = internals.retention(self._caches, request, lookahead)
+        ends = [end // self.step * self.step for end in ends]
+
+        def is_kept(block: int) -> bool:
+            after = (block + 1) * group.block_tokens
+            every = self.unit if interval is None else interval
+            hits = [*ends, -(-after // every) * every] if every else ends
+            return any(after <= end and group.first_needed(end) <= block for end in hits)
+
+        return [page * is_kept(block) for block, page in enumerate(pages, blocks.start)]
+
+
+def spans_of(group: int, first: int, pages: Sequence[int]) -> Iterator[Span]:
+    """The runs between vLLM's null pages."""
+    edges = np.flatnonzero(np.diff(np.array(pages, bool), prepend=False, append=False))
+    for start, stop in edges.reshape(-1, 2).tolist():
+        yield Span(group, first + start, pages[start:stop])
+
+
+def without_null_pages(spans: Sequence[Span]) -> list[Span]:
+    """vLLM gives no page to a block that the request will not read."""
+    return [
+        Span(
+            run.group,
+            run.first,
+            run.pages,
+            span.writers[run.first - span.first : run.end - span.first],
+        )
+        for span in spans
+        for run in (spans_of(span.group, span.first, span.pages) if 0 in span.pages else [span])
+    ]
+
+
+def tail_spec(spec: kvstore.BlockSpec, step: int) -> kvstore.BlockSpec:
+    """It only starts the chain of the tails' keys. They are stored in the namespace of `spec`."""
+    name = spec.namespace_id.hex()
+    return kvstore.BlockSpec("tails", weights=name, block_tokens=step, block_bytes=None)
+
+
+def with_tail(keys: kvstore.Keys, tail: kvstore.Keys, length: int) -> kvstore.Keys:
+    """The chain, filled up to that length with the tail's key."""
+    array = np.concatenate([keys.array, tail.array.repeat(length - len(keys), axis=0)])
+    return kvstore.Keys(array, keys.version, keys.namespace_id)
+
+
+def match_tails(store: kvstore.Store, tails: kvstore.Keys, unit: int) -> kvstore.PendingMatch:
+    """Asks about each tail as if it were a whole unit. Of too many it takes the last."""
+    repeats = unit // store.spec.block_tokens
+    last = tails.array[-(_core.BATCH_BLOCKS_MAX // repeats) :]
+    keys = kvstore.Keys(last.repeat(repeats, axis=0), tails.version, store.spec.namespace_id)
+    return store.match_groups_async(keys, again=True, gaps=True)
+
+
+class Hits:
+    """The hits that the store had for one request."""
+
+    def __init__(
+        self,
+        rules: Rules,
+        groups: Groups,
+        blocks: kvstore.GroupMatch,
+        tails: kvstore.GroupMatch | None,
+        num_tokens: int,
+        num_tails: int,
+    ) -> None:
+        self._rules, self._groups, self.blocks = rules, groups, blocks
+        self._tails = []  # for each group and multiple of the step, as `GroupMatch.writers`
+        for number, (table, group) in enumerate(groups):
+            if table in rules.draft_windows:  # The request reads none of these blocks.
+                blocks.writers(number)[: group.first_needed(num_tokens)] = 1
+            if tails is not None:
+                row = tails.writers(number)[:: rules.unit // group.block_tokens]
+                self._tails.append(np.pad(row, (1 + num_tails - len(row), 0)))
+
+    def in_blocks(self, *, computed: int = 0, limit: int | None = None, lookahead: int = 0) -> int:
+        """As `GroupMatch.longest`, where the blocks of the skipped groups end too."""
+        tokens = self.blocks.longest(computed=computed, limit=limit, lookahead=lookahead)
+        while beyond := tokens % self._rules.unit:
+            limit = tokens - beyond
+            tokens = self.blocks.longest(computed=computed, limit=limit, lookahead=lookahead)
+        return tokens
+
+    def longest(self, *, limit: int, computed: int = 0, lookahead: int = 0) -> int:
+        """The same, or a longer hit that ends inside a block."""
+        tokens = self.in_blocks(computed=computed, limit=limit, lookahead=lookahead)
+        if not self._tails:
+            return tokens
+        step = self._rules.step
+        last = min(limit // step, len(self._tails[0]) - 1)
+        ends = np.arange(max(tokens, computed) // step + 1, last + 1) * step
+        for number, (_, group) in enumerate(self._groups):
+            size, row = group.block_tokens, self.blocks.writers(number)
+            missing = np.concatenate(([0], np.cumsum(row == 0)))
+            first = np.maximum(group.first_needed(ends), computed // size)
+            has_tail = (ends % size == 0) | (self._tails[number][ends // step] > 0)
+            ends = ends[has_tail & (missing[ends // size] == missing[first])]
+        return int(ends[-1]) if len(ends) else tokens
+
+    def shared_tokens(self) -> int:
+        """The prefix that attention has, whether or not a state or window ends there."""
+        whole = [(i, group) for i, (_, group) in enumerate(self._groups) if group.whole_prefix]
+        runs = (
+            int(np.append(self.blocks.writers(i), 0).astype(bool).argmin()) * group.block_tokens
+            for i, group in whole
+        )
+        return min(runs, default=0)
+
+    def spans(self, tokens: int, tables: Sequence[Sequence[int]], computed: int) -> list[Span]:
+        """What a hit of `longest` loads. A tail has a span of its own."""
+        if tokens % self._rules.unit == 0:
+            return without_null_pages(self.blocks.spans(tokens, tables, computed=computed))
+        spans = []
+        for number, ((_, group), pages) in enumerate(zip(self._groups, tables, strict=True)):
+            end, inside = divmod(tokens, group.block_tokens)
+            first = max(int(group.first_needed(tokens)), computed // group.block_tokens)
+            if first < end:
+                writers = self.blocks.writers(number)[first:end].tolist()
+                spans.append(Span(number, first, pages[first:end], writers))
+            if inside:
+                writer = int(self._tails[number][tokens // self._rules.step])
+                spans.append(Span(number, end, [pages[end]], [writer]))
+        return without_null_pages(spans)
+
+
+@dataclass(frozen=True, slots=True)
+class PendingHits:
+    """The matches of a request's blocks and tails, which are under way at the same time."""
+
+    blocks: kvstore.PendingMatch | PendingSplitMatch
+    tails: kvstore.PendingMatch | None
+
+    def done(self) -> bool:
+        """Whether both have ended."""
+        return self.blocks.done() and (self.tails is None or self.tails.done())

@@ -1,0 +1,123 @@
+"""Today's models and any kind of KV: vLLM's scheduler with patterned pages (vllm_rig.py), and real
+engines for the kinds that a CPU can compute."""
+
+import json
+import subprocess
+from functools import partial
+from pathlib import Path
+
+import pytest
+from nodes import NodeProcess
+from vllm_engine import (
+    NEEDS_VLLM,
+    ONE_THREAD,
+    PYTHON,
+    Engine,
+    assert_same,
+    logits_differ_by,
+    packages_in,
+    prompts,
+    vllm_environment,
+)
+from vllm_shapes import CASES
+
+from kvstore.replay.model_files import ModelFiles
+from kvstore.sim.model import model_bytes
+
+pytestmark = NEEDS_VLLM
+IN_CI = ("DeepSeek-V4", "DeepSeek-V4.1", "Kimi K3 as deployed", "Qwen3, DFlash", "made up")
+# These store each block of a window, of which vLLM's own cache keeps only some.
+LONGER = ("Gemma 4", "gpt-oss", "Inkling", "Step5")
+
+
+@pytest.fixture(scope="module")
+def rig(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("rig")
+    environment = vllm_environment() | ONE_THREAD | {"HF_HUB_OFFLINE": "1"}
+    with subprocess.Popen(
+        [PYTHON, Path(__file__).with_name("vllm_rig.py")],
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        env=environment | {"PYTHONPATH": str(packages_in(folder))},
+        cwd=folder,
+        text=True,
+    ) as process:
+
+        def run(*call):
+            print(json.dumps(call), file=process.stdin, flush=True)
+            answer = json.loads(process.stdout.readline())
+            assert "error" not in answer, answer["error"]
+            return answer["result"]
+
+        yield run
+
+
+@pytest.fixture
+def large_node(tmp_path):
+    with NodeProcess(tmp_path, dram=1 << 30) as running:
+        yield running
+
+
+@pytest.mark.parametrize(
+    "name", [pytest.param(name, marks=[pytest.mark.long] * (name not in IN_CI)) for name in CASES]
+)
+def test_a_second_engine_hits_as_vllms_own_cache_and_every_page_is_right(rig, large_node, name):
+    found = rig("hits", name, large_node.address)
+    own, stored = found["own"], found["stored"]
+    assert found["groups"] == CASES[name].groups.split()
+    assert stored["first"] == 0 < own["second fork"] < own["same"]
+    assert all(stored[each] >= own[each] for each in own) if name in LONGER else stored == own
+    assert found["after loss"] < stored["same"]
+
+
+def test_a_context_parallel_writer_shares_only_with_its_like(rig, large_node):
+    same = CASES["DeepSeek-V3, DCP 2"].options
+    readers = [
+        {"block_size": 128},  # Its blocks have as many tokens as the writer's.
+        same | {"cp_kv_cache_interleave_size": 64},
+        same,
+    ]
+    assert rig("shared_with", "DeepSeek-V3, DCP 2", large_node.address, readers) == [0, 0, 1024]
+
+
+def test_plan_counts_the_bytes_that_eight_ranks_store_of_four_heads(rig, large_node, tmp_path):
+    (tmp_path / "config.json").write_text(json.dumps(CASES["Qwen3"].shape))
+    planned = model_bytes(ModelFiles(str(tmp_path))).token_bytes
+    assert rig("saved_bytes", "Qwen3", large_node.address, 512) == 512 * planned
+
+
+def test_a_made_up_kind_gives_a_cold_runs_logits(tmp_path, node):
+    engine, asked = partial(Engine, tmp_path, node.address, prepare="make_up_a_kind"), prompts(300)
+    with engine() as writer:
+        cold = writer.generate(asked, logits=True)
+        writer.settle()
+    with engine() as reader:
+        warm = reader.generate(asked, logits=True)
+        assert (
+            "as opaque pages under vLLM's rule for AttentionSpec under MadeUpManager"
+            in reader.log()
+        )
+    assert (cold["cached"], warm["cached"]) == ([0], [288])
+    assert_same(warm, cold)
+
+
+def test_a_hit_ends_inside_a_block_as_in_vllms_own_cache(tmp_path, node):
+    options = {"model": "qwen3-next", "block_size": 128, "prefix_match_unit": 32}
+    engine, (asked, more) = partial(Engine, tmp_path, node.address, **options), prompts(500, 50)
+    with engine() as writer:
+        params = writer.hand_over(asked, {"do_remote_decode": True})
+        own = [writer.generate([each], logits=True) for each in (asked, asked + more)]
+        writer.settle()
+        salted = writer.generate([asked], logits=True, salt="another")
+    with engine(disable_log_stats=False) as reader:
+        handed = reader.generate([asked], logits=True, params=params)
+        counts = reader.metrics(prefix="vllm:")
+        longer = reader.generate([asked + more[:10]], tokens=1, reset=True)
+        other = reader.generate([[*asked[:470], *more]], tokens=1, reset=True)
+        limited = reader.generate([asked], tokens=1, reset=True, params={"max_load_tokens": 479})
+    assert params["kvstore_tokens"] == counts["external_prefix_cache_hits"] == 480
+    assert counts["kvstore_handovers_missed"] == 0
+    assert [each["cached"] for each in (*own, longer)] == [[480]] * 3
+    assert [each["cached"] for each in (salted, other, limited)] == [[0], [384], [384]]
+    assert_same(handed, own[0])
+    assert logits_differ_by(handed, salted) < 1  # A cold run in bfloat16 rounds in other places.
