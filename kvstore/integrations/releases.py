@@ -3,6 +3,7 @@
 1. A release below the tested ones is refused, and so is one that lacks a name that guards the KV.
 2. Each minor release has a namespace of its own, since a layout or a default can change unseen.
 3. A setting that is not known to leave the KV alone enters the namespace, unless it is the default.
+   The environment variables that the engine declares are settings too.
 
 Pure values. No engine is imported.
 """
@@ -30,13 +31,15 @@ def minor_of(version: str) -> Minor:
 @dataclass(frozen=True, slots=True)
 class Releases:
     """The minor releases of `engine` that `adapter` is tested with. Those up to `shared_until`
-    keep the namespace that they had in kvstore 0.3.0."""
+    keep the namespace that they had in kvstore 0.3.0. Those up to `literal_until` keep the keys
+    of 0.4.0, which cover files that are not loaded, and a dtype as it is spelt."""
 
     adapter: str
     engine: str
     oldest: Minor
     newest: Minor
     shared_until: Minor
+    literal_until: Minor
 
     @property
     def tested(self) -> str:
@@ -67,6 +70,10 @@ class Releases:
             f"{version}; its blocks get a namespace of their own"
         )
 
+    def is_literal(self, version: str) -> bool:
+        """Whether its keys differ between engines that differ only in such forms."""
+        return minor_of(version) <= self.literal_until
+
     def namespace_facts(self, version: str) -> list[str]:
         """What a namespace must cover of this version. A development build is numbered after the
         last release, but may be nearly the next one."""
@@ -76,8 +83,15 @@ class Releases:
         return ["{} {}.{}".format(self.engine, *minor)] if minor > self.shared_until else []
 
 
-VLLM: Final = Releases("KvstoreConnector", "vLLM", (0, 31), (0, 36), shared_until=(0, 33))
+VLLM: Final = Releases(
+    "KvstoreConnector", "vLLM", (0, 31), (0, 36), shared_until=(0, 33), literal_until=(0, 36)
+)
 VLLM_TIER: Final = dataclasses.replace(VLLM, adapter="KvstoreTier", oldest=(0, 32))
+
+
+def variable_names(prefix: str, text: str) -> frozenset[str]:
+    """The words of `text`, each with the prefix. A word that begins with "=" takes none."""
+    return frozenset(word[1:] if word[0] == "=" else prefix + word for word in text.split())
 
 
 def unknown_settings(

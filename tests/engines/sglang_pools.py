@@ -7,6 +7,7 @@ It covers what SGLang cannot compute on a CPU: every layout, MLA, ranks, stages 
 
 import contextlib
 import gc
+import os
 import runpy
 import sys
 import uuid
@@ -21,6 +22,7 @@ import torch
 runpy.run_path(Path(__file__).parents[2] / "examples/sglang/serve_cpu.py")["fake_cuda"]()
 
 import sglang
+from sglang.srt.environ import EnvField, EnvInt, Envs
 from sglang.srt.lora.lora import LoRAAdapter
 from sglang.srt.lora.lora_manager import LoRAManager
 from sglang.srt.lora.lora_registry import LoRARef
@@ -45,7 +47,9 @@ from sglang.srt.runtime_context import get_context
 from sglang.srt.server_args import ServerArgs
 
 import kvstore
-from kvstore.integrations.sglang import internals, settings
+from kvstore.demand import facts_text
+from kvstore.integrations.sglang import internals, settings, variables
+from kvstore.integrations.sglang.weights import identify
 
 PAGE, CPU = 16, torch.device("cpu")
 OLDEST = sglang.__version__ == "0.5.23"
@@ -334,6 +338,27 @@ def check_keys_follow_the_weight_files_and_the_settings():
         backend(pool, extra={"weights": "step 7"})
 
 
+def check_later_releases_ignore_unloaded_files_and_explain_names_them():
+    folder = Path(sys.argv[2], "trained")
+    folder.mkdir()
+    (folder / "config.json").write_text("{}")
+    (folder / "model.safetensors").write_bytes(b"weights")
+
+    def identities(**arguments):
+        serving(model_path=str(folder), **arguments)
+        with mock.patch.object(sglang, "__version__", "1.1.0"):
+            later = identify("")[1]
+        return identify("")[1], later
+
+    today, later = identities()
+    (folder / "training_args.bin").write_bytes(b"not loaded")
+    other_today, other_later = identities(kv_cache_dtype="bf16")
+    assert later.fingerprint == other_later.fingerprint
+    causes = facts_text(today.facts, other_today.facts)
+    assert causes.startswith("--kv-cache-dtype")
+    assert "training_args.bin" in causes
+
+
 def check_only_the_oldest_release_has_the_keys_of_0_3_0():
     made = [backend(pool) for pool in (mha("page_first"), mla("page_first"))]
     names = [name for each in made for name in each._pools["kv"].names([""])]
@@ -361,6 +386,11 @@ def check_unknown_settings_and_releases_separate_and_roles_do_not():
         ({"kind": newer}, True),
         ({"kind": newer, "made_up": 1}, False),
         ({"enable_mis": True}, False),
+        ({"model_impl": "sglang", "load_format": "safetensors"}, True),
+        ({"model_impl": "transformers"}, False),
+        ({"load_format": "bitsandbytes"}, False),
+        ({"flashinfer_mxfp4_moe_precision": "bf16"}, True),
+        ({"flashinfer_mxfp4_moe_precision": "fp8"}, False),
         ({"ep_dispatch_algorithm": "lp", "model_loader_extra_config": '{"num_threads": 2}'}, True),
         ({"ep_dispatch_algorithm": "fake"}, False),
     ):
@@ -370,6 +400,29 @@ def check_unknown_settings_and_releases_separate_and_roles_do_not():
     with mock.patch.object(sglang, "__version__", "1.99.0"):
         assert OLDEST or not backend(pool).exists(keys[0])
         assert not OLDEST or "is_rank_replicated" in refusal(pool)
+
+
+def check_every_variable_is_classified():
+    declared = {name for name, field in vars(Envs).items() if isinstance(field, EnvField)}
+    assert not variables.SEPARATING & variables.NEUTRAL
+    assert not (unlisted := declared - variables.SEPARATING - variables.NEUTRAL), unlisted
+
+
+def check_variables_separate_if_they_may_change_the_kv():
+    keys, pool, made_up = hashes(1), mha("page_first"), EnvInt(0)
+    made_up.name = "SGLANG_MADE_UP"
+    save(backend(pool), keys, 1)
+    for environment, shares in (
+        ({"SGLANG_PORT": "1", "SGLANG_SERVICE_HOST": "10.0.0.1", "SGLANG_LOG_MS": "1"}, True),
+        ({"SGLANG_SIMULATE_UNIFORM_EXPERTS": "false", "SGLANG_MADE_UP": "0"}, True),
+        ({"SGLANG_SIMULATE_UNIFORM_EXPERTS": "1"}, False),
+        ({"SGLANG_MADE_UP": "1"}, False),
+    ):
+        with (
+            mock.patch.object(Envs, made_up.name, made_up, create=True),
+            mock.patch.dict(os.environ, environment),
+        ):
+            assert backend(pool).exists(keys[0]) == shares, environment
 
 
 def check_ranks_of_an_mla_model_with_a_drafts_heads_are_kept_apart():

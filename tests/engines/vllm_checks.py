@@ -6,6 +6,7 @@ They run in vLLM's Python, by `Engine.check`.
 import copy
 import dataclasses
 import importlib
+import os
 from types import SimpleNamespace
 from unittest import mock
 
@@ -19,7 +20,7 @@ from vllm.v1.core import single_type_kv_cache_manager as managers
 from vllm.v1.kv_cache_layout import KVCacheLayout
 
 import kvstore
-from kvstore.integrations.vllm import blocks, hooks, internals, settings
+from kvstore.integrations.vllm import blocks, hooks, internals, settings, variables
 from kvstore.integrations.vllm.plan import Plan
 
 PAGES, TOKENS, HEADS, LAYERS = 6, 32, 4, 2
@@ -58,6 +59,13 @@ def caches_of(spec, manager="FullAttentionManager", **rules):
 def causal_engine():
     config = mock.MagicMock(lora_config=None)
     config.model_config.configure_mock(pooler_config=None, is_diffusion=False)
+    config.parallel_config.configure_mock(
+        nnodes_within_dp=1,
+        decode_context_parallel_size=1,
+        prefill_context_parallel_size=1,
+        tensor_parallel_size=1,
+        pipeline_parallel_size=1,
+    )
     return config
 
 
@@ -72,7 +80,7 @@ def gpu_pages(spec, layout, kernel_block):
     backend = SimpleNamespace(get_attn_backend=lambda: SimpleNamespace(get_name=lambda: "TEST"))
     config = SimpleNamespace(
         model_config=SimpleNamespace(get_total_num_kv_heads=lambda: HEADS),
-        parallel_config=SimpleNamespace(tensor_parallel_size=1),
+        parallel_config=SimpleNamespace(tensor_parallel_size=1, decode_context_parallel_size=1),
         speculative_config=None,
         cache_config=SimpleNamespace(cache_dtype="test", kv_cache_layout=layout.name),
         compilation_config=SimpleNamespace(static_forward_context=dict.fromkeys(names, backend)),
@@ -178,13 +186,14 @@ def adapter_loads():
     return next(copy.copy(DIGESTS._numbers))
 
 
-def weights_differ(folder, **changes):
+def weights_differ(folder, version=None, **changes):
     """Whether an engine with these arguments has another fingerprint than one without."""
     from kvstore.integrations.vllm.keys import weights_of
 
     usual = {"model": folder, "skip_tokenizer_init": True, "dtype": "bfloat16"}
     configs = [EngineArgs(**usual | given).create_engine_config() for given in ({}, changes)]
-    return len({weights_of(config, "") for config in configs}) == 2
+    with mock.patch.object(vllm, "__version__", version or vllm.__version__):
+        return len({weights_of(config, "").fingerprint for config in configs}) == 2
 
 
 def keys_of_a_prompt(media=None, tower_lora=False, mask=None):
@@ -230,8 +239,9 @@ def order_in_runner_v2():
 
 
 def unlisted_settings():
-    """The fields of this vLLM's configurations that the connector has not classified."""
-    return [
+    """The variables, and the fields of configurations, that the connector has not classified."""
+    listed = variables.KEYED | variables.SEPARATING | variables.NEUTRAL
+    return sorted(vllm.envs.environment_variables.keys() - listed) + [
         f"{name}.{field.name}"
         for name, listed in settings.SETTINGS.items()
         for field in dataclasses.fields(getattr(vllm.config, name))
@@ -240,10 +250,11 @@ def unlisted_settings():
 
 
 def fingerprints(folder, engines):
-    """One for each engine, which has this `version`, `load_format`, name for its `weights` and
-    value of a `made_up` setting."""
-    from kvstore.integrations.vllm.keys import weights_of
+    """One for each engine, which has this `version`, `load_format`, `environment`, name for its
+    `weights` and value of a `made_up` setting."""
+    from kvstore.integrations.vllm.keys import weights_of, with_variables
 
+    vllm.envs.environment_variables["VLLM_MADE_UP"] = lambda: int(os.getenv("VLLM_MADE_UP", "0"))
     config = EngineArgs(model=folder, skip_tokenizer_init=True).create_engine_config()
     newer = dataclasses.make_dataclass(
         "Newer", [("made_up", int, 0)], bases=(type(config.cache_config),)
@@ -254,9 +265,16 @@ def fingerprints(folder, engines):
         config.load_config.load_format = engine.get("load_format", "auto")
         if "made_up" in engine:
             config.cache_config.__class__, config.cache_config.made_up = newer, engine["made_up"]
-        with mock.patch.object(vllm, "__version__", engine.get("version", vllm.__version__)):
-            found.append(weights_of(config, engine.get("weights", "")))
+        with (
+            mock.patch.object(vllm, "__version__", engine.get("version", vllm.__version__)),
+            mock.patch.dict(os.environ, engine.get("environment", {})),
+        ):
+            found.append(with_variables(weights_of(config, engine.get("weights", ""))).fingerprint)
     return found
+
+
+def tested_settings():
+    return [name for listed in settings.SETTINGS.values() for name in listed.tested.split()]
 
 
 def pretend_version(version):
