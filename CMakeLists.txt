@@ -35,11 +35,15 @@ else()
   set(liburing -l:liburing.a)
 endif()
 set(CMAKE_REQUIRED_LIBRARIES ${liburing})
+set(CMAKE_REQUIRED_FLAGS -fPIC)  # The probe is a shared object, since not every static library fits one.
+set(CMAKE_REQUIRED_LINK_OPTIONS -shared)
 check_cxx_source_compiles([[
   #include <liburing.h>
   int main() { io_uring ring; return io_uring_queue_init(1, &ring, 0); }
 ]] KVSTORE_IO_URING)
 unset(CMAKE_REQUIRED_LIBRARIES)
+unset(CMAKE_REQUIRED_FLAGS)
+unset(CMAKE_REQUIRED_LINK_OPTIONS)
 if(KVSTORE_IO_URING)
   message(STATUS "SSD tier: io_uring")
   add_compile_definitions(KVSTORE_IO_URING)

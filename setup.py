@@ -87,7 +87,7 @@ class BuildCore(build_ext):
         options = {
             "CMAKE_MAKE_PROGRAM": NINJA,
             "CMAKE_BUILD_TYPE": "",
-            "CMAKE_CXX_FLAGS": " ".join(flags),
+            "CMAKE_CXX_FLAGS": " ".join([*hardening(), *flags]).strip(),
             "KVSTORE_WHOLE": whole,
             "KVSTORE_SANITIZE": sanitizers(),
             "KVSTORE_DEBUG": bool(os.environ.get("KVSTORE_DEBUG")),
@@ -102,6 +102,18 @@ class BuildCore(build_ext):
         command += [f"-D{name}={value}" for name, value in options.items()]
         if subprocess.run(command, check=False).returncode:
             raise CompileError(NO_COMPILER.format(python=sys.version.split()[0]))
+
+
+def hardening():
+    """The flags with which this Python's distributor protects every extension."""
+    kinds = ("-fstack-", "-fcf-protection", "-mbranch-protection")
+    if not os.environ.get("KVSTORE_DEBUG"):  # It needs optimisation.
+        kinds += ("-D_FORTIFY_SOURCE", "-Wp,-D_FORTIFY_SOURCE", "-Wp,-U_FORTIFY_SOURCE")
+    return [
+        flag
+        for flag in (sysconfig.get_config_var("CFLAGS") or "").split()
+        if flag.startswith(kinds)
+    ]
 
 
 def sanitizers():

@@ -555,8 +555,9 @@ class Store:
         """Ends one of this store's pins on each block. Where this store has set none, it ends the
         block's pin with `keep`, whichever store set that. Returns how many blocks had such a pin.
 
-        A pin that has ended by a broken connection, or by another store's `remove`, still takes its
-        `unpin`, so a pair of `pin` and `unpin` never ends a pin with `keep`.
+        If this store's pin has ended already, by a broken connection or by another store's
+        `remove`, its `unpin` does nothing. So after a `pin` that has succeeded, the matching
+        `unpin` leaves a pin with `keep`.
         """
         return self._native.unpin(self._resolve(keys)[0])
 

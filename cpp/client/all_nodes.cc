@@ -39,6 +39,7 @@ std::vector<std::vector<uint8_t>> values_at(NodeClient& client, KeySpan keys) {
 Removed AllNodes::remove(KeySpan keys) {
   map_.require_known(map_.master().default_wait(), "nothing was removed");
   Removed removed = apply(Removal::Kind::kRemove, KeyOperation::kRemove, keys);
+  pins_.forget(keys);
   for (const BlockKey& key : keys) map_.remember(key, ClusterMap::kUnknown);
   return removed;
 }
@@ -119,6 +120,7 @@ uint32_t AllNodes::clear() {
           return {Answer::kApplied};
         });
   } while (newest > next.namespace_version);
+  pins_.forget_all();
   return next.namespace_version;
 }
 

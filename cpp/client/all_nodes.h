@@ -5,13 +5,14 @@
 
 #include "client/cluster_map.h"
 #include "client/removal.h"
+#include "client/session_pins.h"
 #include "client/upsert.h"
 
 namespace kvstore {
 
 class AllNodes {
  public:
-  explicit AllNodes(ClusterMap& map) : map_(map) {}
+  AllNodes(ClusterMap& map, SessionPins& pins) : map_(map), pins_(pins) {}
 
   Removed remove(KeySpan keys);
   size_t unpin(KeySpan keys);  // It ends kept pins; session_pins.h ends the others.
@@ -39,6 +40,7 @@ class AllNodes {
   wire::Located settled_list(KeySpan keys);
 
   ClusterMap& map_;
+  SessionPins& pins_;  // A removal ends the pins of its blocks.
   std::atomic<uint64_t> counter_raised_on_{0};
 };
 

@@ -96,22 +96,11 @@ wire::Watched ClusterClient::watch(Keys keys) {
   return sum;
 }
 
-Removed ClusterClient::remove(Keys keys) {
-  Removed removed = all_nodes_.remove(keys);
-  pins_.forget(keys);
-  return removed;
-}
-
-uint32_t ClusterClient::clear(uint32_t) {
-  const uint32_t version = all_nodes_.clear();
-  pins_.forget_all();
-  return version;
-}
-
 // A key counts once, however many nodes hold it. A session's pin at a node that does not answer its
 // unpin ends with that session.
 size_t ClusterClient::apply(KeyOperation operation, Keys keys) {
   if (operation == KeyOperation::kRemove) return remove(keys).count;
+  if (operation == KeyOperation::kUnpinOwn) return pins_.end(keys, false).count;
   if (operation == KeyOperation::kUnpin) {
     const SessionPins::Unpinned own = pins_.end(keys, false);
     return own.count + (own.others.empty() ? 0 : all_nodes_.unpin(own.others));

@@ -76,9 +76,9 @@ class ClusterClient : public Transport {
 
   size_t apply(KeyOperation operation, Keys keys) override;
   size_t replicate(Keys keys, const std::string& node, const CallLimits& limits) override;
-  Removed remove(Keys keys) override;
+  Removed remove(Keys keys) override { return all_nodes_.remove(keys); }
   AllNodes* all_nodes() override { return &all_nodes_; }
-  uint32_t clear(uint32_t) override;
+  uint32_t clear(uint32_t) override { return all_nodes_.clear(); }
   std::vector<Listed> list() override;
   UsageReport usage() override;
   wire::DemandIs demand() override { return ask_demand(map_.master()); }
@@ -135,8 +135,8 @@ class ClusterClient : public Transport {
                     const std::function<bool()>& done = {});
 
   ClusterMap map_;
-  AllNodes all_nodes_{map_};
   SessionPins pins_;
+  AllNodes all_nodes_{map_, pins_};
   ChainHeads heads_{map_};
   Loans loans_;
   std::atomic<uint64_t> watched_{0};  // the sum of the epochs of the nodes that answered last

@@ -568,10 +568,12 @@ size_t NodeClient::apply(KeyOperation operation, std::span<const BlockKey> keys)
     pins_.add(keys, {&pinned, 1});
     return count;
   }
-  if (operation != KeyOperation::kUnpin) return try_apply(operation, keys).count;
+  if (operation != KeyOperation::kUnpin && operation != KeyOperation::kUnpinOwn)
+    return try_apply(operation, keys).count;
   const SessionPins::Unpinned own = pins_.end(keys, true);
   if (own.failure != Io::kDone) fail(own.failure);
-  return own.count + (own.others.empty() ? 0 : try_apply(operation, own.others).count);
+  if (operation == KeyOperation::kUnpinOwn || own.others.empty()) return own.count;
+  return own.count + try_apply(operation, own.others).count;
 }
 
 // A node before wire 5 gives only a count. If that leaves it open, it has pinned the blocks that it holds.

@@ -15,6 +15,7 @@ constexpr const char* kHistoryKey = "history";
 DiskRuns::DiskRuns(Regions& disk, const JournalTable* head) : disk_(disk) {
   if (head == nullptr) {
     runs_ = {{DiskPosition::kEmptied, 0}};
+    if (!disk.on()) write();  // It waits for a master, and this start may fail before its run.
   } else if (const auto line = head->find(kHistoryKey);
              line != head->end() && line->second.size() >= sizeof(DiskPosition)) {
     runs_.resize(

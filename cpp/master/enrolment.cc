@@ -3,6 +3,7 @@
 #include <algorithm>
 
 #include "values/system.h"
+#include "values/timing.h"
 
 namespace kvstore {
 namespace {
@@ -30,7 +31,7 @@ Member* Enrolment::join(const wire::Join& join, Nanos now, wire::Joined* reply) 
   const uint64_t epoch = join.self.epoch;
   if (join.self.version >= 4) {
     if (!roster_.is_known() && roster_.error().empty()) return nullptr;
-    if (has_copied_disk(join, reply)) return nullptr;
+    if (may_have_copied_disk(join, now, reply)) return nullptr;
     if (const Roster::Record* const record = roster_.find(epoch);
         record != nullptr && record->state == Roster::State::kForgotten) {
       roster_.activate(*record);
@@ -48,6 +49,7 @@ Member* Enrolment::join(const wire::Join& join, Nanos now, wire::Joined* reply) 
   if (!member.record.storage.empty() && !std::exchange(member.node.keeps, true))
     members_.note_change();
   note_positions(member, join.disks);
+  if (!roster_.is_known()) member.record.unchecked = join.disks;
   member.record.has_changed = true;
   enrol(member, true);
   member.record.has_changed = true;  // Its first report has its route.
@@ -57,24 +59,37 @@ Member* Enrolment::join(const wire::Join& join, Nanos now, wire::Joined* reply) 
 
 // A copy may be as new as the disk of a member that is idle. It then waits, and is found outdated once
 // that member's journal has changed. A process at the member's own address is its successor.
-bool Enrolment::has_copied_disk(const wire::Join& join, wire::Joined* reply) {
+bool Enrolment::may_have_copied_disk(const wire::Join& join, Nanos now, wire::Joined* reply) {
+  bool must_wait = false;
   for (const auto& [number, other] : members_.table()) {
     const std::vector<uint64_t>& storage = other->record.storage;
     if (other->node.epoch == join.self.epoch ||
         std::ranges::find_first_of(storage, join.storage) == storage.end())
       continue;
     store_positions(*other);
-    if (is_running(*other) && !share_address(other->node, join.self))
-      reply->twin = other->node.address;
+    if (share_address(other->node, join.self)) continue;
+    if (is_running(*other)) reply->twin = other->node.address;
+    // The member may be about to join again, after this master's start or a broken connection.
+    must_wait |= !join.disks.empty() && now - other->reported_at < timing.settling &&
+                 now >= other->restarts_until;
   }
-  const bool is_known = roster_.find(join.self.epoch) != nullptr;
-  for (const DiskHistory& disk : join.disks) {
+  std::vector<uint64_t> old_disks = outdated(join.disks, roster_.find(join.self.epoch) != nullptr);
+  must_wait |= !old_disks.empty();
+  // A master that cannot read the roster may know an old position, and so ends no node.
+  if (roster_.error().empty()) reply->outdated = std::move(old_disks);
+  return must_wait || !reply->twin.empty();
+}
+
+std::vector<uint64_t> Enrolment::outdated(std::span<const DiskHistory> disks,
+                                          bool is_member) const {
+  std::vector<uint64_t> ids;
+  for (const DiskHistory& disk : disks) {
     const auto latest = roster_.position_of(disk.disk);
     if (!latest || disk.runs.empty() || disk.includes(*latest)) continue;
     // A member may have sent its join before it told another master of a later number.
-    if (!is_known || latest->run != disk.runs.back().run) reply->outdated.push_back(disk.disk);
+    if (!is_member || latest->run != disk.runs.back().run) ids.push_back(disk.disk);
   }
-  return !reply->twin.empty() || !reply->outdated.empty();
+  return ids;
 }
 
 // A position in another run is that of a successor, which another master has stored.
@@ -103,7 +118,8 @@ void Enrolment::enrol(Member& member, bool has_joined) {
       record = {known->node, known->route, member.record.storage};
     for (const auto& [disk, position] : member.record.positions) {
       const auto stored = roster_.position_of(disk);
-      if (!stored || stored->run != position.run) roster_.set_position(disk, position);
+      if (roster_.is_known() && (!stored || stored->run != position.run))
+        roster_.set_position(disk, position);
     }
     roster_.activate(std::move(record));
     member.record.has_changed = false;
@@ -243,6 +259,12 @@ std::vector<std::string> Enrolment::on_read(uint64_t ticket, const Roster::Store
   const auto lock = members_.lock();
   std::vector<std::string> damaged = roster_.on_read(ticket, stored, rewound);
   for (const auto all = members_.snapshot(); const auto& [number, member] : *all) {
+    // A node with an outdated disk is told so at its next join.
+    if (!outdated(std::exchange(member->record.unchecked, {}), true).empty()) {
+      roster_.erase(member->node.epoch);
+      members_.remove(number);
+      continue;
+    }
     const Roster::Record* const record = roster_.find(member->node.epoch);
     if (!uses_grpc(*member) && member->node.suspect &&
         (record == nullptr || record->state != Roster::State::kActive))

@@ -43,7 +43,8 @@ class Enrolment {
   void on_failure(std::string error);
 
  private:
-  bool has_copied_disk(const wire::Join& join, wire::Joined* reply);
+  bool may_have_copied_disk(const wire::Join& join, Nanos now, wire::Joined* reply);
+  std::vector<uint64_t> outdated(std::span<const DiskHistory> disks, bool is_member) const;
   void store_positions(const Member& member);
   void enrol(Member& member, bool has_joined);
   std::vector<wire::Missed> take_missed(Member& member);

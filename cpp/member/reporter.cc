@@ -83,7 +83,7 @@ std::string Reporter::on_joined(const wire::Joined& joined, Nanos now) {
   }
   if (!joined.twin.empty()) {
     return "an SSD folder of this node is a copy of one that the running node " + joined.twin +
-           " has; empty the folder, and start again";
+           " has; if that node does run, empty the folder and start again";
   }
   agent_.options.log("info", "joined",
                      {{"master", dial().text()},

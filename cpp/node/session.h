@@ -106,7 +106,6 @@ class Session {
 
   // ---- pins: they end with the session, unless they are to be kept
   bool pin(const BlockKey& key, bool keep);
-  // One of the session's own, else the one that was to be kept, whoever asked for it.
   // Ends one of this session's pins. If it has not pinned the key, `or_kept` ends the kept pin.
   bool unpin(const BlockKey& key, bool or_kept = true, bool* was_kept = nullptr);
   void forget_pins(

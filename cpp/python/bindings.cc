@@ -511,6 +511,7 @@ PYBIND11_MODULE(_core, m) {
              return self.apply(keep ? KeyOperation::kKeep : KeyOperation::kPin, keys);
            })
       .def("unpin", applies(KeyOperation::kUnpin))
+      .def("unpin_own", applies(KeyOperation::kUnpinOwn))
       .def("prefetch", applies(KeyOperation::kPrefetch))
       .def("clear", &Store::clear)
       .def("list", &Store::list)

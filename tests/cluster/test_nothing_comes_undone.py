@@ -1,17 +1,19 @@
 """Another client's unpin, a copied disk and a second master undo nothing that has returned."""
 
 import shutil
+import socket
 import subprocess
 import sys
 
 import pytest
-from builders import same_package
+from builders import same_package, write_private
 from nodes import MasterProcess, NodeProcess, until
 from pool import CHAIN_BLOCKS, SPEC, keys_of, on_host, put, read
 from releases import LATEST, package_of
-from stored import TIMEOUT_S, Stored, members, readiness
+from stored import ALICE, TIMEOUT_S, Stored, members, readiness
 
 import kvstore
+from kvstore.integrations.mooncake import ReplicateConfig
 
 pytestmark = pytest.mark.slow
 
@@ -106,6 +108,18 @@ def test_a_pin_takes_its_unpin_unless_its_own_store_has_removed_the_block(
             assert owner.pin(keys, keep=True) == CHAIN_BLOCKS
             ended = [other.unpin(keys), other.unpin(keys)]
     assert ended == ([CHAIN_BLOCKS, 0] if removes_itself else [0, CHAIN_BLOCKS])
+
+
+def test_the_end_of_a_refused_soft_pin_leaves_a_hard_pin(cluster, monkeypatch):
+    monkeypatch.setenv(
+        "KVSTORE_TOKEN_FILE", str(write_private(cluster.folder / "alice", ALICE.decode()))
+    )
+    node, objects = cluster.node("a"), cluster.objects()
+    pin = kvstore.Store.pin  # In place of the soft pin, the object gets a hard one.
+    monkeypatch.setattr(kvstore.Store, "pin", lambda store, keys: pin(store, keys, keep=True))
+    monkeypatch.setattr("kvstore.integrations.mooncake.objects.SOFT_PIN_S", 0)
+    assert objects.put("hard", b"x", ReplicateConfig(with_soft_pin=True)) == 0
+    assert pinned_at(cluster, node) == 1
 
 
 # ---- copied disks
@@ -204,6 +218,38 @@ def test_a_copy_of_an_idle_nodes_disk_waits_and_names_that_node(cluster):
     assert list(members(cluster.masters[0])) == [node.address]
 
 
+@pytest.mark.parametrize("cluster", ["etcd"], indirect=True)
+def test_a_copy_that_joins_masters_without_etcd_is_refused_when_etcd_returns(cluster):
+    node, store = with_chains_on_ssd(cluster)
+    assert node.stop() == 0
+    copy_disk(cluster, node)
+    cluster.start(node)
+    assert store.remove(keys_of(store, 1)) == CHAIN_BLOCKS
+    assert node.stop() == 0
+    cluster.etcd.kill()
+    cluster.restart_masters()
+    copy = start_copy(cluster)
+    until(lambda: "joined" in copy.log())
+    cluster.etcd.start()
+    assert_refused(copy, "ssd-b")
+    cluster.start(node)
+    assert [read(cluster.store(node.address), chain) for chain in (1, 2)] == [0, CHAIN_BLOCKS]
+
+
+def test_a_copy_that_reaches_a_restarted_master_first_waits_for_the_running_node(
+    cluster, set_timing
+):
+    node, _ = with_chains_on_ssd(cluster)
+    copy_disk(cluster, node)
+    set_timing(settling=3600)
+    with node.paused():
+        cluster.restart_masters()
+        copy = start_copy(cluster)
+        until(lambda: "did not let this node in" in copy.log())
+    cluster.wait_for(node)
+    assert "joined" not in copy.log()
+
+
 def test_a_disk_is_no_copy_after_kills_a_restored_state_or_the_loss_of_its_journal(cluster):
     node, _ = with_chains_on_ssd(cluster)
     state = cluster.folder / "state.json"
@@ -222,6 +268,13 @@ def test_a_disk_is_no_copy_after_kills_a_restored_state_or_the_loss_of_its_journ
         shutil.rmtree(cluster.folder / "ssd-a" / "journal")
         cluster.start(node)
     node.kill()
+    shutil.rmtree(cluster.folder / "ssd-a" / "journal")
+    host, port = node.address.split(":")
+    with (
+        socket.create_server((host, int(port))),
+        pytest.raises(AssertionError, match="did not start"),
+    ):
+        node.start()
     cluster.start(node)
     assert OUTDATED not in node.log()
 

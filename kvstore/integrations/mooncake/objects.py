@@ -241,7 +241,9 @@ class Objects:
         with self._lock:
             ended = self._soft_pins.take_ended(time.monotonic(), bytes_max)
         for first in range(0, len(ended), BATCH_MAX):
-            self.store.unpin(ended[first : first + BATCH_MAX])
+            # A soft pin may have been refused, and `Store.unpin` would then end a hard pin.
+            keys, _, _ = self.store._resolve(ended[first : first + BATCH_MAX])
+            self.store._native.unpin_own(keys)
 
     # ---- get
 
