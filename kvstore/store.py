@@ -188,6 +188,7 @@ class Store:
         self._native.set_block_tokens(_matched_tokens(spec))
         self._remote = remote
         self._place = place  # the node's address, "local" in process
+        self._registered_groups = False
         self._transfers = Transfers(self._native)
         self._journal = None if journal is None else journal.join()
         self._close = Finalizer(
@@ -312,12 +313,14 @@ class Store:
         nothing and does not count as a use. `with match as hit` takes leases.
 
         With `ranks=world_size`, a block counts only if the shards of all ranks are cached.
-        If these keys find nothing, it looks for a replicated head that a `GroupCache` has stored
-        once for all its ranks. Read that through the hit.
+        If these keys find nothing, a store that has a `GroupSpec` or has called `register_groups`
+        looks for a replicated head that is stored once for all its ranks. Read that through the
+        hit.
         """
         array, skip_blocks = self._chain(keys, skip_blocks)
         matched = self._native.match(array, skip_blocks, ranks := self._ranks(ranks))
-        if matched and not matched[0] and (shard := self._shared_shard):
+        has_groups = self._registered_groups or isinstance(self.spec, GroupSpec)
+        if matched and not matched[0] and has_groups and (shard := self._shared_shard):
             shared = Keys(array).with_rank(*shard).array
             with contextlib.suppress(NodeUnavailable):  # That is a miss, as for the match itself.
                 if any(self._native.exists(shared[skip_blocks : skip_blocks + 1])):
@@ -505,7 +508,9 @@ class Store:
         Raises InvalidArgument, SpecMismatch.
         """
         keys, timeout_s = GroupKeys(self.spec), self.options.timeout_s
-        return GroupCache(keys, self._native, self._transfers, timeout_s, layers, beside)
+        cache = GroupCache(keys, self._native, self._transfers, timeout_s, layers, beside)
+        self._registered_groups = True
+        return cache
 
     # ---- one by one
 

@@ -142,7 +142,8 @@ class GroupMatcher:
             list(dict.fromkeys([keys.own_size(number), *(readable if group in sharded else ())]))
             for number, group in enumerate(keys.groups)
         ]
-        self._mixed_sizes = bool(others) and len({group.kv_heads for group in sharded}) > 1
+        divisions = {(group.kv_heads, group.shards or group.kv_heads) for group in sharded}
+        self._mixed_sizes = bool(others) and len(divisions) > 1
         # The core takes the primary group first.
         self._order = sorted(range(len(keys.groups)), key=lambda number: number != keys.primary)
 
@@ -163,7 +164,9 @@ class GroupMatcher:
 
             def joined(rest: GroupMatch) -> None:
                 rest._writers[keys.primary] = match.writers(keys.primary)
-                rest.disk_tokens = match.disk_tokens
+                for number, row in enumerate(rest._writers):  # The second answer may not come.
+                    np.copyto(row, match.writers(number), where=row == 0)
+                rest.answered, rest.disk_tokens = match.answered, match.disk_tokens
                 count(rest)
 
             return self._ask(chain, sizes, [0] * len(sizes), (False, True), joined)
@@ -207,9 +210,12 @@ class GroupMatcher:
         return transfer
 
     def _lacks_sizes(self, match: GroupMatch) -> bool:
-        """Whether the primary group has blocks for which another one has none at all."""
-        held = [bool(match.writers(i).any()) for i in self._order] if self._mixed_sizes else [False]
-        return held[0] and not all(held)
+        """Whether the primary group has blocks after the hit's end, or another one has none."""
+        keys = self._keys
+        if not self._mixed_sizes or not len(held := np.flatnonzero(match.writers(keys.primary))):
+            return False
+        end = (int(held[-1]) + 1) * keys.groups[keys.primary].block_tokens // keys.unit * keys.unit
+        return match.longest() < end or not all(match.writers(i).any() for i in self._order)
 
     def _window(self, number: int) -> int:
         """How many of the chain's last blocks a hit needs in this group; zero stands for all. The

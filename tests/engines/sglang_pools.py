@@ -415,6 +415,7 @@ def check_variables_separate_if_they_may_change_the_kv():
     for environment, shares in (
         ({"SGLANG_PORT": "1", "SGLANG_SERVICE_HOST": "10.0.0.1", "SGLANG_LOG_MS": "1"}, True),
         ({"SGLANG_SIMULATE_UNIFORM_EXPERTS": "false", "SGLANG_MADE_UP": "0"}, True),
+        ({"SGLANG_MOE_NVFP4_DISPATCH": "1"}, True),
         ({"SGLANG_SIMULATE_UNIFORM_EXPERTS": "1"}, False),
         ({"SGLANG_MADE_UP": "1"}, False),
     ):
@@ -423,6 +424,14 @@ def check_variables_separate_if_they_may_change_the_kv():
             mock.patch.dict(os.environ, environment),
         ):
             assert backend(pool).exists(keys[0]) == shares, environment
+    sparse = SimpleNamespace(architectures=["DeepseekV32ForCausalLM"], index_topk=512)
+    model = SimpleNamespace(hf_config=sparse)
+    for threshold, shares in (("512", True), ("2048", False)):
+        with (
+            mock.patch("sglang.srt.runtime_context.process_model_config", return_value=model),
+            mock.patch.dict(os.environ, SGLANG_DSA_PREFILL_DENSE_ATTN_KV_LEN_THRESHOLD=threshold),
+        ):
+            assert backend(pool).exists(keys[0]) == shares, threshold
 
 
 def check_ranks_of_an_mla_model_with_a_drafts_heads_are_kept_apart():

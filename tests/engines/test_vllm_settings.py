@@ -57,7 +57,9 @@ NEUTRAL = {
 def test_only_variables_that_may_change_the_kv_separate(tmp_path):
     pod = {"VLLM_DIST_IDENT": "7", "VLLM_SERVICE_HOST": "10.0.0.1", "VLLM_HOST_IP": "10.0.0.2"}
     defaults = {"VLLM_MADE_UP": "0", "VLLM_USE_DEEP_GEMM_E8M0": "1"}
+    pod |= {"VLLM_XPU_INC_WNA16_BACKEND": "w4a16", "VLLM_DEEPEPLL_NVFP4_DISPATCH": "1"}
     environments = [{}, pod, defaults, ROUTING, {"VLLM_MADE_UP": "1"}, {"VLLM_MADE_UP": "2"}]
+    environments.append({"VLLM_XPU_INC_WNA16_BACKEND": "w4a8"})
     with Engine(tmp_path, model=None) as python:
         engines = [{"environment": each} for each in environments]
         found = python.check(
@@ -65,7 +67,7 @@ def test_only_variables_that_may_change_the_kv_separate(tmp_path):
         )
         assert "the same VLLM_MOE_ROUTING_SIMULATION_STRATEGY share" in python.log()
     assert found[0] == found[1] == found[2]
-    assert len(set(found)) == 4
+    assert len(set(found)) == 5
 
 
 def test_a_variable_of_one_worker_separates(tmp_path, node):
@@ -93,7 +95,9 @@ def test_another_implementation_than_the_default_separates(tmp_path):
         assert differs(folder=llama, model_impl="transformers")
         assert not differs(folder=llama, model_impl="vllm", trust_remote_code=True)
         assert not differs(folder=only_in_transformers, model_impl="transformers")
-        assert differs(folder=llama, attention_config={"use_prefill_query_quantization": True})
+        assert not differs(folder=llama, attention_config={"use_prefill_query_quantization": True})
+        assert differs(folder=llama, kernel_config={"moe_backend": "flashinfer_moe_ep_cutedsl"})
+        assert not differs(folder=llama, kernel_config={"moe_backend": "triton"})
 
 
 def test_later_releases_ignore_unloaded_files_and_the_spelling_of_a_dtype(tmp_path):

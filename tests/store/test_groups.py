@@ -288,6 +288,40 @@ def test_groups_with_different_heads_are_found_by_another_size(node, writers, re
             reader.load(keys, reader.store.match_groups(keys), 2 * B)
 
 
+def test_groups_with_equal_heads_and_different_shards_are_found_by_another_size(node):
+    spec = GroupSpec("mixed shards", groups=[FULL, KVGroup("full", **HEADS, shards=8)])
+    options = {"timeout_s": 10, "match_timeout_s": 10}
+    with kvstore.connect(node.address, spec, **options) as store, ExitStack() as stack:
+        keys = store.keys(range(4 * B))
+        for writer in ranks_of(stack, store, 8):
+            writer.save(keys, dict.fromkeys(range(2), range(4)))
+        for reader in ranks_of(stack, store, 4):
+            reader.load(keys, reader.store.match_groups(keys), 4 * B)
+
+
+def test_a_short_prefix_of_the_readers_size_hides_no_longer_one_of_another(node):
+    groups = [KVGroup("full", **HEADS | {"kv_heads": heads}) for heads in (2, 8)]
+    spec = GroupSpec("mixed lengths", groups=groups)
+    options = {"timeout_s": 10, "match_timeout_s": 10}
+    with kvstore.connect(node.address, spec, **options) as store, ExitStack() as stack:
+        keys, readers = store.keys(range(4 * B)), ranks_of(stack, store, 2)
+        for writers, blocks in ((readers, 1), (ranks_of(stack, store, 8), 4)):
+            for writer in writers:
+                writer.save(keys, dict.fromkeys(range(2), range(blocks)))
+        for reader in readers:
+            reader.load(keys, reader.store.match_groups(keys), 4 * B)
+
+
+def test_a_plain_spec_matches_a_shared_head_only_after_it_has_registered_groups():
+    spec = kvstore.BlockSpec("m", block_tokens=B, **HEADS, world_size=4)
+    with opened(spec) as store, store.attach(spec.with_rank(1, 8)) as reader:
+        store.put(store.keys(range(B)), np.zeros((1, spec.block_bytes), np.uint8))
+        keys = reader.keys(range(B))
+        assert reader.match_prefix(keys).blocks == 0
+        reader.register_groups({0: list(np.zeros((2, PAGES, 2, 1, B, 32), np.float32))})
+        assert reader.match_prefix(keys).blocks == 1
+
+
 def test_one_hit_joins_blocks_of_several_writers():
     with opened(GroupSpec("m", groups=[FULL])) as store, ExitStack() as stack:
         keys = store.keys(range(6 * B))

@@ -109,7 +109,21 @@ def variables(known: Container[str]) -> tuple[dict[str, object], dict[str, objec
         if isinstance(field, EnvField) and name not in known
     }
     values = {name: field.get() for name, field in fields.items()}
-    return values, {name: field._resolve_default() for name, field in fields.items()}
+    defaults = {name: field._resolve_default() for name, field in fields.items()}
+    threshold = "SGLANG_DSA_PREFILL_DENSE_ATTN_KV_LEN_THRESHOLD"
+    if threshold in fields and fields[threshold].is_set():
+        defaults[threshold] = _sparse_top_k() or defaults[threshold]
+    return values, defaults
+
+
+def _sparse_top_k() -> int:
+    """How many tokens sparse attention picks, or 0 without it. Up to that length dense attention
+    computes the same, so SGLang makes it the threshold between the two."""
+    from sglang.srt.configs.model_config import get_dsa_index_topk, is_deepseek_dsa
+    from sglang.srt.runtime_context import process_model_config
+
+    config = process_model_config().hf_config
+    return int(get_dsa_index_topk(config)) if is_deepseek_dsa(config) else 0
 
 
 # ---- weight updates and LoRA ---------------------------------------------------------------------

@@ -213,6 +213,11 @@ def variables(known: Container[str]) -> tuple[dict[str, object], dict[str, objec
     return values, defaults
 
 
+def moe_backend(vllm_config: Any) -> str:
+    """The kernels that the user has chosen for the experts."""
+    return str(vllm_config.kernel_config.moe_backend)
+
+
 def other_implementation(model_config: Any) -> str:
     """The code that computes the model, unless it is what vLLM picks by default."""
     architectures, usual = model_config.architectures, copy.copy(model_config)
@@ -311,8 +316,10 @@ def serves_any_kind() -> bool:
     return _since(36)
 
 
-def _inherited_kind(manager: Any) -> str:
+def _inherited_kind(manager: Any) -> str | None:
     """By the rule after which it gives pages back. With an unknown one a hit needs all blocks."""
+    if issubclass(manager, _name(_MANAGERS, "CrossAttentionManager")):
+        return None  # Its pages hold an encoder's KV, which no prefix of the tokens names.
     rules = {"SlidingWindowManager": "window", "ChunkedLocalAttentionManager": "chunk"}
     for name, kind in rules.items():
         if manager.get_num_skipped_tokens is _name(_MANAGERS, name).get_num_skipped_tokens:

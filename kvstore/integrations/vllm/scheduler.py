@@ -373,7 +373,8 @@ class Scheduler:
         """Its saves go on: the workers fence pages that others get. Returns the
         `kv_transfer_params` for the engine that decodes it, if that is another."""
         tracked = self._tracked.pop(request.request_id, None)
-        if tracked is not None and (rest := self._unsaved_end(tracked)):
+        # Another connector may fill a freed page, and `_plan_rest` would take it for this one's.
+        if tracked is not None and self.alone and (rest := self._unsaved_end(tracked)):
             self._ended.append((tracked, tables, rest))
         elif tracked is not None and tracked.adapter is not None:
             self._adapters.end(tracked.adapter)

@@ -38,6 +38,7 @@ SETTINGS: Final = {
         "scheduler_config",
         reasoned=(
             # These choose among kernels for one computation, and how a state is rounded.
+            # `_QUANTISING_MOE_BACKENDS` has the exceptions.
             "additional_config kernel_config mamba_config "
             # These say where weights are kept, and in a form that an update can overwrite.
             "device_config engram_config offload_config weight_transfer_config "
@@ -95,9 +96,11 @@ SETTINGS: Final = {
             "sparse_mla_shard_q sparse_mla_shard_q_min_tokens sparse_mla_shard_q_mode "
             "tokenspeed_mla_min_split_kv tq_max_kv_splits_for_cuda_graph "
             # vLLM itself sets the precision of queries and of an indexer's scores by the GPU.
-            "disable_flashinfer_q_quantization indexer_logits_dtype indexer_sparse_logits"
+            "disable_flashinfer_q_quantization indexer_logits_dtype indexer_sparse_logits "
+            # This acts only on quantised KV, for which other backends quantise queries by default.
+            "use_prefill_query_quantization"
         ),
-        separating="use_non_causal use_prefill_query_quantization",
+        separating="use_non_causal",
     ),
     "LoRAConfig": Settings(
         keyed="enable_mixed_moe_lora_format enable_moe_shared_loras enable_tower_connector_lora "
@@ -127,6 +130,14 @@ SETTINGS: Final = {
     ),
 }
 
+# These quantise weights or activations further than the checkpoint asks for.
+_QUANTISING_MOE_BACKENDS: Final = (
+    "aiter_flydsl_mxfp4_bf16",
+    "aiter_triton_mxfp4_mxfp4",
+    "flashinfer_moe_ep_cutedsl",
+    "rdna3_int4_int8",
+)
+
 
 def separating_settings(vllm_config: Any) -> list[str]:
     """`Configuration.name=value` of each setting that this engine's namespace must cover."""
@@ -144,6 +155,8 @@ def separating_settings(vllm_config: Any) -> list[str]:
             known = f"{listed.keyed} {listed.inert} {listed.tested} {listed.reasoned}".split()
             unknown = unknown_settings(*internals.settings_of(configs[name]), known)
             found += [f"{name}.{setting}" for setting in unknown]
+    if (backend := internals.moe_backend(vllm_config)) in _QUANTISING_MOE_BACKENDS:
+        found.append(f"KernelConfig.moe_backend={backend}")
     models = {"model_impl": vllm_config.model_config}
     if internals.draft_keeps_kv(vllm_config):
         models["draft_model_impl"] = vllm_config.speculative_config.draft_model_config
@@ -155,4 +168,6 @@ def separating_settings(vllm_config: Any) -> list[str]:
 
 def separating_variables() -> list[str]:
     """`NAME=value` of each environment variable of this process that the namespace must cover."""
-    return unknown_settings(*internals.variables(variables.KEYED | variables.NEUTRAL), known=())
+    values, defaults = internals.variables(variables.KEYED | variables.NEUTRAL)
+    neutral = [name for name, some in variables.NEUTRAL_VALUES.items() if values.get(name) in some]
+    return unknown_settings(values, defaults, known=neutral)
