@@ -3,7 +3,7 @@
 cmake_minimum_required(VERSION 3.21)
 project(kvstore LANGUAGES CXX)
 
-option(KVSTORE_WHOLE "Compile a few large units: half the time from scratch, but slow after an edit" OFF)
+option(KVSTORE_WHOLE "Compile a few large units: quicker from scratch, but slow after an edit" OFF)
 option(KVSTORE_DEBUG "Compile without optimisation, and with assertions" OFF)
 option(KVSTORE_TESTS "Describe the native tests and the simulation; they need doctest" OFF)
 option(KVSTORE_SHARED_LIBURING "Link liburing dynamically, for a wheel that will contain it" OFF)

@@ -13,7 +13,7 @@ from releases import LATEST, package_of
 from stored import ALICE, TIMEOUT_S, Stored, members, readiness
 
 import kvstore
-from kvstore.integrations.mooncake import ReplicateConfig
+from kvstore.integrations.mooncake import ReplicateConfig, SoftPinAction
 
 pytestmark = pytest.mark.slow
 
@@ -118,7 +118,7 @@ def test_the_end_of_a_refused_soft_pin_leaves_a_hard_pin(cluster, monkeypatch):
     pin = kvstore.Store.pin  # In place of the soft pin, the object gets a hard one.
     monkeypatch.setattr(kvstore.Store, "pin", lambda store, keys: pin(store, keys, keep=True))
     monkeypatch.setattr("kvstore.integrations.mooncake.objects.SOFT_PIN_S", 0)
-    assert objects.put("hard", b"x", ReplicateConfig(with_soft_pin=True)) == 0
+    assert objects.put("hard", b"x", ReplicateConfig(soft_pin_action=SoftPinAction.ENABLE)) == 0
     assert pinned_at(cluster, node) == 1
 
 

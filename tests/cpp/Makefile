@@ -15,7 +15,7 @@ SANITIZE ?=
 WERROR ?=
 TESTS ?=
 SEEDS ?=
-# 1: the core is compiled as a few large units. That takes half the time from scratch, but long after an edit.
+# 1: the core is compiled as a few large units. That is quicker from scratch, but slow after an edit.
 WHOLE ?=
 OPTIMIZE ?= -O1
 # Another architecture. Debian: g++-aarch64-linux-gnu and qemu-user.
