@@ -112,8 +112,6 @@ function(kvstore_sources variable)
   set(${variable} ${found} PARENT_SCOPE)
 endfunction()
 
-# These loops run over every byte of a block or a prompt: copies, checksums, hashes and transposition.
-kvstore_sources(byte_loop_sources values/*.cc memory/piece_matrix.cc)
 # This code runs at a start, in the background or once for a batch, or it waits for a device.
 kvstore_sources(control_sources
   client/admin.cc client/all_nodes.cc client/connect.cc client/handshake.cc client/keeper.cc
@@ -133,15 +131,14 @@ kvstore_sources(core_sources */*.cc)
 list(REMOVE_ITEM core_sources ${binding_sources})
 # The rest runs for every block or key. A new file counts as such until it is listed above.
 set(data_path_sources ${core_sources})
-list(REMOVE_ITEM data_path_sources ${byte_loop_sources} ${control_sources})
+list(REMOVE_ITEM data_path_sources ${control_sources})
 
-kvstore_objects(data_path -O2 6 ${data_path_sources})
-kvstore_objects(byte_loops -O3 6 ${byte_loop_sources})
+kvstore_objects(data_path -O3 6 ${data_path_sources})
 kvstore_objects(control -O1 8 ${control_sources})
 
 # Of a template that several units instantiate, the linker keeps the first, so the fastest comes first.
 function(kvstore_link_core target)
-  target_link_libraries(${target} PRIVATE byte_loops data_path control ${ARGN} ${liburing} ${CMAKE_DL_LIBS})
+  target_link_libraries(${target} PRIVATE data_path control ${ARGN} ${liburing} ${CMAKE_DL_LIBS})
 endfunction()
 
 # This target gives each source an entry of its own in compile_commands.json. `.ci/long packages` builds

@@ -8,7 +8,7 @@ kvstore_link_core(gpu)
 if(KVSTORE_TESTS)  # The native tests run it on the fake driver, so that it works on the day there is a GPU.
   target_link_libraries(gpu PRIVATE fake_cuda)
 endif()
-target_compile_options(gpu PRIVATE $<IF:$<BOOL:${common_level}>,${common_level},-O2>)
+target_compile_options(gpu PRIVATE $<IF:$<BOOL:${common_level}>,${common_level},-O3>)
 
 # These take only the few sources that they need, so that a workload starts within seconds.
 function(kvstore_benchmark name level)
