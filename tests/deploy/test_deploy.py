@@ -138,7 +138,7 @@ def test_systemd_waits_for_the_daemons_and_counts_a_kept_pool_in_a_slice_of_its_
 def test_the_dockerfile_copies_files_and_installs_extras_that_exist() -> None:
     text = (DEPLOY / "Dockerfile").read_text()
     copied = re.findall(r"^!([\w.]+)$", (ROOT / ".dockerignore").read_text(), re.MULTILINE)
-    assert len(copied) == 9
+    assert len(copied) == 10
     assert [name for name in copied if not (ROOT / name).exists()] == []
     [extras] = re.findall(r"whl\)\[(.*)\]", text)
     for extra in extras.split(","):

@@ -252,6 +252,7 @@ class Server:
         self.addresses = lambda: ["there:1"]
         self.epoch = lambda: 7
         self.counts = dict
+        self.outdated_disks = list
         self.pool_state = lambda: {"draining": False}
     def event_fd(self):
         return self.events
