@@ -42,6 +42,7 @@ SENTENCES: Final = CAUSES | UNREAD_CAUSES
 TIERS: Final = ("dram", "ssd")
 CURVE_ERROR_MAX: Final = 0.04
 ID_SHOWN: Final = 12
+_ENDED: Final = b"ended"  # The core gives the sums of ended namespaces this id.
 NO_MATCHES: Final = "no prefix has been matched here; in a cluster, only masters see matches"
 
 
@@ -172,6 +173,7 @@ class Demand:
     period_s: the time since then; 0 before 0.4.
     policy_in_force: the eviction policy, or "lru" while `adaptive` measures no gain over it.
     gain_over_lru: that gain in hit ratio. Both are empty before 0.4, and for a tenant's token.
+    ended: the sums of the namespaces that have ended, which count in all totals; else None.
     """
 
     namespaces: tuple[NamespaceDemand, ...]
@@ -179,32 +181,38 @@ class Demand:
     period_s: float = 0.0
     policy_in_force: str = ""
     gain_over_lru: float | None = None
+    ended: NamespaceDemand | None = None
+
+    @property
+    def counted(self) -> tuple[NamespaceDemand, ...]:
+        """`namespaces`, and `ended` if there is one."""
+        return self.namespaces if self.ended is None else (*self.namespaces, self.ended)
 
     @property
     def hit_ratio(self) -> float | None:
         """The share of `tokens` that was found and not unread; None before the first match."""
-        return hit_ratio_of(self.namespaces)
+        return hit_ratio_of(self.counted)
 
     @property
     def hit_tokens(self) -> dict[str, int]:
         """The cached tokens of all namespaces, by tier."""
-        return {tier: sum(each.hit_tokens[tier] for each in self.namespaces) for tier in TIERS}
+        return {tier: sum(each.hit_tokens[tier] for each in self.counted) for tier in TIERS}
 
     @property
     def missed_tokens(self) -> dict[str, int]:
         """The missed tokens of all namespaces, by cause."""
-        return {why: sum(each.missed_tokens[why] for each in self.namespaces) for why in CAUSES}
+        return {why: sum(each.missed_tokens[why] for each in self.counted) for why in CAUSES}
 
     @property
     def unread_tokens(self) -> dict[str, int]:
         """Those of `hit_tokens` that clients could not read, by cause."""
-        spaces = self.namespaces
+        spaces = self.counted
         return {why: sum(of.unread_tokens.get(why, 0) for of in spaces) for why in UNREAD_CAUSES}
 
     @property
     def tokens(self) -> int:
         """All tokens that were looked up."""
-        return sum(each.tokens for each in self.namespaces)
+        return sum(each.tokens for each in self.counted)
 
     def split_models(self) -> Iterator[tuple[NamespaceDemand, NamespaceDemand]]:
         """Pairs of namespaces that one tenant matches in under one model name, and that share
@@ -284,12 +292,13 @@ def demand_of(native: tuple[Iterable[Any], Any, float, str, float]) -> Demand:
         tuple(
             replace(_namespace_of(*space), facts=facts.get(space[0].hex(), {}))
             for space, about in spaces
-            if not about
+            if not about and space[0] != _ENDED
         ),
         LiveCurve(dram_bytes, ssd_bytes, policy, points, held, blocks, window_s, 1 << shift, real),
         period_s,
         in_force,
         gain if in_force and policy == "adaptive" else None,
+        next((_namespace_of(*space) for space, _ in spaces if space[0] == _ENDED), None),
     )
 
 

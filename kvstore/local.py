@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 
 from kvstore import _core
 from kvstore.config import StoreOptions
+from kvstore.errors import DiskUnavailable
 
 if TYPE_CHECKING:
     from kvstore.journal import Journal
@@ -48,7 +49,11 @@ def make_node(
     given["timeout_ns"] = int(options.timeout_s * 1e9)
     given["ssd"] = [str(folder) for folder in options.ssd_folders]
     node = _core.Node(claim_pool, **given)
-    if not options.ssd_folders:
+    if dead := ". ".join(node.dead_disks()):
+        if daemon is None:
+            raise DiskUnavailable(dead)
+        say(f"ssd: no disk works, so the node serves from DRAM until its next start: {dead}")
+    if dead or not options.ssd_folders:
         return node, None
     if given.get("in_cluster"):
         node.ssd_hold_back()

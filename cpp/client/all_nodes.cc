@@ -14,7 +14,7 @@ constexpr size_t kInTurnMax = 2;  // So many nodes that answer are called withou
 void pause_for(Nanos time) { std::this_thread::sleep_for(std::chrono::nanoseconds(time)); }
 
 // The values of the leading keys, up to the first that has gone meanwhile.
-std::vector<std::vector<uint8_t>> values_at(NodeClient& client, KeySpan keys) {
+std::vector<std::vector<uint8_t>> values_at(NodeClient& client, KeySpan keys) try {
   const auto leases = client.lookup(keys, 0, true);
   std::vector<std::vector<uint8_t>> values;
   Memories blocks;
@@ -30,6 +30,8 @@ std::vector<std::vector<uint8_t>> values_at(NodeClient& client, KeySpan keys) {
   }
   client.release(*leases);
   return values;
+} catch (const std::system_error&) {
+  return {};  // The node has gone meanwhile.
 }
 
 }  // namespace
@@ -128,15 +130,14 @@ void AllNodes::run(Removal::Kind kind, KeySpan keys, const char* consequence, co
   NodeSession& master = map_.master();
   Removal removal(kind, master.options().timeout, monotonic_now());
   ClusterMap::Members members;
-  bool answers = true;  // A master that is away is not waited for long, and not twice.
   while (true) {
     switch (removal.step()) {
       case Removal::Step::kList: {
         const bool is_there = master.answers() || master.late();
         const auto located =
-            answers ? map_.fetch_roster({}, is_there ? master.default_wait() : map_.match_wait())
-                    : std::nullopt;
-        answers = located.has_value();
+            removal.asks_master()
+                ? map_.fetch_roster({}, is_there ? master.default_wait() : map_.match_wait())
+                : std::nullopt;
         if (!map_.has_map()) throw_unavailable(map_.why_unknown());
         removal.on_list(map_.member_list(located, &members), monotonic_now());
         break;
@@ -170,7 +171,7 @@ void AllNodes::run(Removal::Kind kind, KeySpan keys, const char* consequence, co
       case Removal::Step::kDone:
         return;
       case Removal::Step::kFailed:
-        if (removal.is_not_journaled()) throw NotJournaled();
+        if (removal.is_not_journaled()) throw NotJournaled(removal.error());
         throw_unavailable(removal.error() + "; " + consequence + removal.remedy());
     }
   }
@@ -253,7 +254,7 @@ bool AllNodes::raise_counter(uint64_t list) {
       return {Answer::kApplied};
     });
     for (size_t i = 0; i < members.size(); ++i) {
-      const bool dead = answers[i].result >= Answer::kNobodyListens && members[i]->suspect.load();
+      const bool dead = answers[i].is_dead() && members[i]->suspect.load();
       if (answers[i].result != Answer::kApplied && !dead)
         throw_unavailable(shown(members[i]->node.address) + " does not answer");
     }
@@ -283,7 +284,7 @@ std::vector<bool> AllNodes::disputed(KeySpan keys, bool after_removal) {
     return {Answer::kApplied};
   });
   for (size_t i = 0; i < members.size(); ++i) {
-    if (answers[i].result != Answer::kApplied && !(after_removal && members[i]->suspect.load()))
+    if (!Upsert::can_compare(answers[i], members[i]->suspect.load(), after_removal))
       return std::vector<bool>(keys.size(), true);
   }
   std::map<size_t, std::vector<uint8_t>> first;

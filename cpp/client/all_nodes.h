@@ -26,8 +26,8 @@ class AllNodes {
   Look look(KeySpan keys);
   void check() { apply(Removal::Kind::kRemove, KeyOperation::kRemove, {}); }
   bool raise_counter(uint64_t list);  // Returns false, and raises nothing, if the list has changed.
-  // Says under which keys two nodes hold different bytes. If a node does not answer, all are
-  // disputed. After a removal a suspect need not answer: it has no older value, and gets no puts.
+  // Says under which keys two nodes hold different bytes. All are disputed unless
+  // Upsert::can_compare() holds for every node.
   std::vector<bool> disputed(KeySpan keys, bool after_removal);
 
  private:

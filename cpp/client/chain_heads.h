@@ -8,31 +8,45 @@
 #pragma once
 
 #include <map>
+#include <mutex>
+#include <numeric>
+#include <unordered_map>
 
-#include "client/cluster_map.h"
+#include "client/put_plan.h"
+#include "transfer/transport.h"
+#include "values/timing.h"
+#include "wire/wire_chains.h"
 
 namespace kvstore {
 
-struct LongHead {
-  struct Holder {
-    uint64_t id = 0;    // of its part
-    size_t blocks = 0;  // that it was seen to hold
-    bool took_last_put = false;
-  };
-  // A holder that has left the map does not stay connected for this.
-  std::map<std::weak_ptr<ClusterMap::Member>, Holder, std::owner_less<>> holders;
-  Nanos expires = 0;
-
-  Holder at(const ClusterMap::MemberPtr& member) const {
-    const auto found = holders.find(member);
-    return found == holders.end() ? Holder() : found->second;
-  }
-};
-
+// `Map` is ClusterMap, or the simulation's, which does the I/O.
+template <class Map>
 class ChainHeads {
  public:
-  using MemberPtr = ClusterMap::MemberPtr;
-  explicit ChainHeads(ClusterMap& map) : map_(map) {}
+  using MemberPtr = typename Map::MemberPtr;
+  struct LongHead {
+    struct Holder {
+      uint64_t id = 0;    // of its part
+      size_t blocks = 0;  // that it was seen to hold
+      bool took_last_put = false;
+    };
+    // A holder that has left the map does not stay connected for this.
+    std::map<typename MemberPtr::weak_type, Holder, std::owner_less<>> holders;
+    Nanos expires = 0;
+
+    Holder at(const MemberPtr& member) const {
+      const auto found = holders.find(member);
+      return found == holders.end() ? Holder() : found->second;
+    }
+    // A member has answered this part of the put.
+    void on_put(const MemberPtr& member, const PutRequest& part, std::span<const Status> statuses) {
+      const auto held = static_cast<size_t>(std::ranges::count_if(statuses, is_held));
+      if (held > 0 || holders.contains(member))
+        holders[member] = {part.end_id(), at(member).blocks + held, held > 0};
+    }
+  };
+
+  explicit ChainHeads(Map& map) : map_(map) {}
 
   // Before a put. It returns nothing, and does nothing, unless the put's head counts as long.
   std::optional<LongHead> touch_long(const PutRequest& request, const CallLimits& limits);
@@ -45,6 +59,23 @@ class ChainHeads {
   void touch_whole(KeySpan head, const std::string& except, const CallLimits& limits);
 
  private:
+  static constexpr size_t kHeadsMax = 4096;  // in one generation
+
+  static std::vector<size_t> depths_of(KeySpan keys, size_t first = 0) {
+    std::vector<size_t> depths(keys.size());
+    std::iota(depths.begin(), depths.end(), first);
+    return depths;
+  }
+
+  static wire::Chain naming(std::vector<BlockKey> keys, std::span<const size_t> depths) {
+    return {0, std::move(keys), {depths.begin(), depths.end()}};
+  }
+
+  // Its holders are looked for again soon, but not by every put.
+  static void doubt(LongHead& head) {
+    head.expires = std::min(head.expires, monotonic_now() + timing.location_life);
+  }
+
   using Parts = std::map<MemberPtr, std::vector<size_t>>;
   Parts locate_parts(KeySpan head, std::span<const size_t> depths, const CallLimits& limits,
                      bool* is_whole);
@@ -53,10 +84,135 @@ class ChainHeads {
                          const CallLimits& limits);
   CallLimits brief(const CallLimits& limits) const;
 
-  ClusterMap& map_;
+  Map& map_;
   std::mutex mutex_;
   // By chain_id(), in two generations. Guarded by mutex_.
   std::unordered_map<uint64_t, LongHead> heads_, older_heads_;
 };
+
+// A holder that is slow must not use up the put's time.
+template <class Map>
+CallLimits ChainHeads<Map>::brief(const CallLimits& limits) const {
+  CallLimits own = limits.for_chunk();
+  own.deadline = std::min(own.deadline, monotonic_now() + map_.master().options().locate);
+  return own;
+}
+
+template <class Map>
+auto ChainHeads<Map>::locate_parts(KeySpan head, std::span<const size_t> depths,
+                                   const CallLimits& limits, bool* is_whole) -> Parts {
+  Parts parts;
+  if (depths.empty()) return parts;
+  for (const auto& run : map_.locate(pick(head, depths), false, map_.wait_of(limits))) {
+    for (const MemberPtr& member : run.holders)
+      std::ranges::copy(depths.first(run.blocks), std::back_inserter(parts[member]));
+    depths = depths.subspan(run.blocks);
+    *is_whole = *is_whole && !run.holders.empty() && run.late.empty();
+  }
+  *is_whole = *is_whole && depths.empty();
+  return parts;
+}
+
+// ---- long heads --------------------------------------------------------------------------------
+
+template <class Map>
+auto ChainHeads<Map>::touch_long(const PutRequest& request,
+                                 const CallLimits& limits) -> std::optional<LongHead> {
+  if (!request.has_long_head() || !map_.all_speak(4)) return std::nullopt;
+  std::unique_lock lock(mutex_);
+  auto known = heads_.extract(request.head_id());
+  if (!known) known = older_heads_.extract(request.head_id());
+  lock.unlock();
+  const auto goes_on = [&](const auto& holder) {
+    const MemberPtr member = holder.first.lock();
+    const auto client = member == nullptr ? nullptr : map_.client_of(*member, 0);
+    return client != nullptr && client->chain({holder.second.id}, brief(limits)).known;
+  };
+  if (known && monotonic_now() < known.mapped().expires &&
+      std::ranges::all_of(known.mapped().holders, goes_on))
+    return std::move(known.mapped());
+  return name(request.keys.first(request.skip), limits);
+}
+
+// The holder of the head's last block often has it all, which spares the master a look at each key.
+template <class Map>
+auto ChainHeads<Map>::name(KeySpan head, const CallLimits& limits) -> LongHead {
+  LongHead named{{}, monotonic_now() + timing.chain_life};
+  std::vector<size_t> left = depths_of(head);
+  MemberPtr likely;
+  if (map_.master().options().replicas == 1) {
+    for (const auto& run : map_.locate(head.last(1), true, map_.wait_of(limits)))
+      likely = run.reader_of(0);
+  }
+  if (likely != nullptr) {
+    const auto held = tell(named, likely, naming({head.begin(), head.end()}, left), limits);
+    std::erase_if(left, [&](size_t depth) { return held[depth]; });
+  }
+  bool is_whole = true;
+  for (const auto& [member, depths] : locate_parts(head, left, limits, &is_whole)) {
+    if (member != likely) tell(named, member, naming(pick(head, depths), depths), limits);
+  }
+  if (!is_whole) doubt(named);
+  return named;
+}
+
+template <class Map>
+std::vector<bool> ChainHeads<Map>::add(LongHead& head, const MemberPtr& member, KeySpan keys,
+                                       size_t depth, const CallLimits& limits) {
+  wire::Chain message = naming({keys.begin(), keys.end()}, depths_of(keys, depth));
+  message.used = true;
+  return tell(head, member, std::move(message), limits);
+}
+
+template <class Map>
+std::vector<bool> ChainHeads<Map>::tell(LongHead& head, const MemberPtr& member,
+                                        wire::Chain message, const CallLimits& limits) {
+  const size_t count = message.keys.size();
+  const uint64_t id = chain_id(message.keys.back(), message.depths.back());
+  const auto client = member == nullptr ? nullptr : map_.client_of(*member);
+  message.after = head.at(member).id;
+  const wire::Chained answer =
+      client == nullptr ? wire::Chained() : client->chain(std::move(message), brief(limits));
+  if (answer.held.size() != count) {
+    doubt(head);
+    return std::vector<bool>(count);
+  }
+  if (!answer.known) head.expires = 0;
+  auto& holder = head.holders[member];
+  holder.id = id;
+  holder.blocks += static_cast<size_t>(std::ranges::count(answer.held, 1));
+  return {answer.held.begin(), answer.held.end()};
+}
+
+template <class Map>
+void ChainHeads<Map>::keep(LongHead head, const PutRequest& request) {
+  const std::lock_guard lock(mutex_);
+  if (heads_.size() == kHeadsMax) older_heads_ = std::exchange(heads_, {});
+  heads_[request.end_id()] = std::move(head);
+}
+
+// ---- other heads -------------------------------------------------------------------------------
+
+// The location cache knows one holder of each block.
+template <class Map>
+void ChainHeads<Map>::touch_whole(KeySpan head, const std::string& except,
+                                  const CallLimits& limits) {
+  if (head.empty() || map_.size() < 2 || early_end(limits) != Status::kOk) return;
+  std::map<uint32_t, std::vector<size_t>> cached;
+  for (size_t depth = 0; depth < head.size(); ++depth)
+    cached[map_.cached(head[depth])].push_back(depth);
+  Parts parts;
+  if (bool is_whole = true;
+      cached.contains(Map::kUnknown) || map_.master().options().replicas > 1) {
+    parts = locate_parts(head, depths_of(head), limits, &is_whole);
+  } else {
+    for (auto& [number, depths] : cached) parts[map_.member(number)] = std::move(depths);
+  }
+  for (const auto& [member, depths] : parts) {
+    if (member == nullptr || member->node.address == except) continue;
+    if (const auto client = map_.client_of(*member, 0))
+      client->touch(pick(head, std::span(depths)), brief(limits));
+  }
+}
 
 }  // namespace kvstore

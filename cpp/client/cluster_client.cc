@@ -105,6 +105,10 @@ size_t ClusterClient::apply(KeyOperation operation, Keys keys) {
     const SessionPins::Unpinned own = pins_.end(keys, false);
     return own.count + (own.others.empty() ? 0 : all_nodes_.unpin(own.others));
   }
+  return apply_at_holders(operation, keys, {});
+}
+
+size_t ClusterClient::apply_at_holders(KeyOperation operation, Keys keys, PinLimit limit) {
   std::map<Members, std::vector<BlockKey>> by_holders;
   Keys left = keys;
   const Deadline wait = map_.master().default_wait();
@@ -126,17 +130,17 @@ size_t ClusterClient::apply(KeyOperation operation, Keys keys) {
         if (client == nullptr) continue;
         size_t here = 0;
         if (operation == KeyOperation::kPin) {
-          pinned.push_back(client->pin(group, &here));
+          pinned.push_back(client->pin(group, &here, limit));
         } else {
           here = client->apply(operation, group);
         }
         most = std::max(most, here);
       }
     } catch (const std::system_error&) {
-      pins_.add(group, pinned);  // The nodes before the one that failed have taken the pins.
+      pins_.add(group, pinned, limit);  // The nodes before the one that failed have taken the pins.
       throw;
     }
-    pins_.add(group, pinned);
+    pins_.add(group, pinned, limit);
     count += most;
   }
   return count;

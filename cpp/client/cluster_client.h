@@ -17,6 +17,8 @@
 
 namespace kvstore {
 
+using LongHead = ChainHeads<ClusterMap>::LongHead;
+
 class ClusterClient : public Transport {
  public:
   using Keys = KeySpan;
@@ -76,6 +78,9 @@ class ClusterClient : public Transport {
 
   size_t apply(KeyOperation operation, Keys keys) override;
   size_t replicate(Keys keys, const std::string& node, const CallLimits& limits) override;
+  size_t pin_for(Keys keys, PinLimit limit) override {
+    return apply_at_holders(KeyOperation::kPin, keys, limit);
+  }
   Removed remove(Keys keys) override { return all_nodes_.remove(keys); }
   AllNodes* all_nodes() override { return &all_nodes_; }
   uint32_t clear(uint32_t) override { return all_nodes_.clear(); }
@@ -131,13 +136,14 @@ class ClusterClient : public Transport {
   void fail_over(Keys keys, const Memories& blocks, const CallLimits& limits, GetOutcome* outcome);
   bool has_local_node();
   // cluster_client.cc
+  size_t apply_at_holders(KeyOperation operation, Keys keys, PinLimit limit);
   void at_reachable(const std::function<void(NodeClient&)>& call,
                     const std::function<bool()>& done = {});
 
   ClusterMap map_;
   SessionPins pins_;
   AllNodes all_nodes_{map_, pins_};
-  ChainHeads heads_{map_};
+  ChainHeads<ClusterMap> heads_{map_};
   Loans loans_;
   std::atomic<uint64_t> watched_{0};  // the sum of the epochs of the nodes that answered last
   std::atomic<bool> ended_{false};

@@ -131,7 +131,7 @@ std::optional<ClusterMap::Grouped> ClusterMap::locate_groups(const wire::MatchGr
     found.writers = std::move(located->writers);
     for (const uint32_t number : located->holders) {
       const MemberPtr holder = member(number);
-      if ((holder == nullptr || client_of(*holder, until) == nullptr) &&
+      if ((holder == nullptr || holder->fenced.load() || client_of(*holder, until) == nullptr) &&
           std::ranges::count(without, number) == 0)
         without.push_back(number);
     }
@@ -153,7 +153,7 @@ std::vector<ClusterMap::Run> ClusterMap::runs_of(const wire::Located& located, s
     left -= next.blocks;
     for (const MemberPtr& member : listed) {
       const auto at = std::ranges::find(held.nodes, member->node.number);
-      if (at == held.nodes.end()) continue;
+      if (at == held.nodes.end() || member->fenced.load()) continue;
       if (client_of(*member, until) == nullptr) {
         if (is_late(*member)) next.late.push_back(member);
         continue;
@@ -224,6 +224,7 @@ std::vector<ClusterMap::Run> ClusterMap::ask_nodes(std::span<const BlockKey> key
   for (const Run& some : known) holders.insert(holders.end(), some.blocks, some.holders);
   holders.resize(keys.size());
   if (keys.empty()) return {};
+  std::erase_if(asked, [](const MemberPtr& member) { return member->fenced.load(); });
   if (asked.size() > kNodesAskedMax) asked.resize(kNodesAskedMax);
   for (const MemberPtr& member : asked) {
     const auto client = monotonic_now() > until ? nullptr : client_of(*member, until);

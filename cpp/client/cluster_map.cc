@@ -106,7 +106,7 @@ MemberList ClusterMap::member_list(const std::optional<wire::Located>& roster,
   const std::lock_guard lock(mutex_);
   *members = members_;
   MemberList list{{}, roster.has_value(), master_->wire_version() >= 4, roster_, any_forgotten_, 0,
-                  {}};
+                  {}, stores_removals_};
   if (roster) {
     list.roster = roster->roster;
     list.complete_in = roster->complete_in;
@@ -118,7 +118,7 @@ MemberList ClusterMap::member_list(const std::optional<wire::Located>& roster,
   for (const MemberPtr& member : members_) {
     list.nodes.push_back({member->node.epoch, shown(member->node.address),
                           member->keeps.load() || (!list.fresh && !list.defers),
-                          member->suspect.load()});
+                          member->node.version});
   }
   return list;
 }
@@ -201,6 +201,7 @@ void ClusterMap::update_members(const wire::Located& located, uint64_t asked_ver
         }
       }
       member->suspect.store(node.suspect);
+      member->fenced.store(node.fenced);
       member->listed_by = master;
       fresh.push_back(std::move(member));
     }
@@ -218,6 +219,7 @@ void ClusterMap::update_members(const wire::Located& located, uint64_t asked_ver
     members_.swap(fresh);
     roster_ = located.roster;
     any_forgotten_ = located.any_forgotten;
+    stores_removals_ = located.stores_removals;
     map_version_.store(located.map_version);
   }
   for (const wire::ClusterNode& node : located.nodes) {

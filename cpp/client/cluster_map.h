@@ -31,12 +31,12 @@ class ClusterMap {
  public:
   // One epoch of a node.
   struct Member {
-    wire::ClusterNode node;            // It is constant.
-    wire::Route route{};               // This too.
-    uint64_t host = 0;                 // This too.
-    std::atomic<bool> suspect{false};  // or draining
-    std::atomic<bool> keeps{false};    // as in wire::ClusterNode
-    std::atomic<uint32_t> busy{0};     // this client's calls that are under way there
+    wire::ClusterNode node;                         // It is constant.
+    wire::Route route{};                            // This too.
+    uint64_t host = 0;                              // This too.
+    std::atomic<bool> suspect{false};               // or draining
+    std::atomic<bool> keeps{false}, fenced{false};  // as in wire::ClusterNode
+    std::atomic<uint32_t> busy{0};                  // this client's calls that are under way there
     Speed puts, gets;
     std::atomic<bool> mapped{false};  // Its last call went through shared memory.
     std::mutex mutex;
@@ -208,8 +208,8 @@ class ClusterMap {
   Members members_;
   Members unheard_;  // of the members: those that the master has not heard from
   uint64_t master_epoch_ = 0;
-  uint64_t roster_ = 0;  // These two are as in wire::Located, and belong to members_.
-  bool any_forgotten_ = false;
+  uint64_t roster_ = 0;  // These three are as in wire::Located, and belong to members_.
+  bool any_forgotten_ = false, stores_removals_ = false;
   Nanos doubt_ends_ = 0;
   bool kept_ = false;  // The keeper has a round for this map.
   // An entry has 40 bits of a key and 24 of a node's number. A later key overwrites an earlier one.

@@ -109,9 +109,7 @@ PutOutcome ClusterClient::place(const PutRequest& request, bool in_parts, const 
       PartOfRequest part(request, items);
       if (head != nullptr) part.request.after = head->at(member).id;
       const PutOutcome here = send(member, *client, part.request, items, own);
-      if (const auto held = static_cast<size_t>(std::ranges::count_if(here.statuses, is_held));
-          head != nullptr && (held > 0 || head->holders.contains(member)))
-        head->holders[member] = {part.request.end_id(), head->at(member).blocks + held, held > 0};
+      if (head != nullptr) head->on_put(member, part.request, here.statuses);
       plan.on_result(*step, here.statuses);
       outcome.visible = outcome.visible && here.visible;
       if (step->is_first_copy) {

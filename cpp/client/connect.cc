@@ -156,6 +156,9 @@ class LateClient final : public Transport {
   size_t apply(KeyOperation operation, KeySpan keys) override {
     return route(&Transport::apply, operation, keys);
   }
+  size_t pin_for(KeySpan keys, PinLimit limit) override {
+    return route(&Transport::pin_for, keys, limit);
+  }
   Removed remove(KeySpan keys) override { return route(&Transport::remove, keys); }
   AllNodes* all_nodes() override {
     if (!session_->handshake_done()) usage();  // It throws while nobody answers.

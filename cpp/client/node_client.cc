@@ -562,12 +562,7 @@ void NodeClient::complain(const RemoteLeases& leases, size_t item) {
 
 size_t NodeClient::apply(KeyOperation operation, std::span<const BlockKey> keys) {
   if (operation == KeyOperation::kRemove) return remove(keys).count;
-  if (operation == KeyOperation::kPin) {
-    size_t count = 0;
-    const SessionPins::Pinned pinned = pin(keys, &count);
-    pins_.add(keys, {&pinned, 1});
-    return count;
-  }
+  if (operation == KeyOperation::kPin) return pin_for(keys, {});
   if (operation != KeyOperation::kUnpin && operation != KeyOperation::kUnpinOwn)
     return try_apply(operation, keys).count;
   const SessionPins::Unpinned own = pins_.end(keys, true);
@@ -576,10 +571,23 @@ size_t NodeClient::apply(KeyOperation operation, std::span<const BlockKey> keys)
   return own.count + try_apply(operation, own.others).count;
 }
 
+size_t NodeClient::pin_for(KeySpan keys, PinLimit limit) {
+  size_t count = 0;
+  const SessionPins::Pinned pinned = pin(keys, &count, limit);
+  pins_.add(keys, {&pinned, 1}, limit);
+  return count;
+}
+
 // A node before wire 5 gives only a count. If that leaves it open, it has pinned the blocks that it holds.
-SessionPins::Pinned NodeClient::pin(KeySpan keys, size_t* count) {
+SessionPins::Pinned NodeClient::pin(KeySpan keys, size_t* count, PinLimit limit) {
+  if (limit.ttl > 0 && session_->wire_version() < 5) {
+    throw std::system_error(
+        std::make_error_code(std::errc::operation_not_supported),
+        "ttl_s needs kvstore 0.5 or later on the node " + session_->address().text());
+  }
   SessionPins::Pinned pinned{{session_}, {}};
-  const wire::Applied applied = try_apply(KeyOperation::kPin, keys, &pinned.place.incarnation);
+  const wire::Applied applied =
+      try_apply(KeyOperation::kPin, keys, &pinned.place.incarnation, limit);
   if (count != nullptr) *count = applied.count;
   if (applied.results.size() == keys.size()) {
     for (const uint8_t result : applied.results) pinned.done.push_back(result != 0);
@@ -598,11 +606,14 @@ Removed NodeClient::remove(KeySpan keys) {
   return {applied.count, std::move(applied.results)};
 }
 
-wire::Applied NodeClient::try_apply(KeyOperation operation, KeySpan keys, uint64_t* incarnation) {
+wire::Applied NodeClient::try_apply(KeyOperation operation, KeySpan keys, uint64_t* incarnation,
+                                    PinLimit limit) {
   // A pin, an unpin or a removal whose answer was lost is not asked again: it may count twice.
   const bool retry = operation == KeyOperation::kTouch;
   wire::Apply message{static_cast<uint8_t>(operation), {keys.begin(), keys.end()}};
   message.wait_ns = ssd_wait(session_->default_wait());
+  message.ttl_ns = limit.ttl;
+  message.soft = limit.soft;
   const bool reads_disk = operation == KeyOperation::kPrefetch;
   return request<wire::Applied>(message, retry, reads_disk ? scan_timeout() : 0, incarnation);
 }

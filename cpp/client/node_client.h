@@ -140,8 +140,11 @@ class NodeClient final : public Transport, public std::enable_shared_from_this<N
   size_t apply(KeyOperation operation, std::span<const BlockKey> keys) override;
   Removed remove(KeySpan keys) override;
   // What it does may not last.
-  wire::Applied try_apply(KeyOperation operation, KeySpan keys, uint64_t* incarnation = nullptr);
-  SessionPins::Pinned pin(KeySpan keys, size_t* count = nullptr);  // The caller must note the pins.
+  wire::Applied try_apply(KeyOperation operation, KeySpan keys, uint64_t* incarnation = nullptr,
+                          PinLimit limit = {});
+  size_t pin_for(KeySpan keys, PinLimit limit) override;
+  SessionPins::Pinned pin(KeySpan keys, size_t* count,
+                          PinLimit limit);  // The caller must note the pins.
   // As apply(kTouch), within the limits; it returns zero if the node does not answer.
   size_t touch(std::span<const BlockKey> keys, const CallLimits& limits);
   wire::Chained chain(wire::Chain message, const CallLimits& limits);  // It is empty likewise.

@@ -8,6 +8,7 @@ namespace kvstore {
 
 void Removal::on_list(MemberList list, Nanos now) {
   list_ = std::move(list);
+  asks_master_ = list_.fresh;
   if (list_.complete_in > 0) {  // That wait is the master's own, and so is not the call's time.
     if (!std::exchange(waited_for_members_, true))
       deadline_ = later(now + std::min(list_.complete_in, timing.settling), timeout_);
@@ -15,39 +16,45 @@ void Removal::on_list(MemberList list, Nanos now) {
   }
   targets_ = list_.nodes;
   std::erase_if(targets_, [&](const auto& node) { return reached_.contains(node.epoch); });
-  if (targets_.empty()) return finish();
+  if (targets_.empty()) return finish(now);
   step_ = Step::kApply;
 }
 
 void Removal::on_answers(const std::vector<Answer>& answers, Nanos now) {
-  std::string missing;
-  bool may_come = true, not_journaled = false;
+  std::string missing, not_journaled;
+  const char* remedy = "";
+  bool may_come = true;
   for (size_t i = 0; i < targets_.size(); ++i) {
     const MemberList::Node& node = targets_[i];
-    const Answer::Result result = answers[i].result;
-    const bool dead = result == Answer::kNobodyListens || result == Answer::kOtherProcess;
-    const bool done = result == Answer::kApplied || (dead && !node.keeps);
-    if (done || kind_ == Kind::kUnpin) {
-      reached_[node.epoch] = answers[i].roster;
-      if (!done && list_.defers) away_.insert(node.epoch);
-    } else if (result == Answer::kMayNotLast) {
-      not_journaled = true;
-    } else {
-      missing += (missing.empty() ? "" : ", ") + node.address;
-      may_come = may_come && result == Answer::kOtherProcess;  // The master is about to list it.
-      if (dead && list_.fresh) remedy_ = "; run kvstore forget for a node that is gone for good";
+    const Answer& answer = answers[i];
+    const bool can_be_owed = list_.stores_removals && node.version >= 4;
+    const bool done = answer.result == Answer::kApplied || (answer.is_dead() && !node.keeps);
+    if (done || kind_ == Kind::kUnpin || (answer.is_dead() && can_be_owed)) {
+      reached_[node.epoch] = answer.roster;
+      if (!done && list_.defers) away_.emplace(node.epoch, node.address);
+      continue;
     }
+    std::string& names = answer.result == Answer::kMayNotLast ? not_journaled : missing;
+    names += (names.empty() ? "" : ", ") + node.address;
+    // The node may be stopping, or marking its disks as stale, or its successor may be joining.
+    may_come = may_come && (can_be_owed || answer.result == Answer::kOtherProcess);
+    remedy = can_be_owed ? "; call again after 30 s, and check the network from this host if "
+                           "kvstore stat shows the node as healthy"
+                         : "; run kvstore forget for a node that is gone for good";
   }
   step_ = Step::kList;
-  if (!missing.empty()) return retry("no answer from " + missing, may_come ? now : kNever);
-  if (not_journaled) fail("");
+  if (missing.empty() && not_journaled.empty()) return;
+  retry(missing.empty() ? not_journaled : "no answer from " + missing, may_come ? now : kNever,
+        remedy);
+  is_not_journaled_ = missing.empty() && step_ == Step::kFailed;
 }
 
 // A forgotten member is recorded again before it reads what it has missed, and a deferred removal is
 // stored before the members are read again. So one of the two sees the other.
-void Removal::finish() {
+void Removal::finish(Nanos now) {
   step_ = Step::kDone;
-  if (kind_ == Kind::kClear) return;  // The namespace's version is stored.
+  if (kind_ == Kind::kClear && (list_.fresh || away_.empty()))
+    return;  // The namespace's version is stored.
   if (!list_.fresh) {
     // The nodes can tell whether the members have changed since this client last had the list.
     const auto differs = [&](auto& node) {
@@ -57,11 +64,12 @@ void Removal::finish() {
     if (!away_.empty() || list_.any_forgotten ||
         (list_.roster != 0 &&
          (std::ranges::any_of(reached_, differs) || std::ranges::none_of(reached_, agrees))))
-      fail("no master answers, and some nodes may not have been reached");
+      retry("no master answers, and " + absent_nodes() + " may not have been reached",
+            list_.stores_removals ? now : kNever, "; call again when a master answers");
     return;
   }
   to_defer_ = list_.forgotten;
-  to_defer_.insert(to_defer_.end(), away_.begin(), away_.end());
+  for (const auto& [epoch, address] : away_) to_defer_.push_back(epoch);
   std::erase_if(to_defer_, [&](uint64_t epoch) { return deferred_.contains(epoch); });
   if (!to_defer_.empty() || deferred_roster_.value_or(list_.roster) != list_.roster)
     step_ = Step::kDefer;
@@ -69,21 +77,22 @@ void Removal::finish() {
 
 void Removal::on_deferred(const wire::Deferred& reply, Nanos now) {
   if (!reply.error.empty())
-    return retry("it cannot be stored for the nodes that are away: " + reply.error, now);
+    return retry("it cannot be stored for " + absent_nodes() + ": " + reply.error, now,
+                 "; call again when the masters can write their state");
   deferred_.insert(to_defer_.begin(), to_defer_.end());
   deferred_roster_ = reply.roster;
   if (reply.roster != list_.roster) return retry("the list of nodes keeps changing", now);
   step_ = Step::kDone;
 }
 
-void Removal::retry(std::string error, Nanos now) {
-  step_ = Step::kPause;
-  if (now >= deadline_) fail(std::move(error));
+std::string Removal::absent_nodes() const {
+  return away_.empty() ? "the nodes that are away" : away_.begin()->second;
 }
 
-void Removal::fail(std::string error) {
-  step_ = Step::kFailed;
+void Removal::retry(std::string error, Nanos now, const char* remedy) {
+  step_ = now < deadline_ ? Step::kPause : Step::kFailed;
   error_ = std::move(error);
+  remedy_ = remedy;
 }
 
 }  // namespace kvstore

@@ -4,8 +4,9 @@
 //   list the members → apply it at the new ones → list again ... → defer it for the forgotten → done
 //
 // The list is taken again since a node that joins meanwhile may have copied blocks from the others.
-// A member that is away fails a removal or a clear, unless it is dead and keeps nothing. An unpin is
-// deferred for it (master/roster.h).
+// It is also deferred for a listed member whose process has ended, if the master stores that durably
+// (master/roster.h). A silent member may still serve, so it fails a removal or a clear until the
+// masters no longer list it. An unpin is deferred for it too.
 // Threads: one. No clock or socket in here: `now` is an argument.
 #pragma once
 
@@ -23,7 +24,8 @@ struct MemberList {
   struct Node {
     uint64_t epoch = 0;
     std::string address;
-    bool keeps = false, suspect = false;
+    bool keeps = false;
+    uint16_t version = 0;
   };
   std::vector<Node> nodes;
   bool fresh = false;   // A master has just answered. Otherwise this is what the client remembers.
@@ -33,6 +35,7 @@ struct MemberList {
   bool any_forgotten = false;
   Nanos complete_in = 0;
   std::vector<uint64_t> forgotten;
+  bool stores_removals = false;
 };
 
 class Removal {
@@ -45,6 +48,9 @@ class Removal {
   Step step() const { return step_; }
   Nanos deadline() const { return deadline_; }
 
+  bool asks_master() const {
+    return asks_master_;
+  }  // One that is away is not asked twice in a row.
   void on_list(MemberList list, Nanos now);
 
   const std::vector<MemberList::Node>& targets() const { return targets_; }
@@ -58,23 +64,27 @@ class Removal {
     };
     Result result = kSilent;
     uint64_t roster = 0;  // as in wire::Applied
+    bool is_dead() const { return result == kNobodyListens || result == kOtherProcess; }
   };
   void on_answers(const std::vector<Answer>& answers, Nanos now);  // one for each target
 
   const std::vector<uint64_t>& to_defer_for() const { return to_defer_; }  // It may be empty.
   void on_deferred(const wire::Deferred& reply, Nanos now);
 
-  void on_paused() { step_ = Step::kList; }  // after Timing::cluster_retry
+  void on_paused() {
+    step_ = Step::kList;
+    asks_master_ = true;
+  }  // after Timing::cluster_retry
 
   // Of a removal that has failed.
   const std::string& error() const { return error_; }
-  bool is_not_journaled() const { return error_.empty(); }
+  bool is_not_journaled() const { return is_not_journaled_; }  // error() then names the nodes.
   const char* remedy() const { return remedy_; }
 
  private:
-  void finish();
-  void retry(std::string error, Nanos now);
-  void fail(std::string error);
+  void finish(Nanos now);
+  std::string absent_nodes() const;
+  void retry(std::string error, Nanos now, const char* remedy = "");
 
   const Kind kind_;
   const Nanos timeout_;
@@ -83,10 +93,11 @@ class Removal {
   MemberList list_;
   std::vector<MemberList::Node> targets_;
   std::map<uint64_t, uint64_t> reached_;  // by epoch: the roster that the node knows, or zero
-  std::set<uint64_t> away_, deferred_;
+  std::map<uint64_t, std::string> away_;  // by epoch: the address
+  std::set<uint64_t> deferred_;
   std::vector<uint64_t> to_defer_;
   std::optional<uint64_t> deferred_roster_;
-  bool waited_for_members_ = false;
+  bool waited_for_members_ = false, asks_master_ = true, is_not_journaled_ = false;
   std::string error_;
   const char* remedy_ = "";
 };

@@ -1,7 +1,5 @@
 #include "client/session_pins.h"
 
-#include <map>
-
 #include "client/exchange.h"
 
 namespace kvstore {
@@ -23,44 +21,27 @@ Io unpin_at(NodeSession& session, uint64_t incarnation, std::vector<BlockKey> ke
 
 }  // namespace
 
-void SessionPins::add(KeySpan keys, std::span<const Pinned> at_nodes) {
+void SessionPins::add(KeySpan keys, std::span<const Pinned> at_nodes, PinLimit limit) {
   const std::lock_guard lock(mutex_);
-  for (size_t i = 0; i < keys.size(); ++i) {
-    Pin pin;
-    for (const Pinned& node : at_nodes) {
-      if (node.done[i]) pin.push_back(node.place);
-    }
-    if (!pin.empty()) pins_[keys[i]].push_back(std::move(pin));
-  }
+  ledger_.add(keys, at_nodes, limit, monotonic_now());
 }
 
 SessionPins::Unpinned SessionPins::end(KeySpan keys, bool retries) {
-  Unpinned result;
-  std::map<std::pair<std::shared_ptr<NodeSession>, uint64_t>, std::vector<size_t>> items_by_place;
   std::unique_lock lock(mutex_);
-  for (size_t i = 0; i < keys.size(); ++i) {
-    const auto at = pins_.find(keys[i]);
-    if (at == pins_.end()) {
-      result.others.push_back(keys[i]);
-      continue;
-    }
-    for (const Place& place : at->second.back()) {
-      if (auto session = place.session.lock())
-        items_by_place[{std::move(session), place.incarnation}].push_back(i);
-    }
-    at->second.pop_back();
-    if (at->second.empty()) pins_.erase(at);
-  }
+  auto [items_by_place, others] = ledger_.take(keys);
   lock.unlock();
+  Unpinned result{0, std::move(others)};
 
   std::vector<bool> ended(keys.size());
   for (const auto& [place, items] : items_by_place) {
+    const auto session = place.session.lock();
+    if (session == nullptr) continue;
     std::vector<BlockKey> own;
     for (const size_t item : items) own.push_back(keys[item]);
     wire::Applied applied;
-    if (const Io io = unpin_at(*place.first, place.second, own, &applied); io != Io::kDone) {
+    if (const Io io = unpin_at(*session, place.incarnation, own, &applied); io != Io::kDone) {
       result.failure = io;
-      const Pinned again{{place.first, place.second}, std::vector<bool>(own.size(), true)};
+      const Pinned again{place, std::vector<bool>(own.size(), true)};
       if (retries) add(own, {&again, 1});
       continue;
     }
@@ -77,12 +58,12 @@ SessionPins::Unpinned SessionPins::end(KeySpan keys, bool retries) {
 
 void SessionPins::forget(KeySpan keys) {
   const std::lock_guard lock(mutex_);
-  for (size_t i = 0; i < keys.size() && !pins_.empty(); ++i) pins_.erase(keys[i]);
+  ledger_.forget(keys);
 }
 
 void SessionPins::forget_all() {
   const std::lock_guard lock(mutex_);
-  pins_.clear();
+  ledger_ = {};
 }
 
 }  // namespace kvstore

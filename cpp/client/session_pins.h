@@ -5,10 +5,9 @@
 #pragma once
 
 #include <mutex>
-#include <unordered_map>
 
 #include "client/node_session.h"
-#include "transfer/transport.h"
+#include "client/pin_ledger.h"
 
 namespace kvstore {
 
@@ -18,13 +17,13 @@ class SessionPins {
   struct Place {
     std::weak_ptr<NodeSession> session;
     uint64_t incarnation = 0;
+    bool operator<(const Place& other) const {
+      return incarnation == other.incarnation ? session.owner_before(other.session)
+                                              : incarnation < other.incarnation;
+    }
   };
-  struct Pinned {
-    Place place;
-    std::vector<bool> done;  // one for each key
-  };
-  // Notes one pin on each key, which these nodes have taken.
-  void add(KeySpan keys, std::span<const Pinned> at_nodes);
+  using Pinned = PinLedger<Place>::Pinned;
+  void add(KeySpan keys, std::span<const Pinned> at_nodes, PinLimit limit = {});  // as in PinLedger
 
   struct Unpinned {
     size_t count = 0;
@@ -40,10 +39,8 @@ class SessionPins {
   void forget_all();
 
  private:
-  using Pin = std::vector<Place>;  // one for each replica
-
   std::mutex mutex_;
-  std::unordered_map<BlockKey, std::vector<Pin>, HashKey> pins_;  // guarded by mutex_
+  PinLedger<Place> ledger_;  // guarded by mutex_
 };
 
 }  // namespace kvstore

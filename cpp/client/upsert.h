@@ -16,6 +16,7 @@
 #include <optional>
 #include <vector>
 
+#include "client/removal.h"
 #include "values/types.h"
 
 namespace kvstore {
@@ -70,6 +71,12 @@ class Upsert {
   void on_put(std::vector<bool> existed) {
     existed_ = std::move(existed);
     step_ = Step::kCompare;
+  }
+  // Says whether a node's answer to the comparison lets it go on. After a removal, a node that is
+  // dead or suspect has no older value, and gets no puts.
+  static bool can_compare(const Removal::Answer& answer, bool is_suspect, bool after_removal) {
+    return answer.result == Removal::Answer::kApplied ||
+           (after_removal && (is_suspect || answer.is_dead()));
   }
   void on_compared(const std::vector<bool>& disputed) {
     std::vector<size_t> left;

@@ -21,9 +21,40 @@ std::shared_ptr<Demand::Space> Demand::open(const std::string& digest, const std
   auto at = spaces_.find(digest);
   if (at == spaces_.end()) at = spaces_.emplace(digest, std::make_shared<Space>(digest)).first;
   Space& space = *at->second;
+  space.idle_since = kNever;
   if (space.record.empty() && record.size() <= kRecordBytesMax) space.record = record;
   if (space.label == wire::Label{}) space.label = wire::label_in(record);
   return at->second;
+}
+
+void Demand::end_idle(const std::function<bool(const std::string&)>& has_blocks, Nanos idle_for,
+                      Nanos now) {
+  const std::lock_guard lock(mutex_);
+  std::erase_if(spaces_, [&](const auto& row) {
+    Space& space = *row.second;
+    const bool lives = row.second.use_count() > 1 || space.digest == wire::kEndedSpaces ||
+                       has_blocks(space.digest) ||
+                       spaces_.contains(wire::described_in(space.record));
+    space.idle_since = lives ? kNever : std::min(space.idle_since, now);
+    if (lives || now - space.idle_since < idle_for) return false;
+    add_to_ended(space);
+    return true;
+  });
+}
+
+// The sum counts tokens, since the namespaces' blocks differ in size.
+void Demand::add_to_ended(const Space& space) {
+  const auto is_zero = [](const auto& count) { return count.load() == 0; };
+  if (is_zero(space.dram_hits) && is_zero(space.ssd_hits) &&
+      std::ranges::all_of(space.missed, is_zero))
+    return;
+  std::shared_ptr<Space>& sum = spaces_[wire::kEndedSpaces];
+  if (sum == nullptr) sum = std::make_shared<Space>(wire::kEndedSpaces);
+  const uint64_t tokens = std::max(1U, space.block_tokens.load());
+  sum->dram_hits += space.dram_hits * tokens;
+  sum->ssd_hits += space.ssd_hits * tokens;
+  for (size_t i = 0; i < kNumCauses; ++i) sum->missed[i] += space.missed[i] * tokens;
+  for (size_t i = 0; i < kNumUnread; ++i) sum->unread[i] += space.unread[i] * tokens;
 }
 
 void Demand::count(Space& space, Keys keys, size_t hits, size_t on_disk, Nanos now) {

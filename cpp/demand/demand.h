@@ -34,8 +34,13 @@ class Demand {
     wire::Label label;
     std::string record;  // The first one counts.
     wire::UnreadBlocks unread{};
+    Nanos idle_since = kNever;
   };
   std::shared_ptr<Space> open(const std::string& digest, const std::string& record = {});
+  // Ends the namespaces that have had no blocks, and no holder of their Space, for that long. Their
+  // counts stay in one sum. Threads: one at a time.
+  void end_idle(const std::function<bool(const std::string& digest)>& has_blocks, Nanos idle_for,
+                Nanos now);
 
   // The first `hits` of the keys were found, and `on_disk` of these on an SSD.
   void count(Space& space, Keys keys, size_t hits, size_t on_disk, Nanos now);
@@ -58,6 +63,7 @@ class Demand {
   Recorder recorder;
 
  private:
+  void add_to_ended(const Space& space);  // REQUIRES: mutex_ is held.
   // Returns how many of the missed keys are held, but out of the client's reach.
   size_t count_lookup(Space& space, Keys keys, size_t hits, bool cut_off, Nanos now);
   std::optional<Departures::Known> find(const Space& space, const BlockKey& key,

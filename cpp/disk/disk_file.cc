@@ -85,8 +85,14 @@ int open_for_this_process(const std::string& path, int flags) {
   return descriptor;
 }
 
-bool failed(DiskFile::Failure* failure, std::string why, bool of_device = true) {
-  *failure = {std::move(why), of_device};
+bool failed(DiskFile::Failure* failure, std::string why) {
+  *failure = {std::move(why)};
+  return false;
+}
+
+bool device_failed(DiskFile::Failure* failure, const std::string& what, int error) {
+  constexpr int kDead[] = {EIO, EROFS, ENXIO, ENODEV, EUCLEAN, ESHUTDOWN};
+  *failure = {what + ": " + errno_text(error), true, std::ranges::count(kDead, error) > 0};
   return false;
 }
 
@@ -112,7 +118,7 @@ std::unique_ptr<DiskFile> DiskFile::open(const std::string& folder, uint64_t byt
     error = file->begin_anew();
   }
   if (error != 0) {
-    failed(failure, file->path_ + ": cannot be written: " + errno_text(error));
+    device_failed(failure, file->path_ + ": cannot be written", error);
     return nullptr;
   }
   file->found_ = {file->id_, 0, 1, file->region_bytes_, file->num_regions_, 0};
@@ -133,22 +139,22 @@ void DiskFile::unlock() const { flock(descriptor_, LOCK_UN); }
 
 bool DiskFile::open_locked(const std::string& folder, Failure* failure) {
   if (mkdir(folder.c_str(), 0700) != 0 && errno != EEXIST)
-    return failed(failure, folder + ": cannot be made: " + errno_text(errno));
+    return device_failed(failure, folder + ": cannot be made", errno);
   path_ = folder + "/blocks";
   descriptor_ = open_for_this_process(path_, O_DIRECT);
   if (descriptor_ < 0 && errno == EINVAL) {  // a file system without it
     direct_ = false;
     descriptor_ = open_for_this_process(path_, 0);
   }
-  if (descriptor_ < 0) return failed(failure, path_ + ": cannot be opened: " + errno_text(errno));
+  if (descriptor_ < 0) return device_failed(failure, path_ + ": cannot be opened", errno);
   // The kernel may still be closing what a killed owner had in flight.
   const Nanos until = monotonic_now() + kLockPatience;
   while (flock(descriptor_, LOCK_EX | LOCK_NB) != 0) {
     if (errno != EWOULDBLOCK && errno != EINTR)
-      return failed(failure, path_ + ": its file system cannot lock it: " + errno_text(errno));
+      return device_failed(failure, path_ + ": its file system cannot lock it", errno);
     if (monotonic_now() >= until) {
-      return failed(failure, path_ + " is in use by another store; stop it, or name another folder",
-                    false);
+      return failed(failure,
+                    path_ + " is in use by another store; stop it, or name another folder");
     }
     std::this_thread::sleep_for(std::chrono::milliseconds(10));
   }
@@ -158,13 +164,12 @@ bool DiskFile::open_locked(const std::string& folder, Failure* failure) {
 bool DiskFile::allocate(uint64_t bytes, Failure* failure) {
   struct stat found {};
   if (fstat(descriptor_, &found) != 0)
-    return failed(failure, path_ + ": cannot be read: " + errno_text(errno));
+    return device_failed(failure, path_ + ": cannot be read", errno);
   const auto size = static_cast<off_t>(bytes);
   if (found.st_size != size && is_foreign(descriptor_))
-    return failed(failure, path_ + " is not a store's file; move it away, or name another folder",
-                  false);
+    return failed(failure, path_ + " is not a store's file; move it away, or name another folder");
   if (found.st_size > size && ftruncate(descriptor_, size) != 0)
-    return failed(failure, path_ + ": cannot be made shorter: " + errno_text(errno));
+    return device_failed(failure, path_ + ": cannot be made shorter", errno);
   // Asked first: some file systems give all they have before they find that it does not suffice.
   // Others tell no size at all.
   struct statvfs disk {};
@@ -176,11 +181,10 @@ bool DiskFile::allocate(uint64_t bytes, Failure* failure) {
   if (error == EOPNOTSUPP) error = ftruncate(descriptor_, size) == 0 ? 0 : errno;  // It has holes.
   if (error == 0) return true;
   const bool full = error == ENOSPC || error == EDQUOT || error == EFBIG;
-  std::string why =
-      path_ + (full ? ": no room for " : ": cannot get ") + mib(bytes) + ": " + errno_text(error);
-  if (full) why += "; give a smaller capacity, or another disk";
-  if (ftruncate(descriptor_, found.st_size) != 0) why += "; the file keeps what it got";
-  return failed(failure, why);
+  device_failed(failure, path_ + (full ? ": no room for " : ": cannot get ") + mib(bytes), error);
+  if (full) failure->why += "; give a smaller capacity, or another disk";
+  if (ftruncate(descriptor_, found.st_size) != 0) failure->why += "; the file keeps what it got";
+  return false;
 }
 
 bool DiskFile::read_header() {

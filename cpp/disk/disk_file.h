@@ -24,6 +24,7 @@ class DiskFile {
   struct Failure {
     std::string why;         // a person can act on it
     bool of_device = false;  // else the folder is somebody else's
+    bool is_dead = false;    // The device has failed, and is not only full or missing.
   };
   static std::unique_ptr<DiskFile> open(const std::string& folder, uint64_t bytes,
                                         Failure* failure);

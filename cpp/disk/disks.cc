@@ -23,12 +23,14 @@ bool has_space(const std::unique_ptr<Regions>& disk) {
 }  // namespace
 
 std::unique_ptr<Disks> Disks::open(const DiskOptions& options, std::string* error,
-                                   std::unique_ptr<DiskQueue> queue) {
+                                   std::unique_ptr<DiskQueue> queue,
+                                   std::vector<std::string>* dead) {
   if (options.folders.size() > kDisksMax) {
     *error = "an SSD tier of more than " + std::to_string(kDisksMax) + " folders";
     return nullptr;
   }
   std::unique_ptr<Disks> tier(new Disks());
+  bool all_dead = true;
   for (const std::string& folder : options.folders) {
     DiskFile::Failure failure;
     auto file = DiskFile::open(folder, options.bytes, &failure);
@@ -37,6 +39,7 @@ std::unique_ptr<Disks> Disks::open(const DiskOptions& options, std::string* erro
       return nullptr;
     }
     if (file == nullptr) {
+      all_dead &= failure.is_dead;
       tier->missing_.push_back(failure.why);
       continue;
     }
@@ -48,6 +51,7 @@ std::unique_ptr<Disks> Disks::open(const DiskOptions& options, std::string* erro
                                                      options.journal));
   }
   if (tier->disks_.empty()) {
+    if (all_dead && dead != nullptr) *dead = tier->missing_;
     error->clear();
     for (const std::string& why : tier->missing_) *error += (error->empty() ? "" : ". ") + why;
     return nullptr;

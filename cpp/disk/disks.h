@@ -33,9 +33,10 @@ struct DiskOptions {
 class Disks {
  public:
   // Null with a reason, if no disk works or a folder is somebody else's. `queue` is for the first
-  // disk; without one it is the best that the system has.
+  // disk; without one it is the best that the system has. If all devices have failed, `dead` says why.
   static std::unique_ptr<Disks> open(const DiskOptions& options, std::string* error,
-                                     std::unique_ptr<DiskQueue> queue = nullptr);
+                                     std::unique_ptr<DiskQueue> queue = nullptr,
+                                     std::vector<std::string>* dead = nullptr);
   size_t size() const { return disks_.size(); }  // of those that could be opened
   Regions& disk(size_t number) const { return *disks_.at(number); }
   Regions& of(DiskRef ref) const { return *disks_[ref.disk]; }

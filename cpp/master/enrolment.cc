@@ -42,6 +42,8 @@ Member* Enrolment::join(const wire::Join& join, Nanos now, wire::Joined* reply) 
     if (returning_.contains(epoch) && !roster_.is_stored(epoch)) return nullptr;
     returning_.erase(epoch);
   }
+  if (const Member* const row = members_.with_epoch(epoch); row != nullptr && row->record.is_absent)
+    members_.remove(row->node.number);
   Member& member = members_.join(join.self, now);
   member.stripes.joins.fetch_add(1);
   member.record.missed_sent.clear();
@@ -49,9 +51,9 @@ Member* Enrolment::join(const wire::Join& join, Nanos now, wire::Joined* reply) 
   if (!member.record.storage.empty() && !std::exchange(member.node.keeps, true))
     members_.note_change();
   note_positions(member, join.disks);
-  if (!roster_.is_known()) member.record.unchecked = join.disks;
+  if (!roster_.is_known()) member.record.unchecked = join;
   member.record.has_changed = true;
-  enrol(member, true);
+  enrol(member, &join);
   member.record.has_changed = true;  // Its first report has its route.
   reply->missed = take_missed(member);
   return &member;
@@ -101,40 +103,88 @@ void Enrolment::store_positions(const Member& member) {
   }
 }
 
-void Enrolment::store_positions_of_absent() {
+// Says what the node must drop, since its record was erased and no removal was kept for it.
+const char* Enrolment::lost_removals(const wire::Join& join) const {
+  const auto is_recorded = [&](uint64_t storage) { return roster_.has_storage(storage); };
+  if (roster_.id() == 0 || roster_.find(join.self.epoch) != nullptr) return nullptr;
+  if (join.roster_id == roster_.id() && std::ranges::none_of(join.storage, is_recorded))
+    return wire::Missed::kEverything;
+  const auto is_lost = [&](const DiskHistory& disk) {
+    return disk.roster_id == roster_.id() && !is_recorded(disk.disk);
+  };
+  return std::ranges::any_of(join.disks, is_lost) ? wire::Missed::kDisks : nullptr;
+}
+
+// The positions of running members change too often to be stored.
+void Enrolment::tick(bool leads, Nanos now) {
   for (const auto& [number, member] : members_.table()) {
     if (!is_running(*member)) store_positions(*member);
+    const Nanos left = member->reported_at + timing.absence - now;
+    if (!member->node.suspect || !can_be_owed(*member) || left > timing.fence) continue;
+    if (!std::exchange(member->node.fenced, true)) members_.note_change();
+    if (leads && left <= 0 && roster_.error().empty()) mark_absent(*member);
   }
+}
+
+bool Enrolment::can_be_owed(const Member& member) const {
+  return stores_removals_.load() && member.node.version >= 4;
+}
+
+void Enrolment::mark_absent(Member& member) {
+  if (!can_be_owed(member)) return;
+  roster_.forget(member.node.epoch, true);
+  unlist(member);
+  publish();
+}
+
+// The node's reports count no more, so it joins again, and then learns what it has missed.
+void Enrolment::unlist(Member& member) {
+  if (std::exchange(member.record.is_absent, true)) return;
+  member.stripes.joins.fetch_add(1);
+  member.record.connection.reset();
+  members_.note_change();
 }
 
 // The member runs, so no other process has its address or its storage. A report may be late, and
 // so ends only those that are silent.
-void Enrolment::enrol(Member& member, bool has_joined) {
+void Enrolment::enrol(Member& member, const wire::Join* join) {
   const Roster::Record* const known = roster_.find(member.node.epoch);
-  if (!uses_grpc(member)) {
+  if (!uses_grpc(member) && roster_.is_known()) {
+    if (const char* const lost = join == nullptr ? nullptr : lost_removals(*join))
+      roster_.defer_all(member.node.epoch, lost);
     // Masters may know a node by different addresses, and must not overwrite these in turn.
     Roster::Record record{member.node, member.state.route, member.record.storage};
     if (known != nullptr && !member.record.has_changed)
       record = {known->node, known->route, member.record.storage};
     for (const auto& [disk, position] : member.record.positions) {
       const auto stored = roster_.position_of(disk);
-      if (roster_.is_known() && (!stored || stored->run != position.run))
-        roster_.set_position(disk, position);
+      if (!stored || stored->run != position.run) roster_.set_position(disk, position);
     }
     roster_.activate(std::move(record));
     member.record.has_changed = false;
   }
   for (const auto all = members_.snapshot(); const auto& [number, other] : *all) {
-    if (other.get() == &member || (!has_joined && !other->node.suspect)) continue;
+    if (other.get() == &member || (join == nullptr && !other->node.suspect)) continue;
     const std::vector<uint64_t>& storage = other->record.storage;
     if (std::ranges::find_first_of(storage, member.record.storage) != storage.end()) {
       members_.remove(number);
     } else if (share_address(other->node, member.node)) {
-      storage.empty() ? roster_.erase(other->node.epoch) : roster_.forget(other->node.epoch);
+      give_up_address(*other, member);
       members_.remove(number);
     }
   }
   publish();
+}
+
+// A disk may come back at another address, but a pool that its host's next node lacks is lost.
+void Enrolment::give_up_address(const Member& before, const Member& member) {
+  const std::vector<uint64_t>& storage = before.record.storage;
+  if (storage.empty()) return roster_.erase(before.node.epoch);
+  roster_.forget(before.node.epoch);
+  const auto is_disk = [&](uint64_t id) { return roster_.position_of(id).has_value(); };
+  if (roster_.is_known() && before.node.version >= 5 && before.host == member.host &&
+      std::ranges::none_of(storage, is_disk))
+    roster_.defer_all(before.node.epoch, wire::Missed::kEverything);
 }
 
 void Enrolment::on_report(Member& member, const wire::Report& report, wire::Reported* reply) {
@@ -142,6 +192,10 @@ void Enrolment::on_report(Member& member, const wire::Report& report, wire::Repo
   for (const uint64_t name : report.applied) record.missed_sent.erase(name);
   roster_.on_applied(member.node.epoch, report.applied);
   note_positions(member, report.disks);
+  if (std::exchange(member.node.fenced, false)) members_.note_change();
+  const bool has_mark =
+      report.stale_mark != 0 && record.is_stored && can_be_owed(member) &&
+      roster_.defer_all(member.node.epoch, wire::Missed::kDisks, report.stale_mark);
   // A node before wire 4 names its disk or pool only here.
   if (record.storage.empty() && report.counts.disk_id != 0) {
     record.storage = {report.counts.disk_id};
@@ -149,13 +203,30 @@ void Enrolment::on_report(Member& member, const wire::Report& report, wire::Repo
   }
   const auto changes = [&] { return roster_.changes() + members_.changes(); };
   if (record.has_changed || record.changes_seen != changes()) {
-    enrol(member, false);
+    enrol(member, nullptr);
+    if (member.node.version == 4) spell_out(member, report);
     reply->missed = take_missed(member);
     record.is_stored = roster_.is_stored(member.node.epoch);
     record.changes_seen = changes();
   }
   reply->roster = digest_.load();
   reply->recorded = record.is_stored && reply->knows_versions;
+  reply->roster_id = record.is_stored ? roster_.id() : 0;
+  reply->stale_mark = record.is_stored && has_mark ? report.stale_mark : 0;
+}
+
+// A node of wire 4 drops only single namespaces. Its first report names all that it has.
+void Enrolment::spell_out(const Member& member, const wire::Report& report) {
+  std::vector<uint64_t> names;
+  for (const wire::Missed* const missed : roster_.missed_by(member.node.epoch)) {
+    if (missed->digest.size() != kKeyBytes) names.push_back(missed->name);
+  }
+  if (names.empty()) return;
+  std::set<std::string> digests;
+  for (const auto& [digest, use] : member.uses.by_namespace) digests.insert(digest);
+  for (const wire::NamespaceVersion& space : report.namespaces) digests.insert(space.digest);
+  for (const std::string& digest : digests) roster_.defer_all(member.node.epoch, digest);
+  roster_.on_applied(member.node.epoch, names);
 }
 
 // A node before wire 4 cannot apply them.
@@ -163,6 +234,7 @@ std::vector<wire::Missed> Enrolment::take_missed(Member& member) {
   std::vector<wire::Missed> unsent;
   std::vector<uint64_t> names;
   for (const wire::Missed* const missed : roster_.missed_by(member.node.epoch)) {
+    if (member.node.version == 4 && missed->digest.size() != kKeyBytes) continue;
     names.push_back(missed->name);
     if (!member.record.missed_sent.contains(missed->name)) unsent.push_back(*missed);
   }
@@ -186,9 +258,13 @@ void Enrolment::leave(const Member& member) {
 }
 
 void Enrolment::add_silent(const Roster::Record& record, Nanos now) {
-  if (members_.with_epoch(record.node.epoch) != nullptr) return;
+  if (const Member* const row = members_.with_epoch(record.node.epoch)) {
+    if (!row->record.is_absent || record.state != Roster::State::kActive) return;
+    members_.remove(row->node.number);
+  }
   wire::ClusterNode node = record.node;
   node.suspect = true;
+  node.fenced = !roster_.missed_by(node.epoch).empty();
   node.keeps = node.counts.disk_on = !record.storage.empty();
   node.counts.disk_id = node.keeps ? record.storage.front() : 0;
   Member& member = members_.add(std::move(node), now);
@@ -197,19 +273,23 @@ void Enrolment::add_silent(const Roster::Record& record, Nanos now) {
 }
 
 void Enrolment::publish() {
+  if (published_ == roster_.changes()) return;
   if (roster_.is_known()) roster_.tidy();
+  published_ = roster_.changes();
   uint64_t digest = 0;
-  bool any_forgotten = false, all_apply = true;
+  bool all_apply = true;
   for (const auto& [epoch, record] : roster_.records()) {
     if (record.state == Roster::State::kReplaced) continue;
     digest += mix(epoch + static_cast<uint64_t>(record.state));
-    any_forgotten |= record.state == Roster::State::kForgotten;
     all_apply &= record.node.version >= 4 ||
                  (record.state == Roster::State::kForgotten && record.storage.empty());
   }
-  digest_.store(digest | 1);
-  any_forgotten_.store(any_forgotten);
-  durable_.store(roster_.is_durable() && roster_.is_known() && all_apply);
+  stores_removals_.store(roster_.is_durable() && roster_.is_known());
+  durable_.store(stores_removals_.load() && all_apply);
+  // Clients take these two only with a new list of nodes.
+  const bool any_forgotten = !roster_.to_defer_for(wire::Missed::kEverything).empty();
+  const bool has_changed = any_forgotten_.exchange(any_forgotten) != any_forgotten;
+  if (digest_.exchange(digest | 1) != (digest | 1) || has_changed) members_.note_change();
 }
 
 // ---- removals ----------------------------------------------------------------------------------
@@ -218,16 +298,14 @@ void Enrolment::describe(wire::Located* located) const {
   located->roster = digest_.load();
   located->any_forgotten = any_forgotten_.load();
   located->durable = durable_.load();
+  located->stores_removals = stores_removals_.load();
 }
 
 Enrolment::Deferring Enrolment::defer(const std::string& tenant, const std::string& digest,
                                       wire::Defer request) {
   const auto lock = members_.lock();
   if (!roster_.error().empty()) return {0, roster_.error()};
-  const auto ticket = roster_.defer(
-      tenant, {random_id().low, digest, request.unpins, false, std::move(request.keys)},
-      std::move(request.members));
-  return {ticket.value_or(0), ticket ? "" : "they have missed the removals of too many namespaces"};
+  return {roster_.defer(tenant, digest, std::move(request))};
 }
 
 std::optional<wire::Deferred> Enrolment::deferred(const Deferring& deferring) const {
@@ -260,18 +338,20 @@ std::vector<std::string> Enrolment::on_read(uint64_t ticket, const Roster::Store
   std::vector<std::string> damaged = roster_.on_read(ticket, stored, rewound);
   for (const auto all = members_.snapshot(); const auto& [number, member] : *all) {
     // A node with an outdated disk is told so at its next join.
-    if (!outdated(std::exchange(member->record.unchecked, {}), true).empty()) {
-      roster_.erase(member->node.epoch);
-      members_.remove(number);
-      continue;
+    if (const auto join = std::exchange(member->record.unchecked, std::nullopt)) {
+      outdated(join->disks, true).empty() ? enrol(*member, &*join) : members_.remove(number);
     }
-    const Roster::Record* const record = roster_.find(member->node.epoch);
-    if (!uses_grpc(*member) && member->node.suspect &&
+    const uint64_t epoch = member->node.epoch;
+    const Roster::Record* const record = roster_.find(epoch);
+    if (!uses_grpc(*member) && member->node.suspect && !roster_.is_absent(epoch) &&
         (record == nullptr || record->state != Roster::State::kActive))
       members_.remove(number);
   }
   for (const auto& [epoch, record] : roster_.records()) {
-    if (record.state == Roster::State::kActive) add_silent(record, now);
+    const bool is_absent = roster_.is_absent(epoch);
+    if (record.state == Roster::State::kActive || is_absent) add_silent(record, now);
+    Member* const member = is_absent ? members_.with_epoch(epoch) : nullptr;
+    if (member != nullptr && !is_running(*member)) unlist(*member);
   }
   std::erase_if(returning_, [&](uint64_t epoch) { return members_.with_epoch(epoch) == nullptr; });
   publish();

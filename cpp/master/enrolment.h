@@ -1,5 +1,6 @@
 // Keeps a master's table of members (members.h) and the durable roster (roster.h) in step. Every
-// active record has a row, if only as a suspect, so that a removal knows whom it needs.
+// active record has a row, if only as a suspect, so that a removal knows whom it needs. So has
+// every absent one, for the operator.
 // Threads: any; each call takes the members' lock, but for those that say that the caller holds it.
 //   No clock in here: `now` is an argument.
 #pragma once
@@ -17,11 +18,14 @@ class Enrolment {
   // Returns null if the node must wait: it was forgotten, and must first learn what it has missed.
   // It also returns null for a node with a copied disk, and then `reply` may say so.
   Member* join(const wire::Join& join, Nanos now, wire::Joined* reply);
-  void store_positions_of_absent();  // Those of running members change too often to be stored.
-  // It sets the reply's `roster`, `recorded` and `missed`.
+  // It fences the members that stay silent, and the leader then marks them as absent.
+  void tick(bool leads, Nanos now);
+  // It sets the reply's fields that concern the roster.
   void on_report(Member& member, const wire::Report& report, wire::Reported* reply);
-  void forget(const Member& member);  // It may come back.
-  void leave(const Member& member);   // Nothing of it can.
+  void mark_absent(Member& member);              // It does nothing unless can_be_owed().
+  bool can_be_owed(const Member& member) const;  // Its removals are stored, and it applies them.
+  void forget(const Member& member);             // It may come back.
+  void leave(const Member& member);              // Nothing of it can.
   const Roster& roster() const { return roster_; }
 
   // ---- removals, as in wire::Located
@@ -45,8 +49,12 @@ class Enrolment {
  private:
   bool may_have_copied_disk(const wire::Join& join, Nanos now, wire::Joined* reply);
   std::vector<uint64_t> outdated(std::span<const DiskHistory> disks, bool is_member) const;
+  const char* lost_removals(const wire::Join& join) const;
   void store_positions(const Member& member);
-  void enrol(Member& member, bool has_joined);
+  void enrol(Member& member, const wire::Join* join);
+  void give_up_address(const Member& before, const Member& member);
+  void spell_out(const Member& member, const wire::Report& report);
+  void unlist(Member& member);
   std::vector<wire::Missed> take_missed(Member& member);
   void add_silent(const Roster::Record& record, Nanos now);
   void publish();
@@ -54,8 +62,9 @@ class Enrolment {
   Members& members_;
   Roster roster_;
   std::set<uint64_t> returning_;  // the epochs of forgotten members whose joins wait
+  uint64_t published_ = 0;        // These are the roster's changes at the last publish().
   std::atomic<uint64_t> digest_{1};
-  std::atomic<bool> any_forgotten_{false}, durable_{false};
+  std::atomic<bool> any_forgotten_{false}, durable_{false}, stores_removals_{false};
 };
 
 }  // namespace kvstore

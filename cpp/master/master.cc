@@ -71,9 +71,16 @@ std::vector<wire::ClusterNode> Master::tick(Nanos now) {
     struck_off.push_back(member.node);
     enrolment.forget(member);
   }
-  enrolment.store_positions_of_absent();
+  enrolment.tick(leadership.state(now).leads, now);
   copies_.tick(now);
+  // A node of wire 1, or one that uses gRPC, does not say which namespaces have blocks.
+  if (std::ranges::all_of(members_.table(),
+                          [](const auto& row) { return row.second->node.version >= 2; })) {
+    for (const std::string& digest : tenancy.end_idle(members_.table(), now))
+      namespaces.end(digest);
+  }
   lock.unlock();
+  demand.end_idle([this](const std::string& digest) { return tenancy.has(digest); }, 0, now);
   for (int i = 0; i < kSweepsPerTick; ++i) index.sweep();
   return struck_off;
 }
@@ -85,7 +92,8 @@ std::vector<MemberStatus> Master::members(Nanos now) const {
   for (const auto& [number, member] : members_.table()) {
     const bool slow = now < member->slow_until || other_masters.find_slow(member->node.epoch, now);
     all.push_back({member->node, member->state, member->reported_at, slow,
-                   now < member->restarts_until, member->revocations_seen});
+                   now < member->restarts_until, member->revocations_seen, member->record.is_absent,
+                   enrolment.can_be_owed(*member)});
     NodeLoad& load = all.back().state.load;
     load.draining = load.draining && !member->node.suspect;
     if (load.spare_bytes != NodeLoad::kUnbounded)
@@ -170,19 +178,24 @@ wire::Reported Master::on_report(const wire::Report& report, std::span<const Str
   reply.knows_versions = state.knows_versions;
 
   lock.lock();
-  reply.known = members_.find(report.node) != nullptr;
+  reply.known = members_.find(report.node) != nullptr && !member->record.is_absent;
   if (!reply.known) return reply;
   if (!was_complete) members_.publish();
   enrolment.on_report(*member, report, &reply);
-  namespaces.on_report(report.node, report.namespaces);
+  tenancy.on_report(*member, report.uses);
+  namespaces.on_report(
+      report, [&](const std::string& digest) { return version < 2 || tenancy.has(digest); });
   reply.news_seen = report.news_seen;
   reply.namespaces = namespaces.changed_since(&reply.news_seen);
   reply.copies = state.leads ? copies_.exchange(*member, report.copies, settled(now), now)
                              : copies_.observe(*member, report.copies);
   // Only the leader counts them. The node passes its count on to the others.
   if (state.leads) member->state.short_blocks = reply.copies.drain.left;
-  tenancy.on_report(*member, report.uses);
-  if (report.leaves) enrolment.leave(*member);
+  if (report.leaves) {
+    enrolment.leave(*member);
+  } else if (report.stops || report.restart.away_for > 0) {
+    enrolment.mark_absent(*member);
+  }
   lock.unlock();
 
   if (version >= 3) relay(report, &reply, now);
@@ -278,6 +291,13 @@ IndexFeed::Applied Master::on_stripes(NodeNumber number, std::span<const StripeD
 }
 
 // ---- the rest ----------------------------------------------------------------------------------
+
+std::shared_ptr<Tenancy::Matches> Master::open_namespace(const std::string& digest,
+                                                         const std::string& record) {
+  const auto lock = members_.lock();
+  namespaces.name(digest, record);
+  return tenancy.open(digest, wire::label_in(record));
+}
 
 wire::Replicating Master::replicate(const wire::Replicate& request, Nanos now) {
   wire::Replicating answer;

@@ -37,6 +37,7 @@ struct MemberStatus {
   bool slow = false;  // as the clients of any master find it
   bool restarting = false;
   std::optional<uint64_t> revocations_seen;
+  bool absent = false, can_be_owed = false;  // These are as in Enrolment.
 };
 
 class Master {
@@ -78,6 +79,9 @@ class Master {
   IndexFeed::Applied on_stripes(NodeNumber number, std::span<const StripeDelta> deltas);
 
   // ---- the rest
+  // A client's namespace does not end while it keeps the result.
+  std::shared_ptr<Tenancy::Matches> open_namespace(const std::string& digest,
+                                                   const std::string& record);
   wire::Replicating replicate(const wire::Replicate& request, Nanos now);
   void set_leadership(uint64_t term, Nanos leads_until, Nanos knows_versions_until, Nanos now);
   std::shared_ptr<Follower> follow() { return feed_.follow(); }

@@ -88,10 +88,11 @@ struct MemberCopies {
 struct MemberRecord {
   std::vector<uint64_t> storage;               // as in wire::Join
   std::map<uint64_t, DiskPosition> positions;  // of its disks, as last reported
-  std::vector<DiskHistory> unchecked;    // It has joined with these before the roster was read.
-  std::weak_ptr<const void> connection;  // It expires when that of the last join ends.
+  std::optional<wire::Join> unchecked;         // It has joined so before the roster was read.
+  std::weak_ptr<const void> connection;        // It expires when that of the last join ends.
   uint64_t changes_seen = 0;
   bool has_changed = false, is_stored = false;
+  bool is_absent = false;          // Clients are not told of it. If it returns, it gets a new row.
   std::set<uint64_t> missed_sent;  // on this connection, and not applied yet
 };
 

@@ -23,14 +23,30 @@ void Namespaces::name(const std::string& digest, const std::string& record) {
   if (Space* const space = find(digest)) space->record = record;
 }
 
-void Namespaces::on_report(NodeNumber node, const std::vector<wire::NamespaceVersion>& reported) {
+void Namespaces::on_report(const wire::Report& report,
+                           const std::function<bool(const std::string&)>& is_live) {
   const std::lock_guard lock(mutex_);
-  for (const wire::NamespaceVersion& each : reported) {
-    Space* const space = find(each.digest);
+  for (const wire::NamespaceVersion& each : report.namespaces) {
+    const bool lives = is_live(each.digest);
+    Space* const space = lives || each.version > 1 ? find(each.digest) : nullptr;
     if (space == nullptr) continue;
-    space->nodes[node] = each.version;
+    if (lives) space->nodes[report.node] = each.version;
     raise(space, each.version);
   }
+  // A node does not report the version of a namespace again that has ended here and is in use anew.
+  for (const wire::NamespaceUse& use : report.uses) {
+    Space* const space = is_live(use.digest) ? find(use.digest) : nullptr;
+    if (space == nullptr) continue;
+    raise(space, 1);
+    space->nodes.try_emplace(report.node, space->version);
+  }
+}
+
+void Namespaces::end(const std::string& digest) {
+  const std::lock_guard lock(mutex_);
+  const auto gone = spaces_.extract(digest);
+  if (gone && gone.mapped().version > 1)
+    spaces_[digest] = {"", gone.mapped().version, gone.mapped().changed, {}};
 }
 
 void Namespaces::forget(NodeNumber node) {

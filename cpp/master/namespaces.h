@@ -1,9 +1,11 @@
 // Which version of each namespace counts in a cluster: the highest that a node has reported, or that a
 // clear has made. A node that is behind learns of it with its next report, and drops what is older.
+// Of a namespace that has ended only the version stays, and only if it was ever cleared.
 // Threads: any.
 #pragma once
 
 #include <cstdint>
+#include <functional>
 #include <map>
 #include <mutex>
 #include <optional>
@@ -26,7 +28,10 @@ class Namespaces {
   };
 
   void name(const std::string& digest, const std::string& record);
-  void on_report(NodeNumber node, const std::vector<wire::NamespaceVersion>& reported);
+  // `is_live` says which namespaces have not ended.
+  void on_report(const wire::Report& report,
+                 const std::function<bool(const std::string&)>& is_live);
+  void end(const std::string& digest);
   void forget(NodeNumber node);
   // What has changed since `seen`, which becomes now.
   std::vector<wire::NamespaceVersion> changed_since(uint64_t* seen) const;
@@ -34,7 +39,7 @@ class Namespaces {
   std::optional<uint32_t> clear(const std::string& digest, uint32_t least);
   uint32_t version(const std::string& digest) const;        // 1 if it is not known
   void raise(const std::string& digest, uint32_t version);  // It was stored elsewhere.
-  std::vector<Known> list() const;
+  std::vector<Known> list() const;                          // It may have some that have ended.
 
  private:
   struct Space {

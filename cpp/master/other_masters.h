@@ -41,10 +41,13 @@ class OtherMasters {
     master.slow = matches.slow;
     master.period = matches.period;
     if (total(matches.demand) >= total(master.demand)) master.demand = matches.demand;
-    for (const wire::MatchCount& count : matches.counts) {
-      Counts& known = master.by_namespace[count.digest];
-      known = {std::max(known.requested, count.requested), std::max(known.hits, count.hits)};
-    }
+    uint64_t requested = 0;
+    for (const wire::MatchCount& count : matches.counts) requested += count.requested;
+    if (requested < master.requested) return;
+    master.requested = requested;
+    master.by_namespace.clear();
+    for (const wire::MatchCount& count : matches.counts)
+      master.by_namespace[count.digest] = {count.requested, count.hits};
   }
 
   // Returns their sums, by the namespaces' digests.
@@ -88,6 +91,7 @@ class OtherMasters {
  private:
   struct Master {
     Nanos heard = 0, period = 0;
+    uint64_t requested = 0;  // in all namespaces
     std::map<std::string, Counts> by_namespace;
     std::vector<uint64_t> slow;  // epochs
     std::vector<wire::SpaceDemand> demand;

@@ -1,23 +1,26 @@
 #include "master/roster.h"
 
 #include <algorithm>
+#include <bit>
 #include <charconv>
 #include <set>
-
-#include "values/system.h"
 
 namespace kvstore {
 namespace {
 
 // A later format takes other prefixes, which this one ignores.
 constexpr std::string_view kRecordPrefix = "members/", kDeferralPrefix = "missed/",
-                           kDiskPrefix = "disks/";
-constexpr size_t kDeferralKeysMin = 16;  // One weighs at least so much, which bounds their number.
-
-constexpr ptrdiff_t kDropsMax = 1024;  // of one tenant: deferrals for all of a namespace
+                           kDiskPrefix = "disks/", kAbsentPrefix = "absent/";
+constexpr const char* kIdKey = "id";
+constexpr size_t kDeferralKeysMin = 64;  // One weighs at least so much, which bounds their number.
+constexpr size_t kDeferralKeysMax = 4096;  // Larger ones are not merged, since etcd bounds a value.
 
 size_t weight_of(const wire::Missed& missed) {
   return missed.all ? 0 : std::max(kDeferralKeysMin, missed.keys.size());
+}
+
+auto heaviest_in(const auto& weights) {
+  return std::ranges::max_element(weights, {}, [](const auto& each) { return each.second; })->first;
 }
 
 std::string key_of(std::string_view prefix, uint64_t name) {
@@ -62,17 +65,38 @@ const Roster::Record* Roster::find(uint64_t epoch) const {
 }
 
 void Roster::activate(Record record) {
+  if (is_durable_ && is_known() && id() == 0) write(kIdKey, key_of("", random_id().low | 1));
   record.state = State::kActive;
+  write(key_of(kAbsentPrefix, record.node.epoch), std::nullopt);
   put(record);
   for (const uint64_t epoch : with_predecessors(record.node.epoch)) {
     if (epoch != record.node.epoch) retire(records_.at(epoch), State::kReplaced);
   }
 }
 
-void Roster::forget(uint64_t epoch) {
-  if (const Record* const record = find(epoch);
-      record != nullptr && record->state == State::kActive)
-    retire(*record, State::kForgotten);
+void Roster::forget(uint64_t epoch, bool as_absent) {
+  const Record* const record = find(epoch);
+  const bool is_active = record != nullptr && record->state == State::kActive;
+  if (!as_absent) write(key_of(kAbsentPrefix, epoch), std::nullopt);
+  if (is_active && as_absent) write(key_of(kAbsentPrefix, epoch), "1");
+  if (is_active) retire(*record, State::kForgotten);
+}
+
+bool Roster::is_absent(uint64_t epoch) const {
+  const Record* const record = find(epoch);
+  return record != nullptr && record->state == State::kForgotten &&
+         values_.contains(key_of(kAbsentPrefix, epoch));
+}
+
+bool Roster::has_storage(uint64_t storage) const {
+  return std::ranges::any_of(records_, [&](const auto& row) {
+    return row.second.state != State::kReplaced && overlap(row.second.storage, {&storage, 1});
+  });
+}
+
+uint64_t Roster::id() const {
+  const auto at = values_.find(kIdKey);
+  return at == values_.end() ? 0 : name_in(at->second, "").value_or(0);
 }
 
 void Roster::retire(Record record, State state) {
@@ -82,7 +106,10 @@ void Roster::retire(Record record, State state) {
   put(record);
 }
 
-void Roster::erase(uint64_t epoch) { write(key_of(kRecordPrefix, epoch), std::nullopt); }
+void Roster::erase(uint64_t epoch) {
+  for (const std::string_view prefix : {kRecordPrefix, kAbsentPrefix})
+    write(key_of(prefix, epoch), std::nullopt);
+}
 
 bool Roster::is_stored(uint64_t epoch) const {
   const Record* const record = find(epoch);
@@ -122,74 +149,124 @@ void Roster::set_position(uint64_t disk, DiskPosition position) {
 
 // ---- missed removals ---------------------------------------------------------------------------
 
-std::vector<uint64_t> Roster::to_defer_for(const std::string& digest) const {
+std::vector<uint64_t> Roster::to_defer_for(const std::string& digest, bool unpins) const {
   std::vector<uint64_t> epochs;
   for (const auto& [epoch, record] : records_) {
     if (record.state == State::kForgotten) epochs.push_back(epoch);
   }
   for (const auto& [name, deferral] : deferrals_) {
-    if (!deferral.missed.all || deferral.missed.unpins || deferral.missed.digest != digest ||
-        unstored_.contains(key_of(kDeferralPrefix, name)))
-      continue;
+    const wire::Missed& missed = deferral.missed;
+    const bool covers = missed.digest == wire::Missed::kEverything ||
+                        (missed.all && missed.digest == digest && (unpins || !missed.unpins));
+    if (!covers || unstored_.contains(key_of(kDeferralPrefix, name))) continue;
     for (const uint64_t epoch : deferral.members) std::erase(epochs, epoch);
   }
   return epochs;
 }
 
-std::optional<uint64_t> Roster::defer(const std::string& tenant, wire::Missed missed,
-                                      std::vector<uint64_t> members) {
-  const auto is_own_drop = [&](const auto& row) {
-    return row.second.missed.all && row.second.tenant == tenant;
-  };
-  if (std::ranges::count_if(deferrals_, is_own_drop) >= kDropsMax) return std::nullopt;
-  std::ranges::sort(members);
-  members.erase(std::ranges::unique(members).begin(), members.end());
-  std::erase_if(members,
-                [&](uint64_t epoch) { return find(epoch) == nullptr || missed.keys.empty(); });
-  put(Deferral{std::move(missed), std::move(members), tenant});
+uint64_t Roster::defer(const std::string& tenant, const std::string& digest, wire::Defer request) {
+  const std::vector<uint64_t> uncovered = to_defer_for(digest, request.unpins);
+  std::vector<uint64_t> members;
+  for (const uint64_t epoch : std::set(request.members.begin(), request.members.end())) {
+    const Record* const record = find(epoch);
+    if (record != nullptr &&
+        (record->state != State::kForgotten || overlap(uncovered, {&epoch, 1})))
+      members.push_back(epoch);
+  }
+  for (std::span left(request.keys); !left.empty();) {
+    const auto keys = left.first(std::min(left.size(), kDeferralKeysMax));
+    left = left.subspan(keys.size());
+    merge({{0, digest, request.unpins, false, {keys.begin(), keys.end()}}, members, tenant});
+  }
   make_room();
   return next_ticket();
 }
 
-// The tenant that takes the most room pays, with its largest namespace. One deferral for all of that
-// then stands for those of the members that have missed at least half as much as any.
-void Roster::make_room() {
-  const auto heaviest = [this](const auto& group_of) {
-    std::map<decltype(group_of(Deferral()).first), size_t> weights;
-    for (const auto& [name, deferral] : deferrals_) {
-      const auto [group, counts] = group_of(deferral);
-      if (counts) weights[group] += weight_of(deferral.missed);
-    }
-    return *std::ranges::max_element(weights, {}, [](const auto& each) { return each.second; });
-  };
-  while (!deferrals_.empty() &&
-         heaviest([](const Deferral&) { return std::pair(0, true); }).second > kMissedKeysMax) {
-    const std::string tenant =
-        heaviest([](const Deferral& each) { return std::pair(each.tenant, true); }).first;
-    const auto space_of = [](const Deferral& each) {
-      return std::pair(each.missed.digest, each.missed.unpins);
-    };
-    const auto space = heaviest([&](const Deferral& each) {
-                         return std::pair(space_of(each), each.tenant == tenant);
-                       }).first;
-    const auto is_its = [&](const Deferral& each) {
-      return !each.missed.all && space_of(each) == space;
-    };
-    std::map<uint64_t, size_t> by_member;
-    size_t most = 0;
-    for (const auto& [name, deferral] : deferrals_) {
-      for (const uint64_t epoch : is_its(deferral) ? deferral.members : std::vector<uint64_t>())
-        most = std::max(most, by_member[epoch] += weight_of(deferral.missed));
-    }
-    std::erase_if(by_member, [&](const auto& each) { return 2 * each.second < most; });
-    if (by_member.empty()) return;  // Only a damaged entry has no members.
-    Deferral whole{{random_id().low, space.first, space.second, true, {}}, {}, tenant};
-    for (const auto& [epoch, weight] : by_member) whole.members.push_back(epoch);
-    put(whole);
-    drop_members([&](const Deferral& each, uint64_t epoch) {
-      return is_its(each) && by_member.contains(epoch);
+bool Roster::defer_all(uint64_t epoch, const std::string& digest, uint64_t name) {
+  put(Deferral{{name, digest, false, true, {}}, {epoch}, ""});
+  if (digest == wire::Missed::kEverything) {
+    drop_members([&](const Deferral& each, uint64_t member) {
+      return member == epoch && each.missed.name != name;
     });
   }
+  return !unstored_.contains(key_of(kDeferralPrefix, name));
+}
+
+// Four deferrals of about one size become one, as in an LSM tree. So the masters read few entries,
+// and write each key only a few times.
+void Roster::merge(Deferral deferral) {
+  const auto kind_of = [](const Deferral& of) {
+    return std::tie(of.missed.digest, of.missed.unpins, of.members, of.tenant);
+  };
+  const auto level_of = [](const Deferral& of) {
+    return (std::bit_width(of.missed.keys.size()) + 1) / 2;
+  };
+  std::vector<uint64_t> merged;
+  for (std::vector<BlockKey>& keys = deferral.missed.keys; keys.size() < kDeferralKeysMax;) {
+    std::vector<const wire::Missed*> alike;
+    for (const auto& [name, other] : deferrals_) {
+      if (level_of(other) == level_of(deferral) && kind_of(other) == kind_of(deferral))
+        alike.push_back(&other.missed);
+    }
+    if (alike.size() < 3) break;
+    for (const wire::Missed* const other : std::span(alike).first(3)) {
+      keys.insert(keys.end(), other->keys.begin(), other->keys.end());
+      merged.push_back(other->name);
+    }
+  }
+  deferral.missed.name = random_id().low;
+  put(deferral);
+  for (const uint64_t name : merged) write(key_of(kDeferralPrefix, name), std::nullopt);
+}
+
+void Roster::make_room() {
+  const auto has_too_many = [this](const auto& owed) {
+    const Record* const record = find(owed.first);
+    const bool is_struck_off =
+        record != nullptr && record->state == State::kForgotten && !is_absent(owed.first);
+    return owed.second > (is_struck_off ? kStruckOffKeysMax : kMissedKeysMax);
+  };
+  while (true) {
+    std::map<uint64_t, size_t> keys, namespaces;  // by member
+    size_t num_namespaces = 0;
+    for (const auto& [name, deferral] : deferrals_) {
+      const size_t whole =
+          deferral.missed.all && deferral.missed.digest.size() == kKeyBytes ? 1 : 0;
+      for (const uint64_t epoch : deferral.members) {
+        keys[epoch] += weight_of(deferral.missed);
+        namespaces[epoch] += whole;
+        num_namespaces += whole;
+      }
+    }
+    if (num_namespaces > kMissedNamespacesMax) {
+      defer_all(heaviest_in(namespaces), wire::Missed::kEverything);
+    } else if (const auto owed = std::ranges::find_if(keys, has_too_many); owed != keys.end()) {
+      coarsen(owed->first);
+    } else {
+      return;
+    }
+  }
+}
+
+// The tenant that takes the most of the member's room pays, with its largest namespace.
+void Roster::coarsen(uint64_t epoch) {
+  using Space = std::pair<std::string, bool>;
+  const auto space_of = [](const Deferral& of) {
+    return Space(of.missed.digest, of.missed.unpins);
+  };
+  std::map<std::string, size_t> by_tenant;
+  std::map<std::string, std::map<Space, size_t>> by_space;
+  for (const auto& [name, deferral] : deferrals_) {
+    if (!overlap(deferral.members, {&epoch, 1})) continue;
+    by_tenant[deferral.tenant] += weight_of(deferral.missed);
+    by_space[deferral.tenant][space_of(deferral)] += weight_of(deferral.missed);
+  }
+  const Space space = heaviest_in(by_space[heaviest_in(by_tenant)]);
+  const uint64_t whole = random_id().low;
+  put(Deferral{{whole, space.first, space.second, true, {}}, {epoch}, ""});
+  drop_members([&](const Deferral& each, uint64_t member) {
+    return member == epoch && each.missed.name != whole && space_of(each) == space;
+  });
 }
 
 std::vector<const wire::Missed*> Roster::missed_by(uint64_t epoch) const {
@@ -221,7 +298,8 @@ void Roster::drop_members(const std::function<bool(const Deferral&, uint64_t)>& 
   for (const Deferral& deferral : changed) put(deferral);
 }
 
-// A replaced record serves only to lead its successor to what it has missed.
+// A replaced record serves only to lead its successor to what it has missed. Another master may
+// have deferred something for it, which shows only in the read that follows its replacement.
 void Roster::tidy() {
   std::set<uint64_t> named;
   for (const auto& [name, deferral] : deferrals_)
@@ -230,8 +308,8 @@ void Roster::tidy() {
   std::vector<uint64_t> needless;
   for (const auto& [epoch, record] : records_) {
     if (record.state == State::kReplaced && !named.contains(epoch)) {
-      needless.push_back(epoch);
-    } else if (record.state != State::kActive) {
+      if (!unstored_.contains(key_of(kRecordPrefix, epoch))) needless.push_back(epoch);
+    } else if (record.state != State::kActive && !is_absent(epoch)) {
       away.emplace_back(record.order, epoch);
     }
   }
@@ -288,6 +366,9 @@ Roster::Writes Roster::take_writes() {
     writes.in_order.emplace_back(*key,
                                  at == values_.end() ? std::nullopt : std::optional(at->second));
   }
+  // The store may take only the first writes, and a deleted entry may have gone into a new one.
+  std::ranges::stable_partition(writes.in_order,
+                                [](const auto& each) { return each.second.has_value(); });
   return writes;
 }
 
@@ -295,20 +376,29 @@ std::vector<std::string> Roster::on_read(uint64_t ticket, const Stored& stored, 
   if (std::erase_if(unstored_, [&](const auto& each) { return each.second <= ticket; }) > 0 ||
       !first_read_)
     ++changes_;
-  std::vector<std::string> gone, damaged;
+  std::vector<std::string> differing, damaged;
   for (const auto& [key, value] : values_) {
-    if (!stored.contains(key) && !unstored_.contains(key)) gone.push_back(key);
+    const auto at = stored.find(key);
+    if (!unstored_.contains(key) && (at == stored.end() || at->second != value))
+      differing.push_back(key);
   }
-  for (const std::string& key : gone)
+  for (const std::string& key : differing)
     rewound ? void(unstored_[key] = next_ticket()) : void(take(key, std::nullopt));
+  std::vector<uint64_t> revived;
   for (const auto& [key, value] : stored) {
-    const auto at = values_.find(key);
-    if (unstored_.contains(key) || (at != values_.end() && at->second == value)) continue;
+    if (unstored_.contains(key) || values_.contains(key)) continue;
     if (!take(key, value)) damaged.push_back(key);
+    for (const std::string_view prefix : {kRecordPrefix, kAbsentPrefix}) {
+      if (const auto epoch = name_in(key, prefix); epoch && rewound && first_read_)
+        revived.push_back(*epoch);
+    }
   }
-  if (!first_read_)
-    first_read_ = std::ranges::count_if(
-        stored, [](const auto& row) { return !row.first.starts_with(kDiskPrefix); });
+  // Such a member has left since the snapshot, or is new at another master, which enrols it again.
+  for (const uint64_t epoch : revived) {
+    write(key_of(kAbsentPrefix, epoch), std::nullopt);
+    if (!unstored_.contains(key_of(kRecordPrefix, epoch))) forget(epoch);
+  }
+  if (!first_read_) first_read_ = records_.size();
   read_ticket_ = std::max(read_ticket_, ticket);
   error_.clear();
   return damaged;

@@ -1,7 +1,12 @@
 // The durable facts about a cluster's members: who they are, and the removals that those have missed
 // that were away. A removal needs every *active* member, and is deferred for the *forgotten* ones.
+// A forgotten member is *absent* at first, which means that operators still see it.
 //
-//   active → struck off or forgotten → forgotten → it returns, or another process has its disk or pool
+//   active → it stops or stays silent → absent → struck off → erased, as the oldest of too many
+//
+// It is active again when it returns, or replaced when another process has its disk or pool. What it
+// is owed is bounded, and grows coarser: keys, then whole namespaces, then everything. Disks remember
+// the roster's id, so that they begin empty if it has erased their record.
 //
 // A member is known by its epoch, and its successor by a disk or pool that they share. The roster is a
 // set of keys and values, which kvstore/master/leadership.py stores:
@@ -17,6 +22,7 @@
 #include <map>
 #include <optional>
 
+#include "values/system.h"
 #include "wire/sockets.h"
 #include "wire/wire_cluster.h"
 
@@ -24,8 +30,11 @@ namespace kvstore {
 
 class Roster {
  public:
-  static constexpr size_t kAwayMax = 256;          // records that are not active; the oldest go
-  static constexpr size_t kMissedKeysMax = 16384;  // Beyond this, a member drops a whole namespace.
+  static constexpr size_t kAwayMax = 256;  // records that are not active; the oldest go
+  // A member that is owed more keys drops a whole namespace. The second bound holds once it is struck off.
+  static constexpr size_t kMissedKeysMax = 131072, kStruckOffKeysMax = 16384;
+  // If more namespaces are owed in all, the member that is owed the most of them begins empty.
+  static constexpr size_t kMissedNamespacesMax = 256;
   static constexpr size_t kDisksMax =
       4096;  // positions; those that have not changed for longest go
 
@@ -45,11 +54,14 @@ class Roster {
   const std::map<uint64_t, Record>& records() const { return records_; }  // by epoch
   const Record* find(uint64_t epoch) const;
   uint64_t changes() const { return changes_; }
+  uint64_t id() const;  // It is zero unless the roster is durable and has been read.
 
   void activate(Record record);  // It replaces the records with which it shares storage.
-  void forget(uint64_t epoch);
-  void erase(uint64_t epoch);            // Nothing of it can come back.
-  bool is_stored(uint64_t epoch) const;  // as active; all that it has missed has then been read
+  void forget(uint64_t epoch, bool as_absent = false);
+  bool is_absent(uint64_t epoch) const;
+  bool has_storage(uint64_t storage) const;  // Removals reach it, or are deferred for it.
+  void erase(uint64_t epoch);                // Nothing of it can come back.
+  bool is_stored(uint64_t epoch) const;      // as active; all that it has missed has then been read
 
   // ---- the latest position of each disk (values/disk_history.h)
   // It outlives the member's record, since a copy of the disk may come at any time.
@@ -57,10 +69,12 @@ class Roster {
   void set_position(uint64_t disk, DiskPosition position);
 
   // ---- missed removals
-  std::vector<uint64_t> to_defer_for(const std::string& digest) const;
-  // Returns a ticket for has_read(), or nothing if there is no room.
-  std::optional<uint64_t> defer(const std::string& tenant, wire::Missed missed,
-                                std::vector<uint64_t> members);
+  // Returns the forgotten members that will not drop this namespace, or end its pins, anyway.
+  std::vector<uint64_t> to_defer_for(const std::string& digest, bool unpins = false) const;
+  // Returns a ticket for has_read().
+  uint64_t defer(const std::string& tenant, const std::string& digest, wire::Defer request);
+  // The member is to drop all blocks of a digest as in wire::Missed. Returns whether that is stored.
+  bool defer_all(uint64_t epoch, const std::string& digest, uint64_t name = random_id().low);
   std::vector<const wire::Missed*> missed_by(uint64_t epoch) const;  // and by its predecessors
   void on_applied(uint64_t epoch, std::span<const uint64_t> names);
 
@@ -108,6 +122,8 @@ class Roster {
   void retire(Record record, State state);
   std::vector<uint64_t> with_predecessors(uint64_t epoch) const;
   void drop_members(const std::function<bool(const Deferral&, uint64_t)>& drops);
+  void merge(Deferral deferral);
+  void coarsen(uint64_t epoch);
   void make_room();
 
   Stored values_;  // with the changes that are not stored yet

@@ -87,7 +87,8 @@ void find_writers(Master& master, wire::Locate* message, wire::Located* located)
 }
 
 Outcome locate(Master& master, const std::string& digest, const std::string& tenant,
-               wire::Locate message, Tenancy::Matches& matches, Demand::Space& space, Nanos now) {
+               wire::Locate message, Tenancy::Matches& matches, Demand::Space& space,
+               uint16_t version, Nanos now) {
   if (!message.groups.empty() && !fits_message(message.keys, message.groups))
     return refused("a match of groups that is none");
   master.note_slow(message.slow, now);
@@ -124,7 +125,9 @@ Outcome locate(Master& master, const std::string& digest, const std::string& ten
                        : master.enrolment.describe(&located);
   const bool changed = located.map_version != message.map_version;
   if (changed || message.wants_states) {
-    const std::vector<MemberStatus> members = master.members(now);
+    std::vector<MemberStatus> members = master.members(now);
+    // An older client defers no removal, and so must still fail at an absent member.
+    if (version >= 4) std::erase_if(members, std::mem_fn(&MemberStatus::absent));
     if (changed) located.nodes = nodes_of(members);
     located.states = states_of(members);
   }
@@ -177,7 +180,7 @@ class MasterService final : public Service {
         digest_(std::move(digest)),
         tenant_(hello.tenant),
         owner_(wire::label_in(hello.record).tenant.substr(0, wire::kPromptTenantBytesMax)),
-        matches_(master_->tenancy.open(digest_, wire::label_in(hello.record))),
+        matches_(master_->open_namespace(digest_, hello.record)),
         space_(master_->demand.open(digest_, hello.record)),
         demand_(master_->demand.recorder, tenant_,
                 [this] { return master_->read_demand(false, monotonic_now(), tenant_); }) {}
@@ -190,7 +193,8 @@ class MasterService final : public Service {
     switch (header.type) {
       case wire::Type::kLocate:
         return with(wire::decode<wire::Locate>(body, header.version), [&](wire::Locate message) {
-          return locate(*master_, digest_, owner_, std::move(message), *matches_, *space_, now);
+          return locate(*master_, digest_, owner_, std::move(message), *matches_, *space_,
+                        header.version, now);
         });
       case wire::Type::kExplain:
         return with(wire::decode<wire::Explain>(body, header.version),
@@ -330,7 +334,6 @@ class MasterService final : public Service {
 
 OpenService serve_master(std::shared_ptr<Master> master) {
   return [master = std::move(master)](const std::string& digest, const wire::Hello& hello, bool) {
-    master->namespaces.name(digest, hello.record);
     return std::make_unique<MasterService>(master, digest, hello);
   };
 }

@@ -1,15 +1,23 @@
 #include "master/tenancy.h"
 
+#include <algorithm>
 #include <utility>
 
+#include "values/timing.h"
 #include "wire/wire_cluster.h"
 
 namespace kvstore {
+namespace {
+
+bool has_any_block(const wire::NamespaceUse& use) { return use.blocks > 0 || use.use.ssd > 0; }
+
+}  // namespace
 
 Tenancy::Space* Tenancy::find(const std::string& digest, const wire::Label& label) {
   if (spaces_.size() >= wire::kNamespacesMax && !spaces_.contains(digest)) return nullptr;
   Space& space = spaces_[digest];
   space.sum.digest = digest;
+  space.idle_since = kNever;
   if (space.sum.label == wire::Label{}) space.sum.label = label;
   return &space;
 }
@@ -19,6 +27,39 @@ std::shared_ptr<Tenancy::Matches> Tenancy::open(const std::string& digest,
   const std::lock_guard lock(mutex_);
   const Space* const space = find(digest, label);
   return space == nullptr ? std::make_shared<Matches>() : space->matches;
+}
+
+bool Tenancy::has(const std::string& digest) const {
+  const std::lock_guard lock(mutex_);
+  return spaces_.contains(digest);
+}
+
+// The blocks of a silent or restarting member are in no sum, but an operator may want to clear them.
+std::vector<std::string> Tenancy::end_idle(const MemberTable& members, Nanos now) {
+  std::vector<std::string> ended;
+  const std::lock_guard lock(mutex_);
+  for (auto& [digest, space] : spaces_) {
+    const bool lives = space.matches.use_count() > 1 || has_any_block(space.sum);
+    space.idle_since = lives ? kNever : std::min(space.idle_since, now);
+    if (lives || now - space.idle_since < timing.idle_namespace) continue;
+    space.idle_since = now;
+    const auto holds = [&name = digest](const auto& row) {
+      const auto at = row.second->uses.by_namespace.find(name);
+      return at != row.second->uses.by_namespace.end() &&
+             (has_any_block(at->second) || row.second->copies.restoring);
+    };
+    if (std::ranges::none_of(members, holds)) ended.push_back(digest);
+  }
+  for (const std::string& digest : ended) {
+    for (const auto& [number, member] : members) {
+      const auto use = member->uses.by_namespace.extract(digest);
+      if (use && member->uses.counted) count(use.mapped(), false);
+    }
+    const auto matches = spaces_.extract(digest).mapped().matches;
+    ended_.requested += matches->requested.load();
+    ended_.hits += matches->hits.load();
+  }
+  return ended;
 }
 
 void Tenancy::count(const wire::NamespaceUse& use, bool adds) {
@@ -46,6 +87,8 @@ void Tenancy::on_report(Member& member, std::span<const wire::NamespaceUse> uses
   if (uses.empty()) return;
   const std::lock_guard lock(mutex_);
   for (const wire::NamespaceUse& use : uses) {
+    // A node that joins also reports the namespaces that have ended.
+    if (!has_any_block(use) && !member.copies.restoring && !spaces_.contains(use.digest)) continue;
     Space* const space = find(use.digest, use.label);
     if (space == nullptr) continue;
     const auto [known, is_new] = member.uses.by_namespace.try_emplace(use.digest);
@@ -94,6 +137,7 @@ std::vector<Tenancy::Summary> Tenancy::list() const {
 std::vector<wire::MatchCount> Tenancy::match_counts() const {
   const std::lock_guard lock(mutex_);
   std::vector<wire::MatchCount> all;
+  if (ended_.requested > 0) all.push_back(ended_);
   for (const auto& [digest, space] : spaces_) {
     const uint64_t hits = space.matches->hits.load();  // It is read first, since it is raised last.
     const uint64_t requested = space.matches->requested.load();

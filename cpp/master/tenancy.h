@@ -24,7 +24,11 @@ class Tenancy {
   };
   std::shared_ptr<Matches> open(const std::string& digest, const wire::Label& label);
 
-  // REQUIRES (both): the members' lock is held.
+  bool has(const std::string& digest) const;  // The namespace has not ended.
+
+  // REQUIRES (these three): the members' lock is held.
+  // Ends the namespaces that have had no blocks and no clients for a while, and returns them.
+  std::vector<std::string> end_idle(const MemberTable& members, Nanos now);
   void on_report(Member& member, std::span<const wire::NamespaceUse> uses);
   void set_counted(Member& member, bool counted);
 
@@ -44,6 +48,7 @@ class Tenancy {
   struct Space {
     wire::NamespaceUse sum;
     std::shared_ptr<Matches> matches = std::make_shared<Matches>();
+    Nanos idle_since = kNever;
   };
   // REQUIRES (all): mutex_ held.
   Space* find(const std::string& digest, const wire::Label& label);  // null: there are too many
@@ -54,6 +59,7 @@ class Tenancy {
   std::map<std::string, Space> spaces_;
   std::map<std::string, wire::Use> tenants_;
   uint64_t capacity_bytes_ = 0;
+  wire::MatchCount ended_{wire::kEndedSpaces};
   std::optional<std::vector<wire::Quota>> quotas_;
 };
 

@@ -69,7 +69,8 @@ class Membership::MasterLink {
     const auto join = reporter_.on_connected(link->welcome().epoch, link->version(),
                                              options_.advertise.empty()
                                                  ? advertise(options_.listen, link->own_ip())
-                                                 : Advertised{options_.advertise});
+                                                 : Advertised{options_.advertise},
+                                             monotonic_now());
     if (!join) return nullptr;
     wire::Joined joined;
     if (link->ask(*join, &joined, within(timing.join)) != Io::kDone) {

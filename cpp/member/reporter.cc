@@ -49,7 +49,7 @@ Reporter::Reporter(Agent& agent, size_t index, Address master)
 // ---- joining -----------------------------------------------------------------------------------
 
 std::optional<wire::Join> Reporter::on_connected(uint64_t master_epoch, uint16_t version,
-                                                 Advertised advertised) {
+                                                 Advertised advertised, Nanos now) {
   if (!agent_.orders.on_connect(index_, master_epoch)) {
     agent_.lease.drop(index_);
     return std::nullopt;
@@ -73,6 +73,7 @@ std::optional<wire::Join> Reporter::on_connected(uint64_t master_epoch, uint16_t
     join.disks = node_.tier()->histories();
   }
   if (node_.keeps_pool()) join.storage.push_back(node_.pool_id());
+  agent_.restoration.describe(&join, now);
   return join;
 }
 
@@ -177,7 +178,8 @@ void Reporter::begin_round(Nanos now) {
       urgent || now - replied_at_ > (sent.version >= 2 ? timing.orders_poll : timing.heartbeat) ||
       agent_.orders.busy(index_) || delta.drain != drain_reported_ || !delta.done.empty() ||
       !delta.hot.empty() || delta.survey != 0 ||
-      (sent.version >= 4 && (!delta.used.empty() || delta.uses_lost)) || !applied.empty();
+      (sent.version >= 4 && (!delta.used.empty() || delta.uses_lost)) || !applied.empty() ||
+      node_.stale_mark().is_pending();
   const auto namespaces = node_.blocks().namespaces.all_if_changed(&sent.namespaces_reported);
   std::vector<wire::Prompt> prompts;
   if (agent_.orders.follows(index_)) prompts = agent_.matches.take_prompts();
@@ -211,7 +213,7 @@ void Reporter::describe(wire::Report* report, Nanos now) const {
                    node_.replication().copied_bytes(),
                    agent_.orders.short_blocks(),
                    tier_.capacity_bytes,
-                   tier_.devices_off};
+                   tier_.devices_off + static_cast<uint32_t>(node_.dead_disks().size())};
   const PlannedOrder& planned = node_.blocks().planned;
   const bool by_lru = planned.on() && !takes_plans();
   report->policy = static_cast<uint8_t>(by_lru ? PolicyKind::kLru : node_.policy());
@@ -219,6 +221,7 @@ void Reporter::describe(wire::Report* report, Nanos now) const {
   report->gain_ppm = planned.gain_ppm();
   report->news_seen = connection_.versions_seen;
   report->revocations_seen = connection_.revocations_seen;
+  report->stale_mark = agent_.restoration.stale_mark();
   if (node_.tier() != nullptr) report->disks = node_.tier()->histories();
   for (DiskHistory& disk : report->disks) disk.runs = {disk.runs.back()};
 }
@@ -231,6 +234,7 @@ wire::Report Reporter::last_report(bool stays, Nanos now) {
   last.copies.drains_all = node_.replication().drain().scope == Replicas::Scope::kAll;
   last.restart.away_for = node_.away_for();
   last.leaves = !stays;
+  last.stops = true;
   for (uint32_t stripe = 0; stays && stripe < kStripes; ++stripe)
     last.stripes.push_back({stripe, true, true, {}, {}});
   return last;
@@ -299,8 +303,9 @@ bool Reporter::on_reply(wire::Reported reply, Nanos now) {
   sent.versions_seen = reply.news_seen;
   apply(reply.namespaces, reply.missed, now);
   if (reply.roster != 0) node_.replication().roster.store(reply.roster);
-  bool has_work = agent_.restoration.on_reply(
-      sent.version >= 4 ? reply.recorded : reply.knows_versions, dial(), now);
+  bool has_work = agent_.restoration.on_enrolled(reply, now);
+  has_work |= agent_.restoration.on_reply(sent.version >= 4 ? reply.recorded : reply.knows_versions,
+                                          dial(), now);
   if (reply.has_quotas) {
     Quotas::Uses own;
     for (const wire::NamespaceUse& each : sent.uses_reported) {

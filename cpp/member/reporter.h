@@ -26,7 +26,7 @@ class Reporter {
   bool has_other_addresses() const { return addresses_.size() > 1; }
   // Returns nothing if another reporter serves this master.
   std::optional<wire::Join> on_connected(uint64_t master_epoch, uint16_t version,
-                                         Advertised advertised);
+                                         Advertised advertised, Nanos now);
   // Returns why the master has not let the node in, or nothing.
   std::string on_joined(const wire::Joined& joined, Nanos now);
 

@@ -37,6 +37,7 @@ bool Restoration::on_missed(std::span<const wire::Missed> missed, Nanos now) {
 
 void Restoration::apply(const wire::Missed& missed, Nanos now) {
   Blocks& blocks = node_.blocks();
+  if (missed.digest.size() != kKeyBytes) return begin_empty(missed.digest != wire::Missed::kDisks);
   const Namespace* const space = blocks.namespaces.find(missed.digest);
   if (space == nullptr) return;
   const RoomChange change(node_);
@@ -60,6 +61,53 @@ void Restoration::apply(const wire::Missed& missed, Nanos now) {
           {"why", "this node has missed more of its removals than a master keeps"}});
   }
   node_.room_freed();
+}
+
+void Restoration::begin_empty(bool with_memory) {
+  const RoomChange change(node_);
+  Blocks& blocks = node_.blocks();
+  size_t dropped = blocks.tier_index.erase_all();
+  if (with_memory) {
+    dropped += node_.inheritance().drop();
+    for (const Namespace* const space : blocks.namespaces.all()) {
+      if (space->blocks.load() > 0 || space->ssd_bytes.load() > 0)
+        dropped += blocks.table.remove_all(*space);
+    }
+  }
+  node_.room_freed();
+  if (dropped == 0) return;
+  log_("warning", with_memory ? "node begins empty" : "ssd begins empty",
+       {{"blocks", std::to_string(dropped)},
+        {"why", "it may have missed removals that no master has kept"}});
+}
+
+bool Restoration::on_enrolled(const wire::Reported& reply, Nanos now) {
+  StaleMark& mark = node_.stale_mark();
+  if (reply.stale_mark != 0) mark.on_stored(reply.stale_mark);
+  if (reply.roster_id == 0) return false;
+  mark.is_possible.store(true);
+  const std::lock_guard lock(mutex_);
+  enrolled_at_ = now;
+  if (std::exchange(roster_id_, reply.roster_id) != reply.roster_id && node_.tier() != nullptr)
+    node_.tier()->remember_roster(roster_id_);
+  const uint64_t name = mark.name();
+  return std::exchange(mark_seen_, name) != name;
+}
+
+// While one master has the node as a member, another that lacks its record is only late.
+void Restoration::describe(wire::Join* join, Nanos now) const {
+  const std::lock_guard lock(mutex_);
+  if (roster_id_ == 0) return;
+  for (DiskHistory& disk : join->disks) disk.roster_id = 0;
+  if (now - enrolled_at_ > timing.absence) join->roster_id = roster_id_;
+}
+
+uint64_t Restoration::stale_mark() {
+  const uint64_t name = node_.stale_mark().name();
+  if (name == 0) return 0;
+  const std::lock_guard lock(mutex_);
+  durable_.try_emplace(name, false);
+  return name;
 }
 
 bool Restoration::on_reply(bool caught_up, const Address& master, Nanos now) {
@@ -95,10 +143,16 @@ Nanos Restoration::advance(Nanos now) {
   }
   if (round_.load() == 0) round_.store(node_.report_rounds().next());
 
+  const bool has_mark = node_.stale_mark().name() != 0;
+  const bool mark_ends = has_mark && node_.tier()->wait_durable(now + timing.join_again);
   std::unique_lock lock(mutex_);
+  if (mark_ends) undurable_.push_back({node_.stale_mark().end(), {}, false, false, {}});
   const std::vector<wire::Missed> applied = undurable_;
+  for (wire::Missed& missed : undurable_)
+    missed.unpins = false;  // A later try would end later pins.
   lock.unlock();
-  if (applied.empty()) return kNever;
+  const Nanos next = has_mark ? now + timing.join_again : kNever;
+  if (applied.empty()) return next;
   for (const wire::Missed& missed : applied) {
     if (missed.unpins) apply(missed, now);
   }
@@ -108,7 +162,7 @@ Nanos Restoration::advance(Nanos now) {
   for (const wire::Missed& missed : applied) durable_[missed.name] = true;
   undurable_.erase(undurable_.begin(), undurable_.begin() + std::ssize(applied));
   node_.report_rounds().wake();
-  return kNever;
+  return next;
 }
 
 void Restoration::on_outdated(std::span<const uint64_t> disks) {

@@ -23,6 +23,10 @@ class Restoration {
   bool on_missed(std::span<const wire::Missed> missed, Nanos now);
   // With `caught_up`, the master has sent every clear and removal that the node has missed.
   bool on_reply(bool caught_up, const Address& master, Nanos now);
+  // It comes before on_reply(), and also returns true if advance() has work.
+  bool on_enrolled(const wire::Reported& reply, Nanos now);
+  void describe(wire::Join* join, Nanos now) const;  // It says which roster should know the node.
+  uint64_t stale_mark();     // It is for a report. This process does not apply its own mark.
   Nanos advance(Nanos now);  // It may take long, and returns when to call it again.
 
   // A master has found these disks to be outdated copies, by their ids. The node must stop.
@@ -34,6 +38,7 @@ class Restoration {
 
  private:
   void apply(const wire::Missed& missed, Nanos now);
+  void begin_empty(bool with_memory);
 
   Node& node_;
   const LogEvent log_;
@@ -45,7 +50,8 @@ class Restoration {
   // Guarded by mutex_.
   std::map<uint64_t, bool> durable_;  // by the names of missed removals
   std::vector<wire::Missed> undurable_;
-  Nanos warned_at_ = 0;
+  uint64_t roster_id_ = 0, mark_seen_ = 0;
+  Nanos warned_at_ = 0, enrolled_at_ = 0;
   std::vector<size_t> outdated_;
 };
 

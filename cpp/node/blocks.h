@@ -7,6 +7,7 @@
 #include "node/options.h"
 #include "node/replicas.h"
 #include "node/scrubber.h"
+#include "node/timed_pins.h"
 #include "node/verdicts.h"
 #include "transfer/transport.h"
 
@@ -50,6 +51,7 @@ class Blocks {
   Victims victims{stripes, clock, order, quotas, planned};
   Verdicts verdicts{stripes, namespaces, planned, tier_index};
   BlockTable table;
+  TimedPins timed_pins{table, segment_.bytes()};
   NamedChains chains;
   Evictor evictor;
   Replicas replicas;

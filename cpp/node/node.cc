@@ -61,6 +61,7 @@ std::shared_ptr<Node> Node::open(const NodeOptions& options, std::string* error,
 Node::Node(std::unique_ptr<Segment> segment, std::unique_ptr<Tier> tier, const NodeOptions& options,
            std::unique_ptr<Manifest> kept)
     : ssd_wait_(std::max(timing.ssd_promote, options.timeout_ns / 4 * 3)),
+      dead_disks_(options.dead_disks),
       segment_(std::move(segment)),
       tier_(std::move(tier)),
       pool_(*segment_),
@@ -146,6 +147,19 @@ uint32_t Node::clear(Namespace& space, uint32_t to) {
   const uint32_t version = blocks_.table.clear(space, to);
   room_freed();
   return version;
+}
+
+// The masters know when a dead disk returns that it has been away.
+bool Node::make_removals_last(Nanos patience) {
+  if (tier_ == nullptr) return dead_disks_.empty() || stale_mark_.is_possible.load();
+  if (!stale_mark_.is_possible.load())
+    return tier_->wait_durable(monotonic_now() + kJournalTimeout);
+  const Nanos turn = (patience > 0 ? std::min(patience, kJournalTimeout) : kJournalTimeout) / 3;
+  for (int i = 0; i < 3 && !stale_mark_.is_stored(); ++i) {
+    if (tier_->wait_durable(monotonic_now() + turn)) return true;
+    stale_mark_.want();
+  }
+  return stale_mark_.is_stored();
 }
 
 // Every reply to a put and every report carries it, so it is worked out once a millisecond. Its
@@ -348,11 +362,22 @@ void Node::sweep_cleared() {
   room_.notify_all();  // for settle()
 }
 
+void Node::end_expired(Nanos now) try {
+  if (blocks_.timed_pins.end_expired(now)) room_freed();
+  const auto has_blocks = [this](const std::string& digest) {
+    const Namespace* const space = blocks_.namespaces.find(digest);
+    return space != nullptr && (space->blocks.load() > 0 || space->ssd_bytes.load() > 0);
+  };
+  demand_.end_idle(has_blocks, timing.idle_namespace, now);
+} catch (const std::bad_alloc&) {  // NOLINT(bugprone-empty-catch): the next round tries again.
+}
+
 void Node::scrub_in_background() {
   std::unique_lock lock(mutex_);
   while (!scrub_.wait_for(lock, kScrubPause, [this] { return stopping_; })) {
     lock.unlock();
     sweep_cleared();
+    end_expired(monotonic_now());
 #ifndef __SANITIZE_THREAD__  // it looks at memory that others may write, and then forgets it
     blocks_.scrubber.scrub(kScrubBytes, kScrubBlocks);
 #endif
@@ -379,6 +404,8 @@ bool RoomWait::useless(uint64_t own) {
   const auto [granted, lapse] = node_.look_for_room(now);
   const bool writing = node_.blocks_.tier_index.behind();
   const bool changing = beginning || node_.num_changes_.load() > 0 || node_.populating() || writing;
+  if (!changing && node_.frees() == frees_ && node_.blocks_.timed_pins.end_soft(nullptr))
+    node_.room_freed();
   holds(own);
   const std::lock_guard lock(node_.mutex_);
   if (!changing && lapse == kNever && granted <= node_.granted_to_waiting_ &&

@@ -2,7 +2,7 @@
 // decided, is decided in pool, blocks and session.
 //
 // Threads: any. Its own: one populates the memory, one evicts in the background, one scrubs and
-//   sweeps after a clear, one frees the slots of a kept pool's clients, one works out the curve of hit ratios, and the copier's help with copies.
+//   ends what has expired or was cleared, one frees the slots of a kept pool's clients, one works out the curve of hit ratios, and the copier's help with copies.
 // Owns: everything below it. It outlives its stores; a view keeps it alive.
 #pragma once
 
@@ -16,6 +16,7 @@
 #include "node/replication.h"
 #include "node/session.h"
 #include "node/ssd_tier.h"
+#include "node/stale_mark.h"
 #include "values/upsert_counter.h"
 
 namespace kvstore {
@@ -41,6 +42,10 @@ class Node {
   Tier* tier() { return tier_.get(); }  // It may be null, as may the next two.
   SsdTier* ssd_tier() { return dynamic_cast<SsdTier*>(tier_.get()); }
   Disks* ssd() { return ssd_tier() == nullptr ? nullptr : &ssd_tier()->disks(); }
+  const std::vector<std::string>& dead_disks() const { return dead_disks_; }  // as in NodeOptions
+  StaleMark& stale_mark() { return stale_mark_; }
+  // Returns whether a restart cannot undo the removals so far. Their caller has so much `patience`.
+  bool make_removals_last(Nanos patience);
   Promoter& promoter() { return promoter_; }
   Segment& segment() { return *segment_; }
   Pool& pool() { return pool_; }
@@ -114,11 +119,14 @@ class Node {
   void stop_growing(std::string why);
   void evict_in_background();
   void sweep_cleared();
+  void end_expired(Nanos now);
   void scrub_in_background();
   void wake_evictor();
   std::vector<std::shared_ptr<Session>> sessions();
 
   const Nanos ssd_wait_;
+  const std::vector<std::string> dead_disks_;
+  StaleMark stale_mark_;
   std::unique_ptr<Segment> segment_;
   std::unique_ptr<Tier> tier_;
   Pool pool_;

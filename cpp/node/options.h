@@ -31,7 +31,8 @@ struct NodeOptions {
   Nanos keep_pool_ns = 0;  // The pool can be handed to a process that starts within this time.
   // The memory and the manifest of the last process's pool, or none. The node closes them.
   std::vector<int> kept_pool;
-  bool threads = true;  // A simulation has none, and calls Node::step() instead.
+  std::vector<std::string> dead_disks;  // If all of `ssd` have failed at the start, it says why.
+  bool threads = true;                  // A simulation has none, and calls Node::step() instead.
 
   void fields(auto& c) {
     c("dram_bytes", dram_bytes)("lock_memory", lock_memory)("grow", grow);

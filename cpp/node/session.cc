@@ -449,6 +449,7 @@ bool Session::pin(const BlockKey& key, bool keep) {
 }
 
 void Session::forget_pins(const BlockKey& key) {
+  blocks_.timed_pins.unpin(pin_owner_, key);
   const std::lock_guard lock(mutex_);
   pins_.erase(key);
 }
@@ -465,6 +466,7 @@ bool Session::unpin(const BlockKey& key, bool or_kept, bool* was_kept) {
       return unpinned;
     }
   }
+  if (const auto timed = blocks_.timed_pins.unpin(pin_owner_, key)) return *timed;
   const bool ended = or_kept && blocks_.table.keep(key, space_, false);
   if (was_kept != nullptr) *was_kept = ended;
   return ended;

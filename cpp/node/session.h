@@ -104,8 +104,11 @@ class Session {
   std::shared_ptr<LeaseBatch> find_ticket(const Id& ticket);
   std::shared_ptr<LeaseBatch> adopt(Session& issuer, LeaseBatch& batch, Nanos now);
 
-  // ---- pins: they end with the session, unless they are to be kept
+  // ---- pins: they end with the session, unless they are to be kept or have a deadline
   bool pin(const BlockKey& key, bool keep);
+  bool pin_until(const BlockKey& key, Nanos deadline, bool soft) {
+    return blocks_.timed_pins.pin(pin_owner_, key, space_, deadline, soft);
+  }
   // Ends one of this session's pins. If it has not pinned the key, `or_kept` ends the kept pin.
   bool unpin(const BlockKey& key, bool or_kept = true, bool* was_kept = nullptr);
   void forget_pins(
@@ -163,6 +166,7 @@ class Session {
   SessionLimits& limits_;
   const uint64_t part_bytes_;
   const PartSizeId part_size_;
+  const uint64_t pin_owner_ = blocks_.timed_pins.new_owner();
   mutable std::mutex mutex_;
   // Guarded by mutex_.
   std::unordered_map<uint64_t, std::shared_ptr<GrantBatch>>

@@ -136,7 +136,7 @@ std::vector<DiskHistory> SsdTier::histories() const {
   std::vector<DiskHistory> all;
   for (const auto& [disk, runs] : disks_->runs()) {
     if (auto durable = runs.durable(); !durable.empty())
-      all.push_back({disk_ids[disk], std::move(durable)});
+      all.push_back({disk_ids[disk], std::move(durable), runs.roster_id()});
   }
   return all;
 }

@@ -58,6 +58,9 @@ class SsdTier final : public Tier {
   void begin_run() override;
   void wait_run_durable(Nanos deadline) override;
   std::vector<DiskHistory> histories() const override;
+  void remember_roster(uint64_t id) override {
+    disks_->note(DiskRuns::kRosterKey, journal_text(id));
+  }
   void persist(const Namespace& space, Change change) override;
   bool wait_durable(Nanos deadline) override { return disks_->wait_journaled(deadline); }
   void hold_back();

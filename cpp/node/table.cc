@@ -263,12 +263,14 @@ bool BlockTable::begin_pin(const LockedStripe& stripe, uint32_t id, const Namesp
   return true;
 }
 
-bool BlockTable::pin(const BlockKey& key, const Namespace& space, uint64_t* generation) {
+bool BlockTable::pin(const BlockKey& key, const Namespace& space, uint64_t* generation,
+                     uint64_t* bytes) {
   const auto [stripe, id] = stripes_.find(stripes_.name(key, space));
   if (id == kNotHere || stripe->entry(id).num_pins == UINT16_MAX) return false;
   if (!begin_pin(stripe, id, space, false)) return false;
   ++stripe->entry(id).num_pins;
   if (generation != nullptr) *generation = stripe->header(id).generation.load();
+  if (bytes != nullptr) *bytes = stripe->header(id).length;
   return true;
 }
 

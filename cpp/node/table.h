@@ -87,7 +87,8 @@ class BlockTable {
   void release(EntryRef ref);
 
   // Pins are counted. A session names the block's generation, since the key may be put again.
-  bool pin(const BlockKey& key, const Namespace& space, uint64_t* generation = nullptr);
+  bool pin(const BlockKey& key, const Namespace& space, uint64_t* generation = nullptr,
+           uint64_t* bytes = nullptr);
   bool unpin(const BlockKey& key, const Namespace& space, uint64_t generation = 0);
   // Sets or ends the one pin that belongs to no session. Returns false if the block is not in DRAM,
   // the pin is refused, or there was none to end. A `moved` pin has come with a copy.

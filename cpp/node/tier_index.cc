@@ -72,6 +72,19 @@ bool TierIndex::erase(const LockedStripe& stripe, const BlockName& name) {
   return true;
 }
 
+size_t TierIndex::erase_all() {
+  size_t erased = 0;
+  for (uint32_t number = 0; number < kStripes; ++number) {
+    scan(number, nullptr, [&](const LockedStripe& stripe, const TierBlock& block) {
+      const BlockName name = name_of(block.record);
+      if (!erase(stripe, name)) return;
+      ++erased;
+      if (stripe->find(name) == kNotHere) log_.add(stripe, name.key, name.space, TierKind::kNone);
+    });
+  }
+  return erased;
+}
+
 void TierIndex::erase_if_cleared(const LockedStripe& stripe, const TierBlock& block) {
   const BlockName name = name_of(block.record);
   if (block.record.version >= name.space.version.load()) return;

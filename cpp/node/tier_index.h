@@ -32,6 +32,7 @@ class TierIndex {
   void commit(const LockedStripe& stripe, const BlockName& name, TierRef ref, BlockRecord record,
               bool rewrite);
   bool erase(const LockedStripe& stripe, const BlockName& name);  // also from an offline device
+  size_t erase_all();  // Returns how many blocks it has erased. Their copies in DRAM stay.
   void erase_if_cleared(const LockedStripe& stripe, const TierBlock& block);
   bool has_restored_replicas() const { return restored_replicas_.load(); }  // that want several
   size_t size(const LockedStripe& stripe) const { return refs_[stripe].size(); }

@@ -334,7 +334,7 @@ std::vector<Status> LocalTransport::verify(LeaseBatch& leases, size_t first, siz
 // ---- the rest ----------------------------------------------------------------------------------
 
 size_t LocalTransport::apply(KeyOperation operation, KeySpan keys, Nanos ssd_wait,
-                             std::vector<uint8_t>* results) {
+                             std::vector<uint8_t>* results, PinLimit limit) {
   const RoomChange change(*node_);
   Blocks& blocks = node_->blocks();
   const Namespace& space = session_->space();
@@ -363,7 +363,7 @@ size_t LocalTransport::apply(KeyOperation operation, KeySpan keys, Nanos ssd_wai
         break;
       case KeyOperation::kPin:
       case KeyOperation::kKeep:
-        done = session_->pin(keys[depth], operation == KeyOperation::kKeep);
+        done = pin(keys[depth], operation == KeyOperation::kKeep, limit);
         break;
       case KeyOperation::kUnpin:
       case KeyOperation::kUnpinOwn:
@@ -385,8 +385,21 @@ size_t LocalTransport::apply(KeyOperation operation, KeySpan keys, Nanos ssd_wai
   if (operation == KeyOperation::kTouch && session_->hands_over.load())
     blocks.planned.hand_over(keys, space);
   if (held > 0) node_->room_freed();
-  if (operation == KeyOperation::kRemove) wait_journaled();
+  if (operation == KeyOperation::kRemove) wait_journaled(ssd_wait);
   return held;
+}
+
+// If a block in DRAM gets no pin, the tenant is at its quota, and soft pins give way.
+bool LocalTransport::pin(const BlockKey& key, bool keep, PinLimit limit) {
+  Blocks& blocks = node_->blocks();
+  const Namespace& space = session_->space();
+  const auto attempt = [&] {
+    return limit.ttl > 0 ? session_->pin_until(key, later(monotonic_now(), limit.ttl), limit.soft)
+                         : session_->pin(key, keep);
+  };
+  return attempt() || (!limit.soft &&
+                       blocks.table.tier_of(blocks.stripes.name(key, space)) == TierKind::kMemory &&
+                       blocks.timed_pins.end_soft(&space) && attempt());
 }
 
 uint32_t LocalTransport::clear(uint32_t to) {
@@ -396,9 +409,8 @@ uint32_t LocalTransport::clear(uint32_t to) {
 }
 
 // What went must not come back with a restart.
-void LocalTransport::wait_journaled() {
-  if (node_->tier() != nullptr && !node_->tier()->wait_durable(monotonic_now() + kJournalTimeout))
-    throw NotJournaled();
+void LocalTransport::wait_journaled(Nanos patience) {
+  if (!node_->make_removals_last(patience)) throw NotJournaled();
 }
 
 uint32_t LocalTransport::raise_upsert_counter(uint32_t to) {
@@ -470,7 +482,9 @@ UsageReport LocalTransport::usage() {
       {"scrubbed", counters.scrubbed.load()},
       {"populating", node_->populating() ? 1 : 0},
   };
-  add_ssd(node_->ssd() == nullptr ? DiskUsage() : node_->ssd()->usage(), &report);
+  const DiskUsage dead{.disks = node_->dead_disks().size(),
+                       .disks_off = node_->dead_disks().size()};
+  add_ssd(node_->ssd() == nullptr ? dead : node_->ssd()->usage(), &report);
   report.pages = node_->segment().pages();
   return report;
 }

@@ -81,7 +81,10 @@ class LocalTransport final : public Transport {
   size_t apply(KeyOperation operation, KeySpan keys) override { return apply(operation, keys, 0); }
   // It waits for the SSD that long, or as the node does. `results` are as in wire::Applied.
   size_t apply(KeyOperation operation, KeySpan keys, Nanos ssd_wait,
-               std::vector<uint8_t>* results = nullptr);
+               std::vector<uint8_t>* results = nullptr, PinLimit limit = {});
+  size_t pin_for(KeySpan keys, PinLimit limit) override {
+    return apply(KeyOperation::kPin, keys, 0, nullptr, limit);
+  }
   uint32_t clear(uint32_t to) override;
   uint32_t raise_upsert_counter(uint32_t to);  // as clear(), for the namespace's counter
   std::vector<Listed> list() override;
@@ -110,7 +113,8 @@ class LocalTransport final : public Transport {
   GpuSlots gpu_slots() { return {node_->segment().data(), node_->pin().bytes()}; }
   Matched count_match(KeySpan asked, uint16_t ranks);
   Matched leading_run(KeySpan keys, uint16_t ranks);
-  void wait_journaled();
+  bool pin(const BlockKey& key, bool keep, PinLimit limit);
+  void wait_journaled(Nanos patience = 0);
 
   const std::shared_ptr<Node> node_;
   const std::shared_ptr<Session> session_;

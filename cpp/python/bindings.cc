@@ -184,7 +184,7 @@ std::pair<int, int> write_manifest(Node& node) {
   return {duplicate(node.segment().data_fd()).cast<int>(), duplicate(manifest.fd()).cast<int>()};
 }
 
-// `claim_pool` returns the descriptors of a kept pool. It is not called if the disks do not open.
+// `claim_pool` returns the descriptors of a kept pool. It is not called if the disks are refused.
 std::shared_ptr<Node> open_node(const py::object& claim_pool, const py::kwargs& given) {
   NodeOptions options;
   OptionCoder coder{given.attr("copy")(), {}};
@@ -196,9 +196,11 @@ std::shared_ptr<Node> open_node(const py::object& claim_pool, const py::kwargs& 
   if (!error.empty()) raise_error("InvalidArgument", error);
   std::unique_ptr<Tier> tier;
   if (!options.ssd.empty()) {
-    auto disks = without_gil_if(true, [&] { return Disks::open(disk_options(options), &error); });
-    if (disks == nullptr) raise_error("DiskUnavailable", error);
-    tier = std::make_unique<SsdTier>(std::move(disks));
+    auto disks = without_gil_if(true, [&] {
+      return Disks::open(disk_options(options), &error, nullptr, &options.dead_disks);
+    });
+    if (disks == nullptr && options.dead_disks.empty()) raise_error("DiskUnavailable", error);
+    if (disks != nullptr) tier = std::make_unique<SsdTier>(std::move(disks));
   }
   if (!claim_pool.is_none()) options.kept_pool = claim_pool().cast<std::vector<int>>();
   std::shared_ptr<Node> node;
@@ -509,6 +511,13 @@ PYBIND11_MODULE(_core, m) {
       .def("pin",
            [](Store& self, const py::buffer& keys, bool keep) {
              return self.apply(keep ? KeyOperation::kKeep : KeyOperation::kPin, keys);
+           })
+      .def("pin_for",
+           [](Store& self, const py::buffer& keys, int64_t ttl_ns, bool soft) {
+             const Store::Call call(self);
+             const auto named = kvstore::to_keys(keys);
+             return kvstore::without_gil_if(
+                 true, [&] { return call->pin_for(named, {std::max<int64_t>(ttl_ns, 1), soft}); });
            })
       .def("unpin", applies(KeyOperation::kUnpin))
       .def("unpin_own", applies(KeyOperation::kUnpinOwn))

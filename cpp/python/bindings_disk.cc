@@ -99,6 +99,7 @@ void bind_disk(py::module_& m, NodeClass& node) {
              without_gil_if(true, [&] { ssd_of(self).disk(disk).journaled(number); });
            })
       .def("ssd_folders", &folders)
+      .def("dead_disks", &Node::dead_disks)
       .def("ssd_missing", [](Node& self) { return ssd_of(self).missing(); })
       .def("ssd_begin_restore", &begin_restore)
       .def("ssd_restore", &restore)

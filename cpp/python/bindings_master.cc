@@ -85,6 +85,8 @@ py::dict member_to_python(const MemberStatus& member) {
   fields["reported_s"] = static_cast<double>(member.reported_at) / 1e9;
   fields["suspect"] = node.suspect;
   fields["slow"] = member.slow;
+  fields["absent"] = member.absent;
+  fields["may_be_down"] = member.can_be_owed || !node.keeps;
   fields["revocations_seen"] = member.revocations_seen;
   return fields;
 }

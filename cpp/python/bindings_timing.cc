@@ -28,6 +28,7 @@ constexpr std::array kWaits{
     WAIT(warn_again), WAIT(pull), WAIT(pull_stall), WAIT(pull_room), WAIT(pull_ssd),
     WAIT(pull_pause_max), WAIT(pull_idle), WAIT(copy_life), WAIT(hot_window), WAIT(drain_silence),
     WAIT(drain_election), WAIT(settling), WAIT(master_tick), WAIT(tick_gap), WAIT(master_asleep),
+    WAIT(absence), WAIT(fence), WAIT(idle_namespace),
     WAIT(slow_node_life), WAIT(restart_max), WAIT(survey_min), WAIT(survey_max),
     WAIT(plan_silence), WAIT(share_counts), WAIT(shared_counts_life), WAIT(admin_nodes),
     WAIT(admin_clear), WAIT(last_report), WAIT(etcd_sync), WAIT(etcd_request), WAIT(etcd_lease),

@@ -11,6 +11,8 @@ namespace kvstore {
 namespace {
 
 constexpr size_t kTenantsNamespacesMax = 4096, kTenantsPartSizesMax = 32;
+// Little stays of a namespace that has ended, so only the rate of new ones is bounded.
+constexpr Nanos kNamespacesPeriod = 86'400'000 * kMillisecond;
 
 bool dead(const PeerProcess& process) {
   pollfd waiting{process.pidfd.fd(), POLLIN, 0};
@@ -67,7 +69,8 @@ Peers::Entered Peers::enter(const wire::Hello& hello, PeerProcess process, bool 
     if (same && !known->maps_memory) end(*known);  // its old control connection is half open
   }
   if (!may_name(hello, digest)) {
-    entered.refusal = "this tenant has opened 4096 namespaces or 32 sizes of parts here, the most";
+    entered.refusal =
+        "this tenant has opened 4096 namespaces in a day or 32 sizes of parts here, the most";
     return entered;
   }
   try {
@@ -88,7 +91,9 @@ Peers::Entered Peers::enter(const wire::Hello& hello, PeerProcess process, bool 
 
 bool Peers::may_name(const wire::Hello& hello, const std::string& digest) {
   if (hello.tenant.empty()) return true;
-  auto& [digests, part_sizes] = tenants_[hello.tenant];
+  auto& [digests, part_sizes, since] = tenants_[hello.tenant];
+  if (monotonic_now() - since > kNamespacesPeriod) digests.clear();
+  if (digests.empty()) since = monotonic_now();
   if ((digests.size() == kTenantsNamespacesMax && !digests.contains(digest)) ||
       (part_sizes.size() == kTenantsPartSizesMax && !part_sizes.contains(hello.part_bytes)))
     return false;

@@ -80,6 +80,7 @@ class Peers {
   struct Names {
     std::set<std::string> digests;
     std::set<uint64_t> part_sizes;
+    Nanos since = 0;  // The digests are counted from this time.
   };
   bool may_name(const wire::Hello& hello, const std::string& digest);  // REQUIRES: mutex_
 

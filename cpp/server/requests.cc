@@ -331,12 +331,14 @@ Outcome apply(const RequestContext& context, const wire::Apply& message, const A
     auto* const results = by_key ? &applied.results : nullptr;
     try {
       if (pins_in_quota) node.report_rounds().exchange_uses(monotonic_now() + timing.pin_report);
-      applied.count = static_cast<uint32_t>(
-          context.store->apply(operation, message.keys, message.wait_ns, results));
+      applied.count = static_cast<uint32_t>(context.store->apply(
+          operation, message.keys, message.wait_ns, results, {message.ttl_ns, message.soft}));
       if (pins_in_quota) node.report_rounds().exchange_uses(monotonic_now() + timing.pin_report);
     } catch (const NotJournaled&) {
       applied.lasts = false;
     }
+    // The masters' indexes are to lose the blocks at once.
+    if (operation == KeyOperation::kRemove && applied.count > 0) node.report_rounds().wake();
     return answer_with(applied);
   };
   const bool waits = operation != KeyOperation::kTouch && !unpins && !context.store->quick();

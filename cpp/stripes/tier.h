@@ -101,6 +101,7 @@ class Tier {
   virtual void begin_run() {}
   virtual void wait_run_durable(Nanos) {}
   virtual std::vector<DiskHistory> histories() const { return {}; }
+  virtual void remember_roster(uint64_t) {}  // The next process finds this id in its histories.
   enum class Change : uint8_t { kVersion, kTenant };
   virtual void persist(const Namespace&, Change) {}
   // Waits until a restart cannot undo what was erased. Returns false at the deadline.

@@ -164,6 +164,12 @@ enum class KeyOperation : uint8_t {
   kUnpinOwn
 };
 
+// The time limit of a pin (node/timed_pins.h).
+struct PinLimit {
+  Nanos ttl = 0;  // Zero stands for a pin without a limit.
+  bool soft = false;
+};
+
 struct Removed {
   size_t count = 0;
   std::vector<uint8_t> results{};  // as in wire::Applied; nodes before wire 4 give none
@@ -281,6 +287,7 @@ class KeyCalls {
   // call. REQUIRES: one caller at a time.
   virtual wire::Watched watch(KeySpan keys) = 0;
   virtual size_t apply(KeyOperation operation, KeySpan keys) = 0;  // Returns how many were stored.
+  virtual size_t pin_for(KeySpan keys, PinLimit limit) = 0;  // Returns how many it has pinned.
   virtual Removed remove(KeySpan keys) { return {apply(KeyOperation::kRemove, keys)}; }
   virtual AllNodes* all_nodes() { return nullptr; }  // Only a cluster has them.
   // Has a cluster copy the blocks to the node at this address, or without one until they have their
@@ -355,11 +362,13 @@ GetOutcome get_in_chunks(size_t num_blocks, const CallLimits& limits, const Chun
 
 // Thrown by a removal or a clear that a restart of the node would undo.
 struct NotJournaled : std::system_error {
-  NotJournaled()
+  explicit NotJournaled(const std::string& nodes = "")
       : std::system_error(
             std::make_error_code(std::errc::io_error),
-            "the blocks are gone for now, but the SSD tier's journal cannot be "
-            "written and a restart may bring them back; call again when the disk works") {}
+            "the blocks are gone for now, but the SSD tier's journal cannot be written" +
+                (nodes.empty() ? "" : " at " + nodes) +
+                " and a restart may bring them back; call again when the disk works, or start the "
+                "node without that disk") {}
 };
 
 }  // namespace kvstore

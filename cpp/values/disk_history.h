@@ -29,6 +29,7 @@ struct DiskHistory {
   static constexpr uint32_t kRunsKept = 32;   // These serve masters whose state was restored.
   uint64_t disk = 0;                          // as in Tier::ids()
   std::vector<DiskPosition> runs;             // They are oldest first, and never empty.
+  uint64_t roster_id = 0;  // An earlier process was a member of this roster (master/roster.h).
 
   // Says whether the disk has every removal that it had at that position.
   bool includes(const DiskPosition& position) const {
@@ -37,7 +38,7 @@ struct DiskHistory {
              (own.run == position.run && own.number >= position.number);
     });
   }
-  void fields(auto& c) { c(disk).list(runs, kRunsMax); }
+  void fields(auto& c) { c(disk).list(runs, kRunsMax)(roster_id); }
 };
 
 }  // namespace kvstore

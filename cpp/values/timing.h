@@ -194,6 +194,12 @@ struct Timing {
   // ---- a master
   // Nodes have this long to join a new master, before its index counts.
   Nanos settling = 3'000 * kMillisecond;
+  // A silent node then counts as absent, so that removals go on without it within 30 s.
+  Nanos absence = 29'000 * kMillisecond;
+  // Clients stop reading from it so much earlier; this exceeds location_life and master_tick together.
+  Nanos fence = 2'000 * kMillisecond;
+  // A namespace without blocks and clients then ends; this exceeds a client's time to reconnect.
+  Nanos idle_namespace = 5'000 * kMillisecond;
   // A master looks at its nodes' silence this often.
   Nanos master_tick = 250 * kMillisecond;
   // A longer gap between ticks is the master's own fault, and no node's.

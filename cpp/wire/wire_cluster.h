@@ -49,6 +49,7 @@ struct ClusterNode {
   uint16_t version = 0;  // of the wire that it speaks; zero: unknown
   bool keeps = false;    // Blocks may outlive its process, on a disk or in a kept pool.
   void fields4(auto& c) { c(version)(keeps); }
+  bool fenced = false;  // The node may have missed removals, so clients must not read from it.
 };
 
 // ---- where it is -------------------------------------------------------------------------------
@@ -120,6 +121,11 @@ struct Located {
     c(roster)(any_forgotten)(durable)(complete_in).list(forgotten, kNodesMax)(quiet);
     c.list(writers, kGroupsMax, 4).list(holders, kNodesMax)(hits);
   }
+  bool stores_removals = false;  // The master stores removals durably for members that are down.
+  void fields5(auto& c) {
+    for (ClusterNode& node : nodes) c(node.fenced);
+    c(stores_removals);
+  }
 };
 
 using Nodes = Bare<Type::kNodes>;
@@ -172,6 +178,8 @@ struct Deferred {
 };
 // A deferred removal on its way to a member.
 struct Missed {
+  // From wire 5 on these stand for a digest. The node drops all its blocks, or all on its disks.
+  static constexpr const char *kEverything = "everything", *kDisks = "disks";
   uint64_t name = 0;
   std::string digest;  // of the namespace
   bool unpins = false;
@@ -191,7 +199,8 @@ struct Join {
   std::vector<uint64_t> storage{};  // the ids of its disks, and of its pool if that is kept
   void fields4(auto& c) { c.list(storage, kStorageIdsMax); }
   std::vector<DiskHistory> disks{};
-  void fields5(auto& c) { c.list(disks, kStorageIdsMax, 12); }
+  uint64_t roster_id = 0;  // This process was a member of that roster, and has been absent since.
+  void fields5(auto& c) { c.list(disks, kStorageIdsMax, 20)(roster_id); }
 };
 struct Joined {
   static constexpr Type kType = Type::kJoined;
@@ -271,7 +280,9 @@ struct Report {
     for (MasterMatches& of_master : matches) of_master.fields4(c);
   }
   std::vector<DiskHistory> disks{};  // Each has only its last run.
-  void fields5(auto& c) { c.list(disks, kStorageIdsMax, 12); }
+  bool stops = false;                // This is the process's last report, and it serves no more.
+  uint64_t stale_mark = 0;           // The master is to store this mark (node/stale_mark.h).
+  void fields5(auto& c) { c.list(disks, kStorageIdsMax, 20)(stops)(stale_mark); }
 };
 struct Reported {
   static constexpr Type kType = Type::kReported;
@@ -310,6 +321,9 @@ struct Reported {
     copies.fields4(c);
     matches.fields4(c);
   }
+  uint64_t roster_id = 0;   // It is set once the node is a member of a durable roster.
+  uint64_t stale_mark = 0;  // It is the report's, once that is stored.
+  void fields5(auto& c) { c(roster_id)(stale_mark); }
 };
 
 }  // namespace kvstore::wire

@@ -9,6 +9,8 @@
 namespace kvstore::wire {
 
 inline constexpr uint32_t kDemandSpacesMax = 1 << 16;
+// The counts of all namespaces that have ended have this in place of a digest.
+inline constexpr const char* kEndedSpaces = "ended";
 inline constexpr uint32_t kSamplesMax = 1 << 17;        // keys or matches that wait at one master
 inline constexpr uint32_t kRecordedNamesMax = 1 << 20;  // between two polls
 inline constexpr uint32_t kTallyKeysMax = 2 * kBatchBlocksMax;

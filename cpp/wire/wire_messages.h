@@ -398,6 +398,9 @@ struct Apply {
   void fields3(auto& c) { c(hands_over); }
   Nanos wait_ns = 0;  // as in Lookup; the node waits at least Timing::ssd_promote
   void fields4(auto& c) { c(wait_ns); }
+  Nanos ttl_ns = 0;  // A session's pin with a time limit has these two (node/timed_pins.h).
+  bool soft = false;
+  void fields5(auto& c) { c(ttl_ns)(soft); }
 };
 struct Applied {
   static constexpr Type kType = Type::kApplied;

@@ -1,5 +1,7 @@
 #include "wire/wire_tenants.h"
 
+#include <charconv>
+
 #include "values/sha256.h"
 
 namespace kvstore::wire {
@@ -8,12 +10,29 @@ namespace {
 constexpr std::string_view kTokenPrefix = "kvstore-tenant:";
 // Of a namespace record (docs/block-format.md).
 constexpr std::string_view kRecordTag = "kvstore.namespace\x01";
-constexpr uint8_t kModelField = 1, kTenantField = 10;
+constexpr uint8_t kModelField = 1, kWeightsField = 2, kTenantField = 10;
 constexpr size_t kModelBytesShown = 256;
 
 std::string hashed(const std::string& text) {
   const Sha256Digest digest = sha256(text.data(), text.size());
   return {digest.begin(), digest.end()};
+}
+
+// Returns a record's first fields by their numbers. All are empty if it is malformed.
+std::array<std::string_view, kTenantField + 1> fields_in(std::string_view record) {
+  if (!record.starts_with(kRecordTag)) return {};
+  record.remove_prefix(kRecordTag.size());
+  std::array<std::string_view, kTenantField + 1> fields;
+  for (uint8_t field = 1; field <= kTenantField; ++field) {
+    uint32_t bytes = 0;
+    if (record.size() < 1 + sizeof bytes || static_cast<uint8_t>(record[0]) != field) return {};
+    memcpy(&bytes, record.data() + 1, sizeof bytes);
+    record.remove_prefix(1 + sizeof bytes);
+    if (record.size() < bytes) return {};
+    fields[field] = record.substr(0, bytes);
+    record.remove_prefix(bytes);
+  }
+  return fields;
 }
 
 }  // namespace
@@ -36,21 +55,21 @@ std::string tenant_in(const std::string& token) {
 }
 
 Label label_in(std::string_view record) {
-  if (!record.starts_with(kRecordTag)) return {};
-  record.remove_prefix(kRecordTag.size());
-  Label label;
-  for (uint8_t field = 1; field <= kTenantField; ++field) {
-    uint32_t bytes = 0;
-    if (record.size() < 1 + sizeof bytes || static_cast<uint8_t>(record[0]) != field) return {};
-    memcpy(&bytes, record.data() + 1, sizeof bytes);
-    record.remove_prefix(1 + sizeof bytes);
-    if (record.size() < bytes) return {};
-    if (field == kModelField)
-      label.model = record.substr(0, std::min<size_t>(bytes, kModelBytesShown));
-    if (field == kTenantField) label.tenant = record.substr(0, bytes);
-    record.remove_prefix(bytes);
+  const auto fields = fields_in(record);
+  return {std::string(fields[kTenantField]),
+          std::string(fields[kModelField].substr(0, kModelBytesShown))};
+}
+
+std::string described_in(std::string_view record) {
+  const auto fields = fields_in(record);
+  if (fields[kModelField] != "kvstore facts") return {};
+  std::string digest;
+  for (std::string_view hex = fields[kWeightsField]; hex.size() >= 2; hex.remove_prefix(2)) {
+    uint8_t byte = 0;
+    std::from_chars(hex.data(), hex.data() + 2, byte, 16);
+    digest += static_cast<char>(byte);
   }
-  return label;
+  return digest;
 }
 
 std::string digest_of(const Hello& hello) {

@@ -26,6 +26,8 @@ struct Label {
   void fields(auto& c) { c(tenant)(model); }
 };
 Label label_in(std::string_view record);
+// Returns the digest of the namespace whose facts this record has (kvstore/demand.py), or nothing.
+std::string described_in(std::string_view record);
 
 // The namespace that a hello opens. Nobody can check a digest that stands for a secret salt, so with
 // a tenant's token it is hashed with the tenant's name, and cannot be another tenant's.

@@ -45,7 +45,7 @@ def drain_command(
 
     Each block is copied once. In a full cluster those are given up that are older than all others.
     A drained node that stops removes the moved blocks from its SSD, and leaves the cluster unless
-    blocks are left there; then run kvstore forget if it is gone for good. Ctrl-C ends only the
+    blocks are left there; then it counts as absent until --strike-off-s. Ctrl-C ends only the
     progress bar. Only the node is asked, so KVSTORE_ADDRESS is not read.
     Exit code 0: drained, or safe to stop; 1: --dry-run has found blocks that only this node has,
     and that a drain would save; 2: it could not drain or count.

@@ -116,7 +116,8 @@ def explain_command(
                 f"{show(namespace)} is no namespace or model here; kvstore explain lists them"
             )
         if ids is None:
-            _print_demand(replace(everything, namespaces=spaces), as_json)
+            chosen = replace(everything, namespaces=spaces, ended=None)
+            _print_demand(chosen if namespace else everything, as_json)
             return
         if not 0 < len(spaces) <= NAMESPACES_MAX:
             raise InvalidArgument(
@@ -197,7 +198,7 @@ def hit_ratio_line(demand: Demand) -> str:
     """As all commands print it. REQUIRES: something was looked up."""
     return (
         f"hit ratio: {demand.hit_ratio:.1%} {period_text(demand.period_s)}, "
-        f"{saved_tokens(demand.namespaces):,} of {demand.tokens:,} tokens"
+        f"{saved_tokens(demand.counted):,} of {demand.tokens:,} tokens"
     )
 
 

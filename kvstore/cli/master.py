@@ -342,7 +342,7 @@ def _state_text(node: dict[str, Any]) -> str:
         return "suspect" if node["suspect"] else "draining"
     if node["slow"]:
         return "slow"
-    return "a disk is off" if node["disks_off"] and node["disk"] == "on" else ""
+    return "a disk is off" if node["disks_off"] and node["disk"] != "off" else ""
 
 
 def _age_text(node: dict[str, Any]) -> str:

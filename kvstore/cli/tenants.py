@@ -267,7 +267,7 @@ def clear(
     token_file: ClusterToken = None,
 ) -> None:
     """Remove all blocks of namespaces from every node, pinned ones too. A node that is away clears
-    when it is back.
+    when it is back. If clients may still read the blocks at a node, the exit code is 2.
 
     \b
     Examples:
@@ -292,14 +292,30 @@ def clear(
             raise InvalidArgument("no namespace matches; kvstore namespaces list shows them")
         if name and len(spaces) > 1:
             raise InvalidArgument(f"{len(spaces)} ids begin with {show(name)}; give more of it")
+        unreached: dict[str, bool] = {}
         for space in spaces:
             done = call(master, secret, {"do": "clear", "id": space["id"]}, CHANGE_S)
+            unreached |= done.get("unreached", {})
             late = (
                 f"; nodes that clear when they are back: {len(done['behind'])}"
                 if done["behind"]
                 else ""
             )
             print(f"{space['id'][:ID_SHOWN]} is cleared, and at version {done['version']}{late}")
+        if silent := [node for node, may in unreached.items() if not (may and _is_down(node))]:
+            raise NodeUnavailable(
+                f"no answer from {', '.join(silent)}; its blocks were not cleared, and it clears "
+                "them when it is back; run kvstore forget for a node that is gone for good"
+            )
+
+
+def _is_down(node: str) -> bool:
+    """Whether nobody listens at its address, which tells a dead node from a silent one."""
+    try:
+        socket.create_connection(split_address(node, "node"), ASK_S).close()
+    except (OSError, UnicodeError, InvalidArgument) as error:
+        return isinstance(error, ConnectionRefusedError)
+    return False
 
 
 def tenants_table(tenants: Iterable[Mapping[str, Any]]) -> Table:

@@ -61,7 +61,10 @@ class Calls:
         if verb == "clear":
             name = bytes.fromhex(request["id"])
             version, behind = await self._tenants.clear(name, tenant, _core.timing_s("admin_clear"))
-            return {"version": version, "behind": behind}
+            unreached = {
+                of.address: of.state["may_be_down"] for of in self._tenants.unreached(name)
+            }
+            return {"version": version, "behind": behind, "unreached": unreached}
         if verb == "set quota":
             return await self._set_quota(check_tenant(request["tenant"]), request["quota"])
         if verb == "revoke":

@@ -16,12 +16,14 @@ from __future__ import annotations
 import json
 import time
 from base64 import b64decode, b64encode
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import asdict
 from typing import Any, Final
 
 from kvstore import _core
 from kvstore.master.etcd_client import EtcdClient
-from kvstore.master.state import VERSION_MAX, Quota, StateUnavailable, Synced
+from kvstore.master.state import VERSION_MAX, Quota, StateFull, StateUnavailable, Synced
 
 # etcd takes 128 operations and 1.5 MiB in one transaction, and a value has at most 0.5 MiB.
 WRITES_MAX: Final = 100
@@ -41,6 +43,7 @@ class EtcdState:
         self._roster: dict[str, bytes] = {}
         self._roster_writes = 0  # at least
         self._rewound = self._older = False  # until a sync has said so
+        self._refusal = ""  # as in `Synced`
         self._published = ("", 0)  # the lease, and the number of nodes
         self._level_ns = time.monotonic_ns()  # when no other master last heard more nodes
 
@@ -53,11 +56,10 @@ class EtcdState:
 
     def _sync(self, nodes: int) -> Synced:
         began = time.monotonic_ns()
-        self._keep_lease()
-        if self._published != (self._lease, nodes):
-            line = {"key": self._key(f"masters/{self._lease}"), "value": _encoded(str(nodes))}
-            self._post("kv/put", {**line, "lease": self._lease})
-            self._published = (self._lease, nodes)
+        self._refusal = ""
+        with self._unless_full():
+            self._keep_lease()
+            self._publish(nodes)
         reads = [
             {"key": self._key("leader")},
             self._range("masters"),
@@ -81,12 +83,15 @@ class EtcdState:
             self._revision, self._rewound = 0, True
             return self._sync(nodes)
         if not writes:  # Without it, the loss of what a master of 0.2 has stored would not show.
-            self._post("kv/txn", {"success": [self._count_write()]})
-        if all(int(_value_in(kv)) <= nodes for kv in masters):
+            with self._unless_full():
+                self._post("kv/txn", {"success": [self._count_write()]})
+        # In a full etcd the masters' counts of nodes are out of date.
+        if self._refusal or all(int(_value_in(kv)) <= nodes for kv in masters):
             self._level_ns = began
         behind = began - self._level_ns > int(_core.timing_s("etcd_behind") * 1e9)
-        if not leader and not behind:
-            leader = self._stand_for_leader()
+        if not leader and not behind and not self._refusal:
+            with self._unless_full():
+                leader = self._stand_for_leader()
         leads = bool(leader) and leader[0].get("lease") == self._lease
         if leads and behind:
             self.close()
@@ -103,9 +108,24 @@ class EtcdState:
             behind=behind,
             roster=self._roster,
             leader=_value_in(leader[0]).decode(errors="replace") if leader else "",
+            refusal=self._refusal,
         )
         self._revision, self._rewound, self._older = revision, False, False
         return synced
+
+    @contextmanager
+    def _unless_full(self) -> Iterator[None]:
+        """A full etcd still answers reads and renews leases, so a leader can go on."""
+        try:
+            yield
+        except StateFull as error:
+            self._refusal = str(error)
+
+    def _publish(self, nodes: int) -> None:
+        if self._published != (self._lease, nodes):
+            line = {"key": self._key(f"masters/{self._lease}"), "value": _encoded(str(nodes))}
+            self._post("kv/put", {**line, "lease": self._lease})
+            self._published = (self._lease, nodes)
 
     def _take_roster(self, listed: Any, changed: Any, writes: Any) -> bool:
         """Returns False if etcd has lost changes of the roster. It has a count of its own, since

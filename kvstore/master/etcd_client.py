@@ -15,12 +15,17 @@ from urllib.parse import urlsplit
 from kvstore import _core
 from kvstore.config import parse_token, show
 from kvstore.errors import InvalidArgument
-from kvstore.master.state import StateUnavailable
+from kvstore.master.state import StateFull, StateUnavailable
 
 PORT: Final = 2379
 # These are etcd's answers to a request without a token, or with one that has expired.
 WANTS_LOGIN: Final = ("user name is empty", "invalid auth token", "revision of auth store is old")
+FULL: Final = (
+    "etcd is full; run etcdctl compact, etcdctl defrag and etcdctl alarm disarm, "
+    "and give etcd --auto-compaction-retention=1h"
+)
 ADVICE: Final = {
+    "database space exceeded": FULL,
     "user name is empty": "etcd wants a user; give --etcd-user and --etcd-password-file",
     "authentication failed": "etcd refuses the user or the password",
     "permission denied": "etcd's user needs a role that reads and writes below --etcd-prefix",
@@ -88,6 +93,8 @@ class EtcdClient:
             try:
                 return self._post_as_user(client, path, request)
             except self._failures as error:
+                if _reason(error) == FULL:
+                    raise StateFull(FULL) from None
                 # A restored etcd never answers a request whose token is younger than its data.
                 client.session.headers.pop("Authorization", None)
                 reasons.append(f"{client.base_url}: {_reason(error)}")

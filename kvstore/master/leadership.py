@@ -187,6 +187,8 @@ class Leadership:
         for tenant, quota in list(lost.items()):
             await self._wait_for(state.put_quota, tenant, quota)
             lost.pop(tenant, None)
+        if synced.refusal:
+            raise StateUnavailable(synced.refusal)
 
     def unready(self) -> str:
         """Why this master should get no clients, if there is a reason."""

@@ -52,6 +52,7 @@ from kvstore.master.cluster import (
 from kvstore.master.etcd import EtcdState
 from kvstore.master.etcd_client import EtcdClient, EtcdUser
 from kvstore.master.leadership import Leadership
+from kvstore.master.rising import RisingCounters
 from kvstore.master.service import Service
 from kvstore.master.state import FileState, State
 from kvstore.master.status import History, Sample, status_page
@@ -214,7 +215,7 @@ async def _run(
         ages = [node["eviction_age_s"] for node in full if node["eviction_age_s"] is not None]
         matches, _ = server.latencies()["match"]
         asked = demand(own=False)
-        saved = saved_tokens(asked.namespaces)
+        saved = saved_tokens(asked.counted)
         return Sample(now, asked.tokens, saved, read, put, min(ages, default=None), matches)
 
     def tick() -> None:
@@ -228,9 +229,10 @@ async def _run(
         if options.metrics is not None and not service.unready():
             history.tick(traffic)
 
+    rising = RisingCounters()
     private = Private(
         allows=lambda header: options.metrics_tenants or token.tenant_of(header) == "",
-        read=private_figures,
+        read=lambda: iter(rising.adjust(private_figures())),
         page=lambda names: status_page(
             master.members(),
             tenants.summary(),

@@ -28,6 +28,10 @@ class StateUnavailable(KvstoreError):
     """The state cannot be read or written now."""
 
 
+class StateFull(StateUnavailable):
+    """The state can be read, but has no room for writes."""
+
+
 @dataclass(frozen=True, slots=True)
 class Quota:
     """A tenant's payload bytes in the whole cluster, replicas included. None has no bound."""
@@ -58,6 +62,7 @@ class Synced:
     behind: bool = False  # Another master hears more of the nodes.
     roster: dict[str, bytes] = field(default_factory=dict)  # all of it
     leader: str = ""  # its host and address, in etcd
+    refusal: str = ""  # If the state has refused a write of this sync, it says why.
 
 
 class State(Protocol):

@@ -109,7 +109,7 @@ def _standing(master: Mapping[str, Any], has_etcd: bool) -> str:
 def _saved(demand: Demand) -> str:
     if not demand.tokens:
         return "<article><h2>Hit ratio</h2><p>No prefix has been matched yet.</p></article>"
-    found, saved = demand.hit_tokens, saved_tokens(demand.namespaces)
+    found, saved = demand.hit_tokens, saved_tokens(demand.counted)
     share = found["ssd"] / max(1, sum(found.values()))
     on_ssd = f" Of the found ones, {share:.0%} were on an SSD." if share else ""
     return (

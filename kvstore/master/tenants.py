@@ -15,6 +15,7 @@ from kvstore.config import show
 from kvstore.daemon.log import Log
 from kvstore.demand import NamespaceDemand, demand_of, hit_ratio_of, read_facts
 from kvstore.errors import InvalidArgument
+from kvstore.master.cluster import Node, members
 from kvstore.master.leadership import Leadership
 from kvstore.master.state import Quota, StateUnavailable
 from kvstore.spec import OWN_NAMESPACES, BlockSpec
@@ -34,12 +35,14 @@ class Tenants:
         self._master, self._leadership, self._log = master, leadership, log
 
     def namespaces(self, tenant: str = "", *, own: bool = False) -> list[dict[str, Any]]:
-        """Those that a node knows, or that were cleared. The matches are those of all masters, or
+        """Those that have blocks or clients. The matches are those of all masters, or
         with `own` only this one's.
         """
         uses = {use[0]: use[1:] for use in self._master.uses(own)}
         found = []
         for name, record, version, nodes, _ in self._master.namespaces():
+            if name not in uses and not nodes:
+                continue
             owner, model, counts = uses.get(name, (b"", b"", dict.fromkeys(SUMS, 0)))
             of_tools = name in OWN_NAMESPACES or record == b"look" or read_facts(record)
             if of_tools or tenant not in ("", owner.decode(errors="replace")):
@@ -104,9 +107,15 @@ class Tenants:
         self._log.write("info", "namespace cleared", {"id": name.hex(), "version": version})
         loop = asyncio.get_running_loop()
         until = loop.time() + within_s
-        while (behind := self._behind(name)) and loop.time() < until:
+        while loop.time() < until and any(not node.suspect for node in self.unreached(name)):
             await asyncio.sleep(POLL_S)
-        return version, behind
+        return version, self._behind(name)
+
+    def unreached(self, name: bytes) -> list[Node]:
+        """The nodes from which clients may still read an older version of the namespace."""
+        behind = self._behind(name)
+        present = (node for node in members(self._master) if not node.state["absent"])
+        return [node for node in present if node.suspect or node.number in behind]
 
     def _behind(self, name: bytes) -> list[int]:
         return next(behind for known, *_, behind in self._master.namespaces() if known == name)

@@ -183,7 +183,7 @@ def _figures(server: _core.Server, store: _core.Store, in_cluster: bool) -> Iter
 
 
 def _about_ssd(node: _core.Node, memory: StoreOptions) -> dict[str, str]:
-    if not memory.ssd_folders:
+    if not memory.ssd_folders or node.dead_disks():
         return {}
     folders = ",".join(map(str, memory.ssd_folders))
     return {"ssd": folders, "ssd_capacity": str(memory.ssd_capacity), "ssd_way": node.ssd_way()}

@@ -89,10 +89,10 @@ def plan_of_store(demand: Demand, *, on_ssd: bool) -> Plan:
         raise InvalidArgument("a plan needs the cluster's token, not a tenant's")
     if not demand.tokens:
         raise InvalidArgument(f"there is no curve yet: {NO_MATCHES}")
-    if not curve.points:
+    if not curve.points or not any(space.tokens for space in demand.namespaces):
         raise InvalidArgument("there is no curve yet: it begins once matched blocks are stored")
     blocks = sum(space.tokens / space.block_tokens for space in demand.namespaces)
-    block_tokens = demand.tokens / blocks
+    block_tokens = sum(space.tokens for space in demand.namespaces) / blocks
     sizes = tuple(
         Size(
             *_tiers(point.size_bytes, curve.dram_bytes, on_ssd or curve.ssd_bytes > 0),

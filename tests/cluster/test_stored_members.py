@@ -91,8 +91,6 @@ def test_a_forgotten_node_returns_with_all_but_what_was_removed(cluster, tiers, 
     assert objects.put("upserted", b"old") == objects.put("other", b"stays") == 0
     assert node.stop() == 0
     cluster.node("b")
-    with pytest.raises(kvstore.NodeUnavailable, match=node.address):
-        store.remove(keys_of(store, 1))
     cluster.forget(node)
     store.remove(keys_of(store, 1))
     cluster.restart_masters()

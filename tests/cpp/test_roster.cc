@@ -14,9 +14,7 @@ Roster::Record record_of(uint64_t epoch, std::vector<uint64_t> storage = {}) {
 
 void defer(Roster& roster, const std::string& digest, size_t keys, std::vector<uint64_t> members,
            const std::string& tenant = "") {
-  static uint64_t name = 0;
-  REQUIRE(roster.defer(tenant, {++name, digest, false, false, std::vector<BlockKey>(keys)},
-                       std::move(members)));
+  roster.defer(tenant, digest, {false, std::vector<BlockKey>(keys), std::move(members)});
 }
 
 void sync(Roster& roster, Roster::Stored& stored, bool rewound = false) {
@@ -47,7 +45,7 @@ TEST_CASE(
   REQUIRE(second.missed_by(2).size() == 1);
   second.on_applied(2, std::array{second.missed_by(2)[0]->name});
   for (int i = 0; i < 2; ++i) sync(second, stored);
-  CHECK(stored.size() == 1);
+  CHECK(stored.size() == 2);  // These are the record and the roster's id.
 }
 
 TEST_CASE("an overflow costs only the member that has missed the most one namespace") {
@@ -67,13 +65,79 @@ TEST_CASE("an overflow costs only the member that has missed the most one namesp
   CHECK(std::ranges::count(roster.missed_by(2), false, &wire::Missed::all) == 2);
 }
 
-TEST_CASE("a tenant with many namespaces costs another tenant nothing") {
+TEST_CASE("a tenant's many namespaces are dropped before another's, and in the end everything is") {
+  Roster::Stored stored;
   Roster roster;
+  roster.await_store();
   roster.activate(record_of(1));
   roster.forget(1);
-  defer(roster, kOurs, 64, {1}, "a");
-  for (int space = 0; space < 1100; ++space) defer(roster, std::to_string(space), 1, {1}, "b");
+  defer(roster, kOurs, 640, {1}, "a");
+  for (int space = 1000; space < 2100; ++space) {
+    defer(roster, kTheirs.substr(4) + std::to_string(space), 256, {1}, "b");
+    if (space % 100 == 0) sync(roster, stored);
+    if (space == 1200) CHECK(roster.to_defer_for(kOurs).size() == 1);
+  }
+  CHECK(roster.to_defer_for(kOurs).empty());
+  CHECK(roster.take_writes().in_order.empty());
+  CHECK(std::ranges::count(roster.missed_by(1), wire::Missed::kEverything, &wire::Missed::digest) ==
+        1);
+}
+
+TEST_CASE("an absent member is owed five minutes of single removals exactly, in a few entries") {
+  Roster roster;
+  roster.activate(record_of(1));
+  roster.forget(1, true);
+  for (int i = 0; i < 30'000; ++i) defer(roster, kOurs, 1, {1});
+  size_t keys = 0;
+  for (const wire::Missed* const missed : roster.missed_by(1)) keys += missed->keys.size();
+  CHECK(keys == 30'000);
+  CHECK(roster.missed_by(1).size() < 30);
+}
+
+TEST_CASE("unpins cost no write once all pins of their namespace are to end") {
+  Roster::Stored stored;
+  Roster roster;
+  roster.await_store();
+  roster.activate(record_of(1));
+  roster.forget(1);
+  const wire::Defer unpins{true, std::vector<BlockKey>(Roster::kStruckOffKeysMax + 1), {1}};
+  roster.defer("", kOurs, unpins);
+  sync(roster, stored);
+  roster.defer("", kOurs, unpins);
+  CHECK(roster.take_writes().in_order.empty());
   CHECK(roster.to_defer_for(kOurs).size() == 1);
+}
+
+TEST_CASE("a successor gets a removal that its master had not read at the join") {
+  Roster::Stored stored;
+  Roster first, second;
+  for (Roster* const roster : {&first, &second}) roster->await_store();
+  first.activate(record_of(1, {10}));
+  for (Roster* const roster : {&first, &second}) sync(*roster, stored);
+  defer(first, kOurs, 3, {1});
+  sync(first, stored);
+  second.activate(record_of(2, {10}));
+  second.tidy();
+  sync(second, stored);
+  CHECK(second.missed_by(2).size() == 1);
+}
+
+TEST_CASE("a restored store revives no member that was forgotten or has left") {
+  Roster::Stored stored;
+  Roster roster;
+  roster.await_store();
+  for (const uint64_t epoch : {1, 2, 3, 4}) roster.activate(record_of(epoch));
+  roster.forget(3, true);
+  sync(roster, stored);
+  const Roster::Stored snapshot = stored;
+  roster.forget(1);
+  roster.erase(2);
+  roster.forget(3);
+  sync(roster, stored);
+  sync(roster, stored = snapshot, true);
+  sync(roster, stored);
+  CHECK(roster.to_defer_for(kOurs) == std::vector<uint64_t>{1, 2, 3});
+  CHECK(!roster.is_absent(3));
 }
 
 TEST_CASE("removals are deferred until the drop of their namespace is stored") {

@@ -26,13 +26,15 @@ TIMEOUT_S = 20
 class Stored(ExitStack):
     """Two masters on etcd, or one with a state file."""
 
-    def __init__(self, folder, kind):
+    def __init__(self, folder, kind, *etcd_flags):
         super().__init__()
         self.folder, self.masters, self.nodes = folder, [], []
         self.token_file = str(write_private(folder / "token", SECRET.decode()))
         flags = ("--state", str(folder / "state.json"))
         if kind == "etcd":
-            self.etcd = EtcdProcess(folder, "--heartbeat-interval=10", "--election-timeout=100")
+            self.etcd = EtcdProcess(
+                folder, "--heartbeat-interval=10", "--election-timeout=100", *etcd_flags
+            )
             self.callback(self.etcd.kill)
             flags = ("--etcd", self.etcd.url)
         for number in range(2 if kind == "etcd" else 1):

@@ -116,7 +116,7 @@ master:
   podSecurityContext: {}
   securityContext: {}
 
-# The chart does not install etcd.
+# The chart does not install etcd. Give yours --auto-compaction-retention=1h, or its history fills it.
 etcd:
   # Such as https://etcd-0.etcd:2379.
   endpoints: []

@@ -42,6 +42,7 @@ BATCH_MAX: Final = 65536  # blocks in one call of the store
 GUESS_BYTES_MAX: Final = 1 << 20  # Beyond this, the copy outweighs the round trips.
 REPORT_S: Final = 1.0  # Nodes report a hundred times a second.
 SOFT_PIN_S: Final = 1800.0  # Mooncake's default
+SOFT_PIN_MS_MAX: Final = 2**42  # In nanoseconds it fits into 63 bits.
 SOFT_PIN_FRACTION: Final = 0.25  # of the pool, for one client; its oldest pins end beyond that
 _CODES: Final = {
     Status.OK: codes.OK,
@@ -228,7 +229,13 @@ class Objects:
         return all(not store.pin([name], keep=True) and store.touch([name]) for _ in range(4))
 
     def _pin_softly(self, names: list[Key], ttl_ms: int | None) -> None:
-        deadline = time.monotonic() + (SOFT_PIN_S if ttl_ms is None else ttl_ms / 1000)
+        ttl_s = SOFT_PIN_S if ttl_ms is None else min(ttl_ms, SOFT_PIN_MS_MAX) / 1000
+        try:
+            self.store._native.pin_for(self.store._resolve(names)[0], int(ttl_s * 1e9), True)
+        except InvalidArgument:  # A node before 0.5 ends no pin by itself.
+            self._pin_until(names, time.monotonic() + ttl_s)
+
+    def _pin_until(self, names: list[Key], deadline: float) -> None:
         self.store.pin(names)
         with self._lease(names) as hit:
             lengths = hit.lengths + [0] * (len(names) - hit.blocks)
@@ -421,14 +428,12 @@ class Objects:
             raise
 
     def remove_everywhere(self, names: list[Key], nodes: Nodes) -> list[bool]:
-        """Returns which had a hard pin, once no node has them and the master knows it. Raises
-        KvstoreError."""
-        held, was_pinned = nodes.remove(nodes.keys(names))
+        """Returns which had a hard pin, once no node has them. The master may not know that yet.
+        Raises KvstoreError."""
+        _, was_pinned = nodes.remove(nodes.keys(names))
         with self._lock:
             self._owed_removals.difference_update(names)
             self._soft_pins.forget(names)  # Else their end would end the hard pin of a later put.
-        if held:
-            self._until_gone(names)
         return was_pinned
 
     def _until_gone(self, names: list[Key]) -> None:

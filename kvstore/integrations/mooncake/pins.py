@@ -1,5 +1,5 @@
-"""When a client's soft pins end. The store has only pins that hold, so these are bounded in time
-and in bytes. Pure: the caller has the clock and the lock.
+"""When a client's soft pins end at nodes before 0.5. These have only pins that hold, so the client
+bounds them in time and in bytes. Pure: the caller has the clock and the lock.
 """
 
 from __future__ import annotations

@@ -126,10 +126,11 @@ class RemovalsStay {
     std::set<size_t> hosts{};
     std::shared_ptr<End> end{};
   };
-  // Some master lists it, and has not found it silent.
+  // Some master lists it, and has not fenced it.
   bool is_connected(const NodeProcess& node) const {
     return std::ranges::any_of(cluster_.masters, [&](const MasterHost& master) {
-      return master.process != nullptr && master.process->member(node.epoch).has_value();
+      const auto member = master.process ? master.process->member(node.epoch) : std::nullopt;
+      return member && !member->absent && !member->node.fenced;
     });
   }
   static bool is_ended(const Write& write) {
@@ -151,6 +152,33 @@ class RemovalsStay {
   const Fail fail_;
   std::map<uint32_t, Write> writes_;                // by value, or a pin's name
   std::map<uint32_t, std::vector<uint32_t>> open_;  // by block: those that nothing has ended
+};
+
+// 1. A pin that has returned stays too. Nobody ends the kept pins of this namespace.
+class PinsLast {
+ public:
+  PinsLast(Cluster& cluster, Fail fail) : cluster_(cluster), fail_(std::move(fail)) {}
+
+  void sample(const std::string& digest) {
+    for (NodeProcess* const node : cluster_.running()) {
+      Blocks& blocks = node->node->blocks();
+      const Namespace* const space = blocks.namespaces.find(digest);
+      std::set<uint32_t> kept;
+      for (const Listed& held : space == nullptr ? std::vector<Listed>() : blocks.list(*space)) {
+        if (held.kept) kept.insert(number_of(held.key));
+      }
+      for (const uint32_t block : std::exchange(kept_[node->epoch], kept)) {
+        if (!kept.contains(block) && !node->has_begun_empty)
+          fail_({1, text_of("host ", node->host, " has lost a kept pin that nobody has ended"),
+                 block});
+      }
+    }
+  }
+
+ private:
+  Cluster& cluster_;
+  const Fail fail_;
+  std::map<uint64_t, std::set<uint32_t>> kept_;  // by epoch
 };
 
 // 2. A block that is in use keeps its replicas while the cluster has room for blocks of its age, and
@@ -334,5 +362,33 @@ inline void check_indexes(const Cluster& cluster, const Fail& fail) {
     }
   }
 }
+
+// 6. No lasting fault of one node or disk stops a call for long, and nothing grows for ever because of it.
+class CallsGoOn {
+ public:
+  CallsGoOn(Cluster& cluster, Fail fail) : cluster_(cluster), fail_(std::move(fail)) {}
+
+  // The calls that begin after `grace` must return, until end().
+  void begin(std::string fault, Nanos grace = 0) {
+    cluster_.log(fault_ = std::move(fault));
+    from_ = cluster_.now() + grace;
+  }
+  void on_returned(const char* call, Nanos began, const Reach& reach) const {
+    if (!reach.done && began >= from_)
+      fail_({6, text_of(fault_, ", and ", call, " raises: ", reach.error)});
+  }
+  void end() {
+    from_ = kNever;
+    if (cluster_.etcd.roster.size() > kEntriesMax)
+      fail_({6, text_of(fault_, ", and the roster has ", cluster_.etcd.roster.size(), " entries")});
+  }
+
+ private:
+  static constexpr size_t kEntriesMax = 1000;
+  Cluster& cluster_;
+  const Fail fail_;
+  std::string fault_;
+  Nanos from_ = kNever;
+};
 
 }  // namespace kvstore::sim

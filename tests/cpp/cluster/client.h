@@ -1,10 +1,12 @@
-// A client of one namespace. The real step machines decide on its puts, removals and upserts; this
-// file does their I/O, as cpp/client/cluster_put.cc and all_nodes.cc do. Its calls are a fiber's.
+// A client of one namespace. The real classes decide on its puts, long chains, pins, removals and
+// upserts; this file does their I/O, as cpp/client/ does with sockets. Its calls are a fiber's.
 #pragma once
 
+#include "client/pin_ledger.h"
 #include "client/put_plan.h"
 #include "client/removal.h"
 #include "client/upsert.h"
+#include "cluster/chain_map.h"
 #include "cluster/cluster.h"
 
 namespace kvstore::sim {
@@ -15,6 +17,7 @@ struct Reach {
   std::set<size_t> applied{};  // the hosts
   std::set<size_t> unknown{};  // the hosts that the master could not have known of
   bool was_pinned = false;
+  std::string error{};
 };
 
 class Client : public Process {
@@ -41,7 +44,7 @@ class Client : public Process {
     for (const wire::HeldRun& run : std::vector(located_.runs)) {
       std::vector<wire::ClusterNode> holders = nodes_;
       std::erase_if(holders, [&](const auto& node) {
-        return std::ranges::count(run.nodes, node.number) == 0;
+        return node.fenced || std::ranges::count(run.nodes, node.number) == 0;
       });
       if (holders.empty()) break;
       const wire::ClusterNode node = std::ranges::min(holders, {}, [&](const auto& one) {
@@ -57,7 +60,13 @@ class Client : public Process {
   }
 
   // Returns whether a node had the first key already. REQUIRES: get() has not found these keys.
-  bool put(const std::vector<BlockKey>& keys, uint32_t value) {
+  bool put(const std::vector<BlockKey>& keys, uint32_t value, std::vector<BlockKey> head = {}) {
+    const size_t skip = head.size();
+    head.insert(head.end(), keys.begin(), keys.end());
+    const auto request_to = [&](size_t end) {
+      return PutRequest{std::span(head).first(skip + end), skip, {}, {}};
+    };
+    auto long_head = heads_.touch_long(request_to(keys.size()), {});
     std::vector<Candidate> candidates;
     for (size_t i = 0; i < nodes_.size(); ++i)
       candidates.push_back({nodes_[i].epoch, nodes_[i].capacity_bytes, host_id(nodes_[i].host),
@@ -68,13 +77,24 @@ class Client : public Process {
     PutPlan plan(order.size(), items, replicas_, true);
     bool existed = false;
     while (const auto step = plan.next()) {
+      const wire::ClusterNode& node = nodes_[order[step->node]];
+      const auto member = chain_map_.member_of(node);
+      wire::Put message;
+      if (long_head) {
+        message.omitted = static_cast<uint32_t>(skip + step->items.front() - 1);
+        message.keys = {head[message.omitted]};
+        message.skip = 1;
+        message.after = long_head->at(member).id;
+      }
       const std::vector<Status> statuses =
-          put_at(nodes_[order[step->node]],
+          put_at(node, std::move(message),
                  std::span(keys).subspan(step->items.front(), step->items.size()), value);
       if (statuses.empty()) continue;
+      if (long_head) long_head->on_put(member, request_to(step->items.back() + 1), statuses);
       existed = existed || statuses.front() == Status::kExists;
       plan.on_result(*step, statuses);
     }
+    if (long_head) heads_.keep(std::move(*long_head), request_to(keys.size()));
     return existed;
   }
 
@@ -83,10 +103,32 @@ class Client : public Process {
     return std::ranges::count(apply_at(nodes_, KeyOperation::kKeep, {key}, nullptr),
                               Removal::Answer::kSilent, &Removal::Answer::result) == 0;
   }
+  // Returns whether any node has taken this pin, which ends with the session.
+  bool pin_in_session(const BlockKey& key) {
+    std::vector<Ledger::Pinned> pinned;
+    for (const wire::ClusterNode& node : nodes_) {
+      wire::Applied applied;
+      ask_node(node, wire::Apply{static_cast<uint8_t>(KeyOperation::kPin), {key}}, &applied);
+      if (applied.count > 0)
+        pinned.push_back({{node.epoch, connections_.at(node.epoch).number()}, {true}});
+    }
+    ledger_.add({&key, 1}, pinned, {}, now());
+    return !pinned.empty();
+  }
   Reach remove(const std::vector<BlockKey>& keys) {
     return apply(Removal::Kind::kRemove, KeyOperation::kRemove, keys);
   }
   Reach unpin(const BlockKey& key) {
+    const Ledger::Unpins own = ledger_.take({&key, 1});
+    for (const auto& [place, items] : own.items) {
+      Connection& session = connections_.at(place.first);
+      if (!session.is_open() || session.number() != place.second) continue;
+      const auto operation =
+          session.version() >= 5 ? KeyOperation::kUnpinOwn : KeyOperation::kUnpin;
+      wire::Applied applied;
+      session.ask(wire::Apply{static_cast<uint8_t>(operation), {key}}, &applied, kCallTimeout);
+    }
+    if (own.others.empty()) return {true};
     const Reach first = apply(Removal::Kind::kUnpin, KeyOperation::kUnpin, {key});
     if (!first.done || !first.was_pinned) return first;
     Reach second = apply(Removal::Kind::kUnpin, KeyOperation::kUnkeep, {key});
@@ -120,11 +162,11 @@ class Client : public Process {
           reach.unknown.insert(unknown_.begin(), unknown_.end());
           break;
         case Upsert::Step::kCheck:
-          if (!remove({}).done) return {};
+          if (const Reach check = remove({}); !check.done) return check;
           upsert.on_checked();
           break;
         case Upsert::Step::kRemove:
-          if (!(reach = remove({key})).done) return {};
+          if (!(reach = remove({key})).done) return reach;
           upsert.on_removed({reach.was_pinned}, now());
           break;
         case Upsert::Step::kRaiseCounter:
@@ -153,6 +195,7 @@ class Client : public Process {
  private:
   static constexpr Nanos kTimeout = 2 * kSecond, kCallTimeout = kSecond / 2;
   using Answers = std::vector<Removal::Answer>;
+  using Ledger = PinLedger<std::pair<uint64_t, uint64_t>>;  // A place is an epoch and a connection.
   using Values = std::vector<std::optional<uint32_t>>;
   using Nodes = std::vector<wire::ClusterNode>;
   Nanos now() const { return cluster_.now(); }
@@ -250,9 +293,9 @@ class Client : public Process {
     }
     return values;
   }
-  std::vector<Status> put_at(const wire::ClusterNode& node, KeySpan keys, uint32_t value) {
-    wire::Put message;
-    message.keys.assign(keys.begin(), keys.end());
+  std::vector<Status> put_at(const wire::ClusterNode& node, wire::Put message, KeySpan keys,
+                             uint32_t value) {
+    message.keys.insert(message.keys.end(), keys.begin(), keys.end());
     message.lengths.assign(keys.size(), kLength);
     message.replicas = replicas_;
     std::vector<uint8_t> bytes(keys.size() * kLength);
@@ -293,6 +336,7 @@ class Client : public Process {
       const bool skips =
           message.of_counter && cluster_.nodes[host_of(node) - cluster_.nodes[0].host].version < 3;
       answers.push_back({skips ? Removal::Answer::kApplied : ask_node(node, message, &cleared)});
+      if (!cleared.lasts) answers.back().result = Removal::Answer::kMayNotLast;
       *newest = std::max(*newest, cleared.namespace_version);
       if (answers.back().result == Removal::Answer::kApplied) reach->applied.insert(host_of(node));
     }
@@ -307,9 +351,9 @@ class Client : public Process {
   void run(Removal::Kind kind, const std::vector<BlockKey>& keys, Reach* reach,
            const std::function<Answers(const Nodes&)>& call) {
     Removal removal(kind, kTimeout, now());
-    for (bool answers = true; removal.step() < Removal::Step::kDone;) {
+    while (removal.step() < Removal::Step::kDone) {
       if (removal.step() == Removal::Step::kList) {
-        answers = answers && locate({}, false);
+        const bool answers = removal.asks_master() && locate({}, false);
         if (located_.map_version == 0) return;
         removal.on_list(member_list(answers), now());
       } else if (removal.step() == Removal::Step::kApply) {
@@ -333,6 +377,7 @@ class Client : public Process {
     }
     reach->done = removal.step() == Removal::Step::kDone;
     reach->unknown = unknown_;
+    reach->error = removal.error();
   }
   MemberList member_list(bool fresh) const {
     MemberList list{{},
@@ -341,12 +386,13 @@ class Client : public Process {
                     located_.roster,
                     located_.any_forgotten,
                     fresh ? located_.complete_in : 0,
-                    {}};
+                    {},
+                    located_.stores_removals};
     if (fresh) list.forgotten = located_.forgotten;
     for (const wire::ClusterNode& node : nodes_)
       list.nodes.push_back({node.epoch, node.address,
                             node.keeps || node.counts.disk_id != 0 || (!fresh && !defers_),
-                            node.suspect});
+                            node.version});
     return list;
   }
   bool raise_counter(uint64_t list) {
@@ -369,9 +415,14 @@ class Client : public Process {
   bool is_disputed(const BlockKey& key, bool after_removal) {
     std::set<uint32_t> values;
     for (const wire::ClusterNode& node : nodes_.size() < 2 ? Nodes() : nodes_) {
+      wire::Held held;
+      if (!Upsert::can_compare({ask_node(node, wire::Exists{{key}}, &held)}, node.suspect,
+                               after_removal))
+        return true;
+      if (held.held != std::vector<uint8_t>{1}) continue;
       const auto found = values_at(node, {&key, 1});
-      if (!found && !(after_removal && node.suspect)) return true;
-      if (found && found->front()) values.insert(*found->front());
+      if (!found) return true;
+      if (found->front()) values.insert(*found->front());
     }
     return values.size() > 1;
   }
@@ -387,6 +438,20 @@ class Client : public Process {
   std::set<size_t> unknown_;
   bool defers_ = false;
   uint64_t raised_on_ = 0;
+  Ledger ledger_;
+  ChainMap chain_map_{cluster_,
+                      {replicas_, kCallTimeout},
+                      [this](KeySpan keys) {
+                        wire::Located located;
+                        ask_master(wire::Locate{{keys.begin(), keys.end()}, false}, &located);
+                        return located;
+                      },
+                      [this](const wire::ClusterNode& node, const wire::Chain& message) {
+                        wire::Chained chained;
+                        ask_node(node, message, &chained);
+                        return chained;
+                      }};
+  ChainHeads<ChainMap> heads_{chain_map_};
 };
 
 }  // namespace kvstore::sim

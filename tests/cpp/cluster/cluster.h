@@ -90,10 +90,13 @@ class Cluster : public World {
       sum += member.state.short_blocks;
     return sum;
   }
-  bool has_older_wire() const {
-    const auto is_older = [](const auto& host) { return host.version < 4; };
+  bool has_older_wire(uint16_t than = 4) const {
+    const auto is_older = [&](const auto& host) { return host.version < than; };
     return std::ranges::any_of(nodes, is_older) || std::ranges::any_of(masters, is_older);
   }
+
+  // Promise 6 needs this.
+  bool owes_removals() const { return etcd.kind != StateKind::kNone && !has_older_wire(5); }
 
   FakeEtcd etcd;
   SilenceLimits limits;

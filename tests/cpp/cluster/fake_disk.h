@@ -23,6 +23,16 @@ struct FakeDisk {
   Blocks blocks{};
   std::map<std::string, uint32_t> versions{};
   std::map<std::string, wire::Label> labels{};
+  std::vector<DiskPosition> runs{};
+  uint64_t roster_id = 0;
+  Nanos read_only_until = 0;
+
+  bool is_read_only() const { return monotonic_now() < read_only_until; }
+  FakeDisk clone() const {
+    FakeDisk copy = *this;
+    for (auto& [number, block] : copy.blocks) block = std::make_shared<Block>(*block);
+    return copy;
+  }
 };
 
 class FakeDiskTier final : public Tier {
@@ -63,6 +73,7 @@ class FakeDiskTier final : public Tier {
   }
   // At a stop it writes what is only in DRAM, or with a kept pool what is pinned.
   void save(bool pool_is_kept) {
+    if (disk_.is_read_only()) return;
     Blocks& blocks = node_->blocks();
     std::vector<std::tuple<EntryRef, BlockName, bool>> entries;
     blocks.stripes.for_each([&](const LockedStripe& stripe) {
@@ -82,13 +93,13 @@ class FakeDiskTier final : public Tier {
   }
 
   void start(TierIndex& index, Callback, Callback) override { index_ = &index; }
-  bool admits(uint64_t, bool) override { return online_; }
+  bool admits(uint64_t, bool) override { return online_ && !disk_.is_read_only(); }
   bool expiring(TierRef ref, Stamp stamp) const override {
     const bool in_older_half = disk_.generation - ref.generation > blocks_.size() / 2;
     return next_victim_ != 0 && in_older_half && stamp >= blocks_.at(ref.generation)->record.used;
   }
   Room reserve(uint64_t length, const Namespace& space, bool) override {
-    if (!online_) return {};
+    if (!online_ || disk_.is_read_only()) return {};
     const auto block = std::make_shared<FakeDisk::Block>(BlockRecord{}, space.digest,
                                                          std::vector<uint8_t>(length));
     reserved_[++disk_.generation] = block;
@@ -156,7 +167,15 @@ class FakeDiskTier final : public Tier {
     if (change == Change::kVersion) versions_[space.digest] = space.version;
     if (change == Change::kTenant) disk_.labels[space.digest] = label_of(space);
   }
+  void begin_run() override { disk_.runs.push_back({random_id().low | 1, 0}); }
+  std::vector<DiskHistory> histories() const override {
+    return {{disk_.id, disk_.runs, roster_id_}};
+  }
+  void remember_roster(uint64_t id) override { disk_.roster_id = id; }
   bool wait_durable(Nanos) override {
+    if (unwritten_.empty() && versions_.empty()) return true;
+    if (disk_.is_read_only()) return false;
+    ++disk_.runs.back().number;
     for (const auto& [generation, block] : std::exchange(unwritten_, {})) {
       if (block == nullptr) disk_.blocks.erase(generation);
       if (block != nullptr) disk_.blocks[generation] = block;
@@ -181,6 +200,7 @@ class FakeDiskTier final : public Tier {
   }
 
   FakeDisk& disk_;
+  const uint64_t roster_id_ = disk_.roster_id;
   Node* node_ = nullptr;
   TierIndex* index_ = nullptr;
   FakeDisk::Blocks blocks_, reserved_, unwritten_;  // Of the last, null stands for an erasure.

@@ -13,7 +13,7 @@ enum class StateKind : uint8_t { kNone, kFile, kEtcd };
 struct FakeEtcd {
   StateKind kind = StateKind::kNone;
   size_t host = 0;
-  Nanos away_until = 0;
+  Nanos away_until = 0, full_until = 0;
   std::vector<wire::Quota> quotas{};
   std::map<std::string, uint32_t> versions{};
   std::map<std::string, std::string> roster{};
@@ -22,7 +22,13 @@ struct FakeEtcd {
     size_t nodes = 0;  // that its master hears
   };
   std::map<uint64_t, Lease> leases{};  // by the master's epoch
-  uint64_t leader = 0, term = 0;
+  uint64_t leader = 0, term = 0, restores = 0;
+
+  void restore(const FakeEtcd& snapshot) {
+    versions = snapshot.versions;
+    roster = snapshot.roster;
+    ++restores;
+  }
 };
 
 class MasterProcess : public Process {
@@ -116,27 +122,33 @@ class MasterProcess : public Process {
     world_.scheduler.sleep(timing.etcd_request);
     return false;
   }
+  bool is_full() const { return world_.now() < etcd_.full_until; }
   bool reply() { return reach(); }
 
   bool sync() {
     const Nanos began = world_.now();
     const std::set<uint64_t> joined = admitted;
-    const Roster::Writes writes = has_roster_ ? master->enrolment.take_writes() : Roster::Writes();
+    const bool was_known = read_at > 0;
+    Roster::Writes writes = has_roster_ ? master->enrolment.take_writes() : Roster::Writes();
     if (!writes.in_order.empty() && !reach()) return false;
+    const bool is_refused = !writes.in_order.empty() && is_full();
+    if (is_refused) writes = {};
     for (const auto& [key, value] : writes.in_order)
       value ? void(etcd_.roster[key] = *value) : void(etcd_.roster.erase(key));
     if (!reach()) return false;
-    for (const uint64_t node_epoch : joined) on_could_store(node_epoch);
+    for (const uint64_t node_epoch : is_refused || !was_known ? std::set<uint64_t>() : joined)
+      on_could_store(node_epoch);
     const Nanos read = world_.now();
     const auto [leads, behind] =
         etcd_.kind == StateKind::kEtcd ? elect(began) : std::pair(true, false);
     const FakeEtcd stored = etcd_;
     if (!reply()) return false;
+    const bool rewound = std::exchange(restores_, stored.restores) != stored.restores;
     read_at = read;
     stored_versions_ = stored.versions;
     for (const auto& [digest, version] : stored.versions) master->namespaces.raise(digest, version);
     master->tenancy.set_quotas(stored.quotas);
-    if (has_roster_) master->enrolment.on_read(writes.ticket, stored.roster, false, world_.now());
+    if (has_roster_) master->enrolment.on_read(writes.ticket, stored.roster, rewound, world_.now());
     const bool alone = etcd_.kind == StateKind::kFile;
     master->set_leadership(stored.term,
                            alone   ? kNever
@@ -144,7 +156,7 @@ class MasterProcess : public Process {
                                    : 0,
                            alone ? kNever : began + timing.etcd_holds, world_.now());
     master->leadership.set_behind(behind);
-    return true;
+    return !is_refused;
   }
   // Returns whether this master leads, and whether another hears more of the nodes.
   std::pair<bool, bool> elect(Nanos began) {
@@ -159,7 +171,7 @@ class MasterProcess : public Process {
                             [&](const auto& lease) { return lease.second.nodes <= nodes; }))
       level_at_ = began;
     const bool behind = began - level_at_ > timing.etcd_behind;
-    if (etcd_.leader == 0 && !behind) {
+    if (etcd_.leader == 0 && !behind && !is_full()) {
       etcd_.leader = epoch;
       world_.log("the master on host ", host, " leads in term ", ++etcd_.term);
     }
@@ -167,7 +179,7 @@ class MasterProcess : public Process {
     return {etcd_.leader == epoch && !behind, behind};
   }
   bool store_version(const std::string& digest, uint32_t version) {
-    if (!reach()) return false;
+    if (!reach() || is_full()) return false;
     etcd_.versions[digest] = std::max(etcd_.versions[digest], version);
     return reply();
   }
@@ -195,7 +207,7 @@ class MasterProcess : public Process {
   std::vector<Calls::Call> calls_;
   std::map<std::string, uint32_t> stored_versions_;
   Nanos level_at_ = world_.now();
-  uint64_t member_changes_ = 0;
+  uint64_t member_changes_ = 0, restores_ = etcd_.restores;
   bool ready_ = false;
 };
 

@@ -80,6 +80,7 @@ class Connection {
   bool is_open() const { return listener_ != nullptr; }
   uint64_t epoch() const { return listener_->epoch; }
   uint16_t version() const { return std::min(version_max_, listener_->version); }
+  uint64_t number() const { return number_; }  // It is another after each open().
   void close() { listener_.reset(); }
 
   Result open(const std::string& address, Nanos timeout) {

@@ -35,8 +35,11 @@ class NodeProcess : public Process {
             .epoch = epoch,
             .host = text_of("host ", host),
             .paths = machine.addresses.size() > 1 ? machine.addresses : std::vector<std::string>(),
-            .log = [this](const std::string&, const std::string& event,
-                          auto) { world_.log("the node on host ", host, ": ", event); },
+            .log =
+                [this](const std::string&, const std::string& event, auto) {
+                  has_begun_empty |= event == "node begins empty";
+                  world_.log("the node on host ", host, ": ", event);
+                },
             .on_reported = [this] { listener_->look_again(); }},
         [this] { world_.scheduler.raise(has_work_); }, world.now());
     listener_ = std::make_shared<Listener>(this, epoch, machine.version, serve_node(node),
@@ -75,6 +78,7 @@ class NodeProcess : public Process {
   const uint64_t epoch = random_id().low | 1;
   std::shared_ptr<Node> node;
   std::unique_ptr<Agent> agent;
+  bool has_begun_empty = false;
   bool has_restored = false;  // any block
   bool stopping = false, has_kept_pool = false,
        stays = true;  // The last is of a node that has stopped.
@@ -102,7 +106,10 @@ class NodeProcess : public Process {
       options.kept_pool = {dup(machine_.kept_data.fd()), dup(machine_.kept_manifest.fd())};
     machine_.kept_data.reset();
     machine_.kept_manifest.reset();
-    auto tier = machine_.disk ? std::make_unique<FakeDiskTier>(*machine_.disk) : nullptr;
+    if (machine_.disk && machine_.disk->is_read_only()) options.dead_disks = {"it is read-only"};
+    auto tier = machine_.disk && options.dead_disks.empty()
+                    ? std::make_unique<FakeDiskTier>(*machine_.disk)
+                    : nullptr;
     tier_ = tier.get();
     std::string error;
     node = Node::open(options, &error, std::move(tier));
@@ -146,7 +153,7 @@ class NodeProcess : public Process {
         link.reporter.has_other_addresses() && is_link_down(link) ? timing.pull_stall : timing.join;
     if (link.connection.open(link.reporter.dial().text(), timeout) != Result::kDone) return false;
     const auto join = link.reporter.on_connected(link.connection.epoch(), link.connection.version(),
-                                                 {machine_.addresses.front()});
+                                                 {machine_.addresses.front()}, world_.now());
     wire::Joined joined;
     if (!join || link.connection.ask(*join, &joined, timing.join) != Result::kDone) return false;
     return link.reporter.on_joined(joined, world_.now()).empty();

@@ -1,9 +1,10 @@
 // What a seed draws: the set-up, the traffic and the faults. A run has rounds, and then an end:
 //
 //   storm: random faults → all heals → one planned event, such as a drain → calm → pause → checks
+//   → one lasting fault
 #pragma once
 
-#include "cluster/checkers.h"
+#include "cluster/lasting_faults.h"
 
 namespace kvstore::sim {
 
@@ -28,6 +29,10 @@ class Scenario {
       Client& writer = clients_.emplace_back(cluster, "objects", replicas_);
       spawn(writer, [this, &writer] { run_writer(writer); });
     }
+    Client& chat = clients_.emplace_back(cluster, "chains", replicas_);
+    spawn(chat, [this, &chat] { run_chat(chat); });
+    Client& pinner = clients_.emplace_back(cluster, "pins", replicas_);
+    spawn(pinner, [this, &pinner] { run_pinner(pinner); });
     spawn(operator_, [this] { operate(); });
     spawn(operator_, [this] { sample(); });
   }
@@ -49,7 +54,8 @@ class Scenario {
  private:
   static constexpr int kRounds = 4;
   static constexpr uint32_t kChainBlocks = 4, kChainsInUse = 6;
-  static constexpr uint32_t kFirstInUse = 100, kFirstNew = 1000;
+  static constexpr uint32_t kFirstPinned = 90, kFirstInUse = 100, kFirstNeverStored = 500,
+                            kFirstNew = 1000;
 
   void spawn(const Process& process, std::function<void()> body) {
     fibers_.push_back(scheduler_.spawn(process, std::move(body)));
@@ -60,11 +66,18 @@ class Scenario {
     return hosts[scheduler_.draw(hosts.size())];
   }
 
+  static std::string digest_of(const std::string& name) {
+    wire::Hello hello;
+    hello.record = record_of(name);
+    return wire::digest_of(hello);
+  }
+
   void draw_set_up(size_t num_nodes) {
     const size_t nics = 1 + scheduler_.draw(2), drawn = 2 + scheduler_.draw(7);
     const size_t num_masters = cluster.etcd.kind == StateKind::kEtcd ? 1 + scheduler_.draw(3) : 1;
     const bool mixed = scheduler_.chance(15),
                has_quota = cluster.etcd.kind != StateKind::kNone && scheduler_.chance(20);
+    const auto oldest = static_cast<uint16_t>(2 + scheduler_.draw(3));  // of the wires in a mix
     const auto disks = static_cast<unsigned>(50 * scheduler_.draw(3)),
                pools = static_cast<unsigned>(50 * scheduler_.draw(3));
     const auto policy =
@@ -75,14 +88,14 @@ class Scenario {
                                     : cluster.limits.struck_off;
     for (size_t i = 0; i < num_masters; ++i) {
       MasterHost& master = cluster.add_master(nics);
-      if (mixed && scheduler_.chance(30)) master.version = 3;
+      if (mixed && scheduler_.chance(30)) master.version = std::max<uint16_t>(3, oldest);
     }
     uint64_t slots = 0;
     while (cluster.nodes.size() < (num_nodes == 0 ? drawn : num_nodes)) {
       NodeHost& node = cluster.add_node(nics);
       node.options.policy = policy;
       if (mixed && scheduler_.chance(50))
-        node.version = static_cast<uint16_t>(2 + scheduler_.draw(2));
+        node.version = static_cast<uint16_t>(oldest + scheduler_.draw(2));
       if (scheduler_.chance(pools) && node.version >= 3) node.options.keep_pool_ns = 600 * kSecond;
       if (scheduler_.chance(disks)) node.disk = {scheduler_.draw(UINT64_MAX) | 1, 2 * kFrameBytes};
       slots += node.disk ? 2 * kSlots : kSlots;
@@ -135,6 +148,37 @@ class Scenario {
     }
   }
 
+  // A chat saves its turns block by block, after a head that is long enough to be registered.
+  void run_chat(Client& client) {
+    uint32_t block = 0;
+    client.on_put = [&](uint32_t, size_t host, bool) { copies_.on_put(block, host); };
+    while (true) {
+      sleep(kSecond, 10 * kSecond);
+      std::vector<BlockKey> head = keys_of(kFirstNeverStored, kLongChainBlocks);
+      block = kFirstNew + num_chains_++ * kChainBlocks;
+      for (uint32_t i = 0; i < kChainBlocks && !paused_; ++i, sleep(0, kSecond / 2)) {
+        if (client.get({key_of(block)}).empty()) client.put({key_of(block)}, 1, head);
+        head.push_back(key_of(block++));
+      }
+    }
+  }
+
+  // A session pins and unpins blocks that also have kept pins.
+  void run_pinner(Client& client) {
+    uint32_t block = 0;
+    client.on_put = [&](uint32_t, size_t host, bool) { copies_.on_put(block, host); };
+    while (true) {
+      sleep(0, 2 * kSecond);
+      block = kFirstPinned + static_cast<uint32_t>(scheduler_.draw(4));
+      if (paused_) continue;
+      if (client.get({key_of(block)}).empty()) client.put({key_of(block)}, 1);
+      client.pin(key_of(block));
+      if (!client.pin_in_session(key_of(block))) continue;
+      sleep(0, 4 * kSecond);
+      client.unpin(key_of(block));
+    }
+  }
+
   // A writer changes a few objects in all the ways that Mooncake's API has.
   void run_writer(Client& client) {
     uint32_t block = 0;
@@ -160,6 +204,7 @@ class Scenario {
       cluster.log_block(each, name, " since ", (began - cluster.began) / kMillisecond,
                         reach.done ? " ms returns; it has reached the hosts" : " ms raises", hosts);
       removals_.on_returned(call, each, began, reach);
+      calls_.on_returned(name, began, reach);
       ++num_calls;
       num_returned += reach.done ? 1 : 0;
     };
@@ -202,6 +247,7 @@ class Scenario {
     for (int turn = 0;; scheduler_.sleep(kSecond / 10)) {
       ready_.sample();
       if (++turn % 5 == 0) replicas_real_.sample();
+      if (turn % 20 == 0) pins_.sample(digest_of("pins"));
     }
   }
   void operate() {
@@ -210,15 +256,16 @@ class Scenario {
       storm();
       scheduler_.sleep(12 * kSecond);
       plan_one_event();
+      if (!cluster.owes_removals()) continue;
+      scheduler_.sleep(5 * kSecond);
+      LastingFaults(cluster, operator_, calls_).cause_one();
     }
     paused_ = true;
     // An order that a tombstone has failed is tried again until that is gone.
     scheduler_.sleep(4 * timing.copy_life + timing.survey_max + 10 * kSecond);
     copies_.at_the_end(5 * kSecond);
     check_indexes(cluster, fail_);
-    wire::Hello hello;
-    hello.record = record_of("objects");
-    removals_.at_the_end(wire::digest_of(hello));
+    removals_.at_the_end(digest_of("objects"));
     ended_ = true;
   }
 
@@ -233,39 +280,10 @@ class Scenario {
     for (MasterHost& master : cluster.masters) {
       if (master.process == nullptr) cluster.start(master);
     }
-    for (NodeHost& node : cluster.nodes) start_if_down(node);
-  }
-  void start_if_down(NodeHost& node) {
-    if (node.running() == nullptr)
-      cluster.start(node, scheduler_.chance(50) ? 0 : scheduler_.draw_time(0, 3 * kSecond));
-  }
-  void stop(NodeHost& node) {
-    if (node.running() == nullptr) return;
-    cluster.log("the node on host ", node.host, " gets SIGTERM");
-    const uint64_t epoch = node.process->epoch;
-    node.process->terminate();
-    while (cluster.node_with(epoch) != nullptr) scheduler_.sleep(kSecond / 10);
-  }
-  void kill(auto& host) {
-    cluster.log("the process on host ", host.host, " is killed");
-    host.process.reset();
-  }
-  void drain(NodeHost& node, Nanos wait_max) {
-    if (node.running() == nullptr) return;
-    cluster.log("the operator drains host ", node.host);
-    const uint64_t epoch = node.process->epoch;
-    node.process->node->replication().begin_drain(Replicas::Scope::kAll);
-    const auto runs = [&] {
-      return node.process->node->replication().drain().progress.stage == wire::DrainStage::kRunning;
-    };
-    for (const Nanos end = cluster.now() + wait_max;
-         cluster.now() < end && cluster.node_with(epoch) && runs();)
-      scheduler_.sleep(kSecond / 5);
-  }
-  void cancel_drain(NodeHost& node) {
-    if (node.running() == nullptr || node.process->stopping) return;
-    cluster.log("the operator cancels the drain of host ", node.host);
-    node.process->node->replication().cancel_drain();
+    for (NodeHost& node : cluster.nodes) {
+      if (node.running() && !node.process->node->dead_disks().empty()) operator_.stop(node);
+      operator_.start_if_down(node);
+    }
   }
 
   void cause_fault() {
@@ -279,16 +297,16 @@ class Scenario {
     };
     const size_t one = scheduler_.chance(50) ? node.host : master.host,
                  other = scheduler_.draw(cluster.num_hosts);
-    switch (scheduler_.draw(13)) {
+    switch (scheduler_.draw(15)) {
       case 0:
-        kill(node);
+        operator_.kill(node);
         break;
       case 1:
       case 2:
-        stop(node);
+        operator_.stop(node);
         break;
       case 3:
-        kill(master);
+        operator_.kill(master);
         break;
       case 4:
         if (node.running()) lasts(node.process->frozen_until, "host ", node.host, " freezes");
@@ -313,24 +331,31 @@ class Scenario {
         lasts(cluster.etcd.away_until, "etcd is away");
         break;
       case 10:
-        drain(node, time);
-        scheduler_.chance(50) ? cancel_drain(node) : stop(node);
+        operator_.drain(node, time);
+        scheduler_.chance(50) ? operator_.cancel_drain(node) : operator_.stop(node);
         break;
       case 11:
         return restart_all();
+      case 12:
+        lasts(cluster.etcd.full_until, "the state is full");
+        break;
+      case 13:
+        if (node.disk && cluster.owes_removals())
+          lasts(node.disk->read_only_until, "the disk of host ", node.host, " is read-only");
+        break;
       default:
-        scheduler_.chance(50) ? kill(node) : stop(node);
+        scheduler_.chance(50) ? operator_.kill(node) : operator_.stop(node);
         scheduler_.sleep(cluster.limits.suspect + kSecond);
         cluster.forget(node);
     }
     scheduler_.wait(nullptr, until);
     if (master.process == nullptr) cluster.start(master);
-    start_if_down(node);
+    operator_.start_if_down(node);
   }
   void restart_all() {
     cluster.log("a rolling restart begins");
     NodeHost& first = any(cluster.nodes);
-    stop(first);
+    operator_.stop(first);
     for (MasterHost& master : cluster.masters) {
       cluster.start(master);
       for (int i = 0; i < 20 && master.process && !master.process->is_ready(); ++i)
@@ -338,8 +363,8 @@ class Scenario {
     }
     sleep(0, 3 * kSecond);
     for (NodeHost& node : cluster.nodes) {
-      stop(node);
-      start_if_down(node);
+      operator_.stop(node);
+      operator_.start_if_down(node);
       for (int i = 0; i < 20 && node.running() && *node.process->agent->why_unready() != '\0'; ++i)
         scheduler_.sleep(kSecond / 4);
     }
@@ -354,14 +379,14 @@ class Scenario {
     if (&restarts != &node && restarts.options.keep_pool_ns > 0 &&
         cluster.limits.struck_off > 60 * kSecond && scheduler_.chance(50)) {
       for (const wire::Offer& offer : restarts.process->blocks()) away.insert(number_of(offer.key));
-      stop(restarts);
+      operator_.stop(restarts);
       for (const wire::Offer& offer : restarts.process->blocks()) away.insert(number_of(offer.key));
     }
     const uint64_t kind = scheduler_.draw(5);
-    if (kind == 0) kill(node);
-    if (kind == 1 || kind == 2) drain(node, 20 * kSecond);
+    if (kind == 0) operator_.kill(node);
+    if (kind == 1 || kind == 2) operator_.drain(node, 20 * kSecond);
     if (kind == 1 || kind == 2) copies_.check_drain(*node.process);
-    if (kind == 2) stop(node);
+    if (kind == 2) operator_.stop(node);
     if (kind == 3 && node.addresses.size() > 1 && !cluster.has_older_wire()) {
       const std::string& address =
           any(scheduler_.chance(50) ? node.addresses : any(cluster.masters).addresses);
@@ -378,8 +403,8 @@ class Scenario {
     check_indexes(cluster, fail_);
     copies_.end_calm();
     paused_ = false;
-    if (kind == 1) cancel_drain(node);
-    for (NodeHost& each : cluster.nodes) start_if_down(each);
+    if (kind == 1) operator_.cancel_drain(node);
+    for (NodeHost& each : cluster.nodes) operator_.start_if_down(each);
   }
 
   Scheduler& scheduler_ = cluster.scheduler;
@@ -388,7 +413,9 @@ class Scenario {
   ReplicasAreReal replicas_real_{cluster, fail_};
   CopiesEnd copies_{cluster, fail_};
   ReadyServes ready_{cluster, fail_};
-  Process operator_;
+  PinsLast pins_{cluster, fail_};
+  CallsGoOn calls_{cluster, fail_};
+  Operator operator_{cluster};
   std::deque<Client> clients_;
   std::vector<Scheduler::FiberPtr> fibers_;
   uint8_t replicas_ = 1;

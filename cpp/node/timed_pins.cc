@@ -1,0 +1,65 @@
+#include "node/timed_pins.h"
+
+namespace kvstore {
+
+bool TimedPins::pin(uint64_t owner, const BlockKey& key, const Namespace& space, Nanos deadline,
+                    bool soft) {
+  const std::lock_guard lock(mutex_);
+  if (pins_.size() >= sweep_at_) sweep_removed();
+  Pin made{&space, deadline};
+  if (!table_.pin(key, space, &made.generation, &made.bytes)) return false;
+  const Name name{owner, key.bytes};
+  end(name);
+  pins_.emplace(name, made);
+  queue_.emplace(deadline, name);
+  if (!soft) return true;
+  soft_[&space].queue.emplace(deadline, name);
+  soft_[&space].bytes += made.bytes;
+  while (soft_.contains(&space) && soft_[&space].bytes > soft_bytes_max_)
+    end(soft_[&space].queue.begin()->second);
+  return true;
+}
+
+std::optional<bool> TimedPins::unpin(uint64_t owner, const BlockKey& key) {
+  const std::lock_guard lock(mutex_);
+  return end({owner, key.bytes});
+}
+
+bool TimedPins::end_expired(Nanos now) {
+  const std::lock_guard lock(mutex_);
+  const size_t before = pins_.size();
+  while (!queue_.empty() && queue_.begin()->first <= now) end(queue_.begin()->second);
+  return pins_.size() < before;
+}
+
+bool TimedPins::end_soft(const Namespace* space) {
+  const std::lock_guard lock(mutex_);
+  const size_t before = pins_.size();
+  const auto next = [&] { return space == nullptr ? soft_.begin() : soft_.find(space); };
+  while (next() != soft_.end()) end(next()->second.queue.begin()->second);
+  return pins_.size() < before;
+}
+
+std::optional<bool> TimedPins::end(Name name) {
+  const auto gone = pins_.extract(name);
+  if (!gone) return std::nullopt;
+  const Pin& ended = gone.mapped();
+  queue_.erase({ended.deadline, name});
+  const auto soft = soft_.find(ended.space);
+  if (soft != soft_.end() && soft->second.queue.erase({ended.deadline, name}) > 0) {
+    soft->second.bytes -= ended.bytes;
+    if (soft->second.queue.empty()) soft_.erase(soft);
+  }
+  return table_.unpin({name.second}, *ended.space, ended.generation);
+}
+
+// The pins of removed blocks would otherwise take memory until their deadlines.
+void TimedPins::sweep_removed() {
+  for (auto at = pins_.begin(); at != pins_.end();) {
+    const auto& [name, each] = *at++;
+    if (!table_.holds({name.second}, *each.space)) end(name);
+  }
+  sweep_at_ = std::max(kSweepMin, 2 * pins_.size());
+}
+
+}  // namespace kvstore

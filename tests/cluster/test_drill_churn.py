@@ -1,0 +1,111 @@
+"""Under an autoscaler, and beside a dead disk, a full cluster's removals go on and stay in force.
+
+A node is replaced every minute, in turn by a drain, a crash and the loss of its host. Each new node
+has a new address, and nobody runs `kvstore forget`.
+"""
+
+import itertools
+import json
+import resource
+import sys
+import time
+from base64 import b64decode, b64encode
+from pathlib import Path
+
+import pytest
+from checked_clients import Workload
+from links import in_own_network, run
+from nodes import until
+from sites import NETWORKS, NODES, Node, Site
+from test_drill import REMOVED, Drill
+
+MINUTES, SILENCE_S = 20, 30
+CALL_S = 6  # A call that has begun in the silence fails by then.
+LEVEL = 1.25
+
+
+@pytest.mark.long
+@pytest.mark.timeout(1800)
+def test_removals_go_on_while_a_node_is_replaced_every_minute(tmp_path, capsys):
+    in_own_network(__file__, tmp_path, timeout_s=1700)
+    lines = json.loads((tmp_path / "lines.json").read_text())
+    with capsys.disabled():
+        print("", *(f"{'ok' if holds else 'BROKEN':7}{text}" for text, holds in lines), sep="\n")
+    assert all(holds for _, holds in lines), f"The daemons' logs are in {tmp_path}."
+
+
+class Sweeps(Workload):
+    """Removes many keys, so that what the lost nodes are owed reaches its bounds."""
+
+    period_s = 1
+
+    def __init__(self, store):
+        super().__init__()
+        self._store, self._numbers = store, itertools.count()
+
+    def step(self):
+        self._store.remove([f"swept {n}" for n in itertools.islice(self._numbers, 500)])
+
+
+class Churn(Drill):
+    def run(self):
+        self.fill()
+        self.add(Sweeps(self.site.connect(REMOVED)))
+        self.excused, sizes = self.failures(), []
+        for minute in range(MINUTES):
+            end = time.monotonic() + 60
+            if minute == 1:  # This node stays to the end. Its log ends here too.
+                resource.prlimit(self.site.nodes[0].pid, resource.RLIMIT_FSIZE, (0, 0))
+            way = (self.scale_in, self.crash, self.vanish)[minute % 3]
+            self.attempt(self.replace, way, NODES + minute)
+            time.sleep(max(0, end - time.monotonic()))
+            sizes.append(self.live_bytes())
+            failed, self.excused = self.failures() - self.excused, self.failures()
+            self.say(f"{way.__name__}: {failed} calls fail; etcd has {sizes[-1]} bytes", not failed)
+        first, second = max(sizes[: MINUTES // 2]), max(sizes[MINUTES // 2 :])
+        self.say(f"etcd has at most {first} bytes, and then {second}", second <= LEVEL * first)
+        off = self.site.nodes[0].figure("kvstore_node_ssd_disks_off")
+        self.say(f"disks that are off: {off:g}", off == 1)
+        self.close()
+        self.sum_up()
+
+    def failures(self):
+        return sum(n for name, n in self.counts().items() if "failed" in name or ":" in name)
+
+    def live_bytes(self):
+        first, end = (b64encode(key).decode() for key in (b"/kvstore/", b"/kvstore0"))
+        lines = self.site.etcd.post("kv/range", key=first, range_end=end)["kvs"]
+        return sum(len(b64decode(of.get(part, ""))) for of in lines for part in ("key", "value"))
+
+    def replace(self, way, number):
+        site = self.site
+        site.nodes.append(Node(site, number))
+        site.callback(site.nodes[-1].kill)
+        until(site.nodes[-1].is_ready)
+        way(site.nodes.pop(1))
+
+    def scale_in(self, node):
+        self.site.command("drain", node.address, timeout_s=120)
+        assert node.stop() == 0
+        self.unplug(node)
+
+    def crash(self, node):
+        node.kill()
+
+    def vanish(self, node):
+        before = self.failures()
+        self.unplug(node)
+        node.kill()
+        time.sleep(SILENCE_S + CALL_S)
+        self.excused += self.failures() - before
+
+    def unplug(self, node):
+        for network in range(NETWORKS):
+            run(f"ip link set {node.name}-{network} down")
+
+
+if __name__ == "__main__":
+    with Site(Path(sys.argv[1])) as site, Churn(site) as drill:
+        site.start()
+        drill.run()
+        (site.folder / "lines.json").write_text(json.dumps(drill.lines))
