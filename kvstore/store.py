@@ -8,7 +8,6 @@ the bytes without the interpreter. Threads: any; a store may be used from many a
 
 from __future__ import annotations
 
-import contextlib
 import functools
 import logging
 import os
@@ -35,6 +34,7 @@ from kvstore.paged.cache import PagedCache
 from kvstore.paged.group_cache import GroupCache
 from kvstore.paged.group_match import GroupMatch, GroupMatcher, PendingMatch
 from kvstore.paged.groups import GroupKeys, GroupSpec
+from kvstore.paged.shared_shard import SharedShard
 from kvstore.remote import Remote
 from kvstore.spec import BlockSpec
 from kvstore.transfer import Transfer, Transfers
@@ -188,7 +188,7 @@ class Store:
         self._native.set_block_tokens(_matched_tokens(spec))
         self._remote = remote
         self._place = place  # the node's address, "local" in process
-        self._registered_groups = False
+        self._shared = SharedShard.of(spec, self._native)
         self._transfers = Transfers(self._native)
         self._journal = None if journal is None else journal.join()
         self._close = Finalizer(
@@ -240,10 +240,21 @@ class Store:
             self._remote.warn_of_salt()
         return resolve_keys(self.spec, keys)
 
-    def _chain(self, keys: KeysLike, skip_blocks: int) -> tuple[npt.NDArray[np.uint8], int]:
-        """The keys and the skipped blocks of a chain, as far as a store keeps one."""
+    def _stored(self, keys: KeysLike) -> npt.NDArray[np.uint8]:
+        """The keys under which these blocks are held."""
+        array = self._resolve(keys)[0]
+        return array if self._shared is None else self._shared.stored(array)
+
+    def _matched(
+        self, keys: KeysLike, skip_blocks: int, ranks: int
+    ) -> tuple[npt.NDArray[np.uint8], int, int]:
+        """The keys, the skipped blocks and the ranks of a chain, as far as a store keeps one."""
         array, most = self._resolve(keys)[0], _core.BATCH_BLOCKS_MAX
-        return array[:most], min(check_skip(skip_blocks, len(array)), most)
+        skip_blocks = min(check_skip(skip_blocks, len(array)), most)
+        array, ranks = array[:most], self._ranks(ranks)
+        if self._shared is not None:
+            array, ranks = self._shared.matched(array, skip_blocks, ranks)
+        return array, skip_blocks, ranks
 
     # ---- put
 
@@ -313,29 +324,9 @@ class Store:
         nothing and does not count as a use. `with match as hit` takes leases.
 
         With `ranks=world_size`, a block counts only if the shards of all ranks are cached.
-        If these keys find nothing, a store that has a `GroupSpec` or has called `register_groups`
-        looks for a replicated head that is stored once for all its ranks. Read that through the
-        hit.
         """
-        array, skip_blocks = self._chain(keys, skip_blocks)
-        matched = self._native.match(array, skip_blocks, ranks := self._ranks(ranks))
-        has_groups = self._registered_groups or isinstance(self.spec, GroupSpec)
-        if matched and not matched[0] and has_groups and (shard := self._shared_shard):
-            shared = Keys(array).with_rank(*shard).array
-            with contextlib.suppress(NodeUnavailable):  # That is a miss, as for the match itself.
-                if any(self._native.exists(shared[skip_blocks : skip_blocks + 1])):
-                    array, ranks = shared, min(ranks, shard[1])
-                    matched = self._native.match(array, skip_blocks, ranks)
-        return self._match(array, skip_blocks, matched)
-
-    @functools.cached_property
-    def _shared_shard(self) -> tuple[int, int] | None:
-        """This rank's shard of the primary group, and their number, if ranks share shards."""
-        if self.spec.opaque and not isinstance(self.spec, GroupSpec):
-            return None
-        keys = GroupKeys(self.spec)
-        size = keys.own_size(keys.primary)
-        return (keys.own_shard(keys.primary), size) if size < self.spec.world_size else None
+        array, skip_blocks, ranks = self._matched(keys, skip_blocks, ranks)
+        return self._match(array, skip_blocks, self._native.match(array, skip_blocks, ranks))
 
     def _match(self, array: npt.NDArray[np.uint8], skip_blocks: int, found: _core.Matched) -> Match:
         blocks, by_node, on_disk = found or (0, {}, 0)
@@ -367,8 +358,8 @@ class Store:
 
         Raises NodeUnavailable, and InvalidArgument if the node or master is older than 0.3.
         """
-        array, _ = self._chain(keys, 0)
-        found = self._native.explain(array, self._ranks(ranks))
+        array, _, ranks = self._matched(keys, 0, ranks)
+        found = self._native.explain(array, ranks)
         blocks, on_disk, cause = found[:3]
         named = _core.CAUSES[cause] if blocks < len(array) else ""
         why = Explanation(blocks, on_disk, named, *found[3:])
@@ -392,7 +383,7 @@ class Store:
 
         Raises InvalidArgument, SpecMismatch, BufferBusy. A missing block raises nothing.
         """
-        array, _, _ = self._resolve(keys)
+        array = self._stored(keys)
         buffers = buffers_of(self.spec, out, len(array), writable=True)
         return GetResult(*self._native.get(array, buffers, self._timeout_ns(timeout)))
 
@@ -423,7 +414,7 @@ class Store:
         self, keys: KeysLike, out: Any, *, timeout: float | None = None
     ) -> Transfer[GetResult]:
         """Starts a `get` in the background. Do not use `out` until the transfer is done."""
-        array, _, _ = self._resolve(keys)
+        array = self._stored(keys)
         buffers = buffers_of(self.spec, out, len(array), writable=True)
         transfer = Transfer(
             self._transfers, buffers, lambda done: GetResult(*done.get_result(buffers))
@@ -434,11 +425,8 @@ class Store:
     def match_async(
         self, keys: KeysLike, *, skip_blocks: int = 0, ranks: int = 1
     ) -> Transfer[Match]:
-        """Starts a `match_prefix` in the background. It does not queue behind puts and gets, and
-        looks only for these very keys.
-        """
-        array, skip_blocks = self._chain(keys, skip_blocks)
-        checked_ranks = self._ranks(ranks)
+        """Starts a `match_prefix` in the background. It does not queue behind puts and gets."""
+        array, skip_blocks, checked_ranks = self._matched(keys, skip_blocks, ranks)
         transfer = Transfer(
             self._transfers, None, lambda done: self._match(array, skip_blocks, done.matched)
         )
@@ -449,7 +437,7 @@ class Store:
         """Starts an `exists` in the background, with a match's deadline. It does not queue behind
         puts and gets. Its `wait` raises NodeUnavailable if no server could be reached.
         """
-        array, _, _ = self._resolve(keys)
+        array = self._stored(keys)
         transfer = Transfer(self._transfers, None, _held)
         self._native.exists_async(array, transfer)
         return transfer
@@ -508,15 +496,13 @@ class Store:
         Raises InvalidArgument, SpecMismatch.
         """
         keys, timeout_s = GroupKeys(self.spec), self.options.timeout_s
-        cache = GroupCache(keys, self._native, self._transfers, timeout_s, layers, beside)
-        self._registered_groups = True
-        return cache
+        return GroupCache(keys, self._native, self._transfers, timeout_s, layers, beside)
 
     # ---- one by one
 
     def exists(self, keys: KeysLike) -> npt.NDArray[np.bool_]:
         """Says for each key whether its block is cached. This does not count as a use."""
-        array, _, _ = self._resolve(keys)
+        array = self._stored(keys)
         return np.frombuffer(self._native.exists(array), np.bool_)
 
     def watch(self, keys: KeysLike) -> Watched:
@@ -532,13 +518,18 @@ class Store:
         """Removes blocks, even pinned ones, and returns how many were cached. Open leases stay
         valid.
         """
-        return self._native.remove(self._resolve(keys)[0])
+        removed = self._native.remove(self._stored(keys))
+        if self._shared is not None:  # A block may be held under both of its keys.
+            array = self._resolve(keys)[0]
+            for other in (array, self._shared.aliases(array)):
+                self._native.remove(other)
+        return removed
 
     def touch(self, keys: KeysLike) -> int:
         """Marks a chain as recently used, its head most recently. Returns how many of its blocks
         are cached.
         """
-        return self._native.touch(self._chain(keys, 0)[0])
+        return self._native.touch(self._matched(keys, 0, 1)[0])
 
     def begin_handovers(self) -> None:
         """Marks this as a prefill engine's store, whose chains a decode engine is about to read.
@@ -547,14 +538,23 @@ class Store:
         """
         self._native.begin_handovers()
 
-    def pin(self, keys: KeysLike, *, keep: bool = False) -> int:
+    def pin(self, keys: KeysLike, *, keep: bool = False, ttl_s: float | None = None) -> int:
         """Protects blocks from eviction, and returns how many are cached.
 
         Pins are counted, up to 65,535 for a block. A pin ends with `unpin`, or when this store is
         closed, its process dies or its TCP connection breaks. With `keep` it lasts until any
         store's `unpin`.
+
+        With `ttl_s` the node ends the pin after so many seconds, even if this store has gone by
+        then. This store's `unpin` ends it earlier, and its next such pin on the block replaces it.
+        It also ends with the node's process. Raises InvalidArgument at a node before 0.5.
         """
-        return self._native.pin(self._resolve(keys)[0], keep)
+        if ttl_s is None:
+            return self._native.pin(self._stored(keys), keep)
+        if keep:
+            raise InvalidArgument("a pin with keep has no time limit; give keep or ttl_s")
+        ttl_ns = int(parse_seconds(ttl_s, "ttl_s") * 1e9)
+        return self._native.pin_for(self._stored(keys), ttl_ns, False)
 
     def unpin(self, keys: KeysLike) -> int:
         """Ends one of this store's pins on each block. Where this store has set none, it ends the
@@ -564,13 +564,13 @@ class Store:
         `remove`, its `unpin` does nothing. So after a `pin` that has succeeded, the matching
         `unpin` leaves a pin with `keep`.
         """
-        return self._native.unpin(self._resolve(keys)[0])
+        return self._native.unpin(self._stored(keys))
 
     def prefetch(self, keys: KeysLike) -> int:
         """Promotes blocks from the SSD tier to DRAM, as far as there is space. Returns how many of
         the keys are cached.
         """
-        return self._native.prefetch(self._resolve(keys)[0])
+        return self._native.prefetch(self._stored(keys))
 
     def replicate(self, keys: KeysLike, *, node: str = "", timeout: float | None = None) -> int:
         """Has a cluster copy blocks to the node at this address; without one, until as many nodes
@@ -581,17 +581,16 @@ class Store:
         """
         if not isinstance(node, str) or len(node.encode(errors="replace")) > ADDRESS_BYTES_MAX:
             raise InvalidArgument(f"node={show(node)}; use an address as `match.by_node` has it")
-        return self._native.replicate(self._resolve(keys)[0], node, self._timeout_ns(timeout))
+        return self._native.replicate(self._stored(keys), node, self._timeout_ns(timeout))
 
     def wait(self, keys: KeysLike, timeout: float | None = None) -> bool:
         """Waits until all keys are cached, by any client. Returns False after `timeout` seconds."""
-        array, _, _ = self._resolve(keys)
         deadline = time.monotonic() + self._timeout_ns(timeout) / 1e9
         pause = 0.0002
         while True:
             left = deadline - time.monotonic()
             try:
-                if (held := all(self._native.exists(array))) or left <= 0:
+                if (held := all(self._native.exists(self._stored(keys)))) or left <= 0:
                     return held
             except NodeUnavailable:  # it may be back before the time is over
                 if left <= 0:

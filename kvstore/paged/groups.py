@@ -290,4 +290,5 @@ def _only_group(spec: BlockSpec) -> KVGroup:
         dtype=spec.dtype,
         layout=spec.layout,
         block_bytes=spec.block_bytes if spec.opaque else 0,
+        shards=max(spec.world_size, spec.kv_heads),  # Each rank stores its own, as in a `put`.
     )

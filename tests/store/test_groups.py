@@ -312,14 +312,29 @@ def test_a_short_prefix_of_the_readers_size_hides_no_longer_one_of_another(node)
             reader.load(keys, reader.store.match_groups(keys), 4 * B)
 
 
-def test_a_plain_spec_matches_a_shared_head_only_after_it_has_registered_groups():
-    spec = kvstore.BlockSpec("m", block_tokens=B, **HEADS, world_size=4)
-    with opened(spec) as store, store.attach(spec.with_rank(1, 8)) as reader:
-        store.put(store.keys(range(B)), np.zeros((1, spec.block_bytes), np.uint8))
-        keys = reader.keys(range(B))
-        assert reader.match_prefix(keys).blocks == 0
-        reader.register_groups({0: list(np.zeros((2, PAGES, 2, 1, B, 32), np.float32))})
-        assert reader.match_prefix(keys).blocks == 1
+@pytest.mark.parametrize("plain", [False, True])
+def test_every_call_finds_a_replicated_head_by_its_ranks_own_keys(plain):
+    spec = (
+        kvstore.BlockSpec("m", block_tokens=B, **HEADS) if plain else GroupSpec("m", groups=[FULL])
+    )
+    with opened(spec) as store, ExitStack() as stack:
+        for rank in range(8):
+            writer = stack.enter_context(store.attach(spec.with_rank(rank, 8)))
+            pages = np.full((2, PAGES, 2, 1, B, 32), rank // 2, np.float32)
+            cache = writer.register_groups({0: list(pages)})
+            cache.save(writer.keys(range(B)), [kvstore.Span(0, 0, [0])], tag=1)
+            cache.fence()
+        assert store.usage().blocks == (8 if plain else 4)
+        reader = stack.enter_context(store.attach(spec.with_rank(3, 8)))
+        keys, out = reader.keys(range(B)), np.zeros((1, 2, 2, 1, B, 32), np.float32)
+        assert (
+            reader.match_prefix(keys, ranks=8).blocks == reader.match_async(keys).wait().blocks == 1
+        )
+        assert (reader.get(keys, out).ok, out.min(), reader.wait(keys, 0)) == (True, 1, True)
+        assert reader.explain(keys, ranks=8).blocks == 1
+        calls = (reader.touch, reader.pin, reader.unpin, reader.remove)
+        assert [call(keys) for call in calls] == [1] * 4
+        assert (reader.exists(keys)[0], reader.match_groups(keys).longest()) == (False, 0)
 
 
 def test_one_hit_joins_blocks_of_several_writers():
