@@ -493,6 +493,9 @@ class Store:
         takes them. A worker that only loads may hold one run of a group's equally large layers,
         and gives None for the others.
         beside: another store's cache over the same pages. `fence` and `drain` of either cover both.
+        With a `GroupSpec`, a KV head that several ranks hold is stored once. Calls such as `get`
+        and `match_async` then first ask the store under which key it is held.
+
         Raises InvalidArgument, SpecMismatch.
         """
         keys, timeout_s = GroupKeys(self.spec), self.options.timeout_s

@@ -79,7 +79,7 @@ Removed AllNodes::apply(Removal::Kind kind, KeyOperation operation, KeySpan keys
   const char* const consequence = kind == Removal::Kind::kUnpin ? "pins there may not have ended"
                                   : keys.empty()                ? "nothing was changed"
                                                                 : "blocks there were not removed";
-  run(kind, keys, consequence, [&](NodeClient& client) -> Answer {
+  removed.reached = run(kind, keys, consequence, [&](NodeClient& client) -> Answer {
     if (operation == KeyOperation::kUnkeep && client.session().wire_version() < 4)
       return {Answer::kApplied};
     const wire::Applied applied = client.try_apply(operation, keys);
@@ -126,7 +126,8 @@ uint32_t AllNodes::clear() {
   return next.namespace_version;
 }
 
-void AllNodes::run(Removal::Kind kind, KeySpan keys, const char* consequence, const Call& call) {
+uint64_t AllNodes::run(Removal::Kind kind, KeySpan keys, const char* consequence,
+                       const Call& call) {
   NodeSession& master = map_.master();
   Removal removal(kind, master.options().timeout, monotonic_now());
   ClusterMap::Members members;
@@ -169,7 +170,7 @@ void AllNodes::run(Removal::Kind kind, KeySpan keys, const char* consequence, co
         removal.on_paused();
         break;
       case Removal::Step::kDone:
-        return;
+        return removal.applied_at();
       case Removal::Step::kFailed:
         if (removal.is_not_journaled()) throw NotJournaled(removal.error());
         throw_unavailable(removal.error() + "; " + consequence + removal.remedy());
@@ -264,14 +265,16 @@ bool AllNodes::raise_counter(uint64_t list) {
   return true;
 }
 
-std::vector<bool> AllNodes::disputed(KeySpan keys, bool after_removal) {
+std::vector<bool> AllNodes::disputed(KeySpan keys, std::optional<uint64_t> reached) {
   const ClusterMap::Members members = map_.members();
   // A later put must look for a value.
   for (const BlockKey& key : keys) {
     if (map_.cached(key) == ClusterMap::kNobody) map_.remember(key, ClusterMap::kUnknown);
   }
   std::vector<bool> disputed(keys.size());
-  if (members.size() < 2) return disputed;
+  uint64_t all = 0, answered = 0;
+  for (const MemberPtr& member : members) all += member->node.epoch;
+  if (members.size() < 2 && reached.value_or(all) == all) return disputed;
   std::mutex mutex;
   std::vector<std::pair<std::shared_ptr<NodeClient>, std::vector<bool>>> held;
   std::vector<unsigned> num_holders(keys.size());
@@ -284,9 +287,9 @@ std::vector<bool> AllNodes::disputed(KeySpan keys, bool after_removal) {
     return {Answer::kApplied};
   });
   for (size_t i = 0; i < members.size(); ++i) {
-    if (!Upsert::can_compare(answers[i], members[i]->suspect.load(), after_removal))
-      return std::vector<bool>(keys.size(), true);
+    if (answers[i].result == Answer::kApplied) answered += members[i]->node.epoch;
   }
+  if (answered != reached.value_or(all)) return std::vector<bool>(keys.size(), true);
   std::map<size_t, std::vector<uint8_t>> first;
   for (const auto& [client, here] : held) {
     std::vector<size_t> shared;

@@ -27,14 +27,15 @@ class AllNodes {
   void check() { apply(Removal::Kind::kRemove, KeyOperation::kRemove, {}); }
   bool raise_counter(uint64_t list);  // Returns false, and raises nothing, if the list has changed.
   // Says under which keys two nodes hold different bytes. All are disputed unless
-  // Upsert::can_compare() holds for every node.
-  std::vector<bool> disputed(KeySpan keys, bool after_removal);
+  // the nodes of Removed::reached answer, or without a removal all.
+  std::vector<bool> disputed(KeySpan keys, std::optional<uint64_t> reached);
 
  private:
   using MemberPtr = ClusterMap::MemberPtr;
   using Call = std::function<Removal::Answer(NodeClient&)>;
   Removed apply(Removal::Kind kind, KeyOperation operation, KeySpan keys);
-  void run(Removal::Kind kind, KeySpan keys, const char* consequence, const Call& call);
+  // Returns what Removed::reached has.
+  uint64_t run(Removal::Kind kind, KeySpan keys, const char* consequence, const Call& call);
   std::vector<Removal::Answer> call_each(const ClusterMap::Members& members, Nanos until,
                                          bool waits_for_suspects, const Call& call);
   wire::Located settled_list(KeySpan keys);

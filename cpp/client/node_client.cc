@@ -588,6 +588,7 @@ SessionPins::Pinned NodeClient::pin(KeySpan keys, size_t* count, PinLimit limit)
   SessionPins::Pinned pinned{{session_}, {}};
   const wire::Applied applied =
       try_apply(KeyOperation::kPin, keys, &pinned.place.incarnation, limit);
+  if (limit.ttl > 0) pinned.place = {session_, 0, pin_owner_};
   if (count != nullptr) *count = applied.count;
   if (applied.results.size() == keys.size()) {
     for (const uint8_t result : applied.results) pinned.done.push_back(result != 0);
@@ -614,6 +615,7 @@ wire::Applied NodeClient::try_apply(KeyOperation operation, KeySpan keys, uint64
   message.wait_ns = ssd_wait(session_->default_wait());
   message.ttl_ns = limit.ttl;
   message.soft = limit.soft;
+  message.owner = pin_owner_;
   const bool reads_disk = operation == KeyOperation::kPrefetch;
   return request<wire::Applied>(message, retry, reads_disk ? scan_timeout() : 0, incarnation);
 }

@@ -204,6 +204,7 @@ class NodeClient final : public Transport, public std::enable_shared_from_this<N
   const std::unique_ptr<DataPath> shm_path_;
   const std::unique_ptr<DataPath> network_path_;
   Loans loans_;
+  const uint64_t pin_owner_ = random_id().low | 1;  // as in wire::Apply
   SessionPins pins_;  // A cluster's client has one for all its nodes, and leaves this empty.
   std::atomic<uint64_t> views_{0};  // view leases that are not released
   // If the last hit was viewed, the next lookup asks for a view at once and saves a round trip.

@@ -30,6 +30,7 @@ void Removal::on_answers(const std::vector<Answer>& answers, Nanos now) {
     const bool can_be_owed = list_.stores_removals && node.version >= 4;
     const bool done = answer.result == Answer::kApplied || (answer.is_dead() && !node.keeps);
     if (done || kind_ == Kind::kUnpin || (answer.is_dead() && can_be_owed)) {
+      if (answer.result == Answer::kApplied) applied_at_ += node.epoch;
       reached_[node.epoch] = answer.roster;
       if (!done && list_.defers) away_.emplace(node.epoch, node.address);
       continue;

@@ -76,6 +76,8 @@ class Removal {
     asks_master_ = true;
   }  // after Timing::cluster_retry
 
+  uint64_t applied_at() const { return applied_at_; }  // It is the sum of those nodes' epochs.
+
   // Of a removal that has failed.
   const std::string& error() const { return error_; }
   bool is_not_journaled() const { return is_not_journaled_; }  // error() then names the nodes.
@@ -98,6 +100,7 @@ class Removal {
   std::vector<uint64_t> to_defer_;
   std::optional<uint64_t> deferred_roster_;
   bool waited_for_members_ = false, asks_master_ = true, is_not_journaled_ = false;
+  uint64_t applied_at_ = 0;
   std::string error_;
   const char* remedy_ = "";
 };

@@ -7,14 +7,17 @@ namespace {
 
 // A node before wire 5 has only the unpin that falls back on a kept pin, so the request must not
 // reach a later incarnation of the session.
-Io unpin_at(NodeSession& session, uint64_t incarnation, std::vector<BlockKey> keys,
+Io unpin_at(NodeSession& session, const SessionPins::Place& place, std::vector<BlockKey> keys,
             wire::Applied* applied) {
-  if (session.incarnation() != incarnation) return Io::kDone;
+  if (place.owner == 0 && session.incarnation() != place.incarnation) return Io::kDone;
   Exchange exchange(session, session.default_wait());
-  if (exchange.ok() && exchange.incarnation() == incarnation) {
+  if (exchange.ok() && (place.owner == 0 ? exchange.incarnation() == place.incarnation
+                                         : session.wire_version() >= 5)) {
     const KeyOperation operation =
         session.wire_version() >= 5 ? KeyOperation::kUnpinOwn : KeyOperation::kUnpin;
-    exchange.call(wire::Apply{static_cast<uint8_t>(operation), std::move(keys)}, applied, false);
+    wire::Apply message{static_cast<uint8_t>(operation), std::move(keys)};
+    message.owner = place.owner;
+    exchange.call(message, applied, false);
   }
   return exchange.finish();
 }
@@ -39,7 +42,7 @@ SessionPins::Unpinned SessionPins::end(KeySpan keys, bool retries) {
     std::vector<BlockKey> own;
     for (const size_t item : items) own.push_back(keys[item]);
     wire::Applied applied;
-    if (const Io io = unpin_at(*session, place.incarnation, own, &applied); io != Io::kDone) {
+    if (const Io io = unpin_at(*session, place, own, &applied); io != Io::kDone) {
       result.failure = io;
       const Pinned again{place, std::vector<bool>(own.size(), true)};
       if (retries) add(own, {&again, 1});

@@ -17,9 +17,10 @@ class SessionPins {
   struct Place {
     std::weak_ptr<NodeSession> session;
     uint64_t incarnation = 0;
+    uint64_t owner = 0;  // Only pins with a time limit have one, and those outlive the incarnation.
     bool operator<(const Place& other) const {
-      return incarnation == other.incarnation ? session.owner_before(other.session)
-                                              : incarnation < other.incarnation;
+      const std::pair own(incarnation, owner), others(other.incarnation, other.owner);
+      return own == others ? session.owner_before(other.session) : own < others;
     }
   };
   using Pinned = PinLedger<Place>::Pinned;

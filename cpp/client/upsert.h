@@ -5,6 +5,8 @@
 //
 // The removal's tombstones stop the copies that are under way. Of two writers whose puts went to
 // different nodes, the later one sees both values and begins again, so readers end up with one.
+// Exactly the nodes that the removal has reached must answer, since one that has gone in between
+// may come back with the other writer's value.
 // The removal costs a round trip to every node, so the first round leaves it out for new keys in a
 // quiet cluster. Every node must then answer the comparison.
 // Threads: one. No clock or socket in here: `now` is an argument.
@@ -16,7 +18,6 @@
 #include <optional>
 #include <vector>
 
-#include "client/removal.h"
 #include "values/types.h"
 
 namespace kvstore {
@@ -71,12 +72,6 @@ class Upsert {
   void on_put(std::vector<bool> existed) {
     existed_ = std::move(existed);
     step_ = Step::kCompare;
-  }
-  // Says whether a node's answer to the comparison lets it go on. After a removal, a node that is
-  // dead or suspect has no older value, and gets no puts.
-  static bool can_compare(const Removal::Answer& answer, bool is_suspect, bool after_removal) {
-    return answer.result == Removal::Answer::kApplied ||
-           (after_removal && (is_suspect || answer.is_dead()));
   }
   void on_compared(const std::vector<bool>& disputed) {
     std::vector<size_t> left;

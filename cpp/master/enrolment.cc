@@ -105,14 +105,35 @@ void Enrolment::store_positions(const Member& member) {
 
 // Says what the node must drop, since its record was erased and no removal was kept for it.
 const char* Enrolment::lost_removals(const wire::Join& join) const {
-  const auto is_recorded = [&](uint64_t storage) { return roster_.has_storage(storage); };
   if (roster_.id() == 0 || roster_.find(join.self.epoch) != nullptr) return nullptr;
-  if (join.roster_id == roster_.id() && std::ranges::none_of(join.storage, is_recorded))
+  if (join.roster_id == roster_.id() && !roster_.has_storage(join.storage))
     return wire::Missed::kEverything;
-  const auto is_lost = [&](const DiskHistory& disk) {
-    return disk.roster_id == roster_.id() && !is_recorded(disk.disk);
+  const auto is_lost = [&](uint64_t id) {
+    // A node that can read no journal does not know where its disks have served.
+    const auto disk = std::ranges::find(join.disks, id, &DiskHistory::disk);
+    const bool has_served = disk != join.disks.end()
+                                ? disk->roster_id == roster_.id()
+                                : join.disks.empty() && roster_.position_of(id);
+    return has_served && !roster_.has_storage({&id, 1});
   };
-  return std::ranges::any_of(join.disks, is_lost) ? wire::Missed::kDisks : nullptr;
+  return std::ranges::any_of(join.storage, is_lost) ? wire::Missed::kDisks : nullptr;
+}
+
+// A node has taken over only the kept pool of one before wire 5, whose disks remember no roster.
+// They get a record of their own.
+void Enrolment::keep_older_disks(const Member& member) {
+  const std::vector<uint64_t>& own = member.record.storage;
+  for (const auto& [epoch, record] : std::map(roster_.records())) {
+    if (record.node.version >= 5 || record.state == Roster::State::kReplaced || own.size() != 1 ||
+        record.storage.size() < 2 || record.storage.back() != own.front())
+      continue;
+    Roster::Record disks{
+        member.node, record.route, {record.storage.begin(), record.storage.end() - 1}};
+    disks.node.epoch = mix(epoch);
+    roster_.activate(disks);
+    roster_.forget(disks.node.epoch);
+    roster_.defer_all(disks.node.epoch, wire::Missed::kEverything);
+  }
 }
 
 // The positions of running members change too often to be stored.
@@ -152,6 +173,7 @@ void Enrolment::enrol(Member& member, const wire::Join* join) {
   if (!uses_grpc(member) && roster_.is_known()) {
     if (const char* const lost = join == nullptr ? nullptr : lost_removals(*join))
       roster_.defer_all(member.node.epoch, lost);
+    if (join != nullptr && join->self.version >= 5 && join->disks.empty()) keep_older_disks(member);
     // Masters may know a node by different addresses, and must not overwrite these in turn.
     Roster::Record record{member.node, member.state.route, member.record.storage};
     if (known != nullptr && !member.record.has_changed)
@@ -335,7 +357,9 @@ Roster::Writes Enrolment::take_writes() {
 std::vector<std::string> Enrolment::on_read(uint64_t ticket, const Roster::Stored& stored,
                                             bool rewound, Nanos now) {
   const auto lock = members_.lock();
+  const auto known = rewound ? std::optional(roster_.records()) : std::nullopt;
   std::vector<std::string> damaged = roster_.on_read(ticket, stored, rewound);
+  if (known) erase_revived(*known);
   for (const auto all = members_.snapshot(); const auto& [number, member] : *all) {
     // A node with an outdated disk is told so at its next join.
     if (const auto join = std::exchange(member->record.unchecked, std::nullopt)) {
@@ -356,6 +380,16 @@ std::vector<std::string> Enrolment::on_read(uint64_t ticket, const Roster::Store
   std::erase_if(returning_, [&](uint64_t epoch) { return members_.with_epoch(epoch) == nullptr; });
   publish();
   return damaged;
+}
+
+// A running member has long applied what its predecessors were owed in a snapshot.
+void Enrolment::erase_revived(const std::map<uint64_t, Roster::Record>& known) {
+  for (const auto& [number, member] : members_.table()) {
+    if (!is_running(*member) || !member->record.is_stored) continue;
+    for (const uint64_t epoch : roster_.with_predecessors(member->node.epoch)) {
+      if (!known.contains(epoch)) roster_.erase(epoch);
+    }
+  }
 }
 
 void Enrolment::on_failure(std::string error) {

@@ -53,6 +53,8 @@ class Enrolment {
   void store_positions(const Member& member);
   void enrol(Member& member, const wire::Join* join);
   void give_up_address(const Member& before, const Member& member);
+  void keep_older_disks(const Member& member);
+  void erase_revived(const std::map<uint64_t, Roster::Record>& known);
   void spell_out(const Member& member, const wire::Report& report);
   void unlist(Member& member);
   std::vector<wire::Missed> take_missed(Member& member);

@@ -24,7 +24,7 @@ void Master::on_event(Member& member, Members::Event event) {
   if (event == kSuspect) member.state.short_blocks = 0;  // Others answer for its blocks now.
   if (event == kGone) {
     feed_.end(member);
-    namespaces.forget(member.node.number);
+    namespaces.forget(member);
   }
   copies_.on_event(member, event);
 }
@@ -76,7 +76,10 @@ std::vector<wire::ClusterNode> Master::tick(Nanos now) {
   // A node of wire 1, or one that uses gRPC, does not say which namespaces have blocks.
   if (std::ranges::all_of(members_.table(),
                           [](const auto& row) { return row.second->node.version >= 2; })) {
-    for (const std::string& digest : tenancy.end_idle(members_.table(), now))
+    const auto may_be_held = [this](const std::string& digest) {
+      return namespaces.may_be_held(digest, members_.table(), enrolment.roster());
+    };
+    for (const std::string& digest : tenancy.end_idle(members_.table(), may_be_held, now))
       namespaces.end(digest);
   }
   lock.unlock();

@@ -3,6 +3,15 @@
 #include <algorithm>
 
 namespace kvstore {
+namespace {
+
+bool may_have_blocks(const Member& member, const std::string& digest) {
+  const auto at = member.uses.by_namespace.find(digest);
+  return at != member.uses.by_namespace.end() &&
+         (at->second.has_blocks() || member.copies.restoring);
+}
+
+}  // namespace
 
 // REQUIRES: mutex_ held. Null if there are too many.
 Namespaces::Space* Namespaces::find(const std::string& digest) {
@@ -15,6 +24,7 @@ Namespaces::Space* Namespaces::find(const std::string& digest) {
 void Namespaces::raise(Space* space, uint32_t version) {
   if (version <= space->version) return;
   space->version = version;
+  space->gone.clear();
   space->changed = ++changes_;
 }
 
@@ -49,9 +59,29 @@ void Namespaces::end(const std::string& digest) {
     spaces_[digest] = {"", gone.mapped().version, gone.mapped().changed, {}};
 }
 
-void Namespaces::forget(NodeNumber node) {
+void Namespaces::forget(const Member& member) {
   const std::lock_guard lock(mutex_);
-  for (auto& [digest, space] : spaces_) space.nodes.erase(node);
+  for (auto& [digest, space] : spaces_) {
+    const auto had = space.nodes.extract(member.node.number);
+    if (!had || had.mapped() < space.version || !may_have_blocks(member, digest)) continue;
+    space.gone.push_back(member.node.epoch);
+    if (space.gone.size() > 4 * Roster::kAwayMax) space.gone.erase(space.gone.begin());
+  }
+}
+
+bool Namespaces::may_be_held(const std::string& digest, const MemberTable& members,
+                             const Roster& roster) const {
+  const std::lock_guard lock(mutex_);
+  const auto at = spaces_.find(digest);
+  if (at == spaces_.end()) return false;
+  const Space& space = at->second;
+  const auto holds = [&](const auto& node) {
+    return node.second == space.version && members.contains(node.first) &&
+           may_have_blocks(*members.at(node.first), digest);
+  };
+  return std::ranges::any_of(space.nodes, holds) ||
+         (!space.gone.empty() &&
+          std::ranges::find_first_of(space.gone, roster.to_defer_for(digest)) != space.gone.end());
 }
 
 std::vector<wire::NamespaceVersion> Namespaces::changed_since(uint64_t* seen) const {

@@ -12,7 +12,8 @@
 #include <string>
 #include <vector>
 
-#include "master/index.h"
+#include "master/member.h"
+#include "master/roster.h"
 #include "wire/wire_cluster.h"
 
 namespace kvstore {
@@ -32,7 +33,11 @@ class Namespaces {
   void on_report(const wire::Report& report,
                  const std::function<bool(const std::string&)>& is_live);
   void end(const std::string& digest);
-  void forget(NodeNumber node);
+  void forget(const Member& member);
+  // Says whether a member that is silent, restarts or was struck off may bring back blocks that no
+  // clear has ended. An operator must then still find the namespace. REQUIRES: the members' lock.
+  bool may_be_held(const std::string& digest, const MemberTable& members,
+                   const Roster& roster) const;
   // What has changed since `seen`, which becomes now.
   std::vector<wire::NamespaceVersion> changed_since(uint64_t* seen) const;
   // Its new version, at least `least`; none if too many are known already.
@@ -47,6 +52,7 @@ class Namespaces {
     uint32_t version = 0;
     uint64_t changed = 0;  // when, in changes
     std::map<NodeNumber, uint32_t> nodes;
+    std::vector<uint64_t> gone{};  // The members with these epochs had blocks of this version.
   };
   Space* find(const std::string& digest);
   void raise(Space* space, uint32_t version);

@@ -88,9 +88,9 @@ bool Roster::is_absent(uint64_t epoch) const {
          values_.contains(key_of(kAbsentPrefix, epoch));
 }
 
-bool Roster::has_storage(uint64_t storage) const {
+bool Roster::has_storage(std::span<const uint64_t> storage) const {
   return std::ranges::any_of(records_, [&](const auto& row) {
-    return row.second.state != State::kReplaced && overlap(row.second.storage, {&storage, 1});
+    return row.second.state != State::kReplaced && overlap(row.second.storage, storage);
   });
 }
 
@@ -220,36 +220,38 @@ void Roster::merge(Deferral deferral) {
 }
 
 void Roster::make_room() {
-  const auto has_too_many = [this](const auto& owed) {
-    const Record* const record = find(owed.first);
-    const bool is_struck_off =
-        record != nullptr && record->state == State::kForgotten && !is_absent(owed.first);
-    return owed.second > (is_struck_off ? kStruckOffKeysMax : kMissedKeysMax);
+  const auto is_forgotten = [this](uint64_t epoch) {
+    return find(epoch) != nullptr && find(epoch)->state == State::kForgotten;
+  };
+  const auto has_room = [&](const auto& owed) {
+    const bool is_struck_off = is_forgotten(owed.first) && !is_absent(owed.first);
+    return owed.second <= (is_struck_off ? kStruckOffKeysMax : kMissedKeysMax);
   };
   while (true) {
     std::map<uint64_t, size_t> keys, namespaces;  // by member
     size_t num_namespaces = 0;
     for (const auto& [name, deferral] : deferrals_) {
-      const size_t whole =
-          deferral.missed.all && deferral.missed.digest.size() == kKeyBytes ? 1 : 0;
+      const bool is_whole = deferral.missed.all && deferral.missed.digest.size() == kKeyBytes;
       for (const uint64_t epoch : deferral.members) {
         keys[epoch] += weight_of(deferral.missed);
-        namespaces[epoch] += whole;
-        num_namespaces += whole;
+        if (!is_whole || !is_forgotten(epoch)) continue;
+        ++namespaces[epoch];
+        ++num_namespaces;
       }
     }
+    std::erase_if(keys, has_room);
     if (num_namespaces > kMissedNamespacesMax) {
       defer_all(heaviest_in(namespaces), wire::Missed::kEverything);
-    } else if (const auto owed = std::ranges::find_if(keys, has_too_many); owed != keys.end()) {
-      coarsen(owed->first);
+    } else if (!keys.empty()) {
+      coarsen(keys);
     } else {
       return;
     }
   }
 }
 
-// The tenant that takes the most of the member's room pays, with its largest namespace.
-void Roster::coarsen(uint64_t epoch) {
+// The tenant that takes the most of the first member's room pays, with its largest namespace.
+void Roster::coarsen(const std::map<uint64_t, size_t>& members) {
   using Space = std::pair<std::string, bool>;
   const auto space_of = [](const Deferral& of) {
     return Space(of.missed.digest, of.missed.unpins);
@@ -257,15 +259,15 @@ void Roster::coarsen(uint64_t epoch) {
   std::map<std::string, size_t> by_tenant;
   std::map<std::string, std::map<Space, size_t>> by_space;
   for (const auto& [name, deferral] : deferrals_) {
-    if (!overlap(deferral.members, {&epoch, 1})) continue;
+    if (!overlap(deferral.members, {&members.begin()->first, 1})) continue;
     by_tenant[deferral.tenant] += weight_of(deferral.missed);
     by_space[deferral.tenant][space_of(deferral)] += weight_of(deferral.missed);
   }
   const Space space = heaviest_in(by_space[heaviest_in(by_tenant)]);
-  const uint64_t whole = random_id().low;
-  put(Deferral{{whole, space.first, space.second, true, {}}, {epoch}, ""});
+  for (const auto& [epoch, keys] : members)
+    put(Deferral{{random_id().low, space.first, space.second, true, {}}, {epoch}, ""});
   drop_members([&](const Deferral& each, uint64_t member) {
-    return member == epoch && each.missed.name != whole && space_of(each) == space;
+    return members.contains(member) && !each.missed.all && space_of(each) == space;
   });
 }
 
@@ -309,7 +311,9 @@ void Roster::tidy() {
   for (const auto& [epoch, record] : records_) {
     if (record.state == State::kReplaced && !named.contains(epoch)) {
       if (!unstored_.contains(key_of(kRecordPrefix, epoch))) needless.push_back(epoch);
-    } else if (record.state != State::kActive && !is_absent(epoch)) {
+    } else if (record.state == State::kReplaced
+                   ? !has_storage(record.storage)
+                   : record.state == State::kForgotten && !is_absent(epoch)) {
       away.emplace_back(record.order, epoch);
     }
   }

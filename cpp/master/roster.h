@@ -58,10 +58,11 @@ class Roster {
 
   void activate(Record record);  // It replaces the records with which it shares storage.
   void forget(uint64_t epoch, bool as_absent = false);
+  std::vector<uint64_t> with_predecessors(uint64_t epoch) const;  // They share storage with it.
   bool is_absent(uint64_t epoch) const;
-  bool has_storage(uint64_t storage) const;  // Removals reach it, or are deferred for it.
-  void erase(uint64_t epoch);                // Nothing of it can come back.
-  bool is_stored(uint64_t epoch) const;      // as active; all that it has missed has then been read
+  bool has_storage(std::span<const uint64_t> storage) const;  // A member has any of it.
+  void erase(uint64_t epoch);                                 // Nothing of it can come back.
+  bool is_stored(uint64_t epoch) const;  // as active; all that it has missed has then been read
 
   // ---- the latest position of each disk (values/disk_history.h)
   // It outlives the member's record, since a copy of the disk may come at any time.
@@ -120,10 +121,9 @@ class Roster {
   bool take(const std::string& key, const std::optional<std::string>& value);
   uint64_t next_ticket();
   void retire(Record record, State state);
-  std::vector<uint64_t> with_predecessors(uint64_t epoch) const;
   void drop_members(const std::function<bool(const Deferral&, uint64_t)>& drops);
   void merge(Deferral deferral);
-  void coarsen(uint64_t epoch);
+  void coarsen(const std::map<uint64_t, size_t>& members);
   void make_room();
 
   Stored values_;  // with the changes that are not stored yet

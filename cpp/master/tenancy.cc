@@ -7,11 +7,6 @@
 #include "wire/wire_cluster.h"
 
 namespace kvstore {
-namespace {
-
-bool has_any_block(const wire::NamespaceUse& use) { return use.blocks > 0 || use.use.ssd > 0; }
-
-}  // namespace
 
 Tenancy::Space* Tenancy::find(const std::string& digest, const wire::Label& label) {
   if (spaces_.size() >= wire::kNamespacesMax && !spaces_.contains(digest)) return nullptr;
@@ -34,22 +29,21 @@ bool Tenancy::has(const std::string& digest) const {
   return spaces_.contains(digest);
 }
 
-// The blocks of a silent or restarting member are in no sum, but an operator may want to clear them.
-std::vector<std::string> Tenancy::end_idle(const MemberTable& members, Nanos now) {
+std::vector<std::string> Tenancy::end_idle(
+    const MemberTable& members, const std::function<bool(const std::string&)>& may_be_held,
+    Nanos now) {
   std::vector<std::string> ended;
-  const std::lock_guard lock(mutex_);
+  std::unique_lock lock(mutex_);
   for (auto& [digest, space] : spaces_) {
-    const bool lives = space.matches.use_count() > 1 || has_any_block(space.sum);
+    const bool lives = space.matches.use_count() > 1 || space.sum.has_blocks();
     space.idle_since = lives ? kNever : std::min(space.idle_since, now);
     if (lives || now - space.idle_since < timing.idle_namespace) continue;
     space.idle_since = now;
-    const auto holds = [&name = digest](const auto& row) {
-      const auto at = row.second->uses.by_namespace.find(name);
-      return at != row.second->uses.by_namespace.end() &&
-             (has_any_block(at->second) || row.second->copies.restoring);
-    };
-    if (std::ranges::none_of(members, holds)) ended.push_back(digest);
+    ended.push_back(digest);
   }
+  lock.unlock();  // The members' lock keeps new clients and reports out.
+  std::erase_if(ended, may_be_held);
+  lock.lock();
   for (const std::string& digest : ended) {
     for (const auto& [number, member] : members) {
       const auto use = member->uses.by_namespace.extract(digest);
@@ -88,7 +82,7 @@ void Tenancy::on_report(Member& member, std::span<const wire::NamespaceUse> uses
   const std::lock_guard lock(mutex_);
   for (const wire::NamespaceUse& use : uses) {
     // A node that joins also reports the namespaces that have ended.
-    if (!has_any_block(use) && !member.copies.restoring && !spaces_.contains(use.digest)) continue;
+    if (!use.has_blocks() && !member.copies.restoring && !spaces_.contains(use.digest)) continue;
     Space* const space = find(use.digest, use.label);
     if (space == nullptr) continue;
     const auto [known, is_new] = member.uses.by_namespace.try_emplace(use.digest);

@@ -3,6 +3,7 @@
 #pragma once
 
 #include <atomic>
+#include <functional>
 #include <map>
 #include <memory>
 #include <mutex>
@@ -28,7 +29,9 @@ class Tenancy {
 
   // REQUIRES (these three): the members' lock is held.
   // Ends the namespaces that have had no blocks and no clients for a while, and returns them.
-  std::vector<std::string> end_idle(const MemberTable& members, Nanos now);
+  std::vector<std::string> end_idle(const MemberTable& members,
+                                    const std::function<bool(const std::string&)>& may_be_held,
+                                    Nanos now);
   void on_report(Member& member, std::span<const wire::NamespaceUse> uses);
   void set_counted(Member& member, bool counted);
 

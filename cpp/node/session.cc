@@ -437,21 +437,35 @@ bool Session::pin(const BlockKey& key, bool keep) {
   const std::lock_guard lock(mutex_);
   uint64_t generation = 0;
   if (over_ || !blocks_.table.pin(key, space_, &generation)) return false;
-  if (pins_.size() >= pins_max_) {
-    std::erase_if(pins_,
-                  [&](const auto& pinned) { return !blocks_.table.holds(pinned.first, space_); });
-    pins_max_ = std::max(kPinsKept, 2 * pins_.size());
-  }
+  sweep_pins();
   Pins& pins = pins_[key];
   if (pins.generation != generation) pins = {generation, 0};
   ++pins.count;
   return true;
 }
 
+bool Session::pin_until(const BlockKey& key, Nanos deadline, bool soft) {
+  const std::lock_guard lock(mutex_);
+  if (!blocks_.timed_pins.pin(pin_owner_, key, space_, deadline, soft)) return false;
+  sweep_pins();
+  if (!soft) timed_keys_.insert(key);
+  return true;
+}
+
+// REQUIRES: mutex_ is held.
+void Session::sweep_pins() {
+  if (pins_.size() + timed_keys_.size() < pins_max_) return;
+  const auto is_gone = [&](const BlockKey& key) { return !blocks_.table.holds(key, space_); };
+  std::erase_if(pins_, [&](const auto& pinned) { return is_gone(pinned.first); });
+  std::erase_if(timed_keys_, is_gone);
+  pins_max_ = std::max(kPinsKept, 2 * (pins_.size() + timed_keys_.size()));
+}
+
 void Session::forget_pins(const BlockKey& key) {
   blocks_.timed_pins.unpin(pin_owner_, key);
   const std::lock_guard lock(mutex_);
   pins_.erase(key);
+  timed_keys_.erase(key);
 }
 
 // A pin whose block another session has removed still takes its unpin, which would otherwise end the
@@ -465,9 +479,9 @@ bool Session::unpin(const BlockKey& key, bool or_kept, bool* was_kept) {
       if (--at->second.count == 0) pins_.erase(at);
       return unpinned;
     }
+    if (timed_keys_.erase(key) > 0 || !or_kept) return blocks_.timed_pins.unpin(pin_owner_, key);
   }
-  if (const auto timed = blocks_.timed_pins.unpin(pin_owner_, key)) return *timed;
-  const bool ended = or_kept && blocks_.table.keep(key, space_, false);
+  const bool ended = blocks_.table.keep(key, space_, false);
   if (was_kept != nullptr) *was_kept = ended;
   return ended;
 }

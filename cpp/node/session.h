@@ -24,6 +24,7 @@
 
 #include "node/blocks.h"
 #include "transfer/batches.h"
+#include "values/system.h"
 
 namespace kvstore {
 
@@ -106,9 +107,10 @@ class Session {
 
   // ---- pins: they end with the session, unless they are to be kept or have a deadline
   bool pin(const BlockKey& key, bool keep);
-  bool pin_until(const BlockKey& key, Nanos deadline, bool soft) {
-    return blocks_.timed_pins.pin(pin_owner_, key, space_, deadline, soft);
-  }
+  void set_pin_owner(uint64_t owner) {
+    pin_owner_.store(owner ^ space_.seed);
+  }  // as in wire::Apply
+  bool pin_until(const BlockKey& key, Nanos deadline, bool soft);
   // Ends one of this session's pins. If it has not pinned the key, `or_kept` ends the kept pin.
   bool unpin(const BlockKey& key, bool or_kept = true, bool* was_kept = nullptr);
   void forget_pins(
@@ -154,6 +156,7 @@ class Session {
   Exemption exemption_of(const GrantBatch& batch) const;
   void begin_grace(GrantBatch& batch, std::span<const Status> results);
   void let_go(LeaseBatch& batch, bool revoked);
+  void sweep_pins();
   void let_go_of(bool views);
   bool may_have_missed_upserts(Nanos now) const;
   bool outlives_node() const { return mapping_lock != 0 && limits_.keeping_pool.load(); }
@@ -166,7 +169,7 @@ class Session {
   SessionLimits& limits_;
   const uint64_t part_bytes_;
   const PartSizeId part_size_;
-  const uint64_t pin_owner_ = blocks_.timed_pins.new_owner();
+  std::atomic<uint64_t> pin_owner_{random_id().low};
   mutable std::mutex mutex_;
   // Guarded by mutex_.
   std::unordered_map<uint64_t, std::shared_ptr<GrantBatch>>
@@ -176,6 +179,8 @@ class Session {
   std::unordered_map<uint64_t, std::shared_ptr<LeaseBatch>> leases_;
   uint64_t num_asked_ = 0;  // their weight
   std::unordered_map<BlockKey, Pins, HashKey> pins_;
+  std::unordered_set<BlockKey, HashKey>
+      timed_keys_;  // A pin that has expired still takes its unpin.
   size_t pins_max_ = kPinsKept;
   bool over_ = false;  // what is reserved or leased beside the end is given back at once
 };

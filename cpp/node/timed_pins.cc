@@ -20,7 +20,7 @@ bool TimedPins::pin(uint64_t owner, const BlockKey& key, const Namespace& space,
   return true;
 }
 
-std::optional<bool> TimedPins::unpin(uint64_t owner, const BlockKey& key) {
+bool TimedPins::unpin(uint64_t owner, const BlockKey& key) {
   const std::lock_guard lock(mutex_);
   return end({owner, key.bytes});
 }
@@ -40,9 +40,9 @@ bool TimedPins::end_soft(const Namespace* space) {
   return pins_.size() < before;
 }
 
-std::optional<bool> TimedPins::end(Name name) {
+bool TimedPins::end(Name name) {
   const auto gone = pins_.extract(name);
-  if (!gone) return std::nullopt;
+  if (!gone) return false;
   const Pin& ended = gone.mapped();
   queue_.erase({ended.deadline, name});
   const auto soft = soft_.find(ended.space);

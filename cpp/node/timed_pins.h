@@ -1,5 +1,5 @@
-// The pins that the node ends by itself at a deadline. They outlive the session that has set them,
-// which has at most one on each block, and they count against the tenant's quota as any pin does.
+// The pins that the node ends by itself at a deadline. They outlive the session that has set them.
+// An owner has at most one on each block, and they count against the tenant's quota as any pin does.
 //
 // A *soft* pin, as Mooncake has them, also gives way: those of a namespace take at most a quarter of
 // the pool, and they end when a put finds no room or a firm pin is refused.
@@ -18,11 +18,10 @@ class TimedPins {
   TimedPins(BlockTable& table, uint64_t pool_bytes)
       : table_(table), soft_bytes_max_(pool_bytes / 4) {}
 
-  uint64_t new_owner() { return ++num_owners_; }
   // It replaces the owner's earlier pin. Returns false if the block is not in DRAM, or the pin is refused.
   bool pin(uint64_t owner, const BlockKey& key, const Namespace& space, Nanos deadline, bool soft);
-  // Returns nothing if the owner has no pin on the key, and false if that has ended with its block.
-  std::optional<bool> unpin(uint64_t owner, const BlockKey& key);
+  // Returns false if the owner's pin has ended already.
+  bool unpin(uint64_t owner, const BlockKey& key);
   // These two return whether they have ended any. A null `space` stands for all.
   bool end_expired(Nanos now);
   bool end_soft(const Namespace* space);
@@ -41,12 +40,11 @@ class TimedPins {
   };
   static constexpr size_t kSweepMin = 1024;
   // REQUIRES (both): mutex_ is held.
-  std::optional<bool> end(Name name);
+  bool end(Name name);
   void sweep_removed();
 
   BlockTable& table_;
   const uint64_t soft_bytes_max_;
-  std::atomic<uint64_t> num_owners_{0};
   std::mutex mutex_;
   // Guarded by mutex_.
   std::map<Name, Pin> pins_;

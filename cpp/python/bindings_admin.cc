@@ -179,10 +179,9 @@ void bind_upsert(py::module_& m, StoreClass& store) {
                  .value_or(true);
            })
       .def("disputed",
-           [](Store& self, const py::buffer& keys, bool after_removal) {
+           [](Store& self, const py::buffer& keys, std::optional<uint64_t> reached) {
              const std::vector<BlockKey> named = to_keys(keys);
-             return on_all_nodes(self,
-                                 [&](AllNodes& all) { return all.disputed(named, after_removal); })
+             return on_all_nodes(self, [&](AllNodes& all) { return all.disputed(named, reached); })
                  .value_or(std::vector<bool>(named.size()));
            })
       .def("remove_with_pins",
@@ -193,7 +192,7 @@ void bind_upsert(py::module_& m, StoreClass& store) {
              std::vector<bool> was_kept(named.size());
              for (size_t i = 0; i < removed.results.size(); ++i)
                was_kept[i] = (removed.results[i] & wire::Applied::kWasKept) != 0;
-             return std::pair(removed.count, was_kept);
+             return std::pair(removed.reached, was_kept);
            })
       .def("check_lengths", [](Store& self, const Buffers& buffers) {
         const Store::Call call(self);

@@ -311,6 +311,7 @@ Outcome apply(const RequestContext& context, const wire::Apply& message, const A
   Blocks& blocks = context.store->node().blocks();
   for (const BlockKey& key : message.replicas > 1 ? KeySpan(message.keys) : KeySpan())
     blocks.table.want(blocks.stripes.name(key, context.store->session().space()), message.replicas);
+  if (message.owner != 0) context.store->session().set_pin_owner(message.owner);
   const auto operation = static_cast<KeyOperation>(message.operation);
   const bool unpins = operation == KeyOperation::kUnpin || operation == KeyOperation::kUnkeep;
   // So that a client's pins at one node count when it comes to the next.

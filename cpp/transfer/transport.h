@@ -173,6 +173,8 @@ struct PinLimit {
 struct Removed {
   size_t count = 0;
   std::vector<uint8_t> results{};  // as in wire::Applied; nodes before wire 4 give none
+  uint64_t reached =
+      0;  // In a cluster it is the sum of the epochs of the nodes that have applied it.
 };
 class AllNodes;  // (client/all_nodes.h)
 

@@ -400,7 +400,8 @@ struct Apply {
   void fields4(auto& c) { c(wait_ns); }
   Nanos ttl_ns = 0;  // A session's pin with a time limit has these two (node/timed_pins.h).
   bool soft = false;
-  void fields5(auto& c) { c(ttl_ns)(soft); }
+  uint64_t owner = 0;  // It names the client's pins with a time limit, in all of its sessions.
+  void fields5(auto& c) { c(ttl_ns)(soft)(owner); }
 };
 struct Applied {
   static constexpr Type kType = Type::kApplied;

@@ -51,6 +51,7 @@ struct NamespaceUse {
   uint64_t read_bytes = 0, put_bytes = 0;          // by clients, since the node's start
   uint64_t dram_evictions = 0, ssd_evictions = 0;  // These too; a Report of wire 3 has them.
   bool operator==(const NamespaceUse&) const = default;
+  bool has_blocks() const { return blocks > 0 || use.ssd > 0; }
   void fields(auto& c) { c(digest, 32)(label)(use)(blocks)(read_bytes)(put_bytes); }
 };
 

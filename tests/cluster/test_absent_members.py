@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from builders import write_private
-from nodes import MIB, NodeProcess, until
+from nodes import MIB, Holder, NodeProcess, until
 from pool import CHAIN_BLOCKS, SPEC, keys_of, put, read
 from releases import LATEST, package_of
 from stored import ALICE, SECRET, TIMEOUT_S, Stored, members, on_etcd, succeeds
@@ -221,6 +221,21 @@ def test_a_node_whose_only_disk_is_dead_serves_from_dram(cluster):
         assert "no disk works" in member.log()
     cluster.start(node)
     assert held(cluster, node) == [2]
+
+
+@pytest.mark.parametrize(
+    "release", [None, pytest.param(LATEST, marks=[pytest.mark.long, pytest.mark.ci])]
+)
+def test_a_disk_that_its_nodes_pool_has_run_without_brings_nothing_back(cluster, release):
+    pool = cluster.enter_context(Holder(cluster.folder)).path
+    package = release and package_of(release)
+    node, store = with_chains(cluster, ssd=True, keep_pool=pool, by_command=True, package=package)
+    store.pin(keys_of(store, 1), keep=True)  # A stop writes pinned blocks to the SSD.
+    assert node.stop() == 0
+    without = cluster.node("a", keep_pool=pool)
+    assert store.remove(keys_of(store, 1)) == CHAIN_BLOCKS
+    assert without.stop() == 0
+    assert 1 not in held(cluster, cluster.node("a", ssd=True, keep_pool=pool))
 
 
 # ---- etcd

@@ -1,6 +1,7 @@
 """A namespace without blocks and clients leaves the lists, and keeps its version."""
 
 import re
+import time
 
 import pytest
 from etcd import DIRECT
@@ -31,11 +32,12 @@ def test_a_version_outlives_the_namespaces_end_and_the_master(tmp_path):
         with cluster.store(model="job") as job:
             put(job, 1)
         assert old.stop() == 0
-        until(lambda: listed(cluster.address) == [("job", 1)])
+        cluster.forget(old)
+        time.sleep(1.5)  # Its blocks may come back, so it has not ended by then.
+        assert listed(cluster.address) == [("job", 1)]
         other = cluster.node("b")
         with cluster.store(model="job") as job:
             assert job.clear() == 2
-        cluster.forget(old)
         until(lambda: listed(cluster.address) == [])
         other.kill()
         cluster.restart_masters()
@@ -55,11 +57,7 @@ def test_an_ended_namespace_leaves_the_metrics_and_no_counter_falls(tmp_path):
 
         def hit_series():
             with DIRECT.open(re.search(r"page=(\S+)", pool.master.log())[1], timeout=30) as page:
-                return set(
-                    re.findall(
-                        r"^kvstore_\w*hit_tokens_total.*", page.read().decode(), re.MULTILINE
-                    )
-                )
+                return set(re.findall(r"\nkvstore_\w*hit_tokens_total.*", page.read().decode()))
 
         names = (("stays", "a"), ("stays", "b"), ("ends", "a"))
         size = SPEC.block_bytes
@@ -69,7 +67,7 @@ def test_an_ended_namespace_leaves_the_metrics_and_no_counter_falls(tmp_path):
             put(store, 1)
             assert store.match_prefix(keys_of(store, 1)).blocks == CHAIN_BLOCKS
         pool.store(spec=facts_spec(specs[0], {"a setting": "on"})).close()
-        before, looker = hit_series(), pool.store()
+        looker, before = pool.store(), hit_series()
         tokens = looker.demand().tokens
         for store in stores:
             if store is not stores[0]:

@@ -4,10 +4,11 @@ from contextlib import ExitStack
 
 import pytest
 from builders import write_private
-from nodes import MIB, until
+from nodes import MIB, NodeProcess, until
 from pool import CHAIN_BLOCKS, SPEC, Pool, keys_of, put, read
+from relay import Relay
 from releases import LATEST, package_of
-from stored import ALICE, SECRET, TIMEOUT_S, Stored
+from stored import ALICE, SECRET, TIMEOUT_S, Stored, succeeds
 
 import kvstore
 from kvstore.cli.tenants import call
@@ -113,3 +114,16 @@ def test_an_older_node_refuses_a_time_limit_and_its_client_ends_soft_pins(cluste
         objects.put("long", b"x", soft(1000 * HOUR_S)) == objects.put("short", b"x", soft(1)) == 0
     )
     until(lambda: objects.put("next", b"x") == 0 and made.usage().pinned_blocks == 1)
+
+
+def test_an_unpin_ends_a_timed_pin_after_a_reconnect(tmp_path):
+    with (
+        NodeProcess(tmp_path) as node,
+        Relay(node.address) as relay,
+        kvstore.connect(relay.address, SPEC, transport="tcp", timeout_s=TIMEOUT_S) as made,
+    ):
+        put(made, 1), put(made, 2)
+        made.pin(keys_of(made, 1), ttl_s=HOUR_S), made.pin(keys_of(made, 2))
+        relay.cut()
+        until(lambda: succeeds(made.usage) and made.usage().pinned_blocks == CHAIN_BLOCKS)
+        assert (made.unpin(keys_of(made, 1)), made.usage().pinned_blocks) == (CHAIN_BLOCKS, 0)

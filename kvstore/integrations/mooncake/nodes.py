@@ -46,13 +46,13 @@ class Nodes:
         self._native.check_nodes()
 
     def remove(self, keys: Any) -> tuple[int, list[bool]]:
-        """Returns how many were held, and which of them had a hard pin."""
+        """Returns a name for the nodes that it has reached, and which keys had a hard pin."""
         return self._native.remove_with_pins(keys)
 
     def raise_counter(self, listed: int) -> bool:
         """Returns False if the list of nodes has changed since the look."""
         return self._native.raise_upsert_counter(listed)
 
-    def disputed(self, keys: Any, *, after_removal: bool) -> list[bool]:
-        """Says under which keys two nodes may hold different bytes."""
-        return self._native.disputed(keys, after_removal)
+    def disputed(self, keys: Any, reached: int | None) -> list[bool]:
+        """Says under which keys two nodes may hold different bytes. `reached` is from `remove`."""
+        return self._native.disputed(keys, reached)

@@ -427,14 +427,14 @@ class Objects:
                 self._owed_removals.update(names)
             raise
 
-    def remove_everywhere(self, names: list[Key], nodes: Nodes) -> list[bool]:
-        """Returns which had a hard pin, once no node has them. The master may not know that yet.
+    def remove_everywhere(self, names: list[Key], nodes: Nodes) -> tuple[int, list[bool]]:
+        """As `Nodes.remove`, once no node has them. The master may not know that yet.
         Raises KvstoreError."""
-        _, was_pinned = nodes.remove(nodes.keys(names))
+        reached, was_pinned = nodes.remove(nodes.keys(names))
         with self._lock:
             self._owed_removals.difference_update(names)
             self._soft_pins.forget(names)  # Else their end would end the hard pin of a later put.
-        return was_pinned
+        return reached, was_pinned
 
     def _until_gone(self, names: list[Key]) -> None:
         """A master hears of a removal with the nodes' next reports, and in Mooncake nobody finds

@@ -41,6 +41,7 @@ class Upserts:
         """Raises KvstoreError."""
         nodes, upsert = self._objects.nodes(config), _core.Upsert(len(blocks), self._timeout_ns)
         found: dict[Key, int] = {}
+        reached: int | None = None
         left = names = list(blocks)
         keys, items, listed = nodes.keys(left), upsert.items(), 0
         while (step := upsert.step()) != Step.DONE:
@@ -54,12 +55,13 @@ class Upserts:
                 found |= self._insert({name: blocks[name] for name in left}, pinned, config)
                 upsert.on_put([found[name] == codes.EXISTS for name in left])
             elif step == Step.COMPARE:
-                upsert.on_compared(nodes.disputed(keys, after_removal=upsert.has_removed()))
+                upsert.on_compared(nodes.disputed(keys, reached))
             elif step == Step.CHECK:
                 nodes.check([blocks[name] for name in left])
                 upsert.on_checked()
             elif step == Step.REMOVE:
-                upsert.on_removed(self._objects.remove_everywhere(left, nodes))
+                reached, had_pins = self._objects.remove_everywhere(left, nodes)
+                upsert.on_removed(had_pins)
             elif step == Step.RAISE_COUNTER:
                 upsert.on_counter(nodes.raise_counter(listed))
             elif step == Step.PAUSE:

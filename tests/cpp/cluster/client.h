@@ -18,6 +18,7 @@ struct Reach {
   std::set<size_t> unknown{};  // the hosts that the master could not have known of
   bool was_pinned = false;
   std::string error{};
+  std::optional<uint64_t> applied_at{};  // as in Removal
 };
 
 class Client : public Process {
@@ -180,7 +181,7 @@ class Client : public Process {
           if (upsert.was_pinned(0)) on_pin(pin(key));
           break;
         case Upsert::Step::kCompare:
-          upsert.on_compared({is_disputed(key, upsert.has_removed())});
+          upsert.on_compared({is_disputed(key, reach.applied_at)});
           break;
         case Upsert::Step::kPause:
           cluster_.scheduler.sleep(upsert.take_pause());
@@ -377,6 +378,7 @@ class Client : public Process {
     }
     reach->done = removal.step() == Removal::Step::kDone;
     reach->unknown = unknown_;
+    reach->applied_at = removal.applied_at();
     reach->error = removal.error();
   }
   MemberList member_list(bool fresh) const {
@@ -412,19 +414,16 @@ class Client : public Process {
     if (reached) raised_on_ = list;
     return reached;
   }
-  bool is_disputed(const BlockKey& key, bool after_removal) {
+  bool is_disputed(const BlockKey& key, std::optional<uint64_t> reached) {
     std::set<uint32_t> values;
-    for (const wire::ClusterNode& node : nodes_.size() < 2 ? Nodes() : nodes_) {
-      wire::Held held;
-      if (!Upsert::can_compare({ask_node(node, wire::Exists{{key}}, &held)}, node.suspect,
-                               after_removal))
-        return true;
-      if (held.held != std::vector<uint8_t>{1}) continue;
+    uint64_t all = 0, answered = 0;
+    for (const wire::ClusterNode& node : nodes_) {
       const auto found = values_at(node, {&key, 1});
-      if (!found) return true;
-      if (found->front()) values.insert(*found->front());
+      all += node.epoch;
+      answered += found ? node.epoch : 0;
+      if (found && found->front()) values.insert(*found->front());
     }
-    return values.size() > 1;
+    return values.size() > 1 || answered != reached.value_or(all);
   }
 
   Cluster& cluster_;
