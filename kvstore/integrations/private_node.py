@@ -8,7 +8,6 @@ and the node must first write its pool to the SSD tier. Its memory is taken as b
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import json
 import os
 import select
@@ -25,9 +24,6 @@ from kvstore.finalize import Finalizer
 
 _START_S: Final = 120.0  # a large SSD tier is read first
 _SAVE_S: Final = 20.0  # for writing the pool to the SSD tier
-# The Pythons of conda and uv may lack these two calls. Their numbers are the same on x86 and Arm.
-_PIDFD_SEND_SIGNAL: Final = 424
-_PIDFD_OPEN: Final = 434
 _DETACH: Final = """
 import os, runpy
 if child := os.fork():
@@ -60,7 +56,7 @@ class PrivateNode:
     @property
     def ended(self) -> bool:
         """Whether its process is gone."""
-        return _readable(self._run.pidfd, 0)
+        return _has_ended(self._run.output, 0)
 
     def restart(self) -> None:
         """Starts an ended node again at the same address, and does not wait for it."""
@@ -104,18 +100,22 @@ class _Run:
                 start_new_session=True,  # Ctrl-C reaches the engine, whose last saves need the node
             )
             self._out = stack.enter_context(starter).stdout
+            assert self._out is not None
+            self.output = self._out.fileno()
             starter.wait()
             try:
-                self.pidfd = _system_call(_PIDFD_OPEN, int(self.read_line()), 0)
-            except (ValueError, OSError) as error:
+                pid = int(self.read_line())
+            except ValueError as error:
                 said = "; ".join(self.read_log()) or error
                 raise NodeUnavailable(f"the engine's private node did not start: {said}") from None
-            self.stop = Finalizer(self, partial(_stop, self.pidfd, stack.pop_all(), os.getpid()))
+            self.stop = Finalizer(
+                self, partial(_stop, pid, self.output, stack.pop_all(), os.getpid())
+            )
 
     def read_line(self) -> str:
         """The next line of its output; empty if it has ended or is silent."""
         assert self._out is not None
-        ready = _readable(self._out.fileno(), _START_S)
+        ready = _poll(self.output, select.POLLIN, _START_S)
         return os.fsdecode(self._out.readline().strip()) if ready else ""
 
     def read_log(self, *, again: bool = False) -> list[str]:
@@ -126,16 +126,14 @@ class _Run:
         return text.decode(errors="replace").splitlines()
 
 
-def _system_call(*numbers: int) -> int:
-    result: int = ctypes.CDLL(None, use_errno=True).syscall(*map(ctypes.c_long, numbers))
-    if result < 0:
-        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
-    return result
+def _has_ended(output: int, timeout_s: float) -> bool:
+    """Only the node holds its output open. A pidfd would tell too, but some sandboxes have none."""
+    return _poll(output, select.POLLHUP, timeout_s)
 
 
-def _readable(descriptor: int, timeout_s: float) -> bool:
+def _poll(descriptor: int, event: int, timeout_s: float) -> bool:
     poller = select.poll()
-    poller.register(descriptor, select.POLLIN)
+    poller.register(descriptor, event)
     return bool(poller.poll(timeout_s * 1000))
 
 
@@ -146,12 +144,12 @@ def _matters(line: str) -> bool:
         return bool(line.strip())
 
 
-def _stop(pidfd: int, files: contextlib.ExitStack, owner: int) -> None:
+def _stop(pid: int, output: int, files: contextlib.ExitStack, owner: int) -> None:
     if os.getpid() != owner:  # a forked child leaves its parent's node alone
         return
     with files, contextlib.suppress(ProcessLookupError):  # it has ended by itself
-        files.callback(os.close, pidfd)
-        # A forked child may hold the pipe open.
-        _system_call(_PIDFD_SEND_SIGNAL, pidfd, signal.SIGTERM, 0, 0)
-        if not _readable(pidfd, 2 * _SAVE_S):
-            _system_call(_PIDFD_SEND_SIGNAL, pidfd, signal.SIGKILL, 0, 0)
+        if _has_ended(output, 0):  # Its pid may be another process's by now.
+            return
+        os.kill(pid, signal.SIGTERM)  # A forked child may hold the node's input open.
+        if not _has_ended(output, 2 * _SAVE_S):
+            os.kill(pid, signal.SIGKILL)

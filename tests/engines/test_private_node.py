@@ -1,11 +1,12 @@
 """An engine's private node starts wherever the engine does. No engine is needed."""
 
 import os
-import signal
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 
 import pytest
 from builders import ANY
+from forbid import forbid
 
 import kvstore
 from kvstore.config import StoreOptions
@@ -21,10 +22,10 @@ def assert_starts_and_stops():
     return node.address
 
 
-def test_under_a_python_without_pidfd_calls(monkeypatch):
-    monkeypatch.delattr(os, "pidfd_open", raising=False)
-    monkeypatch.delattr(signal, "pidfd_send_signal", raising=False)
-    assert_starts_and_stops()
+def test_in_a_sandbox_without_pidfds():
+    with ThreadPoolExecutor(1) as sandbox:  # The filter ends with this thread.
+        sandbox.submit(forbid, "pidfd_open", "pidfd_send_signal").result()
+        sandbox.submit(assert_starts_and_stops).result()
 
 
 @pytest.mark.parametrize("kind", ["too long", "another user's"])

@@ -5,7 +5,12 @@ import errno
 import platform
 import struct
 
-NUMBERS = {"io_uring_setup": 425, "io_uring_enter": 426} | {
+NUMBERS = {
+    "io_uring_setup": 425,
+    "io_uring_enter": 426,
+    "pidfd_send_signal": 424,
+    "pidfd_open": 434,
+} | {
     "x86_64": {"mbind": 237, "set_mempolicy": 238, "get_mempolicy": 239},
     "aarch64": {"mbind": 235, "get_mempolicy": 236, "set_mempolicy": 237},
 }[platform.machine()]
