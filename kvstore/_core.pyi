@@ -82,7 +82,9 @@ class PolicyCache:  # A table without bytes: a node's policy over a node's uses.
 NODE_DEFAULTS: dict[str, Any]  # The options of cpp/node/options.h, by name.
 
 class HostMemory(TypedDict):  # What this process can have, in bytes.
-    available: int
+    available: int  # the lesser of the next two, each of which is 2**64 - 1 if it is not known
+    of_machine: int
+    of_cgroup: int
     words: str
     huge_bytes: int
     transparent_huge: bool

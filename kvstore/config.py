@@ -255,8 +255,8 @@ class StoreOptions:
         first. 0 sets no bound.
     huge_pages: "auto" takes reserved huge pages (hugetlb) if there are enough for the whole pool,
         "on" raises NotEnoughMemory if there are not, and "off" takes none.
-    numa: "auto" interleaves the pool over the sockets that the cpuset allows, unless the process
-        has a memory policy. "local" leaves it to the kernel, and "0" or "0,2-3" names NUMA nodes.
+    numa: "auto" interleaves the pool over the sockets that the cpuset and the process's memory
+        policy allow. "local" leaves it to the kernel, and "0" or "0,2-3" names NUMA nodes.
     """
 
     dram: int | str = "1GiB"

@@ -4,6 +4,7 @@
 #include <sys/resource.h>
 
 #include <algorithm>
+#include <climits>
 #include <cstdlib>
 #include <fstream>
 #include <optional>
@@ -109,7 +110,12 @@ unsigned HostLimits::cpus() const {
   // The mask of a virtual machine also names CPUs that could be plugged in.
   const IdList online = parse_id_list(first_line(root_ + "/sys/devices/system/cpu/online"));
   if (!online.empty()) allowed = common(allowed, online);
-  uint64_t count = allowed.empty() ? std::thread::hardware_concurrency() : allowed.size();
+  const size_t count = allowed.empty() ? std::thread::hardware_concurrency() : allowed.size();
+  return std::clamp(static_cast<unsigned>(count), 1U, cpu_quota());
+}
+
+unsigned HostLimits::cpu_quota() const {
+  uint64_t count = UINT_MAX;
   for (const auto& [name, folder, v2] : cgroups("cpu")) {
     std::istringstream words(v2 ? first_line(folder + "cpu.max")
                                 : first_line(folder + "cpu.cfs_quota_us") + " " +
@@ -118,7 +124,7 @@ unsigned HostLimits::cpus() const {
     if (words >> quota >> period && quota > 0 && period > 0)
       count = std::min(count, static_cast<uint64_t>((quota - 1) / period + 1));
   }
-  return static_cast<unsigned>(std::max<uint64_t>(1, count));
+  return static_cast<unsigned>(count);
 }
 
 MemoryRoom HostLimits::machine_memory() const {
@@ -129,7 +135,11 @@ MemoryRoom HostLimits::machine_memory() const {
 }
 
 MemoryRoom HostLimits::memory() const {
-  MemoryRoom room = machine_memory();
+  return std::ranges::min(machine_memory(), cgroup_memory(), {}, &MemoryRoom::available);
+}
+
+MemoryRoom HostLimits::cgroup_memory() const {
+  MemoryRoom room;
   for (const auto& [name, folder, v2] : cgroups("memory")) {
     // Above memory.high the kernel throttles a process until it all but stands still.
     const uint64_t limit =

@@ -27,7 +27,9 @@ class HostLimits {
 
   // Those of the affinity mask, or fewer if a cgroup's quota, rounded up, allows no more. At least 1.
   unsigned cpus() const;
+  unsigned cpu_quota() const;  // All processes of the cgroup share it; UINT_MAX if there is none.
   MemoryRoom machine_memory() const;
+  MemoryRoom cgroup_memory() const;  // It is unbounded if no limit can be seen.
   MemoryRoom memory() const;
   // In reserved huge pages of 2 MiB, on the NUMA nodes of the cpuset and within the cgroups' limits.
   uint64_t huge_bytes() const;

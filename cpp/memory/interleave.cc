@@ -5,6 +5,7 @@
 #include <unistd.h>
 
 #include <algorithm>
+#include <array>
 
 #include "values/notices.h"
 #include "values/system.h"
@@ -20,9 +21,26 @@ std::vector<uint64_t> mask_of(const IdList& ids) {
   return mask;
 }
 
-bool process_has_policy() {  // as numactl sets one
+struct MemoryPolicy {  // as numactl sets one
   int mode = MPOL_DEFAULT;
-  return syscall(SYS_get_mempolicy, &mode, nullptr, 0UL, nullptr, 0UL) == 0 && mode != MPOL_DEFAULT;
+  IdList nodes;
+  // Such a policy fills the nearest of its nodes first. vLLM gives one to an engine on two sockets.
+  bool only_confines() const {
+    constexpr int kPreferredMany = 5;  // Linux 5.15; older headers lack it
+    return mode == MPOL_BIND || mode == kPreferredMany;
+  }
+};
+
+MemoryPolicy policy_among(const IdList& nodes) {
+  constexpr unsigned long kNumaNodesMax = 1024;
+  std::array<uint64_t, kNumaNodesMax / kMaskWordBits> mask{};
+  MemoryPolicy policy;
+  if (syscall(SYS_get_mempolicy, &policy.mode, mask.data(), kNumaNodesMax, nullptr, 0UL) != 0)
+    return {};
+  std::ranges::copy_if(nodes, std::back_inserter(policy.nodes), [&](unsigned id) {
+    return id < kNumaNodesMax && (mask[id / kMaskWordBits] >> id % kMaskWordBits & 1) != 0;
+  });
+  return policy;
 }
 
 }  // namespace
@@ -37,11 +55,12 @@ std::string Interleave::check(const HostLimits& host, const std::string& wanted)
 
 Interleave::Interleave(const HostLimits& host, const std::string& wanted) : description_("local") {
   if (wanted == "local" || wanted == "auto") {
-    if (process_has_policy()) {
+    IdList sockets = host.socket_nodes();
+    if (const MemoryPolicy policy = policy_among(sockets); policy.mode != MPOL_DEFAULT) {
       description_ = "the process's policy";
-    } else if (IdList sockets = host.socket_nodes(); wanted == "auto" && sockets.size() > 1) {
-      nodes_ = std::move(sockets);
+      sockets = policy.only_confines() ? policy.nodes : IdList{};
     }
+    if (wanted == "auto" && sockets.size() > 1) nodes_ = std::move(sockets);
   } else {
     nodes_ = parse_id_list(wanted);
   }

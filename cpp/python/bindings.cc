@@ -223,6 +223,8 @@ py::dict host_memory(const std::string& root) {
   const MemoryRoom room = host.memory();
   py::dict found;
   found["available"] = room.available;
+  found["of_machine"] = host.machine_memory().available;
+  found["of_cgroup"] = host.cgroup_memory().available;
   found["words"] = room.describe();
   found["huge_bytes"] = host.huge_bytes();
   found["transparent_huge"] = host.transparent_huge_pages();

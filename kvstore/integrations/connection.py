@@ -18,7 +18,8 @@ from typing import Any, Final
 import kvstore
 from kvstore.config import ConnectOptions
 from kvstore.demand import facts_spec
-from kvstore.errors import NodeRefused
+from kvstore.errors import NodeRefused, NodeUnavailable
+from kvstore.integrations.capacity import Capacities
 from kvstore.types import Status, Statuses
 
 TIMEOUT_S: Final = 5.0  # a batch may have hundreds of MiB
@@ -42,6 +43,22 @@ class Connection:
             return kvstore.connect(self.address, spec, **(asdict(self.options) | changes))
         except NodeRefused as error:
             raise NodeRefused(_with_advice(str(error))) from None
+
+    def probe(self) -> kvstore.Store:
+        """A store for the time before the engine's namespace is known. Raises as `connect`."""
+        name = "kvstore connection check"
+        return self.connect(kvstore.BlockSpec(name, tenant=self.tenant, block_bytes=None))
+
+    def store_bytes(self) -> int:
+        """The DRAM and SSD of all nodes, or 0 if the store is away. Raises as `connect`."""
+        with self.probe() as store:
+            if store.transport == "none yet":
+                return 0
+            try:
+                usage = store.usage()
+            except NodeUnavailable:
+                return 0
+        return usage.pool_bytes + usage.ssd_capacity_bytes
 
     def describe(self, spec: kvstore.BlockSpec, facts: Mapping[str, str]) -> kvstore.Store:
         """Tells the store what that namespace is made of. While the result is open, it also tells
@@ -112,6 +129,13 @@ class Warnings:
         self._log.info("kvstore caches %s (namespace %s) at %s, transport %s", *told)
         if store.transport == "none yet":
             self.away(store.transport_reason)
+
+    def compare(self, capacities: Capacities) -> None:
+        """Logs both sizes, as a warning if the store is too small."""
+        if small := capacities.warning():
+            self.say("size", small)
+        else:
+            self._log.info("kvstore at %s: %s", self._address, capacities)
 
     def check(self, verb: str, result: Statuses) -> None:
         """Tells of the blocks of a put or get that failed. A miss is no failure."""

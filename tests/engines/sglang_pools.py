@@ -160,6 +160,16 @@ def save(made, keys, *pages, prefix=()):
     assert saved == [True] * len(keys)
 
 
+def check_a_store_that_is_smaller_than_the_host_pool_gets_a_warning():
+    pool = mha("page_first")
+    with mock.patch("kvstore.integrations.sglang.backend._log") as log:
+        backend(pool)
+        log.warning.assert_not_called()
+        backend(pool, tp_size=8192)
+    assert f"the engine's own cache {pool.size:,}." in log.warning.call_args.args[-1]
+    assert "--dram" in log.warning.call_args.args[-1]
+
+
 def check_every_layout_comes_back_into_other_pages():
     keys, layouts = hashes(4), ("layer_first", "page_first", "page_first_direct")
     for make, layout in [*((m, each) for m in (mha, mla) for each in layouts), (mha, "page_head")]:

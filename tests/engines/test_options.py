@@ -72,7 +72,7 @@ def test_the_token_of_the_environment_counts_wherever_the_address_comes_from(
 def test_a_private_node_takes_no_token_of_the_environment(monkeypatch):
     monkeypatch.setenv("KVSTORE_TOKEN_FILE", str(Path("/no/such/file")))
     options = vllm_options({})
-    assert (options.private.dram, options.connection.options.token) == ("4GiB", None)
+    assert (options.private.dram, options.connection.options.token) == (4 << 30, None)
 
 
 @pytest.mark.parametrize(

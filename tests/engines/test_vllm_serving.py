@@ -227,7 +227,7 @@ def test_a_server_of_a_model_named_by_its_repository(tmp_path, sockets):
         }
         with served(tmp_path, "server", command, environment) as (url, kill):
             log = tmp_path / "server.log"
-            until(lambda: "in a private node with up to 4GiB" in log.read_text(), 60)
+            until(lambda: "in a private node with up to 4 GiB" in log.read_text(), 60)
             cold = json.loads(post(f"{url}/v1/completions", body))
             for route in ("sleep", "wake_up"):  # vLLM forgets its own cache
                 post(f"{url}/{route}", {})

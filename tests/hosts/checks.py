@@ -15,13 +15,15 @@ import sys
 import tempfile
 import time
 from collections import Counter
-from contextlib import suppress
+from contextlib import closing, suppress
 from pathlib import Path
 
 from forbid import NUMBERS, forbid
 
 import kvstore
 from kvstore.cli.doctor_memory import examine_memory
+from kvstore.integrations import capacity
+from kvstore.integrations.private_node import PrivateNode
 
 MIB = 1 << 20
 SPEC = kvstore.BlockSpec("m", block_bytes=MIB)
@@ -141,6 +143,42 @@ def a_growing_pool_stops_below_the_limit_and_goes_on_when_it_is_raised():
     until(lambda: store.usage().capacity_bytes > 200 * MIB)
 
 
+def _mock_engine(root, together, growth_bytes):
+    """It reports the cache of four H100s."""
+    size = capacity.private_bytes(200 << 30, 4, capacity.read_rooms(root))
+    together.wait()  # Each has seen all memory free, which is the worst case.
+    with closing(PrivateNode(kvstore.StoreOptions(dram=size))) as node:
+        store = connect(node.address)
+        for number in range(size // MIB + 20):
+            assert store.put([str(number)], [BLOCK]).ok
+        print(f"a private node has {store.usage().capacity_bytes // MIB} of {size // MIB} MiB")
+        assert store.usage().evictions > 0
+        together.wait()
+        grown = b"x" * growth_bytes
+        together.wait()
+        del grown
+        assert not node.ended
+        assert round_trip(store)
+        assert store.usage().capacity_bytes == size > 250 * MIB
+
+
+def two_engines_fill_their_private_nodes_and_then_grow():
+    enter_cgroup({"memory.max": 1200 * MIB})
+    capacity.PRIVATE_BYTES_MIN = 4 * MIB  # The guest has a MiB for each GiB of a real host.
+    root, killed = Path(tempfile.mkdtemp()), kernel_log()
+    for name in ("proc", "sys"):
+        (root / name).symlink_to(f"/{name}")
+    for number in range(8):
+        (root / f"dev/nvidia{number}").mkdir(parents=True)
+    given = [str(root), FORK.Barrier(2, timeout=3 * PATIENCE_S), 180 * MIB]
+    engines = [FORK.Process(target=_mock_engine, args=given) for _ in range(2)]
+    for engine in engines:
+        engine.start()
+    for engine in engines:
+        engine.join()
+    assert ([engine.exitcode for engine in engines], kernel_log()) == ([0, 0], killed)
+
+
 # ---- huge pages ----------------------------------------------------------------------------------
 
 
@@ -221,6 +259,16 @@ def a_memory_policy_of_the_process_holds():
     on_1 = ctypes.byref(word(0b10))
     assert ctypes.CDLL(None).syscall(NUMBERS["set_mempolicy"], bind, on_1, word(64)) == 0
     assert share_on_socket_1() == 1
+
+
+def a_pool_is_interleaved_under_vllms_binding():
+    os.sched_setaffinity(0, {0})
+    bind, preferred_many, word = 2, 5, ctypes.c_ulong
+    on_both = ctypes.byref(word(0b11))
+    for mode in (bind, preferred_many):
+        assert ctypes.CDLL(None).syscall(NUMBERS["set_mempolicy"], mode, on_both, word(64)) == 0
+        assert share_on_socket_1() == 0.5
+        assert share_on_socket_1(numa="local") == 0
 
 
 def a_seccomp_filter_costs_neither_the_interleaving_nor_the_ssd():

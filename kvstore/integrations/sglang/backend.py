@@ -27,9 +27,10 @@ from sglang.srt.mem_cache.hicache_storage import (
 
 import kvstore
 from kvstore.errors import KvstoreError, NodeRefused, NodeUnavailable, StoreClosed
+from kvstore.integrations.capacity import Capacities
 from kvstore.integrations.connection import Warnings
 from kvstore.integrations.options import AdapterOptions
-from kvstore.integrations.sglang.internals import guarded, storage_metrics
+from kvstore.integrations.sglang.internals import cached_tokens, guarded, storage_metrics
 from kvstore.integrations.sglang.pages import Pages, restorable
 from kvstore.integrations.sglang.weights import generation, identify
 from kvstore.types import Status
@@ -71,6 +72,7 @@ class KvstoreHiCache(HiCacheStorage):
         self._store = connection.connect(spec)
         first = storage_config.tp_rank == 0
         self._described = connection.describe(spec, weights.facts) if first else None
+        self._store_bytes = connection.store_bytes() if first else 0
         self._warnings = Warnings(_log, connection.address)
         self._warnings.connected(self._store, spec.model)
         self._pools: dict[str, Pages] = {}
@@ -83,6 +85,13 @@ class KvstoreHiCache(HiCacheStorage):
         self._store._native.set_block_tokens(self._pools["kv"].page_tokens)
         if mem_pool_host.page_size < 16:
             self._warnings.say("pages", "each page is a block, so use --page-size 16 or more")
+        pages, config = self._pools["kv"], self._config
+        if self._store_bytes and pages.block_bytes:
+            shards = pages.split * config.pp_size * (1 if config.is_mla_model else config.tp_size)
+            token_bytes = pages.block_bytes * shards / pages.page_tokens
+            with guarded():
+                own_bytes = int(cached_tokens(mem_pool_host) * token_bytes)
+            self._warnings.compare(Capacities(self._store_bytes, own_bytes, token_bytes))
 
     def register_mem_host_pool_v2(self, host_pool: Any, host_pool_name: Any) -> None:
         super().register_mem_host_pool_v2(host_pool, host_pool_name)

@@ -215,6 +215,11 @@ class PoolFacts:
     splits_layers: bool  # among the context-parallel ranks
 
 
+def cached_tokens(pool: Any) -> int:
+    """What SGLang itself holds: its host pool, or the GPU's where the former is only a buffer."""
+    return int(max(pool.size, getattr(pool, "device_capacity_tokens", 0)))
+
+
 def pool_facts(pool: Any, config: Any) -> PoolFacts:
     """`config` is SGLang's HiCacheStorageConfig. Raises InvalidArgument."""
     from sglang.srt.mem_cache.pool_host.mamba import MambaPoolHost

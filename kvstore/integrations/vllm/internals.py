@@ -379,6 +379,16 @@ def layers_of(kv_cache_config: Any) -> list[Layer]:
     return [_layer(group, spec) for group in groups for spec in specs_of(group.kv_cache_spec)]
 
 
+def cache_bytes(vllm_config: Any, kv_cache_config: Any) -> int:
+    """The memory of the engine's own KV cache, on all its ranks and stages."""
+    parallel = vllm_config.parallel_config
+    if _since(36):
+        page_bytes = sum(stage.bytes_per_block for stage in kv_cache_config.pipeline_stages)
+        return int(page_bytes * kv_cache_config.num_blocks * parallel.tensor_parallel_size)
+    of_first = max(tensor.size for tensor in kv_cache_config.kv_cache_tensors)  # They overlap.
+    return int(of_first * parallel.pipeline_parallel_size * parallel.tensor_parallel_size)
+
+
 def block_tokens(vllm_config: Any, group: Any) -> int:
     """Of a block of one of vLLM's KV cache groups, with the pages of all context-parallel ranks."""
     if not _since(35):

@@ -17,11 +17,14 @@ from typing import Any, Final
 from vllm.logger import init_logger
 
 import kvstore
+from kvstore.config import StoreOptions, size_text
 from kvstore.errors import InvalidArgument, KvstoreError
+from kvstore.integrations.capacity import Capacities, advised_size, private_bytes, read_rooms
 from kvstore.integrations.connection import Throttle
 from kvstore.integrations.private_node import PrivateNode
 from kvstore.integrations.splits import HeldGroup, Splits, groups_of_split
 from kvstore.integrations.vllm import internals
+from kvstore.integrations.vllm.blocks import way_of
 from kvstore.integrations.vllm.keys import media_are_counted, weights_of, with_variables
 from kvstore.integrations.vllm.options import Options
 from kvstore.integrations.vllm.plan import Setup, WorkerGroups
@@ -35,15 +38,24 @@ _DESCRIBE_STEPS_MAX: Final = 1000  # one is enough, or one for each pipeline sta
 class Link:
     """The scheduler's store, once all workers have described their groups. One thread."""
 
-    def __init__(self, vllm_config: Any, options: Options, way: str) -> None:
-        self._config, self._options, self._way = vllm_config, options, way
+    def __init__(self, vllm_config: Any, kv_cache_config: Any, options: Options) -> None:
+        self._config, self._options = vllm_config, options
+        self._way, self._num_pages = (
+            way_of(vllm_config, kv_cache_config),
+            kv_cache_config.num_blocks,
+        )
         parallel = vllm_config.parallel_config
         self._ranks, self._stages = parallel.tensor_parallel_size, parallel.pipeline_parallel_size
         self.num_workers: int = self._ranks * self._stages
         self._weights = weights_of(vllm_config, options.weights, options.draft)
-        self._node = PrivateNode(options.private) if options.private else None
-        if self._node is None:
-            options.check_store()
+        self._memory = memory = self._private_memory(kv_cache_config)
+        self._node = PrivateNode(memory) if memory else None
+        # Asking raises for a bad address or a wrong token now, while the engine is still starting.
+        self._store_bytes = (
+            memory.dram_bytes + memory.ssd_bytes * len(memory.ssd_folders)
+            if memory
+            else options.connection.store_bytes()
+        )
         self._steps_waited = 0
         self._workers: dict[tuple[int, int], WorkerGroups] = {}
         self._setup: Setup | None = None
@@ -55,6 +67,14 @@ class Link:
         self.groups: list[tuple[int, kvstore.KVGroup]] = []  # each with vLLM's page table
         self.others: list[kvstore.Store] = []  # of the other splits into pipeline stages
         self.splits: Splits | None = None  # if there are such
+
+    def _private_memory(self, kv_cache_config: Any) -> StoreOptions | None:
+        memory = self._options.private
+        if memory is None or not self._options.sizes_private:
+            return memory
+        cache_bytes = internals.cache_bytes(self._config, kv_cache_config)
+        rooms = read_rooms(huge_pages=memory.huge_pages == "on")
+        return replace(memory, dram=private_bytes(cache_bytes, self.num_workers, rooms))
 
     @property
     def ready(self) -> bool:
@@ -144,22 +164,51 @@ class Link:
         setup, self._setup = self._setup, None
         return setup
 
+    def _capacities(self, spec: kvstore.BlockSpec) -> Capacities:
+        """The tokens leave out a hybrid model's snapshots, whose number the traffic decides."""
+        keys, of_tables = GroupKeys(spec), Counter[int]()
+        of_attention = of_all = 0.0
+        for number, (table, group) in enumerate(self.groups):
+            shard_bytes = group.block_spec(self._ranks).block_bytes
+            assert shard_bytes is not None  # A group's blocks have a size.
+            block_bytes = shard_bytes * keys.own_size(number)
+            of_tables[table] += block_bytes
+            of_all += block_bytes / group.block_tokens
+            if group.kind != "state":
+                of_attention += block_bytes / group.block_tokens
+        # The tables share the pages. States are apart on each rank, so they would overstate them.
+        tables = {table for table, group in self.groups if group.kind != "state"} or of_tables
+        page_bytes = max(of_tables[table] for table in tables)
+        return Capacities(self._store_bytes, self._num_pages * page_bytes, of_attention or of_all)
+
+    def _warn_of_sizes(self, capacities: Capacities) -> None:
+        if small := capacities.warning(private=self._node is not None):
+            _log.warning("%s", small)
+        # The replicas of a dense model are not told how many they are, but each knows its number.
+        if self._node is not None and self._config.parallel_config.data_parallel_index:
+            _log.warning(
+                "each data-parallel replica has a private node, so none hits what another has "
+                "computed; run `kvstore node --dram SIZE`, with %s for each replica, and start "
+                "vLLM with KVSTORE_ADDRESS=127.0.0.1:7400",
+                advised_size(capacities.engine_bytes),
+            )
+
     def _announce(self, store: kvstore.Store) -> None:
         kinds = Counter(
             f"{group.kind}{f' of {group.window_tokens} tokens' if group.window_tokens else ''}"
             for _, group in self.groups
         )
-        if memory := self._options.private:
-            where = f"a private node with up to {memory.dram} of DRAM"
+        if memory := self._memory:
+            where = f"a private node with up to {size_text(memory.dram_bytes)} of DRAM"
             if memory.ssd_folders:
                 where += f" and {memory.ssd_capacity} in {', '.join(map(str, memory.ssd_folders))}"
-            assert self._node is not None
-            _log.info("the private node's pool: %s", self._node.placement())
         else:
             where = self._options.connection.address
         self._answers = store.transport != "none yet"
+        capacities = self._capacities(store.spec)
         _log.info(
-            "kvstore caches %s (KV groups: %s; blocks of %d tokens; %s; namespace %s) in %s (%s)",
+            "kvstore caches %s (KV groups: %s; blocks of %d tokens; %s; namespace %s) in %s "
+            "(%s); %s",
             store.spec.model,
             ", ".join(f"{count} {kind}" for kind, count in kinds.items()),
             max(group.block_tokens for _, group in self.groups),
@@ -167,7 +216,11 @@ class Link:
             store.spec.namespace_id[:4].hex(),
             where,
             f"transport {store.transport}" if self._answers else "not reached yet",
+            capacities,
         )
+        if self._node is not None:
+            _log.info("the private node's pool: %s", self._node.placement())
+        self._warn_of_sizes(capacities)
         if self._answers and store.transport_reason:
             _log.info("the transport is %s: %s", store.transport, store.transport_reason)
         if self._config.kv_transfer_config.kv_load_failure_policy != "recompute":

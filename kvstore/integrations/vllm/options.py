@@ -9,6 +9,7 @@ from typing import Any, Final
 import kvstore
 from kvstore.config import NODE_POLICY, StoreOptions, split_address
 from kvstore.errors import InvalidArgument
+from kvstore.integrations.capacity import PRIVATE_BYTES_MIN
 from kvstore.integrations.connection import Connection
 from kvstore.integrations.options import CONNECTION_NAMES, AdapterOptions
 from kvstore.integrations.splits import read_splits
@@ -16,7 +17,6 @@ from kvstore.integrations.vllm import internals
 from kvstore.integrations.vllm.versions import read_run
 
 _log = logging.getLogger("vllm.kvstore")
-_CHECK: Final = kvstore.BlockSpec("kvstore connection check", block_bytes=None)
 _MATCH_TIMEOUT_S: Final = 0.1  # A request is not scheduled before its match has ended.
 _OF_PRIVATE_NODE: Final = (
     "dram",
@@ -72,10 +72,7 @@ class Options:
     run: str
     kv_events: str = "host"
     pipeline_splits: tuple[tuple[int, ...], ...] = ()  # the layers in each stage of each
-
-    def check_store(self) -> None:
-        """Raises for a bad address or a wrong token now, while the engine is still starting."""
-        self.connection.connect(replace(_CHECK, tenant=self.connection.tenant)).close()
+    sizes_private: bool = False  # "dram" is not given, so `private` has only the least size.
 
     def connect(self, address: str, spec: kvstore.BlockSpec) -> kvstore.Store:
         """The node may come later; until then everything is a miss."""
@@ -124,6 +121,7 @@ def read_options(vllm_config: Any) -> Options:
         run=read_run(options),
         kv_events=_kv_events(options.text("kv_events", "host")),
         pipeline_splits=_pipeline_splits(vllm_config, options.given),
+        sizes_private="dram" not in options.given,
     )
 
 
@@ -187,7 +185,7 @@ def _private_node(vllm_config: Any, given: dict[str, Any], address: str) -> Stor
         )
     if given.get("transport", "shm") not in ("auto", "shm"):
         raise InvalidArgument('a private node is reached by shared memory; leave out "transport"')
-    memory: dict[str, Any] = {"dram": "4GiB", "policy": NODE_POLICY}
+    memory: dict[str, Any] = {"dram": PRIVATE_BYTES_MIN, "policy": NODE_POLICY}
     memory |= {name: given[name] for name in _OF_PRIVATE_NODE if name in given}
     options = StoreOptions(**memory)
     if rank := vllm_config.parallel_config.data_parallel_index:  # each has its own node

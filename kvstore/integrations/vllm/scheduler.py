@@ -24,7 +24,6 @@ import kvstore
 from kvstore.integrations.connection import Throttle
 from kvstore.integrations.splits import SplitMatch
 from kvstore.integrations.vllm import hits, internals
-from kvstore.integrations.vllm.blocks import way_of
 from kvstore.integrations.vllm.events import HostEvents, SaveEvents
 from kvstore.integrations.vllm.handover import Handover, announcement, read_handover
 from kvstore.integrations.vllm.keys import RequestKeys
@@ -107,7 +106,7 @@ class Scheduler:
         self._steps_alone = parallel.pipeline_parallel_size == parallel.data_parallel_size == 1
         self.rules = hits.Rules(vllm_config, kv_cache_config, tails=not options.pipeline_splits)
         self._unit = self.rules.unit
-        self._link = Link(vllm_config, options, way_of(vllm_config, kv_cache_config))
+        self._link = Link(vllm_config, kv_cache_config, options)
         self._adapters = SchedulerAdapters(self._link.num_workers)
         self._has_lora = vllm_config.lora_config is not None
         self._on_cpu = current_platform.is_cpu()

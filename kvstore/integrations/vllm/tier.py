@@ -21,6 +21,7 @@ from typing import Any
 import numpy as np
 from vllm.logger import init_logger
 
+from kvstore.integrations.capacity import Capacities
 from kvstore.integrations.connection import Warnings
 from kvstore.integrations.releases import VLLM_TIER
 from kvstore.integrations.vllm import internals
@@ -89,6 +90,7 @@ class KvstoreTier(_Base):
             self._block_pool, self.model_config = block_pool, config.model_config
             self._caches_are_empty()  # Else it would fail after a weight update.
             watch_engine(self)
+            capacities = self._capacities()
         store = self._options.connection.connect(spec)
         self._described = self._options.connection.describe(spec, facts)
         if len(offloading.groups) > 1:  # A hit needs the chains of all groups.
@@ -96,6 +98,17 @@ class KvstoreTier(_Base):
         rows = np.asarray(offloading.rows).view(np.uint8)
         self._opened = Chunks(store, rows, self._warnings)
         self._warnings.connected(store, f"{spec.model} in chunks of {spec.block_bytes} bytes")
+        self._warnings.compare(capacities)
+
+    def _capacities(self) -> Capacities:
+        """The engine's own cache is the larger of its GPU cache and its CPU tier."""
+        groups, chunk_bytes = list(self._offloading.groups.values()), self.block_size_bytes
+        on_gpu = self._offloading.kv_cache_config.num_blocks * groups[0].tokens_per_block
+        return Capacities(
+            self._options.connection.store_bytes(),
+            max(on_gpu // groups[0].tokens_per_chunk * chunk_bytes, self._offloading.rows.nbytes),
+            sum(chunk_bytes / group.tokens_per_chunk for group in groups),
+        )
 
     @property
     def _chunks(self) -> Chunks:

@@ -1,0 +1,91 @@
+"""How large a store must be to matter to an engine, and how large a private node may be.
+
+An engine asks only for what its own cache has evicted, and saves all that it computes. So a store
+that is smaller than that cache has evicted the same blocks before. All sizes are in bytes.
+"""
+
+from __future__ import annotations
+
+import os
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from kvstore import _core
+from kvstore.config import size_text
+
+PRIVATE_BYTES_MIN: Final = 4 << 30
+_GIB: Final = 1 << 30
+_TIMES_OWN_CACHE: Final = 2
+_NOT_KNOWN: Final = 2**64 - 1
+_USUAL_GPUS: Final = 8  # A host that shows no GPU is shared as if it had this many.
+# A real root cgroup has no memory.max, so one that has is a container's view.
+_CONTAINER_FILES: Final = (".dockerenv", "run/.containerenv", "sys/fs/cgroup/memory.max")
+_CONTAINER_VARIABLES: Final = ("KUBERNETES_SERVICE_HOST", "container")
+
+
+@dataclass(frozen=True, slots=True)
+class Room:
+    """The memory that a host or a cgroup can spare, and the GPUs whose engines share it."""
+
+    spare_bytes: int
+    gpus: int
+
+
+def read_rooms(root: str = "", *, huge_pages: bool = False) -> list[Room]:
+    """The bounds on a pool, which with `huge_pages` must lie in reserved ones. Tests make up a
+    `root`."""
+    top, memory = Path(root or "/"), _core.host_memory(root)
+    of_pod = len(list(top.glob("dev/nvidia[0-9]*")))
+    of_host = len(list(top.glob("sys/bus/pci/drivers/nvidia/*:*"))) or of_pod or _USUAL_GPUS
+    if huge_pages:
+        return [Room(memory["huge_bytes"], of_pod or of_host)]
+    host = Room(memory["of_machine"], of_host)
+    if memory["of_cgroup"] != _NOT_KNOWN:
+        return [host, Room(memory["of_cgroup"], of_pod or of_host)]
+    contained = any((top / name).exists() for name in _CONTAINER_FILES)
+    contained |= any(name in os.environ for name in _CONTAINER_VARIABLES)
+    # A container cannot see a limit of its pod, at which the kernel would kill the engine too.
+    return [Room(0, of_host) if contained or host.spare_bytes == _NOT_KNOWN else host]
+
+
+def private_bytes(cache_bytes: int, gpus: int, rooms: list[Room]) -> int:
+    """The default limit for an engine with such a cache on so many GPUs. All private nodes together
+    take at most half of each room, and an engine's share goes by its GPUs."""
+    shares = [room.spare_bytes // 2 * min(gpus, room.gpus) // room.gpus for room in rooms]
+    size = max(PRIVATE_BYTES_MIN, min(_TIMES_OWN_CACHE * cache_bytes, *shares))
+    return size - size % _core.FRAME_BYTES
+
+
+def advised_size(cache_bytes: int) -> str:
+    """The size of a store behind caches of that size in all, as an option takes it."""
+    return f"{-(-_TIMES_OWN_CACHE * cache_bytes // _GIB)}GiB"
+
+
+@dataclass(frozen=True, slots=True)
+class Capacities:
+    """A store's DRAM and SSD beside an engine's own cache, which counts as the store would keep it.
+    `store_bytes` is 0 if the store has not answered."""
+
+    store_bytes: int
+    engine_bytes: int
+    token_bytes: float
+
+    def __str__(self) -> str:
+        store, engine = (round(n / self.token_bytes) for n in (self.store_bytes, self.engine_bytes))
+        if not self.store_bytes:
+            return f"the store's size is not known; the engine's own cache holds {engine:,} tokens"
+        return f"the store holds {store:,} tokens, and the engine's own cache {engine:,}"
+
+    def warning(self, *, private: bool = False) -> str:
+        """It is empty unless the store is the smaller one."""
+        if not 0 < self.store_bytes < self.engine_bytes:
+            return ""
+        size = advised_size(self.engine_bytes)
+        advice = f"give the nodes --dram {size} in all for each such engine, or add --ssd"
+        if private:
+            advice = f'set "dram": "{size}" in kv_connector_extra_config if that fits, or add "ssd"'
+        return (
+            f"with {size_text(self.store_bytes)}, {self}. What the engine evicts will hardly ever "
+            f"hit; {advice}"
+        )
