@@ -17,29 +17,11 @@
 namespace kvstore {
 namespace {
 
-// In one step: meanwhile no other thread of the process can map memory, not even to allocate some.
-constexpr uint64_t kMapStepBytes = uint64_t{2} << 20;
-
 // Long enough, and never shorter: else reading it could end the process.
 bool holds(const Descriptor& file, uint64_t bytes) {
   struct stat what;
   if (fstat(file.fd(), &what) != 0 || static_cast<uint64_t>(what.st_size) < bytes) return false;
   return (fcntl(file.fd(), F_GET_SEALS) & F_SEAL_SHRINK) != 0;
-}
-
-void* map_shared(int fd, uint64_t bytes, int access) {
-  void* const mapped = mmap(nullptr, bytes, access, MAP_SHARED | MAP_NORESERVE, fd, 0);
-  if (mapped == MAP_FAILED) return nullptr;
-  madvise(mapped, bytes, MADV_DONTFORK);
-  madvise(mapped, bytes, MADV_DONTDUMP);  // It is huge, and has other clients' blocks.
-  madvise(mapped, bytes, MADV_HUGEPAGE);  // where the node's memory has them
-  return mapped;
-}
-
-void unmap(void* mapped, uint64_t bytes) {
-  auto* const start = static_cast<uint8_t*>(mapped);
-  for (uint64_t at = 0; mapped != nullptr && at < bytes; at += kMapStepBytes)
-    munmap(start + at, std::min(kMapStepBytes, bytes - at));
 }
 
 // Unmapping frees nothing until the last client has done it. If the kernel has killed the node for
@@ -59,18 +41,14 @@ std::shared_ptr<Mapping> Mapping::map(const Descriptor& data, const Descriptor& 
     return nullptr;
   }
   std::shared_ptr<Mapping> mapping(new Mapping());
-  mapping->bytes_ = pool_bytes;
   mapping->header_bytes_ = header_bytes;
   const bool has_liveness =
       header_bytes % sizeof(SlotHeader) == 0 && holds(headers, header_bytes + sizeof(SegmentTail));
   mapping->header_file_bytes_ = header_bytes + (has_liveness ? sizeof(SegmentTail) : 0);
-  mapping->memory_ =
-      static_cast<uint8_t*>(map_shared(data.fd(), pool_bytes, PROT_READ | PROT_WRITE));
-  mapping->for_views_ = static_cast<uint8_t*>(map_shared(data.fd(), pool_bytes, PROT_READ));
-  mapping->headers_ = static_cast<const SlotHeader*>(
-      map_shared(headers.fd(), mapping->header_file_bytes_, PROT_READ));
-  if (mapping->memory_ == nullptr || mapping->for_views_ == nullptr ||
-      mapping->headers_ == nullptr) {
+  mapping->pool_ = MappedPool::of(data, headers, pool_bytes);
+  mapping->headers_ =
+      static_cast<const SlotHeader*>(map_shared(headers, mapping->header_file_bytes_, PROT_READ));
+  if (mapping->pool_ == nullptr || mapping->headers_ == nullptr) {
     *error = "cannot map the node's memory: " + errno_text(errno);
     return nullptr;
   }
@@ -79,7 +57,7 @@ std::shared_ptr<Mapping> Mapping::map(const Descriptor& data, const Descriptor& 
   try {
     mapping->watch_ = std::make_unique<LivenessWatch>(
         tail.liveness,
-        [&tail, memory = mapping->memory_, pool_bytes, ended = std::move(node_ended)] {
+        [&tail, memory = mapping->memory(), pool_bytes, ended = std::move(node_ended)] {
           ended();
           if (tail.num_needs.load() == 0) free_pages(memory, pool_bytes);
         });
@@ -98,15 +76,13 @@ Mapping::~Mapping() {
     return;
   }
   watch_.reset();
-  pin_.stop();
-  unmap(for_views_, bytes_);
-  unmap(memory_, bytes_);
-  unmap(const_cast<SlotHeader*>(headers_), header_file_bytes_);
+  unmap_in_steps(const_cast<SlotHeader*>(headers_), header_file_bytes_);
 }
 
 void Mapping::pin_for(const Device& device) {
   begin_use();
-  pin_.start(device, {memory_, bytes_}, [this] { return populated_.load(); });
+  pool_->pin.start(device, {memory(), bytes()},
+                   [pool = pool_.get()] { return pool->populated.load(); });
 }
 
 uint64_t Mapping::generation(uint32_t slot) const {
@@ -118,15 +94,16 @@ uint64_t Mapping::generation(uint32_t slot) const {
   return headers_[slot].generation.load(std::memory_order_acquire);
 }
 
-bool Mapping::populate(uint64_t backed, const std::atomic<bool>& stopping) {
-  for (uint64_t done = populated_.load(); done < backed && !stopping.load() && !node_ended();) {
+bool Mapping::populate(uint64_t backed, const std::function<bool()>& interrupted) {
+  std::atomic<uint64_t>& populated = pool_->populated;  // Other sessions advance it too.
+  for (uint64_t done = populated.load(); done < backed && !interrupted() && !node_ended();) {
     const uint64_t step = std::min(kMapStepBytes, backed - done);
     // Reading makes entries that can be written too, at a quarter of the price of writing. It is a
     // hint: what does not come now comes with its first use.
-    madvise(memory_ + done, step, MADV_POPULATE_READ);
+    madvise(memory() + done, step, MADV_POPULATE_READ);
     // The node may have died during this step, which then has undone a part of the freeing.
-    if (pages_unneeded()) free_pages(memory_ + done, step);
-    populated_.store(done += step);
+    if (pages_unneeded()) free_pages(memory() + done, step);
+    if (populated.compare_exchange_strong(done, done + step)) done += step;
   }
   return !needs_populating();
 }

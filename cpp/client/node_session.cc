@@ -553,7 +553,9 @@ bool NodeSession::populate() {
   for (const wire::Count& count : usage.counts) {
     if (count.name == "capacity_bytes") backed = std::min(count.value, mapped->bytes());
   }
-  return incarnation == incarnation_.load() && mapped->populate(backed, ending_);
+  // A large pool takes a minute, and only this thread can probe a node that has become late.
+  const auto interrupted = [this] { return ending_.load() || !answers(); };
+  return incarnation == incarnation_.load() && mapped->populate(backed, interrupted);
 }
 
 }  // namespace kvstore

@@ -49,15 +49,15 @@ bool read_number(const char* name, uint64_t least, uint64_t most, uint64_t* numb
 
 bool read_settings(GpuPaths* paths, std::string* error) {
   constexpr uint64_t kSmsMax = 256, kCheckersMax = 64, kMibMax = uint64_t{1} << 30;
-  uint64_t sms = paths->sms, mib = kMibMax;
-  uint64_t checkers = std::clamp(std::thread::hardware_concurrency(), 1U, kCheckers);
+  uint64_t sms = paths->sms, mib = UINT64_MAX;
+  uint64_t checkers = paths->checkers;
   if (!read_number("KVSTORE_GPU_SMS", 1, kSmsMax, &sms, error) ||
       !read_number("KVSTORE_GPU_CHECK_THREADS", 1, kCheckersMax, &checkers, error) ||
       !read_number("KVSTORE_GPU_PIN_MIB", 0, kMibMax, &mib, error))
     return false;
   paths->sms = static_cast<unsigned>(sms);
   paths->checkers = static_cast<unsigned>(checkers);
-  paths->pin_bytes_max = mib << 20;
+  if (mib != UINT64_MAX) paths->pin_bytes_max = mib << 20;
   const std::string_view path = setting("KVSTORE_GPU_PATH");
   if (path == "staged") paths->why_staged = "KVSTORE_GPU_PATH asks for it";
   if (path.empty() || path == "staged" || path == "direct") return true;
@@ -66,6 +66,12 @@ bool read_settings(GpuPaths* paths, std::string* error) {
 }
 
 }  // namespace
+
+// A cgroup beyond its quota is stopped whole, so each rank leaves one CPU to the engine's launches.
+unsigned checking_threads(const HostLimits& host, unsigned gpus) {
+  const unsigned share = std::max(host.cpu_quota() / std::max(gpus, 1U), 2U) - 1;
+  return std::min({share, host.cpus(), kCheckers});
+}
 
 static std::string bus_id_of(const CudaDriver& driver, int number) {
   std::array<char, 32> text{};
@@ -157,19 +163,24 @@ bool Device::prepare(std::string* error) const {
   const std::lock_guard lock(preparing_);
   if (prepared_.load()) return true;
   GpuPaths paths;
+  int gpus = 0;
+  if (!driver_.worked(driver_.count(&gpus), "count devices", error)) return false;
+  paths.checkers = checking_threads(HostLimits(), static_cast<unsigned>(gpus));
   if (!read_settings(&paths, error)) return false;
+  const bool staged_by_choice = !paths.why_staged.empty();
   const SelfTest test = run_self_test(*this, &paths);
   test_memory_ = test.memory;
-  if (test.fatal) {
-    *error = test.failure;
+  if (!test.fatal.empty()) {
+    *error = test.fatal;
     return false;
   }
-  if (!test.failure.empty()) {
-    paths.why_staged = "the self-test failed: " + test.failure;
-    add_notice("warning",
-               "GPU " + std::to_string(number_) +
-                   " takes the slower staged path, because its self-test failed: " + test.failure);
-  }
+  const auto warn = [this](const char* loss, const std::string& why) {
+    if (!why.empty())
+      add_notice("warning", "GPU " + std::to_string(number_) + loss + ", because " + why);
+  };
+  if (!staged_by_choice) warn(" takes the slower staged path", paths.why_staged);
+  warn(" makes a driver call for each DMA copy", paths.why_unbatched);
+  warn(" pins no pool, so the CPU copies its blocks", paths.why_unpinned);
   paths_ = std::move(paths);
   prepared_.store(true);
   return true;

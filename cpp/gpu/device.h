@@ -16,12 +16,14 @@
 #include <cstdint>
 #include <memory>
 #include <mutex>
+#include <optional>
 #include <span>
 #include <string>
 #include <vector>
 
 #include "gpu/cuda_driver.h"
 #include "memory/copier.h"
+#include "memory/host_limits.h"
 
 namespace kvstore {
 
@@ -32,6 +34,9 @@ struct DeviceReport {
   std::string error;
 };
 DeviceReport report_devices();
+
+// Returns how many threads checksum for each of a host's GPUs by default.
+unsigned checking_threads(const HostLimits& host, unsigned gpus);
 
 class Device;
 class DeviceLane;
@@ -85,12 +90,13 @@ class HostPin {
 
 // How blocks move on a device, as its self-test and the environment have decided.
 struct GpuPaths {
-  void* kernel = nullptr;               // Null: the CPU reorders blocks, and no pool is pinned.
-  bool batches = false;                 // Many copies go in one call; never when staged.
-  unsigned sms = 8;                     // One launch runs on this many at most.
-  unsigned checkers = 1;                // threads
-  uint64_t pin_bytes_max = UINT64_MAX;  // of each pool
-  std::string why_staged;
+  void* kernel = nullptr;                 // Null: the CPU reorders blocks, and no pool is pinned.
+  bool batches = false;                   // Many copies go in one call.
+  bool pins = false;                      // The GPU reaches registered host memory.
+  unsigned sms = 8;                       // One launch runs on this many at most.
+  unsigned checkers = 1;                  // threads
+  std::optional<uint64_t> pin_bytes_max;  // of each pool, in place of kPinBudgetBytes
+  std::string why_staged, why_unbatched, why_unpinned;
   bool direct() const { return kernel != nullptr; }
 };
 
@@ -149,12 +155,15 @@ class Device {
   // Its threads checksum what the GPU moves; one core cannot keep up with PCIe.
   Copier& checkers() const;
   std::atomic<uint32_t>& calls_running() const { return calls_running_; }
+  // The pins of all pools take this much of the GPU's own memory.
+  std::atomic<uint64_t>& pin_cost_bytes() const { return pin_cost_bytes_; }
 
  private:
   const CudaDriver& driver_;
   const int number_;
   void* const context_;
   mutable std::atomic<uint32_t> calls_running_{0};
+  mutable std::atomic<uint64_t> pin_cost_bytes_{0};
 
   mutable std::mutex preparing_;
   mutable std::atomic<bool> prepared_{false};

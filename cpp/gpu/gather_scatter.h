@@ -1,9 +1,9 @@
 // The gather/scatter kernel: it moves blocks between an engine's strided pages and flat memory (the
 // pinned pool, or a buffer of ours), and changes their order on the way.
 //
-// This is the one source for device and host. gather_scatter.cu makes it a kernel, and the fake
-// driver of the tests runs it thread by thread. NVRTC has no standard library, so it includes nothing.
-// After a change, run make_ptx.py.
+// gather_scatter.cu makes it a kernel, and the host shares its tables' types. NVRTC has no standard
+// library, so it includes nothing. After a change, run make_ptx.py and then
+// tests/cpp/translate_ptx.py.
 //
 // A *move* is some consecutive bytes of one block, cut into *tiles*. A warp takes one tile at a time
 // and walks it in the flat memory's order, so that its accesses cross PCIe as full packets.

@@ -23,10 +23,8 @@ class GpuCall {
  public:
   // REQUIRES: the device is prepared.
   GpuCall(const Device& device, uint64_t bytes) : device_(device), bytes_(bytes) {
-    device.calls_running().fetch_add(1);
     note_engine_work();
   }
-  ~GpuCall() { device_.calls_running().fetch_sub(1); }
   GpuCall(const GpuCall&) = delete;
   GpuCall& operator=(const GpuCall&) = delete;
 
@@ -87,9 +85,11 @@ class CallLane {
   explicit CallLane(GpuCall& call) : call_(call), current_(call.device()) {
     if (!call.failed()) lane_ = call.device().take_lane(&error_);
     noted(lane_ != nullptr);
+    call.device().calls_running().fetch_add(1);  // A save that waits for its step has no lane yet.
   }
   ~CallLane() {
     if (wait()) call_.device().give_lane(std::move(lane_));
+    call_.device().calls_running().fetch_sub(1);
   }
   CallLane(const CallLane&) = delete;
   CallLane& operator=(const CallLane&) = delete;

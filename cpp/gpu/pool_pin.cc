@@ -22,14 +22,17 @@ constexpr int kPausePerPin = 4;
 constexpr std::chrono::milliseconds kCallPoll{1}, kPinPauseMax{200};
 constexpr std::chrono::milliseconds kBackingPoll{50}, kRoomPoll{1000};
 constexpr int kPausesForCallsMax = 20;  // Under steady load the pool must still get pinned.
-// The GPU's page tables for pinned memory come out of its own memory, which the engine needs more.
-constexpr size_t kGpuSpareBytes = size_t{256} << 20;
+constexpr size_t kGpuSpareBytes = size_t{256} << 20;  // Whatever the budget, this stays free.
+// A chunk needs 64 KiB of page tables, and a GPU's memory is handed out in pieces of 2 MiB. What goes
+// beyond two of those during a pin is taken for an allocation of the engine.
+constexpr uint64_t kChunkCostBytesMax = uint64_t{4} << 20;
 
 // A step that takes longer has launched its kernels, and waits for the GPU.
 constexpr Nanos kEngineIdleAfter = 1'000 * kMillisecond;
 constexpr Nanos kGrowthEndsAfter = 1'000 * kMillisecond;
 
 std::atomic<Nanos> engine_busy_until{0};
+PinTotals all_pins;
 
 std::string in_mib(uint64_t bytes) { return std::to_string(bytes >> 20); }
 
@@ -49,6 +52,8 @@ std::chrono::nanoseconds pause_after(Nanos began) {
 
 void note_engine_work() { engine_busy_until.store(monotonic_now() + kEngineIdleAfter); }
 
+const PinTotals& pin_totals() { return all_pins; }
+
 struct PoolPin::Worker {
   // Returns false once the worker is to end.
   bool pause(std::chrono::nanoseconds time) {
@@ -61,14 +66,28 @@ struct PoolPin::Worker {
     why_stopped = why;
   }
 
-  // An engine's use of the GPU's memory comes and goes, so a shortage is not final.
-  bool has_room(std::string* error) const {
+  void set_pinning(bool now) {
+    if (std::exchange(pinning, now) != now) all_pins.num_pinning += now ? 1 : -1;
+  }
+
+  bool measure_spare(std::string* error) {
     const Device::Current current(device);
     const CudaDriver& driver = device.driver();
-    size_t spare = 0, total = 0;
-    if (!current.entered(error) ||
-        !driver.worked(driver.memory_info(&spare, &total), "tell its free memory", error))
+    size_t total = 0;
+    return current.entered(error) &&
+           driver.worked(driver.memory_info(&spare, &total), "tell its free memory", error);
+  }
+
+  // The engine may free memory, and another pool may be unpinned, so a shortage is not final.
+  bool has_room(std::string* error) {
+    if (!device.paths().pin_bytes_max &&
+        device.pin_cost_bytes().load() + kChunkCostBytesMax > kPinBudgetBytes) {
+      *error = "pins have used their " + in_mib(kPinBudgetBytes) +
+               " MiB of the GPU's memory; to pin more, leave it room (vLLM: "
+               "--gpu-memory-utilization) and set KVSTORE_GPU_PIN_MIB";
       return false;
+    }
+    if (!measure_spare(error)) return false;
     if (spare >= kGpuSpareBytes) return true;
     *error = "the GPU has less than " + in_mib(kGpuSpareBytes) + " MiB free for page tables";
     return false;
@@ -78,7 +97,13 @@ struct PoolPin::Worker {
   const std::span<uint8_t> pool;
   const std::function<uint64_t()> backed;
   const pid_t owner = getpid();
-  std::vector<std::unique_ptr<HostPin>> pins{};
+  struct Chunk {
+    std::unique_ptr<HostPin> pin;
+    uint64_t cost_bytes;
+  };
+  std::vector<Chunk> pins{};
+  size_t spare = 0;  // of the GPU's memory, when it was last measured
+  bool pinning = false;
   std::mutex mutex{};
   // Guarded by mutex.
   bool stopping = false;
@@ -103,9 +128,21 @@ void PoolPin::start(const Device& device, std::span<uint8_t> pool,
   const std::lock_guard lock(mutex_);
   if (worker_ != nullptr) return;
   std::unique_ptr<Worker> worker(new Worker{device, pool, std::move(backed)});
-  if (device.paths().direct())
-    worker->thread = std::thread([this, own = worker.get()] { run(*own); });
+  worker->why_stopped = device.paths().why_unpinned;
+  if (device.paths().direct() && device.paths().pins) {
+    worker->set_pinning(true);
+    worker->thread = std::thread([this, own = worker.get()] {
+      run(*own);
+      own->set_pinning(false);
+    });
+  }
+  all_pins.pool_bytes += pool.size();
   worker_ = std::move(worker);
+}
+
+bool PoolPin::started() const {
+  const std::lock_guard lock(mutex_);
+  return worker_ != nullptr;
 }
 
 void PoolPin::stop() {
@@ -113,15 +150,20 @@ void PoolPin::stop() {
   if (worker_ == nullptr) return;
   {
     const std::lock_guard own(worker_->mutex);
-    worker_->stopping = true;
+    if (std::exchange(worker_->stopping, true)) return;
   }
   worker_->wake.notify_all();
   if (worker_->thread.joinable()) worker_->thread.join();
   const uint64_t pinned = bytes_.exchange(0);
+  all_pins.pinned_bytes -= pinned;
+  all_pins.pool_bytes -= worker_->pool.size();
   const Nanos first = monotonic_now();
   while (!worker_->pins.empty()) {
     const Nanos began = monotonic_now();
+    const uint64_t cost = worker_->pins.back().cost_bytes;
     worker_->pins.pop_back();
+    worker_->device.pin_cost_bytes() -= cost;
+    all_pins.gpu_bytes -= cost;
     if (!worker_->pins.empty()) std::this_thread::sleep_for(pause_after(began));
   }
   if (pinned == 0) return;
@@ -130,7 +172,8 @@ void PoolPin::stop() {
 }
 
 void PoolPin::run(Worker& worker) {
-  const uint64_t limit = worker.device.paths().pin_bytes_max / kFrameBytes * kFrameBytes;
+  const uint64_t limit =
+      worker.device.paths().pin_bytes_max.value_or(UINT64_MAX) / kFrameBytes * kFrameBytes;
   const uint64_t end = std::min<uint64_t>(worker.pool.size(), limit);
   bool warned = false, told = false;
   const Nanos first = monotonic_now();
@@ -143,8 +186,10 @@ void PoolPin::run(Worker& worker) {
   for (int pauses = 0; bytes() < end;) {
     const uint64_t backed = std::min(worker.backed() / kFrameBytes * kFrameBytes, end);
     if (backed <= bytes()) {
-      if (!told && bytes() > 0 && monotonic_now() - last > kGrowthEndsAfter)
-        tell("caught up with a pool that grows");
+      if (bytes() > 0 && monotonic_now() - last > kGrowthEndsAfter) {
+        if (!told) tell("caught up with a pool that grows");
+        worker.set_pinning(false);
+      }
       if (!worker.pause(kBackingPoll)) return;
       continue;
     }
@@ -164,6 +209,7 @@ void PoolPin::run(Worker& worker) {
                      " MiB are pinned, and the CPU copies the blocks in the rest: " + error);
     }
     worker.note(error);
+    worker.set_pinning(pinned);
     if (room && !pinned) return;
     last = monotonic_now();
     if (bytes() < end && !worker.pause(room ? pause_after(began) : kRoomPoll)) return;
@@ -173,9 +219,15 @@ void PoolPin::run(Worker& worker) {
 }
 
 bool PoolPin::pin_chunk(Worker& worker, uint64_t chunk_bytes, std::string* error) {
+  const size_t before = worker.spare;
   auto pin = worker.device.pin(worker.pool.subspan(bytes(), chunk_bytes), error);
-  if (pin == nullptr) return false;
-  worker.pins.push_back(std::move(pin));
+  if (pin == nullptr || !worker.measure_spare(error)) return false;
+  const uint64_t cost =
+      std::min<uint64_t>(before - std::min(before, worker.spare), kChunkCostBytesMax);
+  worker.pins.push_back({std::move(pin), cost});
+  worker.device.pin_cost_bytes() += cost;
+  all_pins.gpu_bytes += cost;
+  all_pins.pinned_bytes += chunk_bytes;
   bytes_.fetch_add(chunk_bytes);
   return true;
 }

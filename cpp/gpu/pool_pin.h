@@ -20,6 +20,17 @@ namespace kvstore {
 // unpins, so for a second after this both pause between their chunks.
 void note_engine_work();
 
+// A GPU's page tables for pinned memory come out of its own memory. vLLM fills that, but for 512 MiB
+// that it leaves to all code outside torch (KV_CACHE_NON_TORCH_RESERVE_BYTES). Pins take half.
+inline constexpr uint64_t kPinBudgetBytes = uint64_t{256} << 20;
+
+struct PinTotals {  // of all pools that this process's GPUs use
+  std::atomic<uint64_t> pool_bytes{0}, pinned_bytes{0};
+  std::atomic<uint64_t> gpu_bytes{0};  // what the pins have cost, as measured
+  std::atomic<int> num_pinning{0};     // pools whose pinning has neither stopped nor caught up
+};
+const PinTotals& pin_totals();
+
 class PoolPin {
  public:
   PoolPin();
@@ -32,6 +43,7 @@ class PoolPin {
   void start(const Device& device, std::span<uint8_t> pool, std::function<uint64_t()> backed);
   void stop();  // It unpins everything, and waits for that.
 
+  bool started() const;
   uint64_t bytes() const { return bytes_.load(); }  // from the front
   std::string describe() const;                     // empty before start()
 

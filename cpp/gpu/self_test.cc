@@ -52,17 +52,23 @@ class Tester {
   bool plain_copies() {
     lane_ = DeviceLane::open(device_, paths, &error);
     if (lane_ != nullptr) staging_ = lane_->memory(0, kTestBytes, &error);
-    return staging_ != nullptr && fill_gpu(ours_) && gpu_holds(ours_, "a plain copy");
+    if (staging_ != nullptr) flat_ = lane_->memory(1, kTestBytes, &error);
+    return flat_ != nullptr && fill_gpu(ours_) && gpu_holds(ours_, "a plain copy");
   }
 
-  bool batched_copies() {
+  bool batched_copies() { return by_dma(flat_, "a batched DMA copy"); }
+
+  bool registered_memory() {
     pin_ = device_.pin({host_.data(), kTestBytes}, &error);
-    uint8_t* const buffer = pin_ == nullptr ? nullptr : lane_->memory(1, kTestBytes, &error);
-    if (buffer == nullptr) return false;
-    constexpr uint64_t kBytes = 40'000;
-    const std::vector<BlockMemory> blocks{{kTestMargin + kBytes, kBytes}, {kTestMargin, kBytes}};
-    return round_trip(buffer, blocks, {}, false, "a DMA copy") &&
-           round_trip(host_.data(), blocks, {}, false, "a DMA copy");
+    return pin_ != nullptr && by_dma(host_.data(), "a DMA copy of pinned memory") &&
+           (!paths.direct() || by_launch(host_.data(), 640));
+  }
+
+  // Returns why the last test has failed, once none of its work is on its way.
+  std::string failure() {
+    std::string why = "the self-test failed: " + error;
+    if (lane_ != nullptr && !lane_->wait(&error)) why += "; " + error;
+    return why;
   }
 
   bool kernel() {
@@ -73,19 +79,26 @@ class Tester {
                        &error))
       return false;
     // The first has more tiles than the kernel has warps; the others have shorter words.
-    for (const int64_t piece : {640, 24, 12, 6, 3}) {
-      const auto runs = woven_runs(piece);
-      std::vector<BlockMemory> blocks;
-      for (const int64_t page : {2, 0, 1})
-        blocks.emplace_back(kTestMargin + page * 90 * piece, runs);
-      const auto width = static_cast<uint64_t>(14 * piece);
-      const FlatStride flat = piece == 24 ? FlatStride{width, 3 * width} : FlatStride{};
-      if (!round_trip(host_.data(), blocks, flat, true, "the gather/scatter kernel")) return false;
-    }
-    return true;
+    return std::ranges::all_of(std::array{640, 24, 12, 6, 3},
+                               [this](int piece) { return by_launch(flat_, piece); });
   }
 
  private:
+  bool by_dma(uint8_t* flat, const std::string& what) {
+    constexpr uint64_t kBytes = 40'000;
+    const std::vector<BlockMemory> blocks{{kTestMargin + kBytes, kBytes}, {kTestMargin, kBytes}};
+    return round_trip(flat, blocks, {}, false, what);
+  }
+
+  bool by_launch(uint8_t* flat, int64_t piece) {
+    const auto runs = woven_runs(piece);
+    std::vector<BlockMemory> blocks;
+    for (const int64_t page : {2, 0, 1}) blocks.emplace_back(kTestMargin + page * 90 * piece, runs);
+    const auto width = static_cast<uint64_t>(14 * piece);
+    const FlatStride stride = piece == 24 ? FlatStride{width, 3 * width} : FlatStride{};
+    return round_trip(flat, blocks, stride, true, "the gather/scatter kernel");
+  }
+
   bool differs(const std::string& what) {
     error = what + " has changed the bytes";
     return false;
@@ -146,6 +159,7 @@ class Tester {
   std::unique_ptr<DeviceMemory> memory_;
   std::unique_ptr<DeviceLane> lane_;  // It ends first, and waits for its copies.
   uint8_t* staging_ = nullptr;
+  uint8_t* flat_ = nullptr;  // The driver has allocated it, so it needs no registration.
 };
 
 }  // namespace
@@ -153,15 +167,26 @@ class Tester {
 SelfTest run_self_test(const Device& device, GpuPaths* paths) {
   const Device::Current current(device);
   const auto tester = std::make_shared<Tester>(device);
-  tester->paths = *paths;
-  if (!tester->allocate()) return {tester->error, false, tester};  // Staging needs no GPU memory.
-  if (!tester->plain_copies()) return {tester->error, true, tester};
-  if (!paths->why_staged.empty()) return {"", false, tester};  // It uses nothing else.
-  tester->paths.batches = device.driver().copy_batch != nullptr;
-  if (!tester->batched_copies() || !tester->kernel()) return {tester->error, false, tester};
-  paths->batches = tester->paths.batches;
-  paths->kernel = tester->paths.kernel;
-  return {"", false, tester};
+  GpuPaths& tried = tester->paths = *paths;
+  if (!tester->allocate()) {  // Staging needs no GPU memory.
+    paths->why_staged = tester->failure();
+    return {"", tester};
+  }
+  if (!tester->plain_copies()) return {tester->error, tester};
+  if (!paths->why_staged.empty()) return {"", tester};
+  tried.batches = device.driver().copy_batch != nullptr;
+  if (tried.batches && !tester->batched_copies()) {
+    tried.batches = false;
+    tried.why_unbatched = tester->failure();
+  }
+  if (!tester->kernel()) {
+    tried.kernel = nullptr;
+    tried.why_staged = tester->failure();
+  }
+  tried.pins = tester->registered_memory();
+  if (!tried.pins) tried.why_unpinned = tester->failure();
+  *paths = tried;
+  return {"", tester};
 }
 
 }  // namespace kvstore

@@ -1,5 +1,5 @@
 // Sends a pattern through each of a device's paths and back, before any block takes them: plain
-// copies, batched copies from pinned memory, and the kernel with each of its word sizes.
+// copies, batched copies, the kernel with each of its word sizes, and registered memory.
 #pragma once
 
 #include <memory>
@@ -10,13 +10,12 @@
 namespace kvstore {
 
 struct SelfTest {
-  std::string failure;           // It is empty if every path has passed.
-  bool fatal = false;            // Not even plain copies work.
+  std::string fatal;             // why not even plain copies work; else empty
   std::shared_ptr<void> memory;  // what the test has allocated
 };
 
-// Switches the kernel and batches on in `paths` if they pass. With a `why_staged` in it, the kernel
-// is not tried.
+// Switches on in `paths` each ability that passes, and notes there why another has not. With a
+// `why_staged` in it, only plain copies are tried.
 SelfTest run_self_test(const Device& device, GpuPaths* paths);
 
 }  // namespace kvstore

@@ -44,19 +44,20 @@ std::string DeviceArrays::add(py::handle array, uintptr_t address) {
   return {};
 }
 
-std::unique_ptr<DeviceUse> DeviceArrays::mark() const {
+std::unique_ptr<DeviceUse> DeviceArrays::mark(bool ordered) const {
   if (device_ == nullptr) return nullptr;
   // The self-test must not run inside a call's deadline. If it fails, the call says so.
   std::string unprepared;
   without_gil_if(!device_->prepared(), [&] { device_->prepare(&unprepared); });
+  auto use = std::make_unique<DeviceUse>();
+  use->device = device_;
+  if (!ordered) return use;
   std::vector<uintptr_t> streams;
   streams.reserve(arrays_.size());
   for (const py::object& array : arrays_) streams.push_back(stream_of(array));
   std::ranges::sort(streams);
   const auto repeated = std::ranges::unique(streams);
   streams.erase(repeated.begin(), repeated.end());
-  auto use = std::make_unique<DeviceUse>();
-  use->device = device_;
   for (const uintptr_t stream : streams) {
     std::string error;
     use->marks.push_back(device_->mark(stream, &error));
@@ -95,7 +96,21 @@ void bind_device(py::module_& m) {
     const auto device = Device::open(number, &error);
     if (device == nullptr || !device->prepare(&error)) raise_error("DeviceFailed", error);
     take_notices();  // The caller tells the result.
-    return device->paths().why_staged;
+    py::dict whys;
+    whys["kernel"] = device->paths().why_staged;
+    whys["batches"] = device->paths().why_unbatched;
+    whys["pins"] = device->paths().why_unpinned;
+    return whys;
+  });
+  m.def("checking_threads", [](unsigned gpus, const std::string& root) {
+    return checking_threads(HostLimits(root), gpus);
+  });
+  m.attr("PIN_BUDGET_BYTES") = kPinBudgetBytes;
+  m.def("is_pinning", [] { return pin_totals().num_pinning.load() > 0; });
+  m.def("pin_totals", [] {
+    const PinTotals& totals = pin_totals();
+    return py::make_tuple(totals.pool_bytes.load(), totals.pinned_bytes.load(),
+                          totals.gpu_bytes.load());
   });
 }
 

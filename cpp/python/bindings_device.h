@@ -19,7 +19,8 @@ class DeviceArrays {
   bool empty() const { return device_ == nullptr; }
   const Device* device() const { return device_; }
   // Everything that these arrays' streams have been given until now. Null: no array is on a device.
-  std::unique_ptr<DeviceUse> mark() const;
+  // A use that is not `ordered` waits for none of that.
+  std::unique_ptr<DeviceUse> mark(bool ordered = true) const;
 
  private:
   const Device* device_ = nullptr;

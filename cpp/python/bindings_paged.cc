@@ -9,6 +9,7 @@
 #include <utility>
 #include <vector>
 
+#include "gpu/gpu_call.h"
 #include "python/bindings.h"
 #include "values/notices.h"
 
@@ -43,12 +44,16 @@ class Pages {
         const std::optional<std::string>& dtype_name);
 
   size_t num_pages() const { return num_pages_; }
+  bool on_gpu() const { return !on_device_.empty(); }
   // On a GPU: runs its self-test and begins to pin the pool, so that the first request need not.
   // Returns whether the pages are on a GPU.
   bool prepare(Store& store) const;
   // REQUIRES: `self` is this object as Python holds it.
   static std::shared_ptr<Buffers> buffers(const py::object& self, const py::array_t<int64_t>& pages,
-                                          bool writable);
+                                          bool writable, bool ordered);
+  // Moves all pages to or from pinned memory at `flat`, without a store and without checksums, so
+  // that the doctor can tell the GPU's share of a transfer's time from the CPU's.
+  void move_unchecked(uintptr_t flat, bool to_gpu) const;
 
  private:
   void add(const ArrayView& view, const std::string& name);
@@ -131,7 +136,7 @@ bool Pages::prepare(Store& store) const {
 }
 
 std::shared_ptr<Buffers> Pages::buffers(const py::object& self, const py::array_t<int64_t>& pages,
-                                        bool writable) {
+                                        bool writable, bool ordered) {
   const auto& paged = self.cast<const Pages&>();
   check_pages(pages, paged.num_pages_, writable);
   const auto numbers = pages.unchecked<1>();
@@ -143,8 +148,23 @@ std::shared_ptr<Buffers> Pages::buffers(const py::object& self, const py::array_
     blocks.push_back(paged.page(number));
     marks.emplace_back(paged.mark_ + number * paged.page_stride_, 1);
   }
-  return std::make_shared<Buffers>(std::move(blocks), std::move(marks), paged.on_device_.mark(),
-                                   self);
+  return std::make_shared<Buffers>(std::move(blocks), std::move(marks),
+                                   paged.on_device_.mark(ordered), self);
+}
+
+void Pages::move_unchecked(uintptr_t flat, bool to_gpu) const {
+  if (!on_gpu()) raise_error("InvalidArgument", "these pages are not on a GPU");
+  const uint64_t bytes = first_page_.bytes();
+  std::vector<BlockMemory> blocks(num_pages_);
+  std::vector<BlockSpan> spans;
+  for (size_t i = 0; i < num_pages_; ++i) {
+    blocks[i] = page(i);
+    spans.push_back({&blocks[i], 0, bytes, flat + i * bytes});
+  }
+  GpuCall call(*on_device_.device(), num_pages_ * bytes);
+  without_gil_if(
+      true, [&] { CallLane(call).move(spans, {}, to_gpu ? GpuFlow::kToGpu : GpuFlow::kFromGpu); });
+  check_device(call.error());
 }
 
 }  // namespace
@@ -155,9 +175,10 @@ void bind_paged(py::module_& m) {
                     const std::optional<std::string>&>())
       .def_property_readonly("num_pages", &Pages::num_pages)
       .def("prepare", &Pages::prepare)
-      .def("buffers", [](const py::object& self, const py::array_t<int64_t>& pages, bool writable) {
-        return Pages::buffers(self, pages, writable);
-      });
+      .def_property_readonly("on_gpu", &Pages::on_gpu)
+      .def("move_unchecked", &Pages::move_unchecked)
+      .def("buffers", &Pages::buffers, py::arg("pages"), py::arg("writable"),
+           py::arg("ordered") = true);
 }
 
 }  // namespace kvstore

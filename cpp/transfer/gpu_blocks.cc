@@ -19,7 +19,9 @@ using ItemList = std::vector<size_t>;
 
 // Another GPU of the process may have pinned the pool, so this one's self-test counts too.
 bool is_reached(GpuSlots slots, std::span<const Extent> extents, const GpuCall& call) {
-  return call.device().paths().direct() && std::ranges::all_of(extents, [&](const Extent& one) {
+  const GpuPaths& paths = call.device().paths();
+  return paths.direct() && (paths.pins || slots.on_gpu) &&
+         std::ranges::all_of(extents, [&](const Extent& one) {
            return one.offset + one.bytes <= slots.reached_bytes;
          });
 }

@@ -137,14 +137,19 @@ def _gpu_paths(count: int, found: str) -> Finding:
             )
         advice = "Free the GPUs, or hide those that others use with CUDA_VISIBLE_DEVICES."
         return Finding("CUDA", "note", f"{found}; not tested: {error}", advice)
-    staged = [f"GPU {n} takes the staged path: {why}" for n, why in enumerate(whys) if why]
-    if not staged:
+    refused = [
+        f"GPU {number} does without its {ability}: {why}"
+        for number, of_gpu in enumerate(whys)
+        for ability, why in of_gpu.items()
+        if why
+    ]
+    if not refused:
         return Finding("CUDA", "ok", f"{found}; the direct path has passed its self-test")
     return Finding(
         "CUDA",
         "note",
-        "; ".join([found, *staged]),
-        "Blocks stay correct, but the CPU copies and reorders them. The direct path needs a driver "
+        "; ".join([found, *refused]),
+        "Blocks stay correct, but they move more slowly. The direct path needs a driver "
         "for CUDA 12.0 or later and a GPU from Volta on; see docs/gpu-rdma.md.",
     )
 

@@ -3,12 +3,12 @@
 // As on a GPU: the host cannot touch a device's memory. Work is done later, by another thread: in
 //   order within a stream, in any order between streams; a copy long after it was asked for, unless
 //   somebody waits for it. Until then what it fills is rubbish. Functions want a current context.
-// The gather/scatter kernel is run from its own source, thread by thread in shuffled order.
+// The gather/scatter kernel is the shipped PTX (translate_ptx.py), run thread by thread in shuffled order.
 // It keeps a list of faults: an access outside registered or allocated memory; work on memory that
 //   another stream is still at, unless the host has seen that end; memory freed or unregistered while
 //   a copy may still use it.
-// What it cannot show: speed, limits of real drivers, whether our declarations fit theirs, what the
-//   PTX does, and what the default stream waits for by itself.
+// What it cannot show: speed, limits of real drivers, whether our declarations fit theirs, what a
+//   driver compiles the PTX to, and what the default stream waits for by itself.
 #include "fake_cuda.h"
 
 #include <string_view>
@@ -22,6 +22,7 @@ using namespace fake;
 constexpr int kInvalidContext = 201, kUnsupportedPtx = 222, kNotFound = 500, kNotSupported = 801,
               kInCapture = 900;
 constexpr int kRelaxed = 2;
+constexpr size_t kGranuleBytes = size_t{2} << 20;
 
 Gpu& gpu() {
   static Gpu& one = *new Gpu();  // never destroyed: its thread goes on
@@ -49,6 +50,15 @@ extern "C" {
 uint64_t fake_allocate(size_t bytes) { return gpu().allocate(bytes); }
 void fake_free(uint64_t address) { gpu().free(address, Kind::kDevice, false); }
 uint8_t* fake_contents(uint64_t address) { return gpu().contents(address); }
+uint64_t fake_adopt(void* contents, size_t bytes) {
+  return gpu().adopt(static_cast<uint8_t*>(contents), bytes);
+}
+void fake_limit_memory(uint64_t spare_bytes, uint64_t pinned_per_table_byte) {
+  gpu().spare_bytes = spare_bytes;
+  gpu().pinned_per_table_byte = pinned_per_table_byte;
+}
+uint64_t fake_free_bytes() { return gpu().free_bytes(); }
+void fake_finish(void* stream, size_t count) { gpu().finish(gpu().stream(stream), count); }
 void* fake_stream() { return gpu().make_stream(); }
 void fake_kernel(void* stream, uint64_t address, const void* result, size_t bytes, int after_us) {
   gpu().compute(gpu().stream(stream), address, result, bytes, after_us);
@@ -99,7 +109,8 @@ int cuGetErrorString(int error, const char** text) {
   return 0;
 }
 int cuDeviceGetCount(int* count) {
-  *count = 1;
+  const char* const given = getenv("FAKE_CUDA_GPUS");  // A process uses only one of them.
+  *count = given == nullptr ? 1 : std::stoi(given);
   return 0;
 }
 int cuDeviceGetName(char* name, int bytes, int) {
@@ -173,18 +184,44 @@ int cuEventQuery(void* event) {
 }
 int cuMemGetInfo_v2(size_t* free, size_t* total) {
   *total = kArenaBytes;
-  *free = gpu().planted("full") ? 0 : kArenaBytes;
+  *free = gpu().free_bytes();
   return allowed();
 }
 int cuMemAlloc_v2(uint64_t* address, size_t bytes) {
   if (const int refused = allowed()) return refused;
-  if (gpu().planted("full")) return kOutOfMemory;
+  if (gpu().free_bytes() < bytes) return kOutOfMemory;
   *address = gpu().allocate(bytes);
   return 0;
 }
 int cuMemFree_v2(uint64_t address) {
   if (const int refused = allowed()) return refused;
   return gpu().free(address, Kind::kDevice, true) ? 0 : kInvalidValue;
+}
+// Reserved addresses have their memory at once, so the other calls only check their arguments.
+int cuMemGetAllocationGranularity(size_t* bytes, const void*, int) {
+  *bytes = kGranuleBytes;
+  return allowed();
+}
+int cuMemAddressReserve(uint64_t* address, size_t bytes, size_t, uint64_t, uint64_t) {
+  *address = gpu().allocate(bytes);
+  return bytes % kGranuleBytes == 0 ? allowed() : kInvalidValue;
+}
+int cuMemCreate(uint64_t* handle, size_t bytes, const int* properties, uint64_t) {
+  if (bytes % kGranuleBytes != 0 || properties[0] != 1 || properties[2] != 1) return kInvalidValue;
+  *handle = bytes;
+  return gpu().free_bytes() < bytes ? kOutOfMemory : allowed();
+}
+int cuMemMap(uint64_t address, size_t bytes, size_t, uint64_t handle, uint64_t) {
+  return handle == bytes && gpu().reaches(address + bytes - 1) ? allowed() : kInvalidValue;
+}
+int cuMemSetAccess(uint64_t address, size_t, const int* access, size_t) {
+  return access[0] == 1 && access[2] == 3 && gpu().reaches(address) ? allowed() : kInvalidValue;
+}
+// This counts as an engine's work.
+int cuMemsetD8Async(uint64_t address, uint8_t value, size_t bytes, void* stream) {
+  if (const int refused = allowed()) return refused;
+  fake_kernel(stream, address, std::vector(bytes, value).data(), bytes, 100);
+  return 0;
 }
 int cuMemHostAlloc(void** memory, size_t bytes, unsigned) {
   if (const int refused = allowed()) return refused;
@@ -204,7 +241,8 @@ int cuMemHostRegister_v2(void* memory, size_t bytes, unsigned flags) {
   // As the driver does, it takes only memory that is mapped writable. Older kernels lack the advice.
   constexpr int kPopulateWrite = 23;
   static const bool known = madvise(nullptr, 0, kPopulateWrite) == 0;
-  if (flags != 3 || (known && madvise(memory, bytes, kPopulateWrite) != 0)) return kInvalidValue;
+  const bool backs = known && !gpu().planted("no copies");
+  if (flags != 3 || (backs && madvise(memory, bytes, kPopulateWrite) != 0)) return kInvalidValue;
   return gpu().add_host(memory, bytes, Kind::kRegisteredHost);
 }
 int cuMemHostUnregister(void* memory) {
@@ -242,7 +280,7 @@ int cuLaunchKernel(void* function, unsigned grid_x, unsigned grid_y, unsigned gr
                    unsigned block_x, unsigned block_y, unsigned block_z, unsigned, void* stream,
                    void** arguments, void**) {
   if (const int refused = allowed()) return refused;
-  if (function == nullptr || grid_x == 0 || block_x > kernel::kBlockThreads ||
+  if (function == nullptr || grid_x == 0 || block_x != kernel::kBlockThreads ||
       grid_y * grid_z * block_y * block_z != 1)
     return kInvalidValue;
   return gpu().launch(gpu().stream(stream), *static_cast<kernel::Launch*>(arguments[0]),

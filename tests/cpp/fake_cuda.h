@@ -17,10 +17,16 @@ extern "C" {
 uint64_t fake_allocate(size_t bytes);
 void fake_free(uint64_t address);
 uint8_t* fake_contents(uint64_t address);
+uint64_t fake_adopt(void* contents, size_t bytes);  // The host's memory gets a device's address.
+// The engine leaves this much of the GPU free, and so many pinned bytes take one byte of that.
+void fake_limit_memory(uint64_t spare_bytes, uint64_t pinned_per_table_byte);
+uint64_t fake_free_bytes();
 
 void* fake_stream();
 // Computes these bytes: `after_us` from now, and not before what the stream was given earlier.
 void fake_kernel(void* stream, uint64_t address, const void* result, size_t bytes, int after_us);
+// The next so many of those run now, and the host sees their end.
+void fake_finish(void* stream, size_t count);
 // Waits for all streams; what calls should have waited for stays a fault.
 void fake_settle();
 
@@ -37,11 +43,13 @@ size_t fake_largest_batch();    // since the last call
 //   "short batches"  a batch loses its last copy
 //   "old driver"     the PTX is refused
 //   "full"           the GPU has no free memory
-//   "pins fail", "pins wait"  of cuMemHostRegister
+//   "pins fail"      cuMemHostRegister is refused
 //   "slow pins"      it takes 30 ms, and so does cuMemHostUnregister
+//   "pins wait"      neither returns
 //   "copies wait"    copies and launches stay in their streams
 //   "engine waits"   an engine's work stays in its stream
-//   "no copies"      the kernel and copies of registered memory move nothing, and are only counted
+//   "no copies"      the kernel and copies of registered memory move nothing, and are only counted;
+//                    registering backs no memory
 void fake_plant(const char* fault);
 void fake_count(FakeCounts* counts);  // since the last call
 uint64_t fake_pinned_bytes();

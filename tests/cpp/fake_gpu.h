@@ -25,7 +25,7 @@ namespace fake {
 
 using Clock = std::chrono::steady_clock;
 
-inline constexpr size_t kArenaBytes = size_t{8} << 30;
+inline constexpr size_t kArenaBytes = size_t{32} << 30;
 inline constexpr uint8_t kRubbish = 0xE7;
 inline constexpr std::chrono::milliseconds kCopyLater{50};
 inline constexpr int kInvalidValue = 1, kOutOfMemory = 2, kNotReady = 600, kIllegalAddress = 700,
@@ -84,6 +84,19 @@ class Gpu {
     map_.add({address, address + bytes, contents(address), Kind::kDevice});
     return address;
   }
+  // The host's memory becomes the contents of a new allocation.
+  uint64_t adopt(uint8_t* memory, size_t bytes) {
+    const uint64_t address = allocate(bytes);
+    const std::lock_guard lock(mutex_);
+    map_.regions.at(address + bytes).contents = memory;
+    return address;
+  }
+  // Page tables take whole pieces of 2 MiB.
+  uint64_t free_bytes() {
+    constexpr uint64_t kPiece = uint64_t{2} << 20;
+    const uint64_t tables = (pinned_bytes / pinned_per_table_byte + kPiece - 1) / kPiece * kPiece;
+    return planted("full") ? 0 : spare_bytes - std::min(spare_bytes.load(), tables);
+  }
   bool has(uint64_t address) const {
     return address - reinterpret_cast<uintptr_t>(device_) < used_.load();
   }
@@ -93,10 +106,7 @@ class Gpu {
   int add_host(void* memory, size_t bytes, Kind kind) {
     std::unique_lock lock(mutex_);
     const auto first = reinterpret_cast<uintptr_t>(memory);
-    if (kind == Kind::kRegisteredHost) {
-      progress_.wait(lock, [&] { return planted_ != "pins wait"; });
-      if (planted_ == "pins fail") return kOutOfMemory;
-    }
+    if (kind == Kind::kRegisteredHost && planted_ == "pins fail") return kOutOfMemory;
     if (!map_.add({first, first + bytes, static_cast<uint8_t*>(memory), kind}))
       return kAlreadyRegistered;
     if (kind == Kind::kRegisteredHost) pinned_bytes += bytes;
@@ -104,6 +114,7 @@ class Gpu {
   }
   void take_time_to_pin() {
     std::unique_lock lock(mutex_);
+    progress_.wait(lock, [&] { return planted_ != "pins wait"; });
     progress_.wait_for(lock, std::chrono::milliseconds(30),
                        [&] { return planted_ != "slow pins"; });
   }
@@ -177,11 +188,21 @@ class Gpu {
     const auto* const first = static_cast<const uint8_t*>(result);
     work->result.assign(first, first + bytes);
     work->source = work->result.data();
-    work->target = contents(address);
     work->bytes = bytes;
     work->ranges = {{address, address + bytes, true}};
     const std::lock_guard lock(mutex_);
+    const Region* const region = map_.find(address, bytes);
+    if (region == nullptr) abort();
+    work->target = region->contents + (address - region->first);
     give(stream, std::move(work), std::chrono::microseconds(after_us));
+  }
+  void finish(Stream* stream, size_t count) {
+    std::unique_lock lock(mutex_);
+    const uint64_t number = stream->done + count;
+    for (size_t i = 0; i < count; ++i) stream->waiting.at(i)->due = {};
+    given_.notify_one();
+    progress_.wait(lock, [&] { return stream->done >= number; });
+    see(stream, number);
   }
 
   Event record(Stream* stream) {
@@ -269,6 +290,7 @@ class Gpu {
 
   std::atomic<uint64_t> calls{0};
   std::atomic<uint64_t> pinned_bytes{0};
+  std::atomic<uint64_t> spare_bytes{kArenaBytes}, pinned_per_table_byte{512};
   std::atomic<int> waiters{0};
   std::atomic<int> card_fails{0};
   std::atomic<uint64_t> card_bytes{0};

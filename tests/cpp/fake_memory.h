@@ -2,6 +2,7 @@
 #pragma once
 
 #include <algorithm>
+#include <cstddef>
 #include <cstdint>
 #include <cstring>
 #include <map>
@@ -14,6 +15,16 @@
 namespace fake {
 
 namespace kernel = kvstore::kernel;
+
+using u8 = uint8_t;
+using u16 = uint16_t;
+using u32 = uint32_t;
+using u64 = uint64_t;
+template <class Word, size_t kCount>
+struct alignas(sizeof(Word) * kCount) Words {
+  Word at[kCount];
+};
+#include "ptx_thread.inc"
 
 enum class Kind { kDevice, kAllocatedHost, kRegisteredHost };
 
@@ -64,8 +75,9 @@ class KernelRun {
     std::vector<uint32_t> order(threads);
     std::iota(order.begin(), order.end(), 0);
     std::shuffle(order.begin(), order.end(), std::mt19937(seed));
+    constexpr uint32_t kBlock = kernel::kBlockThreads;
     for (size_t i = 0; i < order.size() && !illegal; ++i)
-      kernel::run_thread(launch_, order[i], threads, *this);
+      ptx_thread(order[i] / kBlock, order[i] % kBlock, kBlock, threads / kBlock, *this);
   }
 
   // What the launch touches. A move's flat side counts as touched from its first to its last byte.
@@ -104,11 +116,18 @@ class KernelRun {
   // ---- the kernel's Memory
   template <class T>
   T table(uint64_t address, uint32_t index) {
-    T entry = read<T>(address + index * sizeof(T), tables_);
-    if constexpr (std::is_same_v<T, kernel::Shape>) {
-      if (wrong_stride) entry.strides[1] = entry.strides[0];
-    }
-    return entry;
+    return read<T>(address + index * sizeof(T), tables_);
+  }
+  template <class T>
+  T parameter(size_t offset) const {
+    T value;
+    std::memcpy(&value, reinterpret_cast<const uint8_t*>(&launch_) + offset, sizeof value);
+    return value;
+  }
+  template <class T>
+  T field(uint64_t address) {
+    const uint64_t strides = launch_.shapes + offsetof(kernel::Shape, strides);
+    return read<T>(wrong_stride && address == strides + sizeof(u64) ? strides : address, tables_);
   }
   template <class Word>
   Word load(uint64_t address) {

@@ -1,5 +1,7 @@
 // The pinned pool, embedded and mapped from a node, on the fake GPU: who copies, and what holds while
 // a copy is in flight.
+#include <sys/mman.h>
+
 #include <future>
 
 #include "gpu/gpu_call.h"
@@ -33,7 +35,7 @@ struct Pinned {
     store.reset();
     served.server.reset();
     served.node.reset();
-    CHECK(fake_pinned_bytes() == pinned_before);
+    until([&] { return fake_pinned_bytes() <= pinned_before && pin_totals().pool_bytes == 0; });
     CHECK(std::string(fake_faults()) == "");
   }
   void pin(const std::string& until_it_says = "40 of 40 MiB") const {
@@ -140,6 +142,7 @@ TEST_CASE("pinning and unpinning pause only beside a busy engine, and say when t
     pin.stop();
     std::vector<int> took;
     for (const Notice& notice : take_notices()) {
+      if (!has(notice.text, ": 128")) continue;  // An earlier test's pool ends in the background.
       CHECK(has(notice.text,
                 took.empty() ? "pinning has ended: 128 of" : "unpinning has ended: 128"));
       took.push_back(std::stoi(notice.text.substr(notice.text.find("took ") + 5)));
@@ -292,9 +295,7 @@ TEST_CASE("the fake notices a chunk that is taken for pinned and is not") {
 TEST_CASE("a device that fails its self-test takes the staged path, with a warning") {
   const char *fault = "", *why = "";
   SUBCASE("a wrong stride") { fault = "wrong stride", why = "kernel has changed the bytes"; }
-  SUBCASE("a batch that loses a copy") { fault = "short batches", why = "DMA copy has changed"; }
   SUBCASE("an old driver") { fault = "old driver", why = "cannot load the kernel"; }
-  SUBCASE("no pinning") { fault = "pins fail", why = "cannot pin host memory"; }
   SUBCASE("a full GPU") { fault = "full", why = "cannot allocate memory"; }
   const Planted planted(fault);
   Pinned pinned(true, device_with("KVSTORE_TEST_FAULT", fault));
@@ -305,14 +306,72 @@ TEST_CASE("a device that fails its self-test takes the staged path, with a warni
   CHECK(has(pinned.store->gpu_path(), why));
 }
 
+TEST_CASE("a refused registration leaves the kernel and the batches on") {
+  const Planted planted("pins fail");
+  Pinned pinned(true, device_with("KVSTORE_TEST_FAULT", "pins fail"));
+  CHECK(warned_of("pins no pool"));
+  const FakeCounts counts = pinned.round_trip();
+  CHECK(counts.launches >= 2);
+  CHECK(counts.registered_bytes == 0);
+  CHECK(pinned.engine.device->paths().batches);
+  CHECK(has(pinned.store->gpu_path(), "cannot pin host memory"));
+}
+
+TEST_CASE("batches that lose a copy leave the kernel and the pins on") {
+  const Planted planted("short batches");
+  Pinned pinned(true, device_with("KVSTORE_TEST_FAULT", "short batches"));
+  CHECK(warned_of("a batched DMA copy has changed"));
+  CHECK_FALSE(pinned.engine.device->paths().batches);
+  pinned.pin();
+  const FakeCounts counts = pinned.round_trip();
+  CHECK(counts.launches >= 2);
+  CHECK(counts.registered_bytes == 2 * kSome * kPageBytes);
+}
+
+// The pools have no memory. Each costs the fake GPU what one of 512 GiB may cost a real one.
+TEST_CASE("a GPU with 1 GiB free beside large pools keeps vLLM's reserve") {
+  constexpr uint64_t kGib = uint64_t{1} << 30, kLarge = 16 * kGib;
+  const Device &usual = device_with(), &told = device_with("KVSTORE_GPU_PIN_MIB", "8192");
+  auto* const memory = static_cast<uint8_t*>(
+      mmap(nullptr, 2 * kLarge, PROT_NONE, MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE, -1, 0));
+  const Planted unbacked("no copies");
+  fake_limit_memory(kGib, 16);
+  const uint64_t before = fake_free_bytes();
+  PoolPin first, second;
+  const auto pin = [&](PoolPin& one, const Device& device, uint64_t at) {
+    one.start(device, {memory + at, kLarge}, [] { return kLarge; });
+    until([&] { return has(one.describe(), "the rest is staged"); });
+  };
+  SUBCASE("the pools share one budget") {
+    pin(first, usual, 0);
+    CHECK(warned_of("set KVSTORE_GPU_PIN_MIB"));
+    pin(second, usual, kLarge);
+    CHECK(fake_free_bytes() >= before - kGib / 4);
+    CHECK(pin_totals().gpu_bytes == before - fake_free_bytes());
+    CHECK(first.bytes() > 3 * kGib);
+    first.stop();
+    until([&] { return second.bytes() > 3 * kGib; });
+  }
+  SUBCASE("the operator may allow more") {
+    pin(first, told, 0);
+    CHECK(first.bytes() == 8 * kGib);
+  }
+  first.stop();
+  second.stop();
+  CHECK(fake_free_bytes() == before);
+  fake_limit_memory(kLarge, 512);
+  munmap(memory, 2 * kLarge);
+  take_notices();
+}
+
 TEST_CASE("many copies go in batches of a bounded size, and singly on the staged path") {
   const Device* device = &device_with();
   size_t largest = 512;
   SUBCASE("direct") {}
   SUBCASE("staged") { device = &device_with("KVSTORE_GPU_PATH", "staged"), largest = 0; }
-  SUBCASE("after a failed self-test") {
+  SUBCASE("without the kernel") {
     const Planted planted("old driver");
-    device = &device_with("KVSTORE_TEST_FAULT", "before batches"), largest = 0;
+    device = &device_with("KVSTORE_TEST_FAULT", "before batches");
     take_warnings();
   }
   constexpr size_t kCopies = 1025;

@@ -1,6 +1,7 @@
 """The direct path on the fake driver: its cost, and deployments with faults."""
 
 import os
+import runpy
 import subprocess
 import sys
 from pathlib import Path
@@ -13,6 +14,7 @@ from nodes import NodeProcess, until
 from pool import Pool
 
 import kvstore
+from kvstore import _core
 
 SPEC = kvstore.BlockSpec("direct", dtype="float16", layers=4, kv_heads=8, head_dim=128)  # 256 KiB
 
@@ -120,6 +122,49 @@ def test_a_node_that_is_killed_during_a_load_leaves_no_wrong_page(gpu, tmp_path,
         engine.wipe()
         engine.load()
         assert len(engine.right_pages()) == 128
+
+
+def test_an_unpin_that_never_ends_delays_no_call_no_reconnect_and_no_close(gpu, tmp_path):
+    node = NodeProcess(tmp_path, dram=16 * MIB)
+    with node, kvstore.connect(node.address, SPEC, transport="shm", timeout_s=30) as store:
+        engine = Engine(gpu, store, 4)
+        engine.compute()
+        wait_until_pinned(store)
+        gpu.fake_plant(b"pins wait")
+        node.kill()
+        node.start()
+        until(lambda: engine.cache.save(engine.keys, engine.pages).ok)
+        with node.stopped():
+            assert not engine.cache.load(engine.keys, engine.pages, timeout=0.2).ok
+        engine.wipe()
+        until(lambda: engine.cache.load(engine.keys, engine.pages).ok)
+        assert len(engine.right_pages()) == 4
+    held = gpu.fake_pinned_bytes()
+    gpu.fake_plant(b"")
+    until(lambda: gpu.fake_pinned_bytes() <= held - 16 * MIB)
+
+
+def test_the_stores_of_a_process_pin_a_pool_once(gpu, tmp_path):
+    until(lambda: _core.pin_totals() == (0, 0, 0))
+    with (
+        NodeProcess(tmp_path, dram=16 * MIB) as node,
+        kvstore.connect(node.address, SPEC, transport="shm", timeout_s=30) as store,
+    ):
+        with store.attach(SPEC.with_rank(0, 2)) as first:
+            Engine(gpu, first, 4)
+            wait_until_pinned(first)
+        gpu.fake_plant(b"pins fail")
+        engine = Engine(gpu, store, 4)
+        counted(gpu)
+        engine.save()
+        assert counted(gpu).registered_bytes == 4 * SPEC.block_bytes
+        assert _core.pin_totals()[:2] == (16 * MIB, 16 * MIB)
+
+
+def test_the_fake_runs_the_ptx_that_is_shipped():
+    translator = runpy.run_path(str(Path(__file__).parents[1] / "cpp/translate_ptx.py"))
+    is_fresh = translator["TARGET"].read_text() == translator["translated"]()
+    assert is_fresh, "run python tests/cpp/translate_ptx.py"
 
 
 def test_one_load_takes_each_nodes_own_path_and_fails_over(gpu, tmp_path):

@@ -55,17 +55,17 @@ PYTHON_FLOORS = [
 VENDOR_HEADERS = {
     r"pybind11/\w+\.h|Python\.h|cxxabi\.h": r"bindings\w*\.(h|cc)",
     r"sys/(mman|resource|syscall|stat)\.h|fcntl\.h": r"(segment|host_limits|mapping)\.cc|"
-    r"(interleave|liveness|manifest|sockets|disk_\w+)\.cc",
+    r"(interleave|liveness|manifest|mapped_pool|sockets|disk_\w+)\.cc",
     r"linux/(capability|mempolicy|futex)\.h": r"(host_limits|interleave|liveness)\.cc",
     r"(sys/(socket|un)|netinet/\w+|arpa/inet|netdb)\.h": r"(sockets|socket_io|resolver|routes)\.cc",
     r"sys/sendfile\.h": r"socket_io\.cc",
     r"(ifaddrs|net/if)\.h": r"resolver\.cc",
     r"linux/rtnetlink\.h": r"routes\.cc",
     r"sys/(types|uio)\.h": r"sockets\.h",
-    r"(sys/epoll|pthread)\.h": r"(loop|sockets|disk_file|notices)\.cc",
+    r"(sys/epoll|pthread)\.h": r"(loop|sockets|disk_file|notices|mapped_pool)\.cc",
     r"poll\.h": r"(sockets|socket_io|peers|ucx)\.cc",
     r"unistd\.h": r"(segment|transfers|node|mapping|sockets|loop|server|ucx\w*|disk_\w+)\.cc|"
-    r"(resolver|pool_pin|interleave|liveness|manifest)\.cc|bindings\w*\.(h|cc)",
+    r"(resolver|pool_pin|interleave|liveness|manifest|mapped_pool)\.cc|bindings\w*\.(h|cc)",
     r"sys/(file|statvfs)\.h": r"disk_file\.cc",
     r"sys/vfs\.h": r"segment\.cc",
     r"liburing\.h": r"disk_queue_uring\.cc",

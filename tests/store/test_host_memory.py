@@ -318,3 +318,12 @@ def test_without_mbind_the_pool_is_touched_from_each_socket_that_allows_it(host)
     said = under_seccomp(host, "mbind", "get_mempolicy")
     assert "interleave:0,1 by first touch" in said
     assert said.count("not evenly interleaved over the NUMA nodes 0,1") == 1
+
+
+@pytest.mark.parametrize(
+    ("quota", "gpus", "threads"), [("max", 8, 8), (96, 8, 8), (32, 8, 3), (8, 8, 1), (4, 1, 3)]
+)
+def test_the_ranks_checking_threads_share_the_cpu_quota(host, quota, gpus, threads):
+    host.write({"proc/self/status": "Cpus_allowed_list: 0-111", "proc/self/cgroup": "0::/"})
+    host.write({"sys/fs/cgroup/cpu.max": f"{quota} 1"})
+    assert _core.checking_threads(gpus, str(host.root)) == threads

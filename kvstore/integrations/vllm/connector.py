@@ -75,6 +75,11 @@ class KvstoreConnector(KVConnectorBase_V1, SupportsHMA):
         """A graph of the whole model would pass over the calls between its layers."""
         return bool(extra_config.get("layerwise"))
 
+    @classmethod
+    def kv_cache_access(cls, kv_transfer_config: Any) -> Any:
+        """Only the worker's own copies touch the pages. GPUDirect registers a buffer of ours."""
+        return internals.access_in_process()
+
     # ---- scheduler
 
     def bind_gpu_block_pool(self, gpu_block_pool: Any) -> None:
@@ -145,6 +150,9 @@ class KvstoreConnector(KVConnectorBase_V1, SupportsHMA):
     def register_kv_caches(self, kv_caches: dict[str, torch.Tensor]) -> None:
         with internals.starting(VLLM):
             self._worker.register(kv_caches)
+
+    def on_kv_cache_ready(self) -> None:
+        self._worker.pin()
 
     def unregister_kv_caches(self) -> None:
         """vLLM unmaps the pages next, to sleep or to make room for a weight update."""

@@ -536,6 +536,11 @@ def hit_sources() -> Any:
     return _name("vllm.v1.metrics.cache_hit_source", "CacheHitSource")
 
 
+def access_in_process() -> Any:
+    """vLLM's `KVCacheAccess` for any allocation. Releases before 0.34 lack it and never ask."""
+    return _name("vllm.config.kv_transfer", "KVCacheAccess").IN_PROCESS
+
+
 def register_connector(name: str, module: str) -> None:
     """Makes the class of that name known to `--kv-transfer-config`."""
     _name(f"{_CONNECTORS}.factory", "KVConnectorFactory").register_connector(name, module, name)

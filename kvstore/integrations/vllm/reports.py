@@ -24,6 +24,12 @@ _TIMES: Final = {
     "load_seconds": "Time from the start of a request's load to its end, on each rank.",
     "save_seconds": "Time from the start of a request's save in one step to its end, on each rank.",
 }
+_OF_PINS: Final = {
+    "mapped_bytes": "The full size of the pools on its host that a rank's GPU uses.",
+    "pinned_bytes": "The part of these pools that the rank has pinned; the CPU copies the rest.",
+    "pin_gpu_bytes": "The GPU memory that the rank's pins have taken.",
+}
+PINS: Final = "pins"  # in a worker's stats: those three figures, by its rank
 _BUCKETS_S: Final = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10)
 IDENTITY: Final = "identity"  # in the scheduler's stats: the labels of vllm:kvstore_info
 OTHER_SPLITS: Final = "other_splits"  # within that: the namespaces of vllm:kvstore_splits_info
@@ -52,6 +58,8 @@ class Stats(KVConnectorStats):
         for name, value in other.data.items():
             if name == IDENTITY:
                 self.data[name] = value
+            elif name == PINS:
+                self.data[name] = self.data.get(name, {}) | value
             else:
                 self.add(name, value)
         return self
@@ -86,6 +94,15 @@ class Metrics(KVConnectorPromMetrics):
             labelnames=[*self._labelnames, "namespaces"],
             multiprocess_mode="mostrecent",
         )
+        self._pins = [
+            self._gauge_cls(
+                name=f"vllm:kvstore_{name}",
+                documentation=meaning,
+                labelnames=[*self._labelnames, "rank"],
+                multiprocess_mode="mostrecent",
+            )
+            for name, meaning in _OF_PINS.items()
+        ]
         self._told: dict[int, list[Any]] = {}  # by engine
         self._counters = {}
         for name, meaning in _COUNTS.items():
@@ -109,6 +126,10 @@ class Metrics(KVConnectorPromMetrics):
         for name, value in transfer_stats_data.items():
             if name == IDENTITY:
                 self._tell(engine_idx, value)
+            elif name == PINS:
+                for rank, figures in value.items():
+                    for gauge, figure in zip(self._pins, figures, strict=True):
+                        gauge.labels(*self.per_engine_labelvalues[engine_idx], rank).set(figure)
             elif name in _TIMES:
                 for seconds in value:
                     self._histograms[name, engine_idx].observe(seconds)

@@ -16,6 +16,7 @@ from vllm.distributed.parallel_state import get_pp_group, get_tp_group
 from vllm.logger import init_logger
 
 import kvstore
+from kvstore import _core
 from kvstore.integrations.connection import Throttle
 from kvstore.integrations.splits import HeldGroup, layers_to_load
 from kvstore.integrations.vllm import internals
@@ -23,8 +24,9 @@ from kvstore.integrations.vllm.blocks import describe, layers_by_spec
 from kvstore.integrations.vllm.layers import StepLayers
 from kvstore.integrations.vllm.lora_worker import WorkerAdapters
 from kvstore.integrations.vllm.options import Options
+from kvstore.integrations.vllm.pinning import pin_at_start
 from kvstore.integrations.vllm.plan import Move, Plan, Report, Setup, WorkerGroups
-from kvstore.integrations.vllm.reports import Stats
+from kvstore.integrations.vllm.reports import PINS, Stats
 from kvstore.integrations.vllm.settings import separating_variables
 from kvstore.paged.groups import GroupKeys
 
@@ -53,6 +55,8 @@ class Worker:
         self._address = ""
         self._idle = False
         self._store: kvstore.Store | None = None
+        self._probe: kvstore.Store | None = None  # It holds the pins that the start has made.
+        self._pins = (0, 0, 0)  # as the metrics have them
         self._cache: kvstore.GroupCache | None = None
         # Of the other splits. The first cache's `fence` and `drain` cover their loads too.
         self._others: list[tuple[kvstore.Store, kvstore.GroupCache]] = []
@@ -78,6 +82,13 @@ class Worker:
             group, views = describe(self._config, form, layers, self._num_pages, replicas)
             self._groups.append(HeldGroup(table, group, tuple(names)))
             self._views.append(views)
+
+    def pin(self) -> None:
+        """A private node starts later, and has no memory to pin until blocks arrive."""
+        if self._options.private is None and self._groups:
+            _show_library_log()
+            form = self._groups[0].group.block_spec(get_tp_group().world_size)
+            self._probe = pin_at_start(self._options.connection, form, self._views[0])
 
     def begin_step(self, plan: Plan) -> None:
         """Before vLLM writes any page in this step."""
@@ -285,8 +296,12 @@ class Worker:
         return report if report.workers or report.saves or report.lora else None
 
     def take_stats(self) -> Stats | None:
-        """Counts since the last call."""
+        """Counts since the last call, and the pins if they have changed."""
         stats, self._stats = self._stats, Stats()
+        if (pins := _core.pin_totals()) != self._pins:
+            stage, ranks = get_pp_group().rank_in_group, get_tp_group()
+            stats.data[PINS] = {str(stage * ranks.world_size + ranks.rank_in_group): list(pins)}
+            self._pins = pins
         return None if stats.is_empty() else stats
 
     def close(self) -> None:
@@ -296,3 +311,5 @@ class Worker:
             for store, _ in self._others:
                 store.close()
             self._store.close()
+        if self._probe is not None:
+            self._probe.close()
