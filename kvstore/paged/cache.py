@@ -203,11 +203,17 @@ class PageTransfers:
         return LayerCall(thread, bands, pages, self._timeout_ns(timeout))
 
     def _lend(
-        self, tag: Hashable, memory: _core.Pages, pages: npt.NDArray[np.int64], *, loads: bool
+        self,
+        tag: Hashable,
+        memory: _core.Pages,
+        pages: npt.NDArray[np.int64],
+        *,
+        loads: bool,
+        ordered: bool = True,
     ) -> _core.Buffers:
         """For a call that moves whole blocks. The core refuses pages that another such call has,
         but sees those of a layer-wise call only while one layer is copied."""
-        buffers = memory.buffers(pages, loads)
+        buffers = memory.buffers(pages, loads, ordered)
         if self._layer_wise:
             _check_free(tag, pages, self._running_layers(), loads=loads)
         return buffers

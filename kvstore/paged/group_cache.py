@@ -254,12 +254,21 @@ class GroupCache(PageTransfers):
         return passed + prefixes + recent
 
     def load(
-        self, keys: Keys, spans: Sequence[Span], *, tag: Hashable, timeout: float | None = None
+        self,
+        keys: Keys,
+        spans: Sequence[Span],
+        *,
+        tag: Hashable,
+        timeout: float | None = None,
+        ordered: bool = True,
     ) -> int:
         """Fills the spans' pages, as `GroupMatch.spans` gives them; every block is checked.
 
         Returns the number of blocks that this worker loads. If one does not come, `drain` names
         the tag in `failed_loads`. Raises InvalidArgument and BufferBusy as `PagedCache.load` does.
+
+        With `ordered=False` it does not wait for the work that is queued on a GPU's stream. The
+        caller must know that none of that work touches these pages.
         """
         chain, _, _ = resolve_keys(self._keys.spec, keys)
         gets, blocks = [], 0
@@ -272,7 +281,9 @@ class GroupCache(PageTransfers):
                 chosen = np.flatnonzero(writers == size)
                 for share in self._held[span.group].shares(size):
                     (row,) = self._keys.of(chain, span.group, [share.rank], size)
-                    buffers = self._lend(tag, share.pages, numbers[chosen], loads=True)
+                    buffers = self._lend(
+                        tag, share.pages, numbers[chosen], loads=True, ordered=ordered
+                    )
                     gets.append((numbers[chosen], buffers, row[span.first + chosen], share.strided))
         for numbers, buffers, row, strided in gets:
             self._start_load(tag, numbers, buffers, row, timeout, strided)

@@ -70,6 +70,16 @@ class KvstoreConnector(KVConnectorBase_V1, SupportsHMA):
         """A save that is lost is only a later miss."""
         return False
 
+    @property
+    def supports_transfer_polling(self) -> bool:
+        """vLLM then hears of a load's end with the step that ends next."""
+        return not self._sync
+
+    @property
+    def has_unordered_loads(self) -> bool:
+        """This asks for the promise that queued_steps.py relies on."""
+        return bool(self._kv_transfer_config.is_kv_consumer)
+
     @classmethod
     def requires_piecewise_for_cudagraph(cls, extra_config: dict[str, Any]) -> bool:
         """A graph of the whole model would pass over the calls between its layers."""
@@ -91,6 +101,9 @@ class KvstoreConnector(KVConnectorBase_V1, SupportsHMA):
 
     def on_new_request(self, request: Any) -> None:
         self._scheduler.begin(request)
+
+    def may_load_async(self, request: Any) -> bool:
+        return self._scheduler.may_load_async(request)
 
     def get_num_new_matched_tokens(
         self, request: Any, num_computed_tokens: int
@@ -156,7 +169,7 @@ class KvstoreConnector(KVConnectorBase_V1, SupportsHMA):
 
     def unregister_kv_caches(self) -> None:
         """vLLM unmaps the pages next, to sleep or to make room for a weight update."""
-        self._worker.fence(None)
+        self._worker.pause()
 
     def handle_preemptions(self, kv_connector_metadata: Plan) -> None:
         self._worker.begin_step(kv_connector_metadata)

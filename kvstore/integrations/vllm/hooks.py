@@ -160,7 +160,7 @@ def _before_shared_request(*_: Any, **__: Any) -> None:
 def _before_pause() -> None:
     """Sleep unmaps the pages next, and an engine in the caller's process makes no step before."""
     for worker in _workers:
-        worker.fence(None)
+        worker.pause()
 
 
 def _before_step(scheduler_output: Any) -> None:

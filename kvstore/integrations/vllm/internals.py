@@ -189,6 +189,15 @@ def runner_v2(vllm_config: Any) -> bool:
     return not has_v1_runner() or bool(vllm_config.use_v2_model_runner)
 
 
+def promised_depth(vllm_config: Any) -> int:
+    """How many steps may be under way, if vLLM gives the promise of queued_steps.py; else 0."""
+    if not _since(36):
+        return 0
+    runner = _name("vllm.v1.worker.gpu.kv_connector", "KVConnector")
+    promised = hasattr(runner, "requires_step_completion")
+    return int(vllm_config.max_concurrent_batches) if promised else 0
+
+
 def ray_compiles_graph() -> bool:
     """Whether Ray's executor is the one that passes on only the last stage's output."""
     return not _since(33) and not environment("VLLM_USE_RAY_V2_EXECUTOR_BACKEND")

@@ -96,6 +96,9 @@ class Plan(KVConnectorMetadata):
     saves: dict[int, Move] = field(default_factory=dict)  # by their numbers
     lora: LoraPlan | None = None  # None in an engine without LoRA
     hands_over: bool = False  # this engine has had a request that another one decodes
+    computes: bool = False
+    # vLLM zeroes these pages or copies into them. None: another connector may queue work on any.
+    prepared: list[int] | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -157,6 +157,11 @@ class Scheduler:
             self._ask(tracked)
         return tracked
 
+    def may_load_async(self, request: Any) -> bool:
+        """vLLM asks before the match has ended, so this rules out only what cannot hit."""
+        most = read_limits(request.kv_transfer_params).load_end(0, request.num_tokens)
+        return self._reads and not self._options.sync and most >= self.rules.step
+
     def _ask(self, tracked: _Tracked) -> None:
         store, again = self._link.store, tracked.counted
         assert store is not None
@@ -442,15 +447,16 @@ class Scheduler:
         """What the workers do in this step."""
         self._link.tend()
         plan = Plan(self._link.store is None, self._link.take_setup(), loads=self._loads)
-        plan.idle = self._steps_alone and not step.total_num_scheduled_tokens
+        plan.computes = step.total_num_scheduled_tokens > 0
+        plan.idle = self._steps_alone and not plan.computes
         self._loads = []
         for load in plan.loads:
             plan.fresh += load.pages()
-        plan.fresh += step.new_block_ids_to_zero or []
         self._copied = {copy.dst_block_id for copy in step.kv_cache_block_copies or []}
-        plan.fresh += self._copied
         self._checkpoints = internals.checkpoints(step)
-        plan.fresh += self._checkpoints
+        prepared = [*(step.new_block_ids_to_zero or ()), *self._copied, *self._checkpoints]
+        plan.fresh += prepared
+        plan.prepared = prepared if self.alone else None
         computed = {}
         for new in step.scheduled_new_reqs:
             computed[new.req_id] = new.num_computed_tokens

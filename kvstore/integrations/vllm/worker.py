@@ -26,6 +26,7 @@ from kvstore.integrations.vllm.lora_worker import WorkerAdapters
 from kvstore.integrations.vllm.options import Options
 from kvstore.integrations.vllm.pinning import pin_at_start
 from kvstore.integrations.vllm.plan import Move, Plan, Report, Setup, WorkerGroups
+from kvstore.integrations.vllm.queued_steps import QueuedSteps
 from kvstore.integrations.vllm.reports import PINS, Stats
 from kvstore.integrations.vllm.settings import separating_variables
 from kvstore.paged.groups import GroupKeys
@@ -54,6 +55,7 @@ class Worker:
         self._views: list[list[Any]] = []
         self._address = ""
         self._idle = False
+        self._queued = QueuedSteps(internals.promised_depth(vllm_config))
         self._store: kvstore.Store | None = None
         self._probe: kvstore.Store | None = None  # It holds the pins that the start has made.
         self._pins = (0, 0, 0)  # as the metrics have them
@@ -103,7 +105,13 @@ class Worker:
         if plan.lora is not None:
             self.adapters.begin_step(plan.lora)
         self._idle, self._handled = plan.idle, sys.exc_info()[1]
+        self._queued.add(plan.prepared, computes=plan.computes)
         self.fence(plan.fresh)
+
+    def pause(self) -> None:
+        """vLLM may unmap or write any page before the next step."""
+        self._queued.add(None, computes=False)
+        self.fence(None)
 
     def _open(self, setup: Setup) -> None:
         spec = setup.spec.with_rank(get_tp_group().rank_in_group, setup.spec.world_size)
@@ -135,6 +143,7 @@ class Worker:
         by_layer = self._loads_by_layer(loads)
         for move in loads:
             assert self._cache is not None  # the scheduler plans nothing before its Setup
+            ordered = not self._queued.leave_alone(move.pages())
             try:
                 if move.lora_ticket:
                     self.adapters.check_load(move.lora_ticket)
@@ -142,10 +151,12 @@ class Worker:
                     self.layers.load(self._cache, move)
                     blocks = len(move.pages())
                 else:
-                    blocks = self._cache.load(move.keys, move.spans, tag=move.request)
+                    blocks = self._cache.load(
+                        move.keys, move.spans, tag=move.request, ordered=ordered
+                    )
                 for other in move.others:
                     _, cache = self._others[other.split]
-                    blocks += cache.load(other.keys, other.spans, tag=move.request)
+                    blocks += cache.load(other.keys, other.spans, tag=move.request, ordered=ordered)
                 self._stats.add("blocks_asked_for", blocks)
             except Exception as error:  # of whatever kind: vLLM computes instead
                 self._give_up("load", move, error)
@@ -278,6 +289,7 @@ class Worker:
         """Requests whose background load has ended, and those of them that lost a block."""
         if self._idle and self._cache is not None:
             self._cache.wait_for_load(_IDLE_WAIT_S)
+        self._idle = False  # vLLM's polls between the steps must not sleep.
         self._drain()
         loaded, self._loaded = self._loaded, set()
         failed = self._failed_loads & loaded
