@@ -3,13 +3,6 @@
 set(KVSTORE_UCX_FOLDER "" CACHE PATH "The folder with UCX's include/ and lib/, for the program `ucx`")
 set(CMAKE_RUNTIME_OUTPUT_DIRECTORY "${PROJECT_BINARY_DIR}")
 
-add_executable(gpu EXCLUDE_FROM_ALL gpu.cc)
-kvstore_link_core(gpu)
-if(KVSTORE_TESTS)  # The native tests run it on the fake driver, so that it works on the day there is a GPU.
-  target_link_libraries(gpu PRIVATE fake_cuda)
-endif()
-target_compile_options(gpu PRIVATE $<IF:$<BOOL:${common_level}>,${common_level},-O3>)
-
 # These take only the few sources that they need, so that a workload starts within seconds.
 function(kvstore_benchmark name level)
   kvstore_sources(sources values/crc32c.cc values/copy_loop.cc ${ARGN})

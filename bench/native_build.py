@@ -22,7 +22,7 @@ def compiled(folder: Path, target: str, **options: object) -> str:
     options = {"KVSTORE_WHOLE": True, **options}
     command = [cmake, "-S", ROOT, "-B", build]
     command += [f"-D{name}={value}" for name, value in options.items()]
-    if ninja is not None:  # A GPU host that is at hand for minutes may have only CMake and make.
+    if ninja is not None:
         command += ["-G", "Ninja", f"-DCMAKE_MAKE_PROGRAM={ninja}"]
     jobs = str(len(os.sched_getaffinity(0)))
     for step in (command, [cmake, "--build", build, "--target", target, "--parallel", jobs]):

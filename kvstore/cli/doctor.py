@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import importlib.metadata
+import json
 import os
 import platform
 import socket
 import tempfile
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Annotated, Any, Final
@@ -21,9 +23,10 @@ from rich.text import Text
 import kvstore
 from kvstore import _core
 from kvstore.cli.address import ANY_STORE, optional
+from kvstore.cli.doctor_gpu import examine_gpus
 from kvstore.cli.doctor_memory import Finding, examine_memory
 from kvstore.cli.doctor_paths import nearest_nics, tried_nics, tried_paths
-from kvstore.cli.shared import Json, TokenFile, exits, print_json, token_file_for
+from kvstore.cli.shared import Json, TokenFile, exits, note, print_json, token_file_for
 from kvstore.cli.tenants import masters_trouble
 from kvstore.config import (
     check_count,
@@ -49,6 +52,7 @@ PROBE_SPEC: Final = kvstore.BlockSpec("kvstore doctor", block_bytes=PROBE_BYTES)
 MEMBER_TIMEOUT_S: Final = 5.0
 DRIVE_WRITES_MAX: Final = 3  # a day, as in the shipped alert
 MEMBERS_AT_ONCE: Final = 32
+GPU_REPORT: Final = Path("kvstore-gpu-report.json")
 STATES: Final = {"ok": "green", "note": "yellow", "broken": "red"}
 
 
@@ -372,6 +376,18 @@ Ranks = Annotated[
     int | None,
     typer.Option(help="The GPU ranks that will map the pool.", show_default="the GPUs, or 1"),
 ]
+Gpu = Annotated[
+    bool,
+    typer.Option(
+        "--gpu",
+        help="Qualify this host's idle GPUs instead: pins, bytes, speeds and links. It takes a few "
+        "minutes, 2 GiB of each GPU, and up to 48 GiB of the host.",
+    ),
+]
+Report = Annotated[
+    Path | None,
+    typer.Option(metavar="PATH", help="Where --gpu writes its JSON.", show_default=str(GPU_REPORT)),
+]
 
 
 def doctor_command(
@@ -380,6 +396,8 @@ def doctor_command(
     as_json: Json = False,
     dram: Dram = None,
     ranks: Ranks = None,
+    gpu: Gpu = False,
+    report: Report = None,
 ) -> None:
     """Look at this machine: memory, disks, GPUs, transports. Each line says what
     was found, what it means and what to do.
@@ -388,6 +406,7 @@ def doctor_command(
     Examples:
       kvstore doctor
       kvstore doctor --dram 500GiB --ranks 8
+      kvstore doctor --gpu --dram 500GiB
       kvstore doctor --token-file token
       kvstore doctor --connect 10.0.0.5:7400 --token-file token
       kvstore doctor --connect 10.0.0.1:7500 --token-file token    every node of a cluster
@@ -402,13 +421,35 @@ def doctor_command(
         if ranks is None:
             ranks = len(_core.devices()[0]) or 1
         check_count(ranks, "ranks", 0, 4096)
-        findings = list(examine(node, token_file, dram_bytes, ranks))
+        if gpu:
+            if node is not None:
+                note(f"--gpu starts nodes of its own, and does not look at {node.address}")
+            findings = _qualify(report or GPU_REPORT, dram_bytes, ranks)
+        elif report is not None:
+            raise InvalidArgument("--report needs --gpu; --json prints the other findings")
+        else:
+            findings = list(examine(node, token_file, dram_bytes, ranks))
     if as_json:
         print_json({"findings": [asdict(finding) for finding in findings]})
     else:
         _print(findings)
     if any(finding.state == "broken" for finding in findings):
         raise typer.Exit(EXIT_BROKEN)
+
+
+def _qualify(report: Path, dram_bytes: int | None, ranks: int) -> list[Finding]:
+    """The report is written after each finding, so an interrupt leaves what was found."""
+    findings = [versions(), *engines(), *examine_memory(dram_bytes, ranks)]
+    with closing(examine_gpus(dram_bytes, lambda step: note(f"checking: {step}"))) as further:
+        for finding in further:
+            findings.append(finding)
+            text = json.dumps({"findings": [asdict(each) for each in findings]}, indent=2)
+            try:
+                report.write_text(f"{text}\n")
+            except OSError as error:
+                raise InvalidArgument(f"cannot write --report {report}: {error.strerror}") from None
+    note(f"the report is in {report}")
+    return findings
 
 
 def _print(findings: Sequence[Finding]) -> None:

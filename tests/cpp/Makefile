@@ -55,12 +55,11 @@ export UCX_MEM_EVENTS ?= n
 
 .PHONY: all check simulate $(build)/simulate fuzz clean
 all:
-	$(call cmake,$(build),$(CXX),-DKVSTORE_SANITIZE=$(SANITIZE),kvstore_tests gpu fake_ucx)
+	$(call cmake,$(build),$(CXX),-DKVSTORE_SANITIZE=$(SANITIZE),kvstore_tests fake_ucx)
 
 check: all
 	$(run) $(binary) $(TESTS)
 	for loop in $(copy_loops); do KVSTORE_COPY_LOOP=$$loop $(run) $(binary) -tc='copy_crc32c*,gathered and scattered*' || exit 1; done
-	$(run) $(build)/gpu 4 1 >/dev/null
 	KVSTORE_GPUDIRECT=1 KVSTORE_UCX_LIBRARY=$(CURDIR)/$(build)/libcard.so $(run) $(binary) -sf='*test_serving*,*test_direct*'
 
 $(build)/simulate:

@@ -134,7 +134,7 @@ def test_an_unpin_that_never_ends_delays_no_call_no_reconnect_and_no_close(gpu, 
         node.kill()
         node.start()
         until(lambda: engine.cache.save(engine.keys, engine.pages).ok)
-        with node.stopped():
+        with node.paused():
             assert not engine.cache.load(engine.keys, engine.pages, timeout=0.2).ok
         engine.wipe()
         until(lambda: engine.cache.load(engine.keys, engine.pages).ok)

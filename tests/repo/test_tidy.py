@@ -48,7 +48,7 @@ PYTHON_FLOORS = [
     ["store"],
     [""],
     *(["integrations", "daemon"], ["compat", "master"], ["node"], ["conductor"], ["replay"]),
-    *(["sim"], ["cli"], ["__main__"]),
+    *(["sim", "qualify"], ["cli"], ["__main__"]),
 ]
 
 # Who includes what of the outside world. C++'s own headers have no ".h"; every other one is here.
@@ -79,7 +79,7 @@ VENDOR_HEADERS = {
 # Which modules of ours import what is neither Python's nor ours.
 VENDOR_MODULES = {
     "numpy": r"types|keys|arguments|store|hit|transfer|paged\.\w+|"
-    r"(conductor|replay|integrations)\.[\w.]+|sim\.live_engine",
+    r"(conductor|replay|integrations|qualify)\.[\w.]+|sim\.live_engine",
     "aiohttp": r"conductor\.(serve|endpoint|process|fleet|relay|prompts|dispatch)|"
     r"conductor\.(context|broadcast)",
     "xxhash": r"keys|journal|integrations\.vllm\.lora_worker",

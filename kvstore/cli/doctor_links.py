@@ -1,0 +1,96 @@
+"""The lines of `kvstore doctor --gpu` about what lies between the GPUs and the host's memory."""
+
+from __future__ import annotations
+
+import ctypes
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Final
+
+from kvstore import _core
+from kvstore.cli.doctor_memory import Finding
+
+_GENERATIONS: Final = {"2.5": 1, "5": 2, "8": 3, "16": 4, "32": 5, "64": 6}  # by GT/s
+_CHECKERS_MIN: Final = 5  # A core checks about 10 GB/s, and PCIe 5 carries 50.
+
+
+def examine_links(bus_ids: Sequence[str], root: str = "") -> Iterator[Finding]:
+    """An idle GPU slows its link down, so call it after a transfer. Tests make up a `root`."""
+    devices = [Path(f"{root}/sys/bus/pci/devices/{bus_id}") for bus_id in bus_ids]
+    for number, device in enumerate(devices):
+        yield _link(f"GPU {number}'s link", device)
+    if all(device.exists() for device in devices):
+        yield _uplinks(devices)
+        yield _iommu(devices)
+    yield _confidential_computing()
+    yield _cpus(len(devices), root)
+
+
+def _link(about: str, device: Path) -> Finding:
+    def read(which: str) -> str:
+        speed = (device / f"{which}_link_speed").read_text().split()[0].removesuffix(".0")
+        width = (device / f"{which}_link_width").read_text().strip()
+        return f"PCIe {_GENERATIONS[speed]} x{width}"
+
+    try:
+        now, most = read("current"), read("max")
+    except (OSError, LookupError):
+        advice = "Ask nvidia-smi -q, and nvidia-smi topo -m for shared uplinks."
+        return Finding(about, "note", "sysfs does not show it", advice)
+    if now == most:
+        return Finding(about, "ok", f"{now}, which is the GPU's best")
+    advice = "Check the slot, the riser and the BIOS's link settings."
+    return Finding(about, "note", f"{now}; target: {most}", advice)
+
+
+def _uplinks(devices: Sequence[Path]) -> Finding:
+    by_port = defaultdict(list)
+    for number, device in enumerate(devices):
+        root_port = next(part for part in device.resolve().parts if part.count(":") == 2)
+        by_port[root_port].append(str(number))
+    if shared := [" and ".join(gpus) for gpus in by_port.values() if len(gpus) > 1]:
+        advice = "They share its speed. Give an engine with fewer GPUs one of each such group."
+        return Finding("uplinks", "note", f"one root port serves GPUs {'; '.join(shared)}", advice)
+    return Finding("uplinks", "ok", "no two GPUs share a root port")
+
+
+def _iommu(devices: Sequence[Path]) -> Finding:
+    def mode(group: Path) -> str:
+        if (group / "type").exists():
+            return (group / "type").read_text().strip()
+        return "on, in an unknown mode" if group.exists() else "off"
+
+    modes = {mode(device / "iommu_group") for device in devices}
+    found = f"{', '.join(sorted(modes))}; target: off or identity"
+    if modes <= {"off", "identity"}:
+        return Finding("IOMMU", "ok", found)
+    return Finding("IOMMU", "note", found, "If pins or copies are slow, boot with iommu=pt.")
+
+
+def _confidential_computing() -> Finding:
+    about = "confidential computing"
+    state = (ctypes.c_uint * 3)()  # the environment, the feature, and the mode for developers
+    try:
+        nvml = ctypes.CDLL("libnvidia-ml.so.1")
+        failure = nvml.nvmlInit_v2() or nvml.nvmlSystemGetConfComputeState(state)
+    except (OSError, AttributeError) as error:
+        failure = error
+    if failure:
+        advice = "Ask nvidia-smi conf-compute -f."
+        return Finding(about, "note", f"NVML does not tell ({failure})", advice)
+    if state[1]:
+        advice = "The driver encrypts each copy, and pins no pool. Set KVSTORE_GPU_PATH=staged."
+        return Finding(about, "note", "on; target: off", advice)
+    return Finding(about, "ok", "off")
+
+
+def _cpus(gpus: int, root: str) -> Finding:
+    threads = _core.checking_threads(gpus, root)
+    found = (
+        f"quota and affinity allow {_core.usable_cpus(root)} CPUs, so by default {threads} check "
+        f"the blocks of each GPU; target: at least {_CHECKERS_MIN}"
+    )
+    if threads >= _CHECKERS_MIN:
+        return Finding("CPUs", "ok", found)
+    return Finding("CPUs", "note", found, f"Give the engine {gpus * (_CHECKERS_MIN + 1)} CPUs.")

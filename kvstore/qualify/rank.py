@@ -1,0 +1,218 @@
+"""The process of one GPU. Each line of its input calls a method of `Rank`, and gets a line back."""
+
+from __future__ import annotations
+
+import json
+import math
+import os
+import statistics
+import sys
+import time
+from collections.abc import Callable
+from typing import Any, Final
+
+import numpy as np
+
+import kvstore
+from kvstore import _core
+from kvstore.errors import DeviceFailed, KvstoreError
+from kvstore.qualify import neighbours
+from kvstore.qualify.driver import Bytes, DeviceBytes, Gpu
+
+# Each has its layers, and the shape and the strides in bytes of a layer's page of 64 tokens.
+LAYOUTS: Final = {
+    "attention": (80, (2, 64, 256), (256, 512, 1)),  # Llama-70B at TP 8 takes the kernel.
+    "latents": (61, (64 * 1152,), (1,)),  # DeepSeek-V3 takes batches of DMA copies.
+}
+_ROUNDS: Final = 5
+_QUEUED_KERNELS: Final = 32
+_TIMEOUT_S: Final = 30.0
+_POLL_S: Final = 0.001
+
+
+class _Pages:
+    """A rank's memory in one layout, and a store for it."""
+
+    def __init__(self, rank: Rank, layout: str, address: str, transport: str) -> None:
+        layers, shape, strides = LAYOUTS[layout]
+        page = math.prod(shape)
+        count = rank.size // (layers * page)
+        self.size = layers * count * page
+        self._shape, self._strides = (layers, count, *shape), (count * page, page, *strides)
+        views = [
+            DeviceBytes(at, self._shape[1:], self._strides[1:], rank.gpu.stream)
+            for at in range(rank.memory, rank.memory + self.size, count * page)
+        ]
+        spec = kvstore.BlockSpec(f"GPU {rank.number}, {layout}", block_bytes=layers * page)
+        self.store = kvstore.connect(address, spec, transport=transport, timeout_s=_TIMEOUT_S)
+        self.cache = self.store.register_paged(views)
+        self.keys = [str(number) for number in range(count)]
+        self._numbers = np.random.default_rng(0).permutation(count)
+
+    def save(self) -> None:
+        if not (result := self.cache.save(self.keys, self._numbers)).ok:
+            raise KvstoreError(f"a save has failed: {result}")
+
+    def load(self) -> None:
+        if not (result := self.cache.load(self.keys, self._numbers)).ok:
+            raise KvstoreError(f"a load has failed: {result}")
+
+    def remove(self) -> None:
+        self.store.remove(self.keys)
+
+    def is_stored_as(self, memory: Bytes) -> bool:
+        """Whether a reader without a GPU finds the last block as this copy of the pages has it."""
+        pages = np.lib.stride_tricks.as_strided(memory, self._shape, self._strides)
+        expected = pages[:, self._numbers[-1]].tobytes()
+        found = bytearray(len(expected))
+        return self.store.get(self.keys[-1:], [found]).ok and found == expected
+
+
+def _median_s(work: Callable[[], object], before: Callable[[], object] = lambda: None) -> float:
+    times = []
+    for _ in range(_ROUNDS):
+        before()
+        began = time.perf_counter()
+        work()
+        times.append(time.perf_counter() - began)
+    return statistics.median(times)
+
+
+class Rank:
+    """`open` comes first, and `connect` before all that needs a node."""
+
+    def __init__(self, number: int) -> None:
+        self.number = number
+        self._pages: dict[str, _Pages] = {}
+
+    def open(self, size: int, settings: dict[str, str]) -> None:
+        """Takes that much of the GPU's memory, and twice as much of the host's."""
+        os.environ.update(settings)
+        self.gpu, self.size = Gpu(self.number), size
+        self.memory = self.gpu.allocate_virtual(size)
+        self._pattern, self._scratch = (self.gpu.allocate_pinned(size) for _ in range(2))
+        words = self._pattern.view(np.uint64)
+        words[:] = 0x9E3779B97F4A7C15 + 2 * self.number
+        np.cumsum(words, out=words)
+
+    def plain_copy(self, to_gpu: bool) -> None:
+        ends = self.memory, self._scratch.ctypes.data
+        self.gpu.copy(*(ends if to_gpu else ends[::-1]), self.size)
+        self.gpu.finish()
+
+    def launch(self) -> None:
+        self.gpu.zero(self.memory, 1)
+        self.gpu.finish()
+
+    def try_pin(self) -> str:
+        """Returns why the driver refuses, if it does. The other steps work without pins."""
+        try:
+            self.gpu.pin_a_page()
+        except DeviceFailed as error:
+            return str(error)
+        return ""
+
+    def self_test(self) -> dict[str, str]:
+        # The store's own test of the GPU runs now too, so that its memory is not counted as a pin's.
+        byte = DeviceBytes(self.memory, (1, 1), (1, 1), self.gpu.stream)
+        _core.Pages([[byte]], 1, None).move_unchecked(self._scratch.ctypes.data, False)
+        return _core.test_device(self.number)
+
+    def connect(self, address: str, transport: str) -> dict[str, float]:
+        """Returns what pinning the node's pool has cost, with a launch in every millisecond."""
+        self.disconnect()
+        free, began, stall_s = self.gpu.free_bytes(), time.perf_counter(), 0.0
+        self._pages = {name: _Pages(self, name, address, transport) for name in LAYOUTS}
+        while _core.is_pinning():
+            launched = time.perf_counter()
+            self.launch()
+            stall_s = max(stall_s, time.perf_counter() - launched)
+            time.sleep(_POLL_S)
+        return {
+            "seconds": time.perf_counter() - began,
+            "pinned_bytes": _core.pin_totals()[1],
+            "gpu_bytes": max(0, free - self.gpu.free_bytes()),
+            "stall_s": stall_s,
+        }
+
+    def disconnect(self) -> None:
+        while self._pages:
+            self._pages.popitem()[1].store.close()
+
+    def await_node(self) -> None:
+        """Returns once the stores have found their restarted node, and have pinned its pool."""
+        for pages in self._pages.values():
+            while not pages.store.match_prefix(pages.keys).answered:
+                time.sleep(_POLL_S)
+        time.sleep(_core.timing_s("keeper_idle"))  # The session's next round begins to pin.
+        while _core.is_pinning():
+            time.sleep(_POLL_S)
+
+    def path(self) -> str:
+        return self._pages["attention"].store.transport_reason
+
+    def wrong_layouts(self) -> list[str]:
+        """Saves and loads behind queued kernels, which zero the pages of a call that is early."""
+        wrong = []
+        for layout, pages in self._pages.items():
+            self._queue_kernels()
+            self.gpu.copy(self.memory, self._pattern.ctypes.data, self.size)
+            pages.save()
+            self._queue_kernels()
+            pages.load()
+            self.plain_copy(False)
+            back, sent = (a[: pages.size].view(np.uint64) for a in (self._scratch, self._pattern))
+            if not (np.array_equal(back, sent) and pages.is_stored_as(self._pattern)):
+                wrong.append(layout)
+            pages.remove()
+        return wrong
+
+    def _queue_kernels(self) -> None:
+        for _ in range(_QUEUED_KERNELS):
+            self.gpu.zero(self.memory, self.size)
+
+    # ---- speeds, in GB/s
+
+    def plain_speed(self, to_gpu: bool) -> float:
+        return self.size / _median_s(lambda: self.plain_copy(to_gpu)) / 1e9
+
+    def unchecked_speed(self, to_gpu: bool, layout: str) -> float:
+        pages, flat = self._pages[layout], self._scratch.ctypes.data
+        return pages.size / _median_s(lambda: pages.cache._pages.move_unchecked(flat, to_gpu)) / 1e9
+
+    def store_speed(self, to_gpu: bool, layout: str) -> float:
+        """REQUIRES: a load follows a save of its layout."""
+        pages = self._pages[layout]
+        if not to_gpu:
+            return pages.size / _median_s(pages.save, pages.remove) / 1e9
+        seconds = _median_s(pages.load)
+        pages.remove()
+        return pages.size / seconds / 1e9
+
+    def slowdowns(self, ranks: int, meeting_file: str) -> dict[str, float]:
+        """By how many percent torch's work is slower beside saves and loads without a pause."""
+        pages = self._pages["attention"]
+
+        def transfer() -> None:
+            pages.save()
+            pages.load()
+            pages.remove()
+
+        return neighbours.slowdowns(self.number, ranks, meeting_file, transfer)
+
+
+def main() -> None:
+    """Answers until its input ends."""
+    rank, answers = Rank(int(sys.argv[1])), os.fdopen(os.dup(1), "w")
+    os.dup2(2, 1)  # NCCL and UCX print there.
+    for line in sys.stdin:
+        name, *arguments = json.loads(line)
+        try:
+            answer: dict[str, Any] = {"result": getattr(rank, name)(*arguments)}
+        except (KvstoreError, RuntimeError) as error:  # torch raises the latter.
+            answer = {"error": str(error)}
+        print(json.dumps(answer), file=answers, flush=True)
+
+
+if __name__ == "__main__":
+    main()
