@@ -12,17 +12,21 @@ from nodes import NodeProcess
 
 import kvstore
 
-LAYERS, HEADS, HEAD_DIM = 80, 8, 128
+LAYERS, HEADS, HEAD_DIM, TOKENS = 80, 8, 128, 64
 
 
 def measure(run: Run, driver: Any, node: NodeProcess, ranks: int) -> None:
-    shape, blocks = {"layers": LAYERS, "kv_heads": HEADS, "head_dim": HEAD_DIM}, run.scaled(500, 16)
-    spec = kvstore.BlockSpec("host's share", dtype="float16", **shape).with_rank(0, ranks)
-    layers = gpu.vllm_layers(driver, "LBNHC", (LAYERS, blocks, HEADS // ranks, 16, HEAD_DIM), "f2")
+    shape, blocks = {"layers": LAYERS, "kv_heads": HEADS, "head_dim": HEAD_DIM}, run.scaled(125, 4)
+    spec = kvstore.BlockSpec(
+        "host's share", dtype="float16", block_tokens=TOKENS, **shape
+    ).with_rank(0, ranks)
+    layers = gpu.vllm_layers(
+        driver, "LBNHC", (LAYERS, blocks, HEADS // ranks, TOKENS, HEAD_DIM), "f2"
+    )
     pages = np.random.default_rng(0).permutation(blocks)
     source, target = np.ones((2, blocks, spec.block_bytes), np.uint8)
     with kvstore.connect(node.address, spec, transport="shm", timeout_s=60) as store:
-        cache, keys = store.register_paged(layers), store.keys(range(16 * blocks))
+        cache, keys = store.register_paged(layers), store.keys(range(TOKENS * blocks))
         gpu.wait_until_pinned(store)
         driver.fake_plant(b"no copies")
         for _ in run.rounds():

@@ -172,7 +172,7 @@ class _Steps:
         yield at_most(f"time to pin {size}", seconds, most_s, "s", _PIN_ADVICE)
         mib = [cost["gpu_bytes"] * planned / cost["pinned_bytes"] / _MIB for cost in costs]
         advice = (
-            f"By default the rest is staged. To pin all, leave {max(mib):,.0f} MiB more of each GPU "
+            f"The rest would be staged. To pin all, leave {max(mib):,.0f} MiB more of each GPU "
             f"free (vLLM: --gpu-memory-utilization), and set KVSTORE_GPU_PIN_MIB={planned // _MIB}."
         )
         yield at_most(

@@ -62,6 +62,7 @@ class Gpu:
         return made.value
 
     def free_bytes(self) -> int:
+        """The GPU's memory that nobody has taken."""
         return self._make("cuMemGetInfo_v2", byref(c_uint64()))
 
     def allocate_virtual(self, size: int) -> int:
@@ -77,6 +78,7 @@ class Gpu:
         return address
 
     def allocate_pinned(self, size: int) -> Bytes:
+        """Host memory that the GPU reaches."""
         address = self._make("cuMemHostAlloc", size, _PORTABLE_MAPPED)
         return np.ctypeslib.as_array((ctypes.c_uint8 * size).from_address(address))
 

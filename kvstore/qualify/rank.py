@@ -96,11 +96,13 @@ class Rank:
         np.cumsum(words, out=words)
 
     def plain_copy(self, to_gpu: bool) -> None:
+        """Copies all its memory in one piece."""
         ends = self.memory, self._scratch.ctypes.data
         self.gpu.copy(*(ends if to_gpu else ends[::-1]), self.size)
         self.gpu.finish()
 
     def launch(self) -> None:
+        """Runs the shortest kernel, and waits for it."""
         self.gpu.zero(self.memory, 1)
         self.gpu.finish()
 
@@ -113,7 +115,8 @@ class Rank:
         return ""
 
     def self_test(self) -> dict[str, str]:
-        # The store's own test of the GPU runs now too, so that its memory is not counted as a pin's.
+        """Says for each ability why it is off, if it is."""
+        # The store's own test runs now too, so that its memory is not counted as a pin's.
         byte = DeviceBytes(self.memory, (1, 1), (1, 1), self.gpu.stream)
         _core.Pages([[byte]], 1, None).move_unchecked(self._scratch.ctypes.data, False)
         return _core.test_device(self.number)
@@ -136,6 +139,7 @@ class Rank:
         }
 
     def disconnect(self) -> None:
+        """Closes its stores."""
         while self._pages:
             self._pages.popitem()[1].store.close()
 
@@ -149,6 +153,7 @@ class Rank:
             time.sleep(_POLL_S)
 
     def path(self) -> str:
+        """Says how its blocks move."""
         return self._pages["attention"].store.transport_reason
 
     def wrong_layouts(self) -> list[str]:
@@ -174,9 +179,11 @@ class Rank:
     # ---- speeds, in GB/s
 
     def plain_speed(self, to_gpu: bool) -> float:
+        """What the link gives."""
         return self.size / _median_s(lambda: self.plain_copy(to_gpu)) / 1e9
 
     def unchecked_speed(self, to_gpu: bool, layout: str) -> float:
+        """What the kernel or the batches give, without a store."""
         pages, flat = self._pages[layout], self._scratch.ctypes.data
         return pages.size / _median_s(lambda: pages.cache._pages.move_unchecked(flat, to_gpu)) / 1e9
 

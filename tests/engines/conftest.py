@@ -3,7 +3,8 @@ from nodes import NodeProcess
 from pool import Pool
 from vllm_engine import RELEASE
 
-collect_ignore = ["test_vllm_kinds.py"] * (RELEASE < 36)  # Earlier releases refuse those kinds.
+# Earlier releases refuse those kinds, and the rigs follow this one's internals.
+collect_ignore = ["test_vllm_kinds.py", "test_vllm_fake_gpu.py"] * (RELEASE < 36)
 
 
 def pytest_runtest_setup(item):

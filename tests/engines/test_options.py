@@ -34,7 +34,7 @@ def connects_with(request):
     def call(**given):
         with mock.patch("kvstore.connect") as connect:
             if request.param == "vllm":
-                vllm_options(given).check_store()
+                vllm_options(given).connection.probe()
             else:
                 KvstoreL2Connector(**given).close()
         address, spec = connect.call_args.args

@@ -2,22 +2,17 @@
 engines for the kinds that a CPU can compute."""
 
 import json
-import subprocess
 from functools import partial
-from pathlib import Path
 
 import pytest
 from nodes import NodeProcess
 from vllm_engine import (
     NEEDS_VLLM,
-    ONE_THREAD,
-    PYTHON,
     Engine,
     assert_same,
     logits_differ_by,
-    packages_in,
     prompts,
-    vllm_environment,
+    running_rig,
 )
 from vllm_shapes import CASES
 
@@ -32,23 +27,7 @@ LONGER = ("Gemma 4", "gpt-oss", "Inkling", "Step5")
 
 @pytest.fixture(scope="module")
 def rig(tmp_path_factory):
-    folder = tmp_path_factory.mktemp("rig")
-    environment = vllm_environment() | ONE_THREAD | {"HF_HUB_OFFLINE": "1"}
-    with subprocess.Popen(
-        [PYTHON, Path(__file__).with_name("vllm_rig.py")],
-        stdin=subprocess.PIPE,
-        stdout=subprocess.PIPE,
-        env=environment | {"PYTHONPATH": str(packages_in(folder))},
-        cwd=folder,
-        text=True,
-    ) as process:
-
-        def run(*call):
-            print(json.dumps(call), file=process.stdin, flush=True)
-            answer = json.loads(process.stdout.readline())
-            assert "error" not in answer, answer["error"]
-            return answer["result"]
-
+    with running_rig(tmp_path_factory.mktemp("rig"), "vllm_rig.py") as run:
         yield run
 
 

@@ -163,6 +163,17 @@ def test_a_handover_with_a_draft_announces_what_will_be_loaded(tmp_path, node, n
 
 
 @pytest.mark.long
+def test_data_parallel_replicas_with_private_nodes_are_told_to_share_one(tmp_path):
+    where = {"data_parallel_address": "127.0.0.1", "data_parallel_rpc_port": free_port()}
+    server = Server(tmp_path, "llama", "", {}, data_parallel_size=2, **where)
+    try:
+        server.wait()
+        until(lambda: "run `kvstore node --dram SIZE`, with 1GiB for each replica" in server.log())
+    finally:
+        server.kill()
+
+
+@pytest.mark.long
 def test_data_parallel_replicas_hit_each_others_blocks(tmp_path, node):
     where = {"data_parallel_address": "127.0.0.1", "data_parallel_rpc_port": free_port()}
     server = Server(tmp_path, "llama", node.address, {}, data_parallel_size=2, **where)

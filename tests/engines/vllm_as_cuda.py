@@ -1,4 +1,4 @@
-"""Makes vLLM's Python believe that it runs on 8 B200s.
+"""Makes vLLM's Python believe that it runs on 8 B200s, or with RIG_GPU=H100 on 8 of those.
 
 Import it before vLLM. Compiled kernels, NVML, streams and process groups are fakes, and tensors go
 to the meta device. The choice of backend, block sizes, layout and groups is vLLM's own.
@@ -7,6 +7,7 @@ to the meta device. The choice of backend, block sizes, layout and groups is vLL
 import importlib.abc
 import importlib.machinery
 import importlib.metadata
+import os
 import sys
 import types
 from unittest import mock
@@ -15,7 +16,10 @@ import torch
 import transformers
 import tvm_ffi  # noqa: F401 - it would take the fake of `cuda` for the real one
 
-MAJOR, NAME, BYTES, SMS = 10, "NVIDIA B200", 180 << 30, 148
+MAJOR, NAME, BYTES, SMS = {
+    "B200": (10, "NVIDIA B200", 180 << 30, 148),
+    "H100": (9, "NVIDIA H100 80GB HBM3", 80 << 30, 132),
+}[os.environ.get("RIG_GPU", "B200")]
 ABSENT = [
     "vllm._C_stable_libtorch",
     "vllm._moe_C_stable_libtorch",

@@ -331,7 +331,7 @@ def start_adapter(folder, role, lora=False):
         ).create_engine_config()
         with (
             mock.patch.object(internals, "runner_v2", return_value=True),
-            mock.patch("kvstore.integrations.vllm.options.Options.check_store"),
+            mock.patch("kvstore.integrations.connection.Connection.store_bytes"),
         ):
             KvstoreConnector(config, KVConnectorRole[role], caches_of(SPECS["bfloat16"]))
     except kvstore.InvalidArgument as error:

@@ -14,7 +14,7 @@ import signal
 import socket
 import subprocess
 import tempfile
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import numpy as np
@@ -83,6 +83,28 @@ def _forker(one_thread, triton):
     atexit.register(lambda: (process.communicate(timeout=60), folder.cleanup()))
     assert b"ready\n" in iter(process.stdout.readline, b"")
     return path
+
+
+@contextmanager
+def running_rig(folder, script, **variables):
+    """Gives a function that calls one of that script's, as vllm_rig.py describes."""
+    variables |= {"HF_HUB_OFFLINE": "1", "PYTHONPATH": str(packages_in(folder))}
+    with subprocess.Popen(
+        [PYTHON, Path(__file__).with_name(script)],
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        env=vllm_environment() | ONE_THREAD | variables,
+        cwd=folder,
+        text=True,
+    ) as process:
+
+        def run(*call):
+            print(json.dumps(call), file=process.stdin, flush=True)
+            answer = json.loads(process.stdout.readline())
+            assert "error" not in answer, answer["error"]
+            return answer["result"]
+
+        yield run
 
 
 def connector(address="", *, role="kv_both", **extra):

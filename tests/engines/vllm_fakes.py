@@ -5,6 +5,7 @@ import os
 import runpy
 import subprocess
 import sys
+import time
 from pathlib import Path
 from unittest import mock
 
@@ -112,3 +113,35 @@ def make_up_a_kind():
 
     plain = Attention.get_kv_cache_config
     Attention.get_kv_cache_config = lambda *given: MadeUpManager.layer_config(plain(*given).spec)
+
+
+def scale_the_host_down():
+    """A private node has no least size, and 1 GiB is free for it."""
+    from kvstore.integrations import capacity
+    from kvstore.integrations.vllm import link
+
+    capacity.PRIVATE_BYTES_MIN = 0
+    link.read_rooms = lambda **_: [capacity.Room(1 << 30, 1)]
+
+
+def use_the_fake_gpu():
+    """The pages lie on a GPU with 264 MiB free. Those that a step saves get their KV 50 ms late."""
+    import vllm_on_fake_gpu as gpu
+
+    from kvstore.integrations.vllm.worker import Worker
+
+    gpu.move_pages()
+    gpu.driver.fake_limit_memory(ctypes.c_uint64(264 << 20), ctypes.c_uint64(16))
+    plain = Worker.save
+
+    def save_before_the_step_ends(worker, saves):
+        numbers = [page for move in saves.values() for page in move.pages()]
+        pages = [layer[number] for layer in worker.pages.values() for number in numbers]
+        for page in pages:
+            gpu.queue_write(page)
+            page.fill_(torch.nan)
+        plain(worker, saves)
+        time.sleep(0.05 * bool(pages))
+        gpu.finish(len(pages))
+
+    Worker.save = save_before_the_step_ends

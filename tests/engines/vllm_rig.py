@@ -43,7 +43,6 @@ from vllm.utils.hashing import sha256
 from vllm.utils.torch_utils import set_default_torch_dtype
 from vllm.v1.attention.backends import flashinfer
 from vllm.v1.core import single_type_kv_cache_manager as managers
-from vllm.v1.core.sched.scheduler import Scheduler
 from vllm.v1.engine import core
 from vllm.v1.kv_cache_interface import MambaSpec, group_kernel_blocks
 from vllm.v1.outputs import KVConnectorOutput, ModelRunnerOutput
@@ -151,6 +150,7 @@ class Rank:
         }
         self.connector = KvstoreConnector(config, KVConnectorRole.WORKER, caches)
         self.connector.register_kv_caches(views)
+        self.connector.on_kv_cache_ready()
 
     def allocate(self, size):
         self.memory.append(mmap.mmap(-1, size, mmap.MAP_PRIVATE))
@@ -161,8 +161,11 @@ class Engine:
     """A scheduler and eight ranks in one process."""
 
     def __init__(self, case, address):
-        self.case, self.lose_a_block, self.count = case, False, 0
-        options, self.folder = dict(case.options), tempfile.TemporaryDirectory()
+        self.case, self.lose_a_block, self.count, self.prefixes = case, False, 0, {}
+        options, self.folder = (
+            {"async_scheduling": False} | case.options,
+            tempfile.TemporaryDirectory(),
+        )
         if case.draft:
             options["speculative_config"] = dict(case.draft)
             if shape := case.draft.get("model"):
@@ -178,7 +181,6 @@ class Engine:
             load_format="dummy",
             skip_tokenizer_init=True,
             enforce_eager=True,
-            async_scheduling=False,
             enable_prefix_caching=True,
             distributed_executor_backend="mp",
             kv_transfer_config=transfer
@@ -191,7 +193,7 @@ class Engine:
             self.caches, self.worker_caches = plan_cache(config, case)
             self.ranks = [Rank(self, number) for number in range(RANKS)]
         self.unit, hash_tokens = core.resolve_kv_cache_block_sizes(self.caches, config)
-        self.scheduler = Scheduler(
+        self.scheduler = config.scheduler_config.get_scheduler_cls()(
             vllm_config=config,
             kv_cache_config=self.caches,
             structured_output_manager=mock.Mock(**{"should_advance.return_value": False}),
@@ -206,15 +208,21 @@ class Engine:
 
     # ---- requests
 
-    def ask(self, prompt, **params):
-        """From which token on it was computed."""
+    def add(self, prompt, tokens=None, **params):
         self.count += 1
-        how = SamplingParams(max_tokens=len(ANSWER), extra_args={"kv_transfer_params": params})
+        how = SamplingParams(
+            max_tokens=tokens or len(ANSWER), extra_args={"kv_transfer_params": params}
+        )
         request = Request(str(self.count), prompt, how, None, block_hasher=self.hasher)
         # The hash of each prefix, from the empty one on.
         chain = itertools.accumulate([*prompt, *ANSWER], lambda *two: hash(two), initial=0)
-        self.prefixes = np.array(list(chain), np.int64).view(np.uint64)
+        self.prefixes[request.request_id] = np.array(list(chain), np.int64).view(np.uint64)
         self.scheduler.add_request(request)
+        return request
+
+    def ask(self, prompt, **params):
+        """From which token on it was computed."""
+        request = self.add(prompt, **params)
         self.settle()
         assert list(request.output_token_ids) == ANSWER
         return self.started_at
@@ -267,7 +275,7 @@ class Engine:
         request = self.scheduler.requests[name]
         end = request.num_computed_tokens
         first = end - step.num_scheduled_tokens[name]
-        if step.scheduled_new_reqs:
+        if any(new.req_id == name for new in step.scheduled_new_reqs):
             self.started_at = first
         return request, first, end, self.scheduler.kv_cache_manager.get_block_ids(name)
 
@@ -303,7 +311,9 @@ class Engine:
             size = self.scheduler.kv_cache_manager.coordinator.group_block_sizes[table]
             for layer, spec in group.kv_cache_specs.items():
                 salt = zlib.crc32(f"{layer} {self.shard_of(rank, layer, spec)}".encode())
-                pages = Pages(rank.pages[layer], tables[table], size, self.prefixes, salt)
+                pages = Pages(
+                    rank.pages[layer], tables[table], size, self.prefixes[request.request_id], salt
+                )
                 if not group.prefix_cacheable:
                     pages.overwrite(first)
                 elif isinstance(spec, MambaSpec):
@@ -421,7 +431,7 @@ def saved_bytes(case, address, tokens):
     return sum(each.data.get("saved_bytes", 0) for each in counts if each)
 
 
-def main():
+def main(functions):
     quantization.get_quantization_config("fp8")  # Its imports are slow, so all forks share them.
     results = os.fdopen(os.dup(1), "w")
     os.dup2(2, 1)
@@ -431,7 +441,7 @@ def main():
             function, name, *given = json.loads(line)
             try:
                 with mock.patch("kvstore.integrations.vllm.options._MATCH_TIMEOUT_S", 60):
-                    answer = {"result": globals()[function](CASES[name], *given)}
+                    answer = {"result": functions[function](CASES[name], *given)}
             except Exception:
                 answer = {"error": traceback.format_exc()}
             print(json.dumps(answer), file=results, flush=True)
@@ -441,4 +451,4 @@ def main():
 
 
 if __name__ == "__main__":
-    main()
+    main(globals())

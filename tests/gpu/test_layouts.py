@@ -107,8 +107,8 @@ def test_any_engine_reads_what_any_other_has_saved(way, gpu):
                 rank.check()
             assert store.match_groups(keys).longest() == BLOCKS * TOKENS
             for rank, own in ranks(reader):
-                writers = [writer["ranks"]] * BLOCKS
-                spans = [Span(group, 0, rank.pages, writers) for group in rank.layers]
+                shards = [min(writer["ranks"], kind.kv_heads) for kind in kinds]
+                spans = [Span(of, 0, rank.pages, [shards[of]] * BLOCKS) for of in rank.layers]
                 by_layer = reader["by_layer"] and reader["ranks"] == writer["ranks"]
                 counted(gpu)
                 load(rank, own.keys(range(BLOCKS * TOKENS)), spans, by_layer)

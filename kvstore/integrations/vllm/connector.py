@@ -86,7 +86,7 @@ class KvstoreConnector(KVConnectorBase_V1, SupportsHMA):
         return bool(extra_config.get("layerwise"))
 
     @classmethod
-    def kv_cache_access(cls, kv_transfer_config: Any) -> Any:
+    def kv_cache_access(cls, kv_transfer_config: Any) -> Any:  # noqa: ARG003 - vLLM names it
         """Only the worker's own copies touch the pages. GPUDirect registers a buffer of ours."""
         return internals.access_in_process()
 

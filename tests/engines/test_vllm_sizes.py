@@ -1,0 +1,44 @@
+"""What a real engine makes of its own cache's size, and what it says of the store's."""
+
+import re
+
+import pytest
+from vllm_engine import HAS_TIER, MIB, NEEDS_VLLM, Engine, connector, offloading, prompts, tier
+
+pytestmark = NEEDS_VLLM
+TOO_SMALL = "will hardly ever hit"
+
+
+def started(folder, **options):
+    """Returns the log, and how many times the tokens that vLLM itself logs the store holds."""
+    with Engine(folder, **options) as engine:
+        engine.generate(prompts(40), tokens=1)
+        log = engine.log()
+    plain = log.replace(",", "")
+    store, own = re.search(r"holds (\d+) tokens and the engine's own cache (\d+)", plain).groups()
+    assert f"KV cache size: {own} tokens" in plain
+    return log, int(store) / int(own)
+
+
+def test_a_private_node_follows_the_engines_cache(tmp_path):
+    log, times = started(tmp_path, kv_transfer_config=connector(), prepare="scale_the_host_down")
+    assert times == 2
+    assert "a private node with up to 128 MiB" in log
+    assert TOO_SMALL not in log
+    assert "data-parallel" not in log
+
+
+@pytest.mark.long
+def test_a_given_size_holds_with_a_warning(tmp_path):
+    log, times = started(tmp_path, kv_transfer_config=connector(dram="16MiB"))
+    assert times == 0.25
+    assert f'{TOO_SMALL}; set "dram": "1GiB"' in log
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("as_tier", [False, pytest.param(True, marks=HAS_TIER)])
+def test_a_small_shared_store_gets_a_warning(tmp_path, node, as_tier):
+    options = offloading(tier(node.address)) if as_tier else {"address": node.address}
+    log, times = started(tmp_path, kv_cache_memory_bytes=512 * MIB, **options)
+    assert times == 0.5
+    assert f"{TOO_SMALL}; give the nodes --dram 1GiB" in log
