@@ -22,8 +22,7 @@ from forbid import NUMBERS, forbid
 
 import kvstore
 from kvstore.cli.doctor_memory import examine_memory
-from kvstore.integrations import capacity
-from kvstore.integrations.private_node import PrivateNode
+from kvstore.integrations import capacity, private_node
 
 MIB = 1 << 20
 SPEC = kvstore.BlockSpec("m", block_bytes=MIB)
@@ -147,7 +146,7 @@ def _mock_engine(root, together, growth_bytes):
     """It reports the cache of four H100s."""
     size = capacity.private_bytes(200 << 30, 4, capacity.read_rooms(root))
     together.wait()  # Each has seen all memory free, which is the worst case.
-    with closing(PrivateNode(kvstore.StoreOptions(dram=size))) as node:
+    with closing(private_node.PrivateNode(kvstore.StoreOptions(dram=size))) as node:
         store = connect(node.address)
         for number in range(size // MIB + 20):
             assert store.put([str(number)], [BLOCK]).ok
@@ -165,6 +164,7 @@ def _mock_engine(root, together, growth_bytes):
 def two_engines_fill_their_private_nodes_and_then_grow():
     enter_cgroup({"memory.max": 1200 * MIB})
     capacity.PRIVATE_BYTES_MIN = 4 * MIB  # The guest has a MiB for each GiB of a real host.
+    private_node._START_S = 3 * PATIENCE_S  # Two interpreters start under emulation.
     root, killed = Path(tempfile.mkdtemp()), kernel_log()
     for name in ("proc", "sys"):
         (root / name).symlink_to(f"/{name}")

@@ -394,7 +394,8 @@ def cache_bytes(vllm_config: Any, kv_cache_config: Any) -> int:
     if _since(36):
         page_bytes = sum(stage.bytes_per_block for stage in kv_cache_config.pipeline_stages)
         return int(page_bytes * kv_cache_config.num_blocks * parallel.tensor_parallel_size)
-    of_first = max(tensor.size for tensor in kv_cache_config.kv_cache_tensors)  # They overlap.
+    # Each tensor has the size of the first stage's whole allocation.
+    of_first = max((tensor.size for tensor in kv_cache_config.kv_cache_tensors), default=0)
     return int(of_first * parallel.pipeline_parallel_size * parallel.tensor_parallel_size)
 
 
