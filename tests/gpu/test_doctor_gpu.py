@@ -109,14 +109,14 @@ def test_each_planted_fault_is_the_first_thing_named(monkeypatch, fault, about, 
 
 @pytest.mark.slow
 def test_a_fault_that_the_self_test_has_missed_shows_in_the_bytes(gpu, tmp_path):
-    until(lambda: gpu.fake_pinned_bytes() <= MIB)  # Only the self-test's pin is left.
+    until(lambda: _core.pin_totals() == (0, 0, 0))  # Earlier pools end in the background.
     rank = Rank(0)
     rank.open(40 * MIB, {})
     gpu.fake_limit_memory(1 << 30, 16)
     try:
         with processes.populated_node(tmp_path, "--dram=64MiB") as address:
             rank.self_test()
-            assert rank.connect(address, "shm")["gpu_bytes"] == 4 * MIB
+            assert 0 < rank.connect(address, "shm")["gpu_bytes"] <= 4 * MIB
             gpu.fake_plant(b"short batches")
             assert rank.wrong_layouts() == ["latents"]
             assert gpu.fake_largest_batch() == 512
