@@ -112,7 +112,7 @@ def test_without_an_address_the_environment_names_the_store(tmp_path, node):
         ours = [line for line in engine.log().splitlines() if "[link.py:" in line]
     assert usage(node).slots == 27
     assert "caches gemma3 (KV groups: 2 window of 64 tokens, 1 full; blocks of 32 tokens" in ours[0]
-    assert ours[0].endswith(f"in {node.address} (transport shm)")
+    assert f"in {node.address} (transport shm); the store holds" in ours[0]
 
 
 def test_it_works_beside_another_connector(tmp_path, node):
