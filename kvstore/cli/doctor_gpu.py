@@ -22,6 +22,7 @@ _MIB: Final = 1 << 20
 _GIB: Final = 1 << 30
 _POOL_BYTES_MAX: Final = 16 * _GIB
 _RANK_BYTES_MIN: Final = 8 * _MIB  # That holds a block of each layout.
+_RANK_BYTES_MAX: Final = _GIB
 _SHARE_OF_PLAIN_MIN: Final = 0.9
 _SLOWDOWN_PERCENT_MAX: Final = 5.0
 _PIN_S_PER_GIB_MAX: Final = 0.25
@@ -98,7 +99,7 @@ class _Steps:
         self._pool_bytes = min(
             planned_bytes, _POOL_BYTES_MAX, _core.host_memory()["available"] // 6
         )
-        self._rank_bytes = min(_GIB, self._pool_bytes // (2 * len(ranks)) // _MIB * _MIB)
+        self._rank_bytes = min(_RANK_BYTES_MAX, self._pool_bytes // (2 * len(ranks)) // _MIB * _MIB)
         if self._rank_bytes < _RANK_BYTES_MIN:
             least = size_text(2 * len(ranks) * _RANK_BYTES_MIN)
             raise InvalidArgument(f"--gpu needs a pool of {least}; raise --dram, or free memory")
@@ -168,7 +169,7 @@ class _Steps:
         sample = size_text(int(min(cost["pinned_bytes"] for cost in costs)))
         yield Finding(self.name, "ok", f"each GPU has pinned {sample}, which is scaled to {size}")
         seconds = [cost["seconds"] * planned / cost["pinned_bytes"] for cost in costs]
-        most_s = _PIN_S_PER_GIB_MAX * planned / _GIB
+        most_s = max(1.0, _PIN_S_PER_GIB_MAX * planned / _GIB)  # Connecting takes its time too.
         yield at_most(f"time to pin {size}", seconds, most_s, "s", _PIN_ADVICE)
         mib = [cost["gpu_bytes"] * planned / cost["pinned_bytes"] / _MIB for cost in costs]
         advice = (

@@ -126,7 +126,7 @@ class Rank:
         self.disconnect()
         free, began, stall_s = self.gpu.free_bytes(), time.perf_counter(), 0.0
         self._pages = {name: _Pages(self, name, address, transport) for name in LAYOUTS}
-        while _core.is_pinning():
+        while not stall_s or _core.is_pinning():
             launched = time.perf_counter()
             self.launch()
             stall_s = max(stall_s, time.perf_counter() - launched)

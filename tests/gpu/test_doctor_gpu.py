@@ -87,7 +87,7 @@ def test_bad_flags_are_refused_before_the_first_step(flags, words):
         ("short batches", "self-test: batches", "batched DMA copy has changed the bytes"),
         ("full", "GPU memory", "out of memory"),
         ("pins fail", "pinning a page", "cuMemHostRegister"),
-        ("slow pins", "time to pin 16 MiB", "target: at most"),
+        ("slow pins", "time to pin 1.2 GiB", "target: at most 1.0"),
         ("pins wait", "pinning a page", "hangs"),
         ("copies wait", "a plain copy", "hangs"),
         ("engine waits", "a kernel of the driver", "hangs"),
@@ -99,12 +99,16 @@ def test_each_planted_fault_is_the_first_thing_named(monkeypatch, fault, about, 
             monkeypatch.setattr(processes, "STEP_S", 0.5)
 
     monkeypatch.setenv("FAKE_CUDA_PLANT", fault)
-    with closing(examine_gpus(16 * MIB, progress)) as findings:
+    monkeypatch.setattr("kvstore.cli.doctor_gpu._RANK_BYTES_MAX", 8 * MIB)
+    roomy = _core.host_memory() | {"available": 8 << 30}
+    monkeypatch.setattr(_core, "host_memory", lambda: roomy)
+    mib = 1216 if fault == "slow pins" else 16  # That makes 38 pins of 30 ms.
+    with closing(examine_gpus(mib * MIB, progress)) as findings:
         first = next(each for each in findings if each.state != "ok")
     assert first.about == about
     assert words in first.found
     assert first.advice
-    assert first.values[0] >= 0.03 if fault == "slow pins" else first.state == "broken"
+    assert first.values[0] >= 1.14 if fault == "slow pins" else first.state == "broken"
 
 
 @pytest.mark.slow
