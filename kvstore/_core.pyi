@@ -61,16 +61,27 @@ def local_addresses() -> list[tuple[str, str]]: ...  # a NIC and an IP address
 def nics_near(gpu: str, root: str = "") -> list[tuple[str, list[str]]]: ...
 def devices() -> tuple[list[str], int, str]: ...
 
-# Runs a GPU's self-test. Returns why it takes the staged path, or ""; raises DeviceFailed.
-def test_device(number: int) -> str: ...
+# A GPU's self-test says why "kernel", "batches" and "pins" are off, or "". Raises DeviceFailed.
+def test_device(number: int) -> dict[str, str]: ...
+def checking_threads(gpus: int, root: str) -> int: ...  # for each GPU, by default
+
+PIN_BUDGET_BYTES: int  # of each GPU's memory
+
+# The bytes of the pools that this process's GPUs use, those pinned, and their cost in GPU memory.
+def pin_totals() -> tuple[int, int, int]: ...
+def is_pinning() -> bool: ...
 
 class Pages:  # An engine's paged KV memory.
     num_pages: int
+    on_gpu: bool
     def __init__(
         self, layers: list[list[Any]], block_bytes: int, dtype_name: str | None
     ) -> None: ...
     def prepare(self, store: Store) -> bool: ...
-    def buffers(self, pages: npt.NDArray[np.int64], writable: bool) -> Buffers: ...
+    def buffers(
+        self, pages: npt.NDArray[np.int64], writable: bool, ordered: bool = True
+    ) -> Buffers: ...
+    def move_unchecked(self, flat: int, to_gpu: bool) -> None: ...
 
 POLICIES: tuple[str, ...]
 
@@ -82,7 +93,9 @@ class PolicyCache:  # A table without bytes: a node's policy over a node's uses.
 NODE_DEFAULTS: dict[str, Any]  # The options of cpp/node/options.h, by name.
 
 class HostMemory(TypedDict):  # What this process can have, in bytes.
-    available: int
+    available: int  # the lesser of the next two, each of which is 2**64 - 1 if it is not known
+    of_machine: int
+    of_cgroup: int
     words: str
     huge_bytes: int
     transparent_huge: bool

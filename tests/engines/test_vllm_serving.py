@@ -112,7 +112,7 @@ def test_without_an_address_the_environment_names_the_store(tmp_path, node):
         ours = [line for line in engine.log().splitlines() if "[link.py:" in line]
     assert usage(node).slots == 27
     assert "caches gemma3 (KV groups: 2 window of 64 tokens, 1 full; blocks of 32 tokens" in ours[0]
-    assert ours[0].endswith(f"in {node.address} (transport shm)")
+    assert f"in {node.address} (transport shm); the store holds" in ours[0]
 
 
 def test_it_works_beside_another_connector(tmp_path, node):
@@ -227,7 +227,7 @@ def test_a_server_of_a_model_named_by_its_repository(tmp_path, sockets):
         }
         with served(tmp_path, "server", command, environment) as (url, kill):
             log = tmp_path / "server.log"
-            until(lambda: "in a private node with up to 4GiB" in log.read_text(), 60)
+            until(lambda: "in a private node with up to 4 GiB" in log.read_text(), 60)
             cold = json.loads(post(f"{url}/v1/completions", body))
             for route in ("sleep", "wake_up"):  # vLLM forgets its own cache
                 post(f"{url}/{route}", {})

@@ -189,6 +189,15 @@ def runner_v2(vllm_config: Any) -> bool:
     return not has_v1_runner() or bool(vllm_config.use_v2_model_runner)
 
 
+def promised_depth(vllm_config: Any) -> int:
+    """How many steps may be under way, if vLLM gives the promise of queued_steps.py; else 0."""
+    if not _since(36):
+        return 0
+    runner = _name("vllm.v1.worker.gpu.kv_connector", "KVConnector")
+    promised = hasattr(runner, "requires_step_completion")
+    return int(vllm_config.max_concurrent_batches) if promised else 0
+
+
 def ray_compiles_graph() -> bool:
     """Whether Ray's executor is the one that passes on only the last stage's output."""
     return not _since(33) and not environment("VLLM_USE_RAY_V2_EXECUTOR_BACKEND")
@@ -379,6 +388,17 @@ def layers_of(kv_cache_config: Any) -> list[Layer]:
     return [_layer(group, spec) for group in groups for spec in specs_of(group.kv_cache_spec)]
 
 
+def cache_bytes(vllm_config: Any, kv_cache_config: Any) -> int:
+    """The memory of the engine's own KV cache, on all its ranks and stages."""
+    parallel = vllm_config.parallel_config
+    if _since(36):
+        page_bytes = sum(stage.bytes_per_block for stage in kv_cache_config.pipeline_stages)
+        return int(page_bytes * kv_cache_config.num_blocks * parallel.tensor_parallel_size)
+    # Each tensor has the size of the first stage's whole allocation.
+    of_first = max((tensor.size for tensor in kv_cache_config.kv_cache_tensors), default=0)
+    return int(of_first * parallel.pipeline_parallel_size * parallel.tensor_parallel_size)
+
+
 def block_tokens(vllm_config: Any, group: Any) -> int:
     """Of a block of one of vLLM's KV cache groups, with the pages of all context-parallel ranks."""
     if not _since(35):
@@ -524,6 +544,11 @@ def encoder_has_outputs(engine_core: Any) -> bool:
 def hit_sources() -> Any:
     """vLLM's `CacheHitSource`, which 0.31 lacks and never asks for."""
     return _name("vllm.v1.metrics.cache_hit_source", "CacheHitSource")
+
+
+def access_in_process() -> Any:
+    """vLLM's `KVCacheAccess` for any allocation. Releases before 0.34 lack it and never ask."""
+    return _name("vllm.config.kv_transfer", "KVCacheAccess").IN_PROCESS
 
 
 def register_connector(name: str, module: str) -> None:

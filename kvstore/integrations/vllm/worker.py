@@ -16,6 +16,7 @@ from vllm.distributed.parallel_state import get_pp_group, get_tp_group
 from vllm.logger import init_logger
 
 import kvstore
+from kvstore import _core
 from kvstore.integrations.connection import Throttle
 from kvstore.integrations.splits import HeldGroup, layers_to_load
 from kvstore.integrations.vllm import internals
@@ -23,8 +24,10 @@ from kvstore.integrations.vllm.blocks import describe, layers_by_spec
 from kvstore.integrations.vllm.layers import StepLayers
 from kvstore.integrations.vllm.lora_worker import WorkerAdapters
 from kvstore.integrations.vllm.options import Options
+from kvstore.integrations.vllm.pinning import pin_at_start
 from kvstore.integrations.vllm.plan import Move, Plan, Report, Setup, WorkerGroups
-from kvstore.integrations.vllm.reports import Stats
+from kvstore.integrations.vllm.queued_steps import QueuedSteps
+from kvstore.integrations.vllm.reports import PINS, Stats
 from kvstore.integrations.vllm.settings import separating_variables
 from kvstore.paged.groups import GroupKeys
 
@@ -52,7 +55,10 @@ class Worker:
         self._views: list[list[Any]] = []
         self._address = ""
         self._idle = False
+        self._queued = QueuedSteps(internals.promised_depth(vllm_config))
         self._store: kvstore.Store | None = None
+        self._probe: kvstore.Store | None = None  # It holds the pins that the start has made.
+        self._pins = (0, 0, 0)  # as the metrics have them
         self._cache: kvstore.GroupCache | None = None
         # Of the other splits. The first cache's `fence` and `drain` cover their loads too.
         self._others: list[tuple[kvstore.Store, kvstore.GroupCache]] = []
@@ -79,6 +85,13 @@ class Worker:
             self._groups.append(HeldGroup(table, group, tuple(names)))
             self._views.append(views)
 
+    def pin(self) -> None:
+        """A private node starts later, and has no memory to pin until blocks arrive."""
+        if self._options.private is None and self._groups:
+            _show_library_log()
+            form = self._groups[0].group.block_spec(get_tp_group().world_size)
+            self._probe = pin_at_start(self._options.connection, form, self._views[0])
+
     def begin_step(self, plan: Plan) -> None:
         """Before vLLM writes any page in this step."""
         if plan.describe:
@@ -92,7 +105,13 @@ class Worker:
         if plan.lora is not None:
             self.adapters.begin_step(plan.lora)
         self._idle, self._handled = plan.idle, sys.exc_info()[1]
+        self._queued.add(plan.prepared, computes=plan.computes)
         self.fence(plan.fresh)
+
+    def pause(self) -> None:
+        """vLLM may unmap or write any page before the next step."""
+        self._queued.add(None, computes=False)
+        self.fence(None)
 
     def _open(self, setup: Setup) -> None:
         spec = setup.spec.with_rank(get_tp_group().rank_in_group, setup.spec.world_size)
@@ -124,6 +143,7 @@ class Worker:
         by_layer = self._loads_by_layer(loads)
         for move in loads:
             assert self._cache is not None  # the scheduler plans nothing before its Setup
+            ordered = not self._queued.leave_alone(move.pages())
             try:
                 if move.lora_ticket:
                     self.adapters.check_load(move.lora_ticket)
@@ -131,10 +151,12 @@ class Worker:
                     self.layers.load(self._cache, move)
                     blocks = len(move.pages())
                 else:
-                    blocks = self._cache.load(move.keys, move.spans, tag=move.request)
+                    blocks = self._cache.load(
+                        move.keys, move.spans, tag=move.request, ordered=ordered
+                    )
                 for other in move.others:
                     _, cache = self._others[other.split]
-                    blocks += cache.load(other.keys, other.spans, tag=move.request)
+                    blocks += cache.load(other.keys, other.spans, tag=move.request, ordered=ordered)
                 self._stats.add("blocks_asked_for", blocks)
             except Exception as error:  # of whatever kind: vLLM computes instead
                 self._give_up("load", move, error)
@@ -267,6 +289,7 @@ class Worker:
         """Requests whose background load has ended, and those of them that lost a block."""
         if self._idle and self._cache is not None:
             self._cache.wait_for_load(_IDLE_WAIT_S)
+        self._idle = False  # vLLM's polls between the steps must not sleep.
         self._drain()
         loaded, self._loaded = self._loaded, set()
         failed = self._failed_loads & loaded
@@ -285,8 +308,12 @@ class Worker:
         return report if report.workers or report.saves or report.lora else None
 
     def take_stats(self) -> Stats | None:
-        """Counts since the last call."""
+        """Counts since the last call, and the pins if they have changed."""
         stats, self._stats = self._stats, Stats()
+        if (pins := _core.pin_totals()) != self._pins:
+            stage, ranks = get_pp_group().rank_in_group, get_tp_group()
+            stats.data[PINS] = {str(stage * ranks.world_size + ranks.rank_in_group): list(pins)}
+            self._pins = pins
         return None if stats.is_empty() else stats
 
     def close(self) -> None:
@@ -296,3 +323,5 @@ class Worker:
             for store, _ in self._others:
                 store.close()
             self._store.close()
+        if self._probe is not None:
+            self._probe.close()
