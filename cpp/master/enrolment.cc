@@ -153,6 +153,7 @@ bool Enrolment::can_be_owed(const Member& member) const {
 
 void Enrolment::mark_absent(Member& member) {
   if (!can_be_owed(member)) return;
+  store_positions(member);
   roster_.forget(member.node.epoch, true);
   unlist(member);
   publish();

@@ -308,6 +308,7 @@ void Node::room_freed() {
 }
 
 void Node::room_used(uint64_t length) {
+  if (blocks_.timed_pins.has_any() && blocks_.timed_pins.end_expired(monotonic_now())) room_freed();
   if (!blocks_.evictor.reserve_full(shape_of(length))) wake_evictor();
 }
 

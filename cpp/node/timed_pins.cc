@@ -12,6 +12,7 @@ bool TimedPins::pin(uint64_t owner, const BlockKey& key, const Namespace& space,
   end(name);
   pins_.emplace(name, made);
   queue_.emplace(deadline, name);
+  next_deadline_.store(queue_.begin()->first);
   if (!soft) return true;
   soft_[&space].queue.emplace(deadline, name);
   soft_[&space].bytes += made.bytes;
@@ -26,9 +27,11 @@ bool TimedPins::unpin(uint64_t owner, const BlockKey& key) {
 }
 
 bool TimedPins::end_expired(Nanos now) {
+  if (now < next_deadline_.load()) return false;
   const std::lock_guard lock(mutex_);
   const size_t before = pins_.size();
   while (!queue_.empty() && queue_.begin()->first <= now) end(queue_.begin()->second);
+  next_deadline_.store(queue_.empty() ? kNever : queue_.begin()->first);
   return pins_.size() < before;
 }
 

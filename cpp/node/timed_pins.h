@@ -22,6 +22,7 @@ class TimedPins {
   bool pin(uint64_t owner, const BlockKey& key, const Namespace& space, Nanos deadline, bool soft);
   // Returns false if the owner's pin has ended already.
   bool unpin(uint64_t owner, const BlockKey& key);
+  bool has_any() const { return next_deadline_.load(std::memory_order_relaxed) != kNever; }
   // These two return whether they have ended any. A null `space` stands for all.
   bool end_expired(Nanos now);
   bool end_soft(const Namespace* space);
@@ -45,6 +46,7 @@ class TimedPins {
 
   BlockTable& table_;
   const uint64_t soft_bytes_max_;
+  std::atomic<Nanos> next_deadline_{kNever};  // No pin expires earlier. It changes under mutex_.
   std::mutex mutex_;
   // Guarded by mutex_.
   std::map<Name, Pin> pins_;

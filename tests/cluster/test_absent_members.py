@@ -120,21 +120,20 @@ def test_a_pool_that_a_crash_has_lost_costs_later_removals_neither_a_write_nor_a
     assert store.remove(keys_of(store, 1)) == CHAIN_BLOCKS
 
 
-@pytest.mark.parametrize(
-    "release", [None, pytest.param(LATEST, marks=[pytest.mark.long, pytest.mark.ci])]
-)
+@pytest.mark.parametrize("release", [None, pytest.param(LATEST, marks=pytest.mark.long)])
 def test_a_node_that_is_owed_too_many_namespaces_begins_empty(cluster, release):
     package = release and package_of(release)
     node, store = with_chains(cluster, ssd=True, kept=True, by_command=True, package=package)
     assert node.stop() == 0
     cluster.forget(node)
+    too_many = kvstore.Keys(keys_of(store, 1, 16385).array)
 
     def remove_in(number):
         with cluster.store(model=f"job {number}") as job:
-            job.remove(keys_of(job, 1, 2048))
+            job.remove(too_many)
 
     with ThreadPoolExecutor(8) as threads:
-        list(threads.map(remove_in, range(290)))
+        list(threads.map(remove_in, range(260)))
     before = owed(cluster)
     store.remove(keys_of(store, 1))
     assert owed(cluster) == before

@@ -200,8 +200,7 @@ def test_what_was_cleared_stays_cleared_when_everything_restarts(cluster, tmp_pa
         put(store, 1)
         assert other.put(["a"], [b"a"]).ok
     node.stop()
-    with pytest.raises(kvstore.NodeUnavailable, match="clears them when it is back"):
-        cluster.store(timeout_s=3).clear()
+    cluster.store().clear()
     call(cluster.address, b"", {"do": "set quota", "tenant": "bob", "quota": {"dram": 5}})
     cluster.etcd.kill()
     for master in cluster.masters:

@@ -189,6 +189,7 @@ class Engine:
         cuda.join_groups(RANKS, config.parallel_config.decode_context_parallel_size)
         with set_current_vllm_config(config):
             self.models = build(config, case)
+            gc.freeze()  # vLLM's warm-up does that before the connector gets its pages.
             current_platform.update_block_size_for_backend(config)
             self.caches, self.worker_caches = plan_cache(config, case)
             self.ranks = [Rank(self, number) for number in range(RANKS)]

@@ -421,6 +421,11 @@ def context_facts(vllm_config: Any) -> list[object]:
     return [*sizes, parallel.cp_kv_cache_interleave_size]
 
 
+def returns_routed_experts(vllm_config: Any) -> bool:
+    """vLLM then drops a hit that does not end with a block (`cap_external_hit`)."""
+    return bool(getattr(getattr(vllm_config, "aux_output_config", None), "enabled", False))
+
+
 def is_same_on_all_ranks(spec: Any) -> bool:
     """Whether vLLM promises that, apart from context parallelism."""
     return getattr(spec, "max_tp_shards", None) == 1
@@ -430,7 +435,11 @@ def head_replicas() -> dict[tuple[str, int], int]:
     """How many neighbouring ranks compute each KV head, by the name of the attention module and the
     head's size. Only its projection knows that, and a connector is not shown the model."""
     module = _name("torch.nn", "Module")
-    modules = (vars(each) for each in gc.get_objects() if issubclass(type(each), module))
+    frozen = gc.get_freeze_count()  # On CUDA, vLLM has frozen its objects, which hides them.
+    gc.unfreeze()
+    modules = [vars(each) for each in gc.get_objects() if issubclass(type(each), module)]
+    if frozen:
+        gc.freeze()
     return {
         (fields["prefix"].rpartition(".")[0], fields["head_size"]): fields["num_kv_head_replicas"]
         for fields in modules

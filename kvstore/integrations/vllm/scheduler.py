@@ -104,7 +104,8 @@ class Scheduler:
         self._lookahead = int(internals.draft_looks_ahead(vllm_config))  # in blocks
         parallel = vllm_config.parallel_config
         self._steps_alone = parallel.pipeline_parallel_size == parallel.data_parallel_size == 1
-        self.rules = hits.Rules(vllm_config, kv_cache_config, tails=not options.pipeline_splits)
+        tails = not (options.pipeline_splits or internals.returns_routed_experts(vllm_config))
+        self.rules = hits.Rules(vllm_config, kv_cache_config, tails=tails)
         self._unit = self.rules.unit
         self._link = Link(vllm_config, kv_cache_config, options)
         self._adapters = SchedulerAdapters(self._link.num_workers)
@@ -217,6 +218,8 @@ class Scheduler:
         # A draft's KV of that token is of the writer's answer.
         whole = self.rules.is_plain and not (self._options.sync or self._has_draft)
         limit = tracked.limits.load_end(num_computed, request.num_tokens - (not whole))
+        if not self.rules.saves_answers:  # An answer's KV is then not that of an equal prompt.
+            limit = min(limit, request.num_prompt_tokens)
         tokens = tracked.saved
         if num_computed or self._lookahead or tokens > limit or tracked.tails:
             tokens = tracked.match.longest(
