@@ -83,6 +83,22 @@ def vllm(
                         run.record("ms of matching, longest step / all steps", row, matching)
 
 
+def vllm_opaque(run: Run, length: int = 8016) -> None:
+    """Seconds to the first token of a hit, by kvstore's rules and as opaque pages (vLLM 0.36)."""
+    with ExitStack() as stack:
+        node = stack.enter_context(NodeProcess(run.folder, dram=1024 * MIB))
+        options = sized("llama", length, 512 * MIB)
+        engines = {
+            name: stack.enter_context(Engine(run.folder, node.address, **options, **own))
+            for name, own in (("by rules", {}), ("opaque", {"prepare": "make_up_a_kind"}))
+        }
+        prompt = np.random.default_rng(length).integers(10, 2000, length).tolist()
+        for found in answers(run, engines, prompt, length // 32 * 32):
+            seconds = {name: answer["seconds"] for name, answer in found.items()}
+            ratio = seconds["opaque"] / seconds["by rules"]
+            run.record("seconds", f"{length:,} tokens", seconds | {"ratio": ratio})
+
+
 def steps_ms(engine: Engine, asked: list[list[int]], cached: int, tokens: int) -> list[float]:
     """The engine times each request's arrival first, and then both calls of each step."""
     answer = engine.generate(asked, tokens=tokens)
