@@ -29,11 +29,17 @@ def neutral_by_value(values: Mapping[str, Any]) -> set[str]:
     }
     for name in _ACTIVATION_DTYPES:
         neutral[name] = values.get(name) in ("auto", "bf16")
+    for name in ("dsa_prefill_backend", "dsv4_prefill_backend"):
+        neutral[name] = values.get(name) != "flashmla_sparse_q8"  # It casts queries and KV to FP8.
+    draft = "speculative_enable_w4a4_mxfp4_megamoe"  # If it is unset, a draft follows its target.
+    neutral[draft] = values.get(draft) == values.get("enable_w4a4_mxfp4_megamoe")
+    # The experts that are not on the GPU take their weights from that path.
+    neutral["kt_num_gpu_experts"] = values.get("kt_weight_path") is None
     return {name for name, is_neutral in neutral.items() if is_neutral}
 
 
-def _names(text: str) -> frozenset[str]:
-    return frozenset(text.split())
+def _names(*texts: str) -> frozenset[str]:
+    return frozenset(" ".join(texts).split())
 
 
 # The fingerprint of the weights or the tag of a pool covers their effect.
@@ -47,184 +53,48 @@ KEYED: Final = _names("""
 """)
 
 # They may change the KV by more than rounding does.
+# `enforce_shared_experts_fusion` lets Quark quantise a shared expert that the checkpoint spares,
+# and `enable_waterfill` turns it on.
 SEPARATING: Final = _names("""
     cp_kv_layout custom_weight_loader debug_tensor_dump_input_file decrypted_config_file
     decrypted_draft_config_file deepep_dispatcher_output_dtype disable_fast_image_processor
-    dllm_algorithm dllm_algorithm_config dllm_fdfo dsv4_attn_backend enable_cp_tp_group_sharing
-    enable_decoder_swa_bounded_replay enable_deepseek_v4_fp4_indexer
-    enable_deterministic_inference enable_dsa_fp4_indexer enable_encoder_swa_bounded_replay
-    enable_flashindexer enable_fp4_indexer enable_hisparse enable_int8_mamba_checkpoint
-    enable_kv_cache_sharding enable_mis enable_multi_layer_eagle enable_page_major_kv_layout
-    enable_precise_embedding_interpolation enable_quant_communications enable_scattered_sconv
-    enable_token_space_processor enable_unified_memory enable_w4a4_mxfp4_megamoe
-    ep_dispatch_algorithm experts_shared_outer_loras flashinfer_a2a_dispatch_type
-    flashinfer_mxfp4_moe_precision forward_hooks hicache_storage_head_partition
-    hicache_storage_key_scheme hicache_storage_layer_partition hisparse_config
-    image_processor_backend indexer_kv_cache_dtype inkling2_loop_num_passes
+    dllm_algorithm dllm_algorithm_config dllm_fdfo dsa_prefill_backend dsv4_attn_backend
+    dsv4_prefill_backend enable_cp_tp_group_sharing enable_decoder_swa_bounded_replay
+    enable_deepseek_v4_fp4_indexer enable_deterministic_inference enable_dsa_fp4_indexer
+    enable_encoder_swa_bounded_replay enable_flashindexer enable_fp4_indexer enable_hisparse
+    enable_int8_mamba_checkpoint enable_kv_cache_sharding enable_mis enable_multi_layer_eagle
+    enable_page_major_kv_layout enable_precise_embedding_interpolation
+    enable_quant_communications enable_scattered_sconv enable_token_space_processor
+    enable_unified_memory enable_w4a4_mxfp4_megamoe enable_waterfill
+    enforce_shared_experts_fusion ep_dispatch_algorithm experts_shared_outer_loras
+    flashinfer_a2a_dispatch_type flashinfer_mxfp4_moe_precision forward_hooks
+    hicache_storage_head_partition hicache_storage_key_scheme hicache_storage_layer_partition
+    hisparse_config image_processor_backend indexer_kv_cache_dtype inkling2_loop_num_passes
     inkling2_loop_share_cache is_embedding kt_max_deferred_experts_per_token kt_method
-    kt_weight_path load_format mm_process_config model_config_parser model_impl
-    model_loader_extra_config modelopt_checkpoint_restore_path prefill_kv_cache_dequant_dtype
-    prefill_only_disable_kv_cache qsa_indexer_dtype quantize_and_serve rl_on_policy_target
-    rl_quant_profile speculative_dflash_draft_kv_ring speculative_draft_kv_cache_dtype
-    speculative_draft_load_format speculative_draft_model_quantization
-    speculative_draft_sink_size speculative_draft_window_size training_free_loop
+    kt_num_gpu_experts kt_weight_path load_format mm_process_config model_config_parser
+    model_impl model_loader_extra_config modelopt_checkpoint_restore_path
+    prefill_kv_cache_dequant_dtype prefill_only_disable_kv_cache qsa_indexer_dtype
+    quantize_and_serve rl_on_policy_target rl_quant_profile speculative_dflash_draft_kv_ring
+    speculative_draft_kv_cache_dtype speculative_draft_load_format
+    speculative_draft_model_quantization speculative_draft_sink_size
+    speculative_draft_window_size speculative_enable_w4a4_mxfp4_megamoe training_free_loop
     trust_mm_content_hashes uno_lora_path uocr_doc_page_window uocr_doc_split
     uocr_max_page_tokens
 """)
 
-# Roles, scheduling, kernels, memory sizes, addresses and sampling, in the groups that SGLang has.
-NEUTRAL: Final = _names("""
-    base_gpu_id custom_sigquit_handler device gc_freeze_on_idle_secs gc_threshold gpu_id_step
-    mlx_enable_sampling numa_node random_seed sleep_on_idle soft_watchdog_timeout use_ray
+# They take no part in computing KV.
+_INERT: Final = _names(
+    # These place, connect and watch processes.
+    """
+    base_gpu_id custom_sigquit_handler dist_init_addr dist_timeout
+    enable_dp_attention_local_control_broadcast enable_p2p_check gated_launch_port
+    gc_freeze_on_idle_secs gc_threshold gpu_id_step mooncake_ib_device nccl_port nnodes
+    node_rank numa_node pre_warm_nccl sleep_on_idle soft_watchdog_timeout use_ray
     watchdog_timeout
-
-    decoupled_spec_bind_endpoint decoupled_spec_connect_endpoints decoupled_spec_rank
-    decoupled_spec_role disaggregation_bootstrap_port disaggregation_decode_allocation_policy
-    disaggregation_decode_enable_offload_kvcache disaggregation_decode_enable_radix_cache
-    disaggregation_decode_extra_slots disaggregation_decode_first_token_stream
-    disaggregation_decode_host_receive_threshold disaggregation_decode_polling_interval
-    disaggregation_decode_radix_cache_prompt_only disaggregation_decode_retraction_backup
-    disaggregation_enable_kv_checksum disaggregation_ib_device
-    disaggregation_max_top_logprobs_num disaggregation_mode disaggregation_transfer_backend
-    enable_adaptive_dispatch_to_encoder enable_pd_role_switch enable_pdmux
-    encoder_bootstrap_port encoder_only encoder_register_urls encoder_transfer_backend
-    encoder_urls language_model_only language_only num_reserved_decode_tokens
-    optimistic_prefill_attempts pdmux_config_path sm_group_num
-
-    boundary_reduction disable_aiter_allreduce_fusion_in_decode
-    disable_aiter_allreduce_fusion_in_prefill disable_custom_all_reduce
-    enable_aiter_allreduce_fusion enable_flashinfer_allreduce_fusion
-    enable_layerwise_nvtx_marker enable_mscclpp enable_nccl_nvls enable_symm_mem
-    enable_torch_symm_mem enforce_disable_flashinfer_allreduce_fusion
-    flashinfer_allreduce_fusion_backend pre_warm_nccl
-
-    aux_hidden_state_capture disable_outlines_disk_cache enable_custom_logit_processor
-    enable_draft_weights_cpu_backup enable_fp32_lm_head enable_memory_saver
-    enable_prefill_weight_versions enable_return_aux_hidden_states enable_return_hidden_states
-    enable_return_indexer_topk enable_return_routed_experts enable_tf32_matmul enable_watermark
-    enable_weights_cpu_backup return_aux_hidden_state_layer_ids return_hidden_states_mode
-    sampling_mask_max_tokens watermark_algorithm watermark_config watermark_context_history_size
-    watermark_context_window watermark_default_enabled watermark_enforce_all watermark_key
-    watermark_key_b watermark_keys watermark_max_probability watermark_mixing_probability
-    watermark_ngram_len watermark_num_candidates watermark_skip_first_ngram_calls
-
-    cuda_graph_backend_decode cuda_graph_backend_prefill cuda_graph_bs_decode
-    cuda_graph_bs_prefill cuda_graph_config cuda_graph_max_bs_decode cuda_graph_max_bs_prefill
-    cuda_graph_max_seq_len_prefill cuda_graph_persistence cuda_graph_persistence_config
-    cuda_graph_prefill_max_context debug_cuda_graph disable_cuda_graph
-    disable_cuda_graph_padding disable_decode_cuda_graph disable_prefill_cuda_graph
-    enable_cudagraph_gc enable_profile_cuda_graph enable_torch_compile
-    enable_torch_compile_debug_mode torch_compile_max_bs
-
-    attention_backend bf16_gemm_backend decode_attention_backend disable_flashinfer_autotune
-    dsa_decode_backend dsa_paged_mqa_logits_backend dsa_prefill_backend dsa_topk_backend
-    dsa_triton_union dsv4_prefill_backend enable_amd_monokernel enable_dsa_fused_indexer
-    enable_flashmla_prefill_token_packing enable_fused_qk_norm_rope enable_lean_attention
-    enable_nvidia_megakernel flashinfer_autotune_skip_ops flashinfer_mla_disable_ragged
-    fp4_gemm_runner_backend fp8_gemm_runner_backend grammar_backend prefill_attention_backend
-    sampling_backend triton_attention_num_kv_splits triton_attention_reduce_in_fp32
-    triton_attention_split_tile_size
-
-    decode_state_free_radix_default disable_mamba_decode_tracking enable_linear_replayssm
-    enable_linear_replayssm_spec enable_mamba_cache_stochastic_rounding
-    hybrid_cache_checkpoints_level int8_mamba_ckpt_size linear_attn_backend
-    linear_attn_decode_backend linear_attn_prefill_backend linear_attn_verify_backend
-    linear_replayssm_cache_len mamba_backend mamba_cache_philox_rounds mamba_max_states_per_path
-    mamba_radix_cache_strategy mamba_track_interval uses_mamba_radix_cache
-
-    _moe_runner_backend_explicitly_set deepep_config deepep_mode deepep_v2_mode
-    disable_flashinfer_cutlass_moe_fp4_allgather disable_shared_experts_fusion
-    elastic_ep_backend elastic_ep_retiree_lifecycle elastic_ep_reuse_cuda_graph
-    elastic_ep_scale_timeout enable_elastic_expert_backup enable_eplb
-    enable_fused_moe_sum_all_reduce enable_paged_experts enable_waterfill
-    enforce_shared_experts_fusion ep_join_mode ep_num_redundant_experts eplb_algorithm
-    eplb_min_rebalancing_utilization_threshold eplb_rebalance_layers_per_chunk
-    eplb_rebalance_num_iterations expert_balancedness_report_mode
-    expert_distribution_recorder_buffer_size expert_distribution_recorder_mode fuseep_mode
-    init_expert_location kt_cpuinfer kt_num_gpu_experts kt_threadpool_count moe_a2a_backend
-    moe_ascend_ops_config moe_runner_backend mooncake_ib_device paged_experts_enable_disk
-    paged_experts_host_memory_gb paged_experts_num_resident
-
-    cpu_offload_gb engram_config offload_group_size offload_mode offload_num_in_group
-    offload_prefetch_step ple_offload_backend ple_offload_dir ple_offload_embedding
-
-    enable_single_batch_overlap enable_two_batch_overlap tbo_token_distribution_threshold
-
-    device_lora_eviction_policy enable_lora enable_lora_overlap_loading lora_backend
-    lora_drain_wait_threshold lora_eviction_policy lora_strict_loading lora_use_virtual_experts
-    max_device_loras max_host_loras max_loaded_loras max_lora_chunk_size max_lora_rank
-    max_loras_per_batch
-
-    _radix_eviction_policy_explicitly_set disable_radix_cache enable_flexkv enable_hi_engram
-    enable_hierarchical_cache enable_linker_mla_dedup enable_lmcache enable_session_radix_cache
-    enable_unified_cache_external_linker flexkv_config_file hi_engram_config
-    hicache_host_memory_fraction hicache_host_memory_mode hicache_io_backend hicache_ratio
-    hicache_size hicache_storage_backend hicache_storage_backend_extra_config
-    hicache_storage_prefetch_policy hicache_storage_prefetch_retry_max_attempts
-    hicache_storage_prefetch_retry_poll_interval hicache_write_policy lmcache_config_file
-    radix_cache_backend radix_eviction_policy radix_eviction_policy_config
-    unified_cache_external_linker_backend unified_cache_external_linker_config
-
-    allow_local_media_files allow_private_media_hosts allowed_local_media_paths
-    allowed_media_domains disable_multimodal enable_broadcast_mm_inputs_process
-    enable_mm_global_cache enable_multimodal enable_prefix_mm_cache limit_mm_data_per_request
-    media_url_max_file_size_mb media_url_timeout mm_attention_backend mm_enable_dp_encoder
-    mm_feature_transport mm_global_cache_backend mm_io_worker_num mm_preprocess_cache_size_mb
-    mm_processor_worker_num
-
-    checkpoint_engine_wait_weights_before_ready delete_ckpt_after_loading
-    disable_normalize_embedding download_dir engine_info_bootstrap_port
-    inkling2_tool_call_author_name_mode model_checksum modelexpress_config
-    modelopt_checkpoint_save_path modelopt_export_path remote_instance_weight_loader_backend
-    remote_instance_weight_loader_seed_instance_ip
-    remote_instance_weight_loader_seed_instance_service_port
-    remote_instance_weight_loader_send_weights_group_ports
-    remote_instance_weight_loader_start_seed_via_transfer_engine startup_weight_load_mode
-    trust_remote_code weight_cache_mode weight_cache_socket weight_cache_timeout
-    weight_cache_transport weight_loader_disable_mmap weight_loader_drop_cache_after_load
-    weight_loader_prefetch_checkpoints weight_loader_prefetch_num_threads
-
-    bucket_e2e_request_latency bucket_inter_token_latency bucket_time_to_first_token
-    crash_dump_folder debug_tensor_dump_layers debug_tensor_dump_output_folder
-    decode_log_interval enable_forward_pass_metrics enable_metrics
-    enable_metrics_for_all_schedulers enable_mfu_metrics enable_request_time_stats_logging
-    enable_trace export_metrics_to_file export_metrics_to_file_dir extra_metric_labels
-    forward_pass_metrics_ipc_name forward_pass_metrics_worker_id gc_warning_threshold_secs
-    generation_tokens_buckets kv_canary kv_canary_real_data kv_canary_sweep_interval
-    kv_events_config load_publish_endpoint load_snapshot_publish_interval log_level
-    log_level_http log_requests log_requests_format log_requests_level log_requests_target
-    log_schedule_decisions msprobe_dump_config otlp_service_name otlp_traces_endpoint
-    prompt_tokens_buckets show_time_cost smg_http_sidecar_port stat_loggers
-    tokenizer_metrics_allowed_custom_labels tokenizer_metrics_custom_labels_header trace_modules
-    uvicorn_access_log_exclude_prefixes
-
-    cp_strategy dcp_comm_backend dcp_replicate_q_proj dense_dwdp_size disable_attn_tp_gather
-    dist_init_addr dist_timeout dp_size dwdp_size elastic_ep_initial_size
-    enable_attn_tp_input_scattered enable_cp_decode_attn_tp enable_dense_mlp_attn_tp
-    enable_dp_attention_local_control_broadcast enable_dp_lm_head enable_layernorm_sp
-    enable_megamoe_for_layernorm_sp enable_p2p_check enable_prefill_cp
-    enable_shared_experts_attn_tp enable_tp_lm_head_all_to_all ep_join_rank_offset ep_size
-    gated_launch_port layernorm_sp_min_tokens lm_head_vp_size load_balance_method max_ep_size
-    moe_dense_tp_size moe_dp_size nccl_port nnodes node_rank pp_async_batch_depth
-    pp_max_micro_batch_size shared_experts_dwdp_size shared_experts_tp_size
-
-    _max_running_requests_explicitly_set _swa_full_tokens_ratio_explicitly_set
-    abort_on_priority_when_disabled chunked_prefill_size default_priority_value
-    disable_chunked_prefix_cache disable_overlap_schedule disable_priority_preemption
-    enable_dynamic_chunking enable_mixed_chunk enable_prefill_delayer enable_priority_scheduling
-    enable_uniboost_gamma_ada mamba_full_memory_ratio max_mamba_cache_size max_prefill_tokens
-    max_queued_requests max_running_requests max_running_requests_cap max_total_tokens
-    mem_fraction_static min_free_slots_delay num_continuous_decode_steps prefill_decode_interval
-    prefill_decode_interval_min_bs prefill_delayer_fill_ratio
-    prefill_delayer_forward_passes_buckets prefill_delayer_kv_high_watermark
-    prefill_delayer_max_delay_ms prefill_delayer_max_delay_passes prefill_delayer_mode
-    prefill_delayer_queue_min_ratio prefill_delayer_stall_ticks
-    prefill_delayer_token_usage_low_watermark prefill_delayer_ttft_ticks
-    prefill_delayer_wait_seconds_buckets prefill_max_requests
-    priority_scheduling_preemption_threshold retraction_policy schedule_conservativeness
-    schedule_low_priority_values_first schedule_policy scheduler_recv_interval
-    shortest_prefill_aging_factor swa_full_tokens_ratio swa_prefix_tails uniboost_gamma
-
+    """,
+    # These belong to the front end. What they do to a prompt shows in its tokens, which a page's
+    # hash covers.
+    """
     admin_api_key allow_auto_truncate api_key asr_max_buffer_seconds asr_max_concurrent_sessions
     batch_notify_size chat_template checkpoint_prepare_on_startup completion_template
     constrained_json_disable_any_whitespace constrained_json_max_whitespace_cnt
@@ -235,28 +105,235 @@ NEUTRAL: Final = _names("""
     enable_streaming_session enable_strict_thinking enable_tokenizer_batch_encode
     fastapi_root_path file_storage_path grpc_mode grpc_port grpc_response_timeout_secs
     grpc_worker_threads hf_chat_template_name host http2_initial_connection_window_size
-    http2_max_concurrent_streams incremental_streaming_output port preferred_sampling_params
-    reasoning_parser return_input_ids return_output_ids sampling_defaults served_model_name
-    sidecar sidecar_args skip_server_warmup skip_tokenizer_init smg_grpc_mode ssl_ca_certs
-    ssl_certfile ssl_keyfile ssl_keyfile_password stream_interval
-    stream_response_default_include_usage strip_thinking_cache tokenizer_backend tokenizer_mode
-    tokenizer_path tokenizer_worker_num tool_call_parser tool_server trust_request_chat_template
-    warmups
+    http2_max_concurrent_streams incremental_streaming_output
+    inkling2_tool_call_author_name_mode port preferred_sampling_params reasoning_parser
+    return_input_ids return_output_ids sampling_defaults served_model_name sidecar sidecar_args
+    skip_server_warmup skip_tokenizer_init smg_grpc_mode ssl_ca_certs ssl_certfile ssl_keyfile
+    ssl_keyfile_password stream_interval stream_response_default_include_usage
+    strip_thinking_cache tokenizer_backend tokenizer_worker_num tool_call_parser tool_server
+    trust_request_chat_template warmups
+    """,
+    # These admit, fetch, carry and cache media. Those that transform media separate.
+    """
+    allow_local_media_files allow_private_media_hosts allowed_local_media_paths
+    allowed_media_domains enable_broadcast_mm_inputs_process enable_mm_global_cache
+    enable_prefix_mm_cache limit_mm_data_per_request media_url_max_file_size_mb
+    media_url_timeout mm_feature_transport mm_global_cache_backend mm_io_worker_num
+    mm_preprocess_cache_size_mb mm_processor_worker_num
+    """,
+    # These log, measure, check or copy out what is computed anyway.
+    """
+    aux_hidden_state_capture bucket_e2e_request_latency bucket_inter_token_latency
+    bucket_time_to_first_token crash_dump_folder debug_tensor_dump_layers
+    debug_tensor_dump_output_folder decode_log_interval enable_forward_pass_metrics
+    enable_layerwise_nvtx_marker enable_metrics enable_metrics_for_all_schedulers
+    enable_mfu_metrics enable_prefill_weight_versions enable_request_time_stats_logging
+    enable_return_aux_hidden_states enable_return_hidden_states enable_return_indexer_topk
+    enable_return_routed_experts enable_trace expert_balancedness_report_mode
+    expert_distribution_recorder_buffer_size expert_distribution_recorder_mode
+    export_metrics_to_file export_metrics_to_file_dir extra_metric_labels
+    forward_pass_metrics_ipc_name forward_pass_metrics_worker_id gc_warning_threshold_secs
+    generation_tokens_buckets kv_canary kv_canary_real_data kv_canary_sweep_interval
+    kv_events_config load_publish_endpoint load_snapshot_publish_interval log_level
+    log_level_http log_requests log_requests_format log_requests_level log_requests_target
+    log_schedule_decisions msprobe_dump_config otlp_service_name otlp_traces_endpoint
+    prompt_tokens_buckets return_aux_hidden_state_layer_ids return_hidden_states_mode
+    show_time_cost smg_http_sidecar_port spec_trace_dir stat_loggers
+    tokenizer_metrics_allowed_custom_labels tokenizer_metrics_custom_labels_header trace_modules
+    uvicorn_access_log_exclude_prefixes
+    """,
+    # These act after the last layer: on logits, on pooling, or on the choice of a token.
+    """
+    disable_normalize_embedding disable_outlines_disk_cache enable_custom_logit_processor
+    enable_dp_lm_head enable_fp32_lm_head enable_tp_lm_head_all_to_all enable_watermark
+    grammar_backend lm_head_vp_size mlx_enable_sampling random_seed sampling_backend
+    sampling_mask_max_tokens speculative_dspark_lm_head_dtype watermark_algorithm
+    watermark_config watermark_context_history_size watermark_context_window
+    watermark_default_enabled watermark_enforce_all watermark_key watermark_key_b watermark_keys
+    watermark_max_probability watermark_mixing_probability watermark_ngram_len
+    watermark_num_candidates watermark_skip_first_ngram_calls
+    """,
+    # These decide when and where a request runs, and how many slots the pools have.
+    """
+    _max_running_requests_explicitly_set _swa_full_tokens_ratio_explicitly_set
+    abort_on_priority_when_disabled default_priority_value disable_overlap_schedule
+    disable_priority_preemption dp_size enable_prefill_delayer enable_priority_scheduling
+    enable_uniboost_gamma_ada int8_mamba_ckpt_size load_balance_method mamba_full_memory_ratio
+    max_mamba_cache_size max_queued_requests max_running_requests max_running_requests_cap
+    max_total_tokens mem_fraction_static min_free_slots_delay num_continuous_decode_steps
+    pp_async_batch_depth pp_max_micro_batch_size prefill_decode_interval
+    prefill_decode_interval_min_bs prefill_delayer_fill_ratio
+    prefill_delayer_forward_passes_buckets prefill_delayer_kv_high_watermark
+    prefill_delayer_max_delay_ms prefill_delayer_max_delay_passes prefill_delayer_mode
+    prefill_delayer_queue_min_ratio prefill_delayer_stall_ticks
+    prefill_delayer_token_usage_low_watermark prefill_delayer_ttft_ticks
+    prefill_delayer_wait_seconds_buckets prefill_max_requests
+    priority_scheduling_preemption_threshold retraction_policy schedule_conservativeness
+    schedule_low_priority_values_first schedule_policy scheduler_recv_interval
+    shortest_prefill_aging_factor swa_full_tokens_ratio swa_prefix_tails uniboost_gamma
+    """,
+    # These decide which finished pages are kept, where, and how they are copied.
+    """
+    _radix_eviction_policy_explicitly_set disable_radix_cache enable_flexkv
+    enable_hierarchical_cache enable_linker_mla_dedup enable_lmcache enable_session_radix_cache
+    enable_unified_cache_external_linker flexkv_config_file hicache_host_memory_fraction
+    hicache_host_memory_mode hicache_io_backend hicache_ratio hicache_size
+    hicache_storage_backend hicache_storage_backend_extra_config hicache_storage_prefetch_policy
+    hicache_storage_prefetch_retry_max_attempts hicache_storage_prefetch_retry_poll_interval
+    hicache_write_policy lmcache_config_file radix_cache_backend radix_eviction_policy
+    radix_eviction_policy_config unified_cache_external_linker_backend
+    unified_cache_external_linker_config
+    """,
+    # These divide a request's phases among servers or streams, and carry the results across.
+    """
+    decoupled_spec_bind_endpoint decoupled_spec_connect_endpoints decoupled_spec_rank
+    decoupled_spec_role disaggregation_bootstrap_port disaggregation_decode_allocation_policy
+    disaggregation_decode_enable_offload_kvcache disaggregation_decode_enable_radix_cache
+    disaggregation_decode_extra_slots disaggregation_decode_first_token_stream
+    disaggregation_decode_host_receive_threshold disaggregation_decode_polling_interval
+    disaggregation_decode_radix_cache_prompt_only disaggregation_decode_retraction_backup
+    disaggregation_enable_kv_checksum disaggregation_ib_device
+    disaggregation_max_top_logprobs_num disaggregation_mode disaggregation_transfer_backend
+    enable_adaptive_dispatch_to_encoder enable_pd_role_switch enable_pdmux
+    encoder_bootstrap_port encoder_register_urls encoder_transfer_backend encoder_urls
+    num_reserved_decode_tokens optimistic_prefill_attempts pdmux_config_path sm_group_num
+    """,
+    # These fetch, verify or export the weights. Those of a cache daemon's client or of a remote
+    # instance are refused unless the user names them.
+    """
+    checkpoint_engine_wait_weights_before_ready delete_ckpt_after_loading download_dir
+    engine_info_bootstrap_port model_checksum modelexpress_config modelopt_checkpoint_save_path
+    modelopt_export_path remote_instance_weight_loader_backend
+    remote_instance_weight_loader_seed_instance_ip
+    remote_instance_weight_loader_seed_instance_service_port
+    remote_instance_weight_loader_send_weights_group_ports
+    remote_instance_weight_loader_start_seed_via_transfer_engine startup_weight_load_mode
+    weight_cache_mode weight_cache_socket weight_cache_timeout weight_cache_transport
+    weight_loader_disable_mmap weight_loader_drop_cache_after_load
+    weight_loader_prefetch_checkpoints weight_loader_prefetch_num_threads
+    """,
+)
 
+# Code that computes KV depends on them. The reasons come from SGLang's source, not from tests.
+_REASONED: Final = _names(
+    # These say where weights and lookup tables are kept until a layer needs them.
+    """
+    cpu_offload_gb dense_dwdp_size dwdp_size enable_draft_weights_cpu_backup enable_hi_engram
+    enable_memory_saver enable_paged_experts enable_weights_cpu_backup engram_config
+    hi_engram_config offload_group_size offload_mode offload_num_in_group offload_prefetch_step
+    paged_experts_enable_disk paged_experts_host_memory_gb paged_experts_num_resident
+    ple_offload_backend ple_offload_dir ple_offload_embedding shared_experts_dwdp_size
+    """,
+    # These cut the same tokens into other batches, or attend to a prefix in pieces.
+    """
+    chunked_prefill_size disable_chunked_prefix_cache enable_dynamic_chunking enable_mixed_chunk
+    enable_single_batch_overlap enable_two_batch_overlap max_prefill_tokens
+    tbo_token_distribution_threshold
+    """,
+    # A graph replays the model's kernels, and the compiler fuses them.
+    """
+    cuda_graph_backend_decode cuda_graph_backend_prefill cuda_graph_bs_decode
+    cuda_graph_bs_prefill cuda_graph_config cuda_graph_max_bs_decode cuda_graph_max_bs_prefill
+    cuda_graph_max_seq_len_prefill cuda_graph_persistence cuda_graph_persistence_config
+    cuda_graph_prefill_max_context debug_cuda_graph disable_cuda_graph
+    disable_cuda_graph_padding disable_decode_cuda_graph disable_prefill_cuda_graph
+    enable_cudagraph_gc enable_profile_cuda_graph enable_torch_compile
+    enable_torch_compile_debug_mode torch_compile_max_bs
+    """,
+    # These choose how the ranks add up their results, which changes the order of a sum.
+    """
+    boundary_reduction disable_aiter_allreduce_fusion_in_decode
+    disable_aiter_allreduce_fusion_in_prefill disable_custom_all_reduce
+    enable_aiter_allreduce_fusion enable_flashinfer_allreduce_fusion enable_mscclpp
+    enable_nccl_nvls enable_symm_mem enable_torch_symm_mem
+    enforce_disable_flashinfer_allreduce_fusion flashinfer_allreduce_fusion_backend
+    """,
+    # These divide one computation among ranks. A pool's tag has the shard that a rank keeps.
+    """
+    cp_strategy dcp_comm_backend dcp_replicate_q_proj disable_attn_tp_gather
+    enable_attn_tp_input_scattered enable_cp_decode_attn_tp enable_dense_mlp_attn_tp
+    enable_layernorm_sp enable_prefill_cp enable_shared_experts_attn_tp layernorm_sp_min_tokens
+    moe_dense_tp_size moe_dp_size shared_experts_tp_size
+    """,
+    # These choose, fuse or tile the kernels of one computation, or set the precision of its
+    # intermediate results.
+    """
+    bf16_gemm_backend disable_flashinfer_autotune dsa_paged_mqa_logits_backend dsa_topk_backend
+    dsa_triton_union enable_amd_monokernel enable_dsa_fused_indexer
+    enable_flashmla_prefill_token_packing enable_fused_qk_norm_rope enable_lean_attention
+    enable_nvidia_megakernel enable_tf32_matmul flashinfer_autotune_skip_ops
+    flashinfer_mla_disable_ragged linear_attn_backend linear_attn_decode_backend
+    linear_attn_prefill_backend linear_attn_verify_backend mamba_backend mm_attention_backend
+    mm_enable_dp_encoder triton_attention_num_kv_splits triton_attention_reduce_in_fp32
+    triton_attention_split_tile_size
+    """,
+    # These choose the attention's kernel. Where one needs another pool, dtype or row width, the tag
+    # has that. One difference is not covered: in Gemma 3 and 4, only some backends, such as Triton,
+    # let an image's tokens see the later ones.
+    """
+    attention_backend decode_attention_backend device dsa_decode_backend
+    prefill_attention_backend
+    """,
+    # These choose kernels for the checkpoint's weights. With quantised ones the kernels differ in
+    # precision, as do those that SGLang itself picks on different GPUs.
+    """
+    _moe_runner_backend_explicitly_set enable_megamoe_for_layernorm_sp fp4_gemm_runner_backend
+    fp8_gemm_runner_backend fuseep_mode moe_a2a_backend moe_ascend_ops_config moe_runner_backend
+    """,
+    # These place experts, bring tokens to them and add up their outputs. The router's choice stays.
+    """
+    deepep_config deepep_mode deepep_v2_mode disable_flashinfer_cutlass_moe_fp4_allgather
+    disable_shared_experts_fusion elastic_ep_backend elastic_ep_initial_size
+    elastic_ep_retiree_lifecycle elastic_ep_reuse_cuda_graph elastic_ep_scale_timeout
+    enable_elastic_expert_backup enable_eplb enable_fused_moe_sum_all_reduce ep_join_mode
+    ep_join_rank_offset ep_num_redundant_experts ep_size eplb_algorithm
+    eplb_min_rebalancing_utilization_threshold eplb_rebalance_layers_per_chunk
+    eplb_rebalance_num_iterations init_expert_location max_ep_size
+    """,
+    # These count the threads of the experts that KTransformers runs on the CPU.
+    "kt_cpuinfer kt_threadpool_count",
+    # These decide at which tokens a recurrent state is saved, and how it is rounded.
+    """
+    decode_state_free_radix_default disable_mamba_decode_tracking
+    enable_mamba_cache_stochastic_rounding hybrid_cache_checkpoints_level
+    mamba_cache_philox_rounds mamba_max_states_per_path mamba_radix_cache_strategy
+    mamba_track_interval uses_mamba_radix_cache
+    """,
+    # ReplaySSM buffers the inputs of some steps, and applies the same recurrence later.
+    "enable_linear_replayssm enable_linear_replayssm_spec linear_replayssm_cache_len",
+    # These size and fill the adapters' slots, and choose the kernel for their product.
+    """
+    device_lora_eviction_policy enable_lora enable_lora_overlap_loading lora_backend
+    lora_drain_wait_threshold lora_eviction_policy lora_strict_loading lora_use_virtual_experts
+    max_device_loras max_host_loras max_loaded_loras max_lora_chunk_size max_lora_rank
+    max_loras_per_batch
+    """,
+    # These decide whether a server builds the encoder or the language model. Text needs no encoder.
+    "disable_multimodal enable_multimodal encoder_only language_model_only language_only",
+    # A tokenizer shows in the tokens. Engram layers also derive their table of tokens from it, and
+    # SGLang checks only that table's size, so they need the checkpoint's own tokenizer.
+    "tokenizer_mode tokenizer_path",
+    # This permits the checkpoint's own code. `model_impl` chooses the model's implementation.
+    "trust_remote_code",
+    # These shape a draft's proposals, and how they are verified. The target model computes its own
+    # KV for each token that it accepts.
+    """
     _speculative_draft_quantization_explicitly_set
-    _speculative_moe_runner_backend_explicitly_set spec_trace_dir
-    speculative_accept_threshold_acc speculative_accept_threshold_single speculative_adaptive
-    speculative_adaptive_config speculative_attention_mode speculative_boundary_reduction
-    speculative_dflash_block_size speculative_dfly_block_size
-    speculative_domino_candidate_pool_size speculative_draft_attention_backend
-    speculative_dsa_topk_backend speculative_dspark_align_verify_tokens_to_graph_tier
-    speculative_dspark_block_size speculative_dspark_confidence_sts_path
-    speculative_dspark_lm_head_dtype speculative_dspark_sps_table_path speculative_eagle_topk
-    speculative_enable_w4a4_mxfp4_megamoe speculative_moe_a2a_backend
-    speculative_moe_runner_backend speculative_ngram_capacity
-    speculative_ngram_external_corpus_max_tokens speculative_ngram_external_corpus_path
-    speculative_ngram_external_sam_budget speculative_ngram_match_type
-    speculative_ngram_max_bfs_breadth speculative_ngram_max_trie_depth
-    speculative_ngram_min_bfs_breadth speculative_num_draft_tokens speculative_num_steps
-    speculative_token_map speculative_use_block_verification speculative_use_rejection_sampling
-""")
+    _speculative_moe_runner_backend_explicitly_set speculative_accept_threshold_acc
+    speculative_accept_threshold_single speculative_adaptive speculative_adaptive_config
+    speculative_attention_mode speculative_boundary_reduction speculative_dflash_block_size
+    speculative_dfly_block_size speculative_domino_candidate_pool_size
+    speculative_draft_attention_backend speculative_dsa_topk_backend
+    speculative_dspark_align_verify_tokens_to_graph_tier speculative_dspark_block_size
+    speculative_dspark_confidence_sts_path speculative_dspark_sps_table_path
+    speculative_eagle_topk speculative_moe_a2a_backend speculative_moe_runner_backend
+    speculative_ngram_capacity speculative_ngram_external_corpus_max_tokens
+    speculative_ngram_external_corpus_path speculative_ngram_external_sam_budget
+    speculative_ngram_match_type speculative_ngram_max_bfs_breadth
+    speculative_ngram_max_trie_depth speculative_ngram_min_bfs_breadth
+    speculative_num_draft_tokens speculative_num_steps speculative_token_map
+    speculative_use_block_verification speculative_use_rejection_sampling
+    """,
+)
+
+NEUTRAL: Final = _INERT | _REASONED
