@@ -1,5 +1,7 @@
 #include "gpu/device.h"
 
+#include <unistd.h>
+
 #include <algorithm>
 #include <array>
 #include <charconv>
@@ -47,16 +49,26 @@ bool read_number(const char* name, uint64_t least, uint64_t most, uint64_t* numb
   return false;
 }
 
+// Engines that each see one GPU by CUDA_VISIBLE_DEVICES still share the pod's CPUs.
+unsigned gpus_of_pod() {
+  unsigned count = 0;
+  for (int minor = 0; minor < 64; ++minor)
+    count += access(("/dev/nvidia" + std::to_string(minor)).c_str(), F_OK) == 0 ? 1 : 0;
+  return count;
+}
+
 bool read_settings(GpuPaths* paths, std::string* error) {
   constexpr uint64_t kSmsMax = 256, kCheckersMax = 64, kMibMax = uint64_t{1} << 30;
   uint64_t sms = paths->sms, mib = UINT64_MAX;
-  uint64_t checkers = paths->checkers;
+  uint64_t checkers = paths->checkers, budget_mib = paths->pin_budget_bytes >> 20;
   if (!read_number("KVSTORE_GPU_SMS", 1, kSmsMax, &sms, error) ||
       !read_number("KVSTORE_GPU_CHECK_THREADS", 1, kCheckersMax, &checkers, error) ||
+      !read_number("KVSTORE_GPU_PIN_BUDGET_MIB", 0, kMibMax, &budget_mib, error) ||
       !read_number("KVSTORE_GPU_PIN_MIB", 0, kMibMax, &mib, error))
     return false;
   paths->sms = static_cast<unsigned>(sms);
   paths->checkers = static_cast<unsigned>(checkers);
+  paths->pin_budget_bytes = budget_mib << 20;
   if (mib != UINT64_MAX) paths->pin_bytes_max = mib << 20;
   const std::string_view path = setting("KVSTORE_GPU_PATH");
   if (path == "staged") paths->why_staged = "KVSTORE_GPU_PATH asks for it";
@@ -165,7 +177,8 @@ bool Device::prepare(std::string* error) const {
   GpuPaths paths;
   int gpus = 0;
   if (!driver_.worked(driver_.count(&gpus), "count devices", error)) return false;
-  paths.checkers = checking_threads(HostLimits(), static_cast<unsigned>(gpus));
+  paths.checkers =
+      checking_threads(HostLimits(), std::max(static_cast<unsigned>(gpus), gpus_of_pod()));
   if (!read_settings(&paths, error)) return false;
   const bool staged_by_choice = !paths.why_staged.empty();
   const SelfTest test = run_self_test(*this, &paths);

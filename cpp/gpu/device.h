@@ -27,6 +27,10 @@
 
 namespace kvstore {
 
+// A GPU's page tables for pinned memory come out of its own memory. vLLM fills that, but for 512 MiB
+// that it leaves to all code outside torch (KV_CACHE_NON_TORCH_RESERVE_BYTES). Pins take half.
+inline constexpr uint64_t kPinBudgetBytes = uint64_t{256} << 20;
+
 // What a machine has, for people. `error`: why there is nothing.
 struct DeviceReport {
   int driver_version = 0;  // 1000 * major + 10 * minor
@@ -95,7 +99,8 @@ struct GpuPaths {
   bool pins = false;                      // The GPU reaches registered host memory.
   unsigned sms = 8;                       // One launch runs on this many at most.
   unsigned checkers = 1;                  // threads
-  std::optional<uint64_t> pin_bytes_max;  // of each pool, in place of kPinBudgetBytes
+  std::optional<uint64_t> pin_bytes_max;  // of each pool
+  uint64_t pin_budget_bytes = kPinBudgetBytes;  // of the GPU's memory
   std::string why_staged, why_unbatched, why_unpinned;
   bool direct() const { return kernel != nullptr; }
 };

@@ -33,6 +33,7 @@ constexpr Nanos kGrowthEndsAfter = 1'000 * kMillisecond;
 
 std::atomic<Nanos> engine_busy_until{0};
 PinTotals all_pins;
+std::atomic<int> pools_unpinning{0};  // They are about to give their budget back.
 
 std::string in_mib(uint64_t bytes) { return std::to_string(bytes >> 20); }
 
@@ -80,11 +81,11 @@ struct PoolPin::Worker {
 
   // The engine may free memory, and another pool may be unpinned, so a shortage is not final.
   bool has_room(std::string* error) {
-    if (!device.paths().pin_bytes_max &&
-        device.pin_cost_bytes().load() + kChunkCostBytesMax > kPinBudgetBytes) {
-      *error = "pins have used their " + in_mib(kPinBudgetBytes) +
+    const uint64_t budget = device.paths().pin_budget_bytes;
+    if (device.pin_cost_bytes().load() + kChunkCostBytesMax > budget) {
+      *error = "pins have used their " + in_mib(budget) +
                " MiB of the GPU's memory; to pin more, leave it room (vLLM: "
-               "--gpu-memory-utilization) and set KVSTORE_GPU_PIN_MIB";
+               "--gpu-memory-utilization) and set KVSTORE_GPU_PIN_BUDGET_MIB";
       return false;
     }
     if (!measure_spare(error)) return false;
@@ -158,6 +159,7 @@ void PoolPin::stop() {
   all_pins.pinned_bytes -= pinned;
   all_pins.pool_bytes -= worker_->pool.size();
   const Nanos first = monotonic_now();
+  ++pools_unpinning;
   while (!worker_->pins.empty()) {
     const Nanos began = monotonic_now();
     const uint64_t cost = worker_->pins.back().cost_bytes;
@@ -166,6 +168,7 @@ void PoolPin::stop() {
     all_pins.gpu_bytes -= cost;
     if (!worker_->pins.empty()) std::this_thread::sleep_for(pause_after(began));
   }
+  --pools_unpinning;
   if (pinned == 0) return;
   add_notice("info", "unpinning has ended: " + in_mib(pinned) + " MiB of a pool took " +
                          ms_between(first, monotonic_now()));
@@ -203,7 +206,7 @@ void PoolPin::run(Worker& worker) {
     const bool room = worker.has_room(&error);
     const bool pinned =
         room && pin_chunk(worker, std::min(kPinChunkBytes, backed - bytes()), &error);
-    if (!pinned && !std::exchange(warned, true)) {
+    if (!pinned && (room || pools_unpinning.load() == 0) && !std::exchange(warned, true)) {
       add_notice("warning",
                  "only " + in_mib(bytes()) + " of the pool's " + in_mib(worker.pool.size()) +
                      " MiB are pinned, and the CPU copies the blocks in the rest: " + error);

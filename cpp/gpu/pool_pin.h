@@ -20,10 +20,6 @@ namespace kvstore {
 // unpins, so for a second after this both pause between their chunks.
 void note_engine_work();
 
-// A GPU's page tables for pinned memory come out of its own memory. vLLM fills that, but for 512 MiB
-// that it leaves to all code outside torch (KV_CACHE_NON_TORCH_RESERVE_BYTES). Pins take half.
-inline constexpr uint64_t kPinBudgetBytes = uint64_t{256} << 20;
-
 struct PinTotals {  // of all pools that this process's GPUs use
   std::atomic<uint64_t> pool_bytes{0}, pinned_bytes{0};
   std::atomic<uint64_t> gpu_bytes{0};  // what the pins have cost, as measured

@@ -27,6 +27,7 @@ _SHARE_OF_PLAIN_MIN: Final = 0.9
 _SLOWDOWN_PERCENT_MAX: Final = 5.0
 _PIN_S_PER_GIB_MAX: Final = 0.25
 _STALL_MS_MAX: Final = 10.0  # about one step of decoding
+_BUDGET: Final = "KVSTORE_GPU_PIN_BUDGET_MIB"
 _PIN_ADVICE: Final = "Give the pool huge pages, or pin less of it with KVSTORE_GPU_PIN_MIB."
 _DRIVER_ADVICE: Final = "Look for Xid errors in dmesg, and reset the GPU or change the driver."
 _STAGED_ADVICE: Final = "Try again with KVSTORE_GPU_PATH=staged, and please report it."
@@ -174,11 +175,10 @@ class _Steps:
         mib = [cost["gpu_bytes"] * planned / cost["pinned_bytes"] / _MIB for cost in costs]
         advice = (
             f"The rest would be staged. To pin all, leave {max(mib):,.0f} MiB more of each GPU "
-            f"free (vLLM: --gpu-memory-utilization), and set KVSTORE_GPU_PIN_MIB={planned // _MIB}."
+            f"free (vLLM: --gpu-memory-utilization), and set {_BUDGET}={max(mib) + 8:.0f}."
         )
-        yield at_most(
-            f"GPU memory to pin {size}", mib, _core.PIN_BUDGET_BYTES / _MIB, "MiB", advice
-        )
+        budget_mib = float(os.environ.get(_BUDGET) or _core.PIN_BUDGET_BYTES / _MIB)
+        yield at_most(f"GPU memory to pin {size}", mib, budget_mib, "MiB", advice)
         stalls = [1e3 * cost["stall_s"] for cost in costs]
         yield at_most("longest launch while pinning", stalls, _STALL_MS_MAX, "ms", _PIN_ADVICE)
 

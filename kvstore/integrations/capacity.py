@@ -49,10 +49,14 @@ def read_rooms(root: str = "", *, huge_pages: bool = False) -> list[Room]:
     return [Room(0, of_host) if contained or host.spare_bytes == _NOT_KNOWN else host]
 
 
-def private_bytes(cache_bytes: int, gpus: int, rooms: list[Room]) -> int:
+def private_bytes(cache_bytes: int, gpus: int, rooms: list[Room], utilization: float = 1) -> int:
     """The default limit for an engine with such a cache on so many GPUs. All private nodes together
-    take at most half of each room, and an engine's share goes by its GPUs."""
-    shares = [room.spare_bytes // 2 * min(gpus, room.gpus) // room.gpus for room in rooms]
+    take at most half of each room, and an engine's share goes by its GPUs. At a low `utilization`
+    of their memory, other engines share those too."""
+    engines = max(1, int(1 / utilization))
+    shares = [
+        room.spare_bytes // (2 * engines) * min(gpus, room.gpus) // room.gpus for room in rooms
+    ]
     size = max(PRIVATE_BYTES_MIN, min(_TIMES_OWN_CACHE * cache_bytes, *shares))
     return size - size % _core.FRAME_BYTES
 

@@ -331,7 +331,7 @@ TEST_CASE("batches that lose a copy leave the kernel and the pins on") {
 // The pools have no memory. Each costs the fake GPU what one of 512 GiB may cost a real one.
 TEST_CASE("a GPU with 1 GiB free beside large pools keeps vLLM's reserve") {
   static constexpr uint64_t kGib = uint64_t{1} << 30, kLarge = 16 * kGib;
-  const Device &usual = device_with(), &told = device_with("KVSTORE_GPU_PIN_MIB", "8192");
+  const Device &usual = device_with(), &told = device_with("KVSTORE_GPU_PIN_BUDGET_MIB", "514");
   auto* const memory = static_cast<uint8_t*>(
       mmap(nullptr, 2 * kLarge, PROT_NONE, MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE, -1, 0));
   const Planted unbacked("no copies");
@@ -344,7 +344,7 @@ TEST_CASE("a GPU with 1 GiB free beside large pools keeps vLLM's reserve") {
   };
   SUBCASE("the pools share one budget") {
     pin(first, usual, 0);
-    CHECK(warned_of("set KVSTORE_GPU_PIN_MIB"));
+    CHECK(warned_of("set KVSTORE_GPU_PIN_BUDGET_MIB"));
     pin(second, usual, kLarge);
     CHECK(fake_free_bytes() >= before - kGib / 4);
     CHECK(pin_totals().gpu_bytes == before - fake_free_bytes());

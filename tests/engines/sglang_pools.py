@@ -18,6 +18,7 @@ from unittest import mock
 
 import msgspec
 import torch
+import transformers
 
 runpy.run_path(Path(__file__).parents[2] / "examples/sglang/serve_cpu.py")["fake_cuda"]()
 
@@ -396,6 +397,7 @@ def check_unknown_settings_and_releases_separate_and_roles_do_not():
         ({"kind": newer}, True),
         ({"kind": newer, "made_up": 1}, False),
         ({"enable_mis": True}, False),
+        ({"enforce_shared_experts_fusion": True}, False),
         ({"model_impl": "sglang", "load_format": "safetensors"}, True),
         ({"model_impl": "transformers"}, False),
         ({"load_format": "bitsandbytes"}, False),
@@ -406,6 +408,14 @@ def check_unknown_settings_and_releases_separate_and_roles_do_not():
     ):
         serving(**arguments)
         assert backend(pool).exists(keys[0]) == shares, arguments
+    serving(attention_backend="triton")
+    for config, shares in (
+        (transformers.LlamaConfig(), True),
+        (transformers.Gemma3Config(), False),
+    ):
+        model = SimpleNamespace(hf_config=config)
+        with mock.patch("sglang.srt.runtime_context.process_model_config", return_value=model):
+            assert backend(pool).exists(keys[0]) == shares, config.model_type
     serving()
     with mock.patch.object(sglang, "__version__", "1.99.0"):
         assert OLDEST or not backend(pool).exists(keys[0])

@@ -54,6 +54,11 @@ def test_the_default_size_with_h100s(tmp_path, engine_gpus, free_gib, host_gpus,
     assert private_bytes(engine_gpus * H100_CACHE, engine_gpus, rooms) == gib * GIB
 
 
+def test_engines_that_share_a_gpu_share_its_part_of_the_host(tmp_path):
+    rooms = read_rooms(made_up(tmp_path, 64, 1))
+    assert [private_bytes(H100_CACHE, 1, rooms, share) // GIB for share in (0.9, 0.45)] == [32, 16]
+
+
 def test_a_pod_is_known_by_its_environment_too(tmp_path, monkeypatch):
     monkeypatch.setenv("KUBERNETES_SERVICE_HOST", "any")
     assert private_bytes(H100_CACHE, 1, read_rooms(made_up(tmp_path, 1920, 8))) == 4 * GIB

@@ -116,6 +116,13 @@ def variables(known: Container[str]) -> tuple[dict[str, object], dict[str, objec
     return values, defaults
 
 
+def model_fields() -> dict[str, Any]:
+    """The configuration of the served model."""
+    from sglang.srt.runtime_context import process_model_config
+
+    return dict(process_model_config().hf_config.to_dict())
+
+
 def _sparse_top_k() -> int:
     """How many tokens sparse attention picks, or 0 without it. Up to that length dense attention
     computes the same, so SGLang makes it the threshold between the two."""

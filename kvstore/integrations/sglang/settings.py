@@ -7,7 +7,7 @@ one does too. A test fails on an argument that none of the three lists has.
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 _ACTIVATION_DTYPES: Final = (
@@ -36,6 +36,21 @@ def neutral_by_value(values: Mapping[str, Any]) -> set[str]:
     # The experts that are not on the GPU take their weights from that path.
     neutral["kt_num_gpu_experts"] = values.get("kt_weight_path") is None
     return {name for name, is_neutral in neutral.items() if is_neutral}
+
+
+def separating_by_model(
+    values: Mapping[str, Any], model: Callable[[], Mapping[str, Any]]
+) -> set[str]:
+    """The neutral arguments that are given, and change the KV of a model with these fields."""
+    found = set()
+    # In Gemma, only some backends, such as Triton, let an image's tokens see the later ones.
+    backends = set(filter(values.get, ("attention_backend", "prefill_attention_backend")))
+    if backends and "gemma" in model()["model_type"] and model().get("vision_config"):
+        found |= backends
+    # Engram layers derive their table of tokens from the tokenizer.
+    if values["tokenizer_path"] not in (None, values["model_path"]) and "engram" in str(model()):
+        found.add("tokenizer_path")
+    return found
 
 
 def _names(*texts: str) -> frozenset[str]:
@@ -268,8 +283,7 @@ _REASONED: Final = _names(
     triton_attention_split_tile_size
     """,
     # These choose the attention's kernel. Where one needs another pool, dtype or row width, the tag
-    # has that. One difference is not covered: in Gemma 3 and 4, only some backends, such as Triton,
-    # let an image's tokens see the later ones.
+    # has that. `separating_by_model` has the exception.
     """
     attention_backend decode_attention_backend device dsa_decode_backend
     prefill_attention_backend
@@ -310,8 +324,7 @@ _REASONED: Final = _names(
     """,
     # These decide whether a server builds the encoder or the language model. Text needs no encoder.
     "disable_multimodal enable_multimodal encoder_only language_model_only language_only",
-    # A tokenizer shows in the tokens. Engram layers also derive their table of tokens from it, and
-    # SGLang checks only that table's size, so they need the checkpoint's own tokenizer.
+    # A tokenizer shows in the tokens. `separating_by_model` has the exception.
     "tokenizer_mode tokenizer_path",
     # This permits the checkpoint's own code. `model_impl` chooses the model's implementation.
     "trust_remote_code",

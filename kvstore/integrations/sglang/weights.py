@@ -12,13 +12,19 @@ from kvstore.integrations.sglang.internals import (
     Weights,
     arguments,
     lora_facts,
+    model_fields,
     served_weights,
     sglang_version,
     updates,
     variables,
     weight_version,
 )
-from kvstore.integrations.sglang.settings import KEYED, NEUTRAL, neutral_by_value
+from kvstore.integrations.sglang.settings import (
+    KEYED,
+    NEUTRAL,
+    neutral_by_value,
+    separating_by_model,
+)
 from kvstore.integrations.sglang.variables import NEUTRAL as NEUTRAL_VARIABLES
 from kvstore.integrations.sglang.versions import SGLANG
 from kvstore.integrations.weights import Identity, identity_of, model_name, setting_facts
@@ -68,7 +74,8 @@ def _of_server() -> list[tuple[str, str]]:
     if warning := SGLANG.warning(version):
         _log.warning("%s", warning)
     values, defaults = arguments()
-    settings = unknown_settings(values, defaults, known=KEYED | NEUTRAL | neutral_by_value(values))
+    neutral = NEUTRAL - separating_by_model(values, model_fields)
+    settings = unknown_settings(values, defaults, known=KEYED | neutral | neutral_by_value(values))
     settings += unknown_settings(*variables(NEUTRAL_VARIABLES), known=())
     if settings:  # A value is not logged, since it may be a secret.
         names = ", ".join(each.partition("=")[0] for each in settings)

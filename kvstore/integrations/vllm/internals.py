@@ -193,6 +193,11 @@ def promised_depth(vllm_config: Any) -> int:
     """How many steps may be under way, if vLLM gives the promise of queued_steps.py; else 0."""
     if not _since(36):
         return 0
+    # An earlier pipeline stage copies a request's recurrent state some steps after the request has
+    # ended, and so does ReplaySSM after its step's output (`postprocess_sampled` in the runner).
+    stages = vllm_config.parallel_config.pipeline_parallel_size
+    if stages > 1 or vllm_config.cache_config.use_replayssm:
+        return 0
     runner = _name("vllm.v1.worker.gpu.kv_connector", "KVConnector")
     promised = hasattr(runner, "requires_step_completion")
     return int(vllm_config.max_concurrent_batches) if promised else 0

@@ -19,7 +19,13 @@ from vllm.logger import init_logger
 import kvstore
 from kvstore.config import StoreOptions, size_text
 from kvstore.errors import InvalidArgument, KvstoreError
-from kvstore.integrations.capacity import Capacities, advised_size, private_bytes, read_rooms
+from kvstore.integrations.capacity import (
+    PRIVATE_BYTES_MIN,
+    Capacities,
+    advised_size,
+    private_bytes,
+    read_rooms,
+)
 from kvstore.integrations.connection import Throttle
 from kvstore.integrations.private_node import PrivateNode
 from kvstore.integrations.splits import HeldGroup, Splits, groups_of_split
@@ -72,9 +78,12 @@ class Link:
         memory = self._options.private
         if memory is None or not self._options.sizes_private:
             return memory
+        if self._config.model_config.enable_sleep_mode:  # A sleep moves the weights to the host.
+            return replace(memory, dram=PRIVATE_BYTES_MIN)
+        share = self._config.cache_config.gpu_memory_utilization or 1
         cache_bytes = internals.cache_bytes(self._config, kv_cache_config)
         rooms = read_rooms(huge_pages=memory.huge_pages == "on")
-        return replace(memory, dram=private_bytes(cache_bytes, self.num_workers, rooms))
+        return replace(memory, dram=private_bytes(cache_bytes, self.num_workers, rooms, share))
 
     @property
     def ready(self) -> bool:
