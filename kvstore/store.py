@@ -549,8 +549,9 @@ class Store:
         store's `unpin`.
 
         With `ttl_s` the node ends the pin after so many seconds, even if this store has gone by
-        then. This store's `unpin` ends it earlier, and its next such pin on the block replaces it.
-        It also ends with the node's process. Raises InvalidArgument at a node before 0.5.
+        then. This store's `unpin` ends it earlier, and its next such pin on the block replaces it,
+        so both take one `unpin`. It also ends with the node's process. Raises InvalidArgument at a
+        node before 0.5.
         """
         if ttl_s is None:
             return self._native.pin(self._stored(keys), keep)

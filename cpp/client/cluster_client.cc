@@ -124,10 +124,12 @@ size_t ClusterClient::apply_at_holders(KeyOperation operation, Keys keys, PinLim
     size_t most = 0;
     map_.await_any(holders, wait);
     std::vector<SessionPins::Pinned> pinned;
-    try {
-      for (const MemberPtr& member : holders) {
-        const auto client = map_.client_of(*member);
-        if (client == nullptr) continue;
+    std::exception_ptr failure;  // A holder that falls silent is skipped if another one answers.
+    bool has_answer = false;
+    for (const MemberPtr& member : holders) {
+      const auto client = map_.client_of(*member);
+      if (client == nullptr) continue;
+      try {
         size_t here = 0;
         if (operation == KeyOperation::kPin) {
           pinned.push_back(client->pin(group, &here, limit));
@@ -135,12 +137,16 @@ size_t ClusterClient::apply_at_holders(KeyOperation operation, Keys keys, PinLim
           here = client->apply(operation, group);
         }
         most = std::max(most, here);
+        has_answer = true;
+      } catch (const std::system_error& error) {
+        failure = std::current_exception();
+        if (error.code() != std::errc::operation_not_supported) continue;
+        has_answer = false;
+        break;
       }
-    } catch (const std::system_error&) {
-      pins_.add(group, pinned, limit);  // The nodes before the one that failed have taken the pins.
-      throw;
     }
     pins_.add(group, pinned, limit);
+    if (failure && !has_answer) std::rethrow_exception(failure);
     count += most;
   }
   return count;

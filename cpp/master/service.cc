@@ -143,6 +143,7 @@ Outcome nodes(Master& master, Nanos now) {
                         requested,         hits,       states_of(members)};
   for (const MemberStatus& member : members) {
     if (member.slow) answer.slow.push_back(member.node.number);
+    if (member.absent) answer.absent.push_back(member.node.number);
     if (member.restarting) answer.restarting.push_back(member.node.number);
   }
   answer.map_version = map_version;

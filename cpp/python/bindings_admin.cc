@@ -51,6 +51,7 @@ py::tuple nodes_at(const std::string& servers, const std::string& token, int64_t
     fields["disk"] = !has_disk ? "none" : node.counts.disk_on ? "on" : "off";
     fields["slow"] = std::ranges::count(answer.slow, node.number) > 0;
     fields["restarting"] = std::ranges::count(answer.restarting, node.number) > 0;
+    fields["absent"] = std::ranges::count(answer.absent, node.number) > 0;
     fields["suspect"] = node.suspect && !state.load.draining;
     nodes.append(fields);
   }

@@ -86,6 +86,7 @@ py::dict member_to_python(const MemberStatus& member) {
   fields["suspect"] = node.suspect;
   fields["slow"] = member.slow;
   fields["absent"] = member.absent;
+  fields["keeps"] = node.keeps;
   fields["may_be_down"] = member.can_be_owed || !node.keeps;
   fields["revocations_seen"] = member.revocations_seen;
   return fields;

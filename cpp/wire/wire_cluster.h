@@ -148,6 +148,8 @@ struct NodesAre {
     for (ClusterNode& node : nodes) node.fields3(c);
     c(map_version);
   }
+  std::vector<uint32_t> absent{};  // Removals go on without these nodes.
+  void fields5(auto& c) { c.list(absent, kNodesMax); }
 };
 
 // ---- namespaces --------------------------------------------------------------------------------

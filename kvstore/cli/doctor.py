@@ -310,6 +310,9 @@ def member(node: dict[str, Any], secret: bytes) -> Finding:
     if node.get("restarting"):
         advice = "Start it again. Repairs wait for it until its --keep-pool-s has passed."
         return Finding(about, "note", "it has stopped for a restart, and its pool is kept", advice)
+    if node.get("absent"):
+        advice = "Start it again if it is not gone for good. Removals go on without it."
+        return Finding(about, "broken", "it is absent: it has stopped, or stays silent", advice)
     block, back = os.urandom(PROBE_BYTES), bytearray(PROBE_BYTES)
     advice = "Clients on this host cannot use it. Check its log, its --advertise and the firewall."
     try:

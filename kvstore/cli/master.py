@@ -338,6 +338,8 @@ def _nodes_table(
 def _state_text(node: dict[str, Any]) -> str:
     if node["restarting"]:
         return "restarting"
+    if node["absent"]:
+        return "absent"
     if node["suspect"] or node["draining"]:
         return "suspect" if node["suspect"] else "draining"
     if node["slow"]:

@@ -288,7 +288,8 @@ def clear(
             and tenant in (None, space["tenant"])
             and model in (None, space["model"])
         ]
-        if not spaces:
+        unheard = [] if name else _unheard(master, secret)
+        if not spaces and not unheard:
             raise InvalidArgument("no namespace matches; kvstore namespaces list shows them")
         if name and len(spaces) > 1:
             raise InvalidArgument(f"{len(spaces)} ids begin with {show(name)}; give more of it")
@@ -305,8 +306,23 @@ def clear(
         if silent := [node for node, may in unreached.items() if not (may and _is_down(node))]:
             raise NodeUnavailable(
                 f"no answer from {', '.join(silent)}; its blocks were not cleared, and it clears "
-                "them when it is back; run kvstore forget for a node that is gone for good"
+                "them when it is back; run this again after 30 s, or after kvstore forget if the "
+                "master has neither --state nor --etcd"
             )
+        if unheard:
+            raise NodeUnavailable(
+                f"the master has not heard from {', '.join(unheard)} since its start, so "
+                "namespaces that are held only there were not cleared; run this again when that "
+                "node is back"
+            )
+
+
+def _unheard(master: str, secret: bytes) -> list[str]:
+    """The members whose namespaces the master does not know. One before 0.5 names none."""
+    try:
+        return list(call(master, secret, {"do": "unheard"})["nodes"])
+    except InvalidArgument:
+        return []
 
 
 def _is_down(node: str) -> bool:

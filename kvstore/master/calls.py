@@ -56,6 +56,11 @@ class Calls:
             raise InvalidArgument(f"{OF_OPERATORS[verb]} with the cluster's token, not a tenant's")
         if verb == "list":
             return self._tenants.summary(tenant)
+        if verb == "unheard":  # This master cannot list the namespaces that only these nodes hold.
+            silent = (
+                node for node in members(self._master) if node.suspect and node.state["keeps"]
+            )
+            return {"nodes": [of.address for of in silent if of.state["eviction_age_s"] is None]}
         if verb == "clear own":
             return await self._leadership.clear(namespace, int(request["least"]))
         if verb == "clear":

@@ -79,6 +79,8 @@ def test_every_call_goes_on_beside_a_node_that_is_down(cluster, tier, end):
     assert clear_by_command(cluster, "cleared").returncode == 0
     cluster.restart_masters()
     until(lambda: all(members(of).get(node.address, {}).get("suspect") for of in cluster.masters))
+    unsure = clear_by_command(cluster, "unlisted")
+    assert (unsure.returncode, f"not heard from {node.address}" in unsure.stderr) == (2, True)
     cluster.start(node)
     assert held(cluster, node) == [2]
     assert cluster.objects(node.address).get("key") == b""
@@ -99,9 +101,18 @@ def test_a_silent_node_fails_removals_by_name_until_it_is_absent(cluster, set_ti
         cluster.restart_masters()
         until(lambda: "absent/" in (cluster.folder / "state.json").read_text())
         cluster.store().remove(keys_of(store, 1))
-        assert members(cluster.masters[0])[node.address]["suspect"]
+        assert members(cluster.masters[0])[node.address]["absent"]
     until(lambda: read(store, 2) == CHAIN_BLOCKS)
     assert held(cluster, node) == [2]
+
+
+def test_a_pin_skips_a_frozen_replica(cluster):
+    frozen, other = cluster.node("a"), cluster.node("b")
+    store = cluster.store(replicas=2, timeout_s=3)
+    assert put(store, 1).replicas == 2
+    with frozen.paused():
+        assert store.pin(keys_of(store, 1), keep=True) == CHAIN_BLOCKS
+    assert cluster.store(other.address).usage().pinned_blocks == CHAIN_BLOCKS
 
 
 def test_a_pool_that_a_crash_has_lost_costs_later_removals_neither_a_write_nor_a_master(cluster):

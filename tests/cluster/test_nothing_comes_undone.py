@@ -110,11 +110,14 @@ def test_a_pin_takes_its_unpin_unless_its_own_store_has_removed_the_block(
     assert ended == ([CHAIN_BLOCKS, 0] if removes_itself else [0, CHAIN_BLOCKS])
 
 
-def test_the_end_of_a_refused_soft_pin_leaves_a_hard_pin(cluster, monkeypatch):
+@pytest.mark.long
+@pytest.mark.ci
+def test_the_end_of_a_refused_soft_pin_at_an_older_node_sends_no_unpin(cluster, monkeypatch):
     monkeypatch.setenv(
         "KVSTORE_TOKEN_FILE", str(write_private(cluster.folder / "alice", ALICE.decode()))
     )
-    node, objects = cluster.node("a"), cluster.objects()
+    node = cluster.node("a", by_command=True, package=package_of(LATEST))
+    objects = cluster.objects()
     pin = kvstore.Store.pin  # In place of the soft pin, the object gets a hard one.
     monkeypatch.setattr(kvstore.Store, "pin", lambda store, keys: pin(store, keys, keep=True))
     monkeypatch.setattr("kvstore.integrations.mooncake.objects.SOFT_PIN_S", 0)
