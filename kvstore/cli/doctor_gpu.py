@@ -71,7 +71,8 @@ def examine_gpus(
     """A step that fails or hangs is the last. Raises InvalidArgument if the pool is too small."""
     names, version, error = _core.devices()
     if not names:
-        advice = "Install NVIDIA's driver; start a container with --gpus all."
+        first = "Install NVIDIA's driver" if error else "Check CUDA_VISIBLE_DEVICES"
+        advice = f"{first}; start a container with --gpus all."
         yield Finding("CUDA", "broken", error or "a driver, but no GPU", advice)
         return
     driver = f"driver for CUDA {version // 1000}.{version % 1000 // 10}"

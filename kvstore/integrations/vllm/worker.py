@@ -14,6 +14,7 @@ from typing import Any, Final
 import torch
 from vllm.distributed.parallel_state import get_pp_group, get_tp_group
 from vllm.logger import init_logger
+from vllm.platforms import current_platform
 
 import kvstore
 from kvstore import _core
@@ -48,6 +49,10 @@ class Worker:
 
     def __init__(self, vllm_config: Any, kv_cache_config: Any, options: Options) -> None:
         self._config, self._options = vllm_config, options
+        if current_platform.is_cpu():
+            # vLLM's attention uses AMX without asking Linux for it. A prefill's products do ask,
+            # but after a hit there may be none, and the process would die of SIGILL.
+            torch.cpu._init_amx()
         self._num_pages = kv_cache_config.num_blocks
         self._layers = layers_by_spec(kv_cache_config)  # before vLLM adds those that share KV
         self._variables = separating_variables()
