@@ -1,11 +1,10 @@
 #include "gpu/device.h"
 
-#include <unistd.h>
-
 #include <algorithm>
 #include <array>
 #include <charconv>
 #include <cstdlib>
+#include <filesystem>
 #include <string_view>
 #include <utility>
 
@@ -51,9 +50,10 @@ bool read_number(const char* name, uint64_t least, uint64_t most, uint64_t* numb
 
 // Engines that each see one GPU by CUDA_VISIBLE_DEVICES still share the pod's CPUs.
 unsigned gpus_of_pod() {
+  std::error_code unreadable;
   unsigned count = 0;
   for (int minor = 0; minor < 64; ++minor)
-    count += access(("/dev/nvidia" + std::to_string(minor)).c_str(), F_OK) == 0 ? 1 : 0;
+    count += std::filesystem::exists("/dev/nvidia" + std::to_string(minor), unreadable) ? 1 : 0;
   return count;
 }
 

@@ -233,10 +233,16 @@ TEST_CASE("one message tells a stripe anew and has deltas of another") {
 
 TEST_CASE("the newest version of a namespace is everybody's") {
   Namespaces namespaces;
+  const auto report = [&](NodeNumber node, std::vector<wire::NamespaceVersion> versions) {
+    wire::Report message;
+    message.node = node;
+    message.namespaces = std::move(versions);
+    namespaces.on_report(message, [](const std::string&) { return true; });
+  };
   const std::string name(32, 'n');
   CHECK(namespaces.list().empty());
-  namespaces.on_report(1, {{name, 1}});
-  namespaces.on_report(2, {{name, 4}});  // cleared before this master started
+  report(1, {{name, 1}});
+  report(2, {{name, 4}});  // cleared before this master started
   uint64_t seen = 0;
   REQUIRE(namespaces.changed_since(&seen).size() == 1);
   CHECK(namespaces.changed_since(&seen).empty());
@@ -244,8 +250,10 @@ TEST_CASE("the newest version of a namespace is everybody's") {
   CHECK(namespaces.clear(name, 0) == 5);
   CHECK(namespaces.clear(name, 9) == 9);  // a client has met a node that was further
   CHECK(namespaces.changed_since(&seen).front().version == 9);
-  namespaces.on_report(1, {{name, 9}});
-  namespaces.forget(2);
+  report(1, {{name, 9}});
+  Member second;
+  second.node.number = 2;
+  namespaces.forget(second);
   CHECK(namespaces.list().front().behind.empty());
 }
 
