@@ -170,7 +170,7 @@ def test_a_disk_without_a_record_begins_empty_unless_the_roster_is_new(cluster, 
 @pytest.mark.long
 @on_etcd
 def test_a_restart_of_five_minutes_under_removals_keeps_all_other_blocks_and_pins(cluster):
-    node = cluster.node("a", ssd=True, kept=True, keep_pool_s=900)
+    node = cluster.node("a", ssd=True, kept=True, keep_pool_s=600)
     store = cluster.store(block_bytes=None)
     removed, others = [f"removed {n}" for n in range(30_000)], [f"other {n}" for n in range(500)]
     assert store.put(removed[::60] + others, [b"value"] * 1000, chain=False).ok

@@ -3,7 +3,8 @@
 
 #include "simulation.h"
 
-namespace kvstore {
+// The server has a Reader too, and the linker must tell the two apart.
+namespace kvstore::inline actors {
 
 class SessionActor : public Actor {
  public:
@@ -412,4 +413,4 @@ class Operator final : public SessionActor {
   }
 };
 
-}  // namespace kvstore
+}  // namespace kvstore::inline actors
