@@ -108,7 +108,7 @@ def test_a_silent_node_fails_removals_by_name_until_it_is_absent(cluster, set_ti
 
 def test_a_pin_skips_a_frozen_replica(cluster):
     frozen, other = cluster.node("a"), cluster.node("b")
-    store = cluster.store(replicas=2, timeout_s=3)
+    store = cluster.store(replicas=2, timeout_s=5, match_timeout_s=2)
     assert put(store, 1).replicas == 2
     with frozen.paused():
         assert store.pin(keys_of(store, 1), keep=True) == CHAIN_BLOCKS

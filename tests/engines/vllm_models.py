@@ -133,7 +133,10 @@ OPTIONS = {
     "minimax-m2": {"dtype": "bfloat16"},
     "qwen3-next": {"dtype": "bfloat16"},
     # The CPU build's rotary kernel computes wrong numbers for MLA, with or without a connector.
-    "deepseek3": {"compilation_config": {"custom_ops": ["none"]}},
+    "deepseek3": {
+        "compilation_config": {"custom_ops": ["none"]},
+        "attention_backend": "CPU_MLA",  # The one that vLLM prefers with AMX has no float32.
+    },
     # The CPU build's Mamba-2 takes one chunk of a prompt in a step.
     "granite": {"max_num_batched_tokens": 64},
 }
