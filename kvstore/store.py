@@ -570,11 +570,16 @@ class Store:
         """
         return self._native.unpin(self._stored(keys))
 
-    def prefetch(self, keys: KeysLike) -> int:
+    def prefetch(self, keys: KeysLike, *, wait: bool = True) -> int:
         """Promotes blocks from the SSD tier to DRAM, as far as there is space. Returns how many of
         the keys are cached.
+
+        wait: with False the nodes promote in the background, for a request that is still queued.
+            Such blocks take at most a quarter of a node's DRAM until they are read, and further
+            ones wait for their turn. A node before 0.5 promotes nothing then.
         """
-        return self._native.prefetch(self._stored(keys))
+        prefetch = self._native.prefetch if wait else self._native.prefetch_later
+        return prefetch(self._stored(keys))
 
     def replicate(self, keys: KeysLike, *, node: str = "", timeout: float | None = None) -> int:
         """Has a cluster copy blocks to the node at this address; without one, until as many nodes

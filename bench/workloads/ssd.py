@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import itertools
 import json
 import os
@@ -18,6 +19,7 @@ from typing import Any
 
 import numpy as np
 from harness import LARGE, MEDIUM, MIB, Array, Run, repeating, shape_name, spec_of
+from nodes import NodeProcess
 
 import kvstore
 from kvstore.replay.replay import ReplayOptions, replay
@@ -81,6 +83,40 @@ def beside_fio(run: Run, folder: Path, size: int, batch: int) -> None:
             numbers = count + spare + turn * (new // size) + np.arange(new // size)
             ratio = written_by_puts(store, numbers, size, batch) / disk
             record(run, f"demotion of {shape} ÷ fio's sequential write", ratio)
+
+
+def prompt(run: Run, folder: Path, transport: str) -> None:
+    """A prompt of 512 MiB has the blocks of a 70B model at TP 8, and comes from a node."""
+    size = 2560 << 10
+    count = run.scaled(205, 8)
+    total, dram = count * size, 5 * count * size
+    chains = np.arange((2 * run.count + 5) * count).reshape(-1, count)
+    tier = {"ssd": [str(folder / "tier")], "ssd_capacity": chains.size * size + 512 * MIB}
+    node = NodeProcess(folder, dram=dram, **tier)
+    target = np.ones((count, size), np.uint8)
+
+    def load(chain: Array) -> float:
+        began = time.perf_counter()
+        assert store.get(names(chain), target).ok
+        took = time.perf_counter() - began
+        assert all(np.array_equal(target[i : i + 1], rows(chain[i : i + 1], size)) for i in range(count))
+        return took
+
+    with kvstore.connect(node.address, spec_of(size), transport=transport, timeout_s=60) as store:
+        put_blocks(store, chains.ravel(), size, 8)
+        fio(folder / "fio", "write", 4 * MIB, 8, run.count * total)
+        store.remove(names(chains[-5:].ravel()))  # No demotion shares the disk with the reads.
+        for turn in run.rounds(warm=0):
+            cold, queued = chains[2 * turn : 2 * turn + 2]
+            disk = fio(folder / "fio", "read", size, 16, total, turn * total)
+            read_s = load(cold)
+            record(run, f"a cold prompt ÷ fio's read, {transport}", total / read_s / disk)
+            if "wait" in inspect.signature(store.prefetch).parameters:  # Releases before 0.5 lack it.
+                store.prefetch(names(queued), wait=False)
+            time.sleep(read_s)
+            waited = f"its load after a wait of that time ÷ a load from DRAM, {transport}"
+            record(run, waited, load(queued) / load(cold))
+    node.kill()
 
 
 def beside_mooncake(run: Run, folder: Path, block_bytes: int, batch: int) -> None:
@@ -227,16 +263,18 @@ def ssd(run: Run, folder: Path, only: str = "") -> None:
     """The tier in a folder on the disk to measure. --only is a pattern for these parts' names.
 
     fio       Cold gets and demotions beside fio (io_uring, direct, the same sizes and depth).
+    prompt    A cold prompt from a node beside fio, and one that was prefetched while it waited.
     Mooncake  Cold gets beside Mooncake Store's SSD offload, where that is installed.
     memory    Gets from DRAM while the disk works, beside the same gets alone.
     wear      The bytes that are written for each that was admitted.
     start     How soon 100,000 blocks are served after a start.
     """
-    parts = [("fio", beside_fio, shape) for shape in (LARGE, MEDIUM)]
+    parts: list[Any] = [("fio", beside_fio, shape) for shape in (LARGE, MEDIUM)]
+    parts += [("prompt", prompt, (transport,)) for transport in ("shm", "tcp")]
     if MOONCAKE_MASTER.exists():
         parts += [("Mooncake", beside_mooncake, shape) for shape in (LARGE, MEDIUM)]
     parts += [("memory", memory_beside_disk, ()), ("wear", wear, ()), ("start", start, ())]
-    if re.search(only, "fio") and shutil.which("fio") is None:
+    if any(re.search(only, name) for name in ("fio", "prompt")) and shutil.which("fio") is None:
         sys.exit("fio is not installed; Debian, Ubuntu: apt-get install fio")
     for name, measure, shape in parts:
         if re.search(only, name):

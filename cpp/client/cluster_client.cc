@@ -115,6 +115,9 @@ size_t ClusterClient::apply_at_holders(KeyOperation operation, Keys keys, PinLim
   map_.require_known(wait, "nothing was changed");
   for (Run& run : map_.locate_all(keys, wait)) {
     if (run.holders.empty()) run.holders = std::move(run.late);
+    // A get needs only one replica in DRAM.
+    if (operation == KeyOperation::kPrefetchLater && !run.readers.empty())
+      run.holders = {run.readers.front()};
     std::ranges::copy(left.first(run.blocks),
                       std::back_inserter(by_holders[std::move(run.holders)]));
     left = left.subspan(run.blocks);

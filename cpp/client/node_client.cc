@@ -6,6 +6,7 @@
 
 #include "gpu/gpu_call.h"
 #include "transfer/copy_blocks.h"
+#include "transfer/get_in_steps.h"
 #include "transfer/gpu_blocks.h"
 #include "transfer/gpu_staging.h"
 #include "transfer/group_match.h"
@@ -407,9 +408,18 @@ std::vector<bool> NodeClient::match_each(std::span<const BlockKey> keys) {
 
 GetOutcome NodeClient::get(std::span<const BlockKey> keys, const Memories& blocks, ByteRange range,
                            const CallLimits& limits) {
-  const auto get = [&](std::span<const BlockKey> asked, const Memories& into,
-                       const CallLimits& own) {
+  const auto get_step = [&](KeySpan asked, const Memories& into, const CallLimits& own) {
     return path_for(into).get(asked, into, range, own);
+  };
+  // If this message is lost, the blocks are only evicted in another order.
+  const auto touch_chain = [this](KeySpan chain, const CallLimits& own) {
+    const wire::Apply message{static_cast<uint8_t>(KeyOperation::kTouch),
+                              {chain.begin(), chain.end()}};
+    wire::Applied applied;
+    session_->ask(message, &applied, reply_wait(own), true);
+  };
+  const auto get = [&](KeySpan asked, const Memories& into, const CallLimits& own) {
+    return get_in_steps({get_step, touch_chain, copier(), *this}, asked, into, own);
   };
   if (gpu_of(blocks) == nullptr) return get(keys, blocks, limits);
   if (!must_stage(blocks, range)) return get_to_gpu(keys, blocks, limits, get);
@@ -429,13 +439,15 @@ GetOutcome NodeClient::read(LeaseBatch& leases, size_t first, const Memories& bl
 GetOutcome DataPath::get(std::span<const BlockKey> keys, const Memories& blocks, ByteRange range,
                          const CallLimits& limits) {
   Io io = Io::kDone;
-  const auto leases = client_.lease(keys, 0, false, client_.reply_wait(limits), &io);
+  const auto leases =
+      client_.lease(keys, 0, false, client_.reply_wait(limits), &io, false, limits.ssd_bytes_max);
   if (leases->items.size() != keys.size())
     return GetOutcome::all(keys.size(), io == Io::kDone ? Status::kUnavailable : status_of(io));
   const auto read_some = [&](size_t first, const Memories& into, ByteRange some) {
     return read(*leases, first, into, some, limits);
   };
   GetOutcome outcome = read_range(*leases, blocks, range, reads_strides(*leases, range), read_some);
+  for (const uint32_t item : leases->deferred) outcome.fail(item, kDeferred);
   if (leases->id != 0) session_.send_release(leases->id, leases->incarnation);
   return outcome;
 }
@@ -452,6 +464,8 @@ std::shared_ptr<RemoteLeases> NodeClient::leases_of(wire::Leased answer, uint64_
   }
   leases->items.resize(answer.blocks.size());
   leases->parts.resize(answer.blocks.size());
+  leases->deferred = std::move(answer.deferred);
+  std::erase_if(leases->deferred, [&](uint32_t item) { return item >= leases->items.size(); });
   for (size_t i = 0; i < answer.blocks.size(); ++i) {
     wire::LeasedBlock& block = answer.blocks[i];
     if (!block.held) continue;
@@ -470,10 +484,10 @@ std::shared_ptr<RemoteLeases> NodeClient::leases_of(wire::Leased answer, uint64_
 
 std::shared_ptr<RemoteLeases> NodeClient::lease(std::span<const BlockKey> keys, size_t skip,
                                                 bool run, const Deadline& wait, Io* failed,
-                                                bool view) {
+                                                bool view, uint64_t ssd_bytes_max) {
   wire::Lookup message{
-      {keys.begin(), keys.end()}, static_cast<uint32_t>(skip), run, view, ssd_wait(wait),
-      session_->options().reader, session_->hands_over.load()};
+      {keys.begin(), keys.end()}, static_cast<uint32_t>(skip), run,          view, ssd_wait(wait),
+      session_->options().reader, session_->hands_over.load(), ssd_bytes_max};
   wire::Leased answer;
   uint64_t incarnation = 0;
   *failed = session_->ask(message, &answer, wait, true, &incarnation);
@@ -563,6 +577,9 @@ void NodeClient::complain(const RemoteLeases& leases, size_t item) {
 size_t NodeClient::apply(KeyOperation operation, std::span<const BlockKey> keys) {
   if (operation == KeyOperation::kRemove) return remove(keys).count;
   if (operation == KeyOperation::kPin) return pin_for(keys, {});
+  // An older node has no bound for a prefetch, so it promotes the blocks when they are read.
+  if (operation == KeyOperation::kPrefetchLater && session_->wire_version() < 5)
+    return static_cast<size_t>(std::ranges::count(exists(keys), true));
   if (operation != KeyOperation::kUnpin && operation != KeyOperation::kUnpinOwn)
     return try_apply(operation, keys).count;
   const SessionPins::Unpinned own = pins_.end(keys, true);

@@ -178,7 +178,8 @@ class NodeClient final : public Transport, public std::enable_shared_from_this<N
   // Ends a put whose commit of `end` items had this result.
   PutOutcome finish_put(RemoteGrants& grants, size_t end, Io io, wire::PutDone done);
   std::shared_ptr<RemoteLeases> lease(std::span<const BlockKey> keys, size_t skip, bool run,
-                                      const Deadline& wait, Io* failed, bool view = false);
+                                      const Deadline& wait, Io* failed, bool view = false,
+                                      uint64_t ssd_bytes_max = 0);
   // Asks the node to check a block whose checksum did not match here.
   void complain(const RemoteLeases& leases, size_t item);
 

@@ -358,7 +358,9 @@ class TcpPath final : public DataPath {
                        std::move(room),
                        ssd_wait(client_.reply_wait(limits)),
                        session_.options().reader,
-                       session_.hands_over.load()};
+                       session_.hands_over.load(),
+                       false,
+                       limits.ssd_bytes_max};
     });
     for (size_t i = 0; i < keys.size(); ++i) {
       if (outcome.statuses[i] != Status::kCorrupt) continue;

@@ -8,7 +8,7 @@ namespace {
 
 constexpr size_t kDisksMax = 256;  // DiskRef::disk
 constexpr uint32_t kRegionsPerStream = 8;
-constexpr uint64_t kSpareRegions = 5;  // of a disk: filling, being written, free ahead
+constexpr uint64_t kSpareRegions = kFreeAhead + 2;  // of a disk; the last ones are partly filled
 
 uint64_t wall_microseconds() {
   const auto now = std::chrono::system_clock::now().time_since_epoch();
@@ -88,8 +88,15 @@ std::optional<Regions::Room> Disks::find_room(uint64_t length, uint32_t stream, 
   const std::lock_guard lock(mutex_);
   size_t& filling = filling_[stream];
   if (auto room = disks_[filling]->reserve(length, stream, false, later)) return room;
+  // Full disks take turns, but the one with the oldest blocks goes first, so that all evict at one age.
+  std::vector<std::pair<Stamp, size_t>> turns;
+  for (size_t step = 1; step <= size(); ++step) {
+    const Regions& disk = *disks_[(filling + step) % size()];
+    turns.emplace_back(disk.free_bytes() > 0 ? 0 : disk.next_victim(), step);
+  }
+  std::ranges::sort(turns);
   for (const bool needs_space : {true, false}) {  // A new disk fills before the others lose blocks.
-    for (size_t step = 1; step <= size(); ++step) {
+    for (const auto& [oldest, step] : turns) {
       const size_t next = (filling + step) % size();
       if (needs_space && !has_space(disks_[next])) continue;
       bool behind = false;
@@ -148,30 +155,13 @@ bool Disks::behind() const {
   return any;
 }
 
-uint64_t Disks::regions_to_save() const {
-  uint64_t count = 0;
-  for (const auto& disk : disks_)
-    count += disk->on() ? disk->file().num_regions() - kSpareRegions : 0;
-  return count;
-}
-
-uint64_t Disks::life_at_risk(std::map<uint64_t, uint64_t> bytes_by_life) const {
-  std::vector<std::vector<uint64_t>> of_disks;
+uint64_t Disks::bytes_to_save() const {
+  uint64_t regions = 0;
   for (const auto& disk : disks_) {
-    if (disk->on()) of_disks.push_back(disk->lives_in_order_of_reuse());
+    const uint64_t all = disk->file().num_regions();
+    if (disk->on()) regions += all - all / kReclaimableShare - kSpareRegions;
   }
-  if (of_disks.empty()) return 0;
-  uint64_t bytes = std::exchange(bytes_by_life[0], 0);
-  uint64_t youngest = 0;
-  // One more for the region that is begun and not filled, and one for the gaps of mixed sizes.
-  const auto needed = [&] { return bytes / region_bytes() / of_disks.size() + kFreeAhead + 2; };
-  for (size_t going = 0; going < std::min(of_disks[0].size(), needed()); ++going) {
-    for (const std::vector<uint64_t>& lives : of_disks) youngest = std::max(youngest, lives[going]);
-    const auto end = bytes_by_life.upper_bound(youngest);
-    for (auto at = bytes_by_life.begin(); at != end; at = bytes_by_life.erase(at))
-      bytes += at->second;
-  }
-  return youngest;
+  return regions * region_bytes();
 }
 
 void Disks::finish(Nanos deadline) {
@@ -194,9 +184,9 @@ bool Disks::any_other_on(const Regions& disk) const {
       disks_, [&](const auto& other) { return other.get() != &disk && other->on(); });
 }
 
-std::optional<Regions::Leaving> Disks::leaving(const Regions::Spaces& first) {
+std::optional<Regions::Leaving> Disks::leaving(const Regions::Spaces& over_quota) {
   for (const auto& disk : disks_) {
-    if (auto found = disk->leaving(first)) return found;
+    if (auto found = disk->leaving(over_quota)) return found;
   }
   return std::nullopt;
 }

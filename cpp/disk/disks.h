@@ -18,6 +18,7 @@
 #include "disk/admission.h"
 #include "disk/disk_runs.h"
 #include "disk/regions.h"
+#include "values/tier_reader.h"
 
 namespace kvstore {
 
@@ -27,7 +28,7 @@ struct DiskOptions {
   bool io_uring = true;              // where there is one
   bool journal = false;              // somebody keeps them, and answers journaled()
   Admission::Options admission{};
-  uint64_t batch = 0;  // of this moment, if stamps follow the clock; then ages outlive a restart
+  uint64_t batch = 0;  // of this moment; with it, the order of use outlives a restart
 };
 
 class Disks {
@@ -50,28 +51,18 @@ class Disks {
   bool admits_all() const { return admission_->admits_all(); }
   bool has_budget() const { return admission_->has_budget(); }
   uint64_t free_bytes() const;  // that it takes before it loses blocks
-  Stamp next_victim() const;    // the last use of the region that is reused next
+  Stamp next_victim() const;    // the last use of the oldest block that is no victim yet
   bool behind() const;          // who asks for room is told `later`
   // It grows when behind() may have ended.
   uint64_t catch_ups() const { return common_->catch_ups.load(); }
-  uint64_t lives() const { return common_->lives.load(); }  // regions begun so far
-  uint64_t regions_to_save() const;  // a save of more would reuse the regions that it has written
-  // Saving memory reuses old regions, and blocks whose copies lay there must be saved too. Returns
-  // the life of the youngest region reused. It takes the room that the blocks in memory need, by the
-  // life of their copy; 0 stands for none.
-  uint64_t life_at_risk(std::map<uint64_t, uint64_t> bytes_by_life) const;
-  void finish(Nanos deadline);  // what is filling is written as it is, and all of it journaled
+  uint64_t bytes_to_save() const;  // A save of more would evict blocks that it has written.
+  void finish(Nanos deadline);     // what is filling is written as it is, and all of it journaled
   void passed_over() { ++passed_over_; }  // a block that went without
 
   // ---- read
   bool on() const;                                                // any disk
   uint64_t switches() const { return common_->switches.load(); }  // how often one went off or on
-  // Many at once: take(i, bytes, bad) is called on this thread as they come, in any order; without
-  // bytes where the disk has lost them (`bad`), or they have not come in time. prepare() runs
-  // before that, while the disks work already, and says how many of the first are still wanted.
-  using TakeBytes = std::function<void(size_t, std::span<const uint8_t>, bool bad)>;
-  void read(std::span<const DiskFound> wanted, Nanos deadline, const TakeBytes& take,
-            const std::function<bool()>& stopped = {}, const std::function<size_t()>& prepare = {});
+  void read(std::span<const DiskFound> wanted, const TierReader& reader);  // many at once
 
   // ---- the journals (disks_journal.cc)
   // The namespace has this version, or a newer one: older blocks are gone.
@@ -101,7 +92,7 @@ class Disks {
   std::map<size_t, DiskRuns>& runs() { return runs_; }
 
   // ---- the rest
-  std::optional<Regions::Leaving> leaving(const Regions::Spaces& first);
+  std::optional<Regions::Leaving> leaving(const Regions::Spaces& over_quota);
   void hold_back();  // Off until go_on(): what is there may have been cleared elsewhere.
   void go_on();
   void close();  // for good: another store may have the folders

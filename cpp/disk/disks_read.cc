@@ -14,6 +14,14 @@ constexpr Nanos kLook = 50 * kMillisecond;            // whether the call was st
 // Neighbours on the disk, as a chain's blocks are, come by one request of up to so many bytes.
 constexpr uint64_t kJoinedMax = uint64_t{512} << 10;
 
+// A block goes straight into its target if the pieces are this long on average. Shorter requests
+// cost more than the copy that they save.
+constexpr uint64_t kDirectBytesMin = uint64_t{128} << 10;
+// Requests start when so many bytes are prepared, since finding the next targets may take long.
+constexpr uint64_t kStartedAtOnce = uint64_t{2} << 20;
+
+using Result = TierReader::Result;
+
 // Blocks [first, end) of a call, which lie side by side in one region.
 struct Stretch {
   size_t first = 0;
@@ -21,39 +29,40 @@ struct Stretch {
   uint32_t disk = 0;
   uint64_t offset = 0;  // in the region
   uint64_t length = 0;
-  std::shared_ptr<DiskMemory> owner;
-  std::span<uint8_t> bytes;  // none: the region is gone, or there was no memory
+  std::shared_ptr<void> owner{};
+  std::span<uint8_t> bytes{};
+  Result result = Result::kMissed;  // unless there is an error
   bool from_disk = false;
   int error = 0;
 };
 
-// A chain is evicted from its tail: the next block may lie before this one.
-Stretch stretch_at(std::span<const DiskFound> wanted, size_t first) {
-  Stretch stretch;
-  stretch.first = first;
-  stretch.disk = wanted[first].ref.disk;
-  stretch.offset = wanted[first].offset;
-  for (stretch.end = first; stretch.end < wanted.size(); ++stretch.end) {
-    const DiskFound& next = wanted[stretch.end];
-    const uint64_t length = disk_aligned(next.record.length);
-    const bool beside =
-        next.ref.disk == stretch.disk && next.ref.life == wanted[first].ref.life &&
-        next.ref.region == wanted[first].ref.region &&
-        (next.offset == stretch.offset + stretch.length || next.offset + length == stretch.offset);
-    if (stretch.end > first && (!beside || stretch.length + length > kJoinedMax)) break;
-    stretch.offset = std::min<uint64_t>(stretch.offset, next.offset);
-    stretch.length += length;
+// Returns the part of each piece that a read of this length fills, or none if it needs a buffer.
+std::vector<std::span<uint8_t>> direct_pieces(const TierReader::Target& target, uint64_t length) {
+  std::vector<std::span<uint8_t>> pieces;
+  if (length < kDirectBytesMin * target.pieces.size()) return {};
+  for (size_t i = 0; i < target.pieces.size() && length > 0; ++i) {
+    const auto piece = target.pieces[i].first(std::min(length, target.pieces[i].size()));
+    if ((reinterpret_cast<uintptr_t>(piece.data()) | piece.size()) % kDiskAlign != 0) return {};
+    pieces.push_back(piece);
+    length -= piece.size();
   }
-  return stretch;
+  if (length > 0) return {};
+  return pieces;
 }
 
 // Outlives its call where a disk is late.
 class Arrivals {
  public:
-  void add(Stretch stretch) {
+  struct Awaited {
+    Stretch stretch;
+    size_t num_requests = 1;
+  };
+  void end_request(Awaited& awaited, int error) {
     {
       const std::lock_guard lock(mutex_);
-      stretches_.push_back(std::move(stretch));
+      if (error != 0) awaited.stretch.error = error;
+      if (--awaited.num_requests > 0) return;
+      stretches_.push_back(std::move(awaited.stretch));
     }
     any_.notify_one();
   }
@@ -94,89 +103,142 @@ class Landing {
   std::span<uint8_t> left_;
 };
 
-// Counts a call among the readers of its blocks' regions.
-class Reading {
+// One call of Disks::read().
+class DiskRead {
  public:
-  Reading(Disks& disks, std::span<const DiskFound> blocks) : disks_(disks), blocks_(blocks) {
-    count(1);
-  }
-  ~Reading() { count(-1); }
-  Reading(const Reading&) = delete;
-  Reading& operator=(const Reading&) = delete;
+  DiskRead(Disks& disks, DiskMemories& memories, std::span<const DiskFound> wanted,
+           const TierReader& reader)
+      : disks_(disks), wanted_(wanted), reader_(reader), landing_(memories) {}
 
- private:
-  void count(int change) {
-    for (size_t i = 0; i < blocks_.size(); ++i) {
-      const DiskRef ref = blocks_[i].ref;
-      if (i == 0 || ref.region != blocks_[i - 1].ref.region || ref.disk != blocks_[i - 1].ref.disk)
-        disks_.disk(ref.disk).add_readers(ref.region, change);
+  void run() {
+    while (monotonic_now() < reader_.deadline && !reader_.stopped()) {
+      start_more();
+      if (next_ == wanted_.size() && awaited_bytes() == 0) break;
+      const Nanos until = std::min(reader_.deadline, monotonic_now() + kLook);
+      for (const Stretch& stretch : arrivals_->wait(until)) hand_over(stretch);
+    }
+    for (size_t i = 0; i < next_; ++i) {
+      if (!taken_[i]) reader_.take(i, Result::kMissed, {});
     }
   }
+
+ private:
+  uint64_t awaited_bytes() const {  // Nobody waits for a disk that has gone off.
+    uint64_t bytes = 0;
+    for (size_t i = 0; i < disks_.size(); ++i) bytes += disks_.disk(i).on() ? in_flight_[i] : 0;
+    return bytes;
+  }
+
+  std::optional<TierReader::Target> prepare_next() {
+    auto target = reader_.prepare(next_);
+    if (target) ++next_;
+    if (!target) wanted_ = wanted_.first(next_);
+    return target;
+  }
+
+  void start_more() {
+    while (next_ < wanted_.size() && awaited_bytes() < kReadWindow) {
+      std::vector<Regions::Requests> requests(disks_.size());
+      for (uint64_t bytes = 0; next_ < wanted_.size() && bytes < kStartedAtOnce;)
+        bytes += add_stretch(&requests[wanted_[next_].ref.disk]);
+      for (size_t i = 0; i < disks_.size(); ++i) disks_.disk(i).start(std::move(requests[i]));
+    }
+  }
+
+  // Adds the requests for the next block and its neighbours, and returns their bytes.
+  uint64_t add_stretch(Regions::Requests* requests) {
+    const DiskFound& block = wanted_[next_];
+    const auto target = prepare_next();
+    if (!target) return 0;
+    const Regions& disk = disks_.of(block.ref);
+    const Regions::Source source = disk.source_of(block.ref);
+    Stretch stretch{next_ - 1, next_, block.ref.disk, block.offset,
+                    disk_aligned(block.record.length)};
+    std::vector<std::span<uint8_t>> pieces;
+    if (source.memory != nullptr) {
+      stretch.owner = source.memory;
+      stretch.bytes = source.memory->bytes().subspan(stretch.offset, stretch.length);
+      stretch.result = Result::kBuffered;
+    } else if (source.offset) {
+      pieces = give_destination(*target, &stretch);
+    }
+    stretch.from_disk = !pieces.empty();
+    const auto awaited = std::make_shared<Arrivals::Awaited>(
+        Arrivals::Awaited{stretch, std::max<size_t>(1, pieces.size())});
+    const auto done = [arrivals = arrivals_, awaited](int error) {
+      arrivals->end_request(*awaited, error);
+    };
+    uint64_t offset = source.offset.value_or(0) + stretch.offset;
+    for (const auto piece : pieces) {
+      requests->push_back({disk.file().descriptor(), false, offset, piece, done});
+      offset += piece.size();
+    }
+    if (pieces.empty()) done(0);
+    in_flight_[stretch.disk] += stretch.length;
+    return stretch.length;
+  }
+
+  // Returns the memory that the disk fills: the block's target, or else a buffer.
+  std::vector<std::span<uint8_t>> give_destination(const TierReader::Target& target,
+                                                   Stretch* stretch) {
+    if (auto pieces = direct_pieces(target, stretch->length); !pieces.empty()) {
+      stretch->owner = target.owner;
+      stretch->result = Result::kInTarget;
+      return pieces;
+    }
+    join_neighbours(stretch);
+    if (!landing_.give_memory(stretch)) return {};
+    stretch->result = Result::kBuffered;
+    return {stretch->bytes};
+  }
+
+  // A chain is evicted from its tail, so the next block may lie before this one.
+  void join_neighbours(Stretch* stretch) {
+    const DiskRef first = wanted_[stretch->first].ref;
+    for (; next_ < wanted_.size(); stretch->end = next_) {
+      const DiskFound& block = wanted_[next_];
+      const uint64_t length = disk_aligned(block.record.length);
+      const bool beside = block.ref.disk == first.disk && block.ref.region == first.region &&
+                          block.ref.life == first.life &&
+                          (block.offset == stretch->offset + stretch->length ||
+                           block.offset + length == stretch->offset);
+      if (!beside || stretch->length + length > kJoinedMax || !prepare_next()) return;
+      stretch->offset = std::min<uint64_t>(stretch->offset, block.offset);
+      stretch->length += length;
+    }
+  }
+
+  void hand_over(const Stretch& stretch) {
+    Regions& disk = disks_.disk(stretch.disk);
+    in_flight_[stretch.disk] -= stretch.length;
+    if (stretch.from_disk) disk.count_read(stretch.length, stretch.error);
+    for (size_t i = stretch.first; i < stretch.end; ++i) {
+      const DiskFound& block = wanted_[i];
+      Result result = stretch.error != 0 ? Result::kLost : stretch.result;
+      // A block that has left meanwhile may have been overwritten.
+      if (stretch.from_disk && !disk.source_of(block.ref).offset) result = Result::kMissed;
+      taken_[i] = true;
+      reader_.take(i, result,
+                   result == Result::kBuffered
+                       ? stretch.bytes.subspan(block.offset - stretch.offset, block.record.length)
+                       : std::span<uint8_t>());
+    }
+  }
+
   Disks& disks_;
-  const std::span<const DiskFound> blocks_;
+  std::span<const DiskFound> wanted_;
+  const TierReader& reader_;
+  Landing landing_;
+  const std::shared_ptr<Arrivals> arrivals_ = std::make_shared<Arrivals>();
+  size_t next_ = 0;  // The blocks before this one are prepared.
+  std::vector<bool> taken_ = std::vector<bool>(wanted_.size());
+  std::vector<uint64_t> in_flight_ = std::vector<uint64_t>(disks_.size());  // bytes, by disk
 };
 
 }  // namespace
 
-void Disks::read(std::span<const DiskFound> wanted, Nanos deadline, const TakeBytes& take,
-                 const std::function<bool()>& stopped, const std::function<size_t()>& prepare) {
-  const Reading reading(*this, wanted);
-  const auto arrivals = std::make_shared<Arrivals>();
-  Landing landing(*common_->memories);
-  std::vector<bool> taken(wanted.size());
-  std::vector<uint64_t> in_flight(size());  // bytes, by disk
-  const auto awaited = [&] {                // Nobody waits for a disk that has gone off.
-    uint64_t bytes = 0;
-    for (const auto& disk : disks_) bytes += disk->on() ? in_flight[disk->number()] : 0;
-    return bytes;
-  };
-  size_t next = 0;
-  const auto start_more = [&] {
-    std::vector<Regions::Requests> out(size());
-    while (next < wanted.size() && awaited() < kReadWindow) {
-      Stretch stretch = stretch_at(wanted, next);
-      const Regions& disk = *disks_[stretch.disk];
-      const Regions::Source source = disk.source_of(wanted[next].ref);
-      next = stretch.end;
-      in_flight[stretch.disk] += stretch.length;
-      if (source.offset && landing.give_memory(&stretch)) {
-        stretch.from_disk = true;
-        out[stretch.disk].push_back({disk.file().descriptor(), false,
-                                     *source.offset + stretch.offset, stretch.bytes,
-                                     [arrivals, stretch](int error) mutable {
-                                       stretch.error = error;
-                                       arrivals->add(std::move(stretch));
-                                     }});
-        continue;
-      }
-      stretch.owner = source.memory;
-      if (source.memory != nullptr)
-        stretch.bytes = source.memory->bytes().subspan(stretch.offset, stretch.length);
-      arrivals->add(std::move(stretch));
-    }
-    for (const auto& disk : disks_) disk->start(std::move(out[disk->number()]));
-  };
-  start_more();
-  if (prepare) wanted = wanted.first(prepare());
-  for (size_t left = wanted.size(); left > 0; start_more()) {
-    for (const Stretch& stretch : arrivals->wait(std::min(deadline, monotonic_now() + kLook))) {
-      Regions& disk = *disks_[stretch.disk];
-      in_flight[stretch.disk] -= stretch.length;
-      if (stretch.from_disk) disk.count_read(stretch.length, stretch.error);
-      const bool came = stretch.error == 0 && !stretch.bytes.empty();
-      for (size_t i = stretch.first; i < std::min(stretch.end, wanted.size()); ++i, --left) {
-        taken[i] = true;
-        const uint64_t at = wanted[i].offset - stretch.offset;
-        take(i, came ? stretch.bytes.subspan(at, wanted[i].record.length) : std::span<uint8_t>(),
-             stretch.error != 0 && disk.on());
-      }
-    }
-    const bool no_more = next >= wanted.size() && awaited() == 0;
-    if (no_more || monotonic_now() >= deadline || (stopped && stopped())) break;
-  }
-  for (size_t i = 0; i < wanted.size(); ++i) {
-    if (!taken[i]) take(i, {}, false);
-  }
+void Disks::read(std::span<const DiskFound> wanted, const TierReader& reader) {
+  DiskRead(*this, *common_->memories, wanted, reader).run();
 }
 
 }  // namespace kvstore

@@ -11,7 +11,7 @@
 
 namespace kvstore {
 
-// A batch and the wall clock's microseconds at one moment. Both are 0 where stamps only count.
+// A batch and the wall clock's microseconds at one moment. If both are 0, last uses are not kept.
 struct StampClock {
   uint64_t batch = 0, wall = 0;
 };

@@ -1,7 +1,6 @@
 #include "disk/regions.h"
 
 #include <algorithm>
-#include <cstring>
 #include <new>
 #include <utility>
 
@@ -14,7 +13,9 @@ constexpr uint32_t kNoRegion = UINT32_MAX;
 constexpr uint32_t kInMemoryMax = 3;  // regions filling, or on their way to the disk
 // Of a region that is written: who reads, and the journal, would stand behind all of it.
 constexpr uint64_t kWritePiece = uint64_t{4} << 20;
-constexpr unsigned kPiecesAtOnce = 2;
+constexpr uint64_t kWrittenAtOnce = 2 * kWritePiece;
+constexpr size_t kRegionsAheadMax = 8;   // that are ready or leaving, however short their gaps are
+constexpr uint64_t kSetAsideShare = 16;  // A region with less room is written at once.
 
 }  // namespace
 
@@ -58,7 +59,10 @@ Regions::Regions(uint32_t number, std::string folder, std::unique_ptr<DiskFile> 
       queue_(std::move(queue)) {
   alive_->regions = this;
   filling_.fill(kNoRegion);
-  for (uint32_t region = 0; region < regions_.size(); ++region) free_.push_back(region);
+  for (uint32_t region = 0; region < regions_.size(); ++region) {
+    ready_.push_back(region);
+    set_room(region, file_->region_bytes());
+  }
 }
 
 Regions::~Regions() {
@@ -77,91 +81,82 @@ std::optional<Regions::Room> Regions::reserve(uint64_t length, uint32_t stream, 
   std::optional<Room> room;
   {
     const std::lock_guard lock(mutex_);
-    const uint32_t& filling = filling_[stream];
-    if (filling != kNoRegion && regions_[filling].taken + bytes > file_->region_bytes())
-      end_region(stream, &out);
-    if (filling == kNoRegion && !(may_begin && begin_region(stream))) {
-      *later = may_begin && (free_.empty() || writes_enough());  // Else memory is short.
-    } else {
-      Region& region = regions_[filling];
-      room = {{region.life, filling, static_cast<uint32_t>(region.places.size()), number_},
-              region.memory->bytes().subspan(region.taken, length),
-              region.memory};
-      region.places.emplace_back().offset = static_cast<uint32_t>(region.taken);
-      region.taken += bytes;
-      ++region.open;
+    smallest_[0] = std::min(smallest_[0], bytes);
+    room = take_room(filling_[kSetAside], length);
+    if (!room) room = take_room(filling_[stream], length);
+    if (!room) set_aside(stream, &out);
+    try {
+      if (!room && may_begin && begin_region(stream, bytes))
+        room = take_room(filling_[stream], length);
+      *later = !room && may_begin;
+    } catch (const std::bad_alloc&) {
+      *later = false;  // Memory is short, and the writes in `out` must start all the same.
     }
   }
   start(std::move(out));
   return room;
 }
 
-// All regions that are filling count as one.
-bool Regions::writes_enough() const {
-  const auto filling = kStreamsMax - static_cast<uint32_t>(std::ranges::count(filling_, kNoRegion));
-  return num_in_memory_ + 1 >= kInMemoryMax + std::max(1U, filling);
-}
-
-void Regions::Region::add(uint32_t position, const BlockRecord& record) {
-  Place& place = places[position];
-  place.tail = static_cast<uint32_t>(tails.size());
-  tails.append(reinterpret_cast<const char*>(record.parts.data()),
-               record.parts.size() * sizeof(uint32_t));
-  tails.append(record.text);
-  place.key = record.key;
-  place.space = record.space;
-  place.used = record.used;
-  place.part_bytes = record.part_bytes;
-  place.version = record.version;
-  place.length = static_cast<uint32_t>(record.length);
-  place.num_parts = static_cast<uint32_t>(record.parts.size());
-  place.text_bytes = static_cast<uint32_t>(record.text.size());
-  place.replicas = record.replicas;
-  place.kept = record.kept;
-  place.live = true;
-  bytes_by_standing[static_cast<size_t>(place.standing)] += place.length;
-  if (num_uses++ == 0) space = record.space;
-  sum_of_uses += record.used >> kDepthBits;
-  ++live;
-}
-
-BlockRecord Regions::Region::record(const Place& place, bool with_parts) const {
-  const size_t parts_bytes = place.num_parts * sizeof(uint32_t);
-  std::vector<uint32_t> parts(with_parts ? place.num_parts : 0);
-  if (!parts.empty()) memcpy(parts.data(), tails.data() + place.tail, parts_bytes);
-  return {.key = place.key,
-          .space = place.space,
-          .version = place.version,
-          .length = place.length,
-          .part_bytes = place.part_bytes,
-          .parts = std::move(parts),
-          .text = tails.substr(place.tail + parts_bytes, place.text_bytes),
-          .used = place.used,
-          .replicas = place.replicas,
-          .kept = place.kept};
-}
-
-bool Regions::begin_region(uint32_t stream) {
-  if (free_.empty() || writes_enough()) return false;
-  const uint32_t number = free_.front();
+std::optional<Regions::Room> Regions::take_room(uint32_t number, uint64_t length) {
+  if (number == kNoRegion) return std::nullopt;
   Region& region = regions_[number];
-  try {
+  const auto position = region.reserve(disk_aligned(length));
+  if (!position) return std::nullopt;
+  return Room{{region.life, number, *position, number_},
+              region.memory->bytes().subspan(region.places[*position].offset, length),
+              region.memory};
+}
+
+// The regions that the streams are filling count as one.
+bool Regions::writes_enough() const {
+  const auto idle = std::ranges::count(std::span(filling_).first(kStreamsMax), kNoRegion);
+  return num_in_memory_ + 1 >=
+         kInMemoryMax + std::max(1U, kStreamsMax - static_cast<uint32_t>(idle));
+}
+
+uint64_t Regions::smallest_block() const {
+  const uint64_t bytes = std::ranges::min(smallest_);
+  return bytes == UINT64_MAX ? kDiskAlign : std::max(bytes, kDiskAlign);
+}
+
+bool Regions::begin_region(uint32_t stream, uint64_t block_bytes) {
+  while (!ready_.empty() && !writes_enough()) {
+    common_->want_work();  // The next region may have to be made ready.
+    const uint32_t number = ready_.front();
+    Region& region = regions_[number];
+    Region::Gaps gaps = region.find_gaps(file_->region_bytes(), false);
+    if (Region::usable_bytes(gaps, std::max(block_bytes, kDiskAlign)) == 0) {
+      waiting_bytes_ = std::max(waiting_bytes_, block_bytes);
+      set_room(number, 0);
+      keep(number, smallest_block());
+      ready_.pop_front();
+      continue;
+    }
+    region.drop_unused_tails();
     region.memory = common_->memories->take(file_->region_bytes());
-  } catch (const std::bad_alloc&) {
-    return false;
+    ready_.pop_front();
+    set_room(number, 0);
+    if (region.life == 0) --num_unused_;
+    region.state = State::kFilling;
+    region.life = ++common_->lives;
+    region.gaps = std::move(gaps);
+    region.next_position = 0;
+    smallest_ = {block_bytes, smallest_[0]};
+    filling_[stream] = number;
+    ++num_in_memory_;
+    return true;
   }
-  free_.pop_front();
-  if (region.life == 0) --num_unused_;
-  region.state = State::kFilling;
-  region.life = ++common_->lives;
-  region.taken = region.sum_of_uses = region.num_uses = 0;
-  region.places.clear();
-  region.bytes_by_standing = {};
-  region.protected_until = 0;
-  filling_[stream] = number;
-  ++num_in_memory_;
-  common_->want_work();  // perhaps the next one must be made free
-  return true;
+  return false;
+}
+
+// A hybrid model has blocks of several sizes. Gaps that are too short for a large block stay open
+// for the small ones, while the stream goes on in another region.
+void Regions::set_aside(uint32_t stream, Requests* out) {
+  if (filling_[stream] == kNoRegion) return;
+  if (filling_[kSetAside] != kNoRegion) end_region(kSetAside, out);
+  const uint64_t room = Region::usable_bytes(regions_[filling_[stream]].gaps, smallest_block());
+  if (room < file_->region_bytes() / kSetAsideShare) return end_region(stream, out);
+  std::swap(filling_[stream], filling_[kSetAside]);
 }
 
 void Regions::end_region(uint32_t stream, Requests* out) {
@@ -175,16 +170,17 @@ void Regions::end_place(uint32_t number, Requests* out) {
   if (region.open == 0 && std::ranges::count(filling_, number) == 0) write_out(number, out);
 }
 
-bool Regions::commit(DiskRef ref, const BlockRecord& record, bool again) {
+bool Regions::commit(DiskRef ref, const BlockRecord& record) {
   Requests out;
   bool added = true;
   {
     const std::lock_guard lock(mutex_);
     try {
       regions_[ref.region].add(ref.position, record);
+      order_.add({ref.region, ref.position});
       ++usage_.blocks;
       usage_.bytes += record.length;
-      if (!again) usage_.admitted_bytes += record.length;
+      usage_.admitted_bytes += record.length;
     } catch (const std::bad_alloc&) {
       added = false;
     }
@@ -206,42 +202,45 @@ void Regions::abort(DiskRef ref) {
 void Regions::write_out(uint32_t number, Requests* out) {
   if (closed_) return;
   Region& region = regions_[number];
-  if (region.live == 0) {
-    --num_in_memory_;
-    free_region(number);
-    return;
-  }
   region.state = State::kWriting;
+  region.gaps.clear();
   region.places.shrink_to_fit();
   region.tails.shrink_to_fit();
-  const auto writing = std::make_shared<Writing>(number);
-  for (unsigned i = 0; i < kPiecesAtOnce; ++i) write_piece(writing, out);
+  if (region.live == 0) region.unwritten.clear();
+  write_pieces(std::make_shared<Writing>(number), out);
 }
 
-void Regions::write_piece(const std::shared_ptr<Writing>& writing, Requests* out) {
-  const Region& region = regions_[writing->region];
-  if (writing->started == region.taken || closed_) return;
-  const uint64_t at = writing->started;
-  const auto piece = region.memory->bytes().subspan(at, std::min(kWritePiece, region.taken - at));
-  writing->started += piece.size();
-  ++writing->in_flight;
-  out->push_back({file_->descriptor(), true, file_->offset_of(writing->region) + at, piece,
-                  [writing, alive = alive_, memory = region.memory](int error) {
-                    const std::lock_guard lock(alive->mutex);
-                    if (alive->regions != nullptr) alive->regions->piece_written(writing, error);
-                  }});
+// After close() the rest stays unwritten, and the region never counts as written.
+void Regions::write_pieces(const std::shared_ptr<Writing>& writing, Requests* out) {
+  Region& region = regions_[writing->region];
+  const auto has_more = [&] {
+    return writing->error == 0 && writing->next_range < region.unwritten.size();
+  };
+  while (has_more() && !closed_ && writing->bytes_in_flight < kWrittenAtOnce) {
+    Region::Range& range = region.unwritten[writing->next_range];
+    const auto bytes = std::min<uint32_t>(kWritePiece, range.bytes);
+    out->push_back({file_->descriptor(), true, file_->offset_of(writing->region) + range.offset,
+                    region.memory->bytes().subspan(range.offset, bytes),
+                    [writing, bytes, alive = alive_, memory = region.memory](int error) {
+                      const std::lock_guard lock(alive->mutex);
+                      if (alive->regions != nullptr)
+                        alive->regions->piece_written(writing, bytes, error);
+                    }});
+    range = {range.bytes - bytes, range.offset + bytes};
+    if (range.bytes == 0) ++writing->next_range;
+    writing->started_bytes += bytes;
+    writing->bytes_in_flight += bytes;
+  }
+  if (writing->bytes_in_flight == 0 && !has_more()) written(*writing);
 }
 
-void Regions::piece_written(const std::shared_ptr<Writing>& writing, int error) {
+void Regions::piece_written(const std::shared_ptr<Writing>& writing, uint64_t bytes, int error) {
   Requests out;
   {
     const std::lock_guard lock(mutex_);
-    --writing->in_flight;
+    writing->bytes_in_flight -= bytes;
     if (error != 0) writing->error = error;
-    if (writing->error == 0) write_piece(writing, &out);
-    // Not after close(), which leaves the rest unwritten.
-    const bool all = writing->error != 0 || writing->started == regions_[writing->region].taken;
-    if (writing->in_flight == 0 && all) written(writing->region, writing->error);
+    write_pieces(writing, &out);
   }
   start(std::move(out));
 }
@@ -267,30 +266,41 @@ void Regions::start(Requests requests) {
   queue_->start(std::move(requests));
 }
 
-void Regions::written(uint32_t number, int error) {
-  Region& region = regions_[number];
-  if (error != 0) {
+void Regions::written(const Writing& writing) {
+  Region& region = regions_[writing.region];
+  region.unwritten = std::vector<Region::Range>();
+  told_.notify_all();
+  common_->want_work();
+  if (writing.error != 0) {
     region.state = State::kLost;
-    told_.notify_all();
-    turn_off("a write failed", error);
-    return;
+    leaving_.push_front(writing.region);
+    set_room(writing.region, writing.started_bytes);
+    return turn_off("a write failed", writing.error);
   }
-  usage_.written_bytes += region.taken;
-  region.state = State::kKept;
+  usage_.written_bytes += writing.started_bytes;
+  region.written_life = region.life;
   region.memory.reset();
   --num_in_memory_;
   ++common_->catch_ups;
-  note_region(number);
-  if (region.live == 0) begin_leaving(number);
-  told_.notify_all();
-  common_->want_work();
+  note_region(writing.region);
+  names_region_ = true;
+  keep(writing.region, smallest_block());
+}
+
+// Only those gaps count towards the region's next reuse that take a block of this size.
+void Regions::keep(uint32_t number, uint64_t block_bytes) {
+  Region& region = regions_[number];
+  if (region.live == 0) return begin_leaving(number);
+  order_.offer(number,
+               Region::usable_bytes(region.find_gaps(file_->region_bytes(), true), block_bytes));
+  region.state = State::kKept;
 }
 
 void Regions::end_filling() {
   Requests out;
   {
     const std::lock_guard lock(mutex_);
-    for (uint32_t stream = 0; stream < kStreamsMax; ++stream) {
+    for (uint32_t stream = 0; stream < filling_.size(); ++stream) {
       if (filling_[stream] != kNoRegion) end_region(stream, &out);
     }
   }
@@ -311,25 +321,13 @@ void Regions::wait_written(Nanos deadline) {
 uint64_t Regions::free_bytes() const {
   if (!on()) return 0;
   const std::lock_guard lock(mutex_);
-  const size_t spare = std::max(free_.size() + num_leaving_, kFreeAhead) - kFreeAhead;
+  const size_t spare = std::max(room_bytes_ / file_->region_bytes(), kFreeAhead) - kFreeAhead;
   return std::max<uint64_t>(spare, num_unused_) * file_->region_bytes();
-}
-
-std::vector<uint64_t> Regions::lives_in_order_of_reuse() const {
-  const std::lock_guard lock(mutex_);
-  std::vector<std::pair<Stamp, uint64_t>> order(regions_.size());
-  for (size_t i = 0; i < order.size(); ++i) {
-    if (regions_[i].live > 0) order[i] = regions_[i].order_of_reuse();
-  }
-  std::ranges::sort(order);
-  std::vector<uint64_t> lives(order.size());
-  std::ranges::transform(order, lives.begin(), &std::pair<Stamp, uint64_t>::second);
-  return lives;
 }
 
 bool Regions::behind() const {
   const std::lock_guard lock(mutex_);
-  return on() && (free_.empty() || writes_enough());
+  return on() && (ready_.empty() || writes_enough());
 }
 
 // ---- find --------------------------------------------------------------------------------------
@@ -351,24 +349,22 @@ std::optional<DiskFound> Regions::find(DiskRef ref, const std::string* space,
                    found->standing};
 }
 
-RecordUse Regions::touch(DiskRef ref, Stamp used, uint8_t replicas, bool hit) {
+RecordUse Regions::touch(DiskRef ref, Stamp used, uint8_t replicas) {
   const std::lock_guard lock(mutex_);
   if (place(ref) == nullptr) return {};
   Place& found = regions_[ref.region].places[ref.position];
   const RecordUse before{found.used, found.length, found.replicas};
-  found.hit = found.hit || hit;
   regions_[ref.region].uses_changed |= used > found.used || replicas > found.replicas;
-  found.used = std::max(found.used, used);
+  if (used > found.used) order_.retain({ref.region, ref.position}, used, found.standing);
   found.replicas = std::max(found.replicas, replicas);
   return before;
 }
 
 void Regions::judge(DiskRef ref, Standing standing) {
   const std::lock_guard lock(mutex_);
-  if (place(ref) == nullptr) return;
-  Region& region = regions_[ref.region];
-  region.judge(region.places[ref.position], standing);
-  if (standing == Standing::kWanted) region.wanted_at = monotonic_now();
+  const Place* const found = place(ref);
+  if (found != nullptr && found->standing != standing)
+    order_.retain({ref.region, ref.position}, found->used, standing);
 }
 
 void Regions::protect(DiskRef ref) {
@@ -377,19 +373,8 @@ void Regions::protect(DiskRef ref) {
   if (place(ref) == nullptr) return;
   Region& region = regions_[ref.region];
   region.protected_until = common_->lives.load() + kGraceRegionsMin + regions_.size() / kGraceShare;
-  Place& used = region.places[ref.position];
-  if (used.standing == Standing::kUnwanted) region.judge(used, Standing::kLoose);
-}
-
-void Regions::Region::judge(Place& place, Standing standing) {
-  bytes_by_standing[static_cast<size_t>(std::exchange(place.standing, standing))] -= place.length;
-  bytes_by_standing[static_cast<size_t>(standing)] += place.length;
-}
-
-uint64_t Regions::Region::bytes_of_worth(const PlanTerms& plan) const {
-  const auto bytes = [&](Standing of) { return bytes_by_standing[static_cast<size_t>(of)]; };
-  return (wanted_at >= plan.wanted_since ? bytes(Standing::kWanted) : 0) +
-         (used() >= plan.horizon ? bytes(Standing::kLoose) : 0);
+  if (const Place& named = region.places[ref.position]; named.standing == Standing::kUnwanted)
+    order_.retain({ref.region, ref.position}, named.used, Standing::kLoose);
 }
 
 void Regions::set_kept(DiskRef ref, bool kept) {
@@ -400,23 +385,12 @@ void Regions::set_kept(DiskRef ref, bool kept) {
   region.places[ref.position].kept = kept;
 }
 
-bool Regions::expiring(DiskRef ref, Stamp used) const {
-  const std::lock_guard lock(mutex_);
-  const Stamp written = regions_[ref.region].used();
-  return written < used && written - std::min(written, next_victim()) < used - written;
-}
-
 Regions::Source Regions::source_of(DiskRef ref) const {
   const std::lock_guard lock(mutex_);
   const Region& region = regions_[ref.region];
-  if (region.life != ref.life || !on()) return {};
-  if (region.memory != nullptr) return {region.memory, std::nullopt};
+  if (place(ref) == nullptr || !on()) return {};
+  if (!region.is_written(*place(ref))) return {region.memory, std::nullopt};
   return {nullptr, file_->offset_of(ref.region)};
-}
-
-void Regions::add_readers(uint32_t region, int count) {
-  const std::lock_guard lock(mutex_);
-  regions_[region].readers += count;
 }
 
 // ---- out ---------------------------------------------------------------------------------------
@@ -424,9 +398,9 @@ void Regions::add_readers(uint32_t region, int count) {
 const Regions::Place* Regions::place(DiskRef ref) const {
   if (ref.region >= regions_.size()) return nullptr;
   const Region& region = regions_[ref.region];
-  if (region.life != ref.life || ref.position >= region.places.size()) return nullptr;
+  if (ref.position >= region.places.size()) return nullptr;
   const Place& place = region.places[ref.position];
-  return place.live ? &place : nullptr;
+  return place.live() && place.life == ref.life ? &place : nullptr;
 }
 
 int64_t Regions::erase(DiskRef ref, bool told) {
@@ -438,73 +412,62 @@ int64_t Regions::erase(DiskRef ref, bool told) {
   --usage_.blocks;
   usage_.bytes -= gone.length;
   const auto length = static_cast<int64_t>(gone.length);
-  region.judge(gone, Standing::kUnwanted);
-  gone.live = false;
-  if (region.state != State::kKept) return length;
-  if (region.live == 0) {
+  order_.erase({ref.region, ref.position});
+  if (region.state == State::kKept && region.live == 0) {
     begin_leaving(ref.region);
-  } else if (!told) {
+  } else if (!told && region.is_written(gone)) {
     note_removal(ref);
   }
   return length;
 }
 
-std::optional<Regions::Leaving> Regions::leaving(const Spaces& first) {
+void Regions::set_room(uint32_t number, uint64_t bytes) {
+  room_bytes_ += bytes - std::exchange(regions_[number].room_bytes, bytes);
+}
+
+bool Regions::has_room_ahead() const {
+  return room_bytes_ > (kFreeAhead - 1) * file_->region_bytes() ||
+         ready_.size() + leaving_.size() >= kRegionsAheadMax;
+}
+
+std::optional<Regions::Leaving> Regions::leaving(const Spaces& over_quota) {
   const std::lock_guard lock(mutex_);
-  uint32_t next = kNoRegion;
-  uint32_t oldest = kNoRegion;
-  // It is rounded, so that age decides among regions that are about as full.
-  constexpr uint64_t kGrades = 16;
   const auto plan = common_->plan_in_force();
-  const uint64_t lives = common_->lives.load();
-  const auto grade = [&, step = file_->region_bytes() / kGrades](const Region& region) {
-    return plan ? (region.bytes_of_worth(*plan) + step - 1) / step : 0;
-  };
-  std::tuple<bool, bool, bool, uint64_t, std::pair<Stamp, uint64_t>> oldest_rank;
-  for (uint32_t number = 0; number < regions_.size() && next == kNoRegion; ++number) {
-    const Region& region = regions_[number];
-    const bool forgotten = region.state == State::kLeaving && region.forgotten_by <= journaled_;
-    if (region.state == State::kLost || forgotten) next = number;
-    if (region.state != State::kKept) continue;
-    const std::tuple rank(region.readers > 0, !first.contains(region.space),
-                          region.protected_until > lives, grade(region), region.order_of_reuse());
-    if (oldest != kNoRegion && oldest_rank < rank) continue;
-    oldest = number;
-    oldest_rank = rank;
+  while (!has_room_ahead()) {
+    const uint64_t block_bytes = std::max(std::exchange(waiting_bytes_, 0), smallest_block());
+    const auto chosen = order_.choose({over_quota, plan, block_bytes, common_->lives.load()});
+    if (!chosen) break;
+    begin_leaving(*chosen);
   }
-  if (next == kNoRegion)
-    next_victim_.store(plan ? plan->horizon : std::get<4>(oldest_rank).first,
-                       std::memory_order_relaxed);
-  if (next == kNoRegion && oldest != kNoRegion && free_.size() + num_leaving_ < kFreeAhead)
-    begin_leaving(oldest);
-  if (next == kNoRegion) return std::nullopt;
-  const Region& region = regions_[next];
-  Leaving leaving{number_, next, {}, {}};
+  next_victim_.store(plan ? plan->horizon : order_.oldest_use(), std::memory_order_relaxed);
+  if (leaving_.empty()) return std::nullopt;
+  Leaving leaving{number_, leaving_.front(), {}};
+  const Region& region = regions_[leaving.region];
+  if (region.forgotten_by > journaled_) return std::nullopt;
   for (uint32_t position = 0; position < region.places.size(); ++position) {
-    const Place& place = region.places[position];
-    if (!place.live) continue;
-    leaving.blocks.push_back({region.life, next, position, number_});
-    const bool is_judged = plan && place.standing != Standing::kLoose;
-    const bool stays = is_judged ? place.standing == Standing::kWanted : place.hit;
-    if (stays && region.state == State::kLeaving) leaving.used.push_back(leaving.blocks.back());
+    if (const Place& place = region.places[position]; region.loses(place))
+      leaving.blocks.push_back({place.life, leaving.region, position, number_});
   }
   return leaving;
 }
 
-void Regions::forget(uint32_t number) {
+bool Regions::is_leaving(DiskRef ref) const {
   const std::lock_guard lock(mutex_);
-  (regions_[number].state == State::kLost ? num_in_memory_ : num_leaving_) -= 1;
-  free_region(number);
+  return place(ref) != nullptr && regions_[ref.region].loses(*place(ref));
 }
 
-void Regions::free_region(uint32_t number) {
+void Regions::make_ready(uint32_t number) {
+  const std::lock_guard lock(mutex_);
+  ready_.push_back(number);
+  leaving_.erase(std::ranges::find(leaving_, number));
   Region& region = regions_[number];
-  region.state = State::kFree;
+  if (std::exchange(region.state, State::kReady) == State::kLost) --num_in_memory_;
   region.memory.reset();
+  order_.withdraw(number);
+  ++common_->catch_ups;
+  if (region.live > 0) return;
   free_with_pages(&region.places);
   free_with_pages(&region.tails);
-  ++common_->catch_ups;
-  free_.push_back(number);
 }
 
 // ---- the rest ----------------------------------------------------------------------------------
@@ -539,18 +502,17 @@ std::string Regions::audit() const {
   for (const Region& region : regions_) {
     uint32_t of_region = 0;
     for (const Place& place : region.places) {
-      if (!place.live) continue;
+      if (!place.live()) continue;
       ++of_region;
       bytes += place.length;
     }
     if (of_region != region.live) return "a region's blocks are miscounted";
-    if (region.state == State::kFree && of_region > 0) return "a free region holds blocks";
     live += of_region;
     in_memory += region.memory == nullptr ? 0 : 1;
   }
   if (in_memory != num_in_memory_) return "regions in memory are miscounted";
   if (live != usage_.blocks || bytes != usage_.bytes) return "blocks on disk are miscounted";
-  return {};
+  return order_.audit();
 }
 
 }  // namespace kvstore

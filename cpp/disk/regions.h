@@ -1,13 +1,14 @@
-// One disk of the SSD tier (disks.h): blocks in regions of a file, which are written in order and reused whole.
+// One disk of the SSD tier (disks.h): blocks in regions of a file. A block never moves. A region is
+// reused around the blocks that stay, which reuse_order.h chooses.
 //
 // Life of a region:
-//   free → filling: blocks are added to it in memory → writing → kept: on the disk
-//        → leaving: the journal forgets it, then its blocks go → free
+//   ready → filling: new blocks for its gaps are gathered in memory → writing → kept: on the disk
+//         → leaving: the journal forgets its victims, then they go → ready
 // Life of a block in it: reserve() → its bytes are copied there → commit() or abort(); then read(),
 //   from memory or disk, until erase().
 //
 // What a restart needs goes to the journal (kvstore/journal.py) as changes of a table of keys and
-// values. Nothing waits for it while regions are free, but who removes.
+// values. Nothing waits for it while regions are ready, but who removes.
 //
 // Threads: any; one mutex, the innermost lock, and never held while the disk works.
 // Owns: the file, the memory of what is not on the disk yet, and one record a block.
@@ -31,7 +32,7 @@
 #include "disk/disk_file.h"
 #include "disk/disk_queue.h"
 #include "disk/journal_keys.h"
-#include "disk/region_table.h"
+#include "disk/reuse_order.h"
 #include "values/types.h"
 
 namespace kvstore {
@@ -39,12 +40,13 @@ namespace kvstore {
 // After so long a transaction counts as hung: nobody waits, and the disk is off until it ends.
 inline constexpr Nanos kJournalTimeout = 8'000 * kMillisecond;
 
-inline constexpr size_t kFreeAhead = 2;      // regions forgotten before they are needed
+inline constexpr size_t kFreeAhead =
+    2;  // Up to so many regions' bytes are freed before they are needed.
 inline constexpr uint32_t kStreamsMax = 16;  // Each fills a region of its own.
 
 // Where a block is, for as long as it is there.
 struct DiskRef {
-  uint64_t life = 0;  // of the region; after it, another block stands there
+  uint64_t life = 0;  // of the region when the block came; it tells the blocks of a position apart
   uint32_t region = UINT32_MAX;
   uint32_t position : 24 = 0;
   uint32_t disk : 8 = 0;
@@ -120,14 +122,13 @@ class Regions {
   // None: the disk is off, or a region would have to begin and may not; with `later`, there will be
   // room when the disk has caught up. REQUIRES: the block fits into a region.
   std::optional<Room> reserve(uint64_t length, uint32_t stream, bool may_begin, bool* later);
-  // `again`: the block was here already. Without memory for its record it aborts, and returns false.
-  bool commit(DiskRef ref, const BlockRecord& record, bool again = false);
+  // Without memory for its record it aborts, and returns false.
+  bool commit(DiskRef ref, const BlockRecord& record);
   void abort(DiskRef ref);
-  uint64_t free_bytes() const;  // that it takes before it loses blocks; 0 while it is off
-  bool behind() const;          // who asks for room is told `later`
-  std::vector<uint64_t> lives_in_order_of_reuse() const;  // 0 for an empty region
-  void end_filling();                                     // those regions are written as they are
-  void wait_written(Nanos deadline);                      // and journaled
+  uint64_t free_bytes() const;        // that it takes before it loses blocks; 0 while it is off
+  bool behind() const;                // who asks for room is told `later`
+  void end_filling();                 // those regions are written as they are
+  void wait_written(Nanos deadline);  // and journaled
 
   // ---- read
   bool on() const { return on_.load(std::memory_order_relaxed); }
@@ -141,20 +142,17 @@ class Regions {
   // A null `space` stands for any. The checksums are most of a record, and a scan needs none.
   std::optional<DiskFound> find(DiskRef ref, const std::string* space,
                                 bool with_parts = true) const;
-  // Raises the record's stamp and replicas. A block with a hit is worth writing again.
-  RecordUse touch(DiskRef ref, Stamp used, uint8_t replicas, bool hit);
+  RecordUse touch(DiskRef ref, Stamp used, uint8_t replicas);  // It raises the record's two values.
   void judge(DiskRef ref, Standing standing);
   void protect(DiskRef ref);  // Its region is reused last, until a few others have been written.
   void set_kept(DiskRef ref, bool kept);  // note_changed_uses() takes it to the journal.
-  // Says whether the block, last used then, has spent more than half of its time here already.
-  bool expiring(DiskRef ref, Stamp used) const;
-  // A block's region if it is in memory; else where that begins in the file; neither: it is gone.
+  // The buffer of a block that is not written yet, or else where its region begins in the file.
+  // With neither, the block is gone.
   struct Source {
     std::shared_ptr<DiskMemory> memory;
     std::optional<uint64_t> offset;
   };
   Source source_of(DiskRef ref) const;
-  void add_readers(uint32_t region, int count);
   using Requests = std::vector<DiskRequest>;
   void start(Requests requests);
   void count_read(uint64_t bytes, int error);
@@ -162,21 +160,17 @@ class Regions {
   // ---- out
   // Returns the block's length, or 0. `told`: the journal knows by other words.
   int64_t erase(DiskRef ref, bool told = false);
-  // The region whose blocks should go, so that the next ones find room; or one that was not
-  // written.
+  // The blocks that should leave a region: its victims, or those that could not be written.
   struct Leaving {
     uint32_t disk = 0;
     uint32_t region = 0;
     std::vector<DiskRef> blocks;
-    std::vector<DiskRef> used;  // of them, worth writing again
   };
-  // Regions are reused by the last use of their blocks, those of the namespaces in `first` first.
-  // Under a plan, the one that loses the least goes before older ones. One that is being read goes
-  // last, since a promotion demotes other blocks, which would push out the ones that it reads.
-  using Spaces = std::set<const std::string*>;
-  std::optional<Leaving> leaving(const Spaces& first);
+  using Spaces = ReuseOrder::Spaces;
+  std::optional<Leaving> leaving(const Spaces& over_quota);
+  bool is_leaving(DiskRef ref) const;  // It is false for a victim that has been used meanwhile.
   Stamp next_victim() const { return next_victim_.load(std::memory_order_relaxed); }
-  void forget(uint32_t region);  // REQUIRES: all its blocks are erased
+  void make_ready(uint32_t region);  // REQUIRES: the blocks that are still leaving are erased.
 
   // ---- the journal
   // Waits for something to journal, until then; after wake() not at all. The regions that the
@@ -219,56 +213,9 @@ class Regions {
   std::string audit() const;
 
  private:
-  enum class State : uint8_t {
-    kFree,
-    kFilling,
-    kWriting,
-    kKept,
-    kLost,  // could not be written; still in memory
-    kLeaving
-  };
-  // A block's record. Its checksums and then its text are in the region's `tails`.
-  struct Place {
-    BlockKey key;
-    const std::string* space = nullptr;
-    Stamp used = 0;
-    uint64_t part_bytes = 0;
-    uint32_t version = 0, length = 0, offset = 0;
-    uint32_t tail = 0, num_parts = 0, text_bytes = 0;
-    uint8_t replicas = 1;
-    bool kept : 1 = false, live : 1 = false, hit : 1 = false;
-    Standing standing = Standing::kLoose;
-  };
-  struct Region {
-    State state = State::kFree;
-    uint64_t life = 0;  // counted up at each beginning
-    uint64_t taken = 0;
-    uint32_t open = 0;  // reserved, and neither committed nor aborted yet
-    uint32_t live = 0;
-    int readers = 0;                     // of any life
-    uint64_t forgotten_by = 0;           // the journal's number; then its blocks go
-    std::shared_ptr<DiskMemory> memory;  // until it is on the disk
-    std::vector<Place> places;
-    // One allocation for all blocks: a new thread's heap grows by a system call for each 4 KiB.
-    std::string tails;
-    const std::string* space = nullptr;      // of its first block, which stands for all
-    uint64_t sum_of_uses = 0, num_uses = 0;  // the batches of its blocks' last uses, as they came
-    std::array<uint64_t, 3> bytes_by_standing{};
-    uint64_t protected_until = 0;  // in lives
-    Nanos wanted_at = 0;           // the latest such verdict
-    bool uses_changed = false;     // since the journal was told
-
-    static size_t tail_bytes(const BlockRecord& record) {
-      return record.parts.size() * sizeof(uint32_t) + record.text.size();
-    }
-    void add(uint32_t position, const BlockRecord& record);  // It may throw bad_alloc.
-    void judge(Place& place, Standing standing);
-    uint64_t bytes_of_worth(const PlanTerms& plan) const;
-    BlockRecord record(const Place& place, bool with_parts) const;
-    RegionTable table(bool with_parts) const;
-    Stamp used() const { return sum_of_uses / std::max<uint64_t>(1, num_uses) << kDepthBits; }
-    std::pair<Stamp, uint64_t> order_of_reuse() const { return {used(), life}; }
-  };
+  using Place = DiskPlace;
+  using Region = DiskRegion;
+  using State = DiskRegion::State;
   // How the journal that a start reads has cut the file.
   struct Cut {
     uint64_t region_bytes = 0;
@@ -289,21 +236,26 @@ class Regions {
   struct Writing {
     explicit Writing(uint32_t number) : region(number) {}
     uint32_t region;
-    uint64_t started = 0;  // bytes
-    unsigned in_flight = 0;
+    size_t next_range = 0;  // of the region's unwritten ones
+    uint64_t started_bytes = 0, bytes_in_flight = 0;
     int error = 0;
   };
 
   // REQUIRES (all with `out`, and place()): mutex_ held. What is put there is started without it.
   bool writes_enough() const;  // A further region would take too much memory.
-  bool begin_region(uint32_t stream);
+  std::optional<Room> take_room(uint32_t number, uint64_t length);
+  uint64_t smallest_block() const;  // that has come lately, in bytes on the disk
+  bool begin_region(uint32_t stream, uint64_t block_bytes);
+  void set_aside(uint32_t stream, Requests* out);
   void end_region(uint32_t stream, Requests* out);
   void end_place(uint32_t number, Requests* out);
   void write_out(uint32_t number, Requests* out);
-  void write_piece(const std::shared_ptr<Writing>& writing, Requests* out);
-  void written(uint32_t number, int error);  // all of it
+  void write_pieces(const std::shared_ptr<Writing>& writing, Requests* out);
+  void written(const Writing& writing);  // all of it
+  void keep(uint32_t number, uint64_t block_bytes);
+  void set_room(uint32_t number, uint64_t bytes);
+  bool has_room_ahead() const;
   const Place* place(DiskRef ref) const;
-  void free_region(uint32_t number);
   void turn_off(const std::string& why, int error = 0);
   void turn_on();
   // regions_journal.cc; these too.
@@ -316,7 +268,7 @@ class Regions {
   void count_from(uint64_t number);  // the next batch gets a higher one
   void note_change(std::string key, std::optional<std::string> value, bool going);
 
-  void piece_written(const std::shared_ptr<Writing>& writing, int error);
+  void piece_written(const std::shared_ptr<Writing>& writing, uint64_t bytes, int error);
   void probed(int error);
   Nanos silent_since() const;  // kNever: the disk owes no answer
   void restore_region(uint32_t number, const RegionTable& table);
@@ -334,10 +286,17 @@ class Regions {
   mutable std::mutex mutex_;
   // Guarded by mutex_.
   std::vector<Region> regions_;
-  std::deque<uint32_t> free_;
-  std::array<uint32_t, kStreamsMax> filling_;  // by stream
+  ReuseOrder order_{regions_, file_->region_bytes()};
+  std::deque<uint32_t> ready_;
+  std::deque<uint32_t> leaving_;  // The lost regions come first, then the leaving ones in order.
+  uint64_t room_bytes_ = 0;       // of the regions in these two lists
+  // Each stream has a region. The last one has gaps that were too short for its stream's next block.
+  static constexpr uint32_t kSetAside = kStreamsMax;
+  std::array<uint32_t, kStreamsMax + 1> filling_;
+  // These are the sizes of the smallest block since the last region began, and during the one before.
+  std::array<uint64_t, 2> smallest_{UINT64_MAX, UINT64_MAX};
+  uint64_t waiting_bytes_ = 0;  // A block of this size has found no gap.
   uint32_t num_in_memory_ = 0;
-  uint32_t num_leaving_ = 0;
   uint32_t num_unused_ = 0;  // never held anything
   std::vector<JournalChange> changes_;
   std::vector<std::string> words_;

@@ -46,21 +46,14 @@ void cut_anew(uint64_t begin, RegionTable table, uint64_t to_bytes,
 
 }  // namespace
 
-RegionTable Regions::Region::table(bool with_parts) const {
-  RegionTable table;
-  table.life = life;
-  for (uint32_t position = 0; position < places.size(); ++position) {
-    const Place& place = places[position];
-    if (place.live) table.lines.push_back({position, place.offset, record(place, with_parts)});
-  }
-  return table;
-}
-
+// The new table lacks the removed blocks, so their lines go, and their positions may be used again.
 void Regions::note_region(uint32_t number) {
   const RegionTable table = regions_[number].table(true);
+  regions_[number].has_spared = false;
+  if (table.lines.empty()) return note_absence(number);
   note_change(journal_key('r', number), table.encode(), false);
+  note_change(journal_key('x', number), std::nullopt, false);
   note_uses(number, table);
-  names_region_ = true;
 }
 
 void Regions::note_uses(uint32_t number, const RegionTable& table) {
@@ -72,12 +65,14 @@ void Regions::note_changed_uses() {
   for (uint32_t number = 0; number < file_->num_regions(); ++number) {
     const std::lock_guard lock(mutex_);
     const Region& region = regions_[number];
-    if (region.state == State::kKept && region.uses_changed) note_uses(number, region.table(false));
+    if (region.has_spared) note_region(number);
+    if (region.live > 0 && region.uses_changed) note_uses(number, region.table(false));
   }
 }
 
 void Regions::note_removal(DiskRef ref) {
-  note_change(removal_key(ref.region, ref.position), journal_text(regions_[ref.region].life), true);
+  note_change(removal_key(ref.region, ref.position),
+              journal_text(regions_[ref.region].written_life), true);
 }
 
 void Regions::note_absence(uint32_t number) {
@@ -87,10 +82,19 @@ void Regions::note_absence(uint32_t number) {
 
 // The journal goes first: what has left must not come back with a restart.
 void Regions::begin_leaving(uint32_t number) {
-  note_absence(number);
-  regions_[number].state = State::kLeaving;
-  regions_[number].forgotten_by = going_;
-  ++num_leaving_;
+  Region& region = regions_[number];
+  const uint64_t room =
+      Region::usable_bytes(region.find_gaps(file_->region_bytes(), true), kDiskAlign);
+  for (Place& place : region.places) {
+    if (place.fate == Place::Fate::kVictim) place.fate = Place::Fate::kLeaving;
+  }
+  note_region(number);
+  if (!changes_.empty()) going_ = taken_ + 1;
+  leaving_.push_back(number);
+  order_.withdraw(number);
+  set_room(number, room);
+  region.state = State::kLeaving;
+  region.forgotten_by = going_;
   common_->want_work();
 }
 
@@ -247,14 +251,14 @@ void Regions::restore(const RegionLines& lines, const Space& space, const Know& 
 // The region is built without the lock, so that several threads can restore one disk.
 void Regions::restore_region(uint32_t number, const RegionTable& table) {
   Region region;
-  region.state = State::kKept;
-  region.life = table.life;
+  region.life = region.written_life = table.life;
   size_t num_places = 0, tail_bytes = 0;
-  uint64_t bytes = 0;
+  uint64_t bytes = 0, smallest = file_->region_bytes();
   for (const RegionTable::Line& line : table.lines) {
     num_places = std::max<size_t>(num_places, line.position + 1);
     tail_bytes += Region::tail_bytes(line.record);
     bytes += line.record.length;
+    smallest = std::min(smallest, std::max(kDiskAlign, disk_aligned(line.record.length)));
   }
   region.places.resize(num_places);
   region.tails.reserve(tail_bytes);
@@ -266,17 +270,19 @@ void Regions::restore_region(uint32_t number, const RegionTable& table) {
   while (lives < table.life && !common_->lives.compare_exchange_weak(lives, table.life)) {
   }
   const std::lock_guard lock(mutex_);
+  set_room(number, 0);
   regions_[number] = std::move(region);
+  for (const RegionTable::Line& line : table.lines) order_.add({number, line.position});
   --num_unused_;
   usage_.blocks += table.lines.size();
   usage_.bytes += bytes;
   if (restored_cut_.differs) note_region(number);
-  if (table.lines.empty()) begin_leaving(number);
+  keep(number, smallest);
 }
 
 void Regions::end_restore() {
   const std::lock_guard lock(mutex_);
-  std::erase_if(free_, [&](uint32_t number) { return regions_[number].state != State::kFree; });
+  std::erase_if(ready_, [&](uint32_t number) { return regions_[number].state != State::kReady; });
 }
 
 }  // namespace kvstore

@@ -149,9 +149,9 @@ PlanTerms PlannedOrder::renew(const wire::EvictionPlan& plan, Nanos now) {
   const auto before = [&](Nanos age) { return BatchClock::at(now, age) << kDepthBits; };
   const Nanos oldest = later(timing.relay_delay, plan.oldest);
   const PlanTerms terms{plan.in_force ? now + timing.plan_life : 0, before(plan.horizon),
-                        now - std::min(now, oldest)};
+                        before(oldest)};
   overdue_before_[kLoose].store(terms.horizon, std::memory_order_relaxed);
-  overdue_before_[kJudged].store(before(oldest), std::memory_order_relaxed);
+  overdue_before_[kJudged].store(terms.wanted_since, std::memory_order_relaxed);
   until_.store(plan.in_force ? BatchClock::at(terms.until) : 0, std::memory_order_relaxed);
   gain_ppm_.store(plan.gain_ppm, std::memory_order_relaxed);
   return terms;

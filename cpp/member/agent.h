@@ -51,7 +51,7 @@ class Agent {
   Nanos do_chores(Nanos now) {
     const Nanos next = restoration.advance(now);
     orders.list_blocks(now);
-    return orders.promote_expiring(now) ? now : next;
+    return next;
   }
   // Says why the node should not count as ready yet, or nothing.
   const char* why_unready() {

@@ -42,8 +42,7 @@ void Orders::follow(std::optional<size_t> leader, uint64_t term) {
 
 bool Orders::on_reply(size_t master, const Address& address, wire::Reported reported,
                       uint16_t version, uint32_t drain, Nanos now) {
-  const Replicas::Expiring expiring =
-      node_.blocks().replicas.refresh(std::exchange(reported.copies.used, {}), now);
+  node_.blocks().replicas.refresh(std::exchange(reported.copies.used, {}), now);
   std::vector<wire::Order> orders = std::exchange(reported.copies.orders, {});
   for (wire::Order& order : orders) {
     if (const auto source = dial_address(order.source, order.route, address))
@@ -81,9 +80,7 @@ bool Orders::on_reply(size_t master, const Address& address, wire::Reported repo
                   [](const auto& order) { return order.reason != wire::CopyReason::kRequest; });
     for (wire::Order& order : orders) order.id = 0;
   }
-  if (expiring_.size() < wire::kUsesMax)
-    expiring_.insert(expiring_.end(), expiring.begin(), expiring.end());
-  const bool has_work = !orders.empty() || !expiring.empty() || plan_.survey != survey_.number();
+  const bool has_work = !orders.empty() || plan_.survey != survey_.number();
   pulls_.add(std::move(orders));
   return has_work;
 }
@@ -120,22 +117,6 @@ void Orders::list_blocks(Nanos now) {
   lock.lock();
   if (leader == num_leaders_ && number == plan_.survey) std::swap(survey_, survey);
   node_.report_rounds().wake();
-}
-
-bool Orders::promote_expiring(Nanos now) {
-  constexpr size_t kAtOnce = 64;
-  std::unique_lock lock(mutex_);
-  if (expiring_.empty()) return false;
-  const Namespace& space = *expiring_.front().first;
-  std::vector<BlockKey> keys;
-  for (; !expiring_.empty() && expiring_.front().first == &space && keys.size() < kAtOnce;
-       expiring_.pop_front())
-    keys.push_back(expiring_.front().second);
-  lock.unlock();
-  const RoomChange change(node_);
-  node_.promoter().promote(keys, space, false, {now + timing.pull_ssd});
-  node_.room_freed();
-  return true;
 }
 
 bool Orders::follows(size_t master) const {

@@ -34,8 +34,6 @@ class Orders {
   uint64_t short_blocks() const;       // of this node, as the leader has counted them
 
   void list_blocks(Nanos now);  // if a survey waits for that; it takes long for a large node
-  // Promotes some of the replicas that are in use and would leave the SSD. Returns whether there were any.
-  bool promote_expiring(Nanos now);
 
   // Returns the progress of a stop's drain, and whether to go on waiting: a leader answers, or may
   // yet be elected.
@@ -60,7 +58,6 @@ class Orders {
   wire::CopyPlan plan_;        // the last one, without its orders
   uint64_t short_blocks_ = 0;  // The last leader's count stands while nobody leads.
   Survey survey_;
-  std::deque<Replicas::Expiring::value_type> expiring_;
 };
 
 }  // namespace kvstore

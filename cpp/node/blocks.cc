@@ -63,7 +63,10 @@ Blocks::Blocks(Segment& segment, Pool& pool, Tier* tier, const NodeOptions& opti
       evictor(segment, pool, stripes, namespaces, clock, order, planned, quotas, victims,
               tier_index, table, options.reserve_blocks),
       replicas(stripes, namespaces, clock, quotas, tier_index, tombstones, table, evictor),
-      scrubber(segment, stripes, table) {}
+      scrubber(segment, stripes, table) {
+  // The blocks that a tier restores get stamps before this one, also where batches only count.
+  if (tier != nullptr) clock.skip_to(BatchClock::at(now));
+}
 
 Status Blocks::reserve(const BlockKey& key, const Namespace& space, uint32_t version,
                        uint64_t length, Stamp stamp, const EvictionLimits& limits,

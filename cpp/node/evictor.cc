@@ -44,6 +44,13 @@ std::optional<Pool::Taken> Evictor::take_slot(uint64_t length, const EvictionLim
 
 std::optional<Pool::Taken> Evictor::take_slot(Tenant* tenant, uint64_t length,
                                               const EvictionLimits& limits) {
+  auto taken = take_within_quota(tenant, length, limits);
+  if (taken || !tier_index_.status().online) return taken;
+  return take_within_quota(tenant, length, {.only_demotes = true});
+}
+
+std::optional<Pool::Taken> Evictor::take_within_quota(Tenant* tenant, uint64_t length,
+                                                      const EvictionLimits& limits) {
   if (tenant == nullptr || !tenant->dram.has_quota()) return take_slot(length, limits);
   // A slot beyond the reserves is free space, also on a node that evicts.
   const uint64_t reserve = reserve_for(shape_of(length));
@@ -63,7 +70,7 @@ std::optional<Pool::Taken> Evictor::take_slot(Tenant* tenant, uint64_t length,
       if (compacted == Compacted::kStuck) return take_slot(length, limits);
       if (compacted == Compacted::kFrameFreed) continue;
     }
-    const auto bytes = evict_one({limits.stamp, tenant}, limits.unwritten);
+    const auto bytes = evict_one({limits.stamp, tenant}, limits);
     if (!bytes) return std::nullopt;
     freed += *bytes;
   }
@@ -85,11 +92,13 @@ bool Evictor::evict_for(const Shape& shape, const EvictionLimits& limits) {
       other_oldest != kNoStamp &&
       (own_oldest == kNoStamp || age(other_oldest) > kStealAgeRatio * age(own_oldest));
   // A frame is taken only if every block in it is older than our own oldest.
-  if (steal && evict_other_frame(own, {std::min(limits.stamp, own_oldest), limits.unwritten}))
+  if (steal && evict_other_frame(own, {std::min(limits.stamp, own_oldest), limits.unwritten,
+                                       limits.only_demotes}))
     return true;
-  if (evict_one({limits.stamp, nullptr, own}, limits.unwritten)) return true;
+  if (evict_one({limits.stamp, nullptr, own}, limits)) return true;
   // No younger block is evicted in place of one that waits for the tier.
   if (!limits.unwritten && tier_index_.behind()) return false;
+  if (limits.only_demotes && own_oldest != kNoStamp) return false;  // The tier has refused it.
   if (other_oldest != kNoStamp && evict_other_frame(own, limits)) return true;
   // The oldest blocks share their frames with busy ones, so any frame that can be emptied will do.
   for (uint32_t frame = 0; frame < pool_.num_frames(); ++frame) {
@@ -124,7 +133,7 @@ bool Evictor::evict_over_quota(const Shape& shape, const EvictionLimits& limits,
   const Compacted compacted = compact_for(shape);
   if (compacted != Compacted::kTooFewHoles) return compacted == Compacted::kFrameFreed;
   return std::ranges::any_of(quotas_.over_quota(), [&](Tenant* tenant) {
-    return evict_one({limits.stamp, tenant, {}, spares_wanted}, limits.unwritten).has_value();
+    return evict_one({limits.stamp, tenant, {}, spares_wanted}, limits).has_value();
   });
 }
 
@@ -133,13 +142,14 @@ bool Evictor::evict_by_plan(const Shape& shape, const EvictionLimits& limits) {
   if (!planned_.decides()) return false;
   const Compacted compacted = compact_for(shape);
   if (compacted != Compacted::kTooFewHoles) return compacted == Compacted::kFrameFreed;
-  return evict_one({limits.stamp}, limits.unwritten).has_value();
+  return evict_one({limits.stamp}, limits).has_value();
 }
 
-std::optional<uint64_t> Evictor::evict_one(const Victims::Query& query, bool unwritten) {
+std::optional<uint64_t> Evictor::evict_one(const Victims::Query& query,
+                                           const EvictionLimits& limits) {
   while (auto victim = victims_.next(query)) {
     const uint64_t length = victim->stripe->header(victim->id).length;
-    const Outcome outcome = evict(victim->stripe, victim->id, {query.limit, unwritten});
+    const Outcome outcome = evict(victim->stripe, victim->id, limits);
     if (outcome == Outcome::kGone) return length;
     if (outcome != Outcome::kUsedMeanwhile) break;
   }
@@ -156,7 +166,7 @@ bool Evictor::evict_other_frame(SizeClass own, const EvictionLimits& limits) {
     if (!found) break;
     const auto [oldest, best] = *found;
     // The limit spares a younger block that begins in another frame and has a part in this one.
-    if (evict_frame(best, {oldest + 1, limits.unwritten})) return true;
+    if (evict_frame(best, {oldest + 1, limits.unwritten, limits.only_demotes})) return true;
     passed.push_back(best);
   }
   return std::ranges::any_of(passed, [&](uint32_t frame) { return evict_frame(frame, limits); });
@@ -219,46 +229,38 @@ bool Evictor::evict_frame(uint32_t frame, const EvictionLimits& limits) {
   return !occupants.empty();
 }
 
-// Under a plan a full tier gets no unwanted block, and a wanted block's copy does not expire.
+// Under a plan a full tier gets no unwanted block.
 Evictor::Outcome Evictor::evict(LockedStripe& stripe, uint32_t id, const EvictionLimits& limits) {
   const Tier* const tier = tier_index_.tier();
-  const Standing standing = tier != nullptr && planned_.in_force(clock_.current())
-                                ? planned_.standing(stripe, id)
-                                : Standing::kLoose;
-  const Entry& entry = stripe->entry(id);
-  const bool needs_no_write =
-      standing == Standing::kUnwanted
-          ? tier->free_bytes() == 0
-          : standing == Standing::kWanted &&
-                tier_index_.find(stripe,
-                                 stripes_.name(entry.key, namespaces_.at(entry.name_space())));
-  const Outcome outcome = needs_no_write ? Outcome::kMayDrop : demote(stripe, id, limits, 0);
-  if (outcome != Outcome::kMayDrop) return outcome;
+  const bool is_given_up = tier != nullptr && planned_.in_force(clock_.current()) &&
+                           planned_.standing(stripe, id) == Standing::kUnwanted &&
+                           tier->free_bytes() == 0;
+  const Outcome outcome = is_given_up ? Outcome::kMayDrop : demote(stripe, id, limits);
+  if (outcome == Outcome::kRefused ? limits.only_demotes : outcome != Outcome::kMayDrop)
+    return outcome;
   table_.drop(stripe, id, BlockTable::Reason::kEvicted);
   return Outcome::kGone;
 }
 
-bool Evictor::write_back(EntryRef ref, uint64_t at_risk) {
+bool Evictor::write_back(EntryRef ref) {
   auto [stripe, id] = stripes_.lock_entry(ref);
-  return !stripe->entry(id).live() || demote(stripe, id, {}, at_risk) != Outcome::kTierBehind;
+  return !stripe->entry(id).live() || demote(stripe, id, {}) != Outcome::kTierBehind;
 }
 
-Evictor::Outcome Evictor::demote(LockedStripe& stripe, uint32_t id, const EvictionLimits& limits,
-                                 uint64_t at_risk) {
+Evictor::Outcome Evictor::demote(LockedStripe& stripe, uint32_t id, const EvictionLimits& limits) {
   Tier* const tier = tier_index_.tier();
   if (tier == nullptr) return Outcome::kMayDrop;
   const Entry& entry = stripe->entry(id);
   const BlockName name = stripes_.name(entry.key, namespaces_.at(entry.name_space()));
-  const auto copy = tier_index_.find(stripe, name);
-  if (copy ? copy->generation > at_risk && !tier->expiring(*copy, order_.stamp_of(stripe, id))
-           : !tier->admits(name.fingerprint(), entry.has(Entry::kUsedAgain | Entry::kKept)))
-    return Outcome::kMayDrop;
+  if (tier_index_.find(stripe, name)) return Outcome::kMayDrop;
+  if (!tier->admits(name.fingerprint(), entry.has(Entry::kUsedAgain | Entry::kKept)))
+    return Outcome::kRefused;
   // These two may throw bad_alloc, so they come before anything is reserved.
   BlockRecord record = table_.record(stripe, id, name.space);
   const Extents extents = pool_.extents(entry.slot, record.length);
   const Tier::Room room = tier->reserve(record.length, name.space, !limits.unwritten);
   if (room.later && !limits.unwritten) return Outcome::kTierBehind;
-  if (room.memory.empty()) return Outcome::kMayDrop;
+  if (room.memory.empty()) return Outcome::kRefused;
   table_.lease(stripe, id);
   stripe.without_lock([&] {
     uint8_t* to = room.memory.data();
@@ -267,7 +269,7 @@ Evictor::Outcome Evictor::demote(LockedStripe& stripe, uint32_t id, const Evicti
   });
   const bool removed = !entry.live() || entry.version != name.space.version.load();
   if (removed) tier->abort(room.ref);
-  if (!removed) tier_index_.commit(stripe, name, room.ref, std::move(record), copy.has_value());
+  if (!removed) tier_index_.commit(stripe, name, room.ref, std::move(record));
   table_.release(stripe, id);
   if (removed) return Outcome::kGone;
   const bool used = entry.busy() || order_.stamp_of(stripe, id) >= limits.stamp;
@@ -303,7 +305,7 @@ bool Evictor::refill_reserves() {
       if (evict_by_plan(shape, {})) continue;
       if (can_wait && planned_.decides()) break;
       found = evict_other_frame(shape.size_class, {order_.first_of(shape.size_class).stamp}) ||
-              evict_one({kNoStamp, nullptr, shape.size_class}, false);
+              evict_one({kNoStamp, nullptr, shape.size_class}, {});
     }
     all &= found;  // A size whose blocks are all busy does not starve the others.
   }

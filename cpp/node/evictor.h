@@ -10,8 +10,9 @@ namespace kvstore {
 
 // What eviction may do for a put.
 struct EvictionLimits {
-  Stamp stamp = kNoStamp;  // No block that was used since then is evicted.
-  bool unwritten = false;  // If the tier is behind, blocks are evicted without a demotion.
+  Stamp stamp = kNoStamp;     // No block that was used since then is evicted.
+  bool unwritten = false;     // If the tier is behind, blocks are evicted without a demotion.
+  bool only_demotes = false;  // No block is evicted unless the tier has it or takes it.
 };
 
 class Evictor {
@@ -21,6 +22,7 @@ class Evictor {
           Victims& victims, TierIndex& tier_index, BlockTable& table, uint64_t reserve_blocks);
 
   // Takes a slot, and evicts for it within the limits. The second one applies a tenant's quota.
+  // It also demotes blocks beyond the limits' stamp, so that a chain can outgrow the DRAM.
   std::optional<Pool::Taken> take_slot(uint64_t length, const EvictionLimits& limits);
   std::optional<Pool::Taken> take_slot(Tenant* tenant, uint64_t length,
                                        const EvictionLimits& limits);
@@ -32,27 +34,29 @@ class Evictor {
   // While memory is still being populated nothing is evicted, since more room is coming.
   void set_growing(bool growing) { growing_.store(growing); }
   bool growing() const { return growing_.load(); }
-  // Writes a block to the tier and keeps it in DRAM. A copy that is there counts only if its
-  // generation is above `at_risk`. Returns false if the tier is behind.
-  bool write_back(EntryRef ref, uint64_t at_risk);
+  // Writes a block to the tier and keeps it in DRAM. Returns false if the tier is behind.
+  bool write_back(EntryRef ref);
 
  private:
-  enum class Outcome : uint8_t { kGone, kUsedMeanwhile, kTierBehind, kMayDrop };
+  enum class Outcome : uint8_t { kGone, kUsedMeanwhile, kTierBehind, kRefused, kMayDrop };
   using AgedFrame = std::pair<Stamp, uint32_t>;  // by its youngest block
+  std::optional<Pool::Taken> take_within_quota(Tenant* tenant, uint64_t length,
+                                               const EvictionLimits& limits);
   bool evict_for(const Shape& shape, const EvictionLimits& limits);
   enum class Compacted : uint8_t { kFrameFreed, kTooFewHoles, kStuck };
   Compacted compact_for(const Shape& shape);
   bool evict_over_quota(const Shape& shape, const EvictionLimits& limits,
                         bool spares_wanted = false);
   bool evict_by_plan(const Shape& shape, const EvictionLimits& limits);
-  std::optional<uint64_t> evict_one(const Victims::Query& query, bool unwritten);  // its bytes
+  std::optional<uint64_t> evict_one(const Victims::Query& query,
+                                    const EvictionLimits& limits);  // its bytes
   bool evict_other_frame(SizeClass own, const EvictionLimits& limits);
   std::optional<AgedFrame> oldest_frame(SizeClass own, Stamp limit,
                                         std::span<const uint32_t> passed);
   bool evict_frame(uint32_t frame, const EvictionLimits& limits);
   // These two release the lock while they copy.
   Outcome evict(LockedStripe& stripe, uint32_t id, const EvictionLimits& limits);
-  Outcome demote(LockedStripe& stripe, uint32_t id, const EvictionLimits& limits, uint64_t at_risk);
+  Outcome demote(LockedStripe& stripe, uint32_t id, const EvictionLimits& limits);
   uint64_t reserve_for(const Shape& shape) const;
   uint64_t unreserved_bytes() const;
 

@@ -118,6 +118,7 @@ void Node::stop() {
     const std::lock_guard lock(mutex_);
     stopping_ = true;
   }
+  prefetcher_.stop();
   demand_.curve.stop();
   evict_.notify_all();
   room_.notify_all();
@@ -127,6 +128,12 @@ void Node::stop() {
   for (std::thread* thread : {&populator_, &evictor_, &scrubber_, &heir_}) {
     if (thread->joinable()) thread->join();
   }
+}
+
+void Node::prefetch(KeySpan keys, const Namespace& space, const CallLimits& limits) {
+  const RoomChange change(*this);
+  promoter_.promote(keys, space, false, limits);
+  room_freed();
 }
 
 void Node::clear_namespace(const std::string& digest, uint32_t version) {
@@ -482,7 +489,7 @@ std::string Node::audit() {
     if (look > 0) std::this_thread::sleep_for(std::chrono::milliseconds(look));
     auto [granted, leased] = inheritance_.grants_and_leases();
     for (const auto& session : sessions()) leased += session->num_leased();
-    problem = blocks_.audit(granted + num_granted(), leased);
+    problem = blocks_.audit(granted + num_granted() + late_slots_.count(), leased);
     if (problem.empty()) return planner_.audit();
   }
   return problem;

@@ -2,7 +2,7 @@
 // decided, is decided in pool, blocks and session.
 //
 // Threads: any. Its own: one populates the memory, one evicts in the background, one scrubs and
-//   ends what has expired or was cleared, one frees the slots of a kept pool's clients, one works out the curve of hit ratios, and the copier's help with copies.
+//   ends what has expired or was cleared, one frees the slots of a kept pool's clients, one prefetches, one works out the curve of hit ratios, and the copier's help with copies.
 // Owns: everything below it. It outlives its stores; a view keeps it alive.
 #pragma once
 
@@ -12,7 +12,7 @@
 #include "node/inheritance.h"
 #include "node/node_holdings.h"
 #include "node/own_planner.h"
-#include "node/promoter.h"
+#include "node/prefetcher.h"
 #include "node/replication.h"
 #include "node/session.h"
 #include "node/ssd_tier.h"
@@ -47,6 +47,7 @@ class Node {
   // Returns whether a restart cannot undo the removals so far. Their caller has so much `patience`.
   bool make_removals_last(Nanos patience);
   Promoter& promoter() { return promoter_; }
+  Prefetcher& prefetcher() { return prefetcher_; }
   Segment& segment() { return *segment_; }
   Pool& pool() { return pool_; }
   PoolPin& pin() { return pin_; }  // for a GPU of this process
@@ -112,6 +113,7 @@ class Node {
            blocks_.tier_index.status().catch_ups;
   }
   void stop();
+  void prefetch(KeySpan keys, const Namespace& space, const CallLimits& limits);
   void populate(uint32_t kept_frames, Copier& helpers);
   void free_holds_in_background();
   bool wait_for_need();
@@ -127,7 +129,7 @@ class Node {
   const Nanos ssd_wait_;
   const std::vector<std::string> dead_disks_;
   StaleMark stale_mark_;
-  std::unique_ptr<Segment> segment_;
+  std::shared_ptr<Segment> segment_;
   std::unique_ptr<Tier> tier_;
   Pool pool_;
   PoolPin pin_;  // It ends before the pool and the segment.
@@ -135,7 +137,9 @@ class Node {
   OwnPlanner planner_{blocks_, segment_->bytes()};
   NodeHoldings holdings_;
   Demand demand_{holdings_, blocks_.departures, false};
-  Promoter promoter_{*segment_, blocks_};
+  LateSlots late_slots_{segment_, pool_};
+  Promoter promoter_{*segment_, blocks_, late_slots_};
+  Prefetcher prefetcher_{blocks_, segment_->bytes(), std::bind_front(&Node::prefetch, this)};
   SessionLimits limits_;
   Copier copier_;
   Loans loans_;

@@ -9,6 +9,7 @@ namespace kvstore {
 namespace {
 
 constexpr std::chrono::milliseconds kLookAtHolds{200};
+constexpr Nanos kLateReadsWait = 2'000 * kMillisecond;
 
 }  // namespace
 
@@ -60,6 +61,10 @@ void Node::begin_keeping_pool() {
 
 Descriptor Node::write_manifest(std::string* error) {
   stop();
+  if (!late_slots_.wait_for_none(monotonic_now() + kLateReadsWait)) {
+    *error = "a disk that hangs may still read into the pool";
+    return {};
+  }
   const Nanos now = monotonic_now();
   return inheritance_.write_manifest({.dram_bytes = dram_bytes_,
                                       .pool_id = pool_id_,

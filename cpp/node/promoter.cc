@@ -2,6 +2,7 @@
 
 #include <thread>
 
+#include "disk/disk_queue.h"
 #include "values/crc32c.h"
 
 namespace kvstore {
@@ -10,19 +11,22 @@ namespace {
 constexpr std::chrono::milliseconds kRoomPause{1};
 constexpr std::chrono::milliseconds kClaimPause{20};
 
-// Copies a block into its slot; false if its bytes are not those that were put. One copy for
-// all parts takes a sixth less CPU time from disk to slot than one for each part of 4 KiB.
+// Copies a block into its slot, where it is already if `bytes` is empty. Returns false if it differs
+// from what was put. One pass for all parts takes a sixth less CPU time than one for each of 4 KiB.
 bool fill_slot(uint8_t* segment, const Pool::Taken& slot, const BlockRecord& record,
                std::span<const uint8_t> bytes) {
   if (record.parts.size() != (record.length + record.part_bytes - 1) / record.part_bytes)
     return false;
   uint32_t checksum = 0;
-  const uint8_t* from = bytes.data();
-  for_each_piece(segment, slot.extents, 0, record.length, record.length,
-                 [&](uint64_t, std::span<uint8_t> piece, bool) {
-                   checksum = copy_crc32c(checksum, piece.data(), from, piece.size());
-                   from += piece.size();
-                 });
+  const auto fill = [&](uint64_t, std::span<uint8_t> piece, bool) {
+    if (bytes.empty()) {
+      checksum = crc32c(checksum, piece.data(), piece.size());
+    } else {
+      checksum = copy_crc32c(checksum, piece.data(), bytes.data(), piece.size());
+      bytes = bytes.subspan(piece.size());
+    }
+  };
+  for_each_piece(segment, slot.extents, 0, record.length, record.length, fill);
   return checksum == crc32c_of_parts(record.parts, record.part_bytes, record.length);
 }
 
@@ -34,19 +38,18 @@ struct Promoter::Promotion {
   BlockName name;
   TierBlock block;
   Stamp stamp = 0;
-  Pool::Taken slot;
-  bool done = false;
+  Pool::Taken slot{};                       // It is granted from the read's start until the commit.
+  std::shared_ptr<LateSlots::Hold> hold{};  // It is set if the tier may read into the slot.
+  bool claimed = false;
 };
 
-// Releases the claims when the promotion ends, also on failure.
+// Releases the claims and the unused slots when the promotion ends, also on failure.
 struct Promoter::Claims {
   ~Claims() {
-    const std::lock_guard lock(promoter.mutex_);
-    for (const Promotion& done : promotions) promoter.claimed_.erase(done.name.fingerprint());
-    promoter.released_.notify_all();
+    for (Promotion& one : promotions) promoter.unclaim(one);
   }
   Promoter& promoter;
-  const std::vector<Promotion>& promotions;
+  std::vector<Promotion>& promotions;
 };
 
 Promoter::Leases Promoter::promote(KeySpan keys, const Namespace& space, bool run,
@@ -58,42 +61,55 @@ Promoter::Leases Promoter::promote(KeySpan keys, const Namespace& space, bool ru
   const uint64_t batch = blocks_.clock.next(monotonic_now());
   std::vector<Promotion> promotions;
   std::vector<size_t> elsewhere;  // Other calls are promoting these.
-  const auto find = [&](size_t i) {
+  uint64_t bytes = 0;
+  for (size_t i = 0; i < keys.size(); ++i) {
     const BlockName name = blocks_.stripes.name(keys[i], space);
     const Stamp stamp = make_stamp(batch, i);
     // The whole batch is leased, so that a promotion does not evict another block of it.
     if (const auto here = table.lease(name, stamp, false)) {
       leases.entries.push_back(here->entry);
-    } else if (auto block = blocks_.tier_index.find_demoted(name); block && claim(name)) {
-      promotions.push_back({i, leases.entries.size(), name, std::move(*block), stamp, {}});
-    } else if (block || table.holds(keys[i], space)) {
+    } else if (auto block = blocks_.tier_index.use_demoted(name, stamp)) {
+      bytes += block->record.length;
+      promotions.push_back({i, leases.entries.size(), name, std::move(*block), stamp});
+    } else if (table.holds(keys[i], space)) {
       elsewhere.push_back(i);
-    } else {
-      return false;
+    } else if (run) {
+      break;
     }
-    return true;
-  };
-  for (size_t i = 0; i < keys.size(); ++i) {
-    if (!find(i) && run) break;
   }
-  promote_claimed(promotions, limits, on_read, &leases);
-  // A block that the tier has rewritten meanwhile is read once more, from its new place.
-  for (const Promotion& one : std::exchange(promotions, {})) {
-    if (one.done || limits.passed()) continue;
-    const auto block = blocks_.tier_index.find_demoted(one.name);
-    if (block && block->ref != one.block.ref) find(one.item);
+  if (limits.ssd_bytes_max != 0 && bytes > limits.ssd_bytes_max && promotions.size() > 1)
+    return leases;
+  std::vector<Promotion> claimed;
+  claimed.reserve(promotions.size());
+  elsewhere.reserve(elsewhere.size() + promotions.size());
+  for (Promotion& one : promotions) {
+    one.claimed = claim(one.name);
+    one.claimed ? claimed.push_back(std::move(one)) : elsewhere.push_back(one.item);
   }
-  if (!promotions.empty()) promote_claimed(promotions, limits, on_read, &leases);
+  promote_claimed(claimed, limits, on_read, &leases);
   for (const size_t i : elsewhere) {
     const BlockName name = blocks_.stripes.name(keys[i], space);
-    std::unique_lock lock(mutex_);
-    while (claimed_.contains(name.fingerprint()) && !limits.passed() && !limits.stopped())
-      released_.wait_for(lock, kClaimPause);
-    lock.unlock();
+    await_claim(name, limits);
     if (const auto here = table.lease(name, make_stamp(batch, i), false))
       leases.entries.push_back(here->entry);
   }
   return leases;
+}
+
+void Promoter::await_claim(const BlockName& name, const CallLimits& limits) {
+  std::unique_lock lock(mutex_);
+  while (claimed_.contains(name.fingerprint()) && !limits.passed() && !limits.stopped())
+    released_.wait_for(lock, kClaimPause);
+}
+
+void Promoter::unclaim(Promotion& one) {
+  if (!std::exchange(one.claimed, false)) return;
+  if (const SlotId slot = one.slot.slot; slot != kNoSlot)
+    one.hold != nullptr ? one.hold->free_at_end(slot) : blocks_.table.abort(slot);
+  one.hold.reset();
+  const std::lock_guard lock(mutex_);
+  claimed_.erase(one.name.fingerprint());
+  released_.notify_all();
 }
 
 // It fails if another call is promoting the block, or has just done so.
@@ -109,27 +125,43 @@ void Promoter::promote_claimed(std::vector<Promotion>& promotions, const CallLim
   Tier& tier = *blocks_.tier_index.tier();
   std::vector<TierBlock> wanted(promotions.size());
   std::ranges::transform(promotions, wanted.begin(), &Promotion::block);
-  const auto take_slots = [&, began = monotonic_now()] {
-    size_t count = 0;
-    while (count < promotions.size() && take_slot(&promotions[count], began, limits, leases))
-      ++count;
-    return count;
-  };
-  const auto take = [&](size_t i, std::span<const uint8_t> bytes, bool lost) {
+  // While a disk owes reads into slots, buffers take the next ones, or it could hold the whole pool.
+  const bool direct = late_slots_.count() == 0;
+  const auto prepare = [&, began = monotonic_now()](size_t i) -> std::optional<TierReader::Target> {
     Promotion& one = promotions[i];
-    if (bytes.empty() || !fill_slot(segment_.data(), one.slot, one.block.record, bytes)) {
-      blocks_.table.abort(one.slot.slot);
-      if ((lost || !bytes.empty()) && blocks_.tier_index.lose(one.block, false))
-        blocks_.table.counters().corrupt.fetch_add(1, std::memory_order_relaxed);
-    } else if (commit(one)) {
-      one.done = true;
-      tier.touch(one.block.ref, 0, 0, true);
-      const auto here = blocks_.table.lease(one.name, one.stamp, false);
-      if (here) leases->entries.push_back(here->entry);
-      if (here && on_read) on_read(one.item, one.block.record, bytes);
-    }
+    if (!take_slot(&one, began, limits, leases)) return std::nullopt;
+    if (!direct || shape_of(one.block.record.length).size_class != kLargeClass)
+      return TierReader::Target{};
+    one.hold = std::make_shared<LateSlots::Hold>(late_slots_);
+    TierReader::Target target{{}, one.hold};
+    for (const Extent& extent : one.slot.extents)  // A large slot consists of whole pages.
+      target.pieces.emplace_back(segment_.data() + extent.offset, disk_aligned(extent.bytes));
+    return target;
   };
-  tier.read(wanted, limits.deadline, take, [&] { return limits.stopped(); }, take_slots);
+  const auto take = [&](size_t i, TierReader::Result result, std::span<const uint8_t> bytes) {
+    Promotion& one = promotions[i];
+    const auto here =
+        land(one, result, bytes) ? blocks_.table.lease(one.name, one.stamp, false) : std::nullopt;
+    if (here) leases->promoted.push_back(here->entry);
+    unclaim(one);
+    if (here && on_read) on_read(one.item, *here);
+  };
+  leases->promoted.reserve(promotions.size());
+  tier.read(wanted, {limits.deadline, take, prepare, [&] { return limits.stopped(); }});
+}
+
+// Verifies and commits what the tier has read. Returns whether the block is in DRAM now.
+bool Promoter::land(Promotion& one, TierReader::Result result, std::span<const uint8_t> bytes) {
+  if (result == TierReader::Result::kMissed) return false;
+  if (result == TierReader::Result::kLost ||
+      !fill_slot(segment_.data(), one.slot, one.block.record, bytes)) {
+    if (blocks_.tier_index.lose(one.block, false))
+      blocks_.table.counters().corrupt.fetch_add(1, std::memory_order_relaxed);
+    return false;
+  }
+  const bool committed = commit(one);
+  one.slot.slot = kNoSlot;
+  return committed;
 }
 
 // Waits only for what ends by itself: memory still to be populated, and a tier that is behind.
@@ -140,8 +172,8 @@ bool Promoter::take_slot(Promotion* promotion, Nanos began, const CallLimits& li
     const bool over = limits.passed() || limits.stopped();
     const bool overdue = disk_is_late(began, limits.deadline);
     const uint64_t catch_ups = blocks_.tier_index.status().catch_ups;
-    auto slot =
-        blocks_.evictor.take_slot(promotion->block.record.length, {promotion->stamp, overdue});
+    auto slot = blocks_.evictor.take_slot(nullptr, promotion->block.record.length,
+                                          {promotion->stamp, overdue});
     if (slot) promotion->slot = std::move(*slot);
     if (slot || over) return slot.has_value();
     const TierIndex& tier = blocks_.tier_index;

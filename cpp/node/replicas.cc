@@ -16,22 +16,16 @@ Replicas::Replicas(const Stripes& stripes, NamespaceRegistry& namespaces, const 
       table_(table),
       evictor_(evictor) {}
 
-Replicas::Expiring Replicas::refresh(std::span<const wire::UsedBlock> used, Nanos now) {
-  Expiring expiring;
-  if (used.empty()) return expiring;
+void Replicas::refresh(std::span<const wire::UsedBlock> used, Nanos now) {
+  if (used.empty()) return;
   for (const Namespace* const space : namespaces_.all()) {
     if (space->blocks.load() == 0 && space->ssd_bytes.load() == 0) continue;
     for (const auto& [block, depth, was_put] : used) {
       const BlockName name = stripes_.name(block.key, *space);
       const Stamp stamp = make_stamp(BatchClock::at(now, block.age), depth);
       table_.refresh(name, stamp, block.replicas);
-      const auto demoted =
-          space->ssd_bytes.load() > 0 ? tier_index_.find_demoted(name) : std::nullopt;
-      if (demoted && tier_index_.tier()->expiring(demoted->ref, stamp))
-        expiring.emplace_back(space, block.key);
     }
   }
-  return expiring;
 }
 
 void Replicas::remove_moved(std::span<const BlockKey> keys) {

@@ -32,10 +32,8 @@ class Replicas {
   uint64_t num_lent() const { return num_lent_.load(); }
 
   // ---- by key alone, as the master names blocks
-  // They were used elsewhere. It returns those that the lower tier would soon evict all the same, since
-  // it evicts in the order of writing. The caller promotes them.
-  using Expiring = std::vector<std::pair<const Namespace*, BlockKey>>;
-  Expiring refresh(std::span<const wire::UsedBlock> used, Nanos now);
+  // Marks blocks as used, since their replicas were.
+  void refresh(std::span<const wire::UsedBlock> used, Nanos now);
   // Removes blocks that a drain has moved. Pinned ones stay, since the copy may have lost its pin.
   void remove_moved(std::span<const BlockKey> keys);
 

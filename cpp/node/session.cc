@@ -311,7 +311,7 @@ bool Session::may_have_missed_upserts(Nanos now) const {
 }
 
 std::shared_ptr<LeaseBatch> Session::lookup(std::span<const BlockKey> keys, size_t skip, bool run,
-                                            Nanos now, bool begin_read) {
+                                            Nanos now, bool begin_read, bool defers) {
   auto batch = std::make_shared<LeaseBatch>();
   batch->reading = begin_read ? 1 : 0;
   batch->needs_pages = run && maps_pool;
@@ -328,11 +328,14 @@ std::shared_ptr<LeaseBatch> Session::lookup(std::span<const BlockKey> keys, size
     } else if (run) {
       batch->items.pop_back();
       return false;
+    } else if (defers && !unsure && blocks_.table.tier_of(name) != TierKind::kNone) {
+      batch->deferred.push_back(static_cast<uint32_t>(i));
     }
     return true;
   });
   if (!run) {  // a run was asked for, and counted, by the match before
-    blocks_.table.counters().requested.fetch_add(keys.size() - skip, std::memory_order_relaxed);
+    blocks_.table.counters().requested.fetch_add(keys.size() - skip - batch->deferred.size(),
+                                                 std::memory_order_relaxed);
     blocks_.table.counters().hits.fetch_add(hits, std::memory_order_relaxed);
   }
   keep(batch, now);

@@ -88,9 +88,10 @@ class Session {
 
   // ---- get: lookup → read → release
   // Leases every key that is held; with `run`, only the leading run; with `begin_read` as if that
-  // had been called, so that not even the shortest lease can lapse before.
+  // had been called, so that not even the shortest lease can lapse before. With `defers` it lists the
+  // demoted blocks, which count as requested when they are asked for again.
   std::shared_ptr<LeaseBatch> lookup(std::span<const BlockKey> keys, size_t skip, bool run,
-                                     Nanos now, bool begin_read = false);
+                                     Nanos now, bool begin_read = false, bool defers = false);
   std::shared_ptr<LeaseBatch> leases(uint64_t id) const;  // null: released, or revoked
   // Between begin_read (true) and end_read nothing under the lease moves.
   bool begin_read(LeaseBatch& batch);

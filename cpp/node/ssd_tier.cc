@@ -3,9 +3,7 @@
 namespace kvstore {
 namespace {
 
-// At most this share of a reused region is written again, which bounds the write amplification.
-constexpr uint64_t kRewriteShare = 16;
-constexpr Nanos kUpkeep = 1'000 * kMillisecond;         // its period, and a rewrite's timeout
+constexpr Nanos kUpkeep = 1'000 * kMillisecond;         // the longest pause of the tier's thread
 constexpr Nanos kFinishTimeout = 1'000 * kMillisecond;  // for the last regions of a save
 constexpr char kLabelKey = 't';                         // in the journal, before a digest
 
@@ -33,7 +31,7 @@ DiskOptions disk_options(const NodeOptions& options) {
           options.io_uring,
           true,
           {options.ssd_admission == "reused", options.ssd_write_budget},
-          options.in_cluster ? BatchClock::at(monotonic_now()) : 0};
+          BatchClock::at(monotonic_now())};
 }
 
 SsdTier::~SsdTier() {
@@ -48,11 +46,7 @@ bool SsdTier::admits(uint64_t fingerprint, bool reused) {
   return disks_->on() && disks_->admits(fingerprint, reused);
 }
 
-bool SsdTier::expiring(TierRef ref, Stamp stamp) const {
-  return disk_of(ref).expiring(to_disk(ref), stamp) && disks_->free_bytes() == 0;
-}
-
-// Regions are reused whole, so a tenant can replace its own oldest blocks only in regions of its own.
+// A tenant with a quota fills regions alone, so that its oldest blocks leave long gaps.
 Tier::Room SsdTier::reserve(uint64_t length, const Namespace& space, bool caller_waits) {
   const Tenant* const tenant = space.tenant.load();
   bool later = false;
@@ -62,8 +56,8 @@ Tier::Room SsdTier::reserve(uint64_t length, const Namespace& space, bool caller
   return {to_tier(room->ref), room->memory, std::move(room->owner)};
 }
 
-bool SsdTier::commit(TierRef ref, BlockRecord record, bool rewrite) {
-  return disk_of(ref).commit(to_disk(ref), record, rewrite);
+bool SsdTier::commit(TierRef ref, BlockRecord record) {
+  return disk_of(ref).commit(to_disk(ref), record);
 }
 
 void SsdTier::abort(TierRef ref) { disk_of(ref).abort(to_disk(ref)); }
@@ -90,23 +84,24 @@ std::optional<TierBlock> SsdTier::block_at(TierRef ref, const Namespace* only,
                    found->standing};
 }
 
-RecordUse SsdTier::touch(TierRef ref, Stamp stamp, uint8_t replicas, bool hit) {
-  return disk_of(ref).touch(to_disk(ref), stamp, replicas, hit);
+RecordUse SsdTier::touch(TierRef ref, Stamp stamp, uint8_t replicas) {
+  return disk_of(ref).touch(to_disk(ref), stamp, replicas);
 }
 
 void SsdTier::judge(TierRef ref, Standing standing) { disk_of(ref).judge(to_disk(ref), standing); }
 
 void SsdTier::protect(TierRef ref) { disk_of(ref).protect(to_disk(ref)); }
 
-void SsdTier::read(std::span<const TierBlock> blocks, Nanos deadline, const Take& take,
-                   const std::function<bool()>& stopped, const std::function<size_t()>& prepare) {
+void SsdTier::read(std::span<const TierBlock> blocks, const TierReader& reader) {
   std::vector<DiskFound> wanted(blocks.size());
   for (size_t i = 0; i < blocks.size(); ++i) {
     wanted[i] = {to_disk(blocks[i].ref), blocks[i].offset, {}};
     wanted[i].record.length = blocks[i].record.length;  // A read needs no more of the record.
   }
-  disks_->read(wanted, deadline, take, stopped, prepare);
+  disks_->read(wanted, reader);
 }
+
+bool SsdTier::evicts(TierRef ref) const { return disk_of(ref).is_leaving(to_disk(ref)); }
 
 int64_t SsdTier::erase(TierRef ref, bool persisted) {
   return disk_of(ref).erase(to_disk(ref), persisted);
@@ -170,8 +165,7 @@ void SsdTier::start(TierIndex& index, Callback wake_evictor, Callback room_freed
           const bool released = start_.load() == Start::kReleased;
           try {
             restore_pins();
-            while (const auto leaving = disks_->leaving(index.over_quota()))
-              empty_region(index, *leaving);
+            while (const auto leaving = disks_->leaving(index.over_quota())) evict(index, *leaving);
             disks_->look_after();
           } catch (const std::bad_alloc&) {
             continue;  // The next round may find memory.
@@ -183,36 +177,11 @@ void SsdTier::start(TierIndex& index, Callback wake_evictor, Callback room_freed
       });
 }
 
-void SsdTier::empty_region(TierIndex& index, const Regions::Leaving& leaving) {
-  rewrite(index, leaving.used);
+void SsdTier::evict(TierIndex& index, const Regions::Leaving& leaving) {
   for (const DiskRef ref : leaving.blocks) {
     if (const auto block = outline(to_tier(ref), nullptr)) index.lose(*block, true);
   }
-  disks_->disk(leaving.disk).forget(leaving.region);
-}
-
-// Moves blocks that had a hit, or are wanted, to a new region. One that is also in DRAM is written when it leaves.
-void SsdTier::rewrite(TierIndex& index, const std::vector<DiskRef>& hit) {
-  const Nanos deadline = later(monotonic_now(), kUpkeep);
-  std::vector<TierBlock> wanted;
-  uint64_t total = 0;
-  for (const DiskRef ref : hit) {
-    auto block = find(to_tier(ref), nullptr);
-    if (!block || !index.find_demoted(index.name_of(block->record))) continue;
-    total += block->record.length;
-    if (total > disks_->region_bytes() / kRewriteShare) break;
-    wanted.push_back(std::move(*block));
-  }
-  const auto write = [&](size_t i, std::span<const uint8_t> bytes, bool) {
-    BlockRecord record = wanted[i].record;  // It may throw bad_alloc, so it comes first.
-    const Room room =
-        bytes.empty() ? Room{} : reserve(bytes.size(), index.name_of(record).space, true);
-    if (room.memory.empty()) return;
-    std::ranges::copy(bytes, room.memory.data());
-    index.move(wanted[i], room.ref, std::move(record));
-    judge(room.ref, wanted[i].standing);
-  };
-  read(wanted, deadline, write, {}, {});
+  disks_->disk(leaving.disk).make_ready(leaving.region);
 }
 
 std::vector<Disks::Restoring> SsdTier::begin_restore(
@@ -291,41 +260,39 @@ void SsdTier::restore_pins() {
 uint64_t SsdTier::save(Blocks& blocks, bool pool_is_kept, Nanos deadline) {
   restore_pins();  // It waits for one that is under way, which would clear the pins that this sets.
   disks_->end_plans();  // What follows relies on the order of age.
-  // It writes no more than the tier has room for, so that the oldest do not replace the youngest.
-  const uint64_t last_generation = disks_->lives() + disks_->regions_to_save();
-  const uint64_t region_bytes = disks_->region_bytes();
-  std::vector<std::pair<Stamp, EntryRef>> by_age;
-  std::map<uint64_t, uint64_t> bytes_by_generation;
-  // Pinned blocks count as used now, or their region would be the first that the others replace.
+  // Pinned blocks count as used now, or they would be the first that the others replace.
   const Stamp now = make_stamp(blocks.clock.next(monotonic_now()), 0);
+  std::vector<std::tuple<Stamp, EntryRef, uint64_t>> by_age;  // with each block's room on the disk
+  const uint64_t region_bytes = disks_->region_bytes();
   blocks.stripes.for_each([&](const LockedStripe& stripe) {
     stripe->for_each_live([&](uint32_t id, const Entry& entry) {
-      if (pool_is_kept && !entry.has(Entry::kKept)) return;
       if (entry.has(Entry::kKept)) blocks.order.touch(stripe, id, now, false);
-      by_age.emplace_back(blocks.order.stamp_of(stripe, id), stripe->ref(id));
-      const uint64_t length = disk_aligned(stripe->header(id).length);
-      if (length == 0 || length > region_bytes) return;
+      const Stamp stamp = blocks.order.stamp_of(stripe, id);
       const Namespace& space = blocks.namespaces.at(entry.name_space());
-      const auto copy = blocks.tier_index.find(stripe, blocks.stripes.name(entry.key, space));
-      bytes_by_generation[copy ? copy->generation : 0] += region_bytes / (region_bytes / length);
+      // A copy gets its block's age first, so that no older block replaces it.
+      blocks.tier_index.touch(stripe, blocks.stripes.name(entry.key, space), stamp,
+                              stripe->replicas[id]);
+      const uint64_t length = std::max(kDiskAlign, disk_aligned(stripe->header(id).length));
+      if (length <= region_bytes && (!pool_is_kept || entry.has(Entry::kKept)))
+        by_age.emplace_back(stamp, stripe->ref(id), region_bytes / (region_bytes / length));
     });
   });
   std::ranges::sort(by_age, std::greater());
-  const uint64_t at_risk = disks_->life_at_risk(std::move(bytes_by_generation));
-  for (const auto& [stamp, ref] : by_age) {
-    if (disks_->lives() > last_generation || monotonic_now() >= deadline) break;
-    while (monotonic_now() < deadline && disks_->on() && !blocks.evictor.write_back(ref, at_risk))
+  // It writes no more than the tier has room for, so that the oldest do not replace the youngest.
+  uint64_t room = disks_->bytes_to_save();
+  for (const auto& [stamp, ref, bytes] : by_age) {
+    if (bytes > room || monotonic_now() >= deadline) break;
+    room -= bytes;
+    while (monotonic_now() < deadline && disks_->on() && !blocks.evictor.write_back(ref))
       std::this_thread::sleep_for(std::chrono::milliseconds(1));
   }
   uint64_t lost_pins = 0;
   blocks.stripes.for_each([&](const LockedStripe& stripe) {
-    stripe->for_each_live([&](uint32_t id, const Entry& entry) {
+    stripe->for_each_live([&](uint32_t, const Entry& entry) {
       const Namespace& space = blocks.namespaces.at(entry.name_space());
       const auto copy = blocks.tier_index.find(stripe, blocks.stripes.name(entry.key, space));
       if (!copy && !pool_is_kept && entry.has(Entry::kKept)) ++lost_pins;
-      if (!copy) return;
-      touch(*copy, blocks.order.stamp_of(stripe, id), stripe->replicas[id], false);
-      disk_of(*copy).set_kept(to_disk(*copy), entry.has(Entry::kKept));
+      if (copy) disk_of(*copy).set_kept(to_disk(*copy), entry.has(Entry::kKept));
     });
   });
   disks_->finish(std::max(deadline, monotonic_now() + kFinishTimeout));

@@ -1,6 +1,6 @@
-// The SSD as a Tier. It admits blocks, empties the oldest regions before they are needed, and
+// The SSD as a Tier. It admits blocks, evicts old ones before their room is needed, and
 // saves and restores blocks across a restart. disk/ has the regions, the I/O and the journal.
-// Threads: any. One of its own empties regions and watches failed disks.
+// Threads: any. One of its own evicts, and watches failed disks.
 #pragma once
 
 #include <thread>
@@ -32,19 +32,18 @@ class SsdTier final : public Tier {
 
   void start(TierIndex& index, Callback wake_evictor, Callback room_freed) override;
   bool admits(uint64_t fingerprint, bool reused) override;
-  bool expiring(TierRef ref, Stamp stamp) const override;
   Room reserve(uint64_t length, const Namespace& space, bool caller_waits) override;
-  bool commit(TierRef ref, BlockRecord record, bool rewrite) override;
+  bool commit(TierRef ref, BlockRecord record) override;
   void abort(TierRef ref) override;
   Held holds(TierRef ref, const BlockKey& key, const Namespace& space) const override;
   std::optional<TierBlock> find(TierRef ref, const Namespace* only) const override;
   std::optional<TierBlock> outline(TierRef ref, const Namespace* only) const override;
-  RecordUse touch(TierRef ref, Stamp stamp, uint8_t replicas, bool hit) override;
+  RecordUse touch(TierRef ref, Stamp stamp, uint8_t replicas) override;
   void follow(const PlanTerms& terms) override { disks_->follow(terms); }
   void judge(TierRef ref, Standing standing) override;
   void protect(TierRef ref) override;
-  void read(std::span<const TierBlock> blocks, Nanos deadline, const Take& take,
-            const std::function<bool()>& stopped, const std::function<size_t()>& prepare) override;
+  void read(std::span<const TierBlock> blocks, const TierReader& reader) override;
+  bool evicts(TierRef ref) const override;
   int64_t erase(TierRef ref, bool persisted) override;
   TierStatus status() const override {
     return {disks_->on(), disks_->catch_ups(), disks_->next_victim(), disks_->admits_all(),
@@ -70,8 +69,7 @@ class SsdTier final : public Tier {
  private:
   Regions& disk_of(TierRef ref) const;
   std::optional<TierBlock> block_at(TierRef ref, const Namespace* only, bool with_parts) const;
-  void empty_region(TierIndex& index, const Regions::Leaving& leaving);
-  void rewrite(TierIndex& index, const std::vector<DiskRef>& hit);
+  void evict(TierIndex& index, const Regions::Leaving& leaving);
   void restore_pins();
 
   const std::unique_ptr<Disks> disks_;

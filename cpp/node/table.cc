@@ -80,6 +80,7 @@ Status BlockTable::insert(Committing& block, bool inherited, EntryRef* leased) {
   entry.flags =
       in_tier || copied || block.reused ? Entry::kInUse | Entry::kUsedAgain : Entry::kInUse;
   if (block.hot) entry.flags |= Entry::kHotCopy;
+  if (in_tier) entry.flags |= Entry::kUnread;
   stripe->replicas[id] = block.replicas;
   entry.set_parts(block.parts);
   if (!block.text.empty()) stripe->set_text(id, std::move(block.text));
@@ -135,7 +136,7 @@ bool BlockTable::any_demoted(KeySpan keys, const Namespace& space, bool run) con
 bool BlockTable::touch(const BlockName& name, Stamp stamp, bool used) {
   const auto [stripe, id] = stripes_.find(name);
   if (id == kNotHere) {
-    const auto before = tier_index_.touch(stripe, name, stamp, 1, true);
+    const auto before = tier_index_.touch(stripe, name, stamp, 1);
     if (before && before->replicas > 1 && (uses_.is_due(before->used) || !uses_.is_on()))
       uses_.add_use({name.key, before->length, stamp, before->replicas});
     const bool has_grace =
@@ -159,7 +160,7 @@ void BlockTable::note_use(const LockedStripe& stripe, uint32_t id, Stamp stamp) 
 void BlockTable::want(const BlockName& name, uint8_t replicas) {
   const auto [stripe, id] = stripes_.find(name);
   const std::optional<RecordUse> before =
-      id == kNotHere ? tier_index_.touch(stripe, name, 0, replicas, false)
+      id == kNotHere ? tier_index_.touch(stripe, name, 0, replicas)
                      : RecordUse{0, stripe->header(id).length, stripe->replicas[id]};
   if (!before || before->replicas >= replicas) return;
   if (id != kNotHere) stripe->replicas[id] = replicas;
@@ -169,7 +170,7 @@ void BlockTable::want(const BlockName& name, uint8_t replicas) {
 void BlockTable::refresh(const BlockName& name, Stamp stamp, uint8_t replicas) {
   const auto [stripe, id] = stripes_.find(name);
   if (id == kNotHere) {
-    if (tier_index_.touch(stripe, name, stamp, replicas, true)) uses_.turn_on();
+    if (tier_index_.touch(stripe, name, stamp, replicas)) uses_.turn_on();
   } else if (stamp > order_.stamp_of(stripe, id)) {
     uses_.turn_on();
     stripe->replicas[id] = std::max(stripe->replicas[id], replicas);
@@ -182,6 +183,7 @@ std::optional<Found> BlockTable::lease(const BlockName& name, Stamp stamp, bool 
   const auto [stripe, id] = stripes_.find(name);
   if (id == kNotHere) return std::nullopt;
   lease(stripe, id);
+  if (used) stripe->entry(id).flags &= static_cast<uint8_t>(~Entry::kUnread);
   note_use(stripe, id, stamp);
   order_.touch(stripe, id, stamp, used);
   planned_.read(stripe, id);
@@ -418,7 +420,7 @@ void BlockTable::drop(const LockedStripe& stripe, uint32_t id, Reason reason) {
   const auto demoted = tier_index_.find(stripe, stripes_.name(entry.key, space));
   const Standing standing = planned_.standing(stripe, id);
   if (demoted) {
-    tier_index_.tier()->touch(*demoted, order_.stamp_of(stripe, id), stripe->replicas[id], false);
+    tier_index_.tier()->touch(*demoted, order_.stamp_of(stripe, id), stripe->replicas[id]);
     if (planned_.on()) tier_index_.tier()->judge(*demoted, standing);
   }
   if (entry.has(Entry::kHotCopy)) hot_bytes_.fetch_sub(length, std::memory_order_relaxed);

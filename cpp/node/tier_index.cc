@@ -19,6 +19,16 @@ std::optional<TierBlock> TierIndex::find_demoted(const BlockName& name) const {
   return ref ? tier_->find(*ref) : std::nullopt;
 }
 
+std::optional<TierBlock> TierIndex::use_demoted(const BlockName& name, Stamp stamp) {
+  const auto [stripe, id] = stripes_.find(name);
+  const auto ref = id == kNotHere ? find(stripe, name) : std::nullopt;
+  auto block = ref ? tier_->find(*ref) : std::nullopt;
+  if (!block) return block;
+  tier_->touch(block->ref, stamp, 1);
+  if (block->standing == Standing::kUnwanted) tier_->judge(block->ref, Standing::kLoose);
+  return block;
+}
+
 // It goes bucket by bucket, so the table must not grow meanwhile.
 void TierIndex::scan(uint32_t number, const Namespace* only, const Visit& visit) {
   constexpr size_t kStep = 256;
@@ -46,15 +56,15 @@ void TierIndex::scan(uint32_t number, const Namespace* only, const Visit& visit)
 }
 
 std::optional<RecordUse> TierIndex::touch(const LockedStripe& stripe, const BlockName& name,
-                                          Stamp stamp, uint8_t replicas, bool hit) {
+                                          Stamp stamp, uint8_t replicas) {
   const auto ref = find(stripe, name);
-  return ref ? std::optional(tier_->touch(*ref, stamp, replicas, hit)) : std::nullopt;
+  return ref ? std::optional(tier_->touch(*ref, stamp, replicas)) : std::nullopt;
 }
 
 void TierIndex::commit(const LockedStripe& stripe, const BlockName& name, TierRef ref,
-                       BlockRecord record, bool rewrite) {
+                       BlockRecord record) {
   const auto length = static_cast<int64_t>(record.length);
-  if (!tier_->commit(ref, std::move(record), rewrite)) return;
+  if (!tier_->commit(ref, std::move(record))) return;
   count_tier_bytes(name.space, length);
   try {
     const auto [at, is_new] = refs_[stripe].try_emplace(name.fingerprint(), ref);
@@ -109,6 +119,7 @@ bool TierIndex::lose(const TierBlock& block, bool evicted) {
   const auto [stripe, id] = stripes_.find(name);
   const auto at = refs_[stripe].find(name.fingerprint());
   if (at == refs_[stripe].end() || at->second != block.ref) return false;
+  if (evicted && !tier_->evicts(block.ref)) return false;
   refs_[stripe].erase(at);
   count_tier_bytes(name.space, -tier_->erase(block.ref, evicted));
   if (evicted) name.space.ssd_evictions.fetch_add(1, std::memory_order_relaxed);
@@ -117,13 +128,6 @@ bool TierIndex::lose(const TierBlock& block, bool evicted) {
   log_.add_departure(stripe, name.key, name.space, evicted ? Cause::kEvictedSsd : Cause::kCorrupt);
   if (evicted) log_.add_evicted(name.key);
   return true;
-}
-
-void TierIndex::move(const TierBlock& block, TierRef to, BlockRecord record) {
-  const BlockName name = name_of(block.record);
-  const LockedStripe stripe = stripes_.lock(name.hash);
-  if (find(stripe, name) != block.ref) return tier_->abort(to);
-  commit(stripe, name, to, std::move(record), true);
 }
 
 bool TierIndex::restore(TierRef ref, const BlockRecord& record, const Namespace& space) {

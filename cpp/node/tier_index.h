@@ -21,16 +21,17 @@ class TierIndex {
   std::optional<TierRef> find(const LockedStripe& stripe, const BlockName& name,
                               Tier::Held least = Tier::Held::kReadable) const;
   std::optional<TierBlock> find_demoted(const BlockName& name) const;
+  // It also marks the block as used, so that the tier keeps it for the read that follows.
+  std::optional<TierBlock> use_demoted(const BlockName& name, Stamp stamp);
   // Visits the blocks of a stripe, also those in DRAM or on an offline device, and releases its lock
   // now and then. The visitor may erase the block that it is given, which is a Tier::outline().
   using Visit = std::function<void(const LockedStripe&, const TierBlock&)>;
   void scan(uint32_t number, const Namespace* only, const Visit& visit);
   // As Tier::touch(); it returns nothing unless the block is readable there.
   std::optional<RecordUse> touch(const LockedStripe& stripe, const BlockName& name, Stamp stamp,
-                                 uint8_t replicas, bool hit);
-  // Commits reserved room. It replaces an older copy, or the block of a cleared version.
-  void commit(const LockedStripe& stripe, const BlockName& name, TierRef ref, BlockRecord record,
-              bool rewrite);
+                                 uint8_t replicas);
+  // Commits reserved room. It replaces a copy on an offline device, or the block of a cleared version.
+  void commit(const LockedStripe& stripe, const BlockName& name, TierRef ref, BlockRecord record);
   bool erase(const LockedStripe& stripe, const BlockName& name);  // also from an offline device
   size_t erase_all();  // Returns how many blocks it has erased. Their copies in DRAM stay.
   void erase_if_cleared(const LockedStripe& stripe, const TierBlock& block);
@@ -42,9 +43,8 @@ class TierIndex {
     return stripes_.name(record.key, *namespaces_.find(*record.space));
   }
   std::set<const std::string*> over_quota() const;  // the namespaces whose blocks should go first
-  // Erases a block that the tier evicts or has found bad. Returns false if it was gone already.
+  // Erases a block that the tier evicts or has found bad. Returns false if it is gone or spared.
   bool lose(const TierBlock& block, bool evicted);
-  void move(const TierBlock& block, TierRef to, BlockRecord record);  // It commits or aborts `to`.
   // It refuses what is stale or known. `space` is the record's.
   bool restore(TierRef ref, const BlockRecord& record, const Namespace& space);
   void resync() { log_.resync(); }  // A device has gone offline or come back.

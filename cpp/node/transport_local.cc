@@ -5,6 +5,7 @@
 
 #include "gpu/gpu_call.h"
 #include "transfer/copy_blocks.h"
+#include "transfer/get_in_steps.h"
 #include "transfer/group_match.h"
 #include "values/chain.h"
 
@@ -132,28 +133,39 @@ GetOutcome LocalTransport::get(KeySpan keys, const Memories& blocks, ByteRange r
 
 GetOutcome LocalTransport::get_whole(KeySpan keys, const Memories& blocks, ByteRange range,
                                      const CallLimits& limits) {
+  const auto get = [&](auto some, auto& into, auto& own) {
+    return get_step(some, into, range, own);
+  };
+  const auto touch_chain = [this](KeySpan chain, auto&) { apply(KeyOperation::kTouch, chain); };
+  return get_in_steps({get, touch_chain, node_->copier(), *this}, keys, blocks, limits);
+}
+
+GetOutcome LocalTransport::get_step(KeySpan keys, const Memories& blocks, ByteRange range,
+                                    const CallLimits& limits) {
   CallLimits for_disk = limits.for_chunk();  // what is there in time must still be copied
   if (limits.deadline != kNever)
     for_disk.deadline -= (for_disk.deadline - monotonic_now()) / kCopyShare;
-  std::vector<std::pair<size_t, BlockRecord>> copied;  // while the disk read the next
-  const auto on_read = [&](size_t item, const BlockRecord& record, std::span<const uint8_t> bytes) {
-    if (range.stride != 0 || bytes.size() > blocks[item].bytes() || gpu_of(blocks) != nullptr)
+  std::vector<std::pair<size_t, EntryRef>> copied;  // while the disk read the next
+  const auto on_read = [&](size_t item, const Found& block) {
+    if (range.stride != 0 || block.length > blocks[item].bytes() || gpu_of(blocks) != nullptr)
       return;  // read() deals with it
-    MemoryCursor(blocks[item], 0).scatter(bytes.data(), bytes.size());
-    copied.emplace_back(item, record);
+    MemoryCursor target(blocks[item], 0);
+    for (const auto piece : block.pieces(node_->segment().data()))
+      target.scatter(piece.data(), piece.size());
+    copied.emplace_back(item, block.entry);
   };
   const auto leases = lookup_to_read(keys, for_disk, on_read);
   std::vector<bool> done(keys.size());
-  for (const auto& [item, record] : copied) {  // it may have been removed, and another one put
+  for (const auto& [item, entry] : copied) {  // it may have been removed, and another one put
     const std::optional<Found>& found = leases->items[item];
-    done[item] =
-        found && found->length == record.length && std::ranges::equal(found->parts, record.parts);
+    done[item] = found && found->entry == entry;
     if (!done[item]) zero(blocks[item]);
   }
   const auto read_some = [&](size_t first, const Memories& into, ByteRange some) {
     return read(*leases, first, into, some, limits, done);
   };
   GetOutcome outcome = read_range(*leases, blocks, range, true, read_some);
+  for (const uint32_t item : leases->deferred) outcome.fail(item, kDeferred);
   end_read(*leases);
   release(*leases);
   return outcome;
@@ -254,7 +266,7 @@ std::shared_ptr<LeaseBatch> LocalTransport::lookup_to_read(KeySpan keys, const C
                                                            const Promoter::OnRead& on_read) {
   const RoomChange change(*node_);
   const auto promoted = node_->promoter().promote(keys, session_->space(), false, limits, on_read);
-  return session_->lookup(keys, 0, false, monotonic_now(), true);
+  return session_->lookup(keys, 0, false, monotonic_now(), true, limits.defers());
 }
 
 std::shared_ptr<LeaseBatch> LocalTransport::lookup(KeySpan keys, size_t skip, bool run) {
@@ -266,7 +278,7 @@ std::shared_ptr<LeaseBatch> LocalTransport::lookup(KeySpan keys, size_t skip, bo
   const RoomChange change(*node_);
   const auto promoted =
       node_->promoter().promote(keys.subspan(skip), session_->space(), run, limits);
-  return session_->lookup(keys, skip, run, monotonic_now());
+  return session_->lookup(keys, skip, run, monotonic_now(), false, limits.defers());
 }
 
 bool LocalTransport::any_demoted(KeySpan keys, bool run) const {
@@ -346,6 +358,7 @@ size_t LocalTransport::apply(KeyOperation operation, KeySpan keys, Nanos ssd_wai
   const CallLimits limits{later(monotonic_now(), std::max(ssd_wait, node_->ssd_wait()))};
   const auto promoted =
       node_->promoter().promote(promotes ? keys : keys.first(0), space, false, limits);
+  if (operation == KeyOperation::kPrefetchLater) node_->prefetcher().add(keys, space);
   size_t held = 0;
   for (size_t depth = 0; depth < keys.size(); ++depth) {
     bool done = false, was_kept = false;
@@ -373,6 +386,7 @@ size_t LocalTransport::apply(KeyOperation operation, KeySpan keys, Nanos ssd_wai
         done = was_kept = blocks.table.unkeep(keys[depth], space);
         break;
       case KeyOperation::kPrefetch:
+      case KeyOperation::kPrefetchLater:
         done = blocks.table.holds(keys[depth], space);
         break;
     }

@@ -110,6 +110,8 @@ class LocalTransport final : public Transport {
                   const CallLimits& limits, const std::vector<bool>& done);
   GetOutcome get_whole(KeySpan keys, const Memories& blocks, ByteRange range,
                        const CallLimits& limits);
+  GetOutcome get_step(KeySpan keys, const Memories& blocks, ByteRange range,
+                      const CallLimits& limits);
   GpuSlots gpu_slots() { return {node_->segment().data(), node_->pin().bytes()}; }
   Matched count_match(KeySpan asked, uint16_t ranks);
   Matched leading_run(KeySpan keys, uint16_t ranks);

@@ -34,6 +34,7 @@ bool Verdicts::judge(const BlockKey& key, std::optional<bool> wanted, Spaces& de
   for (const Namespace*& space : demoted) {
     const auto ref = tier_index_.find(stripe, {key, *space, hash});
     if (!ref) continue;
+    if (wanted == true) tier_index_.tier()->touch(*ref, stamp, 1);  // as PlannedOrder::judge does
     if (wanted) tier_index_.tier()->judge(*ref, *wanted ? Standing::kWanted : Standing::kUnwanted);
     std::swap(space, demoted.front());  // The next key is likely in the same one.
     return true;

@@ -4,7 +4,7 @@ namespace kvstore {
 namespace {
 
 // Victims are named ahead for these shares of DRAM and SSD. Verdicts take time to arrive, and an
-// SSD frees only whole regions.
+// SSD reuses a region only when many of its blocks can go.
 constexpr double kDramAhead = 1.0 / 48, kSsdAhead = 1.0 / 16;
 // Each wanted block that a store evicts for lack of victims adds one more, up to this share. That
 // fades while it replaces its blocks so many times.

@@ -523,6 +523,7 @@ PYBIND11_MODULE(_core, m) {
            })
       .def("unpin", applies(KeyOperation::kUnpin))
       .def("unpin_own", applies(KeyOperation::kUnpinOwn))
+      .def("prefetch_later", applies(KeyOperation::kPrefetchLater))
       .def("prefetch", applies(KeyOperation::kPrefetch))
       .def("clear", &Store::clear)
       .def("list", &Store::list)

@@ -114,6 +114,7 @@ void bind_disk(py::module_& m, NodeClass& node) {
              ssd_of(self);  // It raises if there is none.
              uint64_t lost_pins = 0;
              without_gil_if(true, [&] {
+               self.prefetcher().stop();
                lost_pins =
                    self.ssd_tier()->save(self.blocks(), self.away_for() > 0, until(timeout_ns));
              });

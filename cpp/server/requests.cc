@@ -9,6 +9,7 @@
 
 #include "server/replies.h"
 #include "server/requests_demand.h"
+#include "transfer/get_in_steps.h"
 #include "transfer/group_match.h"
 #include "values/crc32c.h"
 #include "values/placement.h"
@@ -50,6 +51,7 @@ Reply leased(const RequestContext& context, const LeaseBatch& leases) {
   message.lease = leases.id;
   message.namespace_version = context.store->version();
   message.view = leases.kind == LeaseKind::kView;
+  message.deferred = leases.deferred;
   message.blocks.resize(leases.items.size());
   for (size_t i = 0; i < leases.items.size(); ++i) {
     const auto& item = leases.items[i];
@@ -87,7 +89,9 @@ Outcome hand_over(const RequestContext& context, LeaseBatch& leases, bool view) 
 
 Outcome lookup_until(const RequestContext& context, const wire::Lookup& message, Nanos deadline) {
   if (message.hands_over) context.store->begin_handovers();
-  const auto leases = context.store->lookup(message.keys, message.skip, message.run, {deadline});
+  const auto leases =
+      context.store->lookup(message.keys, message.skip, message.run,
+                            {.deadline = deadline, .ssd_bytes_max = message.ssd_bytes_max});
   if (message.run && message.reader != 0) {  // The match before it has gone to the master.
     BlockCounters& counters = context.store->node().blocks().table.counters();
     counters.requested.fetch_add(message.keys.size() - message.skip, std::memory_order_relaxed);
@@ -135,6 +139,8 @@ Reply blocks_of(const RequestContext& context, const LeaseBatch& leases, size_t 
   std::vector<std::span<const uint8_t>> payload;
   for (size_t i = 0; i < room.size(); ++i) {
     const auto& item = leases.items[first_item + i];
+    if (std::ranges::binary_search(leases.deferred, first_item + i))
+      message.blocks[i].status = kDeferred;
     if (!item || range.first >= item->length) continue;
     wire::SentBlock& block = message.blocks[i];
     const uint64_t end = range.end(item->length);
@@ -169,7 +175,8 @@ Reply blocks_of(const RequestContext& context, const LeaseBatch& leases, size_t 
 Outcome get_until(const RequestContext& context, const wire::Get& message, Nanos deadline) {
   if (message.hands_over) context.store->begin_handovers();
   LocalTransport& store = *context.store;
-  const auto leases = store.lookup_to_read(message.keys, {deadline});
+  const auto leases = store.lookup_to_read(
+      message.keys, {.deadline = deadline, .ssd_bytes_max = message.ssd_bytes_max});
   if (!answerable(*leases)) {
     store.end_read(*leases);
     store.release(*leases);
@@ -305,7 +312,7 @@ Outcome complain(const RequestContext& context, const wire::Complain& message) {
 Outcome apply(const RequestContext& context, const wire::Apply& message, const Arrival& arrival) {
   const KeyOperation last = arrival.version < 4   ? KeyOperation::kPrefetch
                             : arrival.version < 5 ? KeyOperation::kUnkeep
-                                                  : KeyOperation::kUnpinOwn;
+                                                  : KeyOperation::kPrefetchLater;
   if (message.operation > static_cast<uint8_t>(last)) return refused("an operation that is none");
   if (message.hands_over) context.store->begin_handovers();
   Blocks& blocks = context.store->node().blocks();

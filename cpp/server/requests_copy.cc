@@ -31,9 +31,10 @@ struct Lending {
       }
     }
     if (wanted.empty()) return;
-    store->node().tier()->read(wanted, deadline, [&](size_t i, auto bytes, bool) {
+    const auto take = [&](size_t i, TierReader::Result, std::span<const uint8_t> bytes) {
       from_ssd[whose[i]].assign(bytes.begin(), bytes.end());
-    });
+    };
+    store->node().tier()->read(wanted, {deadline, take});
   }
 
   const std::shared_ptr<LocalTransport> store;

@@ -56,6 +56,7 @@ struct Entry {
   static constexpr uint8_t kKept = 8;        // It has a pin that belongs to no session.
   static constexpr uint8_t kUsedAgain = 16;  // It was used after its put.
   static constexpr uint8_t kHotCopy = 32;    // It came as a further replica of a hot block.
+  static constexpr uint8_t kUnread = 64;     // No client has read it since its promotion.
 
   NamespaceId name_space() const { return layout >> kPartSizeBits; }
   PartSizeId part_size() const { return layout & ((1U << kPartSizeBits) - 1); }

@@ -11,6 +11,7 @@
 
 #include "stripes/namespaces.h"
 #include "values/disk_history.h"
+#include "values/tier_reader.h"
 
 namespace kvstore {
 
@@ -53,8 +54,6 @@ class Tier {
   virtual void start(TierIndex& index, Callback wake_evictor, Callback room_freed) = 0;
 
   virtual bool admits(uint64_t fingerprint, bool reused) = 0;  // `reused`: after its put
-  // Says whether a copy would be evicted too soon for a block of this stamp, which is written again.
-  virtual bool expiring(TierRef, Stamp) const { return false; }
   struct Room {
     TierRef ref;
     std::span<uint8_t> memory;  // It is empty if there is no room.
@@ -62,8 +61,8 @@ class Tier {
     bool later = false;  // There will be room when the tier has caught up.
   };
   virtual Room reserve(uint64_t length, const Namespace& space, bool caller_waits) = 0;
-  // `rewrite`: it replaces a copy. Without memory for the record it aborts, and returns false.
-  virtual bool commit(TierRef ref, BlockRecord record, bool rewrite) = 0;
+  // Without memory for the record it aborts, and returns false.
+  virtual bool commit(TierRef ref, BlockRecord record) = 0;
   virtual void abort(TierRef ref) = 0;
 
   enum class Held : uint8_t { kNo, kOffline, kReadable };
@@ -74,18 +73,15 @@ class Tier {
   virtual std::optional<TierBlock> outline(TierRef ref, const Namespace* only) const {
     return find(ref, only);
   }
-  // Raises the record's stamp and replicas, and returns what they were. `hit`: a client asked for it.
-  virtual RecordUse touch(TierRef ref, Stamp stamp, uint8_t replicas, bool hit) = 0;
+  // Raises the record's stamp and replicas, and returns what they were.
+  virtual RecordUse touch(TierRef ref, Stamp stamp, uint8_t replicas) = 0;
   // A tier that follows the adaptive policy's plan evicts first what that does not want.
   virtual void follow(const PlanTerms&) {}
   virtual void judge(TierRef, Standing) {}
   virtual void protect(TierRef) {}  // A put has named it, so it has a grace.
-  // Calls take(i, bytes, lost) once for each block, on this thread and in any order; without bytes
-  // if the block is lost or late. Before that, prepare() says how many of the first are wanted.
-  using Take = std::function<void(size_t, std::span<const uint8_t>, bool lost)>;
-  virtual void read(std::span<const TierBlock> blocks, Nanos deadline, const Take& take,
-                    const std::function<bool()>& stopped = {},
-                    const std::function<size_t()>& prepare = {}) = 0;
+  virtual void read(std::span<const TierBlock> blocks, const TierReader& reader) = 0;
+  // Says whether a block that the tier has named for eviction is still to go; a use may spare it.
+  virtual bool evicts(TierRef) const { return true; }
   // Returns the block's length, or 0. `persisted`: a restart knows already that the block is gone.
   virtual int64_t erase(TierRef ref, bool persisted) = 0;
 

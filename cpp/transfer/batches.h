@@ -95,6 +95,7 @@ struct LeaseBatch {
   LeaseKind kind = LeaseKind::kCopying;
   Nanos deadline = kNever;
   std::vector<std::optional<Found>> items;
+  std::vector<uint32_t> deferred;  // These items are held on SSD, and not leased (get_in_steps.h).
   uint64_t bytes = 0;
   uint32_t reading = 0;
   bool needs_pages = false;  // It is a hit, which stays readable in a mapping when the node dies.

@@ -203,7 +203,7 @@ GetOutcome get_to_gpu(KeySpan keys, const Memories& blocks, const CallLimits& li
     while (!gpu_of(blocks)->failed()) {
       const std::vector<BlockMemory> targets = pick(std::span(blocks), asked);
       const GetOutcome got = get(pick(keys, asked), targets, limits);
-      ItemList missed;
+      ItemList missed;  // A node before wire 5 misses the blocks for which it has no DRAM yet.
       for (size_t i = 0; i < asked.size(); ++i) {
         outcome.merge(asked[i] - first, got, i);
         if (got.statuses[i] == Status::kMiss) missed.push_back(asked[i]);

@@ -49,6 +49,8 @@ struct CallLimits {
   Traffic* traffic = nullptr;  // REQUIRES: it is set if one of the next two is.
   Nanos yield_until = 0;       // A save pauses for loads until then.
   Nanos idle_timeout = 0;      // If set, the deadline is this long after the last progress.
+  // If it is set, a get defers the blocks on SSD when they exceed it or find no DRAM (get_in_steps.h).
+  uint64_t ssd_bytes_max = 0;
 
   // Returns the limits for copying: blocks that were granted by the deadline get timing.late_commit more.
   CallLimits for_copy() const;
@@ -59,6 +61,7 @@ struct CallLimits {
            traffic->urgent_saves.load(std::memory_order_relaxed) == 0 &&
            monotonic_now() < yield_until;
   }
+  bool defers() const { return ssd_bytes_max != 0 && waits; }
   void yield_to_loads() const;
   void note_progress() const;  // It moves the deadline of every transfer with an idle timeout.
   bool passed() const {
@@ -152,7 +155,7 @@ struct Matched {
 };
 
 // kUnkeep, of wire 4, ends only the pin that belongs to no session. kUnpinOwn, of wire 5, ends only
-// one of the caller's session.
+// one of the caller's session. kPrefetchLater, of wire 5, leaves the blocks to node/prefetcher.h.
 enum class KeyOperation : uint8_t {
   kRemove,
   kTouch,
@@ -161,7 +164,8 @@ enum class KeyOperation : uint8_t {
   kKeep,
   kPrefetch,
   kUnkeep,
-  kUnpinOwn
+  kUnpinOwn,
+  kPrefetchLater
 };
 
 // The time limit of a pin (node/timed_pins.h).

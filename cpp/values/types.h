@@ -134,7 +134,7 @@ enum class Standing : uint8_t { kLoose, kWanted, kUnwanted };
 struct PlanTerms {
   Nanos until = 0;
   Stamp horizon = 0;       // LRU would have evicted what was last used before it.
-  Nanos wanted_since = 0;  // An earlier verdict is forgotten.
+  Stamp wanted_since = 0;  // The plan has forgotten a wanted block that was last used before it.
 };
 
 // How soon a node evicts what it is given (placement.h).

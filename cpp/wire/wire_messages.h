@@ -267,6 +267,8 @@ struct Lookup {
   void fields2(auto& c) { c(reader); }
   bool hands_over = false;  // as in Reserve
   void fields3(auto& c) { c(hands_over); }
+  uint64_t ssd_bytes_max = 0;  // as in CallLimits; a `run` has none
+  void fields5(auto& c) { c(ssd_bytes_max); }
 };
 struct Redeem {
   static constexpr Type kType = Type::kRedeem;
@@ -294,6 +296,8 @@ struct Leased {
   bool view = false;
   std::vector<LeasedBlock> blocks;
   void fields(auto& c) { c(lease)(namespace_version)(view).list(blocks, kBatchBlocksMax, 1); }
+  std::vector<uint32_t> deferred{};  // as in LeaseBatch
+  void fields5(auto& c) { c.list(deferred, kBatchBlocksMax); }
 };
 
 // lookup → read → release in one message. `room`: bytes the caller has for each block.
@@ -309,6 +313,8 @@ struct Get {
   // The client sends a Ping once it has the payload. Until then the socket may refer to the slots.
   bool confirms = false;
   void fields3(auto& c) { c(hands_over)(confirms); }
+  uint64_t ssd_bytes_max = 0;  // as in CallLimits
+  void fields5(auto& c) { c(ssd_bytes_max); }
 };
 struct Read {
   static constexpr Type kType = Type::kRead;

@@ -39,7 +39,7 @@ class MemoryTier final : public Tier {
     reserved_[++generation_] = bytes;
     return {{generation_}, *bytes, bytes};
   }
-  bool commit(TierRef ref, BlockRecord record, bool) override {
+  bool commit(TierRef ref, BlockRecord record) override {
     const std::lock_guard lock(mutex_);
     bytes_ += record.length;
     blocks_[ref.generation] = {std::move(record), reserved_.extract(ref.generation).mapped()};
@@ -63,7 +63,7 @@ class MemoryTier final : public Tier {
       return std::nullopt;
     return TierBlock{ref, 0, at->second.record};
   }
-  RecordUse touch(TierRef ref, Stamp stamp, uint8_t replicas, bool) override {
+  RecordUse touch(TierRef ref, Stamp stamp, uint8_t replicas) override {
     const std::lock_guard lock(mutex_);
     const auto at = blocks_.find(ref.generation);
     if (at == blocks_.end()) return {};
@@ -73,18 +73,15 @@ class MemoryTier final : public Tier {
     record.replicas = std::max(record.replicas, replicas);
     return before;
   }
-  void read(std::span<const TierBlock> blocks, Nanos, const Take& take,
-            const std::function<bool()>&, const std::function<size_t()>& prepare) override {
-    const size_t wanted = prepare ? prepare() : blocks.size();
-    std::vector<Bytes> found(wanted);
-    std::unique_lock lock(mutex_);
-    for (size_t i = 0; i < wanted; ++i) {
+  void read(std::span<const TierBlock> blocks, const TierReader& reader) override {
+    for (size_t i = 0; i < blocks.size() && reader.prepare(i); ++i) {
+      std::unique_lock lock(mutex_);
       const auto at = blocks_.find(blocks[i].ref.generation);
-      if (at != blocks_.end()) found[i] = at->second.bytes;
+      const Bytes bytes = at == blocks_.end() ? nullptr : at->second.bytes;
+      lock.unlock();
+      bytes == nullptr ? reader.take(i, TierReader::Result::kMissed, {})
+                       : reader.take(i, TierReader::Result::kBuffered, *bytes);
     }
-    lock.unlock();
-    for (size_t i = 0; i < wanted; ++i)
-      take(i, found[i] == nullptr ? std::span<uint8_t>() : *found[i], false);
   }
   int64_t erase(TierRef ref, bool) override {
     const std::lock_guard lock(mutex_);

@@ -37,18 +37,18 @@ struct Tiers {
     store = std::make_unique<LocalTransport>(node, "space", kOpaquePartBytes);
   }
   Status put(uint32_t number, Nanos timeout = 10'000 * kMillisecond) {
-    std::vector<uint8_t> bytes = payload(number, 1, kLength);
+    std::vector<uint8_t> bytes = payload(number, 1, length);
     const auto keys = keys_of(number, 1);
-    const std::vector<uint64_t> lengths{kLength};
+    const std::vector<uint64_t> lengths{length};
     const CallLimits limits{monotonic_now() + timeout};
     return store->put({keys, 0, lengths, {}, store->version(), true}, memory(bytes), limits)
         .statuses[0];
   }
   Status get(uint32_t number) {
-    std::vector<uint8_t> bytes(kLength);
+    std::vector<uint8_t> bytes(length);
     const CallLimits limits{monotonic_now() + 10'000 * kMillisecond};
     const Status status = store->get(keys_of(number, 1), memory(bytes), {}, limits).statuses[0];
-    if (status == Status::kOk) CHECK(bytes == payload(number, 1, kLength));
+    if (status == Status::kOk) CHECK(bytes == payload(number, 1, length));
     return status;
   }
   uint32_t count(uint32_t first, uint32_t end) {
@@ -82,6 +82,7 @@ struct Tiers {
   static std::vector<BlockMemory> memory(std::vector<uint8_t>& bytes) {
     return {BlockMemory(reinterpret_cast<uintptr_t>(bytes.data()), bytes.size())};
   }
+  uint64_t length = kLength;
   std::shared_ptr<Node> node;
   std::unique_ptr<LocalTransport> store;
 };
@@ -194,42 +195,26 @@ TEST_CASE("a tier's blocks are matched, listed, reported and lent without a prom
     REQUIRE(lent.size() == 1);
     REQUIRE(lent[0].demoted.has_value());
     std::vector<uint8_t> got;
-    tiers.node->tier()->read({&*lent[0].demoted, 1}, kNever, [&](size_t, auto bytes, bool) {
-      got.assign(bytes.begin(), bytes.end());
-    });
+    const auto take = [&](size_t, auto, auto bytes) { got.assign(bytes.begin(), bytes.end()); };
+    tiers.node->tier()->read({&*lent[0].demoted, 1}, {kNever, take});
     CHECK(got == payload(0, 1, kLength));
     CHECK(tiers.put(0) == Status::kExists);
     CHECK(tiers.demoted(0));
   });
 }
 
-TEST_CASE(
-    "a promotion follows a block that the tier moves meanwhile, but not one that is removed") {
+TEST_CASE("a promotion does not bring back a block that is removed meanwhile") {
   on_every_tier([](Tiers& tiers) {
-    TierIndex& index = tiers.node->blocks().tier_index;
     const Namespace& space = tiers.store->session().space();
-    const auto move = [&](uint32_t number) {
-      const BlockKey key = key_of(number);
-      const TierBlock block =
-          index.find_demoted(tiers.node->blocks().stripes.name(key, space)).value();
-      Tier::Room room;
-      REQUIRE(wait_until([&] {
-        if (room.memory.empty()) room = index.tier()->reserve(kLength, space, true);
-        return !room.memory.empty();
-      }));
-      std::ranges::copy(payload(number, 1, kLength), room.memory.data());
-      index.move(block, room.ref, block.record);
-    };
-    const auto meanwhile = [&, first = true](size_t item, const BlockRecord&, auto) mutable {
+    const auto meanwhile = [&, first = true](size_t item, const Found&) mutable {
       if (!std::exchange(first, false)) return;
       const auto number = static_cast<uint32_t>(item);
-      move((number + 1) % 3);
       CHECK(tiers.store->apply(KeyOperation::kRemove, keys_of((number + 2) % 3, 1)) == 1);
     };
     const CallLimits limits{monotonic_now() + 10'000 * kMillisecond};
     const size_t promoted = tiers.node->promoter()
                                 .promote(keys_of(0, 3), space, false, limits, meanwhile)
-                                .entries.size();
+                                .promoted.size();
     CHECK(promoted == 2);
     CHECK(tiers.count(0, 3) == 2);
   });
@@ -367,6 +352,47 @@ TEST_CASE("a disk that hangs costs a call its time, then nothing") {
   CHECK(tiers.node->audit() == "");
 }
 
+TEST_CASE("a slot stays out of use until the disk has answered a read into it") {
+  const DiskFolder folder;
+  const auto faults = std::make_shared<DiskFaults>();
+  std::optional<Tiers> tiers(
+      open_disks(folder, kDiskBytes, false, std::make_unique<FaultyQueue>(faults)));
+  tiers->length = 512 << 10;
+  for (uint32_t number = 0; number < 16; ++number) REQUIRE(tiers->put(number) == Status::kOk);
+  tiers->save();
+  const auto num_waiting = [&] {
+    const std::lock_guard lock(faults->mutex);
+    return faults->waiting.size();
+  };
+  faults->hangs = true;
+  std::vector<uint8_t> bytes(tiers->length);
+  while (num_waiting() == 0) {
+    const CallLimits soon{monotonic_now() + 50 * kMillisecond};
+    REQUIRE(tiers->store->get(keys_of(0, 1), Tiers::memory(bytes), {}, soon).statuses[0] !=
+            Status::kOk);
+  }
+  faults->hangs = false;
+  const auto offset = faults->waiting[0].memory.data() - tiers->node->segment().data();
+  REQUIRE(static_cast<uint64_t>(offset) < tiers->node->segment().bytes());
+  const auto answer = [&] { open_thread_queue()->start(std::exchange(faults->waiting, {})); };
+  SUBCASE("beside later blocks") {
+    for (uint32_t number = 100; number < 108; ++number) REQUIRE(tiers->put(number) == Status::kOk);
+    CHECK(tiers->node->audit() == "");
+    answer();
+    for (uint32_t number = 107; number >= 100; --number) CHECK(tiers->get(number) == Status::kOk);
+    CHECK(wait_until([&] {
+      return tiers->node->pool().usage().slots == tiers->node->blocks().order.num_blocks();
+    }));
+  }
+  SUBCASE("after the node's end") {
+    std::string error;
+    CHECK_FALSE(tiers->node->write_manifest(&error));
+    tiers.reset();
+    std::ranges::fill(faults->waiting[0].memory, uint8_t{1});  // The pool is still mapped.
+    answer();
+  }
+}
+
 TEST_CASE("a journal brings back what was there, and not what went") {
   const DiskFolder folder;
   std::map<std::string, std::string> table;
@@ -438,23 +464,26 @@ TEST_CASE("no block leaves the disk before the journal has forgotten its region"
   Disks& ssd = *tiers.node->ssd();
   tiers.restore({});
   uint64_t forgotten = 0;  // by the journal's change of this number
+  ptrdiff_t tables = 0;
   // Further puts would each wait for the full disk.
   for (uint32_t number = 0; forgotten == 0; ++number) {
     REQUIRE(number < 400);
     tiers.put(number);
     const Regions::News news = ssd.disk(0).news(monotonic_now());
-    const auto goes = [](const JournalChange& change) { return !change.value; };
-    if (std::ranges::any_of(news.changes, goes)) forgotten = news.number;
+    // Only its reuse changes the table of the first region a second time.
+    tables += std::ranges::count(news.changes, journal_key('r', 0), &JournalChange::key);
+    if (tables > 1) forgotten = news.number;
   }
-  // Looked for, not read: what was read lately is written again elsewhere.
   const auto on_disk = [&](uint32_t end) {
     uint32_t held = 0;
     for (uint32_t number = 0; number < end; ++number) held += tiers.demoted(number);
     return held;
   };
   CHECK(on_disk(20) == 20);
+  CHECK(tiers.store->apply(KeyOperation::kTouch, keys_of(5, 1)) == 1);  // That spares it even now.
   ssd.disk(0).journaled(forgotten);
-  CHECK(wait_until([&] { return on_disk(5) == 0; }));
+  CHECK(wait_until([&] { return on_disk(10) == 1; }));
+  CHECK(tiers.demoted(5));
   CHECK(tiers.node->audit() == "");
 }
 

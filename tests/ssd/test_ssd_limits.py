@@ -100,7 +100,7 @@ def test_of_a_chain_larger_than_memory_the_head_comes_up(opened: Open) -> None:
         assert held(store, chain) == chain  # memory has its tail
         until(lambda: hit_blocks() == 4 * MIB // BLOCK)  # a hit waits only briefly for the disk
         assert held(store, chain) == chain
-        assert store.get(chain, [bytearray(BLOCK) for _ in chain]).blocks == 4 * MIB // BLOCK
+        assert store.get(chain, [bytearray(BLOCK) for _ in chain]).blocks == len(chain)
         store.audit()
 
 

@@ -17,6 +17,7 @@ from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
+import numpy.typing as npt
 
 import kvstore
 from kvstore import Span, _core
@@ -183,6 +184,18 @@ class Hits:
                 writer = int(self._tails[number][tokens // self._rules.step])
                 spans.append(Span(number, end, [pages[end]], [writer]))
         return without_null_pages(spans)
+
+    def shard_keys(self, chain: kvstore.Keys, computed: int, limit: int) -> npt.NDArray[np.uint8]:
+        """The keys of all ranks' whole blocks that the longest hit loads, block by block."""
+        tokens = self.in_blocks(computed=computed, limit=limit)
+        numbers = [range(tokens)] * len(self._groups)  # They stand in for the page tables.
+        keys = [np.empty((0, chain.array.shape[1]), np.uint8)]
+        for span in self.blocks.spans(tokens, numbers, computed=computed):
+            blocks, writers = slice(span.first, span.end), np.array(span.writers)
+            for size in set(span.writers):
+                shards = self.blocks._keys.of(chain.array, span.group, range(size), size, blocks)
+                keys.append(shards.swapaxes(0, 1)[writers == size].reshape(-1, shards.shape[2]))
+        return np.concatenate(keys)
 
 
 @dataclass(frozen=True, slots=True)

@@ -22,6 +22,7 @@ from vllm.platforms import current_platform
 
 import kvstore
 from kvstore.integrations.connection import Throttle
+from kvstore.integrations.prefetches import Prefetches
 from kvstore.integrations.splits import SplitMatch
 from kvstore.integrations.vllm import hits, internals
 from kvstore.integrations.vllm.events import HostEvents, SaveEvents
@@ -126,6 +127,8 @@ class Scheduler:
         )
         self._cache_outdated = False  # vLLM's own cache may hold KV of other weights
         self._tracked: dict[str, _Tracked] = {}
+        self._asked: dict[str, _Tracked] = {}  # These may turn out to wait for blocks on SSD.
+        self._prefetches = Prefetches(_log)
         self._ended: list[tuple[_Tracked, Sequence[list[int]], int]] = []  # as `_plan_rest` takes
         self._loads: list[Move] = []
         self._checkpoints: dict[int, tuple[str, int]] = {}  # of the step that is planned
@@ -180,6 +183,8 @@ class Scheduler:
             others = [self._more_keys(other, tracked, None) for other in self._link.others]
             of_all = self._link.splits.match_async([keys, *others], again=again)
             tracked.pending = hits.PendingHits(of_all, tails)
+        if self._reads and not again:
+            self._asked[tracked.request.request_id] = tracked
         tracked.match = None
         tracked.asked_s, tracked.asked_at = time.monotonic(), tracked.request.num_preemptions
 
@@ -246,6 +251,15 @@ class Scheduler:
         """Whether a recent match has ended. `tracked.match` is None if it raised."""
         if tracked.keys is None or tracked.asked_at != tracked.request.num_preemptions:
             self._ask(tracked)
+        if not self._collect(tracked):
+            return False
+        tracked.renewed = time.monotonic() - tracked.asked_s > _STALE_S and not tracked.renewed
+        if tracked.renewed:
+            self._ask(tracked)
+        return not tracked.renewed
+
+    def _collect(self, tracked: _Tracked) -> bool:
+        """Takes the answer of the match that is under way. Returns False if it has not come."""
         try:
             if tracked.pending is not None:
                 if not tracked.pending.done():
@@ -254,10 +268,23 @@ class Scheduler:
         except kvstore.KvstoreError as error:  # a node that came later refuses us, for example
             self._link.note_match(answered=False, why=str(error))
         tracked.pending = None
-        tracked.renewed = time.monotonic() - tracked.asked_s > _STALE_S and not tracked.renewed
-        if tracked.renewed:
-            self._ask(tracked)
-        return not tracked.renewed
+        return True
+
+    def _prefetch(self) -> None:
+        """Has the blocks on SSD promoted for the requests that vLLM has left in its queue."""
+        asked, self._asked = self._asked, {}
+        for name, tracked in asked.items():
+            started = tracked.loaded_at >= 0 or tracked.state is _State.RUNNING
+            if started or name not in self._tracked or tracked.keys is None:
+                continue
+            if not self._collect(tracked):
+                self._asked[name] = tracked
+            elif tracked.on_disk and tracked.match is not None:
+                assert self._link.store is not None
+                most = tracked.request.num_tokens - (not self.rules.is_plain)
+                limit = tracked.limits.load_end(tracked.local, most)
+                keys = tracked.match.shard_keys(tracked.keys, tracked.local, limit)
+                self._prefetches.add(self._link.store, keys)
 
     def _take_match(self, tracked: _Tracked, pending: hits.PendingHits) -> None:
         store, blocks, num_tokens = (
@@ -476,6 +503,7 @@ class Scheduler:
         for name, first in computed.items():
             if (tracked := self._tracked.get(name)) is not None:
                 self._note_step(tracked, first)
+        self._prefetch()
         plan.lora = self._adapters.take_plan() if self._has_lora else None
         if plan.lora is not None and plan.lora.used and self._on_cpu:
             self._distrust_base_requests(computed)
@@ -736,4 +764,5 @@ class Scheduler:
         """Ends the store, and the private node."""
         if self.events:
             self.events.close()
+        self._prefetches.close()
         self._link.close()

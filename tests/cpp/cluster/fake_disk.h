@@ -1,8 +1,7 @@
 // A lower tier in memory that behaves as the SSD tier does towards a cluster: it evicts in the order of
-// writing, starts held back, and outlives its process as far as its journal was written.
+// use, starts held back, and outlives its process as far as its journal was written.
 #pragma once
 
-#include <deque>
 #include <map>
 
 #include "node/node.h"
@@ -15,7 +14,6 @@ struct FakeDisk {
     BlockRecord record;
     std::string digest;
     std::vector<uint8_t> bytes;
-    bool hit = false;
   };
   using Blocks = std::map<uint64_t, std::shared_ptr<Block>>;  // by generation
   uint64_t id = 0, capacity_bytes = 0, generation = 0;
@@ -51,7 +49,6 @@ class FakeDiskTier final : public Tier {
       block->record.space = &space.digest;
       blocks_[generation] = block;
       bytes_ += block->record.length;
-      order_.push_back(generation);
       if (!index_->restore({generation}, block->record, space)) erase({generation}, false);
     }
   }
@@ -59,16 +56,11 @@ class FakeDiskTier final : public Tier {
   void step() {
     if (std::exchange(released_, false)) go_online();
     while (online_ && bytes_ > disk_.capacity_bytes) {
-      const auto at = blocks_.find(order_.front());
-      order_.pop_front();
-      if (at == blocks_.end()) continue;
-      if (std::exchange(at->second->hit, false)) {
-        order_.push_back(at->first);
-      } else {
-        next_victim_ = at->second->record.used;
-        disk_.youngest_evicted = std::max(disk_.youngest_evicted, next_victim_);
-        index_->lose({{at->first}, 0, at->second->record}, true);
-      }
+      const auto at = std::ranges::min_element(
+          blocks_, {}, [](const auto& block) { return block.second->record.used; });
+      next_victim_ = at->second->record.used;
+      disk_.youngest_evicted = std::max(disk_.youngest_evicted, next_victim_);
+      require(index_->lose({{at->first}, 0, at->second->record}, true), "the index has each block");
     }
   }
   // At a stop it writes what is only in DRAM, or with a kept pool what is pinned.
@@ -84,7 +76,7 @@ class FakeDiskTier final : public Tier {
       });
     });
     for (const auto& [entry, name, kept] : entries) {
-      if (online_ && (kept || !pool_is_kept)) blocks.evictor.write_back(entry, 0);
+      if (online_ && (kept || !pool_is_kept)) blocks.evictor.write_back(entry);
       if (const auto copy = index_->find(blocks.stripes.lock(name.hash), name))
         blocks_.at(copy->generation)->record.kept = kept;
     }
@@ -94,10 +86,6 @@ class FakeDiskTier final : public Tier {
 
   void start(TierIndex& index, Callback, Callback) override { index_ = &index; }
   bool admits(uint64_t, bool) override { return online_ && !disk_.is_read_only(); }
-  bool expiring(TierRef ref, Stamp stamp) const override {
-    const bool in_older_half = disk_.generation - ref.generation > blocks_.size() / 2;
-    return next_victim_ != 0 && in_older_half && stamp >= blocks_.at(ref.generation)->record.used;
-  }
   Room reserve(uint64_t length, const Namespace& space, bool) override {
     if (!online_ || disk_.is_read_only()) return {};
     const auto block = std::make_shared<FakeDisk::Block>(BlockRecord{}, space.digest,
@@ -105,11 +93,10 @@ class FakeDiskTier final : public Tier {
     reserved_[++disk_.generation] = block;
     return {{disk_.generation}, block->bytes, block};
   }
-  bool commit(TierRef ref, BlockRecord record, bool) override {
+  bool commit(TierRef ref, BlockRecord record) override {
     const auto block = blocks_[ref.generation] = reserved_.extract(ref.generation).mapped();
     bytes_ += record.length;
     block->record = std::move(record);
-    order_.push_back(ref.generation);
     unwritten_[ref.generation] = block;
     return true;
   }
@@ -128,20 +115,19 @@ class FakeDiskTier final : public Tier {
       return std::nullopt;
     return TierBlock{ref, 0, at->second->record, online_};
   }
-  RecordUse touch(TierRef ref, Stamp stamp, uint8_t replicas, bool hit) override {
+  RecordUse touch(TierRef ref, Stamp stamp, uint8_t replicas) override {
     FakeDisk::Block& block = *blocks_.at(ref.generation);
     const RecordUse before{block.record.used, block.record.length, block.record.replicas};
     block.record.used = std::max(before.used, stamp);
     block.record.replicas = std::max(before.replicas, replicas);
-    block.hit = block.hit || hit;
     return before;
   }
-  void read(std::span<const TierBlock> blocks, Nanos, const Take& take,
-            const std::function<bool()>&, const std::function<size_t()>& prepare) override {
-    for (size_t i = 0, wanted = prepare ? prepare() : blocks.size(); i < wanted; ++i) {
+  void read(std::span<const TierBlock> blocks, const TierReader& reader) override {
+    for (size_t i = 0; i < blocks.size() && reader.prepare(i); ++i) {
       const auto at = blocks_.find(blocks[i].ref.generation);
       const auto block = at == blocks_.end() ? nullptr : at->second;
-      take(i, block == nullptr ? std::span<uint8_t>() : block->bytes, false);
+      block == nullptr ? reader.take(i, TierReader::Result::kMissed, {})
+                       : reader.take(i, TierReader::Result::kBuffered, block->bytes);
     }
   }
   int64_t erase(TierRef ref, bool) override {
@@ -205,7 +191,6 @@ class FakeDiskTier final : public Tier {
   TierIndex* index_ = nullptr;
   FakeDisk::Blocks blocks_, reserved_, unwritten_;  // Of the last, null stands for an erasure.
   std::map<std::string, uint32_t> versions_;        // not written yet
-  std::deque<uint64_t> order_;
   uint64_t bytes_ = 0;
   Stamp next_victim_ = 0;
   bool online_ = false, released_ = false;

@@ -1,0 +1,113 @@
+#include "disk/region.h"
+
+#include <algorithm>
+#include <cstring>
+#include <utility>
+
+#include "disk/disk_heap.h"
+
+namespace kvstore {
+
+uint64_t DiskRegion::usable_bytes(const Gaps& gaps, uint64_t block_bytes) {
+  uint64_t bytes = 0;
+  for (const Range& gap : gaps) bytes += gap.bytes / block_bytes * block_bytes;
+  return bytes;
+}
+
+DiskRegion::Gaps DiskRegion::find_gaps(uint64_t region_bytes, bool without_victims) const {
+  std::vector<Range> taken{{0, static_cast<uint32_t>(region_bytes)}};
+  for (const DiskPlace& place : places) {
+    if (without_victims ? place.fate == DiskPlace::Fate::kRetained : place.live())
+      taken.push_back({place.disk_bytes(), place.offset});
+  }
+  std::ranges::sort(taken, {}, &Range::offset);
+  Gaps found;
+  uint32_t end = 0;
+  for (const Range& block : taken) {
+    if (block.offset > end) found.insert({block.offset - end, end});
+    end = std::max(end, block.offset + block.bytes);
+  }
+  return found;
+}
+
+void DiskRegion::drop_unused_tails() {
+  std::string used;
+  used.reserve(tails.size());  // Nothing throws after this.
+  for (DiskPlace& place : places) {
+    if (!place.live()) continue;
+    const size_t before = std::exchange(place.tail, static_cast<uint32_t>(used.size()));
+    used.append(tails, before, place.num_parts * sizeof(uint32_t) + place.text_bytes);
+  }
+  free_with_pages(&tails);
+  tails.swap(used);
+}
+
+std::optional<uint32_t> DiskRegion::reserve(uint64_t bytes) {
+  const auto fitting = gaps.lower_bound({static_cast<uint32_t>(bytes), 0});
+  if (fitting == gaps.end()) return std::nullopt;
+  const Range room{static_cast<uint32_t>(bytes), fitting->offset};
+  while (next_position < places.size() && places[next_position].live()) ++next_position;
+  if (next_position == places.size()) places.emplace_back();
+  if (!unwritten.empty() && unwritten.back().offset + unwritten.back().bytes == room.offset) {
+    unwritten.back().bytes += room.bytes;
+  } else {
+    unwritten.push_back(room);
+  }
+  auto rest = gaps.extract(fitting);
+  rest.value() = {rest.value().bytes - room.bytes, room.offset + room.bytes};
+  if (rest.value().bytes > 0) gaps.insert(std::move(rest));
+  places[next_position].offset = room.offset;
+  ++open;
+  return next_position++;
+}
+
+void DiskRegion::add(uint32_t position, const BlockRecord& record) {
+  const auto tail = static_cast<uint32_t>(tails.size());
+  tails.append(reinterpret_cast<const char*>(record.parts.data()),
+               record.parts.size() * sizeof(uint32_t));
+  tails.append(record.text);
+  places[position] = {.key = record.key,
+                      .space = record.space,
+                      .used = record.used,
+                      .life = life,
+                      .part_bytes = record.part_bytes,
+                      .version = record.version,
+                      .length = static_cast<uint32_t>(record.length),
+                      .offset = places[position].offset,
+                      .tail = tail,
+                      .num_parts = static_cast<uint32_t>(record.parts.size()),
+                      .text_bytes = static_cast<uint32_t>(record.text.size()),
+                      .replicas = record.replicas,
+                      .kept = record.kept,
+                      .fate = DiskPlace::Fate::kRetained};
+  ++live;
+}
+
+BlockRecord DiskRegion::record(const DiskPlace& place, bool with_parts) const {
+  const size_t parts_bytes = place.num_parts * sizeof(uint32_t);
+  std::vector<uint32_t> parts(with_parts ? place.num_parts : 0);
+  if (!parts.empty()) memcpy(parts.data(), tails.data() + place.tail, parts_bytes);
+  return {.key = place.key,
+          .space = place.space,
+          .version = place.version,
+          .length = place.length,
+          .part_bytes = place.part_bytes,
+          .parts = std::move(parts),
+          .text = tails.substr(place.tail + parts_bytes, place.text_bytes),
+          .used = place.used,
+          .replicas = place.replicas,
+          .kept = place.kept};
+}
+
+RegionTable DiskRegion::table(bool with_parts) const {
+  RegionTable table;
+  table.life = written_life;
+  for (uint32_t position = 0; position < places.size(); ++position) {
+    const DiskPlace& place = places[position];
+    if (place.live() && place.fate != DiskPlace::Fate::kLeaving && is_written(place))
+      table.lines.push_back({position, place.offset, record(place, with_parts)});
+  }
+  return table;
+}
+
+}  // namespace kvstore

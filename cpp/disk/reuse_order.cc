@@ -1,0 +1,249 @@
+#include "disk/reuse_order.h"
+
+#include <algorithm>
+#include <new>
+
+namespace kvstore {
+namespace {
+
+using Fate = DiskPlace::Fate;
+
+constexpr uint64_t kFairGapShare = 8;   // A region is worth reusing if this share of it is free.
+constexpr uint64_t kVictimRegions = 2;  // One step adds victims for at most so many regions.
+constexpr unsigned kRegionsTried = 16;
+
+// An older journal may lack the last uses. Such blocks go first, in the order of their writing.
+Stamp heap_stamp(const DiskPlace& place) { return place.used != 0 ? place.used : place.life; }
+
+}  // namespace
+
+// Merges the heaps in the order in which DRAM evicts (eviction/victims.h). Under a plan that is the
+// overdue blocks, then the unwanted ones, and then the rest.
+class ReuseOrder::NextVictims {
+ public:
+  NextVictims(ReuseOrder& order, const std::optional<PlanTerms>& plan, const Spaces* only)
+      : order_(order), plan_(plan) {
+    for (const auto& [key, heap] : order.heaps_) {
+      if (only == nullptr || only->contains(key.first)) enter(key, heap);
+    }
+  }
+  bool empty() const { return tops_.empty(); }
+  Block next() const { return order_.heaps_.at(tops_.begin()->second).front().block; }
+  bool next_is_wanted() const {
+    const auto& [rank, key] = *tops_.begin();
+    return plan_ && rank.first == Turn::kByAge && key.second == Standing::kWanted;
+  }
+  void take() {
+    order_.make_victim(next());
+    const HeapKey key = tops_.extract(tops_.begin()).mapped();
+    if (const auto at = order_.heaps_.find(key); at != order_.heaps_.end()) enter(key, at->second);
+  }
+
+ private:
+  enum class Turn : uint8_t { kOverdue, kUnwanted, kByAge };
+  Turn turn_of(Standing standing, Stamp stamp) const {
+    if (!plan_) return Turn::kByAge;
+    if (standing == Standing::kUnwanted) return Turn::kUnwanted;
+    const Stamp due = standing == Standing::kWanted ? plan_->wanted_since : plan_->horizon;
+    return stamp < due ? Turn::kOverdue : Turn::kByAge;
+  }
+  void enter(const HeapKey& key, const Heap& heap) {
+    tops_.emplace(std::pair(turn_of(key.second, heap.front().stamp), heap.front().stamp), key);
+  }
+
+  ReuseOrder& order_;
+  const std::optional<PlanTerms> plan_;
+  std::multimap<std::pair<Turn, Stamp>, HeapKey> tops_;
+};
+
+ReuseOrder::ReuseOrder(std::vector<DiskRegion>& regions, uint64_t region_bytes)
+    : regions_(regions), region_bytes_(region_bytes) {
+  for (uint32_t region = 0; region < regions.size(); ++region)
+    rank_of_.push_back(ranks_.insert(ranks_.end(), {.region = region}));
+}
+
+// ---- blocks ------------------------------------------------------------------------------------
+
+// Puts an entry into the vacant index, and moves it up or down to where it belongs.
+void ReuseOrder::sift(Heap& heap, size_t index, Aged moved) {
+  const auto fill_from = [&](size_t other) {
+    heap[index] = heap[other];
+    place_of(heap[index].block).heap_index = static_cast<uint32_t>(index);
+    index = other;
+  };
+  while (index > 0 && moved.stamp < heap[(index - 1) / 2].stamp) fill_from((index - 1) / 2);
+  for (size_t child = 2 * index + 1; child < heap.size(); child = 2 * index + 1) {
+    if (child + 1 < heap.size() && heap[child + 1].stamp < heap[child].stamp) ++child;
+    if (moved.stamp <= heap[child].stamp) break;
+    fill_from(child);
+  }
+  heap[index] = moved;
+  place_of(moved.block).heap_index = static_cast<uint32_t>(index);
+}
+
+void ReuseOrder::add(Block block) {
+  DiskPlace& place = place_of(block);
+  try {
+    const auto [at, is_new] = heaps_.try_emplace({place.space, place.standing}, 1);
+    if (!is_new) at->second.emplace_back();
+    sift(at->second, at->second.size() - 1, {heap_stamp(place), block});
+    place.fate = Fate::kRetained;
+  } catch (const std::bad_alloc&) {  // A victim needs no memory.
+    place.fate = Fate::kVictim;
+    add_reclaimable(block.region, place.disk_bytes());
+  }
+}
+
+void ReuseOrder::leave_heap(const DiskPlace& place) {
+  const auto at = heaps_.find({place.space, place.standing});
+  Heap& heap = at->second;
+  const Aged last = heap.back();
+  heap.pop_back();
+  if (place.heap_index < heap.size()) sift(heap, place.heap_index, last);
+  if (heap.empty()) heaps_.erase(at);
+}
+
+void ReuseOrder::retain(Block block, Stamp used, Standing standing) {
+  DiskPlace& place = place_of(block);
+  if (place.fate == Fate::kRetained) leave_heap(place);
+  if (place.fate == Fate::kVictim) add_reclaimable(block.region, -int64_t{place.disk_bytes()});
+  if (place.fate == Fate::kLeaving) regions_[block.region].has_spared = true;
+  place.used = used;
+  place.standing = standing;
+  add(block);
+}
+
+void ReuseOrder::make_victim(Block block) {
+  DiskPlace& place = place_of(block);
+  leave_heap(place);
+  place.fate = Fate::kVictim;
+  add_reclaimable(block.region, place.disk_bytes());
+}
+
+void ReuseOrder::erase(Block block) {
+  if (place_of(block).fate == Fate::kRetained) make_victim(block);
+  place_of(block).fate = Fate::kGone;
+}
+
+Stamp ReuseOrder::oldest_use() const {
+  Stamp oldest = heaps_.empty() ? 0 : UINT64_MAX;
+  for (const auto& [key, heap] : heaps_)
+    oldest = std::min(oldest, place_of(heap.front().block).used);
+  return oldest;
+}
+
+// ---- regions -----------------------------------------------------------------------------------
+
+void ReuseOrder::set_rank(uint32_t region, bool offered, uint64_t reclaimable_bytes) {
+  auto rank = ranks_.extract(rank_of_[region]);
+  reclaimable_bytes_ += reclaimable_bytes - rank.value().reclaimable_bytes;
+  rank.value() = {offered, reclaimable_bytes, regions_[region].life, region};
+  rank_of_[region] = ranks_.insert(std::move(rank)).position;
+}
+
+void ReuseOrder::add_reclaimable(uint32_t region, int64_t bytes) {
+  const Rank& rank = *rank_of_[region];
+  const int64_t sum = static_cast<int64_t>(rank.reclaimable_bytes) + bytes;
+  set_rank(region, rank.offered, static_cast<uint64_t>(std::max<int64_t>(0, sum)));
+}
+
+void ReuseOrder::offer(uint32_t region, uint64_t reclaimable_bytes) {
+  set_rank(region, true, reclaimable_bytes);
+}
+
+void ReuseOrder::withdraw(uint32_t region) { set_rank(region, false, 0); }
+
+uint64_t ReuseOrder::most_reclaimable() const { return ranks_.begin()->reclaimable_bytes; }
+
+bool ReuseOrder::has_gap(uint32_t region, uint64_t bytes) const {
+  return DiskRegion::usable_bytes(regions_[region].find_gaps(region_bytes_, true), bytes) > 0;
+}
+
+// ---- the choice --------------------------------------------------------------------------------
+
+std::optional<uint32_t> ReuseOrder::choose(const Request& request) {
+  if (!ranks_.begin()->offered) return std::nullopt;
+  if (const auto region = region_over_quota(request)) return region;
+  for (unsigned tried = 1;; ++tried) {
+    choose_victims(request);
+    const uint32_t region = best_region(request.lives);
+    if (tried == kRegionsTried) force_gap(region, request.block_bytes);
+    if (has_gap(region, request.block_bytes)) return region;
+    // Gaps that are too short count less, so that further blocks become victims.
+    offer(region, rank_of_[region]->reclaimable_bytes / 2);
+  }
+}
+
+// A tenant loses only as many blocks as the next region needs, since victims count against its quota.
+std::optional<uint32_t> ReuseOrder::region_over_quota(const Request& request) {
+  NextVictims victims(*this, request.plan, &request.over_quota);
+  for (uint64_t bytes = 0; !victims.empty() && bytes < kVictimRegions * region_bytes_;) {
+    const Block block = victims.next();
+    bytes += place_of(block).disk_bytes();
+    victims.take();
+    if (!victims.empty() && victims.next().region == block.region) continue;
+    const Rank& rank = *rank_of_[block.region];
+    if (rank.offered && rank.reclaimable_bytes >= region_bytes_ / kFairGapShare &&
+        has_gap(block.region, request.block_bytes))
+      return block.region;
+  }
+  return std::nullopt;
+}
+
+// A plan names its own victims ahead, so a block that it wants goes only for lack of a fair gap.
+void ReuseOrder::choose_victims(const Request& request) {
+  const uint64_t of_disk = regions_.size() * region_bytes_ / kReclaimableShare;
+  const uint64_t target = std::min(std::max(of_disk, region_bytes_),
+                                   reclaimable_bytes_ + kVictimRegions * region_bytes_);
+  for (NextVictims victims(*this, request.plan, nullptr); !victims.empty(); victims.take()) {
+    const bool has_fair_gap = most_reclaimable() >= region_bytes_ / kFairGapShare;
+    const bool enough = reclaimable_bytes_ >= target || (has_fair_gap && victims.next_is_wanted());
+    if (enough && most_reclaimable() >= request.block_bytes) return;
+  }
+}
+
+uint32_t ReuseOrder::best_region(uint64_t lives) const {
+  auto rank = ranks_.begin();
+  for (unsigned i = 0; i < kRegionsTried && rank != ranks_.end(); ++i, ++rank) {
+    if (!rank->offered || rank->reclaimable_bytes < region_bytes_ / kReclaimableShare) break;
+    if (regions_[rank->region].protected_until <= lives) return rank->region;
+  }
+  return ranks_.begin()->region;
+}
+
+// Small blocks that stay may leave no gap for a large one anywhere. The region's oldest go then.
+void ReuseOrder::force_gap(uint32_t region, uint64_t bytes) {
+  constexpr size_t kSteps = 16;
+  const std::vector<DiskPlace>& places = regions_[region].places;
+  std::vector<uint32_t> retained;
+  for (uint32_t position = 0; position < places.size(); ++position) {
+    if (places[position].fate == Fate::kRetained) retained.push_back(position);
+  }
+  std::ranges::sort(retained, {}, [&](uint32_t position) { return heap_stamp(places[position]); });
+  for (size_t i = 0; i < retained.size(); ++i) {
+    if (i % (retained.size() / kSteps + 1) == 0 && has_gap(region, bytes)) return;
+    make_victim({region, retained[i]});
+  }
+}
+
+std::string ReuseOrder::audit() const {
+  int64_t missing = 0;
+  for (uint32_t number = 0; number < regions_.size(); ++number) {
+    const DiskRegion& region = regions_[number];
+    missing += std::ranges::count(region.places, Fate::kRetained, &DiskPlace::fate);
+    if (rank_of_[number]->offered != (region.state == DiskRegion::State::kKept))
+      return "a region's place in the order of reuse contradicts its state";
+  }
+  for (const auto& [key, heap] : heaps_) {
+    missing -= std::ssize(heap);
+    for (size_t i = 0; i < heap.size(); ++i) {
+      const DiskPlace& place = place_of(heap[i].block);
+      if (place.heap_index != i || heap_stamp(place) != heap[i].stamp ||
+          (i > 0 && heap[i].stamp < heap[(i - 1) / 2].stamp))
+        return "the blocks on disk are out of order";
+    }
+  }
+  return missing == 0 ? "" : "the retained blocks on disk are miscounted";
+}
+
+}  // namespace kvstore

@@ -1,0 +1,115 @@
+#include "node/prefetcher.h"
+
+namespace kvstore {
+namespace {
+
+constexpr uint64_t kPrefetchedShare = 4, kPrefetchBatchShare = 16;  // of the pool
+constexpr uint64_t kPrefetchBatchBytes = uint64_t{256} << 20;
+constexpr size_t kPrefetchKeysMax = size_t{1} << 20;  // Further blocks are promoted by their loads.
+constexpr Nanos kPrefetchLife = 60'000 * kMillisecond;
+constexpr std::chrono::milliseconds kLookAtReads{50};
+
+}  // namespace
+
+Prefetcher::Prefetcher(Blocks& blocks, uint64_t pool_bytes, Promote promote)
+    : blocks_(blocks),
+      unread_bytes_max_(pool_bytes / kPrefetchedShare),
+      batch_bytes_max_(std::min(kPrefetchBatchBytes, pool_bytes / kPrefetchBatchShare)),
+      promote_(std::move(promote)) {}
+
+// The touch keeps the tier from evicting the blocks meanwhile.
+void Prefetcher::add(KeySpan keys, const Namespace& space) {
+  if (!blocks_.table.any_demoted(keys, space, false)) return;
+  const Nanos now = monotonic_now();
+  const uint64_t number = blocks_.clock.next(now);
+  std::vector<Batch> batches;
+  blocks_.stripes.for_keys(keys, space, [&](size_t i, const BlockName& name) {
+    const auto block = blocks_.tier_index.use_demoted(name, make_stamp(number, i));
+    if (!block || block->record.length > unread_bytes_max_) return true;
+    if (batches.empty() || batches.back().bytes + block->record.length > batch_bytes_max_)
+      batches.push_back({.space = &space, .expires = now + kPrefetchLife});
+    batches.back().keys.push_back(name.key);
+    batches.back().bytes += block->record.length;
+    return true;
+  });
+  const std::lock_guard lock(mutex_);
+  if (stopping_.load() || num_waiting_keys_ > kPrefetchKeysMax) return;
+  if (!thread_.joinable()) thread_ = std::thread([this] { run(); });
+  for (Batch& batch : batches)
+    num_waiting_keys_ += waiting_.emplace_back(std::move(batch)).keys.size();
+  wake_.notify_one();
+}
+
+void Prefetcher::stop() {
+  std::unique_lock lock(mutex_);
+  stopping_.store(true);
+  wake_.notify_one();
+  std::thread thread = std::move(thread_);
+  lock.unlock();
+  if (thread.joinable()) thread.join();
+}
+
+void Prefetcher::run() {
+  while (true) {
+    std::unique_lock lock(mutex_);
+    wake_.wait(lock, [this] { return stopping_.load() || !waiting_.empty(); });
+    if (stopping_.load()) return;
+    Batch batch = std::move(waiting_.front());
+    waiting_.pop_front();
+    num_waiting_keys_ -= batch.keys.size();
+    lock.unlock();
+    try {
+      promote(std::move(batch));
+    } catch (const std::bad_alloc&) {
+      continue;  // The load promotes these blocks.
+    }
+  }
+}
+
+void Prefetcher::promote(Batch batch) {
+  const CallLimits limits{batch.expires, &stopping_};
+  for (keep_demoted(&batch); !has_room(batch.bytes); keep_demoted(&batch)) {
+    if (early_end(limits) != Status::kOk) return;
+    std::this_thread::sleep_for(kLookAtReads);
+  }
+  if (batch.keys.empty() || limits.passed()) return;
+  promote_(batch.keys, *batch.space, limits);
+  batch.expires = monotonic_now() + kPrefetchLife;
+  unread_.push_back(std::move(batch));
+}
+
+void Prefetcher::keep_demoted(Batch* batch) const {
+  batch->bytes = 0;
+  std::erase_if(batch->keys, [&](const BlockKey& key) {
+    const auto block = blocks_.tier_index.find_demoted(blocks_.stripes.name(key, *batch->space));
+    if (!block) return true;
+    batch->bytes += block->record.length;
+    return false;
+  });
+}
+
+void Prefetcher::keep_unread(Batch* batch) const {
+  batch->bytes = 0;
+  std::erase_if(batch->keys, [&](const BlockKey& key) {
+    const auto [stripe, id] = blocks_.stripes.find(blocks_.stripes.name(key, *batch->space));
+    if (id == kNotHere || !stripe->entry(id).has(Entry::kUnread)) return true;
+    batch->bytes += stripe->header(id).length;
+    return false;
+  });
+}
+
+// Requests are served about in order, so the oldest batches are looked at first.
+bool Prefetcher::has_room(uint64_t bytes) {
+  std::erase_if(unread_, [now = monotonic_now()](const Batch& batch) {
+    return batch.keys.empty() || batch.expires < now;
+  });
+  for (const Batch& batch : unread_) bytes += batch.bytes;
+  for (auto batch = unread_.begin(); bytes > unread_bytes_max_ && batch != unread_.end(); ++batch) {
+    bytes -= batch->bytes;
+    keep_unread(&*batch);
+    bytes += batch->bytes;
+  }
+  return bytes <= unread_bytes_max_;
+}
+
+}  // namespace kvstore

@@ -1,0 +1,115 @@
+#include "transfer/get_in_steps.h"
+
+#include <set>
+
+namespace kvstore {
+namespace {
+
+constexpr uint64_t kSsdStepBytes = uint64_t{8} << 20;
+constexpr size_t kStepsAtOnce = 4;
+constexpr uint64_t kStepPoolShare = 2 * kStepsAtOnce;  // All steps lease at most half of the pool.
+// Other readers' leases end soon. After this long without a block, pins or views hold the DRAM.
+constexpr Nanos kStalledAfter = 500 * kMillisecond;
+constexpr std::chrono::milliseconds kStepRetryPause{2};
+
+class Steps {
+ public:
+  Steps(const SteppedNode& node, KeySpan keys, const Memories& blocks, const CallLimits& limits,
+        Nanos timeout, GetOutcome* outcome)
+      : node_(node),
+        keys_(keys),
+        blocks_(blocks),
+        limits_(limits),
+        time_for_copies_(timeout / 4),
+        outcome_(*outcome) {
+    limits_.ssd_bytes_max = UINT64_MAX;
+    for (size_t i = 0; i < keys.size(); ++i) {
+      if (outcome->statuses[i] == kDeferred) left_.insert(left_.end(), i);
+    }
+  }
+
+  void run() {
+    node_.copier.for_sockets().run(kStepsAtOnce, false, [this](size_t) {
+      try {
+        work();
+      } catch (...) {
+        const std::lock_guard lock(mutex_);
+        failure_ = std::current_exception();
+      }
+    });
+    if (failure_) std::rethrow_exception(failure_);
+    std::ranges::replace(outcome_.statuses, kDeferred, rest_);
+    if (rest_ == Status::kMiss && !limits_.passed()) node_.touch(keys_, limits_);
+  }
+
+ private:
+  void work() {
+    for (auto items = next_items(); !items.empty(); items = next_items()) {
+      const GetOutcome got =
+          node_.get(pick(keys_, items), pick(std::span(blocks_), items), limits_);
+      if (!take(items, got)) std::this_thread::sleep_for(kStepRetryPause);
+    }
+  }
+
+  Nanos time_left() const { return limits_.for_chunk().deadline - monotonic_now(); }
+
+  std::vector<size_t> next_items() {
+    const bool stopped = limits_.stopped();
+    const std::lock_guard lock(mutex_);
+    if (stopped) rest_ = Status::kCancelled;
+    std::vector<size_t> items;
+    if (rest_ != Status::kMiss || failure_ || outcome_.too_small || time_left() <= time_for_copies_)
+      return items;
+    const uint64_t bytes_max =
+        std::min(kSsdStepBytes, node_.endpoint.pool_bytes() / kStepPoolShare);
+    for (uint64_t bytes = 0; !left_.empty() && (items.empty() || bytes < bytes_max);
+         left_.erase(left_.begin()))
+      bytes += blocks_[items.emplace_back(*left_.begin())].bytes();
+    return items;
+  }
+
+  // Returns false if the node has deferred every block again.
+  bool take(std::span<const size_t> items, const GetOutcome& got) {
+    const std::lock_guard lock(mutex_);
+    if (std::ranges::count(got.statuses, Status::kOk) > 0) {
+      limits_.note_progress();
+      progressed_at_ = monotonic_now();
+    }
+    const bool stalled = monotonic_now() > progressed_at_ + kStalledAfter;
+    for (size_t i = 0; i < items.size(); ++i) {
+      outcome_.merge(items[i], got, i);
+      const Status status = got.statuses[i];
+      if (status == kDeferred && !stalled) left_.insert(items[i]);
+      if (status == Status::kTimedOut || (status == Status::kUnavailable && !got.revoked))
+        rest_ = status;
+    }
+    return std::ranges::count(got.statuses, kDeferred) < std::ssize(items);
+  }
+
+  const SteppedNode& node_;
+  const KeySpan keys_;
+  const Memories& blocks_;
+  CallLimits limits_;
+  const Nanos time_for_copies_;  // No step begins in the last quarter.
+  std::mutex mutex_;             // It guards the rest.
+  GetOutcome& outcome_;
+  std::set<size_t> left_;
+  Status rest_ = Status::kMiss;  // The blocks that are still deferred at the end get this status.
+  Nanos progressed_at_ = monotonic_now();
+  std::exception_ptr failure_;
+};
+
+}  // namespace
+
+GetOutcome get_in_steps(const SteppedNode& node, KeySpan keys, const Memories& blocks,
+                        const CallLimits& limits) {
+  const Nanos timeout = limits.for_chunk().deadline - monotonic_now();
+  CallLimits first = limits;
+  first.ssd_bytes_max = kSsdStepBytes;
+  GetOutcome outcome = node.get(keys, blocks, first);
+  if (std::ranges::count(outcome.statuses, kDeferred) > 0)
+    Steps(node, keys, blocks, limits, timeout, &outcome).run();
+  return outcome;
+}
+
+}  // namespace kvstore

@@ -1,0 +1,124 @@
+"""Gets and chains that exceed the DRAM, and blocks that are promoted ahead of their loads."""
+
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+
+import numpy as np
+import pytest
+from nodes import MasterProcess, NodeProcess, until
+from ssd_blocks import BLOCK, MIB, SPEC, block, held, names, put
+
+import kvstore
+from kvstore import Status
+
+DRAM = 8 * MIB
+
+
+@pytest.fixture(params=["embedded", "shm", "tcp", pytest.param("cluster", marks=pytest.mark.slow)])
+def store(request, tmp_path):
+    tiers = {"dram": DRAM, "ssd": tmp_path / "ssd", "ssd_capacity": "128MiB"}
+    with ExitStack() as stack:
+        if request.param == "embedded":
+            opened = kvstore.open(SPEC, timeout_s=60, **tiers)
+        elif request.param == "cluster":
+            master = MasterProcess(tmp_path)
+            stack.callback(master.kill)
+            stack.enter_context(NodeProcess(tmp_path, master=master.address, **tiers))
+            opened = kvstore.connect(master.address, SPEC, timeout_s=60)
+        else:
+            node = stack.enter_context(NodeProcess(tmp_path, **tiers))
+            opened = kvstore.connect(node.address, SPEC, transport=request.param, timeout_s=60)
+        stack.enter_context(opened)
+        until(lambda: opened.usage().ssd_on)
+        yield opened
+        opened.audit()
+
+
+def get_whole(store, chain, length=BLOCK):
+    targets = [bytearray(length) for _ in chain]
+    result = store.get(chain, targets)
+    assert result.ok, result
+    assert all(target == block(name, length) for name, target in zip(chain, targets, strict=True))
+
+
+def on_ssd(store, chain):
+    return store.match_prefix(chain).on_disk
+
+
+@pytest.mark.parametrize("length", [BLOCK, 640 << 10, 333_333])
+def test_a_get_of_four_times_the_dram_is_whole(store, length):
+    chain = names(4 * DRAM // length)
+    put(store, chain, length)
+    before = store.usage()
+    get_whole(store, chain, length)
+    after = store.usage()
+    assert after.requested - before.requested == after.hits - before.hits == len(chain)
+
+
+def test_readers_that_need_more_than_the_dram_together_all_get_their_blocks(store):
+    chains = [names(100, 1000 * (reader // 2)) for reader in range(8)]
+    for chain in chains:
+        put(store, chain)
+    with ThreadPoolExecutor(8) as readers:
+        list(readers.map(lambda chain: get_whole(store, chain), chains * 2))
+
+
+def test_a_large_get_tells_which_blocks_are_missing(store):
+    chain = names(400)
+    put(store, chain[:100] + chain[101:])
+    result = store.get(chain, [bytearray(BLOCK) for _ in chain])
+    assert list(result) == [Status.OK] * 100 + [Status.MISS] + [Status.OK] * 299
+
+
+def test_a_chain_that_is_put_in_steps_outgrows_the_dram(store):
+    keys = store.keys(np.arange(400 * SPEC.block_tokens))
+    blocks = [block(name) for name in names(400)]
+    for first in range(0, 400, 8):
+        assert store.put(keys[: first + 8], blocks[first : first + 8], skip_blocks=first).ok
+    targets = [bytearray(BLOCK) for _ in blocks]
+    assert store.get(keys, targets).ok
+    assert targets == blocks
+
+
+def test_a_chain_does_not_lose_its_head_to_its_tail_without_a_write_budget_for_it(tmp_path):
+    tier = {"ssd": tmp_path, "ssd_capacity": "32MiB", "ssd_write_budget": 0.001}
+    with kvstore.open(SPEC, dram="4MiB", reserve_blocks=1, **tier) as store:
+        chain = names(100)
+        for first in range(0, 100, 10):
+            result = store.put(chain[: first + 10], [bytes(BLOCK)] * 10, skip_blocks=first)
+        assert result[-1] == Status.OUT_OF_SPACE
+        assert store.match_prefix(chain).blocks >= 60
+
+
+def test_the_oldest_blocks_of_a_full_tier_are_read_whole_and_then_lose_their_tail_first(tmp_path):
+    with kvstore.open(SPEC, dram=DRAM, ssd=tmp_path, ssd_capacity="32MiB", timeout_s=60) as store:
+        chain = names(250)
+        put(store, chain + names(310, 1000))
+        get_whole(store, chain)
+        put(store, names(380, 2000))
+        assert store.exists(chain[:50]).all()
+        assert not store.exists(chain).all()
+
+
+def test_a_get_is_a_miss_while_pins_hold_all_the_dram(tmp_path):
+    with kvstore.open(SPEC, dram="4MiB", ssd=tmp_path, ssd_capacity="32MiB") as store:
+        put(store, names(200))
+        until(lambda: store.pin(names(64, 100)) == 64)
+        assert store.get(names(1), [bytearray(BLOCK)], timeout=3600)[0] == Status.MISS
+
+
+def test_a_queue_of_prefetches_takes_a_quarter_of_the_dram_and_follows_the_loads(store):
+    queue = [names(16, 100 * request) for request in range(12)]  # Each is an eighth of the DRAM.
+    recent = names(200, 5000)
+    for chain in (*queue, recent):
+        put(store, chain)
+    for chain in queue:
+        assert store.prefetch([*chain, "absent"], wait=False) == len(chain)
+    until(lambda: on_ssd(store, queue[0] + queue[1]) == 0)
+    time.sleep(0.2)
+    assert [on_ssd(store, chain) for chain in queue[2:]] == [16] * 10
+    assert on_ssd(store, recent[-80:]) == 0
+    for chain in queue:
+        until(lambda chain=chain: on_ssd(store, chain) == 0)
+        assert held(store, chain) == chain
