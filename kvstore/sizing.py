@@ -21,7 +21,7 @@ RDMA_PEER_BYTES: Final = 1 << 20  # for each process that it is connected to
 # A node keeps these for each shard.
 DRAM_SHARD_BYTES: Final = 300  # its entry, its slot's header and its place in the eviction order
 MANIFEST_SHARD_BYTES: Final = 100  # while a kept pool changes hands
-SSD_SHARD_BYTES: Final = 240  # 170 after a start, whose index nodes malloc does not give back
+SSD_SHARD_BYTES: Final = 270  # 200 after a start, whose index nodes malloc does not give back
 CHECKSUM_BYTES: Final = 4  # in each of those three
 
 # A master keeps these for each block.

@@ -210,7 +210,7 @@ class Usage:
     ssd_bytes: int  # the payload on the SSD tier
     ssd_blocks: int  # the blocks on the SSD tier
     ssd_admitted_bytes: int  # the payload written to it since the start
-    ssd_written_bytes: int  # the same, with rewrites and rounding
+    ssd_written_bytes: int  # the same, rounded to 4 KiB a block
     ssd_read_bytes: int  # the bytes read from it
     ssd_passed_over: int  # blocks evicted unwritten, since the disk was behind
     ssd_refused: int  # blocks evicted unwritten: not admitted, or larger than a region

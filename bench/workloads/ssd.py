@@ -99,7 +99,9 @@ def prompt(run: Run, folder: Path, transport: str) -> None:
         began = time.perf_counter()
         assert store.get(names(chain), target).ok
         took = time.perf_counter() - began
-        assert all(np.array_equal(target[i : i + 1], rows(chain[i : i + 1], size)) for i in range(count))
+        assert all(
+            np.array_equal(target[i : i + 1], rows(chain[i : i + 1], size)) for i in range(count)
+        )
         return took
 
     with kvstore.connect(node.address, spec_of(size), transport=transport, timeout_s=60) as store:
@@ -111,7 +113,9 @@ def prompt(run: Run, folder: Path, transport: str) -> None:
             disk = fio(folder / "fio", "read", size, 16, total, turn * total)
             read_s = load(cold)
             record(run, f"a cold prompt ÷ fio's read, {transport}", total / read_s / disk)
-            if "wait" in inspect.signature(store.prefetch).parameters:  # Releases before 0.5 lack it.
+            if (
+                "wait" in inspect.signature(store.prefetch).parameters
+            ):  # Releases before 0.5 lack it.
                 store.prefetch(names(queued), wait=False)
             time.sleep(read_s)
             waited = f"its load after a wait of that time ÷ a load from DRAM, {transport}"

@@ -3,6 +3,7 @@
 #include <thread>
 
 #include "gpu/gpu_call.h"
+#include "transfer/get_in_steps.h"
 
 namespace kvstore {
 namespace {
@@ -92,7 +93,11 @@ GetOutcome get_blocks(Transport& transport, KeySpan keys, const Memories& blocks
   const auto fetch = [&](size_t first, auto& some, auto& own) {
     return transport.get(keys.subspan(first, some.size()), some, range, own);
   };
-  GetOutcome outcome = fill_blocks(transport, blocks, gpu, limits, fetch);
+  WholeGet whole(keys);
+  CallLimits of_whole = limits;
+  of_whole.whole_get = &whole;
+  GetOutcome outcome = fill_blocks(transport, blocks, gpu, of_whole, fetch);
+  whole.end(limits);
   if (!outcome.too_small) transport.read_counts.read(keys, outcome.statuses);
   return outcome;
 }

@@ -256,10 +256,19 @@ GetOutcome ClusterClient::get(Keys keys, const Memories& blocks, ByteRange range
 ClusterClient::Plan ClusterClient::plan_from_cache(Keys keys) {
   Plan plan;
   plan.others = map_.size() > 1;
+  // Keys that the cache has dropped between two of one node are likely there too. In a later round
+  // they might be gone, since the promotion of the others evicts.
+  std::vector<uint32_t> numbers(keys.size());
+  for (size_t i = 0, known = 0; i < keys.size(); ++i) {
+    numbers[i] = map_.cached(keys[i]);
+    if (numbers[i] == ClusterMap::kUnknown) continue;
+    if (numbers[i] == numbers[known]) std::fill(&numbers[known], &numbers[i], numbers[i]);
+    known = i;
+  }
   std::vector<size_t>* items = &plan.left;
   uint32_t number = ClusterMap::kUnknown;
   for (size_t i = 0; i < keys.size(); ++i) {
-    if (const uint32_t next = map_.cached(keys[i]); std::exchange(number, next) != next) {
+    if (const uint32_t next = numbers[i]; std::exchange(number, next) != next) {
       const MemberPtr member = map_.member(number);
       items = member && map_.client_of(*member) ? &plan.by_node[member] : &plan.left;
     }

@@ -412,14 +412,17 @@ GetOutcome NodeClient::get(std::span<const BlockKey> keys, const Memories& block
     return path_for(into).get(asked, into, range, own);
   };
   // If this message is lost, the blocks are only evicted in another order.
-  const auto touch_chain = [this](KeySpan chain, const CallLimits& own) {
-    const wire::Apply message{static_cast<uint8_t>(KeyOperation::kTouch),
-                              {chain.begin(), chain.end()}};
-    wire::Applied applied;
-    session_->ask(message, &applied, reply_wait(own), true);
+  const auto make_touch = [this] {
+    return [session = session_](KeySpan all, const CallLimits& own) {
+      const wire::Apply message{static_cast<uint8_t>(KeyOperation::kTouch),
+                                {all.begin(), all.end()}};
+      wire::Applied applied;
+      const Nanos until = std::min(own.for_chunk().deadline, session->default_wait().deadline);
+      session->ask(message, &applied, {until, own.cancelled}, true);
+    };
   };
   const auto get = [&](KeySpan asked, const Memories& into, const CallLimits& own) {
-    return get_in_steps({get_step, touch_chain, copier(), *this}, asked, into, own);
+    return get_in_steps({get_step, make_touch, copier(), *this}, asked, into, own);
   };
   if (gpu_of(blocks) == nullptr) return get(keys, blocks, limits);
   if (!must_stage(blocks, range)) return get_to_gpu(keys, blocks, limits, get);

@@ -136,8 +136,10 @@ GetOutcome LocalTransport::get_whole(KeySpan keys, const Memories& blocks, ByteR
   const auto get = [&](auto some, auto& into, auto& own) {
     return get_step(some, into, range, own);
   };
-  const auto touch_chain = [this](KeySpan chain, auto&) { apply(KeyOperation::kTouch, chain); };
-  return get_in_steps({get, touch_chain, node_->copier(), *this}, keys, blocks, limits);
+  const auto make_touch = [this] {
+    return [this](KeySpan all, const CallLimits&) { apply(KeyOperation::kTouch, all); };
+  };
+  return get_in_steps({get, make_touch, node_->copier(), *this}, keys, blocks, limits);
 }
 
 GetOutcome LocalTransport::get_step(KeySpan keys, const Memories& blocks, ByteRange range,

@@ -39,7 +39,6 @@ class Steps {
     });
     if (failure_) std::rethrow_exception(failure_);
     std::ranges::replace(outcome_.statuses, kDeferred, rest_);
-    if (rest_ == Status::kMiss && !limits_.passed()) node_.touch(keys_, limits_);
   }
 
  private:
@@ -101,14 +100,33 @@ class Steps {
 
 }  // namespace
 
+void WholeGet::begin_steps(const Endpoint& node, Touch touch, size_t num_asked,
+                           const CallLimits& limits) {
+  std::unique_lock lock(mutex_);
+  const auto [at, is_new] = nodes_.try_emplace(&node, std::move(touch));
+  lock.unlock();
+  if (is_new && num_asked < keys_.size()) at->second(keys_, limits);
+}
+
+// The blocks are there, so the caller waits only briefly for a node that has fallen silent.
+void WholeGet::end(const CallLimits& limits) {
+  for (const auto& [node, touch] : nodes_) {
+    CallLimits brief = limits.for_chunk();
+    brief.deadline = std::min(brief.deadline, monotonic_now() + kStalledAfter);
+    if (early_end(brief) == Status::kOk) touch(keys_, brief);
+  }
+}
+
 GetOutcome get_in_steps(const SteppedNode& node, KeySpan keys, const Memories& blocks,
                         const CallLimits& limits) {
   const Nanos timeout = limits.for_chunk().deadline - monotonic_now();
   CallLimits first = limits;
   first.ssd_bytes_max = kSsdStepBytes;
   GetOutcome outcome = node.get(keys, blocks, first);
-  if (std::ranges::count(outcome.statuses, kDeferred) > 0)
-    Steps(node, keys, blocks, limits, timeout, &outcome).run();
+  if (std::ranges::count(outcome.statuses, kDeferred) == 0) return outcome;
+  if (limits.whole_get != nullptr)
+    limits.whole_get->begin_steps(node.endpoint, node.make_touch(), keys.size(), limits);
+  Steps(node, keys, blocks, limits, timeout, &outcome).run();
   return outcome;
 }
 

@@ -41,6 +41,8 @@ struct Traffic {
   std::atomic<Nanos> last_progress{0};    // when any transfer last finished a chunk
 };
 
+class WholeGet;  // (get_in_steps.h)
+
 // The deadline and the cancellation of one call.
 struct CallLimits {
   Nanos deadline = kNever;
@@ -51,6 +53,7 @@ struct CallLimits {
   Nanos idle_timeout = 0;      // If set, the deadline is this long after the last progress.
   // If it is set, a get defers the blocks on SSD when they exceed it or find no DRAM (get_in_steps.h).
   uint64_t ssd_bytes_max = 0;
+  WholeGet* whole_get = nullptr;  // A user's get sets it for all its chunks and nodes.
 
   // Returns the limits for copying: blocks that were granted by the deadline get timing.late_commit more.
   CallLimits for_copy() const;

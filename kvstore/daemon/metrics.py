@@ -59,7 +59,7 @@ NODE_COUNTERS: Final = {
     "corrupt": "Blocks dropped since their bytes had changed",
     "pins_refused": "Pins refused, since their tenant had reached --pin-fraction or its quota",
     "ssd_admitted_bytes": "Payload that the SSD tier has admitted",
-    "ssd_written_bytes": "Bytes written to the disks, with rewrites and rounding",
+    "ssd_written_bytes": "Bytes written to the disks, rounded to 4 KiB a block",
     "ssd_read_bytes": "Bytes read from the disks",
     "ssd_passed_over": "Blocks evicted without demotion, since the disk was behind",
     "ssd_refused": "Blocks not admitted: by --ssd-admission, --ssd-write-budget, or their size",

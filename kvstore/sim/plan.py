@@ -118,20 +118,17 @@ def sizes_for(trace: Sequence[Request], token_bytes: int, today_bytes: int) -> l
 def _hit_ratio(
     trace: Sequence[Request], policy: str, token_bytes: int, dram_bytes: int, ssd_bytes: int
 ) -> float:
-    """Only adaptive steers an SSD tier, and the tier holds less the more of it is reused.
-
-    A block that is hit keeps its copy on the SSD, or leaves a hole there when it is written
-    again. That happens after half of the copy's life, so at least half of the SSD counts.
-    """
+    """An SSD tier counts at its size, and only adaptive steers it. A block that is hit keeps its
+    copy there, so the DRAM adds only the blocks that are new."""
     name = policy if ssd_bytes <= dram_bytes or policy == "adaptive" else "lru"
 
-    def replay(ssd_share: float) -> float:
-        size = dram_bytes + int(ssd_bytes * ssd_share)
-        blocks = max(1, size // (token_bytes * trace[0].block_tokens))
+    def replay(size: float) -> float:
+        blocks = max(1, int(size) // (token_bytes * trace[0].block_tokens))
         return replay_cache(trace, name, blocks).token_hit_ratio
 
-    at_most = replay(1)
-    return replay(max(0.5, 1 - at_most)) if ssd_bytes else at_most
+    at_most = replay(dram_bytes + ssd_bytes)
+    in_both = at_most * min(dram_bytes, ssd_bytes)
+    return replay(dram_bytes + ssd_bytes - in_both) if in_both else at_most
 
 
 def plan_of_trace(

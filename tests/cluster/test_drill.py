@@ -26,7 +26,7 @@ from kvstore.master.cluster import REPAIR_S, SUSPECT_S
 
 KEPT_MIN, COPIED_MAX = 0.999, 1.2
 WATCHED_MIN = 1000  # Fewer blocks could not show a share of .999.
-FULL = 0.5  # An SSD frees whole regions, and removals and restarts leave holes.
+FULL = 0.5  # An SSD frees room ahead, and removals and restarts leave holes.
 NOTICED_S = max(SUSPECT_S, REPAIR_S) + 4  # A silent node's repair has begun by then.
 STILL_S, DRAIN_S, REPAIR_MAX_S = 3, 45, 30
 TENANT, QUOTA = "alice", ("--dram", "40MiB", "--ssd", "100MiB")

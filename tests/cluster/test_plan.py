@@ -236,7 +236,7 @@ def test_a_traces_plan_beside_a_real_ssd_tier(tmp_path, trace_dir, name, request
                 store.put(chain, blocks[: len(chain) - first], skip_blocks=first)
     plan = plan_of_trace(trace, "lru", size // trace[0].block_tokens, (dram, ssd), on_ssd=True)
     (today,) = [each.hit_ratio for each in plan.sizes if each.today]
-    assert today == pytest.approx(hits / sum(len(each.hash_ids) for each in trace), abs=0.05)
+    assert today == pytest.approx(hits / sum(len(each.hash_ids) for each in trace), abs=0.03)
 
 
 def test_a_plan_shows_the_nodes_policy_beside_lru(tmp_path):

@@ -16,7 +16,8 @@ DRAM = 8 * MIB
 
 
 @pytest.fixture(params=["embedded", "shm", "tcp", pytest.param("cluster", marks=pytest.mark.slow)])
-def store(request, tmp_path):
+def store(request, tmp_path, set_timing):
+    set_timing(settling=0)  # Until then the nodes answer a match, and name no tier.
     tiers = {"dram": DRAM, "ssd": tmp_path / "ssd", "ssd_capacity": "128MiB"}
     with ExitStack() as stack:
         if request.param == "embedded":
@@ -122,3 +123,12 @@ def test_a_queue_of_prefetches_takes_a_quarter_of_the_dram_and_follows_the_loads
     for chain in queue:
         until(lambda chain=chain: on_ssd(store, chain) == 0)
         assert held(store, chain) == chain
+
+
+@pytest.mark.slow
+def test_the_first_chunks_of_a_background_get_do_not_push_the_last_off_a_full_tier(tmp_path):
+    tiers = {"dram": "32MiB", "ssd": tmp_path, "ssd_capacity": "64MiB"}
+    with kvstore.open(SPEC, timeout_s=60, **tiers) as store:
+        chain = names(400)
+        put(store, chain[::-1] + names(980, 1000))
+        assert store.get_async(chain, [bytearray(BLOCK) for _ in chain]).wait().ok
