@@ -1,5 +1,5 @@
-"""Tells the store which blocks an engine's waiting requests will load, so that it promotes them from
-SSD meanwhile. The nodes bound the DRAM that this takes (`Store.prefetch` with `wait=False`).
+"""Tells the store which blocks an engine's waiting requests will load, so that it promotes them
+from SSD meanwhile. The nodes bound the DRAM that this takes (`Store.prefetch` with `wait=False`).
 """
 
 from __future__ import annotations

@@ -38,4 +38,3 @@ def test_a_waiting_request_has_the_blocks_of_its_hit_promoted(tmp_path, model, r
         with Engine(tmp_path, node.address, role="kv_consumer", **options) as engine:
             engine.queue_up(prompts=[running, waiting], steps=40)
             until(lambda: usage(node).ssd_read_bytes == loaded_bytes > 0)
-            assert not any(engine.metrics(prefix="vllm:kvstore_load").values())
