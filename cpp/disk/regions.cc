@@ -82,7 +82,7 @@ std::optional<Regions::Room> Regions::reserve(uint64_t length, uint32_t stream, 
   {
     const std::lock_guard lock(mutex_);
     smallest_[0] = std::min(smallest_[0], bytes);
-    room = take_room(filling_[kSetAside], length);
+    if (stream == set_aside_by_) room = take_room(filling_[kSetAside], length);
     if (!room) room = take_room(filling_[stream], length);
     if (!room) set_aside(stream, &out);
     try {
@@ -157,6 +157,7 @@ void Regions::set_aside(uint32_t stream, Requests* out) {
   const uint64_t room = Region::usable_bytes(regions_[filling_[stream]].gaps, smallest_block());
   if (room < file_->region_bytes() / kSetAsideShare) return end_region(stream, out);
   std::swap(filling_[stream], filling_[kSetAside]);
+  set_aside_by_ = stream;
 }
 
 void Regions::end_region(uint32_t stream, Requests* out) {
@@ -363,8 +364,12 @@ RecordUse Regions::touch(DiskRef ref, Stamp used, uint8_t replicas) {
 void Regions::judge(DiskRef ref, Standing standing) {
   const std::lock_guard lock(mutex_);
   const Place* const found = place(ref);
-  if (found != nullptr && found->standing != standing)
+  if (found == nullptr || found->standing == standing) return;
+  if (found->fate != Place::Fate::kRetained && standing == Standing::kUnwanted) {
+    regions_[ref.region].places[ref.position].standing = standing;  // It stays a victim.
+  } else {
     order_.retain({ref.region, ref.position}, found->used, standing);
+  }
 }
 
 void Regions::protect(DiskRef ref) {
@@ -458,14 +463,15 @@ bool Regions::is_leaving(DiskRef ref) const {
 
 void Regions::make_ready(uint32_t number) {
   const std::lock_guard lock(mutex_);
+  if (regions_[number].has_spared) note_region(number);
   ready_.push_back(number);
   leaving_.erase(std::ranges::find(leaving_, number));
   Region& region = regions_[number];
   if (std::exchange(region.state, State::kReady) == State::kLost) --num_in_memory_;
   region.memory.reset();
-  order_.withdraw(number);
   ++common_->catch_ups;
   if (region.live > 0) return;
+  order_.withdraw(number);
   free_with_pages(&region.places);
   free_with_pages(&region.tails);
 }

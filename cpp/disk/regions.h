@@ -293,6 +293,7 @@ class Regions {
   // Each stream has a region. The last one has gaps that were too short for its stream's next block.
   static constexpr uint32_t kSetAside = kStreamsMax;
   std::array<uint32_t, kStreamsMax + 1> filling_;
+  uint32_t set_aside_by_ = 0;  // the stream
   // These are the sizes of the smallest block since the last region began, and during the one before.
   std::array<uint64_t, 2> smallest_{UINT64_MAX, UINT64_MAX};
   uint64_t waiting_bytes_ = 0;  // A block of this size has found no gap.

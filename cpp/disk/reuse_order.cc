@@ -2,14 +2,16 @@
 
 #include <algorithm>
 #include <new>
+#include <utility>
 
 namespace kvstore {
 namespace {
 
 using Fate = DiskPlace::Fate;
 
-constexpr uint64_t kFairGapShare = 8;   // A region is worth reusing if this share of it is free.
-constexpr uint64_t kVictimRegions = 2;  // One step adds victims for at most so many regions.
+constexpr uint64_t kFairGapShare = 8;  // A region is worth reusing if this share of it is free.
+constexpr uint64_t kVictimRegions =
+    2;  // A choice usually adds victims for at most so many regions.
 constexpr unsigned kRegionsTried = 16;
 
 // An older journal may lack the last uses. Such blocks go first, in the order of their writing.
@@ -34,6 +36,7 @@ class ReuseOrder::NextVictims {
     return plan_ && rank.first == Turn::kByAge && key.second == Standing::kWanted;
   }
   void take() {
+    order_.with_victims_.emplace(tops_.begin()->second.first, next().region);
     order_.make_victim(next());
     const HeapKey key = tops_.extract(tops_.begin()).mapped();
     if (const auto at = order_.heaps_.find(key); at != order_.heaps_.end()) enter(key, at->second);
@@ -151,7 +154,13 @@ void ReuseOrder::offer(uint32_t region, uint64_t reclaimable_bytes) {
   set_rank(region, true, reclaimable_bytes);
 }
 
-void ReuseOrder::withdraw(uint32_t region) { set_rank(region, false, 0); }
+void ReuseOrder::withdraw(uint32_t region) {
+  set_rank(region, false, 0);
+  const std::string* last = nullptr;
+  for (const DiskPlace& place : regions_[region].places) {
+    if (std::exchange(last, place.space) != place.space) with_victims_.erase({place.space, region});
+  }
+}
 
 uint64_t ReuseOrder::most_reclaimable() const { return ranks_.begin()->reclaimable_bytes; }
 
@@ -163,6 +172,7 @@ bool ReuseOrder::has_gap(uint32_t region, uint64_t bytes) const {
 
 std::optional<uint32_t> ReuseOrder::choose(const Request& request) {
   if (!ranks_.begin()->offered) return std::nullopt;
+  if (const auto region = region_with_victims_over_quota(request)) return region;
   if (const auto region = region_over_quota(request)) return region;
   for (unsigned tried = 1;; ++tried) {
     choose_victims(request);
@@ -174,7 +184,25 @@ std::optional<uint32_t> ReuseOrder::choose(const Request& request) {
   }
 }
 
-// A tenant loses only as many blocks as the next region needs, since victims count against its quota.
+// Victims count against their tenant's quota, so they go before any of its younger blocks.
+std::optional<uint32_t> ReuseOrder::region_with_victims_over_quota(const Request& request) {
+  unsigned tried = 0;
+  for (const std::string* const space : request.over_quota) {
+    const auto is_victim = [&](const DiskPlace& place) {
+      return place.space == space && place.fate == Fate::kVictim;
+    };
+    for (auto at = with_victims_.lower_bound({space, 0});
+         at != with_victims_.end() && at->first == space && tried < kRegionsTried; ++tried) {
+      const uint32_t region = at->second;
+      const bool has_victim = std::ranges::any_of(regions_[region].places, is_victim);
+      if (has_victim && rank_of_[region]->offered) return region;
+      at = has_victim ? std::next(at) : with_victims_.erase(at);
+    }
+  }
+  return std::nullopt;
+}
+
+// A tenant loses only as many further blocks as the next region needs.
 std::optional<uint32_t> ReuseOrder::region_over_quota(const Request& request) {
   NextVictims victims(*this, request.plan, &request.over_quota);
   for (uint64_t bytes = 0; !victims.empty() && bytes < kVictimRegions * region_bytes_;) {
@@ -192,12 +220,14 @@ std::optional<uint32_t> ReuseOrder::region_over_quota(const Request& request) {
 
 // A plan names its own victims ahead, so a block that it wants goes only for lack of a fair gap.
 void ReuseOrder::choose_victims(const Request& request) {
-  const uint64_t of_disk = regions_.size() * region_bytes_ / kReclaimableShare;
-  const uint64_t target = std::min(std::max(of_disk, region_bytes_),
-                                   reclaimable_bytes_ + kVictimRegions * region_bytes_);
+  const uint64_t target =
+      std::max(regions_.size() * region_bytes_ / kReclaimableShare, region_bytes_);
+  const uint64_t before = reclaimable_bytes_;
   for (NextVictims victims(*this, request.plan, nullptr); !victims.empty(); victims.take()) {
     const bool has_fair_gap = most_reclaimable() >= region_bytes_ / kFairGapShare;
-    const bool enough = reclaimable_bytes_ >= target || (has_fair_gap && victims.next_is_wanted());
+    const uint64_t step = (has_fair_gap ? kVictimRegions : kRegionsTried) * region_bytes_;
+    const bool enough = reclaimable_bytes_ >= std::min(target, before + step) ||
+                        (has_fair_gap && victims.next_is_wanted());
     if (enough && most_reclaimable() >= request.block_bytes) return;
   }
 }
@@ -211,19 +241,23 @@ uint32_t ReuseOrder::best_region(uint64_t lives) const {
   return ranks_.begin()->region;
 }
 
-// Small blocks that stay may leave no gap for a large one anywhere. The region's oldest go then.
+// Small blocks that stay may leave no gap for a large one. The fewest adjacent ones then make way.
 void ReuseOrder::force_gap(uint32_t region, uint64_t bytes) {
-  constexpr size_t kSteps = 16;
   const std::vector<DiskPlace>& places = regions_[region].places;
   std::vector<uint32_t> retained;
   for (uint32_t position = 0; position < places.size(); ++position) {
     if (places[position].fate == Fate::kRetained) retained.push_back(position);
   }
-  std::ranges::sort(retained, {}, [&](uint32_t position) { return heap_stamp(places[position]); });
-  for (size_t i = 0; i < retained.size(); ++i) {
-    if (i % (retained.size() / kSteps + 1) == 0 && has_gap(region, bytes)) return;
-    make_victim({region, retained[i]});
+  std::ranges::sort(retained, {}, [&](uint32_t position) { return places[position].offset; });
+  std::span<const uint32_t> fewest = retained;
+  uint64_t begin = 0;  // of the gap
+  for (size_t first = 0, end = 0; begin + bytes <= region_bytes_; ++first) {
+    while (end < retained.size() && places[retained[end]].offset < begin + bytes) ++end;
+    if (end == first) return;
+    if (end - first < fewest.size()) fewest = std::span(retained).subspan(first, end - first);
+    begin = places[retained[first]].offset + places[retained[first]].disk_bytes();
   }
+  for (const uint32_t position : fewest) make_victim({region, position});
 }
 
 std::string ReuseOrder::audit() const {

@@ -79,6 +79,7 @@ class ReuseOrder {
   void add_reclaimable(uint32_t region, int64_t bytes);
   uint64_t most_reclaimable() const;
   bool has_gap(uint32_t region, uint64_t bytes) const;
+  std::optional<uint32_t> region_with_victims_over_quota(const Request& request);
   std::optional<uint32_t> region_over_quota(const Request& request);
   void choose_victims(const Request& request);
   uint32_t best_region(uint64_t lives) const;
@@ -86,7 +87,9 @@ class ReuseOrder {
 
   std::vector<DiskRegion>& regions_;
   const uint64_t region_bytes_;
-  std::map<HeapKey, Heap> heaps_;                  // None of them is empty.
+  std::map<HeapKey, Heap> heaps_;  // None of them is empty.
+  // These regions may have victims of these namespaces.
+  std::set<std::pair<const std::string*, uint32_t>> with_victims_;
   std::set<Rank> ranks_;                           // It has every region, so no change allocates.
   std::vector<std::set<Rank>::iterator> rank_of_;  // by region
   uint64_t reclaimable_bytes_ = 0;                 // of all regions

@@ -12,7 +12,7 @@ namespace kvstore {
 struct EvictionLimits {
   Stamp stamp = kNoStamp;     // No block that was used since then is evicted.
   bool unwritten = false;     // If the tier is behind, blocks are evicted without a demotion.
-  bool only_demotes = false;  // No block is evicted unless the tier has it or takes it.
+  bool only_demotes = false;  // A block that the tier refuses stays.
 };
 
 class Evictor {

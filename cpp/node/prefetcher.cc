@@ -4,7 +4,9 @@ namespace kvstore {
 namespace {
 
 constexpr uint64_t kPrefetchedShare = 4, kPrefetchBatchShare = 16;  // of the pool
-constexpr uint64_t kPrefetchBatchBytes = uint64_t{256} << 20;
+constexpr uint64_t kPrefetchBatchBytes = uint64_t{64} << 20;
+// A load of the same blocks waits for their promotion, so that must not take long.
+constexpr Nanos kPrefetchTimeout = 1'000 * kMillisecond;
 constexpr size_t kPrefetchKeysMax = size_t{1} << 20;  // Further blocks are promoted by their loads.
 constexpr Nanos kPrefetchLife = 60'000 * kMillisecond;
 constexpr std::chrono::milliseconds kLookAtReads{50};
@@ -32,11 +34,13 @@ void Prefetcher::add(KeySpan keys, const Namespace& space) {
     batches.back().bytes += block->record.length;
     return true;
   });
+  if (batches.empty()) return;
+  batches.back().chain.assign(keys.begin(), keys.end());
   const std::lock_guard lock(mutex_);
   if (stopping_.load() || num_waiting_keys_ > kPrefetchKeysMax) return;
   if (!thread_.joinable()) thread_ = std::thread([this] { run(); });
   for (Batch& batch : batches)
-    num_waiting_keys_ += waiting_.emplace_back(std::move(batch)).keys.size();
+    num_waiting_keys_ += waiting_.emplace_back(std::move(batch)).chain.size();
   wake_.notify_one();
 }
 
@@ -56,7 +60,7 @@ void Prefetcher::run() {
     if (stopping_.load()) return;
     Batch batch = std::move(waiting_.front());
     waiting_.pop_front();
-    num_waiting_keys_ -= batch.keys.size();
+    num_waiting_keys_ -= batch.chain.size();
     lock.unlock();
     try {
       promote(std::move(batch));
@@ -72,10 +76,20 @@ void Prefetcher::promote(Batch batch) {
     if (early_end(limits) != Status::kOk) return;
     std::this_thread::sleep_for(kLookAtReads);
   }
-  if (batch.keys.empty() || limits.passed()) return;
-  promote_(batch.keys, *batch.space, limits);
+  if (limits.passed()) return;
+  promote_(batch.keys, *batch.space, {monotonic_now() + kPrefetchTimeout, &stopping_});
+  touch(std::exchange(batch.chain, {}), *batch.space);
   batch.expires = monotonic_now() + kPrefetchLife;
   unread_.push_back(std::move(batch));
+}
+
+// Later batches have later stamps, but an abandoned request must lose its tail first.
+void Prefetcher::touch(KeySpan chain, const Namespace& space) {
+  const uint64_t number = blocks_.clock.next(monotonic_now());
+  blocks_.stripes.for_keys(chain, space, [&](size_t i, const BlockName& name) {
+    blocks_.table.touch(name, make_stamp(number, i), false);
+    return true;
+  });
 }
 
 void Prefetcher::keep_demoted(Batch* batch) const {

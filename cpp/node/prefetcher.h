@@ -31,9 +31,11 @@ class Prefetcher {
     std::vector<BlockKey> keys{};
     uint64_t bytes = 0;
     Nanos expires = 0;
+    std::vector<BlockKey> chain{};  // A request's last batch has all its keys.
   };
   void run();
   void promote(Batch batch);
+  void touch(KeySpan chain, const Namespace& space);
   void keep_demoted(Batch* batch) const;
   void keep_unread(Batch* batch) const;
   bool has_room(uint64_t bytes);

@@ -79,14 +79,14 @@ Promoter::Leases Promoter::promote(KeySpan keys, const Namespace& space, bool ru
   }
   if (limits.ssd_bytes_max != 0 && bytes > limits.ssd_bytes_max && promotions.size() > 1)
     return leases;
-  std::vector<Promotion> claimed;
-  claimed.reserve(promotions.size());
-  elsewhere.reserve(elsewhere.size() + promotions.size());
-  for (Promotion& one : promotions) {
-    one.claimed = claim(one.name);
-    one.claimed ? claimed.push_back(std::move(one)) : elsewhere.push_back(one.item);
+  {
+    const Claims claims{*this, promotions};
+    for (Promotion& one : promotions) {
+      one.claimed = claim(one.name);
+      if (!one.claimed) elsewhere.push_back(one.item);
+    }
+    promote_claimed(promotions, limits, on_read, &leases);
   }
-  promote_claimed(claimed, limits, on_read, &leases);
   for (const size_t i : elsewhere) {
     const BlockName name = blocks_.stripes.name(keys[i], space);
     await_claim(name, limits);
@@ -121,14 +121,18 @@ bool Promoter::claim(const BlockName& name) {
 
 void Promoter::promote_claimed(std::vector<Promotion>& promotions, const CallLimits& limits,
                                const OnRead& on_read, Leases* leases) {
-  const Claims claims{*this, promotions};
   Tier& tier = *blocks_.tier_index.tier();
-  std::vector<TierBlock> wanted(promotions.size());
-  std::ranges::transform(promotions, wanted.begin(), &Promotion::block);
+  std::vector<TierBlock> wanted;
+  std::vector<Promotion*> claimed;
+  for (Promotion& one : promotions) {
+    if (!one.claimed) continue;
+    wanted.push_back(one.block);
+    claimed.push_back(&one);
+  }
   // While a disk owes reads into slots, buffers take the next ones, or it could hold the whole pool.
   const bool direct = late_slots_.count() == 0;
   const auto prepare = [&, began = monotonic_now()](size_t i) -> std::optional<TierReader::Target> {
-    Promotion& one = promotions[i];
+    Promotion& one = *claimed[i];
     if (!take_slot(&one, began, limits, leases)) return std::nullopt;
     if (!direct || shape_of(one.block.record.length).size_class != kLargeClass)
       return TierReader::Target{};
@@ -139,7 +143,7 @@ void Promoter::promote_claimed(std::vector<Promotion>& promotions, const CallLim
     return target;
   };
   const auto take = [&](size_t i, TierReader::Result result, std::span<const uint8_t> bytes) {
-    Promotion& one = promotions[i];
+    Promotion& one = *claimed[i];
     const auto here =
         land(one, result, bytes) ? blocks_.table.lease(one.name, one.stamp, false) : std::nullopt;
     if (here) leases->promoted.push_back(here->entry);

@@ -8,8 +8,11 @@ namespace {
 constexpr uint64_t kSsdStepBytes = uint64_t{8} << 20;
 constexpr size_t kStepsAtOnce = 4;
 constexpr uint64_t kStepPoolShare = 2 * kStepsAtOnce;  // All steps lease at most half of the pool.
-// Other readers' leases end soon. After this long without a block, pins or views hold the DRAM.
-constexpr Nanos kStalledAfter = 500 * kMillisecond;
+// A large pool stands for a host with many disks and GPUs, where longer steps need fewer threads.
+constexpr uint64_t kSsdStepBytesMax = uint64_t{64} << 20, kLongStepShare = 4096;
+// Other readers' leases end soon. If the node has no DRAM for this long, pins or views hold it.
+constexpr Nanos kStalledAfter = 5'000 * kMillisecond;
+constexpr Nanos kLastTouchTimeout = 500 * kMillisecond;
 constexpr std::chrono::milliseconds kStepRetryPause{2};
 
 class Steps {
@@ -59,8 +62,10 @@ class Steps {
     std::vector<size_t> items;
     if (rest_ != Status::kMiss || failure_ || outcome_.too_small || time_left() <= time_for_copies_)
       return items;
+    const uint64_t pool_bytes = node_.endpoint.pool_bytes();
     const uint64_t bytes_max =
-        std::min(kSsdStepBytes, node_.endpoint.pool_bytes() / kStepPoolShare);
+        std::min(pool_bytes / kStepPoolShare,
+                 std::clamp(pool_bytes / kLongStepShare, kSsdStepBytes, kSsdStepBytesMax));
     for (uint64_t bytes = 0; !left_.empty() && (items.empty() || bytes < bytes_max);
          left_.erase(left_.begin()))
       bytes += blocks_[items.emplace_back(*left_.begin())].bytes();
@@ -70,11 +75,10 @@ class Steps {
   // Returns false if the node has deferred every block again.
   bool take(std::span<const size_t> items, const GetOutcome& got) {
     const std::lock_guard lock(mutex_);
-    if (std::ranges::count(got.statuses, Status::kOk) > 0) {
-      limits_.note_progress();
-      progressed_at_ = monotonic_now();
-    }
-    const bool stalled = monotonic_now() > progressed_at_ + kStalledAfter;
+    const bool has_block = std::ranges::count(got.statuses, Status::kOk) > 0;
+    if (has_block) limits_.note_progress();
+    stalled_at_ = has_block ? kNever : std::min(stalled_at_, monotonic_now() + kStalledAfter);
+    const bool stalled = monotonic_now() > stalled_at_;
     for (size_t i = 0; i < items.size(); ++i) {
       outcome_.merge(items[i], got, i);
       const Status status = got.statuses[i];
@@ -94,7 +98,7 @@ class Steps {
   GetOutcome& outcome_;
   std::set<size_t> left_;
   Status rest_ = Status::kMiss;  // The blocks that are still deferred at the end get this status.
-  Nanos progressed_at_ = monotonic_now();
+  Nanos stalled_at_ = kNever;
   std::exception_ptr failure_;
 };
 
@@ -112,7 +116,7 @@ void WholeGet::begin_steps(const Endpoint& node, Touch touch, size_t num_asked,
 void WholeGet::end(const CallLimits& limits) {
   for (const auto& [node, touch] : nodes_) {
     CallLimits brief = limits.for_chunk();
-    brief.deadline = std::min(brief.deadline, monotonic_now() + kStalledAfter);
+    brief.deadline = std::min(brief.deadline, monotonic_now() + kLastTouchTimeout);
     if (early_end(brief) == Status::kOk) touch(keys_, brief);
   }
 }

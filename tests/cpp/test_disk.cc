@@ -487,6 +487,37 @@ TEST_CASE("no block leaves the disk before the journal has forgotten its region"
   CHECK(tiers.node->audit() == "");
 }
 
+TEST_CASE("a tenant beyond its quota loses its victims before any younger block") {
+  constexpr uint32_t kRegions = 256, kBlocks = 8;
+  const std::string tenant = "tenant", other = "other";
+  std::vector<DiskRegion> regions(kRegions);
+  ReuseOrder order(regions, kBlocks * kDiskAlign);
+  for (uint32_t number = 0; number < kRegions; ++number) {
+    DiskRegion& region = regions[number];
+    region.gaps = region.find_gaps(kBlocks * kDiskAlign, false);
+    while (const auto position = region.reserve(kDiskAlign)) {
+      region.add(*position, {key_of(number),
+                             number % 2 == 1 ? &tenant : &other,
+                             1,
+                             kDiskAlign,
+                             kDiskAlign,
+                             {0},
+                             "",
+                             1 + number});
+      order.add({number, *position});
+    }
+    order.offer(number, 0);
+  }
+  const auto reuse = [&](const ReuseOrder::Spaces& over_quota) {
+    const uint32_t region = order.choose({over_quota, std::nullopt, kDiskAlign}).value();
+    order.withdraw(region);
+    return region;
+  };
+  for (uint32_t number = 0; number < 20; ++number) CHECK(reuse({}) == number);
+  for (uint32_t number = 21; number < 100; number += 2) CHECK(reuse({&tenant}) == number);
+  CHECK(reuse({}) == 20);
+}
+
 TEST_CASE("a damaged table of a region is no table") {
   RegionTable table;
   const std::string space = "space";

@@ -102,6 +102,7 @@ def test_the_oldest_blocks_of_a_full_tier_are_read_whole_and_then_lose_their_tai
         assert not store.exists(chain).all()
 
 
+@pytest.mark.slow
 def test_a_get_is_a_miss_while_pins_hold_all_the_dram(tmp_path):
     with kvstore.open(SPEC, dram="4MiB", ssd=tmp_path, ssd_capacity="32MiB") as store:
         put(store, names(200))

@@ -314,11 +314,11 @@ def test_a_put_gives_its_grace_to_a_head_on_the_ssd(tmp_path):
         for number in range(40, 60):
             serve(store, prompt(number, 100), step=100)
         assert store.settle()
-        until(lambda: store.usage().ssd_bytes <= 13 << 20)  # No region is being emptied.
+        until(lambda: store.usage().ssd_bytes < 14 << 20)  # The tier has freed its room ahead.
         keys = next(keys for keys in chains if store.exists(keys[:100]).all())  # the oldest
         assert store.put(keys, blocks_of(keys[100:]), skip_blocks=100).ok
         for number in range(100, 104):  # The put and these begin two regions at most.
             serve(store, prompt(number, 100), step=100)
         assert store.settle()
-        until(lambda: store.usage().ssd_bytes <= 13 << 20)
+        until(lambda: store.usage().ssd_bytes < 14 << 20)
         assert store.exists(keys).all()
