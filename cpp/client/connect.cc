@@ -126,6 +126,9 @@ class LateClient final : public Transport {
   Matched match(KeySpan keys, size_t skip, uint16_t ranks) override {
     return route(&Transport::match, keys, skip, ranks);
   }
+  wire::GroupsMatched match_groups(const wire::MatchGroups& question) override {
+    return route(&Transport::match_groups, question);
+  }
   void tally(wire::Tally tally) override { client().tally(std::move(tally)); }
   wire::Explained explain(KeySpan keys, uint16_t ranks) override {
     return route(&Transport::explain, keys, ranks);

@@ -289,6 +289,13 @@ def test_a_match_names_each_block_once_for_all_groups_ranks_and_sizes(watched, p
         assert found[0].writers(1).tolist() == [8] * 1000 + [2] * 1000 + [0] * 1000
         assert (found[0].longest(), found[1].blocks) == (2000 * 16, 1000)
 
+        relay = stack.enter_context(Relay("127.0.0.1:1"))  # Nobody answers there yet.
+        options = {"transport": "tcp", "wait": False, "match_timeout_s": 30}
+        early = stack.enter_context(kvstore.connect(relay.address, spec, **options))
+        relay._target = ("127.0.0.1", int(address.rpartition(":")[2]))
+        until(lambda: early.match_groups(keys).longest() == 2000 * 16)
+        assert watched.sent(lambda: early.match_groups(keys)).sum() < 2 * keys.array.nbytes
+
 
 def test_a_match_ends_where_one_ranks_node_has_just_died(tmp_path):
     spec = BlockSpec("m", world_size=2, **HEADS)
