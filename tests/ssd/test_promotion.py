@@ -127,9 +127,18 @@ def test_a_queue_of_prefetches_takes_a_quarter_of_the_dram_and_follows_the_loads
 
 
 @pytest.mark.slow
-def test_the_first_chunks_of_a_background_get_do_not_push_the_last_off_a_full_tier(tmp_path):
+def test_the_first_chunks_of_a_paged_load_do_not_push_the_last_off_a_full_tier(tmp_path):
+    group = kvstore.KVGroup("full", layers=1, kv_heads=8, head_dim=128, dtype="float16")
     tiers = {"dram": "32MiB", "ssd": tmp_path, "ssd_capacity": "64MiB"}
-    with kvstore.open(SPEC, timeout_s=60, **tiers) as store:
-        chain = names(400)
-        put(store, chain[::-1] + names(980, 1000))
-        assert store.get_async(chain, [bytearray(BLOCK) for _ in chain]).wait().ok
+    with kvstore.open(kvstore.GroupSpec("m", groups=[group]), timeout_s=60, **tiers) as store:
+        pages = np.ones((400, 2, 8, 16, 128), np.float16)  # Each has 64 KiB.
+        cache = store.register_groups({0: [pages]})
+        chains = [store.keys([n] * 16 * blocks) for n, blocks in enumerate((400, 330, 330, 330))]
+        for keys in chains:
+            cache.save(keys, [kvstore.Span(0, 0, range(len(keys)))], tag=0)
+            cache.fence()
+            assert not cache.drain().failed_saves
+        pages[:] = 0
+        cache.load(chains[0], [kvstore.Span(0, 0, range(400))], tag=1)
+        cache.fence()
+        assert pages.all()
