@@ -117,7 +117,7 @@ kvstore_sources(control_sources
   client/admin.cc client/all_nodes.cc client/connect.cc client/handshake.cc client/keeper.cc
   client/mapped_pool.cc client/mapping.cc client/nic_choice.cc client/path_upkeep.cc client/removal.cc client/route.cc
   client/topology.cc
-  disk/disk_file.cc disk/disk_heap.cc disk/disk_queue*.cc disk/regions_health.cc
+  disk/disk_file.cc disk/disk_heap.cc disk/disk_queue*.cc disk/regions_health.cc disk/regions_packing.cc
   gpu/cuda_driver.cc gpu/device.cc gpu/pool_pin.cc gpu/self_test.cc
   master/copy_*.cc master/enrolment.cc master/members.cc master/namespaces.cc master/roster.cc
   master/tenancy.cc

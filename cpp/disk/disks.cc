@@ -184,9 +184,10 @@ bool Disks::any_other_on(const Regions& disk) const {
       disks_, [&](const auto& other) { return other.get() != &disk && other->on(); });
 }
 
-std::optional<Regions::Leaving> Disks::leaving(const Regions::Spaces& over_quota) {
+std::optional<Regions::Leaving> Disks::leaving(const Regions::Spaces& over_quota,
+                                               Stamp in_use_since) {
   for (const auto& disk : disks_) {
-    if (auto found = disk->leaving(over_quota)) return found;
+    if (auto found = disk->leaving(over_quota, in_use_since)) return found;
   }
   return std::nullopt;
 }

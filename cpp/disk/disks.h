@@ -92,7 +92,9 @@ class Disks {
   std::map<size_t, DiskRuns>& runs() { return runs_; }
 
   // ---- the rest
-  std::optional<Regions::Leaving> leaving(const Regions::Spaces& over_quota);
+  std::optional<Regions::Leaving> leaving(const Regions::Spaces& over_quota, Stamp in_use_since);
+  // Returns false if the region needs no packing, or that has failed. Else it becomes ready by itself.
+  bool pack(const Regions::Leaving& leaving, Nanos deadline);
   void hold_back();  // Off until go_on(): what is there may have been cleared elsewhere.
   void go_on();
   void close();  // for good: another store may have the folders

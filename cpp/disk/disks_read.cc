@@ -151,7 +151,7 @@ class DiskRead {
     const auto target = prepare_next();
     if (!target) return 0;
     const Regions& disk = disks_.of(block.ref);
-    const Regions::Source source = disk.source_of(block.ref);
+    const Regions::Source source = disk.source_of(block);
     Stretch stretch{next_ - 1, next_, block.ref.disk, block.offset,
                     disk_aligned(block.record.length)};
     std::vector<std::span<uint8_t>> pieces;
@@ -215,8 +215,8 @@ class DiskRead {
     for (size_t i = stretch.first; i < stretch.end; ++i) {
       const DiskFound& block = wanted_[i];
       Result result = stretch.error != 0 ? Result::kLost : stretch.result;
-      // A block that has left meanwhile may have been overwritten.
-      if (stretch.from_disk && !disk.source_of(block.ref).offset) result = Result::kMissed;
+      // A block that has left or moved meanwhile may have been overwritten.
+      if (stretch.from_disk && !disk.source_of(block).offset) result = Result::kMissed;
       taken_[i] = true;
       reader_.take(i, result,
                    result == Result::kBuffered

@@ -14,6 +14,13 @@ uint64_t DiskRegion::usable_bytes(const Gaps& gaps, uint64_t block_bytes) {
   return bytes;
 }
 
+uint64_t DiskRegion::retained_bytes() const {
+  uint64_t bytes = 0;
+  for (const DiskPlace& place : places)
+    bytes += place.fate == DiskPlace::Fate::kRetained ? place.disk_bytes() : 0;
+  return bytes;
+}
+
 DiskRegion::Gaps DiskRegion::find_gaps(uint64_t region_bytes, bool without_victims) const {
   std::vector<Range> taken{{0, static_cast<uint32_t>(region_bytes)}};
   for (const DiskPlace& place : places) {

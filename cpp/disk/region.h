@@ -34,7 +34,8 @@ struct DiskPlace {
   uint32_t tail = 0, num_parts = 0, text_bytes = 0;
   uint32_t heap_index = 0;  // ReuseOrder finds a retained block by it.
   uint8_t replicas = 1;
-  bool kept = false;
+  bool kept : 1 = false;
+  bool touched : 1 = false;  // The block was used after it came.
   Fate fate = Fate::kGone;
   Standing standing = Standing::kLoose;
 };
@@ -60,6 +61,7 @@ struct DiskRegion {
   // Returns how many bytes of these gaps blocks of this size can fill.
   static uint64_t usable_bytes(const Gaps& gaps, uint64_t block_bytes);
 
+  uint64_t retained_bytes() const;
   // Returns the gaps that the region has now, or will have once its victims are gone.
   Gaps find_gaps(uint64_t region_bytes, bool without_victims) const;
   void drop_unused_tails();
@@ -67,9 +69,12 @@ struct DiskRegion {
   std::optional<uint32_t> reserve(uint64_t bytes);
   void add(uint32_t position, const BlockRecord& record);  // It may throw bad_alloc.
   bool is_written(const DiskPlace& place) const { return place.life <= written_life; }
+  bool is_buffered(const DiskPlace& place) const {
+    return memory != nullptr && (!is_written(place) || packed_for != 0);
+  }
   bool loses(const DiskPlace& place) const {
     return place.fate == DiskPlace::Fate::kLeaving ||
-           (state == State::kLost && place.live() && !is_written(place));
+           (state == State::kLost && place.live() && is_buffered(place));
   }
   BlockRecord record(const DiskPlace& place, bool with_parts) const;
   RegionTable table(bool with_parts) const;  // It has the blocks that a restart is to find.
@@ -88,6 +93,7 @@ struct DiskRegion {
   // These hold while the region is leaving or ready.
   uint64_t forgotten_by = 0;  // The journal's transaction of this number forgets the victims.
   uint64_t room_bytes = 0;    // New blocks will find about this much room.
+  uint64_t packed_for = 0;    // A block of this size needs the region packed (regions_packing.cc).
 
   // These hold while the region is filled and written.
   std::shared_ptr<DiskMemory> memory;  // New blocks have the same offsets here as on the disk.

@@ -285,15 +285,18 @@ void Regions::written(const Writing& writing) {
   ++common_->catch_ups;
   note_region(writing.region);
   names_region_ = true;
-  keep(writing.region, smallest_block());
+  if (std::exchange(region.packed_for, 0) == 0) return keep(writing.region, smallest_block());
+  is_packing_ = false;
+  region.state = State::kReady;
+  ready_.push_back(writing.region);
 }
 
-// Only those gaps count towards the region's next reuse that take a block of this size.
+// The region's free room counts towards its next reuse only in whole blocks of this size.
 void Regions::keep(uint32_t number, uint64_t block_bytes) {
   Region& region = regions_[number];
   if (region.live == 0) return begin_leaving(number);
   order_.offer(number,
-               Region::usable_bytes(region.find_gaps(file_->region_bytes(), true), block_bytes));
+               (file_->region_bytes() - region.retained_bytes()) / block_bytes * block_bytes);
   region.state = State::kKept;
 }
 
@@ -356,6 +359,7 @@ RecordUse Regions::touch(DiskRef ref, Stamp used, uint8_t replicas) {
   Place& found = regions_[ref.region].places[ref.position];
   const RecordUse before{found.used, found.length, found.replicas};
   regions_[ref.region].uses_changed |= used > found.used || replicas > found.replicas;
+  found.touched = found.touched || used > found.used;
   if (used > found.used) order_.retain({ref.region, ref.position}, used, found.standing);
   found.replicas = std::max(found.replicas, replicas);
   return before;
@@ -390,12 +394,13 @@ void Regions::set_kept(DiskRef ref, bool kept) {
   region.places[ref.position].kept = kept;
 }
 
-Regions::Source Regions::source_of(DiskRef ref) const {
+Regions::Source Regions::source_of(const DiskFound& block) const {
   const std::lock_guard lock(mutex_);
-  const Region& region = regions_[ref.region];
-  if (place(ref) == nullptr || !on()) return {};
-  if (!region.is_written(*place(ref))) return {region.memory, std::nullopt};
-  return {nullptr, file_->offset_of(ref.region)};
+  const Region& region = regions_[block.ref.region];
+  const Place* const found = place(block.ref);
+  if (found == nullptr || found->offset != block.offset || !on()) return {};
+  if (region.is_buffered(*found)) return {region.memory, std::nullopt};
+  return {nullptr, file_->offset_of(block.ref.region)};
 }
 
 // ---- out ---------------------------------------------------------------------------------------
@@ -435,14 +440,18 @@ bool Regions::has_room_ahead() const {
          ready_.size() + leaving_.size() >= kRegionsAheadMax;
 }
 
-std::optional<Regions::Leaving> Regions::leaving(const Spaces& over_quota) {
+std::optional<Regions::Leaving> Regions::leaving(const Spaces& over_quota, Stamp in_use_since) {
   const std::lock_guard lock(mutex_);
   const auto plan = common_->plan_in_force();
-  while (!has_room_ahead()) {
+  while (!has_room_ahead() && !is_packing_) {
     const uint64_t block_bytes = std::max(std::exchange(waiting_bytes_, 0), smallest_block());
-    const auto chosen = order_.choose({over_quota, plan, block_bytes, common_->lives.load()});
+    const auto chosen =
+        order_.choose({over_quota, plan, block_bytes, common_->lives.load(), in_use_since});
     if (!chosen) break;
+    const bool has_gap = order_.has_gap(*chosen, block_bytes);
     begin_leaving(*chosen);
+    is_packing_ = !has_gap && regions_[*chosen].room_bytes >= block_bytes;
+    if (is_packing_) regions_[*chosen].packed_for = block_bytes;
   }
   next_victim_.store(plan ? plan->horizon : order_.oldest_use(), std::memory_order_relaxed);
   if (leaving_.empty()) return std::nullopt;
@@ -463,10 +472,15 @@ bool Regions::is_leaving(DiskRef ref) const {
 
 void Regions::make_ready(uint32_t number) {
   const std::lock_guard lock(mutex_);
-  if (regions_[number].has_spared) note_region(number);
+  Region& region = regions_[number];
+  if (region.packed_for != 0) {  // Packing has failed, for example for lack of a write budget.
+    order_.force_gap(number, region.packed_for);
+    region.packed_for = 0;
+    is_packing_ = false;
+  }
+  if (region.has_spared) note_region(number);
   ready_.push_back(number);
   leaving_.erase(std::ranges::find(leaving_, number));
-  Region& region = regions_[number];
   if (std::exchange(region.state, State::kReady) == State::kLost) --num_in_memory_;
   region.memory.reset();
   ++common_->catch_ups;

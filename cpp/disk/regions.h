@@ -1,4 +1,4 @@
-// One disk of the SSD tier (disks.h): blocks in regions of a file. A block never moves. A region is
+// One disk of the SSD tier (disks.h): blocks in regions of a file. A region is
 // reused around the blocks that stay, which reuse_order.h chooses.
 //
 // Life of a region:
@@ -147,12 +147,12 @@ class Regions {
   void protect(DiskRef ref);  // Its region is reused last, until a few others have been written.
   void set_kept(DiskRef ref, bool kept);  // note_changed_uses() takes it to the journal.
   // The buffer of a block that is not written yet, or else where its region begins in the file.
-  // With neither, the block is gone.
+  // With neither, the block is gone, or has moved since it was found.
   struct Source {
     std::shared_ptr<DiskMemory> memory;
     std::optional<uint64_t> offset;
   };
-  Source source_of(DiskRef ref) const;
+  Source source_of(const DiskFound& block) const;
   using Requests = std::vector<DiskRequest>;
   void start(Requests requests);
   void count_read(uint64_t bytes, int error);
@@ -167,8 +167,12 @@ class Regions {
     std::vector<DiskRef> blocks;
   };
   using Spaces = ReuseOrder::Spaces;
-  std::optional<Leaving> leaving(const Spaces& over_quota);
+  std::optional<Leaving> leaving(const Spaces& over_quota, Stamp in_use_since);
   bool is_leaving(DiskRef ref) const;  // It is false for a victim that has been used meanwhile.
+  std::vector<DiskFound> blocks_to_pack(uint32_t region) const;  // none, unless it needs packing
+  // The blocks have their new offsets, which are those in `memory`. The region is ready afterwards.
+  void write_packed(std::span<const DiskFound> blocks, std::shared_ptr<DiskMemory> memory,
+                    uint32_t bytes);
   Stamp next_victim() const { return next_victim_.load(std::memory_order_relaxed); }
   void make_ready(uint32_t region);  // REQUIRES: the blocks that are still leaving are erased.
 
@@ -297,6 +301,7 @@ class Regions {
   // These are the sizes of the smallest block since the last region began, and during the one before.
   std::array<uint64_t, 2> smallest_{UINT64_MAX, UINT64_MAX};
   uint64_t waiting_bytes_ = 0;  // A block of this size has found no gap.
+  bool is_packing_ = false;     // One region at a time is packed, since it takes a buffer.
   uint32_t num_in_memory_ = 0;
   uint32_t num_unused_ = 0;  // never held anything
   std::vector<JournalChange> changes_;

@@ -83,8 +83,6 @@ void Regions::note_absence(uint32_t number) {
 // The journal goes first: what has left must not come back with a restart.
 void Regions::begin_leaving(uint32_t number) {
   Region& region = regions_[number];
-  const uint64_t room =
-      Region::usable_bytes(region.find_gaps(file_->region_bytes(), true), kDiskAlign);
   for (Place& place : region.places) {
     if (place.fate == Place::Fate::kVictim) place.fate = Place::Fate::kLeaving;
   }
@@ -92,7 +90,7 @@ void Regions::begin_leaving(uint32_t number) {
   if (!changes_.empty()) going_ = taken_ + 1;
   leaving_.push_back(number);
   order_.withdraw(number);
-  set_room(number, room);
+  set_room(number, file_->region_bytes() - region.retained_bytes());
   region.state = State::kLeaving;
   region.forgotten_by = going_;
   common_->want_work();

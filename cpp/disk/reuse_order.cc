@@ -174,14 +174,8 @@ std::optional<uint32_t> ReuseOrder::choose(const Request& request) {
   if (!ranks_.begin()->offered) return std::nullopt;
   if (const auto region = region_with_victims_over_quota(request)) return region;
   if (const auto region = region_over_quota(request)) return region;
-  for (unsigned tried = 1;; ++tried) {
-    choose_victims(request);
-    const uint32_t region = best_region(request.lives);
-    if (tried == kRegionsTried) force_gap(region, request.block_bytes);
-    if (has_gap(region, request.block_bytes)) return region;
-    // Gaps that are too short count less, so that further blocks become victims.
-    offer(region, rank_of_[region]->reclaimable_bytes / 2);
-  }
+  choose_victims(request);
+  return best_region(request);
 }
 
 // Victims count against their tenant's quota, so they go before any of its younger blocks.
@@ -207,6 +201,7 @@ std::optional<uint32_t> ReuseOrder::region_over_quota(const Request& request) {
   NextVictims victims(*this, request.plan, &request.over_quota);
   for (uint64_t bytes = 0; !victims.empty() && bytes < kVictimRegions * region_bytes_;) {
     const Block block = victims.next();
+    if (place_of(block).touched && place_of(block).used >= request.in_use_since) break;
     bytes += place_of(block).disk_bytes();
     victims.take();
     if (!victims.empty() && victims.next().region == block.region) continue;
@@ -232,16 +227,17 @@ void ReuseOrder::choose_victims(const Request& request) {
   }
 }
 
-uint32_t ReuseOrder::best_region(uint64_t lives) const {
+uint32_t ReuseOrder::best_region(const Request& request) const {
   auto rank = ranks_.begin();
   for (unsigned i = 0; i < kRegionsTried && rank != ranks_.end(); ++i, ++rank) {
     if (!rank->offered || rank->reclaimable_bytes < region_bytes_ / kReclaimableShare) break;
-    if (regions_[rank->region].protected_until <= lives) return rank->region;
+    if (regions_[rank->region].protected_until <= request.lives &&
+        has_gap(rank->region, request.block_bytes))
+      return rank->region;
   }
   return ranks_.begin()->region;
 }
 
-// Small blocks that stay may leave no gap for a large one. The fewest adjacent ones then make way.
 void ReuseOrder::force_gap(uint32_t region, uint64_t bytes) {
   const std::vector<DiskPlace>& places = regions_[region].places;
   std::vector<uint32_t> retained;

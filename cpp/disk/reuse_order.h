@@ -44,11 +44,14 @@ class ReuseOrder {
   struct Request {
     const Spaces& over_quota;  // The blocks of these namespaces go first.
     std::optional<PlanTerms> plan;
-    uint64_t block_bytes = 0;  // The region must have a gap for a block of this size.
-    uint64_t lives = 0;        // A region that is protected beyond this life goes last.
+    uint64_t block_bytes = 0;         // The region should have a gap for a block of this size.
+    uint64_t lives = 0;               // A region that is protected beyond this life goes last.
+    Stamp in_use_since = UINT64_MAX;  // A get may still need a block that was touched since then.
   };
   std::optional<uint32_t> choose(const Request& request);
-  Stamp oldest_use() const;  // among the retained blocks, or 0 without any
+  bool has_gap(uint32_t region, uint64_t bytes) const;  // once its victims are gone
+  void force_gap(uint32_t region, uint64_t bytes);  // The fewest adjacent blocks become victims.
+  Stamp oldest_use() const;                         // among the retained blocks, or 0 without any
   std::string audit() const;
 
  private:
@@ -78,12 +81,10 @@ class ReuseOrder {
   void set_rank(uint32_t region, bool offered, uint64_t reclaimable_bytes);
   void add_reclaimable(uint32_t region, int64_t bytes);
   uint64_t most_reclaimable() const;
-  bool has_gap(uint32_t region, uint64_t bytes) const;
   std::optional<uint32_t> region_with_victims_over_quota(const Request& request);
   std::optional<uint32_t> region_over_quota(const Request& request);
   void choose_victims(const Request& request);
-  uint32_t best_region(uint64_t lives) const;
-  void force_gap(uint32_t region, uint64_t bytes);
+  uint32_t best_region(const Request& request) const;
 
   std::vector<DiskRegion>& regions_;
   const uint64_t region_bytes_;

@@ -5,7 +5,9 @@ namespace {
 
 constexpr Nanos kUpkeep = 1'000 * kMillisecond;         // the longest pause of the tier's thread
 constexpr Nanos kFinishTimeout = 1'000 * kMillisecond;  // for the last regions of a save
-constexpr char kLabelKey = 't';                         // in the journal, before a digest
+constexpr Nanos kPackTimeout = 2'000 * kMillisecond;
+constexpr Nanos kLongGet = 5'000 * kMillisecond;  // A quota spares a get's blocks for so long.
+constexpr char kLabelKey = 't';                   // in the journal, before a digest
 
 TierRef to_tier(DiskRef ref) {
   return {ref.life, uint64_t{ref.region} << 32 | uint64_t{ref.position} << 8 | ref.disk};
@@ -165,7 +167,9 @@ void SsdTier::start(TierIndex& index, Callback wake_evictor, Callback room_freed
           const bool released = start_.load() == Start::kReleased;
           try {
             restore_pins();
-            while (const auto leaving = disks_->leaving(index.over_quota())) evict(index, *leaving);
+            const Stamp in_use_since = make_stamp(BatchClock::at(monotonic_now(), kLongGet), 0);
+            while (const auto leaving = disks_->leaving(index.over_quota(), in_use_since))
+              evict(index, *leaving);
             disks_->look_after();
           } catch (const std::bad_alloc&) {
             continue;  // The next round may find memory.
@@ -181,7 +185,8 @@ void SsdTier::evict(TierIndex& index, const Regions::Leaving& leaving) {
   for (const DiskRef ref : leaving.blocks) {
     if (const auto block = outline(to_tier(ref), nullptr)) index.lose(*block, true);
   }
-  disks_->disk(leaving.disk).make_ready(leaving.region);
+  if (!disks_->pack(leaving, monotonic_now() + kPackTimeout))
+    disks_->disk(leaving.disk).make_ready(leaving.region);
 }
 
 std::vector<Disks::Restoring> SsdTier::begin_restore(

@@ -1,4 +1,4 @@
-"""A full SSD tier evicts by last use, block by block, and writes no block twice."""
+"""A full SSD tier evicts by last use, block by block."""
 
 import random
 import signal
@@ -75,15 +75,16 @@ def test_small_and_large_blocks_share_a_disk_by_their_age(opened):
         store.audit()
 
 
-def test_a_large_block_finds_room_among_small_ones_that_are_all_in_use(opened):
-    first, large = names(480), names(12, 1000)
+def test_small_blocks_in_use_are_packed_to_make_room_for_large_ones(opened):
+    first, large, length = names(480), names(50, 1000), 300 << 10
     with opened() as store:
         put(store, first)
-        churn(store, first[::2], large, 900 << 10)
-        assert store.usage().ssd_admitted_bytes >= len(first) * BLOCK // 8 * 7 + 8 * (900 << 10)
-        assert store.exists(first[::2]).mean() > 0.8
-        assert store.usage().ssd_passed_over == 0
+        churn(store, first[::4], large, length)
+        assert held(store, first[::4]) == first[::4]
         store.audit()
+    with opened() as store:
+        assert held(store, first[::4]) == first[::4]
+        assert held(store, large, length) == large
 
 
 @pytest.mark.slow

@@ -1,0 +1,73 @@
+// Small blocks that stay can cut a region's free room into gaps that no large block fits. The region
+// is then packed, which is the only time that blocks move (regions.h):
+//
+//   1. Its victims go, as in any reuse.
+//   2. The blocks that stay are read into a buffer, side by side, and are served from there.
+//   3. The buffer is written to the region's start. The journal gets the new offsets.
+//
+// The blocks keep their positions, so a removal reaches the journal at any time. After a crash during
+// step 3, those that were overwritten fail their checksums.
+#include <algorithm>
+
+#include "disk/disks.h"
+
+namespace kvstore {
+
+bool Disks::pack(const Regions::Leaving& leaving, Nanos deadline) {
+  Regions& disk = *disks_[leaving.disk];
+  const std::vector<DiskFound> blocks = disk.blocks_to_pack(leaving.region);
+  if (blocks.empty()) return false;
+  std::vector<DiskFound> packed = blocks;
+  uint32_t bytes = 0;
+  for (DiskFound& block : packed) {
+    block.offset = bytes;
+    bytes += static_cast<uint32_t>(disk_aligned(block.record.length));
+  }
+  auto memory = common_->memories->take(region_bytes());
+  if (!admission_->spend(bytes, monotonic_now())) return false;
+  size_t num_done = 0;
+  const auto take = [&](size_t i, TierReader::Result, std::span<const uint8_t> read) {
+    std::ranges::copy(read, memory->bytes().data() + packed[i].offset);
+    if (!read.empty() || !disk.find(blocks[i].ref, nullptr, false)) ++num_done;
+  };
+  read(blocks, {deadline, take});
+  if (num_done < blocks.size()) {
+    admission_->refund(bytes);
+    return false;
+  }
+  disk.write_packed(packed, std::move(memory), bytes);
+  return true;
+}
+
+std::vector<DiskFound> Regions::blocks_to_pack(uint32_t number) const {
+  const std::lock_guard lock(mutex_);
+  const Region& region = regions_[number];
+  std::vector<DiskFound> blocks;
+  if (region.packed_for == 0 || region.state != State::kLeaving) return blocks;
+  for (uint32_t position = 0; position < region.places.size(); ++position) {
+    if (const Place& place = region.places[position]; place.live())
+      blocks.push_back(
+          {{place.life, number, position, number_}, place.offset, region.record(place, false)});
+  }
+  std::ranges::sort(blocks, {}, &DiskFound::offset);
+  return blocks;
+}
+
+void Regions::write_packed(std::span<const DiskFound> blocks, std::shared_ptr<DiskMemory> memory,
+                           uint32_t bytes) {
+  const uint32_t number = blocks.front().ref.region;
+  Requests out;
+  {
+    const std::lock_guard lock(mutex_);
+    Region& region = regions_[number];
+    region.unwritten = {{bytes, 0}};
+    region.memory = std::move(memory);
+    ++num_in_memory_;
+    for (const DiskFound& block : blocks) region.places[block.ref.position].offset = block.offset;
+    leaving_.erase(std::ranges::find(leaving_, number));
+    write_out(number, &out);
+  }
+  start(std::move(out));
+}
+
+}  // namespace kvstore
