@@ -94,7 +94,9 @@ void Rails::choose_again() {
   const std::vector<LocalAddress> locals = local_addresses();
   const auto worth = [&](std::vector<NicChoice> some) {
     std::erase_if(some, [&](const NicChoice& choice) {
-      return std::ranges::count(locals, choice.via.ip, &LocalAddress::ip) == 0;
+      return std::ranges::none_of(locals, [&](const LocalAddress& local) {
+        return local.ip == choice.via.ip && local.nic == choice.nic;
+      });
     });
     const size_t all = num_nics(some);
     std::erase_if(some, [&](const NicChoice& choice) { return !home.chooses(choice.nic); });

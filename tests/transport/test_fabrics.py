@@ -81,6 +81,21 @@ def a_link_that_was_down_carries_blocks_again(fabric):
             until(lambda store=store: nics_in_use(fabric, store)[0] == {1, lost}, 30)
 
 
+def an_address_that_moves_to_a_bridge_carries_blocks_again(fabric):
+    fabric.node(listen=["0.0.0.0:7400"], advertise="far1,far2", dram=32 * MIB)
+    for n in FAST:
+        fabric.limit(n, 800)
+    with timing(nic_choice=0.5):
+        store = connected(fabric, fabric.addresses()[1])
+        run("ip link add bridged up type bridge")
+        run("ip address flush dev near2")
+        run("ip link set near2 master bridged")
+        run("ip address add 10.2.1.2/24 dev bridged")
+        fabric.bring_up(2)
+        until(lambda: nics_in_use(fabric, store)[0] == {1, 2}, 30)
+    assert ("bridged", "active") in [(path.nic, path.state) for path in store.paths()]
+
+
 def a_nic_with_a_new_address_carries_blocks_again(fabric):
     fabric.node(listen=["0.0.0.0:7400"], advertise="far1,far2", dram=32 * MIB)
     for n in FAST:
@@ -215,6 +230,7 @@ def advertise_takes_subnets_and_refuses_what_the_host_lacks(fabric):
 DESTINATION, SOURCE, FLAT = ROUTINGS[:3]
 SLOW = {
     a_link_that_was_down_carries_blocks_again: (DESTINATION, SOURCE, FLAT),
+    an_address_that_moves_to_a_bridge_carries_blocks_again: (DESTINATION,),
     a_nic_with_a_new_address_carries_blocks_again: (DESTINATION,),
     calls_take_the_kernels_route_once_all_paths_fail: (DESTINATION,),
     the_kernels_route_leads_to_the_address_that_is_left: (DESTINATION,),
