@@ -1,9 +1,10 @@
 #!/usr/bin/env bash
 # vLLM, SGLang, LMCache and Mooncake without a GPU: 4 GB, some minutes. To try things out and for the tests.
-#   bash examples/setup_engines_cpu.sh FOLDER [vllm | sglang | sglang-VERSION | lmcache | mooncake | routers]...
+#   bash examples/setup_engines_cpu.sh FOLDER [vllm | sglang | sglang-VERSION | lmcache | mooncake | mooncake-0.3.14 | nixl | routers]...
 # FOLDER/vllm becomes a Python environment, unless it is one. The others pin packages against each
 # other, so each gets a folder beside it, to be named in PYTHONPATH: FOLDER/sglang, /lmcache, /mooncake.
 # Mooncake needs three libraries of the system (Debian: libibverbs1 librdmacm1 libnuma1).
+# Its release 0.3.14 needs ibverbs-providers and micromamba too.
 set -euo pipefail
 folder=${1:?the folder to install in}
 shift
@@ -32,12 +33,20 @@ for engine in "$@"; do
         opentelemetry-exporter-prometheus==0.61b0
       ;;
     mooncake) add mooncake --no-deps mooncake-transfer-engine-non-cuda==0.3.13.post1 ;;
+    mooncake-0.3.14) # It has only a CUDA build, which runs with LD_LIBRARY_PATH=FOLDER/mooncake-0.3.14/cuda.
+      add "$engine" --no-deps mooncake-transfer-engine==0.3.14 nvidia-cuda-runtime-cu12
+      micromamba create -q -y -p "$(realpath "$folder/$engine")/driver" --override-channels -c conda-forge 'cuda-driver-dev_linux-64=12.*'
+      mkdir -p "$folder/$engine/cuda"
+      ln -sf ../driver/targets/x86_64-linux/lib/stubs/libcuda.so "$folder/$engine/cuda/libcuda.so.1"
+      ln -sf ../nvidia/cuda_runtime/lib/libcudart.so.12 "$folder/$engine/cuda/"
+      ;;
+    nixl) add nixl --no-deps nixl==1.5.2 nixl-cu12==1.5.2 ;;
     routers) # Dynamo's runtime and vllm-router, in an environment of their own
       "$folder/vllm/bin/python" -m venv "$folder/routers"
       "$folder/routers/bin/pip" install --no-compile ai-dynamo-runtime==1.6.1 vllm-router==0.1.17
       ;;
     *)
-      echo "$engine is none of vllm, sglang, lmcache, mooncake and routers" >&2
+      echo "$engine is none of vllm, sglang, lmcache, mooncake, mooncake-0.3.14, nixl and routers" >&2
       exit 2
       ;;
   esac

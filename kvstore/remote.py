@@ -9,9 +9,9 @@ from typing import TypeVar
 from kvstore import _core
 from kvstore.config import ConnectOptions
 from kvstore.errors import NodeUnavailable
-from kvstore.local import look_for_ucx
 from kvstore.spec import BlockSpec
 from kvstore.tokens import Token
+from kvstore.ucx import look_for_clients_ucx
 
 _log = logging.getLogger("kvstore")
 T = TypeVar("T")
@@ -22,7 +22,7 @@ class Remote:
 
     def __init__(self, address: str, spec: BlockSpec, options: ConnectOptions) -> None:
         if options.transport == "ucx":
-            look_for_ucx()
+            look_for_clients_ucx()
         self._address, nics = address, options.nic_names
         self._token = Token(options.token, _tell, server=False)
         self._salted = None

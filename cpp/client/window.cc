@@ -77,8 +77,11 @@ Window::Window(Options options, Link& link, wire::Reach reach, wire::Reached nod
     rails_.rename(rail, wire::nic_path(nics_[first_choice(rail)].name));
   // NOLINTNEXTLINE(concurrency-mt-unsafe): nobody changes the environment meanwhile
   const char* const wanted = getenv("KVSTORE_GPUDIRECT");
-  if (wanted != nullptr && std::string_view(wanted) == "1")
-    no_gpus_ = fabric(0).knows_gpus() ? nullptr : "UCX is older than 1.16 or knows no CUDA";
+  if (wanted == nullptr || std::string_view(wanted) != "1") return;
+  no_gpus_ = nullptr;
+  for (const auto& each : options_.fabrics) {
+    if (const char* const why = each->gpudirect_refusal()) no_gpus_ = why;
+  }
 }
 
 Window::~Window() {

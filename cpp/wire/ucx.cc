@@ -22,9 +22,10 @@ constexpr uint64_t kPageBytesMax = 65536;  // on aarch64
 
 // Of this process: there is one, and it stays. What failed is tried again by the next call.
 struct Opened {
+  std::atomic_flag has_warned;  // of several copies
   std::mutex mutex;
   // Guarded by mutex.
-  std::string beside;  // path of a library to take if the system has none
+  std::string beside;  // the path that look_at() has named
   std::unique_ptr<const UcxLibrary> library;
   std::map<std::string, std::weak_ptr<Fabric>> fabrics;  // by NIC
 };
@@ -38,6 +39,14 @@ Opened& opened_here() {
 bool has_library(Opened& process, std::string* error) {
   if (process.library == nullptr) process.library = UcxLibrary::open(process.beside, error);
   return process.library != nullptr;
+}
+
+void warn_of_ucx_copies() {
+  const std::vector<std::string> copies = loaded_ucx_copies();
+  if (copies.size() < 2 || opened_here().has_warned.test_and_set()) return;
+  add_notice("warning", "this process has loaded several copies of UCX, and " + copies.front() +
+                            " no longer hears of unmapped memory; load only " + copies.back() +
+                            ", before kvstore connects");
 }
 
 bool is_rdma(const std::string& nic) {
@@ -100,8 +109,8 @@ Fabrics Fabric::open_all(std::string* error) {
 // UCX lists what UCX_NET_DEVICES and UCX_TLS allow, and no port that is down. Without an RDMA NIC,
 // several devices that the user has named take their place.
 bool Fabric::list_nics(std::vector<std::string>* nics, std::string* error) {
-  if (!open_context(error)) return false;
-  const std::string printed = printed_by([&](FILE* to) { library_.print_context(context_, to); });
+  if (!open_context("", error)) return false;
+  const std::string printed = resources();
   *nics = devices_in(printed, true);
   // UCX 1.13 aborts when an endpoint is closed before it has connected.
   if (!nics->empty() && release_ < kRdmaRelease) {
@@ -129,7 +138,7 @@ bool Fabric::worked(int8_t status, const char* what, std::string* error) const {
   return false;
 }
 
-bool Fabric::open_context(std::string* error) {
+bool Fabric::open_context(const std::string& devices, std::string* error) {
   constexpr uint64_t kFeatures = 1, kReads = 2, kWakeup = 16, kMessages = 64;
   void* config = nullptr;
   if (!worked(library_.read_config(nullptr, nullptr, &config), "read its settings", error))
@@ -142,8 +151,8 @@ bool Fabric::open_context(std::string* error) {
   // for datagrams (UD). So its connection setup and its keepalives go over TCP on the same link.
   const std::string netdev = soft_roce_netdev(nic_);
   if (!netdev.empty() && !set("TLS", "\\rc_verbs,tcp:aux", "do without datagrams")) return false;
-  if (!nic_.empty() &&
-      !set("NET_DEVICES", netdev.empty() ? nic_ : nic_ + "," + netdev, "choose a NIC"))
+  if (!devices.empty() &&
+      !set("NET_DEVICES", netdev.empty() ? devices : devices + "," + netdev, "choose a NIC"))
     return false;
   // UCX's TCP connect blocks by default. If packets are lost, it would hold our mutex for minutes.
   const std::string kinds = ucx_settings("_TLS");
@@ -166,10 +175,41 @@ bool Fabric::open_context(std::string* error) {
   return worked(library_.open_context(kMajor, kMinor, &options, config, &context_), "start", error);
 }
 
+std::string Fabric::resources() const {
+  return printed_by([&](FILE* to) { library_.print_context(context_, to); });
+}
+
+// A context in which UCX chooses would take an EFA too, so it is opened again with the other devices.
+bool Fabric::leave_out_srd(std::string* error) {
+  const std::string printed = resources();
+  has_srd_ = printed.find(" srd/") != std::string::npos;
+  if (!has_srd_ || is_srd_asked_for()) return true;
+  std::string others;
+  for (const bool rdma : {true, false}) {
+    for (const std::string& device : devices_in(printed, rdma))
+      others += (others.empty() ? "" : ",") + device;
+  }
+  if (others.empty()) {
+    *error = "UCX has no device but EFA, which is used only if UCX_TLS names srd";
+    return false;
+  }
+  has_srd_ = false;
+  library_.close_context(std::exchange(context_, nullptr));
+  return open_context(others, error);
+}
+
+// No checksum covers what a NIC writes to a GPU, so a late or misplaced read would go unnoticed.
+const char* Fabric::gpudirect_refusal() const {
+  if (has_srd_) return "a read over EFA's srd may arrive after it has failed";
+  if (loaded_ucx_copies().size() > 1) return "the process has loaded several copies of UCX";
+  return knows_gpus_ ? nullptr : "UCX is older than 1.16 or knows no CUDA";
+}
+
 bool Fabric::start(std::string* error) {
   void* address = nullptr;
   size_t bytes = 0;
-  if (!open_context(error) || !open_worker(&server_, kQuestion, answer, this, error) ||
+  if (!open_context(nic_, error) || !leave_out_srd(error) ||
+      !open_worker(&server_, kQuestion, answer, this, error) ||
       (is_rdma(nic_) && !open_worker(&reader_, 0, nullptr, nullptr, error)) ||
       !worked(library_.worker_descriptor(server_, &wake_), "wake a thread", error) ||
       !worked(library_.worker_address(server_, &address, &bytes), "name its address", error)) {
@@ -251,6 +291,7 @@ std::unique_lock<std::mutex> Fabric::turn() {
 bool Fabric::map(std::span<uint8_t> memory, void** handle, std::string* key, std::string* error) {
   constexpr uint64_t kAddress = 1, kLength = 2, kAccess = 8;
   constexpr unsigned kLocalRead = 1, kLocalWrite = 2, kRemoteRead = 256;
+  warn_of_ucx_copies();
   const MemoryOptions options{kAddress | kLength | kAccess, memory.data(), memory.size(), 0,
                               kLocalRead | kLocalWrite | kRemoteRead};
   if (!worked(library_.map_memory(context_, &options, handle), "register memory", error))

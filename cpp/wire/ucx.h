@@ -42,7 +42,7 @@ using Fabrics = std::vector<std::shared_ptr<Fabric>>;
 
 class Fabric : public std::enable_shared_from_this<Fabric> {
  public:
-  // Path of a library to take if the system has none. Before the first open().
+  // Names a library beside the system's (see UcxLibrary::open). Before the first open().
   static void look_at(const std::string& path);
   // This process's for one NIC, or without `nic` the one in which UCX chooses. Null, with why.
   static std::shared_ptr<Fabric> open(std::string* error, const std::string& nic = "");
@@ -95,8 +95,8 @@ class Fabric : public std::enable_shared_from_this<Fabric> {
   // The ways that reads of the fabric at this address take, "rc_mlx5/mlx5_0:1"; with "(reads
   // emulated by messages)" where the other side must help. Empty: there is none.
   std::string lanes(const std::string& address, bool* emulated);
-  // The library can tell a card to read and write a GPU's memory, if there is one that does.
-  bool knows_gpus() const { return knows_gpus_; }
+  // Returns why the NIC must not read and write a GPU's memory, or null if it may.
+  const char* gpudirect_refusal() const;
 
   struct Copy {
     uint8_t* target;
@@ -145,7 +145,9 @@ class Fabric : public std::enable_shared_from_this<Fabric> {
 
   Fabric(const UcxLibrary& library, std::string nic);
   bool start(std::string* error);
-  bool open_context(std::string* error);
+  bool open_context(const std::string& devices, std::string* error);  // Empty allows all devices.
+  std::string resources() const;  // It returns what UCX prints of the context.
+  bool leave_out_srd(std::string* error);
   bool list_nics(std::vector<std::string>* nics, std::string* error);
   using Handler = int8_t(void* of, const void* header, size_t header_bytes, void* data,
                          size_t bytes, const MessageOrigin* origin);
@@ -189,6 +191,7 @@ class Fabric : public std::enable_shared_from_this<Fabric> {
   std::string address_;
   std::string version_;
   bool knows_gpus_ = false;
+  bool has_srd_ = false;
   void* context_ = nullptr;
   void* server_ = nullptr;      // a worker, by which others read here
   void* reader_ = nullptr;      // the worker that reads all peers of an RDMA NIC; else null

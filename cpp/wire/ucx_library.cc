@@ -1,6 +1,7 @@
 #include "wire/ucx_library.h"
 
 #include <dlfcn.h>
+#include <link.h>
 #include <unistd.h>
 
 #include <algorithm>
@@ -48,10 +49,33 @@ bool find_all(void* from, UcxLibrary* ucx) {
          find_symbol(from, "ucp_request_free", &ucx->free_request);
 }
 
+std::string_view library_name(std::string_view path) { return path.substr(path.rfind('/') + 1); }
+
+bool is_renamed_ucx(std::string_view path) { return library_name(path).starts_with("libucp-"); }
+
 }  // namespace
 
+std::vector<std::string> loaded_ucx_copies() {
+  std::vector<std::string> paths;
+  const auto note = [](dl_phdr_info* library, size_t, void* found) {
+    const std::string_view path = library->dlpi_name;
+    if (library_name(path).starts_with("libucp.so") || is_renamed_ucx(path))
+      static_cast<std::vector<std::string>*>(found)->emplace_back(path);
+    return 0;
+  };
+  dl_iterate_phdr(note, &paths);
+  return paths;
+}
+
 std::unique_ptr<const UcxLibrary> UcxLibrary::open(const std::string& beside, std::string* error) {
-  void* library = dlopen("libucp.so.0", RTLD_NOW | RTLD_LOCAL);
+  const std::vector<std::string> loaded = loaded_ucx_copies();
+  const std::string shared = !loaded.empty() ? loaded.back() : is_renamed_ucx(beside) ? beside : "";
+  void* library = dlopen(shared.empty() ? "libucp.so.0" : shared.c_str(), RTLD_NOW | RTLD_LOCAL);
+  if (library == nullptr && !shared.empty()) {
+    // NOLINTNEXTLINE(concurrency-mt-unsafe): glibc keeps the text for each thread
+    *error = "the UCX at " + shared + " cannot be loaded: " + dlerror();
+    return nullptr;
+  }
   if (library == nullptr && !beside.empty())
     library = dlopen(beside.c_str(), RTLD_NOW | RTLD_LOCAL);
   if (library == nullptr) {
@@ -84,13 +108,20 @@ std::vector<std::string> devices_in(const std::string& printed, bool rdma) {
   for (std::string line; std::getline(lines, line);) {
     const std::string last = line.substr(line.rfind(' ') + 1);
     const std::string device = last.substr(last.find('/') + 1);
-    const bool wanted =
-        rdma ? last.starts_with("rc_") || last.starts_with("dc_") || last.starts_with("srd/")
-             : last.starts_with("tcp/");
+    const bool wanted = rdma ? last.starts_with("rc_") || last.starts_with("dc_") ||
+                                   (last.starts_with("srd/") && is_srd_asked_for())
+                             : last.starts_with("tcp/");
     if (wanted && std::ranges::count(devices, device) == 0) devices.push_back(device);
   }
   std::ranges::sort(devices);  // NICs pair by their place, and UCX 1.13 lists them in no order.
   return devices;
+}
+
+bool is_srd_asked_for() {
+  // NOLINTNEXTLINE(concurrency-mt-unsafe): nobody changes the environment meanwhile
+  const char* const transports = getenv("UCX_TLS");
+  return transports != nullptr && transports[0] != '^' &&
+         std::string_view(transports).find("srd") != std::string_view::npos;
 }
 
 std::string lanes_in(const std::string& printed, bool* reading) {

@@ -108,9 +108,15 @@ struct UcxLibrary {
   int8_t (*request_status)(void* request);
   void (*free_request)(void* request);
 
-  // The system's, or else the one at this path. Null, with why. It stays open.
+  // Opens the UCX that the process has loaded, or else the system's, or else the one at `beside`.
+  // If that one has a name of its own, as in NIXL's wheel, it comes before the system's, because its
+  // owner would load it as a second copy. Returns null, with why. The library stays open.
   static std::unique_ptr<const UcxLibrary> open(const std::string& beside, std::string* error);
 };
+
+// Returns the paths of this process's copies of UCX, the last loaded at the end. Each copy patches
+// munmap for its registration cache, so that only the last one hears of memory that is gone.
+std::vector<std::string> loaded_ucx_copies();
 
 // The library answers with a request, with null where it is done already, or with an error in place
 // of an address.
@@ -125,6 +131,10 @@ std::string printed_by(const std::function<void(FILE*)>& print);
 // Returns a context's RDMA NICs, or without `rdma` its TCP devices. `printed` is what UCX says of
 // the context, in lines like "resource 3  :  md 2  dev 1  flags -- rc_verbs/mlx5_0:1".
 std::vector<std::string> devices_in(const std::string& printed, bool rdma);
+
+// Returns whether UCX_TLS names EFA's transport `srd`; only then does an EFA count as an RDMA NIC.
+// After a failure UCX reports srd's reads as cancelled while the NIC may still write their targets.
+bool is_srd_asked_for();
 
 // Names a connection's lanes that read the other side's memory by themselves. If there is none,
 // names all its lanes, and `*reading` is false. `printed` is what UCX says of the connection, in

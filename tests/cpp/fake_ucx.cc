@@ -29,6 +29,10 @@ using kvstore::RequestOptions;
 
 constexpr int8_t kFailed = -3, kCancelled = -16, kOutOfMemory = -4;
 
+struct Context {
+  char nic;  // its number
+  bool has_efa;
+};
 struct Worker;
 struct Endpoint {
   Worker* worker;
@@ -50,8 +54,8 @@ struct Worker {
   char nic = '0';  // its number, which is also its address
 };
 
-std::atomic<int> endpoints_made{0}, workers_made{0}, reads_cancelled{0};
-std::atomic<bool> link_down[2], refuses_memory, registers_slowly, lets_go;
+std::atomic<int> endpoints_made{0}, workers_made{0}, reads_cancelled{0}, contexts_with_efa{0};
+std::atomic<bool> link_down[2], refuses_memory, registers_slowly, lets_go, has_efa;
 std::atomic<size_t> region_bytes_max[2];  // of each card; zero is no limit
 std::mutex mutex;
 std::multimap<uint64_t, size_t> lent;  // by address, which is its key; guarded by mutex
@@ -105,6 +109,8 @@ extern "C" {
 int fake_endpoints_made() { return endpoints_made.load(); }
 int fake_workers_made() { return workers_made.load(); }
 int fake_reads_cancelled() { return reads_cancelled.load(); }
+void fake_add_efa(bool adds) { has_efa.store(adds); }
+int fake_contexts_with_efa() { return contexts_with_efa.load(); }
 void fake_let_go(bool lets) { lets_go.store(lets); }
 void fake_register_slowly(bool slowly) {
   registers_slowly.store(slowly);
@@ -129,11 +135,19 @@ int8_t ucp_config_modify(void* config, const char* name, const char* value) {
 }
 void ucp_config_release(void* config) { delete static_cast<std::string*>(config); }
 int8_t ucp_init_version(unsigned, unsigned, const void*, const void* config, void** context) {
-  *context = new char(*static_cast<const std::string*>(config) == "stand_in_1:1" ? '1' : '0');
+  const auto& devices = *static_cast<const std::string*>(config);
+  const bool efa = has_efa.load() && (devices.empty() || devices.find("efa") != std::string::npos);
+  contexts_with_efa += efa ? 1 : 0;
+  *context = new Context{devices == "stand_in_1:1" ? '1' : '0', efa};
   return 0;
 }
-void ucp_cleanup(void* context) { delete static_cast<char*>(context); }
-void ucp_context_print_info(void*, FILE* to) {
+void ucp_cleanup(void* context) {
+  contexts_with_efa -= static_cast<Context*>(context)->has_efa ? 1 : 0;
+  delete static_cast<Context*>(context);
+}
+void ucp_context_print_info(void* context, FILE* to) {
+  if (static_cast<Context*>(context)->has_efa)
+    fputs("#  resource 4  :  md 3  dev 3  flags -- srd/stand_in_efa:1\n", to);
   fputs(
       "#  resource 0  :  md 0  dev 0  flags -- tcp/eth0\n"
       "#  resource 1  :  md 1  dev 1  flags -- rc_verbs/stand_in_0:1\n"
@@ -147,7 +161,7 @@ int8_t ucp_context_query(void*, ContextReport* report) {
 }
 int8_t ucp_worker_create(void* context, const void*, void** worker) {
   auto* const made = new Worker();
-  made->nic = *static_cast<char*>(context);
+  made->nic = static_cast<Context*>(context)->nic;
   *worker = made;
   ++workers_made;
   return 0;
@@ -204,7 +218,7 @@ void ucp_ep_print_info(void*, FILE* to) {
 }
 int8_t ucp_mem_map(void* context, const MemoryOptions* options, void** memory) {
   while (registers_slowly.load()) usleep(1000);
-  const size_t most = region_bytes_max[*static_cast<char*>(context) - '0'].load();
+  const size_t most = region_bytes_max[static_cast<Context*>(context)->nic - '0'].load();
   if (refuses_memory.load() || (most > 0 && options->bytes > most)) return kOutOfMemory;
   want_context(options->address);
   const auto address = reinterpret_cast<uintptr_t>(options->address);

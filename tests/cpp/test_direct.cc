@@ -404,6 +404,29 @@ TEST_CASE("a client before wire 4 gets one key for the whole pool") {
   CHECK(last == 7);
 }
 
+TEST_CASE("EFA is used only if UCX_TLS names srd, and never for a GPU's memory") {
+  of_card<void(bool)>("fake_add_efa")(true);
+  std::string error;
+  for (const char* const transports : {"all", "ib", "^srd"}) {
+    setenv("UCX_TLS", transports, 1);
+    CHECK(Fabric::open_all(&error).size() == 2);
+    const auto choosing = Fabric::open(&error);
+    REQUIRE_MESSAGE(choosing != nullptr, error);
+    CHECK(of_card<int()>("fake_contexts_with_efa")() == 0);
+  }
+  setenv("UCX_TLS", "rc,srd", 1);
+  CHECK(Fabric::open_all(&error).size() == 3);
+  {
+    Served served{32};
+    const auto store = served.connect(PathKind::kUcx);
+    REQUIRE_MESSAGE(store, served.error);
+    CHECK(on_gpu::has(store->reason(), "pass through the host's memory: a read over EFA's srd"));
+    store->end();
+  }
+  unsetenv("UCX_TLS");
+  of_card<void(bool)>("fake_add_efa")(false);
+}
+
 TEST_SUITE_END();
 
 }  // namespace kvstore

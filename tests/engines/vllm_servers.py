@@ -33,11 +33,14 @@ def metric(url, name):
 class Server:
     """`vllm serve`, forked like an `Engine`. `options` are its flags, as in max_num_seqs=4."""
 
-    def __init__(self, folder, model, address, extra, core=None, boot_id=None, **options):
+    def __init__(
+        self, folder, model, address, extra, core=None, boot_id=None, variables=(), **options
+    ):
         self._pipelined = options.get("pipeline_parallel_size", 1) > 1
         environment = {"VLLM_SERVER_DEV_MODE": "1"} if self._pipelined else {}  # for the warm-up
         environment["VLLM_CPU_SIM_MULTI_NUMA"] = "0"  # If it is set, replicas may share a socket.
-        self._process = Engine(folder, model=None, environment=environment)
+        self._process = Engine(folder, model=None, environment=environment | dict(variables))
+        self.pid = self._process.pid
         if boot_id:
             self._process.check(module="vllm_fakes", function="move_to_host", boot_id=boot_id)
         with socket.socket() as probe:
