@@ -8,14 +8,16 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any, Final
 
-from kvstore.conductor.media import Piece, cut_at_media, pieces_of, text_of
+from kvstore.conductor.dialects import chat_of_messages, chat_of_responses
+from kvstore.conductor.media import Piece, cut_at_media, pieces_of
 from kvstore.conductor.routes import MESSAGES, RESPONSES
 
 TOKENIZED: Final = (  # what an answer of /tokenize depends on
     *("model", "prompt", "messages", "tools", "chat_template", "chat_template_kwargs"),
     *("add_generation_prompt", "continue_final_message", "add_special_tokens"),
-    "mm_processor_kwargs",
+    *("mm_processor_kwargs", "response_format", "tool_choice"),
 )
+DIALECTS: Final = {MESSAGES: chat_of_messages, RESPONSES: chat_of_responses}
 TEMPLATED: Final = ("documents", "reasoning_effort")  # vLLM gives them to the chat template
 _GENERATED: Final = re.compile(rb'"(?:completion|output)_tokens":\s*(\d{1,9})')
 _RESPONSE: Final = re.compile(rb'"id":\s*"([\w-]{1,200})"')
@@ -37,12 +39,10 @@ Body = dict[str, Any]
 def to_tokenize(path: str, body: Body) -> tuple[Body, list[Piece]]:
     """The request to /tokenize for the prompt up to its first medium, and the pieces from there
     on. Of several prompts it is for the first."""
-    if path in (RESPONSES, MESSAGES):
-        head, tail = cut_at_media(_as_chat(path, body))
-        chat = [turn | {"content": text_of(pieces_of(turn["content"]))} for turn in head]
-        return {"model": body.get("model"), "messages": chat}, tail
+    if path in DIALECTS:
+        body = DIALECTS[path](body)
     asked: Body = {name: body[name] for name in TOKENIZED if name in body}
-    tail = []
+    tail: list[Piece] = []
     if isinstance(asked.get("messages"), list):
         asked["messages"], tail = cut_at_media(asked["messages"])
     elif body.get("prompt_embeds"):
@@ -59,15 +59,10 @@ def to_tokenize(path: str, body: Body) -> tuple[Body, list[Piece]]:
     return asked, tail
 
 
-def _as_chat(path: str, body: Body) -> list[Body]:
-    """The turns of another dialect as messages, with their content as it is."""
-    system = body.get("instructions" if path == RESPONSES else "system")
-    turns = body.get("input" if path == RESPONSES else "messages")
-    chat: list[Body] = [{"role": "system", "content": system}] if system else []
-    for turn in turns if isinstance(turns, list) else [turns]:
-        spoken = turn if isinstance(turn, dict) and "role" in turn else {"content": turn}
-        chat.append({"role": spoken.get("role", "user"), "content": spoken.get("content")})
-    return chat
+def untokenized(asked: Body) -> list[Piece]:
+    """What stands for a request to /tokenize that no engine has answered."""
+    schemas = [json.dumps(asked[name]) for name in ("tools", "response_format") if asked.get(name)]
+    return [*schemas, *pieces_of(asked.get("prompt") or asked.get("messages"))]
 
 
 def can_split(body: Body) -> bool:

@@ -15,6 +15,7 @@ import os
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AsyncExitStack, suppress
 from enum import Enum, auto
+from http import HTTPStatus
 from typing import Any, Final, NamedTuple
 
 from aiohttp import (
@@ -61,6 +62,13 @@ class Page(NamedTuple):
     headers: Headers = ()
 
 
+class Original(NamedTuple):
+    """A client's request, which an engine may be able to render into its tokens."""
+
+    path: str
+    body: bytes
+
+
 class Failure(Enum):
     """Why an engine gives no answer."""
 
@@ -96,6 +104,7 @@ class Endpoint:
         self._recallable: dict[asyncio.Future[EngineFailed], tuple[int, str]] = {}
         self._answering: set[ClientResponse] = set()
         self._signs = 0  # of life
+        self._renders: bool | None = None  # It is None until the engine has been asked.
         self.sent = 0  # requests so far, which numbers them
         self.computes_health = False  # Its health check waits for the GPU's next token.
 
@@ -194,10 +203,12 @@ class Endpoint:
         except TROUBLE:  # `probe` finds out why
             return Page(0)
 
-    async def tokenize(self, body: bytes, limit_s: float, credentials: Headers) -> list[int] | None:
+    async def tokenize(
+        self, body: bytes, limit_s: float, credentials: Headers, original: Original | None = None
+    ) -> list[int] | None:
         """A prompt's tokens, or None if the engine cannot say. Raises EngineFailed, and
         asyncio.TimeoutError."""
-        asked = asyncio.ensure_future(self._tokenize(body, credentials))
+        asked = asyncio.ensure_future(self._tokenize(body, credentials, original))
         try:
             if not await finishes_within(asked, limit_s):
                 raise asyncio.TimeoutError
@@ -205,17 +216,38 @@ class Endpoint:
         finally:
             asked.cancel()
 
-    async def _tokenize(self, body: bytes, credentials: Headers) -> list[int] | None:
+    async def _tokenize(
+        self, body: bytes, credentials: Headers, original: Original | None
+    ) -> list[int] | None:
+        if original and await self._can_render(credentials):
+            route = f"{original.path}/render"
+            if tokens := await self._tokens_by(route, "token_ids", original.body, credentials):
+                return tokens
+            self._renders = None  # The engine may have restarted without that route.
+        return await self._tokens_by("/tokenize", "tokens", body, credentials)
+
+    async def _can_render(self, credentials: Headers) -> bool:
+        """One flag of vLLM turns all such routes on, and this one then refuses a GET."""
+        if self._renders is None:
+            status = (await self.get("/v1/messages/render", credentials)).status
+            if status in (0, HTTPStatus.UNAUTHORIZED):
+                return False
+            self._renders = status == HTTPStatus.METHOD_NOT_ALLOWED
+        return self._renders
+
+    async def _tokens_by(
+        self, route: str, field: str, body: bytes, credentials: Headers
+    ) -> list[int] | None:
         headers = [*credentials, ("Content-Type", "application/json")]
         try:
             async with self._session.post(
-                f"{self._url}/tokenize", data=io.BytesIO(body), headers=headers
+                self._url + route, data=io.BytesIO(body), headers=headers
             ) as answer:
                 if answer.status != 200:
                     return None
                 found = await answer.json(content_type=None)
                 self._signs += 1
-                return [int(token) for token in found["tokens"]]
+                return [int(token) for token in found[field]]
         except TROUBLE as error:
             raise _failure(error) from None
         except (ValueError, KeyError, TypeError):  # Its answer has another form.

@@ -12,13 +12,22 @@ from typing import Final
 import numpy as np
 from aiohttp import web
 
-from kvstore.conductor.bodies import Body, answer_tokens, can_split, kept_span, may_fit, to_tokenize
+from kvstore.conductor.bodies import (
+    DIALECTS,
+    Body,
+    answer_tokens,
+    can_split,
+    kept_span,
+    may_fit,
+    to_tokenize,
+    untokenized,
+)
 from kvstore.conductor.context import FailedAttempts, ParsedPrompt
-from kvstore.conductor.endpoint import TOKENIZE_S, EngineFailed, credentials_of
+from kvstore.conductor.endpoint import TOKENIZE_S, EngineFailed, Original, credentials_of
 from kvstore.conductor.fleet import Engine, Fleet
 from kvstore.conductor.health import Event
 from kvstore.conductor.holders import Held, Holders
-from kvstore.conductor.media import TOKEN_BYTES, estimate, pieces_of
+from kvstore.conductor.media import TOKEN_BYTES, estimate
 from kvstore.conductor.options import ServeOptions
 from kvstore.conductor.relay import Relay
 from kvstore.keys import make_keys
@@ -45,9 +54,12 @@ class PromptReader:
     ) -> ParsedPrompt:
         """Raises ValueError and RecursionError."""
         head, tail = to_tokenize(request.path, body)
-        counted = await self._tokenize(request, head, engines, failures)
+        # An engine that renders a whole request would fetch its media.
+        renders = request.path in DIALECTS and not tail and not body.get("previous_response_id")
+        original = Original(request.path, json.dumps(body).encode()) if renders else None
+        counted = await self._tokenize(request, head, original, engines, failures)
         if counted is None:
-            counted, tail = [], [*pieces_of(head.get("prompt") or head.get("messages")), *tail]
+            counted, tail = [], [*untokenized(head), *tail]
         estimated, media_tokens = estimate(tail, PROMPT_BYTES_MAX // TOKEN_BYTES)
         model, salt = (str(body.get(name) or "") for name in ("model", "cache_salt"))
         most = max(filter(None, (each.tokens_max(model) for each in engines)), default=None)
@@ -74,7 +86,12 @@ class PromptReader:
         )
 
     async def _tokenize(
-        self, request: web.Request, head: Body, engines: Sequence[Engine], failures: FailedAttempts
+        self,
+        request: web.Request,
+        head: Body,
+        original: Original | None,
+        engines: Sequence[Engine],
+        failures: FailedAttempts,
     ) -> list[int] | None:
         """Returns the tokens of a prompt without media, or None if no engine gives them."""
         if isinstance(prompt := head.get("prompt"), list):
@@ -88,7 +105,9 @@ class PromptReader:
                 break
             engine = chosen[(turn + i) % len(chosen)]
             try:
-                tokens = await engine.endpoint.tokenize(text, limit_s, credentials_of(request))
+                tokens = await engine.endpoint.tokenize(
+                    text, limit_s, credentials_of(request), original
+                )
             except asyncio.TimeoutError:
                 late += 1
                 self._fleet.observe(engine, Event.NO_ANSWER)

@@ -1,6 +1,7 @@
 """The routes of vLLM and SGLang, by where their requests belong.
 
 A route that is not named here may generate, so it goes to an engine that decodes.
+tests/engines/engine_routes.py lists the POST routes for which that is right.
 """
 
 from __future__ import annotations
@@ -22,9 +23,11 @@ PREFILL_ONLY: Final = (
     "/rerank",
     "/score",
     "/v1/classify",
+    "/v1/decisions",
     "/v1/embeddings",
     "/v1/rerank",
     "/v1/score",
+    "/v1/systemone",
     "/v2/embed",
     "/v2/rerank",
 )
@@ -50,7 +53,10 @@ BROADCAST: Final = (
     # sleep and pause
     "/abort_request",
     "/abort_requests",
+    "/checkpoint/prepare",
+    "/checkpoint/restore",
     "/continue_generation",
+    "/inference/v1/abort_requests",
     "/pause",
     "/pause_generation",
     "/release_kv_cache_memory",
@@ -67,6 +73,7 @@ BROADCAST: Final = (
     "/init_weight_transfer_engine",
     "/init_weights_send_group_for_remote_instance",
     "/init_weights_update_group",
+    "/plugin_weight_update",
     "/send_weights_to_remote_instance",
     "/shutdown_weight_transfer_engine",
     "/start_draft_weight_update",
@@ -97,4 +104,5 @@ BROADCAST: Final = (
     "/start_profile",
     "/stop_expert_distribution_record",
     "/stop_profile",
+    "/v1/fault_tolerance/apply",
 )

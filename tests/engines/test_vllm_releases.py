@@ -5,11 +5,14 @@ Run this file first on a new release: it names the settings and the guards that 
 
 import re
 from functools import partial
+from pathlib import Path
 
 import pytest
+from engine_routes import assert_classified
 from vllm_engine import (
     HAS_TIER,
     NEEDS_VLLM,
+    PYTHON,
     RELEASE,
     Engine,
     EngineFailed,
@@ -162,3 +165,8 @@ def test_a_state_from_amid_a_prefill_is_fenced_and_saved(tmp_path, node):
         assert set(engine.check(function="fenced_checkpoints")) == {True}
     assert (cold["cached"], warm["cached"]) == ([0], [64])
     assert_same(warm, cold)
+
+
+def test_the_conductor_has_classified_every_post_route():
+    (folder,) = Path(PYTHON).parents[1].glob("lib/*/site-packages/vllm/entrypoints")
+    assert_classified(folder)

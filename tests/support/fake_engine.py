@@ -215,7 +215,7 @@ class FakeEngine:
         if self.broken == "hangs":
             await asyncio.sleep(3600)
         self.tokenized.append(body := await request.json())
-        contents = [message["content"] for message in body.get("messages", ())]
+        contents = [message.get("content", "") for message in body.get("messages", ())]
         texts = [c if isinstance(c, str) else " ".join(p["text"] for p in c) for c in contents]
         words = (body.get("prompt") or " ".join(texts)).split()
         if self.broken == "cuts":
