@@ -11,6 +11,7 @@ if [ -n "${ENGINES-}" ]; then
 fi
 exec "${server[@]}" --model-path "${1:-HuggingFaceTB/SmolLM2-135M-Instruct}" --page-size 64 \
   --enable-cache-report --enable-hierarchical-cache --hicache-storage-backend dynamic \
+  --hicache-host-memory-mode buffer_only \
   --hicache-storage-backend-extra-config '{"backend_name": "kvstore",
     "module_path": "kvstore.integrations.sglang", "class_name": "KvstoreHiCache",
     "hicache_storage_pass_prefix_keys": true}' "${@:2}"

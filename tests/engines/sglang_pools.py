@@ -91,7 +91,7 @@ def mha(layout, heads=4, layers=3, dim=32, dtype=torch.bfloat16, pages=16):
     return scrambled(MHATokenToKVPoolHost(info, 1, 0, PAGE, layout, False, **where))
 
 
-def mla(layout):
+def mla(layout, **dcp):
     buffers, pointers = on_device(3, 1, 576, dtype=torch.bfloat16)
     info = infos.MLABufferInfo(
         buffers=buffers,
@@ -106,7 +106,8 @@ def mla(layout):
         kv_cache_dim=576,
     )
     where = {"device_capacity_tokens": 16 * PAGE, "start_layer": 0, "end_layer": 3}
-    pool = MLATokenToKVPoolHost(info, 1, 0, PAGE, layout, False, target_layer_num=3, **where)
+    page = PAGE * dcp.get("dcp_size", 1)
+    pool = MLATokenToKVPoolHost(info, 1, 0, page, layout, False, target_layer_num=3, **where, **dcp)
     return scrambled(pool)
 
 
@@ -193,7 +194,7 @@ def check_the_plan_hears_of_lookups_and_saves_under_the_pages_keys():
         save(made, keys[3:], 1, prefix=keys[:3])
     names = made._pools["kv"].names(keys)
     assert named.call_args_list == [
-        mock.call(names[:3], 1, saved=False),
+        mock.call(names[:3], 1),
         mock.call(names[2:], 1, saved=True),
     ]
     assert made._store.exists(names[3:]).all()
@@ -507,10 +508,14 @@ def check_every_sign_of_new_weights_ends_the_hits():
     assert internals.updates() == 3
 
 
-if __name__ == "__main__":
-    checks = [call for name, call in list(globals().items()) if name.startswith("check_")]
+def run_checks(names):
+    checks = [call for name, call in list(names.items()) if name.startswith("check_")]
     for check in checks:
         serving()
         check()
         print(check.__name__)
     print(f"all {len(checks)} checks passed")
+
+
+if __name__ == "__main__":
+    run_checks(globals())

@@ -10,6 +10,7 @@ from urllib.error import HTTPError
 from urllib.request import Request, urlopen
 
 import pytest
+from engine_routes import assert_classified
 from nodes import NodeProcess, until
 from peers import (
     AS_MOONCAKE,
@@ -240,3 +241,50 @@ def test_the_backend_moves_the_pages_of_sglangs_host_pools(tmp_path, sglang):
         said = output_of(PYTHON, script, node.address, tmp_path, environment=environment)
     print(said)
     assert said.endswith("all 21 checks passed\n")
+
+
+@pytest.mark.ci
+def test_the_backend_moves_the_host_pools_of_sparse_and_context_parallel_models(tmp_path, node):
+    script, environment = (
+        Path(__file__).with_name("sglang_models.py"),
+        environment_with(tmp_path, "sglang"),
+    )
+    said = output_of(PYTHON, script, node.address, environment=environment)
+    assert said.endswith("all 8 checks passed\n")
+
+
+@pytest.mark.parametrize("model", ["sparse"])
+def test_adaptive_keeps_whole_prompts_of_several_host_pools(tmp_path, model):
+    script, environment = (
+        Path(__file__).with_name("sglang_models.py"),
+        environment_with(tmp_path, "sglang"),
+    )
+    ratios = {}
+    for policy in ("lru", "adaptive"):
+        with NodeProcess(tmp_path, dram=32 * MIB, policy=policy) as node:
+            said = output_of(PYTHON, script, node.address, model, environment=environment)
+        ratios[policy] = float(said.split()[-1])
+    print(ratios)
+    assert ratios["adaptive"] > ratios["lru"] + 0.1
+
+
+def test_a_server_whose_host_pool_is_only_a_buffer_hits_what_left_its_gpu(
+    tmp_path, cluster, models
+):
+    asked, *others = prompts(300, *[900] * 6)  # They are more than the GPU's 4,096 tokens.
+    flags = ["--hicache-host-memory-mode=buffer_only", "--hicache-ratio=0.5"]
+    with Server(tmp_path, models[0], ours(cluster.master.address), *flags) as server:
+        cold = server.ready().generate(asked)
+        until(lambda: commits(cluster.nodes) >= 19, 60)
+        for prompt in others:
+            before = commits(cluster.nodes)
+            server.generate(prompt)
+            until(lambda before=before: commits(cluster.nodes) >= before + 56, 60)
+        warm = server.generate(asked)
+        assert (cold["cached"], warm["cached"], warm["tokens"]) == (0, 288, cold["tokens"])
+        until(lambda: metric(server.url, "sglang:prefetch_pgs_sum") == 18)
+
+
+@pytest.mark.ci
+def test_the_conductor_has_classified_every_post_route():
+    assert_classified(ENGINES / SGLANG / "sglang/srt/entrypoints")

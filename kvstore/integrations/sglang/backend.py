@@ -30,6 +30,7 @@ from kvstore.errors import KvstoreError, NodeRefused, NodeUnavailable, StoreClos
 from kvstore.integrations.capacity import Capacities
 from kvstore.integrations.connection import Warnings
 from kvstore.integrations.options import AdapterOptions
+from kvstore.integrations.sglang.chains import Chains, Tail
 from kvstore.integrations.sglang.internals import cached_tokens, guarded, storage_metrics
 from kvstore.integrations.sglang.pages import Pages, restorable
 from kvstore.integrations.sglang.weights import generation, identify
@@ -76,6 +77,7 @@ class KvstoreHiCache(HiCacheStorage):
         self._warnings = Warnings(_log, connection.address)
         self._warnings.connected(self._store, spec.model)
         self._pools: dict[str, Pages] = {}
+        self._whole = {"kv"}  # the pools that a hit needs whole, as transfers have shown so far
         self._loads: deque[tuple[int, float]] = deque(maxlen=_SAMPLES_MAX)  # pages, GiB/s
         self._saves: deque[tuple[int, float]] = deque(maxlen=_SAMPLES_MAX)
 
@@ -87,10 +89,10 @@ class KvstoreHiCache(HiCacheStorage):
             self._warnings.say("pages", "each page is a block, so use --page-size 16 or more")
         pages, config = self._pools["kv"], self._config
         if self._store_bytes and pages.block_bytes:
-            shards = pages.split * config.pp_size * (1 if config.is_mla_model else config.tp_size)
+            shards = config.pp_size * len(pages.tags_of_ranks)
             token_bytes = pages.block_bytes * shards / pages.page_tokens
             with guarded():
-                own_bytes = int(cached_tokens(mem_pool_host) * token_bytes)
+                own_bytes = int(cached_tokens(mem_pool_host) * config.dcp_size * token_bytes)
             self._warnings.compare(Capacities(self._store_bytes, own_bytes, token_bytes))
 
     def register_mem_host_pool_v2(self, host_pool: Any, host_pool_name: Any) -> None:
@@ -100,8 +102,8 @@ class KvstoreHiCache(HiCacheStorage):
             splits = config.should_split_heads and host_pool_name == PoolName.KV
             split = config.tp_lcm_size // config.tp_size if splits else 1
             self._pools[name] = Pages(name, host_pool, config, split=split)
-        if len(self._pools) > 1:  # A hit needs the chains of all pools.
-            self._store._native.evict_by_lru()
+        if len(self._pools) > 1:  # An older plan would see each pool's puts as a prompt.
+            self._store._native.evict_by_lru(before_wire=4)
 
     def _stale(self) -> bool:
         if generation() == self._generation:
@@ -119,6 +121,40 @@ class KvstoreHiCache(HiCacheStorage):
         else:
             self._warnings.say(type(error).__name__, str(error))
 
+    # ---- the adaptive policy
+
+    def _chains(self, extra_info: Any) -> Chains | None:
+        """None if this rank has nothing to tell the policy."""
+        if getattr(extra_info, "prefix_keys", None) is None or self._stale():
+            return None
+        whole = [pages for name, pages in self._pools.items() if name in self._whole]
+        chains = Chains(whole, self._config.tp_rank)
+        return chains if chains.is_named_here else None
+
+    def _note_policies(self, transfers: list[Any]) -> None:
+        self._whole |= {str(t.name) for t in transfers if t.hit_policy == PoolHitPolicy.ALL_PAGES}
+        if any(map(_window, transfers)):  # The plan would cut off the end that a hit needs.
+            self._store._native.evict_by_lru()
+
+    def _name_lookup(
+        self, keys: list[str], extra_info: Any, hits: int = 0, tails: Sequence[Tail] = ()
+    ) -> None:
+        """`tails` are the windows and states that a hit of `hits` pages loads."""
+        if keys and (chains := self._chains(extra_info)):
+            head = chains.names(extra_info.prefix_keys)[: _CALL_BLOCKS_MAX - 1]
+            names = head + chains.names(keys[:hits], tails) + chains.names(keys[hits:])
+            with contextlib.suppress(StoreClosed):
+                self._store._name_prompt(names[:_CALL_BLOCKS_MAX], len(head))
+
+    def _name_save(self, keys: list[str], extra_info: Any, tails: Sequence[Tail] = ()) -> None:
+        """A lookup names neither an answer's pages nor new windows and states. SGLang saves these
+        before the pages that lead to them, so they are named with their whole prefix."""
+        if keys and (chains := self._chains(extra_info)):
+            prefix = extra_info.prefix_keys if tails else extra_info.prefix_keys[-1:]
+            names = chains.names([*prefix, *keys], tails)
+            with contextlib.suppress(StoreClosed):
+                self._store._name_prompt(names[-_CALL_BLOCKS_MAX:], 1, saved=True)
+
     # ---- put
 
     def batch_set_v1(
@@ -130,16 +166,24 @@ class KvstoreHiCache(HiCacheStorage):
                 'set "hicache_storage_pass_prefix_keys": true; without it, eviction may take a '
                 "prompt's head before its tail",
             )
-        self._name_prompt(keys, extra_info, saved=True)
+        self._name_save(keys, extra_info)
         return self._save(self._pools["kv"], keys, host_indices, _prefix(extra_info))
 
     def batch_set_v2(self, transfers: list[Any], extra_info: Any = None) -> dict[str, list[bool]]:
-        return {
-            each.name: self._save(
-                self._pools[str(each.name)], each.keys, each.host_indices, _prefix(extra_info, each)
-            )
-            for each in transfers
-        }
+        self._note_policies(transfers)
+        if tails := [
+            (self._pools[str(t.name)], t.keys) for t in transfers if t.keys and _window(t)
+        ]:
+            self._name_save(tails[0][1], extra_info, tails)  # One call's pools have the same pages.
+        return {each.name: self._save_pool(each, extra_info) for each in transfers}
+
+    def _save_pool(self, transfer: Any, extra_info: Any) -> list[bool]:
+        pages, keys, indices = self._pools[str(transfer.name)], transfer.keys, transfer.host_indices
+        if not (keys and _window(transfer)):
+            return self._save(pages, keys, indices, _prefix(extra_info, transfer))
+        # The policy decides only about chains. A window's chain begins with its last page.
+        backwards = indices.reshape(len(keys), -1).flip(0).flatten()
+        return self._save(pages, keys[::-1], backwards, ())[::-1]
 
     def _save(
         self, pages: Pages, keys: list[str], indices: Any, prefix: Sequence[str] | None
@@ -169,7 +213,7 @@ class KvstoreHiCache(HiCacheStorage):
         pages = self._pools["kv"]
         if not pages.block_bytes:  # Its pages are in other pools, which this call does not name.
             return 0
-        self._name_prompt(keys, extra_info)
+        self._name_lookup(keys, extra_info)
         if (held := self._held([pages], keys)) is None:
             return 0
         return self._counted([pages], keys, int(restorable(held[0], None).sum()))
@@ -182,28 +226,21 @@ class KvstoreHiCache(HiCacheStorage):
         names = [PoolName.KV, *(each.name for each in others)]
         windows = [None, *(_window(each) for each in others)]
         pools = [self._pools[str(name)] for name in names]
-        self._name_prompt(keys, extra_info)
+        self._note_policies(others)
         if (held := self._held(pools, keys)) is None:
             return PoolTransferResult(0, {}, [])
         ends = [restorable(*pool) for pool in zip(held, windows, strict=True)]
+        # A pool without a hit is listed too. Otherwise SGLang would take another rank's word that
+        # the pages are stored, and with `buffer_only` never save them again.
         longest = {
-            name: int(found[-1]) + 1
+            name: int(np.flatnonzero(each & ends[0]).max(initial=-1)) + 1
             for name, each in zip(names, ends, strict=True)
-            if len(found := np.flatnonzero(each & ends[0]))
         }
         by_all = (np.flatnonzero(np.logical_and.reduce(ends)) + 1).tolist()
         hits = self._counted(pools, keys, by_all[-1] if by_all else 0)
+        tails = [(pages, keys[:hits][-n:]) for pages, n in zip(pools, windows, strict=True) if n]
+        self._name_lookup(keys, extra_info, hits, tails)
         return PoolTransferResult(hits, longest, by_all)
-
-    def _name_prompt(self, keys: list[str], extra_info: Any, *, saved: bool = False) -> None:
-        """Each rank has chains of its own. SGLang looks a prompt up only as far as the first miss,
-        so the adaptive policy hears of the rest when it is saved."""
-        prefix = getattr(extra_info, "prefix_keys", None)
-        if prefix is None or len(self._pools) > 1 or not keys or self._stale():
-            return
-        with contextlib.suppress(StoreClosed):
-            named = _chain(self._pools["kv"], prefix[-1:] if saved else prefix, keys)
-            self._store._name_prompt(*named, saved=saved)
 
     def _counted(self, pools: list[Pages], keys: list[str], hits: int) -> int:
         """Counts a lookup by each page's first block, and returns `hits`. All ranks make the same

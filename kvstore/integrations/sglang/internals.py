@@ -210,6 +210,27 @@ def _digest(adapter: Any) -> str:
     return digest.hexdigest()
 
 
+# ---- attaching a backend -------------------------------------------------------------------------
+
+
+def hook_attachment(attach: Callable[..., None], create: Callable[..., Any]) -> None:
+    """Wraps the calls that attach a backend and make it. Each hook gets SGLang's function first."""
+    from sglang.srt.plugins.hook_registry import HookRegistry, HookType
+
+    for target, hook in (
+        ("managers.cache_controller.HiCacheController.attach_storage_backend", attach),
+        ("mem_cache.storage.backend_factory.StorageBackendFactory.create_backend", create),
+    ):
+        HookRegistry.register(f"sglang.srt.{target}", hook, HookType.AROUND)
+
+
+def dcp_size() -> int:
+    """The number of ranks among which decode context parallelism divides a page's tokens."""
+    from sglang.srt.runtime_context import get_parallel
+
+    return int(get_parallel().attn_dcp_size)
+
+
 # ---- host pools ----------------------------------------------------------------------------------
 
 
@@ -218,7 +239,9 @@ class PoolFacts:
     """What a page's bytes depend on beside the pool's sizes."""
 
     formats: tuple[object, ...]  # Their text is part of the keys.
-    replicated: bool  # All tensor-parallel ranks hold the same bytes.
+    page_tokens: int  # the slots that one key covers, over all ranks
+    replicated: bool  # Tensor-parallel ranks that have the same tokens hold the same bytes.
+    splits_tokens: bool  # among the ranks of decode context parallelism
     splits_layers: bool  # among the context-parallel ranks
 
 
@@ -229,6 +252,7 @@ def cached_tokens(pool: Any) -> int:
 
 def pool_facts(pool: Any, config: Any) -> PoolFacts:
     """`config` is SGLang's HiCacheStorageConfig. Raises InvalidArgument."""
+    from sglang.srt.mem_cache.pool_host.dsa import DSAIndexerPoolHost
     from sglang.srt.mem_cache.pool_host.mamba import MambaPoolHost
     from sglang.srt.mem_cache.pool_host.mha import MHATokenToKOnlyPoolHost, MHATokenToKVPoolHost
     from sglang.srt.mem_cache.pool_host.mla import MLATokenToKVPoolHost
@@ -240,19 +264,25 @@ def pool_facts(pool: Any, config: Any) -> PoolFacts:
 
     if isinstance(pool, PageInterleaveHostPool) or hasattr(pool, "placement"):
         raise InvalidArgument("kvstore does not take pages that are interleaved over ranks")
+    oldest = is_oldest(sglang_version())
     # From 1.0 on an MLA model's pages may hold a draft's heads too, which differ among the ranks.
-    replicated = config.is_mla_model if is_oldest(sglang_version()) else config.is_rank_replicated
+    replicated = config.is_mla_model if oldest else config.is_rank_replicated
     sharded = isinstance(pool, MHATokenToKVPoolHost | MHATokenToKOnlyPoolHost | MambaPoolHost)
     on_device = getattr(pool, "device_pool", None)
+    indexes = isinstance(pool, DSAIndexerPoolHost) and not oldest
+    page_tokens = getattr(pool, "logical_page_size", pool.page_size)
     return PoolFacts(
         formats=(
             own(MHATokenToKVPoolHost, "storage_format_tag", None),
             str(own(MambaPoolHost, "temporal_dtype", "")),
             [str(each.buffers.layout) for each in own(MHATokenToKVPoolHost, "_buffer_infos", ())],
         ),
+        page_tokens=pool.storage_page_span if indexes else page_tokens,
         replicated=replicated and not sharded,
+        splits_tokens=not (indexes and pool.storage_pages_per_key == config.dcp_size),
         splits_layers=bool(
             own(MLATokenToKVPoolHost, "_layer_shard_enabled", False)
+            or (indexes and pool._layer_sharded)
             or getattr(on_device, "layer_shard_enabled", False)
         ),
     )

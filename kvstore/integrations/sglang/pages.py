@@ -30,7 +30,7 @@ class Pages:
     def __init__(self, name: str, pool: Any, config: Any, *, split: int) -> None:
         facts = pool_facts(pool, config)
         self._pool, self.split = pool, split
-        self.page_tokens: int = getattr(pool, "logical_page_size", pool.page_size)
+        self.page_tokens, self.replicated = facts.page_tokens, facts.replicated
         try:
             sizes = self._meta(torch.arange(self.page_tokens))[1]
         except (NotImplementedError, ValueError, AttributeError) as error:
@@ -50,11 +50,18 @@ class Pages:
             *(self.page_tokens, [int(size) for size in sizes[: self._num_pieces]]),
             *(config.pp_rank, config.pp_size),
             *(getattr(pool, "start_layer", None), getattr(pool, "end_layer", None)),
-            *(context_shard, config.dcp_rank, config.dcp_size),
+            context_shard,
         )
-        shards = [(config.tp_rank * split + i, config.tp_size * split) for i in range(split)]
-        texts = [repr((form, None if facts.replicated else shard)) for shard in shards]
-        self._tags = [hashlib.sha256(text.encode()).hexdigest()[:TAG_DIGITS] for text in texts]
+
+        def tags_of(rank: int, dcp_rank: int) -> list[str]:
+            own = (*form, dcp_rank if facts.splits_tokens else 0, config.dcp_size)
+            shards = [(rank * split + i, config.tp_size * split) for i in range(split)]
+            texts = [repr((own, None if facts.replicated else shard)) for shard in shards]
+            return [hashlib.sha256(text.encode()).hexdigest()[:TAG_DIGITS] for text in texts]
+
+        self.tags = tags_of(config.tp_rank, config.dcp_rank)
+        by_rank = [tags_of(rank, rank % config.dcp_size) for rank in range(config.tp_size)]
+        self.tags_of_ranks = list(dict.fromkeys(tag for tags in by_rank for tag in tags))
 
     def _meta(self, indices: Any) -> tuple[list[int], list[int]]:
         if self.split > 1:
@@ -86,7 +93,7 @@ class Pages:
 
     def names(self, hashes: Sequence[str]) -> list[str]:
         """Of the blocks of these pages, in order."""
-        return [f"{tag}:{page}" for page in hashes for tag in self._tags]
+        return [f"{tag}:{page}" for page in hashes for tag in self.tags]
 
     def blocks(self, num_pages: int, indices: Any) -> list[Any]:
         """The memory of those blocks. `indices`: the pool's slot of each token."""

@@ -1,0 +1,45 @@
+"""A plugin of SGLang that lets the backend attach under decode context parallelism (DCP).
+
+With DCP, SGLang takes only the backends "file" and "mooncake", by name. The latter gets the same
+calls as ours. So the controller sees that name while it attaches kvstore, and makes all its other
+checks. Nothing changes for another backend, or without DCP.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextvars import ContextVar
+from typing import Any, Final
+
+from kvstore.integrations.sglang.internals import dcp_size, guarded, hook_attachment
+
+_OWN_NAME: Final = "dynamic"
+_ADMITTED_NAME: Final = "mooncake"
+_renamed: Final = ContextVar("kvstore_renamed", default=False)
+
+
+def register() -> None:
+    """SGLang calls it in each of its processes."""
+    hook_attachment(_attach, _create)
+
+
+def _attach(attach: Callable[..., None], controller: Any, *given: Any, **named: Any) -> None:
+    module = (named.get("storage_backend_extra_config") or {}).get("module_path", "")
+    ours = named.get("storage_backend") == _OWN_NAME and module.startswith(__package__)
+    with guarded():
+        renames = ours and dcp_size() > 1
+    if not renames:
+        attach(controller, *given, **named)
+        return
+    before = _renamed.set(True)
+    try:
+        attach(controller, *given, **named | {"storage_backend": _ADMITTED_NAME})
+    finally:
+        _renamed.reset(before)
+    controller.storage_backend_type = _OWN_NAME
+
+
+def _create(
+    create: Callable[..., Any], factory: type, backend_name: str, *given: Any, **named: Any
+) -> Any:
+    return create(factory, _OWN_NAME if _renamed.get() else backend_name, *given, **named)
