@@ -1,10 +1,10 @@
 """Random calls of whichever `mooncake.store` is found; it prints each with what it gave.
 
-    python mooncake_calls.py ADDRESS SEED CALLS [tensors]
+    python mooncake_calls.py ADDRESS SEED CALLS [tensors | probes]
 
 With `-` for the address it starts the Mooncake wheel's own master. The calls depend on the seed
 alone, and leave out only what docs/mooncake.md lists as different. Calls for tensors, which need
-PyTorch, are among them only with the last word.
+PyTorch, and those that are new in 0.3.14 are among them only with the last word.
 """
 
 import ctypes
@@ -92,8 +92,8 @@ class Calls:
 
     def put_from_with_metadata(self):
         starts = self.start(), self.start()
-        code = self.store.put_from_with_metadata(self.key(), *starts, self.size(), self.size())
-        return -abs(code)
+        key, size, more = self.key(), self.size(), self.size()
+        return -abs(self.store.put_from_with_metadata(key, *starts, size, more if size else 0))
 
     def batch_put_from(self):
         keys = self.keys()
@@ -215,7 +215,8 @@ class Calls:
         spare = np.zeros(64, np.uint8)
         start, size = spare.ctypes.data, self.random.choice([0, 64])
         found = [self.store.register_buffer(start, size), self.store.register_buffer(start, size)]
-        return [*found, self.store.unregister_buffer(start), self.store.unregister_buffer(start)]
+        found += [self.store.unregister_buffer(start), self.store.unregister_buffer(start)]
+        return [-600 if code == -12 else code for code in found]
 
 
 class TensorCalls(Calls):
@@ -283,7 +284,33 @@ class TensorCalls(Calls):
         sizes = [max(0, self.store.get_into(self.key(), slot, SLOT)) for slot in slots]
         one = getattr(self.store, f"{self.verb()}_tensor_from")(self.key(), slots[0], sizes[0])
         call = getattr(self.store, f"batch_{self.verb()}_tensor_from")
-        return one, call(keys, self.mostly(slots), sizes)
+        return -abs(one), call(keys, self.mostly(slots), sizes)
+
+
+class ProbeCalls(Calls):
+    """What 0.3.14 has added for engines."""
+
+    def probe_key(self):
+        return self.store.probe_key(self.key()), self.store.batch_probe_key(self.keys())
+
+    def probe_by_policy(self):
+        keys, size = self.keys(), self.random.randrange(3)
+        policy = self.random.choice(["none", "LastHitOnly"])
+        return policy, size, self.store.batch_probe_key(keys, policy=policy, candidate_size=size)
+
+    def is_exist_with_options(self):
+        options = mooncake.ExistOptions()
+        options.prefetch_to_memory = self.random.random() < 0.7
+        one = self.store.is_exist(self.key(), options)
+        return one, self.store.batch_is_exist(self.keys(), options=options)
+
+    def put_with_labels(self):
+        keys, config = self.keys(), self.config()
+        names = ["session_ids", "residency_affinity_ids", "preferred_hca_names"]
+        name = self.random.choice([*names, "per_key_preferred_hca_names"])
+        setattr(config, name, ["a" if name in names else ["a"]] * len(keys))
+        starts, sizes = [self.start() for _ in keys], [self.size() for _ in keys]
+        return name, self.store.batch_put_from(keys, starts, sizes, config)
 
 
 HELPERS = {"key", "keys", "size", "start", "value", "slot", "config", "mostly", "cut", "ranges"}
@@ -297,7 +324,7 @@ def names_in(kind):
 def start_master(stack):
     """It listens on every interface, so the caller gives this process a network of its own."""
     assert [name for _, name in socket.if_nameindex() if name.startswith(("eth", "en"))] == []
-    program = Path(mooncake.__file__).with_name("mooncake_master")
+    program = Path(sys.modules["mooncake"].__path__[0], "mooncake_master")
     master = stack.enter_context(subprocess.Popen([program, "--port=50051"], stdout=sys.stderr))
     stack.callback(master.kill)
     for _ in range(300):
@@ -308,14 +335,14 @@ def start_master(stack):
     return "127.0.0.1:50051"
 
 
-def main(address, seed, count, tensors=""):
+def main(address, seed, count, more=""):
     with ExitStack() as stack:
         store = mooncake.MooncakeDistributedStore()
         master = start_master(stack) if address == "-" else address
         assert store.setup("127.0.0.1", "P2PHANDSHAKE", 256 << 20, 64 << 20, "tcp", "", master) == 0
         stack.callback(store.close)
-        calls = (TensorCalls if tensors else Calls)(store, int(seed))
-        names = names_in(Calls) + names_in(TensorCalls) * (4 if tensors else 0)
+        kind = {"": Calls, "tensors": TensorCalls, "probes": ProbeCalls}[more]
+        calls, names = kind(store, int(seed)), names_in(Calls) + names_in(kind) * (4 if more else 0)
         for _ in range(int(count)):
             name = calls.random.choice(names)
             result = [getattr(calls, name)()]

@@ -24,6 +24,11 @@ NEEDS_PEERS = [
     pytest.mark.skipif("KVSTORE_ENGINES" not in os.environ, reason="`bash .ci/long peers` runs it"),
     pytest.mark.timeout(900),
 ]
+# The recorded results of mooncake_calls.py, by its last argument.
+RECORDED = {
+    more: Path(__file__).parents[1] / "golden" / f"mooncake-{name}.txt"
+    for more, name in (("", "0.3.13"), ("tensors", "0.3.13-tensors"), ("probes", "0.3.14-probes"))
+}
 AS_MOONCAKE = [sys.executable, "-m", "kvstore", "mooncake"]
 
 
@@ -46,13 +51,15 @@ def mooncake_client(address, **more):
     return closing(store)
 
 
-def mooncake_calls(address, seed, count, *more):
-    """The lines of mooncake_calls.py on kvstore, or without an address on Mooncake itself."""
+def mooncake_calls(address, seed, count, *more, release="mooncake"):
+    """The lines of mooncake_calls.py on kvstore, or without an address on the Mooncake in the
+    folder `release`."""
     script = [sys.executable, Path(__file__).with_name("mooncake_calls.py")]
     if address:
         return output_of(*AS_MOONCAKE, *script, address, seed, count, *more).splitlines()
     alone = ["unshare", "-rn", "sh", "-c", 'ip link set lo up && exec "$@"', "-"]
-    environment = os.environ | {"PYTHONPATH": str(ENGINES / "mooncake")}
+    environment = os.environ | {"PYTHONPATH": str(ENGINES / release)}
+    environment["LD_LIBRARY_PATH"] = str(ENGINES / release / "cuda")
     return output_of(*alone, *script, "-", seed, count, *more, environment=environment).splitlines()
 
 

@@ -12,17 +12,16 @@ import numpy as np
 import pytest
 from builders import same_package, write_private
 from nodes import MIB, NodeProcess, in_time, until
-from peers import AS_MOONCAKE, EXAMPLES, mooncake_calls, output_of
+from peers import AS_MOONCAKE, EXAMPLES, RECORDED, mooncake_calls, output_of
 from peers import mooncake_client as client
 
 import kvstore
 from kvstore.integrations.mooncake import (
+    ExistOptions,
     MooncakeDistributedStore,
     MooncakeHostMemAllocator,
     ReplicateConfig,
 )
-
-GOLDEN = Path(__file__).parents[1] / "golden"
 
 
 def flood(store, mib):
@@ -32,14 +31,35 @@ def flood(store, mib):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("more", [(), ("tensors",)], ids=["bytes", "tensors"])
+@pytest.mark.parametrize("more", RECORDED)
 def test_random_calls_give_what_mooncake_gave(cluster, more):
-    if more:
+    if more == "tensors":
         pytest.importorskip("torch")
-    recorded = (
-        (GOLDEN / ("-".join(["mooncake", "0.3.13", *more]) + ".txt")).read_text().splitlines()
-    )
-    assert mooncake_calls(cluster.master.address, 0, len(recorded), *more) == recorded
+    recorded = RECORDED[more].read_text().splitlines()
+    assert mooncake_calls(cluster.master.address, 0, len(recorded), more) == recorded
+
+
+def test_an_existence_check_promotes_from_the_ssd_only_if_it_is_asked_to(tmp_path):
+    def on_ssd(key):  # A match that is not entered reads nothing.
+        return store._objects.store.match_prefix([key]).on_disk
+
+    with (
+        NodeProcess(tmp_path, dram=16 * MIB, ssd=tmp_path / "ssd", ssd_capacity="128MiB") as node,
+        client(node.address, enable_embedded_master=False) as store,
+    ):
+        assert store.put_batch(["wanted", "other"], [bytes(MIB)] * 2) == 0
+        assert store._objects.store.settle()
+        flood(store, 40)
+        assert on_ssd("wanted")
+        assert store.probe_key("other") == store.is_exist("other", ExistOptions()) == 1
+        options = ExistOptions(prefetch_to_memory=True)
+        until(
+            lambda: (
+                store.batch_is_exist(["absent", "wanted"], options) == [0, 1]
+                and not on_ssd("wanted")
+            )
+        )
+        assert on_ssd("other")
 
 
 def test_a_tensor_keeps_its_values_whatever_its_strides_and_shares_the_buffer_it_is_read_into(node):

@@ -27,6 +27,9 @@ def test_a_new_engine_hits_and_computes_once_the_nodes_are_dead(tmp_path, cluste
     with Engine(tmp_path, **options) as first:
         cold = first.generate(asked, logits=True)
         until(lambda: sum(usage(node).commits for node in cluster.nodes) >= 9, 60)
+        first.settle()
+        assert first.generate(asked, reset=True)["cached"] == [288]
+    options["environment"]["VLLM_MOONCAKE_STORE_SELECTIVE_LEASE"] = "1"  # It looks up by probes.
     with Engine(tmp_path, **options) as second:
         warm = second.generate(asked, logits=True)
         assert (cold["cached"], warm["cached"]) == ([0], [288])

@@ -3,12 +3,13 @@
     from kvstore.integrations.mooncake import MooncakeDistributedStore, ReplicateConfig
 
 `kvstore mooncake COMMAND` makes this package a program's `mooncake.store`. Names, arguments and
-codes are those of Mooncake 0.3.13.
+codes are those of Mooncake 0.3.13 and 0.3.14.
 """
 
 from kvstore.integrations.mooncake.store import MooncakeDistributedStore
 from kvstore.integrations.mooncake.values import (
     BufferHandle,
+    ExistOptions,
     MooncakeHostMemAllocator,
     ObjectDataType,
     ReplicaDescriptor,
@@ -19,6 +20,7 @@ from kvstore.integrations.mooncake.values import (
 
 __all__ = [
     "BufferHandle",
+    "ExistOptions",
     "MooncakeDistributedStore",
     "MooncakeHostMemAllocator",
     "ObjectDataType",

@@ -4,6 +4,7 @@ store. Threads: any.
 
 from __future__ import annotations
 
+import itertools
 import os
 import re
 from collections.abc import Callable, Mapping, Sequence
@@ -21,6 +22,7 @@ from kvstore.integrations.mooncake.values import (
     TRANSFER_FAILED,
     UNAVAILABLE,
     BufferHandle,
+    ExistOptions,
     ReplicaDescriptor,
     ReplicateConfig,
 )
@@ -66,6 +68,7 @@ class MooncakeDistributedStore:
         tenant_id: str = "default",
         enable_client_http_server: bool = False,
         client_http_port: int = 9300,
+        enable_embedded_master: bool = False,
         *,
         config: Mapping[str, Any] | None = None,
     ) -> int:
@@ -83,7 +86,9 @@ class MooncakeDistributedStore:
             if self._objects is not None:
                 raise InvalidArgument("this client is set up already; close it first")
             if not local_hostname or not master_server_addr:
-                raise InvalidArgument("give local_hostname and master_server_addr")
+                raise InvalidArgument(
+                    "give local_hostname and master_server_addr; no master is embedded"
+                )
             given = {"address": master_server_addr, **_options_of_environment()}
             if tenant_id not in ("", "default"):
                 given["tenant"] = tenant_id
@@ -249,11 +254,29 @@ class MooncakeDistributedStore:
 
     # ---- get
 
-    def is_exist(self, key: Key) -> int:
-        return self.batch_is_exist([key])[0]
+    def is_exist(self, key: Key, options: ExistOptions | None = None) -> int:
+        return self.batch_is_exist([key], options)[0]
 
-    def batch_is_exist(self, keys: Sequence[Key]) -> list[int]:
-        return self._objects.look_up(keys) if self._objects else [0] * len(keys)
+    def batch_is_exist(self, keys: Sequence[Key], options: ExistOptions | None = None) -> list[int]:
+        if (objects := self._objects) is None:
+            return [0] * len(keys)
+        held = objects.look_up(keys)
+        if options is not None and options.prefetch_to_memory:
+            objects.prefetch(list(itertools.compress(keys, held)))
+        return held
+
+    def probe_key(self, key: Key) -> int:
+        return self.is_exist(key)
+
+    def batch_probe_key(
+        self, keys: Sequence[Key], policy: str = "none", candidate_size: int = 1
+    ) -> list[int]:
+        """The policy says which objects Mooncake leases. No existence check here leases any."""
+        if policy not in ("none", "LastHitOnly"):
+            raise ValueError(f'the policy is {policy!r}; give "none" or "LastHitOnly"')
+        if policy == "LastHitOnly" and (candidate_size < 1 or len(keys) % candidate_size):
+            return [INVALID] * len(keys)
+        return self.batch_is_exist(keys)
 
     def get_size(self, key: Key) -> int:
         return self._objects.size(key) if self._objects else INVALID

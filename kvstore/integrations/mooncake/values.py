@@ -55,6 +55,13 @@ class ReplicaStatus(enum.IntEnum):
 
 
 @dataclass(slots=True, kw_only=True)
+class ExistOptions:
+    """`prefetch_to_memory`: objects that are found on an SSD are promoted to DRAM."""
+
+    prefetch_to_memory: bool = False
+
+
+@dataclass(slots=True, kw_only=True)
 class ReplicateConfig:
     """How a put stores its objects. docs/mooncake.md says what each field does here."""
 
@@ -70,6 +77,10 @@ class ReplicateConfig:
     nof_replica_num: int = 0
     dfs_replica_num: int = 0
     preferred_nof_segments: list[str] = field(default_factory=list)
+    session_ids: list[str] | None = None
+    residency_affinity_ids: list[str] | None = None
+    preferred_hca_names: list[str] | None = None
+    per_key_preferred_hca_names: list[list[str]] | None = None
 
     @property
     def with_soft_pin(self) -> bool:
