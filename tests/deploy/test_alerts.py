@@ -1,6 +1,7 @@
 """The alerts and the dashboard's queries, on made-up series in `promtool test rules`."""
 
 import json
+import re
 import subprocess
 from pathlib import Path
 
@@ -128,8 +129,13 @@ def test_the_dashboard_counts_each_node_once_beside_three_masters(tmp_path: Path
     panels = json.loads((DEPLOY / "grafana.json").read_text())["panels"]
     targets = {panel["title"]: panel["targets"] for panel in panels}
     answers = [
-        answer(target["expr"], 0, samples)
+        answer(target["expr"].replace("$__rate_interval", "4m"), 0, samples)
         for title, lines in shown.items()
         for target, samples in zip(targets[title], lines, strict=True)
     ]
     promtool(tmp_path, series, answers)
+
+
+def test_the_dashboards_rates_span_several_scrapes_at_the_default_of_one_a_minute() -> None:
+    ranges = re.findall(r"[\w}]\[(.*?)\]", (DEPLOY / "grafana.json").read_text())
+    assert set(ranges) == {"$__rate_interval", "5m"}

@@ -8,6 +8,8 @@ import re
 import shlex
 import shutil
 import subprocess
+import sys
+import zipfile
 from pathlib import Path
 
 import pytest
@@ -143,6 +145,34 @@ def test_the_dockerfile_copies_files_and_installs_extras_that_exist() -> None:
     [extras] = re.findall(r"whl\)\[(.*)\]", text)
     for extra in extras.split(","):
         assert f"\n{extra} = [" in (ROOT / "pyproject.toml").read_text()
+
+
+@pytest.mark.slow
+def test_an_engines_image_keeps_the_versions_of_its_packages(tmp_path: Path) -> None:
+    """The stage's command runs on made-up wheels, of which the newest wants a newer pytest."""
+
+    def wheel(folder: str, name: str, version: int, needs: str) -> None:
+        (tmp_path / folder).mkdir(exist_ok=True)
+        with zipfile.ZipFile(tmp_path / folder / f"{name}-{version}-py3-none-any.whl", "w") as file:
+            about = (
+                f"Metadata-Version: 2.1\nName: {name}\nVersion: {version}\nRequires-Dist: {needs}\n"
+            )
+            file.writestr(f"{name}-{version}.dist-info/METADATA", about)
+            file.writestr(f"{name}-{version}.dist-info/WHEEL", "Wheel-Version: 1.0\n")
+
+    wheel("wheels", "llm_kvstore", 99, "health")
+    wheel("index", "health", 1, "pytest")
+    wheel("index", "health", 2, "pytest>=99")
+    wheel("index", "pytest", 99, "pip")
+    [run] = re.findall(
+        r"AS installed.*?RUN (.*?)\nUSER", (DEPLOY / "Dockerfile").read_text(), re.DOTALL
+    )
+    run = run.replace("/wheels", "wheels").replace("python3", '"$0"')
+    command = ["sh", "-c", f"{run} --dry-run --no-index --find-links index", sys.executable]
+    said = subprocess.check_output(
+        command, cwd=tmp_path, env={"PIP_CONFIG_FILE": "/dev/null"}, text=True
+    )
+    assert re.search(r"Would install health-1 llm.kvstore-99\n", said)
 
 
 def test_systemd_accepts_the_units(tmp_path: Path) -> None:

@@ -169,3 +169,11 @@ def test_chunks_are_saved_as_chains_behind_their_prefix(tmp_path):
         [[32, 64, 96, 128, 160, 192], 1],
         [[32, 64, 96, 128, 160, 192, 208], 1],
     ]
+
+
+def test_a_request_chooses_the_tier_by_its_locality(tmp_path, node):
+    (prompt,), options = prompts(300), offloading(tier(node.address, locality="REMOTE"))
+    for wanted, cached in (("REMOTE", 0), ("LOCAL", 0), ("REMOTE", 288)):
+        with Engine(tmp_path, **options) as engine:
+            params = {"kv_load_tiers": [{"locality": wanted}]}
+            assert answer(engine, prompt, params=params)["cached"] == [cached]

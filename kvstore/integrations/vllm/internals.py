@@ -646,7 +646,7 @@ def comes_from_files(lora_request: Any) -> bool:
 
 def tiering() -> SimpleNamespace:
     """The classes and functions of vLLM's interface for tiers, which it calls experimental."""
-    base = "LookupResult Medium OffloadPolicy get_offload_group_idx make_offload_key"
+    base = "Locality LookupResult Medium OffloadPolicy get_offload_group_idx make_offload_key"
     names = {name: _name("vllm.v1.kv_offload.base", name) for name in base.split()}
     names |= {name: _name(_TIERING, name) for name in ("JobResult", "SecondaryTierManager")}
     context = "SecondaryTierRequestContext" if _since(35) else "RequestOffloadingContext"

@@ -51,7 +51,7 @@ _OWN: Final = (
     *_OF_PRIVATE_NODE,
 )
 NAMES: Final = (*CONNECTION_NAMES, *_OWN)
-_OF_TIER: Final = ("model", "weights", "fixed_weights", "run")
+_OF_TIER: Final = ("model", "weights", "fixed_weights", "run", "locality")
 TIER_NAMES: Final = (*CONNECTION_NAMES, *_OF_TIER)
 
 
@@ -88,12 +88,16 @@ class TierOptions:
     weights: str
     fixed_weights: bool
     run: str
+    locality: str  # It is empty if none is given.
 
 
 def read_tier_options(given: dict[str, Any]) -> TierOptions:
     """Raises InvalidArgument naming the option and what to do."""
     options = AdapterOptions(given, "KvstoreTier's entry in secondary_tiers", _OF_TIER)
+    if (locality := given.get("locality")) not in (None, "LOCAL", "REMOTE"):
+        raise InvalidArgument(f'KvstoreTier\'s locality is {locality!r}; pass "LOCAL" or "REMOTE"')
     return TierOptions(
+        locality=locality or "",
         connection=options.connection(),
         model=options.text("model"),
         weights=options.text("weights"),

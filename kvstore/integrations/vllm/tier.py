@@ -61,6 +61,7 @@ class KvstoreTier(_Base):
     def __init__(self, *for_base: Any, **given: Any) -> None:
         super().__init__(*for_base, **internals.take_tier_arguments(given))
         self._options = options = read_tier_options(given)
+        self.locality = _vllm.Locality(options.locality) if options.locality else None
         self._warnings = Warnings(_log, options.connection.address)
         self.weights = WeightVersion(
             options.run, fixed=options.fixed_weights, on_change=self._on_new_weights
