@@ -146,7 +146,7 @@ def work(pipe: Connection, name: str, words: list[str]) -> None:
         function(run, *(given[each] for each in list(inspect.signature(function).parameters)[1:]))
     pipe.send(run.tables)
     if name == "ucx":
-        os._exit(0)  # NIXL brings a UCX of its own, and two of them crash as a process ends.
+        os._exit(0)  # NIXL's libraries can crash as a process ends.
 
 
 def measure(name: str, words: list[str], packages: list[Path | None]) -> list[tables.Tables]:

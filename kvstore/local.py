@@ -20,7 +20,9 @@ if TYPE_CHECKING:
 
 def look_for_ucx() -> None:
     """The system's has RDMA; where there is none, the extra [ucx] brings one without."""
-    os.environ.setdefault("UCX_LOG_FILE", "stderr")  # else its words stand among a program's own
+    # UCX logs among a program's own output by default. A loaded one would warn of the variable.
+    if b"/libucs" not in Path("/proc/self/maps").read_bytes():
+        os.environ.setdefault("UCX_LOG_FILE", "stderr")
     extra = importlib.util.find_spec("libucx")
     if extra is not None and extra.origin is not None:
         _core.look_for_ucx_at(str(Path(extra.origin).parent / "lib" / "libucp.so.0"))

@@ -62,6 +62,7 @@ def sglang_backend(run: Run) -> None:
     """
     import sglang_pools as pools
 
+    pools.serving()
     pages = run.scaled(128)
     blocks = Blocks(2 * MIB, pages)
     with running_node(run.folder, "--dram", "640MiB") as (place, _):

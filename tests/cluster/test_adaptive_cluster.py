@@ -166,7 +166,7 @@ def test_chains_that_are_of_no_use_alone_are_left_to_lru(pool):
     start(pool)
     ranks = engine(pool)
     for store in ranks.stores:
-        store._native.evict_by_lru()  # as SGLang's backend does for several pools
+        store._native.evict_by_lru()  # as vLLM's tier does for several groups
     assert run_agents(ranks.serve, 6) < 0.1
 
 

@@ -37,18 +37,21 @@ def other_ucx():
     [
         ("nixl store nixl store nixl_hears", [OF_NIXL]),
         ("import_nixl store nixl store nixl_hears", [OF_NIXL]),
-        ("other_ucx import_nixl store", ["lib"]),
-        ("store", ["lib"]),
-        ("store nixl store nixl nixl_hears", ["lib", OF_NIXL]),
+        ("other_ucx import_nixl store", ["another"]),
+        ("store", ["another"]),
+        ("store nixl store nixl nixl_hears", ["another", OF_NIXL]),
     ],
 )
 def test_the_store_adds_no_second_ucx_and_warns_of_anothers(tmp_path, steps, copies):
     environment = same_package() | {"OTHER_UCX": str(other_ucx() / "lib/libucp.so.0")}
+    environment.pop("UCX_LOG_FILE", None)
     environment["PYTHONPATH"] += f":{ENGINES / 'nixl'}"
     with NodeProcess(tmp_path, dram=32 * MIB) as node:
         command = [sys.executable, Path(__file__).with_name("beside_nixl.py"), node.address]
         said = output_of(*command, *steps.split(), environment=environment)
-    assert json.loads(said.splitlines()[-1]) == copies
+    loaded = json.loads(said.splitlines()[-1])
+    assert sorted(each if each == OF_NIXL else "another" for each in loaded) == copies
+    assert "unused environment variable" not in said
     assert ("several copies of UCX" in said) == (len(copies) > 1)
 
 
