@@ -44,6 +44,7 @@ def other_ucx():
 )
 def test_the_store_adds_no_second_ucx_and_warns_of_anothers(tmp_path, steps, copies):
     environment = same_package() | {"OTHER_UCX": str(other_ucx() / "lib/libucp.so.0")}
+    environment["LD_LIBRARY_PATH"] = str(other_ucx() / "lib")  # It stands for the system's.
     environment.pop("UCX_LOG_FILE", None)
     environment["PYTHONPATH"] += f":{ENGINES / 'nixl'}"
     with NodeProcess(tmp_path, dram=32 * MIB) as node:
