@@ -123,7 +123,7 @@ def test_a_second_turn_hits_on_the_other_prefill_engine(tmp_path, cold, transpor
             variables = LOOPBACK | {"KVSTORE_ADDRESS": pool.master.address}
             variables["VLLM_NIXL_SIDE_CHANNEL_HOST"] = "127.0.0.1"
             variables["VLLM_NIXL_SIDE_CHANNEL_PORT"] = str(free_port())
-            variables["VLLM_SERVER_DEV_MODE"] = "1"
+            variables |= {"VLLM_SERVER_DEV_MODE": "1", "FIRST_UCX": first}
             options = {"variables": variables, "kv_transfer_config": json.dumps(config)}
             options["worker_extension_cls"] = "vllm_paths.Paths"
             servers.append(Server(tmp_path, "llama", "", {}, **options))
@@ -143,4 +143,5 @@ def test_a_second_turn_hits_on_the_other_prefill_engine(tmp_path, cold, transpor
         loaded = metric(other.url, "vllm:kvstore_loaded_bytes_total")
         by_ucx = sum(path["received_bytes"] for path in ucx_paths(other))
         assert by_ucx // loaded == (transport == "ucx")
-        assert [copies_of_ucx(server) for server in servers] == [{OF_NIXL}] * 3
+        for copies in map(copies_of_ucx, servers):
+            assert (OF_NIXL in copies, len(copies)) == (True, 1 if first == "nixl" else 2)
