@@ -345,12 +345,17 @@ class Store:
         codes = bytes(Status.OK if each else Status.MISS for each in held[:most])
         self._native.count_lookup(array[:most], codes, chain, were_read=False)
 
-    def _name_prompt(self, keys: KeysLike, skip: int = 0, *, saved: bool = False) -> None:
+    def _name_prompt(
+        self, keys: KeysLike, skip: int = 0, *, saved: bool = False, needs_tail: bool = False
+    ) -> None:
         """Tells the adaptive policy of a chain as a match would, without waiting. If it is `saved`,
         the blocks after `skip` only join the prompt that has named the block before them.
+        `needs_tail` says that it has windows or states, so that a part of it gives no hit.
         """
         array = self._resolve(keys)[0][: _core.BATCH_BLOCKS_MAX]
-        self._native.name_prompt(array[max(0, skip - 1) :] if saved else array, skip, saved)
+        self._native.name_prompt(
+            array[max(0, skip - 1) :] if saved else array, skip, saved, needs_tail
+        )
 
     def explain(self, keys: KeysLike, *, ranks: int = 1) -> Explanation:
         """Says where the cached prefix of these keys ends, and why: `print(store.explain(keys))`.

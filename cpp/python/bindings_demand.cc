@@ -87,10 +87,11 @@ void count_lookup(Store& store, const py::buffer& keys, const std::string& codes
   call->read_counts.looked_up(asked, statuses, chain, were_read);
 }
 
-void name_prompt(Store& store, const py::buffer& keys, uint32_t skip, bool extends) {
+void name_prompt(Store& store, const py::buffer& keys, uint32_t skip, bool extends,
+                 bool needs_tail) {
   const Store::Call call(store);
   wire::Tally tally;
-  tally.prompts.push_back({to_keys(keys), false, skip, extends});
+  tally.prompts.push_back({to_keys(keys), false, skip, extends, needs_tail});
   without_gil_if(true, [&] { call->tally(std::move(tally)); });
 }
 
@@ -124,7 +125,8 @@ void bind_demand(py::module_& m, NodeClass& node, StoreClass& store) {
   store.def("explain", &explain_keys)
       .def("count_lookup", &count_lookup, py::arg("keys"), py::arg("codes"), py::arg("chain"),
            py::arg("were_read"))
-      .def("name_prompt", &name_prompt, py::arg("keys"), py::arg("skip"), py::arg("extends"))
+      .def("name_prompt", &name_prompt, py::arg("keys"), py::arg("skip"), py::arg("extends"),
+           py::arg("needs_tail"))
       .def("count_unread", &count_unread, py::arg("cause"), py::arg("blocks"))
       .def("set_block_tokens",
            [](Store& self, uint32_t tokens) { Store::Call(self)->set_block_tokens(tokens); })

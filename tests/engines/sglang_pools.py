@@ -194,7 +194,7 @@ def check_the_plan_hears_of_lookups_and_saves_under_the_pages_keys():
         save(made, keys[3:], 1, prefix=keys[:3])
     names = made._pools["kv"].names(keys)
     assert named.call_args_list == [
-        mock.call(names[:3], 1),
+        mock.call(names[:3], 1, needs_tail=False),
         mock.call(names[2:], 1, saved=True),
     ]
     assert made._store.exists(names[3:]).all()

@@ -253,7 +253,7 @@ def test_the_backend_moves_the_host_pools_of_sparse_and_context_parallel_models(
     assert said.endswith("all 8 checks passed\n")
 
 
-@pytest.mark.parametrize("model", ["sparse"])
+@pytest.mark.parametrize("model", ["sparse", "deepseek_v4", "latents_and_states"])
 def test_adaptive_keeps_whole_prompts_of_several_host_pools(tmp_path, model):
     script, environment = (
         Path(__file__).with_name("sglang_models.py"),

@@ -133,8 +133,6 @@ class KvstoreHiCache(HiCacheStorage):
 
     def _note_policies(self, transfers: list[Any]) -> None:
         self._whole |= {str(t.name) for t in transfers if t.hit_policy == PoolHitPolicy.ALL_PAGES}
-        if any(map(_window, transfers)):  # The plan would cut off the end that a hit needs.
-            self._store._native.evict_by_lru()
 
     def _name_lookup(
         self, keys: list[str], extra_info: Any, hits: int = 0, tails: Sequence[Tail] = ()
@@ -144,7 +142,9 @@ class KvstoreHiCache(HiCacheStorage):
             head = chains.names(extra_info.prefix_keys)[: _CALL_BLOCKS_MAX - 1]
             names = head + chains.names(keys[:hits], tails) + chains.names(keys[hits:])
             with contextlib.suppress(StoreClosed):
-                self._store._name_prompt(names[:_CALL_BLOCKS_MAX], len(head))
+                self._store._name_prompt(
+                    names[:_CALL_BLOCKS_MAX], len(head), needs_tail=bool(tails)
+                )
 
     def _name_save(self, keys: list[str], extra_info: Any, tails: Sequence[Tail] = ()) -> None:
         """A lookup names neither an answer's pages nor new windows and states. SGLang saves these
