@@ -81,6 +81,7 @@ std::optional<Regions::Room> Regions::reserve(uint64_t length, uint32_t stream, 
   std::optional<Room> room;
   {
     const std::lock_guard lock(mutex_);
+    if (!std::exchange(is_in_use_, true)) common_->want_work();
     smallest_[0] = std::min(smallest_[0], bytes);
     if (stream == set_aside_by_) room = take_room(filling_[kSetAside], length);
     if (!room) room = take_room(filling_[stream], length);
@@ -331,7 +332,7 @@ uint64_t Regions::free_bytes() const {
 
 bool Regions::behind() const {
   const std::lock_guard lock(mutex_);
-  return on() && (ready_.empty() || writes_enough());
+  return on() && is_in_use_ && (ready_.empty() || writes_enough());
 }
 
 // ---- find --------------------------------------------------------------------------------------
@@ -443,7 +444,7 @@ bool Regions::has_room_ahead() const {
 std::optional<Regions::Leaving> Regions::leaving(const Spaces& over_quota, Stamp in_use_since) {
   const std::lock_guard lock(mutex_);
   const auto plan = common_->plan_in_force();
-  while (!has_room_ahead() && !is_packing_) {
+  while (is_in_use_ && !has_room_ahead() && !is_packing_) {
     const uint64_t block_bytes = std::max(std::exchange(waiting_bytes_, 0), smallest_block());
     const auto chosen =
         order_.choose({over_quota, plan, block_bytes, common_->lives.load(), in_use_since});

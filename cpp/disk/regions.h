@@ -301,6 +301,7 @@ class Regions {
   // These are the sizes of the smallest block since the last region began, and during the one before.
   std::array<uint64_t, 2> smallest_{UINT64_MAX, UINT64_MAX};
   uint64_t waiting_bytes_ = 0;  // A block of this size has found no gap.
+  bool is_in_use_ = false;      // A start evicts nothing before the first block asks for room.
   bool is_packing_ = false;     // One region at a time is packed, since it takes a buffer.
   uint32_t num_in_memory_ = 0;
   uint32_t num_unused_ = 0;  // never held anything

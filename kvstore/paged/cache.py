@@ -183,9 +183,19 @@ class PageTransfers:
         timeout: float | None,
     ) -> LayerLoad:
         call = self._layer_call(tag, pages, bands, timeout, loads=True)
-        load = LayerLoad(call, functools.partial(self._native.lookup, array, 0, True))
+
+        def lookup(first: int = 0) -> _core.Leases:
+            return self._native.lookup(array[first:], 0, True)
+
+        load = LayerLoad(call, lookup, functools.partial(self._is_held, array))
         self._follow_layers(tag, pages, load, bands)
         return load
+
+    def _is_held(self, array: npt.NDArray[np.uint8], block: int) -> bool:
+        try:
+            return any(self._native.exists(array[block : block + 1]))
+        except NodeUnavailable:
+            return False
 
     def _layer_call(
         self,

@@ -265,16 +265,26 @@ class LayerSave(_Steps[PutResult]):
 
 
 class LayerLoad(_Steps[GetResult]):
-    """Made by `load_layers`. It loads the leading blocks that are held, each layer checked."""
+    """Made by `load_layers`. It loads the leading blocks that are held, each layer checked.
 
-    def __init__(self, call: LayerCall, lookup: Callable[[], _core.Leases]) -> None:
+    Blocks on SSD that exceed a node's DRAM come in several passes, and the layers with the last.
+    """
+
+    def __init__(
+        self,
+        call: LayerCall,
+        lookup: Callable[..., _core.Leases],
+        is_held: Callable[[int], bool] = lambda _: False,
+    ) -> None:
         super().__init__(call)
+        self._lease_from, self._is_held = lookup, is_held
+        self._first, self._has_more = 0, False  # this pass's first block, and whether one follows
         self._codes = np.full(len(call.pages), Status.MISS, np.uint8)
         self._leases: _core.Leases | None = None
         self._good = self._arrived = 0  # leading blocks without a fault so far, and layers
         # Made here, so that a GPU's copy waits for the caller's stream as it is now.
         self._buffers = [band.pages.buffers(call.pages, True) for band in call.bands]
-        self._then(self._lookup, lookup)
+        self._then(self._lookup)
 
     def wait_layer(self, layer: int, timeout: float | None = None) -> int:
         """Waits until this layer and all before it have come; for how many leading blocks they
@@ -286,42 +296,54 @@ class LayerLoad(_Steps[GetResult]):
             raise self._error
         return self._good
 
-    def _lookup(self, lookup: Callable[[], _core.Leases]) -> GetResult | None:
+    def _lookup(self) -> GetResult | None:
+        first, whole = self._first, self._bands[-1].first + self._bands[-1].length
         try:
-            self._leases = lookup()
+            self._leases = self._lease_from(first) if first else self._lease_from()
         except NodeUnavailable:
-            return self._failed(Status.UNAVAILABLE)
-        whole = self._bands[-1].first + self._bands[-1].length
+            self._codes[first:] = Status.UNAVAILABLE
+            return self._outcome()
         lengths = self._leases.lengths()
-        self._good = next((i for i, length in enumerate(lengths) if length != whole), len(lengths))
-        self._codes[: self._good] = Status.OK
+        end = first + len(lengths)
+        self._good = next((i for i, length in enumerate(lengths, first) if length != whole), end)
+        self._has_more = first < self._good == end < len(self._pages) and self._is_held(end)
+        self._codes[first : self._good] = Status.OK
         return self._read(0)
 
     def _read(self, number: int) -> GetResult | None:
         """One band. The next queues behind those of other loads, so all advance together."""
         assert self._leases is not None
-        band, buffers, good = self._bands[number], self._buffers[number], self._good
-        if not good:
+        band, buffers = self._bands[number], self._buffers[number]
+        first, good = self._first, self._good
+        if good == first:
             return self._outcome()
         try:
             codes, _ = self._leases.read(
-                0, buffers, band.first, band.length, self._timeout_ns, good
+                0, buffers, band.first, band.length, self._timeout_ns, good - first
             )
         except (LeaseRevoked, NodeUnavailable):
-            codes = bytes([Status.UNAVAILABLE]) * good
-        self._codes[:good] = np.frombuffer(codes, np.uint8)
+            codes = bytes([Status.UNAVAILABLE]) * (good - first)
+        self._codes[first:good] = np.frombuffer(codes, np.uint8)
         if len(failed := np.flatnonzero(self._codes[:good] != Status.OK)):
-            self._good = int(failed[0])
+            self._good, self._has_more = int(failed[0]), False
             self._codes[self._good : good] = self._codes[self._good]
-        self._arrived = band.layers.stop
-        if number + 1 == len(self._bands):
+        if not self._has_more:
+            self._arrived = band.layers.stop
+        if number + 1 < len(self._bands):
+            self._then(self._read, number + 1)
+        elif self._has_more:
+            self._begin_next_pass()
+        else:
             return self._outcome()
-        self._then(self._read, number + 1)
         return None
 
-    def _failed(self, status: Status) -> GetResult:
-        self._codes[:], self._good = status, 0
-        return self._outcome()
+    def _begin_next_pass(self) -> None:
+        """The first pass has waited for the caller's stream, so this one need not."""
+        self._let_go()
+        self._first = self._good
+        pages = self._pages[self._first :]
+        self._buffers = [band.pages.buffers(pages, True, False) for band in self._bands]
+        self._then(self._lookup)
 
     def _outcome(self) -> GetResult:
         whole = self._bands[-1].first + self._bands[-1].length

@@ -3,14 +3,17 @@
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
+from dataclasses import replace
 
 import numpy as np
 import pytest
 from nodes import MasterProcess, NodeProcess, until
 from ssd_blocks import BLOCK, MIB, SPEC, block, held, names, put
+from typer.testing import CliRunner
 
 import kvstore
 from kvstore import Status
+from kvstore.cli.main import app
 
 DRAM = 8 * MIB
 
@@ -142,3 +145,40 @@ def test_the_first_chunks_of_a_paged_load_do_not_push_the_last_off_a_full_tier(t
         cache.load(chains[0], [kvstore.Span(0, 0, range(400))], tag=1)
         cache.fence()
         assert pages.all()
+
+
+def test_a_layer_wise_load_of_three_times_the_dram_is_whole(tmp_path):
+    spec = kvstore.BlockSpec("m", layers=2, kv_heads=8, head_dim=128, dtype="float16")
+    with kvstore.open(spec, dram=DRAM, ssd=tmp_path, ssd_capacity="64MiB", timeout_s=60) as store:
+        saved = np.random.default_rng(0).random((2, 200, 2, 8, 16, 128)).astype(np.float16)
+        pages, keys = np.zeros_like(saved), store.keys(np.arange(200 * 16))
+        for end in range(10, 200, 10):
+            blocks = np.ascontiguousarray(saved[:, end - 10 : end].swapaxes(0, 1))
+            assert store.put(keys[:end], blocks, skip_blocks=end - 10).ok
+        load = store.register_paged(list(pages)).load_layers(keys, range(200))
+        assert load.wait_layer(0) == 190
+        assert np.array_equal(pages[0, :190], saved[0, :190])
+        assert list(load.wait()) == [Status.OK] * 190 + [Status.MISS] * 10
+        assert np.array_equal(pages[:, :190], saved[:, :190])
+
+
+@pytest.mark.slow
+def test_a_tenant_beyond_its_quota_does_not_lose_the_blocks_of_its_own_get(tmp_path, set_timing):
+    set_timing(settling=0)
+    tiers = {"dram": DRAM, "ssd": tmp_path / "ssd", "ssd_capacity": "32MiB", "policy": "lru"}
+    with ExitStack() as stack:
+        stack.callback((master := MasterProcess(tmp_path, f"--state={tmp_path}/state")).kill)
+        node = stack.enter_context(NodeProcess(tmp_path, master=master.address, **tiers))
+        words = ["tenants", "quota", "small", "--ssd", "4MiB", "--connect", master.address]
+        assert CliRunner().invoke(app, words).exit_code == 0
+        small, other = (
+            stack.enter_context(
+                kvstore.connect(node.address, replace(SPEC, tenant=name), timeout_s=60)
+            )
+            for name in ("small", "other")
+        )
+        until(lambda: small.usage().ssd_on)
+        put(other, names(190))
+        put(small, names(250))
+        put(other, names(125, 1000))
+        get_whole(small, names(250))

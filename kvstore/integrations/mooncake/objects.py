@@ -274,9 +274,9 @@ class Objects:
         return [max(code, 0) for code in held]
 
     def prefetch(self, keys: Sequence[Key]) -> None:
-        """Promotes those on an SSD to DRAM. A failure is only logged, since gets do not need it."""
+        """Has those on an SSD promoted. A failure is only logged, since gets do not need it."""
         names = names_of(keys)
-        self.batched(lambda part: [self.store.prefetch(names[part])], 0, len(names))
+        self.batched(lambda part: [self.store.prefetch(names[part], wait=False)], 0, len(names))
 
     def _count_misses(self, names: list[Key]) -> None:
         for first in range(0, len(names), BATCH_MAX):

@@ -678,7 +678,8 @@ class Scheduler:
             keys = hits.with_tail(keys, tracked.tails[tail - 1 : tail], units * self._unit // size)
         node = tracked.handover.node or self._options.node
         ticket = tracked.adapter.ticket if tracked.adapter else 0
-        self._hands_over |= tracked.handover.announces
+        # Beside NIXL the decode engine reads nothing from the store, unless the router says so.
+        self._hands_over |= tracked.handover.announces and (self.alone or tracked.handover.directed)
         return Move(tracked.request.request_id, keys, spans, node, ticket, tokens=tokens)
 
     def hear(self, report: Report) -> None:
