@@ -27,12 +27,12 @@ ARG BASE_USER=root
 USER root
 COPY --from=built /wheels /wheels
 RUN python3 -m pip list --disable-pip-version-check --format=freeze --exclude llm-kvstore >/wheels/kept.txt && \
-    python3 -m pip install --no-cache-dir --constraint /wheels/kept.txt /wheels/*.whl
+    python3 -m pip install --no-cache-dir --constraint /wheels/kept.txt "$(echo /wheels/*.whl)[etcd,serve]"
 USER ${BASE_USER}
 
 # Engines' images bring their own UCX, so only this one gets the distribution's.
 FROM installed
-RUN python3 -m pip install --no-cache-dir "$(echo /wheels/*.whl)[etcd,serve]"
+USER root
 RUN apt-get update && apt-get install -y --no-install-recommends libucx0 ibverbs-providers && \
     rm -rf /var/lib/apt/lists/*
 ENTRYPOINT ["kvstore"]

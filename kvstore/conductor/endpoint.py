@@ -12,6 +12,7 @@ import asyncio
 import errno
 import io
 import os
+import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AsyncExitStack, suppress
 from enum import Enum, auto
@@ -31,6 +32,7 @@ from aiohttp import (
 
 from kvstore.conductor.bodies import first_error, only_greets
 
+ROUTES_KNOWN_S: Final = 60.0  # An engine may restart with other routes.
 TOKENIZE_S: Final = 1.0  # for a prompt, and once more for each MiB of it
 PAGE_S: Final = 2.0  # for a list of models, or metrics
 SILENCE_S: Final = 5.0  # who gives no sign of life for so long hangs
@@ -104,7 +106,7 @@ class Endpoint:
         self._recallable: dict[asyncio.Future[EngineFailed], tuple[int, str]] = {}
         self._answering: set[ClientResponse] = set()
         self._signs = 0  # of life
-        self._renders: bool | None = None  # It is None until the engine has been asked.
+        self._renders, self._renders_known_until_s = False, 0.0
         self.sent = 0  # requests so far, which numbers them
         self.computes_health = False  # Its health check waits for the GPU's next token.
 
@@ -223,16 +225,16 @@ class Endpoint:
             route = f"{original.path}/render"
             if tokens := await self._tokens_by(route, "token_ids", original.body, credentials):
                 return tokens
-            self._renders = None  # The engine may have restarted without that route.
         return await self._tokens_by("/tokenize", "tokens", body, credentials)
 
     async def _can_render(self, credentials: Headers) -> bool:
         """One flag of vLLM turns all such routes on, and this one then refuses a GET."""
-        if self._renders is None:
+        if time.monotonic() >= self._renders_known_until_s:
             status = (await self.get("/v1/messages/render", credentials)).status
             if status in (0, HTTPStatus.UNAUTHORIZED):
                 return False
             self._renders = status == HTTPStatus.METHOD_NOT_ALLOWED
+            self._renders_known_until_s = time.monotonic() + ROUTES_KNOWN_S
         return self._renders
 
     async def _tokens_by(

@@ -99,7 +99,11 @@ class PromptReader:
         text = json.dumps(head, ensure_ascii=False).encode(errors="replace")
         chosen = self._fleet.choose(engines) if len(text) <= PROMPT_BYTES_MAX else []
         turn, late, trouble = next(self._turns), 0, "too long, or no engine answers"
-        limit_s = TOKENIZE_S * (1 + len(text) / (1 << 20))
+        if original and len(original.body) > PROMPT_BYTES_MAX:
+            original = None
+        limit_s = TOKENIZE_S * (
+            1 + max(len(text), len(original.body if original else b"")) / (1 << 20)
+        )
         for i in range(len(chosen)):
             if failures.exhausted or late == TOKENIZERS_MAX:
                 break

@@ -26,7 +26,7 @@ import numpy.typing as npt
 from kvstore import _core
 from kvstore.arguments import KeysLike, check_skip, resolve_keys
 from kvstore.config import parse_seconds
-from kvstore.errors import BufferBusy, InvalidArgument, SpecMismatch
+from kvstore.errors import BufferBusy, InvalidArgument, NodeUnavailable, SpecMismatch
 from kvstore.notices import follow_notices
 from kvstore.paged.layers import Band, LayerCall, LayerLoad, LayerSave, bands_of
 from kvstore.spec import DTYPE_BYTES, BlockSpec

@@ -301,8 +301,7 @@ class LayerLoad(_Steps[GetResult]):
         try:
             self._leases = self._lease_from(first) if first else self._lease_from()
         except NodeUnavailable:
-            self._codes[first:] = Status.UNAVAILABLE
-            return self._outcome()
+            return self._failed(Status.UNAVAILABLE)
         lengths = self._leases.lengths()
         end = first + len(lengths)
         self._good = next((i for i, length in enumerate(lengths, first) if length != whole), end)
@@ -344,6 +343,10 @@ class LayerLoad(_Steps[GetResult]):
         pages = self._pages[self._first :]
         self._buffers = [band.pages.buffers(pages, True, False) for band in self._bands]
         self._then(self._lookup)
+
+    def _failed(self, status: Status) -> GetResult:
+        self._codes[self._first :], self._good = status, self._first
+        return self._outcome()
 
     def _outcome(self) -> GetResult:
         whole = self._bands[-1].first + self._bands[-1].length

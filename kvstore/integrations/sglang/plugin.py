@@ -11,7 +11,9 @@ from collections.abc import Callable
 from contextvars import ContextVar
 from typing import Any, Final
 
-from kvstore.integrations.sglang.internals import dcp_size, guarded, hook_attachment
+from kvstore.integrations.releases import minor_of
+from kvstore.integrations.sglang.internals import dcp_size, guarded, hook_attachment, sglang_version
+from kvstore.integrations.sglang.versions import SGLANG
 
 _OWN_NAME: Final = "dynamic"
 _ADMITTED_NAME: Final = "mooncake"
@@ -19,8 +21,10 @@ _renamed: Final = ContextVar("kvstore_renamed", default=False)
 
 
 def register() -> None:
-    """SGLang calls it in each of its processes."""
-    hook_attachment(_attach, _create)
+    """SGLang calls it in each of its processes, also where nobody uses kvstore. An untested
+    release is left alone, and so refuses the backend under DCP."""
+    if minor_of(sglang_version()) == SGLANG.newest:
+        hook_attachment(_attach, _create)
 
 
 def _attach(attach: Callable[..., None], controller: Any, *given: Any, **named: Any) -> None:
