@@ -140,8 +140,15 @@ def why_useless(params: Body | None, readable: Sequence[bytes]) -> str:
 
 
 def for_decode(text: bytes, params: Body) -> bytes:
-    """The client's request, with what the prefill engine has announced."""
-    return json.dumps(json.loads(text) | {"kv_transfer_params": params}).encode()
+    """The client's request, with what the prefill engine has announced.
+
+    NIXL frees a prompt's pages after their first read, and each choice of a request reads them. So
+    a request for several choices gets only the store's handover.
+    """
+    body = json.loads(text)
+    if "remote_block_ids" in params and body.get("n") not in (None, 1):
+        params = {name: value for name, value in params.items() if name.startswith("kvstore_")}
+    return json.dumps(body | {"kv_transfer_params": params}).encode()
 
 
 def past_greeting(beginning: bytes) -> bytes:

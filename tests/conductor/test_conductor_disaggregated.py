@@ -234,3 +234,18 @@ def test_a_decode_engine_with_a_private_node_keeps_no_other_from_its_prefills(
         assert handed == [[True, by_nixl, by_nixl], [True] * 3]
 
     assert ("has a private node" in run(test, roles="pdd", prepare=prepare)) != by_nixl
+
+
+@pytest.mark.parametrize("choices", [1, 2])
+def test_only_one_choice_is_told_of_the_pages_that_nixl_holds(choices):
+    own = {"kvstore_tokens": 640}
+    params = own | {"remote_block_ids": [1], "do_remote_prefill": True}
+
+    def prepare(engines):
+        engines[0].announces = {"kv_transfer_params": params}
+
+    async def test(client, url, engines, _):
+        assert (await ask(client, url, PROMPT, n=choices))[0] == 200
+        assert engines[1].seen[0][1]["kv_transfer_params"] == (params if choices == 1 else own)
+
+    run(test, roles="pd", prepare=prepare)
