@@ -131,6 +131,8 @@ def beside_mooncake(run: Run, folder: Path, block_bytes: int, batch: int) -> Non
         "MOONCAKE_OFFLOAD_STORAGE_BACKEND_DESCRIPTOR": "bucket_storage_backend",
         "MOONCAKE_OFFLOAD_HEARTBEAT_INTERVAL_SECONDS": "1",
         "MOONCAKE_OFFLOAD_USE_URING": "1",
+        # It writes only full buckets, and its default one is as large as this pool.
+        "MOONCAKE_OFFLOAD_BUCKET_SIZE_LIMIT_BYTES": str(16 * MIB),
         "GLOG_minloglevel": "3",
         "MOONCAKE_OFFLOAD_LOCAL_BUFFER_SIZE_BYTES": str(256 * MIB),
     }
@@ -282,5 +284,5 @@ def ssd(run: Run, folder: Path, only: str = "") -> None:
         sys.exit("fio is not installed; Debian, Ubuntu: apt-get install fio")
     for name, measure, shape in parts:
         if re.search(only, name):
-            with tempfile.TemporaryDirectory(dir=folder) as own:
+            with tempfile.TemporaryDirectory(dir=folder.absolute()) as own:
                 measure(run, Path(own), *shape)
