@@ -104,10 +104,10 @@ class Steps {
 
 }  // namespace
 
-void WholeGet::begin_steps(const Endpoint& node, Touch touch, size_t num_asked,
+void WholeGet::begin_steps(const Endpoint& node, const Touch& touch, size_t num_asked,
                            const CallLimits& limits) {
   std::unique_lock lock(mutex_);
-  const auto [at, is_new] = nodes_.try_emplace(&node, std::move(touch));
+  const auto [at, is_new] = nodes_.try_emplace(&node, touch);
   lock.unlock();
   if (is_new && num_asked < keys_.size()) at->second(keys_, limits);
 }

@@ -25,7 +25,8 @@ class WholeGet {
  public:
   using Touch = std::function<void(KeySpan, const CallLimits&)>;
   explicit WholeGet(KeySpan keys) : keys_(keys) {}
-  void begin_steps(const Endpoint& node, Touch touch, size_t num_asked, const CallLimits& limits);
+  void begin_steps(const Endpoint& node, const Touch& touch, size_t num_asked,
+                   const CallLimits& limits);
   void end(const CallLimits& limits);
 
  private:
