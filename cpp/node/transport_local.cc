@@ -15,6 +15,15 @@ namespace {
 constexpr Nanos kCopyShare = 4;
 constexpr Nanos kInterruptPoll = 100 * kMillisecond;  // Ctrl-C wakes no sleeper.
 
+// A step that has tried to promote need not be repeated if pinned blocks have all the slots.
+bool may_defer(Node& node, const CallLimits& limits) {
+  if (limits.ssd_bytes_max != UINT64_MAX) return limits.defers();
+  const uint64_t pinned = node.blocks().quotas.num_pinned();
+  const bool only_pins = pinned > 0 && pinned >= node.blocks().order.num_blocks() &&
+                         pinned >= node.pool().usage().slots;
+  return limits.defers() && !only_pins;
+}
+
 }  // namespace
 
 LocalTransport::LocalTransport(std::shared_ptr<Node> node, const std::string& namespace_digest,
@@ -268,7 +277,7 @@ std::shared_ptr<LeaseBatch> LocalTransport::lookup_to_read(KeySpan keys, const C
                                                            const Promoter::OnRead& on_read) {
   const RoomChange change(*node_);
   const auto promoted = node_->promoter().promote(keys, session_->space(), false, limits, on_read);
-  return session_->lookup(keys, 0, false, monotonic_now(), true, limits.defers());
+  return session_->lookup(keys, 0, false, monotonic_now(), true, may_defer(*node_, limits));
 }
 
 std::shared_ptr<LeaseBatch> LocalTransport::lookup(KeySpan keys, size_t skip, bool run) {
@@ -280,7 +289,7 @@ std::shared_ptr<LeaseBatch> LocalTransport::lookup(KeySpan keys, size_t skip, bo
   const RoomChange change(*node_);
   const auto promoted =
       node_->promoter().promote(keys.subspan(skip), session_->space(), run, limits);
-  return session_->lookup(keys, skip, run, monotonic_now(), false, limits.defers());
+  return session_->lookup(keys, skip, run, monotonic_now(), false, may_defer(*node_, limits));
 }
 
 bool LocalTransport::any_demoted(KeySpan keys, bool run) const {
