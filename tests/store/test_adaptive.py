@@ -314,11 +314,17 @@ def test_a_put_gives_its_grace_to_a_head_on_the_ssd(tmp_path):
         for number in range(40, 60):
             serve(store, prompt(number, 100), step=100)
         assert store.settle()
-        until(lambda: store.usage().ssd_bytes < 14 << 20)  # The tier has freed its room ahead.
-        keys = next(keys for keys in chains if store.exists(keys[:100]).all())  # the oldest
-        assert store.put(keys, blocks_of(keys[100:]), skip_blocks=100).ok
-        for number in range(100, 104):  # The put and these begin two regions at most.
+
+        def is_extended(keys):  # The tier may evict the head just before the put.
+            return (
+                store.exists(keys[:100]).all()
+                and store.put(keys, blocks_of(keys[100:]), skip_blocks=100).ok
+                and store.exists(keys).all()
+            )
+
+        oldest = next(number for number, keys in enumerate(chains) if is_extended(keys))
+        keys, younger = chains[oldest], chains[oldest + 1][:100]
+        for number in range(100, 110):
             serve(store, prompt(number, 100), step=100)
-        assert store.settle()
-        until(lambda: store.usage().ssd_bytes < 14 << 20)
+        until(lambda: not store.exists(younger).all())
         assert store.exists(keys).all()
