@@ -62,16 +62,16 @@ def test_blocks_come_move_and_go_with_their_node(tmp_path):
 
         assert store.prefetch(keys_of(store, 45)) == CHAIN_BLOCKS
         assert listener.listed()[45, 0] == DRAM
-        before = dict(listener.tiers)
         listener.tiers.clear()
         listener.blocks.tell_again()
-        assert listener.listed().keys() == before.keys()
+        # The promotion has demoted other blocks, for which the SSD may still be making room.
+        until(lambda: set(listener.listed()) == held(store, range(60)))
 
         assert node.stop() == 0
         assert listener.listed() == {}
         node.start()
         until(lambda: listener.listed().get((59, 0)) == SSD)
-        assert set(listener.listed()) == held(store, range(60))
+        until(lambda: set(listener.listed()) == held(store, range(60)))
         store.clear()
         assert listener.listed() == {}
 
