@@ -11,11 +11,12 @@
 #pragma once
 
 #include "client/node_session.h"
-#include "transfer/transport.h"
+#include "client/transport_choice.h"
 
 namespace kvstore {
 
 // Returns the client of whoever answers at the address, a node or a master; null after a failure.
-std::unique_ptr<Transport> connect(ClientOptions options, unsigned copy_threads, Failure* failure);
+std::unique_ptr<TransportChoice> connect(ClientOptions options, unsigned copy_threads,
+                                         Failure* failure);
 
 }  // namespace kvstore

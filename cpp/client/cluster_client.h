@@ -7,6 +7,7 @@
 
 #include <map>
 #include <memory>
+#include <set>
 #include <string>
 #include <system_error>
 #include <vector>
@@ -19,7 +20,7 @@ namespace kvstore {
 
 using LongHead = ChainHeads<ClusterMap>::LongHead;
 
-class ClusterClient : public Transport {
+class ClusterClient final : public Transport {
  public:
   using Keys = KeySpan;
   using MemberPtr = ClusterMap::MemberPtr;
@@ -32,7 +33,10 @@ class ClusterClient : public Transport {
   ~ClusterClient() override { ClusterClient::end(); }
 
   const char* name() const override { return "cluster"; }
+  std::string reason() const override { return {}; }
   bool local() const override { return false; }
+  bool quick() const override { return false; }
+  void wake() override {}  // A call that waits for a socket checks `cancelled` by itself.
   uint32_t version() override { return 0; }  // Each node uses its own.
   Loans& loans() override { return loans_; }
   uint64_t pool_bytes() override;  // of the largest node
@@ -53,6 +57,10 @@ class ClusterClient : public Transport {
   Status write(GrantBatch& grants, const Memories& blocks, ByteRange range,
                const CallLimits& limits) override;
   PutOutcome commit(GrantBatch& grants, size_t end, Status otherwise) override;
+  PutOutcome write_and_commit(GrantBatch& grants, const Memories& blocks,
+                              const CallLimits& limits) override {
+    return write_then_commit(grants, blocks, limits);
+  }
 
   GetOutcome get(Keys keys, const Memories& blocks, ByteRange range,
                  const CallLimits& limits) override;
@@ -89,12 +97,10 @@ class ClusterClient : public Transport {
   wire::DemandIs demand() override { return ask_demand(map_.master()); }
   std::string audit() override;
   bool settle(Nanos deadline) override;
+  std::vector<BlockKey> take_evicted() override { return {}; }
   void end() override {
     if (!ended_.exchange(true)) map_.end();
   }
-
- protected:
-  ClusterMap& map() { return map_; }
 
  private:
   static constexpr const char* kNoNode =
@@ -112,6 +118,7 @@ class ClusterClient : public Transport {
   // The keys follow a `head` at this depth, if that is long.
   Census take_census(Keys keys, bool chain, const CallLimits& limits, LongHead* head = nullptr,
                      size_t depth = 0);
+  void warn_of_unknown_node(const std::string& address, const CallLimits& limits);
   void ask_for_replicas(std::vector<BlockKey> keys);
   std::vector<bool> touch(const MemberPtr& member, Keys keys, const CallLimits& limits);
   Members targets(const PutRequest& request, size_t item, const LongHead* head,
@@ -148,6 +155,8 @@ class ClusterClient : public Transport {
   std::atomic<uint64_t> watched_{0};  // the sum of the epochs of the nodes that answered last
   std::atomic<bool> ended_{false};
   std::atomic<const Device*> gpu_{nullptr};
+  std::mutex warned_mutex_;
+  std::set<std::string> warned_nodes_;  // guarded by warned_mutex_
 };
 
 }  // namespace kvstore

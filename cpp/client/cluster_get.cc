@@ -121,7 +121,7 @@ Matched ClusterClient::match(Keys keys, size_t skip, uint16_t ranks) {
 
 wire::GroupsMatched ClusterClient::match_groups(const wire::MatchGroups& question) {
   auto found = map_.locate_groups(question, 0, {});
-  if (!found) return KeyCalls::match_groups(question);
+  if (!found) return match_groups_by_keys(*this, question);
   const size_t held = leading_blocks(found->writers.front(), question.groups.front().sizes.front());
   const auto on_disk = static_cast<uint32_t>(matched_in(found->runs, held).on_disk);
   return {std::move(found->writers), on_disk};

@@ -5,6 +5,7 @@
 #include <numeric>
 
 #include "client/cluster_client.h"
+#include "values/notices.h"
 #include "values/timing.h"
 
 namespace kvstore {
@@ -33,7 +34,7 @@ struct PartOfRequest {
 };
 
 // A put in parts. One node has granted its new blocks.
-struct ClusterGrants : RemoteGrants {
+struct ClusterGrants : GrantBatch {
   void take_statuses() {
     for (size_t i = 0; i < granted.size(); ++i) statuses[granted[i]] = at_home->statuses[i];
   }
@@ -77,6 +78,7 @@ PutOutcome ClusterClient::put(const PutRequest& request, const Memories& blocks,
 // The first copy gives the put its outcome. A put in parts makes only that one, at one node.
 PutOutcome ClusterClient::place(const PutRequest& request, bool in_parts, const CallLimits& limits,
                                 const Send& send) {
+  if (!request.node.empty()) warn_of_unknown_node(request.node, limits);
   map_.expire();
   PutOutcome outcome = PutOutcome::all(request.lengths.size(), Status::kExists);
   std::optional<LongHead> long_head = heads_.touch_long(request, limits);
@@ -133,6 +135,27 @@ PutOutcome ClusterClient::place(const PutRequest& request, bool in_parts, const 
   }
   ask_for_replicas(std::move(census.short_keys));
   return outcome;
+}
+
+// A put's `node` is only a preference, so a typo in it would go unnoticed without this warning.
+void ClusterClient::warn_of_unknown_node(const std::string& address, const CallLimits& limits) {
+  constexpr size_t kWarningsMax = 64;
+  const auto is_listed = [&] {
+    return std::ranges::any_of(
+        map_.members(), [&](const MemberPtr& member) { return member->node.address == address; });
+  };
+  if (is_listed() || !map_.master().answers()) return;
+  const std::string name = shown(address.substr(0, 256));
+  std::unique_lock lock(warned_mutex_);
+  if (warned_nodes_.size() == kWarningsMax || warned_nodes_.contains(name)) return;
+  lock.unlock();
+  map_.refresh(map_.wait_of(limits));  // The node may have joined just now.
+  if (is_listed() || !map_.settled()) return;
+  lock.lock();
+  if (warned_nodes_.size() == kWarningsMax || !warned_nodes_.insert(name).second) return;
+  add_notice("warning", "node=\"" + name +
+                            "\" is no node of this cluster, so the blocks go to another; kvstore "
+                            "stat lists the nodes' addresses");
 }
 
 // Of a chain, all blocks from the first new one on count as new. Those that are held are marked as
@@ -261,7 +284,6 @@ std::shared_ptr<GrantBatch> ClusterClient::reserve(const PutRequest& request,
   PutOutcome placed = place(request, true, limits, send);
   if (grants->home == nullptr && !std::ranges::all_of(placed.statuses, is_held))
     throw_unavailable(placed.message);
-  grants->of_cluster = true;
   grants->part_bytes = map_.master().options().part_bytes;
   grants->parent_held = placed.parent_held;
   grants->replicas = static_cast<uint8_t>(placed.replicas);

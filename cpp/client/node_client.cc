@@ -168,7 +168,7 @@ PutOutcome NodeClient::put_chunk(const PutRequest& request, const Memories& bloc
                                  const CallLimits& limits) {
   if (!path().inlines(blocks)) {
     std::optional<PutOutcome> outcome = path().put_unasked(request, blocks, limits);
-    return outcome ? std::move(*outcome) : PutCalls::put(request, blocks, limits);
+    return outcome ? std::move(*outcome) : put_in_steps(request, blocks, limits);
   }
   PutOutcome outcome = put_inline(request, blocks, limits);
   const auto left = std::ranges::find(outcome.statuses, Status::kOutOfSpace);
@@ -177,7 +177,7 @@ PutOutcome NodeClient::put_chunk(const PutRequest& request, const Memories& bloc
   const auto first = static_cast<size_t>(left - outcome.statuses.begin());
   PutRequest again = slice(request, first, blocks.size());
   again.after.reset();  // The node's part of the chain has grown.
-  const PutOutcome rest = PutCalls::put(again, slice(blocks, first, blocks.size()), limits);
+  const PutOutcome rest = put_in_steps(again, slice(blocks, first, blocks.size()), limits);
   for (size_t i = 0; i < rest.statuses.size(); ++i) {
     Status& status = outcome.statuses[first + i];
     if (status != Status::kOk || rest.statuses[i] != Status::kExists) status = rest.statuses[i];
@@ -373,7 +373,7 @@ Matched NodeClient::match(std::span<const BlockKey> keys, size_t skip, uint16_t 
 
 wire::GroupsMatched NodeClient::match_groups(const wire::MatchGroups& question) {
   if (session_->wire_version() < 4 || !fits_message(question.keys, question.groups))
-    return KeyCalls::match_groups(question);
+    return match_groups_by_keys(*this, question);
   wire::MatchGroups message = question;
   message.block_tokens = session_->block_tokens.load();
   uint64_t incarnation = 0;

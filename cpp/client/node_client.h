@@ -22,7 +22,6 @@ class NodeClient;
 // What a node has granted or leased, and in which incarnation.
 struct RemoteGrants : GrantBatch {
   uint64_t incarnation = 0;
-  bool of_cluster = false;  // (cluster_put.cc)
 };
 struct RemoteLeases : LeaseBatch {
   uint64_t incarnation = 0;
@@ -90,6 +89,8 @@ class NodeClient final : public Transport, public std::enable_shared_from_this<N
   }
   std::string reason() const override { return path().reason(); }
   bool local() const override { return false; }
+  bool quick() const override { return false; }
+  void wake() override {}  // A call that waits for a socket checks `cancelled` by itself.
   uint32_t version() override { return session_->version(); }
   uint64_t pool_bytes() override { return session_->pool_bytes(); }
   uint64_t view_bytes_max() override { return session_->view_bytes_max(); }
@@ -139,6 +140,14 @@ class NodeClient final : public Transport, public std::enable_shared_from_this<N
 
   size_t apply(KeyOperation operation, std::span<const BlockKey> keys) override;
   Removed remove(KeySpan keys) override;
+  AllNodes* all_nodes() override {
+    require_handshake();
+    return nullptr;
+  }
+  size_t replicate(KeySpan, const std::string&, const CallLimits&) override {
+    require_handshake();
+    throw_not_a_cluster();
+  }
   // What it does may not last.
   wire::Applied try_apply(KeyOperation operation, KeySpan keys, uint64_t* incarnation = nullptr,
                           PinLimit limit = {});
@@ -158,6 +167,7 @@ class NodeClient final : public Transport, public std::enable_shared_from_this<N
   wire::DemandIs demand() override;
   std::string audit() override;
   bool settle(Nanos deadline) override;
+  std::vector<BlockKey> take_evicted() override { return {}; }
   void end() override;
 
   // ---- for the data paths
@@ -191,6 +201,10 @@ class NodeClient final : public Transport, public std::enable_shared_from_this<N
   template <class Answer, class Message>
   Answer request(const Message& message, bool retry, Nanos timeout = 0,
                  uint64_t* incarnation = nullptr);
+  // Only the handshake shows that the server is no master. This throws while nobody answers.
+  void require_handshake() {
+    if (!session_->handshake_done()) usage();
+  }
   Nanos match_timeout() const;
   Nanos scan_timeout() const;
   [[noreturn]] void fail(Io io) const;

@@ -53,7 +53,7 @@ void LocalTransport::use_gpu(const Device& device) {
 
 PutOutcome LocalTransport::put(const PutRequest& request, const Memories& blocks,
                                const CallLimits& limits) {
-  if (gpu_of(blocks) == nullptr) return PutCalls::put(request, blocks, limits);
+  if (gpu_of(blocks) == nullptr) return put_in_steps(request, blocks, limits);
   return put_from_gpu(*this, request, blocks, limits);
 }
 

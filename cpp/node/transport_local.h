@@ -8,7 +8,7 @@
 
 #include "node/node.h"
 #include "transfer/gpu_blocks.h"
-#include "transfer/transport.h"
+#include "transfer/group_match.h"
 
 namespace kvstore {
 
@@ -25,6 +25,8 @@ class LocalTransport final : public Transport {
   Session& session() { return *session_; }
 
   const char* name() const override { return "local"; }
+  std::string reason() const override { return {}; }
+  std::vector<PathReport> paths() override { return {}; }
   bool local() const override { return true; }
   bool quick() const override { return node_->tier() == nullptr; }  // else it may wait for a disk
   uint32_t version() override { return session_->space().version.load(); }
@@ -48,13 +50,21 @@ class LocalTransport final : public Transport {
   // One attempt of reserve_more; true if nothing lacks room any more.
   bool try_more(GrantBatch& grants, bool chain, bool unwritten);
   PutOutcome commit(GrantBatch& grants, size_t end, Status otherwise) override;
+  PutOutcome write_and_commit(GrantBatch& grants, const Memories& blocks,
+                              const CallLimits& limits) override {
+    return write_then_commit(grants, blocks, limits);
+  }
   void end_write(GrantBatch& grants);
   void end_read(LeaseBatch& leases);
 
   GetOutcome get(KeySpan keys, const Memories& blocks, ByteRange range,
                  const CallLimits& limits) override;
   Matched match(KeySpan keys, size_t skip, uint16_t ranks) override;
-  Matched match_first_group(const wire::MatchGroups& question, KeySpan keys) override;
+  wire::GroupsMatched match_groups(const wire::MatchGroups& question) override {
+    return match_groups_by_keys(*this, question,
+                                [&](KeySpan keys) { return match_first_group(question, keys); });
+  }
+  std::vector<bool> match_each(KeySpan keys) override { return exists(keys); }
   wire::Explained explain(KeySpan keys, uint16_t ranks) override;
   wire::Watched watch(KeySpan keys) override;
   std::vector<bool> exists(KeySpan keys) override;
@@ -85,6 +95,11 @@ class LocalTransport final : public Transport {
   size_t pin_for(KeySpan keys, PinLimit limit) override {
     return apply(KeyOperation::kPin, keys, 0, nullptr, limit);
   }
+  Removed remove(KeySpan keys) override { return {apply(KeyOperation::kRemove, keys)}; }
+  AllNodes* all_nodes() override { return nullptr; }
+  size_t replicate(KeySpan, const std::string&, const CallLimits&) override {
+    throw_not_a_cluster();
+  }
   uint32_t clear(uint32_t to) override;
   uint32_t raise_upsert_counter(uint32_t to);  // as clear(), for the namespace's counter
   std::vector<Listed> list() override;
@@ -105,6 +120,7 @@ class LocalTransport final : public Transport {
   void end() override;
 
  private:
+  Matched match_first_group(const wire::MatchGroups& question, KeySpan keys);
   // Blocks marked in `done` are there already.
   GetOutcome read(LeaseBatch& leases, size_t first, const Memories& blocks, ByteRange range,
                   const CallLimits& limits, const std::vector<bool>& done);

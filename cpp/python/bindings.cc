@@ -54,11 +54,12 @@ std::vector<BlockKey> keys_to_match(const py::buffer& keys, size_t skip, uint16_
   return wanted;
 }
 
-std::optional<Matched> match_or_not(Transport& transport, const std::vector<BlockKey>& keys,
-                                    size_t skip, uint16_t ranks, bool throw_refusal) {
+std::optional<Matched> match_or_not(const TransportChoice& choice,
+                                    const std::vector<BlockKey>& keys, size_t skip, uint16_t ranks,
+                                    bool throw_refusal) {
   try {
-    Matched matched = transport.match(keys, skip, ranks);
-    transport.read_counts.matched(KeySpan(keys).subspan(skip), matched.blocks);
+    Matched matched = choice.call([&](Transport& to) { return to.match(keys, skip, ranks); });
+    choice.current().read_counts.matched(KeySpan(keys).subspan(skip), matched.blocks);
     return matched;
   } catch (const std::system_error& lost) {
     if (throw_refusal && lost.code() == std::errc::permission_denied) throw;
@@ -250,16 +251,16 @@ std::unique_ptr<Transport> open_local(const std::shared_ptr<Node>& node, const s
 // ---- Store -------------------------------------------------------------------------------------
 
 Store::Store(const std::shared_ptr<Node>& node, const std::string& digest, uint64_t part_bytes)
-    : Store(open_local(node, digest, part_bytes)) {
+    : Store(std::make_unique<TransportChoice>(open_local(node, digest, part_bytes))) {
   node_ = node;
 }
 
-Store::Store(std::unique_ptr<Transport> transport)
+Store::Store(std::unique_ptr<TransportChoice> choice)
     : pid_(getpid()),
-      way_(transport->name()),
-      local_(transport->local()),
-      quick_(transport->quick()),
-      transport_(transport.release(), [owner = pid_](Transport* ended) {
+      way_(choice->current().name()),
+      local_(choice->current().local()),
+      quick_(choice->current().quick()),
+      choice_(choice.release(), [owner = pid_](TransportChoice* ended) {
         // It may wait for another process: let other threads of Python run meanwhile.
         if (getpid() == owner) without_gil_if(PyGILState_Check() != 0, [&] { delete ended; });
       }) {
@@ -281,7 +282,7 @@ void Store::close() {
   check_fork(pid_);
   if (closed_.exchange(true)) return;
   transfers_->cancel_all();
-  transport_->wake();  // calls that wait see that the store is closing
+  choice_->current().wake();  // calls that wait see that the store is closing
   if (!inside_call()) finish_close();
 }
 
@@ -294,8 +295,8 @@ void Store::finish_close() {
       if (Interrupt::look()) return finished_.store(false);  // the last of them closes it
       std::this_thread::sleep_for(std::chrono::milliseconds(1));
     }
-    transport_->end();
-    transport_.reset();
+    choice_->current().end();
+    choice_.reset();
     node_.reset();  // the memory goes with the last store and the last view
   });
   // Transfers that nobody has collected hold this store. Dropped last: finalizers may run.
@@ -342,12 +343,11 @@ py::tuple Store::put(const py::buffer& keys, const Buffers& buffers, size_t skip
                      uint32_t version, const std::vector<std::string>& texts, int64_t timeout_ns,
                      const std::string& node) {
   const Call call(*this);
-  PutArguments put(*transport_, keys, lengths_of(buffers.blocks()), skip, chain, version, texts);
+  PutArguments put(call.current(), keys, lengths_of(buffers.blocks()), skip, chain, version, texts);
   put.request.node = node;
-  const Lent lent(*transport_, buffers, false);
-  const PutOutcome outcome = without_gil_if(gives_up_lock(buffers), [&] {
-    return put_blocks(*transport_, put.request, buffers.blocks(), buffers.device(),
-                      limits_for(timeout_ns));
+  const Lent lent(*choice_, buffers, false);
+  const PutOutcome outcome = call.run(gives_up_lock(buffers), [&](auto& to) {
+    return put_blocks(to, put.request, buffers.blocks(), buffers.device(), limits_for(timeout_ns));
   });
   call.check_interrupt();
   return to_python(outcome);
@@ -356,10 +356,9 @@ py::tuple Store::put(const py::buffer& keys, const Buffers& buffers, size_t skip
 py::tuple Store::get(const py::buffer& keys, const Buffers& buffers, int64_t timeout_ns) {
   const Call call(*this);
   const std::vector<BlockKey> wanted = keys_to_get(keys, buffers);
-  const Lent lent(*transport_, buffers, true);
-  const GetOutcome outcome = without_gil_if(gives_up_lock(buffers), [&] {
-    return get_blocks(*transport_, wanted, buffers.blocks(), buffers.device(), {},
-                      limits_for(timeout_ns));
+  const Lent lent(*choice_, buffers, true);
+  const GetOutcome outcome = call.run(gives_up_lock(buffers), [&](auto& to) {
+    return get_blocks(to, wanted, buffers.blocks(), buffers.device(), {}, limits_for(timeout_ns));
   });
   return to_python(outcome, buffers.blocks());
 }
@@ -367,21 +366,21 @@ py::tuple Store::get(const py::buffer& keys, const Buffers& buffers, int64_t tim
 py::object Store::match(const py::buffer& keys, size_t skip, uint16_t ranks) {
   const Call call(*this);
   const std::vector<BlockKey> wanted = keys_to_match(keys, skip, ranks);
-  return to_python(without_gil_if(
-      !local_, [&] { return match_or_not(*transport_, wanted, skip, ranks, true); }));
+  return to_python(
+      without_gil_if(!local_, [&] { return match_or_not(*choice_, wanted, skip, ranks, true); }));
 }
 
 py::bytes Store::exists(const py::buffer& keys) {
   const Call call(*this);
   const std::vector<BlockKey> wanted = to_keys(keys);
-  const auto held = without_gil_if(!local_, [&] { return transport_->exists(wanted); });
+  const auto held = call.run(!local_, [&](auto& to) { return to.exists(wanted); });
   return {std::string(held.begin(), held.end())};
 }
 
 py::tuple Store::watch(const py::buffer& keys) {
   const Call call(*this);
   const std::vector<BlockKey> wanted = to_keys(keys);
-  const wire::Watched watched = without_gil_if(true, [&] { return transport_->watch(wanted); });
+  const wire::Watched watched = call.run(true, [&](auto& to) { return to.watch(wanted); });
   const auto* const changed = reinterpret_cast<const char*>(watched.changed.data());
   return py::make_tuple(py::bytes(std::string(watched.tiers.begin(), watched.tiers.end())),
                         py::bytes(changed, watched.changed.size() * kKeyBytes), watched.resync);
@@ -389,13 +388,13 @@ py::tuple Store::watch(const py::buffer& keys) {
 
 uint32_t Store::clear() {
   const Call call(*this);
-  return without_gil_if(true, [&] { return transport_->clear(0); });
+  return call.run(true, [&](auto& to) { return to.clear(0); });
 }
 
 py::list Store::list() {
   const Call call(*this);
   py::list listed;
-  for (const Listed& block : without_gil_if(true, [&] { return transport_->list(); })) {
+  for (const Listed& block : call.run(true, [&](auto& to) { return to.list(); })) {
     const auto* key = reinterpret_cast<const char*>(block.key.bytes.data());
     listed.append(py::make_tuple(py::bytes(key, kKeyBytes), block.length, py::bytes(block.text),
                                  block.pinned, block.kept));
@@ -405,7 +404,7 @@ py::list Store::list() {
 
 py::dict Store::usage() {
   const Call call(*this);
-  const UsageReport report = without_gil_if(gives_up_lock(0), [&] { return transport_->usage(); });
+  const UsageReport report = call.run(gives_up_lock(0), [&](auto& to) { return to.usage(); });
   py::dict usage;
   for (const auto& [name, count] : report.counts) usage[name.c_str()] = count;
   for (const char* const truth : {"populating", "ssd_on"})
@@ -417,23 +416,24 @@ py::dict Store::usage() {
 size_t Store::apply(KeyOperation operation, const py::buffer& keys) {
   const Call call(*this);
   const std::vector<BlockKey> named = to_keys(keys);
-  return without_gil_if(gives_up_lock(0), [&] { return transport_->apply(operation, named); });
+  return call.run(gives_up_lock(0), [&](auto& to) { return to.apply(operation, named); });
 }
 
 std::string Store::audit() {
   const Call call(*this);
-  return without_gil_if(true, [&] { return transport_->audit(); });
+  return call.run(true, [&](auto& to) { return to.audit(); });
 }
 
 bool Store::settle(int64_t timeout_ns) {
   const Call call(*this);
-  return wait_in_slices(deadline_after(timeout_ns),
-                        [&](Nanos until) { return transport_->settle(until); });
+  return wait_in_slices(deadline_after(timeout_ns), [&](Nanos until) {
+    return choice_->call([&](Transport& to) { return to.settle(until); });
+  });
 }
 
 py::bytes Store::evicted() {
   const Call call(*this);
-  const std::vector<BlockKey> keys = transport_->take_evicted();
+  const std::vector<BlockKey> keys = choice_->current().take_evicted();
   return {reinterpret_cast<const char*>(keys.data()), keys.size() * kKeyBytes};
 }
 
@@ -518,8 +518,9 @@ PYBIND11_MODULE(_core, m) {
            [](Store& self, const py::buffer& keys, int64_t ttl_ns, bool soft) {
              const Store::Call call(self);
              const auto named = kvstore::to_keys(keys);
-             return kvstore::without_gil_if(
-                 true, [&] { return call->pin_for(named, {std::max<int64_t>(ttl_ns, 1), soft}); });
+             return call.run(true, [&](auto& to) {
+               return to.pin_for(named, {std::max<int64_t>(ttl_ns, 1), soft});
+             });
            })
       .def("unpin", applies(KeyOperation::kUnpin))
       .def("unpin_own", applies(KeyOperation::kUnpinOwn))

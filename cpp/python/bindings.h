@@ -16,6 +16,7 @@
 #include <vector>
 
 #include "client/transfers.h"
+#include "client/transport_choice.h"
 #include "node/transport_local.h"
 #include "python/bindings_memory.h"
 #include "wire/sockets.h"
@@ -134,8 +135,9 @@ std::vector<BlockKey> to_keys(const pybind11::buffer& keys, size_t most = kBatch
 inline Nanos deadline_after(int64_t timeout_ns) { return later(monotonic_now(), timeout_ns); }
 // A match's keys; and what came of it: nothing where the node cannot be asked.
 std::vector<BlockKey> keys_to_match(const pybind11::buffer& keys, size_t skip, uint16_t ranks);
-std::optional<Matched> match_or_not(Transport& transport, const std::vector<BlockKey>& keys,
-                                    size_t skip, uint16_t ranks, bool throw_refusal);
+std::optional<Matched> match_or_not(const TransportChoice& choice,
+                                    const std::vector<BlockKey>& keys, size_t skip, uint16_t ranks,
+                                    bool throw_refusal);
 // A get's keys, as many as there are targets.
 std::vector<BlockKey> keys_to_get(const pybind11::buffer& keys, const Buffers& buffers);
 pybind11::bytes to_bytes(const std::vector<Status>& statuses);
@@ -151,7 +153,7 @@ void check_fork(pid_t owner);
 
 // Memory lent to a call. Raises BufferBusy.
 struct Lent : Loans::Loan {
-  Lent(Endpoint& store, const Buffers& buffers, bool writable)
+  Lent(const TransportChoice& store, const Buffers& buffers, bool writable)
       : Loan(store.loans(), buffers.lent(), writable) {
     if (granted()) return;
     raise_error(
@@ -178,7 +180,7 @@ struct PutArguments {
 class Store {
  public:
   Store(const std::shared_ptr<Node>& node, const std::string& digest, uint64_t part_bytes);
-  explicit Store(std::unique_ptr<Transport> transport);  // a node elsewhere
+  explicit Store(std::unique_ptr<TransportChoice> choice);  // a node elsewhere
   ~Store();
   Store(const Store&) = delete;
   Store& operator=(const Store&) = delete;
@@ -192,8 +194,14 @@ class Store {
     Call(const Call&) = delete;
     Call& operator=(const Call&) = delete;
     void check_interrupt() const { interruptible_.check(); }
-    Transport* operator->() const { return store_.transport_.get(); }
-    const std::shared_ptr<Transport>& transport() const { return store_.transport_; }
+    Endpoint* operator->() const { return &current(); }
+    Transport& current() const { return store_.choice_->current(); }
+    const std::shared_ptr<TransportChoice>& choice() const { return store_.choice_; }
+    // Returns work(transport). Every call that may be the first to reach the server is made so.
+    template <class Work>
+    auto run(bool releases_gil, const Work& work) const {
+      return without_gil_if(releases_gil, [&] { return store_.choice_->call(work); });
+    }
 
    private:
     Store& store_;
@@ -259,7 +267,7 @@ class Store {
   pid_t pid() const { return pid_; }
   bool closed() const { return closed_.load(); }
   const std::string& way() {
-    if (!closed_.load()) way_ = transport_->name();  // a node that comes late decides it
+    if (!closed_.load()) way_ = choice_->current().name();  // a node that comes late decides it
     return way_;
   }
 
@@ -284,7 +292,7 @@ class Store {
   const bool local_;
   const bool quick_;
   std::shared_ptr<Node> node_;  // null where it is elsewhere
-  std::shared_ptr<Transport> transport_;
+  std::shared_ptr<TransportChoice> choice_;
   // Guarded by the interpreter's lock; they outlive the workers that use what is lent.
   std::unordered_map<uint64_t, Held> lent_;
   std::vector<uint64_t> abandoned_;  // nobody will collect these

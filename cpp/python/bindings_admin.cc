@@ -118,8 +118,8 @@ py::bytes call_master(const std::string& master, const std::string& token,
 template <class Work>
 auto on_all_nodes(Store& store, Work&& work) {
   const Store::Call call(store);
-  return without_gil_if(true, [&] {
-    AllNodes* const all = call->all_nodes();
+  return call.run(true, [&](Transport& to) {
+    AllNodes* const all = to.all_nodes();
     return all == nullptr ? std::nullopt : std::optional(work(*all));
   });
 }
@@ -189,7 +189,7 @@ void bind_upsert(py::module_& m, StoreClass& store) {
            [](Store& self, const py::buffer& keys) {
              const Store::Call call(self);
              const std::vector<BlockKey> named = to_keys(keys);
-             const Removed removed = without_gil_if(true, [&] { return call->remove(named); });
+             const Removed removed = call.run(true, [&](auto& to) { return to.remove(named); });
              std::vector<bool> was_kept(named.size());
              for (size_t i = 0; i < removed.results.size(); ++i)
                was_kept[i] = (removed.results[i] & wire::Applied::kWasKept) != 0;

@@ -19,12 +19,12 @@ using Kind = Transfers::Kind;
 template <class Arguments>
 struct Job {
   template <class... Given>
-  Job(std::shared_ptr<Transport> at, const Buffers& memory, bool writable, Given&&... given)
+  Job(std::shared_ptr<TransportChoice> at, const Buffers& memory, bool writable, Given&&... given)
       : store(std::move(at)),
         buffers(memory),
         arguments(std::forward<Given>(given)...),
         lent(*store, buffers, writable) {}
-  const std::shared_ptr<Transport> store;
+  const std::shared_ptr<TransportChoice> store;
   const Buffers& buffers;
   const Arguments arguments;
   const Lent lent;
@@ -82,7 +82,7 @@ std::shared_ptr<Transfer> Store::put_async(const py::buffer& keys,
                                            int64_t timeout_ns, const py::object& owner,
                                            bool idle_timeout, const std::string& node) {
   const Call call(*this);
-  const auto job = std::make_shared<Job<PutArguments>>(transport_, *buffers, false, *transport_,
+  const auto job = std::make_shared<Job<PutArguments>>(choice_, *buffers, false, call.current(),
                                                        keys, lengths_of(buffers->blocks()), skip,
                                                        chain, version, texts);
   CallLimits limits = transfers_->in_background(limits_for(timeout_ns), Kind::kSave, idle_timeout);
@@ -92,8 +92,10 @@ std::shared_ptr<Transfer> Store::put_async(const py::buffer& keys,
     request.node = node;
     transfer.put = transfer.cancelled.load()
                        ? PutOutcome::all(blocks.size(), Status::kCancelled)
-                       : put_blocks(*job->store, request, blocks, job->buffers.device(),
-                                    transfer.bind(limits));
+                       : job->store->call([&](Transport& to) {
+                           return put_blocks(to, request, blocks, job->buffers.device(),
+                                             transfer.bind(limits));
+                         });
   };
   const PutRequest& whole = job->arguments.request;
   const bool ends_long = chain && whole.keys.size() >= kLongChainBlocks;
@@ -112,15 +114,17 @@ std::shared_ptr<Transfer> Store::get_async(const py::buffer& keys,
       (range.bytes == 0 || range.bytes > range.stride || range.first > range.stride - range.bytes))
     raise_error("InvalidArgument",
                 "strided=(first, bytes, stride) needs 0 < bytes <= stride - first");
-  const auto job = std::make_shared<Job<std::vector<BlockKey>>>(transport_, *buffers, true,
+  const auto job = std::make_shared<Job<std::vector<BlockKey>>>(choice_, *buffers, true,
                                                                 keys_to_get(keys, *buffers));
   CallLimits limits = transfers_->in_background(limits_for(timeout_ns), Kind::kLoad, idle_timeout);
   const auto work = [job, range, limits](Transfer& transfer) {
     const auto& blocks = job->buffers.blocks();
     transfer.get = transfer.cancelled.load()
                        ? GetOutcome::all(blocks.size(), Status::kCancelled)
-                       : get_blocks(*job->store, job->arguments, blocks, job->buffers.device(),
-                                    range, transfer.bind(limits));
+                       : job->store->call([&](Transport& to) {
+                           return get_blocks(to, job->arguments, blocks, job->buffers.device(),
+                                             range, transfer.bind(limits));
+                         });
   };
   return submit(work, Kind::kLoad, buffers, owner);
 }
@@ -129,7 +133,7 @@ std::shared_ptr<Transfer> Store::match_async(const py::buffer& keys, size_t skip
                                              const py::object& owner) {
   const Call call(*this);
   return submit(
-      [store = transport_, wanted = keys_to_match(keys, skip, ranks), skip,
+      [store = choice_, wanted = keys_to_match(keys, skip, ranks), skip,
        ranks](Transfer& transfer) {
         transfer.matched = match_or_not(*store, wanted, skip, ranks, false);
       },
@@ -149,12 +153,12 @@ std::shared_ptr<Transfer> Store::match_groups_async(const py::buffer& keys,
     memcpy(question.groups.back().mask.bytes.data(), mask.data(), kKeyBytes);
   }
   return submit(
-      [store = transport_, question = std::move(question)](Transfer& transfer) {
+      [store = choice_, question = std::move(question)](Transfer& transfer) {
         try {
-          transfer.groups = store->match_groups(question);
+          transfer.groups = store->call([&](Transport& to) { return to.match_groups(question); });
           if (!question.counted || question.groups.empty()) return;
           const wire::Group& first = question.groups.front();
-          store->read_counts.matched(
+          store->current().read_counts.matched(
               keys_of_group(question.keys, first, {0, first.sizes.front()}),
               leading_blocks(transfer.groups->writers.front(), first.sizes.front()));
         } catch (const std::system_error&) {
@@ -167,9 +171,9 @@ std::shared_ptr<Transfer> Store::match_groups_async(const py::buffer& keys,
 std::shared_ptr<Transfer> Store::exists_async(const py::buffer& keys, const py::object& owner) {
   const Call call(*this);
   return submit(
-      [store = transport_, wanted = to_keys(keys)](Transfer& transfer) {
+      [store = choice_, wanted = to_keys(keys)](Transfer& transfer) {
         try {
-          transfer.held = store->match_each(wanted);
+          transfer.held = store->call([&](Transport& to) { return to.match_each(wanted); });
         } catch (const std::system_error&) {
           transfer.held = std::nullopt;
         }
@@ -208,7 +212,7 @@ void Store::cancel(Transfer& transfer) {
   check_fork(pid_);
   transfers_->cancel(transfer);
   calls_.fetch_add(1);
-  if (!closed_.load()) transport_->wake();
+  if (!closed_.load()) choice_->current().wake();
   calls_.fetch_sub(1);
 }
 

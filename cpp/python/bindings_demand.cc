@@ -71,7 +71,7 @@ class DemandLink {
 py::tuple explain_keys(Store& store, const py::buffer& keys, uint16_t ranks) {
   const Store::Call call(store);
   const std::vector<BlockKey> wanted = keys_to_match(keys, 0, ranks);
-  const wire::Explained why = without_gil_if(true, [&] { return call->explain(wanted, ranks); });
+  const wire::Explained why = call.run(true, [&](auto& to) { return to.explain(wanted, ranks); });
   return py::make_tuple(why.blocks, why.on_disk, static_cast<int>(why.cause), why.departed,
                         why.ago < 0 ? std::nullopt : std::optional(in_seconds(why.ago)),
                         in_seconds(why.remembers), why.node_away);
@@ -84,7 +84,7 @@ void count_lookup(Store& store, const py::buffer& keys, const std::string& codes
   if (codes.size() != asked.size())
     raise_error("InvalidArgument", "keys and statuses differ in number");
   const std::span statuses(reinterpret_cast<const Status*>(codes.data()), codes.size());
-  call->read_counts.looked_up(asked, statuses, chain, were_read);
+  call.current().read_counts.looked_up(asked, statuses, chain, were_read);
 }
 
 void name_prompt(Store& store, const py::buffer& keys, uint32_t skip, bool extends,
@@ -92,14 +92,14 @@ void name_prompt(Store& store, const py::buffer& keys, uint32_t skip, bool exten
   const Store::Call call(store);
   wire::Tally tally;
   tally.prompts.push_back({to_keys(keys), false, skip, extends, needs_tail});
-  without_gil_if(true, [&] { call->tally(std::move(tally)); });
+  without_gil_if(true, [&] { call.current().tally(std::move(tally)); });
 }
 
 void count_unread(Store& store, const std::string& cause, uint64_t blocks) {
   const Store::Call call(store);
   const auto* const named = std::ranges::find(kUnreadNames, cause);
   if (named == kUnreadNames.end()) raise_error("InvalidArgument", "no cause of an unread block");
-  call->read_counts.add_unread(static_cast<Unread>(named - kUnreadNames.begin()), blocks);
+  call.current().read_counts.add_unread(static_cast<Unread>(named - kUnreadNames.begin()), blocks);
 }
 
 }  // namespace
@@ -132,7 +132,7 @@ void bind_demand(py::module_& m, NodeClass& node, StoreClass& store) {
            [](Store& self, uint32_t tokens) { Store::Call(self)->set_block_tokens(tokens); })
       .def("demand", [](Store& self) {
         const Store::Call call(self);
-        return demand_to_python(without_gil_if(true, [&] { return call->demand(); }));
+        return demand_to_python(call.run(true, [&](auto& to) { return to.demand(); }));
       });
 }
 

@@ -57,7 +57,7 @@ std::shared_ptr<Store> connect_store(const std::string& address, const Token& to
   }
   Failure failure;
   std::string error;
-  std::unique_ptr<Transport> store;
+  std::unique_ptr<TransportChoice> store;
   const Interruptible here;
   without_gil_if(true, [&] {
     try {
@@ -359,8 +359,9 @@ void bind_remote(py::module_& m, StoreClass& store) {
             [](Store& self, const py::buffer& keys, const std::string& node, int64_t timeout_ns) {
               const Store::Call call(self);
               const std::vector<BlockKey> named = to_keys(keys);
-              return without_gil_if(
-                  true, [&] { return call->replicate(named, node, self.limits_for(timeout_ns)); });
+              return call.run(true, [&](auto& to) {
+                return to.replicate(named, node, self.limits_for(timeout_ns));
+              });
             });
   m.def("connect", &connect_store, py::arg("address"), py::arg("token"), py::arg("record"),
         py::arg("part_bytes"), py::arg("transport"), py::arg("connections"),

@@ -12,6 +12,11 @@ namespace py = pybind11;
 namespace kvstore {
 namespace {
 
+// Leases exist only after a handshake, so the current transport is the one that has made them.
+std::shared_ptr<Transport> shared_transport(const Store::Call& call) {
+  return {call.choice(), &call.current()};
+}
+
 // A lease that views hang on: it ends with close() and the last export, whichever is later.
 struct ViewHold {
   std::shared_ptr<Transport> store;
@@ -128,16 +133,16 @@ class Leases {
       const auto& item = batch->items[first + i];
       if (item) check_parts(range, item->length, item->part_bytes);
     }
-    const Lent lent(*call.transport(), buffers, true);
+    const Lent lent(*call.choice(), buffers, true);
     const auto fetch = [&](size_t from, const auto& targets, const CallLimits& limits) {
-      return call->read(*batch, first + from, targets, range, limits);
+      return call.current().read(*batch, first + from, targets, range, limits);
     };
     const GetOutcome outcome = without_gil_if(store_->gives_up_lock(buffers), [&] {
-      return fill_blocks(*call.transport(), blocks, buffers.device(),
-                         store_->limits_for(timeout_ns), fetch);
+      return fill_blocks(call.current(), blocks, buffers.device(), store_->limits_for(timeout_ns),
+                         fetch);
     });
     if (!outcome.too_small) {
-      call->read_counts.read_leased(
+      call.current().read_counts.read_leased(
           &awaited_, first,
           outcome.revoked ? std::vector(blocks.size(), Status::kMiss) : outcome.statuses);
     }
@@ -154,8 +159,8 @@ class Leases {
     const auto batch = open_batch();
     if (batch->items.empty()) return py::list();
     if (hold_ == nullptr) {
-      const bool view_granted =
-          without_gil_if(store_->gives_up_lock(0), [&] { return call->make_view(*batch); });
+      const bool view_granted = without_gil_if(store_->gives_up_lock(0),
+                                               [&] { return call.current().make_view(*batch); });
       const std::string way = store_->way();
       if (!view_granted && (way == "tcp" || way == "ucx")) {
         raise_error("ViewsRefused", std::string("there are no views over ") +
@@ -176,12 +181,12 @@ class Leases {
                         "view_fraction");
       }
       open_batch();  // Another thread may have closed the hit.
-      hold_ = std::make_shared<ViewHold>(ViewHold{call.transport(), batch, store_->pid()});
+      hold_ = std::make_shared<ViewHold>(ViewHold{shared_transport(call), batch, store_->pid()});
     }
     py::list blocks;
     for (size_t i = 0; i < batch->items.size(); ++i) {
       py::list extents;
-      for (const std::span<uint8_t> piece : call->view(*batch, i)) {
+      for (const std::span<uint8_t> piece : call.current().view(*batch, i)) {
         extents.append(make_view(hold_, piece.data(), piece.size()));
       }
       blocks.append(std::move(extents));
@@ -192,14 +197,14 @@ class Leases {
   py::bytes verify() {
     const Store::Call call(*store_);
     const auto batch = open_batch();
-    return to_bytes(without_gil_if(true, [&] { return call->verify(*batch); }));
+    return to_bytes(without_gil_if(true, [&] { return call.current().verify(*batch); }));
   }
 
   py::bytes ticket() {
     const Store::Call call(*store_);
     const auto batch = open_batch();
     const Id ticket =
-        without_gil_if(store_->gives_up_lock(0), [&] { return call->ticket(*batch); });
+        without_gil_if(store_->gives_up_lock(0), [&] { return call.current().ticket(*batch); });
     return {reinterpret_cast<const char*>(&ticket), sizeof ticket};
   }
 
@@ -244,8 +249,8 @@ class Leases {
 
 class Grants {
  public:
-  Grants(std::shared_ptr<Store> store, std::shared_ptr<GrantBatch> batch)
-      : store_(std::move(store)), batch_(std::move(batch)) {}
+  Grants(std::shared_ptr<Store> store, Transport& transport, std::shared_ptr<GrantBatch> batch)
+      : store_(std::move(store)), transport_(transport), batch_(std::move(batch)) {}
   ~Grants() {
     // A store that was closed before has given the slots back.
     if (getpid() == store_->pid() && !ended_ && !store_->closed()) end(0, false);
@@ -275,11 +280,11 @@ class Grants {
                                            std::to_string(needed));
       }
     }
-    const Lent lent(*call.transport(), buffers, false);
+    const Lent lent(*call.choice(), buffers, false);
     ++num_writing_;
     std::string device_error;
     const Status written = without_gil_if(store_->gives_up_lock(buffers), [&] {
-      return write_blocks(*call.transport(), *batch_, buffers.blocks(), buffers.device(), range,
+      return write_blocks(transport_, *batch_, buffers.blocks(), buffers.device(), range,
                           store_->limits_for(timeout_ns), &device_error);
     });
     --num_writing_;
@@ -310,10 +315,11 @@ class Grants {
     }
     ended_ = true;
     return without_gil_if(store_->gives_up_lock(0),
-                          [&] { return call->commit(*batch_, end, Status::kCancelled); });
+                          [&] { return transport_.commit(*batch_, end, Status::kCancelled); });
   }
 
   const std::shared_ptr<Store> store_;
+  Transport& transport_;  // It has made the grants, and lives as long as the store is open.
   const std::shared_ptr<GrantBatch> batch_;
   // Guarded by the interpreter's lock.
   unsigned num_writing_ = 0;
@@ -327,8 +333,8 @@ std::shared_ptr<Leases> lookup(const std::shared_ptr<Store>& store, const py::bu
   const Store::Call call(*store);
   const std::vector<BlockKey> wanted = to_keys(keys);
   auto batch =
-      without_gil_if(store->gives_up_lock(0), [&] { return call->lookup(wanted, skip, run); });
-  return std::make_shared<Leases>(store, call.transport(), std::move(batch),
+      call.run(store->gives_up_lock(0), [&](auto& to) { return to.lookup(wanted, skip, run); });
+  return std::make_shared<Leases>(store, shared_transport(call), std::move(batch),
                                   KeySpan(wanted).subspan(std::min(skip, wanted.size())));
 }
 
@@ -337,9 +343,10 @@ std::shared_ptr<Leases> redeem(const std::shared_ptr<Store>& store, const std::s
   Id name;
   if (ticket.size() != sizeof name) raise_error("InvalidArgument", "a ticket has 16 bytes");
   memcpy(&name, ticket.data(), sizeof name);
-  auto batch = without_gil_if(store->gives_up_lock(0), [&] { return call->redeem(name); });
-  return batch == nullptr ? nullptr
-                          : std::make_shared<Leases>(store, call.transport(), std::move(batch));
+  auto batch = call.run(store->gives_up_lock(0), [&](auto& to) { return to.redeem(name); });
+  return batch == nullptr
+             ? nullptr
+             : std::make_shared<Leases>(store, shared_transport(call), std::move(batch));
 }
 
 std::shared_ptr<Grants> reserve(const std::shared_ptr<Store>& store, const py::buffer& keys,
@@ -347,13 +354,17 @@ std::shared_ptr<Grants> reserve(const std::shared_ptr<Store>& store, const py::b
                                 uint32_t version, const std::vector<std::string>& texts,
                                 int64_t timeout_ns, const std::string& node) {
   const Store::Call call(*store);
-  PutArguments put(*call.transport(), keys, lengths, skip, chain, version, texts, true);
+  PutArguments put(call.current(), keys, lengths, skip, chain, version, texts, true);
   put.request.node = node;
   const CallLimits limits = store->limits_for(timeout_ns);
-  const auto batch =
-      without_gil_if(store->gives_up_lock(0), [&] { return call->reserve(put.request, limits); });
-  auto grants = std::make_shared<Grants>(store, batch);  // It aborts the put if the wait raises.
-  without_gil_if(store->gives_up_lock(0), [&] { call->reserve_more(*batch, chain, limits); });
+  Transport* granter = nullptr;
+  const auto batch = call.run(store->gives_up_lock(0), [&](Transport& to) {
+    granter = &to;
+    return to.reserve(put.request, limits);
+  });
+  auto grants =
+      std::make_shared<Grants>(store, *granter, batch);  // It aborts the put if the wait raises.
+  without_gil_if(store->gives_up_lock(0), [&] { granter->reserve_more(*batch, chain, limits); });
   call.check_interrupt();
   return grants;
 }

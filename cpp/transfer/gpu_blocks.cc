@@ -185,7 +185,7 @@ PutOutcome put_from_gpu(Transport& transport, const PutRequest& request, const M
   const auto put_chunk = [&](const PutRequest& chunk, size_t first, size_t end, CallLimits own) {
     if (gpu_of(blocks)->failed()) return PutOutcome::all(end - first, Status::kUnavailable);
     own.idle_timeout = limits.idle_timeout;
-    return transport.PutCalls::put(chunk, slice(blocks, first, end), own);
+    return transport.put_in_steps(chunk, slice(blocks, first, end), own);
   };
   return put_in_chunks(request, limits, end_of, put_chunk);
 }

@@ -120,7 +120,8 @@ bool answers(std::span<const wire::Writers> writers, const wire::MatchGroups& qu
 }
 
 // Other sizes are looked for in the later groups only if the first one has them.
-wire::GroupsMatched KeyCalls::match_groups(const wire::MatchGroups& question) {
+wire::GroupsMatched match_groups_by_keys(KeyCalls& store, const wire::MatchGroups& question,
+                                         const MatchFirstGroup& match_first) {
   wire::GroupsMatched matched;
   std::optional<std::set<uint16_t>> found;
   std::vector<Guess> guesses;
@@ -138,24 +139,24 @@ wire::GroupsMatched KeyCalls::match_groups(const wire::MatchGroups& question) {
     size_t known = 0;
     if (question.counted) {
       const uint16_t size = group.sizes.front();
-      const Matched leading =
-          match_first_group(question, keys_of_group(question.keys, group, {0, size}));
+      const auto keys = keys_of_group(question.keys, group, {0, size});
+      const Matched leading = match_first ? match_first(keys) : store.match(keys, 0, size);
       matched.on_disk = static_cast<uint32_t>(leading.on_disk);
       std::fill_n(writers.begin(), known = leading.blocks, size);
     }
     if (is_prefix && known < writers.size() && group.sizes.size() > 1) {
       guess(known, known + 1);
-      try_guesses(*this, std::exchange(guesses, {}));
+      try_guesses(store, std::exchange(guesses, {}));
     }
     if (!is_prefix || (known < writers.size() && writers[known] != 0)) {
       guess(known, writers.size());
-      try_guesses(*this, std::exchange(guesses, {}));
+      try_guesses(store, std::exchange(guesses, {}));
     }
     if (group.sizes.size() > 1) found.emplace(writers.begin(), writers.end());
   };
   matched.writers = writers_of_groups(question.keys.size(), question.groups, question.counted,
                                       question.gaps, find);
-  try_guesses(*this, guesses);
+  try_guesses(store, guesses);
   return matched;
 }
 

@@ -22,6 +22,12 @@ std::vector<wire::Writers> writers_of_groups(size_t chain_blocks,
                                              std::span<const wire::Group> groups, bool counted,
                                              bool gaps, const FindWriters& find);
 
+// Answers the question by the store's calls for single keys, which takes several round trips at a
+// remote store. `match_first` replaces the store's match() for the counted keys of the first group.
+using MatchFirstGroup = std::function<Matched(KeySpan)>;
+wire::GroupsMatched match_groups_by_keys(KeyCalls& store, const wire::MatchGroups& question,
+                                         const MatchFirstGroup& match_first = {});
+
 size_t leading_blocks(const wire::Writers& writers, uint16_t size);  // that this size has written
 
 // Whether these are the writers of that question's blocks.

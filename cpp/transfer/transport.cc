@@ -89,8 +89,8 @@ void GetOutcome::merge(size_t block, const GetOutcome& part, size_t item) {
 
 // ---- put: reserve → write → commit | abort -----------------------------------------------------
 
-PutOutcome PutCalls::put(const PutRequest& request, const Memories& blocks,
-                         const CallLimits& limits) {
+PutOutcome PutCalls::put_in_steps(const PutRequest& request, const Memories& blocks,
+                                  const CallLimits& limits) {
   const CallLimits for_room = limits.for_chunk();
   const auto grants = reserve(request, for_room);
   reserve_more(*grants, request.chain, for_room);
@@ -99,14 +99,14 @@ PutOutcome PutCalls::put(const PutRequest& request, const Memories& blocks,
   return outcome;
 }
 
-PutOutcome PutCalls::write_and_commit(GrantBatch& grants, const Memories& blocks,
-                                      const CallLimits& limits) {
+PutOutcome PutCalls::write_then_commit(GrantBatch& grants, const Memories& blocks,
+                                       const CallLimits& limits) {
   const Status written = write(grants, blocks, {}, limits);
   if (limits.is_cancelled()) return commit(grants, 0, Status::kCancelled);
   return commit(grants, grants.num_kept(written), written);
 }
 
-size_t KeyCalls::replicate(KeySpan, const std::string&, const CallLimits&) {
+void throw_not_a_cluster() {
   throw std::system_error(std::make_error_code(std::errc::operation_not_supported),
                           "only a cluster replicates; connect to the address of a kvstore master");
 }

@@ -3,6 +3,7 @@
 //   put: reserve → write → commit | abort          get: lookup → read → release
 //
 // A Transport is five interfaces. Code that needs only one of them takes that one.
+// No virtual method has a default, so a transport that lacks a new call does not compile.
 // Threads: any. A call blocks while it copies, and a put also waits for room until its deadline.
 //   No call needs the GIL.
 // Owns: a session at the node. end() ends it once the calls under way have returned.
@@ -210,10 +211,10 @@ class Endpoint {
  public:
   virtual ~Endpoint() = default;
   virtual const char* name() const = 0;
-  virtual std::string reason() const { return {}; }  // why the node's memory is not shared
-  virtual bool local() const = 0;                    // The node is in this process.
-  virtual bool quick() const { return local(); }     // A call without a copy never blocks.
-  virtual uint32_t version() = 0;                    // the namespace's newest that is known here
+  virtual std::string reason() const = 0;  // why the node's memory is not shared
+  virtual bool local() const = 0;          // The node is in this process.
+  virtual bool quick() const = 0;          // A call without a copy never blocks.
+  virtual uint32_t version() = 0;          // the namespace's newest that is known here
   virtual uint64_t pool_bytes() = 0;
   virtual uint64_t view_bytes_max() = 0;
   virtual Loans& loans() = 0;
@@ -221,14 +222,14 @@ class Endpoint {
   // All calls take such blocks (BlockMemory::gpu). REQUIRES: the device is prepared.
   virtual void use_gpu(const Device& device) = 0;
   virtual std::string gpu_path() = 0;  // Describes how they move; it is empty before use_gpu().
-  virtual std::vector<PathReport> paths() { return {}; }
+  virtual std::vector<PathReport> paths() = 0;
   // Says that from now on another client is about to read the chains that this one gets or puts.
-  virtual void begin_handovers() {}
+  virtual void begin_handovers() = 0;
   // Says that its chains are of use only together, so the adaptive policy leaves them to LRU. That
   // holds for the nodes and masters before this wire version.
-  virtual void evict_by_lru(uint16_t /*before_wire*/) {}
+  virtual void evict_by_lru(uint16_t before_wire) = 0;
   virtual void set_block_tokens(uint32_t tokens) = 0;  // that a matched key stands for
-  virtual void wake() {}  // Makes sleeping calls check `cancelled` again.
+  virtual void wake() = 0;  // Makes sleeping calls check `cancelled` again.
   virtual void end() = 0;
 };
 
@@ -237,7 +238,7 @@ class PutCalls {
   virtual ~PutCalls() = default;
   // Does all steps. A version of 0 stands for the one that the node has.
   virtual PutOutcome put(const PutRequest& request, const Memories& blocks,
-                         const CallLimits& limits);
+                         const CallLimits& limits) = 0;
   virtual std::shared_ptr<GrantBatch> reserve(const PutRequest& request,
                                               const CallLimits& limits) = 0;
   // Tries again for items that found no room, until the deadline if the call waits.
@@ -249,7 +250,13 @@ class PutCalls {
   virtual PutOutcome commit(GrantBatch& grants, size_t end, Status otherwise) = 0;
   // Writes whole blocks and commits what was written. A transport may overlap the two steps.
   virtual PutOutcome write_and_commit(GrantBatch& grants, const Memories& blocks,
-                                      const CallLimits& limits);
+                                      const CallLimits& limits) = 0;
+
+  // These two implement put() and write_and_commit() by the single steps above.
+  PutOutcome put_in_steps(const PutRequest& request, const Memories& blocks,
+                          const CallLimits& limits);
+  PutOutcome write_then_commit(GrantBatch& grants, const Memories& blocks,
+                               const CallLimits& limits);
 };
 
 class GetCalls {
@@ -281,13 +288,9 @@ class KeyCalls {
   virtual std::vector<bool> exists(KeySpan keys) = 0;
   // Answers as `exists` does, for a scheduler that uses it in place of `match`: it also refreshes
   // version(), and it throws system_error if nobody could be asked.
-  virtual std::vector<bool> match_each(KeySpan keys) { return exists(keys); }
+  virtual std::vector<bool> match_each(KeySpan keys) = 0;
   // Matches all KV groups, ranks and tensor-parallel sizes (group_match.h). It throws as match_each.
-  virtual wire::GroupsMatched match_groups(const wire::MatchGroups& question);
-  // The counted part of that. `keys` are the first group's.
-  virtual Matched match_first_group(const wire::MatchGroups& question, KeySpan keys) {
-    return match(keys, 0, question.groups.front().sizes.front());
-  }
+  virtual wire::GroupsMatched match_groups(const wire::MatchGroups& question) = 0;
   // Adds to the hit counts, without waiting for the server. One before wire 4 is told nothing.
   virtual void tally(wire::Tally tally) = 0;
   // Says where the leading run ends, and why. Unlike a match, it is not counted.
@@ -297,12 +300,15 @@ class KeyCalls {
   virtual wire::Watched watch(KeySpan keys) = 0;
   virtual size_t apply(KeyOperation operation, KeySpan keys) = 0;  // Returns how many were stored.
   virtual size_t pin_for(KeySpan keys, PinLimit limit) = 0;  // Returns how many it has pinned.
-  virtual Removed remove(KeySpan keys) { return {apply(KeyOperation::kRemove, keys)}; }
-  virtual AllNodes* all_nodes() { return nullptr; }  // Only a cluster has them.
+  virtual Removed remove(KeySpan keys) = 0;
+  virtual AllNodes* all_nodes() = 0;  // Returns null unless the store is a cluster.
   // Has a cluster copy the blocks to the node at this address, or without one until they have their
   // replicas, and waits until the deadline. Returns how many are there then.
-  virtual size_t replicate(KeySpan keys, const std::string& node, const CallLimits& limits);
+  virtual size_t replicate(KeySpan keys, const std::string& node, const CallLimits& limits) = 0;
 };
+
+// A single node answers replicate() with this error.
+[[noreturn]] void throw_not_a_cluster();
 
 // The calls about a whole namespace or node.
 class AdminCalls {
@@ -315,7 +321,7 @@ class AdminCalls {
   virtual wire::DemandIs demand() = 0;
   virtual std::string audit() = 0;
   virtual bool settle(Nanos deadline) = 0;
-  virtual std::vector<BlockKey> take_evicted() { return {}; }
+  virtual std::vector<BlockKey> take_evicted() = 0;  // Only an embedded store logs evictions.
 };
 
 class Transport : public Endpoint,

@@ -56,7 +56,7 @@ struct Served {
     REQUIRE_MESSAGE(server != nullptr, error);
     port = server->addresses()[0].port;
   }
-  std::unique_ptr<Transport> connect(PathKind way, const std::string& token = "token",
+  std::shared_ptr<Transport> connect(PathKind way, const std::string& token = "token",
                                      bool waits = true) {
     ClientOptions options;
     options.address = server->addresses()[0];
@@ -67,9 +67,9 @@ struct Served {
     options.wait = waits;
     options.timeout = 10'000 * kMillisecond;
     Failure failure;
-    auto client = kvstore::connect(options, 2, &failure);
+    const std::shared_ptr client = kvstore::connect(options, 2, &failure);
     if (client == nullptr) error = failure.text();
-    return client;
+    return {client, client == nullptr ? nullptr : &client->current()};
   }
   // Until the sessions of clients that are gone have ended.
   void settle() {
