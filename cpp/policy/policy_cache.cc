@@ -65,7 +65,7 @@ void PolicyCache::remove_if(const std::function<bool(uint64_t name)>& goes) {
 void PolicyCache::plan_for(std::span<const uint64_t> names, uint64_t time) {
   std::vector<BlockKey> keys(names.size());
   std::ranges::transform(names, keys.begin(), key_of);
-  plan_->set_room({capacity_ - std::min(capacity_, ids_.size())});
+  plan_->set_room({capacity_ - std::min(capacity_, ids_.size()), ssd_share_});
   plan_->matched(keys, 0, 0, static_cast<Nanos>(time * 1'000));
   while (plan_->evict_one()) continue;
 }

@@ -17,7 +17,9 @@ namespace kvstore {
 
 class PolicyCache final : public Plan::Store {
  public:
-  PolicyCache(PolicyKind kind, size_t capacity) : rule_(kind), policy_(rule_), capacity_(capacity) {
+  // `ssd_share` is the share of the capacity that is on SSD, as in Plan::Room.
+  PolicyCache(PolicyKind kind, size_t capacity, double ssd_share = 0)
+      : rule_(kind), policy_(rule_), capacity_(capacity), ssd_share_(ssd_share) {
     if (kind == PolicyKind::kAdaptive) plan_ = std::make_unique<Plan>(*this, 0);
   }
 
@@ -42,6 +44,7 @@ class PolicyCache final : public Plan::Store {
   PolicyRule rule_;
   Policy policy_;
   size_t capacity_;
+  double ssd_share_;
   std::unique_ptr<Plan> plan_;  // of the adaptive policy
   uint64_t batch_ = kFirstBatch;
   std::unordered_map<uint64_t, uint32_t> ids_;

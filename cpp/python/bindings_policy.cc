@@ -18,10 +18,10 @@ void bind_policy(py::module_& m) {
   m.attr("POLICIES") =
       py::tuple(py::cast(std::vector<std::string>(std::begin(kPolicies), std::end(kPolicies))));
   py::class_<PolicyCache>(m, "PolicyCache")
-      .def(py::init([](const std::string& policy, size_t capacity) {
-             return std::make_unique<PolicyCache>(policy_named(policy), capacity);
+      .def(py::init([](const std::string& policy, size_t capacity, double ssd_share) {
+             return std::make_unique<PolicyCache>(policy_named(policy), capacity, ssd_share);
            }),
-           py::arg("policy"), py::arg("capacity"))
+           py::arg("policy"), py::arg("capacity"), py::arg("ssd_share") = 0.0)
       .def(
           "use",
           [](PolicyCache& self, const std::vector<uint64_t>& names, uint64_t time_ms) {

@@ -103,10 +103,12 @@ POLICIES: Final = (*_core.POLICIES, "optimum")  # what a study shows
 ALL_POLICIES: Final = (*_core.POLICIES, *RANKS)
 
 
-def make_cache(policy: str, capacity_blocks: int, trace: Sequence[Sequence[int]]) -> Cache:
+def make_cache(
+    policy: str, capacity_blocks: int, trace: Sequence[Sequence[int]], ssd_share: float = 0
+) -> Cache:
     """A cache by the name of its policy; the ranked ones need the chains that will come."""
     if policy in _core.POLICIES:
-        return _core.PolicyCache(policy, capacity_blocks)
+        return _core.PolicyCache(policy, capacity_blocks, ssd_share)
     if policy not in RANKS:
         raise InvalidArgument(f"no policy {policy!r}; use {', '.join(ALL_POLICIES)}")
     following = next_requests(trace) if policy == "optimum" else [[0] * len(ids) for ids in trace]
@@ -133,15 +135,18 @@ class HitRatio:
     token_hit_ratio: float
 
 
-def replay_cache(trace: Sequence[Request], policy: str, capacity_blocks: int) -> HitRatio:
+def replay_cache(
+    trace: Sequence[Request], policy: str, capacity_blocks: int, *, ssd_share: float = 0
+) -> HitRatio:
     """Replays a trace through one cache. 0 blocks: nothing is ever evicted.
 
+    `ssd_share` is the share of the cache that is on SSD, where `adaptive` evicts further ahead.
     Raises InvalidArgument.
     """
     if capacity_blocks < 0 or not trace:
         raise InvalidArgument("a study needs requests, and capacities of 0 blocks or more")
     chains = [request.hash_ids for request in trace]
-    cache = make_cache(policy, capacity_blocks or NEVER, chains)
+    cache = make_cache(policy, capacity_blocks or NEVER, chains, ssd_share)
     hit_blocks = hit_tokens = 0
     for request in trace:
         hits, _ = cache.use(request.hash_ids, request.timestamp_ms - trace[0].timestamp_ms)

@@ -18,6 +18,7 @@ from kvstore.sim.cache import replay_cache
 from kvstore.sim.model import ModelBytes
 
 GIB: Final = 1 << 30
+SSD_HEADER_BYTES: Final = 1 << 20  # The tier's file begins with a header (cpp/disk/disk_file.cc).
 MONTH_HOURS: Final = 730
 SIZES: Final = 9  # of a trace: a power of two that holds all its blocks, and each half of that
 
@@ -121,10 +122,12 @@ def _hit_ratio(
     """An SSD tier counts at its size, and only adaptive steers it. A block that is hit keeps its
     copy there, so the DRAM adds only the blocks that are new."""
     name = policy if ssd_bytes <= dram_bytes or policy == "adaptive" else "lru"
+    ssd_bytes = max(0, ssd_bytes - SSD_HEADER_BYTES)
+    ssd_share = ssd_bytes / max(1, dram_bytes + ssd_bytes)
 
     def replay(size: float) -> float:
         blocks = max(1, int(size) // (token_bytes * trace[0].block_tokens))
-        return replay_cache(trace, name, blocks).token_hit_ratio
+        return replay_cache(trace, name, blocks, ssd_share=ssd_share).token_hit_ratio
 
     at_most = replay(dram_bytes + ssd_bytes)
     in_both = at_most * min(dram_bytes, ssd_bytes)
