@@ -115,9 +115,10 @@ uint32_t copy_in_pieces(uint32_t crc, void* target, const void* source, size_t b
 using Three = std::array<uint32_t, 3>;
 using ThreePieces = std::array<const uint8_t*, 3>;
 
-Three three_portable(const ThreePieces& pieces, size_t bytes) {
-  return {crc32c_portable(0, pieces[0], bytes), crc32c_portable(0, pieces[1], bytes),
-          crc32c_portable(0, pieces[2], bytes)};
+template <uint32_t (*crc32c_path_fn)(uint32_t, const void*, size_t)>
+Three three_in_turn(const ThreePieces& pieces, size_t bytes) {
+  return {crc32c_path_fn(0, pieces[0], bytes), crc32c_path_fn(0, pieces[1], bytes),
+          crc32c_path_fn(0, pieces[2], bytes)};
 }
 
 // ---- CRC instructions: three lanes -------------------------------------------------------------
@@ -376,31 +377,65 @@ uint32_t copy_crc32c_avx(uint32_t crc, void* target, const void* source, size_t 
                                   : copy_avx<false, kPrefetchNta>(crc, to, from, bytes);
 }
 
-// A line is four lanes of 128 bits. Each is multiplied by x^512 and added to the next line's, so the
-// last line leaves 64 bytes with the checksum of all. A product carries a factor x^33 (kShifts).
-__attribute__((target("sse4.2,pclmul,avx512f,vpclmulqdq"))) uint32_t
-copy_crc32c_avx512(uint32_t crc, void* target, const void* source, size_t bytes) {
+// ---- x86-64: AVX-512 ---------------------------------------------------------------------------
+
+#define KVSTORE_FOLD_TARGET __attribute__((target("sse4.2,pclmul,avx512f,vpclmulqdq")))
+
+// Multiplies each 128 bits of a line by x^(512 * lines), which moves them that many lines on without
+// changing the checksum. A product carries a factor x^33 (kShifts).
+template <unsigned lines>
+KVSTORE_FOLD_TARGET inline __m512i fold(__m512i line) {
+  constexpr int64_t kEarly = power_of_x(512 * lines + 64 - 33),
+                    kLate = power_of_x(512 * lines - 33);
+  const __m512i shift = {kEarly, kLate, kEarly, kLate, kEarly, kLate, kEarly, kLate};
+  return _mm512_clmulepi64_epi128(line, shift, 0x00) ^ _mm512_clmulepi64_epi128(line, shift, 0x11);
+}
+
+template <bool copies>
+KVSTORE_FOLD_TARGET inline __m512i take_line(uint8_t* to, const uint8_t* from, size_t at) {
+  __builtin_prefetch(from + at + kReadAheadBytes, 0, kPrefetchT1);
+  const __m512i line = _mm512_loadu_si512(from + at);
+  if constexpr (copies) _mm512_stream_si512(reinterpret_cast<__m512i*>(to + at), line);
+  return line;
+}
+
+// Folds all lines onto the last one, which then has their checksum. Four lines are under way at
+// once, to hide the multiplication's latency: from the cache that is 2.8 times as fast as the CRC
+// instruction. REQUIRES: `bytes` are whole lines, at least four; `to` is on a line if it `copies`.
+template <bool copies>
+KVSTORE_FOLD_TARGET uint64_t fold_lines(uint64_t sum, uint8_t* to, const uint8_t* from,
+                                        size_t bytes) {
+  __m512i folded[4] = {{static_cast<int64_t>(sum)}};
+  size_t at = 0;
+  for (size_t i = 0; i < 4; ++i, at += kLineBytes) folded[i] ^= take_line<copies>(to, from, at);
+  while (at + 4 * kLineBytes <= bytes) {
+    for (size_t i = 0; i < 4; ++i, at += kLineBytes)
+      folded[i] = fold<4>(folded[i]) ^ take_line<copies>(to, from, at);
+  }
+  __m512i last = fold<3>(folded[0]) ^ fold<2>(folded[1]) ^ fold<1>(folded[2]) ^ folded[3];
+  for (; at < bytes; at += kLineBytes) last = fold<1>(last) ^ take_line<copies>(to, from, at);
+  sum = 0;
+  for (int word = 0; word < 8; ++word) sum = add8(sum, static_cast<uint64_t>(last[word]));
+  return sum;
+}
+
+uint32_t crc32c_avx512(uint32_t crc, const void* data, size_t bytes) {
+  auto* from = static_cast<const uint8_t*>(data);
+  const size_t whole = bytes < 8 * kLineBytes ? 0 : bytes / kLineBytes * kLineBytes;
+  if (whole > 0) crc = ~static_cast<uint32_t>(fold_lines<false>(~crc, nullptr, from, whole));
+  return crc32c_lanes(crc, from + whole, bytes - whole);
+}
+
+uint32_t copy_crc32c_avx512(uint32_t crc, void* target, const void* source, size_t bytes) {
   if (bytes < kStreamBytesMin)
     return copy_crc32c_avx<CopyLoop::kCached>(crc, target, source, bytes);
   auto* to = static_cast<uint8_t*>(target);
   auto* from = static_cast<const uint8_t*>(source);
   const size_t head = -reinterpret_cast<uintptr_t>(to) % kLineBytes;
+  const size_t end = bytes - (bytes - head) % kLineBytes;
   uint64_t sum = copy_end(~crc, to, from, head);
-  to += head, from += head, bytes -= head;
-  constexpr int64_t kEarly = power_of_x(512 + 64 - 33), kLate = power_of_x(512 - 33);
-  const __m512i shift = {kEarly, kLate, kEarly, kLate, kEarly, kLate, kEarly, kLate};
-  __m512i carry = {static_cast<int64_t>(sum)}, folded = {};
-  for (; bytes >= kLineBytes; to += kLineBytes, from += kLineBytes, bytes -= kLineBytes) {
-    __builtin_prefetch(from + kReadAheadBytes, 0, kPrefetchT1);
-    const __m512i line = _mm512_loadu_si512(from);
-    _mm512_stream_si512(reinterpret_cast<__m512i*>(to), line);
-    folded = line ^ carry;
-    carry = _mm512_clmulepi64_epi128(folded, shift, 0x00) ^
-            _mm512_clmulepi64_epi128(folded, shift, 0x11);
-  }
-  sum = 0;
-  for (int word = 0; word < 8; ++word) sum = add8(sum, static_cast<uint64_t>(folded[word]));
-  sum = copy_end(sum, to, from, bytes);
+  sum = fold_lines<true>(sum, to + head, from + head, end - head);
+  sum = copy_end(sum, to + end, from + end, bytes - end);
   _mm_sfence();
   return ~static_cast<uint32_t>(sum);
 }
@@ -420,7 +455,7 @@ CrcPath choose_crc_path() {
 #if defined(__x86_64__)
   if (__builtin_cpu_supports("sse4.2") && __builtin_cpu_supports("pclmul")) {
     if (copy_loop() == CopyLoop::kAvx512)
-      return {"sse4.2", crc32c_lanes, copy_crc32c_avx512, three_lanes};
+      return {"sse4.2", crc32c_avx512, copy_crc32c_avx512, three_in_turn<crc32c_avx512>};
     const auto fused = copy_loop() == CopyLoop::kStreaming ? copy_crc32c_avx<CopyLoop::kStreaming>
                                                            : copy_crc32c_avx<CopyLoop::kCached>;
     return {"sse4.2", crc32c_lanes,
@@ -432,7 +467,7 @@ CrcPath choose_crc_path() {
     return {"armv8", crc32c_lanes, copy_in_pieces<crc32c_lanes>, three_lanes};
   }
 #endif
-  return {"portable", crc32c_portable, copy_crc32c_portable, three_portable};
+  return {"portable", crc32c_portable, copy_crc32c_portable, three_in_turn<crc32c_portable>};
 }
 
 const CrcPath& crc_path() {

@@ -50,9 +50,10 @@ def test_the_avx512_loop_is_exact_or_refused_on_a_cpu_without_it(monkeypatch):
 
 def test_the_default_follows_the_cpu(monkeypatch):
     monkeypatch.delenv("KVSTORE_COPY_LOOP", raising=False)
-    amd = "AuthenticAMD" in Path("/proc/cpuinfo").read_text()
+    cpu = set(Path("/proc/cpuinfo").read_text().split())
+    others = "avx512" if {"avx512_bf16", "vpclmulqdq"} <= cpu else "cached"
     done = run_python("from kvstore import _core; print(_core.copy_loop())")
-    assert done.stdout.strip() == ("streaming" if amd else "cached")
+    assert done.stdout.strip() == ("streaming" if "AuthenticAMD" in cpu else others)
 
 
 def test_a_loop_that_does_not_exist_is_refused(monkeypatch):
