@@ -12,11 +12,6 @@ namespace py = pybind11;
 namespace kvstore {
 namespace {
 
-// Leases exist only after a handshake, so the current transport is the one that has made them.
-std::shared_ptr<Transport> shared_transport(const Store::Call& call) {
-  return {call.choice(), &call.current()};
-}
-
 // A lease that views hang on: it ends with close() and the last export, whichever is later.
 struct ViewHold {
   std::shared_ptr<Transport> store;
@@ -135,14 +130,13 @@ class Leases {
     }
     const Lent lent(*call.choice(), buffers, true);
     const auto fetch = [&](size_t from, const auto& targets, const CallLimits& limits) {
-      return call.current().read(*batch, first + from, targets, range, limits);
+      return maker_.read(*batch, first + from, targets, range, limits);
     };
     const GetOutcome outcome = without_gil_if(store_->gives_up_lock(buffers), [&] {
-      return fill_blocks(call.current(), blocks, buffers.device(), store_->limits_for(timeout_ns),
-                         fetch);
+      return fill_blocks(maker_, blocks, buffers.device(), store_->limits_for(timeout_ns), fetch);
     });
     if (!outcome.too_small) {
-      call.current().read_counts.read_leased(
+      maker_.read_counts.read_leased(
           &awaited_, first,
           outcome.revoked ? std::vector(blocks.size(), Status::kMiss) : outcome.statuses);
     }
@@ -159,8 +153,8 @@ class Leases {
     const auto batch = open_batch();
     if (batch->items.empty()) return py::list();
     if (hold_ == nullptr) {
-      const bool view_granted = without_gil_if(store_->gives_up_lock(0),
-                                               [&] { return call.current().make_view(*batch); });
+      const bool view_granted =
+          without_gil_if(store_->gives_up_lock(0), [&] { return maker_.make_view(*batch); });
       const std::string way = store_->way();
       if (!view_granted && (way == "tcp" || way == "ucx")) {
         raise_error("ViewsRefused", std::string("there are no views over ") +
@@ -181,12 +175,12 @@ class Leases {
                         "view_fraction");
       }
       open_batch();  // Another thread may have closed the hit.
-      hold_ = std::make_shared<ViewHold>(ViewHold{shared_transport(call), batch, store_->pid()});
+      hold_ = std::make_shared<ViewHold>(ViewHold{{call.choice(), &maker_}, batch, store_->pid()});
     }
     py::list blocks;
     for (size_t i = 0; i < batch->items.size(); ++i) {
       py::list extents;
-      for (const std::span<uint8_t> piece : call.current().view(*batch, i)) {
+      for (const std::span<uint8_t> piece : maker_.view(*batch, i)) {
         extents.append(make_view(hold_, piece.data(), piece.size()));
       }
       blocks.append(std::move(extents));
@@ -197,14 +191,14 @@ class Leases {
   py::bytes verify() {
     const Store::Call call(*store_);
     const auto batch = open_batch();
-    return to_bytes(without_gil_if(true, [&] { return call.current().verify(*batch); }));
+    return to_bytes(without_gil_if(true, [&] { return maker_.verify(*batch); }));
   }
 
   py::bytes ticket() {
     const Store::Call call(*store_);
     const auto batch = open_batch();
     const Id ticket =
-        without_gil_if(store_->gives_up_lock(0), [&] { return call.current().ticket(*batch); });
+        without_gil_if(store_->gives_up_lock(0), [&] { return maker_.ticket(*batch); });
     return {reinterpret_cast<const char*>(&ticket), sizeof ticket};
   }
 
@@ -237,7 +231,8 @@ class Leases {
 
   const std::shared_ptr<Store> store_;
   std::shared_ptr<Transport> transport_;  // until released
-  std::shared_ptr<LeaseBatch> batch_;     // the same
+  Transport& maker_ = *transport_;  // It is valid during a call, even if another thread releases.
+  std::shared_ptr<LeaseBatch> batch_;  // the same
   std::vector<uint64_t> lengths_;
   std::vector<bool> awaited_;  // as in ReadCounts
   std::shared_ptr<ViewHold> hold_;
@@ -328,13 +323,21 @@ class Grants {
 
 // ---- made by the store -------------------------------------------------------------------------
 
+// Returns new leases or grants with the transport that has made them. Only that one can end them,
+// also if a master answers for the first time meanwhile.
+auto open_batch(const Store& store, const Store::Call& call, const auto& open) {
+  return call.run(store.gives_up_lock(0), [&](Transport& to) {
+    return std::pair(std::shared_ptr<Transport>(call.choice(), &to), open(to));
+  });
+}
+
 std::shared_ptr<Leases> lookup(const std::shared_ptr<Store>& store, const py::buffer& keys,
                                size_t skip, bool run) {
   const Store::Call call(*store);
   const std::vector<BlockKey> wanted = to_keys(keys);
-  auto batch =
-      call.run(store->gives_up_lock(0), [&](auto& to) { return to.lookup(wanted, skip, run); });
-  return std::make_shared<Leases>(store, shared_transport(call), std::move(batch),
+  auto [transport, batch] =
+      open_batch(*store, call, [&](Transport& to) { return to.lookup(wanted, skip, run); });
+  return std::make_shared<Leases>(store, std::move(transport), std::move(batch),
                                   KeySpan(wanted).subspan(std::min(skip, wanted.size())));
 }
 
@@ -343,10 +346,10 @@ std::shared_ptr<Leases> redeem(const std::shared_ptr<Store>& store, const std::s
   Id name;
   if (ticket.size() != sizeof name) raise_error("InvalidArgument", "a ticket has 16 bytes");
   memcpy(&name, ticket.data(), sizeof name);
-  auto batch = call.run(store->gives_up_lock(0), [&](auto& to) { return to.redeem(name); });
-  return batch == nullptr
-             ? nullptr
-             : std::make_shared<Leases>(store, shared_transport(call), std::move(batch));
+  auto [transport, batch] =
+      open_batch(*store, call, [&](Transport& to) { return to.redeem(name); });
+  return batch == nullptr ? nullptr
+                          : std::make_shared<Leases>(store, std::move(transport), std::move(batch));
 }
 
 std::shared_ptr<Grants> reserve(const std::shared_ptr<Store>& store, const py::buffer& keys,
@@ -357,14 +360,13 @@ std::shared_ptr<Grants> reserve(const std::shared_ptr<Store>& store, const py::b
   PutArguments put(call.current(), keys, lengths, skip, chain, version, texts, true);
   put.request.node = node;
   const CallLimits limits = store->limits_for(timeout_ns);
-  Transport* granter = nullptr;
-  const auto batch = call.run(store->gives_up_lock(0), [&](Transport& to) {
-    granter = &to;
-    return to.reserve(put.request, limits);
-  });
-  auto grants =
-      std::make_shared<Grants>(store, *granter, batch);  // It aborts the put if the wait raises.
-  without_gil_if(store->gives_up_lock(0), [&] { granter->reserve_more(*batch, chain, limits); });
+  const auto opened =
+      open_batch(*store, call, [&](Transport& to) { return to.reserve(put.request, limits); });
+  Transport& transport = *opened.first;
+  // The grants abort the put if the wait raises.
+  auto grants = std::make_shared<Grants>(store, transport, opened.second);
+  without_gil_if(store->gives_up_lock(0),
+                 [&] { transport.reserve_more(*opened.second, chain, limits); });
   call.check_interrupt();
   return grants;
 }

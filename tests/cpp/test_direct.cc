@@ -84,7 +84,7 @@ struct DirectStore {
 
   const std::vector<Status> kAllOk = std::vector(kPages, Status::kOk);
   mutable Served served{32};
-  std::unique_ptr<Transport> store;
+  std::shared_ptr<Transport> store;
 };
 
 template <class Function>

@@ -75,7 +75,7 @@ struct Pinned {
   Engine engine;
   const uint64_t pinned_before = fake_pinned_bytes();
   Served served;
-  std::unique_ptr<Transport> store;
+  std::shared_ptr<Transport> store;
 };
 
 bool embedded_and_mapped() {
