@@ -7,9 +7,9 @@ EvictionOrder::EvictionOrder(uint32_t num_frames, PolicyKind kind, const BatchCl
       rule_(kind, clock.timed() ? kClockedBatchesPerBlock : kBatchesPerBlock,
             kind == PolicyKind::kAdaptive),
       frames_(std::make_unique<FrameUse[]>(num_frames)),
-      oldest_(std::make_unique<std::atomic<Stamp>[]>(kStripes * rule_.num_lists() *
-                                                     (kNumClasses + 1))) {
-  std::fill_n(oldest_.get(), kStripes * rule_.num_lists() * (kNumClasses + 1), kNoStamp);
+      oldest_(std::make_unique<std::atomic<Stamp>[]>(kStripes * num_lists_ * (kNumClasses + 1))),
+      occupied_(num_lists_ * (kNumClasses + size_t{1})) {
+  std::fill_n(oldest_.get(), kStripes * num_lists_ * (kNumClasses + 1), kNoStamp);
 }
 
 void EvictionOrder::insert(const LockedStripe& stripe, uint32_t id, Stamp stamp, uint64_t hash,
@@ -77,9 +77,15 @@ Stamp EvictionOrder::awaited_since() const {
 }
 
 void EvictionOrder::publish(const LockedStripe& stripe, SizeClass size_class) {
-  for (unsigned list = 0; list < rule_.num_lists(); ++list) {
-    oldest(size_class, list, stripe->number)
-        .store(policies_[stripe].oldest(size_class, list), std::memory_order_relaxed);
+  for (unsigned list = 0; list < num_lists_; ++list) {
+    std::atomic<Stamp>& published = oldest(size_class, list, stripe->number);
+    const Stamp before = published.load(std::memory_order_relaxed),
+                stamp = policies_[stripe].oldest(size_class, list);
+    if (stamp == before) continue;  // A needless store would take the cache line from the evictor.
+    published.store(stamp, std::memory_order_relaxed);
+    if (stamp == kNoStamp || before == kNoStamp)
+      occupied_[size_class * num_lists_ + list].fetch_xor(uint64_t{1} << stripe->number,
+                                                          std::memory_order_relaxed);
   }
 }
 
@@ -103,8 +109,8 @@ void EvictionOrder::count_shape(const LockedStripe& stripe, uint32_t id, int cha
 EvictionOrder::Victim EvictionOrder::first_of(SizeClass size_class, Stamp limit) const {
   Victim best;
   const unsigned first = rule_.first(size_class);
-  for (unsigned i = 0; i < rule_.num_lists() && (best.stamp >= limit || rule_.planned); ++i) {
-    const Victim next = oldest_in(size_class, (first + i) % rule_.num_lists());
+  for (unsigned i = 0; i < num_lists_ && (best.stamp >= limit || rule_.planned); ++i) {
+    const Victim next = oldest_in(size_class, (first + i) % num_lists_);
     if (next.stamp >= best.stamp) continue;
     const bool spared = rule_.planned && next.list == kAwaited && best.stamp < limit &&
                         next.stamp >= awaited_since() &&
@@ -116,8 +122,11 @@ EvictionOrder::Victim EvictionOrder::first_of(SizeClass size_class, Stamp limit)
 
 EvictionOrder::Victim EvictionOrder::oldest_in(SizeClass size_class, unsigned list) const {
   Victim best;
-  for (uint32_t stripe = 0; stripe < kStripes; ++stripe) {
-    const Stamp stamp = oldest(size_class, list, stripe).load(std::memory_order_relaxed);
+  const std::atomic<Stamp>* const stamps = &oldest(size_class, list, 0);
+  uint64_t left = occupied_[size_class * num_lists_ + list].load(std::memory_order_relaxed);
+  for (; left != 0; left &= left - 1) {
+    const auto stripe = static_cast<uint32_t>(std::countr_zero(left));
+    const Stamp stamp = stamps[stripe].load(std::memory_order_relaxed);
     if (stamp < best.stamp) best = {stamp, stripe, list};
   }
   return best;

@@ -59,7 +59,7 @@ class EvictionOrder {
 
  private:
   std::atomic<Stamp>& oldest(SizeClass size_class, unsigned list, uint32_t stripe) const {
-    return oldest_[(size_class * rule_.num_lists() + list) * kStripes + stripe];
+    return oldest_[(size_class * num_lists_ + list) * kStripes + stripe];
   }
   void publish(const LockedStripe& stripe, SizeClass size_class);
   void count_shape(const LockedStripe& stripe, uint32_t id, int change);
@@ -67,9 +67,13 @@ class EvictionOrder {
 
   const BatchClock& clock_;
   PolicyRule rule_;
+  const unsigned num_lists_ = rule_.num_lists();
   alignas(64) PerStripe<Policy> policies_{rule_};
   const std::unique_ptr<FrameUse[]> frames_;
   const std::unique_ptr<std::atomic<Stamp>[]> oldest_;  // Each is written under its stripe's lock.
+  // Each size class and list has a bit for each stripe in which it is not empty.
+  std::vector<std::atomic<uint64_t>> occupied_;
+  static_assert(kStripes <= 64);
   alignas(64) std::atomic<int64_t> num_of_class_[kNumClasses + 1] = {};
   std::atomic<int64_t> num_awaited_[kNumClasses + 1] = {};
   mutable std::mutex mutex_;

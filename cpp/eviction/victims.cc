@@ -1,6 +1,13 @@
 #include "eviction/victims.h"
 
 namespace kvstore {
+namespace {
+
+// A frame is taken from another size only if that size's oldest block has been unused for this many
+// times as long as our own oldest. Otherwise two sizes would take frames from each other forever.
+constexpr uint64_t kStealAgeRatio = 2;
+
+}  // namespace
 
 std::optional<LockedEntry> Victims::next(const Query& query) {
   if (query.size_class) return oldest(*query.size_class, query.limit);
@@ -8,6 +15,11 @@ std::optional<LockedEntry> Victims::next(const Query& query) {
     if (auto found = given_up(query); found || query.spares_wanted) return found;
   }
   return query.tenant == nullptr ? std::nullopt : quotas_.oldest(*query.tenant, query.limit);
+}
+
+std::optional<Victims::Query> Victims::batch_query(SizeClass size_class) const {
+  if (has_quotas() || plan_is_active()) return std::nullopt;
+  return Query{oldest_except(size_class), nullptr, size_class};
 }
 
 // What LRU would have evicted, and the plan does not want, goes before what the plan has named.
@@ -33,6 +45,51 @@ std::optional<LockedEntry> Victims::oldest(SizeClass size_class, Stamp limit) {
     if (order_.stamp_of(stripe, id) >= limit) return std::nullopt;  // The policy only aged it.
     return LockedEntry{std::move(stripe), id};
   }
+}
+
+bool Victims::is_much_older(Stamp other, Stamp own) const {
+  const uint64_t now = clock_.current();
+  const auto age = [&](Stamp stamp) { return now - std::min(now, stamp >> kDepthBits); };
+  return other != kNoStamp && (own == kNoStamp || age(other) > kStealAgeRatio * age(own));
+}
+
+// One scan notes the oldest sixteenth of the frames, and later calls take from that list. Use only
+// makes a frame younger, so the first unchanged one on the list is still the oldest.
+std::optional<Victims::AgedFrame> Victims::oldest_frame(SizeClass own, Stamp limit,
+                                                        std::span<const uint32_t> passed) {
+  constexpr size_t kNotedShare = 16;
+  constexpr uint32_t kSkipsMin = 16, kFramesPerSkip = 64;
+  const auto stamp_of = [&](uint32_t frame) -> Stamp {  // It is 0 for a frame that must stay.
+    const EvictionOrder::FrameUse& use = order_.frame(frame);
+    const bool stays =
+        use.busy > 0 || use.size_class == own || std::ranges::count(passed, frame) > 0;
+    return stays ? 0 : use.youngest.load(std::memory_order_relaxed);
+  };
+  const std::lock_guard lock(mutex_);
+  auto& [noted, none_before, skips] = old_frames_[own];
+  if (limit <= none_before && skips > 0) {
+    --skips;
+    return std::nullopt;
+  }
+  while (!noted.empty() && stamp_of(noted.back().second) != noted.back().first) noted.pop_back();
+  if (noted.empty()) {
+    num_frame_scans_.fetch_add(1, std::memory_order_relaxed);
+    std::vector<AgedFrame> all;
+    for (uint32_t frame = 0; frame < num_frames_; ++frame) {
+      if (const Stamp stamp = stamp_of(frame)) all.emplace_back(stamp, frame);
+    }
+    noted.resize(std::min(all.size(), num_frames_ / kNotedShare + 1));
+    std::partial_sort_copy(all.begin(), all.end(), noted.rbegin(), noted.rend());
+  }
+  if (noted.empty() || noted.back().first >= limit) {
+    none_before = noted.empty() ? clock_.current() << kDepthBits : noted.back().first;
+    skips = passed.empty() ? std::max(kSkipsMin, num_frames_ / kFramesPerSkip) : 0;
+    noted.clear();
+    return std::nullopt;
+  }
+  const AgedFrame oldest = noted.back();
+  noted.pop_back();
+  return oldest;
 }
 
 Stamp Victims::next_stamp(uint64_t batch) const {

@@ -19,9 +19,13 @@ IndexFeed::Applied IndexFeed::apply(Member& member, std::span<const StripeDelta>
     for (const BlockEvent& event : delta.events) events.push_back({event, *incarnation});
   }
   index_.apply(events);
+  for_followers([&](Follower& follower) {
+    for (const StripeDelta& delta : deltas) {
+      if (!delta.events.empty())
+        follower.add({number, false, {delta.events.begin(), delta.events.end()}});
+    }
+  });
   for (const StripeDelta& delta : deltas) {
-    if (!delta.events.empty())
-      for_followers([&](Follower& follower) { follower.add({number, false, delta.events}); });
     if (delta.ends) complete(member.stripes, delta.stripe);
   }
   return Applied::kYes;

@@ -12,7 +12,7 @@ struct StripeDelta {
   uint32_t stripe = 0;
   bool begins = false;
   bool ends = false;
-  std::vector<BlockEvent> events;
+  StripeItems<BlockEvent> events;
 };
 
 class IndexFeed {

@@ -14,6 +14,7 @@ constexpr size_t kKeysInMessage = 16384;  // A master's thread answers no match 
 // Cuts the reports into messages of a bounded size. A stripe's resync may take several.
 std::deque<wire::Report> messages_of(const std::vector<StripeChanges>& reports) {
   std::deque<wire::Report> messages(1);
+  messages.back().stripes.reserve(reports.size());
   size_t keys = 0;
   for (const StripeChanges& report : reports) {
     std::ranges::copy(report.departures, std::back_inserter(messages.back().departures));

@@ -418,9 +418,26 @@ Pool::Taken Pool::grant(SlotId slot, uint64_t bytes) {
 }
 
 std::optional<Pool::Taken> Pool::take(uint64_t bytes) {
+  const std::lock_guard lock(mutex_);
+  return take_locked(bytes);
+}
+
+void Pool::take_each(std::span<const uint64_t> lengths,
+                     const std::function<void(size_t, Taken)>& use) {
+  constexpr size_t kSlotsPerLock = 256;  // Other threads need the lock to commit and to free.
+  for (size_t i = 0; i < lengths.size();) {
+    const std::lock_guard lock(mutex_);
+    for (const size_t end = std::min(lengths.size(), i + kSlotsPerLock); i < end; ++i) {
+      auto taken = take_locked(lengths[i]);
+      if (!taken) return;
+      use(i, *std::move(taken));
+    }
+  }
+}
+
+std::optional<Pool::Taken> Pool::take_locked(uint64_t bytes) {
   const Shape shape = shape_of(bytes);
   const SizeClass own = shape.size_class;
-  const std::lock_guard lock(mutex_);
   auto slot = borrows(own) ? take_slot(shape_in(kLargeClass, bytes), own) : std::nullopt;
   if (!slot) slot = take_slot(shape, own);
   return slot ? std::optional(grant(*slot, bytes)) : std::nullopt;

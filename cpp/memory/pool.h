@@ -18,6 +18,7 @@
 
 #include <array>
 #include <cstdint>
+#include <functional>
 #include <map>
 #include <memory>
 #include <mutex>
@@ -91,6 +92,8 @@ class Pool {
   // A slot for `bytes`, out of free memory of any shape; empty if that does not suffice. Where many
   // classes have begun a frame each, a further one borrows large cells for its first blocks.
   std::optional<Taken> take(uint64_t bytes);
+  // Takes a slot for each length until one finds no room. `use` runs under the pool's lock.
+  void take_each(std::span<const uint64_t> lengths, const std::function<void(size_t, Taken)>& use);
   std::optional<Taken> take_in(SizeClass size_class, uint64_t bytes);
   // REQUIRES: granted. Fills in the header, makes the generation even, and returns the slot's class.
   SizeClass commit(SlotId slot, const BlockKey& key, uint64_t length, uint32_t content_id,
@@ -191,6 +194,7 @@ class Pool {
   std::optional<SlotId> adopt_small(const Place& place);
   std::optional<SlotId> adopt_large(const Place& place);
   SlotId carve(SizeClass size_class);
+  std::optional<Taken> take_locked(uint64_t bytes);
   std::optional<SlotId> take_small(SizeClass size_class);
   std::optional<SlotId> take_large(uint32_t cells);
   std::vector<uint32_t> collect_frames(uint32_t count);

@@ -60,8 +60,8 @@ Blocks::Blocks(Segment& segment, Pool& pool, Tier* tier, const NodeOptions& opti
       table(pool, stripes, namespaces, clock, order, planned, quotas, tier_index, change_log,
             tombstones, uses),
       chains(stripes, clock, table, planned, segment.bytes()),
-      evictor(segment, pool, stripes, namespaces, clock, order, planned, quotas, victims,
-              tier_index, table, options.reserve_blocks),
+      evictor(segment, pool, stripes, namespaces, victims, tier_index, table,
+              options.reserve_blocks),
       replicas(stripes, namespaces, clock, quotas, tier_index, tombstones, table, evictor),
       scrubber(segment, stripes, table) {
   // The blocks that a tier restores get stamps before this one, also where batches only count.
@@ -76,6 +76,22 @@ Status Blocks::reserve(const BlockKey& key, const Namespace& space, uint32_t ver
   const auto slot = evictor.take_slot(space.tenant.load(), length, limits);
   if (slot) *taken = *slot;
   return slot ? Status::kOk : Status::kOutOfSpace;
+}
+
+void Blocks::reserve_free(KeySpan keys, std::span<const uint64_t> lengths, const Namespace& space,
+                          GrantBatch* grants) {
+  const Tenant* const tenant = space.tenant.load();
+  if (grants->version != space.version.load() || (tenant != nullptr && tenant->dram.has_quota()))
+    return;
+  size_t num_new = 0;
+  stripes.for_keys(keys, space, [&](size_t i, const BlockName& name) {
+    if (table.tier_of(name) == TierKind::kNone) ++num_new;
+    return num_new > i;
+  });
+  pool_.take_each(lengths.first(num_new), [&](size_t i, Pool::Taken slot) {
+    grants->items[i].taken = std::move(slot);
+    grants->statuses[i] = Status::kOk;
+  });
 }
 
 void Blocks::note_refusal(const BlockKey& key, const Namespace& space) {
@@ -100,6 +116,7 @@ std::vector<Listed> Blocks::list(const Namespace& space) const {
 std::vector<StripeChanges> Blocks::take_changes(size_t master, bool* has_more) {
   constexpr size_t kResyncKeys = size_t{1} << 16;
   std::vector<StripeChanges> all;
+  all.reserve(kStripes);
   size_t resynced = 0;
   *has_more = false;
   for (uint32_t number = 0; number < kStripes; ++number) {

@@ -25,6 +25,10 @@ class Blocks {
   // Returns kOk with a granted slot, kExists after touching the block, kStale or kOutOfSpace.
   Status reserve(const BlockKey& key, const Namespace& space, uint32_t version, uint64_t length,
                  Stamp stamp, const EvictionLimits& limits, Pool::Taken* taken);
+  // Grants free slots to a put's leading new blocks, under one lock. It evicts nothing, and leaves
+  // all other blocks to reserve().
+  void reserve_free(KeySpan keys, std::span<const uint64_t> lengths, const Namespace& space,
+                    GrantBatch* grants);
   void note_refusal(const BlockKey& key, const Namespace& space);  // A put has found no room.
   std::vector<Listed> list(const Namespace& space) const;
   // The first call is a resync. A large one takes several calls, and all but the last have more.
@@ -48,7 +52,7 @@ class Blocks {
   EvictionOrder order;
   Quotas quotas;
   PlannedOrder planned;
-  Victims victims{stripes, clock, order, quotas, planned};
+  Victims victims{segment_.num_frames(), stripes, clock, order, quotas, planned};
   Verdicts verdicts{stripes, namespaces, planned, tier_index};
   BlockTable table;
   TimedPins timed_pins{table, segment_.bytes()};

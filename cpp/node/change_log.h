@@ -13,8 +13,8 @@ namespace kvstore {
 struct StripeChanges {
   uint32_t stripe = 0;
   bool whole = false;  // It is a resync: the events name all blocks of the stripe.
-  std::vector<BlockEvent> events;
-  std::vector<Departure> departures{};
+  StripeItems<BlockEvent> events;
+  StripeItems<Departure> departures{};
 };
 
 class ChangeLog {
@@ -74,8 +74,8 @@ class ChangeLog {
   static constexpr size_t kEventsMax = 16384;  // A longer log is dropped for a resync.
   struct Log {
     bool synced = false;  // The master has everything that came before `events`.
-    std::vector<BlockEvent> events;
-    std::vector<Departure> departures;
+    StripeItems<BlockEvent> events;
+    StripeItems<Departure> departures;
   };
   const Stripes& stripes_;
   Departures& departures_;

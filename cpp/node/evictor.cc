@@ -3,10 +3,6 @@
 namespace kvstore {
 namespace {
 
-// A frame is taken from another size only if that size's oldest block has been unused for this many
-// times as long as our own oldest. Otherwise two sizes would take frames from each other forever.
-constexpr uint64_t kStealAgeRatio = 2;
-
 // A reserve costs hit ratio, so by default it is small: for each size at most this much memory,
 // this many slots, and this share of the size's blocks.
 constexpr uint64_t kReserveBytes = uint64_t{64} << 20;
@@ -19,17 +15,12 @@ constexpr uint64_t kLastReserveShare = 4;
 }  // namespace
 
 Evictor::Evictor(Segment& segment, Pool& pool, const Stripes& stripes,
-                 const NamespaceRegistry& namespaces, const BatchClock& clock, EvictionOrder& order,
-                 PlannedOrder& planned, Quotas& quotas, Victims& victims, TierIndex& tier_index,
+                 const NamespaceRegistry& namespaces, Victims& victims, TierIndex& tier_index,
                  BlockTable& table, uint64_t reserve_blocks)
     : segment_(segment),
       pool_(pool),
       stripes_(stripes),
       namespaces_(namespaces),
-      clock_(clock),
-      order_(order),
-      planned_(planned),
-      quotas_(quotas),
       victims_(victims),
       tier_index_(tier_index),
       table_(table),
@@ -59,7 +50,7 @@ std::optional<Pool::Taken> Evictor::take_within_quota(Tenant* tenant, uint64_t l
       (!table_.evicting() || pool_.free_slots(shape_of(length), reserve + 1) > reserve);
   if (auto taken = is_free ? pool_.take(length) : std::nullopt) return taken;
   if (growing()) return take_slot(length, limits);  // It evicts nothing yet.
-  const Quotas::MayEvict verdict = quotas_.may_evict(*tenant, clock_.current());
+  const Quotas::MayEvict verdict = victims_.may_evict(*tenant);
   if (verdict == Quotas::MayEvict::kAnyBlock) return take_slot(length, limits);
   if (verdict == Quotas::MayEvict::kNothing) return std::nullopt;
   // The tenant pays for its slot with its own blocks, of whatever size they are.
@@ -85,12 +76,8 @@ bool Evictor::evict_for(const Shape& shape, const EvictionLimits& limits) {
     return false;
   if (evict_over_quota(shape, limits) || evict_by_plan(shape, limits)) return true;
   const SizeClass own = shape.size_class;
-  const Stamp own_oldest = order_.first_of(own).stamp, other_oldest = order_.oldest_stamp(own);
-  const uint64_t now = clock_.current();
-  const auto age = [&](Stamp stamp) { return now - std::min(now, stamp >> kDepthBits); };
-  const bool steal =
-      other_oldest != kNoStamp &&
-      (own_oldest == kNoStamp || age(other_oldest) > kStealAgeRatio * age(own_oldest));
+  const Stamp own_oldest = victims_.oldest_of(own), other_oldest = victims_.oldest_except(own);
+  const bool steal = victims_.is_much_older(other_oldest, own_oldest);
   // A frame is taken only if every block in it is older than our own oldest.
   if (steal && evict_other_frame(own, {std::min(limits.stamp, own_oldest), limits.unwritten,
                                        limits.only_demotes}))
@@ -114,7 +101,7 @@ Evictor::Compacted Evictor::compact_for(const Shape& shape) {
   Pool::Holes spare = pool_.holes();
   spare[shape.size_class] = 0;
   if (std::ranges::max(spare) < kFrameBytes) return Compacted::kTooFewHoles;
-  for (const Shape& other : order_.shapes_in_use())
+  for (const Shape& other : victims_.shapes_in_use())
     spare[other.size_class] -=
         std::min(spare[other.size_class], reserve_for(other) * shape_bytes(other));
   for (SizeClass size_class = 0; size_class <= kLargeClass; ++size_class) {
@@ -129,17 +116,17 @@ Evictor::Compacted Evictor::compact_for(const Shape& shape) {
 // A victim may be of any size, so its room may reach this shape only by compaction.
 bool Evictor::evict_over_quota(const Shape& shape, const EvictionLimits& limits,
                                bool spares_wanted) {
-  if (!quotas_.any()) return false;
+  if (!victims_.has_quotas()) return false;
   const Compacted compacted = compact_for(shape);
   if (compacted != Compacted::kTooFewHoles) return compacted == Compacted::kFrameFreed;
-  return std::ranges::any_of(quotas_.over_quota(), [&](Tenant* tenant) {
+  return std::ranges::any_of(victims_.over_quota(), [&](Tenant* tenant) {
     return evict_one({limits.stamp, tenant, {}, spares_wanted}, limits).has_value();
   });
 }
 
 // As with a quota, a victim may be of any size.
 bool Evictor::evict_by_plan(const Shape& shape, const EvictionLimits& limits) {
-  if (!planned_.decides()) return false;
+  if (!victims_.plan_decides()) return false;
   const Compacted compacted = compact_for(shape);
   if (compacted != Compacted::kTooFewHoles) return compacted == Compacted::kFrameFreed;
   return evict_one({limits.stamp}, limits).has_value();
@@ -162,7 +149,7 @@ bool Evictor::evict_other_frame(SizeClass own, const EvictionLimits& limits) {
   constexpr size_t kTries = 16;  // at frames that are busy, or were used meanwhile
   std::vector<uint32_t> passed;
   while (passed.size() < kTries) {
-    const auto found = oldest_frame(own, limits.stamp, passed);
+    const auto found = victims_.oldest_frame(own, limits.stamp, passed);
     if (!found) break;
     const auto [oldest, best] = *found;
     // The limit spares a younger block that begins in another frame and has a part in this one.
@@ -172,56 +159,17 @@ bool Evictor::evict_other_frame(SizeClass own, const EvictionLimits& limits) {
   return std::ranges::any_of(passed, [&](uint32_t frame) { return evict_frame(frame, limits); });
 }
 
-// One scan notes the oldest sixteenth of the frames, and later calls take from that list. Use only
-// makes a frame younger, so the first unchanged one on the list is still the oldest.
-std::optional<Evictor::AgedFrame> Evictor::oldest_frame(SizeClass own, Stamp limit,
-                                                        std::span<const uint32_t> passed) {
-  constexpr size_t kNotedShare = 16;
-  constexpr uint32_t kSkipsMin = 16, kFramesPerSkip = 64;
-  const auto stamp_of = [&](uint32_t frame) -> Stamp {  // It is 0 for a frame that must stay.
-    const EvictionOrder::FrameUse& use = order_.frame(frame);
-    const bool stays =
-        use.busy > 0 || use.size_class == own || std::ranges::count(passed, frame) > 0;
-    return stays ? 0 : use.youngest.load(std::memory_order_relaxed);
-  };
-  const std::lock_guard lock(mutex_);
-  auto& [noted, none_before, skips] = old_frames_[own];
-  if (limit <= none_before && skips > 0) {
-    --skips;
-    return std::nullopt;
-  }
-  while (!noted.empty() && stamp_of(noted.back().second) != noted.back().first) noted.pop_back();
-  if (noted.empty()) {
-    table_.counters().frame_scans.fetch_add(1, std::memory_order_relaxed);
-    std::vector<AgedFrame> all;
-    for (uint32_t frame = 0; frame < segment_.num_frames(); ++frame) {
-      if (const Stamp stamp = stamp_of(frame)) all.emplace_back(stamp, frame);
-    }
-    noted.resize(std::min(all.size(), segment_.num_frames() / kNotedShare + 1));
-    std::partial_sort_copy(all.begin(), all.end(), noted.rbegin(), noted.rend());
-  }
-  if (noted.empty() || noted.back().first >= limit) {
-    none_before = noted.empty() ? clock_.current() << kDepthBits : noted.back().first;
-    skips = passed.empty() ? std::max(kSkipsMin, segment_.num_frames() / kFramesPerSkip) : 0;
-    noted.clear();
-    return std::nullopt;
-  }
-  const AgedFrame oldest = noted.back();
-  noted.pop_back();
-  return oldest;
-}
-
 // Evicts the blocks of a frame, after checking that all of them can go. Returns whether all went.
 bool Evictor::evict_frame(uint32_t frame, const EvictionLimits& limits) {
-  if (order_.frame(frame).busy.load(std::memory_order_relaxed) > 0) return false;
+  if (victims_.is_busy(frame)) return false;
   const std::vector<Pool::Occupant> occupants = pool_.occupants(frame);
   for (const bool only_check : {true, false}) {
     for (const Pool::Occupant& occupant : occupants) {
       if (occupant.entry == kNoEntry) return false;
       auto [stripe, id] = stripes_.lock_entry(occupant.entry);
       const Entry& entry = stripe->entry(id);
-      if (!entry.live() || entry.slot != occupant.slot || entry.busy() ||
-          order_.stamp_of(stripe, id) >= limits.stamp)
+      if (!entry.live() || entry.slot != occupant.slot ||
+          !victims_.may_go(stripe, id, limits.stamp))
         return false;
       if (!only_check && evict(stripe, id, limits) != Outcome::kGone) return false;
     }
@@ -232,9 +180,8 @@ bool Evictor::evict_frame(uint32_t frame, const EvictionLimits& limits) {
 // Under a plan a full tier gets no unwanted block.
 Evictor::Outcome Evictor::evict(LockedStripe& stripe, uint32_t id, const EvictionLimits& limits) {
   const Tier* const tier = tier_index_.tier();
-  const bool is_given_up = tier != nullptr && planned_.in_force(clock_.current()) &&
-                           planned_.standing(stripe, id) == Standing::kUnwanted &&
-                           tier->free_bytes() == 0;
+  const bool is_given_up =
+      tier != nullptr && victims_.is_given_up(stripe, id) && tier->free_bytes() == 0;
   const Outcome outcome = is_given_up ? Outcome::kMayDrop : demote(stripe, id, limits);
   if (outcome == Outcome::kRefused ? limits.only_demotes : outcome != Outcome::kMayDrop)
     return outcome;
@@ -272,20 +219,31 @@ Evictor::Outcome Evictor::demote(LockedStripe& stripe, uint32_t id, const Evicti
   if (!removed) tier_index_.commit(stripe, name, room.ref, std::move(record));
   table_.release(stripe, id);
   if (removed) return Outcome::kGone;
-  const bool used = entry.busy() || order_.stamp_of(stripe, id) >= limits.stamp;
-  return used ? Outcome::kUsedMeanwhile : Outcome::kMayDrop;
+  return victims_.may_go(stripe, id, limits.stamp) ? Outcome::kMayDrop : Outcome::kUsedMeanwhile;
 }
 
 uint64_t Evictor::reserve_for(const Shape& shape) const {
   if (reserve_blocks_ > 0) return reserve_blocks_;
-  const auto blocks = static_cast<uint64_t>(std::max<int64_t>(0, order_.num_blocks(shape)));
+  const auto blocks = static_cast<uint64_t>(std::max<int64_t>(0, victims_.num_blocks(shape)));
   const uint64_t slots = kReserveBytes / std::min(kReserveBytes, shape_bytes(shape)) + 1;
   return std::min({slots, kReserveSlotsMax, blocks / kReserveShare});
 }
 
-bool Evictor::reserve_full(const Shape& shape) const {
+uint64_t Evictor::reserve_lacks(const Shape& shape) const {
   const uint64_t reserve = reserve_for(shape);
-  return reserve == 0 || pool_.free_slots(shape, reserve) >= reserve;
+  return reserve == 0 ? 0 : reserve - std::min(reserve, pool_.free_slots(shape, reserve));
+}
+
+// Evicts as many blocks as the reserve lacks, where their order of use alone decides. Large blocks
+// have many sizes in one class, so their number says nothing of the room. Returns whether any went.
+bool Evictor::evict_batch(const Shape& shape) {
+  const auto query =
+      shape.size_class == kLargeClass ? std::nullopt : victims_.batch_query(shape.size_class);
+  if (!query) return false;
+  const uint64_t wanted = std::min(reserve_lacks(shape), kReserveSlotsMax);
+  uint64_t gone = 0;
+  while (gone < wanted && evict_one(*query, {})) ++gone;
+  return gone > 0;
 }
 
 // A frame of another size goes before a size's own oldest block if all of that frame is older.
@@ -293,18 +251,19 @@ bool Evictor::reserve_full(const Shape& shape) const {
 bool Evictor::refill_reserves() {
   if (growing()) return true;
   bool all = true;
-  for (const Shape& shape : order_.shapes_in_use()) {
+  for (const Shape& shape : victims_.shapes_in_use()) {
     bool found = true;
     while (found && !reserve_full(shape)) {
+      if (evict_batch(shape)) continue;
       // With a tier a wanted block is only demoted.
       const uint64_t last = reserve_for(shape) / kLastReserveShare;
-      const bool can_wait = planned_.in_force(clock_.current()) && tier_index_.tier() == nullptr &&
+      const bool can_wait = victims_.plan_is_active() && tier_index_.tier() == nullptr &&
                             pool_.free_slots(shape, last + 1) > last;
       if (evict_over_quota(shape, {}, can_wait)) continue;
-      if (can_wait && !quotas_.over_quota().empty()) break;
+      if (can_wait && !victims_.over_quota().empty()) break;
       if (evict_by_plan(shape, {})) continue;
-      if (can_wait && planned_.decides()) break;
-      found = evict_other_frame(shape.size_class, {order_.first_of(shape.size_class).stamp}) ||
+      if (can_wait && victims_.plan_decides()) break;
+      found = evict_other_frame(shape.size_class, {victims_.oldest_of(shape.size_class)}) ||
               evict_one({kNoStamp, nullptr, shape.size_class}, {});
     }
     all &= found;  // A size whose blocks are all busy does not starve the others.
@@ -313,13 +272,9 @@ bool Evictor::refill_reserves() {
 }
 
 uint64_t Evictor::spare_bytes() const {
-  uint64_t bytes = planned_.unwanted_bytes();
-  for (const Shape& shape : order_.shapes_in_use()) {
-    const uint64_t reserve = reserve_for(shape);
-    const uint64_t lacking =
-        reserve - std::min<uint64_t>(reserve, pool_.free_slots(shape, reserve));
-    bytes -= std::min(bytes, lacking * shape_bytes(shape));
-  }
+  uint64_t bytes = victims_.unwanted_bytes();
+  for (const Shape& shape : victims_.shapes_in_use())
+    bytes -= std::min(bytes, reserve_lacks(shape) * shape_bytes(shape));
   return bytes;
 }
 
@@ -328,7 +283,8 @@ uint64_t Evictor::free_bytes() const { return table_.evicting() ? 0 : unreserved
 
 uint64_t Evictor::unreserved_bytes() const {
   uint64_t used = pool_.taken_bytes();
-  for (const Shape& shape : order_.shapes_in_use()) used += reserve_for(shape) * shape_bytes(shape);
+  for (const Shape& shape : victims_.shapes_in_use())
+    used += reserve_for(shape) * shape_bytes(shape);
   const uint64_t size = growing() ? segment_.bytes() : pool_.capacity_bytes();
   return size - std::min(size, used);
 }

@@ -1,4 +1,4 @@
-// Makes room in the pool. The quotas say whose block goes, and eviction/victims.h which. It demotes
+// Makes room in the pool. It takes each victim from eviction/victims.h, demotes
 // that block if the tier admits it, and drops it from the table. It also moves frames between sizes.
 // Threads: any. It has no thread and never waits.
 #pragma once
@@ -18,7 +18,6 @@ struct EvictionLimits {
 class Evictor {
  public:
   Evictor(Segment& segment, Pool& pool, const Stripes& stripes, const NamespaceRegistry& namespaces,
-          const BatchClock& clock, EvictionOrder& order, PlannedOrder& planned, Quotas& quotas,
           Victims& victims, TierIndex& tier_index, BlockTable& table, uint64_t reserve_blocks);
 
   // Takes a slot, and evicts for it within the limits. The second one applies a tenant's quota.
@@ -28,7 +27,7 @@ class Evictor {
                                        const EvictionLimits& limits);
   // Evicts until every size in use has its reserve of free slots. Returns whether all have.
   bool refill_reserves();
-  bool reserve_full(const Shape& shape) const;
+  bool reserve_full(const Shape& shape) const { return reserve_lacks(shape) == 0; }
   uint64_t free_bytes() const;
   uint64_t spare_bytes() const;  // of unwanted blocks, beyond those that the reserves are to take
   // While memory is still being populated nothing is evicted, since more room is coming.
@@ -39,7 +38,6 @@ class Evictor {
 
  private:
   enum class Outcome : uint8_t { kGone, kUsedMeanwhile, kTierBehind, kRefused, kMayDrop };
-  using AgedFrame = std::pair<Stamp, uint32_t>;  // by its youngest block
   std::optional<Pool::Taken> take_within_quota(Tenant* tenant, uint64_t length,
                                                const EvictionLimits& limits);
   bool evict_for(const Shape& shape, const EvictionLimits& limits);
@@ -50,38 +48,26 @@ class Evictor {
   bool evict_by_plan(const Shape& shape, const EvictionLimits& limits);
   std::optional<uint64_t> evict_one(const Victims::Query& query,
                                     const EvictionLimits& limits);  // its bytes
+  bool evict_batch(const Shape& shape);
   bool evict_other_frame(SizeClass own, const EvictionLimits& limits);
-  std::optional<AgedFrame> oldest_frame(SizeClass own, Stamp limit,
-                                        std::span<const uint32_t> passed);
   bool evict_frame(uint32_t frame, const EvictionLimits& limits);
   // These two release the lock while they copy.
   Outcome evict(LockedStripe& stripe, uint32_t id, const EvictionLimits& limits);
   Outcome demote(LockedStripe& stripe, uint32_t id, const EvictionLimits& limits);
   uint64_t reserve_for(const Shape& shape) const;
+  uint64_t reserve_lacks(const Shape& shape) const;  // Returns a number of slots.
   uint64_t unreserved_bytes() const;
 
   Segment& segment_;
   Pool& pool_;
   const Stripes& stripes_;
   const NamespaceRegistry& namespaces_;
-  const BatchClock& clock_;
-  EvictionOrder& order_;
-  PlannedOrder& planned_;
-  Quotas& quotas_;
   Victims& victims_;
   TierIndex& tier_index_;
   BlockTable& table_;
   Compactor compactor_{segment_, pool_, stripes_, table_};
   const uint64_t reserve_blocks_;
   std::atomic<bool> growing_{false};
-  // What a size class knows of the frames of the others.
-  struct OldFrames {
-    std::vector<AgedFrame> noted;  // the oldest frames, the very oldest last
-    Stamp none_before = 0;         // A search found no frame older than this.
-    uint32_t skips = 0;            // calls until the next search; busy frames may be idle by then
-  };
-  std::mutex mutex_;
-  std::array<OldFrames, kLargeClass + 1> old_frames_;  // guarded by mutex_
 };
 
 }  // namespace kvstore

@@ -200,7 +200,8 @@ bool Promoter::commit(const Promotion& one) {
     if (const auto part_size = blocks_.namespaces.part_size(record.part_bytes)) {
       const Status status = blocks_.table.commit(
           {record.key, &one.name.space, record.version, one.slot.slot, record.length, one.stamp,
-           Checksums(record.parts), record.text, *part_size, one.block.ref, record.replicas});
+           Checksums(record.parts), record.text, *part_size, one.block.ref, record.replicas},
+          Origin::kPromotion);
       return status == Status::kOk || status == Status::kExists;
     }
     blocks_.table.abort(one.slot.slot);

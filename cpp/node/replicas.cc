@@ -135,9 +135,10 @@ Status Replicas::commit(const wire::CopiedBlock& block, SlotId slot, bool hot, N
   const Stamp stamp = make_stamp(BatchClock::at(asked_at, block.age), block.depth);
   // The source took the age after `asked_at`, so the put was no earlier than this.
   const uint64_t put_at = block.put_again > 0 ? BatchClock::at(asked_at, block.put_again) : 0;
-  const Status status = table_.commit({block.key, space, block.version, slot, block.length, stamp,
-                                       block.parts, block.text, *part_size, std::nullopt,
-                                       block.replicas, BatchClock::at(asked_at), put_at, hot});
+  const Status status = table_.commit(
+      {block.key, space, block.version, slot, block.length, stamp, block.parts, block.text,
+       *part_size, std::nullopt, block.replicas, BatchClock::at(asked_at), put_at, hot},
+      Origin::kCopy);
   num_reserved_.fetch_sub(1);
   if (status != Status::kOk || !block.kept || hot) return status;
   table_.keep(block.key, *space, true, true);

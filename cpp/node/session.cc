@@ -53,7 +53,10 @@ std::shared_ptr<GrantBatch> Session::reserve(const PutRequest& request, Nanos no
     item.parts.resize((item.length + part_bytes_ - 1) / part_bytes_);
     if (!request.texts.empty()) item.text = request.texts[depth];
   }
-  if (stuck_bytes(now) <= limits_.stuck_bytes_max) grant_items(*batch, request.chain, false);
+  if (stuck_bytes(now) <= limits_.stuck_bytes_max) {
+    blocks_.reserve_free(request.keys.subspan(request.skip), request.lengths, space_, batch.get());
+    grant_items(*batch, request.chain, false);
+  }
   const bool lacks_room = batch->lacks_room(), is_stale = named && named->batch < number;
   if (lacks_room || blocks_.planned.on()) {
     const bool whole = named && lacks_room;
@@ -233,7 +236,7 @@ std::optional<std::vector<Status>> Session::commit(const Id& id, size_t end, Sta
                        part_size_,  std::nullopt, batch->replicas};
       block.put_at = batch->put_at;
       block.exemption = exemption_of(*batch);
-      results[i] = blocks_.table.commit(std::move(block));
+      results[i] = blocks_.table.commit(std::move(block), Origin::kPut);
     } else {
       blocks_.table.abort(item.taken.slot);
       results[i] = i < end ? Status::kCancelled : otherwise;

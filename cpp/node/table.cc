@@ -24,10 +24,10 @@ BlockTable::BlockTable(Pool& pool, const Stripes& stripes, NamespaceRegistry& na
       tombstones_(tombstones),
       uses_(uses) {}
 
-Status BlockTable::commit(Committing block) {
+Status BlockTable::commit(Committing block, Origin origin) {
   Status status;
   try {
-    status = insert(block);
+    status = insert(block, origin);
   } catch (const std::bad_alloc&) {
     status = Status::kOutOfSpace;  // There is no memory for an entry.
   }
@@ -37,21 +37,33 @@ Status BlockTable::commit(Committing block) {
 
 bool BlockTable::inherit(Committing block, EntryRef* lease) {
   try {
-    return insert(block, true, lease) == Status::kOk;
+    return insert(block, Origin::kRestart, lease) == Status::kOk;
   } catch (const std::bad_alloc&) {
     return false;
   }
 }
 
-Status BlockTable::insert(Committing& block, bool inherited, EntryRef* leased) {
-  const Namespace& space = *block.space;
-  const BlockName name = stripes_.name(block.key, space);
+Status BlockTable::insert(Committing& block, Origin origin, EntryRef* leased) {
+  const BlockName name = stripes_.name(block.key, *block.space);
   const LockedStripe stripe = stripes_.lock(name.hash);
-  if (block.version != space.version.load()) return Status::kStale;
-  const bool copied = block.copied_at != 0;
-  const uint64_t put_at = copied ? block.put_at : std::max(block.put_at, block.stamp >> kDepthBits);
-  if (clock_.timed() && !block.from &&
-      !tombstones_[stripe].admit(name.fingerprint(), put_at, block.copied_at))
+  if (origin != Origin::kCopy) block.put_at = std::max(block.put_at, block.stamp >> kDepthBits);
+  if (const Status status = admit(stripe, name, block, origin); status != Status::kOk)
+    return status;
+  const uint32_t id = add_entry(stripe, name, block, origin);
+  count_arrival(block, origin);
+  if (leased != nullptr) {
+    lease(stripe, id);
+    *leased = stripe->ref(id);
+  }
+  return Status::kOk;
+}
+
+// Returns kOk if the block may enter. Then `block.from` names its copy in the tier, if it has one.
+Status BlockTable::admit(const LockedStripe& stripe, const BlockName& name, Committing& block,
+                         Origin origin) {
+  if (block.version != name.space.version.load()) return Status::kStale;
+  if (clock_.timed() && origin != Origin::kPromotion &&
+      !tombstones_[stripe].admit(name.fingerprint(), block.put_at, block.copied_at))
     return Status::kMiss;
   if (const uint32_t id = stripe->find_any_version(name); id != kNotHere) {
     if (stripe->entry(id).version == block.version) {
@@ -63,13 +75,20 @@ Status BlockTable::insert(Committing& block, bool inherited, EntryRef* leased) {
     drop(stripe, id, Reason::kCleared);  // The sweep of a clear has not reached it yet.
   }
   const auto in_tier = tier_index_.find(stripe, name);
-  if (inherited && in_tier) {  // That may be a later put of other bytes.
+  if (origin == Origin::kRestart && in_tier) {  // That may be a later put of other bytes.
     const auto copy = tier_index_.tier()->find(*in_tier);
     if (copy && std::ranges::equal(copy->record.parts, block.parts)) block.from = in_tier;
   }
   if (in_tier != block.from) return in_tier && !block.from ? Status::kExists : Status::kMiss;
   // A copy on an offline device may have other bytes, so it must not come back.
   if (!in_tier) tier_index_.erase(stripe, name);
+  return Status::kOk;
+}
+
+uint32_t BlockTable::add_entry(const LockedStripe& stripe, const BlockName& name, Committing& block,
+                               Origin origin) {
+  const Namespace& space = name.space;
+  const std::optional<TierRef>& in_tier = block.from;
   const uint32_t id = stripe->add();
   planned_.make_room(stripe, id);
   Entry& entry = stripe->entry(id);
@@ -77,8 +96,9 @@ Status BlockTable::insert(Committing& block, bool inherited, EntryRef* leased) {
   entry.slot = block.slot;
   entry.num_leases = entry.num_pins = 0;
   // The source of a copy would have demoted it, so a full tier admits it here too.
-  entry.flags =
-      in_tier || copied || block.reused ? Entry::kInUse | Entry::kUsedAgain : Entry::kInUse;
+  entry.flags = in_tier || origin == Origin::kCopy || block.reused
+                    ? Entry::kInUse | Entry::kUsedAgain
+                    : Entry::kInUse;
   if (block.hot) entry.flags |= Entry::kHotCopy;
   if (in_tier) entry.flags |= Entry::kUnread;
   stripe->replicas[id] = block.replicas;
@@ -94,24 +114,31 @@ Status BlockTable::insert(Committing& block, bool inherited, EntryRef* leased) {
   // The copy is needless while the block is here, and gets its standing back when that leaves.
   if (in_tier && planned_.on()) tier_index_.tier()->judge(*in_tier, Standing::kUnwanted);
   quotas_.add(stripe, id, space);
+  return id;
+}
+
+void BlockTable::count_arrival(const Committing& block, Origin origin) {
+  const Namespace& space = *block.space;
   num_evictable_.fetch_add(1, std::memory_order_relaxed);
   space.blocks.fetch_add(1, std::memory_order_relaxed);
   space.bytes.fetch_add(static_cast<int64_t>(block.length), std::memory_order_relaxed);
-  if (!block.from && !copied && !inherited)
-    space.put_bytes.fetch_add(block.length, std::memory_order_relaxed);
+  if (origin == Origin::kPut) space.put_bytes.fetch_add(block.length, std::memory_order_relaxed);
   if (block.replicas > 1) {
     const UseLog::Use use{block.key, block.length,
-                          put_at << kDepthBits | (block.stamp & make_stamp(0, 0)), block.replicas};
-    copied || inherited ? uses_.turn_on() : block.from ? uses_.add_use(use) : uses_.add_put(use);
+                          block.put_at << kDepthBits | (block.stamp & make_stamp(0, 0)),
+                          block.replicas};
+    if (origin == Origin::kPut) {
+      uses_.add_put(use);
+    } else if (origin == Origin::kPromotion) {
+      uses_.add_use(use);
+    } else {
+      uses_.turn_on();
+    }
   }
   if (block.hot) hot_bytes_.fetch_add(block.length, std::memory_order_relaxed);
   counters_.committed_bytes.fetch_add(block.length, std::memory_order_relaxed);
-  (inherited ? counters_.inherited : counters_.commits).fetch_add(1, std::memory_order_relaxed);
-  if (leased != nullptr) {
-    lease(stripe, id);
-    *leased = stripe->ref(id);
-  }
-  return Status::kOk;
+  (origin == Origin::kRestart ? counters_.inherited : counters_.commits)
+      .fetch_add(1, std::memory_order_relaxed);
 }
 
 TierKind BlockTable::tier_of(const BlockName& name) const {

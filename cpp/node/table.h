@@ -26,6 +26,9 @@ namespace kvstore {
 
 class Quotas;
 
+// Where a block comes from: a client, another node, the SSD tier, or the pool of the last process.
+enum class Origin : uint8_t { kPut, kCopy, kPromotion, kRestart };
+
 // Everything commit() needs of a granted slot.
 struct Committing {
   BlockKey key;
@@ -53,7 +56,6 @@ struct BlockCounters {
   std::atomic<uint64_t> scrubbed{0}, committed_bytes{0}, pins_refused{0};
   std::atomic<uint64_t> inherited{0};    // blocks of the last process
   std::atomic<uint64_t> moved_bytes{0};  // by the compactor
-  std::atomic<uint64_t> frame_scans{0};  // searches of all frames for the oldest
 };
 
 class BlockTable {
@@ -65,7 +67,7 @@ class BlockTable {
 
   // Unless it returns kOk, the slot is free again: kExists if another attempt was first, kStale
   // after a clear, kMiss if a promoted or copied block was removed meanwhile, or kOutOfSpace.
-  Status commit(Committing block);
+  Status commit(Committing block, Origin origin);
   // Commits a block of the last process, and leases it if `lease` is given. If that fails, the slot
   // stays the caller's.
   bool inherit(Committing block, EntryRef* lease);
@@ -137,7 +139,12 @@ class BlockTable {
   bool evicting() const { return evicting_.load(); }  // The last block that left was evicted.
 
  private:
-  Status insert(Committing& block, bool inherited = false, EntryRef* leased = nullptr);
+  Status insert(Committing& block, Origin origin, EntryRef* leased = nullptr);
+  // These are the steps of insert(), in their order.
+  Status admit(const LockedStripe& stripe, const BlockName& name, Committing& block, Origin origin);
+  uint32_t add_entry(const LockedStripe& stripe, const BlockName& name, Committing& block,
+                     Origin origin);
+  void count_arrival(const Committing& block, Origin origin);
   void note_use(const LockedStripe& stripe, uint32_t id, Stamp stamp);  // before the touch
   bool begin_pin(const LockedStripe& stripe, uint32_t id, const Namespace& space, bool moved);
   void sweep_stripe(uint32_t number, const Namespace* only);

@@ -39,7 +39,8 @@ int on_stripe(Master& master, uint32_t node, uint32_t stripe, bool whole, std::s
     raise_error("InvalidArgument", "no such stripe, or keys and held differ in number");
   if (held.find_first_not_of(std::string_view("\0\1\2", 3)) != std::string_view::npos)
     raise_error("InvalidArgument", "held has other bytes than 0, 1 and 2");
-  StripeDelta delta{stripe, whole, whole, std::vector<BlockEvent>(held.size())};
+  StripeDelta delta{stripe, whole, whole, {}};
+  delta.events.resize(held.size());
   for (size_t i = 0; i < delta.events.size(); ++i) {
     memcpy(delta.events[i].key.bytes.data(), keys.data() + i * kKeyBytes, kKeyBytes);
     delta.events[i].tier = static_cast<TierKind>(held[i]);

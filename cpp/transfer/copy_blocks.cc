@@ -15,6 +15,7 @@ namespace {
 
 // What one thread copies at a time: parts of one block, about this many bytes.
 constexpr uint64_t kUnitBytes = uint64_t{1} << 20;
+constexpr uint64_t kBatchBytes = uint64_t{64} << 10;
 // Below this many bytes in all, waking a helper costs more than it brings.
 constexpr uint64_t kAloneBytes = uint64_t{512} << 10;
 // What the kernel enters at once, unless told otherwise.
@@ -184,6 +185,17 @@ bool is_short(std::span<const Unit> units) {
   return bytes < kAloneBytes;
 }
 
+// Hands the units to the copier's threads in batches of about kBatchBytes. For a block of 4 KiB,
+// the shared counter and the look at the clock cost half as much as its copy.
+void run_in_batches(Copier& copier, std::span<Unit> units, uint64_t bytes,
+                    const std::function<void(std::span<Unit>)>& work) {
+  const size_t step =
+      std::max<uint64_t>(1, kBatchBytes * units.size() / std::max<uint64_t>(1, bytes));
+  copier.run((units.size() + step - 1) / step, bytes < kAloneBytes, [&](size_t number) {
+    work(units.subspan(number * step, std::min(step, units.size() - number * step)));
+  });
+}
+
 }  // namespace
 
 void checksum_slots(uint8_t* segment, Copier& copier, uint64_t part_bytes, GrantBatch& grants,
@@ -233,23 +245,26 @@ Status write_blocks(uint8_t* segment, Copier& copier, uint64_t part_bytes, Grant
     bytes += range.size(grants.items[i].length);
   }
   std::atomic<Status> ended{Status::kOk};
-  const auto write_unit = [&](size_t number) {
+  const auto write_units = [&](std::span<Unit> batch) {
     if (ended.load(std::memory_order_relaxed) != Status::kOk) return;
     if (const Status early = early_end(limits); early != Status::kOk) {
       ended.store(early);
       return;
     }
     if (limits.must_yield()) return;  // This frees the copier's threads for the load.
-    Unit& unit = units[number];
-    GrantBatch::Item& item = grants.items[unit.item];
-    copy_unit<Direction::kWrite>(segment, item.taken.extents, blocks[unit.item], at + unit.offset,
-                                 unit, part_bytes,
-                                 [&](uint64_t part, uint32_t crc) { item.parts[part] = crc; });
-    unit.done = true;
+    for (const Unit& unit : batch.subspan(1))
+      __builtin_prefetch(segment + grants.items[unit.item].taken.extents.front().offset);
+    for (Unit& unit : batch) {
+      GrantBatch::Item& item = grants.items[unit.item];
+      copy_unit<Direction::kWrite>(segment, item.taken.extents, blocks[unit.item], at + unit.offset,
+                                   unit, part_bytes,
+                                   [&](uint64_t part, uint32_t crc) { item.parts[part] = crc; });
+      unit.done = true;
+    }
   };
   while (!units.empty() && ended.load() == Status::kOk) {
     limits.yield_to_loads();
-    copier.run(units.size(), bytes < kAloneBytes, write_unit);
+    run_in_batches(copier, units, bytes, write_units);
     std::erase_if(units, [](const Unit& unit) { return unit.done; });
   }
   return ended.load();
@@ -275,18 +290,19 @@ GetOutcome read_blocks(uint8_t* segment, Copier& copier, const LeaseBatch& lease
   if (outcome.too_small) return outcome;
   std::vector<std::atomic<Status>> failed(blocks.size());
   for (auto& status : failed) status.store(Status::kOk, std::memory_order_relaxed);
-  copier.run(units.size(), bytes < kAloneBytes, [&](size_t number) {
-    const Unit& unit = units[number];
+  run_in_batches(copier, units, bytes, [&](std::span<Unit> batch) {
     if (const Status early = early_end(limits); early != Status::kOk) {
-      failed[unit.item].store(early, std::memory_order_relaxed);
+      for (const Unit& unit : batch) failed[unit.item].store(early, std::memory_order_relaxed);
       return;
     }
-    const Found& found = *leases.items[first + unit.item];
-    copy_unit<Direction::kRead>(segment, found.extents, blocks[unit.item], at + unit.offset, unit,
-                                found.part_bytes, [&](uint64_t part, uint32_t crc) {
-                                  if (found.parts[part] != crc)
-                                    failed[unit.item].store(Status::kCorrupt);
-                                });
+    for (const Unit& unit : batch) {
+      const Found& found = *leases.items[first + unit.item];
+      copy_unit<Direction::kRead>(segment, found.extents, blocks[unit.item], at + unit.offset, unit,
+                                  found.part_bytes, [&](uint64_t part, uint32_t crc) {
+                                    if (found.parts[part] != crc)
+                                      failed[unit.item].store(Status::kCorrupt);
+                                  });
+    }
   });
   for (size_t i = 0; i < blocks.size(); ++i) {
     const Status status = failed[i].load(std::memory_order_relaxed);

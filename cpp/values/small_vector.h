@@ -87,4 +87,8 @@ class SmallVector {
   size_t capacity_ = N;
 };
 
+// A put spreads its blocks over all stripes, so a report has a few items for each of them.
+template <class T>
+using StripeItems = SmallVector<T, 8>;
+
 }  // namespace kvstore

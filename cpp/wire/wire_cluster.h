@@ -228,8 +228,8 @@ struct StripeReport {
   uint32_t stripe = 0;
   bool begins = false;
   bool ends = false;
-  std::vector<BlockKey> keys;
-  std::vector<uint8_t> held;  // one a key: 1 it has come, 0 it has gone
+  StripeItems<BlockKey> keys;
+  StripeItems<uint8_t> held;  // one a key: 1 it has come, 0 it has gone
   void fields(auto& c) { c(stripe)(begins)(ends).list(keys).list(held, kReportKeysMax); }
 };
 // What a node says of a pool that outlives its process.

@@ -147,7 +147,9 @@ class Coder {
       raw(numbers.data(), numbers.size() * sizeof(uint32_t));
     return *this;
   }
-  Coder& list(std::vector<BlockKey>& keys) {  // in one piece: batches of keys are the hot messages
+  template <class Keys>
+    requires std::is_same_v<typename Keys::value_type, BlockKey>
+  Coder& list(Keys& keys) {  // in one piece: batches of keys are the hot messages
     if (count(keys, kKeyBytes, kBatchBlocksMax)) raw(keys.data(), keys.size() * kKeyBytes);
     return *this;
   }

@@ -140,7 +140,8 @@ inline Status put_block(Core& core, uint32_t block, uint64_t length, uint32_t at
                                    length,
                                    stamp,
                                    checksums(payload(block, attempt, length), kOpaquePartBytes),
-                                   {}});
+                                   {}},
+                                  Origin::kPut);
 }
 
 inline Status put_block(Core& core, uint32_t block, uint64_t length, uint32_t attempt = 1) {

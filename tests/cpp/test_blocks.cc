@@ -52,8 +52,8 @@ TEST_CASE("a granted block is not found before its commit") {
   unseen();
   CHECK(core.blocks.audit(1, 0) == "");
   REQUIRE(core.blocks.table.commit({key_of(1), &core.space, 1, taken.slot, kBlock, stamp,
-                                    checksums(payload(1, 9, kBlock), kOpaquePartBytes), "name"}) ==
-          Status::kOk);
+                                    checksums(payload(1, 9, kBlock), kOpaquePartBytes), "name"},
+                                   Origin::kPut) == Status::kOk);
   const auto found = lease(core, 1);
   REQUIRE(found.has_value());
   CHECK(found->length == kBlock);
@@ -82,7 +82,8 @@ TEST_CASE("the first of two writers wins, the other leaves no trace") {
                                      kBlock,
                                      stamp,
                                      checksums(payload(1, attempt, kBlock), kOpaquePartBytes),
-                                     {}});
+                                     {}},
+                                    Origin::kPut);
   };
   CHECK(commit(1, 11) == Status::kOk);
   CHECK(commit(0, 10) == Status::kExists);
@@ -348,8 +349,8 @@ TEST_CASE("after a clear no older block is answered and no older put commits") {
   CHECK(core.space.blocks == 0);
   CHECK(core.space.bytes == 0);
   for (const uint32_t block : {1U, 2U}) CHECK_FALSE(holds(core, block));
-  CHECK(core.blocks.table.commit({key_of(3), &core.space, 1, taken.slot, kBlock, stamp, {1}, {}}) ==
-        Status::kStale);
+  CHECK(core.blocks.table.commit({key_of(3), &core.space, 1, taken.slot, kBlock, stamp, {1}, {}},
+                                 Origin::kPut) == Status::kStale);
   CHECK(core.blocks.reserve(key_of(3), core.space, 1, kBlock, stamp, {stamp}, &taken) ==
         Status::kStale);
   CHECK(slots(core) == 1);  // the leased one

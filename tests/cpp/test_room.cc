@@ -77,7 +77,8 @@ struct Run {
                                         {now}, &taken);
     if (status == Status::kOk) {
       status = core.blocks.table.commit(
-          {key_of(key), &core.space, core.space.version, taken.slot, kBlock, now, {1}, {}});
+          {key_of(key), &core.space, core.space.version, taken.slot, kBlock, now, {1}, {}},
+          Origin::kPut);
     }
     REQUIRE(status == wanted);
   }
@@ -226,7 +227,8 @@ TEST_CASE("churn of mixed sizes never runs out of space while evictable frames s
         churn.core.blocks.reserve(key, churn.core.space, 1, length, stamp, {stamp}, &taken);
     if (status == Status::kOk) {
       REQUIRE(churn.core.blocks.table.commit(
-                  {key, &churn.core.space, 1, taken.slot, length, stamp, {1}, {}}) == Status::kOk);
+                  {key, &churn.core.space, 1, taken.slot, length, stamp, {1}, {}}, Origin::kPut) ==
+              Status::kOk);
       ++stored;
     } else {
       CAPTURE(put);
@@ -270,7 +272,7 @@ TEST_CASE("background eviction seldom looks at all frames") {
       REQUIRE(core.blocks.evictor.refill_reserves());
     }
     CHECK(core.blocks.table.counters().evictions > 1000);
-    CHECK(core.blocks.table.counters().frame_scans < core.blocks.table.counters().evictions / 10);
+    CHECK(core.blocks.victims.num_frame_scans() < core.blocks.table.counters().evictions / 10);
     if (!pinned_frame) continue;
     REQUIRE(core.blocks.table.unpin(key_of(10'000), core.space));
     for (uint32_t block = 2000; block < 2020; ++block) {
