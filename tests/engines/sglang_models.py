@@ -307,8 +307,8 @@ def check_ranks_with_their_own_heads_each_have_a_chain():
     assert_chains(RANKS, sparse_heads, layout="page_first")
 
 
-def hit_ratio(model, agents=48, turns=12):
-    """Of the later turns. Each turn adds a page, and the prompts outgrow 32 MiB."""
+def hit_ratio(model, agents=96, turns=12):
+    """Of the later turns. Each turn adds a page, and the prompts outgrow 64 MiB."""
     ranks, ratios = ranks_of(model), []
     chats = [hashes(PAGES) for _ in range(agents)]
     for end in range(PAGES - turns + 1, PAGES + 1):
@@ -319,7 +319,7 @@ def hit_ratio(model, agents=48, turns=12):
             for rank in ranks:
                 rank.save(keys[hits:], keys[:hits])
             ratios.append(hits / end)
-            time.sleep(0.01)
+            time.sleep(0.005)
     return statistics.mean(ratios[len(ratios) // 2 :])
 
 
