@@ -115,9 +115,9 @@ class ClusterClient final : public Transport {
     std::vector<BlockKey> short_keys;  // of those that too few nodes hold
     uint32_t replicas = 0;             // the fewest that a held block has, or else the wanted count
   };
-  // The keys follow a `head` at this depth, if that is long.
-  Census take_census(Keys keys, bool chain, const CallLimits& limits, LongHead* head = nullptr,
-                     size_t depth = 0);
+  // `head` is null unless the put's head is long.
+  Census take_census(const PutRequest& request, LongHead* head, const CallLimits& limits);
+  bool expects_new(const PutRequest& request);
   void warn_of_unknown_node(const std::string& address, const CallLimits& limits);
   void ask_for_replicas(std::vector<BlockKey> keys);
   std::vector<bool> touch(const MemberPtr& member, Keys keys, const CallLimits& limits);
@@ -155,6 +155,7 @@ class ClusterClient final : public Transport {
   std::atomic<uint64_t> watched_{0};  // the sum of the epochs of the nodes that answered last
   std::atomic<bool> ended_{false};
   std::atomic<const Device*> gpu_{nullptr};
+  std::atomic<uint64_t> new_chains_in_a_row_{0};  // The last so many puts found no block held.
   std::mutex warned_mutex_;
   std::set<std::string> warned_nodes_;  // guarded by warned_mutex_
 };

@@ -66,6 +66,14 @@ std::vector<ClusterMap::Run> ClusterMap::locate(std::span<const BlockKey> keys, 
   return std::move(answer.runs);
 }
 
+bool ClusterMap::is_new(const BlockKey& key, const Deadline& wait) {
+  const auto located = ask_in_turn(question_of({&key, 1}, true, {}), turn_within(wait));
+  const auto is_held = [](const wire::HeldRun& run) { return !run.nodes.empty(); };
+  const std::lock_guard lock(mutex_);
+  return located && located->settled && unheard_.empty() &&
+         std::ranges::none_of(located->runs, is_held);
+}
+
 // The master has counted what it knows to be held, also where this client cannot get it.
 void ClusterMap::count_unreachable(size_t counted_hits, size_t reachable) {
   if (counted_hits <= reachable) return;

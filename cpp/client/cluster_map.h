@@ -137,6 +137,9 @@ class ClusterMap {
   // in its hit ratio, and its adaptive policy learns from it.
   std::vector<Run> locate(std::span<const BlockKey> keys, bool run, const Deadline& wait,
                           Counted counted = {});
+  // Returns true if the master says that no node holds the block, and false in any doubt. It asks no
+  // node, so the caller may have a request under way at one.
+  bool is_new(const BlockKey& key, const Deadline& wait);
   // Asks the master in one round trip. `runs` are those of a counted question, for this rank's shards
   // of its first group. It returns nothing if the caller must ask by single keys.
   struct Grouped {

@@ -72,7 +72,32 @@ PutOutcome ClusterClient::put(const PutRequest& request, const Memories& blocks,
     }
     return here;
   };
+  if (expects_new(request)) {
+    std::optional<bool> is_new;
+    PutRequest optimistic = request;
+    optimistic.confirm = [&] {
+      if (!is_new) is_new = map_.is_new(request.keys[request.skip], map_.wait_of(limits));
+      return *is_new;
+    };
+    PutOutcome outcome = place(optimistic, false, limits, send);
+    if (optimistic.is_confirmed()) return outcome;
+    new_chains_in_a_row_.store(0);
+  }
   return place(request, false, limits, send);
+}
+
+// A chain that is probably new reserves its slots while the master is asked, which saves a round
+// trip. A wrong guess sends no bytes, but may evict for those slots, so only small puts are guessed.
+bool ClusterClient::expects_new(const PutRequest& request) {
+  constexpr uint64_t kNewInARow = 4, kBytesMax = uint64_t{64} << 20, kPoolShare = 64;
+  if (!request.chain || request.lengths.empty() || new_chains_in_a_row_.load() < kNewInARow)
+    return false;
+  map_.expire();
+  const uint64_t bytes =
+      std::accumulate(request.lengths.begin(), request.lengths.end(), uint64_t{0});
+  return map_.cached(request.keys[request.skip]) == ClusterMap::kUnknown && map_.size() > 0 &&
+         map_.settled() && map_.master().answers() &&
+         bytes <= std::min(kBytesMax, pool_bytes() / kPoolShare);
 }
 
 // The first copy gives the put its outcome. A put in parts makes only that one, at one node.
@@ -83,8 +108,7 @@ PutOutcome ClusterClient::place(const PutRequest& request, bool in_parts, const 
   PutOutcome outcome = PutOutcome::all(request.lengths.size(), Status::kExists);
   std::optional<LongHead> long_head = heads_.touch_long(request, limits);
   LongHead* const head = long_head ? &*long_head : nullptr;
-  Census census =
-      take_census(request.keys.subspan(request.skip), request.chain, limits, head, request.skip);
+  Census census = take_census(request, head, limits);
   outcome.replicas = census.replicas;
   if (!census.fresh.empty()) {
     const size_t first = census.fresh.front();
@@ -111,6 +135,7 @@ PutOutcome ClusterClient::place(const PutRequest& request, bool in_parts, const 
       PartOfRequest part(request, items);
       if (head != nullptr) part.request.after = head->at(member).id;
       const PutOutcome here = send(member, *client, part.request, items, own);
+      if (!request.is_confirmed()) return outcome;
       if (head != nullptr) head->on_put(member, part.request, here.statuses);
       plan.on_result(*step, here.statuses);
       outcome.visible = outcome.visible && here.visible;
@@ -160,11 +185,13 @@ void ClusterClient::warn_of_unknown_node(const std::string& address, const CallL
 
 // Of a chain, all blocks from the first new one on count as new. Those that are held are marked as
 // used, and their holders learn the wanted count.
-ClusterClient::Census ClusterClient::take_census(Keys keys, bool chain, const CallLimits& limits,
-                                                 LongHead* head, size_t depth) {
+ClusterClient::Census ClusterClient::take_census(const PutRequest& request, LongHead* head,
+                                                 const CallLimits& limits) {
+  const Keys keys = request.keys.subspan(request.skip);
+  const bool chain = request.chain;
   const auto is_new = [&](const BlockKey& key) { return map_.cached(key) == ClusterMap::kNobody; };
-  const bool all_new =
-      chain ? keys.empty() || is_new(keys.front()) : std::ranges::all_of(keys, is_new);
+  const bool all_new = chain ? request.confirm || keys.empty() || is_new(keys.front())
+                             : std::ranges::all_of(keys, is_new);
   const unsigned wanted = map_.master().options().replicas;
   Census census{{}, {}, wanted};
   size_t at = 0;
@@ -175,7 +202,7 @@ ClusterClient::Census ClusterClient::take_census(Keys keys, bool chain, const Ca
     const auto touch_at = [&](const MemberPtr& member) {
       return head == nullptr || member == nullptr
                  ? touch(member, some, limits)
-                 : heads_.add(*head, member, some, depth + at, limits);
+                 : heads_.add(*head, member, some, request.skip + at, limits);
     };
     const std::vector<bool> held = touch_at(first);
     for (const MemberPtr& member : wanted > 1 ? run.holders : Members{}) {
@@ -191,6 +218,8 @@ ClusterClient::Census ClusterClient::take_census(Keys keys, bool chain, const Ca
     }
   }
   while (at < keys.size()) census.fresh.push_back(at++);
+  new_chains_in_a_row_.store(census.fresh.size() == keys.size() ? new_chains_in_a_row_.load() + 1
+                                                                : 0);
   return census;
 }
 

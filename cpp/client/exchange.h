@@ -46,7 +46,7 @@ class Exchange {
   template <class Message, class Answer, class... Payload>
   bool call(const Message& message, Answer* answer, bool repeatable, Payload... payload) {
     do {
-      send(message, payload...);
+      if (send(message, payload...) && meanwhile) meanwhile();
       receive(answer);
     } while (fail_over() && !was_served(answer, repeatable));
     return ok();
@@ -89,7 +89,8 @@ class Exchange {
     return io_;
   }
 
-  Deadline wait;  // It bounds the steps from now on.
+  Deadline wait;                    // It bounds the steps from now on.
+  std::function<void()> meanwhile;  // call() runs it between the request and the reply.
 
  private:
   bool step(Io io) {

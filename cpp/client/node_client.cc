@@ -190,6 +190,7 @@ PutOutcome NodeClient::put_chunk(const PutRequest& request, const Memories& bloc
 // The message is sent again only if the node says that it never came.
 PutOutcome NodeClient::put_inline(const PutRequest& request, const Memories& blocks,
                                   const CallLimits& limits) {
+  if (!request.is_confirmed()) return PutOutcome::all(blocks.size(), Status::kCancelled);
   wire::Put message{reserve_message(request, limits)};
   const uint64_t part_bytes = session_->options().part_bytes, bytes = total_bytes(blocks);
   const auto payload = std::make_unique_for_overwrite<uint8_t[]>(bytes);
@@ -239,8 +240,12 @@ std::shared_ptr<GrantBatch> NodeClient::reserve(const PutRequest& request,
                                                 const CallLimits& limits) {
   const auto [grants, message] = begin_put(request, limits);
   wire::Granted granted;
-  const Io io = session_->ask(message, &granted, reply_wait(limits), false, &grants->incarnation);
-  take_granted(*grants, io, std::move(granted));
+  Exchange exchange(*session_, reply_wait(limits));
+  grants->incarnation = exchange.incarnation();
+  exchange.meanwhile = request.confirm;
+  if (exchange.ok()) exchange.call(message, &granted, false);
+  const Io io = exchange.finish();
+  take_granted(*grants, request.is_confirmed() ? io : Io::kCancelled, std::move(granted));
   return grants;
 }
 

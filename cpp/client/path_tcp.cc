@@ -270,6 +270,7 @@ class TcpPath final : public DataPath {
         bytes > wire::kUnaskedBytesMax || blocks.size() > kUnaskedBlocksMax ||
         limits.deadline == kNever || limits.must_yield() || session_.rails() != nullptr)
       return std::nullopt;
+    if (!request.is_confirmed()) return PutOutcome::all(blocks.size(), Status::kCancelled);
     const auto [grants, reserve] = client_.begin_put(request, limits);
     std::vector<uint32_t> items(blocks.size());
     std::iota(items.begin(), items.end(), 0);

@@ -4,6 +4,7 @@
 #pragma once
 
 #include <algorithm>
+#include <functional>
 #include <optional>
 #include <span>
 #include <string>
@@ -31,7 +32,11 @@ struct PutRequest {
   // Of a long head (node/named_chains.h). The node has been told its part already if `after` is set.
   size_t omitted = 0;               // keys before `keys`; only a node's side leaves any out
   std::optional<uint64_t> after{};  // the id of that part, or zero if it has none
+  // A node's client calls this before it sends any bytes, if possible while it awaits its slots. If
+  // the result is false, the put is cancelled.
+  std::function<bool()> confirm{};
 
+  bool is_confirmed() const { return !confirm || confirm(); }
   bool has_long_head() const { return chain && skip > 0 && omitted + skip >= kLongChainBlocks; }
   uint64_t head_id() const { return chain_id(keys[skip - 1], omitted + skip - 1); }
   uint64_t end_id() const { return chain_id(keys.back(), omitted + keys.size() - 1); }

@@ -41,6 +41,30 @@ def test_a_client_that_came_before_the_master_gets_the_cluster(tmp_path):
         assert read(store, 1) == CHAIN_BLOCKS
 
 
+@pytest.mark.parametrize(
+    "first_call",
+    [
+        lambda store, keys: store.match_prefix(keys).blocks,
+        lambda store, keys: store.exists_async(keys).wait().sum(),
+        lambda store, keys: store.get(keys, bytes_of(2)).blocks,
+        lambda store, keys: store.get_async(keys, bytes_of(2)).wait().blocks,
+        lambda store, keys: store.put(keys, bytes_of(1)).count(Status.EXISTS),
+        lambda store, keys: store.remove(keys),
+    ],
+    ids=["match", "exists_async", "get", "get_async", "put", "remove"],
+)
+def test_the_call_that_first_meets_the_master_is_answered(tmp_path, first_call, set_timing):
+    set_timing(settling=0, first_backoff=0, keeper_idle=600)  # Only a call makes the handshake.
+    with Pool(tmp_path) as pool:
+        pool.master.kill()
+        store = pool.store(wait=False, match_timeout_s=10)
+        pool.master.start()
+        pool.node("a")
+        put(pool.store(), 1)
+        assert store.transport == "none yet"
+        assert first_call(store, keys_of(store, 1)) == CHAIN_BLOCKS
+
+
 def in_own_network(test):
     """Makes a function of a folder and an ExitStack a test that runs in namespaces of its own."""
     PROGRAMS[test.__name__] = test
