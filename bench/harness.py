@@ -90,7 +90,7 @@ def resident_bytes(*kinds: str, pid: object = "self") -> int:
 
 
 def shape_name(size: int, batch: int) -> str:
-    return f"{size // MIB} MiB x {batch}" if size >= MIB else f"{size // KIB} KiB x {batch}"
+    return f"{size / MIB:g} MiB x {batch}" if size >= MIB else f"{size // KIB} KiB x {batch}"
 
 
 def spec_of(size: int, model: str = "bench") -> kvstore.BlockSpec:
@@ -173,6 +173,9 @@ class Side:
     """One of the things that are compared. A put or get returns whether all blocks moved."""
 
     pid: int | None = None  # of its server, if that one's CPU time counts
+
+    def server_cpu_s(self) -> float:
+        return process_cpu_s(self.pid) if self.pid else 0.0
 
     def prepare(self, batch: Batch) -> None:
         """Runs before the put, outside the clock, when the blocks still have other bytes."""
@@ -317,7 +320,7 @@ class Blocks:
                 yield Batch(*given, some.tolist(), addresses, [memory[0].nbytes] * self.batch)
 
         def clocks() -> tuple[float, float, float]:
-            server = process_cpu_s(side.pid) if side.pid else 0.0
+            server = side.server_cpu_s()
             return time.perf_counter(), time.process_time(), server
 
         puts, gets = list(batches(self.source)), list(batches(target))

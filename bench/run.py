@@ -35,7 +35,8 @@ import tables  # noqa: E402 - after the path
 from harness import Run  # noqa: E402 - after the path
 
 MODULES = {
-    "stores": "compare mooncake_api mooncake_upserts",
+    "compare": "compare",
+    "stores": "mooncake_api mooncake_upserts",
     "embedded": "limits loads",
     "wire": "wire release restart",
     "paged": "paged layers",

@@ -1,4 +1,4 @@
-"""This store beside Redis and Mooncake Store, and its module for Mooncake's API.
+"""Redis and Mooncake Store as sides of a comparison, and our module for Mooncake's API.
 
 A peer that is not installed is named and left out: redis-server with the packages redis and
 hiredis, or mooncake-transfer-engine-non-cuda, which needs libibverbs1, librdmacm1 and libnuma1.
@@ -7,7 +7,6 @@ hiredis, or mooncake-transfer-engine-non-cuda, which needs libibverbs1, librdmac
 from __future__ import annotations
 
 import os
-import shutil
 import socket
 import subprocess
 import sys
@@ -24,12 +23,10 @@ from harness import (
     LARGE,
     MEDIUM,
     MIB,
-    SMALL,
     TRANSPORTS,
     Array,
     Batch,
     Blocks,
-    Memcpy,
     Ours,
     Run,
     Side,
@@ -41,7 +38,7 @@ from harness import (
 )
 from tables import MISSING
 
-from kvstore.replay.processes import NodeAddress, running_cluster, running_node
+from kvstore.replay.processes import NodeAddress, running_cluster
 
 PASSES = 8  # batches of a side in a round
 THEIRS = "Mooncake Store, TCP"
@@ -60,12 +57,10 @@ store.close()
 
 
 class Redis(Side):
-    def __init__(self, stack: ExitStack, folder: Path) -> None:
+    def __init__(self, port: int) -> None:
         import redis.backoff
         import redis.retry
 
-        port = free_port()
-        start(stack, folder, "redis-server", "--port", str(port), "--save", "", "--dir", folder)
         retry = redis.retry.Retry(redis.backoff.ConstantBackoff(0.1), 50)  # while it starts
         self.writer, self.reader = (redis.Redis(port=port, retry=retry) for _ in range(2))
         assert self.writer.ping()
@@ -130,6 +125,24 @@ def start(stack: ExitStack, folder: Path, *command: str | Path) -> None:
         stack.callback(stack.enter_context(subprocess.Popen(command, stdout=log, stderr=log)).kill)
 
 
+def redis_server(stack: ExitStack, folder: Path) -> int:
+    port = free_port()
+    start(
+        stack,
+        folder,
+        "redis-server",
+        "--bind",
+        "127.0.0.1",
+        "--port",
+        str(port),
+        "--save",
+        "",
+        "--dir",
+        folder,
+    )
+    return port
+
+
 def mooncake_master(stack: ExitStack, folder: Path, *flags: str) -> tuple[str, str]:
     """Returns where its metadata and the master itself are."""
     os.environ.setdefault("MC_LOG_LEVEL", "ERROR")
@@ -160,20 +173,27 @@ def mooncake_client(
     return registered(stack, store, *memories)
 
 
+def mooncake_servers(stack: ExitStack, run: Run, pool: int, *flags: str) -> tuple[str, str]:
+    """Starts a master and a pool, which is touched once, as a node's is at its start."""
+    where = mooncake_master(stack, run.folder, *flags)
+    server = (sys.executable, "-c", MOONCAKE_SERVER, f"127.0.0.1:{free_port()}", *where)
+    log = stack.enter_context((run.folder / "peers.log").open("a"))
+    _, ask = stack.enter_context(talking(*server, pool, log=log))
+    while "ready" not in ask():
+        pass
+    filler = Blocks(*LARGE, passes=int(0.85 * pool) // (32 * MIB))  # More would evict.
+    with ExitStack() as own:
+        filler.round([("", Api(mooncake_client(own, where, filler.source, filler.target)))])
+    return where
+
+
 def mooncake(stack: ExitStack, run: Run, blocks: Blocks) -> dict[str, Api]:
-    """Its side, if it is installed. Its pool is touched once, as a node's is at its start."""
+    """Its side, if it is installed."""
     if not MOONCAKE_MASTER.exists():
         run.record(MISSING, THEIRS, {})
         return {}
-    where = mooncake_master(stack, run.folder)
-    server = (sys.executable, "-c", MOONCAKE_SERVER, f"127.0.0.1:{free_port()}", *where)
-    log = stack.enter_context((run.folder / "peers.log").open("a"))
-    _, ask = stack.enter_context(talking(*server, pool_bytes(run), log=log))
-    while "ready" not in ask():
-        pass
-    filler = Blocks(*LARGE, passes=int(0.85 * pool_bytes(run)) // (32 * MIB))  # More would evict.
-    writer = mooncake_client(stack, where, blocks.source, filler.source, filler.target)
-    filler.round([("", Api(writer))])
+    where = mooncake_servers(stack, run, pool_bytes(run))
+    writer = mooncake_client(stack, where, blocks.source)
     return {THEIRS: Api(writer, mooncake_client(stack, where, blocks.target))}
 
 
@@ -194,49 +214,6 @@ def native(stack: ExitStack, place: NodeAddress, transport: str, size: int) -> O
 
 def pool_bytes(run: Run) -> int:
     return run.scaled(2 * GIB, 256 * MIB)
-
-
-def compare(run: Run, plot: Path | None = None) -> None:
-    """kvstore, Redis and Mooncake Store: one client puts, and another gets. It needs 6 GiB.
-
-    --plot draws the sides that use TCP into an SVG file.
-    """
-    title, dram = "GB/s, put / get", ("--dram", str(pool_bytes(run)), "--reserve-blocks", "1")
-    for size, batch in (SMALL, MEDIUM, LARGE):
-        blocks, shape = Blocks(size, batch, passes=run.scaled(PASSES)), shape_name(size, batch)
-        with ExitStack() as stack:
-            node, _ = stack.enter_context(running_node(run.folder, *dram))
-            cluster, _ = stack.enter_context(running_cluster(run.folder, 1, *dram))
-            sides: dict[str, Side] = {**mooncake(stack, run, blocks)}
-            if shutil.which("redis-server"):
-                sides["Redis, TCP"] = Redis(stack, run.folder)
-            else:
-                run.record(MISSING, "Redis", {})
-            for transport, way in reversed(TRANSPORTS.items()):
-                for name, place in (("through a master", cluster), ("one node", node)):
-                    sides[f"kvstore, {way}, {name}"] = native(stack, place, transport, size)
-            sides["memcpy, one thread"] = Memcpy(run, blocks)
-            bases = {name: "memcpy, one thread" for name in sides if "shared" in name}
-            bases |= {"kvstore, TCP, through a master": THEIRS} if THEIRS in sides else {}
-            for _ in run.rounds():
-                spent = blocks.round(run.in_turn(sides))
-                for name in sides:
-                    run.record(title, name, {shape: blocks.gb / spent[name].wall})
-                for name, base in bases.items():
-                    ratio = spent[base].wall / spent[name].wall
-                    run.record(title, f"{name} ÷ {base}", {shape: ratio})
-    if plot:
-        draw(plot, {name: run.tables[title][name] for name in sides if "TCP" in name})
-
-
-def draw(file: Path, rows: dict[str, dict[str, Any]]) -> None:
-    from kvstore.daemon import charts
-
-    places = [f"{call} {shape}" for call in ("put", "get") for shape in next(iter(rows.values()))]
-    speeds = [np.median(list(row.values()), axis=1).T.ravel() for row in rows.values()]
-    x, y = charts.categories(places), charts.from_zero(np.max(speeds), "{:g} GB/s".format)
-    series = (list(enumerate(each)) for each in speeds)
-    file.write_text(charts.chart(x, y, *series, names=list(rows), size=(820, 300)))
 
 
 def mooncake_api(run: Run) -> None:

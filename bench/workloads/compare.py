@@ -1,0 +1,141 @@
+"""This store beside Redis and each release of Mooncake Store. stores.py says what they need."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from importlib.metadata import distributions
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from harness import KIB, LARGE, MEDIUM, SMALL, TRANSPORTS, Array, Run
+from tables import MISSING
+
+from workloads.contender import Load
+from workloads.stores import MOONCAKE_MASTER
+
+SHARD_70B = (2560 * KIB, 12)  # A rank of a 70B model at TP 8 has such blocks, of 64 tokens.
+SIZES = [Load(*shape) for shape in (SMALL, MEDIUM, LARGE, SHARD_70B)]
+LOADS = [*SIZES, Load(*SHARD_70B, clients=4), Load(*SHARD_70B, full=True)]
+SPEED, CPU = "GB/s, put / get", "CPU seconds for a GB, put / get"
+OURS, THEIRS, REDIS = (
+    "kvstore, TCP, through a master",
+    "Mooncake Store, TCP, its best",
+    "Redis, TCP",
+)
+START = """
+import sys
+sys.path.append(sys.argv.pop())
+from workloads.contender import main
+main(*sys.argv[1:])
+"""
+
+
+def mooncakes() -> Iterator[tuple[str, dict[str, str]]]:
+    """Yields the name and the environment of each release, with each number of threads."""
+    engines = os.environ.get("KVSTORE_ENGINES")
+    folders = sorted(Path(engines).glob("mooncake*")) if engines else []
+    if not folders and MOONCAKE_MASTER.exists():
+        folders = [MOONCAKE_MASTER.parents[1]]
+    for folder in folders:
+        (version,) = (d.version for d in distributions(path=[str(folder)]) if "mooncake" in d.name)
+        environment = {
+            name: os.pathsep.join(filter(None, (os.environ.get(name), str(path))))
+            for name, path in (("PYTHONPATH", folder), ("LD_LIBRARY_PATH", folder / "cuda"))
+        }
+        if version.startswith("0.3.13"):
+            yield f"Mooncake {version}", environment
+            continue
+        for threads in (n for n in (1, 2, 4, 8) if n <= len(os.sched_getaffinity(0))):
+            setting = {"MC_NUM_TCP_IO_THREADS": str(threads)}
+            yield f"Mooncake {version}, I/O threads: {threads}", environment | setting
+
+
+def contender(stack: ExitStack, run: Run, kind: str, **environment: str) -> Callable[[Load], Array]:
+    """Returns a call that runs a round, and gives its wall and CPU seconds for a GB."""
+    folder = Path(tempfile.mkdtemp(dir=run.folder))
+    command = [sys.executable, "-c", START, kind, folder, str(run.scale), Path(__file__).parents[1]]
+    with (folder / "log").open("w") as log:
+        pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": log}
+        child = subprocess.Popen(
+            command, env=os.environ | environment, cwd=folder, text=True, **pipes
+        )
+    stack.enter_context(child)  # At the end of its input it stops its servers.
+
+    def one_round(load: Load) -> Array:
+        print(json.dumps(load), file=child.stdin, flush=True)
+        if not (answer := child.stdout.readline()):
+            sys.exit(f"{kind} failed at {load.name}:\n{(folder / 'log').read_text()[-3000:]}")
+        return np.array(json.loads(answer))
+
+    return one_round
+
+
+def compare(run: Run, plot: Path | None = None) -> None:
+    """kvstore, Redis and Mooncake Store: one client puts, and another gets. It needs 12 GiB.
+
+    Mooncake's releases come from the folder that KVSTORE_ENGINES names, as
+    examples/setup_engines_cpu.sh fills it, or else from this environment.
+    --plot draws the sides that use TCP into an SVG file.
+    """
+    with ExitStack() as stack:
+        peers = {name: contender(stack, run, "mooncake", **own) for name, own in mooncakes()}
+        if not peers:
+            run.record(MISSING, "Mooncake Store", {})
+        ours = {
+            f"kvstore, {way}, {name}": contender(stack, run, f"{kind}-{transport}")
+            for transport, way in reversed(TRANSPORTS.items())
+            for name, kind in (("through a master", "cluster"), ("one node", "node"))
+        }
+        others = {"memcpy, one thread": contender(stack, run, "memcpy")}
+        if shutil.which("redis-server"):
+            others[REDIS] = contender(stack, run, "redis")
+        else:
+            run.record(MISSING, "Redis", {})
+        for load in LOADS:
+            sides = ours | peers | (others if load in SIZES else {})
+            rounds = [{name: side(load) for name, side in run.in_turn(sides)} for _ in run.rounds()]
+            seconds = {name: np.array([each[name] for each in rounds[1:]]) for name in sides}
+            record(run, load, seconds, list(peers))
+    if plot:
+        rows = {
+            name: row for name, row in run.tables[SPEED].items() if name in (OURS, THEIRS, REDIS)
+        }
+        draw(
+            plot,
+            {
+                name: {load.name.split(" x")[0]: row[load.name] for load in SIZES}
+                for name, row in rows.items()
+            },
+        )
+
+
+def record(run: Run, load: Load, seconds: dict[str, Array], peers: list[str]) -> None:
+    """The axes of `seconds` are the round, the clock or the CPU, and the put or the get."""
+    rows = {OURS: seconds[OURS]}
+    if peers:  # For each figure, the release and setting with the best median count.
+        each = [seconds[name] for name in peers]
+        rows[THEIRS] = np.choose(np.median(each, axis=1).argmin(axis=0), each)
+        rows["**the ratio of those two**"] = rows[OURS] / rows[THEIRS]
+    for name, rounds in (rows | seconds).items():
+        for wall, cpu in rounds:
+            run.record(SPEED, name, {load.name: 1 / wall})
+            if name not in peers:
+                run.record(CPU, name, {load.name: cpu})
+
+
+def draw(file: Path, rows: dict[str, dict[str, Any]]) -> None:
+    from kvstore.daemon import charts
+
+    places = [f"{call} {shape}" for call in ("put", "get") for shape in next(iter(rows.values()))]
+    speeds = [np.median(list(row.values()), axis=1).T.ravel() for row in rows.values()]
+    x, y = charts.categories(places), charts.from_zero(np.max(speeds), "{:g} GB/s".format)
+    series = (list(enumerate(each)) for each in speeds)
+    file.write_text(charts.chart(x, y, *series, names=list(rows), size=(820, 300)))

@@ -1,0 +1,140 @@
+"""One store of the workload `compare` with its servers and clients, in a process of its own.
+
+Two releases of Mooncake cannot be imported into one process. This one reads a load from each line
+of its input, runs one round of it, and answers with the seconds for a GB.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, suppress
+from itertools import groupby
+from pathlib import Path
+from typing import NamedTuple
+
+from harness import MIB, Batch, Blocks, Memcpy, Run, Side, shape_name
+
+from kvstore.replay.bench import process_cpu_s
+from kvstore.replay.processes import running_cluster, running_node
+from workloads import stores
+
+
+class Load(NamedTuple):
+    size: int
+    batch: int  # Each client moves so many blocks in a call.
+    clients: int = 1
+    full: bool = False
+
+    @property
+    def name(self) -> str:
+        clients = f", {self.clients} clients" if self.clients > 1 else ""
+        return shape_name(self.size, self.batch) + clients + (", full" if self.full else "")
+
+
+def children() -> Iterator[int]:
+    for status in Path("/proc").glob("[0-9]*/status"):
+        with suppress(FileNotFoundError, ProcessLookupError):  # That process has just ended.
+            if f"PPid:\t{os.getpid()}\n" in status.read_text():
+                yield int(status.parent.name)
+
+
+class Clients(Side):
+    """Shares each batch among clients that call at once. A full store is never cleared."""
+
+    def __init__(self, stack: ExitStack, sides: list[Side], load: Load) -> None:
+        self.sides, self.load = sides, load
+        self.map = stack.enter_context(ThreadPoolExecutor(len(sides))).map if sides[1:] else map
+        self.servers = list(children())
+
+    def server_cpu_s(self) -> float:
+        return sum(map(process_cpu_s, self.servers))
+
+    def call(self, method: str, batch: Batch) -> bool:
+        def share(number: int) -> bool:
+            own = slice(number * self.load.batch, (number + 1) * self.load.batch)
+            return getattr(self.sides[number], method)(
+                Batch(*(x[own] for x in vars(batch).values()))
+            )
+
+        return all(self.map(share, range(len(self.sides))))
+
+    def prepare(self, batch: Batch) -> None:
+        for side in self.sides:
+            side.prepare(batch)
+
+    def put(self, batch: Batch) -> bool:
+        return self.call("put", batch)
+
+    def get(self, batch: Batch) -> bool:
+        return self.call("get", batch)
+
+    def clear(self) -> None:
+        if not self.load.full:
+            self.sides[0].clear()
+
+
+def retried(call: Callable[[Batch], bool], batch: Batch) -> bool:
+    deadline = time.monotonic() + 30
+    while not (moved := call(batch)) and time.monotonic() < deadline:
+        time.sleep(0.001)
+    return moved
+
+
+class RetryingApi(stores.Api):
+    """Mooncake refuses a put until its master has evicted, and a get that outlasts its lease."""
+
+    def put(self, batch: Batch) -> bool:
+        return retried(super().put, batch)
+
+    def get(self, batch: Batch) -> bool:
+        return retried(super().get, batch)
+
+
+def start_servers(
+    stack: ExitStack, run: Run, kind: str, pool: int
+) -> Callable[[ExitStack, Blocks], Side]:
+    """Returns a function that connects one writer and one reader."""
+    if kind == "memcpy":
+        return lambda _, blocks: Memcpy(run, blocks)
+    if kind == "redis":
+        port = stores.redis_server(stack, run.folder)
+        return lambda *_: stores.Redis(port)
+    if kind == "mooncake":
+        # With its default lease of seconds, nothing in so small a pool could be evicted.
+        where = stores.mooncake_servers(stack, run, pool, "--default_kv_lease_ttl=500")
+        return lambda own, blocks: RetryingApi(
+            *(stores.mooncake_client(own, where, each) for each in (blocks.source, blocks.target))
+        )
+    servers, transport = kind.split("-")
+    dram = ("--dram", str(pool))
+    place, _ = stack.enter_context(
+        running_node(run.folder, *dram)
+        if servers == "node"
+        else running_cluster(run.folder, 1, *dram)
+    )
+    return lambda own, blocks: stores.native(own, place, transport, blocks.source.shape[1])
+
+
+def main(kind: str, folder: str, scale: str) -> None:
+    run = Run(Path(folder), 0, float(scale), lambda: None)
+    pool = run.scaled(1024 * MIB, 256 * MIB)
+    with os.fdopen(os.dup(1), "w", buffering=1) as answers, ExitStack() as stack:
+        os.dup2(2, 1)  # Mooncake logs to the standard output.
+        connect = start_servers(stack, run, kind, pool)
+        for load, rounds in groupby(Load(*json.loads(line)) for line in sys.stdin):
+            count = load.batch * load.clients
+            passes = run.scaled(min(64, 256 * MIB // (load.size * count)))
+            blocks = Blocks(load.size, count, passes=passes)
+            with ExitStack() as own:
+                side = Clients(own, [connect(own, blocks) for _ in range(load.clients)], load)
+                for _ in range(int(pool / 1e9 / blocks.gb) + 1 if load.full else 0):
+                    blocks.round([("", side)])
+                for _ in rounds:
+                    spent = blocks.round([("", side)])[""]
+                    seconds = (spent.wall, spent.client + spent.server)
+                    print(json.dumps([list(each / blocks.gb) for each in seconds]), file=answers)
