@@ -41,13 +41,13 @@ main(*sys.argv[1:])
 def mooncakes() -> Iterator[tuple[str, dict[str, str]]]:
     """Yields the name and the environment of each release, with each number of threads."""
     engines = os.environ.get("KVSTORE_ENGINES")
-    folders = sorted(Path(engines).glob("mooncake*")) if engines else []
+    folders = sorted(Path(engines).resolve().glob("mooncake*")) if engines else []
     if not folders and MOONCAKE_MASTER.exists():
         folders = [MOONCAKE_MASTER.parents[1]]
     for folder in folders:
         (version,) = (d.version for d in distributions(path=[str(folder)]) if "mooncake" in d.name)
         environment = {
-            name: os.pathsep.join(filter(None, (os.environ.get(name), str(path))))
+            name: os.pathsep.join(filter(None, (str(path), os.environ.get(name))))
             for name, path in (("PYTHONPATH", folder), ("LD_LIBRARY_PATH", folder / "cuda"))
         }
         if version.startswith("0.3.13"):
@@ -73,7 +73,10 @@ def contender(stack: ExitStack, run: Run, kind: str, **environment: str) -> Call
         print(json.dumps(load), file=child.stdin, flush=True)
         if not (answer := child.stdout.readline()):
             sys.exit(f"{kind} failed at {load.name}:\n{(folder / 'log').read_text()[-3000:]}")
-        return np.array(json.loads(answer))
+        *seconds, retries = json.loads(answer)
+        if retries:
+            run.record("calls of a round that were repeated", kind, {load.name: retries})
+        return np.array(seconds)
 
     return one_round
 

@@ -48,13 +48,16 @@ class Clients(Side):
 
     def __init__(self, stack: ExitStack, sides: list[Side], load: Load) -> None:
         self.sides, self.load = sides, load
-        self.map = stack.enter_context(ThreadPoolExecutor(len(sides))).map if sides[1:] else map
+        self.map = stack.enter_context(ThreadPoolExecutor(len(sides))).map
         self.servers = list(children())
 
     def server_cpu_s(self) -> float:
         return sum(map(process_cpu_s, self.servers))
 
     def call(self, method: str, batch: Batch) -> bool:
+        if len(self.sides) == 1:
+            return getattr(self.sides[0], method)(batch)
+
         def share(number: int) -> bool:
             own = slice(number * self.load.batch, (number + 1) * self.load.batch)
             return getattr(self.sides[number], method)(
@@ -78,21 +81,23 @@ class Clients(Side):
             self.sides[0].clear()
 
 
-def retried(call: Callable[[Batch], bool], batch: Batch) -> bool:
-    deadline = time.monotonic() + 30
-    while not (moved := call(batch)) and time.monotonic() < deadline:
-        time.sleep(0.001)
-    return moved
-
-
 class RetryingApi(stores.Api):
     """Mooncake refuses a put until its master has evicted, and a get that outlasts its lease."""
 
+    retries = 0
+
+    def retried(self, call: Callable[[Batch], bool], batch: Batch) -> bool:
+        deadline = time.monotonic() + 30
+        while not (moved := call(batch)) and time.monotonic() < deadline:
+            RetryingApi.retries += 1
+            time.sleep(0.001)
+        return moved
+
     def put(self, batch: Batch) -> bool:
-        return retried(super().put, batch)
+        return self.retried(super().put, batch)
 
     def get(self, batch: Batch) -> bool:
-        return retried(super().get, batch)
+        return self.retried(super().get, batch)
 
 
 def start_servers(
@@ -135,6 +140,8 @@ def main(kind: str, folder: str, scale: str) -> None:
                 for _ in range(int(pool / 1e9 / blocks.gb) + 1 if load.full else 0):
                     blocks.round([("", side)])
                 for _ in rounds:
+                    RetryingApi.retries = 0
                     spent = blocks.round([("", side)])[""]
                     seconds = (spent.wall, spent.client + spent.server)
-                    print(json.dumps([list(each / blocks.gb) for each in seconds]), file=answers)
+                    figures = [list(each / blocks.gb) for each in seconds]
+                    print(json.dumps([*figures, RetryingApi.retries]), file=answers)

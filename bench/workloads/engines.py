@@ -16,6 +16,7 @@ from vllm_engine import RELEASE, Engine, offloading, prompts, tier
 
 import kvstore
 from kvstore.integrations.connection import Warnings
+from kvstore.replay.bench import process_cpu_s
 
 PROMPT_TOKENS, REQUESTS = 1900, 4  # of vllm_events
 
@@ -81,6 +82,27 @@ def vllm(
                         run.record(title, row, {name: (seconds, ratio)})
                         matching = {name: (max(steps), sum(steps))}
                         run.record("ms of matching, longest step / all steps", row, matching)
+
+
+def vllm_misses(run: Run) -> None:
+    """The CPU time of an engine's step when nothing hits, with the connector and without it.
+
+    The worker and the scheduler share a process, so both count. Eight new prompts run at once.
+    """
+    with ExitStack() as stack:
+        node = stack.enter_context(NodeProcess(run.folder, dram=64 * MIB))
+        engines = {
+            name: stack.enter_context(Engine(run.folder, *address, max_num_batched_tokens=512))
+            for name, address in (("alone", []), ("with the connector", [node.address]))
+        }
+        for number in run.rounds(warm=2):
+            asked, cpu_ms, tokens = prompts(*[256] * 8, seed=number + 2), {}, 64
+            for name, engine in run.in_turn(engines):
+                before = process_cpu_s(engine.pid)
+                assert not any(engine.generate(asked, tokens=tokens)["cached"])
+                cpu_ms[name] = 1e3 * (process_cpu_s(engine.pid) - before) / tokens
+            ratio = cpu_ms["with the connector"] / cpu_ms["alone"]
+            run.record("CPU ms for a decode step", "no hits", cpu_ms | {"ratio": ratio})
 
 
 def vllm_opaque(run: Run, length: int = 8016) -> None:

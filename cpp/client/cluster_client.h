@@ -155,7 +155,10 @@ class ClusterClient final : public Transport {
   std::atomic<uint64_t> watched_{0};  // the sum of the epochs of the nodes that answered last
   std::atomic<bool> ended_{false};
   std::atomic<const Device*> gpu_{nullptr};
-  std::atomic<uint64_t> new_chains_in_a_row_{0};  // The last so many puts found no block held.
+  // So many puts must find all their blocks new before expects_new() guesses. Racing threads may
+  // lose a count, which only moves a guess.
+  static constexpr uint32_t kPutsBeforeGuess = 4, kPutsAfterWrongGuess = 64;
+  std::atomic<uint32_t> puts_until_guess_{kPutsBeforeGuess};
   std::mutex warned_mutex_;
   std::set<std::string> warned_nodes_;  // guarded by warned_mutex_
 };

@@ -81,7 +81,7 @@ PutOutcome ClusterClient::put(const PutRequest& request, const Memories& blocks,
     };
     PutOutcome outcome = place(optimistic, false, limits, send);
     if (optimistic.is_confirmed()) return outcome;
-    new_chains_in_a_row_.store(0);
+    puts_until_guess_.store(kPutsAfterWrongGuess);  // A wrong guess registers a long prefix anew.
   }
   return place(request, false, limits, send);
 }
@@ -89,15 +89,17 @@ PutOutcome ClusterClient::put(const PutRequest& request, const Memories& blocks,
 // A chain that is probably new reserves its slots while the master is asked, which saves a round
 // trip. A wrong guess sends no bytes, but may evict for those slots, so only small puts are guessed.
 bool ClusterClient::expects_new(const PutRequest& request) {
-  constexpr uint64_t kNewInARow = 4, kBytesMax = uint64_t{64} << 20, kPoolShare = 64;
-  if (!request.chain || request.lengths.empty() || new_chains_in_a_row_.load() < kNewInARow)
-    return false;
+  constexpr uint64_t kBytesMax = uint64_t{64} << 20, kPoolShare = 64;
+  if (!request.chain || request.lengths.empty() || puts_until_guess_.load() > 0) return false;
   map_.expire();
   const uint64_t bytes =
       std::accumulate(request.lengths.begin(), request.lengths.end(), uint64_t{0});
+  const auto is_large = [&](const MemberPtr& member) {
+    return bytes <= member->node.capacity_bytes / kPoolShare;
+  };
   return map_.cached(request.keys[request.skip]) == ClusterMap::kUnknown && map_.size() > 0 &&
-         map_.settled() && map_.master().answers() &&
-         bytes <= std::min(kBytesMax, pool_bytes() / kPoolShare);
+         map_.settled() && map_.master().answers() && bytes <= kBytesMax &&
+         std::ranges::all_of(map_.members(), is_large);
 }
 
 // The first copy gives the put its outcome. A put in parts makes only that one, at one node.
@@ -218,8 +220,11 @@ ClusterClient::Census ClusterClient::take_census(const PutRequest& request, Long
     }
   }
   while (at < keys.size()) census.fresh.push_back(at++);
-  new_chains_in_a_row_.store(census.fresh.size() == keys.size() ? new_chains_in_a_row_.load() + 1
-                                                                : 0);
+  if (const uint32_t left = puts_until_guess_.load(); census.fresh.size() < keys.size()) {
+    puts_until_guess_.store(std::max(left, kPutsBeforeGuess));
+  } else if (left > 0) {
+    puts_until_guess_.store(left - 1);
+  }
   return census;
 }
 

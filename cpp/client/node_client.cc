@@ -245,7 +245,10 @@ std::shared_ptr<GrantBatch> NodeClient::reserve(const PutRequest& request,
   exchange.meanwhile = request.confirm;
   if (exchange.ok()) exchange.call(message, &granted, false);
   const Io io = exchange.finish();
-  take_granted(*grants, request.is_confirmed() ? io : Io::kCancelled, std::move(granted));
+  if (take_granted(*grants, io, std::move(granted)) && !request.is_confirmed()) {
+    commit_by(limits, *grants, 0, Status::kCancelled);  // The caller's next put may need the slots.
+    std::ranges::fill(grants->statuses, Status::kCancelled);
+  }
   return grants;
 }
 

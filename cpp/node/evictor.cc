@@ -234,13 +234,14 @@ uint64_t Evictor::reserve_lacks(const Shape& shape) const {
   return reserve == 0 ? 0 : reserve - std::min(reserve, pool_.free_slots(shape, reserve));
 }
 
-// Evicts as many blocks as the reserve lacks, where their order of use alone decides. Large blocks
+// Evicts a batch of blocks for the reserve, where their order of use alone decides. Large blocks
 // have many sizes in one class, so their number says nothing of the room. Returns whether any went.
 bool Evictor::evict_batch(const Shape& shape) {
   const auto query =
       shape.size_class == kLargeClass ? std::nullopt : victims_.batch_query(shape.size_class);
   if (!query) return false;
-  const uint64_t wanted = std::min(reserve_lacks(shape), kReserveSlotsMax);
+  constexpr uint64_t kVictimsMax = 32;  // Other threads may free slots meanwhile.
+  const uint64_t wanted = std::min(reserve_lacks(shape), kVictimsMax);
   uint64_t gone = 0;
   while (gone < wanted && evict_one(*query, {})) ++gone;
   return gone > 0;

@@ -1,6 +1,7 @@
 """The policy adaptive: more hits than LRU, and what it must not evict."""
 
 import random
+import statistics
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
@@ -141,7 +142,7 @@ def test_a_long_prompt_that_is_put_in_steps_does_not_flush_the_store():
 
     # A turn takes milliseconds. If this process stalls for several turns, the policy concludes
     # that the agents have ended, and rightly evicts their blocks.
-    assert any(blocks_left() > BLOCKS // 2 for _ in range(5))
+    assert statistics.median(blocks_left() for _ in range(7)) > BLOCKS // 2
 
 
 @pytest.mark.parametrize("transport", ["local", "shm", "tcp"])
