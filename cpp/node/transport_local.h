@@ -93,7 +93,7 @@ class LocalTransport final : public Transport {
   bool add_tally(const wire::Tally& tally);  // as Demand::tally
   wire::DemandIs demand() override {
     const Demand& all = node_->demand();
-    return {all.spaces(), all.curve.read(), all.period(monotonic_now())};
+    return {all.spaces(monotonic_now()), all.curve.read(), all.period(monotonic_now())};
   }
   std::string audit() override { return node_->audit(); }
   bool settle(Nanos deadline) override { return node_->settle(deadline); }
